@@ -85,6 +85,18 @@ func (a *Archiver) Run(ctx context.Context) {
 	defer a.calls.close()
 	ticker := time.NewTicker(min(tickInterval, a.config.Settings.BackupInterval))
 	defer ticker.Stop()
+	// Every broker keeps the coordinator's two goroutines, so that its idle state does not depend on its role.
+	loops := make(chan func())
+	var workers sync.WaitGroup
+	defer workers.Wait()
+	defer close(loops)
+	for range 2 {
+		workers.Go(func() {
+			for loop := range loops {
+				loop()
+			}
+		})
+	}
 	var current term
 	stopCoordinator := func() {}
 	for ctx.Err() == nil {
@@ -93,7 +105,7 @@ func (a *Archiver) Run(ctx context.Context) {
 		if next := a.config.localTerm(); next != current {
 			stopCoordinator()
 			current = next
-			stopCoordinator = a.startCoordinator(ctx, current)
+			stopCoordinator = a.startCoordinator(ctx, current, loops)
 		}
 		a.calls.expire()
 		a.uploader.expire()
@@ -108,13 +120,19 @@ func (a *Archiver) Run(ctx context.Context) {
 }
 
 // startCoordinator runs the coordinator of a term, unless the term is zero. stop waits until it has ended.
-func (a *Archiver) startCoordinator(ctx context.Context, t term) (stop func()) {
+func (a *Archiver) startCoordinator(ctx context.Context, t term, loops chan<- func()) (stop func()) {
 	if t == (term{}) {
 		return func() {}
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	c := newCoordinator(a, t, ctx.Done())
-	c.tasks.Go(func() { c.run(ctx) })
+	for _, loop := range []func(context.Context){c.run, c.verifyPeriodically} {
+		c.tasks.Add(1)
+		loops <- func() {
+			defer c.tasks.Done()
+			loop(ctx)
+		}
+	}
 	a.coordinator.Store(c)
 	return func() {
 		a.coordinator.Store(nil)

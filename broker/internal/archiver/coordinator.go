@@ -70,7 +70,6 @@ func newCoordinator(a *Archiver, t term, stopped <-chan struct{}) *coordinator {
 }
 
 func (c *coordinator) run(ctx context.Context) {
-	c.tasks.Go(func() { c.verifyPeriodically(ctx) })
 	var pause time.Duration
 	for ctx.Err() == nil {
 		start := c.config.Elapsed()
