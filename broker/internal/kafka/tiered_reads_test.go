@@ -479,7 +479,10 @@ func TestFetchReadsManyTieredPartitions(t *testing.T) {
 				offsets[p.Partition] += int64(len(fetchedRecords(t, &p)))
 			}
 		}
-		memnet.CheckElapsed(t, "two rounds of indexes and blocks", start, 4*latency)
+		// A fetch wakes for its first pending partition, so the order of simultaneous responses can add some rounds.
+		if elapsed := memnet.Since(start); elapsed > partitions*latency {
+			t.Errorf("%d indexes and blocks took %v, so they were not read in parallel", partitions, elapsed)
+		}
 
 		// A client with a busy partition polls less often than the cache keeps a block.
 		c.broker.storeValues("orders", 1, "live")

@@ -7,6 +7,7 @@ import (
 	"math"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/objstore"
 	"felix/broker/internal/tier"
 	"felix/broker/internal/tiercache"
 	"felix/wal"
@@ -48,9 +49,18 @@ func (log Log) tierError(from record.Offset, err error) error {
 		return &missError{log.Source, from, pending.Ready}
 	}
 	if needsOperator(err) {
-		return fmt.Errorf("read %s at offset %d: %v: %w", log.Name(), from, err, model.ErrTierLost)
+		return fmt.Errorf("read %s at offset %d: %v: %w", log.Name(), from, withoutLocation(err), model.ErrTierLost)
 	}
 	return &missError{source: log.Source, from: from}
+}
+
+// withoutLocation removes the store's location from the error for a missing object, because tenants receive its text.
+func withoutLocation(err error) error {
+	object, ok := errors.AsType[*tier.ObjectError](err)
+	if !ok || !errors.Is(err, objstore.ErrNotFound) {
+		return err
+	}
+	return &tier.ObjectError{Key: object.Key, From: object.From, To: object.To, Err: objstore.ErrNotFound}
 }
 
 // needsOperator reports whether a read of tiered records would fail with err again.

@@ -137,7 +137,7 @@ func (c *Cache) Block(tenant string, d *tier.Directory, offset, readAheadTo reco
 		return nil, err
 	}
 	c.status.Hits++
-	passedBytes := c.continueRun(n)
+	passedBytes := c.continueRun(n, readAheadTo > e.To)
 	c.dispatch()
 	if passedBytes > 0 {
 		w := window{tenant: c.tenant(tenant), from: e.To, to: readAheadTo, nodes: maxReadAheadNodes}

@@ -24,13 +24,15 @@ type runEnd struct {
 
 // A run is a sequence of consecutive blocks that lookups have returned.
 type run struct {
-	last        tier.Ref
-	passedBytes int64 // of the blocks before the last; it decays by a third per tick
-	usedAt      ticks
+	last           tier.Ref
+	passedBytes    int64 // of the blocks before the last; it decays by a third per tick
+	usedAt         ticks
+	isReadAheadDue bool // no lookup of the last block has allowed read-ahead yet
 }
 
-// continueRun records that a block has been returned. If the block extends a run, it returns the run's passed bytes.
-func (c *Cache) continueRun(n *node) (passedBytes int64) {
+// continueRun records that a block has been returned. If the block extends a run, it returns the run's passed bytes to the
+// first lookup that allows read-ahead. A reader often waits for a block with another lookup before it reads the block.
+func (c *Cache) continueRun(n *node, allowsReadAhead bool) (passedBytes int64) {
 	block := &n.entry
 	prefix, _ := path.Split(block.Key())
 	from, to := runEnd{prefix, block.From}, runEnd{prefix, block.To}
@@ -41,7 +43,13 @@ func (c *Cache) continueRun(n *node) (passedBytes int64) {
 			c.setState(last, finished)
 		}
 	}
-	c.runs[to] = run{last: block.Ref, passedBytes: max(passedBytes, c.runs[to].passedBytes), usedAt: c.tick}
+	if known := c.runs[to]; known.isReadAheadDue {
+		passedBytes = max(passedBytes, known.passedBytes)
+	}
+	c.runs[to] = run{
+		last: block.Ref, passedBytes: max(passedBytes, c.runs[to].passedBytes), usedAt: c.tick,
+		isReadAheadDue: passedBytes > 0 && !allowsReadAhead,
+	}
 	if c.runs[to].passedBytes > 0 {
 		c.setState(n, inRun)
 	}
