@@ -93,7 +93,12 @@ func TestClusterIsRestoredFromTheBucketAlone(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {
 		f := newRestoreFixture(t, storetest.Memory(t))
-		f.addNodes("a", "b", "c")
+		names := []string{"a", "b", "c"}
+		if testing.Short() {
+			names = names[:1]
+			f.config("a").Cores = 2
+		}
+		f.addNodes(names...)
 		b, c, url := f.brokers["a"], f.dial("a"), f.store.URL()
 		f.publishRange(c, 0, 3)
 		f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: transactShards}))
@@ -107,10 +112,13 @@ func TestClusterIsRestoredFromTheBucketAlone(t *testing.T) {
 		f.must(f.transactOnEveryShard(c))
 		f.abandonTransaction("a", "ledger")
 		f.must(c.Cache("prices").Put(f.ctx, "tea", []byte("3"), 0))
+		group, err := c.Group("orders", "workers")
+		f.must(err)
+		f.must(group.Create(f.ctx, client.FromOffsets(map[uint32]client.Offset{0: 6, 1: 5, 2: 6})))
 		beforeMistake := f.takePoint()
 		f.must(c.DeleteStream(f.ctx, "orders"))
 		f.takePoint()
-		f.stop("a", "b", "c")
+		f.stop(names...)
 
 		writes := f.store.Count(storetest.Put | storetest.Delete)
 		f.store.Inject(storetest.Fault{Ops: storetest.Get, Effect: storetest.Fail, Times: 2})
@@ -130,8 +138,17 @@ func TestClusterIsRestoredFromTheBucketAlone(t *testing.T) {
 		if orphans := g.brokers["a"].catalog.OrphanShards; len(orphans) > 0 || result.CreatedAt.After(beforeMistake) {
 			t.Errorf("the point of %v has the orphans %v", result.CreatedAt, orphans)
 		}
-		g.addNodes("b")
-		g.publishRange(g.dial("b"), 6, 7)
+		group, err = g.dial("a").Group("orders", "workers")
+		g.must(err)
+		for job, err := range group.Messages(g.ctx) {
+			g.must(err)
+			if string(job.Data) != "order 16" {
+				t.Errorf("the group continues with %q", job.Data)
+			}
+			break
+		}
+		g.addNodes(names[1:]...)
+		g.publishRange(g.dial("a"), 6, 7)
 		g.takePoint()
 
 		h, _ := g.restore(url)
