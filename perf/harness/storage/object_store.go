@@ -117,8 +117,11 @@ func (r *run) forwardTo(addr string) http.Handler {
 }
 
 func (r *run) startSeaweedFS() (addr string) {
-	weed := r.install(seaweedFSPackage, "bin/weed",
-		"micromamba", "create", "-q", "-y", "--override-channels", "-c", "conda-forge", "--prefix")
+	conda := "micromamba"
+	if _, err := exec.LookPath(conda); err != nil {
+		conda = "conda"
+	}
+	weed := r.install(seaweedFSPackage, "bin/weed", conda, "create", "-q", "-y", "--override-channels", "-c", "conda-forge", "--prefix")
 	dir := r.TempDir()
 	config := filepath.Join(dir, "s3.json")
 	const identities = `{"identities": [{"name": "felix", "actions": ["Admin"], "credentials": [{"accessKey": %q, "secretKey": %q}]}]}`
