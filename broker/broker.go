@@ -129,6 +129,8 @@ type Broker struct {
 	backgroundTasks sync.WaitGroup         // goroutines that end when quit is closed
 	quit            chan struct{}
 
+	diskForTest atomic.Pointer[offload.Disk] // replaces the measurement of the disk's pressure
+
 	memoryBudget        int64
 	tenants             *quota.Table
 	drainDurationMillis atomic.Int64 // duration of Drain; 0 until it has finished

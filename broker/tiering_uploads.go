@@ -75,6 +75,9 @@ func (b *Broker) newDiskPressureGauge() func() int {
 }
 
 func (b *Broker) measureDiskPressure() int {
+	if disk := b.diskForTest.Load(); disk != nil {
+		return disk.Pressure()
+	}
 	usage, err := platform.StatDisk(b.dir.Path())
 	if err != nil {
 		return 0 // the lanes report a failed disk

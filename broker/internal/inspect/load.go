@@ -59,7 +59,7 @@ func durableLoad(s *shard.Shard) Load {
 	bytes := records.Bytes + changes.Bytes
 	return Load{
 		Stream: s.Stream().ID, Shard: s.Index(), DiskBytes: bytes, Writes: uint64(records.End + changes.End),
-		MeanWriteBytes: bytes / int64(max(records.RecordCount+changes.RecordCount, 1)),
+		MeanWriteBytes: (bytes + RemoteBytes(s)) / int64(max(records.RecordCount+changes.RecordCount, 1)),
 	}
 }
 

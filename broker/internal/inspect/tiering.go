@@ -47,6 +47,14 @@ func serveTiering(_ context.Context, s *shard.Shard, _ struct{}) (TieringProgres
 	return progress, nil
 }
 
+// RemoteBytes returns that field of LocalTiering. It costs next to nothing unless the stream is tiered.
+func RemoteBytes(s *shard.Shard) int64 {
+	if !s.Stream().Tiering().IsUsed() {
+		return 0
+	}
+	return LocalTiering(s).RemoteBytes
+}
+
 // LocalTiering is like Tiering for the local replica, and does not block. TieredBytes and RemoteBytes may be missing on
 // a follower, and during the first second of a leader.
 func LocalTiering(s *shard.Shard) (p TieringProgress) {

@@ -67,7 +67,7 @@ func (o *Offloader) flush(step flushStep) error {
 		return state.err
 	}
 	o.examine([]shard.TierWriter{step.writer}, false)
-	if state.hasTask {
+	if state.hasTask || state.isDropDelayed {
 		return errFlushIncomplete
 	}
 	return nil

@@ -97,8 +97,8 @@ type shardState struct {
 	// verifiedIn is the timeline in which the objects of all local copies are known to exist.
 	verifiedIn bucket.Timeline
 
-	pendingBytes, droppableBytes int64
-	isUnderPressure              bool
+	pendingBytes, droppableBytes   int64
+	isUnderPressure, isDropDelayed bool
 
 	// These fields describe a series of failures. Only the job that has failed waits for retryAt.
 	err                          error
@@ -231,14 +231,16 @@ func (o *Offloader) examine(writers []shard.TierWriter, isOffer bool) {
 // A drop asks a shard to drop its local copies below end.
 type drop struct {
 	*plan
+	state *shardState
 	end   record.Offset
 	bytes int64
 }
 
 func (o *Offloader) examineLane(plans []plan, isOffer bool) {
 	lane := o.survey(plans, isOffer)
-	timeline := o.config.Bucket.Record().Timeline
+	// In this order, the permission of a new timeline is never taken for that of the previous timeline.
 	mayDrop := o.config.Bucket.MayDropLocal() == nil
+	timeline := o.config.Bucket.Record().Timeline
 	var drops []drop
 	for i := range plans {
 		p := &plans[i]
@@ -253,7 +255,7 @@ func (o *Offloader) examineLane(plans []plan, isOffer bool) {
 		}
 		state.droppableBytes = max(p.log.WAL().ContentsOffCore(p.log.ID).Bytes-p.pendingBytes, 0)
 		if end := p.dropEnd(&lane); end > p.bounds.LiveStart {
-			drops = append(drops, drop{p, end, p.bytesBetween(p.bounds.LiveStart, end)})
+			drops = append(drops, drop{p, state, end, p.bytesBetween(p.bounds.LiveStart, end)})
 		}
 	}
 	for chunk := range slices.Chunk(drops, dropsPerTask) {
@@ -291,6 +293,7 @@ func (o *Offloader) survey(plans []plan, isOffer bool) laneSurvey {
 func (state *shardState) observe(p *plan, timeline bucket.Timeline) {
 	state.pendingBytes = p.pendingBytes
 	state.droppableBytes = 0
+	state.isDropDelayed = false
 	state.isUnderPressure = p.IsUrgent
 	if state.verifiedIn != timeline && p.directoryErr == nil && p.hasOnlyOwnCopies(timeline) {
 		state.verifiedIn = timeline
@@ -317,11 +320,12 @@ func (state *shardState) dueJob(p *plan, lane *laneSurvey, timeline bucket.Timel
 	return jobNone
 }
 
-// applyDrops runs on the loop of the shards. The next examination repeats a drop that fails.
+// applyDrops runs on the loop of the shards, while Run waits. The next examination repeats a drop that fails.
 func (o *Offloader) applyDrops(l *core.Loop, drops []drop) {
 	for _, d := range drops {
 		before := d.Shard.LiveStart()
-		after, _ := d.DropLocal(l, d.end)
+		after, err := d.DropLocal(l, d.end)
+		d.state.isDropDelayed = err != nil
 		if after > before {
 			share := float64(after-before) / float64(d.end-d.bounds.LiveStart)
 			o.droppedBytes.Add(uint64(share * float64(d.bytes)))

@@ -75,7 +75,8 @@ func isStateCleanup(a *shard.Append) bool {
 	if a.Commit == nil || len(a.Commit.Changes) == 0 || slices.ContainsFunc(a.Commit.Changes, isPut) {
 		return false
 	}
-	return inspect.StoredBytes(a.Shard)+int64(len(a.Records)) < a.Shard.KeyedStateBytesOffCore()
+	recordBytes := inspect.StoredBytes(a.Shard) + inspect.RemoteBytes(a.Shard)
+	return recordBytes+int64(len(a.Records)) < a.Shard.KeyedStateBytesOffCore()
 }
 
 // checkKeys returns an error if a's stream is compacted and a record would be stored without a key. It does not
