@@ -19,9 +19,8 @@ type rangeLocator struct {
 func (l *rangeLocator) retainedEnd(r wal.ShardRange, isFromRead bool) record.Offset {
 	for _, lane := range l.lanes {
 		start, _, known := lane.RangeOffCore(r.Shard)
-		// The object store replaces the corrupt local copy of a tiered record.
-		if bounds := history.ReadBounds(lane.Lane, r.Shard); isFromRead && !bounds.IsTiered {
-			start = bounds.Start
+		if isFromRead {
+			start = history.ReadBounds(lane.Lane, r.Shard).Start
 		}
 		switch {
 		case !known || start >= r.To:

@@ -13,6 +13,7 @@
 // Each host offers its shards once a second. The goroutine of Run owns their state, decides what is due (plan.go) and
 // drops local copies. It never waits for the store. Work that does is a task (task.go). A shard has one task at a time,
 // which uploads at most one object. Tenants take turns at a few slots, each of which holds one object in memory.
+// That memory is charged to the process as flow.MemoryCleaner.
 //
 // # Uploads
 //
@@ -29,6 +30,9 @@
 // on the highest pressure among the replicas. With every offer of a shard, it drops that share of the uploaded
 // local copies, whatever the stream's limits are. Equal shares of all shards end at about the same place in the lane, so
 // they free whole segments. Under high pressure, the shards with the most pending bytes also upload early.
+//
+// After an outage has filled the disk, the commits use the space that a lane keeps for maintenance, which is a few
+// megabytes. If that runs out before the lane has freed a segment, an operator must free some space.
 //
 // Uploads and drops pause while a backup, a repair or a move is copying the shard, unless there is pressure. The records
 // within the deduplication window of a shard with message IDs always stay on the disks.

@@ -74,6 +74,7 @@ type Offloader struct {
 	granted  chan *task // has space for the tasks of all slots
 	finished chan *task
 	flushes  chan flushStep
+	nextTick atomic.Pointer[chan struct{}] // is closed and replaced at every tick
 
 	status                         atomic.Pointer[Status]
 	uploadedObjects, uploadedBytes atomic.Uint64
@@ -117,6 +118,7 @@ func New(config Config) *Offloader {
 		flushes: make(chan flushStep),
 		offers:  make(map[*shard.Host][]shard.TierWriter), shards: make(map[*shard.Shard]*shardState),
 	}
+	o.nextTick.Store(new(make(chan struct{})))
 	for _, h := range config.Hosts {
 		h.Offloader.Store(new(shard.Offloader(o)))
 	}
@@ -151,6 +153,7 @@ func (o *Offloader) Run(ctx context.Context) {
 			o.publishStatus()
 		case <-tick:
 			tick = nil
+			close(*o.nextTick.Swap(new(make(chan struct{}))))
 			o.forgetShards()
 			o.examine(o.busyShards(), false)
 			o.publishStatus()
@@ -349,7 +352,8 @@ func (o *Offloader) schedule(state *shardState, j job, w shard.TierWriter, timel
 }
 
 func (o *Offloader) runTask(ctx context.Context, t *task) {
-	defer t.turn.Release()
+	t.endTurn = sync.OnceFunc(t.turn.Release)
+	defer t.endTurn()
 	t.err = o.perform(ctx, t)
 	select {
 	case o.finished <- t:
@@ -379,7 +383,9 @@ func (o *Offloader) finish(t *task) {
 	if t.isFullObject {
 		state.busyUntil = o.config.Elapsed() + busyTime
 	}
-	o.examine([]shard.TierWriter{state.writer}, false)
+	if !s.Log().WAL().DiskFullOffCore() { // otherwise the shards must share the commit group of their drops
+		o.examine([]shard.TierWriter{state.writer}, false)
+	}
 }
 
 // isInterruption reports whether a task has ended for an ordinary reason, after which the next offer repeats it.

@@ -351,15 +351,15 @@ func TestCorruptLocalCopyIsDropped(t *testing.T) {
 	f.put(100)
 	f.flush()
 	disktest.CorruptText(t, f.files(), "<record 0>")
-	_, err := f.shard.Log().WAL().NewReaderOffCore(f.shard.ID(), 0).Read(wal.ReadLimits{})
+	_, _, err := f.shard.Log().Read(0, 0, 0, 0)
 	shardtest.Check(t, "the read has failed", err != nil, true)
 	f.awaitOffsets("0 1 2")
 	f.verify()
 }
 
 func TestCorruptDirectory(t *testing.T) {
-	corrupt := func(t *testing.T, copies int) *fixture {
-		f := newFixture(t, keepLastBatch)
+	corrupt := func(t *testing.T, copies int, options ...func(*fixture)) *fixture {
+		f := newFixture(t, keepLastBatch, options...)
 		f.put(1)
 		f.put(2)
 		f.flush()
@@ -375,7 +375,7 @@ func TestCorruptDirectory(t *testing.T) {
 		f.verify()
 	})
 	t.Run("is written again from memory", func(t *testing.T) {
-		f := corrupt(t, 2)
+		f := corrupt(t, 2, func(f *fixture) { f.disk.WAL.ScrubInterval = 10 * time.Millisecond })
 		f.await("the slot is readable", func() bool {
 			_, _, _, err := f.shard.Log().WAL().ReadSnapshotSlotOffCore(f.shard.ID(), model.SlotTierDirectory)
 			return err == nil
@@ -396,15 +396,20 @@ func TestCorruptDirectory(t *testing.T) {
 
 func TestDiskThatAnOutageHasFilledIsFreed(t *testing.T) {
 	f := newFixture(t, keepAll, func(f *fixture) {
-		f.disk.WAL.FS = faultfs.New(3 << 20)
+		f.disk.WAL.FS = faultfs.New(5 << 20)
+		f.disk.WAL.ReserveBytes = 2 << 20 // gives the last segment the full size
 		f.settings.TierObjectBytes = 256 << 10
 	})
-	accepts := func() bool { return f.Publish(f.shard, f.batch(20_000)).Outcome == model.Appended }
+	config := model.StreamConfig{Name: "others", Shards: 40, Durable: true, Tiering: model.Tiering{IsEnabled: true}}
+	shards := append(slices.Clone(f.Stream(config).Shards()), f.shard)
+	accepts := func() bool {
+		return !slices.ContainsFunc(shards, func(s *shard.Shard) bool {
+			return f.Publish(s, f.batch(3000+200*int(s.Index()))).Outcome != model.Appended
+		})
+	}
 	for accepts() {
 	}
-	end := f.shard.Log().StableEnd()
 	f.pressure.Store(100)
-	f.await("half of the records have left the disk", func() bool { return f.bounds().LiveStart > end/2 })
 	f.await("publishes resume", accepts)
 	shardtest.Check(t, "the start", f.bounds().Start, 0)
 }

@@ -37,6 +37,7 @@ type task struct {
 	writer   shard.TierWriter
 	timeline bucket.Timeline
 	turn     fair.Ticket
+	endTurn  func() // may be called more than once
 
 	// These fields are the result.
 	err          error
@@ -66,7 +67,7 @@ func (o *Offloader) perform(ctx context.Context, t *task) error {
 		return p.directoryErr
 	case t.job == jobUpload:
 		t.isFullObject = p.pendingBytes >= p.objectBytes
-		return o.upload(ctx, &p)
+		return o.upload(ctx, t, &p)
 	case t.job == jobVerify:
 		return p.verify(ctx, tier.StoreLoader(ctx, o.config.Store), t.timeline)
 	case t.job == jobPrune:
@@ -76,10 +77,14 @@ func (o *Offloader) perform(ctx context.Context, t *task) error {
 }
 
 func (p *plan) commit(ctx context.Context, d *tier.Directory) error {
-	return p.CommitOffCore(ctx, d.Append(nil), d.Start(), d.End())
+	err := p.CommitOffCore(ctx, d.Append(nil), d.Start(), d.End())
+	if errors.Is(err, wal.ErrDiskFull) {
+		return fmt.Errorf("commit the tiered offsets below %d: %w; free some space or enlarge the disk", d.End(), err)
+	}
+	return err
 }
 
-func (o *Offloader) upload(ctx context.Context, p *plan) error {
+func (o *Offloader) upload(ctx context.Context, t *task, p *plan) error {
 	if p.from >= p.to {
 		return errNothingPending
 	}
@@ -87,6 +92,36 @@ func (o *Offloader) upload(ctx context.Context, p *plan) error {
 	if err != nil {
 		return err
 	}
+	ctx, cancel := context.WithTimeout(ctx, o.config.Settings.Grace/2)
+	defer cancel()
+	d, bytes, err := o.putObject(ctx, p, timeline)
+	if err != nil {
+		return err
+	}
+	// A full lane has little space left for commits, and each commit group takes whole blocks. The shards therefore
+	// commit together.
+	if p.log.WAL().DiskFullOffCore() {
+		t.endTurn()
+		select {
+		case <-*o.nextTick.Load():
+		case <-ctx.Done():
+		}
+	}
+	if current := o.config.Bucket.Record().Timeline; current != timeline {
+		return fmt.Errorf("the timeline has changed from %v to %v during an upload", timeline, current)
+	}
+	if err := p.commit(ctx, d); err != nil {
+		return err
+	}
+	o.uploadedObjects.Add(1)
+	o.uploadedBytes.Add(uint64(bytes))
+	return nil
+}
+
+// putObject stores the oldest pending records, and returns the directory that includes them, and their size.
+func (o *Offloader) putObject(
+	ctx context.Context, p *plan, timeline bucket.Timeline,
+) (d *tier.Directory, bytes int, err error) {
 	// The margin covers the last read and the index, so that the buffer is rarely copied.
 	bufferBytes := min(p.pendingBytes, o.config.Settings.TierObjectBytes)
 	bufferBytes += min(bufferBytes, 2*readBytes)
@@ -98,26 +133,15 @@ func (o *Offloader) upload(ctx context.Context, p *plan) error {
 	b.Grow(int(bufferBytes))
 	// The records before an error are uploaded, and the next task meets the error again.
 	if err := p.readPending(&b, int(o.config.Settings.TierObjectBytes)); b.Len() == 0 {
-		return err
+		return nil, 0, err
 	}
-	bytes := b.Len()
-
-	ctx, cancel := context.WithTimeout(ctx, o.config.Settings.Grace/2)
-	defer cancel()
+	bytes = b.Len()
 	w := tier.Writer{Store: o.config.Store, Timeline: timeline, Shard: p.log.ID, Random: o.config.Random}
-	d, err := w.Upload(ctx, p.directory.Drop(max(p.bounds.Start, p.log.FirstOffset())), &b)
+	d, err = w.Upload(ctx, p.directory.Drop(max(p.bounds.Start, p.log.FirstOffset())), &b)
 	if err != nil {
-		return storeError{err}
+		return nil, 0, storeError{err}
 	}
-	if current := o.config.Bucket.Record().Timeline; current != timeline {
-		return fmt.Errorf("the timeline has changed from %v to %v during an upload", timeline, current)
-	}
-	if err := p.commit(ctx, d); err != nil {
-		return err
-	}
-	o.uploadedObjects.Add(1)
-	o.uploadedBytes.Add(uint64(bytes))
-	return nil
+	return d, bytes, nil
 }
 
 // readPending adds pending records to b until it has maxBytes. Retention deletes whole objects, so it also stops when the
