@@ -99,22 +99,24 @@ func TestPowerFailureAtEveryStepKeepsAllRecords(t *testing.T) {
 
 func TestUploadsAreDueBySizeAndByAge(t *testing.T) {
 	f := newFixture(t, keepAll)
-	for i, want := range []string{"0 0 1", "0 0 2"} { // without and with a directory
+	for i, want := range []string{"0 0 1", "0 0 3"} { // without and with a directory
 		f.put(100)
 		f.await("the record is pending", func() bool { return f.offloader.Status().PendingBytes > 0 })
-		shardtest.Check(t, "uploads", f.store.Count(storetest.Put), i)
+		shardtest.Check(t, "uploads", f.store.Count(storetest.Put), 2*i)
 		f.Advance(2 * f.settings.TierUploadAfter)
 		f.awaitOffsets(want)
+		f.put(100) // the age counts from the last uploaded record
+		f.flush()
 	}
 	f.change(func(s *model.Settings) { s.Tiering.LocalMaxAge = 100 * time.Hour })
-	f.awaitOffsets("0 2 2")
+	f.awaitOffsets("0 3 4")
 	f.put(100)
 	f.Advance(101 * time.Hour)
-	f.awaitOffsets("0 3 3")
+	f.awaitOffsets("0 5 5")
 	f.put(100)
 	f.flush()
 	f.put(4 * objectBytes)
-	f.awaitOffsets("0 3 5")
+	f.awaitOffsets("0 5 7")
 	f.verify()
 }
 
