@@ -83,6 +83,19 @@ func TestOvertakenUploadsLeaveNoGapAndNoObject(t *testing.T) {
 		tl.fill(leader, 40) // enough objects for a page
 		tl.awaitOffloaded()
 
+		w.logf("failed uploads keep the local records, even on a filling disk")
+		uploadedEnd := tl.end()
+		w.store.diskPressure.Store(100)
+		leader.process.storeView.Inject(storetest.Fault{Ops: storetest.Put, Key: "/tier/", Effect: storetest.Fail})
+		tl.fill(leader, 2)
+		sleep(3 * time.Second)
+		if bounds := leader.process.shard(tl.name, 0).Log().HistoryBounds(); bounds.End != uploadedEnd {
+			w.t.Fatalf("the bounds are %+v, but the uploads have ended at %d", bounds, uploadedEnd)
+		}
+		leader.process.storeView.Clear()
+		tl.awaitOffloaded()
+		w.store.diskPressure.Store(0)
+
 		w.logf("a deposed leader finishes its upload")
 		resume := tl.hangUpload(leader)
 		reconnect := w.partition(func(from, to *machine) bool { return from == leader || to == leader })
