@@ -1,7 +1,6 @@
 package tiercache
 
 import (
-	"context"
 	"errors"
 	"sync"
 	"time"
@@ -26,22 +25,6 @@ type PendingError struct {
 }
 
 func (*PendingError) Error() string { return "the records are being read from the object store" }
-
-// Await repeats lookup while it returns a *PendingError, and blocks in between. It returns the error of lookup or ctx.
-func Await(ctx context.Context, lookup func() error) error {
-	for {
-		err := lookup()
-		pending, isPending := errors.AsType[*PendingError](err)
-		if !isPending {
-			return err
-		}
-		select {
-		case <-pending.Ready:
-		case <-ctx.Done():
-			return ctx.Err()
-		}
-	}
-}
 
 // unreadableNotice is how long Status reports an unreadable node that is not requested again.
 const unreadableNotice = 10 * time.Minute

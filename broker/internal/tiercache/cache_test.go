@@ -87,11 +87,15 @@ func (f *fixture) newShard(blocks, blocksPerObject, bytes int) *tier.Directory {
 }
 
 func (f *fixture) read(tenant string, d *tier.Directory, offset record.Offset) error {
-	return Await(f.Context(), func() error {
+	for {
 		block, err := f.cache.Block(tenant, d, offset, math.MaxUint64)
 		f.expect(err != nil || block.From == offset, "offset %d is in the wrong block", offset)
-		return err
-	})
+		pending, isPending := errors.AsType[*PendingError](err)
+		if !isPending {
+			return err
+		}
+		<-pending.Ready
+	}
 }
 
 // scan reads the offsets below end, each in two halves after a pause. It returns the blocks per second.
