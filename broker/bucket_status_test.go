@@ -37,7 +37,6 @@ func testBucketProblemsBeginAndEnd(t *testing.T) {
 		t.Helper()
 		memnet.Advance(d)
 		problems := b.Problems()
-		t.Logf("%v\n%+v", problems, b.monitor.BucketReport())
 		for _, code := range []health.Code{
 			health.BucketFailing, health.BucketNotOwned, health.BackupStale, health.ObjectCorrupt, health.TieringStalled,
 		} {

@@ -382,7 +382,7 @@ var allLimits = []configLimit{
 
 	{section: "Object storage",
 		Field: "ObjectStore.BackupInterval", Key: "backup_interval", Unit: "s", Min: 1, Max: 24 * 3600, HasSoftMin: true,
-		Description: "time between two restore points of the continuous backup",
+		Description: "time between the restore points of the continuous backup",
 		AtLimit:     "the next round of uploads starts"},
 	{Field: "ObjectStore.BackupRetention", Key: "backup_retention", Unit: "s", Min: 1, Max: 365 * 24 * 3600, HasSoftMin: true,
 		Description: "how far back a restore from the object store can go",
@@ -392,7 +392,7 @@ var allLimits = []configLimit{
 		AtLimit:     "an object that nothing refers to can be deleted"},
 	{Field: "ObjectStore.SweepInterval", Key: "object_store_sweep_interval",
 		Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
-		Description: "time between two searches for objects that can be deleted",
+		Description: "time between searches for objects that can be deleted",
 		AtLimit:     "the next search starts"},
 	{Field: "ObjectStore.TierObjectBytes", Key: "tier_object_bytes",
 		Unit: unitBytes, Min: 4 << 10, Max: 256 << 20, HasSoftMin: true,

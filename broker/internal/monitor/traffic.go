@@ -110,6 +110,7 @@ type sampledShard struct {
 	sample *groups.TrafficSample
 	stream *health.Stream
 
+	tieredBytes int64 // see health.Traffic
 	kafkaGroups []*health.KafkaGroup
 }
 
@@ -179,6 +180,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 		s.addDiskUsage(t, stream, samples, prevStoredBytes[stream.ID])
 		for j, shard := range shardsByStream[i] {
 			sampled := sampledShard{Shard: shard, sample: &samples[j], stream: &t.streams[i]}
+			sampled.tieredBytes = t.streams[i].Shards[j].TieredBytes
 			if shard.ServedLocally() {
 				sampled.kafkaGroups = kafkaGroups[kafkaPartition{stream.ID, shard.Index()}]
 			}
@@ -532,10 +534,7 @@ func (s *subscriberSample) forecastRetentionLoss(lagGrowth float64) {
 	if retention.MaxAge > 0 && (lagGrowth > 0.05 || overtaken) {
 		secondsByAge = (retention.MaxAge.Seconds() - float64(s.Lag)) / min(max(lagGrowth, 0.05), 1)
 	}
-	if s.shard.Stream().Tiering().IsUsed() {
-		contents.Bytes += inspect.LocalTiering(s.shard.Shard).RemoteBytes
-	}
-	recordBytes := float64(contents.Bytes) / float64(max(contents.RecordCount, 1))
+	recordBytes := float64(contents.Bytes+s.shard.tieredBytes) / float64(max(contents.RecordCount, 1))
 	unreadBytes := recordBytes * float64(s.LagRecords)
 	growthBytesPerSec := recordBytes * (s.PublishedRecordsPerSec - s.ReadRecordsPerSec)
 	if retention.MaxBytes > 0 && growthBytesPerSec > 0 {
