@@ -21,6 +21,24 @@ groups:
             description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: a cluster repairs itself from replicas; stop a standalone broker and run `felix wal verify DATA`. For details, run `felix explain disk-corrupt`.'
             runbook_url: docs/problems.md#disk-corrupt
             summary: 'A disk has failed or holds corrupt records: no other replica can serve the records'
+        - alert: FelixBucketFailing
+          expr: max by (job, namespace) (felix_problem{code="bucket-failing", severity="act-now"}) > 0
+          labels:
+            code: bucket-failing
+            severity: critical
+          annotations:
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: check the store, the network and the credentials with `felix bucket check`. For details, run `felix explain bucket-failing`.'
+            runbook_url: docs/problems.md#bucket-failing
+            summary: 'Requests to the object store fail: a disk is full within 1 h'
+        - alert: FelixBucketNotOwned
+          expr: max by (job, namespace) (felix_problem{code="bucket-not-owned", severity="act-now"}) > 0
+          labels:
+            code: bucket-not-owned
+            severity: critical
+          annotations:
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: follow the instructions of `felix bucket status`. For details, run `felix explain bucket-not-owned`.'
+            runbook_url: docs/problems.md#bucket-not-owned
+            summary: 'A broker cannot write to the bucket: the cause is neither a restore nor an upgrade, or a disk is full within 1 h'
         - alert: FelixDiskFull
           expr: max by (job, namespace) (felix_problem{code="disk-full", severity="act-now"}) > 0
           labels:
@@ -111,6 +129,24 @@ groups:
             description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: `felix stream set STREAM --retention AGE`. For details, run `felix explain retention-overrun`.'
             runbook_url: docs/problems.md#retention-overrun
             summary: 'Retention is about to delete unread records: records are being lost'
+        - alert: FelixObjectCorrupt
+          expr: max by (job, namespace) (felix_problem{code="object-corrupt", severity="act-now"}) > 0
+          labels:
+            code: object-corrupt
+            severity: critical
+          annotations:
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: recover the object, and remove any lifecycle rule that expires or archives objects. For details, run `felix explain object-corrupt`.'
+            runbook_url: docs/problems.md#object-corrupt
+            summary: 'An object in the bucket is missing or corrupt: the object belongs to a tiered stream'
+        - alert: FelixBackupStale
+          expr: max by (job, namespace) (felix_problem{code="backup-stale", severity="act-now"}) > 0
+          labels:
+            code: backup-stale
+            severity: critical
+          annotations:
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: run `felix bucket backup`, and fix the error that it reports. For details, run `felix explain backup-stale`.'
+            runbook_url: docs/problems.md#backup-stale
+            summary: 'The continuous backup is behind: it is 15 min behind'
         - alert: FelixSilent
           expr: |-
             group by (job, namespace) (up{job=~".*felix.*"} or last_over_time(felix_ready_state[1h]))
