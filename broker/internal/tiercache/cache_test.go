@@ -88,7 +88,10 @@ func (f *fixture) newShard(blocks, blocksPerObject, bytes int) *tier.Directory {
 
 func (f *fixture) read(tenant string, d *tier.Directory, offset record.Offset) error {
 	for {
-		block, err := f.cache.Block(tenant, d, offset, math.MaxUint64)
+		block, err := f.cache.Block(tenant, d, offset, 0) // as package logread waits for a block
+		if err == nil {
+			block, err = f.cache.Block(tenant, d, offset, math.MaxUint64)
+		}
 		f.expect(err != nil || block.From == offset, "offset %d is in the wrong block", offset)
 		pending, isPending := errors.AsType[*PendingError](err)
 		if !isPending {
