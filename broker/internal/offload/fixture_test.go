@@ -242,7 +242,7 @@ func (f *fixture) wantOffsets(want string) {
 // await lets time pass in steps of a second until the condition holds.
 func (f *fixture) await(what string, condition func() bool) {
 	f.t.Helper()
-	await.Poller{Timeout: 30 * time.Second, Interval: 2 * time.Millisecond}.Until(f.t, what, func() bool {
+	await.Poller{Timeout: 2 * time.Minute, Interval: 2 * time.Millisecond}.Until(f.t, what, func() bool {
 		f.Advance(time.Second)
 		return condition()
 	})

@@ -163,6 +163,7 @@ func TestRetentionByAgeReachesObjectsInPages(t *testing.T) {
 	f.owner.isSuperseded.Store(true)
 	for range 40 {
 		f.Advance(100 * time.Hour)
+		f.On(f.shard, func(*core.Loop) {}) // The pass in progress would give the record the previous time.
 		f.put(10)
 	}
 	f.owner.isSuperseded.Store(false)
@@ -401,6 +402,8 @@ func TestDiskThatAnOutageHasFilledIsFreed(t *testing.T) {
 		f.disk.WAL.FS = faultfs.New(5 << 20)
 		f.disk.WAL.ReserveBytes = 2 << 20 // gives the last segment the full size
 		f.settings.TierObjectBytes = 256 << 10
+		// Slow syncs would spread the commits over many ticks, each of which takes space.
+		f.store = storetest.Memory(t)
 	})
 	config := model.StreamConfig{Name: "others", Shards: 40, Durable: true, Tiering: model.Tiering{IsEnabled: true}}
 	shards := append(slices.Clone(f.Stream(config).Shards()), f.shard)
