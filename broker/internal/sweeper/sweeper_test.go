@@ -64,6 +64,7 @@ func TestOnlyUnreferencedObjectsAreDeleted(t *testing.T) {
 func testRandomHistory(t *testing.T, w *world, seed uint64) {
 	w.rng = rand.New(rand.NewPCG(seed, 0))
 	firstStream := uint64(1)
+	hasChanged := false // during the current sweep
 	quiet := w.beforeFetch
 	w.beforeFetch = func() error {
 		switch w.rng.IntN(6) {
@@ -71,6 +72,7 @@ func testRandomHistory(t *testing.T, w *world, seed uint64) {
 			return errInjected
 		case 1, 2:
 			w.changeRandomly(firstStream)
+			hasChanged = true
 		}
 		return nil
 	}
@@ -94,7 +96,11 @@ func testRandomHistory(t *testing.T, w *world, seed uint64) {
 			}
 			return nil
 		})
-		if err := w.Sweep(t.Context()); !errors.Is(err, errInjected) {
+		hasChanged = false
+		err := w.Sweep(t.Context())
+		// The order of parallel requests varies, so with any seed a change can spoil the last attempt for a directory.
+		wasOvertaken := hasChanged && errors.Is(err, errNoDirectory)
+		if !wasOvertaken && !errors.Is(err, errInjected) {
 			w.must(err)
 		}
 		w.checkPoints()
