@@ -180,6 +180,7 @@ func TestArchiverReplacesMissingAndCorruptObjects(t *testing.T) {
 		for i, test := range tests {
 			f.publishRange(c, i+1, i+2)
 			keys := slices.Collect(f.backUp().Keys())
+			memnet.Advance(0) // An archiver that is about to stop must not find and replace the object.
 			key := map[int]string{
 				manifest: f.archiver.Status().PointKey, catalogObject: keys[0], firstObject: keys[1], lastObject: keys[len(keys)-1],
 			}[test.object]
