@@ -108,7 +108,7 @@ broker/api:            broker/rbac broker/health
                        ~bucket
 ~txnshard:             core wal/record fanout ~model ~txn ~txnindex ~lane ~route ~shard ~catalog
 ~cleaner/cleanertest:  wal/record ~txn ~shard ~shard/shardtest ~cleaner ~txnshard
-~mover:                core/pace core wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
+~mover:                core/pace core wal/record wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/compat core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
                        broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover ~history

@@ -5,6 +5,7 @@ import (
 
 	"felix/broker/internal/history"
 	"felix/broker/internal/model"
+	"felix/broker/internal/mover"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -41,7 +42,7 @@ func (c *storedCopy) fitHistory(incomplete storedCopy) {
 		return history.IsSlot(slot) && (!isUsable || slot.Offset < record.Offset(copied))
 	})
 	if isUsable {
-		c.records.Start = offered.End
+		c.records.Start = mover.RecoveredStart(offered, c.intactEnd(max(c.records.Start, incomplete.records.End)))
 		c.records.End = c.end()
 		c.cleaned.End = max(c.cleaned.End, incomplete.cleaned.End)
 		return

@@ -8,31 +8,26 @@ import (
 	"felix/wal/record"
 )
 
-func TestRecoveryTakesTieredHistoryOnlyWithItsDirectory(t *testing.T) {
-	tiered := func(revision, liveStart, uploadedEnd record.Offset, missing ...wal.MissingRange) storedCopy {
-		slots := []wal.SnapshotSlot{
-			{Slot: model.SlotHistoryStart},
-			{Slot: model.SlotTierDirectory, Offset: revision},
-			{Slot: model.SlotHistoryEnd, Offset: uploadedEnd},
-		}
-		return storedCopy{Missing: missing, records: wal.SnapshotShard{Start: liveStart, End: 100, Slots: slots}}
-	}
-	directory := wal.MissingRange{From: 2, Slot: model.SlotTierDirectory}
-	for _, test := range []struct {
-		name               string
-		source, incomplete storedCopy
-		isTaken, isLost    bool
+func TestRecoveredCopyKeepsLocalCopiesOfTieredRecords(t *testing.T) {
+	const id, liveStart, uploadedEnd, end = 1, 10, 50, 60
+	gap := []wal.MissingRange{{Shard: id, From: 20, To: 30}}
+	for name, test := range map[string]struct {
+		directorySlot        uint8
+		missing              []wal.MissingRange
+		copiedEnd, wantStart record.Offset
 	}{
-		{"an empty copy", tiered(2, 40, 60), storedCopy{}, true, false},
-		{"an older copy", tiered(2, 40, 60), tiered(1, 10, 30), true, false},
-		{"a newer copy", tiered(2, 40, 60), tiered(3, 70, 90), false, false},
-		{"no directory", tiered(2, 40, 60, directory), storedCopy{}, false, true},
-		{"no directory, but the copy reaches the live log", tiered(2, 20, 60, directory), tiered(1, 10, 30), false, false},
+		"intact":              {model.SlotTierDirectory, nil, 0, liveStart},
+		"gap":                 {model.SlotTierDirectory, gap, 15, uploadedEnd},
+		"gap that was copied": {model.SlotTierDirectory, gap, 30, liveStart},
+		"compacted":           {model.SlotHistoryDirectory, nil, 0, uploadedEnd},
 	} {
-		test.source.fitHistory(test.incomplete)
-		_, isTaken := model.FindSlot(test.source.records, model.SlotTierDirectory)
-		if isTaken != test.isTaken || test.source.losesHistory != test.isLost {
-			t.Errorf("%s: the source is reduced to %+v", test.name, test.source)
+		c := storedCopy{ID: id, Missing: test.missing, records: wal.SnapshotShard{
+			ID: id, Start: liveStart, End: end,
+			Slots: []wal.SnapshotSlot{{Slot: test.directorySlot, Offset: 1}, {Slot: model.SlotHistoryEnd, Offset: uploadedEnd}},
+		}}
+		c.fitHistory(storedCopy{records: wal.SnapshotShard{End: test.copiedEnd}})
+		if c.records.Start != test.wantStart || c.records.End != end || c.losesHistory {
+			t.Errorf("%s: got %+v, want the offsets [%d, %d)", name, c, test.wantStart, end)
 		}
 	}
 }

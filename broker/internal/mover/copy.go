@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal"
+	"felix/wal/record"
 )
 
 // ErrCannotCopy is wrapped by the errors of a Copy that would recur in a retry.
@@ -373,7 +374,7 @@ func CompleteCopy(
 ) error {
 	if len(logs) == 0 {
 		stored, _ := s.Lane().Log().ShardSnapshotOffCore(s.ID())
-		first := max(s.Stream().FirstOffset(), history.BoundsOf(stored).End)
+		first := max(s.Stream().FirstOffset(), RecoveredStart(history.BoundsOf(stored), stored.End))
 		logs = []wal.SnapshotShard{{ID: s.ID(), Start: max(stored.Start, first), End: max(stored.End, first)}}
 	}
 	c := NewCopy(s, s.Lane(), s.Placement().Generation)
@@ -388,6 +389,15 @@ func CompleteCopy(
 		return err
 	}
 	return s.Move.LoadCopyOffCore()
+}
+
+// RecoveredStart returns where the live log of a recovered copy starts, if its records are intact up to intactEnd. A tiered
+// shard keeps its local copies if it can, because the state of producers and the message IDs are restored from them.
+func RecoveredStart(bounds history.Bounds, intactEnd record.Offset) record.Offset {
+	if bounds.IsTiered && intactEnd >= bounds.End {
+		return bounds.LiveStart
+	}
+	return bounds.End
 }
 
 // IsCompleteCopy reports whether a log has reached the last batch that its move has copied. A replica may still
