@@ -53,6 +53,7 @@ type Bucket struct {
 	location string
 	catalog  Catalog
 	listings atomic.Uint64
+	loss     lossMemory
 
 	mu        sync.Mutex
 	seen      observation
@@ -130,10 +131,11 @@ func (b *Bucket) Writable() (Timeline, error) {
 }
 
 // MayDropLocal returns nil if the local copies of uploaded records may be removed. An outage allows that, because it
-// loses no objects, and because the disk needs the space most at that time.
+// loses no objects, and because the disk needs the space most at that time. The exception is an outage that follows the
+// loss of the claim.
 func (b *Bucket) MayDropLocal() error {
 	s, _ := b.ownership()
-	if s.State == StateUnreachable && !b.Record().isNew() {
+	if s.State == StateUnreachable && !b.Record().isNew() && !b.loss.isLost.Load() {
 		return nil
 	}
 	return s.err()
@@ -185,6 +187,7 @@ func (b *Bucket) refresh(ctx context.Context) error {
 		}
 		if ctx.Err() == nil || err == nil {
 			b.observe(l, err)
+			b.rememberLoss()
 		}
 		return err
 	}

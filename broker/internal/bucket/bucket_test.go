@@ -281,3 +281,61 @@ func TestProbeTestsEveryOperation(t *testing.T) {
 		remove()
 	}
 }
+
+// A fakeMarker is a LossMarker whose first write fails.
+type fakeMarker struct{ isLost, hasFailed bool }
+
+func (m *fakeMarker) IsClaimLost() bool { return m.isLost }
+
+func (m *fakeMarker) SetClaimLost(isLost bool) error {
+	if !m.hasFailed {
+		m.hasFailed = true
+		return errors.New("the disk is full")
+	}
+	m.isLost = isLost
+	return nil
+}
+
+func TestRestartDuringAnOutageRemembersALostClaim(t *testing.T) {
+	for _, state := range []State{StateMissing, StateSuperseded} {
+		inBubble(t, func(t *testing.T, store *storetest.Store) {
+			b, marker := newOwner(t, store), new(fakeMarker)
+			b.AttachMarker(marker)
+			restartDuringOutage := func() {
+				defer store.Inject(storetest.Fault{Effect: storetest.Fail})()
+				b = newBroker(t, store, &fakeCatalog{record: b.Record()})
+				b.AttachMarker(marker)
+				b.wantError(b.Check(t.Context()), "injected")
+			}
+			if state == StateMissing {
+				b.wantError(store.Delete(t.Context(), b.Record().Timeline.ClaimKey()), "")
+			} else {
+				b.restoreTo(store).takeOver(true, "")
+			}
+			b.confirm(state)
+			b.confirm(state)
+			restartDuringOutage()
+			b.wantError(b.MayDropLocal(), "may not write")
+
+			b.takeOver(true, "")
+			restartDuringOutage()
+			b.wantError(b.MayDropLocal(), "")
+		})
+	}
+}
+
+func TestTakeOverRespectsTheIntervalOfTheOwner(t *testing.T) {
+	inBubble(t, func(t *testing.T, store *storetest.Store) {
+		const interval, outage, request = 10 * time.Minute, 5 * time.Hour, time.Second
+		owner := newOwner(t, store)
+		for _, gap := range []time.Duration{interval, interval, outage, interval, request} {
+			<-time.After(gap)
+			owner.writePoint()
+		}
+		b := owner.restoreTo(store)
+		<-time.After(interval)
+		b.takeOver(false, "quiet for 20m")
+		<-time.After(interval)
+		b.takeOver(false, "")
+	})
+}

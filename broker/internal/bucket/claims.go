@@ -19,6 +19,10 @@ const (
 	maxClaims = 10_000
 	// aliveIntervals is the number of backup intervals without a point after which an owner counts as stopped.
 	aliveIntervals = 4
+	// The owner may have a longer interval than the caller, so it must also have missed aliveGaps of its own points.
+	aliveGaps = 2
+	// recentPoints is the number of points from which the owner's interval is estimated.
+	recentPoints = 16
 )
 
 // ErrRejected is wrapped by the error of a take-over or a release that is unsafe or impossible.
@@ -97,11 +101,37 @@ func lastModified(ctx context.Context, store objstore.Store, prefix string) (las
 	return last, nil
 }
 
+// pointRhythm returns the store's time of the newest point of t, and the usual gap between its recent points. Each is zero
+// if there are too few points. The gap is a median, because requested backups and outages are exceptions.
+func pointRhythm(ctx context.Context, store objstore.Store, t Timeline) (last time.Time, gap time.Duration, err error) {
+	var gaps []time.Duration
+	for point, err := range store.List(ctx, t.PointsPrefix()) {
+		if err != nil {
+			return time.Time{}, 0, err
+		}
+		if !point.Modified.After(last) {
+			continue
+		}
+		if !last.IsZero() {
+			gaps = append(gaps, point.Modified.Sub(last))
+		}
+		if len(gaps) == recentPoints {
+			gaps = gaps[1:]
+		}
+		last = point.Modified
+	}
+	if len(gaps) == 0 {
+		return last, 0, nil
+	}
+	slices.Sort(gaps)
+	return last, gaps[len(gaps)/2], nil
+}
+
 // TakeOverOptions configures a take-over.
 type TakeOverOptions struct {
 	// Force skips all checks except for the test of access.
 	Force bool
-	// BackupInterval is the setting of the current owner. Zero means the default.
+	// BackupInterval is assumed for the current owner, unless its points show a longer interval. Zero means the default.
 	BackupInterval time.Duration
 }
 
@@ -156,7 +186,7 @@ func planTakeOver(ctx context.Context, store *objstore.Client, r Record, options
 
 // takeOverRisk returns the reason against a take-over with a remedy, or "" if the take-over is safe.
 func takeOverRisk(
-	ctx context.Context, store *objstore.Client, r Record, claims []Timeline, storeNow time.Time, quiet time.Duration,
+	ctx context.Context, store *objstore.Client, r Record, claims []Timeline, storeNow time.Time, minQuiet time.Duration,
 ) (string, error) {
 	if r.isElsewhere(store.Location().String()) {
 		return fmt.Sprintf("the cluster uses %s, and would lose the objects that have not been copied from there; "+
@@ -164,7 +194,8 @@ func takeOverRisk(
 	}
 	r = r.Restored()
 	for _, t := range slices.Backward(claims) {
-		lastWrite, err := lastModified(ctx, store, t.PointsPrefix())
+		lastWrite, gap, err := pointRhythm(ctx, store, t)
+		quiet := max(minQuiet, aliveGaps*gap.Round(time.Second))
 		if err == nil && lastWrite.IsZero() {
 			lastWrite, err = lastModified(ctx, store, t.Prefix()) // the first base may be in progress
 		}

@@ -39,7 +39,8 @@
 // A copy of a data directory has the original's timeline, and must never run with the same URL.
 //
 // An outage leaves the last result of a confirmation in place. A missing claim or another URL than the catalog's is no
-// outage: uploaded records may be gone, so the broker keeps their local copies. State lists all cases.
+// outage: uploaded records may be gone, so the broker keeps their local copies. State lists all cases. A LossMarker
+// preserves that knowledge across a restart.
 //
 // # Continuous backup
 //
