@@ -23,6 +23,7 @@
 //	remove.go           the gradual removal of large files
 //	durable_end.go      the END file
 //	compact*.go         compaction and purging; reserve.go keeps disk space for them
+//	headroom.go         segments for the maintenance of a full lane
 //	pin*.go             snapshots whose data stays readable, for the continuous backup
 //	scrub*.go           the background verification of all segments
 //	format.go           the on-disk format, with batch.go and checkpoint.go
@@ -410,6 +411,14 @@
 // segment also has a reserve for SetStart and Delete, of which a replica keeps one block to record
 // that they are committed. On a file system without
 // preallocation, a full disk can still fail a write, which stops the lane.
+//
+// # Headroom
+//
+// The last segment of a full lane is enough for trims, but not for a caller that must write much before it may trim, or
+// that must wait while other maintenance continues. After [Lane.SetHeadroomOffCore], segments for records therefore leave
+// at least twice Options.ReserveBytes free. When any other write gets ErrDiskFull, the lane rolls to a small segment from
+// that space, so that a retry succeeds. It still rejects records. The previous segment holds mostly padding and replaced
+// values, so compaction returns its space to the headroom.
 //
 // # Decisions
 //

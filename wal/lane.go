@@ -59,6 +59,8 @@ type Lane struct {
 	neededSegmentBytes     atomic.Int64 // space needed by a batch that waits for a larger segment
 	diskFull               atomic.Bool
 	minRejectedBytes       atomic.Int64 // smallest size for which no segment could be allocated, or 0
+	keepsHeadroom          atomic.Bool
+	rejectedWrite          atomic.Pointer[rejectedWrite] // see requestHeadroom
 
 	// checkpointEpoch is the newest segment that starts with a checkpoint. checkpointBytes is the space
 	// that the next segment keeps for its checkpoint.
@@ -400,12 +402,13 @@ func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
 	}
 	// If there is no next segment, its control reserve does not exist either.
 	next, full := l.nextSegmentFreeBytes.Load(), l.diskFull.Load()
-	mayUseActive := priority != priorityRecords || !full
-	if cost <= 0 || mayUseActive && total <= l.activeSegmentFreeBytes.Load()+extra || next > 0 && total <= next+extra {
+	isAllowed := priority != priorityRecords || !full
+	if cost <= 0 || isAllowed && (total <= l.activeSegmentFreeBytes.Load()+extra || next > 0 && total <= next+extra) {
 		return nil
 	}
 	l.reservedBytes.Add(-cost)
 	if minBytes := l.minRejectedBytes.Load(); full || minBytes > 0 && cost >= minBytes {
+		l.requestHeadroom(cost, priority)
 		return ErrDiskFull
 	}
 	ordinary := l.opts.SegmentBytes - segmentDataStart - 2*blockSize - l.controlReserveBytes() - l.checkpointBytes.Load()

@@ -261,9 +261,14 @@ func (k *segmentManager) maintainSegments() time.Duration {
 			retryAfter(managerRetryInterval)
 		} else {
 			l.diskFull.Store(false)
+			l.rejectedWrite.Store(nil)
 			k.logFailureOnce("next", nil)
 			k.setNextSegment(s)
 		}
+	}
+	if l.diskFull.Load() {
+		k.logFailureOnce("headroom", k.rollIntoHeadroom())
+		retryAfter(managerRetryInterval)
 	}
 	if l.neededSegmentBytes.Load() > 0 {
 		retryAfter(replaceRetryInterval)
@@ -379,15 +384,21 @@ func (k *segmentManager) grownSegmentBytes() int64 {
 // single batch needs more, and never uses the disk reserve.
 func (k *segmentManager) createSegment() (*segment, error) {
 	l := k.lane
-	minBytes := max(64<<10, k.segmentSizeFor(minSegmentCapacity))
+	minBytes := k.minSegmentBytes()
 	// With very many shards, the checkpoint must not take most of each segment.
 	size := max(k.grownSegmentBytes(), alignToBlock(2*l.checkpointBytes.Load()))
 	if want := l.neededSegmentBytes.Load(); want > 0 {
 		minBytes = k.segmentSizeFor(want)
 		size = max(size, minBytes)
 	}
+	return k.createSegmentWithin(minBytes, size, k.marginBytes(priorityRecords))
+}
+
+// createSegmentWithin is like createSegment for a segment of minBytes to maxBytes that leaves marginBytes free.
+func (k *segmentManager) createSegmentWithin(minBytes, maxBytes, marginBytes int64) (*segment, error) {
+	l := k.lane
 	h := segmentHeader{version: formatVersion, lane: l.opts.Lane, epoch: k.lastEpoch + 1, salt: l.opts.Rand(),
-		size: size, createdMicros: l.now().UnixMicro(), logID: k.logID}
+		size: maxBytes, createdMicros: l.now().UnixMicro(), logID: k.logID}
 	name := segmentName(h.epoch)
 	f, temp := k.openSpare(&h)
 	if f == nil {
@@ -395,10 +406,10 @@ func (k *segmentManager) createSegment() (*segment, error) {
 		if err != nil {
 			return nil, fmt.Errorf("get free space of %s: %w", l.dir, err)
 		}
-		h.size = max(min(size, free/8&^(blockSize-1)), minBytes)
-		if free < h.size+k.minFreeDiskBytes {
+		h.size = max(min(maxBytes, free/8&^(blockSize-1)), minBytes)
+		if free < h.size+marginBytes {
 			return nil, fmt.Errorf("%w: %s has %d bytes free, but needs %d for a segment and %d in reserve; "+
-				"free some space or lower retention", ErrDiskFull, l.dir, free, h.size, k.minFreeDiskBytes)
+				"free some space or lower retention", ErrDiskFull, l.dir, free, h.size, marginBytes)
 		}
 		temp = l.dir + "/" + fmt.Sprintf("%016x%s", h.epoch, tempSuffix)
 		f, err = k.allocateFile(temp, h.size)
@@ -445,6 +456,11 @@ const minFooterBytes = 2 * blockSize
 // segment too small for any batch would be created and retired in an endless loop.
 const minSegmentCapacity = 4 * blockSize
 
+// minSegmentBytes returns the size of the smallest segment.
+func (k *segmentManager) minSegmentBytes() int64 {
+	return max(64<<10, k.segmentSizeFor(minSegmentCapacity))
+}
+
 // segmentSizeFor returns the size of the smallest segment that can hold a batch of cost bytes.
 func (k *segmentManager) segmentSizeFor(cost int64) int64 {
 	l := k.lane
@@ -464,7 +480,7 @@ func (k *segmentManager) recheckFreeSpace() bool {
 	}
 	k.mu.Unlock()
 	const margin = 64 << 10 // file system overhead beyond the data blocks
-	if err != nil || free < k.segmentSizeFor(l.minRejectedBytes.Load())+k.minFreeDiskBytes+margin {
+	if err != nil || free < k.segmentSizeFor(l.minRejectedBytes.Load())+k.marginBytes(priorityRecords)+margin {
 		return false
 	}
 	l.minRejectedBytes.Store(0)

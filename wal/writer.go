@@ -462,6 +462,7 @@ func (w *writer) writeJobBatches(j *writeJob) error {
 	}
 	if !w.tryReserveActiveSpace(cost, controlBytes) {
 		if err := w.rollEarly(cost); err != nil {
+			w.lane.requestHeadroom(cost, priorityControl)
 			return err
 		}
 		if !w.tryReserveActiveSpace(cost, controlBytes) {

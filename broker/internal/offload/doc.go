@@ -31,8 +31,8 @@
 // local copies, whatever the stream's limits are. Equal shares of all shards end at about the same place in the lane, so
 // they free whole segments. Under high pressure, the shards with the most pending bytes also upload early.
 //
-// After an outage has filled the disk, the commits use the space that a lane keeps for maintenance, which is a few
-// megabytes. If that runs out before the lane has freed a segment, an operator must free some space.
+// After an outage has filled the disk, a drop needs a commit first, but consumer groups may have used up the lane's last
+// segment. A broker with tiered streams must therefore call shard.Host.SetHeadroomOffCore, also as a follower.
 //
 // Uploads and drops pause while a backup, a repair or a move is copying the shard, unless there is pressure. The records
 // within the deduplication window of a shard with message IDs always stay on the disks.

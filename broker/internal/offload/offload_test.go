@@ -14,6 +14,7 @@ import (
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/cleaner/cleanertest"
 	"felix/broker/internal/inspect"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
 	"felix/broker/internal/mover/movetest"
@@ -398,25 +399,59 @@ func TestCorruptDirectory(t *testing.T) {
 }
 
 func TestDiskThatAnOutageHasFilledIsFreed(t *testing.T) {
-	f := newFixture(t, keepAll, func(f *fixture) {
-		f.disk.WAL.FS = faultfs.New(5 << 20)
-		f.disk.WAL.ReserveBytes = 2 << 20 // gives the last segment the full size
-		f.settings.TierObjectBytes = 256 << 10
-		// Slow syncs would spread the commits over many ticks, each of which takes space.
-		f.store = storetest.Memory(t)
-	})
-	config := model.StreamConfig{Name: "others", Shards: 40, Durable: true, Tiering: model.Tiering{IsEnabled: true}}
-	shards := append(slices.Clone(f.Stream(config).Shards()), f.shard)
-	accepts := func() bool {
-		return !slices.ContainsFunc(shards, func(s *shard.Shard) bool {
-			return f.Publish(s, f.batch(3000+200*int(s.Index()))).Outcome != model.Appended
+	for name, test := range map[string]struct {
+		shards                  uint32
+		diskBytes, reserveBytes int64
+		isLastSegmentUsedUp     bool
+	}{
+		"with a last segment of the full size": {41, 5 << 20, 1 << 20, false},
+		"with a small last segment":            {61, 3 << 20, 0, false},
+		"after other maintenance":              {21, 3 << 20, 512 << 10, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newFixture(t, keepAll, func(f *fixture) {
+				f.disk.WAL.FS = faultfs.New(test.diskBytes)
+				f.disk.WAL.ReserveBytes = test.reserveBytes
+				if test.isLastSegmentUsedUp {
+					f.disk.WAL.CompactionDelay = time.Hour // after a long outage, no padding is left to remove
+				}
+				f.settings.TierObjectBytes = 256 << 10
+				f.store = storetest.Memory(t)
+			})
+			for _, h := range f.Hosts {
+				h.SetHeadroomOffCore(true)
+			}
+			tiering := model.Tiering{IsEnabled: true}
+			config := model.StreamConfig{Name: "others", Shards: test.shards - 1, Durable: true, Tiering: tiering}
+			shards := append(slices.Clone(f.Stream(config).Shards()), f.shard)
+			accepts := func() bool {
+				return !slices.ContainsFunc(shards, func(s *shard.Shard) bool {
+					return f.Publish(s, f.batch(3000+200*int(s.Index()))).Outcome != model.Appended
+				})
+			}
+			for accepts() {
+			}
+			if test.isLastSegmentUsedUp {
+				f.useUpLastSegment(shards[0])
+				f.useUpLastSegment(shards[1])
+			}
+			f.pressure.Store(100)
+			f.await("publishes resume", func() bool { return f.offloader.Status().DroppedBytes > 0 && accepts() })
+			shardtest.Check(t, "the start", f.bounds().Start, 0)
 		})
 	}
-	for accepts() {
+}
+
+// useUpLastSegment writes to the lane of s with the priority of a consumer group, until a write is rejected.
+func (f *fixture) useUpLastSegment(s *shard.Shard) {
+	ln := shard.FindLane(f.Hosts, s.LaneID())
+	step := func(_ *core.Loop, w *lane.Write) error { return w.SetSlot(s.ID(), model.SlotHistoryStart, 0) }
+	var err error
+	for err == nil {
+		f.Publish(s, f.batch(3000)) // the lane may not be full yet
+		err = ln.WriteOffCore(f.t.Context(), step, nil)
 	}
-	f.pressure.Store(100)
-	f.await("publishes resume", accepts)
-	shardtest.Check(t, "the start", f.bounds().Start, 0)
+	shardtest.Check(f.t, "the disk is full", errors.Is(err, wal.ErrDiskFull), true)
 }
 
 func TestPressure(t *testing.T) {
