@@ -174,7 +174,7 @@ func checkObjectCorrupt(c *ruleEvaluation) {
 			Description:      "an object of a tiered stream is missing or corrupt",
 			Evidence:         evidence,
 			Impact:           "Reads of its records fail once they have left the disks, and consumer groups stop there.",
-			Advice:           "Recover the object from the store's version history, or trim the stream beyond its records.",
+			Advice:           "Recover the object from the store's version history. Trim only records that can no longer be read.",
 			SuggestedCommand: "felix explain " + string(ObjectCorrupt),
 		})
 	}

@@ -40,15 +40,17 @@
 // # Invariants
 //
 //  1. A local copy is dropped only below the committed Bounds.End, and only while Bucket.MayDropLocal allows it.
-//  2. A local copy of an earlier timeline's object is dropped only after that object has been found in the store.
+//  2. A local copy is dropped only if its object has just been uploaded or found (verify.go). The exception is pressure
+//     during an outage, for objects that this timeline has uploaded or once found. It does not apply to a shard in
+//     which this leader has found an object to be lost.
 //  3. The commit of an object begins within half of Settings.Grace after its upload began.
 //  4. Readers are never told that a record was trimmed because of this package.
 //
 // # Failures
 //
-// A failed task is repeated after a pause, and Status reports its error. If the directory is unreadable, or an object of
-// an earlier timeline is missing, the shard keeps its local copies. It uploads them again once they are all that it
-// retains, which an operator can bring about with a trim.
+// A failed task is repeated after a pause, and Status reports its error. A lost object of this timeline whose records
+// are all local is replaced under a new key. After any other loss, or if the directory is unreadable, the shard keeps its
+// local copies. It uploads them again once they are all that it retains, which an operator can bring about with a trim.
 //
 // A standalone broker writes a directory that the scrubber has found corrupt again from memory, and drops corrupt local
 // copies. Pending records that are corrupt beyond repair are recorded as lost, and reading them stays an error.

@@ -84,8 +84,9 @@ type Offloader struct {
 	offers map[*shard.Host][]shard.TierWriter
 
 	// The goroutine of Run owns the remaining fields.
-	shards  map[*shard.Shard]*shardState
-	logRate flow.TokenBucket
+	shards        map[*shard.Shard]*shardState
+	logRate       flow.TokenBucket
+	storeWorkedAt time.Duration // when a task last uploaded or found an object
 }
 
 // A shardState holds an Offloader's knowledge of a shard. Times are readings of Config.Elapsed.
@@ -95,8 +96,12 @@ type shardState struct {
 	hasTask              bool
 	lastJob              job
 	flushEnd             record.Offset // the records below it are due at once
-	// verifiedIn is the timeline in which the objects of all local copies are known to exist.
-	verifiedIn bucket.Timeline
+	// verifiedIn is the timeline in which the objects of all local copies were uploaded or found, at any time.
+	verifiedIn    bucket.Timeline
+	proof         proof
+	hasLostObject bool
+	check         check         // the next check; its span is empty unless a drop waits for it
+	idleAt        time.Duration // when the shard last had neither a task nor a failure
 
 	pendingBytes, droppableBytes   int64
 	isUnderPressure, isDropDelayed bool
@@ -244,20 +249,31 @@ func (o *Offloader) examineLane(plans []plan, isOffer bool) {
 	// In this order, the permission of a new timeline is never taken for that of the previous timeline.
 	mayDrop := o.config.Bucket.MayDropLocal() == nil
 	timeline := o.config.Bucket.Record().Timeline
+	now := o.config.Elapsed()
 	var drops []drop
 	for i := range plans {
 		p := &plans[i]
 		p.IsUrgent = lane.pressure > 0
 		state := o.shards[p.Shard]
-		state.observe(p, timeline)
+		state.observe(p, timeline, now)
+		canDrop := mayDrop && p.hasLocalCopies() && p.directoryErr == nil && state.verifiedIn == timeline
+		var end record.Offset
+		if canDrop {
+			end = p.dropEnd(&lane)
+		}
+		proven := state.proof.provenEnd(p.bounds.LiveStart, timeline, now)
+		state.check = check{span: span{proven, end}, isFull: state.verifiedIn != timeline, mayRepair: state.hasLostObject}
 		if !state.hasTask {
 			o.schedule(state, state.dueJob(p, &lane, timeline), p.TierWriter, timeline)
 		}
-		if !mayDrop || !p.hasLocalCopies() || p.directoryErr != nil || state.verifiedIn != timeline {
+		if !canDrop {
 			continue
 		}
 		state.droppableBytes = max(p.log.WAL().ContentsOffCore(p.log.ID).Bytes-p.pendingBytes, 0)
-		if end := p.dropEnd(&lane); end > p.bounds.LiveStart {
+		if isOutage := now-max(state.idleAt, o.storeWorkedAt) > outageAfter; !isOutage || !p.IsUrgent {
+			end = min(end, proven)
+		}
+		if end > p.bounds.LiveStart {
 			drops = append(drops, drop{p, state, end, p.bytesBetween(p.bounds.LiveStart, end)})
 		}
 	}
@@ -293,12 +309,18 @@ func (o *Offloader) survey(plans []plan, isOffer bool) laneSurvey {
 }
 
 // observe updates the state from a new plan.
-func (state *shardState) observe(p *plan, timeline bucket.Timeline) {
+func (state *shardState) observe(p *plan, timeline bucket.Timeline, now time.Duration) {
 	state.pendingBytes = p.pendingBytes
 	state.droppableBytes = 0
 	state.isDropDelayed = false
 	state.isUnderPressure = p.IsUrgent
-	if state.verifiedIn != timeline && p.directoryErr == nil && p.hasOnlyOwnCopies(timeline) {
+	if !state.hasTask && state.err == nil {
+		state.idleAt = now
+	}
+	if p.bounds.LiveStart >= p.bounds.End {
+		state.hasLostObject = false
+	}
+	if state.verifiedIn != timeline && !state.hasLostObject && p.directoryErr == nil && p.hasOnlyOwnCopies(timeline) {
 		state.verifiedIn = timeline
 	}
 }
@@ -308,7 +330,7 @@ func (state *shardState) dueJob(p *plan, lane *laneSurvey, timeline bucket.Timel
 	switch {
 	case p.directoryErr != nil, p.directory.End() > p.bounds.End:
 		return jobRewrite
-	case p.hasLocalCopies() && state.verifiedIn != timeline:
+	case p.hasLocalCopies() && state.verifiedIn != timeline, state.check.from < state.check.to:
 		return jobVerify
 	case p.directory.NeedsPrune(p.bounds.Start) && state.lastJob != jobPrune && state.err == nil:
 		// Prunes and uploads alternate, so that neither starves the other.
@@ -346,7 +368,7 @@ func (o *Offloader) schedule(state *shardState, j job, w shard.TierWriter, timel
 		return
 	}
 	state.hasTask = true
-	t := &task{job: j, writer: w, timeline: timeline}
+	t := &task{job: j, writer: w, timeline: timeline, check: state.check}
 	t.turn.OnGranted = func() { o.granted <- t }
 	o.turns.Enqueue(fair.Owner{Name: w.Shard.Tenant().Name}, &t.turn)
 }
@@ -377,8 +399,9 @@ func (o *Offloader) finish(t *task) {
 		return
 	}
 	state.err = nil
-	if t.job == jobVerify {
-		state.verifiedIn = t.timeline
+	state.learn(t, o.config.Elapsed())
+	if t.found != (span{}) {
+		o.storeWorkedAt = o.config.Elapsed()
 	}
 	if t.isFullObject {
 		state.busyUntil = o.config.Elapsed() + busyTime

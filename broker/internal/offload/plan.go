@@ -34,8 +34,9 @@ type plan struct {
 	directoryErr error
 
 	// The records in [from, to) can be uploaded, and have about pendingBytes.
-	from, to     record.Offset
-	pendingBytes int64
+	from, to      record.Offset
+	pendingBytes  int64
+	isReplacement bool // [from, to) are the offsets of a lost object
 	// An upload is due at this size or age.
 	objectBytes int64
 	uploadAfter time.Duration

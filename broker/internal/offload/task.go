@@ -26,7 +26,7 @@ type job uint8
 const (
 	jobNone    job = iota
 	jobUpload      // uploads and commits one object
-	jobVerify      // looks for the objects of earlier timelines that have local copies
+	jobVerify      // looks for the objects of local copies, and replaces one that is lost
 	jobRewrite     // commits the directory again, after an interrupted commit or corruption
 	jobPrune       // removes the trimmed entries from the directory, and unfolds its first page
 )
@@ -39,7 +39,11 @@ type task struct {
 	turn     fair.Ticket
 	endTurn  func() // may be called more than once
 
+	check check // of jobVerify
+
 	// These fields are the result.
+	found        span    // the offsets whose objects were uploaded or read
+	verdict      verdict // of jobVerify
 	err          error
 	isFullObject bool
 }
@@ -69,7 +73,7 @@ func (o *Offloader) perform(ctx context.Context, t *task) error {
 		t.isFullObject = p.pendingBytes >= p.objectBytes
 		return o.upload(ctx, t, &p)
 	case t.job == jobVerify:
-		return p.verify(ctx, tier.StoreLoader(ctx, o.config.Store), t.timeline)
+		return o.verify(ctx, t, &p)
 	case t.job == jobPrune:
 		return p.prune(ctx, tier.StoreLoader(ctx, o.config.Store))
 	}
@@ -113,6 +117,9 @@ func (o *Offloader) upload(ctx context.Context, t *task, p *plan) error {
 	if err := p.commit(ctx, d); err != nil {
 		return err
 	}
+	if t.job == jobUpload {
+		t.found = span{p.from, d.End()}
+	}
 	o.uploadedObjects.Add(1)
 	o.uploadedBytes.Add(uint64(bytes))
 	return nil
@@ -131,13 +138,17 @@ func (o *Offloader) putObject(
 
 	var b tier.Builder
 	b.Grow(int(bufferBytes))
+	w := tier.Writer{Store: o.config.Store, Timeline: timeline, Shard: p.log.ID, Random: o.config.Random}
+	store, maxBytes := w.Upload, int(o.config.Settings.TierObjectBytes)
+	if p.isReplacement {
+		store, maxBytes = w.Replace, math.MaxInt
+	}
 	// The records before an error are uploaded, and the next task meets the error again.
-	if err := p.readPending(&b, int(o.config.Settings.TierObjectBytes)); b.Len() == 0 {
+	if err := p.readPending(&b, maxBytes); b.Len() == 0 || err != nil && p.isReplacement {
 		return nil, 0, err
 	}
 	bytes = b.Len()
-	w := tier.Writer{Store: o.config.Store, Timeline: timeline, Shard: p.log.ID, Random: o.config.Random}
-	d, err = w.Upload(ctx, p.directory.Drop(max(p.bounds.Start, p.log.FirstOffset())), &b)
+	d, err = store(ctx, p.directory.Drop(max(p.bounds.Start, p.log.FirstOffset())), &b)
 	if err != nil {
 		return nil, 0, storeError{err}
 	}
@@ -148,7 +159,7 @@ func (o *Offloader) putObject(
 // records span a sixteenth of their maximum age.
 func (p *plan) readPending(b *tier.Builder, maxBytes int) error {
 	var maxSpanMicros, firstMicros int64 = math.MaxInt64, 0
-	if maxAge := p.Shard.Retention().MaxAge; maxAge > 0 {
+	if maxAge := p.Shard.Retention().MaxAge; maxAge > 0 && !p.isReplacement {
 		maxSpanMicros = max(maxAge/16, p.uploadAfter).Microseconds()
 	}
 	reader := p.log.WAL().BorrowReaderOffCore(p.log.ID, p.from)
@@ -189,21 +200,6 @@ func (p *plan) addIfLost(b *tier.Builder, from record.Offset, err error) error {
 		return b.AddLost(from, min(corrupt.To, p.to))
 	}
 	return err
-}
-
-// verify reads the index of each object that has a local copy and does not belong to the given timeline.
-func (p *plan) verify(ctx context.Context, load tier.Loader, timeline bucket.Timeline) error {
-	err := p.directory.Walk(load, p.bounds.LiveStart, func(e tier.Entry) (err error) {
-		if e.Level == tier.LevelObject && !belongsTo(e, timeline) {
-			_, err = load(e)
-		}
-		return err
-	})
-	if !tier.IsPermanent(err) {
-		return err
-	}
-	return p.startOver(ctx, fmt.Errorf("%w; the records from offset %d on are still on the disks, and are uploaded "+
-		"again after a trim of the shard to that offset", err, p.bounds.LiveStart))
 }
 
 // startOver abandons an unusable history if the live log has all of its records. Otherwise it returns cause.

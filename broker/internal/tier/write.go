@@ -184,6 +184,43 @@ func (w Writer) Upload(ctx context.Context, d *Directory, b *Builder) (*Director
 	return w.extend(ctx, d, object)
 }
 
+// Replace is like Upload, but the new object takes the place of the object with the same offsets. The pages above it
+// are stored again under new keys.
+func (w Writer) Replace(ctx context.Context, d *Directory, b *Builder) (*Directory, error) {
+	uploaded, err := w.Upload(ctx, new(Directory), b)
+	if err != nil || len(uploaded.Entries) == 0 {
+		return d, err
+	}
+	entries, err := w.replaceIn(ctx, d.Entries, uploaded.Entries[0])
+	if err != nil {
+		return nil, err
+	}
+	return &Directory{entries}, nil
+}
+
+// replaceIn returns a copy of entries that leads to object.
+func (w Writer) replaceIn(ctx context.Context, entries []Entry, object Entry) ([]Entry, error) {
+	entries = slices.Clone(entries)
+	rest := EntriesFrom(entries, object.From)
+	if len(rest) == 0 || rest[0].Level == LevelObject && (rest[0].From != object.From || rest[0].To != object.To) {
+		return nil, fmt.Errorf("replace offsets %d to %d: no object has exactly these offsets", object.From, object.To-1)
+	}
+	if rest[0].Level == LevelObject {
+		rest[0] = object
+		return entries, nil
+	}
+	children, err := StoreLoader(ctx, w.Store)(rest[0])
+	if err != nil {
+		return nil, err
+	}
+	children, err = w.replaceIn(ctx, children, object)
+	if err != nil {
+		return nil, err
+	}
+	rest[0], err = w.put(ctx, w.newKey(), nil, children)
+	return entries, err
+}
+
 // extend returns d with another entry at its end, and uploads the pages that are then due.
 func (w Writer) extend(ctx context.Context, d *Directory, e Entry) (*Directory, error) {
 	entries := slices.Concat(d.Entries, []Entry{e})
