@@ -196,6 +196,9 @@ func (b *Bucket) refresh(ctx context.Context) error {
 func (b *Bucket) list(ctx context.Context) (*listing, error) {
 	l := &listing{sequence: b.listings.Add(1), record: b.Record(), sentAt: b.cfg.Elapsed()}
 	claims, err := Claims(ctx, b.cfg.Store)
+	if err == nil && len(claims) == 0 && l.record.isNew() {
+		claims, err = WithUnclaimed(ctx, b.cfg.Store, nil) // a prefix with data is not free
+	}
 	l.claims = claims
 	l.bucketIsAbsent = errors.Is(err, objstore.ErrNotFound)
 	if err != nil && !l.bucketIsAbsent {

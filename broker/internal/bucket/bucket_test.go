@@ -339,3 +339,18 @@ func TestTakeOverRespectsTheIntervalOfTheOwner(t *testing.T) {
 		b.takeOver(false, "")
 	})
 }
+
+func TestPrefixWithDataButNoClaimIsNotFree(t *testing.T) {
+	store := storetest.Dir(t)
+	owner := newOwner(t, store)
+	owner.wantError(store.Delete(t.Context(), owner.Record().Timeline.ClaimKey()), "")
+	store.Age(time.Hour)
+	fresh := newBroker(t, store, &fakeCatalog{})
+	fresh.confirm(StateForeign)
+	fresh.takeOver(false, "was not restored")
+	restored := owner.restoreTo(store)
+	restored.takeOver(false, "")
+	if s := restored.Status(); len(s.Inherited) != 1 {
+		t.Errorf("got %+v, want one inherited timeline", s)
+	}
+}

@@ -17,6 +17,8 @@ const (
 	claimText = "A felix cluster uses this prefix. Deleting this object stops its backups.\n"
 	// maxClaims limits a listing of claims. Each take-over adds one claim.
 	maxClaims = 10_000
+	// maxEmptyTimelines is the number of consecutive timelines without a claim or data at which a search ends.
+	maxEmptyTimelines = 4
 	// aliveIntervals is the number of backup intervals without a point after which an owner counts as stopped.
 	aliveIntervals = 4
 	// The owner may have a longer interval than the caller, so it must also have missed aliveGaps of its own points.
@@ -48,6 +50,50 @@ func Claims(ctx context.Context, store objstore.Store) (claims []Timeline, err e
 		claims = append(claims, key.Timeline)
 	}
 	return claims, nil
+}
+
+// WithUnclaimed returns claims together with the timelines that have data but have lost their claims, oldest first.
+// It looks for one timeline of each number that has no claim, because a listing of all data can take hours.
+func WithUnclaimed(ctx context.Context, store objstore.Store, claims []Timeline) ([]Timeline, error) {
+	first, err := firstTimeline(ctx, store, DataPrefix)
+	if err != nil || first.IsZero() {
+		return claims, err
+	}
+	all := slices.Clone(claims)
+	if !slices.Contains(all, first) {
+		all = append(all, first)
+	}
+	for i := 0; i < len(all); i++ { // also visits the timelines that it appends
+		for distance := range uint32(maxEmptyTimelines) {
+			number := all[i].Number + 1 + distance
+			if slices.ContainsFunc(all, func(t Timeline) bool { return t.Number == number }) {
+				break
+			}
+			t, err := firstTimeline(ctx, store, fmt.Sprintf("%s%08x-", DataPrefix, number))
+			if err != nil {
+				return nil, err
+			}
+			if !t.IsZero() {
+				all = append(all, t)
+				break
+			}
+		}
+	}
+	slices.SortFunc(all, Timeline.Compare)
+	return all, nil
+}
+
+// firstTimeline returns the timeline of the first object with the prefix, or zero if there is none.
+func firstTimeline(ctx context.Context, store objstore.Store, prefix string) (Timeline, error) {
+	for object, err := range store.List(ctx, prefix) {
+		if err != nil {
+			return Timeline{}, err
+		}
+		if key, ok := ParseKey(object.Key); ok {
+			return key.Timeline, nil
+		}
+	}
+	return Timeline{}, nil
 }
 
 // ownerOf returns the last of the claims, or zero.
@@ -137,7 +183,7 @@ type TakeOverOptions struct {
 
 // CheckTakeOver returns the error with which TakeOver would reject the cluster that has r.
 func CheckTakeOver(ctx context.Context, store *objstore.Client, r Record, options TakeOverOptions) error {
-	_, err := planTakeOver(ctx, store, r, options)
+	_, _, err := planTakeOver(ctx, store, r, options)
 	return err
 }
 
@@ -146,33 +192,41 @@ func CheckTakeOver(ctx context.Context, store *objstore.Client, r Record, option
 //
 // Without Force, the owner must be the timeline from which the cluster was restored, and must have stopped.
 func TakeOver(ctx context.Context, store *objstore.Client, r Record, options TakeOverOptions) (Record, error) {
-	next, err := planTakeOver(ctx, store, r, options)
+	next, unclaimed, err := planTakeOver(ctx, store, r, options)
 	if err != nil {
 		return Record{}, err
 	}
-	if err := putClaim(ctx, store, next.Timeline); err != nil {
-		return Record{}, err
+	// Lost claims are stored again, so that their timelines can be released. They come last, and so never own the prefix.
+	for _, t := range append([]Timeline{next.Timeline}, unclaimed...) {
+		if err := putClaim(ctx, store, t); err != nil {
+			return Record{}, err
+		}
 	}
 	return next, nil
 }
 
-func planTakeOver(ctx context.Context, store *objstore.Client, r Record, options TakeOverOptions) (Record, error) {
+// planTakeOver returns the next record, and the timelines that have lost their claims.
+func planTakeOver(ctx context.Context, store *objstore.Client, r Record, options TakeOverOptions) (Record, []Timeline, error) {
 	storeNow, err := Probe(ctx, store)
 	if err != nil {
-		return Record{}, err
+		return Record{}, nil, err
 	}
-	claims, err := Claims(ctx, store)
+	stored, err := Claims(ctx, store)
 	if err != nil {
-		return Record{}, err
+		return Record{}, nil, err
+	}
+	claims, err := WithUnclaimed(ctx, store, stored)
+	if err != nil {
+		return Record{}, nil, err
 	}
 	if !options.Force {
 		interval := Settings{BackupInterval: options.BackupInterval}.WithDefaults().BackupInterval
 		risk, err := takeOverRisk(ctx, store, r, claims, storeNow, aliveIntervals*interval)
 		if err != nil {
-			return Record{}, err
+			return Record{}, nil, err
 		}
 		if risk != "" {
-			return Record{}, fmt.Errorf("take over %s: %w: %s, or add --force", store.Location(), ErrRejected, risk)
+			return Record{}, nil, fmt.Errorf("take over %s: %w: %s, or add --force", store.Location(), ErrRejected, risk)
 		}
 	}
 	// The number also exceeds those of lost claims, because tiered shards may still refer to their timelines.
@@ -181,7 +235,7 @@ func planTakeOver(ctx context.Context, store *objstore.Client, r Record, options
 	if slices.Contains(claims, r.Released) {
 		next.Released = r.Released // in any other prefix, the earlier timelines belong to other clusters
 	}
-	return next, nil
+	return next, slices.DeleteFunc(slices.Clone(claims), func(t Timeline) bool { return slices.Contains(stored, t) }), nil
 }
 
 // takeOverRisk returns the reason against a take-over with a remedy, or "" if the take-over is safe.

@@ -26,7 +26,7 @@
 // # Timelines
 //
 // A timeline is the history of one cluster, as in PostgreSQL. The catalog stores the cluster's timeline, and the greatest
-// claim owns the prefix. A new cluster claims only a prefix without claims. Every broker confirms the ownership
+// claim owns the prefix. A new cluster claims only a prefix without claims or data. Every broker confirms the ownership
 // periodically, and writes only while its confirmation is recent. Two clusters that claim at the same time write under
 // different keys until one of them notices, so no conditional write is needed.
 //
@@ -40,7 +40,7 @@
 //
 // An outage leaves the last result of a confirmation in place. A missing claim or another URL than the catalog's is no
 // outage: uploaded records may be gone, so the broker keeps their local copies. State lists all cases. A LossMarker
-// preserves that knowledge across a restart.
+// preserves that knowledge across a restart. A restore and a take-over also find the timelines that have lost their claims.
 //
 // # Continuous backup
 //

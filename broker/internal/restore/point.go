@@ -26,6 +26,10 @@ func ListPoints(ctx context.Context, store objstore.Store) (points []backup.Poin
 	if err != nil {
 		return nil, owner, err
 	}
+	timelines, err = bucket.WithUnclaimed(ctx, retryingStore{store}, timelines)
+	if err != nil {
+		return nil, owner, err
+	}
 	for _, timeline := range timelines {
 		owner = timeline
 		for info, err := range backup.ListPoints(ctx, retryingStore{store}, timeline) {

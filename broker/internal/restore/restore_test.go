@@ -174,3 +174,29 @@ func TestTieredObjectsAreCheckedWithoutTheirRecords(t *testing.T) {
 		check(3, false)
 	})
 }
+
+func TestPointsAreFoundWithoutTheirClaims(t *testing.T) {
+	timelines := []bucket.Timeline{{Number: 9, Random: 3}, {Number: 10, Random: 2}, {Number: 12, Random: 1}}
+	for claimed := range 1 << len(timelines) {
+		store := storetest.Memory(t)
+		for i, timeline := range timelines {
+			must(t, store.Put(t.Context(), timeline.PointKey(1, time.Unix(1, 0), 1), nil))
+			if claimed>>i&1 == 1 {
+				must(t, store.Put(t.Context(), timeline.ClaimKey(), nil))
+			}
+		}
+		if points, owner, err := ListPoints(t.Context(), store); len(points) != 3 || owner != timelines[2] {
+			t.Errorf("with the claims %03b: got %v, %v, %v", claimed, points, owner, err)
+		}
+	}
+}
+
+func TestRemedyNeverTrimsLocalRecords(t *testing.T) {
+	for liveStart, want := range map[record.Offset]string{10: "Do not trim", 15: "--before 15`", 30: "--before 20`"} {
+		s := tieredShard{log: wal.SnapshotShard{Start: liveStart}}
+		s.addMissing(tier.Entry{From: 10, To: 20})
+		if got := s.remedy(); !strings.Contains(got, want) {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}

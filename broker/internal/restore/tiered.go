@@ -57,10 +57,8 @@ func (b *Backup) checkTieredObjects(ctx context.Context) error {
 	for i, s := range affected {
 		b.MissingObjects += s.missing
 		if i < maxShardNotes {
-			_, index, _ := model.ParseStorageID(s.log.ID)
-			b.addNote("Tiered objects (%d) of %s are missing or corrupt between the offsets %d and %d, starting with %s. "+
-				"Recover them, or delete these and all earlier records with `felix stream trim STREAM --shard %d --before %[4]d`.",
-				s.missing, b.State.LogShardName(s.log.ID), s.firstMissing.From, s.missingEnd, s.firstMissing.Key(), index)
+			b.addNote("Tiered objects (%d) of %s are missing or corrupt between the offsets %d and %d, starting with %s. %s",
+				s.missing, b.State.LogShardName(s.log.ID), s.firstMissing.From, s.missingEnd, s.firstMissing.Key(), s.remedy())
 		}
 	}
 	if len(affected) > maxShardNotes {
@@ -121,4 +119,14 @@ func (s *tieredShard) addMissing(e tier.Entry) {
 	}
 	s.missing++
 	s.missingEnd = e.To
+}
+
+// remedy returns the advice for the missing objects. It never gives up a record that has a local copy.
+func (s *tieredShard) remedy() string {
+	if s.firstMissing.From >= s.log.Start {
+		return "Do not trim their records, which the backup also has and which stay on the disks."
+	}
+	_, index, _ := model.ParseStorageID(s.log.ID)
+	return fmt.Sprintf("Recover them, or delete the lost and all earlier records with "+
+		"`felix stream trim STREAM --shard %d --before %d`.", index, min(s.missingEnd, s.log.Start))
 }
