@@ -12,6 +12,10 @@ import (
 // leaves open whether the object exists.
 var ErrNotFound = errors.New("the object does not exist")
 
+// UnfinishedPrefix starts the keys of the puts that are in progress or that a crash has interrupted, if a backend keeps
+// them. Listings of the whole store omit them. Deleting such a key makes its put fail.
+const UnfinishedPrefix = ".tmp/felix-put-"
+
 // A Store holds the objects below one prefix. Keys are relative to that prefix, and have slashes as separators.
 // The methods are safe for concurrent use, and block until the store responds or ctx ends.
 type Store interface {

@@ -11,6 +11,7 @@
 //     listing of the shard's objects (tiered.go).
 //  3. It lists the whole prefix for all other objects, such as chains, catalogs and those of deleted streams.
 //  4. It stores the newly unreferenced objects of tiered shards as a garbage list (garbage.go).
+//  5. It deletes the temporary files that crashes have left in a directory store.
 //
 // A sweep can be interrupted or repeated at any step, and a deposed leader's sweep may overlap with its successor's.
 //

@@ -44,7 +44,9 @@ func (w *sweep) run(ctx context.Context) (err error) {
 		return err
 	}
 	w.record = w.config.Record()
-	steps := []func(context.Context) error{w.expirePoints, w.loadGarbage, w.compareShards, w.sweepRest, w.saveGarbage}
+	steps := []func(context.Context) error{
+		w.expirePoints, w.loadGarbage, w.compareShards, w.sweepRest, w.saveGarbage, w.sweepUnfinished,
+	}
 	for _, step := range steps {
 		if err := step(ctx); err != nil {
 			return err
@@ -97,6 +99,16 @@ func (w *sweep) sweepRest(ctx context.Context) error {
 	}
 	w.update(func(status *Status) { status.Inventory = w.inventory })
 	return nil
+}
+
+// sweepUnfinished deletes the remains of interrupted puts.
+func (w *sweep) sweepUnfinished(ctx context.Context) error {
+	return w.list(ctx, objstore.UnfinishedPrefix, func(object objstore.Object, _ bucket.Key) error {
+		if !w.isOld(object) {
+			return nil
+		}
+		return w.delete(ctx, object)
+	})
 }
 
 // isDeletable decides about an object in the listing of sweepRest, and records that it exists.

@@ -438,3 +438,14 @@ func BenchmarkSweep(b *testing.B) {
 	}
 	b.ReportMetric(float64(w.store.Count(storetest.Get))/float64(b.N), "gets/op")
 }
+
+func TestUnfinishedPutsAreDeleted(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		unfinished, foreign := w.put(".tmp/felix-put-1"), w.put(".tmp/other")
+		w.must(w.pass(testSettings.Grace / 2))
+		w.want(true, unfinished)
+		w.must(w.passDeletionTime())
+		w.want(false, unfinished)
+		w.want(true, foreign)
+	})
+}

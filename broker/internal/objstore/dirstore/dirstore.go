@@ -25,7 +25,7 @@ import (
 )
 
 const (
-	tempDir = ".tmp"
+	tempDir = ".tmp" // the directory of objstore.UnfinishedPrefix
 	// Every cleanupPuts puts, the temporary files that crashes have left more than maxTempAge ago are removed.
 	cleanupPuts = 256
 	maxTempAge  = time.Hour
@@ -49,7 +49,7 @@ func (s *Store) Put(ctx context.Context, key string, data []byte) error {
 	if err := s.makeDirs(tempDir); err != nil {
 		return convertError(err)
 	}
-	file, err := os.CreateTemp(s.path(tempDir), "")
+	file, err := os.CreateTemp(s.path(tempDir), path.Base(objstore.UnfinishedPrefix))
 	if err != nil {
 		return err
 	}
@@ -212,8 +212,8 @@ func (s *Store) Delete(_ context.Context, key string) error {
 	if err := os.Remove(s.path(key)); err != nil {
 		return ignoreMissing(err)
 	}
-	// The trailing slash protects a link to a directory.
-	for dir := path.Dir(key); dir != "."; dir = path.Dir(dir) {
+	// The trailing slash protects a link to a directory. Concurrent puts need tempDir.
+	for dir := path.Dir(key); dir != "." && dir != tempDir; dir = path.Dir(dir) {
 		if err := os.Remove(s.path(dir) + "/"); err != nil {
 			break // the directory is not empty
 		}

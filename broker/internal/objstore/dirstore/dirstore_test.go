@@ -7,6 +7,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"felix/broker/internal/objstore"
 )
 
 // The tests of package backends check the contract of objstore.Store.
@@ -45,5 +47,21 @@ func TestOldTemporaryFilesAreRemoved(t *testing.T) {
 		if object.Key != "key" {
 			t.Errorf("the listing has %v, %v", object, err)
 		}
+	}
+}
+
+func TestUnfinishedPutsCanBeListedAndDeleted(t *testing.T) {
+	s := New(t.TempDir())
+	if err := errors.Join(s.makeDirs(tempDir), os.WriteFile(s.path(objstore.UnfinishedPrefix+"1"), nil, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	client := objstore.NewClient(s, objstore.Location{}, func() time.Duration { return 0 })
+	for object, err := range client.List(t.Context(), objstore.UnfinishedPrefix) {
+		if err := errors.Join(err, client.Delete(t.Context(), object.Key)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if entries, err := os.ReadDir(s.path(tempDir)); len(entries) > 0 || err != nil {
+		t.Errorf("got %v, %v; want an empty directory", entries, err)
 	}
 }
