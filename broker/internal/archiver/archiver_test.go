@@ -142,3 +142,18 @@ func TestRequestIsCancelledOnlyWhenPollingStops(t *testing.T) {
 		table.close()
 	})
 }
+
+func TestDrainWaitsForASilentPeerWhileItIsReachable(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		queries := 0
+		silent := func(ctx context.Context) (Response, error) {
+			queries++
+			<-ctx.Done()
+			return Response{}, ctx.Err()
+		}
+		awaitDrain(t.Context(), silent, func() bool { return queries < 3 })
+		if queries != 3 {
+			t.Errorf("got %d queries, want 3", queries)
+		}
+	})
+}

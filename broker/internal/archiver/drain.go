@@ -3,6 +3,7 @@ package archiver
 import (
 	"context"
 	"fmt"
+	"slices"
 	"time"
 
 	"felix/core/pace"
@@ -20,9 +21,8 @@ func (a *Archiver) FinishDrain(ctx context.Context) error {
 	err := a.requestPoint(ctx, pointRequest{})
 	a.isDraining.Store(false)
 	for _, node := range a.config.peers() {
-		for ctx.Err() == nil && a.notify(ctx, node, Request{IsDraining: true}).IsDraining {
-			pace.Sleep(ctx, drainPollInterval)
-		}
+		query := func(ctx context.Context) (Response, error) { return a.call(ctx, node, Request{IsDraining: true}) }
+		awaitDrain(ctx, query, func() bool { return slices.Contains(a.config.peers(), node) })
 	}
 	point := a.status.report().Point
 	if err == nil || a.config.timeline().IsZero() || !a.config.reachesQuorum() && a.hasNothingAfter(point) {
@@ -33,6 +33,21 @@ func (a *Archiver) FinishDrain(ctx context.Context) error {
 		missing = "the writes after " + point.Time.UTC().Format(time.RFC3339)
 	}
 	return fmt.Errorf("the final backup failed: %w; the object store may lack %s, so keep this broker's disk", err, missing)
+}
+
+// awaitDrain blocks until a peer has run its final round or has stopped, or until ctx ends. A peer that responds too
+// late may only be busy, so it counts as draining for as long as its heartbeats arrive.
+func awaitDrain(ctx context.Context, query func(context.Context) (Response, error), isReachable func() bool) {
+	for ctx.Err() == nil {
+		attempt, cancel := context.WithTimeout(ctx, noticeTimeout)
+		response, err := query(attempt)
+		isBusy := err != nil && attempt.Err() != nil && isReachable()
+		cancel()
+		if !response.IsDraining && !isBusy {
+			return
+		}
+		pace.Sleep(ctx, drainPollInterval)
+	}
 }
 
 // hasNothingAfter reports whether a point includes every entry that this member of a cluster knows to be committed.

@@ -133,12 +133,11 @@ func (a *Archiver) call(ctx context.Context, node cluster.NodeID, r Request) (Re
 	}
 }
 
-// notify is like call for a request that may be lost. After a failure, the response is zero.
-func (a *Archiver) notify(ctx context.Context, node cluster.NodeID, r Request) Response {
+// notify is like call for a request that may be lost and has no result.
+func (a *Archiver) notify(ctx context.Context, node cluster.NodeID, r Request) {
 	ctx, cancel := context.WithTimeout(ctx, noticeTimeout)
 	defer cancel()
-	response, _ := a.call(ctx, node, r)
-	return response
+	_, _ = a.call(ctx, node, r)
 }
 
 // Handle responds to the query of another broker. It blocks for a few seconds at most.
