@@ -2,9 +2,12 @@ package broker
 
 import (
 	"context"
+	"math"
 
 	"felix/broker/api"
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/monitor"
+	"felix/wal/record"
 )
 
 // monitorBucket collects the state of the components that use the object store. It does not block.
@@ -16,8 +19,30 @@ func (b *Broker) monitorBucket() monitor.BucketStatus {
 		s.Uploads = b.offloader.Status()
 		s.Cache = b.tierCache.Status()
 		s.Sweeps = b.sweeper.Status()
+		if e := s.Cache.Unreadable; e != nil && b.hasDeletedRecords(e.Key, e.To) {
+			s.Cache.Unreadable = nil
+		}
+		if s.Sweeps.MissingObjects == 1 && b.hasDeletedRecords(s.Sweeps.FirstMissing, math.MaxUint64) {
+			s.Sweeps.MissingObjects = 0 // Only the next sweep can clear several objects.
+		}
 	}
 	return s
+}
+
+// hasDeletedRecords reports whether an object belongs to a tiered shard that was deleted, or was trimmed up to end or
+// beyond the object.
+func (b *Broker) hasDeletedRecords(objectKey string, end record.Offset) bool {
+	key, _ := bucket.ParseKey(objectKey)
+	if key.Kind != bucket.KindTier {
+		return false
+	}
+	for stream := range b.catalog.EachStream { // LiveStreamByID may block
+		if shards := stream.Shards(); stream.ID == key.Stream && int(key.Shard) < len(shards) {
+			s := shards[key.Shard]
+			return s.ServedLocally() && (s.Log().HistoryBounds().Start >= end || !s.Log().MayNeedObject(objectKey))
+		}
+	}
+	return true
 }
 
 // bucketAdmin implements admin.Bucket.

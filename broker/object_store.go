@@ -2,12 +2,14 @@ package broker
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/backends"
+	"felix/broker/internal/shard"
 )
 
 // ObjectStoreConfig configures the object store that holds the continuous backup and the history of tiered streams. It
@@ -82,7 +84,24 @@ func (b *Broker) bucketStatus() bucket.Status {
 	case b.bucket != nil:
 		return b.bucket.Status()
 	case b.config.ObjectStore.URL == bucket.Off:
-		return bucket.Status{State: bucket.StateDisabled}
+		return b.statusWithStoreOff()
 	}
 	return bucket.StatusWithoutStore(b.catalog.Bucket())
+}
+
+// statusWithStoreOff reports a problem for as long as this broker leads a shard with records that only the store has.
+func (b *Broker) statusWithStoreOff() bucket.Status {
+	for stream := range b.catalog.EachStream {
+		if i := slices.IndexFunc(stream.Shards(), servesRemoteRecords); i >= 0 {
+			log := stream.Shards()[i].Log()
+			return bucket.Status{State: bucket.StateUnconfigured, Reason: fmt.Sprintf(
+				"object_store is %s, so %s is unreadable below offset %d; set object_store, or trim the shard to that offset",
+				bucket.Off, log.Name(), log.RemoteEnd())}
+		}
+	}
+	return bucket.Status{State: bucket.StateDisabled}
+}
+
+func servesRemoteRecords(s *shard.Shard) bool {
+	return s.Stream().Config.Durable && s.ServedLocally() && s.Log().RemoteEnd() > 0
 }

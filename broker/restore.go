@@ -98,7 +98,8 @@ func restoreBackup(ctx context.Context, source, dataDir string, supported compat
 		return restorePoint(ctx, source, target, supported, o)
 	}
 	if o.takeOver || !o.at.IsZero() {
-		return nil, fmt.Errorf("%s is not the URL of an object store; omit --at and --take-over", source)
+		return nil, fmt.Errorf("%s is not the URL of an object store; give file:///DIRECTORY for a bucket, "+
+			"or omit --at and --take-over", source)
 	}
 	opened, err := restore.OpenDirectory(ctx, source, supported)
 	if err == nil && o.withCA {

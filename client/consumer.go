@@ -294,7 +294,7 @@ func (g *Group) enqueueSettle(s *settleRequest) {
 		g.pendingSettles = append(g.pendingSettles, s)
 		g.bufferSettle(s)
 	case s.response == nil:
-	case errors.Is(context.Cause(g.ctx), ErrGroupDeleted):
+	case errors.Is(context.Cause(g.ctx), ErrGroupDeleted), errors.Is(context.Cause(g.ctx), ErrStorage):
 		s.response <- context.Cause(g.ctx)
 	default:
 		s.response <- closedError("group", g.stream)

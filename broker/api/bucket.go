@@ -40,7 +40,7 @@ type BucketBackup struct {
 	Time time.Time `json:"time,omitzero"`
 	// Age is the age of that point, or the time for which the broker has waited for the first point.
 	Age Seconds `json:"age_seconds"`
-	// Interval is the configured time between two restore points.
+	// Interval is the effective time between two restore points.
 	Interval Seconds `json:"interval_seconds"`
 	// Retention is the configured time for which restore points are kept.
 	Retention Seconds `json:"retention_seconds"`

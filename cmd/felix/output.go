@@ -8,6 +8,7 @@ import (
 	"io"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"text/tabwriter"
 	"time"
@@ -102,11 +103,11 @@ func printList[T any](
 		w := csv.NewWriter(a.stdout)
 		if !noHeaders {
 			names, _ := flattenToCSVColumns("", reflect.TypeFor[T](), reflect.Value{})
-			w.Write(names)
+			w.Write(orderCSVColumns(names, names))
 		}
 		for _, one := range list {
-			_, values := flattenToCSVColumns("", reflect.TypeFor[T](), reflect.ValueOf(one))
-			w.Write(values)
+			names, values := flattenToCSVColumns("", reflect.TypeFor[T](), reflect.ValueOf(one))
+			w.Write(orderCSVColumns(names, values))
 		}
 		w.Flush()
 		return w.Error() // includes errors from earlier writes
@@ -131,6 +132,26 @@ func printList[T any](
 		head = nil
 	}
 	return printTable(a.stdout, head, rows)
+}
+
+// appendedCSVColumns come last, in this order, so that older columns keep their positions for scripts.
+var appendedCSVColumns = []string{
+	"tiering_enabled", "tiering_local_max_age_seconds", "tiering_local_max_size_bytes", "contents_tiered_bytes",
+}
+
+// orderCSVColumns returns the cells of the named columns with those of appendedCSVColumns at the end.
+func orderCSVColumns(names, cells []string) (row []string) {
+	for i, name := range names {
+		if !slices.Contains(appendedCSVColumns, name) {
+			row = append(row, cells[i])
+		}
+	}
+	for _, name := range appendedCSVColumns {
+		if i := slices.Index(names, name); i >= 0 {
+			row = append(row, cells[i])
+		}
+	}
+	return row
 }
 
 // flattenToCSVColumns returns the CSV column names and values for type t. Names come from JSON

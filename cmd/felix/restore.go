@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 	"time"
@@ -129,10 +130,10 @@ func describeCompleteness(r *broker.RestoreResult, start time.Time) string {
 
 func describeFirstStart(r *broker.RestoreResult, data string, hasTakenOver bool) string {
 	const start = "Start a standalone broker with `felixd --data %s`; other brokers can then join it."
-	if r.ObjectStore == "" {
+	if r.ObjectStore == "" && countTieredRecords(&r.BackupManifest) == 0 {
 		return fmt.Sprintf(start, data)
 	}
-	text := fmt.Sprintf(start, data+" --object-store "+shellQuote(r.ObjectStore))
+	text := fmt.Sprintf(start, data+" --object-store "+shellQuote(cmp.Or(r.ObjectStore, "URL")))
 	if hasTakenOver {
 		return text + "\nIt owns the prefix. When you no longer need the earlier restore points, run `felix bucket release`."
 	}

@@ -371,7 +371,7 @@ func rootCommand(p processEnv) *cobra.Command {
 // settings.
 var settingsShownInHelp = []string{
 	"listen", "advertise", "admin", "data", "auth", "fsync_mode", "retention_seconds", "retention_bytes", "tls_cert", "tls_key",
-	"join", "node_name", "zone",
+	"join", "node_name", "zone", "object_store",
 }
 
 // addSettingFlags adds a flag to cmd for each setting. After the flags have been parsed, the

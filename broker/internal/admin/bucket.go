@@ -99,6 +99,8 @@ func (s *Server) runBucketOperation(
 		writeFailure(w, fmt.Errorf("no result within %v: %w", timeout, err))
 	case errors.As(err, new(*compat.FeatureError)):
 		writeFailure(w, err)
+	case errors.Is(err, bucket.ErrUnconfirmed):
+		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable, err.Error())
 	case errors.Is(err, bucket.ErrRejected), errors.Is(err, bucket.ErrNotOwner):
 		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
 	default:

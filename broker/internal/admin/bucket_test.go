@@ -89,3 +89,10 @@ func TestTieringPatchChangesOnlyItsFields(t *testing.T) {
 	check(t, err)
 	wantTiering(`{"tiering":{"enabled":true}}`, `{"enabled":true,"local_max_age_seconds":0,`)
 }
+
+func TestBackupDuringAnOutageCanBeRetried(t *testing.T) {
+	t.Parallel()
+	store := storetest.Dir(t)
+	store.Inject(storetest.Fault{Effect: storetest.Fail})
+	newTestBroker(t, withStore(store)).want(503, "POST /v1/bucket/backup", "")
+}

@@ -170,7 +170,7 @@ func (b *Bucket) Confirm(ctx context.Context) (Timeline, error) {
 		return Timeline{}, fmt.Errorf("%w: %w", ErrNotOwner, err)
 	}
 	if err := b.refresh(ctx); err != nil {
-		return Timeline{}, fmt.Errorf("%w: %w", ErrNotOwner, err)
+		return Timeline{}, fmt.Errorf("%w: %w", ErrUnconfirmed, err)
 	}
 	return b.Writable()
 }
@@ -200,7 +200,7 @@ func (b *Bucket) list(ctx context.Context) (*listing, error) {
 		claims, err = WithUnclaimed(ctx, b.cfg.Store, nil) // a prefix with data is not free
 	}
 	l.claims = claims
-	l.bucketIsAbsent = errors.Is(err, objstore.ErrNotFound)
+	l.bucketIsAbsent = errors.Is(err, objstore.ErrNoBucket)
 	if err != nil && !l.bucketIsAbsent {
 		return nil, err
 	}

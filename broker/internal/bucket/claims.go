@@ -31,7 +31,7 @@ const (
 var ErrRejected = errors.New("rejected")
 
 // Claims returns the timelines that have claimed the prefix, oldest first. The last of them owns the prefix.
-// The error wraps objstore.ErrNotFound if the bucket does not exist.
+// The error wraps objstore.ErrNoBucket if the bucket does not exist.
 func Claims(ctx context.Context, store objstore.Store) (claims []Timeline, err error) {
 	for object, err := range store.List(ctx, ClaimsPrefix) {
 		if err != nil {

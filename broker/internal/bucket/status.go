@@ -13,6 +13,9 @@ import (
 // ErrNotOwner is wrapped by the errors that keep a broker from writing to the store.
 var ErrNotOwner = errors.New("this broker may not write to the object store")
 
+// ErrUnconfirmed is the kind of ErrNotOwner that ends without an operator, as soon as the store responds.
+var ErrUnconfirmed = fmt.Errorf("%w at the moment", ErrNotOwner)
+
 // A State is a broker's relation to the prefix. A broker writes only in StateOwner, but reads in any state with a store.
 type State string
 
@@ -57,8 +60,11 @@ func StatusWithoutStore(r Record) Status {
 }
 
 func (s Status) err() error {
-	if s.State == StateOwner {
+	switch s.State {
+	case StateOwner:
 		return nil
+	case StateConfirming, StateUnreachable:
+		return fmt.Errorf("%w: %s", ErrUnconfirmed, s.Reason)
 	}
 	return fmt.Errorf("%w: %s", ErrNotOwner, s.Reason)
 }

@@ -17,14 +17,22 @@ import (
 // stream is recreated meanwhile.
 var errTieringNotAdmitted = errors.New("the stream was replaced while tiering was being enabled; retry")
 
+// ErrInvalidTiering is the kind of ErrInvalid that concerns tiering. It has the same text.
+var ErrInvalidTiering = fmt.Errorf("%w", ErrInvalid)
+
+func invalidTieringError(cfg *model.StreamConfig, format string, args ...any) error {
+	return fmt.Errorf("%w %s %q: %s", ErrInvalidTiering, cfg.Kind.Noun(), cfg.Name, fmt.Sprintf(format, args...))
+}
+
 // setsTiering reports whether e stores a setting of tiering.
 func (e *entry) setsTiering() bool {
 	var unset model.Tiering
 	return e.Config != nil && e.Config.Tiering != unset || e.Settings != nil && e.Settings.Tiering != unset
 }
 
-// checkTiering calls reject for each problem with the tiering settings of a stream.
-func checkTiering(cfg *model.StreamConfig, settings model.Settings, reject func(string, ...any)) {
+// checkTiering returns an error for each problem with the tiering settings of a stream.
+func checkTiering(cfg *model.StreamConfig, settings model.Settings) (errs []error) {
+	reject := func(format string, args ...any) { errs = append(errs, invalidTieringError(cfg, format, args...)) }
 	t, policy := settings.Tiering, settings.Compaction.Policy
 	switch {
 	case t != (model.Tiering{}) && (!cfg.Durable || cfg.Kind == model.KindCache):
@@ -42,12 +50,13 @@ func checkTiering(cfg *model.StreamConfig, settings model.Settings, reject func(
 	if t.LocalMaxBytes < 0 {
 		reject("the local max size is %d bytes; use at least 1, or omit it", t.LocalMaxBytes)
 	}
+	return errs
 }
 
 // checkObjectStore returns an error that wraps ErrInvalid if this broker could not upload a tiered stream.
 func (c *Catalog) checkObjectStore(cfg *model.StreamConfig) error {
 	if c.cfg.LacksObjectStore {
-		return invalidConfigError(cfg, "tiering needs an object store; start every broker with --object-store")
+		return invalidTieringError(cfg, "tiering needs an object store; start every broker with --object-store")
 	}
 	return nil
 }
@@ -63,7 +72,7 @@ func admitTiering(ctx context.Context, stream *shard.Stream) error {
 			return fmt.Errorf("check %s for compacted records: %w", stream.ShardName(s.Index()), err)
 		}
 		if progress.WasCompacted {
-			return invalidConfigError(&stream.Config,
+			return invalidTieringError(&stream.Config,
 				"shard %d was compacted by key, so it cannot be tiered; create a new stream", s.Index())
 		}
 	}

@@ -144,7 +144,7 @@ func checkSettings(cfg *model.StreamConfig, settings model.Settings) error {
 		reject("compression is %s, but only durable streams are compressed; omit it, or create a durable stream", c)
 	}
 	checkCompaction(cfg, settings, reject)
-	checkTiering(cfg, settings, reject)
+	errs = append(errs, checkTiering(cfg, settings)...)
 	if r.MaxSizeBytes < 0 {
 		reject("retention max size is %d bytes; use at least 1, or omit it", r.MaxSizeBytes)
 	}

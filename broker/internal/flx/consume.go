@@ -64,6 +64,7 @@ type consumer struct {
 	// the client holds a record that must be delivered alone, so delivery pauses until it finishes
 	soloDeliveryInProgress bool
 	stopped                bool // delivery has ended permanently
+	isFailing              bool // see onPollFailed
 	mustLeaveGroup         bool // the reader has stopped, and the shards have not been notified yet
 	pendingShardLeaves     int  // shards that have not released the consumer's leases yet
 	releaseLeasesOnClose   bool // the client has sent wire.SettleClose
@@ -207,7 +208,7 @@ func (w *shardWait) OnComplete(l *core.Loop) {
 	case c.stopped:
 		w.declineOffer(l)
 	case w.Outcome != model.Succeeded:
-		c.fail(groupRejection(w.Shard, &w.Header))
+		c.onPollFailed(l, w.Shard, &w.Header)
 	case c.isDirect():
 		w.offer(0)
 	default:
@@ -241,6 +242,9 @@ func (c *consumer) header() groups.Header {
 func (c *consumer) claimNext(l *core.Loop) {
 	if c.isDirect() {
 		c.claimRequested(l)
+		return
+	}
+	if c.isFailing {
 		return
 	}
 	heldRecords := int(c.deliveredRecords - c.finishedRecords)
@@ -311,7 +315,7 @@ func (claim *groupClaim) OnComplete(l *core.Loop) {
 	out := &c.stream.writer
 	switch {
 	case claim.Outcome != model.Succeeded:
-		c.fail(groupRejection(claim.Shard, &claim.Header))
+		c.onPollFailed(l, claim.Shard, &claim.Header)
 	case len(claim.Claims) == 0:
 	case c.stopped || out.closed || out.sendFailed:
 		claim.ReturnClaims(l)

@@ -27,6 +27,11 @@ func tierOutcome(err error) model.Outcome {
 	return model.Pending
 }
 
+// localStart returns the offset from which on no read needs the object store.
+func (gs *consumerGroups) localStart() record.Offset {
+	return max(gs.shard.LiveStart(), gs.shard.Log().CorruptCopiesEnd())
+}
+
 // selectReadable is like g.SelectRecords, but stops at the first record that would have to wait for the object store.
 // If no record precedes it, the group's polls are served again when it has arrived. While the store is failing, local
 // records overtake it. dst must be empty.
@@ -34,7 +39,7 @@ func (gs *consumerGroups) selectReadable(
 	l *core.Loop, g *queue.Group, dst []queue.RecordRange, p queue.Poll,
 ) []queue.RecordRange {
 	claims := g.SelectRecords(dst, p)
-	if len(claims) == 0 || gs.shard.LiveStart() == 0 {
+	if len(claims) == 0 || gs.localStart() == 0 {
 		return claims
 	}
 	if cached := gs.cachedPrefix(claims); len(cached) > 0 {
@@ -44,7 +49,7 @@ func (gs *consumerGroups) selectReadable(
 	if l.Now() >= gs.tierFailsUntil {
 		return dst
 	}
-	p.ReadableOffset = gs.shard.LiveStart()
+	p.ReadableOffset = gs.localStart()
 	return g.SelectRecords(dst, p)
 }
 
@@ -52,7 +57,7 @@ func (gs *consumerGroups) selectReadable(
 func (gs *consumerGroups) cachedPrefix(claims []queue.RecordRange) []queue.RecordRange {
 	var from, to record.Offset // known to be cached
 	for i, run := range claims {
-		if run.ChangelogCopyOffset != 0 || run.From >= gs.shard.LiveStart() {
+		if run.ChangelogCopyOffset != 0 || run.From >= gs.localStart() {
 			continue
 		}
 		if run.From < from || run.From >= to {
@@ -74,7 +79,7 @@ func (gs *consumerGroups) mayOffer(l *core.Loop, g *queue.Group, p queue.Poll) b
 	if g.AvailableCount(p.EndOffset, p.MaxInFlight, p.HoldsOtherRecords) == 0 {
 		return false
 	}
-	if gs.shard.LiveStart() == 0 {
+	if gs.localStart() == 0 {
 		return true
 	}
 	var first [1]queue.RecordRange

@@ -268,10 +268,10 @@ func (a *adminRequest) alterResource(
 	return asConfigError(c.session.PatchTopic(&manageRequirement, c.namespace, resource.name, patch))
 }
 
-// asConfigError gives the code INVALID_CONFIG to the catalog's rejection of a topic's settings, such as tiering without an
+// asConfigError gives the code INVALID_CONFIG to the catalog's rejection of a topic's tiering, for example without an
 // object store. It returns other errors, and nil, unchanged.
 func asConfigError(err error) error {
-	if errors.Is(err, catalog.ErrInvalid) {
+	if errors.Is(err, catalog.ErrInvalidTiering) {
 		return adminErrorf(codeInvalidConfig, "%v", err)
 	}
 	return err

@@ -21,6 +21,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/api"
+	"felix/broker/health"
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/groups"
@@ -448,6 +449,8 @@ func TestGroupDoesNotSkipACorruptCopyOfAnUploadedRecord(t *testing.T) {
 			b.storeValues("orders", 0, value)
 		}
 		waitFor(t, "the upload", func() bool { return b.shardOfTopic("orders", 0).Log().HistoryBounds().End == 3 })
+		// Tiering would drop the corrupt copy.
+		admin.want("disable", admin.alter("orders", kmsg.IncrementalAlterConfigOpSet, "remote.storage.enable=false"), nil)
 		must(t, b.Close())
 		segments, err := filepath.Glob(filepath.Join(b.config.DataDir, "lanes", "*", "*.seg"))
 		must(t, err)
@@ -457,7 +460,70 @@ func TestGroupDoesNotSkipACorruptCopyOfAnUploadedRecord(t *testing.T) {
 			must(t, os.WriteFile(path, bytes.ReplaceAll(content, []byte("corrupt"), []byte("CORRUPT")), 0o600))
 		}
 		b.start()
-		wantJobs(t, joinGroup(t, b.dialNative(), "g", client.OrderByKey), values...)
+		store.disturbReads(50*time.Millisecond, 0)
+		for i, ordering := range orderings {
+			wantJobs(t, joinGroup(t, b.dialNative(), fmt.Sprint("g", i), ordering), values...)
+			memnet.Advance(tierCacheLifetime)
+		}
+	})
+}
+
+func TestGroupsReadTieredBlocksThatFillTheCache(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		store := newTierStore(t)
+		b := startBroker(t, store.configure, func(c *felixbroker.Config) { c.ObjectStore.CacheBytes = 1 << 20 })
+		b.createTopic("orders", 1)
+		values := slices.Repeat([]string{"small", strings.Repeat("x", 600_000)}, 3)
+		for _, value := range values {
+			b.storeValues("orders", 0, value)
+		}
+		store.offload(b.shardOfTopic("orders", 0), 700_000, math.MaxUint64)
+		for i, ordering := range orderings {
+			wantJobs(t, joinGroup(t, b.dialNative(), fmt.Sprint("g", i), ordering), values...)
+		}
+	})
+}
+
+func (b *testBroker) wantProblem(t *testing.T, code health.Code, want bool) {
+	t.Helper()
+	memnet.Advance(90 * time.Second)
+	problems := b.Problems()
+	if slices.ContainsFunc(problems, func(p felixbroker.Problem) bool { return p.Code == code }) != want {
+		t.Errorf("got %v, want %s to be %v", problems, code, want)
+	}
+}
+
+func TestUnreadableTieredRecordsAffectOnlyThemselves(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		c, ctx := newTieredTopic(t, 0, 1), testContext(t)
+		b := c.broker
+		b.storeValues("orders", 0, "a", "b")
+		c.offloadAll(0)
+		b.storeValues("orders", 0, "lost")
+		must(t, c.store.Delete(ctx, c.offloadAll(0)))
+		b.storeValues("orders", 0, "c")
+		c.offloadAll(0)
+		g := joinGroup(t, c.native, "g", client.Unordered)
+		for range 2 {
+			claim, err := nextClaim(ctx, g)
+			must(t, err)
+			memnet.Advance(200 * time.Millisecond)
+			must(t, g.Ack(ctx, claim))
+		}
+		_, err := nextClaim(ctx, g)
+		wantTierLost(t, "consumer", err)
+		b.wantProblem(t, health.ObjectCorrupt, true)
+		must(t, c.shard().TrimOffCore(t.Context(), 3, shard.AnyTime))
+		b.wantProblem(t, health.ObjectCorrupt, false)
+
+		must(t, b.Close())
+		b.config.ObjectStore.URL = bucket.Off
+		b.start()
+		b.wantProblem(t, health.BucketNotOwned, true)
+		must(t, c.shard().TrimOffCore(t.Context(), 4, shard.AnyTime))
+		b.wantProblem(t, health.BucketNotOwned, false)
 	})
 }
 
@@ -479,8 +545,10 @@ func TestFetchReadsManyTieredPartitions(t *testing.T) {
 				offsets[p.Partition] += int64(len(fetchedRecords(t, &p)))
 			}
 		}
-		// A fetch wakes for its first pending partition, so the order of simultaneous responses can add some rounds.
-		if elapsed := memnet.Since(start); elapsed > partitions*latency {
+		// A fetch wakes for its first pending partition, so it notices the response for another one up to a latency late.
+		// A partition needs two requests in sequence, and a fetch reads 16 partitions at a time.
+		const limit = partitions / 16 * 2 * (2 * latency)
+		if elapsed := memnet.Since(start); elapsed > limit {
 			t.Errorf("%d indexes and blocks took %v, so they were not read in parallel", partitions, elapsed)
 		}
 

@@ -174,7 +174,18 @@ func (c *Cursor) loadFromEitherLog(limits wal.ReadLimits) (err error) {
 	c.block = nil
 	for range history.MaxAttempts {
 		c.chunkCodec = kafkabatch.CodecNone
+		if corrupt := c.log.corruptCopies(); corrupt.contains(c.Offset()) {
+			c.loaded = nil
+			limits.To = min(cmp.Or(limits.To, corrupt.to), corrupt.to)
+			return c.loadTiered(limits)
+		}
 		err = c.loadLive(limits)
+		if found, ok := errors.AsType[*wal.CorruptionError](err); ok && c.log.replaceCorruptCopy(found, c.Offset()) {
+			if found.From > c.Offset() {
+				limits.To = min(cmp.Or(limits.To, found.From), found.From)
+			}
+			continue
+		}
 		if err == nil && !c.needsOnlyTimes {
 			return c.decodeLoaded(limits.Bytes)
 		}

@@ -53,6 +53,7 @@
 // The reader then releases its turn, waits, and reads again (tier_wait.go). A goroutine uses AwaitTier for this, and an event
 // loop uses Log.AfterMiss. A Fetch treats such a shard as empty meanwhile (fetch_tier.go). A missing or corrupt object
 // causes model.ErrTierLost. Counts and times for monitoring need no request (tier_directory.go).
+// Uploaded records whose local copies are corrupt are read in the same way (tier_corruption.go).
 //
 // # Transactions
 //

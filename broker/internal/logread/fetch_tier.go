@@ -49,12 +49,12 @@ func (f *Fetch) measureParts() {
 func (p *FetchPart) isRemote() bool {
 	log := p.Source.Log()
 	liveStart, _, _ := log.WAL().RangeOffCore(log.ID) // cheaper than RemoteEnd, and usually sufficient
-	return p.From < liveStart && p.From < log.RemoteEnd()
+	return p.From < liveStart && p.From < log.RemoteEnd() || log.corruptCopies().contains(p.From)
 }
 
 // requestBlock sets the results of a remote part.
 func (f *Fetch) requestBlock(p *FetchPart) {
-	_, err := p.Source.Log().tierBlock(p.From, 0)
+	_, err := p.Source.Log().tierBlock(peekLookup, p.From, 0)
 	if err == nil {
 		p.logBytes = max(p.MaxBytes, 1)
 		p.logRecords = int(min(p.logEnd-p.From, math.MaxInt32))

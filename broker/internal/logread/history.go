@@ -21,7 +21,8 @@ import (
 // A HistoryCache holds what the readers of one shard have learned about its history. It is safe for concurrent use.
 type HistoryCache struct {
 	history.Cache
-	tierRoot atomic.Pointer[tierRoot]
+	tierRoot      atomic.Pointer[tierRoot]
+	corruptCopies atomic.Pointer[offsetRange] // see Log.corruptCopies
 	// firstRecord is a lower bound of the append times from an offset on, which spares retention a disk read.
 	firstRecord atomic.Pointer[model.Record]
 	lastExpiry  atomic.Pointer[expiry]

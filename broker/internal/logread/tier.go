@@ -70,10 +70,15 @@ func needsOperator(err error) bool {
 	return isUndecodable || lacksDirectory || errors.Is(err, errNoStore) || tier.IsPermanent(err)
 }
 
+// A blockLookup is readLookup, or peekLookup if the read follows later.
+type blockLookup func(*tiercache.Cache, string, *tier.Directory, record.Offset, record.Offset) (*tier.Block, error)
+
+var readLookup, peekLookup blockLookup = (*tiercache.Cache).Block, (*tiercache.Cache).Peek
+
 // tierBlock returns the cached block that contains from, or else requests it. If the reader is sequential, the cache also
 // requests the following blocks below readAheadTo. tierBlock may block on the disk. Its errors are a *wal.TrimmedError
 // and those of tierError.
-func (log Log) tierBlock(from, readAheadTo record.Offset) (*tier.Block, error) {
+func (log Log) tierBlock(lookUp blockLookup, from, readAheadTo record.Offset) (*tier.Block, error) {
 	bounds, d, err := log.TierDirectory()
 	if from < bounds.Start {
 		return nil, &wal.TrimmedError{Shard: log.ID, Requested: from, Start: bounds.Start}
@@ -81,16 +86,16 @@ func (log Log) tierBlock(from, readAheadTo record.Offset) (*tier.Block, error) {
 	if err != nil {
 		return nil, log.tierError(from, err)
 	}
-	return log.cachedBlock(d, from, min(readAheadTo, bounds.LiveStart))
+	return log.cachedBlock(lookUp, d, from, min(readAheadTo, bounds.LiveStart))
 }
 
 // cachedBlock is like tierBlock for a loaded directory, and does not block.
-func (log Log) cachedBlock(d *tier.Directory, from, readAheadTo record.Offset) (*tier.Block, error) {
+func (log Log) cachedBlock(lookUp blockLookup, d *tier.Directory, from, readAheadTo record.Offset) (*tier.Block, error) {
 	cache := log.Scheduler.cfg.Tier
 	if cache == nil {
 		return nil, log.tierError(from, errNoStore)
 	}
-	block, err := cache.Block(log.Tenant.Name, d, from, readAheadTo)
+	block, err := lookUp(cache, log.Tenant.Name, d, from, readAheadTo)
 	return block, log.tierError(from, err)
 }
 
@@ -106,7 +111,7 @@ func (log Log) tierLoader() tier.Loader {
 // trimmed. It returns from only if the first record is none of these. It does not block, so an event loop may call it.
 func (log Log) CachedEnd(from record.Offset) record.Offset {
 	bounds := log.HistoryBounds()
-	if from >= remoteEnd(bounds) {
+	if from >= remoteEnd(bounds) && !log.corruptCopies().contains(from) {
 		return math.MaxUint64
 	}
 	if from < bounds.Start {
@@ -116,14 +121,14 @@ func (log Log) CachedEnd(from record.Offset) record.Offset {
 	if d == nil {
 		return from
 	}
-	block, err := log.cachedBlock(d, from, bounds.LiveStart)
+	block, err := log.cachedBlock(peekLookup, d, from, bounds.LiveStart)
 	if err != nil {
 		return from
 	}
 	return block.To
 }
 
-// loadTiered implements Load for an offset that has left the live log of a tiered shard. It loads records of one block.
+// loadTiered implements Load for an offset that the live log of a tiered shard lacks. It loads records of one block.
 // If the rest of the block is hidden, it only advances the cursor.
 func (c *Cursor) loadTiered(limits wal.ReadLimits) (err error) {
 	from, end := c.Offset(), cmp.Or(limits.To, math.MaxUint64)
@@ -131,7 +136,7 @@ func (c *Cursor) loadTiered(limits wal.ReadLimits) (err error) {
 	if c.skipsReadAhead {
 		readAheadTo = 0
 	}
-	c.block, err = c.log.tierBlock(from, readAheadTo)
+	c.block, err = c.log.tierBlock(readLookup, from, readAheadTo)
 	if err != nil {
 		return err
 	}
@@ -177,7 +182,7 @@ func (log Log) firstTiered(micros int64) (record.Offset, error) {
 		if err != nil || !ok {
 			return max(from, d.End()), log.tierError(from, err)
 		}
-		block, err := log.cachedBlock(d, entry.From, 0)
+		block, err := log.cachedBlock(readLookup, d, entry.From, 0)
 		if err != nil {
 			return 0, err
 		}

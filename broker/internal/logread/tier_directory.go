@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"time"
 
 	"felix/broker/internal/history"
@@ -33,6 +34,7 @@ type tierRoot struct {
 func (c *HistoryCache) Clear() {
 	c.Cache.Clear()
 	c.tierRoot.Store(nil)
+	c.corruptCopies.Store(nil)
 }
 
 // TierDirectory returns the current bounds and directory of a durable shard of a stream. The directory covers at least
@@ -116,6 +118,18 @@ func (log Log) PeekTierDirectory() *tier.Directory {
 		return root.Directory
 	}
 	return nil
+}
+
+// MayNeedObject returns false if the loaded root shows that no retained record is in an object. It does not block, and
+// is suitable only for monitoring.
+func (log Log) MayNeedObject(key string) bool {
+	bounds, d := log.HistoryBounds(), log.PeekTierDirectory()
+	if d == nil || d.End() < bounds.End {
+		return bounds.Start < bounds.End
+	}
+	return slices.ContainsFunc(tier.EntriesFrom(d.Entries, bounds.Start), func(e tier.Entry) bool {
+		return e.Level >= tier.LevelPage || e.Key() == key
+	})
 }
 
 // tieredRetentionStart implements RetentionStart for a tiered shard, given the result for its live log. Below the live

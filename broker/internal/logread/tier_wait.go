@@ -61,10 +61,10 @@ func (e *missError) signals() (ready <-chan struct{}, retry <-chan time.Time) {
 // model.ErrTierUnavailable or model.ErrTierLost. All other errors are left to that read.
 func (log Log) AwaitCached(ctx context.Context, from record.Offset) error {
 	return AwaitTier(ctx, func() error {
-		if from >= log.RemoteEnd() {
+		if from >= log.RemoteEnd() && !log.corruptCopies().contains(from) {
 			return nil
 		}
-		_, err := log.tierBlock(from, 0)
+		_, err := log.tierBlock(peekLookup, from, 0)
 		if _, isTrimmed := errors.AsType[*wal.TrimmedError](err); isTrimmed || log.RemovalErr() != nil {
 			return nil
 		}

@@ -8,13 +8,16 @@ import (
 	"time"
 )
 
-// ErrNotFound reports that the store has responded, and that it lacks an object or the whole bucket. Every other error
+// ErrNotFound reports that the store has responded, and that the bucket lacks an object. Every other error
 // leaves open whether the object exists.
 var ErrNotFound = errors.New("the object does not exist")
 
 // UnfinishedPrefix starts the keys of the puts that are in progress or that a crash has interrupted, if a backend keeps
 // them. Listings of the whole store omit them. Deleting such a key makes its put fail.
 const UnfinishedPrefix = ".tmp/felix-put-"
+
+// ErrNoBucket reports that the whole bucket or directory is absent. Its objects may return, for example with a mount.
+var ErrNoBucket = errors.New("the bucket or directory does not exist")
 
 // A Store holds the objects below one prefix. Keys are relative to that prefix, and have slashes as separators.
 // The methods are safe for concurrent use, and block until the store responds or ctx ends.

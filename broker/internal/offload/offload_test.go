@@ -356,7 +356,7 @@ func TestCorruptLocalCopyIsDropped(t *testing.T) {
 	f.flush()
 	disktest.CorruptText(t, f.files(), "<record 0>")
 	_, _, err := f.shard.Log().Read(0, 0, 0, 0)
-	shardtest.Check(t, "the read has failed", err != nil, true)
+	shardtest.Check(t, "the store has served the read", err == nil, true)
 	f.awaitOffsets("0 1 2")
 	f.verify()
 }

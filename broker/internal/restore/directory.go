@@ -40,7 +40,8 @@ func (b *Backup) readManifest(dir string) error {
 	m := &b.Manifest
 	text, err := os.ReadFile(filepath.Join(dir, backup.ManifestFile))
 	if err := cmp.Or(datadir.UnwrapPathError(err), json.Unmarshal(text, m)); err != nil {
-		return fmt.Errorf("read %s in %s: %w; use a directory that `felix backup` has completed, or the URL of an object store",
+		return fmt.Errorf("read %s in %s: %w; use a directory that `felix backup` has completed, "+
+			"or the URL of an object store, such as file:///DIRECTORY",
 			backup.ManifestFile, dir, err)
 	}
 	if m.Format != backup.FormatVersion {

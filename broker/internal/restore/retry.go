@@ -55,7 +55,7 @@ func (s retryingStore) List(ctx context.Context, prefix string) iter.Seq2[objsto
 func retry(ctx context.Context, request func() error) error {
 	for attempt := 1; ; attempt++ {
 		err := request()
-		if err == nil || errors.Is(err, objstore.ErrNotFound) || attempt == maxAttempts {
+		if err == nil || errors.Is(err, objstore.ErrNotFound) || errors.Is(err, objstore.ErrNoBucket) || attempt == maxAttempts {
 			return err
 		}
 		if !pace.Sleep(ctx, firstRetryPause<<(attempt-1)) {

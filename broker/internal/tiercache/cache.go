@@ -51,6 +51,7 @@ type Cache struct {
 	mu               sync.Mutex
 	nodes            map[tier.Ref]*node // the maps and the timer are nil while the cache is empty
 	tenants          map[string]*tenant
+	searches         map[search]*node // the lowest node that each search has requested
 	runs             map[runEnd]run
 	timer            *time.Timer
 	tick             ticks
@@ -101,6 +102,7 @@ func (c *Cache) Loader(tenant string) tier.Loader {
 		if err != nil {
 			return nil, err
 		}
+		c.setState(n, active)
 		c.dispatch()
 		return n.entries, nil
 	}
@@ -109,29 +111,38 @@ func (c *Cache) Loader(tenant string) tier.Loader {
 // Block returns the block that contains an offset of d. It may read ahead the blocks that start below readAheadTo.
 // The error is a *PendingError, a *tier.ObjectError, ErrBusy or ErrClosed.
 func (c *Cache) Block(tenant string, d *tier.Directory, offset, readAheadTo record.Offset) (*tier.Block, error) {
-	e, err := d.FindBlock(c.Loader(tenant), offset)
-	if err != nil {
-		return nil, err
-	}
+	return c.block(tenant, d, offset, readAheadTo, true)
+}
+
+// Peek is like Block for a caller that only prepares a read. An unread block stays protected for that read.
+func (c *Cache) Peek(tenant string, d *tier.Directory, offset, readAheadTo record.Offset) (*tier.Block, error) {
+	return c.block(tenant, d, offset, readAheadTo, false)
+}
+
+func (c *Cache) block(tenant string, d *tier.Directory, offset, readAheadTo record.Offset, isRead bool) (*tier.Block, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	n, err := c.lookUp(tenant, e)
+	n, err := c.findBlock(tenant, d, offset)
 	if err != nil {
+		c.dispatch()
 		return nil, err
 	}
+	if isRead || n.state != unread {
+		c.setState(n, active)
+	}
 	c.status.Hits++
-	passedBytes := c.continueRun(n, readAheadTo > e.To)
+	passedBytes := c.continueRun(n, readAheadTo > n.entry.To)
 	c.dispatch()
 	if passedBytes > 0 {
-		w := window{tenant: c.tenant(tenant), from: e.To, to: readAheadTo, nodes: maxReadAheadNodes}
+		w := window{tenant: c.tenant(tenant), from: n.entry.To, to: readAheadTo, nodes: maxReadAheadNodes}
 		w.bytes = min(passedBytes/2, maxReadAheadBytes)
 		c.readAhead(&w, d.Entries)
 	}
 	return n.block, nil
 }
 
-// lookUp returns a loaded node, or requests it. Its tenant no longer holds a returned node, so dispatch must follow.
-// Like all unexported methods other than load and onTick, lookUp needs c.mu.
+// lookUp returns a loaded node, or requests it. It leaves the state of a returned node to the caller.
+// Like all unexported methods other than block, load and onTick, lookUp needs c.mu.
 func (c *Cache) lookUp(tenant string, e tier.Entry) (*node, error) {
 	if c.isClosed {
 		return nil, ErrClosed
@@ -155,6 +166,5 @@ func (c *Cache) lookUp(tenant string, e tier.Entry) (*node, error) {
 		n.isReported = true
 		return nil, n.err
 	}
-	c.setState(n, active)
 	return n, nil
 }

@@ -88,7 +88,7 @@ func (f *fixture) newShard(blocks, blocksPerObject, bytes int) *tier.Directory {
 
 func (f *fixture) read(tenant string, d *tier.Directory, offset record.Offset) error {
 	for {
-		block, err := f.cache.Block(tenant, d, offset, 0) // as package logread waits for a block
+		block, err := f.cache.Peek(tenant, d, offset, 0) // as package logread waits for a block
 		if err == nil {
 			block, err = f.cache.Block(tenant, d, offset, math.MaxUint64)
 		}
@@ -252,4 +252,30 @@ func TestMixedSizesProgressInATinyCache(t *testing.T) {
 		}
 		readers.Wait()
 	})
+}
+
+func TestAwaitedBlockStaysUntilItIsRead(t *testing.T) {
+	for _, tenants := range []int{1, 4} {
+		runTest(t, 1, func(f *fixture) {
+			var readers sync.WaitGroup
+			for i := range 12 {
+				tenant, d := fmt.Sprint(i%tenants), f.newShard(1, 1, blockBytes>>(i%3))
+				readers.Go(func() {
+					for {
+						_, err := f.cache.Peek(tenant, d, 0, 0)
+						pending, isPending := errors.AsType[*PendingError](err)
+						if !isPending {
+							break
+						}
+						<-pending.Ready
+					}
+					<-time.After(3 * latency) // the reader waits for its turn
+					_, err := f.cache.Block(tenant, d, 0, 0)
+					f.expect(err == nil, "reader %d has lost its block: %v", i, err)
+				})
+			}
+			readers.Wait()
+			f.expect(f.store.Count(storetest.Get) == 2*12, "got %+v, want one request per node", f.cache.Status())
+		})
+	}
 }

@@ -12,7 +12,7 @@
 //	queued    waits for memory or for a request
 //	loading   its request is in flight
 //	unread    is protected from eviction for one or two seconds, so that its reader finds it
-//	active    has been looked up, and is evicted in the order of last use
+//	active    has been read, and is evicted in the order of last use
 //	inRun     is active, and is the current block of a sequential reader
 //	finished  its reader has continued with the next block, so it is evicted before any active node
 //	failed    returns its error at least once and for at least a second, which paces retries
@@ -34,8 +34,10 @@
 // # Invariants
 //
 //  1. Nodes are charged before their request starts, and the charges never exceed the limit. A block that is larger than
-//     half of the limit is charged as that half, because it could otherwise never be read.
+//     7/16 of the limit is charged as that part, because it could otherwise never be read.
 //  2. Concurrent lookups of a node share one request.
 //  3. A node that has had no lookup for five seconds is freed, and its request is cancelled. An empty cache has no timer
 //     and no goroutine.
+//  4. The reader that has requested a block finds it while it is unread, even if the lists above it have been evicted.
+//     Peek does not end that state. Readers therefore make progress in a cache of any size.
 package tiercache

@@ -47,6 +47,7 @@ type node struct {
 	entry  tier.Entry // immutable
 	tenant *tenant    // has requested the node
 	bytes  int64      // the charge
+	search search     // its key in Cache.searches, if any
 	content
 	err error
 
@@ -73,9 +74,10 @@ func (n *node) wakeWaiters() {
 	}
 }
 
-// charge returns the bytes that a node counts towards the limit.
+// charge returns the bytes that a node counts towards the limit. The largest charge leaves room for lists in a
+// tenant's half of the cache.
 func (c *Cache) charge(e tier.Entry) int64 {
-	return min(e.MemoryBytes()+nodeOverheadBytes, c.status.LimitBytes/2)
+	return min(e.MemoryBytes()+nodeOverheadBytes, c.status.LimitBytes/16*7)
 }
 
 // add creates a queued node.
@@ -93,6 +95,9 @@ func (c *Cache) remove(n *node) {
 	}
 	c.setState(n, absent)
 	delete(c.nodes, n.entry.Ref)
+	if c.searches[n.search] == n {
+		delete(c.searches, n.search)
+	}
 	n.wakeWaiters()
 }
 
@@ -166,6 +171,7 @@ func (c *Cache) activate() {
 	}
 	c.nodes = make(map[tier.Ref]*node)
 	c.tenants = make(map[string]*tenant)
+	c.searches = make(map[search]*node)
 	c.runs = make(map[runEnd]run)
 	c.timer = time.AfterFunc(tickInterval, c.onTick)
 }
@@ -179,7 +185,7 @@ func (c *Cache) onTick() {
 		c.age(n)
 	}
 	if len(c.nodes) == 0 {
-		c.nodes, c.tenants, c.runs, c.timer = nil, nil, nil, nil
+		c.nodes, c.tenants, c.searches, c.runs, c.timer = nil, nil, nil, nil, nil
 		return
 	}
 	c.ageRuns()

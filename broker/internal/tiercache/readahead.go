@@ -39,7 +39,7 @@ func (c *Cache) continueRun(n *node, allowsReadAhead bool) (passedBytes int64) {
 	if previous, ok := c.runs[from]; ok {
 		delete(c.runs, from)
 		passedBytes = previous.passedBytes + previous.last.Length
-		if last := c.nodes[previous.last]; last != nil && last.block != nil {
+		if last := c.nodes[previous.last]; last != nil && last.block != nil && last.state != unread {
 			c.setState(last, finished)
 		}
 	}
@@ -50,7 +50,7 @@ func (c *Cache) continueRun(n *node, allowsReadAhead bool) (passedBytes int64) {
 		last: block.Ref, passedBytes: max(passedBytes, c.runs[to].passedBytes), usedAt: c.tick,
 		isReadAheadDue: passedBytes > 0 && !allowsReadAhead,
 	}
-	if c.runs[to].passedBytes > 0 {
+	if c.runs[to].passedBytes > 0 && n.state != unread {
 		c.setState(n, inRun)
 	}
 	return passedBytes

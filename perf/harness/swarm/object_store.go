@@ -111,11 +111,7 @@ func (t *trial) withStore(operation func() error) error {
 func restoreFromStore(a *app) {
 	scenario.Sleep(a.activity, a.upTo(a.budgetPeriod()))
 	known := a.knownRecords()
-	request := api.BucketBackupRequest{Base: a.chance(0.25)}
-	// A broker that has restarted during an outage cannot confirm its ownership, and would respond with a conflict.
-	a.retry("request a restore point", func() error {
-		return a.withStore(func() error { return a.request(http.MethodPost, "/v1/bucket/backup", request, nil) })
-	})
+	a.mustRequest(http.MethodPost, "/v1/bucket/backup", api.BucketBackupRequest{Base: a.chance(0.25)}, nil)
 	a.madeProgress()
 	restored := a.brokers.newNode("restored-from-store")
 	err := a.withStore(func() error { return a.runCLI("restore", a.storeURL(), restored.Config.DataDir) })

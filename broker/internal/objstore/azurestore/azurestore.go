@@ -172,7 +172,7 @@ func (s *Store) Delete(ctx context.Context, key string) error {
 }
 
 func isNotFound(err error) bool {
-	return bloberror.HasCode(err, bloberror.BlobNotFound, bloberror.ContainerNotFound, bloberror.ContainerBeingDeleted)
+	return bloberror.HasCode(err, bloberror.BlobNotFound)
 }
 
 // convertError returns a single line without the request's URL, which may contain a SAS token.
@@ -186,6 +186,8 @@ func convertError(err error) error {
 	switch r, ok := errors.AsType[*azcore.ResponseError](err); {
 	case !ok:
 		return fmt.Errorf("%.1000s", strings.Join(strings.Fields(err.Error()), " "))
+	case bloberror.HasCode(err, bloberror.ContainerNotFound, bloberror.ContainerBeingDeleted):
+		return fmt.Errorf("%w (%s)", objstore.ErrNoBucket, r.ErrorCode)
 	case isNotFound(err):
 		return fmt.Errorf("%w (%s)", objstore.ErrNotFound, r.ErrorCode)
 	case r.StatusCode == http.StatusForbidden || r.StatusCode == http.StatusUnauthorized:

@@ -17,7 +17,7 @@ import (
 func Open(url string, elapsed func() time.Duration) (*objstore.Client, error) {
 	location, err := objstore.ParseURL(url)
 	if err != nil {
-		return nil, fmt.Errorf("invalid URL of the object store: %w", err)
+		return nil, fmt.Errorf("invalid URL of the object store; %w", err)
 	}
 	var backend objstore.Store
 	switch location.Scheme {

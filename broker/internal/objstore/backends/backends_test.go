@@ -109,7 +109,7 @@ func errorsOf(t *testing.T, store objstore.Store) []error {
 
 func TestMissingDirectoryIsNotCreated(t *testing.T) {
 	for _, err := range errorsOf(t, open(t, "file://"+t.TempDir()+"/unmounted")) {
-		if !errors.Is(err, objstore.ErrNotFound) {
+		if !errors.Is(err, objstore.ErrNoBucket) || errors.Is(err, objstore.ErrNotFound) {
 			t.Errorf("got %v", err)
 		}
 	}
@@ -145,7 +145,8 @@ func TestCloudErrorsAreClassifiedAndHaveNoSecrets(t *testing.T) {
 			fmt.Fprintf(w, "<Error><Code>%s</Code><Message>two\nlines</Message></Error>", response.s3)
 		})
 		for _, err := range slices.Concat(errorsOf(t, stores[0]), errorsOf(t, stores[1])) {
-			if err == nil || errors.Is(err, objstore.ErrNotFound) != (response.status == http.StatusNotFound) ||
+			if err == nil || errors.Is(err, objstore.ErrNotFound) != (response.s3 == "NoSuchKey") ||
+				errors.Is(err, objstore.ErrNoBucket) != (response.s3 == "NoSuchBucket") ||
 				strings.Contains(err.Error(), "hidden") || strings.Contains(err.Error(), "\n") {
 				t.Errorf("%v: got %v", response, err)
 			}

@@ -8,6 +8,7 @@
 package dirstore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -47,7 +48,7 @@ func (s *Store) path(key string) string { return filepath.Join(s.root, filepath.
 // Put implements objstore.Store.
 func (s *Store) Put(ctx context.Context, key string, data []byte) error {
 	if err := s.makeDirs(tempDir); err != nil {
-		return convertError(err)
+		return cmp.Or(s.checkRoot(), err)
 	}
 	file, err := os.CreateTemp(s.path(tempDir), path.Base(objstore.UnfinishedPrefix))
 	if err != nil {
@@ -126,8 +127,11 @@ func (s *Store) removeOldTempFiles(newFile string) {
 // Get implements objstore.Store.
 func (s *Store) Get(_ context.Context, key string, offset, length int64) ([]byte, error) {
 	file, err := os.Open(s.path(key))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, cmp.Or(s.checkRoot(), objstore.ErrNotFound)
+	}
 	if err != nil {
-		return nil, convertError(err)
+		return nil, err
 	}
 	defer file.Close()
 	info, err := file.Stat()
@@ -147,10 +151,10 @@ func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[objstore.Obje
 		dir, _ := path.Split(prefix)
 		err := s.walk(ctx, dir, prefix, yield)
 		if err == nil {
-			_, err = os.Stat(s.root) // walk has treated a missing root as empty
+			err = s.checkRoot() // walk has treated a missing root as empty
 		}
 		if err != nil && err != fs.SkipAll {
-			yield(objstore.Object{}, convertError(err))
+			yield(objstore.Object{}, err)
 		}
 	}
 }
@@ -210,7 +214,7 @@ func (s *Store) yieldFile(key string, yield func(objstore.Object, error) bool) e
 // Delete implements objstore.Store. It does not sync, so the object may return after a power failure.
 func (s *Store) Delete(_ context.Context, key string) error {
 	if err := os.Remove(s.path(key)); err != nil {
-		return ignoreMissing(err)
+		return cmp.Or(ignoreMissing(err), s.checkRoot())
 	}
 	// The trailing slash protects a link to a directory. Concurrent puts need tempDir.
 	for dir := path.Dir(key); dir != "." && dir != tempDir; dir = path.Dir(dir) {
@@ -228,9 +232,11 @@ func ignoreMissing(err error) error {
 	return err
 }
 
-func convertError(err error) error {
+// checkRoot returns objstore.ErrNoBucket if the root is absent.
+func (s *Store) checkRoot() error {
+	_, err := os.Stat(s.root)
 	if errors.Is(err, fs.ErrNotExist) {
-		return objstore.ErrNotFound
+		return objstore.ErrNoBucket
 	}
 	return err
 }

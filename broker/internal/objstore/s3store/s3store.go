@@ -122,7 +122,9 @@ func convertError(err error) error {
 	switch r := minio.ToErrorResponse(err); {
 	case r.Code == "":
 		return err
-	case r.Code == minio.NoSuchKey || r.Code == minio.NoSuchBucket:
+	case r.Code == minio.NoSuchBucket:
+		return fmt.Errorf("%w (%s)", objstore.ErrNoBucket, r.Code)
+	case r.Code == minio.NoSuchKey:
 		return fmt.Errorf("%w (%s)", objstore.ErrNotFound, r.Code)
 	case r.StatusCode == http.StatusForbidden:
 		return fmt.Errorf("%s: %.200q; check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY or the machine's role, which need "+
