@@ -6,6 +6,8 @@ import (
 	"reflect"
 	"testing"
 	"testing/quick"
+
+	"felix/broker/internal/model"
 )
 
 // A field that is added to a public struct but not to its conversion would be ignored silently.
@@ -13,6 +15,10 @@ func TestConversionsKeepEveryField(t *testing.T) {
 	check := func(public, internal any) {
 		for field, want := range reflect.ValueOf(public).Fields() {
 			got := reflect.ValueOf(internal).FieldByName(field.Name)
+			if field.Name == "Tiering" { // The catalog sets the remaining field.
+				tiering := got.Interface().(model.Tiering)
+				got = reflect.ValueOf(Tiering{tiering.IsEnabled, tiering.LocalMaxAge, tiering.LocalMaxBytes})
+			}
 			if !want.IsZero() && fmt.Sprint(got) != fmt.Sprint(want) {
 				t.Errorf("%T.%s: got %v, want %v", public, field.Name, got, want)
 			}

@@ -151,8 +151,8 @@ func TestJournalFormat(t *testing.T) {
 	}
 	s := st.streams[4]
 	check(t, "config", fmt.Sprintf("%+v", s.Config), "{Tenant:t Namespace:n Name:s Shards:2 Routing:jump_hash Kind:Queue Durable:true InitialShards:0 OnSlow:catch_up HasOnSlow:true "+
-		"FsyncMode:periodic HasFsyncMode:true Retention:{MaxAge:1s MaxSizeBytes:5 SettledGroups:} MaxLag:0s DedupWindow:0s ReplicationFactor:3 Consistency:Quorum Delivery:AtMostOnce Region:eu DisplayName: MaxMessageBytes:0 TopicConfig: LogAppendTime:false Compression: Compaction:{Policy: MinLag:0s MaxLag:0s DeleteRetention:0s MinDirtyRatio:0}}")
-	check(t, "settings", fmt.Sprintf("%+v", s.Settings()), "{OnSlow:block FsyncMode:none Retention:{MaxAge:0s MaxSizeBytes:7 SettledGroups:} MaxLag:0s DedupWindow:0s Compression: DisplayName: Consistency: Delivery: MaxMessageBytes:0 TopicConfig: LogAppendTime:false Compaction:{Policy: MinLag:0s MaxLag:0s DeleteRetention:0s MinDirtyRatio:0}}")
+		"FsyncMode:periodic HasFsyncMode:true Retention:{MaxAge:1s MaxSizeBytes:5 SettledGroups:} MaxLag:0s DedupWindow:0s ReplicationFactor:3 Consistency:Quorum Delivery:AtMostOnce Region:eu DisplayName: MaxMessageBytes:0 TopicConfig: LogAppendTime:false Compression: Compaction:{Policy: MinLag:0s MaxLag:0s DeleteRetention:0s MinDirtyRatio:0} Tiering:{IsEnabled:false LocalMaxAge:0s LocalMaxBytes:0 WasEnabled:false}}")
+	check(t, "settings", fmt.Sprintf("%+v", s.Settings()), "{OnSlow:block FsyncMode:none Retention:{MaxAge:0s MaxSizeBytes:7 SettledGroups:} MaxLag:0s DedupWindow:0s Compression: DisplayName: Consistency: Delivery: MaxMessageBytes:0 TopicConfig: LogAppendTime:false Compaction:{Policy: MinLag:0s MaxLag:0s DeleteRetention:0s MinDirtyRatio:0} Tiering:{IsEnabled:false LocalMaxAge:0s LocalMaxBytes:0 WasEnabled:false}}")
 	check(t, "consistency", s.currentConfig().Consistency, model.ConsistencyQuorum)
 	check(t, "lanes", fmt.Sprint(st.Lanes()), "[{0 18446744073709551615 [7 8] 0 false}]")
 	check(t, "deleted", len(st.deletedStreams), 2)
