@@ -71,7 +71,7 @@ broker/api:            broker/rbac broker/health
 ~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
 ~objstore:
 ~objstore/dirstore:    ~objstore
-~objstore/httpstore:
+~objstore/httpstore:   core/pace
 ~objstore/s3store:     ~objstore ~objstore/httpstore
 ~objstore/azurestore:  ~objstore ~objstore/httpstore
 ~objstore/backends:    ~objstore ~objstore/dirstore ~objstore/s3store ~objstore/azurestore
@@ -80,7 +80,7 @@ broker/api:            broker/rbac broker/health
 ~tier:                 wal/record wal ~model ~txn ~txnindex ~objstore ~bucket
 ~tiercache:            core/intrusive wal/record ~objstore ~tier
 ~history:              wal/record wal ~model
-~backup:               core/compat wal/record wal ~model ~objstore ~bucket ~history
+~backup:               core/compat core/pace wal/record wal ~model ~objstore ~bucket ~history
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
                        ~history ~txn ~txnindex ~objstore ~tier ~tiercache
 ~sweeper:              core/pace wal/record wal ~model ~objstore ~bucket ~tier ~history ~backup

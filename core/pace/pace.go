@@ -4,6 +4,7 @@ package pace
 
 import (
 	"context"
+	"runtime"
 	"time"
 )
 
@@ -27,4 +28,19 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	case <-ctx.Done():
 	}
 	return ctx.Err() == nil
+}
+
+// StepBytes is the amount of data that background work may copy, compress or checksum between two calls of Yield. That
+// takes up to 0.4 ms.
+const StepBytes = 256 << 10
+
+// Yield lets the goroutines that wait for the network run, after a step of background work on that many bytes.
+// runtime.Gosched is not enough after a large step, because a processor does not poll the network while it has a runnable
+// goroutine. Yield then sleeps for 0.1 ms, which an idle process rounds up to 1 ms.
+func Yield(bytes int) {
+	if bytes < StepBytes/2 {
+		runtime.Gosched()
+		return
+	}
+	time.Sleep(100 * time.Microsecond)
 }

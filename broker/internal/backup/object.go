@@ -8,13 +8,13 @@ import (
 	"fmt"
 	"hash/crc32"
 	"iter"
-	"runtime"
 	"slices"
 	"sync"
 
 	"github.com/klauspost/compress/s2"
 
 	"felix/broker/internal/objstore"
+	"felix/core/pace"
 	"felix/wal/record"
 )
 
@@ -68,7 +68,7 @@ func (e *Encoder) add(content []byte) {
 		block := record.AppendBytes(nil, e.scratch)
 		e.blocks = append(e.blocks, block)
 		e.storedBytes += len(block)
-		runtime.Gosched()
+		pace.Yield(len(plain))
 	}
 }
 
@@ -84,7 +84,7 @@ func (e *Encoder) Finish(key string) []byte {
 	for _, block := range e.blocks {
 		object = append(object, block...)
 		sum = crc32.Update(sum, castagnoli, block)
-		runtime.Gosched()
+		pace.Yield(len(block))
 	}
 	return binary.LittleEndian.AppendUint32(object, sum)
 }

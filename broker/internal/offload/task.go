@@ -5,20 +5,20 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"runtime"
 
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/fair"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/tier"
+	"felix/core/pace"
 	"felix/netio/flow"
 	"felix/wal"
 	"felix/wal/record"
 )
 
 // readBytes limits one read of the live log, and thereby how long an upload computes without yielding the processor.
-const readBytes = 256 << 10
+const readBytes = pace.StepBytes
 
 // A job is a kind of task.
 type job uint8
@@ -179,6 +179,7 @@ func (p *plan) readPending(b *tier.Builder, maxBytes int) error {
 		if b.Len() == 0 {
 			firstMicros = batches[0].Time
 		}
+		lenBefore := b.Len()
 		for i := range batches {
 			if batches[i].Time-firstMicros > maxSpanMicros {
 				return nil
@@ -187,7 +188,7 @@ func (p *plan) readPending(b *tier.Builder, maxBytes int) error {
 				return err
 			}
 		}
-		runtime.Gosched()
+		pace.Yield(b.Len() - lenBefore)
 	}
 	return nil
 }

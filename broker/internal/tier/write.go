@@ -39,7 +39,10 @@ type Builder struct {
 }
 
 // Grow reserves memory for another n bytes, including the index.
-func (b *Builder) Grow(n int) { b.data = slices.Grow(b.data, n) }
+func (b *Builder) Grow(n int) {
+	// slices.Grow would clear the memory in one step, which Go cannot preempt.
+	b.data = append(make([]byte, 0, len(b.data)+n), b.data...)
+}
 
 // Len returns the size of the object so far, in bytes.
 func (b *Builder) Len() int { return len(b.data) }

@@ -2,15 +2,17 @@
 package httpstore
 
 import (
+	"context"
 	"crypto/md5"
 	"fmt"
 	"io"
 	"net"
 	"net/http"
-	"runtime"
 	"slices"
 	"strings"
 	"time"
+
+	"felix/core/pace"
 )
 
 const (
@@ -22,8 +24,6 @@ const (
 	idleTimeout  = time.Minute
 	// maxIdleConns exceeds the number of an objstore.Client's slots, so that a burst of requests reuses its connections.
 	maxIdleConns = 128
-	// checksumStepBytes takes about 100 us.
-	checksumStepBytes = 64 << 10
 )
 
 // NewTransport returns a transport that uses the environment's proxy and the system's certificates. It uses HTTP/1.1,
@@ -31,7 +31,7 @@ const (
 func NewTransport() *http.Transport {
 	return &http.Transport{
 		Proxy:                 http.ProxyFromEnvironment,
-		DialContext:           (&net.Dialer{Timeout: dialTimeout}).DialContext,
+		DialContext:           dial,
 		TLSHandshakeTimeout:   stallTimeout,
 		ResponseHeaderTimeout: stallTimeout,
 		IdleConnTimeout:       idleTimeout,
@@ -40,13 +40,43 @@ func NewTransport() *http.Transport {
 	}
 }
 
+func dial(ctx context.Context, network, addr string) (net.Conn, error) {
+	conn, err := (&net.Dialer{Timeout: dialTimeout}).DialContext(ctx, network, addr)
+	if err != nil {
+		return nil, err
+	}
+	return &yieldingConn{Conn: conn}, nil
+}
+
+// A yieldingConn keeps an upload over a fast network from occupying a processor. It has one writer at a time.
+type yieldingConn struct {
+	net.Conn
+	sentBytes int // since the last yield
+}
+
+func (c *yieldingConn) Write(p []byte) (written int, err error) {
+	for step := range slices.Chunk(p, pace.StepBytes) {
+		n, err := c.Conn.Write(step)
+		written += n
+		if err != nil {
+			return written, err
+		}
+		c.sentBytes += n
+		if c.sentBytes >= pace.StepBytes {
+			pace.Yield(c.sentBytes)
+			c.sentBytes = 0
+		}
+	}
+	return written, nil
+}
+
 // ContentMD5 returns the checksum with which a server rejects an upload that was corrupted in transit. MD5 is the only
 // algorithm that all servers support. The function yields its CPU regularly, so that it does not delay an event loop.
 func ContentMD5(data []byte) []byte {
 	sum := md5.New()
-	for step := range slices.Chunk(data, checksumStepBytes) {
+	for step := range slices.Chunk(data, pace.StepBytes) {
 		sum.Write(step)
-		runtime.Gosched()
+		pace.Yield(len(step))
 	}
 	return sum.Sum(nil)
 }
