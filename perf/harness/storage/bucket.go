@@ -3,6 +3,7 @@ package main
 import (
 	"encoding/json"
 	"fmt"
+	"runtime"
 	"syscall"
 	"time"
 
@@ -84,7 +85,7 @@ func (n *node) awaitTiered(s *stream, minimum float64) (share float64) {
 	const limit = 3 * time.Minute
 	_, ok := n.Poll(200*time.Millisecond, limit, func() bool {
 		contents := n.contents(s)
-		share = ratio(contents.TieredBytes, contents.Bytes)
+		share = ratio(contents.TieredBytes, contents.TieredBytes+contents.Bytes)
 		return share >= minimum
 	})
 	if !ok {
@@ -131,7 +132,7 @@ func runSmallDisk(r *run) {
 
 func runRemoteRead(r *run) {
 	store := r.startObjectStore(inMemory)
-	n := r.startNodeWith(store, "--tier-upload-after", "2s")
+	n := r.startNodeWith(store, "--tier-upload-after", "2")
 	s := n.createTieredStream("history", 1, defaultRecordBytes, 1)
 	n.fill(s, scaled(1e9))
 	n.awaitTiered(s, 0.99)
@@ -178,6 +179,8 @@ func runUploadCount(r *run) {
 // runUploadLatency probes one stream while another gets 10 MB/s, which the broker both backs up and tiers.
 func runUploadLatency(r *run) {
 	const rounds = 3
+	// The store's goroutines must not keep the probe from a processor.
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(runtime.NumCPU() + idleThreadCount))
 	sides := []string{"without a store", "while uploading", "while the store hangs"}
 	p99s := make([][]time.Duration, len(sides))
 	for round := range rounds {
@@ -187,7 +190,10 @@ func runUploadLatency(r *run) {
 			})
 		}
 	}
-	for side := 1; side < len(sides) && !r.Failed(); side++ {
+	if r.Failed() {
+		return
+	}
+	for side := 1; side < len(sides); side++ {
 		factor := ratio(int64(scenario.Median(p99s[side])), int64(scenario.Median(p99s[0])))
 		r.reportLatency("Publish p99 "+sides[side], fmt.Sprintf("%.2f times: %v, and %v %s", factor, p99s[side], p99s[0], sides[0]),
 			"at most 1.5 times", factor <= 1.5)
@@ -222,7 +228,9 @@ func (r *run) measurePublishP99(hasStore, hangs bool) time.Duration {
 	if hasStore && store.requests.Load() == 0 {
 		r.Fatalf("the broker sent no request to the store")
 	}
-	return scenario.Percentile(latencies, 99).Round(10 * time.Microsecond)
+	p99 := scenario.Percentile(latencies, 99).Round(10 * time.Microsecond)
+	r.Logf("store %v, hangs %v: p50 %v, p99 %v, broker CPU %v", hasStore, hangs, scenario.Percentile(latencies, 50), p99, n.usage().cpu)
+	return p99
 }
 
 // startClusterWith returns three brokers. The first has a client that knows the whole cluster.

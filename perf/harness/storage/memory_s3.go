@@ -3,14 +3,18 @@ package main
 import (
 	"bytes"
 	"encoding/xml"
+	"fmt"
 	"io"
 	"net/http"
 	"net/http/httputil"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
 	"sync"
 	"time"
+
+	"golang.org/x/sys/unix"
 )
 
 // A memoryS3 serves the four requests that a broker sends to S3, and checks no signature. It is for measurements of speed,
@@ -35,7 +39,7 @@ func (s *memoryS3) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	case key == "":
 		s.list(w, request.URL.Query().Get("prefix"))
 	case request.Method == http.MethodPut:
-		s.put(w, request, key)
+		whenIdle(func() { s.put(w, request, key) })
 	case request.Method == http.MethodDelete:
 		s.objects.Delete(key)
 		w.WriteHeader(http.StatusNoContent)
@@ -45,6 +49,36 @@ func (s *memoryS3) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	default:
 		http.Error(w, "<Error><Code>NoSuchKey</Code></Error>", http.StatusNotFound)
 	}
+}
+
+// idleThreads returns the queue of some threads that any other thread preempts. They never end, because the end of a
+// thread stops the brokers that it has started.
+var idleThreads = sync.OnceValue(func() chan<- func() {
+	jobs := make(chan func())
+	for range idleThreadCount {
+		go func() {
+			runtime.LockOSThread()
+			if err := unix.SchedSetAttr(0, &unix.SchedAttr{Policy: unix.SCHED_IDLE}, 0); err != nil {
+				panic(fmt.Errorf("lower the priority of the store: %w", err))
+			}
+			for job := range jobs {
+				job()
+			}
+		}()
+	}
+	return jobs
+})
+
+const idleThreadCount = 8
+
+// whenIdle calls f on one of the idleThreads, and waits for it.
+func whenIdle(f func()) {
+	done := make(chan struct{})
+	idleThreads() <- func() {
+		defer close(done)
+		f()
+	}
+	<-done
 }
 
 func (s *memoryS3) put(w http.ResponseWriter, request *http.Request, key string) {
