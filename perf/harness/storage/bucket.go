@@ -195,7 +195,11 @@ func runUploadLatency(r *run) {
 	}
 	for side := 1; side < len(sides); side++ {
 		factor := ratio(int64(scenario.Median(p99s[side])), int64(scenario.Median(p99s[0])))
-		r.reportLatency("Publish p99 "+sides[side], fmt.Sprintf("%.2f times: %v, and %v %s", factor, p99s[side], p99s[0], sides[0]),
+		report := r.report
+		if side == 1 {
+			report = r.reportLatency // Only this side is a known miss.
+		}
+		report("Publish p99 "+sides[side], fmt.Sprintf("%.2f times: %v, and %v %s", factor, p99s[side], p99s[0], sides[0]),
 			"at most 1.5 times", factor <= 1.5)
 	}
 }

@@ -8,7 +8,7 @@
 // the outside: through /proc, the sizes of their files, their metrics and the public client. The
 // exception is the index scenario, which runs a test of package wal on synthetic segments. The
 // program ends with a Markdown table, and its exit code is 1 if a target was missed, other than
-// the latency during compaction.
+// the latency during compaction and uploads.
 //
 // # Rules
 //

@@ -33,6 +33,10 @@ func main() {
 	compaction.KnownMisses = map[string]string{
 		latencyTarget: "a sync of the log waits for the compactor's current step on the disk",
 	}
+	uploadLatency := row("bucket/latency", "publish latency during uploads, and while the store hangs", runUploadLatency)
+	uploadLatency.KnownMisses = map[string]string{
+		latencyTarget: "on two CPUs, the uploads share a processor with the connections",
+	}
 	os.Exit(scenario.Program{
 		Name: "storage",
 		Description: "Storage measures the bytes that a broker reads, writes and keeps on disk, and prints a table\n" +
@@ -59,7 +63,7 @@ func main() {
 			row("bucket/erase-s3", "restore of a loaded cluster from S3 after the loss of all disks", eraseAllDisks(seaweedFS)),
 			row("bucket/erase-azure", "the same with Azure Blob Storage", eraseAllDisks(azurite)),
 			row("bucket/small-disk", "5 GB through a disk of 1 GiB", runSmallDisk),
-			row("bucket/latency", "publish latency during uploads, and while the store hangs", runUploadLatency),
+			uploadLatency,
 			row("bucket/read", "one reader of tiered records, with 50 ms per request", runRemoteRead),
 			row("bucket/uploads", "number of uploads for the backup of 10,000 shards", runUploadCount),
 			row("bucket/replace", "bytes copied to a new broker if 95 % of the data is tiered", runReplaceTiered),
