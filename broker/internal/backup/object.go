@@ -64,7 +64,7 @@ func (e *Encoder) AddFrame(kind byte, body []byte) {
 func (e *Encoder) add(content []byte) {
 	e.contentBytes += len(content)
 	for plain := range slices.Chunk(content, blockBytes) {
-		e.scratch = s2.Encode(e.scratch[:cap(e.scratch)], plain)
+		e.scratch = s2.EncodeSnappy(e.scratch[:cap(e.scratch)], plain) // Snappy is a subset of S2.
 		block := record.AppendBytes(nil, e.scratch)
 		e.blocks = append(e.blocks, block)
 		e.storedBytes += len(block)

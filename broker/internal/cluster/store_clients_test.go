@@ -111,7 +111,10 @@ func (tl *tieredLog) trim(p *process, before record.Offset) error {
 
 // start starts a producer, a reader and, unless the stream has a retention limit, occasional trims.
 func (tl *tieredLog) start() *tieredLog {
-	tl.runClient(func(p *process, _ *rand.Rand) bool { return tl.send(p) && tl.send(p) })
+	tl.runClient(func(p *process, _ *rand.Rand) bool {
+		hasSentFirst := tl.send(p)
+		return hasSentFirst && tl.send(p)
+	})
 	tl.runClient(func(p *process, rng *rand.Rand) bool {
 		s, end := p.shard(tl.name, 0), tl.end()
 		from := record.Offset(rng.IntN(int(end) + 1))
