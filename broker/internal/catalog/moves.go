@@ -366,6 +366,14 @@ func (c *Catalog) Moves() []Move {
 	return c.state.runningMoves()
 }
 
+// IsMoving reports whether this broker's catalog lists a running move of s.
+func (c *Catalog) IsMoving(s *shard.Shard) bool {
+	c.listingMu.RLock()
+	defer c.listingMu.RUnlock()
+	_, isRunning := c.state.moves.running[shardKey{s.Stream().ID, s.Index()}]
+	return isRunning
+}
+
 // FinishedMoves returns up to 256 moves that have ended, oldest first. A restart may forget them.
 func (c *Catalog) FinishedMoves() []Move {
 	c.listingMu.RLock()

@@ -179,6 +179,23 @@ func TestShardMoveSurvivesLossOfLeaderAtEachStep(t *testing.T) {
 	})
 }
 
+// The source learns of the switch first, and redirects a client to the destination.
+func TestDestinationOfMoveDoesNotRedirectClientBack(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		source, _, _ := w.roles("long")
+		lane, destination := w.otherLane("long")
+		proceed := w.startMoveUntil("switching", source, "long", lane)
+		resume := w.stallCatalog(destination)
+		proceed()
+		w.expectMoveEnd(source, "")
+		p := destination.process
+		time.AfterFunc(10*time.Millisecond, resume)
+		if err := w.newService(p).RequireLeader(p.ctx, p.shard("long", 0)); err != nil {
+			w.t.Errorf("the destination has rejected the client: %v", err)
+		}
+	})
+}
+
 // A replica whose catalog does not know of the move must not serve the deleted copy as an empty shard.
 func TestReplicaWithOldCatalogDoesNotServeMovedShard(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {

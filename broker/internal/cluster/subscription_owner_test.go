@@ -38,6 +38,16 @@ func (s growthScenario) expectOwner(index int) {
 	s.expectAs(subscriptionOwner, index, openReport, model.Succeeded)
 }
 
+// newService returns the service layer for a process that has no listeners.
+func (w *world) newService(p *process) *service.Service {
+	operations, err := service.New(service.Config{
+		Catalog: p.catalog, Cores: p.group, Tenants: quota.NewTable(0), Now: p.now,
+		Limits: service.Limits{Slots: 8, AckWait: time.Minute},
+	})
+	w.must(err)
+	return operations
+}
+
 func TestSubscriptionOwnerSurvivesGrowthAndFaults(t *testing.T) {
 	for name, fault := range growthFaults {
 		t.Run(name, func(t *testing.T) {
@@ -45,12 +55,7 @@ func TestSubscriptionOwnerSurvivesGrowthAndFaults(t *testing.T) {
 				s.expectAs(subscriptionOwner, 0, openReport, model.Succeeded)
 				p := s.machines[0].process
 				s.grow(p.m, 3)
-				operations, err := service.New(service.Config{
-					Catalog: p.catalog, Cores: p.group, Tenants: quota.NewTable(0), Now: p.now,
-					Limits: service.Limits{Slots: 8, AckWait: time.Minute},
-				})
-				s.must(err)
-				s.must(operations.ExtendGroups(p.ctx, p.stream(jobStream), ""))
+				s.must(s.newService(p).ExtendGroups(p.ctx, p.stream(jobStream), ""))
 				fault(s)
 				s.expectOwner(0)
 				s.expectOwner(2)

@@ -98,7 +98,8 @@ func (sr *shardRouter) resolveExisting(
 // that cannot be forwarded to the leader. It waits for the end of a move, so the caller must continue
 // with the returned shard, which is never nil.
 func (sr *shardRouter) requireLeader(sh *shard.Shard) (*shard.Shard, *rejection) {
-	err := service.RequireLeader(sr.stream.conn.transport.Context(), sh)
+	conn := sr.stream.conn
+	err := conn.server.service.RequireLeader(conn.transport.Context(), sh)
 	return sh.Current(), rejectionFor(err)
 }
 
