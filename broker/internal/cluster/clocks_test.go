@@ -5,6 +5,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -33,43 +34,61 @@ const (
 	ttlResolution = time.Millisecond
 )
 
+// A timedClient uses one feature through one process.
+type timedClient struct {
+	*process
+	object string // the name of the feature's own stream, cache key and Kafka group
+}
+
+func (c timedClient) doCache(r *kv.Request) bool {
+	r.Key = []byte(c.object)
+	return doCache(c.ctx, c.shard("cache", 0), r) == nil && c.ctx.Err() == nil && r.Outcome == model.Succeeded
+}
+
+func (c timedClient) caller() coordinator.Caller {
+	return coordinator.Caller{
+		Key:    coordinator.Key{Tenant: "t", Namespace: "n", Name: c.object},
+		MayUse: func(string) bool { return true }, MayUseAnyTopic: func() bool { return true },
+	}
+}
+
 // A timedFeature is a behaviour that lasts for timedPeriod.
 type timedFeature struct {
 	name     string
-	locate   func(*process) *shard.Shard
-	start    func(*process) bool // reports success
-	hasEnded func(*process) bool
+	locate   func(timedClient) *shard.Shard
+	start    func(timedClient) bool // reports success
+	hasEnded func(timedClient) bool
 	// maxLate is how late the period may end if a broker has run throughout the leader change.
 	maxLate time.Duration
 }
 
 func timedFeatures() []timedFeature {
 	const exact, restarted = 200 * time.Millisecond, timedPeriod
-	inCache := func(p *process) *shard.Shard { return p.shard("cache", 0) }
-	inStream := func(p *process) *shard.Shard { return p.shard("short", 0) }
-	write := func(op kv.Op, condition kv.Condition) func(*process) bool {
-		return func(p *process) bool {
+	inCache := func(p timedClient) *shard.Shard { return p.shard("cache", 0) }
+	inStream := func(p timedClient) *shard.Shard { return p.shard(p.object, 0) }
+	write := func(op kv.Op, condition kv.Condition) func(timedClient) bool {
+		return func(p timedClient) bool {
 			r := &kv.Request{Op: op, Condition: condition, Delta: 1, TTL: timedPeriod}
 			return p.doCache(r) && r.Applied
 		}
 	}
-	isAbsent := func(op kv.Op) func(*process) bool {
-		return func(p *process) bool {
+	isAbsent := func(op kv.Op) func(timedClient) bool {
+		return func(p timedClient) bool {
 			r := &kv.Request{Op: op, Delta: 1}
 			return p.doCache(r) && !r.Found
 		}
 	}
-	do := func(p *process, r groups.Request) bool {
+	do := func(p timedClient, r groups.Request) bool {
 		r.Head().Group = "timed"
 		err := groupstest.Do(p.ctx, inStream(p), r)
 		return err == nil && r.Head().Outcome == model.Succeeded
 	}
-	poll := func(p *process) bool {
+	poll := func(p timedClient) bool {
 		r := &groups.Poll{MaxRecords: 2, Lease: timedPeriod}
 		return do(p, r) && len(r.Claims) > 0
 	}
 	// publish reports whether a new record was stored.
-	publish := func(p *process, headers record.Headers) bool {
+	publish := func(p timedClient, headers record.Headers) bool {
 		a := &shard.Append{
 			Records: record.AppendWithAttributes(nil, "key", true, headers, nil), RecordCount: 1,
 			HasAttributes: true, HasIDs: headers != nil,
@@ -78,10 +97,10 @@ func timedFeatures() []timedFeature {
 		_, isDuplicate := a.Duplicates.Locate(a.BaseOffset, 0)
 		return outcome == model.Appended && !isDuplicate
 	}
-	publishID := func(p *process) bool { return publish(p, record.AppendID(nil, "id")) }
+	publishID := func(p timedClient) bool { return publish(p, record.AppendID(nil, "id")) }
 	// lease leases two records and applies the operations to both.
-	lease := func(config queue.Config, ops ...groups.SettleOp) func(*process) bool {
-		return func(p *process) bool {
+	lease := func(config queue.Config, ops ...groups.SettleOp) func(timedClient) bool {
+		return func(p timedClient) bool {
 			ok := do(p, &groups.Admin{Op: groups.Configure, Config: config})
 			ok = ok && publish(p, nil) && publish(p, nil) && poll(p)
 			for _, op := range ops {
@@ -92,8 +111,8 @@ func timedFeatures() []timedFeature {
 			return ok && !poll(p) && do(p, &groups.Admin{Op: groups.Describe}) // commits the delivery
 		}
 	}
-	patch := func(p *process, patch catalog.Patch) bool {
-		_, err := p.catalog.PatchStream(p.ctx, "t", "n", "short", patch)
+	patch := func(p timedClient, patch catalog.Patch) bool {
+		_, err := p.catalog.PatchStream(p.ctx, "t", "n", p.object, patch)
 		return err == nil
 	}
 	lock := write(kv.PutValue, kv.IfAbsent)
@@ -107,17 +126,17 @@ func timedFeatures() []timedFeature {
 		{"lease with key order", inStream, lease(queue.Config{Ordering: queue.OrderingKey}), poll, restarted},
 		{"retry delay", inStream, lease(queue.Config{}, groups.Nack), poll, exact},
 		{"deferred retry", inStream, lease(queue.Config{MaxInFlight: 2}, groups.Nack), poll, exact},
-		{"delayed record", inStream, func(p *process) bool {
+		{"delayed record", inStream, func(p timedClient) bool {
 			due := record.FormatDeliveryTime(time.Now().Add(timedPeriod))
 			headers, _ := record.AddHeader(nil, record.DeliverAtHeader, due)
 			return publish(p, headers)
 		}, poll, timedSkew + exact},
-		{"message ID", inStream, func(p *process) bool {
+		{"message ID", inStream, func(p timedClient) bool {
 			return patch(p, catalog.Patch{DedupWindow: new(timedPeriod)}) && publishID(p)
 		}, publishID, restarted},
-		{"retention", inStream, func(p *process) bool {
+		{"retention", inStream, func(p timedClient) bool {
 			return patch(p, catalog.Patch{Retention: &model.Retention{MaxAge: timedPeriod}}) && publish(p, nil)
-		}, func(p *process) bool {
+		}, func(p timedClient) bool {
 			start, _, _ := p.contents(inStream(p))
 			return start > 0
 		}, restarted},
@@ -125,37 +144,51 @@ func timedFeatures() []timedFeature {
 }
 
 func timedKafkaFeatures() []timedFeature {
-	caller := coordinator.Caller{
-		Key:    coordinator.Key{Tenant: "t", Namespace: "n", Name: "timed"},
-		MayUse: func(string) bool { return true }, MayUseAnyTopic: func() bool { return true },
-	}
 	outsider := coordinator.Sender{Generation: -1}
-	locate := func(p *process) *shard.Shard {
-		s, err := p.kafkaGroups().Locate(p.ctx, caller.Key)
+	locate := func(p timedClient) *shard.Shard {
+		s, err := p.kafkaGroups().Locate(p.ctx, p.caller().Key)
 		p.w.must(err)
 		return s
 	}
 	// The commit of an outsider fails while the group has a member.
-	commit := func(p *process) bool {
+	commit := func(p timedClient) bool {
 		commits := make([]coordinator.Commit, 1)
 		commits[0].Stream = p.stream("short")
-		return p.kafkaGroups().Commit(p.ctx, caller, outsider, commits) == nil
+		return p.kafkaGroups().Commit(p.ctx, p.caller(), outsider, commits) == nil
 	}
 	return []timedFeature{
-		{"Kafka offset", locate, commit, func(p *process) bool {
-			offsets, err := p.kafkaGroups().Fetch(p.ctx, caller, outsider, nil)
+		{"Kafka offset", locate, commit, func(p timedClient) bool {
+			offsets, err := p.kafkaGroups().Fetch(p.ctx, p.caller(), outsider, nil)
 			return err == nil && len(offsets) == 0
 		}, timedPeriod},
-		{"Kafka session", locate, func(p *process) bool {
+		{"Kafka session", locate, func(p timedClient) bool {
 			join := &consumer.Heartbeat{MemberID: "member", RebalanceTimeout: time.Hour, Names: []string{"short"}}
-			_, err := p.kafkaGroups().ConsumerHeartbeat(p.ctx, caller, join, nil)
+			_, err := p.kafkaGroups().ConsumerHeartbeat(p.ctx, p.caller(), join, nil)
 			return err == nil
 		}, commit, timedPeriod},
 	}
 }
 
-// kafkaGroups returns the coordinator of a process, and starts it on the first call. Only the scenario calls it.
+// forFeatureSets runs a scenario with all features at once. Without -short it also runs each feature alone, because
+// the writes of one feature could hide that another depends on them.
+func forFeatureSets(t *testing.T, name string, features []timedFeature, scenario func(*world, []timedFeature)) {
+	run := func(setName string, set ...timedFeature) {
+		t.Run(setName+"/"+name, func(t *testing.T) {
+			runScenario(t, 3, func(w *world, _ *history) { scenario(w, set) })
+		})
+	}
+	run("all", features...)
+	if !testing.Short() {
+		for _, feature := range features {
+			run(feature.name, feature)
+		}
+	}
+}
+
+// kafkaGroups returns the coordinator of a process, and starts it on the first call.
 func (p *process) kafkaGroups() *coordinator.Coordinator {
+	p.coordinatorMu.Lock()
+	defer p.coordinatorMu.Unlock()
 	if p.coordinator == nil {
 		p.coordinator = coordinator.New(coordinator.Config{
 			Settings: coordinator.Settings{OffsetRetention: timedPeriod, ConsumerSessionTimeout: timedPeriod},
@@ -173,43 +206,50 @@ func (w *world) pinLane(lane uint64, m *machine) {
 	w.eventually(m.name+" leads", m.process.catalog.Lane(w.layout().Lane(lane)).Link().LeadsOffCore)
 }
 
+// moveAll moves the shards that are not yet in a lane there, through the first machine.
+func (w *world) moveAll(shards []*shard.Shard, lane uint64) {
+	p := w.machines[0].process
+	for _, s := range shards {
+		if s.Current().LaneID() != lane {
+			_, err := p.catalog.StartMove(p.ctx, catalog.MoveRequest{Stream: s.Stream(), Shard: s.Index(), ToLane: lane})
+			w.must(err)
+			w.expectMoveEnd(p.m, "")
+		}
+	}
+}
+
 // The first machine has the true time and starts the period. The clocks of the other machines are skewed.
 func TestNoPeriodEndsEarlyUnderNewLeader(t *testing.T) {
 	changes := []struct {
 		name    string
 		maxLate time.Duration
-		apply   func(*world, *shard.Shard)
+		apply   func(*world, []*shard.Shard)
 	}{
-		{"failover", 0, func(w *world, _ *shard.Shard) { w.powerCut(w.machines[0]) }},
-		{"transfer", 0, func(w *world, s *shard.Shard) { w.pinLane(s.LaneID(), w.machines[1]) }},
-		{"move", 0, func(w *world, s *shard.Shard) {
-			p, lanes := w.machines[0].process, w.layout().DataLanes()
-			request := catalog.MoveRequest{Stream: s.Stream(), Shard: s.Index(), ToLane: lanes[0].ID}
-			if request.ToLane == s.LaneID() {
-				request.ToLane = lanes[1].ID
+		{"failover", 0, func(w *world, _ []*shard.Shard) { w.powerCut(w.machines[0]) }},
+		{"transfer", 0, func(w *world, shards []*shard.Shard) { w.pinLane(shards[0].LaneID(), w.machines[1]) }},
+		{"move", 0, func(w *world, shards []*shard.Shard) {
+			lanes := w.layout().DataLanes()
+			destination := lanes[0].ID
+			if destination == shards[0].LaneID() {
+				destination = lanes[1].ID
 			}
-			w.pinLane(request.ToLane, w.machines[1])
-			_, err := p.catalog.StartMove(p.ctx, request)
-			w.must(err)
-			w.expectMoveEnd(p.m, "")
+			w.pinLane(destination, w.machines[1])
+			w.moveAll(shards, destination)
 		}},
-		{"restart", timedPeriod, func(w *world, s *shard.Shard) {
+		{"restart", timedPeriod, func(w *world, shards []*shard.Shard) {
 			w.changeAllAddrs(nil)()
-			w.pinLane(s.LaneID(), w.machines[1])
+			w.pinLane(shards[0].LaneID(), w.machines[1])
 		}},
 	}
-	for _, feature := range timedFeatures() {
-		for _, change := range changes {
-			for _, skew := range []time.Duration{timedSkew, -timedSkew} {
-				t.Run(fmt.Sprint(feature.name, "/", change.name, "/", skew), func(t *testing.T) {
-					runScenario(t, 3, func(w *world, _ *history) {
-						got := w.measurePeriod(feature, skew, change.apply)
-						if got < timedPeriod-ttlResolution || got > timedPeriod+feature.maxLate+change.maxLate {
-							t.Errorf("a period of %v has lasted %v", timedPeriod, got)
-						}
-					})
-				})
-			}
+	for _, change := range changes {
+		for _, skew := range []time.Duration{timedSkew, -timedSkew} {
+			forFeatureSets(t, fmt.Sprint(change.name, "/", skew), timedFeatures(), func(w *world, set []timedFeature) {
+				for i, got := range w.measurePeriods(set, skew, change.apply) {
+					if got < timedPeriod-ttlResolution || got > timedPeriod+set[i].maxLate+change.maxLate {
+						w.t.Errorf("%s: a period of %v has lasted %v", set[i].name, timedPeriod, got)
+					}
+				}
+			})
 		}
 	}
 }
@@ -218,7 +258,9 @@ func TestNoPeriodEndsEarlyUnderNewLeader(t *testing.T) {
 func TestClockErrorOfAYearNeitherEndsNorProlongsPeriods(t *testing.T) {
 	const year = 365 * 24 * time.Hour
 	// These periods follow the wall clock of the majority, and are suspended if there is no majority.
-	wallClockFeatures := []string{"Kafka offset", "delayed record", "retention"}
+	usesWallClock := func(f timedFeature) bool {
+		return slices.Contains([]string{"Kafka offset", "delayed record", "retention"}, f.name)
+	}
 	for _, tt := range []struct {
 		name     string
 		skews    [3]time.Duration
@@ -229,7 +271,7 @@ func TestClockErrorOfAYearNeitherEndsNorProlongsPeriods(t *testing.T) {
 		{"all clocks set back", [3]time.Duration{-year, -year, -year}, true},
 		{"no majority", [3]time.Duration{0, year, 2 * year}, true},
 	} {
-		change := func(w *world, s *shard.Shard) {
+		change := func(w *world, shards []*shard.Shard) {
 			w.powerCut(w.machines[0])
 			if tt.restarts {
 				w.powerCut(w.machines[1])
@@ -242,56 +284,76 @@ func TestClockErrorOfAYearNeitherEndsNorProlongsPeriods(t *testing.T) {
 				for _, m := range w.machines {
 					w.boot(m)
 				}
-				w.pinLane(s.LaneID(), w.machines[1])
+				w.pinLane(shards[0].LaneID(), w.machines[1])
 			}
 		}
-		hasMajority := tt.skews[1] == tt.skews[2]
-		for _, feature := range timedFeatures() {
-			usesWallClock := slices.Contains(wallClockFeatures, feature.name)
-			if usesWallClock && hasMajority {
-				continue
-			}
-			longest := timedPeriod + feature.maxLate
-			if tt.restarts {
-				longest += timedPeriod
-			}
-			t.Run(feature.name+"/"+tt.name, func(t *testing.T) {
-				runScenario(t, 3, func(w *world, _ *history) {
-					got := w.measurePeriod(feature, 0, change)
-					if got < timedPeriod-ttlResolution || got > longest && !usesWallClock {
-						w.t.Errorf("a period of %v has lasted %v", timedPeriod, got)
-					}
-				})
-			})
+		features := timedFeatures()
+		if hasMajority := tt.skews[1] == tt.skews[2]; hasMajority {
+			features = slices.DeleteFunc(features, usesWallClock)
 		}
+		forFeatureSets(t, tt.name, features, func(w *world, set []timedFeature) {
+			for i, got := range w.measurePeriods(set, 0, change) {
+				longest := timedPeriod + set[i].maxLate
+				if tt.restarts {
+					longest += timedPeriod
+				}
+				if got < timedPeriod-ttlResolution || got > longest && !usesWallClock(set[i]) {
+					w.t.Errorf("%s: a period of %v has lasted %v", set[i].name, timedPeriod, got)
+				}
+			}
+		})
 	}
 }
 
-// measurePeriod starts the period of a feature, changes the leader of its shard, and returns the true duration.
-func (w *world) measurePeriod(f timedFeature, skew time.Duration, change func(*world, *shard.Shard)) time.Duration {
-	first := w.machines[0]
+// measurePeriods starts the periods of the features, changes the leader of their shards, and returns the true
+// durations. The shards are in one lane when change is called.
+func (w *world) measurePeriods(
+	features []timedFeature, skew time.Duration, change func(*world, []*shard.Shard),
+) []time.Duration {
+	first := w.machines[0].process
 	for _, m := range w.machines {
 		m.drift.Store(0)
 		m.skew.Store(int64(skew))
 	}
-	first.skew.Store(0)
-	s := f.locate(first.process)
-	w.pinLane(s.LaneID(), first)
-	sleep(time.Second)
-	start := time.Now()
-	if !f.start(first.process) {
-		w.t.Fatal("the period has not started")
+	first.m.skew.Store(0)
+	clientOf := func(p *process, feature int) timedClient { return timedClient{p, fmt.Sprint("timed", feature)} }
+	locateAll := func() (shards []*shard.Shard) {
+		for i, f := range features {
+			shards = append(shards, f.locate(clientOf(first, i)))
+		}
+		return shards
 	}
+	for i := range features {
+		config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: clientOf(first, i).object, Durable: true}
+		w.must(first.catalog.CreateStreamWithParents(first.ctx, config))
+	}
+	lane := locateAll()[0].LaneID()
+	w.moveAll(locateAll(), lane)
+	w.pinLane(lane, first.m)
 	sleep(time.Second)
-	change(w, s)
-	for ; time.Since(start) < 4*timedPeriod; sleep(100 * time.Millisecond) {
-		for _, p := range w.running() {
-			if f.locate(p).ServedLocally() && f.hasEnded(p) {
-				return time.Since(start)
-			}
+	starts := make([]time.Time, len(features))
+	for i, f := range features {
+		starts[i] = time.Now()
+		if !f.start(clientOf(first, i)) {
+			w.t.Fatalf("%s: the period has not started", f.name)
 		}
 	}
-	return time.Since(start)
+	sleep(time.Second)
+	change(w, locateAll())
+
+	durations := make([]time.Duration, len(features))
+	var observers sync.WaitGroup
+	for i, f := range features {
+		hasEndedOn := func(p *process) bool { return f.locate(clientOf(p, i)).ServedLocally() && f.hasEnded(clientOf(p, i)) }
+		observers.Go(func() {
+			for time.Since(starts[i]) < 4*timedPeriod && !slices.ContainsFunc(w.running(), hasEndedOn) {
+				sleep(100 * time.Millisecond)
+			}
+			durations[i] = time.Since(starts[i])
+		})
+	}
+	observers.Wait()
+	return durations
 }
 
 // Versions serve as fencing tokens, so they must increase although an in-memory cache loses its contents.

@@ -121,9 +121,10 @@ type process struct {
 	readers  sync.WaitGroup
 	movers   sync.WaitGroup
 
-	coordinator *coordinator.Coordinator // see kafkaGroups
-	listeners   *listeners               // see withListeners
-	storeUsers                           // see withObjectStore
+	coordinator   *coordinator.Coordinator // see kafkaGroups
+	coordinatorMu sync.Mutex               // serializes kafkaGroups
+	listeners     *listeners               // see withListeners
+	storeUsers                             // see withObjectStore
 
 	links map[cluster.NodeID]*link // guarded by world.mu
 }
