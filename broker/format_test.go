@@ -31,7 +31,7 @@ func describeTree(t *testing.T, root string) map[string]string {
 	err := filepath.Walk(root, func(path string, info fs.FileInfo, err error) error {
 		if err == nil {
 			content, _ := os.ReadFile(path) // empty for a directory
-			tree[path] = fmt.Sprint(info.Mode(), info.ModTime(), content)
+			tree[path] = fmt.Sprint(info.Mode(), info.ModTime()) + string(content)
 		}
 		return err
 	})

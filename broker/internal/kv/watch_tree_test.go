@@ -12,7 +12,6 @@ import (
 
 // checkNode verifies that the subtree has no unnecessary nodes.
 func checkNode(t *testing.T, n *watchNode) {
-	t.Helper()
 	for i, c := range n.children {
 		if c.label == "" || c.parent != n || i > 0 && n.children[i-1].label[0] >= c.label[0] {
 			t.Fatalf("child %d of %q is %q", i, n.label, c.label)
