@@ -13,8 +13,9 @@ import (
 const maxRegisterAttempts = 3
 
 // responderReturnTime is how long the responders of a shard that has moved are expected to need for
-// registering again. Callers are told to retry during that time.
-const responderReturnTime = 2 * time.Second
+// registering again. Callers are told to retry during that time. It covers the Go client's longest
+// default backoff of 2 s and its dial timeout of 6 s.
+const responderReturnTime = 8 * time.Second
 
 var errRespondersMoving = &rejection{
 	code: wire.CodeShardUnavailable, reason: wire.ReasonMoving, retryAfterMillis: 10,
