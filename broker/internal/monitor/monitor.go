@@ -264,10 +264,21 @@ func (m *Monitor) openHistory() {
 	if err == nil {
 		// Both errors are harmless: unreadable data is a gap in the history, and a file that was
 		// not preallocated grows as it is written.
-		content, _ = io.ReadAll(io.LimitReader(file, health.HistoryFileBytes))
+		content, _ = readHistory(file)
 		_ = platform.Preallocate(file, health.HistoryFileBytes)
 	}
 	m.history = health.OpenHistory(content, file)
+}
+
+// readHistory reads up to health.HistoryFileBytes with one allocation. After an error, it returns the part that it has read.
+func readHistory(file *os.File) ([]byte, error) {
+	info, err := file.Stat()
+	if err != nil {
+		return nil, err
+	}
+	content := make([]byte, min(info.Size(), health.HistoryFileBytes))
+	n, err := io.ReadFull(file, content)
+	return content[:n], err
 }
 
 // historyLoop records each status in the history, and logs only the first failure.
