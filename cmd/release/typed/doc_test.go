@@ -136,7 +136,7 @@ func TestChartWithAnObjectStore(t *testing.T) {
 		serviceAccountName: account, podLabels: {a: b}}`)
 	pod := objects["StatefulSet"].(*apps.StatefulSet).Spec.Template
 	settings := objects["ConfigMap"].(*core.ConfigMap).Data["felix.yaml"]
-	if !strings.Contains(settings, "object_store: s3://b/p?region=r\n") || pod.Spec.ServiceAccountName != "account" ||
+	if !strings.Contains(settings+"\n", "object_store: s3://b/p?region=r\n") || pod.Spec.ServiceAccountName != "account" ||
 		pod.Spec.Containers[0].EnvFrom[0].SecretRef.Name != "keys" || pod.Labels["a"] != "b" {
 		t.Errorf("got the settings\n%s\nand the pod %v", settings, &pod)
 	}
