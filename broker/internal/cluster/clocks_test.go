@@ -169,7 +169,7 @@ func timedKafkaFeatures() []timedFeature {
 	}
 }
 
-// forFeatureSets runs a scenario with all features at once. Without -short it also runs each feature alone, because
+// forFeatureSets runs a scenario with all features at once. It also runs each feature alone, because
 // the writes of one feature could hide that another depends on them.
 func forFeatureSets(t *testing.T, name string, features []timedFeature, scenario func(*world, []timedFeature)) {
 	run := func(setName string, set ...timedFeature) {
@@ -178,10 +178,8 @@ func forFeatureSets(t *testing.T, name string, features []timedFeature, scenario
 		})
 	}
 	run("all", features...)
-	if !testing.Short() {
-		for _, feature := range features {
-			run(feature.name, feature)
-		}
+	for _, feature := range features {
+		run(feature.name, feature)
 	}
 }
 
@@ -206,7 +204,7 @@ func (w *world) pinLane(lane uint64, m *machine) {
 	w.eventually(m.name+" leads", m.process.catalog.Lane(w.layout().Lane(lane)).Link().LeadsOffCore)
 }
 
-// moveAll moves the shards that are not yet in a lane there, through the first machine.
+// moveAll moves the shards to a lane, unless they are already in it. The first machine starts the moves.
 func (w *world) moveAll(shards []*shard.Shard, lane uint64) {
 	p := w.machines[0].process
 	for _, s := range shards {
