@@ -23,8 +23,11 @@ const WithObjectStorage Version = 16
 // ObjectStorage covers the continuous backup, tiered streams, their objects, and the related peer messages.
 var ObjectStorage = Feature{Name: "object storage", Since: WithObjectStorage}
 
+// WithKafkaMigration is the version that adds the features that a team needs to move from Kafka.
+const WithKafkaMigration Version = 17
+
 // Supported returns the versions of this build.
-func Supported() Range { return Range{Min: First, Max: WithObjectStorage} }
+func Supported() Range { return Range{Min: First, Max: WithKafkaMigration} }
 
 // A Range holds the versions that a build supports. It includes both limits.
 type Range struct{ Min, Max Version }
