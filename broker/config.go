@@ -43,7 +43,7 @@ const (
 )
 
 // Limits restricts the connections, requests and memory that clients can use. A zero field selects
-// its default. docs/limits.md lists the fields.
+// its default. docs/reference/limits.md lists the fields.
 type Limits service.Limits
 
 type (
@@ -56,11 +56,11 @@ type (
 )
 
 // GroupLimits restricts consumer groups: their number, leases, attempts and dead letters. A zero field
-// selects its default. docs/limits.md lists the fields.
+// selects its default. docs/reference/limits.md lists the fields.
 type GroupLimits groups.Limits
 
 // DeliveryLimits restricts event frames and the in-memory replay rings. A zero field selects its
-// default. docs/limits.md lists the defaults and ranges.
+// default. docs/reference/limits.md lists the defaults and ranges.
 type DeliveryLimits struct {
 	// FrameRecords and FrameBytes limit an event frame into which several batches are merged. A larger
 	// batch gets its own frame.

@@ -26,7 +26,7 @@
 //   - Logger receives the broker's log. By default nothing is logged.
 //
 // [Start] validates the whole Config before it changes anything, and reports all problems at once.
-// docs/limits.md lists every numeric field with its range and default. [Broker.Reload] applies some
+// docs/reference/limits.md lists every numeric field with its range and default. [Broker.Reload] applies some
 // changes without a restart.
 //
 // # Startup

@@ -17,7 +17,7 @@ import (
 	"time"
 )
 
-// limitsTemplate is the source of docs/limits.md. After the preface, each section lists its fixed limits as
+// limitsTemplate is the source of docs/reference/limits.md. After the preface, each section lists its fixed limits as
 // "| limit | value | at the limit |". The generator puts the section's rows of allLimits before them.
 //
 // A number is written as {EXPRESSION} or {EXPRESSION:FORMAT}, such as {kafka.maxFetchBytes:size}. The expression
@@ -53,7 +53,7 @@ func literalNumbers(text string) []string {
 	return numberPattern.FindAllString(placeholderPattern.ReplaceAllString(text, " "), -1)
 }
 
-// limitsDocument returns docs/limits.md, which lists the limits that users can reach.
+// limitsDocument returns docs/reference/limits.md, which lists the limits that users can reach.
 func limitsDocument(t *testing.T) string {
 	template, err := os.ReadFile(limitsTemplate)
 	if err != nil {

@@ -14,10 +14,10 @@ import (
 func TestDocuments(t *testing.T) {
 	t.Parallel()
 	for file, want := range map[string]string{
-		"../docs/problems.md":   problemsDocument(),
-		"../docs/operations.md": operationsDocument(t),
-		"../docs/limits.md":     limitsDocument(t),
-		"../docs/metrics.md":    metricsDocument(t),
+		"../docs/reference/problems.md":        problemsDocument(),
+		"../docs/reference/problem-summary.md": problemSummaryDocument(t),
+		"../docs/reference/limits.md":          limitsDocument(t),
+		"../docs/reference/metrics.md":         metricsDocument(t),
 	} {
 		golden.Check(t, file, want)
 	}
@@ -27,7 +27,7 @@ var problemsPreface = strings.ReplaceAll(`# Problems
 
 A problem is an alert that felix raises itself, without an external monitoring system. This page
 describes every problem code: when the problem begins and ends, how severe it is, and what to do. It
-assumes the terms in [Concepts](concepts.md). A *core* is one of a broker's event loops, and a *lane*
+assumes the terms in [Concepts](../getting-started/concepts.md). A *core* is one of a broker's event loops, and a *lane*
 is a log that many shards share and that a cluster replicates as a unit.
 
 ~felix doctor~ lists the open problems with the commands that fix them, and ~felix explain CODE~ prints
@@ -47,10 +47,10 @@ func problemsDocument() string {
 	return text
 }
 
-// operationsDocument returns docs/operations.md, in which only the final table is generated.
-func operationsDocument(t *testing.T) string {
+// problemSummaryDocument returns docs/reference/problem-summary.md, in which only the final table is generated.
+func problemSummaryDocument(t *testing.T) string {
 	const head = "| code | begins when | remediation |\n|---|---|---|\n"
-	page, err := os.ReadFile("../docs/operations.md")
+	page, err := os.ReadFile("../docs/reference/problem-summary.md")
 	if err != nil {
 		t.Fatal(err)
 	}

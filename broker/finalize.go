@@ -20,7 +20,7 @@ const (
 )
 
 // ClusterVersions returns the oldest and the newest cluster version that this program supports. The cluster
-// version determines the formats and features that brokers use; see docs/upgrades.md.
+// version determines the formats and features that brokers use; see docs/operations/upgrades/upgrade.md.
 func ClusterVersions() (oldest, newest int) {
 	return int(thisBuild.Versions.Min), int(thisBuild.Versions.Max)
 }

@@ -25,7 +25,7 @@ import (
 
 // A configLimit describes a numeric field of Config: its range, its default, and the behaviour when it is
 // reached. Start's validation, felixd's settings and their documentation are all generated from
-// allLimits. docs/limits.md also lists the fixed limits.
+// allLimits. docs/reference/limits.md also lists the fixed limits.
 type configLimit struct {
 	// Field is the path of the Config field, such as "Limits.QueueWait".
 	Field      string
@@ -41,7 +41,7 @@ type configLimit struct {
 	Description string // the quantity that is limited
 	AtLimit     string // behaviour at the limit; empty if clients cannot reach it
 
-	section string // if not empty, this row begins a section of docs/limits.md
+	section string // if not empty, this row begins a section of docs/reference/limits.md
 }
 
 // unitBytes is the Unit of sizes, which accept suffixes such as KiB.
@@ -68,7 +68,7 @@ var allLimits = []configLimit{
 		Field: "MemoryBudget", Key: "memory_budget", Unit: unitBytes, Min: minMemoryBudget, Max: 1 << 46,
 		Default: strconv.Itoa(defaultMemoryPercent) + " % of memory",
 		Description: "memory for connections, requests, responses, subscriber queues, replay rings, caches and " +
-			"the state of shards; resident memory is higher, as docs/tuning.md explains",
+			"the state of shards; resident memory is higher, as docs/operations/tuning/memory.md explains",
 		AtLimit: "the tenant with the largest replay rings loses its oldest records; a tenant beyond its share " +
 			"loses its long subscriber queues, and its new client streams and subscriptions fail with overloaded; " +
 			"then its largest connections are closed as overloaded"},

@@ -119,7 +119,7 @@ func collectAllSamples(t *testing.T) (set monitor.SampleSet) {
 	return set
 }
 
-// metricsDocument returns docs/metrics.md, with the labels that brokers actually emit. It fails the
+// metricsDocument returns docs/reference/metrics.md, with the labels that brokers actually emit. It fails the
 // test for a row that is never emitted, and for a felix metric that has no row.
 func metricsDocument(t *testing.T) string {
 	set, text := collectAllSamples(t), fmt.Sprintf(metricsPreface, health.MaxBusiestStreams, monitor.MaxLabeledShards,
@@ -169,13 +169,13 @@ func labelsOf(samples []monitor.Sample) string {
 var metricsPreface = strings.ReplaceAll(`# Metrics
 
 This page lists the metrics that ~GET /metrics~ on a broker's admin address returns in the Prometheus
-text format. It assumes the terms in [Concepts](concepts.md) and [Limits](limits.md). Scrape every
+text format. It assumes the terms in [Concepts](../getting-started/concepts.md) and [Limits](limits.md). Scrape every
 broker, and use one Prometheus job for each cluster. Once authentication is on, the scraper needs a
 bearer token with the permission node.view on the cluster, which the tenant role ~admin~ does not include.
 
-[alerts.yaml](../cmd/release/monitoring/alerts.yaml) has an alert for each [problem](problems.md) that
+[alerts.yaml](../../cmd/release/monitoring/alerts.yaml) has an alert for each [problem](problems.md) that
 can have the severity "act now", and an alert for a cluster that does not respond.
-[dashboard.json](../cmd/release/monitoring/dashboard.json) is a Grafana dashboard.
+[dashboard.json](../../cmd/release/monitoring/dashboard.json) is a Grafana dashboard.
 
 ## Number of series
 
@@ -193,7 +193,7 @@ The broker still checks every stream for problems, and ~felix top~ lists every s
 are gauges over the last few seconds instead of counters, because a counter for ~_overflow~ would jump
 whenever a stream enters or leaves that set.
 
-A [Kafka consumer group](kafka.md#monitoring) has the label ~group="kafka:ID"~ and only three series for
+A [Kafka consumer group](../guides/kafka/monitoring.md) has the label ~group="kafka:ID"~ and only three series for
 each shard: ~felix_group_lag~ and ~felix_group_depth~ both count the records after its committed offset,
 and ~felix_group_oldest_timestamp_seconds~ is the append time of the first of these records.
 

@@ -121,7 +121,8 @@ func TestRestoreConsidersEveryLayoutField(t *testing.T) {
 	dropped := []string{"ClusterID", "Nodes", "RequiredVersion", "TokenSecrets", "AuditedRevision", "CARotation"}
 	for _, field := range reflect.VisibleFields(reflect.TypeFor[placement.Layout]()) {
 		if !slices.Contains(kept, field.Name) && !slices.Contains(dropped, field.Name) {
-			t.Errorf("decide whether catalog.RestoreStandalone keeps Layout.%s, and update docs/backup.md", field.Name)
+			t.Errorf("decide whether catalog.RestoreStandalone keeps Layout.%s, and update "+
+				"docs/operations/backup/contents.md", field.Name)
 		}
 	}
 }

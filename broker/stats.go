@@ -96,11 +96,11 @@ func (b *Broker) serverStats() unstable.ServerStats {
 }
 
 // WriteMetrics writes the metrics of the broker and its process in the Prometheus text format;
-// docs/metrics.md lists them. It blocks for a few seconds at most if a core or a disk hangs. Names
+// docs/reference/metrics.md lists them. It blocks for a few seconds at most if a core or a disk hangs. Names
 // that other FLX1 brokers also export have the same meaning there.
 func (b *Broker) WriteMetrics(w io.Writer) { b.monitor.WriteMetrics(w) }
 
-// A Problem is a current fault of a broker or its cluster. docs/problems.md lists the kinds.
+// A Problem is a current fault of a broker or its cluster. docs/reference/problems.md lists the kinds.
 type Problem = api.Problem
 
 // Problems returns the current problems of the whole cluster, the most urgent first. It does not

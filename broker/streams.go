@@ -60,7 +60,7 @@ type StreamConfig struct {
 	Compression string
 	// MaxLag is the subscriber lag above which the broker reports a problem. Zero means one minute.
 	MaxLag time.Duration
-	// DedupWindow is how long a shard remembers a message ID. Zero selects the default in docs/limits.md.
+	// DedupWindow is how long a shard remembers a message ID. Zero selects the default in docs/reference/limits.md.
 	DedupWindow time.Duration
 	// MaxMessageBytes limits a record batch of a Kafka producer, after compression. Zero leaves only the
 	// broker's frame limit.
@@ -81,7 +81,7 @@ type Retention struct {
 	SettledGroups string
 }
 
-// Compaction configures the compaction by key of a durable stream, which docs/compaction.md describes.
+// Compaction configures the compaction by key of a durable stream, which docs/guides/compaction describes.
 type Compaction struct {
 	// Policy is "delete" (the default, which does not compact), "compact" or "compact,delete".
 	Policy string
@@ -97,7 +97,8 @@ type Compaction struct {
 	MinDirtyRatio float64
 }
 
-// Tiering configures the upload of a durable stream to the object store, which docs/object-storage.md describes.
+// Tiering configures the upload of a durable stream to the object store, which
+// docs/operations/object-storage/tiered-streams.md describes.
 // Retention limits all records of a tiered stream. The local limits apply to uploaded records on the brokers' disks.
 type Tiering struct {
 	Enabled bool

@@ -1,6 +1,8 @@
 // Package docs tests the documentation. It has no code of its own.
 //
-// TestGuides runs the commands of every page in this directory. A command is a line of a "console"
+// A page covers one task in at most 1,500 words, and the README.md of its folder links to it.
+//
+// TestGuides runs the commands of every page below this directory. A command is a line of a "console"
 // code block that starts with "$ ". A trailing backslash continues it on the next line.
 //
 //   - Each page gets a new development broker and an empty working directory. Its commands run in
@@ -12,7 +14,8 @@
 //   - The broker uses random ports, which the page spells as the default ports.
 //
 // Commands with the prompt of a machine, such as "fx-1$", need several brokers. The program
-// perf/harness/faults runs them. Code blocks of type "sh" are not run.
+// perf/harness/faults runs them for the pages that its file guides.go lists. Code blocks of type "sh"
+// are not run.
 //
 // TestGoSnippets type-checks every "go" code block, but does not run it.
 //

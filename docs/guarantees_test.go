@@ -9,7 +9,7 @@ import (
 	"testing"
 )
 
-// Every test that guarantees.md cites exists, so renaming or deleting a test cannot leave a
+// Every test that reference/guarantees cites exists, so renaming or deleting a test cannot leave a
 // guarantee without its evidence.
 func TestGuaranteesCiteExistingTests(t *testing.T) {
 	declaration := regexp.MustCompile(`\nfunc (Test\w+)\(`)
@@ -27,17 +27,17 @@ func TestGuaranteesCiteExistingTests(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	page, err := os.ReadFile("guarantees.md")
-	if err != nil {
-		t.Fatal(err)
+	var text strings.Builder
+	for _, file := range glob(t, "reference/guarantees/*.md") {
+		text.WriteString(readFile(t, file))
 	}
-	cited := regexp.MustCompile("`(Test\\w+)`").FindAllStringSubmatch(string(page), -1)
+	cited := regexp.MustCompile("`(Test\\w+)`").FindAllStringSubmatch(text.String(), -1)
 	if len(cited) == 0 {
-		t.Error("guarantees.md cites no tests")
+		t.Error("reference/guarantees cites no tests")
 	}
 	for _, match := range cited {
 		if !declared[match[1]] {
-			t.Errorf("guarantees.md cites %s, which does not exist", match[1])
+			t.Errorf("reference/guarantees cites %s, which does not exist", match[1])
 		}
 	}
 }

@@ -115,11 +115,7 @@ func TestGuides(t *testing.T) {
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("go build: %v\n%s", err, out)
 	}
-	files, err := filepath.Glob("*.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, file := range files {
+	for _, file := range pages(t) {
 		commands := parseCommands(readFile(t, file))
 		if len(commands) == 0 {
 			continue

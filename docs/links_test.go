@@ -1,6 +1,7 @@
 package docs
 
 import (
+	"io/fs"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -31,6 +32,28 @@ func glob(t *testing.T, patterns ...string) []string {
 	return files
 }
 
+// pages returns the Markdown files in this directory and in all folders below it.
+func pages(t *testing.T) []string {
+	t.Helper()
+	var files []string
+	err := filepath.WalkDir(".", func(path string, _ fs.DirEntry, err error) error {
+		if filepath.Ext(path) == ".md" {
+			files = append(files, path)
+		}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return files
+}
+
+// allMarkdownFiles returns the pages and the documents in other directories.
+func allMarkdownFiles(t *testing.T) []string {
+	t.Helper()
+	return append(pages(t), glob(t, "../*.md", "../client/examples/*.md", "../perf/results/*.md")...)
+}
+
 var (
 	codeBlock     = regexp.MustCompile("(?ms)^ *```.*?^ *```")
 	relativeLink  = regexp.MustCompile(`(?:\]\(|src=")([^)":# ]*)(?:#([^)"]+))?[)"]`)
@@ -57,7 +80,7 @@ func anchors(page string) []string {
 // TestLinks checks that the file and the heading of every relative link exist.
 func TestLinks(t *testing.T) {
 	anchorsByPage := map[string][]string{}
-	for _, file := range glob(t, "*.md", "../*.md", "../client/examples/*.md") {
+	for _, file := range allMarkdownFiles(t) {
 		for _, link := range relativeLink.FindAllStringSubmatch(readProse(t, file), -1) {
 			target := file
 			if strings.HasPrefix(link[1], "/") { // GitHub resolves this from the repository's root
@@ -79,15 +102,6 @@ func TestLinks(t *testing.T) {
 			if !slices.Contains(anchorsByPage[target], anchor) {
 				t.Errorf("%s: %s has no heading for #%s", file, target, anchor)
 			}
-		}
-	}
-}
-
-func TestIndexListsEveryPage(t *testing.T) {
-	index := readFile(t, "README.md")
-	for _, file := range glob(t, "*.md") {
-		if file != "README.md" && !strings.Contains(index, "]("+file+")") {
-			t.Errorf("docs/README.md does not link to %s", file)
 		}
 	}
 }

@@ -45,7 +45,7 @@ var (
 // TestGoSnippets type-checks the "go" code blocks of every page. See the package comment.
 func TestGoSnippets(t *testing.T) {
 	checker := newSnippetChecker(t)
-	for _, file := range glob(t, "*.md", "../*.md", "../client/examples/*.md") {
+	for _, file := range allMarkdownFiles(t) {
 		for _, err := range checker.checkPage(file, readFile(t, file)) {
 			t.Error(err)
 		}

@@ -8,14 +8,18 @@ import (
 	"felix/core/golden"
 )
 
-// TestDocumentsMatchRecordedSession checks that the text between the markers in README.md and
-// docs/comparison.md equals the same part of the recorded benchmark report.
+// TestDocumentsMatchRecordedSession checks that the text between the markers in each page
+// equals the same part of the recorded benchmark report.
 func TestDocumentsMatchRecordedSession(t *testing.T) {
 	page, err := os.ReadFile("results/session.md")
 	if err != nil {
 		t.Fatalf("%v; go run -C perf/harness ./matrix records a session", err)
 	}
-	for file, marker := range map[string]string{"../README.md": "peers", "../docs/comparison.md": "pairs"} {
+	for file, marker := range map[string]string{
+		"../README.md":                           "peers",
+		"../docs/getting-started/performance.md": "peers",
+		"results/nats.md":                        "pairs",
+	} {
 		text, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)

@@ -148,7 +148,7 @@
 //
 // The format version is 6. Unknown extensions and snapshot slots are preserved. Another version, or an unknown kind or
 // flag under a valid checksum, is neither a torn write nor corruption: Open, a read or a compaction fails with
-// record.ErrUnknownFormat and changes nothing. docs/formats.md says how each structure can grow.
+// record.ErrUnknownFormat and changes nothing. docs/design/formats.md says how each structure can grow.
 //
 // # Opaque batches
 //

@@ -19,7 +19,7 @@ type (
 
 	// A Problem is a current fault of a broker or its cluster.
 	Problem = health.Problem
-	// A ProblemCode identifies a kind of problem. docs/problems.md lists the codes.
+	// A ProblemCode identifies a kind of problem. docs/reference/problems.md lists the codes.
 	ProblemCode = health.Code
 	// A Severity is the urgency of a Problem.
 	Severity = health.Severity

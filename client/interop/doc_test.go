@@ -25,7 +25,7 @@
 // client's documented basic usage.
 //
 // guide_test.go extracts the Python and Rust programs from
-// docs/other-languages.md, runs them, and compares their output with the page.
+// docs/guides/python-rust, runs them, and compares their output with the page.
 //
 // # Rules
 //

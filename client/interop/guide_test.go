@@ -13,11 +13,11 @@ import (
 	"felix/broker/api"
 )
 
-// This file runs the programs of docs/other-languages.md as they are printed, except that the
+// This file runs the programs of docs/guides/python-rust as they are printed, except that the
 // addresses are replaced with those of the test's brokers.
 
 const (
-	guideFile = "../../docs/other-languages.md"
+	guideDir = "../../docs/guides/python-rust"
 
 	// cargoTimeout allows for the first command, which compiles all dependencies.
 	cargoTimeout = 25 * time.Minute
@@ -37,13 +37,32 @@ type guide struct {
 	outputs map[string]string
 }
 
+// readGuidePages returns the text of all pages of the guide. The Rust quick start comes first, because
+// another page adds lines to its Cargo.toml.
+func readGuidePages(t *testing.T) string {
+	t.Helper()
+	first := filepath.Join(guideDir, "rust.md")
+	text, err := os.ReadFile(first)
+	check(t, err)
+	files, err := filepath.Glob(filepath.Join(guideDir, "*.md"))
+	check(t, err)
+	for _, file := range files {
+		if file == first {
+			continue
+		}
+		page, err := os.ReadFile(file)
+		check(t, err)
+		text = append(text, page...)
+	}
+	return string(text)
+}
+
 func readGuide(t *testing.T) guide {
 	t.Helper()
-	page, err := os.ReadFile(guideFile)
-	check(t, err)
+	page := readGuidePages(t)
 	g := guide{files: map[string]string{}, outputs: map[string]string{}}
 	previous := ""
-	for _, block := range codeBlock.FindAllStringSubmatch(string(page), -1) {
+	for _, block := range codeBlock.FindAllStringSubmatch(page, -1) {
 		kind, content := block[1], block[2]
 		switch kind {
 		case "python", "rust", "toml":
@@ -116,13 +135,12 @@ func guideEnviron() []string {
 // The page must install the tested version, and must have no program that the tests do not run.
 func TestGuideIsFullyTested(t *testing.T) {
 	g := readGuide(t)
-	page, err := os.ReadFile(guideFile)
-	check(t, err)
+	page := readGuidePages(t)
 	for _, want := range []string{
 		"pip install " + published + "==" + publishedVersion + "\n",
 		published + ` = "=` + publishedVersion + `"`,
 	} {
-		if !strings.Contains(string(page), want) {
+		if !strings.Contains(page, want) {
 			t.Errorf("the page does not contain %q", want)
 		}
 	}

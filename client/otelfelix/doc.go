@@ -1,5 +1,5 @@
 // Package otelfelix adds OpenTelemetry tracing to the felix client. It is a separate module, so that
-// programs without tracing do not depend on OpenTelemetry. docs/tracing.md is the guide.
+// programs without tracing do not depend on OpenTelemetry. docs/guides/go/tracing.md is the guide.
 //
 // [Wrap] returns a [Client] that records a span for each publish and request, and sends the span's
 // context in the headers of the message. [Group.Run], [Group.Handler] and [Client.Handler] continue

@@ -310,7 +310,7 @@ func TestRequestAndReplyShareTrace(t *testing.T) {
 
 // The tests of package docs cannot compile the guide's example, because it imports this module.
 func TestGuideShowsExample(t *testing.T) {
-	guide, err := os.ReadFile("../../docs/tracing.md")
+	guide, err := os.ReadFile("../../docs/guides/go/tracing.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -321,7 +321,7 @@ func TestGuideShowsExample(t *testing.T) {
 	_, rest, _ := strings.Cut(string(guide), "```golang\n")
 	block, _, _ := strings.Cut(rest, "```")
 	if block == "" || !strings.Contains(string(example), block) {
-		t.Errorf("example_test.go does not contain the code of docs/tracing.md:\n%s", block)
+		t.Errorf("example_test.go does not contain the code of docs/guides/go/tracing.md:\n%s", block)
 	}
 }
 

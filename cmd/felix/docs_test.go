@@ -13,7 +13,7 @@ var cliIntroduction = strings.ReplaceAll(`# Command-line reference
 
 felix consists of two programs: [~felix~](#felix) is the client and administration tool, and
 [~felixd~](#felixd) is the broker. This page is generated from their commands and has the same text as
-~--help~. It assumes the terms in [Concepts](concepts.md).
+~--help~. It assumes the terms in [Concepts](../getting-started/concepts.md).
 
 **Choosing a broker.** Without ~--server~ or a saved context, ~felix~ uses the broker that you run on
 this machine. For a remote broker, ~--server~ is the address for publishing and consuming, and
@@ -42,10 +42,10 @@ support the cluster version of its data directory.
 ~felixd~ also accepts every [setting](settings.md) as a flag. Only the most common are listed here.
 `, "~", "`")
 
-// TestCLIDocumentIsCurrent checks docs/cli.md up to the section on felixd, which the test of the
+// TestCLIDocumentIsCurrent checks docs/reference/cli.md up to the section on felixd, which the test of the
 // same name in cmd/felixd maintains.
 func TestCLIDocumentIsCurrent(t *testing.T) {
-	const file, felixdHeading = "../../docs/cli.md", "\n## felixd\n"
+	const file, felixdHeading = "../../docs/reference/cli.md", "\n## felixd\n"
 	have, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)

@@ -9,7 +9,7 @@
 //	felixd reload                     make the running broker reread its file and certificates
 //
 // Every setting of package cmd/internal/settings is a flag, with dashes in place of underscores.
-// docs/settings.md lists them. Package broker implements the broker; this command adds only flags,
+// docs/reference/settings.md lists them. Package broker implements the broker; this command adds only flags,
 // signal handling, logging, the startup banner and systemd integration.
 //
 // # Files

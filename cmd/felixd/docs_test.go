@@ -9,10 +9,10 @@ import (
 	"felix/core/golden"
 )
 
-// TestCLIDocumentIsCurrent checks the last section of docs/cli.md. The test of the same name in
+// TestCLIDocumentIsCurrent checks the last section of docs/reference/cli.md. The test of the same name in
 // cmd/felix maintains the rest.
 func TestCLIDocumentIsCurrent(t *testing.T) {
-	const file = "../../docs/cli.md"
+	const file = "../../docs/reference/cli.md"
 	have, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)

@@ -4,7 +4,7 @@
 //	go run -C cmd/release . [-o DIR] [-version 1.2.3] [-arch amd64,arm64]
 //
 // A relative DIR is resolved against cmd/release; the default is dist in the repository root.
-// docs/install.md lists the artifacts. These files are packaged, with 0.0.0-dev replaced by the
+// docs/getting-started/install.md lists the artifacts. These files are packaged, with 0.0.0-dev replaced by the
 // version:
 //
 //	linux/           systemd units, package hooks, and felix-disk, which prepares local disks

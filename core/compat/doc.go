@@ -1,5 +1,6 @@
 // Package compat defines the cluster version, which lets builds of different releases share a cluster and a data
-// directory. docs/upgrades.md describes it for operators, and CONTRIBUTING.md says how to add a feature.
+// directory. docs/operations/upgrades/upgrade.md describes it for operators, and CONTRIBUTING.md says how to
+// add a feature.
 //
 // # Rules
 //

@@ -16,10 +16,17 @@ import (
 	"felix/wal/record"
 )
 
-// The tests in this file keep docs/protocol.md in step with the codec.
+// The tests in this file keep docs/reference/protocol in step with the codec.
 
+// readReference returns the text of all pages of the reference, in the order of its index.
 func readReference(t *testing.T) string {
-	return string(mustRead(t, "../../docs/protocol.md"))
+	const dir = "../../docs/reference/protocol"
+	index := string(mustRead(t, filepath.Join(dir, "README.md")))
+	var text strings.Builder
+	for _, link := range findAll(t, `\]\(([\w-]+\.md)\)`, index) {
+		text.Write(mustRead(t, filepath.Join(dir, link[1])))
+	}
+	return text.String()
 }
 
 // findAll returns the submatches of every match of pattern. It fails the test if there is none, so
@@ -54,7 +61,7 @@ func TestReferenceListsEveryConstant(t *testing.T) {
 	require := func(format string, args ...any) {
 		t.Helper()
 		if text := fmt.Sprintf(format, args...); !strings.Contains(page, text) {
-			t.Errorf("docs/protocol.md lacks %s", text)
+			t.Errorf("docs/reference/protocol lacks %s", text)
 		}
 	}
 	wordStart := regexp.MustCompile(`\B[A-Z]`)

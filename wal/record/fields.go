@@ -6,7 +6,7 @@ import (
 )
 
 // ErrUnknownFormat is wrapped by the errors for intact data with a version, kind, flag or value that this build does
-// not know. Such data must not be skipped, truncated or repaired; see docs/formats.md.
+// not know. Such data must not be skipped, truncated or repaired; see docs/design/formats.md.
 var ErrUnknownFormat = errors.New("unknown format")
 
 // FlagOptionalFields is a bit that a later build may add to any result of PackFlags. A length-prefixed byte string

@@ -14,7 +14,7 @@
 //
 // # Routes
 //
-// operations.go describes each route below /v1/, for the OpenAPI document and docs/http-api.md.
+// operations.go describes each route below /v1/, for the OpenAPI document and docs/reference/http-api.md.
 //
 // Probes and diagnostics:
 //

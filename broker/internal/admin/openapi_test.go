@@ -78,14 +78,14 @@ func TestHTTPAPIDocumentIsCurrent(t *testing.T) {
 		t.Fatal(err)
 	}
 	for file, want := range map[string]string{
-		"../../../docs/http-api.md": page.String(),
-		"field_descriptions.json":   string(descriptions) + "\n",
+		"../../../docs/reference/http-api.md": page.String(),
+		"field_descriptions.json":             string(descriptions) + "\n",
 	} {
 		golden.Check(t, file, want)
 	}
 }
 
-// An apiPage builds docs/http-api.md.
+// An apiPage builds docs/reference/http-api.md.
 type apiPage struct {
 	strings.Builder
 	comments     map[string]string            // field comments by "package.Type.Field"

@@ -7,10 +7,10 @@ import (
 	"felix/broker/rbac"
 )
 
-// This file describes every route below /v1/. The OpenAPI document and docs/http-api.md are generated
+// This file describes every route below /v1/. The OpenAPI document and docs/reference/http-api.md are generated
 // from it. The texts are Markdown in which a tilde stands for a backquote; see markdown.
 
-// An operationGroup is an OpenAPI tag, and a section of docs/http-api.md.
+// An operationGroup is an OpenAPI tag, and a section of docs/reference/http-api.md.
 type operationGroup struct {
 	title, introduction string
 	operations          []operation

@@ -53,7 +53,7 @@
 //
 // The directory testdata has golden files for the framing of changes, for checkpoints and for the clock's anchor.
 // A change with model.SlotNoOp is skipped, whatever it holds. Any other unknown change stops the changelog, which
-// then writes and trims nothing; see docs/formats.md.
+// then writes and trims nothing; see docs/design/formats.md.
 //
 // # Decisions
 //

@@ -11,7 +11,7 @@ import (
 	"felix/wal/record"
 )
 
-// largestDurableRecordBytes is the limit in docs/limits.md.
+// largestDurableRecordBytes is the limit in docs/reference/limits.md.
 const largestDurableRecordBytes = 12<<20 - 64<<10
 
 // wantLargeFrame skips small frames, and checks that the next frame can hold a payload of the given size and is within

@@ -80,7 +80,7 @@ type writingClient struct {
 }
 
 // diskWrites lists the operations that store data of a size that the client chooses. Each function stores value
-// under the given name, and reports whether it succeeded. docs/limits.md lists the remaining operations.
+// under the given name, and reports whether it succeeded. docs/reference/limits.md lists the remaining operations.
 var diskWrites = map[string]func(c writingClient, name, value string) bool{
 	"publish": func(c writingClient, _, value string) bool {
 		_, err := c.native.Publish(testContext(c.t), "t", []byte(value))

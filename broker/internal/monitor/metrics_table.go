@@ -18,13 +18,13 @@ type MetricFamily struct {
 	Help string
 }
 
-// A MetricSection is a group of related metrics under a heading of docs/metrics.md.
+// A MetricSection is a group of related metrics under a heading of docs/reference/metrics.md.
 type MetricSection struct {
 	Title    string
 	Families []MetricFamily
 }
 
-// MetricSections lists every metric. Both /metrics and docs/metrics.md are generated from it, so a
+// MetricSections lists every metric. Both /metrics and docs/reference/metrics.md are generated from it, so a
 // series without a row is never written. It must not be modified.
 var MetricSections = []MetricSection{
 	{"Health", []MetricFamily{

@@ -10,7 +10,7 @@ import (
 
 // Limits restricts the resources that clients can make the broker use. A zero field selects the
 // default from WithDefaults, and -1 disables a limit where the field's comment allows it.
-// docs/limits.md lists the valid range of each limit and the behaviour when it is reached.
+// docs/reference/limits.md lists the valid range of each limit and the behaviour when it is reached.
 type Limits struct {
 	// Connections limits the number of clients, and ConnectionsPerIP the number from one source
 	// address. -1 means no limit. See netio.Conn.Authenticate for the definition of a client.

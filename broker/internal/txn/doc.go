@@ -1,5 +1,6 @@
 // Package txn declares the types that all parts of a transaction share, and describes the protocol between these parts.
-// Kafka clients and the Go client use the same protocol. docs/guarantees.md states what users may rely on.
+// Kafka clients and the Go client use the same protocol.
+// docs/reference/guarantees/transactions.md states what users may rely on.
 //
 // # Parts
 //

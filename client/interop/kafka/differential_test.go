@@ -227,7 +227,7 @@ func (c *comparison) checkCompleteness(t *testing.T, offered map[kmsg.Key]kmsg.A
 	}
 	for i := range expectedDifferences {
 		if expected := &expectedDifferences[i]; !c.occurred[expected] {
-			t.Errorf("this difference no longer occurs; remove it here and from docs/kafka.md: %+v", *expected)
+			t.Errorf("this difference no longer occurs; remove it here and from docs/guides/kafka: %+v", *expected)
 		}
 	}
 }

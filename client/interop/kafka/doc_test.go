@@ -12,7 +12,7 @@
 //	tools_test.go       Apache Kafka's command-line tools
 //	frameworks_test.go  Kafka Connect, Kafka Streams and Spring Kafka
 //	exactly_once*       Kafka Streams, Flink, Connect and Quix Streams while brokers and workers are killed
-//	quickstart_test.go  the programs of docs/kafka.md, as they are printed
+//	quickstart_test.go  the programs of docs/guides/kafka/quick-start.md, as they are printed
 //	differential*       the same raw requests to felixd and to Apache Kafka's broker
 //
 // # Rules
@@ -20,7 +20,7 @@
 //  1. Clients are unmodified. Their versions are pinned in go.mod and in the directories below
 //     drivers. They are installed on first use into felix-kafka-interop in the user's cache directory.
 //  2. Every test of a suite must pass unless the suite's file in the directory excluded lists it. A
-//     test that skips itself must be listed too. The reason must be a limit that docs/kafka.md
+//     test that skips itself must be listed too. The reason must be a limit that docs/kafka.md or docs/guides/kafka
 //     documents or a requirement of the test that only Apache Kafka can meet, never a bug in felix.
 //  3. The module does not import felix. It sees only the program felixd.
 //

@@ -12,7 +12,8 @@ import (
 )
 
 const (
-	kafkaPage = repositoryRoot + "/docs/kafka.md"
+	kafkaPage      = repositoryRoot + "/docs/kafka.md"
+	quickStartPage = repositoryRoot + "/docs/guides/kafka/quick-start.md"
 
 	// exampleTimeout allows for downloading and compiling a client.
 	exampleTimeout = 10 * time.Minute
@@ -39,7 +40,7 @@ func pageSection(t *testing.T, heading string) string {
 func TestQuickStart(t *testing.T) {
 	skipIfShort(t)
 	requirePrograms(t, "kcat", "java", "mvn", "python3", "node", "npm")
-	subsections := strings.Split(pageSection(t, "Quick start"), "\n### ")[1:]
+	subsections := strings.Split(readFile(t, quickStartPage), "\n## ")[1:]
 	if len(subsections) != 5 {
 		t.Fatalf("the quick start has %d subsections, want kcat, Java, Python, Node.js and Go", len(subsections))
 	}

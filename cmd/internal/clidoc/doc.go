@@ -3,5 +3,5 @@
 // Only tests import it.
 //
 // The two programs are separate main packages, so the test of each program maintains its own section
-// of docs/cli.md.
+// of docs/reference/cli.md.
 package clidoc

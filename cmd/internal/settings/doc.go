@@ -11,7 +11,7 @@
 //
 // For a numeric setting, add a row with a Key to the table in broker/limits.go; this package needs
 // no change. For any other setting, add a row to buildSettings in settings.go. Then regenerate
-// docs/settings.md:
+// docs/reference/settings.md:
 //
 //	go test ./cmd/internal/settings -update
 //

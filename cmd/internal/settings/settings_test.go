@@ -493,7 +493,7 @@ var settingsPreface = strings.ReplaceAll(`# Settings
 
 This page lists every setting of the broker, ~felixd~. All settings are optional. [Limits](limits.md)
 defines the terms *core*, *slot*, *frame* and *client stream*, and describes what happens when a limit
-is reached. [Tuning](tuning.md) explains which settings affect performance.
+is reached. [Tuning](../operations/tuning/README.md) explains which settings affect performance.
 
 ## Set a value
 
@@ -532,7 +532,7 @@ Shortening the retention deletes records.
 |---|---|---|---|---|---|
 `, "~", "`")
 
-// docs/settings.md matches the table of settings.
+// docs/reference/settings.md matches the table of settings.
 func TestSettingsDocumentIsCurrent(t *testing.T) {
 	var b strings.Builder
 	b.WriteString(settingsPreface)
@@ -544,7 +544,7 @@ func TestSettingsDocumentIsCurrent(t *testing.T) {
 		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n",
 			s.Key, strings.Join(s.EnvVars, "`, `"), s.Default, s.AllowedValues, by, s.Help)
 	}
-	const file = "../../../docs/settings.md"
+	const file = "../../../docs/reference/settings.md"
 	golden.Check(t, file, b.String())
 }
 

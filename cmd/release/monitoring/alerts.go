@@ -31,7 +31,7 @@ unless group by (job, namespace) (felix_ready_state)`,
 		"summary": "Prometheus cannot scrape any broker",
 		"description": "No other alert of this cluster can fire. If `felix doctor` gets no response either, start the " +
 			"brokers. Otherwise check the address, certificate and key on Prometheus' targets page.",
-		"runbook_url": "docs/operations.md",
+		"runbook_url": "docs/operations/routine/diagnose.md",
 	},
 }
 
@@ -56,7 +56,7 @@ func problemAlertRules() (rules []alertRule) {
 				"summary": summary,
 				"description": fmt.Sprintf("`felix doctor` shows the affected objects, the impact and the command to run. "+
 					"Remediation: %s. For details, run `felix explain %s`.", kind.Remediation, code),
-				"runbook_url": "docs/problems.md#" + code,
+				"runbook_url": "docs/reference/problems.md#" + code,
 			},
 		})
 	}

@@ -1,5 +1,5 @@
 #!/bin/bash
-# kubernetes-chart.sh OLD NEW installs, upgrades and rolls back the chart, as docs/install.md describes. OLD and NEW
+# kubernetes-chart.sh OLD NEW installs, upgrades and rolls back the chart, as docs/operations/install/containers.md describes. OLD and NEW
 # are the directories of two releases, of which NEW has a higher cluster version. It runs under kubernetes-node.sh.
 set -Eeuo pipefail
 trap 'echo "FAIL in line $LINENO: $BASH_COMMAND"; diagnose' ERR

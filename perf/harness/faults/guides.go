@@ -37,14 +37,32 @@ type guideCommand struct {
 	expected []string
 }
 
-func runClusterGuide(sc *scenario.Run)  { newTestbed(sc).runGuide("cluster.md") }
-func runSecurityGuide(sc *scenario.Run) { newTestbed(sc).runGuide("security.md") }
+func runClusterGuide(sc *scenario.Run) {
+	newTestbed(sc).runGuide(
+		"docs/operations/cluster/create.md",
+		"docs/operations/cluster/other-ways.md",
+		"docs/design/replication.md",
+		"docs/operations/cluster/brokers.md",
+		"docs/operations/cluster/recover.md",
+	)
+}
+
+func runSecurityGuide(sc *scenario.Run) {
+	newTestbed(sc).runGuide("docs/operations/security/secure-a-broker.md")
+}
 
 func runOperationsGuide(sc *scenario.Run) {
 	t := newTestbed(sc)
 	t.installCluster()
 	verify := t.startPublisher("")
-	t.runGuide("operations.md")
+	t.runGuide(
+		"docs/operations/routine/diagnose.md",
+		"docs/operations/routine/monitor.md",
+		"docs/operations/routine/size.md",
+		"docs/operations/routine/settings.md",
+		"docs/operations/routine/restart.md",
+		"docs/operations/routine/replace.md",
+	)
 	verify()
 }
 
@@ -54,8 +72,7 @@ func runBackupGuide(sc *scenario.Run) {
 	first := t.machines["fx-1"]
 	first.mustRun("felix cluster pause && felix cluster replication-factor 5")
 	first.mustRun("seq 1000 | felix pub orders --key-file ann.key")
-	_, rest := cutSection(t.readGuide("backup.md"), bucketRestoreHeading)
-	t.runCommands("backup.md", rest)
+	t.runGuide("docs/operations/backup/restore-cluster.md", "docs/operations/backup/move-cluster.md")
 	t.runCommands("the state after both restores", "```console"+`
 fx-2$ felix cluster status -o yaml | sort
 paused: true
@@ -63,8 +80,6 @@ replication_factor: 5
 fx-1$ felix sub orders --until-end --key-file ann.key | wc -l
 1001`)
 }
-
-const bucketRestoreHeading = "Restore from the object store"
 
 // runBucketRestoreGuide kills all brokers, erases their disks, and follows the guide.
 func runBucketRestoreGuide(sc *scenario.Run) {
@@ -95,8 +110,7 @@ func runBucketRestoreGuide(sc *scenario.Run) {
 	}
 	time.Sleep(quietTime)
 
-	section, _ := cutSection(t.readGuide("backup.md"), bucketRestoreHeading)
-	t.runCommands("backup.md", section)
+	t.runGuide("docs/operations/backup/restore-from-object-store.md")
 	t.runCommands("the state after the restore", "```console"+`
 fx-1$ felix sub orders --until-end --key-file ann.key | wc -l
 1001
@@ -122,7 +136,7 @@ func upgradeFromOldRelease(sc *scenario.Run) {
 // runUpgradeGuide upgrades a cluster from the programs current to next, with a rollback on the way. gatedCommand
 // must be rejected until the finalization. After that it must have the result, in the syntax of a guide.
 func runUpgradeGuide(sc *scenario.Run, current, next []string, gatedCommand, result string) {
-	page, err := os.ReadFile(filepath.Join(sc.RepoRoot(), "docs", "upgrades.md"))
+	page, err := os.ReadFile(filepath.Join(sc.RepoRoot(), "docs/operations/upgrades/upgrade.md"))
 	sc.Must(err)
 	t := newTestbed(sc)
 	install := func(programs []string) {
@@ -213,31 +227,13 @@ func (c *guideCommand) checkOutput(output string) error {
 	return nil
 }
 
-// runGuide runs the commands of a page in docs.
-func (t *testbed) runGuide(name string) { t.runCommands(name, t.readGuide(name)) }
-
-func (t *testbed) readGuide(name string) string {
-	page, err := os.ReadFile(filepath.Join(t.RepoRoot(), "docs", name))
-	t.Must(err)
-	return string(page)
-}
-
-// cutSection separates a second-level section from the rest of a page. Both results keep the page's line numbers.
-func cutSection(page, heading string) (section, rest string) {
-	isInside := false
-	for line := range strings.Lines(page) {
-		if strings.HasPrefix(line, "## ") {
-			isInside = line == "## "+heading+"\n"
-		}
-		if isInside {
-			section += line
-			rest += "\n"
-		} else {
-			section += "\n"
-			rest += line
-		}
+// runGuide runs the commands of the given pages in order. The paths are relative to the repository's root.
+func (t *testbed) runGuide(paths ...string) {
+	for _, path := range paths {
+		page, err := os.ReadFile(filepath.Join(t.RepoRoot(), path))
+		t.Must(err)
+		t.runCommands(path, string(page))
 	}
-	return section, rest
 }
 
 // runCommands runs the commands of a page. A wrong output fails the scenario, and a wrong exit
@@ -292,7 +288,7 @@ func (t *testbed) runGuideCommand(c *guideCommand) (output string, err error) {
 	return m.run(line)
 }
 
-// installCluster sets up the cluster that operations.md and backup.md assume: three brokers that
+// installCluster sets up the cluster that the operations guides assume: three brokers that
 // were installed from the package, an administrator's key, and the stream orders with one record.
 // Each setting is a further line of the configuration files.
 func (t *testbed) installCluster(settings ...string) {

@@ -29,12 +29,12 @@ func main() {
 			"The operations/ scenarios run the guides in network namespaces, and need root, iproute2 and curl.",
 		ScenarioTimeout: 2 * time.Hour, // each wait has its own, shorter limit
 		Scenarios: []scenario.Scenario{
-			{Name: "operations/cluster", Summary: "run the commands of docs/cluster.md", Run: runClusterGuide},
-			{Name: "operations/security", Summary: "run the commands of docs/security.md", Run: runSecurityGuide},
-			{Name: "operations/routine", Summary: "run the commands of docs/operations.md", Run: runOperationsGuide},
-			{Name: "operations/backup", Summary: "run the commands of docs/backup.md", Run: runBackupGuide},
-			{Name: "operations/bucket", Summary: "erase all disks, and restore as in docs/backup.md", Run: runBucketRestoreGuide},
-			{Name: "operations/upgrade", Summary: "run the commands of docs/upgrades.md", Run: upgradeToNextVersion},
+			{Name: "operations/cluster", Summary: "follow docs/operations/cluster", Run: runClusterGuide},
+			{Name: "operations/security", Summary: "follow docs/operations/security", Run: runSecurityGuide},
+			{Name: "operations/routine", Summary: "follow docs/operations/routine", Run: runOperationsGuide},
+			{Name: "operations/backup", Summary: "follow docs/operations/backup", Run: runBackupGuide},
+			{Name: "operations/bucket", Summary: "erase all disks, and restore as documented", Run: runBucketRestoreGuide},
+			{Name: "operations/upgrade", Summary: "follow docs/operations/upgrades", Run: upgradeToNextVersion},
 			{Name: "operations/upgrade-from-old", Summary: "the same from -old to the working tree", Run: upgradeFromOldRelease},
 			{Name: "operations/loopback", Summary: "follow the advice of the loopback warning", Run: checkLoopbackRemedy},
 

@@ -9,15 +9,15 @@
 //	go run -C perf/harness ./matrix cluster               three brokers in several conditions
 //
 // The scenarios sustained, empty, fio, large-batches and queue-scaling append to the file of -results,
-// from which the scenario report writes tables and a chart. "Sustained load" in docs/comparison.md
+// from which the scenario report writes tables and a chart. perf/results/sustained.md
 // gives their commands and their method. Start reading at measureSustained.
 //
-// The rest of this comment describes the default scenario, nats. docs/comparison.md explains its
+// The rest of this comment describes the default scenario, nats. perf/results/nats.md explains its
 // method and the differences between the guarantees of the two brokers. The scenario rewrites three
 // files after each round, so an interrupted session still leaves results:
 //
 //	perf/results/session.txt   every run, in Go's benchmark format, for "benchstat -col /broker"
-//	perf/results/session.md    the medians, and the tables of README.md and docs/comparison.md
+//	perf/results/session.md    the medians, and the tables that other pages copy
 //	docs/nats.svg              a chart of the ratios
 //
 // # Processes

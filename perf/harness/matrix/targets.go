@@ -131,25 +131,29 @@ func measureQueueScaling(sc *scenario.Run) {
 }
 
 // writeSavedResults writes the chart of -results to docs/latency.svg, and its tables between the
-// markers in docs/comparison.md. With -o, it writes both files below that directory instead.
+// markers in perf/results/sustained.md. With -o, it writes both files below that directory instead.
 func writeSavedResults(sc *scenario.Run) {
 	if recorder.File == "" {
 		sc.Fatalf("name the file with the results in -results")
 	}
 	set, err := results.Read(recorder.File)
 	sc.Must(err)
-	page, err := os.ReadFile(filepath.Join(sc.RepoRoot(), "docs/comparison.md"))
+	page, err := os.ReadFile(filepath.Join(sc.RepoRoot(), "perf/results/sustained.md"))
 	sc.Must(err)
 	const begin, end = "<!-- sustained -->\n", "<!-- /sustained -->"
 	before, rest, _ := strings.Cut(string(page), begin)
 	_, after, found := strings.Cut(rest, end)
 	if !found {
-		sc.Fatalf("docs/comparison.md does not contain %q followed by %q", begin, end)
+		sc.Fatalf("perf/results/sustained.md does not contain %q followed by %q", begin, end)
 	}
 	tables := set.Markdown()
 	fmt.Print(tables)
-	dir := filepath.Join(cmp.Or(opts.outDir, sc.RepoRoot()), "docs")
-	sc.Must(os.MkdirAll(dir, 0o755))
-	sc.Must(os.WriteFile(filepath.Join(dir, "comparison.md"), []byte(before+begin+tables+end+after), 0o644))
-	sc.Must(os.WriteFile(filepath.Join(dir, "latency.svg"), []byte(set.Chart()), 0o644))
+	for name, content := range map[string]string{
+		"perf/results/sustained.md": before + begin + tables + end + after,
+		"docs/latency.svg":          set.Chart(),
+	} {
+		file := filepath.Join(cmp.Or(opts.outDir, sc.RepoRoot()), name)
+		sc.Must(os.MkdirAll(filepath.Dir(file), 0o755))
+		sc.Must(os.WriteFile(file, []byte(content), 0o644))
+	}
 }

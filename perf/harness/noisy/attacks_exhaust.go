@@ -16,7 +16,7 @@ import (
 const groupShards = 256
 
 // exhaustionAttacks create objects until the broker rejects them. Each goal is the limit of the
-// whole broker in docs/limits.md, so in practice the attacks end by meeting resistance.
+// whole broker in docs/reference/limits.md, so in practice the attacks end by meeting resistance.
 var exhaustionAttacks = []*attack{
 	{
 		name:    "exhaust/streams",

@@ -162,7 +162,8 @@ func (a *app) forceCompaction(query string) {
 	}
 }
 
-// isExpectedEnd reports whether docs/storage.md allows a compaction to end as c, which is nil after a restart.
+// isExpectedEnd reports whether docs/operations/storage/erase.md allows a compaction to end as c, which is nil
+// after a restart.
 func (t *trial) isExpectedEnd(c *api.Compaction) bool {
 	switch {
 	case t.has("restarts", "cluster"):

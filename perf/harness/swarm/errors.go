@@ -15,7 +15,7 @@ import (
 	"felix/perf/harness/internal/scenario"
 )
 
-// temporaryRESTCodes lists the codes after which docs/http-api.md recommends a retry.
+// temporaryRESTCodes lists the codes after which docs/reference/http-api.md recommends a retry.
 var temporaryRESTCodes = []string{api.CodeBusy, api.CodeUnavailable, api.CodeNoQuorum, api.CodeIncomplete}
 
 // temporaryKind returns the name of a documented, temporary error, or "" for any other error. Overload and timeouts

@@ -63,7 +63,8 @@ var temporaryPythonErrors = map[string]bool{
 }
 
 // drainedStreamPattern matches the errors for a stream that a draining broker has closed. The client has no class for
-// them; see docs/other-languages.md. The texts are those of felix-client 0.6 for the requests that the swarm sends.
+// them; see docs/guides/python-rust/pitfalls.md. The texts are those of felix-client 0.6 for the requests
+// that the swarm sends.
 var drainedStreamPattern = regexp.MustCompile(strings.Join([]string{
 	`sending stopped by peer`,
 	`the broker closed the group stream`,
@@ -123,7 +124,7 @@ func (p *pythonClient) call(function string, args arguments, result any) error {
 	}
 	failure := &externalError{message: fmt.Sprintf("%s (%s): %s", response.Class, response.Code, response.Error)}
 	isDrained := p.plan.has("restarts") && drainedStreamPattern.MatchString(response.Error)
-	hasGrown := p.plan.has("growth") && response.Code == "stale_width" // See "Add shards" in docs/streams.md.
+	hasGrown := p.plan.has("growth") && response.Code == "stale_width" // See docs/guides/streams/add-shards.md.
 	if temporaryPythonErrors[response.Class] || isDrained || hasGrown {
 		failure.temporaryKind = response.Class
 	}

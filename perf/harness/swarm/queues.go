@@ -235,7 +235,7 @@ func (q *workQueue) run(consume consumeFunc) {
 }
 
 // lease returns a short lease time, so that leases expire during a trial. Large records need a longer lease, because
-// it must outlast their transfer, which takes seconds under the race detector; see docs/queues.md.
+// it must outlast their transfer, which takes seconds under the race detector; see docs/guides/queues/retries.md.
 func (q *workQueue) lease() time.Duration {
 	if q.stream.sizes.hasLargeRecords {
 		return 20 * time.Second

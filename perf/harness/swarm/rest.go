@@ -96,7 +96,7 @@ func readWithREST(a *app) {
 	})
 }
 
-// exitUnavailable is the exit code of the felix program for a temporary failure; see docs/cli.md.
+// exitUnavailable is the exit code of the felix program for a temporary failure; see docs/reference/cli.md.
 const exitUnavailable = 5
 
 // cliError adds the output of the felix program to the error with which it has ended, if any.

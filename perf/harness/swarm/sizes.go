@@ -16,7 +16,7 @@ import (
 
 const (
 	defaultFrameBytes = 16 << 20
-	// maxDurableRecordBytes is the limit in docs/limits.md.
+	// maxDurableRecordBytes is the limit in docs/reference/limits.md.
 	maxDurableRecordBytes = 12<<20 - 64<<10
 	// minThresholdBytes excludes the sizes of headers and fields, which the tiny records cover.
 	minThresholdBytes = 64
