@@ -10,7 +10,7 @@ import (
 	"felix/broker"
 )
 
-// A readme iterates over the code blocks in README.md.
+// A readme iterates over the code blocks of README.md and then of the page that continues it.
 type readme struct {
 	t    *testing.T
 	text string
@@ -22,14 +22,15 @@ func (r *readme) block(language string) string {
 	_, rest, ok := strings.Cut(r.text, "\n```"+language+"\n")
 	block, rest, ok2 := strings.Cut(rest, "\n```\n")
 	if !ok || !ok2 {
-		r.t.Fatalf("README.md has no further block of %q", language)
+		r.t.Fatalf("the pages have no further block of %q", language)
 	}
 	r.text = "\n" + rest
 	return block + "\n"
 }
 
 // TestReadme runs the examples in README.md in order and compares their output: first pub and sub,
-// then a Go program in a separate module. Only the port differs from the README.
+// then the Go program of docs/getting-started/first-go-program.md in a separate module. Only the
+// port differs from the pages.
 func TestReadme(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds a program")
@@ -43,7 +44,11 @@ func TestReadme(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &readme{t, string(page)}
+	goPage, err := os.ReadFile(filepath.Join(root, "docs/getting-started/first-go-program.md"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	r := &readme{t, string(page) + string(goPage)}
 
 	// Emulate a fresh clone with symbolic links, and create the example module next to it.
 	work := t.TempDir()
@@ -91,6 +96,6 @@ func TestReadme(t *testing.T) {
 	sh.Stderr = &stderrText
 	got, err := sh.Output()
 	if err != nil || string(got) != want {
-		t.Errorf("%s%v\n%s\nprints %q, README.md has %q", commands, err, stderrText.String(), got, want)
+		t.Errorf("%s%v\n%s\nprints %q, the page has %q", commands, err, stderrText.String(), got, want)
 	}
 }

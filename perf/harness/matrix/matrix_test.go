@@ -24,7 +24,7 @@ func TestMain(m *testing.M) {
 }
 
 // TestPairsAreValid checks that every pair is a valid workload with equal durability on both sides,
-// and that the pairs of README.md exist.
+// and that the pairs of the summary exist.
 func TestPairsAreValid(t *testing.T) {
 	seen := map[string]bool{}
 	for _, p := range allComparisons() {
@@ -36,7 +36,7 @@ func TestPairsAreValid(t *testing.T) {
 			t.Errorf("%s: NATS as %s against %s", p.name, p.mode, p.config.Durability)
 		}
 	}
-	for _, name := range readmeComparisons {
+	for _, name := range summaryComparisons {
 		if !seen[name] {
 			t.Errorf("there is no pair %s for the front page", name)
 		}

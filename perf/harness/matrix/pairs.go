@@ -155,8 +155,8 @@ func (s batchShape) apply(c load.Config) load.Config {
 	return c
 }
 
-// readmeComparisons names the comparisons that README.md shows, in their order there.
-var readmeComparisons = []string{
+// summaryComparisons names the comparisons that the report's summary shows, in their order there.
+var summaryComparisons = []string{
 	"jetstream-sync-256B-1", "jetstream-file-256B-64", "jetstream-memory-256B-1", "cluster-256B-1",
 	"queue", "lone-sync", "fanout50-4KiB-64", "core-4KiB-64",
 }

@@ -243,7 +243,7 @@ Each mode ran once. The measured rounds used the fastest mode of each workload.
 func (s *benchmarkSession) renderMarkdown() string {
 	rows := s.buildReportRows()
 	var summary []reportRow
-	for _, name := range readmeComparisons {
+	for _, name := range summaryComparisons {
 		if i := slices.IndexFunc(rows, func(r reportRow) bool { return r.name == name }); i >= 0 {
 			summary = append(summary, rows[i])
 		}
