@@ -33,7 +33,7 @@ func main() {
 			{Name: "operations/security", Summary: "follow docs/operations/security", Run: runSecurityGuide},
 			{Name: "operations/routine", Summary: "follow docs/operations/routine", Run: runOperationsGuide},
 			{Name: "operations/backup", Summary: "follow docs/operations/backup", Run: runBackupGuide},
-			{Name: "operations/bucket", Summary: "erase all disks, and restore as documented", Run: runBucketRestoreGuide},
+			{Name: "operations/bucket", Summary: "erase all disks, and restore them", Run: runBucketRestoreGuide},
 			{Name: "operations/upgrade", Summary: "follow docs/operations/upgrades", Run: upgradeToNextVersion},
 			{Name: "operations/upgrade-from-old", Summary: "the same from -old to the working tree", Run: upgradeFromOldRelease},
 			{Name: "operations/loopback", Summary: "follow the advice of the loopback warning", Run: checkLoopbackRemedy},
