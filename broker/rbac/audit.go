@@ -7,7 +7,8 @@ import (
 
 // DescribeForAudit returns the audit log fields for a change that is about to be applied. The
 // results before and after are the entry's old and new values; the old value is nil for a new
-// entry, and the new value is nil for a removal. Neither contains the hash of an API key.
+// entry, and the new value is nil for a removal. Neither contains the hash of an API key or
+// of a password.
 func (t *Tenant) DescribeForAudit(c *Change) (action, object string, before, after any) {
 	verbs := [2]string{"add_", "remove_"}
 	switch {
@@ -21,6 +22,8 @@ func (t *Tenant) DescribeForAudit(c *Change) (action, object string, before, aft
 			verbs[0] = "rotate_"
 			before = k.expiryTimes()
 		}
+	case c.User != nil:
+		return t.describeUserChange(c)
 	case c.Issuer != nil:
 		action, object, after = "issuer", c.Issuer.URL, c.Issuer
 		if i, ok := t.Issuers[c.Issuer.URL]; ok {

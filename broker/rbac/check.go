@@ -116,6 +116,13 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 		nameTaken = known && c.CreateOnly
 		unchanged := string(k.Hash) == string(c.Key.Hash) && k.ExpiresUnix == c.Key.ExpiresUnix
 		exists = known && (c.Remove || unchanged)
+	case c.User != nil:
+		if err := c.User.check(c.Remove); err != nil {
+			return false, err
+		}
+		affected = t.grantsOf(UserSubjectPrefix + c.User.Name)
+		description = fmt.Sprintf("credential of user %q", c.User.Name)
+		exists = t.hasCredentials(c.User, c.Remove)
 	case c.Issuer != nil:
 		if c.Remove {
 			_, exists = t.Issuers[c.Issuer.URL]
@@ -202,7 +209,7 @@ func (g *Grants) authorizeDelegation(required Action, object Object, affected []
 		return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, object)
 	}
 	for _, m := range affected {
-		allowed := g.AllowedActions(m.object)
+		allowed := g.grantableActions(m.object)
 		if object == rootObject && allowed&required == 0 {
 			return fmt.Errorf("%w: %s lacks %s on %s", ErrForbidden, g.Principal, required, m.object)
 		}
@@ -430,6 +437,7 @@ func (t *Tenant) hasAdmin(nowUnix int64) bool {
 
 // canAuthenticate reports whether a client could authenticate as the subject: it is not on the
 // denylist, and its identity provider or unexpired API key exists. Certificates are assumed to exist.
+// A User does not count, because it cannot use the REST API.
 func (t *Tenant) canAuthenticate(subject string, nowUnix int64) bool {
 	if _, denied := t.Denylist[subject]; denied {
 		return false
@@ -459,6 +467,8 @@ func (t *Tenant) checkLimits(c *Change) error {
 		resource, used, limit = "groupings", countValues(t.RolesBySubject), MaxRules
 	case c.Key != nil && t.APIKeys[c.Key.Name].Name == "":
 		resource, used, limit = "keys", len(t.APIKeys), MaxKeys
+	case c.User != nil && t.Users[c.User.Name].Name == "":
+		resource, used, limit = "users", len(t.Users), MaxUsers
 	case c.Issuer != nil && t.Issuers[c.Issuer.URL].URL == "":
 		resource, used, limit = "issuers", len(t.Issuers), MaxIssuers
 	case c.DenySubject != "" && c.DenySubject != "*":

@@ -8,8 +8,8 @@
 // # Terms
 //
 //	subject     holder of permissions: a principal, group:ISSUER#NAME or role:NAME
-//	principal   key:NAME, cert:SAN, the hex SHA-256 of an issuer and its subject claim, or any
-//	            other name, such as p:alice
+//	principal   key:NAME, user:NAME, cert:SAN, the hex SHA-256 of an issuer and its subject
+//	            claim, or any other name, such as p:alice
 //	permission  action:object, such as stream.publish:stream:t1/default/orders
 //	rule        grants a permission to a subject
 //	binding     assigns a role to a subject; the REST API calls it a grouping
@@ -20,6 +20,7 @@
 //	tenant:T  namespace:T/N  stream:T/N/S  group:T/N/S/G
 //	cache:T/N/C  cache:T/N/C/KEY  cache:T/N/C/PREFIX*
 //	transaction:T/N/ID  transaction:T/N/PREFIX*
+//	topic:T/N/S  topic:T/N/PREFIX*  kafka-group:T/N/ID  kafka-group:T/N/PREFIX*
 //	node:ID  cluster:*
 //
 // The wildcard * replaces a whole name, and only further wildcards may follow it: stream:T/N/*,
@@ -50,11 +51,19 @@
 // rbac.view, rbac.policy.manage and rbac.assignment.manage apply to the rules of the part of the
 // tenant on which they are granted.
 //
+// # Kafka's ACLs
+//
+// The actions kafka.TYPE.OPERATION (kafka_actions.go) each allow what one of Kafka's ACLs allows, and
+// package kafkaacl translates between the two. A request of the Kafka listener needs either its native
+// actions or its Requirement.KafkaAction. A topic has the path of its stream, so that a native action
+// can imply the Kafka actions that its holder may grant. Other listeners ignore these actions, with
+// one exception: reading both a topic and a Kafka group amounts to group.consume for that pair.
+//
 // # Changes
 //
 // The catalog calls [Tenant.CheckChange] on the current state and then [Tenant.WithChange], within a
 // single command. A caller can grant or revoke only permissions that it holds itself. This covers rules,
-// role bindings, API keys and denylist entries. A caller that changes an issuer could
+// role bindings, API keys, passwords and denylist entries. A caller that changes an issuer could
 // impersonate any of the issuer's users, and so must hold all their permissions. The same applies to
 // denying a group, whose members are unknown. Denying a user requires the permissions of all groups, and
 // denying a certificate name requires the permissions of all certificate names.
@@ -75,8 +84,8 @@
 //
 // # Limits
 //
-// A tenant has at most 10,000 rules, 10,000 role bindings, 1,000 API keys, 16 issuers, 10,000 denylist
-// entries and 8 signing keys. Beyond these, CheckChange returns a *[LimitError]. Subjects, objects of rules
+// A tenant has at most 10,000 rules, 10,000 role bindings, 1,000 API keys, 1,000 users, 16 issuers,
+// 10,000 denylist entries and 8 signing keys. Beyond these, CheckChange returns a *[LimitError]. Subjects, objects of rules
 // and the text fields of an issuer have at most 1,024 bytes each, and an issuer has at most 32
 // audiences. Package catalog limits the total size.
 //

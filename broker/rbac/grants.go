@@ -16,8 +16,8 @@ type Identity struct {
 	Principal string       `json:"principal"`
 	Groups    []string     `json:"groups"` // group:ISSUER#NAME, and a certificate's additional names
 	Scope     []Permission `json:"scope"`  // nil is unrestricted; empty allows nothing
-	// AuthenticatedBy identifies how the caller was authenticated: "key:NAME" for an API key, or
-	// the URL of a token issuer. It is empty for certificates and for root.
+	// AuthenticatedBy identifies how the caller was authenticated: "key:NAME" for an API key,
+	// "user:NAME" for a user, or the URL of a token issuer. It is empty for certificates and for root.
 	AuthenticatedBy string `json:"via"`
 	// RefreshChainID identifies the refresh token chain that issued the caller's token, if any.
 	RefreshChainID string `json:"chain_id"`
@@ -107,9 +107,9 @@ func (g *Grants) AllowedActionsWithin(object Object) Action { return g.allowedAc
 // allowedActions returns the actions on the object that both the rules and the token's scope allow.
 // With includeDescendants, it also includes actions that are allowed only on objects inside it.
 func (g *Grants) allowedActions(object Object, includeDescendants bool) Action {
-	allowed := g.fromRules.allowedActions(object, includeDescendants)
+	allowed := g.fromRules.withGroupConsume(g.fromRules.allowedActions(object, includeDescendants), object)
 	if g.hasTokenScope {
-		allowed &= g.tokenScope.allowedActions(object, includeDescendants)
+		allowed &= g.tokenScope.withGroupConsume(g.tokenScope.allowedActions(object, includeDescendants), object)
 	}
 	return allowed
 }
@@ -149,7 +149,7 @@ func (t *Tenant) FindAllowingRule(id Identity, wanted Action, at Object) (Rule, 
 	}
 	for subject, p := range t.effectivePermissions(append([]string{id.Principal}, id.Groups...)...) {
 		if g, err := p.parse(); err == nil && g.impliedActions&wanted != 0 && g.object.contains(at) {
-			return ruleOf(subject, p), true
+			return p.RuleFor(subject), true
 		}
 	}
 	return Rule{}, false
@@ -162,7 +162,7 @@ func (t *Tenant) EffectiveRules(id Identity) (rules []Rule) {
 		rules = []Rule{{Subject: id.Principal, Object: "cluster:*", Action: "cluster.manage"}}
 	}
 	for subject, p := range t.effectivePermissions(append([]string{id.Principal}, id.Groups...)...) {
-		rules = append(rules, ruleOf(subject, p))
+		rules = append(rules, p.RuleFor(subject))
 	}
 	return rules
 }
@@ -182,7 +182,7 @@ func (t *Tenant) VisibleRules(g *Grants) (rules []Rule, groupings []RoleBinding)
 	for _, subject := range sortedKeys(t.Rules, standardRoles) {
 		for _, p := range slices.Sorted(slices.Values(append(StandardRole(subject, t.Name), t.Rules[subject]...))) {
 			if sees(p) {
-				rules = append(rules, ruleOf(subject, p))
+				rules = append(rules, p.RuleFor(subject))
 			}
 		}
 	}

@@ -131,19 +131,19 @@ type ruleSelection struct {
 	subjects []uint64 // bit set of subjectID
 	// blockActions caches the selected actions of each run of rulesPerBlock rules, so that a range
 	// of many rules is not scanned again. A computed element has the bit blockComputed.
-	blockActions []atomic.Uint32
+	blockActions []atomic.Uint64
 }
 
 const (
-	rulesPerBlock = 64
-	blockComputed = 1 << 31
+	rulesPerBlock = 128
+	blockComputed = 1 << 63
 )
 
 // selectRules returns the rules that the subjects hold directly or through roles. It takes time in
 // proportion to the number of subjects and inherited roles, not to the number of rules.
 func (t *Tenant) selectRules(subjects ...string) ruleSelection {
 	index := t.ruleIndex()
-	s := ruleSelection{rules: index.rules, blockActions: make([]atomic.Uint32, len(index.rules)/rulesPerBlock)}
+	s := ruleSelection{rules: index.rules, blockActions: make([]atomic.Uint64, len(index.rules)/rulesPerBlock)}
 	for subject := range t.withInheritedRoles(subjects) {
 		id, hasRules := index.subjectIDs[subject]
 		if !hasRules {
@@ -161,7 +161,7 @@ func (t *Tenant) selectRules(subjects ...string) ruleSelection {
 func selectAll(permissions []Permission) ruleSelection {
 	rules := appendRules(nil, 0, permissions)
 	sortByObject(rules)
-	return ruleSelection{rules, []uint64{1}, make([]atomic.Uint32, len(rules)/rulesPerBlock)}
+	return ruleSelection{rules, []uint64{1}, make([]atomic.Uint64, len(rules)/rulesPerBlock)}
 }
 
 func (s *ruleSelection) includes(id subjectID) bool {
@@ -213,7 +213,7 @@ func (s *ruleSelection) actionsInRange(start, end int) (all Action) {
 		} else {
 			cached := s.blockActions[block].Load()
 			if cached == 0 {
-				cached = uint32(s.scan(start, stop)) | blockComputed
+				cached = uint64(s.scan(start, stop)) | blockComputed
 				s.blockActions[block].Store(cached)
 			}
 			all |= Action(cached &^ blockComputed)

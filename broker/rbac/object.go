@@ -20,9 +20,9 @@ var (
 
 // An Action is an operation on an object. Actions are bit flags, so a value can also be a set of
 // actions. Only their names are stored or sent, never the bits.
-type Action uint32
+type Action uint64
 
-// All actions. Their names follow the published API, except for ns.view, transaction.write and
+// The native actions. Their names follow the published API, except for ns.view, transaction.write and
 // cluster.manage, which felix adds.
 const (
 	StreamPublish Action = 1 << iota
@@ -54,15 +54,17 @@ const (
 	ViewTransactionActions = TransactionWrite | NamespaceView
 
 	namespaceContentActions = AllStreamActions | AllCacheActions | TransactionWrite | NamespaceView
-	allActions              = ClusterManage<<1 - 1
 )
 
-// actionsByName defines each action by name: its bit, all actions that it implies (including itself), and
-// the space-separated kinds of objects on which it can be granted.
-var actionsByName = map[string]struct {
+// An actionDefinition holds an action's bit, all actions that it implies (including itself), and the
+// space-separated kinds of objects on which it can be granted.
+type actionDefinition struct {
 	action, all Action
 	on          string
-}{
+}
+
+// actionsByName defines the native actions.
+var actionsByName = map[string]actionDefinition{
 	"stream.publish":         {StreamPublish, StreamPublish, "stream namespace tenant"},
 	"stream.subscribe":       {StreamSubscribe, StreamSubscribe | GroupConsume, "stream namespace tenant"},
 	"stream.manage":          {StreamManage, AllStreamActions, "stream namespace tenant"},
@@ -86,9 +88,11 @@ var actionsByName = map[string]struct {
 // String returns the names of the actions in the set, in alphabetical order.
 func (a Action) String() string {
 	var names []string
-	for name, def := range actionsByName {
-		if a&def.action != 0 {
-			names = append(names, name)
+	for _, table := range []map[string]actionDefinition{actionsByName, kafkaActionsByName} {
+		for name, def := range table {
+			if a&def.action != 0 {
+				names = append(names, name)
+			}
 		}
 	}
 	slices.Sort(names)
@@ -158,11 +162,16 @@ func (o Object) CacheKeyPrefix(prefix string) Object { return o + Object(prefix)
 // TransactionObject returns the object for a transactional ID, which may be any UTF-8 text. If an
 // argument is invalid, it returns an object that only cluster.manage can access.
 func TransactionObject(tenant, namespace, id string) Object {
+	return textObject(tenant, namespace, transactionPrefix, id)
+}
+
+// textObject returns the object for an ID of any text, whose kind is marked by prefix.
+func textObject(tenant, namespace, prefix, id string) Object {
 	parent := ObjectAt(tenant, namespace)
 	if parent == rootObject || strings.Contains(id, keyTerminator) {
 		return rootObject
 	}
-	return parent + transactionPrefix + Object(id) + keyTerminator
+	return parent + Object(prefix+id) + keyTerminator
 }
 
 // contains reports whether the given object is equal to o or lies below o in the object hierarchy.
@@ -173,6 +182,7 @@ var objectPathParts = map[string][]string{
 	"tenant": {"tenant"}, "namespace": {"tenant", "namespace"}, "stream": {"tenant", "namespace", "stream"},
 	"group": {"tenant", "namespace", "stream", "group"}, "cache": {"tenant", "namespace", "cache", "key"},
 	"transaction": {"tenant", "namespace", "transaction"}, "node": {"node"},
+	"topic": {"tenant", "namespace", "stream"}, "kafka-group": {"tenant", "namespace", "kafka-group"},
 }
 
 // parseObject parses an object in rule syntax, such as stream:T/N/*. For a cache entry or key
@@ -188,13 +198,14 @@ func parseObject(text string) (at Object, kind string, err error) {
 	parts := objectPathParts[kind]
 	names := 0
 	fixed := len(path) // length of the path before the first wildcard
-	isText := false    // the last name is a cache key or a transactional ID
+	isText := false    // the last name is a cache key, a transactional ID or the ID of a Kafka group
+	isTopicPrefix := false
 	for rest, more := path, true; more; names++ {
 		from, name := len(path)-len(rest), rest
 		switch {
 		case names == len(parts):
 			return bad(objectSyntaxHint)
-		case parts[names] == "key", parts[names] == "transaction":
+		case parts[names] == "key", parts[names] == "transaction", parts[names] == "kafka-group":
 			kind = parts[names]
 			isText, more = true, false
 		default:
@@ -206,13 +217,17 @@ func parseObject(text string) (at Object, kind string, err error) {
 		case fixed < len(path):
 			return bad("%q follows a *; only another * may", name)
 		case !isText:
+			if kind == "topic" && names == 2 && strings.HasSuffix(name, "*") {
+				name = name[:len(name)-1]
+				isTopicPrefix = true
+			}
 			if err := record.CheckName(parts[names], name); err != nil {
 				return bad("%v", err)
 			}
 		case name == "" || strings.Contains(name[:len(name)-1], "*") || strings.Contains(name, keyTerminator):
 			return bad("a %s must not be empty and may contain * only as its last character", kind)
-		case kind == "transaction":
-			path = path[:from] + transactionPrefix + name
+		case kind == "transaction", kind == "kafka-group":
+			path = path[:from] + kind + ":" + name // transactionPrefix or kafkaGroupPathPrefix
 			fixed = len(path)
 		}
 	}
@@ -222,7 +237,7 @@ func parseObject(text string) (at Object, kind string, err error) {
 		return bad(objectSyntaxHint)
 	case fixed < len(path):
 		at = Object(path[:fixed])
-	case isText && prefix:
+	case isText && prefix, isTopicPrefix:
 		at = Object(open)
 	case isText:
 		at = Object(path) + keyTerminator
@@ -236,7 +251,7 @@ func parseObject(text string) (at Object, kind string, err error) {
 }
 
 const objectSyntaxHint = "use tenant:T, namespace:T/N, stream:T/N/S, group:T/N/S/G, cache:T/N/C, cache:T/N/C/KEY, " +
-	"transaction:T/N/ID, node:ID or cluster:*"
+	"transaction:T/N/ID, topic:T/N/S, kafka-group:T/N/ID, node:ID or cluster:*"
 
 // A Permission is an action on an object, written action:object.
 type Permission string
@@ -258,6 +273,12 @@ func ParsePermission(p Permission) (do Action, on Object, err error) {
 func (p Permission) parse() (g grant, err error) {
 	name, object, _ := strings.Cut(string(p), ":")
 	a, ok := actionsByName[name]
+	if !ok {
+		a, ok = kafkaActionsByName[name]
+	}
+	if !ok && strings.HasPrefix(name, KafkaActionPrefix) {
+		return g, fmt.Errorf("%w action %q: use one of %s", ErrInvalid, name, allActions&^nativeActions)
+	}
 	if !ok { // published tools match on "invalid action"
 		return g, fmt.Errorf("%w action %q: use one of %s", ErrInvalid, name,
 			strings.Join(slices.Sorted(maps.Keys(actionsByName)), ", "))
@@ -266,11 +287,11 @@ func (p Permission) parse() (g grant, err error) {
 	if err != nil {
 		return g, err
 	}
-	if !strings.Contains(a.on, kind) {
+	if !strings.Contains(" "+a.on+" ", " "+kind+" ") {
 		return g, fmt.Errorf("%w object %q: %s can be granted only on: %s", ErrInvalid, object, name, a.on)
 	}
 	if a.action == ClusterManage {
 		at = rootObject
 	}
-	return grant{a.action, a.all, at}, nil
+	return grant{a.action, withKafkaActions(a.all), at}, nil
 }

@@ -137,7 +137,7 @@ func (w *testTenant) randomChange(all []Permission) Change {
 	case 4:
 		c.DenySubject = someone()
 	default:
-		r := ruleOf(someone(), all[rand.IntN(len(all))])
+		r := all[rand.IntN(len(all))].RuleFor(someone())
 		c.Rule = &r
 	}
 	return c

@@ -14,6 +14,9 @@ type Requirement struct {
 	// itself or on an object inside it. It is set for requests that only reveal which objects
 	// exist, and for requests that are later authorized in detail.
 	AnyActionSuffices bool
+	// KafkaAction, if not 0, also meets the requirement. It is the action of the ACL that Kafka
+	// requires for the request, and must be allowed on the whole object.
+	KafkaAction Action
 	// AllowOperator also admits cluster operators, that is, callers with tenant.manage on
 	// cluster:*.
 	AllowOperator bool
@@ -173,6 +176,9 @@ var RouteRequirements = map[string]Requirement{
 	"GET" + tenantPath + "/keys":              {Actions: RBACView, ObjectKind: "tenant"},
 	"POST" + tenantPath + "/keys":             {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
 	"DELETE" + tenantPath + "/keys/{key}":     {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
+	"GET" + tenantPath + "/users":             {Actions: RBACView, ObjectKind: "tenant"},
+	"POST" + tenantPath + "/users":            {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
+	"DELETE" + tenantPath + "/users/{user}":   {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
 	"GET" + tenantPath + "/audit":             {Actions: RBACView, ObjectKind: "tenant"},
 
 	"POST" + tenantPath + "/refresh-tokens/revoke":       {Actions: RBACAssignmentManage, ObjectKind: "tenant"},
@@ -244,6 +250,7 @@ func (g *Grants) Authorize(requirement Requirement, object Object) error {
 	case requirement.Actions == 0,
 		requirement.AnyActionSuffices && g.AllowedActionsWithin(object)&requirement.Actions != 0,
 		!requirement.AnyActionSuffices && g.AllowedActions(object)&requirement.Actions == requirement.Actions,
+		requirement.KafkaAction != 0 && g.AllowedActions(object)&requirement.KafkaAction != 0,
 		requirement.AllowOperator && g.AllowedActions(ClusterObject)&TenantManage != 0:
 		return nil
 	}

@@ -21,6 +21,7 @@ type Tenant struct {
 	RolesBySubject  map[string][]string     `json:"roles,omitempty"`
 	APIKeys         map[string]APIKey       `json:"keys,omitempty"`    // by name
 	Issuers         map[string]Issuer       `json:"issuers,omitempty"` // by URL
+	Users           map[string]User         `json:"users,omitempty"`   // by name
 	// Denylist maps each denied principal or group to the revision that denied it. A denied subject
 	// is rejected whatever credential it presents. The entry "*" instead revokes all felix tokens
 	// that were issued before its revision.
@@ -61,7 +62,8 @@ func (r *Rule) String() string {
 
 func (r *Rule) permission() Permission { return Permission(r.Action + ":" + r.Object) }
 
-func ruleOf(subject string, p Permission) Rule {
+// RuleFor returns the rule that grants the permission to a subject.
+func (p Permission) RuleFor(subject string) Rule {
 	action, object, _ := strings.Cut(string(p), ":")
 	return Rule{Subject: subject, Object: object, Action: action}
 }
@@ -180,7 +182,8 @@ type Change struct {
 	RoleBinding *RoleBinding `json:"grouping,omitempty"`
 	Key         *APIKey      `json:"key,omitempty"`    // removal needs only the name
 	Issuer      *Issuer      `json:"issuer,omitempty"` // removal needs only the URL
-	DenySubject string       `json:"deny,omitempty"`   // principal or group; "*" revokes all existing felix tokens
+	User        *User        `json:"user,omitempty"`
+	DenySubject string       `json:"deny,omitempty"` // principal or group; "*" revokes all existing felix tokens
 	// SigningKeyGeneration activates the given signing key, or retires it if Remove is set. The value
 	// 0 stages a new key, which is published but does not sign yet.
 	SigningKeyGeneration *uint64             `json:"signing_generation,omitempty"`
@@ -226,6 +229,12 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 			k.Revision = revision // revokes tokens that were obtained with the old secret
 		}
 		setEntry(&t.APIKeys, k.Name, k)
+	case c.User != nil:
+		user := t.Users[c.User.Name].withChange(c.User, c.Remove, revision)
+		setEntry(&t.Users, user.Name, user)
+		if len(user.Credentials) == 0 {
+			delete(t.Users, user.Name)
+		}
 	case c.Issuer != nil && c.Remove:
 		delete(t.Issuers, c.Issuer.URL)
 	case c.Issuer != nil:
@@ -267,13 +276,15 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 }
 
 // IsRevocation reports whether the change can take access away: it removes or denies something, or
-// replaces the secret of an API key.
+// may replace the secret of an API key or a password.
 func (c *Change) IsRevocation() bool {
 	switch {
 	case c.DenySubject != "":
 		return !c.Remove
 	case c.Key != nil:
 		return !c.CreateOnly
+	case c.User != nil:
+		return true
 	}
 	return c.TokenReplay != nil || c.Remove && c.Quota == nil
 }
@@ -286,12 +297,16 @@ func (t *Tenant) Issuer(url string) (issuer Issuer, ok bool) {
 }
 
 // MinCredentialRevision returns the oldest tenant revision whose credentials are still valid for an
-// API key or issuer. The argument is a value of Identity.AuthenticatedBy. The result ok is false if
-// the key or issuer does not exist; it is always true for an empty argument.
+// API key, user or issuer. The argument is a value of Identity.AuthenticatedBy. The result ok is false if
+// it does not exist; ok is always true for an empty argument.
 func (t *Tenant) MinCredentialRevision(via string) (revision uint64, ok bool) {
 	if name, isKey := strings.CutPrefix(via, keySubjectPrefix); isKey {
 		k, ok := t.APIKeys[name]
 		return k.Revision, ok
+	}
+	if name, isUser := strings.CutPrefix(via, UserSubjectPrefix); isUser {
+		u, ok := t.Users[name]
+		return u.Revision, ok
 	}
 	i, ok := t.Issuers[via]
 	return i.Revision, ok || via == ""
@@ -349,7 +364,7 @@ func cloneWithout[V comparable](list []V, v V) []V {
 // tenants share the tables that c does not affect, so Apply must not be called on either of them.
 func (t *Tenant) WithChange(c *Change, revision uint64) *Tenant {
 	next := &Tenant{
-		Name: t.Name, CreatedRevision: t.CreatedRevision, Quota: t.Quota,
+		Name: t.Name, CreatedRevision: t.CreatedRevision, Quota: t.Quota, Users: t.Users,
 		Rules: t.Rules, RolesBySubject: t.RolesBySubject, APIKeys: t.APIKeys, Issuers: t.Issuers,
 		Denylist: t.Denylist, MinTokenRevisions: t.MinTokenRevisions, RevokedRefreshChains: t.RevokedRefreshChains,
 		SigningKeyGenerations:      slices.Clone(t.SigningKeyGenerations),
@@ -367,6 +382,8 @@ func (t *Tenant) WithChange(c *Change, revision uint64) *Tenant {
 			next.Rules = maps.Clone(t.Rules)
 			next.RolesBySubject = maps.Clone(t.RolesBySubject)
 		}
+	case c.User != nil:
+		next.Users = maps.Clone(t.Users)
 	case c.Issuer != nil:
 		next.Issuers = maps.Clone(t.Issuers)
 	case c.DenySubject != "":

@@ -26,6 +26,9 @@ var ObjectStorage = Feature{Name: "object storage", Since: WithObjectStorage}
 // WithKafkaMigration is the version that adds the features that a team needs to move from Kafka.
 const WithKafkaMigration Version = 17
 
+// KafkaSecurity covers users with SCRAM credentials, and the rules that stand for Kafka's ACLs.
+var KafkaSecurity = Feature{Name: "Kafka users and ACLs", Since: WithKafkaMigration}
+
 // Supported returns the versions of this build.
 func Supported() Range { return Range{Min: First, Max: WithKafkaMigration} }
 

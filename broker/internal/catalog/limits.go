@@ -187,7 +187,8 @@ func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
 	}
 	tenantLimit, totalLimit := maxAccessControlBytesPerTenant, maxAccessControlBytesAllTenants
 	replacesKey := c.Key != nil && t.accessOrEmpty().APIKeys[c.Key.Name].Name != ""
-	if c.DenySubject != "" || c.TokenReplay != nil || replacesKey {
+	replacesPassword := c.User != nil && t.accessOrEmpty().Users[c.User.Name].Name != ""
+	if c.DenySubject != "" || c.TokenReplay != nil || replacesKey || replacesPassword {
 		tenantLimit += tenantLimit / revocationReserveDivisor
 		totalLimit += totalLimit / revocationReserveDivisor
 	}

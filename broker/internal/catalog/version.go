@@ -32,7 +32,15 @@ func ThisBuild() Build {
 		{feature: compat.Transactions, isUsedBy: (*entry).grantsTransactions},
 		{feature: compat.Transactions, isUsedBy: (*entry).limitsTransactions},
 		{feature: compat.ObjectStorage, isUsedBy: func(e *entry) bool { return e.Op == opSetBucket }},
+		{feature: compat.KafkaSecurity, isUsedBy: (*entry).changesUserOrACL},
 	}}
+}
+
+// changesUserOrACL reports whether e changes a user, or a rule with one of the actions of Kafka's ACLs.
+func (e *entry) changesUserOrACL() bool {
+	change := e.AccessChange
+	return change != nil &&
+		(change.User != nil || change.Rule != nil && strings.HasPrefix(change.Rule.Action, rbac.KafkaActionPrefix))
 }
 
 // limitsTransactions reports whether e sets a quota of transactional IDs.
