@@ -53,6 +53,7 @@ client:                core/poison wal/record netio/wire netio/udp netio/sockets
                        netio/kafkabatch
 client/interop:
 broker/rbac:           wal/record
+broker/kafkaacl:       wal/record broker/rbac
 broker/health:         wal/record broker/rbac
 broker/api:            broker/rbac broker/health
 ~model:                wal/record wal fanout
@@ -138,7 +139,7 @@ broker/api:            broker/rbac broker/health
 ~kafka:                core/poison core/pace core wal/record wal netio/kafkabatch netio/flow netio fanout
                        broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~inspect
                        ~catalog ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service core/compat
-                       ~txn ~txnindex ~txnshard ~txncoord
+                       ~txn ~txnindex ~txnshard ~txncoord ~auth broker/kafkaacl
 ~admin:                affinity/platform affinity/machine core/pace core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~inspect ~kv ~groups
