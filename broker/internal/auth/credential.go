@@ -96,6 +96,8 @@ type Request struct {
 	// Certificates is the client's chain, leaf first. The TLS handshake must have proved possession
 	// of the leaf's key. It is used only if Token is empty.
 	Certificates []*x509.Certificate
+	// User, if not nil, is presented in place of Token and Certificates.
+	User *UserLogin
 }
 
 // A Kind is the type of a credential.
@@ -128,6 +130,8 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 	switch {
 	case c.IsAuthDisabled != nil && c.IsAuthDisabled():
 		cred = &Credential{Identity: rbac.Identity{Root: true}, stillValid: func(*rbac.Tenant) bool { return c.IsAuthDisabled() }}
+	case p.User != nil:
+		cred, err = c.verifyUser(t, p.User)
 	case token == "" && len(p.Certificates) > 0:
 		cred, err = c.verifyCertificate(p.Certificates, now)
 	case token == "":

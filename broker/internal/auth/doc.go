@@ -9,6 +9,7 @@
 //	API key fxk_TENANT/NAME_... (key.go)   key:NAME             SHA-256 stored in the tenant
 //	provider token (provider.go)           hash of iss and sub  the issuer's cached keys
 //	client certificate (certificate.go)    cert:SAN             Config.ClientCAs
+//	password of a user (user.go)           user:NAME            SCRAM credential in the tenant
 //	root key                               root                 Config.AdminKeyHash
 //
 // A chain of single-use refresh tokens keeps a login with a provider alive (refresh.go).
@@ -28,6 +29,13 @@
 // Subscriptions, watches, polls and services outlive the request that was authorized. Their owners
 // authorize them again within a second after the epoch changes.
 //
+// # Users
+//
+// Only the Kafka listener accepts users. With SCRAM the client does the expensive hashing. A plain password costs the
+// broker one PBKDF2, so it waits for a slot like a signature, and a failure is penalized in the same way. An unknown
+// user gets a decoy credential, and then the same error as a wrong password. The decoy's salt changes with the signing
+// secret, and it imitates one user, so a user with an unusual iteration count or salt length can be told apart.
+//
 // # Formats
 //
 // Clients hold API keys, felix tokens and refresh tokens. A [RefreshChain] is stored as JSON, and
@@ -42,7 +50,7 @@
 //  3. A token must be valid when a client stream opens. After it expires, open streams continue
 //     with the current permissions for Config.ExpiryGrace and then fail with ErrSessionExpired.
 //     An API key, the tokens obtained with it, and a certificate get no such grace period.
-//     Streams fail at once with ErrRevoked if the API key, issuer, signing key or tenant is removed,
+//     Streams fail at once with ErrRevoked if the API key, user, issuer, signing key or tenant is removed,
 //     or if the principal is denied.
 //  4. Verification never waits for the network. A token whose provider key is not cached is
 //     rejected for now.

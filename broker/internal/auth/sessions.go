@@ -182,6 +182,9 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 	if p.Token == "" && len(p.Certificates) > 0 {
 		key = sha256.Sum256(append(key[:], p.Certificates[0].Raw...))
 	}
+	if p.User != nil {
+		key = a.userCacheKey(key, p)
+	}
 	if s := a.acquire(key, nil); s != nil {
 		return a.admit(s, p, now)
 	}
@@ -204,7 +207,7 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 // key need only a hash, so they never wait behind forged tokens.
 func (a *Sessions) needsSignatureCheck(p Request) bool {
 	if p.Token == "" {
-		return len(p.Certificates) > 0
+		return p.User != nil || len(p.Certificates) > 0
 	}
 	return !strings.HasPrefix(p.Token, rbac.KeyPrefix) && !a.config.isAdminKey(sha256.Sum256([]byte(p.Token)))
 }
