@@ -36,6 +36,39 @@ type KeyRequest struct {
 	OldSecretExpiresInSeconds *int64 `json:"old_expires_in_seconds,omitempty"`
 }
 
+// A User logs in to the Kafka listener with a name and a password. It is the response of /v1/tenants/{tenant}/users.
+type User struct {
+	Name string `json:"name"`
+	// Principal is the name by which rules and role bindings refer to the user: "user:" and Name.
+	Principal string `json:"principal"`
+	// Mechanisms lists the SCRAM mechanisms for which the user has a credential.
+	Mechanisms []string `json:"mechanisms"`
+}
+
+// A UserRequest creates a user or replaces its credentials (POST /v1/tenants/{tenant}/users). It has either a
+// password or credentials.
+type UserRequest struct {
+	Name string `json:"name"`
+	// Password replaces the credentials of both mechanisms. It has at most 1,024 bytes, and is stored only salted.
+	Password string `json:"password,omitzero"`
+	// Credentials holds salted passwords from another system. The credential of an omitted mechanism is kept.
+	Credentials []SCRAMCredential `json:"credentials,omitzero"`
+}
+
+// A SCRAMCredential is a salted password as Kafka stores it (RFC 5802).
+type SCRAMCredential struct {
+	// Mechanism is SCRAM-SHA-256 or SCRAM-SHA-512.
+	Mechanism string `json:"mechanism"`
+	// Iterations is the iteration count of the hash, from 4,096 to 16,384.
+	Iterations int `json:"iterations"`
+	// Salt has 1 to 128 bytes.
+	Salt []byte `json:"salt"`
+	// StoredKey verifies the client's proof.
+	StoredKey []byte `json:"stored_key"`
+	// ServerKey signs the broker's response.
+	ServerKey []byte `json:"server_key"`
+}
+
 // A DenylistEntry names a principal or group that is denied all access, whatever credential it
 // presents. POST /v1/tenants/{tenant}/refresh-tokens/revoke adds an entry, and
 // /v1/tenants/{tenant}/denylist lists and deletes entries.

@@ -30,7 +30,7 @@ func (a *app) accessCommand() *cobra.Command {
 		a.denylistCommand("undeny", "Remove a principal or group from the denylist", http.MethodDelete, "/denylist"))
 	cmd.Long = "Manage the permissions of a tenant.\n\n" +
 		"SUBJECT is the name of an API key, a principal as shown by felix whoami, group:ISSUER#NAME,\n" +
-		"cert:SAN or role:NAME.\n\n" +
+		"user:NAME, cert:SAN or role:NAME.\n\n" +
 		"PERMISSION is a standard role (" + standardRoleList + "),\n" +
 		"a custom role (role:NAME), or an action such as stream.publish, cache.write, group.consume or\n" +
 		"cluster.manage."

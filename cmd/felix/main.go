@@ -168,7 +168,7 @@ func (a *app) rootCommand() *cobra.Command {
 		a.groupCommand(), a.consumeCommand(), a.cacheCommand(), a.counterCommand(),
 		a.subscriptionCommand(), a.walCommand(), a.demoCommand(), a.demoWorkerCommand(),
 		a.benchCommand(), a.benchBrokerCommand(), a.benchSubscribersCommand(), a.versionCommand(), a.contextCommand(),
-		a.loginCommand(), a.whoamiCommand(), a.keyCommand(), a.accessCommand(), a.tenantCommand(),
+		a.loginCommand(), a.whoamiCommand(), a.keyCommand(), a.userCommand(), a.accessCommand(), a.tenantCommand(),
 		a.issuerCommand(), a.auditCommand(), a.clusterCommand(), a.backupCommand(), a.restoreCommand(),
 		a.shardCommand(), a.storageCommand(), a.bucketCommand(), a.topCommand(), a.doctorCommand(), a.explainCommand(),
 		a.transactionCommand(),

@@ -23,6 +23,9 @@ func (s *Server) registerAccessRoutes(tenant string) {
 	s.registerRoute("GET"+tenant+"/keys", rbacListHandler(s, func(k api.Key) string { return k.Name }, keysOf))
 	s.registerRoute("POST"+tenant+"/keys", s.createKey)
 	s.registerRoute("DELETE"+tenant+"/keys/{key}", s.deleteKey)
+	s.registerRoute("GET"+tenant+"/users", rbacListHandler(s, func(u api.User) string { return u.Name }, usersOf))
+	s.registerRoute("POST"+tenant+"/users", s.setUser)
+	s.registerRoute("DELETE"+tenant+"/users/{user}", s.deleteUser)
 	s.registerRoute("GET"+tenant+"/denylist",
 		rbacListHandler(s, func(e api.DenylistEntry) string { return e.PrincipalID }, denylistOf))
 	s.registerRoute("DELETE"+tenant+"/denylist", s.changeDenylist)

@@ -60,6 +60,7 @@ var pathParameters = map[string]string{
 	"shard":      "The number of the shard, starting at 0.",
 	"offset":     "The offset of the record in its shard.",
 	"key":        "The name of the API key.",
+	"user":       "The name of the user.",
 	"issuer":     "The URL of the identity provider, percent-encoded as one path segment.",
 	"kid":        "The ID of the signing key.",
 	"node":       "The name of the node.",
@@ -598,6 +599,28 @@ var operationGroups = []operationGroup{{
 		summary: "Delete an API key",
 		description: `Deletes the key and its permissions, and revokes the tokens that were
 			issued for it. A key that tries to delete itself gets ~conflict~.`,
+		idempotence: idempotentDelete,
+	}, {
+		route:   "GET " + tenantPath + "/users",
+		summary: "List users",
+		description: `Returns the users that can log in to the Kafka listener with a password, without
+			their credentials.`,
+		query:    pageParameters,
+		response: api.List[api.User]{},
+	}, {
+		route:   "POST " + tenantPath + "/users",
+		summary: "Create a user or set its password",
+		description: `Stores a salted password, or imports salted credentials. Replacing a credential
+			closes the user's connections. The caller must hold all permissions of the subject
+			~user:NAME~. The operation needs cluster version 17.`,
+		idempotence: `Repeating it with a password chooses a new salt, and so closes the user's connections.`,
+		request:     api.UserRequest{},
+		response:    api.User{},
+	}, {
+		route:   "DELETE " + tenantPath + "/users/{user}",
+		summary: "Delete a user",
+		description: `Deletes the user's credentials and closes its connections. As in Kafka, its
+			permissions remain.`,
 		idempotence: idempotentDelete,
 	}, {
 		route:   "POST " + tenantPath + "/token/exchange",

@@ -1,0 +1,60 @@
+package admin
+
+import (
+	"maps"
+	"net/http"
+	"slices"
+
+	"felix/broker/api"
+	"felix/broker/internal/auth"
+	"felix/broker/rbac"
+)
+
+// setUser creates a user of the Kafka listener, or replaces its credentials.
+func (s *Server) setUser(w http.ResponseWriter, r *http.Request) {
+	var body api.UserRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	if (body.Password == "") == (len(body.Credentials) == 0) {
+		writeInvalid(w, "give either password or credentials for user %.80q", body.Name)
+		return
+	}
+	user := rbac.User{Name: body.Name, Credentials: make(map[string]rbac.SCRAMCredential)}
+	for _, c := range body.Credentials {
+		if _, isRepeated := user.Credentials[c.Mechanism]; isRepeated {
+			writeInvalid(w, "credentials has the mechanism %.40q twice; give it once", c.Mechanism)
+			return
+		}
+		user.Credentials[c.Mechanism] = rbac.SCRAMCredential{
+			Iterations: c.Iterations, Salt: c.Salt, StoredKey: c.StoredKey, ServerKey: c.ServerKey,
+		}
+	}
+	var err error
+	if body.Password != "" {
+		user.Credentials, err = auth.SaltPassword(body.Password)
+	}
+	if err == nil {
+		_, err = s.applyRBACChange(r, rbac.Change{User: &user})
+	}
+	var response api.User
+	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { response = userJSON(t, body.Name) })
+	writeResult(w, response, err)
+}
+
+func (s *Server) deleteUser(w http.ResponseWriter, r *http.Request) {
+	_, err := s.applyRBACChange(r, rbac.Change{User: &rbac.User{Name: r.PathValue("user")}, Remove: true})
+	writeNoContent(w, err)
+}
+
+func userJSON(t *rbac.Tenant, name string) api.User {
+	mechanisms := append([]string{}, t.Users[name].Mechanisms()...)
+	return api.User{Name: name, Principal: rbac.UserSubjectPrefix + name, Mechanisms: mechanisms}
+}
+
+func usersOf(t *rbac.Tenant, _ *rbac.Grants) (users []api.User) {
+	for _, name := range slices.Sorted(maps.Keys(t.Users)) {
+		users = append(users, userJSON(t, name))
+	}
+	return users
+}

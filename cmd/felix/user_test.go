@@ -1,0 +1,49 @@
+package main
+
+import (
+	"encoding/base64"
+	"fmt"
+	"strings"
+	"testing"
+
+	"felix/broker/rbac"
+	"felix/broker/unstable"
+)
+
+func TestUserCommands(t *testing.T) {
+	f := newAccessFixture(t)
+	run := func(stdin, command string, wantCode int, wantText string) {
+		t.Helper()
+		args := append(strings.Fields(command), "--token", operatorKey)
+		code, stdout, stderr := runCommand(t.Context(), f.environ, stdin, args...)
+		if code != wantCode || !strings.Contains(stdout+stderr, wantText) {
+			t.Errorf("felix %s: exit code %d, want %d and %q:\n%s%s", command, code, wantCode, wantText, stdout, stderr)
+		}
+	}
+	run("secret\n", "user set alice --role publisher", 0, "SCRAM-SHA-256 and SCRAM-SHA-512")
+	run("", "access why user:alice publish orders", 0, "yes:")
+	run("\n", "user set alice", exitUsage, "is empty")
+
+	key := func(text string, size int) string {
+		return base64.StdEncoding.EncodeToString([]byte(strings.Repeat(text, size)))
+	}
+	zooKeeper := fmt.Sprintf("SCRAM-SHA-256=salt=c2FsdA==,stored_key=%s,server_key=%s,iterations=8192\n",
+		key("a", 32), key("b", 32))
+	kraft := fmt.Sprintf(`| offset: 7 payload: {"type":"USER_SCRAM_CREDENTIAL_RECORD","version":0,"data":{"name":"bob",`+
+		`"mechanism":2,"salt":"c2FsdA==","storedKey":"%s","serverKey":"%s","iterations":4096}}`, key("c", 64), key("d", 64))
+	run(zooKeeper+kraft, "user import bob", 0, "SCRAM-SHA-256 and SCRAM-SHA-512")
+	run(kraft, "user import carol", exitUsage, `belongs to user "bob"`)
+	run("salt=c2FsdA==", "user import carol", exitUsage, "lacks")
+	unstable.Catalog(f.broker).ViewAccess("default", func(tenant *rbac.Tenant) {
+		short, long := tenant.Users["bob"].Credentials[rbac.SCRAMSHA256], tenant.Users["bob"].Credentials[rbac.SCRAMSHA512]
+		got := fmt.Sprintf("%d %s %.1s%.1s %d %.1s%.1s", short.Iterations, short.Salt, short.StoredKey, short.ServerKey,
+			long.Iterations, long.StoredKey, long.ServerKey)
+		if got != "8192 salt ab 4096 cd" {
+			t.Errorf("the imported credentials are %s", got)
+		}
+	})
+
+	run("", "user ls", 0, "user:bob")
+	run("", "user rm bob", 0, "removed user bob")
+	run("", "user rm bob", exitNotFound, "bob")
+}
