@@ -31,6 +31,8 @@ type KafkaConfig struct {
 	Advertise string
 	// Plaintext disables TLS [kafka_tls=false]. Listen must then be a loopback address.
 	Plaintext bool
+	// AllowTLS12 also accepts TLS 1.2 with an ECDHE key exchange and an AEAD cipher [kafka_allow_tls12].
+	AllowTLS12 bool
 	// Namespace is the "tenant/namespace" of clients that do not name one [kafka_namespace]. The default
 	// is "default/default".
 	Namespace string
@@ -112,6 +114,7 @@ func (b *Broker) listenForKafka() error {
 		Listener:         b.listener,
 		Listen:           c.kafka.listenAddr,
 		UseTLS:           !c.Kafka.Plaintext,
+		AllowTLS12:       c.Kafka.AllowTLS12,
 		ClusterID:        cmp.Or(b.membership.identity.ClusterID, b.identity.ClusterID),
 		DefaultTenant:    c.kafka.tenant,
 		DefaultNamespace: c.kafka.namespace,

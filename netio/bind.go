@@ -67,7 +67,7 @@ func (s *Server) bind(listeners int) error {
 	for i := range cores {
 		cores[i] = core.ID(i)
 	}
-	s.tcpPorts = append(s.tcpPorts, tcpPort{tcpListener, cores, s.config.Handler, s.tls})
+	s.tcpPorts = append(s.tcpPorts, tcpPort{Listener: tcpListener, cores: cores, handler: s.config.Handler, tls: s.tls})
 	s.addr = shared[0].AddrPort()
 	for i, udpConn := range shared {
 		if err := s.listenQUIC(udpConn, core.ID(i), sharedSocketLabel); err != nil {
@@ -85,7 +85,8 @@ func (s *Server) bind(listeners int) error {
 		if err != nil {
 			return err
 		}
-		s.tcpPorts = append(s.tcpPorts, tcpPort{tcpListener, cores[i : i+1], s.config.Handler, s.tls})
+		s.tcpPorts = append(s.tcpPorts,
+			tcpPort{Listener: tcpListener, cores: cores[i : i+1], handler: s.config.Handler, tls: s.tls})
 		s.dedicatedPorts = append(s.dedicatedPorts, udpConn.AddrPort().Port())
 		if err := s.listenQUIC(udpConn, core.ID(i), dedicatedSocketLabel); err != nil {
 			return err
@@ -94,18 +95,28 @@ func (s *Server) bind(listeners int) error {
 	return nil
 }
 
+// PortSecurity configures TLS for a port of AddTCPPort.
+type PortSecurity struct {
+	UseTLS bool
+	// AllowTLS12 also accepts TLS 1.2 with an ECDHE key exchange and an AEAD cipher. The default is TLS 1.3 only.
+	AllowTLS12 bool
+	// OldTLSHint is the remedy that is logged when a client offers no accepted version of TLS.
+	OldTLSHint string
+}
+
 // AddTCPPort binds a TCP port for another protocol and returns its address. Port 0 selects a free port.
 // The port's connections go to handler, and share the limits and the memory budget with all other
-// connections of the server. They use TLS 1.3 without ALPN if useTLS is true. AddTCPPort must be called
+// connections of the server. They use TLS without ALPN as security specifies. AddTCPPort must be called
 // before Start.
-func (s *Server) AddTCPPort(addr netip.AddrPort, handler Handler, useTLS bool) (netip.AddrPort, error) {
+func (s *Server) AddTCPPort(addr netip.AddrPort, handler Handler, security PortSecurity) (netip.AddrPort, error) {
 	listener, err := listenTCP(s.config.network(), addr)
 	if err != nil {
 		return netip.AddrPort{}, err
 	}
 	port := tcpPort{Listener: listener, cores: s.tcpPorts[0].cores, handler: handler}
-	if useTLS {
-		port.tls = s.config.tlsConfigWithoutALPN()
+	if security.UseTLS {
+		port.tls = s.config.tlsConfigWithoutALPN(security.AllowTLS12)
+		port.oldTLSHint = security.OldTLSHint
 	}
 	s.tcpPorts = append(s.tcpPorts, port)
 	return netip.AddrPortFrom(addr.Addr(), uint16(listener.Addr().(*net.TCPAddr).Port)), nil

@@ -140,8 +140,16 @@ func (c *Config) tlsConfig() *tls.Config {
 }
 
 // tlsConfigWithoutALPN returns the TLS configuration of the ports of Server.AddTCPPort.
-func (c *Config) tlsConfigWithoutALPN() *tls.Config {
+func (c *Config) tlsConfigWithoutALPN(allowTLS12 bool) *tls.Config {
 	config := c.baseTLSConfig()
+	if allowTLS12 {
+		config.MinVersion = tls.VersionTLS12
+		config.CipherSuites = []uint16{ // the list does not affect TLS 1.3
+			tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, tls.TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+			tls.TLS_ECDHE_ECDSA_WITH_AES_256_GCM_SHA384, tls.TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384,
+			tls.TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256, tls.TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
+		}
+	}
 	config.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		recordTCPHello(hello)
 		return nil, nil

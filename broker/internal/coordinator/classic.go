@@ -126,7 +126,7 @@ func (c *Coordinator) join(
 
 // authorizeSubscription returns a *ForbiddenError unless the caller may use the topics that it subscribes to.
 func authorizeSubscription(caller Caller, r *classic.JoinRequest) error {
-	if caller.MayUse("") {
+	if caller.MayUseGroup || caller.MayUse("") {
 		return nil
 	}
 	topics, isComplete := classic.SubscribedTopics(r.ProtocolType, r.Protocols)

@@ -137,6 +137,9 @@ type Caller struct {
 	// MayUseAnyTopic reports whether MayUse is true for at least one topic, which need not exist. It is called
 	// like MayUse, but only for a group without topics, and may take longer.
 	MayUseAnyTopic func() bool
+	// MayUseGroup lets the client act on the group whatever its topics are, as one of Kafka's ACLs does. The user of
+	// the Coordinator must then apply MayUse to the offsets that the client commits, reads and deletes.
+	MayUseGroup bool
 }
 
 // Locate returns the shard whose leader coordinates the group. If the cache does not exist yet, Locate creates it and

@@ -182,7 +182,7 @@ func (g *group) isUnused() bool { return !g.hasOffsets() && len(g.storedEntries)
 // authorize returns a *ForbiddenError unless the caller may use every topic of the group. For a group without
 // topics, the caller needs the permission for any topic. It could otherwise occupy a group of any name.
 func (g *group) authorize(caller Caller) error {
-	if caller.MayUse("") {
+	if caller.MayUseGroup || caller.MayUse("") {
 		return nil
 	}
 	subscribed, isComplete := g.members.Topics()

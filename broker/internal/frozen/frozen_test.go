@@ -54,6 +54,7 @@ var features = []feature{
 	{15, writeTransactionSettings, nil},
 	{15, writeNativeTransaction, checkNativeTransaction},
 	{15, writeKafkaTransactions, checkKafkaTransactions},
+	{17, writeUsersAndACLs, checkUsersAndACLs},
 	{14, writeKeys, checkKeys},
 	{14, writeTokens, checkTokens},
 	{14, writeAudit, checkAudit},

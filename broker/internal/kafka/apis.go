@@ -47,6 +47,13 @@ func init() {
 	offer(kmsg.DescribeTopicPartitions, 0, 0, ordinary((*conn).describeTopicPartitions))
 	offer(kmsg.DescribeCluster, 0, 2, ordinary((*conn).describeCluster))
 
+	// ACLs and users
+	offer(kmsg.DescribeACLs, 1, 3, ordinary((*conn).describeACLs)).isExpensive = true
+	offer(kmsg.CreateACLs, 1, 3, ordinary((*conn).createACLs))
+	offer(kmsg.DeleteACLs, 1, 3, ordinary((*conn).deleteACLs)).isExpensive = true
+	offer(kmsg.DescribeUserSCRAMCredentials, 0, 0, ordinary((*conn).describeUserSCRAMCredentials)).isExpensive = true
+	offer(kmsg.AlterUserSCRAMCredentials, 0, 0, ordinary((*conn).alterUserSCRAMCredentials))
+
 	// Producers
 	offer(kmsg.Produce, 0, 12, (*conn).produce) // librdkafka compresses only if version 0 is offered
 	offer(kmsg.InitProducerID, 0, 5, ordinary((*conn).initProducerID))

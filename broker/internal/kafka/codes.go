@@ -37,6 +37,7 @@ const (
 	codeInvalidCommitOffsetSize            int16 = 28
 	codeTopicAuthorizationFailed           int16 = 29
 	codeGroupAuthorizationFailed           int16 = 30
+	codeClusterAuthorizationFailed         int16 = 31
 	codeUnsupportedSASLMechanism           int16 = 33
 	codeIllegalSASLState                   int16 = 34
 	codeUnsupportedVersion                 int16 = 35
@@ -56,6 +57,7 @@ const (
 	codeInvalidTransactionTimeout          int16 = 50
 	codeConcurrentTransactions             int16 = 51
 	codeTransactionalIDAuthorizationFailed int16 = 53
+	codeSecurityDisabled                   int16 = 54
 	codeOperationNotAttempted              int16 = 55
 	codeKafkaStorageError                  int16 = 56
 	codeSASLAuthenticationFailed           int16 = 58
@@ -74,6 +76,9 @@ const (
 	codeUnstableOffsetCommit               int16 = 88
 	codeThrottlingQuotaExceeded            int16 = 89
 	codeProducerFenced                     int16 = 90
+	codeResourceNotFound                   int16 = 91
+	codeDuplicateResource                  int16 = 92
+	codeUnacceptableCredential             int16 = 93
 	codeUnknownTopicID                     int16 = 100
 	codeTransactionalIDNotFound            int16 = 105
 	codeFetchSessionTopicIDError           int16 = 106

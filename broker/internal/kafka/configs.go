@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/broker/rbac"
 )
 
 // configBytesPerResource is the memory of the settings of one topic or broker in a response, with their
@@ -65,7 +66,7 @@ func (c *conn) describeTopicSettings(settings model.Settings, durable bool) []de
 }
 
 // describeBrokerSettings returns the settings of this broker that have a counterpart in Kafka. They reveal no
-// more than Metadata and the defaults of a topic, so every client may read them.
+// more than Metadata and the defaults of a topic, so every client with a native permission may read them.
 func (c *conn) describeBrokerSettings() (configs []describedConfig) {
 	add := func(name string, kind kmsg.ConfigType, value any) {
 		text := fmt.Sprint(value)
@@ -146,8 +147,11 @@ func (a *adminRequest) findResource(resource configResource) (*shard.Stream, err
 	}
 	switch resource.kind {
 	case kmsg.ConfigResourceTypeTopic:
-		return a.findTopic(&describeRequirement, resource.name)
+		return a.findTopic(&describeConfigsRequirement, resource.name)
 	case kmsg.ConfigResourceTypeBroker:
+		if err := a.conn.authorizeClusterAction(rbac.KafkaClusterDescribeConfigs); err != nil {
+			return nil, err
+		}
 		if id := a.conn.server.brokers().selfID; resource.name != "" && resource.name != strconv.Itoa(int(id)) {
 			return nil, adminErrorf(codeInvalidRequest, "this is broker %d, not %.20q; ask that broker", id, resource.name)
 		}
@@ -238,7 +242,7 @@ func (a *adminRequest) alterResource(
 			"change a broker in its configuration file", resource.kind)
 	}
 	c := a.conn
-	stream, err := a.findTopic(&manageRequirement, resource.name)
+	stream, err := a.findTopic(&alterConfigsRequirement, resource.name)
 	if err != nil {
 		return err
 	}
@@ -265,7 +269,7 @@ func (a *adminRequest) alterResource(
 		return nil
 	}
 	patch := catalog.Patch{Update: update, ValidateOnly: validateOnly}
-	return asConfigError(c.session.PatchTopic(&manageRequirement, c.namespace, resource.name, patch))
+	return asConfigError(c.session.PatchTopic(&alterConfigsRequirement, c.namespace, resource.name, patch))
 }
 
 // asConfigError gives the code INVALID_CONFIG to the catalog's rejection of a topic's tiering, for example without an

@@ -16,6 +16,8 @@
 //	response.go   the order of responses, and writing them
 //	apis.go       the table of APIs and versions
 //	sasl.go       authentication
+//	users.go      managing the SCRAM credentials of users
+//	acls.go       the ACL APIs, and the permissions on the cluster
 //	brokers.go    the brokers and leaders that are advertised to clients
 //	metadata.go   Metadata, DescribeCluster and the lookup of topics
 //	topics.go     creating, growing, trimming and deleting topics
@@ -45,6 +47,11 @@
 //  4. Memory is reserved before a request is read or decoded, from budgets that all protocols share.
 //  5. The connection of a revoked or expired session is closed within a second.
 //  6. Expensive work is limited per tenant, so that further connections give a tenant no larger share of it.
+//
+// # Authorization
+//
+// A request needs either native actions or the action of the ACL that Kafka requires for it. A handler states both in
+// its rbac.Requirement. The connection's namespace plays the part of Kafka's cluster resource.
 //
 // # Fetch sessions
 //

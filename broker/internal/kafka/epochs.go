@@ -66,7 +66,7 @@ func (c *conn) offsetForLeaderEpoch(
 	var queries []epochQuery
 	var shards []logread.FetchSource // for each element of queries
 	for _, topic := range req.Topics {
-		stream, topicCode := resolver.streamToRead(topic.Topic)
+		stream, topicCode := resolver.streamWith(&offsetsRequirement, topic.Topic)
 		results := make([]kmsg.OffsetForLeaderEpochResponseTopicPartition, len(topic.Partitions))
 		response.Topics = append(response.Topics,
 			kmsg.OffsetForLeaderEpochResponseTopic{Topic: topic.Topic, Partitions: results})

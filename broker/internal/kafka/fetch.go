@@ -41,8 +41,11 @@ const (
 	slowFetchInterval, maxTierFetchWait = 3 * time.Second, 500 * time.Millisecond
 )
 
-// consumeRequirement is the permission for Fetch, ListOffsets and OffsetForLeaderEpoch.
-var consumeRequirement = rbac.Requirement{Actions: rbac.StreamSubscribe, ObjectKind: "stream"}
+// The permissions for Fetch, and for ListOffsets and OffsetForLeaderEpoch.
+var (
+	consumeRequirement = topicRequirement(rbac.StreamSubscribe, rbac.KafkaTopicRead)
+	offsetsRequirement = topicRequirement(rbac.StreamSubscribe, rbac.KafkaTopicDescribe)
+)
 
 // A fetchCall is the state of one Fetch request.
 type fetchCall struct {
@@ -174,12 +177,17 @@ func checkReadPartitions(key kmsg.Key, count int) error {
 
 // streamToRead authorizes a request to read a topic, and returns its stream or an error code.
 func (r *topicResolver) streamToRead(name string) (*shard.Stream, int16) {
-	stream, err := r.conn.lookupTopic(&consumeRequirement, name)
+	return r.streamWith(&consumeRequirement, name)
+}
+
+// streamWith is like streamToRead for another requirement.
+func (r *topicResolver) streamWith(required *rbac.Requirement, name string) (*shard.Stream, int16) {
+	stream, err := r.conn.lookupTopic(required, name)
 	if errorCode(err) == codeUnknownTopicOrPartition {
 		if !r.awaitCatalog() {
 			return nil, codeNotLeaderOrFollower
 		}
-		stream, err = r.conn.lookupTopic(&consumeRequirement, name)
+		stream, err = r.conn.lookupTopic(required, name)
 	}
 	if errors.Is(err, errInvalidTopic) {
 		return nil, codeUnknownTopicOrPartition // Kafka does not validate the name here

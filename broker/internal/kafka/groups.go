@@ -56,8 +56,8 @@ type groupCaller struct {
 }
 
 // groupCaller prepares a request that needs any of actions for each topic of the named group. It returns a
-// *coordinator.ForbiddenError if the client has none of them anywhere in the namespace. Even after an error, the
-// caller can use the code method of the result to convert errors.
+// *coordinator.ForbiddenError if the client has none of them anywhere in the namespace, and no ACL for the group.
+// Even after an error, the caller can use the code method of the result to convert errors.
 func (c *conn) groupCaller(name string, actions rbac.Action) (groupCaller, error) {
 	g := groupCaller{conn: c, actions: actions}
 	g.Key = coordinator.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name}
@@ -65,21 +65,40 @@ func (c *conn) groupCaller(name string, actions rbac.Action) (groupCaller, error
 	if err != nil {
 		return g, coordinator.ErrNotCoordinator // the connection is about to close, and the client will retry
 	}
-	if grants.AllowedActionsWithin(c.groupObject(name, ""))&actions == 0 {
+	caller := c.callerWith(grants, name, actions)
+	if !caller.MayUseGroup && grants.AllowedActionsWithin(c.groupObject(name, ""))&actions == 0 {
 		return g, &coordinator.ForbiddenError{}
 	}
-	g.Caller = c.callerWith(grants, name, actions)
+	g.Caller = caller
 	return g, nil
 }
 
-// callerWith returns the client as a caller that needs any of actions for each topic of the named group.
+// groupACLs holds the actions of the ACLs that replace native actions: one on the group, and one on each topic whose
+// offsets a request names.
+var groupACLs = map[rbac.Action]struct{ onGroup, onTopic rbac.Action }{
+	rbac.GroupConsume:   {rbac.KafkaGroupRead, rbac.KafkaTopicRead},
+	rbac.GroupManage:    {rbac.KafkaGroupDelete, rbac.KafkaTopicRead},
+	observeGroupActions: {rbac.KafkaGroupDescribe, rbac.KafkaTopicDescribe},
+}
+
+// callerWith returns the client as a caller that needs any of actions for each topic of the named group, or the
+// corresponding groupACLs.
 func (c *conn) callerWith(grants *rbac.Grants, name string, actions rbac.Action) coordinator.Caller {
+	acl := groupACLs[actions]
+	hasACL := grants.AllowedActions(rbac.KafkaGroupObject(c.session.Tenant, c.namespace, name))&acl.onGroup != 0
+	onTopic := actions
+	if hasACL {
+		onTopic |= acl.onTopic
+	}
 	return coordinator.Caller{
 		Key: coordinator.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name},
 		MayUse: func(topic string) bool {
-			return grants.AllowedActions(c.groupObject(name, topic))&actions != 0
+			return grants.AllowedActions(c.groupObject(name, topic))&onTopic != 0
 		},
-		MayUseAnyTopic: func() bool { return grants.AllowsGroupOnAnyStream(actions, c.groupObject(name, ""), name) },
+		MayUseAnyTopic: func() bool {
+			return hasACL || grants.AllowsGroupOnAnyStream(actions, c.groupObject(name, ""), name)
+		},
+		MayUseGroup: hasACL,
 	}
 }
 
@@ -148,7 +167,10 @@ func groupErrorCode(err error) int16 {
 // authorizedOperations returns the permissions of a client that may see the group, as a bit set of Kafka's ACL
 // operations. It includes an operation if the client has its permission anywhere in the namespace.
 func (g *groupCaller) authorizedOperations() int32 {
-	operations := int32(1<<kmsg.ACLOperationDescribe | 1<<kmsg.ACLOperationDescribeConfigs)
+	operations := int32(1 << kmsg.ACLOperationDescribe)
+	if grants, _, err := g.conn.session.Grants(); err == nil && grants.HasNativeActions() {
+		operations |= 1 << kmsg.ACLOperationDescribeConfigs
+	}
 	if _, err := g.conn.groupCaller(g.Name, rbac.GroupConsume); err == nil {
 		operations |= 1 << kmsg.ACLOperationRead
 	}

@@ -19,10 +19,16 @@ func (c *conn) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*km
 		return nil, err
 	}
 	response := kmsg.NewPtrListGroupsResponse()
-	if grants.AllowedActionsWithin(c.groupObject("", ""))&observeGroupActions == 0 {
+	const listActions = observeGroupActions | rbac.KafkaGroupDescribe | rbac.KafkaClusterDescribe
+	if grants.AllowedActionsWithin(c.groupObject("", ""))&listActions == 0 {
 		return response, nil
 	}
-	callerFor := func(group string) coordinator.Caller { return c.callerWith(grants, group, observeGroupActions) }
+	seesAll := grants.AllowedActions(c.namespaceObject())&rbac.KafkaClusterDescribe != 0
+	callerFor := func(group string) coordinator.Caller {
+		caller := c.callerWith(grants, group, observeGroupActions)
+		caller.MayUseGroup = caller.MayUseGroup || seesAll
+		return caller
+	}
 	groups, err := c.server.config.Groups.List(ctx, c.session.Tenant, c.namespace, callerFor)
 	response.ErrorCode = groupErrorCode(err)
 	matchesState, matchesType := newNameFilter(req.StatesFilter), newNameFilter(req.TypesFilter)

@@ -120,8 +120,8 @@ func (c *conn) rememberRegexMatch(match regexMatch) {
 	c.lastRegexMatch = match
 }
 
-// matchTopics returns the sorted topics that match a regular expression and that the client may read. That
-// permission includes the use of groups. The caller must not modify the result.
+// matchTopics returns the sorted topics that match a regular expression and that the client may read.
+// The caller must not modify the result.
 func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) {
 	// The epoch and the channel are obtained before the scan, so a change during the scan causes another scan.
 	match := regexMatch{regex, c.session.PermissionEpoch(), c.session.StreamsChanged(), nil}
@@ -144,7 +144,7 @@ func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) 
 	}
 	var readable []string
 	for _, stream := range streams {
-		if c.session.Allows(rbac.Requirement{Actions: rbac.StreamSubscribe}, service.PermissionObject(stream)) {
+		if c.session.Allows(consumeRequirement, service.PermissionObject(stream)) {
 			readable = append(readable, stream.Config.Name)
 		}
 	}
@@ -154,6 +154,8 @@ func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) 
 	}
 	return match.topics, err
 }
+
+var errHiddenTopic = errors.New("the group has a topic that the client may not describe")
 
 // memberTypeConsumer marks a member of the consumer protocol in a ConsumerGroupDescribe response.
 const memberTypeConsumer = 1
@@ -171,6 +173,14 @@ func (c *conn) consumerGroupDescribe(
 		}
 		group := kmsg.NewConsumerGroupDescribeResponseGroup()
 		group.Group, group.ErrorCode, group.ErrorMessage = name, caller.code(err), errorMessage(err)
+		for _, topic := range d.Topics {
+			if !caller.MayUse(topic) { // an ACL on the group does not reveal its topics
+				caller.audit(topic)
+				d, err = consumer.Description{}, errHiddenTopic
+				group.ErrorCode, group.ErrorMessage = codeTopicAuthorizationFailed, errorMessage(err)
+				break
+			}
+		}
 		group.State, group.Epoch, group.AssignmentEpoch = d.State, d.Epoch, d.AssignmentEpoch
 		group.AssignorName = d.Assignor
 		for _, m := range d.Members {

@@ -173,7 +173,9 @@ func (c *conn) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*
 		}
 		group.ErrorCode = caller.code(err)
 		if err == nil && requested.Topics == nil {
-			group.Topics = allOffsets(offsets)
+			group.Topics = slices.DeleteFunc(allOffsets(offsets), func(t kmsg.OffsetFetchResponseGroupTopic) bool {
+				return !caller.MayUse(t.Topic)
+			})
 		} else if err == nil {
 			group.Topics = selectOffsets(&caller, requested.Topics, offsets)
 		}

@@ -42,6 +42,8 @@ func fillSample(v reflect.Value) {
 			case field.Name == "Version", field.Name == "UnknownTags":
 			case !hasSample:
 				fillSample(value)
+			case sample != nil && reflect.TypeOf(sample) != value.Type(): // another API has a field of this name
+				fillSample(value)
 			case sample != nil:
 				value.Set(reflect.ValueOf(sample))
 			}
@@ -263,8 +265,14 @@ func TestHostileRequestsCostNoMoreThanTheyAreCharged(t *testing.T) {
 	if isLong {
 		count = 8000
 	}
-	b := startHostileBroker(t)
+	open, secured := startHostileBroker(t), startHostileBroker(t)
+	adminKey := secured.createKey("admin", "cluster.manage cluster:*")
 	for key, version := range offeredVersions(isLong) {
+		b, dial := open, open.dialRaw
+		if name := kmsg.NameForKey(key); strings.Contains(name, "ACL") || strings.Contains(name, "SCRAM") {
+			// Without authentication, these requests would be rejected at once.
+			b, dial = secured, func() *rawConn { return secured.dialRawWithKey(adminKey) }
+		}
 		forEachHostileRequest(key, version, count, func(name string, request kmsg.Request) {
 			body, frame := request.AppendTo(nil), frameOf(request)
 			entries, err := kafka.CountEntries(key, version, body)
@@ -274,7 +282,7 @@ func TestHostileRequestsCostNoMoreThanTheyAreCharged(t *testing.T) {
 			charged := 2*len(body) + entries*kafka.EntryBytes
 			for attempt := 1; ; attempt++ {
 				b.restoreSampleTopic()
-				c := b.dialRaw()
+				c := dial()
 				var response []byte
 				allocated := allocatedBytes(func() {
 					c.Write(frame) // the broker may close the connection

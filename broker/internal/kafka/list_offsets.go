@@ -140,7 +140,7 @@ func (c *conn) resolveOffsetQueries(
 	}
 	resolver := topicResolver{conn: c}
 	for _, topic := range req.Topics {
-		stream, topicCode := resolver.streamToRead(topic.Topic)
+		stream, topicCode := resolver.streamWith(&offsetsRequirement, topic.Topic)
 		results := make([]kmsg.ListOffsetsResponseTopicPartition, len(topic.Partitions))
 		response.Topics = append(response.Topics,
 			kmsg.ListOffsetsResponseTopic{Topic: topic.Topic, Partitions: results})

@@ -19,9 +19,23 @@ import (
 	"felix/wal/record"
 )
 
-// describeRequirement is the permission to learn that a topic exists, and to see its partitions.
-var describeRequirement = rbac.Requirement{
-	Actions: rbac.AllStreamActions | rbac.NamespaceView, ObjectKind: "stream", AnyActionSuffices: true,
+// The permissions to learn that a topic exists and to see its partitions, its settings and its producers.
+var (
+	describeRequirement          = viewRequirement(rbac.KafkaTopicDescribe)
+	describeConfigsRequirement   = viewRequirement(rbac.KafkaTopicDescribeConfigs)
+	describeProducersRequirement = viewRequirement(rbac.KafkaTopicRead)
+)
+
+// topicRequirement returns the requirement of a native action or the action of an ACL on a topic.
+func topicRequirement(native, acl rbac.Action) rbac.Requirement {
+	return rbac.Requirement{Actions: native, ObjectKind: "stream", KafkaAction: acl}
+}
+
+// viewRequirement returns the requirement of any native action on a topic, or the action of an ACL.
+func viewRequirement(acl rbac.Action) rbac.Requirement {
+	required := topicRequirement(rbac.AllStreamActions|rbac.NamespaceView, acl)
+	required.AnyActionSuffices = true
+	return required
 }
 
 // topicID returns the ID of a topic. A stream that replaces a deleted stream has another ID.
@@ -103,7 +117,7 @@ func (c *conn) metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.M
 	response.ClusterID = &c.server.config.ClusterID
 	response.ControllerID = brokers.selfID // every broker can change topics
 	if req.IncludeClusterAuthorizedOperations {
-		response.AuthorizedOperations = clusterOperations
+		response.AuthorizedOperations = c.clusterOperations()
 	}
 	for _, b := range brokers.brokers {
 		response.Brokers = append(response.Brokers,
@@ -232,7 +246,9 @@ func (r *topicResolver) byName(name string) selectedTopic {
 // native protocol, a client that may only read creates a topic only with auto_create_on_read, and never recreates a
 // deleted topic.
 func (c *conn) autoCreateTopic(name string) (*shard.Stream, error) {
-	writes := rbac.Requirement{Actions: rbac.StreamPublish | rbac.StreamManage, AnyActionSuffices: true}
+	writes := rbac.Requirement{
+		Actions: rbac.StreamPublish | rbac.StreamManage, AnyActionSuffices: true, KafkaAction: rbac.KafkaTopicCreate,
+	}
 	if c.session.Allows(writes, rbac.ObjectAt(c.session.Tenant, c.namespace, name)) {
 		return c.session.EnsureTopic(&writes, c.namespace, name)
 	}
@@ -271,21 +287,22 @@ func describePartitions(stream *shard.Stream, brokers *brokerList) []kmsg.Metada
 
 // authorizedOperations returns the client's permissions on a topic as a bit set of Kafka's ACL operations.
 func (c *conn) authorizedOperations(stream *shard.Stream) int32 {
-	operations := int32(1<<kmsg.ACLOperationDescribe | 1<<kmsg.ACLOperationDescribeConfigs)
-	addIfAllowed := func(action rbac.Action, bits int32) {
-		if c.session.Allows(rbac.Requirement{Actions: action}, service.PermissionObject(stream)) {
-			operations |= bits
+	operations := int32(1 << kmsg.ACLOperationDescribe)
+	object := service.PermissionObject(stream)
+	addIfAllowed := func(required *rbac.Requirement, operation kmsg.ACLOperation) {
+		if c.session.Allows(*required, object) {
+			operations |= 1 << operation
 		}
 	}
-	addIfAllowed(rbac.StreamSubscribe, 1<<kmsg.ACLOperationRead)
-	addIfAllowed(rbac.StreamPublish, 1<<kmsg.ACLOperationWrite)
-	addIfAllowed(rbac.StreamManage,
-		1<<kmsg.ACLOperationCreate|1<<kmsg.ACLOperationDelete|1<<kmsg.ACLOperationAlter|1<<kmsg.ACLOperationAlterConfigs)
+	addIfAllowed(&consumeRequirement, kmsg.ACLOperationRead)
+	addIfAllowed(&produceRequirement, kmsg.ACLOperationWrite)
+	addIfAllowed(&createRequirement, kmsg.ACLOperationCreate)
+	addIfAllowed(&deleteRequirement, kmsg.ACLOperationDelete)
+	addIfAllowed(&growRequirement, kmsg.ACLOperationAlter)
+	addIfAllowed(&describeConfigsRequirement, kmsg.ACLOperationDescribeConfigs)
+	addIfAllowed(&alterConfigsRequirement, kmsg.ACLOperationAlterConfigs)
 	return operations
 }
-
-// clusterOperations is the bit set of Kafka's ACL operations that every client may perform on the cluster.
-const clusterOperations = 1<<kmsg.ACLOperationDescribe | 1<<kmsg.ACLOperationDescribeConfigs
 
 // The types of endpoint for which DescribeCluster can ask (KIP-919).
 const (
@@ -312,7 +329,7 @@ func (c *conn) describeCluster(
 			kmsg.DescribeClusterResponseBroker{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
 	}
 	if req.IncludeClusterAuthorizedOperations {
-		response.ClusterAuthorizedOperations = clusterOperations
+		response.ClusterAuthorizedOperations = c.clusterOperations()
 	}
 	return response, nil
 }

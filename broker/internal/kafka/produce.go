@@ -47,7 +47,7 @@ const (
 	produceVersionImplicitAdd   = 12 // a batch adds its partition to the transaction (KIP-890)
 )
 
-var produceRequirement = rbac.Requirement{Actions: rbac.StreamPublish, ObjectKind: "stream"}
+var produceRequirement = topicRequirement(rbac.StreamPublish, rbac.KafkaTopicWrite)
 
 // A produceError is the reason why a batch was not appended, together with its Kafka error code.
 type produceError struct {
@@ -395,6 +395,8 @@ func (c *conn) initProducerID(
 		if err == nil {
 			response.ProducerID, response.ProducerEpoch = int64(producer.ID), producer.Epoch
 		}
+	case c.authorizeClusterAction(rbac.KafkaClusterIdempotentWrite|rbac.KafkaTopicWrite) != nil:
+		response.ErrorCode = codeClusterAuthorizationFailed
 	default:
 		var random [8]byte
 		rand.Read(random[:])

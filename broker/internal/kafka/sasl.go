@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"os"
@@ -13,31 +14,36 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/auth"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/service"
+	"felix/broker/rbac"
 	"felix/netio"
 	"felix/wal/record"
 )
 
-// The broker stores only a SHA-256 hash of each API key, which is not enough to offer SCRAM.
 const (
 	mechanismPlain       = "PLAIN"
 	mechanismOAuthBearer = "OAUTHBEARER"
 )
 
-var mechanisms = []string{mechanismOAuthBearer, mechanismPlain}
+var mechanisms = []string{mechanismOAuthBearer, mechanismPlain, rbac.SCRAMSHA256, rbac.SCRAMSHA512}
 
 // saslState is the state of a connection between SaslHandshake and the client's credentials.
 type saslState struct {
 	mechanism string // empty unless a handshake is in progress
 	// expectsRawToken is set after version 0 of SaslHandshake. The credentials then arrive without a header.
 	expectsRawToken bool
+	// scram and scramLogin are set between the two messages of SCRAM.
+	scram      *auth.SCRAMExchange
+	scramLogin login
 }
 
-// A login is the namespace and the token that a client has presented.
+// A login is the namespace and the credentials that a client has presented.
 type login struct {
 	tenant, namespace string
-	token             string // empty selects the client's certificate
+	token             string // empty selects the client's certificate, unless user is set
+	user              *auth.UserLogin
 }
 
 // errAuthenticationFailed closes a connection after the response that reports the cause.
@@ -52,8 +58,8 @@ func (c *conn) saslHandshake(_ context.Context, req *kmsg.SASLHandshakeRequest) 
 		c.closeReason = malformedf("the client sent a second SaslHandshake instead of its credentials")
 	case !slices.Contains(mechanisms, req.Mechanism):
 		response.ErrorCode = codeUnsupportedSASLMechanism
-		c.closeReason = c.rejectLogin(fmt.Errorf("the SASL mechanism %.32q is not supported; use %s",
-			req.Mechanism, strings.Join(mechanisms, " or ")))
+		c.closeReason = c.rejectLogin(fmt.Errorf("the SASL mechanism %.32q is not supported; use one of %s",
+			req.Mechanism, strings.Join(mechanisms, ", ")))
 	default:
 		c.sasl = saslState{mechanism: req.Mechanism, expectsRawToken: req.Version == 0}
 	}
@@ -71,7 +77,7 @@ func (c *conn) saslAuthenticate(
 		c.closeReason = malformedf("%s", *response.ErrorMessage)
 		return response, nil
 	}
-	err := c.authenticateWithSASL(req.SASLAuthBytes)
+	challenge, err := c.authenticateWithSASL(req.SASLAuthBytes)
 	if errors.Is(err, errTemporary) {
 		// Clients give up after a failed authentication, but they retry after a closed connection.
 		return nil, c.rejectLogin(err)
@@ -81,6 +87,10 @@ func (c *conn) saslAuthenticate(
 		response.ErrorMessage = errorMessage(err)
 		c.closeReason = c.rejectLogin(err)
 		return response, nil
+	}
+	response.SASLAuthBytes = []byte(challenge)
+	if c.sasl.mechanism != "" {
+		return response, nil // the exchange continues
 	}
 	if lifetime, expires := c.session.Lifetime(); expires {
 		response.SessionLifetimeMillis = max(lifetime.Milliseconds(), 1)
@@ -103,27 +113,67 @@ func (c *conn) authenticateWithRawToken() (err error) {
 	if err != nil {
 		return err
 	}
-	if err := c.authenticateWithSASL(message); err != nil {
+	challenge, err := c.authenticateWithSASL(message)
+	if err != nil {
 		return c.rejectLogin(err)
 	}
-	return c.writeUnreserved(make([]byte, 4)) // an empty token
+	return c.writeUnreserved(append(binary.BigEndian.AppendUint32(nil, uint32(len(challenge))), challenge...))
 }
 
-// authenticateWithSASL ends the SASL exchange with the client's message.
-func (c *conn) authenticateWithSASL(message []byte) error {
-	parse := c.server.parsePlain
-	if c.sasl.mechanism == mechanismOAuthBearer {
-		parse = c.server.parseOAuthBearer
-	}
+// authenticateWithSASL processes a message of the client and returns the response. It clears c.sasl unless the
+// exchange needs a further message.
+func (c *conn) authenticateWithSASL(message []byte) (response string, err error) {
+	state := c.sasl
 	c.sasl = saslState{}
-	presented, err := parse(string(message))
-	if err != nil {
-		return err
+	var presented login
+	switch {
+	case state.mechanism == mechanismPlain:
+		presented, err = c.server.parsePlain(string(message))
+	case state.mechanism == mechanismOAuthBearer:
+		presented, err = c.server.parseOAuthBearer(string(message))
+	case state.scram == nil:
+		return c.beginSCRAM(state, string(message))
+	default:
+		presented = state.scramLogin
+		presented.user, response = state.scram.Finish(string(message))
 	}
-	return c.authenticate(presented)
+	if err == nil {
+		err = c.authenticate(presented)
+	}
+	return response, err
 }
 
-// parsePlain parses a message of RFC 4616. The user name is "tenant/namespace", and the password is the token.
+// beginSCRAM returns the challenge for the client's first message.
+func (c *conn) beginSCRAM(state saslState, message string) (challenge string, err error) {
+	if c.server.config.IsAuthDisabled() {
+		// Accepting any password is impossible, because the client verifies that the broker knows its credential.
+		return "", errors.New("authentication is off, so there are no users; " +
+			"use PLAIN or no SASL, or create a user (felix user set)")
+	}
+	resolve := func(name string) (tenant, user string) {
+		state.scramLogin = c.server.userLogin(name)
+		return state.scramLogin.tenant, state.scramLogin.user.Name
+	}
+	state.scram, err = c.server.service.BeginSCRAM(state.mechanism, message, resolve)
+	if err != nil {
+		return "", err
+	}
+	c.sasl = state
+	return state.scram.Challenge, nil
+}
+
+// userLogin returns the login for the name "user" in the default namespace, or for "tenant/namespace/user".
+func (s *Server) userLogin(name string) login {
+	presented := s.defaultLogin()
+	if parts := strings.SplitN(name, "/", 3); len(parts) == 3 {
+		presented.tenant, presented.namespace, name = parts[0], parts[1], parts[2]
+	}
+	presented.user = &auth.UserLogin{Name: name}
+	return presented
+}
+
+// parsePlain parses a message of RFC 4616. With the user name "tenant/namespace", the password is a token. Any other
+// name is that of a user.
 func (s *Server) parsePlain(message string) (login, error) {
 	fields := strings.SplitN(message, "\x00", 4)
 	if len(fields) != 3 {
@@ -133,13 +183,18 @@ func (s *Server) parsePlain(message string) (login, error) {
 	if actAs != "" && actAs != user {
 		return login{}, errors.New("the authorization ID must be empty or equal to the user name")
 	}
-	tenant, namespace, ok := strings.Cut(user, "/")
-	if !ok {
-		// The error omits the name, because it could be a token in the wrong field.
-		return login{}, fmt.Errorf("the user name must have the form tenant/namespace, such as %s/%s, "+
-			"and the password must be an API key or a token", s.config.DefaultTenant, s.config.DefaultNamespace)
+	if strings.Count(user, "/") == 1 {
+		tenant, namespace, _ := strings.Cut(user, "/")
+		return login{tenant: tenant, namespace: namespace, token: password}, nil
 	}
-	return login{tenant: tenant, namespace: namespace, token: password}, nil
+	if rbac.TenantOf(password) != "" {
+		// The error omits the name, because it could be a token in the wrong field.
+		return login{}, fmt.Errorf("the password is an API key or a token, so the user name must have the form "+
+			"tenant/namespace, such as %s/%s", s.config.DefaultTenant, s.config.DefaultNamespace)
+	}
+	presented := s.userLogin(user)
+	presented.user.Password = password
+	return presented, nil
 }
 
 // parseOAuthBearer parses the initial client response of RFC 7628. The extensions "tenant" and "namespace"
@@ -220,7 +275,7 @@ func (c *conn) authenticate(presented login) error {
 	}
 	// The clones keep the session from retaining the whole message.
 	credentials := service.Credentials{
-		Tenant: strings.Clone(presented.tenant), Token: presented.token, ClientName: c.clientID,
+		Tenant: strings.Clone(presented.tenant), Token: presented.token, User: presented.user, ClientName: c.clientID,
 	}
 	switch {
 	case c.session == nil:

@@ -96,9 +96,9 @@ func TestSASLErrors(t *testing.T) {
 	key := b.createKey("shop", publishToOrders)
 
 	c := b.dialRaw()
-	handshake := c.do(&kmsg.SASLHandshakeRequest{Version: 1, Mechanism: "SCRAM-SHA-256"}).(*kmsg.SASLHandshakeResponse)
-	if handshake.ErrorCode != kerr.UnsupportedSaslMechanism.Code || len(handshake.SupportedMechanisms) != 2 {
-		t.Errorf("SCRAM: %+v", handshake)
+	handshake := c.do(&kmsg.SASLHandshakeRequest{Version: 1, Mechanism: "GSSAPI"}).(*kmsg.SASLHandshakeResponse)
+	if handshake.ErrorCode != kerr.UnsupportedSaslMechanism.Code || len(handshake.SupportedMechanisms) != 4 {
+		t.Errorf("GSSAPI: %+v", handshake)
 	}
 	c.awaitClose()
 

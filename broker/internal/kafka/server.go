@@ -44,6 +44,8 @@ type Config struct {
 
 	Listen netip.AddrPort // port 0 selects a free port
 	UseTLS bool
+	// AllowTLS12 also accepts TLS 1.2; see netio.PortSecurity.
+	AllowTLS12 bool
 	// ClusterID identifies the cluster to clients.
 	ClusterID string
 	// DefaultTenant and DefaultNamespace apply to clients whose credentials name no namespace.
@@ -82,7 +84,11 @@ func Listen(config Config) (*Server, error) {
 	s.conversionOverdraft = fair.NewSemaphore(fair.Limits{Slots: 1})
 	s.expensiveRequests = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests})
 	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})
-	addr, err := config.Listener.AddTCPPort(config.Listen, connHandler{s}, config.UseTLS)
+	security := netio.PortSecurity{UseTLS: config.UseTLS, AllowTLS12: config.AllowTLS12}
+	if !config.AllowTLS12 {
+		security.OldTLSHint = "the Kafka listener requires TLS 1.3; enable it in the client, or set kafka_allow_tls12"
+	}
+	addr, err := config.Listener.AddTCPPort(config.Listen, connHandler{s}, security)
 	if err != nil {
 		return nil, err
 	}

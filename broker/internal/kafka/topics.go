@@ -20,8 +20,14 @@ import (
 	"felix/wal/record"
 )
 
-// manageRequirement is the permission to create, change, trim and delete a topic.
-var manageRequirement = rbac.Requirement{Actions: rbac.StreamManage, ObjectKind: "stream"}
+// The permissions to administer a topic. deleteRequirement also covers trimming.
+var (
+	manageRequirement       = topicRequirement(rbac.StreamManage, rbac.KafkaTopicAll)
+	createRequirement       = topicRequirement(rbac.StreamManage, rbac.KafkaTopicCreate)
+	deleteRequirement       = topicRequirement(rbac.StreamManage, rbac.KafkaTopicDelete)
+	growRequirement         = topicRequirement(rbac.StreamManage, rbac.KafkaTopicAlter)
+	alterConfigsRequirement = topicRequirement(rbac.StreamManage, rbac.KafkaTopicAlterConfigs)
+)
 
 const (
 	// maxAdminItems limits the topics, partitions or resources that one administrative request processes. It is
@@ -107,8 +113,8 @@ func (a *adminRequest) findTopic(required *rbac.Requirement, name string) (*shar
 
 // findTopicToChange finds a topic that is to be grown, trimmed or deleted. Kafka reports an invalid name in these
 // requests as an unknown topic.
-func (a *adminRequest) findTopicToChange(name string) (*shard.Stream, error) {
-	stream, err := a.findTopic(&manageRequirement, name)
+func (a *adminRequest) findTopicToChange(required *rbac.Requirement, name string) (*shard.Stream, error) {
+	stream, err := a.findTopic(required, name)
 	if errors.Is(err, errInvalidTopic) {
 		return nil, adminErrorf(codeUnknownTopicOrPartition, "%v", err)
 	}
@@ -158,7 +164,10 @@ func (c *conn) createTopics(ctx context.Context, req *kmsg.CreateTopicsRequest) 
 		if err == nil {
 			config, result.TopicID, err = admin.createTopic(&topic, req.ValidateOnly)
 		}
-		if err == nil {
+		object := rbac.ObjectAt(c.session.Tenant, c.namespace, topic.Topic)
+		if err == nil && !c.session.Allows(describeConfigsRequirement, object) {
+			result.ConfigErrorCode = codeTopicAuthorizationFailed
+		} else if err == nil {
 			created[len(response.Topics)] = config.Settings()
 			result.NumPartitions = int32(config.Shards)
 			result.ReplicationFactor = int16(c.session.StreamDefaults().Replicas)
@@ -188,7 +197,7 @@ func (a *adminRequest) createTopic(
 		return config, id, err
 	}
 	// As in Kafka, an existing topic takes precedence over invalid parameters.
-	_, err = a.findTopic(&manageRequirement, topic.Topic)
+	_, err = a.findTopic(&createRequirement, topic.Topic)
 	if err == nil {
 		return config, id, topicExistsError(topic.Topic)
 	}
@@ -199,7 +208,7 @@ func (a *adminRequest) createTopic(
 	if err != nil {
 		return config, id, err
 	}
-	stream, err := a.conn.session.CreateTopic(&manageRequirement, config, validateOnly)
+	stream, err := a.conn.session.CreateTopic(&createRequirement, config, validateOnly)
 	if errors.Is(err, catalog.ErrExists) {
 		err = topicExistsError(topic.Topic)
 	}
@@ -292,13 +301,13 @@ func (a *adminRequest) deleteTopic(result *kmsg.DeleteTopicsResponseTopic) (err 
 		}
 		result.Topic = &stream.Config.Name
 	default:
-		stream, err = a.findTopicToChange(*result.Topic)
+		stream, err = a.findTopicToChange(&deleteRequirement, *result.Topic)
 		if err != nil {
 			return err
 		}
 		result.TopicID = topicID(stream)
 	}
-	return a.conn.session.DeleteTopic(&manageRequirement, stream)
+	return a.conn.session.DeleteTopic(&deleteRequirement, stream)
 }
 
 func (c *conn) createPartitions(
@@ -322,7 +331,7 @@ func (a *adminRequest) growTopic(topic *kmsg.CreatePartitionsRequestTopic, valid
 	if err := a.beginItem(); err != nil {
 		return err
 	}
-	stream, err := a.findTopicToChange(topic.Topic)
+	stream, err := a.findTopicToChange(&growRequirement, topic.Topic)
 	if err != nil {
 		return err
 	}
@@ -334,7 +343,7 @@ func (a *adminRequest) growTopic(topic *kmsg.CreatePartitionsRequestTopic, valid
 		return errReplicaAssignment
 	}
 	patch := catalog.Patch{Shards: new(uint32(topic.Count)), ValidateOnly: validateOnly}
-	if err := a.conn.session.PatchTopic(&manageRequirement, a.conn.namespace, topic.Topic, patch); err != nil {
+	if err := a.conn.session.PatchTopic(&growRequirement, a.conn.namespace, topic.Topic, patch); err != nil {
 		return err
 	}
 	a.awaitLeaders(stream)
@@ -367,7 +376,7 @@ func (a *adminRequest) trimPartition(topic string, partition int32, offset int64
 	if err := a.beginItem(); err != nil {
 		return 0, err
 	}
-	stream, err := a.findTopicToChange(topic)
+	stream, err := a.findTopicToChange(&deleteRequirement, topic)
 	if err != nil {
 		return 0, err
 	}
@@ -386,5 +395,5 @@ func (a *adminRequest) trimPartition(topic string, partition int32, offset int64
 	}
 	ctx, cancel := context.WithTimeout(a.ctx, trimTimeout)
 	defer cancel()
-	return a.conn.session.TrimShard(ctx, &manageRequirement, shards[partition], below)
+	return a.conn.session.TrimShard(ctx, &deleteRequirement, shards[partition], below)
 }

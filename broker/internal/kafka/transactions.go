@@ -77,16 +77,20 @@ func (c *conn) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
 	if err := c.checkTransactionsActive(); err != nil {
 		return key, err
 	}
-	return key, c.authorizeTransaction(key, actions)
+	acl := rbac.KafkaTransactionWrite
+	if actions == rbac.ViewTransactionActions {
+		acl = rbac.KafkaTransactionDescribe
+	}
+	return key, c.authorizeTransaction(key, actions, acl)
 }
 
-// authorizeTransaction returns an error, and audits it, unless the client has any of actions for key.
-func (c *conn) authorizeTransaction(key txn.Key, actions rbac.Action) error {
+// authorizeTransaction returns an error, and audits it, unless the client has any of actions or acl for key.
+func (c *conn) authorizeTransaction(key txn.Key, actions, acl rbac.Action) error {
 	if key.IsNative { // no rule can name it
 		required := rbac.Requirement{Actions: actions, ObjectKind: "namespace"}
 		return c.session.Authorize(&required, rbac.ObjectAt(key.Tenant, key.Namespace))
 	}
-	required := rbac.Requirement{Actions: actions, ObjectKind: "transaction", AnyActionSuffices: true}
+	required := rbac.Requirement{Actions: actions, ObjectKind: "transaction", AnyActionSuffices: true, KafkaAction: acl}
 	return c.session.Authorize(&required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name))
 }
 

@@ -47,7 +47,8 @@ func (c *conn) listTransactions(
 		}
 	}
 	tenant := c.session.Tenant
-	if grants.AllowedActionsWithin(rbac.ObjectAt(tenant, c.namespace))&rbac.ViewTransactionActions == 0 {
+	const viewActions = rbac.ViewTransactionActions | rbac.KafkaTransactionDescribe
+	if grants.AllowedActionsWithin(rbac.ObjectAt(tenant, c.namespace))&viewActions == 0 {
 		return response, nil
 	}
 	all, err := c.server.config.Transactions.ListLocal(ctx, txncoord.Filter{Tenant: tenant, Namespace: c.namespace})
@@ -58,7 +59,7 @@ func (c *conn) listTransactions(
 		switch {
 		case d.Key.IsNative, !matchesState(d.State.String()), !matchesProducer(int64(d.Producer.ID)):
 		case req.DurationFilterMillis >= 0 && d.Age.Milliseconds() <= req.DurationFilterMillis:
-		case grants.AllowedActions(rbac.TransactionObject(tenant, c.namespace, d.Key.Name))&rbac.ViewTransactionActions != 0:
+		case grants.AllowedActions(rbac.TransactionObject(tenant, c.namespace, d.Key.Name))&viewActions != 0:
 			responseBytes += listedTransactionBytes + len(d.Key.Name)
 			response.TransactionStates = append(response.TransactionStates, kmsg.ListTransactionsResponseTransactionState{
 				TransactionalID: d.Key.Name, ProducerID: int64(d.Producer.ID), TransactionState: d.State.String(),
@@ -151,7 +152,7 @@ func (c *conn) describeProducers(
 	responseBytes := 0
 	for _, topic := range req.Topics {
 		result := kmsg.DescribeProducersResponseTopic{Topic: topic.Topic}
-		shards := resolver.shardsOf(&describeRequirement, topic.Topic)
+		shards := resolver.shardsOf(&describeProducersRequirement, topic.Topic)
 		for _, index := range topic.Partitions {
 			s, code := shards.at(index)
 			if seen[s] {
@@ -255,7 +256,8 @@ func (a *adminRequest) abortOpenTransaction(s *shard.Shard, producer txn.Produce
 
 // abortTransaction authorizes, executes and audits the abort of t, which must have the given producer and epoch.
 func (c *conn) abortTransaction(ctx context.Context, t txn.Transaction, producer txn.Producer) error {
-	if err := c.authorizeTransaction(t.Key, rbac.TransactionWrite); err != nil {
+	// Kafka requires ALTER on the cluster, so no ACL that felix accepts allows this request.
+	if err := c.authorizeTransaction(t.Key, rbac.TransactionWrite, 0); err != nil {
 		return err
 	}
 	if t.ID.Producer != producer {

@@ -150,6 +150,11 @@ func (r *lookupCache) matches(tenant, namespace, name []byte) bool {
 		bytes.Equal(name, r.name) && bytes.Equal(namespace, r.namespace) && bytes.Equal(tenant, r.tenant)
 }
 
+// allows reports whether the cached actions meet the requirement. A false result is not final.
+func (r *lookupCache) allows(required *rbac.Requirement) bool {
+	return r.allowedActions&required.Actions == required.Actions || r.allowedActions&required.KafkaAction != 0
+}
+
 // set replaces the cached object and invalidates the cached permissions. It copies the names.
 func (r *lookupCache) set(stream *shard.Stream, isCache bool, tenant, namespace, name []byte) {
 	r.tenant = append(r.tenant[:0], tenant...)
@@ -172,7 +177,7 @@ func (s *Session) Lookup(
 ) (*shard.Stream, error) {
 	last := &s.lookupCache
 	cached := last.matches(tenant, namespace, name)
-	if cached && last.allowedActions&required.Actions == required.Actions && last.permissionEpoch == s.PermissionEpoch() {
+	if cached && last.allows(required) && last.permissionEpoch == s.PermissionEpoch() {
 		return last.stream, nil
 	}
 	grants, epoch, err := s.Grants()
@@ -232,7 +237,7 @@ func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace,
 		last.allowedActions = grants.AllowedActions(rbac.ObjectAt(tenant, namespace, name)) &^ rbac.AllCacheActions
 		last.permissionEpoch = epoch
 	}
-	if last.allowedActions&required.Actions != required.Actions {
+	if !last.allows(required) {
 		return nil
 	}
 	return last.stream
@@ -257,6 +262,7 @@ func (s *Session) Resolve(
 		// A metadata request creates the object only for a client that may use it, not just view it.
 		use := *required
 		use.Actions &^= rbac.NamespaceView
+		use.KafkaAction = 0
 		if !s.Allows(use, rbac.ObjectAt(tenant, namespace, name)) {
 			return nil, NotFound(required.ObjectKind, string(tenant), string(namespace), string(name))
 		}
@@ -382,7 +388,7 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, acce
 	case access.Object == model.AccessGroup:
 		return allows(rbac.GroupConsume, "group", PermissionObject(target, string(access.Name)))
 	case access.Object == model.AccessRecords:
-		return allows(rbac.StreamPublish, "stream", PermissionObject(target))
+		return grants.AllowedActions(PermissionObject(target))&(rbac.StreamPublish|rbac.KafkaTopicWrite) != 0
 	case target.Config.Kind != model.KindCache: // a read of a stream's keyed state
 		return op == kv.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
 	}

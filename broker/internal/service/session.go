@@ -40,6 +40,8 @@ type Credentials struct {
 	Tenant string
 	// Token is a bearer token. If it is empty, the connection's client certificate is used.
 	Token string
+	// User, if not nil, is presented in place of a token or certificate.
+	User *auth.UserLogin
 	// ClientName is an optional name under which operators see the client.
 	ClientName string
 }
@@ -126,7 +128,8 @@ func (s *Session) verifyCredentials(credentials Credentials) (*auth.Session, err
 	}
 	request := auth.Request{Tenant: credentials.Tenant, Token: credentials.Token, Audience: auth.AudienceBroker}
 	request.RemoteAddr = s.conn.RemoteAddr().String()
-	if credentials.Token == "" {
+	request.User = credentials.User
+	if credentials.Token == "" && credentials.User == nil {
 		request.Certificates = s.conn.Certificates()
 	}
 	config := &s.service.config

@@ -183,6 +183,7 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"kafka_listen":                  {"127.0.0.1:9092", func(c broker.Config) bool { return c.Kafka.Listen == "127.0.0.1:9092" }},
 		"kafka_advertise":               {"b.example", func(c broker.Config) bool { return c.Kafka.Advertise == "b.example" }},
 		"kafka_tls":                     {"false", func(c broker.Config) bool { return c.Kafka.Plaintext }},
+		"kafka_allow_tls12":             {"true", func(c broker.Config) bool { return c.Kafka.AllowTLS12 }},
 		"kafka_group_initial_delay_ms":  {"0", func(c broker.Config) bool { return c.Kafka.Groups.InitialRebalanceDelay == -1 }},
 		"kafka_group_min_session_ms":    {"9", func(c broker.Config) bool { return c.Kafka.Groups.MinSessionTimeout == 9*time.Millisecond }},
 		"kafka_group_session_ms":        {"900", func(c broker.Config) bool { return c.Kafka.Groups.ConsumerSessionTimeout == 900*time.Millisecond }},

@@ -1,0 +1,34 @@
+package frozen
+
+import (
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
+
+	"felix/client"
+	"felix/netio/memnet"
+)
+
+func writeUsersAndACLs(s *tenant) {
+	s.create("acl-orders", client.StreamOptions{})
+	for _, name := range []string{"alice", "deleted"} {
+		s.request("POST "+s.path+"/users", `{"name": %q, "password": "secret"}`, name)
+	}
+	s.request("DELETE "+s.path+"/users/deleted", "")
+	s.request("POST "+s.path+"/rbac/policies",
+		`{"subject": "user:alice", "action": "kafka.topic.read", "object": "topic:%s/default/acl-*"}`, s.name)
+	s.noteResponse(s.path + "/users")
+}
+
+func checkUsersAndACLs(s *tenant) {
+	c, err := kgo.NewClient(
+		kgo.SeedBrokers(s.brokers["a"].KafkaAddr().String()), kgo.Dialer(memnet.For(s.t).DialContext),
+		kgo.SASL(scram.Auth{User: s.name + "/default/alice", Pass: "secret"}.AsSha512Mechanism()))
+	s.must(err)
+	defer c.Close()
+	request := kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: new("acl-orders")}}}
+	response, err := request.RequestWith(s.ctx, c)
+	s.must(err)
+	s.must(kerr.ErrorForCode(response.Topics[0].ErrorCode))
+}

@@ -1,0 +1,266 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/kafkaacl"
+	"felix/broker/rbac"
+)
+
+// This file has the ACL APIs. They read and write the tenant's rules, which package kafkaacl translates.
+
+// aclBytes is the memory of one ACL in a response and in its encoding, without its name and principal.
+const aclBytes = 256
+
+// errSecurityDisabled is Kafka's error for a broker without an authorizer. The first rule or user would turn
+// authentication on for good, and lock out the client that has created it.
+var errSecurityDisabled = adminErrorf(codeSecurityDisabled,
+	"authentication is off; create an administrator first (felix user set NAME --role admin)")
+
+// The permissions for which the ACL APIs are available. Each ACL is then authorized by itself.
+var (
+	describeACLsRequirement = rbac.Requirement{
+		Actions: rbac.RBACView, ObjectKind: "namespace", AnyActionSuffices: true,
+		KafkaAction: rbac.KafkaClusterDescribe,
+	}
+	changeACLsRequirement = rbac.Requirement{
+		Actions: rbac.RBACPolicyManage, ObjectKind: "namespace", AnyActionSuffices: true,
+	}
+)
+
+// accessErrorCode is like adminErrorCode for the requests that concern ACLs and users.
+func accessErrorCode(err error) int16 {
+	code := adminErrorCode(err)
+	switch {
+	case code == codeTopicAuthorizationFailed:
+		return codeClusterAuthorizationFailed
+	case errors.Is(err, rbac.ErrInvalid), errors.Is(err, rbac.ErrConflict), errors.Is(err, catalog.ErrNotFound):
+		return codeInvalidRequest
+	}
+	return code
+}
+
+// namespaceObject returns the connection's namespace, which plays the part of Kafka's cluster resource.
+func (c *conn) namespaceObject() rbac.Object { return rbac.ObjectAt(c.session.Tenant, c.namespace) }
+
+// beginACLRequest authorizes a request for ACLs, and waits until the catalog is current.
+func (c *conn) beginACLRequest(required *rbac.Requirement) error {
+	if c.server.config.IsAuthDisabled() {
+		return errSecurityDisabled
+	}
+	if err := c.session.Authorize(required, c.namespaceObject()); err != nil {
+		return err
+	}
+	return c.session.AwaitCatalog()
+}
+
+// A storedACL is a rule and its form as an ACL. Several rules can have the same ACL.
+type storedACL struct {
+	kafkaacl.ACL
+	rule rbac.Rule
+}
+
+func (a *storedACL) responseBytes() int { return aclBytes + len(a.ResourceName) + len(a.Principal) }
+
+// listACLs returns the sorted ACLs of the namespace on whose objects the client has any of actions. Their memory is
+// charged to the request.
+func (c *conn) listACLs(actions rbac.Action) (acls []storedACL, err error) {
+	grants, _, err := c.session.Grants()
+	if err != nil {
+		return nil, err
+	}
+	for subject, permissions := range c.session.Access().Rules {
+		for _, permission := range permissions {
+			rule := permission.RuleFor(subject)
+			acl, isACL := kafkaacl.FromRule(rule, c.session.Tenant, c.namespace)
+			if !isACL {
+				continue
+			}
+			_, object, err := rbac.ParsePermission(permission)
+			if err == nil && grants.AllowedActions(object)&actions != 0 {
+				acls = append(acls, storedACL{acl, rule})
+			}
+		}
+	}
+	c.chargeMemory(len(acls) * aclBytes)
+	slices.SortFunc(acls, func(a, b storedACL) int { return kafkaacl.Compare(a.ACL, b.ACL) })
+	return acls, nil
+}
+
+// checkFilter gives the code INVALID_REQUEST to the error of kafkaacl.Filter.Check.
+func checkFilter(filter *kafkaacl.Filter) error {
+	if err := filter.Check(); err != nil {
+		return adminErrorf(codeInvalidRequest, "%v", err)
+	}
+	return nil
+}
+
+func (c *conn) describeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest) (*kmsg.DescribeACLsResponse, error) {
+	filter := kafkaacl.Filter{
+		ResourceType: req.ResourceType, ResourceName: req.ResourceName, PatternType: req.ResourcePatternType,
+		Principal: req.Principal, Host: req.Host, Operation: req.Operation, Permission: req.PermissionType,
+	}
+	var acls []storedACL
+	err := c.beginACLRequest(&describeACLsRequirement)
+	if err == nil {
+		err = checkFilter(&filter)
+	}
+	if err == nil {
+		acls, err = c.listACLs(rbac.RBACView | rbac.KafkaClusterDescribe)
+	}
+	response := kmsg.NewPtrDescribeACLsResponse()
+	response.ErrorCode, response.ErrorMessage = accessErrorCode(err), errorMessage(err)
+	responseBytes := 0
+	var previous kafkaacl.ACL
+	for _, acl := range acls {
+		if acl.ACL == previous || !filter.Matches(acl.ACL) {
+			continue
+		}
+		if acl.ResourceType != previous.ResourceType || acl.ResourceName != previous.ResourceName ||
+			acl.PatternType != previous.PatternType {
+			response.Resources = append(response.Resources, kmsg.DescribeACLsResponseResource{
+				ResourceType: acl.ResourceType, ResourceName: acl.ResourceName, ResourcePatternType: acl.PatternType,
+			})
+		}
+		resource := &response.Resources[len(response.Resources)-1]
+		resource.ACLs = append(resource.ACLs, kmsg.DescribeACLsResponseResourceACL{
+			Principal: acl.Principal, Host: acl.Host, Operation: acl.Operation, PermissionType: acl.Permission,
+		})
+		responseBytes += acl.responseBytes()
+		previous = acl.ACL
+	}
+	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+func (c *conn) createACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*kmsg.CreateACLsResponse, error) {
+	admin := c.newAdminRequest(ctx)
+	requestErr := c.beginACLRequest(&changeACLsRequirement)
+	response := kmsg.NewPtrCreateACLsResponse()
+	response.Results = make([]kmsg.CreateACLsResponseResult, len(req.Creations))
+	for i, creation := range req.Creations {
+		err := requestErr
+		if err == nil {
+			err = admin.createACL(kafkaacl.ACL{
+				ResourceType: creation.ResourceType, ResourceName: creation.ResourceName,
+				PatternType: creation.ResourcePatternType, Principal: creation.Principal, Host: creation.Host,
+				Operation: creation.Operation, Permission: creation.PermissionType,
+			})
+		}
+		response.Results[i].ErrorCode, response.Results[i].ErrorMessage = accessErrorCode(err), errorMessage(err)
+	}
+	return response, nil
+}
+
+func (a *adminRequest) createACL(acl kafkaacl.ACL) error {
+	if err := a.beginItem(); err != nil {
+		return err
+	}
+	rule, err := acl.Rule(a.conn.session.Tenant, a.conn.namespace)
+	if err != nil {
+		return adminErrorf(codeInvalidRequest, "%v", err)
+	}
+	return a.conn.session.ChangeAccess(rbac.Change{Rule: &rule})
+}
+
+func (c *conn) deleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*kmsg.DeleteACLsResponse, error) {
+	admin := c.newAdminRequest(ctx)
+	var remaining []storedACL
+	requestErr := c.beginACLRequest(&changeACLsRequirement)
+	if requestErr == nil {
+		remaining, requestErr = c.listACLs(rbac.RBACPolicyManage)
+	}
+	response := kmsg.NewPtrDeleteACLsResponse()
+	response.Results = make([]kmsg.DeleteACLsResponseResult, len(req.Filters))
+	responseBytes := 0
+	for i, f := range req.Filters {
+		filter := kafkaacl.Filter{
+			ResourceType: f.ResourceType, ResourceName: f.ResourceName, PatternType: f.ResourcePatternType,
+			Principal: f.Principal, Host: f.Host, Operation: f.Operation, Permission: f.PermissionType,
+		}
+		err := requestErr
+		if err == nil {
+			err = admin.beginItem()
+		}
+		if err == nil {
+			err = checkFilter(&filter)
+		}
+		result := &response.Results[i]
+		result.ErrorCode, result.ErrorMessage = accessErrorCode(err), errorMessage(err)
+		if err != nil {
+			continue
+		}
+		// An ACL is reported only for the first filter that matches, so that filters cannot multiply the response.
+		var matching []storedACL
+		remaining = slices.DeleteFunc(remaining, func(acl storedACL) bool {
+			matches := filter.Matches(acl.ACL)
+			if matches {
+				matching = append(matching, acl)
+				responseBytes += acl.responseBytes()
+			}
+			return matches
+		})
+		result.MatchingACLs = admin.deleteRules(matching)
+	}
+	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+// deleteRules deletes the rules of sorted ACLs, and returns one result for each distinct ACL.
+func (a *adminRequest) deleteRules(acls []storedACL) (results []kmsg.DeleteACLsResponseResultMatchingACL) {
+	for i, acl := range acls {
+		if i == 0 || acl.ACL != acls[i-1].ACL {
+			results = append(results, kmsg.DeleteACLsResponseResultMatchingACL{
+				ResourceType: acl.ResourceType, ResourceName: acl.ResourceName, ResourcePatternType: acl.PatternType,
+				Principal: acl.Principal, Host: acl.Host, Operation: acl.Operation, PermissionType: acl.Permission,
+			})
+		}
+		err := a.beginItem()
+		if err == nil {
+			err = a.conn.session.ChangeAccess(rbac.Change{Rule: &acl.rule, Remove: true})
+		}
+		if err != nil && !errors.Is(err, rbac.ErrNotFound) { // another request may have deleted it
+			result := &results[len(results)-1]
+			result.ErrorCode, result.ErrorMessage = accessErrorCode(err), errorMessage(err)
+		}
+	}
+	return results
+}
+
+// allowsClusterAction reports whether the client may make a request that Kafka authorizes on its cluster resource, and
+// that felix allows to every client with a native permission. Any of actions suffices, anywhere in the namespace.
+func (c *conn) allowsClusterAction(actions rbac.Action) bool {
+	grants, _, err := c.session.Grants()
+	return err == nil && (grants.HasNativeActions() || grants.AllowedActionsWithin(c.namespaceObject())&actions != 0)
+}
+
+// authorizeClusterAction is like allowsClusterAction, but audits a rejection and returns its error.
+func (c *conn) authorizeClusterAction(actions rbac.Action) error {
+	if c.allowsClusterAction(actions) {
+		return nil
+	}
+	required := rbac.Requirement{Actions: actions, ObjectKind: "namespace", AnyActionSuffices: true}
+	if err := c.session.Authorize(&required, c.namespaceObject()); err != nil {
+		return adminErrorf(codeClusterAuthorizationFailed, "%v", err)
+	}
+	return nil
+}
+
+// clusterOperations returns the client's permissions on the cluster as a bit set of Kafka's ACL operations.
+func (c *conn) clusterOperations() (operations int32) {
+	addIf := func(isAllowed bool, operation kmsg.ACLOperation) {
+		if isAllowed {
+			operations |= 1 << operation
+		}
+	}
+	namespace := c.namespaceObject()
+	addIf(c.session.Allows(createRequirement, namespace), kmsg.ACLOperationCreate)
+	addIf(c.session.Allows(changeACLsRequirement, namespace), kmsg.ACLOperationAlter)
+	addIf(c.session.Allows(describeACLsRequirement, namespace), kmsg.ACLOperationDescribe)
+	addIf(c.allowsClusterAction(rbac.KafkaClusterDescribeConfigs), kmsg.ACLOperationDescribeConfigs)
+	addIf(c.allowsClusterAction(rbac.KafkaClusterIdempotentWrite), kmsg.ACLOperationIdempotentWrite)
+	return operations
+}

@@ -1,0 +1,156 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"maps"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/auth"
+	"felix/broker/rbac"
+)
+
+// This file has the APIs that manage the SCRAM credentials of the tenant's users (KIP-554).
+
+// scramMechanisms holds the names of the mechanisms by their numbers in the protocol.
+var scramMechanisms = map[int8]string{1: rbac.SCRAMSHA256, 2: rbac.SCRAMSHA512}
+
+// describedUserBytes is the memory of one user in a response and in its encoding.
+const describedUserBytes = 384
+
+// The permissions to list and to change users, as for API keys.
+var (
+	describeUsersRequirement = rbac.Requirement{Actions: rbac.RBACView, ObjectKind: "tenant"}
+	changeUsersRequirement   = rbac.Requirement{Actions: rbac.RBACAssignmentManage, ObjectKind: "tenant"}
+)
+
+var (
+	errDuplicateUser = adminErrorf(codeDuplicateResource, "the request names the user twice")
+	errNoCredential  = adminErrorf(codeResourceNotFound, "the user has no such credential")
+)
+
+func (c *conn) describeUserSCRAMCredentials(
+	ctx context.Context, req *kmsg.DescribeUserSCRAMCredentialsRequest,
+) (*kmsg.DescribeUserSCRAMCredentialsResponse, error) {
+	var err error
+	if !c.session.Allows(rbac.Requirement{Actions: rbac.KafkaClusterDescribe}, c.namespaceObject()) {
+		err = c.session.Authorize(&describeUsersRequirement, rbac.ObjectAt(c.session.Tenant))
+	}
+	if err == nil {
+		err = c.session.AwaitCatalog()
+	}
+	response := kmsg.NewPtrDescribeUserSCRAMCredentialsResponse()
+	if err != nil {
+		response.ErrorCode, response.ErrorMessage = accessErrorCode(err), errorMessage(err)
+		return response, nil
+	}
+	users := c.session.Access().Users
+	var names []string
+	for _, user := range req.Users {
+		names = append(names, user.Name)
+	}
+	if len(names) == 0 {
+		names = slices.Sorted(maps.Keys(users))
+	}
+	numbers := slices.Sorted(maps.Keys(scramMechanisms))
+	for name, err := range distinctItems(names, func(name string) string { return name }) {
+		result := kmsg.DescribeUserSCRAMCredentialsResponseResult{User: name}
+		user, exists := users[name]
+		if err != nil {
+			user, err = rbac.User{}, errDuplicateUser
+		} else if !exists {
+			err = errNoCredential
+		}
+		for _, number := range numbers {
+			if credential, ok := user.Credentials[scramMechanisms[number]]; ok {
+				result.CredentialInfos = append(result.CredentialInfos,
+					kmsg.DescribeUserSCRAMCredentialsResponseResultCredentialInfo{
+						Mechanism: number, Iterations: int32(credential.Iterations),
+					})
+			}
+		}
+		result.ErrorCode, result.ErrorMessage = accessErrorCode(err), errorMessage(err)
+		response.Results = append(response.Results, result)
+	}
+	return response, c.awaitResponseBudget(ctx, len(response.Results)*describedUserBytes)
+}
+
+// A userAlteration is a deletion, which has only a name and a mechanism, or an upsertion.
+type userAlteration struct {
+	*kmsg.AlterUserSCRAMCredentialsRequestUpsertion
+	isDeletion bool
+}
+
+func (c *conn) alterUserSCRAMCredentials(
+	ctx context.Context, req *kmsg.AlterUserSCRAMCredentialsRequest,
+) (*kmsg.AlterUserSCRAMCredentialsResponse, error) {
+	requestErr := errSecurityDisabled
+	if !c.server.config.IsAuthDisabled() {
+		requestErr = c.session.Authorize(&changeUsersRequirement, rbac.ObjectAt(c.session.Tenant))
+	}
+	alterations := make([]userAlteration, 0, len(req.Deletions)+len(req.Upsertions))
+	for _, d := range req.Deletions {
+		named := kmsg.AlterUserSCRAMCredentialsRequestUpsertion{Name: d.Name, Mechanism: d.Mechanism}
+		alterations = append(alterations, userAlteration{&named, true})
+	}
+	for i := range req.Upsertions {
+		alterations = append(alterations, userAlteration{&req.Upsertions[i], false})
+	}
+	// The response has one result for each user, so all alterations of a user are one change.
+	slices.SortStableFunc(alterations, func(a, b userAlteration) int { return cmp.Compare(a.Name, b.Name) })
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrAlterUserSCRAMCredentialsResponse()
+	for len(alterations) > 0 {
+		count := 1
+		for count < len(alterations) && alterations[count].Name == alterations[0].Name {
+			count++
+		}
+		err := requestErr
+		if err == nil {
+			err = admin.alterUser(alterations[:count])
+		}
+		response.Results = append(response.Results, kmsg.AlterUserSCRAMCredentialsResponseResult{
+			User: alterations[0].Name, ErrorCode: accessErrorCode(err), ErrorMessage: errorMessage(err),
+		})
+		alterations = alterations[count:]
+	}
+	return response, nil
+}
+
+// alterUser applies all alterations of one user, or none.
+func (a *adminRequest) alterUser(alterations []userAlteration) error {
+	if err := a.beginItem(); err != nil {
+		return err
+	}
+	user := rbac.User{Name: alterations[0].Name, Credentials: make(map[string]rbac.SCRAMCredential)}
+	change := rbac.Change{User: &user, Remove: alterations[0].isDeletion}
+	for _, x := range alterations {
+		mechanism, isKnown := scramMechanisms[x.Mechanism]
+		if !isKnown {
+			return adminErrorf(codeUnsupportedSASLMechanism, "the SCRAM mechanism %d is unknown", x.Mechanism)
+		}
+		if _, isRepeated := user.Credentials[mechanism]; isRepeated || x.isDeletion != change.Remove {
+			return errDuplicateUser
+		}
+		var err error
+		var credential rbac.SCRAMCredential
+		if !x.isDeletion {
+			credential, err = auth.CredentialFromSaltedPassword(mechanism, int(x.Iterations), x.Salt, x.SaltedPassword)
+		}
+		if err != nil {
+			return adminErrorf(codeUnacceptableCredential, "%v", err)
+		}
+		user.Credentials[mechanism] = credential
+	}
+	err := a.conn.session.ChangeAccess(change)
+	switch {
+	case errors.Is(err, rbac.ErrInvalid):
+		return adminErrorf(codeUnacceptableCredential, "%v", err)
+	case errors.Is(err, rbac.ErrNotFound):
+		return errNoCredential
+	}
+	return err
+}

@@ -1,0 +1,40 @@
+package service
+
+import (
+	"errors"
+
+	"felix/broker/internal/auth"
+	"felix/broker/rbac"
+)
+
+// This file lets the Kafka listener authenticate users, and read and change a tenant's access control state.
+
+// BeginSCRAM starts a SCRAM exchange; see auth.Sessions.BeginSCRAM.
+func (s *Service) BeginSCRAM(
+	mechanism, message string, resolve func(name string) (tenant, user string),
+) (*auth.SCRAMExchange, error) {
+	return s.config.Sessions.BeginSCRAM(mechanism, message, resolve)
+}
+
+// Access returns an immutable snapshot of the access control state of the session's tenant. The caller must
+// authorize what it reveals.
+func (s *Session) Access() (snapshot *rbac.Tenant) {
+	s.service.streamCatalog.ViewAccess(s.Tenant, func(t *rbac.Tenant) { snapshot = t })
+	return snapshot
+}
+
+// ChangeAccess authorizes a change to the session's tenant, and blocks until it is stored and audited. A missing
+// permission is audited and has KindForbidden. The other errors are those of catalog.Catalog.ChangeAccess.
+func (s *Session) ChangeAccess(change rbac.Change) error {
+	if _, _, err := s.Grants(); err != nil {
+		return err
+	}
+	credential := &s.identity.Load().Credential
+	caller := credential.Identity
+	caller.Revalidate = credential.CheckNotRevoked
+	_, err := s.service.streamCatalog.ChangeAccess(s.catalogContext(), caller, s.Tenant, change)
+	if errors.Is(err, rbac.ErrForbidden) || errors.Is(err, auth.ErrRevoked) {
+		return s.rejectForbidden(err.Error(), nil, "")
+	}
+	return err
+}
