@@ -205,6 +205,8 @@ func startSecuredCluster(t *testing.T) drivers.Endpoint {
 	post("/shop/namespaces", map[string]string{"namespace": "sales"}, nil)
 	post("/shop/rbac/groupings", map[string]string{"user": "key:app", "role": "role:developer"}, nil)
 	post("/shop/keys", map[string]string{"name": "app"}, &created)
+	post("/shop/rbac/groupings", map[string]string{"user": "user:alice", "role": "role:admin"}, nil)
+	post("/shop/users", map[string]string{"name": "alice", "password": alicePassword}, nil)
 
 	var certificates string
 	for _, b := range brokers {
@@ -216,6 +218,14 @@ func startSecuredCluster(t *testing.T) drivers.Endpoint {
 	endpoint.User = "shop/sales"
 	endpoint.Password = created.Key
 	return endpoint
+}
+
+const alicePassword = "alices-secret"
+
+// asUser returns an endpoint of startSecuredCluster with the credentials of a user that has the role admin.
+func asUser(e drivers.Endpoint, mechanism string) drivers.Endpoint {
+	e.Mechanism, e.User, e.Password = mechanism, e.User+"/alice", alicePassword
+	return e
 }
 
 // forEachDeployment runs test against a development broker and against a secured cluster.

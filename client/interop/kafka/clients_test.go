@@ -99,11 +99,14 @@ func (c client) test(t *testing.T, endpoint drivers.Endpoint) {
 		// The topic must be in the namespace that PLAIN selects.
 		d.do(t, drivers.Command{Op: drivers.Delete, Topic: create.Topic})
 	})
-	t.Run("SCRAM is refused", func(t *testing.T) {
-		create.Endpoint = endpoint
-		create.Mechanism = "SCRAM-SHA-256"
-		expectRefusal(t, d, create, `mechanism`)
-	})
+	for _, mechanism := range []string{"SCRAM-SHA-256", "SCRAM-SHA-512"} {
+		t.Run(mechanism, func(t *testing.T) {
+			command := create
+			command.Endpoint, command.Topic = asUser(endpoint, mechanism), "login-"+mechanism
+			d.do(t, command)
+			d.do(t, drivers.Command{Op: drivers.Delete, Topic: command.Topic})
+		})
+	}
 	t.Run("a wrong password is refused", func(t *testing.T) {
 		create.Endpoint = endpoint
 		create.Password = "wrong"

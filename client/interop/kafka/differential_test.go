@@ -36,6 +36,7 @@ type scenario struct {
 var scenarios = []scenario{
 	{"cluster", 6, clusterScenario},
 	{"sasl", 2, saslScenario},
+	{"security", 3, securityScenario},
 	{"metadata", 12, metadataScenario},
 	{"pages", 0, pagesScenario},
 	{"topics", 7, topicsScenario},

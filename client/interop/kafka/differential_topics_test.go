@@ -138,7 +138,7 @@ func saslScenario(s *session) {
 	reconnect()
 	s.step("handshake", versioned(s, handshake("PLAIN")))
 	reconnect()
-	s.step("unknown mechanism", versioned(s, handshake("SCRAM-SHA-256")))
+	s.step("unknown mechanism", versioned(s, handshake("GSSAPI")))
 	s.step("request after an unknown mechanism", probe)
 	reconnect()
 	s.send(handshake("PLAIN"))
@@ -150,6 +150,28 @@ func saslScenario(s *session) {
 	s.step("request after a success", probe)
 	s.step("credentials without a handshake", authenticate("\x00"+s.target.saslUser+"\x00secret"))
 	s.disconnect()
+}
+
+// securityScenario runs without an authorizer in Kafka, and without authentication in felix.
+func securityScenario(s *session) {
+	const matchAny = 1
+	s.step("describe ACLs", versioned(s, &kmsg.DescribeACLsRequest{
+		ResourceType: matchAny, ResourcePatternType: matchAny, Operation: matchAny, PermissionType: matchAny,
+	}))
+	s.step("create ACLs", versioned(s, &kmsg.CreateACLsRequest{Creations: []kmsg.CreateACLsRequestCreation{{
+		ResourceType: kmsg.ACLResourceTypeTopic, ResourceName: "t", ResourcePatternType: kmsg.ACLResourcePatternTypeLiteral,
+		Principal: "User:alice", Host: "*", Operation: kmsg.ACLOperationRead, PermissionType: kmsg.ACLPermissionTypeAllow,
+	}}}))
+	s.step("delete ACLs", versioned(s, &kmsg.DeleteACLsRequest{Filters: []kmsg.DeleteACLsRequestFilter{{
+		ResourceType: matchAny, ResourcePatternType: matchAny, Operation: matchAny, PermissionType: matchAny,
+	}}}))
+	s.step("all users", &kmsg.DescribeUserSCRAMCredentialsRequest{})
+	s.step("unknown user", &kmsg.DescribeUserSCRAMCredentialsRequest{
+		Users: []kmsg.DescribeUserSCRAMCredentialsRequestUser{{Name: "alice"}},
+	})
+	s.step("delete credential", &kmsg.AlterUserSCRAMCredentialsRequest{
+		Deletions: []kmsg.AlterUserSCRAMCredentialsRequestDeletion{{Name: "alice", Mechanism: 1}},
+	})
 }
 
 func metadataScenario(s *session) {

@@ -14,6 +14,7 @@ func TestKcat(t *testing.T) {
 	requirePrograms(t, "kcat")
 	t.Parallel()
 	forEachDeployment(t, testKcat)
+	t.Run("SCRAM", func(t *testing.T) { testKcat(t, asUser(startSecuredCluster(t), "SCRAM-SHA-512")) })
 }
 
 func testKcat(t *testing.T, endpoint drivers.Endpoint) {

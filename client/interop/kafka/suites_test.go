@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"maps"
+	"net/http"
 	"os/exec"
 	"path/filepath"
 	"regexp"
@@ -86,9 +87,10 @@ var (
 	pytestResultLine = regexp.MustCompile(`(?m)^(?P<outcome>PASSED|FAILED|ERROR) (?P<name>test_\S+::\S+)`)
 )
 
-// shortKgoTests cover producing, fetching and both group protocols in a few seconds.
+// shortKgoTests cover producing, fetching, both group protocols and SCRAM in a few seconds.
 var shortKgoTests = []string{
 	"TestClient_ProduceLargeMessages", "TestAddRemovePartitions", "TestGroupSimple",
+	"TestSCRAMAuth", "TestSCRAMAuthBadCredentials",
 }
 
 func TestKgoSuite(t *testing.T) {
@@ -100,7 +102,14 @@ func TestKgoSuite(t *testing.T) {
 		cmd := exec.Command(kgoTests(t), "-test.v", "-test.timeout", (suiteTimeout - time.Minute).String(),
 			"-test.parallel", "8", "-test.run", "^("+strings.Join(selected, "|")+")$")
 		cmd.Dir = sourceDir
-		cmd.Env = environ("KGO_SEEDS="+endpoint.Brokers, fmt.Sprint("KGO_TEST_RF=", replicas), "KGO_TEST_RECORDS=50000")
+		secured := startBroker(t, "--kafka-tls=false")
+		const tenant = "/v1/tenants/default"
+		check(t, secured.admin(http.MethodPost, tenant+"/rbac/groupings",
+			map[string]string{"user": "user:alice", "role": "role:viewer"}, nil))
+		check(t, secured.admin(http.MethodPost, tenant+"/users",
+			map[string]string{"name": "alice", "password": alicePassword}, nil))
+		cmd.Env = environ("KGO_SEEDS="+endpoint.Brokers, fmt.Sprint("KGO_TEST_RF=", replicas), "KGO_TEST_RECORDS=50000",
+			"KGO_TEST_SCRAM_SEEDS="+secured.Kafka, "KGO_TEST_SCRAM=alice:"+alicePassword)
 		runSuite(t, cmd, selected, goResultLine)
 	}
 	t.Run("broker", func(t *testing.T) { run(t, startDevelopmentBroker(t), 1) })

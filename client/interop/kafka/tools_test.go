@@ -18,6 +18,7 @@ const toolsPackage = "org.apache.kafka.tools."
 
 // The main classes of the scripts in Apache Kafka's directory bin.
 const (
+	aclsTool           = "AclCommand"
 	topicsTool         = "TopicCommand"
 	configsTool        = "ConfigCommand"
 	consumerGroupsTool = "consumer.group.ConsumerGroupCommand"
@@ -54,14 +55,18 @@ func javaProperties(e drivers.Endpoint, prefix string) string {
 	if e.Mechanism == "" {
 		return ""
 	}
-	const login = "org.apache.kafka.common.security.plain.PlainLoginModule required username=%q password=%q;"
+	const login = "org.apache.kafka.common.security.%s required username=%q password=%q;"
+	module := "plain.PlainLoginModule"
+	if strings.HasPrefix(e.Mechanism, "SCRAM") {
+		module = "scram.ScramLoginModule"
+	}
 	var properties string
 	for _, line := range []string{
 		"security.protocol=SASL_SSL",
 		"ssl.truststore.type=PEM",
 		"ssl.truststore.location=" + e.CAFile,
-		"sasl.mechanism=PLAIN",
-		"sasl.jaas.config=" + fmt.Sprintf(login, e.User, e.Password),
+		"sasl.mechanism=" + e.Mechanism,
+		"sasl.jaas.config=" + fmt.Sprintf(login, module, e.User, e.Password),
 	} {
 		properties += prefix + line + "\n"
 	}

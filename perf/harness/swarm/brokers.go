@@ -52,6 +52,8 @@ type deployment struct {
 	adminKey string // has all permissions
 	// caFile and clientKey are set by start. clientKey is empty unless clients must authenticate.
 	caFile, clientKey string
+	// kafkaUser has clientKey as its password. It is empty if the brokers start with an older release.
+	kafkaUser string
 }
 
 // A node is one broker of a deployment.
@@ -211,6 +213,15 @@ func (d *deployment) createClientKey(a *app) {
 	tenant := api.TenantPath("default")
 	var key api.Key
 	a.must("create an API key", a.request(http.MethodPost, tenant+"/keys", api.KeyRequest{Name: "swarm"}, &key))
+	if !a.hasUpgrade() {
+		// The key's role is granted last, so a broker that accepts the key also knows the user.
+		var user api.User
+		request := api.UserRequest{Name: "swarm", Password: key.Key}
+		a.must("create a user", a.request(http.MethodPost, tenant+"/users", request, &user))
+		binding := rbac.RoleBinding{User: user.Principal, Role: "role:admin"}
+		a.must("grant the role admin", a.request(http.MethodPost, tenant+"/rbac/groupings", binding, nil))
+		d.kafkaUser = user.Name
+	}
 	binding := rbac.RoleBinding{User: key.Principal, Role: "role:admin"}
 	a.must("grant the role admin", a.request(http.MethodPost, tenant+"/rbac/groupings", binding, nil))
 	d.clientKey = key.Key

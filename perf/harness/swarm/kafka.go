@@ -15,6 +15,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
 
 	"felix/wal/record"
 )
@@ -36,7 +37,9 @@ func (a *app) newKafkaClient(options ...kgo.Opt) *kgo.Client {
 		roots.AppendCertsFromPEM(certificates)
 		options = append(options, kgo.DialTLSConfig(&tls.Config{RootCAs: roots}))
 	}
-	if key := a.brokers.clientKey; key != "" {
+	if key := a.brokers.clientKey; a.brokers.kafkaUser != "" {
+		options = append(options, kgo.SASL(scram.Auth{User: a.brokers.kafkaUser, Pass: key}.AsSha512Mechanism()))
+	} else if key != "" {
 		options = append(options, kgo.SASL(plain.Auth{User: "default/default", Pass: key}.AsMechanism()))
 	}
 	c, err := kgo.NewClient(options...)

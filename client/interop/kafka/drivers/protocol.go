@@ -64,7 +64,7 @@ const (
 type Endpoint struct {
 	Brokers   string `json:"brokers"` // comma-separated host:port pairs
 	CAFile    string `json:"caFile,omitempty"`
-	Mechanism string `json:"mechanism,omitempty"` // PLAIN, OAUTHBEARER or SCRAM-SHA-256
+	Mechanism string `json:"mechanism,omitempty"` // PLAIN, OAUTHBEARER, SCRAM-SHA-256 or SCRAM-SHA-512
 	User      string `json:"user,omitempty"`
 	Password  string `json:"password,omitempty"` // for OAUTHBEARER, the token
 	// Extensions are the SASL extensions of OAUTHBEARER.

@@ -93,6 +93,8 @@ func mechanism(e drivers.Endpoint) sasl.Mechanism {
 		return plain.Auth{User: e.User, Pass: e.Password}.AsMechanism()
 	case "OAUTHBEARER":
 		return oauth.Auth{Token: e.Password, Extensions: e.Extensions}.AsMechanism()
+	case "SCRAM-SHA-512":
+		return scram.Auth{User: e.User, Pass: e.Password}.AsSha512Mechanism()
 	}
 	return scram.Auth{User: e.User, Pass: e.Password}.AsSha256Mechanism()
 }

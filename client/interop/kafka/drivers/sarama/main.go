@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/IBM/sarama"
+	"github.com/xdg-go/scram"
 
 	"felix/client/interop/kafka/drivers"
 )
@@ -94,12 +95,28 @@ func newConfig(c drivers.Command) (config *sarama.Config, err error) {
 	config.Net.SASL.User = c.User
 	config.Net.SASL.Password = c.Password
 	config.Net.SASL.TokenProvider = &staticToken{sarama.AccessToken{Token: c.Password, Extensions: c.Extensions}}
-	// sarama has no SCRAM implementation of its own, and would call this function only after the
-	// broker had accepted the mechanism.
-	config.Net.SASL.SCRAMClientGeneratorFunc = func() sarama.SCRAMClient { panic("the broker accepted SCRAM") }
+	hash := scram.SHA256
+	if c.Mechanism == sarama.SASLTypeSCRAMSHA512 {
+		hash = scram.SHA512
+	}
+	config.Net.SASL.SCRAMClientGeneratorFunc = func() sarama.SCRAMClient { return &scramClient{hash: hash} }
 	config.Net.TLS.Enable = true
 	config.Net.TLS.Config, err = c.TLSConfig()
 	return config, err
+}
+
+// A scramClient implements sarama.SCRAMClient, for which sarama has no implementation of its own.
+type scramClient struct {
+	*scram.ClientConversation
+	hash scram.HashGeneratorFcn
+}
+
+func (c *scramClient) Begin(user, password, authorizationID string) error {
+	client, err := c.hash.NewClient(user, password, authorizationID)
+	if err == nil {
+		c.ClientConversation = client.NewConversation()
+	}
+	return err
 }
 
 // A staticToken provides the same token for every OAUTHBEARER authentication.
