@@ -262,5 +262,6 @@ func (x *SCRAMExchange) finishWithRepeatedNonce(message string) (response string
 func (a *Sessions) userCacheKey(key [sha256.Size]byte, p Request) [sha256.Size]byte {
 	var revision uint64
 	a.viewTenant(p.Tenant, func(t *rbac.Tenant) { revision = t.Users[p.User.Name].Revision })
-	return sha256.Sum256(fmt.Appendf(key[:], "%d %q %q %x", revision, p.User.Name, p.User.Password, p.User.provenKey))
+	u := p.User
+	return sha256.Sum256(fmt.Appendf(key[:], "%d %q %q %t %x", revision, u.Name, u.Password, u.usedSCRAM, u.provenKey))
 }
