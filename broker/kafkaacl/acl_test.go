@@ -27,7 +27,9 @@ func TestRefusalsGiveTheirReason(t *testing.T) {
 		"pattern type":       func(a *ACL) { a.PatternType = kmsg.ACLResourcePatternTypeMatch },
 		"DELEGATION_TOKEN":   func(a *ACL) { a.ResourceType = kmsg.ACLResourceTypeDelegationToken },
 		"CLUSTER_ACTION":     func(a *ACL) { a.Operation = kmsg.ACLOperationClusterAction },
-		"role admin":         func(a *ACL) { a.ResourceType, a.Operation = kmsg.ACLResourceTypeCluster, kmsg.ACLOperationAll },
+		"role admin": func(a *ACL) {
+			a.ResourceType, a.Operation = kmsg.ACLResourceTypeCluster, kmsg.ACLOperationAll
+		},
 	} {
 		acl := readOrders
 		change(&acl)
@@ -84,7 +86,8 @@ func FuzzRoundTrip(f *testing.F) {
 			return
 		}
 		tenant := rbac.NewTenant(long)
-		if _, err := tenant.CheckChange(tenant.Grants(rbac.Identity{Root: true}), &rbac.Change{Rule: &rule}, 0); err != nil {
+		root := tenant.Grants(rbac.Identity{Root: true})
+		if _, err := tenant.CheckChange(root, &rbac.Change{Rule: &rule}, 0); err != nil {
 			t.Fatal(err)
 		}
 		if back, ok := FromRule(rule, long, long); !ok || back != acl {

@@ -30,12 +30,14 @@ func TestUserCommands(t *testing.T) {
 	zooKeeper := fmt.Sprintf("SCRAM-SHA-256=salt=c2FsdA==,stored_key=%s,server_key=%s,iterations=8192\n",
 		key("a", 32), key("b", 32))
 	kraft := fmt.Sprintf(`| offset: 7 payload: {"type":"USER_SCRAM_CREDENTIAL_RECORD","version":0,"data":{"name":"bob",`+
-		`"mechanism":2,"salt":"c2FsdA==","storedKey":"%s","serverKey":"%s","iterations":4096}}`, key("c", 64), key("d", 64))
+		`"mechanism":2,"salt":"c2FsdA==","storedKey":"%s","serverKey":"%s","iterations":4096}}`,
+		key("c", 64), key("d", 64))
 	run(zooKeeper+kraft, "user import bob", 0, "SCRAM-SHA-256 and SCRAM-SHA-512")
 	run(kraft, "user import carol", exitUsage, `belongs to user "bob"`)
 	run("salt=c2FsdA==", "user import carol", exitUsage, "lacks")
 	unstable.Catalog(f.broker).ViewAccess("default", func(tenant *rbac.Tenant) {
-		short, long := tenant.Users["bob"].Credentials[rbac.SCRAMSHA256], tenant.Users["bob"].Credentials[rbac.SCRAMSHA512]
+		credentials := tenant.Users["bob"].Credentials
+		short, long := credentials[rbac.SCRAMSHA256], credentials[rbac.SCRAMSHA512]
 		got := fmt.Sprintf("%d %s %.1s%.1s %d %.1s%.1s", short.Iterations, short.Salt, short.StoredKey, short.ServerKey,
 			long.Iterations, long.StoredKey, long.ServerKey)
 		if got != "8192 salt ab 4096 cd" {

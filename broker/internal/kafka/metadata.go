@@ -21,9 +21,9 @@ import (
 
 // The permissions to learn that a topic exists and to see its partitions, its settings and its producers.
 var (
-	describeRequirement          = viewRequirement(rbac.KafkaTopicDescribe)
-	describeConfigsRequirement   = viewRequirement(rbac.KafkaTopicDescribeConfigs)
-	describeProducersRequirement = viewRequirement(rbac.KafkaTopicRead)
+	describeRequirement          = anyActionRequirement(rbac.KafkaTopicDescribe)
+	describeConfigsRequirement   = anyActionRequirement(rbac.KafkaTopicDescribeConfigs)
+	describeProducersRequirement = anyActionRequirement(rbac.KafkaTopicRead)
 )
 
 // topicRequirement returns the requirement of a native action or the action of an ACL on a topic.
@@ -31,8 +31,8 @@ func topicRequirement(native, acl rbac.Action) rbac.Requirement {
 	return rbac.Requirement{Actions: native, ObjectKind: "stream", KafkaAction: acl}
 }
 
-// viewRequirement returns the requirement of any native action on a topic, or the action of an ACL.
-func viewRequirement(acl rbac.Action) rbac.Requirement {
+// anyActionRequirement returns the requirement of any native action on a topic, or the action of an ACL.
+func anyActionRequirement(acl rbac.Action) rbac.Requirement {
 	required := topicRequirement(rbac.AllStreamActions|rbac.NamespaceView, acl)
 	required.AnyActionSuffices = true
 	return required

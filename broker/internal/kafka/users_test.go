@@ -106,7 +106,7 @@ func testUsersLogInWithTheirPasswords(t *testing.T) {
 		{"default/other/alice", "secret ", "", 0},
 		{"alice", "secret", wrong, 0},
 		{"alice", "other", wrong, 0},
-		{"nobody", "secret ", wrong, 0},
+		{"unknown", "secret ", wrong, 0},
 		{"acme/default/alice", "secret ", wrong, 0},
 	} {
 		credentials := scram.Auth{User: test.user, Pass: test.password}
@@ -117,7 +117,7 @@ func testUsersLogInWithTheirPasswords(t *testing.T) {
 				t.Errorf("%s of %+v: %q", mechanism.Name(), test, got)
 			} else if got != "" {
 				c.awaitClose()
-			} else if topics := c.do(&kmsg.MetadataRequest{}).(*kmsg.MetadataResponse).Topics; len(topics) != test.wantTopics {
+			} else if topics := c.metadata(false).Topics; len(topics) != test.wantTopics {
 				t.Errorf("%s of %+v: the topics are %+v", mechanism.Name(), test, topics)
 			}
 		}
@@ -125,11 +125,12 @@ func testUsersLogInWithTheirPasswords(t *testing.T) {
 
 	// An unknown user has a constant salt of its own, in the form of the real salts.
 	challenge := func(user string) string {
-		_, text, _ := strings.Cut(string(b.dialRaw().authenticate("SCRAM-SHA-256", "n,,n="+user+",r=x").SASLAuthBytes), ",")
+		response := b.dialRaw().authenticate("SCRAM-SHA-256", "n,,n="+user+",r=x")
+		_, text, _ := strings.Cut(string(response.SASLAuthBytes), ",")
 		return text
 	}
-	decoy := challenge("nobody")
-	if decoy != challenge("nobody") || decoy == challenge("nobody2") || len(decoy) != len(challenge("alice")) {
+	decoy := challenge("unknown")
+	if decoy != challenge("unknown") || decoy == challenge("unknown2") || len(decoy) != len(challenge("alice")) {
 		t.Errorf("the challenge of an unknown user is %q, and that of a user %q", decoy, challenge("alice"))
 	}
 	for _, message := range []string{"", "n,a=bob,n=alice,r=x", "n,,n=alice,r=" + strings.Repeat("x", 3000)} {

@@ -159,8 +159,9 @@ func securityScenario(s *session) {
 		ResourceType: matchAny, ResourcePatternType: matchAny, Operation: matchAny, PermissionType: matchAny,
 	}))
 	s.step("create ACLs", versioned(s, &kmsg.CreateACLsRequest{Creations: []kmsg.CreateACLsRequestCreation{{
-		ResourceType: kmsg.ACLResourceTypeTopic, ResourceName: "t", ResourcePatternType: kmsg.ACLResourcePatternTypeLiteral,
-		Principal: "User:alice", Host: "*", Operation: kmsg.ACLOperationRead, PermissionType: kmsg.ACLPermissionTypeAllow,
+		ResourceType: kmsg.ACLResourceTypeTopic, ResourceName: "t",
+		ResourcePatternType: kmsg.ACLResourcePatternTypeLiteral, Principal: "User:alice", Host: "*",
+		Operation: kmsg.ACLOperationRead, PermissionType: kmsg.ACLPermissionTypeAllow,
 	}}}))
 	s.step("delete ACLs", versioned(s, &kmsg.DeleteACLsRequest{Filters: []kmsg.DeleteACLsRequestFilter{{
 		ResourceType: matchAny, ResourcePatternType: matchAny, Operation: matchAny, PermissionType: matchAny,
