@@ -10,6 +10,7 @@
 //	compaction_test.go  all clients and MirrorMaker on compacted topics
 //	kcat_test.go        kcat
 //	tools_test.go       Apache Kafka's command-line tools
+//	security_test.go    kafka-acls, and kafka-configs for SCRAM users
 //	frameworks_test.go  Kafka Connect, Kafka Streams and Spring Kafka
 //	exactly_once*       Kafka Streams, Flink, Connect and Quix Streams while brokers and workers are killed
 //	quickstart_test.go  the programs of docs/guides/kafka/quick-start.md, as they are printed
