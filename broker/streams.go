@@ -39,7 +39,7 @@ type StreamConfig struct {
 	Name      string
 
 	Kind    StreamKind
-	Shards  uint32 // 1 to 1,024; 0 means 1
+	Shards  uint32 // 1 to 10,000; 0 means 1; more than 1,024 require cluster version 17
 	Routing Routing
 	Durable bool // store records on disk, not only in memory
 

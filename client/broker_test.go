@@ -345,7 +345,7 @@ func testCreateAndDeleteStream(t *testing.T, transport client.Option) {
 		}
 	}
 	rejected("other options", c.CreateStream(ctx, "s0", client.StreamOptions{Shards: 4}), client.ErrInvalid, "shards 1, not 4")
-	rejected("shards", c.CreateStream(ctx, "x", client.StreamOptions{Shards: 5000}), client.ErrInvalid, "1 to 1024")
+	rejected("shards", c.CreateStream(ctx, "x", client.StreamOptions{Shards: 50000}), client.ErrInvalid, "1 to 10000")
 	rejected("age", c.CreateStream(ctx, "x", client.StreamOptions{MaxAge: -1}), client.ErrInvalid, "max age is -1ns")
 	rejected("size", c.CreateStream(ctx, "x", client.StreamOptions{MaxBytes: -1}), client.ErrInvalid, "max size is -1")
 	rejected("name", c.CreateStream(ctx, "no/name", client.StreamOptions{}), client.ErrInvalid, "no/name")

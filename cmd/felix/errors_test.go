@@ -81,7 +81,7 @@ var mistakes = []struct {
 		"felix sub trimmed --from 0",
 		"felix sub prices --from -10m",
 		"felix stream create orders --shards 3",
-		"felix stream create d --shards 5000",
+		"felix stream create d --shards 50000",
 		"felix stream set prices --fsync none",
 		"felix stream trim orders --before 1 --shard 7",
 		"felix stream purge single",

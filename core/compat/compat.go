@@ -29,6 +29,9 @@ const WithKafkaMigration Version = 17
 // KafkaSecurity covers users with SCRAM credentials, and the rules that stand for Kafka's ACLs.
 var KafkaSecurity = Feature{Name: "Kafka users and ACLs", Since: WithKafkaMigration}
 
+// WideStreams covers streams and caches with more than 1,024 shards, whose storage IDs have another layout.
+var WideStreams = Feature{Name: "more than 1,024 shards in a stream", Since: WithKafkaMigration}
+
 // Supported returns the versions of this build.
 func Supported() Range { return Range{Min: First, Max: WithKafkaMigration} }
 

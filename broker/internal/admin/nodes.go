@@ -139,6 +139,7 @@ func (s *Server) listShards(w http.ResponseWriter, r *http.Request) {
 // because the separator is a newline, which sorts before every character of a name.
 func shardCursor(shard *shard.Shard) string {
 	c := &shard.Stream().Config
+	// Four digits hold every index below model.MaxShards.
 	return fmt.Sprintf("%s\n%s\n%s\n%s\n%04d", c.Tenant, c.Namespace, c.Kind.Noun(), c.Name, shard.Index())
 }
 

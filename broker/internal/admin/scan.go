@@ -32,6 +32,8 @@ const (
 	freeLoadBytes = 64 << 10
 	// maxPageBytes ends a page early if its keys and headers, which are never truncated, are large.
 	maxPageBytes = 512 << 10
+	// maxScanShards limits the shards that one scan merges, because its cursor has to fit in a request header.
+	maxScanShards = 1024
 )
 
 // forwardCursorPrefix marks the cursor of a forward scan.
@@ -83,6 +85,10 @@ func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*record
 	if err != nil {
 		return nil, err
 	}
+	if count := stream.ShardCount(); onlyShard < 0 && count > maxScanShards {
+		return nil, fmt.Errorf("the stream has %d shards, and a scan merges at most %d; specify the shard",
+			count, maxScanShards)
+	}
 	for i, shard := range stream.Shards() {
 		if onlyShard < 0 || i == onlyShard {
 			c.shards = append(c.shards, &shardScan{Shard: shard, unreadEnd: math.MaxUint64,
@@ -124,7 +130,7 @@ func parseOffset(text string) (record.Offset, error) {
 }
 
 // formatOffsets encodes one offset per shard and the incarnation as a cursor or event ID. It uses base 36,
-// so that the offsets of 1,024 shards fit in a request header.
+// so that the offsets of maxScanShards shards fit in a request header.
 func (c *recordScan) formatOffsets(offsetOf func(*shardScan) record.Offset) string {
 	var words []string
 	for _, p := range c.shards {

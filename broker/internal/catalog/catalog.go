@@ -51,7 +51,7 @@ type Config struct {
 	Entropy Entropy
 	// AutoCreate allows EnsureStream to create a missing tenant, namespace and stream on first use.
 	AutoCreate bool
-	// AutoCreateShards is the shard count of auto-created streams, at most shard.MaxShards. Zero
+	// AutoCreateShards is the shard count of auto-created streams, at most model.MaxNarrowShards. Zero
 	// means 1.
 	AutoCreateShards uint32
 	// AutoCreateDurable makes auto-created streams durable, with the slow-subscriber policy
@@ -152,7 +152,7 @@ type sharedState struct {
 // loops start. On a standalone broker it recovers the shards from the lanes, which blocks on the
 // disk. It panics if cfg is invalid.
 func New(cfg Config) *Catalog {
-	if len(cfg.Hosts) == 0 || cfg.AutoCreateShards > model.MaxShards {
+	if len(cfg.Hosts) == 0 || cfg.AutoCreateShards > model.MaxNarrowShards {
 		panic(fmt.Sprintf("BUG: catalog: invalid Config: %d hosts, AutoCreateShards %d", len(cfg.Hosts), cfg.AutoCreateShards))
 	}
 	cfg.AutoCreateShards = cmp.Or(cfg.AutoCreateShards, 1)
@@ -495,6 +495,13 @@ func (c Counts) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_streams", float64(c.Streams))
 	emit("felix_caches", float64(c.Caches))
 	emit("felix_shards", float64(c.Shards))
+}
+
+// StandaloneRevision is like Revision for a standalone broker. It does not wait for the journal.
+func (c *Catalog) StandaloneRevision() uint64 {
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
+	return c.state.revision
 }
 
 // Counts returns the current number of objects in the catalog.

@@ -95,7 +95,7 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 	b.createStream(model.StreamConfig{Name: "ok"})
 	for want, cfg := range map[string]model.StreamConfig{
 		"no write-ahead log":        {Name: "s", Durable: true},
-		"use 1 to 1024":             {Name: "s", Shards: 1025},
+		"use 1 to 10000":            {Name: "s", Shards: 10001},
 		"requires a durable stream": {Name: "s", OnSlow: fanout.CatchUp},
 		"on_slow is 9":              {Name: "s", OnSlow: 9},
 		"routing is 7":              {Name: "s", Routing: 7},
@@ -117,7 +117,7 @@ func TestInvalidConfigsAreRejected(t *testing.T) {
 			t.Errorf("%q: got %v", want, err)
 		}
 	}
-	_, _, err := b.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "..", Durable: true, Shards: 5000})
+	_, _, err := b.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "..", Durable: true, Shards: 50000})
 	for _, want := range []string{"use another name", "log", "5000"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("error does not list every problem: %v", err)

@@ -289,6 +289,9 @@ func (c *Catalog) checkNamespaceLimit(tenant string) error {
 // checkStreamLimits returns a *LimitError if a new stream with cfg would exceed its tenant's quota,
 // a limit of the catalog or the memory for state.
 func (c *Catalog) checkStreamLimits(cfg *model.StreamConfig) error {
+	if err := checkStorageIDs(cfg, c.state.revision+1, cfg.Shards); err != nil {
+		return err
+	}
 	err := c.checkCount(cfg.Tenant, 1, countLimit{
 		resource: quota.Streams, used: len(c.state.streams), max: c.cfg.MaxStreams,
 		totalNoun: "streams", tenantNoun: "streams and caches", hint: "delete a stream or cache",

@@ -63,6 +63,15 @@ func checkShardCountChange(s *shard.Stream, count uint32) error {
 	case count > model.MaxShards:
 		return invalidConfigError(cfg, "shards is %d; use %d to %d", count, current, model.MaxShards)
 	}
+	return checkStorageIDs(cfg, s.ID, count)
+}
+
+// checkStorageIDs returns an error that wraps ErrInvalid if storage IDs cannot hold count shards of a stream.
+func checkStorageIDs(cfg *model.StreamConfig, streamID uint64, count uint32) error {
+	if count > model.MaxNarrowShards && streamID > model.MaxWideStreamID {
+		return invalidConfigError(cfg, "shards is %d; use at most %d for a stream that is created after %d changes "+
+			"of the catalog", count, model.MaxNarrowShards, model.MaxWideStreamID)
+	}
 	return nil
 }
 

@@ -6,6 +6,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/model"
 	"felix/broker/rbac"
 	"felix/core/compat"
 	"felix/replicate/placement"
@@ -33,7 +34,13 @@ func ThisBuild() Build {
 		{feature: compat.Transactions, isUsedBy: (*entry).limitsTransactions},
 		{feature: compat.ObjectStorage, isUsedBy: func(e *entry) bool { return e.Op == opSetBucket }},
 		{feature: compat.KafkaSecurity, isUsedBy: (*entry).changesUserOrACL},
+		{feature: compat.WideStreams, isUsedBy: (*entry).createsWideShards},
 	}}
+}
+
+// createsWideShards reports whether e gives a stream or cache shards whose storage IDs an older broker would misread.
+func (e *entry) createsWideShards() bool {
+	return e.ShardCount > model.MaxNarrowShards || e.Config != nil && e.Config.Shards > model.MaxNarrowShards
 }
 
 // changesUserOrACL reports whether e changes a user, or a rule with one of the actions of Kafka's ACLs.

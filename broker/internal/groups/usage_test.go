@@ -130,7 +130,7 @@ func TestChargedMemoryMatchesHeap(t *testing.T) {
 		forGroups(100, func() Request { return &Admin{Op: Seek, Start: record.Start{Kind: record.StartLatest}} })
 	})
 	measure("shards with one key", func() {
-		shards := b.TenantStream("t", "cache", model.KindCache, model.MaxShards).Shards()
+		shards := b.TenantStream("t", "cache", model.KindCache, model.MaxNarrowShards).Shards()
 		done := make(cacheResponses, len(shards))
 		b.On(s, func(l *core.Loop) {
 			for _, target := range shards {

@@ -30,19 +30,16 @@ func StreamContents(ctx context.Context, s *shard.Stream) ([]wal.ShardContents, 
 		return all, err
 	}
 	all := make([]wal.ShardContents, len(current))
-	for i, shard := range current {
+	err := forEachShard(len(current), func(i int) (err error) {
+		shard := current[i]
 		wasServed := shard.ServedLocally()
 		all[i] = shard.LogContentsOffCore()
-		if wasServed && shard.ServedLocally() {
-			continue
+		if !wasServed || !shard.ServedLocally() {
+			all[i], err = inspectAtLeader(ctx, shard, &contentsCall, struct{}{})
 		}
-		var err error
-		all[i], err = inspectAtLeader(ctx, shard, &contentsCall, struct{}{})
-		if err != nil {
-			return all, err
-		}
-	}
-	return all, nil
+		return err
+	})
+	return all, err
 }
 
 func serveContents(ctx context.Context, s *shard.Shard, q struct{}) (wal.ShardContents, error) {

@@ -3,6 +3,7 @@ package inspect
 import (
 	"cmp"
 	"context"
+	"sync"
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
@@ -11,7 +12,7 @@ import (
 )
 
 // Shards returns the result of m for each shard of a stream. It calls inspect, which must be equivalent, for the
-// local shards, in one task per core. After the first error, the results of the remaining remote shards are zero.
+// local shards, in one task per core. After an error, the results of other remote shards may be zero.
 // It must not be called on an event loop.
 func Shards[Q, R any](
 	ctx context.Context, shards []*shard.Shard, m *route.Method[Q, R], inspect func(*shard.Shard, Q) R, q Q,
@@ -27,12 +28,35 @@ func Shards[Q, R any](
 	if err != nil {
 		return nil, err // the loops may still write to the slice
 	}
-	for i, s := range shards {
-		if !isLocal[i] && err == nil {
-			all[i], err = inspectAtLeader(ctx, s, m, q)
+	err = forEachShard(len(shards), func(i int) (err error) {
+		if !isLocal[i] {
+			all[i], err = inspectAtLeader(ctx, shards[i], m, q)
+		}
+		return err
+	})
+	return all, err
+}
+
+// shardsPerSequence is the number of shards that forEachShard visits one after another. Further sequences run
+// concurrently, so that the round trips for a stream with model.MaxShards shards fit in a request's timeout.
+const shardsPerSequence = 1024
+
+// forEachShard calls visit for the indexes below count, and waits for all calls. An error ends only its own sequence.
+func forEachShard(count int, visit func(index int) error) error {
+	errs := make([]error, 1+count/shardsPerSequence)
+	runSequence := func(n int) {
+		end := min((n+1)*shardsPerSequence, count)
+		for i := n * shardsPerSequence; i < end && errs[n] == nil; i++ {
+			errs[n] = visit(i)
 		}
 	}
-	return all, err
+	var others sync.WaitGroup
+	for n := 1; n < len(errs); n++ {
+		others.Go(func() { runSequence(n) })
+	}
+	runSequence(0)
+	others.Wait()
+	return cmp.Or(errs...)
 }
 
 // inspectAtLeader calls m on the leader of s. Under LocalOnly, it returns a zero result instead.

@@ -10,8 +10,9 @@ import (
 	"felix/wal/record"
 )
 
-// MaxShards is the maximum number of shards of a stream.
-const MaxShards = 1024
+// MaxShards is the maximum number of shards of a stream. A request for all partitions of such a topic stays within
+// the limits of the Kafka listener. A stream with more than MaxNarrowShards requires compat.WideStreams.
+const MaxShards = 10_000
 
 // Kind distinguishes streams of records from caches of keys and values. KindQueue is only a label
 // and behaves like KindStream. Caches have a separate name space from streams. The numbers are

@@ -1,9 +1,19 @@
 package model
 
-// A storage ID has the shard's index in its low 10 bits, followed by 33 bits for the stream's ID, 19 bits
-// for the generation, CleanedLogIDBit and ChangelogIDBit.
+// The low 43 bits of a storage ID identify the shard. They are followed by 19 bits for the generation, CleanedLogIDBit
+// and ChangelogIDBit. The shard's index selects one of two layouts, so adding shards changes no existing ID:
+//
+//	narrow, for an index below MaxNarrowShards:  10 bits of index, 32 bits of stream ID, wideIDBit clear
+//	wide, for all other indexes:                 14 bits of index, 28 bits of stream ID, wideIDBit set
 const (
+	narrowIndexBits = 10
+	wideIndexBits   = 14
+	wideIDBit       = 1 << 42
 	generationShift = 43
+	// MaxNarrowShards is the number of shards of a stream whose storage IDs have the narrow layout.
+	MaxNarrowShards = 1 << narrowIndexBits
+	// MaxWideStreamID is the highest ID of a stream that can have more than MaxNarrowShards shards.
+	MaxWideStreamID = wideIDBit>>wideIndexBits - 1
 	// MaxGeneration limits the attempts to move one shard.
 	MaxGeneration = 1<<19 - 1
 )
@@ -25,8 +35,13 @@ func LogIDs(id uint64) [3]uint64 { return [...]uint64{id, id | CleanedLogIDBit, 
 const LaneStateID = 1
 
 // ShardID returns the ID of a shard regardless of its moves. It is unique because stream IDs are
-// never reused and a stream has at most MaxShards shards.
-func ShardID(stream uint64, index uint32) uint64 { return stream*MaxShards + uint64(index) }
+// never reused and a stream has at most MaxShards shards. ParseStorageID reverses it.
+func ShardID(stream uint64, index uint32) uint64 {
+	if index < MaxNarrowShards {
+		return stream<<narrowIndexBits | uint64(index)
+	}
+	return wideIDBit | stream<<wideIndexBits | uint64(index)
+}
 
 // StorageID returns the ID under which a lane stores one generation of a shard. A shard that returns
 // to a lane therefore never meets the remains of its earlier stay.
@@ -37,8 +52,12 @@ func StorageID(stream uint64, index, generation uint32) uint64 {
 // ParseStorageID reverses StorageID. It ignores ChangelogIDBit and CleanedLogIDBit.
 // Stream 0 stands for the lane's own state.
 func ParseStorageID(id uint64) (stream uint64, index, generation uint32) {
-	shard := id & (1<<generationShift - 1)
-	return shard / MaxShards, uint32(shard % MaxShards), uint32(id >> generationShift & MaxGeneration)
+	indexBits := narrowIndexBits
+	if id&wideIDBit != 0 {
+		indexBits = wideIndexBits
+	}
+	shard := id & (wideIDBit - 1)
+	return shard >> indexBits, uint32(shard & (1<<indexBits - 1)), uint32(id >> generationShift & MaxGeneration)
 }
 
 // Mix64 hashes consecutive IDs to well-distributed 63-bit values, with the finalizer of splitmix64.

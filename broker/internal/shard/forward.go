@@ -191,5 +191,6 @@ func (f *Forwarded) authorize(stream *Stream, access model.Access) model.Outcome
 
 // findTarget is Directory.Shard for the result of route.Target.ID.
 func findTarget(d Directory, id uint64) (*Shard, model.Outcome) {
-	return d.Shard(id/model.MaxShards, uint32(id%model.MaxShards))
+	stream, index, _ := model.ParseStorageID(id)
+	return d.Shard(stream, index)
 }

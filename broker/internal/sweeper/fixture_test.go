@@ -118,7 +118,7 @@ func (w *world) copyOf(storageID uint64) *testShard {
 	return nil
 }
 
-func (w *world) ShardName(id uint64) string { return fmt.Sprint("stream ", id/model.MaxShards) }
+func (w *world) ShardName(id uint64) string { return fmt.Sprint("stream ", id/model.MaxNarrowShards) }
 
 func (w *world) must(err error) {
 	w.t.Helper()
