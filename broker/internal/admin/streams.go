@@ -334,8 +334,11 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 			mergeCompaction(&settings.Compaction, b.Compaction)
 		}
 		if b.Tiering != nil {
+			before := settings.Tiering
 			mergeTiering(&settings.Tiering, b.Tiering)
-			settings.TopicConfig = withoutTieringValues(settings.TopicConfig)
+			if settings.Tiering != before {
+				settings.TopicConfig = withoutTieringValues(settings.TopicConfig)
+			}
 		}
 		return nil
 	}
@@ -490,7 +493,7 @@ func (s *Server) streamJSON(stream *shard.Stream) api.Stream {
 	response.Tiering = tieringJSON(settings.Tiering)
 	response.MaxMessageBytes = settings.MaxMessageBytes
 	response.LogAppendTime = settings.LogAppendTime
-	response.TopicConfig = strings.Fields(string(settings.TopicConfig))
+	response.TopicConfig = settings.TopicConfig.Lines()
 	response.ShedFrames, response.ShedRecords = stream.ShedTotals()
 	if c.Durable {
 		response.FsyncMode = settings.FsyncMode.String()

@@ -12,6 +12,14 @@ const (
 // OfferedAPIs returns the table of APIs, sorted by key.
 var OfferedAPIs = offeredAPIs
 
+// TopicSettingNames returns the names of all topic settings, sorted.
+func TopicSettingNames() (names []string) {
+	for _, setting := range topicSettings {
+		names = append(names, setting.name)
+	}
+	return names
+}
+
 // CountEntries returns the result of request.countEntries for a body.
 func CountEntries(key, version int16, body []byte) (int, error) {
 	r := request{api: apisByKey[kmsg.Key(key)], version: version}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"net/url"
 	"regexp"
 	"slices"
 	"strconv"
@@ -21,6 +22,11 @@ import (
 
 // This file translates between Kafka's topic settings and shard.Settings. Some, such as retention, have
 // fields of their own, which native clients may change too. All other settings are stored in TopicConfig.
+//
+// Tools compare the values that they read with those that they wrote. Where validation or a field changes the text, as
+// with retention.ms=500, TopicConfig also gets the line "written.retention.ms=1000;500". It holds the resulting value and
+// the escaped text, and applies only while the setting still has that value. Native changes therefore need not remove
+// the line, and it needs no cluster version: an older broker ignores it, and can at worst drop it.
 
 // The topic settings that felix acts on.
 const (
@@ -236,12 +242,44 @@ func (v topicValues) apply(change settingChange) error {
 
 // applyAll applies the changes to v, and stores the result in settings.
 func (v topicValues) applyAll(changes []settingChange, settings *model.Settings) error {
+	written := writtenValuesOf(*settings)
 	for _, change := range changes {
 		if err := v.apply(change); err != nil {
 			return err
 		}
+		written[change.name] = v[change.name]
+		if change.op == kmsg.IncrementalAlterConfigOpSet {
+			written[change.name] = *change.value
+		}
 	}
-	return v.storeIn(settings)
+	if err := v.storeIn(settings); err != nil {
+		return err
+	}
+	stored := settings.TopicConfig.Map()
+	for name, value := range topicValuesOf(*settings) {
+		if _, isSet := v[name]; isSet && written[name] != value {
+			stored[model.WrittenTextPrefix+name] = value + ";" + url.PathEscape(written[name])
+		}
+	}
+	settings.TopicConfig = model.NewTopicConfig(stored)
+	if size := len(settings.TopicConfig); size > model.MaxTopicConfigBytes {
+		return fmt.Errorf("%w: the settings have %d bytes together; use at most %d",
+			errInvalidConfig, size, model.MaxTopicConfigBytes)
+	}
+	return nil
+}
+
+// writtenValuesOf is like topicValuesOf, but returns the text that a Kafka client has written for each setting that has
+// not changed since.
+func writtenValuesOf(settings model.Settings) map[string]string {
+	values, stored := topicValuesOf(settings), settings.TopicConfig.Map()
+	for name, value := range values {
+		escaped, isCurrent := strings.CutPrefix(stored[model.WrittenTextPrefix+name], value+";")
+		if text, err := url.PathUnescape(escaped); isCurrent && err == nil {
+			values[name] = text
+		}
+	}
+	return values
 }
 
 // ignoresRetention reports whether the cleanup policy lacks delete, so that no retention limit applies.
@@ -318,10 +356,6 @@ func (v topicValues) storeIn(settings *model.Settings) error {
 		settings.FsyncMode = wal.OnCommit
 	}
 	settings.TopicConfig = model.NewTopicConfig(stored)
-	if size := len(settings.TopicConfig); size > model.MaxTopicConfigBytes {
-		return fmt.Errorf("%w: the settings have %d bytes together; use at most %d",
-			errInvalidConfig, size, model.MaxTopicConfigBytes)
-	}
 	return nil
 }
 
@@ -376,6 +410,7 @@ func (v topicValues) addTiering(t model.Tiering) {
 // fsync mode since, the result describes the change and not the values that were stored.
 func topicValuesOf(settings model.Settings) topicValues {
 	v, retention := topicValues(settings.TopicConfig.Map()), settings.Retention
+	maps.DeleteFunc(v, func(name, _ string) bool { return strings.HasPrefix(name, model.WrittenTextPrefix) })
 	for name, value := range catalog.FormatCompaction(settings.Compaction) {
 		if value != "" {
 			v[name] = cmp.Or(v[name], value)
@@ -391,9 +426,8 @@ func topicValuesOf(settings model.Settings) topicValues {
 	if settings.Compression != "" {
 		v[settingCompressionType] = string(settings.Compression)
 	}
-	if v.requestsFsync() && settings.FsyncMode != wal.OnCommit {
-		delete(v, settingFlushMessages)
-		delete(v, settingFlushMillis)
+	if settings.FsyncMode != wal.OnCommit {
+		maps.DeleteFunc(v, func(name, value string) bool { return topicValues{name: value}.requestsFsync() })
 	}
 	if settings.Compaction.Policy == model.CleanupCompact {
 		return v

@@ -19,7 +19,7 @@ func TestCompactionSettingsKeepTheirText(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t)
 	a := topicAdmin{rawConn: b.dialRaw()}
-	const set, maxLong = kmsg.IncrementalAlterConfigOpSet, "9223372036854775807"
+	const set = kmsg.IncrementalAlterConfigOpSet
 	const longest = catalog.MaxCompactionDuration
 	names := []string{
 		"cleanup.policy", "delete.retention.ms", "max.compaction.lag.ms", "min.cleanable.dirty.ratio",

@@ -261,7 +261,7 @@ func TestTopicSettings(t *testing.T) {
 		Configs: []kmsg.AlterConfigsRequestResourceConfig{{Name: "preallocate", Value: new("TRUE")}},
 	}}}
 	a.want("replace", a.do(replace).(*kmsg.AlterConfigsResponse).Resources[0].ErrorCode, nil)
-	a.wantSettings("state", "preallocate=true")
+	a.wantSettings("state", "preallocate=TRUE")
 	wantMaxAge(time.Hour)
 
 	got := map[string]string{}

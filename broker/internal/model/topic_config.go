@@ -13,6 +13,16 @@ const MaxTopicConfigBytes = 2048
 // so that Settings stays comparable and immutable. The shards do not interpret it.
 type TopicConfig string
 
+// WrittenTextPrefix begins the names in a TopicConfig that are not settings. Such a line keeps the text that a Kafka
+// client has written for the setting whose name follows, if the stream's settings cannot reproduce that text.
+const WrittenTextPrefix = "written."
+
+// Lines returns the settings in the form name=value, without the lines that begin with WrittenTextPrefix.
+func (c TopicConfig) Lines() []string {
+	isWrittenText := func(line string) bool { return strings.HasPrefix(line, WrittenTextPrefix) }
+	return slices.DeleteFunc(strings.Fields(string(c)), isWrittenText)
+}
+
 // NewTopicConfig encodes settings. Names must not contain "=". Names and values must not contain white space.
 func NewTopicConfig(settings map[string]string) TopicConfig {
 	var b strings.Builder
