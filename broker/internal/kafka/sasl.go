@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"math"
 	"os"
 	"slices"
 	"strings"
@@ -93,7 +94,8 @@ func (c *conn) saslAuthenticate(
 		return response, nil // the exchange continues
 	}
 	if lifetime, expires := c.session.Lifetime(); expires {
-		response.SessionLifetimeMillis = max(lifetime.Milliseconds(), 1)
+		// A Node.js timer fires at once if its delay exceeds 31 bits, and the client then authenticates in a loop.
+		response.SessionLifetimeMillis = min(max(lifetime.Milliseconds(), 1), math.MaxInt32)
 	}
 	return response, nil
 }

@@ -181,6 +181,21 @@ func testSessionLifetimeIsReported(t *testing.T) {
 	}
 }
 
+func TestSessionLifetimeFitsInATimerOfNodeJS(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t)
+		key := rbac.FormatKey(felixbroker.DefaultName, "shop", [32]byte{1})
+		hash, expiry := sha256.Sum256([]byte(key)), time.Now().Add(90*24*time.Hour)
+		b.changeAccess(rbac.Change{Key: &rbac.APIKey{Name: "shop", Hash: hash[:], ExpiresUnix: expiry.Unix()}},
+			rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:shop", Role: "role:admin"}})
+		response := b.dialRaw().authenticate("PLAIN", "\x00default/default\x00"+key)
+		if response.ErrorCode != 0 || response.SessionLifetimeMillis != 1<<31-1 {
+			t.Errorf("got %+v for a key that expires in 90 days", response)
+		}
+	})
+}
+
 func TestRevocationClosesIdleConnections(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, testRevocationClosesIdleConnections)
