@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/affinity/platform"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/kafka"
 	"felix/broker/internal/txn"
@@ -109,6 +110,8 @@ func (b *Broker) listenForKafka() error {
 		Service:          b.service,
 		Groups:           b.kafkaGroups,
 		Transactions:     b.transactions,
+		Catalog:          b.catalog,
+		Disk:             b.diskSpace,
 		Version:          b.catalog.Version,
 		Now:              c.Now,
 		Listener:         b.listener,
@@ -130,6 +133,12 @@ func (b *Broker) listenForKafka() error {
 	}
 	server.SetAdvertisedAddr(b.advertisedKafkaAddr(hostName))
 	return nil
+}
+
+// diskSpace returns the free space and the size of the file system that holds the data directory.
+func (b *Broker) diskSpace() (freeBytes, totalBytes int64, err error) {
+	disk, err := platform.StatDisk(b.dir.Path())
+	return disk.FreeBytes, disk.TotalBytes(), err
 }
 
 // advertisedKafkaAddr returns the host:port that Kafka clients should use. It uses fallbackHost if the

@@ -1,6 +1,11 @@
 package cluster
 
-import "felix/replicate/placement"
+import (
+	"time"
+
+	"felix/replicate"
+	"felix/replicate/placement"
+)
 
 // A KafkaEndpoint is the Kafka listener of a node.
 type KafkaEndpoint struct {
@@ -57,6 +62,61 @@ func (n *Node) VotersOf(laneID uint64) (nodes []NodeID) {
 		}
 	}
 	return nodes
+}
+
+// ReplicaChangesOf returns the nodes that are receiving a replica of a data lane, and the nodes whose replicas are being
+// replaced or removed.
+func (n *Node) ReplicaChangesOf(laneID uint64) (adding, removing []NodeID) {
+	lane := n.Catalog.Layout().Lane(laneID)
+	if lane == nil {
+		return nil, nil
+	}
+	for _, replica := range lane.Replicas {
+		switch replica.Role {
+		case placement.RoleLearner:
+			adding = append(adding, replica.Node())
+		case placement.RoleLeaving:
+			removing = append(removing, replica.Node())
+		}
+		if replica.Replaces != 0 {
+			removing = append(removing, replicate.NodeOf(replica.Replaces))
+		}
+	}
+	return adding, removing
+}
+
+// A Quorum is the state of the catalog's Raft group.
+type Quorum struct {
+	Leader      NodeID // 0 if there is no leader
+	Term        uint64
+	CommitIndex uint64
+	Members     []QuorumMember
+}
+
+// A QuorumMember is a replica of the catalog.
+type QuorumMember struct {
+	Node    NodeID
+	IsVoter bool
+	// LastIndex is the index of the replica's last entry. It is valid only if UnreachableFor is zero.
+	LastIndex      uint64
+	UnreachableFor time.Duration
+}
+
+// CatalogQuorum returns the state of the catalog's Raft group according to the latest heartbeats. It sends no requests.
+func (n *Node) CatalogQuorum() Quorum {
+	v := n.View()
+	lane := v.Lane(CatalogLane)
+	leader := v.Leader(lane)
+	q := Quorum{Leader: replicate.NodeOf(leader.ID), Term: uint64(leader.Term), CommitIndex: leader.AppliedIndex}
+	for _, replica := range lane.Replicas {
+		q.Members = append(q.Members, QuorumMember{
+			Node: replica.Node(), IsVoter: replica.Role == placement.RoleVoter || replica.ID == leader.ID,
+			// A follower's heartbeat can be more recent than the leader's.
+			LastIndex:      min(v.ReplicaStatus(lane, replica.ID).LastEntry.Index, leader.LastEntry.Index),
+			UnreachableFor: v.UnreachableFor[replica.Node()],
+		})
+	}
+	return q
 }
 
 // MayForwardKafkaBatches reports whether every reachable node accepts forwarded batches of Kafka producers. It does not

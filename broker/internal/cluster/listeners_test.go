@@ -138,7 +138,7 @@ func (p *process) listen(tenants *quota.Table) {
 	l.kafka, err = kafka.Listen(kafka.Config{
 		Group: p.group, Service: l.service, Groups: p.coordinator, Listener: l.ports, Listen: p.m.clientAddr(kafkaPort),
 		ClusterID: "sim", DefaultTenant: "t", DefaultNamespace: "n", IsAuthDisabled: isAuthDisabled,
-		Transactions: l.transactions, Version: p.catalog.Version, Now: p.now,
+		Transactions: l.transactions, Version: p.catalog.Version, Now: p.now, Catalog: p.catalog,
 	})
 	w.must(err)
 	l.kafka.SetAdvertisedAddr(l.kafka.Addr().String())

@@ -72,3 +72,16 @@ func inMemoryLoad(s *shard.Shard) Load {
 		HasVolatileData: s.HasVolatileData(),
 	}
 }
+
+// ReplicaBytes returns the size of all logs of a shard on this broker's disk, whether or not the broker leads the shard.
+// It returns 0 for an in-memory shard, and leaves out records that are only in the object store. It does not block.
+func ReplicaBytes(s *shard.Shard) (bytes int64) {
+	if !s.Stream().Config.Durable {
+		return 0
+	}
+	log := s.Lane().Log()
+	for _, id := range model.LogIDs(s.ID()) {
+		bytes += log.ContentsOffCore(id).Bytes
+	}
+	return bytes
+}

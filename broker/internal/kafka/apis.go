@@ -82,6 +82,13 @@ func init() {
 	offer(kmsg.AlterConfigs, 0, 2, ordinary((*conn).alterConfigs))
 	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary((*conn).incrementalAlterConfigs))
 
+	// Operator tools. With version 5 of DescribeLogDirs, kafka-python would assume all features of Kafka 4.3.
+	offer(kmsg.DescribeLogDirs, 1, 4, ordinary((*conn).describeLogDirs)).isExpensive = true
+	offer(kmsg.ListPartitionReassignments, 0, 0, ordinary((*conn).listPartitionReassignments)).isExpensive = true
+	offer(kmsg.ListConfigResources, 0, 1, ordinary((*conn).listConfigResources)).isExpensive = true
+	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary((*conn).describeClientQuotas))
+	offer(kmsg.DescribeQuorum, 0, 2, ordinary((*conn).describeQuorum)).isExpensive = true
+
 	// Classic groups and offsets
 	offer(kmsg.FindCoordinator, 0, 6, ordinary((*conn).findCoordinator))
 	offer(kmsg.JoinGroup, 0, 9, ordinary((*conn).joinGroup))

@@ -17,6 +17,10 @@ type Cluster interface {
 	KafkaEndpoints() []cluster.KafkaEndpoint
 	// VotersOf returns the brokers that have a voting replica of a lane.
 	VotersOf(laneID uint64) []shard.NodeID
+	// ReplicaChangesOf returns the brokers that are gaining and losing a replica of a lane.
+	ReplicaChangesOf(laneID uint64) (adding, removing []shard.NodeID)
+	// CatalogQuorum returns the state of the catalog's Raft group.
+	CatalogQuorum() cluster.Quorum
 	// MayForwardKafkaBatches reports whether the other brokers accept forwarded batches.
 	MayForwardKafkaBatches() bool
 }
@@ -35,6 +39,8 @@ const (
 	standaloneBrokerID = 1
 	// noBrokerID is reported as the leader of a partition whose leader is unknown.
 	noBrokerID = -1
+	// listenerName is reported as the name of a broker's only Kafka listener.
+	listenerName = "KAFKA"
 )
 
 // SetAdvertisedAddr sets the host:port that a standalone broker announces to its clients.
@@ -102,12 +108,16 @@ func (l *brokerList) leaderOf(sh *shard.Shard) (broker, bool) {
 }
 
 // replicasOf returns the IDs of the brokers that store a shard.
-func (l *brokerList) replicasOf(sh *shard.Shard) (ids []int32) {
+func (l *brokerList) replicasOf(sh *shard.Shard) []int32 {
 	sh = sh.Current()
 	if _, isReplicated := sh.Route(); !isReplicated || l.cluster == nil {
 		return []int32{l.selfID}
 	}
-	for _, node := range l.cluster.VotersOf(sh.LaneID()) {
+	return brokerIDs(l.cluster.VotersOf(sh.LaneID()))
+}
+
+func brokerIDs(nodes []shard.NodeID) (ids []int32) {
+	for _, node := range nodes {
 		ids = append(ids, int32(node))
 	}
 	return ids

@@ -43,7 +43,7 @@ func (c *conn) topicDefaults(durable bool) topicValues {
 
 // describeTopicSettings returns all settings of a topic. Each has its own value and its default as synonyms.
 func (c *conn) describeTopicSettings(settings model.Settings, durable bool) []describedConfig {
-	values, defaults := topicValuesOf(settings), c.topicDefaults(durable)
+	values, defaults := writtenValuesOf(settings), c.topicDefaults(durable)
 	configs := make([]describedConfig, len(topicSettings))
 	for i := range topicSettings {
 		setting := &topicSettings[i]
@@ -80,7 +80,7 @@ func (c *conn) describeBrokerSettings() (configs []describedConfig) {
 	brokers := c.server.brokers()
 	streams, topics, id := c.session.StreamDefaults(), c.topicDefaults(true), brokers.selfID
 	if self, ok := brokers.findResponsive(id); ok {
-		add("advertised.listeners", kmsg.ConfigTypeList, "KAFKA://"+net.JoinHostPort(self.host, fmt.Sprint(self.port)))
+		add("advertised.listeners", kmsg.ConfigTypeList, listenerName+"://"+net.JoinHostPort(self.host, fmt.Sprint(self.port)))
 	}
 	add("auto.create.topics.enable", kmsg.ConfigTypeBoolean, streams.AutoCreate)
 	add("broker.id", kmsg.ConfigTypeInt, id)
@@ -175,6 +175,58 @@ func (c *conn) describeResource(resource foundResource, includeSynonyms bool) (c
 		}
 	}
 	return configs
+}
+
+// configResourceBytes is the memory of one resource in a ListConfigResources response, without its encoded name.
+const configResourceBytes = 64
+
+// listConfigResources lists the topics and brokers. Version 0 asks only for subscriptions to client metrics, of which
+// felix has none.
+func (c *conn) listConfigResources(
+	ctx context.Context, req *kmsg.ListConfigResourcesRequest,
+) (*kmsg.ListConfigResourcesResponse, error) {
+	response := kmsg.NewPtrListConfigResourcesResponse()
+	wantsTopics := req.Version > 0 && len(req.ResourceTypes) == 0
+	wantsBrokers := wantsTopics
+	for _, kind := range req.ResourceTypes {
+		switch kmsg.ConfigResourceType(kind) {
+		case kmsg.ConfigResourceTypeTopic:
+			wantsTopics = true
+		case kmsg.ConfigResourceTypeBroker:
+			wantsBrokers = true
+		case kmsg.ConfigResourceTypeBrokerLogger, kmsg.ConfigResourceTypeClientMetrics, kmsg.ConfigResourceTypeGroupConfig:
+		default:
+			response.ErrorCode = codeUnsupportedVersion // as in Kafka
+			return response, nil
+		}
+	}
+	add := func(kind kmsg.ConfigResourceType, name string) {
+		response.ConfigResources = append(response.ConfigResources,
+			kmsg.ListConfigResourcesResponseConfigResource{Name: name, Type: int8(kind)})
+	}
+	if wantsBrokers {
+		for _, b := range c.server.brokers().brokers {
+			add(kmsg.ConfigResourceTypeBroker, strconv.Itoa(int(b.id)))
+		}
+	}
+	if !wantsTopics {
+		return response, nil
+	}
+	topics, err := c.listTopics()
+	if err != nil {
+		return nil, err
+	}
+	var reservedBytes int64
+	for _, stream := range topics {
+		reservedBytes += configResourceBytes + int64(len(stream.Config.Name))
+	}
+	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
+		return nil, err
+	}
+	for _, stream := range topics {
+		add(kmsg.ConfigResourceTypeTopic, stream.Config.Name)
+	}
+	return response, nil
 }
 
 // A configResource names an object that has settings.

@@ -22,6 +22,9 @@
 //	metadata.go   Metadata, DescribeCluster and the lookup of topics
 //	topics.go     creating, growing, trimming and deleting topics
 //	configs.go    describing and changing settings; topic_settings.go maps them to those of a stream
+//	replicas.go   DescribeLogDirs and ListPartitionReassignments
+//	quorum.go     DescribeQuorum, which shows the catalog's Raft group
+//	quotas.go     DescribeClientQuotas, which shows the tenant's rates
 //	codes.go      the Kafka error code for each error of the broker
 //	produce*.go   Produce and InitProducerId
 //	fetch*.go     Fetch
@@ -117,6 +120,11 @@
 // Every request that names a transactional ID is authorized for it, and the coordinator verifies that the producer ID
 // belongs to it. Consumers can read that producer ID, so the sequence numbers of transactional batches are kept under
 // an ID with txnindex.SequenceIDBit, which no other Kafka batch can have.
+//
+// # Operator tools
+//
+// The read-only APIs read no records, and ask another broker only to confirm that a topic is unknown. They show the
+// topics that Metadata shows. Facts about the whole cluster or tenant require viewRequirement.
 //
 // # Errors
 //

@@ -38,6 +38,18 @@ func anyActionRequirement(acl rbac.Action) rbac.Requirement {
 	return required
 }
 
+// viewRequirement is the permission, on the connection's namespace, to see the disks, the quorum and the quotas.
+var viewRequirement = rbac.Requirement{Actions: rbac.NamespaceView, ObjectKind: "namespace"}
+
+// authorizeView returns an error with the code CLUSTER_AUTHORIZATION_FAILED unless the client has viewRequirement.
+func (c *conn) authorizeView() error {
+	if c.session.Allows(viewRequirement, rbac.ObjectAt(c.session.Tenant, c.namespace)) {
+		return nil
+	}
+	return adminErrorf(codeClusterAuthorizationFailed,
+		"the request requires ns.view on namespace:%s/%s; ask an administrator for it", c.session.Tenant, c.namespace)
+}
+
 // topicID returns the ID of a topic. A stream that replaces a deleted stream has another ID.
 func topicID(stream *shard.Stream) [16]byte { return coordinator.TopicUUID(stream) }
 

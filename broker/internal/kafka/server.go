@@ -12,6 +12,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/catalog"
 	"felix/broker/internal/coordinator"
 	"felix/broker/internal/fair"
 	"felix/broker/internal/quota"
@@ -34,6 +35,10 @@ type Config struct {
 	Groups *coordinator.Coordinator
 	// Transactions coordinates the transactions.
 	Transactions *txncoord.Coordinator
+	// Catalog provides the running moves and the revision of the metadata.
+	Catalog *catalog.Catalog
+	// Disk returns the free space and the size of the file system that holds the data directory. It may block.
+	Disk func() (freeBytes, totalBytes int64, err error)
 	// Version returns the cluster version without blocking.
 	Version func() compat.State
 	// Now returns the time of day.

@@ -184,6 +184,17 @@ type QuotaReport struct {
 	Used rbac.Quota
 }
 
+// ByteRates returns the bytes per second that a tenant may publish and receive on all brokers together. Zero means no
+// limit. Unlike Quota, it does not visit the tenant's shards.
+func (s *Service) ByteRates(tenant string) (publishBytesPerSec, deliverBytesPerSec int64) {
+	t := &s.accounts
+	stored := t.storedQuota(tenant)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	publish, deliver := t.effectiveRates(tenant, stored)
+	return publish.Bytes, deliver.Bytes
+}
+
 // Quota returns a tenant's limits and usage.
 func (s *Service) Quota(tenant string) QuotaReport {
 	a := s.acquireAccount(tenant)

@@ -1,0 +1,202 @@
+package kafka
+
+import (
+	"context"
+	"maps"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/inspect"
+	"felix/broker/internal/shard"
+)
+
+// This file reports the sizes and the moves of replicas.
+
+const (
+	// logDirName stands for the data directory, whose path is not revealed to tenants.
+	logDirName = "/felix"
+	// replicaReportBytes is the memory of one topic or partition in a response of this file, with its encoding.
+	replicaReportBytes = 256
+)
+
+// A partitionSelection holds the partitions that a request names, by topic. nil selects all partitions of all topics.
+type partitionSelection map[string][]int32
+
+// newPartitionSelection collects the topics of a request, which may repeat topics and partitions.
+func newPartitionSelection[Topic any](topics []Topic, fieldsOf func(Topic) (string, []int32)) partitionSelection {
+	if topics == nil {
+		return nil
+	}
+	selection := partitionSelection{}
+	for _, topic := range topics {
+		name, partitions := fieldsOf(topic)
+		selection[name] = append(selection[name], partitions...)
+	}
+	return selection
+}
+
+// selectShards returns the shards of each selected topic, sorted by name and index, and reserves their part of the
+// response. As Kafka does, it omits unknown topics and partitions. It also omits the topics that the client may not see.
+func (c *conn) selectShards(ctx context.Context, selection partitionSelection) (topics [][]*shard.Shard, err error) {
+	if selection == nil {
+		streams, err := c.listTopics()
+		if err != nil {
+			return nil, err
+		}
+		for _, stream := range streams {
+			topics = append(topics, stream.Shards())
+		}
+	}
+	resolver := topicResolver{conn: c}
+	for _, name := range slices.Sorted(maps.Keys(selection)) {
+		stream := resolver.byName(name).stream
+		if stream == nil {
+			continue
+		}
+		all := stream.Shards()
+		var shards []*shard.Shard
+		slices.Sort(selection[name])
+		for _, index := range slices.Compact(selection[name]) {
+			if index >= 0 && int(index) < len(all) {
+				shards = append(shards, all[index])
+			}
+		}
+		topics = append(topics, shards)
+	}
+	count := len(topics)
+	for _, shards := range topics {
+		count += len(shards)
+	}
+	return topics, c.reserveResponse(ctx, int64(count)*replicaReportBytes)
+}
+
+// describeLogDirs reports the replicas that this broker stores, as a leader or as a follower.
+func (c *conn) describeLogDirs(
+	ctx context.Context, req *kmsg.DescribeLogDirsRequest,
+) (*kmsg.DescribeLogDirsResponse, error) {
+	fieldsOf := func(t kmsg.DescribeLogDirsRequestTopic) (string, []int32) { return t.Topic, t.Partitions }
+	topics, err := c.selectShards(ctx, newPartitionSelection(req.Topics, fieldsOf))
+	if err != nil {
+		return nil, err
+	}
+	const unknownBytes = -1
+	dir := kmsg.DescribeLogDirsResponseDir{Dir: logDirName, TotalBytes: unknownBytes, UsableBytes: unknownBytes}
+	if c.authorizeView() == nil {
+		if free, total, err := c.server.config.Disk(); err != nil {
+			dir.ErrorCode = codeKafkaStorageError
+		} else {
+			dir.UsableBytes, dir.TotalBytes = free, total
+		}
+	}
+	brokers := c.server.brokers()
+	isLocal := make(map[*shard.Lane]bool)
+	for _, shards := range topics {
+		var topic kmsg.DescribeLogDirsResponseDirTopic
+		for _, sh := range shards {
+			sh = sh.Current()
+			lane := sh.Lane()
+			if _, isKnown := isLocal[lane]; !isKnown {
+				isLocal[lane] = slices.Contains(brokers.replicasOf(sh), brokers.selfID)
+			}
+			if isLocal[lane] {
+				topic.Topic = sh.Stream().Config.Name
+				topic.Partitions = append(topic.Partitions, kmsg.DescribeLogDirsResponseDirTopicPartition{
+					Partition: int32(sh.Index()), Size: inspect.ReplicaBytes(sh),
+				})
+			}
+		}
+		if len(topic.Partitions) > 0 {
+			dir.Topics = append(dir.Topics, topic)
+		}
+	}
+	return &kmsg.DescribeLogDirsResponse{Dirs: []kmsg.DescribeLogDirsResponseDir{dir}}, nil
+}
+
+// A reassignment is the change of a partition's brokers. Its Replicas include those that are being added and removed.
+type reassignment = kmsg.ListPartitionReassignmentsResponseTopicPartition
+
+// listPartitionReassignments reports the partitions that are moving to another lane, and those whose lane is gaining or
+// losing a replica.
+func (c *conn) listPartitionReassignments(
+	ctx context.Context, req *kmsg.ListPartitionReassignmentsRequest,
+) (*kmsg.ListPartitionReassignmentsResponse, error) {
+	fieldsOf := func(t kmsg.ListPartitionReassignmentsRequestTopic) (string, []int32) { return t.Topic, t.Partitions }
+	topics, err := c.selectShards(ctx, newPartitionSelection(req.Topics, fieldsOf))
+	if err != nil {
+		return nil, err
+	}
+	running := newReassignments(c.server.brokers(), c.server.config.Catalog.Moves())
+	response := kmsg.NewPtrListPartitionReassignmentsResponse()
+	for _, shards := range topics {
+		var topic kmsg.ListPartitionReassignmentsResponseTopic
+		for _, sh := range shards {
+			if change := running.find(sh); change.Replicas != nil {
+				change.Partition = int32(sh.Index())
+				topic.Topic = sh.Stream().Config.Name
+				topic.Partitions = append(topic.Partitions, change)
+			}
+		}
+		if len(topic.Partitions) > 0 {
+			response.Topics = append(response.Topics, topic)
+		}
+	}
+	return response, nil
+}
+
+// reassignments finds the running reassignments for one request.
+type reassignments struct {
+	brokers *brokerList
+	byShard map[movingShard]reassignment
+	byLane  map[uint64]reassignment // filled on demand
+}
+
+type movingShard struct {
+	stream *shard.Stream
+	index  uint32
+}
+
+func newReassignments(brokers *brokerList, moves []catalog.Move) *reassignments {
+	r := &reassignments{brokers: brokers, byShard: map[movingShard]reassignment{}, byLane: map[uint64]reassignment{}}
+	for _, move := range moves {
+		change := reassignment{Replicas: []int32{brokers.selfID}}
+		if c := brokers.cluster; c != nil {
+			from, to := brokerIDs(c.VotersOf(move.FromLane)), brokerIDs(c.VotersOf(move.ToLane))
+			change = newReassignment(from, withoutBrokers(to, from), withoutBrokers(from, to))
+		}
+		r.byShard[movingShard{move.Stream, move.Shard}] = change
+	}
+	return r
+}
+
+// find returns the reassignment of a shard, which has no replicas if the shard is staying in place.
+func (r *reassignments) find(sh *shard.Shard) reassignment {
+	change, isMoving := r.byShard[movingShard{sh.Stream(), sh.Index()}]
+	sh = sh.Current()
+	if _, isReplicated := sh.Route(); isMoving || !isReplicated || r.brokers.cluster == nil {
+		return change
+	}
+	lane := sh.LaneID()
+	change, isKnown := r.byLane[lane]
+	if !isKnown {
+		if adding, removing := r.brokers.cluster.ReplicaChangesOf(lane); len(adding)+len(removing) > 0 {
+			change = newReassignment(r.brokers.replicasOf(sh), brokerIDs(adding), brokerIDs(removing))
+		}
+		r.byLane[lane] = change
+	}
+	return change
+}
+
+// newReassignment combines the changes of a partition. A broker that replaces its own replica counts only as added.
+func newReassignment(current, adding, removing []int32) reassignment {
+	return reassignment{
+		Replicas:       distinct(slices.Concat(current, adding, removing)),
+		AddingReplicas: adding, RemovingReplicas: withoutBrokers(distinct(removing), adding),
+	}
+}
+
+// withoutBrokers returns the IDs that are not excluded, in a new slice.
+func withoutBrokers(ids, excluded []int32) []int32 {
+	return slices.DeleteFunc(slices.Clone(ids), func(id int32) bool { return slices.Contains(excluded, id) })
+}
