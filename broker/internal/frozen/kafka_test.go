@@ -219,3 +219,28 @@ func checkKafkaGroups(s *tenant) {
 		s.commitOffset(c, group, 2+s.round)
 	}
 }
+
+func writeSettingTexts(s *tenant) {
+	c := s.kafka()
+	defer c.Close()
+	request := kmsg.NewCreateTopicsRequest()
+	request.Topics = []kmsg.CreateTopicsRequestTopic{{
+		Topic: "texts", NumPartitions: 1, ReplicationFactor: -1,
+		Configs: []kmsg.CreateTopicsRequestTopicConfig{{Name: "retention.ms", Value: new(" 500")}},
+	}}
+	response, err := request.RequestWith(s.ctx, c)
+	s.must(err)
+	s.must(kerr.ErrorForCode(response.Topics[0].ErrorCode))
+}
+
+func checkSettingTexts(s *tenant) {
+	c := s.kafka()
+	defer c.Close()
+	request := kmsg.DescribeConfigsRequest{Resources: []kmsg.DescribeConfigsRequestResource{
+		{ResourceType: kmsg.ConfigResourceTypeTopic, ResourceName: "texts", ConfigNames: []string{"retention.ms"}},
+	}}
+	response, err := request.RequestWith(s.ctx, c)
+	s.must(err)
+	s.must(kerr.ErrorForCode(response.Resources[0].ErrorCode))
+	s.equal("text of retention.ms", *response.Resources[0].Configs[0].Value, " 500")
+}

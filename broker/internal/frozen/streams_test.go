@@ -112,6 +112,25 @@ func writeGrowth(s *tenant) {
 	s.noteRecords("grown", 9)
 }
 
+// firstWideShard is the first shard whose storage ID has the wide layout.
+const firstWideShard = 1024
+
+func writeWideStream(s *tenant) {
+	s.create("wide", client.StreamOptions{Shards: firstWideShard + 1})
+	s.publish("wide", "narrow", client.ToShard(firstWideShard-1))
+	s.publish("wide", "wide", client.ToShard(firstWideShard))
+}
+
+func checkWideStream(s *tenant) {
+	for index, want := range map[uint32]string{firstWideShard - 1: "narrow", firstWideShard: "wide"} {
+		page, err := s.client.ReadPage(s.ctx, "wide", index, 0, client.ReadOptions{})
+		s.must(err)
+		s.equal("records in a shard of wide", len(page.Records), byRound(s, 1, 2))
+		s.equal("first record in a shard of wide", string(page.Records[0].Data), want)
+		s.publish("wide", "more", client.ToShard(index))
+	}
+}
+
 func writeMove(s *tenant) {
 	s.create("moved", client.StreamOptions{})
 	s.publishKeys("moved", "ab")
