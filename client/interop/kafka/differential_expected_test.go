@@ -42,9 +42,17 @@ var expectedDifferences = []expectedDifference{
 		"a cursor only selects the start of a page, so an invalid cursor does not fail other topics"},
 	{"topics/assignment", "*.ErrorCode", "NONE", "INVALID_REPLICA_ASSIGNMENT", "felix places replicas itself"},
 	{"topics/three replicas", "*.ErrorCode", "INVALID_REPLICATION_FACTOR", "NONE", "the cluster's factor applies"},
-	{"topics/many partitions", "*.ErrorCode", "NONE", "INVALID_PARTITIONS", "a stream has at most 1,024 shards"},
+	{"topics/too many partitions", "*.ErrorCode", "POLICY_VIOLATION", "INVALID_PARTITIONS", "felix names the cause"},
 	{"topics/colliding name", "*.ErrorCode", "INVALID_TOPIC_EXCEPTION", "NONE", "felix's metrics keep names apart"},
 	{"topics/validate", "*.TopicID", "ID", "zero", "a topic that is not created has no ID"},
+
+	// Operator tools.
+	{"operator/*", "DescribeLogDirs.*.Dir", "*", `"/felix"`, "tenants do not learn the path of the data directory"},
+	{"operator/*", "DescribeLogDirs.*.UsableBytes|DescribeLogDirs.*.TotalBytes", "*", "*",
+		"the free space changes between two requests, and felix's total leaves out reserved blocks"},
+	{"operator/quorum", "*.HighWatermark|*.LogEndOffset|*.LeaderEpoch|*Timestamp|*.ReplicaDirectoryID", "*", "*",
+		"the positions belong to different logs, and felix has no directory IDs"},
+	{"operator/quorum", "*.Listeners[*]", "*", "*", "felix has no listener for controllers"},
 
 	// Settings.
 	{"*/*", "*.Configs[max.message.bytes].Value", `"1048588"`, `"16777216"`, "the default is felix's frame limit"},

@@ -41,6 +41,7 @@ var scenarios = []scenario{
 	{"pages", 0, pagesScenario},
 	{"topics", 7, topicsScenario},
 	{"configs", 4, configsScenario},
+	{"operator", 4, operatorScenario},
 	{"produce", 12, produceScenario},
 	{"idempotence", 12, idempotenceScenario},
 	{"fetch", 13, fetchScenario},

@@ -265,6 +265,7 @@ func topicsScenario(s *session) {
 	}
 	validate("three replicas", s.createTopic("v", 1), func(t *topic) { t.ReplicationFactor = 3 })
 	validate("many partitions", s.createTopic("v", 1), func(t *topic) { t.NumPartitions = 1025 })
+	validate("too many partitions", s.createTopic("v", 1), func(t *topic) { t.NumPartitions = 10_001 })
 	validate("assignment", s.createTopic("v", -1), func(t *topic) {
 		t.ReplicationFactor = -1
 		t.ReplicaAssignment = []kmsg.CreateTopicsRequestTopicReplicaAssignment{{Replicas: []int32{1}}}

@@ -11,6 +11,9 @@
 //	kcat_test.go        kcat
 //	tools_test.go       Apache Kafka's command-line tools
 //	security_test.go    kafka-acls, and kafka-configs for SCRAM users
+//	operator_tools*     third-party command-line tools, a terminal UI and a web UI
+//	apis_test.go        the tables of APIs in docs/kafka.md, against Apache Kafka's own list
+//	wide_topic_test.go  a topic with 10,000 partitions on three brokers
 //	frameworks_test.go  Kafka Connect, Kafka Streams and Spring Kafka
 //	exactly_once*       Kafka Streams, Flink, Connect and Quix Streams while brokers and workers are killed
 //	quickstart_test.go  the programs of docs/guides/kafka/quick-start.md, as they are printed

@@ -187,10 +187,13 @@ func python(t *testing.T) string {
 
 // nodeDir returns a directory whose node_modules has KafkaJS.
 var nodeDir = installOnce(func() (string, error) {
-	return cached(nodePackage, func(dir string) error {
-		return runStep(dir, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts")
-	})
+	return cached(nodePackage, installNodePackages)
 }, "node", "npm")
+
+// installNodePackages installs the dependencies of the package.json in dir.
+func installNodePackages(dir string) error {
+	return runStep(dir, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts")
+}
 
 // classPath returns a class path with Apache Kafka's jars and the Java driver.
 var classPath = installOnce(func() (string, error) { return buildJava(mavenProject) }, "java", "javac", "mvn")

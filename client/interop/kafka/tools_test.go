@@ -28,6 +28,9 @@ const (
 	consumerTool       = "consumer.ConsoleConsumer"
 	apiVersionsTool    = "BrokerApiVersionsCommand"
 	transactionsTool   = "TransactionsCommand"
+	logDirsTool        = "LogDirsCommand"
+	quorumTool         = "MetadataQuorumCommand"
+	reassignTool       = "reassign.ReassignPartitionsCommand"
 )
 
 // missingLine returns an error unless every pattern matches a whole line of text. Runs of blanks
@@ -118,6 +121,7 @@ func TestCommandLineTools(t *testing.T) {
 		configFile := writeFile(t, t.TempDir(), "client.properties", javaProperties(endpoint, ""))
 		t.Run("topics", func(t *testing.T) { testTopicTools(toolRunner{t, d, configFile}) })
 		t.Run("records", func(t *testing.T) { testRecordTools(toolRunner{t, d, configFile}) })
+		t.Run("operators", func(t *testing.T) { testOperatorTools(toolRunner{t, d, configFile}) })
 		t.Run("transactions", func(t *testing.T) { testTransactionsTool(toolRunner{t, d, configFile}) })
 		for _, protocol := range bothProtocols {
 			t.Run(protocol+" group", func(t *testing.T) { testGroupTools(toolRunner{t, d, configFile}, protocol) })
@@ -145,6 +149,17 @@ func testTopicTools(r toolRunner) {
 
 	r.run(topicsTool, "--delete --topic orders")
 	r.await(topicsTool, "--list", "")
+}
+
+func testOperatorTools(r toolRunner) {
+	r.driver.createTopic(r.t, "sized", 1)
+	r.pipe("one record\n", producerTool, "--topic sized")
+	r.await(logDirsTool, "--describe --topic-list sized", `.*"partition":"sized-0","size":[1-9]\d*,.*`)
+	r.run(quorumTool, "describe --status", `LeaderId: [1-3]`, `HighWatermark: [1-9]\d*`, `CurrentVoters: .*"id": 1,.*`)
+	r.run(quorumTool, "describe --replication", `[1-3] .* Leader`)
+	r.run(reassignTool, "--list", `No partition reassignments found\.`)
+	r.run(configsTool, "--entity-type client-metrics --describe")
+	r.run(configsTool, "--entity-type clients --describe")
 }
 
 func testRecordTools(r toolRunner) {
