@@ -17,6 +17,7 @@ func TestWideStreamsRequireTheirClusterVersion(t *testing.T) {
 	config.build = new(catalog.ThisBuild())
 	config.build.Versions.Max = compat.WideStreams.Since - 1
 	f.restart("a")
+	f.must(f.brokers["a"].Close())
 	config.build = nil
 	f.restart("a")
 	a, c := f.brokers["a"], f.dial("a")

@@ -67,7 +67,10 @@ func (n *Node) VotersOf(laneID uint64) (nodes []NodeID) {
 // ReplicaChangesOf returns the nodes that are receiving a replica of a data lane, and the nodes whose replicas are being
 // replaced or removed.
 func (n *Node) ReplicaChangesOf(laneID uint64) (adding, removing []NodeID) {
-	lane := n.Catalog.Layout().Lane(laneID)
+	return replicaChanges(n.Catalog.Layout().Lane(laneID))
+}
+
+func replicaChanges(lane *placement.Lane) (adding, removing []NodeID) {
 	if lane == nil {
 		return nil, nil
 	}

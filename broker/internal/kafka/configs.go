@@ -194,7 +194,8 @@ func (c *conn) listConfigResources(
 			wantsTopics = true
 		case kmsg.ConfigResourceTypeBroker:
 			wantsBrokers = true
-		case kmsg.ConfigResourceTypeBrokerLogger, kmsg.ConfigResourceTypeClientMetrics, kmsg.ConfigResourceTypeGroupConfig:
+		case kmsg.ConfigResourceTypeBrokerLogger, kmsg.ConfigResourceTypeClientMetrics,
+			kmsg.ConfigResourceTypeGroupConfig:
 		default:
 			response.ErrorCode = codeUnsupportedVersion // as in Kafka
 			return response, nil

@@ -13,7 +13,9 @@ import (
 const metadataTopic = "__cluster_metadata"
 
 // describeQuorum reports the catalog's Raft group. An offset is the number of entries in its log.
-func (c *conn) describeQuorum(_ context.Context, req *kmsg.DescribeQuorumRequest) (*kmsg.DescribeQuorumResponse, error) {
+func (c *conn) describeQuorum(
+	_ context.Context, req *kmsg.DescribeQuorumRequest,
+) (*kmsg.DescribeQuorumResponse, error) {
 	response := kmsg.NewPtrDescribeQuorumResponse()
 	if err := c.authorizeView(); err != nil {
 		response.ErrorCode, response.ErrorMessage = adminErrorCode(err), errorMessage(err)

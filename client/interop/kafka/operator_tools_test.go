@@ -96,7 +96,7 @@ func testKafkaUtil(t *testing.T, e drivers.Endpoint) {
 	}
 	run("cluster brokers", `1 127\.0\.0\.1 \d+.*`, `2 127\.0\.0\.1 \d+.*`, `3 127\.0\.0\.1 \d+.*`)
 	run("topic describe orders --output json", `"value": "3600500",`)
-	run("group describe billing", `orders 0 2 7 5\b.*`, `orders 2 2 7 5\b.*`)
+	run("group describe billing", "orders 0 0 2 7 5", "orders 2 0 2 7 5", "Total Lag: 15")
 }
 
 func testKafkaConsole(t *testing.T, e drivers.Endpoint) {
