@@ -9,7 +9,7 @@ import (
 )
 
 func TestReplicaChanges(t *testing.T) {
-	on := func(node NodeID) uint64 { return replicate.ReplicaID(node, 1) }
+	on := func(node NodeID) uint64 { return replicate.ReplicaID(1, node) }
 	for want, last := range map[string]placement.Replica{
 		"[] []":   {ID: on(4), Role: placement.RoleVoter},
 		"[4] []":  {ID: on(4), Role: placement.RoleLearner},
