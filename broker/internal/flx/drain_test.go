@@ -17,8 +17,11 @@ import (
 )
 
 func TestDrainRespondsToAcceptedPublishes(t *testing.T) {
-	// Allow half a second for the last responses, because the client is also busy sending.
-	f := startServer(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.DrainLinger = 500 * time.Millisecond }})
+	// The linger time discards unread responses, and a busy machine can delay the client for any time. The test
+	// therefore ends the linger itself, once the client has read the end of its stream.
+	f := startServer(t, fixtureOptions{cores: 2, change: func(c *testConfig) { c.DrainLinger = time.Minute }})
+	lingerCtx, endLinger := context.WithCancel(t.Context())
+	defer endLinger()
 	f.createStream("updates", 8, fanout.DropNew)
 	p := f.connect()
 	k := p.openAuthenticated()
@@ -27,6 +30,7 @@ func TestDrainRespondsToAcceptedPublishes(t *testing.T) {
 	read := make(chan struct{})
 	go func() {
 		defer close(read)
+		defer endLinger()
 		for {
 			h, body, err := readFrame(k.s)
 			if err != nil {
@@ -55,7 +59,7 @@ func TestDrainRespondsToAcceptedPublishes(t *testing.T) {
 		}
 	}()
 	waitFor(t, "load", func() bool { return acked.Load() > 1000 })
-	if err := f.server.Drain(t.Context()); err != nil {
+	if err := f.server.Drain(lingerCtx); err != nil && !errors.Is(err, context.Canceled) {
 		t.Fatalf("Drain: %v", err)
 	}
 	close(stop)
