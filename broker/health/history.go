@@ -11,6 +11,7 @@ import (
 	"io"
 	"math"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 )
@@ -70,6 +71,27 @@ type History struct {
 	slotsOpenAtShutdown map[problemID]int // slots of problems that were open at the last shutdown
 	cachedBaseline      Metrics
 	baselineComputedAt  time.Time
+	sinceLastPoint      metricSums
+}
+
+// metricSums adds up the metrics of the statuses between two points. A point has the mean of each rate, because a
+// single status covers only EvaluationInterval and would miss most short bursts, such as a replay from the disk.
+type metricSums struct {
+	values     [len(AllSeries)]float64
+	count      int
+	latestTime time.Time
+}
+
+// add includes s in the sums. After a pause or a jump of the clock, it first discards the earlier statuses.
+func (m *metricSums) add(s *Status) {
+	if s.Time.Sub(m.latestTime).Abs() >= HistoryStep {
+		*m = metricSums{}
+	}
+	for i, series := range AllSeries {
+		m.values[i] += s.Metrics[series.Name]
+	}
+	m.count++
+	m.latestTime = s.Time
 }
 
 // OpenHistory loads a history from content, the current bytes of file, and writes later updates to
@@ -194,11 +216,16 @@ func (h *History) findProblemSlot(p *Problem) (slot int, ok bool) {
 func (h *History) Record(s *Status) error {
 	writes := map[int][]byte{} // by file offset
 	h.mu.Lock()
+	h.sinceLastPoint.add(s)
 	p := metricsPoint{UnixSeconds: s.Time.Truncate(HistoryStep).Unix()}
 	if slot := pointSlotForTime(p.UnixSeconds); h.pointsBySlot[slot].UnixSeconds != p.UnixSeconds {
 		for i, series := range AllSeries {
 			p.Values[i] = float32(s.Metrics[series.Name])
+			if strings.HasSuffix(series.Unit, "/s") {
+				p.Values[i] = float32(h.sinceLastPoint.values[i] / float64(h.sinceLastPoint.count))
+			}
 		}
+		h.sinceLastPoint = metricSums{}
 		body, _ := binary.Append(nil, binary.LittleEndian, p) // cannot fail: the size is fixed
 		h.pointsBySlot[slot] = p
 		writes[slot*pointSlotBytes] = appendChecksum(body)

@@ -3,6 +3,8 @@ package health
 import (
 	"bytes"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -130,5 +132,30 @@ func TestHistoryAfterClockWasAYearAhead(t *testing.T) {
 	}
 	if got := file.open().StatusAt(baseTime.Add(time.Hour)).Problems; len(got) != 0 {
 		t.Errorf("an hour after the broker stopped: %v", got)
+	}
+}
+
+func TestHistoryKeepsBurstsBetweenTwoPoints(t *testing.T) {
+	file, err := os.Create(filepath.Join(t.TempDir(), "history"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	h, start := OpenHistory(nil, file), time.Unix(1_800_000_000, 0)
+	for at := time.Duration(0); at <= 2*HistoryStep; at += EvaluationInterval {
+		s := &Status{Time: start.Add(at), Metrics: Metrics{"clients": at.Seconds()}}
+		if at == 2*EvaluationInterval {
+			s.Metrics["out"] = 1000 / EvaluationInterval.Seconds()
+		}
+		if err := h.Record(s); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for i, wantRecords := range []float64{0, 1000, 0} {
+		at := time.Duration(i) * HistoryStep
+		got := h.StatusAt(start.Add(at)).Metrics
+		if got["out"]*HistoryStep.Seconds() != wantRecords || got["clients"] != at.Seconds() {
+			t.Errorf("point %d has %v records/s and %v clients", i, got["out"], got["clients"])
+		}
 	}
 }
