@@ -70,11 +70,12 @@ func (r *Report) Summary() *Report {
 }
 
 // WithoutRemoteStreams returns a copy of the report that keeps a stream only if the broker leads
-// one of its shards or receives publishes for it.
+// one of its shards, receives publishes for it, or delivers its records.
 func (r *Report) WithoutRemoteStreams() *Report {
 	own := *r
 	own.Streams = slices.DeleteFunc(slices.Clone(r.Streams), func(s Stream) bool {
-		return s.InRecordsPerSec == 0 && !slices.ContainsFunc(s.Shards, func(s Shard) bool { return s.Broker != "" })
+		isIdle := s.InRecordsPerSec == 0 && s.OutRecordsPerSec == 0
+		return isIdle && !slices.ContainsFunc(s.Shards, func(s Shard) bool { return s.Broker != "" })
 	})
 	return &own
 }

@@ -211,7 +211,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit 
 	}
 	r.isUncounted = r.NeedsDiskRead && (r.historyEnd > 0 || s.Stream().Compaction().IsEnabled())
 	if !r.isUncounted {
-		gs.service.countDeliveries(r.Claims)
+		gs.service.countDeliveries(s, r.Claims)
 	}
 	leaseTime := min(cmp.Or(r.Lease, g.Config.Lease, limits.Visibility), limits.MaxVisibility)
 	due := gs.nowMicros(l) + leaseTime.Microseconds()
@@ -239,9 +239,10 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit 
 	return true
 }
 
-// countDeliveries adds claims to the metrics. Any goroutine may call it.
-func (sv *service) countDeliveries(claims []queue.RecordRange) {
+// countDeliveries adds claims in s to the metrics. Any goroutine may call it.
+func (sv *service) countDeliveries(s *shard.Shard, claims []queue.RecordRange) {
 	for _, run := range claims {
+		s.CountDeliveriesOffCore(uint64(run.To - run.From))
 		sv.counters.Delivered.Add(uint64(run.To - run.From))
 		if run.Attempts > 1 {
 			sv.counters.Redelivered.Add(uint64(run.To - run.From))

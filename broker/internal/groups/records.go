@@ -94,7 +94,7 @@ func (r *Poll) RecordsOffCore(dst []Record, maxBytes, recordBytes int) (records 
 	}
 	if r.isUncounted {
 		r.isUncounted = false
-		serviceOf(r.shard.Host()).countDeliveries(claimsOf(dst[first:]))
+		serviceOf(r.shard.Host()).countDeliveries(r.shard, claimsOf(dst[first:]))
 	}
 	if errors.Is(err, model.ErrTierUnavailable) { // The next poll waits for the records, without a lease.
 		r.followUpBeforeNextPoll(ReturnClaims, unsent)

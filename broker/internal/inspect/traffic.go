@@ -14,7 +14,7 @@ import (
 // A TrafficSample holds a shard's traffic since the previous sample, and its current contents.
 type TrafficSample struct {
 	meter.Sample
-	FetchedRecords uint64 // records read by a Fetch
+	DeliveredRecords uint64 // see shard.Shard.TakeTraffic
 
 	Contents       wal.ShardContents // of the local replica; FirstTimeMicros may be 0
 	Retention      wal.Retention     // the effective limits
@@ -57,7 +57,7 @@ func SampleTraffic(
 
 // sampleShard fills in r and resets the shard's meter.
 func sampleShard(s *shard.Shard, r *TrafficSample, acks *meter.LatencyHistogram) {
-	r.Sample, r.FetchedRecords = s.TakeTraffic(acks)
+	r.Sample, r.DeliveredRecords = s.TakeTraffic(acks)
 	r.HasSubscribers = len(s.Topic().Subscriptions()) > 0
 	r.Retention = s.Retention()
 	if !s.Stream().Config.Durable {

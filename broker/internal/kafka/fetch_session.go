@@ -292,6 +292,9 @@ func (s *fetchSession) recordResponse(topics []responseTopic) {
 	for _, topic := range topics {
 		for _, p := range topic.partitions {
 			p.reported = p.encoded
+			if p.isServed {
+				p.CountDelivery()
+			}
 		}
 	}
 	var served []*fetchPartition

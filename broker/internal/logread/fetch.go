@@ -79,6 +79,7 @@ type FetchPart struct {
 	logRecords   int             // their approximate number
 	confirmation <-chan bool     // set with a CursorError until the leader is confirmed
 
+	readRecords      int // see CountDelivery
 	exceedsSizeBound bool
 	skipsReadAhead   bool
 
@@ -355,7 +356,7 @@ type Fetches struct {
 	// CompressedEnd is the end of the last compressed batch that the shard has appended. Fetches read the earlier
 	// records from the log, because the ring has them in decoded form.
 	CompressedEnd record.Offset
-	// RecordCount counts the records that fetches have read. Any goroutine may read and reset it.
+	// RecordCount counts the records that readers other than subscriptions have received. Any goroutine may change it.
 	RecordCount atomic.Uint64
 	waiters     intrusive.List[FetchPart]
 }

@@ -81,6 +81,7 @@ func (p *FetchPart) ReadOffCore(
 	maxBytes int, keepCompressed func(body []byte) bool, take func(Batch) (records int, wantsMore bool),
 ) error {
 	p.exceedsSizeBound = false
+	p.readRecords = 0
 	if p.NeedsDiskRead() {
 		return p.readLog(maxBytes, keepCompressed, take)
 	}
@@ -88,6 +89,10 @@ func (p *FetchPart) ReadOffCore(
 	p.offer(&c, take)
 	return nil
 }
+
+// CountDelivery adds the records of the last ReadOffCore to the shard's traffic. It is a separate step because a caller
+// may discard a response and read the records again. Any goroutine may call it.
+func (p *FetchPart) CountDelivery() { p.Source.Fetches().RecordCount.Add(uint64(p.readRecords)) }
 
 // offer passes the cursor's batches to take. It returns the offset of the first record that take has not used, and the
 // bytes that take has seen.
@@ -104,7 +109,7 @@ func (p *FetchPart) offer(c *Cursor, take func(Batch) (int, bool)) (next record.
 			break
 		}
 	}
-	p.Source.Fetches().RecordCount.Add(uint64(records))
+	p.readRecords += records
 	return next, bytes, wantsMore
 }
 

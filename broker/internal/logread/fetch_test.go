@@ -73,13 +73,15 @@ func TestFetchWaitsForMinBytesAndReadsTheTailFromMemory(t *testing.T) {
 		shardtest.Check(t, "collect", <-done, nil)
 		for i, want := range [][]byte{shardtest.Records(3, 2), shardtest.Records(0, 51)} {
 			shardtest.Check(t, "needs the disk", parts[i].NeedsDiskRead(), false)
+			readPart(t, parts[i], 100) // a discarded read does not count
 			got, _ := readPart(t, parts[i], 100)
+			parts[i].CountDelivery()
 			shardtest.Check(t, "records are equal", bytes.Equal(got, want), true)
 		}
 		f.CloseOffCore()
 		samples, _ := groups.SampleTrafficOffCore(shards, new(meter.LatencyHistogram))
 		for i, want := range []uint64{2, 51} {
-			shardtest.Check(t, "fetched records", samples[i].FetchedRecords, want)
+			shardtest.Check(t, "fetched records", samples[i].DeliveredRecords, want)
 			b.On(shards[i], func(*core.Loop) {
 				shardtest.Check(t, "waiters", shards[i].FetchSource().Fetches().HasWaiters(), false)
 			})

@@ -71,7 +71,7 @@ var MetricSections = []MetricSection{
 			"append time of the shard's newest record; 0 if the shard is empty"},
 		{"felix_stream_next_offset", gauge, "offset", "offset of the next record to be appended to the shard"},
 		{"felix_stream_out_records_per_second", gauge, "records/s",
-			"records of the stream sent to its subscribers"},
+			"records of the stream sent to subscriptions, consumer groups, Kafka consumers and REST clients"},
 		{"felix_stream_records", gauge, "records", "records that the shard holds"},
 		{"felix_stream_stored_bytes", gauge, "bytes", "size of the stream's shards that this broker leads"},
 		{"felix_stream_uncompressed_bytes", gauge, "bytes",

@@ -229,7 +229,7 @@ func (s *trafficSampler) describeStream(
 		shard, entry := stream.Shards()[i], &result.Shards[i]
 		entry.InRecordsPerSec = float64(sample.Records) / intervalSeconds
 		entry.InBytesPerSec = float64(sample.Bytes) / intervalSeconds
-		entry.OutRecordsPerSec = float64(sample.FetchedRecords) / intervalSeconds
+		entry.OutRecordsPerSec = float64(sample.DeliveredRecords) / intervalSeconds
 		entry.AckP99 = health.SecondsOf(sample.AckP99)
 		if shard.ServedLocally() {
 			entry.Broker = s.config.NodeName
@@ -323,7 +323,7 @@ func (s *trafficSampler) ageOf(micros int64) health.Seconds {
 }
 
 // sampleSubscribers measures the subscriptions and consumer groups of shards, and adds their
-// traffic and lag to the shards' streams. It adds the lag of Kafka groups to lags.
+// lag to the shards' streams. It adds the lag of Kafka groups to lags.
 func (s *trafficSampler) sampleSubscribers(
 	shards map[*shard.Shard]*sampledShard, lags kafkaLags,
 ) ([]health.Subscriber, error) {
@@ -393,9 +393,7 @@ func (s *trafficSampler) recordProgress(
 		h.examinedTo = p.firstUnsentOffset
 	}
 	h.sampledTail = p.tailOffset
-	out := health.Traffic{OutRecordsPerSec: h.deliveredRecords.addCounter(s.sampleTime, float64(p.deliveredRecords))}
-	shard.stream.Add(out)
-	shard.stream.Shards[shard.Index()].Add(out)
+	h.deliveredRecords.add(s.sampleTime, float64(p.deliveredRecords))
 	return subscriberSample{subscriberHistory: h, shard: shard, Subscriber: health.Subscriber{
 		StreamName:             shard.stream.StreamName,
 		Shard:                  shard.Index(),

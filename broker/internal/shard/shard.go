@@ -39,6 +39,8 @@ type Shard struct {
 	VersionBase record.Offset
 
 	fetches logread.Fetches
+	// sampledTakenRecords is the number of records that subscriptions had taken at the previous TakeTraffic.
+	sampledTakenRecords uint64
 
 	traffic *meter.Publishes // nil before the first publish
 

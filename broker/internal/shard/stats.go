@@ -54,17 +54,25 @@ func (s *Shard) RecordPublishMetrics(a *Append, took time.Duration) {
 	}
 }
 
-// TakeTraffic returns the publishes and the number of fetched records since the previous call, and merges the
-// acknowledgement latencies into acks. It runs on the shard's loop.
-func (s *Shard) TakeTraffic(acks *meter.LatencyHistogram) (published meter.Sample, fetchedRecords uint64) {
+// TakeTraffic returns the publishes and the number of delivered records since the previous call, and merges the
+// acknowledgement latencies into acks. The deliveries include those to subscriptions that have ended meanwhile. It runs
+// on the shard's loop.
+func (s *Shard) TakeTraffic(acks *meter.LatencyHistogram) (published meter.Sample, deliveredRecords uint64) {
 	if s.traffic != nil {
 		published = s.traffic.TakeSample(acks)
 	}
 	if published.Records > 0 {
 		s.UpdateUsage()
 	}
-	return published, s.fetches.RecordCount.Swap(0)
+	taken := s.topic.Totals().TakenByWriters
+	deliveredRecords = taken - min(s.sampledTakenRecords, taken) // the total falls when the shard stops serving
+	s.sampledTakenRecords = taken
+	return published, deliveredRecords + s.fetches.RecordCount.Swap(0)
 }
+
+// CountDeliveriesOffCore adds records that a reader has received to the shard's traffic. Subscriptions and fetches
+// count their own records.
+func (s *Shard) CountDeliveriesOffCore(records uint64) { s.fetches.RecordCount.Add(records) }
 
 // HasVolatileData reports whether an in-memory shard holds records, keys, IDs or producer state. It runs on the
 // shard's loop.
