@@ -128,7 +128,7 @@ broker/api:            broker/rbac broker/health
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
 ~coordinator:          core/pace wal/record netio/flow ~model ~quota ~cache ~shard ~inspect ~kv ~catalog ~tableset
-                       ~coordinator/classic ~coordinator/consumer ~route ~txn
+                       ~coordinator/classic ~coordinator/consumer ~route ~txn core/compat
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
                        broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~inspect ~kv
                        ~groups ~catalog ~fair netio/kafkabatch ~txncoord
@@ -143,7 +143,7 @@ broker/api:            broker/rbac broker/health
 ~admin:                affinity/platform affinity/machine core/pace core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~inspect ~kv ~groups
-                       ~catalog ~mover ~cluster ~service core/compat ~txn ~txncoord ~bucket
+                       ~catalog ~mover ~cluster ~service core/compat ~txn ~txncoord ~bucket ~coordinator
 ~upgrade:              core/compat replicate/placement broker/api
 ~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                        fanout replicate/placement broker/health ~quota ~meter ~shard ~inspect ~kv ~groups

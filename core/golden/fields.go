@@ -46,6 +46,12 @@ func fillFields(t *testing.T, v reflect.Value, key string, enclosing map[reflect
 	case v.Kind() == reflect.Slice:
 		v.Set(reflect.MakeSlice(v.Type(), 1, 1))
 		fillFields(t, v.Index(0), key, enclosing)
+	case v.Kind() == reflect.Map:
+		mapKey, element := reflect.New(v.Type().Key()).Elem(), reflect.New(v.Type().Elem()).Elem()
+		fillFields(t, mapKey, key, enclosing)
+		fillFields(t, element, key, enclosing)
+		v.Set(reflect.MakeMap(v.Type()))
+		v.SetMapIndex(mapKey, element)
 	case v.Kind() == reflect.Pointer:
 		if !enclosing[v.Type().Elem()] {
 			v.Set(reflect.New(v.Type().Elem()))

@@ -23,6 +23,12 @@
 // unstable until the marker is repeated. Deleting a group, an offset or a topic also deletes the pending offsets, as if the
 // deletion had followed the marker. Pending offsets count like committed ones for permissions and quotas, and never expire.
 //
+// # Requests of operators
+//
+// Kafka clients find the coordinator themselves, but any broker serves the REST API. Inspect and Reset therefore call the
+// coordinator through package route (operator.go). Their callers authorize each topic, so invariant 6 does not apply.
+// Reset accepts only a topic for which the group has offsets, and so cannot lock other clients out of a group.
+//
 // # Threading
 //
 // No code of this package runs on an event loop, and all exported methods are safe for concurrent use. Each table

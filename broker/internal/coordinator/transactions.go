@@ -134,15 +134,22 @@ var endCall = route.Method[endRequest, struct{}]{Name: "end_offsets"}
 
 func init() {
 	shard.Handle(&endCall, func(ctx context.Context, s *shard.Shard, q endRequest) (struct{}, error) {
-		err := ErrLoading // until the first load on this host
-		if c, ok := s.Host().GroupCoordinator.Load().(*Coordinator); ok {
-			err = c.serveMarker(ctx, Key{q.Tenant, q.Namespace, q.Group}, q.Marker)
-		}
-		if errors.Is(err, ErrNotCoordinator) || errors.Is(err, ErrLoading) {
-			err = model.ErrNotLeader // The caller tries again.
-		}
-		return struct{}{}, err
+		return struct{}{}, serveCall(s, func(c *Coordinator) error {
+			return c.serveMarker(ctx, Key{q.Tenant, q.Namespace, q.Group}, q.Marker)
+		})
 	})
+}
+
+// serveCall passes the coordinator on the host of s to serve, for a call that any broker may have made.
+func serveCall(s *shard.Shard, serve func(*Coordinator) error) error {
+	err := ErrLoading // until the first load on this host
+	if c, ok := s.Host().GroupCoordinator.Load().(*Coordinator); ok {
+		err = serve(c)
+	}
+	if errors.Is(err, ErrNotCoordinator) || errors.Is(err, ErrLoading) {
+		return model.ErrNotLeader // The caller tries again.
+	}
+	return err
 }
 
 // End implements txn.Resource.

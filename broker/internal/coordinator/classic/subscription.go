@@ -2,6 +2,7 @@ package classic
 
 import (
 	"encoding/binary"
+	"iter"
 	"slices"
 )
 
@@ -54,4 +55,36 @@ func SubscribedTopics(protocolType string, protocols []Protocol) (topics []strin
 		}
 	}
 	return topics, true
+}
+
+// AssignedPartitions yields the topic and the index of each partition in the assignment of a consumer. It stops at the
+// first malformed field, because the group's leader may send any bytes.
+//
+// Every version of an assignment begins, in big-endian order, with
+//
+//	i16 version, i32 number of topics, and for each topic: i16 length, name, i32 number of partitions, i32 indexes
+func AssignedPartitions(assignment []byte) iter.Seq2[string, int32] {
+	return func(yield func(string, int32) bool) {
+		if len(assignment) < 6 {
+			return
+		}
+		rest := assignment[6:]
+		for range binary.BigEndian.Uint32(assignment[2:]) {
+			if len(rest) < 2 {
+				return
+			}
+			end := 2 + int(binary.BigEndian.Uint16(rest))
+			if len(rest) < end+4 {
+				return
+			}
+			topic, count := string(rest[2:end]), binary.BigEndian.Uint32(rest[end:])
+			rest = rest[end+4:]
+			for range count {
+				if len(rest) < 4 || !yield(topic, int32(binary.BigEndian.Uint32(rest))) {
+					return
+				}
+				rest = rest[4:]
+			}
+		}
+	}
 }
