@@ -462,6 +462,7 @@ func (b *Broker) adminConfig() admin.Config {
 		TokenTTL:            c.TokenLifetime,
 		ListSubscriptions:   b.monitor.Subscriptions,
 		Health:              b.monitor,
+		KafkaGroups:         b.kafkaGroups,
 		IsLive:              b.Live,
 		Service:             b.service,
 		OnAuthRejected:      b.service.RecordRejection,

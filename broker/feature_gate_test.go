@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/coordinator"
 	"felix/client"
 )
 
@@ -110,4 +111,27 @@ func TestGatedFeatureIsRejectedInEveryProtocol(t *testing.T) {
 	}
 	f.must(post())
 	f.must(produce())
+}
+
+func TestKafkaGroupRoutesWaitForTheFinalization(t *testing.T) {
+	t.Parallel()
+	f := newTestCluster(t)
+	config := f.config("a")
+	config.build = new(catalog.ThisBuild())
+	config.build.Versions.Max = coordinator.OperatorCalls.Since - 1
+	f.restart("a")
+	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "orders", Durable: true}))
+	f.stop("a")
+	config.build = nil
+	f.restart("a")
+	wantErrors := func(code, text string) {
+		path := api.NamespacePath(DefaultName, DefaultName)
+		f.wantRESTError(f.call("a", "", http.MethodGet, path+"/kafka-groups/kafka:g", nil, nil), code, text)
+		seek := api.GroupRequest{Start: "latest"}
+		f.wantRESTError(f.call("a", "", http.MethodPost, path+"/streams/orders/groups/kafka:g/seek", seek, nil), code, text)
+	}
+	wantErrors(api.CodeUpgradeRequired, "--finalize")
+	finalize := api.FinalizeRequest{Version: int(coordinator.OperatorCalls.Since)}
+	f.must(f.call("a", "", http.MethodPost, upgradeRoute, finalize, nil))
+	wantErrors(api.CodeNotFound, "kafka:g")
 }

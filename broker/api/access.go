@@ -23,6 +23,8 @@ type Key struct {
 	ExpiresAt time.Time `json:"expires_at,omitzero"`
 	// OldSecretExpiresAt is when the previous secret of a rotated key expires.
 	OldSecretExpiresAt time.Time `json:"old_expires_at,omitzero"`
+	// Revision changes when the key is recreated, or rotated without an overlap. It is set only in lists.
+	Revision uint64 `json:"revision,omitzero"`
 }
 
 // A KeyRequest creates an API key or rotates its secret (POST /v1/tenants/{tenant}/keys).

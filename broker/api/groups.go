@@ -120,3 +120,83 @@ type DeadLetterRequest struct {
 type DeadLetterResult struct {
 	AffectedCount int `json:"changed"` // number of dead letters that were redriven or discarded
 }
+
+// A ResetPreview describes the effect of moving a consumer group. It is the response of GET .../groups/{group}/reset.
+type ResetPreview struct {
+	// Incarnation distinguishes the stream from other streams with the same name.
+	Incarnation uint64 `json:"incarnation"`
+	// Members is the number of the group's consumers. A Kafka group can be reset only without members.
+	Members int                 `json:"members"`
+	Shards  []ShardResetPreview `json:"shards"` // the selected shards, in order
+}
+
+// A ShardResetPreview describes the effect of a reset in one shard. A native group can process records out of order, so
+// its counts are upper limits while it has unsettled records. Both are zero for a shard without a current offset.
+type ShardResetPreview struct {
+	ShardReset
+	SkippedRecords  uint64 `json:"skipped"`  // number of unprocessed records that the group will not receive
+	RepeatedRecords uint64 `json:"repeated"` // number of records that the group will receive again
+}
+
+// A ShardReset moves a consumer group in one shard.
+type ShardReset struct {
+	Shard uint32 `json:"shard,omitzero"` // the number of the shard; omitted for shard 0
+	// CurrentOffset is the group's position before the reset. A preview omits it if the group has no position in the
+	// shard, and a request then requires that the group still has none.
+	CurrentOffset *uint64 `json:"current_offset,omitzero"`
+	// NewOffset is the group's position after the reset. It is omitted if it is 0. If retention has deleted that record,
+	// the group continues with the oldest record.
+	NewOffset uint64 `json:"new_offset,omitzero"`
+}
+
+// A GroupResetRequest applies the positions of a [ResetPreview] (POST .../groups/{group}/reset).
+type GroupResetRequest struct {
+	// Shards lists each shard at most once. The limits of a request body allow 400 shards.
+	Shards []ShardReset `json:"shards,omitzero"`
+	// IgnoreCurrentOffsets applies the new offsets even if the group has moved since the preview.
+	IgnoreCurrentOffsets bool `json:"ignore_current_offsets,omitzero"`
+}
+
+// A KafkaGroup describes a Kafka consumer group on all topics on which the caller may see it. It is the response of
+// GET .../namespaces/{namespace}/kafka-groups/{group}.
+type KafkaGroup struct {
+	Group    string `json:"group"`    // "kafka:" followed by the percent-encoded ID
+	State    string `json:"state"`    // as in Kafka, such as "Stable" or "Empty"
+	Protocol string `json:"protocol"` // the rebalance protocol: "classic" or "consumer"
+	Members  int    `json:"members"`  // number of members
+	Lag      uint64 `json:"lag"`      // number of records after the committed offsets, summed over Topics
+	// Topics lists the topics that the group subscribes to or has offsets for, sorted by name.
+	Topics []KafkaGroupTopic `json:"topics"`
+	// PartitionCount is the number of partitions that have a committed offset or an owner.
+	PartitionCount int `json:"partition_count"`
+	// Partitions is the requested page of those partitions.
+	Partitions []KafkaGroupPartition `json:"partitions"`
+}
+
+// A KafkaGroupTopic summarizes a Kafka consumer group on one topic.
+type KafkaGroupTopic struct {
+	Topic       string `json:"topic"`
+	Lag         uint64 `json:"lag"`       // number of records after the committed offsets
+	LostRecords uint64 `json:"lost"`      // number of those records that retention has deleted; Lag excludes them
+	MayReset    bool   `json:"may_reset"` // the caller has the permission to reset the group on this topic
+}
+
+// A KafkaGroupPartition describes a Kafka consumer group in one partition.
+type KafkaGroupPartition struct {
+	Topic           string            `json:"topic"`
+	Partition       uint32            `json:"partition"`
+	CommittedOffset *uint64           `json:"committed_offset,omitzero"` // omitted if the group has committed none
+	EndOffset       uint64            `json:"end_offset"`                // offset that the next record will get
+	Lag             uint64            `json:"lag"`                       // zero without a committed offset
+	Owner           *KafkaGroupMember `json:"owner,omitzero"`            // omitted if no member has the partition
+	// OldestUnprocessedTime is the append time of the first record after the committed offset, if it can be read.
+	OldestUnprocessedTime time.Time `json:"oldest_time,omitzero"`
+}
+
+// A KafkaGroupMember identifies a member of a Kafka consumer group.
+type KafkaGroupMember struct {
+	MemberID   string `json:"member_id"`
+	InstanceID string `json:"instance_id,omitzero"` // the group.instance.id of a static member
+	ClientID   string `json:"client_id"`
+	Host       string `json:"host"` // the address from which the member has joined
+}

@@ -180,6 +180,9 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 			ErrConflict, description)
 	case c.Remove && !exists:
 		return false, fmt.Errorf("%s %w", description, ErrNotFound)
+	case c.Key != nil && c.IfKeyRevision != 0 && c.IfKeyRevision != t.APIKeys[c.Key.Name].Revision:
+		return false, fmt.Errorf("%w: %s was recreated or rotated after revision %d; list the keys again",
+			ErrConflict, description, c.IfKeyRevision)
 	case !c.Remove && exists:
 		return true, nil
 	case !c.Remove && caller.Tenant == t.Name && c.DenySubject != "" && slices.Contains(caller.groups, c.DenySubject):

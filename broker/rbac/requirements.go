@@ -94,6 +94,13 @@ var RouteRequirements = map[string]Requirement{
 	"POST" + groupPath + "/seek":          {Actions: GroupManage, ObjectKind: "group"},
 	"GET" + groupPath + "/dead-letters":   {Actions: GroupConsume, ObjectKind: "group"},
 
+	"GET" + groupPath + "/reset":  {Actions: GroupManage, ObjectKind: "group"},
+	"POST" + groupPath + "/reset": {Actions: GroupManage, ObjectKind: "group"},
+	// The response has only the topics on which the caller may see the group.
+	"GET" + namespacePath + "/kafka-groups/{group}": {
+		Actions: GroupConsume | GroupManage, ObjectKind: "namespace", AnyActionSuffices: true,
+	},
+
 	"POST" + groupPath + "/dead-letters/redrive": {Actions: GroupManage, ObjectKind: "group"},
 	"POST" + groupPath + "/dead-letters/discard": {Actions: GroupManage, ObjectKind: "group"},
 

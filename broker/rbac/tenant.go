@@ -193,6 +193,8 @@ type Change struct {
 	// CreateOnly makes the change fail if an API key with the same name exists. Otherwise such a
 	// change rotates that key's secret.
 	CreateOnly bool `json:"create_only,omitempty"`
+	// IfKeyRevision, unless it is 0, makes the change fail if the API key has another revision. It is not stored.
+	IfKeyRevision uint64 `json:"-"`
 }
 
 // Apply applies a change that CheckChange has accepted. The revision must be greater than all

@@ -289,7 +289,8 @@ func (a *app) groupSeekCommand() *cobra.Command {
 			name, stream, to, humanize.Comma(int64(g.Lag)))
 	}
 	cmd := a.groupSubcommand("seek", "Move a consumer group to another position", writeAccess, run)
-	cmd.Long = "Move a consumer group to another position. Its consumers lose their leases; dead letters are kept."
+	cmd.Long = "Move a consumer group to another position. Its consumers lose their leases; dead letters are kept.\n" +
+		"A Kafka group, which is named kafka:ID, can be moved only while it has no members."
 	cmd.Example = "  felix group seek orders mail --to latest\n  felix group seek orders mail --to -2h"
 	cmd.Flags().StringVar(&to, "to", "", "new position: "+streamPositionHelp)
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "apply to this shard only (default: all shards)")

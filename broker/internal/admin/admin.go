@@ -25,6 +25,7 @@ import (
 	"felix/broker/internal/auth"
 	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/coordinator"
 	"felix/broker/internal/fair"
 	"felix/broker/internal/groups"
 	"felix/broker/internal/service"
@@ -75,6 +76,8 @@ type Config struct {
 	// IsLive reports whether the broker is alive, for /live. It must not block.
 	IsLive func() bool
 	Health Health
+	// KafkaGroups describes and resets Kafka consumer groups.
+	KafkaGroups *coordinator.Coordinator
 	// Service admits publishes, cache requests and group requests, and dispatches them to their shards.
 	Service *service.Service
 	// OnAuthRejected, if not nil, is called for each request that fails authentication or
@@ -358,7 +361,10 @@ func (s *Server) registerRoutes() {
 	const group = stream + "/groups/{group}"
 	s.registerRoute("GET"+group, s.withAnyGroupHandler((*groupHandler).describe))
 	s.registerRoute("DELETE"+group, s.withAudit("delete_group", s.withGroupHandler((*groupHandler).remove)))
-	s.registerRoute("POST"+group+"/seek", s.withAudit("seek_group", s.withGroupHandler((*groupHandler).seekGroup)))
+	s.registerRoute("POST"+group+"/seek", s.withAudit("seek_group", s.withAnyGroupHandler((*groupHandler).seekGroup)))
+	s.registerRoute("GET"+group+"/reset", s.withAnyGroupHandler((*groupHandler).previewReset))
+	s.registerRoute("POST"+group+"/reset", s.withAudit("reset_group", s.withAnyGroupHandler((*groupHandler).reset)))
+	s.registerRoute("GET"+namespace+"/kafka-groups/{group}", s.getKafkaGroup)
 	s.registerRoute("GET"+group+"/dead-letters", s.withPayloadSlot(s.withGroupHandler((*groupHandler).listDeadLetters)))
 	s.registerRoute("POST"+group+"/dead-letters/redrive",
 		s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(groups.Redrive))))

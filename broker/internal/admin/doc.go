@@ -75,6 +75,8 @@
 //	/streams/S/records/SHARD/OFFSET/payload   GET; the complete payload, which a page may truncate
 //	/streams/S/groups[/G]                     GET, POST, DELETE; consumer groups
 //	/streams/S/groups/G/seek                  POST
+//	/streams/S/groups/G/reset                 GET previews a seek; POST applies the previewed positions
+//	/kafka-groups/G                           GET; a Kafka group on all its topics, with the owners of the partitions
 //	/streams/S/groups/G/dead-letters          GET; POST to /redrive or /discard below it
 //
 // With "Accept: text/event-stream", /v1/status and the record list continue as server-sent events.
@@ -124,6 +126,9 @@
 //     when the disk is full or the quorum is lost, so sign-in must depend on neither.
 //   - A live tail polls for the newest records once per second and counts the records that it skips.
 //     A subscription could apply backpressure to publishers and would be reported as lagging.
+//   - A reset sends the previewed offsets back, so the broker stores no preview. "latest" or a time could
+//     resolve differently a second time. The query parameters incarnation and revision likewise tie a change
+//     to the stream or API key that the user has seen.
 //   - Unknown fields in a body are rejected. Ignoring a misspelled "durable" would lose records.
 //   - A stream is kept in memory unless the request sets durable, which the felix command does. Only
 //     durable streams have an fsync_mode, and their on_slow defaults to catch_up. A cache is durable by

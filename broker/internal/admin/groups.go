@@ -12,6 +12,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/coordinator"
 	"felix/broker/internal/groups"
 	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
@@ -30,6 +31,7 @@ type groupHandler struct {
 	catalog        *catalog.Catalog
 	service        *service.Service
 	health         Health
+	kafkaGroups    *coordinator.Coordinator
 	readLimiter    *readLimiter
 	w              http.ResponseWriter
 	r              *http.Request // its context expires after shardRequestTimeout
@@ -82,7 +84,7 @@ func (s *Server) withAnyGroupHandler(serve func(c *groupHandler)) http.HandlerFu
 		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 		defer cancel()
 		serve(&groupHandler{
-			catalog: s.config.Catalog,
+			catalog: s.config.Catalog, kafkaGroups: s.config.KafkaGroups,
 			service: s.config.Service, health: s.config.Health, readLimiter: s.scanLimiter, w: w, r: r.WithContext(ctx),
 			stream: stream, group: r.PathValue("group"),
 		})
@@ -365,8 +367,12 @@ func (c *groupHandler) create() {
 }
 
 func (c *groupHandler) seekGroup() {
+	if isKafkaGroup(c.group) {
+		c.seekKafkaGroup()
+		return
+	}
 	var body api.GroupRequest
-	if !readBody(c.w, c.r, &body) || !c.requireGroup() {
+	if !c.requireNativeGroup() || !readBody(c.w, c.r, &body) || !c.requireGroup() {
 		return
 	}
 	if _, ok := c.seek(&body, false); ok {
@@ -413,17 +419,21 @@ func (c *groupHandler) resolveStarts(body *api.GroupRequest) (shards []*shard.Sh
 	}
 	// Resolve all times first, so that a failed lookup moves no shard.
 	starts = slices.Repeat([]record.Start{start}, len(shards))
-	for i, shard := range shards {
-		if body.Time.IsZero() {
-			break
-		}
-		first, _, err := inspect.OffsetForTime(c.r.Context(), shard, body.Time.UnixMicro())
+	if body.Time.IsZero() {
+		return shards, starts, true
+	}
+	err := forEachConcurrently(c.r.Context(), len(shards), func(i int) error {
+		first, _, err := inspect.OffsetForTime(c.r.Context(), shards[i], body.Time.UnixMicro())
 		if err != nil {
-			c.fail(fmt.Errorf("look up offset by time in shard %d: %w", shard.Index(), err))
-			return nil, nil, false
+			return fmt.Errorf("look up offset by time in shard %d: %w", shards[i].Index(), err)
 		}
 		// Without such a record, first is the end at the time of the lookup. "latest" would skip newer records.
-		starts[i] = record.Start{Kind: record.StartOffset, Offset: max(first, shard.Stream().FirstOffset())}
+		starts[i] = record.Start{Kind: record.StartOffset, Offset: max(first, c.stream.FirstOffset())}
+		return nil
+	})
+	if err != nil {
+		c.fail(err)
+		return nil, nil, false
 	}
 	return shards, starts, true
 }

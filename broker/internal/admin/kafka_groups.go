@@ -18,7 +18,8 @@ import (
 	"felix/wal/record"
 )
 
-// This file adds Kafka consumer groups to the routes that read a stream's groups. The other routes reject them.
+// This file adds Kafka consumer groups to the routes that read a stream's groups. reset.go moves them, and the other
+// routes reject them.
 
 // maxKafkaGroupShards limits the groups times shards in one page, as groups.List does for native groups.
 const maxKafkaGroupShards = 1 << 15
@@ -31,9 +32,6 @@ func rejectKafkaGroup(w http.ResponseWriter, r *http.Request, name string) {
 	switch {
 	case r.Method == http.MethodDelete:
 		remedy = "delete it with `" + health.FormatKafkaCommand(name, " --delete") + "`"
-	case strings.HasSuffix(r.Pattern, "/seek"):
-		flags := " --topic " + r.PathValue("stream") + " --reset-offsets --to-earliest --execute"
-		remedy = "move it with a command such as `" + health.FormatKafkaCommand(name, flags) + "`"
 	case strings.Contains(r.Pattern, "/dead-letters"):
 		remedy = "it has no dead letters; inspect it with `" + health.FormatKafkaCommand(name, " --describe") + "`"
 	default:
@@ -57,18 +55,26 @@ func (c *groupHandler) readKafkaPage(selection groups.Selection) (items []api.Gr
 		found = found[:limit]
 		next = found[limit-1].Name
 	}
-	contents, err := inspect.StreamContents(c.r.Context(), c.stream)
+	items, _, err = c.measureKafkaGroups(found)
+	return items, next, err
+}
+
+// measureKafkaGroups computes the lag and the losses of Kafka groups. It also returns the contents of the shards.
+func (c *groupHandler) measureKafkaGroups(found []health.KafkaGroup) (
+	items []api.Group, contents []wal.ShardContents, err error,
+) {
+	contents, err = inspect.StreamContents(c.r.Context(), c.stream)
 	if err != nil {
-		return nil, "", err
+		return nil, nil, err
 	}
 	for i := range found {
 		items = append(items, c.convertKafkaGroup(&found[i], contents))
 	}
 	if err := c.excludeRemovedOffsets(items, contents); err != nil {
-		return nil, "", err
+		return nil, nil, err
 	}
 	if err := c.excludeHiddenLosses(items, contents); err != nil {
-		return nil, "", err
+		return nil, nil, err
 	}
 	for i := range items {
 		for _, s := range items[i].Shards {
@@ -76,7 +82,7 @@ func (c *groupHandler) readKafkaPage(selection groups.Selection) (items []api.Gr
 			items[i].LostRecords += s.LostRecords
 		}
 	}
-	return items, next, nil
+	return items, contents, nil
 }
 
 // excludeRemovedOffsets lowers the lag of Kafka groups by the offsets that have no readable record. It sends at

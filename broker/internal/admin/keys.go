@@ -6,6 +6,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"maps"
+	"math"
 	"net/http"
 	"slices"
 	"time"
@@ -61,7 +62,13 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) deleteKey(w http.ResponseWriter, r *http.Request) {
-	_, err := s.applyRBACChange(r, rbac.Change{Key: &rbac.APIKey{Name: r.PathValue("key")}, Remove: true})
+	revision := 0
+	if err := parseIntParam(r, "revision", 1, math.MaxInt, &revision); err != nil {
+		writeInvalid(w, "%v", err)
+		return
+	}
+	key := &rbac.APIKey{Name: r.PathValue("key")}
+	_, err := s.applyRBACChange(r, rbac.Change{Key: key, Remove: true, IfKeyRevision: uint64(revision)})
 	writeNoContent(w, err)
 }
 
@@ -70,6 +77,7 @@ func keyJSON(k rbac.APIKey) api.Key {
 		Name:               k.Name,
 		Principal:          "key:" + k.Name,
 		ExpiresAt:          unixTimeOrZero(k.ExpiresUnix),
+		Revision:           k.Revision,
 		OldSecretExpiresAt: unixTimeOrZero(k.PreviousExpiresUnix),
 	}
 }

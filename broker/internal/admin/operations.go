@@ -76,6 +76,10 @@ var (
 		"The maximum number of items, from 1 to 10,000. The default is 1,000."}
 	cursorParameter = parameter{"cursor", "string", "The ~next_cursor~ of the previous page."}
 
+	incarnationParameter = parameter{"incarnation", "integer",
+		"Fails with ~conflict~ unless the stream has this incarnation, which changes when the stream is recreated. " +
+			"The response header ~Felix-Incarnation~ of a request for the stream has the current value."}
+
 	pageParameters  = []parameter{limitParameter, cursorParameter}
 	auditParameters = []parameter{
 		{"since", "string", "Starts at this time, in RFC 3339 format."}, limitParameter, cursorParameter,
@@ -204,6 +208,7 @@ var operationGroups = []operationGroup{{
 			across that change. A smaller ~shards~, or a larger ~shards~ for a stream with keyed
 			state, fails with ~invalid_request~. An attempt to change ~stream~, ~kind~,
 			~durable~, ~region~ or ~routing~ fails with ~conflict~.`,
+		query:       []parameter{incarnationParameter},
 		idempotence: idempotent,
 		request:     api.StreamRequest{},
 		response:    api.Stream{},
@@ -212,6 +217,7 @@ var operationGroups = []operationGroup{{
 		summary: "Delete a stream",
 		description: `Deletes the stream with its records and consumer groups, and ends its
 			subscriptions.`,
+		query:       []parameter{incarnationParameter},
 		idempotence: idempotentDelete,
 	}, {
 		route:   "POST " + streamPath + "/trim",
@@ -354,7 +360,7 @@ var operationGroups = []operationGroup{{
 	introduction: `Consumer groups exist only on durable streams. For an in-memory stream, these
 		operations fail with ~invalid_request~. A change is applied to each shard separately, so
 		it can fail with ~incomplete~. Kafka consumer groups are listed as ~kafka:ID~, also for an
-		in-memory stream. They can be listed and read, and the other operations reject them.`,
+		in-memory stream. They can be listed, read and moved, and the other operations reject them.`,
 	operations: []operation{{
 		route:   "GET " + streamPath + "/groups",
 		summary: "List consumer groups",
@@ -389,11 +395,47 @@ var operationGroups = []operationGroup{{
 		summary: "Move a consumer group",
 		description: `Moves the group to the position in ~start~, ~offset~ or ~time~. Its
 			consumers lose their leases, and its dead letters are kept. It fails with ~not_found~
-			if the group does not exist.`,
+			if the group does not exist. A Kafka group needs cluster version 17 and a committed offset
+			for the stream, and the request fails with ~conflict~ while that group has members.`,
 		idempotence: `Repeating the request moves the group again, which can redeliver or skip
 			further records.`,
 		request:  api.GroupRequest{},
 		response: api.Group{},
+	}, {
+		route:   "GET " + groupPath + "/reset",
+		summary: "Preview a reset of a consumer group",
+		description: `Returns the group's current and new position in each shard, and the number of records
+			that it would skip or repeat. It changes nothing. A Kafka group needs cluster version 17.`,
+		query: []parameter{
+			{"start", "string", "~earliest~ or ~latest~. Give exactly one of ~start~, ~offset~ and ~time~."},
+			{"offset", "integer", "The new position. It requires ~shard~ if the stream has several shards."},
+			{"time", "string", "Selects the first record that was appended at or after this time, in RFC 3339 format."},
+			{"shard", "integer", "Restricts the reset to one shard."},
+		},
+		response: api.ResetPreview{},
+	}, {
+		route:   "POST " + groupPath + "/reset",
+		summary: "Apply a previewed reset",
+		description: `Moves the group to the given offsets. It fails with ~conflict~, and changes nothing, if
+			the group is no longer at the previewed offsets, or if it is a Kafka group with members. The offsets
+			of a Kafka group are checked and written in one step. A native group is checked first and then
+			moved like in a seek. Send several requests for more than 400 shards.`,
+		idempotence: `Repeating the request is safe, unless it has ~ignore_current_offsets~: it fails with
+			~conflict~ once the group has advanced from the new offsets.`,
+		query:   []parameter{incarnationParameter},
+		request: api.GroupResetRequest{},
+	}, {
+		route:   "GET " + namespacePath + "/kafka-groups/{group}",
+		summary: "Get a Kafka consumer group on all its topics",
+		description: `Returns the total lag of the group ~kafka:ID~, and the offset, lag and owner of its
+			partitions. It omits the topics on which the caller has neither ~group.consume~ nor ~group.manage~
+			for the group, and fails with ~not_found~ if no topic remains. It needs cluster version 17.`,
+		query: []parameter{
+			{"sort", "string", "~name~, the default, sorts by topic and partition, and ~lag~ puts the largest lag first."},
+			{"offset", "integer", "The number of partitions to skip."},
+			{"limit", "integer", "The maximum number of partitions, from 0 to 10,000. The default is 100."},
+		},
+		response: api.KafkaGroup{},
 	}, {
 		route:   "GET " + groupPath + "/dead-letters",
 		summary: "List dead letters",
@@ -599,6 +641,9 @@ var operationGroups = []operationGroup{{
 		summary: "Delete an API key",
 		description: `Deletes the key and its permissions, and revokes the tokens that were
 			issued for it. A key that tries to delete itself gets ~conflict~.`,
+		query: []parameter{
+			{"revision", "integer", "Fails with ~conflict~ unless the key has this ~revision~."},
+		},
 		idempotence: idempotentDelete,
 	}, {
 		route:   "GET " + tenantPath + "/users",

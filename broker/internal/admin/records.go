@@ -19,6 +19,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/rbac"
 	"felix/fanout"
 	"felix/wal/record"
 )
@@ -52,8 +53,22 @@ func (s *Server) registerRecordRoutes() {
 	s.registerRoute("GET"+recordsPath+"/{shard}/{offset}/payload", s.withPayloadSlot(s.getPayload))
 }
 
+// incarnationHeader is the response header that has the value for the query parameter "incarnation".
+const incarnationHeader = "Felix-Incarnation"
+
+func formatIncarnation(stream *shard.Stream) string {
+	return strconv.FormatUint(uint64(stream.Incarnation()), 10)
+}
+
+// findStream returns the stream in the request's path. If the request has the query parameter "incarnation", it
+// rejects any other stream of that name with an error that wraps rbac.ErrConflict.
 func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {
-	return s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+	stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+	if wanted := r.FormValue("incarnation"); err == nil && wanted != "" && wanted != formatIncarnation(stream) {
+		return nil, fmt.Errorf("%w: stream %q does not have the incarnation %.20q, because it was recreated or "+
+			"restored; nothing was changed; read it again", rbac.ErrConflict, stream.Config.Name, wanted)
+	}
+	return stream, err
 }
 
 // A readLimiter limits concurrent record reads, in total and per tenant. Tenants take turns.
@@ -99,6 +114,9 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 	})
 	if err != nil {
 		return nil, "", err
+	}
+	for i := range c.page.Items {
+		stream.Shards()[c.page.Items[i].Shard].CountDeliveriesOffCore(1)
 	}
 	id := c.formatOffsets(func(p *shardScan) record.Offset { return p.endOffset })
 	return c.page, id, nil
@@ -195,6 +213,7 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 			return err
 		}
 		_, _, payload = page[0].Split()
+		stream.Shards()[shard].CountDeliveriesOffCore(1)
 		s.config.Service.ChargeRead(stream.Config.Tenant, len(page[0].Payload)+len(page[0].Key))
 		return nil
 	})

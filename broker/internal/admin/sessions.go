@@ -16,6 +16,7 @@ import (
 
 	"felix/broker/internal/auth"
 	"felix/broker/internal/auth/jwks"
+	"felix/broker/internal/catalog"
 	"felix/broker/rbac"
 )
 
@@ -168,6 +169,11 @@ var routeByConsoleFeature = map[string]string{
 	"read": "GET" + recordsPath, "publish": "POST" + recordsPath,
 	"settings": "GET /v1/settings", "reload": "POST /v1/reload",
 	"redrive": "POST " + groupPath + "/dead-letters/redrive", "discard": "POST " + groupPath + "/dead-letters/discard",
+
+	"describe": "GET " + streamPath, "change": "PATCH " + streamPath, "delete": "DELETE " + streamPath,
+	"reset":     "POST " + groupPath + "/reset",
+	"list_keys": "GET " + tenantPath + "/keys", "create_key": "POST " + tenantPath + "/keys",
+	"revoke_key": "DELETE " + tenantPath + "/keys/{key}",
 }
 
 // A sessionInfo describes the console's current user. It is the response of GET /console/session.
@@ -177,10 +183,14 @@ type sessionInfo struct {
 	AllowedFeatures map[string]bool `json:"allowed,omitempty"` // keyed like routeByConsoleFeature
 	Error           string          `json:"error,omitempty"`   // why authentication failed
 	Issuers         []string        `json:"issuers,omitempty"` // identity providers at which the user can sign in
+
+	Tenant string `json:"tenant,omitempty"` // the tenant to which the permissions apply
+	// CreatableNamespaces lists the tenant's namespaces in which the user may create a stream.
+	CreatableNamespaces []string `json:"creatable_namespaces,omitempty"`
 }
 
 // getSession describes the current user and the features that the user may use on the tenant,
-// namespace, stream and group in the query.
+// namespace, stream and group in the query. Without a stream, it uses the user's own tenant.
 func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
 	caller, response := callerOf(r), sessionInfo{AllowedFeatures: map[string]bool{}}
 	name := func(param string) string { return cmp.Or(r.FormValue(param), "default") }
@@ -200,6 +210,12 @@ func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
 		})
 	} else {
 		response.SignedIn, response.Principal = true, caller.Principal
+		response.Tenant = name("tenant")
+		if r.FormValue("stream") == "" {
+			response.Tenant = cmp.Or(caller.Tenant, response.Tenant)
+			response.CreatableNamespaces = s.creatableNamespaces(caller.grants, response.Tenant)
+		}
+		r.Form.Set("tenant", response.Tenant)
 		for feature, route := range routeByConsoleFeature {
 			need := rbac.RouteRequirements[route]
 			response.AllowedFeatures[feature] = caller.grants.Authorize(need, need.ResolveObject(name)) == nil
@@ -207,6 +223,20 @@ func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set(assetsVersionHeader, assetsVersion())
 	writeJSON(w, http.StatusOK, response)
+}
+
+// creatableNamespaces returns those of a tenant's first catalog.MaxPageSize namespaces in which grants allows the
+// creation of a stream.
+func (s *Server) creatableNamespaces(grants *rbac.Grants, tenant string) (names []string) {
+	need := rbac.RouteRequirements["POST "+namespacePath+"/streams"]
+	// The only error is that the tenant does not exist, and it then has no namespaces.
+	all, _, _ := s.config.Catalog.Namespaces(tenant, catalog.Page{Limit: catalog.MaxPageSize})
+	for _, n := range all {
+		if grants.AllowedActions(rbac.ObjectAt(tenant, n.Name))&need.Actions == need.Actions {
+			names = append(names, n.Name)
+		}
+	}
+	return names
 }
 
 func (s *Server) signInWithAPIKey(w http.ResponseWriter, r *http.Request) {

@@ -64,6 +64,7 @@ func (s *Server) getStream(w http.ResponseWriter, r *http.Request) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
+	w.Header().Set(incarnationHeader, formatIncarnation(stream))
 	writeJSON(w, http.StatusOK, s.streamWithStatsJSON(ctx, stream))
 }
 
@@ -77,7 +78,7 @@ func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, err)
 		return
 	}
-	current, err := s.config.Catalog.Stream(tenant, namespace, name)
+	current, err := s.findStream(r)
 	if err != nil {
 		writeFailure(w, err)
 		return
@@ -87,6 +88,7 @@ func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, err)
 		return
 	}
+	patch.Target = current
 	stream, err := s.config.Catalog.PatchStream(r.Context(), tenant, namespace, name, patch)
 	if err == nil && patch.Shards != nil {
 		err = s.config.Service.ExtendGroups(r.Context(), stream, "")
@@ -99,8 +101,11 @@ func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) deleteStream(w http.ResponseWriter, r *http.Request) {
-	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
-	writeNoContent(w, s.config.Catalog.DeleteStream(r.Context(), tenant, namespace, name))
+	stream, err := s.findStream(r)
+	if err == nil {
+		err = s.config.Catalog.DeleteTopic(r.Context(), stream)
+	}
+	writeNoContent(w, err)
 }
 
 func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {

@@ -353,6 +353,8 @@ type Patch struct {
 	// Update, if not nil, changes the current settings after the other fields, atomically. It runs under the
 	// catalog's mutex, possibly several times. Its error rejects the patch.
 	Update func(*model.Settings) error
+	// Target, if not nil, makes the patch fail with ErrNotFound if another stream has taken the name.
+	Target *shard.Stream
 	// ValidateOnly checks the patch without applying it.
 	ValidateOnly bool
 }
@@ -376,6 +378,9 @@ func (c *Catalog) PatchStream(ctx context.Context, tenant, namespace, name strin
 		s, err = c.state.findStream(c.kind, tenant, namespace, name)
 		if err != nil {
 			return nil, err
+		}
+		if p.Target != nil && p.Target.ID != s.ID {
+			return nil, fmt.Errorf("stream %w: %q was deleted and created again", ErrNotFound, name)
 		}
 		settings := s.Settings()
 		if p.OnSlow != nil {
