@@ -24,6 +24,7 @@ import (
 	"felix/broker/internal/admin"
 	"felix/broker/internal/auth"
 	"felix/broker/rbac"
+	"felix/broker/unstable"
 )
 
 // This file contains the fixtures of the console tests: a browser, and a fake cluster with a fixed
@@ -218,6 +219,7 @@ func newFakeCluster(t testing.TB, length time.Duration, edit func(*health.Status
 	s.status.BaselineMetrics = s.history.Baseline(s.status.Time)
 	server, err := admin.Listen(admin.Config{
 		ListenAddr: netip.MustParseAddrPort("127.0.0.1:0"), Health: s, Now: time.Now,
+		Catalog: unstable.Catalog(newTestBroker(t)), // has none of the streams
 		Sessions: auth.NewSessions(auth.Config{IsAuthDisabled: func() bool { return true }},
 			func(name string, look func(*rbac.Tenant)) { look(rbac.NewTenant(name)) }),
 	})

@@ -49,6 +49,7 @@ func TestConsoleShowsIncident(t *testing.T) {
 	b.click("details[open] a")
 	b.waitForText("main dd", health.KindOf(health.SubscriberLag).RaiseConditionText)
 	b.checkLayout("help")
+	b.allowFailedRequests.Store(true) // the fake cluster has no offsets
 	b.visit("stream?stream=clicks", "#shards", "guest 94 %")
 	b.checkLayout("stream")
 	b.press("[")
@@ -93,6 +94,7 @@ func TestConsoleWithAThousandProblems(t *testing.T) {
 	b.waitForText(".problems", "996 more of the kind subscriber-lag")
 	b.waitForText("[data-code=disk-slow]", "<img src=x")
 	b.checkLayout("hostile")
+	b.allowFailedRequests.Store(true) // the fake cluster has no offsets
 	for _, page := range [][3]string{
 		{"help?code=subscriber-lag&skip=950", "main", "951 to 998 of 998"}, {"subscribers", "#subscribers", "שלום"},
 		{"brokers", "h2", "שלום"}, {"streams", "#streams", "שלום"}, {"stream?stream=clicks", "#shards", "שלום"},

@@ -32,11 +32,18 @@ export async function request(path, {body, headers, method = body ? 'POST' : 'GE
 }
 
 // parseJSON parses JSON but keeps offsets as strings, because they can exceed 2^53.
-function parseJSON(text) {
-  if (!text.includes('"offset":')) return JSON.parse(text)
+export function parseJSON(text) {
+  if (!text.includes('offset":')) return JSON.parse(text)
   return JSON.parse(text, (key, value, context) =>
-    key === 'offset' && typeof value === 'number' ? (context?.source ?? String(value)) : value,
+    key.endsWith('offset') && typeof value === 'number' ? (context?.source ?? String(value)) : value,
   )
+}
+
+// rawOffset converts an offset for a request body. It must not pass through a JavaScript number.
+export function rawOffset(text) {
+  if (Number.isSafeInteger(+text)) return +text
+  if (!JSON.rawJSON) throw new Error(`This browser cannot send the offset ${text} exactly. Use a newer browser`)
+  return JSON.rawJSON(text)
 }
 
 export const fetchJSON = async (path, options) => parseJSON(await (await request(path, options)).text())

@@ -1,19 +1,24 @@
 // The console's entry point and router. The URL, #/NAME?PARAMETERS, fully determines a page, so every page
-// can be linked to.
+// can be linked to. No URL changes anything by itself, because any site can link to the console.
 //
-// A page kind has up to three functions, each of which receives the Page:
+// A page kind has up to four functions, each of which receives the Page:
 //
 //   select   returns the query parameters for the status. Every page streams a status for its header.
 //   load     fetches additional data after the first status has arrived.
+//   observe  also receives each status, before the page shows it.
 //   view     returns the page's elements. It runs after every response, and patch applies the differences.
 
 import {isTransient, queryString, sleep, streamEvents} from './api.js'
 import {caches} from './caches.js'
 import {group, groups} from './groups.js'
+import {keys} from './keys.js'
 import {messages, record} from './messages.js'
-import {brokers, history, overview, settings, stream, streams, subscribers} from './pages.js'
+import {brokers, history, overview, settings, streams, subscribers} from './pages.js'
 import {help, problemSummary, worstSeverity} from './problems.js'
+import {reset} from './reset.js'
 import {finishSignIn, loadUser, signInForm, signOut} from './signin.js'
+import {stream} from './stream.js'
+import {editStream, newStream} from './stream_forms.js'
 import {
   emptyMessage,
   formatClock,
@@ -33,8 +38,12 @@ const pageKinds = new Map(
     overview,
     streams,
     stream,
+    'new-stream': newStream,
+    'edit-stream': editStream,
     groups,
     group,
+    reset,
+    keys,
     subscribers,
     caches,
     brokers,
@@ -57,9 +66,17 @@ const tabs = {
   b: 'Brokers',
   m: 'Messages',
   h: 'History',
+  k: 'Keys',
   c: 'Settings',
 }
-const parentTabs = {stream: 'streams', group: 'groups', record: 'messages'}
+const parentTabs = {
+  stream: 'streams',
+  'new-stream': 'streams',
+  'edit-stream': 'streams',
+  group: 'groups',
+  reset: 'groups',
+  record: 'messages',
+}
 
 const retryMillis = 2000,
   stepMillis = 5 * 60_000
@@ -100,6 +117,7 @@ class Page {
         // A future time means now. Remove it from the URL, or the page would freeze once that time has passed.
         if (at && !status.historical) location.replace(href(this.name, {...this.params, at: ''}))
         if (!before) queueMicrotask(() => this.kind.load?.(this))
+        this.kind.observe?.(this, status)
         return status
       },
     )
@@ -117,7 +135,7 @@ class Page {
   }
 
   // poll stores the result of get in a field, retrying transient errors. If everyMillis is set, it repeats at
-  // that interval.
+  // that interval, which may be a function.
   async poll(field, get, everyMillis) {
     while (!this.#closed) {
       const error = await get().then(
@@ -125,7 +143,7 @@ class Page {
         error => this.#fail(field, error),
       )
       if (error ? !isTransient(error) : !everyMillis) return
-      await sleep(error ? retryMillis : everyMillis)
+      await sleep(error ? retryMillis : everyMillis.call ? everyMillis() : everyMillis)
     }
   }
 
@@ -154,6 +172,12 @@ class Page {
     render()
   }
 
+  // update stores a value that needs no request in a field.
+  update(field, value) {
+    this[field] = value
+    render()
+  }
+
   #set(field, value) {
     if (this.#closed) return
     this[field] = value
@@ -174,6 +198,7 @@ let page
 
 function openPage() {
   page?.close()
+  $('dialog')?.close() // its question concerns the previous page
   page = new Page(location.hash)
   page.start()
 }
@@ -313,7 +338,8 @@ const shortcuts = {
 let previousKey
 
 addEventListener('keydown', event => {
-  if (event.target.matches('input, textarea')) return event.key === 'Escape' && event.target.blur()
+  if ($('dialog')) return
+  if (event.target.matches('input, textarea, select')) return event.key === 'Escape' && event.target.blur()
   if (event.metaKey || (event.ctrlKey && !event.altKey)) return // some keyboards need Alt, or both, for brackets
   const tab = previousKey === 'g' && tabs[event.key]
   previousKey = event.key

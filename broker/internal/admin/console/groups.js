@@ -1,24 +1,27 @@
 // Pages for consumer groups: a list with one row per group, and a single group with its dead letters.
 
-import {fetchJSON, queryString} from './api.js'
-import {formatPayload, headerPairs, keyOf, payloadPreview, streamPath} from './messages.js'
-import {groupTable, isKafkaGroup} from './metrics.js'
+import {fetchJSON, queryString, rawOffset} from './api.js'
+import {kafkaGroupView, loadKafkaGroup} from './kafka_group.js'
+import {formatPayload, groupPath, headerPairs, keyOf, payloadPreview} from './messages.js'
+import {groupTable, isKafkaGroup, oldestAge} from './metrics.js'
 import {listParams, searchBox} from './pages.js'
 import {problemGroups} from './problems.js'
 import {
+  confirmAction,
   definitionList,
   emptyMessage,
   formatCount,
-  formatDuration,
   formatNumber,
   h,
   heading,
+  href,
   isoTime,
   link,
   nameElement,
   pager,
   paramLink,
   parseName,
+  refreshMillisFor,
   rowOffset,
   streamName,
   table,
@@ -36,7 +39,6 @@ export const groups = {
   ],
 }
 
-const refreshMillis = 2000
 // maxShownPayloadChars limits the part of a dead letter's payload that is formatted. It is a multiple of 4, so
 // that a truncated base64 text stays valid.
 const maxShownPayloadChars = 64 * 1024
@@ -47,7 +49,6 @@ const reasons = {
   too_large: 'too large to deliver',
 }
 
-const groupPath = page => `${streamPath(page)}/groups/${encodeURIComponent(page.params.group)}`
 const letterID = letter => `${letter.shard}/${letter.offset}`
 const timeOf = time => time && isoTime(time).slice(0, 19).replace('T', ' ')
 
@@ -68,16 +69,15 @@ const loadDeadLetters = page =>
   })
 
 // changeDeadLetters redrives or discards a dead letter, or all dead letters if letter is omitted.
-function changeDeadLetters(page, verb, letter) {
+async function changeDeadLetters(page, verb, letter) {
   const subject = letter ? `the dead letter at offset ${letter.offset} of shard ${letter.shard}` : 'all dead letters'
   const question =
     verb === 'discard'
-      ? `Discard ${subject}? This cannot be undone.`
-      : !letter && `Deliver ${subject} to the group again?`
-  if (question && !confirm(question)) return
-  // An offset can exceed 2^53, so it must not become a JavaScript number.
-  const body = letter ? {shard: letter.shard, offset: JSON.rawJSON?.(letter.offset) ?? +letter.offset} : {all: true}
+      ? {title: `Discard ${subject}?`, consequences: ['This cannot be undone.'], verb: 'Discard'}
+      : !letter && {title: `Redrive ${subject}?`, consequences: ['The group receives them again.'], verb: 'Redrive'}
+  if (question && !(await confirmAction(question))) return
   page.runAction('changed', async () => {
+    const body = letter ? {shard: letter.shard, offset: rawOffset(letter.offset)} : {all: true}
     const {changed} = await fetchJSON(`${groupPath(page)}/dead-letters/${verb}`, {body}).finally(() => {
       page.inspected = undefined
       loadDeadLetters(page)
@@ -194,47 +194,22 @@ function groupSummary(g) {
   ])
 }
 
-// oldestAge returns a function that formats the age of a group's oldest unprocessed record in a shard.
-const oldestAge = status => s =>
-  s.oldest_time ? formatDuration(Math.max(0, Date.parse(status.time) - Date.parse(s.oldest_time)) / 1000) : '–'
-
-function kafkaGroupDetails({status, state}) {
-  const shards = state.shards ?? []
-  return [
-    definitionList([
-      ['State', state.kafka_state],
-      ['Members', formatNumber(state.members ?? 0)],
-      ['Lag', formatCount(state.lag, 'record')],
-      ['Lost', state.lost > 0 && formatCount(state.lost, 'record')],
-    ]),
-    h('p.soft', 'Use ', h('code', 'kafka-consumer-groups.sh'), ' to move or delete this group.'),
-    heading('h2', 'Partitions', formatNumber(shards.length)),
-    shards.length
-      ? table(
-          'shards',
-          [
-            ['Partition', 'left', s => s.shard],
-            ['Committed offset', '', s => s.position],
-            ['End offset', 'medium', s => s.tail],
-            ['Lag', '', s => formatNumber(s.lag)],
-            ['Oldest uncommitted', 'medium', oldestAge(status)],
-          ],
-          shards,
-          s => s.shard,
-        )
-      : emptyMessage('The group has not committed an offset for this stream.'),
-  ]
-}
-
 const nativeGroupDetails = page => [
   groupSummary(page.state),
+  page.may.reset &&
+    h(
+      'div.row',
+      h('a.button.reset', {href: href('reset', {stream: page.params.stream, group: page.params.group})}, 'Reset offsets'),
+    ),
   heading('h2', 'Dead letters', formatNumber(page.state.dead_letters)),
   page.letters && deadLetters(page),
   heading('h2', 'Shards', formatNumber(page.state.shards.length)),
   groupShardTable(page),
+  pager(page, page.state.shards.length, 'shards'),
 ]
 
-function groupShardTable({status, state}) {
+function groupShardTable(page) {
+  const {status, state} = page
   const count = field => s => formatNumber(s[field] ?? 0)
   return table(
     'shards',
@@ -247,7 +222,7 @@ function groupShardTable({status, state}) {
       ['Oldest unsettled', 'medium', oldestAge(status)],
       ['Dead letters', '', count('dead_letters')],
     ],
-    state.shards,
+    visibleRows(page, state.shards, 'shards'),
     s => s.shard,
   )
 }
@@ -255,19 +230,20 @@ function groupShardTable({status, state}) {
 export const group = {
   select: page => parseName(page.params.stream),
   load(page) {
-    page.poll('state', () => fetchJSON(groupPath(page)), refreshMillis)
-    if (!isKafkaGroup(page.params.group)) loadDeadLetters(page)
+    if (isKafkaGroup(page.params.group)) return loadKafkaGroup(page)
+    page.poll('state', () => fetchJSON(groupPath(page)), () => refreshMillisFor(page.state?.shards.length))
+    loadDeadLetters(page)
   },
   view(page) {
     const {stream, group} = page.params
-    const kind = isKafkaGroup(group) ? 'Kafka consumer group' : 'consumer group'
+    if (isKafkaGroup(group)) return kafkaGroupView(page)
     return [
-      heading('h1', h('bdi', group), [`${kind} of `, link('stream', {stream}, stream)]),
+      heading('h1', h('bdi', group), ['consumer group of ', link('stream', {stream}, stream)]),
       problemGroups(
         page,
         page.status.problems.filter(p => streamName(p) === stream && p.subscriber === group),
       ),
-      page.state && (isKafkaGroup(group) ? kafkaGroupDetails(page) : nativeGroupDetails(page)),
+      page.state && nativeGroupDetails(page),
     ]
   },
 }

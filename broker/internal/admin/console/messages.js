@@ -27,10 +27,15 @@ import {
 // maxTailRows limits the number of records that a live tail keeps.
 const maxTailRows = 200
 
+export const namespacePath = ({tenant_id, namespace}) =>
+  `/v1/tenants/${encodeURIComponent(tenant_id)}/namespaces/${encodeURIComponent(namespace)}`
+
 export function streamPath(page) {
-  const [tenant, namespace, stream] = Object.values(parseName(page.params.stream)).map(encodeURIComponent)
-  return `/v1/tenants/${tenant}/namespaces/${namespace}/streams/${stream}`
+  const name = parseName(page.params.stream)
+  return `${namespacePath(name)}/streams/${encodeURIComponent(name.stream)}`
 }
+
+export const groupPath = page => `${streamPath(page)}/groups/${encodeURIComponent(page.params.group)}`
 
 const pathOf = page => `${streamPath(page)}/records`
 
@@ -85,7 +90,7 @@ function indentJSON(text) {
 }
 
 function searchForm(page) {
-  const {stream, as, live, ...given} = page.params
+  const {stream, as, live, publish, ...given} = page.params
   const input = (label, name, more) => field(label, {name, value: given[name], ...more})
   const digits = {inputmode: 'numeric', pattern: '\\d*'}
   const submit = ({offset, time, ...values}) =>
@@ -159,23 +164,37 @@ const formatLinks = (page, chosen, titles) =>
     Object.entries(titles).map(([as, title]) => paramLink(page, {as}, title, as === chosen)),
   )
 
+// parseHeaders converts lines of the form name=value to an object.
+function parseHeaders(text) {
+  const headers = new Map()
+  for (const line of text.split(/\r?\n/).filter(Boolean)) {
+    const [, name, value] = line.match(/^([^=]+)=(.*)/s) ?? []
+    if (!name || headers.has(name)) throw new Error(`Invalid header "${line}". Give name=value, and each name once`)
+    headers.set(name, value)
+  }
+  return Object.fromEntries(headers)
+}
+
 function publishForm(page) {
   const {stream, live} = page.params,
     ack = page.published
-  const submit = ({key, payload}) =>
+  const submit = ({key, payload, to_shard: shard, headers}) =>
     page.runAction('published', async () => {
-      const position = await fetchJSON(pathOf(page), {body: {key: key || undefined, payload}})
+      const body = {key: key || undefined, payload, shard: shard ? +shard : undefined, headers: parseHeaders(headers)}
+      const position = await fetchJSON(pathOf(page), {body})
       if (!live) messages.load(page)
       return position
     })
   return h(
     'details',
-    {id: 'publish'},
+    {id: 'publish', open: !!page.params.publish},
     h('summary.soft', '+ Publish a record'),
     form(
       submit,
       h('label', 'Payload', h('textarea', {name: 'payload', rows: 4, spellcheck: 'false'})),
       field('Key', {name: 'key'}),
+      field('Shard', {name: 'to_shard', inputmode: 'numeric', pattern: '\\d*', placeholder: 'by key'}),
+      h('label', 'Headers, one name=value per line', h('textarea', {name: 'headers', rows: 2, spellcheck: 'false'})),
       h('button', `Publish to ${stream}`),
     ),
     h(
@@ -196,7 +215,7 @@ export const messages = {
   sort: 'in',
   select: page => (page.params.stream ? {...parseName(page.params.stream), limit: 1} : listParams(page)),
   load(page) {
-    const {stream, live, as, ...search} = page.params,
+    const {stream, live, as, publish, ...search} = page.params,
       path = pathOf(page) + queryString(search)
     if (!stream || !page.may.read) return
     if (!live) return page.poll('records', () => fetchJSON(path))

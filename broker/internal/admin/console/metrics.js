@@ -80,8 +80,9 @@ function yAxis(step, unit) {
   )
 }
 
-// plot shows a series with its baseline and yesterday's values. A click opens the overview at that time.
-function plot({status, span, yesterday}, {name, title, unit, values}) {
+// plot shows a series with its baseline and yesterday's values. A click opens the overview at that time,
+// unless the span is live, which means that the history does not have it.
+export function plot({status, span, yesterday}, {name, title, unit, values}) {
   const write = value => (value === undefined ? '–' : (formats[unit] ?? formatNumber)(value))
   const before = yesterday?.series.find(line => line.name === name)?.values ?? []
   const step = axisStep(Math.max(...values, ...before), unit),
@@ -93,7 +94,9 @@ function plot({status, span, yesterday}, {name, title, unit, values}) {
   const tick = share =>
     h(
       'time',
-      span.step_seconds > 3600 ? isoTime(timeAt(share)).slice(5, 10) : formatClock(timeAt(share)).slice(0, 5),
+      span.step_seconds > 3600
+        ? isoTime(timeAt(share)).slice(5, 10)
+        : formatClock(timeAt(share)).slice(0, span.live ? 8 : 5),
     )
   const onclick = event => {
     const box = event.currentTarget.getBoundingClientRect()
@@ -107,10 +110,11 @@ function plot({status, span, yesterday}, {name, title, unit, values}) {
     yAxis(step, unit),
     h(
       'svg',
-      {viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', onclick},
+      {viewBox: '0 0 100 100', preserveAspectRatio: 'none', role: 'img', class: span.live && 'live', onclick: span.live ? null : onclick},
       h(
         'title',
-        `From 0 to ${write(top)}${yesterday ? '; yesterday in gray' : ''}. Click to go back in time.`,
+        `From 0 to ${write(top)}${yesterday ? '; yesterday in gray' : ''}.`,
+        !span.live && ' Click to go back in time.',
       ),
       h('path.grid', {d: 'M0 0h100M0 50h100'}),
       h('path.yesterday', {d: svgPath(before, top)}),
@@ -145,7 +149,7 @@ function bars(values, top, severityFor) {
 
 const gauge = share =>
   h('svg.gauge.wide', {width: 72, height: 5}, h('rect', {width: 72 * share || 0, height: 5}))
-const emptyCell = () => h('span.unit', '–')
+export const emptyCell = () => h('span.unit', '–')
 const durationCell = (seconds, severity) =>
   seconds ? withUnit(formatDuration(seconds), severity) : emptyCell()
 const scope = ({tenant_id, namespace, stream}) => ({tenant_id, namespace, stream})
@@ -252,35 +256,45 @@ const compactionColumns = status => [
   ['Last pass', 'medium', s => (s.broker ? lastPass(status, s) : emptyCell())],
 ]
 
-export const shardTable = (status, stream) =>
+// shardTable shows rows, which are the stream's shards with their index and, if known, their contents.
+export const shardTable = (status, stream, rows) =>
   table(
     'shards',
     [
-      ['Shard', 'left', (_, shard) => link('messages', {stream: streamName(stream), shard}, shard)],
+      ['Shard', 'left', ({shard}) => link('messages', {stream: streamName(stream), shard}, shard)],
       [
         'Leader',
         'left medium',
         s => (s.broker ? [nameElement(s.broker, 'clip'), h('span.unit', ` core ${s.core}`)] : emptyCell()),
       ],
       ['Hot keys', 'text medium', s => (s.keys ? hotKeyList(s.keys) : emptyCell())],
+      ['First offset', 'wide', s => s.contents?.first_offset ?? emptyCell()],
+      [
+        'Next offset',
+        'offset',
+        ({contents}) =>
+          contents
+            ? [contents.next_offset, contents.last_stable_offset && h('small', `stable: ${contents.last_stable_offset}`)]
+            : emptyCell(),
+      ],
+      ['Records', 'wide', s => (s.contents ? formatNumber(s.contents.records) : emptyCell())],
       [
         'In/s',
         '',
-        (s, shard) =>
-          withUnit(formatNumber(s.in), severityOf(status, ['shard-hot'], {...scope(stream), shard})),
+        s => withUnit(formatNumber(s.in), severityOf(status, ['shard-hot'], {...scope(stream), shard: s.shard})),
       ],
       ['Out/s', 'medium', s => formatNumber(s.out)],
-      ['Ack p99', 'medium', s => durationCell(s.ack_p99_seconds)],
+      ['Ack p99', 'wide', s => durationCell(s.ack_p99_seconds)],
       [
         'Lag',
         '',
-        (s, shard) => durationCell(s.lag_seconds, severityOf(status, lagCodes, {...scope(stream), shard})),
+        s => durationCell(s.lag_seconds, severityOf(status, lagCodes, {...scope(stream), shard: s.shard})),
       ],
       ['Stored', 'medium', s => withUnit(storedSize(status, s))],
       ...(stream.cleanup_policy ? compactionColumns(status) : []),
     ],
-    stream.shards,
-    (_, shard) => shard,
+    rows,
+    s => s.shard,
   )
 
 const groupLink = s => link('group', {stream: streamName(s), group: s.name}, nameElement(s.name))
@@ -288,6 +302,10 @@ const groupLink = s => link('group', {stream: streamName(s), group: s.name}, nam
 // subscriberSeverity returns the severity of the problems of a subscription, or of a group on any shard.
 const subscriberSeverity = (status, s, codes) =>
   severityOf(status, codes, {...scope(s), subscriber: s.name, ...(!s.group && {shard: s.shard})})
+
+// oldestAge returns a function that formats the age of a group's oldest unprocessed record in a shard.
+export const oldestAge = status => s =>
+  s.oldest_time ? formatDuration(Math.max(0, Date.parse(status.time) - Date.parse(s.oldest_time)) / 1000) : '–'
 
 // isKafkaGroup reports whether a group's name belongs to a Kafka consumer group, which has neither leases nor
 // dead letters.

@@ -1,18 +1,7 @@
 // The pages that display a status. app.js describes the interface of a page kind.
 
 import {fetchJSON, queryString} from './api.js'
-import {
-  brokerTable,
-  compactionFacts,
-  compressionLabel,
-  plots,
-  retentionLabel,
-  shardTable,
-  storedSize,
-  streamTable,
-  subscriberTable,
-  tieringFacts,
-} from './metrics.js'
+import {brokerTable, plots, streamTable, subscriberTable} from './metrics.js'
 import {problemGroups, problemList, problemSummary} from './problems.js'
 import {
   definitionList,
@@ -32,7 +21,6 @@ import {
   nameElement,
   pager,
   paramLink,
-  parseName,
   parseTimeField,
   rowOffset,
   rowsPerPage,
@@ -123,47 +111,14 @@ export const streams = {
   select: listParams,
   view: page => [
     heading('h1', 'Streams', formatNumber(page.status.stream_count)),
-    searchBox(page),
+    h(
+      'div.row',
+      searchBox(page),
+      page.user.creatable_namespaces && h('a.button.end', {id: 'create', href: href('new-stream')}, 'Create a stream'),
+    ),
     streamTable(page.status, 'stream', page),
     pager(page, page.status.stream_count),
   ],
-}
-
-export const stream = {
-  select: page => ({...parseName(page.params.stream), limit: rowsPerPage}),
-  view(page) {
-    const {status} = page,
-      [s] = status.streams
-    if (!s)
-      return [
-        h('h1', page.params.stream),
-        emptyMessage('The stream does not exist, or you lack permission to view it.'),
-      ]
-    const stream = streamName(s)
-    return [
-      h('h1', stream),
-      problemGroups(
-        page,
-        status.problems.filter(p => streamName(p) === stream),
-      ),
-      definitionList([
-        ['Published', `${formatNumber(s.in)} records/s, ${formatBytes(s.in_bytes)}/s`],
-        ['Delivered', `${formatNumber(s.out)} records/s`],
-        ['Stored', storedSize(status, s)],
-        ['Compression', compressionLabel(s)],
-        ['Retention', retentionLabel(s)],
-        ...compactionFacts(status, s),
-        ...tieringFacts(s),
-      ]),
-      h('p.row', link('messages', {stream}, 'Messages'), link('messages', {stream, live: 1}, 'Live tail')),
-      heading('h2', 'Subscribers', formatNumber(status.subscriber_count)),
-      subscriberTable(status),
-      status.subscriber_count > rowsPerPage &&
-        h('p.row.soft', link('subscribers', {find: stream}, 'All subscribers')),
-      heading('h2', 'Shards', formatNumber(s.shards.length)),
-      shardTable(status, s),
-    ]
-  },
 }
 
 export const subscribers = {

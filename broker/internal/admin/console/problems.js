@@ -59,7 +59,7 @@ const withCode = text => text.split('`').map((part, i) => (i % 2 ? h('code', par
 export const hotKeyList = keys =>
   keys.map((k, i) => [i > 0 && ', ', h('q', h('bdi', k.key)), ' ', formatPercent(k.share)])
 
-function copyCommand({currentTarget: button}) {
+export function copyCommand({currentTarget: button}) {
   getSelection().selectAllChildren(button) // allows a manual copy if clipboard access is denied
   navigator.clipboard?.writeText(button.textContent).catch(() => {})
 }

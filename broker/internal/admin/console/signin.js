@@ -12,7 +12,7 @@ export async function loadUser({tenant_id, namespace, stream, group}) {
   const {proof} = localStorage,
     tenant = stream ? tenant_id : savedTenant()
   const session = await fetchJSON('/console/session' + queryString({tenant, namespace, stream, group}))
-  if (session.signed_in || !proof) return {...session, tenant}
+  if (session.signed_in || !proof) return {tenant, ...session}
   if (localStorage.proof === proof) delete localStorage.proof
   return {...(await loadUser({tenant_id, namespace, stream, group})), ended: session.error}
 }

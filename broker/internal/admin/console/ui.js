@@ -89,7 +89,51 @@ export const nameElement = (text, style = 'clamp') => h('bdi', {class: style, ti
 export const heading = (tag, text, note) => h(tag, text, isPresent(note) && h('small', note))
 export const emptyMessage = (...text) => h('p.empty', text)
 export const field = (label, attributes) =>
-  h('label', label, h('input', {autocomplete: 'off', spellcheck: 'false', ...attributes}))
+  h('label', {'data-key': attributes.name}, label, h('input', {autocomplete: 'off', spellcheck: 'false', ...attributes}))
+
+// choice creates a drop-down list. options is an array of [value, text], and value selects one of them.
+export const choice = (label, name, options, value, oninput) =>
+  h(
+    'label',
+    {'data-key': name},
+    label,
+    h(
+      'select',
+      {name, oninput},
+      options.map(([option, text = option]) => h('option', {'data-key': option, value: option, selected: option === value}, text)),
+    ),
+  )
+
+// confirmAction asks in a modal dialog, and resolves to whether the user has agreed. If typed is set, the user
+// must enter that text. Otherwise Cancel has the focus, so that a repeated Enter confirms nothing.
+export function confirmAction({title, consequences, verb, typed}) {
+  const agree = h('button.danger', {disabled: !!typed}, verb)
+  const oninput = ({target}) => (agree.disabled = target.value !== typed)
+  const dialog = h(
+    'dialog',
+    {'aria-labelledby': 'question'},
+    h('h1', {id: 'question'}, title),
+    consequences.filter(Boolean).map(text => h('p', text)),
+    form(
+      () => dialog.close('agreed'),
+      typed && field(`Enter ${typed} to confirm`, {name: 'confirmation', autofocus: true, oninput}),
+      h('button.end', {type: 'button', autofocus: !typed, onclick: () => dialog.close()}, 'Cancel'),
+      agree,
+    ),
+  )
+  document.body.append(dialog)
+  dialog.showModal()
+  return new Promise(resolve =>
+    dialog.addEventListener('close', () => {
+      dialog.remove()
+      resolve(dialog.returnValue === 'agreed')
+    }),
+  )
+}
+
+// permissionRequired explains why a page offers nothing to the user.
+export const permissionRequired = (subject, action) =>
+  emptyMessage(`${subject} requires the permission ${action}: `, h('code', 'felix access grant --help'))
 
 export const definitionList = pairs =>
   h(
@@ -149,20 +193,27 @@ export function table(id, columns, rows, keyOf, page) {
 }
 
 export const rowsPerPage = 50
-export const rowOffset = page => Math.max(0, parseInt(page.params.skip) || 0)
-export const visibleRows = (page, all) => all.slice(rowOffset(page), rowOffset(page) + rowsPerPage)
+
+// In these three functions, param names the URL parameter that has the number of skipped rows.
+export const rowOffset = (page, param = 'skip') => Math.max(0, parseInt(page.params[param]) || 0)
+export const visibleRows = (page, all, param) =>
+  all.slice(rowOffset(page, param), rowOffset(page, param) + rowsPerPage)
+
+// refreshMillisFor returns the interval for polling a response that involves the given number of shards.
+export const refreshMillisFor = (shards = 0) => Math.max(2000, shards)
 
 // pager shows the range of visible rows, with links to the previous and next page.
-export function pager(page, total) {
-  const from = rowOffset(page),
+export function pager(page, total, param = 'skip') {
+  const from = rowOffset(page, param),
     to = Math.min(from + rowsPerPage, total)
   return (
     (from > 0 || to < total) &&
     h(
       'p.row.soft',
       from < to && h('span', `${formatNumber(from + 1)} to ${formatNumber(to)} of ${formatNumber(total)}`),
-      from > 0 && paramLink(page, {skip: Math.max(0, Math.min(from, total) - rowsPerPage) || ''}, 'Previous'),
-      to < total && paramLink(page, {skip: to}, 'Next'),
+      from > 0 && paramLink(page, {[param]: Math.max(0, Math.min(from, total) - rowsPerPage) || ''}, 'Previous'),
+      to < total && paramLink(page, {[param]: to}, 'Next'),
+      total > to + rowsPerPage && paramLink(page, {[param]: total - 1 - ((total - 1) % rowsPerPage)}, 'Last'),
     )
   )
 }

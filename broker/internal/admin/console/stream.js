@@ -1,0 +1,173 @@
+// The page of one stream, with its charts and the offsets of its shards.
+
+import {parseJSON, queryString, request} from './api.js'
+import {streamPath} from './messages.js'
+import {
+  compactionFacts,
+  compressionLabel,
+  plot,
+  retentionLabel,
+  shardTable,
+  storedSize,
+  subscriberTable,
+  tieringFacts,
+} from './metrics.js'
+import {problemGroups} from './problems.js'
+import {
+  confirmAction,
+  definitionList,
+  emptyMessage,
+  formatBytes,
+  formatCount,
+  formatNumber,
+  h,
+  heading,
+  href,
+  isoTime,
+  link,
+  pager,
+  parseName,
+  refreshMillisFor,
+  rowOffset,
+  rowsPerPage,
+  streamName,
+  visibleRows,
+} from './ui.js'
+
+// fetchStream returns the settings and contents of the page's stream, with its incarnation. A change names that
+// incarnation, so that it cannot affect a later stream of the same name.
+export async function fetchStream(page) {
+  const response = await request(streamPath(page))
+  return {...parseJSON(await response.text()), incarnation: response.headers.get('Felix-Incarnation')}
+}
+
+// The broker's history has only cluster-wide metrics, so the charts show the statuses that this tab has received
+// for the stream. They span from minPoints to maxPoints statuses.
+const stepSeconds = 2,
+  minPoints = 31,
+  maxPoints = 451
+
+const charts = [
+  {name: 'in', title: 'Published', unit: '/s', field: 'in'},
+  {name: 'out', title: 'Delivered', unit: '/s', field: 'out'},
+  {name: 'ack_p99', title: 'Ack latency, p99', unit: 'seconds', field: 'ack_p99_seconds'},
+  {name: 'lag', title: 'Maximum lag', unit: 'seconds', field: 'lag_seconds'},
+]
+
+// recorded outlives a Page, so that paging through the shards keeps the charts.
+let recorded = {stream: '', points: []}
+
+function recordPoint(page, status) {
+  const [s] = status.streams,
+    millis = Date.parse(status.time)
+  if (recorded.stream !== page.params.stream || !s) recorded = {stream: page.params.stream, points: []}
+  if (!s) return
+  const isEarlier = point => point.millis < millis && millis - point.millis < maxPoints * stepSeconds * 1000
+  recorded.points = [...recorded.points.filter(isEarlier), {millis, values: charts.map(c => s[c.field] ?? 0)}]
+}
+
+function streamCharts({status}, s) {
+  const now = Date.parse(status.time),
+    age = point => Math.round((now - point.millis) / (stepSeconds * 1000))
+  const count = Math.max(minPoints, age(recorded.points[0]) + 1)
+  const byAge = new Map(recorded.points.map(point => [age(point), point.values]))
+  const span = {from: isoTime(now - (count - 1) * stepSeconds * 1000), step_seconds: stepSeconds, live: true}
+  const own = {
+    metrics: Object.fromEntries(charts.map(c => [c.name, s[c.field] ?? 0])),
+    problems: status.problems.filter(p => streamName(p) === streamName(s)),
+  }
+  return [
+    h(
+      'section.plots',
+      charts.map((chart, column) => {
+        const values = Array.from({length: count}, (_, i) => byAge.get(count - 1 - i)?.[column] ?? null)
+        return plot({status: own, span}, {...chart, values})
+      }),
+    ),
+    h('p.row.soft', 'The charts cover the time since you opened this stream, for up to 15 minutes.'),
+  ]
+}
+
+async function deleteStream(page) {
+  const {stream: name, incarnation, contents} = page.details
+  const records = contents ? formatCount(contents.records, 'record') : 'records'
+  const agreed = await confirmAction({
+    title: `Delete the stream ${page.params.stream}?`,
+    consequences: [`This deletes its ${records} and the positions of its consumer groups. It cannot be undone.`],
+    verb: 'Delete',
+    typed: name,
+  })
+  if (!agreed) return
+  page.runAction('deleted', async () => {
+    await request(streamPath(page) + queryString({incarnation}), {method: 'DELETE'})
+    location.hash = href('streams')
+  })
+}
+
+function actions(page) {
+  const {stream} = page.params
+  return h(
+    'div.row',
+    {id: 'actions'},
+    h('p.row', link('messages', {stream}, 'Messages'), link('messages', {stream, live: 1}, 'Live tail')),
+    h(
+      'div.row.buttons',
+      page.may.publish && h('a.button', {href: href('messages', {stream, publish: 1})}, 'Publish a record'),
+      page.may.change && h('a.button', {id: 'change', href: href('edit-stream', {stream})}, 'Change settings'),
+      page.may.delete && page.details && h('button', {id: 'delete', onclick: () => deleteStream(page)}, 'Delete'),
+    ),
+  )
+}
+
+// loadDetails returns null for a missing stream, which the page explains itself.
+const loadDetails = page =>
+  fetchStream(page).catch(error => (error.status === 404 ? null : Promise.reject(error)))
+
+export const stream = {
+  select: page => ({...parseName(page.params.stream), limit: rowsPerPage}),
+  observe: recordPoint,
+  load: page =>
+    page.may.describe &&
+    page.poll('details', () => loadDetails(page), () => refreshMillisFor(page.details?.shards)),
+  view(page) {
+    const {status, details} = page,
+      [s] = status.streams
+    if (!s) {
+      const isMissing = details === null || !page.may.describe
+      return [
+        h('h1', page.params.stream),
+        emptyMessage(isMissing ? 'The stream does not exist, or you lack permission to view it.' : 'Waiting for metrics.'),
+      ]
+    }
+    const stream = streamName(s)
+    const rows = visibleRows(page, s.shards, 'shards').map((row, i) => {
+      const shard = rowOffset(page, 'shards') + i
+      return {...row, shard, contents: details?.shard_contents?.[shard]}
+    })
+    return [
+      h('h1', stream),
+      problemGroups(
+        page,
+        status.problems.filter(p => streamName(p) === stream),
+      ),
+      definitionList([
+        ['Published', `${formatNumber(s.in)} records/s, ${formatBytes(s.in_bytes)}/s`],
+        ['Delivered', `${formatNumber(s.out)} records/s`],
+        ['Stored', [storedSize(status, s), details?.contents && `, ${formatCount(details.contents.records, 'record')}`]],
+        ['Compression', compressionLabel(s)],
+        ['Retention', retentionLabel(s)],
+        ...compactionFacts(status, s),
+        ...tieringFacts(s),
+      ]),
+      actions(page),
+      streamCharts(page, s),
+      heading('h2', 'Subscribers', formatNumber(status.subscriber_count)),
+      subscriberTable(status),
+      status.subscriber_count > rowsPerPage &&
+        h('p.row.soft', link('subscribers', {find: stream}, 'All subscribers')),
+      heading('h2', 'Shards', formatNumber(s.shards.length)),
+      shardTable(status, s, rows),
+      pager(page, s.shards.length, 'shards'),
+    ]
+  },
+}
