@@ -221,7 +221,8 @@ func TestConsoleResetsGroups(t *testing.T) {
 	}
 	b.checkLayout("reset-refused")
 	b.choose("target", "a t")
-	b.waitUntil("!!(document.querySelector('[name=time]').value = %q)", time.Now().UTC().AddDate(0, 0, -1).Format("2006-01-02T15:04"))
+	yesterday := time.Now().UTC().AddDate(0, 0, -1).Format("2006-01-02T15:04")
+	b.waitUntil("!!(document.querySelector('[name=time]').value = %q)", yesterday)
 	b.click("#preview")
 	b.waitForText("#changes td", "0|5|0|0|5|1|–|0|–|–")
 	b.click("#apply")

@@ -78,7 +78,8 @@ func (s *Server) getKafkaGroup(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, http.StatusOK, group)
 }
 
-// readKafkaGroup returns the group in the request's path with all partitions that the caller may see, and their streams.
+// readKafkaGroup returns the group in the request's path with all partitions that the caller may see, and
+// their streams.
 func (s *Server) readKafkaGroup(r *http.Request) (*api.KafkaGroup, map[string]*shard.Stream, error) {
 	key, err := kafkaGroupKey(r)
 	if err != nil {

@@ -87,7 +87,8 @@ func (c *groupHandler) readPositions() (positions []groupPosition, kafkaMembers 
 }
 
 func (c *groupHandler) addNativePositions(positions []groupPosition) error {
-	views, _, err := groups.List(c.r.Context(), c.stream, groups.Selection{Name: c.group, Limit: 1, Kind: groups.OnlyGroups})
+	selection := groups.Selection{Name: c.group, Limit: 1, Kind: groups.OnlyGroups}
+	views, _, err := groups.List(c.r.Context(), c.stream, selection)
 	if err != nil {
 		return err
 	}

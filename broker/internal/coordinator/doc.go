@@ -25,9 +25,9 @@
 //
 // # Requests of operators
 //
-// Kafka clients find the coordinator themselves, but any broker serves the REST API. Inspect and Reset therefore call the
-// coordinator through package route (operator.go). Their callers authorize each topic, so invariant 6 does not apply.
-// Reset accepts only a topic for which the group has offsets, and so cannot lock other clients out of a group.
+// Kafka clients find the coordinator themselves, but any broker serves the REST API. Inspect and Reset therefore call
+// the coordinator through package route (operator.go). Their callers authorize each topic, so invariant 6 does not
+// apply. Reset accepts only a topic for which the group has offsets, so it cannot lock other clients out of a group.
 //
 // # Threading
 //

@@ -45,7 +45,9 @@ func (b *testBroker) callRESTWithKey(key string, wantStatus int, line string, bo
 }
 
 // previewReset returns a preview, and a line "shard current new skipped repeated" for each of its shards.
-func (b *testBroker) previewReset(groupPath, query string) (request api.GroupResetRequest, incarnation uint64, text string) {
+func (b *testBroker) previewReset(groupPath, query string) (
+	request api.GroupResetRequest, incarnation uint64, text string,
+) {
 	b.t.Helper()
 	var preview api.ResetPreview
 	b.callREST(http.StatusOK, "GET "+groupPath+"/reset?"+query, nil, &preview)
