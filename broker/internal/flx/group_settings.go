@@ -145,7 +145,8 @@ func (h *groupHandler) handleDeadRead(m *wire.GroupDeadRead) error {
 		memoryBytes, rejected = h.readDeadPage(sh, m, response)
 		return memoryBytes
 	}
-	reservedBytes, err := st.readWithinShare(st.shares.PageReads, read, func() { response.Records = nil })
+	discard := func() { response.Records = nil }
+	reservedBytes, err := st.shares.ReadWithinBudget(st.send.Context(), st.shares.PageReads, read, discard)
 	if err != nil {
 		return err
 	}

@@ -85,7 +85,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		}
 		return pageMemoryBytes(page)
 	}
-	reservedBytes, err := st.readWithinShare(st.shares.PageReads, read, func() { page = nil })
+	reservedBytes, err := st.shares.ReadWithinBudget(st.send.Context(), st.shares.PageReads, read, func() { page = nil })
 	if err != nil {
 		return err
 	}

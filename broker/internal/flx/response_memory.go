@@ -5,46 +5,9 @@ import (
 
 	"felix/broker/internal/groups"
 	"felix/netio"
-	"felix/netio/flow"
 )
 
 // This file reserves memory for responses that consist of records.
-
-// initialReadBytes is the memory that is reserved for records whose size is not known yet.
-const initialReadBytes = 512 << 10
-
-// readWithinShare calls read while it holds one of the given turns, and returns the bytes that it
-// has reserved from the stream's share of the response budget. The caller must release them.
-//
-// read returns the memory that its result and the encoding of that result need. If that memory is
-// not available, readWithinShare calls discard, which must drop the result, and repeats the read
-// after waiting for the memory. A request therefore holds neither records nor a turn while it waits
-// for its client to read earlier responses. If the stream ends first, readWithinShare returns an
-// error, and there is no result.
-func (st *clientStream) readWithinShare(turns *flow.Share, read func() int64, discard func()) (int64, error) {
-	ctx, memory := st.send.Context(), st.shares.Responses
-	for reservedBytes := int64(initialReadBytes); ; {
-		if err := memory.Reserve(ctx, reservedBytes); err != nil {
-			return 0, err
-		}
-		if err := turns.Reserve(ctx, 1); err != nil {
-			memory.Release(reservedBytes)
-			return 0, err
-		}
-		neededBytes := read()
-		fits := neededBytes <= reservedBytes || memory.TryReserve(neededBytes-reservedBytes)
-		if !fits {
-			discard()
-		}
-		turns.Release(1)
-		if fits {
-			memory.Release(max(reservedBytes-neededBytes, 0))
-			return neededBytes, nil
-		}
-		memory.Release(reservedBytes)
-		reservedBytes = neededBytes
-	}
-}
 
 // fetchClaimedRecords returns the records that a poll has claimed, like
 // groups.Poll.RecordsOffCore. It blocks until it has reserved the bytes that memoryFor
@@ -60,7 +23,8 @@ func (st *clientStream) fetchClaimedRecords(
 	}
 	var err error
 	if poll.NeedsDiskRead {
-		reservedBytes, err = st.readWithinShare(st.shares.GroupReads, read, func() { records = nil })
+		discard := func() { records = nil }
+		reservedBytes, err = st.shares.ReadWithinBudget(st.send.Context(), st.shares.GroupReads, read, discard)
 	} else { // the records refer to the shard's memory
 		reservedBytes = read()
 		err = st.shares.Responses.Reserve(st.send.Context(), reservedBytes)

@@ -150,3 +150,41 @@ func (b *Budgets) Run(ctx context.Context) {
 		}
 	}
 }
+
+// initialReadBytes is the memory that is reserved for records whose size is not known yet.
+const initialReadBytes = 512 << 10
+
+// ReadWithinBudget calls read while it holds one of the given turns, and returns the bytes that it
+// has reserved from the connection's share of the response budget. The caller must release them.
+//
+// read returns the memory that its result and the encoding of that result need. If that memory is
+// not available, ReadWithinBudget calls discard, which must drop the result, and repeats the read
+// after waiting for the memory. A request therefore holds neither records nor a turn while it waits
+// for its client to read earlier responses. If ctx ends first, ReadWithinBudget returns an
+// error, and there is no result.
+func (s *Shares) ReadWithinBudget(
+	ctx context.Context, turns *flow.Share, read func() int64, discard func(),
+) (int64, error) {
+	memory := s.Responses
+	for reservedBytes := int64(initialReadBytes); ; {
+		if err := memory.Reserve(ctx, reservedBytes); err != nil {
+			return 0, err
+		}
+		if err := turns.Reserve(ctx, 1); err != nil {
+			memory.Release(reservedBytes)
+			return 0, err
+		}
+		neededBytes := read()
+		fits := neededBytes <= reservedBytes || memory.TryReserve(neededBytes-reservedBytes)
+		if !fits {
+			discard()
+		}
+		turns.Release(1)
+		if fits {
+			memory.Release(max(reservedBytes-neededBytes, 0))
+			return neededBytes, nil
+		}
+		memory.Release(reservedBytes)
+		reservedBytes = neededBytes
+	}
+}

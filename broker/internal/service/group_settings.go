@@ -20,8 +20,8 @@ const (
 	// groupRequestTimeout limits how long a session waits for the shards of a group. It exceeds the
 	// duration of an election.
 	groupRequestTimeout = 8 * time.Second
-	// maxParallelConfigures is the number of shards that ConfigureGroup changes at a time.
-	maxParallelConfigures = 16
+	// maxParallelGroupCalls is the number of shards that CallGroupLeaders calls at a time.
+	maxParallelGroupCalls = 16
 )
 
 // A GroupChange is the argument of ConfigureGroup.
@@ -149,30 +149,40 @@ func checkGroupChange(sh *shard.Shard, info *groups.Info, config *queue.Config, 
 	return GroupError(sh, change.Group, &status)
 }
 
-// applyGroupConfig sends config to the outdated shards of a stream that has shardCount shards.
-func applyGroupConfig(
-	ctx context.Context, outdated []*shard.Shard, shardCount int, config queue.Config, change *GroupChange,
-) (created bool, err error) {
-	responses := make([]*groups.Admin, len(outdated))
-	errs := make([]error, len(outdated))
+// CallGroupLeaders executes requests[i] on the leader of shards[i], several at a time, and blocks until all have
+// completed. It returns an error or nil for each request. A rejection is an *Error. After any other error, the leader
+// has not responded and the effect is unknown.
+func CallGroupLeaders(ctx context.Context, shards []*shard.Shard, requests []*groups.Admin) []error {
+	errs := make([]error, len(shards))
 	var wg sync.WaitGroup
-	for first := range min(len(outdated), maxParallelConfigures) {
+	for first := range min(len(shards), maxParallelGroupCalls) {
 		wg.Go(func() {
-			for i := first; i < len(outdated); i += maxParallelConfigures {
-				start := cmp.Or(change.Starts[outdated[i].Index()], record.Start{Kind: record.StartEarliest})
-				responses[i] = &groups.Admin{
-					Header: groups.Header{Group: change.Group}, Op: groups.SetUp, Config: config, Start: start,
+			for i := first; i < len(shards); i += maxParallelGroupCalls {
+				errs[i] = requests[i].CallLeaderOffCore(ctx, shards[i])
+				if errs[i] == nil {
+					errs[i] = GroupError(shards[i], requests[i].Group, &requests[i].Status)
 				}
-				errs[i] = responses[i].CallLeaderOffCore(ctx, outdated[i])
 			}
 		})
 	}
 	wg.Wait()
-	applied, unknown := 0, 0
-	for i, r := range responses {
-		if errs[i] == nil {
-			errs[i] = GroupError(outdated[i], r.Group, &r.Status)
+	return errs
+}
+
+// applyGroupConfig sends config to the outdated shards of a stream that has shardCount shards.
+func applyGroupConfig(
+	ctx context.Context, outdated []*shard.Shard, shardCount int, config queue.Config, change *GroupChange,
+) (created bool, err error) {
+	requests := make([]*groups.Admin, len(outdated))
+	for i, sh := range outdated {
+		start := cmp.Or(change.Starts[sh.Index()], record.Start{Kind: record.StartEarliest})
+		requests[i] = &groups.Admin{
+			Header: groups.Header{Group: change.Group}, Op: groups.SetUp, Config: config, Start: start,
 		}
+	}
+	errs := CallGroupLeaders(ctx, outdated, requests)
+	applied, unknown := 0, 0
+	for i, r := range requests {
 		switch {
 		case errs[i] == nil:
 			applied++
