@@ -32,6 +32,9 @@ var KafkaSecurity = Feature{Name: "Kafka users and ACLs", Since: WithKafkaMigrat
 // WideStreams covers streams and caches with more than 1,024 shards, whose storage IDs have another layout.
 var WideStreams = Feature{Name: "more than 1,024 shards in a stream", Since: WithKafkaMigration}
 
+// ShareGroups covers the stored members and settings of Kafka's share groups, and the related peer messages.
+var ShareGroups = Feature{Name: "share groups", Since: WithKafkaMigration}
+
 // Supported returns the versions of this build.
 func Supported() Range { return Range{Min: First, Max: WithKafkaMigration} }
 

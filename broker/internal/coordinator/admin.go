@@ -49,7 +49,7 @@ func (c *Coordinator) HasStorage() bool { return c.tables.Store() != nil }
 
 // Groups returns the loaded groups that this broker coordinates and for which matches returns true, sorted by key. If
 // matches is nil, it returns all groups. It is for monitoring: it waits neither for a load nor for a quorum, and
-// includes commits that are in flight.
+// includes commits that are in flight. It omits share groups, which are monitored as native groups.
 func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
 	for t := range c.tables.Loaded() {
 		if !t.LockIfValid() {
@@ -59,7 +59,7 @@ func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
 			if matches != nil && !matches(key) {
 				continue
 			}
-			if g := t.findGroup(key); g != nil {
+			if g := t.findGroup(key); g != nil && g.members.protocol() != Share {
 				s := g.summary()
 				topics, _ := g.members.Topics()
 				s.Topics, s.Offsets = slices.Collect(topics), g.offsets(nil)

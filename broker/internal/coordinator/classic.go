@@ -108,7 +108,7 @@ func (c *Coordinator) join(
 	err = c.withGroup(ctx, caller, a|paced, func(g *group) error {
 		m, isClassic := g.members.(classicMembership)
 		if !isClassic {
-			if g.members.MemberCount() > 0 {
+			if g.members.MemberCount() > 0 || g.isShareGroupInUse() {
 				return classic.ErrInconsistentProtocol
 			}
 			m = g.newClassicMembership()

@@ -35,6 +35,11 @@ var (
 	ErrCommitWithoutEpoch    = errors.New("a member of the consumer protocol must send its epoch with a commit")
 )
 
+// HeartbeatInterval returns the regular interval for members of the consumer protocol and of share groups.
+func (s Settings) HeartbeatInterval() time.Duration {
+	return min(maxHeartbeatInterval, s.ConsumerSessionTimeout/3)
+}
+
 // TopicUUID returns the ID by which Kafka clients know a stream: its incarnation and its stream ID, both in
 // big-endian order. A stream that replaces a deleted stream has another ID.
 func TopicUUID(stream *shard.Stream) (id [16]byte) {
@@ -51,10 +56,9 @@ type consumerMembership struct {
 
 func (g *group) consumerConfig() consumer.Config {
 	tenant, namespace := []byte(g.key.Tenant), []byte(g.key.Namespace)
-	sessionTimeout := g.table.config.ConsumerSessionTimeout
 	return consumer.Config{
-		SessionTimeout:    sessionTimeout,
-		HeartbeatInterval: min(maxHeartbeatInterval, sessionTimeout/3),
+		SessionTimeout:    g.table.config.ConsumerSessionTimeout,
+		HeartbeatInterval: g.table.config.HeartbeatInterval(),
 		MaxMembers:        MaxConsumerMembers,
 		MaxBytes:          MaxMembershipBytes,
 		AllowsGrowth:      g.allowsGrowth,
@@ -146,6 +150,9 @@ func (c *Coordinator) ConsumerHeartbeat(
 	}
 	err = c.withGroup(ctx, caller, a, func(g *group) (err error) {
 		m, isConsumer := g.members.(*consumerMembership)
+		if g.isShareGroupInUse() {
+			return ErrShareGroup
+		}
 		if !isConsumer {
 			if a == existing || g.members.MemberCount() > 0 {
 				return ErrClassicGroup
@@ -183,13 +190,17 @@ func (c *Coordinator) regexOf(ctx context.Context, caller Caller, h *consumer.He
 	return regex, err
 }
 
-// DescribeConsumer describes a group of the consumer protocol. It returns ErrClassicGroup for a classic group.
+// DescribeConsumer describes a group of the consumer protocol. It returns ErrClassicGroup or ErrShareGroup for a
+// group of another protocol.
 func (c *Coordinator) DescribeConsumer(ctx context.Context, caller Caller) (d consumer.Description, err error) {
 	if caller.Name == "" {
 		return d, ErrInvalidName
 	}
 	err = c.withGroup(ctx, caller, confirmed, func(g *group) error {
 		m, isConsumer := g.members.(*consumerMembership)
+		if g.members.protocol() == Share {
+			return ErrShareGroup
+		}
 		if !isConsumer {
 			return ErrClassicGroup
 		}

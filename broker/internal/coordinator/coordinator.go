@@ -70,7 +70,7 @@ type Settings struct {
 	InitialRebalanceDelay time.Duration
 	// MinSessionTimeout is the shortest session timeout that a member may request.
 	MinSessionTimeout time.Duration
-	// ConsumerSessionTimeout is the session timeout of all members that use the consumer protocol.
+	// ConsumerSessionTimeout is the session timeout of all members that use the consumer protocol or a share group.
 	ConsumerSessionTimeout time.Duration
 	// OffsetRetention is how long an offset is kept after both its commit and the departure of the group's last
 	// member.
@@ -117,6 +117,9 @@ func New(config Config) *Coordinator {
 	})
 	return c
 }
+
+// Settings returns the settings of all groups.
+func (c *Coordinator) Settings() Settings { return c.config.Settings }
 
 // Run loads the groups of each shard that this broker starts to serve, and drops them when it stops. It returns
 // when ctx ends.

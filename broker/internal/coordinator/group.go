@@ -18,6 +18,7 @@ type Protocol uint8
 const (
 	Classic  Protocol = 0 // a member computes the assignments
 	Consumer Protocol = 1 // the coordinator computes the assignments (KIP-848)
+	Share    Protocol = 2 // all members share all partitions (KIP-932); since compat.ShareGroups
 )
 
 // protocols describes each Protocol.
@@ -28,6 +29,7 @@ var protocols = [...]struct {
 }{
 	Classic:  {"classic", restoreClassicMembership},
 	Consumer: {"consumer", restoreConsumerMembership},
+	Share:    {"share", restoreShareMembership},
 }
 
 // String returns Kafka's name for groups of the protocol.

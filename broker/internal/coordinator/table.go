@@ -347,7 +347,10 @@ func (t *table) sweepIfDue() {
 			continue
 		}
 		g.removeObsoleteOffsets(nowMillis)
-		isIdle := !g.hasOffsets() && g.isIdle() && g.emptySinceMillis <= idleCutoff
+		if m, isShare := g.members.(shareMembership); isShare {
+			m.RemoveDeletedTopics()
+		}
+		isIdle := !g.hasOffsets() && !g.isShareGroupInUse() && g.isIdle() && g.emptySinceMillis <= idleCutoff
 		if isIdle {
 			g.setMembership(g.newClassicMembership())
 		}
