@@ -127,11 +127,13 @@ broker/api:            broker/rbac broker/health
                        ~catalog ~tableset
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
+~coordinator/share:    wal/record ~coordinator/consumer
 ~coordinator:          core/pace wal/record netio/flow ~model ~quota ~cache ~shard ~inspect ~kv ~catalog ~tableset
-                       ~coordinator/classic ~coordinator/consumer ~route ~txn core/compat
+                       ~coordinator/classic ~coordinator/consumer ~coordinator/share ~route ~txn core/compat
 ~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
                        broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~inspect ~kv
                        ~groups ~catalog ~fair netio/kafkabatch ~txncoord
+~sharequeue:           core/pace core wal/record ~model ~quota ~queue ~shard ~inspect ~groups ~service
 ~transact:             core/compat wal/record ~txn ~txnindex ~shard ~groups ~txnshard ~txncoord ~service
 ~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
                        fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~inspect ~kv ~groups
@@ -139,7 +141,8 @@ broker/api:            broker/rbac broker/health
 ~kafka:                core/poison core/pace core wal/record wal netio/kafkabatch netio/flow netio fanout
                        broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~inspect
                        ~catalog ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service core/compat
-                       ~txn ~txnindex ~txnshard ~txncoord ~auth broker/kafkaacl
+                       ~txn ~txnindex ~txnshard ~txncoord ~auth broker/kafkaacl ~queue ~groups ~coordinator/share
+                       ~sharequeue
 ~admin:                affinity/platform affinity/machine core/pace core wal/record wal netio/wire netio/sockets
                        netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
                        ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~inspect ~kv ~groups

@@ -84,6 +84,10 @@ type PollResult struct {
 	// records have left the cache. An empty result then does not mean that the group has no records, so the caller should
 	// poll again.
 	HasRemovedRecords bool
+	// GrantedLease is the duration of the leases. IsOrdered reports that later records wait for the claimed records,
+	// because the group is key-ordered or allows one record in flight. Neither field is set for a forwarded poll.
+	GrantedLease time.Duration
+	IsOrdered    bool
 
 	historyEnd  record.Offset // Shard.HistoryEnd at the time of the claim
 	isUncounted bool          // RecordsOffCore must count the deliveries, because the records may have been removed
@@ -218,6 +222,8 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit 
 	r.DeliveryID = deliveryID(s.Stream(), gs.changelog.NextOffset(), s.LeaderEpoch(s.Term()))
 	r.DeliverySequence = uint64(gs.changelog.NextOffset())
 	r.FirstNewOffset = g.FirstNewOffset(r.Claims)
+	r.GrantedLease = leaseTime
+	r.IsOrdered = gs.isOrdered(g)
 	lease := queue.Claim{MemberID: r.MemberID, DeadlineMicros: due, DeliveryID: r.DeliveryID}
 	lease.LeaseMillis = gs.restartableLeaseMillis(g, leaseTime)
 	if r.Prefetch {
@@ -228,7 +234,7 @@ func (gs *consumerGroups) tryClaim(l *core.Loop, g *queue.Group, r *Poll, limit 
 	poison.Fill(gs.service.changeBuf)
 	gs.scheduleExpiry(l, due)
 	s.UpdateUsage() // the next poll may be for another shard
-	if gs.isOrdered(g) {
+	if r.IsOrdered {
 		// Ordering requires a committed delivery. After a crash, the group could otherwise
 		// deliver a record while the consumer is still processing the previous delivery.
 		r.Outcome = model.Succeeded
