@@ -28,6 +28,7 @@ const (
 	LogEvicted                         // a connection was closed to free memory
 	LogLostHistory                     // a client has read a history of a stream that the broker has lost
 	LogUpgradeRequired                 // a client used a feature too early, and its protocol cannot carry the explanation
+	LogShareGroup                      // a Kafka share consumer cannot receive records, and does not report why
 	numLogCauses
 )
 
@@ -46,6 +47,7 @@ var logMessages = [numLogCauses]string{
 	LogEvicted:         "netio: closed a connection to free memory",
 	LogUpgradeRequired: "netio: client needs a feature of an upgrade that is not finalized",
 	LogLostHistory:     "netio: client expects a history of a stream that the broker does not have",
+	LogShareGroup:      "netio: a share consumer cannot receive records",
 }
 
 const (

@@ -57,6 +57,7 @@ var features = []feature{
 	{15, writeNativeTransaction, checkNativeTransaction},
 	{15, writeKafkaTransactions, checkKafkaTransactions},
 	{17, writeUsersAndACLs, checkUsersAndACLs},
+	{17, writeShareGroup, checkShareGroup},
 	{14, writeKeys, checkKeys},
 	{14, writeTokens, checkTokens},
 	{14, writeAudit, checkAudit},

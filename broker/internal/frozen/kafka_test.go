@@ -22,10 +22,12 @@ const kafkaSessionTimeout = 10 * time.Minute
 
 // kafka returns a client that the caller must close.
 func (s *tenant) kafka(options ...kgo.Opt) *kgo.Client {
-	c, err := kgo.NewClient(append(options,
+	defaults := []kgo.Opt{
 		kgo.SeedBrokers(s.brokers["a"].KafkaAddr().String()), kgo.Dialer(memnet.For(s.t).DialContext),
 		kgo.MaxVersions(kversion.V4_0_0()), // later versions replace the names of topics with IDs
-		kgo.SASL(plain.Auth{User: s.name + "/default", Pass: s.Secrets["admin"]}.AsMechanism()))...)
+		kgo.SASL(plain.Auth{User: s.name + "/default", Pass: s.Secrets["admin"]}.AsMechanism()),
+	}
+	c, err := kgo.NewClient(append(defaults, options...)...)
 	s.must(err)
 	return c
 }
@@ -243,4 +245,48 @@ func checkSettingTexts(s *tenant) {
 	s.must(err)
 	s.must(kerr.ErrorForCode(response.Resources[0].ErrorCode))
 	s.equal("text of retention.ms", *response.Resources[0].Configs[0].Value, " 500")
+}
+
+// writeShareGroup leaves a share group with a setting, a topic and a member.
+func writeShareGroup(s *tenant) {
+	c := s.kafka(kgo.MaxVersions(kversion.Stable()))
+	defer c.Close()
+	s.publish("shared", "job")
+	alter := kmsg.IncrementalAlterConfigsRequest{Resources: []kmsg.IncrementalAlterConfigsRequestResource{{
+		ResourceType: kmsg.ConfigResourceTypeGroupConfig, ResourceName: "share",
+		Configs: []kmsg.IncrementalAlterConfigsRequestResourceConfig{
+			{Name: "share.auto.offset.reset", Value: new("earliest")},
+		},
+	}}}
+	altered, err := alter.RequestWith(s.ctx, c)
+	s.must(err)
+	s.must(kerr.ErrorForCode(altered.Resources[0].ErrorCode))
+	s.Numbers["share epoch"] = int64(s.shareHeartbeat(c))
+}
+
+// shareHeartbeat sends a heartbeat with the noted epoch, and returns the member's epoch.
+func (s *tenant) shareHeartbeat(c *kgo.Client) int32 {
+	request := kmsg.ShareGroupHeartbeatRequest{
+		GroupID: "share", MemberID: "member", MemberEpoch: int32(s.Numbers["share epoch"]), RackID: new("rack"),
+		SubscribedTopicNames: []string{"shared"},
+	}
+	response, err := request.RequestWith(s.ctx, c)
+	s.must(err)
+	s.must(kerr.ErrorForCode(response.ErrorCode))
+	s.equal("topics of the share consumer", len(response.Assignment.TopicPartitions), 1)
+	return response.MemberEpoch
+}
+
+func checkShareGroup(s *tenant) {
+	c := s.kafka(kgo.MaxVersions(kversion.Stable()))
+	defer c.Close()
+	s.shareHeartbeat(c)
+	describe := kmsg.DescribeConfigsRequest{Resources: []kmsg.DescribeConfigsRequestResource{{
+		ResourceType: kmsg.ConfigResourceTypeGroupConfig, ResourceName: "share",
+		ConfigNames: []string{"share.auto.offset.reset"},
+	}}}
+	described, err := describe.RequestWith(s.ctx, c)
+	s.must(err)
+	s.must(kerr.ErrorForCode(described.Resources[0].ErrorCode))
+	s.equal("setting of the share group", *described.Resources[0].Configs[0].Value, "earliest")
 }

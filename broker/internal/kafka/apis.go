@@ -8,6 +8,9 @@ import (
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/core/compat"
+	"felix/netio"
 )
 
 // A handler executes a request whose header has been read. It runs on the connection's reader, and may block
@@ -105,7 +108,15 @@ func init() {
 	// Groups of the consumer protocol
 	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary((*conn).consumerGroupHeartbeat))
 	offer(kmsg.ConsumerGroupDescribe, 0, 1, ordinary((*conn).consumerGroupDescribe)).isExpensive = true
+
+	// Share groups. Like transactions, they are also offered before their cluster version.
 	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary((*conn).shareGroupHeartbeat))
+	offer(kmsg.ShareGroupDescribe, 1, 1, ordinary((*conn).shareGroupDescribe)).isExpensive = true
+	offer(kmsg.ShareFetch, 1, 2, (*conn).shareFetch)
+	offer(kmsg.ShareAcknowledge, 1, 2, (*conn).shareAcknowledge)
+	offer(kmsg.DescribeShareGroupOffsets, 0, 1, ordinary((*conn).describeShareGroupOffsets)).isExpensive = true
+	offer(kmsg.AlterShareGroupOffsets, 0, 0, ordinary((*conn).alterShareGroupOffsets)).isExpensive = true
+	offer(kmsg.DeleteShareGroupOffsets, 0, 0, ordinary((*conn).deleteShareGroupOffsets)).isExpensive = true
 }
 
 // offer adds an API to apisByKey and returns its entry.
@@ -154,6 +165,9 @@ func (c *conn) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.Api
 	response.ApiKeys = offeredAPIs()
 	announceFeature(response, "group.version", 1) // enables the consumer protocol
 	c.server.announceTransactionVersion(response)
+	if c.server.config.Version().Allow(compat.ShareGroups) == nil {
+		announceFeature(response, "share.version", 1)
+	}
 	return response, nil
 }
 
@@ -174,6 +188,27 @@ func announceFeature(response *kmsg.ApiVersionsResponse, name string, level int1
 		kmsg.ApiVersionsResponseSupportedFeature{Name: name, MinVersion: level, MaxVersion: level})
 	response.FinalizedFeatures = append(response.FinalizedFeatures,
 		kmsg.ApiVersionsResponseFinalizedFeature{Name: name, MinVersionLevel: level, MaxVersionLevel: level})
+}
+
+// checkFeatureActive returns a *compat.FeatureError until the cluster version allows a feature. Clients do not retry
+// that error, so it first waits for the catalog. If that fails, it returns errUnavailable.
+func (c *conn) checkFeatureActive(feature compat.Feature, errUnavailable error) error {
+	version := c.server.config.Version
+	if version().Allow(feature) == nil {
+		return nil
+	}
+	if !c.resources.hasAwaitedVersion {
+		c.resources.hasAwaitedVersion = true
+		c.resources.versionErr = c.session.AwaitCatalog()
+	}
+	if c.resources.versionErr != nil {
+		return errUnavailable
+	}
+	err := version().Allow(feature)
+	if err != nil {
+		c.warn(netio.LogUpgradeRequired, "%v", err) // most responses have no field for the text
+	}
+	return err
 }
 
 func (a *api) versions() kmsg.ApiVersionsResponseApiKey {

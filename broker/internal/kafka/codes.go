@@ -85,6 +85,10 @@ const (
 	codeMismatchedEndpointType             int16 = 114
 	codeUnsupportedEndpointType            int16 = 115
 	codeTransactionAbortable               int16 = 120
+	codeInvalidRecordState                 int16 = 121
+	codeShareSessionNotFound               int16 = 122
+	codeInvalidShareSessionEpoch           int16 = 123
+	codeShareSessionLimitReached           int16 = 133
 )
 
 // codesByKind maps each kind of service error to the code for a topic or partition. The codes distinguish a request

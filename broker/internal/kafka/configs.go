@@ -114,9 +114,14 @@ func (c *conn) describeConfigs(
 		return configResource{r.ResourceType, r.ResourceName}
 	}
 	for resource := range distinctItems(req.Resources, resourceOf) {
+		var groupConfigs []describedConfig
 		stream, err := admin.findResource(resourceOf(resource))
+		if err == nil && resource.ResourceType == kmsg.ConfigResourceTypeGroupConfig {
+			groupConfigs, err = admin.describeGroupSettings(resource.ResourceName)
+			c.chargeMemory(len(groupConfigs) * entryBytes)
+		}
 		if err == nil && resource.ResourceName != "" { // felix has no dynamic defaults for all brokers
-			found = append(found, foundResource{len(response.Resources), stream, resource.ConfigNames})
+			found = append(found, foundResource{len(response.Resources), stream, groupConfigs, resource.ConfigNames})
 		}
 		response.Resources = append(response.Resources, kmsg.DescribeConfigsResponseResource{
 			ErrorCode: adminErrorCode(err), ErrorMessage: errorMessage(err),
@@ -133,14 +138,15 @@ func (c *conn) describeConfigs(
 	return response, nil
 }
 
-// A foundResource is a topic or broker whose settings belong in a DescribeConfigs response.
+// A foundResource is a topic, group or broker whose settings belong in a DescribeConfigs response.
 type foundResource struct {
-	index  int           // in the response
-	stream *shard.Stream // nil for this broker
-	names  []string      // the requested settings; empty for all
+	index        int               // in the response
+	stream       *shard.Stream     // nil except for a topic
+	groupConfigs []describedConfig // nil except for a group
+	names        []string          // the requested settings; empty for all
 }
 
-// findResource returns the stream of a topic, or nil for a broker.
+// findResource returns the stream of a topic, or nil for a group or a broker.
 func (a *adminRequest) findResource(resource configResource) (*shard.Stream, error) {
 	if err := a.beginItem(); err != nil {
 		return nil, err
@@ -156,14 +162,20 @@ func (a *adminRequest) findResource(resource configResource) (*shard.Stream, err
 			return nil, adminErrorf(codeInvalidRequest, "this is broker %d, not %.20q; ask that broker", id, resource.name)
 		}
 		return nil, nil
+	case kmsg.ConfigResourceTypeGroupConfig:
+		return nil, nil
 	}
-	return nil, adminErrorf(codeInvalidRequest, "felix has settings only for topics and brokers, not for %v", resource.kind)
+	return nil, adminErrorf(codeInvalidRequest, "felix has settings only for topics, groups and brokers, not for %v",
+		resource.kind)
 }
 
 func (c *conn) describeResource(resource foundResource, includeSynonyms bool) (configs []describedConfig) {
-	if stream := resource.stream; stream != nil {
+	switch stream := resource.stream; {
+	case stream != nil:
 		configs = c.describeTopicSettings(stream.Settings(), stream.Config.Durable)
-	} else {
+	case resource.groupConfigs != nil:
+		configs = resource.groupConfigs
+	default:
 		configs = c.describeBrokerSettings()
 	}
 	configs = slices.DeleteFunc(configs, func(config describedConfig) bool {
@@ -290,9 +302,12 @@ func (a *adminRequest) alterResource(
 	if err := a.beginItem(); err != nil {
 		return err
 	}
+	if resource.kind == kmsg.ConfigResourceTypeGroupConfig {
+		return a.alterGroupSettings(resource.name, changes, replaceAll, validateOnly)
+	}
 	if resource.kind != kmsg.ConfigResourceTypeTopic {
-		return adminErrorf(codeInvalidRequest, "Kafka clients can change only the settings of topics, not of a %v; "+
-			"change a broker in its configuration file", resource.kind)
+		return adminErrorf(codeInvalidRequest, "Kafka clients can change only the settings of topics and share groups, "+
+			"not of a %v; change a broker in its configuration file", resource.kind)
 	}
 	c := a.conn
 	stream, err := a.findTopic(&alterConfigsRequirement, resource.name)

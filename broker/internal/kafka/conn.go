@@ -68,6 +68,9 @@ type conn struct {
 	// handlerStart is the time at which the current request was dispatched. It is 0 between requests
 	// and during Produce, except for awaitProduceTurn.
 	handlerStart atomic.Int64
+	// shareSession is nil unless the client has opened one. Other goroutines may only call its method StreamIDs, and
+	// read the fields that identify its member.
+	shareSession atomic.Pointer[shareSession]
 	// checkedEpoch is the permission epoch for which Server.Run has verified the session.
 	checkedEpoch    atomic.Uint64
 	checkingSession atomic.Bool
@@ -155,6 +158,7 @@ func (c *conn) serve() {
 	if c.session != nil {
 		c.rememberRegexMatch(regexMatch{})
 		c.closeFetchSession()
+		c.closeShareSession(false)
 		c.session.Release()
 	}
 	close(c.done)

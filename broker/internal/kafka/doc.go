@@ -30,6 +30,7 @@
 //	fetch*.go     Fetch
 //	epochs.go     checking leader epochs, and OffsetForLeaderEpoch
 //	groups*.go    the APIs of consumer groups, whose state is in package coordinator
+//	share*.go     the APIs of share groups, which package sharequeue serves from work queues
 //	transactions*.go  the APIs of transactions, whose state is in package txncoord
 //
 // list_offsets.go and describe_partitions.go implement ListOffsets and DescribeTopicPartitions.

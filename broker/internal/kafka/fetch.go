@@ -115,11 +115,8 @@ var unknownBounds = partitionBounds{-1, -1, -1}
 
 // fetch handles a Fetch request. It ignores replica IDs.
 func (c *conn) fetch(ctx context.Context, r *request) error {
-	if err := c.responses.awaitIdle(ctx); err != nil {
-		return err
-	}
 	message := kmsg.NewPtrFetchRequest()
-	if err := r.decode(ctx, message); err != nil {
+	if err := c.decodeAfterResponses(ctx, r, message); err != nil {
 		return err
 	}
 	count := len(message.Topics)
@@ -421,15 +418,17 @@ func (f *fetchCall) respond(ctx context.Context) error {
 	}
 }
 
-// respondOverQuota sends a response without records. It pauses first, because the records have been read without
-// a charge, and the client may repeat its request at once.
+// overQuotaPause delays a response whose records exceed the delivery quota, because they have been read without a
+// charge, and the client may repeat its request at once.
+const overQuotaPause = time.Second
+
+// respondOverQuota pauses, and sends a response without records.
 func (f *fetchCall) respondOverQuota(ctx context.Context) error {
-	const pause = time.Second
 	f.conn.session.Account.Usage.RecordHit(quota.DeliveryRate)
-	if !pace.Sleep(ctx, pause) {
+	if !pace.Sleep(ctx, overQuotaPause) {
 		return ctx.Err()
 	}
-	return f.respondThrottled(pause)
+	return f.respondThrottled(overQuotaPause)
 }
 
 // respondThrottled sends a response without partitions. It cannot open a session, because clients expect all

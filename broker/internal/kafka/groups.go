@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/coordinator/consumer"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/core/compat"
 	"felix/wal/record"
 )
 
@@ -38,6 +39,8 @@ var groupErrorCodes = []struct {
 	{coordinator.ErrLargeMetadata, codeOffsetMetadataTooLarge},
 	{coordinator.ErrSessionTimeout, codeInvalidSessionTimeout},
 	{coordinator.ErrClassicGroup, codeGroupIDNotFound},
+	{coordinator.ErrShareGroup, codeGroupIDNotFound},
+	{coordinator.ErrNotShareGroup, codeGroupIDNotFound},
 	{coordinator.ErrCommitWithoutEpoch, codeUnsupportedVersion},
 	{classic.ErrUnknownMember, codeUnknownMemberID},
 	{classic.ErrIllegalGeneration, codeIllegalGeneration},
@@ -126,10 +129,14 @@ func (g *groupCaller) audit(topic string) {
 	_ = g.conn.session.Authorize(&required, g.conn.groupObject(g.Name, topic)) // the request has already failed
 }
 
+// auditObject returns the name of the group in the audit trail.
+func (g *groupCaller) auditObject() string {
+	return g.Tenant + "/" + g.Namespace + "/" + health.KafkaGroupName(g.Name)
+}
+
 // auditDeletion records a deletion that ended with err, unless the coordinator has certainly not applied it.
 func (g *groupCaller) auditDeletion(action string, err error) {
-	object := g.Tenant + "/" + g.Namespace + "/" + health.KafkaGroupName(g.Name)
-	event := catalog.AuditEvent{Tenant: g.Tenant, Action: action, Object: object}
+	event := catalog.AuditEvent{Tenant: g.Tenant, Action: action, Object: g.auditObject()}
 	switch {
 	case errors.Is(err, coordinator.ErrUnavailable), errors.Is(err, coordinator.ErrNotCoordinator):
 		event.Reason = "the outcome is unknown: " + err.Error()
@@ -155,6 +162,12 @@ func groupErrorCode(err error) int16 {
 	}
 	if rejection, ok := errors.AsType[*consumer.Error](err); ok {
 		return int16(rejection.Code)
+	}
+	if rejection, ok := errors.AsType[*adminError](err); ok {
+		return rejection.code
+	}
+	if _, isGated := errors.AsType[*compat.FeatureError](err); isGated {
+		return codeUnsupportedVersion
 	}
 	for _, known := range groupErrorCodes {
 		if errors.Is(err, known.err) {
@@ -227,7 +240,7 @@ func (c *conn) coordinatorOf(
 			return failure(transactionCode(err, &kmsg.FindCoordinatorRequest{}), err)
 		}
 	default:
-		return failure(codeInvalidRequest, errors.New("felix does not support share groups or this key type"))
+		return failure(codeInvalidRequest, errors.New("felix has coordinators only for groups and transactions"))
 	}
 	leader, ok := brokers.leaderOf(store)
 	if !ok {

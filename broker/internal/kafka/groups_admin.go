@@ -103,8 +103,12 @@ func describeClassicMembers(members []classic.MemberDescription) (described []km
 
 func (c *conn) deleteGroups(ctx context.Context, req *kmsg.DeleteGroupsRequest) (*kmsg.DeleteGroupsResponse, error) {
 	response := kmsg.NewPtrDeleteGroupsResponse()
+	admin := c.newAdminRequest(ctx)
 	for _, name := range distinct(req.Groups) {
 		caller, err := c.groupCaller(name, rbac.GroupManage)
+		if err == nil {
+			err = admin.deleteShareTopics(caller)
+		}
 		if err == nil {
 			err = c.server.config.Groups.Delete(ctx, caller.Caller)
 			caller.auditDeletion("delete_group", err)

@@ -17,7 +17,7 @@ import (
 	"felix/netio/flow"
 )
 
-// This file has the requests of the consumer rebalance protocol (KIP-848), and the rejection of share groups.
+// This file has the requests of the consumer rebalance protocol (KIP-848).
 
 // Approximate sizes in responses, without the strings.
 const (
@@ -39,8 +39,8 @@ func (c *conn) consumerGroupHeartbeat(
 		switch {
 		case errors.Is(err, coordinator.ErrForbiddenSubscription):
 			response.ErrorCode = codeTopicAuthorizationFailed
-		case errors.Is(err, coordinator.ErrClassicGroup) && req.MemberEpoch == consumer.JoinEpoch:
-			// librdkafka shows only the code, and GROUP_ID_NOT_FOUND would mislead its user.
+		case response.ErrorCode == codeGroupIDNotFound && req.MemberEpoch == consumer.JoinEpoch:
+			// The group has another protocol. librdkafka shows only the code, which would mislead its user.
 			response.ErrorCode = codeInconsistentGroupProtocol
 		}
 		return response, nil
@@ -224,17 +224,4 @@ func describedBytes(m *kmsg.ConsumerGroupDescribeResponseGroupMember) int {
 		}
 	}
 	return bytes
-}
-
-var errNoShareGroups = errors.New("felix does not support Kafka's share groups; " +
-	"use a consumer group, or a work queue with a native client")
-
-// shareGroupHeartbeat rejects the first request of a share consumer, as Kafka does if share groups are disabled.
-// If the API were not offered, franz-go would only report that the broker is too old.
-func (c *conn) shareGroupHeartbeat(
-	context.Context, *kmsg.ShareGroupHeartbeatRequest,
-) (*kmsg.ShareGroupHeartbeatResponse, error) {
-	response := kmsg.NewPtrShareGroupHeartbeatResponse()
-	response.ErrorCode, response.ErrorMessage = codeUnsupportedVersion, errorMessage(errNoShareGroups)
-	return response, nil
 }

@@ -297,17 +297,3 @@ func TestConsumerProtocolChecksPermissions(t *testing.T) {
 		t.Errorf("after a new permission, the assignment is %+v, want two topics", got)
 	}
 }
-
-func TestShareConsumerFailsWithExplanation(t *testing.T) {
-	t.Parallel()
-	memnet.Test(t, testShareConsumerFailsWithExplanation)
-}
-
-func testShareConsumerFailsWithExplanation(t *testing.T) {
-	b := startBroker(t)
-	b.createTopic("orders", 1)
-	err := b.newClient(kgo.ShareGroup("workers"), kgo.ConsumeTopics("orders")).PollFetches(testContext(t)).Err()
-	if err == nil || !strings.Contains(err.Error(), "does not support Kafka's share groups") {
-		t.Errorf("the poll returned the error %v", err)
-	}
-}

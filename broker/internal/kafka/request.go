@@ -264,8 +264,9 @@ func (r *request) decode(ctx context.Context, message kmsg.Request) error {
 	if err != nil {
 		return err
 	}
-	// A large Fetch is exempt, because it would block other expensive requests while it waits for records.
-	if r.api.isExpensive || entryCount > maxCheapEntries && r.api.key != kmsg.Fetch {
+	// A large fetch is exempt, because it would block other expensive requests while it waits for records.
+	isFetch := r.api.key == kmsg.Fetch || r.api.key == kmsg.ShareFetch
+	if r.api.isExpensive || entryCount > maxCheapEntries && !isFetch {
 		if err := c.beginExpensiveRequest(ctx); err != nil {
 			return err
 		}
@@ -282,6 +283,14 @@ func (r *request) decode(ctx context.Context, message kmsg.Request) error {
 		return err
 	}
 	return r.decodeBody(message, body)
+}
+
+// decodeAfterResponses waits until the connection has no responses pending, and decodes r.
+func (c *conn) decodeAfterResponses(ctx context.Context, r *request, message kmsg.Request) error {
+	if err := c.responses.awaitIdle(ctx); err != nil {
+		return err
+	}
+	return r.decode(ctx, message)
 }
 
 // decodeBeforeAuth decodes a request that needs no session.

@@ -18,7 +18,6 @@ import (
 	"felix/broker/internal/txnshard"
 	"felix/broker/rbac"
 	"felix/core/compat"
-	"felix/netio"
 )
 
 // This file has the permissions and error codes of transactions, and a producer's requests to its coordinator.
@@ -46,27 +45,6 @@ func (s *Server) announceTransactionVersion(response *kmsg.ApiVersionsResponse) 
 	}
 }
 
-// checkTransactionsActive returns a *compat.FeatureError until the cluster version allows transactions. Clients do
-// not retry that error, so it first waits for the catalog.
-func (c *conn) checkTransactionsActive() error {
-	version := c.server.config.Version
-	if version().Allow(compat.Transactions) == nil {
-		return nil
-	}
-	if !c.resources.hasAwaitedVersion {
-		c.resources.hasAwaitedVersion = true
-		c.resources.versionErr = c.session.AwaitCatalog()
-	}
-	if c.resources.versionErr != nil {
-		return txn.ErrUnavailable
-	}
-	err := version().Allow(compat.Transactions)
-	if err != nil {
-		c.warn(netio.LogUpgradeRequired, "%v", err) // most responses have no field for the text
-	}
-	return err
-}
-
 // transactionKey returns the key of a transactional ID for which the client has any of actions. It checks the cluster
 // version first, because the permission cannot be granted earlier. transactionCode converts its errors.
 func (c *conn) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
@@ -74,7 +52,7 @@ func (c *conn) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
 	if id == "" || len(id) > txn.MaxNameBytes || !utf8.ValidString(id) {
 		return key, txncoord.ErrInvalidName
 	}
-	if err := c.checkTransactionsActive(); err != nil {
+	if err := c.checkFeatureActive(compat.Transactions, txn.ErrUnavailable); err != nil {
 		return key, err
 	}
 	acl := rbac.KafkaTransactionWrite

@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/datadir"
+	"felix/broker/internal/flx"
 	"felix/broker/internal/groups"
 	"felix/broker/internal/shard"
 )
@@ -17,6 +18,14 @@ import (
 // localGroupMembers returns the members that are connected to this broker, sorted by stream and group.
 func localGroupMembers(config *Config) (lists []health.GroupMembers) {
 	idsByGroup := config.FLX.GroupMembers()
+	if config.Kafka != nil {
+		config.Kafka.EachShareConsumer(func(streamID uint64, group string, memberID uint32) {
+			key := flx.GroupKey{StreamID: streamID, Group: group}
+			if i, isListed := slices.BinarySearch(idsByGroup[key], memberID); !isListed {
+				idsByGroup[key] = slices.Insert(idsByGroup[key], i, memberID)
+			}
+		})
+	}
 	if len(idsByGroup) == 0 {
 		return nil
 	}

@@ -1,0 +1,478 @@
+package kafka
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"math"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/quota"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/sharequeue"
+	"felix/broker/rbac"
+	"felix/core/pace"
+	"felix/netio"
+	"felix/netio/flow"
+	"felix/netio/kafkabatch"
+)
+
+// This file implements ShareFetch and ShareAcknowledge with package sharequeue.
+
+// Epochs of a share session with a special meaning in a request.
+const (
+	openShareEpoch  = 0
+	closeShareEpoch = -1
+)
+
+// sharePartitionBytes is the approximate size of a partition in a response, without its records and error messages.
+const sharePartitionBytes = 64
+
+// The permissions for a share group's use of one topic. Kafka allows a consumer to move its group, but in felix that
+// also affects the group's native workers.
+var (
+	shareConsumeRequirement = rbac.Requirement{Actions: rbac.GroupConsume, ObjectKind: "group"}
+	shareManageRequirement  = rbac.Requirement{Actions: rbac.GroupManage, ObjectKind: "group"}
+	shareObserveRequirement = rbac.Requirement{Actions: observeGroupActions, ObjectKind: "group", AnyActionSuffices: true}
+)
+
+// A shareSession is the share session of a connection. Like a fetch session, it ends with the connection.
+type shareSession struct {
+	*sharequeue.Session
+	group, memberID string
+	nativeMemberID  uint32
+
+	nextEpoch    int32
+	chargedBytes int64
+}
+
+// A shareCall is the state of one ShareFetch or ShareAcknowledge request.
+type shareCall struct {
+	topicResolver
+	session *shareSession
+	// partitions has an element for each partition of the request, also if it has no acknowledgements.
+	partitions []sharequeue.PartitionAcknowledgements
+}
+
+// addPartition adds a partition of the request. Batch is the type of an acknowledgement in one of the two requests.
+func addPartition[Batch any](
+	call *shareCall, key sharequeue.Key, batches []Batch, convert func(Batch) sharequeue.Acknowledgement,
+) {
+	p := sharequeue.PartitionAcknowledgements{Key: key}
+	for _, batch := range batches {
+		p.Batches = append(p.Batches, convert(batch))
+	}
+	call.partitions = append(call.partitions, p)
+}
+
+// begin authorizes and validates a request, and opens or continues its session. It returns a code and an error for the
+// whole response.
+func (call *shareCall) begin(group, memberID *string, epoch int32, mayOpen bool) (int16, error) {
+	c := call.conn
+	caller, err := c.shareGroupCaller(emptyIfNull(group), rbac.GroupConsume)
+	if err == nil {
+		err = call.check(emptyIfNull(memberID), epoch, mayOpen)
+	}
+	if err != nil {
+		return caller.code(err), err
+	}
+	if epoch == openShareEpoch {
+		c.openShareSession(*group, *memberID)
+	}
+	session := c.shareSession.Load()
+	switch {
+	case session == nil || session.group != *group || session.memberID != *memberID:
+		return codeShareSessionNotFound, errors.New("the connection has no share session of this member; open one")
+	case epoch != closeShareEpoch && epoch != session.nextEpoch:
+		return codeInvalidShareSessionEpoch, errors.New("the request has the wrong epoch; open a new share session")
+	}
+	session.nextEpoch = session.nextEpoch%math.MaxInt32 + 1
+	call.session = session
+	return codeNone, nil
+}
+
+// check returns an error if the request is invalid in any session.
+func (call *shareCall) check(memberID string, epoch int32, mayOpen bool) error {
+	switch {
+	case memberID == "" || len(memberID) > consumer.MaxIDBytes:
+		return adminErrorf(codeInvalidRequest, "the member ID has %d bytes; use 1 to %d",
+			len(memberID), consumer.MaxIDBytes)
+	case epoch == openShareEpoch && !mayOpen:
+		return adminErrorf(codeInvalidShareSessionEpoch, "only a ShareFetch request can open a share session")
+	}
+	seen := make(map[sharequeue.Key]bool, len(call.partitions))
+	for _, p := range call.partitions {
+		switch {
+		case seen[p.Key]:
+			return adminErrorf(codeInvalidRequest, "the request names partition %d of a topic twice", p.Index)
+		case epoch == openShareEpoch && len(p.Batches) > 0:
+			return adminErrorf(codeInvalidRequest, "the first request of a share session cannot acknowledge records")
+		}
+		seen[p.Key] = true
+	}
+	return nil
+}
+
+// openShareSession replaces the connection's share session.
+func (c *conn) openShareSession(group, memberID string) {
+	c.closeShareSession(false)
+	session := &shareSession{group: group, memberID: memberID}
+	session.nativeMemberID = groups.MemberID(c.session.Principal, memberID)
+	session.Session = sharequeue.NewSession(sharequeue.Config{
+		Group: group, MemberID: session.nativeMemberID,
+		Context: c.transport.Context(), Client: c.session, Shares: &c.shares,
+		Loop: c.loop, Dispatcher: c.server.service.Dispatcher(c.loop.ID()),
+		Timeout: func() time.Duration { return c.server.service.Limits().AckWait },
+		Now:     c.server.now,
+	})
+	c.shareSession.Store(session)
+}
+
+// closeShareSession closes the connection's share session, if it has one; see sharequeue.Session.Close.
+func (c *conn) closeShareSession(consumerHasStopped bool) {
+	if session := c.shareSession.Swap(nil); session != nil {
+		session.Close(consumerHasStopped)
+		c.memory.Add(flow.MemoryConnections, -session.chargedBytes)
+	}
+}
+
+// chargeSession charges the memory of the session to its connection.
+func (call *shareCall) chargeSession() {
+	c, session := call.conn, call.session
+	bytes := session.MemoryBytes()
+	c.memory.Add(flow.MemoryConnections, bytes-session.chargedBytes)
+	session.chargedBytes = bytes
+	c.server.service.Tenants().MemoryLimit.Check(c.session.Account.Usage.Memory)
+}
+
+// end must follow a successful begin.
+func (call *shareCall) end(epoch int32) {
+	if epoch == closeShareEpoch {
+		call.conn.closeShareSession(true)
+	} else {
+		call.chargeSession()
+	}
+}
+
+var errUnknownTopicID = adminErrorf(codeUnknownTopicID, "no topic has this ID; refresh the metadata")
+
+// resolve implements sharequeue.Resolver. The ID of a topic that the client may not see is unknown.
+func (call *shareCall) resolve(key sharequeue.Key) (*shard.Shard, error) {
+	c := call.conn
+	id := binary.BigEndian.Uint64(key.TopicID[8:])
+	stream := c.session.StreamByID(c.namespace, id)
+	if stream == nil || key.Index >= int32(stream.ShardCount()) {
+		if !call.awaitCatalog() {
+			return nil, adminErrorf(codeNotLeaderOrFollower, "%v", call.catalogErr)
+		}
+		stream = c.session.StreamByID(c.namespace, id)
+	}
+	if stream == nil || topicID(stream) != key.TopicID {
+		return nil, errUnknownTopicID
+	}
+	group := call.session.group
+	if err := c.session.Authorize(&shareConsumeRequirement, service.PermissionObject(stream, group)); err != nil {
+		if errorCode(err) == codeTopicAuthorizationFailed && !c.mayDescribeForGroup(stream, group) {
+			return nil, errUnknownTopicID
+		}
+		return nil, err
+	}
+	return shareShard(stream, key.Index)
+}
+
+// mayDescribeForGroup reports whether the client may learn that a topic exists.
+func (c *conn) mayDescribeForGroup(stream *shard.Stream, group string) bool {
+	return c.mayDescribe(stream) || c.session.Allows(shareObserveRequirement, service.PermissionObject(stream, group))
+}
+
+// shareShard returns the shard of a partition that share groups can consume.
+func shareShard(stream *shard.Stream, index int32) (*shard.Shard, error) {
+	shards := stream.Shards()
+	if index < 0 || int(index) >= len(shards) {
+		return nil, adminErrorf(codeUnknownTopicOrPartition, "topic %s has no partition %d", stream.Config.Name, index)
+	}
+	return shards[index].Current(), checkShareTopic(stream)
+}
+
+// acknowledgementCode returns the code for the result of a partition's acknowledgements.
+func acknowledgementCode(err error) int16 {
+	switch {
+	case errors.Is(err, sharequeue.ErrInvalid):
+		return codeInvalidRequest
+	case errors.Is(err, sharequeue.ErrNotHeld):
+		return codeInvalidRecordState
+	}
+	return adminErrorCode(err)
+}
+
+// shareFetchCode returns the code for a partition that could not be fetched. The Java client retries only a few codes.
+func shareFetchCode(err error) int16 {
+	switch code := adminErrorCode(err); code {
+	case codeRequestTimedOut:
+		return codeNotLeaderOrFollower
+	case codeNotEnoughReplicas:
+		return codeKafkaStorageError
+	default:
+		return code
+	}
+}
+
+// leaseMillis returns the acquisition lock timeout for a response. Before the first delivery, clients ignore it.
+func (call *shareCall) leaseMillis() int32 {
+	lease := call.session.LeaseTime()
+	if lease == 0 {
+		lease = groups.Limits{}.WithDefaults().Visibility
+	}
+	return int32(min(lease.Milliseconds(), math.MaxInt32))
+}
+
+// shareAcknowledge handles a ShareAcknowledge request. Like a fetch, it is exempt from the connection's request rate.
+func (c *conn) shareAcknowledge(ctx context.Context, r *request) error {
+	req := kmsg.NewPtrShareAcknowledgeRequest()
+	if err := c.decodeAfterResponses(ctx, r, req); err != nil {
+		return err
+	}
+	call := &shareCall{topicResolver: topicResolver{conn: c}}
+	type batch = kmsg.ShareAcknowledgeRequestTopicPartitionAcknowledgementBatch
+	convert := func(b batch) sharequeue.Acknowledgement {
+		return sharequeue.Acknowledgement{First: b.FirstOffset, Last: b.LastOffset, Types: b.AcknowledgeTypes}
+	}
+	for _, topic := range req.Topics {
+		for _, p := range topic.Partitions {
+			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches, convert)
+		}
+	}
+	response := kmsg.NewPtrShareAcknowledgeResponse()
+	if code, err := call.begin(req.GroupID, req.MemberID, req.ShareSessionEpoch, false); err != nil {
+		response.ErrorCode, response.ErrorMessage = code, errorMessage(err)
+		return c.respond(r, response)
+	}
+	call.session.Acknowledge(call.resolve, call.partitions, req.IsRenewAck)
+	response.AcquisitionLockTimeoutMillis = call.leaseMillis()
+	call.end(req.ShareSessionEpoch)
+	for i, p := range call.partitions {
+		if i == 0 || p.TopicID != call.partitions[i-1].TopicID {
+			response.Topics = append(response.Topics, kmsg.ShareAcknowledgeResponseTopic{TopicID: p.TopicID})
+		}
+		result := kmsg.ShareAcknowledgeResponseTopicPartition{
+			Partition: p.Index, ErrorCode: acknowledgementCode(p.Err), ErrorMessage: errorMessage(p.Err),
+		}
+		result.CurrentLeader.LeaderID, result.CurrentLeader.LeaderEpoch = noBrokerID, noLeaderEpoch
+		topic := &response.Topics[len(response.Topics)-1]
+		topic.Partitions = append(topic.Partitions, result)
+	}
+	return c.respond(r, response)
+}
+
+// shareFetch handles a ShareFetch request: it changes the session's partitions, acknowledges, and then fetches.
+func (c *conn) shareFetch(ctx context.Context, r *request) error {
+	req := kmsg.NewPtrShareFetchRequest()
+	if err := c.decodeAfterResponses(ctx, r, req); err != nil {
+		return err
+	}
+	call := &shareCall{topicResolver: topicResolver{conn: c}}
+	type batch = kmsg.ShareFetchRequestTopicPartitionAcknowledgementBatch
+	convert := func(b batch) sharequeue.Acknowledgement {
+		return sharequeue.Acknowledgement{First: b.FirstOffset, Last: b.LastOffset, Types: b.AcknowledgeTypes}
+	}
+	for _, topic := range req.Topics {
+		for _, p := range topic.Partitions {
+			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches, convert)
+		}
+	}
+	code, err := call.begin(req.GroupID, req.MemberID, req.ShareSessionEpoch, true)
+	if err == nil {
+		code, err = call.changePartitions(req)
+	}
+	if err != nil {
+		return c.respond(r, &kmsg.ShareFetchResponse{ErrorCode: code, ErrorMessage: errorMessage(err)})
+	}
+	response := newShareFetchResponse()
+	call.acknowledge(response, req.IsRenewAck)
+	var fetched *sharequeue.Batch
+	if req.ShareSessionEpoch != closeShareEpoch && !req.IsRenewAck && req.MaxRecords > 0 {
+		fetched, err = call.fetch(ctx, req, response)
+		if err != nil {
+			return err
+		}
+	}
+	response.AcquisitionLockTimeoutMillis = call.leaseMillis()
+	response.SetVersion(r.version)
+	frame, err := r.encodeFrame(response.ShareFetchResponse, response.sizeBytes)
+	if fetched != nil {
+		fetched.Release()
+	}
+	call.end(req.ShareSessionEpoch)
+	if err != nil {
+		return err
+	}
+	return c.writeUnreserved(frame)
+}
+
+// changePartitions adds the partitions of a request to the session, and removes its forgotten partitions. After an
+// error, the session is closed.
+func (call *shareCall) changePartitions(req *kmsg.ShareFetchRequest) (int16, error) {
+	for _, p := range call.partitions {
+		call.session.Subscribe(p.Key)
+	}
+	var forgotten []sharequeue.Key
+	for _, topic := range req.ForgottenTopicsData {
+		for _, index := range topic.Partitions {
+			forgotten = append(forgotten, sharequeue.Key{TopicID: topic.TopicID, Index: index})
+		}
+	}
+	call.session.Unsubscribe(forgotten)
+	if err := checkReadPartitions(kmsg.ShareFetch, call.session.PartitionCount()); err != nil {
+		call.conn.closeShareSession(false)
+		call.conn.warn(netio.LogShareGroup, "share group %s: %v", call.session.group, err)
+		return codeShareSessionLimitReached, err
+	}
+	call.chargeSession()
+	return codeNone, nil
+}
+
+// acknowledge applies the acknowledgements of a ShareFetch request, and adds all its partitions to the response.
+func (call *shareCall) acknowledge(response *shareFetchResponse, allowsRenew bool) {
+	var acknowledged []sharequeue.PartitionAcknowledgements
+	for _, p := range call.partitions {
+		response.partition(p.Key)
+		if len(p.Batches) > 0 {
+			acknowledged = append(acknowledged, p)
+		}
+	}
+	call.session.Acknowledge(call.resolve, acknowledged, allowsRenew)
+	for _, p := range acknowledged {
+		result := response.partition(p.Key)
+		result.AcknowledgeErrorCode, result.AcknowledgeErrorMessage = acknowledgementCode(p.Err), errorMessage(p.Err)
+	}
+}
+
+// fetch adds records to the response, within the tenant's delivery quota. The caller must release the batch, which may
+// be nil, once it has encoded the response. The results of the acknowledgements are sent even if ctx ends.
+func (call *shareCall) fetch(
+	ctx context.Context, req *kmsg.ShareFetchRequest, response *shareFetchResponse,
+) (*sharequeue.Batch, error) {
+	c := call.conn
+	maxWait := min(time.Duration(req.MaxWaitMillis)*time.Millisecond, maxFetchWait)
+	if c.session.ChargeDelivery(0) > 0 {
+		delay, err := c.awaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
+		if err != nil || delay > 0 {
+			response.ThrottleMillis = deliveryThrottleMillis(delay)
+			return nil, nil
+		}
+		maxWait = 0
+	}
+	maxBytes := max(min(int64(req.MaxBytes), c.session.DeliveryAllowanceBytes()/2), 1)
+	if quotaBytes := c.session.DeliveryBytesPerSec(); quotaBytes > 0 {
+		maxBytes = min(maxBytes, quotaBytes)
+	}
+	limits := sharequeue.Limits{MaxRecords: int(req.MaxRecords), MaxBytes: int(maxBytes), MaxWait: maxWait}
+	batch, err := call.session.Fetch(ctx, call.resolve, limits)
+	if err != nil {
+		return nil, err
+	}
+	encoded, recordBytes := make([][]byte, len(batch.Deliveries)), 0
+	for i := range batch.Deliveries {
+		encoded[i] = encodeDelivery(&batch.Deliveries[i])
+		recordBytes += len(encoded[i])
+	}
+	if int64(recordBytes) > c.session.DeliveryAllowanceBytes() {
+		batch.Return()
+		batch.Release()
+		c.session.Account.Usage.RecordHit(quota.DeliveryRate)
+		pace.Sleep(ctx, overQuotaPause)
+		response.ThrottleMillis = deliveryThrottleMillis(overQuotaPause)
+		return nil, nil
+	}
+	batch.Hold()
+	response.ThrottleMillis = deliveryThrottleMillis(c.session.ChargeDelivery(recordBytes))
+	response.sizeBytes += recordBytes
+	for i, d := range batch.Deliveries {
+		result := response.partition(d.Key)
+		result.ErrorCode, result.ErrorMessage = shareFetchCode(d.Err), errorMessage(d.Err)
+		result.Records = encoded[i]
+		result.AcquiredRecords = acquiredRanges(d.Records)
+		response.sizeBytes += len(result.AcquiredRecords) * acquiredRangeBytes
+	}
+	return batch, nil
+}
+
+// encodeDelivery returns the records of d as uncompressed record batches. The result is not nil.
+func encodeDelivery(d *sharequeue.Delivery) []byte {
+	if len(d.Records) == 0 {
+		return []byte{}
+	}
+	payloadBytes := 0
+	for i := range d.Records {
+		payloadBytes += len(d.Records[i].Payload)
+	}
+	stream := d.Shard.Stream()
+	usesAppendTime := stream.Settings().LogAppendTime
+	var encoder kafkabatch.Encoder
+	buffer := make([]byte, 0, kafkabatch.EncodedBytesBound(payloadBytes, len(d.Records)))
+	encoder.Begin(buffer, int64(d.Records[0].Offset), coordinator.LeaderEpoch(stream))
+	for i := range d.Records {
+		r := &d.Records[i]
+		encoder.SkipTo(int64(r.Offset))
+		encoder.SetTimestampType(usesAppendTime, r.AppendMicros)
+		encoder.Add(r.Payload, r.HasAttributes, r.AppendMicros)
+	}
+	return encoder.Finish()
+}
+
+// acquiredRangeBytes is the size of an acquiredRange in a response.
+const acquiredRangeBytes = 19
+
+type acquiredRange = kmsg.ShareFetchResponseTopicPartitionAcquiredRecord
+
+// acquiredRanges merges consecutive records with the same number of attempts.
+func acquiredRanges(records []groups.Record) (ranges []acquiredRange) {
+	for i := range records {
+		offset, count := int64(records[i].Offset), int16(min(records[i].Attempts, math.MaxInt16))
+		if n := len(ranges); n > 0 && ranges[n-1].LastOffset == offset-1 && ranges[n-1].DeliveryCount == count {
+			ranges[n-1].LastOffset = offset
+		} else {
+			ranges = append(ranges, acquiredRange{FirstOffset: offset, LastOffset: offset, DeliveryCount: count})
+		}
+	}
+	return ranges
+}
+
+// A shareFetchResponse is a response that is being built.
+type shareFetchResponse struct {
+	*kmsg.ShareFetchResponse
+	topicPositions     map[[16]byte]int
+	partitionPositions map[sharequeue.Key]int // within the partition's topic
+	sizeBytes          int                    // an estimate
+}
+
+func newShareFetchResponse() *shareFetchResponse {
+	return &shareFetchResponse{
+		ShareFetchResponse: kmsg.NewPtrShareFetchResponse(),
+		topicPositions:     make(map[[16]byte]int),
+		partitionPositions: make(map[sharequeue.Key]int),
+	}
+}
+
+// partition returns the result of a partition, which it adds if necessary. The result is valid until the next call.
+func (r *shareFetchResponse) partition(key sharequeue.Key) *kmsg.ShareFetchResponseTopicPartition {
+	if _, isListed := r.topicPositions[key.TopicID]; !isListed {
+		r.topicPositions[key.TopicID] = len(r.Topics)
+		r.Topics = append(r.Topics, kmsg.ShareFetchResponseTopic{TopicID: key.TopicID})
+	}
+	topic := &r.Topics[r.topicPositions[key.TopicID]]
+	if _, isListed := r.partitionPositions[key]; !isListed {
+		r.partitionPositions[key] = len(topic.Partitions)
+		added := kmsg.ShareFetchResponseTopicPartition{Partition: key.Index, Records: []byte{}} // never null
+		added.CurrentLeader.LeaderID, added.CurrentLeader.LeaderEpoch = noBrokerID, noLeaderEpoch
+		topic.Partitions = append(topic.Partitions, added)
+		r.sizeBytes += sharePartitionBytes
+	}
+	return &topic.Partitions[r.partitionPositions[key]]
+}

@@ -1,0 +1,216 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/coordinator/share"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/sharequeue"
+	"felix/broker/rbac"
+	"felix/core/compat"
+	"felix/netio"
+	"felix/wal/record"
+)
+
+// This file has the membership of share groups (KIP-932).
+
+// shareSetupTimeout limits the time for which a heartbeat creates native groups. The next heartbeat continues the work.
+const shareSetupTimeout = 8 * time.Second
+
+// shareGroupCaller is like groupCaller for a share group, whose name must also be valid for a native group.
+func (c *conn) shareGroupCaller(name string, actions rbac.Action) (groupCaller, error) {
+	caller, err := c.groupCaller(name, actions)
+	if err != nil {
+		return caller, err
+	}
+	if err := record.CheckName("group", name); err != nil {
+		return caller, adminErrorf(codeInvalidGroupID, "a share group is a work queue of felix: %v", err)
+	}
+	return caller, c.checkFeatureActive(compat.ShareGroups, coordinator.ErrUnavailable)
+}
+
+// checkShareTopic returns an error unless share groups can consume the stream.
+func checkShareTopic(stream *shard.Stream) error {
+	if !stream.Config.Durable {
+		return adminErrorf(codeInvalidRequest, "topic %s is in memory, and share groups need a durable topic; "+
+			"create it again", stream.Config.Name)
+	}
+	return nil
+}
+
+// streamOf returns the stream of a share group's topic, or nil if it has been deleted.
+func (c *conn) streamOf(topic share.Topic) *shard.Stream {
+	return c.session.StreamByID(c.namespace, topic.StreamID)
+}
+
+func (c *conn) shareGroupHeartbeat(
+	ctx context.Context, req *kmsg.ShareGroupHeartbeatRequest,
+) (*kmsg.ShareGroupHeartbeatResponse, error) {
+	h := &share.Heartbeat{
+		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: c.clientID, ClientHost: c.clientHost(),
+		RackID: req.RackID, Names: req.SubscribedTopicNames,
+	}
+	caller, err := c.shareGroupCaller(req.GroupID, rbac.GroupConsume)
+	if err == nil {
+		err = h.Validate()
+	}
+	var result share.Response
+	if err == nil {
+		prepare := func(pending []share.PendingTopic, settings map[string]string) ([]share.Topic, error) {
+			return c.prepareShareTopics(ctx, req.GroupID, pending, settings)
+		}
+		result, err = c.server.config.Groups.ShareHeartbeat(ctx, caller.Caller, h, prepare)
+	}
+	response := kmsg.NewPtrShareGroupHeartbeatResponse()
+	if err != nil {
+		response.ErrorCode, response.ErrorMessage = caller.code(err), errorMessage(err)
+		switch {
+		case errors.Is(err, coordinator.ErrForbiddenSubscription):
+			response.ErrorCode = codeTopicAuthorizationFailed
+		case errors.Is(err, coordinator.ErrNotShareGroup) && req.MemberEpoch == consumer.JoinEpoch:
+			// franz-go would join again in a busy loop after GROUP_ID_NOT_FOUND.
+			response.ErrorCode = codeInconsistentGroupProtocol
+		}
+		return response, nil
+	}
+	response.MemberID, response.MemberEpoch = &req.MemberID, result.MemberEpoch
+	response.HeartbeatIntervalMillis = int32(result.Interval.Milliseconds())
+	if result.Assignment == nil {
+		return response, nil
+	}
+	response.Assignment = new(kmsg.ShareGroupHeartbeatResponseAssignment)
+	indexes, responseBytes := partitionIndexes(result.Assignment), 0
+	for _, topic := range result.Assignment {
+		response.Assignment.TopicPartitions = append(response.Assignment.TopicPartitions,
+			kmsg.ShareGroupHeartbeatResponseAssignmentTopicPartition{
+				TopicID: topic.ID, Partitions: indexes[:topic.Partitions],
+			})
+		responseBytes += assignedTopicBytes(topic)
+	}
+	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+// prepareShareTopics implements coordinator.PrepareFunc. Only errors that a retry cannot cure reject the heartbeat.
+func (c *conn) prepareShareTopics(
+	ctx context.Context, group string, pending []share.PendingTopic, settings map[string]string,
+) (prepared []share.Topic, _ error) {
+	ctx, cancel := context.WithTimeout(ctx, shareSetupTimeout)
+	defer cancel()
+	for _, topic := range pending {
+		stream := c.streamOf(topic.Topic)
+		if stream == nil {
+			continue
+		}
+		if err := checkShareTopic(stream); err != nil {
+			return nil, err
+		}
+		exists, err := false, error(nil)
+		if topic.WasAdded {
+			exists, err = sharequeue.Exists(ctx, stream, group)
+		}
+		if err == nil && !exists {
+			err = sharequeue.Create(ctx, stream, group, c.shareSetup(settings))
+		}
+		switch rejection, isRejected := errors.AsType[*service.Error](err); {
+		case err == nil:
+			prepared = append(prepared, topic.Topic)
+		case isRejected && rejection.Kind == service.KindLimitExceeded:
+			return nil, adminErrorf(codeGroupMaxSizeReached, "%v", err)
+		default:
+			c.warn(netio.LogShareGroup, "share group %s cannot use topic %s yet: %v", group, topic.Name, err)
+		}
+	}
+	return prepared, nil
+}
+
+// partitionIndexes returns the numbers from 0 to the highest partition of any topic. Assignments share the result.
+func partitionIndexes(topics []share.Topic) (indexes []int32) {
+	for _, topic := range topics {
+		for i := int32(len(indexes)); i < topic.Partitions; i++ {
+			indexes = append(indexes, i)
+		}
+	}
+	return indexes
+}
+
+// assignedTopicBytes returns the approximate size of a topic in an assignment.
+func assignedTopicBytes(topic share.Topic) int {
+	return assignedPartitionBytes + len(topic.Name) + 4*int(topic.Partitions)
+}
+
+// shareAssignor is the name of Kafka's only assignor for share groups. Tools display it.
+const shareAssignor = "simple"
+
+func (c *conn) shareGroupDescribe(
+	ctx context.Context, req *kmsg.ShareGroupDescribeRequest,
+) (*kmsg.ShareGroupDescribeResponse, error) {
+	response := kmsg.NewPtrShareGroupDescribeResponse()
+	responseBytes := 0
+	for _, name := range distinct(req.GroupIDs) {
+		var d share.Description
+		caller, err := c.shareGroupCaller(name, observeGroupActions)
+		if err == nil {
+			d, err = c.server.config.Groups.DescribeShare(ctx, caller.Caller)
+		}
+		group := kmsg.NewShareGroupDescribeResponseGroup()
+		group.GroupID, group.ErrorCode, group.ErrorMessage = name, caller.code(err), errorMessage(err)
+		if err == nil {
+			group.GroupState, group.GroupEpoch, group.AssignmentEpoch = d.State, d.Epoch, d.Epoch
+			group.Assignor = shareAssignor
+			responseBytes += describeShareMembers(&group, &d)
+		}
+		if req.IncludeAuthorizedOperations && err == nil {
+			group.AuthorizedOperations = caller.authorizedOperations()
+		}
+		response.Groups = append(response.Groups, group)
+	}
+	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+// describeShareMembers adds the members of d to group, and returns their approximate size in the response.
+func describeShareMembers(group *kmsg.ShareGroupDescribeResponseGroup, d *share.Description) (bytes int) {
+	indexes := partitionIndexes(d.Topics)
+	compareName := func(topic share.Topic, name string) int { return strings.Compare(topic.Name, name) }
+	for _, m := range d.Members {
+		member := kmsg.ShareGroupDescribeResponseGroupMember{
+			MemberID: m.ID, RackID: nullIfEmpty(m.RackID), MemberEpoch: m.Epoch, ClientID: m.ClientID,
+			ClientHost: m.ClientHost, SubscribedTopicNames: m.Names,
+		}
+		bytes += describedMemberBytes + len(m.ID) + len(m.RackID) + len(m.ClientID)
+		for _, name := range m.Names {
+			bytes += len(name)
+			i, isAssigned := slices.BinarySearchFunc(d.Topics, name, compareName)
+			if !isAssigned {
+				continue
+			}
+			member.Assignment.TopicPartitions = append(member.Assignment.TopicPartitions,
+				kmsg.ShareGroupDescribeResponseGroupMemberAssignmentTopicPartition{
+					TopicID: d.Topics[i].ID, Topic: name, Partitions: indexes[:d.Topics[i].Partitions],
+				})
+			bytes += assignedTopicBytes(d.Topics[i])
+		}
+		group.Members = append(group.Members, member)
+	}
+	return bytes
+}
+
+// EachShareConsumer calls yield for each stream that a connected share consumer fetches from. A consumer has the same
+// member ID on all brokers.
+func (s *Server) EachShareConsumer(yield func(streamID uint64, group string, memberID uint32)) {
+	for _, c := range s.connections() {
+		if session := c.shareSession.Load(); session != nil {
+			for _, id := range session.StreamIDs() {
+				yield(id, session.group, session.nativeMemberID)
+			}
+		}
+	}
+}

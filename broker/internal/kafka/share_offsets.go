@@ -1,0 +1,324 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/coordinator/share"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/sharequeue"
+	"felix/broker/rbac"
+	"felix/wal/record"
+)
+
+// This file describes, moves and deletes the positions of share groups. Clients send these requests to the group's
+// coordinator, which calls the leaders of the partitions.
+
+// A shareAdmin is an administrative request for one share group.
+type shareAdmin struct {
+	*adminRequest
+	caller groupCaller
+	group  share.Description // zero if the coordinator has no such group
+	exists bool
+}
+
+// beginShareAdmin authorizes a request, and loads its group. The result's caller can convert the error.
+func (a *adminRequest) beginShareAdmin(name string, actions rbac.Action) (s *shareAdmin, err error) {
+	s = &shareAdmin{adminRequest: a}
+	s.caller, err = a.conn.shareGroupCaller(name, actions)
+	if err != nil {
+		return s, err
+	}
+	s.group, err = a.conn.server.config.Groups.DescribeShare(a.ctx, s.caller.Caller)
+	s.exists = err == nil
+	if err == coordinator.ErrNotFound {
+		return s, nil
+	}
+	return s, err
+}
+
+// beginShareChange is like beginShareAdmin for a change, which requires a group without members.
+func (a *adminRequest) beginShareChange(name string) (*shareAdmin, error) {
+	s, err := a.beginShareAdmin(name, rbac.GroupManage)
+	if err == nil && len(s.group.Members) > 0 {
+		err = fmt.Errorf("%w; stop its share consumers first", coordinator.ErrNotEmpty)
+	}
+	return s, err
+}
+
+// shardContext returns a context for calls to shards, which ends with the request's time.
+func (a *adminRequest) shardContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(a.ctx, a.deadline-a.conn.server.now())
+}
+
+// findShareTopic authorizes the group's use of a topic, and returns its stream.
+func (s *shareAdmin) findShareTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
+	c := s.conn
+	if err := s.beginItem(); err != nil {
+		return nil, err
+	}
+	if err := checkTopicName(name); err != nil {
+		return nil, adminErrorf(codeUnknownTopicOrPartition, "%v", err)
+	}
+	if !s.awaitCatalog() {
+		return nil, s.catalogErr
+	}
+	part := service.GroupSubresource(s.caller.Name)
+	stream, err := c.session.Lookup(required, part, c.tenantBytes, c.namespaceBytes, []byte(name))
+	switch {
+	case err != nil:
+		return nil, err
+	case stream == nil:
+		return nil, service.NotFound("stream", c.session.Tenant, c.namespace, name)
+	}
+	return stream, checkShareTopic(stream)
+}
+
+// audit records a change of the group in one stream before it is attempted, as the native protocol does.
+func (s *shareAdmin) audit(action string, stream *shard.Stream) {
+	object := service.PermissionObject(stream, s.caller.Name).String()
+	s.conn.session.Audit(catalog.AuditEvent{Tenant: s.caller.Tenant, Action: action, Object: object})
+}
+
+// shardCallCode returns the code for an error that may come from a call to a shard's leader.
+func shardCallCode(err error) int16 {
+	code := adminErrorCode(err)
+	if code == codeUnknownServerError || code == codeNotLeaderOrFollower {
+		return codeRequestTimedOut
+	}
+	return code
+}
+
+// Approximate memory of one partition in a DescribeShareGroupOffsets response, and of its encoding.
+const shareOffsetBytes = 128
+
+type (
+	shareOffsetsQuery = kmsg.DescribeShareGroupOffsetsRequestGroupTopic
+	shareOffsetsTopic = kmsg.DescribeShareGroupOffsetsResponseGroupTopic
+)
+
+func (c *conn) describeShareGroupOffsets(
+	ctx context.Context, req *kmsg.DescribeShareGroupOffsetsRequest,
+) (*kmsg.DescribeShareGroupOffsetsResponse, error) {
+	admin := c.newAdminRequest(ctx)
+	response := kmsg.NewPtrDescribeShareGroupOffsetsResponse()
+	nameOf := func(g kmsg.DescribeShareGroupOffsetsRequestGroup) string { return g.GroupID }
+	for query := range distinctItems(req.Groups, nameOf) {
+		s, err := admin.beginShareAdmin(query.GroupID, observeGroupActions)
+		result := kmsg.DescribeShareGroupOffsetsResponseGroup{
+			GroupID: query.GroupID, ErrorCode: s.caller.code(err), ErrorMessage: errorMessage(err),
+		}
+		topics := query.Topics
+		if topics == nil {
+			indexes := partitionIndexes(s.group.Topics)
+			for _, topic := range s.group.Topics {
+				topics = append(topics, shareOffsetsQuery{Topic: topic.Name, Partitions: indexes[:topic.Partitions]})
+			}
+		}
+		for i := 0; i < len(topics) && err == nil; i++ {
+			c.chargeMemory(len(topics[i].Partitions) * shareOffsetBytes)
+			if err := c.awaitMemory(ctx); err != nil {
+				return nil, err
+			}
+			result.Topics = append(result.Topics, s.describeOffsets(topics[i]))
+		}
+		response.Groups = append(response.Groups, result)
+	}
+	return response, nil
+}
+
+// describeOffsets returns the group's start offset and lag in partitions of one topic.
+func (s *shareAdmin) describeOffsets(query shareOffsetsQuery) shareOffsetsTopic {
+	result := shareOffsetsTopic{Topic: query.Topic}
+	var infos []groups.Info
+	stream, err := s.findShareTopic(&shareObserveRequirement, query.Topic)
+	if err == nil {
+		ctx, cancel := s.shardContext()
+		defer cancel()
+		result.TopicID = topicID(stream)
+		infos, err = sharequeue.Describe(ctx, stream, s.caller.Name)
+	}
+	if errorCode(err) == codeUnknownTopicOrPartition {
+		err = nil // As in Kafka, the group merely has no offsets there.
+	}
+	code, message := shardCallCode(err), errorMessage(err)
+	for _, index := range query.Partitions {
+		p := kmsg.DescribeShareGroupOffsetsResponseGroupTopicPartition{
+			Partition: index, StartOffset: -1, LeaderEpoch: noLeaderEpoch, Lag: -1, ErrorCode: code, ErrorMessage: message,
+		}
+		if index >= 0 && int(index) < len(infos) && infos[index].Exists {
+			p.StartOffset, p.Lag = int64(infos[index].Position), int64(sharequeue.Lag(&infos[index]))
+			p.LeaderEpoch = coordinator.LeaderEpoch(stream)
+		}
+		result.Partitions = append(result.Partitions, p)
+	}
+	return result
+}
+
+func (c *conn) alterShareGroupOffsets(
+	ctx context.Context, req *kmsg.AlterShareGroupOffsetsRequest,
+) (*kmsg.AlterShareGroupOffsetsResponse, error) {
+	response := kmsg.NewPtrAlterShareGroupOffsetsResponse()
+	s, err := c.newAdminRequest(ctx).beginShareChange(req.GroupID)
+	var settings coordinator.ShareSettings
+	if err == nil {
+		settings, err = c.server.config.Groups.ShareSettings(ctx, s.caller.Caller)
+	}
+	if err != nil {
+		response.ErrorCode, response.ErrorMessage = s.caller.code(err), errorMessage(err)
+		return response, nil
+	}
+	nameOf := func(t kmsg.AlterShareGroupOffsetsRequestTopic) string { return t.Topic }
+	for topic, err := range distinctItems(req.Topics, nameOf) {
+		result := kmsg.AlterShareGroupOffsetsResponseTopic{Topic: topic.Topic}
+		var stream *shard.Stream
+		if err == nil {
+			stream, err = s.addTopic(topic.Topic, settings.Values)
+		}
+		var errs []error
+		if err == nil {
+			result.TopicID = topicID(stream)
+			errs = s.seek(stream, topic.Partitions)
+		}
+		for i, p := range topic.Partitions {
+			if errs != nil {
+				err = errs[i]
+			}
+			result.Partitions = append(result.Partitions, kmsg.AlterShareGroupOffsetsResponseTopicPartition{
+				Partition: p.Partition, ErrorCode: shardCallCode(err), ErrorMessage: errorMessage(err),
+			})
+		}
+		response.Topics = append(response.Topics, result)
+	}
+	return response, nil
+}
+
+// addTopic creates the share group and its native group in a topic, as far as they are missing.
+func (s *shareAdmin) addTopic(name string, settings map[string]string) (*shard.Stream, error) {
+	stream, err := s.findShareTopic(&shareManageRequirement, name)
+	if err != nil {
+		return nil, err
+	}
+	ctx, cancel := s.shardContext()
+	defer cancel()
+	topic := coordinator.ShareTopicOf(stream)
+	if err := sharequeue.Create(ctx, stream, s.caller.Name, s.conn.shareSetup(settings)); err != nil {
+		return nil, err
+	}
+	if err := s.conn.server.config.Groups.AddShareTopics(ctx, s.caller.Caller, []share.Topic{topic}); err != nil {
+		return nil, adminErrorf(s.caller.code(err), "%v", err)
+	}
+	return stream, nil
+}
+
+// seek moves the group in partitions of one topic, and returns an error or nil for each.
+func (s *shareAdmin) seek(stream *shard.Stream, partitions []kmsg.AlterShareGroupOffsetsRequestTopicPartition) []error {
+	errs := make([]error, len(partitions))
+	var positions []int
+	var shards []*shard.Shard
+	var offsets []record.Offset
+	isNamed := make(map[int32]bool)
+	for i, p := range partitions {
+		target, err := shareShard(stream, p.Partition)
+		switch {
+		case err != nil:
+			errs[i] = err
+		case isNamed[p.Partition]:
+			errs[i] = errDuplicate
+		case p.StartOffset < 0:
+			errs[i] = adminErrorf(codeInvalidRequest, "the start offset is %d; it must not be negative", p.StartOffset)
+		default:
+			positions = append(positions, i)
+			shards = append(shards, target)
+			offsets = append(offsets, record.Offset(p.StartOffset))
+		}
+		isNamed[p.Partition] = true
+	}
+	ctx, cancel := s.shardContext()
+	defer cancel()
+	s.audit("request_group_seek", stream)
+	for i, err := range sharequeue.Seek(ctx, shards, s.caller.Name, offsets) {
+		errs[positions[i]] = err
+	}
+	return errs
+}
+
+func (c *conn) deleteShareGroupOffsets(
+	ctx context.Context, req *kmsg.DeleteShareGroupOffsetsRequest,
+) (*kmsg.DeleteShareGroupOffsetsResponse, error) {
+	response := kmsg.NewPtrDeleteShareGroupOffsetsResponse()
+	s, err := c.newAdminRequest(ctx).beginShareChange(req.GroupID)
+	if err == nil && !s.exists {
+		err = coordinator.ErrNotFound
+	}
+	if err != nil {
+		response.ErrorCode, response.ErrorMessage = s.caller.code(err), errorMessage(err)
+		return response, nil
+	}
+	isAdded := make(map[string]bool)
+	for _, topic := range s.group.Topics {
+		isAdded[topic.Name] = true
+	}
+	nameOf := func(t kmsg.DeleteShareGroupOffsetsRequestTopic) string { return t.Topic }
+	for topic := range distinctItems(req.Topics, nameOf) {
+		result := kmsg.DeleteShareGroupOffsetsResponseTopic{Topic: topic.Topic}
+		stream, err := s.findShareTopic(&shareManageRequirement, topic.Topic)
+		if err == nil && !isAdded[topic.Topic] {
+			err = adminErrorf(codeUnknownTopicOrPartition, "share group %s has no offsets for topic %s",
+				req.GroupID, topic.Topic)
+		}
+		if err == nil {
+			result.TopicID = topicID(stream)
+			err = s.removeTopic(stream)
+		}
+		result.ErrorCode, result.ErrorMessage = shardCallCode(err), errorMessage(err)
+		response.Topics = append(response.Topics, result)
+	}
+	return response, nil
+}
+
+// removeTopic deletes the native group of a topic, and then removes the topic from the share group. In this order, an
+// interrupted request can be repeated.
+func (s *shareAdmin) removeTopic(stream *shard.Stream) error {
+	ctx, cancel := s.shardContext()
+	defer cancel()
+	s.audit("request_group_delete", stream)
+	if err := sharequeue.Delete(ctx, stream, s.caller.Name); err != nil {
+		return err
+	}
+	if err := s.conn.server.config.Groups.RemoveShareTopic(ctx, s.caller.Caller, stream.Config.Name); err != nil {
+		return adminErrorf(s.caller.code(err), "%v", err)
+	}
+	return nil
+}
+
+// deleteShareTopics removes all topics of a share group that is about to be deleted. It does nothing for other groups.
+func (a *adminRequest) deleteShareTopics(caller groupCaller) error {
+	s := &shareAdmin{adminRequest: a, caller: caller}
+	group, err := a.conn.server.config.Groups.DescribeShare(a.ctx, caller.Caller)
+	switch {
+	case errors.Is(err, coordinator.ErrNotShareGroup), errors.Is(err, coordinator.ErrNotFound):
+		return nil
+	case err != nil:
+		return err
+	case len(group.Members) > 0:
+		return coordinator.ErrNotEmpty
+	}
+	for _, topic := range group.Topics {
+		stream := a.conn.streamOf(topic)
+		if stream == nil {
+			continue
+		}
+		if err := s.removeTopic(stream); err != nil {
+			return fmt.Errorf("%w: %v", coordinator.ErrUnavailable, err) // The client retries.
+		}
+	}
+	return nil
+}

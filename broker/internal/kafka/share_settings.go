@@ -1,0 +1,272 @@
+package kafka
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/coordinator"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/service"
+	"felix/broker/internal/sharequeue"
+	"felix/broker/rbac"
+	"felix/wal/record"
+)
+
+// This file maps the settings of a share group to those of its native groups.
+
+// The settings of a group that can be changed.
+const (
+	settingOffsetReset   = "share.auto.offset.reset"
+	settingLockDuration  = "share.record.lock.duration.ms"
+	settingDeliveryLimit = "share.delivery.count.limit"
+	settingMaxLocks      = "share.partition.max.record.locks"
+)
+
+// maxShareSettingBytes limits the value of a setting.
+const maxShareSettingBytes = 64
+
+// describeShareDefaults returns all settings of a group with their defaults, sorted by name. A read-only setting accepts
+// only its default.
+func describeShareDefaults(limits groups.Limits, sessions coordinator.Settings) (configs []describedConfig) {
+	add := func(name string, kind kmsg.ConfigType, value any, isReadOnly bool) {
+		configs = append(configs, describedConfig{
+			Name: name, Value: new(fmt.Sprint(value)), ConfigType: kind, ReadOnly: isReadOnly,
+			Source: kmsg.ConfigSourceDefaultConfig, IsDefault: true,
+		})
+	}
+	add(settingOffsetReset, kmsg.ConfigTypeString, "latest", false)
+	add(settingDeliveryLimit, kmsg.ConfigTypeInt, limits.MaxAttempts, false)
+	add("share.heartbeat.interval.ms", kmsg.ConfigTypeInt, sessions.HeartbeatInterval().Milliseconds(), true)
+	add("share.isolation.level", kmsg.ConfigTypeString, "read_committed", true)
+	add(settingMaxLocks, kmsg.ConfigTypeInt, limits.MaxInFlight, false)
+	add(settingLockDuration, kmsg.ConfigTypeInt, limits.Visibility.Milliseconds(), false)
+	add("share.renew.acknowledge.enable", kmsg.ConfigTypeBoolean, true, true)
+	add("share.session.timeout.ms", kmsg.ConfigTypeInt, sessions.ConsumerSessionTimeout.Milliseconds(), true)
+	return configs
+}
+
+// isoDuration matches the ISO 8601 durations that Kafka accepts after "by_duration:", except for those with signs.
+var isoDuration = regexp.MustCompile(`(?i)^P(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?$`)
+
+// parseOffsetReset parses a value of share.auto.offset.reset. maxAge is negative unless the value has a duration.
+func parseOffsetReset(value string) (start record.Start, maxAge time.Duration, isValid bool) {
+	latest := record.Start{Kind: record.StartLatest}
+	switch value {
+	case "", "latest":
+		return latest, -1, true
+	case "earliest":
+		return record.Start{Kind: record.StartEarliest}, -1, true
+	}
+	text, hasPrefix := strings.CutPrefix(value, "by_duration:")
+	parts := isoDuration.FindStringSubmatch(text)
+	if !hasPrefix || parts == nil || strings.Join(parts[1:], "") == "" {
+		return latest, -1, false
+	}
+	var seconds float64
+	for i, unit := range [...]float64{24 * 3600, 3600, 60, 1} {
+		number, _ := strconv.ParseFloat(parts[i+1], 64) // A missing part is 0.
+		seconds += number * unit
+	}
+	const maxSeconds = math.MaxInt32 // 68 years
+	return latest, time.Duration(min(seconds, maxSeconds) * float64(time.Second)), true
+}
+
+// applyShareSettings sets the fields of config for the given settings, which are valid. An empty value resets a field.
+func applyShareSettings(config *queue.Config, settings map[string]string) {
+	for name, value := range settings {
+		number, _ := strconv.Atoi(value)
+		switch name {
+		case settingLockDuration:
+			config.Lease = time.Duration(number) * time.Millisecond
+		case settingDeliveryLimit:
+			config.MaxAttempts = uint16(number)
+		case settingMaxLocks:
+			config.MaxInFlight = uint32(number)
+		}
+	}
+}
+
+// shareSetup returns the position and the settings of a new native group of a share group.
+func (c *conn) shareSetup(settings map[string]string) (setup sharequeue.Setup) {
+	applyShareSettings(&setup.Config, settings)
+	start, maxAge, _ := parseOffsetReset(settings[settingOffsetReset])
+	setup.Start = start
+	if maxAge >= 0 {
+		setup.SinceMicros = max(c.server.config.Now().Add(-maxAge).UnixMicro(), 1)
+	}
+	return setup
+}
+
+// shareSettings holds the settings of one group during a request.
+type shareSettings struct {
+	coordinator.ShareSettings
+	caller   groupCaller
+	limits   groups.Limits
+	defaults []describedConfig
+}
+
+// loadShareSettings authorizes a request for the settings of a group, and returns them. If allowsOtherProtocols is
+// true, a group that is not a share group has the defaults. adminErrorCode converts the error.
+func (a *adminRequest) loadShareSettings(
+	group string, actions rbac.Action, allowsOtherProtocols bool,
+) (s shareSettings, err error) {
+	coordinators := a.conn.server.config.Groups
+	s.caller, err = a.conn.shareGroupCaller(group, actions)
+	if err != nil {
+		return s, s.convert(err)
+	}
+	store, err := coordinators.Locate(a.ctx, s.caller.Key)
+	if err != nil {
+		return s, s.convert(err)
+	}
+	s.limits = groups.LimitsOf(store)
+	s.defaults = describeShareDefaults(s.limits, coordinators.Settings())
+	s.ShareSettings, err = coordinators.ShareSettings(a.ctx, s.caller.Caller)
+	if allowsOtherProtocols && err == coordinator.ErrNotShareGroup {
+		return s, nil
+	}
+	return s, s.convert(err)
+}
+
+// convert gives an error of the coordinator the code for a request about settings.
+func (s *shareSettings) convert(err error) error {
+	switch code := s.caller.code(err); {
+	case err == nil:
+		return nil
+	case errors.Is(err, coordinator.ErrNotShareGroup):
+		return adminErrorf(codeInvalidRequest, "felix has settings only for share groups: %v", err)
+	case errors.Is(err, coordinator.ErrUnavailable), errors.Is(err, coordinator.ErrWriteRate):
+		return adminErrorf(codeRequestTimedOut, "%v", err)
+	default:
+		return adminErrorf(code, "%v", err)
+	}
+}
+
+// describeGroupSettings returns all settings of a group. Each has its own value and its default as synonyms.
+func (a *adminRequest) describeGroupSettings(group string) ([]describedConfig, error) {
+	s, err := a.loadShareSettings(group, observeGroupActions, true)
+	if err != nil {
+		return nil, err
+	}
+	type synonym = kmsg.DescribeConfigsResponseResourceConfigConfigSynonym
+	for i := range s.defaults {
+		config := &s.defaults[i]
+		config.ConfigSynonyms = []synonym{{Name: config.Name, Value: config.Value, Source: config.Source}}
+		if value, isSet := s.Values[config.Name]; isSet {
+			config.Value, config.Source, config.IsDefault = &value, kmsg.ConfigSourceGroupConfig, false
+			own := synonym{Name: config.Name, Value: config.Value, Source: config.Source}
+			config.ConfigSynonyms = slices.Insert(config.ConfigSynonyms, 0, own)
+		}
+	}
+	return s.defaults, nil
+}
+
+// alterGroupSettings changes the settings of a share group and of its native groups; see alterResource. If it fails
+// partway, repeating it changes the remaining topics.
+func (a *adminRequest) alterGroupSettings(group string, changes []settingChange, replaceAll, validateOnly bool) error {
+	s, err := a.loadShareSettings(group, rbac.GroupManage, false)
+	if err != nil {
+		return err
+	}
+	values := make(map[string]string)
+	for _, change := range changes {
+		if _, isRepeated := values[change.name]; isRepeated {
+			return adminErrorf(codeInvalidRequest, "the request names the setting %.100s twice", change.name)
+		}
+		if err := s.check(change); err != nil {
+			return err
+		}
+		values[change.name] = ""
+		if change.op == kmsg.IncrementalAlterConfigOpSet {
+			values[change.name] = *change.value
+		}
+	}
+	for name := range s.Values {
+		if _, isNamed := values[name]; replaceAll && !isNamed {
+			values[name] = ""
+		}
+	}
+	if validateOnly || len(values) == 0 {
+		return nil
+	}
+	c := a.conn
+	event := catalog.AuditEvent{Tenant: s.caller.Tenant, Action: "request_group_configure", Object: s.caller.auditObject()}
+	event.After, _ = json.Marshal(values) // A map of strings always has an encoding.
+	c.session.Audit(event)
+	for _, topic := range s.Topics {
+		if err := a.configureNativeGroup(group, topic, values); err != nil {
+			return adminErrorf(shardCallCode(err), "change group %s of topic %s: %v", group, topic, err)
+		}
+	}
+	return s.convert(c.server.config.Groups.ChangeShareSettings(a.ctx, s.caller.Key, values))
+}
+
+// configureNativeGroup applies changed settings to the native group of a topic, if that exists.
+func (a *adminRequest) configureNativeGroup(group, topic string, values map[string]string) error {
+	c := a.conn
+	part := service.GroupSubresource(group)
+	stream, err := c.session.Lookup(&shareManageRequirement, part, c.tenantBytes, c.namespaceBytes, []byte(topic))
+	if checkTopicName(topic) != nil || err == nil && (stream == nil || !stream.Config.Durable) {
+		return nil // A member may subscribe to any name.
+	}
+	if err != nil {
+		return err
+	}
+	ctx, cancel := a.shardContext()
+	defer cancel()
+	if exists, err := sharequeue.Exists(ctx, stream, group); !exists {
+		return err
+	}
+	update := func(config *queue.Config) { applyShareSettings(config, values) }
+	_, err = c.server.service.ConfigureGroup(ctx, stream, service.GroupChange{Group: group, Update: update})
+	return err
+}
+
+// check returns an error unless the change is valid.
+func (s *shareSettings) check(change settingChange) error {
+	i := slices.IndexFunc(s.defaults, func(config describedConfig) bool { return config.Name == change.name })
+	switch {
+	case i < 0:
+		return fmt.Errorf("%w %.100s: felix has no such setting for groups; describe the group to list its settings",
+			errInvalidConfig, change.name)
+	case change.op == kmsg.IncrementalAlterConfigOpDelete:
+		return nil
+	case change.op != kmsg.IncrementalAlterConfigOpSet:
+		return fmt.Errorf("%w %s: it is not a list; set or delete it", errInvalidConfig, change.name)
+	case change.value == nil:
+		return adminErrorf(codeInvalidRequest, "the value of %s is null; give a value", change.name)
+	}
+	value := *change.value
+	invalid := func(format string, args ...any) error {
+		return fmt.Errorf("%w %s=%.100s: %s", errInvalidConfig, change.name, value, fmt.Sprintf(format, args...))
+	}
+	maxima := map[string]int64{
+		settingLockDuration:  min(s.limits.MaxVisibility.Milliseconds(), math.MaxInt32),
+		settingDeliveryLimit: math.MaxInt16, // the largest delivery count in a response
+		settingMaxLocks:      int64(s.limits.MaxInFlight),
+	}
+	number, err := strconv.ParseInt(value, 10, 32)
+	_, _, isOffsetReset := parseOffsetReset(value)
+	switch {
+	case value == "" || len(value) > maxShareSettingBytes:
+		return invalid("use 1 to %d bytes", maxShareSettingBytes)
+	case s.defaults[i].ReadOnly && value != *s.defaults[i].Value:
+		return invalid("all share groups of felix have the value %s", *s.defaults[i].Value)
+	case change.name == settingOffsetReset && !isOffsetReset:
+		return invalid("use earliest, latest, or by_duration: with a duration such as PT1H")
+	case maxima[change.name] > 0 && (err != nil || number < 1 || number > maxima[change.name]):
+		return invalid("use a number from 1 to %d", maxima[change.name])
+	}
+	return nil
+}
