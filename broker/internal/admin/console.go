@@ -3,6 +3,7 @@ package admin
 import (
 	"bytes"
 	"cmp"
+	"compress/gzip"
 	"crypto/sha256"
 	"embed"
 	"encoding/json"
@@ -36,6 +37,21 @@ var assetsVersion = sync.OnceValue(func() string {
 		hash.Write(content)
 	}
 	return fmt.Sprintf("%.8x", hash.Sum(nil))
+})
+
+// compressedAssets returns the console's files in gzip format, by name.
+var compressedAssets = sync.OnceValue(func() map[string][]byte {
+	compressed := make(map[string][]byte)
+	files, _ := assets.ReadDir("console") // reading embedded files cannot fail
+	for _, file := range files {
+		content, _ := assets.ReadFile("console/" + file.Name())
+		var buffer bytes.Buffer
+		w := gzip.NewWriter(&buffer)
+		w.Write(content) // writing to a buffer cannot fail
+		w.Close()
+		compressed[file.Name()] = buffer.Bytes()
+	}
+	return compressed
 })
 
 const (
@@ -80,7 +96,12 @@ func serveAsset(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Cross-Origin-Opener-Policy", "same-origin")
 	w.Header().Set("Referrer-Policy", "same-origin")
 	w.Header().Set("Cache-Control", "no-cache")
-	w.Header().Set("ETag", `"`+assetsVersion()+`"`)
+	w.Header().Set("ETag", `W/"`+assetsVersion()+`"`) // weak, because it covers both encodings
+	w.Header().Set("Vary", "Accept-Encoding")
+	if strings.Contains(r.Header.Get("Accept-Encoding"), "gzip") {
+		w.Header().Set("Content-Encoding", "gzip")
+		content = compressedAssets()[name]
+	}
 	http.ServeContent(w, r, name, time.Time{}, bytes.NewReader(content))
 }
 

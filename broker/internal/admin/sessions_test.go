@@ -47,7 +47,15 @@ func TestConsoleFiles(t *testing.T) {
 	files, err := os.ReadDir("console")
 	check(t, err)
 	for _, file := range files {
-		total += len(s.want(200, "GET /console/"+file.Name(), "", as("")...))
+		// Browsers accept gzip, so the limit applies to the compressed bytes.
+		total += len(s.want(200, "GET /console/"+file.Name(), "", append(as(""), "Accept-Encoding", "gzip")...))
+		content, err := os.ReadFile("console/" + file.Name())
+		check(t, err)
+		for _, headers := range [][]string{as(""), append(as(""), "Accept-Encoding", "identity")} {
+			if got := s.want(200, "GET /console/"+file.Name(), "", headers...); len(got) != len(content) {
+				t.Errorf("%s has %d bytes with the headers %q, want %d", file.Name(), len(got), headers, len(content))
+			}
+		}
 	}
 	t.Logf("%d bytes", total)
 	if total > 100_000 {
