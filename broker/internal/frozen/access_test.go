@@ -32,7 +32,7 @@ func (s *tenant) wantAccess(secret string, want bool) {
 func writeQuota(s *tenant) {
 	s.request("PUT "+s.path+"/quota", `{"bytes_per_sec": 900000001, "msgs_per_sec": 900002,
 		"delivered_bytes_per_sec": -1, "connections": 903, "subscriptions": 904, "streams": 905,
-		"shards": 906, "stored_bytes": 900000007, "namespaces": 1008, "auto_created_streams": 109,
+		"shards": 9006, "stored_bytes": 900000007, "namespaces": 1008, "auto_created_streams": 109,
 		"groups": 910, "keys": 911, "records_in_flight": 90012, "catalog_changes_per_sec": 90013}`)
 	s.noteResponse(s.path+"/quota", "used")
 }
