@@ -65,7 +65,7 @@
 // differ. Finalization must fail until every broker has the last build, and the gated feature until finalization.
 // Afterwards the previous build must reject the data directory without changing it. Use -without for features that the
 // old brokers do not have. Transactions begin after the first finalization, and old-brokers omits them.
-// None of these scenarios has an object store.
+// None of these scenarios has an object store or share consumers.
 //
 // # Failures
 //

@@ -145,6 +145,7 @@ var applicationFeatures = []feature{
 	{name: "kafka-consumer", summary: "franz-go without a group", reader: consumeWithKafka},
 	{name: "kafka-classic-group", summary: "franz-go in a classic group", reader: consumeInClassicGroup},
 	{name: "kafka-848-group", summary: "franz-go in a KIP-848 group", reader: consumeInKIP848Group, chance: 0.2},
+	{name: shareFeature, summary: "franz-go in a share group, beside Go", reader: runShareConsumers, chance: 0.3},
 	{name: "time-searches", summary: "franz-go: ListOffsets by timestamp", reader: searchByTime},
 	{name: "rest-reader", summary: "pages of records over HTTP", reader: readWithREST, chance: 0.2},
 	{name: "cli-subscriber", summary: "felix sub", reader: subscribeWithCLI, chance: 0.1},

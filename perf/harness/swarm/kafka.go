@@ -219,14 +219,14 @@ func (a *app) consumeInKafkaGroup(protocol kgo.Opt) {
 	members.Wait()
 }
 
-// deleteKafkaGroups deletes the groups of consumeInKafkaGroup. It waits for members that have not left to expire.
+// deleteKafkaGroups deletes the groups of the Kafka clients. It waits for members that have not left to expire.
 func (a *app) deleteKafkaGroups() {
 	c := a.newKafkaClient()
 	if c == nil {
 		return
 	}
 	defer c.Close()
-	for _, group := range []string{"kafka-classic-group", "kafka-848-group"} {
+	for _, group := range []string{"kafka-classic-group", "kafka-848-group", shareFeature} {
 		if !a.has(group) {
 			continue
 		}

@@ -36,6 +36,8 @@ type workQueue struct {
 	*coverage
 	group     string
 	isOrdered bool
+	// hasShareConsumers means that records use attempts while they wait in a client's buffer.
+	hasShareConsumers bool
 	// isRedriving makes all jobs succeed, and ends the checks of their order.
 	isRedriving  atomic.Bool
 	transacted   sync.Map     // has the positions of the jobs that transactions have acknowledged
@@ -145,19 +147,22 @@ func runWorkerPools(a *app) {
 // runConsumers processes a stream with Group.Messages, and settles the jobs itself.
 func runConsumers(a *app) {
 	q := a.newWorkQueue()
-	q.run(func(ctx context.Context, c *client.Client, g *client.Group) {
-		var workers sync.WaitGroup
-		for range pick(a.random, 1, 4, 16) {
-			workers.Go(func() {
-				for job, err := range g.Messages(ctx) {
-					if q.checkConsumerError(ctx, "receive a job", err) {
-						q.checkConsumerError(ctx, "settle a job", q.settle(ctx, c, g, job))
-					}
+	q.run(q.consumeMessages)
+}
+
+// consumeMessages is the consumeFunc of runConsumers.
+func (q *workQueue) consumeMessages(ctx context.Context, c *client.Client, g *client.Group) {
+	var workers sync.WaitGroup
+	for range pick(q.random, 1, 4, 16) {
+		workers.Go(func() {
+			for job, err := range g.Messages(ctx) {
+				if q.checkConsumerError(ctx, "receive a job", err) {
+					q.checkConsumerError(ctx, "settle a job", q.settle(ctx, c, g, job))
 				}
-			})
-		}
-		workers.Wait()
-	})
+			}
+		})
+	}
+	workers.Wait()
 }
 
 // settle processes a job, and reports its result to the broker.
@@ -349,7 +354,7 @@ func (q *workQueue) readDeadLetters(g *client.Group) (letters []client.DeadRecor
 		q.observe(q.stream, at, contentOf(letter.Data, letter.IsNull, letter.Key, letter.Headers.AllBytes()))
 		size := len(letter.Data) + len(letter.Key) + len(letter.Headers)
 		switch {
-		case letter.Reason == "attempts" && q.has("interruptions", "restarts", "cluster"):
+		case letter.Reason == "attempts" && (q.hasShareConsumers || q.has("interruptions", "restarts", "cluster")):
 			q.excuse(at) // A consumer that goes away can use an attempt without processing the job.
 		case q.deliveries(at) == 0, letter.Reason == "too_large":
 			q.failf("%v with %d bytes is a dead letter for the reason %q, after %d deliveries",

@@ -31,13 +31,13 @@ type upgradePath struct{ old, current string }
 func runUpgrades(r *scenario.Run) {
 	env := newEnvironment(r, releases.Next(r, "cmd/felixd"), releases.Next(r, "cmd/felix"))
 	env.upgrade = &upgradePath{old: releases.Old(r, "cmd/felixd"), current: r.Executable("felixd")}
-	env.missingFeatures = storeFeatures // The old build rejects their settings.
+	env.missingFeatures = slices.Concat(storeFeatures, []string{shareFeature}) // The old build rejects them.
 	runTrials(r, env)
 }
 
 func runOldBrokers(r *scenario.Run) {
 	env := newEnvironment(r, releases.Old(r, "cmd/felixd"), r.Executable("felix"))
-	env.missingFeatures = slices.Concat(transactionFeatures, storeFeatures)
+	env.missingFeatures = slices.Concat(transactionFeatures, storeFeatures, []string{shareFeature})
 	runTrials(r, env)
 }
 
