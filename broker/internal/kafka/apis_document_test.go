@@ -19,26 +19,10 @@ const (
 	noTelemetry = "felix collects no metrics from clients, which then send none. | Export them from the application."
 	ownVoters   = "felix chooses the voters itself. | Add or remove brokers with `felix cluster`."
 	noStreams   = "felix lacks the Streams group protocol (KIP-1071). | Keep `group.protocol=classic` in Kafka Streams."
-	noACLs      = "felix has its own rules for permissions. | Use `felix access`."
-	noSCRAM     = "felix stores no SCRAM credentials. | Use API keys with SASL PLAIN."
-	noShares    = "felix has no share groups. | Use the work queues of a native client."
 )
 
 // unsupportedAPIs holds the reason and the alternative, as two table cells, for each API that felix does not offer.
 var unsupportedAPIs = map[kmsg.Key]string{
-	kmsg.DescribeACLs: noACLs,
-	kmsg.CreateACLs:   noACLs,
-	kmsg.DeleteACLs:   noACLs,
-
-	kmsg.DescribeUserSCRAMCredentials: noSCRAM,
-	kmsg.AlterUserSCRAMCredentials:    noSCRAM,
-
-	kmsg.ShareGroupDescribe:        noShares,
-	kmsg.ShareFetch:                noShares,
-	kmsg.ShareAcknowledge:          noShares,
-	kmsg.DescribeShareGroupOffsets: noShares,
-	kmsg.AlterShareGroupOffsets:    noShares,
-	kmsg.DeleteShareGroupOffsets:   noShares,
 
 	kmsg.AlterReplicaLogDirs:       "A broker has one data directory. | Use `felix shard move` to change a shard's lane.",
 	kmsg.ElectLeaders:              "All shards of a lane have the same leader. | felix restores preferred leaders itself.",

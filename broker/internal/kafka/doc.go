@@ -125,7 +125,7 @@
 // # Operator tools
 //
 // The read-only APIs read no records, and ask another broker only to confirm that a topic is unknown. They show the
-// topics that Metadata shows. Facts about the whole cluster or tenant require viewRequirement.
+// topics that Metadata shows. Facts about the whole cluster or tenant require conn.authorizeView.
 //
 // # Errors
 //

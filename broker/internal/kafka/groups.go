@@ -105,6 +105,25 @@ func (c *conn) callerWith(grants *rbac.Grants, name string, actions rbac.Action)
 	}
 }
 
+// ignoreACLs makes the caller need its native actions, for a request that no ACL on a group allows. It returns a
+// *coordinator.ForbiddenError if the client has none of them anywhere in the namespace.
+func (g *groupCaller) ignoreACLs() error {
+	grants, _, err := g.conn.session.Grants()
+	if err != nil {
+		return coordinator.ErrNotCoordinator // the connection is about to close, and the client will retry
+	}
+	namespace := g.conn.groupObject(g.Name, "")
+	if grants.AllowedActionsWithin(namespace)&g.actions == 0 {
+		return &coordinator.ForbiddenError{}
+	}
+	g.MayUseGroup = false
+	g.MayUse = func(topic string) bool {
+		return grants.AllowedActions(g.conn.groupObject(g.Name, topic))&g.actions != 0
+	}
+	g.MayUseAnyTopic = func() bool { return grants.AllowsGroupOnAnyStream(g.actions, namespace, g.Name) }
+	return nil
+}
+
 // groupObject returns the permission object for a group's use of a topic, or of all topics if topic is empty. No
 // rule can name a group whose name felix would reject, so such a group needs the permission for the whole topic.
 func (c *conn) groupObject(group, topic string) rbac.Object {

@@ -38,12 +38,11 @@ func anyActionRequirement(acl rbac.Action) rbac.Requirement {
 	return required
 }
 
-// viewRequirement is the permission, on the connection's namespace, to see the disks, the quorum and the quotas.
-var viewRequirement = rbac.Requirement{Actions: rbac.NamespaceView, ObjectKind: "namespace"}
-
-// authorizeView returns an error with the code CLUSTER_AUTHORIZATION_FAILED unless the client has viewRequirement.
-func (c *conn) authorizeView() error {
-	if c.session.Allows(viewRequirement, rbac.ObjectAt(c.session.Tenant, c.namespace)) {
+// authorizeView authorizes a request to see the disks, the quorum or the quotas. It returns an error with the code
+// CLUSTER_AUTHORIZATION_FAILED unless the client has ns.view or the given action of an ACL.
+func (c *conn) authorizeView(acl rbac.Action) error {
+	required := rbac.Requirement{Actions: rbac.NamespaceView, KafkaAction: acl, ObjectKind: "namespace"}
+	if c.session.Allows(required, c.namespaceObject()) {
 		return nil
 	}
 	return adminErrorf(codeClusterAuthorizationFailed,

@@ -7,6 +7,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/cluster"
+	"felix/broker/rbac"
 )
 
 // metadataTopic is the name under which clients ask for the metadata quorum. It has only partition 0.
@@ -17,7 +18,7 @@ func (c *conn) describeQuorum(
 	_ context.Context, req *kmsg.DescribeQuorumRequest,
 ) (*kmsg.DescribeQuorumResponse, error) {
 	response := kmsg.NewPtrDescribeQuorumResponse()
-	if err := c.authorizeView(); err != nil {
+	if err := c.authorizeView(rbac.KafkaClusterDescribe); err != nil {
 		response.ErrorCode, response.ErrorMessage = adminErrorCode(err), errorMessage(err)
 		return response, nil
 	}

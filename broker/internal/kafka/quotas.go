@@ -4,6 +4,8 @@ import (
 	"context"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/rbac"
 )
 
 // The types of entity that can have a quota in Kafka.
@@ -19,7 +21,7 @@ func (c *conn) describeClientQuotas(
 	_ context.Context, req *kmsg.DescribeClientQuotasRequest,
 ) (*kmsg.DescribeClientQuotasResponse, error) {
 	response := kmsg.NewPtrDescribeClientQuotasResponse()
-	err := c.authorizeView()
+	err := c.authorizeView(rbac.KafkaClusterDescribeConfigs)
 	if err == nil {
 		err = checkQuotaFilter(req.Components)
 	}

@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/inspect"
 	"felix/broker/internal/shard"
+	"felix/broker/rbac"
 )
 
 // This file reports the sizes and the moves of replicas.
@@ -83,7 +84,7 @@ func (c *conn) describeLogDirs(
 	}
 	const unknownBytes = -1
 	dir := kmsg.DescribeLogDirsResponseDir{Dir: logDirName, TotalBytes: unknownBytes, UsableBytes: unknownBytes}
-	if c.authorizeView() == nil {
+	if c.authorizeView(rbac.KafkaClusterDescribe) == nil {
 		if free, total, err := c.server.config.Disk(); err != nil {
 			dir.ErrorCode = codeKafkaStorageError
 		} else {

@@ -34,13 +34,10 @@ const (
 // sharePartitionBytes is the approximate size of a partition in a response, without its records and error messages.
 const sharePartitionBytes = 64
 
-// The permissions for a share group's use of one topic. Kafka allows a consumer to move its group, but in felix that
-// also affects the group's native workers.
-var (
-	shareConsumeRequirement = rbac.Requirement{Actions: rbac.GroupConsume, ObjectKind: "group"}
-	shareManageRequirement  = rbac.Requirement{Actions: rbac.GroupManage, ObjectKind: "group"}
-	shareObserveRequirement = rbac.Requirement{Actions: observeGroupActions, ObjectKind: "group", AnyActionSuffices: true}
-)
+// shareRequirement returns the permission for a share group's use of one topic. Any one of actions suffices.
+func shareRequirement(actions rbac.Action) *rbac.Requirement {
+	return &rbac.Requirement{Actions: actions, ObjectKind: "group", AnyActionSuffices: true}
+}
 
 // A shareSession is the share session of a connection. Like a fetch session, it ends with the connection.
 type shareSession struct {
@@ -177,7 +174,8 @@ func (call *shareCall) resolve(key sharequeue.Key) (*shard.Shard, error) {
 		return nil, errUnknownTopicID
 	}
 	group := call.session.group
-	if err := c.session.Authorize(&shareConsumeRequirement, service.PermissionObject(stream, group)); err != nil {
+	required := shareRequirement(rbac.GroupConsume)
+	if err := c.session.Authorize(required, service.PermissionObject(stream, group)); err != nil {
 		if errorCode(err) == codeTopicAuthorizationFailed && !c.mayDescribeForGroup(stream, group) {
 			return nil, errUnknownTopicID
 		}
@@ -188,7 +186,8 @@ func (call *shareCall) resolve(key sharequeue.Key) (*shard.Shard, error) {
 
 // mayDescribeForGroup reports whether the client may learn that a topic exists.
 func (c *conn) mayDescribeForGroup(stream *shard.Stream, group string) bool {
-	return c.mayDescribe(stream) || c.session.Allows(shareObserveRequirement, service.PermissionObject(stream, group))
+	return c.mayDescribe(stream) ||
+		c.session.Allows(*shareRequirement(observeGroupActions), service.PermissionObject(stream, group))
 }
 
 // shareShard returns the shard of a partition that share groups can consume.

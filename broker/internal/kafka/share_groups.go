@@ -161,6 +161,9 @@ func (c *conn) shareGroupDescribe(
 		if err == nil {
 			d, err = c.server.config.Groups.DescribeShare(ctx, caller.Caller)
 		}
+		if err == nil {
+			err = checkTopicsAreVisible(&caller, &d)
+		}
 		group := kmsg.NewShareGroupDescribeResponseGroup()
 		group.GroupID, group.ErrorCode, group.ErrorMessage = name, caller.code(err), errorMessage(err)
 		if err == nil {
@@ -174,6 +177,22 @@ func (c *conn) shareGroupDescribe(
 		response.Groups = append(response.Groups, group)
 	}
 	return response, c.awaitResponseBudget(ctx, responseBytes)
+}
+
+// checkTopicsAreVisible returns an error if the members subscribe to a topic that the client may not describe. An ACL
+// on the group does not reveal its topics.
+func checkTopicsAreVisible(caller *groupCaller, d *share.Description) error {
+	isChecked := make(map[string]bool)
+	for _, m := range d.Members {
+		for _, topic := range m.Names {
+			if !isChecked[topic] && !caller.MayUse(topic) {
+				caller.audit(topic)
+				return adminErrorf(codeTopicAuthorizationFailed, "%v", errHiddenTopic)
+			}
+			isChecked[topic] = true
+		}
+	}
+	return nil
 }
 
 // describeShareMembers adds the members of d to group, and returns their approximate size in the response.

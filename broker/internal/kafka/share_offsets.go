@@ -59,7 +59,7 @@ func (a *adminRequest) shardContext() (context.Context, context.CancelFunc) {
 }
 
 // findShareTopic authorizes the group's use of a topic, and returns its stream.
-func (s *shareAdmin) findShareTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
+func (s *shareAdmin) findShareTopic(name string) (*shard.Stream, error) {
 	c := s.conn
 	if err := s.beginItem(); err != nil {
 		return nil, err
@@ -70,7 +70,10 @@ func (s *shareAdmin) findShareTopic(required *rbac.Requirement, name string) (*s
 	if !s.awaitCatalog() {
 		return nil, s.catalogErr
 	}
-	part := service.GroupSubresource(s.caller.Name)
+	required, part := shareRequirement(s.caller.actions), service.GroupSubresource(s.caller.Name)
+	if s.caller.MayUseGroup {
+		required.KafkaAction = groupACLs[s.caller.actions].onTopic
+	}
 	stream, err := c.session.Lookup(required, part, c.tenantBytes, c.namespaceBytes, []byte(name))
 	switch {
 	case err != nil:
@@ -119,7 +122,9 @@ func (c *conn) describeShareGroupOffsets(
 		if topics == nil {
 			indexes := partitionIndexes(s.group.Topics)
 			for _, topic := range s.group.Topics {
-				topics = append(topics, shareOffsetsQuery{Topic: topic.Name, Partitions: indexes[:topic.Partitions]})
+				if s.caller.MayUse(topic.Name) { // An ACL on the group does not reveal its topics.
+					topics = append(topics, shareOffsetsQuery{Topic: topic.Name, Partitions: indexes[:topic.Partitions]})
+				}
 			}
 		}
 		for i := 0; i < len(topics) && err == nil; i++ {
@@ -138,7 +143,7 @@ func (c *conn) describeShareGroupOffsets(
 func (s *shareAdmin) describeOffsets(query shareOffsetsQuery) shareOffsetsTopic {
 	result := shareOffsetsTopic{Topic: query.Topic}
 	var infos []groups.Info
-	stream, err := s.findShareTopic(&shareObserveRequirement, query.Topic)
+	stream, err := s.findShareTopic(query.Topic)
 	if err == nil {
 		ctx, cancel := s.shardContext()
 		defer cancel()
@@ -168,6 +173,9 @@ func (c *conn) alterShareGroupOffsets(
 	response := kmsg.NewPtrAlterShareGroupOffsetsResponse()
 	s, err := c.newAdminRequest(ctx).beginShareChange(req.GroupID)
 	var settings coordinator.ShareSettings
+	if err == nil {
+		err = s.caller.ignoreACLs() // A seek also moves the native workers, so it needs group.manage.
+	}
 	if err == nil {
 		settings, err = c.server.config.Groups.ShareSettings(ctx, s.caller.Caller)
 	}
@@ -202,7 +210,7 @@ func (c *conn) alterShareGroupOffsets(
 
 // addTopic creates the share group and its native group in a topic, as far as they are missing.
 func (s *shareAdmin) addTopic(name string, settings map[string]string) (*shard.Stream, error) {
-	stream, err := s.findShareTopic(&shareManageRequirement, name)
+	stream, err := s.findShareTopic(name)
 	if err != nil {
 		return nil, err
 	}
@@ -269,7 +277,7 @@ func (c *conn) deleteShareGroupOffsets(
 	nameOf := func(t kmsg.DeleteShareGroupOffsetsRequestTopic) string { return t.Topic }
 	for topic := range distinctItems(req.Topics, nameOf) {
 		result := kmsg.DeleteShareGroupOffsetsResponseTopic{Topic: topic.Topic}
-		stream, err := s.findShareTopic(&shareManageRequirement, topic.Topic)
+		stream, err := s.findShareTopic(topic.Topic)
 		if err == nil && !isAdded[topic.Topic] {
 			err = adminErrorf(codeUnknownTopicOrPartition, "share group %s has no offsets for topic %s",
 				req.GroupID, topic.Topic)

@@ -123,6 +123,9 @@ func (a *adminRequest) loadShareSettings(
 ) (s shareSettings, err error) {
 	coordinators := a.conn.server.config.Groups
 	s.caller, err = a.conn.shareGroupCaller(group, actions)
+	if err == nil {
+		err = s.caller.ignoreACLs()
+	}
 	if err != nil {
 		return s, s.convert(err)
 	}
@@ -215,8 +218,8 @@ func (a *adminRequest) alterGroupSettings(group string, changes []settingChange,
 // configureNativeGroup applies changed settings to the native group of a topic, if that exists.
 func (a *adminRequest) configureNativeGroup(group, topic string, values map[string]string) error {
 	c := a.conn
-	part := service.GroupSubresource(group)
-	stream, err := c.session.Lookup(&shareManageRequirement, part, c.tenantBytes, c.namespaceBytes, []byte(topic))
+	required, part := shareRequirement(rbac.GroupManage), service.GroupSubresource(group)
+	stream, err := c.session.Lookup(required, part, c.tenantBytes, c.namespaceBytes, []byte(topic))
 	if checkTopicName(topic) != nil || err == nil && (stream == nil || !stream.Config.Durable) {
 		return nil // A member may subscribe to any name.
 	}

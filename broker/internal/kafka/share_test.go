@@ -274,6 +274,7 @@ func TestShareConsumer(t *testing.T) {
 		"starts where its settings say":                  testShareSettings,
 		"has offsets that tools can change":              testShareOffsets,
 		"needs permissions":                              testSharePermissions,
+		"gets no more than its ACLs allow":               testShareACLs,
 		"keeps to the delivery quota":                    testShareQuota,
 		"survives a failover and a growth":               testShareFailover,
 	} {
@@ -616,6 +617,39 @@ func testSharePermissions(t *testing.T) {
 	b.changeAccess(rbac.Change{Rule: rule, Remove: true})
 	b.storeValues("jobs", 0, "y")
 	m.wantResponse("fetch:UNKNOWN_TOPIC_ID", m.receive(request))
+}
+
+func testShareACLs(t *testing.T) {
+	b := startBroker(t)
+	b.createTopic("jobs", 1)
+	const topic, group = " topic:default/default/jobs", " kafka-group:default/default/workers"
+	member := func(name string, acls ...string) *shareMember {
+		return newShareMember(b.dialRawWithKey(b.createKey(name, acls...)), name)
+	}
+	worker := member("worker", "kafka.topic.read"+topic, "kafka.group.read"+group)
+	onlyGroup := member("only-group", "kafka.topic.describe"+topic, "kafka.group.read"+group)
+	onlyTopic := member("only-topic", "kafka.topic.read"+topic, "kafka.group.read"+group+"2")
+	deleter := member("deleter", "kafka.topic.read"+topic, "kafka.group.delete"+group)
+	expectKafkaError(t, worker.heartbeat(0), nil)
+	expectKafkaError(t, onlyGroup.heartbeat(0), kerr.TopicAuthorizationFailed)
+	expectKafkaError(t, onlyTopic.heartbeat(0), kerr.GroupAuthorizationFailed)
+	b.storeValues("jobs", 0, "x")
+	for _, m := range []*shareMember{onlyGroup, onlyTopic} {
+		m.topicID, m.partitions = worker.topicID, worker.partitions
+	}
+	onlyGroup.wantFetch("fetch:TOPIC_AUTHORIZATION_FAILED")
+	onlyTopic.wantFetch("GROUP_AUTHORIZATION_FAILED")
+	worker.wantFetch("x")
+	onlyGroup.wantShareOffsets("jobs/0:0+1")
+	member("blind", "kafka.group.describe"+group).wantShareOffsets("")
+
+	expectKafkaError(t, worker.heartbeat(-1), nil)
+	for _, m := range []*shareMember{worker, deleter} {
+		expectKafkaError(t, m.moveShareGroup(1), kerr.GroupAuthorizationFailed)
+		expectKafkaError(t, m.setShareSetting("share.delivery.count.limit", "1"), kerr.GroupAuthorizationFailed)
+	}
+	expectKafkaError(t, newRawMember(worker.rawConn, "workers").deleteGroup(), kerr.GroupAuthorizationFailed)
+	expectKafkaError(t, newRawMember(deleter.rawConn, "workers").deleteGroup(), nil)
 }
 
 func testShareQuota(t *testing.T) {
