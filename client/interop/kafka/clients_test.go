@@ -79,12 +79,8 @@ func (c client) test(t *testing.T, endpoint drivers.Endpoint) {
 	}
 	t.Run("transactions", func(t *testing.T) { c.testTransactions(t, d) })
 
-	const topic = "refusals"
-	d.createTopic(t, topic, 1)
 	if c.shareGroups {
-		t.Run("share groups are refused", func(t *testing.T) {
-			expectRefusal(t, d, drivers.Command{Op: drivers.Share, Topic: topic, Group: "shared"}, `support`)
-		})
+		t.Run("share group", func(t *testing.T) { c.testShareGroup(t, d) })
 	}
 	if endpoint.Mechanism == "" {
 		return

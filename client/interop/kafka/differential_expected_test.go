@@ -15,7 +15,6 @@ var expectedDifferences = []expectedDifference{
 	{"cluster/*", "ApiVersions.SupportedFeatures[*]|ApiVersions.FinalizedFeatures[*]", "map*", "absent",
 		"felix announces only group.version and transaction.version"},
 	{"cluster/*", "ApiVersions.FinalizedFeaturesEpoch", "*", "*", "the epoch is a position in Kafka's metadata log"},
-	{"cluster/share group", "*.ErrorCode", "GROUP_ID_NOT_FOUND", "UNSUPPORTED_VERSION", "felix has no share groups"},
 	{"cluster|metadata/operations", "DescribeCluster.ClusterAuthorizedOperations|Metadata.AuthorizedOperations",
 		"8096", "5536", "Kafka clients cannot act as brokers or change their settings"},
 	{"classic/operations", "*.AuthorizedOperations", "3400", "1352", "groups have no settings to change"},

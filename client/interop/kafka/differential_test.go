@@ -54,6 +54,7 @@ var scenarios = []scenario{
 	{"rebalance", 9, rebalanceScenario},
 	{"offsets", 9, offsetsScenario},
 	{"consumer", 1, consumerScenario},
+	{"share", 2, shareScenario},
 	{"transactions", kip890Version, transactionsScenario},
 	{"random", 12, randomScenario},
 }
@@ -75,6 +76,9 @@ offsets.topic.replication.factor=1
 transaction.state.log.num.partitions=1
 transaction.state.log.replication.factor=1
 transaction.state.log.min.isr=1
+share.coordinator.state.topic.num.partitions=1
+share.coordinator.state.topic.replication.factor=1
+share.coordinator.state.topic.min.isr=1
 group.initial.rebalance.delay.ms=0
 group.consumer.assignment.interval.ms=0
 group.consumer.assignor.offload.enable=false

@@ -10,6 +10,7 @@
 //	compaction_test.go  all clients and MirrorMaker on compacted topics
 //	kcat_test.go        kcat
 //	tools_test.go       Apache Kafka's command-line tools
+//	share_test.go       share consumers, also through failovers, and kafka-share-groups
 //	security_test.go    kafka-acls, and kafka-configs for SCRAM users
 //	operator_tools*     third-party command-line tools, a terminal UI and a web UI
 //	apis_test.go        the tables of APIs in docs/kafka.md, against Apache Kafka's own list

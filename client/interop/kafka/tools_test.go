@@ -123,6 +123,7 @@ func TestCommandLineTools(t *testing.T) {
 		t.Run("records", func(t *testing.T) { testRecordTools(toolRunner{t, d, configFile}) })
 		t.Run("operators", func(t *testing.T) { testOperatorTools(toolRunner{t, d, configFile}) })
 		t.Run("transactions", func(t *testing.T) { testTransactionsTool(toolRunner{t, d, configFile}) })
+		t.Run("share group", func(t *testing.T) { testShareGroupTools(toolRunner{t, d, configFile}) })
 		for _, protocol := range bothProtocols {
 			t.Run(protocol+" group", func(t *testing.T) { testGroupTools(toolRunner{t, d, configFile}, protocol) })
 		}

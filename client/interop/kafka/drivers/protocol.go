@@ -49,8 +49,11 @@ const (
 	// After each step it waits until every member has partitions and all Partitions are assigned.
 	// It returns the four Assignments: the first member's, both members', and the second member's.
 	Rebalance Op = "rebalance"
-	// Share polls Topic in the share group Group until a record or an error arrives.
+	// Share accepts records of Topic in the share group Group until it has Count records, and returns the Records. The
+	// Java driver omits redeliveries.
 	Share Op = "share"
+	// ShareFromStart makes the share group Group start at the earliest record.
+	ShareFromStart Op = "share-from-start"
 	// Tool runs the Java program MainClass with Args and the standard input Input. It
 	// returns the Output, and an Error if the exit code is not 0.
 	Tool Op = "tool"

@@ -10,7 +10,9 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/sasl"
 	"github.com/twmb/franz-go/pkg/sasl/oauth"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
@@ -52,7 +54,9 @@ func execute(c drivers.Command) (drivers.Result, error) {
 	case drivers.Transact:
 		return drivers.Result{}, transact(ctx, client, c)
 	case drivers.Share:
-		return drivers.Result{}, client.PollFetches(ctx).Err()
+		return consume(ctx, client, c)
+	case drivers.ShareFromStart:
+		return drivers.Result{}, shareFromStart(ctx, client, c.Group)
 	}
 	return administer(ctx, kadm.NewClient(client), c)
 }
@@ -141,7 +145,25 @@ func consume(ctx context.Context, client *kgo.Client, c drivers.Command) (result
 			result.Records = append(result.Records, record)
 		}
 	}
+	if c.Op == drivers.Share {
+		client.MarkAcks(kgo.AckAccept)
+		return result, client.FlushAcks(ctx)
+	}
 	return result, client.CommitUncommittedOffsets(ctx)
+}
+
+func shareFromStart(ctx context.Context, client *kgo.Client, group string) error {
+	request := kmsg.IncrementalAlterConfigsRequest{Resources: []kmsg.IncrementalAlterConfigsRequestResource{{
+		ResourceType: kmsg.ConfigResourceTypeGroupConfig, ResourceName: group,
+		Configs: []kmsg.IncrementalAlterConfigsRequestResourceConfig{
+			{Name: "share.auto.offset.reset", Value: new("earliest")},
+		},
+	}}}
+	response, err := request.RequestWith(ctx, client)
+	if err != nil {
+		return err
+	}
+	return kerr.ErrorForCode(response.Resources[0].ErrorCode)
 }
 
 func transact(ctx context.Context, client *kgo.Client, c drivers.Command) error {

@@ -6,6 +6,7 @@ import java.io.InputStreamReader;
 import java.io.PrintStream;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Optional;
@@ -18,6 +19,7 @@ import org.apache.kafka.clients.admin.AlterConfigOp;
 import org.apache.kafka.clients.admin.ConfigEntry;
 import org.apache.kafka.clients.admin.NewPartitions;
 import org.apache.kafka.clients.admin.NewTopic;
+import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.clients.consumer.KafkaShareConsumer;
 import org.apache.kafka.clients.producer.KafkaProducer;
@@ -183,15 +185,19 @@ public class Driver {
         return consumer;
     }
 
+    static Entry entryOf(ConsumerRecord<String, String> r) {
+        var headers = Stream.of(r.headers().toArray())
+                .map(h -> new Header(h.key(), h.value() == null ? null : new String(h.value(), UTF_8)))
+                .toList();
+        return new Entry(r.partition(), r.offset(), r.timestamp(), r.key(), r.value(), headers);
+    }
+
     static Map<String, ?> consume(Command c) {
         var records = new ArrayList<Entry>();
         try (var consumer = subscribe(c)) {
             while (records.size() < c.count) {
                 for (var r : consumer.poll(POLL)) {
-                    var headers = Stream.of(r.headers().toArray())
-                            .map(h -> new Header(h.key(), h.value() == null ? null : new String(h.value(), UTF_8)))
-                            .toList();
-                    records.add(new Entry(r.partition(), r.offset(), r.timestamp(), r.key(), r.value(), headers));
+                    records.add(entryOf(r));
                 }
             }
             consumer.commitSync();
@@ -242,13 +248,14 @@ public class Driver {
 
     static Map<String, ?> share(Command c) {
         var config = c.config("group.id", c.group);
+        var records = new LinkedHashSet<Entry>();
         try (var consumer = new KafkaShareConsumer<>(config, new StringDeserializer(), new StringDeserializer())) {
             consumer.subscribe(List.of(c.topic));
-            int received = 0;
-            while (received == 0) {
-                received = consumer.poll(POLL).count();
+            while (records.size() < c.count) {
+                consumer.poll(POLL).forEach(r -> records.add(entryOf(r)));
             }
+            consumer.commitSync();
         }
-        return Map.of();
+        return Map.of("records", records);
     }
 }

@@ -186,10 +186,15 @@ def transact(command):
 
 
 def share(command):
+    records = []
     with closing(ShareConsumer(config(command, {"group.id": command["group"]}))) as consumer:
         consumer.subscribe([command["topic"]])
-        while not consumer.poll(POLL_SECONDS):
-            pass
+        while len(records) < command["count"]:
+            for m in consumer.poll(POLL_SECONDS):
+                _, timestamp_ms = m.timestamp()
+                records.append(make_record(m.partition(), m.offset(), timestamp_ms, m.key(), m.value(), m.headers()))
+        consumer.commit_sync()
+    return {"records": records}
 
 
 serve(
