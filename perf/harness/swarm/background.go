@@ -7,6 +7,7 @@ import (
 	"maps"
 	"net/http"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -150,7 +151,9 @@ func compactStorage(a *app) {
 func (a *app) forceCompaction(query string) {
 	n := a.anyNode()
 	_, err := n.admin.Do(a.ctx, http.MethodPost, "/v1/storage/compact"+query, nil, nil)
+	passes := passWatch{app: a, lastCheck: time.Now()}
 	for a.check(a.ctx, "compact", err) && scenario.Sleep(a.ctx, retryPause) {
+		passes.check()
 		var report api.StorageReport
 		_, err = n.admin.Do(a.ctx, http.MethodGet, "/v1/storage", nil, &report)
 		if c := report.Compaction; err == nil && (c == nil || c.Ended()) {
@@ -160,6 +163,37 @@ func (a *app) forceCompaction(query string) {
 			return
 		}
 	}
+}
+
+// A passWatch counts each completed pass over a compacted shard as progress. A forced compaction makes one pass per
+// shard, which together can outlast -stall on a slow machine. Passes cease once the publishers have stopped, so a
+// compaction that hangs is still found.
+type passWatch struct {
+	app       *app
+	lastCheck time.Time
+	counts    string // the lines of passesPattern at the last check
+}
+
+var passesPattern = regexp.MustCompile(`(?m)^felix_cleaner_passes_total .*$`)
+
+// check reads the metrics of all brokers, at most once per tenth of -stall.
+func (w *passWatch) check() {
+	if time.Since(w.lastCheck) < *stallTimeout/10 {
+		return
+	}
+	w.lastCheck = time.Now()
+	var counts string
+	for _, n := range w.app.brokers.nodes {
+		var metrics []byte
+		if _, err := n.admin.Do(w.app.ctx, http.MethodGet, "/metrics", nil, &metrics); err != nil {
+			return // The broker may be restarting.
+		}
+		counts += string(passesPattern.Find(metrics))
+	}
+	if w.counts != "" && counts != w.counts {
+		w.app.madeProgress()
+	}
+	w.counts = counts
 }
 
 // isExpectedEnd reports whether docs/operations/storage/erase.md allows a compaction to end as c, which is nil

@@ -88,6 +88,9 @@ func produceWithKafka(a *app) {
 		kgo.StopProducerOnDataLossDetected(),
 		kgo.RecordPartitioner(kgo.UniformBytesPartitioner(64<<10, true, true, hasher)), // the default, but for hasher
 		kgo.ProducerLinger(pick(a.random, 0, 10*time.Millisecond)), kgo.MaxBufferedRecords(500),
+		// Under the race detector, a broker can need more than the default 20 s for a request of large compressed
+		// batches. The client would then send it again and again, and each copy would slow down the others.
+		kgo.RequestTimeoutOverhead(*stallTimeout),
 		// felix limits a batch after it has added its own framing, which is larger than Kafka's.
 		kgo.ProducerBatchMaxBytes(int32(a.frameBytes/2)))
 	if c == nil {
