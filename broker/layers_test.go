@@ -157,7 +157,7 @@ broker/api:            broker/rbac broker/health
 ~frozen:
 ~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
                        ~cleaner
-broker/unstable:       affinity/platform netio ~model ~catalog ~datadir ~service
+broker/unstable:       affinity/platform netio ~model ~catalog ~datadir ~service ~kafka
 broker:                core/compat affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
                        netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
                        broker/health broker/api ~archiver ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~offload
@@ -188,9 +188,10 @@ cmd/internal/version:  core/compat broker
 cmd/felixd:            core/compat affinity core/pace broker/api broker cmd/internal/settings
                        broker/health broker/unstable cmd/internal/contexts cmd/internal/version
 cmd/felix/top:         broker/health
+cmd/felix/migrate:     wal/record broker/rbac broker/kafkaacl broker/unstable
 cmd/felix:             affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client
                        broker/rbac broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
-                       netio/kafkabatch broker/unstable cmd/internal/contexts cmd/internal/version
+                       netio/kafkabatch broker/unstable cmd/internal/contexts cmd/internal/version cmd/felix/migrate
 docs:
 `
 

@@ -171,7 +171,7 @@ func (a *app) rootCommand() *cobra.Command {
 		a.loginCommand(), a.whoamiCommand(), a.keyCommand(), a.userCommand(), a.accessCommand(), a.tenantCommand(),
 		a.issuerCommand(), a.auditCommand(), a.clusterCommand(), a.backupCommand(), a.restoreCommand(),
 		a.shardCommand(), a.storageCommand(), a.bucketCommand(), a.topCommand(), a.doctorCommand(), a.explainCommand(),
-		a.transactionCommand(),
+		a.transactionCommand(), a.migrateCommand(),
 	)
 	a.rootCmd = root
 	return root
@@ -192,7 +192,7 @@ func (a *app) resolveConnectionSettings(cmd *cobra.Command) error {
 	// benchmark never loads a production broker by accident.
 	contextFree := []string{
 		"context", "wal", "version", "explain", "demo", "bench", demoWorkerCommandName, benchBrokerCommandName,
-		benchSubscribersCommandName,
+		benchSubscribersCommandName, "migrate",
 	}
 	path := strings.Fields(cmd.CommandPath())
 	if len(path) > 1 && !slices.Contains(contextFree, path[1]) || cmd.Flags().Changed("context") {
