@@ -8,6 +8,7 @@
 //	                    KafkaJS and kafka-python, each through a driver (package drivers)
 //	recreation_test.go  a librdkafka group whose topic is deleted and created again
 //	compaction_test.go  all clients and MirrorMaker on compacted topics
+//	migration_test.go   the migration guide, from Apache Kafka and from another felix cluster
 //	kcat_test.go        kcat
 //	tools_test.go       Apache Kafka's command-line tools
 //	share_test.go       share consumers, also through failovers, and kafka-share-groups

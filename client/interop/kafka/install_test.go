@@ -22,6 +22,7 @@ const (
 	nodePackage        = "drivers/node/package.json"
 	mavenProject       = "drivers/java/pom.xml"
 	flinkProject       = "drivers/flink/pom.xml"
+	mirrorProject      = "drivers/mirror/pom.xml"
 	quixRequirements   = "drivers/quix/requirements.txt"
 )
 
@@ -201,15 +202,23 @@ var classPath = installOnce(func() (string, error) { return buildJava(mavenProje
 // flinkClassPath returns a class path with Flink's jars and the Flink job.
 var flinkClassPath = installOnce(func() (string, error) { return buildJava(flinkProject) }, "java", "javac", "mvn")
 
-// buildJava downloads the jars of a Maven project, compiles the sources beside it, and returns the class path.
-func buildJava(project string) (string, error) {
+// mirrorClassPath returns a class path with MirrorMaker and the libraries of its release.
+var mirrorClassPath = installOnce(func() (string, error) { return downloadJars(mirrorProject) }, "java", "mvn")
+
+// downloadJars downloads the jars of a Maven project, and returns their class path.
+func downloadJars(project string) (string, error) {
 	dir, err := cached(project, func(dir string) error {
 		return runStep(dir, "mvn", "--batch-mode", "--quiet", "dependency:copy-dependencies", "-DoutputDirectory=lib")
 	})
+	return filepath.Join(dir, "lib", "*"), err
+}
+
+// buildJava downloads the jars of a Maven project, compiles the sources beside it, and returns the class path.
+func buildJava(project string) (string, error) {
+	jars, err := downloadJars(project)
 	if err != nil {
 		return "", err
 	}
-	jars := filepath.Join(dir, "lib", "*")
 	classes := filepath.Join(buildDir, filepath.Dir(project))
 	sources, err := filepath.Glob(filepath.Join(filepath.Dir(project), "*.java"))
 	if err != nil {
