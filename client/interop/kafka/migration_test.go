@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"net"
+	"os/exec"
 	"slices"
 	"strconv"
 	"strings"
@@ -80,18 +81,30 @@ func loginWithPlain(t *testing.T, e drivers.Endpoint, options ...kgo.Opt) *kgo.C
 	return newTableClient(t, drivers.Endpoint{Brokers: e.Brokers}, options...).client
 }
 
+// adminProperties is like javaProperties, but uses TLS only if the site has a CA.
+func (s site) adminProperties(prefix string) string {
+	properties := javaProperties(s.admin, prefix)
+	if s.admin.CAFile != "" {
+		return properties
+	}
+	return strings.NewReplacer("SASL_SSL", "SASL_PLAINTEXT", prefix+"ssl.truststore.location=\n", "").Replace(properties)
+}
+
+var buildFelix = goProgram(repositoryRoot, "./cmd/felix")
+
+// checkMigration runs felix migrate check, which must succeed and print a line for every pattern.
+func checkMigration(t *testing.T, s site, patterns ...string) {
+	file := writeFile(t, t.TempDir(), "kafka.properties", s.adminProperties(""))
+	cmd := exec.Command(buildFelix(t), "migrate", "check", s.admin.Brokers, "--command-config", file, "-o", "csv")
+	expectLines(t, output(t, waitTimeout, cmd), patterns...)
+}
+
 // startMirrorMaker runs MirrorMaker with the first configuration of the guide.
 func startMirrorMaker(t *testing.T, from, to site) {
 	_, rest, _ := strings.Cut(readFile(t, repositoryRoot+"/docs/guides/kafka/migration-copy.md"), "```properties\n")
 	properties, _, _ := strings.Cut(rest, "```")
 	properties = strings.NewReplacer("kafka-1:9092", from.admin.Brokers, "felix-1:9092", to.admin.Brokers).
-		Replace(properties) + javaProperties(from.admin, "old.") + javaProperties(to.admin, "new.")
-	if from.admin.CAFile == "" {
-		properties = strings.NewReplacer(
-			"old.security.protocol=SASL_SSL", "old.security.protocol=SASL_PLAINTEXT",
-			"old.ssl.truststore.location=\n", "",
-		).Replace(properties)
-	}
+		Replace(properties) + from.adminProperties("old.") + to.adminProperties("new.")
 	file := writeFile(t, t.TempDir(), "mirror.properties", properties)
 	start(t, "MirrorMaker", javaWith(t, mirrorClassPath(t), "org.apache.kafka.connect.mirror.MirrorMaker", file))
 }
@@ -243,16 +256,16 @@ func awaitACLs(t *testing.T, admin *kadm.Client, acls *kadm.ACLBuilder) {
 
 func TestMigrationFromKafka(t *testing.T) {
 	skipIfShort(t)
-	testMigration(t, startKafkaSite(t), startFelixSite(t))
+	testMigration(t, startKafkaSite(t), startFelixSite(t), `differs,topic,orders,.*default retention.ms=604800000.*`)
 }
 
 func TestMigrationBetweenFelixClusters(t *testing.T) {
 	skipIfShort(t)
-	testMigration(t, startFelixSite(t), startFelixSite(t))
+	testMigration(t, startFelixSite(t), startFelixSite(t), `differs,user,bob,.*`)
 }
 
-// testMigration follows docs/guides/kafka/migration-copy.md and docs/guides/kafka/migration-switch.md.
-func testMigration(t *testing.T, from, to site) {
+// testMigration follows docs/guides/kafka/migration.md and the pages after it. The check must report wantFinding.
+func testMigration(t *testing.T, from, to site, wantFinding string) {
 	source, target := kadm.NewClient(loginWithPlain(t, from.admin)), kadm.NewClient(loginWithPlain(t, to.admin))
 	acl := func(operation kadm.ACLOperation) *kadm.ACLBuilder {
 		return kadm.NewACLs().Allow("User:bob").AllowHosts("*").ResourcePatternType(kadm.ACLPatternLiteral).
@@ -273,6 +286,7 @@ func testMigration(t *testing.T, from, to site) {
 	app.awaitConsumed(1000)
 	awaitGroupOffsets(t, source)
 
+	checkMigration(t, from, wantFinding, `differs,ACL,ALLOW User:bob WRITE on LITERAL TOPIC orders .*`)
 	startMirrorMaker(t, from, to)
 	awaitACLs(t, target, readTopics)
 	allowApplication(t, target, readGroup)
