@@ -74,7 +74,7 @@ func newKafkaClient(cmd *cobra.Command, servers, propertiesFile, caFile string) 
 func explainKafkaError(servers string, err error) error {
 	summary := "cannot read the Kafka cluster at " + servers
 	if errors.Is(err, kerr.SaslAuthenticationFailed) || errors.Is(err, kerr.UnsupportedSaslMechanism) {
-		return &userError{exitDenied, summary, err.Error(), "check sasl.mechanism and sasl.jaas.config in the properties file"}
+		return &userError{exitDenied, summary, err.Error(), "check sasl.mechanism and sasl.jaas.config in the properties"}
 	}
 	return &userError{
 		exitUnavailable, summary, err.Error(),

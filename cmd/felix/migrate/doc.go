@@ -1,8 +1,8 @@
 // Package migrate finds what would behave differently if a Kafka cluster moved to felix.
 //
 // [ClientOptions] turns the properties of a Java client into options for franz-go. [Read] takes a [Snapshot] of the
-// cluster, and [Check] derives the findings from the snapshot without any I/O. The rules for topic settings and ACLs are
-// those of the broker's Kafka listener.
+// cluster, and [Check] derives the findings from the snapshot without any I/O. The rules for topic settings and ACLs
+// are those of the broker's Kafka listener.
 //
 // # Invariants
 //

@@ -172,7 +172,10 @@ func (s *Snapshot) readACLs(ctx context.Context, client kmsg.Requestor) error {
 }
 
 func (s *Snapshot) readUsers(ctx context.Context, client kmsg.Requestor) error {
-	response, err := kmsg.NewPtrDescribeUserSCRAMCredentialsRequest().RequestWith(ctx, client)
+	request := kmsg.NewPtrDescribeUserSCRAMCredentialsRequest()
+	// Both an empty and a null list select all users, but Kafka does not respond if it denies a null list.
+	request.Users = []kmsg.DescribeUserSCRAMCredentialsRequestUser{}
+	response, err := request.RequestWith(ctx, client)
 	if err != nil {
 		return err
 	}
