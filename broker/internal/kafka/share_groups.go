@@ -99,7 +99,7 @@ func (c *conn) shareGroupHeartbeat(
 	return response, c.awaitResponseBudget(ctx, responseBytes)
 }
 
-// prepareShareTopics implements coordinator.PrepareFunc. Only errors that a retry cannot cure reject the heartbeat.
+// prepareShareTopics implements coordinator.PrepareFunc. Only permanent errors reject the heartbeat.
 func (c *conn) prepareShareTopics(
 	ctx context.Context, group string, pending []share.PendingTopic, settings map[string]string,
 ) (prepared []share.Topic, _ error) {

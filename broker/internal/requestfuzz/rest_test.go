@@ -83,7 +83,7 @@ const undocumentedOperation = `{
 // requiredFields lists the fields and parameters that a valid request has. All others are omitted
 // unless a choice selects an extreme for them.
 var requiredFields = strings.Fields(`tenant_id namespace stream cache group name payload subject object action
-	user role issuer audiences principal_id start all refresh_token series core version`)
+	user role issuer audiences principal_id start all refresh_token series core version password`)
 
 func (g *generator) restRequest(method, path string, o *operation) restRequest {
 	tenant := scratchTenant
@@ -91,8 +91,15 @@ func (g *generator) restRequest(method, path string, o *operation) restRequest {
 		tenant = dataTenant
 	}
 	g.overrides = map[string]any{"tenant": tenant, "tenant_id": tenant}
-	if path == "/v1/storage/compact" {
+	switch {
+	case path == "/v1/storage/compact":
 		g.overrides["stream"] = tableName
+	case strings.HasSuffix(path, "/users/{user}"):
+		g.overrides["user"] = "alice"
+	case strings.HasSuffix(path, "/kafka-groups/{group}"):
+		g.overrides["group"] = "kafka:" + groupName
+	case strings.HasSuffix(path, "/reset"):
+		g.alsoRequired = "shards"
 	}
 	g.spareBytes = maxURLBytes
 	r := restRequest{method: method, url: g.path(path) + "?" + g.query(o.Parameters)}
@@ -153,7 +160,8 @@ func (g *generator) query(parameters []parameter) string {
 func (g *generator) includes(name string, first int) bool {
 	isExtreme := slices.ContainsFunc(g.fields[first:], field.isExtreme)
 	isToggled := g.pick(name+"?", switchField, 2) == 1
-	return isExtreme || slices.Contains(requiredFields, name) != isToggled
+	isRequired := slices.Contains(requiredFields, name) || name == g.alsoRequired
+	return isExtreme || isRequired != isToggled
 }
 
 // jsonValue returns a value that conforms to s.

@@ -39,8 +39,9 @@ type generator struct {
 	choices []byte  // one for each field; missing choices are 0
 	fields  []field // the decisions so far
 	// spareBytes is the size that long values may still take. It keeps the request within a frame.
-	spareBytes int
-	overrides  map[string]any // replaces entries of validValues
+	spareBytes   int
+	overrides    map[string]any // replaces entries of validValues
+	alsoRequired string         // a field that only the current request requires
 	// serialNumber differs between requests, so that an idempotent write is not a duplicate.
 	serialNumber int
 }
