@@ -10,10 +10,12 @@ var expectedDifferences = []expectedDifference{
 		"the consumer protocol cannot be disabled"},
 	{"cluster/versions", "ApiVersions.SupportedFeatures[transaction.version]*", "absent|0", "map*|2",
 		"the defences of KIP-890 cannot be disabled"},
+	{"cluster/versions", "ApiVersions.*Features[share.version]*", "absent|0|2", "map*|1",
+		"felix has the first version of share groups, and they cannot be disabled"},
 	{"cluster/*", "ApiVersions.ApiKeys[*]", "map*", "absent", "felix offers fewer APIs"},
 	{"cluster/*", "ApiVersions.ApiKeys[*].MaxVersion", "*", "*", "felix lacks the newest versions of some APIs"},
 	{"cluster/*", "ApiVersions.SupportedFeatures[*]|ApiVersions.FinalizedFeatures[*]", "map*", "absent",
-		"felix announces only group.version and transaction.version"},
+		"felix announces only the features of groups and transactions"},
 	{"cluster/*", "ApiVersions.FinalizedFeaturesEpoch", "*", "*", "the epoch is a position in Kafka's metadata log"},
 	{"cluster|metadata/operations", "DescribeCluster.ClusterAuthorizedOperations|Metadata.AuthorizedOperations",
 		"8096", "5536", "Kafka clients cannot act as brokers or change their settings"},
@@ -121,4 +123,10 @@ var expectedDifferences = []expectedDifference{
 	{"consumer/*", "*.HeartbeatIntervalMillis", "5000", "100", "frequent heartbeats shorten a rebalance"},
 	{"consumer/both protocols", "JoinGroup.*", `MEMBER_ID_REQUIRED|"classic"`, `INCONSISTENT_GROUP_PROTOCOL|""`,
 		"a group has members of only one protocol"},
+
+	// Share groups.
+	{"share/*", "*.CurrentLeader.LeaderID|*.CurrentLeader.LeaderEpoch", "0", "-1",
+		"clients use these fields only after an error about the leader"},
+	{"share/describe", "*.AssignmentEpoch|*.GroupEpoch|*.MemberEpoch", "*", "1", "share groups never rebalance"},
+	{"share/offsets", "DescribeShareGroupOffsets*.LeaderEpoch", "0", "at least 2^20", "felix's epochs start at 2^20"},
 }

@@ -118,16 +118,20 @@ func (s *session) addFetchedRecords(fields object, request *kmsg.FetchRequest, r
 				s.check(fetched.Err)
 			}
 			for _, r := range fetched.Records {
-				text := fmt.Sprintf("key %s, value %s, time %+d of type %d", quoteBytes(r.Key), quoteBytes(r.Value),
-					r.Timestamp.UnixMilli()-s.startMillis, r.Attrs.TimestampType())
-				for _, header := range r.Headers {
-					text += fmt.Sprintf(", header %q=%s", header.Key, quoteBytes(header.Value))
-				}
-				records[fmt.Sprintf("[%s@%d]", s.normalizeText(name), r.Offset)] = text
+				records[fmt.Sprintf("[%s@%d]", s.normalizeText(name), r.Offset)] = s.formatRecord(r)
 			}
 		}
 	}
 	fields[".Records"] = records
+}
+
+func (s *session) formatRecord(r *kgo.Record) string {
+	text := fmt.Sprintf("key %s, value %s, time %+d of type %d", quoteBytes(r.Key), quoteBytes(r.Value),
+		r.Timestamp.UnixMilli()-s.startMillis, r.Attrs.TimestampType())
+	for _, header := range r.Headers {
+		text += fmt.Sprintf(", header %q=%s", header.Key, quoteBytes(header.Value))
+	}
+	return text
 }
 
 func quoteBytes(b []byte) string {

@@ -156,6 +156,9 @@ func (s *session) record(step string, request kmsg.Request, response kmsg.Respon
 		if fetch, ok := request.(*kmsg.FetchRequest); ok {
 			s.addFetchedRecords(fields, fetch, response.(*kmsg.FetchResponse))
 		}
+		if fetched, ok := response.(*kmsg.ShareFetchResponse); ok {
+			s.addAcquiredRecords(fields, fetched)
+		}
 		normalized = fields
 	}
 	api := apiVersion{kmsg.Key(request.Key()), request.GetVersion()}
@@ -283,7 +286,7 @@ func (s *session) normalizeField(name string, v reflect.Value) any {
 	switch name {
 	case "Version", "UnknownTags", "ErrorMessage":
 		return nil
-	case "RecordBatches": // see addFetchedRecords
+	case "RecordBatches", "Records": // see addFetchedRecords and addAcquiredRecords
 		if v.IsNil() {
 			return "null"
 		}

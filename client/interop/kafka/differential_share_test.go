@@ -1,7 +1,11 @@
 package kafka
 
 import (
+	"fmt"
+	"slices"
+
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
 
@@ -77,4 +81,26 @@ func shareScenario(s *session) {
 	s.step("offsets", offsets)
 	s.step("delete offsets", remove)
 	s.step("no offsets", offsets)
+}
+
+// addAcquiredRecords adds the records that a share consumer would deliver to its application. A batch can contain
+// other records too, which the consumer ignores.
+func (s *session) addAcquiredRecords(fields object, response *kmsg.ShareFetchResponse) {
+	records := object{}
+	for _, topic := range response.Topics {
+		for _, p := range topic.Partitions {
+			batches := kmsg.FetchResponseTopicPartition{RecordBatches: p.Records}
+			fetched, _ := kgo.ProcessFetchPartition(kgo.ProcessFetchPartitionOpts{}, &batches, kgo.DefaultDecompressor(), nil)
+			s.check(fetched.Err)
+			for _, r := range fetched.Records {
+				containsRecord := func(acquired kmsg.ShareFetchResponseTopicPartitionAcquiredRecord) bool {
+					return acquired.FirstOffset <= r.Offset && r.Offset <= acquired.LastOffset
+				}
+				if slices.ContainsFunc(p.AcquiredRecords, containsRecord) {
+					records[fmt.Sprintf("[%d@%d]", p.Partition, r.Offset)] = s.formatRecord(r)
+				}
+			}
+		}
+	}
+	fields[".Records"] = records
 }
