@@ -78,9 +78,10 @@ func TestJavaShareConsumerSurvivesFailovers(t *testing.T) {
 	defer producer.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	defer cancel()
+	sizes := []int{0, 10, 100, 100, 1000, 1000, 5000, 70_000} // The driver returns all values in one result.
 	produce := func(round string) {
 		for i := range recordsPerRound {
-			value := fmt.Sprint(round, "/", i, strings.Repeat(".", i%50*2000))
+			value := fmt.Sprint(round, "/", i, strings.Repeat(".", sizes[i%len(sizes)]))
 			check(t, producer.ProduceSync(ctx, &kgo.Record{Topic: topic, Value: []byte(value)}).FirstErr())
 		}
 	}
