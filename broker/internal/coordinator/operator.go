@@ -71,14 +71,35 @@ type operatorRequest struct {
 	Resets    []OffsetReset `json:"resets,omitzero"`
 }
 
-// An operatorResponse has either a key of rejections, or the result of Inspect.
+// An operatorResponse has either a key of operatorRejections, or the result of Inspect.
 type operatorResponse struct {
 	Rejection string   `json:"rejection,omitzero"`
 	Overview  Overview `json:"overview,omitzero"`
 }
 
-// rejections names the errors that keep their identity between brokers. Nothing was changed after any of them.
-var rejections = map[string]error{
+// A rejectionTable names the errors of a call that keep their identity between brokers. Nothing was changed after any
+// of them.
+type rejectionTable map[string]error
+
+// encode returns the name of err, or err itself if it has no name.
+func (t rejectionTable) encode(err error) (name string, _ error) {
+	for name, rejection := range t {
+		if errors.Is(err, rejection) {
+			return name, nil
+		}
+	}
+	return "", err
+}
+
+// decode returns the error with the given name, or nil for an empty name.
+func (t rejectionTable) decode(name string) error {
+	if name != "" && t[name] == nil {
+		return fmt.Errorf("%w: the coordinator rejected the request with %q", ErrUnavailable, name)
+	}
+	return t[name]
+}
+
+var operatorRejections = rejectionTable{
 	"not_found": ErrNotFound, "not_empty": ErrNotEmpty, "moved": ErrMoved,
 	"quota": ErrQuotaReached, "write_rate": ErrWriteRate,
 }
@@ -103,11 +124,7 @@ func handleOperatorCall(
 			r.Overview, err = serve(c, ctx, &q)
 			return err
 		})
-		for name, rejection := range rejections {
-			if errors.Is(err, rejection) {
-				return operatorResponse{Rejection: name}, nil
-			}
-		}
+		r.Rejection, err = operatorRejections.encode(err)
 		return r, err
 	})
 }
@@ -133,17 +150,15 @@ func (c *Coordinator) callCoordinator(
 	}
 	q.Tenant, q.Namespace, q.Group = key.Tenant, key.Namespace, []byte(key.Name)
 	response, err := m.Call(ctx, s.Target(), q)
-	if err != nil || response.Rejection == "" {
-		return response.Overview, err
+	if err != nil {
+		return Overview{}, err
 	}
-	if rejection := rejections[response.Rejection]; rejection != nil {
-		return Overview{}, rejection
-	}
-	return Overview{}, fmt.Errorf("the coordinator rejected the request: %s", response.Rejection)
+	return response.Overview, operatorRejections.decode(response.Rejection)
 }
 
 // Inspect describes a group that any broker coordinates. It blocks until a quorum has confirmed the coordinator. The
-// caller must authorize each topic of the result. Rejections are ErrNotFound or a *compat.FeatureError.
+// caller must authorize each topic of the result. Rejections are a *compat.FeatureError, and ErrNotFound, which
+// also applies to a share group.
 func (c *Coordinator) Inspect(ctx context.Context, key Key) (Overview, error) {
 	return c.callCoordinator(ctx, &inspectCall, key, operatorRequest{})
 }
@@ -164,6 +179,9 @@ func (c *Coordinator) serveInspect(ctx context.Context, q *operatorRequest) (Ove
 	var offsets []PartitionOffset
 	var addMembers func() // runs without the lock, because a group may have MaxMembershipBytes of assignments
 	err := c.withGroup(ctx, q.caller(), confirmed, func(g *group) error {
+		if g.members.protocol() == Share {
+			return ErrNotFound // It has no offsets here, and operators see it as a native group.
+		}
 		b.Protocol, b.State = g.members.protocol().String(), g.members.stateName()
 		topics, _ := g.members.Topics()
 		subscribed, offsets = slices.Collect(topics), g.offsets(nil)

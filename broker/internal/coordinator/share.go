@@ -10,7 +10,6 @@ import (
 
 	"felix/broker/internal/coordinator/consumer"
 	"felix/broker/internal/coordinator/share"
-	"felix/broker/internal/model"
 	"felix/broker/internal/quota"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
@@ -205,8 +204,7 @@ type settingsResponse struct {
 	Rejection string `json:"rejection,omitempty"` // a key of settingsRejections
 }
 
-// settingsRejections holds the errors that keep their identity between brokers.
-var settingsRejections = map[string]error{
+var settingsRejections = rejectionTable{
 	"not_share_group": ErrNotShareGroup, "quota_reached": ErrQuotaReached, "write_rate": ErrWriteRate,
 }
 
@@ -214,17 +212,18 @@ var settingsRejections = map[string]error{
 var settingsCall = route.Method[settingsRequest, settingsResponse]{Name: "share_group_settings"}
 
 func init() {
-	shard.Handle(&settingsCall, func(ctx context.Context, s *shard.Shard, q settingsRequest) (settingsResponse, error) {
-		c, ok := s.Host().GroupCoordinator.Load().(*Coordinator)
-		if !ok {
-			return settingsResponse{}, model.ErrNotLeader // until the first load on this host
-		}
-		return c.serveSettings(ctx, q)
+	shard.Handle(&settingsCall, func(ctx context.Context, s *shard.Shard, q settingsRequest) (r settingsResponse, _ error) {
+		err := serveCall(s, func(c *Coordinator) (err error) {
+			r.ShareSettings, err = c.serveSettings(ctx, q)
+			return err
+		})
+		r.Rejection, err = settingsRejections.encode(err)
+		return r, err
 	})
 }
 
 // serveSettings executes a request that another broker or this broker has authorized.
-func (c *Coordinator) serveSettings(ctx context.Context, q settingsRequest) (response settingsResponse, _ error) {
+func (c *Coordinator) serveSettings(ctx context.Context, q settingsRequest) (settings ShareSettings, _ error) {
 	trusted := Caller{Key: Key{q.Tenant, q.Namespace, q.Group}, MayUse: func(string) bool { return true }}
 	a := confirmed
 	if len(q.Changes) > 0 {
@@ -232,21 +231,13 @@ func (c *Coordinator) serveSettings(ctx context.Context, q settingsRequest) (res
 	}
 	err := c.withShareGroup(ctx, trusted, a, func(_ *group, m *share.Group) error {
 		m.ChangeSettings(q.Changes)
-		response.ShareSettings = ShareSettings{m.Settings(), slices.Sorted(m.TopicNames())}
+		settings = ShareSettings{m.Settings(), slices.Sorted(m.TopicNames())}
 		return nil
 	})
-	for name, rejection := range settingsRejections {
-		if err == rejection {
-			return settingsResponse{Rejection: name}, nil
-		}
+	if err == ErrNotFound {
+		return ShareSettings{}, nil
 	}
-	switch err {
-	case ErrNotFound:
-		return settingsResponse{}, nil
-	case ErrNotCoordinator, ErrLoading:
-		return response, model.ErrNotLeader // The caller tries again.
-	}
-	return response, err
+	return settings, err
 }
 
 // callSettings sends a request to the group's coordinator, and waits for its response.
@@ -256,15 +247,10 @@ func (c *Coordinator) callSettings(ctx context.Context, key Key, changes map[str
 		return ShareSettings{}, err
 	}
 	response, err := settingsCall.Call(ctx, s.Target(), settingsRequest{key.Tenant, key.Namespace, key.Name, changes})
-	switch {
-	case err != nil:
+	if err != nil {
 		return ShareSettings{}, fmt.Errorf("%w: %v", ErrUnavailable, err)
-	case response.Rejection == "":
-		return response.ShareSettings, nil
-	case settingsRejections[response.Rejection] == nil:
-		return ShareSettings{}, fmt.Errorf("%w: %s", ErrUnavailable, response.Rejection)
 	}
-	return ShareSettings{}, settingsRejections[response.Rejection]
+	return response.ShareSettings, settingsRejections.decode(response.Rejection)
 }
 
 // ShareSettings returns the settings of a share group, which are empty if it does not exist. Unlike the other methods,
@@ -286,7 +272,7 @@ func (c *Coordinator) ShareSettings(ctx context.Context, caller Caller) (ShareSe
 }
 
 // ChangeShareSettings applies changes as share.Group.ChangeSettings does, and creates the group if it is missing. It
-// works on any broker. The caller has been authorized by a call of ShareSettings.
+// works on any broker. The caller must be authorized for all topics, because the group may use any topic later.
 func (c *Coordinator) ChangeShareSettings(ctx context.Context, key Key, changes map[string]string) error {
 	_, err := c.callSettings(ctx, key, changes)
 	return err

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"net/http"
 	"slices"
 	"strings"
 	"testing"
@@ -271,6 +272,7 @@ func TestShareConsumer(t *testing.T) {
 		"reads mixed sizes from the disk":                testShareMixedSizes,
 		"holds a limited number of records":              testShareHeldLimit,
 		"gets errors for invalid requests":               testShareInvalidRequests,
+		"shares its group ID with no other protocol":     testShareGroupID,
 		"starts where its settings say":                  testShareSettings,
 		"has offsets that tools can change":              testShareOffsets,
 		"needs permissions":                              testSharePermissions,
@@ -501,6 +503,44 @@ func testShareInvalidRequests(t *testing.T) {
 		join := &kmsg.ShareGroupHeartbeatRequest{Version: 1, GroupID: test.group, MemberID: "b"}
 		join.SubscribedTopicNames = []string{test.topic}
 		expectKafkaError(t, m.do(join).(*kmsg.ShareGroupHeartbeatResponse).ErrorCode, test.want)
+	}
+}
+
+// Every request for another kind of group fails and leaves the share group intact, with and without a member.
+func testShareGroupID(t *testing.T) {
+	q := newShareQueue(t, client.GroupSettings{})
+	m := q.joinShareGroup("a")
+	for _, epoch := range []int32{-1, 0} {
+		const path = "streams/jobs/groups/kafka:workers"
+		q.callREST(http.StatusNotFound, "GET kafka-groups/kafka:workers", nil, nil)
+		q.callREST(http.StatusNotFound, "GET "+path, nil, nil)
+		q.callREST(http.StatusNotFound, "GET "+path+"/reset?start=latest", nil, nil)
+		q.callREST(http.StatusNotFound, "POST "+path+"/reset", api.GroupResetRequest{Shards: []api.ShardReset{{}}}, nil)
+		q.callREST(http.StatusNotFound, "POST "+path+"/seek", api.GroupRequest{Start: "latest"}, nil)
+
+		join := &kmsg.JoinGroupRequest{
+			Group: "workers", SessionTimeoutMillis: 10_000, ProtocolType: "consumer",
+			Protocols: []kmsg.JoinGroupRequestProtocol{{Name: "range"}},
+		}
+		expectKafkaError(t, m.do(join).(*kmsg.JoinGroupResponse).ErrorCode, kerr.InconsistentGroupProtocol)
+		heartbeat := &kmsg.ConsumerGroupHeartbeatRequest{
+			Version: 1, Group: "workers", MemberID: "b", RebalanceTimeoutMillis: 10_000,
+			SubscribedTopicNames: []string{"jobs"}, Topics: []kmsg.ConsumerGroupHeartbeatRequestTopic{},
+		}
+		expectKafkaError(t, m.do(heartbeat).(*kmsg.ConsumerGroupHeartbeatResponse).ErrorCode, kerr.InconsistentGroupProtocol)
+		leave := &kmsg.LeaveGroupRequest{Group: "workers", MemberID: m.id}
+		expectKafkaError(t, m.do(leave).(*kmsg.LeaveGroupResponse).ErrorCode, kerr.UnknownMemberID)
+		committed := m.do(&kmsg.OffsetCommitRequest{
+			Version: 8, Group: "workers", Generation: -1, Topics: []kmsg.OffsetCommitRequestTopic{
+				{Topic: "jobs", Partitions: []kmsg.OffsetCommitRequestTopicPartition{{Offset: 1}}},
+			},
+		}).(*kmsg.OffsetCommitResponse)
+		expectKafkaError(t, committed.Topics[0].Partitions[0].ErrorCode, kerr.GroupIDNotFound)
+		described := m.do(&kmsg.ConsumerGroupDescribeRequest{Groups: []string{"workers"}})
+		expectKafkaError(t, described.(*kmsg.ConsumerGroupDescribeResponse).Groups[0].ErrorCode, kerr.GroupIDNotFound)
+
+		m.wantShareOffsets("jobs/0:0+0")
+		expectKafkaError(t, m.heartbeat(epoch), nil)
 	}
 }
 
