@@ -68,6 +68,10 @@ func checkShardCountChange(s *shard.Stream, count uint32) error {
 
 // checkStorageIDs returns an error that wraps ErrInvalid if storage IDs cannot hold count shards of a stream.
 func checkStorageIDs(cfg *model.StreamConfig, streamID uint64, count uint32) error {
+	if streamID > model.MaxStreamID {
+		return invalidConfigError(cfg, "the catalog has no stream IDs left after %d changes; copy the streams to a "+
+			"new cluster", model.MaxStreamID)
+	}
 	if count > model.MaxNarrowShards && streamID > model.MaxWideStreamID {
 		return invalidConfigError(cfg, "shards is %d; use at most %d for a stream that is created after %d changes "+
 			"of the catalog", count, model.MaxNarrowShards, model.MaxWideStreamID)

@@ -35,14 +35,7 @@ func (c *conn) consumerGroupHeartbeat(
 		result, err = c.sendHeartbeat(ctx, &caller, req)
 	}
 	if err != nil {
-		response.ErrorCode, response.ErrorMessage = caller.code(err), errorMessage(err)
-		switch {
-		case errors.Is(err, coordinator.ErrForbiddenSubscription):
-			response.ErrorCode = codeTopicAuthorizationFailed
-		case response.ErrorCode == codeGroupIDNotFound && req.MemberEpoch == consumer.JoinEpoch:
-			// The group has another protocol. librdkafka shows only the code, which would mislead its user.
-			response.ErrorCode = codeInconsistentGroupProtocol
-		}
+		response.ErrorCode, response.ErrorMessage = caller.heartbeatCode(err, req.MemberEpoch), errorMessage(err)
 		return response, nil
 	}
 	response.MemberID, response.MemberEpoch = &req.MemberID, result.MemberEpoch
@@ -153,6 +146,20 @@ func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) 
 		c.rememberRegexMatch(match)
 	}
 	return match.topics, err
+}
+
+// heartbeatCode is like code for a heartbeat of the consumer protocol or of a share group.
+func (g *groupCaller) heartbeatCode(err error, memberEpoch int32) int16 {
+	code := g.code(err)
+	switch {
+	case errors.Is(err, coordinator.ErrForbiddenSubscription):
+		return codeTopicAuthorizationFailed
+	case code == codeGroupIDNotFound && memberEpoch == consumer.JoinEpoch:
+		// The group has another protocol. After GROUP_ID_NOT_FOUND, librdkafka would show only the misleading code, and
+		// franz-go would join again in a busy loop.
+		return codeInconsistentGroupProtocol
+	}
+	return code
 }
 
 var errHiddenTopic = errors.New("the group has a topic that the client may not describe")

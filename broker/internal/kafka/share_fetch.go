@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"math"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -52,18 +53,27 @@ type shareSession struct {
 // A shareCall is the state of one ShareFetch or ShareAcknowledge request.
 type shareCall struct {
 	topicResolver
+	caller  groupCaller
 	session *shareSession
 	// partitions has an element for each partition of the request, also if it has no acknowledgements.
 	partitions []sharequeue.PartitionAcknowledgements
 }
 
-// addPartition adds a partition of the request. Batch is the type of an acknowledgement in one of the two requests.
-func addPartition[Batch any](
-	call *shareCall, key sharequeue.Key, batches []Batch, convert func(Batch) sharequeue.Acknowledgement,
+// The two requests have acknowledgements with the same fields.
+type (
+	fetchAcknowledgement      = kmsg.ShareFetchRequestTopicPartitionAcknowledgementBatch
+	standaloneAcknowledgement = kmsg.ShareAcknowledgeRequestTopicPartitionAcknowledgementBatch
+)
+
+// addPartition adds a partition of the request to call.
+func addPartition[A fetchAcknowledgement | standaloneAcknowledgement](
+	call *shareCall, key sharequeue.Key, acknowledgements []A,
 ) {
 	p := sharequeue.PartitionAcknowledgements{Key: key}
-	for _, batch := range batches {
-		p.Batches = append(p.Batches, convert(batch))
+	for _, acknowledgement := range acknowledgements {
+		a := fetchAcknowledgement(acknowledgement)
+		p.Batches = append(p.Batches,
+			sharequeue.Acknowledgement{First: a.FirstOffset, Last: a.LastOffset, Types: a.AcknowledgeTypes})
 	}
 	call.partitions = append(call.partitions, p)
 }
@@ -90,6 +100,7 @@ func (call *shareCall) begin(group, memberID *string, epoch int32, mayOpen bool)
 		return codeInvalidShareSessionEpoch, errors.New("the request has the wrong epoch; open a new share session")
 	}
 	session.nextEpoch = session.nextEpoch%math.MaxInt32 + 1
+	call.caller = caller
 	call.session = session
 	return codeNone, nil
 }
@@ -238,13 +249,9 @@ func (c *conn) shareAcknowledge(ctx context.Context, r *request) error {
 		return err
 	}
 	call := &shareCall{topicResolver: topicResolver{conn: c}}
-	type batch = kmsg.ShareAcknowledgeRequestTopicPartitionAcknowledgementBatch
-	convert := func(b batch) sharequeue.Acknowledgement {
-		return sharequeue.Acknowledgement{First: b.FirstOffset, Last: b.LastOffset, Types: b.AcknowledgeTypes}
-	}
 	for _, topic := range req.Topics {
 		for _, p := range topic.Partitions {
-			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches, convert)
+			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches)
 		}
 	}
 	response := kmsg.NewPtrShareAcknowledgeResponse()
@@ -276,13 +283,9 @@ func (c *conn) shareFetch(ctx context.Context, r *request) error {
 		return err
 	}
 	call := &shareCall{topicResolver: topicResolver{conn: c}}
-	type batch = kmsg.ShareFetchRequestTopicPartitionAcknowledgementBatch
-	convert := func(b batch) sharequeue.Acknowledgement {
-		return sharequeue.Acknowledgement{First: b.FirstOffset, Last: b.LastOffset, Types: b.AcknowledgeTypes}
-	}
 	for _, topic := range req.Topics {
 		for _, p := range topic.Partitions {
-			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches, convert)
+			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches)
 		}
 	}
 	code, err := call.begin(req.GroupID, req.MemberID, req.ShareSessionEpoch, true)
@@ -392,6 +395,7 @@ func (call *shareCall) fetch(
 	batch.Hold()
 	response.ThrottleMillis = deliveryThrottleMillis(c.session.ChargeDelivery(recordBytes))
 	response.sizeBytes += recordBytes
+	call.createMissingGroups(ctx, batch.Deliveries)
 	for i, d := range batch.Deliveries {
 		result := response.partition(d.Key)
 		result.ErrorCode, result.ErrorMessage = shareFetchCode(d.Err), errorMessage(d.Err)
@@ -400,6 +404,47 @@ func (call *shareCall) fetch(
 		response.sizeBytes += len(result.AcquiredRecords) * acquiredRangeBytes
 	}
 	return batch, nil
+}
+
+// createMissingGroups creates the native groups that a fetch has not found, with the settings of the share group. It
+// replaces the errors of their deliveries with the results. A heartbeat has normally created these groups, but a native
+// client may have deleted them since.
+func (call *shareCall) createMissingGroups(ctx context.Context, deliveries []sharequeue.Delivery) {
+	var missing []*sharequeue.Delivery
+	for i := range deliveries {
+		if deliveries[i].Err == sharequeue.ErrNoGroup {
+			missing = append(missing, &deliveries[i])
+		}
+	}
+	if len(missing) == 0 {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, shareSetupTimeout)
+	defer cancel()
+	c, group := call.conn, call.session.group
+	settings, settingsErr := c.server.config.Groups.ShareSettings(ctx, call.caller.Caller)
+	create := func(stream *shard.Stream) error {
+		err := settingsErr
+		switch {
+		case err == nil && slices.Contains(settings.Topics, stream.Config.Name):
+			err = sharequeue.Create(ctx, stream, group, c.shareSetup(settings.Values))
+		case err == nil, err == coordinator.ErrNotShareGroup:
+			return adminErrorf(codeUnknownTopicOrPartition, "share group %s does not have topic %s; join the group first",
+				group, stream.Config.Name)
+		}
+		if err != nil { // Clients retry this code.
+			return adminErrorf(codeNotLeaderOrFollower, "create group %s of topic %s: %v", group, stream.Config.Name, err)
+		}
+		return nil
+	}
+	results := make(map[*shard.Stream]error)
+	for _, d := range missing {
+		stream := d.Shard.Stream()
+		if _, wasTried := results[stream]; !wasTried {
+			results[stream] = create(stream)
+		}
+		d.Err = results[stream]
+	}
 }
 
 // encodeDelivery returns the records of d as uncompressed record batches. The result is not nil.

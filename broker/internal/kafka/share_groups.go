@@ -10,7 +10,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/coordinator"
-	"felix/broker/internal/coordinator/consumer"
 	"felix/broker/internal/coordinator/share"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -72,14 +71,7 @@ func (c *conn) shareGroupHeartbeat(
 	}
 	response := kmsg.NewPtrShareGroupHeartbeatResponse()
 	if err != nil {
-		response.ErrorCode, response.ErrorMessage = caller.code(err), errorMessage(err)
-		switch {
-		case errors.Is(err, coordinator.ErrForbiddenSubscription):
-			response.ErrorCode = codeTopicAuthorizationFailed
-		case errors.Is(err, coordinator.ErrNotShareGroup) && req.MemberEpoch == consumer.JoinEpoch:
-			// franz-go would join again in a busy loop after GROUP_ID_NOT_FOUND.
-			response.ErrorCode = codeInconsistentGroupProtocol
-		}
+		response.ErrorCode, response.ErrorMessage = caller.heartbeatCode(err, req.MemberEpoch), errorMessage(err)
 		return response, nil
 	}
 	response.MemberID, response.MemberEpoch = &req.MemberID, result.MemberEpoch

@@ -182,6 +182,12 @@ func (a *adminRequest) alterGroupSettings(group string, changes []settingChange,
 	if err != nil {
 		return err
 	}
+	if !s.caller.MayUse("") {
+		s.caller.audit("")
+		return adminErrorf(codeGroupAuthorizationFailed, "the settings of share group %s also apply to the topics that it "+
+			"uses later, so they require group.manage on the namespace; ask an administrator for it, or change the "+
+			"group of one topic with `felix group create`", group)
+	}
 	values := make(map[string]string)
 	for _, change := range changes {
 		if _, isRepeated := values[change.name]; isRepeated {
@@ -241,18 +247,19 @@ func (s *shareSettings) check(change settingChange) error {
 	i := slices.IndexFunc(s.defaults, func(config describedConfig) bool { return config.Name == change.name })
 	switch {
 	case i < 0:
-		return fmt.Errorf("%w %.100s: felix has no such setting for groups; describe the group to list its settings",
-			errInvalidConfig, change.name)
+		return adminErrorf(codeInvalidConfig, "felix has no group setting %.100s; describe the group to list its settings",
+			change.name)
 	case change.op == kmsg.IncrementalAlterConfigOpDelete:
 		return nil
 	case change.op != kmsg.IncrementalAlterConfigOpSet:
-		return fmt.Errorf("%w %s: it is not a list; set or delete it", errInvalidConfig, change.name)
+		return adminErrorf(codeInvalidConfig, "the group setting %s is not a list; set or delete it", change.name)
 	case change.value == nil:
 		return adminErrorf(codeInvalidRequest, "the value of %s is null; give a value", change.name)
 	}
 	value := *change.value
 	invalid := func(format string, args ...any) error {
-		return fmt.Errorf("%w %s=%.100s: %s", errInvalidConfig, change.name, value, fmt.Sprintf(format, args...))
+		return adminErrorf(codeInvalidConfig, "invalid group setting %s=%.100s: %s",
+			change.name, value, fmt.Sprintf(format, args...))
 	}
 	maxima := map[string]int64{
 		settingLockDuration:  min(s.limits.MaxVisibility.Milliseconds(), math.MaxInt32),

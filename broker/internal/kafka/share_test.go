@@ -274,6 +274,7 @@ func TestShareConsumer(t *testing.T) {
 		"gets errors for invalid requests":               testShareInvalidRequests,
 		"shares its group ID with no other protocol":     testShareGroupID,
 		"starts where its settings say":                  testShareSettings,
+		"creates no group without its settings":          testShareMissingGroup,
 		"has offsets that tools can change":              testShareOffsets,
 		"needs permissions":                              testSharePermissions,
 		"gets no more than its ACLs allow":               testShareACLs,
@@ -585,6 +586,34 @@ func testShareSettings(t *testing.T) {
 	}
 }
 
+func testShareMissingGroup(t *testing.T) {
+	b := startBroker(t, func(c *felixbroker.Config) { c.Admin = "127.0.0.1:0" })
+	b.createTopic("jobs", 1)
+	b.storeValues("jobs", 0, "old")
+	const nativeGroup, rejected = "streams/jobs/groups/workers", "fetch:UNKNOWN_TOPIC_OR_PARTITION"
+	m := newShareMember(b.dialRaw(), "a")
+	m.topicID, m.partitions = m.metadata(false, "jobs").Topics[0].TopicID, []int32{0}
+	expectKafkaError(t, m.setShareSetting("share.record.lock.duration.ms", "2000"), nil)
+	m.wantFetch(rejected) // The member has not joined.
+	b.callREST(http.StatusNotFound, "GET "+nativeGroup, nil, nil)
+
+	expectKafkaError(t, m.heartbeat(0), nil)
+	b.callREST(http.StatusNoContent, "DELETE "+nativeGroup, nil, nil)
+	m.wantFetch("")
+	b.storeValues("jobs", 0, "new")
+	m.wantFetch("new")
+	m.wantLater("new#2", 3*time.Second) // the lease and the first retry delay
+	m.wantAck(nil, acks(1, 1, sharequeue.Accept))
+	m.wantFetch("")
+
+	// The session outlives the group, and is waiting for records.
+	expectKafkaError(t, m.heartbeat(-1), nil)
+	expectKafkaError(t, newRawMember(m.rawConn, "workers").deleteGroup(), nil)
+	b.storeValues("jobs", 0, "late")
+	m.wantResponse(rejected, m.do(m.fetchRequest(time.Second)))
+	b.callREST(http.StatusNotFound, "GET "+nativeGroup, nil, nil)
+}
+
 func testShareOffsets(t *testing.T) {
 	b := startBroker(t, withoutInitialDelay)
 	b.createTopic("jobs", 2)
@@ -638,6 +667,13 @@ func testSharePermissions(t *testing.T) {
 	expectKafkaError(t, m.heartbeat(0), nil)
 	expectKafkaError(t, m.moveShareGroup(0), kerr.GroupAuthorizationFailed)
 	expectKafkaError(t, m.setShareSetting("share.auto.offset.reset", "earliest"), kerr.GroupAuthorizationFailed)
+	// A setting would also apply to topics that these clients may not manage.
+	for name, object := range map[string]string{"group": group, "stream": "stream:default/default/jobs"} {
+		manager := b.dialRawWithKey(b.createKey(name, "group.manage "+object))
+		expectKafkaError(t, manager.setShareSetting("share.delivery.count.limit", "1"), kerr.GroupAuthorizationFailed)
+	}
+	manager := b.dialRawWithKey(b.createKey("manager", "group.manage namespace:default/default"))
+	expectKafkaError(t, manager.setShareSetting("share.delivery.count.limit", "7"), nil)
 	producer.topicID, producer.partitions = m.topicID, m.partitions
 	producer.wantFetch("GROUP_AUTHORIZATION_FAILED")
 

@@ -12,6 +12,8 @@ const (
 	generationShift = 43
 	// MaxNarrowShards is the number of shards of a stream whose storage IDs have the narrow layout.
 	MaxNarrowShards = 1 << narrowIndexBits
+	// MaxStreamID is the highest ID of any stream.
+	MaxStreamID = wideIDBit>>narrowIndexBits - 1
 	// MaxWideStreamID is the highest ID of a stream that can have more than MaxNarrowShards shards.
 	MaxWideStreamID = wideIDBit>>wideIndexBits - 1
 	// MaxGeneration limits the attempts to move one shard.

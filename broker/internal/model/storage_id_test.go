@@ -12,7 +12,7 @@ func TestStorageIDs(t *testing.T) {
 		{7, 0, 0, 0x1c00},
 		{7, MaxNarrowShards - 1, 0, 0x1fff},
 		{8, 0, 1, 0x800_0000_2000},
-		{1<<32 - 1, MaxNarrowShards - 1, MaxGeneration, 0x3fff_fbff_ffff_ffff},
+		{MaxStreamID, MaxNarrowShards - 1, MaxGeneration, 0x3fff_fbff_ffff_ffff},
 		{7, MaxNarrowShards, 0, 0x400_0001_c400},
 		{7, MaxShards - 1, 1, 0xc00_0001_e70f},
 		{MaxWideStreamID, MaxShards - 1, MaxGeneration, 0x3fff_ffff_ffff_e70f},

@@ -3,6 +3,7 @@ package sharequeue
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -33,6 +34,10 @@ const (
 	retryWait = 100 * time.Millisecond
 )
 
+// ErrNoGroup is the error of a Delivery whose shard lacks the group. A fetch never creates a group, because it knows
+// neither the position nor the settings; see Create.
+var ErrNoGroup = errors.New("the partition has no such group")
+
 // Limits holds the limits of one fetch. MaxRecords and MaxBytes must be positive.
 type Limits struct {
 	MaxRecords, MaxBytes int
@@ -42,9 +47,9 @@ type Limits struct {
 // A Delivery is the result of a fetch for one partition. It has either records or an error.
 type Delivery struct {
 	Key
-	Shard   *shard.Shard
+	Shard   *shard.Shard    // may be nil after an error of the Resolver
 	Records []groups.Record // sorted by offset; valid until Batch.Release
-	Err     error           // from the Resolver, or a *service.Error
+	Err     error           // from the Resolver, ErrNoGroup or a *service.Error
 
 	partition *partition
 	claim     *claim // nil if nothing was claimed
@@ -298,7 +303,7 @@ func (f *fetch) visit(p *partition) {
 func (f *fetch) claim(p *partition, endedWait *wait) (*claim, error) {
 	c := &claim{done: make(chan struct{})}
 	c.Poll = groups.Poll{
-		Header: groups.Header{Group: f.config.Group}, MemberID: f.config.MemberID, Prefetch: true,
+		Header: groups.Header{Group: f.config.Group, MustExist: true}, MemberID: f.config.MemberID, Prefetch: true,
 		MaxRecords: min(f.remaining.MaxRecords, groups.MaxPollRecords), MaxBytes: f.remaining.MaxBytes,
 		HoldsOtherRecords: f.hasRecords || f.holdsRecords(),
 	}
@@ -312,6 +317,9 @@ func (f *fetch) claim(p *partition, endedWait *wait) (*claim, error) {
 	f.postPending()
 	if !f.await(c.done) && !c.isDecided.Swap(true) {
 		return nil, service.TimeoutError(p.shard, f.config.Timeout())
+	}
+	if c.Outcome == model.GroupNotFound {
+		return nil, ErrNoGroup
 	}
 	return c, service.GroupError(c.Shard, f.config.Group, &c.Status)
 }
@@ -331,7 +339,7 @@ func (f *fetch) addClaim(p *partition, c *claim) {
 
 // fail adds the error of a partition to the result.
 func (f *fetch) fail(p *partition, err error) {
-	f.deliveries = append(f.deliveries, Delivery{Key: p.Key, Err: err})
+	f.deliveries = append(f.deliveries, Delivery{Key: p.Key, Shard: p.shard, Err: err})
 	f.retryInNextFetch(p)
 }
 

@@ -65,7 +65,7 @@ var expectedDifferences = []expectedDifference{
 	{"configs/broker", "*.Source", "DEFAULT_CONFIG", "STATIC_BROKER_CONFIG", "the values come from felix's settings"},
 	{"configs/synonyms", "*.ConfigSynonyms[*", "*", "*", "a default has the name of the topic setting"},
 	{"configs/documentation", "*.Documentation", "*", "null", "Kafka's texts would not describe felix"},
-	{"configs/group", "*.ErrorCode|*.Configs[*]", "NONE|map*", "INVALID_REQUEST|absent", "groups have no settings"},
+	{"configs/group", "*.ErrorCode|*.Configs[*]", "NONE|map*", "INVALID_REQUEST|absent", "only share groups have settings"},
 	{"configs/message.timestamp.before.*|min.insync.replicas=3", "*.ErrorCode", "NONE",
 		"INVALID_CONFIG", "felix rejects a value whose promise it would break"},
 	{"configs/compression.gzip.level=0", "*.ErrorCode", "INVALID_CONFIG", "NONE",
