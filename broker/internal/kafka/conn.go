@@ -284,9 +284,15 @@ func (c *conn) checkProgress(now time.Duration) {
 		c.abort(netio.LogSlowFrame, "the rest of a request did not arrive in time")
 	case c.writing.isOverdue(now):
 		c.abort(netio.LogUnreadResponses, "the client did not read a response in time")
-	case start != 0 && now-start > checkInterval && c.transport.Transport.(netio.CloseDetector).PeerHasClosed():
+	case start != 0 && now-start > checkInterval && c.clientHasClosed():
 		c.close()
 	}
+}
+
+// clientHasClosed reports whether the client has closed the connection, which the reader cannot notice while it runs a
+// handler. It makes a system call, and is safe for concurrent use.
+func (c *conn) clientHasClosed() bool {
+	return c.transport.Transport.(netio.CloseDetector).PeerHasClosed()
 }
 
 // needsSessionCheck reports whether the session's permissions may have changed since their last check. If

@@ -379,6 +379,11 @@ func (call *shareCall) fetch(
 	if err != nil {
 		return nil, err
 	}
+	if len(batch.Deliveries) > 0 && c.clientHasClosed() { // The records must not use an attempt.
+		batch.Return()
+		batch.Release()
+		return nil, nil
+	}
 	encoded, recordBytes := make([][]byte, len(batch.Deliveries)), 0
 	for i := range batch.Deliveries {
 		encoded[i] = encodeDelivery(&batch.Deliveries[i])

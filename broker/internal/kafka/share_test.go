@@ -382,6 +382,16 @@ func testShareSessionEnd(t *testing.T) {
 	if elapsed := memnet.Since(start); elapsed > 5*time.Millisecond {
 		t.Errorf("the waiting consumer got its record after %v", elapsed)
 	}
+
+	// The long poll of a consumer that has just disconnected uses no attempt.
+	waits.wantFetch("", acks(2, 2, sharequeue.Accept))
+	waits.send(waits.fetchRequest(time.Minute))
+	memnet.Advance(10 * time.Millisecond)
+	waits.Close()
+	memnet.Advance(10 * time.Millisecond)
+	q.publish("later")
+	memnet.Advance(10 * time.Millisecond)
+	last.wantFetch("later")
 }
 
 func testShareSoloDelivery(t *testing.T) {

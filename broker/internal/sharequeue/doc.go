@@ -40,7 +40,8 @@
 // # Invariants
 //
 //  1. The Resolver authorizes every claim and every acknowledgement, so a revocation also affects a running long poll.
-//  2. Claimed records are either held by the session or returned to their group without using an attempt.
+//  2. Claimed records are either held by the session or returned to their group without using an attempt. The caller
+//     returns them if its client has disconnected during the fetch.
 //  3. No request waits for the response budget while it holds a part of that budget.
 //
 // # Limits
