@@ -68,6 +68,9 @@ func (u *User) check(remove bool) error {
 	if err := CheckUserName(u.Name); err != nil {
 		return err
 	}
+	if !remove && (u.Name == "." || u.Name == "..") {
+		return fmt.Errorf("%w user name %q: it has a special meaning in URLs; use another name", ErrInvalid, u.Name)
+	}
 	bad := func(format string, args ...any) error {
 		return fmt.Errorf("%w credential of user %q: %s", ErrInvalid, u.Name, fmt.Sprintf(format, args...))
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"crypto/rand"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"maps"
 	"math"
@@ -63,12 +64,16 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) deleteKey(w http.ResponseWriter, r *http.Request) {
 	revision := 0
-	if err := parseIntParam(r, "revision", 1, math.MaxInt, &revision); err != nil {
+	err := parseIntParam(r, "revision", 1, math.MaxInt, &revision)
+	if err == nil && revision == 0 && r.Form.Has("revision") {
+		err = errors.New("revision is empty; give the key's revision, or omit the parameter")
+	}
+	if err != nil {
 		writeInvalid(w, "%v", err)
 		return
 	}
 	key := &rbac.APIKey{Name: r.PathValue("key")}
-	_, err := s.applyRBACChange(r, rbac.Change{Key: key, Remove: true, IfKeyRevision: uint64(revision)})
+	_, err = s.applyRBACChange(r, rbac.Change{Key: key, Remove: true, IfKeyRevision: uint64(revision)})
 	writeNoContent(w, err)
 }
 

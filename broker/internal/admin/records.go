@@ -64,7 +64,8 @@ func formatIncarnation(stream *shard.Stream) string {
 // rejects any other stream of that name with an error that wraps rbac.ErrConflict.
 func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {
 	stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
-	if wanted := r.FormValue("incarnation"); err == nil && wanted != "" && wanted != formatIncarnation(stream) {
+	wanted := r.FormValue("incarnation")
+	if err == nil && r.Form.Has("incarnation") && wanted != formatIncarnation(stream) {
 		return nil, fmt.Errorf("%w: stream %q does not have the incarnation %.20q, because it was recreated or "+
 			"restored; nothing was changed; read it again", rbac.ErrConflict, stream.Config.Name, wanted)
 	}
