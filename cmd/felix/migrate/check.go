@@ -120,6 +120,10 @@ func (r *report) checkTopic(topic Topic) {
 		add(Differs, "MirrorMaker treats the topic as internal because of its name, and does not copy it.",
 			"If an application needs its records, copy them in another way.")
 	}
+	if strings.HasSuffix(topic.Name, "heartbeats") {
+		add(Differs, `MirrorMaker adds the prefix "old." to a topic whose name ends in "heartbeats".`,
+			"Use the new name in the topic's clients and ACLs, or copy its records in another way.")
+	}
 	values := map[string]string{}
 	maps.Copy(values, topic.Inherited)
 	maps.Copy(values, topic.Own)
@@ -127,6 +131,11 @@ func (r *report) checkTopic(topic Topic) {
 	isCompacted, isTiered := strings.Contains(policy, "compact"), values["remote.storage.enable"] == "true"
 	if isCompacted && isTiered {
 		add(Rejected, "The topic is both compacted and tiered.", "Turn off compaction or remote storage.")
+	}
+	if isCompacted && values["min.compaction.lag.ms"] == "0" {
+		add(Differs, "felix also compacts the newest records, which Kafka spares. A consumer that pauses for the switch "+
+			"can skip values that have been superseded.",
+			"If consumers must see every change, set min.compaction.lag.ms on the topic in Kafka before you copy it.")
 	}
 	reviews, err := unstable.ReviewTopicSettings(values)
 	if err != nil {
@@ -208,7 +217,7 @@ func (r *report) checkACL(acl kafkaacl.ACL) {
 		r.add(Rejected, KindACL, name, reason, cmp.Or(next, "omit this ACL"))
 	} else if !isMirrored(acl) {
 		r.add(Differs, KindACL, name, "felix accepts the ACL, but MirrorMaker does not copy it, or reduces it to READ.",
-			"Add it to felix with kafka-acls.sh. Add WRITE on a topic when you switch its producers.")
+			"Add it to felix with kafka-acls.sh. Add WRITE or ALL on a topic only when you switch its producers.")
 	}
 }
 
