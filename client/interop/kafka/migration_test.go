@@ -99,19 +99,32 @@ func checkMigration(t *testing.T, s site, patterns ...string) {
 	expectLines(t, output(t, waitTimeout, cmd), patterns...)
 }
 
-// startMirrorMaker runs MirrorMaker with the first configuration of the guide.
-func startMirrorMaker(t *testing.T, from, to site) {
-	_, rest, _ := strings.Cut(readFile(t, repositoryRoot+"/docs/guides/kafka/migration-copy.md"), "```properties\n")
+// guideProperties returns the first block of properties on a page of the guide.
+func guideProperties(t *testing.T, page string) string {
+	_, rest, _ := strings.Cut(readFile(t, repositoryRoot+"/docs/guides/kafka/"+page), "```properties\n")
 	properties, _, _ := strings.Cut(rest, "```")
-	properties = strings.NewReplacer("kafka-1:9092", from.admin.Brokers, "felix-1:9092", to.admin.Brokers).
-		Replace(properties) + from.adminProperties("old.") + to.adminProperties("new.")
-	file := writeFile(t, t.TempDir(), "mirror.properties", properties)
-	start(t, "MirrorMaker", javaWith(t, mirrorClassPath(t), "org.apache.kafka.connect.mirror.MirrorMaker", file))
+	return properties
+}
+
+// startMirrorMaker runs MirrorMaker with the configuration of the guide, followed by the extra properties.
+func startMirrorMaker(t *testing.T, from, to site, extra string) *process {
+	dir := t.TempDir()
+	passwords := writeFile(t, dir, "passwords", "old="+from.admin.Password+"\nnew="+to.admin.Password+"\n")
+	from.admin.Password = "${file:" + passwords + ":old}"
+	to.admin.Password = "${file:" + passwords + ":new}"
+	properties := strings.NewReplacer("kafka-1:9092", from.admin.Brokers, "felix-1:9092", to.admin.Brokers).
+		Replace(guideProperties(t, "migration-copy.md"))
+	properties += from.adminProperties("old.") + to.adminProperties("new.") + extra
+	file := writeFile(t, dir, "mirror.properties", properties)
+	return start(t, "MirrorMaker", javaWith(t, mirrorClassPath(t), "org.apache.kafka.connect.mirror.MirrorMaker", file))
 }
 
 // A migratedApplication writes numbered records to both topics, and consumes migratedTopic in a group.
 type migratedApplication struct {
-	t        *testing.T
+	t *testing.T
+	// stopProducer and stopConsumer stop the clients that are running now.
+	stopProducer, stopConsumer func()
+
 	mu       sync.Mutex
 	produced int         // the records with lower numbers are acknowledged
 	consumed map[int]int // how often each number was consumed
@@ -264,17 +277,36 @@ func TestMigrationBetweenFelixClusters(t *testing.T) {
 	testMigration(t, startFelixSite(t), startFelixSite(t), `differs,user,bob,.*`)
 }
 
-// testMigration follows docs/guides/kafka/migration.md and the pages after it. The check must report wantFinding.
-func testMigration(t *testing.T, from, to site, wantFinding string) {
-	source, target := kadm.NewClient(loginWithPlain(t, from.admin)), kadm.NewClient(loginWithPlain(t, to.admin))
+// applicationACLs returns the ACLs that the application needs.
+func applicationACLs() (readTopics, writeTopics, readGroup *kadm.ACLBuilder) {
 	acl := func(operation kadm.ACLOperation) *kadm.ACLBuilder {
 		return kadm.NewACLs().Allow("User:bob").AllowHosts("*").ResourcePatternType(kadm.ACLPatternLiteral).
 			Operations(operation)
 	}
-	readTopics := acl(kadm.OpRead).Topics(migratedTopic, migratedTable)
-	writeTopics := acl(kadm.OpWrite).Topics(migratedTopic, migratedTable)
-	readGroup := acl(kadm.OpRead).Groups(migratedGroup)
+	return acl(kadm.OpRead).Topics(migratedTopic, migratedTable), acl(kadm.OpWrite).Topics(migratedTopic, migratedTable),
+		acl(kadm.OpRead).Groups(migratedGroup)
+}
 
+// deleteTopics deletes topics, and waits until they are no longer listed.
+func deleteTopics(t *testing.T, admin *kadm.Client, topics ...string) {
+	t.Helper()
+	deleted, err := admin.DeleteTopics(t.Context(), topics...)
+	check(t, err)
+	check(t, deleted.Error())
+	eventually(t, func() error {
+		listed, err := admin.ListTopics(t.Context())
+		if slices.ContainsFunc(topics, listed.Has) {
+			return fmt.Errorf("the topics are still %v", listed.Names())
+		}
+		return err
+	})
+}
+
+// testMigration follows docs/guides/kafka/migration.md and the pages after it, including the way back. The check must
+// report wantFinding.
+func testMigration(t *testing.T, from, to site, wantFinding string) {
+	source, target := kadm.NewClient(loginWithPlain(t, from.admin)), kadm.NewClient(loginWithPlain(t, to.admin))
+	readTopics, writeTopics, readGroup := applicationACLs()
 	_, err := source.CreateTopic(t.Context(), migratedPartitions, -1, nil, migratedTopic)
 	check(t, err)
 	tableClient{t: t, admin: source}.create(migratedTable, migratedPartitions)
@@ -282,35 +314,63 @@ func testMigration(t *testing.T, from, to site, wantFinding string) {
 		allowApplication(t, source, acls)
 	}
 	app := &migratedApplication{t: t, consumed: map[int]int{}}
-	stopProducer, stopConsumer := app.startProducer(from), app.startConsumer(from)
+	app.stopProducer, app.stopConsumer = app.startProducer(from), app.startConsumer(from)
 	app.awaitConsumed(1000)
 	awaitGroupOffsets(t, source)
 
-	checkMigration(t, from, wantFinding, `differs,ACL,ALLOW User:bob WRITE on LITERAL TOPIC orders .*`)
-	startMirrorMaker(t, from, to)
+	checkMigration(t, from, wantFinding, `differs,ACL,ALLOW User:bob WRITE on LITERAL TOPIC orders .*`,
+		`differs,topic,prices,.*compacts the newest records.*`)
+	mirrorMaker := startMirrorMaker(t, from, to, "")
+	app.switchClients(from, to)
+	mirrorMaker.kill()
+	deleteTopics(t, target, "mm2-configs.old.internal", "mm2-offsets.old.internal", "mm2-status.old.internal",
+		"mm2-offset-syncs.old.internal", "old.checkpoints.internal", "heartbeats")
+
+	// The way back. Apache Kafka has only one broker here.
+	deleteTopics(t, source, migratedTopic, migratedTable)
+	startMirrorMaker(t, to, from, strings.ReplaceAll(guideProperties(t, "migration-back.md"), "= 3", "= 1"))
+	app.switchClients(to, from)
+
+	app.stopProducer()
+	app.awaitConsumed(0)
+	app.stopConsumer()
+	app.awaitLastRecords(from, migratedTable)
+	deliveries := 0
+	for _, count := range app.consumed {
+		deliveries += count
+	}
+	t.Logf("%d records were consumed, with %d repetitions", app.produced, deliveries-app.produced)
+}
+
+// switchClients moves the running consumer and producer to another site, to which MirrorMaker must be copying.
+func (a *migratedApplication) switchClients(from, to site) {
+	t := a.t
+	source, target := kadm.NewClient(loginWithPlain(t, from.admin)), kadm.NewClient(loginWithPlain(t, to.admin))
+	readTopics, writeTopics, readGroup := applicationACLs()
 	awaitACLs(t, target, readTopics)
 	allowApplication(t, target, readGroup)
 	awaitGroupOffsets(t, target)
 
 	// The consumer moves first, while the producer keeps writing to the old cluster.
-	stopConsumer()
+	a.stopConsumer()
 	<-time.After(15 * time.Second) // the guide's wait for the last offsets
-	stopConsumer = app.startConsumer(to)
-	app.awaitConsumed(500)
+	a.stopConsumer = a.startConsumer(to)
+	a.awaitConsumed(500)
 
-	stopProducer()
-	app.awaitLastRecords(to, migratedTopic)
-	app.awaitLastRecords(to, migratedTable)
+	a.stopProducer()
+	_, err := source.DeleteACLs(t.Context(), writeTopics)
+	check(t, err)
+	a.awaitLastRecords(to, migratedTopic)
+	a.awaitLastRecords(to, migratedTable)
 	allowApplication(t, target, writeTopics)
-	stopProducer = app.startProducer(to)
-	app.awaitConsumed(500)
-	stopProducer()
-	app.awaitConsumed(0)
-	stopConsumer()
-	app.awaitLastRecords(to, migratedTable)
+	a.stopProducer = a.startProducer(to)
+	a.awaitConsumed(500)
 
-	if app.consumed[0] != 1 {
-		t.Errorf("the first record was consumed %d times, so the group did not resume at its offsets", app.consumed[0])
+	a.mu.Lock()
+	count := a.consumed[0]
+	a.mu.Unlock()
+	if count != 1 {
+		t.Errorf("the first record was consumed %d times, so the group did not resume at its offsets", count)
 	}
 	configs, err := target.DescribeTopicConfigs(t.Context(), migratedTable)
 	check(t, err)
@@ -318,9 +378,4 @@ func testMigration(t *testing.T, from, to site, wantFinding string) {
 	if !slices.ContainsFunc(configs[0].Configs, isCompacted) {
 		t.Errorf("the copy of %s is not compacted", migratedTable)
 	}
-	deliveries := 0
-	for _, count := range app.consumed {
-		deliveries += count
-	}
-	t.Logf("%d records were consumed, with %d repetitions", app.produced, deliveries-app.produced)
 }
