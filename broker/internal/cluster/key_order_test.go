@@ -22,6 +22,7 @@ import (
 
 const (
 	jobStream  = "jobs"
+	jobGroup   = "ordered"
 	jobKeys    = 6
 	jobWorkers = 4
 	// jobsInFlight is lower than jobKeys, so that records in a retry delay get deferred.
@@ -71,6 +72,14 @@ func TestSimulationOfKeyOrder(t *testing.T) {
 
 func faultsOfJobLeader(w *world, b *history) {
 	h := b.startJobs()
+	w.disturbJobLeader(b)
+	b.stopClients()
+	w.awaitMovesAtRest()
+	h.verify()
+}
+
+// disturbJobLeader grows the cluster to three machines, and injects faults at the leader of the group.
+func (w *world) disturbJobLeader(b *history) {
 	w.bootstrap(w.machines[0])
 	w.join(w.newMachine("b"))
 	w.join(w.newMachine("c"))
@@ -99,14 +108,14 @@ func faultsOfJobLeader(w *world, b *history) {
 		w.waitUpTo(3 * time.Second)
 		undo()
 	}
-	b.stopClients()
-	w.awaitMovesAtRest()
-	h.verify()
 }
 
 // startJobs creates the stream and its group, and starts their clients. The seed selects the policy for
 // dead letters. The world must have only one machine, so that every later machine knows the stream.
-func (b *history) startJobs() *jobHistory {
+func (b *history) startJobs() *jobHistory { return b.startJobsWith(jobWorkers) }
+
+// startJobsWith is like startJobs for the given number of native workers.
+func (b *history) startJobsWith(workers int) *jobHistory {
 	h := &jobHistory{history: b, blockOnDeadLetter: b.w.seed%2 == 0, jobs: map[record.Offset]*job{}}
 	p := b.w.running()[0]
 	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: jobStream, Durable: true}
@@ -115,11 +124,12 @@ func (b *history) startJobs() *jobHistory {
 		return p.doJobs(&groups.Admin{Op: groups.Configure, Config: queue.Config{
 			Ordering: queue.OrderingKey, BlockOnDeadLetter: h.blockOnDeadLetter, MaxInFlight: jobsInFlight,
 			MaxAttempts: 3, RetryDelays: []time.Duration{0, 300 * time.Millisecond},
+			Lease: 2 * time.Second, // for share consumers; the native workers choose their own
 		}})
 	})
 	b.runClient(h.publish)
 	b.runClient(h.redrive)
-	for range jobWorkers {
+	for range workers {
 		b.runClient(h.work)
 	}
 	return h
@@ -127,7 +137,7 @@ func (b *history) startJobs() *jobHistory {
 
 // doJobs sends a request to the group, and reports whether it has succeeded.
 func (p *process) doJobs(r groups.Request) bool {
-	r.Head().Group = "ordered"
+	r.Head().Group = jobGroup
 	ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
 	defer cancel()
 	err := groupstest.Do(ctx, p.shard(jobStream, 0), r)
@@ -191,9 +201,7 @@ func (h *jobHistory) work(p *process, rng *rand.Rand) (mayEnd bool) {
 		var held []*jobDelivery
 		for _, run := range poll.Claims {
 			for o := run.From; o < run.To; o++ {
-				d := &jobDelivery{offset: o, pollSent: sent, received: time.Now(), heldUntil: sent.Add(lease)}
-				h.update(o, func(j *job) { j.deliveries = append(j.deliveries, d) })
-				held = append(held, d)
+				held = append(held, h.addDelivery(o, sent, sent.Add(lease)))
 			}
 		}
 		for _, d := range held {
@@ -206,33 +214,50 @@ func (h *jobHistory) work(p *process, rng *rand.Rand) (mayEnd bool) {
 	return h.isDrained
 }
 
-// settle acknowledges, nacks, dead-letters or abandons a record, through a random node. Once the history is
-// done, it always acknowledges.
-func (h *jobHistory) settle(d *jobDelivery, deliveryID uint64, rng *rand.Rand) {
-	r := &groups.Settle{Op: groups.Ack, Offset: d.offset, DeliveryID: deliveryID}
-	p := h.w.randomProcess(rng)
+// addDelivery records that a worker has just received a record.
+func (h *jobHistory) addDelivery(o record.Offset, pollSent, heldUntil time.Time) *jobDelivery {
+	d := &jobDelivery{offset: o, pollSent: pollSent, received: time.Now(), heldUntil: heldUntil}
+	h.update(o, func(j *job) { j.deliveries = append(j.deliveries, d) })
+	return d
+}
+
+// chooseSettlement decides what a worker does with a record. Once the history is done, it always acknowledges.
+func (h *jobHistory) chooseSettlement(rng *rand.Rand) (op groups.SettleOp, isAbandoned bool) {
 	switch choice := rng.IntN(16); {
-	case p == nil:
-		return
-	case h.done.Load():
-	case choice == 0:
-		return
+	case h.done.Load(), choice >= 5:
+		return groups.Ack, false
 	case choice == 1:
-		r.Op = groups.DeadLetter
-	case choice < 5:
-		r.Op = groups.Nack
-		r.Delay = time.Duration(rng.IntN(3)) * time.Second
+		return groups.DeadLetter, false
+	default:
+		return groups.Nack, choice == 0
 	}
-	isAck := r.Op == groups.Ack
+}
+
+// beginSettlement records that a worker is about to settle a delivery.
+func (h *jobHistory) beginSettlement(d *jobDelivery, op groups.SettleOp) {
 	h.update(d.offset, func(j *job) {
 		if time.Now().Before(d.heldUntil) {
 			d.heldUntil = time.Now()
 		}
-		if isAck {
+		if op == groups.Ack {
 			setOnce(&j.ackSent)
 		}
 	})
-	if p.doJobs(r) && isAck {
+}
+
+// settle acknowledges, nacks, dead-letters or abandons a record, through a random node.
+func (h *jobHistory) settle(d *jobDelivery, deliveryID uint64, rng *rand.Rand) {
+	p := h.w.randomProcess(rng)
+	op, isAbandoned := h.chooseSettlement(rng)
+	if p == nil || isAbandoned {
+		return
+	}
+	r := &groups.Settle{Op: op, Offset: d.offset, DeliveryID: deliveryID}
+	if op == groups.Nack {
+		r.Delay = time.Duration(rng.IntN(3)) * time.Second
+	}
+	h.beginSettlement(d, op)
+	if p.doJobs(r) && op == groups.Ack {
 		h.update(d.offset, func(j *job) { setOnce(&j.ackReceived) })
 	}
 }
