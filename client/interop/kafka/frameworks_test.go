@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -135,11 +134,7 @@ func (w connectWorker) configure(name string, config map[string]string) {
 
 // startConnectWorker starts a worker. Each of the additional settings has the form "key=value".
 func startConnectWorker(t *testing.T, endpoint drivers.Endpoint, settings ...string) connectWorker {
-	// The worker does not report its port, so the test selects a free port.
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	check(t, err)
-	url := "http://" + listener.Addr().String()
-	check(t, listener.Close())
+	url := "http://127.0.0.1:" + freePort(t)
 	properties := fmt.Sprintf(`bootstrap.servers=%s
 listeners=%s
 group.id=connect
@@ -208,8 +203,8 @@ func TestStreamsRestoresItsState(t *testing.T) {
 func TestSpringDeadLettersALargeRecord(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
-	endpoint := startDevelopmentBroker(t)
-	printed := output(t, 3*time.Minute, java(t, "SpringRetry", endpoint.Brokers))
+	endpoint := asUser(startSecuredCluster(t), "SCRAM-SHA-512")
+	printed := output(t, 3*time.Minute, java(t, "SpringRetry", connectionFile(t, endpoint)))
 	_, result, _ := strings.Cut(printed, "result: ") // Libraries print to the same stream.
 	var attempts, valueBytes, headerBytes, next int
 	_, err := fmt.Sscan(result, &attempts, &valueBytes, &headerBytes, &next)

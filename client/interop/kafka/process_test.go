@@ -2,6 +2,7 @@ package kafka
 
 import (
 	"bytes"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -40,6 +41,17 @@ func writeFile(t *testing.T, dir, name, content string) string {
 	path := filepath.Join(dir, name)
 	check(t, os.WriteFile(path, []byte(content), 0o600))
 	return path
+}
+
+// freePort returns an unused port of 127.0.0.1, for a program that cannot select and report its own port.
+func freePort(t *testing.T) string {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	check(t, err)
+	defer listener.Close()
+	_, port, err := net.SplitHostPort(listener.Addr().String())
+	check(t, err)
+	return port
 }
 
 // eventually polls until condition returns nil. After waitTimeout it fails the test with the last error.
@@ -96,7 +108,11 @@ func start(t *testing.T, name string, cmd *exec.Cmd) *process {
 		cmd.Stdout = &p.log
 	}
 	cmd.Stderr = &p.log
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+	if cmd.SysProcAttr == nil {
+		cmd.SysProcAttr = new(syscall.SysProcAttr)
+	}
+	cmd.SysProcAttr.Setpgid = true
+	cmd.SysProcAttr.Pdeathsig = syscall.SIGKILL
 	check(t, cmd.Start())
 	go func() {
 		p.err = cmd.Wait()

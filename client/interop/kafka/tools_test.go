@@ -76,6 +76,12 @@ func javaProperties(e drivers.Endpoint, prefix string) string {
 	return properties
 }
 
+// connectionFile returns the path of a file with the Java client's settings for the brokers, TLS and SASL.
+func connectionFile(t *testing.T, e drivers.Endpoint) string {
+	properties := "bootstrap.servers=" + e.Brokers + "\n" + javaProperties(e, "")
+	return writeFile(t, t.TempDir(), "connection.properties", properties)
+}
+
 // A toolRunner runs Apache Kafka's command-line tools in a Java driver.
 type toolRunner struct {
 	t          *testing.T
