@@ -23,6 +23,8 @@ const (
 	mavenProject       = "drivers/java/pom.xml"
 	flinkProject       = "drivers/flink/pom.xml"
 	mirrorProject      = "drivers/mirror/pom.xml"
+	sparkProject       = "drivers/spark/pom.xml"
+	debeziumProject    = "drivers/debezium/pom.xml"
 	quixRequirements   = "drivers/quix/requirements.txt"
 )
 
@@ -204,6 +206,15 @@ var flinkClassPath = installOnce(func() (string, error) { return buildJava(flink
 
 // mirrorClassPath returns a class path with MirrorMaker and the libraries of its release.
 var mirrorClassPath = installOnce(func() (string, error) { return downloadJars(mirrorProject) }, "java", "mvn")
+
+// sparkClassPath returns a class path with Spark's jars and the Spark job.
+var sparkClassPath = installOnce(func() (string, error) { return buildJava(sparkProject) }, "java", "javac", "mvn")
+
+// debeziumPluginPath returns a directory for Connect's plugin.path. Its subdirectory has Debezium's jars.
+var debeziumPluginPath = installOnce(func() (string, error) {
+	jars, err := downloadJars(debeziumProject)
+	return filepath.Dir(filepath.Dir(jars)), err
+}, "java", "mvn")
 
 // downloadJars downloads the jars of a Maven project, and returns their class path.
 func downloadJars(project string) (string, error) {

@@ -1,0 +1,22 @@
+<!-- Lists Spark's jars, with the version of the Kafka client that its connector depends on. -->
+<project>
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>felix</groupId>
+  <artifactId>spark-interop</artifactId>
+  <version>1</version>
+  <properties>
+    <spark.version>4.3.0</spark.version>
+  </properties>
+  <dependencies>
+    <dependency>
+      <groupId>org.apache.spark</groupId>
+      <artifactId>spark-sql_2.13</artifactId>
+      <version>${spark.version}</version>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.spark</groupId>
+      <artifactId>spark-sql-kafka-0-10_2.13</artifactId>
+      <version>${spark.version}</version>
+    </dependency>
+  </dependencies>
+</project>
