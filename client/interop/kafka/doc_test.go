@@ -17,6 +17,9 @@
 //	apis_test.go        the tables of APIs in docs/kafka.md, against Apache Kafka's own list
 //	wide_topic_test.go  a topic with 10,000 partitions on three brokers
 //	frameworks_test.go  Kafka Connect, Kafka Streams and Spring Kafka
+//	debezium_test.go    Debezium's PostgreSQL connector in a Connect worker
+//	spark_test.go       Spark's Kafka source, in a batch query and a streaming query
+//	schema_registry*    the schema registry Karapace
 //	exactly_once*       Kafka Streams, Flink, Connect and Quix Streams while brokers and workers are killed
 //	quickstart_test.go  the programs of docs/guides/kafka/quick-start.md, as they are printed
 //	differential*       the same raw requests to felixd and to Apache Kafka's broker
@@ -32,10 +35,11 @@
 //
 // # Running the tests
 //
-//	go test -C client/interop/kafka -timeout 60m .    all tests; .ci/nightly runs this
+//	go test -C client/interop/kafka -timeout 70m .    all tests; .ci/nightly runs this
 //	go test -C client/interop/kafka -short .          a selection without a JVM; .ci/run runs this
 //
 // The selection needs python3 with its venv module. The other tests also need a JDK 17 or later,
-// Maven, Node.js with npm, and kcat. A test is skipped if a program is missing, or fails if the
-// variable CI is "true". The flag -programs names a directory with a felixd that is already built.
+// Maven, Node.js with npm, kcat and a PostgreSQL server. A test is skipped if a program is missing, or
+// fails if the variable CI is "true". The flag -programs names a directory with a felixd that is already
+// built. The test of Karapace runs only if the flag -karapace names that program, so .ci/nightly skips it.
 package kafka
