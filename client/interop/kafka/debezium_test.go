@@ -141,9 +141,9 @@ func startPostgres(t *testing.T) postgres {
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	var owner *syscall.Credential
 	if os.Geteuid() == 0 {
-		const nobody = 65534
-		owner = &syscall.Credential{Uid: nobody, Gid: nobody}
-		check(t, os.Chown(dir, nobody, nobody))
+		const unprivilegedID = 65534
+		owner = &syscall.Credential{Uid: unprivilegedID, Gid: unprivilegedID}
+		check(t, os.Chown(dir, unprivilegedID, unprivilegedID))
 	}
 	asOwner := func(name string, args ...string) *exec.Cmd {
 		cmd := postgresCommand(t, name, args...)
