@@ -181,7 +181,8 @@ func (h *subscribeHandler) reserveID(requestedID uint64, hasID bool) (uint64, *r
 	switch {
 	case errors.Is(err, errSubscriptionLimit):
 		return 0, &rejection{code: wire.CodeLimitExceeded, message: fmt.Sprintf(
-			"%v: at most %d; close some or use another connection", err, st.conn.server.service.Limits().Subscriptions)}
+			"%v: at most %d; close some or use another connection, or raise max_subscriptions_per_conn",
+			err, st.conn.server.service.Limits().Subscriptions)}
 	case err != nil:
 		return 0, &rejection{code: wire.CodeInvalidRequest, message: fmt.Sprintf("%v: %d", err, requestedID)}
 	}
