@@ -6,29 +6,21 @@ import (
 	"io"
 	"testing"
 
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
 	"felix/broker/internal/shard"
+	"felix/client"
 	"felix/wal/record"
 )
 
 // BenchmarkFetchCatchUp reads 48 partitions from the disk, without TLS. The client does not decode the records.
 func BenchmarkFetchCatchUp(b *testing.B) {
-	const partitions, partitionBytes, batchBytes = 48, 4 << 20, 128 << 10
+	const partitions, partitionBytes = 48, 4 << 20
 	for _, valueBytes := range []int{256, 4096} {
 		b.Run(fmt.Sprint(valueBytes, "B"), func(b *testing.B) {
-			broker := startBroker(b, func(c *felixbroker.Config) { c.Log.SegmentBytes = 64 << 20 })
-			broker.createTopic("orders", partitions)
-			batch := shard.Append{RecordCount: uint32(batchBytes / valueBytes), HasAttributes: true}
-			for range batch.RecordCount {
-				meta := record.Meta{TimestampMillis: 1, HasTimestamp: true}
-				batch.Records = record.AppendWithMeta(batch.Records, meta, "key", true, nil, make([]byte, valueBytes))
-			}
-			for i := range partitions * partitionBytes / batchBytes {
-				broker.storeBatch("orders", i%partitions, new(batch))
-			}
-			broker.restart()
+			broker := startBrokerWithBacklog(b, partitions, partitionBytes, valueBytes)
 			c, frame := broker.dialRaw(), make([]byte, 16<<20)
 			total := partitions * partitionBytes / valueBytes
 			b.SetBytes(partitions * partitionBytes)
@@ -64,4 +56,49 @@ func (c *rawConn) fetchAndAdvance(request *kmsg.FetchRequest, frame []byte) (rec
 		}
 	}
 	return records
+}
+
+// BenchmarkShareFetch consumes a backlog on the disk with franz-go's share consumer, without TLS. The time includes
+// the client and the commits of its acknowledgements.
+func BenchmarkShareFetch(b *testing.B) {
+	const partitions, partitionBytes = 6, 16 << 20
+	for _, valueBytes := range []int{256, 4096} {
+		b.Run(fmt.Sprint(valueBytes, "B"), func(b *testing.B) {
+			broker := startBrokerWithBacklog(b, partitions, partitionBytes, valueBytes)
+			total, groups := partitions*partitionBytes/valueBytes, 0
+			b.SetBytes(partitions * partitionBytes)
+			for b.Loop() {
+				groups++
+				group := fmt.Sprint("workers-", groups)
+				native, err := broker.dialNative().Group("orders", group)
+				must(b, err)
+				must(b, native.Configure(b.Context(), client.GroupSettings{})) // starts at the oldest record
+				consumer := broker.newClient(kgo.ShareGroup(group), kgo.ConsumeTopics("orders"))
+				for count := 0; count < total; {
+					fetches := consumer.PollFetches(b.Context())
+					must(b, fetches.Err())
+					count += fetches.NumRecords()
+				}
+				consumer.Close()
+			}
+			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(b.N*total), "ns/record")
+		})
+	}
+}
+
+// startBrokerWithBacklog starts a broker whose topic "orders" has records only on the disk.
+func startBrokerWithBacklog(b *testing.B, partitions, partitionBytes, valueBytes int) *testBroker {
+	const batchBytes = 128 << 10
+	broker := startBroker(b, func(c *felixbroker.Config) { c.Log.SegmentBytes = 64 << 20 })
+	broker.createTopic("orders", uint32(partitions))
+	batch := shard.Append{RecordCount: uint32(batchBytes / valueBytes), HasAttributes: true}
+	for range batch.RecordCount {
+		meta := record.Meta{TimestampMillis: 1, HasTimestamp: true}
+		batch.Records = record.AppendWithMeta(batch.Records, meta, "key", true, nil, make([]byte, valueBytes))
+	}
+	for i := range partitions * partitionBytes / batchBytes {
+		broker.storeBatch("orders", i%partitions, new(batch))
+	}
+	broker.restart()
+	return broker
 }
