@@ -185,12 +185,7 @@ func (c client) testRecords(t *testing.T, d *driver, protocol string) {
 	for _, codecs := range [][]string{c.codecs, {"none"}} {
 		var produced []drivers.Record
 		for _, codec := range codecs {
-			var records []drivers.Record
-			for partition := range int32(partitions) {
-				sample := c.sampleRecords(partition, ends[partition])
-				ends[partition] += int64(len(sample))
-				records = append(records, sample...)
-			}
+			records := c.nextRecords(ends)
 			produce := drivers.Command{Op: drivers.Produce, Topic: topic, Codec: codec, Records: records}
 			offsets := d.do(t, produce).Offsets
 			if !slices.EqualFunc(offsets, records, func(o int64, r drivers.Record) bool { return o == r.Offset }) {
@@ -268,4 +263,14 @@ func testRebalance(t *testing.T, d *driver, protocol string) {
 			t.Fatalf("the assignments are %v, want all partitions, two halves, and all partitions", a)
 		}
 	}
+}
+
+// nextRecords returns sample records for each partition, and advances the end offsets of the partitions.
+func (c client) nextRecords(ends []int64) (records []drivers.Record) {
+	for partition := range ends {
+		sample := c.sampleRecords(int32(partition), ends[partition])
+		ends[partition] += int64(len(sample))
+		records = append(records, sample...)
+	}
+	return records
 }

@@ -34,12 +34,7 @@ func (c client) testShareGroup(t *testing.T, d *driver) {
 	for _, codecs := range [][]string{c.codecs, {"none"}} {
 		var produced []drivers.Record
 		for _, codec := range codecs {
-			var records []drivers.Record
-			for partition := range int32(partitions) {
-				sample := c.sampleRecords(partition, ends[partition])
-				ends[partition] += int64(len(sample))
-				records = append(records, sample...)
-			}
+			records := c.nextRecords(ends)
 			d.do(t, drivers.Command{Op: drivers.Produce, Topic: topic, Codec: codec, Records: records})
 			produced = append(produced, records...)
 		}
