@@ -36,7 +36,7 @@ var (
 // allowedLiterals lists the phrases whose numbers do not come from a constant.
 var allowedLiterals = []string{
 	// Measured memory use.
-	"takes 0.2 to 1.2 KiB", "a key takes about 45 bytes", "a group 0.5 KiB", "a shard 1 to 8 KiB",
+	"takes 0.2 to 1.2 KiB", "a key takes about 45 bytes", "a group 0.6 to 1.4 KiB", "a shard 1 to 8 KiB",
 	// Properties of stored formats, Base64, IPv6 and net/http.
 	"3 bytes per header", "a multiple of 4 KiB", "about 3/4 of max_frame_bytes", "/64 prefix", "4 KiB of tolerance",
 	// Special values of settings.
