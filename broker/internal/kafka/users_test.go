@@ -13,6 +13,7 @@ import (
 	"hash"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -238,5 +239,32 @@ func TestTLS12IsOptionalAndHasOnlyModernCiphers(t *testing.T) {
 	}
 	if handshake(b.Addr().String()) == nil {
 		t.Error("the native listener accepts TLS 1.2")
+	}
+}
+
+func TestChangedPasswordAppliesToEveryBroker(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, testChangedPasswordAppliesToEveryBroker)
+}
+
+func testChangedPasswordAppliesToEveryBroker(t *testing.T) {
+	brokers := startCluster(t)
+	admin := brokers[0].createAdministrator()
+	admin.setPassword("alice", "old", 1)
+	brokers[0].changeAccess(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "user:alice", Role: "role:publisher"}})
+	memnet.Advance(time.Second)
+	connected := brokers[1].dialRaw()
+	wantText(t, "the first login", connected.logIn(scram256("alice", "old"), 1), "")
+
+	// The third broker misses the change.
+	must(t, brokers[2].Close())
+	admin.setPassword("alice", "new", 1)
+	connected.awaitClose()
+	brokers[2].start()
+	waitFor(t, "the new password", func() bool { return brokers[2].dialRaw().logIn(scram256("alice", "new"), 1) == "" })
+	for _, b := range brokers {
+		wantText(t, "the new password", b.dialRaw().logIn(scram256("alice", "new"), 1), "")
+		wantText(t, "the old password", b.dialRaw().logIn(scram256("alice", "old"), 1),
+			"unauthenticated: the user name or the password is wrong")
 	}
 }
