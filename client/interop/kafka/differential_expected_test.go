@@ -19,7 +19,7 @@ var expectedDifferences = []expectedDifference{
 	{"cluster/*", "ApiVersions.FinalizedFeaturesEpoch", "*", "*", "the epoch is a position in Kafka's metadata log"},
 	{"cluster|metadata/operations", "DescribeCluster.ClusterAuthorizedOperations|Metadata.AuthorizedOperations",
 		"8096", "5536", "Kafka clients cannot act as brokers or change their settings"},
-	{"classic/operations", "*.AuthorizedOperations", "3400", "1352", "groups have no settings to change"},
+	{"classic/operations", "*.AuthorizedOperations", "3400", "1352", "a classic group has no settings to change"},
 	{"sasl/*", "*.SupportedMechanisms", "[PLAIN]", "[OAUTHBEARER PLAIN SCRAM-SHA-256 SCRAM-SHA-512]",
 		"felix always offers all its mechanisms"},
 	{"security/delete credential", "*.ErrorCode", "RESOURCE_NOT_FOUND", "SECURITY_DISABLED",
