@@ -32,6 +32,7 @@ func newTableClient(t *testing.T, endpoint drivers.Endpoint, extra ...kgo.Opt) t
 	options := []kgo.Opt{
 		kgo.SeedBrokers(strings.Split(endpoint.Brokers, ",")...),
 		kgo.MetadataMinAge(100 * time.Millisecond),
+		kgo.AlwaysRetryEOF(), // A test can kill a broker before its first response on a connection.
 		kgo.RecordPartitioner(kgo.ManualPartitioner()),
 		kgo.ProducerBatchCompression(kgo.GzipCompression()),
 	}

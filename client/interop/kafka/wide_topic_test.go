@@ -29,6 +29,8 @@ func TestTopicWithTenThousandPartitions(t *testing.T) {
 	brokers[1].kill(t)
 	brokers[1].start(t)
 	brokers[1].awaitStableCluster(t)
+	// franz-go does not retry the search for a coordinator on a connection that the kill has closed.
+	c = newTableClient(t, endpoint)
 
 	for group, options := range map[string][]kgo.Opt{"classic": nil, "consumer": {kgo.ServerSideBalancer()}} {
 		options = append(options, kgo.ConsumerGroup(group), kgo.ConsumeTopics(topic), kgo.DisableAutoCommit())
