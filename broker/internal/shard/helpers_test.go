@@ -2,10 +2,13 @@ package shard
 
 import (
 	"encoding/binary"
+	"runtime"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
+	"weak"
 
 	"go.uber.org/goleak"
 
@@ -72,8 +75,28 @@ func newBroker(t testing.TB, o options) *broker {
 		b.hosts = append(b.hosts, host)
 	}
 	group.Start()
-	t.Cleanup(group.Close)
+	t.Cleanup(func() {
+		group.Close()
+		closedGroups.Store(weak.Make(group), true)
+	})
 	return b
+}
+
+// closedGroups has a weak.Pointer[core.Group] as a key for each broker that has been closed.
+var closedGroups sync.Map
+
+// collectClosedBrokers frees the brokers of earlier tests. The last goroutines of such a broker can outlast its test, and
+// its memory would then be freed during a later measurement.
+func collectClosedBrokers(t *testing.T) {
+	deadline := time.Now().Add(time.Minute)
+	for key := range closedGroups.Range {
+		for key.(weak.Pointer[core.Group]).Value() != nil {
+			if time.Now().After(deadline) {
+				t.Fatal("a closed broker is still reachable")
+			}
+			runtime.GC()
+		}
+	}
 }
 
 // stream returns the stream named in cfg, creating it if necessary.

@@ -115,6 +115,7 @@ func liveHeapBytes() int64 {
 }
 
 func TestChargedProducerMemoryMatchesHeap(t *testing.T) {
+	collectClosedBrokers(t)
 	table := quota.NewTable(0)
 	b := newBroker(t, options{skipOwnerChecks: true, host: HostConfig{Tenants: table}})
 	s := b.stream(model.StreamConfig{Tenant: "t", Name: "s"}).Shards()[0]
