@@ -165,6 +165,13 @@ func subscribeByPattern(a *app) {
 		}
 		return true
 	}
+	// An in-memory stream starts again after a restart. Its new incarnation can begin with a record or with a gap.
+	follow := func(q *sequence, incarnation client.Incarnation) {
+		if name := q.stream.name; !q.stream.isDurable && incarnations[name] != incarnation {
+			incarnations[name] = incarnation
+			clear(q.next)
+		}
+	}
 	var cursor client.PatternCursor
 	a.runSessions(a.ctx, isComplete, func(ctx context.Context) {
 		options := append(a.subscribeOptions(), client.FromEarliest(), client.FromPatternCursor(cursor))
@@ -179,15 +186,13 @@ func subscribeByPattern(a *app) {
 			q := sequences[m.Stream] // nil for a short-lived stream
 			switch {
 			case isGap && sequences[gap.Stream] != nil:
+				follow(sequences[gap.Stream], sub.Cursor().Streams[gap.Stream].Incarnation)
 				sequences[gap.Stream].acceptGap(gap)
 			case isGap:
 			case !a.check(ctx, "read a pattern", err):
 				return
 			case q != nil:
-				if !q.stream.isDurable && incarnations[m.Stream] != m.Incarnation {
-					incarnations[m.Stream] = m.Incarnation
-					clear(q.next)
-				}
+				follow(q, m.Incarnation)
 				q.receive(position{m.Shard, uint64(m.Offset)}, messageContent(&m))
 				if len(m.Data) == len(endMarker) && isComplete() {
 					return
