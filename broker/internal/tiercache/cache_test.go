@@ -132,6 +132,18 @@ func TestReadAheadHidesLatency(t *testing.T) {
 	}
 }
 
+// The blocks behind a late index must not take the memory that the blocks of that index need.
+func TestReadAheadRecoversFromALateIndex(t *testing.T) {
+	runTest(t, 32, func(f *fixture) {
+		d := f.newShard(256, 16, blockBytes)
+		f.store.Inject(storetest.Fault{Key: d.Entries[8].Key(), Times: 1, Latency: 6 * latency})
+		rate := f.scan("a", d, 256, time.Millisecond)
+		f.Logf("%.0f blocks/s", rate)
+		f.expect(rate >= 120, "read %.0f blocks/s", rate)
+		f.checkFetched(256, 1.02)
+	})
+}
+
 func TestReaderThatStopsWastesAtMostHalf(t *testing.T) {
 	for _, blocks := range []int{1, 3, 9, 20} {
 		runTest(t, 256, func(f *fixture) {

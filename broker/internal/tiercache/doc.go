@@ -28,7 +28,8 @@
 // A lookup of a block that follows a recently returned block continues a run, so readers need no state. The cache reads
 // ahead by half of the bytes that the run has passed. A reader that stops has thus caused at most 1.5 times the bytes of
 // the blocks that it has seen. Passed bytes count less with every second, so that a slow reader does not fetch blocks that
-// would expire unread. Read-ahead never queues, and leaves a part of the tenant's share to its waiting readers. It
+// would expire unread. Read-ahead never queues, and leaves a part of the tenant's share to its waiting readers. It also
+// leaves memory for the blocks of a list that has not arrived, so distant blocks never displace the next ones. It
 // shrinks as readers are added. With more concurrent readers than the cache has blocks, blocks are fetched repeatedly.
 //
 // # Invariants

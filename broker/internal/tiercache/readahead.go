@@ -74,36 +74,57 @@ type window struct {
 	from, to record.Offset
 	bytes    int64
 	nodes    int
+	// skippedBytes is the size of the earlier blocks that could not be requested yet. A later block must leave memory
+	// for them, because the reader needs them first.
+	skippedBytes int64
 }
 
 // readAhead requests the absent nodes of a window below the given entries. It reports whether the window extends further.
+// It continues behind a block that does not fit, so that the next list has arrived when the reader needs its blocks.
 func (c *Cache) readAhead(w *window, entries []tier.Entry) bool {
 	for _, e := range tier.EntriesFrom(entries, w.from) {
 		if e.From >= w.to || e.Length > w.bytes || w.nodes == 0 {
 			return false
 		}
-		n := c.nodes[e.Ref]
-		if n == nil {
-			if !c.mayReadAhead(w.tenant, c.charge(e)) {
+		n := c.requestAhead(w, e)
+		if n != nil && n.state == failed {
+			return false
+		}
+		if n != nil && n.entries != nil {
+			if !c.readAhead(w, n.entries) {
 				return false
 			}
-			n = c.add(w.tenant, e)
-			n.isSpeculative = true
-			c.start(n)
+			continue
 		}
-		if n.state == failed {
-			return false
-		}
-		n.usedAt = c.tick
-		if n.entries == nil {
-			// A list that is still loading counts with all of its blocks, so small objects are read in parallel.
-			w.bytes -= e.StoredBytes
-			w.nodes--
-		} else if !c.readAhead(w, n.entries) {
-			return false
+		// A list that has not arrived counts with all of its blocks, so small objects are read in parallel.
+		w.bytes -= e.StoredBytes
+		w.nodes--
+		if n == nil || e.Level != tier.LevelBlock {
+			w.skippedBytes += e.StoredBytes
 		}
 	}
 	return true
+}
+
+// requestAhead returns the node of e, and requests it if it is absent. It returns nil if there is no room for the request.
+func (c *Cache) requestAhead(w *window, e tier.Entry) *node {
+	if n := c.nodes[e.Ref]; n != nil {
+		if n.state != failed {
+			n.usedAt = c.tick
+		}
+		return n
+	}
+	bytes := c.charge(e)
+	if e.Level == tier.LevelBlock {
+		bytes += w.skippedBytes
+	}
+	if !c.mayReadAhead(w.tenant, bytes) {
+		return nil
+	}
+	n := c.add(w.tenant, e)
+	n.isSpeculative = true
+	c.start(n)
+	return n
 }
 
 // mayReadAhead reports whether a tenant can request a node and leave room for another, without delaying a reader.
