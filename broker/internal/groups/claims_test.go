@@ -277,9 +277,11 @@ func TestPinsMoveWithTheirShard(t *testing.T) {
 	source.pin(1, source.claim("g"))
 	movetest.MoveToOtherCore(b.Broker, s)
 	source.wantOpen("")
-	newParticipant(t, s.Current()).wantOpen("worker-1")
+	next := s.Current()
+	b.Eventually(next, "the successor serves", func(*core.Loop) bool { return next.ServedLocally() })
+	newParticipant(t, next).wantOpen("worker-1")
 	source.end(1, txn.Commit)
-	shardtest.Check(t, "position", b.info(s.Current()).Position, 1)
+	shardtest.Check(t, "position", b.info(next).Position, 1)
 }
 
 func TestTrimmedRecordIsLostOnlyAfterAnAbort(t *testing.T) {
