@@ -25,6 +25,9 @@ var (
 	// ErrReplicaOpening wraps ErrRejected. It means that the length of a log is unknown until its node
 	// has opened it.
 	ErrReplicaOpening = fmt.Errorf("%w", ErrRejected)
+	// ErrWrongNodes wraps ErrRejected. It means that the nodes named as lost are not the unreachable ones. The
+	// view does not show the most recent starts and stops.
+	ErrWrongNodes = fmt.Errorf("%w", ErrRejected)
 )
 
 // rejectf returns a nil step and an error that wraps ErrRejected.
@@ -286,15 +289,16 @@ func (v *View) Recover(lost []string, coordinator NodeID) (*Step, error) {
 		reachable := v.NodeStatuses[n.ID] != nil
 		switch {
 		case named && reachable:
-			return rejectf("%s is not lost, it is running at %s; omit it from the lost nodes", n.Name, n.Addr)
+			return nil, fmt.Errorf("%w: %s is not lost, it is running at %s; omit it from the lost nodes",
+				ErrWrongNodes, n.Name, n.Addr)
 		case named || !reachable && (n.State == Joining || n.State == Leaving):
 			n.State = Leaving
 			n.KeyFingerprint = "" // the node can never authenticate again
 			step.Nodes = append(step.Nodes, n)
 			lostIDs = append(lostIDs, n.ID)
 		case !reachable:
-			return rejectf("%s is also unreachable and may have the longest logs; start it, or name it as lost",
-				n.Name)
+			return nil, fmt.Errorf("%w: %s is also unreachable and may have the longest logs; start it, or name it as lost",
+				ErrWrongNodes, n.Name)
 		}
 	}
 	for _, lane := range v.Lanes {

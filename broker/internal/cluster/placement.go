@@ -30,6 +30,8 @@ const (
 	// replicaOpenTimeout limits how long a recovery waits for logs to be opened. It leaves time for the recovery
 	// within the call to the coordinator.
 	replicaOpenTimeout = route.CallTimeout / 2
+	// detectionTimeout limits how long a recovery waits for the failure detector to notice a stop or a start.
+	detectionTimeout = unreachableAfter + 2*heartbeatInterval
 )
 
 // runPlacement commits placement steps until none is left, and then trims the catalog's lane. It
@@ -78,7 +80,8 @@ func (n *Node) ExecuteCommand(ctx context.Context, dryRun bool, command Command)
 // Recover declares nodes permanently lost and restores the lanes that have no quorum without them;
 // see placement.View.Recover. It works even if the catalog's lane has no quorum. It returns the
 // step and the view from which the step was computed. With dryRun it changes nothing. It waits up to
-// replicaOpenTimeout for replicas that are being opened.
+// replicaOpenTimeout for replicas that are being opened, and up to detectionTimeout until the lost nodes are
+// exactly the unreachable ones.
 func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placement.Step, *placement.View, error) {
 	n.mu.Lock()
 	start := n.startedAt
@@ -87,10 +90,12 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 	if n.Elapsed()-start < unreachableAfter && !pace.Sleep(ctx, unreachableAfter) {
 		return nil, nil, ctx.Err()
 	}
-	deadline := n.Elapsed() + replicaOpenTimeout
+	firstAttempt := n.Elapsed()
 	for {
+		waited := n.Elapsed() - firstAttempt
 		step, v, err := n.tryRecover(ctx, lost, dryRun)
-		mayRetry := errors.Is(err, placement.ErrReplicaOpening) && n.Elapsed() < deadline
+		mayRetry := errors.Is(err, placement.ErrReplicaOpening) && waited < replicaOpenTimeout ||
+			errors.Is(err, placement.ErrWrongNodes) && waited < detectionTimeout
 		if !mayRetry || !pace.Sleep(ctx, heartbeatInterval) {
 			return step, v, err
 		}

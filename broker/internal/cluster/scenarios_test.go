@@ -432,6 +432,22 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 	})
 }
 
+func TestRecoverWaitsForTheFailureDetector(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		leader, followers, _ := w.roles("short")
+		p, lost := leader.process, []string{followers[0].name, followers[1].name}
+		w.powerCut(followers[0])
+		if _, _, err := p.node.Recover(p.ctx, lost, true); !errors.Is(err, placement.ErrWrongNodes) {
+			w.t.Errorf("recovery from the loss of a running node: got %v, want ErrWrongNodes", err)
+		}
+
+		w.powerCut(followers[1])
+		_, _, err := p.node.Recover(p.ctx, lost, false)
+		w.must(err)
+		w.awaitStable()
+	})
+}
+
 // A node opens a log after a start, and also to measure it after its replica has failed.
 func TestRecoverWaitsForReplicaThatIsOpening(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
