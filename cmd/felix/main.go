@@ -127,13 +127,11 @@ func (a *app) rootCommand() *cobra.Command {
 		Short: "Command-line client for the felix message broker",
 		Long: "Publish, subscribe, and manage felix brokers. Without --server or a saved context, commands use\n" +
 			"the broker that runs on this machine. To try felix without a broker, run felix demo.",
-		Version:       version.Text(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
 		Args:          rejectUnknownSubcommand,
 		RunE:          func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	root.SetVersionTemplate("felix {{.Version}}\n")
 	root.SetFlagErrorFunc(flagError)
 	root.CompletionOptions.HiddenDefaultCmd = true
 	globals := a.globalFlags()
@@ -173,6 +171,7 @@ func (a *app) rootCommand() *cobra.Command {
 		a.shardCommand(), a.storageCommand(), a.bucketCommand(), a.topCommand(), a.doctorCommand(), a.explainCommand(),
 		a.transactionCommand(), a.migrateCommand(),
 	)
+	version.AddFlag(root)
 	a.rootCmd = root
 	return root
 }

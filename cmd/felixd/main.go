@@ -311,9 +311,7 @@ func rootCommand(p processEnv) *cobra.Command {
 		Args:          cobra.NoArgs,
 		SilenceErrors: true,
 		SilenceUsage:  true,
-		Version:       version.Text(),
 	}
-	root.SetVersionTemplate("felixd {{.Version}}\n")
 	root.CompletionOptions.HiddenDefaultCmd = true
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error {
 		if flag, ok := strings.CutPrefix(err.Error(), "unknown flag: --"); ok {
@@ -364,6 +362,7 @@ func rootCommand(p processEnv) *cobra.Command {
 		Use: "version", Short: "Print the version", Args: cobra.NoArgs,
 		Run: func(*cobra.Command, []string) { fmt.Fprintln(p.stdout, "felixd", version.Text()) },
 	})
+	version.AddFlag(root)
 	return root
 }
 

@@ -55,7 +55,6 @@ var (
 func CheckPage(root *cobra.Command, page string) (mistakes []string) {
 	root.InitDefaultHelpCmd()
 	root.InitDefaultCompletionCmd()
-	root.InitDefaultVersionFlag()
 	for _, line := range codeLines(page) {
 		code := comment.ReplaceAllString(quoted.ReplaceAllString(line, "TEXT"), "")
 		for _, command := range separator.Split(code, -1) {

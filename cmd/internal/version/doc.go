@@ -1,2 +1,2 @@
-// Package version formats the version of felix and felixd.
+// Package version formats the version of felix and felixd, and provides their flag --version.
 package version
