@@ -2,6 +2,7 @@ package flx
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"io"
 	"strings"
@@ -116,7 +117,11 @@ func TestTenantOverItsShareOfMemory(t *testing.T) {
 	tenants.SetShared(true)
 	large := f.connect()
 	large.openAuthenticated()
-	meter := f.server.connections()[0].transport.Meter(tenants.Tenant("t1").Memory)
+	largeConn := f.server.connections()[0]
+	meter := largeConn.transport.Meter(tenants.Tenant("t1").Memory)
+	// A connection's handler returns only after its memory is free. Otherwise, the tenant's other connections would pay for it.
+	holding, stopHolding := context.WithCancel(t.Context())
+	largeConn.goroutines.Go(func() { <-holding.Done() })
 	small, other := f.connect(), f.connect()
 	k := small.openAuthenticated()
 
@@ -136,6 +141,7 @@ func TestTenantOverItsShareOfMemory(t *testing.T) {
 	large.awaitEnd()
 	meter.Add(flow.MemoryConnections, -smallBudgetBytes/2)
 	meter.Add(flow.MemoryResponses, -smallBudgetBytes)
+	stopHolding()
 	small.assertAlive()
 	other.assertAlive()
 	if closed := f.stats().Memory.ConnectionsClosed; closed != 1 {
