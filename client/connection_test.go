@@ -543,3 +543,83 @@ func testBlockingCallsObeyCancellationWhileTheBrokerIsFrozen(t *testing.T) {
 	}
 	c.Shutdown(ctx)
 }
+
+// A gatedStream passes each write to a channel, and then blocks until the test resumes it.
+type gatedStream struct {
+	transportStream
+	writes chan string
+	resume chan struct{}
+}
+
+func (s *gatedStream) Write(b []byte) (int, error) {
+	s.writes <- string(b)
+	<-s.resume
+	return len(b), nil
+}
+
+// A write does not end with a context, so a caller must not write the requests that others add after its own.
+func TestCallerWritesOnlyItsOwnRequest(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b, p := startProxiedBroker(t)
+		c := dialTCP(t, p.addr, b.CAFile())
+		stream := &gatedStream{writes: make(chan string), resume: make(chan struct{})}
+		defer close(stream.resume)
+		s := &outbox{transport: &frameStream{transportStream: stream}}
+		send := func(request string, mayBlock bool) {
+			s.mu.Lock()
+			s.buf = append(s.buf, request...)
+			s.unlockAndWrite(c, mayBlock)
+		}
+		var hasReturned atomic.Bool
+		go func() {
+			send("small", true)
+			hasReturned.Store(true)
+		}()
+		first := <-stream.writes
+		send("large", false)
+		stream.resume <- struct{}{}
+		if second := <-stream.writes; first != "small" || second != "large" {
+			t.Errorf("the writes are %q and %q", first, second)
+		}
+		eventually(t, "the first caller returns", hasReturned.Load)
+	})
+}
+
+func TestCallerLeavesALargePublishToTheWriter(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b, p := startProxiedBroker(t)
+		c := dialTCP(t, p.addr, b.CAFile(), WithTuning(Tuning{HeartbeatTimeout: time.Hour, RetryTimeout: time.Hour}))
+		ctx, cancel := context.WithCancel(memnet.Context(t))
+		defer cancel()
+		enqueue := func(bytes int) *pendingPublish {
+			m, pending := &publishInput{records: [][]byte{make([]byte, bytes)}}, c.newPendingPublish()
+			target, err := c.resolvePublishTarget("orders", &m.publishOptions, nil)
+			check(t, err)
+			_, err = target.enqueuePublish(ctx, m, pending)
+			check(t, err)
+			return pending
+		}
+		for range 2 * responsesBeforeParking {
+			publishOne(t, c, "orders")
+		}
+		p.freezeForever()
+		stream := enqueue(1).inlineStream
+		if stream == nil {
+			t.Fatal("the caller has not acquired the stream")
+		}
+		enqueue(11 << 20)
+		cancel()
+		var hasReturned atomic.Bool
+		go func() {
+			stream.roundTripInline()
+			hasReturned.Store(true)
+		}()
+		memnet.Advance(2 * parkedPollInterval)
+		if !hasReturned.Load() {
+			t.Error("the caller is still blocked after its cancellation")
+		}
+		c.Shutdown(ctx)
+	})
+}

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"runtime"
 	"slices"
 	"sync"
@@ -385,20 +386,25 @@ func (s *publishStream) writeLoop() {
 		if q == nil {
 			return
 		}
-		ok = s.writeReadyFrames(q)
+		ok = s.writeReadyFrames(q, math.MaxInt)
 	}
 }
 
 // writeReadyFrames writes the frames of q and of all other ready queues, in as few writes as
-// possible. It returns false if a write failed.
-func (s *publishStream) writeReadyFrames(q *shardQueue) (ok bool) {
+// possible. It stops before a frame that would exceed maxBytes in total. It returns false if a write failed.
+func (s *publishStream) writeReadyFrames(q *shardQueue, maxBytes int) (ok bool) {
 	ok = true
 	for ; q != nil; q = s.nextQueue(false) {
-		f, more := q.nextFrame(s)
+		f, more := q.nextFrame(s, maxBytes)
+		if f == nil && more {
+			s.putBack(q)
+			break
+		}
 		if f == nil {
 			continue
 		}
 		b := s.encodeFrame(f)
+		maxBytes -= len(b)
 		direct, needsAck := len(b) > zeroCopyThresholdBytes, f.guarantee != noAck
 		if direct || len(s.writeBuf)+len(b) > maxWriteBytes {
 			ok = s.write(s.writeBuf)
@@ -424,6 +430,13 @@ func (s *publishStream) writeReadyFrames(q *shardQueue) (ok bool) {
 	ok = ok && s.write(s.writeBuf)
 	s.writeBuf = s.writeBuf[:0]
 	return ok
+}
+
+// putBack undoes the call of nextQueue that returned q.
+func (s *publishStream) putBack(q *shardQueue) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.readyQueues = slices.Insert(s.readyQueues, 0, q)
 }
 
 // recordSent registers f as in flight unless it is a NoAck frame. If more is true, it schedules q
@@ -559,10 +572,11 @@ func (s *publishStream) tryAcquireInline(ctx context.Context) bool {
 }
 
 // roundTripInline writes the ready frames on the calling goroutine, and reads until a response
-// arrives or the context given to tryAcquireInline ends.
+// arrives or the context given to tryAcquireInline ends. A write does not end with that context, so
+// large frames that other callers have added meanwhile are left to the writer goroutine.
 func (s *publishStream) roundTripInline() {
 	if q := s.nextQueue(false); q != nil {
-		s.writeReadyFrames(q)
+		s.writeReadyFrames(q, 2*maxInlineWriteBytes) // leaves room for the frame's header
 	}
 	s.mu.Lock()
 	s.writing = false

@@ -279,25 +279,30 @@ func (s *requestStream) unlockAndFlush() {
 }
 
 // unlockAndWrite releases s.mu and starts writing the buffered frames, unless a write is already in
-// progress. If mayBlock is true, it writes on the calling goroutine and may block. Otherwise it
-// writes in the background.
+// progress. If mayBlock is true, it writes them on the calling goroutine and may block. Frames that
+// other callers add meanwhile are written in the background, because they can have any size.
 func (s *outbox) unlockAndWrite(c *Client, mayBlock bool) {
-	idle := !s.writing
-	s.writing = true
-	s.mu.Unlock()
-	if !idle {
+	if s.writing {
+		s.mu.Unlock()
 		return
 	}
-	if !mayBlock {
-		started := c.spawn(func() {
-			runtime.Gosched() // let callers that were woken by the same read add their requests
-			s.writeBuffered()
-		})
-		if started {
-			return
-		}
+	s.writing = true
+	if mayBlock {
+		s.writeOnceLocked()
 	}
-	s.writeBuffered()
+	if len(s.buf) == 0 {
+		s.finishWritingLocked()
+		s.mu.Unlock()
+		return
+	}
+	s.mu.Unlock()
+	started := c.spawn(func() {
+		runtime.Gosched() // let callers that were woken by the same read add their requests
+		s.writeBuffered()
+	})
+	if !started {
+		s.writeBuffered()
+	}
 }
 
 // writeBuffered writes until the buffer is empty and then clears s.writing, which the caller must
@@ -306,19 +311,31 @@ func (s *outbox) writeBuffered() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for len(s.buf) > 0 {
-		b := s.buf
-		s.buf = s.spareBuf[:0]
-		s.mu.Unlock()
-		if _, err := s.transport.Write(b); err != nil {
-			s.transport.abort()
-		}
-		poison.Fill(b)
-		s.mu.Lock()
-		s.spareBuf = b
-		if cap(b) > maxSpareBufferBytes {
-			s.spareBuf = nil
-		}
+		s.writeOnceLocked()
 	}
+	s.finishWritingLocked()
+}
+
+// writeOnceLocked writes the frames that are buffered now. It releases s.mu during the write.
+func (s *outbox) writeOnceLocked() {
+	b := s.buf
+	if len(b) == 0 {
+		return
+	}
+	s.buf = s.spareBuf[:0]
+	s.mu.Unlock()
+	if _, err := s.transport.Write(b); err != nil {
+		s.transport.abort()
+	}
+	poison.Fill(b)
+	s.mu.Lock()
+	s.spareBuf = b
+	if cap(b) > maxSpareBufferBytes {
+		s.spareBuf = nil
+	}
+}
+
+func (s *outbox) finishWritingLocked() {
 	s.writing = false
 	if s.closeAfterFlush {
 		s.transport.Close()

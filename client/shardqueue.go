@@ -276,8 +276,9 @@ func (q *shardQueue) findStream(ctx context.Context) (*publishStream, error) {
 }
 
 // nextFrame returns the next frame to write on s, or nil if no frame can be written now. It assigns
-// the sequence number if necessary. more reports whether another frame is ready.
-func (q *shardQueue) nextFrame(s *publishStream) (f *publishFrame, more bool) {
+// the sequence number if necessary. more reports whether another frame is ready. That includes a frame
+// that is not returned because it is larger than maxBytes.
+func (q *shardQueue) nextFrame(s *publishStream, maxBytes int) (f *publishFrame, more bool) {
 	q.mu.Lock()
 	defer q.unlockAndNotify()
 	if q.stream != s || !q.active {
@@ -293,6 +294,9 @@ func (q *shardQueue) nextFrame(s *publishStream) (f *publishFrame, more bool) {
 		return nil, false
 	}
 	f = q.frames[q.nextFrameToWrite]
+	if len(f.buf) > maxBytes {
+		return nil, true
+	}
 	q.nextFrameToWrite++
 	if q.nextFrameToWrite == len(q.frames) {
 		q.lastFrameOpen = false
