@@ -64,7 +64,8 @@ func ServeCall(ctx context.Context, t Target, method string, argument []byte) (v
 }
 
 // Call executes the method on the leader of t, which may be this node. It retries with exponential backoff
-// while leadership changes, and then fails with ErrNoLeader. It must not be called on an event loop.
+// while leadership changes, and then fails with ErrNoLeader. It fails with fanout.ErrDeleted instead of
+// waiting for the leader of a deleted target. It must not be called on an event loop.
 func (m *Method[Q, R]) Call(ctx context.Context, t Target, q Q) (none R, _ error) {
 	if m.ToLane {
 		return m.callLane(ctx, t, q)
@@ -81,6 +82,9 @@ func (m *Method[Q, R]) Call(ctx context.Context, t Target, q Q) (none R, _ error
 		mayRepeat := errors.Is(err, errNoResponse) && !m.AtMostOnce && ctx.Err() == nil
 		if !mayRepeat && !errors.Is(err, model.ErrNotLeader) {
 			return result, err
+		}
+		if t.Deleted() {
+			return none, fmt.Errorf("%s: %w", t.Name(), fanout.ErrDeleted)
 		}
 		time.Sleep(pause)
 	}

@@ -227,6 +227,19 @@ func TestCallEndsWithItsLane(t *testing.T) {
 	}
 }
 
+type deletedTarget struct{ *follower }
+
+func (deletedTarget) Deleted() bool     { return true }
+func (deletedTarget) Successor() Target { return nil }
+func (deletedTarget) Name() string      { return "orders" }
+
+func TestCallDoesNotWaitForTheLeaderOfADeletedTarget(t *testing.T) {
+	var m Method[int, int]
+	if _, err := m.Call(t.Context(), deletedTarget{newFollower(t)}, 0); !errors.Is(err, fanout.ErrDeleted) {
+		t.Errorf("got %v, want ErrDeleted", err)
+	}
+}
+
 type waiterFunc func()
 
 func (f waiterFunc) onResponse(*core.Loop, model.Outcome, []byte) { f() }
