@@ -162,6 +162,9 @@ func (c *compactor) compact(candidates []*segment, freeBytes int64) error {
 		if err != nil {
 			return fmt.Errorf("compact %s: %w", input.sources[0].name, err)
 		}
+		for _, s := range input.sources {
+			s.owesReserve.Store(l.reserve.takenBytes.Load() > 0)
+		}
 		c.installCompactedSegment(seg, content)
 	}
 	for _, s := range input.sources {

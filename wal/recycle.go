@@ -181,6 +181,7 @@ func (k *segmentManager) recycleSegment(s *segment) (deferred bool, err error) {
 	// Purging a recycled file seals segments without data. If they were recycled in turn, an idle lane
 	// would roll forever.
 	isReusable = isReusable && s.dataBytes.Load() > 0 && !s.purgeRequested.Load()
+	isReusable = isReusable && !s.owesReserve.Load()
 	if !isReusable || len(k.spareFiles) >= k.maxSpares() || !k.isSpareUsable(spare, now) {
 		deferred, err = k.removeOrDefer(removal{s.name, s.size, s})
 		return deferred, errors.Join(indexErr, err)

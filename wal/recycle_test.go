@@ -31,6 +31,20 @@ func TestSteadyRetentionWritesEachByteOnce(t *testing.T) {
 	})
 }
 
+// Compaction on a full disk writes into the RESERVE file. It stalls if a freed segment remains a spare.
+func TestSparesDoNotStallCompactionOnAFullDisk(t *testing.T) {
+	runScenario(t, 1<<30, wal.Options{}, func(t *testing.T, s *scenario) {
+		s.addRounds(200, 3, 10000)
+		advance(time.Second)
+		takeFreeSpace(s.disk)
+		before := s.diskBytes()
+		s.delete(2)
+		advance(20 * time.Second)
+		s.atMost("bytes on the disk", s.diskBytes(), before*17/20)
+		s.check()
+	})
+}
+
 func TestSparesAreRemoved(t *testing.T) {
 	for _, tc := range []struct {
 		name      string

@@ -49,6 +49,9 @@ type segment struct {
 	// deadSinceMicros is the time at which the segment's first data died, or 0.
 	deadSinceMicros atomic.Int64
 	purgeRequested  atomic.Bool // set by CompactOffCore, by the scrubber, and by a rollback after the seal
+	// owesReserve is set if the live data was compacted while the RESERVE file was in use. The segment's space must
+	// refill that file, or the next compaction would stall.
+	owesReserve atomic.Bool
 	// uncopyableBytes is the value of liveBytes after a compaction could not empty the segment
 	// because of corruption. The segment is not compacted again until liveBytes changes.
 	uncopyableBytes atomic.Int64
