@@ -18,6 +18,7 @@ func TestClusterCommands(t *testing.T) {
 	node := func(name, token string) *fixture {
 		c := broker.Config{DataDir: filepath.Join(dir, name), Cluster: broker.ClusterConfig{Name: name, Join: token}}
 		c.Log.SegmentBytes = 1 << 20
+		c.Cores = 2 // With more cores, the stream would not be in lane 0.
 		return newFixture(t, c)
 	}
 	a := node("a", "")
