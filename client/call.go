@@ -207,7 +207,7 @@ func (srv *callServer) serveOnce(ctx context.Context, c *Client, t *streamOrCach
 	}
 	srv.streamClosers.Go(func() {
 		s.handlers.Wait()
-		s.transport.Close()
+		s.flushAndClose() // The last replies may still be buffered.
 		<-s.ctx.Done()
 	})
 	_, err = decodeCallResult(s, final, "serve", t)
