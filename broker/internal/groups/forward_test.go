@@ -26,6 +26,7 @@ type groupNode struct {
 	id         shard.NodeID
 	outbox     chan []byte
 	lostFrames atomic.Int32 // the number of further frames that Send drops
+	sentFrames atomic.Int32
 }
 
 func (n *groupNode) Stream(uint64) *shard.Stream { return n.shard.Stream() }
@@ -47,6 +48,7 @@ func (n *groupNode) Send(_ shard.NodeID, _ int, head []byte, parts ...[]byte) bo
 		n.lostFrames.Add(-1)
 		return true
 	}
+	n.sentFrames.Add(1)
 	n.outbox <- append(slices.Clone(head), slices.Concat(parts...)...)
 	return true
 }
@@ -121,8 +123,9 @@ func TestForwardedPollAndSettlements(t *testing.T) {
 	for leader.lostFrames.Load() > 0 {
 		leader.info(leader.shard)
 	}
+	sent := follower.sentFrames.Load()
 	follower.On(follower.shard, func(l *core.Loop) { follower.shard.Lane().Link().Abandon(l, leader.id) })
-	for len(done) == 0 {
+	for follower.sentFrames.Load() == sent { // The clock then stops, so a slow leader causes no timeout.
 		follower.advanceGroups(follower.shard, route.MaxRelayPause)
 	}
 	settle = waitGroup(follower.T, done)
