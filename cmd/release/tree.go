@@ -110,7 +110,7 @@ func (t fileTree) tarGz(stamp time.Time, writable ...string) ([]byte, error) {
 func gzipped(content []byte) []byte {
 	var packed bytes.Buffer
 	w, _ := gzip.NewWriterLevel(&packed, gzip.BestCompression) // fails only for an invalid level
-	w.Write(content) // writing to a bytes.Buffer cannot fail
+	w.Write(content)                                           // writing to a bytes.Buffer cannot fail
 	w.Close()
 	return packed.Bytes()
 }
