@@ -84,7 +84,9 @@ func (l *Loop) drainRing(in *inboundRing) int {
 		return 0
 	}
 	if in.producerWaiting.Load() && in.producerWaiting.Swap(false) {
-		in.from.wakeIfParked()
+		// The sender may have filled the ring again and not be parked yet. It must then run another pass, which sets
+		// the flag again. Otherwise the next drain would not wake it.
+		in.from.WakeOffCore()
 	}
 	for i := range n {
 		t := l.ringDrainBuf[i]
