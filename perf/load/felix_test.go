@@ -95,6 +95,9 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 		}},
 		"puts": {scenario: ScenarioCache, change: func(c *Config) { c.Durability = SyncOnCommit }},
 		"puts, another's value": {scenario: ScenarioCache, void: "1 of 144 keys do not hold the last value written", disturb: func(ctx context.Context, s *felixStream) error {
+			if err := putUnwrittenKeys(ctx, s); err != nil {
+				return err
+			}
 			return s.cacheClients[0].cache.Put(ctx, s.cacheClients[0].keys[3], nil, 0)
 		}},
 		"gets":     {scenario: ScenarioCache, change: func(c *Config) { c.CacheGets = true }},
@@ -155,6 +158,22 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 			t.Errorf("the broker does not export %s", name)
 		}
 	}
+}
+
+// putUnwrittenKeys makes every client put a value under those of its keys that have none. On a busy
+// machine, a short run ends before it reaches every key.
+func putUnwrittenKeys(ctx context.Context, s *felixStream) error {
+	for _, c := range s.cacheClients {
+		for key, prefix := range c.lastPutPrefixes {
+			if prefix != nil {
+				continue
+			}
+			if err := c.put(ctx, key, []byte("written after the run")); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
 }
 
 // A disturbed target modifies the broker's state just before the final check, as another client
