@@ -92,6 +92,31 @@ func TestAllToAllThroughFullRings(t *testing.T) {
 	})
 }
 
+// A sender can fill its ring again between two steps of the receiver, which drains the ring and then clears
+// producerWaiting. The sender must not park in that state, because the next drain would not wake it.
+func TestSenderDoesNotParkAfterItsFlagWasCleared(t *testing.T) {
+	g := newGroup(t, Config{Cores: 2, ringDepth: 2})
+	sender, receiver := g.Loop(0), g.Loop(1)
+	const tasks = 5
+	ran := 0
+	for range tasks {
+		sender.Send(receiver.id, Func(func(*Loop) { ran++ }))
+	}
+	sender.runPass()
+	receiver.runPass()
+	// Pushing directly leaves the flag clear, as if the receiver had cleared it after the sender's pass.
+	q := &sender.outboundRings[receiver.id]
+	q.removeFront(q.ring.Push(q.items[q.head:]))
+	if sender.park() {
+		t.Fatal("the sender parked although its ring is full and its flag is clear")
+	}
+	g.Start()
+	g.Close()
+	if ran != tasks {
+		t.Errorf("%d of %d tasks ran", ran, tasks)
+	}
+}
+
 // While the ring to a busy core is full, a loop stops reading its inbox but keeps draining its
 // rings. It parks instead of spinning and resumes when the ring has space.
 func TestFullRingStopsInbox(t *testing.T) {
