@@ -704,6 +704,8 @@ func (b *Broker) loadDevCertificate() error {
 		b.log.Warn("cannot determine the host name; the development certificate will not include it", "error", err)
 	}
 	names := certNamesFor(hostName, stripPort(c.Advertise), stripPort(c.Kafka.Advertise))
+	names.addListenIP(c.listenAddr.Addr())
+	names.addListenIP(c.kafka.listenAddr.Addr())
 	cert, err := loadOrCreateDevCertificate(filepath.Join(b.dir.Path(), "tls"), names, b.startTime)
 	b.credentials.cert.Store(cert)
 	if err != nil || c.TLSCertExport == "" {

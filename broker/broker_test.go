@@ -303,6 +303,19 @@ func TestCertificateExport(t *testing.T) {
 	}
 }
 
+func TestDevelopmentCertificateCoversTheListenAddresses(t *testing.T) {
+	config := Config{Listen: "127.0.0.9:0"}
+	config.Kafka.Listen = "127.0.0.10:0"
+	b := mustStart(t, config)
+	leaf := b.credentials.cert.Load().keyPair.Leaf
+	for _, ip := range []string{"127.0.0.9", "127.0.0.10"} {
+		if err := leaf.VerifyHostname(ip); err != nil {
+			t.Error(err)
+		}
+	}
+	roundTrip(t, b, "orders", "hello")
+}
+
 func TestConfiguredCertificateServes(t *testing.T) {
 	dir := t.TempDir()
 	mustCertificate(t, dir, certNamesFor("", ""), time.Now())

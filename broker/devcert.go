@@ -60,6 +60,17 @@ func (c *certificate) selectForHandshake(hello *tls.ClientHelloInfo) *tls.Certif
 type devCertNames struct {
 	dns []string
 	ips []netip.Addr
+	// listenIPs are added to a new certificate. A stored certificate need not have them, because replacing it would lock
+	// out the clients that trust it.
+	listenIPs []netip.Addr
+}
+
+// addListenIP adds ip to n.listenIPs, unless it is invalid, a wildcard, or already in n.
+func (n *devCertNames) addListenIP(ip netip.Addr) {
+	ip = ip.Unmap().WithZone("")
+	if ip.IsValid() && !ip.IsUnspecified() && !slices.Contains(n.ips, ip) && !slices.Contains(n.listenIPs, ip) {
+		n.listenIPs = append(n.listenIPs, ip)
+	}
 }
 
 // certNamesFor returns localhost, the two loopback addresses and the valid hosts, sorted and
@@ -103,8 +114,7 @@ func validDNSName(name string) bool {
 }
 
 // loadOrCreateDevCertificate returns the development certificate in dir. It generates a new
-// certificate if the stored certificate is missing, has different names, or expires within
-// devCertRenewalMargin.
+// certificate if the stored certificate is missing or isDevCertReusable rejects it.
 //
 // The certificate is a self-signed leaf and not a CA. The published clients reject a CA as a server
 // certificate, but trust a leaf that they were given as a root.
@@ -139,19 +149,18 @@ func certStoreError(dir string, err error) error {
 		"user, or set tls_cert and tls_key", dir, datadir.UnwrapPathError(err))
 }
 
-// isDevCertReusable reports whether a stored certificate has exactly the given names and stays
+// isDevCertReusable reports whether a stored certificate has exactly the given DNS names, covers names.ips, and stays
 // valid for at least devCertRenewalMargin.
 func isDevCertReusable(leaf *x509.Certificate, names devCertNames, now time.Time) bool {
 	if leaf == nil || leaf.IsCA || now.Before(leaf.NotBefore) || now.After(leaf.NotAfter.Add(-devCertRenewalMargin)) {
 		return false
 	}
-	var ips []netip.Addr
-	for _, ip := range leaf.IPAddresses {
-		if addr, ok := netip.AddrFromSlice(ip); ok {
-			ips = append(ips, addr.Unmap())
+	for _, ip := range names.ips {
+		if leaf.VerifyHostname(ip.String()) != nil {
+			return false
 		}
 	}
-	return slices.Equal(leaf.DNSNames, names.dns) && slices.Equal(ips, names.ips)
+	return slices.Equal(leaf.DNSNames, names.dns)
 }
 
 // generateCertificate writes a new key and a self-signed certificate. A crash between the two
@@ -175,7 +184,7 @@ func generateCertificate(certFile, keyFile string, names devCertNames, now time.
 		BasicConstraintsValid: true,
 		DNSNames:              names.dns,
 	}
-	for _, ip := range names.ips {
+	for _, ip := range slices.Concat(names.ips, names.listenIPs) {
 		template.IPAddresses = append(template.IPAddresses, ip.AsSlice())
 	}
 	der, err := x509.CreateCertificate(rand.Reader, &template, &template, &key.PublicKey, key)

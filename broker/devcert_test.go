@@ -54,6 +54,8 @@ func TestDevelopmentCertificate(t *testing.T) {
 
 func TestDevelopmentCertificateLifecycle(t *testing.T) {
 	names := certNamesFor("box", "")
+	listening := names
+	listening.addListenIP(netip.MustParseAddr("10.0.0.9"))
 	expiry := certTime.Add(devCertLifetime)
 	corrupt := func(file string) func(dir string) {
 		return func(dir string) {
@@ -78,6 +80,7 @@ func TestDevelopmentCertificateLifecycle(t *testing.T) {
 		{"an advertised host", certNamesFor("box", "broker.example"), certTime, nil, false},
 		{"an advertised address", certNamesFor("box", "10.0.0.9"), certTime, nil, false},
 		{"the host name advertised", certNamesFor("box", "box"), certTime, nil, true},
+		{"a listen address", listening, certTime, nil, true},
 		{"a lost key", names, certTime, func(dir string) { os.Remove(filepath.Join(dir, "key.pem")) }, false},
 		{"a corrupt key", names, certTime, corrupt("key.pem"), false},
 		{"a corrupt certificate", names, certTime, corrupt("cert.pem"), false},
