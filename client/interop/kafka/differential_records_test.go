@@ -384,7 +384,11 @@ func fetchScenario(s *session) {
 	blocked := waiting(s.fetch("t", 2, 0), requestTimeoutMillis)
 	finish := s.begin(blocked)
 	s.send(s.produce("t", 2, s.batch("a").encode()))
-	s.record("record ends the wait", blocked, finish())
+	response = finish().(*kmsg.FetchResponse)
+	if p := &response.Topics[0].Partitions[0]; s.target.hasStaleWatermarks && p.HighWatermark == 0 {
+		p.HighWatermark = 1
+	}
+	s.record("record ends the wait", blocked, response)
 }
 
 func listOffsetsScenario(s *session) {

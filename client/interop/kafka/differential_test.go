@@ -94,6 +94,8 @@ type target struct {
 	saslUser       string
 	// appliesChangesLate is set for Kafka, whose controller responds before the broker has applied a change.
 	appliesChangesLate bool
+	// hasStaleWatermarks is set for Kafka, whose fetch can return a record with the high watermark from before its append.
+	hasStaleWatermarks bool
 }
 
 // unusedAddrs returns count different loopback addresses on which nothing listens.
@@ -126,7 +128,7 @@ func startApacheKafka(t *testing.T) target {
 			return conn.Close()
 		})
 	}
-	return target{addr: addrs[0], saslAddr: addrs[1], saslUser: "kafka", appliesChangesLate: true}
+	return target{addr: addrs[0], saslAddr: addrs[1], saslUser: "kafka", appliesChangesLate: true, hasStaleWatermarks: true}
 }
 
 // An apiVersion is one version of one API.
