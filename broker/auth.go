@@ -110,7 +110,6 @@ func (b *Broker) maintenanceLoop() {
 		}
 		b.sessions.SweepExpired(b.clusterNow())
 		b.service.MeasureUsage()
-		b.updateHeadroom()
 		b.membership.runMaintenance()
 		b.oidcKeys.Refresh(b.catalog.Issuers())
 		if b.uptime()-lastRefresh >= credentialRefreshInterval {

@@ -363,7 +363,6 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		return err
 	}
 	b.oidcKeys.Refresh(b.catalog.Issuers())
-	b.updateHeadroom()
 	b.backgroundTasks.Go(b.maintenanceLoop)
 	b.backgroundTasks.Go(b.auditLoop)
 	b.backgroundTasks.Go(b.laneRemovalLoop)

@@ -89,15 +89,3 @@ func (b *Broker) measureDiskPressure() int {
 	}
 	return disk.Pressure()
 }
-
-// updateHeadroom makes the lanes keep the disk space that tiered shards need to free a full disk. That includes the lanes
-// without such shards, because they share the disk.
-func (b *Broker) updateHeadroom() {
-	if b.bucket == nil {
-		return
-	}
-	isKept := b.catalog.HasTieredStreams()
-	for _, h := range b.shardHosts {
-		h.SetHeadroomOffCore(isKept)
-	}
-}

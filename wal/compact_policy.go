@@ -25,6 +25,9 @@ const (
 	// Removing the padding writes every record again, which is wasted if retention soon frees the segment.
 	// The default of ten minutes also limits the padding that waits to what the lane writes in that time.
 	paddingDelayFactor = 40
+	// fullDiskDelayDivisor divides Options.CompactionDelay for a sparse segment of a full lane, whose maintenance can
+	// continue only as fast as its padding is removed. The default gives 150 ms, which is below managerRetryInterval.
+	fullDiskDelayDivisor = 100
 
 	// Compacted segments below 1/mergeFanIn of the segment size are grouped into size classes, which grow
 	// by a factor of mergeFanIn. The segments of a class are merged when there are mergeFanIn of them.
@@ -167,9 +170,13 @@ func (v *survey) chooseWasteful(candidates []*segment, freeBytes int64) {
 	for _, s := range candidates {
 		c := choice{segment: s, gainBytes: s.size - s.neededBytes()}
 		delayMicros := v.opts.CompactionDelay.Microseconds()
-		isOnlyPadded := s.liveShare()*100 > 100-minGainPercent && c.gainBytes*100 < s.size*sparseGainPercent
-		if isOnlyPadded && hasSpaceForPadding {
+		isSparse := c.gainBytes*100 >= s.size*sparseGainPercent
+		isOnlyPadded := s.liveShare()*100 > 100-minGainPercent && !isSparse
+		switch {
+		case isOnlyPadded && hasSpaceForPadding:
 			delayMicros *= paddingDelayFactor
+		case isSparse && v.diskFull.Load():
+			delayMicros /= fullDiskDelayDivisor
 		}
 		unchangingAt := s.changedMicros + delayMicros
 		c.isUnchanging = unchangingAt <= v.nowMicros

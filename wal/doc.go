@@ -415,10 +415,10 @@
 // # Headroom
 //
 // The last segment of a full lane is enough for trims, but not for a caller that must write much before it may trim, or
-// that must wait while other maintenance continues. After [Lane.SetHeadroomOffCore], segments for records therefore leave
-// at least twice Options.ReserveBytes free. When any other write gets ErrDiskFull, the lane rolls to a small segment from
-// that space, so that a retry succeeds. It still rejects records. The previous segment holds mostly padding and replaced
-// values, so compaction returns its space to the headroom.
+// that must wait while other maintenance continues. With Options.KeepsHeadroom, segments for records therefore leave
+// at least twice Options.ReserveBytes free. When any other write finds no space, it gets ErrBusy while the lane rolls to a
+// small segment from that space. It gets ErrDiskFull only if that fails. The lane still rejects records. The previous
+// segment holds mostly padding and replaced values, so compaction soon returns its space to the headroom.
 //
 // # Decisions
 //

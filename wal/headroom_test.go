@@ -16,12 +16,12 @@ func TestHeadroomOutlastsTheMaintenanceOfAFullReplica(t *testing.T) {
 		const diskBytes = 3 << 20
 		opts := diskOptions(faultfs.New(diskBytes))
 		opts.SegmentBytes = 256 << 10
+		opts.KeepsHeadroom = true
 		l, _, err := wal.Open(replicaDir, opts)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer l.Close()
-		l.SetHeadroomOffCore(true)
 		l.SetNeededForQuorum(true)
 		storeSynced(t, l, wal.RaftWrite{ReplicaID: 7})
 		var index uint64
@@ -55,5 +55,76 @@ func TestHeadroomOutlastsTheMaintenanceOfAFullReplica(t *testing.T) {
 			t.Fatalf("a record after the trim has the error %v", err)
 		}
 		l.Unreserve(1)
+	})
+}
+
+// Maintenance that writes more than the headroom waits for it, and is rejected only while another program fills the disk.
+func TestMaintenanceWaitsForTheHeadroom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const diskBytes = 8 << 20
+		disk := faultfs.New(diskBytes)
+		opts := diskOptions(disk)
+		opts.SegmentBytes = 256 << 10
+		opts.ReserveBytes = 1 << 20
+		opts.CompactionDelay = 15 * time.Second
+		opts.KeepsHeadroom = true
+		l, _, err := wal.Open(replicaDir, opts)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer l.Close()
+		l.SetNeededForQuorum(true)
+		storeSynced(t, l, wal.RaftWrite{ReplicaID: 7})
+		var index uint64
+		store := func(b wal.Batch) error {
+			data := wal.EntryData(b)
+			err := l.ReserveEntry(data)
+			for start := time.Now(); errors.Is(err, wal.ErrBusy) && time.Since(start) < time.Minute; {
+				<-time.After(10 * time.Millisecond)
+				err = l.ReserveEntry(data)
+			}
+			if err != nil {
+				return err
+			}
+			index++
+			storeSynced(t, l, wal.RaftWrite{Term: 1, Entry: wal.Entry{Index: index, Term: 1, Data: data}})
+			l.SetCommitIndex(index)
+			l.PollApplied(index)
+			synctest.Wait()
+			return nil
+		}
+		var end record.Offset
+		storeRecord := func(bytes int) error {
+			records := record.Append(nil, make([]byte, bytes))
+			err := store(wal.Batch{Kind: wal.KindRecords, Shard: 1, Base: end, Count: 1, Records: records})
+			if err == nil {
+				end++
+			}
+			return err
+		}
+		for !l.DiskFullOffCore() {
+			if err := storeRecord(60_000); err != nil {
+				t.Fatal(err)
+			}
+		}
+		// The changes of a consumer group are small and stay live. With their padding, these take 2 MB.
+		storeChanges := func() (err error) {
+			for i := 0; i < 500 && err == nil; i++ {
+				err = storeRecord(20)
+			}
+			return err
+		}
+		if err := storeChanges(); err != nil {
+			t.Fatalf("entry %d has the error %v", index+1, err)
+		}
+		disk.ConsumeSpace(diskBytes)
+		if err := storeChanges(); !errors.Is(err, wal.ErrDiskFull) {
+			t.Fatalf("without headroom, the error is %v, want ErrDiskFull", err)
+		}
+		disk.ConsumeSpace(-diskBytes)
+		<-time.After(time.Minute)
+		if err := storeChanges(); err != nil {
+			t.Fatalf("after the headroom is back, entry %d has the error %v", index+1, err)
+		}
 	})
 }

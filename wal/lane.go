@@ -58,9 +58,9 @@ type Lane struct {
 	nextSegmentFreeBytes   atomic.Int64
 	neededSegmentBytes     atomic.Int64 // space needed by a batch that waits for a larger segment
 	diskFull               atomic.Bool
-	minRejectedBytes       atomic.Int64 // smallest size for which no segment could be allocated, or 0
-	keepsHeadroom          atomic.Bool
+	minRejectedBytes       atomic.Int64                  // smallest size for which no segment could be allocated, or 0
 	rejectedWrite          atomic.Pointer[rejectedWrite] // see requestHeadroom
+	isHeadroomUsedUp       atomic.Bool                   // the last request for headroom has failed
 
 	// checkpointEpoch is the newest segment that starts with a checkpoint. checkpointBytes is the space
 	// that the next segment keeps for its checkpoint.
@@ -408,7 +408,9 @@ func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
 	}
 	l.reservedBytes.Add(-cost)
 	if minBytes := l.minRejectedBytes.Load(); full || minBytes > 0 && cost >= minBytes {
-		l.requestHeadroom(cost, priority)
+		if l.requestHeadroom(cost, priority) {
+			return ErrBusy
+		}
 		return ErrDiskFull
 	}
 	ordinary := l.opts.SegmentBytes - segmentDataStart - 2*blockSize - l.controlReserveBytes() - l.checkpointBytes.Load()

@@ -118,6 +118,9 @@ type Options struct {
 	// ReserveBytes is the disk space that segments leave free, so that deletions and catalog writes
 	// still work on a full disk. Zero means 1/64 of the space that the lane can use, up to 64 MiB.
 	ReserveBytes int64
+	// KeepsHeadroom keeps at least as much space again from records, and uses it to continue the lane's maintenance on a
+	// full disk. All lanes that store records on one disk should have the same setting.
+	KeepsHeadroom bool
 
 	// PurgeAfter is the time within which trimmed and deleted data is removed from the lane's files.
 	// Zero means 24 hours. A short time makes compaction rewrite live data more often.
@@ -128,6 +131,7 @@ type Options struct {
 	// CompactionDelay is the time for which a segment must be unchanged before it is compacted only
 	// because it is sparse or holds much padding. Zero means 15 seconds. A segment with hardly any dead
 	// data waits 40 times as long, unless three quarters of it are padding or the disk is filling.
+	// On a full disk, a sparse segment waits only a hundredth of CompactionDelay.
 	CompactionDelay time.Duration
 	// DisableCompaction turns off compaction and purging, for tests that inspect particular files.
 	// Segments without live data are still freed.

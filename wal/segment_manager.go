@@ -262,6 +262,7 @@ func (k *segmentManager) maintainSegments() time.Duration {
 		} else {
 			l.diskFull.Store(false)
 			l.rejectedWrite.Store(nil)
+			l.isHeadroomUsedUp.Store(false)
 			k.logFailureOnce("next", nil)
 			k.setNextSegment(s)
 		}

@@ -218,7 +218,8 @@ If the bucket was deleted or emptied, recover its objects. If that is impossible
 	Remediation:        "`felix stream trim STREAM --before AGE`",
 	Help: `Publishes to durable streams are rejected before anything is written, and
 clients retry them. Reads continue. No acknowledged record is lost, and a
-restart does not help.
+restart does not help. Consumer groups continue more slowly, but can stop if
+another program has filled the disk.
 
 The problem's details divide the disk into live, reclaimable and reserved bytes
 and other files. Compaction frees the reclaimable bytes by itself, also on a

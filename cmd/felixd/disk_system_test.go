@@ -14,6 +14,7 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 
@@ -157,6 +158,85 @@ func TestFullDisk(t *testing.T) {
 	if code := d.waitExit(); code != exitOK {
 		t.Errorf("exit code %d\n%s", code, d.stderr.String())
 	}
+}
+
+// Jobs of mixed sizes fill the disk while their workers are down. The workers must be able to finish them, because that
+// is the only way to free the disk without losing jobs.
+func TestWorkersDrainAFullDisk(t *testing.T) {
+	if testing.Short() {
+		t.Skip("fills a disk")
+	}
+	t.Parallel()
+	data := filepath.Join(mountTmpfs(t, "64m"), "data")
+	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
+	defer cancel()
+	once := client.WithTuning(client.Tuning{Attempts: 1})
+	d := startDaemon(t, nil, "--data", data)
+	c := d.dial(ctx, once)
+	jobs := 0
+	// Batches leave little padding, which compaction could free.
+	batch := [][]byte{make([]byte, 70_000), make([]byte, 3000), make([]byte, 100)}
+	// The publisher keeps retrying, and so takes all the space that compaction frees.
+	const fullAfter = 3 * time.Second
+	fill := func() {
+		for acceptedAt := time.Now(); time.Since(acceptedAt) < fullAfter; {
+			_, err := c.PublishBatch(ctx, "jobs", batch)
+			switch {
+			case errors.Is(err, client.ErrOverloaded):
+				time.Sleep(10 * time.Millisecond)
+			case err != nil:
+				t.Fatal(err)
+			default:
+				jobs += len(batch)
+				acceptedAt = time.Now()
+			}
+		}
+		c.Close()
+	}
+	fill()
+	if code, response := d.adminRequest("PATCH", streamsPath+"jobs", `{"retention":{"settled":["workers"]}}`); code != http.StatusOK {
+		t.Fatalf("%d %s", code, response)
+	}
+	d.signal(syscall.SIGKILL)
+	d.waitExit()
+	d = startDaemon(t, nil, "--data", data)
+	c = d.dial(ctx, once)
+	fill()
+
+	c = d.dial(ctx)
+	defer c.Close()
+	group, err := c.Group("jobs", "workers")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer group.Close()
+	// The oldest job is finished last, so retention frees nothing until then.
+	var oldest client.Claim
+	received := make(map[client.Offset]bool)
+	for job, err := range group.Messages(ctx) {
+		if err == nil && job.Offset == 0 {
+			oldest = job
+		} else if err == nil {
+			err = group.Ack(ctx, job)
+		}
+		if err != nil {
+			t.Fatalf("after %d of %d jobs: %v", len(received), jobs, err)
+		}
+		received[job.Offset] = true
+		if len(received) == jobs {
+			break
+		}
+	}
+	if len(received) != jobs {
+		t.Fatalf("the workers have received %d of %d jobs", len(received), jobs)
+	}
+	if err := group.Ack(ctx, oldest); err != nil {
+		t.Fatal(err)
+	}
+	eventually(t, "publishing into the space of the finished jobs", func() bool {
+		_, err := c.Publish(ctx, "jobs", make([]byte, 70_000))
+		return err == nil
+	})
 }
 
 // The test starts felixd on a read-only file system, in another user's directory, and on a data

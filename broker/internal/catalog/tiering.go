@@ -78,15 +78,3 @@ func admitTiering(ctx context.Context, stream *shard.Stream) error {
 	}
 	return nil
 }
-
-// HasTieredStreams reports whether tiering is enabled for any stream. It may visit all streams, and does not block.
-func (c *Catalog) HasTieredStreams() bool {
-	for _, streams := range c.streamsByNameHash.Range {
-		for _, s := range streams {
-			if s.Tiering().IsEnabled {
-				return true
-			}
-		}
-	}
-	return false
-}

@@ -313,6 +313,7 @@ func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Opti
 			SyncMarkerDelay: 250*time.Millisecond + time.Duration(lane+1),
 			CompactionDelay: simPurgeAfter / 8, PurgeAfter: simPurgeAfter,
 			ScrubInterval: p.w.scrubInterval, FirstSegmentBytes: 64 << 10,
+			KeepsHeadroom: lane != replicate.CatalogLane,
 		}
 	}
 }

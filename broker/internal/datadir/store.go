@@ -413,6 +413,8 @@ func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func()) wal.Opti
 		ScrubInterval:         s.config.ScrubInterval,
 		ScrubPause:            s.config.ScrubPause,
 		Log:                   s.logLaneWarning,
+		// Consumer groups and tiering must write before they can free a full disk.
+		KeepsHeadroom: true,
 	}
 	if s.dir.temporary && o.SegmentBytes == 0 {
 		o.SegmentBytes = tempDirSegmentBytes
@@ -444,6 +446,7 @@ func (s *Store) ReplicaOptions(id uint64, host *shard.Host) wal.Options {
 		o.SegmentBytes = catalogSegmentBytes
 		o.ZeroAheadBytes = -1
 		o.ReserveBytes = 1 // the catalog may use the disk space that the data lanes leave free
+		o.KeepsHeadroom = false
 	}
 	return o
 }

@@ -32,7 +32,7 @@
 // they free whole segments. Under high pressure, the shards with the most pending bytes also upload early.
 //
 // After an outage has filled the disk, a drop needs a commit first, but consumer groups may have used up the lane's last
-// segment. A broker with tiered streams must therefore call shard.Host.SetHeadroomOffCore, also as a follower.
+// segment. The lanes of leaders and followers therefore need wal.Options.KeepsHeadroom.
 //
 // Uploads and drops pause while a backup, a repair or a move is copying the shard, unless there is pressure. The records
 // within the deduplication window of a shard with message IDs always stay on the disks.

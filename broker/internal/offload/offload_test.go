@@ -412,15 +412,13 @@ func TestDiskThatAnOutageHasFilledIsFreed(t *testing.T) {
 			f := newFixture(t, keepAll, func(f *fixture) {
 				f.disk.WAL.FS = faultfs.New(test.diskBytes)
 				f.disk.WAL.ReserveBytes = test.reserveBytes
+				f.disk.WAL.KeepsHeadroom = true
 				if test.isLastSegmentUsedUp {
 					f.disk.WAL.CompactionDelay = time.Hour // after a long outage, no padding is left to remove
 				}
 				f.settings.TierObjectBytes = 256 << 10
 				f.store = storetest.Memory(t)
 			})
-			for _, h := range f.Hosts {
-				h.SetHeadroomOffCore(true)
-			}
 			tiering := model.Tiering{IsEnabled: true}
 			config := model.StreamConfig{Name: "others", Shards: test.shards - 1, Durable: true, Tiering: tiering}
 			shards := append(slices.Clone(f.Stream(config).Shards()), f.shard)
@@ -442,10 +440,16 @@ func TestDiskThatAnOutageHasFilledIsFreed(t *testing.T) {
 	}
 }
 
-// useUpLastSegment writes to the lane of s with the priority of a consumer group, until a write is rejected.
+// useUpLastSegment writes to the lane of s with the priority of a consumer group, until a write needs the headroom.
 func (f *fixture) useUpLastSegment(s *shard.Shard) {
 	ln := shard.FindLane(f.Hosts, s.LaneID())
-	step := func(_ *core.Loop, w *lane.Write) error { return w.SetSlot(s.ID(), model.SlotHistoryStart, 0) }
+	step := func(_ *core.Loop, w *lane.Write) error {
+		err := w.SetSlot(s.ID(), model.SlotHistoryStart, 0)
+		if errors.Is(err, wal.ErrBusy) && ln.Log().DiskFullOffCore() {
+			return wal.ErrDiskFull // do not wait
+		}
+		return err
+	}
 	var err error
 	for err == nil {
 		f.Publish(s, f.batch(3000)) // the lane may not be full yet

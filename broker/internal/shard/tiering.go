@@ -8,7 +8,6 @@ import (
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
-	"felix/replicate"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -21,13 +20,6 @@ type Offloader interface {
 	// Offer is called on the host's loop about once a second, if the host serves tiered shards that have records. It
 	// takes ownership of the slice, and must not block.
 	Offer(*Host, []TierWriter)
-}
-
-// SetHeadroomOffCore calls wal.Lane.SetHeadroomOffCore for the current logs of the host's data lanes.
-func (h *Host) SetHeadroomOffCore(isKept bool) {
-	for id, ln := range h.lanesByID.Range {
-		ln.Log().SetHeadroomOffCore(isKept && id != replicate.CatalogLane)
-	}
 }
 
 // A TierWriter changes the tiered history of a durable shard for as long as this broker serves it without interruption.
