@@ -416,9 +416,10 @@
 //
 // The last segment of a full lane is enough for trims, but not for a caller that must write much before it may trim, or
 // that must wait while other maintenance continues. With Options.KeepsHeadroom, segments for records therefore leave
-// at least twice Options.ReserveBytes free. When any other write finds no space, it gets ErrBusy while the lane rolls to a
-// small segment from that space. It gets ErrDiskFull only if that fails. The lane still rejects records. The previous
-// segment holds mostly padding and replaced values, so compaction soon returns its space to the headroom.
+// at least twice Options.ReserveBytes free. When a reservation for maintenance finds no space in a lane without a next
+// segment, it gets ErrBusy while the lane rolls to a small segment from that space. It gets ErrDiskFull if that fails. The
+// lane still rejects records, except from a leader whose quorum needs it. The previous segment holds mostly padding and
+// replaced values, so compaction returns its space to the headroom, after a hundredth of Options.CompactionDelay.
 //
 // # Decisions
 //

@@ -72,7 +72,8 @@ func (k *segmentManager) createHeadroomSegment(write *rejectedWrite) error {
 	}
 	margin := k.marginBytes(write.priority)
 	share := min(max(free-margin, 0)/minHeadroomSegments, l.opts.SegmentBytes)
-	minBytes := k.minSegmentBytes() + k.segmentSizeFor(write.bytes) // the checkpoint may have doubled
+	// The lane can roll only to a segment that also holds the reserved appends. The checkpoint may have doubled.
+	minBytes := k.minSegmentBytes() + k.segmentSizeFor(write.bytes+l.reservedBytes.Load())
 	s, err := k.createSegmentWithin(minBytes, max(alignToBlock(share), minBytes), margin)
 	if err == nil {
 		k.setNextSegment(s)

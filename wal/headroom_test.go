@@ -128,3 +128,42 @@ func TestMaintenanceWaitsForTheHeadroom(t *testing.T) {
 		}
 	})
 }
+
+// The holders of reservations can wait for a further write, so the lane must roll although they are not released.
+func TestHeadroomSegmentHoldsTheReservations(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := faultfs.New(16 << 20)
+		opts := diskOptions(disk)
+		opts.SegmentBytes = 512 << 10
+		opts.ReserveBytes = 1 << 20
+		opts.KeepsHeadroom = true
+		l, _, err := wal.Open(replicaDir, opts)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer l.Close()
+		storeSynced(t, l, wal.RaftWrite{ReplicaID: 7})
+		synctest.Wait()
+		free, _ := disk.FreeBytes(replicaDir)
+		disk.ConsumeSpace(free - 2<<20) // leaves only the reserve and the headroom
+		records := record.Append(nil, make([]byte, 30_000))
+		for index := uint64(1); !l.DiskFullOffCore(); index++ {
+			data := wal.EntryData(wal.Batch{Kind: wal.KindRecords, Shard: 1, Base: record.Offset(index - 1), Count: 1, Records: records})
+			if err := l.ReserveEntry(data); err != nil {
+				t.Fatal(err)
+			}
+			storeSynced(t, l, wal.RaftWrite{Term: 1, Entry: wal.Entry{Index: index, Term: 1, Data: data}})
+			synctest.Wait()
+		}
+		const bytes = 8 << 10
+		reservedBytes := 0
+		for l.Reserve(bytes, true) == nil {
+			reservedBytes += bytes
+		}
+		<-time.After(time.Second)
+		if err := l.Reserve(bytes, true); err != nil {
+			t.Fatalf("with %d bytes reserved, a further reservation has the error %v", reservedBytes, err)
+		}
+		l.Unreserve(int64(reservedBytes + bytes))
+	})
+}

@@ -108,7 +108,7 @@ func (cl *Log) saveClockIfDue(l *core.Loop) error {
 		c.anchor = anchor
 		c.isSaved = true
 		c.version++
-	} else if errors.Is(err, wal.ErrDiskFull) {
+	} else if errors.Is(err, wal.ErrDiskFull) || errors.Is(err, wal.ErrBusy) && cl.lane.Log().DiskFullOffCore() {
 		return nil // the next batch retries
 	}
 	return err
