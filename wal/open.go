@@ -204,6 +204,9 @@ func (l *Lane) initIndexFiles(r *recovery) error {
 	return nil
 }
 
+// DefaultReserveBytes returns the default of Options.ReserveBytes, given the sum of the free space and the log's files.
+func DefaultReserveBytes(usableBytes int64) int64 { return min(usableBytes/64, 64<<20) }
+
 // initDiskReserve sets the amount of disk space that segments must leave free (see Options.ReserveBytes)
 // and the limit of the RESERVE file. Both depend on the lane's own segmentBytes too, so that they do not
 // vanish after a restart on a full disk.
@@ -213,7 +216,7 @@ func (l *Lane) initDiskReserve(segmentBytes int64) error {
 		return fmt.Errorf("wal: get free space of %s: %w", l.dir, err)
 	}
 	usable := free + segmentBytes
-	l.manager.minFreeDiskBytes = cmp.Or(l.opts.ReserveBytes, min(usable/64, 64<<20))
+	l.manager.minFreeDiskBytes = cmp.Or(l.opts.ReserveBytes, DefaultReserveBytes(usable))
 	if l.opts.DisableCompaction {
 		return nil
 	}

@@ -171,16 +171,16 @@ func TestWorkersDrainAFullDisk(t *testing.T) {
 	ctx, cancel := context.WithTimeout(context.Background(), testTimeout)
 	defer cancel()
 	once := client.WithTuning(client.Tuning{Attempts: 1})
-	d := startDaemon(t, nil, "--data", data)
+	args := []string{"--data", data, "--core-shards", "2"}
+	d := startDaemon(t, nil, args...)
 	c := d.dial(ctx, once)
-	jobs := 0
 	// Batches leave little padding, which compaction could free.
 	batch := [][]byte{make([]byte, 70_000), make([]byte, 3000), make([]byte, 100)}
 	// The publisher keeps retrying, and so takes all the space that compaction frees.
 	const fullAfter = 3 * time.Second
-	fill := func() {
+	fill := func(stream string) (jobs int) {
 		for acceptedAt := time.Now(); time.Since(acceptedAt) < fullAfter; {
-			_, err := c.PublishBatch(ctx, "jobs", batch)
+			_, err := c.PublishBatch(ctx, stream, batch)
 			switch {
 			case errors.Is(err, client.ErrOverloaded):
 				time.Sleep(10 * time.Millisecond)
@@ -191,17 +191,20 @@ func TestWorkersDrainAFullDisk(t *testing.T) {
 				acceptedAt = time.Now()
 			}
 		}
-		c.Close()
+		return jobs
 	}
-	fill()
+	jobs := fill("jobs")
+	c.Close()
 	if code, response := d.adminRequest("PATCH", streamsPath+"jobs", `{"retention":{"settled":["workers"]}}`); code != http.StatusOK {
 		t.Fatalf("%d %s", code, response)
 	}
 	d.signal(syscall.SIGKILL)
 	d.waitExit()
-	d = startDaemon(t, nil, "--data", data)
+	d = startDaemon(t, nil, args...)
 	c = d.dial(ctx, once)
-	fill()
+	jobs += fill("jobs")
+	fill("others") // is in the other lane, which must leave the same headroom
+	c.Close()
 
 	c = d.dial(ctx)
 	defer c.Close()

@@ -82,6 +82,7 @@ type Store struct {
 	hasLoggedFallback atomic.Bool // see logLaneWarning
 	laneRemovalMu     sync.Mutex  // serializes RemoveEmptyLanes
 
+	reserveBytes int64 // see sharedReserveBytes
 	journal      *Journal
 	catalog      *catalog.Catalog           // set by AttachCatalog
 	openedLanes  atomic.Pointer[[]openLane] // see standaloneLanes
@@ -145,6 +146,7 @@ func (s *Store) Open() (state *catalog.State, err error) {
 	if err := os.MkdirAll(root, 0o700); err != nil {
 		return nil, s.dir.accessError(err)
 	}
+	s.reserveBytes = sharedReserveBytes(root)
 	if state.Layout() != nil { // the cluster node opens its own replicas
 		return state, s.journal.checkNotTruncated(state.Revision())
 	}
@@ -415,12 +417,29 @@ func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func()) wal.Opti
 		Log:                   s.logLaneWarning,
 		// Consumer groups and tiering must write before they can free a full disk.
 		KeepsHeadroom: true,
+		ReserveBytes:  s.reserveBytes,
 	}
 	if s.dir.temporary && o.SegmentBytes == 0 {
 		o.SegmentBytes = tempDirSegmentBytes
 		o.ZeroAheadBytes = tempDirZeroAheadBytes
 	}
 	return o
+}
+
+// sharedReserveBytes returns wal.Options.ReserveBytes for all lanes below root. With its own default, a small lane that
+// starts on a full disk would take the headroom of the large lanes. Errors are left to wal.Open, which explains them.
+func sharedReserveBytes(root string) int64 {
+	usableBytes, _ := wal.OSFS{}.FreeBytes(root)
+	_ = fs.WalkDir(os.DirFS(root), ".", func(_ string, entry fs.DirEntry, err error) error {
+		if err != nil || entry.IsDir() {
+			return nil
+		}
+		if info, err := entry.Info(); err == nil {
+			usableBytes += info.Size()
+		}
+		return nil
+	})
+	return wal.DefaultReserveBytes(usableBytes)
 }
 
 // logLaneWarning logs a warning of a lane. Every lane reports that io_uring is unavailable, but the cause
