@@ -179,18 +179,20 @@ func TestWorkersDrainAFullDisk(t *testing.T) {
 	// The publisher keeps retrying, and so takes all the space that compaction frees.
 	const fullAfter = 3 * time.Second
 	fill := func(stream string) (jobs int) {
-		for acceptedAt := time.Now(); time.Since(acceptedAt) < fullAfter; {
-			_, err := c.PublishBatch(ctx, stream, batch)
-			switch {
-			case errors.Is(err, client.ErrOverloaded):
-				time.Sleep(10 * time.Millisecond)
-			case err != nil:
-				t.Fatal(err)
-			default:
+		acceptedAt := time.Now()
+		eventually(t, "the disk stays full", func() bool {
+			for {
+				_, err := c.PublishBatch(ctx, stream, batch)
+				if errors.Is(err, client.ErrOverloaded) {
+					return time.Since(acceptedAt) >= fullAfter
+				}
+				if err != nil {
+					t.Fatal(err)
+				}
 				jobs += len(batch)
 				acceptedAt = time.Now()
 			}
-		}
+		})
 		return jobs
 	}
 	jobs := fill("jobs")
