@@ -11,19 +11,35 @@ import (
 	"felix/wal/record"
 )
 
+// openWithHeadroom opens a replica that keeps headroom and that its quorum needs. The caller must close it.
+func openWithHeadroom(t *testing.T, opts wal.Options) *wal.Lane {
+	t.Helper()
+	opts.KeepsHeadroom = true
+	l, _, err := wal.Open(replicaDir, opts)
+	if err != nil {
+		t.Fatal(err)
+	}
+	l.SetNeededForQuorum(true)
+	storeSynced(t, l, wal.RaftWrite{ReplicaID: 7})
+	return l
+}
+
+// commitReserved stores and commits an entry whose space is reserved, and waits until the lane is idle.
+func commitReserved(t *testing.T, l *wal.Lane, index uint64, data []byte) {
+	t.Helper()
+	storeSynced(t, l, wal.RaftWrite{Term: 1, Entry: wal.Entry{Index: index, Term: 1, Data: data}})
+	l.SetCommitIndex(index)
+	l.PollApplied(index)
+	synctest.Wait()
+}
+
 func TestHeadroomOutlastsTheMaintenanceOfAFullReplica(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const diskBytes = 3 << 20
 		opts := diskOptions(faultfs.New(diskBytes))
 		opts.SegmentBytes = 256 << 10
-		opts.KeepsHeadroom = true
-		l, _, err := wal.Open(replicaDir, opts)
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := openWithHeadroom(t, opts)
 		defer l.Close()
-		l.SetNeededForQuorum(true)
-		storeSynced(t, l, wal.RaftWrite{ReplicaID: 7})
 		var index uint64
 		store := func(b wal.Batch) {
 			data := wal.EntryData(b)
@@ -33,10 +49,7 @@ func TestHeadroomOutlastsTheMaintenanceOfAFullReplica(t *testing.T) {
 				}
 			}
 			index++
-			storeSynced(t, l, wal.RaftWrite{Term: 1, Entry: wal.Entry{Index: index, Term: 1, Data: data}})
-			l.SetCommitIndex(index)
-			l.PollApplied(index)
-			synctest.Wait()
+			commitReserved(t, l, index, data)
 		}
 		var end record.Offset
 		records := record.Append(nil, make([]byte, 12_000))
@@ -67,14 +80,8 @@ func TestMaintenanceWaitsForTheHeadroom(t *testing.T) {
 		opts.SegmentBytes = 256 << 10
 		opts.ReserveBytes = 1 << 20
 		opts.CompactionDelay = 15 * time.Second
-		opts.KeepsHeadroom = true
-		l, _, err := wal.Open(replicaDir, opts)
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := openWithHeadroom(t, opts)
 		defer l.Close()
-		l.SetNeededForQuorum(true)
-		storeSynced(t, l, wal.RaftWrite{ReplicaID: 7})
 		var index uint64
 		store := func(b wal.Batch) error {
 			data := wal.EntryData(b)
@@ -87,10 +94,7 @@ func TestMaintenanceWaitsForTheHeadroom(t *testing.T) {
 				return err
 			}
 			index++
-			storeSynced(t, l, wal.RaftWrite{Term: 1, Entry: wal.Entry{Index: index, Term: 1, Data: data}})
-			l.SetCommitIndex(index)
-			l.PollApplied(index)
-			synctest.Wait()
+			commitReserved(t, l, index, data)
 			return nil
 		}
 		var end record.Offset
@@ -136,13 +140,8 @@ func TestHeadroomSegmentHoldsTheReservations(t *testing.T) {
 		opts := diskOptions(disk)
 		opts.SegmentBytes = 512 << 10
 		opts.ReserveBytes = 1 << 20
-		opts.KeepsHeadroom = true
-		l, _, err := wal.Open(replicaDir, opts)
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := openWithHeadroom(t, opts)
 		defer l.Close()
-		storeSynced(t, l, wal.RaftWrite{ReplicaID: 7})
 		synctest.Wait()
 		free, _ := disk.FreeBytes(replicaDir)
 		disk.ConsumeSpace(free - 2<<20) // leaves only the reserve and the headroom
