@@ -35,8 +35,11 @@ var WideStreams = Feature{Name: "more than 1,024 shards in a stream", Since: Wit
 // ShareGroups covers the stored members and settings of Kafka's share groups, and the related peer messages.
 var ShareGroups = Feature{Name: "share groups", Since: WithKafkaMigration}
 
+// WithSafeRestores is the version that adds the formats which keep the last good copy of data, and make restores consistent.
+const WithSafeRestores Version = 18
+
 // Supported returns the versions of this build.
-func Supported() Range { return Range{Min: First, Max: WithKafkaMigration} }
+func Supported() Range { return Range{Min: First, Max: WithSafeRestores} }
 
 // A Range holds the versions that a build supports. It includes both limits.
 type Range struct{ Min, Max Version }
