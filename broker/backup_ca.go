@@ -22,6 +22,7 @@ type BackupOption func(*backupOptions)
 type backupOptions struct {
 	withCA          bool
 	at              time.Time
+	age             time.Duration
 	takeOver, force bool
 }
 

@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -42,6 +43,13 @@ type RestorePoint struct {
 // changes that were made shortly after its time.
 func WithRestoreTime(t time.Time) BackupOption { return func(o *backupOptions) { o.at = t } }
 
+// WithRestoreAge is like [WithRestoreTime] for the time that is age before the call of [Restore]. Unlike that option,
+// it lets a repeated call resume an interrupted restore, although the time has moved on.
+func WithRestoreAge(age time.Duration) BackupOption { return func(o *backupOptions) { o.age = age } }
+
+// ErrRestoreIncomplete matches the errors of [Restore] after which the data directory holds a part of the backup.
+var ErrRestoreIncomplete = restore.ErrResumable
+
 // WithTakeOver makes the broker that [Restore] creates the owner of the object store's prefix, so that it continues the
 // backup and the uploads. Unless force is set, Restore fails if the current owner appears to be running, or if that owner
 // did not write the restored point.
@@ -74,8 +82,12 @@ func openBackupStore(url string) (*objstore.Client, error) {
 
 // Restore verifies a backup and restores it into dataDir, which must be empty or not exist. source is a directory that
 // [SaveBackup] has written, or the URL of an object store, whose newest point is the default. If dataDir is "", Restore
-// only verifies the backup. It leaves no files if the verification fails, or if this build does not support the backup's
-// cluster version. It does not download tiered records, and reports their absence only in [RestoreResult.MissingObjects].
+// only verifies the backup. It leaves no files if this build does not support the backup's cluster version.
+// It does not download tiered records, and reports their absence only in [RestoreResult.MissingObjects].
+//
+// After a crash or an error that matches [ErrRestoreIncomplete], no broker starts on dataDir. A call with the same
+// arguments resumes the restore, with the same point even if the object store now has newer points. A call that selects
+// another backup fails, unless the first backup has proved corrupt.
 //
 // The result is the data directory of a standalone broker with that cluster version. When other brokers join it,
 // the new cluster gets the replication factor and the paused placement of the old cluster. It gets the old
@@ -97,7 +109,8 @@ func restoreBackup(ctx context.Context, source, dataDir string, supported compat
 	if strings.Contains(source, "://") {
 		return restorePoint(ctx, source, target, supported, o)
 	}
-	if o.takeOver || !o.at.IsZero() {
+	target.Request = source
+	if o.takeOver || !o.at.IsZero() || o.age != 0 {
 		return nil, fmt.Errorf("%s is not the URL of an object store; give file:///DIRECTORY for a bucket, "+
 			"or omit --at and --take-over", source)
 	}
@@ -125,9 +138,21 @@ func restorePoint(
 		return nil, err
 	}
 	defer store.Close()
-	opened, err := restore.OpenPoint(ctx, store, o.at, supported)
+	at := o.at
+	target.Request = store.Location().String()
+	if o.age != 0 {
+		at = time.Now().Add(-o.age)
+		target.Request += " --at " + (-o.age).String()
+	} else if !at.IsZero() {
+		target.Request += " --at " + at.UTC().Format(time.RFC3339Nano)
+	}
+	opened, err := openPoint(ctx, store, target, at, supported)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", store.Location(), err)
+	}
+	if o.takeOver && !o.force && at.IsZero() && opened.IsSuperseded {
+		return nil, fmt.Errorf("%s has an incomplete restore of a point that is no longer the newest, so a take-over would "+
+			"lose later writes; empty the directory to restore the newest point, or add --force", target.Path)
 	}
 	if o.takeOver {
 		// The claim comes last, so that a failed restore deposes no owner. The early check saves a futile download.
@@ -147,6 +172,23 @@ func restorePoint(
 	}
 	result.ObjectStore = url // A valid URL has no secrets.
 	return result, nil
+}
+
+// openPoint opens the point that an interrupted attempt with the same request has selected, or else the point for at.
+func openPoint(
+	ctx context.Context, store objstore.Store, target restore.Target, at time.Time, supported compat.Range,
+) (*restore.Backup, error) {
+	interruptedAt, err := target.InterruptedAt()
+	if err != nil {
+		return nil, err
+	}
+	opened, err := restore.OpenPoint(ctx, store, cmp.Or(interruptedAt, at), supported)
+	hasExpired := errors.Is(err, restore.ErrNoPoint) || err == nil && !opened.Manifest.CreatedAt.Equal(interruptedAt)
+	if !interruptedAt.IsZero() && hasExpired {
+		return nil, fmt.Errorf("the point %s of the incomplete restore in %s no longer exists; "+
+			"empty that directory to start again", interruptedAt.UTC().Format(time.RFC3339Nano), target.Path)
+	}
+	return opened, err
 }
 
 func verifyOrRestore(ctx context.Context, opened *restore.Backup, target restore.Target) (_ *RestoreResult, err error) {

@@ -192,7 +192,7 @@ func TestRestoreNeverFallsBackToAnOlderPoint(t *testing.T) {
 		f.wantError(errorOf(RestoreContext(ctx, url, data, WithTakeOver(true))), "deadline")
 		remove()
 
-		// The failures have left neither files nor a claim.
+		// The failures have left no claim.
 		if claims := f.store.Keys(bucket.ClaimsPrefix); len(claims) != 1 {
 			t.Errorf("the claims are %v", claims)
 		}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -75,6 +76,9 @@ func (f restoreFlags) options(now time.Time) (options []broker.BackupOption, err
 	if err != nil {
 		at, err = parsePastTime(f.at, now)
 	}
+	if strings.HasPrefix(f.at, "-") {
+		return append(options, broker.WithRestoreAge(now.Sub(at))), err
+	}
 	return append(options, broker.WithRestoreTime(at)), err
 }
 
@@ -85,6 +89,9 @@ func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) e
 		return usageError(cmd, err.Error())
 	}
 	r, err := broker.RestoreContext(cmd.Context(), source, data, options...)
+	if errors.Is(err, broker.ErrRestoreIncomplete) {
+		return errorWithHint("the restore is incomplete, and resumes when you repeat this command", err)
+	}
 	if err != nil {
 		return errorWithHint("nothing was restored", err)
 	}

@@ -41,9 +41,14 @@ type Dir struct {
 }
 
 // Open locks the data directory at path, creating it if necessary. If path is empty, Open creates
-// a temporary directory that Close removes. A directory whose version is not supported is rejected and
-// left untouched.
+// a temporary directory that Close removes. A directory whose version is not supported, or that has an
+// incomplete restore, is rejected and left untouched.
 func Open(path string, supported compat.Range) (*Dir, error) {
+	return open(path, supported, (*Dir).checkNoIncompleteRestore)
+}
+
+// open implements Open for the directories that pass check.
+func open(path string, supported compat.Range, check func(*Dir) error) (*Dir, error) {
 	d := &Dir{path: path, supported: supported}
 	if path == "" {
 		tempPath, err := os.MkdirTemp("", "felix-")
@@ -59,8 +64,8 @@ func Open(path string, supported compat.Range) (*Dir, error) {
 		return nil, fmt.Errorf("resolve data directory %q: %w; use an absolute path", path, UnwrapPathError(err))
 	}
 	d.path = absolute
-	// The check comes first, because taking the lock writes to the lock file.
-	if err := CheckVersion(d.path, supported); err != nil {
+	// The checks come first, because taking the lock writes to the lock file.
+	if err := cmp.Or(check(d), CheckVersion(d.path, supported)); err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(d.MetaPath(""), 0o700); err != nil {
@@ -73,6 +78,9 @@ func Open(path string, supported compat.Range) (*Dir, error) {
 	}
 	if err != nil {
 		return nil, d.accessError(err)
+	}
+	if err := check(d); err != nil { // The previous holder of the lock may have changed the directory.
+		return nil, errors.Join(err, d.Close())
 	}
 	return d, nil
 }

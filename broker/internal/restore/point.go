@@ -20,6 +20,9 @@ import (
 // parallelRequests limits the requests in flight. At 50 ms each, the 10,800 small objects that a lane uploads in a day take 34 s.
 const parallelRequests = 16
 
+// ErrNoPoint is wrapped by the error for a time that precedes all points.
+var ErrNoPoint = errors.New("before the oldest restore point")
+
 // ListPoints returns the points of all timelines in the order in which they were written, and the timeline that owns the prefix.
 func ListPoints(ctx context.Context, store objstore.Store) (points []backup.PointInfo, owner bucket.Timeline, err error) {
 	timelines, err := bucket.Claims(ctx, store) // not retried, so that a wrong URL or credential is reported at once
@@ -57,8 +60,8 @@ func selectPoint(points []backup.PointInfo, at time.Time) (selected backup.Point
 		}
 	}
 	if selected.Key == "" {
-		return selected, fmt.Errorf("%s is before the oldest restore point, %s; select a time that --list shows",
-			formatTime(at), formatTime(points[0].Time))
+		return selected, fmt.Errorf("%s is %w, %s; select a time that --list shows",
+			formatTime(at), ErrNoPoint, formatTime(points[0].Time))
 	}
 	return selected, nil
 }
@@ -85,6 +88,7 @@ func OpenPoint(ctx context.Context, store objstore.Store, at time.Time, supporte
 			info.Timeline, owner)
 	}
 	if newest := points[len(points)-1]; newest.Key != info.Key {
+		b.IsSuperseded = true
 		b.addNote("The newest restore point is %s.", formatTime(newest.Time))
 	}
 	return b, b.addRemedy(b.loadPoint(ctx, info.Key))
@@ -98,6 +102,7 @@ func (b *Backup) loadPoint(ctx context.Context, key string) error {
 	if err := b.checkVersion(point.ClusterVersion); err != nil {
 		return err
 	}
+	b.pointKey = key
 	b.catalog, err = backup.GetCatalog(ctx, b.store, point.Catalog)
 	if err != nil {
 		return err
@@ -110,10 +115,11 @@ func (b *Backup) loadPoint(ctx context.Context, key string) error {
 		if err != nil {
 			return err
 		}
-		frames := func(ctx context.Context, handle backup.FrameHandler) error {
-			return b.readObjects(ctx, lane.Chain.Keys(point.Timeline, lane.ID), handle)
+		objects := func(ctx context.Context, first int, handle backup.FrameHandler, endPart func() error) error {
+			keys := slices.Collect(lane.Chain.Keys(point.Timeline, lane.ID))
+			return b.readObjects(ctx, slices.Values(keys[min(first, len(keys)):]), handle, endPart)
 		}
-		b.lanes[datadir.LaneName(lane.ID)] = &Lane{Snapshot: snapshot, Lost: lane.Chain.Lost, Frames: frames}
+		b.lanes[datadir.LaneName(lane.ID)] = &Lane{Snapshot: snapshot, Lost: lane.Chain.Lost, objects: objects}
 	}
 	if err := b.loadCatalog(); err != nil {
 		return err
@@ -129,12 +135,14 @@ func (b *Backup) loadPoint(ctx context.Context, key string) error {
 	return nil
 }
 
-func (b *Backup) readObjects(ctx context.Context, keys iter.Seq[string], handle backup.FrameHandler) error {
+func (b *Backup) readObjects(
+	ctx context.Context, keys iter.Seq[string], handle backup.FrameHandler, endObject func() error,
+) error {
 	err := backup.GetAll(ctx, b.store, keys, parallelRequests, func(key string, frames []byte) error {
 		if err := backup.ForEachFrameIn(frames, handle); err != nil {
 			return fmt.Errorf("restore %s: %w", key, err)
 		}
-		return nil
+		return endObject()
 	})
 	return b.addRemedy(err)
 }

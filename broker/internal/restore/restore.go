@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"os"
-	"path/filepath"
 	"slices"
 	"time"
 
@@ -32,8 +30,11 @@ type Backup struct {
 	State *catalog.State
 	// MissingObjects counts the tiered objects that Verify or CreateDataDir has found missing or corrupt.
 	MissingObjects int
+	// IsSuperseded is set if the object store has a later point.
+	IsSuperseded bool
 
 	name      string // for errors
+	pointKey  string // empty for a directory
 	supported compat.Range
 	store     objstore.Store   // nil for a directory
 	catalog   []byte           // a snapshot
@@ -113,7 +114,7 @@ func (b *Backup) dropUnusedLogs() {
 // Verify reads all data that CreateDataDir would read, and writes nothing.
 func (b *Backup) Verify(ctx context.Context) error {
 	for _, name := range slices.Sorted(maps.Keys(b.lanes)) {
-		if err := b.lanes[name].readLiveBatches(ctx, func(*wal.Batch) error { return nil }); err != nil {
+		if err := b.lanes[name].verify(ctx); err != nil {
 			return err
 		}
 	}
@@ -122,7 +123,9 @@ func (b *Backup) Verify(ctx context.Context) error {
 
 // A Target describes the data directory to create.
 type Target struct {
-	Path    string // must be empty or not exist
+	Path string // must be empty, not exist, or have an incomplete restore
+	// Request describes the backup that the operator has asked for, such as the newest point at a URL.
+	Request string
 	Now     func() time.Time
 	Entropy catalog.Entropy
 	CA      *datadir.PortableCA // optional
@@ -130,29 +133,29 @@ type Target struct {
 	EditCatalog func(*catalog.State) error
 }
 
-// CreateDataDir restores the backup. After an error, it removes the files that it has written.
-func (b *Backup) CreateDataDir(ctx context.Context, t Target) error {
-	if err := datadir.EnsureEmpty(t.Path); err != nil {
-		return err
-	}
-	dir, err := datadir.Open(t.Path, b.supported)
+// CreateDataDir restores the backup, or resumes its interrupted restore. Once it has begun to write, its errors match
+// ErrResumable.
+func (b *Backup) CreateDataDir(ctx context.Context, t Target) (err error) {
+	dir, err := datadir.OpenForRestore(t.Path, b.supported)
 	if err != nil {
 		return err
 	}
-	err = b.fill(ctx, dir, t)
-	err = errors.Join(err, dir.Close())
+	defer func() { err = errors.Join(err, dir.Close()) }()
+	a, err := b.begin(dir, t)
 	if err != nil {
-		for _, name := range []string{"lanes", "meta", "tls"} {
-			err = errors.Join(err, os.RemoveAll(filepath.Join(t.Path, name)))
-		}
+		return err
 	}
-	return err
+	if err := b.fill(ctx, a, t); err != nil {
+		return a.fail(err)
+	}
+	dir.RemoveRestoreProgress()
+	return nil
 }
 
-func (b *Backup) fill(ctx context.Context, dir *datadir.Dir, t Target) error {
+func (b *Backup) fill(ctx context.Context, a *attempt, t Target) error {
+	dir := a.dir
 	state, err := catalog.RestoreStandalone(b.catalog, t.Entropy, func(id uint64, _ bool) (uint64, error) {
-		lane := cmp.Or(b.lanes[datadir.LaneName(id)], &Lane{ID: id})
-		return lane.Create(ctx, datadir.LanePath(dir.LanesPath(), id), t.Now)
+		return a.restoreLane(ctx, cmp.Or(b.lanes[datadir.LaneName(id)], &Lane{ID: id}), t.Now)
 	})
 	if err != nil {
 		return err

@@ -2,7 +2,9 @@ package restore
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"encoding/json"
 	"fmt"
 	"math/rand/v2"
 	"os"
@@ -16,8 +18,10 @@ import (
 
 	"felix/broker/internal/backup"
 	"felix/broker/internal/bucket"
+	"felix/broker/internal/model"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/tier"
+	"felix/core/golden"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -199,4 +203,42 @@ func TestRemedyNeverTrimsLocalRecords(t *testing.T) {
 			t.Errorf("got %q, want %q", got, want)
 		}
 	}
+}
+
+func TestLaneResumesAfterEachFrame(t *testing.T) {
+	directory := wal.Batch{Kind: wal.KindSnapshotSlot, Shard: 5, Slot: model.SlotTierDirectory, Records: []byte("root")}
+	batches := []wal.Batch{directory, recordsAt(2, 4), slotAt(7, "first"), recordsAt(0, 3), slotAt(7, "second")}
+	for stop := range len(batches) + 1 {
+		l, dir := laneOf(0, 4, batches), t.TempDir()
+		l.Snapshot.Shards[0].Slots = append(l.Snapshot.Shards[0].Slots, wal.SnapshotSlot{Slot: directory.Slot})
+		frames := l.Frames
+		l.Frames = func(ctx context.Context, handle backup.FrameHandler) error {
+			return cmp.Or(laneOf(0, 4, batches[:stop]).Frames(ctx, handle), context.Canceled)
+		}
+		var saved laneProgress
+		save := func(p laneProgress) error {
+			saved = p
+			return nil
+		}
+		must(t, l.installSnapshot(dir, time.Now))
+		if _, err := l.backfill(t.Context(), dir, time.Now, saved, save); err == nil || saved.Parts != stop {
+			t.Fatalf("the first attempt has stored %+v after %d frames (%v)", saved, stop, err)
+		}
+		l.Frames = frames
+		_, err := l.backfill(t.Context(), dir, time.Now, saved, save)
+		must(t, err)
+		values, err := wal.ReadSnapshotSlots(nil, dir, 1)
+		if string(values[5]) != "second" || string(l.tierDirectories[5]) != "root" {
+			t.Errorf("after %d frames: the slots are %q and %q (%v)", stop, values[5], l.tierDirectories[5], err)
+		}
+	}
+}
+
+func TestProgressMatchesGoldenFile(t *testing.T) {
+	text, err := json.Marshal(progress{
+		Request: "s3://backups/felix", Backup: "00ff", Time: time.Unix(1, 0).UTC(), IsBackupFaulty: true,
+		Lanes: map[uint64]laneProgress{1: {LogID: 2, Parts: 3}},
+	})
+	must(t, err)
+	golden.Check(t, "testdata/progress.json", append(text, '\n'))
 }
