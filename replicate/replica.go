@@ -188,6 +188,9 @@ func (r *Replica) Err() error {
 	return r.err
 }
 
+// LastIndex returns the last entry of the log, which may be neither stored nor committed.
+func (r *Replica) LastIndex() uint64 { return r.log.lastIndex() }
+
 // Tick advances the replica's clock by one TickInterval. Call Work afterwards.
 func (r *Replica) Tick() {
 	if r.Err() != nil {

@@ -24,7 +24,8 @@
 //	durable_end.go      the END file
 //	compact*.go         compaction and purging; reserve.go keeps disk space for them
 //	headroom.go         segments for the maintenance of a full lane
-//	pin*.go             snapshots whose data stays readable, for the continuous backup
+//	pin*.go             snapshots whose data stays readable, for backups
+//	barrier.go          a pin at an exact commit group, with a pause of the later groups
 //	scrub*.go           the background verification of all segments
 //	format.go           the on-disk format, with batch.go and checkpoint.go
 //

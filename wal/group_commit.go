@@ -166,6 +166,10 @@ func (w *writer) recordWrittenGroup(g *encodedGroup) {
 // visible to readers. The caller holds index.mu.
 func (w *writer) applyGroup(h *groupHeader, body []byte, pos int64, sync bool) {
 	x := w.lane.idx
+	if !h.replicated && !h.localOnly {
+		x.captureAtBarrier()
+		x.writtenGroups++
+	}
 	// cleanup is set if the group may make data dead.
 	cleanup := h.resetsLastEntry() || h.replacesEntry(x.lastCommitted().Index+uint64(len(x.pendingEntries)))
 	dir, pending := h.directory, x.beginGroup(h, w.activeSegment, pos)

@@ -32,8 +32,10 @@ type index struct {
 	// rolledBackFrom has the first offset that was rolled back after a segment's seal. See recover_replaced.go.
 	rolledBackFrom map[segmentShard]record.Offset
 
-	capture      *capture // the pin that is being created, or nil
-	captureCount uint64
+	capture       *capture // the pin that is being created, or nil
+	captureCount  uint64
+	barrier       atomic.Pointer[Barrier] // waits for its capture to begin; the owner sets it without mu
+	writtenGroups uint64                  // see position
 }
 
 // A shardIndex is the index of a single shard.

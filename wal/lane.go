@@ -23,12 +23,14 @@ type Lane struct {
 	lock io.Closer
 
 	// Fields that belong to the owner.
-	shardTails     map[uint64]*shardTail
-	openGroup      *groupBuffer   // group that collects appends; nil until the next append
-	freeGroups     []*groupBuffer // empty group buffers
-	groupsInFlight int            // groups submitted or stored, and not yet drained
-	closed         bool
-	ownerWriter    *ownerWriter // nil unless OpenOwnerRing has succeeded
+	shardTails      map[uint64]*shardTail
+	openGroup       *groupBuffer   // group that collects appends; nil until the next append
+	freeGroups      []*groupBuffer // empty group buffers
+	groupsInFlight  int            // groups submitted or stored, and not yet drained
+	submittedGroups uint64         // groups that a standalone lane has submitted since it was opened
+	hasBarrier      bool           // see Barrier
+	closed          bool
+	ownerWriter     *ownerWriter // nil unless OpenOwnerRing has succeeded
 
 	// Fields that belong to the owner of a replicated lane.
 	entryArena            entryArena
@@ -124,6 +126,7 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 		stop:     make(chan struct{}),
 		toWriter: make(chan *groupBuffer, maxQueuedWrites), fromWriter: make(chan *groupBuffer, maxQueuedWrites)}
 	l.rebuildSlot = make(chan struct{}, 1)
+	l.pins.creating = make(chan struct{}, 1)
 	l.indexCache.limitBytes = opts.IndexCacheBytes
 	l.initWorkers()
 	for range opts.GroupBuffers {
@@ -344,6 +347,9 @@ func (l *Lane) prepareGroup(n, size int, reservedBytes int64, priority spacePrio
 	}
 	if g := l.openGroup; g != nil && len(g.directory) > 0 &&
 		(len(g.body)+size > l.opts.MaxGroupBytes || len(g.directory)+n > maxGroupBatches) {
+		if l.hasBarrier && !l.replicated.Load() {
+			return ErrBusy
+		}
 		l.submitOpenGroup()
 	}
 	if l.openGroup == nil {
@@ -443,7 +449,7 @@ func (l *Lane) Commit() {
 	if o != nil {
 		o.startWaiting()
 	}
-	if l.openGroup == nil || len(l.openGroup.directory) == 0 || l.groupsInFlight > 0 || l.replicated.Load() {
+	if l.openGroup == nil || len(l.openGroup.directory) == 0 || l.groupsInFlight > 0 || l.replicated.Load() || l.hasBarrier {
 		return
 	}
 	if o == nil || !o.tryStart(l.openGroup, true) {
@@ -452,6 +458,7 @@ func (l *Lane) Commit() {
 	}
 	l.openGroup = nil
 	l.groupsInFlight++
+	l.submittedGroups++
 }
 
 // OpenGroupBytes returns the encoded size of the batches in the commit group that is collecting appends.
@@ -470,6 +477,7 @@ func (l *Lane) submitOpenGroup() {
 		l.uncommittedGroups = append(l.uncommittedGroups, l.openGroup)
 	} else {
 		l.groupsInFlight++
+		l.submittedGroups++
 		l.toWriter <- l.openGroup
 	}
 	l.openGroup = nil

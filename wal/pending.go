@@ -104,6 +104,14 @@ func (x *index) applyOrDefer(p *pendingEntry, b *Batch, seg *segment, at batchLo
 // commit applies the deferred batches of all pending entries up to index. It reports whether a
 // segment may have become reclaimable.
 func (x *index) commit(index uint64) (freed bool) {
+	if b := x.barrier.Load(); b != nil && b.position < index {
+		freed = x.commitEntries(b.position)
+		x.captureAtBarrier()
+	}
+	return x.commitEntries(index) || freed
+}
+
+func (x *index) commitEntries(index uint64) (freed bool) {
 	n := 0
 	for ; n < len(x.pendingEntries) && x.pendingEntries[n].Index <= index; n++ {
 		p := x.pendingEntries[n]

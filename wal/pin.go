@@ -40,8 +40,8 @@ type Pin struct {
 
 // A pinSet holds the pins of a lane.
 type pinSet struct {
-	creating sync.Mutex // held during PinOffCore, because the index has one capture at a time
-	mu       sync.Mutex // acquired before index.mu and segmentManager.mu
+	creating chan struct{} // is full while a pin is created, because the index has one capture at a time
+	mu       sync.Mutex    // acquired before index.mu and segmentManager.mu
 	pins     []*Pin
 }
 
@@ -55,21 +55,34 @@ func (ps *pinSet) list() []*Pin {
 // shard's previous end on, and the slots with another offset. If previous is nil, it pins all data. The caller must
 // release the pin.
 //
-// PinOffCore does not access the disk. It returns ErrTooManyPins, ErrClosed or ErrPoisoned.
+// PinOffCore does not access the disk, but waits for the pin of a Barrier. It returns ErrTooManyPins, ErrClosed or ErrPoisoned.
 func (l *Lane) PinOffCore(previous *Snapshot) (*Pin, error) {
-	l.pins.creating.Lock()
-	defer l.pins.creating.Unlock()
-	if len(l.pins.list()) == maxPins {
-		return nil, ErrTooManyPins
+	if l.IsPlaceholderOffCore() {
+		return nil, ErrClosed
 	}
-	c := l.idx.beginCapture(previous)
+	l.pins.creating <- struct{}{}
+	defer func() { <-l.pins.creating }()
+	c := l.idx.newCapture(previous)
+	l.idx.mu.Lock()
+	l.idx.beginCapture(c)
+	l.idx.mu.Unlock()
+	return l.finishPin(c)
+}
+
+// finishPin completes a capture that has begun, and turns it into a pin.
+func (l *Lane) finishPin(c *capture) (*Pin, error) {
 	l.idx.finishCapture(c)
 	p := &Pin{lane: l, snapshot: c.snapshot, shards: c.shards, segments: c.segments}
 
 	l.pins.mu.Lock()
 	l.pins.pins = append(l.pins.pins, p)
 	p.lease = time.AfterFunc(PinLease, p.Release)
+	isOverLimit := len(l.pins.pins) > maxPins
 	l.pins.mu.Unlock()
+	if isOverLimit {
+		p.Release()
+		return nil, ErrTooManyPins
+	}
 	// The lane is checked last, because Close and a disk error change the index without regard to a capture.
 	if err := p.Renew(); err != nil {
 		p.Release()

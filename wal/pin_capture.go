@@ -26,8 +26,8 @@ type capture struct {
 	segments map[*segment]bool
 }
 
-// beginCapture fixes the entry at which a capture takes its snapshot. It locks x.mu.
-func (x *index) beginCapture(previous *Snapshot) *capture {
+// newCapture allocates a capture, so that beginCapture takes little time. It locks x.mu.
+func (x *index) newCapture(previous *Snapshot) *capture {
 	x.mu.RLock()
 	shardCount := len(x.shards)
 	x.mu.RUnlock()
@@ -43,9 +43,11 @@ func (x *index) beginCapture(previous *Snapshot) *capture {
 			c.previous[s.ID] = s
 		}
 	}
+	return c
+}
 
-	x.mu.Lock()
-	defer x.mu.Unlock()
+// beginCapture fixes the entry at which a capture takes its snapshot. The caller holds x.mu for writing.
+func (x *index) beginCapture(c *capture) {
 	for _, p := range slices.Backward(x.pendingEntries) {
 		for _, prev := range p.prevShardEnds {
 			c.committedEnds[prev.shard] = prev.end
@@ -56,7 +58,6 @@ func (x *index) beginCapture(previous *Snapshot) *capture {
 	x.captureCount++
 	c.number = x.captureCount
 	x.capture = c
-	return c
 }
 
 // finishCapture copies the remaining shards. It locks x.mu for one step at a time.

@@ -53,7 +53,8 @@ func TestCaptureIgnoresLaterChanges(t *testing.T) {
 		}
 		for round := range rounds {
 			want := x.snapshot()
-			c := x.beginCapture(nil)
+			c := x.newCapture(nil)
+			x.beginCapture(c)
 			change()
 			var writer sync.WaitGroup
 			writer.Go(change)

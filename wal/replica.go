@@ -226,10 +226,10 @@ func (l *Lane) SetNeededForQuorum(needed bool) { l.neededForQuorum = needed }
 
 // TakeProposal returns the next commit group to propose to Raft, encoded as Entry.Data. Its disk
 // space is already reserved. A group that is not yet full is returned only if idle is true.
-// TakeProposal returns nil if no group is ready, or if MaxProposedGroups proposals are already
+// TakeProposal returns nil if no group is ready, if a Barrier is raised, or if MaxProposedGroups proposals are already
 // outstanding.
 func (l *Lane) TakeProposal(idle bool) []byte {
-	if l.proposedGroupCount == MaxProposedGroups {
+	if l.proposedGroupCount == MaxProposedGroups || l.hasBarrier {
 		return nil
 	}
 	if l.proposedGroupCount == len(l.uncommittedGroups) {
