@@ -12,7 +12,8 @@
 //
 // The data path appends directly to Lane.Log, with a token from a Writer (writer.go). The token identifies the Sink of
 // the completion without an allocation or a map lookup. Background work, such as a move, uses a Write
-// (write.go), which is retried while the log is busy and ends with a callback.
+// (write.go), which is retried while the log is busy and ends with a callback. A backup can delay all writes
+// briefly with a Hold (hold.go).
 //
 // # Clusters
 //

@@ -1,8 +1,10 @@
 package lane
 
 import (
+	"context"
 	"slices"
 
+	"felix/broker/internal/model"
 	"felix/core"
 	"felix/wal"
 )
@@ -20,6 +22,26 @@ type LeadershipWaiter interface {
 	// OnLeadershipChecked is called once, on the loop. If ok is false, leadership was lost and the
 	// response may be stale.
 	OnLeadershipChecked(l *core.Loop, ok bool)
+}
+
+// A LeadershipChan receives the result of one leadership check. It must have capacity 1 so that a
+// send never blocks the loop.
+type LeadershipChan chan bool
+
+// OnLeadershipChecked implements LeadershipWaiter.
+func (c LeadershipChan) OnLeadershipChecked(_ *core.Loop, ok bool) { c <- ok }
+
+// Await blocks until the check has ended. It returns model.ErrNotLeader or the error of ctx.
+func (c LeadershipChan) Await(ctx context.Context) error {
+	select {
+	case ok := <-c:
+		if !ok {
+			return model.ErrNotLeader
+		}
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }
 
 // CheckLeadership verifies by ReadIndex that this node still leads the lane in term, and reports the result

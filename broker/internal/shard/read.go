@@ -77,9 +77,9 @@ func (s *Shard) notifyUnstable(previous record.Offset) {
 // ConfirmLeader also asks the quorum for an in-memory shard, unlike Shard.CheckLeadership, because the next leader
 // of such a shard has different offsets.
 func (s readSource) ConfirmLeader(l *core.Loop) <-chan bool {
-	var confirmation leadershipChan
+	var confirmation lane.LeadershipChan
 	if ln := s.Lane(); ln != nil && ln.Role() > lane.Bootstrapping {
-		confirmation = make(leadershipChan, 1)
+		confirmation = make(lane.LeadershipChan, 1)
 		ln.CheckLeadership(l, ln.Term(), confirmation)
 	}
 	return confirmation

@@ -5,7 +5,7 @@ import (
 	"fmt"
 
 	"felix/broker/internal/dedup"
-	"felix/broker/internal/model"
+	"felix/broker/internal/lane"
 	"felix/broker/internal/route"
 	"felix/core"
 	"felix/wal/record"
@@ -68,40 +68,22 @@ func (s *Shard) LinearizableHighWatermarkOffCore(ctx context.Context) (record.Of
 }
 
 func (s *Shard) readLinearizable(ctx context.Context, read func() record.Offset) (end record.Offset, err error) {
-	done := make(leadershipChan, 1)
+	done := make(lane.LeadershipChan, 1)
 	if err := s.host.RunOffCore(func(l *core.Loop) {
 		end = read()
 		s.CheckLeadership(l, s.Term(), done)
 	}); err != nil {
 		return 0, err
 	}
-	return end, done.await(ctx)
+	return end, done.Await(ctx)
 }
 
 // ConfirmLeaderOffCore blocks until a quorum has confirmed that this node leads the lane. Otherwise it returns
 // model.ErrNotLeader or the error of ctx.
 func (ln *Lane) ConfirmLeaderOffCore(ctx context.Context) error {
-	done := make(leadershipChan, 1)
+	done := make(lane.LeadershipChan, 1)
 	if err := ln.host.RunOffCore(func(l *core.Loop) { ln.CheckLeadership(l, ln.Term(), done) }); err != nil {
 		return err
 	}
-	return done.await(ctx)
-}
-
-// A leadershipChan receives the result of one leadership check. It must have capacity 1 so that a
-// send never blocks the loop.
-type leadershipChan chan bool
-
-func (c leadershipChan) OnLeadershipChecked(_ *core.Loop, ok bool) { c <- ok }
-
-func (c leadershipChan) await(ctx context.Context) error {
-	select {
-	case ok := <-c:
-		if !ok {
-			return model.ErrNotLeader
-		}
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
+	return done.Await(ctx)
 }
