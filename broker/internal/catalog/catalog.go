@@ -129,6 +129,7 @@ type sharedState struct {
 	// that the compaction's snapshot lacks. mu guards both.
 	isCompacting          bool
 	appendedSinceSnapshot [][]byte
+	recordings            []*Recording // guarded by mu
 
 	// descriptionMu serializes storeStreamDescription, so that an older description of a stream cannot
 	// overwrite a newer one. It is locked before listingMu.
@@ -311,6 +312,9 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 			c.state.revision++
 		}
 		return nil, err
+	}
+	for _, r := range c.recordings {
+		r.add(e)
 	}
 	c.listingMu.Lock()
 	c.stateMu.Lock()
