@@ -113,8 +113,9 @@ broker/api:            broker/rbac broker/health
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/compat core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
                        broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover ~history
+~cut:                  core/compat core/pace wal replicate ~model ~lane ~route ~shard ~catalog ~cluster
 ~archiver:             core/compat core/pace wal replicate ~model ~route ~objstore ~bucket ~history ~backup ~catalog
-                       ~cluster
+                       ~cluster ~cut
 ~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~inspect ~catalog
                        ~cluster
 ~datadir:              core/compat affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
@@ -163,7 +164,7 @@ broker:                core/compat affinity/platform affinity affinity/machine c
                        broker/health broker/api ~archiver ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~offload
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
-                       ~objstore ~objstore/backends ~bucket ~sweeper ~backup ~fullbackup ~restore ~tiercache
+                       ~objstore ~objstore/backends ~bucket ~sweeper ~backup ~cut ~fullbackup ~restore ~tiercache
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

@@ -38,6 +38,9 @@ var ShareGroups = Feature{Name: "share groups", Since: WithKafkaMigration}
 // WithSafeRestores is the version that adds the formats which keep the last good copy of data, and make restores consistent.
 const WithSafeRestores Version = 18
 
+// ConsistentCuts covers the peer messages that pin all lanes at one cut. Every backup since this version is such a cut.
+var ConsistentCuts = Feature{Name: "consistent cuts for backups", Since: WithSafeRestores}
+
 // Supported returns the versions of this build.
 func Supported() Range { return Range{Min: First, Max: WithSafeRestores} }
 

@@ -227,6 +227,9 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) (result any, payloa
 		_, _, err = n.Recover(ctx, *r.RecoverLostNodes, false)
 	case r.Query != nil:
 		result, err = n.HandleQuery(ctx, r.Query)
+		if bulk, ok := result.(ResultWithPayload); ok {
+			return bulk.Result, bulk.Payload, err
+		}
 	case r.SalvageCatalog:
 		result, err = n.salvageCatalog(ctx)
 	default:

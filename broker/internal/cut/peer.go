@@ -1,0 +1,123 @@
+package cut
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"felix/broker/internal/cluster"
+	"felix/wal"
+)
+
+// noticeTimeout limits a request whose failure is harmless.
+const noticeTimeout = time.Second
+
+// The values of Request.Op, which are part of the peer protocol.
+const (
+	opPrepare  = "prepare"
+	opHold     = "hold"
+	opRelease  = "release"
+	opDirect   = "direct" // runs the first three operations for the parts of all brokers
+	opDrop     = "drop"
+	opRenew    = "renew"
+	opSnapshot = "snapshot"
+	opFetch    = "fetch"
+)
+
+// A Query is the part of a peer query that addresses the Service.
+type Query struct {
+	Cut *Request `json:"cut,omitempty"`
+}
+
+// A Request applies an operation to parts that its receiver leads.
+type Request struct {
+	Op     string             `json:"op"`
+	Parts  []Part             `json:"parts"`
+	Limit  time.Duration      `json:"limit_nanos,omitzero"` // hold
+	Ranges []wal.MissingRange `json:"ranges,omitempty"`     // fetch
+}
+
+// A Response is the result of a Request. The results of snapshot and fetch are in the payload.
+type Response struct {
+	Rest     time.Duration `json:"rest_nanos,omitzero"` // prepare: the time until the broker accepts a hold
+	Revision uint64        `json:"revision,omitzero"`   // release, direct: the catalog's revision, if its lane is a part
+}
+
+// Handle responds to the query of another broker, as cluster.Config.HandleQuery does. It blocks at most until ctx ends.
+func (s *Service) Handle(ctx context.Context, r Request) (any, error) {
+	response, payload, err := s.execute(ctx, r)
+	return cluster.ResultWithPayload{Result: response, Payload: payload}, err
+}
+
+func (s *Service) execute(ctx context.Context, r Request) (response Response, payload []byte, err error) {
+	switch r.Op {
+	case opPrepare:
+		response.Rest, err = s.prepare(r.Parts)
+	case opHold:
+		err = s.hold(r.Parts, min(r.Limit, MaxDistantHold))
+	case opRelease:
+		response.Revision, err = s.release(ctx, r.Parts)
+	case opDirect:
+		response.Revision, err = s.holdAll(ctx, r.Parts, false, func() {})
+	case opDrop:
+		s.drop(r.Parts)
+	case opRenew:
+		err = s.renew(r.Parts)
+	case opSnapshot, opFetch:
+		payload, err = s.read(r)
+	default:
+		err = fmt.Errorf("unknown operation %q of a backup; upgrade that node", r.Op)
+	}
+	return response, payload, err
+}
+
+// self returns the ID of this broker, which is 0 without a cluster.
+func (s *Service) self() cluster.NodeID {
+	if n := s.config.Node(); n != nil {
+		return n.Self
+	}
+	return 0
+}
+
+// call executes a request on a node. Node 0 is this broker.
+func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (response Response, payload []byte, err error) {
+	if node == 0 || node == s.self() {
+		return s.execute(ctx, r)
+	}
+	n := s.config.Node()
+	if n == nil {
+		return Response{}, nil, errors.New("the broker is starting or stopping; try again")
+	}
+	payload, err = n.QueryPayload(ctx, node, Query{&r}, &response)
+	return response, payload, err
+}
+
+// Snapshot returns a copy of the snapshot that Take has pinned for a part.
+func (s *Service) Snapshot(ctx context.Context, part Part) (*wal.Snapshot, error) {
+	_, encoded, err := s.call(ctx, part.Node, Request{Op: opSnapshot, Parts: []Part{part}})
+	if err != nil {
+		return nil, err
+	}
+	return wal.ParseSnapshot(encoded)
+}
+
+// Fetch reads pinned data as wal.Pin.Fetch does. The errors of another broker keep only their text.
+func (s *Service) Fetch(ctx context.Context, part Part, ranges []wal.MissingRange) ([]byte, error) {
+	_, data, err := s.call(ctx, part.Node, Request{Op: opFetch, Parts: []Part{part}, Ranges: ranges})
+	return data, err
+}
+
+// Renew restarts the leases of pins. It ignores errors, because the next use of a lost pin reports the loss.
+func (s *Service) Renew(ctx context.Context, parts []Part) { s.notify(ctx, opRenew, parts) }
+
+// Drop ends the holds and releases the pins of parts, even if ctx has ended. Those of an unreachable broker expire.
+func (s *Service) Drop(ctx context.Context, parts []Part) {
+	s.notify(context.WithoutCancel(ctx), opDrop, parts)
+}
+
+func (s *Service) notify(ctx context.Context, op string, parts []Part) {
+	ctx, cancel := context.WithTimeout(ctx, noticeTimeout)
+	defer cancel()
+	forEach(s.brokersOf(parts), func(b *broker) { _, _, _ = s.call(ctx, b.node, Request{Op: op, Parts: b.parts}) })
+}
