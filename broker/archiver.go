@@ -33,6 +33,7 @@ func (b *Broker) archiverConfig() archiver.Config {
 		Catalog:     b.catalog,
 		Node:        b.membership.Node,
 		Standalone:  b.store,
+		Cuts:        b.cuts,
 		HoldCommits: b.transactions.HoldCommits,
 		ObjectBytes: int(min(b.memoryBudget/backupObjectDivisor, maxBackupObjectBytes)),
 		Random:      bucket.Random,

@@ -25,6 +25,7 @@ import (
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/shard"
 	"felix/client"
+	"felix/core/compat"
 	"felix/netio/memnet"
 	"felix/wal"
 )
@@ -55,11 +56,23 @@ func (s *writeOnceStore) Put(ctx context.Context, key string, data []byte) error
 	return s.Store.Put(ctx, key, data)
 }
 
+// buildUpTo returns a build whose new clusters start at the given version.
+func buildUpTo(version compat.Version) *catalog.Build {
+	build := catalog.ThisBuild()
+	build.Versions.Max = version
+	return &build
+}
+
 func newArchivedCluster(t *testing.T, interval time.Duration, cores int, names ...string) *archivedCluster {
+	return newArchivedClusterAt(t, compat.Supported().Max, interval, cores, names...)
+}
+
+func newArchivedClusterAt(t *testing.T, version compat.Version, interval time.Duration, cores int, names ...string) *archivedCluster {
 	objects := &writeOnceStore{Store: storetest.NewMemory(time.Now), t: t}
 	store := storetest.Named(t, "archive", objects)
 	f := &archivedCluster{testCluster: newTestCluster(t), store: store, objects: objects}
 	for _, name := range names {
+		f.config(name).build = buildUpTo(version)
 		f.config(name).Cores = cores
 		f.config(name).ObjectStore = ObjectStoreConfig{URL: store.URL(), BackupInterval: interval}
 	}
@@ -329,10 +342,10 @@ func TestArchiverUploadsBacklogsAndBasesInSteps(t *testing.T) {
 	})
 }
 
-func TestArchiverRepeatsSpoiledCuts(t *testing.T) {
+func TestArchiverWithoutCutsRepeatsSpoiledRounds(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {
-		f := newArchivedCluster(t, onlyOnRequest, 2, "a")
+		f := newArchivedClusterAt(t, compat.ConsistentCuts.Since-1, onlyOnRequest, 2, "a")
 		b, c := f.brokers["a"], f.dial("a")
 		f.must(c.Cache("deleted").Put(f.ctx, "k", []byte("v"), 0))
 		f.must(b.catalog.CreateStreamWithParents(f.ctx, model.StreamConfig{

@@ -35,6 +35,7 @@ import (
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/coordinator"
+	"felix/broker/internal/cut"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/groups"
@@ -111,6 +112,7 @@ type Broker struct {
 	kafkaGroups  *coordinator.Coordinator
 	transactions *txncoord.Coordinator
 	admin        *admin.Server
+	cuts         *cut.Service
 	archiver     *archiver.Archiver // nil without an object store
 	balancer     *balancer.Balancer
 	monitor      *monitor.Monitor
@@ -306,6 +308,9 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	}
 	b.transactions = b.newTransactionCoordinator()
 	b.service.Transactions = b.transactions
+	b.cuts = cut.New(cut.Config{
+		Catalog: b.catalog, Hosts: b.shardHosts, Node: b.membership.Node, Random: bucket.Random, Elapsed: b.uptime,
+	})
 	b.archiver = b.newArchiver()
 	b.flx = flx.New(flx.Config{
 		Group:       b.cores,

@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/archiver"
 	"felix/broker/internal/balancer"
+	"felix/broker/internal/cut"
 	"felix/broker/internal/storage"
 )
 
@@ -23,12 +24,16 @@ func (b *Broker) newStorageManager() *storage.Manager {
 	return storage.New(storage.Config{Name: b.identity.Name, Broker: local, Now: b.config.Now, Logger: b.log})
 }
 
-// balancerQuery lets a peerQuery embed two types that are named Query.
-type balancerQuery = balancer.Query
+// These aliases let a peerQuery embed several types that are named Query.
+type (
+	balancerQuery = balancer.Query
+	cutQuery      = cut.Query
+)
 
 // A peerQuery is a query from another broker. The monitor handles a query in which no field is set.
 type peerQuery struct {
 	balancerQuery
+	cutQuery
 	storage.Query
 	archiver.PeerQuery
 	Invitations *invitationQuery `json:"invitations,omitempty"`
@@ -48,6 +53,9 @@ func (b *Broker) handlePeerQuery(ctx context.Context, body json.RawMessage) (any
 	}
 	if query.Archiver != nil {
 		return b.handleArchiverQuery(ctx, *query.Archiver)
+	}
+	if query.Cut != nil {
+		return b.cuts.Handle(ctx, *query.Cut)
 	}
 	if query.Storage != nil {
 		return b.storage.Handle(ctx, *query.Storage)

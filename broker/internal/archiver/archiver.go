@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/cut"
 	"felix/broker/internal/objstore"
 	"felix/core/pace"
 	"felix/wal"
@@ -48,7 +49,8 @@ type Config struct {
 	// Node returns nil unless the broker is a member of a cluster. Standalone may be nil if it always is.
 	Node       func() *cluster.Node
 	Standalone StandaloneLanes
-	// HoldCommits is txncoord.Coordinator.HoldCommits.
+	Cuts       *cut.Service
+	// HoldCommits is txncoord.Coordinator.HoldCommits. It is used only before compat.ConsistentCuts is active.
 	HoldCommits func(context.Context) (release func(context.Context) error, err error)
 	// ObjectBytes is the uncompressed size at which an object is full. At most four objects are uploaded at a time.
 	ObjectBytes int

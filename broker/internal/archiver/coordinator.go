@@ -39,7 +39,7 @@ type coordinator struct {
 	// These fields belong to the goroutine of run.
 	sequence         uint64 // the highest number that a manifest may have
 	catalog          storedCatalog
-	historyConflicts int // the consecutive cuts that a compaction by key has spoiled
+	historyConflicts int // the consecutive rounds that a compaction by key has spoiled; see legacy.go
 
 	mu       sync.Mutex
 	lanes    map[uint64]*laneState

@@ -16,8 +16,7 @@
 // A round (round.go) runs one step on every lane, and stores a point if all steps were complete:
 //
 //	prepare  each leader loads the snapshot at the end of its chain
-//	pin      each leader pins its lane, while commits of transactions are held
-//	check    the coordinator reads the catalog, and starts again if the pins do not fit it
+//	cut      package cut pins all lanes and reads the catalog; before cluster version 18, legacy.go does so without a cut
 //	upload   the leaders upload their steps, and then the coordinator uploads the catalog and the manifest
 //
 // An unchanged lane or catalog is not uploaded. A manifest always is, because it proves how recent the backup is.
@@ -35,11 +34,10 @@
 //
 // # Invariants
 //
-//  1. A point has every durable write that was acknowledged before its time, and no part of an undecided transaction
-//     is visible after a restore.
+//  1. A point has every durable write that was acknowledged before its time, and is a consistent cut.
 //  2. A chain has all data that its last snapshot lists, except for the records that it names as lost (lost.go).
 //  3. Only the process that has started a run extends it, and never after a failed step. No key is therefore used twice.
-//  4. No request to the store is made while commits are held.
+//  4. No request to the store is made while writes are held.
 //  5. An object that a later point will name is named by the newest point, or was uploaded at most half of the grace period
 //     before that point. The sweeper keeps both kinds, however long no point can be stored.
 //

@@ -6,26 +6,18 @@ import (
 	"errors"
 	"maps"
 	"slices"
-	"sync/atomic"
 	"time"
 
 	"felix/broker/internal/backup"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/cut"
 	"felix/core/compat"
 )
 
-const (
-	// pinTimeout limits how long an unresponsive leader delays the commits of transactions. It is below txncoord.HoldLease.
-	pinTimeout = 2 * time.Second
-	// maxHistoryConflicts is the number of spoiled cuts after which compaction is paused. A pause lasts for several rounds,
-	// so pausing in every round would stop compaction for good.
-	maxHistoryConflicts = 3
-)
+// pinTimeout limits the wait for the pin of a single lane. It is below txncoord.HoldLease.
+const pinTimeout = 2 * time.Second
 
-var (
-	errLayoutChanged  = temporaryError{errors.New("shards or lanes keep moving during the backup; check `felix shard moves`")}
-	errHistoryChanged = temporaryError{errors.New("a stream was compacted while the backup took its snapshots; try again")}
-)
+var errLayoutChanged = temporaryError{errors.New("shards or lanes keep moving during the backup; check `felix shard moves`")}
 
 // A laneStep is the coordinator's view of a step.
 type laneStep struct {
@@ -40,8 +32,8 @@ type storedCatalog struct {
 	revision uint64
 }
 
-// A cut is a consistent state of the cluster, whose lanes are pinned.
-type cut struct {
+// A pinnedState describes the state of the cluster at which the lanes of a round are pinned.
+type pinnedState struct {
 	time     time.Time
 	elapsed  time.Duration // the reading of Config.Elapsed at that time
 	catalog  []byte        // nil if coordinator.catalog is still current
@@ -137,90 +129,34 @@ func (c *coordinator) upload(ctx context.Context, s *laneStep) error {
 	return err
 }
 
-// takeCut pins all lanes, and then reads the catalog. The catalog therefore knows every stream that has pinned data, unless
-// the stream was deleted. A shard that has moved in between might be complete in neither lane, so it spoils the cut.
-func (c *coordinator) takeCut(ctx context.Context, steps []*laneStep) (state cut, err error) {
-	catalog := c.config.Catalog
-	moved := catalog.MovedShards()
-	err = c.withStableHistories(ctx, steps, func() error {
-		release, err := c.config.HoldCommits(ctx)
-		if err != nil {
-			return err
-		}
-		state.time = c.config.Now().UTC()
-		state.elapsed = c.config.Elapsed()
-		err = forEach(steps, func(s *laneStep) error { return c.pin(ctx, s) })
-		releaseCtx, cancel := context.WithTimeout(context.WithoutCancel(ctx), pinTimeout)
-		defer cancel()
-		return cmp.Or(err, release(releaseCtx))
-	})
-	if err == nil {
-		err = catalog.CatchUp(ctx)
+// takeCut pins all lanes and reads the catalog at one consistent cut. The caller releases the steps after an error.
+func (c *coordinator) takeCut(ctx context.Context, steps []*laneStep) (state pinnedState, err error) {
+	if c.config.Cuts.IsAvailable() {
+		state, err = c.pinAtCut(ctx, steps)
+	} else {
+		state, err = c.pinWithoutCut(ctx, steps)
 	}
 	if err != nil {
-		return cut{}, temporaryError{err}
+		return pinnedState{}, temporaryError{err}
 	}
-	state.catalog, state.revision = catalog.SnapshotAfter(c.catalog.revision)
-	state.version = catalog.Version().Active
 	hasLane := func(s *laneStep, id uint64) bool { return s.Lane == id }
-	if !maps.Equal(moved, catalog.MovedShards()) || !slices.EqualFunc(steps, c.config.laneIDs(), hasLane) {
-		return cut{}, errLayoutChanged
+	if !slices.EqualFunc(steps, c.config.laneIDs(), hasLane) {
+		return pinnedState{}, errLayoutChanged
 	}
 	return state, nil
 }
 
-// withStableHistories calls pinLanes, and fails if a compacted stream that has gained shards was compacted meanwhile. The
-// cleaner removes a record from one such shard because of a record in another, so histories from different times could
-// lack a key or revive it.
-func (c *coordinator) withStableHistories(ctx context.Context, steps []*laneStep, pinLanes func() error) error {
-	streams := c.grownCompactedStreams()
-	sumRevisions := func() (uint64, error) {
-		var sum atomic.Uint64
-		err := forEach(steps, func(s *laneStep) error {
-			if len(streams[s.Lane]) == 0 {
-				return nil
-			}
-			r := historyRequest{Lane: s.Lane, Streams: streams[s.Lane], PauseCompaction: c.historyConflicts >= maxHistoryConflicts}
-			response, err := c.archiver.call(ctx, s.node, Request{Histories: &r})
-			sum.Add(response.Revisions)
-			return err
-		})
-		return sum.Load(), err
+func (c *coordinator) pinAtCut(ctx context.Context, steps []*laneStep) (pinnedState, error) {
+	var parts []cut.Part
+	for _, s := range steps {
+		parts = append(parts, cut.Part{Lane: s.Lane, Node: s.node, Token: s.Token})
 	}
-	before, err := sumRevisions()
-	if err != nil {
-		return err
-	}
-	if err := pinLanes(); err != nil {
-		return err
-	}
-	after, err := sumRevisions()
-	if err != nil {
-		return err
-	}
-	if after != before {
-		c.historyConflicts++
-		return errHistoryChanged
-	}
-	c.historyConflicts = 0
-	return nil
-}
-
-// grownCompactedStreams returns, by lane, the ascending IDs of the compacted streams that have gained shards.
-func (c *coordinator) grownCompactedStreams() map[uint64][]uint64 {
-	streams := map[uint64][]uint64{}
-	for stream := range c.config.Catalog.EachStream {
-		if stream.Compaction().IsEnabled() && len(stream.KeyHistory().Growths) > 0 {
-			for _, s := range stream.Shards() {
-				streams[s.LaneID()] = append(streams[s.LaneID()], stream.ID)
-			}
-		}
-	}
-	for lane, ids := range streams {
-		slices.Sort(ids)
-		streams[lane] = slices.Compact(ids)
-	}
-	return streams
+	state := pinnedState{time: c.config.Now().UTC(), elapsed: c.config.Elapsed()}
+	catalog, err := c.config.Cuts.Take(ctx, parts, c.catalog.revision)
+	state.catalog = catalog.Snapshot
+	state.revision = catalog.Revision
+	state.version = c.config.Catalog.Version().Active
+	return state, err
 }
 
 // uploadSteps keeps the progress of each lane even if another lane fails.
@@ -243,7 +179,7 @@ func (c *coordinator) uploadSteps(ctx context.Context, steps []*laneStep) error 
 }
 
 // storePoint uploads the catalog if it has changed, and then the manifest.
-func (c *coordinator) storePoint(ctx context.Context, state cut, steps []*laneStep) error {
+func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps []*laneStep) error {
 	timeline, uploader := c.term.timeline, c.archiver.uploader
 	if state.catalog != nil {
 		key := timeline.CatalogKey(c.config.Random())

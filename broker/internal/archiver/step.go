@@ -12,6 +12,7 @@ import (
 
 	"felix/broker/internal/backup"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/cut"
 	"felix/core/pace"
 	"felix/wal"
 )
@@ -51,28 +52,56 @@ func (s *step) release() {
 	}
 }
 
-// pinLog pins the data that the chain lacks. It starts a new chain if the log has lost entries that the chain has.
-func (s *step) pinLog(log *wal.Lane) (err error) {
+// discard releases a step that will not be uploaded, together with its part of a cut.
+func (s *step) discard() {
 	s.release()
-	s.log = log
-	s.pin, err = log.PinOffCore(s.previous)
+	s.uploader.config.Cuts.Drop(context.Background(), []cut.Part{{Token: s.Token}})
+}
+
+// pinLog pins the data that the chain lacks, without a cut.
+func (s *step) pinLog(log *wal.Lane) error {
+	s.release()
+	pin, err := log.PinOffCore(s.previous)
 	if err != nil {
 		return temporaryError{fmt.Errorf("pin lane %d: %w", s.Lane, err)}
 	}
-	s.snapshot = s.pin.Snapshot()
-	s.snapshot.Members = nil
-	if extends(s.snapshot, s.previous) && !s.uploader.wasRolledBack(s.track, s.previous) {
+	if s.adopt(pin, log) {
 		return nil
 	}
-	s.uploader.config.Log.Warn("backup: a lane no longer continues its backup, so it gets a new base", "lane", s.Lane)
-	s.abandonChain()
 	return s.pinLog(log)
 }
 
-func (s *step) upload(ctx context.Context) (stepResult, error) {
-	if s.pin == nil {
-		return stepResult{}, errors.New("the lane is not pinned")
+// claimPin takes over the pin of the round's cut, unless the step has its own. If the chain must be abandoned, that pin lacks
+// data, and a later pin replaces it. isAtCut is then false, and the step cannot be part of a point.
+func (s *step) claimPin() (isAtCut bool, err error) {
+	if s.pin != nil {
+		return true, nil
 	}
+	pin, log := s.uploader.config.Cuts.Claim(s.Token)
+	if pin == nil {
+		return false, temporaryError{fmt.Errorf("the snapshot of lane %d has expired; try again", s.Lane)}
+	}
+	if s.adopt(pin, log) {
+		return true, nil
+	}
+	return false, s.pinLog(log)
+}
+
+// adopt gives the step a pin. It abandons the chain and returns false if the log has lost entries that the chain has.
+func (s *step) adopt(pin *wal.Pin, log *wal.Lane) bool {
+	s.log = log
+	s.pin = pin
+	s.snapshot = pin.Snapshot()
+	s.snapshot.Members = nil
+	if extends(s.snapshot, s.previous) && !s.uploader.wasRolledBack(s.track, s.previous) {
+		return true
+	}
+	s.uploader.config.Log.Warn("backup: a lane no longer continues its backup, so it gets a new base", "lane", s.Lane)
+	s.abandonChain()
+	return false
+}
+
+func (s *step) upload(ctx context.Context) (stepResult, error) {
 	u := s.uploader
 	chain := s.Chain
 	if len(chain.Runs) == 0 {

@@ -88,6 +88,11 @@ func (u *uploader) prepare(ctx context.Context, r stepRequest) (corruption strin
 	} else if err != nil {
 		return "", err
 	}
+	if !s.IsBase && u.config.Cuts.IsAvailable() {
+		if err := u.config.Cuts.Omit(s.Token, s.previous); err != nil {
+			return "", temporaryError{err}
+		}
+	}
 	u.park(s)
 	return corruption, nil
 }
@@ -148,7 +153,7 @@ func (u *uploader) park(s *step) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if old := u.steps[s.track]; old != nil {
-		old.release()
+		old.discard()
 	}
 	s.parkedAt = u.config.Elapsed()
 	u.steps[s.track] = s
@@ -187,7 +192,12 @@ func (u *uploader) upload(ctx context.Context, id stepID) (stepResult, error) {
 		return stepResult{}, err
 	}
 	defer s.release()
+	isAtCut, err := s.claimPin()
+	if err != nil {
+		return stepResult{}, err
+	}
 	result, err := s.upload(ctx)
+	result.IsComplete = result.IsComplete && isAtCut
 	if err != nil {
 		return stepResult{}, fmt.Errorf("back up lane %d: %w", id.Lane, err)
 	}
@@ -199,7 +209,7 @@ func (u *uploader) upload(ctx context.Context, id stepID) (stepResult, error) {
 
 func (u *uploader) release(id stepID) {
 	if s, err := u.take(id); err == nil {
-		s.release()
+		s.discard()
 	}
 }
 
@@ -227,7 +237,7 @@ func (u *uploader) expire() {
 	now := u.config.Elapsed()
 	for k, s := range u.steps {
 		if now-s.parkedAt > callLease {
-			s.release()
+			s.discard()
 			delete(u.steps, k)
 		}
 	}
@@ -240,7 +250,7 @@ func (u *uploader) close() {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for _, s := range u.steps {
-		s.release()
+		s.discard()
 	}
 }
 

@@ -44,9 +44,11 @@ func randomStoreFaults(w *world, b *history) {
 		return true
 	})
 	w.growWithFaults(b)
+	chains := b.startChains(100 * time.Millisecond)
 	w.injectFaults(b, 7)
 	w.logf("%d tiered objects were swept during the faults", w.store.sweptObjects.Load())
 	b.stopClientsAndVerify()
+	chains.requireCheckedPoints(1)
 	table.awaitCompacted()
 	b.verifyPurged()
 	w.verifyBucket(logs...)

@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/internal/archiver"
 	"felix/broker/internal/bucket"
+	"felix/broker/internal/cut"
 	"felix/broker/internal/model"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/offload"
@@ -46,6 +47,7 @@ type storeUsers struct {
 	storeView *storetest.Store // has the faults of this process
 	bucket    *bucket.Bucket
 	tierCache *tiercache.Cache
+	cuts      *cut.Service
 	archiver  *archiver.Archiver
 
 	standaloneLogs []*wal.Lane // by lane ID
@@ -91,9 +93,12 @@ func (p *process) newStoreUsers() []func(context.Context) {
 		Pressure: func(uint64) int { return int(p.w.store.diskPressure.Load()) },
 		Random:   p.newRandom("offload"), Elapsed: elapsed, Log: log,
 	})
+	p.cuts = cut.New(cut.Config{
+		Catalog: p.catalog, Hosts: p.hosts, Node: p.startedNode, Random: p.newRandom("cut"), Elapsed: elapsed,
+	})
 	p.archiver = archiver.New(archiver.Config{
 		Store: store, Settings: settings, Ownership: p.bucket, Catalog: p.catalog, ObjectBytes: 64 << 10,
-		Node: p.startedNode, Standalone: storedLanes{p},
+		Node: p.startedNode, Standalone: storedLanes{p}, Cuts: p.cuts,
 		HoldCommits: func(context.Context) (func(context.Context) error, error) {
 			return func(context.Context) error { return nil }, nil // these scenarios have no transactions
 		},

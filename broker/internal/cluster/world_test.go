@@ -24,6 +24,7 @@ import (
 	"felix/broker/internal/clocks"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/coordinator"
+	"felix/broker/internal/cut"
 	"felix/broker/internal/groups"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
@@ -100,6 +101,7 @@ type machine struct {
 	drift        atomic.Int64 // drift of the wall clock, in parts per thousand
 	syncDelay    atomic.Int64 // added to each sync, in nanoseconds
 	requestDelay atomic.Int64 // added to each frame outside the consensus channel, in nanoseconds
+	distance     atomic.Int64 // added to each frame from or to the machine, in nanoseconds
 	syncFails    atomic.Bool  // syncs fail with EIO
 	journalFails atomic.Bool  // the catalog cannot apply entries
 }
@@ -375,6 +377,10 @@ func (p *process) handleQuery(ctx context.Context, body json.RawMessage) (any, e
 	if json.Unmarshal(body, &query) == nil && query.Archiver != nil {
 		return p.archiver.Handle(ctx, *query.Archiver)
 	}
+	var cutQuery cut.Query
+	if json.Unmarshal(body, &cutQuery) == nil && cutQuery.Cut != nil {
+		return p.cuts.Handle(ctx, *cutQuery.Cut)
+	}
 	return p.balancer.Measure()
 }
 
@@ -486,6 +492,7 @@ func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]b
 	}
 	way := p.m.name + k.to.m.name + string(rune('0'+channel))
 	due := time.Now().Add(20*time.Microsecond + w.jitter(way, 300*time.Microsecond))
+	due = due.Add(time.Duration(p.m.distance.Load() + k.to.m.distance.Load()))
 	if channel != replicate.ChannelConsensus {
 		due = due.Add(time.Duration(p.m.requestDelay.Load()))
 	}
