@@ -30,6 +30,9 @@ const (
 	minSurveyInterval = 20 * time.Millisecond
 	// compactionRetryInterval is the delay after a failed compaction.
 	compactionRetryInterval = time.Second
+	// failedBytesPerSec lengthens that delay by the bytes that the attempt has read, so that a lasting failure does not
+	// keep the disk busy. It does not apply to a full disk, which needs the compaction as soon as it can succeed.
+	failedBytesPerSec = 1 << 20
 	// compactPollInterval is how often CompactOffCore checks whether its segments are gone.
 	compactPollInterval = 20 * time.Millisecond
 )
@@ -46,6 +49,7 @@ type compactor struct {
 	lastNumber      uint64 // highest number of a compacted segment
 	lastLogBytes    uint64 // Stats.LogBytes at the last call of pace
 	lastCreditBytes int64  // growth of Stats.LogBytes between the last two calls of pace
+	readBytesBefore uint64 // Stats.CompactionReadBytes before the last survey
 	isUrgent        bool   // see compactionPlan
 	timer           *time.Timer
 }
@@ -68,7 +72,7 @@ func (c *compactor) run() {
 				c.lane.opts.Log(fmt.Sprintf("lane %d: %v", c.lane.opts.Lane, err))
 			}
 			// Ignore wake-ups, because a busy lane would repeat the failure after every trim.
-			if c.sleep(compactionRetryInterval) != nil {
+			if c.sleep(c.retryDelay(err)) != nil {
 				return
 			}
 			continue
@@ -88,10 +92,20 @@ func (c *compactor) run() {
 	}
 }
 
+// retryDelay returns the delay after the failure of the last attempt.
+func (c *compactor) retryDelay(err error) time.Duration {
+	if errors.Is(err, ErrDiskFull) || c.isUrgent {
+		return compactionRetryInterval
+	}
+	readBytes := c.lane.stats.compactionReadBytes.Load() - c.readBytesBefore
+	return max(compactionRetryInterval, time.Duration(readBytes)*time.Second/failedBytesPerSec)
+}
+
 // compactUntilDone compacts segments until a survey finds no work. It returns the delay until the next
 // survey, or 0 to wait for a change.
 func (c *compactor) compactUntilDone() (time.Duration, error) {
 	for c.lane.Err() == nil {
+		c.readBytesBefore = c.lane.stats.compactionReadBytes.Load()
 		free, err := c.lane.compactionFreeBytes()
 		if err != nil {
 			return 0, err

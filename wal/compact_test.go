@@ -3,11 +3,14 @@ package wal_test
 import (
 	"errors"
 	"fmt"
+	"strings"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"felix/wal"
+	"felix/wal/faultfs"
 	"felix/wal/record"
 )
 
@@ -144,6 +147,24 @@ func TestCompactionIsPaced(t *testing.T) {
 		copied := int64(s.lane.StatsOffCore().CompactionReadBytes)
 		s.atMost("bytes copied", copied, 5*rate+3*(64<<10))
 		s.atMost("bytes that the rate allows", 4*rate, copied)
+	})
+}
+
+func TestFailingCompactionDoesNotKeepTheDiskBusy(t *testing.T) {
+	runScenario(t, 1<<30, wal.Options{SegmentBytes: 16 << 20}, func(t *testing.T, s *scenario) {
+		s.addRounds(30, 5, 200_000)
+		s.disk.InjectFaults(func(op faultfs.Op) error {
+			if op.Kind == faultfs.OpRename && strings.HasSuffix(op.Path, ".new") {
+				return syscall.EIO
+			}
+			return nil
+		})
+		s.delete(1, 2, 3, 4)
+		const seconds = 60
+		advance(seconds * time.Second)
+		read := int64(s.lane.StatsOffCore().CompactionReadBytes)
+		s.atMost("bytes read", read, (seconds+10)<<20)
+		s.atMost("bytes of several attempts", 10<<20, read)
 	})
 }
 
