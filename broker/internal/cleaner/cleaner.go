@@ -26,6 +26,10 @@ const smallShardBytes = 64 << 20
 // retryBackoff gives the pauses after the failures of one shard.
 var retryBackoff = pace.Backoff{Min: time.Second, Max: time.Minute}
 
+// The pause after a repeated failure also lasts retrySpacing times as long as the attempt, up to maxRetryPause. A large
+// shard whose passes keep failing would otherwise be read all day.
+const retrySpacing, maxRetryPause = 20, 6 * time.Hour
+
 // Config configures a Cleaner. Any goroutine may call its functions.
 type Config struct {
 	Hosts []*shard.Host
@@ -78,11 +82,11 @@ type task struct {
 	err      error // valid once done is closed
 
 	// Cleaner.mu guards the remaining fields. Times are readings of Config.Elapsed.
-	dueAt          time.Duration
-	isRunning      bool
-	isOverdue      bool
-	streak         errorStreak
-	pause, retryAt time.Duration
+	dueAt, startedAt time.Duration
+	isRunning        bool
+	isOverdue        bool
+	streak           errorStreak
+	pause, retryAt   time.Duration
 }
 
 // New returns a cleaner and registers it with the hosts. Run starts its work.
@@ -193,6 +197,7 @@ func (c *Cleaner) schedule(w shard.HistoryWriter, isForced bool) (t *task, isNew
 func (c *Cleaner) runTask(ctx context.Context, t *task) error {
 	c.mu.Lock()
 	t.isRunning = true
+	t.startedAt = c.config.Elapsed()
 	c.mu.Unlock()
 	memoryBytes := c.config.MemoryBytes() / 4
 	if !t.isSmall {
@@ -257,13 +262,23 @@ func (c *Cleaner) scheduleRetry(t *task) (mustLog bool) {
 		t.pause = retryBackoff.Min
 	} else {
 		c.Counters.Failures.Add(1)
-		t.pause = retryBackoff.Next(t.pause)
+		t.pause = nextRetryPause(t.pause, now-t.startedAt, t.err)
 		const cost = time.Minute / failureLogsPerMinute
 		mustLog = !t.streak.isLogged && c.logRate.Take(now, cost, time.Minute-cost, time.Minute) == 0
 		t.streak.isLogged = t.streak.isLogged || mustLog
 	}
 	t.retryAt = now + t.pause
 	return mustLog
+}
+
+// nextRetryPause returns the pause after an attempt that has failed with err. A full disk needs the pass as soon as it can
+// succeed, so the duration of the attempt does not count in that case.
+func nextRetryPause(previous, took time.Duration, err error) time.Duration {
+	pause := retryBackoff.Next(previous)
+	if previous == 0 || errors.Is(err, wal.ErrDiskFull) {
+		return pause
+	}
+	return max(pause, min(retrySpacing*took, maxRetryPause))
 }
 
 // pace sleeps for as long as the rate limit requires after some work that began at the given time.
