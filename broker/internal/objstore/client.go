@@ -27,6 +27,13 @@ const (
 	pageObjects = 1000
 	// failureMemory is how long the failure of an operation that is not repeated outweighs successes of other operations.
 	failureMemory = time.Minute
+
+	// Once puts have failed for testPutsAfter, an object above smallPutBytes is sent only after a put of testPutKey has
+	// succeeded. A store that rejects all uploads would otherwise receive the same data with every retry.
+	testPutsAfter = time.Minute
+	smallPutBytes = 16 << 10
+	// testPutKey names an empty object. It is the key of a probe of package bucket, so the sweeper deletes it.
+	testPutKey = "probes/0000000000000000"
 )
 
 // A Client is a Store that adds deadlines, limits on concurrency and counters to a backend. Its errors name the
@@ -95,9 +102,21 @@ type response struct {
 
 // Put implements Store.
 func (c *Client) Put(ctx context.Context, key string, data []byte) error {
+	needsTest := len(data) > smallPutBytes && c.putsKeepFailing()
 	return c.do(ctx, &c.put, key, timeoutFor(int64(len(data))), func(ctx context.Context) response {
+		if needsTest {
+			if err := c.backend.Put(ctx, testPutKey, nil); err != nil {
+				return response{err: err}
+			}
+		}
 		return response{data: data, err: c.backend.Put(ctx, key, data)}
 	}).err
+}
+
+func (c *Client) putsKeepFailing() bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.put.err != nil && c.put.lastFailure-c.put.firstFailure >= testPutsAfter
 }
 
 // Get implements Store.

@@ -150,3 +150,29 @@ func TestHealthFollowsEachOperation(t *testing.T) {
 		}
 	})
 }
+
+func TestRejectedUploadIsNotSentAgainUntilPutsWork(t *testing.T) {
+	inBubble(t, func(t *testing.T, store *storetest.Store, c *objstore.Client) {
+		sent := 0
+		store.Intercept(func(_ context.Context, _ storetest.Op, key string) error {
+			if key == "large" {
+				sent++
+			}
+			return nil
+		})
+		store.Inject(storetest.Fault{Ops: storetest.Put, Effect: storetest.Fail})
+		object := make([]byte, 1<<20)
+		for range 100 {
+			wantError(t, c.Put(t.Context(), "large", object), storetest.ErrInjected)
+			<-time.After(10 * time.Second)
+		}
+		if failingFor := c.Stats().FailingFor; sent != 7 || failingFor != 990*time.Second {
+			t.Errorf("the object was sent %d times in %v, want 7 times in the first minute", sent, failingFor)
+		}
+		store.Clear()
+		wantError(t, c.Put(t.Context(), "large", object), nil)
+		if len(store.Keys("large")) != 1 {
+			t.Error("the object is missing")
+		}
+	})
+}
