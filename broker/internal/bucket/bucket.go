@@ -16,10 +16,12 @@ import (
 )
 
 const (
-	// An owner lists the claims once per backup interval, within these limits. In other states, the pause between two
-	// listings grows from the minimum to that interval.
+	// Unless a broker is the owner, the pause between two listings of the claims grows from the minimum to the backup
+	// interval, or to the maximum.
 	minConfirmInterval = 100 * time.Millisecond
 	maxConfirmInterval = 10 * time.Second
+	// An owner lists the claims once in ownerIntervals of those intervals, and at least ownerIntervals times per lease.
+	ownerIntervals = 3
 	// lease is how long a broker may write after it has sent a request that confirmed the ownership.
 	lease = time.Minute
 )
@@ -154,7 +156,7 @@ func (b *Bucket) Run(ctx context.Context) {
 			pause = backoff.Next(pause)
 		}
 		select {
-		case <-time.After(cmp.Or(pause, interval)):
+		case <-time.After(cmp.Or(pause, min(ownerIntervals*interval, lease/ownerIntervals))):
 		case <-b.catalog.BucketChanged():
 			pause = 0
 		case <-ctx.Done():
