@@ -19,7 +19,8 @@
 // A Point is the manifest of the continuous backup at one time. It names an object with the catalog's frame, and a Chain
 // of objects for each lane. Each of these objects has whole frames, and the last object of a chain has its last snapshot.
 // The key of a point contains its sequence number and its time, so a listing suffices to select a point. Only the sequence
-// numbers order the points, because the clocks of successive writers may differ.
+// numbers order the points, because the clocks of successive writers may differ. Consecutive points that name the same
+// objects may share the random end of their keys, so that the sweeper needs to download only one manifest of an idle period.
 //
 // # Objects
 //

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"iter"
+	"slices"
 	"strings"
 	"time"
 
@@ -48,6 +49,9 @@ type Chain struct {
 	Runs      []Run     `json:"runs"`
 	// Lost lists the records of the last snapshot that no replica could read, and that the chain therefore lacks.
 	Lost []wal.MissingRange `json:"lost,omitempty"`
+	// IsMinimal is set if the chain is only a base, and has no data that its last snapshot does not list. An older build
+	// drops the field, which costs one more base.
+	IsMinimal bool `json:"minimal,omitzero"`
 }
 
 // A Run is the part of a chain that one writer has uploaded.
@@ -96,6 +100,13 @@ func (p *Point) Keys() iter.Seq[string] {
 	}
 }
 
+// HasSameObjects reports whether two points of a timeline name the same objects.
+func (p *Point) HasSameObjects(other *Point) bool {
+	return p.Catalog == other.Catalog && slices.EqualFunc(p.Lanes, other.Lanes, func(a, b Lane) bool {
+		return a.ID == b.ID && slices.Equal(a.Chain.Runs, b.Chain.Runs) && slices.Equal(a.Pending.Runs, b.Pending.Runs)
+	})
+}
+
 // Lane returns the entry of a lane. Its chains are empty if the point lacks the lane.
 func (p *Point) Lane(id uint64) Lane {
 	for _, lane := range p.Lanes {
@@ -106,7 +117,8 @@ func (p *Point) Lane(id uint64) Lane {
 	return Lane{ID: id}
 }
 
-// PutPoint uploads a manifest and returns its key. All objects that p names must have been stored.
+// PutPoint uploads a manifest and returns its key. All objects that p names must have been stored. The value of random
+// may be that of an earlier point only if both have the same objects.
 func PutPoint(ctx context.Context, store objstore.Store, p *Point, random uint64) (key string, err error) {
 	key, object, err := EncodePoint(p, random)
 	if err != nil {

@@ -16,7 +16,7 @@ import (
 
 var errNoPoint = errors.New("the timeline has no restore point")
 
-// pointMarks summarizes the references of the retained points, so that each manifest is downloaded only once.
+// pointMarks summarizes the references of the retained points, so that each manifest is downloaded at most once.
 type pointMarks struct {
 	points map[string]bool // the keys of the manifests that were read
 	// runs is indexed by the key of a run's first object. A catalog counts as a run of one object.
@@ -105,7 +105,14 @@ func (w *sweep) expirePoints(ctx context.Context) error {
 func (w *sweep) markPoints(ctx context.Context, retained []objstore.Object) error {
 	w.marks.retain(retained)
 	newest := retained[len(retained)-1].Key
-	unread := slices.DeleteFunc(slices.Clone(retained), func(point objstore.Object) bool { return w.marks.points[point.Key] })
+	var unread []objstore.Object
+	for i, point := range retained {
+		// A later point with the same objects is retained for at least as long, so its marks cover both points.
+		isRepeated := i+1 < len(retained) && haveSameObjects(point.Key, retained[i+1].Key)
+		if !w.marks.points[point.Key] && !isRepeated {
+			unread = append(unread, point)
+		}
+	}
 	var mu sync.Mutex
 	return inParallel(unread, func(object objstore.Object) error {
 		point, err := backup.GetPoint(ctx, w.config.Store, object.Key)
@@ -122,6 +129,13 @@ func (w *sweep) markPoints(ctx context.Context, retained []objstore.Object) erro
 		}
 		return nil
 	})
+}
+
+// haveSameObjects reports whether the keys of two points show that they name the same objects; see package backup.
+func haveSameObjects(a, b string) bool {
+	first, _ := bucket.ParseKey(a)
+	second, _ := bucket.ParseKey(b)
+	return first.Random == second.Random
 }
 
 // isUnreadable reports whether an error of package backup concerns the object and not the store.

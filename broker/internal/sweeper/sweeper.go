@@ -15,7 +15,8 @@ import (
 const (
 	// maxPollInterval limits the time from a broker's election to its first sweep.
 	maxPollInterval = time.Minute
-	// retriesPerInterval is how often a failing sweep is tried in each Settings.SweepInterval.
+	// retriesPerInterval divides Settings.SweepInterval into the pause after a failed sweep. That pause doubles up to the
+	// whole interval, because a sweep that keeps failing may still list every object.
 	retriesPerInterval = 4
 )
 
@@ -107,7 +108,7 @@ func (s *Sweeper) update(change func(*Status)) {
 func (s *Sweeper) Run(ctx context.Context) {
 	interval := s.config.Settings.SweepInterval
 	retryInterval := interval / retriesPerInterval
-	var due time.Duration
+	var due, pause time.Duration
 	for pace.Sleep(ctx, min(retryInterval, maxPollInterval)) {
 		now := s.config.Elapsed()
 		switch {
@@ -116,8 +117,11 @@ func (s *Sweeper) Run(ctx context.Context) {
 			s.update(func(status *Status) { *status = Status{Counters: status.Counters} })
 		case now >= due:
 			due = now + interval
-			if s.Sweep(ctx) != nil {
-				due = s.config.Elapsed() + retryInterval
+			if s.Sweep(ctx) == nil {
+				pause = 0
+			} else {
+				pause = pace.Backoff{Min: retryInterval, Max: interval}.Next(pause)
+				due = s.config.Elapsed() + pause
 			}
 		}
 	}

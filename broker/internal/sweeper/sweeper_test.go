@@ -13,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"felix/broker/internal/backup"
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/tier"
@@ -395,8 +396,32 @@ func TestScheduleOfSweeps(t *testing.T) {
 		w.store.Inject(storetest.Fault{Effect: storetest.Fail, Times: 1})
 		after(time.Hour, Counters{Sweeps: 2, FailedSweeps: 1})
 		after(15*time.Minute, Counters{Sweeps: 3, FailedSweeps: 1})
+		w.store.Inject(storetest.Fault{Effect: storetest.Fail})
+		after(24*time.Hour, Counters{Sweeps: 3 + 25, FailedSweeps: 1 + 25})
+		w.store.Clear()
 		w.store.Inject(storetest.Fault{Effect: storetest.Hang})
-		after(3*time.Hour, Counters{Sweeps: 3, FailedSweeps: 1}) // The end of the test must stop the request.
+		after(3*time.Hour, Counters{Sweeps: 28, FailedSweeps: 26}) // The end of the test must stop the request.
+	})
+}
+
+func TestOneManifestOfAnIdlePeriodIsDownloaded(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		var needed []string
+		for period := range uint64(2) {
+			w.point.Catalog = w.put(w.point.Timeline.CatalogKey(period))
+			needed = append(needed, w.point.Catalog)
+			for range 100 {
+				w.now = w.now.Add(time.Minute)
+				w.point.Sequence++
+				_, err := backup.PutPoint(t.Context(), w.store.Backend(), &w.point, period)
+				w.must(err)
+			}
+		}
+		w.must(w.Sweep(t.Context()))
+		w.want(true, needed...)
+		if got := w.store.Count(storetest.Get); got != 2 {
+			t.Errorf("the sweep has downloaded %d manifests, want 2", got)
+		}
 	})
 }
 
