@@ -68,13 +68,20 @@ func newArchivedCluster(t *testing.T, interval time.Duration, cores int, names .
 }
 
 func newArchivedClusterAt(t *testing.T, version compat.Version, interval time.Duration, cores int, names ...string) *archivedCluster {
+	return newArchivedClusterWith(t, version, ObjectStoreConfig{BackupInterval: interval}, cores, names...)
+}
+
+func newArchivedClusterWith(
+	t *testing.T, version compat.Version, config ObjectStoreConfig, cores int, names ...string,
+) *archivedCluster {
 	objects := &writeOnceStore{Store: storetest.NewMemory(time.Now), t: t}
 	store := storetest.Named(t, "archive", objects)
 	f := &archivedCluster{testCluster: newTestCluster(t), store: store, objects: objects}
+	config.URL = store.URL()
 	for _, name := range names {
 		f.config(name).build = buildUpTo(version)
 		f.config(name).Cores = cores
-		f.config(name).ObjectStore = ObjectStoreConfig{URL: store.URL(), BackupInterval: interval}
+		f.config(name).ObjectStore = config
 	}
 	f.addNodes(names...)
 	f.archiver = f.brokers["a"].archiver

@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/bucket"
 	"felix/core/golden"
 	"felix/wal"
+	"felix/wal/record"
 )
 
 var (
@@ -156,4 +157,59 @@ func TestDrainWaitsForASilentPeerWhileItIsReachable(t *testing.T) {
 			t.Errorf("got %d queries, want 3", queries)
 		}
 	})
+}
+
+func TestOnlyAChainWithoutDeletedDataIsMinimal(t *testing.T) {
+	slot := func(offset record.Offset) []wal.SnapshotSlot { return []wal.SnapshotSlot{{Slot: 1, Offset: offset}} }
+	earlier := &wal.Snapshot{Shards: []wal.SnapshotShard{{ID: 1, End: 5, Slots: slot(2)}}}
+	for name, test := range map[string]struct {
+		later wal.SnapshotShard
+		want  bool
+	}{
+		"appended":      {wal.SnapshotShard{ID: 1, End: 9, Slots: slot(2)}, true},
+		"trimmed":       {wal.SnapshotShard{ID: 1, Start: 1, End: 5, Slots: slot(2)}, false},
+		"slot replaced": {wal.SnapshotShard{ID: 1, End: 5, Slots: slot(3)}, false},
+		"deleted":       {wal.SnapshotShard{ID: 2, End: 5, Slots: slot(2)}, false},
+	} {
+		if got := retainsAll(&wal.Snapshot{Shards: []wal.SnapshotShard{test.later}}, earlier); got != test.want {
+			t.Errorf("%s: got %v", name, got)
+		}
+	}
+}
+
+func TestEachObjectIsReadOnceADay(t *testing.T) {
+	const objects, days, listingInterval = 50, 3, 10 * time.Minute
+	run := backup.Run{ID: 1, Objects: objects}
+	point := &backup.Point{Catalog: "c", Lanes: []backup.Lane{{Chain: backup.Chain{Runs: []backup.Run{run}}}}}
+	for name, test := range map[string]struct {
+		restartInterval time.Duration
+		isOverwritten   bool
+		want            int // the reads of each object
+	}{
+		"one coordinator":     {restartInterval: 1000 * time.Hour, want: 1 + days},
+		"a restart each hour": {restartInterval: time.Hour, want: 1 + days},
+		"overwritten once":    {restartInterval: 1000 * time.Hour, isOverwritten: true, want: 2 + days},
+	} {
+		modified := slices.Repeat([]time.Time{testTime}, objects)
+		reads := make([]int, objects)
+		s := newReadSchedule(testTime, 0)
+		for now := time.Duration(0); now <= days*rereadInterval; now += listingInterval {
+			if test.isOverwritten && now == listingInterval {
+				modified = slices.Repeat([]time.Time{testTime.Add(-time.Hour)}, objects)
+			}
+			s.observe(partsOf(point)[1], modified, now)
+			s.retain(point)
+			for r, ok := s.pop(); ok; r, ok = s.pop() {
+				reads[r.number]++
+			}
+			if now > 0 && now%test.restartInterval == 0 {
+				s = newReadSchedule(testTime.Add(now), now)
+				s.inheritedUntil = testTime.Add(now)
+			}
+		}
+		// The daily read of an object can coincide with the read after it was overwritten.
+		if slices.Max(reads) != test.want || slices.Min(reads) < 1+days {
+			t.Errorf("%s: the objects were read %v times, want %d", name, reads, test.want)
+		}
+	}
 }

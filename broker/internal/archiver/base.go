@@ -24,10 +24,22 @@ const (
 	// factor of 3, the bases of a lane with steady retention add half to its uploads.
 	maxChainFactor  = 3
 	chainSlackBytes = 256 << 20
+	// cheapBaseBytes is the size up to which even an unchanged chain is replaced by age, which takes a single request.
+	cheapBaseBytes = 64 << 10
 )
 
-// baseRetryRounds is the number of backup intervals for which a failed base leaves its broker to the other lanes.
-const baseRetryRounds = 16
+const (
+	// baseRetryRounds is the number of backup intervals for which a failed base leaves its broker to the other lanes.
+	baseRetryRounds = 16
+	// maxBasePauseRounds limits the pause between the bases of a lane that keep failing or turn out to be corrupt. The
+	// pause doubles up to this number of backup intervals, which is 2.3 hours by default.
+	maxBasePauseRounds = 1024
+)
+
+// nextBasePause returns the pause that follows a previous pause. It lasts at least minRounds backup intervals.
+func nextBasePause(s bucket.Settings, previous, minRounds time.Duration) time.Duration {
+	return pace.Backoff{Min: minRounds * s.BackupInterval, Max: maxBasePauseRounds * s.BackupInterval}.Next(previous)
+}
 
 // A laneState is the coordinator's knowledge of one lane. coordinator.mu guards it.
 type laneState struct {
@@ -40,18 +52,24 @@ type laneState struct {
 	isBuilding      bool // a goroutine extends pending
 	hasCaughtUp     bool // the last step of pending was complete
 	baseErr         error
+	basePause       time.Duration // after the last step of pending, if that has failed
 	retryBaseAt     time.Duration
+
+	// A corrupt chain is not abandoned before repairAt, which is repairPause after the previous chain was.
+	repairAt, repairPause time.Duration
 }
 
-// needsBase reports whether the chain should be replaced. The limit on its age makes deleted data leave the bucket.
+// needsBase reports whether the chain should be replaced. The limit on its age makes deleted data leave the bucket,
+// and merges small objects. Neither applies to a lane that has not changed since its base, so its data is not uploaded again.
 func (l *laneState) needsBase(s bucket.Settings, now time.Time) bool {
 	objects := int64(0)
 	for _, run := range l.chain.Runs {
 		objects += int64(run.Objects)
 	}
 	bytes := l.chain.Bytes()
+	isIdle := l.chain.IsMinimal && bytes > cheapBaseBytes
 	return l.isBaseRequested || len(l.pending.Runs) > 0 ||
-		now.Sub(l.chain.StartedAt).Abs() >= max(s.BackupRetention, s.Grace) ||
+		!isIdle && now.Sub(l.chain.StartedAt).Abs() >= max(s.BackupRetention, s.Grace) ||
 		len(l.chain.Runs) > maxRuns ||
 		objects > maxSmallObjects+bytes>>20 ||
 		bytes > maxChainFactor*l.liveBytes+chainSlackBytes
@@ -61,6 +79,7 @@ func (l *laneState) needsBase(s bucket.Settings, now time.Time) bool {
 func (l *laneState) requestBase() {
 	l.isBaseRequested = l.chain.BaseBytes > 0
 	l.baseErr = nil
+	l.basePause = 0
 	l.retryBaseAt = 0
 }
 
@@ -70,8 +89,17 @@ func (l *laneState) adoptFinishedBase() {
 	}
 }
 
-// abandonChain makes the rounds upload a base.
-func (l *laneState) abandonChain() {
+// abandonChain makes the rounds upload a base in place of a corrupt chain. It does nothing for a while after the previous
+// such base, because a store that loses or corrupts every object would otherwise receive all data again and again.
+func (l *laneState) abandonChain(s bucket.Settings, now time.Duration) {
+	if now < l.repairAt {
+		return
+	}
+	if now-l.repairAt > maxBasePauseRounds*s.BackupInterval {
+		l.repairPause = 0
+	}
+	l.repairPause = nextBasePause(s, l.repairPause, 1)
+	l.repairAt = now + l.repairPause
 	l.chain = backup.Chain{}
 	l.isBaseRequested = false
 	l.baseErr = nil
@@ -112,10 +140,14 @@ func (c *coordinator) buildBase(ctx context.Context, id uint64, l *laneState) {
 	defer c.mu.Unlock()
 	l.isBuilding = false
 	l.hasCaughtUp = err == nil
-	if isLasting(err) {
+	switch {
+	case isLasting(err):
 		l.baseErr = fmt.Errorf("upload a new base: %w", err)
-		l.retryBaseAt = c.config.Elapsed() + baseRetryRounds*c.config.Settings.BackupInterval
+		l.basePause = nextBasePause(c.config.Settings, l.basePause, baseRetryRounds)
+	case isTemporary(err) && !l.isBaseRequested:
+		l.basePause = nextBasePause(c.config.Settings, l.basePause, 1)
 	}
+	l.retryBaseAt = c.config.Elapsed() + l.basePause
 	if l.isBaseRequested {
 		c.wake.notify()
 	}
@@ -136,6 +168,7 @@ func (c *coordinator) extendBase(ctx context.Context, id uint64, l *laneState) e
 	defer c.mu.Unlock()
 	l.pending = s.result.Chain
 	l.baseErr = nil
+	l.basePause = 0
 	if !s.result.IsComplete {
 		return errBehind
 	}

@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"felix/broker/internal/backup"
@@ -35,9 +36,12 @@ type coordinator struct {
 	tasks    sync.WaitGroup
 	wake     signal // starts a round
 	relist   signal // starts a listing of the newest point
+	// uploads counts the steps of rounds that have stored objects.
+	uploads atomic.Uint64
 
 	// These fields belong to the goroutine of run.
 	sequence         uint64 // the highest number that a manifest may have
+	pointRandom      uint64 // the last part of the key of the last manifest that this coordinator has stored
 	catalog          storedCatalog
 	historyConflicts int // the consecutive rounds that a compaction by key has spoiled; see legacy.go
 
@@ -49,6 +53,7 @@ type coordinator struct {
 	next     *outcome      // of the next round that starts
 	lastErr  error         // of the last round
 	findings findings
+	reads    readSchedule
 }
 
 // An outcome is the result of a round. Its other fields are valid once done is closed.
@@ -66,6 +71,7 @@ func newCoordinator(a *Archiver, t term, stopped <-chan struct{}) *coordinator {
 	return &coordinator{
 		archiver: a, config: &a.config, term: t, stopped: stopped, wake: newSignal(), relist: newSignal(),
 		lanes: map[uint64]*laneState{}, next: newOutcome(), findings: findings{open: map[string]string{}},
+		reads: newReadSchedule(a.config.Now(), a.config.Elapsed()),
 	}
 }
 
@@ -73,6 +79,7 @@ func (c *coordinator) run(ctx context.Context) {
 	var pause time.Duration
 	for ctx.Err() == nil {
 		start := c.config.Elapsed()
+		uploads := c.uploads.Load()
 		result := c.beginRound()
 		err := c.runRound(ctx)
 		if ctx.Err() != nil {
@@ -88,7 +95,11 @@ func (c *coordinator) run(ctx context.Context) {
 		case errors.Is(err, errBehind):
 			c.sleep(ctx, start+retryBackoff.Min-c.config.Elapsed())
 		case isTemporary(err):
-			pause = retryBackoff.Next(pause)
+			backoff := retryBackoff
+			if c.uploads.Load() != uploads { // The other lanes must not upload an object every second for long.
+				backoff.Max = max(backoff.Max, interval)
+			}
+			pause = backoff.Next(pause)
 			c.sleep(ctx, pause)
 		default:
 			pause = pace.Backoff{Min: interval / 8, Max: interval}.Next(pause)
@@ -204,8 +215,9 @@ func (c *coordinator) awaitPoint(ctx context.Context, r pointRequest) error {
 // awaitRound starts a round, and waits until that round or a later one has stored a point.
 func (c *coordinator) awaitRound(ctx context.Context, base bool) error {
 	c.mu.Lock()
-	if base {
-		for _, l := range c.lanes {
+	for _, l := range c.lanes {
+		l.repairAt = 0
+		if base {
 			l.requestBase()
 		}
 	}
@@ -280,6 +292,10 @@ func (c *coordinator) load(ctx context.Context) error {
 	}
 	age := max(0, c.config.Now().Sub(point.Time))
 	c.setPointLocked(point, pointSummary{Key: newest.Key}, c.config.Elapsed()-age)
+	// The previous coordinator may not have listed, read or replaced the objects of its last two listing periods.
+	unlisted := 2 * listingRounds * c.config.Settings.BackupInterval
+	c.reads.inheritedUntil = newest.Modified.Add(-unlisted)
+	c.reads.startedAt = c.pointAt - unlisted
 	c.updateStatusLocked()
 	return nil
 }

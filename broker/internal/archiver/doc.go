@@ -19,7 +19,8 @@
 //	cut      package cut pins all lanes and reads the catalog; before cluster version 18, legacy.go does so without a cut
 //	upload   the leaders upload their steps, and then the coordinator uploads the catalog and the manifest
 //
-// An unchanged lane or catalog is not uploaded. A manifest always is, because it proves how recent the backup is.
+// An unchanged lane or catalog is not uploaded. A manifest always is, because it proves how recent the backup is, and
+// shows to a take-over that the cluster is running.
 //
 // # Bases
 //
@@ -43,8 +44,10 @@
 //
 // # Limits
 //
-// Listings find a missing object within minutes. Reading back covers about 90 GB or 40,000 objects a day, so a larger
-// chain can be replaced before all its checksums were checked. `felix restore URL` checks them all.
+// Listings find a missing or overwritten object within minutes. An object is read back after its upload, after it was
+// overwritten, and once a day (reads.go). That covers about 90 GB or 40,000 objects a day, so a larger chain can be replaced
+// before all its checksums were checked. `felix restore URL` checks them all. docs/operations/object-storage/costs.md
+// states the requests and bytes of each task.
 //
 // # Decisions
 //

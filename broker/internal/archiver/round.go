@@ -94,7 +94,7 @@ func (c *coordinator) planSteps() (steps []*laneStep, err error) {
 		l.adoptFinishedBase()
 		isCorrupt := func(run backup.Run) bool { return c.findings.has(c.term.timeline.RunPrefix(id, run.ID)) }
 		if slices.ContainsFunc(l.chain.Runs, isCorrupt) {
-			l.abandonChain()
+			l.abandonChain(c.config.Settings, c.config.Elapsed())
 		}
 		steps = append(steps, c.newStep(track{Lane: id}, l.leader, l.chain))
 	}
@@ -168,6 +168,9 @@ func (c *coordinator) uploadSteps(ctx context.Context, steps []*laneStep) error 
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		l := c.lanes[s.Lane]
+		if lastRun(s.result.Chain) != lastRun(l.chain) {
+			c.uploads.Add(1)
+		}
 		l.chain = s.result.Chain
 		l.liveBytes = s.result.LiveBytes
 		return nil
@@ -208,7 +211,11 @@ func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps [
 		indexes[s.Lane] = s.result.Index
 	}
 	c.mu.Unlock()
-	key, object, err := backup.EncodePoint(point, c.config.Random())
+	random := c.pointRandom
+	if !point.HasSameObjects(c.newestPoint()) { // The first point of a coordinator always has a new catalog.
+		random = c.config.Random()
+	}
+	key, object, err := backup.EncodePoint(point, random)
 	if err == nil {
 		err = uploader.put(ctx, key, object)
 	}
@@ -216,6 +223,7 @@ func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps [
 		return err
 	}
 
+	c.pointRandom = random
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.setPointLocked(point, pointSummary{Key: key, CatalogRevision: state.revision, Indexes: indexes}, state.elapsed)

@@ -108,6 +108,7 @@ func (s *step) upload(ctx context.Context) (stepResult, error) {
 		chain.StartedAt = u.config.Now().UTC()
 	}
 	if len(chain.Runs) == 0 || !bytes.Equal(s.snapshot.Append(nil), s.previous.Append(nil)) {
+		isMinimal := len(chain.Runs) == 0 || chain.IsMinimal && chain.BaseBytes == 0 && retainsAll(s.snapshot, s.previous)
 		chain.Runs = slices.Clone(chain.Runs)
 		if !u.claimRun(s.track, lastRun(chain)) {
 			chain.Runs = append(chain.Runs, backup.Run{ID: u.config.Random()})
@@ -118,6 +119,7 @@ func (s *step) upload(ctx context.Context) (stepResult, error) {
 			return stepResult{}, err
 		}
 		chain.Lost = lostWithin(s.snapshot, s.Chain.Lost)
+		chain.IsMinimal = isMinimal && len(chain.Lost) == 0 // A later base may be able to read the lost records.
 		u.setTip(s.track, tip{run: lastRun(chain), snapshot: s.snapshot, isOpen: true})
 	}
 	isComplete := len(s.missing) == 0
@@ -243,6 +245,15 @@ func extends(later, earlier *wal.Snapshot) bool {
 		return s != nil && (s.Start < old.Start || s.End < old.End)
 	}
 	return backup.ContinuesLog(later, earlier) && !slices.ContainsFunc(earlier.Shards, hasMovedBack)
+}
+
+// retainsAll reports whether later still lists every record and every version of a slot that earlier lists.
+func retainsAll(later, earlier *wal.Snapshot) bool {
+	return !slices.ContainsFunc(earlier.Shards, func(old wal.SnapshotShard) bool {
+		s := findShard(later, old.ID)
+		return s == nil || s.Start > old.Start ||
+			slices.ContainsFunc(old.Slots, func(slot wal.SnapshotSlot) bool { return !slices.Contains(s.Slots, slot) })
+	})
 }
 
 // missingRanges returns the data of snapshot that previous lacks. Slots come first, because they are replaced soonest.

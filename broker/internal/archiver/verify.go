@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"felix/broker/internal/backup"
@@ -13,14 +15,17 @@ import (
 )
 
 // Every point depends on all earlier objects of its chains, so one lost object would make all later points useless. The
-// coordinator therefore lists the objects of the newest point, and reads them back one after another.
+// coordinator therefore lists the objects of the newest point, and reads back those that are due (reads.go).
 const (
 	// listingRounds is the number of backup intervals between two listings, or about two minutes by default. A listing
-	// costs one request for each run and each 1,000 objects.
+	// costs at most one request for each run and each pageObjects objects.
 	listingRounds = 16
+	pageObjects   = 1000
 	// readsPerRound and readBytesPerRound limit the reads in one backup interval. The default rate is 1 MiB/s.
 	readsPerRound     = 4
 	readBytesPerRound = 8 << 20
+	// failedReadRounds is the number of backup intervals for which the reads pause after a failure of the store.
+	failedReadRounds = 4
 )
 
 // isCorruption reports whether err proves that an object is missing or corrupt, as opposed to an outage.
@@ -65,25 +70,27 @@ func hasPart(p *backup.Point, prefix string) bool {
 	return slices.ContainsFunc(partsOf(p), func(x part) bool { return x.prefix == prefix })
 }
 
-// list checks the presence and the total size of the part's objects.
-func (p part) list(ctx context.Context, store objstore.Store) error {
-	found, bytes := 0, int64(0)
-	for object, err := range store.List(ctx, p.prefix) {
+// check compares the presence and the total size of the part's objects with a listing, which may also have other
+// objects. It returns their modification times by number.
+func (p part) check(listing iter.Seq2[objstore.Object, error]) (modified []time.Time, err error) {
+	var bytes int64
+	for object, err := range listing {
 		if err != nil {
-			return err
+			return nil, err
 		}
-		if found < p.objects && object.Key == p.key(found) {
-			found++
+		if len(modified) < p.objects && strings.HasPrefix(object.Key, p.prefix) && object.Key == p.key(len(modified)) {
+			modified = append(modified, object.Modified)
 			bytes += object.Bytes
 		}
 	}
-	if found < p.objects {
-		return fmt.Errorf("%s: %w", p.key(found), objstore.ErrNotFound)
+	if len(modified) < p.objects {
+		return nil, fmt.Errorf("%s: %w", p.key(len(modified)), objstore.ErrNotFound)
 	}
 	if p.bytes != 0 && bytes != p.bytes {
-		return fmt.Errorf("an object in %s: %w: the run has %d bytes instead of %d", p.prefix, backup.ErrCorrupt, bytes, p.bytes)
+		return nil, fmt.Errorf("an object in %s: %w: the run has %d bytes instead of %d",
+			p.prefix, backup.ErrCorrupt, bytes, p.bytes)
 	}
-	return nil
+	return modified, nil
 }
 
 // verifyPeriodically ignores outages, which the rounds report.
@@ -93,7 +100,6 @@ func (c *coordinator) verifyPeriodically(ctx context.Context) {
 	defer listings.Stop()
 	nextRead := time.NewTimer(interval)
 	defer nextRead.Stop()
-	var cursor readCursor
 	for ctx.Err() == nil {
 		select {
 		case <-ctx.Done():
@@ -102,54 +108,90 @@ func (c *coordinator) verifyPeriodically(ctx context.Context) {
 		case <-listings.C:
 			_ = c.listPoint(ctx)
 		case <-nextRead.C:
-			rounds := max(1.0/readsPerRound, float64(c.readNext(ctx, &cursor))/readBytesPerRound)
-			nextRead.Reset(time.Duration(rounds * float64(interval)))
+			nextRead.Reset(time.Duration(c.readNext(ctx) * float64(interval)))
 		}
 	}
 }
 
-// listPoint lists all parts of the newest point. It returns an error only if the store has failed.
+// listPoint lists all parts of the newest point, and queues the reads that are due. It returns an error only if the
+// store has failed.
 func (c *coordinator) listPoint(ctx context.Context) error {
-	for _, p := range partsOf(c.newestPoint()) {
-		if err := c.verify(p, func() error { return p.list(ctx, c.config.Store) }); err != nil {
+	point := c.newestPoint()
+	parts := partsOf(point)
+	page, err := c.listSmallBackup(ctx, parts)
+	if err != nil {
+		return err
+	}
+	for _, p := range parts {
+		modified, err := p.check(page)
+		if err != nil {
+			err = c.verify(p, func() (err error) {
+				modified, err = p.check(c.config.Store.List(ctx, p.prefix))
+				return err
+			})
+		}
+		if err != nil {
 			return err
 		}
+		c.mu.Lock()
+		c.reads.observe(p, modified, c.config.Elapsed())
+		c.mu.Unlock()
 	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.reads.retain(c.point)
 	return nil
 }
 
-// readNext reads one object of the newest point, and returns the size of its content.
-func (c *coordinator) readNext(ctx context.Context, cursor *readCursor) (bytes int) {
-	p, number, ok := cursor.next(c.newestPoint())
-	if ok {
-		_ = c.verify(p, func() error {
-			content, err := backup.Get(ctx, c.config.Store, p.key(number))
-			bytes = len(content)
-			return err
-		})
+// listSmallBackup returns the first page of the objects of all lanes, if that can replace the listings of several runs.
+// Otherwise the result is empty. The cost of a small backup thus does not grow with the number of lanes.
+func (c *coordinator) listSmallBackup(ctx context.Context, parts []part) (iter.Seq2[objstore.Object, error], error) {
+	var page []objstore.Object
+	objects := 0
+	for _, p := range parts {
+		objects += p.objects
 	}
-	return bytes
+	if runs := len(parts) - 1; runs > 1 && objects < pageObjects {
+		for object, err := range c.config.Store.List(ctx, c.term.timeline.LanesPrefix()) {
+			if err != nil {
+				return nil, err
+			}
+			page = append(page, object)
+			if len(page) == pageObjects {
+				break
+			}
+		}
+	}
+	return func(yield func(objstore.Object, error) bool) {
+		for _, object := range page {
+			if !yield(object, nil) {
+				return
+			}
+		}
+	}, nil
 }
 
-// A readCursor visits the objects in passes. A pass covers the objects that existed at its start, so it always ends.
-type readCursor struct {
-	parts  []part
-	number int // of the next object in parts[0]
-}
-
-// next skips the parts that the newest point no longer has. ok is false if there is no point.
-func (r *readCursor) next(newest *backup.Point) (p part, number int, ok bool) {
-	for len(r.parts) > 0 && (r.number >= r.parts[0].objects || !hasPart(newest, r.parts[0].prefix)) {
-		*r = readCursor{parts: r.parts[1:]}
+// readNext reads the next object that is due, if there is one. It returns the pause until the next read, in backup
+// intervals.
+func (c *coordinator) readNext(ctx context.Context) (rounds float64) {
+	c.mu.Lock()
+	r, ok := c.reads.pop()
+	c.mu.Unlock()
+	if !ok {
+		return 1
 	}
-	if len(r.parts) == 0 {
-		r.parts = partsOf(newest)
+	var content []byte
+	err := c.verify(r.part, func() (err error) {
+		content, err = backup.Get(ctx, c.config.Store, r.key(r.number))
+		return err
+	})
+	if err != nil {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.reads.push(r)
+		return failedReadRounds
 	}
-	if len(r.parts) == 0 {
-		return part{}, 0, false
-	}
-	r.number++
-	return r.parts[0], r.number - 1, true
+	return max(1.0/readsPerRound, float64(len(content))/readBytesPerRound)
 }
 
 // verify runs a check of a part. If that finds corruption, it starts a round to replace the part, and returns nil.
