@@ -23,9 +23,6 @@ const (
 	// rollbackVersionGap is added to the versions of a cache that may have lost its newest changes. It
 	// exceeds the number of changes that can have been lost.
 	rollbackVersionGap record.Offset = 1 << 40
-	// incarnationMask limits an incarnation, the random ID of a stream, to 53 bits, so that JSON
-	// readers that use float64 can represent it exactly.
-	incarnationMask = 1<<53 - 1
 	// epochZeroUnixSeconds is the start of 2026, from which Entropy.epoch counts.
 	epochZeroUnixSeconds = 1_767_225_600
 	// maxClockEpoch leaves half of the range of Kafka's leader epochs for counting, whatever the clock shows.
@@ -45,7 +42,7 @@ func (e Entropy) newIncarnation() record.Incarnation {
 	if e.Random == nil {
 		return 0
 	}
-	return record.Incarnation(e.Random() & incarnationMask)
+	return record.Incarnation(e.Random() & model.IncarnationMask)
 }
 
 // cacheBaseVersion returns the first version of a new durable cache: the current time in
@@ -131,6 +128,7 @@ func (st *State) renewRestoredOrigins(e Entropy) {
 // That replica may lack committed entries, so the streams and caches in those lanes get a new
 // origin, which lets clients detect the rollback. A lane that restarts empty needs no new origins,
 // because its offsets jump. No randomness is used, because every node must compute the same result.
+// model.LeadsTo relies on the way in which the incarnation advances.
 func (st *State) renewRolledBackOrigins(step *placement.Step) {
 	if st.layout == nil {
 		return
@@ -146,7 +144,7 @@ func (st *State) renewRolledBackOrigins(step *placement.Step) {
 			}
 			o := s.Origin()
 			o.Epoch++
-			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.BootstrapRevision)) & incarnationMask
+			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.BootstrapRevision)) & model.IncarnationMask
 			if s.Config.Kind == model.KindCache {
 				o.BaseOffset += rollbackVersionGap
 			}

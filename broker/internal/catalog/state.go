@@ -185,6 +185,12 @@ func (st *State) ShardsIn(lane uint64) iter.Seq2[uint64, uint32] {
 // FirstOffset returns the offset at which the shards of a stream began. The stream must exist.
 func (st *State) FirstOffset(stream uint64) record.Offset { return st.streams[stream].FirstOffset() }
 
+// StreamIncarnation returns the incarnation of a stream, which must exist. isStream is false for a cache.
+func (st *State) StreamIncarnation(stream uint64) (_ record.Incarnation, isStream bool) {
+	s := st.streams[stream]
+	return s.Incarnation(), s.Config.Kind != model.KindCache
+}
+
 // Revision returns the revision of the last applied entry.
 func (st *State) Revision() uint64 { return st.revision }
 

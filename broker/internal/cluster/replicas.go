@@ -197,6 +197,9 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	if hostLane.Log().IsStandaloneOffCore() {
 		return hostLane.BootstrapRaftOffCore(lane.Members())
 	}
+	if lane.MinTerm > 0 && !lane.BootstrapEmpty { // Only a recovery sets MinTerm.
+		hostLane.RecoveryRevision.Store(lane.BootstrapRevision)
+	}
 	dir, opts := n.laneDirAndOptions(lane)
 	bootstrapping := lane.AppliedRevision < lane.BootstrapRevision && want.Role == placement.RoleVoter
 	names, _ := opts.FS.ReadDir(dir)

@@ -54,7 +54,7 @@
 //     one revision of their namespace.
 //  6. A client may use a group only if it may use every topic that the group subscribes to or has offsets for,
 //     and at least one topic.
-//  7. After a restore, a group skips no record that was appended after the group's commit; see rollback.go.
+//  7. After a restore or a recovery, a group neither skips new records nor repeats surviving records; see rollback.go.
 //
 // # Limits
 //

@@ -38,6 +38,7 @@ type Backup struct {
 	supported compat.Range
 	store     objstore.Store   // nil for a directory
 	catalog   []byte           // a snapshot
+	original  *catalog.State   // the state in that snapshot
 	lanes     map[string]*Lane // by file name
 }
 
@@ -63,6 +64,7 @@ func (b *Backup) loadCatalog() error {
 	if err != nil {
 		return err
 	}
+	b.original = original
 	b.Manifest.ClusterVersion = int(version)
 	b.Notes = append(b.Notes, original.RestoreNotes()...)
 
@@ -155,7 +157,11 @@ func (b *Backup) CreateDataDir(ctx context.Context, t Target) (err error) {
 func (b *Backup) fill(ctx context.Context, a *attempt, t Target) error {
 	dir := a.dir
 	state, err := catalog.RestoreStandalone(b.catalog, t.Entropy, func(id uint64, _ bool) (uint64, error) {
-		return a.restoreLane(ctx, cmp.Or(b.lanes[datadir.LaneName(id)], &Lane{ID: id}), t.Now)
+		logID, err := a.restoreLane(ctx, cmp.Or(b.lanes[datadir.LaneName(id)], &Lane{ID: id}), t.Now)
+		if err != nil {
+			return 0, err
+		}
+		return logID, b.markRollbacks(ctx, id, datadir.LanePath(dir.LanesPath(), id), t.Now)
 	})
 	if err != nil {
 		return err

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"felix/broker/internal/model"
@@ -50,11 +51,19 @@ func (m *Method[Q, R]) Register(handle func(context.Context, Target, Q) (R, erro
 	}
 }
 
+// unknownMethodText is part of the peer protocol, because the error has no code.
+const unknownMethodText = "unknown method"
+
+// IsUnknownMethod reports whether a call has failed because the leader has an earlier build.
+func IsUnknownMethod(err error) bool {
+	return err != nil && strings.Contains(err.Error(), unknownMethodText)
+}
+
 // ServeCall executes the call of another node, and returns the arguments for EncodeResult. It blocks.
 func ServeCall(ctx context.Context, t Target, method string, argument []byte) (value any, payload []byte, err error) {
 	handle := methods[method]
 	if handle == nil {
-		return nil, nil, fmt.Errorf("unknown method %q; upgrade this broker", method)
+		return nil, nil, fmt.Errorf("%s %q; upgrade this broker", unknownMethodText, method)
 	}
 	value, err = handle(ctx, t, argument)
 	if payload, isRaw := value.([]byte); isRaw {

@@ -33,6 +33,9 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if err := log.writeFirstOffset(); err != nil {
 		return a.reject(l, err)
 	}
+	if err := log.markRecovery(l); err != nil {
+		return a.reject(l, err)
+	}
 	if err := s.growth.Save(l); err != nil {
 		return a.reject(l, err)
 	}

@@ -109,9 +109,9 @@
 //
 // # Derived state
 //
-// Every replica derives five kinds of state from a shard's records and snapshot slots: idempotent producers, message
-// IDs, growth marks, the delay marker and transactions. Package dedup has the tables and the rules of the first two.
-// Each kind implements derived.State, and each event is one loop over allDerived:
+// Every replica derives six kinds of state from a shard's records and snapshot slots: idempotent producers, message
+// IDs, growth marks, rollback marks, the delay marker and transactions. Package dedup has the tables and the rules
+// of the first two. Each kind implements derived.State, and each event is one loop over allDerived:
 //
 //	startup, restored backup, new replica, move    Load
 //	a follower receives a committed batch          Apply

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
@@ -17,6 +18,10 @@ type Lane struct {
 	*lane.Lane
 	host *Host
 	link *route.Link
+
+	// RecoveryRevision is the catalog revision that has recovered the lane from one replica, or 0. The cluster node
+	// sets it before it attaches a replica.
+	RecoveryRevision atomic.Uint64
 
 	shards map[uint64]*Shard // by storage ID; on a standalone broker, only the shards that have moved here
 

@@ -104,6 +104,7 @@ func (s *Shard) startServing(l *core.Loop) {
 		for _, d := range s.allDerived() {
 			d.Resume()
 		}
+		_ = s.log.markRecovery(l) // the next append retries
 	}
 	if s.changelog != nil {
 		s.changelog.ResumeAsLeader(l)
