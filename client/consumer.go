@@ -32,8 +32,9 @@ type consumerStream struct {
 	memberID              uint32          // identifies the leases of this stream at the broker
 
 	// Group.mu guards the following fields.
-	receivedBytes        int64 // total size of the records received
-	windowBytes          int64 // most recent limit sent with wire.SettleSetPrefetchLimit
+	grants               grantBound // unused in direct mode
+	receivedBytes        int64      // total size of the records received
+	windowBytes          int64      // most recent limit sent with wire.SettleSetPrefetchLimit
 	hasWindow            bool
 	needsFlush           bool              // frames were added since the last flush
 	closed               bool              // the sending side is closing, and nothing more may be sent
@@ -98,7 +99,7 @@ type groupDelivery struct {
 	leases          []lease       // one for each record
 	openLeases      int           // number of leases that are neither settled nor lost
 	recordBytes     int64         // size of the records; counts against PrefetchBytes while queued
-	arrivedAt       time.Duration // on the client clock
+	arrivedAt       time.Duration // on Group.clock
 	renewalInFlight bool          // a renewal has no response yet
 	// redelivered is set if the records were delivered before. The consumer then waits until the
 	// broker has counted the new attempt before it passes a record to the application. Otherwise a
@@ -133,13 +134,16 @@ type settleRequest struct {
 	leases          []*lease
 	opArgument      uint64        // argument of an operation that has no leases
 	response        chan error    // capacity 1; nil when no caller waits
-	sentAt          time.Duration // time of the last send, on the client clock
+	sentAt          time.Duration // time of the last send, on Group.clock
 	isAttemptReport bool          // the frame was sent by reportStartedAttempts and counts in Group.attemptReportsInFlight
 	// outcomeUnknown is set if the request was resent after the lease of a record had expired. The
 	// earlier send may have finished that record, but the broker can no longer determine which
 	// consumer finished it.
 	outcomeUnknown bool
-	result         error // the response; in direct mode, the most serious error that a link has reported
+	// resentUntil is the earliest expiry of the leases whose settles the last send has marked as resent, or 0. The broker
+	// accepts such a settle even if another consumer has finished the record, so a later response proves nothing.
+	resentUntil time.Duration
+	result      error // the response; in direct mode, the most serious error that a link has reported
 
 	// The remaining fields are for direct mode.
 	shard, recordCount uint32 // arguments of wire.SettleClaim and wire.SettleDecline
@@ -155,7 +159,7 @@ func (s *settleRequest) finishesRecords() bool {
 // encode appends the settles of s to dst, merging consecutive records of a delivery, and records
 // now as the send time.
 func (s *settleRequest) encode(dst []wire.Settle, now time.Duration) []wire.Settle {
-	s.sentAt = now
+	s.sentAt, s.resentUntil = now, 0
 	if s.op != 0 && len(s.leases) == 0 {
 		return append(dst, wire.Settle{Op: s.op, Shard: s.shard, From: Offset(s.opArgument), RecordCount: s.recordCount})
 	}
@@ -167,6 +171,9 @@ func (s *settleRequest) encode(dst []wire.Settle, now time.Duration) []wire.Sett
 			resent = l.finalSettleConfirmed || l.finalSettleSent && now < l.expiresAt
 			s.outcomeUnknown = s.outcomeUnknown || l.finalSettleSent && !resent
 			l.finalSettleSent = true
+			if resent && !l.finalSettleConfirmed {
+				s.resentUntil = min(cmp.Or(s.resentUntil, l.expiresAt), l.expiresAt)
+			}
 		}
 		h := l.delivery
 		if len(dst) > 0 && s.op != wire.SettleDeadLetter {
@@ -308,7 +315,7 @@ func (g *Group) bufferSettle(s *settleRequest) {
 	if cs == nil || cs.closed {
 		return
 	}
-	cs.settleScratch = s.encode(cs.settleScratch[:0], g.client.elapsed())
+	cs.settleScratch = s.encode(cs.settleScratch[:0], g.clock.now())
 	if cs.direct != nil {
 		cs.direct.bufferSettle(s, cs.settleScratch)
 		return
@@ -355,6 +362,14 @@ func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 	cs.settleResponses += uint64(n)
 	callers := 0
 	for _, s := range done {
+		cs.grants.confirmedSentAt = max(cs.grants.confirmedSentAt, s.sentAt)
+		if s.result == nil && s.resentUntil != 0 && g.clock.now() >= s.resentUntil {
+			s.outcomeUnknown = true
+			s.result = &Error{
+				Op: "group settle", Stream: g.stream, Code: wire.CodeStaleClaim, Retry: RetryFatal,
+				Message: "the lease expired before the broker confirmed a resent request; another consumer may have finished the record",
+			}
+		}
 		g.applySettleResponse(s, s.result)
 		if s.response != nil {
 			callers++
@@ -391,6 +406,10 @@ func (g *Group) applySettleResponse(s *settleRequest, err error) {
 		for _, l := range s.leases {
 			l.finalSettleConfirmed = l.finalSettleConfirmed || s.finishesRecords()
 			if s.op == wire.SettleExtend && l.open {
+				if l.awaitsRenewal {
+					l.awaitsRenewal, l.expiresAt = false, 0
+					g.wakeReader()
+				}
 				l.expiresAt = max(l.expiresAt, s.sentAt+s.delay)
 				l.memberID = g.activeStream.memberID
 			}
@@ -501,6 +520,7 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 	}
 	g.mu.Lock()
 	g.activeStream = cs
+	cs.grants = newGrantBound(g.clock.now())
 	// Drop automatic renewals and requests without leases, which applied only to the previous
 	// stream. Fail the extensions of leases that were lost in the meantime.
 	g.pendingSettles = slices.DeleteFunc(g.pendingSettles, func(s *settleRequest) bool {
@@ -516,7 +536,7 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 	}
 	g.reportStartedAttempts()
 	for h := range g.heldDeliveries {
-		g.renewLeases(h, g.client.elapsed())
+		g.renewLeases(h, g.clock.now())
 	}
 	g.updatePrefetchWindow()
 	g.enqueueSettle(&settleRequest{}) // lets the broker start to deliver new records
@@ -674,27 +694,34 @@ func (g *Group) readFrames(cs *consumerStream, op string) error {
 
 // addDelivery creates leases for the delivered records, queues them and wakes a reader.
 func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.Events, publisher string) {
-	now, n := g.client.elapsed(), int(e.Count)
+	now, n := g.clock.now(), int(e.Count)
 	out := &groupDelivery{
 		shard: h.Shard, id: h.DeliveryID, attempts: int(h.Attempts), baseOffset: e.BaseOffset,
 		unreadEvents: *e, publisher: publisher, openLeases: n,
 		group: g, leases: make([]lease, n), recordBytes: int64(len(e.Records)), arrivedAt: now, redelivered: h.Redelivered,
 		sequence: h.Sequence, redriven: h.Redriven,
 	}
+	g.mu.Lock()
+	grantedAfter := cs.grants.onDelivery(h.Shard, h.DeliveryID)
+	if d := cs.direct; d != nil && int(h.Shard) < len(d.shards) {
+		d.shards[h.Shard].claimedBytes += out.recordBytes
+		grantedAfter = d.shards[h.Shard].claimedAt
+	}
+	// The bound of an idle consumer is old although its leases are new. Only a renewal can tell that from a late delivery.
+	awaitsRenewal := now-grantedAfter > g.visibilityTimeout/2
+	if awaitsRenewal {
+		grantedAfter = now
+	}
 	for i := range out.leases {
 		out.leases[i] = lease{
-			delivery: out, offset: e.BaseOffset + Offset(i), expiresAt: now + g.visibilityTimeout,
+			delivery: out, offset: e.BaseOffset + Offset(i), expiresAt: grantedAfter + g.visibilityTimeout,
 			renewUntil: now + maxAutoRenewDuration,
-			memberID:   cs.memberID, open: true,
+			memberID:   cs.memberID, open: true, awaitsRenewal: awaitsRenewal,
 		}
 	}
-	g.mu.Lock()
 	g.receivedRecords += uint64(n)
 	g.queuedBytes += out.recordBytes
 	cs.receivedBytes += out.recordBytes
-	if d := cs.direct; d != nil && int(h.Shard) < len(d.shards) {
-		d.shards[h.Shard].claimedBytes += out.recordBytes
-	}
 	g.heldDeliveries[out] = struct{}{}
 	g.deliveryQueue = append(g.deliveryQueue, out)
 	if h.Sequence < cs.revokedBelowSequence[h.Shard] {
@@ -703,6 +730,9 @@ func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.
 	g.dropDeletedRecords(out, cs.losses[h.Shard])
 	if g.prefetchStopped {
 		g.releasePrefetched()
+	}
+	if awaitsRenewal {
+		g.renewLeases(out, now)
 	}
 	g.unlockAndFlush(false)
 	g.wakeReader()

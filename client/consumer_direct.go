@@ -55,10 +55,11 @@ type directShard struct {
 	ready            bool              // the shard is in readyShards
 	turn             flow.Turn[uint32] // of the claim in flight
 	offeredRecords   int
-	requestedRecords int   // 0 unless a claim is in flight
-	claimedBytes     int64 // size of the records that the claim in flight has delivered
-	hasReservation   bool  // the leader withholds the offered records from other consumers
-	skipsSoloRecords bool  // the leader does not offer last attempts until it receives wire.SettleDecline
+	requestedRecords int           // 0 unless a claim is in flight
+	claimedBytes     int64         // size of the records that the claim in flight has delivered
+	claimedAt        time.Duration // on Group.clock; precedes the grant of the latest claim
+	hasReservation   bool          // the leader withholds the offered records from other consumers
+	skipsSoloRecords bool          // the leader does not offer last attempts until it receives wire.SettleDecline
 }
 
 // leadersOf returns the node that the consumer should ask for each shard. That is the shard's leader,
@@ -304,6 +305,7 @@ func (g *Group) claimOffers(d *directConsumer) {
 		}
 		s.turn = d.readyShards.Take()
 		s.ready, s.hasReservation = false, false
+		s.claimedAt = g.clock.now()
 		s.requestedRecords = min(free, s.offeredRecords)
 		d.exclusiveClaim = held == 0 && d.claimsInFlight == 0
 		d.claimsInFlight++

@@ -25,6 +25,9 @@ import (
 // most. Settling is idempotent and is retried after a lost response. Redrive, Seek, Create and
 // Delete are not retried in that case, and fail with ErrOutcomeUnknown.
 //
+// Messages yields a record only while its lease is certain to last, however long the delivery was in
+// transit. After an idle period of half a lease, that costs one round trip to the broker.
+//
 // A lease survives a lost connection until it expires; [Claim.Context] ends if the lease is lost. A
 // delivery counts as an attempt only if Messages has yielded the record. The last attempt of a
 // record is delivered to a consumer that holds no other record, because the record may crash that
@@ -48,6 +51,9 @@ type Group struct {
 	recordsReady     chan struct{} // capacity 1; signals that queue may have records
 	directAfter      time.Duration // time before which no links are opened; owned by consumeLoop
 	leaseLoopStarted bool          // owned by consumeLoop
+
+	clock               leaseClock
+	nextLeaseCheckNanos atomic.Int64 // on clock; no open lease expires before this time
 
 	// mu guards all following fields.
 	mu                   sync.Mutex
@@ -165,6 +171,7 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 		prefetchBytes: defaultPrefetchBytes,
 		recordsReady:  make(chan struct{}, 1), heldDeliveries: make(map[*groupDelivery]struct{}),
 	}
+	g.clock.start = c.createdAt
 	problems := []error{record.CheckName("stream", stream), record.CheckName("group", name)}
 	for _, option := range opts {
 		problems = append(problems, option(g))
@@ -249,14 +256,18 @@ func (g *Group) wakeReader() {
 }
 
 // dequeueClaim removes and returns the next queued record whose lease is still open, or a zero
-// Claim if there is none. more reports whether the queue may hold further records. The caller must
-// hold g.mu.
+// Claim if there is none or if that record awaits a renewal. more reports whether the queue may hold
+// further records to yield now. The caller must hold g.mu.
 func (g *Group) dequeueClaim() (m Claim, more bool) {
-	done := g.releasedRecords
+	done, isWaiting := g.releasedRecords, false
 	for m.lease == nil && len(g.deliveryQueue) > 0 {
 		h := g.deliveryQueue[0]
+		if next := &h.leases[h.unreadEvents.BaseOffset-h.baseOffset]; next.open && next.awaitsRenewal {
+			isWaiting = true
+			break
+		}
 		m = h.nextClaim(g.stream)
-		g.expireIfDue(m.lease, g.client.elapsed())
+		g.expireIfDue(m.lease, g.clock.now())
 		if !m.lease.open {
 			m = Claim{}
 		}
@@ -269,7 +280,7 @@ func (g *Group) dequeueClaim() (m Claim, more bool) {
 	if g.releasedRecords != done {
 		g.enqueueSettle(&settleRequest{}) // lets the broker replace the expired records
 	}
-	return m, len(g.deliveryQueue) > 0
+	return m, len(g.deliveryQueue) > 0 && !isWaiting
 }
 
 // startAttempt reports to the broker that the program is about to receive a record, and returns
@@ -279,16 +290,17 @@ func (g *Group) startAttempt(ctx context.Context, l *lease) bool {
 	if l.delivery.redelivered {
 		l.attemptReported = true
 		err := g.sendAndWait(ctx, "group consume", &settleRequest{op: wire.SettleStart, leases: []*lease{l}})
+		err = cmp.Or(err, ctx.Err())
 		g.mu.Lock()
-		g.expireIfDue(l, g.client.elapsed())
-		if l.open && (err != nil || ctx.Err() != nil) {
+		g.expireIfDue(l, g.clock.now())
+		if l.open && err != nil {
 			g.releaseLeases(l)
 		}
 	}
 	l.passedToApplication = l.open
 	yielded := l.passedToApplication
 	if yielded {
-		l.renewUntil = g.client.elapsed() + maxAutoRenewDuration
+		l.renewUntil = g.clock.now() + maxAutoRenewDuration
 	}
 	if yielded && !l.delivery.redelivered {
 		g.unreportedAttempts = append(g.unreportedAttempts, l)
@@ -332,7 +344,7 @@ func (g *Group) newRequest(m wire.Message, id *uint64, shard uint32, required wi
 //
 // The error is ErrStaleClaim if one of the records has been redelivered, even if another consumer
 // has finished it by now. The other records are still acknowledged. If a response was lost and the
-// lease expired before the request could be resent, the error matches both ErrStaleClaim and
+// lease expired before the resent request was confirmed, the error matches both ErrStaleClaim and
 // ErrOutcomeUnknown.
 func (g *Group) Ack(ctx context.Context, claims ...Claim) error {
 	return g.settle(ctx, "group ack", wire.SettleAck, 0, claims)
@@ -340,10 +352,16 @@ func (g *Group) Ack(ctx context.Context, claims ...Claim) error {
 
 // Nack returns a record to the group for redelivery after delay. A delay of 0 selects the group's
 // retry backoff, which by default starts at 1 s and doubles with each attempt up to a minute. Nack
-// succeeds even if the record has already been redelivered to another consumer.
+// succeeds even if the record has already been redelivered to another consumer, except in a
+// key-ordered group. There the error is ErrStaleClaim, because later records of the key may have run.
 func (g *Group) Nack(ctx context.Context, m Claim, delay time.Duration) error {
 	err := g.settle(ctx, "group nack", wire.SettleNack, max(delay, 0), []Claim{m})
-	if errors.Is(err, ErrStaleClaim) {
+	if !errors.Is(err, ErrStaleClaim) {
+		return err
+	}
+	describe := &wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: g.wireScope(m.Shard)}
+	q := g.newRequest(describe, &describe.RequestID, m.Shard, wire.FeatureGroupAdmin, retryIdempotent)
+	if info, failed := sendRequest[*wire.GroupInfo](g.client, ctx, q); failed == nil && !info.Details.Settings.OrderByKey {
 		return nil
 	}
 	return err
@@ -367,7 +385,7 @@ func (g *Group) Extend(ctx context.Context, m Claim, d time.Duration) error {
 	if err == nil {
 		g.mu.Lock()
 		defer g.mu.Unlock()
-		m.lease.renewUntil = max(m.lease.renewUntil, g.client.elapsed()+d+maxAutoRenewDuration)
+		m.lease.renewUntil = max(m.lease.renewUntil, g.clock.now()+d+maxAutoRenewDuration)
 	}
 	return err
 }

@@ -79,7 +79,8 @@ package client
 // for example with an ack. The broker responds to settles in order, and each settle applies only to
 // the delivery that it names. Settles are resent after a lost connection. Leases outlive the stream
 // and are renewed over the next stream (lease.go). The consumer reports when it yields a record to
-// the program, and only then does the delivery count as an attempt.
+// the program, and only then does the delivery count as an attempt. A lease is counted from a local
+// event that precedes its grant, and never from the arrival of its delivery (lease_clock.go).
 //
 // Cache writes, counter updates, commits and conditional publishes carry a producer ID and a
 // sequence number (idempotent.go), so they can be resent until the broker responds.

@@ -10,8 +10,8 @@ import (
 )
 
 // This file tracks the leases of a consumer: it renews them, detects their loss, and limits
-// prefetching. Times are on the client clock. Every unexported method except leaseLoop requires
-// that Group.mu is held.
+// prefetching. Times are on Group.clock. Every unexported method of Group except leaseLoop and
+// maintainLeasesIfOverdue requires that Group.mu is held.
 
 // leaseChecksPerTimeout is how often leases are checked per visibility timeout.
 const leaseChecksPerTimeout = 10
@@ -24,6 +24,9 @@ type lease struct {
 	renewUntil time.Duration // the lease is not renewed after this time
 	memberID   uint32        // member ID of the stream on which the broker last confirmed the lease
 	open       bool          // neither settled nor lost
+	// awaitsRenewal is set if the age of the lease is unknown. The record is then not yielded, and expiresAt only limits
+	// the wait for a renewal.
+	awaitsRenewal bool
 	// the attempt of a redelivery was reported, so the broker may have counted it
 	attemptReported      bool
 	passedToApplication  bool // the program has received the record
@@ -45,9 +48,9 @@ type lease struct {
 // If the lease is lost, context.Cause returns an error that matches ErrStaleClaim. That happens
 // after a seek, when a trim or a purge deletes the record,
 // when the broker rejects a renewal, or shortly before the lease expires if no renewal is confirmed
-// in time. The context also ends when Ack, Nack or DeadLetter returns and when the Group is closed.
-// A lost connection alone does not end it. For a Claim that did not come from Messages, the context
-// has already ended.
+// in time, also if the process was suspended meanwhile. The context also ends when Ack, Nack or
+// DeadLetter returns and when the Group is closed. A lost connection alone does not end it. For a Claim
+// that did not come from Messages, the context has already ended.
 func (m Claim) Context() context.Context {
 	l := m.lease
 	if l == nil {
@@ -59,12 +62,32 @@ func (m Claim) Context() context.Context {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if l.ctx == nil {
-		l.ctx, l.cancel = context.WithCancelCause(g.ctx)
+		ctx, cancel := context.WithCancelCause(g.ctx)
+		l.ctx, l.cancel = &leaseContext{ctx, g}, cancel
 		if l.cancelCause != nil {
 			l.cancel(l.cancelCause)
 		}
 	}
 	return l.ctx
+}
+
+// A leaseContext is the context of a claim. After a suspension of the process, the application can run before leaseLoop
+// does, so the context checks the leases itself. Its methods must not be called with Group.mu held.
+type leaseContext struct {
+	context.Context
+	group *Group
+}
+
+// Done implements context.Context.
+func (c *leaseContext) Done() <-chan struct{} {
+	c.group.maintainLeasesIfOverdue()
+	return c.Context.Done()
+}
+
+// Err implements context.Context.
+func (c *leaseContext) Err() error {
+	c.group.maintainLeasesIfOverdue()
+	return c.Context.Err()
 }
 
 // cancelContext cancels the lease's context. Only the first cause is kept.
@@ -87,6 +110,9 @@ func (g *Group) closeLease(l *lease) {
 		return
 	}
 	l.open = false
+	if l.awaitsRenewal {
+		g.wakeReader() // The record no longer holds up the queue.
+	}
 	g.releasedRecords++
 	l.delivery.openLeases--
 	if l.delivery.openLeases == 0 {
@@ -167,12 +193,22 @@ func (g *Group) leaseLoop() {
 		select {
 		case <-ticker.C:
 			g.mu.Lock()
-			g.maintainLeases(g.client.elapsed())
+			g.maintainLeases(g.clock.now())
 			g.unlockAndFlush(false)
 		case <-g.ctx.Done():
 			return
 		}
 	}
+}
+
+// maintainLeasesIfOverdue calls maintainLeases if an open lease may have expired since its last call.
+func (g *Group) maintainLeasesIfOverdue() {
+	if g.clock.now() <= time.Duration(g.nextLeaseCheckNanos.Load()) || g.ctx.Err() != nil {
+		return
+	}
+	g.mu.Lock()
+	g.maintainLeases(g.clock.now())
+	g.unlockAndFlush(false)
 }
 
 // maintainLeases drops expired leases, returns prefetched records that have waited for a whole
@@ -184,6 +220,7 @@ func (g *Group) maintainLeases(now time.Duration) {
 			g.expireIfDue(&h.leases[i], now)
 		}
 	}
+	g.nextLeaseCheckNanos.Store(int64(now + g.visibilityTimeout/leaseChecksPerTimeout))
 	g.deliveryQueue = slices.DeleteFunc(g.deliveryQueue, func(h *groupDelivery) bool {
 		if h.openLeases == 0 {
 			g.freeQueuedBytes(h)
@@ -211,12 +248,13 @@ func (g *Group) maintainLeases(now time.Duration) {
 }
 
 // renewLeases extends the leases of a delivery. It renews a lease if a third of the visibility
-// timeout has passed, or if the lease still belongs to an earlier stream.
+// timeout has passed, if its age is unknown, or if it still belongs to an earlier stream.
 func (g *Group) renewLeases(h *groupDelivery, now time.Duration) {
 	var due []*lease
 	for i := range h.leases {
 		l := &h.leases[i]
-		if l.open && now < l.renewUntil && (l.expiresAt-now < g.visibilityTimeout*2/3 || l.memberID != g.activeStream.memberID) {
+		isAging := l.awaitsRenewal || l.expiresAt-now < g.visibilityTimeout*2/3
+		if l.open && now < l.renewUntil && (isAging || l.memberID != g.activeStream.memberID) {
 			due = append(due, l)
 		}
 	}
