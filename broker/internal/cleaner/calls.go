@@ -102,8 +102,8 @@ func serveListKeys(ctx context.Context, s *shard.Shard, q listKeysRequest) ([]by
 		bytes += len(r.Payload)
 		if key, _, _ := r.Split(); key != nil {
 			flags := record.PackFlags(r.Meta().IsNull, r.Offset < historyEnd)
-			epoch := routes.epochOf(record.KeyHash(key), r.Offset, r.Meta())
-			keys = record.AppendUvarints(keys, flags, uint64(r.AppendMicros), uint64(epoch+1))
+			v := routes.versionOf(record.KeyHash(key), r.Offset, r.Meta(), r.AppendMicros)
+			keys = record.AppendUvarints(keys, flags, uint64(v.appendMicros), uint64(v.epoch+1))
 			keys = record.AppendBytes(keys, key)
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"maps"
 	"math"
 	"slices"
+	"time"
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
@@ -18,8 +19,8 @@ const candidateBytes = 80
 
 // A keyVersion orders the records that one key has in several shards.
 type keyVersion struct {
-	appendMicros int64
-	epoch        int // see model.KeyHistory; or unrouted
+	appendMicros int64 // see routing.versionOf
+	epoch        int   // see model.KeyHistory; or unrouted
 }
 
 // unrouted is the epoch of a record whose shard was not chosen by the stream's routing.
@@ -35,11 +36,12 @@ type routing struct {
 	model.KeyHistory
 	shard  uint32
 	starts []record.Offset // see model.KeyHistory.EpochOf
+	skew   time.Duration   // by which the clocks of two shards' leaders may differ
 }
 
 // routingOf returns the routing of a shard. It runs on the shard's loop.
 func routingOf(s *shard.Shard) routing {
-	r := routing{KeyHistory: s.Stream().KeyHistory(), shard: s.Index()}
+	r := routing{KeyHistory: s.Stream().KeyHistory(), shard: s.Index(), skew: s.Host().SkewAllowance(0, 0)}
 	for _, growth := range r.Growths {
 		start := record.Offset(math.MaxUint64) // a shard marks a growth before its next append
 		if mark, isMarked := s.Growth().MarkOf(growth); isMarked {
@@ -58,6 +60,20 @@ func (r routing) epochOf(hash uint64, offset record.Offset, meta record.Meta) in
 		return unrouted
 	}
 	return epoch
+}
+
+// versionOf returns the version of a record. A publisher with the old shard count can write a key after the key has left
+// the shard. No offset orders that record and those of the key's new shard, so it counts as appended at the latest time
+// that the other leader's clock can have shown.
+func (r routing) versionOf(hash uint64, offset record.Offset, meta record.Meta, appendMicros int64) keyVersion {
+	v := keyVersion{appendMicros, r.epochOf(hash, offset, meta)}
+	for epoch := v.epoch; epoch != unrouted && epoch < len(r.starts) && offset >= r.starts[epoch]; epoch++ {
+		if r.Home(hash, epoch+1) != r.shard {
+			v.appendMicros += r.skew.Microseconds()
+			break
+		}
+	}
+	return v
 }
 
 // hasMovedSince reports whether a key belonged to another shard in the given epoch or a later one.
@@ -170,7 +186,8 @@ func (c *comparison) add(e *entry, isExpired bool) bool {
 	}
 	hash, lastEpoch := record.KeyHash(e.key), len(c.routing.Growths)
 	payload, _ := record.Next(e.run.Records[e.from:])
-	epoch := c.routing.epochOf(hash, e.offset, record.MetaOf(payload))
+	version := c.routing.versionOf(hash, e.offset, record.MetaOf(payload), e.run.AppendMicros)
+	epoch := version.epoch
 	mayBeSuperseded := epoch != unrouted && c.routing.hasMovedSince(hash, epoch)
 	mayHoldRetention := c.guardsRetention && epoch > 0
 	if !mayBeSuperseded && !mayHoldRetention && !isExpired {
@@ -180,7 +197,7 @@ func (c *comparison) add(e *entry, isExpired bool) bool {
 		return false
 	}
 	c.candidates = append(c.candidates, candidate{
-		keyVersion: keyVersion{e.run.AppendMicros, epoch}, offset: e.offset, isExpired: isExpired,
+		keyVersion: version, offset: e.offset, isExpired: isExpired,
 	})
 	// A stream forgets its oldest growths, and with them some of a key's shards.
 	if isExpired && (epoch == unrouted || lastEpoch == model.MaxGrowths) {

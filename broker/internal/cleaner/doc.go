@@ -41,7 +41,8 @@
 // keys of the other shards from time to time (comparison.go), and then removes two kinds of records:
 //
 //   - A record whose key has moved, if the key's later shard has a record of it that is not older. Routing and append
-//     times must agree, so neither a wrong clock nor a publisher with the old shard count loses an update. Records of
+//     times must agree, so neither a wrong clock nor a publisher with the old shard count loses an update. A record
+//     that follows its shard's growth mark must be older by more than the clocks of two leaders can differ. Records of
 //     Kafka producers are exempt, because a Kafka application may use one key in several partitions.
 //   - An expired tombstone, if no other shard has a value of its key.
 //
