@@ -84,7 +84,7 @@ broker/api:            broker/rbac broker/health
 ~backup:               core/compat core/pace wal/record wal ~model ~objstore ~bucket ~history
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
                        ~history ~txn ~txnindex ~objstore ~tier ~tiercache
-~sweeper:              core/pace wal/record wal ~model ~objstore ~bucket ~tier ~history ~backup
+~sweeper:              core/pace wal/record wal ~model ~clocks ~objstore ~bucket ~tier ~history ~backup
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog ~txnindex
 ~route/routetest:      core/golden ~route

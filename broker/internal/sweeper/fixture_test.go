@@ -28,7 +28,8 @@ type world struct {
 	t      testing.TB
 	store  *storetest.Store
 	rng    *rand.Rand
-	now    time.Time // the store's clock, which is unrelated to the broker's
+	now    time.Time     // the store's clock, which is unrelated to the broker's
+	jumps  time.Duration // the part of now that the brokers' clocks have not followed
 	record bucket.Record
 	shards map[uint64]*testShard // by stream ID
 	point  backup.Point
@@ -174,7 +175,7 @@ func (w *world) backUp() string {
 		}
 	}
 	w.point.Sequence++
-	w.point.Time = time.Now()
+	w.point.Time = w.now.Add(100_000*time.Hour - w.jumps)
 	key, err := backup.PutPoint(w.t.Context(), w.store.Backend(), &w.point, w.rng.Uint64())
 	w.must(err)
 	w.needs[key] = slices.Collect(w.point.Keys())

@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/backup"
 	"felix/broker/internal/bucket"
+	"felix/broker/internal/clocks"
 	"felix/broker/internal/objstore"
 	"felix/wal/record"
 )
@@ -77,9 +78,12 @@ func (w *sweep) expirePoints(ctx context.Context) error {
 		return errNoPoint
 	}
 	w.now = points[len(points)-1].Modified
-	first := 0
+	newest, _ := bucket.ParseKey(points[len(points)-1].Key)
+	first, lifetime := 0, pointLifetime(w.config.Settings)
 	for i, point := range points {
-		if w.now.Sub(point.Modified) >= pointLifetime(w.config.Settings) {
+		// The brokers' clocks must agree, because the store's clock may have jumped forward.
+		key, _ := bucket.ParseKey(point.Key)
+		if w.now.Sub(point.Modified) >= lifetime && newest.Time.Sub(key.Time).Abs() >= lifetime-clocks.MaxSkew {
 			first = i
 		}
 	}

@@ -217,6 +217,22 @@ func TestJumpsOfStoreClockLeavePointsComplete(t *testing.T) {
 	}
 }
 
+func TestJumpOfOneClockExpiresNoPoint(t *testing.T) {
+	const year = 365 * 24 * time.Hour
+	for _, jump := range []struct{ store, brokers time.Duration }{{year, 0}, {0, year}, {0, -year}} {
+		inWorld(t, func(_ *testing.T, w *world) {
+			oldest := w.backUp()
+			w.backUp()
+			w.now = w.now.Add(jump.store)
+			w.jumps = jump.store - jump.brokers
+			w.must(w.pass(testSettings.SweepInterval))
+			w.want(true, oldest)
+			w.must(w.passDeletionTime())
+			w.want(false, oldest)
+		})
+	}
+}
+
 func TestDoubtProtectsOnlyItsShard(t *testing.T) {
 	page := func(w *world) string { return w.shards[1].directory.Entries[1].Key() }
 	tests := []struct {
