@@ -269,7 +269,8 @@ func (s *Server) revokeRefreshChain(r *http.Request, c *auth.RefreshChain, token
 	replay := &rbac.RefreshTokenReplay{ChainID: c.RefreshChainID, DetectedUnix: now.Unix(),
 		RevokedUntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
 	if s.doRefreshCacheRequest(deleteCtx, &kv.Request{Op: kv.DeleteValue, Key: token.StorageKey}) != nil {
-		replay.RevokedUntilUnix = max(replay.RevokedUntilUnix, c.Expires.Unix())
+		// The margin keeps a broker whose clock is ahead from forgetting a chain that other brokers still accept.
+		replay.RevokedUntilUnix = max(replay.RevokedUntilUnix, c.Expires.Add(auth.TokenLifetime).Unix())
 	}
 	_, err := s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{TokenReplay: replay})
 	if errors.As(err, new(*rbac.LimitError)) {
