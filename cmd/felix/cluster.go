@@ -421,7 +421,7 @@ func (a *app) awaitBrokerJoin(cmd *cobra.Command, v *api.Invitation) error {
 			return &userError{
 				exitFailure, "no broker has joined", replaceControlChars(v.Error), "get a new token with `felix cluster invite`",
 			}
-		case v.State == api.InvitationExpired || time.Now().After(v.Expires):
+		case v.State == api.InvitationExpired:
 			return &userError{
 				exitFailure, "no broker has joined", "the token has expired", "get a new token with `felix cluster invite`",
 			}

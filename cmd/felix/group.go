@@ -57,7 +57,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 	var delays []string
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{"group": name}
-		if err := addPositionToRequest(cmd, "from", from, body); err != nil {
+		if err := addPositionToRequest(cmd, c, "from", from, body); err != nil {
 			return err
 		}
 		hasSettings := false
@@ -117,9 +117,16 @@ func (a *app) groupCreateCommand() *cobra.Command {
 
 // addPositionToRequest parses text, the value of the named flag, as a stream position and adds it
 // to a request body.
-func addPositionToRequest(cmd *cobra.Command, flag, text string, body map[string]any) error {
+func addPositionToRequest(cmd *cobra.Command, c *adminClient, flag, text string, body map[string]any) error {
+	var now time.Time
+	if ago, err := time.ParseDuration(text); err == nil && ago < 0 {
+		now, err = c.brokerNow(cmd.Context())
+		if err != nil {
+			return err
+		}
+	}
 	o := subOptions{startPosition: text}
-	switch ok := o.parseStartPosition(time.Now()); {
+	switch ok := o.parseStartPosition(now); {
 	case !ok:
 		return usageError(cmd, fmt.Sprintf("invalid --%s %q; use %s", flag, text, streamPositionSyntax))
 	case o.hasStartOffset:
@@ -275,7 +282,7 @@ func (a *app) groupSeekCommand() *cobra.Command {
 	var shard uint32
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{}
-		if err := addPositionToRequest(cmd, "to", to, body); err != nil {
+		if err := addPositionToRequest(cmd, c, "to", to, body); err != nil {
 			return err
 		}
 		if cmd.Flags().Changed("shard") {

@@ -521,10 +521,15 @@ func (a *app) streamTrimCommand() *cobra.Command {
 	var shard uint32
 	run := func(cmd *cobra.Command, name string) error {
 		body := map[string]any{}
+		c := a.newAdminClient(cmd, writeAccess)
 		if offset, err := strconv.ParseUint(before, 10, 64); err == nil {
 			body["before_offset"] = offset
 		} else if age, ok := parseAge(before); ok {
-			body["before_time"] = time.Now().Add(-age)
+			now, err := c.brokerNow(cmd.Context())
+			if err != nil {
+				return err
+			}
+			body["before_time"] = now.Add(-age)
 		} else if at, err := time.Parse(time.RFC3339, before); err == nil {
 			body["before_time"] = at
 		} else {
@@ -534,7 +539,6 @@ func (a *app) streamTrimCommand() *cobra.Command {
 		if cmd.Flags().Changed("shard") {
 			body["shard"] = shard
 		}
-		c := a.newAdminClient(cmd, writeAccess)
 		return a.trimStream(cmd, c, name, body)
 	}
 	cmd := a.streamSubcommand("trim NAME --before AGE|OFFSET", "Delete the oldest records of a stream", run)

@@ -83,7 +83,7 @@ func (a *app) subscriptionResetCommand() *cobra.Command {
 	var create bool
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		body := map[string]any{"create": create}
-		if err := addPositionToRequest(cmd, "to", to, body); err != nil {
+		if err := addPositionToRequest(cmd, c, "to", to, body); err != nil {
 			return err
 		}
 		if cmd.Flags().Changed("shard") {
