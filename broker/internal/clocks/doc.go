@@ -9,6 +9,8 @@
 // If the broker has never heard from that process, only the wall clocks remain. A cluster lets no broker lead
 // whose clock is far off, so subtracting [MaxSkew] gives a lower bound again.
 //
+// docs/design/clocks.md has the rule for all comparisons of times, which a test of this package enforces.
+//
 // # Threading
 //
 // A Table is safe for concurrent use. [Table.SlowestWallMicros] takes no lock, because polls call it.
