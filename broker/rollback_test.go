@@ -33,7 +33,8 @@ func (f *testCluster) commitKafkaOffset(group string, offset int64) {
 	commits[0].Stream, commits[0].Offset = f.findStream(b, "orders"), offset
 	f.await("the offset is committed", func() bool {
 		_, err := b.kafkaGroups.Locate(f.ctx, kafkaCaller(group).Key)
-		return err == nil && b.kafkaGroups.Commit(f.ctx, kafkaCaller(group), coordinator.Sender{Generation: -1}, commits) == nil
+		sender := coordinator.Sender{Generation: -1}
+		return err == nil && b.kafkaGroups.Commit(f.ctx, kafkaCaller(group), sender, commits) == nil
 	})
 	f.must(commits[0].Err)
 }

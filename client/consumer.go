@@ -367,7 +367,7 @@ func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 			s.outcomeUnknown = true
 			s.result = &Error{
 				Op: "group settle", Stream: g.stream, Code: wire.CodeStaleClaim, Retry: RetryFatal,
-				Message: "the lease expired before the broker confirmed a resent request; another consumer may have finished the record",
+				Message: "the lease expired before a resent request was confirmed; another consumer may have finished the record",
 			}
 		}
 		g.applySettleResponse(s, s.result)

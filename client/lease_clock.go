@@ -11,8 +11,8 @@ import (
 const minSuspension = 50 * time.Millisecond
 
 // A leaseClock measures leases. Go's monotonic clock stands still while the machine is suspended, so a leaseClock also
-// counts each forward jump of the wall clock. Setting the wall clock forward can therefore end a lease early, but setting
-// it back cannot prolong a lease. It is safe for concurrent use.
+// counts each forward jump of the wall clock. Setting the wall clock forward can therefore end a lease early, but
+// setting it back cannot prolong a lease. It is safe for concurrent use.
 type leaseClock struct {
 	start time.Time
 

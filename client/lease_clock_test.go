@@ -58,7 +58,7 @@ func TestLateDeliveryIsNotStarted(t *testing.T) {
 				freeze()
 				f.publishWithKey("old")
 				f.publishWithKey("new")
-				eventually(t, "the record is on its way", func() bool { return f.info().InFlight == 1 })
+				eventually(t, "the record is in flight", func() bool { return f.info().InFlight == 1 })
 				other := f.group(f.direct)
 				go func() {
 					for m, err := range other.Messages(f.ctx) {

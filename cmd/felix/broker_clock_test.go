@@ -25,8 +25,9 @@ func TestAgesCountFromTheBrokersTime(t *testing.T) {
 		w.WriteHeader(response.Code)
 		w.Write(response.Body.Bytes())
 	})
-	if got := f.mustRun("", "group", "create", "orders", "recent", "--from", "-1h", "-o", "json"); !hasLag.MatchString(got) {
-		t.Errorf("the group has skipped records: %s", got)
+	group := f.mustRun("", "group", "create", "orders", "recent", "--from", "-1h", "-o", "json")
+	if !hasLag.MatchString(group) {
+		t.Errorf("the group has skipped records: %s", group)
 	}
 	if got := f.mustRun("", "stream", "trim", "orders", "--before", "1h"); !strings.Contains(got, "records left: 3 (") {
 		t.Errorf("trim: %s", got)

@@ -62,9 +62,9 @@ func (r routing) epochOf(hash uint64, offset record.Offset, meta record.Meta) in
 	return epoch
 }
 
-// versionOf returns the version of a record. A publisher with the old shard count can write a key after the key has left
-// the shard. No offset orders that record and those of the key's new shard, so it counts as appended at the latest time
-// that the other leader's clock can have shown.
+// versionOf returns the version of a record. A publisher with the old shard count can write a key after the key has
+// left the shard. No offset orders that record and those of the key's new shard, so it counts as appended at the latest
+// time that the other leader's clock can have shown.
 func (r routing) versionOf(hash uint64, offset record.Offset, meta record.Meta, appendMicros int64) keyVersion {
 	v := keyVersion{appendMicros, r.epochOf(hash, offset, meta)}
 	for epoch := v.epoch; epoch != unrouted && epoch < len(r.starts) && offset >= r.starts[epoch]; epoch++ {

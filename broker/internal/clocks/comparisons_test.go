@@ -19,14 +19,16 @@ const (
 	comparisonsFile = "testdata/comparisons.txt"
 )
 
-// permittedUses are the headings of comparisonsFile. docs/design/clocks.md explains them. None of them is an order of events.
+// permittedUses are the headings of comparisonsFile, which docs/design/clocks.md explains.
 var permittedUses = []string{
 	"one clock", "deadline clock", "age with allowance", "date", "store clock", "schedule", "display", "exception",
 	"not a point in time",
 }
 
 var (
-	auditedDirs = []string{"broker", "client", "cmd/felix", "cmd/felixd", "cmd/internal", "fanout", "netio", "replicate", "wal"}
+	auditedDirs = []string{
+		"broker", "client", "cmd/felix", "cmd/felixd", "cmd/internal", "fanout", "netio", "replicate", "wal",
+	}
 	skippedDirs = []string{"testdata", "e2e", "examples", "interop", "memnet"}
 
 	// A number that holds a time has its unit at the end of its name, unless it is called Time.

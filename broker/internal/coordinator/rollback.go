@@ -17,9 +17,9 @@ import (
 // In both cases the stream gets a new incarnation, and assigns the offsets of the missing records again. A group that
 // had committed such an offset would skip the new records below it.
 //
-// Each shard stores the offset at which it has continued after a rollback; see "Rollbacks" in package derived. An offset
-// from an earlier incarnation is limited to the lowest such offset since that incarnation. That result does not change
-// when further records arrive, so it is not stored.
+// Each shard stores the offset at which it has continued after a rollback; see "Rollbacks" in package derived. An
+// offset from an earlier incarnation is limited to the lowest such offset since that incarnation. That result does not
+// change when further records arrive, so it is not stored.
 //
 // An offset of a transaction has the incarnation of its write, not that of its marker. A restored offset that is still
 // pending is discarded by the marker that aborts its transaction.
