@@ -32,10 +32,10 @@
 // # Time
 //
 // All ages are differences between modification times in the store, and the newest point defines the present. The
-// brokers' clocks need not agree with the store's, and a full bucket can be swept. Deletion stands still while the backup does,
-// which also protects the uploads of a backup that is catching up. A point expires only if the times in the keys of the
-// points confirm its age, so a jump of either clock alone removes no point early. Settings.Grace must not be lower on the catalog's
-// leader than on the other brokers.
+// brokers' clocks need not agree with the store's, and a full bucket can be swept. Deletion stands still while the
+// backup does, which also protects the uploads of a backup that is catching up. A point expires only if the times in
+// the keys of the points confirm its age, so a jump of either clock alone removes no point early. Settings.Grace must
+// not be lower on the catalog's leader than on the other brokers.
 //
 // DeletionTime states when deleted data has left the bucket. The setting purge_after covers only the brokers' disks,
 // because a backup exists to undo deletions. A cache retains a replaced value in its changelog for up to purge_after, so
