@@ -60,13 +60,13 @@ func TestPartialSnapshotLeavesExactlyTheUnreadRanges(t *testing.T) {
 		}}
 	}
 	all := []wal.MissingRange{{Shard: 1, From: 7, Slot: 1}, {Shard: 1, From: 5, To: 8}, {Shard: 3, From: 6, To: 9}, {Shard: 4, To: 2}}
-	if got := missingRanges(current(), previous); !slices.Equal(got, all) || extends(previous, current()) {
+	if got := missingRanges(current(), previous); !slices.Equal(got, all) || backup.Extends(previous, current()) {
 		t.Fatalf("got %v, want %v", got, all)
 	}
 	for read := range len(all) + 1 {
 		partial := current()
 		removeRanges(partial, all[read:])
-		if got := missingRanges(current(), partial); !slices.Equal(got, all[read:]) || !extends(current(), partial) {
+		if got := missingRanges(current(), partial); !slices.Equal(got, all[read:]) || !backup.Extends(current(), partial) {
 			t.Errorf("after %d ranges: got %v, want %v", read, got, all[read:])
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"felix/broker/internal/backup"
 	"felix/wal"
 )
 
@@ -51,7 +52,7 @@ func (s *step) skipLost(corrupt *wal.CorruptionError) error {
 // lostWithin returns the parts of the lost ranges that a snapshot lists, in a new slice.
 func lostWithin(snapshot *wal.Snapshot, lost []wal.MissingRange) (within []wal.MissingRange) {
 	for _, r := range lost {
-		if s := findShard(snapshot, r.Shard); s != nil && max(r.From, s.Start) < min(r.To, s.End) {
+		if s := backup.FindLog(snapshot, r.Shard); s != nil && max(r.From, s.Start) < min(r.To, s.End) {
 			within = append(within, wal.MissingRange{Shard: r.Shard, From: max(r.From, s.Start), To: min(r.To, s.End)})
 		}
 	}

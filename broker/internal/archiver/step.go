@@ -93,7 +93,7 @@ func (s *step) adopt(pin *wal.Pin, log *wal.Lane) bool {
 	s.pin = pin
 	s.snapshot = pin.Snapshot()
 	s.snapshot.Members = nil
-	if extends(s.snapshot, s.previous) && !s.uploader.wasRolledBack(s.track, s.previous) {
+	if backup.Extends(s.snapshot, s.previous) && !s.uploader.wasRolledBack(s.track, s.previous) {
 		return true
 	}
 	s.uploader.config.Log.Warn("backup: a lane no longer continues its backup, so it gets a new base", "lane", s.Lane)
@@ -228,29 +228,10 @@ func (u *uploader) put(ctx context.Context, key string, object []byte) error {
 	}
 }
 
-// findShard returns the entry of a storage ID, or nil.
-func findShard(s *wal.Snapshot, id uint64) *wal.SnapshotShard {
-	i, found := slices.BinarySearchFunc(s.Shards, id, func(t wal.SnapshotShard, id uint64) int { return cmp.Compare(t.ID, id) })
-	if !found {
-		return nil
-	}
-	return &s.Shards[i]
-}
-
-// extends reports whether later is a later state of the same log. It also compares the offsets, because a log that
-// replaces a lost log can repeat its terms.
-func extends(later, earlier *wal.Snapshot) bool {
-	hasMovedBack := func(old wal.SnapshotShard) bool {
-		s := findShard(later, old.ID)
-		return s != nil && (s.Start < old.Start || s.End < old.End)
-	}
-	return backup.ContinuesLog(later, earlier) && !slices.ContainsFunc(earlier.Shards, hasMovedBack)
-}
-
 // retainsAll reports whether later still lists every record and every version of a slot that earlier lists.
 func retainsAll(later, earlier *wal.Snapshot) bool {
 	return !slices.ContainsFunc(earlier.Shards, func(old wal.SnapshotShard) bool {
-		s := findShard(later, old.ID)
+		s := backup.FindLog(later, old.ID)
 		return s == nil || s.Start > old.Start ||
 			slices.ContainsFunc(old.Slots, func(slot wal.SnapshotSlot) bool { return !slices.Contains(s.Slots, slot) })
 	})
@@ -261,7 +242,7 @@ func missingRanges(snapshot, previous *wal.Snapshot) []wal.MissingRange {
 	var slots, records []wal.MissingRange
 	var absent wal.SnapshotShard
 	for _, s := range snapshot.Shards {
-		old := cmp.Or(findShard(previous, s.ID), &absent)
+		old := cmp.Or(backup.FindLog(previous, s.ID), &absent)
 		for _, slot := range s.Slots {
 			if !slices.Contains(old.Slots, slot) {
 				slots = append(slots, wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot})
@@ -277,7 +258,7 @@ func missingRanges(snapshot, previous *wal.Snapshot) []wal.MissingRange {
 // removeRanges removes the unread rest of missingRanges from snapshot.
 func removeRanges(snapshot *wal.Snapshot, ranges []wal.MissingRange) {
 	for _, r := range ranges {
-		s := findShard(snapshot, r.Shard)
+		s := backup.FindLog(snapshot, r.Shard)
 		if r.Slot == 0 {
 			s.End = min(s.End, r.From)
 		} else {

@@ -3,6 +3,7 @@ package backup
 import (
 	"bufio"
 	"bytes"
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"io"
@@ -107,4 +108,23 @@ func ContinuesLog(later, earlier *wal.Snapshot) bool {
 	last := earlier.LastEntry()
 	includesLast := func(end wal.EntryID) bool { return end.Term == last.Term && end.Index >= last.Index }
 	return last.Index == 0 || slices.ContainsFunc(later.TermEnds, includesLast)
+}
+
+// FindLog returns the entry of a storage ID in a snapshot, or nil.
+func FindLog(s *wal.Snapshot, id uint64) *wal.SnapshotShard {
+	i, found := slices.BinarySearchFunc(s.Shards, id, func(t wal.SnapshotShard, id uint64) int { return cmp.Compare(t.ID, id) })
+	if !found {
+		return nil
+	}
+	return &s.Shards[i]
+}
+
+// Extends reports whether later is a later state of the same log. It also compares the offsets, because a log that
+// replaces a lost log can repeat its terms.
+func Extends(later, earlier *wal.Snapshot) bool {
+	hasMovedBack := func(old wal.SnapshotShard) bool {
+		s := FindLog(later, old.ID)
+		return s != nil && (s.Start < old.Start || s.End < old.End)
+	}
+	return ContinuesLog(later, earlier) && !slices.ContainsFunc(earlier.Shards, hasMovedBack)
 }
