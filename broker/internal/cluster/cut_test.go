@@ -28,6 +28,8 @@ const (
 	chainShards = 6
 	// catalogLog stands for the catalog in a frontier. Its end is the next revision.
 	catalogLog = 0
+	// commitTime is the longest commit of a lane with a nearby quorum, with a margin.
+	commitTime = 15 * time.Millisecond
 )
 
 // A frontier holds the ends of logs, by storage ID without a generation.
@@ -241,7 +243,6 @@ func (w *world) spreadLeaders(first int) {
 }
 
 func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
-	const commitTime = 15 * time.Millisecond // of a lane with a nearby quorum, with a margin
 	runScenario(t, 3, func(w *world, b *history) {
 		w.spreadLeaders(0)
 		i := slices.IndexFunc(w.running(), func(p *process) bool { return p.catalog.StreamByID(0).Shards()[0].ServedLocally() })
@@ -297,4 +298,88 @@ func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
 		w.store.settings.BackupInterval = 300 * time.Millisecond
 		w.store.settings.BackupRetention = 3 * time.Second
 	})
+}
+
+// Each case plays the broker that directs a cut, and so controls the moment of the fault.
+func TestHoldsEndInTimeAndBrokenHoldsSpoilTheCut(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
+		var leader *machine
+		var part cut.Part
+		send := func(op string) error {
+			ctx, cancel := context.WithTimeout(leader.process.ctx, 5*time.Second)
+			defer cancel()
+			_, err := leader.process.cuts.Handle(ctx, cut.Request{Op: op, Parts: []cut.Part{part}, Limit: cut.MaxHold})
+			return err
+		}
+		publish := func() <-chan model.Outcome {
+			done, err := leader.process.shard("short", 0).AppendOffCore(singleRecord("record"))
+			w.must(err)
+			return done
+		}
+		readableEnd := func() (end record.Offset) {
+			for _, p := range w.running() {
+				s := p.shard("short", 0)
+				_, own, _ := s.Lane().Log().RangeOffCore(s.ID())
+				end = max(end, own)
+			}
+			return end
+		}
+
+		for _, test := range []struct {
+			name    string
+			run     func()
+			wantErr string // of the release
+		}{
+			{"the directing broker dies", func() {
+				w.must(send("hold"))
+				start, before, done := time.Now(), readableEnd(), publish()
+				sleep(cut.MaxHold - time.Millisecond)
+				if readableEnd() != before || len(done) > 0 {
+					w.t.Error("a write is visible during the hold")
+				}
+				if outcome := <-done; outcome != model.Appended || time.Since(start) > cut.MaxHold+commitTime {
+					w.t.Errorf("a publish ends with %v after %v", outcome, time.Since(start))
+				}
+			}, "expired after 250ms"},
+			{"the leader has lost its quorum", func() {
+				w.partition(func(from, to *machine) bool { return from == leader || to == leader })
+				w.must(send("hold"))
+			}, "confirm the leader"},
+			{"a hold arrives after its cut was abandoned", func() {
+				w.must(send("drop"))
+				if send("hold") == nil {
+					w.t.Error("the hold has begun")
+				}
+			}, "expired"},
+			{"a commit takes longer than a hold", func() {
+				for _, m := range w.machines {
+					m.syncDelay.Store(int64(2 * cut.MaxHold))
+				}
+				publish()
+				sleep(time.Millisecond)
+				w.must(send("hold"))
+				publish()
+			}, ""},
+		} {
+			w.logf("%s", test.name)
+			sleep(2 * time.Second) // the rest after the previous hold
+			w.awaitStable()
+			leader, _, _ = w.roles("short")
+			part = cut.Part{Lane: leader.process.shard("short", 0).LaneID(), Token: w.rng.Uint64()}
+			w.must(send("prepare"))
+			before := readableEnd()
+			test.run()
+			err := send("release")
+			w.locked(func() { clear(w.partitioned) })
+			if (err == nil) != (test.wantErr == "") || err != nil && !strings.Contains(err.Error(), test.wantErr) {
+				w.t.Fatalf("%s: the release returns %v, want %q", test.name, err, test.wantErr)
+			}
+			if pin, _ := leader.process.cuts.Claim(part.Token); pin != nil {
+				if end := backup.FindLog(pin.Snapshot(), leader.process.shard("short", 0).ID()).End; end != before+1 {
+					w.t.Errorf("%s: the pin ends at %d, want %d", test.name, end, before+1)
+				}
+				pin.Release()
+			}
+		}
+	}, withObjectStore(time.Hour))
 }

@@ -102,7 +102,7 @@ func (s *Service) Snapshot(ctx context.Context, part Part) (*wal.Snapshot, error
 	return wal.ParseSnapshot(encoded)
 }
 
-// Fetch reads pinned data as wal.Pin.Fetch does. The errors of another broker keep only their text.
+// Fetch reads pinned data as wal.Pin.Fetch does. Its errors are meant for the operator, and have no type.
 func (s *Service) Fetch(ctx context.Context, part Part, ranges []wal.MissingRange) ([]byte, error) {
 	_, data, err := s.call(ctx, part.Node, Request{Op: opFetch, Parts: []Part{part}, Ranges: ranges})
 	return data, err

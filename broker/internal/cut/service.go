@@ -296,5 +296,10 @@ func (s *Service) read(r Request) ([]byte, error) {
 	if r.Op == opSnapshot {
 		return pin.Snapshot().Append(nil), nil
 	}
-	return pin.Fetch(r.Ranges)
+	data, err := pin.Fetch(r.Ranges)
+	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
+		return nil, fmt.Errorf("%s is corrupt at offset %d; run `felix doctor`, and try again after the repair",
+			s.config.Catalog.LogShardName(corrupt.Shard), corrupt.From)
+	}
+	return data, err
 }
