@@ -5,15 +5,21 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
 	"felix/broker/internal/backup"
+	"felix/broker/internal/cut"
+	"felix/broker/internal/fullbackup"
 	"felix/broker/internal/model"
 	"felix/broker/internal/restore"
+	"felix/broker/internal/txn"
+	"felix/broker/internal/txnshard"
 	"felix/client"
+	"felix/core/compat"
 	"felix/netio/memnet"
 	"felix/wal"
 )
@@ -21,9 +27,18 @@ import (
 // A transaction commits whenever the backup turns to another lane. The first of them is the cluster's first transaction.
 func TestRestoreShowsOnlyWholeTransactions(t *testing.T) {
 	t.Parallel()
-	for _, names := range [][]string{{"a"}, {"a", "b", "c"}} {
-		memnet.Run(t, fmt.Sprint(len(names), " brokers"), func(t *testing.T) {
+	for _, test := range []struct {
+		names   []string
+		version compat.Version
+	}{
+		{[]string{"a"}, compat.ConsistentCuts.Since - 1},
+		{[]string{"a", "b", "c"}, compat.ConsistentCuts.Since - 1},
+		{[]string{"a", "b", "c"}, compat.ConsistentCuts.Since},
+	} {
+		names := test.names
+		memnet.Run(t, fmt.Sprint(len(names), " brokers at version ", test.version), func(t *testing.T) {
 			f := newTestCluster(t)
+			f.config("a").build = buildUpTo(test.version)
 			f.config("a").Cores = 2
 			f.addNodes(names...)
 			b, c := f.brokers["a"], f.dial("a")
@@ -53,7 +68,10 @@ func TestRestoreShowsOnlyWholeTransactions(t *testing.T) {
 			}
 			dir := t.TempDir()
 			f.must(errorOf(SaveBackup(dir, &sent)))
-			restored, _ := f.startRestored(dir)
+			restored, notes := f.startRestored(dir)
+			if strings.Contains(notes, "not a consistent cut") != (test.version < compat.ConsistentCuts.Since) {
+				t.Errorf("the notes are %q", notes)
+			}
 			reader := restored.dial("a")
 			restored.wantLedgerEntries(reader, commits-lanes)
 			restored.await("the open transaction is aborted", func() bool {
@@ -64,7 +82,192 @@ func TestRestoreShowsOnlyWholeTransactions(t *testing.T) {
 	}
 }
 
-// A scriptedCut makes a backup take a cut, and calls its functions before and after the snapshots.
+// A chainStep is a kind of durable write, whose count a restored broker can report.
+type chainStep struct {
+	name  string
+	write func(round int) error
+	count func(restored *client.Client) (int, error)
+}
+
+// chainSteps returns one step for each kind of durable state. Together they write to every lane.
+func (f *testCluster) chainSteps(c *client.Client) []chainStep {
+	const jobs = 100
+	f.must(c.CreateStream(f.ctx, "results", client.StreamOptions{Shards: 4}))
+	f.must(c.CreateStream(f.ctx, "jobs", client.StreamOptions{Shards: 1}))
+	for range jobs {
+		f.must(errorOf(c.Publish(f.ctx, "jobs", []byte("job"))))
+	}
+	workers, err := c.Group("jobs", "workers")
+	f.must(err)
+	nextJob, stop := iter.Pull2(workers.Messages(f.ctx))
+	f.t.Cleanup(stop)
+
+	steps := []chainStep{{
+		"settlements",
+		func(int) error {
+			job, err, _ := nextJob()
+			f.must(err)
+			return workers.Ack(f.ctx, job)
+		},
+		func(restored *client.Client) (int, error) {
+			group, err := restored.Group("jobs", "workers")
+			f.must(err)
+			info, err := group.Describe(f.ctx)
+			f.must(err)
+			return int(info[0].Committed), group.Close()
+		},
+	}, {
+		"caches",
+		func(int) error { return errorOf(c.Cache("counts").Add(f.ctx, "rounds", 1)) },
+		func(restored *client.Client) (int, error) {
+			sum, err := restored.Cache("counts").Add(f.ctx, "rounds", 0)
+			return int(sum), err
+		},
+	}, {
+		"keyed state",
+		func(round int) error {
+			change := client.StateChange{Key: "rounds", Value: make([]byte, round+1)}
+			return errorOf(c.Commit(f.ctx, "entities", "entity", nil, change))
+		},
+		func(restored *client.Client) (int, error) {
+			state, err := restored.StateGet(f.ctx, "entities", "entity", "rounds")
+			return len(state.Value), err
+		},
+	}, {
+		"the catalog",
+		func(round int) error {
+			return c.CreateStream(f.ctx, fmt.Sprint("round.", round), client.StreamOptions{Shards: 1})
+		},
+		func(restored *client.Client) (count int, err error) {
+			for _, err := range restored.ListStreams(f.ctx, "round.*") {
+				f.must(err)
+				count++
+			}
+			return count, nil
+		},
+	}}
+	for shard := range uint32(4) {
+		steps = append(steps, chainStep{
+			fmt.Sprint("records of shard ", shard),
+			func(int) error { return errorOf(c.Publish(f.ctx, "results", []byte("result"), client.ToShard(shard))) },
+			func(restored *client.Client) (int, error) {
+				page, err := restored.ReadPage(f.ctx, "results", shard, 0, client.ReadOptions{})
+				return len(page.Records), err
+			},
+		})
+	}
+	return steps
+}
+
+// failingCuts makes the first reads of pinned data fail, as the death of a leader would.
+type failingCuts struct {
+	fullbackup.Cuts
+	failures int
+}
+
+func (c *failingCuts) Fetch(ctx context.Context, part cut.Part, ranges []wal.MissingRange) ([]byte, error) {
+	if c.failures > 0 {
+		c.failures--
+		return nil, errors.New("no response")
+	}
+	return c.Cuts.Fetch(ctx, part, ranges)
+}
+
+// A round of writes runs whenever the backup turns to another lane, so a cut has the same number of each kind.
+func TestFullBackupIsAConsistentCut(t *testing.T) {
+	t.Parallel()
+	for _, test := range []struct {
+		name     string
+		brokers  []string
+		failures int
+		event    func(f *testCluster, round int)
+	}{
+		{name: "a standalone broker", brokers: []string{"a"}},
+		{name: "a cluster", brokers: []string{"a", "b", "c"}},
+		{name: "lost pins", brokers: []string{"a"}, failures: 9},
+		{name: "a shard that keeps moving", brokers: []string{"a"}, event: func(f *testCluster, _ int) {
+			f.moveToNextLane(f.brokers["a"], "results", 2)
+		}},
+		{name: "a slow receiver", brokers: []string{"a"}, event: func(_ *testCluster, round int) {
+			if round == 2 { // the first lane after the cut
+				memnet.Advance(wal.PinLease + time.Second)
+			}
+		}},
+	} {
+		memnet.Run(t, test.name, func(t *testing.T) {
+			f := newTestCluster(t)
+			f.config("a").Cores = 2
+			f.addNodes(test.brokers...)
+			b := f.brokers["a"]
+			steps := f.chainSteps(f.dial("a"))
+			source := b.backupSource()
+			source.Cuts = &failingCuts{source.Cuts, test.failures}
+			var sent bytes.Buffer
+			rounds := 0
+			f.must(source.Send(f.ctx, writerFunc(func(frame []byte) (int, error) {
+				if bytes.HasPrefix(frame, []byte("lane-")) {
+					for _, step := range steps {
+						f.must(step.write(rounds))
+					}
+					if test.event != nil {
+						test.event(f, rounds)
+					}
+					rounds++
+				}
+				return sent.Write(frame)
+			}), false))
+			dir := t.TempDir()
+			f.must(errorOf(SaveBackup(dir, &sent)))
+			restored, _ := f.startRestored(dir)
+			reader := restored.dial("a")
+			want := rounds - len(b.dataLaneIDs())
+			for _, step := range steps {
+				if got, err := step.count(reader); got != want || err != nil {
+					t.Errorf("%s: the backup has %d of %d rounds, want %d (error: %v)", step.name, got, rounds, want, err)
+				}
+			}
+		})
+	}
+}
+
+// A partialResource stores the markers of the even shards only.
+type partialResource struct{ txn.Resource }
+
+func (r partialResource) End(ctx context.Context, key txn.Key, p txn.Participant, m txn.Marker) error {
+	if p.Shard%2 == 1 {
+		return errors.New("no response")
+	}
+	return r.Resource.End(ctx, key, p, m)
+}
+
+func TestRestoreCompletesACommitWhoseMarkersAreMissing(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		f := newArchivedCluster(t, onlyOnRequest, 2, "a")
+		b, c := f.brokers["a"], f.dial("a")
+		memnet.Advance(0)
+		b.transactions.Register(txn.Records, partialResource{txnshard.New(b.catalog, b.shardHosts)})
+		f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: transactShards}))
+		f.must(f.transactOnEveryShard(c))
+		if page, err := c.ReadPage(f.ctx, "ledger", 1, 0, client.ReadOptions{}); err != nil || len(page.Records) > 0 {
+			t.Fatalf("shard 1 has its marker (error: %v)", err)
+		}
+		f.backUp()
+		for _, saved := range []string{f.store.View(t).URL(), f.saveBackupOf("a")} {
+			restored, _ := f.startRestored(saved)
+			memnet.Advance(time.Second)
+			restored.wantLedgerEntries(restored.dial("a"), 1)
+			restored.stop("a")
+		}
+	})
+}
+
+// noCuts makes a backup behave as it does before compat.ConsistentCuts.
+type noCuts struct{ fullbackup.Cuts }
+
+func (noCuts) IsAvailable() bool { return false }
+
+// A scriptedCut makes a backup without cuts hold the commits of transactions, and calls its functions before and after the snapshots.
 type scriptedCut struct{ before, after func() error }
 
 func (scriptedCut) IsInUse() bool { return true }
@@ -78,6 +281,7 @@ func TestCacheThatIsDeletedAfterTheCutLeavesNoMissingSlot(t *testing.T) {
 	r, ctx := newResizedBroker(t), t.Context()
 	r.restart(1)
 	source := r.backupSource()
+	source.Cuts = noCuts{}
 	source.Transactions = scriptedCut{
 		before: sync.OnceValue(func() error { return mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0) }),
 		after:  sync.OnceValue(func() error { return r.catalog.Caches().DeleteStream(ctx, DefaultName, DefaultName, "c") }),

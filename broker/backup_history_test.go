@@ -113,6 +113,7 @@ func TestBackupGuardsHistoriesOfGrownStream(t *testing.T) {
 	r.must(errorOf(r.catalog.PatchStream(ctx, "t", "n", "table", catalog.Patch{Shards: new(uint32(2))})))
 	var passes []error // one for each time that the lane is written
 	source := r.backupSource()
+	source.Cuts = noCuts{}
 	source.Snapshot = func(ctx context.Context, id uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error) {
 		snapshot, fetch, err := r.snapshotLane(ctx, id, confirm)
 		return snapshot, func(ranges []wal.MissingRange, pause bool) ([]byte, error) {

@@ -120,7 +120,8 @@ broker/api:            broker/rbac broker/health
                        ~cluster
 ~datadir:              core/compat affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
                        ~shard ~catalog ~history
-~fullbackup:           core/compat core/pace wal/record wal ~model ~route ~history ~backup ~catalog ~cluster ~datadir
+~fullbackup:           core/compat core/pace wal/record wal ~model ~route ~history ~backup ~catalog ~cluster ~cut
+                       ~datadir
 ~restore:              core/compat core/pace wal/record wal ~model ~objstore ~bucket ~history ~backup ~tier ~catalog
                        ~datadir
 ~tableset:             ~model ~fair ~shard ~catalog
@@ -193,6 +194,7 @@ cmd/felix/migrate:     wal/record broker/rbac broker/kafkaacl broker/unstable
 cmd/felix:             affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire client
                        broker/rbac broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
                        netio/kafkabatch broker/unstable cmd/internal/contexts cmd/internal/version cmd/felix/migrate
+                       core/compat
 docs:
 `
 

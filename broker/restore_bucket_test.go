@@ -256,6 +256,7 @@ func TestFullBackupCatchesUpWithLocalRetention(t *testing.T) {
 		isEvents := func(r wal.MissingRange) bool { return r.Shard == events && r.Slot == 0 }
 		unpublished := []string{"cd", "ef", "gh"}
 		source := b.backupSource()
+		source.Cuts = noCuts{}
 		source.Snapshot = func(ctx context.Context, id uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error) {
 			snapshot, fetch, err := b.snapshotLane(ctx, id, confirm)
 			return snapshot, func(ranges []wal.MissingRange, _ bool) ([]byte, error) { // A filling disk ignores pauses.

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker"
+	"felix/core/compat"
 )
 
 func (a *app) backupCommand() *cobra.Command {
@@ -36,6 +37,10 @@ func (a *app) backupCommand() *cobra.Command {
 			if includeCA && !m.HasCA {
 				return &userError{exitFailure, args[0] + " has all data, but not the CA",
 					"the broker does not support --include-ca", "upgrade the broker, and take another backup"}
+			}
+			if since := int(compat.ConsistentCuts.Since); m.ClusterVersion < since {
+				warning += fmt.Sprintf("It is not a consistent cut across lanes, which needs cluster version %d; "+
+					"see `felix cluster upgrade`.\n", since)
 			}
 			return a.printDataOrText(m, "%s contains %s\n%s%s", args[0], formatBackupManifest(m), describeExcludedRecords(m), warning)
 		})

@@ -94,7 +94,8 @@ func RestoreStandalone(
 	return st, nil
 }
 
-// RestoreNotes returns a sentence for each of the operator's decisions in st that RestoreStandalone postpones or drops.
+// RestoreNotes returns a sentence for each of the operator's decisions in st that RestoreStandalone postpones or drops,
+// and one if the backup is not a consistent cut.
 func (st *State) RestoreNotes() (notes []string) {
 	add := func(format string, args ...any) { notes = append(notes, fmt.Sprintf(format, args...)) }
 	settings := st.clusterSettings
@@ -111,6 +112,10 @@ func (st *State) RestoreNotes() (notes []string) {
 	if v := st.version; v.Required > v.Active {
 		add("The finalization of cluster version %d was incomplete and is not kept; "+
 			"repeat `felix cluster upgrade --finalize`.", v.Required)
+	}
+	if st.version.Active < compat.ConsistentCuts.Since {
+		add("The backup is not a consistent cut, because its cluster version is below %d. "+
+			"It can have a write to one lane without an earlier write to another.", compat.ConsistentCuts.Since)
 	}
 	if moves := len(st.runningMoves()); moves > 0 {
 		add("Running shard moves (%d) are rolled back.", moves)

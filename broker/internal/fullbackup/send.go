@@ -1,22 +1,18 @@
 package fullbackup
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"io"
-	"slices"
 	"time"
 
 	"felix/broker/internal/backup"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/datadir"
-	"felix/broker/internal/history"
+	"felix/broker/internal/cut"
 	"felix/broker/internal/route"
 	"felix/core/pace"
 	"felix/wal"
-	"felix/wal/record"
 )
 
 const (
@@ -29,6 +25,7 @@ const (
 // A Source is a broker's access to the data of its cluster.
 type Source struct {
 	Catalog      *catalog.Catalog
+	Cuts         Cuts
 	Transactions Transactions
 	// LaneIDs returns the current data lanes, in a new slice.
 	LaneIDs func() []uint64
@@ -41,7 +38,18 @@ type Source struct {
 	Elapsed func() time.Duration
 }
 
-// Transactions has the methods of txncoord.Coordinator that a cut needs.
+// Cuts has the methods of cut.Service that a backup needs.
+type Cuts interface {
+	IsAvailable() bool
+	NewPart(lane uint64) (cut.Part, error)
+	Take(ctx context.Context, parts []cut.Part, knownRevision uint64) (cut.Catalog, error)
+	Snapshot(context.Context, cut.Part) (*wal.Snapshot, error)
+	Fetch(context.Context, cut.Part, []wal.MissingRange) ([]byte, error)
+	Renew(context.Context, []cut.Part)
+	Drop(context.Context, []cut.Part)
+}
+
+// Transactions has the methods of txncoord.Coordinator that a backup needs while cuts are not available.
 type Transactions interface {
 	IsInUse() bool
 	HoldCommits(ctx context.Context) (release func(context.Context) error, err error)
@@ -59,7 +67,7 @@ func (src *Source) Send(ctx context.Context, w io.Writer, withCA bool) (err erro
 			return err
 		}
 	}
-	snapshot, err := src.backUpLanes(ctx, w)
+	snapshot, err := src.sendLanes(ctx, w)
 	if err != nil {
 		return err
 	}
@@ -75,59 +83,16 @@ func (src *Source) Send(ctx context.Context, w io.Writer, withCA bool) (err erro
 	return backup.WriteSingleFrameFile(w, backup.CatalogFile, backup.FrameCatalog, snapshot)
 }
 
-// A backupRun is a backup that is being sent.
-type backupRun struct {
-	source  *Source
-	w       io.Writer
-	guard   *historyGuard
-	written backedUpLanes
-	// snapshots holds the latest snapshot of each lane for which the lane's file has all data.
-	snapshots map[uint64]*wal.Snapshot
-	mayResume bool // backup.FrameFileResume may be sent
-}
-
-func (src *Source) newBackupRun(w io.Writer) *backupRun {
-	return &backupRun{
-		source: src, w: w, guard: newHistoryGuard(src), written: backedUpLanes{}, snapshots: map[uint64]*wal.Snapshot{},
-	}
-}
-
-// backUpLanes writes every data lane, including lanes that the cluster adds meanwhile. It returns a
-// snapshot of the catalog that names only lanes and copies of shards that were written.
-func (src *Source) backUpLanes(ctx context.Context, w io.Writer) (snapshot []byte, err error) {
-	run := src.newBackupRun(w)
-	pending := src.LaneIDs()
-	var cause error
-	for attempt := 1; attempt <= maxAttempts; attempt++ {
-		for _, id := range pending {
-			if err := retry(ctx, func() error { return run.backUpLane(ctx, id) }); err != nil {
-				return nil, err
-			}
-		}
-		if err := src.Catalog.CatchUp(ctx); err != nil {
-			return nil, err
-		}
-		cause = run.advanceToCut(ctx)
-		if isTemporary(cause) && pace.Sleep(ctx, time.Duration(attempt)*retryStep) {
-			pending = src.LaneIDs() // leaves less to copy after the next cut
-			continue
-		}
-		if cause != nil {
-			return nil, cause
-		}
-		// The lanes and the moves are read after the snapshot, so they include all changes that it has.
-		snapshot = src.Catalog.Snapshot()
-		pending = run.written.pending(src.LaneIDs(), src.Catalog.MovedShards())
-		cause = errShardsKeepMoving
-		if len(pending) == 0 {
-			pending = run.guard.changedLanes(ctx)
-			cause = history.ErrChanging
-		}
-		if len(pending) == 0 {
-			return snapshot, nil
+// sendLanes writes every data lane, and returns the matching snapshot of the catalog.
+func (src *Source) sendLanes(ctx context.Context, w io.Writer) ([]byte, error) {
+	if !src.Cuts.IsAvailable() {
+		snapshot, err := src.backUpLanes(ctx, w)
+		// After a finalization during the backup, a restore would take the result for a cut.
+		if err != nil || !src.Cuts.IsAvailable() {
+			return snapshot, err
 		}
 	}
-	return nil, cause
+	return src.copyToCut(ctx, w)
 }
 
 // retry calls step until its error is not temporary, at most maxAttempts times.
@@ -137,101 +102,23 @@ func retry(ctx context.Context, step func() error) error {
 		if !isTemporary(err) || attempt == maxAttempts {
 			return err
 		}
-		if !pace.Sleep(ctx, time.Duration(attempt)*retryStep) {
+		if !pauseAfter(ctx, attempt) {
 			return ctx.Err()
 		}
 	}
 }
 
+// pauseAfter waits after a failed attempt. It returns false if ctx ends first.
+func pauseAfter(ctx context.Context, attempt int) bool {
+	return pace.Sleep(ctx, time.Duration(attempt)*retryStep)
+}
+
+// A temporaryError is a failure that another attempt may overcome.
+type temporaryError struct{ error }
+
+func (e temporaryError) Unwrap() error { return e.error }
+
 func isTemporary(err error) bool {
-	return errors.Is(err, errDataUnavailable) || errors.Is(err, route.ErrNoLeader) || errors.Is(err, errNoCut)
-}
-
-// errDataUnavailable reports that data of a shard became unavailable before the backup had
-// read it.
-var errDataUnavailable = errors.New("is corrupt, or is compacted faster than the backup can read it; " +
-	"run `felix doctor`, and try again if it reports no corruption")
-
-// backUpLane brings a lane's file up to the lane's current state.
-func (r *backupRun) backUpLane(ctx context.Context, id uint64) error {
-	c, err := r.capture(ctx, id, false)
-	if err != nil {
-		return err
-	}
-	return r.write(ctx, c)
-}
-
-// A capturedLane is a snapshot of a lane whose data has yet to be written.
-type capturedLane struct {
-	laneBackup
-	snapshot *wal.Snapshot // has only the generations of shards that moved names
-	moved    movedShards
-	// changelogs holds the IDs of the changelogs in snapshot. The catalog forgets them when a cache is deleted.
-	changelogs map[uint64]bool
-	buffered   bytes.Buffer // the frames that were fetched before backupRun.write
-}
-
-func (c *capturedLane) isChangelog(id uint64) bool { return c.changelogs[id] }
-
-// capture takes the snapshot of a lane. It writes nothing.
-func (r *backupRun) capture(ctx context.Context, id uint64, confirm bool) (*capturedLane, error) {
-	moved := movedShards(r.source.Catalog.MovedShards())
-	snapshot, fetch, err := r.guard.snapshotLane(ctx, id, confirm)
-	if err != nil {
-		return nil, err
-	}
-	snapshot.Shards = slices.DeleteFunc(snapshot.Shards, moved.isOtherGeneration)
-	snapshot.Members = nil
-	c := &capturedLane{snapshot: snapshot, moved: moved, changelogs: map[uint64]bool{}}
-	for _, s := range snapshot.Shards {
-		c.changelogs[s.ID] = r.source.Catalog.IsChangelog(s.ID)
-	}
-	c.laneBackup = laneBackup{
-		w: &c.buffered, id: id, fetch: fetch, shardName: r.source.Catalog.LogShardName,
-		starts: make(map[uint64]record.Offset),
-	}
-	if previous := r.snapshots[id]; r.mayResume && previous != nil && backup.ContinuesLog(snapshot, previous) {
-		c.present = make(map[uint64]wal.SnapshotShard, len(previous.Shards))
-		for _, s := range previous.Shards {
-			c.present[s.ID] = s
-		}
-	}
-	return c, nil
-}
-
-// write sends the data that the lane's file lacks, and then the snapshot.
-func (r *backupRun) write(ctx context.Context, c *capturedLane) error {
-	opening := byte(backup.FrameFileResume)
-	if c.present == nil {
-		opening = backup.FrameFileStart
-		delete(r.snapshots, c.id)
-	}
-	if err := backup.WriteFrame(r.w, opening, []byte(datadir.LaneName(c.id))); err != nil {
-		return err
-	}
-	if _, err := c.buffered.WriteTo(r.w); err != nil {
-		return err
-	}
-	c.w = r.w
-	c.compacted = r.source.compactedShards(c.snapshot)
-	if err := c.writeData(ctx, c.snapshot, c.isChangelog); err != nil {
-		return err
-	}
-	if len(c.starts) > 0 {
-		current, _, err := r.source.Snapshot(ctx, c.id, false)
-		if err != nil {
-			return err
-		}
-		if err := c.acceptTrims(c.snapshot, current); err != nil {
-			if c.wasOvertakenByTiering(current) { // The next attempt adds the new directories to this file.
-				c.skipGaps(c.snapshot)
-				r.snapshots[c.id] = c.snapshot
-				r.mayResume = true
-			}
-			return err
-		}
-	}
-	r.snapshots[c.id] = c.snapshot
-	r.written.add(c.id, c.moved)
-	return backup.WriteFrame(r.w, backup.FrameSnapshot, c.snapshot.Append(nil))
+	return errors.As(err, new(temporaryError)) || errors.Is(err, route.ErrNoLeader) ||
+		errors.Is(err, errDataUnavailable) || errors.Is(err, errNoCut)
 }

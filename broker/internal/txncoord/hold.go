@@ -22,7 +22,8 @@ type hold struct {
 	ended     chan struct{}
 }
 
-// HoldCommits delays new decisions to commit in the whole cluster, and returns once all earlier commits have all their
+// HoldCommits serves the backups of cluster versions before compat.ConsistentCuts.
+// It delays new decisions to commit in the whole cluster, and returns once all earlier commits have all their
 // markers. The caller must call release once, within HoldLease of this call. If release returns nil, no transaction has
 // committed between the two calls. After an error of either call, the caller may start again.
 func (c *Coordinator) HoldCommits(ctx context.Context) (release func(context.Context) error, err error) {

@@ -10,7 +10,8 @@ import (
 	"felix/wal"
 )
 
-// A cut has one snapshot of each lane, and contains each transaction either completely or as undecided; see package txn.
+// In this file, a cut is weaker than those of package cut. It has one snapshot of each lane, taken while commits of
+// transactions are held, and so contains each transaction either completely or as undecided.
 // A backup first copies the lanes independently, and then adds the data up to a cut. If it took the cut first, the data of
 // the last lane would have to stay readable for hours, and every failover or move would restart the whole backup.
 
