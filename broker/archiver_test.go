@@ -67,7 +67,9 @@ func newArchivedCluster(t *testing.T, interval time.Duration, cores int, names .
 	return newArchivedClusterAt(t, compat.Supported().Max, interval, cores, names...)
 }
 
-func newArchivedClusterAt(t *testing.T, version compat.Version, interval time.Duration, cores int, names ...string) *archivedCluster {
+func newArchivedClusterAt(
+	t *testing.T, version compat.Version, interval time.Duration, cores int, names ...string,
+) *archivedCluster {
 	return newArchivedClusterWith(t, version, ObjectStoreConfig{BackupInterval: interval}, cores, names...)
 }
 

@@ -223,7 +223,7 @@ func TestFullBackupIsAConsistentCut(t *testing.T) {
 			want := rounds - len(b.dataLaneIDs())
 			for _, step := range steps {
 				if got, err := step.count(reader); got != want || err != nil {
-					t.Errorf("%s: the backup has %d of %d rounds, want %d (error: %v)", step.name, got, rounds, want, err)
+					t.Errorf("%s: got %d of %d rounds, want %d (error: %v)", step.name, got, rounds, want, err)
 				}
 			}
 		})
@@ -267,7 +267,8 @@ type noCuts struct{ fullbackup.Cuts }
 
 func (noCuts) IsAvailable() bool { return false }
 
-// A scriptedCut makes a backup without cuts hold the commits of transactions, and calls its functions before and after the snapshots.
+// A scriptedCut makes a backup without cuts hold the commits of transactions, and calls its functions before and after
+// the snapshots.
 type scriptedCut struct{ before, after func() error }
 
 func (scriptedCut) IsInUse() bool { return true }

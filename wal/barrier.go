@@ -18,10 +18,10 @@ var (
 	ErrBarrierSkipped = errors.New("wal: the log was replaced while it took a snapshot; take a new snapshot")
 )
 
-// A Barrier separates the commit groups that a lane has submitted or proposed from all later groups. While it is raised,
-// the lane accepts appends as long as it has buffers, but neither writes nor proposes them. Its pin has exactly the groups
-// before the barrier, even if these complete after the barrier was lowered. A slow disk or quorum therefore does not
-// prolong the time for which the barrier must stay raised.
+// A Barrier separates the commit groups that a lane has submitted or proposed from all later groups. While it is
+// raised, the lane accepts appends as long as it has buffers, but neither writes nor proposes them. Its pin has exactly
+// the groups before the barrier, even if these complete after the barrier was lowered. A slow disk or quorum therefore
+// does not prolong the time for which the barrier must stay raised.
 type Barrier struct {
 	lane    *Lane
 	capture *capture
@@ -36,9 +36,9 @@ func (l *Lane) NewBarrierOffCore(previous *Snapshot) *Barrier {
 	return &Barrier{lane: l, capture: l.idx.newCapture(previous)}
 }
 
-// Raise is called by the lane's owner, and does not block. lastIndex is the last entry in the Raft log of a leader, and is
-// ignored by a standalone lane. After a success, Lower and PinOffCore must each be called once.
-// Raise returns ErrPinInProgress, ErrClosed or ErrPoisoned.
+// Raise is called by the lane's owner, and does not block. lastIndex is the last entry in the Raft log of a leader, and
+// is ignored by a standalone lane. After a success, Lower and PinOffCore must each be called once. Raise returns
+// ErrPinInProgress, ErrClosed or ErrPoisoned.
 func (b *Barrier) Raise(lastIndex uint64) error {
 	l := b.lane
 	if err := l.checkUsable(); err != nil {
@@ -69,9 +69,9 @@ func (b *Barrier) Lower() error {
 	return b.lane.checkUsable()
 }
 
-// PinOffCore blocks until the groups before the barrier are written or committed, and returns their pin. On a replica that
-// has lost its leadership, the pin can end with the entries of a later leader, which the snapshot's last term reveals.
-// The errors are those of Lane.PinOffCore and of ctx, and ErrBarrierSkipped.
+// PinOffCore blocks until the groups before the barrier are written or committed, and returns their pin. On a replica
+// that has lost its leadership, the pin can end with the entries of a later leader, which the snapshot's last term
+// reveals. The errors are those of Lane.PinOffCore and of ctx, and ErrBarrierSkipped.
 func (b *Barrier) PinOffCore(ctx context.Context) (*Pin, error) {
 	l, x := b.lane, b.lane.idx
 	defer func() { <-l.pins.creating }()
@@ -104,8 +104,8 @@ func (b *Barrier) PinOffCore(ctx context.Context) (*Pin, error) {
 // isOnLogOf reports whether b.position can be compared with x.position. The caller holds x.mu.
 func (b *Barrier) isOnLogOf(x *index) bool { return b.isReplicated == (x.replicaID != 0) }
 
-// position returns the last committed entry of a replica, or the number of groups that a standalone lane has written for its
-// owner since it was opened. The caller holds x.mu.
+// position returns the last committed entry of a replica, or the number of groups that a standalone lane has written
+// for its owner since it was opened. The caller holds x.mu.
 func (x *index) position() uint64 {
 	if x.replicaID != 0 {
 		return x.lastCommitted().Index

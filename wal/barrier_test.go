@@ -1,9 +1,9 @@
 package wal_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
-	"reflect"
 	"testing"
 	"testing/synctest"
 
@@ -62,8 +62,9 @@ func TestBarrierPinsAnEntryThatCommitsTogetherWithLaterEntries(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			if got, want := pin.Snapshot().Append(nil), reference.lane.SnapshotOffCore().Append(nil); !reflect.DeepEqual(got, want) {
-				t.Errorf("seed %d: the pin has %+v, want %+v", seed, pin.Snapshot(), reference.lane.SnapshotOffCore())
+			got, want := pin.Snapshot(), reference.lane.SnapshotOffCore()
+			if !bytes.Equal(got.Append(nil), want.Append(nil)) {
+				t.Errorf("seed %d: the pin has %+v, want %+v", seed, got, want)
 			}
 		})
 	}

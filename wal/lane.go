@@ -449,7 +449,8 @@ func (l *Lane) Commit() {
 	if o != nil {
 		o.startWaiting()
 	}
-	if l.openGroup == nil || len(l.openGroup.directory) == 0 || l.groupsInFlight > 0 || l.replicated.Load() || l.hasBarrier {
+	if l.openGroup == nil || len(l.openGroup.directory) == 0 || l.groupsInFlight > 0 || l.replicated.Load() ||
+		l.hasBarrier {
 		return
 	}
 	if o == nil || !o.tryStart(l.openGroup, true) {

@@ -55,7 +55,8 @@ func (ps *pinSet) list() []*Pin {
 // shard's previous end on, and the slots with another offset. If previous is nil, it pins all data. The caller must
 // release the pin.
 //
-// PinOffCore does not access the disk, but waits for the pin of a Barrier. It returns ErrTooManyPins, ErrClosed or ErrPoisoned.
+// PinOffCore does not access the disk, but waits for the pin of a Barrier. It returns ErrTooManyPins, ErrClosed or
+// ErrPoisoned.
 func (l *Lane) PinOffCore(previous *Snapshot) (*Pin, error) {
 	if l.IsPlaceholderOffCore() {
 		return nil, ErrClosed

@@ -9,20 +9,21 @@ import (
 	"sync/atomic"
 )
 
-// This file takes the points of a cluster whose version precedes compat.ConsistentCuts. Such a point is not a consistent cut,
-// but it tears no transaction, and loses neither a moved shard nor a compacted key.
+// This file takes the points of a cluster whose version precedes compat.ConsistentCuts. Such a point is not a
+// consistent cut, but it tears no transaction, and loses neither a moved shard nor a compacted key.
 
-// maxHistoryConflicts is the number of spoiled rounds after which compaction is paused. A pause lasts for several rounds,
-// so pausing in every round would stop compaction for good.
+// maxHistoryConflicts is the number of spoiled rounds after which compaction is paused. A pause lasts for several
+// rounds, so pausing in every round would stop compaction for good.
 const maxHistoryConflicts = 3
 
 var (
-	errHistoryChanged = temporaryError{errors.New("a stream was compacted while the backup took its snapshots; try again")}
-	errVersionChanged = temporaryError{errors.New("the upgrade was finalized while the backup took its snapshots; try again")}
+	errHistoryChanged = temporaryError{errors.New("a stream was compacted during the backup; try again")}
+	errVersionChanged = temporaryError{errors.New("the upgrade was finalized during the backup; try again")}
 )
 
-// pinWithoutCut pins all lanes, and then reads the catalog. The catalog therefore knows every stream that has pinned data,
-// unless the stream was deleted. A shard that has moved in between might be complete in neither lane, so it spoils the round.
+// pinWithoutCut pins all lanes, and then reads the catalog. The catalog therefore knows every stream that has pinned
+// data, unless the stream was deleted. A shard that has moved in between might be complete in neither lane, so it
+// spoils the round.
 func (c *coordinator) pinWithoutCut(ctx context.Context, steps []*laneStep) (state pinnedState, err error) {
 	catalog := c.config.Catalog
 	moved := catalog.MovedShards()
@@ -55,9 +56,9 @@ func (c *coordinator) pinWithoutCut(ctx context.Context, steps []*laneStep) (sta
 	return state, nil
 }
 
-// withStableHistories calls pinLanes, and fails if a compacted stream that has gained shards was compacted meanwhile. The
-// cleaner removes a record from one such shard because of a record in another, so histories from different times could
-// lack a key or revive it.
+// withStableHistories calls pinLanes, and fails if a compacted stream that has gained shards was compacted meanwhile.
+// The cleaner removes a record from one such shard because of a record in another, so histories from different times
+// could lack a key or revive it.
 func (c *coordinator) withStableHistories(ctx context.Context, steps []*laneStep, pinLanes func() error) error {
 	streams := c.grownCompactedStreams()
 	sumRevisions := func() (uint64, error) {
@@ -66,7 +67,9 @@ func (c *coordinator) withStableHistories(ctx context.Context, steps []*laneStep
 			if len(streams[s.Lane]) == 0 {
 				return nil
 			}
-			r := historyRequest{Lane: s.Lane, Streams: streams[s.Lane], PauseCompaction: c.historyConflicts >= maxHistoryConflicts}
+			r := historyRequest{
+				Lane: s.Lane, Streams: streams[s.Lane], PauseCompaction: c.historyConflicts >= maxHistoryConflicts,
+			}
 			response, err := c.archiver.call(ctx, s.node, Request{Histories: &r})
 			sum.Add(response.Revisions)
 			return err

@@ -8,14 +8,15 @@ import (
 )
 
 // A Recording can return a snapshot of any revision since its start, so that a backup need not delay commands while it
-// chooses a revision. It keeps every new entry in memory, and is meant to last for seconds. It is safe for concurrent use.
+// chooses a revision. It keeps every new entry in memory, and is meant to last for seconds. It is safe for concurrent
+// use.
 type Recording struct {
 	catalog *Catalog
 	known   uint64 // see Record
 	latest  atomic.Uint64
 
 	// Catalog.mu guards these fields.
-	base    *entry // the snapshot that entries follow; nil while the caller of Record has that snapshot and nothing has changed
+	base    *entry // the snapshot that entries follow; nil while the catalog is at the known revision
 	entries []recordedEntry
 }
 
@@ -24,7 +25,8 @@ type recordedEntry struct {
 	encoded  []byte
 }
 
-// Record starts a recording, which the caller must stop. known is the revision of a snapshot that the caller already has, or 0.
+// Record starts a recording, which the caller must stop. known is the revision of a snapshot that the caller already
+// has, or 0.
 func (c *Catalog) Record(known uint64) *Recording {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -65,8 +67,8 @@ func (r *Recording) add(e *entry) {
 // Revision returns a revision that includes every durable change that is visible on this broker. It never blocks.
 func (r *Recording) Revision() uint64 { return r.latest.Load() }
 
-// Snapshot returns the catalog as of a revision since the start, in the format of Catalog.Snapshot. It returns nil for the known
-// revision. In a cluster, it blocks until this node has applied the revision, but at most for commandTimeout.
+// Snapshot returns the catalog as of a revision since the start, in the format of Catalog.Snapshot. It returns nil for
+// the known revision. In a cluster, it blocks until this node has applied the revision, but at most for commandTimeout.
 func (r *Recording) Snapshot(ctx context.Context, revision uint64) ([]byte, error) {
 	c := r.catalog
 	if revision > r.Revision() {

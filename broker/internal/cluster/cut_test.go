@@ -20,8 +20,8 @@ import (
 	"felix/wal/record"
 )
 
-// This file checks that restore points are consistent cuts. Before each write, a client notes how far every log is readable
-// on any broker. A point that has the write must have all of that.
+// This file checks that restore points are consistent cuts. Before each write, a client notes how far every log is
+// readable on any broker. A point that has the write must have all of that.
 
 const (
 	chainStream = "chain"
@@ -95,7 +95,8 @@ func (c *chainChecker) readable() frontier {
 			if stream := p.stream(name); stream != nil {
 				for _, s := range stream.Shards() {
 					for _, bits := range []uint64{0, model.ChangelogIDBit} {
-						_, end, _ := s.Lane().Log().RangeOffCore(model.StorageID(stream.ID, s.Index(), s.Placement().Generation) | bits)
+						stored := model.StorageID(stream.ID, s.Index(), s.Placement().Generation)
+						_, end, _ := s.Lane().Log().RangeOffCore(stored | bits)
 						id := model.StorageID(stream.ID, s.Index(), 0) | bits
 						f[id] = max(f[id], end)
 					}
@@ -169,7 +170,7 @@ func checkCut(stored frontier, writes []causalWrite) error {
 		}
 		for log, end := range write.after {
 			if stored[log] < end {
-				return fmt.Errorf("it has offset %d of log %#x, which was written after log %#x had reached %d, but that log ends at %d",
+				return fmt.Errorf("it has offset %d of log %#x, written after log %#x had reached %d, but that log ends at %d",
 					write.end-1, write.log, log, end, stored[log])
 			}
 		}
@@ -245,7 +246,9 @@ func (w *world) spreadLeaders(first int) {
 func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
 	runScenario(t, 3, func(w *world, b *history) {
 		w.spreadLeaders(0)
-		i := slices.IndexFunc(w.running(), func(p *process) bool { return p.catalog.StreamByID(0).Shards()[0].ServedLocally() })
+		i := slices.IndexFunc(w.running(), func(p *process) bool {
+			return p.catalog.StreamByID(0).Shards()[0].ServedLocally()
+		})
 		a, other := w.machines[i], w.machines[(i+1)%len(w.machines)]
 		a.skew.Add(int64(400 * time.Millisecond))
 		b.producer(1)

@@ -41,7 +41,7 @@ type Request struct {
 // A Response is the result of a Request. The results of snapshot and fetch are in the payload.
 type Response struct {
 	Rest     time.Duration `json:"rest_nanos,omitzero"` // prepare: the time until the broker accepts a hold
-	Revision uint64        `json:"revision,omitzero"`   // release, direct: the catalog's revision, if its lane is a part
+	Revision uint64        `json:"revision,omitzero"`   // release, direct: of the catalog, if its lane is a part
 }
 
 // Handle responds to the query of another broker, as cluster.Config.HandleQuery does. It blocks at most until ctx ends.
@@ -81,7 +81,7 @@ func (s *Service) self() cluster.NodeID {
 }
 
 // call executes a request on a node. Node 0 is this broker.
-func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (response Response, payload []byte, err error) {
+func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (Response, []byte, error) {
 	if node == 0 || node == s.self() {
 		return s.execute(ctx, r)
 	}
@@ -89,7 +89,8 @@ func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (res
 	if n == nil {
 		return Response{}, nil, errors.New("the broker is starting or stopping; try again")
 	}
-	payload, err = n.QueryPayload(ctx, node, Query{&r}, &response)
+	var response Response
+	payload, err := n.QueryPayload(ctx, node, Query{&r}, &response)
 	return response, payload, err
 }
 

@@ -41,8 +41,8 @@ type Config struct {
 	Elapsed func() time.Duration // a monotonic clock
 }
 
-// A Service takes cuts, and contributes the lanes of its broker to the cuts of other brokers. It is safe for concurrent use.
-// Its methods must not be called on an event loop.
+// A Service takes cuts, and contributes the lanes of its broker to the cuts of other brokers. It is safe for concurrent
+// use. Its methods must not be called on an event loop.
 type Service struct {
 	config Config
 
@@ -78,8 +78,8 @@ func (s *Service) Omit(token uint64, previous *wal.Snapshot) error {
 	return err
 }
 
-// Claim returns the pin of a part on this broker, and the pinned log. The caller must release the pin. Both results are nil
-// if no cut has pinned the part.
+// Claim returns the pin of a part on this broker, and the pinned log. The caller must release the pin. Both results are
+// nil if no cut has pinned the part.
 func (s *Service) Claim(token uint64) (*wal.Pin, *wal.Lane) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -217,7 +217,8 @@ func (s *Service) shortenRest(parts []Part) {
 	}
 }
 
-// release returns the catalog's revision if its lane is one of the parts. That part is dropped, because its pin has no other use.
+// release returns the catalog's revision if its lane is one of the parts. That part is dropped, because its pin has no
+// other use.
 func (s *Service) release(ctx context.Context, parts []Part) (revision uint64, err error) {
 	s.shortenRest(parts)
 	err = forEachPart(parts, func(part Part) error {
@@ -242,7 +243,8 @@ func (s *Service) release(ctx context.Context, parts []Part) (revision uint64, e
 	return revision, err
 }
 
-// catalogRevision returns the last revision in a snapshot of the catalog's lane, or 0. The offsets of log 0 are the revisions.
+// catalogRevision returns the last revision in a snapshot of the catalog's lane, or 0. The offsets of log 0 are the
+// revisions.
 func catalogRevision(snapshot *wal.Snapshot) uint64 {
 	if len(snapshot.Shards) == 0 || snapshot.Shards[0].ID != 0 {
 		return 0

@@ -24,7 +24,8 @@ const (
 
 	// nearRoundTrip is the longest round trip to a broker that holds together with the broker that directs the cut.
 	nearRoundTrip = 5 * time.Millisecond
-	// distantRoundTrip is the round trip above which a broker is distant. It leaves more than half of MaxHold for jitter.
+	// distantRoundTrip is the round trip above which a broker is distant. It leaves more than half of MaxHold for
+	// jitter.
 	distantRoundTrip = 100 * time.Millisecond
 	// maxRoundTrip leaves enough of MaxDistantHold for the holds of the nearer brokers.
 	maxRoundTrip = 800 * time.Millisecond
@@ -49,6 +50,19 @@ type Catalog struct {
 	Revision uint64
 }
 
+// A SlowNodeError means that a broker has responded too late for a cut. A cut without its lanes may succeed.
+type SlowNodeError struct {
+	Node cluster.NodeID
+
+	name, caller string
+	timeout      time.Duration
+}
+
+func (e *SlowNodeError) Error() string {
+	return fmt.Sprintf("node %s did not respond to node %s within %v; "+
+		"check their load and their network, and run `felix cluster drain` for the slow node", e.name, e.caller, e.timeout)
+}
+
 // IsAvailable reports whether all brokers support cuts.
 func (s *Service) IsAvailable() bool {
 	return s.config.Catalog.Version().Allow(compat.ConsistentCuts) == nil
@@ -71,9 +85,10 @@ func (s *Service) NewPart(lane uint64) (Part, error) {
 	return part, nil
 }
 
-// Take makes one attempt to pin data lanes at a cut, and returns the catalog at that cut. knownRevision is the revision of a
-// snapshot that the caller already has, or 0. The caller must check afterwards that the catalog has gained no lane, and must
-// claim or drop each pin. After an error no pin is left, and another attempt with new tokens may succeed.
+// Take makes one attempt to pin data lanes at a cut, and returns the catalog at that cut. knownRevision is the revision
+// of a snapshot that the caller already has, or 0. The caller must check afterwards that the catalog has gained no
+// lane, and must claim or drop each pin. After an error no pin is left, and another attempt with new tokens may
+// succeed.
 func (s *Service) Take(ctx context.Context, parts []Part, knownRevision uint64) (Catalog, error) {
 	result, err := s.take(ctx, parts, knownRevision)
 	if err != nil {
@@ -131,9 +146,11 @@ func (s *Service) brokersOf(parts []Part) (brokers []*broker) {
 	return brokers
 }
 
-// holdAll runs the three phases, and calls whileHeld between the last two. It returns the revision of a replicated catalog.
-// Unless it succeeds, it drops the parts.
-func (s *Service) holdAll(ctx context.Context, parts []Part, mayDelegate bool, whileHeld func()) (revision uint64, err error) {
+// holdAll runs the three phases, and calls whileHeld between the last two. It returns the revision of a replicated
+// catalog. Unless it succeeds, it drops the parts.
+func (s *Service) holdAll(
+	ctx context.Context, parts []Part, mayDelegate bool, whileHeld func(),
+) (revision uint64, err error) {
 	brokers := s.brokersOf(parts)
 	defer func() {
 		if err != nil {
@@ -207,8 +224,10 @@ func (s *Service) callAll(ctx context.Context, brokers []*broker, r Request, tim
 			return
 		}
 		if b.node != s.self() && ctx.Err() == nil && errors.Is(limited.Err(), context.DeadlineExceeded) {
-			err = fmt.Errorf("node %s did not respond within %v; check its load and its network, or run `felix cluster drain %[1]s`",
-				s.config.Catalog.Layout().NodeName(b.node), timeout)
+			layout := s.config.Catalog.Layout()
+			err = &SlowNodeError{
+				Node: b.node, name: layout.NodeName(b.node), caller: layout.NodeName(s.self()), timeout: timeout,
+			}
 		}
 		once.Do(func() { first = err })
 		cancel()

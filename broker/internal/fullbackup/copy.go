@@ -21,13 +21,14 @@ import (
 )
 
 const (
-	// maxPasses limits the passes over all lanes before a cut. If clients write faster than the backup reads, more would not help.
+	// maxPasses limits the passes over all lanes before a cut. If clients write faster than the backup reads, more
+	// would not help.
 	maxPasses = 4
 	// shortPassBytes is the size of a pass after which so little has changed that the cut may follow.
 	shortPassBytes = 16 << 20
 )
 
-var errLanesChanged = temporaryError{errors.New("the cluster keeps adding or removing lanes; try again when it is stable")}
+var errLanesChanged = temporaryError{errors.New("the cluster keeps changing its lanes; try again when it is stable")}
 
 // A copier sends a backup that ends at a consistent cut.
 type copier struct {
@@ -83,12 +84,16 @@ func (c *copier) copyRecords(ctx context.Context, id uint64) error {
 	if err != nil {
 		return err
 	}
-	keepCurrentCopies(snapshot, func(stream uint64, index uint32) uint32 { return moved[model.StorageID(stream, index, 0)].Generation })
+	keepCurrentCopies(snapshot, func(stream uint64, index uint32) uint32 {
+		return moved[model.StorageID(stream, index, 0)].Generation
+	})
 	f, err := c.openFile(id, snapshot)
 	if err != nil {
 		return err
 	}
-	f.missing, err = c.copyRanges(ctx, f.missing, func(ranges []wal.MissingRange) ([]byte, error) { return fetch(ranges, false) })
+	f.missing, err = c.copyRanges(ctx, f.missing, func(ranges []wal.MissingRange) ([]byte, error) {
+		return fetch(ranges, false)
+	})
 	return err
 }
 
@@ -162,7 +167,9 @@ func (c *copier) finishLane(ctx context.Context, part cut.Part, state *catalog.S
 		return failed(err)
 	}
 	snapshot.Members = nil
-	keepCurrentCopies(snapshot, func(stream uint64, index uint32) uint32 { return state.PlacementOf(stream, index).Generation })
+	keepCurrentCopies(snapshot, func(stream uint64, index uint32) uint32 {
+		return state.PlacementOf(stream, index).Generation
+	})
 	f, err := c.openFile(part.Lane, snapshot)
 	if err != nil {
 		return err
@@ -183,7 +190,8 @@ func (c *copier) finishLane(ctx context.Context, part cut.Part, state *catalog.S
 		return err
 	}
 	if skipped := append(slots, f.missing...); len(skipped) > 0 {
-		return failed(fmt.Errorf("the leader has skipped data of %s; run `felix doctor`", state.LogShardName(skipped[0].Shard)))
+		name := state.LogShardName(skipped[0].Shard)
+		return failed(fmt.Errorf("the leader has skipped data of %s; run `felix doctor`", name))
 	}
 	return backup.WriteFrame(c.w, backup.FrameSnapshot, snapshot.Append(nil))
 }
@@ -203,8 +211,8 @@ func (c *copier) emptyFile(id uint64) error {
 	return backup.WriteSingleFrameFile(c.w, datadir.LaneName(id), backup.FrameSnapshot, new(wal.Snapshot).Append(nil))
 }
 
-// openFile directs the next frames to a lane's file, and lists the records of snapshot that it lacks. It starts the file
-// again if the lane has lost entries, whose offsets it may since have reused.
+// openFile directs the next frames to a lane's file, and lists the records of snapshot that it lacks. It starts the
+// file again if the lane has lost entries, whose offsets it may since have reused.
 func (c *copier) openFile(id uint64, snapshot *wal.Snapshot) (*laneFile, error) {
 	opening := byte(backup.FrameFileResume)
 	f := c.files[id]
@@ -239,7 +247,8 @@ func (f *laneFile) advance(later *wal.Snapshot) {
 	f.missing = missing
 }
 
-// copyRanges sends the data of ranges. It returns the ranges that fetch has skipped, and after an error also the unread rest.
+// copyRanges sends the data of ranges. It returns the ranges that fetch has skipped, and after an error also the unread
+// rest.
 func (c *copier) copyRanges(
 	ctx context.Context, ranges []wal.MissingRange, fetch func([]wal.MissingRange) ([]byte, error),
 ) (missing []wal.MissingRange, err error) {

@@ -14,11 +14,12 @@ import (
 	"felix/wal/record"
 )
 
-// This file takes the backup of a cluster whose version precedes compat.ConsistentCuts. The other legacy files repair the
-// changes that would make it inconsistent.
+// This file takes the backup of a cluster whose version precedes compat.ConsistentCuts. The other legacy files repair
+// the changes that would make it inconsistent.
 //
-// If local retention removes records of a tiered shard before they are copied, the copied directory may not cover them. The
-// backup then keeps the lane's file, and adds only the difference to a new snapshot, so the attempts become shorter.
+// If local retention removes records of a tiered shard before they are copied, the copied directory may not cover them.
+// The backup then keeps the lane's file, and adds only the difference to a new snapshot, so the attempts become
+// shorter.
 
 // A backupRun is a backup that is being sent.
 type backupRun struct {

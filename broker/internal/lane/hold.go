@@ -19,9 +19,9 @@ var (
 	errHoldReused = errors.New("the hold on writes was cancelled or used out of order")
 )
 
-// A Hold pins a lane, and delays all later writes for a limited time. It delays their commit and not only their responses, so
-// they are invisible on every replica. Package cut explains its purpose. Its methods are safe for concurrent use, and
-// block until the lane's loop has run them.
+// A Hold pins a lane, and delays all later writes for a limited time. It delays their commit and not only their
+// responses, so they are invisible on every replica. Package cut explains its purpose. Its methods are safe for
+// concurrent use, and block until the lane's loop has run them.
 type Hold struct {
 	lane    *Lane
 	log     *wal.Lane
