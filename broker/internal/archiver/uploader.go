@@ -88,12 +88,13 @@ func (u *uploader) prepare(ctx context.Context, r stepRequest) (corruption strin
 	} else if err != nil {
 		return "", err
 	}
-	if !s.IsBase && u.config.Cuts.IsAvailable() {
-		if err := u.config.Cuts.Omit(s.Token, s.previous); err != nil {
+	previous := s.previous
+	u.park(s) // This discards the part of a step that is prepared again, so it precedes Omit.
+	if !r.IsBase && u.config.Cuts.IsAvailable() {
+		if err := u.config.Cuts.Omit(r.Token, previous); err != nil {
 			return "", temporaryError{err}
 		}
 	}
-	u.park(s)
 	return corruption, nil
 }
 
