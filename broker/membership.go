@@ -600,6 +600,8 @@ func (m *membership) unreadyReasons() (reasons []string) {
 	}
 	if m.catalogIsStale.Load() {
 		reasons = append(reasons, staleCatalogMessage)
+	} else if m.broker.RequiresAuth() && m.broker.catalog.Freshness.IsReturning() {
+		reasons = append(reasons, "this broker has not caught up with its cluster's catalog")
 	}
 	return reasons
 }

@@ -43,6 +43,7 @@ type auditWriter struct {
 	// auditBody is the value to log: the decoded request body, or the result of a reload.
 	auditBody         any
 	missingPermission health.AuthRejection // action and object for which authorization failed
+	catalogErr        error                // see catalogCheck.err
 
 	// notFoundReason returns the api.Error.Reason for a not_found response. It is nil until the request
 	// has been authorized, so that unauthorized callers cannot learn which tenants exist.

@@ -78,6 +78,13 @@ func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 		r = r.WithContext(context.WithValue(r.Context(), callerContextKey{}, caller))
 		defer s.auditRejection(w, r, pattern)
 		w.Header().Set("Cache-Control", "no-store")
+		check := s.checkCatalog(r, pattern, need)
+		if check.err == catalog.ErrCatchingUp && !check.isDiagnostic {
+			writeFailure(w, fmt.Errorf("%w; %w", check.err, auth.ErrBusy))
+			return
+		}
+		w.catalogErr = check.err
+		r = r.WithContext(context.WithValue(r.Context(), catalogCheckContextKey{}, check))
 		if !need.Public {
 			err := s.authorize(r, need)
 			if err == nil && r.ContentLength != 0 {
@@ -128,8 +135,22 @@ func connOf(r *http.Request) *connInfo { return r.Context().Value(connInfoContex
 // rootIdentity is the identity of clients of the Unix socket. It has every permission.
 var rootIdentity = rbac.Identity{Root: true, Principal: "root"}
 
-// authenticate identifies the sender of a request and stores the result in caller.
+// authenticate identifies the sender of a request and stores the result in caller. The error wraps auth.ErrBusy if the
+// catalog is too old to decide.
 func (s *Server) authenticate(r *http.Request, caller *callerInfo) error {
+	check, _ := r.Context().Value(catalogCheckContextKey{}).(catalogCheck)
+	err := s.identify(r, caller)
+	switch {
+	case err != nil:
+		return withRetryAdvice(err, check.err)
+	case check.err == catalog.ErrCatchingUp && caller.grants.AllowedActions(rbac.ClusterObject) == 0:
+		return fmt.Errorf("%w; %w", check.err, auth.ErrBusy)
+	}
+	return nil
+}
+
+// identify implements authenticate with the local catalog.
+func (s *Server) identify(r *http.Request, caller *callerInfo) error {
 	if connOf(r).viaUnixSocket {
 		*caller = callerInfo{Identity: rootIdentity, grants: rbac.NewTenant("").Grants(rootIdentity)}
 		return nil

@@ -143,6 +143,9 @@ func writeFailure(w http.ResponseWriter, err error) {
 	var conflict *catalog.ConflictError
 	var limit *catalog.LimitError
 	var rejection *service.Error
+	if o, ok := w.(*auditWriter); ok {
+		err = withRetryAdvice(err, o.catalogErr)
+	}
 	switch {
 	case errors.As(err, &rejection):
 		writeServiceError(w, rejection)

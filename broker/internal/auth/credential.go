@@ -158,6 +158,19 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 	return cred, nil
 }
 
+// NeedsCatalog reports whether the result of Verify for p depends on the tenant's state. It does not if authentication
+// is disabled, or if p has the root key or no credential at all.
+func (c *Config) NeedsCatalog(p Request) bool {
+	token := strings.TrimSpace(p.Token)
+	switch {
+	case c.IsAuthDisabled != nil && c.IsAuthDisabled():
+		return false
+	case token == "":
+		return p.User != nil || len(p.Certificates) > 0
+	}
+	return !c.isAdminKey(sha256.Sum256([]byte(token)))
+}
+
 // A principalError is the error for a credential that is authentic but rejected, for example
 // because it has expired. It records the credential's principal.
 type principalError struct {

@@ -98,6 +98,9 @@ type sharedState struct {
 	// RecoveryErr is the error of Config.RecoveryProgress. If it is set, the catalog must not be used.
 	RecoveryErr error
 
+	// Freshness reports whether requests may rely on this catalog. Package cluster runs it.
+	Freshness Freshness
+
 	cfg          Config
 	nameHashSeed maphash.Seed
 	version      atomic.Pointer[compat.State] // a copy of state.version

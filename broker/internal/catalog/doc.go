@@ -40,7 +40,8 @@
 // has to wait for two lanes.
 //
 // Every command begins with a read barrier (RequireQuorum). Without a quorum it fails with
-// ErrNoQuorum, even if the local state suggests that the command is a no-op or invalid.
+// ErrNoQuorum, even if the local state suggests that the command is a no-op or invalid. Freshness decides
+// whether other requests may rely on the local state (freshness.go).
 //
 // # Format
 //

@@ -20,7 +20,8 @@
 //	settleCopies    (see Moves)   releases and restores from the sources of moves   peers, quorum
 //
 // A publish never waits for a worker, except for reconcile after a change of leader, and never
-// needs a quorum of the catalog's lane.
+// needs a quorum of the catalog's lane, unless the node is returning. The Node runs catalog.Freshness,
+// which defines that state, and reports the heartbeats of the catalog's leader to it.
 //
 // # Moves
 //

@@ -201,6 +201,8 @@ func (n *Node) Start() error {
 		p.lastHeartbeatAt = n.startedAt
 	}
 	n.mu.Unlock()
+	n.Catalog.Freshness.Start(n.Catalog, n.Elapsed)
+	n.tasks.Go(func() { n.Catalog.Freshness.Run(n.ctx) })
 	n.runWorker(n.wakeReconcile, n.reconcile)
 	n.runWorker(n.wakeReplicas, n.syncReplicas)
 	n.runWorker(n.wakeRepair, n.repairReplicas)
@@ -212,6 +214,7 @@ func (n *Node) Start() error {
 		// Heartbeats are aligned with the ticks of the event loops, so that an idle node wakes up
 		// rarely.
 		for tick := 1; pace.Sleep(n.ctx, heartbeatInterval-n.Elapsed()%heartbeatInterval); tick++ {
+			n.Catalog.Freshness.Tick()
 			n.wakeReconcile.notify()
 			if tick%3 == 0 {
 				n.wakeAll()

@@ -124,7 +124,15 @@ func (n *Node) reconcile() {
 			}
 		}
 	}
+	n.observeCatalogLeader(local)
 	n.sendHeartbeat(v, local)
+}
+
+// observeCatalogLeader passes a node's current status to catalog.Freshness if that node leads the catalog's lane.
+func (n *Node) observeCatalogLeader(status *placement.NodeStatus) {
+	if status.Replicas[replicate.CatalogLane].ServingAsLeader {
+		n.Catalog.Freshness.ObserveLeader(status.CatalogRevision)
+	}
 }
 
 // A clockCheckResult is the result of comparing the local wall clock with the clocks of the other nodes.
@@ -419,6 +427,7 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Decoder) error {
 	p.status = cmp.Or(status, p.status)
 	p.gossip = gossip
 	p.lastHeartbeatAt = n.Elapsed()
+	n.observeCatalogLeader(p.status)
 	if status != nil {
 		n.updateKafkaForwardingLocked()
 	}

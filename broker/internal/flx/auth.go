@@ -2,6 +2,7 @@ package flx
 
 import (
 	"cmp"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"io"
@@ -159,6 +160,8 @@ func (a *authenticator) verifyCredentials(auth *wire.Auth) *rejection {
 		return rejectf(wire.CodeDraining, "this connection is closing; open a new connection")
 	}
 	credentials := service.Credentials{Tenant: auth.TenantID, Token: auth.Token, ClientName: auth.ClientName}
+	tokenHash := sha256.Sum256([]byte(auth.Token))
+	credentials.IsRepeated = tokenHash == c.acceptedTokenHash
 	var err error
 	if st.session == nil {
 		st.session, err = c.server.service.Authenticate(sessionConn{c.transport, c}, credentials)
@@ -167,6 +170,7 @@ func (a *authenticator) verifyCredentials(auth *wire.Auth) *rejection {
 	}
 	switch {
 	case err == nil:
+		c.acceptedTokenHash = tokenHash
 		return nil
 	case errors.Is(err, service.ErrDifferentPrincipal):
 		c.warn(netio.LogAuthFailed, "%v", err)

@@ -2,6 +2,7 @@ package flx
 
 import (
 	"context"
+	"crypto/sha256"
 	"errors"
 	"maps"
 	"slices"
@@ -32,6 +33,7 @@ type conn struct {
 	reconnectScheduled atomic.Bool             // see scheduleReconnect
 	authMu             sync.Mutex              // held while credentials are verified
 	authFailures       int                     // number of rejected tokens; guarded by authMu
+	acceptedTokenHash  [sha256.Size]byte       // of the latest accepted token; guarded by authMu
 
 	pendingResponseBudget *flow.Budget // enforces Limits.PendingRequests
 

@@ -244,6 +244,7 @@ func (c *conn) authorizeClusterAction(actions rbac.Action) error {
 	}
 	required := rbac.Requirement{Actions: actions, ObjectKind: "namespace", AnyActionSuffices: true}
 	if err := c.session.Authorize(&required, c.namespaceObject()); err != nil {
+		c.closeIfDenialIsRetriable(err)
 		return adminErrorf(codeClusterAuthorizationFailed, "%v", err)
 	}
 	return nil

@@ -234,6 +234,10 @@ func (c *conn) admit(r *request) error {
 	case c.session == nil:
 		return c.authenticateWithoutSASL()
 	}
+	if err := c.session.AwaitReturn(); err != nil {
+		c.warn(netio.LogRejected, "%v", err)
+		return err // Clients retry after a closed connection.
+	}
 	_, _, err := c.session.Grants()
 	return err
 }
@@ -268,6 +272,13 @@ func (c *conn) close() { c.send.CancelWrite() }
 func (c *conn) abort(cause netio.LogCause, format string, args ...any) {
 	c.warn(cause, format, args...)
 	c.close()
+}
+
+// closeIfDenialIsRetriable makes the client retry a request whose response could only report a denial as final.
+func (c *conn) closeIfDenialIsRetriable(denial error) {
+	if isRetriableDenial(denial) {
+		c.abort(netio.LogRejected, "%v", denial)
+	}
 }
 
 // warn writes a rate-limited log line about the connection's client. It is safe for concurrent use.

@@ -145,7 +145,8 @@ func (g *groupCaller) audit(topic string) {
 			required.ObjectKind = "group"
 		}
 	}
-	_ = g.conn.session.Authorize(&required, g.conn.groupObject(g.Name, topic)) // the request has already failed
+	// The request has already failed.
+	g.conn.closeIfDenialIsRetriable(g.conn.session.Authorize(&required, g.conn.groupObject(g.Name, topic)))
 }
 
 // auditObject returns the name of the group in the audit trail.

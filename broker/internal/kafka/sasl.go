@@ -45,6 +45,7 @@ type login struct {
 	tenant, namespace string
 	token             string // empty selects the client's certificate, unless user is set
 	user              *auth.UserLogin
+	endsSCRAM         bool // the catalog was confirmed at the start of the exchange
 }
 
 // errAuthenticationFailed closes a connection after the response that reports the cause.
@@ -137,6 +138,7 @@ func (c *conn) authenticateWithSASL(message []byte) (response string, err error)
 		return c.beginSCRAM(state, string(message))
 	default:
 		presented = state.scramLogin
+		presented.endsSCRAM = true
 		presented.user, response = state.scram.Finish(string(message))
 	}
 	if err == nil {
@@ -147,6 +149,10 @@ func (c *conn) authenticateWithSASL(message []byte) (response string, err error)
 
 // beginSCRAM returns the challenge for the client's first message.
 func (c *conn) beginSCRAM(state saslState, message string) (challenge string, err error) {
+	// The first user may have been created during this broker's absence.
+	if err := c.server.config.Catalog.Freshness.AwaitReturn(c.ctx); err != nil {
+		return "", fmt.Errorf("%w; %w", err, errTemporary)
+	}
 	if c.server.config.IsAuthDisabled() {
 		// Accepting any password is impossible, because the client verifies that the broker knows its credential.
 		return "", errors.New("authentication is off, so there are no users; " +
@@ -156,9 +162,9 @@ func (c *conn) beginSCRAM(state saslState, message string) (challenge string, er
 		state.scramLogin = c.server.userLogin(name)
 		return state.scramLogin.tenant, state.scramLogin.user.Name
 	}
-	state.scram, err = c.server.service.BeginSCRAM(state.mechanism, message, resolve)
+	state.scram, err = c.server.service.BeginSCRAM(c.ctx, state.mechanism, message, resolve)
 	if err != nil {
-		return "", err
+		return "", markTemporary(err)
 	}
 	c.sasl = state
 	return state.scram.Challenge, nil
@@ -278,6 +284,7 @@ func (c *conn) authenticate(presented login) error {
 	// The clones keep the session from retaining the whole message.
 	credentials := service.Credentials{
 		Tenant: strings.Clone(presented.tenant), Token: presented.token, User: presented.user, ClientName: c.clientID,
+		IsRepeated: presented.endsSCRAM,
 	}
 	switch {
 	case c.session == nil:
@@ -287,6 +294,11 @@ func (c *conn) authenticate(presented login) error {
 	default:
 		err = c.session.Renew(credentials)
 	}
+	return markTemporary(err)
+}
+
+// markTemporary adds errTemporary to an error of package service if the login may succeed later.
+func markTemporary(err error) error {
 	if rejected, ok := errors.AsType[*service.Error](err); ok && rejected.Kind == service.KindOverloaded {
 		return fmt.Errorf("%w; %w", err, errTemporary)
 	}

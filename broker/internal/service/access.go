@@ -1,18 +1,24 @@
 package service
 
 import (
+	"context"
 	"errors"
 
 	"felix/broker/internal/auth"
+	"felix/broker/internal/catalog"
 	"felix/broker/rbac"
 )
 
 // This file lets the Kafka listener authenticate users, and read and change a tenant's access control state.
 
-// BeginSCRAM starts a SCRAM exchange; see auth.Sessions.BeginSCRAM.
+// BeginSCRAM starts a SCRAM exchange; see auth.Sessions.BeginSCRAM. It first confirms the catalog, because the challenge
+// contains the user's salt. The error has KindOverloaded if the client should retry.
 func (s *Service) BeginSCRAM(
-	mechanism, message string, resolve func(name string) (tenant, user string),
+	ctx context.Context, mechanism, message string, resolve func(name string) (tenant, user string),
 ) (*auth.SCRAMExchange, error) {
+	if err := s.streamCatalog.Freshness.Confirm(ctx); err == catalog.ErrCatchingUp {
+		return nil, errorf(KindOverloaded, "%v", err)
+	}
 	return s.config.Sessions.BeginSCRAM(mechanism, message, resolve)
 }
 

@@ -37,6 +37,9 @@ func (s *Session) Grants() (*rbac.Grants, uint64, error) {
 // Authorize returns an error unless the client meets the requirement for the object. It records a
 // missing permission in the audit trail.
 func (s *Session) Authorize(required *rbac.Requirement, object rbac.Object) error {
+	if err := s.AwaitReturn(); err != nil {
+		return err
+	}
 	grants, _, err := s.Grants()
 	if err != nil {
 		return err
@@ -107,6 +110,11 @@ func (s *Session) rejectForbidden(message string, required *rbac.Requirement, ob
 		rejection.Reason = fmt.Sprintf("%s lacks %s on %s", s.Principal, rejection.Action, rejection.Object)
 	}
 	s.service.RecordRejection(rejection)
+	if required != nil {
+		if err := s.checkDenial(message); err != nil {
+			return err
+		}
+	}
 	return &Error{Kind: KindForbidden, Message: message}
 }
 
@@ -175,6 +183,9 @@ func (s *Session) LastAuthorizedEpoch() uint64 { return s.lookupCache.permission
 func (s *Session) Lookup(
 	required *rbac.Requirement, part Subresource, tenant, namespace, name []byte,
 ) (*shard.Stream, error) {
+	if err := s.AwaitReturn(); err != nil {
+		return nil, err
+	}
 	last := &s.lookupCache
 	cached := last.matches(tenant, namespace, name)
 	if cached && last.allows(required) && last.permissionEpoch == s.PermissionEpoch() {
@@ -223,6 +234,9 @@ func (s *Session) Lookup(
 // TryLookupStream is like Lookup for a whole stream, but it never blocks and audits nothing, so an event
 // loop may call it. It returns nil if Lookup would have to do more than return an existing stream.
 func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace, name []byte) *shard.Stream {
+	if s.service.streamCatalog.Freshness.IsReturning() {
+		return nil
+	}
 	last := &s.lookupCache
 	if !last.matches(tenant, namespace, name) || last.isCache || last.permissionEpoch != s.PermissionEpoch() {
 		grants, epoch := s.identity.Load().CachedGrants()
@@ -319,14 +333,23 @@ func (s *Session) ResolveExisting(
 }
 
 // LookupAnyTenant returns a stream or cache of any tenant, or nil if it does not exist. The client
-// must have the required permission for the whole cluster.
+// must have the required permission for the whole cluster. Before it returns nil, it calls AwaitCatalog.
 func (s *Session) LookupAnyTenant(
 	required *rbac.Requirement, isCache bool, tenant, namespace, name string,
 ) (*shard.Stream, error) {
 	if err := s.Authorize(required, rbac.ClusterObject); err != nil {
 		return nil, err
 	}
-	return s.service.catalogOf(isCache).Resolve([]byte(tenant), []byte(namespace), []byte(name)), nil
+	resolve := func() *shard.Stream {
+		return s.service.catalogOf(isCache).Resolve([]byte(tenant), []byte(namespace), []byte(name))
+	}
+	if found := resolve(); found != nil {
+		return found, nil
+	}
+	if err := s.AwaitCatalog(); err != nil {
+		return nil, err
+	}
+	return resolve(), nil
 }
 
 // CreateStream authorizes and creates a stream, with its tenant and namespace if they are missing.

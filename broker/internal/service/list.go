@@ -24,6 +24,9 @@ type StreamScan struct {
 func (s *Session) ScanStreams(
 	required *rbac.Requirement, tenant, namespace, pattern, after string,
 ) (*StreamScan, error) {
+	if err := s.AwaitReturn(); err != nil {
+		return nil, err
+	}
 	if _, _, err := s.Grants(); err != nil {
 		return nil, err
 	}

@@ -44,6 +44,9 @@ type Credentials struct {
 	User *auth.UserLogin
 	// ClientName is an optional name under which operators see the client.
 	ClientName string
+	// IsRepeated means that the connection has presented these credentials before, so that they were already
+	// verified against a current catalog.
+	IsRepeated bool
 }
 
 // A Session is an authenticated client: its identity, its permissions and its tenant's quotas.
@@ -75,8 +78,8 @@ type Session struct {
 }
 
 // Authenticate verifies the credentials and returns a session, which the caller must Release. It may
-// block while other credentials are being verified. It records invalid credentials in the audit
-// trail. The error is an *Error.
+// block while other credentials are being verified, and for a few seconds while the catalog
+// is confirmed. It records invalid credentials in the audit trail. The error is an *Error.
 func (s *Service) Authenticate(conn Conn, credentials Credentials) (*Session, error) {
 	session := &Session{service: s, conn: conn}
 	identity, err := session.verifyCredentials(credentials)
@@ -133,10 +136,17 @@ func (s *Session) verifyCredentials(credentials Credentials) (*auth.Session, err
 		request.Certificates = s.conn.Certificates()
 	}
 	config := &s.service.config
+	needsCatalog := func() bool { return config.Sessions.Config().NeedsCatalog(request) }
+	catalogErr := config.Catalog.Freshness.PrepareLogin(s.conn.Context(), needsCatalog, credentials.IsRepeated)
+	if catalogErr == catalog.ErrCatchingUp {
+		return nil, errorf(KindOverloaded, "%v", catalogErr)
+	}
 	identity, err := config.Sessions.Open(request, config.Now())
 	switch {
 	case errors.Is(err, auth.ErrBusy):
 		return nil, errorf(KindOverloaded, "%v", err)
+	case err != nil && catalogErr != nil:
+		return nil, errorf(KindOverloaded, "%v; %v", s.recordAuthFailure(credentials.Tenant, err), catalogErr)
 	case err != nil:
 		return nil, s.recordAuthFailure(credentials.Tenant, err)
 	case len(identity.Principal) > record.MaxPublisherBytes || !utf8.ValidString(identity.Principal):
