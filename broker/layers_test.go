@@ -126,7 +126,7 @@ broker/api:            broker/rbac broker/health
                        ~datadir
 ~tableset:             ~model ~fair ~shard ~catalog
 ~txncoord:             core/compat core/pace wal/record netio/flow ~model ~txn ~quota ~cache ~route ~shard ~kv
-                       ~catalog ~tableset
+                       ~catalog ~tableset wal ~changelog
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
 ~coordinator/share:    wal/record ~coordinator/consumer

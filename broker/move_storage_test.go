@@ -118,3 +118,36 @@ func TestForcedCompactionReportsMovingShard(t *testing.T) {
 		})
 	}
 }
+
+// One of the two lanes of a move is lost while the other still has a copy of the shard.
+func TestAcceptingLostLaneKeepsTheCopyOfAMove(t *testing.T) {
+	for name, move := range map[string]func(*testCluster, *Broker, *shard.Stream){
+		"after the switch": func(f *testCluster, b *Broker, _ *shard.Stream) { f.moveToNextLane(b, "numbers", 2) },
+		"after a rollback": func(f *testCluster, b *Broker, s *shard.Stream) {
+			f.copyWithoutSwitch(b, s)
+			f.must(errorOf(b.catalog.CancelMove(f.ctx, s, 0, 1, "")))
+		},
+	} {
+		memnet.Run(t, name, func(t *testing.T) {
+			f := newTwoCoreBroker(t)
+			b, c := f.brokers["a"], f.dial("a")
+			f.must(c.CreateStream(f.ctx, "numbers", client.StreamOptions{}))
+			f.must(errorOf(c.Publish(f.ctx, "numbers", []byte("only copy"))))
+			keepObsoleteCopies(b)
+			s := f.findStream(b, "numbers")
+			move(f, b, s)
+			lost := s.Shards()[0].Lane()
+			f.config("a").Log.AcceptLostLane = datadir.LostLaneID(lost.ID(), lost.LogID())
+			f.stop("a")
+			f.must(os.RemoveAll(datadir.LanePath(filepath.Join(f.config("a").DataDir, "lanes"), lost.ID())))
+			for range 2 {
+				f.restart("a")
+				memnet.Advance(5 * time.Second)
+				if orphans := f.brokers["a"].catalog.OrphanShards; len(orphans) != 1 || orphans[0].End != 1 {
+					t.Fatalf("the broker keeps %+v, want the copy with one record", orphans)
+				}
+				f.stop("a")
+			}
+		})
+	}
+}

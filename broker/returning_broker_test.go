@@ -26,17 +26,19 @@ import (
 	"felix/netio/sockets"
 )
 
-// An answer is a client's view of a response.
-type answer string
+const exchangePath = "/v1/tenants/default/token/exchange"
+
+// A verdict is a client's view of a response.
+type verdict string
 
 const (
-	accepted answer = "accepted"
-	rejected answer = "rejected for good"
-	deferred answer = "asked to retry"
+	accepted verdict = "accepted"
+	rejected verdict = "rejected for good"
+	deferred verdict = "asked to retry"
 )
 
-// An absenceTest has three brokers, of which c misses changes. The identities "new" and "removed" are created and removed
-// meanwhile, and "granted" and "revoked" gain and lose their role. Each has a user, an API key and a token.
+// An absenceTest has three brokers, of which c misses changes. The identities "new" and "removed" are created and
+// removed meanwhile, and "granted" and "revoked" gain and lose their role. Each has a user, an API key and a token.
 type absenceTest struct {
 	*testCluster
 	networks map[string]*lossyNetwork
@@ -91,7 +93,7 @@ func (f *absenceTest) addIdentity(name string) {
 		}})
 	}
 	var tokens api.Tokens
-	f.must(f.call("a", keyOf(name), http.MethodPost, "/v1/tenants/default/token/exchange", nil, &tokens))
+	f.must(f.call("a", keyOf(name), http.MethodPost, exchangePath, nil, &tokens))
 	f.tokens[name] = tokens.FelixToken
 }
 
@@ -116,7 +118,7 @@ func (f *absenceTest) isolate(isCutOff bool) {
 	f.networks["c"].blocksAll.Store(isCutOff)
 }
 
-func (f *absenceTest) askREST(token, method, path string) answer {
+func (f *absenceTest) askREST(token, method, path string) verdict {
 	c := &api.Client{
 		BaseURL: "http://" + f.brokers["c"].AdminAddr().String(), Token: api.StaticToken(token),
 		Transport: &http.Transport{DialContext: memnet.For(f.t).DialContext}, DisableKeepAlives: true,
@@ -127,16 +129,17 @@ func (f *absenceTest) askREST(token, method, path string) answer {
 	case err == nil:
 		return accepted
 	case failure == nil:
-		return answer(err.Error())
+		return verdict(err.Error())
 	case failure.Code == api.CodeBusy, failure.Code == api.CodeNoQuorum:
 		return deferred
 	}
 	return rejected
 }
 
-func (f *absenceTest) askFLX(token string) answer {
+func (f *absenceTest) askFLX(token string) verdict {
 	b := f.brokers["c"]
-	c, err := client.Dial(memnet.Context(f.t), b.Addr().String(), client.WithCAFile(b.CAFile()), client.WithToken(token))
+	ctx := memnet.Context(f.t)
+	c, err := client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()), client.WithToken(token))
 	switch {
 	case err == nil:
 		c.Close()
@@ -146,7 +149,7 @@ func (f *absenceTest) askFLX(token string) answer {
 	case errors.Is(err, client.ErrUnauthenticated):
 		return rejected
 	}
-	return answer(err.Error())
+	return verdict(err.Error())
 }
 
 func kafkaRoundTrip(conn net.Conn, request kmsg.Request) (kmsg.Response, error) {
@@ -167,14 +170,14 @@ func kafkaRoundTrip(conn net.Conn, request kmsg.Request) (kmsg.Response, error) 
 }
 
 // logInToKafka returns a connection to c. Kafka's clients retry if the broker closes it.
-func (f *absenceTest) logInToKafka(mechanism sasl.Mechanism) (net.Conn, answer) {
+func (f *absenceTest) logInToKafka(mechanism sasl.Mechanism) (net.Conn, verdict) {
 	conn, err := memnet.For(f.t).DialContext(f.ctx, "tcp", f.brokers["c"].KafkaAddr().String())
 	if err != nil {
-		return nil, answer(err.Error())
+		return nil, verdict(err.Error())
 	}
 	f.t.Cleanup(func() { conn.Close() })
 	if _, err := kafkaRoundTrip(conn, &kmsg.SASLHandshakeRequest{Mechanism: mechanism.Name()}); err != nil {
-		return nil, answer(err.Error())
+		return nil, verdict(err.Error())
 	}
 	session, message, err := mechanism.Authenticate(f.ctx, "")
 	for isDone := false; !isDone && err == nil; {
@@ -189,7 +192,7 @@ func (f *absenceTest) logInToKafka(mechanism sasl.Mechanism) (net.Conn, answer) 
 		isDone, message, err = session.Challenge(result.SASLAuthBytes)
 	}
 	if err != nil {
-		return nil, answer(err.Error())
+		return nil, verdict(err.Error())
 	}
 	return conn, accepted
 }
@@ -197,7 +200,7 @@ func (f *absenceTest) logInToKafka(mechanism sasl.Mechanism) (net.Conn, answer) 
 func asPlain(name string) sasl.Mechanism { return plain.Auth{User: name, Pass: "secret"}.AsMechanism() }
 
 // askForTopic requests the metadata of a topic.
-func askForTopic(conn net.Conn, topic string) answer {
+func askForTopic(conn net.Conn, topic string) verdict {
 	response, err := kafkaRoundTrip(conn, &kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: &topic}}})
 	if err != nil {
 		return deferred
@@ -211,50 +214,52 @@ func askForTopic(conn net.Conn, topic string) answer {
 	return rejected
 }
 
-// An absenceProbe is a request to c, with the answer of a current catalog.
+// An absenceProbe is a request to c, with the verdict of a current catalog.
 type absenceProbe struct {
 	name string
-	want answer
-	ask  func() answer
+	want verdict
+	ask  func() verdict
 }
 
 func (f *absenceTest) probes() (probes []absenceProbe) {
 	const streams = "/v1/tenants/default/namespaces/default/streams/"
-	viaKafka := func(m sasl.Mechanism) answer {
+	viaKafka := func(m sasl.Mechanism) verdict {
 		_, result := f.logInToKafka(m)
 		return result
 	}
-	for name, want := range map[string]answer{"new": accepted, "removed": rejected} {
+	for name, want := range map[string]verdict{"new": accepted, "removed": rejected} {
 		key := keyOf(name)
-		for kind, ask := range map[string]func() answer{
-			"Kafka, PLAIN":   func() answer { return viaKafka(asPlain(name)) },
-			"Kafka, SCRAM":   func() answer { return viaKafka(scram.Auth{User: name, Pass: "secret"}.AsSha256Mechanism()) },
-			"Kafka, API key": func() answer { return viaKafka(plain.Auth{User: "default/default", Pass: key}.AsMechanism()) },
-			"FLX1, API key":  func() answer { return f.askFLX(key) },
-			"FLX1, token":    func() answer { return f.askFLX(f.tokens[name]) },
-			"REST":           func() answer { return f.askREST(key, http.MethodGet, "/v1/whoami") },
-			"status":         func() answer { return f.askREST(key, http.MethodGet, "/v1/status") },
-			"token exchange": func() answer { return f.askREST(key, http.MethodPost, "/v1/tenants/default/token/exchange") },
-			"console":        func() answer { return f.askREST(key, http.MethodPost, "/console/session") },
+		withSCRAM := scram.Auth{User: name, Pass: "secret"}.AsSha256Mechanism()
+		withKey := plain.Auth{User: "default/default", Pass: key}.AsMechanism()
+		for kind, ask := range map[string]func() verdict{
+			"Kafka, PLAIN":   func() verdict { return viaKafka(asPlain(name)) },
+			"Kafka, SCRAM":   func() verdict { return viaKafka(withSCRAM) },
+			"Kafka, API key": func() verdict { return viaKafka(withKey) },
+			"FLX1, API key":  func() verdict { return f.askFLX(key) },
+			"FLX1, token":    func() verdict { return f.askFLX(f.tokens[name]) },
+			"REST":           func() verdict { return f.askREST(key, http.MethodGet, "/v1/whoami") },
+			"status":         func() verdict { return f.askREST(key, http.MethodGet, "/v1/status") },
+			"token exchange": func() verdict { return f.askREST(key, http.MethodPost, exchangePath) },
+			"console":        func() verdict { return f.askREST(key, http.MethodPost, "/console/session") },
 		} {
 			probes = append(probes, absenceProbe{name + " identity, " + kind, want, ask})
 		}
 	}
 	for _, p := range []struct {
 		name, stream string
-		want         answer
+		want         verdict
 	}{
 		{"granted", "kept", accepted}, {"revoked", "kept", rejected},
 		{"operator", "created", accepted}, {"operator", "deleted", rejected},
 	} {
 		label := fmt.Sprintf("%s identity, %s stream, ", p.name, p.stream)
-		probes = append(probes, absenceProbe{label + "REST", p.want, func() answer {
+		probes = append(probes, absenceProbe{label + "REST", p.want, func() verdict {
 			return f.askREST(keyOf(p.name), http.MethodGet, streams+p.stream+"/groups")
 		}})
 		if p.stream == "deleted" {
 			continue // A Metadata request would create the topic again.
 		}
-		probes = append(probes, absenceProbe{label + "Kafka", p.want, func() answer {
+		probes = append(probes, absenceProbe{label + "Kafka", p.want, func() verdict {
 			conn, result := f.logInToKafka(asPlain(p.name))
 			if result != accepted {
 				return result
@@ -265,8 +270,8 @@ func (f *absenceTest) probes() (probes []absenceProbe) {
 	return probes
 }
 
-// runProbes sends all probes at once, and calls meanwhile. isRight decides whether an answer is acceptable.
-func (f *absenceTest) runProbes(isRight func(got, current answer) bool, meanwhile func()) {
+// runProbes sends all probes at once, and calls meanwhile. isRight decides whether a verdict is acceptable.
+func (f *absenceTest) runProbes(isRight func(got, current verdict) bool, meanwhile func()) {
 	var running sync.WaitGroup
 	for _, p := range f.probes() {
 		running.Go(func() {
@@ -279,9 +284,9 @@ func (f *absenceTest) runProbes(isRight func(got, current answer) bool, meanwhil
 	running.Wait()
 }
 
-func TestReturningBrokerDoesNotAnswerFromItsOldCatalog(t *testing.T) {
+func TestReturningBrokerIgnoresItsOldCatalog(t *testing.T) {
 	t.Parallel()
-	isCurrent := func(got, current answer) bool { return got == current }
+	isCurrent := func(got, current verdict) bool { return got == current }
 	for name, test := range map[string]func(*absenceTest){
 		"restart": func(f *absenceTest) {
 			f.stop("c")
@@ -294,13 +299,13 @@ func TestReturningBrokerDoesNotAnswerFromItsOldCatalog(t *testing.T) {
 			f.makeChanges()
 			f.stop("a", "b")
 			f.restart("c")
-			f.runProbes(func(got, _ answer) bool { return got == deferred }, func() {})
+			f.runProbes(func(got, _ verdict) bool { return got == deferred }, func() {})
 			for _, path := range []string{"/v1/status", "/v1/cluster", "/v1/machine", "/v1/nodes", "/v1/settings"} {
 				f.must(f.call("c", keyOf("operator"), http.MethodGet, path, nil, nil))
 			}
 			lost := api.ClusterCommand{LostNodes: []string{"a", "b"}}
 			f.must(f.call("c", keyOf("operator"), http.MethodPost, "/v1/cluster/recover", lost, nil))
-			f.await("the recovered cluster admits clients", func() bool { return f.askFLX(keyOf("operator")) == accepted })
+			f.await("c admits clients", func() bool { return f.askFLX(keyOf("operator")) == accepted })
 		},
 		"partition": func(f *absenceTest) {
 			granted, _ := f.logInToKafka(asPlain("granted"))
@@ -308,7 +313,7 @@ func TestReturningBrokerDoesNotAnswerFromItsOldCatalog(t *testing.T) {
 			memnet.Advance(5 * time.Second)
 			f.makeChanges()
 			// Until access_stale_max has passed, an isolated broker admits the clients that it knows.
-			f.runProbes(func(got, current answer) bool { return got != rejected || current == rejected }, func() {})
+			f.runProbes(func(got, current verdict) bool { return got != rejected || current == rejected }, func() {})
 			if got := askForTopic(granted, "kept"); got != deferred {
 				f.t.Errorf("a permission that was granted to an open connection: %s", got)
 			}

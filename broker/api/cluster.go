@@ -131,6 +131,24 @@ type CommandResult struct {
 	DryRun      bool   `json:"dry_run"`
 	// Lanes lists the affected lanes, in their state before the command.
 	Lanes []LaneDetail `json:"lanes"`
+	// Transactions is set by a recovery, and names the transactions of which it may keep only a part.
+	Transactions []TornTransactions `json:"transactions,omitempty"`
+	// TransactionsNotice is set by a recovery if Transactions may be incomplete, and gives the reason.
+	TransactionsNotice string `json:"transactions_notice,omitempty"`
+}
+
+// TornTransactions names the transactions of one transactional ID of which a recovery may keep only a part.
+type TornTransactions struct {
+	Tenant    string `json:"tenant_id"`           // empty if the ID is unknown
+	Namespace string `json:"namespace"`           // empty if the ID is unknown
+	ID        string `json:"id"`                  // the transactional ID, or empty if no surviving log has it
+	Native    bool   `json:"native,omitempty"`    // the broker has issued the ID to a Go client
+	Principal string `json:"principal,omitempty"` // the client, if it is known
+	First     uint64 `json:"first_number"`        // lowest number of the transactions
+	Last      uint64 `json:"last_number"`         // highest number of the transactions
+	// Participants describes up to 100 shards and groups that the transactions are known to have used, and what
+	// survives in each.
+	Participants []string `json:"participants,omitempty"`
 }
 
 // An InvitationState is the stage that an [Invitation] has reached.

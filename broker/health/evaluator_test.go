@@ -165,6 +165,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		CoreStalled:      {1, 0, "--bundle", fault(CoreStalled)},
 		DiskCorrupt:      {1, 0, "repairs", fault(DiskCorrupt)},
 		PeerRejected:     {1, 0, "b: sample fault", fault(PeerRejected)},
+		DataKept:         {1, 0, "b: sample fault", fault(DataKept)},
 		IssuerDown:       {1, 0, "b: sample fault", fault(IssuerDown)},
 		Imbalance:        {1, 0, "b: sample fault", fault(Imbalance)},
 		ScrubFailing:     {1, 0, "b: sample fault", fault(ScrubFailing)},

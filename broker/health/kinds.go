@@ -14,6 +14,7 @@ const (
 	CoreStalled        Code = "core-stalled"
 	DiskLost           Code = "disk-lost"
 	DiskCorrupt        Code = "disk-corrupt"
+	DataKept           Code = "data-kept"
 	DiskFull           Code = "disk-full"
 	DiskSlow           Code = "disk-slow"
 	DiskFilling        Code = "disk-filling"
@@ -280,6 +281,22 @@ and acknowledgements do not. After a step, the broker adjusts its own time by
 1 s every 10 s, so that nothing expires early. If the new time is correct, a
 restart adopts it immediately.`,
 	check: perBrokerRule(checkClockSkew),
+}, {
+	Code:               DataKept,
+	Title:              "A broker keeps data that the cluster may have lost",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "the directory lanes has a subdirectory whose name starts with kept-",
+	ClearConditionText: "these directories are moved away or deleted",
+	Remediation:        "read the directory with `felix wal dump DIR`, and then delete it",
+	Help: `After "felix cluster recover", or after a loss of records, an old replica or the
+copy of a moved shard may hold the only copy of acknowledged records. The broker
+no longer serves that data, but sets it aside instead of deleting it. Retention
+and deletions do not apply to it. The broker may keep running while you read and
+delete the directory.`,
+	check: faultRule(
+		"The records are not served, and they use disk space.",
+		"Read the directory with `felix wal dump DIR`, publish the records that you need again, and delete it.",
+		"felix wal dump --help"),
 }, {
 	Code:               PeerRejected,
 	Title:              "Two brokers reject each other",

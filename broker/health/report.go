@@ -391,6 +391,6 @@ type Lane struct {
 	Leader          string // empty if there is no leader
 	DesiredReplicas int
 	InSyncReplicas  int
-	OutOfSyncNodes  []string // brokers whose replica is not in sync
+	OutOfSyncNodes  []string // brokers whose replica is not in sync; without a leader, only the unreachable ones
 	MissingRecords  uint64   // records that these replicas still have to fetch
 }

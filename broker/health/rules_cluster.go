@@ -110,14 +110,23 @@ func checkNoQuorum(c *ruleEvaluation) {
 	p := Problem{
 		Description: fmt.Sprintf("%d of %d lanes have no leader that %s can reach",
 			len(lanes), len(c.Lanes), c.ReportingBroker),
-		Impact:           "Their shards accept and deliver nothing. No acknowledged record is lost while the disks are intact.",
-		Advice:           "All their brokers are running. Check the network between them.",
+		Impact: "Their shards accept and deliver nothing. No acknowledged record is lost while the disks are intact.",
+		Advice: "All their brokers are running. After a start or a recovery, wait a few seconds. Otherwise check the " +
+			"network between them. Only if their replicas have failed, run `felix cluster recover --dry-run`.",
 		SuggestedCommand: "felix cluster lanes",
 		Evidence:         []string{"lanes " + strings.Join(lanes, ", ")},
 	}
 	if outOfSync != nil {
+		lost := slices.Clone(outOfSync)
+		for _, b := range c.Brokers { // A recovery requires that every unreachable broker is named.
+			if b.UnreachableFor > 0 && b.State != stateJoining && b.State != stateLeaving {
+				lost = append(lost, b.Name)
+			}
+		}
+		slices.Sort(lost)
 		p.Advice = fmt.Sprintf("Bring back %s. Only if their disks are permanently lost, run "+
-			"`felix cluster recover --lost %s --dry-run`.", strings.Join(outOfSync, " or "), strings.Join(outOfSync, ","))
+			"`felix cluster recover --lost %s --dry-run`.",
+			strings.Join(outOfSync, " or "), strings.Join(slices.Compact(lost), ","))
 		p.SuggestedCommand = waitForStableCommand
 	}
 	c.raise(p)

@@ -255,6 +255,9 @@ func (a *app) confirmYesNo(ctx context.Context, question string) bool {
 	}
 }
 
+// recoveryTimeout covers the broker's limits for the preview and for the recovery.
+const recoveryTimeout = 90 * time.Second
+
 func (a *app) clusterRecoverCommand() *cobra.Command {
 	var c api.ClusterCommand
 	var yes bool
@@ -262,7 +265,11 @@ func (a *app) clusterRecoverCommand() *cobra.Command {
 		func(cmd *cobra.Command, _ []string) error {
 			var done api.CommandResult
 			send := func(c api.ClusterCommand) error {
-				return a.callAdmin(cmd, http.MethodPost, "/v1/cluster/recover", c, &done)
+				admin := a.newAdminClient(cmd, writeAccess)
+				admin.client.Timeout = recoveryTimeout
+				done = api.CommandResult{}
+				_, err := admin.do(cmd.Context(), http.MethodPost, "/v1/cluster/recover", c, &done)
+				return err
 			}
 			if !c.DryRun && !yes {
 				if !a.interactive {
@@ -310,7 +317,36 @@ func formatRecoveryResult(done *api.CommandResult) (text string) {
 		}
 		text += formatLaneShards(lane.HostedShards)
 	}
-	return text + done.Description + "\n"
+	return text + formatTornTransactions(done) + done.Description + "\n"
+}
+
+// formatTornTransactions describes the transactions of which a recovery may keep only a part.
+func formatTornTransactions(done *api.CommandResult) string {
+	var text strings.Builder
+	for _, t := range done.Transactions {
+		numbers := fmt.Sprint("transaction ", t.First)
+		if t.Last != t.First {
+			numbers = fmt.Sprintf("transactions %d to %d", t.First, t.Last)
+		}
+		owner := fmt.Sprintf("%q in %s/%s", t.ID, t.Tenant, t.Namespace)
+		switch {
+		case t.ID == "":
+			owner = "unknown producers"
+		case t.Native:
+			owner = "the Go client " + owner
+		}
+		if t.Principal != "" {
+			owner += fmt.Sprintf(" (%q)", t.Principal)
+		}
+		fmt.Fprintf(&text, "%s of %s may be kept only in part\n", numbers, owner)
+		for _, p := range t.Participants {
+			fmt.Fprintf(&text, "  %s\n", p)
+		}
+	}
+	if done.TransactionsNotice != "" {
+		fmt.Fprintln(&text, done.TransactionsNotice)
+	}
+	return text.String()
 }
 
 func (a *app) clusterInviteCommand() *cobra.Command {

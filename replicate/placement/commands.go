@@ -220,6 +220,14 @@ func (v *View) bootstrapFromLongestLog(lane *Lane) bool {
 	if failed := v.LongestLog(lane, true); failed.LastEntry.Index > best.LastEntry.Index {
 		best = failed
 	}
+	// The files of a replaced replica are the last resort. A log that ends at index 1 has no records, or is unreadable.
+	if end := best.LastEntry.Index; end <= 1 {
+		for _, c := range lane.Replicas {
+			if status := v.ReplicaStatus(lane, c.ID); status.ReplacedLogEnd > end {
+				best, end = status, status.ReplacedLogEnd
+			}
+		}
+	}
 	for _, c := range lane.Replicas {
 		if c.ID == best.ID {
 			replicas = append(replicas, Replica{ID: c.ID, Role: RoleVoter})

@@ -107,6 +107,17 @@ type Lane struct {
 	Removed bool `json:"removed,omitempty"`
 }
 
+// WasRecoveredAfter reports whether a recovery has rolled the lane back or emptied it after the given catalog revision.
+func (l *Lane) WasRecoveredAfter(revision uint64) bool {
+	// A lane is also bootstrapped at its creation, which leaves MinTerm at 0, and again if its first replica got stuck.
+	return l.BootstrapRevision > revision && l.MinTerm > 0 && (!l.BootstrapEmpty || l.OffsetGeneration > 0)
+}
+
+// WasRecoveredAfter reports whether Lane.WasRecoveredAfter is true for any lane.
+func (l *Layout) WasRecoveredAfter(revision uint64) bool {
+	return slices.ContainsFunc(l.Lanes, func(lane Lane) bool { return lane.WasRecoveredAfter(revision) })
+}
+
 // Name returns the lane's name for use in messages, such as "lane 3".
 func (l *Lane) Name() string {
 	if l.ID == replicate.CatalogLane {
@@ -319,8 +330,12 @@ type ReplicaStatus struct {
 	// RepairStalled is set if the replica is not in sync and its repair has made no progress for
 	// minutes.
 	RepairStalled bool `json:"stalled,omitempty"`
-	// MissingRecords is the number of records that the replica must still fetch from its peers.
+	// MissingRecords is the number of records that the replica must still fetch from its peers. If the replica is
+	// in sync, no peer has them.
 	MissingRecords uint64 `json:"missing_records,omitempty"`
+	// ReplacedLogEnd is the index of the last entry in the files of an earlier replica, which this replica cannot
+	// replace until the lane has a leader. It is 0 if there are no such files that a recovery could use.
+	ReplacedLogEnd uint64 `json:"replaced_log_end,omitempty"`
 }
 
 // A View is a layout together with the state of its nodes, as one node sees them at one moment. It is

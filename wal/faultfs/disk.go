@@ -192,6 +192,11 @@ func (d *Disk) Rename(from, to string) error {
 	}
 	d.mu.Lock()
 	ino := d.visibleFiles[from]
+	if ino == nil && d.renameDirLocked(from, to) {
+		d.mu.Unlock()
+		d.recordOp(op)
+		return nil
+	}
 	if ino == nil {
 		d.mu.Unlock()
 		return notExist("rename", from)
@@ -202,6 +207,23 @@ func (d *Disk) Rename(from, to string) error {
 	d.mu.Unlock()
 	d.recordOp(op)
 	return nil
+}
+
+// renameDirLocked renames a directory, and reports whether it has any files. To be atomic in a crash, it also syncs all
+// directories.
+func (d *Disk) renameDirLocked(from, to string) (exists bool) {
+	for _, name := range slices.Collect(maps.Keys(d.visibleFiles)) {
+		if rest, isInside := strings.CutPrefix(name, from+"/"); isInside {
+			d.visibleFiles[to+"/"+rest] = d.visibleFiles[name]
+			delete(d.visibleFiles, name)
+			exists = true
+		}
+	}
+	if exists {
+		d.durableFiles = maps.Clone(d.visibleFiles)
+		d.unsyncedDirOps = nil
+	}
+	return exists
 }
 
 // Remove implements wal.FS.
@@ -236,10 +258,12 @@ func (d *Disk) ReadDir(dir string) ([]string, error) {
 	for name := range d.visibleFiles {
 		if path.Dir(name) == dir {
 			names = append(names, strings.TrimPrefix(name, dir+"/"))
+		} else if parent := path.Dir(name); path.Dir(parent) == dir {
+			names = append(names, path.Base(parent))
 		}
 	}
 	sort.Strings(names)
-	return names, nil
+	return slices.Compact(names), nil
 }
 
 // SyncDir implements wal.FS. It syncs all directories, regardless of dir.

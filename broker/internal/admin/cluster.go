@@ -213,8 +213,12 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 		}
 		done.Lanes = append(done.Lanes, lane)
 	}
+	s.findTornTransactions(r.Context(), n, step, &done)
 	if !c.DryRun {
 		_, _, err = n.Recover(context.WithoutCancel(r.Context()), c.LostNodes, false)
+	}
+	if !c.DryRun && err == nil {
+		s.awaitNewStatus(r.Context())
 	}
 	writeResult(w, done, err)
 }

@@ -22,8 +22,8 @@ var statusRoutes = map[string]bool{
 	"GET /v1/status": true, "GET /v1/history": true, "GET /v1/problem-kinds": true, "GET /console/session": true,
 }
 
-// isDiagnosticRoute reports whether an operator needs the route to examine or recover a cluster without a quorum. Even a
-// broker that has not caught up serves these routes to callers who may view the cluster.
+// isDiagnosticRoute reports whether an operator needs the route to examine or recover a cluster without a quorum. Even
+// a broker that has not caught up serves these routes to callers who may view the cluster.
 func isDiagnosticRoute(pattern string, need rbac.Requirement) bool {
 	viewsNodes := strings.HasPrefix(pattern, "GET ") && need.Actions&(rbac.NodeView|rbac.NodeManage) != 0
 	repairs := routesWithoutQuorum[pattern] && !strings.Contains(pattern, "/invitations")

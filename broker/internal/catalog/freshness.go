@@ -188,8 +188,8 @@ func (f *Freshness) AwaitReturn(ctx context.Context) error {
 	return ErrCatchingUp
 }
 
-// Confirm waits until the local catalog has every change that was acknowledged before the call, for up to confirmTimeout
-// or returnTimeout. The error is ErrCatchingUp or ErrUnconfirmed.
+// Confirm waits until the local catalog has every change that was acknowledged before the call, for up to
+// confirmTimeout or returnTimeout. The error is ErrCatchingUp or ErrUnconfirmed.
 func (f *Freshness) Confirm(ctx context.Context) error {
 	timeout := confirmTimeout
 	if f.IsReturning() {

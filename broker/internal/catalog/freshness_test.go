@@ -41,7 +41,7 @@ func TestFreshnessAfterAnAbsence(t *testing.T) {
 	}{
 		"no absence": {func(f *Freshness) { run(f, time.Minute, true) }, nil, nil, ErrUnconfirmed},
 		"partition":  {func(f *Freshness) { run(f, time.Minute, false) }, nil, ErrUnconfirmed, ErrUnconfirmed},
-		"healed partition": {func(f *Freshness) {
+		"end of a partition": {func(f *Freshness) {
 			run(f, time.Minute, false)
 			f.ObserveLeader(1)
 		}, ErrCatchingUp, ErrCatchingUp, ErrCatchingUp},

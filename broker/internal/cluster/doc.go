@@ -47,7 +47,8 @@
 //
 //  1. The files of a replica are deleted only if the catalog has dropped the replica, or has replaced it
 //     with a newer replica while another node serves the lane. A replica whose committed entries
-//     conflict with a leader's is marked on disk and never deleted; see tail.go.
+//     conflict with a leader's is marked on disk and never deleted; see tail.go. A replica or the copy of a
+//     moved shard is set aside instead if it may have records that the cluster has lost; see kept.go.
 //  2. A replica that has lost acknowledged entries is marked on disk and never rejoins its Raft group.
 //  3. If several processes present the same node's key, at most one is admitted at a time.
 //  4. A node whose clock differs from the majority's by more than clocks.MaxOffset leads no lane. A node

@@ -89,11 +89,16 @@ func (n *Node) FillHealthStatus(s *health.Status) {
 		}
 		r := ReportLane(v, &lane)
 		l := health.Lane{Name: r.Name, Leader: r.Leader, DesiredReplicas: wanted}
-		for _, c := range r.Replicas {
-			l.MissingRecords += c.MissingRecords
+		for i, c := range r.Replicas {
 			if c.State == api.ReplicaInSync {
 				l.InSyncReplicas++
-			} else if c.State != api.ReplicaUncertain { // an uncertain replica is only waiting for its peers
+				continue
+			}
+			l.MissingRecords += c.MissingRecords
+			switch {
+			case c.State == api.ReplicaUncertain: // it is only waiting for its peers
+			case isRemoved(v.Node(lane.Replicas[i].Node())): // its broker must not return
+			case r.Leader != "" || c.State == api.ReplicaUnreachable: // without a leader, no replica can catch up
 				l.OutOfSyncNodes = append(l.OutOfSyncNodes, c.Node)
 			}
 		}

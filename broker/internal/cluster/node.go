@@ -101,6 +101,9 @@ type Node struct {
 
 	deletedLanes map[uint64]bool // removed lanes whose files are gone; guarded by replicaFilesLock
 
+	checkedForMoves map[uint64][2]uint64 // by lane ID; see cancelForgottenMoves; owned by settleCopies
+	hasNoKeptData   atomic.Bool          // see reportKeptData
+
 	electionsWon, fetchedBytes, corruptionsFound, replicasLost atomic.Uint64 // see EmitMetrics
 
 	stopping             atomic.Bool                   // TransferLeadership was called
@@ -175,6 +178,7 @@ func New(c Config) *Node {
 		faults:           map[string]health.Fault{},
 		leaders:          map[uint64]route.Leader{},
 		deletedLanes:     map[uint64]bool{},
+		checkedForMoves:  map[uint64][2]uint64{},
 		startedAt:        c.Elapsed(),
 		// A random first ID keeps responses to a previous process from matching new RPCs.
 		rpcs: rpcTable{pending: map[uint64]pendingRPC{}, lastID: c.ProcessID >> 1},

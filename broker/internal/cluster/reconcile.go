@@ -282,13 +282,16 @@ func (n *Node) buildReplicaStatus(
 		s.ReplicaStatus = replicate.ReplicaStatus{}
 		s.ID = c.id
 		s.LastEntry = c.lastEntry
+		s.ReplacedLogEnd = c.replacedLogEnd
 		s.Opening = c.failure == "" && c.retryAt == 0
 		return s
 	}
 	s.DiskFull = n.Catalog.Lane(lane).Log().DiskFullOffCore()
 	s.Drained = s.ServingAsLeader && n.isDrained(lane)
-	if !s.InSync {
+	if !s.InSync || c.unrecoverable {
 		s.MissingRecords = c.missingRecords
+	}
+	if !s.InSync {
 		s.RepairStalled = c.missingRecords > 0 && n.Elapsed()-c.lastProgressAt > repairStalledAfter
 	}
 	// The catalog shows that the lane's log has had a newer configuration, so this disk is outdated.

@@ -55,7 +55,7 @@ func (n *Node) forgetRemovedLanes(layout *placement.Layout) {
 			continue
 		}
 		dir, fsys := LaneDir(n.Dir, id), n.LogOptions(id, n.Hosts[0]).FS
-		err := deleteLaneFiles(fsys, dir)
+		err := n.discardRemovedLane(layout, id)
 		n.SetFault(health.DiskCorrupt, "the replica of "+lane.Name(), n.withDivergedAdvice(lane, err))
 		if err == nil {
 			_ = fsys.Remove(dir) // the directory stays if it holds files that felix did not create

@@ -43,6 +43,7 @@ type localReplica struct {
 	lastEntry         wal.EntryID   // last log entry of a failed replica
 	retryAt           time.Duration // when to try opening it again, or 0 for never
 	diverged          bool          // it has failed with replicate.ErrDiverged
+	replacedLogEnd    uint64        // see placement.ReplicaStatus.ReplacedLogEnd
 
 	// repairReplicas maintains these fields.
 	logGeneration      uint64 // the ReplicaStatus.LogGeneration that the fields below describe
@@ -108,6 +109,7 @@ func (n *Node) syncReplicas() {
 		}
 		n.wakeReconcile.notify()
 	}
+	n.reportKeptData()
 }
 
 // recordOpenResult records the state of a local replica: open if err is nil, and otherwise failed.
@@ -123,6 +125,9 @@ func (n *Node) recordOpenResult(lane *placement.Lane, id uint64, err error) {
 		err = nil // the node is stopping
 	case errors.Is(err, errOldFilesPresent), errors.Is(err, wal.ErrBusy):
 		c.retryAt = n.Elapsed() + heartbeatInterval
+		if errors.Is(err, errOldFilesPresent) {
+			c.replacedLogEnd = n.replacedLogEnd(lane, id)
+		}
 		err = nil // not a fault
 	case errors.Is(err, replicate.ErrDiverged):
 		c.failure = err.Error()
@@ -153,6 +158,19 @@ func (n *Node) recordOpenResult(lane *placement.Lane, id uint64, err error) {
 	n.updateReplica(lane.ID, func(h *localReplica) { *h = c })
 }
 
+// replacedLogEnd returns placement.ReplicaStatus.ReplacedLogEnd for a replica that has failed to open with
+// errOldFilesPresent.
+func (n *Node) replacedLogEnd(lane *placement.Lane, id uint64) uint64 {
+	if before, _ := n.lookupLocalReplica(lane.ID); before.id == id && before.replacedLogEnd != 0 {
+		return before.replacedLogEnd
+	}
+	// Files from before an earlier recovery belong to a history that the lane has left.
+	if stored, err := n.inspectLog(lane); err == nil && stored.membersRevision >= lane.BootstrapRevision {
+		return stored.lastEntry.Index
+	}
+	return 0
+}
+
 // closeReplica detaches the local replica from its lane and closes its log. It does nothing if the
 // replica is not open.
 func (n *Node) closeReplica(lane *placement.Lane) error {
@@ -163,12 +181,13 @@ func (n *Node) closeReplica(lane *placement.Lane) error {
 	return n.Catalog.Lane(lane).DetachReplicaOffCore()
 }
 
-// dropReplica closes a replica that the layout no longer assigns to this node. It deletes the files
+// dropReplica closes a replica that the layout no longer assigns to this node. It discards the files
 // only if the lane has an in-sync leader and no reachable node has a newer catalog.
 func (n *Node) dropReplica(v *placement.View, lane *placement.Lane) {
 	_ = n.closeReplica(lane) // its data is no longer needed
 	if v.Leader(lane).InSync && n.nodeWithNewestCatalog(v) == n.Self {
-		err := n.deleteReplicaFiles(lane)
+		c, _ := n.lookupLocalReplica(lane.ID)
+		err := n.discardReplica(v, lane, c.id != 0 && c.failure == "" && c.retryAt == 0)
 		n.SetFault(health.DiskCorrupt, "the replica of "+lane.Name(), n.withDivergedAdvice(lane, err))
 		n.updateReplica(lane.ID, func(c *localReplica) {
 			*c = localReplica{diverged: errors.Is(err, replicate.ErrDiverged)}
@@ -245,7 +264,7 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	isSameReplica := err == nil && recovered.ReplicaID == want.ID
 	switch {
 	case bootstrapping && lane.BootstrapEmpty:
-		err = n.deleteReplicaFiles(lane)
+		err = n.discardReplica(v, lane, false)
 		initialWrites = []*wal.RaftWrite{
 			{Snapshot: n.emptySnapshot(lane)},
 			{ReplicaID: want.ID, Term: lane.MinTerm + 1, Members: lane.Members().Encode()},
@@ -266,7 +285,7 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	case err == nil && recovered.ReplicaID > want.ID, !v.Leader(lane).InSync:
 		return errOldFilesPresent
 	default:
-		err = n.deleteReplicaFiles(lane)
+		err = n.discardReplica(v, lane, false)
 	}
 	if err == nil {
 		err = wal.StoreOffline(dir, opts, initialWrites...)
@@ -325,15 +344,11 @@ var unreadableLogEnd = wal.EntryID{Index: 1}
 
 // lastEntryOnDisk returns the last log entry of a closed replica, or unreadableLogEnd.
 func (n *Node) lastEntryOnDisk(lane *placement.Lane) wal.EntryID {
-	log, recovered, err := n.openLog(lane)
+	stored, err := n.inspectLog(lane)
 	if err != nil {
 		return unreadableLogEnd
 	}
-	defer log.Close()
-	if n := len(recovered.PendingEntries); n > 0 {
-		return wal.EntryID{Index: recovered.PendingEntries[n-1].Index, Term: recovered.PendingEntries[n-1].Term}
-	}
-	return log.SnapshotOffCore().LastEntry()
+	return stored.lastEntry
 }
 
 // lostMarkerPrefix starts the name of an empty file that marks a replica as lost. Such a replica
@@ -356,14 +371,8 @@ func (n *Node) createMarkerFile(lane *placement.Lane, name string) error {
 	return errors.Join(f.Close(), opts.FS.SyncDir(dir))
 }
 
-// deleteReplicaFiles deletes the files of a lane's local replica, and leaves files that felix did
-// not create. It fails with replicate.ErrDiverged for a diverged replica.
-func (n *Node) deleteReplicaFiles(lane *placement.Lane) error {
-	dir, opts := n.laneDirAndOptions(lane)
-	return deleteLaneFiles(opts.FS, dir)
-}
-
-// deleteLaneFiles implements deleteReplicaFiles for the replica in dir.
+// deleteLaneFiles deletes the files of the replica in dir, and leaves files that felix did not create. It fails with
+// replicate.ErrDiverged for a diverged replica. Its callers are in kept.go.
 func deleteLaneFiles(fsys wal.FS, dir string) error {
 	names, err := fsys.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && len(names) == 0 {

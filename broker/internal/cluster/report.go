@@ -46,15 +46,8 @@ func (n *Node) Report() *api.ClusterReport {
 		r.Nodes = append(r.Nodes, report)
 		downFor := v.UnreachableFor[node.ID]
 		if downFor > 0 && node.State != placement.Joining {
-			remedy := "start it, or if it is permanently lost, run `felix cluster remove " + node.Name + "`"
-			if v.Leader(v.Lane(replicate.CatalogLane)).ID == 0 {
-				// This broker may be on the minority side of a partition, where a recovery would
-				// create a second cluster.
-				remedy = "check the network and that machine; only if its disk is permanently lost, " +
-					"run `felix cluster recover --lost " + node.Name + "`"
-			}
 			r.Faults = append(r.Faults, fmt.Sprintf("node %s at %s has been unreachable for %v; %s",
-				node.Name, node.Addr, max(downFor.Round(time.Second), time.Second), remedy))
+				node.Name, node.Addr, max(downFor.Round(time.Second), time.Second), remedyForUnreachable(v, node)))
 		} else if downFor == 0 && v.NodeStatuses[node.ID].CatalogRevision != r.Revision {
 			r.Stable = false
 		}
@@ -68,6 +61,27 @@ func (n *Node) Report() *api.ClusterReport {
 		}
 	}
 	return r
+}
+
+// remedyForUnreachable returns the advice for a node that is unreachable.
+func remedyForUnreachable(v *placement.View, node placement.Node) string {
+	switch {
+	case isRemoved(&node):
+		return "a recovery has declared it lost, so never start it with its old data"
+	case v.Leader(v.Lane(replicate.CatalogLane)).ID != 0 && node.State == placement.Leaving:
+		return "it is being removed"
+	case v.Leader(v.Lane(replicate.CatalogLane)).ID != 0:
+		return "start it, or if it is permanently lost, run `felix cluster remove " + node.Name + "`"
+	}
+	var lost []string // A recovery requires that every unreachable node is named.
+	for _, other := range v.CurrentNodes() {
+		if v.UnreachableFor[other.ID] > 0 && other.State != placement.Joining && !isRemoved(&other) {
+			lost = append(lost, other.Name)
+		}
+	}
+	// This broker may be on the minority side of a partition, where a recovery would create a second cluster.
+	return "check the network and that machine; only if its disk is permanently lost, " +
+		"run `felix cluster recover --lost " + strings.Join(lost, ",") + "`"
 }
 
 // reportNode returns the state of one node. Its counts cover only data lanes.
@@ -114,7 +128,8 @@ func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 		status := v.ReplicaStatus(lane, c.ID)
 		replica := api.ReplicaReport{
 			Node: v.NodeName(c.Node()), Role: string(c.Role), State: api.ReplicaInSync,
-			LastEntry: status.LastEntry.Index, LagEntries: leader.LagEntries[c.ID], MissingRecords: status.MissingRecords,
+			LastEntry:  cmp.Or(status.LastEntry.Index, status.ReplacedLogEnd),
+			LagEntries: leader.LagEntries[c.ID], MissingRecords: status.MissingRecords,
 		}
 		switch {
 		case v.NodeStatuses[c.Node()] == nil:
@@ -161,7 +176,13 @@ func (n *Node) describeLaneProblem(lane *placement.Lane, r *api.LaneReport) stri
 	}
 	text := fmt.Sprintf("%s is %s (%s)", lane.Name(), strings.ReplaceAll(r.Health, "_", "-"),
 		strings.Join(replicas, ", "))
-	if r.Health == api.LaneLeaderless {
+	isDown := func(c api.ReplicaReport) bool {
+		return c.State == api.ReplicaUnreachable || c.State == api.ReplicaFailed
+	}
+	isRestarting := lane.WasRecoveredAfter(lane.AppliedRevision) && !slices.ContainsFunc(r.Replicas, isDown)
+	if r.Health == api.LaneLeaderless && isRestarting {
+		text += "; it is restarting after a recovery"
+	} else if r.Health == api.LaneLeaderless {
 		text += "; if this persists and the missing brokers cannot be started, run `felix cluster recover --dry-run`"
 	} else if r.Shards > 0 {
 		text += fmt.Sprintf("; `felix cluster lanes %d` lists its shards", lane.ID)

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -28,11 +29,16 @@ type confirmRequest struct {
 // settleCopies releases the source copies that no replica needs any longer, and completes the copies that a
 // recovery has cut off. The next wakeup retries after a failure.
 func (n *Node) settleCopies() {
-	var fault error
+	var fault, keepErr error
+	if n.Catalog.Layout().Lane(CatalogLane).WasRecoveredAfter(0) {
+		n.cancelForgottenMoves(n.View())
+	}
 	for _, h := range n.Hosts {
 		moved, incomplete := h.PendingCopiesOffCore()
 		if len(moved) > 0 {
-			h.ReleaseCopiesOffCore(n.findReleasable(moved))
+			releasable := n.findReleasable(moved)
+			keepErr = cmp.Or(n.keepUniqueCopies(releasable), keepErr)
+			h.ReleaseCopiesOffCore(releasable)
 		}
 		for _, s := range incomplete {
 			err := n.completeCopy(s)
@@ -42,6 +48,7 @@ func (n *Node) settleCopies() {
 		}
 	}
 	n.SetFault(health.DiskCorrupt, "a shard that moved before a recovery", fault)
+	n.SetFault(health.DataKept, "the copy that a move has left", keepErr)
 }
 
 // findReleasable reports for each shard whether it is deleted or is complete on every replica of its lane.

@@ -6,12 +6,14 @@ import (
 	"fmt"
 	"unicode/utf8"
 
+	"felix/broker/internal/cache"
 	"felix/broker/internal/coordinator/classic"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/txn"
+	"felix/wal/record"
 )
 
 // This file makes the offsets of a group a participant of package txn.
@@ -150,6 +152,37 @@ func serveCall(s *shard.Shard, serve func(*Coordinator) error) error {
 		return model.ErrNotLeader // The caller tries again.
 	}
 	return err
+}
+
+// ShardOf implements txncoord.GroupResource.
+func (c *Coordinator) ShardOf(key txn.Key, p txn.Participant) *shard.Shard {
+	store := c.tables.Store()
+	if store == nil {
+		return nil
+	}
+	return store.Shards()[Key{key.Tenant, key.Namespace, p.Group}.shardIndex()]
+}
+
+// TraceOf implements txncoord.ChangeParser.
+func (c *Coordinator) TraceOf(encoded []byte) (trace txn.Trace, found bool) {
+	var change cache.Change
+	if !change.Parse(0, encoded) {
+		return trace, false
+	}
+	k, v := record.NewDecoder(change.Key), record.NewDecoder(change.Value)
+	group := Key{string(k.Bytes()), string(k.Bytes()), string(k.Bytes())}
+	if k.Uvarint() != entryPending {
+		return trace, false
+	}
+	decodePartition(&k)
+	trace = txn.Trace{Participant: participantOf(group), HasEnded: change.Op == cache.Delete}
+	trace.ID = txn.DecodeID(&k)
+	if change.Op == cache.Put {
+		decodeOffset(&v)
+		v.Uvarint() // the sequence
+		trace.Key = txn.Key{Tenant: group.Tenant, Namespace: group.Namespace, Name: string(v.Bytes())}
+	}
+	return trace, k.Done()
 }
 
 // End implements txn.Resource.

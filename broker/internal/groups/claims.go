@@ -40,6 +40,9 @@ func Participant(s *shard.Shard) txn.Participant {
 	return txn.Participant{Kind: txn.Claims, Stream: s.Stream().ID, Shard: s.Index()}
 }
 
+// TraceOf implements txncoord.ChangeParser.
+func (c *Claims) TraceOf(change []byte) (txn.Trace, bool) { return queue.TraceOf(change) }
+
 // End implements txn.Resource.
 func (c *Claims) End(ctx context.Context, _ txn.Key, p txn.Participant, m txn.Marker) error {
 	s, err := c.config.FindShard(ctx, p)

@@ -148,7 +148,8 @@ func errorCode(err error) int16 {
 	return codeUnknownServerError
 }
 
-// isRetriableDenial reports whether the error of an authorization asks for a retry, because the catalog may be outdated.
+// isRetriableDenial reports whether the error of an authorization asks for a retry, because the catalog may be
+// outdated.
 func isRetriableDenial(err error) bool {
 	rejected, ok := errors.AsType[*service.Error](err)
 	return ok && rejected.Kind == service.KindNoLeader

@@ -116,7 +116,8 @@ func isTransient(err error) bool {
 	causes := []error{
 		txn.ErrUnavailable, txn.ErrStillEnding, service.ErrSessionExpired, context.Canceled, context.DeadlineExceeded,
 	}
-	return isRetriableDenial(err) || slices.ContainsFunc(causes, func(cause error) bool { return errors.Is(err, cause) })
+	isCause := func(cause error) bool { return errors.Is(err, cause) }
+	return isRetriableDenial(err) || slices.ContainsFunc(causes, isCause)
 }
 
 // retriableTransactionCode returns the code for a transient error after which the clients of an API retry.

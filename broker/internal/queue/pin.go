@@ -171,6 +171,24 @@ func parsePin(o op, fields []byte) (*Pin, txn.Decision, error) {
 	return p, txn.Decision(decision), nil
 }
 
+// TraceOf returns the transaction of a change that pins or unpins records. It returns false for other changes.
+func TraceOf(change []byte) (trace txn.Trace, found bool) {
+	if len(change) < 2 || len(change) < 2+int(change[1]) {
+		return trace, false
+	}
+	o := op(change[0])
+	if o != opPin && o != opUnpin {
+		return trace, false
+	}
+	p, decision, err := parsePin(o, change[2+int(change[1]):])
+	if err != nil {
+		return trace, false
+	}
+	trace = txn.Trace{Transaction: p.Transaction, HasEnded: o == opUnpin, Decision: decision}
+	trace.Participant.Kind = txn.Claims
+	return trace, true
+}
+
 // entriesAfter yields the new entries of the records of p, as of the given state of their transaction. It sets the whole
 // lease, because a former leader may have expired a lease that its successor has not (invariant 4).
 func (g *Group) entriesAfter(p *Pin, decision txn.Decision) iter.Seq[entry] {

@@ -11,8 +11,8 @@ import (
 
 // This file lets the Kafka listener authenticate users, and read and change a tenant's access control state.
 
-// BeginSCRAM starts a SCRAM exchange; see auth.Sessions.BeginSCRAM. It first confirms the catalog, because the challenge
-// contains the user's salt. The error has KindOverloaded if the client should retry.
+// BeginSCRAM starts a SCRAM exchange; see auth.Sessions.BeginSCRAM. It first confirms the catalog, because the
+// challenge contains the user's salt. The error has KindOverloaded if the client should retry.
 func (s *Service) BeginSCRAM(
 	ctx context.Context, mechanism, message string, resolve func(name string) (tenant, user string),
 ) (*auth.SCRAMExchange, error) {

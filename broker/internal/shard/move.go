@@ -91,7 +91,7 @@ func (m *Move) RollBack(target *Lane, generation uint32) {
 	if target != nil {
 		s.stream.unpurgedShards.Add(1)
 		copy := obsoleteCopy{stream: s.stream, id: model.StorageID(s.stream.ID, s.index, generation)}
-		target.host.EnqueueOffCore(func(l *core.Loop) { target.discardCopy(l, copy) })
+		target.host.EnqueueOffCore(func(l *core.Loop) { target.retainCopy(l, copy) })
 	}
 }
 
@@ -105,7 +105,7 @@ func (m *Move) DiscardLostCopy(hosts []*Host, generation uint32) {
 			for _, ln := range h.lanes {
 				if _, _, isStored := ln.Log().RangeOffCore(lost.id); isStored {
 					s.stream.unpurgedShards.Add(1)
-					ln.discardCopy(l, lost)
+					ln.retainCopy(l, lost)
 				}
 			}
 		})
@@ -242,6 +242,9 @@ func (ln *Lane) deleteObsoleteCopies(l *core.Loop) {
 }
 
 func (ln *Lane) deleteCopy(w *lane.Write, c obsoleteCopy) error {
+	if ln.Role() == lane.Standalone && !c.stream.Deleted() && ln.outlivesLostLane(c) {
+		return nil // The next start reports it as an orphan.
+	}
 	revision := c.currentShard().Placement().Revision
 	if ln.Role() != lane.Standalone && revision > ln.requiredRevision {
 		if err := w.SetSlot(model.LaneStateID, model.SlotRequiredRevision, revision); err != nil {

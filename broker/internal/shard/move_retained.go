@@ -6,17 +6,16 @@ import (
 	"felix/broker/internal/lane"
 	"felix/broker/internal/model"
 	"felix/core"
+	"felix/wal/record"
 )
 
 // This file keeps the source copies of moved shards until the cluster node releases them, and lets the node
 // complete a copy that a recovery has cut off.
 
-// retainCopy keeps the copy that a move has left on a lane's leader until ReleaseCopiesOffCore. It discards
-// the copy at once if no replica can need it.
+// retainCopy keeps the copy that a move has left on a lane's leader until ReleaseCopiesOffCore. A standalone broker
+// discards the copy at once.
 func (ln *Lane) retainCopy(l *core.Loop, c obsoleteCopy) {
-	_, _, generation := model.ParseStorageID(c.id)
-	wasRolledBack := generation > c.currentShard().Placement().Generation
-	if ln.Role() != lane.Leading || wasRolledBack {
+	if ln.Role() != lane.Leading {
 		ln.discardCopy(l, c)
 		return
 	}
@@ -27,6 +26,21 @@ func (ln *Lane) retainCopy(l *core.Loop, c obsoleteCopy) {
 func (c obsoleteCopy) currentShard() *Shard {
 	_, index, _ := model.ParseStorageID(c.id)
 	return c.stream.Shards()[index]
+}
+
+// wasRolledBack reports whether c is the destination of a move that did not switch.
+func (c obsoleteCopy) wasRolledBack() bool {
+	_, _, generation := model.ParseStorageID(c.id)
+	return generation > c.currentShard().Placement().Generation
+}
+
+// outlivesLostLane reports whether c has records from before its shard restarted empty in a recreated lane. It is then
+// their last copy. Only a standalone broker may call it, because a cluster member need not have the shard's lane.
+func (ln *Lane) outlivesLostLane(c obsoleteCopy) bool {
+	current := c.currentShard()
+	start, _, _ := current.Lane().Log().RangeOffCore(current.ID())
+	_, end, _ := ln.Log().RangeOffCore(c.id)
+	return end > 0 && start/record.OffsetsPerGeneration > end/record.OffsetsPerGeneration
 }
 
 // PendingCopiesOffCore returns the current shards for which a lane that this host leads retains an earlier copy,
@@ -50,13 +64,15 @@ func (h *Host) PendingCopiesOffCore() (moved, incomplete []*Shard) {
 	return moved, incomplete
 }
 
-// ReleaseCopiesOffCore schedules the deletion of the earlier copies of the shards whose value is true. It
-// ignores a shard that has moved again. It waits for the loop.
+// ReleaseCopiesOffCore schedules the deletion of the earlier copies of the shards whose value is true, and of
+// the copies of the rolled-back moves of all given shards. It ignores a shard that has moved again. It waits for the
+// loop.
 func (h *Host) ReleaseCopiesOffCore(shards map[*Shard]bool) {
 	_ = h.RunOffCore(func(l *core.Loop) { // the next leader finds the copies itself
 		for _, ln := range h.lanes {
 			ln.retainedCopies = slices.DeleteFunc(ln.retainedCopies, func(c obsoleteCopy) bool {
-				isReleased := shards[c.currentShard()]
+				isConfirmed, isListed := shards[c.currentShard()]
+				isReleased := isConfirmed || isListed && c.wasRolledBack()
 				if isReleased {
 					ln.discardCopy(l, c)
 				}

@@ -93,11 +93,16 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 			if _, both := ln.recoveredShards[id]; both && number != id && (s == nil || s.Deleted()) {
 				continue // a changelog is deleted or reported together with its shard
 			}
+			orphan := OrphanShard{
+				Lane: ln.ID(), Stream: streamID, ShardIndex: index, Start: state.Start, End: state.End,
+			}
 			switch {
 			case s != nil && s.Deleted():
 				s.unpurgedShards.Add(1)
 				ln.queueDeletion(s, id)
 			case id == model.LaneStateID: // restored from the backup of a cluster
+			case isKnown && s.IsObsolete(index, generation) && ln.outlivesLostLane(obsoleteCopy{stream: s, id: id}):
+				orphans = append(orphans, orphan)
 			case isKnown && s.IsObsolete(index, generation):
 				s.unpurgedShards.Add(1)
 				ln.obsoleteCopies = append(ln.obsoleteCopies, obsoleteCopy{stream: s, id: id})
@@ -109,9 +114,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 				}
 				shard.log.recover(state, from(ln))
 			default:
-				orphans = append(orphans, OrphanShard{
-					Lane: ln.ID(), Stream: streamID, ShardIndex: index, Start: state.Start, End: state.End,
-				})
+				orphans = append(orphans, orphan)
 			}
 		}
 		ln.recoveredShards = nil

@@ -129,3 +129,12 @@ type Open struct {
 	FirstOffset record.Offset // only for Records
 	Age         time.Duration // for how long this leader has known the transaction, on its monotonic clock
 }
+
+// A Trace is the evidence of a transaction in one record of a participant's log.
+type Trace struct {
+	Transaction // the key is zero if the record lacks it
+	// Participant lacks the stream and the shard, which are those of the log.
+	Participant Participant
+	HasEnded    bool     // the record applies a marker
+	Decision    Decision // of that marker, or Undecided if the record does not show it
+}

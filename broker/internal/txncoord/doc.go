@@ -45,7 +45,13 @@
 // know epochs and transactions that the cache has lost. The coordinator aborts the undecided transactions of the earlier
 // incarnation, gives each Kafka ID a new random producer ID, and forgets the native keys. It does the same if corruption
 // has destroyed changes. A commit also fails if a participant's stream has got a new incarnation since it was enlisted.
+// The coordinator aborts an open transaction once the lane of any participant has been recovered, even as an empty
+// lane.
+//
 // A recovery can still lose a stored decision or a part of a committed transaction, as it can lose any acknowledged write.
+// FindTorn names such transactions for the preview (recovery.go). It takes their participants from the cache's
+// changelog, which has them until its next compaction, and looks for the marker of each participant in a recovered
+// lane.
 //
 // # Limits
 //

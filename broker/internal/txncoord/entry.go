@@ -77,6 +77,7 @@ type header struct {
 	startMillis int64         // Unix time of the transaction's start
 	savedMillis int64         // Unix time at which the header was written
 
+	startRevision     uint64 // of the catalog at the transaction's start; 0 if unknown or on a standalone broker
 	namespaceRevision uint64
 	incarnation       record.Incarnation // of the cache; 0 if corruption may have destroyed a later header
 
@@ -255,6 +256,7 @@ func (e *entry) begin(participants participantSet) {
 	e.isResumed = false
 	e.startedAt = e.table.config.Elapsed()
 	e.startMillis = e.table.config.Now().UnixMilli()
+	e.startRevision = e.table.coordinator.catalogRevision()
 	e.activate()
 	e.include(participants)
 	e.write(false, append(changes{e.putHeader(), e.putChunk(participants)}, deletions...))
@@ -326,6 +328,8 @@ func (e *entry) abortIfDue() {
 	case e.state != Ongoing:
 	case e.isRolledBack() || e.isObsolete():
 		e.forceAbort(false)
+	case e.hasRecoveredParticipant():
+		e.forceAbort(true)
 	case e.age() >= e.timeout:
 		e.table.coordinator.timedOut.Add(1)
 		e.logTimeout()

@@ -30,6 +30,9 @@ const (
 	typeChunk  = 1
 )
 
+// fieldStartRevision precedes the optional field header.startRevision. An older build ignores and drops that field.
+const fieldStartRevision = 1
+
 type changes = []cache.Change
 
 func headerKey(key txn.Key) []byte { return key.AppendTo([]byte{typeHeader}) }
@@ -45,7 +48,11 @@ func (h *header) encode() []byte {
 	b = h.id.AppendTo(b)
 	b = record.AppendUvarints(b, uint64(h.timeout.Milliseconds()), uint64(h.savedAge.Milliseconds()),
 		uint64(h.startMillis), uint64(h.savedMillis), h.namespaceRevision, uint64(h.incarnation), h.sequence)
-	return record.AppendBytes(b, h.principal)
+	b = record.AppendBytes(b, h.principal)
+	if h.startRevision != 0 {
+		b = record.AppendUvarints(b, fieldStartRevision, h.startRevision)
+	}
+	return b
 }
 
 func decodeHeader(value []byte) (h header, ok bool) {
@@ -64,14 +71,20 @@ func decodeHeader(value []byte) (h header, ok bool) {
 	h.incarnation = record.Incarnation(d.Uvarint())
 	h.sequence = d.Uvarint()
 	h.principal = string(d.Bytes())
-	return h, !d.Failed() && state <= uint64(CompleteAbort)
+	ok = !d.Failed() && state <= uint64(CompleteAbort)
+	if d.Uvarint() == fieldStartRevision {
+		h.startRevision = d.Uvarint()
+	}
+	return h, ok
+}
+
+func compareParticipants(a, b txn.Participant) int {
+	return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Stream, b.Stream), cmp.Compare(a.Shard, b.Shard),
+		cmp.Compare(a.Group, b.Group))
 }
 
 func (set participantSet) sorted() []txn.Participant {
-	return slices.SortedFunc(maps.Keys(set), func(a, b txn.Participant) int {
-		return cmp.Or(cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Stream, b.Stream), cmp.Compare(a.Shard, b.Shard),
-			cmp.Compare(a.Group, b.Group))
-	})
+	return slices.SortedFunc(maps.Keys(set), compareParticipants)
 }
 
 func (set participantSet) encode() []byte {
