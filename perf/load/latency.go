@@ -112,6 +112,15 @@ func (r *latencyRecorder) p99() time.Duration {
 	return time.Duration(r.correctedHistogram(r.lastInterval).ValueAtPercentile(99))
 }
 
+// minUncorrected calls mergeStripes, and returns the lowest uncorrected latency in nanoseconds, or -1 if there is none.
+func (r *latencyRecorder) minUncorrected() int64 {
+	r.mergeStripes()
+	if r.total.uncorrected.TotalCount() == 0 {
+		return -1
+	}
+	return r.total.uncorrected.Min()
+}
+
 // distributions returns the corrected and uncorrected latency distributions of the whole run. Each
 // is nil if nothing was recorded.
 func (r *latencyRecorder) distributions() (corrected, sent *Latency) {

@@ -334,8 +334,9 @@ const maxUnsentLatencySamples = 100_000
 
 // recordUnsentBatches accounts for the batches that were scheduled before the given end time but
 // never sent, and returns the number of records in them. As the latency of such a batch, it records
-// a lower bound: the interval from the scheduled time to the end time.
-func (p *publisher) recordUnsentBatches(end int64) (records int64) {
+// a lower bound: the interval from the scheduled time to the end time, plus fastestAckNanos, because
+// the batch would still have needed its ack. It records no latency if fastestAckNanos is negative.
+func (p *publisher) recordUnsentBatches(end, fastestAckNanos int64) (records int64) {
 	r := p.run
 	if !r.schedule.isOpenLoop() {
 		return 0
@@ -349,8 +350,8 @@ func (p *publisher) recordUnsentBatches(end int64) (records int64) {
 	step := max((last-first)/maxUnsentLatencySamples, 1)
 	for k := first; k < last; k += step {
 		n := int64(min(step, last-k))
-		if scheduledAt := r.schedule.sendTimeNanos(p.index, k); r.inMeasuredPeriod(scheduledAt) {
-			r.ackLatencies.addCorrected(p.index, end-scheduledAt, n)
+		if scheduledAt := r.schedule.sendTimeNanos(p.index, k); r.inMeasuredPeriod(scheduledAt) && fastestAckNanos >= 0 {
+			r.ackLatencies.addCorrected(p.index, end-scheduledAt+fastestAckNanos, n)
 		}
 		records += n * int64(r.config.BatchRecords)
 	}

@@ -180,9 +180,10 @@ func (r *run) execute(ctx context.Context) (result RunReport, err error) {
 		cancelDrain()
 		<-settled
 	}
+	fastestAckNanos := r.ackLatencies.minUncorrected()
 	for _, p := range r.publishers {
 		f.published.add(p.snapshotCounts())
-		f.unsentRecords += p.recordUnsentBatches(min(r.measureEndNanos, stopped))
+		f.unsentRecords += p.recordUnsentBatches(min(r.measureEndNanos, stopped), fastestAckNanos)
 		if f.published.firstErr == nil {
 			f.published.firstErr = p.flushErr
 		}

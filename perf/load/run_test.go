@@ -113,6 +113,19 @@ func TestRateNotReached(t *testing.T) {
 	}
 }
 
+// The end of a run overtakes the batches that are scheduled just before it.
+func TestUnsentBatchesAreNoFasterThanSentBatches(t *testing.T) {
+	for _, noAcks := range []bool{false, true} {
+		f := &fakeTarget{slow: func(int) { <-time.After(10 * time.Millisecond) }}
+		c := shortConfig()
+		c.Publishers, c.BatchRecords, c.RecordsPerSec, c.Warmup, c.NoAcks = 1, 1, 100_000, 0, noAcks
+		_, r := runWithFakeClock(t, f, c)
+		if noAcks != (r.AckLatency == nil) || !noAcks && r.AckLatency.Min < r.UncorrectedAckLatency.Min {
+			t.Errorf("without acks: %t; corrected %+v, uncorrected %+v", noAcks, r.AckLatency, r.UncorrectedAckLatency)
+		}
+	}
+}
+
 // TestFaultyTargetVoidsRun injects one fault at a time and checks the resulting void reasons, notes
 // and counts.
 func TestFaultyTargetVoidsRun(t *testing.T) {
