@@ -2,6 +2,7 @@ package client_test
 
 import (
 	"fmt"
+	"maps"
 	"testing"
 	"time"
 
@@ -62,6 +63,61 @@ func TestStartTimeIncludesRecordsPublishedDuringItsLookup(t *testing.T) {
 				if want := <-published; got != want {
 					t.Errorf("%s starts at offset %d, want %d", operation, got, want)
 				}
+			}
+		}
+	})
+}
+
+func TestPatternStartsInDurableAndInMemoryStreams(t *testing.T) {
+	memnet.Test(t, func(t *testing.T) {
+		b, ctx := clienttest.Run(t), within(t)
+		durable(t, b, "orders.disk", 1)
+		b.Stream("orders.memory", 1)
+		b.Stream("orders.empty", 2)
+		c := b.Client()
+		publish := func(text string, streams ...string) {
+			memnet.Advance(time.Millisecond)
+			for _, stream := range streams {
+				_, err := c.Publish(ctx, "orders."+stream, []byte(text))
+				check(t, err)
+			}
+			memnet.Advance(time.Millisecond)
+		}
+		subscribe := func(from client.SubscribeOption) *client.PatternSubscription {
+			sub, err := c.SubscribePattern(ctx, "orders.*", from)
+			check(t, err)
+			t.Cleanup(func() { sub.Close() })
+			return sub
+		}
+		publish("a", "disk", "memory")
+		at := time.Now()
+		cursor := subscribe(client.FromTime(at)).Cursor()
+		publish("b", "disk", "memory")
+		tests := []struct {
+			sub  *client.PatternSubscription
+			want string
+		}{
+			{subscribe(client.FromEarliest()), "abc"},
+			{subscribe(client.FromTime(at.Add(-time.Hour))), "abc"},
+			{subscribe(client.FromTime(at)), "bc"},
+			{subscribe(client.FromPatternCursor(cursor)), "bc"},
+			{subscribe(client.FromTime(at.Add(time.Hour))), "c"},
+			{subscribe(client.FromLatest()), "c"},
+		}
+		b.Stream("orders.later", 1)
+		publish("c", "disk", "memory", "empty", "later")
+		for i, test := range tests {
+			got := map[string]string{}
+			for range 2*len(test.want) + 2 {
+				m, err := test.sub.Next(ctx)
+				check(t, err)
+				got[m.Stream] += string(m.Data)
+			}
+			want := map[string]string{
+				"orders.disk": test.want, "orders.memory": test.want, "orders.empty": "c", "orders.later": "c",
+			}
+			if !maps.Equal(got, want) {
+				t.Errorf("start %d: got %v, want %v", i, got, want)
 			}
 		}
 	})

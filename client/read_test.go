@@ -80,11 +80,11 @@ func TestBrokerFromTimeInMemory(t *testing.T) {
 	b := clienttest.Run(t)
 	b.Stream("orders", 2)
 	c, ctx := b.Client(), within(t)
-	if _, err := c.Subscribe(ctx, "orders", client.FromTime(time.Now())); !errors.Is(err, client.ErrInvalid) {
+	if _, err := c.Subscribe(ctx, "orders", client.FromTime(time.Now())); err != nil {
 		t.Errorf("subscribe: %v", err)
 	}
-	if _, _, err := c.OffsetForTime(ctx, "orders", 0, time.Now()); !errors.Is(err, client.ErrInvalid) {
-		t.Errorf("offset for time: %v", err)
+	if _, ok, err := c.OffsetForTime(ctx, "orders", 0, time.Now()); ok || err != nil {
+		t.Errorf("offset for time: %t, %v", ok, err)
 	}
 	if _, err := c.ReadPage(ctx, "orders", 0, 0, client.ReadOptions{}); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("read: %v", err)

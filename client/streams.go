@@ -505,7 +505,7 @@ func (c *Client) ReadPage(ctx context.Context, stream string, shard uint32, from
 
 // OffsetForTime returns the offset of the shard's first record that was appended at or after the
 // given time. ok is false if there is no such record yet. It blocks until the broker responds or
-// the context ends, and fails with ErrInvalid for an in-memory stream, which has no timestamps.
+// the context ends.
 func (c *Client) OffsetForTime(ctx context.Context, stream string, shard uint32, at time.Time) (
 	offset Offset, ok bool, err error,
 ) {

@@ -155,12 +155,6 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	}
 	sub, err := o.openSubscription(ctx, c, options)
 	if err != nil {
-		if !o.startTime.IsZero() && errors.Is(err, client.ErrInvalid) {
-			if p := explainClientError(err); p != nil {
-				p.hint = fmt.Sprintf("`felix sub %s --from earliest`", o.stream)
-				return p
-			}
-		}
 		return err
 	}
 	defer sub.Close()

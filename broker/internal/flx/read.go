@@ -47,7 +47,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 	if rejected := st.outbox.requireDedicatedStream("stream_read"); rejected != nil {
 		return st.outbox.rejectWith(rejected)
 	}
-	sh, rejected := h.routeRead("stream_read", m.Scope, m.Shard)
+	sh, rejected := h.routeRead(m.Scope, m.Shard, true)
 	if rejected != nil {
 		return st.outbox.rejectWith(rejected)
 	}
@@ -189,7 +189,7 @@ func countRecordsThatFit(page []model.Record, frameBytes int) (n int, ok bool) {
 
 // handleOffsetForTime serves an offset_for_time request, which looks up an offset by append time.
 func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
-	shard, rejected := h.routeRead("offset_for_time", m.Scope, m.Shard)
+	shard, rejected := h.routeRead(m.Scope, m.Shard, false)
 	if rejected != nil {
 		return h.stream.outbox.rejectWith(rejected)
 	}
@@ -200,13 +200,14 @@ func (h *readHandler) handleOffsetForTime(m *wire.OffsetForTime) error {
 	return h.stream.outbox.reply(&wire.OffsetValue{Offset: offset, HasOffset: ok, RequestID: m.RequestID})
 }
 
-// routeRead authorizes a read and returns its shard, which must be durable and led by this broker.
-func (h *readHandler) routeRead(request string, s wire.Scope, shardID uint32) (*shard.Shard, *rejection) {
+// routeRead authorizes a read and returns its shard, which must be led by this broker. If needsLog is set,
+// the shard must also be durable.
+func (h *readHandler) routeRead(s wire.Scope, shardID uint32, needsLog bool) (*shard.Shard, *rejection) {
 	st := h.stream
 	found, rejected := st.router.route(&st.request.requiredPermissions, nil, newRouteTarget(s, nil, false, shardID, true))
-	if rejected == nil && !found.Stream().Config.Durable {
-		rejected = rejectf(wire.CodeInvalidRequest, "%s requires a durable stream, but stream %s is in memory; "+
-			"subscribe from the earliest record or from an offset", request, s.Stream)
+	if rejected == nil && needsLog && !found.Stream().Config.Durable {
+		rejected = rejectf(wire.CodeInvalidRequest, "stream_read requires a durable stream, but stream %s is in memory; "+
+			"subscribe from the earliest record or from an offset", s.Stream)
 	}
 	if rejected != nil {
 		return nil, rejected

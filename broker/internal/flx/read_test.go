@@ -228,7 +228,6 @@ func TestReadsInMemory(t *testing.T) {
 	f.createStream("updates", 1, 0)
 	p := f.connect()
 	p.wantError(&wire.StreamRead{Scope: scopeOf("updates")}, wire.CodeInvalidRequest, wire.RetryFatal, "stream_read requires a durable stream", "updates is in memory")
-	p.wantError(&wire.OffsetForTime{Scope: scopeOf("updates")}, wire.CodeInvalidRequest, wire.RetryFatal, "offset_for_time requires a durable stream", "updates is in memory")
 }
 
 // A brokenDisk fails every write and sync once its flag is set.
