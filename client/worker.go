@@ -80,8 +80,8 @@ type settleError struct {
 func (e *settleError) Unwrap() error { return e.error }
 
 // RedeliverAfter wraps the error of a handler, so that [Group.Run] redelivers the record after delay
-// instead of the group's retry delay. The attempt counts as failed. The broker shortens a delay that exceeds
-// its setting group_max_visibility_ms, 12 hours by default. It returns nil if err is nil.
+// instead of the group's retry delay. The attempt counts as failed. The broker rejects the same delays as
+// for [Group.Nack], and Run then reports that error. RedeliverAfter returns nil if err is nil.
 func RedeliverAfter(delay time.Duration, err error) error {
 	if err == nil {
 		return nil

@@ -188,6 +188,15 @@ func checkVisibilityDelay(s *shard.Shard, group string, d, minDelay time.Duratio
 	return nil
 }
 
+// checkNackDelay rejects a redelivery delay that no record of the shard would outlast.
+func checkNackDelay(s *shard.Shard, group string, d time.Duration) *rejection {
+	if maxAge := s.Retention().MaxAge; maxAge > 0 && d >= maxAge {
+		return invalidRequest("group %s: the retry delay is %v, but stream %s deletes records after %v; "+
+			"shorten the delay or raise the stream's retention", group, d, s.Stream().Config.Name, maxAge)
+	}
+	return nil
+}
+
 // submit sends the wait to its shard. If the argument is true, the wait ignores records that may be
 // delivered only to a consumer that holds no other records.
 func (w *shardWait) submit(l *core.Loop, ignoreSoloRecords bool) {
@@ -683,6 +692,11 @@ func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 		delay := durationFromMillis(uint64(s.DelayMillis))
 		if rejected := checkVisibilityDelay(c.shards[0], c.group, delay, minDelay); rejected != nil {
 			return rejected
+		}
+		if s.Op == wire.SettleNack {
+			if rejected := checkNackDelay(c.shards[0], c.group, delay); rejected != nil {
+				return rejected
+			}
 		}
 	}
 	return nil

@@ -187,6 +187,9 @@ func (req *groupRequest) route(g *wire.GroupScope, delay time.Duration) *rejecti
 	if rejected == nil {
 		rejected = checkVisibilityDelay(sh, g.Group, delay, 0)
 	}
+	if settle, ok := req.Request.(*groups.Settle); ok && rejected == nil && settle.Op == groups.Nack {
+		rejected = checkNackDelay(sh, g.Group, delay)
+	}
 	if rejected == nil {
 		sh, rejected = st.router.requireLeader(sh)
 	}

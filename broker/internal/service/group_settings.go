@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"reflect"
+	"slices"
 	"sync"
 	"time"
 
@@ -102,8 +103,12 @@ func (s *Service) ConfigureGroup(ctx context.Context, stream *shard.Stream, chan
 			config = r.Info.Config
 		}
 	}
+	previous := config
 	change.Update(&config)
 	if err := checkGroupConfig(&config, groups.LimitsOf(shards[0])); err != nil {
+		return false, errorf(KindInvalid, "group %s: %v", change.Group, err)
+	}
+	if err := checkRetryDelays(shards[0], &previous, &config); err != nil {
 		return false, errorf(KindInvalid, "group %s: %v", change.Group, err)
 	}
 	var outdated []*shard.Shard
@@ -129,6 +134,26 @@ func checkGroupConfig(config *queue.Config, limits groups.Limits) error {
 		return fmt.Errorf("the lease time is %v; use at most %v", config.Lease, limits.MaxVisibility)
 	}
 	return config.Check()
+}
+
+// checkRetryDelays returns an error if retention would delete a record that keeps failing before it becomes a dead
+// letter. It accepts an unchanged schedule, so that a shortened retention does not keep workers from starting.
+func checkRetryDelays(sh *shard.Shard, previous, config *queue.Config) error {
+	maxAge, delays := sh.Retention().MaxAge, config.RetryDelays
+	isUnchanged := slices.Equal(previous.RetryDelays, delays) && previous.MaxAttempts == config.MaxAttempts
+	if maxAge == 0 || len(delays) == 0 || isUnchanged {
+		return nil
+	}
+	remaining := maxAge
+	for retry := range cmp.Or(int(config.MaxAttempts), groups.LimitsOf(sh).MaxAttempts) - 1 {
+		remaining -= delays[min(retry, len(delays)-1)]
+		if remaining <= 0 {
+			return fmt.Errorf("with the retry delays %v, attempt %d would come too late, because stream %s deletes "+
+				"records after %v; shorten the delays, lower the maximum attempts or raise the stream's retention",
+				delays, retry+2, sh.Stream().Config.Name, maxAge)
+		}
+	}
+	return nil
 }
 
 // checkGroupChange returns the error with which a shard in the state info would reject the change.
