@@ -12,11 +12,12 @@ import (
 // broker. The records are stored at once, and subscriptions receive them at once. In a key-ordered group,
 // later records with the same key wait for them. A time in the past has no effect.
 //
-// The time travels in the header felix-deliver-at, rounded up to a millisecond. The publish fails with
+// The time travels in the header felix-deliver-at, rounded up to a millisecond. It replaces a [Header] of that name
+// in any position among the options, such as one that was copied from a received record. The publish fails with
 // ErrInvalid if the time is more than 366 days ahead, if the stream's retention by age would delete the
-// records before that time, if the stream is not durable, or if the publish uses [NoAck].
+// records before that time, if the time is in the future and the stream is not durable, or if the publish uses [NoAck].
 func DeliverAt(at time.Time) PublishOption {
-	return Header(record.DeliverAtHeader, record.FormatDeliveryTime(at))
+	return PublishOption{kind: optionDeliverAt, value: record.FormatDeliveryTime(at)}
 }
 
 // Delay is like [DeliverAt] with a delivery time of d after each publish call, by the client's clock.
@@ -28,13 +29,35 @@ func (o *publishOptions) applyDelay(stream string) (err error) {
 		return invalidf("publish", stream,
 			"a delayed record needs an acknowledgement, because the broker may reject it")
 	}
-	if o.hasDelay && !o.isPublisherDefault {
-		at := record.FormatDeliveryTime(time.Now().Add(o.delay))
-		if o.headers, err = record.AddHeader(o.headers, record.DeliverAtHeader, at); err != nil {
+	if o.isPublisherDefault || !o.hasDelay && o.deliveryTime == "" {
+		return nil
+	}
+	if o.hasDeliveryHeader {
+		if _, err := record.DeliveryMicros(o.headers); err != nil {
 			return invalidf("publish", stream, "%v", err)
 		}
+		o.headers = withoutHeader(o.headers, record.DeliverAtHeader)
+	}
+	at := o.deliveryTime
+	if o.hasDelay {
+		at = record.FormatDeliveryTime(time.Now().Add(o.delay))
+	}
+	if o.headers, err = record.AddHeader(o.headers, record.DeliverAtHeader, at); err != nil {
+		return invalidf("publish", stream, "%v", err)
 	}
 	return nil
+}
+
+// withoutHeader returns a copy of headers without those that have the given name.
+func withoutHeader(headers Headers, name string) (kept Headers) {
+	for len(headers) > 0 {
+		found, _, rest := record.NextHeader(headers)
+		if string(found) != name {
+			kept = append(kept, headers[:len(headers)-len(rest)]...)
+		}
+		headers = rest
+	}
+	return kept
 }
 
 // mayFailForOneDelay reports whether the rejection e of f may concern the delivery time of only some of its

@@ -3,12 +3,14 @@ package client_test
 import (
 	"errors"
 	"fmt"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
 
 	"felix/client"
 	"felix/client/clienttest"
+	"felix/netio/memnet"
 )
 
 // The broker rejects a whole frame, but only the publishes with an invalid delay may fail.
@@ -55,4 +57,132 @@ func TestInvalidDelayFailsOnlyItsOwnPublish(t *testing.T) {
 	if _, err := c.Publish(ctx, "timers", nil, client.Delay(time.Minute), client.NoAck()); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("a delayed publish without an acknowledgement ends with %v", err)
 	}
+}
+
+// A program that republishes a record copies its headers, before or after its own options.
+func TestOptionsOverrideCopiedHeaders(t *testing.T) {
+	memnet.Test(t, func(t *testing.T) {
+		b, ctx := clienttest.Run(t), within(t)
+		durable(t, b, "jobs", 1)
+		b.Stream("memory", 1)
+		c := b.Client()
+		sub, err := c.Subscribe(ctx, "jobs")
+		check(t, err)
+		defer sub.Close()
+		type options = []client.PublishOption
+		var next client.Offset
+		publish := func(o options) error {
+			_, err := c.Publish(ctx, "jobs", nil, o...)
+			return err
+		}
+		paths := map[string]func(options) error{
+			"Publish": publish,
+			"Publisher": func(o options) error {
+				p, err := c.Publisher("jobs", o[0])
+				check(t, err)
+				_, err = p.Publish(ctx, nil, o[1])
+				return errors.Join(err, p.Close(ctx))
+			},
+			"PublishIf": func(o options) error {
+				_, _, err := c.PublishIf(ctx, "jobs", next, [][]byte{nil}, o...)
+				return err
+			},
+		}
+		paths["Transact"] = func(o options) error {
+			defer func() { next++ }() // for the marker
+			return c.Transact(ctx, func(tx *client.Tx) error { return tx.Publish("jobs", nil, o...) })
+		}
+		wantHeader := func(description, name string, isWanted func(value string) bool) {
+			m, err := sub.Next(ctx)
+			check(t, err)
+			next++
+			var values []string
+			for n, value := range m.Headers.All() {
+				if n == name {
+					values = append(values, value)
+				}
+			}
+			if len(values) != 1 || !isWanted(values[0]) {
+				t.Errorf("%s: the header %s has the values %q", description, name, values)
+			}
+		}
+		due := time.Now().Add(time.Hour)
+		isDue := func(value string) bool {
+			millis, _ := strconv.ParseInt(value, 10, 64)
+			return time.UnixMilli(millis).Sub(due).Abs() < time.Minute
+		}
+		copied := client.Header("felix-deliver-at", "1000")
+		for path, send := range paths {
+			for i, own := range (options{client.Delay(time.Hour), client.DeliverAt(due)}) {
+				for j, o := range []options{{copied, own}, {own, copied}} {
+					check(t, send(o))
+					wantHeader(fmt.Sprint(path, i, j), "felix-deliver-at", isDue)
+				}
+			}
+		}
+		copiedID := client.Header("felix-id", "old")
+		for id, o := range map[string]options{"a": {copiedID, client.ID("a")}, "b": {client.ID("b"), copiedID}} {
+			check(t, publish(o))
+			wantHeader(id, "felix-id", func(value string) bool { return value == id })
+		}
+		if _, err := c.Publish(ctx, "memory", nil, copied); err != nil {
+			t.Errorf("a past delivery time in an in-memory stream: %v", err)
+		}
+	})
+}
+
+func TestRetryDelaysMustFitIntoRetention(t *testing.T) {
+	memnet.Test(t, func(t *testing.T) {
+		ctx, c := within(t), clienttest.Run(t).Client()
+		check(t, c.CreateStream(ctx, "jobs", client.StreamOptions{MaxAge: time.Hour}))
+		g := group(t, c)
+		wantRejection := func(description any, err error, isRejected bool) {
+			t.Helper()
+			if isRejected != (err != nil) || isRejected &&
+				(!errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), "deletes records after 1h")) {
+				t.Errorf("%v: got the error %v", description, err)
+			}
+		}
+		for _, test := range []struct {
+			minutes    []time.Duration
+			attempts   int
+			isRejected bool
+		}{
+			{[]time.Duration{120}, 0, true},
+			{[]time.Duration{1, 20}, 0, true}, // four delays separate the default five attempts
+			{[]time.Duration{1}, 100, true},
+			{[]time.Duration{1, 120}, 2, false}, // the second delay is never used
+			{[]time.Duration{1, 19}, 0, false},
+		} {
+			settings := client.GroupSettings{MaxAttempts: test.attempts}
+			for _, minutes := range test.minutes {
+				settings.RetryDelays = append(settings.RetryDelays, minutes*time.Minute)
+			}
+			wantRejection(test, g.Configure(ctx, settings), test.isRejected)
+		}
+		_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 3))
+		check(t, err)
+		claims := claim(t, ctx, g, 3)
+		wantRejection("a long nack", g.Nack(ctx, claims[0], time.Hour), true)
+		wantRejection("a short nack", g.Nack(ctx, claims[1], time.Minute), false)
+		wantRejection("an extension", g.Extend(ctx, claims[2], time.Hour), false)
+	})
+}
+
+// The broker does not know the age of a record when it accepts a retry delay.
+func TestRetryThatOutlastsRetentionIsReported(t *testing.T) {
+	memnet.Test(t, func(t *testing.T) {
+		ctx, c := t.Context(), clienttest.Run(t).Client()
+		check(t, c.CreateStream(ctx, "jobs", client.StreamOptions{MaxAge: 20 * time.Second}))
+		_, err := c.Publish(ctx, "jobs", nil)
+		check(t, err)
+		memnet.Advance(15 * time.Second)
+		g := group(t, c)
+		check(t, g.Nack(ctx, claim(t, ctx, g, 1)[0], 15*time.Second))
+		memnet.Advance(10 * time.Second)
+		shards, err := g.Describe(ctx)
+		if err != nil || shards[0].LostRecords != 1 {
+			t.Errorf("got %+v and the error %v, want one lost record", shards, err)
+		}
+	})
 }

@@ -14,11 +14,12 @@ import (
 //
 // Each shard has its own IDs, so a retry must use the same [Key], [ToShard] or [Ordered] option. Without
 // these options, the ID selects the shard. With PublishBatch, the ID identifies the whole batch. Consumers
-// receive it in the header "felix-id", and setting that header is the same as calling ID.
+// receive it in the header "felix-id", and setting that header is the same as calling ID. If a publish has both,
+// ID takes precedence.
 //
 // The publish fails with ErrInvalid if the ID is empty or too long, or if it is used with PublishIf.
 // [Client.Publisher] rejects this option, because an ID belongs to one message.
-func ID(id string) PublishOption { return Header(record.IDHeader, id) }
+func ID(id string) PublishOption { return PublishOption{kind: optionID, value: id} }
 
 // setID validates and sets the message ID. stream is used only in errors.
 func (o *publishOptions) setID(stream, id string) error {

@@ -75,6 +75,8 @@ const (
 	optionNullValue
 	optionNullHeader
 	optionCompression
+	optionDeliverAt
+	optionID
 )
 
 // Key sets the key of the records. Consumers receive it as Msg.Key. Records with
@@ -160,9 +162,13 @@ type publishOptions struct {
 	conditional     bool // set by PublishIf before apply
 	incarnation     Incarnation
 
-	delay                     time.Duration
-	hasDelay, hasDeliveryTime bool
-	isPublisherDefault        bool // the options belong to a Publisher, so the delay has not started
+	// The options Delay, DeliverAt and ID take precedence over their headers, which a program may have copied.
+	delay              time.Duration
+	deliveryTime       string // from DeliverAt; ignored if hasDelay is set
+	hasDelay           bool
+	hasDeliveryHeader  bool
+	hasIDOption        bool
+	isPublisherDefault bool // the options belong to a Publisher, so the delay has not started
 }
 
 // hasAttributes reports whether the records have attributes, which are encoded before the payload.
@@ -177,8 +183,16 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 		switch p := &opts[i]; p.kind {
 		case optionKey:
 			o.key, o.hasKey = p.text, true
+		case optionID:
+			if err := o.setID(stream, p.value); err != nil {
+				return err
+			}
+			o.hasIDOption = true
 		case optionHeader:
 			if p.text == record.IDHeader {
+				if o.hasIDOption {
+					continue
+				}
 				if err := o.setID(stream, p.value); err != nil {
 					return err
 				}
@@ -189,7 +203,7 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			}
 			owned = o.addHeader(owned, p)
 			if p.text == record.DeliverAtHeader {
-				o.hasDelay, o.hasDeliveryTime = false, true
+				o.hasDeliveryHeader = true
 			}
 		case optionNullHeader:
 			if err := checkNullHeader(stream, p.text); err != nil {
@@ -210,6 +224,8 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			o.meta.IsNull = true
 		case optionDelay:
 			o.delay, o.hasDelay = p.delay, true
+		case optionDeliverAt:
+			o.deliveryTime, o.hasDelay = p.value, false
 		case optionOrdered:
 			o.ordered = true
 		case optionShard:
@@ -230,7 +246,7 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			return invalidf("publish", stream, "zero PublishOption; create options with functions such as Key")
 		}
 	}
-	if o.hasDelay || o.hasDeliveryTime {
+	if o.hasDelay || o.deliveryTime != "" || o.hasDeliveryHeader {
 		if err := o.applyDelay(stream); err != nil {
 			return err
 		}

@@ -23,12 +23,12 @@ func (s *Service) checkDeliveryTimes(p *Publish) error {
 	}
 	p.Compressed = nil // the shard looks for delivery times only in plain batches
 	config := &p.Shard.Stream().Config
-	if !config.Durable {
+	latest := time.UnixMicro(latestMicros).UTC()
+	delay := latest.Sub(s.config.Now())
+	if delay > 0 && !config.Durable {
 		return errorf(KindInvalid, "stream %s is in memory and has no consumer groups, so it cannot delay a "+
 			"record; publish to a durable stream", config.Name)
 	}
-	latest := time.UnixMicro(latestMicros).UTC()
-	delay := latest.Sub(s.config.Now())
 	if delay > record.MaxDelay {
 		return errorf(KindInvalid, "the delivery time %s is more than 366 days ahead of the broker's clock; "+
 			"choose an earlier time", latest.Format(time.RFC3339))
