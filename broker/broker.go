@@ -341,6 +341,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Log:         b.log,
 	})
 	b.offloader = b.newOffloader()
+	diskPressure := b.newLanePressureGauge()
 	b.cleaner = cleaner.New(cleaner.Config{
 		Hosts: b.shardHosts,
 		MemoryBytes: func() int64 {
@@ -349,6 +350,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Log:              b.log,
 		BytesPerSec:      func() int64 { return b.currentConfig().Log.CleanerBytesPerSec },
 		IsAtStorageLimit: b.service.IsAtStorageLimit,
+		IsLowOnDisk:      func(lane uint64) bool { return diskPressure(lane) > 0 },
 		Elapsed:          b.uptime,
 	})
 	b.monitor = b.newMonitor()

@@ -22,22 +22,16 @@ func (b *Broker) newOffloader() *offload.Offloader {
 	if b.bucket == nil {
 		return nil
 	}
-	ownPressure := b.newDiskPressureGauge()
 	return offload.New(offload.Config{
 		Hosts:       b.shardHosts,
 		Bucket:      b.bucket,
 		Store:       b.bucket.Store(),
 		Settings:    b.bucket.Settings(),
 		MemoryBytes: b.memoryBudget / uploadMemoryDivisor,
-		Pressure: func(lane uint64) int {
-			if node := b.membership.Node(); node != nil {
-				return max(ownPressure(), node.PeerDiskPressure(lane))
-			}
-			return ownPressure()
-		},
-		Elapsed: b.uptime,
-		Random:  bucket.Random,
-		Log:     b.log,
+		Pressure:    b.newLanePressureGauge(),
+		Elapsed:     b.uptime,
+		Random:      bucket.Random,
+		Log:         b.log,
 	})
 }
 
@@ -54,12 +48,20 @@ func (b *Broker) uploadState() monitor.Uploads {
 	}
 }
 
-// newDiskPressureGauge returns a function that gives a recent offload.Disk.Pressure of this broker, and is safe for
-// concurrent use. It returns nil without an object store.
-func (b *Broker) newDiskPressureGauge() func() int {
-	if b.bucket == nil {
-		return nil
+// newLanePressureGauge is like newDiskPressureGauge for the highest pressure among the replicas of a lane.
+func (b *Broker) newLanePressureGauge() func(lane uint64) int {
+	ownPressure := b.newDiskPressureGauge()
+	return func(lane uint64) int {
+		if node := b.membership.Node(); node != nil {
+			return max(ownPressure(), node.PeerDiskPressure(lane))
+		}
+		return ownPressure()
 	}
+}
+
+// newDiskPressureGauge returns a function that gives a recent offload.Disk.Pressure of this broker, and is safe for
+// concurrent use.
+func (b *Broker) newDiskPressureGauge() func() int {
 	var mu sync.Mutex
 	var pressure int
 	var expiresAt time.Duration

@@ -148,8 +148,8 @@ It covers deleted streams, trimmed records, discarded dead letters, and overwrit
 expired cache values. It may rewrite all live data, at the rate of compaction_bytes_per_sec.
 
 It first forces a pass by key over all compacted streams, or only over STREAM. The pass ignores the
-dirty ratio, but respects the minimum lag and the retention of tombstones. The other steps always
-cover all streams, because streams share their files.
+dirty ratio and the active segment of a Kafka topic, but respects the minimum lag and the retention
+of tombstones. The other steps always cover all streams, because streams share their files.
 
 The compaction continues if you interrupt the command. Running the command again starts a new
 compaction in its place. The command exits with 1 unless every broker has finished.`

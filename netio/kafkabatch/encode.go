@@ -58,17 +58,6 @@ func (e *Encoder) Begin(dst []byte, baseOffset int64, leaderEpoch int32) {
 // but EncodedBytesBound does not.
 func (e *Encoder) SkipTo(offset int64) { e.nextOffset = offset }
 
-// ExtendTo makes the batch span the offsets up to end, which have no records, so that a consumer continues at end. Only
-// Finish may follow. A batch without records then consists of its header. A batch with records keeps its size, and
-// ends earlier if it would span more than 2^31-1 offsets.
-func (e *Encoder) ExtendTo(end int64) {
-	if e.count == 0 {
-		e.baseOffset = max(e.baseOffset, end-maxBatchOffsets)
-		e.baseMillis, e.maxMillis = -1, -1
-	}
-	e.endOffset = e.baseOffset + min(end-e.baseOffset, maxBatchOffsets)
-}
-
 // needsSplit reports whether the next record cannot join the current batch.
 func (e *Encoder) needsSplit() bool {
 	return e.timestampType != e.nextTimestampType || e.nextOffset-e.baseOffset >= maxBatchOffsets ||

@@ -36,17 +36,11 @@ func describeOffsets(t *testing.T, batches []byte) string {
 func TestEncoderLeavesGapsInOffsets(t *testing.T) {
 	for _, test := range []struct {
 		offsets []int64
-		end     int64
 		want    string
 	}{
-		{[]int64{3, 4, 0x900}, 0, "3-900[3 4 900]"},
-		{[]int64{3}, 9, "3-8[3]"},
-		{nil, 9, "1-8[]"},
-		{nil, 2, "1-1[]"},
-		{[]int64{1, 0x7fffffff, 0x80000000}, 0, "1-7fffffff[1 7fffffff] 80000000-80000000[80000000]"},
-		{[]int64{1 << 32}, 0, "100000000-100000000[100000000]"},
-		{[]int64{1}, 1 << 32, "1-7fffffff[1]"},
-		{nil, 1 << 32, "80000001-ffffffff[]"},
+		{[]int64{3, 4, 0x900}, "3-900[3 4 900]"},
+		{[]int64{1, 0x7fffffff, 0x80000000}, "1-7fffffff[1 7fffffff] 80000000-80000000[80000000]"},
+		{[]int64{1 << 32}, "100000000-100000000[100000000]"},
 	} {
 		var e Encoder
 		e.Begin(nil, 1, -1)
@@ -57,9 +51,6 @@ func TestEncoderLeavesGapsInOffsets(t *testing.T) {
 			e.Add(nil, false, 0)
 		}
 		e.SkipTo(1 << 40) // a record that is not added must not move the consumer
-		if test.end > 0 {
-			e.ExtendTo(test.end)
-		}
 		batches := e.Finish()
 		if len(batches) > bound {
 			t.Errorf("%s: the size is %d after a bound of %d", test.want, len(batches), bound)

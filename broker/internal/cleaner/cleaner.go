@@ -42,6 +42,8 @@ type Config struct {
 	Log         *slog.Logger         // optional
 	// IsAtStorageLimit reports whether a tenant cannot publish until it stores less. It may be nil.
 	IsAtStorageLimit func(tenant string) bool
+	// IsLowOnDisk reports whether the disk of one of a lane's replicas is filling up. It may be nil.
+	IsLowOnDisk func(lane uint64) bool
 	// Sleep replaces pace.Sleep in tests, unless it is nil.
 	Sleep func(context.Context, time.Duration) bool
 	// ChunkBytes and StepBytes replace minChunkBytes and minStepBytes in tests, unless they are zero.
@@ -223,6 +225,9 @@ func (c *Cleaner) runJobs(ctx context.Context, t *task, memoryBytes int64) error
 		if err != nil {
 			return err
 		}
+		if t.isForced {
+			plan.dirtyTo = plan.forcedTo
+		}
 		if !isFirst && plan.dirtyFrom >= min(plan.dirtyTo, t.writer.Limit) {
 			return nil
 		}
@@ -288,9 +293,9 @@ func (c *Cleaner) pace(ctx context.Context, began time.Duration, bytes int) erro
 	return ctx.Err()
 }
 
-// Compact forces a pass over a durable shard of a stream, and blocks until it has ended. The minimum lag and the
-// retention of tombstones still apply. It returns model.ErrNotLeader unless this broker serves the shard, and otherwise
-// the error of the pass. If ctx ends first, the pass continues.
+// Compact forces a pass over a durable shard of a stream, and blocks until it has ended. The pass includes the active
+// segment of a topic, but the minimum lag and the retention of tombstones still apply. It returns model.ErrNotLeader
+// unless this broker serves the shard, and otherwise the error of the pass. If ctx ends first, the pass continues.
 func (c *Cleaner) Compact(ctx context.Context, s *shard.Shard) error {
 	for {
 		var w shard.HistoryWriter

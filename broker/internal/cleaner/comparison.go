@@ -181,7 +181,8 @@ func (p *pass) collectCandidates(ctx context.Context, c *comparison, from record
 
 // add makes e a candidate if its removal depends on other shards. It returns false if there is no space.
 func (c *comparison) add(e *entry, isExpired bool) bool {
-	if e.isTombstone && !isExpired && (c.nextKeptMicros == 0 || e.run.KeptMicros < c.nextKeptMicros) {
+	willExpire := e.isTombstone && !isExpired && e.run.KeptMicros != 0
+	if willExpire && (c.nextKeptMicros == 0 || e.run.KeptMicros < c.nextKeptMicros) {
 		c.nextKeptMicros = e.run.KeptMicros
 	}
 	hash, lastEpoch := record.KeyHash(e.key), len(c.routing.Growths)

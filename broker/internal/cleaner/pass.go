@@ -123,7 +123,7 @@ func (p *pass) isRemovable(e *entry) bool {
 	isMarked := e.index/64 < uint64(len(p.superseded)) && p.superseded[e.index/64]&(1<<(e.index%64)) != 0
 	_, isObsolete := slices.BinarySearch(p.obsolete, e.offset)
 	return isMarked || isObsolete || e.offset < p.Start || p.keys.supersedes(e.key, e.offset) ||
-		e.isTombstone && p.isExpired(e.run.KeptMicros)
+		e.isTombstone && p.isExpired(e.run.KeptMicros) && !p.isLastOfTopic(e)
 }
 
 // rewrite replaces the records below end with their survivors.
@@ -179,7 +179,7 @@ func (p *pass) copySurvivors(ctx context.Context, b *block) error {
 		run = history.Run{}
 	}
 	for e := range b.entries {
-		if e.from == 0 {
+		if e.from == 0 || p.isLastOfTopic(e) {
 			addRun()
 		}
 		if p.isRemovable(e) {
@@ -206,7 +206,7 @@ func (p *pass) extendRun(run *history.Run, e *entry) {
 	}
 	run.Count++
 	run.Records = e.run.Records[e.from-len(run.Records) : e.to]
-	if !e.isTombstone {
+	if !e.isTombstone || p.isLastOfTopic(e) { // The retention of such a tombstone starts in a later pass.
 		return
 	}
 	run.KeptMicros = e.run.KeptMicros

@@ -45,12 +45,16 @@ type plan struct {
 	live      wal.ShardContents
 	// [dirtyFrom, dirtyTo) are the records of the live log that may be compacted now.
 	dirtyFrom, dirtyTo record.Offset
-	isAtStorageLimit   bool // see Config.IsAtStorageLimit
+	// forcedTo replaces dirtyTo in a forced pass, which includes the active segment.
+	forcedTo         record.Offset
+	isAtStorageLimit bool // see Config.IsAtStorageLimit
+	isTopic          bool // see model.Settings.IsTopic
 }
 
 // newPlan examines a shard. It may block on reads of the directory and of the lane's index.
 func (c *Cleaner) newPlan(w shard.HistoryWriter) (p plan, err error) {
-	p = plan{HistoryWriter: w, log: w.Shard.Log(), settings: w.Shard.Stream().Compaction()}
+	settings := w.Shard.Stream().Settings()
+	p = plan{HistoryWriter: w, log: w.Shard.Log(), settings: settings.Compaction, isTopic: settings.IsTopic()}
 	p.bounds, p.directory, err = p.log.Directory()
 	if err != nil {
 		return p, err
@@ -60,7 +64,7 @@ func (c *Cleaner) newPlan(w shard.HistoryWriter) (p plan, err error) {
 	}
 	p.live = p.log.WAL().ContentsOffCore(p.log.ID)
 	p.dirtyFrom = max(p.directory.End, w.Start)
-	p.dirtyTo = p.dirtyFrom
+	p.dirtyTo, p.forcedTo = p.dirtyFrom, p.dirtyFrom
 	if !p.settings.IsEnabled() || w.Limit <= p.dirtyFrom {
 		return p, nil
 	}
@@ -69,7 +73,11 @@ func (c *Cleaner) newPlan(w shard.HistoryWriter) (p plan, err error) {
 	if p.settings.MinLag > 0 {
 		oldEnd, err = p.log.WAL().OffsetForTimeOffCore(p.log.ID, p.cutoffMicros(p.settings.MinLag))
 	}
-	p.dirtyTo = max(p.dirtyFrom, min(oldEnd, w.Limit))
+	p.forcedTo = max(p.dirtyFrom, min(oldEnd, w.Limit))
+	if err == nil && p.isTopic {
+		oldEnd, err = c.activeSegmentStart(&p, settings.TopicConfig.ActiveSegment())
+	}
+	p.dirtyTo = max(p.dirtyFrom, min(oldEnd, p.forcedTo))
 	return p, p.log.ReadError(err)
 }
 
@@ -89,10 +97,7 @@ func (p *plan) decodedBytes() int64 {
 // dueJob returns the work that the shard needs now. A forced pass ignores the dirty ratio and all waiting times,
 // except for the minimum lag and the retention of tombstones.
 func (p *plan) dueJob(isForced bool) job {
-	isSpaced := func(interval time.Duration) bool {
-		sincePass := p.NowMicros - p.directory.PassMicros
-		return isForced || sincePass >= interval.Microseconds() || sincePass < 0
-	}
+	isSpaced := func(interval time.Duration) bool { return isForced || p.isLastPassOlderThan(interval) }
 	switch {
 	case p.isInterrupted():
 		return jobCopy
@@ -108,6 +113,12 @@ func (p *plan) dueJob(isForced bool) job {
 	return jobNone
 }
 
+// isLastPassOlderThan also returns true if the clock has moved back since the last pass.
+func (p *plan) isLastPassOlderThan(age time.Duration) bool {
+	sincePass := p.NowMicros - p.directory.PassMicros
+	return sincePass >= age.Microseconds() || sincePass < 0
+}
+
 // isInterrupted reports whether the last pass ended within the old chunks or within a commit.
 func (p *plan) isInterrupted() bool {
 	return p.directory.FirstWritten > 0 || p.directory.End > p.bounds.End
@@ -117,8 +128,7 @@ func (p *plan) isDirtyEnough() bool {
 	if p.IsRetentionHeld && p.cleanSize().Records == 0 {
 		return true // only the records of the history are compared with other shards
 	}
-	// Starting at half of the maximum lag leaves the other half for the pass.
-	if p.settings.MaxLag > 0 && p.hasDirtyRecordOlderThan(p.settings.MaxLag/2) {
+	if p.hasReachedMaxLag() {
 		return true
 	}
 	dirtyBytes := float64(p.live.Bytes) * float64(p.dirtyTo-p.dirtyFrom) / float64(max(p.live.End-p.live.Start, 1))
@@ -129,14 +139,32 @@ func (p *plan) isDirtyEnough() bool {
 	if ratio < p.settings.EffectiveMinDirtyRatio() {
 		return false
 	}
-	return dirtyBytes >= minDirtyBytes || p.hasDirtyRecordOlderThan(p.settings.MinLag+smallPassDelay)
+	return dirtyBytes >= minDirtyBytes ||
+		p.isLastPassOlderThan(smallPassDelay) && p.hasDirtyRecordOlderThan(p.settings.MinLag+smallPassDelay)
+}
+
+// passStartAge returns the age of a dirty record at which the maximum lag starts a pass. The pass should end within half
+// of the lag. The lag of a native stream includes that time, whereas Kafka starts to compact when the lag has passed.
+func (p *plan) passStartAge() time.Duration {
+	if p.isTopic {
+		return p.settings.MaxLag
+	}
+	return p.settings.MaxLag / 2
+}
+
+func (p *plan) hasReachedMaxLag() bool {
+	return p.settings.MaxLag > 0 && p.hasDirtyRecordOlderThan(p.passStartAge())
 }
 
 // hasDirtyRecordOlderThan also returns true if the age is unknown, because an early pass does no harm.
 func (p *plan) hasDirtyRecordOlderThan(age time.Duration) bool {
 	young, err := p.log.WAL().OffsetForTimeOffCore(p.log.ID, p.NowMicros-age.Microseconds())
-	isClockBehind := p.live.LastTimeMicros-p.NowMicros > time.Minute.Microseconds()
-	return err != nil || young > p.dirtyFrom || isClockBehind && p.ServedFor > age
+	return err != nil || young > p.dirtyFrom || p.isClockBehind() && p.ServedFor > age
+}
+
+// isClockBehind reports whether the last record was appended in the future of this broker's clock.
+func (p *plan) isClockBehind() bool {
+	return p.live.LastTimeMicros-p.NowMicros > time.Minute.Microseconds()
 }
 
 // isExpired reports whether a tombstone with the given history.Run.KeptMicros may be removed. In a stream that has

@@ -24,7 +24,7 @@ const failureLogsPerMinute = 10
 type Status struct {
 	DueFor    time.Duration // since the work became due on this broker
 	IsRunning bool
-	// IsOverdue is set if a record that may be compacted is older than the stream's maximum lag.
+	// IsOverdue is set if a record that may be compacted has missed the deadline of the stream's maximum lag.
 	IsOverdue bool
 	Err       error // of the last attempt
 	// ErrFor is the time from the first to the last of the consecutive attempts that failed, or that were paused.
@@ -76,7 +76,8 @@ func (c *Cleaner) Status(s *shard.Shard) Status {
 
 // updateOverdue sets Status.IsOverdue from the current plan of the task's shard.
 func (c *Cleaner) updateOverdue(t *task, p *plan) {
-	isOverdue := p.settings.MaxLag > 0 && p.dirtyFrom < p.dirtyTo && p.hasDirtyRecordOlderThan(p.settings.MaxLag)
+	deadline := p.passStartAge() + p.settings.MaxLag/2
+	isOverdue := p.settings.MaxLag > 0 && p.dirtyFrom < p.dirtyTo && p.hasDirtyRecordOlderThan(deadline)
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	t.isOverdue = isOverdue

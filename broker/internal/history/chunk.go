@@ -13,7 +13,7 @@ type Run struct {
 	Count        uint32
 	AppendMicros int64
 	// KeptMicros is the Unix time in microseconds at which a pass first kept the run's tombstones. It is 0 if the
-	// run has no tombstone or is still in the live log.
+	// run has no tombstone, is still in the live log, or was the last record of a Kafka partition in that pass.
 	KeptMicros int64
 	Extensions []byte // see wal.Batch
 	Records    []byte // see package record

@@ -72,9 +72,8 @@
 //
 // The records that have survived compaction by key are merged into batches with gaps in their offset deltas. A fetch
 // inside a gap gets the next records, however far away they are, because some clients advance only with records. If no
-// record follows, the last offset delta reaches the end of the partition, in an empty batch if necessary. Such a batch
-// does not count towards min_bytes: KafkaJS ignores it, and would repeat its request in a busy loop.
-// In a partition that has had transactions, a commit marker takes the last offset of such a gap; see addTailMarker.
+// record follows, a commit marker takes the last offset of the gap; see addTailMarker. It does not count towards
+// min_bytes. Without transactions, such a gap is rare in a topic, whose last record package cleaner keeps.
 //
 // If the records were stored compressed, the batches are compressed in place after the read has given up its turn. The
 // limits of a request apply to the size before that, so they also limit the work and the memory of the compression.

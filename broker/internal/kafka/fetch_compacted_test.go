@@ -15,8 +15,11 @@ import (
 	felixbroker "felix/broker"
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/catalog"
 	"felix/broker/internal/cleaner/cleanertest"
+	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/broker/unstable"
 	"felix/netio/kafkabatch"
 	"felix/netio/memnet"
 	"felix/wal/record"
@@ -44,7 +47,19 @@ func newCompactedTopic(t *testing.T) *compactedTopic {
 	created := c.create("orders", 2,
 		"cleanup.policy=compact,delete", "max.compaction.lag.ms=1000", "delete.retention.ms=0")
 	c.want("create", created.ErrorCode, nil)
+	c.makeNative()
 	return c
+}
+
+// makeNative turns the topic into a native stream, whose partitions can end with a gap.
+func (c *compactedTopic) makeNative() {
+	_, err := unstable.Catalog(c.broker).PatchStream(testContext(c.t), "default", "default", "orders", catalog.Patch{
+		Update: func(settings *model.Settings) error {
+			settings.TopicConfig = ""
+			return nil
+		},
+	})
+	must(c.t, err)
 }
 
 // put appends one batch. Its timestamps tend to rise, but are not in order.
@@ -127,7 +142,10 @@ func (c *compactedTopic) consume(version int16, maxBytes int32, from int64) stri
 		}
 		var codecs []kafkabatch.Codec
 		for rest := p.RecordBatches; len(rest) > 0; rest = rest[12+binary.BigEndian.Uint32(rest[8:]):] {
-			codecs = append(codecs, kafkabatch.CodecOf(rest))
+			const attributesAt, controlFlag = 21, 0x20
+			if binary.BigEndian.Uint16(rest[attributesAt:])&controlFlag == 0 {
+				codecs = append(codecs, kafkabatch.CodecOf(rest))
+			}
 		}
 		responses = append(responses, codecs)
 		want = want[len(records):]
@@ -206,7 +224,7 @@ func TestMinBytesCountsOnlyRecordsOfCompactedTopic(t *testing.T) {
 				t.Errorf("%+v: waited: %t; the position is %d of %d", test, hasWaited, positionAfter(p), c.end)
 			}
 		}
-		// The client ignores the empty batch, and polls at the same offset.
+		// The client polls at the same offset again.
 		request := s.startPoll(1)
 		c.put(kafkabatch.CodecNone, "next", "next")
 		wantFetched(t, s.receive(request), fmt.Sprintf("[%d=next]", c.end-1))
@@ -214,7 +232,62 @@ func TestMinBytesCountsOnlyRecordsOfCompactedTopic(t *testing.T) {
 	})
 }
 
-func TestEmptyBatchOfCompactedTopicDoesNotDisplaceLargeRecord(t *testing.T) {
+// The position that librdkafka reports passes only records and markers.
+func TestCompactedPartitionEndsWithRecordOrMarker(t *testing.T) {
+	t.Parallel()
+	for _, test := range []struct {
+		isNative bool
+		updates  []string
+		want     string
+	}{
+		{false, []string{"a", "1", "b", "1", "b", ""}, "[0 2]"},
+		{false, []string{"a", "1", "a", ""}, "[1]"},
+		{true, []string{"a", "1", "b", "1", "b", ""}, "[0 2m]"},
+		{true, []string{"a", "1", "a", ""}, "[1m]"},
+	} {
+		memnet.Test(t, func(t *testing.T) {
+			c := newCompactedTopic(t)
+			if !test.isNative {
+				c.want("alter", c.alter("orders", kmsg.IncrementalAlterConfigOpSet, "delete.retention.ms=0"), nil)
+			}
+			c.put(kafkabatch.CodecNone, test.updates...)
+			memnet.Advance(10 * time.Second)
+			for isolation := range int8(2) {
+				request := fetchFrom("orders", 0)
+				request.IsolationLevel = isolation
+				options := kgo.ProcessFetchPartitionOpts{KeepControlRecords: true}
+				p, _ := kgo.ProcessFetchPartition(options, firstPartition(c.do(request)), kgo.DefaultDecompressor(), nil)
+				var got []string
+				for _, r := range p.Records {
+					got = append(got, fmt.Sprint(r.Offset, map[bool]string{true: "m"}[r.Attrs.IsControl()]))
+				}
+				if fmt.Sprint(got) != test.want {
+					t.Errorf("%+v: isolation level %d gets the offsets %v", test, isolation, got)
+				}
+			}
+		})
+	}
+}
+
+func TestTopicWithDefaultsKeepsRecentChanges(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t)
+		a := topicAdmin{rawConn: b.dialRaw()}
+		topics := map[string]string{"compact": "compact", "both": "compact,delete"}
+		for topic, policy := range topics {
+			a.want("create", a.create(topic, 1, "cleanup.policy="+policy).ErrorCode, nil)
+			b.storeBatch(topic, 0, cleanertest.Updates("row", "insert", "row", "update"))
+		}
+		b.restart()
+		memnet.Advance(time.Minute)
+		for topic := range topics {
+			wantFetched(t, b.dialRaw().do(fetchFrom(topic, 0)), "[0=insert 1=update]")
+		}
+	})
+}
+
+func TestGapAtEndOfPartitionDoesNotStarveLargeRecord(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {
 		c := newCompactedTopic(t)
@@ -224,12 +297,16 @@ func TestEmptyBatchOfCompactedTopicDoesNotDisplaceLargeRecord(t *testing.T) {
 		c.wantOffsetAt("orders", -3, -1, -1)
 		c.broker.storeBatch("orders", 1, cleanertest.Updates("large", strings.Repeat("x", 5000)))
 		for _, maxBytes := range []int32{1, 100, 10_000} {
-			request := fetchFrom("orders", 0, 0)
-			request.MaxBytes = maxBytes
-			partitions := c.do(request).(*kmsg.FetchResponse).Topics[0].Partitions
-			if first, second := positionAfter(&partitions[0]), positionAfter(&partitions[1]); first != 2 ||
-				second != 1 {
-				t.Errorf("limit %d: the positions are %d and %d, want 2 and 1", maxBytes, first, second)
+			var positions [2]int64
+			for range positions {
+				request := fetchFrom("orders", positions[:]...)
+				request.MaxBytes = maxBytes
+				for _, p := range c.do(request).(*kmsg.FetchResponse).Topics[0].Partitions {
+					positions[p.Partition] = max(positions[p.Partition], positionAfter(&p))
+				}
+			}
+			if positions != [2]int64{2, 1} {
+				t.Errorf("limit %d: the positions are %v, want 2 and 1", maxBytes, positions)
 			}
 		}
 	})

@@ -148,8 +148,6 @@ type fetchEncoder struct {
 	// historyCodec is the codec of the current partition's last compressed record that has survived compaction by key.
 	historyCodec kafkabatch.Codec
 	aborted      abortedList // of the current partition
-	// hasTransactions is set if the current partition has ever had a transaction.
-	hasTransactions bool
 }
 
 func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
@@ -282,7 +280,6 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	batchAt := len(e.frame)
 	e.batch.Begin(e.frame, int64(p.From), p.leaderEpoch)
 	e.leaderEpoch = p.leaderEpoch
-	e.hasTransactions = p.shard.Transactions() != nil
 	e.historyCodec = kafkabatch.CodecNone
 	err := p.ReadOffCore(e.batchLimitBytes, e.acceptsCompressed, e.addBatch)
 	if p.ExceedsSizeBound() && isLimitedByBuffer {
@@ -310,12 +307,8 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 // addBatch adds records to the current batch until it reaches its limit. The first record of a response may
 // exceed all limits, so that the client makes progress.
 func (e *fetchEncoder) addBatch(b logread.Batch) (added int, wantsMore bool) {
-	if b.Count == 0 && e.hasTransactions {
-		e.addTailMarker(b.Base)
-		return 0, false
-	}
 	if b.Count == 0 {
-		e.addRemovedTail(b.Base)
+		e.addTailMarker(b.Base)
 		return 0, false
 	}
 	if b.IsTransactional() {
@@ -346,19 +339,6 @@ func (e *fetchEncoder) addRecords(b logread.Batch, t kafkabatch.Transaction) (ad
 		}
 	}
 	return added, true
-}
-
-// addRemovedTail moves the client's position to end, past offsets that compaction by key has removed. An empty batch
-// does not count as the response's first record. A client that ignores it would otherwise never receive a large
-// record of a later partition.
-func (e *fetchEncoder) addRemovedTail(end record.Offset) {
-	if size := e.batch.Len(); size == kafkabatch.EncodedBytesBound(0, 0) {
-		isFull := e.batchBytes > 0 && size > e.remainingBytes()
-		if isFull || !e.fits(size) {
-			return
-		}
-	}
-	e.batch.ExtendTo(int64(end))
 }
 
 // allowsZstd reports whether the client can decompress zstd.

@@ -62,9 +62,9 @@ func (e *fetchEncoder) addTransactional(b logread.Batch) (added int, wantsMore b
 // nothing in a consumer except its position.
 const tailProducerID = 1
 
-// addTailMarker is like addRemovedTail, but adds a commit marker at the last removed offset, if it fits. Transactional
-// partitions end with a marker, which compaction removes. The position that librdkafka reports passes only records and
-// markers, so an application that restores a table would never reach the end.
+// addTailMarker moves the client's position to end, past offsets that compaction by key has removed. It adds a commit
+// marker at the last of them, if that fits. An empty batch would not do, because the position that librdkafka reports
+// passes only records and markers, so an application that restores a table would never reach the end.
 func (e *fetchEncoder) addTailMarker(end record.Offset) {
 	marker, _ := record.Next(kafkabatch.ControlRecord(false))
 	e.batch.SkipTo(int64(end) - 1)

@@ -124,10 +124,10 @@ var topicSettings = []topicSetting{
 	boolSetting(settingRemoteStorage),
 	longSetting(settingRetentionBytes, "", math.MinInt64),
 	longSetting(settingRetentionMillis, "", -1),
-	intSetting("segment.bytes", "1073741824", 1<<20, math.MaxInt32),
+	intSetting(model.SettingSegmentBytes, strconv.Itoa(model.DefaultSegmentBytes), 1<<20, math.MaxInt32),
 	intSetting("segment.index.bytes", "10485760", 4, math.MaxInt32),
 	longSetting("segment.jitter.ms", "0", 0),
-	longSetting("segment.ms", "604800000", 1),
+	longSetting(model.SettingSegmentMillis, strconv.Itoa(model.DefaultSegmentMillis), 1),
 	boolSetting("unclean.leader.election.enable"),
 }
 
@@ -256,6 +256,7 @@ func (v topicValues) applyAll(changes []settingChange, settings *model.Settings)
 		return err
 	}
 	stored := settings.TopicConfig.Map()
+	stored[model.WrittenByKafka] = "kafka"
 	for name, value := range topicValuesOf(*settings) {
 		if _, isSet := v[name]; isSet && written[name] != value {
 			stored[model.WrittenTextPrefix+name] = value + ";" + url.PathEscape(written[name])

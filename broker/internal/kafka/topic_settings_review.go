@@ -17,12 +17,12 @@ type SettingReview struct {
 	HasEffect bool
 }
 
-// effectiveSettings lists the settings that topicValues.storeIn acts on, except for flush.messages and flush.ms.
+// effectiveSettings lists the settings that felix acts on, except for flush.messages and flush.ms.
 var effectiveSettings = []string{
 	settingCleanupPolicy, settingCompressionType, settingLocalBytes, settingLocalMillis, settingMaxMessageBytes,
 	settingRemoteStorage, settingRetentionBytes, settingRetentionMillis, settingTimestampType,
 	catalog.SettingDeleteRetention, catalog.SettingMaxCompactionLag, catalog.SettingMinCompactionLag,
-	catalog.SettingMinDirtyRatio,
+	catalog.SettingMinDirtyRatio, model.SettingSegmentBytes, model.SettingSegmentMillis,
 }
 
 // ReviewTopicSettings reviews each of a topic's settings, given by name. The error reports valid values that felix

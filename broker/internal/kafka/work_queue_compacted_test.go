@@ -47,8 +47,10 @@ func testWorkQueueOnCompactedTopicSurvivesGrowthAndFailover(t *testing.T) {
 	}
 	publish("a", "superseded")
 	publish("a", "latest")
-	_, err = native.Publish(ctx, "orders", nil, client.Key("gone"), client.NullValue()) // leaves a trailing gap
-	must(t, err)
+	// The marker of the transaction follows the tombstone, so that both leave a trailing gap.
+	must(t, native.Transact(ctx, func(tx *client.Tx) error {
+		return tx.Publish("orders", nil, client.Key("gone"), client.NullValue())
+	}))
 	hasExactLag := func() bool {
 		var status health.Status
 		var group api.Group

@@ -130,6 +130,14 @@ func abortedFrom(list []abortedEntry, from record.Offset) []abortedEntry {
 	return list[sort.Search(len(list), func(i int) bool { return list[i].Marker >= from }):]
 }
 
+// AbortedCount returns the number of aborted transactions, which MaxAborted limits.
+func (v *View) AbortedCount() int {
+	if v == nil {
+		return 0
+	}
+	return len(v.aborted)
+}
+
 // HiddenEnd returns the offset after the last committed marker, or 0. It may exceed the last stable offset.
 func (v *View) HiddenEnd() record.Offset {
 	if v == nil {

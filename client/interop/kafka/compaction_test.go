@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
 	"os/exec"
 	"slices"
 	"strings"
@@ -56,6 +57,15 @@ func (c tableClient) create(topic string, partitions int32) {
 	check(c.t, err)
 }
 
+// createNativeTable creates a compacted stream like tableClient.create, but with the REST API. Unlike a topic, it loses
+// its last tombstone.
+func createNativeTable(t *testing.T, b *broker, name string, shards int) {
+	check(t, b.admin(http.MethodPost, "/v1/tenants/default/namespaces/default/streams", map[string]any{
+		"stream": name, "shards": shards, "durable": true,
+		"compaction": map[string]any{"policy": "compact", "max_lag_ms": 1000, "delete_retention_ms": 0},
+	}, nil))
+}
+
 // put writes a record with a compressible value.
 func (c tableClient) put(topic string, partition int32, key string) drivers.Record {
 	value := strings.Repeat(key, 100)
@@ -66,7 +76,8 @@ func (c tableClient) put(topic string, partition int32, key string) drivers.Reco
 	}
 }
 
-// putTombstones writes tombstones of an unused key, which compaction turns into a gap.
+// putTombstones writes tombstones of an unused key, which compaction turns into a gap. The last record of a topic
+// remains.
 func (c tableClient) putTombstones(topic string, partition int32, count int) {
 	key := []byte("gap")
 	for records := range slices.Chunk(make([]*kgo.Record, count), 5000) {
@@ -78,7 +89,8 @@ func (c tableClient) putTombstones(topic string, partition int32, count int) {
 	}
 }
 
-// inspect returns the number of records and of offsets in a topic. It fails at a tombstone or a repeated key.
+// inspect returns the number of values and of offsets in a topic. It fails at a repeated key, and at a tombstone that is
+// not the last record.
 func (c tableClient) inspect(topic string) (records, offsets int64, err error) {
 	topics, err := c.admin.ListTopics(c.t.Context(), topic)
 	if err := errors.Join(err, topics.Error()); err != nil {
@@ -103,6 +115,9 @@ func (c tableClient) inspect(topic string) (records, offsets int64, err error) {
 				return 0, 0, fmt.Errorf("%s is unreadable at offset %d of %d: %v", topic, next, end, fetched.Err)
 			}
 			for _, r := range fetched.Records {
+				if r.Value == nil && r.Offset == end-1 {
+					continue
+				}
 				if r.Value == nil || keys[string(r.Key)] {
 					return 0, 0, fmt.Errorf("%s has a tombstone or a second value of the key %q", topic, r.Key)
 				}
@@ -159,9 +174,10 @@ func TestClientsPassCompactedOffsets(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
 	const topic, smallGap, largeGap = "table", 10, 1_000_000
-	endpoint := startDevelopmentBroker(t)
+	b := startBroker(t, "--kafka-tls=false")
+	endpoint := endpointOf(b)
 	table := newTableClient(t, endpoint)
-	table.create(topic, 2)
+	createNativeTable(t, b, topic, 2)
 	table.putTombstones(topic, 0, smallGap)
 	first := table.put(topic, 0, "first")
 	table.putTombstones(topic, 0, largeGap)
@@ -188,6 +204,27 @@ func TestClientsPassCompactedOffsets(t *testing.T) {
 		expectLines(t, got, "first;last;")
 	})
 	consume("resumes", table.put(topic, 0, "next"), table.put(topic, 1, "other"))
+}
+
+func TestPositionOfLibrdkafkaReachesTheEnd(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t, "--kafka-tls=false")
+	table := newTableClient(t, endpointOf(b))
+	table.create("topic", 1)
+	createNativeTable(t, b, "native", 1)
+	d := newDriver(t, confluentDriver, endpointOf(b))
+	for topic, want := range map[string][]int64{"topic": {0, 2}, "native": {0}} {
+		table.put(topic, 0, "a")
+		table.put(topic, 0, "gap")
+		table.putTombstones(topic, 0, 1)
+		table.awaitCompacted(topic)
+		eventually(t, func() error {
+			if got := d.do(t, drivers.Command{Op: drivers.Restore, Topic: topic}).Offsets; !slices.Equal(got, want) {
+				return fmt.Errorf("%s has the offsets %v, want %v", topic, got, want)
+			}
+			return nil
+		})
+	}
 }
 
 // MirrorMaker creates a topic without its settings if the target rejects one of them.
@@ -221,10 +258,10 @@ func TestMirrorMakerKeepsCompaction(t *testing.T) {
 			return err
 		})
 	}
-	awaitMirrored(2)
+	awaitMirrored(3) // two values and the last tombstone
 	// Only a topic with the source's settings removes the old value and the tombstone in time.
 	source.put(topic, 0, "b")
-	awaitMirrored(3)
-	target.putTombstones(mirrored, 0, 1)
 	awaitMirrored(4)
+	target.putTombstones(mirrored, 0, 1)
+	awaitMirrored(5)
 }

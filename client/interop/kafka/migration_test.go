@@ -318,8 +318,7 @@ func testMigration(t *testing.T, from, to site, wantFinding string) {
 	app.awaitConsumed(1000)
 	awaitGroupOffsets(t, source)
 
-	checkMigration(t, from, wantFinding, `differs,ACL,ALLOW User:bob WRITE on LITERAL TOPIC orders .*`,
-		`differs,topic,prices,.*compacts the newest records.*`)
+	checkMigration(t, from, wantFinding, `differs,ACL,ALLOW User:bob WRITE on LITERAL TOPIC orders .*`)
 	mirrorMaker := startMirrorMaker(t, from, to, "")
 	app.switchClients(from, to)
 	mirrorMaker.kill()

@@ -132,11 +132,6 @@ func (r *report) checkTopic(topic Topic) {
 	if isCompacted && isTiered {
 		add(Rejected, "The topic is both compacted and tiered.", "Turn off compaction or remote storage.")
 	}
-	if isCompacted && values["min.compaction.lag.ms"] == "0" {
-		add(Differs, "felix also compacts the newest records, which Kafka spares. A consumer that pauses for the switch "+
-			"can skip values that have been superseded.",
-			"If consumers must see every change, set min.compaction.lag.ms on the topic in Kafka before you copy it.")
-	}
 	reviews, err := unstable.ReviewTopicSettings(values)
 	if err != nil {
 		add(Rejected, err.Error(), "Change the setting on Kafka, or create the topic on felix without it.")
@@ -145,9 +140,13 @@ func (r *report) checkTopic(topic Topic) {
 		isUnused := strings.HasPrefix(name, "retention.") && !strings.Contains(policy, "delete") ||
 			strings.HasPrefix(name, "local.retention.") && !isTiered ||
 			slices.Contains(compactionSettings, name) && !isCompacted
+		review := reviews[name]
+		if strings.HasPrefix(name, "segment.") && !isCompacted {
+			review.HasEffect = false // Retention does not wait for the end of a segment.
+		}
 		if !isUnused {
 			_, isOwn := topic.Own[name]
-			if result, difference, next := checkSetting(name, value, isOwn, reviews[name]); result != "" {
+			if result, difference, next := checkSetting(name, value, isOwn, review); result != "" {
 				add(result, difference, next)
 			}
 		}

@@ -54,6 +54,9 @@ const (
 	Share Op = "share"
 	// ShareFromStart makes the share group Group start at the earliest record.
 	ShareFromStart Op = "share-from-start"
+	// Restore reads partition 0 of Topic until the client's position is at the end, as a library that loads a table
+	// does. It returns the Offsets of the records.
+	Restore Op = "restore"
 	// Tool runs the Java program MainClass with Args and the standard input Input. It
 	// returns the Output, and an Error if the exit code is not 0.
 	Tool Op = "tool"

@@ -149,6 +149,19 @@ def consume(command):
     return {"records": records}
 
 
+def restore(command):
+    offsets = []
+    with closing(Consumer(config(command, {"group.id": "restore", "enable.auto.commit": False}))) as consumer:
+        partition = TopicPartition(command["topic"], 0, 0)
+        _, end = consumer.get_watermark_offsets(partition)
+        consumer.assign([partition])
+        while consumer.position([partition])[0].offset < end:
+            m = poll(consumer)
+            if m is not None:
+                offsets.append(m.offset())
+    return {"offsets": offsets}
+
+
 def await_assignments(command, *consumers):
     while True:
         for consumer in consumers:
@@ -207,6 +220,7 @@ serve(
         "committed": committed,
         "produce": produce,
         "consume": consume,
+        "restore": restore,
         "rebalance": rebalance,
         "transact": transact,
         "share": share,
