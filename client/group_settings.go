@@ -35,7 +35,8 @@ type GroupSettings struct {
 	MaxAttempts int
 	// RetryDelays lists how long a record waits after its first, second and later failed attempts. It has
 	// up to 16 delays, and the last applies to all further attempts. By default, the delay starts at 1 s
-	// and doubles up to a minute. The delays between all attempts must add up to less than the stream's retention by age.
+	// and doubles up to a minute. The delays between all attempts must add up to less than the stream's
+	// retention by age.
 	RetryDelays []time.Duration
 	// Lease is the lease time of the consumers that do not have the option [Visibility]. The broker's
 	// default is 30 s. A running consumer keeps the lease time with which it started.

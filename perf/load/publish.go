@@ -350,7 +350,8 @@ func (p *publisher) recordUnsentBatches(end, fastestAckNanos int64) (records int
 	step := max((last-first)/maxUnsentLatencySamples, 1)
 	for k := first; k < last; k += step {
 		n := int64(min(step, last-k))
-		if scheduledAt := r.schedule.sendTimeNanos(p.index, k); r.inMeasuredPeriod(scheduledAt) && fastestAckNanos >= 0 {
+		scheduledAt := r.schedule.sendTimeNanos(p.index, k)
+		if r.inMeasuredPeriod(scheduledAt) && fastestAckNanos >= 0 {
 			r.ackLatencies.addCorrected(p.index, end-scheduledAt+fastestAckNanos, n)
 		}
 		records += n * int64(r.config.BatchRecords)

@@ -31,9 +31,9 @@
 //
 // Kafka never compacts a partition's active segment, and its applications depend on that. A stream for which
 // model.Settings.IsTopic is true therefore spares every record that could be in that segment (segment.go): those that
-// are within both segment.ms and segment.bytes of the last record. These limits give way to a forced pass, to the maximum
-// lag, to retention that waits for a comparison, and to a lack of space. Native streams have no active segment, so that
-// they stay within about twice the size of their table.
+// are within both segment.ms and segment.bytes of the last record. These limits give way to a forced pass, to the
+// maximum lag, to retention that waits for a comparison, and to a lack of space. Native streams have no active segment,
+// so that they stay within about twice the size of their table.
 //
 // The last record of a topic's partition is never removed as an expired tombstone, because some applications wait for
 // the record before the end offset.

@@ -143,8 +143,8 @@ func (p *plan) isDirtyEnough() bool {
 		p.isLastPassOlderThan(smallPassDelay) && p.hasDirtyRecordOlderThan(p.settings.MinLag+smallPassDelay)
 }
 
-// passStartAge returns the age of a dirty record at which the maximum lag starts a pass. The pass should end within half
-// of the lag. The lag of a native stream includes that time, whereas Kafka starts to compact when the lag has passed.
+// passStartAge returns the age of a dirty record at which the maximum lag starts a pass. The pass should end within
+// half of the lag. The lag of a native stream includes that time, whereas Kafka starts when the lag has passed.
 func (p *plan) passStartAge() time.Duration {
 	if p.isTopic {
 		return p.settings.MaxLag

@@ -21,8 +21,8 @@ const (
 // maxSparedAborts is the number of uncompacted aborted transactions above which space counts as scarce. Tests lower it.
 var maxSparedAborts = txnindex.MaxAborted / 2
 
-// activeSegmentStart returns the offset of the first record of a topic that only a forced pass may compact. It may block
-// on reads of the lane's index.
+// activeSegmentStart returns the offset of the first record of a topic that only a forced pass may compact. It may
+// block on reads of the lane's index.
 func (c *Cleaner) activeSegmentStart(p *plan, limits wal.Retention) (record.Offset, error) {
 	limits.MaxAge += p.Shard.Host().SkewAllowance(limits.MaxAge, p.ServedFor)
 	limits.MaxBytes += min(limits.MaxBytes, extraRecordBytes*int64(p.live.RecordCount))

@@ -94,27 +94,32 @@ func TestTopicKeepsWhatKafkaKeeps(t *testing.T) {
 			settings: topicSettings("segment.bytes=1048576", "min.cleanable.dirty.ratio=0"),
 			steps:    append(large, step{"a=large", time.Minute, "[1 2 3]"}),
 		},
-		"min.compaction.lag.ms": {settings: topicSettings("segment.ms=1", "min.compaction.lag.ms=3600000"), steps: []step{
+		"minimum lag": {settings: topicSettings("segment.ms=1", "min.compaction.lag.ms=3600000"), steps: []step{
 			{"a=1 a=2", time.Minute, "[0 1]"}, {"b=1", 58 * time.Minute, "[0 1 2]"}, {"", 2 * time.Minute, "[1 2]"},
 		}},
-		"min.compaction.lag.ms below segment.ms": {
+		"minimum lag below segment.ms": {
 			settings: topicSettings("min.compaction.lag.ms=1000"), steps: []step{{"a=1 a=2", day, "[0 1]"}},
 		},
-		"max.compaction.lag.ms": {settings: topicSettings("max.compaction.lag.ms=3600000"), steps: []step{
+		"maximum lag": {settings: topicSettings("max.compaction.lag.ms=3600000"), steps: []step{
 			{"a=1 a=2", 59 * time.Minute, "[0 1]"}, {"a=3 a=4", 2 * time.Minute, "[1 2 3]"}, {"", time.Hour, "[3]"},
 		}},
-		"min.cleanable.dirty.ratio omits the active segment": {settings: topicSettings("segment.ms=1000"), steps: []step{
-			{"a=large", time.Minute, "[0]"}, {"a=1", time.Minute, "[0 1]"}, {"b=large c=large", time.Minute, "[0 1 2 3]"},
+		"dirty ratio omits the active segment": {settings: topicSettings("segment.ms=1000"), steps: []step{
+			{"a=large", time.Minute, "[0]"}, {"a=1", time.Minute, "[0 1]"},
+			{"b=large c=large", time.Minute, "[0 1 2 3]"},
 		}},
 		"delete.retention.ms starts after the active segment": {
 			settings: topicSettings("segment.ms=1000", "delete.retention.ms=3600000"),
 			steps: []step{
-				{"a=1 a=", day, "[0 1]"}, {"b=1", 0, "[1 2]"}, {"", 59 * time.Minute, "[1 2]"}, {"", 2 * time.Minute, "[2]"},
+				{"a=1 a=", day, "[0 1]"}, {"b=1", 0, "[1 2]"},
+				{"", 59 * time.Minute, "[1 2]"}, {"", 2 * time.Minute, "[2]"},
 			},
 		},
-		"last tombstone": {settings: topicSettings("max.compaction.lag.ms=1000", "delete.retention.ms=0"), steps: []step{
-			{"a=1 b=1 c= b=", time.Minute, "[0 3]"}, {"", 100 * day, "[0 3]"}, {"c=1", time.Minute, "[0 4]"},
-		}},
+		"last tombstone": {
+			settings: topicSettings("max.compaction.lag.ms=1000", "delete.retention.ms=0"),
+			steps: []step{
+				{"a=1 b=1 c= b=", time.Minute, "[0 3]"}, {"", 100 * day, "[0 3]"}, {"c=1", time.Minute, "[0 4]"},
+			},
+		},
 		"filling disk": {settings: topicSettings(), isLowOnDisk: true, steps: []step{
 			{"a=1 a=2", day, "[0 1]"}, {"b=large", 0, "[1 2]"},
 		}},

@@ -206,7 +206,7 @@ func (h *readHandler) routeRead(s wire.Scope, shardID uint32, needsLog bool) (*s
 	st := h.stream
 	found, rejected := st.router.route(&st.request.requiredPermissions, nil, newRouteTarget(s, nil, false, shardID, true))
 	if rejected == nil && needsLog && !found.Stream().Config.Durable {
-		rejected = rejectf(wire.CodeInvalidRequest, "stream_read requires a durable stream, but stream %s is in memory; "+
+		rejected = invalidRequest("stream_read requires a durable stream, but stream %s is in memory; "+
 			"subscribe from the earliest record or from an offset", s.Stream)
 	}
 	if rejected != nil {

@@ -256,7 +256,8 @@ func TestCompactedPartitionEndsWithRecordOrMarker(t *testing.T) {
 				request := fetchFrom("orders", 0)
 				request.IsolationLevel = isolation
 				options := kgo.ProcessFetchPartitionOpts{KeepControlRecords: true}
-				p, _ := kgo.ProcessFetchPartition(options, firstPartition(c.do(request)), kgo.DefaultDecompressor(), nil)
+				fetched := firstPartition(c.do(request))
+				p, _ := kgo.ProcessFetchPartition(options, fetched, kgo.DefaultDecompressor(), nil)
 				var got []string
 				for _, r := range p.Records {
 					got = append(got, fmt.Sprint(r.Offset, map[bool]string{true: "m"}[r.Attrs.IsControl()]))

@@ -89,8 +89,8 @@ func (c tableClient) putTombstones(topic string, partition int32, count int) {
 	}
 }
 
-// inspect returns the number of values and of offsets in a topic. It fails at a repeated key, and at a tombstone that is
-// not the last record.
+// inspect returns the number of values and of offsets in a topic. It fails at a repeated key, and at a tombstone that
+// is not the last record.
 func (c tableClient) inspect(topic string) (records, offsets int64, err error) {
 	topics, err := c.admin.ListTopics(c.t.Context(), topic)
 	if err := errors.Join(err, topics.Error()); err != nil {
