@@ -202,7 +202,8 @@ func (r *Replica) send(m *raftpb.Message) {
 	case raftpb.MsgHeartbeat:
 		committed, ok := r.log.entryID(m.Commit)
 		r.scratchMessage.baseChecksum, r.scratchMessage.hasCommitChecksum = committed.Checksum, ok
-		r.scratchMessage.Reject = r.ticksWithoutCommit >= stalledCommitTicks
+		isVoter := !slices.Contains(r.members.Learners, m.To)
+		r.scratchMessage.Reject = isVoter && r.ticksWithoutCommit >= stalledCommitTicks
 	case raftpb.MsgSnap:
 		// Assume delivery. If the snapshot is lost, the follower rejects the next append.
 		defer r.raft.ReportSnapshot(m.To, raft.SnapshotFinish)

@@ -207,6 +207,7 @@ func (r *Replica) Tick() {
 	} else {
 		r.ticksWithoutCommit = 0
 	}
+	r.lane.SetCommitStalled(r.ticksWithoutCommit >= 2*stalledCommitTicks) // the full replicas have had time to respond
 	r.transferCooldownTicks = max(r.transferCooldownTicks-1, 0)
 	r.snapshotDeclined = false
 	r.commitAtLastTick = r.hardState.Commit

@@ -81,7 +81,8 @@ func (r *Replica) step(m *Message) (isLaneBusy bool) {
 		}
 	}
 	if m.Type == raftpb.MsgHeartbeat {
-		r.lane.SetNeededForQuorum(m.Reject || !slices.Contains(r.members.Voters, r.id))
+		r.lane.SetNeededForQuorum(m.Reject) // also for a learner, which may have missed its promotion
+		r.lane.SetLearner(!slices.Contains(r.members.Voters, r.id))
 		if !m.hasCommitChecksum {
 			m.Commit = 0 // do not commit entries that cannot be compared with the leader's
 		}

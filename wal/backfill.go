@@ -290,11 +290,20 @@ const compactionPauseDuration = 30 * time.Second
 
 // PauseCompactionOffCore asks the lane's event loop to postpone changelog compaction for 30
 // seconds, so that a backup or another replica can finish reading the data listed in a Snapshot.
-// Another call extends the pause.
+// Another call extends the pause. So that a slow reader cannot fill the disk, the pause has no effect while less
+// than half of the free disk space at its start is left. The call may block on the file system.
 func (l *Lane) PauseCompactionOffCore() {
-	if !l.IsPlaceholderOffCore() {
-		l.compactionPausedUntil.Store(l.opts.Now().Add(compactionPauseDuration).UnixNano())
+	if l.IsPlaceholderOffCore() {
+		return
 	}
+	now := l.opts.Now()
+	if free, err := l.fs.FreeBytes(l.dir); err == nil {
+		l.lastFreeBytes.Store(free)
+	}
+	if now.UnixNano() > l.compactionPausedUntil.Load() {
+		l.pauseMinFreeBytes.Store(l.lastFreeBytes.Load() / 2)
+	}
+	l.compactionPausedUntil.Store(now.Add(compactionPauseDuration).UnixNano())
 }
 
 // CompactionPaused reports whether a pause requested by PauseCompactionOffCore is in effect. A full
@@ -304,5 +313,5 @@ func (l *Lane) CompactionPaused() bool {
 	if until != 0 && (l.diskFull.Load() || l.quorumLowOnDisk || l.opts.Now().UnixNano() > until) {
 		return !l.compactionPausedUntil.CompareAndSwap(until, 0)
 	}
-	return until != 0
+	return until != 0 && l.lastFreeBytes.Load() >= l.pauseMinFreeBytes.Load()
 }

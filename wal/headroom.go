@@ -1,12 +1,19 @@
 package wal
 
-import "errors"
+import (
+	"errors"
+	"fmt"
+	"time"
+)
 
 // This file lets a lane continue its maintenance on a full disk; see "Headroom" in doc.go.
 
 // minHeadroomSegments is the least headroom, in segments of the smallest size. That size includes a checkpoint, so the
 // headroom grows with the number of shards.
 const minHeadroomSegments = 8
+
+// headroomLogInterval is how often a lane logs that the headroom is used up.
+const headroomLogInterval = time.Minute
 
 // A rejectedWrite is a write above priorityRecords for which a full lane had no space.
 type rejectedWrite struct {
@@ -44,9 +51,9 @@ func (k *segmentManager) rollIntoHeadroom() error {
 	if write := l.rejectedWrite.Swap(nil); write != nil {
 		defer l.opts.Notify() // the write has got ErrBusy
 		err := k.createHeadroomSegment(write)
-		l.isHeadroomUsedUp.Store(err != nil)
+		k.setHeadroomError(err)
 		if errors.Is(err, ErrDiskFull) {
-			return nil // the lane has already reported the full disk
+			return nil
 		}
 		if err != nil {
 			return err
@@ -58,6 +65,17 @@ func (k *segmentManager) rollIntoHeadroom() error {
 	// Only a lane without a next segment notices that the disk has space again.
 	_ = l.writer.submitJob(&writeJob{kind: jobRoll, reply: make(chan error, 1)}) // is repeated, or has stopped the lane
 	return nil
+}
+
+// setHeadroomError records the result of the last request for headroom, and logs when the headroom runs out.
+func (k *segmentManager) setHeadroomError(err error) {
+	k.lane.isHeadroomUsedUp.Store(err != nil)
+	if now := k.lane.now(); errors.Is(err, ErrDiskFull) && now.Sub(k.headroomLoggedAt).Abs() >= headroomLogInterval {
+		k.headroomLoggedAt = now
+		k.lane.opts.Log(fmt.Sprintf("lane %d: consumer groups cannot continue, because the headroom for a full disk is "+
+			"used up, usually by the files of another program; delete them or enlarge the disk: %v",
+			k.lane.opts.Lane, err))
+	}
 }
 
 // createHeadroomSegment gives the lane a next segment with space for write, unless it has a next segment.
@@ -79,4 +97,18 @@ func (k *segmentManager) createHeadroomSegment(write *rejectedWrite) error {
 		k.setNextSegment(s)
 	}
 	return err
+}
+
+// DiskSpaceOffCore returns the free disk space that segments for records may still take, and the size of the reserve
+// and the headroom, which they may not take. It may block on the file system.
+func (l *Lane) DiskSpaceOffCore() (freeBytes, reserveBytes int64, err error) {
+	if l.IsPlaceholderOffCore() {
+		return 0, 0, ErrClosed
+	}
+	free, err := l.fs.FreeBytes(l.dir)
+	if err != nil {
+		return 0, 0, fmt.Errorf("get free space of %s: %w", l.dir, err)
+	}
+	margin := l.manager.marginBytes(priorityRecords)
+	return max(free-margin, 0), margin, nil
 }

@@ -39,7 +39,11 @@ type Lane struct {
 	storedWriteCount      int            // see TakeStoredWriteCount
 	quorumLowOnDisk       bool           // see SetQuorumLowOnDisk
 	neededForQuorum       bool           // see SetNeededForQuorum
+	isLearner             bool           // see SetLearner
+	isCommitStalled       bool           // see SetCommitStalled
 	compactionPausedUntil atomic.Int64   // Unix nanoseconds; see PauseCompactionOffCore
+	pauseMinFreeBytes     atomic.Int64   // the free disk space below which that pause has no effect
+	lastFreeBytes         atomic.Int64   // the free disk space at the last pause or new segment
 
 	replicated   atomic.Bool   // the lane is a Raft replica
 	appliedIndex atomic.Uint64 // see PollApplied
@@ -398,7 +402,8 @@ func priorityOf(b *Batch) spacePriority {
 // reserveSpace reserves cost bytes in the active or the next segment, or returns ErrBusy or
 // ErrDiskFull. A negative cost releases space.
 func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
-	if l.quorumLowOnDisk && priority == priorityRecords && cost > 0 {
+	isBeyondQuorum := priority == priorityRecords || priority == priorityMaintenance && l.isCommitStalled
+	if l.quorumLowOnDisk && isBeyondQuorum && cost > 0 {
 		return ErrDiskFull
 	}
 	total := l.reservedBytes.Add(cost)

@@ -180,7 +180,13 @@ func (l *Lane) ReserveEntry(data []byte) error {
 // without this replica. The rest of the active segment is then kept for operations that free space.
 // If replicated records filled it, not even a trim could be written.
 func (l *Lane) replicationSuspended() bool {
-	return l.diskFull.Load() && !l.quorumLowOnDisk && !l.neededForQuorum
+	if !l.diskFull.Load() || l.neededForQuorum {
+		return false
+	}
+	if l.isLearner {
+		return l.opts.KeepsHeadroom // otherwise it uses only its own last segment
+	}
+	return !l.quorumLowOnDisk
 }
 
 // AcceptsSnapshot reports whether the encoded snapshot should be stored. The result is true unless
@@ -223,6 +229,14 @@ func (l *Lane) SetQuorumLowOnDisk(full bool) { l.quorumLowOnDisk = full }
 // SetNeededForQuorum sets whether the leader needs this replica to commit entries. If so, the
 // replica accepts entries until its last segment is used up, even when the disk is full.
 func (l *Lane) SetNeededForQuorum(needed bool) { l.neededForQuorum = needed }
+
+// SetLearner sets whether this replica has no vote. A learner with a full disk leaves the headroom to the other lanes.
+func (l *Lane) SetLearner(isLearner bool) { l.isLearner = isLearner }
+
+// SetCommitStalled sets whether this replica is a leader that has been unable to commit for a while. If its quorum is
+// also low on disk, the other replicas have no headroom left, and maintenance fails with ErrDiskFull instead of
+// waiting.
+func (l *Lane) SetCommitStalled(isStalled bool) { l.isCommitStalled = isStalled }
 
 // TakeProposal returns the next commit group to propose to Raft, encoded as Entry.Data. Its disk
 // space is already reserved. A group that is not yet full is returned only if idle is true.

@@ -51,6 +51,7 @@ type segmentManager struct {
 	cannotPreallocate bool
 	diskErrors        int             // see countDiskError
 	failingTasks      map[string]bool // tasks whose ongoing failure has been logged
+	headroomLoggedAt  time.Time       // see setHeadroomError
 	lastGroupCount    uint64          // groups written at the last check, to detect idleness
 }
 
@@ -262,7 +263,7 @@ func (k *segmentManager) maintainSegments() time.Duration {
 		} else {
 			l.diskFull.Store(false)
 			l.rejectedWrite.Store(nil)
-			l.isHeadroomUsedUp.Store(false)
+			k.setHeadroomError(nil)
 			k.logFailureOnce("next", nil)
 			k.setNextSegment(s)
 		}
@@ -407,6 +408,7 @@ func (k *segmentManager) createSegmentWithin(minBytes, maxBytes, marginBytes int
 		if err != nil {
 			return nil, fmt.Errorf("get free space of %s: %w", l.dir, err)
 		}
+		l.lastFreeBytes.Store(free)
 		h.size = max(min(maxBytes, free/8&^(blockSize-1)), minBytes)
 		if free < h.size+marginBytes {
 			return nil, fmt.Errorf("%w: %s has %d bytes free, but needs %d for a segment and %d in reserve; "+

@@ -68,6 +68,7 @@ type Stats struct {
 	OpenSegments     int    // sealed segments whose file is open for reading
 	HasNextSegment   bool   // the segment that will follow the active segment has been created
 	IsDiskFull       bool   // the next segment, or an oversized segment, does not fit on the disk
+	IsHeadroomUsedUp bool   // the last attempt to continue the maintenance on a full disk has failed
 	Failure          error
 
 	Compactions            uint64 // compacted segments written
@@ -103,6 +104,7 @@ func (l *Lane) StatsOffCore() Stats {
 	if p := s.backendName.Load(); p != nil {
 		out.Backend = *p
 	}
+	out.IsHeadroomUsedUp = l.isHeadroomUsedUp.Load()
 	out.OwnerWrites = s.ownerWrites.Load()
 	out.OpenSegments = l.manager.pool.openCount()
 	out.Compactions = s.compactions.Load()

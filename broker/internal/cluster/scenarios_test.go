@@ -16,6 +16,7 @@ import (
 	"felix/affinity"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/inspect"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
@@ -368,6 +369,69 @@ func TestFullFollowerKeepsSpaceForTrim(t *testing.T) {
 		b.trimmed = 399
 		w.must(p.shard("short", 0).TrimOffCore(p.ctx, b.trimmed, shard.AnyTime))
 		b.verifyShard("short", 0)
+	})
+}
+
+// fillUntilFull lets another program leave the given space on the disk of m, and publishes until its replica is full.
+func (w *world) fillUntilFull(leader, m *machine, freeBytes int64) {
+	free, _ := m.disk.FreeBytes("")
+	m.disk.ConsumeSpace(free - freeBytes)
+	for !m.process.shard("short", 0).Log().WAL().DiskFullOffCore() {
+		leader.process.publish(leader.process.shard("short", 0), singleRecord(strings.Repeat("x", 16000)))
+		sleep(20 * time.Millisecond)
+	}
+}
+
+// The second of two brokers has no vote. Its headroom belongs to the workers and trims of all its lanes.
+func TestFullLearnerLeavesTheHeadroom(t *testing.T) {
+	runScenario(t, 2, func(w *world, b *history) {
+		leader, followers, _ := w.roles("short")
+		w.fillUntilFull(leader, followers[0], 1<<20)
+		lane := followers[0].process.shard("short", 0).Log().WAL()
+		before := lane.StatsOffCore().BatchBytes
+		for range 100 {
+			w.expectPublish(leader, "short", singleRecord(strings.Repeat("x", 16000)), model.Appended)
+			sleep(100 * time.Millisecond)
+		}
+		if written := lane.StatsOffCore().BatchBytes - before; written > 16000 {
+			w.t.Errorf("the learner has written %d bytes to its full disk", written)
+		}
+		s := leader.process.shard("short", 0)
+		b.trimmed = s.Log().Contents().End - 1
+		w.must(s.TrimOffCore(leader.process.ctx, b.trimmed, shard.AnyTime))
+		followers[0].disk.ConsumeSpace(-diskBytes / 2)
+		b.verifyShard("short", 0)
+	})
+}
+
+// A leader that has space cannot commit if another program has filled the disks of its followers.
+func TestWorkersAreRejectedWhileTheQuorumHasNoHeadroom(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
+		leader, followers, _ := w.roles("short")
+		p := leader.process
+		followers[0].disk.ConsumeSpace(diskBytes)
+		w.fillUntilFull(leader, followers[1], -diskBytes)
+		join := func() model.Outcome {
+			ctx, cancel := context.WithTimeout(p.ctx, time.Second)
+			defer cancel()
+			r := &groups.Admin{Header: groups.Header{Group: "workers"}, Op: groups.Seek}
+			if groupstest.Do(ctx, p.shard("short", 0), r) != nil {
+				return model.Pending
+			}
+			return r.Outcome
+		}
+		unanswered := 0
+		for outcome := join(); outcome != model.DiskFull; outcome = join() {
+			if outcome == model.Pending {
+				unanswered++
+			}
+			if unanswered > 10 {
+				w.t.Fatal("the requests of the group wait without an error")
+			}
+		}
+		followers[0].disk.ConsumeSpace(-diskBytes)
+		followers[1].disk.ConsumeSpace(-2 * diskBytes)
+		w.eventually("the group continues", func() bool { return join() == model.Succeeded })
 	})
 }
 
