@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -457,6 +458,7 @@ func (g *Group) handleBrokerError(cs *consumerStream, op string, m *wire.Error) 
 func (g *Group) consumeLoop() {
 	const op = "group consume"
 	var retries retryState
+	var nextReportAt time.Duration
 	mode := retryIdempotent
 	for g.ctx.Err() == nil {
 		start := g.client.elapsed()
@@ -478,6 +480,10 @@ func (g *Group) consumeLoop() {
 			g.dropLeasesOfDeletedStream() // The retries would otherwise keep the records alive.
 			g.markStreamMissing(err)
 		}
+		if now := g.client.elapsed(); errors.Is(err, ErrOverloaded) && now >= nextReportAt {
+			nextReportAt = now + overloadReportInterval
+			g.queueOverloadReport(err)
+		}
 		err = g.client.waitForRetry(g.ctx, &retries, mode, op, g.stream, err)
 		if err != nil {
 			g.cancel(g.explainNotFound(err))
@@ -492,6 +498,30 @@ func (g *Group) consumeLoop() {
 		}
 	}
 	g.pendingSettles = nil
+}
+
+// overloadReportInterval is how often a consumer reports that the broker lacks the resources to deliver records.
+const overloadReportInterval = 30 * time.Second
+
+// queueOverloadReport makes a goroutine that waits for records report err. The report may close the consumer, so it
+// must not run on the goroutine of consumeLoop.
+func (g *Group) queueOverloadReport(err error) {
+	g.mu.Lock()
+	g.unreportedOverload = err
+	g.mu.Unlock()
+	g.wakeReader()
+}
+
+// unlockAndReportOverload releases g.mu and passes the queued error to the application.
+func (g *Group) unlockAndReportOverload() {
+	err := g.unreportedOverload
+	g.unreportedOverload = nil
+	g.mu.Unlock()
+	if g.onOverload == nil {
+		slog.Warn("client: the broker cannot deliver records; retrying", "group", g.name, "err", err)
+		return
+	}
+	g.onOverload(err)
 }
 
 // openStream opens a consumer stream and resends the settles that have no response. It also renews

@@ -43,6 +43,7 @@ type Group struct {
 	hasOwnVisibility  bool             // the consumer has the option Visibility
 	hasWorkerPool     bool             // Run has started the consumer
 	onLoss            func(*LossError) // nil selects the log
+	onOverload        func(error)      // nil selects the log
 
 	ctx              context.Context // canceled by Close or by a fatal error; the cause is an *Error
 	cancel           context.CancelCauseFunc
@@ -77,7 +78,8 @@ type Group struct {
 	streamMissingUntil time.Duration
 	previousMemberID   uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
 
-	unreportedLosses map[uint32]uint64 // by shard: lost records that onLoss has not received; nil if none
+	unreportedOverload error             // see queueOverloadReport
+	unreportedLosses   map[uint32]uint64 // by shard: lost records that onLoss has not received; nil if none
 	// transactedLeases holds the leases that a transaction has settled and whose handlers are still running.
 	transactedLeases map[*lease]struct{}
 }
@@ -190,7 +192,8 @@ func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error)
 //
 // An error ends the iteration. It is the context's error, ErrClosed after Close, ErrGroupDeleted if
 // the group was deleted, ErrStreamDeleted if the stream was deleted, or the failure that stopped the consumer.
-// Records that the stream deletes before they are finished do not end the iteration; see [OnLoss].
+// Records that the stream deletes before they are finished do not end the iteration; see [OnLoss]. Neither does an
+// [ErrOverloaded], such as that of a full disk: the consumer logs it with [slog.Default] every 30 s, and retries.
 func (g *Group) Messages(ctx context.Context) iter.Seq2[Claim, error] {
 	return func(yield func(Claim, error) bool) {
 		g.startOnce.Do(func() { g.spawn(g.consumeLoop) })
@@ -216,6 +219,10 @@ func (g *Group) nextClaim(ctx context.Context) (Claim, error) {
 		g.mu.Lock()
 		if g.unreportedLosses != nil {
 			g.unlockAndReportLosses()
+			continue
+		}
+		if g.unreportedOverload != nil {
+			g.unlockAndReportOverload()
 			continue
 		}
 		g.prefetchPaused = g.prefetchStopped

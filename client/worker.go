@@ -57,9 +57,9 @@ func GracePeriod(d time.Duration) RunOption {
 }
 
 // OnError sets the function that receives the errors that do not stop Run: errors and panics of the
-// handler, results that the broker did not accept, and a [LossError] unless the consumer has [OnLoss].
-// Several goroutines may call report at once. By
-// default, these errors are logged with [slog.Default].
+// handler, results that the broker did not accept, and a [LossError] unless the consumer has [OnLoss]. It also receives
+// an [ErrOverloaded] every 30 s while the broker cannot deliver records, for example because its disk is full.
+// Several goroutines may call report at once. By default, these errors are logged with [slog.Default].
 func OnError(report func(error)) RunOption {
 	return func(p *workerPool) error {
 		if report == nil {
@@ -159,6 +159,7 @@ func (g *Group) Run(ctx context.Context, handler func(context.Context, Claim) er
 		if g.onLoss == nil {
 			g.onLoss = func(loss *LossError) { p.report(loss) }
 		}
+		g.onOverload = p.report
 		g.hasWorkerPool = true
 		g.spawn(g.consumeLoop)
 		started = true
