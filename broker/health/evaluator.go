@@ -40,6 +40,7 @@ type Problem struct {
 	Subscriber string   `json:"subscriber,omitempty"`
 	HotKeys    []HotKey `json:"keys,omitempty"`
 
+	knownCause      Code // a cause that the rule has established, which overrides ProblemKind.PossibleCauses
 	isDisconnection bool // the broker has disconnected the subscriber, which the history must record
 }
 
@@ -113,6 +114,11 @@ func rankProblems(problems []Problem) {
 		present[p.Code] = true
 		urgent[p.Code] = urgent[p.Code] || p.Severity == SeverityActNow
 	}
+	for _, p := range problems {
+		if present[p.knownCause] {
+			urgent[p.knownCause] = urgent[p.knownCause] || urgent[p.Code]
+		}
+	}
 	positions := map[Code]int{}
 	causes := map[Code]Code{}
 	for i, k := range slices.Backward(ProblemKinds) {
@@ -128,12 +134,39 @@ func rankProblems(problems []Problem) {
 		}
 	}
 	for i := range problems {
-		problems[i].Cause = causes[problems[i].Code]
+		p := &problems[i]
+		p.Cause = causes[p.Code]
+		if present[p.knownCause] && p.knownCause != p.Code {
+			p.Cause = p.knownCause
+		}
 	}
 	slices.SortFunc(problems, func(a, b Problem) int {
 		return cmp.Or(positions[a.Code]-positions[b.Code], cmp.Compare(a.Severity, b.Severity), a.Since.Compare(b.Since),
 			strings.Compare(a.Subject, b.Subject))
 	})
+	moveCausesForward(problems)
+}
+
+// moveCausesForward moves each cause in front of its first effect. Only a known cause can be behind it.
+func moveCausesForward(problems []Problem) {
+	byCode := map[Code][]Problem{}
+	for _, p := range problems {
+		byCode[p.Code] = append(byCode[p.Code], p)
+	}
+	ordered := make([]Problem, 0, len(problems))
+	var add func(Code)
+	add = func(code Code) {
+		list := byCode[code]
+		delete(byCode, code)
+		for _, p := range list {
+			add(p.Cause)
+		}
+		ordered = append(ordered, list...)
+	}
+	for _, p := range problems {
+		add(p.Code)
+	}
+	copy(problems, ordered)
 }
 
 // A ruleEvaluation holds the state of a single alert rule while it examines a Status.
@@ -197,6 +230,14 @@ func (c *ruleEvaluation) findBroker(name string) *Broker {
 		return &c.Brokers[i]
 	}
 	return &Broker{Name: name}
+}
+
+// findStream returns the named stream, or an empty Stream if the status does not include it.
+func (c *ruleEvaluation) findStream(name StreamName) *Stream {
+	if i := slices.IndexFunc(c.Streams, func(s Stream) bool { return s.StreamName == name }); i >= 0 {
+		return &c.Streams[i]
+	}
+	return &Stream{StreamName: name}
 }
 
 // perBrokerRule returns a rule that applies the given rule to every broker that has reported.

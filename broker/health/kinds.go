@@ -219,8 +219,8 @@ If the bucket was deleted or emptied, recover its objects. If that is impossible
 	Remediation:        "`felix stream trim STREAM --before AGE`",
 	Help: `Publishes to durable streams are rejected before anything is written, and
 clients retry them. Reads continue. No acknowledged record is lost, and a
-restart does not help. Consumer groups continue more slowly, but can stop if
-another program has filled the disk.
+restart does not help. Consumer groups continue more slowly. If another program
+has also taken their headroom, they get a retryable error until there is space.
 
 The problem's details divide the disk into live, reclaimable and reserved bytes
 and other files. Compaction frees the reclaimable bytes by itself, also on a
@@ -544,14 +544,16 @@ The problem also names an address that opens many connections without
 authenticating.`,
 	check: perBrokerRule(checkClientRejected),
 }, {
-	Code:               TransactionOpen,
-	Title:              "An open transaction holds readers back",
-	Severity:           SeveritySoon,
-	RaiseConditionText: "a transaction has been open in a shard for 1 min",
+	Code:                    TransactionOpen,
+	Title:                   "An open transaction holds readers back",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "the stream rejects publishes to protect the disk",
+	RaiseConditionText: "a transaction has been open in a shard for 1 min, or the records that it keeps " +
+		"from being freed are as large as the free space",
 	ClearConditionText: "the transaction ends",
 	RaiseAfter:         debouncePeriod,
 	ClearAfter:         debouncePeriod,
-	PossibleCauses:     []Code{DiskFull, NoQuorum},
+	PossibleCauses:     []Code{NoQuorum},
 	Remediation:        "restart the application that owns the transaction, or abort the transaction",
 	Help: `Readers of committed records stop at the first record of a shard's oldest open
 transaction. They also wait for the later records of all other publishers.
@@ -559,6 +561,11 @@ transaction. They also wait for the later records of all other publishers.
 The transaction ends when its application commits it, when that application starts
 again with the same transactional ID, or at its timeout. The problem names the ID,
 its owner, and the command that aborts it at once.
+
+Retention, compaction and tiering also stop at that record. Once the records that
+they would free are as large as the free space of the disk or of the tenant's
+quota, the broker aborts the transaction. If its coordinator does not respond, the
+stream rejects publishes before the disk is full.
 
 Flink keeps a transaction open from one checkpoint to the next, and does not write
 the records of a completed checkpoint again. Restart such a job or shorten its
@@ -662,11 +669,12 @@ A consumer group counts the records that it has lost, including delayed records,
 in the column LOST of "felix group ls".`,
 	check: perSubscriberRule(checkRetentionOverrun),
 }, {
-	Code:     RetentionPinned,
-	Title:    "Finished records cannot be deleted",
-	Severity: SeveritySoon,
+	Code:                    RetentionPinned,
+	Title:                   "Finished records cannot be deleted",
+	Severity:                SeveritySoon,
+	EscalationConditionText: "the stream rejects publishes to protect the disk",
 	RaiseConditionText: "over 1 MiB of finished records is kept by a missing group, or by a record that is " +
-		"delayed or unsettled for over 15 min",
+		"delayed or unsettled for over 15 min; or suspended limits keep twice the free space",
 	ClearConditionText: "less than 768 KiB is kept",
 	RaiseAfter:         debouncePeriod,
 	ClearAfter:         debouncePeriod,
@@ -679,7 +687,11 @@ of its records.
 
 Nothing is deleted while a named group does not exist. The name may be misspelled,
 or belong to a deleted group or to a Kafka group. A limit on age or size still
-applies, but it also deletes the unsettled record.`,
+applies, but it also deletes the unsettled record.
+
+A deduplication window, a move or a stalled compaction can also suspend the limits
+of a stream. In all these cases, the stream rejects publishes before the disk is
+full, and the problem names the cause.`,
 	check: checkRetentionPinned,
 }, {
 	Code:     CompactionStalled,

@@ -98,8 +98,11 @@ type Stream struct {
 	IsTiered            bool    `json:"tiered,omitempty"`
 	LocalRetention      Seconds `json:"local_retention_seconds,omitempty"` // 0 means unlimited
 	LocalRetentionBytes int64   `json:"local_retention_bytes,omitempty"`   // per shard; 0 means unlimited
-	// OpenTransaction is set if a transaction has held back the readers of a shard for a minute.
+	// OpenTransaction is set if a transaction has held back the readers of a shard for a minute. It is set earlier if
+	// the transaction causes Overrun, or if the stream is among the largest of a broker.
 	OpenTransaction OpenTransaction `json:"open_transaction,omitzero"`
+	// Overrun is set if the stream's limits are suspended, and it keeps too much of the disk or the quota as a result.
+	Overrun Overrun `json:"overrun,omitzero"`
 	// CompactionStall is set if the compaction of a shard has stalled.
 	CompactionStall CompactionStall `json:"compaction_stall,omitzero"`
 	// RetentionPin is set if a group keeps the retention by settled groups from deleting finished records.
@@ -232,6 +235,8 @@ type Disk struct {
 	FreeBytes     int64  `json:"free_bytes"`
 	Full          bool   `json:"full,omitempty"` // appends are being rejected
 	Hung          bool   `json:"hung,omitempty"` // a write has been pending for an EvaluationInterval
+	// IsHeadroomUsedUp is set if a full disk also rejects the writes of consumer groups.
+	IsHeadroomUsedUp bool `json:"headroom_used_up,omitempty"`
 
 	// LiveBytes is the size of the data in the broker's lanes that can still be read, with its index.
 	LiveBytes int64 `json:"live_bytes"`

@@ -85,8 +85,23 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 			p.Impact += " One more failure would stop durable publishes."
 		}
 	}
+	if d.IsHeadroomUsedUp {
+		p.Impact += " Consumer groups on this disk cannot continue either, because their headroom is used up."
+	}
+	ownBytes := d.logBytes()
+	if len(d.LargestStreams) > 0 {
+		ownBytes = max(ownBytes, d.LargestStreams[0].Bytes) // the two are sampled at different times
+	}
+	isMostlyOther := d.otherBytes() > 2*ownBytes
+	if isMostlyOther {
+		p.Description += fmt.Sprintf(", and files outside felix's log use %s", formatBytes(d.otherBytes()))
+	}
 	p.Evidence = []string{d.DescribeUsage()}
+	var overrun *Stream // the largest stream whose limits are suspended
 	for _, u := range d.LargestStreams {
+		if s := c.findStream(u.StreamName); overrun == nil && s.Overrun.Bytes > d.otherBytes()/4 {
+			overrun = s
+		}
 		p.Evidence = append(p.Evidence,
 			fmt.Sprintf("%s uses %s, its oldest record is %v old", u, formatBytes(u.Bytes), u.OldestRecordAge))
 	}
@@ -94,13 +109,21 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 	streamsAreLarge := len(d.LargestStreams) > 0 &&
 		float64(d.CapacityBytes)/10 < max(b.Metrics["stored"], float64(d.LargestStreams[0].Bytes))
 	switch {
+	case overrun != nil:
+		p.adviseEndOfHold(overrun)
 	case d.FreeBytes > d.CapacityBytes/3:
 		p.Advice = "If space was just freed, this clears within seconds. Otherwise check inodes and quotas on " + b.Name + "."
 		p.SuggestedCommand = "df -i " + shellQuote(d.Path)
+	case isMostlyOther && (d.IsHeadroomUsedUp || d.ReclaimableBytes <= d.CapacityBytes/10): // rather than a trim
+		p.adviseFindOtherFiles(b, "use most of the space")
 	case d.ReclaimableBytes > d.CapacityBytes/10: // this remedy deletes nothing, so it comes first
 		p.Advice = fmt.Sprintf("Compaction is freeing %s of deleted data, and publishes resume by themselves. "+
 			"To free all of it now and follow the progress, run:", formatBytes(d.ReclaimableBytes))
 		p.SuggestedCommand = "felix storage compact"
+	case streamsAreLarge && c.findStream(d.LargestStreams[0].StreamName).OpenTransaction.protects(d.LargestStreams[0]):
+		p.adviseEndOfTransaction(c.findStream(d.LargestStreams[0].StreamName))
+		p.Advice = fmt.Sprintf("Enlarge the disk. Neither a trim nor compaction can shrink %s while it has an open "+
+			"transaction. %s", d.LargestStreams[0], p.Advice)
 	case streamsAreLarge && d.LargestStreams[0].IsCompacted:
 		p.adviseCompaction(d.LargestStreams[0])
 	case streamsAreLarge:
@@ -252,10 +275,14 @@ func checkDiskFilling(c *ruleEvaluation, b *Broker) {
 		}
 		p.Evidence = append(p.Evidence, text)
 	}
-	if len(d.FastestGrowingStreams) > 0 && d.FastestGrowingStreams[0].IsCompacted {
-		p.adviseCompaction(d.FastestGrowingStreams[0])
-	} else if len(d.FastestGrowingStreams) > 0 {
-		c.adviseRetention(&p, d, d.FastestGrowingStreams[0])
+	switch fastest := d.FastestGrowingStreams; {
+	case len(fastest) == 0:
+	case c.findStream(fastest[0].StreamName).Overrun.Bytes > 0:
+		p.adviseEndOfHold(c.findStream(fastest[0].StreamName))
+	case fastest[0].IsCompacted:
+		p.adviseCompaction(fastest[0])
+	default:
+		c.adviseRetention(&p, d, fastest[0])
 	}
 	c.raise(p)
 }

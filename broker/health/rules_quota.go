@@ -1,6 +1,9 @@
 package health
 
-import "fmt"
+import (
+	"fmt"
+	"slices"
+)
 
 // A quotaText describes one quota in a problem.
 type quotaText struct {
@@ -75,6 +78,10 @@ func checkQuotaExceeded(c *ruleEvaluation, b *Broker) {
 				formatNumber(q.ThrottledRequestsPerSec), q.effectOnOthers()),
 			Advice:           "The command shows its usage and limits. " + text.remedy,
 			SuggestedCommand: StreamName{Tenant: "default"}.formatCLICommand("tenant quota", "", q.Tenant),
+		}
+		isHeld := func(s Stream) bool { return s.Tenant == q.Tenant && s.Overrun.Bytes > 0 }
+		if i := slices.IndexFunc(c.Streams, isHeld); i >= 0 && q.Quota == "stored_bytes" {
+			p.adviseEndOfHold(&c.Streams[i])
 		}
 		if q.Limit > 0 {
 			p.Evidence = []string{fmt.Sprintf("the quota %s is %d", q.Quota, q.Limit)}

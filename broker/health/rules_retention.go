@@ -34,6 +34,15 @@ func (p *RetentionPin) Add(other RetentionPin) {
 func checkRetentionPinned(c *ruleEvaluation) {
 	for i := range c.Streams {
 		s := &c.Streams[i]
+		if s.Overrun.Bytes > 0 && s.Overrun.Cause != holdTransaction {
+			p := Problem{Subject: s.StreamName.String(), StreamName: s.StreamName}
+			p.Description = fmt.Sprintf("stream %s cannot free disk space, because %s",
+				s.StreamName, DescribeHold(s.Overrun.Cause))
+			p.Impact = "Its retention, compaction or tiering is suspended."
+			p.describeOverrun(s.Overrun)
+			p.adviseEndOfHold(s)
+			c.raise(p)
+		}
 		pin := &s.RetentionPin
 		if pin.Bytes == 0 {
 			continue

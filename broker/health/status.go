@@ -53,7 +53,7 @@ func (r *Report) Summary() *Report {
 	}
 	stalls, transactions := 0, 0
 	for i, s := range r.Streams {
-		isPinned := s.RetentionPin.Bytes > minSummarizedPinnedBytes
+		isPinned := s.RetentionPin.Bytes > minSummarizedPinnedBytes || s.Overrun.Bytes > 0
 		isStalled := s.CompactionStall.ShardCount > 0 && stalls < maxSummarizedStalls
 		if isStalled {
 			stalls++
@@ -125,9 +125,12 @@ func (s *Stream) merge(other *Stream) {
 	s.Add(other.Traffic)
 	s.RetentionPin.Add(other.RetentionPin)
 	s.CompactionStall.Add(other.CompactionStall)
+	s.Overrun.Add(other.Overrun)
+	protectedBytes := s.OpenTransaction.ProtectedBytes + other.OpenTransaction.ProtectedBytes
 	if other.OpenTransaction.Age > s.OpenTransaction.Age {
 		s.OpenTransaction = other.OpenTransaction
 	}
+	s.OpenTransaction.ProtectedBytes = protectedBytes
 	s.Shards = slices.Clone(s.Shards)
 	for i, theirs := range other.Shards {
 		ours := &s.Shards[i]
