@@ -243,6 +243,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	b.store = datadir.NewStore(b.dir, datadir.StoreConfig{
 		Hosts:                 b.shardHosts,
 		WritesOnLoop:          writesOnLoop,
+		FS:                    c.laneFS,
 		Backend:               backend,
 		SegmentBytes:          c.Log.SegmentBytes,
 		SyncInterval:          c.Log.SyncInterval,
@@ -389,6 +390,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		b.runUntilQuit(b.archiver.Run)
 	}
 	b.monitor.Start()
+	b.runUntilQuit(b.newDiskGuard().Run)
 	b.runUntilQuit(b.service.Budgets().Run)
 	b.flx.Start()
 	b.listener.Start()

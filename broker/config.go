@@ -350,7 +350,8 @@ type Config struct {
 	// follows later jumps only gradually.
 	Now func() time.Time
 
-	build *catalog.Build // replaces thisBuild in tests
+	build  *catalog.Build // replaces thisBuild in tests
+	laneFS wal.FS         // replaces the file system of the lanes in tests
 }
 
 // A checkedConfig is a validated Config with defaults filled in and text fields parsed.

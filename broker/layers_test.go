@@ -108,6 +108,7 @@ broker/api:            broker/rbac broker/health
                        replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv
                        ~bucket
 ~txnshard:             core wal/record fanout ~model ~txn ~txnindex ~lane ~route ~shard ~catalog
+~diskguard:            core/pace ~txn ~shard
 ~cleaner/cleanertest:  wal/record ~txn ~shard ~shard/shardtest ~cleaner ~txnshard
 ~mover:                core/pace core wal/record wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
@@ -166,6 +167,7 @@ broker:                core/compat affinity/platform affinity affinity/machine c
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
                        ~objstore ~objstore/backends ~bucket ~sweeper ~backup ~cut ~fullbackup ~restore ~tiercache
+                       ~diskguard
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

@@ -1,6 +1,7 @@
 package datadir
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -47,6 +48,7 @@ type StoreConfig struct {
 	Hosts []*shard.Host
 
 	// These fields are passed to every lane; see wal.Options.
+	FS                    wal.FS // nil means the real file system
 	Backend               wal.BackendKind
 	SegmentBytes          int64
 	SyncInterval          time.Duration
@@ -123,6 +125,7 @@ type corruption struct {
 
 // NewStore returns a store for dir. It does not access the disk.
 func NewStore(dir *Dir, config StoreConfig) *Store {
+	config.FS = cmp.Or[wal.FS](config.FS, wal.OSFS{})
 	s := &Store{config: config, dir: dir, log: config.Logger}
 	for range config.Hosts {
 		s.meters = append(s.meters, newDiskMeter())
@@ -146,7 +149,7 @@ func (s *Store) Open() (state *catalog.State, err error) {
 	if err := os.MkdirAll(root, 0o700); err != nil {
 		return nil, s.dir.accessError(err)
 	}
-	s.reserveBytes = sharedReserveBytes(root)
+	s.reserveBytes = s.sharedReserveBytes(root)
 	if state.Layout() != nil { // the cluster node opens its own replicas
 		return state, s.journal.checkNotTruncated(state.Revision())
 	}
@@ -403,6 +406,7 @@ func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func()) wal.Opti
 	o := wal.Options{
 		Lane:                  lane.ID,
 		LogID:                 lane.LogID,
+		FS:                    s.config.FS,
 		Now:                   s.config.Now,
 		Notify:                notify,
 		RunOwnerInline:        runOwner,
@@ -428,8 +432,8 @@ func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func()) wal.Opti
 
 // sharedReserveBytes returns wal.Options.ReserveBytes for all lanes below root. With its own default, a small lane that
 // starts on a full disk would take the headroom of the large lanes. Errors are left to wal.Open, which explains them.
-func sharedReserveBytes(root string) int64 {
-	usableBytes, _ := wal.OSFS{}.FreeBytes(root)
+func (s *Store) sharedReserveBytes(root string) int64 {
+	usableBytes, _ := s.config.FS.FreeBytes(root)
 	_ = fs.WalkDir(os.DirFS(root), ".", func(_ string, entry fs.DirEntry, err error) error {
 		if err != nil || entry.IsDir() {
 			return nil
@@ -460,7 +464,6 @@ func (s *Store) ReplicaOptions(id uint64, host *shard.Host) wal.Options {
 	loop := host.Loop()
 	o := s.laneOptions(catalog.Lane{ID: id}, loop.WakeOffCore, loop.WakeInlineOffCore)
 	o.OnDiskWrite = s.meters[loop.ID()].observer(new(atomic.Int64))
-	o.FS = wal.OSFS{}
 	if id == replicate.CatalogLane {
 		o.SegmentBytes = catalogSegmentBytes
 		o.ZeroAheadBytes = -1

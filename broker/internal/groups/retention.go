@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -75,4 +76,18 @@ func (gs *consumerGroups) SettledOffset() record.Offset {
 		least = min(least, gs.skipHidden(o))
 	}
 	return least
+}
+
+var _ shard.SettlementTracker = (*consumerGroups)(nil) // the shard detects this interface at run time
+
+// FinishedRecordsFrom implements shard.SettlementTracker.
+func (gs *consumerGroups) FinishedRecordsFrom(from record.Offset) (most uint64) {
+	for name := range strings.SplitSeq(gs.shard.Stream().Settings().Retention.SettledGroups, ",") {
+		if g := gs.Group(name); g != nil {
+			counts := g.Counts()
+			unsettled := record.Offset(g.InFlight() + counts.Delayed + counts.KeyBlocked)
+			most = max(most, uint64(g.NextOffset-min(g.NextOffset, from+unsettled)))
+		}
+	}
+	return most
 }

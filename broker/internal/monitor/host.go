@@ -181,6 +181,7 @@ func (h *hostSampler) sampleDisk(t *trafficSnapshot, lanes []datadir.LaneStats, 
 		d.ReclaimableBytes += lane.ReclaimableBytes
 		d.ReservedBytes += lane.PreallocatedBytes
 		d.Full = d.Full || lane.IsDiskFull
+		d.IsHeadroomUsedUp = d.IsHeadroomUsedUp || lane.IsHeadroomUsedUp
 	}
 	m["disk_written"] = h.updateCounterRate("written", writtenBytes)
 	m["syncs"] = h.updateCounterRate("syncs", syncs)

@@ -239,6 +239,11 @@ func (s *trafficSampler) describeStream(
 				entry.TieredBytes = inspect.LocalTiering(shard).RemoteBytes
 			}
 			entry.SavedBytes = sample.Contents.SavedBytes
+			if o := shard.Overrun(); o != nil {
+				result.Overrun.Add(health.Overrun{
+					Bytes: o.Bytes, Cause: string(o.Cause), RejectsPublishes: o.RejectsAppends,
+				})
+			}
 			result.RetentionPin.Add(s.findRetentionPin(shard, &samples[i]))
 			if result.CleanupPolicy != "" {
 				s.addCompaction(&result, shard)

@@ -2,6 +2,9 @@ package monitor
 
 import (
 	"context"
+	"errors"
+	"math"
+	"slices"
 	"time"
 
 	"felix/broker/health"
@@ -13,6 +16,9 @@ import (
 
 // maxDescribedTransactions limits the requests to coordinators per sample. Further transactions have no owner.
 const maxDescribedTransactions = 100
+
+// minReportedAge is the age from which a transaction is reported if it may keep a full disk from being freed.
+const minReportedAge = time.Second
 
 // addOpenTransactions reports the transactions that hold back readers of the local shards. streams is parallel to
 // t.streams. It waits at most peerQueryTimeout for the coordinators.
@@ -27,26 +33,43 @@ func (s *trafficSampler) addOpenTransactions(t *trafficSnapshot, streams []*shar
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), peerQueryTimeout)
 	defer cancel()
-	descriptions := map[txn.Key]txncoord.Description{}
+	type description struct {
+		txncoord.Description
+		err error
+	}
+	descriptions := map[txn.Key]description{}
 	for i, stream := range streams {
 		open := oldest[stream.ID]
 		t.oldestTransactionAge = max(t.oldestTransactionAge, open.Age)
-		if open.Age < health.MaxTransactionAge.Duration() {
+		isSame := func(u health.StreamUsage) bool { return u.StreamName == t.streams[i].StreamName }
+		mayFillDisk := t.streams[i].Overrun.Bytes > 0 || slices.ContainsFunc(t.largestStreams, isSame)
+		if open.Age < health.MaxTransactionAge.Duration() && (open.Age < minReportedAge || !mayFillDisk) {
 			continue
 		}
 		d, isKnown := descriptions[open.Key]
 		if !isKnown && len(descriptions) < maxDescribedTransactions && ctx.Err() == nil {
-			d, _ = coordinator.Describe(ctx, open.Key) // the problem matters most if the coordinator is unavailable
+			d.Description, d.err = coordinator.Describe(ctx, open.Key)
 			descriptions[open.Key] = d
 		}
 		t.streams[i].OpenTransaction = health.OpenTransaction{
 			ID: health.Sanitize(open.Key.Name), IsNative: open.Key.IsNative, Number: open.ID.Number,
 			Principal: health.Sanitize(d.Principal), IsDecided: d.ID == open.ID && d.State != txncoord.Ongoing,
 			Age: health.SecondsOf(open.Age), Shard: open.Participant.Shard, Broker: s.config.NodeName,
-			FirstOffset: uint64(open.FirstOffset),
+			FirstOffset: uint64(open.FirstOffset), ProtectedBytes: unstableBytes(stream),
+			IsCoordinatorDown: errors.Is(d.err, txn.ErrUnavailable),
 		}
 	}
 	return nil
+}
+
+// unstableBytes estimates the size of the records from the last stable offsets on, in the local shards of a stream.
+func unstableBytes(stream *shard.Stream) (bytes int64) {
+	for _, s := range stream.Shards() {
+		if log := s.Log(); s.ServedLocally() {
+			bytes += log.WAL().EstimateBytesOffCore(log.ID, s.Transactions().StableEnd(math.MaxUint64), math.MaxUint64)
+		}
+	}
+	return bytes
 }
 
 func emitTransactionMetrics(stats txncoord.Stats, oldestAge time.Duration, emit emitFunc) {

@@ -44,6 +44,9 @@ type Account struct {
 	// check. It is not positive while such a check is running or is unnecessary.
 	bytesUntilStorageCheck atomic.Int64
 
+	// holdLimitBytes is the result of Service.HoldLimitBytes for the quota or else for the share, or 0 for no limit.
+	holdLimitBytes atomic.Int64
+
 	peerUsage        atomic.Pointer[Usage] // usage on the other brokers; see remoteUsage
 	createSlotShares sync.Once
 	slotShares       []slotShare // by core; see slotShare

@@ -5,6 +5,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/health"
 	"felix/broker/internal/groups"
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
@@ -118,6 +119,12 @@ func AppendError(a *shard.Append) error {
 	case model.Overloaded:
 		return errorf(KindQueueFull, "publish queue full: the shard is waiting for a slow subscriber "+
 			"or for its log; nothing was stored, try again")
+	case model.DiskFull:
+		if overrun := a.Shard.Overrun(); overrun != nil && overrun.RejectsAppends {
+			return errorf(KindOverloaded, "%s keeps too much of the disk, because %s; nothing was stored, and writes "+
+				"resume automatically; see `felix doctor`", shardName(a.Shard),
+				health.DescribeHold(string(overrun.Cause))).retryAfter(StorageRetryDelay)
+		}
 	case model.TooLarge:
 		return errorf(KindInvalid, "a batch of %d bytes exceeds the largest log entry; publish smaller batches",
 			len(a.Records))
@@ -208,6 +215,10 @@ func GroupError(s *shard.Shard, group string, r *groups.Status) error {
 		}
 		return fail(KindLimitExceeded, "the dead letters have reached their limit of %d bytes; "+
 			"discard or redrive some", groups.LimitsOf(s).DeadLetterBytes)
+	case model.DiskFull:
+		return errorf(KindOverloaded, "group %s, %s: the broker's disk is full, so the group cannot record this "+
+			"request and nothing was changed; the group continues once there is space; see `felix doctor`",
+			group, shardName(s)).retryAfter(StorageRetryDelay)
 	case model.Overloaded:
 		return fail(KindOverloaded, "the shard's log is busy; nothing was changed, try again")
 	}

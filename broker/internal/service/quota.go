@@ -1,9 +1,11 @@
 package service
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"time"
 
 	"felix/broker/internal/catalog"
@@ -303,6 +305,8 @@ const (
 	// maxCountedStorageBytes is about the most that a broker writes between two periodic checks. The writes of a
 	// tenant with more space left are not counted, so that the cores do not contend for the counter.
 	maxCountedStorageBytes = 4 << 30
+	// minHoldDivisor gives the part of a storage limit that a tenant's open transactions may always hold back.
+	minHoldDivisor = 16
 )
 
 // updateStorageQuotaState compares the stored bytes of each account with its quota, or with
@@ -339,6 +343,14 @@ func (s *Service) updateStorageQuotaState(accounts ...*Account) {
 		}
 		a.diskShareReached.Store(shareBytes > 0 && local-uploadedBytes[a.tenant] > shareBytes)
 		a.Usage.SetLimit(quota.DeadLetterBytes, shareBytes)
+		if limit == 0 {
+			limit, left = shareBytes, shareBytes-local+uploadedBytes[a.tenant]
+		}
+		if limit > 0 {
+			a.holdLimitBytes.Store(max(left, limit/minHoldDivisor, 1))
+		} else {
+			a.holdLimitBytes.Store(0)
+		}
 	}
 }
 
@@ -397,4 +409,19 @@ func (s *Service) IsAtStorageLimit(tenant string) bool {
 	defer s.accounts.mu.Unlock()
 	a := s.accounts.byTenant[tenant]
 	return a != nil && (a.storageQuotaReached.Load() || a.diskShareReached.Load())
+}
+
+// HoldLimitBytes implements diskguard.Config.TenantLimitBytes. A limit is the space that the tenant had left at the
+// last check, but at least a sixteenth of its quota or share. It is safe for concurrent use.
+func (s *Service) HoldLimitBytes(tenant string) (quotaBytes, shareBytes int64) {
+	s.accounts.mu.Lock()
+	defer s.accounts.mu.Unlock()
+	switch a := s.accounts.byTenant[tenant]; {
+	case a == nil:
+	case a.hasStorageQuota():
+		return cmp.Or(a.holdLimitBytes.Load(), math.MaxInt64), math.MaxInt64
+	case a.hasDiskShare():
+		return math.MaxInt64, cmp.Or(a.holdLimitBytes.Load(), math.MaxInt64)
+	}
+	return math.MaxInt64, math.MaxInt64
 }

@@ -131,7 +131,9 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	}
 	storedBytes := len(b.Records) + len(b.Extensions)
 	var err error
-	switch {
+	switch overrun := log.overrun.Load(); {
+	case overrun != nil && overrun.RejectsAppends:
+		err = wal.ErrDiskFull
 	case a.isTransactional():
 		_, err = log.appendTransactional(b, a.Transaction, txn.Undecided)
 	case a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent):

@@ -16,6 +16,7 @@
 //	transactions                  transactions.go; see packages txnindex and txnshard
 //	message IDs                   message_ids.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
+//	suspended limits              holds.go; see package diskguard
 //	compaction by key             history.go; see packages history and cleaner
 //	tiering                       tiering.go; see packages tier and offload
 //	the log of groups and caches  changelog.go

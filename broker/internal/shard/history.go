@@ -93,9 +93,11 @@ func (w *HistoryWriter) write(ctx context.Context, step func(*core.Loop, *lane.W
 }
 
 // isBeingCopied reports whether a backup, a repair or a move is reading the logs of a durable shard.
-func (s *Shard) isBeingCopied() bool {
+func (s *Shard) isBeingCopied() bool { return s.log.lane.Log().CompactionPaused() || s.isMoving() }
+
+func (s *Shard) isMoving() bool {
 	move := s.Move.Progress.Load()
-	return s.log.lane.Log().CompactionPaused() || move != nil && !s.Move.HasEnded(move.Generation)
+	return move != nil && !s.Move.HasEnded(move.Generation)
 }
 
 // checkPeriod returns an error unless the shard is still served in the given ServingPeriod.
@@ -221,16 +223,20 @@ func (w *HistoryWriter) AllowRetentionOffCore(ctx context.Context, end record.Of
 
 // limitRetention returns how far the stream's cleanup policy lets retention advance towards start.
 func (log *shardLog) limitRetention(start record.Offset) record.Offset {
-	stream := log.shard.stream
 	log.isRetentionHeld = false
-	switch policy := stream.Compaction().Policy; {
-	case policy == model.CleanupCompact:
+	switch {
+	case log.shard.stream.Compaction().Policy == model.CleanupCompact:
 		return 0
-	case policy == model.CleanupCompactDelete && len(stream.Growths()) > 0:
+	case log.shard.retentionAwaitsCleaner():
 		log.isRetentionHeld = start > max(log.comparedEnd, log.startOffset)
 		return min(start, log.comparedEnd)
 	}
 	return start
+}
+
+// retentionAwaitsCleaner reports whether the retention of s needs AllowRetentionOffCore.
+func (s *Shard) retentionAwaitsCleaner() bool {
+	return s.stream.Compaction().Policy == model.CleanupCompactDelete && len(s.stream.Growths()) > 0
 }
 
 // ReleaseOffCore frees the data that a trim or an interrupted commit has left behind. d is the current directory.

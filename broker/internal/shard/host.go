@@ -94,6 +94,9 @@ type Host struct {
 	Cleaner atomic.Pointer[Cleaner]
 	// Offloader uploads the host's tiered shards. Any goroutine may set it.
 	Offloader atomic.Pointer[Offloader]
+	// OnHolds is called on the loop once a second while HoldsOffCore may have a result. It must not block. Any
+	// goroutine may set it.
+	OnHolds atomic.Pointer[func()]
 	// Coordinator lets the handlers of package txncoord find their broker's state. It is set before the loop starts.
 	Coordinator txn.Coordinator
 

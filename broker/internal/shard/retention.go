@@ -92,6 +92,7 @@ func (c *retentionChecker) check(l *core.Loop) {
 	var logs []retentionCheck
 	var compacted []HistoryWriter
 	var tiered []TierWriter
+	hasHolds := false
 	for _, s := range c.shards {
 		if s.log == nil {
 			s.ring.Trim(now)
@@ -106,6 +107,10 @@ func (c *retentionChecker) check(l *core.Loop) {
 			continue
 		}
 		kept = append(kept, s)
+		hasHolds = hasHolds || s.mayHaveHolds()
+		if s.log != nil && !s.needsRetentionCheck() {
+			s.log.expiredEnd = 0 // the limits may have been removed
+		}
 		if s.needsCleaner() {
 			compacted = append(compacted, s.HistoryWriter(l))
 		}
@@ -136,6 +141,9 @@ func (c *retentionChecker) check(l *core.Loop) {
 	if offloader := c.host.Offloader.Load(); offloader != nil && len(tiered) > 0 {
 		(*offloader).Offer(c.host, tiered)
 	}
+	if onHolds := c.host.OnHolds.Load(); onHolds != nil && hasHolds {
+		(*onHolds)()
+	}
 	clear(c.shards[len(kept):])
 	c.shards = kept
 	if len(kept) > 0 {
@@ -165,6 +173,7 @@ func (c *retentionChecker) trimLogs(list []retentionCheck, nowMicros int64) {
 		_ = c.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			c.isTrimming = false
 			for _, r := range list {
+				r.shard.log.expiredEnd = r.start
 				start := max(r.start, min(settledOffset(r.shard), r.shard.ids.Table.Floor()))
 				start = r.shard.log.limitRetention(start)
 				_ = r.shard.log.advanceStartOffset(l, start, wal.Periodic) // the next check retries

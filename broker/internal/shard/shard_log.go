@@ -26,6 +26,7 @@ type shardLog struct {
 	historyEnd    record.Offset // the latest value of model.SlotHistoryEnd, or 0
 	liveStart     record.Offset // the offset to which the live log has been trimmed
 	comparedEnd   record.Offset // see HistoryWriter.AllowRetentionOffCore
+	expiredEnd    record.Offset // where the last retention check would have trimmed to without any hold
 	requestedTrim record.Offset // see ShardStats.RequestedTrim
 	durableOffset record.Offset // end of the records that the lane has reported as durable
 	awaitingDisk  appendQueue   // appends that wait for the lane, in response order
@@ -45,6 +46,7 @@ type shardLog struct {
 	history      logread.HistoryCache
 	readAhead    logread.ReadAhead
 	oldestRecord atomic.Pointer[oldestRecord] // for LogContentsOffCore
+	overrun      atomic.Pointer[Overrun]
 }
 
 func newShardLog(s *Shard, ln *Lane, id uint64) *shardLog {

@@ -43,6 +43,7 @@
 //
 // Transactional batches and markers bypass the ring of their shard, so the ring never holds a hidden offset. Retention and
 // compaction stay below the last stable offset. Compaction drops hidden offsets and stores committed records as plain ones.
+// Package diskguard aborts a transaction before the records after it fill the disk.
 //
 // # Backups
 //

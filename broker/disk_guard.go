@@ -1,0 +1,49 @@
+package broker
+
+import (
+	"math"
+	"slices"
+
+	"felix/broker/health"
+	"felix/broker/internal/diskguard"
+	"felix/replicate/placement"
+)
+
+// newDiskGuard returns the guard against streams whose limits are suspended. The monitor must exist before it runs.
+func (b *Broker) newDiskGuard() *diskguard.Guard {
+	return diskguard.New(diskguard.Config{
+		Hosts: b.shardHosts,
+		Abort: b.transactions.Abort,
+		PeerLimitBytes: func(lane uint64) int64 {
+			return peerHoldLimit(b.monitor.LatestStatus(), b.catalog.Layout(), lane)
+		},
+		TenantLimitBytes: b.service.HoldLimitBytes,
+		Log:              b.log,
+	})
+}
+
+// peerHoldLimit implements diskguard.Config.PeerLimitBytes. status and layout may be nil.
+//
+// The guard's limit for the leader's own disk also protects a replica with nearly as much free space. A replica with
+// less gets half of its free space as the limit, because its report is seconds old. The limit is at least a sixteenth
+// of its disk, so that a replica that is full for another reason does not stop the transactions of the whole cluster.
+func peerHoldLimit(status *health.Status, layout *placement.Layout, laneID uint64) int64 {
+	limit := int64(math.MaxInt64)
+	if status == nil || layout == nil || layout.Lane(laneID) == nil {
+		return limit
+	}
+	diskOf := func(name string) health.Disk {
+		if i := slices.IndexFunc(status.Brokers, func(b health.Broker) bool { return b.Name == name }); i >= 0 {
+			return status.Brokers[i].Disk
+		}
+		return health.Disk{}
+	}
+	own := diskOf(status.ReportingBroker)
+	for _, replica := range layout.Lane(laneID).Replicas {
+		disk := diskOf(layout.NodeName(replica.Node()))
+		if disk.CapacityBytes > 0 && disk.FreeBytes < own.FreeBytes/4*3 {
+			limit = min(limit, max(disk.FreeBytes/2, disk.CapacityBytes/16))
+		}
+	}
+	return limit
+}
