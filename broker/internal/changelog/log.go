@@ -368,7 +368,8 @@ func (cl *Log) processPending(l *core.Loop) {
 		cl.commit(l, cl.appendedOffset)
 		return
 	}
-	busy := !cl.Flush(l)
+	// A full disk can last indefinitely, so the blocked requests must not wait for the flush to get their rejections.
+	busy := !cl.Flush(l) && !cl.lane.Log().DiskFullOffCore()
 	for !busy && len(cl.blockedRequests) > 0 {
 		var o model.Outcome
 		r := cl.blockedRequests[0]
@@ -417,9 +418,11 @@ func (cl *Log) Flush(l *core.Loop) bool {
 		return true
 	}
 	mode, token := cl.owner.FsyncMode(), lane.TokenChangelog
+	// On a full disk, there may be no space for the no-op that would commit unsynced changes later.
+	maySkipSync := !cl.needsSync && !cl.lane.Log().DiskFullOffCore()
 	if cl.needsFsync {
 		mode = wal.OnCommit
-	} else if !cl.needsSync && cl.appendedOffset-cl.committingUpTo < maxUnsyncedChanges {
+	} else if maySkipSync && cl.appendedOffset-cl.committingUpTo < maxUnsyncedChanges {
 		mode, token = max(mode, wal.Periodic), lane.TokenUnsyncedChangelog
 	}
 	b, err := cl.buildBatch(l)

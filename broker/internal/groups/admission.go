@@ -71,7 +71,8 @@ func (gs *consumerGroups) deliverableEnd(g *queue.Group) record.Offset {
 
 // admitRecords makes the records of g available whose time and turn have come. It returns g, or the group
 // that it has created in place of g. If it cannot finish, it ensures that the waiting polls are served later.
-func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Group {
+// isDiskFull reports that it cannot finish before the disk has more space.
+func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) (_ *queue.Group, isDiskFull bool) {
 	if gs.trimmedUpTo != gs.startOffset() {
 		gs.skipTrimmedOf(l, g) // The lease of a trimmed record may have ended.
 	}
@@ -80,18 +81,18 @@ func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Grou
 		gs.deferRetries(l, g)
 	}
 	if !mustScan && !g.HasWaitingRecords() {
-		return g
+		return g, false
 	}
 	if gs.Group(g.Name) == nil {
-		if !gs.reserveForAdmission(l, g, 0) {
-			return g
+		if o := gs.reserveForAdmission(l, g, 0); o != model.Pending {
+			return g, o == model.DiskFull
 		}
 		gs.appendChange(l, g, g.AppendSeek(nil, g.NextOffset))
 		g = gs.Group(g.Name)
 	}
 	capacity := gs.admissionCapacity(l, g)
 	if capacity <= 0 {
-		return g // a later poll or settlement continues
+		return g, false // a later poll or settlement continues
 	}
 	a := queue.Admission{
 		NowMicros: gs.shard.Host().DeliveryClockMicros(l), RetryOffsetMicros: gs.retryOffsetMicros(l),
@@ -103,8 +104,9 @@ func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Grou
 		a.Scanned, a.ScannedTo = scan.next(l, g)
 	}
 	counts := g.Counts()
-	if !gs.reserveForAdmission(l, g, len(a.Scanned)+min(capacity, counts.Delayed+counts.KeyBlocked)) {
-		return g
+	records := len(a.Scanned) + min(capacity, counts.Delayed+counts.KeyBlocked)
+	if o := gs.reserveForAdmission(l, g, records); o != model.Pending {
+		return g, o == model.DiskFull
 	}
 	if gs.bypassesAdmission(g) {
 		gs.skipToFirstScanned(l, g, &a)
@@ -122,7 +124,7 @@ func (gs *consumerGroups) admitRecords(l *core.Loop, g *queue.Group) *queue.Grou
 	if scan != nil {
 		scan.onAdmitted(l, g, isBacklogFull)
 	}
-	return g
+	return g, false
 }
 
 // skipToFirstScanned advances g to the first scanned record, and removes all scanned records from a.
@@ -193,21 +195,21 @@ func (gs *consumerGroups) isFullOfRetries(g *queue.Group) bool {
 func (gs *consumerGroups) deferRetries(l *core.Loop, g *queue.Group) {
 	counts := g.Counts()
 	n := gs.deferralCapacity(counts, min(counts.Retrying, maxAdmissionRecords))
-	if n > 0 && gs.reserveForAdmission(l, g, n) {
+	if n > 0 && gs.reserveForAdmission(l, g, n) == model.Pending {
 		g.DeferRetries(&gs.service.plan, n, gs.changeWriter(l))
 	}
 }
 
-// reserveForAdmission reserves log space for changes that affect the given number of records. If that fails,
-// it schedules another attempt and returns false.
-func (gs *consumerGroups) reserveForAdmission(l *core.Loop, g *queue.Group, records int) bool {
+// reserveForAdmission reserves log space for changes that affect the given number of records. It returns Pending on
+// success. Otherwise it schedules another attempt.
+func (gs *consumerGroups) reserveForAdmission(l *core.Loop, g *queue.Group, records int) model.Outcome {
 	// In the worst case every record needs a change of its own.
 	bytes := groupChangeBytes + len(g.Name) + records*(admissionRecordBytes+len(g.Name))
-	if gs.changelog.ReserveForBackgroundWork(l, bytes, true) != model.Pending {
+	o := gs.changelog.ReserveForBackgroundWork(l, bytes, true)
+	if o != model.Pending {
 		gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
-		return false
 	}
-	return true
+	return o
 }
 
 // changeWriter returns a function that appends changes of groups. The changes reach the lane in one batch, because

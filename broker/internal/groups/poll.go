@@ -117,8 +117,15 @@ func (r *Poll) serve(l *core.Loop, gs *consumerGroups, g *queue.Group) {
 	case r.MaxRecords == 0 && r.Wait:
 		gs.waitOrRespond(l, r)
 		gs.servePolls(l, r.Group)
-	case !gs.tryClaim(l, gs.admitRecords(l, gs.orNew(g, r.Group)), r, MaxPollRecords):
-		gs.waitOrRespond(l, r)
+	default:
+		g, isDiskFull := gs.admitRecords(l, gs.orNew(g, r.Group))
+		switch {
+		case gs.tryClaim(l, g, r, MaxPollRecords):
+		case isDiskFull:
+			r.finish(l, model.DiskFull)
+		default:
+			gs.waitOrRespond(l, r)
+		}
 	}
 }
 
@@ -337,9 +344,12 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 			}
 			g = gs.NewGroup(name, gs.startOffset())
 		}
-		g = gs.admitRecords(l, g)
+		g, isDiskFull := gs.admitRecords(l, g)
 		available := g.AvailableCount(gs.deliverableEnd(g), gs.admittedInFlight(l, g), r.HoldsOtherRecords)
 		if available == 0 {
+			if isDiskFull {
+				gs.failWaitingPolls(l, name, model.DiskFull)
+			}
 			return
 		}
 		left := available - gs.offeredRecordCounts[name]
@@ -348,7 +358,10 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 			return
 		}
 		bytes, mayUseReserve := r.spaceNeeded()
-		if gs.changelog.ReserveForBackgroundWork(l, bytes, mayUseReserve) != model.Pending {
+		if o := gs.changelog.ReserveForBackgroundWork(l, bytes, mayUseReserve); o == model.DiskFull {
+			gs.failWaitingPolls(l, name, o)
+			return
+		} else if o != model.Pending {
 			gs.scheduleExpiry(l, gs.nowMicros(l)+leaseCheckInterval.Microseconds())
 			return
 		}
@@ -357,6 +370,15 @@ func (gs *consumerGroups) servePolls(l *core.Loop, name string) {
 			gs.waitOrRespond(l, r)
 			return
 		}
+	}
+}
+
+// failWaitingPolls finishes all waiting polls of a group with the outcome o.
+func (gs *consumerGroups) failWaitingPolls(l *core.Loop, name string, o model.Outcome) {
+	polls := gs.waitingPolls[name]
+	delete(gs.waitingPolls, name)
+	for _, r := range polls {
+		r.finish(l, o)
 	}
 }
 

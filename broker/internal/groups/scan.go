@@ -222,7 +222,7 @@ func (scan *groupScan) onReadError(l *core.Loop, from record.Offset, err error) 
 		lostEnd = max(corrupt.To, from+1)
 	}
 	g := gs.Group(scan.name)
-	if lostEnd > from && g != nil && g.NextOffset == from && gs.reserveForAdmission(l, g, 0) {
+	if lostEnd > from && g != nil && g.NextOffset == from && gs.reserveForAdmission(l, g, 0) == model.Pending {
 		gs.skipLost(l, g, from, lostEnd, false)
 		scan.resume(l)
 		return

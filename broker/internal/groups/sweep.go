@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"felix/broker/internal/logread"
+	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -118,7 +119,7 @@ func (w *sweep) onRead(l *core.Loop, removed []record.Offset, next record.Offset
 	case g == nil || len(removed) == 0:
 		w.from = next
 		w.step(l)
-	case !gs.reserveForAdmission(l, g, len(removed)):
+	case gs.reserveForAdmission(l, g, len(removed)) != model.Pending:
 		l.Arm(&w.timer, groupRetryInterval, w.step)
 	default:
 		w.from = next
