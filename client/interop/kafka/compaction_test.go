@@ -27,6 +27,8 @@ type tableClient struct {
 	t      *testing.T
 	client *kgo.Client
 	admin  *kadm.Client
+	// isNative makes inspect reject the last tombstone too, which only a topic keeps.
+	isNative bool
 }
 
 func newTableClient(t *testing.T, endpoint drivers.Endpoint, extra ...kgo.Opt) tableClient {
@@ -46,7 +48,7 @@ func newTableClient(t *testing.T, endpoint drivers.Endpoint, extra ...kgo.Opt) t
 	client, err := kgo.NewClient(append(options, extra...)...)
 	check(t, err)
 	t.Cleanup(client.Close)
-	return tableClient{t, client, kadm.NewClient(client)}
+	return tableClient{t: t, client: client, admin: kadm.NewClient(client)}
 }
 
 // create creates a compacted topic with promptCompaction.
@@ -115,7 +117,7 @@ func (c tableClient) inspect(topic string) (records, offsets int64, err error) {
 				return 0, 0, fmt.Errorf("%s is unreadable at offset %d of %d: %v", topic, next, end, fetched.Err)
 			}
 			for _, r := range fetched.Records {
-				if r.Value == nil && r.Offset == end-1 {
+				if r.Value == nil && r.Offset == end-1 && !c.isNative && !keys[string(r.Key)] {
 					continue
 				}
 				if r.Value == nil || keys[string(r.Key)] {
@@ -178,6 +180,7 @@ func TestClientsPassCompactedOffsets(t *testing.T) {
 	endpoint := endpointOf(b)
 	table := newTableClient(t, endpoint)
 	createNativeTable(t, b, topic, 2)
+	table.isNative = true
 	table.putTombstones(topic, 0, smallGap)
 	first := table.put(topic, 0, "first")
 	table.putTombstones(topic, 0, largeGap)
@@ -214,16 +217,14 @@ func TestPositionOfLibrdkafkaReachesTheEnd(t *testing.T) {
 	createNativeTable(t, b, "native", 1)
 	d := newDriver(t, confluentDriver, endpointOf(b))
 	for topic, want := range map[string][]int64{"topic": {0, 2}, "native": {0}} {
+		table.isNative = topic == "native"
 		table.put(topic, 0, "a")
 		table.put(topic, 0, "gap")
 		table.putTombstones(topic, 0, 1)
 		table.awaitCompacted(topic)
-		eventually(t, func() error {
-			if got := d.do(t, drivers.Command{Op: drivers.Restore, Topic: topic}).Offsets; !slices.Equal(got, want) {
-				return fmt.Errorf("%s has the offsets %v, want %v", topic, got, want)
-			}
-			return nil
-		})
+		if got := d.do(t, drivers.Command{Op: drivers.Restore, Topic: topic}).Offsets; !slices.Equal(got, want) {
+			t.Errorf("%s has the offsets %v, want %v", topic, got, want)
+		}
 	}
 }
 
