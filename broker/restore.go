@@ -29,6 +29,9 @@ type RestoreResult struct {
 	// MissingObjects is the number of objects of tiered streams that were found missing or corrupt. Reads of their records
 	// will fail, and Notes names the shards. Only a restore from an object store looks for them.
 	MissingObjects int `json:"missing_objects,omitempty"`
+	// RetentionPaused is true if a data directory was created. Its broker applies neither retention nor compaction by
+	// key until an operator runs `felix storage resume-retention`.
+	RetentionPaused bool `json:"retention_paused,omitempty"`
 }
 
 // A RestorePoint is a state of a cluster in its continuous backup.
@@ -92,6 +95,7 @@ func openBackupStore(url string) (*objstore.Client, error) {
 // The result is the data directory of a standalone broker with that cluster version. When other brokers join it,
 // the new cluster gets the replication factor and the paused placement of the old cluster. It gets the old
 // certificate authority only with [WithCA], and writes to the object store only after a take-over; see [WithTakeOver].
+// Retention and compaction by key are paused until an operator runs `felix storage resume-retention`.
 func Restore(source, dataDir string, options ...BackupOption) (*RestoreResult, error) {
 	return RestoreContext(context.Background(), source, dataDir, options...)
 }
@@ -200,5 +204,8 @@ func verifyOrRestore(ctx context.Context, opened *restore.Backup, target restore
 	if err != nil {
 		return nil, err
 	}
-	return &RestoreResult{BackupManifest: opened.Manifest, Notes: opened.Notes, MissingObjects: opened.MissingObjects}, nil
+	return &RestoreResult{
+		BackupManifest: opened.Manifest, Notes: opened.Notes, MissingObjects: opened.MissingObjects,
+		RetentionPaused: target.Path != "",
+	}, nil
 }

@@ -185,6 +185,7 @@ func TestRestoreNeverFallsBackToAnOlderPoint(t *testing.T) {
 			remove()
 		}
 
+		data = t.TempDir() // The earlier attempts have already restored the first object.
 		first := slices.Collect(point.Keys())[1]
 		remove := f.store.Inject(storetest.Fault{Key: first, Effect: storetest.Hang})
 		ctx, cancel := context.WithTimeout(f.ctx, time.Second)

@@ -163,7 +163,7 @@ func (b *Broker) monitorState() monitor.BrokerState {
 	}
 }
 
-// currentFaults returns the broker's current faults in authentication, auditing and configuration.
+// currentFaults returns the broker's current faults in authentication, auditing, configuration and retention.
 func (b *Broker) currentFaults() (faults []health.Fault) {
 	add := func(code health.Code, texts ...string) {
 		for _, text := range texts {
@@ -180,6 +180,9 @@ func (b *Broker) currentFaults() (faults []health.Fault) {
 		add(health.ConfigNotApplied, *text+"; the previous version is still in use")
 	}
 	add(health.ConfigNotApplied, b.reloads.unappliedChanges.Load().reloadErrors...)
+	if b.catalog.IsRetentionPaused() {
+		add(health.RetentionPaused, "retention is paused after a restore")
+	}
 	if b.authDisabled.Load() {
 		add(health.AuthDisabled, b.authWarnings()...)
 	} else {

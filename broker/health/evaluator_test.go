@@ -145,10 +145,11 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 			b.Disk.TimeUntilFull = 3 * day
 			s.Brokers[2].Disk.TimeUntilFull = 2 * day
 		}},
-		BucketNotOwned: {1, 0, "1 broker cannot", func(_ *Status, b *Broker, _ float64) { b.Bucket.NotOwned = "foreign" }},
-		ObjectCorrupt:  {1, 0, "--base", func(_ *Status, b *Broker, _ float64) { b.Bucket.BackupCorruption = "missing" }},
-		BackupStale:    {60, 0, "1 min behind", func(_ *Status, b *Broker, x float64) { b.Bucket.BackupAge = Seconds(x) }},
-		SweepFailing:   {1, 0, "bucket check", func(_ *Status, b *Broker, _ float64) { b.Bucket.SweepError = "denied" }},
+		RetentionPaused: {1, 0, "resume-retention", fault(RetentionPaused)},
+		BucketNotOwned:  {1, 0, "1 broker cannot", func(_ *Status, b *Broker, _ float64) { b.Bucket.NotOwned = "foreign" }},
+		ObjectCorrupt:   {1, 0, "--base", func(_ *Status, b *Broker, _ float64) { b.Bucket.BackupCorruption = "missing" }},
+		BackupStale:     {60, 0, "1 min behind", func(_ *Status, b *Broker, x float64) { b.Bucket.BackupAge = Seconds(x) }},
+		SweepFailing:    {1, 0, "bucket check", func(_ *Status, b *Broker, _ float64) { b.Bucket.SweepError = "denied" }},
 		TieringStalled: {1, 0, "2.0 MiB are waiting", func(_ *Status, b *Broker, _ float64) {
 			b.Bucket = Bucket{PendingBytes: 2 << 20, UploadError: "denied"}
 		}},

@@ -41,6 +41,7 @@ const (
 	BacklogFull        Code = "backlog-full"
 	SubscriberLag      Code = "subscriber-lag"
 	RetentionOverrun   Code = "retention-overrun"
+	RetentionPaused    Code = "retention-paused"
 	RetentionPinned    Code = "retention-pinned"
 	CompactionStalled  Code = "compaction-stalled"
 	BucketFailing      Code = "bucket-failing"
@@ -668,6 +669,21 @@ of the same name subscribes again, for at most 5 min.
 A consumer group counts the records that it has lost, including delayed records,
 in the column LOST of "felix group ls".`,
 	check: perSubscriberRule(checkRetentionOverrun),
+}, {
+	Code:               RetentionPaused,
+	Title:              "Retention is paused after a restore",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "the data was restored from a backup",
+	ClearConditionText: "an operator resumes retention",
+	Remediation:        "check the limits of the streams, and run `" + resumeRetentionCommand + "`",
+	Help: `A restore pauses retention, compaction by key and the expiry of Kafka offsets,
+because they could delete the restored data at once. The pause covers all durable
+streams, and lasts across restarts. Disks and storage quotas fill in the meantime.
+
+Read the records that you need, or raise the limits of their streams with
+"felix stream set". After you resume, everything beyond the limits is deleted
+within seconds. Trims and deletions also work during the pause.`,
+	check: checkRetentionPaused,
 }, {
 	Code:                    RetentionPinned,
 	Title:                   "Finished records cannot be deleted",

@@ -124,6 +124,8 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 		p.adviseEndOfTransaction(c.findStream(d.LargestStreams[0].StreamName))
 		p.Advice = fmt.Sprintf("Enlarge the disk. Neither a trim nor compaction can shrink %s while it has an open "+
 			"transaction. %s", d.LargestStreams[0], p.Advice)
+	case streamsAreLarge && b.isRetentionPaused():
+		p.adviseResumingRetention("Enlarge the disk, trim or delete streams")
 	case streamsAreLarge && d.LargestStreams[0].IsCompacted:
 		p.adviseCompaction(d.LargestStreams[0])
 	case streamsAreLarge:
@@ -277,6 +279,8 @@ func checkDiskFilling(c *ruleEvaluation, b *Broker) {
 	}
 	switch fastest := d.FastestGrowingStreams; {
 	case len(fastest) == 0:
+	case b.isRetentionPaused():
+		p.adviseResumingRetention("Enlarge the disk, trim or delete streams")
 	case c.findStream(fastest[0].StreamName).Overrun.Bytes > 0:
 		p.adviseEndOfHold(c.findStream(fastest[0].StreamName))
 	case fastest[0].IsCompacted:

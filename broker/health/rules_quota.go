@@ -83,6 +83,9 @@ func checkQuotaExceeded(c *ruleEvaluation, b *Broker) {
 		if i := slices.IndexFunc(c.Streams, isHeld); i >= 0 && q.Quota == "stored_bytes" {
 			p.adviseEndOfHold(&c.Streams[i])
 		}
+		if q.Quota == "stored_bytes" && b.isRetentionPaused() {
+			p.adviseResumingRetention("Raise the quota, trim or delete the tenant's streams")
+		}
 		if q.Limit > 0 {
 			p.Evidence = []string{fmt.Sprintf("the quota %s is %d", q.Quota, q.Limit)}
 		}

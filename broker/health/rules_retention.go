@@ -1,6 +1,9 @@
 package health
 
-import "fmt"
+import (
+	"fmt"
+	"slices"
+)
 
 const (
 	// maxPinnedBytes is the size above which the pinned records of a stream are a problem.
@@ -71,4 +74,31 @@ func checkRetentionPinned(c *ruleEvaluation) {
 			s.StreamName, formatBytes(pin.Bytes), pin.Group, cause, pin.Shard)
 		c.raise(p)
 	}
+}
+
+const resumeRetentionCommand = "felix storage resume-retention"
+
+func (b *Broker) isRetentionPaused() bool {
+	return slices.ContainsFunc(b.Faults, func(f Fault) bool { return f.Code == RetentionPaused })
+}
+
+func checkRetentionPaused(c *ruleEvaluation) {
+	if !slices.ContainsFunc(c.Brokers, func(b Broker) bool { return b.isRetentionPaused() && b.UnreachableFor == 0 }) {
+		return
+	}
+	c.raise(Problem{
+		Subject:     "retention",
+		Description: "retention and compaction by key are paused after a restore",
+		Impact:      "No limit or cleanup policy removes records, so the use of disks and storage quotas keeps growing.",
+		Advice: "Read the restored records that you need, or raise the retention of their streams. " +
+			"The command then deletes all records beyond the limits.",
+		SuggestedCommand: resumeRetentionCommand,
+	})
+}
+
+// adviseResumingRetention replaces advice that depends on retention or on compaction by key, while both are paused.
+func (p *Problem) adviseResumingRetention(alternative string) {
+	p.Advice = "Retention and compaction by key are paused after a restore, so they free no space. " + alternative +
+		", or resume them once no restored record beyond the limits is needed."
+	p.SuggestedCommand = resumeRetentionCommand
 }

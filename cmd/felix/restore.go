@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker"
+	"felix/core/compat"
 )
 
 // pointTimeLayout has the full precision of a restore point, so that --at selects the point whose time was printed.
@@ -101,8 +102,8 @@ func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) e
 	case data != "":
 		return a.printDataOrText(r, "%s contains %s\n%s\n%s\n"+
 			"API keys remain valid, but tokens do not.\n"+
-			"Restart all clients, because their offsets may be beyond the restored data.\n",
-			data, contents, describeFirstStart(r, data, f.takeOver), notes)
+			"Restart all clients, because their offsets may be beyond the restored data.\n%s",
+			data, contents, describeFirstStart(r, data, f.takeOver), notes, describeRetentionPause(r))
 	case r.MissingObjects == 0:
 		return a.printDataOrText(r, "%s is intact: %s\n%s\nTo restore it, also specify a data directory.\n",
 			source, contents, notes)
@@ -145,6 +146,16 @@ func describeFirstStart(r *broker.RestoreResult, data string, hasTakenOver bool)
 		return text + "\nIt owns the prefix. When you no longer need the earlier restore points, run `felix bucket release`."
 	}
 	return text + "\nIt only reads the object store, and has no continuous backup until you run `felix bucket take-over`."
+}
+
+func describeRetentionPause(r *broker.RestoreResult) string {
+	text := "Retention and compaction by key are paused, so that they cannot delete the restored records. " +
+		"Check the limits of the streams, and then run `felix storage resume-retention`.\n"
+	if compat.Version(r.ClusterVersion) < compat.WithSafeRestores {
+		text += fmt.Sprintf("Cluster version %d also admits brokers of earlier releases, which ignore that pause. "+
+			"Start only brokers of this release until you have resumed.\n", r.ClusterVersion)
+	}
+	return text
 }
 
 func describeRestoredCA(isIncluded, isKept bool) string {

@@ -27,7 +27,8 @@ func TestListedTimesSelectTheirRestorePoints(t *testing.T) {
 		wantAll(t, u.run(exitOK, "restore %s --at %s", url, at), "is intact", "complete up to "+at)
 	}
 	wantAll(t, u.run(exitFailure, "restore %s --at -1h", url), "before the oldest restore point", "--list")
-	wantAll(t, u.run(exitOK, "restore %s %s", url, t.TempDir()), "--object-store", "felix bucket take-over")
+	wantAll(t, u.run(exitOK, "restore %s %s", url, t.TempDir()), "--object-store", "felix bucket take-over",
+		"felix storage resume-retention")
 	wantAll(t, u.run(exitOK, "restore %s %s --take-over --force", url, t.TempDir()), "It owns the prefix")
 }
 
@@ -52,4 +53,13 @@ func TestRestoreRejectsInvalidArguments(t *testing.T) {
 func TestFullBackupReportsExcludedRecords(t *testing.T) {
 	m := &broker.BackupManifest{Files: []broker.BackupFile{{TieredRecords: 3}, {TieredRecords: 4}}}
 	wantAll(t, describeExcludedRecords(m), "excludes 7 tiered records")
+}
+
+func TestRestoreWarnsOfReleasesThatIgnoreThePause(t *testing.T) {
+	for version, want := range map[int]bool{17: true, 18: false} {
+		text := describeRetentionPause(&broker.RestoreResult{BackupManifest: broker.BackupManifest{ClusterVersion: version}})
+		if strings.Contains(text, "earlier releases") != want {
+			t.Errorf("version %d: %s", version, text)
+		}
+	}
 }

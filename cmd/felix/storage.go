@@ -25,7 +25,26 @@ const (
 
 func (a *app) storageCommand() *cobra.Command {
 	return parentCommand("storage", "Show and reclaim the disk space of all brokers",
-		a.storageStatusCommand(), a.storageCompactCommand())
+		a.storageStatusCommand(), a.storageCompactCommand(), a.storageResumeRetentionCommand())
+}
+
+const retentionPausedNote = "retention and compaction by key are paused after a restore; " +
+	"`felix storage resume-retention` resumes them"
+
+func (a *app) storageResumeRetentionCommand() *cobra.Command {
+	cmd := simpleCommand("resume-retention", "Resume retention and compaction by key after a restore", 0,
+		func(cmd *cobra.Command, _ []string) error {
+			var report api.StorageReport
+			if err := a.callAdmin(cmd, http.MethodPost, "/v1/storage/resume-retention", nil, &report); err != nil {
+				return err
+			}
+			return a.printDataOrText(report, "retention and compaction by key are running\n")
+		})
+	cmd.Long = `Resume retention, compaction by key and the expiry of Kafka offsets, which a restore pauses.
+
+Within seconds, all brokers delete the records that exceed the limits of their streams. This cannot
+be undone, so first read the restored records that you need, or raise the limits of their streams.`
+	return cmd
 }
 
 func (a *app) storageStatusCommand() *cobra.Command {
@@ -102,6 +121,9 @@ func formatStorageReport(r *api.StorageReport) string {
 		}
 		notes = append(notes, "forced compaction of "+formatExpiry(c.Started)+": "+state)
 		notes = append(notes, describeCompactionFailures(c)...)
+	}
+	if r.RetentionPaused {
+		notes = append(notes, retentionPausedNote)
 	}
 	var text strings.Builder
 	printTable(&text, []string{"BROKER", "LANE", "LIVE", "RECLAIMABLE", "RESERVED", "ON DISK", "FREE"}, rows)
@@ -207,10 +229,14 @@ func (a *app) printCompactionResult(report *api.StorageReport) error {
 		}
 	}
 	total := report.Total
-	err := a.printDataOrText(report, "compacted %d of %s (%s); now %s live, %s reclaimable, %s reserved\n",
+	note := ""
+	if report.RetentionPaused {
+		note = "superseded records remain, because " + retentionPausedNote + "\n"
+	}
+	err := a.printDataOrText(report, "compacted %d of %s (%s); now %s live, %s reclaimable, %s reserved\n%s",
 		len(done), pluralize(len(report.Compaction.Brokers), "broker"),
 		replaceControlChars(cmp.Or(strings.Join(done, ", "), "none")),
-		formatBytes(total.LiveBytes), formatBytes(total.ReclaimableBytes), formatBytes(total.ReservedBytes))
+		formatBytes(total.LiveBytes), formatBytes(total.ReclaimableBytes), formatBytes(total.ReservedBytes), note)
 	if report.Compaction.State != api.CompactionDone {
 		return &userError{
 			exitFailure, "the compaction is incomplete, so deleted data may remain on disk",

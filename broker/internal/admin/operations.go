@@ -850,7 +850,9 @@ var operationGroups = []operationGroup{{
 		description: `Starts removing all deleted data from the disks of all brokers, and responds
 			without waiting. Poll ~GET /v1/storage~ on the same broker until ~compaction.state~ is
 			~done~ or ~incomplete~. If ~compaction~ is absent, that broker has restarted; repeat
-			the request. The compaction begins with a pass by key over the compacted streams.`,
+			the request. The compaction begins with a pass by key over the compacted streams.
+			While ~retention_paused~ is true, that pass removes only trimmed records, and a request
+			with ~stream~ fails with ~conflict~.`,
 		query: []parameter{
 			{"stream", "string", "Restricts the pass by key to this stream, which must be a compacted stream."},
 			{"tenant_id", "string", "The tenant of that stream. The default is ~default~."},
@@ -859,6 +861,13 @@ var operationGroups = []operationGroup{{
 		idempotence: "A repeated request replaces a compaction that is still running.",
 		response:    api.StorageReport{},
 		statuses:    []int{202},
+	}, {
+		route:   "POST /v1/storage/resume-retention",
+		summary: "Resume retention after a restore",
+		description: `Ends the pause of retention, of compaction by key and of the expiry of Kafka offsets on
+			all brokers. The records beyond the limits of their streams are then deleted. It cannot be undone.`,
+		idempotence: idempotent,
+		response:    api.StorageReport{},
 	}, {
 		route:   "GET /v1/backup",
 		summary: "Download a backup",

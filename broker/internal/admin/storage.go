@@ -18,9 +18,22 @@ type Storage interface {
 
 func (s *Server) registerStorageRoutes() {
 	s.registerRoute("GET /v1/storage", func(w http.ResponseWriter, r *http.Request) {
-		writeJSON(w, http.StatusOK, s.config.Storage.Report(r.Context()))
+		writeJSON(w, http.StatusOK, s.storageReport(r.Context()))
 	})
 	s.registerRoute("POST /v1/storage/compact", s.withAudit("compact_storage", s.compactStorage))
+	s.registerRoute("POST /v1/storage/resume-retention", func(w http.ResponseWriter, r *http.Request) {
+		if err := s.config.Catalog.ResumeRetention(r.Context()); err != nil {
+			writeFailure(w, err)
+			return
+		}
+		writeJSON(w, http.StatusOK, s.storageReport(r.Context()))
+	})
+}
+
+func (s *Server) storageReport(ctx context.Context) api.StorageReport {
+	report := s.config.Storage.Report(ctx)
+	report.RetentionPaused = s.config.Catalog.IsRetentionPaused()
+	return report
 }
 
 func (s *Server) compactStorage(w http.ResponseWriter, r *http.Request) {
@@ -41,6 +54,11 @@ func (s *Server) compactStorage(w http.ResponseWriter, r *http.Request) {
 			writeInvalid(w, "stream %q is not compacted by key; change its policy, or compact without a stream", name)
 			return
 		}
+		if s.config.Catalog.IsRetentionPaused() {
+			writeError(w, http.StatusConflict, api.CodeConflict, "compaction by key is paused after a restore; "+
+				"run `felix storage resume-retention` first, or compact without a stream")
+			return
+		}
 		streamID = stream.ID
 		w.(*auditWriter).auditBody = map[string]string{"tenant_id": tenant, "namespace": namespace, "stream": name}
 	}
@@ -48,5 +66,5 @@ func (s *Server) compactStorage(w http.ResponseWriter, r *http.Request) {
 		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable, "start compaction: "+err.Error())
 		return
 	}
-	writeJSON(w, http.StatusAccepted, s.config.Storage.Report(r.Context()))
+	writeJSON(w, http.StatusAccepted, s.storageReport(r.Context()))
 }

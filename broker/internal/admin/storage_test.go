@@ -14,3 +14,11 @@ func TestForcedCompactionNeedsAnOperatorAndIsAudited(t *testing.T) {
 		t.Errorf("the audit log lacks the compaction: %s", events)
 	}
 }
+
+func TestResumingRetentionNeedsAClusterAdministrator(t *testing.T) {
+	t.Parallel()
+	s := newTestBroker(t, secured(t))
+	s.want(403, "POST /v1/storage/resume-retention", "", as(s.key("ann", "admin"))...)
+	s.want(403, "POST /v1/storage/resume-retention", "", as(s.key("ops", "operator"))...)
+	s.want(200, "POST /v1/storage/resume-retention", "")
+}

@@ -125,6 +125,8 @@ func (st *State) newAuditEvent(e *entry, actor Actor) *AuditEvent {
 		v.Action, v.Object = "change_cluster", e.LayoutStep.Reason
 	case opSetVersion:
 		v.Action, v.Object = "change_cluster", fmt.Sprintf("cluster version %d is active", e.Version)
+	case opAudit:
+		v.Action = "resume_retention"
 	case opSetBucket:
 		v.Action, v.Object = "change_bucket", e.Bucket.Location
 		before, after = st.bucket, e.Bucket

@@ -180,6 +180,7 @@ func New(cfg Config) *Catalog {
 	c.version.Store(new(c.state.version))
 	c.bucketChanged = make(chan struct{}, 1)
 	c.publishBucketView()
+	c.publishRetentionPause()
 	c.state.accessIsShared = true
 	c.state.moves.unannounced = nil // the shards are opened with the results of these moves
 	c.movesChanged = make(chan struct{}, 1)
@@ -213,7 +214,7 @@ func New(cfg Config) *Catalog {
 	}
 	for _, s := range c.state.streams {
 		if s.Config.Durable {
-			s.RestoreDescription(s.toCreateEntry().encode())
+			s.RestoreDescription(c.state.describeStream(s))
 		}
 	}
 	return c
@@ -325,6 +326,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	created, deleted, err := c.state.apply(e)
 	c.version.Store(new(c.state.version))
 	c.publishBucketView()
+	c.publishRetentionPause()
 	c.applyToQuotas(e, deleted, wasShared)
 	c.stateMu.Unlock()
 	if err != nil {
@@ -377,7 +379,7 @@ func (c *Catalog) storeStreamDescription(target *shard.Stream) {
 	c.listingMu.RLock()
 	var text []byte
 	if s := c.state.streams[target.ID]; s != nil {
-		text = s.toCreateEntry().encode()
+		text = c.state.describeStream(s)
 	}
 	c.listingMu.RUnlock()
 	if text != nil {

@@ -47,13 +47,13 @@
 //
 // An entry is a JSON object with explicit snake_case keys (see the type entry). The same encoding
 // is used in the journal, in backups, in the catalog lane, and in the stream descriptions from which
-// Rebuild recovers a lost journal. Decoding rejects unknown keys and ops, but skips the contents of the key "optional".
+// Rebuild recovers a lost journal. Decoding rejects unknown keys and ops, except within the key "optional".
 // testdata has a golden file for every op. A new op, key or value needs a new cluster version and a gate (version.go).
 //
 // # Invariants
 //
 //  1. A failed command does not change the running catalog. A command that finds the requested
-//     state already in place writes no entry.
+//     state already in place writes no entry, except for ResumeRetention while older builds may be members.
 //  2. Every entry has a higher revision than all earlier entries, and applying an entry again has
 //     no effect. An entry whose write failed may still be replayed after a restart, so its revision
 //     is never reused.
@@ -103,6 +103,9 @@
 // repeated create and publishes that were routed by an earlier count stay valid. It also
 // remembers the counts and times of the latest growths, from which key-ordered groups derive the former
 // shards of a key.
+//
+// After a restore, retention and compaction by key are paused (retention.go). The hosts learn of the pause before they
+// get their first shard, so nothing is deleted during a start. Stream descriptions repeat it for Rebuild.
 //
 // A cache is a stream of kind KindCache, with the same lifecycle, journal entries and limits. Caches
 // have a separate name table, so a cache and a stream may have the same name. Catalog.Caches returns

@@ -74,7 +74,7 @@ const (
 	opSnapshotPart = "snapshot_part" // holds part of the next snapshot entry; has no revision
 	opDeletedNames = "deleted_names" // only in snapshots: tombstones
 	opAccessState  = "access_state"  // only in snapshots: a tenant's complete access state
-	opAudit        = "audit"         // only in snapshots: an audit event that has not been flushed
+	opAudit        = "audit"         // has only an audit event that has not been flushed, or optional fields
 )
 
 // An entry is one change to the catalog. It is stored as JSON in the journal, in backups, in the
@@ -128,7 +128,8 @@ type entry struct {
 
 	// Version is the active cluster version in set_version and set_lanes. It is omitted for compat.First.
 	Version compat.Version `json:"version,omitempty"`
-	// Optional holds additions of later builds that do not affect the State. The journal keeps them until its next snapshot.
+	// Optional holds additions that an older build may ignore; see optionalFields. The journal keeps unknown keys until its
+	// next snapshot.
 	Optional json.RawMessage `json:"optional,omitempty"`
 
 	// Audit is the audit event for this change, or nil if the change is not audited.
@@ -362,7 +363,7 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 func (st *State) snapshot() *entry {
 	all := []entry{{
 		Op: opSetLanes, LaneSet: st.lanes, RemovedLanes: st.removedLanes,
-		ClusterSettings: st.clusterSettings, Version: st.storedVersion(),
+		ClusterSettings: st.clusterSettings, Version: st.storedVersion(), Optional: st.storedOptional(),
 	}}
 	if st.layout != nil {
 		all = append(all, entry{Op: opChangeLayout, LayoutStep: &placement.Step{Layout: *st.layout}})

@@ -28,3 +28,18 @@ func TestSnapshotVersionIgnoresUnknownKeys(t *testing.T) {
 		}
 	}
 }
+
+func TestPauseOfRetentionMatchesGoldenFile(t *testing.T) {
+	st := newState()
+	st.revision = 1
+	st.isRetentionPaused = true
+	resume := entry{Revision: 2, Op: opAudit, Optional: encodeRetentionPause(false)}
+	entries := checkEntries(t, "retention_pause.jsonl", [][]byte{st.snapshot().encode(), resume.encode()})
+	for i, want := range []bool{true, false} {
+		replayed, err := Replay(entries[:i+1])
+		if err != nil {
+			t.Fatal(err)
+		}
+		check(t, "pause", replayed.isRetentionPaused, want)
+	}
+}

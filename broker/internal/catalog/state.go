@@ -72,6 +72,8 @@ type State struct {
 	moves           moveTable
 	audit           *auditBuffer // audit events that have not been flushed
 
+	isRetentionPaused bool // see retention.go
+
 	// hasAccessControl is set by the first access change other than a quota, and is never cleared.
 	hasAccessControl bool
 	// accessIsShared is set once other goroutines may hold the tenants' access states. A change then
@@ -243,6 +245,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		st.audit.add(*e.Audit, !e.skipJournal)
 	}
 	st.version = e.raiseVersion(st.version)
+	st.applyOptional(e.Optional)
 	switch e.Op {
 	case opAudit, opSetVersion:
 	case opSetBucket:

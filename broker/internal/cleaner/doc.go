@@ -45,6 +45,9 @@
 // take turns at both. The two passes divide Config.MemoryBytes and share Config.BytesPerSec. Their tables and
 // buffers are charged to the process, because a pass must not make its tenant lose connections.
 //
+// While retention is paused after a restore, a pass removes only trimmed records, even if it is forced. No dirty records
+// enter the history, no tombstone expires, and no shards are compared.
+//
 // # Added shards
 //
 // After a stream has gained shards, a key can have records in several of them. If its tombstone expired in one shard,

@@ -38,7 +38,7 @@ type comparisonResult struct {
 // isComparisonDue reports whether the shard of p must be compared with the other shards.
 func (c *Cleaner) isComparisonDue(p *plan, isForced bool) bool {
 	stream := p.Shard.Stream()
-	if len(stream.Growths()) == 0 || !p.settings.IsEnabled() || p.isInterrupted() {
+	if len(stream.Growths()) == 0 || !p.removesByKey || p.isInterrupted() {
 		return false
 	}
 	interval := min(p.settings.EffectiveDeleteRetention(), model.DefaultDeleteRetention) / 4

@@ -157,3 +157,16 @@ func TestUnchangedShardsAreNotReadAgain(t *testing.T) {
 		return len(tb.allRecords()) == 0
 	})
 }
+
+func TestPauseKeepsTheValuesOfEarlierShards(t *testing.T) {
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
+	key := movedKeys(1)[0]
+	tb.route(1, record.Meta{}, key, "old")
+	tb.compactAll()
+	tb.grow(2)
+	tb.route(2, record.Meta{}, key, "new")
+	tb.Hosts[0].IsRetentionPaused.Store(true)
+	shardtest.Check(t, "records during the pause", fmt.Sprint(tb.compactAll()), fmt.Sprintf("[%s=new %[1]s=old]", key))
+	tb.Hosts[0].IsRetentionPaused.Store(false)
+	shardtest.Check(t, "records after the pause", fmt.Sprint(tb.compactAll()), fmt.Sprintf("[%s=new]", key))
+}

@@ -49,12 +49,16 @@ type plan struct {
 	forcedTo         record.Offset
 	isAtStorageLimit bool // see Config.IsAtStorageLimit
 	isTopic          bool // see model.Settings.IsTopic
+	// removesByKey is false if the stream is not compacted or retention is paused. A pass then removes only
+	// trimmed records.
+	removesByKey bool
 }
 
 // newPlan examines a shard. It may block on reads of the directory and of the lane's index.
 func (c *Cleaner) newPlan(w shard.HistoryWriter) (p plan, err error) {
 	settings := w.Shard.Stream().Settings()
 	p = plan{HistoryWriter: w, log: w.Shard.Log(), settings: settings.Compaction, isTopic: settings.IsTopic()}
+	p.removesByKey = p.settings.IsEnabled() && !w.Shard.IsRetentionPaused()
 	p.bounds, p.directory, err = p.log.Directory()
 	if err != nil {
 		return p, err
@@ -65,7 +69,7 @@ func (c *Cleaner) newPlan(w shard.HistoryWriter) (p plan, err error) {
 	p.live = p.log.WAL().ContentsOffCore(p.log.ID)
 	p.dirtyFrom = max(p.directory.End, w.Start)
 	p.dirtyTo, p.forcedTo = p.dirtyFrom, p.dirtyFrom
-	if !p.settings.IsEnabled() || w.Limit <= p.dirtyFrom {
+	if !p.removesByKey || w.Limit <= p.dirtyFrom {
 		return p, nil
 	}
 	p.isAtStorageLimit = c.config.IsAtStorageLimit != nil && c.config.IsAtStorageLimit(p.log.Tenant.Name)
@@ -174,7 +178,7 @@ func (p *plan) isExpired(keptMicros int64) bool {
 }
 
 func (p *plan) isPastRetention(keptMicros int64) bool {
-	return keptMicros != 0 && p.settings.IsEnabled() &&
+	return keptMicros != 0 && p.removesByKey &&
 		keptMicros <= p.cutoffMicros(p.settings.EffectiveDeleteRetention())
 }
 

@@ -129,7 +129,7 @@ func (g *group) removeTopic(topic *topicOffsets) {
 }
 
 // removeObsoleteOffsets deletes the offsets of deleted streams, and the offsets that have expired. An offset does not
-// expire while its partition has a pending offset.
+// expire while its partition has a pending offset, or while retention is paused.
 func (g *group) removeObsoleteOffsets(nowMillis int64) {
 	for _, topic := range g.topics {
 		if g.streamOf(topic.id) == nil {
@@ -140,6 +140,9 @@ func (g *group) removeObsoleteOffsets(nowMillis int64) {
 		if g.streamOf(topic) == nil {
 			g.removePendingOfTopic(topic)
 		}
+	}
+	if g.table.store.Shard().IsRetentionPaused() {
+		return
 	}
 	cutoff := g.table.cutoffMillis(nowMillis, g.table.config.OffsetRetention)
 	if !g.isIdle() || g.emptySinceMillis > cutoff || g.oldestCommitMillis > cutoff {

@@ -369,3 +369,16 @@ func TestEachLimitAbortsATransactionAndFreesItsRecords(t *testing.T) {
 		})
 	}
 }
+
+func TestNoTransactionIsAbortedWhileRetentionIsPaused(t *testing.T) {
+	withFixture(t, bySize, func(f *fixture) {
+		f.s.Host().IsRetentionPaused.Store(true)
+		f.quotaLimit.Store(1)
+		f.begin(1, f.s)
+		f.fill(f.s, 6<<20)
+		f.wantAborted()
+		f.s.Host().IsRetentionPaused.Store(false)
+		f.wait(10 * time.Second)
+		f.wantAborted(1)
+	})
+}

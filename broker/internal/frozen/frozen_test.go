@@ -130,6 +130,12 @@ func (f *fixture) checkArchive(v compat.Version, restore func(*fixture)) {
 	}
 
 	f.start(names...)
+	if isPaused := f.request("GET /v1/storage", "")["retention_paused"] == true; isPaused != (f.archive == backup) {
+		f.t.Errorf("retention is paused: %v", isPaused)
+	}
+	if f.archive == backup {
+		f.request("POST /v1/storage/resume-retention", "")
+	}
 	f.checkRound()
 	f.request("POST /v1/tenants", `{"tenant_id": "added"}`)
 	f.compactStorage()

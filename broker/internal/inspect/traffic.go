@@ -17,7 +17,7 @@ type TrafficSample struct {
 	DeliveredRecords uint64 // see shard.Shard.TakeTraffic
 
 	Contents       wal.ShardContents // of the local replica; FirstTimeMicros may be 0
-	Retention      wal.Retention     // the effective limits
+	Retention      wal.Retention     // the effective limits, or zero while retention is paused
 	HasSubscribers bool
 	HasDelays      bool // the shard has stored a record with a delivery time
 }
@@ -59,7 +59,9 @@ func SampleTraffic(
 func sampleShard(s *shard.Shard, r *TrafficSample, acks *meter.LatencyHistogram) {
 	r.Sample, r.DeliveredRecords = s.TakeTraffic(acks)
 	r.HasSubscribers = len(s.Topic().Subscriptions()) > 0
-	r.Retention = s.Retention()
+	if !s.IsRetentionPaused() {
+		r.Retention = s.Retention()
+	}
 	if !s.Stream().Config.Durable {
 		r.Contents = ringContents(s)
 	} else if s.UnavailableErr() == nil {

@@ -427,6 +427,32 @@ func testObsoleteOffsetsAreRemoved(t *testing.T) {
 	wantGroupError(t, "heartbeat in a deleted namespace", active.heartbeat(), kerr.UnknownMemberID)
 }
 
+func TestRestorePausesTheExpiryOfOffsets(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t, withoutInitialDelay)
+		b.createTopic("orders", 1)
+		wantGroupError(t, "commit", newRawMember(b.dialRaw(), "billing").commit("orders", 0, ""), nil)
+		var backup bytes.Buffer
+		must(t, b.Backup(testContext(t), &backup))
+		backupDir, dataDir := t.TempDir(), t.TempDir()
+		_, err := felixbroker.SaveBackup(backupDir, &backup)
+		must(t, err)
+		_, err = felixbroker.Restore(backupDir, dataDir)
+		must(t, err)
+		restored := startBroker(t, func(c *felixbroker.Config) {
+			c.DataDir = dataDir
+			c.Kafka.Groups.OffsetRetention = time.Second
+		})
+		m := newRawMember(restored.dialRaw(), "billing")
+		m.wantOffsets("orders/0=0")
+		memnet.Advance(5 * time.Second)
+		m.wantOffsets("orders/0=0")
+		must(t, unstable.Catalog(restored).ResumeRetention(testContext(t)))
+		waitFor(t, "the expiry", func() bool { return m.describe().State == "Dead" })
+	})
+}
+
 func TestGroupsRequirePermissionForAllTheirTopics(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t, withoutInitialDelay)

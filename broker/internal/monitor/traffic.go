@@ -208,12 +208,13 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 func (s *trafficSampler) describeStream(
 	stream *shard.Stream, samples []groups.TrafficSample, intervalSeconds float64,
 ) health.Stream {
+	retention := stream.Shards()[0].Retention()
 	result := health.Stream{
 		StreamName:     datadir.StreamName(stream),
 		Durable:        stream.Config.Durable,
 		Shards:         make([]health.Shard, len(samples)),
-		Retention:      health.SecondsOf(samples[0].Retention.MaxAge),
-		RetentionBytes: samples[0].Retention.MaxBytes,
+		Retention:      health.SecondsOf(retention.MaxAge),
+		RetentionBytes: retention.MaxBytes,
 		Compression:    string(stream.Compression()),
 	}
 	if c := stream.Compaction(); c.IsEnabled() {
@@ -298,7 +299,7 @@ func (s *trafficSampler) addDiskUsage(
 		maxBytes := float64(retention.MaxBytes) * float64(len(samples))
 		u.RetentionHeadroomBytes = min(u.RetentionHeadroomBytes, maxBytes-float64(u.Bytes))
 	}
-	if u.IsCompacted {
+	if u.IsCompacted && !stream.Shards()[0].IsRetentionPaused() {
 		u.RetentionHeadroomBytes = min(u.RetentionHeadroomBytes, sizes.compactionHeadroom(u.Bytes))
 	}
 	if u.GrowthBytesPerSec > 0 && u.RetentionHeadroomBytes > 0 {

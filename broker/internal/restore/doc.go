@@ -6,14 +6,15 @@
 //
 // # Interruptions
 //
-// Before it writes a lane, a restore stores its progress in the data directory, which no broker then opens. The progress has
-// a fingerprint of the backup, and for each lane the number of objects whose live data is durable. A later attempt with
-// the same fingerprint continues from there. It downloads again only the catalog, the last object of each lane, and the
-// objects that were in flight or not yet counted. The lane's own missing ranges show which data is still needed.
+// Before it writes a lane, a restore stores its progress in the data directory, which no broker then opens. The
+// progress has a fingerprint of the backup, and for each lane the number of objects whose live data is durable. A
+// later attempt with the same fingerprint continues from there. It downloads again only the catalog, the last object
+// of each lane, and the objects that were in flight or not yet counted. The lane's own missing ranges show which data
+// is still needed.
 //
 // "The newest point" and "20 minutes ago" select another point each time. The progress therefore also has the request,
-// and a repeated request selects the point of the first attempt; see Target.InterruptedAt. A restore of another backup is
-// rejected, unless the earlier backup has proved faulty. It then starts with empty lanes.
+// and a repeated request selects the point of the first attempt; see Target.InterruptedAt. A restore of another backup
+// is rejected, unless the earlier backup has proved faulty. It then starts with empty lanes.
 //
 // # Invariants
 //

@@ -74,7 +74,7 @@ type attempt struct {
 	progress progress
 }
 
-// begin marks the directory as incomplete. It keeps the lanes of an earlier attempt only if they are from the same backup.
+// begin marks the directory as incomplete. It keeps existing lanes only if they are from the same backup.
 func (b *Backup) begin(dir *datadir.Dir, t Target) (*attempt, error) {
 	var earlier progress
 	if err := datadir.ReadRestoreProgress(t.Path, &earlier); err != nil {

@@ -81,6 +81,9 @@ func (s *Shard) mayHaveHolds() bool {
 	if s.log == nil || s.UnavailableErr() != nil {
 		return false
 	}
+	if s.IsRetentionPaused() && !s.stream.Tiering().IsEnabled {
+		return false // Only uploads continue during the pause, so the end of any other hold would free nothing.
+	}
 	return s.Transactions().HasOpen() || s.ids.Table != nil || s.retentionAwaitsCleaner() || s.isMoving() ||
 		s.log.finishedBytes() > 0
 }

@@ -97,6 +97,9 @@ type Host struct {
 	// OnHolds is called on the loop once a second while HoldsOffCore may have a result. It must not block. Any
 	// goroutine may set it.
 	OnHolds atomic.Pointer[func()]
+	// IsRetentionPaused stops the retention and the compaction by key of durable shards, and the expiry of Kafka offsets.
+	// The catalog sets it.
+	IsRetentionPaused atomic.Bool
 	// Coordinator lets the handlers of package txncoord find their broker's state. It is set before the loop starts.
 	Coordinator txn.Coordinator
 

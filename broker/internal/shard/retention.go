@@ -54,6 +54,12 @@ func (s *Shard) Retention() wal.Retention {
 	return settings.Retention.Effective(defaults)
 }
 
+// IsRetentionPaused reports whether the shard keeps the records that its limits or its cleanup policy would remove. An
+// in-memory shard is never paused, because it has no restored records. Any goroutine may call it.
+func (s *Shard) IsRetentionPaused() bool {
+	return s.stream.Config.Durable && s.host.IsRetentionPaused.Load()
+}
+
 // A retentionChecker periodically applies the retention limits of a host's shards. It is owned by the host's loop.
 type retentionChecker struct {
 	host       *Host
@@ -117,7 +123,8 @@ func (c *retentionChecker) check(l *core.Loop) {
 		if s.needsOffloader() {
 			tiered = append(tiered, s.TierWriter(l))
 		}
-		if s.log != nil && !c.isTrimming && s.needsRetentionCheck() {
+		// A paused shard stays tracked, so its retention continues as soon as the pause ends.
+		if s.log != nil && !c.isTrimming && s.needsRetentionCheck() && !s.IsRetentionPaused() {
 			retention := s.Retention()
 			if retention.MaxAge > 0 && s.ids.Table != nil {
 				retention.MaxAge = max(retention.MaxAge, s.ids.Lifetime()) // the IDs are restored from the records

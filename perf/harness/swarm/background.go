@@ -338,6 +338,11 @@ func (a *app) auditRestored(restored *node, keepsCA bool, known knownRecords) {
 			}
 		}
 	}
+	var storage api.StorageReport
+	_, err := restored.admin.Do(a.ctx, http.MethodGet, "/v1/storage", nil, &storage)
+	if a.must("describe the restored storage", err) && !storage.RetentionPaused {
+		a.failf("the restore of broker %s has not paused retention", restored.name)
+	}
 }
 
 // deletesRecords reports whether anything deletes records from the durable streams.

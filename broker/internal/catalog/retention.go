@@ -1,0 +1,69 @@
+package catalog
+
+import (
+	"context"
+	"encoding/json"
+
+	"felix/core/compat"
+)
+
+// This file stores the pause of retention and of compaction by key that follows a restore.
+//
+// A restore keeps the cluster version of its backup, so the pause must exist in every version. It is therefore stored
+// under entry.Optional, in entries whose ops all builds know. A build without compat.WithSafeRestores ignores the pause,
+// and omits it from its snapshots. Once that version is finalized, no such build can be a member.
+
+// optionalFields is the part of entry.Optional that this build knows.
+type optionalFields struct {
+	IsRetentionPaused *bool `json:"retention_paused,omitempty"`
+}
+
+func encodeRetentionPause(isPaused bool) json.RawMessage {
+	return mustMarshalJSON(optionalFields{IsRetentionPaused: &isPaused})
+}
+
+// applyOptional applies the known keys of an entry.Optional. It ignores any other content, as older builds do.
+func (st *State) applyOptional(encoded json.RawMessage) {
+	var fields optionalFields
+	if len(encoded) > 0 && json.Unmarshal(encoded, &fields) == nil && fields.IsRetentionPaused != nil {
+		st.isRetentionPaused = *fields.IsRetentionPaused
+	}
+}
+
+// storedOptional returns the entry.Optional that recreates the pause in a snapshot or in a rebuilt catalog.
+func (st *State) storedOptional() json.RawMessage {
+	if !st.isRetentionPaused {
+		return nil
+	}
+	return encodeRetentionPause(true)
+}
+
+// describeStream returns the description of s that Rebuild reads.
+func (st *State) describeStream(s *stream) []byte {
+	e := s.toCreateEntry()
+	e.Optional = st.storedOptional()
+	return e.encode()
+}
+
+// publishRetentionPause runs before the hosts have any shard, and after each change of the state.
+func (c *Catalog) publishRetentionPause() {
+	for _, host := range c.cfg.Hosts {
+		host.IsRetentionPaused.Store(c.state.isRetentionPaused)
+	}
+}
+
+// IsRetentionPaused reports whether retention and compaction by key are paused on this broker. It does not block.
+func (c *Catalog) IsRetentionPaused() bool { return c.cfg.Hosts[0].IsRetentionPaused.Load() }
+
+// ResumeRetention ends the pause on all brokers. It blocks on the disk, and in a cluster on the quorum.
+func (c *Catalog) ResumeRetention(ctx context.Context) error {
+	_, err := c.execute(ctx, func() (*entry, error) {
+		// This broker may have its catalog from an older build, while other brokers still know the pause.
+		mayDiffer := c.state.layout != nil && c.state.version.Active < compat.WithSafeRestores
+		if !c.state.isRetentionPaused && !mayDiffer {
+			return nil, nil
+		}
+		return &entry{Op: opAudit, Optional: encodeRetentionPause(false)}, nil
+	}, nil)
+	return err
+}

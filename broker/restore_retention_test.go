@@ -1,0 +1,233 @@
+package broker
+
+import (
+	"encoding/json"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/health"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/objstore/storetest"
+	"felix/broker/unstable"
+	"felix/client"
+	"felix/core/compat"
+	"felix/netio/memnet"
+)
+
+const (
+	resumeRetentionRoute = "/v1/storage/resume-retention"
+	// pausedLimit is longer than the time until the backup, and shorter than the time until the restore.
+	pausedLimit = 30 * time.Second
+)
+
+// An automaticDeletion is a mechanism that removes the first record of a stream. The tests of the packages cleaner
+// and kafka cover streams that have gained shards, and the offsets of Kafka groups.
+type automaticDeletion struct {
+	config   StreamConfig
+	isPaused bool
+	// beforeBackup and afterRestore are optional. Both run after the stream has got its records.
+	beforeBackup, afterRestore func(f restoreFixture, c *client.Client, stream string)
+}
+
+func automaticDeletions() map[string]automaticDeletion {
+	byAge := Retention{MaxAge: pausedLimit}
+	byKey := Compaction{Policy: "compact", MinLag: pausedLimit, MaxLag: pausedLimit}
+	request := func(method, path, body string) func(restoreFixture, *client.Client, string) {
+		return func(f restoreFixture, _ *client.Client, stream string) {
+			f.must(f.call("a", "", method, restStreams+"/"+stream+path, json.RawMessage(body), nil))
+		}
+	}
+	return map[string]automaticDeletion{
+		"age":         {config: StreamConfig{Retention: byAge}, isPaused: true},
+		"default-age": {isPaused: true}, // The restored broker has a default limit.
+		"size": {
+			config: StreamConfig{Retention: Retention{MaxAge: time.Hour, MaxSizeBytes: 1 << 10}}, isPaused: true,
+			afterRestore: func(f restoreFixture, c *client.Client, stream string) {
+				f.must(errorOf(c.Publish(f.ctx, stream, make([]byte, 2<<10))))
+			},
+		},
+		"settled": {
+			config: StreamConfig{Retention: Retention{MaxAge: time.Hour, SettledGroups: "workers"}}, isPaused: true,
+			afterRestore: func(f restoreFixture, c *client.Client, stream string) {
+				group, err := c.Group(stream, "workers")
+				f.must(err)
+				f.must(group.Create(f.ctx, client.FromOffsets(map[uint32]client.Offset{0: 3})))
+			},
+		},
+		"tiered": {
+			config: StreamConfig{Retention: byAge, Tiering: Tiering{Enabled: true, LocalMaxBytes: 1}}, isPaused: true,
+			beforeBackup: func(f restoreFixture, _ *client.Client, stream string) {
+				b := f.brokers["a"]
+				f.must(errorOf(b.bucket.Confirm(f.ctx)))
+				f.must(b.offloader.Flush(f.ctx, f.findStream(b, stream).Shards()[0]))
+			},
+		},
+		"compaction": {config: StreamConfig{Compaction: byKey}, isPaused: true},
+		"compaction-and-age": {
+			config:   StreamConfig{Compaction: Compaction{Policy: "compact,delete", MinLag: time.Hour}, Retention: byAge},
+			isPaused: true,
+		},
+		"tombstone": {
+			config:   StreamConfig{Compaction: Compaction{Policy: "compact", MinLag: 1, DeleteRetention: pausedLimit}},
+			isPaused: true,
+			beforeBackup: func(f restoreFixture, _ *client.Client, stream string) {
+				memnet.Advance(time.Millisecond)
+				f.must(f.brokers["a"].cleaner.Compact(f.ctx, f.findStream(f.brokers["a"], stream).Shards()[0]))
+			},
+		},
+		"shortened-age": {
+			config: StreamConfig{Retention: Retention{MaxAge: time.Hour}}, isPaused: true,
+			afterRestore: request("PATCH", "", `{"retention": {"max_age_seconds": 1}}`),
+		},
+		"trim": {config: StreamConfig{Retention: byAge}, afterRestore: request("POST", "/trim", `{"all": true}`)},
+	}
+}
+
+// hasFirstRecord reports whether offset 0 of a stream is readable.
+func (f *testCluster) hasFirstRecord(c *client.Client, stream string) bool {
+	page, err := c.ReadPage(f.ctx, stream, 0, 0, client.ReadOptions{})
+	return err == nil && len(page.Records) > 0 && page.Records[0].Offset == 0
+}
+
+func (f *testCluster) reportsPausedRetention(name string) bool {
+	isPause := func(p health.Problem) bool { return p.Code == health.RetentionPaused }
+	return slices.ContainsFunc(f.brokers[name].Problems(), isPause)
+}
+
+func TestRestorePausesAutomaticDeletions(t *testing.T) {
+	t.Parallel()
+	memnet.Run(t, "directory of an earlier version", func(t *testing.T) { testRestorePausesDeletions(t, true) })
+	memnet.Run(t, "object store", func(t *testing.T) { testRestorePausesDeletions(t, false) })
+}
+
+func testRestorePausesDeletions(t *testing.T, isDirectory bool) {
+	f, cases := newRestoreFixture(t, storetest.Memory(t)), automaticDeletions()
+	ctx := memnet.Context(t)
+	f.ctx = ctx
+	if isDirectory {
+		f.config("a").build = new(catalog.ThisBuild())
+		f.config("a").build.Versions.Max = compat.WithSafeRestores - 1
+	}
+	f.addNodes("a")
+	c := f.dial("a")
+	cases["extended-age"] = automaticDeletion{config: cases["age"].config, isPaused: true}
+	for name, d := range cases {
+		d.config.Name, d.config.Durable, d.config.Shards = name, true, 1
+		f.must(f.brokers["a"].CreateStream(ctx, d.config))
+		if name == "tombstone" {
+			f.must(errorOf(c.Publish(ctx, name, nil, client.Key("deleted"), client.NullValue())))
+		}
+		for _, key := range []string{"k", "k", "last"} {
+			f.must(errorOf(c.Publish(ctx, name, []byte("value"), client.Key(key))))
+		}
+		if d.beforeBackup != nil {
+			d.beforeBackup(f, c, name)
+		}
+	}
+	f.must(c.Cache("sessions").Put(ctx, "ann", []byte("1"), pausedLimit))
+	f.takePoint()
+	source := f.store.URL()
+	if isDirectory {
+		source = f.saveBackupOf("a")
+	}
+	f.stop("a")
+	memnet.Advance(time.Minute + pausedLimit)
+
+	g := newRestoreFixture(t, f.store)
+	g.ctx = ctx
+	for _, config := range g.configs {
+		config.Log.Retention.MaxAge = pausedLimit
+	}
+	result, err := RestoreContext(ctx, source, g.config("a").DataDir)
+	g.must(err)
+	if !result.RetentionPaused {
+		t.Error("the result does not report the pause")
+	}
+	g.addNodes("a")
+	c = g.dial("a")
+	for name, d := range cases {
+		if d.afterRestore != nil {
+			d.afterRestore(g, c, name)
+		}
+	}
+	wantPaused := func(when, broker string) {
+		t.Helper()
+		memnet.Advance(20 * time.Second)
+		c := g.dial(broker)
+		for name, d := range cases {
+			if has := g.hasFirstRecord(c, name); has != d.isPaused {
+				t.Errorf("%s, the first record of %s exists: %v", when, name, has)
+			}
+		}
+		if !g.reportsPausedRetention(broker) {
+			t.Errorf("%s, doctor does not report the pause", when)
+		}
+	}
+	g.wantError(g.call("a", "", http.MethodPost, "/v1/storage/compact?stream=compaction", nil, nil), "resume-retention")
+	g.must(g.call("a", "", http.MethodPost, "/v1/storage/compact", nil, nil))
+	wantPaused("after the start", "a")
+	if value, _, _ := c.Cache("sessions").Get(ctx, "ann"); len(value) > 0 {
+		t.Error("a cache value has outlived its TTL")
+	}
+	g.stop("a")
+	g.restart("a")
+	wantPaused("after a restart", "a")
+	g.addNodes("b", "c")
+	g.moveLeadersTo("b")
+	wantPaused("in a cluster", "b")
+
+	extension := map[string]any{"retention": map[string]any{"max_age_seconds": 3600}}
+	g.must(g.call("b", "", http.MethodPatch, restStreams+"/extended-age", extension, nil))
+	var report api.StorageReport
+	g.must(g.call("c", "", http.MethodPost, resumeRetentionRoute, nil, &report))
+	memnet.Advance(time.Minute)
+	c = g.dial("b")
+	for name := range cases {
+		if has := g.hasFirstRecord(c, name); has != (name == "extended-age") {
+			t.Errorf("after the pause, the first record of %s exists: %v", name, has)
+		}
+	}
+	if report.RetentionPaused || g.reportsPausedRetention("a") {
+		t.Error("the pause is still reported")
+	}
+}
+
+func TestPauseSurvivesARebuildAndItsEndIsAudited(t *testing.T) {
+	t.Parallel()
+	f := newTestCluster(t, "a")
+	f.publishRange(f.dial("a"), 0, 1)
+	g, _ := f.startRestored(f.saveBackupOf("a"))
+	g.publishRange(g.dial("a"), 1, 2)
+	g.stop("a")
+	g.must(os.Remove(filepath.Join(g.config("a").DataDir, "meta", "catalog.journal")))
+	g.must(errorOf(unstable.RebuildCatalog(g.config("a").DataDir, false)))
+	g.config("a").AdminSocket = filepath.Join(g.config("a").DataDir, "admin.sock")
+	g.addNodes("a")
+	if !g.brokers["a"].catalog.IsRetentionPaused() {
+		t.Fatal("the rebuilt catalog has lost the pause")
+	}
+	request := func(method, path, body string) string {
+		status, response, err := requestOverSocket(g.brokers["a"], method, path, body)
+		if err != nil || status >= 300 {
+			t.Fatalf("%s %s: %d %s, %v", method, path, status, response, err)
+		}
+		return string(response)
+	}
+	request("POST", "/v1/tenants/default/keys", `{"name": "ann"}`) // enables the audit log
+	request("POST", resumeRetentionRoute, "")
+	request("POST", resumeRetentionRoute, "")
+	g.stop("a")
+	g.restart("a")
+	if events := request("GET", "/v1/audit", ""); strings.Count(events, `"resume_retention"`) != 1 {
+		t.Errorf("the audit log has %s", events)
+	}
+	if g.brokers["a"].catalog.IsRetentionPaused() {
+		t.Error("the restart has paused retention again")
+	}
+}
