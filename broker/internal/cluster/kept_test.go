@@ -127,7 +127,8 @@ func TestNoDeletionDiscardsTheLastCopy(t *testing.T) {
 			w.eventually("the replica is replaced", func() bool {
 				return r.source.process.catalog.Layout().Lane(r.from).ReplicaOn(r.survivor.id).ID != old
 			})
-			sleep(time.Second)
+			w.kill(r.survivor)
+			w.copyCatalog(r.survivor)
 			w.recoverAlone(r.survivor)
 			b.verifyShard("long", 0)
 		}},
