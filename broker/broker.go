@@ -285,7 +285,6 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	}
 	if b.bucket != nil {
 		b.bucket.Attach(b.catalog)
-		b.bucket.AttachMarker(b.dir)
 	}
 	if err := b.store.AttachCatalog(b.catalog); err != nil {
 		return err

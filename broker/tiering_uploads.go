@@ -8,6 +8,7 @@ import (
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/offload"
+	"felix/wal"
 )
 
 const (
@@ -27,11 +28,16 @@ func (b *Broker) newOffloader() *offload.Offloader {
 		Bucket:      b.bucket,
 		Store:       b.bucket.Store(),
 		Settings:    b.bucket.Settings(),
+		Version:     b.catalog.Version,
 		MemoryBytes: b.memoryBudget / uploadMemoryDivisor,
 		Pressure:    b.newLanePressureGauge(),
-		Elapsed:     b.uptime,
-		Random:      bucket.Random,
-		Log:         b.log,
+		IsUnrecoverable: func(lane uint64, r wal.MissingRange) bool {
+			node := b.membership.Node()
+			return node == nil || node.IsUnrecoverable(lane, r)
+		},
+		Elapsed: b.uptime,
+		Random:  bucket.Random,
+		Log:     b.log,
 	})
 }
 
@@ -41,9 +47,11 @@ func (b *Broker) uploadState() monitor.Uploads {
 		return monitor.Uploads{}
 	}
 	_, err := b.bucket.Writable()
+	status := b.offloader.Status()
+	isUnavailable := err != nil || b.bucket.Store().Stats().LastError != ""
 	return monitor.Uploads{
-		MayDropLocal: b.bucket.MayDropLocal() == nil,
-		AreFailing:   err != nil || b.offloader.Status().Err != nil || b.bucket.Store().Stats().LastError != "",
+		MayDropLocal: !isUnavailable && !status.AreDropsBlocked,
+		AreFailing:   status.Err != nil,
 		ObjectBytes:  b.bucket.Settings().TierObjectBytes,
 	}
 }

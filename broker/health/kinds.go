@@ -185,9 +185,10 @@ Check the kernel log, repair or replace the disk, and restart the broker.`,
 backup falls behind, and reads of records that have left the disks wait or fail.
 Everything resumes by itself when the store responds.
 
-A record of a tiered stream stays on disk until it is uploaded, so the disks fill
-during an outage. The problem gives the time that is left. If that is too short,
-enlarge the disks or slow down the publishers.`,
+A record of a tiered stream stays on disk until its object has been read back, so
+the disks fill during an outage, and publishes are rejected when one is full. The
+problem gives the time that is left. If that is too short, enlarge the disks or
+slow down the publishers.`,
 	check: checkBucketFailing,
 }, {
 	Code:                    BucketNotOwned,
@@ -749,10 +750,11 @@ another program that deletes them.
 If the newest restore point needs the object, the brokers upload a new base from
 their disks. The earlier points that need the object stay unusable.
 
-The object of a tiered stream may hold the only copy of its records. Readers get
-an error and never skip them. Recover the object if the store keeps versions.
-Otherwise move the readers past it, or use "felix stream trim", which also deletes
-all earlier records of the shard.`,
+The brokers replace the object of a tiered stream if the disks have its records.
+Otherwise readers get an error and never skip them. Recover the object if the
+store keeps versions. An older restore point may also have the records, and then
+does not expire. Otherwise move the readers past them, or use "felix stream trim",
+which also deletes all earlier records of the shard.`,
 	check: checkObjectCorrupt,
 }, {
 	Code:                    BackupStale,
@@ -779,8 +781,9 @@ can upload. In the meantime, "felix backup" can write a backup to a directory.`,
 	PossibleCauses:     []Code{DiskCorrupt, BucketFailing, BucketNotOwned, NoQuorum},
 	Remediation:        "fix the cause of the error that the problem names",
 	Help: `A shard's leader reads the records from its disk, uploads them, and commits their
-location with a quorum. Until all three steps succeed, the records stay on the
-disks, whatever the local limits are. The stream's total retention still applies.`,
+location with a quorum. It reads their object back just before it drops them.
+Until all these steps succeed, the records stay on the disks, whatever the local
+limits are and however full a disk is. The stream's total retention still applies.`,
 	check: checkTieringStalled,
 }, {
 	Code:               SweepFailing,
@@ -793,7 +796,8 @@ disks, whatever the local limits are. The stream's total retention still applies
 	Remediation:        "fix the cause of the error that the problem names",
 	Help: `A sweep deletes the objects that no stream and no restore point refers to. It keeps
 an object whenever it cannot establish that, for example because a lane has no
-leader. The brokers need permission to list and to delete below the prefix.`,
+leader. It also keeps old restore points that may have the only good copy of some
+records. The brokers need permission to list and to delete below the prefix.`,
 	check: checkSweepFailing,
 }, {
 	Code:               ScrubFailing,

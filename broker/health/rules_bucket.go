@@ -1,7 +1,9 @@
 package health
 
 import (
+	"cmp"
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -38,6 +40,8 @@ type Bucket struct {
 	// BackupCorruption describes a missing or corrupt object of the backup, and TierCorruption an object of a stream.
 	BackupCorruption string `json:"backup_corruption,omitempty"`
 	TierCorruption   string `json:"tier_corruption,omitempty"`
+	// UnreadableObject is the key of the latest tiered object that a reader has found missing or corrupt.
+	UnreadableObject string `json:"unreadable_object,omitempty"`
 
 	Sweep      BucketSweep `json:"sweep,omitzero"` // set only by the broker that sweeps
 	SweepError string      `json:"sweep_error,omitempty"`
@@ -89,6 +93,21 @@ func (c *ruleEvaluation) addDiskDeadline(p *Problem) {
 	}
 }
 
+// adviseObjectStore sets the advice and command of a problem with a disk, if a fault of the object store keeps the
+// records of the stream u there. It reports whether it has done so.
+func (c *ruleEvaluation) adviseObjectStore(p *Problem, u StreamUsage) bool {
+	evidence := c.bucketEvidence(func(b *Bucket) string { return cmp.Or(b.NotOwned, b.UploadError, b.RequestError) })
+	isTiered := slices.ContainsFunc(c.Streams, func(s Stream) bool { return s.StreamName == u.StreamName && s.IsTiered })
+	if evidence == nil || !isTiered {
+		return false
+	}
+	p.Evidence = append(p.Evidence, evidence...)
+	p.Advice = fmt.Sprintf("The records of %s stay on the disks until their objects in the store can be verified, "+
+		"because they may be the last copy. Fix the error of the object store in the details, or enlarge the disk.", u)
+	p.SuggestedCommand = "felix bucket status"
+	return true
+}
+
 func checkBucketFailing(c *ruleEvaluation) {
 	var longest Seconds
 	evidence := c.bucketEvidence(func(b *Bucket) string {
@@ -102,9 +121,10 @@ func checkBucketFailing(c *ruleEvaluation) {
 		return
 	}
 	p := Problem{
-		Description:      fmt.Sprintf("requests to the object store have failed for %v on %s", longest, formatCount(len(evidence), "broker")),
-		Evidence:         evidence,
-		Impact:           "Backups, uploads and reads of tiered records wait. Publishes continue while the disks have space.",
+		Description: fmt.Sprintf("requests to the object store have failed for %v on %s", longest, formatCount(len(evidence), "broker")),
+		Evidence:    evidence,
+		Impact: "Backups, uploads and reads of tiered records wait. Uploaded records also stay on the disks, because " +
+			"their objects cannot be verified. Publishes are rejected when a disk is full.",
 		Advice:           "Check the store, the network and the credentials. To test a broker's access, run on it:",
 		SuggestedCommand: "felix bucket check",
 	}
@@ -169,11 +189,12 @@ func checkObjectCorrupt(c *ruleEvaluation) {
 	}
 	if evidence := c.bucketEvidence(func(b *Bucket) string { return b.TierCorruption }); evidence != nil {
 		c.raise(Problem{
-			Subject:          "tiered records",
-			Severity:         SeverityActNow,
-			Description:      "an object of a tiered stream is missing or corrupt",
-			Evidence:         evidence,
-			Impact:           "Reads of its records fail once they have left the disks, and consumer groups stop there.",
+			Subject:     "tiered records",
+			Severity:    SeverityActNow,
+			Description: "an object of a tiered stream is missing or corrupt",
+			Evidence:    evidence,
+			Impact: "Records that are still on the disks stay there, and are uploaded again. Reads of the other " +
+				"records fail, and consumer groups stop there.",
 			Advice:           "Recover the object from the store's version history. Trim only records that can no longer be read.",
 			SuggestedCommand: "felix explain " + string(ObjectCorrupt),
 		})
@@ -190,9 +211,9 @@ func checkTieringStalled(c *ruleEvaluation) {
 		return
 	}
 	p := Problem{
-		Description:      "uploads of tiered streams fail, and " + formatBytes(pendingBytes) + " are waiting",
+		Description:      "uploads or checks of tiered streams fail, and " + formatBytes(pendingBytes) + " are waiting",
 		Evidence:         evidence,
-		Impact:           "Records stay on the disks until they are uploaded.",
+		Impact:           "Records stay on the disks until they are uploaded and verified, even on a full disk.",
 		Advice:           "Fix the error in the details. Uploads resume by themselves. To follow them, run:",
 		SuggestedCommand: "felix bucket status",
 	}

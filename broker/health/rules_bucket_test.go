@@ -2,6 +2,7 @@ package health
 
 import (
 	"slices"
+	"strings"
 	"testing"
 	"time"
 )
@@ -33,6 +34,22 @@ func TestSeverityOfBucketProblems(t *testing.T) {
 		got := slices.DeleteFunc(s.Problems, func(p Problem) bool { return p.Code != test.code })
 		if test.want == "" && len(got) > 0 || test.want != "" && (len(got) != 1 || got[0].Severity != test.want) {
 			t.Errorf("%+v: got %#v", test, got)
+		}
+	}
+}
+
+func TestFullDiskOfATieredStreamIsExplainedByTheOutage(t *testing.T) {
+	for storeError, want := range map[string]string{"timeout": "felix bucket status", "": "felix stream trim"} {
+		s := new(testEvaluator).run(0, func(s *Status) {
+			s.Streams = []Stream{{StreamName: orders, IsTiered: true}}
+			s.Brokers[1].Bucket.RequestError = storeError
+			s.Brokers[0].Disk = Disk{
+				Full: true, CapacityBytes: 100 << 30, LiveBytes: 90 << 30,
+				LargestStreams: []StreamUsage{{StreamName: orders, Bytes: 90 << 30, OldestRecordAge: hour}},
+			}
+		})
+		if p := s.Problems[0]; p.Code != DiskFull || !strings.HasPrefix(p.SuggestedCommand, want) {
+			t.Errorf("with the error %q, got %#v", storeError, p)
 		}
 	}
 }

@@ -145,6 +145,9 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 
 // adviseTrim sets the advice and command of p to suggest trimming the stream u.
 func (c *ruleEvaluation) adviseTrim(p *Problem, u StreamUsage) {
+	if c.adviseObjectStore(p, u) {
+		return
+	}
 	if u.OldestRecordAge <= u.NewestRecordAge { // the first record is unreadable or is the only record
 		p.Advice = "Enlarge the disk, or trim this stream."
 		p.SuggestedCommand = u.formatCLICommand("stream info", "", u.Stream)
@@ -295,6 +298,9 @@ func checkDiskFilling(c *ruleEvaluation, b *Broker) {
 // The limit is chosen so that no record is deleted immediately, and so that the growing streams
 // together use at most half of the free space.
 func (c *ruleEvaluation) adviseRetention(p *Problem, d *Disk, u StreamUsage) {
+	if c.adviseObjectStore(p, u) {
+		return
+	}
 	maxAge := Seconds(float64(u.Bytes)/u.GrowthBytesPerSec + float64(d.availableBytes())/2/d.GrowthBytesPerSec)
 	p.Advice = fmt.Sprintf("Enlarge the disk, or delete records of %s once they are older than %s.", u, maxAge.formatAsFlag())
 	p.SuggestedCommand = u.formatCLICommand("stream set", " --retention "+maxAge.formatAsFlag(), u.Stream)

@@ -41,6 +41,9 @@ const WithSafeRestores Version = 18
 // ConsistentCuts covers the peer messages that pin all lanes at one cut. Every backup since this version is such a cut.
 var ConsistentCuts = Feature{Name: "consistent cuts for backups", Since: WithSafeRestores}
 
+// PartialTierRepairs covers the entries of a tiered shard's directory that stand for a part of an object or a page.
+var PartialTierRepairs = Feature{Name: "repairs of partly lost tiered objects", Since: WithSafeRestores}
+
 // Supported returns the versions of this build.
 func Supported() Range { return Range{Min: First, Max: WithSafeRestores} }
 

@@ -55,7 +55,6 @@ type Bucket struct {
 	location string
 	catalog  Catalog
 	listings atomic.Uint64
-	loss     lossMemory
 
 	mu        sync.Mutex
 	seen      observation
@@ -132,17 +131,6 @@ func (b *Bucket) Writable() (Timeline, error) {
 	return s.Timeline, nil
 }
 
-// MayDropLocal returns nil if the local copies of uploaded records may be removed. An outage allows that, because it
-// loses no objects, and because the disk needs the space most at that time. The exception is an outage that follows the
-// loss of the claim.
-func (b *Bucket) MayDropLocal() error {
-	s, _ := b.ownership()
-	if s.State == StateUnreachable && !b.Record().isNew() && !b.loss.isLost.Load() {
-		return nil
-	}
-	return s.err()
-}
-
 // Run claims the prefix when that is due, and confirms the ownership until ctx ends.
 func (b *Bucket) Run(ctx context.Context) {
 	interval := min(max(b.cfg.Settings.BackupInterval, minConfirmInterval), maxConfirmInterval)
@@ -189,7 +177,6 @@ func (b *Bucket) refresh(ctx context.Context) error {
 		}
 		if ctx.Err() == nil || err == nil {
 			b.observe(l, err)
-			b.rememberLoss()
 		}
 		return err
 	}

@@ -90,10 +90,8 @@ func (b testBroker) wantError(err error, text string) {
 func (b testBroker) want(state State) {
 	b.t.Helper()
 	_, writeErr := b.Writable()
-	dropErr := b.MayDropLocal()
-	mayDrop := state == StateOwner || state == StateUnreachable && !b.Record().isNew()
-	if s := b.Status(); s.State != state || (writeErr == nil) != (state == StateOwner) || (dropErr == nil) != mayDrop {
-		b.t.Fatalf("got %s (%s) with the errors %v and %v, want %s", s.State, s.Reason, writeErr, dropErr, state)
+	if s := b.Status(); s.State != state || (writeErr == nil) != (state == StateOwner) {
+		b.t.Fatalf("got %s (%s) with the error %v, want %s", s.State, s.Reason, writeErr, state)
 	}
 }
 
@@ -279,48 +277,6 @@ func TestProbeTestsEveryOperation(t *testing.T) {
 			t.Errorf("%+v was not detected", fault)
 		}
 		remove()
-	}
-}
-
-// A fakeMarker is a LossMarker whose first write fails.
-type fakeMarker struct{ isLost, hasFailed bool }
-
-func (m *fakeMarker) IsClaimLost() bool { return m.isLost }
-
-func (m *fakeMarker) SetClaimLost(isLost bool) error {
-	if !m.hasFailed {
-		m.hasFailed = true
-		return errors.New("the disk is full")
-	}
-	m.isLost = isLost
-	return nil
-}
-
-func TestRestartDuringAnOutageRemembersALostClaim(t *testing.T) {
-	for _, state := range []State{StateMissing, StateSuperseded} {
-		inBubble(t, func(t *testing.T, store *storetest.Store) {
-			b, marker := newOwner(t, store), new(fakeMarker)
-			b.AttachMarker(marker)
-			restartDuringOutage := func() {
-				defer store.Inject(storetest.Fault{Effect: storetest.Fail})()
-				b = newBroker(t, store, &fakeCatalog{record: b.Record()})
-				b.AttachMarker(marker)
-				b.wantError(b.Check(t.Context()), "injected")
-			}
-			if state == StateMissing {
-				b.wantError(store.Delete(t.Context(), b.Record().Timeline.ClaimKey()), "")
-			} else {
-				b.restoreTo(store).takeOver(true, "")
-			}
-			b.confirm(state)
-			b.confirm(state)
-			restartDuringOutage()
-			b.wantError(b.MayDropLocal(), "may not write")
-
-			b.takeOver(true, "")
-			restartDuringOutage()
-			b.wantError(b.MayDropLocal(), "")
-		})
 	}
 }
 

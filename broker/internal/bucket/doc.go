@@ -38,9 +38,8 @@
 // join a cluster. A rebuilt catalog has no timeline, and so needs a forced take-over, which keeps the old points.
 // A copy of a data directory has the original's timeline, and must never run with the same URL.
 //
-// An outage leaves the last result of a confirmation in place. A missing claim or another URL than the catalog's is no
-// outage: uploaded records may be gone, so the broker keeps their local copies. State lists all cases. A LossMarker
-// preserves that knowledge across a restart. A restore and a take-over also find the timelines that have lost their claims.
+// An outage leaves the last result of a confirmation in place. State lists all cases. A broker that may not write also
+// drops no local copy. A restore and a take-over also find the timelines that have lost their claims.
 //
 // # Continuous backup
 //
@@ -71,4 +70,6 @@
 //     object younger than Settings.Grace. No writer commits a reference to an object older than half of that time.
 //  5. The newest point never expires.
 //  6. A failed read is an error. It never counts as absent, trimmed or compacted data.
+//  7. A copy of retained records is given up only after another copy has been checked. Packages offload and sweeper
+//     state the checks.
 package bucket

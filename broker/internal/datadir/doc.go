@@ -18,7 +18,6 @@
 //	meta/catalog.end       revision of the last journal entry, to detect truncation
 //	meta/version           cluster version that a build must support; absent for the first version
 //	meta/history           a day of metrics and a month of problems (see package health)
-//	meta/claim-lost        empty file that marks a lost claim in the object store (see bucket.LossMarker)
 //	meta/restoring         progress of a restore; no broker starts until the restore has written the catalog
 //	meta/cluster           cluster only: the ClusterIdentity; mode 0600
 //	meta/node-key          cluster only: this node's private key; mode 0600

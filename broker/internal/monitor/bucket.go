@@ -58,6 +58,11 @@ func (s BucketStatus) healthReport() health.Bucket {
 	}
 	if s.Cache.Unreadable != nil {
 		b.TierCorruption = s.Cache.Unreadable.Error()
+		b.UnreadableObject = s.Cache.Unreadable.Key
+	}
+	if s.Uploads.Corruption != nil {
+		b.TierCorruption = cmp.Or(b.TierCorruption,
+			s.Uploads.Corruption.Key+" is missing or corrupt, so its records stay on the disks until it is replaced")
 	}
 	if s.Sweeps.IsActive {
 		addSweep(&b, s.Sweeps)

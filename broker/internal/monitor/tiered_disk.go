@@ -11,7 +11,7 @@ const backlogObjects = 4
 
 // Uploads describes whether tiered streams can leave a broker's disk. It is zero without an object store.
 type Uploads struct {
-	MayDropLocal bool // see bucket.Bucket.MayDropLocal
+	MayDropLocal bool // the store can confirm the objects of local copies
 	AreFailing   bool
 	ObjectBytes  int64 // see bucket.Settings.TierObjectBytes
 }

@@ -23,7 +23,9 @@ import (
 	"felix/broker/internal/txn"
 	"felix/core"
 	"felix/core/await"
+	"felix/core/compat"
 	"felix/netio/kafkabatch"
+	"felix/wal"
 	"felix/wal/faultfs"
 	"felix/wal/record"
 )
@@ -40,13 +42,11 @@ func (o *owner) Record() bucket.Record {
 	return bucket.Record{Timeline: bucket.Timeline{Number: 1 + o.takeOvers.Load(), Random: 1}}
 }
 
-func (o *owner) Writable() (bucket.Timeline, error) { return o.Record().Timeline, o.MayDropLocal() }
-
-func (o *owner) MayDropLocal() error {
+func (o *owner) Writable() (bucket.Timeline, error) {
 	if o.isSuperseded.Load() {
-		return bucket.ErrNotOwner
+		return bucket.Timeline{}, bucket.ErrNotOwner
 	}
-	return nil
+	return o.Record().Timeline, nil
 }
 
 // A published is a record that readers should see.
@@ -59,21 +59,23 @@ type published struct {
 // works only in flush and await.
 type fixture struct {
 	*shardtest.Broker
-	t         *testing.T
-	disk      shardtest.Durable
-	store     *storetest.Store
-	settings  bucket.Settings
-	owner     owner
-	pressure  atomic.Int32
-	offloader *offload.Offloader
-	stop      func()
-	shard     *shard.Shard
-	want      []published
+	t              *testing.T
+	disk           shardtest.Durable
+	store          *storetest.Store
+	settings       bucket.Settings
+	version        compat.Version
+	owner          owner
+	pressure       atomic.Int32
+	hasGoodReplica atomic.Bool // of corrupt records
+	offloader      *offload.Offloader
+	stop           func()
+	shard          *shard.Shard
+	want           []published
 }
 
 func newFixture(t *testing.T, tiering model.Tiering, options ...func(*fixture)) *fixture {
 	t.Parallel()
-	f := &fixture{t: t, disk: shardtest.OnSimulatedDisk(), store: storetest.Dir(t)}
+	f := &fixture{t: t, disk: shardtest.OnSimulatedDisk(), store: storetest.Dir(t), version: compat.Supported().Max}
 	f.disk.WAL.SegmentBytes = 256 << 10
 	f.settings = bucket.Settings{TierObjectBytes: objectBytes, TierUploadAfter: 1000 * time.Hour}
 	for _, apply := range options {
@@ -93,8 +95,10 @@ func (f *fixture) open(tiering model.Tiering) {
 	f.shard = f.Stream(model.StreamConfig{Name: "events", Durable: true, Tiering: tiering}).Shards()[0]
 	o := offload.New(offload.Config{
 		Hosts: b.Hosts, Bucket: &f.owner, Store: f.store, Settings: f.settings, Random: rand.Uint64,
-		Pressure: func(uint64) int { return int(f.pressure.Load()) },
-		Elapsed:  func() time.Duration { return time.Duration(b.Clock.Load()) },
+		Version:         func() compat.State { return compat.Finalized(f.version) },
+		IsUnrecoverable: func(uint64, wal.MissingRange) bool { return !f.hasGoodReplica.Load() },
+		Pressure:        func(uint64) int { return int(f.pressure.Load()) },
+		Elapsed:         func() time.Duration { return time.Duration(b.Clock.Load()) },
 	})
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup

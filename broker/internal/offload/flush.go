@@ -61,13 +61,15 @@ func (o *Offloader) flush(step flushStep) error {
 	state := o.track(step.writer)
 	if step.isFirst {
 		state.flushEnd = step.end
-		state.err = nil
+		state.failures = [jobCount]failure{}
 	}
-	if state.err != nil {
-		return state.err
+	if err := state.oldestFailure().err; err != nil {
+		return err
 	}
+	state.isFlushing = true
 	o.examine([]shard.TierWriter{step.writer}, false)
-	if state.hasTask || state.isDropDelayed {
+	state.isFlushing = false
+	if state.hasTask || state.hasReadTask || state.isDropDelayed {
 		return errFlushIncomplete
 	}
 	return nil

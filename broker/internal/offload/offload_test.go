@@ -140,18 +140,19 @@ func TestFailedUploadsDropNothing(t *testing.T) {
 	}
 }
 
-func TestHangingStoreDelaysNeitherDropsNorRetention(t *testing.T) {
+func TestHangingUploadDelaysNeitherDropsNorRetention(t *testing.T) {
 	f := newFixture(t, keepAll)
 	for range 4 {
 		f.put(objectBytes)
 	}
 	f.flush()
-	f.store.Inject(storetest.Fault{Effect: storetest.Hang})
+	f.store.Inject(storetest.Fault{Ops: storetest.Put, Effect: storetest.Hang})
 	f.crash()
 	f.put(2 * objectBytes)
 	f.pressure.Store(100)
 	f.await("an upload hangs", func() bool { return f.store.Hanging() > 0 })
 	f.awaitOffsets("0 4 4")
+	f.store.Inject(storetest.Fault{Effect: storetest.Hang})
 	f.trim(1)
 	f.change(func(s *model.Settings) { s.Retention.MaxSizeBytes = 3*objectBytes + objectBytes/2 })
 	f.awaitOffsets("2 4 4")
@@ -325,9 +326,7 @@ func TestLocalCopiesStayUntilTheirObjectsAreFound(t *testing.T) {
 			f.owner.takeOvers.Add(1)
 			f.owner.isSuperseded.Store(false)
 			if isEmptied {
-				f.wantFlushError("from offset 1 on are still on the disks")
-				f.wantOffsets("0 1 3")
-				f.trim(1)
+				f.trim(1) // the first record had no local copy
 			}
 			f.await("all local copies are dropped", func() bool { return f.bounds().LiveStart == 4 })
 			f.verify()

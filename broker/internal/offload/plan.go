@@ -4,10 +4,8 @@ import (
 	"cmp"
 	"math"
 	"slices"
-	"strings"
 	"time"
 
-	"felix/broker/internal/bucket"
 	"felix/broker/internal/history"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -26,6 +24,7 @@ const (
 // A plan is a snapshot of a tiered shard. Its methods may block on the disk, but do not access the store.
 type plan struct {
 	shard.TierWriter
+	config   *Config
 	log      logread.Log
 	settings model.Tiering
 	bounds   history.Bounds
@@ -34,16 +33,16 @@ type plan struct {
 	directoryErr error
 
 	// The records in [from, to) can be uploaded, and have about pendingBytes.
-	from, to      record.Offset
-	pendingBytes  int64
-	isReplacement bool // [from, to) are the offsets of a lost object
+	from, to     record.Offset
+	pendingBytes int64
 	// An upload is due at this size or age.
 	objectBytes int64
 	uploadAfter time.Duration
 }
 
-func newPlan(w shard.TierWriter, s bucket.Settings) plan {
-	p := plan{TierWriter: w, log: w.Shard.Log(), settings: w.Shard.Stream().Tiering()}
+func newPlan(w shard.TierWriter, config *Config) plan {
+	s := &config.Settings
+	p := plan{TierWriter: w, config: config, log: w.Shard.Log(), settings: w.Shard.Stream().Tiering()}
 	p.objectBytes = min(s.TierObjectBytes, max(cmp.Or(p.settings.LocalMaxBytes, math.MaxInt64), minObjectBytes))
 	p.uploadAfter = min(s.TierUploadAfter, max(cmp.Or(p.settings.LocalMaxAge, math.MaxInt64), minUploadAfter))
 	p.bounds, p.directory, p.directoryErr = p.log.TierDirectory()
@@ -63,9 +62,12 @@ func (p *plan) bytesBetween(from, to record.Offset) int64 {
 	return p.log.WAL().EstimateBytesOffCore(p.log.ID, from, to)
 }
 
-// hasLocalCopies reports whether local retention applies to any record.
-func (p *plan) hasLocalCopies() bool {
-	return p.settings.IsEnabled && p.bounds.IsTiered && p.bounds.LiveStart < p.bounds.End
+// localCopies returns the offsets of the uploaded records that are also in the live log.
+func (p *plan) localCopies() span {
+	if !p.bounds.IsTiered {
+		return span{}
+	}
+	return span{p.bounds.LiveStart, p.bounds.End}
 }
 
 // isUploadDue reports whether the pending records are old enough or large enough, or have reached earlyBytes.
@@ -88,18 +90,25 @@ func (p *plan) startFor(limits wal.Retention) record.Offset {
 	return max(start, p.bounds.LiveStart)
 }
 
-// dropEnd returns the offset below which the local copies should be dropped now. That includes corrupt copies,
-// so that their records are read from the store.
-func (p *plan) dropEnd(lane *laneSurvey) record.Offset {
-	byLimits := p.startFor(wal.Retention{MaxAge: p.settings.LocalMaxAge, MaxBytes: p.settings.LocalMaxBytes})
-	kept := (p.bounds.End - p.bounds.LiveStart) * record.Offset(100-lane.dropPercent) / 100
-	end := max(byLimits, p.bounds.End-kept)
+// dueDrop returns the check for the local copies from the given offset on that should be dropped now. That includes
+// corrupt copies, so that their records are read from the store. The records from keepFrom on stay.
+func (p *plan) dueDrop(lane *laneSurvey, from, keepFrom record.Offset) check {
+	keepFrom = min(keepFrom, p.KeptFrom, p.bounds.End)
+	end := p.startFor(wal.Retention{MaxAge: p.settings.LocalMaxAge, MaxBytes: p.settings.LocalMaxBytes})
+	hasCorruptCopy := false
 	for _, corrupt := range lane.corruptions {
-		if corrupt.Shard == p.log.ID && corrupt.Slot == 0 && p.mayHaveUploaded(corrupt.From) {
+		if corrupt.Shard == p.log.ID && corrupt.Slot == 0 && corrupt.To > from && p.mayHaveUploaded(corrupt.From) {
 			end = max(end, corrupt.To)
+			hasCorruptCopy = corrupt.To <= keepFrom
 		}
 	}
-	return min(end, p.bounds.End)
+	c := check{span: span{from, min(end, keepFrom)}, limit: min(end, keepFrom), maySplit: hasCorruptCopy}
+	kept := (p.bounds.End - min(from, p.bounds.End)) * record.Offset(100-lane.dropPercent) / 100
+	if byPressure := min(p.bounds.End-kept, keepFrom); byPressure > max(c.to, from) {
+		c.to = byPressure
+		c.limit = keepFrom // pressure takes the rest of the last block too
+	}
+	return c
 }
 
 // mayHaveUploaded reports whether the directory covers an offset, and does not show that its record is lost.
@@ -108,24 +117,18 @@ func (p *plan) mayHaveUploaded(offset record.Offset) bool {
 	return len(entries) > 0 && entries[0].StoredBytes > 0
 }
 
+// isBeyondRepair reports whether no replica has a record that is corrupt in the live log, and otherwise requests its
+// repair. The state of the lane alone is not sufficient, because it may stem from other records.
+func (p *plan) isBeyondRepair(offset record.Offset) bool {
+	corrupt := wal.MissingRange{Shard: p.log.ID, From: offset, To: offset + 1}
+	return !p.log.RequestRepair() && p.config.IsUnrecoverable(p.Shard.LaneID(), corrupt)
+}
+
 // hasCorruptDirectory reports whether the directory is intact only in memory.
 func (p *plan) hasCorruptDirectory(lane *laneSurvey) bool {
 	return slices.ContainsFunc(lane.corruptions, func(corrupt wal.ScrubFinding) bool {
 		return corrupt.Shard == p.log.ID && corrupt.Slot == model.SlotTierDirectory
 	})
-}
-
-// hasOnlyOwnCopies reports whether the root proves that the given timeline has uploaded all local copies. Timelines
-// follow each other, and a page is written together with its last object, so one earlier entry is sufficient.
-func (p *plan) hasOnlyOwnCopies(timeline bucket.Timeline) bool {
-	start := max(p.bounds.LiveStart, p.directory.Start())
-	return slices.ContainsFunc(p.directory.Entries, func(e tier.Entry) bool {
-		return (e.To <= start || e.From <= start && e.Level == tier.LevelObject) && belongsTo(e, timeline)
-	})
-}
-
-func belongsTo(e tier.Entry, timeline bucket.Timeline) bool {
-	return strings.HasPrefix(e.Key(), timeline.Prefix())
 }
 
 // A laneSurvey holds the facts about a lane that the plans of its shards share.

@@ -1,8 +1,11 @@
 package offload
 
 import (
+	"cmp"
 	"fmt"
 	"time"
+
+	"felix/broker/internal/tier"
 )
 
 // A Status describes the tiered shards that one broker serves. The sizes are estimates.
@@ -11,6 +14,10 @@ type Status struct {
 	DroppableBytes int64 // local copies of uploaded records
 	// IsDiskFilling is set if local copies are dropped early, because this broker or a follower needs the space.
 	IsDiskFilling bool
+	// AreDropsBlocked is set if local copies are due for a drop, but their objects cannot be verified.
+	AreDropsBlocked bool
+	// Corruption describes a missing or corrupt object that has local copies and has not been replaced yet, or is nil.
+	Corruption *tier.ObjectError
 	// FailingShards counts the shards whose last attempt has failed. Err and FailingFor describe the shard that has
 	// been failing for the longest time.
 	FailingShards int
@@ -36,22 +43,29 @@ func (o *Offloader) Status() (s Status) {
 // publishStatus sums up the state of the shards for Status.
 func (o *Offloader) publishStatus() {
 	var s Status
-	var longest *shardState
+	var longest failure
+	var longestName string
 	for _, state := range o.shards {
 		s.PendingBytes += state.pendingBytes
 		s.DroppableBytes += state.droppableBytes
 		s.IsDiskFilling = s.IsDiskFilling || state.isUnderPressure
-		if state.err == nil {
+		s.AreDropsBlocked = s.AreDropsBlocked || state.failures[jobVerify].err != nil
+		for _, suspect := range state.suspects {
+			s.Corruption = cmp.Or(s.Corruption, suspect.cause)
+		}
+		f := state.oldestFailure()
+		if f.err == nil {
 			continue
 		}
 		s.FailingShards++
-		if longest == nil || state.failingSince < longest.failingSince {
-			longest = state
+		if longest.err == nil || f.since < longest.since {
+			longest = f
+			longestName = state.writer.Shard.Log().Name()
 		}
 	}
-	if longest != nil {
-		s.Err = fmt.Errorf("%s: %w", longest.writer.Shard.Log().Name(), longest.err)
-		s.FailingFor = o.config.Elapsed() - longest.failingSince
+	if longest.err != nil {
+		s.Err = fmt.Errorf("%s: %w", longestName, longest.err)
+		s.FailingFor = o.config.Elapsed() - longest.since
 	}
 	o.status.Store(&s)
 }

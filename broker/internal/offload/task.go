@@ -5,14 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"time"
 
-	"felix/broker/internal/bucket"
 	"felix/broker/internal/fair"
 	"felix/broker/internal/logread"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/tier"
 	"felix/core/pace"
-	"felix/netio/flow"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -26,26 +25,34 @@ type job uint8
 const (
 	jobNone    job = iota
 	jobUpload      // uploads and commits one object
-	jobVerify      // looks for the objects of local copies, and replaces one that is lost
+	jobRepair      // reads back suspected objects, and replaces one that is corrupt
 	jobRewrite     // commits the directory again, after an interrupted commit or corruption
 	jobPrune       // removes the trimmed entries from the directory, and unfolds its first page
+	jobVerify      // reads back the objects of the local copies that are due for a drop
+	jobAudit       // looks for the objects of all local copies in a listing
+	jobCount
 )
+
+// isReadOnly reports whether the job changes nothing, so that it can run beside another job of its shard.
+func (j job) isReadOnly() bool { return j == jobVerify || j == jobAudit }
 
 // A task is one attempt at a job. It belongs to its own goroutine while it runs, and otherwise to that of Run.
 type task struct {
-	job      job
-	writer   shard.TierWriter
-	timeline bucket.Timeline
-	turn     fair.Ticket
-	endTurn  func() // may be called more than once
+	job     job
+	writer  shard.TierWriter
+	era     era
+	turn    fair.Ticket
+	endTurn func() // may be called more than once
 
-	check check // of jobVerify
+	check   check   // of jobVerify
+	suspect suspect // of jobRepair
 
 	// These fields are the result.
-	found        span    // the offsets whose objects were uploaded or read
-	verdict      verdict // of jobVerify
-	err          error
-	isFullObject bool
+	reading                      reading       // of jobVerify and jobRepair
+	confirmedAt                  time.Duration // of jobVerify
+	missing                      []tier.Entry  // of jobAudit
+	err                          error
+	isFullObject, hasStartedOver bool
 }
 
 // errNothingPending ends an upload whose records were trimmed, or have not been delivered yet.
@@ -62,18 +69,27 @@ func (o *Offloader) perform(ctx context.Context, t *task) error {
 	if err != nil {
 		return err
 	}
-	p := newPlan(t.writer, o.config.Settings)
+	p := newPlan(t.writer, &o.config)
 	p.to = min(p.to, limit)
 	switch {
-	case errors.Is(p.directoryErr, logread.ErrTierDirectory):
+	case errors.Is(p.directoryErr, logread.ErrTierDirectory) && t.job == jobRewrite:
+		t.hasStartedOver = true
 		return p.startOver(ctx, p.directoryErr)
 	case p.directoryErr != nil:
 		return p.directoryErr
+	case t.job == jobUpload && p.from >= p.to:
+		return errNothingPending
 	case t.job == jobUpload:
 		t.isFullObject = p.pendingBytes >= p.objectBytes
-		return o.upload(ctx, t, &p)
+		return o.upload(ctx, t, &p, func(ctx context.Context, w tier.Writer) (*tier.Directory, int, error) {
+			return p.putPending(ctx, w, o.config.Settings.TierObjectBytes)
+		})
 	case t.job == jobVerify:
 		return o.verify(ctx, t, &p)
+	case t.job == jobAudit:
+		return o.audit(ctx, t, &p)
+	case t.job == jobRepair:
+		return o.repair(ctx, t, &p)
 	case t.job == jobPrune:
 		return p.prune(ctx, tier.StoreLoader(ctx, o.config.Store))
 	}
@@ -88,17 +104,19 @@ func (p *plan) commit(ctx context.Context, d *tier.Directory) error {
 	return err
 }
 
-func (o *Offloader) upload(ctx context.Context, t *task, p *plan) error {
-	if p.from >= p.to {
-		return errNothingPending
-	}
+// A putFunc stores one object, and returns the directory that includes it, and its size.
+type putFunc func(context.Context, tier.Writer) (d *tier.Directory, bytes int, err error)
+
+// upload calls put, and commits its directory.
+func (o *Offloader) upload(ctx context.Context, t *task, p *plan, put putFunc) error {
 	timeline, err := o.config.Bucket.Writable()
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, o.config.Settings.Grace/2)
 	defer cancel()
-	d, bytes, err := o.putObject(ctx, p, timeline)
+	w := tier.Writer{Store: o.config.Store, Timeline: timeline, Shard: p.log.ID, Random: o.config.Random}
+	d, bytes, err := put(ctx, w)
 	if err != nil {
 		return err
 	}
@@ -117,55 +135,52 @@ func (o *Offloader) upload(ctx context.Context, t *task, p *plan) error {
 	if err := p.commit(ctx, d); err != nil {
 		return err
 	}
-	if t.job == jobUpload {
-		t.found = span{p.from, d.End()}
-	}
 	o.uploadedObjects.Add(1)
 	o.uploadedBytes.Add(uint64(bytes))
 	return nil
 }
 
-// putObject stores the oldest pending records, and returns the directory that includes them, and their size.
-func (o *Offloader) putObject(
-	ctx context.Context, p *plan, timeline bucket.Timeline,
-) (d *tier.Directory, bytes int, err error) {
-	// The margin covers the last read and the index, so that the buffer is rarely copied.
-	bufferBytes := min(p.pendingBytes, o.config.Settings.TierObjectBytes)
-	bufferBytes += min(bufferBytes, 2*readBytes)
-	memory := p.Shard.Host().Config().Tenants.Memory
-	memory.Add(flow.MemoryCleaner, bufferBytes)
-	defer memory.Add(flow.MemoryCleaner, -bufferBytes)
-
+// putPending is the putFunc for the oldest pending records. Retention deletes whole objects, so it stops not only at
+// maxBytes, but also when the records span a sixteenth of their maximum age.
+func (p *plan) putPending(ctx context.Context, w tier.Writer, maxBytes int64) (*tier.Directory, int, error) {
 	var b tier.Builder
-	b.Grow(int(bufferBytes))
-	w := tier.Writer{Store: o.config.Store, Timeline: timeline, Shard: p.log.ID, Random: o.config.Random}
-	store, maxBytes := w.Upload, int(o.config.Settings.TierObjectBytes)
-	if p.isReplacement {
-		store, maxBytes = w.Replace, math.MaxInt
+	defer p.grow(&b, min(p.pendingBytes, maxBytes))()
+	maxSpanMicros := int64(math.MaxInt64)
+	if maxAge := p.Shard.Retention().MaxAge; maxAge > 0 {
+		maxSpanMicros = max(maxAge/16, p.uploadAfter).Microseconds()
 	}
 	// The records before an error are uploaded, and the next task meets the error again.
-	if err := p.readPending(&b, maxBytes); b.Len() == 0 || err != nil && p.isReplacement {
+	end, err := p.readLocal(&b, span{p.from, p.to}, int(maxBytes), maxSpanMicros)
+	if err != nil {
+		err = p.addIfLost(&b, end, p.log.ReadError(err))
+	}
+	bytes := b.Len()
+	if bytes == 0 {
 		return nil, 0, err
 	}
-	bytes = b.Len()
-	d, err = store(ctx, p.directory.Drop(max(p.bounds.Start, p.log.FirstOffset())), &b)
+	d, err := w.Upload(ctx, p.directory.Drop(max(p.bounds.Start, p.log.FirstOffset())), &b)
 	if err != nil {
 		return nil, 0, storeError{err}
 	}
 	return d, bytes, nil
 }
 
-// readPending adds pending records to b until it has maxBytes. Retention deletes whole objects, so it also stops when the
-// records span a sixteenth of their maximum age.
-func (p *plan) readPending(b *tier.Builder, maxBytes int) error {
-	var maxSpanMicros, firstMicros int64 = math.MaxInt64, 0
-	if maxAge := p.Shard.Retention().MaxAge; maxAge > 0 && !p.isReplacement {
-		maxSpanMicros = max(maxAge/16, p.uploadAfter).Microseconds()
-	}
-	reader := p.log.WAL().BorrowReaderOffCore(p.log.ID, p.from)
+// grow reserves memory in b for records of the given size, and charges it until release is called.
+func (p *plan) grow(b *tier.Builder, bytes int64) (release func()) {
+	// The margin covers the last read and the index, so that the buffer is rarely copied.
+	bytes += min(bytes, 2*readBytes)
+	b.Grow(int(bytes))
+	return p.charge(bytes)
+}
+
+// readLocal adds the records of s from the live log to b, until b has maxBytes or their append times span
+// maxSpanMicros. It returns the offset after the last added record, even after an error.
+func (p *plan) readLocal(b *tier.Builder, s span, maxBytes int, maxSpanMicros int64) (end record.Offset, _ error) {
+	reader := p.log.WAL().BorrowReaderOffCore(p.log.ID, s.from)
 	defer reader.Recycle()
-	limits := wal.ReadLimits{Bytes: min(readBytes, maxBytes), Records: math.MaxInt32, To: p.to, WholeBatches: true}
-	for b.Len() < maxBytes && reader.Offset() < p.to {
+	limits := wal.ReadLimits{Bytes: min(readBytes, maxBytes), Records: math.MaxInt32, To: s.to, WholeBatches: true}
+	var firstMicros int64
+	for end = s.from; b.Len() < maxBytes && end < s.to; {
 		view := p.Shard.Transactions()
 		release := p.log.Acquire(logread.Bulk)
 		batches, err := reader.Read(limits)
@@ -174,30 +189,31 @@ func (p *plan) readPending(b *tier.Builder, maxBytes int) error {
 			err = logread.ErrNoRecord
 		}
 		if err != nil {
-			return p.addIfLost(b, reader.Offset(), p.log.ReadError(err))
+			return end, err
 		}
-		if b.Len() == 0 {
+		if end == s.from {
 			firstMicros = batches[0].Time
 		}
 		lenBefore := b.Len()
 		for i := range batches {
 			if batches[i].Time-firstMicros > maxSpanMicros {
-				return nil
+				return end, nil
 			}
 			if err := b.Add(&batches[i], view); err != nil {
-				return err
+				return end, err
 			}
+			end = b.End()
 		}
 		pace.Yield(b.Len() - lenBefore)
 	}
-	return nil
+	return end, nil
 }
 
 // addIfLost returns err, which is a result of logread.Log.ReadError for the given offset, unless no replica can repair
 // those records. It then records their loss in b, because they would otherwise stop the uploads forever. The lost
 // range gets an object of its own, so that it does not distort the estimates for other records.
 func (p *plan) addIfLost(b *tier.Builder, from record.Offset, err error) error {
-	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && b.Len() == 0 {
+	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && b.Len() == 0 && p.isBeyondRepair(from) {
 		return b.AddLost(from, min(corrupt.To, p.to))
 	}
 	return err

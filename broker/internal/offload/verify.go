@@ -6,136 +6,216 @@ import (
 	"fmt"
 	"time"
 
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/logread"
 	"felix/broker/internal/tier"
+	"felix/netio/flow"
+	"felix/wal"
 	"felix/wal/record"
 )
 
+// This file decides when objects are read back, and does so. See "Drops" in the package documentation.
+
 const (
-	// An object counts as present for these times after its upload and after a read of its index. The second time
-	// limits the requests of a shard that drops a few records every second.
-	trustAfterUpload = 5 * time.Second
-	trustAfterRead   = time.Minute
-	// outageAfter is how long a shard waits while no task succeeds, before the store counts as unavailable.
-	outageAfter = 3 * time.Second
-	// objectsPerCheck lets a large drop begin before all of its objects have been read.
+	// proofLifetime is how long a check allows a drop. It covers the wait for the next offer on a full disk.
+	proofLifetime = 2 * time.Second
+	// These limits let a large drop begin before all of its objects have been read.
 	objectsPerCheck = 16
-)
-
-// A span is the range of offsets [from, to).
-type span struct{ from, to record.Offset }
-
-// A check describes the work of jobVerify.
-type check struct {
-	span
-	isFull bool // the check ignores span.to and objectsPerCheck
-	// mayRepair is set once Run knows of the loss, so that it drops nothing while a repair hangs.
-	mayRepair bool
-}
-
-// A verdict is the result of a check.
-type verdict uint8
-
-const (
-	verdictOpen   verdict = iota // later objects have not been read
-	verdictIntact                // all objects up to the directory's end exist
-	verdictLost                  // an object is missing or corrupt
+	bytesPerCheck   = 128 << 20
 )
 
 // errCheckDone ends the walk of a check.
 var errCheckDone = errors.New("the check has read enough objects")
 
-// A proof shows that the objects of a shard's local copies below end have existed recently.
+// errOnlyLocal describes an object that stands for lost records which a repair of the replica has brought back.
+var errOnlyLocal = fmt.Errorf("%w: it lacks records that the disks have", tier.ErrCorrupt)
+
+// A span is the range of offsets [from, to).
+type span struct{ from, to record.Offset }
+
+func (s span) isEmpty() bool { return s.from >= s.to }
+
+func (s span) contains(other span) bool { return s.from <= other.from && other.to <= s.to }
+
+// A check selects the blocks to read back. They overlap the span, and end at or before limit.
+type check struct {
+	span
+	limit    record.Offset
+	maySplit bool // the last block may extend beyond limit
+}
+
+// exactCheck returns a check of all offsets in s.
+func exactCheck(s span) check { return check{span: s, limit: s.to, maySplit: true} }
+
+func (c check) wants(block tier.Entry) bool {
+	return block.From < c.to && (block.To <= c.limit || c.maySplit)
+}
+
+// A reading is the result of a check.
+type reading struct {
+	intact  span
+	next    span // the block that is intact only in part or was not wanted; it may be empty
+	corrupt tier.Entry
+	cause   *tier.ObjectError // nil unless the object or page corrupt, which follows intact, is missing or corrupt
+}
+
+// A proof allows dropping the local copies in its span.
 type proof struct {
-	timeline  bucket.Timeline
-	end       record.Offset
+	span
 	expiresAt time.Duration
+	rest      check // the part of the check that has exceeded its limits
 }
 
-// provenEnd returns the offset below which local copies may be dropped without another check.
-func (p proof) provenEnd(liveStart record.Offset, timeline bucket.Timeline, now time.Duration) record.Offset {
-	if p.timeline != timeline || now >= p.expiresAt {
-		return liveStart
-	}
-	return max(p.end, liveStart)
+// A dropPacer keeps a shard from reading a block back for each of its records. The block is normally dropped as a
+// whole. If the end of the due records stays inside it, the block is split once.
+type dropPacer struct {
+	block    span // in which the last check has stopped
+	wasSplit bool
+	dueEnd   record.Offset // at the latest offer
+	isSteady bool          // the previous offer had the same dueEnd
 }
 
-// learn records what a successful task has found out about the shard's objects.
-func (state *shardState) learn(t *task, now time.Duration) {
-	switch {
-	case t.verdict == verdictLost:
-		state.hasLostObject = true
-		state.verifiedIn = bucket.Timeline{}
-	case t.verdict == verdictIntact && t.check.isFull:
-		state.hasLostObject = false
-		state.verifiedIn = t.timeline
-	}
-	next := proof{t.timeline, t.found.to, now + trustAfterRead}
-	if t.job == jobUpload {
-		next.expiresAt = now + trustAfterUpload
-	}
-	liveStart := t.writer.Shard.Log().HistoryBounds().LiveStart
-	if t.found == (span{}) || t.found.from > state.proof.provenEnd(liveStart, t.timeline, now) {
-		return
-	}
-	if t.found.from > liveStart {
-		next.expiresAt = min(next.expiresAt, state.proof.expiresAt)
-	}
-	state.proof = next
+func (d *dropPacer) observeOffer(dueEnd record.Offset) {
+	d.isSteady = dueEnd == d.dueEnd
+	d.dueEnd = dueEnd
 }
 
-// verify reads the index of each object in t.check, up to the first one that is lost.
-func (o *Offloader) verify(ctx context.Context, t *task, p *plan) error {
-	load := tier.StoreLoader(ctx, o.config.Store)
-	from := max(t.check.from, p.bounds.LiveStart)
-	var last tier.Entry
-	objects := 0
-	err := p.directory.Walk(load, from, func(e tier.Entry) error {
-		last = e
-		if !t.check.isFull && (e.From >= t.check.to || objects == objectsPerCheck) {
+// allow adjusts c, and reports whether it would get beyond the previous check.
+func (d *dropPacer) allow(c *check) bool {
+	if c.maySplit || c.from < d.block.from || d.block.to <= c.limit {
+		return true
+	}
+	c.maySplit = d.isSteady && !d.wasSplit
+	return c.maySplit
+}
+
+func (d *dropPacer) learn(r reading) {
+	d.wasSplit = !r.next.isEmpty() && r.intact.to > r.next.from
+	d.block = r.next
+}
+
+// verify reads back the objects of t.check, and sets t.reading and t.confirmedAt.
+func (o *Offloader) verify(ctx context.Context, t *task, p *plan) (err error) {
+	if _, err := o.config.Bucket.Writable(); err != nil {
+		return err
+	}
+	startedAt := o.config.Elapsed()
+	t.check.from = max(t.check.from, p.bounds.LiveStart)
+	t.reading, err = o.readBack(ctx, p, p.directory, t.check)
+	if err == nil && o.config.Elapsed()-startedAt > proofLifetime {
+		err = o.confirm(ctx, p.directory, t.reading.intact)
+	}
+	t.confirmedAt = o.config.Elapsed()
+	return err
+}
+
+// readBack verifies the blocks that c selects in d, and the nodes above them. It stops at the first corruption, and
+// fails if the store does not respond.
+func (o *Offloader) readBack(ctx context.Context, p *plan, d *tier.Directory, c check) (reading, error) {
+	objects, page, pageErr := o.findObjects(ctx, d, c.span)
+	var bytes int64
+	for _, object := range objects {
+		bytes += object.ObjectBytes()
+	}
+	defer p.charge(min(bytes, tier.VerifyMemoryBytes))()
+
+	r := reading{intact: span{c.from, c.from}}
+	for i, v := range tier.Verify(ctx, o.config.Store, objects, c.from, c.wants) {
+		object := objects[i]
+		if v.Err == nil && object.StoredBytes == 0 {
+			v.Err = p.confirmLoss(object, c.from)
+		}
+		if v.Err != nil {
+			return r.withError(object, v.Err)
+		}
+		r.intact.to = min(v.End, c.limit)
+		if v.End > c.limit {
+			r.next = span{max(object.From, c.from), v.End}
+			return r, nil
+		}
+		if v.End < object.To {
+			r.next = span{v.End, v.Next.To}
+			return r, nil
+		}
+	}
+	return r.withError(page, pageErr)
+}
+
+// withError returns r with the corruption that err proves, or else returns err.
+func (r reading) withError(node tier.Entry, err error) (reading, error) {
+	if !isCorruption(err) {
+		return r, err
+	}
+	r.corrupt = node
+	r.cause, _ = errors.AsType[*tier.ObjectError](err)
+	return r, nil
+}
+
+// isCorruption reports whether err proves that a node is missing or corrupt. A node of a later format is neither.
+func isCorruption(err error) bool {
+	return tier.IsPermanent(err) && !errors.Is(err, record.ErrUnknownFormat)
+}
+
+// findObjects returns the first objects that overlap s. After an error, it also returns the page that has caused it.
+func (o *Offloader) findObjects(
+	ctx context.Context, d *tier.Directory, s span,
+) (objects []tier.Entry, page tier.Entry, err error) {
+	var bytes int64
+	err = d.Walk(tier.StoreLoader(ctx, o.config.Store), s.from, func(e tier.Entry) error {
+		switch {
+		case s.isEmpty() || e.From >= s.to || len(objects) == objectsPerCheck || bytes >= bytesPerCheck:
 			return errCheckDone
+		case e.Level == tier.LevelObject:
+			objects = append(objects, e)
+			bytes += e.StoredBytes
+		default:
+			page = e
 		}
-		if e.Level != tier.LevelObject {
-			return nil
-		}
-		if _, err := load(e); err != nil {
-			return err
-		}
-		objects++
-		t.found = span{from, e.To}
 		return nil
 	})
-	switch {
-	case err == nil:
-		t.verdict = verdictIntact
-	case errors.Is(err, errCheckDone):
-	case !tier.IsPermanent(err):
+	if errors.Is(err, errCheckDone) {
+		err = nil
+	}
+	return objects, page, err
+}
+
+// confirm reads the pages and indexes of s again, because the first objects of a slow check may be gone by now.
+func (o *Offloader) confirm(ctx context.Context, d *tier.Directory, s span) error {
+	objects, _, err := o.findObjects(ctx, d, s)
+	if err != nil {
 		return err
-	case t.check.mayRepair:
-		return o.repair(ctx, t, p, last, err)
-	default:
-		t.verdict = verdictLost
+	}
+	for _, v := range tier.Verify(ctx, o.config.Store, objects, s.from, func(tier.Entry) bool { return false }) {
+		if v.Err != nil {
+			return v.Err
+		}
 	}
 	return nil
 }
 
-// repair uploads the records of a lost object or page again, or returns the remedy. It does not replace single objects
-// of earlier timelines, because plan.hasOnlyOwnCopies relies on the order of the timelines.
-func (o *Offloader) repair(ctx context.Context, t *task, p *plan, lost tier.Entry, cause error) error {
-	if errors.Is(cause, record.ErrUnknownFormat) {
-		return cause
+// confirmLoss takes an object of offsets that were lost before their upload. It fails unless the first of them from the
+// given offset on is still corrupt beyond repair.
+func (p *plan) confirmLoss(object tier.Entry, from record.Offset) error {
+	from = max(from, object.From)
+	if from < p.bounds.LiveStart {
+		return nil
 	}
-	if lost.Level != tier.LevelObject || lost.From < p.bounds.LiveStart || !belongsTo(lost, t.timeline) {
-		return p.startOver(ctx, fmt.Errorf("%w; the records from offset %d on are still on the disks, and are uploaded "+
-			"again after a trim of the shard to that offset", cause, p.bounds.LiveStart))
+	reader := p.log.WAL().BorrowReaderOffCore(p.log.ID, from)
+	defer reader.Recycle()
+	release := p.log.Acquire(logread.Bulk)
+	_, err := reader.Read(wal.ReadLimits{Bytes: 1, Records: 1})
+	release()
+	if err == nil {
+		return &tier.ObjectError{Key: object.Key(), From: from, To: object.To, Err: errOnlyLocal}
 	}
-	p.from, p.to = lost.From, lost.To
-	p.pendingBytes = lost.ObjectBytes()
-	p.isReplacement = true
-	if err := o.upload(ctx, t, p); err != nil {
-		return fmt.Errorf("replace the lost object %s: %w", lost.Key(), err)
+	if errors.As(err, new(*wal.CorruptionError)) && p.isBeyondRepair(from) {
+		return nil
 	}
-	o.config.Log.Warn("offload: replaced a missing or corrupt object; find out what has changed the bucket",
-		"object", lost.Key())
-	return nil
+	return p.log.ReadError(err)
+}
+
+// charge adds bytes to the memory of the process, and returns the function that removes them.
+func (p *plan) charge(bytes int64) (release func()) {
+	memory := p.Shard.Host().Config().Tenants.Memory
+	memory.Add(flow.MemoryCleaner, bytes)
+	return func() { memory.Add(flow.MemoryCleaner, -bytes) }
 }

@@ -23,12 +23,15 @@ type Offloader interface {
 }
 
 // A TierWriter changes the tiered history of a durable shard for as long as this broker serves it without interruption.
-// Only one goroutine at a time may call the methods that end in OffCore for a shard. They block until their writes are
-// committed and visible. All methods return ErrHistoryPaused, ErrMixedHistory, the errors of Shard.UnavailableErr, and
-// those of the log.
+// Only one goroutine at a time may call CommitOffCore or ForgetUploadsOffCore for a shard. The methods that end in
+// OffCore block until their writes are committed and visible. All methods return ErrHistoryPaused, ErrMixedHistory, the
+// errors of Shard.UnavailableErr, and those of the log.
 type TierWriter struct {
 	Shard     *Shard
 	NowMicros int64 // when the writer was created
+	// KeptFrom is the offset from which DropLocal kept the records at that time, because message IDs are restored from
+	// them.
+	KeptFrom record.Offset
 	// IsUrgent lets the writer proceed while the shard is being copied. The copy then has to repeat some work.
 	IsUrgent bool
 
@@ -37,7 +40,9 @@ type TierWriter struct {
 
 // TierWriter returns a writer for a durable shard of a stream. It runs on the shard's loop.
 func (s *Shard) TierWriter(l *core.Loop) TierWriter {
-	return TierWriter{Shard: s, NowMicros: s.host.AppendMicros(l), period: s.ServingPeriod.Load()}
+	return TierWriter{
+		Shard: s, NowMicros: s.host.AppendMicros(l), KeptFrom: s.ids.Table.Floor(), period: s.ServingPeriod.Load(),
+	}
 }
 
 // LiveStart returns the offset below which the records are only in the object store, or 0 if the shard has never

@@ -95,7 +95,7 @@ func (d *Directory) NeedsPrune(start record.Offset) bool {
 func (d *Directory) Prune(load Loader, start record.Offset) (*Directory, error) {
 	d = d.Drop(start)
 	for d.NeedsPrune(start) {
-		children, err := load(d.Entries[0])
+		children, err := load.children(d.Entries[0])
 		if err != nil {
 			return d, err
 		}
@@ -156,7 +156,7 @@ func (d *Directory) Walk(load Loader, start record.Offset, visit func(Entry) err
 }
 
 func walkPage(load Loader, page Entry, start record.Offset, visit func(Entry) error) error {
-	entries, err := load(page)
+	entries, err := load.children(page)
 	if err != nil {
 		return err
 	}
@@ -172,7 +172,7 @@ func search(load Loader, entries []Entry, from record.Offset, matches func(Entry
 		if e.Level == LevelBlock {
 			return e, true, nil
 		}
-		children, err := load(e)
+		children, err := load.children(e)
 		if err != nil {
 			return Entry{}, false, err
 		}

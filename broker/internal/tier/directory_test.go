@@ -10,6 +10,7 @@ import (
 	"unsafe"
 
 	"felix/broker/internal/objstore/storetest"
+	"felix/core/golden"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -195,13 +196,57 @@ func BenchmarkHundredTerabytes(b *testing.B) {
 			must(b, err)
 			unpaged = unpaged[:0]
 		}
+		readBacks := store.Count(storetest.Get)
 		_, err := d.FindBlock(StoreLoader(b.Context(), store), d.End()/2)
 		check(b, "the search reaches an object", IsPermanent(err), true)
-		b.ReportMetric(float64(store.Count(storetest.Get)+1), "requests/cold-read")
+		b.ReportMetric(float64(store.Count(storetest.Get)-readBacks+1), "requests/cold-read")
 		b.ReportMetric(float64(len(largest)), "max-entries")
 		b.ReportMetric(float64(len(appendList(nil, largest))), "max-slot-B")
 		b.ReportMetric(float64(len(largest)*(int(unsafe.Sizeof(Entry{}))+len(largest[0].key))), "max-memory-B")
 		b.ReportMetric(float64(store.Count(storetest.Put)), "pages")
 		b.ReportMetric(float64(store.Bytes(storetest.Put))/1e6, "pages-MB")
 	}
+}
+
+func TestReplacedPageKeepsItsOtherOffsets(t *testing.T) {
+	m := newShardModel(t)
+	m.grow(pageEntries*pageEntries + 2)
+	pages, err := m.load(m.d.Entries[1])
+	must(t, err)
+	corrupt := pages[3]
+	var b Builder
+	for offset := corrupt.From + 4; offset < corrupt.From+50; offset++ {
+		must(t, b.Add(&m.batches[offset], nil))
+	}
+	m.d, err = m.writer.Replace(t.Context(), m.d, &b, corrupt, 0)
+	must(t, err)
+	golden.HexLines(t, "testdata/clipped-directory.hex", m.d.Append(nil), 48)
+
+	var next record.Offset
+	must(t, m.d.Walk(m.load, 0, func(e Entry) error {
+		if e.Level == LevelObject {
+			check(t, "start of an object", e.From, next)
+			next = e.To
+		}
+		return nil
+	}))
+	check(t, "end of the walk", int(next), len(m.batches))
+	for offset := corrupt.From; offset < corrupt.To; offset++ {
+		block, err := blockAt(t, m.store, m.d, offset)
+		must(t, err)
+		check(t, "the block has the offset", block.From <= offset && offset < block.To, true)
+	}
+	corruption, err := m.d.FindCorrupt(t.Context(), m.store, 0)
+	must(t, err)
+	check(t, "corrupt nodes", len(corruption), 0)
+}
+
+func TestCorruptPageNeverReplacesItsEntries(t *testing.T) {
+	m := newShardModel(t)
+	m.grow(pageEntries)
+	m.store.Inject(storetest.Fault{Ops: storetest.Put, Effect: storetest.Corrupt})
+	var b Builder
+	must(t, b.Add(new(plainBatch(m.d.End(), 1)), nil))
+	_, err := m.writer.Upload(t.Context(), m.d, &b)
+	check(t, "the upload has failed", errors.Is(err, ErrCorrupt), true)
 }

@@ -21,6 +21,13 @@
 // The shard's oldest retained offset is not part of the directory; see package history. Nodes that end at or before that
 // offset may have been deleted, even if a page still lists them. Searches and walks never load them.
 //
+// # Repairs
+//
+// Writer.Replace puts a new object in the place of a missing or corrupt object or page. If only some of the node's
+// records are available, the others keep a clipped entry, which covers fewer offsets than its node. They become
+// readable again if an operator recovers the node. A release without compat.PartialTierRepairs takes the node of such
+// an entry for corrupt.
+//
 // # Threading
 //
 // Directories, entries and blocks are immutable, and any goroutine may use them. A Builder belongs to one goroutine.
@@ -34,6 +41,7 @@
 //     so a reader needs no state besides the block.
 //  3. The entries of a node are exactly one level below it, so every descent ends.
 //  4. A new directory refers only to new objects, and to objects that its predecessor refers to.
+//  5. A page is read back before a directory refers to it.
 //
 // # Limits
 //

@@ -87,6 +87,24 @@ func (e *Entry) shareBefore(offset record.Offset) float64 {
 	return float64(max(offset, e.From)-e.From) / float64(e.To-e.From)
 }
 
+// clip returns an entry for the offsets [from, to) of e. Its sizes are estimates, and its times are those of e.
+func (e Entry) clip(from, to record.Offset) Entry {
+	if from == e.From && to == e.To {
+		return e
+	}
+	share := float64(to-from) / float64(e.To-e.From)
+	part := func(total int64) int64 { return int64(math.Ceil(share * float64(total))) }
+	e.Size = Size{part(e.Records), part(e.StoredBytes), part(e.DecodedBytes)}
+	e.From, e.To = from, to
+	return e
+}
+
+// isPartOf reports whether e equals whole, or has been clipped from it.
+func (e *Entry) isPartOf(whole Entry) bool {
+	isClipped := whole.From <= e.From && e.To <= whole.To && e.To-e.From < whole.To-whole.From
+	return *e == whole || isClipped
+}
+
 // parentOf returns the entry of a node that lists the given entries.
 func parentOf(entries []Entry, ref Ref) Entry {
 	parent := entries[0]

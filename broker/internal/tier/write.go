@@ -80,6 +80,24 @@ func (b *Builder) AddLost(from, to record.Offset) error {
 	return nil
 }
 
+// AddFrom copies the records of a block that lie in [from, to). It fails without an effect unless the block has from,
+// and from follows the previous batch.
+func (b *Builder) AddFrom(k *Block, from, to record.Offset) error {
+	if k.IsLost() || from < k.From || from >= min(to, k.To) || len(b.blocks) > 0 && from != b.End() {
+		return fmt.Errorf("copy offset %d from the block of offsets [%d, %d): the previous batch ends at %d",
+			from, k.From, k.To, b.End())
+	}
+	for stored, at, ok := k.seek(from); ok && stored.Base < to; stored, ok = k.next(&at) {
+		cutFront(&stored.Batch, from)
+		cutBack(&stored.Batch, uint32(min(stored.End(), to)-stored.Base), math.MaxInt, true)
+		b.add(&stored)
+	}
+	return nil
+}
+
+// Reset empties b, and keeps its memory.
+func (b *Builder) Reset() { *b = Builder{BlockBytes: b.BlockBytes, data: b.data[:0]} }
+
 // resolve checks a batch, and looks up the outcome of its transaction.
 func resolve(batch *wal.Batch, view *txnindex.View) (storedBatch, error) {
 	stored := storedBatch{Batch: *batch}
@@ -187,57 +205,72 @@ func (w Writer) Upload(ctx context.Context, d *Directory, b *Builder) (*Director
 	return w.extend(ctx, d, object)
 }
 
-// Replace is like Upload, but the new object takes the place of the object with the same offsets. The pages above it
+// Replace is like Upload, but the new object takes the place of its offsets in corrupt, which is an object or a page of
+// d. The other offsets of corrupt keep referring to that node, unless they end at or before start. The pages above it
 // are stored again under new keys.
-func (w Writer) Replace(ctx context.Context, d *Directory, b *Builder) (*Directory, error) {
+func (w Writer) Replace(
+	ctx context.Context, d *Directory, b *Builder, corrupt Entry, start record.Offset,
+) (*Directory, error) {
 	uploaded, err := w.Upload(ctx, new(Directory), b)
 	if err != nil || len(uploaded.Entries) == 0 {
 		return d, err
 	}
-	entries, err := w.replaceIn(ctx, d.Entries, uploaded.Entries[0])
-	if err != nil {
-		return nil, err
+	object := uploaded.Entries[0]
+	entries := slices.Clone(d.Entries)
+	for {
+		i := len(entries) - len(EntriesFrom(entries, object.From))
+		if i == len(entries) || object.To > entries[i].To || entries[i] != corrupt && entries[i].Level == LevelObject {
+			return nil, fmt.Errorf("replace offsets %d to %d: they are not in %s", object.From, object.To-1, corrupt.key)
+		}
+		if entries[i] == corrupt {
+			entries = slices.Replace(entries, i, i+1, overlay(corrupt, object)...)
+			return w.paginate(ctx, EntriesFrom(entries, start), 0)
+		}
+		children, err := StoreLoader(ctx, w.Store).children(entries[i])
+		if err != nil {
+			return nil, err
+		}
+		entries = slices.Replace(entries, i, i+1, children...)
 	}
-	return &Directory{entries}, nil
 }
 
-// replaceIn returns a copy of entries that leads to object.
-func (w Writer) replaceIn(ctx context.Context, entries []Entry, object Entry) ([]Entry, error) {
-	entries = slices.Clone(entries)
-	rest := EntriesFrom(entries, object.From)
-	if len(rest) == 0 || rest[0].Level == LevelObject && (rest[0].From != object.From || rest[0].To != object.To) {
-		return nil, fmt.Errorf("replace offsets %d to %d: no object has exactly these offsets", object.From, object.To-1)
+// overlay returns object between the parts of corrupt that it does not cover.
+func overlay(corrupt, object Entry) (entries []Entry) {
+	if corrupt.From < object.From {
+		entries = append(entries, corrupt.clip(corrupt.From, object.From))
 	}
-	if rest[0].Level == LevelObject {
-		rest[0] = object
-		return entries, nil
+	entries = append(entries, object)
+	if object.To < corrupt.To {
+		entries = append(entries, corrupt.clip(object.To, corrupt.To))
 	}
-	children, err := StoreLoader(ctx, w.Store)(rest[0])
-	if err != nil {
-		return nil, err
-	}
-	children, err = w.replaceIn(ctx, children, object)
-	if err != nil {
-		return nil, err
-	}
-	rest[0], err = w.put(ctx, w.newKey(), nil, children)
-	return entries, err
+	return entries
 }
 
 // extend returns d with another entry at its end, and uploads the pages that are then due.
 func (w Writer) extend(ctx context.Context, d *Directory, e Entry) (*Directory, error) {
 	entries := slices.Concat(d.Entries, []Entry{e})
+	return w.paginate(ctx, entries, len(entries)-pageEntries)
+}
+
+// paginate replaces each run of pageEntries entries of one level with a page, from the index first on. It modifies
+// entries.
+func (w Writer) paginate(ctx context.Context, entries []Entry, first int) (*Directory, error) {
 	// The first entry never moves into a page, because Prune would undo that.
-	for len(entries) > pageEntries {
-		kept, last := entries[:len(entries)-pageEntries], entries[len(entries)-pageEntries:]
-		if slices.ContainsFunc(last, func(e Entry) bool { return e.Level != last[0].Level }) {
-			break
+	for i := max(first, 1); i+pageEntries <= len(entries); i++ {
+		run := entries[i : i+pageEntries]
+		if slices.ContainsFunc(run, func(e Entry) bool { return e.Level != run[0].Level }) {
+			continue
 		}
-		page, err := w.put(ctx, w.newKey(), nil, last)
+		page, err := w.put(ctx, w.newKey(), nil, run)
 		if err != nil {
 			return nil, err
 		}
-		entries = append(kept, page)
+		// The page becomes the only way to its objects, whose records may have left the disks.
+		if _, err := StoreLoader(ctx, w.Store)(page); err != nil {
+			return nil, fmt.Errorf("read a new page back: %w", err)
+		}
+		entries = slices.Replace(entries, i, i+pageEntries, page)
+		i = max(i-pageEntries, 0) // the page may complete a run of the next level
 	}
 	return &Directory{entries}, nil
 }

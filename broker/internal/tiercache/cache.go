@@ -61,12 +61,21 @@ type Cache struct {
 	status           Status
 	unreadable       tier.Ref // the node of status.Unreadable
 	unreadableAt     time.Time
+	onUnreadable     func(*tier.ObjectError)
 	isClosed         bool
 }
 
 // New returns an empty cache. The store must limit the duration of its requests.
 func New(store objstore.Store, limitBytes int64, now func() time.Time) *Cache {
 	return &Cache{store: store, now: now, status: Status{LimitBytes: limitBytes}}
+}
+
+// OnUnreadable sets the function that receives the error of each request for which tier.IsPermanent is true. That
+// function must neither block nor call the cache.
+func (c *Cache) OnUnreadable(report func(*tier.ObjectError)) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.onUnreadable = report
 }
 
 // Close cancels all requests, and blocks until their goroutines have ended.

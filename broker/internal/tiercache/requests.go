@@ -131,5 +131,8 @@ func (c *Cache) count(n *node, err error) {
 		c.status.Unreadable, _ = errors.AsType[*tier.ObjectError](err)
 		c.unreadable = n.entry.Ref
 		c.unreadableAt = c.now()
+		if c.onUnreadable != nil {
+			c.onUnreadable(c.status.Unreadable)
+		}
 	}
 }
