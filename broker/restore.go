@@ -86,7 +86,8 @@ func openBackupStore(url string) (*objstore.Client, error) {
 // Restore verifies a backup and restores it into dataDir, which must be empty or not exist. source is a directory that
 // [SaveBackup] has written, or the URL of an object store, whose newest point is the default. If dataDir is "", Restore
 // only verifies the backup. It leaves no files if this build does not support the backup's cluster version.
-// It does not download tiered records, and reports their absence only in [RestoreResult.MissingObjects].
+// Only a verification downloads the objects of tiered streams; a restore checks their names and sizes. Both report
+// missing and corrupt objects only in [RestoreResult.MissingObjects].
 //
 // After a crash or an error that matches [ErrRestoreIncomplete], no broker starts on dataDir. A call with the same
 // arguments resumes the restore, with the same point even if the object store now has newer points. A call that selects

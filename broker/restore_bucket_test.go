@@ -234,6 +234,11 @@ func TestRestoredTieredStreamReusesOffsets(t *testing.T) {
 		h, _ := g.restore(url)
 		h.wantEvents("abcdefXYZ")
 
+		f.store.CorruptObject(oldest)
+		result, err := Restore(url, "")
+		f.must(err)
+		f.wantError(fmt.Errorf("%d corrupt: %s", result.MissingObjects, result.Notes), "1 corrupt", oldest)
+
 		f.must(f.store.Delete(f.ctx, oldest))
 		for _, data := range []string{"", t.TempDir()} {
 			result, err := Restore(url, data)

@@ -97,7 +97,8 @@ func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) e
 		return errorWithHint("nothing was restored", err)
 	}
 	contents := formatBackupManifest(&r.BackupManifest)
-	notes := describeCompleteness(r, start) + strings.Join(append(r.Notes, describeRestoredCA(r.HasCA, f.keepCA)), "\n")
+	notes := describeCompleteness(r, start, data == "") +
+		strings.Join(append(r.Notes, describeRestoredCA(r.HasCA, f.keepCA)), "\n")
 	switch {
 	case data != "":
 		return a.printDataOrText(r, "%s contains %s\n%s\n%s\n"+
@@ -116,7 +117,7 @@ func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) e
 }
 
 // describeCompleteness returns lines about the data that a restore lacks.
-func describeCompleteness(r *broker.RestoreResult, start time.Time) string {
+func describeCompleteness(r *broker.RestoreResult, start time.Time, isVerification bool) string {
 	if r.ObjectStore == "" {
 		return describeExcludedRecords(&r.BackupManifest)
 	}
@@ -130,7 +131,7 @@ func describeCompleteness(r *broker.RestoreResult, start time.Time) string {
 	}
 	text := fmt.Sprintf("%s is complete up to %s, %s. A restore loses later writes, and reuses their offsets.\n",
 		subject, r.CreatedAt.Format(pointTimeLayout), age)
-	if records := countTieredRecords(&r.BackupManifest); records > 0 {
+	if records := countTieredRecords(&r.BackupManifest); records > 0 && !isVerification {
 		text += fmt.Sprintf("The object store keeps %s, which this command did not download.\n", pluralize(records, "tiered record"))
 	}
 	return text

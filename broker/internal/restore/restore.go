@@ -113,14 +113,14 @@ func (b *Backup) dropUnusedLogs() {
 	}
 }
 
-// Verify reads all data that CreateDataDir would read, and writes nothing.
+// Verify reads all data that CreateDataDir would read, and the tiered objects. It writes nothing.
 func (b *Backup) Verify(ctx context.Context) error {
 	for _, name := range slices.Sorted(maps.Keys(b.lanes)) {
 		if err := b.lanes[name].verify(ctx); err != nil {
 			return err
 		}
 	}
-	return b.checkTieredObjects(ctx)
+	return b.checkTieredObjects(ctx, true)
 }
 
 // A Target describes the data directory to create.
@@ -166,7 +166,7 @@ func (b *Backup) fill(ctx context.Context, a *attempt, t Target) error {
 	if err != nil {
 		return err
 	}
-	if err := b.checkTieredObjects(ctx); err != nil {
+	if err := b.checkTieredObjects(ctx, false); err != nil {
 		return err
 	}
 	if t.CA != nil {

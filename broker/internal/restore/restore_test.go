@@ -132,7 +132,7 @@ func TestEachTimeSelectsItsPointDespiteWrongClocks(t *testing.T) {
 	}
 }
 
-func TestTieredObjectsAreCheckedWithoutTheirRecords(t *testing.T) {
+func TestTieredObjectsAreChecked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, store := t.Context(), storetest.Memory(t)
 		const count = 600 // enough for pages
@@ -154,10 +154,11 @@ func TestTieredObjectsAreCheckedWithoutTheirRecords(t *testing.T) {
 			}
 			return nil
 		}))
+		readsContent := false
 		check := func(wantMissing int, wantErr bool) {
 			t.Helper()
 			s := tieredShard{log: wal.SnapshotShard{Start: 1}, directory: directory.Append(nil)}
-			if err := s.check(ctx, retryingStore{store}); s.missing != wantMissing || (err != nil) != wantErr {
+			if err := s.check(ctx, retryingStore{store}, readsContent); s.missing != wantMissing || (err != nil) != wantErr {
 				t.Errorf("found %d missing objects (%v), want %d", s.missing, err, wantMissing)
 			}
 		}
@@ -176,6 +177,10 @@ func TestTieredObjectsAreCheckedWithoutTheirRecords(t *testing.T) {
 		must(t, store.Put(ctx, objects[count-2].Key(), []byte("truncated")))
 		store.CorruptObject(pages[0].Key())
 		check(3, false)
+		store.CorruptObject(objects[400].Key())
+		check(3, false)
+		readsContent = true // only a verification downloads the records
+		check(4, false)
 	})
 }
 

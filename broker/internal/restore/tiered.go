@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"path"
 	"slices"
 	"sync"
 
@@ -30,8 +29,8 @@ type tieredShard struct {
 }
 
 // checkTieredObjects sets b.MissingObjects, and adds notes about them. The lanes must have been read. It fails if the store
-// does not respond, and does nothing for a directory.
-func (b *Backup) checkTieredObjects(ctx context.Context) error {
+// does not respond, and does nothing for a directory. It downloads the objects only if readsContent is set.
+func (b *Backup) checkTieredObjects(ctx context.Context, readsContent bool) error {
 	if b.store == nil {
 		return nil
 	}
@@ -42,7 +41,7 @@ func (b *Backup) checkTieredObjects(ctx context.Context) error {
 	for first := range min(parallelRequests, len(shards)) {
 		workers.Go(func() {
 			for i := first; i < len(shards) && ctx.Err() == nil; i += parallelRequests {
-				if err := shards[i].check(ctx, b.store); err != nil {
+				if err := shards[i].check(ctx, b.store, readsContent); err != nil {
 					cancel(fmt.Errorf("check the tiered records of %s: %w", b.State.LogShardName(shards[i].log.ID), err))
 				}
 			}
@@ -80,37 +79,21 @@ func (b *Backup) tieredShards() (shards []*tieredShard) {
 	return shards
 }
 
-// check compares the shard's directory with listings of its objects. It downloads only the pages of the directory.
-func (s *tieredShard) check(ctx context.Context, store objstore.Store) error {
+// check compares the shard's directory with the content of its objects, or else with their listings.
+func (s *tieredShard) check(ctx context.Context, store objstore.Store, readsContent bool) error {
 	directory, err := tier.ParseDirectory(s.directory)
 	if err != nil {
 		return err
 	}
-	loadPage := func(page tier.Entry) ([]tier.Entry, error) {
-		entries, err := tier.StoreLoader(ctx, store)(page)
-		if tier.IsPermanent(err) {
-			s.addMissing(page)
-			return nil, nil
-		}
-		return entries, err
+	find := directory.FindMissing
+	if readsContent {
+		find = directory.FindCorrupt
 	}
-	isListed := map[string]bool{} // by prefix, of which the shard has one in each timeline
-	sizes := map[string]int64{}   // by key
-	return directory.Walk(loadPage, history.BoundsOf(s.log).Start, func(e tier.Entry) error {
-		if prefix, _ := path.Split(e.Key()); !isListed[prefix] {
-			isListed[prefix] = true
-			for object, err := range store.List(ctx, prefix) {
-				if err != nil {
-					return err
-				}
-				sizes[object.Key] = object.Bytes
-			}
-		}
-		if e.Level < tier.LevelPage && sizes[e.Key()] != e.ObjectBytes() {
-			s.addMissing(e)
-		}
-		return nil
-	})
+	corrupt, err := find(ctx, store, history.BoundsOf(s.log).Start)
+	for _, e := range corrupt {
+		s.addMissing(e)
+	}
+	return err
 }
 
 func (s *tieredShard) addMissing(e tier.Entry) {
@@ -124,7 +107,8 @@ func (s *tieredShard) addMissing(e tier.Entry) {
 // remedy returns the advice for the missing objects. It never gives up a record that has a local copy.
 func (s *tieredShard) remedy() string {
 	if s.firstMissing.From >= s.log.Start {
-		return "Do not trim their records, which the backup also has and which stay on the disks."
+		return "Do not trim their records, which the backup also has and which stay on the disks. " +
+			"`felix bucket backup --base` makes a running cluster replace the objects."
 	}
 	_, index, _ := model.ParseStorageID(s.log.ID)
 	return fmt.Sprintf("Recover them, or delete the lost and all earlier records with "+
