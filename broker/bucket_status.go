@@ -7,6 +7,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/monitor"
+	"felix/core/compat"
 	"felix/wal/record"
 )
 
@@ -55,6 +56,14 @@ func (a bucketAdmin) Release(ctx context.Context) error { return a.broker.bucket
 
 func (a bucketAdmin) BackUp(ctx context.Context, base bool) error {
 	_, err := a.broker.archiver.BackUp(ctx, base)
+	if err != nil || !base {
+		return err
+	}
+	err = a.broker.auditTieredShards(ctx)
+	if err != nil && a.broker.catalog.Version().Allow(compat.PartialTierRepairs) != nil { // a leader may be too old
+		a.broker.log.Warn("the base is complete, but not all tiered objects are checked during an upgrade", "error", err)
+		return nil
+	}
 	return err
 }
 

@@ -84,7 +84,7 @@ broker/api:            broker/rbac broker/health
 ~backup:               core/compat core/pace wal/record wal ~model ~objstore ~bucket ~history
 ~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
                        ~history ~txn ~txnindex ~objstore ~tier ~tiercache
-~sweeper:              core/pace wal/record wal ~model ~clocks ~objstore ~bucket ~tier ~history ~backup
+~sweeper:              core/pace wal/record wal ~model ~objstore ~bucket ~tier ~history ~backup
 ~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
 ~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog ~txnindex
 ~route/routetest:      core/golden ~route
@@ -93,8 +93,8 @@ broker/api:            broker/rbac broker/health
                        ~tiercache
 ~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
                        ~route ~shard
-~offload:              core/pace core wal/record wal netio/flow ~model ~fair ~objstore ~bucket ~tier ~history ~logread
-                       ~shard
+~offload:              core/pace core/compat core wal/record wal netio/flow ~model ~fair ~objstore ~bucket ~tier
+                       ~history ~route ~logread ~shard
 ~inspect:              core wal/record wal fanout ~model ~meter ~route ~logread ~shard
 ~shard/disktest:       wal/faultfs
 ~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route

@@ -2,8 +2,12 @@ package broker
 
 import (
 	"context"
+	"fmt"
 
 	"felix/broker/internal/bucket"
+	"felix/broker/internal/model"
+	"felix/broker/internal/offload"
+	"felix/broker/internal/shard"
 	"felix/broker/internal/sweeper"
 	"felix/wal"
 )
@@ -20,13 +24,42 @@ func (b *Broker) newSweeper() *sweeper.Sweeper {
 			_, err := b.bucket.Writable()
 			return err == nil && (b.catalog.Layout() == nil || b.catalog.StreamByID(0).Shards()[0].Lane().Link().LeadsOffCore())
 		},
-		Confirm: b.bucket.Confirm,
-		Record:  b.bucket.Record,
-		Lanes:   sweptLanes{b},
-		Random:  bucket.Random,
-		Elapsed: b.uptime,
-		Log:     b.log,
+		Confirm:           b.bucket.Confirm,
+		Record:            b.bucket.Record,
+		Lanes:             sweptLanes{b},
+		BackupCorruption:  func() string { return b.archiver.Status().Corruption },
+		UnreadableObjects: b.unreadableObjects,
+		Random:            bucket.Random,
+		Elapsed:           b.uptime,
+		Log:               b.log,
 	})
+}
+
+// unreadableObjects returns the keys of the tiered objects that readers have recently failed to read on any broker.
+func (b *Broker) unreadableObjects() (keys []string) {
+	for _, broker := range b.monitor.LatestStatus().Brokers {
+		if key := broker.Bucket.UnreadableObject; key != "" {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
+
+// auditTieredShards makes the leaders of all tiered shards download the objects of their local copies, and replace
+// those that are corrupt. It blocks until they have accepted the requests.
+func (b *Broker) auditTieredShards(ctx context.Context) error {
+	var shards []*shard.Shard
+	for stream := range b.catalog.EachStream {
+		if stream.Tiering().IsUsed() {
+			shards = append(shards, stream.Shards()...)
+		}
+	}
+	for _, s := range shards {
+		if err := offload.Audit(ctx, s, true); err != nil && !s.Stream().Deleted() {
+			return fmt.Errorf("start the check of the objects of %s: %w", s.Stream().ShardName(s.Index()), err)
+		}
+	}
+	return nil
 }
 
 // sweptLanes implements sweeper.Lanes.
@@ -45,3 +78,12 @@ func (l sweptLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, s
 }
 
 func (l sweptLanes) ShardName(id uint64) string { return l.broker.catalog.LogShardName(id) }
+
+func (l sweptLanes) Audit(ctx context.Context, id uint64) error {
+	streamID, index, _ := model.ParseStorageID(id)
+	stream := l.broker.catalog.LiveStreamByID(streamID)
+	if stream == nil || int(index) >= len(stream.Shards()) {
+		return nil
+	}
+	return offload.Audit(ctx, stream.Shards()[index], false)
+}

@@ -2,9 +2,11 @@ package broker
 
 import (
 	"errors"
+	"fmt"
 	"testing"
 	"time"
 
+	"felix/broker/health"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/inspect"
 	"felix/broker/internal/model"
@@ -63,34 +65,89 @@ func TestFillingDiskOfAFollowerDropsLocalCopies(t *testing.T) {
 	})
 }
 
+func TestLostObjectsAndAnOutageCostNoRecord(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		f := newRestoreFixture(t, storetest.Memory(t))
+		for _, name := range []string{"a", "b", "c"} {
+			f.config(name).ObjectStore.TierUploadAfter = time.Millisecond
+			f.config(name).ObjectStore.SweepInterval = 4 * time.Second
+		}
+		f.addNodes("a", "b", "c")
+		for _, b := range f.brokers {
+			b.diskForTest.Store(new(offload.Disk))
+		}
+		b, c := f.brokers["a"], f.dial("a")
+		options := client.StreamOptions{Shards: 1, Tiered: true, LocalMaxAge: 30 * 24 * time.Hour}
+		f.must(c.CreateStream(f.ctx, "events", options))
+		f.publishEvents(c, "abcdef")
+		s := f.findStream(b, "events").Shards()[0]
+		f.await("the shard is uploaded", func() bool { return inspect.LocalTiering(s).UploadedEnd == 6 })
+		prefix := b.bucket.Record().Timeline.TierPrefix()
+		loseObjects := func() {
+			for _, key := range f.store.Keys(prefix) {
+				f.must(f.store.Backend().Delete(f.ctx, key))
+			}
+		}
+		wantCorruption := func(want bool) {
+			t.Helper()
+			f.takePoint()
+			result, err := Restore(f.store.URL(), "")
+			f.must(err)
+			if (result.MissingObjects > 0) != want {
+				t.Errorf("the verification has found %d corrupt objects: %s", result.MissingObjects, result.Notes)
+			}
+		}
+
+		loseObjects()
+		memnet.Advance(10 * time.Second)
+		wantCorruption(false) // a sweep has caused the repair
+
+		for _, key := range f.store.Keys(prefix) {
+			f.store.CorruptObject(key)
+		}
+		wantCorruption(true)
+		f.must(bucketAdmin{b}.BackUp(f.ctx, true))
+		memnet.Advance(2 * time.Second)
+		wantCorruption(false)
+
+		endOutage := f.store.Inject(storetest.Fault{Effect: storetest.Fail})
+		loseObjects()
+		f.brokers["c"].diskForTest.Store(&offload.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
+		memnet.Advance(25 * time.Second)
+		if start := inspect.LocalTiering(s).LocalStart; start != 0 {
+			t.Errorf("during the outage, the copies below %d were dropped", start)
+		}
+		f.wantError(fmt.Errorf("%#v", b.monitor.LatestStatus().Problems), "their objects cannot be verified")
+		endOutage()
+		f.await("the copies are dropped", func() bool { return inspect.LocalTiering(s).LocalStart == 6 })
+		f.wantEvents("abcdef")
+	})
+}
+
 func TestTieredRecordsCountForTheQuotaAndOnlyPendingRecordsFillTheDisk(t *testing.T) {
 	memnet.Test(t, func(t *testing.T) {
 		const recordBytes, count = 10_000, 14
 		f, store := startTieringCluster(t, "a")
 		b, c := f.brokers["a"], f.dial("a")
 		f.must(c.CreateStream(f.ctx, "events", client.StreamOptions{Shards: 1, Tiered: true}))
-		publishAndMeasureGrowth := func() float64 {
+		publishAndMeasure := func() health.Disk {
 			for range count {
 				f.must(errorOf(c.Publish(f.ctx, "events", make([]byte, recordBytes))))
 				memnet.Advance(time.Second)
 			}
-			disk := b.monitor.LatestStatus().Brokers[0].Disk
-			if disk.DroppableBytes < recordBytes {
-				t.Errorf("only %d bytes are droppable", disk.DroppableBytes)
-			}
-			return disk.GrowthBytesPerSec
+			return b.monitor.LatestStatus().Brokers[0].Disk
 		}
-		if growth := publishAndMeasureGrowth(); growth != 0 {
-			t.Errorf("with a working store, the disk fills at %.0f bytes/s", growth)
+		if disk := publishAndMeasure(); disk.GrowthBytesPerSec != 0 || disk.DroppableBytes < recordBytes {
+			t.Errorf("with a working store, the disk is %+v", disk)
 		}
 		store.Inject(storetest.Fault{Effect: storetest.Fail})
-		if growth := publishAndMeasureGrowth(); growth < recordBytes/2 {
-			t.Errorf("during an outage, the disk fills at only %.0f bytes/s", growth)
+		if disk := publishAndMeasure(); disk.GrowthBytesPerSec < recordBytes/2 || disk.DroppableBytes != 0 {
+			t.Errorf("during an outage, the disk is %+v", disk)
 		}
 
 		s := f.findStream(b, "events").Shards()[0]
 		b.diskForTest.Store(&offload.Disk{CapacityBytes: 1 << 30})
-		f.await("copies are dropped during the outage", func() bool { return inspect.RemoteBytes(s) > 0 })
 		store.Clear()
 		f.await("all records have left the disk", func() bool { return inspect.StoredBytes(s) == 0 })
 		change := rbac.Change{Quota: &rbac.Quota{StoredBytes: count * recordBytes}}

@@ -75,7 +75,8 @@ type BucketBroker struct {
 
 // A BucketBackupRequest is the body of POST /v1/bucket/backup.
 type BucketBackupRequest struct {
-	// Base uploads all local data again, so that the restore point depends on no earlier backup.
+	// Base uploads all local data again, so that the restore point depends on no earlier backup. It also starts a
+	// check of the tiered objects whose records are on the disks, and the replacement of those that are corrupt.
 	Base bool `json:"base,omitzero"`
 }
 

@@ -141,7 +141,8 @@ The brokers also check that the earlier objects of the backup still exist.
 
 The backup is continuous, so you need this command only to be sure of a point, for example before a
 risky change. "felix restore --at" accepts the printed time.`
-	cmd.Flags().BoolVar(&request.Base, "base", false, "upload all local data again, instead of only the changes")
+	cmd.Flags().BoolVar(&request.Base, "base", false,
+		"upload all local data again, instead of only the changes, and repair tiered objects")
 	return cmd
 }
 

@@ -51,7 +51,7 @@ func (b *history) newTieredLog(name string, retention model.Retention) *tieredLo
 	})
 	b.w.must(p.catalog.CreateStreamWithParents(p.ctx, model.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: name, Durable: true, Retention: retention,
-		Tiering: model.Tiering{IsEnabled: true, LocalMaxAge: time.Second},
+		Tiering: model.Tiering{IsEnabled: true, LocalMaxAge: b.w.store.localMaxAge},
 	}))
 	sleep(100 * time.Millisecond)
 	return &tieredLog{history: b, name: name, id: p.stream(name).ID, retention: retention}

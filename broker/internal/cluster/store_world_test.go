@@ -6,6 +6,7 @@ import (
 	"math"
 	"math/rand/v2"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -26,16 +27,19 @@ import (
 // A simStore gives the checks access to the objects, without faults or latency.
 type simStore struct {
 	*storetest.Store
-	settings     bucket.Settings
-	sweptObjects atomic.Int64 // requests to delete tiered objects
-	diskPressure atomic.Int64 // of all machines, in percent
+	settings       bucket.Settings
+	sweptObjects   atomic.Int64  // requests to delete tiered objects
+	diskPressure   atomic.Int64  // of all machines, in percent
+	localMaxAge    time.Duration // of new tiered streams
+	readKeys       sync.Map      // has the keys that any process has requested
+	corruptObjects atomic.Int64
 }
 
 // withObjectStore derives its times from the grace period. With a few seconds, points expire, bases start and objects
 // are deleted during the faults.
 func withObjectStore(grace time.Duration) func(*world) {
 	return func(w *world) {
-		w.store = &simStore{Store: storetest.Memory(w.t), settings: bucket.Settings{
+		w.store = &simStore{Store: storetest.Memory(w.t), localMaxAge: time.Second, settings: bucket.Settings{
 			Grace: grace, BackupInterval: grace / 4, BackupRetention: grace, SweepInterval: grace / 2,
 			TierObjectBytes: 1 << 10, TierUploadAfter: time.Second,
 		}}
@@ -71,6 +75,9 @@ func (p *process) openStore() {
 		if op == storetest.Delete && strings.Contains(key, "/tier/") {
 			w.store.sweptObjects.Add(1)
 		}
+		if op == storetest.Get {
+			w.store.readKeys.Store(key, true)
+		}
 		pace.Sleep(ctx, time.Millisecond+w.jitter(p.m.name+key, 20*time.Millisecond))
 		return cmp.Or(ctx.Err(), p.ctx.Err())
 	})
@@ -89,7 +96,11 @@ func (p *process) newStoreUsers() []func(context.Context) {
 	p.bucket.Attach(p.catalog)
 	store, settings, elapsed, log := p.bucket.Store(), p.bucket.Settings(), p.group.NowOffCore, p.logger()
 	offloader := offload.New(offload.Config{
-		Hosts: p.hosts, Bucket: p.bucket, Store: store, Settings: settings,
+		Hosts: p.hosts, Bucket: p.bucket, Store: store, Settings: settings, Version: p.catalog.Version,
+		IsUnrecoverable: func(lane uint64, r wal.MissingRange) bool {
+			node := p.startedNode()
+			return node == nil || node.IsUnrecoverable(lane, r)
+		},
 		Pressure: func(uint64) int { return int(p.w.store.diskPressure.Load()) },
 		Random:   p.newRandom("offload"), Elapsed: elapsed, Log: log,
 	})
@@ -111,7 +122,9 @@ func (p *process) newStoreUsers() []func(context.Context) {
 			_, err := p.bucket.Writable()
 			return err == nil && (p.catalog.Layout() == nil || p.catalog.StreamByID(0).Shards()[0].Lane().Link().LeadsOffCore())
 		},
-		Random: p.newRandom("sweeper"), Elapsed: elapsed, Log: log,
+		BackupCorruption:  func() string { return p.archiver.Status().Corruption },
+		UnreadableObjects: func() []string { return nil }, // these scenarios lose no record
+		Random:            p.newRandom("sweeper"), Elapsed: elapsed, Log: log,
 	})
 	closeStore := func(ctx context.Context) {
 		<-ctx.Done()
@@ -134,6 +147,14 @@ func (p storedLanes) StandaloneLaneIDs() (ids []uint64) {
 func (p storedLanes) StandaloneLane(id uint64) *wal.Lane { return p.standaloneLogs[id] }
 
 func (p storedLanes) ShardName(id uint64) string { return p.catalog.LogShardName(id) }
+
+func (p storedLanes) Audit(ctx context.Context, id uint64) error {
+	streamID, index, _ := model.ParseStorageID(id)
+	if stream := p.catalog.LiveStreamByID(streamID); stream != nil {
+		return offload.Audit(ctx, stream.Shards()[index], false)
+	}
+	return nil
+}
 
 func (p storedLanes) Locations(ctx context.Context) (map[uint64]uint64, error) {
 	err := p.catalog.CatchUp(ctx)

@@ -36,6 +36,8 @@ type Lanes interface {
 	Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, Fetch, error)
 	// ShardName returns the display name for a model.ShardID.
 	ShardName(id uint64) string
+	// Audit asks the leader of a shard to replace the missing objects of its local copies. id is a model.ShardID.
+	Audit(ctx context.Context, id uint64) error
 }
 
 // Fetch is wal.Lane.FetchOffCore on the replica that has supplied a snapshot.
@@ -141,7 +143,7 @@ func (s *directoryScan) scanLane(ctx context.Context, lane uint64, ids []uint64)
 		// The response omits the directories that have changed, and those beyond its size limit. They stay pending.
 		for b := range wal.Batches(data) {
 			log, _ := findLog(snapshot, b.Shard)
-			if err := s.compareShard(ctx, shardID(b.Shard), b.Records, history.BoundsOf(log).Start); err != nil {
+			if err := s.compareShard(ctx, shardID(b.Shard), b.Records, history.BoundsOf(log)); err != nil {
 				return err
 			}
 			delete(s.isPending, shardID(b.Shard))

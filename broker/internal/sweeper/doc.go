@@ -5,15 +5,29 @@
 //
 // The catalog's leader sweeps soon after its election, and then once per Settings.SweepInterval:
 //
-//  1. It lists the restore points, reads the new manifests, and deletes the expired manifests (points.go). A point
-//     expires when a later point is older than Settings.BackupRetention, so a restore can go back that far.
+//  1. It lists the restore points (points.go).
 //  2. It fetches the directory of each tiered shard from the lane's leader (directories.go), and compares it with a
 //     listing of the shard's objects (tiered.go).
-//  3. It lists the whole prefix for all other objects, such as chains, catalogs and those of deleted streams.
-//  4. It stores the newly unreferenced objects of tiered shards as a garbage list (garbage.go).
+//  3. It reads the new manifests, and deletes the expired manifests. A point expires when a later point is older than
+//     Settings.BackupRetention, so a restore can go back that far.
+//  4. It lists the whole prefix, deletes the objects that are due, and stores the newly unreferenced objects of tiered
+//     shards as a garbage list (garbage.go).
 //  5. It deletes the temporary files that crashes have left in a directory store.
 //
 // A sweep can be interrupted or repeated at any step, and a deposed leader's sweep may overlap with its successor's.
+//
+// # Corruption
+//
+// Steps 2 and 3 look for missing and corrupt objects before anything is deleted (corruption.go). They use listings, the
+// findings of the archiver, and the objects that readers have failed to read, which step 2 downloads. The sweeper
+// remembers those objects only in memory, so a new leader of the catalog learns of them with the next failed read.
+//
+//   - If a corrupt tiered object has local copies, the sweeper asks the shard's leader to replace it.
+//   - If its records have left the disks, an old point may have them in its chains. A binary search finds the last such
+//     point, and neither it nor a later point expires. The same holds for records that were lost before their upload.
+//   - If the newest point is corrupt, no point expires, and released timelines stay.
+//
+// The sweep then fails with an error that names the reason, and the bucket grows until the corruption is gone.
 //
 // # Garbage lists
 //
@@ -31,11 +45,11 @@
 //
 // # Time
 //
-// All ages are differences between modification times in the store, and the newest point defines the present. The
-// brokers' clocks need not agree with the store's, and a full bucket can be swept. Deletion stands still while the
-// backup does, which also protects the uploads of a backup that is catching up. A point expires only if the times in
-// the keys of the points confirm its age, so a jump of either clock alone removes no point early. Settings.Grace must
-// not be lower on the catalog's leader than on the other brokers.
+// All ages are differences between modification times in the store, and the newest point defines the present. A full
+// bucket can therefore be swept. Deletion stands still while the backup does, which also protects the uploads of a
+// backup that is catching up. The differences between the times in the keys of the points, which come from the brokers'
+// clocks, must confirm an age. A jump of only one of the two clocks thus deletes nothing early. Settings.Grace must not
+// be lower on the catalog's leader than on the other brokers.
 //
 // DeletionTime states when deleted data has left the bucket. The setting purge_after covers only the brokers' disks,
 // because a backup exists to undo deletions. A cache retains a replaced value in its changelog for up to purge_after, so
@@ -49,11 +63,13 @@
 //     chains and catalogs until it expires. An unreadable directory or page protects its shard.
 //  4. Earlier timelines are swept only after their release, and later timelines never.
 //  5. The ownership of the prefix is confirmed before each batch of deletions.
+//  6. A point that is known to have the last good copy of retained records does not expire.
 //
 // # Limits
 //
-// A sweep holds 8 bytes for each object of one shard, which is 25 MB if that shard has 100 TB in objects of 32 MiB. It
-// also holds 16 bytes for each entry of the garbage lists, up to maxGarbageObjects, and about 200 bytes for each shard
-// and each point. Only the keys of the points and of their runs stay in memory between sweeps. A sweep lists tiered
-// objects twice and reads every page once, with at most eight requests in flight. It downloads no records.
+// A sweep holds 16 bytes for each object of one shard, which is 50 MB if that shard has 100 TB in objects of 32 MiB,
+// and about ten times as much if the shard is corrupt. It also holds 24 bytes for each entry of the garbage lists, up
+// to maxGarbageObjects, and about 200 bytes for each shard and each point. Only the keys of the points and of their
+// runs stay in memory between sweeps. A sweep lists tiered objects and the newest chains twice, and reads every page
+// once, with at most eight requests in flight. It downloads no records unless there is corruption.
 package sweeper

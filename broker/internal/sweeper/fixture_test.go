@@ -28,22 +28,28 @@ type world struct {
 	t      testing.TB
 	store  *storetest.Store
 	rng    *rand.Rand
-	now    time.Time     // the store's clock, which is unrelated to the broker's
-	jumps  time.Duration // the part of now that the brokers' clocks have not followed
+	now    time.Time // the store's clock, which is unrelated to the broker's
 	record bucket.Record
 	shards map[uint64]*testShard // by stream ID
 	point  backup.Point
 	needs  map[string][]string // the keys that a restore needs, by the key of its point
 
+	brokerSkew       time.Duration // of the brokers' clocks against now
+	backupCorruption string
+	unreadable       []string // keys that readers report
+	audited          []uint64
+	lastCopy         string // the key of a point
+
 	beforeSnapshot, beforeFetch func() error
 }
 
 type testShard struct {
-	generation uint32 // also selects the lane
-	directory  *tier.Directory
-	start, end record.Offset
-	revision   record.Offset
-	isLost     bool // the lane lacks the shard's log
+	generation   uint32 // also selects the lane
+	directory    *tier.Directory
+	start, end   record.Offset
+	localRecords record.Offset // before end
+	revision     record.Offset
+	isLost       bool // the lane lacks the shard's log
 }
 
 func (s *testShard) lane() uint64 { return uint64(s.generation % 2) }
@@ -56,16 +62,19 @@ func newWorld(t testing.TB) *world {
 	succeed := func() error { return nil }
 	w := &world{
 		t: t, rng: rand.New(rand.NewPCG(1, 2)), now: time.Date(1990, 1, 1, 0, 0, 0, 0, time.UTC),
-		shards: map[uint64]*testShard{}, needs: map[string][]string{}, beforeSnapshot: succeed, beforeFetch: succeed,
+		shards: map[uint64]*testShard{}, needs: map[string][]string{}, brokerSkew: 100_000 * time.Hour,
+		beforeSnapshot: succeed, beforeFetch: succeed,
 	}
 	w.store = storetest.Wrap(storetest.NewMemory(func() time.Time { return w.now }))
 	started := time.Now()
 	w.Sweeper = New(Config{
 		Store: w.store, Settings: testSettings, Lanes: w, Random: bucket.Random, Log: slog.New(slog.DiscardHandler),
-		IsResponsible: func() bool { return true },
-		Confirm:       func(context.Context) (bucket.Timeline, error) { return w.record.Timeline, nil },
-		Record:        func() bucket.Record { return w.record },
-		Elapsed:       func() time.Duration { return time.Since(started) },
+		IsResponsible:     func() bool { return true },
+		Confirm:           func(context.Context) (bucket.Timeline, error) { return w.record.Timeline, nil },
+		Record:            func() bucket.Record { return w.record },
+		BackupCorruption:  func() string { return w.backupCorruption },
+		UnreadableObjects: func() []string { return w.unreadable },
+		Elapsed:           func() time.Duration { return time.Since(started) },
 	})
 	w.takeOver()
 	return w
@@ -79,22 +88,33 @@ func (w *world) Locations(context.Context) (map[uint64]uint64, error) {
 	return lanes, nil
 }
 
-func (w *world) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, Fetch, error) {
+func (w *world) Snapshot(_ context.Context, lane uint64) (*wal.Snapshot, Fetch, error) {
 	if err := w.beforeSnapshot(); err != nil {
 		return nil, nil, err
 	}
+	return w.snapshot(lane), w.fetch, nil
+}
+
+func (w *world) Audit(_ context.Context, id uint64) error {
+	w.audited = append(w.audited, id)
+	return nil
+}
+
+func (w *world) snapshot(lane uint64) *wal.Snapshot {
 	snapshot := new(wal.Snapshot)
-	lanes, _ := w.Locations(ctx)
+	lanes, _ := w.Locations(w.t.Context())
 	for _, id := range slices.Sorted(maps.Keys(lanes)) {
 		if s := w.copyOf(id); s.lane() == lane && !s.isLost {
-			snapshot.Shards = append(snapshot.Shards, wal.SnapshotShard{ID: id, Start: s.end, End: s.end, Slots: []wal.SnapshotSlot{
+			start := s.end - s.localRecords
+			slots := []wal.SnapshotSlot{
 				{Slot: model.SlotHistoryStart, Offset: s.start},
 				{Slot: model.SlotTierDirectory, Offset: s.revision},
 				{Slot: model.SlotHistoryEnd, Offset: s.end},
-			}})
+			}
+			snapshot.Shards = append(snapshot.Shards, wal.SnapshotShard{ID: id, Start: start, End: s.end, Slots: slots})
 		}
 	}
-	return snapshot, w.fetch, nil
+	return snapshot
 }
 
 func (w *world) fetch(ranges []wal.MissingRange) ([]byte, error) {
@@ -168,14 +188,18 @@ func (w *world) finishBase() {
 
 // backUp extends the chains, stores a point, and returns its key.
 func (w *world) backUp() string {
+	frame := backup.AppendFrame(nil, backup.FrameSnapshot, w.snapshot(0).Append(nil))
 	for _, runs := range [][]backup.Run{w.point.Lanes[0].Chain.Runs, w.point.Lanes[0].Pending.Runs} {
 		for i, run := range runs {
-			w.put(w.point.Timeline.LaneKey(1, run.ID, uint64(run.Objects)))
+			key := w.point.Timeline.LaneKey(1, run.ID, uint64(run.Objects))
+			bytes, err := backup.Put(w.t.Context(), w.store.Backend(), key, frame)
+			w.must(err)
+			runs[i].Bytes += bytes
 			runs[i].Objects++
 		}
 	}
 	w.point.Sequence++
-	w.point.Time = w.now.Add(100_000*time.Hour - w.jumps)
+	w.point.Time = w.now.Add(w.brokerSkew)
 	key, err := backup.PutPoint(w.t.Context(), w.store.Backend(), &w.point, w.rng.Uint64())
 	w.must(err)
 	w.needs[key] = slices.Collect(w.point.Keys())
@@ -191,18 +215,23 @@ func (w *world) upload(stream uint64, objects int) {
 		w.shards[stream] = &testShard{directory: new(tier.Directory)}
 	}
 	s := w.shards[stream]
-	writer := tier.Writer{
-		Store: w.store.Backend(), Timeline: w.record.Timeline, Shard: model.ShardID(stream, 0), Random: w.rng.Uint64,
-	}
 	for range objects {
 		var b tier.Builder
 		w.must(b.Add(&wal.Batch{Kind: wal.KindRecords, Base: s.end, Count: 1, Records: record.Append(nil, []byte("x"))}, nil))
-		directory, err := writer.Upload(w.t.Context(), s.directory, &b)
-		w.must(err)
-		s.directory = directory
-		s.end++
-		s.revision++
+		w.commit(stream, &b)
 	}
+}
+
+func (w *world) commit(stream uint64, b *tier.Builder) {
+	s := w.shards[stream]
+	writer := tier.Writer{
+		Store: w.store.Backend(), Timeline: w.record.Timeline, Shard: model.ShardID(stream, 0), Random: w.rng.Uint64,
+	}
+	directory, err := writer.Upload(w.t.Context(), s.directory, b)
+	w.must(err)
+	s.directory = directory
+	s.end = directory.End()
+	s.revision++
 }
 
 // keysOf returns the keys that a stream needs, as far as its pages are readable.

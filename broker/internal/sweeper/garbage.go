@@ -17,7 +17,7 @@ import (
 const (
 	garbageVersion = 1
 	hashBytes      = 8
-	// maxGarbageObjects limits the entries of all garbage lists, to 64 MiB of memory and to 128 TiB in objects of the
+	// maxGarbageObjects limits the entries of all garbage lists, to 96 MiB of memory and to 128 TiB in objects of the
 	// default size. Further objects wait until earlier lists are finished.
 	maxGarbageObjects = 1 << 22
 )
@@ -36,8 +36,9 @@ type garbageList struct {
 }
 
 type garbageEntry struct {
-	hash uint64
-	list *garbageList
+	hash           uint64
+	list           *garbageList
+	isUnreferenced bool // the comparison with its shard's directory has shown that
 }
 
 func hashKey(key string) uint64 {
@@ -64,20 +65,33 @@ func (g *garbage) addEntries(list *garbageList, content []byte) error {
 	count := min(len(content)/hashBytes, maxGarbageObjects-len(g.entries))
 	g.entries = slices.Grow(g.entries, count)
 	for hash := range slices.Chunk(content[1:][:count*hashBytes], hashBytes) {
-		g.entries = append(g.entries, garbageEntry{binary.BigEndian.Uint64(hash), list})
+		g.entries = append(g.entries, garbageEntry{hash: binary.BigEndian.Uint64(hash), list: list})
 	}
 	return nil
 }
 
-// listOf returns the earliest stored list that has key, or nil.
-func (g *garbage) listOf(key string) *garbageList {
+// entryOf returns the entry of key in the earliest stored list that has it, or nil.
+func (g *garbage) entryOf(key string) *garbageEntry {
 	i, ok := slices.BinarySearchFunc(g.entries, hashKey(key), func(e garbageEntry, hash uint64) int {
 		return cmp.Compare(e.hash, hash)
 	})
 	if !ok {
 		return nil
 	}
-	return g.entries[i].list
+	return &g.entries[i]
+}
+
+// listOf returns the earliest stored list that has key, or nil.
+func (g *garbage) listOf(key string) *garbageList {
+	if e := g.entryOf(key); e != nil {
+		return e.list
+	}
+	return nil
+}
+
+func (g *garbage) isUnreferenced(key string) bool {
+	e := g.entryOf(key)
+	return e != nil && e.isUnreferenced && !e.list.isWrong
 }
 
 func (g *garbage) keepListOf(key string) {
@@ -118,6 +132,15 @@ func (w *sweep) loadGarbage(ctx context.Context) error {
 		return a.list.Modified.Compare(b.list.Modified)
 	})
 	return err
+}
+
+// markUnreferenced is like admitGarbage, but leaves the deletion to sweepRest, which knows the retained points.
+func (w *sweep) markUnreferenced(object objstore.Object, key bucket.Key) {
+	if e := w.garbage.entryOf(object.Key); e != nil {
+		e.isUnreferenced = true
+	} else {
+		w.admitGarbage(object, key)
+	}
 }
 
 // admitGarbage takes a tiered object that no live directory refers to, and reports whether its deletion is due.

@@ -7,10 +7,10 @@ import (
 	"maps"
 	"slices"
 	"sync"
+	"time"
 
 	"felix/broker/internal/backup"
 	"felix/broker/internal/bucket"
-	"felix/broker/internal/clocks"
 	"felix/broker/internal/objstore"
 	"felix/wal/record"
 )
@@ -30,7 +30,7 @@ type runMark struct {
 }
 
 // retain forgets all points except the given ones, which are sorted and not empty.
-func (m *pointMarks) retain(points []objstore.Object) {
+func (m *pointMarks) retain(points []listedPoint) {
 	oldest := points[0].Key
 	maps.DeleteFunc(m.points, func(key string, _ bool) bool { return key < oldest })
 	maps.DeleteFunc(m.runs, func(_ bucket.Key, mark runMark) bool { return mark.lastPoint < oldest })
@@ -62,54 +62,86 @@ func (m *pointMarks) add(key string, point *backup.Point) {
 	m.points[key] = true
 }
 
-// expirePoints determines the present, marks the objects of the retained points, and deletes the other points.
-func (w *sweep) expirePoints(ctx context.Context) error {
-	var points []objstore.Object
+// A listedPoint is the manifest of a point.
+type listedPoint struct {
+	objstore.Object
+	time time.Time // on the clock of the broker that has stored it
+}
+
+// listPoints determines the present.
+func (w *sweep) listPoints(ctx context.Context) error {
 	err := w.list(ctx, w.timeline.PointsPrefix(), func(object objstore.Object, key bucket.Key) error {
 		if key.Kind == bucket.KindPoint {
-			points = append(points, object)
+			w.points = append(w.points, listedPoint{object, key.Time})
 		}
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	if len(points) == 0 {
+	if len(w.points) == 0 {
 		return errNoPoint
 	}
-	w.now = points[len(points)-1].Modified
-	newest, _ := bucket.ParseKey(points[len(points)-1].Key)
-	first, lifetime := 0, pointLifetime(w.config.Settings)
-	for i, point := range points {
-		// The brokers' clocks must agree, because the store's clock may have jumped forward.
-		key, _ := bucket.ParseKey(point.Key)
-		if w.now.Sub(point.Modified) >= lifetime && newest.Time.Sub(key.Time).Abs() >= lifetime-clocks.MaxSkew {
+	w.now = w.points[len(w.points)-1].Modified
+	w.steadyNow = w.now
+	var passed time.Duration // on the brokers' clocks
+	for i := len(w.points) - 2; i >= 0 && passed < w.config.Settings.Grace; i-- {
+		passed += max(w.points[i+1].time.Sub(w.points[i].time), 0)
+		if expected := w.points[i].Modified.Add(passed); w.steadyNow.Sub(expected) > w.config.Settings.Grace/2 {
+			w.steadyNow = expected
+		}
+	}
+	return nil
+}
+
+// firstRetainedPoint returns the index of the oldest point that must stay. It fails if the store does not respond.
+func (w *sweep) firstRetainedPoint(ctx context.Context, newest *backup.Point) (int, error) {
+	if err := w.checkNewestPoint(ctx, newest); err != nil || w.keepsAllPoints {
+		return 0, err
+	}
+	first, newestTime := 0, w.points[len(w.points)-1].time
+	for i, point := range w.points {
+		if min(w.now.Sub(point.Modified), newestTime.Sub(point.time)) >= pointLifetime(w.config.Settings) {
 			first = i
 		}
 	}
-	expired, retained := points[:first], points[first:]
+	return w.firstNeededPoint(ctx, first)
+}
+
+// expirePoints marks the objects of the retained points, and deletes the other points.
+func (w *sweep) expirePoints(ctx context.Context) error {
+	newestKey := w.points[len(w.points)-1].Key
+	newest, err := backup.GetPoint(ctx, w.config.Store, newestKey)
+	if err != nil {
+		return err
+	}
+	first, err := w.firstRetainedPoint(ctx, newest)
+	if err != nil {
+		return err
+	}
+	expired, retained := w.points[:first], w.points[first:]
 	// The first point is not the earliest if the store's clock was set back.
-	w.oldestPoint = slices.MinFunc(retained, func(a, b objstore.Object) int { return a.Modified.Compare(b.Modified) }).Modified
-	oldest, _ := bucket.ParseKey(retained[0].Key)
-	w.inventory.OldestPoint = oldest.Time
+	byAge := func(a, b listedPoint) int { return a.Modified.Compare(b.Modified) }
+	w.oldestPoint = slices.MinFunc(retained, byAge).Modified
+	w.inventory.OldestPoint = retained[0].time
 	w.inventory.Points = len(retained)
 
+	w.marks.retain(retained)
+	w.marks.add(newestKey, newest)
 	if err := w.markPoints(ctx, retained); err != nil {
 		return err
 	}
 	for _, point := range expired {
-		if err := w.delete(ctx, point); err != nil {
+		if err := w.delete(ctx, point.Object); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// markPoints brings the marks up to date. It tolerates unreadable manifests, except for the newest.
-func (w *sweep) markPoints(ctx context.Context, retained []objstore.Object) error {
-	w.marks.retain(retained)
-	newest := retained[len(retained)-1].Key
-	var unread []objstore.Object
+// markPoints brings the marks up to date. It tolerates unreadable manifests.
+func (w *sweep) markPoints(ctx context.Context, retained []listedPoint) error {
+	var unread []listedPoint
 	for i, point := range retained {
 		// A later point with the same objects is retained for at least as long, so its marks cover both points.
 		isRepeated := i+1 < len(retained) && haveSameObjects(point.Key, retained[i+1].Key)
@@ -118,14 +150,14 @@ func (w *sweep) markPoints(ctx context.Context, retained []objstore.Object) erro
 		}
 	}
 	var mu sync.Mutex
-	return inParallel(unread, func(object objstore.Object) error {
+	return inParallel(unread, func(object listedPoint) error {
 		point, err := backup.GetPoint(ctx, w.config.Store, object.Key)
 		mu.Lock()
 		defer mu.Unlock()
 		switch {
 		case err == nil:
 			w.marks.add(object.Key, point)
-		case isUnreadable(err) && object.Key != newest:
+		case isUnreadable(err):
 			w.hasUnreadPoint = true
 			w.skip(fmt.Errorf("%w; old backups are kept until this restore point expires or you delete it", err))
 		default:

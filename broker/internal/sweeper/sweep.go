@@ -23,14 +23,21 @@ type sweep struct {
 	*Sweeper
 	timeline    bucket.Timeline
 	record      bucket.Record
-	now         time.Time // when the newest point was stored
-	oldestPoint time.Time // when the oldest retained point was stored
+	points      []listedPoint // in the order of their keys
+	now         time.Time     // when the newest point was stored
+	steadyNow   time.Time     // like now, but without a recent forward jump of the store's clock
+	oldestPoint time.Time     // when the oldest retained point was stored
 
 	hasUnreadPoint bool
 	listedUpTo     map[bucket.Key]uint64 // the number after the last listed object, by key of pointMarks.runs
 	garbage        garbage
 	unknownShards  map[uint64]bool     // by model.ShardID; the shard's references could not be determined
 	compared       map[bucket.Key]bool // see shardOf; step 2 has handled these objects
+
+	// isCorrupt has the keys of all suspects, and is true if this sweep has confirmed the corruption.
+	isCorrupt                          map[string]bool
+	losses                             []loss
+	keepsAllPoints, hasRequestedRepair bool
 
 	deletions []objstore.Object
 	inventory Inventory
@@ -45,7 +52,8 @@ func (w *sweep) run(ctx context.Context) (err error) {
 	}
 	w.record = w.config.Record()
 	steps := []func(context.Context) error{
-		w.expirePoints, w.loadGarbage, w.compareShards, w.sweepRest, w.saveGarbage, w.sweepUnfinished,
+		w.listPoints, w.loadGarbage, w.loadSuspects, w.compareShards, w.clearSuspects,
+		w.expirePoints, w.sweepRest, w.saveGarbage, w.sweepUnfinished,
 	}
 	for _, step := range steps {
 		if err := step(ctx); err != nil {
@@ -119,7 +127,7 @@ func (w *sweep) isDeletable(object objstore.Object, key bucket.Key) bool {
 	case key.Kind == bucket.KindProbe:
 		return w.isOld(object)
 	case key.Kind == bucket.KindTier:
-		isDue := w.isOutsideDirectories(key) && w.admitGarbage(object, key)
+		isDue := (w.isOutsideDirectories(key) || w.garbage.isUnreferenced(object.Key)) && w.admitGarbage(object, key)
 		if !isDue {
 			w.garbage.keepListOf(object.Key)
 		}
@@ -133,11 +141,14 @@ func (w *sweep) isDeletable(object objstore.Object, key bucket.Key) bool {
 }
 
 func (w *sweep) isOld(object objstore.Object) bool {
-	return !object.Modified.IsZero() && w.now.Sub(object.Modified) >= w.config.Settings.Grace
+	return !object.Modified.IsZero() && w.steadyNow.Sub(object.Modified) >= w.config.Settings.Grace
 }
 
 // maySweep reports whether an object belongs to the cluster's timeline or has been released.
 func (w *sweep) maySweep(key bucket.Key) bool {
+	if key.Timeline != w.timeline && w.keepsAllPoints {
+		return false
+	}
 	if key.Kind == bucket.KindTier && key.Timeline != w.timeline && w.record.Released != w.timeline {
 		return false // the points of a timeline that is still kept may have inherited the object
 	}

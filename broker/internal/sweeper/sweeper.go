@@ -30,9 +30,14 @@ type Config struct {
 	Confirm func(context.Context) (bucket.Timeline, error)
 	Record  func() bucket.Record
 	Lanes   Lanes
-	Random  func() uint64        // makes keys unique
-	Elapsed func() time.Duration // a monotonic clock, which only schedules the sweeps
-	Log     *slog.Logger
+	// BackupCorruption describes a corrupt object of the newest point, or returns "". It does not block.
+	BackupCorruption func() string
+	// UnreadableObjects returns the keys of tiered objects that readers have recently failed to read. It does not
+	// block.
+	UnreadableObjects func() []string
+	Random            func() uint64        // makes keys unique
+	Elapsed           func() time.Duration // a monotonic clock, which only schedules the sweeps
+	Log               *slog.Logger
 }
 
 // Status describes the sweeps of this broker. Only the counters are set unless IsActive is true.
@@ -78,12 +83,16 @@ type Sweeper struct {
 	turn   chan struct{} // has an element during a sweep, and guards marks
 	marks  pointMarks
 
-	mu     sync.Mutex
-	status Status
+	mu           sync.Mutex
+	status       Status
+	suspects     map[string]bool // see Config.UnreadableObjects
+	awaitsRepair bool            // the last sweep has found corruption that local copies can repair
 }
 
 // New returns a Sweeper. It starts no goroutine.
-func New(config Config) *Sweeper { return &Sweeper{config: config, turn: make(chan struct{}, 1)} }
+func New(config Config) *Sweeper {
+	return &Sweeper{config: config, turn: make(chan struct{}, 1), suspects: map[string]bool{}}
+}
 
 // Status returns the current status. It does not block.
 func (s *Sweeper) Status() Status {
@@ -111,20 +120,32 @@ func (s *Sweeper) Run(ctx context.Context) {
 	var due, pause time.Duration
 	for pace.Sleep(ctx, min(retryInterval, maxPollInterval)) {
 		now := s.config.Elapsed()
+		s.collectSuspects()
 		switch {
 		case !s.config.IsResponsible():
 			due = now
 			s.update(func(status *Status) { *status = Status{Counters: status.Counters} })
 		case now >= due:
 			due = now + interval
+			awaitedRepair := s.isAwaitingRepair()
 			if s.Sweep(ctx) == nil {
 				pause = 0
 			} else {
 				pause = pace.Backoff{Min: retryInterval, Max: interval}.Next(pause)
 				due = s.config.Elapsed() + pause
 			}
+			// An early sweep ends the report of corruption that is soon repaired.
+			if s.isAwaitingRepair() && !awaitedRepair {
+				due = now
+			}
 		}
 	}
+}
+
+func (s *Sweeper) isAwaitingRepair() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.awaitsRepair
 }
 
 // Sweep runs one sweep, after any sweep that is in progress. It does nothing while the timeline has no restore point.
@@ -145,6 +166,7 @@ func (s *Sweeper) Sweep(ctx context.Context) error {
 		s.config.Log.Warn("could not delete all unreferenced objects from the bucket; will retry", "error", err)
 	}
 	s.update(func(status *Status) {
+		s.awaitsRepair = w.hasRequestedRepair
 		status.Sweeps++
 		if err != nil {
 			status.FailedSweeps++

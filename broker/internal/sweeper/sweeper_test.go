@@ -219,12 +219,16 @@ func TestJumpsOfStoreClockLeavePointsComplete(t *testing.T) {
 
 func TestJumpOfOneClockExpiresNoPoint(t *testing.T) {
 	const year = 365 * 24 * time.Hour
-	for _, jump := range []struct{ store, brokers time.Duration }{{year, 0}, {0, year}, {0, -year}} {
+	for _, jump := range []struct{ store, brokers time.Duration }{{year, 0}, {-year, 0}, {0, year}, {0, -year}} {
 		inWorld(t, func(_ *testing.T, w *world) {
 			oldest := w.backUp()
 			w.backUp()
+			unfinished := w.put(w.record.Timeline.LaneKey(2, 7, 0))
 			w.now = w.now.Add(jump.store)
-			w.jumps = jump.store - jump.brokers
+			w.brokerSkew += jump.brokers - jump.store
+			w.backUp()
+			w.must(w.Sweep(w.t.Context()))
+			w.want(true, unfinished)
 			w.must(w.pass(testSettings.SweepInterval))
 			w.want(true, oldest)
 			w.must(w.passDeletionTime())
@@ -309,15 +313,18 @@ func TestMissingObjectsAreReported(t *testing.T) {
 		w.must(w.pass(4 * time.Hour))
 		chain := w.store.Keys(w.record.Timeline.LanesPrefix())
 		missing := []string{w.keysOf(1)[5], chain[3], chain[1], w.point.Catalog}
+		var undos []func()
 		for i, key := range missing {
-			w.remove(key)
-			w.must(w.Sweep(t.Context()))
+			undos = append(undos, w.lose(key))
+			if err := w.Sweep(t.Context()); (err != nil) != (i > 0) { // a corrupt backup stops the expiry of points
+				t.Errorf("without %s, the sweep returned %v", key, err)
+			}
 			if s := w.Status(); s.MissingObjects != i+1 || s.FirstMissing != missing[0] {
 				t.Errorf("without %s, the status is %+v", key, s)
 			}
 		}
-		for _, key := range missing {
-			w.put(key)
+		for _, undo := range undos {
+			undo()
 		}
 		w.must(w.Sweep(t.Context()))
 		if s := w.Status(); s.MissingObjects != 0 {

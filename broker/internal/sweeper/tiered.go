@@ -1,6 +1,7 @@
 package sweeper
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"sync"
 
 	"felix/broker/internal/bucket"
+	"felix/broker/internal/history"
 	"felix/broker/internal/model"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/tier"
@@ -29,20 +31,64 @@ func (w *sweep) isOutsideDirectories(key bucket.Key) bool {
 	return !w.compared[shardOf(key)] && !w.unknownShards[model.ShardID(key.Stream, key.Shard)]
 }
 
-// compareShard sweeps a shard's objects in the timelines that its encoded directory refers to. id is a model.ShardID, and
-// start is the oldest retained offset. An error ends the sweep.
-func (w *sweep) compareShard(ctx context.Context, id uint64, encoded []byte, start record.Offset) error {
-	marks, err := w.markDirectory(ctx, id, encoded, start)
-	if tier.IsPermanent(err) {
-		if page, ok := errors.AsType[*tier.ObjectError](err); ok && errors.Is(err, objstore.ErrNotFound) {
-			w.reportMissing(page.Key, 1)
-		}
+// A mark stands for an object or a page that a directory refers to.
+type mark struct {
+	random uint64 // of the key
+	bytes  int64
+}
+
+// references is the result of a walk of a directory.
+type references struct {
+	marks    map[bucket.Key][]mark // indexed by the result of shardOf
+	suspects []tier.Entry          // the objects that readers have failed to read
+	lost     []tier.Entry          // the objects of the offsets that were lost before their upload
+}
+
+// compareShard compares a shard's objects with its encoded directory, in the timelines that the directory refers to. id
+// is a model.ShardID. An error ends the sweep.
+func (w *sweep) compareShard(ctx context.Context, id uint64, encoded []byte, bounds history.Bounds) error {
+	directory, err := tier.ParseDirectory(encoded)
+	if err != nil {
 		w.skipShard(id, err)
 		return nil
+	}
+	// The recovery of a lane skips a corrupt slot in the active segment, which leaves an earlier directory.
+	if bounds.Start < bounds.End && (directory.Start() > bounds.Start || directory.End() < bounds.End) {
+		w.skipShard(id, errNoDirectory)
+		w.keepsAllPoints = true
+		return nil
+	}
+	missingBefore := w.inventory.MissingObjects
+	refs, walkErr := w.markDirectory(ctx, id, directory, bounds.Start)
+	switch {
+	case walkErr == nil:
+		err = w.compareListings(ctx, refs.marks)
+	case tier.IsPermanent(walkErr):
+		if page, ok := errors.AsType[*tier.ObjectError](walkErr); ok && errors.Is(walkErr, objstore.ErrNotFound) {
+			w.reportMissing(page.Key, 1)
+		}
+		w.skipShard(id, walkErr)
+	default:
+		err = walkErr
 	}
 	if err != nil {
 		return err
 	}
+	corrupt, err := w.confirmSuspects(ctx, refs.suspects, bounds.Start)
+	if err == nil && (walkErr != nil || w.inventory.MissingObjects > missingBefore) {
+		var missing []tier.Entry
+		missing, err = directory.FindMissing(ctx, w.config.Store, bounds.Start)
+		corrupt = append(corrupt, missing...)
+	}
+	if err != nil {
+		return err
+	}
+	w.recordLosses(id, bounds, refs.lost)
+	w.recordCorruption(ctx, id, bounds, corrupt)
+	return nil
+}
+
+func (w *sweep) compareListings(ctx context.Context, marks map[bucket.Key][]mark) error {
 	byTimeline := func(a, b bucket.Key) int { return a.Timeline.Compare(b.Timeline) }
 	for _, shard := range slices.SortedFunc(maps.Keys(marks), byTimeline) {
 		if err := w.compareListing(ctx, shard, marks[shard]); err != nil {
@@ -59,23 +105,27 @@ func (w *sweep) skipShard(id uint64, cause error) {
 	w.skip(fmt.Errorf("keep all objects of %s: %w", w.config.Lanes.ShardName(id), cause))
 }
 
-// markDirectory returns the random parts of the keys that a directory refers to, indexed by the result of shardOf.
-func (w *sweep) markDirectory(ctx context.Context, id uint64, encoded []byte, start record.Offset) (map[bucket.Key][]uint64, error) {
-	directory, err := tier.ParseDirectory(encoded)
-	if err != nil {
-		return nil, err
-	}
-	marks := map[bucket.Key][]uint64{}
-	err = walk(directory, tier.StoreLoader(ctx, w.config.Store), start, func(e tier.Entry) error {
+// markDirectory walks a directory from the oldest retained offset on. After an error, the result is incomplete.
+func (w *sweep) markDirectory(
+	ctx context.Context, id uint64, directory *tier.Directory, start record.Offset,
+) (references, error) {
+	refs := references{marks: map[bucket.Key][]mark{}}
+	err := walk(directory, tier.StoreLoader(ctx, w.config.Store), start, func(e tier.Entry) error {
 		key, _ := bucket.ParseKey(e.Key())
 		if key.Kind != bucket.KindTier || model.ShardID(key.Stream, key.Shard) != id {
 			return fmt.Errorf("the directory refers to %s, which does not belong to its shard", e.Key())
 		}
 		shard := shardOf(key)
-		marks[shard] = append(marks[shard], key.Random)
+		refs.marks[shard] = append(refs.marks[shard], mark{key.Random, e.ObjectBytes()})
+		if _, isSuspect := w.isCorrupt[e.Key()]; isSuspect && e.Level == tier.LevelObject {
+			refs.suspects = append(refs.suspects, e)
+		}
+		if e.StoredBytes == 0 {
+			refs.lost = append(refs.lost, e)
+		}
 		return nil
 	})
-	return marks, err
+	return refs, err
 }
 
 // walk is like Directory.Walk, but loads the pages of the lowest level in parallel. The calls of visit do not overlap.
@@ -109,29 +159,32 @@ func walk(directory *tier.Directory, load tier.Loader, start record.Offset, visi
 	return inParallel(pages, walkPage)
 }
 
-// compareListing sweeps the objects of a shard in one timeline, given the random parts of the referenced keys.
-func (w *sweep) compareListing(ctx context.Context, shard bucket.Key, marks []uint64) error {
-	slices.Sort(marks)
+// compareListing finds the unreferenced and the missing objects of a shard in one timeline. An object of the wrong size
+// counts as missing.
+func (w *sweep) compareListing(ctx context.Context, shard bucket.Key, marks []mark) error {
+	byKey := func(a, b mark) int { return cmp.Compare(a.random, b.random) }
+	slices.SortFunc(marks, byKey)
+	marks = slices.Compact(marks) // a repair can leave two entries for one node
 	isListed := make([]bool, len(marks))
 	prefix := shard.Timeline.ShardPrefix(shard.Stream, shard.Shard)
 	err := w.list(ctx, prefix, func(object objstore.Object, key bucket.Key) error {
 		if shardOf(key) != shard {
 			return nil
 		}
-		if i, ok := slices.BinarySearch(marks, key.Random); ok {
-			isListed[i] = true
+		if i, ok := slices.BinarySearchFunc(marks, mark{random: key.Random}, byKey); ok {
+			isListed[i] = object.Bytes == marks[i].bytes
 			w.garbage.discardListOf(object.Key)
-		} else if w.admitGarbage(object, key) {
-			return w.delete(ctx, object)
+		} else {
+			w.markUnreferenced(object, key)
 		}
 		return nil
 	})
 	if err != nil {
 		return err
 	}
-	for i, random := range marks {
+	for i, m := range marks {
 		if !isListed[i] {
-			w.reportMissing(shard.Timeline.TierKey(shard.Stream, shard.Shard, random), 1)
+			w.reportMissing(shard.Timeline.TierKey(shard.Stream, shard.Shard, m.random), 1)
 		}
 	}
 	return nil

@@ -1,0 +1,125 @@
+package sweeper
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"felix/broker/internal/model"
+	"felix/broker/internal/tier"
+)
+
+// replace stores data under a key, and returns the function that brings the earlier content back.
+func (w *world) replace(key string, data []byte) (undo func()) {
+	store := w.store.Backend()
+	earlier, err := store.Get(w.t.Context(), key, 0, 1<<20)
+	w.must(err)
+	w.must(store.Put(w.t.Context(), key, data))
+	return func() { w.must(store.Put(w.t.Context(), key, earlier)) }
+}
+
+func (w *world) lose(key string) (undo func()) {
+	defer w.remove(key)
+	return w.replace(key, nil)
+}
+
+func TestPointWithTheLastGoodCopyDoesNotExpire(t *testing.T) {
+	inChain := func(w *world) string { return slices.Collect(w.point.Keys())[1] }
+	for name, corruption := range map[string]func(w *world) (undo func()){
+		"missing tiered object":   func(w *world) func() { return w.lose(w.keysOf(1)[5]) },
+		"truncated tiered object": func(w *world) func() { return w.replace(w.keysOf(1)[5], []byte{1}) },
+		"missing page":            func(w *world) func() { return w.lose(w.keysOf(1)[1]) },
+		"corrupt tiered object that a reader has found": func(w *world) func() {
+			key := w.keysOf(1)[5]
+			w.store.CorruptObject(key)
+			w.unreadable = []string{key}
+			w.collectSuspects()
+			w.unreadable = nil
+			return func() { w.store.CorruptObject(key) }
+		},
+		"records that were corrupt at their upload": func(w *world) func() {
+			s := w.shards[1]
+			s.localRecords++
+			s.end++
+			w.lastCopy = w.backUp()
+			var b tier.Builder
+			w.must(b.AddLost(s.end-1, s.end))
+			w.commit(1, &b)
+			s.localRecords = 0
+			return func() { s.start = s.end }
+		},
+		"outdated directory": func(w *world) func() {
+			s, current := w.shards[1], w.shards[1].directory
+			s.directory = &tier.Directory{Entries: current.Entries[:1]}
+			return func() { s.directory = current }
+		},
+		"missing object of the newest chain":   func(w *world) func() { return w.lose(inChain(w)) },
+		"truncated object of the newest chain": func(w *world) func() { return w.replace(inChain(w), []byte{1}) },
+		"missing catalog":                      func(w *world) func() { return w.lose(w.point.Catalog) },
+		"corruption that the archiver has found": func(w *world) func() {
+			w.backupCorruption = "an object is corrupt"
+			return func() { w.backupCorruption = "" }
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(t *testing.T, w *world) {
+				w.upload(1, 40)
+				w.shards[1].localRecords = 40
+				w.backUp()
+				w.lastCopy = w.backUp()
+				w.shards[1].localRecords = 0
+				w.startBase()
+				w.finishBase()
+				w.backUp()
+				undo := corruption(w)
+				if w.passDeletionTime() == nil {
+					t.Error("the sweep reports no reason for keeping the point")
+				}
+				w.want(true, w.lastCopy)
+				undo()
+				w.checkPoints()
+				w.must(w.passDeletionTime())
+				w.want(false, w.lastCopy)
+			})
+		})
+	}
+}
+
+func TestLossThatNoPointCanUndoKeepsNoPoint(t *testing.T) {
+	inWorld(t, func(_ *testing.T, w *world) {
+		w.upload(1, 3)
+		first := w.backUp()
+		w.remove(w.keysOf(1)[1])
+		w.must(w.passDeletionTime())
+		w.want(false, first)
+	})
+}
+
+func TestReleasedTimelineStaysWhileTheNewestPointIsCorrupt(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.upload(1, 3)
+		inherited := w.backUp()
+		w.takeOver()
+		w.record.Released = w.record.Timeline
+		w.remove(w.point.Catalog)
+		if err := w.passDeletionTime(); err == nil || !strings.Contains(err.Error(), w.point.Catalog) {
+			t.Errorf("the sweep returned %v", err)
+		}
+		w.want(true, w.needs[inherited]...)
+	})
+}
+
+func TestLeaderLearnsOfCorruptionThatLocalCopiesCanRepair(t *testing.T) {
+	for _, test := range []struct{ key, audits int }{{0, 0}, {1, 1}, {20, 1}, {40, 1}} { // the second key is a page
+		inWorld(t, func(t *testing.T, w *world) {
+			w.upload(1, 40)
+			w.shards[1].localRecords = 30
+			w.remove(w.keysOf(1)[test.key])
+			_ = w.pass(time.Hour) // a missing page fails the sweep
+			if want := slices.Repeat([]uint64{model.ShardID(1, 0)}, test.audits); !slices.Equal(w.audited, want) {
+				t.Errorf("without key %d, the audited shards are %v", test.key, w.audited)
+			}
+		})
+	}
+}
