@@ -199,9 +199,13 @@ func (w *world) frontierOf(info backup.PointInfo) (frontier, error) {
 		if err != nil {
 			return nil, err
 		}
+		isCurrent := map[uint64]bool{} // the lane can still have the logs of deleted streams and of moved shards
+		for stream, index := range state.ShardsIn(lane.ID) {
+			isCurrent[model.StorageID(stream, index, state.PlacementOf(stream, index).Generation)] = true
+		}
 		for _, log := range snapshot.Shards {
-			stream, index, generation := model.ParseStorageID(log.ID)
-			if log.ID != model.LaneStateID && state.PlacementOf(stream, index).Generation == generation {
+			stream, index, _ := model.ParseStorageID(log.ID)
+			if log.ID != model.LaneStateID && isCurrent[log.ID&^model.LogIDBits] {
 				f[model.StorageID(stream, index, 0)|log.ID&model.LogIDBits] = log.End
 			}
 		}
