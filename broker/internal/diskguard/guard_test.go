@@ -341,6 +341,19 @@ func TestFullDiskDoesNotAbortATransactionThatHoldsLittle(t *testing.T) {
 	})
 }
 
+func TestTransactionIsNotAbortedWhileRetentionIsPaused(t *testing.T) {
+	withFixture(t, bySize, func(f *fixture) {
+		f.Hosts[0].IsRetentionPaused.Store(true)
+		f.quotaLimit.Store(1 << 20)
+		f.begin(1, f.s)
+		f.fill(f.s, 4<<20)
+		f.wantAborted()
+		f.Hosts[0].IsRetentionPaused.Store(false)
+		f.wait(3 * time.Second)
+		f.wantAborted(1)
+	})
+}
+
 func TestEachLimitAbortsATransactionAndFreesItsRecords(t *testing.T) {
 	for name, lower := range map[string]func(*fixture){
 		"quota":         func(f *fixture) { f.quotaLimit.Store(1 << 20) },

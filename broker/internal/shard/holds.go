@@ -82,6 +82,9 @@ func (s *Shard) mayHaveHolds() bool {
 		return false
 	}
 	if s.IsRetentionPaused() && !s.stream.Tiering().IsEnabled {
+		return false // the end of a hold would free nothing
+	}
+	if s.IsRetentionPaused() && !s.stream.Tiering().IsEnabled {
 		return false // Only uploads continue during the pause, so the end of any other hold would free nothing.
 	}
 	return s.Transactions().HasOpen() || s.ids.Table != nil || s.retentionAwaitsCleaner() || s.isMoving() ||
@@ -166,6 +169,9 @@ func (log *shardLog) bytesBetween(from, to record.Offset) int64 {
 // expiredBytes estimates the size of the records from the given offset on that exceed the retention's age or size. The
 // size is compared again, because a fast publisher can add much within one retentionInterval.
 func (log *shardLog) expiredBytes(from record.Offset) int64 {
+	if log.shard.IsRetentionPaused() {
+		return 0
+	}
 	bytes := log.bytesBetween(from, log.expiredEnd)
 	if limit := log.shard.Retention().MaxBytes; limit > 0 {
 		bytes = max(bytes, log.bytesBetween(from, log.shard.appended)-limit)
