@@ -103,7 +103,9 @@ func (n *Node) reconcile() {
 		n.rpcs.failAll(id)
 	}
 
+	isOutdated := n.nodeWithNewestCatalog(v) != n.Self || n.Catalog.Freshness.IsReturning()
 	for _, h := range n.Hosts {
+		h.HasOutdatedSettings.Store(isOutdated)
 		var placed []*placement.Lane
 		var lanes []*shard.Lane
 		var directives []shard.LaneDirective

@@ -100,6 +100,9 @@ type Host struct {
 	// IsRetentionPaused stops the retention and the compaction by key of durable shards, and the expiry of Kafka offsets.
 	// The catalog sets it.
 	IsRetentionPaused atomic.Bool
+	// HasOutdatedSettings is set while this broker's catalog may have missed a change. Retention and compaction by key
+	// then wait, because that change may protect the records. Package cluster sets it.
+	HasOutdatedSettings atomic.Bool
 	// Coordinator lets the handlers of package txncoord find their broker's state. It is set before the loop starts.
 	Coordinator txn.Coordinator
 

@@ -139,10 +139,11 @@ func (c *retentionChecker) check(l *core.Loop) {
 			}
 		}
 	}
-	if len(logs) > 0 {
+	mayDelete := !c.host.HasOutdatedSettings.Load()
+	if mayDelete && len(logs) > 0 {
 		c.trimLogs(logs, now)
 	}
-	if cleaner := c.host.Cleaner.Load(); cleaner != nil && len(compacted) > 0 {
+	if cleaner := c.host.Cleaner.Load(); cleaner != nil && mayDelete && len(compacted) > 0 {
 		(*cleaner).Offer(c.host, compacted)
 	}
 	if offloader := c.host.Offloader.Load(); offloader != nil && len(tiered) > 0 {
