@@ -93,6 +93,15 @@ groups:
             description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: raise publish_inflight_bytes. For details, run `felix explain memory-full`.'
             runbook_url: docs/reference/problems.md#memory-full
             summary: Publishes are waiting for memory
+        - alert: FelixTransactionOpen
+          expr: max by (job, namespace) (felix_problem{code="transaction-open", severity="act-now"}) > 0
+          labels:
+            code: transaction-open
+            severity: critical
+          annotations:
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: restart the application that owns the transaction, or abort the transaction. For details, run `felix explain transaction-open`.'
+            runbook_url: docs/reference/problems.md#transaction-open
+            summary: 'An open transaction holds readers back: the stream rejects publishes to protect the disk'
         - alert: FelixKeyBlocked
           expr: max by (job, namespace) (felix_problem{code="key-blocked", severity="act-now"}) > 0
           labels:
@@ -129,6 +138,15 @@ groups:
             description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: `felix stream set STREAM --retention AGE`. For details, run `felix explain retention-overrun`.'
             runbook_url: docs/reference/problems.md#retention-overrun
             summary: 'Retention is about to delete unread records: records are being lost'
+        - alert: FelixRetentionPinned
+          expr: max by (job, namespace) (felix_problem{code="retention-pinned", severity="act-now"}) > 0
+          labels:
+            code: retention-pinned
+            severity: critical
+          annotations:
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: settle the record, use a separate stream for long delays, or correct --retention-settled. For details, run `felix explain retention-pinned`.'
+            runbook_url: docs/reference/problems.md#retention-pinned
+            summary: 'Finished records cannot be deleted: the stream rejects publishes to protect the disk'
         - alert: FelixObjectCorrupt
           expr: max by (job, namespace) (felix_problem{code="object-corrupt", severity="act-now"}) > 0
           labels:
