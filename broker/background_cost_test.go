@@ -116,6 +116,7 @@ func TestBackgroundTasksUseTheStoreInProportion(t *testing.T) {
 			},
 			limit: with(func(c *storeCost) { // The new process reads the end of the chain, and each distinct manifest.
 				c.confirmations, c.catalogs, c.uploads, c.sweepListings, c.manifestReads = 24, 1, 1, 7, 24
+				c.listings += 3 // The sweep checks the catalog and both runs of the newest point.
 				c.readBacks += 3
 				c.downloadedBytes += 32 * kib
 			})},

@@ -24,6 +24,7 @@ type backupOptions struct {
 	at              time.Time
 	age             time.Duration
 	takeOver, force bool
+	allowIncomplete bool
 }
 
 // WithCA makes [Broker.Backup] include the cluster's certificate authority, or the generated certificate of a standalone

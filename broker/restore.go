@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -32,6 +33,9 @@ type RestoreResult struct {
 	// RetentionPaused is true if a data directory was created. Its broker applies neither retention nor compaction by
 	// key until an operator runs `felix storage resume-retention`.
 	RetentionPaused bool `json:"retention_paused,omitempty"`
+	// Incomplete is set if [WithIncomplete] has selected an incomplete point. Some lanes then lack writes that were
+	// acknowledged before CreatedAt, and Notes names them and their streams.
+	Incomplete bool `json:"incomplete,omitempty"`
 }
 
 // A RestorePoint is a state of a cluster in its continuous backup.
@@ -40,7 +44,18 @@ type RestorePoint struct {
 	Time time.Time `json:"time"`
 	// Timeline identifies the cluster that wrote the point. It changes with each take-over.
 	Timeline string `json:"timeline"`
+	// Incomplete is set if some lanes could not take part in the point, and have an older state than Time.
+	// [Restore] selects such a point only with [WithIncomplete].
+	Incomplete bool `json:"incomplete,omitempty"`
+	// Details names the older lanes and their streams, with one sentence per line. Its wording may change. It is set only
+	// for the newest incomplete point. A verification with [Restore] describes any other point.
+	Details string `json:"details,omitempty"`
 }
+
+// WithIncomplete lets [Restore] select an incomplete point in an object store, if that is later than the complete point
+// that it would use otherwise. A cluster stores such points while some of its lanes have no leader or cannot upload. The
+// result may have parts of transactions, and lacks the shards that have moved into those lanes since their last backup.
+func WithIncomplete() BackupOption { return func(o *backupOptions) { o.allowIncomplete = true } }
 
 // WithRestoreTime makes [Restore] use the latest point in an object store whose time is not after t. A point can include
 // changes that were made shortly after its time.
@@ -67,13 +82,24 @@ func ListRestorePoints(ctx context.Context, url string) ([]RestorePoint, error) 
 		return nil, err
 	}
 	defer store.Close()
-	infos, _, err := restore.ListPoints(ctx, store)
+	infos, _, err := restore.ListAllPoints(ctx, store)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", store.Location(), err)
 	}
 	points := make([]RestorePoint, len(infos))
 	for i, info := range infos {
-		points[i] = RestorePoint{Time: info.Time, Timeline: info.Timeline.String()}
+		points[i] = RestorePoint{Time: info.Time, Timeline: info.Timeline.String(), Incomplete: info.IsIncomplete}
+	}
+	for i, info := range slices.Backward(infos) {
+		if !info.IsIncomplete {
+			continue
+		}
+		notes, err := restore.DescribeIncomplete(ctx, store, info.Key)
+		if err != nil { // The other points may still be useful.
+			notes = []string{"The point cannot be read: " + err.Error()}
+		}
+		points[i].Details = strings.Join(notes, "\n")
+		break
 	}
 	return points, nil
 }
@@ -84,8 +110,8 @@ func openBackupStore(url string) (*objstore.Client, error) {
 }
 
 // Restore verifies a backup and restores it into dataDir, which must be empty or not exist. source is a directory that
-// [SaveBackup] has written, or the URL of an object store, whose newest point is the default. If dataDir is "", Restore
-// only verifies the backup. It leaves no files if this build does not support the backup's cluster version.
+// [SaveBackup] has written, or the URL of an object store, whose newest complete point is the default. If dataDir is "",
+// Restore only verifies the backup. It leaves no files if this build does not support the backup's cluster version.
 // Only a verification downloads the objects of tiered streams; a restore checks their names and sizes. Both report
 // missing and corrupt objects only in [RestoreResult.MissingObjects].
 //
@@ -115,9 +141,9 @@ func restoreBackup(ctx context.Context, source, dataDir string, supported compat
 		return restorePoint(ctx, source, target, supported, o)
 	}
 	target.Request = source
-	if o.takeOver || !o.at.IsZero() || o.age != 0 {
+	if o.takeOver || !o.at.IsZero() || o.age != 0 || o.allowIncomplete {
 		return nil, fmt.Errorf("%s is not the URL of an object store; give file:///DIRECTORY for a bucket, "+
-			"or omit --at and --take-over", source)
+			"or omit --at, --incomplete and --take-over", source)
 	}
 	opened, err := restore.OpenDirectory(ctx, source, supported)
 	if err == nil && o.withCA {
@@ -151,7 +177,10 @@ func restorePoint(
 	} else if !at.IsZero() {
 		target.Request += " --at " + at.UTC().Format(time.RFC3339Nano)
 	}
-	opened, err := openPoint(ctx, store, target, at, supported)
+	if o.allowIncomplete {
+		target.Request += " --incomplete"
+	}
+	opened, err := openPoint(ctx, store, target, at, supported, o.allowIncomplete)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", store.Location(), err)
 	}
@@ -175,19 +204,24 @@ func restorePoint(
 	if err != nil {
 		return nil, err
 	}
+	result.Incomplete = opened.IsIncomplete
 	result.ObjectStore = url // A valid URL has no secrets.
 	return result, nil
 }
 
 // openPoint opens the point that an interrupted attempt with the same request has selected, or else the point for at.
 func openPoint(
-	ctx context.Context, store objstore.Store, target restore.Target, at time.Time, supported compat.Range,
+	ctx context.Context, store objstore.Store, target restore.Target, at time.Time, supported compat.Range, allowIncomplete bool,
 ) (*restore.Backup, error) {
 	interruptedAt, err := target.InterruptedAt()
 	if err != nil {
 		return nil, err
 	}
-	opened, err := restore.OpenPoint(ctx, store, cmp.Or(interruptedAt, at), supported)
+	open := restore.OpenPoint
+	if allowIncomplete {
+		open = restore.OpenAnyPoint
+	}
+	opened, err := open(ctx, store, cmp.Or(interruptedAt, at), supported)
 	hasExpired := errors.Is(err, restore.ErrNoPoint) || err == nil && !opened.Manifest.CreatedAt.Equal(interruptedAt)
 	if !interruptedAt.IsZero() && hasExpired {
 		return nil, fmt.Errorf("the point %s of the incomplete restore in %s no longer exists; "+

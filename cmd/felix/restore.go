@@ -19,6 +19,7 @@ const pointTimeLayout = "2006-01-02T15:04:05.000000Z07:00"
 type restoreFlags struct {
 	at                            string
 	list, keepCA, takeOver, force bool
+	incomplete                    bool
 }
 
 func (a *app) restoreCommand() *cobra.Command {
@@ -45,6 +46,8 @@ func (a *app) restoreCommand() *cobra.Command {
 	flags.BoolVar(&f.list, "list", false, "list the restore points in the object store")
 	flags.StringVar(&f.at, "at", "",
 		"use the latest restore point up to this `TIME`, such as 02:50 (UTC), -20m or a time from --list (default: the newest)")
+	flags.BoolVar(&f.incomplete, "incomplete", false,
+		"also accept an incomplete restore point, in which some lanes are older and transactions may be torn")
 	flags.BoolVar(&f.takeOver, "take-over", false,
 		"make the restored broker the owner of the object store's prefix, so that backups and uploads continue")
 	flags.BoolVar(&f.force, "force", false, "take over even if the owner appears to be running, or did not write the restore point")
@@ -57,10 +60,21 @@ func (a *app) listRestorePoints(cmd *cobra.Command, url string) error {
 		return errorWithHint("cannot list the restore points", err)
 	}
 	now := time.Now()
-	return printSanitizedList(a, cmd, points, "The prefix has no restore points.", "TIME AGE TIMELINE",
+	err = printSanitizedList(a, cmd, points, "The prefix has no restore points.", "TIME AGE TIMELINE STATE",
 		func(p broker.RestorePoint) []string {
-			return []string{p.Time.Format(pointTimeLayout), now.Sub(p.Time).Round(time.Second).String(), p.Timeline}
+			state := "complete"
+			if p.Incomplete {
+				state = "incomplete"
+			}
+			return []string{p.Time.Format(pointTimeLayout), now.Sub(p.Time).Round(time.Second).String(), p.Timeline, state}
 		})
+	for _, p := range points {
+		if p.Details != "" { // Standard error keeps the list readable for programs.
+			fmt.Fprintf(cmd.ErrOrStderr(), "The newest incomplete point is %s, which needs --incomplete.\n%s\n",
+				p.Time.Format(pointTimeLayout), p.Details)
+		}
+	}
+	return err
 }
 
 func (f restoreFlags) options(now time.Time) (options []broker.BackupOption, err error) {
@@ -69,6 +83,9 @@ func (f restoreFlags) options(now time.Time) (options []broker.BackupOption, err
 	}
 	if f.takeOver {
 		options = append(options, broker.WithTakeOver(f.force))
+	}
+	if f.incomplete {
+		options = append(options, broker.WithIncomplete())
 	}
 	if f.at == "" {
 		return options, nil
@@ -105,6 +122,9 @@ func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) e
 			"API keys remain valid, but tokens do not.\n"+
 			"Restart all clients, because their offsets may be beyond the restored data.\n%s",
 			data, contents, describeFirstStart(r, data, f.takeOver), notes, describeRetentionPause(r))
+	case r.MissingObjects == 0 && r.Incomplete:
+		return a.printDataOrText(r, "%s has an incomplete point that can be restored: %s\n%s\n"+
+			"To restore it, also specify a data directory.\n", source, contents, notes)
 	case r.MissingObjects == 0:
 		return a.printDataOrText(r, "%s is intact: %s\n%s\nTo restore it, also specify a data directory.\n",
 			source, contents, notes)
@@ -131,6 +151,10 @@ func describeCompleteness(r *broker.RestoreResult, start time.Time, isVerificati
 	}
 	text := fmt.Sprintf("%s is complete up to %s, %s. A restore loses later writes, and reuses their offsets.\n",
 		subject, r.CreatedAt.Format(pointTimeLayout), age)
+	if r.Incomplete {
+		text = fmt.Sprintf("The restore point is INCOMPLETE: only some lanes have the writes up to %s, %s. "+
+			"A restore loses all other writes, and reuses their offsets.\n", r.CreatedAt.Format(pointTimeLayout), age)
+	}
 	if records := countTieredRecords(&r.BackupManifest); records > 0 && !isVerification {
 		text += fmt.Sprintf("The object store keeps %s, which this command did not download.\n", pluralize(records, "tiered record"))
 	}

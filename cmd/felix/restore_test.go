@@ -35,13 +35,14 @@ func TestListedTimesSelectTheirRestorePoints(t *testing.T) {
 func TestRestoreRejectsInvalidArguments(t *testing.T) {
 	t.Parallel()
 	u := newUser(t)
-	for _, flags := range []string{"--list data", "--list --at -1m", "--force", "--at yesterday", "--at="} {
+	for _, flags := range []string{"--list data", "--list --at -1m", "--list --incomplete", "--force", "--at yesterday", "--at="} {
 		u.run(exitUsage, "restore file:///absent %s", flags)
 	}
 	for args, want := range map[string]string{
 		"file:///absent --take-over":    "specify a data directory",
 		"file:///absent --keep-ca":      "has no CA",
 		"monday --at -1m":               "not the URL",
+		"monday --incomplete":           "not the URL",
 		"s3://ann:hunter2@bucket/felix": "credentials",
 	} {
 		if got := u.run(exitFailure, "restore %s", args); !strings.Contains(got, want) || strings.Contains(got, "hunter2") {

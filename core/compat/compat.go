@@ -44,6 +44,10 @@ var ConsistentCuts = Feature{Name: "consistent cuts for backups", Since: WithSaf
 // PartialTierRepairs covers the entries of a tiered shard's directory that stand for a part of an object or a page.
 var PartialTierRepairs = Feature{Name: "repairs of partly lost tiered objects", Since: WithSafeRestores}
 
+// IncompletePoints covers the restore points that lack the recent writes of some lanes. An older sweeper would delete
+// their objects.
+var IncompletePoints = Feature{Name: "incomplete restore points", Since: WithSafeRestores}
+
 // Supported returns the versions of this build.
 func Supported() Range { return Range{Min: First, Max: WithSafeRestores} }
 

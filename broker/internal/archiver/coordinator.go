@@ -40,20 +40,23 @@ type coordinator struct {
 	uploads atomic.Uint64
 
 	// These fields belong to the goroutine of run.
-	sequence         uint64 // the highest number that a manifest may have
-	pointRandom      uint64 // the last part of the key of the last manifest that this coordinator has stored
+	sequence         uint64        // the highest number that a manifest may have
+	pointRandom      uint64        // the last part of the key of the last manifest that this coordinator has stored
+	failingSince     time.Duration // the start of the first round after the last one that has succeeded
 	catalog          storedCatalog
 	historyConflicts int // the consecutive rounds that a compaction by key has spoiled; see legacy.go
 
 	mu       sync.Mutex
 	lanes    map[uint64]*laneState
-	point    *backup.Point // the newest point; immutable, and nil until the bucket has been read
-	summary  pointSummary
-	pointAt  time.Duration // the reading of Config.Elapsed at the point's time
+	point    *backup.Point // the newest point of either kind; immutable, and nil until the bucket has been read
+	summary  pointSummary  // of the newest complete point
+	pointAt  time.Duration // the reading of Config.Elapsed at the time of that point
 	next     *outcome      // of the next round that starts
 	lastErr  error         // of the last round
 	findings findings
 	reads    readSchedule
+	// nextIncompleteAt is the reading of Config.Elapsed before which no further incomplete point is stored.
+	nextIncompleteAt time.Duration
 }
 
 // An outcome is the result of a round. Its other fields are valid once done is closed.
@@ -77,11 +80,15 @@ func newCoordinator(a *Archiver, t term, stopped <-chan struct{}) *coordinator {
 
 func (c *coordinator) run(ctx context.Context) {
 	var pause time.Duration
+	var err error
 	for ctx.Err() == nil {
 		start := c.config.Elapsed()
+		if err == nil {
+			c.failingSince = start
+		}
 		uploads := c.uploads.Load()
 		result := c.beginRound()
-		err := c.runRound(ctx)
+		err = c.runRound(ctx)
 		if ctx.Err() != nil {
 			return
 		}
@@ -152,6 +159,9 @@ func (c *coordinator) endRound(ctx context.Context, result *outcome, err error) 
 	if isLasting(err) && !isLasting(c.lastErr) {
 		c.config.Log.Warn("backup: a round has failed and will be repeated", "err", err)
 	}
+	if err != nil && c.point != nil && c.point.IsIncomplete() {
+		err = fmt.Errorf("%w; the other lanes are in the incomplete restore point of %s", err, c.point.Time.Format(time.RFC3339))
+	}
 	c.lastErr = err
 	result.err = err
 	for _, l := range c.lanes {
@@ -221,6 +231,7 @@ func (c *coordinator) awaitRound(ctx context.Context, base bool) error {
 			l.requestBase()
 		}
 	}
+	c.nextIncompleteAt = 0
 	result := c.next
 	c.wake.notify()
 	c.mu.Unlock()
@@ -258,12 +269,15 @@ func (c *coordinator) newestPoint() *backup.Point {
 
 // load reads the newest point, whose chains the coordinator continues. If that point is corrupt, all lanes get new bases.
 func (c *coordinator) load(ctx context.Context) error {
-	var newest backup.PointInfo
-	for info, err := range backup.ListPoints(ctx, c.config.Store, c.term.timeline) {
+	var newest, complete backup.PointInfo
+	for info, err := range backup.ListAllPoints(ctx, c.config.Store, c.term.timeline) {
 		if err != nil {
 			return err
 		}
 		newest = info
+		if !info.IsIncomplete {
+			complete = info
+		}
 	}
 	c.sequence = newest.Sequence
 	var point *backup.Point
@@ -290,30 +304,37 @@ func (c *coordinator) load(ctx context.Context) error {
 	for _, lane := range point.Lanes {
 		c.lanes[lane.ID] = &laneState{chain: lane.Chain, pending: lane.Pending, liveBytes: lane.Chain.Bytes()}
 	}
-	age := max(0, c.config.Now().Sub(point.Time))
-	c.setPointLocked(point, pointSummary{Key: newest.Key}, c.config.Elapsed()-age)
+	elapsedAt := func(t time.Time) time.Duration { return c.config.Elapsed() - max(0, c.config.Now().Sub(t)) }
+	c.setPointLocked(point)
+	if complete.Key != "" {
+		c.setSummaryLocked(pointSummary{Key: complete.Key, Time: complete.Time}, elapsedAt(complete.Time))
+	}
 	// The previous coordinator may not have listed, read or replaced the objects of its last two listing periods.
 	unlisted := 2 * listingRounds * c.config.Settings.BackupInterval
 	c.reads.inheritedUntil = newest.Modified.Add(-unlisted)
-	c.reads.startedAt = c.pointAt - unlisted
+	c.reads.startedAt = elapsedAt(point.Time) - unlisted
 	c.updateStatusLocked()
 	return nil
 }
 
-// setPointLocked records the newest point, and completes its summary. A point with a new chain is listed at once, because
-// the first objects of that chain may be hours old.
-func (c *coordinator) setPointLocked(point *backup.Point, summary pointSummary, at time.Duration) {
-	summary.Time = point.Time
+// setPointLocked records the newest point. A point with a new chain is listed at once, because the first objects of that
+// chain may be hours old.
+func (c *coordinator) setPointLocked(point *backup.Point) {
 	for _, lane := range point.Lanes {
-		summary.ChainBytes += lane.Chain.Bytes()
 		if c.point == nil || !c.point.Lane(lane.ID).Chain.StartedAt.Equal(lane.Chain.StartedAt) {
 			c.relist.notify()
 		}
 	}
 	c.point = point
+}
+
+// setSummaryLocked records the newest complete point, and adds the size of the current chains to its summary.
+func (c *coordinator) setSummaryLocked(summary pointSummary, at time.Duration) {
+	for _, lane := range c.point.Lanes {
+		summary.ChainBytes += lane.Chain.Bytes()
+	}
 	c.summary = summary
 	c.pointAt = at
-	c.findings.closeUnused(point, c.config.Elapsed())
 }
 
 // withinGrace calls f with a deadline that keeps the sweeper from taking its uploads for orphans.

@@ -22,6 +22,13 @@
 // An unchanged lane or catalog is not uploaded. A manifest always is, because it proves how recent the backup is, and
 // shows to a take-over that the cluster is running.
 //
+// # Incomplete points
+//
+// If rounds keep failing, they continue without the lanes that have no leader or whose steps fail (incomplete.go). Such a round
+// cuts only the other lanes and the catalog, and stores an incomplete point, in which each omitted lane has its state from the
+// previous point. The round still counts as failed, so the age of the backup grows, and requests get the lane's error. No base
+// starts meanwhile. A new coordinator continues the chains of the newest point of either kind.
+//
 // # Bases
 //
 // A new base (base.go) is built beside the old chain, which it replaces once it has caught up. Each broker uploads one such
@@ -35,11 +42,11 @@
 //
 // # Invariants
 //
-//  1. A point has every durable write that was acknowledged before its time, and is a consistent cut.
+//  1. A complete point has every durable write that was acknowledged before its time, and is a consistent cut.
 //  2. A chain has all data that its last snapshot lists, except for the records that it names as lost (lost.go).
 //  3. Only the process that has started a run extends it, and never after a failed step. No key is therefore used twice.
 //  4. No request to the store is made while writes are held.
-//  5. An object that a later point will name is named by the newest point, or was uploaded at most half of the grace period
+//  5. An object that a later point will name is named by the newest complete point, or was uploaded at most half of the grace period
 //     before that point. The sweeper keeps both kinds, however long no point can be stored.
 //
 // # Limits
@@ -51,8 +58,8 @@
 //
 // # Decisions
 //
-//   - A lane without a leader, or with a slot that no replica can read, stops the points of all lanes. A point that
-//     omitted the lane could tear a transaction or lose a moved shard.
+//   - A point that omits a lane can tear a transaction or lose a moved shard. A restore therefore uses it only on request.
+//     Without a leader of the catalog, there is no coordinator and no point at all.
 //   - Chains include the unfinished copies of moves, which a restore drops. Otherwise the end of a large move would stop
 //     the points until the whole shard had been uploaded.
 //   - A chain identifies the version of a slot by its offset, as a lagging replica does; see wal.SnapshotSlot. Where a

@@ -24,6 +24,7 @@ type laneStep struct {
 	stepRequest
 	node   cluster.NodeID
 	result stepResult
+	err    error // the reason why the lane takes no further part in its round
 }
 
 // A storedCatalog identifies an object with a snapshot of the catalog.
@@ -51,35 +52,48 @@ func (c *coordinator) runRound(ctx context.Context) error {
 			return err
 		}
 	}
-	steps, err := c.planSteps()
-	if err != nil {
+	r := round{steps: c.planSteps(), mayOmit: c.mayOmitLanes()}
+	if err := r.check(); err != nil {
 		return err
 	}
 	return c.withinGrace(ctx, func(ctx context.Context) error {
-		if err := forEach(steps, func(s *laneStep) error { return c.prepare(ctx, s) }); err != nil {
+		if err := c.prepareSteps(ctx, &r); err != nil {
 			return err
 		}
-		state, err := c.takeCut(ctx, steps)
+		state, err := c.takeCut(ctx, &r)
 		if err != nil {
-			_ = forEach(steps, func(s *laneStep) error {
+			_ = forEach(r.activeSteps(), func(s *laneStep) error {
 				c.archiver.notify(ctx, s.node, Request{Release: &s.stepID})
 				return nil
 			})
 			return err
 		}
-		if err := c.uploadSteps(ctx, steps); err != nil {
+		if err := r.runPhase(ctx, c.uploadAndKeep); err != nil {
 			return err
 		}
-		return c.storePoint(ctx, state, steps)
+		if slices.ContainsFunc(r.activeSteps(), func(s *laneStep) bool { return !s.result.IsComplete }) {
+			return errBehind
+		}
+		return cmp.Or(c.storePoint(ctx, state, r.steps), r.stepError())
 	})
 }
 
+func (c *coordinator) prepareSteps(ctx context.Context, r *round) error {
+	planned := len(r.activeSteps())
+	err := r.runPhase(ctx, c.prepare)
+	if err == nil && len(r.activeSteps()) < planned { // The other steps may have expired while one was slow to fail.
+		err = r.runPhase(ctx, c.prepare)
+	}
+	return err
+}
+
 // planSteps selects the chain and the leader of each lane. It adopts finished bases, and abandons corrupt objects.
-func (c *coordinator) planSteps() (steps []*laneStep, err error) {
+// The step of a lane without a leader has already failed.
+func (c *coordinator) planSteps() (steps []*laneStep) {
 	ids := c.config.laneIDs()
-	nodes, err := c.config.leaders(ids...)
-	if err != nil {
-		return nil, err
+	nodes, errs := make([]cluster.NodeID, len(ids)), make([]error, len(ids))
+	for i, id := range ids {
+		nodes[i], errs[i] = c.config.leader(id)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -90,6 +104,10 @@ func (c *coordinator) planSteps() (steps []*laneStep, err error) {
 	for i, id := range ids {
 		l := cmp.Or(c.lanes[id], new(laneState))
 		c.lanes[id] = l
+		if errs[i] != nil {
+			steps = append(steps, &laneStep{stepRequest: stepRequest{stepID: stepID{track: track{Lane: id}}}, err: errs[i]})
+			continue
+		}
 		l.leader = nodes[i]
 		l.adoptFinishedBase()
 		isCorrupt := func(run backup.Run) bool { return c.findings.has(c.term.timeline.RunPrefix(id, run.ID)) }
@@ -98,7 +116,7 @@ func (c *coordinator) planSteps() (steps []*laneStep, err error) {
 		}
 		steps = append(steps, c.newStep(track{Lane: id}, l.leader, l.chain))
 	}
-	return steps, nil
+	return steps
 }
 
 func (c *coordinator) newStep(k track, node cluster.NodeID, chain backup.Chain) *laneStep {
@@ -129,18 +147,18 @@ func (c *coordinator) upload(ctx context.Context, s *laneStep) error {
 	return err
 }
 
-// takeCut pins all lanes and reads the catalog at one consistent cut. The caller releases the steps after an error.
-func (c *coordinator) takeCut(ctx context.Context, steps []*laneStep) (state pinnedState, err error) {
+// takeCut pins the active lanes and reads the catalog at one consistent cut. The caller releases the steps after an error.
+func (c *coordinator) takeCut(ctx context.Context, r *round) (state pinnedState, err error) {
 	if c.config.Cuts.IsAvailable() {
-		state, err = c.pinAtCut(ctx, steps)
+		state, err = c.pinAtCut(ctx, r.activeSteps())
 	} else {
-		state, err = c.pinWithoutCut(ctx, steps)
+		state, err = c.pinWithoutCut(ctx, r.activeSteps())
 	}
 	if err != nil {
 		return pinnedState{}, temporaryError{err}
 	}
 	hasLane := func(s *laneStep, id uint64) bool { return s.Lane == id }
-	if !slices.EqualFunc(steps, c.config.laneIDs(), hasLane) {
+	if !slices.EqualFunc(r.steps, c.config.laneIDs(), hasLane) {
 		return pinnedState{}, errLayoutChanged
 	}
 	return state, nil
@@ -159,29 +177,23 @@ func (c *coordinator) pinAtCut(ctx context.Context, steps []*laneStep) (pinnedSt
 	return state, err
 }
 
-// uploadSteps keeps the progress of each lane even if another lane fails.
-func (c *coordinator) uploadSteps(ctx context.Context, steps []*laneStep) error {
-	err := forEach(steps, func(s *laneStep) error {
-		if err := c.upload(ctx, s); err != nil {
-			return err
-		}
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		l := c.lanes[s.Lane]
-		if lastRun(s.result.Chain) != lastRun(l.chain) {
-			c.uploads.Add(1)
-		}
-		l.chain = s.result.Chain
-		l.liveBytes = s.result.LiveBytes
-		return nil
-	})
-	if err == nil && slices.ContainsFunc(steps, func(s *laneStep) bool { return !s.result.IsComplete }) {
-		return errBehind
+// uploadAndKeep uploads a step of a round, and keeps its progress even if another lane fails.
+func (c *coordinator) uploadAndKeep(ctx context.Context, s *laneStep) error {
+	if err := c.upload(ctx, s); err != nil {
+		return err
 	}
-	return err
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	l := c.lanes[s.Lane]
+	if lastRun(s.result.Chain) != lastRun(l.chain) {
+		c.uploads.Add(1)
+	}
+	l.chain = s.result.Chain
+	l.liveBytes = s.result.LiveBytes
+	return nil
 }
 
-// storePoint uploads the catalog if it has changed, and then the manifest.
+// storePoint uploads the catalog if it has changed, and then the manifest. The point is incomplete if a step has failed.
 func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps []*laneStep) error {
 	timeline, uploader := c.term.timeline, c.archiver.uploader
 	if state.catalog != nil {
@@ -207,7 +219,12 @@ func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps [
 	indexes := map[uint64]uint64{}
 	c.mu.Lock()
 	for _, s := range steps {
-		point.Lanes = append(point.Lanes, backup.Lane{ID: s.Lane, Chain: s.result.Chain, Pending: c.lanes[s.Lane].pending})
+		lane := backup.Lane{ID: s.Lane, Chain: s.result.Chain}
+		if s.err != nil {
+			lane = omittedLane(c.point, s.Lane)
+		}
+		lane.Pending = c.lanes[s.Lane].pending
+		point.Lanes = append(point.Lanes, lane)
 		indexes[s.Lane] = s.result.Index
 	}
 	c.mu.Unlock()
@@ -226,6 +243,12 @@ func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps [
 	c.pointRandom = random
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.setPointLocked(point, pointSummary{Key: key, CatalogRevision: state.revision, Indexes: indexes}, state.elapsed)
+	c.setPointLocked(point)
+	if point.IsIncomplete() {
+		c.nextIncompleteAt = state.elapsed + roundInterval(c.config.Settings, len(steps))
+		return nil
+	}
+	c.setSummaryLocked(pointSummary{Key: key, Time: point.Time, CatalogRevision: state.revision, Indexes: indexes}, state.elapsed)
+	c.findings.closeUnused(point, c.config.Elapsed())
 	return nil
 }

@@ -15,7 +15,7 @@ type Status struct {
 	// IsActive is set if the cluster has a timeline, so that points are expected. An outage does not clear it.
 	IsActive      bool
 	IsCoordinator bool
-	// PointKey and PointTime identify the newest point. They are zero if this broker knows of none.
+	// PointKey and PointTime identify the newest complete point. They are zero if this broker knows of none.
 	PointKey  string
 	PointTime time.Time
 	// Age is the time since PointTime on a monotonic clock. Without a point, it is the time since IsActive was set.

@@ -84,35 +84,32 @@ func (c *Config) laneIDs() (ids []uint64) {
 	return ids
 }
 
-// leaders returns the node that leads each of the lanes.
-func (c *Config) leaders(lanes ...uint64) ([]cluster.NodeID, error) {
-	nodes := make([]cluster.NodeID, len(lanes))
+// leader returns the node that leads a lane.
+func (c *Config) leader(id uint64) (cluster.NodeID, error) {
 	if c.Catalog.Layout() == nil {
-		return nodes, nil
+		return localNode, nil
 	}
 	n := c.Node()
 	if n == nil {
-		return nil, errNotCoordinator
+		return 0, errNotCoordinator
 	}
 	view := n.View()
-	for i, id := range lanes {
-		lane := view.Lane(id)
-		if lane == nil || view.Leader(lane).ID == 0 {
-			return nil, noLeaderError(id)
-		}
-		if node := replicate.NodeOf(view.Leader(lane).ID); node != n.Self {
-			nodes[i] = node
-		}
+	lane := view.Lane(id)
+	if lane == nil || view.Leader(lane).ID == 0 {
+		return 0, noLeaderError(id)
 	}
-	return nodes, nil
+	if node := replicate.NodeOf(view.Leader(lane).ID); node != n.Self {
+		return node, nil
+	}
+	return localNode, nil
 }
 
 func (c *Config) catalogLeader() (cluster.NodeID, error) {
-	nodes, err := c.leaders(replicate.CatalogLane)
+	node, err := c.leader(replicate.CatalogLane)
 	if err != nil {
 		return 0, errNotCoordinator
 	}
-	return nodes[0], nil
+	return node, nil
 }
 
 // peers returns the other nodes that are reachable.

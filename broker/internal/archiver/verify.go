@@ -41,7 +41,7 @@ func rereadIfCorrupt(read func() error) error {
 	return read()
 }
 
-// A part is a run of a point, or its catalog.
+// A part is a run of a point, or one of its catalogs.
 type part struct {
 	prefix  string // of all keys in the part
 	objects int
@@ -54,7 +54,9 @@ func partsOf(p *backup.Point) (parts []part) {
 	if p == nil || p.Catalog == "" {
 		return nil
 	}
-	parts = append(parts, part{prefix: p.Catalog, objects: 1, key: func(int) string { return p.Catalog }})
+	for _, key := range p.Catalogs() {
+		parts = append(parts, part{prefix: key, objects: 1, key: func(int) string { return key }})
+	}
 	for _, lane := range p.Lanes {
 		for _, run := range lane.Chain.Runs {
 			parts = append(parts, part{

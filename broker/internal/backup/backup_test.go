@@ -62,6 +62,29 @@ func TestFormatsMatchGoldenFiles(t *testing.T) {
 	}
 }
 
+func TestIncompletePointIsNeverTakenForACompletePoint(t *testing.T) {
+	want := testPoint(9)
+	want.Lanes[0].Chain.IsMinimal = true
+	want.Lanes[0].Older = &Origin{Time: want.Time.Add(-time.Hour), Catalog: testTimeline.CatalogKey(4)}
+	want.Lanes = append(want.Lanes, Lane{ID: 4, Older: new(Origin)})
+	store := storetest.Memory(t)
+	key, err := PutPoint(t.Context(), store, want, 1)
+	must(t, err)
+	text, err := Get(t.Context(), store, key)
+	must(t, err)
+	golden.Check(t, "testdata/incomplete-key.txt", key+"\n")
+	point, err := ParsePoint(key, golden.Check(t, "testdata/incomplete-point.json", append(text, '\n')))
+	if err != nil || !reflect.DeepEqual(point, want) {
+		t.Errorf("decoded %+v (%v)", point, err)
+	}
+	for info := range ListPoints(t.Context(), store, testTimeline) {
+		t.Errorf("%s is listed as complete", info.Key)
+	}
+	if _, err := ParsePoint(testTimeline.PointKey(9, want.Time, 1), text); !errors.Is(err, ErrCorrupt) {
+		t.Errorf("under the key of a complete point, got %v", err)
+	}
+}
+
 func TestObjectsRoundTrip(t *testing.T) {
 	for _, size := range []int{0, 1, blockBytes, 3*blockBytes + 1} {
 		content := make([]byte, size)

@@ -22,6 +22,9 @@
 // numbers order the points, because the clocks of successive writers may differ. Consecutive points that name the same
 // objects may share the random end of their keys, so that the sweeper needs to download only one manifest of an idle period.
 //
+// An incomplete point has the chains of an earlier point for some lanes. Its key has another form, so no reader takes it for
+// a complete point by mistake.
+//
 // # Objects
 //
 //	object  "FXB", u8 version, block*, u32 little-endian CRC-32C of the key and of all preceding bytes

@@ -21,7 +21,8 @@ type Point struct {
 	Timeline bucket.Timeline `json:"timeline"`
 	// Sequence increases with each point of a timeline. A deposed writer may repeat a number.
 	Sequence uint64 `json:"sequence"`
-	// Time precedes the snapshots, so the point has every durable write that was acknowledged before it.
+	// Time precedes the snapshots, so the point has every durable write that was acknowledged before it, except
+	// in the lanes that are marked as older.
 	Time           time.Time      `json:"time"`
 	ClusterVersion compat.Version `json:"cluster_version"`
 	Catalog        string         `json:"catalog"` // the key of the snapshot
@@ -40,6 +41,31 @@ type Lane struct {
 	Chain Chain  `json:"chain"`
 	// Pending is an unfinished base. The sweeper keeps its objects, and a restore ignores them.
 	Pending Chain `json:"pending,omitzero"`
+	// Older is set if the lane could not take part in the point, which is then incomplete. Chain has an earlier state.
+	Older *Origin `json:"older,omitempty"`
+}
+
+// An Origin identifies the earlier point from which an incomplete point has the state of a lane. It is zero if there is no
+// such point, in which case the lane's chain is empty.
+type Origin struct {
+	Time    time.Time `json:"time,omitzero"`
+	Catalog string    `json:"catalog,omitzero"` // the key of that point's snapshot
+}
+
+// IsIncomplete reports whether a lane lacks writes that were acknowledged before the point's time.
+func (p *Point) IsIncomplete() bool {
+	return slices.ContainsFunc(p.Lanes, func(lane Lane) bool { return lane.Older != nil })
+}
+
+// Catalogs returns the keys of the point's snapshot of the catalog, and of those that belong to its older lanes.
+func (p *Point) Catalogs() []string {
+	keys := []string{p.Catalog}
+	for _, lane := range p.Lanes {
+		if lane.Older != nil && lane.Older.Catalog != "" && !slices.Contains(keys, lane.Older.Catalog) {
+			keys = append(keys, lane.Older.Catalog)
+		}
+	}
+	return keys
 }
 
 // A Chain is a sequence of objects whose frames form the backup of a lane.
@@ -82,11 +108,13 @@ func (c Chain) Keys(timeline bucket.Timeline, lane uint64) iter.Seq[string] {
 	}
 }
 
-// Keys yields the keys of the catalog and of all chains, including the pending chains.
+// Keys yields the keys of the catalogs and of all chains, including the pending chains.
 func (p *Point) Keys() iter.Seq[string] {
 	return func(yield func(string) bool) {
-		if !yield(p.Catalog) {
-			return
+		for _, key := range p.Catalogs() {
+			if !yield(key) {
+				return
+			}
 		}
 		for _, lane := range p.Lanes {
 			for _, chain := range []Chain{lane.Chain, lane.Pending} {
@@ -102,7 +130,7 @@ func (p *Point) Keys() iter.Seq[string] {
 
 // HasSameObjects reports whether two points of a timeline name the same objects.
 func (p *Point) HasSameObjects(other *Point) bool {
-	return p.Catalog == other.Catalog && slices.EqualFunc(p.Lanes, other.Lanes, func(a, b Lane) bool {
+	return slices.Equal(p.Catalogs(), other.Catalogs()) && slices.EqualFunc(p.Lanes, other.Lanes, func(a, b Lane) bool {
 		return a.ID == b.ID && slices.Equal(a.Chain.Runs, b.Chain.Runs) && slices.Equal(a.Pending.Runs, b.Pending.Runs)
 	})
 }
@@ -130,6 +158,9 @@ func PutPoint(ctx context.Context, store objstore.Store, p *Point, random uint64
 // EncodePoint returns the key and the object that PutPoint uploads.
 func EncodePoint(p *Point, random uint64) (key string, object []byte, err error) {
 	key = p.Timeline.PointKey(p.Sequence, p.Time, random)
+	if p.IsIncomplete() {
+		key = p.Timeline.IncompletePointKey(p.Sequence, p.Time, random)
+	}
 	text, err := json.Marshal(storedPoint{FormatVersion, *p})
 	return key, Encode(key, text), err
 }
@@ -155,6 +186,9 @@ func ParsePoint(key string, text []byte) (*Point, error) {
 	case stored.Format != FormatVersion || !strings.HasPrefix(key, stored.Timeline.PointsPrefix()):
 		return nil, fmt.Errorf("read %s: %w: it has format %d and timeline %s", key, ErrCorrupt, stored.Format, stored.Timeline)
 	}
+	if parsed, _ := bucket.ParseKey(key); stored.IsIncomplete() != (parsed.Kind == bucket.KindIncompletePoint) {
+		return nil, fmt.Errorf("read %s: %w: its key and its lanes disagree about whether it is complete", key, ErrCorrupt)
+	}
 	return &stored.Point, nil
 }
 
@@ -165,11 +199,24 @@ type PointInfo struct {
 	Sequence uint64
 	Time     time.Time // Point.Time, rounded down to microseconds
 	Modified time.Time // on the store's clock
+
+	IsIncomplete bool
 }
 
-// ListPoints yields the points of a timeline, oldest first, and ends after an error. It skips objects whose keys PutPoint
-// cannot have produced, such as the directory markers of tools that copy buckets.
+// ListPoints is like ListAllPoints, but omits the incomplete points.
 func ListPoints(ctx context.Context, store objstore.Store, timeline bucket.Timeline) iter.Seq2[PointInfo, error] {
+	return func(yield func(PointInfo, error) bool) {
+		for info, err := range ListAllPoints(ctx, store, timeline) {
+			if !info.IsIncomplete && !yield(info, err) {
+				return
+			}
+		}
+	}
+}
+
+// ListAllPoints yields the points of a timeline, oldest first, and ends after an error. It skips objects whose keys PutPoint
+// cannot have produced, such as the directory markers of tools that copy buckets.
+func ListAllPoints(ctx context.Context, store objstore.Store, timeline bucket.Timeline) iter.Seq2[PointInfo, error] {
 	return func(yield func(PointInfo, error) bool) {
 		for object, err := range store.List(ctx, timeline.PointsPrefix()) {
 			if err != nil {
@@ -177,7 +224,8 @@ func ListPoints(ctx context.Context, store objstore.Store, timeline bucket.Timel
 				return
 			}
 			key, ok := bucket.ParseKey(object.Key)
-			if ok && !yield(PointInfo{object.Key, timeline, key.Sequence, key.Time, object.Modified}, nil) {
+			info := PointInfo{object.Key, timeline, key.Sequence, key.Time, object.Modified, key.Kind == bucket.KindIncompletePoint}
+			if ok && !yield(info, nil) {
 				return
 			}
 		}

@@ -16,7 +16,7 @@
 // # Keys
 //
 //	claims/TIMELINE                             marks the owner of the prefix
-//	data/TIMELINE/points/SEQUENCE-TIME-RANDOM   the manifest of a restore point
+//	data/TIMELINE/points/SEQUENCE-TIME-RANDOM   the manifest of a restore point; that of an incomplete point ends with -incomplete
 //	data/TIMELINE/catalogs/RANDOM               a snapshot of the catalog, which consecutive points can share
 //	data/TIMELINE/lanes/LANE/RUN/NUMBER         backup frames
 //	data/TIMELINE/tier/STREAM/SHARD/RANDOM      records of a tiered shard, or a page of its directory
@@ -68,7 +68,7 @@
 //  3. An object counts only once a committed directory or a manifest refers to it. A deposed leader leaves only orphans.
 //  4. Only the sweeper deletes data. It keeps every object that a directory or a retained point refers to, and every
 //     object younger than Settings.Grace. No writer commits a reference to an object older than half of that time.
-//  5. The newest point never expires.
+//  5. The newest complete point never expires.
 //  6. A failed read is an error. It never counts as absent, trimmed or compacted data.
 //  7. A copy of retained records is given up only after another copy has been checked. Packages offload and sweeper
 //     state the checks.

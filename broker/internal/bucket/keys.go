@@ -22,6 +22,8 @@ const (
 // timeLayout is the basic format of ISO 8601, which has no character that a file name or a URL would have to escape.
 const timeLayout = "20060102T150405.000000Z"
 
+const incompleteSuffix = "-incomplete"
+
 // A Timeline identifies the history of one cluster. The zero value means none. In JSON, it is the result of String.
 type Timeline struct {
 	Number uint32 `json:"-"` // starts at 1, and rises with each take-over
@@ -85,6 +87,11 @@ func (t Timeline) PointKey(sequence uint64, at time.Time, random uint64) string 
 	return fmt.Sprintf("%s%020d-%s-%016x", t.PointsPrefix(), sequence, at.UTC().Format(timeLayout), random)
 }
 
+// IncompletePointKey is like PointKey for an incomplete point. Builds without compat.IncompletePoints ignore such keys.
+func (t Timeline) IncompletePointKey(sequence uint64, at time.Time, random uint64) string {
+	return t.PointKey(sequence, at, random) + incompleteSuffix
+}
+
 // CatalogsPrefix returns the prefix of the catalog's snapshots.
 func (t Timeline) CatalogsPrefix() string { return t.Prefix() + "catalogs/" }
 
@@ -132,13 +139,14 @@ type Kind uint8
 
 // The kinds of objects. The comments name the fields of Key that they use.
 const (
-	KindClaim   Kind = iota + 1 // Timeline
-	KindPoint                   // Timeline, Sequence, Time, Random
-	KindCatalog                 // Timeline, Random
-	KindLane                    // Timeline, Lane, Run, Number
-	KindTier                    // Timeline, Stream, Shard, Random
-	KindProbe                   // Random
-	KindGarbage                 // Timeline, Random
+	KindClaim           Kind = iota + 1 // Timeline
+	KindPoint                           // Timeline, Sequence, Time, Random
+	KindCatalog                         // Timeline, Random
+	KindLane                            // Timeline, Lane, Run, Number
+	KindTier                            // Timeline, Stream, Shard, Random
+	KindProbe                           // Random
+	KindGarbage                         // Timeline, Random
+	KindIncompletePoint                 // Timeline, Sequence, Time, Random
 )
 
 // A Key is the parsed key of an object.
@@ -160,6 +168,8 @@ func (k Key) String() string {
 		return k.Timeline.ClaimKey()
 	case KindPoint:
 		return k.Timeline.PointKey(k.Sequence, k.Time, k.Random)
+	case KindIncompletePoint:
+		return k.Timeline.IncompletePointKey(k.Sequence, k.Time, k.Random)
 	case KindCatalog:
 		return k.Timeline.CatalogKey(k.Random)
 	case KindLane:
@@ -189,7 +199,11 @@ func ParseKey(key string) (k Key, ok bool) {
 	case parts[2] == "points":
 		sequence, rest, _ := strings.Cut(parts[3], "-")
 		at, random, _ := strings.Cut(rest, "-")
+		random, isIncomplete := strings.CutSuffix(random, incompleteSuffix)
 		k.Kind = KindPoint
+		if isIncomplete {
+			k.Kind = KindIncompletePoint
+		}
 		k.Sequence = parseNumber(sequence, 10)
 		k.Time, _ = time.Parse(timeLayout, at)
 		k.Random = parseNumber(random, 16)

@@ -215,6 +215,12 @@ func (st *State) ShardName(stream uint64, index uint32) string {
 	return fmt.Sprintf("shard %d of stream %d (not in the catalog)", index, stream)
 }
 
+// StreamName returns a human-readable name for a stream or cache, which must exist.
+func (st *State) StreamName(stream uint64) string {
+	c := &st.streams[stream].Config
+	return fmt.Sprintf("%s %s/%s/%s", c.Kind.Noun(), c.Tenant, c.Namespace, c.Name)
+}
+
 // LogShardName returns the name, for messages, of the log shard with the given ID.
 func (st *State) LogShardName(shardID uint64) string {
 	stream, index, _ := model.ParseStorageID(shardID &^ model.ChangelogIDBit)

@@ -40,6 +40,7 @@ func randomStoreFaults(w *world, b *history) {
 	b.startStoreFaults()
 	b.runClient(func(*process, *rand.Rand) bool {
 		w.checkPoints(logs)
+		w.checkIncompletePoint(logs)
 		sleep(time.Second)
 		return true
 	})

@@ -22,7 +22,7 @@
 //  2. Only live data is written. A chain also has records that were trimmed later, earlier values of slots, and copies of
 //     shards that the catalog does not use. These are downloaded and verified, but need no disk space.
 //  3. A verification and a restore apply the same checks to the lanes. Both fail if a listed record or slot is absent.
-//  4. An unreadable point is an error. Only the operator selects an older point.
+//  4. An unreadable point is an error. Only the operator selects an older point, or an incomplete point.
 //  5. A verification downloads the tiered objects and compares their checksums. A restore only compares them with
 //     listings. A missing object does not prevent a restore, because all other data is still useful.
 //  6. The package never writes to the object store.

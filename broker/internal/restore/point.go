@@ -23,8 +23,19 @@ const parallelRequests = 16
 // ErrNoPoint is wrapped by the error for a time that precedes all points.
 var ErrNoPoint = errors.New("before the oldest restore point")
 
-// ListPoints returns the points of all timelines in the order in which they were written, and the timeline that owns the prefix.
+// ListPoints is like ListAllPoints, but omits the incomplete points.
 func ListPoints(ctx context.Context, store objstore.Store) (points []backup.PointInfo, owner bucket.Timeline, err error) {
+	points, owner, err = ListAllPoints(ctx, store)
+	return completePoints(points), owner, err
+}
+
+func completePoints(points []backup.PointInfo) []backup.PointInfo {
+	return slices.DeleteFunc(slices.Clone(points), func(p backup.PointInfo) bool { return p.IsIncomplete })
+}
+
+// ListAllPoints returns the points of all timelines in the order in which they were written, and the timeline that owns the
+// prefix.
+func ListAllPoints(ctx context.Context, store objstore.Store) (points []backup.PointInfo, owner bucket.Timeline, err error) {
 	timelines, err := bucket.Claims(ctx, store) // not retried, so that a wrong URL or credential is reported at once
 	if err != nil {
 		return nil, owner, err
@@ -35,7 +46,7 @@ func ListPoints(ctx context.Context, store objstore.Store) (points []backup.Poin
 	}
 	for _, timeline := range timelines {
 		owner = timeline
-		for info, err := range backup.ListPoints(ctx, retryingStore{store}, timeline) {
+		for info, err := range backup.ListAllPoints(ctx, retryingStore{store}, timeline) {
 			if err != nil {
 				return nil, owner, err
 			}
@@ -68,20 +79,44 @@ func selectPoint(points []backup.PointInfo, at time.Time) (selected backup.Point
 
 func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339Nano) }
 
-// OpenPoint opens the latest point that is not after at, or the newest point if at is zero. It downloads the catalog and the
-// last object of each lane, and fails unless supported includes the point's cluster version.
+// OpenPoint opens the latest complete point that is not after at, or the newest complete point if at is zero. It downloads the
+// catalog and the last object of each lane, and fails unless supported includes the point's cluster version.
 func OpenPoint(ctx context.Context, store objstore.Store, at time.Time, supported compat.Range) (*Backup, error) {
-	points, owner, err := ListPoints(ctx, store)
+	return openPoint(ctx, store, at, supported, false)
+}
+
+// OpenAnyPoint is like OpenPoint, but also selects an incomplete point.
+func OpenAnyPoint(ctx context.Context, store objstore.Store, at time.Time, supported compat.Range) (*Backup, error) {
+	return openPoint(ctx, store, at, supported, true)
+}
+
+func openPoint(
+	ctx context.Context, store objstore.Store, at time.Time, supported compat.Range, allowsIncomplete bool,
+) (*Backup, error) {
+	all, owner, err := ListAllPoints(ctx, store)
 	if err != nil {
 		return nil, err
 	}
-	info, err := selectPoint(points, at)
+	latest, err := selectPoint(all, at)
 	if err != nil {
 		return nil, err
+	}
+	points, info := all, latest
+	if !allowsIncomplete {
+		points = completePoints(all)
+		info, err = selectPoint(points, at)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("no complete restore point precedes the incomplete point %s; add --incomplete to select that point",
+			formatTime(latest.Time))
 	}
 	b := &Backup{
 		Manifest: backup.Manifest{Format: backup.FormatVersion, CreatedAt: info.Time},
 		name:     formatTime(info.Time), supported: supported, store: retryingStore{store}, lanes: map[string]*Lane{},
+	}
+	if latest.Key != info.Key {
+		b.addNote("The newer point %s is incomplete: it has later writes of only some lanes. "+
+			"--list names the older lanes and streams, and --incomplete selects that point.", formatTime(latest.Time))
 	}
 	if info.Timeline != owner {
 		b.addNote("The point belongs to the earlier timeline %s. It has no writes of the cluster that took over as timeline %s.",
@@ -103,6 +138,7 @@ func (b *Backup) loadPoint(ctx context.Context, key string) error {
 		return err
 	}
 	b.pointKey = key
+	b.IsIncomplete = point.IsIncomplete()
 	b.catalog, err = backup.GetCatalog(ctx, b.store, point.Catalog)
 	if err != nil {
 		return err
@@ -123,6 +159,11 @@ func (b *Backup) loadPoint(ctx context.Context, key string) error {
 	}
 	if err := b.loadCatalog(); err != nil {
 		return err
+	}
+	if b.IsIncomplete {
+		if err := b.applyOlderLanes(ctx, point); err != nil {
+			return err
+		}
 	}
 	for _, lane := range point.Lanes {
 		f := backup.File{Name: datadir.LaneName(lane.ID), Bytes: lane.Chain.Bytes()}

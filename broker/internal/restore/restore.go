@@ -32,6 +32,8 @@ type Backup struct {
 	MissingObjects int
 	// IsSuperseded is set if the object store has a later point.
 	IsSuperseded bool
+	// IsIncomplete is set if some lanes are older than the point, or absent. Notes names them.
+	IsIncomplete bool
 
 	name      string // for errors
 	pointKey  string // empty for a directory
@@ -74,7 +76,7 @@ func (b *Backup) loadCatalog() error {
 		if lane := b.lanes[name]; lane != nil {
 			lane.ID = id
 			lanes[name] = lane
-		} else if used {
+		} else if used && !b.IsIncomplete {
 			return 0, fmt.Errorf("the manifest of %s lacks %s, which has shards; use another backup", b.name, name)
 		}
 		return 0, nil

@@ -29,6 +29,11 @@
 //
 // The sweep then fails with an error that names the reason, and the bucket grows until the corruption is gone.
 //
+// # Incomplete points
+//
+// Only complete points define the present and let earlier points expire. The objects of an incomplete point are kept like
+// those of any other, until the complete point before it expires. Everywhere else, "the newest point" is a complete one.
+//
 // # Garbage lists
 //
 // A retained point can refer to a tiered object that retention or a deletion has since removed from the live directory.

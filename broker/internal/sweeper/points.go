@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -51,8 +52,10 @@ func (m *pointMarks) add(key string, point *backup.Point) {
 		old := m.runs[run]
 		m.runs[run] = runMark{max(old.objects, uint64(objects)), max(old.lastPoint, key)}
 	}
-	if catalog, ok := bucket.ParseKey(point.Catalog); ok {
-		mark(catalog, 1)
+	for _, key := range point.Catalogs() {
+		if catalog, ok := bucket.ParseKey(key); ok {
+			mark(catalog, 1)
+		}
 	}
 	for _, lane := range point.Lanes {
 		for _, run := range slices.Concat(lane.Chain.Runs, lane.Pending.Runs) {
@@ -71,8 +74,11 @@ type listedPoint struct {
 // listPoints determines the present.
 func (w *sweep) listPoints(ctx context.Context) error {
 	err := w.list(ctx, w.timeline.PointsPrefix(), func(object objstore.Object, key bucket.Key) error {
-		if key.Kind == bucket.KindPoint {
+		switch key.Kind {
+		case bucket.KindPoint:
 			w.points = append(w.points, listedPoint{object, key.Time})
+		case bucket.KindIncompletePoint:
+			w.incompletePoints = append(w.incompletePoints, listedPoint{object, key.Time})
 		}
 		return nil
 	})
@@ -119,13 +125,18 @@ func (w *sweep) expirePoints(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	expired, retained := w.points[:first], w.points[first:]
+	retained := w.points[first:]
 	// The first point is not the earliest if the store's clock was set back.
 	byAge := func(a, b listedPoint) int { return a.Modified.Compare(b.Modified) }
 	w.oldestPoint = slices.MinFunc(retained, byAge).Modified
 	w.inventory.OldestPoint = retained[0].time
 	w.inventory.Points = len(retained)
 
+	// An incomplete point expires together with the complete point before it, from which it has its older lanes.
+	all := slices.Concat(w.points, w.incompletePoints)
+	slices.SortFunc(all, func(a, b listedPoint) int { return strings.Compare(a.Key, b.Key) })
+	first = slices.Index(all, retained[0])
+	expired, retained := all[:first], all[first:]
 	w.marks.retain(retained)
 	w.marks.add(newestKey, newest)
 	if err := w.markPoints(ctx, retained); err != nil {

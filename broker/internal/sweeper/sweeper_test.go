@@ -497,3 +497,28 @@ func TestUnfinishedPutsAreDeleted(t *testing.T) {
 		w.want(true, foreign)
 	})
 }
+
+func TestIncompletePointsExpireNothingAndKeepTheirObjects(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.upload(1, 3)
+		w.must(w.pass(6 * time.Hour))
+		complete := w.backUp()
+		w.point.Lanes = append(w.point.Lanes, backup.Lane{ID: 9, Older: &backup.Origin{Catalog: w.point.Catalog}})
+		var incomplete []string
+		for range 10 {
+			w.point.Catalog = w.put(w.point.Timeline.CatalogKey(w.rng.Uint64()))
+			incomplete = append(incomplete, w.backUp())
+			w.must(w.pass(time.Hour))
+		}
+		w.want(true, append(incomplete, complete)...)
+
+		w.point.Lanes = w.point.Lanes[:1]
+		w.point.Catalog = w.put(w.point.Timeline.CatalogKey(w.rng.Uint64()))
+		w.must(w.pass(testSettings.BackupRetention))
+		w.want(true, append(incomplete, complete)...)
+		w.checkPoints()
+		w.must(w.pass(time.Hour))
+		w.want(false, append(incomplete, complete)...)
+		w.checkPoints()
+	})
+}
