@@ -3,10 +3,12 @@ package archiver
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
 	"felix/broker/internal/backup"
+	"felix/broker/internal/cut"
 	"felix/core/compat"
 )
 
@@ -49,6 +51,22 @@ func (r *round) check() error {
 		return nil
 	}
 	return r.stepError()
+}
+
+// omitSlowNode fails the steps of a broker that err names as too slow for a cut. It reports whether there were such steps,
+// and the round may try again without them.
+func (r *round) omitSlowNode(err error) (mayRetry bool) {
+	slow, ok := errors.AsType[*cut.SlowNodeError](err)
+	if !ok || !r.mayOmit {
+		return false
+	}
+	for _, s := range r.activeSteps() {
+		if s.node == slow.Node {
+			s.err = err
+			mayRetry = true
+		}
+	}
+	return mayRetry && r.check() == nil
 }
 
 // runPhase runs a phase of all active steps concurrently, and returns the result of check.

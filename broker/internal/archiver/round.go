@@ -57,15 +57,11 @@ func (c *coordinator) runRound(ctx context.Context) error {
 		return err
 	}
 	return c.withinGrace(ctx, func(ctx context.Context) error {
-		if err := c.prepareSteps(ctx, &r); err != nil {
-			return err
+		state, err := c.prepareAndCut(ctx, &r)
+		for r.omitSlowNode(err) {
+			state, err = c.prepareAndCut(ctx, &r)
 		}
-		state, err := c.takeCut(ctx, &r)
 		if err != nil {
-			_ = forEach(r.activeSteps(), func(s *laneStep) error {
-				c.archiver.notify(ctx, s.node, Request{Release: &s.stepID})
-				return nil
-			})
 			return err
 		}
 		if err := r.runPhase(ctx, c.uploadAndKeep); err != nil {
@@ -76,6 +72,21 @@ func (c *coordinator) runRound(ctx context.Context) error {
 		}
 		return cmp.Or(c.storePoint(ctx, state, r.steps), r.stepError())
 	})
+}
+
+// prepareAndCut pins the active lanes. After an error, no step keeps a pin.
+func (c *coordinator) prepareAndCut(ctx context.Context, r *round) (pinnedState, error) {
+	if err := c.prepareSteps(ctx, r); err != nil {
+		return pinnedState{}, err
+	}
+	state, err := c.takeCut(ctx, r)
+	if err != nil {
+		_ = forEach(r.activeSteps(), func(s *laneStep) error {
+			c.archiver.notify(ctx, s.node, Request{Release: &s.stepID})
+			return nil
+		})
+	}
+	return state, err
 }
 
 func (c *coordinator) prepareSteps(ctx context.Context, r *round) error {

@@ -284,8 +284,16 @@ func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
 		}
 
 		w.logf("a broker is too slow for a cut")
+		const maxIncompleteDelay = 20 * time.Second
+		slowSince := time.Now()
 		other.requestDelay.Store(int64(time.Second))
-		sleep(6 * time.Second)
+		w.eventually("the other lanes are in an incomplete point", func() bool {
+			points, _, _ := restore.ListAllPoints(w.t.Context(), w.store)
+			return points[len(points)-1].IsIncomplete || time.Since(slowSince) > maxIncompleteDelay
+		})
+		if time.Since(slowSince) > maxIncompleteDelay {
+			w.t.Error("the slow broker has stopped the uploads of the other brokers")
+		}
 		if got := a.process.archiver.Status().LastError; !strings.Contains(got, "node "+other.name+" did not respond") {
 			w.t.Errorf("the status is %q", got)
 		}
@@ -301,7 +309,7 @@ func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
 		chains.requireCheckedPoints(1)
 		other.distance.Store(0)
 		b.stopClientsAndVerify()
-	}, withObjectStore(8*time.Second), func(w *world) {
+	}, withObjectStore(20*time.Second), func(w *world) {
 		w.store.settings.BackupInterval = 300 * time.Millisecond
 		w.store.settings.BackupRetention = 3 * time.Second
 	})
