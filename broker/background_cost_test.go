@@ -83,7 +83,8 @@ func TestBackgroundTasksUseTheStoreInProportion(t *testing.T) {
 	}
 	const (
 		kib, mib = 1 << 10, 1 << 20
-		// objectBytes is the size in which the data is uploaded, and overheadBytes allows for the headers of its records.
+		// objectBytes is the size in which the data is uploaded, and overheadBytes allows for the headers of its
+		// records.
 		objectBytes, overheadBytes = 256 * kib, 8 * kib
 		// dailyReads allows for the objects whose daily read falls into the window. Each has a chance below 1 %.
 		dailyReads = 4
@@ -120,8 +121,9 @@ func TestBackgroundTasksUseTheStoreInProportion(t *testing.T) {
 				c.readBacks += 3
 				c.downloadedBytes += 32 * kib
 			})},
-		{name: "idle for longer than the retention", lanes: 1, bytes: objectBytes, retention: 90 * time.Second, during: idle,
-			limit: with(func(*storeCost) {})},
+		{name: "idle for longer than the retention", lanes: 1, bytes: objectBytes, retention: 90 * time.Second,
+			during: idle,
+			limit:  with(func(*storeCost) {})},
 		{name: "busy", lanes: 1, bytes: mib,
 			during: func(f *archivedCluster) {
 				c := f.dial("a")

@@ -47,14 +47,15 @@ type RestorePoint struct {
 	// Incomplete is set if some lanes could not take part in the point, and have an older state than Time.
 	// [Restore] selects such a point only with [WithIncomplete].
 	Incomplete bool `json:"incomplete,omitempty"`
-	// Details names the older lanes and their streams, with one sentence per line. Its wording may change. It is set only
-	// for the newest incomplete point. A verification with [Restore] describes any other point.
+	// Details names the older lanes and their streams, with one sentence per line. Its wording may change. It is set
+	// only for the newest incomplete point. A verification with [Restore] describes any other point.
 	Details string `json:"details,omitempty"`
 }
 
 // WithIncomplete lets [Restore] select an incomplete point in an object store, if that is later than the complete point
-// that it would use otherwise. A cluster stores such points while some of its lanes have no leader or cannot upload. The
-// result may have parts of transactions, and lacks the shards that have moved into those lanes since their last backup.
+// that it would use otherwise. A cluster stores such points while some of its lanes have no leader or cannot upload.
+// The result may have parts of transactions, and lacks the shards that have moved into those lanes since their last
+// backup.
 func WithIncomplete() BackupOption { return func(o *backupOptions) { o.allowIncomplete = true } }
 
 // WithRestoreTime makes [Restore] use the latest point in an object store whose time is not after t. A point can include
@@ -110,8 +111,8 @@ func openBackupStore(url string) (*objstore.Client, error) {
 }
 
 // Restore verifies a backup and restores it into dataDir, which must be empty or not exist. source is a directory that
-// [SaveBackup] has written, or the URL of an object store, whose newest complete point is the default. If dataDir is "",
-// Restore only verifies the backup. It leaves no files if this build does not support the backup's cluster version.
+// [SaveBackup] has written, or the URL of an object store, whose newest complete point is the default. If dataDir is
+// "", Restore only verifies the backup. It leaves no files if this build does not support the backup's cluster version.
 // Only a verification downloads the objects of tiered streams; a restore checks their names and sizes. Both report
 // missing and corrupt objects only in [RestoreResult.MissingObjects].
 //
@@ -211,7 +212,8 @@ func restorePoint(
 
 // openPoint opens the point that an interrupted attempt with the same request has selected, or else the point for at.
 func openPoint(
-	ctx context.Context, store objstore.Store, target restore.Target, at time.Time, supported compat.Range, allowIncomplete bool,
+	ctx context.Context, store objstore.Store, target restore.Target, at time.Time, supported compat.Range,
+	allowIncomplete bool,
 ) (*restore.Backup, error) {
 	interruptedAt, err := target.InterruptedAt()
 	if err != nil {

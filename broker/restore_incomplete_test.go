@@ -18,7 +18,8 @@ import (
 
 // stopUploadsOf makes the uploads of one lane fail. The simulation of package cluster covers lanes without a leader.
 func (f restoreFixture) stopUploadsOf(lane uint64) (resume func()) {
-	return f.store.Inject(storetest.Fault{Ops: storetest.Put, Key: fmt.Sprintf("/lanes/%020d/", lane), Effect: storetest.Fail})
+	laneKeys := fmt.Sprintf("/lanes/%020d/", lane)
+	return f.store.Inject(storetest.Fault{Ops: storetest.Put, Key: laneKeys, Effect: storetest.Fail})
 }
 
 // countRecords returns the number of records in each shard of a stream of broker a.
@@ -64,8 +65,10 @@ func TestIncompletePointIsRestoredOnlyOnRequest(t *testing.T) {
 		f.must(err)
 		newest := points[len(points)-1]
 		for _, want := range []string{
-			fmt.Sprintf("Lane %d has only the writes before %s", older, complete.Format(time.RFC3339Nano)), "default/ledger",
-			"created in lane", "of stream default/default/orders", "data: shard 0 of stream default/default/moved", "transaction",
+			fmt.Sprintf("Lane %d has only the writes before %s", older, complete.Format(time.RFC3339Nano)),
+			"default/ledger",
+			"created in lane", "of stream default/default/orders",
+			"data: shard 0 of stream default/default/moved", "transaction",
 		} {
 			if !newest.Incomplete || !strings.Contains(newest.Details, want) {
 				t.Errorf("%q is missing in %+v", want, newest)
@@ -73,7 +76,8 @@ func TestIncompletePointIsRestoredOnlyOnRequest(t *testing.T) {
 		}
 
 		g, result := f.restore(url)
-		if result.Incomplete || !result.CreatedAt.Equal(complete) || !strings.Contains(fmt.Sprint(result.Notes), "--incomplete") {
+		if result.Incomplete || !result.CreatedAt.Equal(complete) ||
+			!strings.Contains(fmt.Sprint(result.Notes), "--incomplete") {
 			t.Errorf("the default restore has the result %+v", result)
 		}
 		g.wantLedgerEntries(g.dial("a"), 1)
@@ -89,9 +93,11 @@ func TestIncompletePointIsRestoredOnlyOnRequest(t *testing.T) {
 		memnet.Advance(10 * time.Second) // The abandoned transaction is aborted.
 		for stream, want := range map[string][2]int{"ledger": {2, 3}, "orders": {0, 1}, "moved": {1, 0}} {
 			counts := g.countRecords(restored, stream)
-			for i, s := range f.findStream(b, stream).Shards() { // The restored broker has one core, and merges its lanes.
+			// The lanes are those of the original broker, because the restored broker merges its lanes.
+			for i, s := range f.findStream(b, stream).Shards() {
 				if isOlder := s.LaneID() == older; isOlder && counts[i] != want[0] || !isOlder && counts[i] != want[1] {
-					t.Errorf("%s has %d records, want %d in lane %d and %d elsewhere", s.Log().Name(), counts[i], want[0], older, want[1])
+					t.Errorf("%s has %d records, want %d in lane %d and %d elsewhere",
+						s.Log().Name(), counts[i], want[0], older, want[1])
 				}
 			}
 		}

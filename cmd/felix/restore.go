@@ -66,7 +66,8 @@ func (a *app) listRestorePoints(cmd *cobra.Command, url string) error {
 			if p.Incomplete {
 				state = "incomplete"
 			}
-			return []string{p.Time.Format(pointTimeLayout), now.Sub(p.Time).Round(time.Second).String(), p.Timeline, state}
+			age := now.Sub(p.Time).Round(time.Second)
+			return []string{p.Time.Format(pointTimeLayout), age.String(), p.Timeline, state}
 		})
 	for _, p := range points {
 		if p.Details != "" { // Standard error keeps the list readable for programs.

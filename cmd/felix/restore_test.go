@@ -35,7 +35,9 @@ func TestListedTimesSelectTheirRestorePoints(t *testing.T) {
 func TestRestoreRejectsInvalidArguments(t *testing.T) {
 	t.Parallel()
 	u := newUser(t)
-	for _, flags := range []string{"--list data", "--list --at -1m", "--list --incomplete", "--force", "--at yesterday", "--at="} {
+	for _, flags := range []string{
+		"--list data", "--list --at -1m", "--list --incomplete", "--force", "--at yesterday", "--at=",
+	} {
 		u.run(exitUsage, "restore file:///absent %s", flags)
 	}
 	for args, want := range map[string]string{

@@ -60,7 +60,8 @@ type laneState struct {
 }
 
 // needsBase reports whether the chain should be replaced. The limit on its age makes deleted data leave the bucket,
-// and merges small objects. Neither applies to a lane that has not changed since its base, so its data is not uploaded again.
+// and merges small objects. Neither applies to a lane that has not changed since its base, so its data is not uploaded
+// again.
 func (l *laneState) needsBase(s bucket.Settings, now time.Time) bool {
 	objects := int64(0)
 	for _, run := range l.chain.Runs {
@@ -89,8 +90,9 @@ func (l *laneState) adoptFinishedBase() {
 	}
 }
 
-// abandonChain makes the rounds upload a base in place of a corrupt chain. It does nothing for a while after the previous
-// such base, because a store that loses or corrupts every object would otherwise receive all data again and again.
+// abandonChain makes the rounds upload a base in place of a corrupt chain. It does nothing for a while after the
+// previous such base, because a store that loses or corrupts every object would otherwise receive all data again and
+// again.
 func (l *laneState) abandonChain(s bucket.Settings, now time.Duration) {
 	if now < l.repairAt {
 		return

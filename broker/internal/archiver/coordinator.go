@@ -160,7 +160,8 @@ func (c *coordinator) endRound(ctx context.Context, result *outcome, err error) 
 		c.config.Log.Warn("backup: a round has failed and will be repeated", "err", err)
 	}
 	if err != nil && c.point != nil && c.point.IsIncomplete() {
-		err = fmt.Errorf("%w; the other lanes are in the incomplete restore point of %s", err, c.point.Time.Format(time.RFC3339))
+		err = fmt.Errorf("%w; the other lanes are in the incomplete restore point of %s",
+			err, c.point.Time.Format(time.RFC3339))
 	}
 	c.lastErr = err
 	result.err = err
@@ -317,8 +318,8 @@ func (c *coordinator) load(ctx context.Context) error {
 	return nil
 }
 
-// setPointLocked records the newest point. A point with a new chain is listed at once, because the first objects of that
-// chain may be hours old.
+// setPointLocked records the newest point. A point with a new chain is listed at once, because the first objects of
+// that chain may be hours old.
 func (c *coordinator) setPointLocked(point *backup.Point) {
 	for _, lane := range point.Lanes {
 		if c.point == nil || !c.point.Lane(lane.ID).Chain.StartedAt.Equal(lane.Chain.StartedAt) {

@@ -24,10 +24,10 @@
 //
 // # Incomplete points
 //
-// If rounds keep failing, they continue without the lanes that have no leader or whose steps fail (incomplete.go). Such a round
-// cuts only the other lanes and the catalog, and stores an incomplete point, in which each omitted lane has its state from the
-// previous point. The round still counts as failed, so the age of the backup grows, and requests get the lane's error. No base
-// starts meanwhile. A new coordinator continues the chains of the newest point of either kind.
+// If rounds keep failing, they continue without the lanes that have no leader or whose steps fail (incomplete.go). Such
+// a round cuts only the other lanes and the catalog, and stores an incomplete point, in which each omitted lane has its
+// state from the previous point. The round still counts as failed, so the age of the backup grows, and requests get the
+// lane's error. No base starts meanwhile. A new coordinator continues the chains of the newest point of either kind.
 //
 // # Bases
 //
@@ -46,20 +46,20 @@
 //  2. A chain has all data that its last snapshot lists, except for the records that it names as lost (lost.go).
 //  3. Only the process that has started a run extends it, and never after a failed step. No key is therefore used twice.
 //  4. No request to the store is made while writes are held.
-//  5. An object that a later point will name is named by the newest complete point, or was uploaded at most half of the grace period
-//     before that point. The sweeper keeps both kinds, however long no point can be stored.
+//  5. An object that a later point will name is named by the newest complete point, or was uploaded at most half of
+//     the grace period before that point. The sweeper keeps both kinds, however long no point can be stored.
 //
 // # Limits
 //
 // Listings find a missing or overwritten object within minutes. An object is read back after its upload, after it was
-// overwritten, and once a day (reads.go). That covers about 90 GB or 40,000 objects a day, so a larger chain can be replaced
-// before all its checksums were checked. `felix restore URL` checks them all. docs/operations/object-storage/costs.md
-// states the requests and bytes of each task.
+// overwritten, and once a day (reads.go). That covers about 90 GB or 40,000 objects a day, so a larger chain can be
+// replaced before all its checksums were checked. `felix restore URL` checks them all.
+// docs/operations/object-storage/costs.md states the requests and bytes of each task.
 //
 // # Decisions
 //
-//   - A point that omits a lane can tear a transaction or lose a moved shard. A restore therefore uses it only on request.
-//     Without a leader of the catalog, there is no coordinator and no point at all.
+//   - A point that omits a lane can tear a transaction or lose a moved shard. A restore therefore uses it only on
+//     request. Without a leader of the catalog, there is no coordinator and no point at all.
 //   - Chains include the unfinished copies of moves, which a restore drops. Otherwise the end of a large move would stop
 //     the points until the whole shard had been uploaded.
 //   - A chain identifies the version of a slot by its offset, as a lagging replica does; see wal.SnapshotSlot. Where a

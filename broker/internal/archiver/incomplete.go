@@ -78,8 +78,8 @@ func (r *round) runPhase(ctx context.Context, phase func(context.Context, *laneS
 	return r.check()
 }
 
-// omittedLane returns the entry of a lane that keeps its state from the previous point. It does not use the coordinator's
-// chain, which may end with a partial snapshot.
+// omittedLane returns the entry of a lane that keeps its state from the previous point. It does not use the
+// coordinator's chain, which may end with a partial snapshot.
 func omittedLane(previous *backup.Point, id uint64) backup.Lane {
 	lane := previous.Lane(id)
 	origin := new(backup.Origin)

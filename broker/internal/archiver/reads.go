@@ -21,8 +21,8 @@ const rereadInterval = 24 * time.Hour
 type readSchedule struct {
 	// clockOffset turns a reading into a Unix time. It is set once, so a wall clock that jumps causes no reads.
 	clockOffset time.Duration
-	// An earlier coordinator has read the objects that were stored up to inheritedUntil, on the store's clock, and those
-	// whose time of day came before startedAt.
+	// An earlier coordinator has read the objects that were stored up to inheritedUntil, on the store's clock, and
+	// those whose time of day came before startedAt.
 	inheritedUntil time.Time
 	startedAt      time.Duration
 

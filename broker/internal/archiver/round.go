@@ -116,7 +116,9 @@ func (c *coordinator) planSteps() (steps []*laneStep) {
 		l := cmp.Or(c.lanes[id], new(laneState))
 		c.lanes[id] = l
 		if errs[i] != nil {
-			steps = append(steps, &laneStep{stepRequest: stepRequest{stepID: stepID{track: track{Lane: id}}}, err: errs[i]})
+			failed := &laneStep{err: errs[i]}
+			failed.Lane = id
+			steps = append(steps, failed)
 			continue
 		}
 		l.leader = nodes[i]
@@ -158,7 +160,8 @@ func (c *coordinator) upload(ctx context.Context, s *laneStep) error {
 	return err
 }
 
-// takeCut pins the active lanes and reads the catalog at one consistent cut. The caller releases the steps after an error.
+// takeCut pins the active lanes and reads the catalog at one consistent cut. The caller releases the steps after an
+// error.
 func (c *coordinator) takeCut(ctx context.Context, r *round) (state pinnedState, err error) {
 	if c.config.Cuts.IsAvailable() {
 		state, err = c.pinAtCut(ctx, r.activeSteps())
@@ -204,7 +207,8 @@ func (c *coordinator) uploadAndKeep(ctx context.Context, s *laneStep) error {
 	return nil
 }
 
-// storePoint uploads the catalog if it has changed, and then the manifest. The point is incomplete if a step has failed.
+// storePoint uploads the catalog if it has changed, and then the manifest. The point is incomplete if a step has
+// failed.
 func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps []*laneStep) error {
 	timeline, uploader := c.term.timeline, c.archiver.uploader
 	if state.catalog != nil {
@@ -259,7 +263,8 @@ func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps [
 		c.nextIncompleteAt = state.elapsed + roundInterval(c.config.Settings, len(steps))
 		return nil
 	}
-	c.setSummaryLocked(pointSummary{Key: key, Time: point.Time, CatalogRevision: state.revision, Indexes: indexes}, state.elapsed)
+	summary := pointSummary{Key: key, Time: point.Time, CatalogRevision: state.revision, Indexes: indexes}
+	c.setSummaryLocked(summary, state.elapsed)
 	c.findings.closeUnused(point, c.config.Elapsed())
 	return nil
 }

@@ -108,7 +108,8 @@ func (s *step) upload(ctx context.Context) (stepResult, error) {
 		chain.StartedAt = u.config.Now().UTC()
 	}
 	if len(chain.Runs) == 0 || !bytes.Equal(s.snapshot.Append(nil), s.previous.Append(nil)) {
-		isMinimal := len(chain.Runs) == 0 || chain.IsMinimal && chain.BaseBytes == 0 && retainsAll(s.snapshot, s.previous)
+		isMinimal := len(chain.Runs) == 0 ||
+			chain.IsMinimal && chain.BaseBytes == 0 && retainsAll(s.snapshot, s.previous)
 		chain.Runs = slices.Clone(chain.Runs)
 		if !u.claimRun(s.track, lastRun(chain)) {
 			chain.Runs = append(chain.Runs, backup.Run{ID: u.config.Random()})

@@ -20,10 +20,11 @@
 // of objects for each lane. Each of these objects has whole frames, and the last object of a chain has its last snapshot.
 // The key of a point contains its sequence number and its time, so a listing suffices to select a point. Only the sequence
 // numbers order the points, because the clocks of successive writers may differ. Consecutive points that name the same
-// objects may share the random end of their keys, so that the sweeper needs to download only one manifest of an idle period.
+// objects may share the random end of their keys, so that the sweeper needs to download only one manifest of an idle
+// period.
 //
-// An incomplete point has the chains of an earlier point for some lanes. Its key has another form, so no reader takes it for
-// a complete point by mistake.
+// An incomplete point has the chains of an earlier point for some lanes. Its key has another form, so no reader takes
+// it for a complete point by mistake.
 //
 // # Objects
 //

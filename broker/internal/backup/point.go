@@ -45,8 +45,8 @@ type Lane struct {
 	Older *Origin `json:"older,omitempty"`
 }
 
-// An Origin identifies the earlier point from which an incomplete point has the state of a lane. It is zero if there is no
-// such point, in which case the lane's chain is empty.
+// An Origin identifies the earlier point from which an incomplete point has the state of a lane. It is zero if there is
+// no such point, in which case the lane's chain is empty.
 type Origin struct {
 	Time    time.Time `json:"time,omitzero"`
 	Catalog string    `json:"catalog,omitzero"` // the key of that point's snapshot
@@ -75,8 +75,8 @@ type Chain struct {
 	Runs      []Run     `json:"runs"`
 	// Lost lists the records of the last snapshot that no replica could read, and that the chain therefore lacks.
 	Lost []wal.MissingRange `json:"lost,omitempty"`
-	// IsMinimal is set if the chain is only a base, and has no data that its last snapshot does not list. An older build
-	// drops the field, which costs one more base.
+	// IsMinimal is set if the chain is only a base, and has no data that its last snapshot does not list. An older
+	// build drops the field, which costs one more base.
 	IsMinimal bool `json:"minimal,omitzero"`
 }
 
@@ -187,7 +187,8 @@ func ParsePoint(key string, text []byte) (*Point, error) {
 		return nil, fmt.Errorf("read %s: %w: it has format %d and timeline %s", key, ErrCorrupt, stored.Format, stored.Timeline)
 	}
 	if parsed, _ := bucket.ParseKey(key); stored.IsIncomplete() != (parsed.Kind == bucket.KindIncompletePoint) {
-		return nil, fmt.Errorf("read %s: %w: its key and its lanes disagree about whether it is complete", key, ErrCorrupt)
+		return nil, fmt.Errorf("read %s: %w: its key and its lanes disagree about whether it is complete",
+			key, ErrCorrupt)
 	}
 	return &stored.Point, nil
 }
@@ -214,8 +215,8 @@ func ListPoints(ctx context.Context, store objstore.Store, timeline bucket.Timel
 	}
 }
 
-// ListAllPoints yields the points of a timeline, oldest first, and ends after an error. It skips objects whose keys PutPoint
-// cannot have produced, such as the directory markers of tools that copy buckets.
+// ListAllPoints yields the points of a timeline, oldest first, and ends after an error. It skips objects whose keys
+// PutPoint cannot have produced, such as the directory markers of tools that copy buckets.
 func ListAllPoints(ctx context.Context, store objstore.Store, timeline bucket.Timeline) iter.Seq2[PointInfo, error] {
 	return func(yield func(PointInfo, error) bool) {
 		for object, err := range store.List(ctx, timeline.PointsPrefix()) {
@@ -224,7 +225,8 @@ func ListAllPoints(ctx context.Context, store objstore.Store, timeline bucket.Ti
 				return
 			}
 			key, ok := bucket.ParseKey(object.Key)
-			info := PointInfo{object.Key, timeline, key.Sequence, key.Time, object.Modified, key.Kind == bucket.KindIncompletePoint}
+			isIncomplete := key.Kind == bucket.KindIncompletePoint
+			info := PointInfo{object.Key, timeline, key.Sequence, key.Time, object.Modified, isIncomplete}
 			if ok && !yield(info, nil) {
 				return
 			}

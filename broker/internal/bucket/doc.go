@@ -16,7 +16,7 @@
 // # Keys
 //
 //	claims/TIMELINE                             marks the owner of the prefix
-//	data/TIMELINE/points/SEQUENCE-TIME-RANDOM   the manifest of a restore point; that of an incomplete point ends with -incomplete
+//	data/TIMELINE/points/SEQUENCE-TIME-RANDOM   the manifest of a restore point; the key may end with -incomplete
 //	data/TIMELINE/catalogs/RANDOM               a snapshot of the catalog, which consecutive points can share
 //	data/TIMELINE/lanes/LANE/RUN/NUMBER         backup frames
 //	data/TIMELINE/tier/STREAM/SHARD/RANDOM      records of a tiered shard, or a page of its directory

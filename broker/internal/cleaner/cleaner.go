@@ -276,8 +276,8 @@ func (c *Cleaner) scheduleRetry(t *task) (mustLog bool) {
 	return mustLog
 }
 
-// nextRetryPause returns the pause after an attempt that has failed with err. A full disk needs the pass as soon as it can
-// succeed, so the duration of the attempt does not count in that case.
+// nextRetryPause returns the pause after an attempt that has failed with err. A full disk needs the pass as soon as it
+// can succeed, so the duration of the attempt does not count in that case.
 func nextRetryPause(previous, took time.Duration, err error) time.Duration {
 	pause := retryBackoff.Next(previous)
 	if previous == 0 || errors.Is(err, wal.ErrDiskFull) {

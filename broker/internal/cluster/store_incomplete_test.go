@@ -15,8 +15,9 @@ import (
 	"felix/core/compat"
 )
 
-// checkIncompletePoint fails the test unless the newest point can be restored, if it is incomplete. Each of its lanes must
-// have the records that were acknowledged before the lane's own time. It returns that point or nil, and takes no simulated time.
+// checkIncompletePoint fails the test unless the newest point can be restored, if it is incomplete. Each of its lanes
+// must have the records that were acknowledged before the lane's own time. It returns that point or nil, and takes no
+// simulated time.
 func (w *world) checkIncompletePoint(logs []*tieredLog) *backup.Point {
 	points, _, _ := restore.ListAllPoints(w.t.Context(), w.store) // this view of the store never fails
 	if len(points) == 0 || !points[len(points)-1].IsIncomplete {
@@ -53,7 +54,8 @@ func (w *world) checkLanesOf(ctx context.Context, point *backup.Point, logs []*t
 		for stream, index := range opened.State.ShardsIn(lane.ID) {
 			i := slices.IndexFunc(logs, func(tl *tieredLog) bool { return tl.id == stream })
 			hasMoved := slices.ContainsFunc(opened.Notes, func(note string) bool {
-				return strings.Contains(note, "moved to") && strings.Contains(note, opened.State.ShardName(stream, index))
+				return strings.Contains(note, "moved to") &&
+					strings.Contains(note, opened.State.ShardName(stream, index))
 			})
 			if i >= 0 && !hasMoved {
 				if err := logs[i].checkInPoint(at, opened.State, snapshot.Shards); err != nil {
@@ -135,7 +137,8 @@ func TestOtherLanesAreBackedUpWhileOneCannotBe(t *testing.T) {
 
 		w.logf("the lane's leader cannot upload it")
 		leader, _ := stopped.awaitLeader()
-		leader.process.storeView.Inject(storetest.Fault{Key: fmt.Sprintf("/lanes/%020d/", stoppedLane), Effect: storetest.Fail})
+		laneKeys := fmt.Sprintf("/lanes/%020d/", stoppedLane)
+		leader.process.storeView.Inject(storetest.Fault{Key: laneKeys, Effect: storetest.Fail})
 		stopped.fill(leader, 1)
 		expectIncompletePoint()
 		leader.process.storeView.Clear()

@@ -18,8 +18,8 @@ import (
 const maxNamesPerNote = 100
 
 const inconsistencyNote = "The lanes do not fit together: a transaction may be restored only in part, a job may be " +
-	"acknowledged without its result, a consumer's position may be beyond the restored records, and a compacted stream " +
-	"with added shards may lack a key or have a deleted key."
+	"acknowledged without its result, a consumer's position may be beyond the restored records, and a compacted " +
+	"stream with added shards may lack a key or have a deleted key."
 
 // olderLanes describes the lanes that an incomplete point has taken from earlier points.
 type olderLanes struct {
@@ -55,7 +55,9 @@ func previewCatalog(ctx context.Context, store objstore.Store, key string) (*cat
 }
 
 // findOlderLanes compares the state of a point's catalog with the catalogs that belong to its older lanes.
-func findOlderLanes(ctx context.Context, store objstore.Store, point *backup.Point, state *catalog.State) (olderLanes, error) {
+func findOlderLanes(
+	ctx context.Context, store objstore.Store, point *backup.Point, state *catalog.State,
+) (olderLanes, error) {
 	older := olderLanes{isMoved: map[uint64]bool{}}
 	generations := map[string]map[uint64]uint32{"": nil} // by the key of the catalog
 	for _, lane := range point.Lanes {
@@ -107,12 +109,13 @@ func (o *olderLanes) add(lane backup.Lane, state *catalog.State, earlier map[uin
 	}
 	o.notes = append(o.notes, fmt.Sprintf("Lane %d %s. It has shards of: %s.", lane.ID, age, listNames(streams)))
 	if len(created) > 0 {
-		o.notes = append(o.notes, fmt.Sprintf("These shards were created in lane %d after that time, and start empty: %s.",
+		o.notes = append(o.notes, fmt.Sprintf(
+			"These shards were created in lane %d after that time, and start empty: %s.",
 			lane.ID, listNames(created)))
 	}
 	if len(moved) > 0 {
-		o.notes = append(o.notes, fmt.Sprintf("These shards moved to lane %d after that time, and start empty, so only "+
-			"an earlier point has their data: %s.", lane.ID, listNames(moved)))
+		o.notes = append(o.notes, fmt.Sprintf("These shards moved to lane %d after that time, and start empty, "+
+			"so only an earlier point has their data: %s.", lane.ID, listNames(moved)))
 	}
 }
 

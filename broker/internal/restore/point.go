@@ -33,9 +33,11 @@ func completePoints(points []backup.PointInfo) []backup.PointInfo {
 	return slices.DeleteFunc(slices.Clone(points), func(p backup.PointInfo) bool { return p.IsIncomplete })
 }
 
-// ListAllPoints returns the points of all timelines in the order in which they were written, and the timeline that owns the
-// prefix.
-func ListAllPoints(ctx context.Context, store objstore.Store) (points []backup.PointInfo, owner bucket.Timeline, err error) {
+// ListAllPoints returns the points of all timelines in the order in which they were written, and the timeline that owns
+// the prefix.
+func ListAllPoints(
+	ctx context.Context, store objstore.Store,
+) (points []backup.PointInfo, owner bucket.Timeline, err error) {
 	timelines, err := bucket.Claims(ctx, store) // not retried, so that a wrong URL or credential is reported at once
 	if err != nil {
 		return nil, owner, err
@@ -79,8 +81,9 @@ func selectPoint(points []backup.PointInfo, at time.Time) (selected backup.Point
 
 func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339Nano) }
 
-// OpenPoint opens the latest complete point that is not after at, or the newest complete point if at is zero. It downloads the
-// catalog and the last object of each lane, and fails unless supported includes the point's cluster version.
+// OpenPoint opens the latest complete point that is not after at, or the newest complete point if at is zero. It
+// downloads the catalog and the last object of each lane, and fails unless supported includes the point's cluster
+// version.
 func OpenPoint(ctx context.Context, store objstore.Store, at time.Time, supported compat.Range) (*Backup, error) {
 	return openPoint(ctx, store, at, supported, false)
 }
@@ -107,8 +110,8 @@ func openPoint(
 		info, err = selectPoint(points, at)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("no complete restore point precedes the incomplete point %s; add --incomplete to select that point",
-			formatTime(latest.Time))
+		return nil, fmt.Errorf("no complete restore point precedes the incomplete point %s; "+
+			"add --incomplete to select that point", formatTime(latest.Time))
 	}
 	b := &Backup{
 		Manifest: backup.Manifest{Format: backup.FormatVersion, CreatedAt: info.Time},

@@ -31,8 +31,9 @@
 //
 // # Incomplete points
 //
-// Only complete points define the present and let earlier points expire. The objects of an incomplete point are kept like
-// those of any other, until the complete point before it expires. Everywhere else, "the newest point" is a complete one.
+// Only complete points define the present and let earlier points expire. The objects of an incomplete point are kept
+// like those of any other, until the complete point before it expires. Everywhere else, "the newest point" is a
+// complete one.
 //
 // # Garbage lists
 //

@@ -15,8 +15,8 @@ import (
 const (
 	// maxPollInterval limits the time from a broker's election to its first sweep.
 	maxPollInterval = time.Minute
-	// retriesPerInterval divides Settings.SweepInterval into the pause after a failed sweep. That pause doubles up to the
-	// whole interval, because a sweep that keeps failing may still list every object.
+	// retriesPerInterval divides Settings.SweepInterval into the pause after a failed sweep. That pause doubles up to
+	// the whole interval, because a sweep that keeps failing may still list every object.
 	retriesPerInterval = 4
 )
 
