@@ -188,6 +188,12 @@ func TestFullBackupIsAConsistentCut(t *testing.T) {
 		{name: "a shard that keeps moving", brokers: []string{"a"}, event: func(f *testCluster, _ int) {
 			f.moveToNextLane(f.brokers["a"], "results", 2)
 		}},
+		// The move leaves a log in the source lane that belongs to no stream.
+		{name: "a move in a cluster", brokers: []string{"a", "b", "c"}, event: func(f *testCluster, round int) {
+			if round == 0 {
+				f.moveToNextLane(f.brokers["a"], "results", 2)
+			}
+		}},
 		{name: "a slow receiver", brokers: []string{"a"}, event: func(_ *testCluster, round int) {
 			if round == 2 { // the first lane after the cut
 				memnet.Advance(wal.PinLease + time.Second)

@@ -392,7 +392,10 @@ func (c *Catalog) MoveEndpoints(move Move) (*shard.Shard, *shard.Lane) {
 	return move.Stream.Shards()[move.Shard], c.laneByID(move.ToLane)
 }
 
-// PlacementOf returns the placement of a shard of an existing stream.
+// PlacementOf returns the placement of a shard of a stream, or the zero value if the stream is unknown.
 func (st *State) PlacementOf(stream uint64, index uint32) model.Placement {
-	return st.streams[stream].placements[index]
+	if s := st.streams[stream]; s != nil {
+		return s.placements[index]
+	}
+	return model.Placement{}
 }
