@@ -92,7 +92,7 @@ broker/api:            broker/rbac broker/health
                        ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch ~history ~txn ~txnindex
                        ~tiercache
 ~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
-                       ~route ~shard
+                       ~route ~shard ~txnindex
 ~offload:              core/pace core/compat core wal/record wal netio/flow ~model ~fair ~objstore ~bucket ~tier
                        ~history ~route ~logread ~shard
 ~inspect:              core wal/record wal fanout ~model ~meter ~route ~logread ~shard
