@@ -21,6 +21,7 @@
 //	data/TIMELINE/lanes/LANE/RUN/NUMBER         backup frames
 //	data/TIMELINE/tier/STREAM/SHARD/RANDOM      records of a tiered shard, or a page of its directory
 //	data/TIMELINE/garbage/RANDOM                tiered objects that only older restore points can refer to
+//	data/TIMELINE/corrupt/STREAM/SHARD/RANDOM   marks the tiered object with these numbers as corrupt; older builds ignore it
 //	probes/RANDOM                               tests access, and reads the store's clock
 //
 // # Timelines

@@ -134,6 +134,9 @@ func (t Timeline) GarbageKey(random uint64) string {
 	return fmt.Sprintf("%s%016x", t.GarbagePrefix(), random)
 }
 
+// CorruptPrefix returns the prefix of the marks of corrupt tiered objects.
+func (t Timeline) CorruptPrefix() string { return t.Prefix() + "corrupt/" }
+
 // A Kind is the purpose of an object.
 type Kind uint8
 
@@ -147,6 +150,7 @@ const (
 	KindProbe                           // Random
 	KindGarbage                         // Timeline, Random
 	KindIncompletePoint                 // Timeline, Sequence, Time, Random
+	KindCorruptMark                     // Timeline, Stream, Shard, Random
 )
 
 // A Key is the parsed key of an object.
@@ -176,6 +180,8 @@ func (k Key) String() string {
 		return k.Timeline.LaneKey(k.Lane, k.Run, k.Number)
 	case KindTier:
 		return k.Timeline.TierKey(k.Stream, k.Shard, k.Random)
+	case KindCorruptMark:
+		return fmt.Sprintf("%s%d/%d/%016x", k.Timeline.CorruptPrefix(), k.Stream, k.Shard, k.Random)
 	case KindGarbage:
 		return k.Timeline.GarbageKey(k.Random)
 	case KindProbe:
@@ -218,8 +224,11 @@ func ParseKey(key string) (k Key, ok bool) {
 		k.Lane = parseNumber(parts[3], 10)
 		k.Run = parseNumber(parts[4], 16)
 		k.Number = parseNumber(parts[5], 10)
-	case parts[2] == "tier":
+	case parts[2] == "tier" || parts[2] == "corrupt":
 		k.Kind = KindTier
+		if parts[2] == "corrupt" {
+			k.Kind = KindCorruptMark
+		}
 		k.Stream = parseNumber(parts[3], 10)
 		k.Shard = uint32(parseNumber(parts[4], 10))
 		k.Random = parseNumber(parts[5], 16)

@@ -25,11 +25,14 @@ import (
 // maxSuspects limits the remembered objects that readers have failed to read.
 const maxSuspects = 1024
 
-// A loss is a range of retained offsets that neither the disks nor an intact tiered object have.
+// A loss is a range of retained offsets of which an old point may have the only good copy.
 type loss struct {
-	shard    uint64 // see model.ShardID
+	shard    uint64 // see logID
 	from, to record.Offset
 }
+
+// logID returns the model.ShardID for a storage ID, together with its model.LogIDBits.
+func logID(storageID uint64) uint64 { return shardID(storageID) | storageID&model.LogIDBits }
 
 // collectSuspects remembers the objects that readers have failed to read, because their reports end before the next
 // sweep.
@@ -44,27 +47,67 @@ func (s *Sweeper) collectSuspects() {
 	}
 }
 
-// loadSuspects copies the suspects into the sweep.
-func (w *sweep) loadSuspects(context.Context) error {
-	w.collectSuspects()
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.isCorrupt = map[string]bool{}
-	for key := range w.suspects {
-		w.isCorrupt[key] = false
-	}
-	return nil
+// A suspect is a tiered object that a sweep downloads.
+type suspect struct {
+	mark      objstore.Object // zero unless an earlier sweep has stored a mark
+	report    string          // the key in Sweeper.suspects, if any
+	isCorrupt bool            // this sweep has confirmed the corruption
 }
 
-// clearSuspects forgets the suspects that have proved to be intact or unreferenced.
-func (w *sweep) clearSuspects(context.Context) error {
+// markOf returns the key of the mark for a tiered object of any timeline.
+func (w *sweep) markOf(key bucket.Key) bucket.Key {
+	key.Kind = bucket.KindCorruptMark
+	key.Timeline = w.timeline
+	return key
+}
+
+// suspectFor returns the suspect for a tiered object or its mark, and adds it if necessary.
+func (w *sweep) suspectFor(key bucket.Key) *suspect {
+	mark := w.markOf(key)
+	w.suspected[mark] = cmp.Or(w.suspected[mark], new(suspect))
+	return w.suspected[mark]
+}
+
+// loadSuspects combines the stored marks with the reports of readers.
+func (w *sweep) loadSuspects(ctx context.Context) error {
+	w.collectSuspects()
+	w.suspected = map[bucket.Key]*suspect{}
 	w.mu.Lock()
-	defer w.mu.Unlock()
-	for key, isCorrupt := range w.isCorrupt {
-		parsed, _ := bucket.ParseKey(key)
-		if !isCorrupt && !w.unknownShards[model.ShardID(parsed.Stream, parsed.Shard)] {
-			delete(w.suspects, key)
+	for report := range w.suspects {
+		key, _ := bucket.ParseKey(report)
+		w.suspectFor(key).report = report
+	}
+	w.mu.Unlock()
+	return w.list(ctx, w.timeline.CorruptPrefix(), func(object objstore.Object, key bucket.Key) error {
+		if key.Kind == bucket.KindCorruptMark {
+			w.suspectFor(key).mark = object
 		}
+		return nil
+	})
+}
+
+// saveSuspects stores a mark for each corrupt object, so that the next leader of the catalog knows it too. It forgets
+// the suspects that have proved to be intact or unreferenced.
+func (w *sweep) saveSuspects(ctx context.Context) error {
+	for key, s := range w.suspected {
+		isStored := s.mark.Key != ""
+		switch {
+		case s.isCorrupt && !isStored:
+			if _, err := backup.Put(ctx, w.config.Store, key.String(), nil); err != nil {
+				w.skip(err) // A full bucket must still be swept, and the report stays in memory.
+				continue
+			}
+		case s.isCorrupt:
+		case w.unknownShards[model.ShardID(key.Stream, key.Shard)]:
+			continue
+		case isStored:
+			if err := w.delete(ctx, s.mark); err != nil {
+				return err
+			}
+		}
+		w.mu.Lock()
+		delete(w.suspects, s.report)
+		w.mu.Unlock()
 	}
 	return nil
 }
@@ -74,7 +117,8 @@ func (w *sweep) confirmSuspects(ctx context.Context, objects []tier.Entry, start
 	slices.SortFunc(objects, func(a, b tier.Entry) int { return cmp.Compare(a.From, b.From) })
 	corrupt, err := (&tier.Directory{Entries: objects}).FindCorrupt(ctx, w.config.Store, start)
 	for _, object := range corrupt {
-		w.isCorrupt[object.Key()] = true
+		key, _ := bucket.ParseKey(object.Key())
+		w.suspectFor(key).isCorrupt = true
 	}
 	return corrupt, err
 }
@@ -112,8 +156,8 @@ func (w *sweep) keepAllPoints(cause error) {
 	w.skip(fmt.Errorf("keep all restore points, because an old point may have the only good copy: %w", cause))
 }
 
-// checkNewestPoint calls keepAllPoints unless a restore of the point is likely to succeed. It fails if the store does
-// not respond.
+// checkNewestPoint calls keepAllPoints unless a restore of the point is likely to succeed, and records the losses of its
+// chains. It fails if the store does not respond.
 func (w *sweep) checkNewestPoint(ctx context.Context, point *backup.Point) error {
 	if corruption := w.config.BackupCorruption(); corruption != "" {
 		w.keepAllPoints(errors.New(corruption))
@@ -123,6 +167,9 @@ func (w *sweep) checkNewestPoint(ctx context.Context, point *backup.Point) error
 		return err
 	}
 	for _, lane := range point.Lanes {
+		for _, r := range lane.Chain.Lost {
+			w.losses = append(w.losses, loss{logID(r.Shard), r.From, r.To})
+		}
 		for _, run := range lane.Chain.Runs {
 			lastKey := point.Timeline.LaneKey(lane.ID, run.ID, uint64(run.Objects-1))
 			if err := w.checkListing(ctx, point.Timeline.RunPrefix(lane.ID, run.ID), run, lastKey); err != nil {
@@ -164,10 +211,16 @@ func (log storedLog) hasPartOf(l loss) bool {
 	return from < to && !slices.ContainsFunc(log.lost, isLost)
 }
 
+// isAfterStartOf reports whether the log may lack a part of l that an earlier point has.
+func (log storedLog) isAfterStartOf(l loss) bool {
+	overlaps := func(r wal.MissingRange) bool { return max(r.From, l.from) < min(r.To, l.to) }
+	return log.from > l.from || slices.ContainsFunc(log.lost, overlaps)
+}
+
 // A pointSearch finds the points that have lost records. It reads each point at most once.
 type pointSearch struct {
 	*sweep
-	logs map[int]map[uint64]storedLog // by the index of the point, and by model.ShardID
+	logs map[int]map[uint64]storedLog // by the index of the point, and by logID
 	err  error
 }
 
@@ -176,29 +229,39 @@ type pointSearch struct {
 func (w *sweep) firstNeededPoint(ctx context.Context, first int) (int, error) {
 	s := pointSearch{sweep: w, logs: map[int]map[uint64]storedLog{}}
 	for _, l := range w.losses {
-		if first == 0 {
-			break
-		}
-		// A live log only moves forward, so the last point that starts before the loss has all that earlier points
-		// have.
-		next := sort.Search(first+1, func(i int) bool { return s.logOf(ctx, i, l.shard).from > l.from })
-		for i := max(next-1, 0); i <= next && i < first; i++ {
-			if s.logOf(ctx, i, l.shard).hasPartOf(l) {
-				first = i
-				w.skip(w.lastCopyError(w.points[i], l))
-			}
+		if i := s.firstPointWith(ctx, l, first); i < first {
+			first = i
+			w.skip(w.lastCopyError(w.points[i], l))
 		}
 	}
 	if isUnreadable(s.err) {
-		w.keepAllPoints(fmt.Errorf("tiered objects are corrupt, and so is an old point: %w", s.err))
+		w.keepAllPoints(fmt.Errorf("records may be lost, and an old point is corrupt: %w", s.err))
 		return 0, nil
 	}
 	return first, s.err
 }
 
+// firstPointWith is firstNeededPoint for one loss.
+func (s *pointSearch) firstPointWith(ctx context.Context, l loss, first int) int {
+	for first > 0 && l.from < l.to && s.err == nil {
+		// A live log only moves forward, so the point before next has all that earlier points have.
+		next := sort.Search(first+1, func(i int) bool { return s.logOf(ctx, i, l.shard).isAfterStartOf(l) })
+		for i := max(next-1, 0); i <= next && i < first; i++ {
+			if s.logOf(ctx, i, l.shard).hasPartOf(l) {
+				return i
+			}
+		}
+		if next >= first {
+			break
+		}
+		l.from = max(l.from+1, s.logOf(ctx, next, l.shard).to) // Later points may have the rest.
+	}
+	return first
+}
+
 func (w *sweep) lastCopyError(point listedPoint, l loss) error {
 	return fmt.Errorf("keep the restore points from %s on, because they may have the only copy of "+
-		"offsets %d to %d of %s; recover the tiered objects, or copy the records from a restore of that time "+
+		"offsets %d to %d of %s; recover any tiered objects, or copy the records from a restore of that time "+
 		"and then trim the shard or delete %s",
 		point.time.Format(time.RFC3339Nano), l.from, l.to-1, w.config.Lanes.ShardName(l.shard), point.Key)
 }
@@ -225,12 +288,12 @@ func (s *pointSearch) readLogs(ctx context.Context, key string) (map[uint64]stor
 		}
 		for _, log := range snapshot.Shards {
 			// The unfinished copy of a move ends earlier than its source.
-			if log.ID&model.LogIDBits != 0 || log.End < all[shardID(log.ID)].to {
+			if log.End < all[logID(log.ID)].to {
 				continue
 			}
 			isOfOtherLog := func(r wal.MissingRange) bool { return r.Shard != log.ID }
 			lost := slices.DeleteFunc(slices.Clone(lane.Chain.Lost), isOfOtherLog)
-			all[shardID(log.ID)] = storedLog{log.Start, log.End, lost}
+			all[logID(log.ID)] = storedLog{log.Start, log.End, lost}
 		}
 	}
 	logs := map[uint64]storedLog{}

@@ -8,6 +8,8 @@ import (
 
 	"felix/broker/internal/model"
 	"felix/broker/internal/tier"
+	"felix/wal"
+	"felix/wal/record"
 )
 
 // replace stores data under a key, and returns the function that brings the earlier content back.
@@ -24,6 +26,16 @@ func (w *world) lose(key string) (undo func()) {
 	return w.replace(key, nil)
 }
 
+// loseAndHide loses a tiered object, and makes a hook of the lanes fail.
+func (w *world) loseAndHide(hook *func() error) (undo func()) {
+	recoverObject, earlier := w.lose(w.keysOf(1)[5]), *hook
+	*hook = func() error { return errInjected }
+	return func() {
+		*hook = earlier
+		recoverObject()
+	}
+}
+
 func TestPointWithTheLastGoodCopyDoesNotExpire(t *testing.T) {
 	inChain := func(w *world) string { return slices.Collect(w.point.Keys())[1] }
 	for name, corruption := range map[string]func(w *world) (undo func()){
@@ -37,6 +49,56 @@ func TestPointWithTheLastGoodCopyDoesNotExpire(t *testing.T) {
 			w.collectSuspects()
 			w.unreadable = nil
 			return func() { w.store.CorruptObject(key) }
+		},
+		"corrupt tiered object, and a restart": func(w *world) func() {
+			key := w.keysOf(1)[5]
+			w.store.CorruptObject(key)
+			w.unreadable = []string{key}
+			_ = w.pass(time.Hour)
+			w.unreadable = nil
+			w.Sweeper = New(w.config)
+			return func() { w.store.CorruptObject(key) }
+		},
+		"missing object, and no leader": func(w *world) func() {
+			return w.loseAndHide(&w.beforeSnapshot)
+		},
+		"missing object, and a failing fetch": func(w *world) func() {
+			return w.loseAndHide(&w.beforeFetch)
+		},
+		"malformed directory": func(w *world) func() {
+			s, current := w.shards[1], w.shards[1].directory
+			s.directory = &tier.Directory{Entries: []tier.Entry{{}}}
+			return func() { s.directory = current }
+		},
+		"missing object whose first records no point has": func(w *world) func() {
+			s := w.shards[1]
+			var b tier.Builder
+			for offset := range record.Offset(4) {
+				batch := wal.Batch{Kind: wal.KindRecords, Base: s.end + offset, Count: 1}
+				batch.Records = record.Append(nil, []byte("x"))
+				w.must(b.Add(&batch, nil))
+			}
+			s.end++
+			w.backUp()
+			s.end++
+			w.backUp()
+			w.commit(1, &b)
+			s.localRecords = 1
+			w.lastCopy = w.backUp()
+			s.localRecords = 0
+			w.backUp()
+			keys := w.keysOf(1)
+			return w.lose(keys[len(keys)-1])
+		},
+		"local records that a new chain lacks": func(w *world) func() {
+			s := w.shards[1]
+			s.localRecords = 2
+			w.lastCopy = w.backUp()
+			w.startBase()
+			w.finishBase()
+			chain := &w.point.Lanes[0].Chain
+			chain.Lost = []wal.MissingRange{{Shard: model.StorageID(1, 0, 0), From: s.end - 1, To: s.end}}
+			return func() { chain.Lost = nil }
 		},
 		"records that were corrupt at their upload": func(w *world) func() {
 			s := w.shards[1]
@@ -81,6 +143,7 @@ func TestPointWithTheLastGoodCopyDoesNotExpire(t *testing.T) {
 				w.checkPoints()
 				w.must(w.passDeletionTime())
 				w.want(false, w.lastCopy)
+				w.want(false, w.store.Keys(w.record.Timeline.Prefix()+"corrupt/")...)
 			})
 		})
 	}

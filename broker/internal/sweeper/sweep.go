@@ -36,8 +36,7 @@ type sweep struct {
 	unknownShards  map[uint64]bool     // by model.ShardID; the shard's references could not be determined
 	compared       map[bucket.Key]bool // see shardOf; step 2 has handled these objects
 
-	// isCorrupt has the keys of all suspects, and is true if this sweep has confirmed the corruption.
-	isCorrupt                          map[string]bool
+	suspected                          map[bucket.Key]*suspect // see markOf
 	losses                             []loss
 	keepsAllPoints, hasRequestedRepair bool
 
@@ -54,7 +53,7 @@ func (w *sweep) run(ctx context.Context) (err error) {
 	}
 	w.record = w.config.Record()
 	steps := []func(context.Context) error{
-		w.listPoints, w.loadGarbage, w.loadSuspects, w.compareShards, w.clearSuspects,
+		w.listPoints, w.loadGarbage, w.loadSuspects, w.compareShards, w.saveSuspects,
 		w.expirePoints, w.sweepRest, w.saveGarbage, w.sweepUnfinished,
 	}
 	for _, step := range steps {
@@ -139,7 +138,7 @@ func (w *sweep) isDeletable(object objstore.Object, key bucket.Key) bool {
 	case key.Kind == bucket.KindLane || key.Kind == bucket.KindCatalog:
 		return !w.matchPoints(key) && !w.hasUnreadPoint && w.isOld(object)
 	}
-	return false // points and garbage lists have steps of their own
+	return false // points, marks and garbage lists have steps of their own
 }
 
 func (w *sweep) isOld(object objstore.Object) bool {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"slices"
 	"sync"
 
@@ -99,10 +100,13 @@ func (w *sweep) compareListings(ctx context.Context, marks map[bucket.Key][]mark
 	return nil
 }
 
-// skipShard protects all objects of a shard whose references are unknown.
+// skipShard protects all objects of a shard whose references are unknown. Any of them may be lost, so it also keeps
+// the points that have records of the shard which later points lack.
 func (w *sweep) skipShard(id uint64, cause error) {
 	w.unknownShards[id] = true
-	w.skip(fmt.Errorf("keep all objects of %s: %w", w.config.Lanes.ShardName(id), cause))
+	w.losses = append(w.losses, loss{id, 0, math.MaxUint64})
+	w.skip(fmt.Errorf("keep all objects of %s, and the restore points with its old records: %w",
+		w.config.Lanes.ShardName(id), cause))
 }
 
 // markDirectory walks a directory from the oldest retained offset on. After an error, the result is incomplete.
@@ -117,7 +121,7 @@ func (w *sweep) markDirectory(
 		}
 		shard := shardOf(key)
 		refs.marks[shard] = append(refs.marks[shard], mark{key.Random, e.ObjectBytes()})
-		if _, isSuspect := w.isCorrupt[e.Key()]; isSuspect && e.Level == tier.LevelObject {
+		if w.suspected[w.markOf(key)] != nil && e.Level == tier.LevelObject {
 			refs.suspects = append(refs.suspects, e)
 		}
 		if e.StoredBytes == 0 {
