@@ -49,7 +49,7 @@
 // the suspect, and replaces the first corrupt node under a new key. Records that are corrupt or absent in the live log
 // come from the intact blocks of the old object. Records that neither has keep their reference to the old node; see
 // "Repairs" in package tier. The new object is read back before its commit. The local copies of a corrupt node stay
-// until then.
+// until then. The pause after a failed repair doubles up to a limit that grows with the size of the object.
 //
 // # A filling disk
 //

@@ -41,6 +41,10 @@ const (
 	storeFailurePause = time.Second
 	// dropsPerTask limits the work of one task on an event loop.
 	dropsPerTask = 128
+	// A job that keeps failing after its downloads repeats them at about retryBytesPerSecond, and at least once in
+	// maxRetryPause.
+	retryBytesPerSecond = 32 << 10
+	maxRetryPause       = 15 * time.Minute
 	// failureLogsPerMinute limits the log lines of all shards, because an outage makes all of them fail.
 	failureLogsPerMinute = 10
 )
@@ -582,7 +586,9 @@ func (o *Offloader) recordFailure(f *failure, t *task) {
 			"error", f.err)
 	}
 	o.failures.Add(1)
-	f.pause = retryBackoff.Next(f.pause)
+	backoff := retryBackoff
+	backoff.Max = min(max(backoff.Max, time.Duration(t.reading.bytes/retryBytesPerSecond)*time.Second), maxRetryPause)
+	f.pause = backoff.Next(f.pause)
 	f.retryAt = now + f.pause
 }
 

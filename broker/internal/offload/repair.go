@@ -20,6 +20,9 @@ func (o *Offloader) repair(ctx context.Context, t *task, p *plan) (err error) {
 		t.reading.intact = suspected
 		return nil
 	}
+	if _, err := o.config.Bucket.Writable(); err != nil {
+		return err
+	}
 	t.reading, err = o.readBack(ctx, p, p.directory, exactCheck(suspected))
 	if err != nil || t.reading.cause == nil {
 		return err

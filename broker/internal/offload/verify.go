@@ -53,7 +53,8 @@ func (c check) wants(block tier.Entry) bool {
 // A reading is the result of a check.
 type reading struct {
 	intact  span
-	next    span // the block that is intact only in part or was not wanted; it may be empty
+	bytes   int64 // the size of the objects that were read or found to be corrupt
+	next    span  // the block that is intact only in part or was not wanted; it may be empty
 	corrupt tier.Entry
 	cause   *tier.ObjectError // nil unless the object or page corrupt, which follows intact, is missing or corrupt
 }
@@ -121,6 +122,9 @@ func (o *Offloader) readBack(ctx context.Context, p *plan, d *tier.Directory, c 
 	r := reading{intact: span{c.from, c.from}}
 	for i, v := range tier.Verify(ctx, o.config.Store, objects, c.from, c.wants) {
 		object := objects[i]
+		if v.Err == nil || isCorruption(v.Err) {
+			r.bytes += object.StoredBytes
+		}
 		if v.Err == nil && object.StoredBytes == 0 {
 			v.Err = p.confirmLoss(object, c.from)
 		}
@@ -192,25 +196,25 @@ func (o *Offloader) confirm(ctx context.Context, d *tier.Directory, s span) erro
 	return nil
 }
 
-// confirmLoss takes an object of offsets that were lost before their upload. It fails unless the first of them from the
-// given offset on is still corrupt beyond repair.
+// confirmLoss takes an object of offsets that were lost before their upload. It fails unless all of them from the given
+// offset on are still corrupt beyond repair.
 func (p *plan) confirmLoss(object tier.Entry, from record.Offset) error {
-	from = max(from, object.From)
-	if from < p.bounds.LiveStart {
-		return nil
+	for from = max(from, object.From, p.bounds.LiveStart); from < object.To; {
+		reader := p.log.WAL().BorrowReaderOffCore(p.log.ID, from)
+		release := p.log.Acquire(logread.Bulk)
+		_, err := reader.Read(wal.ReadLimits{Bytes: 1, Records: 1})
+		release()
+		reader.Recycle()
+		if err == nil {
+			return &tier.ObjectError{Key: object.Key(), From: from, To: object.To, Err: errOnlyLocal}
+		}
+		hole, isCorrupt := errors.AsType[*wal.CorruptionError](err)
+		if !isCorrupt || !p.isBeyondRepair(from) {
+			return p.log.ReadError(err)
+		}
+		from = max(hole.To, from+1)
 	}
-	reader := p.log.WAL().BorrowReaderOffCore(p.log.ID, from)
-	defer reader.Recycle()
-	release := p.log.Acquire(logread.Bulk)
-	_, err := reader.Read(wal.ReadLimits{Bytes: 1, Records: 1})
-	release()
-	if err == nil {
-		return &tier.ObjectError{Key: object.Key(), From: from, To: object.To, Err: errOnlyLocal}
-	}
-	if errors.As(err, new(*wal.CorruptionError)) && p.isBeyondRepair(from) {
-		return nil
-	}
-	return p.log.ReadError(err)
+	return nil
 }
 
 // charge adds bytes to the memory of the process, and returns the function that removes them.

@@ -389,6 +389,49 @@ func TestRecordsThatWereUploadedAsLostAreUploadedAgain(t *testing.T) {
 	f.verify()
 }
 
+func TestLaterRecordsOfALostRangeAreUploadedAgain(t *testing.T) {
+	f := newFixture(t, keepAll)
+	for range 4 {
+		f.put(100)
+	}
+	disktest.CorruptText(t, f.files(), "<record 1>")
+	disktest.CorruptText(t, f.files(), "<record 2>")
+	f.crash()
+	f.flush()
+	shardtest.Check(t, "the end of the lost range", f.nodeAt(1, tier.LevelObject).To, 3)
+	disktest.CorruptText(t, f.files(), ">record 2>") // flips the bit back
+	f.crash()
+	f.pressure.Store(100)
+	f.awaitOffsets("0 4 4")
+	f.forgetBelow(2)
+	f.verifyFrom(2)
+}
+
+func TestFailingRepairsCostLittle(t *testing.T) {
+	corruptUploads := storetest.Fault{Ops: storetest.Put, Effect: storetest.Corrupt}
+	for name, test := range map[string]struct {
+		cause        func(*fixture)
+		maxDownloads int64 // of the whole object
+	}{
+		"corrupt uploads": {func(f *fixture) { f.store.Inject(corruptUploads) }, 2 * 15},
+		"no ownership":    {func(f *fixture) { f.owner.isSuperseded.Store(true) }, 0},
+	} {
+		t.Run(name, func(t *testing.T) {
+			f := newBlockFixture(t, 0)
+			object := f.nodeAt(0, tier.LevelObject)
+			f.edit(object, flipRecord(5))
+			test.cause(f)
+			before := f.store.Bytes(storetest.Get)
+			f.audit(true)
+			end := f.Clock.Load() + int64(10*time.Minute)
+			f.await("ten minutes have passed", func() bool { return f.Clock.Load() > end })
+			if n := int64(f.store.Bytes(storetest.Get)-before) / object.StoredBytes; n > test.maxDownloads {
+				t.Errorf("the repairs have downloaded the object %d times", n)
+			}
+		})
+	}
+}
+
 func TestRecordsThatAnotherReplicaHasAreNotUploadedAsLost(t *testing.T) {
 	f := newFixture(t, keepLastBatch)
 	for range 3 {

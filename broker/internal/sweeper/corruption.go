@@ -156,8 +156,8 @@ func (w *sweep) keepAllPoints(cause error) {
 	w.skip(fmt.Errorf("keep all restore points, because an old point may have the only good copy: %w", cause))
 }
 
-// checkNewestPoint calls keepAllPoints unless a restore of the point is likely to succeed, and records the losses of its
-// chains. It fails if the store does not respond.
+// checkNewestPoint calls keepAllPoints unless a restore of the point is likely to succeed, and records the losses of
+// its chains. It fails if the store does not respond.
 func (w *sweep) checkNewestPoint(ctx context.Context, point *backup.Point) error {
 	if corruption := w.config.BackupCorruption(); corruption != "" {
 		w.keepAllPoints(errors.New(corruption))
