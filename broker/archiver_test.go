@@ -653,6 +653,12 @@ func TestArchiverContinuesAfterLocalDataIsLost(t *testing.T) {
 			publish("not synced")
 			f.must(f.archiver.FinishDrain(f.ctx))
 
+			// The points of the earlier timeline have the only copy of the lost entries.
+			hasLostEntries := loss == "tail" || loss == "lane"
+			if status := f.brokers["a"].bucket.Status(); (len(status.Inherited) == 1) != hasLostEntries {
+				t.Errorf("the bucket has the status %+v", status)
+			}
+
 			g, notes := f.startRestored(f.store.URL())
 			hasHole := loss == "new record" || loss == "tail"
 			if strings.Contains(notes, "corrupt or lost") != hasHole {

@@ -183,7 +183,7 @@ func (a *app) bucketReleaseCommand() *cobra.Command {
 				health.Sanitize(report.Location))
 		})
 	cmd.Long = `Allow the deletion of the objects that the earlier owners of the prefix have written. Afterwards, you
-cannot restore to a time before the take-over. Tiered records that this cluster refers to are kept.`
+cannot restore to a time before this timeline. Tiered records that this cluster refers to are kept.`
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	return cmd
 }
@@ -195,5 +195,5 @@ func (a *app) confirmRelease(cmd *cobra.Command) error {
 		return err
 	}
 	location := health.Sanitize(report.Location)
-	return a.confirmRemoval(cmd, location, "all backups from before the take-over of "+location)
+	return a.confirmRemoval(cmd, location, "all backups of the earlier timelines in "+location)
 }

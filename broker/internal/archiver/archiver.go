@@ -31,6 +31,7 @@ type Ownership interface {
 	Record() bucket.Record
 	Writable() (bucket.Timeline, error)
 	Confirm(context.Context) (bucket.Timeline, error)
+	EndTimeline(context.Context, bucket.Timeline) error
 	Changed() <-chan struct{}
 }
 

@@ -32,8 +32,9 @@
 // # Bases
 //
 // A new base (base.go) is built beside the old chain, which it replaces once it has caught up. Each broker uploads one such
-// base at a time. If a chain has a missing or corrupt object (verify.go), or if its lane has lost entries, the chain is
-// abandoned instead, and no point is stored until the new base is complete.
+// base at a time. If a chain has a missing or corrupt object (verify.go), the chain is abandoned instead, and no
+// point is stored until the new base is complete. If a lane has lost entries that its chain has, the coordinator ends
+// the timeline. All lanes then get new bases, and the earlier points stay until they are released.
 //
 // # Shutdown
 //

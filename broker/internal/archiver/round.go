@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 	"time"
@@ -196,6 +197,9 @@ func (c *coordinator) uploadAndKeep(ctx context.Context, s *laneStep) error {
 	if err := c.upload(ctx, s); err != nil {
 		return err
 	}
+	if len(s.result.Chain.Runs) == 0 {
+		return c.endTimeline(ctx, s.Lane)
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	l := c.lanes[s.Lane]
@@ -205,6 +209,16 @@ func (c *coordinator) uploadAndKeep(ctx context.Context, s *laneStep) error {
 	l.chain = s.result.Chain
 	l.liveBytes = s.result.LiveBytes
 	return nil
+}
+
+// endTimeline keeps the points that have the lost entries of a lane from expiring. It always fails the lane's step.
+func (c *coordinator) endTimeline(ctx context.Context, lane uint64) error {
+	c.config.Log.Warn("backup: a lane has lost entries that its backup has, so a new timeline starts; "+
+		"the earlier restore points are kept until `felix bucket release`", "lane", lane, "timeline", c.term.timeline)
+	if err := c.config.Ownership.EndTimeline(ctx, c.term.timeline); err != nil {
+		return temporaryError{fmt.Errorf("start a new timeline after the loss in lane %d: %w", lane, err)}
+	}
+	return temporaryError{fmt.Errorf("a new timeline is starting after the loss in lane %d; try again", lane)}
 }
 
 // storePoint uploads the catalog if it has changed, and then the manifest. The point is incomplete if a step has

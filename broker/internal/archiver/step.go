@@ -33,6 +33,8 @@ type step struct {
 	uploader *uploader
 	parkedAt time.Duration
 	previous *wal.Snapshot // the last snapshot of Chain
+	// hasLostEntries is set if the log lacks entries of the chain in the request, which may be their only copy.
+	hasLostEntries bool
 
 	log      *wal.Lane
 	pin      *wal.Pin
@@ -93,7 +95,9 @@ func (s *step) adopt(pin *wal.Pin, log *wal.Lane) bool {
 	s.pin = pin
 	s.snapshot = pin.Snapshot()
 	s.snapshot.Members = nil
-	if backup.Extends(s.snapshot, s.previous) && !s.uploader.wasRolledBack(s.track, s.previous) {
+	if !backup.ContinuesLog(s.snapshot, s.previous) || s.uploader.wasRolledBack(s.track, s.previous) {
+		s.hasLostEntries = true
+	} else if backup.Extends(s.snapshot, s.previous) {
 		return true
 	}
 	s.uploader.config.Log.Warn("backup: a lane no longer continues its backup, so it gets a new base", "lane", s.Lane)

@@ -197,6 +197,9 @@ func (u *uploader) upload(ctx context.Context, id stepID) (stepResult, error) {
 	if err != nil {
 		return stepResult{}, err
 	}
+	if s.hasLostEntries && !s.IsBase {
+		return stepResult{}, nil
+	}
 	result, err := s.upload(ctx)
 	result.IsComplete = result.IsComplete && isAtCut
 	if err != nil {

@@ -43,7 +43,7 @@ var ErrRecordChanged = fmt.Errorf("%w: the cluster's timeline has just changed; 
 type Config struct {
 	Store    *objstore.Client
 	Settings Settings
-	Random   func() uint64        // for the first timeline
+	Random   func() uint64        // for new timelines
 	Elapsed  func() time.Duration // a monotonic clock
 	Log      *slog.Logger
 }
@@ -196,7 +196,7 @@ func (b *Bucket) list(ctx context.Context) (*listing, error) {
 	return l, nil
 }
 
-// advanceFirstClaim takes the next step of a new cluster's claim, if there is one.
+// advanceFirstClaim takes the next step of a new cluster's claim or of that after EndTimeline, if there is one.
 func (b *Bucket) advanceFirstClaim(ctx context.Context, l *listing) error {
 	r := l.record
 	switch state, _ := l.evaluate(b.location); {
@@ -210,7 +210,26 @@ func (b *Bucket) advanceFirstClaim(ctx context.Context, l *listing) error {
 	if err := putClaim(ctx, b.cfg.Store, r.Timeline); err != nil {
 		return err
 	}
-	return b.catalog.SwapBucket(ctx, r, Record{Timeline: r.Timeline, Location: b.location})
+	next := r
+	next.Location = b.location
+	next.Pending = false
+	return b.catalog.SwapBucket(ctx, r, next)
+}
+
+// EndTimeline starts the timeline after current, so that the points and objects of current stay until Release. The new
+// timeline is claimed like a cluster's first one. EndTimeline does nothing if the cluster has already left current.
+func (b *Bucket) EndTimeline(ctx context.Context, current Timeline) error {
+	r := b.Record()
+	if r.Timeline != current {
+		return nil
+	}
+	if _, err := b.Confirm(ctx); err != nil {
+		return err
+	}
+	next := r
+	next.Timeline = Timeline{current.Number + 1, b.cfg.Random()}
+	next.Pending = true
+	return b.catalog.SwapBucket(ctx, r, next)
 }
 
 // observe stores the result of an attempt, and announces a change. l is nil if the listing has failed.

@@ -149,13 +149,35 @@ func TestInterruptedClaimIsResumed(t *testing.T) {
 	}
 }
 
+func TestInterruptedEndOfATimelineIsResumed(t *testing.T) {
+	for _, effect := range []storetest.Effect{storetest.Fail, storetest.LateSuccess} {
+		store := storetest.Dir(t)
+		catalog := &fakeCatalog{}
+		b := newBroker(t, store, catalog)
+		b.confirm(StateOwner)
+		first := b.Record().Timeline
+		for range 2 {
+			if err := b.EndTimeline(t.Context(), first); err != nil {
+				t.Fatal(err)
+			}
+		}
+		store.Inject(storetest.Fault{Ops: storetest.Put, Times: 1, Effect: effect})
+		b.confirm(StateUnreachable)
+		b = newBroker(t, store, catalog)
+		b.confirm(StateOwner)
+		if s := b.Status(); s.Timeline.Number != 2 || len(s.Inherited) != 1 || b.Record().MaySweep(first) {
+			t.Errorf("the status is %+v", s)
+		}
+	}
+}
+
 func TestSimultaneousClaimsLeaveOneOwner(t *testing.T) {
 	inBubble(t, func(t *testing.T, store *storetest.Store) {
 		store.Inject(storetest.Fault{Ops: storetest.Put, Latency: time.Second})
 		a, b := newBroker(t, store, &fakeCatalog{}), newBroker(t, store, &fakeCatalog{})
 		go a.Run(t.Context())
 		go b.Run(t.Context())
-		<-time.After(maxConfirmInterval)
+		<-time.After(lease / 2) // An owner lists the claims three times per lease.
 		if a.Record().Timeline.Compare(b.Record().Timeline) < 0 {
 			a, b = b, a
 		}

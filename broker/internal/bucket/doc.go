@@ -21,7 +21,7 @@
 //	data/TIMELINE/lanes/LANE/RUN/NUMBER         backup frames
 //	data/TIMELINE/tier/STREAM/SHARD/RANDOM      records of a tiered shard, or a page of its directory
 //	data/TIMELINE/garbage/RANDOM                tiered objects that only older restore points can refer to
-//	data/TIMELINE/corrupt/STREAM/SHARD/RANDOM   marks the tiered object with these numbers as corrupt; older builds ignore it
+//	data/TIMELINE/corrupt/STREAM/SHARD/RANDOM   marks a tiered object as corrupt; older builds ignore the mark
 //	probes/RANDOM                               tests access, and reads the store's clock
 //
 // # Timelines
@@ -33,6 +33,7 @@
 //
 // A restored cluster has no timeline. It reads tiered records and writes nothing, so a drill cannot harm production.
 // `felix bucket take-over` starts the next timeline. The objects of earlier timelines are kept until `felix bucket release`.
+// A cluster also starts the next timeline when a lane has lost entries that its backup has (Bucket.EndTimeline).
 //
 // The catalog's leader makes the first claim in three steps, which it resumes after a crash: it commits a pending timeline,
 // stores the claim, and commits the result. A standalone broker waits until it has data, because an empty broker may still

@@ -8,7 +8,7 @@ type Record struct {
 	Timeline Timeline `json:"timeline,omitzero"`
 	// Location is the objstore.Location at which the last timeline was claimed.
 	Location string `json:"location,omitzero"`
-	// Pending means that the first claim may not be stored yet. Because the catalog gets the timeline first, a cluster
+	// Pending means that the claim may not be stored yet. Because the catalog gets the timeline first, a cluster
 	// recognizes its own claim after a crash.
 	Pending bool `json:"pending,omitzero"`
 	// RestoredFrom is the timeline of the cluster from whose backup this cluster was restored.
@@ -29,8 +29,8 @@ func (r Record) MaySweep(t Timeline) bool {
 
 // isElsewhere reports whether the cluster has claimed another location.
 func (r Record) isElsewhere(location string) bool {
-	return !r.isNew() && !r.Timeline.IsZero() && r.Location != location
+	return (!r.isNew() || r.Timeline.Number > 1) && !r.Timeline.IsZero() && r.Location != location
 }
 
-// isNew reports whether the cluster has never completed a claim, and does not descend from a cluster with a timeline.
+// isNew reports whether the cluster has yet to complete a claim, and needs no take-over for it.
 func (r Record) isNew() bool { return r.Pending || r == Record{} }

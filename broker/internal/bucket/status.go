@@ -124,7 +124,7 @@ func (l *listing) evaluate(location string) (State, string) {
 	case l.bucketIsAbsent:
 		return StateMissing, fmt.Sprintf("the bucket or directory of %s does not exist; create or mount it, "+
 			"or correct object_store", location)
-	case r.isNew() && (owner.IsZero() || owner == r.Timeline):
+	case r.isNew() && (owner.Number+1 == max(r.Timeline.Number, 1) || owner == r.Timeline):
 		return StateUnclaimed, location + " is not claimed yet; a standalone broker claims it once it has a stream or an identity"
 	case r.isNew():
 		return StateForeign, fmt.Sprintf("%s belongs to another cluster (timeline %s); use another prefix, recover that "+
