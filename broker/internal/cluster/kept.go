@@ -136,7 +136,9 @@ func (n *Node) discardRemovedLane(layout *placement.Layout, id uint64) error {
 		return streamID != 0 && s.End > s.Start && (stream == nil || !stream.Deleted() && layout.WasRecoveredAfter(0))
 	}
 	if names, _ := fsys.ReadDir(dir); len(names) > 0 && !hasDivergedMarker(names) {
-		if log, err := wal.Inspect(fsys, dir); err == nil && slices.ContainsFunc(log.Shards, mayBeLast) {
+		log, err := wal.Inspect(fsys, dir)
+		isInDoubt := err != nil && slices.ContainsFunc(names, wal.IsLaneFile) && layout.WasRecoveredAfter(0)
+		if isInDoubt || err == nil && slices.ContainsFunc(log.Shards, mayBeLast) {
 			return n.setAside(fsys, dir, fmt.Sprintf("lane-%d", id))
 		}
 	}

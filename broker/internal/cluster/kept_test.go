@@ -10,8 +10,10 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/model"
+	"felix/broker/internal/shard/disktest"
 	"felix/replicate/placement"
 	"felix/wal"
+	"felix/wal/faultfs"
 )
 
 // This file has a scenario for each place where a node deletes a replica or a copy of a shard.
@@ -112,6 +114,31 @@ func (w *world) loseSwitch(b *history, r moveRoles, missedLanes ...uint64) {
 	w.expectKept(r.survivor, r.stream, 7)
 }
 
+// removeLanesWithOrphan lets a recovery lose a stream from the catalog, and then removes all data lanes but one.
+func (w *world) removeLanesWithOrphan(b *history, beforeRemoval func(*machine)) (survivor *machine, stream uint64) {
+	r := w.planMove(b)
+	w.missCatalog(r.survivor)
+	lanes := len(w.layout().DataLanes())
+	p := r.source.process
+	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "orphan", Durable: true}
+	config.Shards = 4 * uint32(lanes)
+	w.must(p.catalog.CreateStreamWithParents(p.ctx, config))
+	sleep(time.Second)
+	orphan := p.stream("orphan")
+	for _, s := range orphan.Shards() {
+		if s.ServedLocally() || p.catalog.Layout().Lane(s.LaneID()).PreferredLeader != r.survivor.id {
+			p.publish(s, singleRecord("orphan"))
+		}
+	}
+	sleep(time.Second)
+	r.survivor.cores = 1
+	w.recoverAlone(r.survivor)
+	beforeRemoval(r.survivor)
+	w.isBalancing.Store(true)
+	w.eventually("the surplus lanes are removed", func() bool { return len(w.layout().DataLanes()) == 1 })
+	return r.survivor, orphan.ID
+}
+
 func TestNoDeletionDiscardsTheLastCopy(t *testing.T) {
 	for name, test := range map[string]struct {
 		nodes    int
@@ -202,29 +229,56 @@ func TestNoDeletionDiscardsTheLastCopy(t *testing.T) {
 			w.loseSwitch(b, r, r.from)
 		}},
 		"removed lane with a stream that the catalog has lost": {3, func(w *world, b *history) {
-			r := w.planMove(b)
-			w.missCatalog(r.survivor)
-			lanes := len(w.layout().DataLanes())
-			p := r.source.process
-			config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "orphan", Durable: true}
-			config.Shards = 4 * uint32(lanes)
-			w.must(p.catalog.CreateStreamWithParents(p.ctx, config))
+			survivor, orphan := w.removeLanesWithOrphan(b, func(*machine) {})
+			w.expectKept(survivor, orphan, 1)
+		}},
+		"removed lane that cannot be inspected": {3, func(w *world, b *history) {
+			survivor, orphan := w.removeLanesWithOrphan(b, func(m *machine) {
+				m.disk.InjectFaults(func(op faultfs.Op) error {
+					if !strings.HasSuffix(op.Path, "/END") { // A running lane does not read this file.
+						return nil
+					}
+					return disktest.FailReads(op)
+				})
+			})
 			sleep(time.Second)
-			orphan := p.stream("orphan")
-			for _, s := range orphan.Shards() {
-				if s.ServedLocally() || p.catalog.Layout().Lane(s.LaneID()).PreferredLeader != r.survivor.id {
-					p.publish(s, singleRecord("orphan"))
-				}
-			}
-			sleep(time.Second)
-			r.survivor.cores = 1
-			w.recoverAlone(r.survivor)
-			w.isBalancing.Store(true)
-			w.eventually("the surplus lanes are removed", func() bool { return len(w.layout().DataLanes()) == 1 })
-			w.expectKept(r.survivor, orphan.ID, 1)
+			survivor.disk.InjectFaults(nil)
+			w.expectKept(survivor, orphan, 1)
 		}},
 	} {
 		t.Run(name, func(t *testing.T) { runScenario(t, test.nodes, test.scenario, withScrubber) })
+	}
+}
+
+func TestRecoveryKeepsTheBackupOfLostEntries(t *testing.T) {
+	for name, lose := range map[string]func(*world, moveRoles){
+		"lane that restarts empty": func(w *world, r moveRoles) { deleteLaneFiles(r.survivor, r.from) },
+		"lane that is rolled back": func(*world, moveRoles) {},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runScenario(t, 3, func(w *world, b *history) {
+				r := w.planMove(b)
+				w.kill(r.survivor)
+				lose(w, r)
+				w.publishAcknowledged(b, r.source, 2)
+				sleep(5 * time.Second)
+				first := r.source.process.bucket.Record().Timeline
+				_, err := r.source.process.archiver.BackUp(r.source.process.ctx, false)
+				w.must(err)
+				points := w.store.Keys(first.PointsPrefix())
+				w.recoverAlone(r.survivor)
+				sleep(time.Minute)
+				p := r.survivor.process
+				_, err = p.archiver.BackUp(p.ctx, false)
+				w.must(err)
+				if !slices.Contains(w.store.Keys(first.PointsPrefix()), points[len(points)-1]) {
+					t.Error("the last point before the loss has expired")
+				}
+				if s := p.bucket.Status(); len(s.Inherited) != 1 || s.Inherited[0] != first {
+					t.Errorf("the bucket has the status %+v", s)
+				}
+			}, withObjectStore(4*time.Second))
+		})
 	}
 }
 
