@@ -11,11 +11,16 @@ import (
 )
 
 const (
-	// returnTimeout limits how long a client waits for a returning broker to catch up. It covers an election, and is
-	// well below the time that a connection has to authenticate.
+	// returnTimeout limits how long a client waits for a returning or isolated broker to catch up. It covers an
+	// election or a new connection to a peer.
 	returnTimeout = 3 * time.Second
 	// confirmTimeout limits the other waits for a barrier. It delays each login while the catalog has no quorum.
 	confirmTimeout = time.Second
+	// maxWait limits a wait that further absences extend. It is below the time that a connection has to authenticate.
+	maxWait = 8 * time.Second
+	// majorityDelay is how long after a return only a barrier can end it. By then, the heartbeats that were queued
+	// during the absence have been read. Two heartbeat intervals remain until returnTimeout.
+	majorityDelay = 2 * time.Second
 	// contactTimeout is the longest pause of the process, and the longest silence of the catalog's leader, that does
 	// not count as an absence. It equals three heartbeat intervals.
 	contactTimeout = 1200 * time.Millisecond
@@ -36,7 +41,8 @@ var (
 
 // Freshness tracks whether requests may rely on the local catalog. A broker is returning after its start, after a
 // pause of its process, and when it hears from the catalog's leader after a silence. That state ends when a read
-// barrier has succeeded. Concurrent callers share their barriers, so at most one is in flight.
+// barrier has succeeded or, failing that, when the broker hears from a majority of the nodes and none has a newer
+// catalog. Concurrent callers share their barriers, so at most one is in flight.
 //
 // It is safe for concurrent use. Until Start is called, as on a standalone broker, the catalog is always current.
 type Freshness struct {
@@ -52,6 +58,8 @@ type Freshness struct {
 	returnedAt     time.Duration
 	contactAt      time.Duration // the latest heartbeat of the catalog's leader, or successful barrier
 	leaderRevision uint64        // from that heartbeat
+	majorityAt     time.Duration // see ObservePeers
+	peerRevision   uint64        // see ObservePeers
 	hasFailed      bool          // a caller has waited in vain since the latest successful barrier
 }
 
@@ -125,10 +133,11 @@ func (f *Freshness) runBarrier(ctx context.Context) bool {
 	f.Tick() // The process may have paused during the barrier.
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	b.succeeded = f.returnCount == returnCount
-	if b.succeeded {
+	// The callers have arrived before the barrier began, so a pause since then matters only to later callers.
+	b.succeeded = true
+	f.hasFailed = false
+	if f.returnCount == returnCount {
 		f.contactAt = max(f.contactAt, start)
-		f.hasFailed = false
 		f.isReturning.Store(false)
 	}
 	return true
@@ -163,6 +172,33 @@ func (f *Freshness) ObserveLeader(revision uint64) {
 	}
 }
 
+// ObservePeers records the highest revision among the reachable nodes, and the latest time since which a majority of
+// the nodes, including this one, have been heard.
+func (f *Freshness) ObservePeers(revision uint64, majorityAt time.Duration) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.peerRevision = revision
+	f.majorityAt = majorityAt
+	if f.isReturning.Load() && majorityAt >= f.returnedAt+majorityDelay && revision <= f.catalog.Revision() {
+		f.isReturning.Store(false)
+	}
+}
+
+// IsOverdue reports whether the broker is returning and has stopped waiting, so that it rejects requests.
+func (f *Freshness) IsOverdue() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.isReturning.Load() && f.now() > f.returnedAt+returnTimeout
+}
+
+// CanCatchUp reports whether the broker hears from the catalog's leader, or from a node with a newer catalog. It must
+// not be called before Start.
+func (f *Freshness) CanCatchUp() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.now()-f.contactAt <= contactTimeout || f.peerRevision > f.catalog.Revision()
+}
+
 // IsReturning reports whether the broker has yet to catch up after an absence. It does not block.
 func (f *Freshness) IsReturning() bool {
 	if f.elapsed.Load() == nil {
@@ -173,29 +209,27 @@ func (f *Freshness) IsReturning() bool {
 }
 
 // AwaitReturn returns at once unless the broker is returning. It then waits until the broker has caught up, but not
-// beyond returnTimeout after the return. The error is ErrCatchingUp.
+// beyond returnTimeout after the latest return. The error is ErrCatchingUp.
 func (f *Freshness) AwaitReturn(ctx context.Context) error {
-	if !f.IsReturning() {
-		return nil
-	}
-	f.Tick()
-	f.mu.Lock()
-	remaining := f.returnedAt + returnTimeout - f.now()
-	f.mu.Unlock()
-	if f.await(ctx, remaining) || !f.IsReturning() {
+	if !f.IsReturning() || f.await(ctx, f.now(), 0, 0) || !f.IsReturning() {
 		return nil
 	}
 	return ErrCatchingUp
 }
 
-// Confirm waits until the local catalog has every change that was acknowledged before the call, for up to
-// confirmTimeout or returnTimeout. The error is ErrCatchingUp or ErrUnconfirmed.
+// Confirm waits until the local catalog has every change that was acknowledged before the call. Without a quorum, it
+// gives up after confirmTimeout, or after returnTimeout if the broker is returning or isolated. The error is
+// ErrCatchingUp or ErrUnconfirmed.
 func (f *Freshness) Confirm(ctx context.Context) error {
-	timeout := confirmTimeout
-	if f.IsReturning() {
-		timeout = returnTimeout
+	if f.elapsed.Load() == nil {
+		return nil
 	}
-	if f.elapsed.Load() == nil || f.await(ctx, timeout) {
+	return f.confirm(ctx, f.now())
+}
+
+// confirm implements Confirm for a caller that has been waiting since start.
+func (f *Freshness) confirm(ctx context.Context, start time.Duration) error {
+	if f.await(ctx, start, confirmTimeout, returnTimeout) {
 		return nil
 	}
 	return f.failure()
@@ -210,7 +244,7 @@ func (f *Freshness) Check(ctx context.Context) error {
 	f.mu.Lock()
 	hasFailed, isInContact := f.hasFailed, f.now()-f.contactAt <= contactTimeout
 	f.mu.Unlock()
-	if !hasFailed && (isInContact && !f.IsReturning() || f.await(ctx, confirmTimeout)) {
+	if !hasFailed && (isInContact && !f.IsReturning() || f.await(ctx, f.now(), confirmTimeout, confirmTimeout)) {
 		return nil
 	}
 	return f.failure()
@@ -219,12 +253,13 @@ func (f *Freshness) Check(ctx context.Context) error {
 // PrepareLogin calls Confirm before a credential is verified, or Check if isRoutine is true. If needsCatalog returns
 // false, as it does for the root key, PrepareLogin only waits for a returning broker and returns nil.
 func (f *Freshness) PrepareLogin(ctx context.Context, needsCatalog func() bool, isRoutine bool) error {
-	if f.IsReturning() {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, returnTimeout)
-		defer cancel()
-		// The missed changes may enable authentication, so this comes first. The calls below report a failure.
-		_ = f.AwaitReturn(ctx)
+	if f.elapsed.Load() == nil {
+		return nil
+	}
+	start := f.now()
+	// The missed changes may enable authentication, so this comes first. The calls below report a failure.
+	if f.IsReturning() && f.await(ctx, start, 0, 0) {
+		return nil
 	}
 	switch {
 	case !needsCatalog():
@@ -232,42 +267,53 @@ func (f *Freshness) PrepareLogin(ctx context.Context, needsCatalog func() bool, 
 	case isRoutine:
 		return f.Check(ctx)
 	}
-	return f.Confirm(ctx)
+	return f.confirm(ctx, start)
 }
 
 // failure returns the error for a catalog that could not be confirmed.
 func (f *Freshness) failure() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.IsReturning() || f.leaderRevision > f.catalog.Revision() {
+	if f.IsReturning() || max(f.leaderRevision, f.peerRevision) > f.catalog.Revision() {
 		return ErrCatchingUp
 	}
 	return ErrUnconfirmed
 }
 
-// await reports whether a barrier that began after the call has succeeded within timeout.
-func (f *Freshness) await(ctx context.Context, timeout time.Duration) bool {
-	if timeout <= 0 {
-		return false
-	}
-	timer := time.NewTimer(timeout)
-	defer timer.Stop()
+// await reports whether a barrier that began after the call has succeeded in time. It waits until timeout after start,
+// or until absentTimeout after start while the broker is returning or hears from neither the catalog's leader nor a
+// majority. Every return extends the wait, so that repeated pauses of the process delay a request but do not fail it.
+func (f *Freshness) await(ctx context.Context, start, timeout, absentTimeout time.Duration) bool {
+	var b *barrier
 	for {
+		f.Tick()
 		f.mu.Lock()
-		b := f.requestBarrierLocked()
+		now, deadline := f.now(), start+timeout
+		if f.isReturning.Load() {
+			deadline = max(start+absentTimeout, min(f.returnedAt+returnTimeout, start+maxWait))
+		} else if now-max(f.contactAt, f.majorityAt) > contactTimeout {
+			deadline = start + absentTimeout
+		}
+		if now >= deadline {
+			f.hasFailed = f.hasFailed || b != nil
+			f.mu.Unlock()
+			return false
+		}
+		if b == nil {
+			b = f.requestBarrierLocked()
+		}
 		f.mu.Unlock()
 		select {
 		case <-b.done:
 			if b.succeeded {
 				return true
 			}
+			f.mu.Lock()
+			b = f.requestBarrierLocked()
+			f.mu.Unlock()
 		case <-ctx.Done():
 			return false
-		case <-timer.C:
-			f.mu.Lock()
-			f.hasFailed = true
-			f.mu.Unlock()
-			return false
+		case <-time.After(deadline - now):
 		}
 	}
 }

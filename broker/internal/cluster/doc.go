@@ -21,7 +21,7 @@
 //
 // A publish never waits for a worker, except for reconcile after a change of leader, and never
 // needs a quorum of the catalog's lane, unless the node is returning. The Node runs catalog.Freshness,
-// which defines that state, and reports the heartbeats of the catalog's leader to it.
+// which defines that state, and reports the heartbeats of the other nodes to it.
 //
 // # Moves
 //

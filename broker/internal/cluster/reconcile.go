@@ -84,6 +84,7 @@ func (n *Node) reconcile() {
 	n.Clocks.UpdateSlowest(n.Now())
 	clock := n.checkClock(v)
 	n.Clocks.SetCorrection(clock.correction)
+	n.observePeers(v)
 	local := n.buildOwnStatus(v, clock)
 	n.mu.Lock()
 	n.recordFailoversLocked(v)
@@ -135,6 +136,26 @@ func (n *Node) observeCatalogLeader(status *placement.NodeStatus) {
 	if status.Replicas[replicate.CatalogLane].ServingAsLeader {
 		n.Catalog.Freshness.ObserveLeader(status.CatalogRevision)
 	}
+}
+
+// observePeers passes the state of the other nodes to catalog.Freshness.
+func (n *Node) observePeers(v *placement.View) {
+	var revision uint64
+	heardAt := []time.Duration{n.Elapsed()}
+	n.mu.Lock()
+	for _, node := range v.NodesInState(placement.Active, placement.Draining, placement.Leaving) {
+		switch p := n.peerLocked(node.ID); {
+		case node.ID == n.Self:
+		case n.isReachable(p):
+			revision = max(revision, p.status.CatalogRevision)
+			heardAt = append(heardAt, p.lastHeartbeatAt)
+		default:
+			heardAt = append(heardAt, 0)
+		}
+	}
+	n.mu.Unlock()
+	slices.Sort(heardAt)
+	n.Catalog.Freshness.ObservePeers(revision, heardAt[(len(heardAt)-1)/2])
 }
 
 // A clockCheckResult is the result of comparing the local wall clock with the clocks of the other nodes.
@@ -207,6 +228,8 @@ func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placem
 		s.CannotLeadReason = "it is " + string(state)
 	case n.Elapsed() < n.slowDiskUntil:
 		s.CannotLeadReason = reasonSlowDisk
+	case n.Catalog.Freshness.IsOverdue():
+		s.CannotLeadReason = "it has not caught up with the catalog"
 	}
 	switch {
 	case n.Elapsed() < n.diskFailedUntil:
