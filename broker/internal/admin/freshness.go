@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"strings"
 
 	"felix/broker/internal/auth"
 	"felix/broker/rbac"
@@ -17,17 +16,20 @@ var routesWithoutCredentials = map[string]bool{
 	"GET /live": true, "GET /ready": true, "GET /console/": true, "DELETE /console/session": true,
 }
 
-// statusRoutes show every caller the part of the status that it may see.
+// statusRoutes are the routes that an operator needs to examine a cluster without a quorum. Even a broker that has not
+// caught up serves them to callers with a permission on the cluster.
 var statusRoutes = map[string]bool{
 	"GET /v1/status": true, "GET /v1/history": true, "GET /v1/problem-kinds": true, "GET /console/session": true,
+	"GET /metrics": true, "GET /v1/machine": true, "GET /v1/settings": true, "GET /v1/storage": true,
+	"GET /v1/bucket": true, "GET /v1/nodes": true, "GET /v1/nodes/{node}": true, "GET /v1/cluster": true,
+	"GET /v1/cluster/lanes/{lane}": true, "GET /v1/cluster/upgrade": true, "GET /v1/cluster/ca": true,
+	"GET /v1/shard-assignments": true, "GET /v1/shard-moves": true,
 }
 
-// isDiagnosticRoute reports whether an operator needs the route to examine or recover a cluster without a quorum. Even
-// a broker that has not caught up serves these routes to callers who may view the cluster.
-func isDiagnosticRoute(pattern string, need rbac.Requirement) bool {
-	viewsNodes := strings.HasPrefix(pattern, "GET ") && need.Actions&(rbac.NodeView|rbac.NodeManage) != 0
-	repairs := routesWithoutQuorum[pattern] && !strings.Contains(pattern, "/invitations")
-	return viewsNodes || repairs || statusRoutes[pattern] || routesWithoutCredentials[pattern]
+// recoveryRoutes are the routes with an effect that the console, doctor and `felix cluster recover` need. They are like
+// statusRoutes, but only while the broker has no means to catch up.
+var recoveryRoutes = map[string]bool{
+	"POST /console/session": true, "POST /v1/udp-probes": true, "POST /v1/cluster/recover": true,
 }
 
 // catalogCheckContextKey is the context key for a request's catalogCheck.
@@ -36,14 +38,14 @@ type catalogCheckContextKey struct{}
 // A catalogCheck states how far a request may rely on the local catalog.
 type catalogCheck struct {
 	err          error // from catalog.Freshness.PrepareLogin
-	isDiagnostic bool  // see isDiagnosticRoute
+	isDiagnostic bool  // an operator may use the route even if err is catalog.ErrCatchingUp
 }
 
 // checkCatalog waits until the catalog is current enough for a request.
 func (s *Server) checkCatalog(r *http.Request, pattern string, need rbac.Requirement) catalogCheck {
-	check := catalogCheck{isDiagnostic: isDiagnosticRoute(pattern, need)}
+	check := catalogCheck{isDiagnostic: statusRoutes[pattern]}
 	viaSocket := connOf(r).viaUnixSocket
-	if routesWithoutCredentials[pattern] || check.isDiagnostic && viaSocket {
+	if routesWithoutCredentials[pattern] || viaSocket && (check.isDiagnostic || routesWithoutQuorum[pattern]) {
 		return check
 	}
 	needsCatalog := func() bool {
@@ -57,7 +59,11 @@ func (s *Server) checkCatalog(r *http.Request, pattern string, need rbac.Require
 		}
 		return s.config.Sessions.Config().NeedsCatalog(presentedCredentials(r))
 	}
-	check.err = s.config.Catalog.Freshness.PrepareLogin(r.Context(), needsCatalog, check.isDiagnostic)
+	freshness := &s.config.Catalog.Freshness
+	check.err = freshness.PrepareLogin(r.Context(), needsCatalog, check.isDiagnostic)
+	if check.err != nil && recoveryRoutes[pattern] {
+		check.isDiagnostic = !freshness.CanCatchUp()
+	}
 	return check
 }
 
