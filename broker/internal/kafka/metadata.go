@@ -38,13 +38,18 @@ func anyActionRequirement(acl rbac.Action) rbac.Requirement {
 	return required
 }
 
-// authorizeView authorizes a request to see the disks, the quorum or the quotas. It returns an error with the code
-// CLUSTER_AUTHORIZATION_FAILED unless the client has ns.view or the given action of an ACL.
+// viewRequirement returns the requirement to see the disks, the quorum or the quotas: ns.view or an ACL with an action.
+func viewRequirement(acl rbac.Action) rbac.Requirement {
+	return rbac.Requirement{Actions: rbac.NamespaceView, KafkaAction: acl, ObjectKind: "namespace"}
+}
+
+// authorizeView returns an error with the code CLUSTER_AUTHORIZATION_FAILED unless the client meets viewRequirement.
 func (c *conn) authorizeView(acl rbac.Action) error {
-	required := rbac.Requirement{Actions: rbac.NamespaceView, KafkaAction: acl, ObjectKind: "namespace"}
-	if c.session.Allows(required, c.namespaceObject()) {
+	err := c.session.Authorize(new(viewRequirement(acl)), c.namespaceObject())
+	if err == nil {
 		return nil
 	}
+	c.closeIfDenialIsRetriable(err)
 	return adminErrorf(codeClusterAuthorizationFailed,
 		"the request requires ns.view on namespace:%s/%s; ask an administrator for it", c.session.Tenant, c.namespace)
 }

@@ -84,7 +84,7 @@ func (c *conn) describeLogDirs(
 	}
 	const unknownBytes = -1
 	dir := kmsg.DescribeLogDirsResponseDir{Dir: logDirName, TotalBytes: unknownBytes, UsableBytes: unknownBytes}
-	if c.authorizeView(rbac.KafkaClusterDescribe) == nil {
+	if c.session.Allows(viewRequirement(rbac.KafkaClusterDescribe), c.namespaceObject()) {
 		if free, total, err := c.server.config.Disk(); err != nil {
 			dir.ErrorCode = codeKafkaStorageError
 		} else {
