@@ -1,17 +1,28 @@
 package broker
 
 import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
 	"crypto/sha256"
+	"crypto/x509"
 	"encoding/binary"
+	"encoding/json"
+	"encoding/pem"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net"
 	"net/http"
+	"slices"
+	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/go-jose/go-jose/v4"
+	"github.com/go-jose/go-jose/v4/jwt"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/sasl"
@@ -26,7 +37,10 @@ import (
 	"felix/netio/sockets"
 )
 
-const exchangePath = "/v1/tenants/default/token/exchange"
+const (
+	exchangePath = "/v1/tenants/default/token/exchange"
+	refreshPath  = "/v1/tenants/default/token/refresh"
+)
 
 // A verdict is a client's view of a response.
 type verdict string
@@ -38,16 +52,71 @@ const (
 )
 
 // An absenceTest has three brokers, of which c misses changes. The identities "new" and "removed" are created and
-// removed meanwhile, and "granted" and "revoked" gain and lose their role. Each has a user, an API key and a token.
+// removed meanwhile, and "granted" and "revoked" gain and lose their role. Each has a user, an API key, a token,
+// a client certificate and a refresh token.
 type absenceTest struct {
 	*testCluster
-	networks map[string]*lossyNetwork
-	tokens   map[string]string
+	networks      map[string]*lossyNetwork
+	tokens        map[string]string
+	refreshTokens map[string]string
+	key           *ecdsa.PrivateKey // of the provider and of all client certificates
+	keyFile       string
+	certs         map[string]string // paths
 }
 
-func newAbsenceTest(t *testing.T) *absenceTest {
-	f := &absenceTest{newTestCluster(t), map[string]*lossyNetwork{}, map[string]string{}}
-	for _, name := range []string{"a", "b", "c"} {
+const providerURL = "https://provider.example"
+
+// makeCertificates creates a self-signed certificate for each name, and returns the path of a file with all of them.
+func (f *absenceTest) makeCertificates(names ...string) string {
+	var err error
+	f.key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	f.must(err)
+	der, err := x509.MarshalPKCS8PrivateKey(f.key)
+	f.must(err)
+	f.keyFile = f.writeTempFile(string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der})))
+	all := ""
+	for _, name := range names {
+		template := &x509.Certificate{DNSNames: []string{name}, NotAfter: time.Now().Add(time.Hour)}
+		der, err := x509.CreateCertificate(rand.Reader, template, template, f.key.Public(), f.key)
+		f.must(err)
+		text := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
+		f.certs[name] = f.writeTempFile(text)
+		all += text
+	}
+	return f.writeTempFile(all)
+}
+
+// bindExternalRoles changes the role of an identity's certificate and of its user at the provider.
+func (f *absenceTest) bindExternalRoles(name string, remove bool) {
+	for _, user := range []string{"cert:" + name, fmt.Sprintf("%x", sha256.Sum256([]byte(providerURL+"|"+name)))} {
+		f.change(rbac.Change{RoleBinding: &rbac.RoleBinding{User: user, Role: "role:admin"}, Remove: remove})
+	}
+}
+
+// addExternalIdentity admits a certificate and a user of the provider, and gets a refresh token for that user.
+func (f *absenceTest) addExternalIdentity(name string) {
+	f.bindExternalRoles(name, false)
+	key := jose.SigningKey{Algorithm: jose.ES256, Key: jose.JSONWebKey{Key: f.key, KeyID: "k"}}
+	signer, err := jose.NewSigner(key, nil)
+	f.must(err)
+	token, err := jwt.Signed(signer).Claims(jwt.Claims{
+		Issuer: providerURL, Subject: name, Audience: jwt.Audience{"felix"},
+		Expiry: jwt.NewNumericDate(time.Now().Add(time.Hour)),
+	}).Serialize()
+	f.must(err)
+	var tokens api.Tokens
+	f.must(f.call("a", token, http.MethodPost, exchangePath, nil, &tokens))
+	f.refreshTokens[name] = tokens.RefreshToken
+}
+
+// newAbsenceTest starts the brokers a, b and c, and then any further brokers.
+func newAbsenceTest(t *testing.T, further ...string) *absenceTest {
+	f := &absenceTest{
+		testCluster: newTestCluster(t), networks: map[string]*lossyNetwork{},
+		tokens: map[string]string{}, refreshTokens: map[string]string{}, certs: map[string]string{},
+	}
+	f.config("c").TLSClientCA = f.makeCertificates("new", "removed")
+	for _, name := range append([]string{"a", "b", "c"}, further...) {
 		f.networks[name] = &lossyNetwork{Network: memnet.For(t)}
 		f.ctx = sockets.NewContext(f.ctx, f.networks[name])
 		f.config(name).Kafka = KafkaConfig{Listen: f.host + ":0", Plaintext: true}
@@ -62,7 +131,12 @@ func newAbsenceTest(t *testing.T) *absenceTest {
 	}
 	f.change(rbac.Change{Rule: &rbac.Rule{Subject: "key:operator", Action: "cluster.manage", Object: "cluster:*"}})
 	f.change(rbac.Change{Rule: &rbac.Rule{Subject: "key:operator", Action: "node.view", Object: "cluster:*"}})
+	f.change(rbac.Change{Rule: &rbac.Rule{Subject: "key:operator", Action: "node.manage", Object: "cluster:*"}})
 	f.bindRole("granted", true)
+	keys, err := json.Marshal(jose.JSONWebKeySet{Keys: []jose.JSONWebKey{{Key: f.key.Public(), KeyID: "k"}}})
+	f.must(err)
+	f.change(rbac.Change{Issuer: &rbac.Issuer{URL: providerURL, Audiences: []string{"felix"}, JWKS: keys}})
+	f.addExternalIdentity("removed")
 	f.awaitStable()
 	return f
 }
@@ -99,6 +173,8 @@ func (f *absenceTest) addIdentity(name string) {
 
 func (f *absenceTest) makeChanges() {
 	f.addIdentity("new")
+	f.addExternalIdentity("new")
+	f.bindExternalRoles("removed", true)
 	f.change(rbac.Change{Key: &rbac.APIKey{Name: "removed"}, Remove: true})
 	f.change(rbac.Change{User: &rbac.User{Name: "removed"}, Remove: true})
 	f.bindRole("granted", false)
@@ -119,11 +195,15 @@ func (f *absenceTest) isolate(isCutOff bool) {
 }
 
 func (f *absenceTest) askREST(token, method, path string) verdict {
+	return f.sendREST(token, method, path, nil)
+}
+
+func (f *absenceTest) sendREST(token, method, path string, body any) verdict {
 	c := &api.Client{
 		BaseURL: "http://" + f.brokers["c"].AdminAddr().String(), Token: api.StaticToken(token),
 		Transport: &http.Transport{DialContext: memnet.For(f.t).DialContext}, DisableKeepAlives: true,
 	}
-	_, err := c.Do(f.ctx, method, path, nil, nil)
+	_, err := c.Do(f.ctx, method, path, body, nil)
 	failure, _ := errors.AsType[*api.Error](err)
 	switch {
 	case err == nil:
@@ -136,17 +216,17 @@ func (f *absenceTest) askREST(token, method, path string) verdict {
 	return rejected
 }
 
-func (f *absenceTest) askFLX(token string) verdict {
+func (f *absenceTest) askFLX(credential client.Option) verdict {
 	b := f.brokers["c"]
 	ctx := memnet.Context(f.t)
-	c, err := client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()), client.WithToken(token))
+	c, err := client.Dial(ctx, b.Addr().String(), client.WithCAFile(b.CAFile()), credential)
 	switch {
 	case err == nil:
 		c.Close()
 		return accepted
 	case errors.Is(err, client.ErrOverloaded):
 		return deferred
-	case errors.Is(err, client.ErrUnauthenticated):
+	case errors.Is(err, client.ErrUnauthenticated), errors.Is(err, client.ErrForbidden):
 		return rejected
 	}
 	return verdict(err.Error())
@@ -231,12 +311,16 @@ func (f *absenceTest) probes() (probes []absenceProbe) {
 		key := keyOf(name)
 		withSCRAM := scram.Auth{User: name, Pass: "secret"}.AsSha256Mechanism()
 		withKey := plain.Auth{User: "default/default", Pass: key}.AsMechanism()
+		withCertificate := client.WithCertificate(f.certs[name], f.keyFile)
+		refresh := api.RefreshRequest{RefreshToken: f.refreshTokens[name]}
 		for kind, ask := range map[string]func() verdict{
+			"certificate":    func() verdict { return f.askFLX(withCertificate) },
+			"refresh token":  func() verdict { return f.sendREST("", http.MethodPost, refreshPath, refresh) },
 			"Kafka, PLAIN":   func() verdict { return viaKafka(asPlain(name)) },
 			"Kafka, SCRAM":   func() verdict { return viaKafka(withSCRAM) },
 			"Kafka, API key": func() verdict { return viaKafka(withKey) },
-			"FLX1, API key":  func() verdict { return f.askFLX(key) },
-			"FLX1, token":    func() verdict { return f.askFLX(f.tokens[name]) },
+			"FLX1, API key":  func() verdict { return f.askFLX(client.WithToken(key)) },
+			"FLX1, token":    func() verdict { return f.askFLX(client.WithToken(f.tokens[name])) },
 			"REST":           func() verdict { return f.askREST(key, http.MethodGet, "/v1/whoami") },
 			"status":         func() verdict { return f.askREST(key, http.MethodGet, "/v1/status") },
 			"token exchange": func() verdict { return f.askREST(key, http.MethodPost, exchangePath) },
@@ -271,17 +355,23 @@ func (f *absenceTest) probes() (probes []absenceProbe) {
 }
 
 // runProbes sends all probes at once, and calls meanwhile. isRight decides whether a verdict is acceptable.
-func (f *absenceTest) runProbes(isRight func(got, current verdict) bool, meanwhile func()) {
+func (f *absenceTest) runProbes(isRight func(got, current verdict) bool, meanwhile func(), except ...string) {
 	var running sync.WaitGroup
 	for _, p := range f.probes() {
 		running.Go(func() {
-			if got := p.ask(); !isRight(got, p.want) {
+			if got := p.ask(); !isRight(got, p.want) && !slices.Contains(except, p.name) {
 				f.t.Errorf("%s: %s; with a current catalog it is %s", p.name, got, p.want)
 			}
 		})
 	}
 	meanwhile()
 	running.Wait()
+}
+
+// routesBeyondRecovery need no quorum, but an operator can examine and recover a cluster without them.
+var routesBeyondRecovery = []string{
+	"POST /v1/reload", "POST /v1/cluster/local-denylist", "POST /v1/bucket/check", "POST /debug/pprof/",
+	"POST /v1/placement/abandon/default/default/kept/0", "GET /debug/pprof/", "GET /debug/log",
 }
 
 func TestReturningBrokerIgnoresItsOldCatalog(t *testing.T) {
@@ -303,12 +393,19 @@ func TestReturningBrokerIgnoresItsOldCatalog(t *testing.T) {
 			for _, path := range []string{"/v1/status", "/v1/cluster", "/v1/machine", "/v1/nodes", "/v1/settings"} {
 				f.must(f.call("c", keyOf("operator"), http.MethodGet, path, nil, nil))
 			}
+			for _, route := range routesBeyondRecovery {
+				method, path, _ := strings.Cut(route, " ")
+				if got := f.askREST(keyOf("operator"), method, path); got != deferred {
+					f.t.Errorf("%s: %s", route, got)
+				}
+			}
 			lost := api.ClusterCommand{LostNodes: []string{"a", "b"}}
 			f.must(f.call("c", keyOf("operator"), http.MethodPost, "/v1/cluster/recover", lost, nil))
-			f.await("c admits clients", func() bool { return f.askFLX(keyOf("operator")) == accepted })
+			f.await("c admits clients", func() bool { return f.askFLX(client.WithToken(keyOf("operator"))) == accepted })
 		},
 		"partition": func(f *absenceTest) {
 			granted, _ := f.logInToKafka(asPlain("granted"))
+			viewer, _ := f.logInToKafka(asPlain("granted"))
 			f.isolate(true)
 			memnet.Advance(5 * time.Second)
 			f.makeChanges()
@@ -317,8 +414,89 @@ func TestReturningBrokerIgnoresItsOldCatalog(t *testing.T) {
 			if got := askForTopic(granted, "kept"); got != deferred {
 				f.t.Errorf("a permission that was granted to an open connection: %s", got)
 			}
+			if response, err := kafkaRoundTrip(viewer, &kmsg.DescribeQuorumRequest{}); err == nil {
+				f.t.Errorf("a permission to view the cluster that was granted to an open connection: %+v", response)
+			}
+		},
+		"end of a partition": func(f *absenceTest) {
+			f.isolate(true)
+			memnet.Advance(5 * time.Second)
+			f.makeChanges()
+			// The brokers can take this long to reconnect after the network has recovered.
+			f.runProbes(func(got, current verdict) bool { return got == current || got == deferred }, func() {
+				memnet.Advance(1500 * time.Millisecond)
+				f.isolate(false)
+			}, "removed identity, status") // The status does not wait that long.
 		},
 	} {
 		memnet.Run(t, name, func(t *testing.T) { test(newAbsenceTest(t)) })
 	}
+}
+
+// catalogReplicas returns the names of the brokers that store the catalog's lane, starting with its leader.
+func (f *absenceTest) catalogReplicas() []string {
+	lanes := f.brokers["a"].ClusterReport().Lanes
+	lane := lanes[slices.IndexFunc(lanes, func(l api.LaneReport) bool { return l.Name == "catalog" })]
+	names := []string{lane.Leader}
+	for _, replica := range lane.Replicas {
+		if replica.Node != lane.Leader {
+			names = append(names, replica.Node)
+		}
+	}
+	return names
+}
+
+// cutLink discards the data between c and the catalog's leader.
+func (f *absenceTest) cutLink() {
+	leader := f.catalogReplicas()[0]
+	addrs := map[string]string{}
+	for _, node := range f.brokers["a"].ClusterReport().Nodes {
+		addrs[node.Name] = node.PeerAddr
+	}
+	f.networks[leader].blockedAddr.Store(addrs["c"])
+	f.networks["c"].blockedAddr.Store(addrs[leader])
+}
+
+func TestReturningBrokerCatchesUpWithAMajority(t *testing.T) {
+	t.Parallel()
+	wantService := func(f *absenceTest) {
+		conn, got := f.logInToKafka(asPlain("new"))
+		if got != accepted {
+			f.t.Fatalf("the login of a new user: %s", got)
+		}
+		if got := askForTopic(conn, "created"); got != accepted {
+			f.t.Errorf("a request of the new user: %s", got)
+		}
+		if _, got := f.logInToKafka(asPlain("removed")); got == accepted {
+			f.t.Error("a removed user has logged in")
+		}
+	}
+	memnet.Run(t, "the catalog has no quorum", func(t *testing.T) {
+		f := newAbsenceTest(t, "d", "e")
+		others := slices.DeleteFunc(f.catalogReplicas(), func(name string) bool { return name == "c" })
+		f.makeChanges()
+		memnet.Advance(time.Second)
+		f.stop(others[0], others[1], "c")
+		f.restart("c")
+		memnet.Advance(3 * time.Second)
+		wantService(f)
+
+		// A broker that hears only a minority rejects requests, so other brokers should lead.
+		running := slices.DeleteFunc(slices.Sorted(maps.Keys(f.brokers)), func(name string) bool { return name == "c" })
+		f.stop("c", running[0])
+		f.restart("c")
+		f.await("c avoids leadership", func() bool {
+			status := f.brokers[running[1]].membership.Node().View().NodeStatuses[f.brokers["c"].membership.Node().Self]
+			return status != nil && strings.Contains(status.CannotLeadReason, "catalog")
+		})
+	})
+	memnet.Run(t, "the catalog's leader is unreachable", func(t *testing.T) {
+		f := newAbsenceTest(t)
+		f.stop("c")
+		f.makeChanges()
+		f.cutLink()
+		f.restart("c")
+		memnet.Advance(3 * time.Second)
+		wantService(f)
+	})
 }
