@@ -18,9 +18,9 @@ const CatalogLane = 1 << 20
 // The channels between two nodes. Each channel has its own connections, so a backlog on one does
 // not delay the others. The numbers are part of the peer protocol.
 const (
-	ChannelConsensus = 0 // Raft messages and node heartbeats
+	ChannelConsensus = 0 // Raft messages, node heartbeats and small, urgent RPCs
 	ChannelForward   = 1 // forwarded client requests and their responses
-	ChannelBulk      = 2 // RPCs, including the transfer of missing records
+	ChannelBulk      = 2 // other RPCs, including the transfer of missing records
 	// NumChannels is the number of channels.
 	NumChannels = 3
 )

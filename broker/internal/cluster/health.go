@@ -154,6 +154,13 @@ func (n *Node) Query(ctx context.Context, to NodeID, query, response any) error 
 	return err
 }
 
+// QueryUrgently is like Query, but does not wait behind bulk data. The query and its response must be small, because they
+// share a connection with heartbeats.
+func (n *Node) QueryUrgently(ctx context.Context, to NodeID, query, response any) error {
+	_, err := n.call(ctx, to, rpcRequest{Query: mustEncodeJSON(query), IsUrgent: true}, response)
+	return err
+}
+
 // A ResultWithPayload is a result of Config.HandleQuery that has bulk data, which is sent without an encoding.
 type ResultWithPayload struct {
 	Result  any

@@ -32,7 +32,7 @@ const (
 // rejected. The limit is high because each client of another node may be reading from this node.
 const maxConcurrentRPCs = 1 << 16
 
-// An rpcRequest is a request to another node. Exactly one field is set, and selects the method.
+// An rpcRequest is a request to another node. Exactly one field besides IsUrgent is set, and selects the method.
 type rpcRequest struct {
 	// FetchRecords requests records. The response payload holds the records, and the JSON result is an
 	// array of the lane's applied index before and after the read.
@@ -53,6 +53,17 @@ type rpcRequest struct {
 	SalvageCatalog bool `json:"salvage_catalog,omitempty"`
 	// Query is passed to Config.HandleQuery.
 	Query json.RawMessage `json:"query,omitempty"`
+
+	// IsUrgent lets a small request and its small response bypass bulk data. An older build responds on the bulk channel.
+	IsUrgent bool `json:"urgent,omitzero"`
+}
+
+// channel returns the channel of the request and of its response.
+func (r *rpcRequest) channel() int {
+	if r.IsUrgent {
+		return replicate.ChannelConsensus
+	}
+	return replicate.ChannelBulk
 }
 
 // A fetchRequest asks a peer for records that the caller is missing.
@@ -118,7 +129,7 @@ func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([
 		c.complete(id, to, slices.Concat(route.EncodeResult(n.handleRPC(ctx, &r))...))
 	} else {
 		head := record.AppendUvarints(nil, frameRPCRequest, id)
-		if !n.send(to, replicate.ChannelBulk, head, mustEncodeJSON(r)) {
+		if !n.send(to, r.channel(), head, mustEncodeJSON(r)) {
 			err = errors.New("not connected")
 			c.complete(id, to, nil)
 		}
@@ -177,17 +188,21 @@ func (n *Node) onRPCRequest(from NodeID, id uint64, text []byte) error {
 		return err
 	}
 	head := record.AppendUvarints(nil, frameRPCResponse, id)
-	(*shardDirectory)(n).Serve(from, head, func(ctx context.Context) (any, []byte, error) { return n.handleRPC(ctx, &r) })
+	n.serve(from, r.channel(), head, func(ctx context.Context) (any, []byte, error) { return n.handleRPC(ctx, &r) })
 	return nil
 }
 
 func (d *shardDirectory) Serve(to NodeID, head []byte, handle func(context.Context) (any, []byte, error)) {
-	n := (*Node)(d)
+	(*Node)(d).serve(to, replicate.ChannelBulk, head, handle)
+}
+
+// serve is like shard.Directory.Serve, and responds on the given channel.
+func (n *Node) serve(to NodeID, channel int, head []byte, handle func(context.Context) (any, []byte, error)) {
 	serving := n.rpcs.inboundCount.Add(1)
 	if serving > maxConcurrentRPCs {
 		n.rpcs.inboundCount.Add(-1)
 		rejection := route.EncodeResult(nil, nil, errors.New("too many concurrent peer requests; retry"))
-		n.send(to, replicate.ChannelBulk, head, rejection...)
+		n.send(to, channel, head, rejection...)
 		return
 	}
 	n.tasks.Go(func() {
@@ -196,7 +211,7 @@ func (d *shardDirectory) Serve(to NodeID, head []byte, handle func(context.Conte
 		defer cancel()
 		response := route.EncodeResult(handle(ctx))
 		// Retry, because the outbound connection may come up a moment after the inbound connection.
-		for !n.send(to, replicate.ChannelBulk, head, response...) {
+		for !n.send(to, channel, head, response...) {
 			if !pace.Sleep(ctx, 10*time.Millisecond) {
 				return
 			}

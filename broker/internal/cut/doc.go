@@ -24,7 +24,8 @@
 //
 // A hold lasts for about one round trip, and does not wait for a disk or a quorum. A timer on the lane's own loop ends
 // it after MaxHold, whatever happens to the other brokers. A broker that does not respond to prepare causes no hold at
-// all.
+// all. The messages of a cut use the consensus channel, so they do not wait behind the data of a rebuild, a move or a
+// backup.
 //
 // Some broker has to hold for the longest round trip, because nothing else proves that the holds overlap. The holds are
 // nested so that this is the distant broker itself: it begins first, and the others begin after its response. Only a

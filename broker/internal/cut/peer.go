@@ -90,6 +90,10 @@ func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (Res
 		return Response{}, nil, errors.New("the broker is starting or stopping; try again")
 	}
 	var response Response
+	if r.Op != opSnapshot && r.Op != opFetch {
+		err := n.QueryUrgently(ctx, node, Query{&r}, &response)
+		return response, nil, err
+	}
 	payload, err := n.QueryPayload(ctx, node, Query{&r}, &response)
 	return response, payload, err
 }
