@@ -43,7 +43,8 @@
 //
 // # Invariants
 //
-//  1. A complete point has every durable write that was acknowledged before its time, and is a consistent cut.
+//  1. A complete point has every durable write that was acknowledged before its time, and is a consistent cut. No point
+//     has a write that began after its end time.
 //  2. A chain has all data that its last snapshot lists, except for the records that it names as lost (lost.go).
 //  3. Only the process that has started a run extends it, and never after a failed step. No key is therefore used twice.
 //  4. No request to the store is made while writes are held.

@@ -38,6 +38,7 @@ type storedCatalog struct {
 type pinnedState struct {
 	time     time.Time
 	elapsed  time.Duration // the reading of Config.Elapsed at that time
+	endTime  time.Time     // see backup.Point.EndTime
 	catalog  []byte        // nil if coordinator.catalog is still current
 	revision uint64
 	version  compat.Version
@@ -172,6 +173,7 @@ func (c *coordinator) takeCut(ctx context.Context, r *round) (state pinnedState,
 	if err != nil {
 		return pinnedState{}, temporaryError{err}
 	}
+	state.endTime = c.config.Now().UTC()
 	hasLane := func(s *laneStep, id uint64) bool { return s.Lane == id }
 	if !slices.EqualFunc(r.steps, c.config.laneIDs(), hasLane) {
 		return pinnedState{}, errLayoutChanged
@@ -243,7 +245,8 @@ func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps [
 
 	c.sequence++ // A failed upload may still appear, so its number is not used again.
 	point := &backup.Point{
-		Timeline: timeline, Sequence: c.sequence, Time: state.time, ClusterVersion: state.version, Catalog: c.catalog.key,
+		Timeline: timeline, Sequence: c.sequence, Time: state.time, EndTime: state.endTime,
+		ClusterVersion: state.version, Catalog: c.catalog.key,
 	}
 	indexes := map[uint64]uint64{}
 	c.mu.Lock()

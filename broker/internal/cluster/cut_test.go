@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/kv"
 	"felix/broker/internal/model"
 	"felix/broker/internal/restore"
+	"felix/core/compat"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -286,7 +287,7 @@ func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
 		w.logf("a broker is too slow for a cut")
 		const maxIncompleteDelay = 20 * time.Second
 		slowSince := time.Now()
-		other.requestDelay.Store(int64(time.Second))
+		other.cutDelay.Store(int64(time.Second))
 		w.eventually("the other lanes are in an incomplete point", func() bool {
 			points, _, _ := restore.ListAllPoints(w.t.Context(), w.store)
 			return points[len(points)-1].IsIncomplete || time.Since(slowSince) > maxIncompleteDelay
@@ -297,7 +298,7 @@ func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
 		if got := a.process.archiver.Status().LastError; !strings.Contains(got, "node "+other.name+" did not respond") {
 			w.t.Errorf("the status is %q", got)
 		}
-		other.requestDelay.Store(0)
+		other.cutDelay.Store(0)
 		chains.requireLatency(func(*machine) time.Duration { return cut.MaxHold + commitTime })
 
 		w.logf("the leaders change")
@@ -313,6 +314,45 @@ func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
 		w.store.settings.BackupInterval = 300 * time.Millisecond
 		w.store.settings.BackupRetention = 3 * time.Second
 	})
+}
+
+func TestCutIsNotDelayedByBulkTraffic(t *testing.T) {
+	runScenario(t, 3, func(w *world, b *history) {
+		w.spreadLeaders(0)
+		chains := b.startChains(20 * time.Millisecond)
+		for _, m := range w.machines {
+			m.requestDelay.Store(int64(500 * time.Millisecond))
+		}
+		sleep(2 * time.Second)
+		chains.requireCheckedPoints(0)
+		sleep(6 * time.Second)
+		chains.requireCheckedPoints(1)
+		chains.requireLatency(func(*machine) time.Duration { return commitTime })
+		for _, m := range w.machines {
+			m.requestDelay.Store(0)
+		}
+		b.stopClientsAndVerify()
+	}, withObjectStore(20*time.Second), func(w *world) { w.store.settings.BackupInterval = time.Second })
+}
+
+func TestTimeDuringACutSelectsTheEarlierPoint(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		w.spreadLeaders(0)
+		for _, m := range w.machines {
+			m.cutDelay.Store(int64(20 * time.Millisecond))
+		}
+		sleep(5 * time.Second)
+		points, _, err := restore.ListPoints(w.t.Context(), w.store)
+		w.must(err)
+		earlier, newest := points[len(points)-2].Time, points[len(points)-1].Time
+		for after, want := range map[time.Duration]time.Time{0: newest, 10 * time.Millisecond: earlier} {
+			opened, err := restore.OpenPoint(w.t.Context(), w.store, newest.Add(after), compat.Supported())
+			w.must(err)
+			if got := opened.Manifest.CreatedAt; !got.Equal(want) {
+				w.t.Errorf("%v after the start of a cut selects the point %v, want %v", after, got, want)
+			}
+		}
+	}, withObjectStore(20*time.Second), func(w *world) { w.store.settings.BackupInterval = time.Second })
 }
 
 // Each case plays the broker that directs a cut, and so controls the moment of the fault.

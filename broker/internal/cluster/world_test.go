@@ -101,6 +101,7 @@ type machine struct {
 	drift        atomic.Int64 // drift of the wall clock, in parts per thousand
 	syncDelay    atomic.Int64 // added to each sync, in nanoseconds
 	requestDelay atomic.Int64 // added to each frame outside the consensus channel, in nanoseconds
+	cutDelay     atomic.Int64 // added to the handling of each request of a cut, in nanoseconds
 	distance     atomic.Int64 // added to each frame from or to the machine, in nanoseconds
 	syncFails    atomic.Bool  // syncs fail with EIO
 	journalFails atomic.Bool  // the catalog cannot apply entries
@@ -379,6 +380,9 @@ func (p *process) handleQuery(ctx context.Context, body json.RawMessage) (any, e
 	}
 	var cutQuery cut.Query
 	if json.Unmarshal(body, &cutQuery) == nil && cutQuery.Cut != nil {
+		if delay := time.Duration(p.m.cutDelay.Load()); delay > 0 {
+			sleep(delay)
+		}
 		return p.cuts.Handle(ctx, *cutQuery.Cut)
 	}
 	return p.balancer.Measure()

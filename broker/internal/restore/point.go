@@ -79,11 +79,36 @@ func selectPoint(points []backup.PointInfo, at time.Time) (selected backup.Point
 	return selected, nil
 }
 
+// skipLaterWrites returns info, which selectPoint has chosen for at, and its manifest. If that point was still being
+// taken at that time, it returns the latest point that was not. The exact time of a point always selects it.
+func (b *Backup) skipLaterWrites(
+	ctx context.Context, points []backup.PointInfo, info backup.PointInfo, at time.Time,
+) (backup.PointInfo, *backup.Point, error) {
+	for {
+		b.name = formatTime(info.Time)
+		point, err := backup.GetPoint(ctx, b.store, info.Key)
+		if err != nil || at.IsZero() || at.Truncate(time.Microsecond).Equal(info.Time) {
+			return info, point, b.addRemedy(err)
+		}
+		if point.EndTime.IsZero() {
+			b.addNote("The point is from an earlier release, and may have writes from shortly after %s.", b.name)
+		}
+		if !point.EndTime.After(at) {
+			return info, point, nil
+		}
+		info, err = selectPoint(points, info.Time.Add(-time.Nanosecond))
+		if err != nil {
+			return info, nil, fmt.Errorf("the oldest restore point, %s, may have writes from after %s; "+
+				"select a time that --list shows", b.name, formatTime(at))
+		}
+	}
+}
+
 func formatTime(t time.Time) string { return t.UTC().Format(time.RFC3339Nano) }
 
-// OpenPoint opens the latest complete point that is not after at, or the newest complete point if at is zero. It
-// downloads the catalog and the last object of each lane, and fails unless supported includes the point's cluster
-// version.
+// OpenPoint opens the complete point whose time is at, or else the latest one that has no write from after at. If at is
+// zero, it opens the newest complete point. It downloads the catalog and the last object of each lane, and fails unless
+// supported includes the point's cluster version.
 func OpenPoint(ctx context.Context, store objstore.Store, at time.Time, supported compat.Range) (*Backup, error) {
 	return openPoint(ctx, store, at, supported, false)
 }
@@ -113,11 +138,14 @@ func openPoint(
 		return nil, fmt.Errorf("no complete restore point precedes the incomplete point %s; "+
 			"add --incomplete to select that point", formatTime(latest.Time))
 	}
-	b := &Backup{
-		Manifest: backup.Manifest{Format: backup.FormatVersion, CreatedAt: info.Time},
-		name:     formatTime(info.Time), supported: supported, store: retryingStore{store}, lanes: map[string]*Lane{},
+	skipsIncomplete := latest.Key != info.Key
+	b := &Backup{supported: supported, store: retryingStore{store}, lanes: map[string]*Lane{}}
+	info, point, err := b.skipLaterWrites(ctx, points, info, at)
+	if err != nil {
+		return nil, err
 	}
-	if latest.Key != info.Key {
+	b.Manifest = backup.Manifest{Format: backup.FormatVersion, CreatedAt: info.Time}
+	if skipsIncomplete {
 		b.addNote("The newer point %s is incomplete: it has later writes of only some lanes. "+
 			"--list names the older lanes and streams, and --incomplete selects that point.", formatTime(latest.Time))
 	}
@@ -129,14 +157,10 @@ func openPoint(
 		b.IsSuperseded = true
 		b.addNote("The newest restore point is %s.", formatTime(newest.Time))
 	}
-	return b, b.addRemedy(b.loadPoint(ctx, info.Key))
+	return b, b.addRemedy(b.loadPoint(ctx, info.Key, point))
 }
 
-func (b *Backup) loadPoint(ctx context.Context, key string) error {
-	point, err := backup.GetPoint(ctx, b.store, key)
-	if err != nil {
-		return err
-	}
+func (b *Backup) loadPoint(ctx context.Context, key string, point *backup.Point) (err error) {
 	if err := b.checkVersion(point.ClusterVersion); err != nil {
 		return err
 	}

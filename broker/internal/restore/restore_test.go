@@ -132,6 +132,34 @@ func TestEachTimeSelectsItsPointDespiteWrongClocks(t *testing.T) {
 	}
 }
 
+func TestTimeSelectsNoPointWithLaterWrites(t *testing.T) {
+	store := storetest.Memory(t)
+	var points []backup.PointInfo
+	for _, p := range []backup.Point{
+		{Time: time.Unix(10, 0), EndTime: time.Unix(12, 0)},
+		{Time: time.Unix(20, 0)}, // from an older build
+		{Time: time.Unix(30, 999), EndTime: time.Unix(33, 0)},
+	} {
+		p.Timeline.Number = 1
+		key, err := backup.PutPoint(t.Context(), store, &p, 1)
+		must(t, err)
+		points = append(points, backup.PointInfo{Key: key, Time: p.Time.Truncate(time.Microsecond)})
+	}
+	const none = 0
+	for at, want := range map[time.Time]int64{
+		{}: 30, time.Unix(10, 0): 10, time.Unix(11, 0): none, time.Unix(12, 0): 10, time.Unix(21, 0): 20,
+		time.Unix(30, 0): 30, time.Unix(30, 999): 30, time.Unix(32, 0): 20, time.Unix(33, 0): 30,
+	} {
+		b := &Backup{store: retryingStore{store}}
+		info, err := selectPoint(points, at)
+		must(t, err)
+		info, _, err = b.skipLaterWrites(t.Context(), points, info, at)
+		if (err != nil) != (want == none) || err == nil && info.Time.Unix() != want || (len(b.Notes) > 0) != (want == 20) {
+			t.Errorf("%v selects %v (%v, %q), want second %d", at, info.Time, err, b.Notes, want)
+		}
+	}
+}
+
 func TestTieredObjectsAreChecked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, store := t.Context(), storetest.Memory(t)
