@@ -26,6 +26,7 @@ import (
 type tearTest struct {
 	*coordinatorTest
 	victimLane uint64
+	notice     string // of the latest preview
 }
 
 // newTearTest puts the shards with the given role into the victim lane, and all other shards into other lanes.
@@ -120,6 +121,7 @@ func (f *tearTest) recover(lost ...string) (named []string) {
 		named = append(named, torn.ID)
 	}
 	slices.Sort(named)
+	f.notice = preview.TransactionsNotice
 	command.DryRun = false
 	f.must(f.call("a", "", http.MethodPost, "/v1/cluster/recover", command, nil))
 	return named
@@ -203,4 +205,40 @@ func TestRecoveryPreviewOmitsWholeTransactions(t *testing.T) {
 		}
 		f.wantOpenTransactionAborted()
 	})
+}
+
+func TestRecoveryPreviewReportsMissingEvidence(t *testing.T) {
+	t.Parallel()
+	for want, hideEvidence := range map[string]func(*tearTest){
+		"": func(*tearTest) {},
+		"the log of their coordinator": func(f *tearTest) {
+			f.stop("a", "b", "c")
+			for _, name := range []string{"a", "b", "c"} {
+				f.config(name).Log.PurgeAfter = 5 * time.Second
+			}
+			f.restart("a", "b", "c")
+			memnet.Advance(15 * time.Second)
+		},
+		"stream default/default/plain": func(f *tearTest) {
+			f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "plain", Durable: true, Shards: 1}))
+			c := f.dial("a")
+			defer c.Close()
+			for range 20 {
+				f.must(errorOf(c.Publish(f.ctx, "plain", make([]byte, 20<<10))))
+			}
+		},
+	} {
+		memnet.Run(t, want, func(t *testing.T) {
+			f := newTearTest(t, "records")
+			f.begin("early")
+			f.must(f.commit())
+			memnet.Advance(3 * time.Second)
+			hideEvidence(f)
+			f.stop("b", "c")
+			f.recover("b", "c")
+			if !strings.Contains(f.notice, want) || want == "" && f.notice != "" {
+				t.Errorf("the notice is %q", f.notice)
+			}
+		})
+	}
 }

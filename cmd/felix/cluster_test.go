@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"felix/broker"
+	"felix/broker/api"
 	"felix/broker/brokertest"
 )
 
@@ -119,5 +120,27 @@ func TestInviteAdmitsABrokerOnlyAfterConfirmation(t *testing.T) {
 			t.Errorf("input %q: exit code %d, join error %v", test.input, code, joinErr)
 		}
 		wantAll(t, output.String(), "Admit it? [y/N]", test.want)
+	}
+}
+
+func TestRecoveryPreviewListsTransactions(t *testing.T) {
+	got := formatRecoveryResult(&api.CommandResult{
+		Description: "recover 2 lanes", TransactionsNotice: "further transactions may be affected",
+		Transactions: []api.TornTransactions{
+			{Tenant: "t", Namespace: "n", ID: "pay", First: 41, Last: 42, Participants: []string{"x", "y: may be lost"}},
+			{Tenant: "t", Namespace: "n", ID: "7f", Native: true, Principal: "ann", First: 3, Last: 3},
+			{First: 1, Last: 9},
+		},
+	})
+	const want = `transactions 41 to 42 of "pay" in t/n may be kept only in part
+  x
+  y: may be lost
+transaction 3 of the Go client "7f" in t/n ("ann") may be kept only in part
+transactions 1 to 9 of unknown producers may be kept only in part
+further transactions may be affected
+recover 2 lanes
+`
+	if got != want {
+		t.Errorf("got:\n%s\nwant:\n%s", got, want)
 	}
 }

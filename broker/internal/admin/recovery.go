@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"felix/broker/api"
@@ -28,9 +29,6 @@ const (
 func (s *Server) findTornTransactions(
 	ctx context.Context, n *cluster.Node, step *placement.Step, result *api.CommandResult,
 ) {
-	if !slices.ContainsFunc(step.Lanes, func(l placement.Lane) bool { return l.ID != cluster.CatalogLane }) {
-		return
-	}
 	var shards []*shard.Shard
 	for _, lane := range s.config.Catalog.Layout().DataLanes() {
 		shards = append(shards, s.config.Catalog.ShardsIn(lane.ID)...)
@@ -45,14 +43,18 @@ func (s *Server) findTornTransactions(
 		ranges, err = coordinator.FindTorn(ctx, logs, shards)
 	}
 	restartsEmpty := func(l placement.Lane) bool { return l.BootstrapEmpty && l.ID != cluster.CatalogLane }
-	switch {
-	case len(ranges) > maxTornIDs:
-		result.TransactionsNotice = fmt.Sprintf("%d further transactional IDs are affected", len(ranges)-maxTornIDs)
-	case err != nil && coordinator.IsInUse():
-		result.TransactionsNotice = "not all logs were read, so further transactions may be affected: " + err.Error()
-	case coordinator.IsInUse() && slices.ContainsFunc(step.Lanes, restartsEmpty):
-		result.TransactionsNotice = "all earlier transactions lose their parts in the lanes that restart empty"
+	var notices []string
+	if len(ranges) > maxTornIDs {
+		notices = append(notices, fmt.Sprintf("%d further transactional IDs are affected", len(ranges)-maxTornIDs))
 	}
+	isInUse := coordinator.IsInUse() || len(ranges) > 0
+	if isInUse && slices.ContainsFunc(step.Lanes, restartsEmpty) {
+		notices = append(notices, "all earlier transactions lose their parts in the lanes that restart empty")
+	}
+	if isInUse && err != nil {
+		notices = append(notices, "further transactions may be affected: "+err.Error())
+	}
+	result.TransactionsNotice = strings.Join(notices, "; ")
 	for _, torn := range ranges[:min(len(ranges), maxTornIDs)] {
 		item := api.TornTransactions{
 			Tenant: torn.Key.Tenant, Namespace: torn.Key.Namespace, ID: torn.Key.Name, Native: torn.Key.IsNative,
@@ -66,7 +68,7 @@ func (s *Server) findTornTransactions(
 }
 
 func (s *Server) describeTornParticipant(p txncoord.TornParticipant) string {
-	text := fmt.Sprintf("shard %d of a deleted stream", p.Shard)
+	text := fmt.Sprintf("shard %d of a deleted or lost stream", p.Shard)
 	if stream := s.config.Catalog.LiveStreamByID(p.Stream); stream != nil {
 		text = stream.ShardName(p.Shard)
 	}

@@ -83,3 +83,12 @@ func (c *Catalog) LiveStreamByID(id uint64) *shard.Stream {
 	}
 	return s.Stream
 }
+
+// WasStreamDeleted reports whether the stream with the given ID no longer exists. It returns false for a stream whose
+// creation this broker has not applied.
+func (c *Catalog) WasStreamDeleted(id uint64) bool {
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
+	s := c.state.streams[id]
+	return id <= c.state.revision && (s == nil || s.Deleted()) // An ID is the revision of the creation.
+}

@@ -57,27 +57,36 @@ func (l *SurvivingLogs) HasGaps(s *shard.Shard) bool { return len(l.copies[s.ID(
 
 // ReadBackward passes the committed batches of the records of s, or of its groups' changelog, to visit. It reads steps
 // of growing size from the end of the log, each in ascending order. It stops at the start of the log, or when wantsMore
-// returns false for the number of bytes read.
+// returns false for the number of bytes read. isWhole reports whether it has read everything that the log has ever had.
 func (l *SurvivingLogs) ReadBackward(
 	ctx context.Context, s *shard.Shard, ofGroups bool, wantsMore func(bytes int) bool, visit func(*wal.Batch),
-) error {
+) (isWhole bool, err error) {
 	c := l.copies[s.ID()]
 	log := c.records
 	if ofGroups {
 		log = c.changelog
 	}
+	var origin record.Offset
+	if !ofGroups && s.Stream().Config.Kind != model.KindCache {
+		origin = s.Stream().Origin().BaseOffset
+	}
+	isWhole = log.Start <= origin && !l.HasGaps(s)
 	bytes := 0
-	for end, step := log.End, record.Offset(firstTailStep); end > log.Start && wantsMore(bytes); {
+	for end, step := log.End, record.Offset(firstTailStep); end > log.Start; {
+		if !wantsMore(bytes) {
+			return false, nil
+		}
 		from := end - min(step, end-log.Start)
 		for ranges := []wal.MissingRange{{Shard: log.ID, From: from, To: end}}; len(ranges) > 0; {
 			if err := ctx.Err(); err != nil {
-				return err
+				return false, err
 			}
 			chunk, err := l.node.fetchFromCopy(c, log.ID&^model.LogIDBits, ranges)
 			if err != nil {
-				return err
+				return false, err
 			}
 			if len(chunk) == 0 {
+				isWhole = false
 				break
 			}
 			for b := range wal.Batches(chunk) {
@@ -89,5 +98,5 @@ func (l *SurvivingLogs) ReadBackward(
 		end = from
 		step = min(2*step, maxTailStep)
 	}
-	return nil
+	return isWhole, nil
 }

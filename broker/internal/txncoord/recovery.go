@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"maps"
 	"slices"
 
@@ -12,6 +13,7 @@ import (
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/txn"
+	"felix/replicate"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -65,11 +67,11 @@ func (e *entry) hasRecoveredParticipant() bool {
 	}
 	layout := c.config.Catalog.Layout()
 	for p := range e.participants {
-		s := c.shardOf(e.key, p)
-		if s == nil {
-			continue
+		laneID := uint64(replicate.CatalogLane) // whose recovery may have lost the shard
+		if s := c.shardOf(e.key, p); s != nil {
+			laneID = s.LaneID()
 		}
-		if lane := layout.Lane(s.LaneID()); lane != nil && lane.WasRecoveredAfter(e.startRevision) {
+		if lane := layout.Lane(laneID); lane != nil && lane.WasRecoveredAfter(e.startRevision) {
 			return true
 		}
 	}
@@ -83,7 +85,7 @@ type Survivors interface {
 	HasGaps(*shard.Shard) bool
 	ReadBackward(
 		ctx context.Context, s *shard.Shard, ofGroups bool, wantsMore func(bytes int) bool, visit func(*wal.Batch),
-	) error
+	) (isWhole bool, err error)
 }
 
 // A ChangeParser is a txn.Resource that stores its state in a changelog.
@@ -140,6 +142,10 @@ type review struct {
 	transactions map[txn.ID]*reviewed
 	// seenIn lists the transactions of which each lane has a trace.
 	seenIn map[uint64]map[*reviewed]bool
+
+	isCoordinatorRecovered bool // so it may not know the latest transactions
+	// missingEvidence describes the first log whose unread part may hide a torn transaction.
+	missingEvidence error
 }
 
 func (r *review) get(id txn.ID) *reviewed {
@@ -150,12 +156,16 @@ func (r *review) get(id txn.ID) *reviewed {
 }
 
 // FindTorn returns the transactions that a planned recovery may tear, sorted by key. shards lists all durable shards,
-// including those of internal caches. After an error, such as the end of ctx, the result covers only the logs
-// that were read.
+// including those of internal caches. An error means that further transactions may be torn, for example because
+// ctx has ended or a log has been compacted. The result then covers the parts of the logs that were read.
 func (c *Coordinator) FindTorn(ctx context.Context, survivors Survivors, shards []*shard.Shard) ([]TornRange, error) {
-	r := &review{c, survivors, map[txn.ID]*reviewed{}, map[uint64]map[*reviewed]bool{}}
+	r := &review{
+		Coordinator: c, survivors: survivors,
+		transactions: map[txn.ID]*reviewed{}, seenIn: map[uint64]map[*reviewed]bool{},
+	}
 	var errs []error
 	if store := c.tables.Store(); store != nil {
+		r.isCoordinatorRecovered = slices.ContainsFunc(store.Shards(), survivors.IsRecovered)
 		for _, s := range store.Shards() {
 			errs = append(errs, r.readCoordinator(ctx, s))
 		}
@@ -176,7 +186,7 @@ func (c *Coordinator) FindTorn(ctx context.Context, survivors Survivors, shards 
 	if len(r.transactions) >= maxReviewed {
 		errs = append(errs, errors.New("the logs have too many transactions"))
 	}
-	return r.findTorn(), cmp.Or(errs...)
+	return r.findTorn(), cmp.Or(cmp.Or(errs...), r.missingEvidence)
 }
 
 // eachChange passes the changes of one state machine in a batch of a changelog to visit.
@@ -195,7 +205,7 @@ func (r *review) readCoordinator(ctx context.Context, s *shard.Shard) error {
 	// Half of the memory is left for the transactions that only participants know.
 	limit := len(r.transactions) + maxReviewed/2/shardCount
 	wantsMore := func(bytes int) bool { return bytes < maxTailBytes && len(r.transactions) < limit }
-	return r.survivors.ReadBackward(ctx, s, false, wantsMore, func(b *wal.Batch) {
+	isWhole, err := r.survivors.ReadBackward(ctx, s, false, wantsMore, func(b *wal.Batch) {
 		eachChange(b, changelog.KindCache, func(offset record.Offset, encoded []byte) {
 			var change cache.Change
 			if change.Parse(offset, encoded) {
@@ -203,6 +213,10 @@ func (r *review) readCoordinator(ctx context.Context, s *shard.Shard) error {
 			}
 		})
 	})
+	if !isWhole {
+		r.missingEvidence = errors.New("the log of their coordinator has been compacted, or was read only in part")
+	}
+	return err
 }
 
 func (r *review) addCoordinatorChange(s *shard.Shard, change *cache.Change) {
@@ -245,12 +259,21 @@ func (r *review) readParticipants(ctx context.Context, s *shard.Shard, isUsed bo
 		isUsed = true
 		return r.addTrace(s, trace)
 	}
+	read := func(ofGroups bool, visit func(*wal.Batch)) error {
+		isWhole, err := r.survivors.ReadBackward(ctx, s, ofGroups, wantsMore, visit)
+		// An intact coordinator knows all transactions, and a marker that was not read counts as lost.
+		if !isWhole && r.isCoordinatorRecovered && r.missingEvidence == nil {
+			r.missingEvidence = fmt.Errorf("a log of %s has been trimmed, or was read only in part",
+				s.Stream().ShardName(s.Index()))
+		}
+		return err
+	}
 	readChanges := func(kind changelog.Kind, of txn.Kind) error {
 		parser, ok := r.resources[of].(ChangeParser)
 		if !ok {
 			return nil
 		}
-		return r.survivors.ReadBackward(ctx, s, kind == changelog.KindGroup, wantsMore, func(b *wal.Batch) {
+		return read(kind == changelog.KindGroup, func(b *wal.Batch) {
 			eachChange(b, kind, func(_ record.Offset, change []byte) {
 				if trace, found := parser.TraceOf(change); found {
 					add(trace)
@@ -265,7 +288,7 @@ func (r *review) readParticipants(ctx context.Context, s *shard.Shard, isUsed bo
 		}
 		return readChanges(changelog.KindCache, txn.Offsets)
 	}
-	err := r.survivors.ReadBackward(ctx, s, false, wantsMore, func(b *wal.Batch) {
+	err := read(false, func(b *wal.Batch) {
 		if !b.IsTransactional {
 			return
 		}
@@ -350,7 +373,9 @@ func (r *review) mayBeTorn(t *reviewed, hasSuccessor bool, reached map[laneAndCo
 	for _, p := range t.parts {
 		s := r.shardOf(t.key, p.Participant)
 		switch {
-		case s == nil, !r.survivors.IsRecovered(s):
+		case s == nil: // The recovery loses a shard that the surviving catalog has never had.
+			p.IsIncomplete = p.Kind == txn.Offsets || !r.config.Catalog.WasStreamDeleted(p.Stream)
+		case !r.survivors.IsRecovered(s):
 			p.IsIncomplete = false
 		case r.survivors.HasGaps(s):
 			p.IsIncomplete = true
