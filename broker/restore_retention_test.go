@@ -13,6 +13,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/clocks"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/unstable"
 	"felix/client"
@@ -229,5 +230,22 @@ func TestPauseSurvivesARebuildAndItsEndIsAudited(t *testing.T) {
 	}
 	if g.brokers["a"].catalog.IsRetentionPaused() {
 		t.Error("the restart has paused retention again")
+	}
+}
+
+// The stored times of a restored broker come from the clocks of other machines, also after the pause has ended.
+func TestRestoredBrokerAllowsForTheSkewOfEarlierLeaders(t *testing.T) {
+	t.Parallel()
+	f := newTestCluster(t, "a")
+	allowance := func(c *testCluster) time.Duration { return c.brokers["a"].shardHosts[0].SkewAllowance(time.Hour, 0) }
+	if got := allowance(f); got != 0 {
+		t.Errorf("the original broker allows for %v", got)
+	}
+	g, _ := f.startRestored(f.saveBackupOf("a"))
+	g.must(g.brokers["a"].catalog.ResumeRetention(g.ctx))
+	g.stop("a")
+	g.restart("a")
+	if got := allowance(g); got != clocks.MaxSkew {
+		t.Errorf("the restored broker allows for %v, want %v", got, clocks.MaxSkew)
 	}
 }

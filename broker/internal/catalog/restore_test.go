@@ -41,5 +41,11 @@ func TestPauseOfRetentionMatchesGoldenFile(t *testing.T) {
 			t.Fatal(err)
 		}
 		check(t, "pause", replayed.isRetentionPaused, want)
+		replayed, err = Replay([][]byte{replayed.snapshot().encode()})
+		if err != nil {
+			t.Fatal(err)
+		}
+		check(t, "pause in a snapshot", replayed.isRetentionPaused, want)
+		check(t, "restore in a snapshot", replayed.wasRestored, true)
 	}
 }

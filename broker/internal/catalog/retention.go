@@ -27,21 +27,24 @@ func (st *State) applyOptional(encoded json.RawMessage) {
 	var fields optionalFields
 	if len(encoded) > 0 && json.Unmarshal(encoded, &fields) == nil && fields.IsRetentionPaused != nil {
 		st.isRetentionPaused = *fields.IsRetentionPaused
+		st.wasRestored = true
 	}
 }
 
-// storedOptional returns the entry.Optional that recreates the pause in a snapshot or in a rebuilt catalog.
+// storedOptional returns the entry.Optional that recreates the pause, or the fact that it has ended, in a snapshot.
 func (st *State) storedOptional() json.RawMessage {
-	if !st.isRetentionPaused {
+	if !st.isRetentionPaused && !st.wasRestored {
 		return nil
 	}
-	return encodeRetentionPause(true)
+	return encodeRetentionPause(st.isRetentionPaused)
 }
 
 // describeStream returns the description of s that Rebuild reads.
 func (st *State) describeStream(s *stream) []byte {
 	e := s.toCreateEntry()
-	e.Optional = st.storedOptional()
+	if st.isRetentionPaused {
+		e.Optional = st.storedOptional()
+	}
 	return e.encode()
 }
 
@@ -49,6 +52,7 @@ func (st *State) describeStream(s *stream) []byte {
 func (c *Catalog) publishRetentionPause() {
 	for _, host := range c.cfg.Hosts {
 		host.IsRetentionPaused.Store(c.state.isRetentionPaused)
+		host.WasRestored.Store(c.state.wasRestored)
 	}
 }
 

@@ -73,6 +73,7 @@ type State struct {
 	audit           *auditBuffer // audit events that have not been flushed
 
 	isRetentionPaused bool // see retention.go
+	wasRestored       bool // retention has been paused or resumed at some time
 
 	// hasAccessControl is set by the first access change other than a quota, and is never cleared.
 	hasAccessControl bool

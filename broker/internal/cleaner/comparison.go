@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/clocks"
 	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -36,12 +37,12 @@ type routing struct {
 	model.KeyHistory
 	shard  uint32
 	starts []record.Offset // see model.KeyHistory.EpochOf
-	skew   time.Duration   // by which the clocks of two shards' leaders may differ
+	skew   time.Duration   // by which the clocks of two shards' leaders may differ, also before a restore
 }
 
 // routingOf returns the routing of a shard. It runs on the shard's loop.
 func routingOf(s *shard.Shard) routing {
-	r := routing{KeyHistory: s.Stream().KeyHistory(), shard: s.Index(), skew: s.Host().SkewAllowance(0, 0)}
+	r := routing{KeyHistory: s.Stream().KeyHistory(), shard: s.Index(), skew: clocks.MaxSkew}
 	for _, growth := range r.Growths {
 		start := record.Offset(math.MaxUint64) // a shard marks a growth before its next append
 		if mark, isMarked := s.Growth().MarkOf(growth); isMarked {

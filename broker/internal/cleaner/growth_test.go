@@ -93,6 +93,16 @@ func TestTombstoneStaysWhileAnotherShardHasAValue(t *testing.T) {
 	shardtest.Check(t, "records", fmt.Sprint(tb.compactAll()), fmt.Sprint(want))
 }
 
+// A standalone broker may have been restored from a cluster, in which the two shards had different leaders.
+func TestStandaloneBrokerKeepsALateUpdateWithinTheSkew(t *testing.T) {
+	key := movedKeys(1)[0]
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
+	tb.grow(2)
+	tb.route(1, record.Meta{}, key, "late")
+	tb.route(2, record.Meta{}, key, "moved")
+	shardtest.Check(t, "records", fmt.Sprint(tb.compactAll()), fmt.Sprint([]string{key + "=late", key + "=moved"}))
+}
+
 // movedKeys returns keys that a growth from one shard to two moves.
 func movedKeys(count int) (moved []string) {
 	for i := 10; len(moved) < count; i++ {

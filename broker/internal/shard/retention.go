@@ -194,7 +194,7 @@ func (c *retentionChecker) trimLogs(list []retentionCheck, nowMicros int64) {
 // timestamp with it, because an earlier leader's clock may have been behind. heldFor is how long the caller has
 // had the data of earlier leaders. Once that exceeds maxAge, all such data is old enough. Any goroutine may call it.
 func (h *Host) SkewAllowance(maxAge, heldFor time.Duration) time.Duration {
-	if heldFor > maxAge || h.peersOffCore.Load() == nil {
+	if heldFor > maxAge || h.peersOffCore.Load() == nil && !h.WasRestored.Load() {
 		return 0
 	}
 	return clocks.MaxSkew
