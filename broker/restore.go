@@ -58,9 +58,9 @@ type RestorePoint struct {
 // backup.
 func WithIncomplete() BackupOption { return func(o *backupOptions) { o.allowIncomplete = true } }
 
-// WithRestoreTime makes [Restore] use the latest point in an object store that has no change from after t, by the clock of
-// the broker that took it. The exact time of a point selects that point, although it can include changes that were made
-// while it was being taken. So can a point from a release that did not record when it was finished.
+// WithRestoreTime makes [Restore] use the latest point in an object store that has no change from after t, by the
+// clock of the broker that took it. The exact time of a point selects that point, although it can include changes that
+// were made while it was being taken. So can a point from a release that did not record when it was finished.
 func WithRestoreTime(t time.Time) BackupOption { return func(o *backupOptions) { o.at = t } }
 
 // WithRestoreAge is like [WithRestoreTime] for the time that is age before the call of [Restore]. Unlike that option,

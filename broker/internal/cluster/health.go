@@ -154,8 +154,8 @@ func (n *Node) Query(ctx context.Context, to NodeID, query, response any) error 
 	return err
 }
 
-// QueryUrgently is like Query, but does not wait behind bulk data. The query and its response must be small, because they
-// share a connection with heartbeats.
+// QueryUrgently is like Query, but does not wait behind bulk data. The query and its response must be small, because
+// they share a connection with heartbeats.
 func (n *Node) QueryUrgently(ctx context.Context, to NodeID, query, response any) error {
 	_, err := n.call(ctx, to, rpcRequest{Query: mustEncodeJSON(query), IsUrgent: true}, response)
 	return err

@@ -54,7 +54,8 @@ type rpcRequest struct {
 	// Query is passed to Config.HandleQuery.
 	Query json.RawMessage `json:"query,omitempty"`
 
-	// IsUrgent lets a small request and its small response bypass bulk data. An older build responds on the bulk channel.
+	// IsUrgent lets a small request and its small response bypass bulk data. An older build responds on the bulk
+	// channel.
 	IsUrgent bool `json:"urgent,omitzero"`
 }
 

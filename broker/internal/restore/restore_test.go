@@ -154,7 +154,8 @@ func TestTimeSelectsNoPointWithLaterWrites(t *testing.T) {
 		info, err := selectPoint(points, at)
 		must(t, err)
 		info, _, err = b.skipLaterWrites(t.Context(), points, info, at)
-		if (err != nil) != (want == none) || err == nil && info.Time.Unix() != want || (len(b.Notes) > 0) != (want == 20) {
+		isRight := err == nil && info.Time.Unix() == want || err != nil && want == none
+		if !isRight || (len(b.Notes) > 0) != (want == 20) {
 			t.Errorf("%v selects %v (%v, %q), want second %d", at, info.Time, err, b.Notes, want)
 		}
 	}

@@ -106,8 +106,8 @@
 //
 // Package changelog has the clock of TTLs, leases and retry delays.
 // Retention and message IDs measure the age of record timestamps, which are wall-clock times. A new leader or a
-// restored broker adds Host.SkewAllowance to their limits. Delivery times are compared with the slowest wall clock of the
-// cluster.
+// restored broker adds Host.SkewAllowance to their limits. Delivery times are compared with the slowest wall clock of
+// the cluster.
 //
 // # Derived state
 //

@@ -100,7 +100,8 @@ type Host struct {
 	// IsRetentionPaused stops the retention and the compaction by key of durable shards, and the expiry of Kafka offsets.
 	// The catalog sets it.
 	IsRetentionPaused atomic.Bool
-	// WasRestored is set if the data comes from a backup, and so may have times from other machines. The catalog sets it.
+	// WasRestored is set if the data comes from a backup, and so may have times from other machines. The catalog
+	// sets it.
 	WasRestored atomic.Bool
 	// HasOutdatedSettings is set while this broker's catalog may have missed a change. Retention and compaction by key
 	// then wait, because that change may protect the records. Package cluster sets it.
