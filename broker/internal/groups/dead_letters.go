@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"math"
 	"time"
 
 	"felix/broker/internal/logread"
@@ -254,7 +255,7 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Sett
 	d.Reason = gs.deadLetterReason(r)
 	if !gs.admitsDeadLetter(g, len(d.Payload)) {
 		r.Outcome = model.DeadLettersFull
-		if !r.isAutomatic {
+		if !r.isAutomatic || r.isExpired {
 			return nil
 		}
 		delay := deadLettersFullDelay
@@ -269,18 +270,31 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queue.Group, r *Sett
 	return g.AppendDeadLetter(buf, d)
 }
 
-// deadLetterExhaustedRecords starts dead-lettering the records that have used all their attempts, unless
-// an earlier round is still in progress.
+// deadLetterExhaustedRecords starts dead-lettering the records that have used all their attempts, and the
+// expired retries, unless an earlier round is still in progress.
 func (gs *consumerGroups) deadLetterExhaustedRecords(l *core.Loop) {
 	if gs.deadLettersInProgress > 0 {
 		return
 	}
 	var requests []*Settle
+	gs.firstDeadLetterInProgress = math.MaxUint64
 	for name, g := range gs.Groups() {
-		for _, o := range g.AppendExhaustedOffsets(nil, maxConcurrentDeadLetters-len(requests)) {
-			header := Header{Group: name, Done: gs}
-			requests = append(requests, &Settle{Header: header, Op: DeadLetter, Offset: o, isAutomatic: true})
+		limit := maxConcurrentDeadLetters - len(requests)
+		offsets := g.AppendExhaustedOffsets(nil, limit)
+		exhausted := len(offsets)
+		if gs.expiredTo != 0 && gs.admitsDeadLetter(g, 0) {
+			offsets = g.AppendIdleRetries(offsets, gs.expiredFrom, gs.expiredTo, limit)
 		}
+		for i, o := range offsets {
+			requests = append(requests, &Settle{
+				Header: Header{Group: name, Done: gs}, Op: DeadLetter, Offset: o,
+				isAutomatic: true, isExpired: i >= exhausted,
+			})
+			gs.firstDeadLetterInProgress = min(gs.firstDeadLetterInProgress, o)
+		}
+	}
+	if len(requests) == 0 {
+		gs.expiredTo = 0
 	}
 	gs.deadLettersInProgress = len(requests)
 	gs.deadLetterRoundFailed = false
@@ -295,6 +309,9 @@ func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r Request) {
 	if o := r.Head().Outcome; o != model.Succeeded && o != model.DeadLettersFull {
 		pause = groupRetryInterval // the disk may be full
 		gs.deadLetterRoundFailed = true
+	}
+	if r.Head().Outcome != model.Succeeded && r.(*Settle).isExpired {
+		gs.expiredTo = 0 // The next check of the retention tries again.
 	}
 	gs.deadLettersInProgress--
 	gs.scheduleExpiry(l, gs.nowMicros(l)+pause.Microseconds())

@@ -53,6 +53,12 @@
 // it delivers them (admission.go, scan.go). The scan advances only while consumers poll. A snapshot
 // slot marks the shards with delayed records, so other shards pay nothing.
 //
+// # Retries and retention
+//
+// Retention by age waits for a record that has failed an attempt (shard.RetrySaver). The record becomes a dead letter
+// as soon as it is not leased, whatever its retry delay is. The decision is made when the record expires, because the
+// retention can change after a delay was accepted. The shard limits the wait, after which the record counts as lost.
+//
 // # Compaction by key
 //
 // Below Shard.HistoryEnd every group scans the log, so it admits only the surviving records and a gap costs nothing.

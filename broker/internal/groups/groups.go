@@ -68,6 +68,10 @@ type consumerGroups struct {
 	trimmedUpTo           record.Offset // all groups have skipped the trimmed records below this offset
 	peakMapEntries        int           // the largest result of mapEntries since the maps were allocated
 
+	// The retries in [expiredFrom, expiredTo) become dead letters. The range is empty unless SaveRetries has found work.
+	expiredFrom, expiredTo    record.Offset
+	firstDeadLetterInProgress record.Offset // the lowest offset in the current round of dead-lettering
+
 	deadLetterRoundFailed bool     // a request of the current round of dead-lettering has failed
 	deadLetterWaiters     []*Admin // requests that wait for the end of that round
 }
@@ -180,6 +184,7 @@ func (gs *consumerGroups) close(l *core.Loop) {
 		outcome = model.NotLeader
 	}
 	gs.initialExpiryDone, gs.trimmedUpTo = false, 0
+	gs.expiredTo = 0
 	clear(gs.soloDeliveryMembers)
 	gs.handovers, gs.handoverBytes = nil, 0
 	gs.scans, gs.scannedBytes = nil, 0

@@ -91,3 +91,37 @@ func (gs *consumerGroups) FinishedRecordsFrom(from record.Offset) (most uint64) 
 	}
 	return most
 }
+
+// maxAdmittedRetries limits the expired retries that one check of the retention moves into a group's records in flight.
+// It is about the number of dead letters that a shard creates between two checks.
+const maxAdmittedRetries = 1024
+
+var _ shard.RetrySaver = (*consumerGroups)(nil) // the shard detects this interface at run time
+
+// SaveRetries implements shard.RetrySaver. It turns the retries into dead letters, except while they are leased.
+func (gs *consumerGroups) SaveRetries(l *core.Loop, from, to record.Offset) record.Offset {
+	if !gs.isActive() || gs.changelog.FormatErr() != nil {
+		return to
+	}
+	first := to
+	for _, g := range gs.Groups() {
+		retry := g.FirstRetry(from, to)
+		if retry == to {
+			continue
+		}
+		first = min(first, retry)
+		n := maxAdmittedRetries - len(g.AppendIdleRetries(nil, from, to, maxAdmittedRetries))
+		if n = min(n, g.Counts().Delayed); n > 0 && gs.reserveForAdmission(l, g, n) == model.Pending {
+			g.AdmitRetries(&gs.service.plan, retry, to, n, gs.changeWriter(l))
+			gs.shard.UpdateUsage()
+		}
+	}
+	if first < to {
+		gs.expiredFrom, gs.expiredTo = first, to
+		gs.scheduleExpiry(l, gs.nowMicros(l))
+	}
+	if gs.deadLettersInProgress > 0 { // Their copies may be uncommitted.
+		first = min(first, max(from, gs.firstDeadLetterInProgress))
+	}
+	return first
+}

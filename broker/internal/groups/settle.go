@@ -53,6 +53,7 @@ type Settle struct {
 
 	// The remaining fields are for DeadLetter.
 	isAutomatic     bool              // the shard has submitted the request, because the record has no attempts left
+	isExpired       bool              // like isAutomatic, which is also set, but for a retry that retention will delete
 	isOversized     bool              // the record's consumer cannot receive it
 	deadRecord      *queue.DeadRecord // the record, once it has been read
 	readErr         error             // the error of reading deadRecord
@@ -82,6 +83,7 @@ type Settlement struct {
 
 	attempts     uint32
 	isAutomatic  bool
+	isExpired    bool
 	grantedDelay time.Duration
 }
 
@@ -89,7 +91,7 @@ type Settlement struct {
 func (r *Settle) settlement() *Settlement {
 	return &Settlement{
 		Op: r.Op, Resent: r.Resent, DeliveryID: r.DeliveryID, From: r.Offset, To: r.Offset + 1, Delay: r.Delay,
-		attempts: r.Attempts, isAutomatic: r.isAutomatic,
+		attempts: r.Attempts, isAutomatic: r.isAutomatic, isExpired: r.isExpired,
 	}
 }
 
@@ -166,7 +168,7 @@ func (gs *consumerGroups) validateClaim(
 		// Only a consumer that sends delivery IDs gets a lease with a mode, so this nack refers to
 		// an earlier delivery. It must not end the current delivery or consume its attempt.
 		return c, model.Succeeded
-	case r.isAutomatic && ok && (c.Leased || c.Attempts < g.MaxAttempts()):
+	case r.isAutomatic && ok && (c.Leased || c.Attempts < g.MaxAttempts() && !r.isExpired):
 		return c, model.Succeeded // extended, released or moved by a seek while the shard was reading the record
 	case r.DeliveryID == 0 && c.Leased && c.Mode != 0 && gs.isOrdered(g):
 		// The holder of this lease sends delivery IDs, so r refers to an earlier delivery. Applying r would

@@ -24,6 +24,7 @@
 //	ready      -> leased      A poll receives the record, which uses an attempt.
 //	isolated   -> leased      A poll from a consumer without other records receives it.
 //	exhausted  -> dead        The caller writes a copy of the record to the changelog.
+//	delayed    -> dead        As above, because retention is about to delete the record (retries.go).
 //	dead       -> ready       The dead letter is redriven. It can also be discarded.
 //
 // A lease with the mode [LeaseUnstarted] covers a record that no program has received. If such a lease

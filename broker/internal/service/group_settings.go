@@ -136,8 +136,8 @@ func checkGroupConfig(config *queue.Config, limits groups.Limits) error {
 	return config.Check()
 }
 
-// checkRetryDelays returns an error if retention would delete a record that keeps failing before it becomes a dead
-// letter. It accepts an unchanged schedule, so that a shortened retention does not keep workers from starting.
+// checkRetryDelays returns an error if no record would outlast the configured delays, so that it would become a dead
+// letter early. It accepts an unchanged schedule, so that a shortened retention does not keep workers from starting.
 func checkRetryDelays(sh *shard.Shard, previous, config *queue.Config) error {
 	maxAge, delays := sh.Retention().MaxAge, config.RetryDelays
 	isUnchanged := slices.Equal(previous.RetryDelays, delays) && previous.MaxAttempts == config.MaxAttempts

@@ -14,6 +14,10 @@ import (
 // retentionInterval is how often a host applies the retention limits of its shards.
 const retentionInterval = time.Second
 
+// Retention by age waits for a RetrySaver as long as the maximum age, within these limits. The minimum outlasts a
+// default lease. A record can expire during the wait for earlier records, so it is deleted at most two waits late.
+const minRetryWait, maxRetryWait = time.Minute, 5 * time.Minute
+
 // needsPeriodicCheck reports whether the retentionChecker has work for s. It also frees the rings of durable shards.
 func (s *Shard) needsPeriodicCheck() bool {
 	if s.log != nil && s.transactions.NeedsCheck(max(s.log.startOffset, s.HistoryEnd(), s.LiveStart())) {
@@ -116,6 +120,7 @@ func (c *retentionChecker) check(l *core.Loop) {
 		hasHolds = hasHolds || s.mayHaveHolds()
 		if s.log != nil && !s.needsRetentionCheck() {
 			s.log.expiredEnd = 0 // the limits may have been removed
+			s.log.retryWait = retryWait{}
 		}
 		if s.needsCleaner() {
 			compacted = append(compacted, s.HistoryWriter(l))
@@ -164,6 +169,7 @@ type retentionCheck struct {
 	shard     *Shard
 	retention wal.Retention
 	start     record.Offset // the result: the oldest offset to keep
+	sizeStart record.Offset // the same for the size limit alone
 }
 
 // trimLogs trims durable shards to their retention limits. It computes the new start
@@ -177,17 +183,56 @@ func (c *retentionChecker) trimLogs(list []retentionCheck, nowMicros int64) {
 			r := &list[i]
 			// An error leaves the start at 0, which trims nothing. The next check retries.
 			r.start, _ = r.shard.Log().RetentionStart(r.retention, now)
+			if r.retention.MaxAge == 0 {
+				r.sizeStart = r.start
+			} else if r.retention.MaxBytes > 0 {
+				r.sizeStart, _ = r.shard.Log().RetentionStart(wal.Retention{MaxBytes: r.retention.MaxBytes}, now)
+			}
 		}
 		_ = c.host.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			c.isTrimming = false
 			for _, r := range list {
 				r.shard.log.expiredEnd = r.start
-				start := max(r.start, min(settledOffset(r.shard), r.shard.ids.Table.Floor()))
+				start := max(r.shard.log.awaitRetries(l, r), min(settledOffset(r.shard), r.shard.ids.Table.Floor()))
 				start = r.shard.log.limitRetention(start)
 				_ = r.shard.log.advanceStartOffset(l, start, wal.Periodic) // the next check retries
 			}
 		}))
 	})
+}
+
+// A RetrySaver is an Attachment that saves the records that it must deliver again from retention by age.
+type RetrySaver interface {
+	// SaveRetries starts to copy such records among the expired records [from, to). It returns the offset of the first
+	// record that is not safe yet, or to. It runs on the shard's loop.
+	SaveRetries(l *core.Loop, from, to record.Offset) record.Offset
+}
+
+// A retryWait is the current wait of retention by age for a RetrySaver.
+type retryWait struct {
+	from, to  record.Offset // the awaited records; retention has stopped waiting for those below from
+	startedAt time.Duration // loop time
+}
+
+// awaitRetries returns the part of r.start that the shard's RetrySaver allows. The size limit never waits.
+func (log *shardLog) awaitRetries(l *core.Loop, r retentionCheck) record.Offset {
+	w := &log.retryWait
+	saver, ok := log.shard.Attachments[GroupService].(RetrySaver)
+	if !ok || r.start <= max(log.startOffset, r.sizeStart) {
+		*w = retryWait{}
+		return r.start
+	}
+	if w.startedAt < log.servedSince || w.to > r.start {
+		*w = retryWait{} // The wait belongs to an earlier term or to a shorter retention.
+	}
+	if l.Now()-w.startedAt >= min(max(r.retention.MaxAge, minRetryWait), maxRetryWait) {
+		w.from = w.to
+	}
+	first := saver.SaveRetries(l, max(log.startOffset, r.sizeStart, w.from), r.start)
+	if first >= w.to {
+		w.to, w.startedAt = r.start, l.Now()
+	}
+	return first
 }
 
 // SkewAllowance returns the time that a leader must add to maxAge before it compares the age of a stored wall-clock

@@ -35,6 +35,8 @@ type shardLog struct {
 	tail    logTail
 	replays logread.Replays
 
+	retryWait retryWait
+
 	failed            bool // a write failed; no further record becomes durable before a restart
 	hasCleanedLog     bool
 	isTiered          bool // see history.Bounds
