@@ -16,6 +16,10 @@ import (
 // in any position among the options, such as one that was copied from a received record. The publish fails with
 // ErrInvalid if the time is more than 366 days ahead, if the stream's retention by age would delete the
 // records before that time, if the time is in the future and the stream is not durable, or if the publish uses [NoAck].
+//
+// A copied header felix-id would make the records duplicates of their original. Unless the publish also has the option
+// [ID], the client therefore appends "/delayed-" and a hash of that ID and the payloads to the ID. A repetition of
+// the publish with the same payloads is still a duplicate.
 func DeliverAt(at time.Time) PublishOption {
 	return PublishOption{kind: optionDeliverAt, value: record.FormatDeliveryTime(at)}
 }

@@ -169,20 +169,79 @@ func TestRetryDelaysMustFitIntoRetention(t *testing.T) {
 	})
 }
 
-// The broker does not know the age of a record when it accepts a retry delay.
-func TestRetryThatOutlastsRetentionIsReported(t *testing.T) {
+// The retention is 20 s in all cases.
+func TestRetryThatOutlastsRetentionBecomesDeadLetter(t *testing.T) {
+	for name, test := range map[string]struct {
+		settings     client.GroupSettings
+		publishDelay time.Duration
+		nackDelays   []time.Duration // one for each attempt; 0 selects the group's schedule
+	}{
+		"two nacks":        {nackDelays: []time.Duration{14 * time.Second, 14 * time.Second}},
+		"delayed record":   {publishDelay: 15 * time.Second, nackDelays: []time.Duration{15 * time.Second}},
+		"default backoff":  {settings: client.GroupSettings{MaxAttempts: 100}, nackDelays: make([]time.Duration, 5)},
+		"prefetched retry": {nackDelays: []time.Duration{time.Second}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			memnet.Test(t, func(t *testing.T) {
+				ctx, c := t.Context(), clienttest.Run(t).Client()
+				check(t, c.CreateStream(ctx, "jobs", client.StreamOptions{MaxAge: 20 * time.Second}))
+				g := group(t, c)
+				check(t, g.Configure(ctx, test.settings))
+				_, err := c.Publish(ctx, "jobs", nil, client.Delay(test.publishDelay))
+				check(t, err)
+				for _, delay := range test.nackDelays {
+					check(t, g.Nack(ctx, claim(t, ctx, g, 1)[0], delay))
+				}
+				memnet.Advance(time.Minute)
+				shards, err := g.Describe(ctx)
+				if err != nil || shards[0].LostRecords != 0 || shards[0].DeadLetters != 1 {
+					t.Errorf("got %+v and the error %v, want one dead letter", shards, err)
+				}
+			})
+		})
+	}
+}
+
+func TestDelayedCopyIsNoDuplicateOfItsOriginal(t *testing.T) {
 	memnet.Test(t, func(t *testing.T) {
-		ctx, c := t.Context(), clienttest.Run(t).Client()
-		check(t, c.CreateStream(ctx, "jobs", client.StreamOptions{MaxAge: 20 * time.Second}))
-		_, err := c.Publish(ctx, "jobs", nil)
+		b, ctx := clienttest.Run(t), within(t)
+		durable(t, b, "jobs", 1)
+		durable(t, b, "relayed", 1)
+		c := b.Client()
+		sub, err := c.Subscribe(ctx, "jobs")
 		check(t, err)
-		memnet.Advance(15 * time.Second)
-		g := group(t, c)
-		check(t, g.Nack(ctx, claim(t, ctx, g, 1)[0], 15*time.Second))
-		memnet.Advance(10 * time.Second)
-		shards, err := g.Describe(ctx)
-		if err != nil || shards[0].LostRecords != 1 {
-			t.Errorf("got %+v and the error %v, want one lost record", shards, err)
+		defer sub.Close()
+		// copyTwice imitates a program that crashes before it has acknowledged the original.
+		copyTwice := func(stream string, m client.Msg, options ...client.PublishOption) {
+			t.Helper()
+			for name, value := range m.Headers.All() {
+				options = append(options, client.Header(name, value))
+			}
+			for _, want := range []bool{false, true} {
+				if ack, err := c.Publish(ctx, stream, m.Data, options...); err != nil || ack.Duplicate != want {
+					t.Fatalf("copy of offset %d in %s: got %+v and the error %v, want Duplicate=%t",
+						m.Offset, stream, ack, err, want)
+				}
+			}
+		}
+		id := strings.Repeat("x", 256)
+		_, err = c.PublishBatch(ctx, "jobs", [][]byte{[]byte("a"), []byte("b")}, client.ID(id))
+		check(t, err)
+		for i := range 6 { // Both jobs of the batch are retried three times.
+			m, err := sub.Next(ctx)
+			check(t, err)
+			copyTwice("jobs", m, client.Delay(time.Minute))
+			copyTwice("relayed", m, client.DeliverAt(time.Now()))
+			if i == 0 {
+				copyTwice("relayed", m)
+			}
+		}
+		for stream, options := range map[string][]client.PublishOption{
+			"jobs": {client.ID(id), client.Delay(time.Minute)}, "relayed": {client.ID(id)},
+		} {
+			if ack, err := c.Publish(ctx, stream, nil, options...); err != nil || !ack.Duplicate {
+				t.Errorf("the original ID in %s: got %+v and the error %v, want a duplicate", stream, ack, err)
+			}
 		}
 	})
 }

@@ -1,7 +1,10 @@
 package client
 
 import (
+	"crypto/sha256"
+	"encoding/hex"
 	"hash/maphash"
+	"strings"
 	"unsafe"
 
 	"felix/wal/record"
@@ -15,7 +18,7 @@ import (
 // Each shard has its own IDs, so a retry must use the same [Key], [ToShard] or [Ordered] option. Without
 // these options, the ID selects the shard. With PublishBatch, the ID identifies the whole batch. Consumers
 // receive it in the header "felix-id", and setting that header is the same as calling ID. If a publish has both,
-// ID takes precedence.
+// ID takes precedence. Together with [Delay] or [DeliverAt], the header gives a derived ID; see DeliverAt.
 //
 // The publish fails with ErrInvalid if the ID is empty or too long, or if it is used with PublishIf.
 // [Client.Publisher] rejects this option, because an ID belongs to one message.
@@ -31,6 +34,25 @@ func (o *publishOptions) setID(stream, id string) error {
 	}
 	o.id = id
 	return nil
+}
+
+// deriveDelayedID replaces an ID that a delayed publish has only as a header, which was probably copied from a received
+// record. The new ID differs from that of the original, but is the same whenever the publish is repeated. It depends
+// on the records, because all records of a batch are received with the same ID. Further calls have no effect.
+func (m *publishInput) deriveDelayedID() {
+	if m.id == "" || m.hasIDOption || !m.hasDelay && m.deliveryTime == "" {
+		return
+	}
+	const separator, hashBytes = "/delayed-", 16
+	hash := sha256.New()
+	hash.Write([]byte(m.id))
+	for _, data := range m.records {
+		hash.Write(data)
+	}
+	suffix := separator + hex.EncodeToString(hash.Sum(nil)[:hashBytes])
+	original, _, _ := strings.Cut(m.id, separator)
+	m.id = original[:min(len(original), record.MaxIDBytes-len(suffix))] + suffix
+	m.hasIDOption = true
 }
 
 // idBytes returns how much the message ID adds to the attributes of each record.

@@ -391,6 +391,7 @@ func (c *Client) publishAndWait(ctx context.Context, t *streamOrCache, m *publis
 // sent.
 func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *pendingPublish) (*shardQueue, error) {
 	c, stream := t.client, t.scope.Stream
+	m.deriveDelayedID()
 	bytes := m.encodedBytes()
 	switch {
 	case c.closeCalled.Load() && !m.isFlushMarker:

@@ -259,9 +259,12 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 			options = append(options, client.Header(name, value))
 		}
 	}
-	if o.hasID {
+	switch {
+	case cmd.Flags().Changed("id"):
 		batchOptions = append(batchOptions, client.ID(o.id))
-	} else {
+	case o.hasID:
+		batchOptions = append(batchOptions, client.Header(record.IDHeader, o.id)) // a delay derives a new ID
+	default:
 		options = append(options, client.Ordered()) // preserve the input order
 	}
 	if o.hasKey {

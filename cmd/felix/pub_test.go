@@ -62,6 +62,10 @@ func TestPubWithID(t *testing.T) {
 	if got != "duplicate: the ID was already published to orders at ADDR, shard 0, offset 0\n" {
 		t.Errorf("%q", got)
 	}
+	got = f.mustRun("", "pub", "orders", "x", "--header", "felix-id=42", "--delay", "1m")
+	if strings.Contains(got, "duplicate") {
+		t.Errorf("a delayed copy: %q", got)
+	}
 	if code, _, stderr := runCommand(t.Context(), f.environ, "", "pub", "orders", "x", "y", "--id", "43"); code != exitUsage {
 		t.Errorf("exit code %d for two messages with one ID\n%s", code, stderr)
 	}
