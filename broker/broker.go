@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"math"
 	"net"
 	"net/netip"
 	"os"
@@ -350,8 +351,13 @@ func (b *Broker) start(ctx context.Context) (err error) {
 		Log:              b.log,
 		BytesPerSec:      func() int64 { return b.currentConfig().Log.CleanerBytesPerSec },
 		IsAtStorageLimit: b.service.IsAtStorageLimit,
-		IsLowOnDisk:      func(lane uint64) bool { return diskPressure(lane) > 0 },
-		Elapsed:          b.uptime,
+		MaxSegmentBytes: func(lane uint64) int64 {
+			if diskPressure(lane) == 0 {
+				return math.MaxInt64
+			}
+			return activeSegmentLimit(b.monitor.LatestStatus(), b.catalog.Layout(), lane)
+		},
+		Elapsed: b.uptime,
 	})
 	b.monitor = b.newMonitor()
 	b.storage = b.newStorageManager()

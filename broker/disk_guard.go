@@ -47,3 +47,30 @@ func peerHoldLimit(status *health.Status, layout *placement.Layout, laneID uint6
 	}
 	return limit
 }
+
+// activeSegmentLimit implements cleaner.Config.MaxSegmentBytes for a lane with a disk that is filling up. status and
+// layout may be nil. The limit falls with the free space, so the segments of many topics cannot fill a disk either.
+func activeSegmentLimit(status *health.Status, layout *placement.Layout, laneID uint64) int64 {
+	const freeSpaceDivisor, minFreePercent = 16, 5
+	limit := int64(math.MaxInt64)
+	if status == nil {
+		return limit
+	}
+	names := []string{status.ReportingBroker}
+	if layout != nil && layout.Lane(laneID) != nil {
+		for _, replica := range layout.Lane(laneID).Replicas {
+			names = append(names, layout.NodeName(replica.Node()))
+		}
+	}
+	for i := range status.Brokers {
+		disk := &status.Brokers[i].Disk
+		if disk.CapacityBytes == 0 || !slices.Contains(names, status.Brokers[i].Name) {
+			continue
+		}
+		if disk.Full || disk.FreeBytes < disk.CapacityBytes/100*minFreePercent {
+			return 0
+		}
+		limit = min(limit, disk.FreeBytes/freeSpaceDivisor)
+	}
+	return limit
+}

@@ -101,7 +101,7 @@ func TestDeadProducerCannotFillTheDisk(t *testing.T) {
 	}
 }
 
-func TestPeerHoldLimit(t *testing.T) {
+func TestLimitsFromDisksOfReplicas(t *testing.T) {
 	const gib = 1 << 30
 	layout := &placement.Layout{
 		Nodes: []placement.Node{{ID: 1, Name: "a"}, {ID: 2, Name: "b"}, {ID: 3, Name: "c"}},
@@ -110,13 +110,15 @@ func TestPeerHoldLimit(t *testing.T) {
 		}}},
 	}
 	for name, test := range map[string]struct {
-		peer health.Disk
-		want int64
+		peer              health.Disk
+		want, wantSegment int64
 	}{
-		"similar":     {health.Disk{CapacityBytes: 64 * gib, FreeBytes: 30 * gib}, math.MaxInt64},
-		"smaller":     {health.Disk{CapacityBytes: 16 * gib, FreeBytes: 8 * gib}, 4 * gib},
-		"full":        {health.Disk{CapacityBytes: 16 * gib}, gib},
-		"unreachable": {health.Disk{}, math.MaxInt64},
+		"29 % free":   {health.Disk{CapacityBytes: 1000 * gib, FreeBytes: 290 * gib}, math.MaxInt64, 2 * gib},
+		"4 % free":    {health.Disk{CapacityBytes: 1000 * gib, FreeBytes: 40 * gib}, math.MaxInt64, 0},
+		"similar":     {health.Disk{CapacityBytes: 64 * gib, FreeBytes: 30 * gib}, math.MaxInt64, 30 * gib / 16},
+		"smaller":     {health.Disk{CapacityBytes: 16 * gib, FreeBytes: 8 * gib}, 4 * gib, gib / 2},
+		"full":        {health.Disk{CapacityBytes: 16 * gib}, gib, 0},
+		"unreachable": {health.Disk{}, math.MaxInt64, 2 * gib},
 	} {
 		status := &health.Status{ReportingBroker: "a", Brokers: []health.Broker{
 			{Name: "a", Disk: health.Disk{CapacityBytes: 64 * gib, FreeBytes: 32 * gib}},
@@ -124,6 +126,8 @@ func TestPeerHoldLimit(t *testing.T) {
 			{Name: "c", Disk: health.Disk{CapacityBytes: gib}}, // has no replica
 		}}
 		shardtest.Check(t, name, peerHoldLimit(status, layout, 7), test.want)
+		shardtest.Check(t, name+", active segment", activeSegmentLimit(status, layout, 7), test.wantSegment)
+		shardtest.Check(t, name+", standalone", activeSegmentLimit(status, nil, 7), 2*gib)
 	}
 }
 

@@ -42,8 +42,8 @@ type Config struct {
 	Log         *slog.Logger         // optional
 	// IsAtStorageLimit reports whether a tenant cannot publish until it stores less. It may be nil.
 	IsAtStorageLimit func(tenant string) bool
-	// IsLowOnDisk reports whether the disk of one of a lane's replicas is filling up. It may be nil.
-	IsLowOnDisk func(lane uint64) bool
+	// MaxSegmentBytes returns the size of an active segment for which the disks of a lane have space. It may be nil.
+	MaxSegmentBytes func(lane uint64) int64
 	// Sleep replaces pace.Sleep in tests, unless it is nil.
 	Sleep func(context.Context, time.Duration) bool
 	// ChunkBytes and StepBytes replace minChunkBytes and minStepBytes in tests, unless they are zero.
@@ -63,6 +63,7 @@ type Cleaner struct {
 
 	config                 Config
 	rate, logRate          flow.TokenBucket
+	shrinkLogRate          flow.TokenBucket
 	smallTurns, largeTurns *fair.Semaphore
 	wake                   chan struct{}
 	granted                chan *task // has space for the tasks of both turns
@@ -232,7 +233,11 @@ func (c *Cleaner) runJobs(ctx context.Context, t *task, memoryBytes int64) error
 			return nil
 		}
 		p := pass{plan: plan, cleaner: c}
-		if err := p.run(ctx, plan.dueJob(t.isForced), memoryBytes); err != nil || !t.isForced {
+		job := plan.dueJob(t.isForced)
+		if job == jobCompact && !t.isForced && plan.shrunkSegmentBytes > 0 {
+			c.logShrunkSegment(&plan)
+		}
+		if err := p.run(ctx, job, memoryBytes); err != nil || !t.isForced {
 			return err
 		}
 	}

@@ -49,6 +49,8 @@ type plan struct {
 	forcedTo         record.Offset
 	isAtStorageLimit bool // see Config.IsAtStorageLimit
 	isTopic          bool // see model.Settings.IsTopic
+	// shrunkSegmentBytes is the limit that a lack of space sets for the active segment, or 0.
+	shrunkSegmentBytes int64
 	// removesByKey is false if the stream is not compacted or retention is paused. A pass then removes only
 	// trimmed records.
 	removesByKey bool

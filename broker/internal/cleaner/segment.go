@@ -1,6 +1,7 @@
 package cleaner
 
 import (
+	"math"
 	"time"
 
 	"felix/broker/internal/txnindex"
@@ -11,7 +12,7 @@ import (
 // This file spares the newest records of a Kafka topic; see "Kafka topics" in the package documentation.
 
 const (
-	// scarceSegmentBytes limits the active segment while space is scarce. Compacting fewer bytes would free too little
+	// scarceSegmentBytes is the lowest limit that a lack of space sets. Compacting fewer bytes would free too little
 	// space to justify the loss of a topic's recent changes.
 	scarceSegmentBytes = 256 << 10
 	// extraRecordBytes is how much larger than in Kafka a small record with two headers is stored.
@@ -26,8 +27,8 @@ var maxSparedAborts = txnindex.MaxAborted / 2
 func (c *Cleaner) activeSegmentStart(p *plan, limits wal.Retention) (record.Offset, error) {
 	limits.MaxAge += p.Shard.Host().SkewAllowance(limits.MaxAge, p.ServedFor)
 	limits.MaxBytes += min(limits.MaxBytes, extraRecordBytes*int64(p.live.RecordCount))
-	if p.live.Bytes > scarceSegmentBytes && c.isSpaceScarce(p) {
-		limits.MaxBytes = scarceSegmentBytes
+	if affordable := c.affordableSegmentBytes(p); affordable < min(p.live.Bytes, limits.MaxBytes) {
+		limits.MaxBytes, p.shrunkSegmentBytes = affordable, affordable
 	}
 	// Only an append ends a segment in Kafka, so ages are relative to the last record.
 	start, err := p.log.WAL().RetentionStartOffCore(p.log.ID, limits, time.UnixMicro(p.live.LastTimeMicros))
@@ -42,10 +43,27 @@ func (c *Cleaner) activeSegmentStart(p *plan, limits wal.Retention) (record.Offs
 	return max(start, neededEnd, dueEnd), err
 }
 
-// isSpaceScarce reports whether a large active segment could cause writes to be rejected.
-func (c *Cleaner) isSpaceScarce(p *plan) bool {
-	return p.isAtStorageLimit || p.Shard.Transactions().AbortedCount() > maxSparedAborts ||
-		c.config.IsLowOnDisk != nil && c.config.IsLowOnDisk(p.Shard.LaneID())
+// affordableSegmentBytes returns the size above which an active segment could cause writes to be rejected.
+func (c *Cleaner) affordableSegmentBytes(p *plan) int64 {
+	switch {
+	case p.isAtStorageLimit || p.Shard.Transactions().AbortedCount() > maxSparedAborts:
+		return scarceSegmentBytes
+	case c.config.MaxSegmentBytes == nil || p.live.Bytes <= scarceSegmentBytes:
+		return math.MaxInt64
+	}
+	return max(c.config.MaxSegmentBytes(p.Shard.LaneID()), scarceSegmentBytes)
+}
+
+// logShrunkSegment warns that a pass covers records that Kafka would keep. It logs about one line per minute.
+func (c *Cleaner) logShrunkSegment(p *plan) {
+	const cost, burst = time.Minute, 10 * time.Minute
+	if c.shrinkLogRate.Take(c.config.Elapsed(), cost, burst-cost, burst) != 0 {
+		return
+	}
+	c.config.Log.Warn("cleaner: compacting recent records of a topic early, so a consumer that is behind can miss "+
+		"changes; free disk space, raise the tenant's storage limit, or abort fewer transactions",
+		"shard", p.Shard.Target().Name(), "kept_bytes", p.shrunkSegmentBytes,
+		"at_storage_limit", p.isAtStorageLimit, "aborted_transactions", p.Shard.Transactions().AbortedCount())
 }
 
 // endForRetention returns the end of the records that waiting retention needs in the history, or 0. It includes the

@@ -1,8 +1,11 @@
 package cleaner_test
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"log/slog"
+	"math"
 	"strings"
 	"sync"
 	"testing"
@@ -29,7 +32,9 @@ func topicSettings(lines ...string) model.Settings {
 // A steppedTable is a table whose cleaner runs only in settle, so that a test can tell that nothing was due.
 type steppedTable struct {
 	*table
-	isAtStorageLimit, isLowOnDisk bool
+	isAtStorageLimit bool
+	maxSegmentBytes  int64 // 0 for no limit
+	log              strings.Builder
 }
 
 func newSteppedTable(t *testing.T, settings model.Settings) *steppedTable {
@@ -43,7 +48,8 @@ func newSteppedTable(t *testing.T, settings model.Settings) *steppedTable {
 		BytesPerSec:      func() int64 { return 1 << 50 },
 		Elapsed:          func() time.Duration { return time.Duration(tb.Clock.Load()) },
 		IsAtStorageLimit: func(string) bool { return tb.isAtStorageLimit },
-		IsLowOnDisk:      func(uint64) bool { return tb.isLowOnDisk },
+		MaxSegmentBytes:  func(uint64) int64 { return cmp.Or(tb.maxSegmentBytes, math.MaxInt64) },
+		Log:              slog.New(slog.NewTextHandler(&tb.log, nil)),
 	})
 	tb.Hosts[0].Cleaner.Store(nil)
 	var running sync.WaitGroup
@@ -76,9 +82,10 @@ func TestTopicKeepsWhatKafkaKeeps(t *testing.T) {
 	unmarked.Retention = model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize}
 	large := []step{{"a=large", 0, "[0]"}, {"a=large", time.Minute, "[0 1]"}, {"a=large", 0, "[0 1 2]"}}
 	for name, test := range map[string]struct {
-		settings                      model.Settings
-		isAtStorageLimit, isLowOnDisk bool
-		steps                         []step
+		settings                   model.Settings
+		isAtStorageLimit, isWarned bool
+		maxSegmentBytes            int64
+		steps                      []step
 	}{
 		"native stream":               {settings: native, steps: []step{{"a=1 a=2", 16 * time.Second, "[1]"}}},
 		"topic of an earlier release": {settings: unmarked, steps: []step{{"a=1 a=2", day, "[0 1]"}}},
@@ -120,16 +127,19 @@ func TestTopicKeepsWhatKafkaKeeps(t *testing.T) {
 				{"a=1 b=1 c= b=", time.Minute, "[0 3]"}, {"", 100 * day, "[0 3]"}, {"c=1", time.Minute, "[0 4]"},
 			},
 		},
-		"filling disk": {settings: topicSettings(), isLowOnDisk: true, steps: []step{
+		"filling disk": {settings: topicSettings(), maxSegmentBytes: 1, isWarned: true, steps: []step{
 			{"a=1 a=2", day, "[0 1]"}, {"b=large", 0, "[1 2]"},
 		}},
-		"storage quota": {settings: topicSettings(), isAtStorageLimit: true, steps: []step{
+		"filling disk with much free space": {settings: topicSettings(), maxSegmentBytes: 1 << 20, steps: []step{
+			{"a=1 a=2", day, "[0 1]"}, {"b=large", 0, "[0 1 2]"},
+		}},
+		"storage quota": {settings: topicSettings(), isAtStorageLimit: true, isWarned: true, steps: []step{
 			{"a=1 a=2", day, "[0 1]"}, {"b=large", 0, "[1 2]"},
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			tb := newSteppedTable(t, test.settings)
-			tb.isAtStorageLimit, tb.isLowOnDisk = test.isAtStorageLimit, test.isLowOnDisk
+			tb.isAtStorageLimit, tb.maxSegmentBytes = test.isAtStorageLimit, test.maxSegmentBytes
 			for i, step := range test.steps {
 				var pairs []string
 				for update := range strings.FieldsSeq(step.put) {
@@ -142,6 +152,7 @@ func TestTopicKeepsWhatKafkaKeeps(t *testing.T) {
 				tb.settle(step.wait)
 				shardtest.Check(t, fmt.Sprint("offsets after step ", i), tb.offsets(), step.want)
 			}
+			shardtest.Check(t, "warning", strings.Contains(tb.log.String(), "recent records"), test.isWarned)
 		})
 	}
 }
