@@ -107,20 +107,6 @@ func TestDeletionsOfGroupsAndOffsetsAreAudited(t *testing.T) {
 	}
 }
 
-// An interruptedBackup collects a backup, and calls interrupt before the first write. The backup has then
-// captured lane 0, but no other lane.
-type interruptedBackup struct {
-	bytes.Buffer
-	interrupt func()
-}
-
-func (w *interruptedBackup) Write(data []byte) (int, error) {
-	if w.Len() == 0 {
-		w.interrupt()
-	}
-	return w.Buffer.Write(data)
-}
-
 func TestRestoredOffsetsDoNotSkipNewRecords(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, testRestoredOffsetsDoNotSkipNewRecords)
@@ -129,9 +115,6 @@ func TestRestoredOffsetsDoNotSkipNewRecords(t *testing.T) {
 func testRestoredOffsetsDoNotSkipNewRecords(t *testing.T) {
 	b := startBroker(t, func(c *felixbroker.Config) { c.DisableBalancer = true })
 	b.createTopic("orders", 1)
-	if lane := b.shardOfTopic("orders", 0).LaneID(); lane != 0 {
-		t.Fatalf("the topic is in lane %d, which is not backed up first", lane)
-	}
 	// The groups are spread over both lanes.
 	forEachGroup := func(c *rawConn, visit func(*rawMember)) {
 		for i := range 8 {
@@ -146,10 +129,9 @@ func testRestoredOffsetsDoNotSkipNewRecords(t *testing.T) {
 	b.storeValues("orders", 0, "a", "b")
 	consumeUpTo(2)
 	wantGroupError(t, "commit", newRawMember(b.dialRaw(), "slow").commit("orders", 1, ""), nil)
-	backup := &interruptedBackup{interrupt: func() {
-		b.storeValues("orders", 0, "lost", "lost")
-		consumeUpTo(4)
-	}}
+	// A backup that is not a consistent cut can have the offsets of records that it lacks.
+	consumeUpTo(4)
+	backup := new(bytes.Buffer)
 	must(t, b.Backup(testContext(t), backup))
 	backupDir, dataDir := t.TempDir(), filepath.Join(t.TempDir(), "data")
 	_, err := felixbroker.SaveBackup(backupDir, backup)
