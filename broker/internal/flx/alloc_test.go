@@ -19,10 +19,12 @@ import (
 	"felix/wal/record"
 )
 
-// An addressOnlyTransport is a transport of which only RemoteAddr may be called.
+// An addressOnlyTransport is a transport of which only RemoteAddr and Context may be called.
 type addressOnlyTransport struct{ netio.Transport }
 
 func (addressOnlyTransport) RemoteAddr() net.Addr { return new(net.TCPAddr) }
+
+func (addressOnlyTransport) Context() context.Context { return context.Background() }
 
 // A publishPath is a client stream and the components after it, on cores whose loops never run. The
 // test makes the calls that a pass of the loop would make.
