@@ -270,18 +270,22 @@ func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
 			{name: "a round trip exceeds the limit of a hold", slow: other, distance: 150 * time.Millisecond},
 			{name: "the coordinator is the distant broker", slow: a, distance: 150 * time.Millisecond},
 		} {
-			w.logf("%s", test.name)
-			test.slow.distance.Store(int64(test.distance))
-			sleep(4 * time.Second)
-			test.slow.distance.Store(0)
-			chains.requireCheckedPoints(1)
-			sleep(time.Second)
-			chains.requireLatency(func(m *machine) time.Duration {
+			usualLimit := func(m *machine) time.Duration {
 				if m == test.slow {
 					return 2*commitTime + 5*test.distance // a round trip each for the hold and for the commit
 				}
 				return commitTime
-			})
+			}
+			w.logf("%s", test.name)
+			test.slow.distance.Store(int64(test.distance))
+			// A cut that measured the distances before the change can hold any broker up to the limit.
+			sleep(time.Second)
+			chains.requireLatency(func(m *machine) time.Duration { return cut.MaxHold + usualLimit(m) })
+			sleep(3 * time.Second)
+			test.slow.distance.Store(0)
+			chains.requireCheckedPoints(1)
+			sleep(time.Second)
+			chains.requireLatency(usualLimit)
 		}
 
 		w.logf("a broker is too slow for a cut")
