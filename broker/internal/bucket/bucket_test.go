@@ -186,7 +186,7 @@ func TestSimultaneousClaimsLeaveOneOwner(t *testing.T) {
 	})
 }
 
-func TestOutageEndsTheLeaseButAllowsDroppingLocalRecords(t *testing.T) {
+func TestOutageEndsTheLease(t *testing.T) {
 	for _, effect := range []storetest.Effect{storetest.Fail, storetest.Hang} {
 		inBubble(t, func(t *testing.T, store *storetest.Store) {
 			b := newOwner(t, store)

@@ -82,9 +82,6 @@ func (s *Shard) mayHaveHolds() bool {
 		return false
 	}
 	if s.IsRetentionPaused() && !s.stream.Tiering().IsEnabled {
-		return false // the end of a hold would free nothing
-	}
-	if s.IsRetentionPaused() && !s.stream.Tiering().IsEnabled {
 		return false // Only uploads continue during the pause, so the end of any other hold would free nothing.
 	}
 	return s.Transactions().HasOpen() || s.ids.Table != nil || s.retentionAwaitsCleaner() || s.isMoving() ||
