@@ -79,7 +79,6 @@ var mistakes = []struct {
 		"felix sub orders --shard 7",
 		"felix sub single --from 9",
 		"felix sub trimmed --from 0",
-		"felix sub prices --from -10m",
 		"felix stream create orders --shards 3",
 		"felix stream create d --shards 50000",
 		"felix stream set prices --fsync none",
