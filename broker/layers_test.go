@@ -92,7 +92,7 @@ broker/api:            broker/rbac broker/health
                        ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch ~history ~txn ~txnindex
                        ~tiercache
 ~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
-                       ~route ~shard ~txnindex
+                       ~route ~shard ~txnindex ~clocks
 ~offload:              core/pace core/compat core wal/record wal netio/flow ~model ~fair ~objstore ~bucket ~tier
                        ~history ~route ~logread ~shard
 ~inspect:              core wal/record wal fanout ~model ~meter ~route ~logread ~shard
@@ -127,7 +127,7 @@ broker/api:            broker/rbac broker/health
                        ~datadir
 ~tableset:             ~model ~fair ~shard ~catalog
 ~txncoord:             core/compat core/pace wal/record netio/flow ~model ~txn ~quota ~cache ~route ~shard ~kv
-                       ~catalog ~tableset wal ~changelog
+                       ~catalog ~tableset wal ~changelog replicate
 ~coordinator/classic:  wal/record
 ~coordinator/consumer: wal/record
 ~coordinator/share:    wal/record ~coordinator/consumer
