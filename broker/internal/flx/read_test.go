@@ -293,6 +293,7 @@ func TestLogFailureEncodings(t *testing.T) {
 		st := &clientStream{supportedFrameFlags: wire.DefaultClientFlags, features: allFeatures}
 		p := &publish{run: &publishRun{stream: st}, requestID: 3}
 		p.WantsAck = true
+		p.Shard = new(shard.Shard)
 		p.Outcome = outcome
 		frame := p.appendResponse(nil)
 		h, body, _, _, err := wire.SplitFrame(frame, wire.MaxFrameBytes)
