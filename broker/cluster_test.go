@@ -629,8 +629,12 @@ func TestClusterWithClockSkew(t *testing.T) {
 
 func TestAccessInACluster(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testAccessInACluster)
+}
+
+func testAccessInACluster(t *testing.T) {
 	f := newTestCluster(t)
-	f.config("c").Cluster.MaxStaleness = 5 * time.Second
+	f.config("c").Cluster.MaxStaleness = 20 * time.Second // Each login waits up to 3 s for the missing quorum.
 	f.addNodes("a")
 	key := client.WithToken(newKey(t, f.brokers["a"]))
 	f.addNodes("b", "c")

@@ -274,7 +274,12 @@ func (f *Freshness) PrepareLogin(ctx context.Context, needsCatalog func() bool, 
 func (f *Freshness) failure() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.IsReturning() || max(f.leaderRevision, f.peerRevision) > f.catalog.Revision() {
+	newest := f.peerRevision
+	// The last entry of a leader that has gone may be out of reach. It must not end the admission of known clients.
+	if f.now()-f.contactAt <= contactTimeout {
+		newest = max(newest, f.leaderRevision)
+	}
+	if f.IsReturning() || newest > f.catalog.Revision() {
 		return ErrCatchingUp
 	}
 	return ErrUnconfirmed
