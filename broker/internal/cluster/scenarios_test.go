@@ -376,6 +376,10 @@ func TestFullFollowerKeepsSpaceForTrim(t *testing.T) {
 func (w *world) fillUntilFull(leader, m *machine, freeBytes int64) {
 	free, _ := m.disk.FreeBytes("")
 	m.disk.ConsumeSpace(free - freeBytes)
+	w.publishUntilFull(leader, m)
+}
+
+func (w *world) publishUntilFull(leader, m *machine) {
 	for !m.process.shard("short", 0).Log().WAL().DiskFullOffCore() {
 		leader.process.publish(leader.process.shard("short", 0), singleRecord(strings.Repeat("x", 16000)))
 		sleep(20 * time.Millisecond)
@@ -387,6 +391,9 @@ func TestFullLearnerLeavesTheHeadroom(t *testing.T) {
 	runScenario(t, 2, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
 		w.fillUntilFull(leader, followers[0], 1<<20)
+		// A compaction may free the lane's first segment, which the learner then reuses without any headroom.
+		sleep(simPurgeAfter / 2)
+		w.publishUntilFull(leader, followers[0])
 		lane := followers[0].process.shard("short", 0).Log().WAL()
 		before := lane.StatsOffCore().BatchBytes
 		for range 100 {
