@@ -2,6 +2,7 @@ package broker
 
 import (
 	"encoding/json"
+	"errors"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -14,7 +15,14 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/clocks"
+	"felix/broker/internal/groups"
+	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/objstore/storetest"
+	"felix/broker/internal/shard/shardtest"
+	"felix/broker/internal/txn"
+	"felix/broker/internal/txncoord"
+	"felix/broker/internal/txnshard"
+	"felix/broker/rbac"
 	"felix/broker/unstable"
 	"felix/client"
 	"felix/core/compat"
@@ -197,6 +205,62 @@ func testRestorePausesDeletions(t *testing.T, isDirectory bool) {
 	if report.RetentionPaused || g.reportsPausedRetention("a") {
 		t.Error("the pause is still reported")
 	}
+}
+
+// TestRestorePausesAutomaticDeletions covers the TTLs of caches.
+func TestKeysLeasesAndTransactionsExpireDuringThePause(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		f, g := newTestCluster(t), newTestCluster(t)
+		rootKey := strings.Repeat("0123456789abcdef", 4)
+		for _, c := range []*testCluster{f, g} {
+			c.config("a").Auth = AuthTokens
+			c.config("a").AdminKeyFile = c.writeTempFile(rootKey)
+		}
+		f.addNodes("a")
+		f.publishRange(f.dial("a", client.WithToken(f.newAdminKey(rootKey, "ann", 0))), 0, 1)
+		key := f.newAdminKey(rootKey, "bob", pausedLimit)
+		g.must(errorOf(Restore(f.saveBackupOf("a"), g.config("a").DataDir)))
+		f.stop("a")
+		g.addNodes("a")
+		b := g.brokers["a"]
+		shards := g.findStream(b, "orders").Shards()
+
+		useKey := func() error { return g.call("a", key, http.MethodGet, restStreams, nil, nil) }
+		g.must(useKey())
+		claim := func() int {
+			poll := &groups.Poll{Header: groups.Header{Group: "workers"}, MaxRecords: 1, Lease: pausedLimit}
+			g.must(groupstest.Do(g.ctx, shards[0], poll))
+			return len(poll.Claims)
+		}
+		shardtest.Check(t, "first claims", claim(), 1)
+		shardtest.Check(t, "claims during the lease", claim(), 0)
+		e := txn.Enlistment{Key: txn.Key{Tenant: DefaultName, Namespace: DefaultName, Name: "dead"}, MayAdd: true}
+		g.await("the coordinator has initialized the producer", func() bool {
+			var err error
+			e.Producer, err = b.transactions.Init(g.ctx, txncoord.InitRequest{Key: e.Key, Timeout: pausedLimit})
+			return err == nil
+		})
+		_, errs := txnshard.Join(g.ctx, b.transactions, e, shards)
+		g.must(errors.Join(errs...))
+
+		memnet.Advance(pausedLimit + 10*time.Second)
+		shardtest.Check(t, "retention is paused", b.catalog.IsRetentionPaused(), true)
+		g.wantError(useKey(), "expired")
+		shardtest.Check(t, "claims after the lease", claim(), 1)
+		g.awaitLog("a transaction has exceeded its timeout")
+	})
+}
+
+// newAdminKey returns the secret of a new API key that has the role admin. A lifetime of 0 means forever.
+func (f *testCluster) newAdminKey(rootKey, name string, lifetime time.Duration) string {
+	var key api.Key
+	tenant := api.TenantPath(DefaultName)
+	request := api.KeyRequest{Name: name, ExpiresInSeconds: new(int64(lifetime.Seconds()))}
+	f.must(f.call("a", rootKey, http.MethodPost, tenant+"/keys", request, &key))
+	binding := rbac.RoleBinding{User: key.Principal, Role: "role:admin"}
+	f.must(f.call("a", rootKey, http.MethodPost, tenant+"/rbac/groupings", binding, nil))
+	return key.Key
 }
 
 func TestPauseSurvivesARebuildAndItsEndIsAudited(t *testing.T) {
