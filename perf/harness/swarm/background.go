@@ -281,7 +281,8 @@ func (t *trial) knownRecords() knownRecords {
 
 // backUp takes a backup and restores it into a new broker, which must have every record that was known before.
 func backUp(a *app) {
-	scenario.Sleep(a.activity, a.upTo(a.budgetPeriod()))
+	pipeline := a.awaitBackupTime()
+	defer pipeline.stop()
 	known := a.knownRecords()
 	backup := filepath.Join(a.dir, "backup")
 	// The certificate of a standalone broker does not cover the host of the restored broker.
@@ -296,11 +297,12 @@ func backUp(a *app) {
 		!a.must("restore", a.runCLI("restore", backup, restored.Config.DataDir, fmt.Sprint("--keep-ca=", keepsCA))) {
 		return
 	}
-	a.auditRestored(restored, keepsCA, known)
+	a.auditRestored(restored, keepsCA, known, pipeline)
 }
 
-// auditRestored starts a restored broker, checks its streams, and stops it.
-func (a *app) auditRestored(restored *node, keepsCA bool, known knownRecords) {
+// auditRestored starts a restored broker, checks its streams and the pipeline, and stops it.
+func (a *app) auditRestored(restored *node, keepsCA bool, known knownRecords, pipeline *pipeline) {
+	pipeline.stop()
 	a.madeProgress()
 	if !restored.start(a) {
 		return
@@ -315,6 +317,7 @@ func (a *app) auditRestored(restored *node, keepsCA bool, known knownRecords) {
 		return
 	}
 	defer c.Close()
+	pipeline.audit(restored, c)
 	a.awaitTransactions(restored)
 	state := snapshot{name: "broker " + restored.name, startedAt: known.at, replays: make(map[*stream]replay)}
 	a.mu.Lock()

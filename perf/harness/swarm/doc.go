@@ -46,11 +46,13 @@
 //     state and a restored backup have all or none of each transaction, as far as its streams have deleted no records.
 //  15. Tiering changes none of these results. A broker that is restored from the object store has every record that was
 //     known when its restore point was requested.
+//  16. A backup and a restore point are consistent cuts. They have a prefix of the publishes, acknowledgements and
+//     Kafka offset commits that a worker makes one after another; see causality.go.
 //
 // Swarm does not notice a stall or a leak that ends within -stall, nor a needless temporary error. It checks key
 // order only within a shard. After a backup, it does not wait for superseded records to disappear. It kills at most
 // one broker and cuts no connection; the programs crash and faults do more. Only reads of the object store hang, and
-// no object becomes old enough for the sweeper to delete it.
+// no object becomes old enough for the sweeper to delete it. It restores no incomplete point, and fills no disk.
 //
 // # Other builds
 //
@@ -65,7 +67,7 @@
 // differ. Finalization must fail until every broker has the last build, and the gated feature until finalization.
 // Afterwards the previous build must reject the data directory without changing it. Use -without for features that the
 // old brokers do not have. Transactions begin after the first finalization, and old-brokers omits them.
-// None of these scenarios has an object store or share consumers.
+// None of these scenarios has an object store or share consumers, or checks that a backup is a cut.
 //
 // # Failures
 //

@@ -229,7 +229,8 @@ func (a *app) deleteKafkaGroups() {
 		return
 	}
 	defer c.Close()
-	for _, group := range []string{"kafka-classic-group", "kafka-848-group", shareFeature} {
+	groups := []string{"kafka-classic-group", "kafka-848-group", shareFeature, "backups", "continuous-backup"}
+	for _, group := range groups {
 		if !a.has(group) {
 			continue
 		}

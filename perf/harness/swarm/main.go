@@ -56,6 +56,7 @@ type environment struct {
 	felixd, felix   string       // paths of the programs
 	upgrade         *upgradePath // nil unless the trials upgrade their brokers to felixd
 	canBackUpCA     bool         // false if a broker may run the pinned old build
+	hasCuts         bool         // backups are consistent cuts from the start of a trial
 	missingFeatures []string     // features that the brokers do not support
 	thresholds      []int        // see findThresholds
 	logf            func(format string, args ...any)
@@ -72,6 +73,7 @@ func runSeeds(r *scenario.Run) {
 	}
 	env := newEnvironment(r, r.Executable("felixd"), r.Executable("felix"))
 	env.canBackUpCA = true
+	env.hasCuts = true
 	runTrials(r, env)
 }
 

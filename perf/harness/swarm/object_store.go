@@ -109,14 +109,15 @@ func (t *trial) withStore(operation func() error) error {
 
 // restoreFromStore requests a restore point, and audits a broker that is restored from the store alone.
 func restoreFromStore(a *app) {
-	scenario.Sleep(a.activity, a.upTo(a.budgetPeriod()))
+	pipeline := a.awaitBackupTime()
+	defer pipeline.stop()
 	known := a.knownRecords()
 	a.mustRequest(http.MethodPost, "/v1/bucket/backup", api.BucketBackupRequest{Base: a.chance(0.25)}, nil)
 	a.madeProgress()
 	restored := a.brokers.newNode("restored-from-store")
 	err := a.withStore(func() error { return a.runCLI("restore", a.storeURL(), restored.Config.DataDir) })
 	if a.must("restore", err) {
-		a.auditRestored(restored, false, known)
+		a.auditRestored(restored, false, known, pipeline)
 	}
 }
 
