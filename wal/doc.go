@@ -421,7 +421,7 @@
 // segment, it gets ErrBusy while the lane rolls to a small segment from that space. It gets ErrDiskFull if that fails. The
 // lane still rejects records, except from a leader whose quorum needs it. The previous segment holds mostly padding and
 // replaced values, so compaction returns its space to the headroom, after a hundredth of Options.CompactionDelay.
-// A learner takes no entries from the headroom, because no quorum depends on it.
+// A learner takes no entries from the headroom, because no quorum depends on it. A backfill never uses the headroom.
 //
 // # Decisions
 //

@@ -233,3 +233,9 @@ func EditLastRecords(content []byte, edit func(head, batch []byte)) (indexFile [
 
 // SetChecksum corrects the checksum of a segment header or of an END file.
 func SetChecksum(b []byte) { le.PutUint32(b[4:], checksum(b[8:])) }
+
+// SubmitBackfill is the part of BackfillOffCore that follows the check for a full disk.
+func (l *Lane) SubmitBackfill(b Batch) error {
+	b.backfilled = true
+	return l.writer.submitJob(&writeJob{kind: jobBackfill, batches: []Batch{b}, reply: make(chan error, 1)})
+}

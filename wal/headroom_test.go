@@ -166,3 +166,33 @@ func TestHeadroomSegmentHoldsTheReservations(t *testing.T) {
 		l.Unreserve(int64(reservedBytes + bytes))
 	})
 }
+
+// The disk can become full while a backfill waits for the writer.
+func TestBackfillLeavesTheHeadroom(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := faultfs.New(8 << 20)
+		opts := diskOptions(disk)
+		opts.SegmentBytes = 256 << 10
+		opts.ReserveBytes = 1 << 20
+		l := openWithHeadroom(t, opts)
+		defer l.Close()
+		batch := wal.Batch{Kind: wal.KindRecords, Shard: 1, Count: 1, Records: record.Append(nil, make([]byte, 60_000))}
+		for ; !l.DiskFullOffCore(); batch.Base++ {
+			data := wal.EntryData(batch)
+			if err := l.ReserveEntry(data); err != nil {
+				t.Fatal(err)
+			}
+			commitReserved(t, l, uint64(batch.Base)+1, data)
+		}
+		before, _ := disk.FreeBytes(replicaDir)
+		for batch.Base = 0; batch.Base < 10; batch.Base++ {
+			if err := l.SubmitBackfill(batch); !errors.Is(err, wal.ErrDiskFull) {
+				t.Errorf("the backfill of offset %d has the error %v, want ErrDiskFull", batch.Base, err)
+			}
+			<-time.After(time.Second)
+		}
+		if after, _ := disk.FreeBytes(replicaDir); after < before {
+			t.Errorf("the backfills have taken %d bytes of the headroom", before-after)
+		}
+	})
+}

@@ -453,6 +453,9 @@ func (w *writer) writeJobBatches(j *writeJob) error {
 	if len(g.directory) == 0 && j.kind == jobBackfill {
 		return nil
 	}
+	if j.kind == jobBackfill && w.lane.diskFull.Load() { // the disk has become full while the job was queued
+		return ErrDiskFull
+	}
 	cost := int64(len(g.body)) + int64(len(g.directory))*batchOverhead + groupOverhead
 	controlBytes := w.lane.controlBatchBytes()
 	if j.kind == jobBackfill {
@@ -462,7 +465,9 @@ func (w *writer) writeJobBatches(j *writeJob) error {
 	}
 	if !w.tryReserveActiveSpace(cost, controlBytes) {
 		if err := w.rollEarly(cost); err != nil {
-			w.lane.requestHeadroom(cost, priorityControl)
+			if j.kind != jobBackfill {
+				w.lane.requestHeadroom(cost, priorityControl)
+			}
 			return err
 		}
 		if !w.tryReserveActiveSpace(cost, controlBytes) {
