@@ -113,7 +113,7 @@ broker/api:            broker/rbac broker/health
 ~mover:                core/pace core wal/record wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
 ~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
 ~cluster:              core/compat core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
-                       broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover ~history
+                       broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover ~history ~tier
 ~cut:                  core/compat core/pace wal replicate ~model ~lane ~route ~shard ~catalog ~cluster
 ~archiver:             core/compat core/pace wal replicate ~model ~route ~objstore ~bucket ~history ~backup ~catalog
                        ~cluster ~cut

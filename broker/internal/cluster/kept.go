@@ -11,8 +11,11 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/history"
 	"felix/broker/internal/model"
+	"felix/broker/internal/mover"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/tier"
 	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/placement"
@@ -27,6 +30,7 @@ import (
 //	a replica that is dropped, rebuilt or restarts empty  discardReplica
 //	the replica of a removed lane                         discardRemovedLane
 //	the source of a move, or a rolled-back destination    findReleasable and keepUniqueCopies
+//	the records that a copy skips after a recovery        keepSkippedRecords
 //	log entries that conflict with a leader's             package replicate; see tail.go
 
 const (
@@ -189,6 +193,9 @@ func (n *Node) keepUniqueCopies(releasable map[*shard.Shard]bool) (fault error) 
 				continue
 			}
 			isRedundant, err := n.isRedundantCopy(c, current)
+			if isRedundant && leader.InSync {
+				isRedundant, err = n.hasObjectsFor(c, current.records, current)
+			}
 			if err != nil || !leader.InSync {
 				delete(releasable, s)
 				break
@@ -196,7 +203,7 @@ func (n *Node) keepUniqueCopies(releasable map[*shard.Shard]bool) (fault error) 
 			if isRedundant {
 				continue
 			}
-			if err := n.exportCopy(c, lane); err != nil {
+			if err := n.exportCopy(c, lane, ""); err != nil {
 				fault = fmt.Errorf("%s may have lost records that lane %d still has; writing them to %s is retried: %w",
 					s.Target().Name(), c.Lane, n.Dir, err)
 				delete(releasable, s)
@@ -239,11 +246,62 @@ func (n *Node) isRedundantCopy(earlier, current storedCopy) (bool, error) {
 	return true, nil
 }
 
-// exportCopy writes a local copy of a shard to a log of its own, and sets that log aside. It does nothing if an earlier
-// call has done so.
-func (n *Node) exportCopy(c storedCopy, lane *shard.Lane) error {
+// hasObjectsFor reports whether the object store has the records of c that the live log next retains only as tiered
+// records. A recovery can start that log beyond them, without the check that precedes an ordinary drop. holder has the
+// directory of next. hasObjectsFor downloads the objects, and fails if the store or holder does not respond.
+func (n *Node) hasObjectsFor(c storedCopy, next wal.SnapshotShard, holder storedCopy) (bool, error) {
+	bounds := history.BoundsOf(next)
+	from, to := max(c.records.Start, bounds.Start), min(c.records.End, bounds.LiveStart)
+	if !bounds.IsTiered || from >= to {
+		return true, nil
+	}
+	cache := n.Hosts[0].Config().Tier
+	if cache == nil {
+		return false, nil
+	}
+	slot := wal.MissingRange{Shard: holder.ID, From: record.Offset(bounds.Revision), Slot: model.SlotTierDirectory}
+	chunk, err := n.fetchFromCopy(holder, holder.ID, []wal.MissingRange{slot})
+	for directory := range wal.Batches(chunk) {
+		err := cache.Verify(n.ctx, directory.Records, from, to)
+		if tier.IsPermanent(err) {
+			return false, nil
+		}
+		return err == nil, err
+	}
+	return false, cmp.Or(err, errors.New("the directory of the tiered records has changed or is unreadable"))
+}
+
+// keepSkippedRecords sets the local, incomplete copy of s aside if its completion from source would delete records that
+// exist nowhere else. source may be empty. The shard does not wait for the end of an outage of the object store.
+func (n *Node) keepSkippedRecords(s *shard.Shard, incomplete, source storedCopy) error {
+	if incomplete.records.Start == incomplete.records.End && incomplete.cleaned.Start == incomplete.cleaned.End {
+		return nil
+	}
+	next, holder := incomplete.records, incomplete
+	next.Start = max(next.Start, source.records.Start)
+	if source.ID == 0 {
+		next.Start = mover.RecoveredStart(history.BoundsOf(next), next.End)
+	}
+	next.Slots = slices.Concat(source.records.Slots, next.Slots) // The first slot with a number counts.
+	if history.BoundsOf(source.records).IsTiered {
+		holder = source
+	}
+	if !source.losesHistory {
+		if isRedundant, _ := n.hasObjectsFor(incomplete, next, holder); isRedundant {
+			return nil
+		}
+	}
+	if err := n.exportCopy(incomplete, s.Lane(), "-incomplete"); err != nil {
+		return fmt.Errorf("keep the records that the copy must skip in %s: %w", n.Dir, err)
+	}
+	return nil
+}
+
+// exportCopy writes a local copy of a shard to a log of its own, and sets that log aside under a name that ends with
+// suffix. It does nothing if an earlier call has done so.
+func (n *Node) exportCopy(c storedCopy, lane *shard.Lane, suffix string) error {
 	stream, index, generation := model.ParseStorageID(c.ID)
-	name := fmt.Sprintf("stream-%d-shard-%d-generation-%d", stream, index, generation)
+	name := fmt.Sprintf("stream-%d-shard-%d-generation-%d%s", stream, index, generation, suffix)
 	dir, opts := n.Dir+"/"+keepingDir, n.LogOptions(c.Lane, lane.Host())
 	if existing, _ := opts.FS.ReadDir(n.Dir + "/" + keptPrefix + name); len(existing) > 0 {
 		return nil

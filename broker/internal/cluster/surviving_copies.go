@@ -232,7 +232,11 @@ func (n *Node) completeCopy(s *shard.Shard) error {
 		return err
 	}
 	copies := found[originalID(s.ID())]
-	source := chooseSource(s, currentCopy(s, copies, n.Self), copies)
+	incomplete := currentCopy(s, copies, n.Self)
+	source := chooseSource(s, incomplete, copies)
+	if err := n.keepSkippedRecords(s, incomplete, source); err != nil {
+		return err
+	}
 	var logs []wal.SnapshotShard
 	for _, log := range []wal.SnapshotShard{source.records, source.cleaned, source.changelog} {
 		if log.ID != 0 {

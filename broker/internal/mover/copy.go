@@ -393,6 +393,7 @@ func CompleteCopy(
 
 // RecoveredStart returns where the live log of a recovered copy starts, if its records are intact up to intactEnd. A tiered
 // shard keeps its local copies if it can, because the state of producers and the message IDs are restored from them.
+// Before the skipped records are deleted, package cluster verifies their objects or sets them aside.
 func RecoveredStart(bounds history.Bounds, intactEnd record.Offset) record.Offset {
 	if bounds.IsTiered && intactEnd >= bounds.End {
 		return bounds.LiveStart

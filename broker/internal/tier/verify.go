@@ -156,6 +156,26 @@ func (d *Directory) FindCorrupt(ctx context.Context, store objstore.Store, start
 	return slices.SortedFunc(slices.Values(append(corrupt, pages...)), compareOffsets), nil
 }
 
+// VerifyRange downloads the blocks with the offsets [from, to), and stops at the first error. A record that the
+// directory lacks or lists as lost counts as ErrCorrupt.
+func (d *Directory) VerifyRange(ctx context.Context, store objstore.Store, from, to record.Offset) error {
+	if from < d.Start() || to > d.End() {
+		return fmt.Errorf("%w: the directory lacks some of the offsets %d to %d", ErrCorrupt, from, to-1)
+	}
+	isWanted := func(e Entry) bool { return e.From < to }
+	return d.Walk(StoreLoader(ctx, store), from, func(e Entry) error {
+		switch {
+		case e.Level != LevelObject && !isWanted(e):
+			return SkipPage
+		case e.Level != LevelObject || !isWanted(e):
+			return nil
+		case e.StoredBytes == 0:
+			return fmt.Errorf("%w: the offsets %d to %d were lost before their upload", ErrCorrupt, e.From, e.To-1)
+		}
+		return verifyObject(ctx, store, e, from, isWanted).Err
+	})
+}
+
 func compareOffsets(a, b Entry) int { return cmp.Compare(a.From, b.From) }
 
 // walkObjects visits the objects that have offsets from start on, and returns the unreadable pages.

@@ -1,6 +1,7 @@
 package tiercache
 
 import (
+	"context"
 	"errors"
 	"sync"
 	"time"
@@ -76,6 +77,23 @@ func (c *Cache) OnUnreadable(report func(*tier.ObjectError)) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.onUnreadable = report
+}
+
+// Verify downloads the objects of an encoded directory that have offsets in [from, to), without caching them. It blocks
+// on the store, and returns nil only if they are intact and have all those records. It reports the first corrupt node
+// like a failed read; tier.IsPermanent is then true for the error.
+func (c *Cache) Verify(ctx context.Context, directory []byte, from, to record.Offset) error {
+	d, err := tier.ParseDirectory(directory)
+	if err != nil {
+		return err
+	}
+	err = d.VerifyRange(ctx, c.store, from, to)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if node, ok := errors.AsType[*tier.ObjectError](err); ok && tier.IsPermanent(err) && c.onUnreadable != nil {
+		c.onUnreadable(node)
+	}
+	return err
 }
 
 // Close cancels all requests, and blocks until their goroutines have ended.
