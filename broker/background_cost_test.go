@@ -20,6 +20,7 @@ const costWindow = 384 * time.Second
 // A storeCost holds the use of the object store during costWindow, by task.
 type storeCost struct {
 	confirmations, manifests, manifestReads, catalogs, uploads, listings, readBacks, sweepListings, probes int
+	markListings, marks                                                                                    int
 
 	uploadedBytes, downloadedBytes int64
 }
@@ -39,12 +40,16 @@ func (f *archivedCluster) measureCost(during func()) storeCost {
 			cost.confirmations++
 		case op == storetest.List && (isLane || isCatalog):
 			cost.listings++
+		case op == storetest.List && strings.Contains(key, "/corrupt/"):
+			cost.markListings++
 		case op == storetest.List:
 			cost.sweepListings++
 		case op == storetest.Get && isPoint:
 			cost.manifestReads++
 		case op == storetest.Get:
 			cost.readBacks++
+		case strings.Contains(key, "/corrupt/"):
+			cost.marks++
 		case isPoint:
 			cost.manifests++
 		case isCatalog:
@@ -93,7 +98,7 @@ func TestBackgroundTasksUseTheStoreInProportion(t *testing.T) {
 	// with returns the limits of an idle broker with up to four lanes, after a change.
 	with := func(change func(*storeCost)) storeCost {
 		limit := storeCost{
-			confirmations: 20, manifests: 49, listings: 2 * 4, readBacks: dailyReads,
+			confirmations: 20, manifests: 49, listings: 2 * 4, readBacks: dailyReads, markListings: 7,
 			uploadedBytes: 49 * kib, downloadedBytes: dailyReads * (objectBytes + overheadBytes),
 		}
 		change(&limit)
@@ -116,7 +121,8 @@ func TestBackgroundTasksUseTheStoreInProportion(t *testing.T) {
 				memnet.Advance(costWindow)
 			},
 			limit: with(func(c *storeCost) { // The new process reads the end of the chain, and each distinct manifest.
-				c.confirmations, c.catalogs, c.uploads, c.sweepListings, c.manifestReads = 24, 1, 1, 7, 24
+				c.confirmations, c.catalogs, c.uploads, c.sweepListings, c.manifestReads = 24, 1, 1, 6, 24
+				c.markListings++
 				c.listings += 3 // The sweep checks the catalog and both runs of the newest point.
 				c.readBacks += 3
 				c.downloadedBytes += 32 * kib
@@ -152,6 +158,7 @@ func TestBackgroundTasksUseTheStoreInProportion(t *testing.T) {
 			},
 			limit: with(func(c *storeCost) { // The pauses between the bases double.
 				c.uploads, c.readBacks = 2, 2*2+dailyReads
+				c.marks = 2
 				c.listings += 2 * 2
 				c.uploadedBytes += 2 * (objectBytes + 4*overheadBytes)
 				c.downloadedBytes += 4 * (objectBytes + 4*overheadBytes)
@@ -186,5 +193,6 @@ func (c storeCost) exceeds(limit storeCost) bool {
 	return c.confirmations > limit.confirmations || c.manifests > limit.manifests || c.catalogs > limit.catalogs ||
 		c.manifestReads > limit.manifestReads || c.uploads > limit.uploads || c.listings > limit.listings ||
 		c.readBacks > limit.readBacks || c.sweepListings > limit.sweepListings || c.probes > limit.probes ||
+		c.markListings > limit.markListings || c.marks > limit.marks ||
 		c.uploadedBytes > limit.uploadedBytes || c.downloadedBytes > limit.downloadedBytes
 }

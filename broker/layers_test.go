@@ -94,7 +94,7 @@ broker/api:            broker/rbac broker/health
 ~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
                        ~route ~shard ~txnindex ~clocks
 ~offload:              core/pace core/compat core wal/record wal netio/flow ~model ~fair ~objstore ~bucket ~tier
-                       ~history ~route ~logread ~shard
+                       ~history ~backup ~route ~logread ~shard
 ~inspect:              core wal/record wal fanout ~model ~meter ~route ~logread ~shard
 ~shard/disktest:       wal/faultfs
 ~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route
@@ -167,7 +167,7 @@ broker:                core/compat affinity/platform affinity affinity/machine c
                        ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
                        ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
                        ~objstore ~objstore/backends ~bucket ~sweeper ~backup ~cut ~fullbackup ~restore ~tiercache
-                       ~diskguard
+                       ~diskguard ~tier
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

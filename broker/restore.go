@@ -115,7 +115,9 @@ func openBackupStore(url string) (*objstore.Client, error) {
 // [SaveBackup] has written, or the URL of an object store, whose newest complete point is the default. If dataDir is
 // "", Restore only verifies the backup. It leaves no files if this build does not support the backup's cluster version.
 // Only a verification downloads the objects of tiered streams; a restore checks their names and sizes. Both report
-// missing and corrupt objects only in [RestoreResult.MissingObjects].
+// missing and corrupt objects only in [RestoreResult.MissingObjects]. A verification also stores a small mark in the
+// object store for each corrupt object, so that the running cluster repairs it or keeps the points that have its
+// records. Without write access, it reports that failure in [RestoreResult.Notes] or in its error.
 //
 // After a crash or an error that matches [ErrRestoreIncomplete], no broker starts on dataDir. A call with the same
 // arguments resumes the restore, with the same point even if the object store now has newer points. A call that selects
@@ -159,7 +161,7 @@ func restoreBackup(ctx context.Context, source, dataDir string, supported compat
 
 func restorePoint(
 	ctx context.Context, url string, target restore.Target, supported compat.Range, o backupOptions,
-) (*RestoreResult, error) {
+) (_ *RestoreResult, err error) {
 	switch {
 	case o.withCA:
 		return nil, errors.New("the continuous backup has no CA; omit --keep-ca")
@@ -182,6 +184,12 @@ func restorePoint(
 	if o.allowIncomplete {
 		target.Request += " --incomplete"
 	}
+	isVerification := target.Path == ""
+	defer func() {
+		if isVerification {
+			err = restore.ReportCorruptBackup(ctx, store, err)
+		}
+	}()
 	opened, err := openPoint(ctx, store, target, at, supported, o.allowIncomplete)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", store.Location(), err)
@@ -205,6 +213,10 @@ func restorePoint(
 	result, err := verifyOrRestore(ctx, opened, target)
 	if err != nil {
 		return nil, err
+	}
+	if isVerification {
+		opened.ReportMissingObjects(ctx)
+		result.Notes = opened.Notes
 	}
 	result.Incomplete = opened.IsIncomplete
 	result.ObjectStore = url // A valid URL has no secrets.

@@ -9,6 +9,7 @@ import (
 	"felix/broker/internal/offload"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/sweeper"
+	"felix/broker/internal/tier"
 	"felix/wal"
 )
 
@@ -28,6 +29,7 @@ func (b *Broker) newSweeper() *sweeper.Sweeper {
 		Record:            b.bucket.Record,
 		Lanes:             sweptLanes{b},
 		BackupCorruption:  func() string { return b.archiver.Status().Corruption },
+		RepairBackup:      func(key string, cause error) { b.archiver.ReportCorruption(key, cause) },
 		UnreadableObjects: b.unreadableObjects,
 		Random:            bucket.Random,
 		Elapsed:           b.uptime,
@@ -79,11 +81,11 @@ func (l sweptLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, s
 
 func (l sweptLanes) ShardName(id uint64) string { return l.broker.catalog.LogShardName(id) }
 
-func (l sweptLanes) Audit(ctx context.Context, id uint64) error {
+func (l sweptLanes) Repair(ctx context.Context, id uint64, corrupt []tier.Entry) error {
 	streamID, index, _ := model.ParseStorageID(id)
 	stream := l.broker.catalog.LiveStreamByID(streamID)
 	if stream == nil || int(index) >= len(stream.Shards()) {
 		return nil
 	}
-	return offload.Audit(ctx, stream.Shards()[index], false)
+	return offload.Repair(ctx, stream.Shards()[index], corrupt)
 }

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/objstore"
 )
 
@@ -178,15 +179,20 @@ func (c *coordinator) listSmallBackup(ctx context.Context, parts []part) (iter.S
 func (c *coordinator) readNext(ctx context.Context) (rounds float64) {
 	c.mu.Lock()
 	r, ok := c.reads.pop()
+	wasKnown := ok && c.findings.has(r.prefix)
 	c.mu.Unlock()
 	if !ok {
 		return 1
 	}
 	var content []byte
-	err := c.verify(r.part, func() (err error) {
-		content, err = backup.Get(ctx, c.config.Store, r.key(r.number))
-		return err
+	var readErr error
+	err := c.verify(r.part, func() error {
+		content, readErr = backup.Get(ctx, c.config.Store, r.key(r.number))
+		return readErr
 	})
+	if errors.Is(readErr, backup.ErrCorrupt) && !wasKnown {
+		c.putMark(ctx, r.key(r.number))
+	}
 	if err != nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -196,19 +202,46 @@ func (c *coordinator) readNext(ctx context.Context) (rounds float64) {
 	return max(1.0/readsPerRound, float64(len(content))/readBytesPerRound)
 }
 
+// putMark makes a finding outlast the coordinator, whose successor would not read the object for up to a day.
+func (c *coordinator) putMark(ctx context.Context, object string) {
+	key, _ := bucket.ParseKey(object)
+	if err := backup.PutMark(ctx, c.config.Store, key.Mark(c.term.timeline)); err != nil {
+		c.config.Log.Warn("backup: could not mark an object as corrupt; after a restart, run "+
+			"`felix bucket backup --base`", "object", object, "err", err)
+	}
+}
+
+// ReportCorruption makes the coordinator replace the part of the newest point that has the corrupt object with the
+// given key. It does nothing on other brokers, and does not block.
+func (a *Archiver) ReportCorruption(key string, cause error) {
+	c := a.coordinator.Load()
+	if c == nil {
+		return
+	}
+	for _, p := range partsOf(c.newestPoint()) {
+		if strings.HasPrefix(key, p.prefix) {
+			c.addFinding(p, cause)
+		}
+	}
+}
+
 // verify runs a check of a part. If that finds corruption, it starts a round to replace the part, and returns nil.
 func (c *coordinator) verify(p part, check func() error) error {
 	err := rereadIfCorrupt(check)
 	if !isCorruption(err) {
 		return err
 	}
+	c.addFinding(p, err)
+	return nil
+}
+
+func (c *coordinator) addFinding(p part, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if hasPart(c.point, p.prefix) && !c.findings.has(p.prefix) { // The sweeper may have deleted an obsolete part.
 		c.addFindingLocked(p.prefix, err.Error())
 		c.wake.notify()
 	}
-	return nil
 }
 
 func (c *coordinator) addFindingLocked(prefix, description string) {

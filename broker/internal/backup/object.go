@@ -13,6 +13,7 @@ import (
 
 	"github.com/klauspost/compress/s2"
 
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/objstore"
 	"felix/core/pace"
 	"felix/wal/record"
@@ -132,14 +133,30 @@ func Put(ctx context.Context, store objstore.Store, key string, content []byte) 
 	return int64(len(object)), nil
 }
 
-// Get downloads an object and returns its content. Its errors name the key, and wrap those of the store and of Decode.
+// PutMark stores the result of bucket.Key.Mark. The sweeper of the mark's timeline then checks the object.
+func PutMark(ctx context.Context, store objstore.Store, mark bucket.Key) error {
+	_, err := Put(ctx, store, mark.String(), nil)
+	return err
+}
+
+// A ReadError wraps an error of the store or of Decode.
+type ReadError struct {
+	Key string
+	Err error
+}
+
+func (e *ReadError) Error() string { return fmt.Sprintf("read %s: %v", e.Key, e.Err) }
+
+func (e *ReadError) Unwrap() error { return e.Err }
+
+// Get downloads an object and returns its content. Its error is a *ReadError.
 func Get(ctx context.Context, store objstore.Store, key string) (content []byte, err error) {
 	object, err := store.Get(ctx, key, 0, maxObjectBytes)
 	if err == nil {
 		content, err = Decode(key, object)
 	}
 	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", key, err)
+		return nil, &ReadError{key, err}
 	}
 	return content, nil
 }

@@ -21,7 +21,9 @@
 //	data/TIMELINE/lanes/LANE/RUN/NUMBER         backup frames
 //	data/TIMELINE/tier/STREAM/SHARD/RANDOM      records of a tiered shard, or a page of its directory
 //	data/TIMELINE/garbage/RANDOM                tiered objects that only older restore points can refer to
-//	data/TIMELINE/corrupt/STREAM/SHARD/RANDOM   marks a tiered object as corrupt; older builds ignore the mark
+//	data/TIMELINE/corrupt/STREAM/SHARD/RANDOM   reports a tiered object as corrupt; older builds ignore the mark
+//	data/TIMELINE/corrupt/lanes/LANE/RUN-NUMBER the same for backup frames
+//	data/TIMELINE/corrupt/catalogs/RANDOM       the same for a snapshot of the catalog
 //	probes/RANDOM                               tests access, and reads the store's clock
 //
 // # Timelines

@@ -134,7 +134,7 @@ func (t Timeline) GarbageKey(random uint64) string {
 	return fmt.Sprintf("%s%016x", t.GarbagePrefix(), random)
 }
 
-// CorruptPrefix returns the prefix of the marks of corrupt tiered objects.
+// CorruptPrefix returns the prefix of the marks of objects that may be corrupt.
 func (t Timeline) CorruptPrefix() string { return t.Prefix() + "corrupt/" }
 
 // A Kind is the purpose of an object.
@@ -151,6 +151,8 @@ const (
 	KindGarbage                         // Timeline, Random
 	KindIncompletePoint                 // Timeline, Sequence, Time, Random
 	KindCorruptMark                     // Timeline, Stream, Shard, Random
+	KindLaneMark                        // Timeline, Lane, Run, Number
+	KindCatalogMark                     // Timeline, Random
 )
 
 // A Key is the parsed key of an object.
@@ -182,12 +184,33 @@ func (k Key) String() string {
 		return k.Timeline.TierKey(k.Stream, k.Shard, k.Random)
 	case KindCorruptMark:
 		return fmt.Sprintf("%s%d/%d/%016x", k.Timeline.CorruptPrefix(), k.Stream, k.Shard, k.Random)
+	case KindLaneMark:
+		return fmt.Sprintf("%slanes/%d/%016x-%d", k.Timeline.CorruptPrefix(), k.Lane, k.Run, k.Number)
+	case KindCatalogMark:
+		return fmt.Sprintf("%scatalogs/%016x", k.Timeline.CorruptPrefix(), k.Random)
 	case KindGarbage:
 		return k.Timeline.GarbageKey(k.Random)
 	case KindProbe:
 		return fmt.Sprintf("%s%016x", ProbesPrefix, k.Random)
 	}
 	return ""
+}
+
+// Mark returns the key that reports the object k as corrupt to the cluster with the timeline owner. The result is zero
+// if that cluster cannot depend on the object. It inherits tiered objects, but no other objects.
+func (k Key) Mark(owner Timeline) Key {
+	switch {
+	case k.Kind == KindTier:
+		k.Kind = KindCorruptMark
+		k.Timeline = owner
+	case k.Kind == KindLane && k.Timeline == owner:
+		k.Kind = KindLaneMark
+	case k.Kind == KindCatalog && k.Timeline == owner:
+		k.Kind = KindCatalogMark
+	default:
+		return Key{}
+	}
+	return k
 }
 
 // ParseKey is the inverse of Key.String. It returns false for every key that this build would not write. Such an
@@ -224,6 +247,15 @@ func ParseKey(key string) (k Key, ok bool) {
 		k.Lane = parseNumber(parts[3], 10)
 		k.Run = parseNumber(parts[4], 16)
 		k.Number = parseNumber(parts[5], 10)
+	case parts[2] == "corrupt" && parts[3] == "catalogs":
+		k.Kind = KindCatalogMark
+		k.Random = parseNumber(parts[4], 16)
+	case parts[2] == "corrupt" && parts[3] == "lanes":
+		run, number, _ := strings.Cut(parts[5], "-")
+		k.Kind = KindLaneMark
+		k.Lane = parseNumber(parts[4], 10)
+		k.Run = parseNumber(run, 16)
+		k.Number = parseNumber(number, 10)
 	case parts[2] == "tier" || parts[2] == "corrupt":
 		k.Kind = KindTier
 		if parts[2] == "corrupt" {

@@ -38,6 +38,22 @@ func TestKeysMatchGoldenFile(t *testing.T) {
 	golden.Check(t, "testdata/keys.txt", lines)
 }
 
+func TestMarksMatchGoldenFile(t *testing.T) {
+	var lines string
+	for _, object := range exampleKeys() {
+		for _, owner := range []Timeline{object.Timeline, {27, 1}} {
+			want := object.Mark(owner)
+			if got, _ := ParseKey(want.String()); got != want {
+				t.Errorf("%s: got %#v", want, got)
+			}
+			if want.Kind != 0 {
+				lines += want.String() + "\n"
+			}
+		}
+	}
+	golden.Check(t, "testdata/marks.txt", lines)
+}
+
 func FuzzParseKey(f *testing.F) {
 	for _, k := range exampleKeys() {
 		f.Add(k.String())

@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/offload"
 	"felix/broker/internal/sweeper"
+	"felix/broker/internal/tier"
 	"felix/broker/internal/tiercache"
 	"felix/core/pace"
 	"felix/wal"
@@ -123,6 +124,7 @@ func (p *process) newStoreUsers() []func(context.Context) {
 			return err == nil && (p.catalog.Layout() == nil || p.catalog.StreamByID(0).Shards()[0].Lane().Link().LeadsOffCore())
 		},
 		BackupCorruption:  func() string { return p.archiver.Status().Corruption },
+		RepairBackup:      p.archiver.ReportCorruption,
 		UnreadableObjects: func() []string { return nil }, // these scenarios lose no record
 		Random:            p.newRandom("sweeper"), Elapsed: elapsed, Log: log,
 	})
@@ -148,10 +150,10 @@ func (p storedLanes) StandaloneLane(id uint64) *wal.Lane { return p.standaloneLo
 
 func (p storedLanes) ShardName(id uint64) string { return p.catalog.LogShardName(id) }
 
-func (p storedLanes) Audit(ctx context.Context, id uint64) error {
+func (p storedLanes) Repair(ctx context.Context, id uint64, corrupt []tier.Entry) error {
 	streamID, index, _ := model.ParseStorageID(id)
 	if stream := p.catalog.LiveStreamByID(streamID); stream != nil {
-		return offload.Audit(ctx, stream.Shards()[index], false)
+		return offload.Repair(ctx, stream.Shards()[index], corrupt)
 	}
 	return nil
 }

@@ -80,7 +80,7 @@ func addSweep(b *health.Bucket, s sweeper.Status) {
 	if s.MissingObjects == 0 {
 		return
 	}
-	text := fmt.Sprintf("the last sweep did not find %s (%d missing in total)", s.FirstMissing, s.MissingObjects)
+	text := fmt.Sprintf("the last sweep found %s missing or corrupt (%d in total)", s.FirstMissing, s.MissingObjects)
 	if key, _ := bucket.ParseKey(s.FirstMissing); key.Kind == bucket.KindTier {
 		b.TierCorruption = cmp.Or(b.TierCorruption, text)
 	} else {

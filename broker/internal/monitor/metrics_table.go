@@ -121,7 +121,7 @@ var MetricSections = []MetricSection{
 			"size of the prefix after the last sweep; only the catalog's leader reports it"},
 		{"felix_bucket_deleted_bytes_total", counter, "bytes",
 			"size of the objects that this broker's sweeps have deleted"},
-		{"felix_bucket_missing_objects", gauge, "count", "needed objects that the last sweep did not find"},
+		{"felix_bucket_missing_objects", gauge, "count", "needed objects that the last sweep found missing or corrupt"},
 		{"felix_bucket_objects", gauge, "count", "objects in the prefix after the last sweep"},
 		{"felix_bucket_request_failures_total", counter, "count",
 			"requests to the object store that failed or timed out"},

@@ -41,9 +41,13 @@
 //
 //   - A check or a reader finds a missing or corrupt node.
 //   - An audit, which compares the directory with a listing, misses an object. A shard is audited by each new leader,
-//     in each new timeline, after any other finding, and when the sweeper calls Audit. Suspects therefore need no
-//     storage.
+//     in each new timeline, after any other finding, and when the sweeper calls Repair.
+//   - The sweeper has confirmed a mark in the bucket.
 //   - An operator requests a base, which makes all local copies suspects.
+//
+// Suspects are not stored, because a check precedes every drop. Records without a local copy depend on the sweeper,
+// which keeps the restore points that have them. The broker therefore stores a mark in the bucket (marks.go) for each
+// node that a reader has failed to read, and for each corrupt node that is only partly local.
 //
 // A repair (repair.go) starts at once, also during a backup or a move and after tiering was switched off. It downloads
 // the suspect, and replaces the first corrupt node under a new key. Records that are corrupt or absent in the live log

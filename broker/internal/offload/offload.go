@@ -91,6 +91,7 @@ type Offloader struct {
 	finished  chan *task
 	flushes   chan flushStep
 	reports   chan report
+	marker    *marker
 	nextTick  atomic.Pointer[chan struct{}] // is closed and replaced at every tick
 
 	status                         atomic.Pointer[Status]
@@ -162,6 +163,7 @@ func New(config Config) *Offloader {
 		flushes: make(chan flushStep), reports: make(chan report, maxQueuedReports),
 		offers: make(map[*shard.Host][]shard.TierWriter), shards: make(map[*shard.Shard]*shardState),
 	}
+	o.marker = newMarker(&o.config)
 	o.nextTick.Store(new(make(chan struct{})))
 	for _, h := range config.Hosts {
 		h.Offloader.Store(new(shard.Offloader(o)))
@@ -188,6 +190,7 @@ func (o *Offloader) Offer(h *shard.Host, shards []shard.TierWriter) {
 func (o *Offloader) Run(ctx context.Context) {
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
+	tasks.Go(func() { o.marker.run(ctx) })
 	var tick <-chan time.Time
 	for ctx.Err() == nil {
 		if tick == nil && len(o.shards) > 0 {
@@ -508,6 +511,10 @@ func (o *Offloader) finish(t *task) {
 	s := t.writer.Shard
 	state := o.shards[s]
 	state.learn(t)
+	// A repair cannot replace the records that have left the disks.
+	if node := t.reading.corrupt; t.reading.cause != nil && node.From < s.Log().HistoryBounds().LiveStart {
+		o.marker.add(node.Key())
+	}
 	if t.err != nil {
 		if isServed(s) && !isInterruption(t.err) {
 			o.recordFailure(&state.failures[t.job], t)

@@ -95,15 +95,16 @@ func (q *suspects) learn(t *task) {
 	q.add(rest)
 }
 
-// A report tells Run that the objects of a shard need an audit. It comes either from a reader or from Audit.
+// A report tells Run that the objects of a shard need an audit. It comes from a reader, Audit or Repair.
 type report struct {
-	failedRead   *tier.ObjectError
-	writer       shard.TierWriter
-	readsContent bool
+	failedRead *tier.ObjectError
+	writer     shard.TierWriter
+	auditRequest
 }
 
 // reportFailedRead does not block.
 func (o *Offloader) reportFailedRead(err *tier.ObjectError) {
+	o.marker.add(err.Key)
 	select {
 	case o.reports <- report{failedRead: err}:
 	default:
@@ -115,8 +116,11 @@ func (o *Offloader) takeReport(r report) {
 	if r.failedRead == nil {
 		state := o.track(r.writer)
 		state.isAudited = false
-		if r.readsContent {
+		if r.ReadsContent {
 			state.suspects.add(suspect{span: span{0, math.MaxUint64}})
+		}
+		for _, s := range r.Suspects {
+			state.suspects.add(suspect{span: span{s.From, s.To}})
 		}
 		return
 	}
@@ -136,6 +140,14 @@ func (o *Offloader) takeReport(r report) {
 
 type auditRequest struct {
 	ReadsContent bool `json:"reads_content,omitzero"`
+	// Suspects has at most maxSuspects ranges whose objects the leader downloads.
+	Suspects []auditRange `json:"suspects,omitzero"`
+}
+
+// An auditRange is the range of offsets [From, To).
+type auditRange struct {
+	From record.Offset `json:"from"`
+	To   record.Offset `json:"to"`
 }
 
 var auditCall = route.Method[auditRequest, struct{}]{Name: "tier_audit"}
@@ -146,7 +158,18 @@ func init() { shard.Handle(&auditCall, serveAudit) }
 // that are missing. With readsContent, the leader also downloads them, and replaces those that are corrupt. Audit
 // blocks until the leader has accepted the request. A leader of an earlier release returns an error and does nothing.
 func Audit(ctx context.Context, s *shard.Shard, readsContent bool) error {
-	_, err := auditCall.Call(ctx, s.Target(), auditRequest{readsContent})
+	_, err := auditCall.Call(ctx, s.Target(), auditRequest{ReadsContent: readsContent})
+	return err
+}
+
+// Repair is like Audit, but the leader downloads only the given objects, which must have local copies. Beyond
+// maxSuspects, it replaces only those that are missing.
+func Repair(ctx context.Context, s *shard.Shard, objects []tier.Entry) error {
+	var request auditRequest
+	for _, e := range objects[:min(len(objects), maxSuspects)] {
+		request.Suspects = append(request.Suspects, auditRange{e.From, e.To})
+	}
+	_, err := auditCall.Call(ctx, s.Target(), request)
 	return err
 }
 
@@ -155,7 +178,7 @@ func serveAudit(ctx context.Context, s *shard.Shard, request auditRequest) (none
 	if registered == nil || s.Log().History == nil {
 		return none, nil // doctor reports a broker without an object store
 	}
-	r := report{readsContent: request.ReadsContent}
+	r := report{auditRequest: request}
 	var unavailable error
 	err := s.Host().RunOffCore(func(l *core.Loop) {
 		unavailable = s.UnavailableErr()

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/model"
+	"felix/broker/internal/mover/movetest"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/offload"
 	"felix/broker/internal/shard/disktest"
@@ -198,6 +199,22 @@ func TestNoDropGivesUpTheLastGoodCopy(t *testing.T) {
 	}
 }
 
+func TestMoveKeepsTheLocalCopiesOfCorruptObjects(t *testing.T) {
+	for name, corruption := range corruptions {
+		t.Run(name, func(t *testing.T) {
+			f := newPagedFixture(t)
+			f.edit(f.nodeAt(corruption.offset, corruption.level), corruption.change)
+			movetest.MoveToOtherCore(f.Broker, f.shard)
+			f.shard = f.shard.Current()
+			f.Eventually(f.shard, "the successor serves", func(*core.Loop) bool { return f.shard.ServedLocally() })
+			f.wantOffsets("0 0 40")
+			f.pressure.Store(100)
+			f.awaitOffsets("0 40 40")
+			f.verify()
+		})
+	}
+}
+
 func TestKnownCorruptionIsRepairedBeforeAnyDropIsDue(t *testing.T) {
 	causes := map[string]func(*fixture){
 		"sweep":     func(f *fixture) { f.audit(false) },
@@ -307,6 +324,13 @@ func TestPartlyLocalObjectIsRepaired(t *testing.T) {
 		f.pressure.Store(100)
 		f.awaitOffsets("0 6 6")
 		f.verify()
+	})
+	t.Run("and is marked for the sweeper", func(t *testing.T) {
+		f := newBlockFixture(t, 3)
+		f.edit(f.nodeAt(0, tier.LevelObject), flipLastByte)
+		f.pressure.Store(100)
+		marks := f.owner.Record().Timeline.CorruptPrefix()
+		f.await("the mark exists", func() bool { return len(f.store.Keys(marks)) == 1 })
 	})
 	t.Run("without its trimmed records", func(t *testing.T) {
 		f := newBlockFixture(t, 3, beforeFinalization)

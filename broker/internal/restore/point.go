@@ -38,11 +38,7 @@ func completePoints(points []backup.PointInfo) []backup.PointInfo {
 func ListAllPoints(
 	ctx context.Context, store objstore.Store,
 ) (points []backup.PointInfo, owner bucket.Timeline, err error) {
-	timelines, err := bucket.Claims(ctx, store) // not retried, so that a wrong URL or credential is reported at once
-	if err != nil {
-		return nil, owner, err
-	}
-	timelines, err = bucket.WithUnclaimed(ctx, retryingStore{store}, timelines)
+	timelines, err := listTimelines(ctx, store)
 	if err != nil {
 		return nil, owner, err
 	}
@@ -56,6 +52,15 @@ func ListAllPoints(
 		}
 	}
 	return points, owner, nil
+}
+
+// listTimelines returns all timelines in their order. The last one owns the prefix.
+func listTimelines(ctx context.Context, store objstore.Store) ([]bucket.Timeline, error) {
+	timelines, err := bucket.Claims(ctx, store) // not retried, so that a wrong URL or credential is reported at once
+	if err != nil {
+		return nil, err
+	}
+	return bucket.WithUnclaimed(ctx, retryingStore{store}, timelines)
 }
 
 // selectPoint returns the point with the latest time that is not after at. If at is zero, it returns the last point, whatever

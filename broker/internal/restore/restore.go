@@ -42,6 +42,8 @@ type Backup struct {
 	catalog   []byte           // a snapshot
 	original  *catalog.State   // the state in that snapshot
 	lanes     map[string]*Lane // by file name
+
+	missingKeys []string // of the objects that MissingObjects counts
 }
 
 func (b *Backup) addNote(format string, args ...any) {

@@ -187,8 +187,9 @@ func TestTieredObjectsAreChecked(t *testing.T) {
 		check := func(wantMissing int, wantErr bool) {
 			t.Helper()
 			s := tieredShard{log: wal.SnapshotShard{Start: 1}, directory: directory.Append(nil)}
-			if err := s.check(ctx, retryingStore{store}, readsContent); s.missing != wantMissing || (err != nil) != wantErr {
-				t.Errorf("found %d missing objects (%v), want %d", s.missing, err, wantMissing)
+			err := s.check(ctx, retryingStore{store}, readsContent)
+			if len(s.missing) != wantMissing || (err != nil) != wantErr {
+				t.Errorf("found %d missing objects (%v), want %d", len(s.missing), err, wantMissing)
 			}
 		}
 		must(t, store.Delete(ctx, objects[0].Key())) // below the start
@@ -232,7 +233,7 @@ func TestPointsAreFoundWithoutTheirClaims(t *testing.T) {
 func TestRemedyNeverTrimsLocalRecords(t *testing.T) {
 	for liveStart, want := range map[record.Offset]string{10: "Do not trim", 15: "--before 15`", 30: "--before 20`"} {
 		s := tieredShard{log: wal.SnapshotShard{Start: liveStart}}
-		s.addMissing(tier.Entry{From: 10, To: 20})
+		s.missing = []tier.Entry{{From: 10, To: 20}}
 		if got := s.remedy(); !strings.Contains(got, want) {
 			t.Errorf("got %q, want %q", got, want)
 		}

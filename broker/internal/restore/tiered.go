@@ -23,9 +23,7 @@ type tieredShard struct {
 	log       wal.SnapshotShard
 	directory []byte
 
-	missing      int           // the number of missing or corrupt objects
-	firstMissing tier.Entry    // valid if missing > 0
-	missingEnd   record.Offset // the end of the last such object
+	missing []tier.Entry // the missing or corrupt objects, ordered by offset
 }
 
 // checkTieredObjects sets b.MissingObjects, and adds notes about them. The lanes must have been read. It fails if the store
@@ -52,12 +50,16 @@ func (b *Backup) checkTieredObjects(ctx context.Context, readsContent bool) erro
 		return err
 	}
 
-	affected := slices.DeleteFunc(shards, func(s *tieredShard) bool { return s.missing == 0 })
+	affected := slices.DeleteFunc(shards, func(s *tieredShard) bool { return len(s.missing) == 0 })
 	for i, s := range affected {
-		b.MissingObjects += s.missing
+		b.MissingObjects += len(s.missing)
+		for _, e := range s.missing {
+			b.missingKeys = append(b.missingKeys, e.Key())
+		}
 		if i < maxShardNotes {
 			b.addNote("Tiered objects (%d) of %s are missing or corrupt between the offsets %d and %d, starting with %s. %s",
-				s.missing, b.State.LogShardName(s.log.ID), s.firstMissing.From, s.missingEnd, s.firstMissing.Key(), s.remedy())
+				len(s.missing), b.State.LogShardName(s.log.ID), s.missing[0].From, s.missingEnd(), s.missing[0].Key(),
+				s.remedy())
 		}
 	}
 	if len(affected) > maxShardNotes {
@@ -89,28 +91,20 @@ func (s *tieredShard) check(ctx context.Context, store objstore.Store, readsCont
 	if readsContent {
 		find = directory.FindCorrupt
 	}
-	corrupt, err := find(ctx, store, history.BoundsOf(s.log).Start)
-	for _, e := range corrupt {
-		s.addMissing(e)
-	}
+	s.missing, err = find(ctx, store, history.BoundsOf(s.log).Start)
 	return err
 }
 
-func (s *tieredShard) addMissing(e tier.Entry) {
-	if s.missing == 0 {
-		s.firstMissing = e
-	}
-	s.missing++
-	s.missingEnd = e.To
-}
+// missingEnd returns the end of the last missing object.
+func (s *tieredShard) missingEnd() record.Offset { return s.missing[len(s.missing)-1].To }
 
 // remedy returns the advice for the missing objects. It never gives up a record that has a local copy.
 func (s *tieredShard) remedy() string {
-	if s.firstMissing.From >= s.log.Start {
+	if s.missing[0].From >= s.log.Start {
 		return "Do not trim their records, which the backup also has and which stay on the disks. " +
 			"`felix bucket backup --base` makes a running cluster replace the objects."
 	}
 	_, index, _ := model.ParseStorageID(s.log.ID)
 	return fmt.Sprintf("Recover them, or delete the lost and all earlier records with "+
-		"`felix stream trim STREAM --shard %d --before %d`.", index, min(s.missingEnd, s.log.Start))
+		"`felix stream trim STREAM --shard %d --before %d`.", index, min(s.missingEnd(), s.log.Start))
 }

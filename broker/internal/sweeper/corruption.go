@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"sort"
 	"time"
@@ -35,7 +36,7 @@ type loss struct {
 func logID(storageID uint64) uint64 { return shardID(storageID) | storageID&model.LogIDBits }
 
 // collectSuspects remembers the objects that readers have failed to read, because their reports end before the next
-// sweep.
+// sweep. A reader's broker also stores a mark, unless it has an earlier release or the bucket is full.
 func (s *Sweeper) collectSuspects() {
 	keys := s.config.UnreadableObjects()
 	s.mu.Lock()
@@ -47,9 +48,27 @@ func (s *Sweeper) collectSuspects() {
 	}
 }
 
+// hasNewMarks reports whether the bucket has a mark that it did not have at the previous call. It ignores failures of
+// the store, which the sweeps report.
+func (s *Sweeper) hasNewMarks(ctx context.Context) (hasNew bool) {
+	marks := map[string]bool{}
+	for object, err := range s.config.Store.List(ctx, s.config.Record().Timeline.CorruptPrefix()) {
+		if err != nil {
+			return false
+		}
+		marks[object.Key] = true
+		hasNew = hasNew || !s.listedMarks[object.Key]
+		if len(marks) == maxSuspects {
+			break
+		}
+	}
+	s.listedMarks = marks
+	return hasNew
+}
+
 // A suspect is a tiered object that a sweep downloads.
 type suspect struct {
-	mark      objstore.Object // zero unless an earlier sweep has stored a mark
+	mark      objstore.Object // zero unless the bucket has a mark
 	report    string          // the key in Sweeper.suspects, if any
 	isCorrupt bool            // this sweep has confirmed the corruption
 }
@@ -72,6 +91,7 @@ func (w *sweep) suspectFor(key bucket.Key) *suspect {
 func (w *sweep) loadSuspects(ctx context.Context) error {
 	w.collectSuspects()
 	w.suspected = map[bucket.Key]*suspect{}
+	w.backupMarks = map[bucket.Key]objstore.Object{}
 	w.mu.Lock()
 	for report := range w.suspects {
 		key, _ := bucket.ParseKey(report)
@@ -79,8 +99,11 @@ func (w *sweep) loadSuspects(ctx context.Context) error {
 	}
 	w.mu.Unlock()
 	return w.list(ctx, w.timeline.CorruptPrefix(), func(object objstore.Object, key bucket.Key) error {
-		if key.Kind == bucket.KindCorruptMark {
+		switch key.Kind {
+		case bucket.KindCorruptMark:
 			w.suspectFor(key).mark = object
+		case bucket.KindLaneMark, bucket.KindCatalogMark:
+			w.backupMarks[key] = object
 		}
 		return nil
 	})
@@ -93,7 +116,7 @@ func (w *sweep) saveSuspects(ctx context.Context) error {
 		isStored := s.mark.Key != ""
 		switch {
 		case s.isCorrupt && !isStored:
-			if _, err := backup.Put(ctx, w.config.Store, key.String(), nil); err != nil {
+			if err := backup.PutMark(ctx, w.config.Store, key); err != nil {
 				w.skip(err) // A full bucket must still be swept, and the report stays in memory.
 				continue
 			}
@@ -127,11 +150,12 @@ func (w *sweep) confirmSuspects(ctx context.Context, objects []tier.Entry, start
 // local copies, and records the others as losses.
 func (w *sweep) recordCorruption(ctx context.Context, id uint64, bounds history.Bounds, corrupt []tier.Entry) {
 	w.recordLosses(id, bounds, corrupt)
-	if !slices.ContainsFunc(corrupt, func(e tier.Entry) bool { return e.To > bounds.LiveStart }) {
+	corrupt = slices.DeleteFunc(corrupt, func(e tier.Entry) bool { return e.To <= bounds.LiveStart })
+	if len(corrupt) == 0 {
 		return
 	}
 	w.hasRequestedRepair = true
-	if err := w.config.Lanes.Audit(ctx, id); err != nil {
+	if err := w.config.Lanes.Repair(ctx, id, corrupt); err != nil {
 		w.skip(fmt.Errorf("request the repair of the objects of %s: %w", w.config.Lanes.ShardName(id), err))
 	}
 }
@@ -159,6 +183,9 @@ func (w *sweep) keepAllPoints(cause error) {
 // checkNewestPoint calls keepAllPoints unless a restore of the point is likely to succeed, and records the losses of
 // its chains. It fails if the store does not respond.
 func (w *sweep) checkNewestPoint(ctx context.Context, point *backup.Point) error {
+	if err := w.checkMarkedObjects(ctx, point); err != nil {
+		return err
+	}
 	if corruption := w.config.BackupCorruption(); corruption != "" {
 		w.keepAllPoints(errors.New(corruption))
 		return nil
@@ -175,6 +202,37 @@ func (w *sweep) checkNewestPoint(ctx context.Context, point *backup.Point) error
 			if err := w.checkListing(ctx, point.Timeline.RunPrefix(lane.ID, run.ID), run, lastKey); err != nil {
 				return err
 			}
+		}
+	}
+	return nil
+}
+
+// checkMarkedObjects downloads the objects of the newest point that have marks. It reports those that are corrupt to
+// the archiver, and deletes all other marks of the backup.
+func (w *sweep) checkMarkedObjects(ctx context.Context, point *backup.Point) error {
+	if len(w.backupMarks) == 0 {
+		return nil
+	}
+	for object := range point.Keys() {
+		key, _ := bucket.ParseKey(object)
+		mark := key.Mark(w.timeline)
+		if _, isMarked := w.backupMarks[mark]; !isMarked {
+			continue
+		}
+		_, err := backup.Get(ctx, w.config.Store, object)
+		if isUnreadable(err) {
+			delete(w.backupMarks, mark)
+			w.keepAllPoints(err)
+			w.config.RepairBackup(object, err)
+			w.hasRequestedRepair = true
+		} else if err != nil {
+			return err
+		}
+	}
+	byKey := func(a, b objstore.Object) int { return cmp.Compare(a.Key, b.Key) }
+	for _, mark := range slices.SortedFunc(maps.Values(w.backupMarks), byKey) {
+		if err := w.delete(ctx, mark); err != nil {
+			return err
 		}
 	}
 	return nil

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/model"
 	"felix/broker/internal/tier"
 	"felix/wal"
@@ -147,6 +148,33 @@ func TestPointWithTheLastGoodCopyDoesNotExpire(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestNewMarksCauseFewEarlySweeps(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.upload(1, 3)
+		w.backUp()
+		go w.Run(t.Context())
+		object, _ := bucket.ParseKey(w.keysOf(1)[0])
+		wantSweeps := func(after time.Duration, want uint64) {
+			t.Helper()
+			<-time.After(after + time.Millisecond)
+			if got := w.Status().Sweeps; got != want {
+				t.Fatalf("there were %d sweeps, want %d", got, want)
+			}
+		}
+		addMark := func() {
+			object.Random++
+			w.put(object.Mark(w.record.Timeline).String())
+		}
+		wantSweeps(5*time.Minute, 1)
+		addMark()
+		wantSweeps(time.Minute, 2)
+		addMark()
+		wantSweeps(10*time.Minute, 2)
+		wantSweeps(5*time.Minute, 3)
+		wantSweeps(50*time.Minute, 3)
+	})
 }
 
 func TestLossThatNoPointCanUndoKeepsNoPoint(t *testing.T) {

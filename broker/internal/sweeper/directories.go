@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/bucket"
 	"felix/broker/internal/history"
 	"felix/broker/internal/model"
+	"felix/broker/internal/tier"
 	"felix/core/pace"
 	"felix/wal"
 	"felix/wal/record"
@@ -36,8 +37,9 @@ type Lanes interface {
 	Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, Fetch, error)
 	// ShardName returns the display name for a model.ShardID.
 	ShardName(id uint64) string
-	// Audit asks the leader of a shard to replace the missing objects of its local copies. id is a model.ShardID.
-	Audit(ctx context.Context, id uint64) error
+	// Repair asks the leader of a shard to replace the given objects, and any missing objects of its local copies. id
+	// is a model.ShardID.
+	Repair(ctx context.Context, id uint64, corrupt []tier.Entry) error
 }
 
 // Fetch is wal.Lane.FetchOffCore on the replica that has supplied a snapshot.

@@ -19,14 +19,15 @@
 // # Corruption
 //
 // Steps 2 and 3 look for missing and corrupt objects before anything is deleted (corruption.go). They use listings, the
-// findings of the archiver, and the objects that readers have failed to read, which step 2 downloads. If such an object
-// is corrupt, the sweeper stores a mark, and each sweep downloads the object again until it is intact or unreferenced.
+// findings of the archiver, and the marks in the bucket. A broker or a verification stores a mark as soon as it finds a
+// corrupt object. Each sweep downloads the marked objects, and deletes the marks of those that are intact or no longer
+// needed. The marks are also listed once a minute, and a new mark causes an early sweep.
 //
 //   - If a corrupt tiered object has local copies, the sweeper asks the shard's leader to replace it.
 //   - If its records have left the disks, an old point may have them in its chains. A binary search finds the last such
 //     point, and neither it nor a later point expires. The same holds for records that were lost before their upload,
 //     for those that the newest point lists as lost, and for all records of a shard whose directory is unavailable.
-//   - If the newest point is corrupt, no point expires, and released timelines stay.
+//   - If the newest point is corrupt, no point expires, and released timelines stay. The archiver replaces the object.
 //
 // The sweep then fails with an error that names the reason, and the bucket grows until the corruption is gone.
 //

@@ -73,6 +73,7 @@ func newWorld(t testing.TB) *world {
 		Confirm:           func(context.Context) (bucket.Timeline, error) { return w.record.Timeline, nil },
 		Record:            func() bucket.Record { return w.record },
 		BackupCorruption:  func() string { return w.backupCorruption },
+		RepairBackup:      func(string, error) {},
 		UnreadableObjects: func() []string { return w.unreadable },
 		Elapsed:           func() time.Duration { return time.Since(started) },
 	})
@@ -95,7 +96,7 @@ func (w *world) Snapshot(_ context.Context, lane uint64) (*wal.Snapshot, Fetch, 
 	return w.snapshot(lane), w.fetch, nil
 }
 
-func (w *world) Audit(_ context.Context, id uint64) error {
+func (w *world) Repair(_ context.Context, id uint64, _ []tier.Entry) error {
 	w.audited = append(w.audited, id)
 	return nil
 }

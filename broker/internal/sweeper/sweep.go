@@ -36,7 +36,8 @@ type sweep struct {
 	unknownShards  map[uint64]bool     // by model.ShardID; the shard's references could not be determined
 	compared       map[bucket.Key]bool // see shardOf; step 2 has handled these objects
 
-	suspected                          map[bucket.Key]*suspect // see markOf
+	suspected                          map[bucket.Key]*suspect        // see markOf
+	backupMarks                        map[bucket.Key]objstore.Object // the marks of chains and catalogs
 	losses                             []loss
 	keepsAllPoints, hasRequestedRepair bool
 

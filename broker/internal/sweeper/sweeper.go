@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	// maxPollInterval limits the time from a broker's election to its first sweep.
+	// maxPollInterval limits the time from a broker's election to its first sweep, and between two listings of the
+	// marks.
 	maxPollInterval = time.Minute
 	// retriesPerInterval divides Settings.SweepInterval into the pause after a failed sweep. That pause doubles up to
 	// the whole interval, because a sweep that keeps failing may still list every object.
@@ -32,6 +33,8 @@ type Config struct {
 	Lanes   Lanes
 	// BackupCorruption describes a corrupt object of the newest point, or returns "". It does not block.
 	BackupCorruption func() string
+	// RepairBackup asks the archiver to replace a corrupt object of the newest point. It does not block.
+	RepairBackup func(key string, cause error)
 	// UnreadableObjects returns the keys of tiered objects that readers have recently failed to read. It does not
 	// block.
 	UnreadableObjects func() []string
@@ -55,7 +58,7 @@ type Inventory struct {
 	InheritedBytes int64 // the part of Bytes in other timelines
 	Points         int
 	OldestPoint    time.Time
-	MissingObjects int    // objects that a directory or a retained point refers to
+	MissingObjects int    // referenced objects that are missing, or tiered and known to be corrupt
 	FirstMissing   string // the key of one of them; tiered objects come first
 }
 
@@ -82,6 +85,8 @@ type Sweeper struct {
 	config Config
 	turn   chan struct{} // has an element during a sweep, and guards marks
 	marks  pointMarks
+
+	listedMarks map[string]bool // belongs to the goroutine of Run; see hasNewMarks
 
 	mu           sync.Mutex
 	status       Status
@@ -117,12 +122,18 @@ func (s *Sweeper) update(change func(*Status)) {
 func (s *Sweeper) Run(ctx context.Context) {
 	interval := s.config.Settings.SweepInterval
 	retryInterval := interval / retriesPerInterval
-	var due, pause time.Duration
+	var due, pause, earliestForMarks time.Duration
 	for pace.Sleep(ctx, min(retryInterval, maxPollInterval)) {
 		now := s.config.Elapsed()
 		s.collectSuspects()
+		isResponsible := s.config.IsResponsible()
+		// A new mark brings the next sweep forward, but only once in each retryInterval.
+		if isResponsible && s.hasNewMarks(ctx) && due > max(now, earliestForMarks) {
+			due = max(now, earliestForMarks)
+			earliestForMarks = due + retryInterval
+		}
 		switch {
-		case !s.config.IsResponsible():
+		case !isResponsible:
 			due = now
 			s.update(func(status *Status) { *status = Status{Counters: status.Counters} })
 		case now >= due:

@@ -416,7 +416,7 @@ func TestScheduleOfSweeps(t *testing.T) {
 		after(3*time.Hour, Counters{})
 		leads.Store(true)
 		after(time.Minute, Counters{Sweeps: 1})
-		w.store.Inject(storetest.Fault{Effect: storetest.Fail, Times: 1})
+		w.store.Inject(storetest.Fault{Key: "/points/", Effect: storetest.Fail, Times: 1})
 		after(time.Hour, Counters{Sweeps: 2, FailedSweeps: 1})
 		after(15*time.Minute, Counters{Sweeps: 3, FailedSweeps: 1})
 		w.store.Inject(storetest.Fault{Effect: storetest.Fail})

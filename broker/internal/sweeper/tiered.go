@@ -41,7 +41,7 @@ type mark struct {
 // references is the result of a walk of a directory.
 type references struct {
 	marks    map[bucket.Key][]mark // indexed by the result of shardOf
-	suspects []tier.Entry          // the objects that readers have failed to read
+	suspects []tier.Entry          // the objects that have marks or reports
 	lost     []tier.Entry          // the objects of the offsets that were lost before their upload
 }
 
@@ -76,14 +76,18 @@ func (w *sweep) compareShard(ctx context.Context, id uint64, encoded []byte, bou
 		return err
 	}
 	corrupt, err := w.confirmSuspects(ctx, refs.suspects, bounds.Start)
+	var missing []tier.Entry
 	if err == nil && (walkErr != nil || w.inventory.MissingObjects > missingBefore) {
-		var missing []tier.Entry
 		missing, err = directory.FindMissing(ctx, w.config.Store, bounds.Start)
-		corrupt = append(corrupt, missing...)
 	}
 	if err != nil {
 		return err
 	}
+	corrupt = slices.DeleteFunc(corrupt, func(e tier.Entry) bool { return slices.Contains(missing, e) })
+	for _, e := range corrupt {
+		w.reportMissing(e.Key(), 1)
+	}
+	corrupt = append(corrupt, missing...)
 	w.recordLosses(id, bounds, refs.lost)
 	w.recordCorruption(ctx, id, bounds, corrupt)
 	return nil
