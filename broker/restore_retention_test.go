@@ -313,3 +313,45 @@ func TestRestoredBrokerAllowsForTheSkewOfEarlierLeaders(t *testing.T) {
 		t.Errorf("the restored broker allows for %v, want %v", got, clocks.MaxSkew)
 	}
 }
+
+// The clock of the restored broker is ahead of the clock that has started the periods.
+func TestRestoredBrokerEndsNoPeriodEarly(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		const period, skew = time.Minute, 15 * time.Second
+		f := newTestCluster(t, "a")
+		f.ctx = memnet.Context(t)
+		c := f.dial("a")
+		f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "jobs", Durable: true, Shards: 1}))
+		f.must(errorOf(c.Publish(f.ctx, "jobs", []byte("job"))))
+		group, err := c.Group("jobs", "workers")
+		f.must(err)
+		start := time.Now()
+		f.must(c.Cache("sessions").Put(f.ctx, "ann", []byte("1"), period))
+		for job, err := range group.Messages(f.ctx) {
+			f.must(err)
+			f.must(group.Nack(f.ctx, job, period))
+			break
+		}
+		group.Close()
+		f.restoreInPlace(skew, "a")
+
+		c = f.dial("a")
+		group, err = c.Group("jobs", "workers")
+		f.must(err)
+		defer group.Close()
+		wantRunning := func(at time.Duration, want bool) {
+			memnet.Advance(at - time.Since(start))
+			value, _, err := c.Cache("sessions").Get(f.ctx, "ann")
+			f.must(err)
+			infos, err := group.Describe(f.ctx)
+			f.must(err)
+			hasValue, isDelayed := len(value) > 0, infos[0].Delayed == 1
+			if hasValue != want || isDelayed != want {
+				t.Errorf("after %v, the value exists: %v; the retry is delayed: %v", at, hasValue, isDelayed)
+			}
+		}
+		wantRunning(period-time.Second, true)
+		wantRunning(period+clocks.MaxSkew, false)
+	})
+}

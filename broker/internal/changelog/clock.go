@@ -66,7 +66,7 @@ func (sc *Scheduler) minAgeMicros(l *core.Loop, r clocks.Reading) int64 {
 		return age
 	case sc.cfg.ClockUnreliable.Load() || r.WallMicros == 0:
 		return 0
-	case sc.cfg.IsStandalone(): // a standalone broker can measure its downtime only with its own clock
+	case sc.cfg.HasOnlyLocalTimes(): // the broker can measure its downtime only with its own clock
 		return max(sc.monotonicUnixMicros(l)-r.WallMicros, 0)
 	}
 	return max(sc.core.AppendMicros(l)-r.WallMicros-clocks.MaxSkew.Microseconds(), 0)

@@ -47,7 +47,8 @@
 // leader stores an anchor, which relates that clock to the leader's own clocks. The next leader continues at the
 // anchor's time plus a lower bound on the anchor's age (package clocks). A failover, move or restart can therefore
 // lose time but never gains any, and rewrites no deadline. A standalone broker has to trust its wall clock for
-// its downtime, so the leases of ordered groups also start again.
+// its downtime, so the leases of ordered groups also start again. A restored broker may have anchors of other
+// machines, so it subtracts clocks.MaxSkew from its downtime, as a cluster does.
 //
 // # Formats
 //

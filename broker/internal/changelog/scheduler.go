@@ -19,7 +19,8 @@ type SchedulerConfig struct {
 	PurgeAfter      time.Duration
 	Clocks          *clocks.Table // relates the clocks of other brokers to the loop's clock
 	ClockUnreliable *atomic.Bool  // set while this broker's wall clock may be wrong
-	IsStandalone    func() bool   // reports whether the broker belongs to no cluster
+	// HasOnlyLocalTimes reports whether the broker belongs to no cluster and was not restored from a backup.
+	HasOnlyLocalTimes func() bool
 }
 
 // A Scheduler writes, compacts and shrinks the changelogs of one core. It is owned by that core's loop.

@@ -181,7 +181,8 @@ func NewHost(l *core.Loop, cfg HostConfig) *Host {
 	h.expireBlockedAppendsFn = h.expireBlockedAppends
 	h.Changelogs = changelog.NewScheduler(h.Core, changelog.SchedulerConfig{
 		MaxBlockedRequests: cfg.MaxBlockedRequests, PurgeAfter: cfg.PurgeAfter,
-		Clocks: cfg.Clocks, ClockUnreliable: &h.clockUnreliable, IsStandalone: func() bool { return h.peers == nil },
+		Clocks: cfg.Clocks, ClockUnreliable: &h.clockUnreliable,
+		HasOnlyLocalTimes: func() bool { return h.peers == nil && !h.WasRestored.Load() },
 	})
 	h.lanesByID = xsync.NewMapOf[uint64, *Lane]()
 	return h
