@@ -81,14 +81,12 @@ func (h *relayed) NewAttempt(t route.Target) route.Unordered {
 	return a
 }
 
+// MarkResent leaves Settle.Resent unchanged, because only the caller knows how long its lease lasts.
 func (h *relayed) MarkResent() {
-	switch r := h.request.(type) {
-	case *Settle:
-		r.Resent = true
-	case *SettleBatch:
+	h.mayBeApplied = true
+	if r, ok := h.request.(*SettleBatch); ok {
 		r.Settlements = slices.Clone(r.Settlements) // An earlier attempt may still be using the slice.
 		for i := range r.Settlements {
-			r.Settlements[i].Resent = true
 			r.Settlements[i].Rejected = nil
 		}
 	}
@@ -96,13 +94,35 @@ func (h *relayed) MarkResent() {
 
 func (h *relayed) FinishRelay(l *core.Loop, last route.Unordered, o model.Outcome) {
 	if a, ok := last.(*attempt); ok {
-		r, done := h.request, h.Done
+		r, done, mayBeApplied := h.request, h.Done, h.mayBeApplied
 		copiers[a.Kind()].assign(r, a.request) // overwrites h
 		h.request, h.Done = r, done
 		h.ForwardToLeader = true
+		if mayBeApplied {
+			o = markUnconfirmed(r, o)
+		}
 	}
 	h.relay = nil
 	(*Header)(h).complete(l, o)
+}
+
+// markUnconfirmed replaces StaleClaim by LeaderLost wherever an earlier attempt of r may have finished the record. o is
+// the outcome of the last attempt, and the result is the outcome of r.
+func markUnconfirmed(r Request, o model.Outcome) model.Outcome {
+	switch r := r.(type) {
+	case *Settle:
+		if o == model.StaleClaim && r.settlement().needsResentFlag() {
+			return model.LeaderLost
+		}
+	case *SettleBatch:
+		for i := range r.Settlements {
+			s := &r.Settlements[i]
+			if s.Rejected != nil && s.Rejected.Outcome == model.StaleClaim && s.needsResentFlag() {
+				s.Rejected.Outcome = model.LeaderLost
+			}
+		}
+	}
+	return o
 }
 
 // An attempt is a route.Unordered with a copy of a relayed request.

@@ -1,12 +1,14 @@
 package groups
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"felix/broker/internal/logread"
 	"felix/broker/internal/model"
@@ -114,12 +116,12 @@ func TestForwardedPollAndSettlements(t *testing.T) {
 	stale := settle.Settlements[1].Rejected
 	shardtest.Check(t, "rejection of the stale ack", fmt.Sprint(stale.Outcome, stale.RejectedOffset), "stale_claim 2")
 	shardtest.Check(t, "position", leader.info(leader.shard).Position, 2)
+}
 
-	// The leader applies the ack, but its response is lost.
+// relayTwice relays a request that the leader executes, but whose first response is lost.
+func relayTwice[R Request](leader, follower *groupNode, r R) R {
 	leader.lostFrames.Store(1)
-	done := relay(follower, &SettleBatch{Settlements: []Settlement{
-		{Op: Ack, DeliveryID: poll.DeliveryID, From: 2, To: 3},
-	}})
+	done := relay(follower, r)
 	for leader.lostFrames.Load() > 0 {
 		leader.info(leader.shard)
 	}
@@ -128,9 +130,60 @@ func TestForwardedPollAndSettlements(t *testing.T) {
 	for follower.sentFrames.Load() == sent { // The clock then stops, so a slow leader causes no timeout.
 		follower.advanceGroups(follower.shard, route.MaxRelayPause)
 	}
-	settle = waitGroup(follower.T, done)
-	shardtest.Check(t, "outcome of the repeated ack", settle.Outcome, model.Succeeded)
-	shardtest.Check(t, "rejection of the repeated ack", settle.Settlements[0].Rejected, nil)
+	return waitGroup(follower.T, done)
+}
+
+// The leader does not know who has finished a record. Only the caller can tell whether its lease has lasted.
+func TestRelayDoesNotConfirmTheSettlementOfAnotherConsumer(t *testing.T) {
+	for name, test := range map[string]struct {
+		op                SettleOp
+		isStale, isResent bool
+		want              model.Outcome
+	}{
+		"stale ack":          {op: Ack, isStale: true, want: model.LeaderLost},
+		"stale dead letter":  {op: DeadLetter, isStale: true, want: model.LeaderLost},
+		"stale nack":         {op: Nack, isStale: true, want: model.StaleClaim},
+		"ack":                {op: Ack, want: model.LeaderLost},
+		"dead letter":        {op: DeadLetter, want: model.LeaderLost},
+		"resent ack":         {op: Ack, isResent: true, want: model.Succeeded},
+		"resent dead letter": {op: DeadLetter, isResent: true, want: model.Succeeded},
+	} {
+		t.Run(name, func(t *testing.T) {
+			leader, follower := connectGroupNodes(t)
+			s := leader.shard
+			leader.Fill(s, 0, 2)
+			must(leader.T, s, &Admin{Op: Configure, Config: queue.Config{MaxInFlight: 1}})
+			claim := func(want string) uint64 {
+				poll := doGroup(leader.T, s, &Poll{MaxRecords: 1, Wait: true})
+				shardtest.Check(t, "records", leader.polled(poll), want)
+				return poll.DeliveryID
+			}
+			delivery := claim("0/1")
+			if test.isStale {
+				leader.advanceGroups(s, 30*time.Second)
+				other := &Settle{Op: Ack, DeliveryID: claim("0/2")}
+				if test.op == DeadLetter {
+					other.Op = DeadLetter
+				}
+				must(leader.T, s, other)
+				claim("1/1")
+			}
+			var got model.Outcome
+			if test.op == DeadLetter {
+				r := &Settle{Op: test.op, DeliveryID: delivery, Resent: test.isResent}
+				got = relayTwice(leader, follower, r).Outcome
+			} else {
+				r := relayTwice(leader, follower, &SettleBatch{Settlements: []Settlement{
+					{Op: test.op, DeliveryID: delivery, To: 1, Resent: test.isResent},
+				}})
+				got = cmp.Or(r.Settlements[0].Rejected, &r.Status).Outcome
+			}
+			shardtest.Check(t, "outcome", got, test.want)
+			info := leader.info(s)
+			shardtest.Check(t, "position", info.Position, 1)
+			shardtest.Check(t, "the next record is leased", info.InFlight == 1, test.isStale)
+		})
+	}
 }
 
 func TestForwardedWaitIsCanceledAndItsOfferDeclined(t *testing.T) {

@@ -47,6 +47,8 @@ type Header struct {
 	request Request // the request that contains this Header
 	shard   *shard.Shard
 	relay   *route.Relay // not nil while the request is being relayed
+
+	mayBeApplied bool // the result of an earlier attempt was lost
 }
 
 // A Status holds the outcome of a request or a settlement, and the details that its error reports.
@@ -89,6 +91,7 @@ func Submit(l *core.Loop, s *shard.Shard, r Request) {
 	h := r.Head()
 	h.request, h.shard = r, s
 	h.Status = Status{}
+	h.mayBeApplied = false
 	switch {
 	case s.Closed():
 		h.finish(l, model.StreamDeleted)

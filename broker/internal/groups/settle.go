@@ -42,7 +42,9 @@ type Settle struct {
 	Attempts uint32
 	// Resent marks a retry. A resent Ack or DeadLetter with a DeliveryID succeeds if the record is
 	// already settled or dead-lettered, because the first try may have done that. Without Resent it
-	// fails with StaleClaim.
+	// fails with StaleClaim. Another consumer may also have finished the record, so the caller may trust
+	// such a success only if it arrives during the lease. A relay never sets Resent. If its own lost attempt
+	// may have finished the record, it reports LeaderLost, and the caller repeats the request.
 	Resent bool
 	// Delay is the lease duration for Extend, and the redelivery delay for Nack. It is capped
 	// at Limits.MaxVisibility. For Nack, zero means the group's retry delay.
@@ -93,6 +95,11 @@ func (r *Settle) settlement() *Settlement {
 		Op: r.Op, Resent: r.Resent, DeliveryID: r.DeliveryID, From: r.Offset, To: r.Offset + 1, Delay: r.Delay,
 		attempts: r.Attempts, isAutomatic: r.isAutomatic, isExpired: r.isExpired,
 	}
+}
+
+// needsResentFlag reports whether a repetition of r fails only because Resent is not set.
+func (r *Settlement) needsResentFlag() bool {
+	return (r.Op == Ack || r.Op == DeadLetter) && r.DeliveryID != 0 && !r.Resent
 }
 
 func (r *Settle) spaceNeeded() (int, bool) {

@@ -230,8 +230,9 @@ type shareQueue struct {
 	group  *client.Group
 }
 
-func newShareQueue(t *testing.T, settings client.GroupSettings) *shareQueue {
-	q := &shareQueue{testBroker: startBroker(t, func(c *felixbroker.Config) { c.Admin = "127.0.0.1:0" })}
+func newShareQueue(t *testing.T, settings client.GroupSettings, configure ...func(*felixbroker.Config)) *shareQueue {
+	configure = append(configure, func(c *felixbroker.Config) { c.Admin = "127.0.0.1:0" })
+	q := &shareQueue{testBroker: startBroker(t, configure...)}
 	q.createTopic("jobs", 1)
 	q.native = q.dialNative()
 	var err error
@@ -267,6 +268,8 @@ func TestShareConsumer(t *testing.T) {
 		"gets the retries and dead letters of its queue": testShareRetriesAndDeadLetters,
 		"keeps key order beside a Go worker":             testShareKeyOrder,
 		"cannot settle a redelivered record":             testShareLeases,
+		"cannot repeat an ack after its lease":           testShareRepetitionAfterLease,
+		"gets its ack confirmed after a lost quorum":     testShareAckDuringLostQuorum,
 		"releases its records when it ends":              testShareSessionEnd,
 		"gets the last attempt alone":                    testShareSoloDelivery,
 		"reads mixed sizes from the disk":                testShareMixedSizes,
@@ -356,6 +359,58 @@ func testShareLeases(t *testing.T) {
 	q.wantDeadLetters()
 	other.wantAck(nil, acks(0, 0, sharequeue.Accept))
 	other.wantShareOffsets("jobs/0:2+0")
+}
+
+// After a failure, the session keeps the record for a repetition. Another consumer then finishes the record.
+func testShareRepetitionAfterLease(t *testing.T) {
+	settings := client.GroupSettings{
+		Ordering: client.OrderByKey, Lease: 4 * time.Second, RetryDelays: []time.Duration{0},
+	}
+	q := newShareQueue(t, settings, func(c *felixbroker.Config) { c.Groups.DeadLetterBytes = 1 << 20 })
+	for _, value := range []string{strings.Repeat("a", 600_000), strings.Repeat("b", 600_001), "last"} {
+		q.publish(value, client.Key("k"))
+	}
+	slow, other := q.joinShareGroup("slow"), q.joinShareGroup("other")
+	slow.wantLater("600000B", 0)
+	slow.wantAck(nil, acks(0, 0, sharequeue.Reject))
+	slow.wantLater("600001B", 0)
+	if slow.acknowledge(slow.sessionEpoch, false, acks(1, 1, sharequeue.Reject)) == 0 {
+		t.Fatal("the dead letters are not full")
+	}
+	other.wantLater("600001B#2", 4*time.Second)
+	other.wantFetch("last", acks(1, 1, sharequeue.Accept))
+	slow.wantAck(kerr.InvalidRecordState, acks(1, 1, sharequeue.Accept))
+	other.wantAck(nil, acks(2, 2, sharequeue.Accept))
+}
+
+// The leader applies the ack, steps down without a quorum, and commits the ack in its next term.
+func testShareAckDuringLostQuorum(t *testing.T) {
+	brokers := startCluster(t, func(c *felixbroker.Config) { c.Limits.AckWait = 10 * time.Second })
+	brokers[0].createTopic("jobs", 1)
+	native := brokers[0].dialNative()
+	group, err := native.Group("jobs", "workers")
+	must(t, err)
+	must(t, group.Configure(testContext(t), client.GroupSettings{Ordering: client.OrderByKey, Lease: time.Minute}))
+	group.Close()
+	_, err = native.Publish(testContext(t), "jobs", []byte("job"))
+	must(t, err)
+	metadata := brokers[0].dialRaw().do(&kmsg.MetadataRequest{
+		Version: 12, Topics: []kmsg.MetadataRequestTopic{{Topic: new("jobs")}},
+	}).(*kmsg.MetadataResponse).Topics[0]
+	leader := int(metadata.Partitions[0].Leader - 1)
+	m := newShareMember(brokers[leader].dialRaw(), "a")
+	m.topicID, m.partitions = metadata.TopicID, []int32{0}
+	m.wantLater("job", 0)
+
+	followers := slices.Delete(slices.Clone(brokers), leader, leader+1)
+	for _, b := range followers {
+		must(t, b.Close())
+	}
+	code := make(chan int16, 1)
+	go func() { code <- m.acknowledge(m.sessionEpoch, false, acks(0, 0, sharequeue.Accept)) }()
+	memnet.Advance(4 * time.Second) // The leader gives up its requests after this time.
+	followers[0].start()
+	expectKafkaError(t, <-code, nil)
 }
 
 func testShareSessionEnd(t *testing.T) {

@@ -7,7 +7,7 @@
 //
 //	policy     entry point  used by                    order  after a lost response
 //	ordered    Enqueue      appends, cache requests    kept   repeated if its Traits allow it
-//	unordered  StartRelay   consumers                  none   repeated and marked as resent
+//	unordered  StartRelay   consumers                  none   repeated after Relayed.MarkResent
 //	           Method.Call  reads and administration   none   repeated unless AtMostOnce
 //
 // To add an operation that may block, declare a Method and register it with shard.Handle. To add an operation

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"time"
 
 	"felix/broker/internal/groups"
 	"felix/broker/internal/model"
@@ -79,19 +80,36 @@ type settlement struct {
 	batch       *groups.SettleBatch
 	deadLetters []*groups.Settle
 	ended       []record.Offset // the records that are not held after a definite result
+	// resentUntil is the earliest lease.minDeadline of the records that are marked as resent, or 0. A later success
+	// proves nothing, because another consumer may have finished such a record.
+	resentUntil time.Duration
 }
 
 // Acknowledge applies acknowledgements, and blocks until they are committed or have timed out. It sets the Err of each
 // element. No partition may occur twice. The type Renew is valid only if allowsRenew is true.
 func (s *Session) Acknowledge(resolve Resolver, partitions []PartitionAcknowledgements, allowsRenew bool) {
-	var settlements []*settlement
-	var operations []*service.GroupOperation
+	var settlements, repetitions []*settlement
 	for i := range partitions {
-		t := s.prepareSettlement(resolve, &partitions[i], allowsRenew)
-		if t == nil {
-			continue
+		if t := s.prepareSettlement(resolve, &partitions[i], allowsRenew); t != nil {
+			settlements = append(settlements, t)
 		}
-		settlements = append(settlements, t)
+	}
+	s.settle(settlements)
+	for _, first := range settlements {
+		// A relay could not tell who has finished a record; see groups.Settle.Resent.
+		if e, ok := errors.AsType[*service.Error](first.Err); ok && e.Kind == service.KindLeaderLost {
+			if t := s.prepareSettlement(resolve, first.PartitionAcknowledgements, allowsRenew); t != nil {
+				repetitions = append(repetitions, t)
+			}
+		}
+	}
+	s.settle(repetitions)
+}
+
+// settle executes settlements and records their results.
+func (s *Session) settle(settlements []*settlement) {
+	var operations []*service.GroupOperation
+	for _, t := range settlements {
 		if len(t.batch.Settlements) > 0 {
 			operations = append(operations, &service.GroupOperation{Request: t.batch, Shard: t.partition.shard})
 		}
@@ -102,7 +120,7 @@ func (s *Session) Acknowledge(resolve Resolver, partitions []PartitionAcknowledg
 	hasCompleted := len(operations) == 0 || s.execute(operations)
 	for _, t := range settlements {
 		if hasCompleted {
-			s.finishSettlement(t, t.result(s.config.Group))
+			s.finishSettlement(t, t.result(s.config.Group, s.config.Now()))
 		} else {
 			s.finishSettlement(t, service.TimeoutError(t.partition.shard, s.config.Timeout()))
 		}
@@ -126,9 +144,6 @@ func (s *Session) prepareSettlement(resolve Resolver, acks *PartitionAcknowledge
 	for _, a := range acks.Batches {
 		s.addAcknowledgement(t, a)
 	}
-	for i := range t.batch.Settlements {
-		t.batch.Settlements[i].Resent = p.mayHaveSettled
-	}
 	return t
 }
 
@@ -149,13 +164,17 @@ func (s *Session) addAcknowledgement(t *settlement, a Acknowledgement) {
 			return
 		}
 		op := settleOps[a.Types[min(i, int64(len(a.Types)-1))]]
+		isResent := t.partition.mayHaveSettled && now < l.minDeadline && (op == groups.Ack || op == groups.DeadLetter)
+		if isResent {
+			t.resentUntil = min(cmp.Or(t.resentUntil, l.minDeadline), l.minDeadline)
+		}
 		if op == groups.DeadLetter {
 			t.deadLetters = append(t.deadLetters, &groups.Settle{
-				Header: s.relayedHeader(), Op: op, Offset: offset, DeliveryID: l.deliveryID,
-				Resent: t.partition.mayHaveSettled,
+				Header: s.relayedHeader(), Op: op, Offset: offset, DeliveryID: l.deliveryID, Resent: isResent,
 			})
 		} else {
 			t.batch.Settlements = appendSettlement(t.batch.Settlements, op, offset, l)
+			t.batch.Settlements[len(t.batch.Settlements)-1].Resent = isResent
 		}
 		if op == groups.Extend {
 			l.deadline = now + l.duration
@@ -198,7 +217,7 @@ func (s *Session) execute(operations []*service.GroupOperation) bool {
 }
 
 // result returns the error of the completed requests of t. An error that the client can retry takes precedence.
-func (t *settlement) result(group string) error {
+func (t *settlement) result(group string, now time.Duration) error {
 	var statuses []*groups.Status
 	if len(t.batch.Settlements) > 0 {
 		statuses = append(statuses, &t.batch.Status)
@@ -222,6 +241,9 @@ func (t *settlement) result(group string) error {
 		default:
 			return service.GroupError(t.partition.shard, group, status)
 		}
+	}
+	if rejection == nil && t.resentUntil != 0 && now >= t.resentUntil {
+		return fmt.Errorf("%w; its lease ended before a repeated acknowledgement was confirmed", ErrNotHeld)
 	}
 	return rejection
 }

@@ -18,7 +18,8 @@
 // A [Session] is one consumer's state on one connection: the partitions that it fetches, and the records that it holds.
 // Kafka's acknowledgements name only offsets, so the session remembers the delivery ID of each held record. A consumer
 // can thus never settle a record that has been redelivered to another consumer. Acknowledgements are relayed to the
-// partition's current leader, so they also succeed after a change of the leader or a move.
+// partition's current leader, so they also succeed after a change of the leader or a move. If the outcome of an
+// acknowledgement is unknown, its repetition counts a finished record as a success only during the first lease.
 //
 // A subscribed partition is in one of two states:
 //

@@ -107,7 +107,8 @@ func (w *wait) giveUpOffer(cleanup *tasks) {
 type claim struct {
 	service.GroupOperation
 	groups.Poll
-	done chan struct{}
+	submittedAt time.Duration // on the clock of Config.Now
+	done        chan struct{}
 	// isDecided is set by the completion or by the reader's timeout, whichever comes first.
 	isDecided atomic.Bool
 }
@@ -301,7 +302,7 @@ func (f *fetch) visit(p *partition) {
 
 // claim leases records of p and blocks until its shard has responded. endedWait may be nil.
 func (f *fetch) claim(p *partition, endedWait *wait) (*claim, error) {
-	c := &claim{done: make(chan struct{})}
+	c := &claim{submittedAt: f.config.Now(), done: make(chan struct{})}
 	c.Poll = groups.Poll{
 		Header: groups.Header{Group: f.config.Group, MustExist: true}, MemberID: f.config.MemberID, Prefetch: true,
 		MaxRecords: min(f.remaining.MaxRecords, groups.MaxPollRecords), MaxBytes: f.remaining.MaxBytes,
@@ -435,7 +436,10 @@ func (b *Batch) Hold() {
 			continue
 		}
 		c, p := d.claim, d.partition
-		l := &lease{c.DeliveryID, c.GrantedLease, now + c.GrantedLease, c.IsOrdered}
+		l := &lease{
+			deliveryID: c.DeliveryID, duration: c.GrantedLease, isOrdered: c.IsOrdered,
+			deadline: now + c.GrantedLease, minDeadline: c.submittedAt + c.GrantedLease,
+		}
 		if p.held == nil {
 			p.held = make(map[record.Offset]*lease, len(d.Records))
 		}

@@ -101,7 +101,9 @@ type lease struct {
 	deliveryID uint64
 	duration   time.Duration
 	deadline   time.Duration // an upper bound, on the clock of Config.Now
-	isOrdered  bool
+	// minDeadline is a lower bound. It ignores renewals, which may concern only some of the records.
+	minDeadline time.Duration
+	isOrdered   bool
 }
 
 // NewSession returns a session without partitions. The caller must Close it.
