@@ -342,7 +342,7 @@ var allLimits = []configLimit{
 		Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
 		Description: "maximum total size of the dead letters per consumer group and shard",
 		AtLimit: "records that would be dead-lettered are redelivered with the longest retry delay " +
-			"instead, so none is lost"},
+			"instead, until retention deletes them"},
 	{Field: "Groups.MaxPerShard", Unit: "groups", Min: 1, Max: 1 << 16,
 		Description: "consumer groups per shard",
 		AtLimit:     "limit_exceeded"},

@@ -112,9 +112,13 @@ type ServeOption struct{ concurrency int }
 func Concurrency(n int) ServeOption { return ServeOption{concurrency: n} }
 
 // Serve calls handler for each request to the stream and sends its result as the reply, which may
-// have up to 1 MiB. The handler owns the request slice. Its context ends when the requester's
-// deadline passes or the connection is lost. If it returns an error, the requester receives a
+// have up to 1 MiB. The handler owns the request slice. If it returns an error, the requester receives a
 // [*HandlerError].
+//
+// The handler's context ends when the connection is lost or the requester's timeout has passed. That
+// timeout is the time that the requester had left, plus 50 ms, and it starts when Serve reads the request.
+// It thus excludes the time in transit, a suspension of the server, and with [Concurrency] 1 the wait for
+// earlier requests. A handler can therefore run with a live context after the requester has given up.
 //
 // Serve blocks until ctx ends, finishes the requests that it has received, and returns nil. It
 // reconnects after a lost connection. It returns an error if the broker rejects it, the stream is

@@ -25,6 +25,10 @@ func DeliverAt(at time.Time) PublishOption {
 }
 
 // Delay is like [DeliverAt] with a delivery time of d after each publish call, by the client's clock.
+//
+// The brokers compare that time with their own clocks. If the client's clock is behind, the records are therefore
+// delivered early by the difference, and if it is ahead, they are late. The delay of [Group.Nack] is a duration that
+// the broker measures, and does not depend on the client's clock.
 func Delay(d time.Duration) PublishOption { return PublishOption{kind: optionDelay, delay: d} }
 
 // applyDelay completes the options of a publish call that has a delay or a delivery time.
