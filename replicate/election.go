@@ -2,8 +2,10 @@ package replicate
 
 import (
 	"encoding/binary"
+	"slices"
 
 	"go.etcd.io/raft/v3"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"felix/wal"
 )
@@ -17,6 +19,28 @@ func (r *Replica) Campaign() {
 	if r.Err() == nil && r.raft.BasicStatus().Lead == raft.None && len(r.pendingWrites) == 0 {
 		_ = r.raft.Campaign() // never fails
 	}
+}
+
+// learnPromotion lets a learner without a leader commit its promotion when it receives the vote request m. Otherwise,
+// learners with longer logs could reject the only candidate forever, and would never campaign themselves.
+//
+// A candidate asks only the voters of its applied configuration. If its log has the learner's next membership change,
+// then it has applied the change before that one, in which the learner was no voter. It must therefore have applied
+// the next change too, which proves that the change is committed.
+func (r *Replica) learnPromotion(m *Message) {
+	status := r.raft.BasicStatus()
+	if !slices.Contains(r.members.Learners, r.id) || slices.Contains(r.members.OutgoingVoters, r.id) ||
+		status.Lead != raft.None {
+		return
+	}
+	change := r.nextConfChange()
+	last, ok := r.log.entryID(m.Index)
+	if change <= status.Commit || change > m.Index || !ok || uint64(last.Term) != m.LogTerm {
+		return
+	}
+	// Only a leader's message can raise the commit index in the Raft library.
+	_ = r.raft.Step(raftpb.Message{Type: raftpb.MsgHeartbeat, From: m.From, To: r.id, Term: status.Term, Commit: change})
+	_ = r.raft.ForgetLeader() // Neither call fails.
 }
 
 // ForgetLeader makes the replica forget a leader whose process is known to be dead, so that it can

@@ -77,11 +77,14 @@ func (r *Replica) isCaughtUp(id uint64, desired *DesiredState) bool {
 }
 
 // hasPendingConfChange reports whether the log holds a membership change that is not yet applied.
-func (r *Replica) hasPendingConfChange() bool {
+func (r *Replica) hasPendingConfChange() bool { return r.nextConfChange() != 0 }
+
+// nextConfChange returns the index of the first membership change that is not yet applied, or 0.
+func (r *Replica) nextConfChange() uint64 {
 	for i := r.appliedIndex - r.log.baseEntry.Index; i < uint64(len(r.log.entries)); i++ {
 		if toWALEntry(&r.log.entries[i]).IsConfChange {
-			return true
+			return r.log.entries[i].Index
 		}
 	}
-	return false
+	return 0
 }

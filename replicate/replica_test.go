@@ -101,16 +101,24 @@ func (g *testGroup) addNode() *testNode {
 		first.Term = 1
 		first.Members = Members{Revision: 1, Voters: []uint64{1}}.Encode()
 	}
-	opts := wal.Options{
-		Now: time.Now, FS: n.disk, Backend: wal.BackendSync, SegmentBytes: 256 << 10, Notify: func() {},
-	}
-	g.must(wal.StoreOffline("lane", opts, first))
-	lane, recovered, err := wal.Open("lane", opts)
-	g.must(err)
-	g.t.Cleanup(func() { lane.Close() })
-	n.Replica, err = New(lane, recovered, n)
-	g.must(err)
+	g.must(wal.StoreOffline("lane", logOptions(n.disk), first))
+	n.start(n.disk)
 	return n
+}
+
+func logOptions(disk *faultfs.Disk) wal.Options {
+	return wal.Options{Now: time.Now, FS: disk, Backend: wal.BackendSync, SegmentBytes: 256 << 10, Notify: func() {}}
+}
+
+// start replaces the node's replica with one that is recovered from disk.
+func (n *testNode) start(disk *faultfs.Disk) {
+	lane, recovered, err := wal.Open("lane", logOptions(disk))
+	n.group.must(err)
+	n.group.t.Cleanup(func() { lane.Close() })
+	n.disk = disk
+	n.proposedTerm = 0
+	n.Replica, err = New(lane, recovered, n)
+	n.group.must(err)
 }
 
 // run completes disk writes and delivers messages until the group is idle.
@@ -327,6 +335,36 @@ func TestNewReplicaVotesOnlyOnceInSync(t *testing.T) {
 		a.reconcile(DesiredState{Members: old, InSyncReplicas: allIDs}) // an outdated revision is ignored
 		if !a.members.Equal(want) || !d.members.Equal(want) {
 			t.Errorf("the members are %+v and %+v, want %+v", a.members, d.members, want)
+		}
+	})
+}
+
+// All replicas crash while the only voter promotes two learners. The voter has applied the promotion and needs their
+// votes. The learners have not applied it, and have an entry that the voter has not stored.
+func TestCrashDuringPromotionEndsWithALeader(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		g := &testGroup{t: t}
+		a, b, c := g.addNode(), g.addNode(), g.addNode()
+		g.run()
+		a.reconcile(DesiredState{Members: Members{Revision: 2, Voters: []uint64{1}, Learners: []uint64{2, 3}}})
+		b.paused, c.paused = true, true
+		a.Reconcile(DesiredState{Members: Members{Revision: 3, Voters: []uint64{1, 2, 3}}, InSyncReplicas: allIDs})
+		g.run()
+		withoutEntry := a.disk.CrashProcess()
+		a.propose("in flight")
+
+		a.start(withoutEntry)
+		for _, learner := range []*testNode{b, c} {
+			learner.start(learner.disk.CrashProcess())
+			learner.paused = false
+		}
+		if len(a.members.Voters) != 3 || len(b.members.Voters) != 1 || b.LastIndex() <= a.LastIndex() {
+			t.Fatalf("a has %+v and %d entries, b has %+v and %d", a.members, a.LastIndex(), b.members, b.LastIndex())
+		}
+		a.tick(2 * electionTicks)
+		b.tick(2 * electionTicks)
+		if b.LeaderTerm() == 0 || !a.hasApplied("in flight") {
+			t.Errorf("the leader is %d, and b has the members %+v", b.Leader(), b.members)
 		}
 	})
 }

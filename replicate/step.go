@@ -87,6 +87,9 @@ func (r *Replica) step(m *Message) (isLaneBusy bool) {
 			m.Commit = 0 // do not commit entries that cannot be compared with the leader's
 		}
 	}
+	if m.Type == raftpb.MsgPreVote {
+		r.learnPromotion(m)
+	}
 	if m.Type == raftpb.MsgHeartbeatResp || m.Reject {
 		r.mustSendEmptyAppend = true
 	}
