@@ -39,6 +39,20 @@ func (n *Node) nodeWithNewestCatalog(v *placement.View) NodeID {
 	return best
 }
 
+// isCutOffFromCatalog reports whether the unreachable nodes can change the catalog without this node noticing. With more
+// than three nodes, a data lane can have a quorum nevertheless.
+func isCutOffFromCatalog(v *placement.View) bool {
+	lane := v.Lane(replicate.CatalogLane)
+	voters := lane.Members().Voters
+	unreachable := 0
+	for _, id := range voters {
+		if v.NodeStatuses[replicate.NodeOf(id)] == nil {
+			unreachable++
+		}
+	}
+	return v.Leader(lane).ID == 0 && 2*unreachable > len(voters)
+}
+
 // followCatalog applies all available catalog entries. It reads them from the local replica of the
 // catalog's lane, or fetches them from a node that is ahead.
 func (n *Node) followCatalog() {

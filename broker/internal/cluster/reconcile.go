@@ -104,7 +104,7 @@ func (n *Node) reconcile() {
 		n.rpcs.failAll(id)
 	}
 
-	isOutdated := n.nodeWithNewestCatalog(v) != n.Self || n.Catalog.Freshness.IsReturning()
+	isOutdated := n.nodeWithNewestCatalog(v) != n.Self || n.Catalog.Freshness.IsReturning() || isCutOffFromCatalog(v)
 	for _, h := range n.Hosts {
 		h.HasOutdatedSettings.Store(isOutdated)
 		var placed []*placement.Lane
