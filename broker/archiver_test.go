@@ -570,7 +570,9 @@ func TestArchiverFollowsGrowthAndRecoveryOfTheCluster(t *testing.T) {
 		f.recover("c", "a", "b")
 		f.archiver = f.brokers["c"].archiver
 		f.await("the recovered broker stores a point", func() bool { return errorOf(f.archiver.BackUp(f.ctx, false)) == nil })
-		f.awaitLog("no longer continues its backup")
+		if s := f.brokers["c"].bucketStatus(); len(s.EndedTimelines()) != 1 {
+			t.Errorf("the recovery has not ended the timeline: %+v", s)
+		}
 		f.publishRange(f.dial("c"), 1, 3)
 		f.backUp()
 		f.wantRecords(f.restored(), 3)

@@ -92,6 +92,9 @@ func TestStartWithMissingOrCorruptFiles(t *testing.T) {
 		if lost == 0 && warnings == "" {
 			return "intact"
 		}
+		if lost == 0 && len(faultTexts(b)) == 1 && b.catalog.IsRetentionPaused() {
+			return "paused"
+		}
 		if lastLogged += warnings; lost == 0 || lost == records || !strings.Contains(lastLogged, filepath.Base(file)) {
 			t.Errorf("%d records are lost, and nothing names the file: %s", lost, lastLogged)
 		}

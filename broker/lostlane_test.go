@@ -128,6 +128,11 @@ func TestLostLane(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	end := filepath.Join(config.DataDir, "meta", "catalog.end")
+	endBefore, err := os.ReadFile(end)
+	if err != nil {
+		t.Fatal(err)
+	}
 
 	b = start(first)
 	if warnings := strings.Join(faultTexts(b), "\n"); !strings.Contains(warnings,
@@ -139,7 +144,9 @@ func TestLostLane(t *testing.T) {
 	if err := os.WriteFile(journal, before, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	remove(filepath.Join(config.DataDir, "meta", "catalog.end"))
+	if err := os.WriteFile(end, endBefore, 0o600); err != nil {
+		t.Fatal(err)
+	}
 	if again := rejected("", "contains log"); again != first {
 		t.Errorf("the loss %s is now called %s", first, again)
 	}

@@ -181,7 +181,10 @@ func (b *Broker) currentFaults() (faults []health.Fault) {
 	}
 	add(health.ConfigNotApplied, b.reloads.unappliedChanges.Load().reloadErrors...)
 	if b.catalog.IsRetentionPaused() {
-		add(health.RetentionPaused, "retention is paused after a restore")
+		add(health.RetentionPaused, "retention is paused after a restore or a recovery")
+	}
+	if b.bucket != nil {
+		add(health.DataKept, health.DescribeEndedTimelines(b.bucket.Status().EndedTimelines()))
 	}
 	if b.authDisabled.Load() {
 		add(health.AuthDisabled, b.authWarnings()...)

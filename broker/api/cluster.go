@@ -135,6 +135,12 @@ type CommandResult struct {
 	Transactions []TornTransactions `json:"transactions,omitempty"`
 	// TransactionsNotice is set by a recovery if Transactions may be incomplete, and gives the reason.
 	TransactionsNotice string `json:"transactions_notice,omitempty"`
+	// PausesRetention is set by a recovery of the catalog, which may bring back earlier settings of streams. Retention
+	// and compaction by key then wait for POST /v1/storage/resume-retention.
+	PausesRetention bool `json:"pauses_retention,omitempty"`
+	// EndedTimeline is the timeline in the object store that a recovery ends. Its restore points and tiered objects stay
+	// until POST /v1/bucket/release.
+	EndedTimeline string `json:"ended_timeline,omitempty"`
 }
 
 // TornTransactions names the transactions of one transactional ID of which a recovery may keep only a part.

@@ -10,8 +10,9 @@ type StorageReport struct {
 	// Compaction is the latest forced compaction that the responding broker has coordinated since
 	// it started. It is absent if there was none.
 	Compaction *Compaction `json:"compaction,omitempty"`
-	// RetentionPaused is true from a restore until POST /v1/storage/resume-retention. Retention then deletes no records,
-	// and no compaction, forced or not, removes records by key.
+	// RetentionPaused is true from a restore, or a recovery or rebuild of the catalog, until
+	// POST /v1/storage/resume-retention. Retention then deletes no records, and no compaction, forced or not, removes
+	// records by key.
 	RetentionPaused bool `json:"retention_paused,omitempty"`
 }
 

@@ -287,18 +287,19 @@ restart adopts it immediately.`,
 	Code:               DataKept,
 	Title:              "A broker keeps data that the cluster may have lost",
 	Severity:           SeveritySoon,
-	RaiseConditionText: "the directory lanes has a subdirectory whose name starts with kept-",
-	ClearConditionText: "these directories are moved away or deleted",
-	Remediation:        "read the directory with `felix wal dump DIR`, and then delete it",
+	RaiseConditionText: "the directory lanes has a subdirectory kept-*, or a loss has ended a timeline in the bucket",
+	ClearConditionText: "these directories are moved away or deleted, and the timelines are released",
+	Remediation:        "copy the records that you need, and then delete the directory or run `felix bucket release`",
 	Help: `After "felix cluster recover", or after a loss of records, an old replica or the
 copy of a moved shard may hold the only copy of acknowledged records. The broker
 no longer serves that data, but sets it aside instead of deleting it. Retention
 and deletions do not apply to it. The broker may keep running while you read and
-delete the directory.`,
-	check: faultRule(
-		"The records are not served, and they use disk space.",
-		"Read the directory with `felix wal dump DIR`, publish the records that you need again, and delete it.",
-		"felix wal dump --help"),
+delete the directory; "felix wal dump DIR" prints its records.
+
+For the same reason, the cluster then starts a new timeline in its object store.
+The restore points and tiered objects of the earlier timeline stay until you run
+"felix bucket release". "felix restore" can restore them on another machine.`,
+	check: checkDataKept,
 }, {
 	Code:               PeerRejected,
 	Title:              "Two brokers reject each other",
@@ -672,14 +673,17 @@ in the column LOST of "felix group ls".`,
 	check: perSubscriberRule(checkRetentionOverrun),
 }, {
 	Code:               RetentionPaused,
-	Title:              "Retention is paused after a restore",
+	Title:              "Retention is paused after a restore or a recovery",
 	Severity:           SeveritySoon,
-	RaiseConditionText: "the data was restored from a backup",
+	RaiseConditionText: "the data was restored from a backup, or the catalog was recovered or rebuilt",
 	ClearConditionText: "an operator resumes retention",
 	Remediation:        "check the limits of the streams, and run `" + resumeRetentionCommand + "`",
 	Help: `A restore pauses retention, compaction by key and the expiry of Kafka offsets,
 because they could delete the restored data at once. The pause covers all durable
 streams, and lasts across restarts. Disks and storage quotas fill in the meantime.
+
+The same pause follows a recovery or a rebuild of the catalog, which may have
+brought back an earlier, shorter retention or an earlier cleanup policy.
 
 Read the records that you need, or raise the limits of their streams with
 "felix stream set". After you resume, everything beyond the limits is deleted

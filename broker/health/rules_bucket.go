@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 )
 
@@ -220,6 +221,56 @@ func checkTieringStalled(c *ruleEvaluation) {
 	c.addDiskDeadline(&p)
 	p.Severity = SeveritySoon // An urgent problem would skip RaiseAfter, and report every single failed upload.
 	c.raise(p)
+}
+
+// endedTimelinesPrefix distinguishes the faults with the code DataKept that concern the bucket.
+const endedTimelinesPrefix = "the bucket keeps "
+
+// DescribeEndedTimelines returns the text of a fault with the code DataKept, or "" if there are no timelines.
+func DescribeEndedTimelines(timelines []string) string {
+	if len(timelines) == 0 {
+		return ""
+	}
+	return fmt.Sprintf("%s%s that may hold data that the cluster has lost (the latest is %s)",
+		endedTimelinesPrefix, formatCount(len(timelines), "earlier timeline"), timelines[len(timelines)-1])
+}
+
+// checkDataKept raises a problem for the directories of each broker, and one for the bucket, which all brokers share.
+func checkDataKept(c *ruleEvaluation) {
+	var inBucket string
+	perBrokerRule(func(c *ruleEvaluation, b *Broker) {
+		texts, _ := c.matchingFaults(b)
+		i := slices.IndexFunc(texts, func(text string) bool { return strings.HasPrefix(text, endedTimelinesPrefix) })
+		if i >= 0 && b.UnreachableFor == 0 {
+			inBucket = texts[i]
+		}
+		if i >= 0 {
+			texts = slices.Delete(texts, i, i+1)
+		}
+		if len(texts) == 0 {
+			return
+		}
+		c.raise(Problem{
+			Broker:      b.Name,
+			Description: b.Name + ": " + texts[0],
+			Evidence:    texts[1:],
+			Impact:      "The records are not served, and they use disk space.",
+			Advice: "Read the directory with `felix wal dump DIR`, publish the records that you need again, " +
+				"and delete it.",
+			SuggestedCommand: "felix wal dump --help",
+		})
+	})(c)
+	if inBucket == "" {
+		return
+	}
+	c.raise(Problem{
+		Subject:     "bucket",
+		Description: inBucket,
+		Impact:      "The restore points and tiered objects of an earlier timeline never expire, so they cost storage.",
+		Advice: "Restore the timeline's last point on another machine, and copy the records that you need. " +
+			"The command then lets felix delete all earlier timelines.",
+		SuggestedCommand: "felix bucket release",
+	})
 }
 
 func checkSweepFailing(c *ruleEvaluation) {

@@ -38,6 +38,23 @@ func TestSeverityOfBucketProblems(t *testing.T) {
 	}
 }
 
+func TestEndedTimelineIsReportedOnceBesideKeptDirectories(t *testing.T) {
+	s := new(testEvaluator).run(10*time.Second, func(s *Status) {
+		for i := range s.Brokers {
+			s.Brokers[i].Faults = []Fault{{Code: DataKept, Text: DescribeEndedTimelines([]string{"first"})}}
+		}
+		s.Brokers[1].Faults = append(s.Brokers[1].Faults, Fault{Code: DataKept, Text: "kept-lane-0"})
+	})
+	var commands []string
+	for _, p := range s.Problems {
+		commands = append(commands, p.SuggestedCommand)
+	}
+	slices.Sort(commands)
+	if !slices.Equal(commands, []string{"felix bucket release", "felix wal dump --help"}) {
+		t.Errorf("got %#v", s.Problems)
+	}
+}
+
 func TestFullDiskOfATieredStreamIsExplainedByTheOutage(t *testing.T) {
 	for storeError, want := range map[string]string{"timeout": "felix bucket status", "": "felix stream trim"} {
 		s := new(testEvaluator).run(0, func(s *Status) {

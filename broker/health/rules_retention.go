@@ -88,9 +88,9 @@ func checkRetentionPaused(c *ruleEvaluation) {
 	}
 	c.raise(Problem{
 		Subject:     "retention",
-		Description: "retention and compaction by key are paused after a restore",
+		Description: "retention and compaction by key are paused after a restore or a recovery",
 		Impact:      "No limit or cleanup policy removes records, so the use of disks and storage quotas keeps growing.",
-		Advice: "Read the restored records that you need, or raise the retention of their streams. " +
+		Advice: "Check the retention of the streams, and raise it or read the old records that you need. " +
 			"The command then deletes all records beyond the limits.",
 		SuggestedCommand: resumeRetentionCommand,
 	})
@@ -98,7 +98,7 @@ func checkRetentionPaused(c *ruleEvaluation) {
 
 // adviseResumingRetention replaces advice that depends on retention or on compaction by key, while both are paused.
 func (p *Problem) adviseResumingRetention(alternative string) {
-	p.Advice = "Retention and compaction by key are paused after a restore, so they free no space. " + alternative +
-		", or resume them once no restored record beyond the limits is needed."
+	p.Advice = "Retention and compaction by key are paused after a restore or a recovery, so they free no space. " +
+		alternative + ", or resume them once no record beyond the limits is needed."
 	p.SuggestedCommand = resumeRetentionCommand
 }

@@ -317,7 +317,16 @@ func formatRecoveryResult(done *api.CommandResult) (text string) {
 		}
 		text += formatLaneShards(lane.HostedShards)
 	}
-	return text + formatTornTransactions(done) + done.Description + "\n"
+	text += formatTornTransactions(done)
+	if done.PausesRetention {
+		text += "the catalog may lose its last changes, so the recovery pauses retention and compaction by key; " +
+			checkRetentionAdvice + "\n"
+	}
+	if done.EndedTimeline != "" {
+		text += "the recovery ends timeline " + done.EndedTimeline + " in the object store; " +
+			"its restore points and tiered objects stay until you run `felix bucket release`\n"
+	}
+	return text + done.Description + "\n"
 }
 
 // formatTornTransactions describes the transactions of which a recovery may keep only a part.

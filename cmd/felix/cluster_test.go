@@ -81,7 +81,7 @@ func TestClusterCommands(t *testing.T) {
 	}
 	expect(0, "storage status", "b is not included", "c is not included")
 	expect(0, "cluster recover --lost b,c --dry-run", "from offset 1 on may be missing")
-	expect(0, "cluster recover --lost b,c --yes", "denylisted")
+	expect(0, "cluster recover --lost b,c --yes", "denylisted", "felix storage resume-retention")
 	expect(0, waitStable, "1 of 1 broker up")
 	expect(0, "pub orders again", "offset 1")
 }

@@ -28,11 +28,13 @@ func (a *app) storageCommand() *cobra.Command {
 		a.storageStatusCommand(), a.storageCompactCommand(), a.storageResumeRetentionCommand())
 }
 
-const retentionPausedNote = "retention and compaction by key are paused after a restore; " +
+const retentionPausedNote = "retention and compaction by key are paused after a restore or a recovery; " +
 	"`felix storage resume-retention` resumes them"
 
+const checkRetentionAdvice = "check the settings of the streams, and then run `felix storage resume-retention`"
+
 func (a *app) storageResumeRetentionCommand() *cobra.Command {
-	cmd := simpleCommand("resume-retention", "Resume retention and compaction by key after a restore", 0,
+	cmd := simpleCommand("resume-retention", "Resume retention and compaction by key after a restore or a recovery", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var report api.StorageReport
 			if err := a.callAdmin(cmd, http.MethodPost, "/v1/storage/resume-retention", nil, &report); err != nil {
@@ -40,10 +42,11 @@ func (a *app) storageResumeRetentionCommand() *cobra.Command {
 			}
 			return a.printDataOrText(report, "retention and compaction by key are running\n")
 		})
-	cmd.Long = `Resume retention, compaction by key and the expiry of Kafka offsets, which a restore pauses.
+	cmd.Long = `Resume retention, compaction by key and the expiry of Kafka offsets, which a restore pauses. So does
+a recovery or a rebuild of the catalog.
 
 Within seconds, all brokers delete the records that exceed the limits of their streams. This cannot
-be undone, so first read the restored records that you need, or raise the limits of their streams.`
+be undone, so first read the old records that you need, or raise the limits of their streams.`
 	return cmd
 }
 

@@ -20,7 +20,10 @@ log. Deleted streams stay deleted. The old catalog is kept next to the new catal
 using the directory.
 
 All API keys, permissions and identity providers are lost, because they are not in the log. So are
-in-memory streams, empty tenants and namespaces, and display names. Create them again afterwards.`,
+in-memory streams, empty tenants and namespaces, and display names. Create them again afterwards.
+
+The log may lack the last change of a stream's settings. Retention and compaction by key are
+therefore paused until you run "felix storage resume-retention".`,
 		Example:     "  felix wal catalog rebuild ./felix-data --dry-run\n  felix wal catalog rebuild ./felix-data",
 		Args:        requireArgCount(1, 1, "a data directory"),
 		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
@@ -72,6 +75,10 @@ in-memory streams, empty tenants and namespaces, and display names. Create them 
 				messages = append(messages, "the previous catalog is "+r.OldJournalPath)
 			}
 			fmt.Fprintln(a.stdout, strings.Join(messages, "; "))
+			if !dryRun {
+				fmt.Fprintln(a.stdout, "retention and compaction by key are paused, because the log may have earlier "+
+					"settings; start the broker, "+checkRetentionAdvice)
+			}
 			return nil
 		},
 	}

@@ -196,7 +196,11 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	done := api.CommandResult{Description: step.Reason, DryRun: c.DryRun}
+	if timeline := s.config.Catalog.Bucket().Timeline; !timeline.IsZero() {
+		done.EndedTimeline = timeline.String()
+	}
 	for _, next := range step.Lanes {
+		done.PausesRetention = done.PausesRetention || next.ID == replicate.CatalogLane
 		lane := s.laneDetail(v, next.ID)
 		if !next.BootstrapEmpty || next.ID == replicate.CatalogLane {
 			lane.SourceNode = v.NodeName(next.PreferredLeader)

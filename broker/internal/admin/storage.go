@@ -55,8 +55,9 @@ func (s *Server) compactStorage(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 		if s.config.Catalog.IsRetentionPaused() {
-			writeError(w, http.StatusConflict, api.CodeConflict, "compaction by key is paused after a restore; "+
-				"run `felix storage resume-retention` first, or compact without a stream")
+			writeError(w, http.StatusConflict, api.CodeConflict,
+				"compaction by key is paused after a restore or a recovery; "+
+					"run `felix storage resume-retention` first, or compact without a stream")
 			return
 		}
 		streamID = stream.ID

@@ -196,7 +196,7 @@ func (b *Bucket) list(ctx context.Context) (*listing, error) {
 	return l, nil
 }
 
-// advanceFirstClaim takes the next step of a new cluster's claim or of that after EndTimeline, if there is one.
+// advanceFirstClaim takes the next step of a new cluster's claim or of a pending one, if there is one.
 func (b *Bucket) advanceFirstClaim(ctx context.Context, l *listing) error {
 	r := l.record
 	switch state, _ := l.evaluate(b.location); {
@@ -216,8 +216,8 @@ func (b *Bucket) advanceFirstClaim(ctx context.Context, l *listing) error {
 	return b.catalog.SwapBucket(ctx, r, next)
 }
 
-// EndTimeline starts the timeline after current, so that the points and objects of current stay until Release. The new
-// timeline is claimed like a cluster's first one. EndTimeline does nothing if the cluster has already left current.
+// EndTimeline starts the timeline after current, so that the points and objects of current stay until Release. It does
+// nothing if the cluster has already left current.
 func (b *Bucket) EndTimeline(ctx context.Context, current Timeline) error {
 	r := b.Record()
 	if r.Timeline != current {
@@ -226,10 +226,7 @@ func (b *Bucket) EndTimeline(ctx context.Context, current Timeline) error {
 	if _, err := b.Confirm(ctx); err != nil {
 		return err
 	}
-	next := r
-	next.Timeline = Timeline{current.Number + 1, b.cfg.Random()}
-	next.Pending = true
-	return b.catalog.SwapBucket(ctx, r, next)
+	return b.catalog.SwapBucket(ctx, r, r.WithNextTimeline(b.cfg.Random()))
 }
 
 // observe stores the result of an attempt, and announces a change. l is nil if the listing has failed.

@@ -36,6 +36,7 @@
 // A restored cluster has no timeline. It reads tiered records and writes nothing, so a drill cannot harm production.
 // `felix bucket take-over` starts the next timeline. The objects of earlier timelines are kept until `felix bucket release`.
 // A cluster also starts the next timeline when a lane has lost entries that its backup has (Bucket.EndTimeline).
+// A forced recovery always does so, in its own entry of the catalog, because the lost brokers may have stored more.
 //
 // The catalog's leader makes the first claim in three steps, which it resumes after a crash: it commits a pending timeline,
 // stores the claim, and commits the result. A standalone broker waits until it has data, because an empty broker may still

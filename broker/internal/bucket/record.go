@@ -22,6 +22,20 @@ func (r Record) Restored() Record {
 	return Record{Location: r.Location, RestoredFrom: cmp.Or(r.Timeline, r.RestoredFrom), Released: r.Released}
 }
 
+// WithNextTimeline returns the record of a cluster that leaves its timeline, whose objects then stay until their
+// release. The next timeline is claimed like a cluster's first one. A record without a timeline is returned unchanged.
+func (r Record) WithNextTimeline(random uint64) Record {
+	if r.Timeline.IsZero() {
+		return r
+	}
+	if !r.Pending { // A pending timeline may have no claim, which the next number would need.
+		r.Timeline.Number++
+	}
+	r.Timeline.Random = random
+	r.Pending = true
+	return r
+}
+
 // MaySweep reports whether the owner may delete the objects of t that nothing refers to.
 func (r Record) MaySweep(t Timeline) bool {
 	return !r.Timeline.IsZero() && (t == r.Timeline || t.Compare(r.Released) < 0)
@@ -29,8 +43,11 @@ func (r Record) MaySweep(t Timeline) bool {
 
 // isElsewhere reports whether the cluster has claimed another location.
 func (r Record) isElsewhere(location string) bool {
-	return (!r.isNew() || r.Timeline.Number > 1) && !r.Timeline.IsZero() && r.Location != location
+	return r.hasUsedStore() && !r.Timeline.IsZero() && r.Location != location
 }
+
+// hasUsedStore reports whether the cluster, or the cluster from which it was restored, has completed a claim.
+func (r Record) hasUsedStore() bool { return !r.isNew() || r.Timeline.Number > 1 }
 
 // isNew reports whether the cluster has yet to complete a claim, and needs no take-over for it.
 func (r Record) isNew() bool { return r.Pending || r == Record{} }

@@ -49,7 +49,7 @@ type Status struct {
 
 // StatusWithoutStore returns the status of a broker that has no URL, and whose catalog has r.
 func StatusWithoutStore(r Record) Status {
-	if r.isNew() {
+	if !r.hasUsedStore() {
 		return Status{State: StateDisabled}
 	}
 	return Status{
@@ -57,6 +57,20 @@ func StatusWithoutStore(r Record) Status {
 		Reason: fmt.Sprintf("the cluster uses %s, but this broker has no object_store; set it on every broker, "+
 			"or set it to %s to give up the continuous backup and the tiered records", r.Location, Off),
 	}
+}
+
+// EndedTimelines returns the inherited timelines that may have data which the cluster has lost. Those are the timelines
+// after the one from which an operator has restored the cluster.
+func (s Status) EndedTimelines() (ended []string) {
+	if s.State != StateOwner && s.State != StateUnreachable {
+		return nil
+	}
+	for _, t := range s.Inherited {
+		if t.Compare(s.RestoredFrom) > 0 {
+			ended = append(ended, t.String())
+		}
+	}
+	return ended
 }
 
 func (s Status) err() error {
@@ -126,10 +140,10 @@ func (l *listing) evaluate(location string) (State, string) {
 			"or correct object_store", location)
 	case r.isNew() && (owner.Number+1 == max(r.Timeline.Number, 1) || owner == r.Timeline):
 		return StateUnclaimed, location + " is not claimed yet; a standalone broker claims it once it has a stream or an identity"
-	case r.isNew():
+	case r.isNew() && !owner.IsZero():
 		return StateForeign, fmt.Sprintf("%s belongs to another cluster (timeline %s); use another prefix, recover that "+
-			"cluster with `felix restore`, or run `felix bucket take-over --force` to replace it or after a rebuild of the catalog",
-			location, owner)
+			"cluster with `felix restore`, or run `felix bucket take-over --force` to replace it or after a recovery "+
+			"or a rebuild of the catalog", location, owner)
 	case r.Timeline.IsZero():
 		return StateRestored, restoredReason
 	case owner == r.Timeline:

@@ -214,7 +214,7 @@ func New(cfg Config) *Catalog {
 	}
 	for _, s := range c.state.streams {
 		if s.Config.Durable {
-			s.RestoreDescription(c.state.describeStream(s))
+			s.RestoreDescription(s.toCreateEntry().encode())
 		}
 	}
 	return c
@@ -379,7 +379,7 @@ func (c *Catalog) storeStreamDescription(target *shard.Stream) {
 	c.listingMu.RLock()
 	var text []byte
 	if s := c.state.streams[target.ID]; s != nil {
-		text = c.state.describeStream(s)
+		text = s.toCreateEntry().encode()
 	}
 	c.listingMu.RUnlock()
 	if text != nil {

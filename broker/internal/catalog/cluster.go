@@ -377,7 +377,7 @@ func (c *Catalog) ChangeLayout(
 	_, err = c.executeInCluster(ctx, func() (e *entry, err error) {
 		step, err = plan(c.state.layout, c.state.revision+1)
 		if step != nil {
-			e = &entry{Op: opChangeLayout, LayoutStep: step}
+			e = c.newLayoutEntry(step)
 		}
 		return e, err
 	}, nil)
@@ -386,8 +386,12 @@ func (c *Catalog) ChangeLayout(
 
 // EncodeLayoutEntry encodes step as the entry with the given revision. Forced recovery passes the
 // result directly to Apply when the catalog's lane has lost its quorum.
-func EncodeLayoutEntry(step *placement.Step, revision uint64) []byte {
-	return (&entry{Revision: revision, Op: opChangeLayout, LayoutStep: step}).encode()
+func (c *Catalog) EncodeLayoutEntry(step *placement.Step, revision uint64) []byte {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	e := c.newLayoutEntry(step)
+	e.Revision = revision
+	return e.encode()
 }
 
 // assignClusterLanes chooses a lane for each shard of the stream that e creates. For an in-memory

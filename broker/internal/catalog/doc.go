@@ -105,7 +105,8 @@
 // shards of a key.
 //
 // After a restore, retention and compaction by key are paused (retention.go). The hosts learn of the pause before they
-// get their first shard, so nothing is deleted during a start. Stream descriptions repeat it for Rebuild.
+// get their first shard, so nothing is deleted during a start. The same pause follows Rebuild, and any other event in
+// which the catalog may have lost changes (rollback.go).
 //
 // A cache is a stream of kind KindCache, with the same lifecycle, journal entries and limits. Caches
 // have a separate name table, so a cache and a stream may have the same name. Catalog.Caches returns

@@ -37,12 +37,17 @@ type Entropy struct {
 	NowMicros func() int64 // wall clock, in microseconds since 1970
 }
 
-// newIncarnation returns a new random incarnation, or 0 if e has no random source.
-func (e Entropy) newIncarnation() record.Incarnation {
+// random returns a random number, or 0 if e has no random source.
+func (e Entropy) random() uint64 {
 	if e.Random == nil {
 		return 0
 	}
-	return record.Incarnation(e.Random() & model.IncarnationMask)
+	return e.Random()
+}
+
+// newIncarnation returns a new random incarnation, or 0 if e has no random source.
+func (e Entropy) newIncarnation() record.Incarnation {
+	return record.Incarnation(e.random() & model.IncarnationMask)
 }
 
 // cacheBaseVersion returns the first version of a new durable cache: the current time in

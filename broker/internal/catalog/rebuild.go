@@ -26,6 +26,8 @@ const rebuildRevisionGap = 1 << 20
 //
 // Data that only the journal holds is not recovered: in-memory streams, tenants and namespaces
 // without durable streams, their display names, access state, and tombstones.
+//
+// Retention is paused, because a description is written after its change has been acknowledged, and so can be stale.
 func Rebuild(
 	lanes []Lane, descriptions [][]byte, maxStreamID uint64, logs ...StoredLog,
 ) (snapshot []byte, streams []*shard.Stream, err error) {
@@ -56,6 +58,7 @@ func Rebuild(
 		}
 	}
 	st.revision = maxStreamID + rebuildRevisionGap
+	st.pauseRetention()
 	for _, e := range found {
 		if s := st.streams[e.Revision]; s != nil {
 			streams = append(streams, s.Stream)

@@ -88,8 +88,7 @@ func RestoreStandalone(
 		}
 	}
 	st.layout = nil
-	st.isRetentionPaused = true
-	st.wasRestored = true
+	st.pauseRetention()
 	st.bucket = st.bucket.Restored()
 	// A backup takes the snapshot after its lanes and after a read barrier, so no data is newer than the active version.
 	st.version = compat.Finalized(st.version.Active)

@@ -7,7 +7,8 @@ import (
 	"felix/core/compat"
 )
 
-// This file stores the pause of retention and of compaction by key that follows a restore.
+// This file stores the pause of retention and of compaction by key that follows a restore, or a loss of
+// changes of the catalog (rollback.go).
 //
 // A restore keeps the cluster version of its backup, so the pause must exist in every version. It is therefore stored
 // under entry.Optional, in entries whose ops all builds know. A build without compat.WithSafeRestores ignores the pause,
@@ -20,6 +21,11 @@ type optionalFields struct {
 
 func encodeRetentionPause(isPaused bool) json.RawMessage {
 	return mustMarshalJSON(optionalFields{IsRetentionPaused: &isPaused})
+}
+
+func (st *State) pauseRetention() {
+	st.isRetentionPaused = true
+	st.wasRestored = true
 }
 
 // applyOptional applies the known keys of an entry.Optional. It ignores any other content, as older builds do.
@@ -37,15 +43,6 @@ func (st *State) storedOptional() json.RawMessage {
 		return nil
 	}
 	return encodeRetentionPause(st.isRetentionPaused)
-}
-
-// describeStream returns the description of s that Rebuild reads.
-func (st *State) describeStream(s *stream) []byte {
-	e := s.toCreateEntry()
-	if st.isRetentionPaused {
-		e.Optional = st.storedOptional()
-	}
-	return e.encode()
 }
 
 // publishRetentionPause runs before the hosts have any shard, and after each change of the state.

@@ -39,8 +39,8 @@ func (n *Node) nodeWithNewestCatalog(v *placement.View) NodeID {
 	return best
 }
 
-// isCutOffFromCatalog reports whether the unreachable nodes can change the catalog without this node noticing. With more
-// than three nodes, a data lane can have a quorum nevertheless.
+// isCutOffFromCatalog reports whether the unreachable nodes can change the catalog without this node noticing. With
+// more than three nodes, a data lane can have a quorum nevertheless.
 func isCutOffFromCatalog(v *placement.View) bool {
 	lane := v.Lane(replicate.CatalogLane)
 	voters := lane.Members().Voters

@@ -1,6 +1,8 @@
 package cluster_test
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -8,8 +10,10 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/bucket"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/model"
+	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/shard/disktest"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -276,6 +280,85 @@ func TestRecoveryKeepsTheBackupOfLostEntries(t *testing.T) {
 				}
 				if s := p.bucket.Status(); len(s.Inherited) != 1 || s.Inherited[0] != first {
 					t.Errorf("the bucket has the status %+v", s)
+				}
+			}, withObjectStore(4*time.Second))
+		})
+	}
+}
+
+// In these recoveries, the bucket has data that the cluster has lost, although no lane is behind its backup.
+func TestRecoveryKeepsObjectsThatTheClusterHasForgotten(t *testing.T) {
+	publishTiered := func(w *world, p *process) {
+		if outcome := p.publish(p.shard("tiered", 0), singleRecord("tiered"))[0]; outcome != model.Appended {
+			w.t.Fatalf("publish: %v", outcome)
+		}
+		sleep(5 * time.Second)
+	}
+	for name, test := range map[string]struct {
+		nodes        int
+		losesCatalog bool
+		lose         func(*world, *history) (survivor *machine)
+	}{
+		"stream that the catalog has lost": {3, true, func(w *world, b *history) *machine {
+			survivor := w.machines[2]
+			for _, lane := range w.layout().DataLanes() {
+				w.pinLane(lane.ID, w.machines[0])
+			}
+			w.awaitStable()
+			w.missCatalog(survivor)
+			b.newTieredLog("tiered", model.Retention{})
+			publishTiered(w, w.machines[0].process)
+			w.recoverAlone(survivor)
+			return survivor
+		}},
+		"upload that the backup lacks": {5, false, func(w *world, b *history) *machine {
+			b.newTieredLog("tiered", model.Retention{})
+			lost, survivor := w.separateFromCatalog("tiered")
+			_, followers, _ := w.roles("tiered")
+			outdated := followers[1]
+			for _, p := range w.running() {
+				p.storeView.Intercept(func(_ context.Context, op storetest.Op, key string) error {
+					if op == storetest.Put && strings.Contains(key, "/lanes/") {
+						return errors.New("the backup is stalled")
+					}
+					return nil
+				})
+			}
+			start := w.kill(outdated)
+			publishTiered(w, lost[0].process)
+			w.powerCut(lost[0])
+			w.powerCut(lost[1])
+			start()
+			sleep(10 * time.Second)
+			p := survivor.process
+			_, _, err := p.node.Recover(p.ctx, []string{lost[0].name, lost[1].name}, false)
+			w.must(err)
+			for _, p := range w.running() {
+				p.storeView.Intercept(nil)
+			}
+			return survivor
+		}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			runScenario(t, test.nodes, func(w *world, b *history) {
+				p := test.lose(w, b).process
+				claims, err := bucket.Claims(p.ctx, w.store)
+				w.must(err)
+				first := claims[0]
+				tiered, points := w.store.Keys(first.Prefix()+"tier/"), w.store.Keys(first.PointsPrefix())
+				sleep(time.Minute)
+				_, err = p.archiver.BackUp(p.ctx, false)
+				w.must(err)
+				for _, key := range []string{tiered[0], points[len(points)-1]} {
+					if !slices.Contains(w.store.Keys(first.Prefix()), key) {
+						w.t.Errorf("%s was deleted", key)
+					}
+				}
+				if ended := p.bucket.Status().EndedTimelines(); !slices.Equal(ended, []string{first.String()}) {
+					w.t.Errorf("the ended timelines are %v, want %v", ended, first)
+				}
+				if isPaused := p.catalog.IsRetentionPaused(); isPaused != test.losesCatalog {
+					w.t.Errorf("retention is paused: %v", isPaused)
 				}
 			}, withObjectStore(4*time.Second))
 		})

@@ -8,7 +8,6 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
 	"felix/core/pace"
@@ -142,7 +141,7 @@ func (n *Node) tryRecover(ctx context.Context, lost []string, dryRun bool) (*pla
 	step, err = command(v)
 	if err == nil {
 		n.Log.Warn("cluster: " + step.Reason)
-		err = n.applyCatalogEntries(record.Append(nil, catalog.EncodeLayoutEntry(step, v.NextRevision)))
+		err = n.applyCatalogEntries(record.Append(nil, n.Catalog.EncodeLayoutEntry(step, v.NextRevision)))
 	}
 	if err == nil {
 		err = n.awaitRevisionOnAll(ctx, v.NextRevision)

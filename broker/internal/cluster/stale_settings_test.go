@@ -1,11 +1,13 @@
 package cluster_test
 
 import (
+	"slices"
 	"testing"
 	"time"
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cleaner/cleanertest"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/model"
 )
 
@@ -28,31 +30,88 @@ func TestLeaderWithOutdatedCatalogDeletesNothing(t *testing.T) {
 			}},
 		},
 	} {
-		t.Run(name, func(t *testing.T) {
-			runScenario(t, 3, func(w *world, _ *history) {
-				first, leader := w.machines[0].process, w.machines[1].process
-				config := tt.config
-				config.Tenant, config.Namespace, config.Name, config.Durable = "t", "n", "limited", true
-				w.must(first.catalog.CreateStreamWithParents(first.ctx, config))
-				w.pinLane(first.shard("limited", 0).LaneID(), leader.m)
-				w.awaitStable()
+		for cause, miss := range missedChanges() {
+			t.Run(name+"/"+cause, func(t *testing.T) {
+				runScenario(t, miss.nodes, func(w *world, _ *history) {
+					first := w.machines[0].process
+					config := tt.config
+					config.Tenant, config.Namespace, config.Name, config.Durable = "t", "n", "limited", true
+					w.must(first.catalog.CreateStreamWithParents(first.ctx, config))
+					sleep(time.Second)
 
-				resume := w.stallCatalog(leader.m)
-				_, err := first.catalog.PatchStream(first.ctx, "t", "n", "limited", tt.patch)
-				w.must(err)
-				s := leader.shard("limited", 0)
-				for range updates {
-					if outcome := leader.publish(s, cleanertest.Updates("key", "value"))[0]; outcome != model.Appended {
-						w.t.Fatalf("publish: %v", outcome)
+					leader, end := miss.begin(w, func(p *process) {
+						_, err := p.catalog.PatchStream(p.ctx, "t", "n", "limited", tt.patch)
+						w.must(err)
+					})
+					s := leader.shard("limited", 0)
+					for range updates {
+						outcome := leader.publish(s, cleanertest.Updates("key", "value"))[0]
+						if outcome != model.Appended {
+							w.t.Fatalf("publish: %v", outcome)
+						}
 					}
-				}
-				sleep(time.Minute)
-				resume()
-				sleep(2 * period)
-				if start, payloads, _ := leader.contents(s); start != 0 || len(payloads) != updates {
-					w.t.Errorf("the log has %d of %d records, from offset %d", len(payloads), updates, start)
-				}
+					sleep(time.Minute)
+					end()
+					sleep(2 * period)
+					if start, payloads, _ := leader.contents(s); start != 0 || len(payloads) != updates {
+						w.t.Errorf("the log has %d of %d records, from offset %d", len(payloads), updates, start)
+					}
+				})
 			})
-		})
+		}
 	}
+}
+
+// A missedChange is a way in which the leader of the stream "limited" misses a change of the catalog.
+type missedChange struct {
+	nodes int
+	// begin calls change, and returns the leader and a function that brings the change to it.
+	begin func(w *world, change func(via *process)) (leader *process, end func())
+}
+
+func missedChanges() map[string]missedChange {
+	return map[string]missedChange{
+		"stalled catalog": {3, func(w *world, change func(*process)) (*process, func()) {
+			first, leader := w.machines[0].process, w.machines[1].process
+			w.pinLane(first.shard("limited", 0).LaneID(), leader.m)
+			w.awaitStable()
+			resume := w.stallCatalog(leader.m)
+			change(first)
+			return leader, resume
+		}},
+		"recovery": {3, func(w *world, change func(*process)) (*process, func()) {
+			survivor := w.machines[1]
+			w.kill(survivor)
+			sleep(5 * time.Second)
+			change(w.machines[0].process)
+			w.recoverStreamAlone(survivor, "limited")
+			p := survivor.process
+			return p, func() {
+				change(p)
+				w.must(p.catalog.ResumeRetention(p.ctx))
+			}
+		}},
+		"partition": {5, func(w *world, change func(*process)) (*process, func()) {
+			minority, other := w.separateFromCatalog("limited")
+			reconnect := w.partition(func(from, to *machine) bool {
+				return slices.Contains(minority, from) != slices.Contains(minority, to)
+			})
+			sleep(10 * time.Second)
+			change(other.process)
+			return minority[0].process, reconnect
+		}},
+	}
+}
+
+// separateFromCatalog returns the leader and a follower of a stream, without which the catalog's lane has a quorum. The
+// machine other is one of that quorum.
+func (w *world) separateFromCatalog(stream string) (pair []*machine, other *machine) {
+	hasCatalog := func(m *machine) bool { return w.layout().Lane(cluster.CatalogLane).ReplicaOn(m.id) != nil }
+	leader := w.machines[slices.IndexFunc(w.machines, func(m *machine) bool { return !hasCatalog(m) })]
+	w.pinLane(leader.process.shard(stream, 0).LaneID(), leader)
+	w.awaitStable()
+	_, followers, _ := w.roles(stream)
+	pair = []*machine{leader, followers[0]}
+	i := slices.IndexFunc(w.machines, func(m *machine) bool { return hasCatalog(m) && !slices.Contains(pair, m) })
+	return pair, w.machines[i]
 }

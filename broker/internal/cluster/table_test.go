@@ -369,6 +369,7 @@ func TestSurvivorThatMissedMoveKeepsTable(t *testing.T) {
 				if intact := w.recoverStreamAlone(survivor, tableStream); int(intact) != len(tb.updates) {
 					w.t.Errorf("the preview promises %d offsets, want %d", intact, len(tb.updates))
 				}
+				w.must(survivor.process.catalog.ResumeRetention(survivor.process.ctx))
 				tb.fill(1, 1)
 				w.awaitMovesAtRest()
 				tb.awaitCompacted()

@@ -94,7 +94,7 @@ func TestRollbackDuringFinalizationEnablesNoFeature(t *testing.T) {
 		// The old build also rejects the entry if a peer that lags behind has admitted it.
 		old := last.process.catalog
 		step := &placement.Step{Layout: placement.Layout{RequiredVersion: nextVersion}}
-		w.expectErrorText(old.Apply(catalog.EncodeLayoutEntry(step, old.Revision()+1)), "install a newer release")
+		w.expectErrorText(old.Apply(old.EncodeLayoutEntry(step, old.Revision()+1)), "install a newer release")
 
 		w.install(catalog.NextBuild(), last)
 		w.expectVersion(last, compat.Finalized(nextVersion))

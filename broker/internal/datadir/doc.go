@@ -60,7 +60,7 @@
 //	meta/node-id              intact    rejected  rejected  rejected  intact
 //	meta/catalog.journal      rejected  rejected  rejected  rejected  rejected
 //	meta/history              intact    intact    intact    intact    intact
-//	meta/catalog.end          intact    rejected  rejected  rejected  intact
+//	meta/catalog.end          paused    rejected  rejected  rejected  intact
 //	meta/version              intact    intact    intact    intact    intact
 //	lanes                     rejected  rejected  -         -         rejected
 //	lanes/lane-0              rejected  rejected  -         -         rejected
@@ -80,6 +80,7 @@
 //   - intact: every stream and record is available, and the file is recreated if needed. Clients
 //     treat a broker with a new secret or node ID as a different broker, and they must be given a
 //     new certificate if that has changed.
+//   - paused: like intact, but retention is paused, because the journal may have lost its last entries.
 //   - rejected: the start fails with an error that names the file, and the file is not modified.
 //     The operator can give up a lane that is permanently lost (StoreConfig.AcceptLostLane).
 //   - partial: the broker starts. Shards return an error for the lost records and serve all others.

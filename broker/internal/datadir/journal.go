@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"iter"
 	"log/slog"
+	"math/rand/v2"
 	"os"
 	"path/filepath"
 	"slices"
@@ -44,7 +45,7 @@ const (
 // Checksums cannot detect a file that was truncated between two lines, so meta/catalog.end stores
 // the revision of the last entry. It is synced after the entry and before the entry takes effect.
 // A crash can thus leave the journal ahead of catalog.end, but never short of it. If catalog.end is
-// missing, the journal is trusted.
+// missing, the journal is accepted, but a standalone broker assumes that it has lost changes.
 //
 // The journal is read one line at a time. Whenever it has grown by the size of a snapshot, it is
 // compared with a new snapshot, and replaced if that halves it. It therefore stays below about
@@ -153,8 +154,12 @@ func (d *Dir) CreateCatalog(state *catalog.State) error {
 	if err := d.RequireVersion(state.Version().Required); err != nil {
 		return err
 	}
-	_, err := writeJournal(d.MetaPath(JournalFile), state.SnapshotEntries())
-	return err
+	if _, err := writeJournal(d.MetaPath(JournalFile), state.SnapshotEntries()); err != nil {
+		return err
+	}
+	// A crash between the two writes is safe: the next start finds the journal ahead of catalog.end,
+	// finds no catalog.end, or detects a corrupt catalog again.
+	return WriteFileAtomic(d.MetaPath(lastRevisionFile), encodeRevisionFile(state.Revision()), 0o600)
 }
 
 // ReplaceCatalog writes state as the new journal, which must not be open. The previous journal is
@@ -164,12 +169,7 @@ func (d *Dir) ReplaceCatalog(state *catalog.State) (oldPath string, err error) {
 	if err != nil {
 		return "", d.accessError(err)
 	}
-	// A crash between the two writes is safe: the next start either finds the journal ahead of
-	// catalog.end, or detects a corrupt catalog again.
 	if err := d.CreateCatalog(state); err != nil {
-		return "", d.accessError(err)
-	}
-	if err := WriteFileAtomic(d.MetaPath(lastRevisionFile), encodeRevisionFile(state.Revision()), 0o600); err != nil {
 		return "", d.accessError(err)
 	}
 	return oldPath, nil
@@ -290,6 +290,18 @@ func (j *Journal) checkNotTruncated(lastRevision uint64) error {
 		return CorruptCatalogError{err}
 	}
 	return err
+}
+
+// markRollback handles a standalone catalog without catalog.end, which an operator removes to accept a truncated
+// journal. It stores the result of catalog.State.MarkRolledBack, and must run before that file is created again.
+func (j *Journal) markRollback(state *catalog.State) error {
+	if _, err := os.Stat(j.revisionFilePath()); state.Revision() == 0 || !errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	j.log.Warn("catalog: the last changes may be lost, so retention is paused until `felix storage resume-retention`",
+		"missing", j.revisionFilePath())
+	state.MarkRolledBack(rand.Uint64())
+	return j.replaceEntries(state.SnapshotEntries())
 }
 
 // readRevisionFile returns the revision in catalog.end, or 0 if that file does not exist.

@@ -173,6 +173,9 @@ func (s *Store) Open() (state *catalog.State, err error) {
 	if err == nil {
 		err = s.journal.checkNotTruncated(state.Revision())
 	}
+	if err == nil {
+		err = s.journal.markRollback(state)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -248,7 +248,7 @@ func (a *Account) checkStorageQuota(target *shard.Stream) error {
 	a.Usage.RecordHit(quota.StoredBytes)
 	if target.Shards()[0].IsRetentionPaused() {
 		return errorf(KindQuotaExceeded, "tenant %q has reached its storage quota or its fair share of the disk, and "+
-			"nothing was stored; retention and compaction by key are paused after a restore, so ask an operator to "+
+			"nothing was stored; retention and compaction by key are paused, so ask an operator to "+
 			"run `felix storage resume-retention`, free other data, or raise the quota", a.tenant,
 		).retryAfter(StorageRetryDelay)
 	}
