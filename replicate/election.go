@@ -24,9 +24,8 @@ func (r *Replica) Campaign() {
 // learnPromotion lets a learner without a leader commit its promotion when it receives the vote request m. Otherwise,
 // learners with longer logs could reject the only candidate forever, and would never campaign themselves.
 //
-// A candidate asks only the voters of its applied configuration. If its log has the learner's next membership change,
-// then it has applied the change before that one, in which the learner was no voter. It must therefore have applied
-// the next change too, which proves that the change is committed.
+// m.Commit is the last entry that the candidate has applied, or 0 if it has an earlier release. If the learner has the
+// candidate's last entry, both logs are equal up to there, so the learner's entries up to m.Commit are committed.
 func (r *Replica) learnPromotion(m *Message) {
 	status := r.raft.BasicStatus()
 	if !slices.Contains(r.members.Learners, r.id) || slices.Contains(r.members.OutgoingVoters, r.id) ||
@@ -35,7 +34,7 @@ func (r *Replica) learnPromotion(m *Message) {
 	}
 	change := r.nextConfChange()
 	last, ok := r.log.entryID(m.Index)
-	if change <= status.Commit || change > m.Index || !ok || uint64(last.Term) != m.LogTerm {
+	if change <= status.Commit || change > min(m.Commit, m.Index) || !ok || uint64(last.Term) != m.LogTerm {
 		return
 	}
 	// Only a leader's message can raise the commit index in the Raft library.

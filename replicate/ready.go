@@ -204,6 +204,8 @@ func (r *Replica) send(m *raftpb.Message) {
 		r.scratchMessage.baseChecksum, r.scratchMessage.hasCommitChecksum = committed.Checksum, ok
 		isVoter := !slices.Contains(r.members.Learners, m.To)
 		r.scratchMessage.Reject = isVoter && r.ticksWithoutCommit >= stalledCommitTicks
+	case raftpb.MsgPreVote:
+		r.scratchMessage.Commit = r.appliedIndex // for learnPromotion; the Raft library ignores it
 	case raftpb.MsgSnap:
 		// Assume delivery. If the snapshot is lost, the follower rejects the next append.
 		defer r.raft.ReportSnapshot(m.To, raft.SnapshotFinish)
