@@ -98,6 +98,9 @@ func (w *sweep) loadSuspects(ctx context.Context) error {
 		w.suspectFor(key).report = report
 	}
 	w.mu.Unlock()
+	if err := w.loadInheritedMarks(ctx); err != nil {
+		return err
+	}
 	return w.list(ctx, w.timeline.CorruptPrefix(), func(object objstore.Object, key bucket.Key) error {
 		switch key.Kind {
 		case bucket.KindCorruptMark:
@@ -107,6 +110,30 @@ func (w *sweep) loadSuspects(ctx context.Context) error {
 		}
 		return nil
 	})
+}
+
+// loadInheritedMarks sets w.earlierTimelines, and adds the tiered objects that they have marked to the suspects.
+func (w *sweep) loadInheritedMarks(ctx context.Context) error {
+	if w.timeline.Number == 1 {
+		return nil
+	}
+	claims, err := bucket.Claims(ctx, w.config.Store)
+	if err != nil {
+		return err
+	}
+	w.earlierTimelines = slices.DeleteFunc(claims, func(t bucket.Timeline) bool { return t.Compare(w.timeline) >= 0 })
+	for _, timeline := range w.earlierTimelines {
+		err := w.list(ctx, timeline.CorruptPrefix(), func(_ objstore.Object, key bucket.Key) error {
+			if key.Kind == bucket.KindCorruptMark {
+				w.suspectFor(key)
+			}
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // saveSuspects stores a mark for each corrupt object, so that the next leader of the catalog knows it too. It forgets
@@ -282,46 +309,72 @@ type pointSearch struct {
 	err  error
 }
 
-// firstNeededPoint returns the index of the first point that has a part of a loss which no later point has, or first if
-// that is lower. It fails if the store does not respond.
-func (w *sweep) firstNeededPoint(ctx context.Context, first int) (int, error) {
+// checkLosses calls keepAllPoints if a point may have the only copy of lost records. It keeps the earlier points too,
+// because the point that it finds can depend on a corrupt object. It fails if the store does not respond.
+func (w *sweep) checkLosses(ctx context.Context) error {
+	if len(w.losses) == 0 {
+		return nil
+	}
 	s := pointSearch{sweep: w, logs: map[int]map[uint64]storedLog{}}
 	for _, l := range w.losses {
-		if i := s.firstPointWith(ctx, l, first); i < first {
-			first = i
-			w.skip(w.lastCopyError(w.points[i], l))
+		if i, found := s.pointWith(ctx, l); found {
+			w.keepAllPoints(w.lastCopyError(w.points[i], l))
+			return nil
 		}
 	}
 	if isUnreadable(s.err) {
 		w.keepAllPoints(fmt.Errorf("records may be lost, and an old point is corrupt: %w", s.err))
-		return 0, nil
+		return nil
 	}
-	return first, s.err
+	if s.err != nil {
+		return s.err
+	}
+	return w.checkReleasedTimelines(ctx)
 }
 
-// firstPointWith is firstNeededPoint for one loss.
-func (s *pointSearch) firstPointWith(ctx context.Context, l loss, first int) int {
-	for first > 0 && l.from < l.to && s.err == nil {
+// checkReleasedTimelines calls keepAllPoints if a released timeline still has points. The sweep has found a loss, which
+// the operator may not have known at the release.
+func (w *sweep) checkReleasedTimelines(ctx context.Context) error {
+	for _, timeline := range w.earlierTimelines {
+		if !w.record.MaySweep(timeline) {
+			continue
+		}
+		for _, err := range w.config.Store.List(ctx, timeline.PointsPrefix()) {
+			if err == nil {
+				w.keepAllPoints(fmt.Errorf("the released timeline %s may have lost records of %s; %s, or delete %s",
+					timeline, w.config.Lanes.ShardName(w.losses[0].shard), lossRemedy, timeline.PointsPrefix()))
+			}
+			return err
+		}
+	}
+	return nil
+}
+
+// pointWith returns the index of a point that has a part of a loss which no later point has.
+func (s *pointSearch) pointWith(ctx context.Context, l loss) (index int, found bool) {
+	newest := len(s.points) - 1
+	for newest > 0 && l.from < l.to && s.err == nil {
 		// A live log only moves forward, so the point before next has all that earlier points have.
-		next := sort.Search(first+1, func(i int) bool { return s.logOf(ctx, i, l.shard).isAfterStartOf(l) })
-		for i := max(next-1, 0); i <= next && i < first; i++ {
+		next := sort.Search(newest+1, func(i int) bool { return s.logOf(ctx, i, l.shard).isAfterStartOf(l) })
+		for i := max(next-1, 0); i <= next && i < newest; i++ {
 			if s.logOf(ctx, i, l.shard).hasPartOf(l) {
-				return i
+				return i, true
 			}
 		}
-		if next >= first {
+		if next >= newest {
 			break
 		}
 		l.from = max(l.from+1, s.logOf(ctx, next, l.shard).to) // Later points may have the rest.
 	}
-	return first
+	return 0, false
 }
 
+const lossRemedy = "recover any tiered objects, or copy the records from a restore and then trim the shard"
+
 func (w *sweep) lastCopyError(point listedPoint, l loss) error {
-	return fmt.Errorf("keep the restore points from %s on, because they may have the only copy of "+
-		"offsets %d to %d of %s; recover any tiered objects, or copy the records from a restore of that time "+
-		"and then trim the shard or delete %s",
-		point.time.Format(time.RFC3339Nano), l.from, l.to-1, w.config.Lanes.ShardName(l.shard), point.Key)
+	return fmt.Errorf("the point %s has lost records among the offsets %d to %d of %s; %s, "+
+		"or delete the manifests up to %s",
+		point.time.Format(time.RFC3339Nano), l.from, l.to-1, w.config.Lanes.ShardName(l.shard), lossRemedy, point.Key)
 }
 
 // logOf returns the zero value if the point lacks the shard, and after an error, which it records.

@@ -187,6 +187,53 @@ func TestLossThatNoPointCanUndoKeepsNoPoint(t *testing.T) {
 	})
 }
 
+// The last point with the records also needs a later object, which an earlier point does not need.
+func TestLossKeepsEveryPointThatHasTheRecords(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.upload(1, 40)
+		w.shards[1].localRecords = 40
+		restorable := w.backUp()
+		w.backUp()
+		keys := slices.Collect(w.point.Keys())
+		for range 8 {
+			w.backUp()
+		}
+		w.shards[1].localRecords = 0
+		w.startBase()
+		w.finishBase()
+		w.backUp()
+		w.remove(keys[len(keys)-1])
+		w.remove(w.keysOf(1)[5])
+		if w.passDeletionTime() == nil {
+			t.Error("the sweep reports no reason for keeping the points")
+		}
+		w.want(true, restorable)
+	})
+}
+
+func TestReleasedTimelineStaysWhileItMayHaveLostRecords(t *testing.T) {
+	inWorld(t, func(t *testing.T, w *world) {
+		w.upload(1, 40)
+		w.shards[1].localRecords = 40
+		inherited := w.backUp()
+		w.shards[1].localRecords = 0
+		key := w.keysOf(1)[5]
+		w.store.CorruptObject(key)
+		object, _ := bucket.ParseKey(key)
+		w.put(object.Mark(w.record.Timeline).String())
+		w.put(w.record.Timeline.ClaimKey())
+		w.takeOver()
+		w.record.Released = w.record.Timeline
+		if err := w.passDeletionTime(); err == nil || !strings.Contains(err.Error(), object.Timeline.String()) {
+			t.Errorf("the sweep returned %v", err)
+		}
+		w.want(true, inherited)
+		w.store.CorruptObject(key) // the second call undoes the first
+		w.must(w.passDeletionTime())
+		w.want(false, inherited)
+	})
+}
+
 func TestReleasedTimelineStaysWhileTheNewestPointIsCorrupt(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		w.upload(1, 3)

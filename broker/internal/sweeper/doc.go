@@ -24,9 +24,10 @@
 // needed. The marks are also listed once a minute, and a new mark causes an early sweep.
 //
 //   - If a corrupt tiered object has local copies, the sweeper asks the shard's leader to replace it.
-//   - If its records have left the disks, an old point may have them in its chains. A binary search finds the last such
-//     point, and neither it nor a later point expires. The same holds for records that were lost before their upload,
-//     for those that the newest point lists as lost, and for all records of a shard whose directory is unavailable.
+//   - If its records have left the disks, an old point may have them in its chains. If a binary search finds such a
+//     point, no point expires. The same holds for records that were lost before their upload, for those that the
+//     newest point lists as lost, and for all records of a shard whose directory is unavailable. The points of a
+//     released timeline are not searched, and stay during any such loss.
 //   - If the newest point is corrupt, no point expires, and released timelines stay. The archiver replaces the object.
 //
 // The sweep then fails with an error that names the reason, and the bucket grows until the corruption is gone.

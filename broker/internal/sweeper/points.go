@@ -105,13 +105,16 @@ func (w *sweep) firstRetainedPoint(ctx context.Context, newest *backup.Point) (i
 	if err := w.checkNewestPoint(ctx, newest); err != nil || w.keepsAllPoints {
 		return 0, err
 	}
+	if err := w.checkLosses(ctx); err != nil || w.keepsAllPoints {
+		return 0, err
+	}
 	first, newestTime := 0, w.points[len(w.points)-1].time
 	for i, point := range w.points {
 		if min(w.now.Sub(point.Modified), newestTime.Sub(point.time)) >= pointLifetime(w.config.Settings) {
 			first = i
 		}
 	}
-	return w.firstNeededPoint(ctx, first)
+	return first, nil
 }
 
 // expirePoints marks the objects of the retained points, and deletes the other points.

@@ -28,7 +28,8 @@ type sweep struct {
 	steadyNow   time.Time     // like now, but without a recent forward jump of the store's clock
 	oldestPoint time.Time     // when the oldest retained point was stored
 
-	incompletePoints []listedPoint // are not in points
+	incompletePoints []listedPoint     // are not in points
+	earlierTimelines []bucket.Timeline // those with a claim
 
 	hasUnreadPoint bool
 	listedUpTo     map[bucket.Key]uint64 // the number after the last listed object, by key of pointMarks.runs
