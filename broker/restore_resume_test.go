@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"maps"
@@ -34,6 +35,9 @@ func newInterruptedRestore(t *testing.T, rounds int) interruptedRestore {
 	c := f.dial("a")
 	for i := range rounds {
 		f.publishRange(c, i, i+1)
+		if i == chainRounds/2 { // seals a segment of the restored lane, which a recovery then does not read
+			f.must(errorOf(c.Publish(f.ctx, "large", make([]byte, 3<<20))))
+		}
 		f.takePoint()
 	}
 	points, _, err := restore.ListPoints(f.ctx, f.store)
@@ -68,6 +72,22 @@ func (f interruptedRestore) killAt(key, data string, options ...BackupOption) {
 	f.must(os.WriteFile(path, progress, 0o600))
 }
 
+// corruptRestoredRecord changes an early record in the lanes of data.
+func (f interruptedRestore) corruptRestoredRecord(data string) {
+	segments, err := filepath.Glob(filepath.Join(data, "lanes", "*", "*.seg"))
+	f.must(err)
+	for _, path := range segments {
+		content, err := os.ReadFile(path)
+		f.must(err)
+		if at := bytes.Index(content, []byte("order 30")); at >= 0 {
+			content[at]++
+			f.must(os.WriteFile(path, content, 0o600))
+			return
+		}
+	}
+	f.t.Fatalf("no segment in %s has the record", data)
+}
+
 // wantRestored starts a broker on data, and checks that it has exactly the given rounds.
 func (f interruptedRestore) wantRestored(data string, rounds int) {
 	f.t.Helper()
@@ -100,6 +120,10 @@ func TestInterruptedRestoreResumesWithItsPoint(t *testing.T) {
 			{name: "deleted lane", interrupt: func(data string) {
 				f.failAt(key, storetest.Fail, data)
 				f.must(os.RemoveAll(filepath.Join(data, "lanes")))
+			}, maxGets: 2 * chainRounds},
+			{name: "corrupt lane", interrupt: func(data string) {
+				f.failAt(key, storetest.Fail, data)
+				f.corruptRestoredRecord(data)
 			}, maxGets: 2 * chainRounds},
 		}
 		for i := range cases {

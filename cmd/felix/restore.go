@@ -156,8 +156,12 @@ func describeCompleteness(r *broker.RestoreResult, start time.Time, isVerificati
 		text = fmt.Sprintf("The restore point is INCOMPLETE: only some lanes have the writes up to %s, %s. "+
 			"A restore loses all other writes, and reuses their offsets.\n", r.CreatedAt.Format(pointTimeLayout), age)
 	}
-	if records := countTieredRecords(&r.BackupManifest); records > 0 && !isVerification {
-		text += fmt.Sprintf("The object store keeps %s, which this command did not download.\n", pluralize(records, "tiered record"))
+	check := "did not download"
+	if isVerification {
+		check = "has checked"
+	}
+	if records := countTieredRecords(&r.BackupManifest); records > 0 {
+		text += fmt.Sprintf("The object store keeps %s, which this command %s.\n", pluralize(records, "tiered record"), check)
 	}
 	return text
 }

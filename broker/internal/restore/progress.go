@@ -14,6 +14,7 @@ import (
 	"felix/broker/internal/backup"
 	"felix/broker/internal/datadir"
 	"felix/broker/internal/objstore"
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -112,6 +113,9 @@ func (a *attempt) restoreLane(ctx context.Context, l *Lane, now func() time.Time
 	path := datadir.LanePath(a.dir.LanesPath(), l.ID)
 	if earlier := a.progress.Lanes[l.ID]; earlier.LogID != 0 {
 		logID, err := l.backfill(ctx, path, now, earlier, save)
+		if err == nil {
+			err = verifyLane(path)
+		}
 		// The lane's files may have been changed between the attempts. A new lane shows whether the backup is at fault.
 		if !errors.Is(err, errLaneUnusable) && !errors.Is(err, errMissingData) {
 			return logID, err
@@ -127,6 +131,18 @@ func (a *attempt) restoreLane(ctx context.Context, l *Lane, now func() time.Time
 		return 0, err
 	}
 	return l.backfill(ctx, path, now, laneProgress{}, save)
+}
+
+// verifyLane reads all files of a closed lane, because opening a lane does not read its sealed segments.
+func verifyLane(dir string) error {
+	v, err := wal.Verify(nil, dir)
+	if err != nil {
+		return err
+	}
+	if slices.ContainsFunc(v.Corruption, func(c wal.Corruption) bool { return c.Segment != "" }) {
+		return errLaneUnusable
+	}
+	return nil
 }
 
 // fail records whether err is a fault of the backup, and returns the error for the caller.
