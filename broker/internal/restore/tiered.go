@@ -106,7 +106,7 @@ func (s *tieredShard) remedy() string {
 	}
 	_, index, _ := model.ParseStorageID(s.log.ID)
 	return fmt.Sprintf("Recover them from the store's version history, or copy their records from an earlier restore "+
-		"point, whose time `felix doctor` gives. If neither exists, move the readers past them. As the last resort, "+
+		"point, which `felix bucket status` names. If neither exists, move the readers past them. As the last resort, "+
 		"delete the lost and all earlier records with "+
 		"`felix stream trim STREAM --shard %d --before %d`.", index, min(s.missingEnd(), s.log.Start))
 }

@@ -341,8 +341,8 @@ func (w *sweep) checkReleasedTimelines(ctx context.Context) error {
 		}
 		for _, err := range w.config.Store.List(ctx, timeline.PointsPrefix()) {
 			if err == nil {
-				w.keepAllPoints(fmt.Errorf("the released timeline %s may have lost records of %s; %s, or delete %s",
-					timeline, w.config.Lanes.ShardName(w.losses[0].shard), lossRemedy, timeline.PointsPrefix()))
+				w.keepAllPoints(fmt.Errorf("records of %s may be lost, and timeline %s was released; %s, or delete %s",
+					w.config.Lanes.ShardName(w.losses[0].shard), timeline, lossRemedy, timeline.PointsPrefix()))
 			}
 			return err
 		}
@@ -372,9 +372,9 @@ func (s *pointSearch) pointWith(ctx context.Context, l loss) (index int, found b
 const lossRemedy = "recover any tiered objects, or copy the records from a restore and then trim the shard"
 
 func (w *sweep) lastCopyError(point listedPoint, l loss) error {
-	return fmt.Errorf("the point %s has lost records among the offsets %d to %d of %s; %s, "+
+	return fmt.Errorf("offsets %d to %d of %s may be lost, and the last point with such records is %s; %s, "+
 		"or delete the manifests up to %s",
-		point.time.Format(time.RFC3339Nano), l.from, l.to-1, w.config.Lanes.ShardName(l.shard), lossRemedy, point.Key)
+		l.from, l.to-1, w.config.Lanes.ShardName(l.shard), point.time.Format(time.RFC3339Nano), lossRemedy, point.Key)
 }
 
 // logOf returns the zero value if the point lacks the shard, and after an error, which it records.
