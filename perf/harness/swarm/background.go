@@ -343,7 +343,7 @@ func (a *app) auditRestored(restored *node, keepsCA bool, known knownRecords, pi
 	}
 	var storage api.StorageReport
 	_, err := restored.admin.Do(a.ctx, http.MethodGet, "/v1/storage", nil, &storage)
-	if a.must("describe the restored storage", err) && !storage.RetentionPaused {
+	if a.must("describe the restored storage", err) && !storage.RetentionPaused && !a.env.hasOldBrokers {
 		a.failf("the restore of broker %s has not paused retention", restored.name)
 	}
 }

@@ -213,7 +213,7 @@ func (d *deployment) createClientKey(a *app) {
 	tenant := api.TenantPath("default")
 	var key api.Key
 	a.must("create an API key", a.request(http.MethodPost, tenant+"/keys", api.KeyRequest{Name: "swarm"}, &key))
-	if !a.hasUpgrade() {
+	if !a.hasUpgrade() && !a.env.hasOldBrokers {
 		// The key's role is granted last, so a broker that accepts the key also knows the user.
 		var user api.User
 		request := api.UserRequest{Name: "swarm", Password: key.Key}

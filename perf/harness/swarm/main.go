@@ -57,6 +57,7 @@ type environment struct {
 	upgrade         *upgradePath // nil unless the trials upgrade their brokers to felixd
 	canBackUpCA     bool         // false if a broker may run the pinned old build
 	hasCuts         bool         // backups are consistent cuts from the start of a trial
+	hasOldBrokers   bool         // the brokers run the pinned old build throughout
 	missingFeatures []string     // features that the brokers do not support
 	thresholds      []int        // see findThresholds
 	logf            func(format string, args ...any)

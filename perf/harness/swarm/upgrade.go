@@ -37,6 +37,7 @@ func runUpgrades(r *scenario.Run) {
 
 func runOldBrokers(r *scenario.Run) {
 	env := newEnvironment(r, releases.Old(r, "cmd/felixd"), r.Executable("felix"))
+	env.hasOldBrokers = true
 	env.missingFeatures = slices.Concat(transactionFeatures, storeFeatures, []string{shareFeature})
 	runTrials(r, env)
 }
