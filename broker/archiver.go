@@ -5,8 +5,8 @@ import (
 	"errors"
 	"time"
 
-	"felix/broker/internal/archiver"
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/backup/continuous"
+	"felix/broker/internal/objstore/bucket"
 )
 
 const (
@@ -18,15 +18,15 @@ const (
 )
 
 // newArchiver returns the broker's part of the continuous backup, or nil without an object store.
-func (b *Broker) newArchiver() *archiver.Archiver {
+func (b *Broker) newArchiver() *continuous.Archiver {
 	if b.bucket == nil {
 		return nil
 	}
-	return archiver.New(b.archiverConfig())
+	return continuous.New(b.archiverConfig())
 }
 
-func (b *Broker) archiverConfig() archiver.Config {
-	return archiver.Config{
+func (b *Broker) archiverConfig() continuous.Config {
+	return continuous.Config{
 		Settings:    b.bucket.Settings(),
 		Store:       b.bucket.Store(),
 		Ownership:   b.bucket,
@@ -43,9 +43,9 @@ func (b *Broker) archiverConfig() archiver.Config {
 	}
 }
 
-func (b *Broker) handleArchiverQuery(ctx context.Context, r archiver.Request) (archiver.Response, error) {
+func (b *Broker) handleArchiverQuery(ctx context.Context, r continuous.Request) (continuous.Response, error) {
 	if b.archiver == nil {
-		return archiver.Response{Error: "it has no object store; start every broker with the same object_store"}, nil
+		return continuous.Response{Error: "it has no object store; start every broker with the same object_store"}, nil
 	}
 	return b.archiver.Handle(ctx, r)
 }

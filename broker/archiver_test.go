@@ -16,13 +16,13 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/archiver"
 	"felix/broker/internal/backup"
+	"felix/broker/internal/backup/continuous"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cleaner/cleanertest"
-	"felix/broker/internal/model"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/storetest"
+	"felix/broker/internal/reclaim/compaction/compactiontest"
 	"felix/broker/internal/shard"
 	"felix/client"
 	"felix/core/compat"
@@ -37,8 +37,8 @@ const onlyOnRequest = 10 * time.Minute
 type archivedCluster struct {
 	*testCluster
 	store    *storetest.Store
-	objects  *writeOnceStore    // the backend of store
-	archiver *archiver.Archiver // of broker a
+	objects  *writeOnceStore      // the backend of store
+	archiver *continuous.Archiver // of broker a
 }
 
 // A writeOnceStore fails the test if a key gets two different contents.
@@ -95,10 +95,10 @@ func newArchivedClusterWith(
 
 // replaceArchiver continues the backup of a standalone broker with another configuration. The broker's own archiver
 // stays idle, because its interval is onlyOnRequest.
-func (f *archivedCluster) replaceArchiver(edit func(*archiver.Config)) (stop func()) {
+func (f *archivedCluster) replaceArchiver(edit func(*continuous.Config)) (stop func()) {
 	config := f.brokers["a"].archiverConfig()
 	edit(&config)
-	a := archiver.New(config)
+	a := continuous.New(config)
 	f.archiver = a
 	ctx, cancel := context.WithCancel(f.ctx)
 	var running sync.WaitGroup
@@ -140,7 +140,7 @@ func TestArchiverKeepsUploadsFewAndReplacesOldChains(t *testing.T) {
 	}
 	memnet.Test(t, func(t *testing.T) {
 		f := newArchivedCluster(t, onlyOnRequest, 1, "a")
-		f.replaceArchiver(func(c *archiver.Config) {
+		f.replaceArchiver(func(c *continuous.Config) {
 			c.Settings.BackupInterval = 0
 			c.Settings.BackupRetention = 80 * time.Second
 			c.Settings.Grace = time.Minute
@@ -178,7 +178,7 @@ func TestArchiverReplacesMissingAndCorruptObjects(t *testing.T) {
 	memnet.Test(t, func(t *testing.T) {
 		f := newArchivedCluster(t, onlyOnRequest, 1, "a")
 		c := f.dial("a")
-		faster := func(c *archiver.Config) { c.Settings.BackupInterval = 100 * time.Millisecond }
+		faster := func(c *continuous.Config) { c.Settings.BackupInterval = 100 * time.Millisecond }
 		stop := f.replaceArchiver(faster)
 		remove := func(key string) { f.must(f.store.Backend().Delete(f.ctx, key)) }
 		corrupt := func(key string) {
@@ -296,7 +296,7 @@ func TestArchiverUploadsBacklogsAndBasesInSteps(t *testing.T) {
 		for i := range records {
 			f.must(errorOf(c.Publish(f.ctx, "large", payload(i))))
 		}
-		oneFramePerStep := func(c *archiver.Config) {
+		oneFramePerStep := func(c *continuous.Config) {
 			var readings atomic.Int64
 			c.Elapsed = func() time.Duration { return time.Duration(readings.Add(1)) * 100 * time.Millisecond }
 			c.Settings.Grace = 800 * time.Millisecond
@@ -366,7 +366,7 @@ func TestArchiverWithoutCutsRepeatsSpoiledRounds(t *testing.T) {
 		// An event runs on the test's goroutine, after the lanes were pinned and before the catalog is read.
 		var isArmed atomic.Bool
 		pinned, resumed := make(chan struct{}), make(chan error)
-		f.replaceArchiver(func(c *archiver.Config) {
+		f.replaceArchiver(func(c *continuous.Config) {
 			c.HoldCommits = func(context.Context) (func(context.Context) error, error) {
 				return func(context.Context) error {
 					if !isArmed.Load() {
@@ -418,7 +418,7 @@ func TestArchiverWithoutCutsRepeatsSpoiledRounds(t *testing.T) {
 		f.wantRecords(f.restored(), 1)
 		wantCuts(4, "constant compaction", 100, func() error {
 			table := f.findStream(b, "table").Shards()[0]
-			appended, err := table.AppendOffCore(cleanertest.Updates("k", "v"))
+			appended, err := table.AppendOffCore(compactiontest.Updates("k", "v"))
 			f.must(err)
 			<-appended
 			if err := b.cleaner.Compact(f.ctx, table); !errors.Is(err, shard.ErrHistoryPaused) {
@@ -706,7 +706,7 @@ func BenchmarkArchiverRound(b *testing.B) {
 		for group := range slices.Chunk(slices.Repeat(shards, 8), 100) {
 			var outcomes []<-chan model.Outcome
 			for _, s := range group {
-				outcome, err := s.AppendOffCore(cleanertest.Updates("k", strings.Repeat("v", 100)))
+				outcome, err := s.AppendOffCore(compactiontest.Updates("k", strings.Repeat("v", 100)))
 				must(err)
 				outcomes = append(outcomes, outcome)
 			}

@@ -9,10 +9,10 @@ import (
 	"time"
 
 	"felix/broker/internal/admin"
-	"felix/broker/internal/auth"
-	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
+	"felix/broker/internal/service/auth"
+	"felix/broker/internal/service/auth/jwks"
 	"felix/broker/rbac"
 	"felix/replicate/placement"
 )

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/auth"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/broker/unstable"
 	"felix/client"

@@ -7,8 +7,8 @@ import (
 
 	"felix/affinity/platform"
 	"felix/broker/internal/backup"
+	"felix/broker/internal/backup/full"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/fullbackup"
 	"felix/wal"
 )
 
@@ -34,8 +34,8 @@ func (b *Broker) writeBackup(ctx context.Context, w io.Writer, withCA bool) erro
 	return b.backupSource().Send(ctx, w, withCA)
 }
 
-func (b *Broker) backupSource() *fullbackup.Source {
-	return &fullbackup.Source{
+func (b *Broker) backupSource() *full.Source {
+	return &full.Source{
 		Catalog:      b.catalog,
 		Cuts:         b.cuts,
 		Transactions: b.transactions,
@@ -57,7 +57,7 @@ func (b *Broker) dataLaneIDs() (ids []uint64) {
 	return b.store.StandaloneLaneIDs()
 }
 
-// snapshotLane implements fullbackup.Source.Snapshot.
+// snapshotLane implements full.Source.Snapshot.
 func (b *Broker) snapshotLane(ctx context.Context, id uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error) {
 	if n := b.membership.Node(); n != nil {
 		return n.FetchSnapshot(ctx, id, confirm)
@@ -78,5 +78,5 @@ func SaveBackup(dir string, r io.Reader) (*BackupManifest, error) {
 	if err := platform.CheckBrokerSupport(); err != nil {
 		return nil, err
 	}
-	return fullbackup.Save(dir, r, time.Now())
+	return full.Save(dir, r, time.Now())
 }

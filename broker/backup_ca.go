@@ -9,7 +9,7 @@ import (
 	"fmt"
 	"time"
 
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/replicate/peer"
 )
 

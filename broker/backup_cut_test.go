@@ -12,12 +12,12 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
-	"felix/broker/internal/cut"
-	"felix/broker/internal/fullbackup"
-	"felix/broker/internal/model"
-	"felix/broker/internal/restore"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/backup/cut"
+	"felix/broker/internal/backup/full"
+	"felix/broker/internal/backup/restore"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/transaction/participant"
 	"felix/client"
 	"felix/core/compat"
 	"felix/netio/memnet"
@@ -161,7 +161,7 @@ func (f *testCluster) chainSteps(c *client.Client) []chainStep {
 
 // failingCuts makes the first reads of pinned data fail, as the death of a leader would.
 type failingCuts struct {
-	fullbackup.Cuts
+	full.Cuts
 	failures int
 }
 
@@ -252,7 +252,7 @@ func TestRestoreCompletesACommitWhoseMarkersAreMissing(t *testing.T) {
 		f := newArchivedCluster(t, onlyOnRequest, 2, "a")
 		b, c := f.brokers["a"], f.dial("a")
 		memnet.Advance(0)
-		b.transactions.Register(txn.Records, partialResource{txnshard.New(b.catalog, b.shardHosts)})
+		b.transactions.Register(txn.Records, partialResource{participant.New(b.catalog, b.shardHosts)})
 		f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: transactShards}))
 		f.must(f.transactOnEveryShard(c))
 		if page, err := c.ReadPage(f.ctx, "ledger", 1, 0, client.ReadOptions{}); err != nil || len(page.Records) > 0 {
@@ -269,7 +269,7 @@ func TestRestoreCompletesACommitWhoseMarkersAreMissing(t *testing.T) {
 }
 
 // noCuts makes a backup behave as it does before compat.ConsistentCuts.
-type noCuts struct{ fullbackup.Cuts }
+type noCuts struct{ full.Cuts }
 
 func (noCuts) IsAvailable() bool { return false }
 

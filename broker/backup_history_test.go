@@ -12,10 +12,10 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cleaner/cleanertest"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/model"
+	"felix/broker/internal/reclaim/compaction/compactiontest"
 	"felix/broker/internal/shard"
 	"felix/broker/unstable"
 	"felix/core/await"
@@ -40,7 +40,7 @@ func (r tableBroker) table() *shard.Shard {
 }
 
 func (r tableBroker) put(keysAndValues ...string) {
-	outcome, err := r.table().AppendOffCore(cleanertest.Updates(keysAndValues...))
+	outcome, err := r.table().AppendOffCore(compactiontest.Updates(keysAndValues...))
 	r.must(err)
 	if got := <-outcome; got != model.Appended {
 		r.t.Fatalf("a publish ends with %v", got)

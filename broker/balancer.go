@@ -2,8 +2,8 @@ package broker
 
 import (
 	"felix/affinity/platform"
-	"felix/broker/internal/balancer"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
+	"felix/broker/internal/cluster/balancer"
 )
 
 // newBalancer returns the broker's balancer. The catalog must exist.

@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"felix/affinity/platform"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/wal"
 )
 

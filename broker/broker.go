@@ -26,34 +26,34 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/admin"
-	"felix/broker/internal/archiver"
-	"felix/broker/internal/auth"
-	"felix/broker/internal/auth/jwks"
-	"felix/broker/internal/balancer"
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/backup/continuous"
+	"felix/broker/internal/backup/cut"
+	"felix/broker/internal/backup/sweeper"
+	"felix/broker/internal/base/clocks"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cleaner"
-	"felix/broker/internal/clocks"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/cut"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/cluster/balancer"
+	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/flx"
-	"felix/broker/internal/groups"
 	"felix/broker/internal/kafka"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/monitor"
-	"felix/broker/internal/mover"
-	"felix/broker/internal/offload"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/objstore/bucket"
+	"felix/broker/internal/objstore/tiercache"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/reclaim/compaction"
+	"felix/broker/internal/reclaim/purge"
+	"felix/broker/internal/reclaim/tiering"
 	"felix/broker/internal/service"
+	"felix/broker/internal/service/auth"
+	"felix/broker/internal/service/auth/jwks"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/storage"
-	"felix/broker/internal/sweeper"
-	"felix/broker/internal/tiercache"
-	"felix/broker/internal/txncoord"
+	"felix/broker/internal/shard/logread"
+	"felix/broker/internal/transaction/coordinator"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio"
@@ -110,18 +110,18 @@ type Broker struct {
 	listener     *netio.Server // accepts the clients of all protocols
 	flx          *flx.Server
 	kafka        *kafka.Server // nil if the Kafka listener is disabled
-	kafkaGroups  *coordinator.Coordinator
-	transactions *txncoord.Coordinator
+	kafkaGroups  *groups.Coordinator
+	transactions *coordinator.Coordinator
 	admin        *admin.Server
 	cuts         *cut.Service
-	archiver     *archiver.Archiver // nil without an object store
+	archiver     *continuous.Archiver // nil without an object store
 	balancer     *balancer.Balancer
 	monitor      *monitor.Monitor
 	mover        *mover.Mover
-	cleaner      *cleaner.Cleaner
-	offloader    *offload.Offloader // nil without an object store
+	cleaner      *compaction.Cleaner
+	offloader    *tiering.Offloader // nil without an object store
 	tierCache    *tiercache.Cache   // nil without an object store
-	storage      *storage.Manager
+	storage      *purge.Manager
 	sweeper      *sweeper.Sweeper // nil without an object store
 	bucket       *bucket.Bucket   // nil without an object store
 
@@ -132,7 +132,7 @@ type Broker struct {
 	backgroundTasks sync.WaitGroup         // goroutines that end when quit is closed
 	quit            chan struct{}
 
-	diskForTest atomic.Pointer[offload.Disk] // replaces the measurement of the disk's pressure
+	diskForTest atomic.Pointer[tiering.Disk] // replaces the measurement of the disk's pressure
 
 	memoryBudget        int64
 	tenants             *quota.Table
@@ -343,7 +343,7 @@ func (b *Broker) start(ctx context.Context) (err error) {
 	})
 	b.offloader = b.newOffloader()
 	diskPressure := b.newLanePressureGauge()
-	b.cleaner = cleaner.New(cleaner.Config{
+	b.cleaner = compaction.New(compaction.Config{
 		Hosts: b.shardHosts,
 		MemoryBytes: func() int64 {
 			return cmp.Or(b.currentConfig().Log.CleanerMemoryBytes, defaultCleanerBytes(b.memoryBudget))
@@ -628,8 +628,8 @@ func (b *Broker) createCores() (err error) {
 			GrowthWindow: c.Groups.HandoverWindow,
 		}))
 		b.shardHosts[loop.ID()].SetCommitDelay(c.Log.CommitDelay)
-		kv.Register(b.shardHosts[loop.ID()])
-		groups.Register(b.shardHosts[loop.ID()], groups.Limits(c.Groups))
+		cache.Register(b.shardHosts[loop.ID()])
+		queue.Register(b.shardHosts[loop.ID()], queue.Limits(c.Groups))
 	}
 	return nil
 }

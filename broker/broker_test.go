@@ -20,7 +20,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/client"
 	"felix/core/await"
 	"felix/netio/memnet"

@@ -5,8 +5,8 @@ import (
 	"math"
 
 	"felix/broker/api"
-	"felix/broker/internal/bucket"
 	"felix/broker/internal/monitor"
+	"felix/broker/internal/objstore/bucket"
 	"felix/core/compat"
 	"felix/wal/record"
 )

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/replicate/placement"
 )
 

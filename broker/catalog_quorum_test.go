@@ -10,8 +10,8 @@ import (
 	"sync"
 	"testing"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/broker/rbac"
 )
 

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/unstable"
 	"felix/netio/memnet"

@@ -11,8 +11,8 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/client"
 	"felix/netio/memnet"
 	"felix/replicate/placement"

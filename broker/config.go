@@ -13,10 +13,10 @@ import (
 	"github.com/go-jose/go-jose/v4"
 
 	"felix/broker/internal/admin"
-	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
+	"felix/broker/internal/service/auth"
 	"felix/fanout"
 	"felix/wal"
 )
@@ -57,7 +57,7 @@ type (
 
 // GroupLimits restricts consumer groups: their number, leases, attempts and dead letters. A zero field
 // selects its default. docs/reference/limits.md lists the fields.
-type GroupLimits groups.Limits
+type GroupLimits queue.Limits
 
 // DeliveryLimits restricts event frames and the in-memory replay rings. A zero field selects its
 // default. docs/reference/limits.md lists the defaults and ranges.

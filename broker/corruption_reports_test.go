@@ -8,11 +8,11 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
+	"felix/broker/internal/backup/restore"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/objstore/storetest"
-	"felix/broker/internal/offload"
-	"felix/broker/internal/restore"
+	"felix/broker/internal/reclaim/tiering"
+	"felix/broker/internal/shard/inspect"
 	"felix/client"
 	"felix/netio/memnet"
 )
@@ -31,7 +31,7 @@ func newCorruptionFixture(t *testing.T) corruptionFixture {
 	f.config("a").ObjectStore.BackupInterval = time.Second
 	f.addNodes("a")
 	b, c := f.brokers["a"], f.dial("a")
-	b.diskForTest.Store(new(offload.Disk))
+	b.diskForTest.Store(new(tiering.Disk))
 	f.must(c.CreateStream(f.ctx, "events", client.StreamOptions{Shards: 1, Tiered: true, LocalMaxAge: 24 * time.Hour}))
 	f.publishEvents(c, "c")
 	f.offloadEvents()
@@ -42,7 +42,7 @@ func newCorruptionFixture(t *testing.T) corruptionFixture {
 
 func (f corruptionFixture) dropLocalCopies() {
 	stream := f.findStream(f.brokers["a"], "events")
-	f.brokers["a"].diskForTest.Store(&offload.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
+	f.brokers["a"].diskForTest.Store(&tiering.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
 	f.await("the copies are dropped", func() bool { return inspect.LocalTiering(stream.Shards()[0]).LocalStart > 0 })
 }
 

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 )
 
 const credentialRefreshInterval = 30 * time.Second

@@ -11,11 +11,11 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/participant"
 	"felix/core"
 	"felix/netio/memnet"
 	"felix/netio/sockets"
@@ -78,11 +78,11 @@ var derivedCases = map[string]derivedCase{
 		id := txn.ID{Producer: txn.Producer{ID: uint64(100 + n)}, Number: 1}
 		batch.Transaction = id
 		e := txn.Enlistment{Key: txn.Key{Tenant: "default", Namespace: "default", Name: "t"}, Producer: id.Producer}
-		_, errs := txnshard.Join(f.ctx, fixedCoordinator{id: id}, e, []*shard.Shard{f.shard()})
+		_, errs := participant.Join(f.ctx, fixedCoordinator{id: id}, e, []*shard.Shard{f.shard()})
 		f.must(errors.Join(errs...))
 		return batch, func() {
 			// The first call finds the transaction open, and later calls find it aborted.
-			f.must(txnshard.End(f.ctx, f.shard(), txn.Marker{ID: id, Decision: txn.Abort}))
+			f.must(participant.End(f.ctx, f.shard(), txn.Marker{ID: id, Decision: txn.Abort}))
 			aborted := slices.Collect(f.shard().Transactions().Aborted(batch.BaseOffset, batch.BaseOffset+1))
 			if len(aborted) != 1 || aborted[0].ProducerID != id.Producer.ID || aborted[0].First != batch.BaseOffset {
 				f.t.Errorf("transaction %d: got %+v, want an abort from offset %d", n, aborted, batch.BaseOffset)

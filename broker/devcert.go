@@ -21,7 +21,7 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 )
 
 // A development certificate is renewed only at startup, so its lifetime is long. It is renewed if

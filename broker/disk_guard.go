@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"felix/broker/health"
-	"felix/broker/internal/diskguard"
+	"felix/broker/internal/reclaim/diskguard"
 	"felix/replicate/placement"
 )
 
@@ -48,7 +48,7 @@ func peerHoldLimit(status *health.Status, layout *placement.Layout, laneID uint6
 	return limit
 }
 
-// activeSegmentLimit implements cleaner.Config.MaxSegmentBytes for a lane with a disk that is filling up. status and
+// activeSegmentLimit implements compaction.Config.MaxSegmentBytes for a lane with a disk that is filling up. status and
 // layout may be nil. The limit falls with the free space, so the segments of many topics cannot fill a disk either.
 func activeSegmentLimit(status *health.Status, layout *placement.Layout, laneID uint64) int64 {
 	const freeSpaceDivisor, minFreePercent = 16, 5

@@ -17,11 +17,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"felix/broker/health"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard/shardtest"
-	"felix/broker/internal/txn"
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/netio/memnet"
@@ -176,10 +176,10 @@ func shareWorker(ctx context.Context, f *testCluster, report func(error)) {
 
 // longPollWorker makes the requests to which the polls of the published clients are translated.
 func longPollWorker(ctx context.Context, f *testCluster, report func(error)) {
-	s, header := f.findStream(f.brokers["a"], "jobs").Shards()[0], groups.Header{Group: "workers"}
+	s, header := f.findStream(f.brokers["a"], "jobs").Shards()[0], queue.Header{Group: "workers"}
 	for {
-		poll := &groups.Poll{Header: header, MaxRecords: 1, Wait: true, Lease: time.Hour}
-		switch err := groupstest.Do(ctx, s, poll); {
+		poll := &queue.Poll{Header: header, MaxRecords: 1, Wait: true, Lease: time.Hour}
+		switch err := queuetest.Do(ctx, s, poll); {
 		case err != nil:
 			return
 		case poll.Outcome == model.DiskFull:
@@ -247,8 +247,8 @@ func TestWorkersReportAFullDiskAndResume(t *testing.T) {
 func (f *testCluster) useUpLastSegment(stream string) {
 	s := f.findStream(f.brokers["a"], stream).Shards()[0]
 	for {
-		seek := &groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Seek}
-		f.must(groupstest.Do(f.ctx, s, seek))
+		seek := &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Seek}
+		f.must(queuetest.Do(f.ctx, s, seek))
 		if seek.Outcome == model.DiskFull {
 			return
 		}

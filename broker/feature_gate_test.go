@@ -13,7 +13,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
+	"felix/broker/internal/kafka/groups"
 	"felix/client"
 )
 
@@ -118,7 +118,7 @@ func TestKafkaGroupRoutesWaitForTheFinalization(t *testing.T) {
 	f := newTestCluster(t)
 	config := f.config("a")
 	config.build = new(catalog.ThisBuild())
-	config.build.Versions.Max = coordinator.OperatorCalls.Since - 1
+	config.build.Versions.Max = groups.OperatorCalls.Since - 1
 	f.restart("a")
 	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "orders", Durable: true}))
 	f.stop("a")
@@ -131,7 +131,7 @@ func TestKafkaGroupRoutesWaitForTheFinalization(t *testing.T) {
 		f.wantRESTError(f.call("a", "", http.MethodPost, path+"/streams/orders/groups/kafka:g/seek", seek, nil), code, text)
 	}
 	wantErrors(api.CodeUpgradeRequired, "--finalize")
-	finalize := api.FinalizeRequest{Version: int(coordinator.OperatorCalls.Since)}
+	finalize := api.FinalizeRequest{Version: int(groups.OperatorCalls.Since)}
 	f.must(f.call("a", "", http.MethodPost, upgradeRoute, finalize, nil))
 	wantErrors(api.CodeNotFound, "kafka:g")
 }

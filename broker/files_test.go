@@ -101,7 +101,7 @@ func TestStartWithMissingOrCorruptFiles(t *testing.T) {
 		return "partial"
 	}
 
-	text, err := os.ReadFile("internal/datadir/doc.go")
+	text, err := os.ReadFile("internal/catalog/datadir/doc.go")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -17,7 +17,7 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/unstable"
 	"felix/core/golden"
 	"felix/replicate/peer"

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/groups"
+	"felix/broker/internal/queue"
 	"felix/client"
 )
 
@@ -53,7 +53,7 @@ func checkGrowth(t *testing.T, a, b *Broker, stream string, inMemory bool) {
 	must(operator.GrowStream(ctx, stream, 5))
 	if !inMemory {
 		grown := a.catalog.Resolve([]byte("default"), []byte("default"), []byte(stream))
-		views, _, err := groups.List(ctx, grown, groups.Selection{Limit: 1})
+		views, _, err := queue.List(ctx, grown, queue.Selection{Limit: 1})
 		must(err)
 		if v := views[4]; !v.Exists || v.Config.MaxInFlight != 77 {
 			t.Fatalf("group in an added shard: %+v", v)

@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
 	"felix/client"
 	"felix/wal/record"
@@ -181,10 +181,10 @@ func TestPollOfAnAddedShardInheritsKeyOrder(t *testing.T) {
 	stream := s.growCatalog(4)
 	s.publish(s.dial("a"))
 
-	poll := &groups.Poll{Header: groups.Header{Group: "g"}, MaxRecords: 100}
-	describe := &groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Describe}
-	for _, r := range []groups.Request{poll, describe} {
-		s.must(groupstest.Do(s.ctx, stream.Shards()[3], r))
+	poll := &queue.Poll{Header: queue.Header{Group: "g"}, MaxRecords: 100}
+	describe := &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe}
+	for _, r := range []queue.Request{poll, describe} {
+		s.must(queuetest.Do(s.ctx, stream.Shards()[3], r))
 	}
 	if poll.Outcome != model.Succeeded || len(poll.Claims) > 0 || describe.Info.KeyBlocked == 0 {
 		t.Errorf("poll: %v with the claims %v; group: %+v", poll.Outcome, poll.Claims, describe.Info)

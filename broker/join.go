@@ -17,8 +17,8 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/datadir"
 	"felix/core"
 	"felix/core/compat"
 	"felix/core/pace"

@@ -14,9 +14,9 @@ import (
 	"time"
 
 	"felix/affinity/platform"
-	"felix/broker/internal/coordinator"
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/kafka"
-	"felix/broker/internal/txn"
+	"felix/broker/internal/kafka/groups"
 	"felix/core/pace"
 	"felix/wal/record"
 )
@@ -42,12 +42,12 @@ type KafkaConfig struct {
 }
 
 // KafkaGroupSettings holds the timeouts of Kafka's consumer groups. A zero field selects the default.
-type KafkaGroupSettings = coordinator.Settings
+type KafkaGroupSettings = groups.Settings
 
 // newKafkaCoordinator returns the coordinator of Kafka's consumer groups. It also runs without the listener, so
 // that stored groups stay visible and expire.
-func (b *Broker) newKafkaCoordinator() *coordinator.Coordinator {
-	c := coordinator.New(coordinator.Config{
+func (b *Broker) newKafkaCoordinator() *groups.Coordinator {
+	c := groups.New(groups.Config{
 		Settings:     b.config.Kafka.Groups,
 		Catalog:      b.catalog,
 		Tenants:      b.tenants,

@@ -3,8 +3,8 @@ package broker
 import (
 	"testing"
 
-	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/core/compat"
 )

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/datadir"
-	"felix/broker/internal/mover/movetest"
+	"felix/broker/internal/catalog/datadir"
+	"felix/broker/internal/cluster/mover/movetest"
 	"felix/client"
 	"felix/wal"
 	"felix/wal/record"

@@ -56,118 +56,144 @@ broker/rbac:           wal/record
 broker/kafkaacl:       wal/record broker/rbac
 broker/health:         wal/record broker/rbac
 broker/api:            broker/rbac broker/health
-~model:                wal/record wal fanout
-~txn:                  wal/record wal
-~txnindex:             core/intrusive wal/record wal ~model ~txn
-~fair:
-~quota:                core/pace netio/flow ~fair
-~auth:                 core/intrusive netio/flow broker/rbac broker/api ~fair ~quota
-~auth/jwks:            broker/rbac ~fair
-~queue:                wal/record ~model ~txn
-~cache:                core/poison wal/record netio/flow
-~meter:                wal/record
-~dedup:                core/intrusive wal/record wal netio/flow ~model ~quota
-~clocks:               wal/record
-~lane:                 core wal/record wal replicate ~model
-~route:                core/poison core/pace core wal/record wal fanout replicate ~model ~lane
+~base/model:                     wal/record wal fanout
+~base/txn:                       wal/record wal
+~base/txnindex:                  core/intrusive wal/record wal ~base/model ~base/txn
+~base/fair:
+~base/quota:                     core/pace netio/flow ~base/fair
+~base/meter:                     wal/record
+~base/clocks:                    wal/record
 ~objstore:
-~objstore/dirstore:    ~objstore
-~objstore/httpstore:   core/pace
-~objstore/s3store:     ~objstore ~objstore/httpstore
-~objstore/azurestore:  ~objstore ~objstore/httpstore
-~objstore/backends:    ~objstore ~objstore/dirstore ~objstore/s3store ~objstore/azurestore
-~objstore/storetest:   core/pace ~objstore ~objstore/dirstore
-~bucket:               core/compat core/pace ~objstore
-~tier:                 wal/record wal ~model ~txn ~txnindex ~objstore ~bucket
-~tiercache:            core/intrusive wal/record ~objstore ~tier
-~history:              wal/record wal ~model
-~backup:               core/compat core/pace wal/record wal ~model ~objstore ~bucket ~history
-~logread:              core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~model ~fair ~quota
-                       ~history ~txn ~txnindex ~objstore ~tier ~tiercache
-~sweeper:              core/pace wal/record wal ~model ~objstore ~bucket ~tier ~history ~backup
-~changelog:            core/poison core wal/record wal ~model ~clocks ~lane ~logread
-~derived:              core/poison core wal/record wal ~model ~quota ~dedup ~lane ~logread ~changelog ~txnindex
-~route/routetest:      core/golden ~route
-~shard:                core/poison core wal/record wal netio/flow fanout replicate ~model ~quota ~meter ~dedup
-                       ~clocks ~lane ~route ~logread ~changelog ~derived netio/kafkabatch ~history ~txn ~txnindex
-                       ~tiercache
-~cleaner:              core/pace core wal/record wal netio/kafkabatch netio/flow ~model ~fair ~history ~logread
-                       ~route ~shard ~txnindex ~clocks
-~offload:              core/pace core/compat core wal/record wal netio/flow ~model ~fair ~objstore ~bucket ~tier
-                       ~history ~backup ~route ~logread ~shard
-~inspect:              core wal/record wal fanout ~model ~meter ~route ~logread ~shard
-~shard/disktest:       wal/faultfs
-~kv:                   core/poison core wal/record wal netio/flow fanout ~model ~quota ~cache ~dedup ~route
-                       ~logread ~changelog ~shard ~inspect
-~shard/shardtest:      core/await core wal/record wal wal/faultfs netio/flow fanout ~model ~logread ~changelog
-                       ~shard ~shard/disktest
-~groups:               core/poison core wal/record wal netio/flow fanout ~model ~quota ~queue ~meter ~route
-                       ~logread ~changelog ~derived ~shard ~inspect ~txn
-~groups/groupstest:    core ~shard ~groups
-~catalog:              core/compat core/intrusive core/pace core wal/record wal netio/flow fanout replicate
-                       replicate/placement broker/rbac broker/health ~model ~fair ~quota ~shard ~inspect ~kv
-                       ~bucket
-~txnshard:             core wal/record fanout ~model ~txn ~txnindex ~lane ~route ~shard ~catalog
-~diskguard:            core/pace ~txn ~shard
-~cleaner/cleanertest:  wal/record ~txn ~shard ~shard/shardtest ~cleaner ~txnshard
-~mover:                core/pace core wal/record wal netio/flow ~model ~lane ~route ~shard ~catalog ~history
-~mover/movetest:       core ~model ~shard ~shard/shardtest ~catalog ~mover
-~cluster:              core/compat core/pace wal/record wal netio/flow replicate replicate/placement replicate/peer
-                       broker/health broker/api ~model ~clocks ~route ~shard ~catalog ~mover ~history ~tier
-~cut:                  core/compat core/pace wal replicate ~model ~lane ~route ~shard ~catalog ~cluster
-~archiver:             core/compat core/pace wal replicate ~model ~route ~objstore ~bucket ~history ~backup ~catalog
-                       ~cluster ~cut
-~balancer:             wal/record replicate/placement replicate/balance broker/health ~shard ~inspect ~catalog
-                       ~cluster
-~datadir:              core/compat affinity/platform core/pace core wal/record wal replicate broker/health ~model ~meter
-                       ~shard ~catalog ~history
-~fullbackup:           core/compat core/pace wal/record wal ~model ~route ~history ~backup ~catalog ~cluster ~cut
-                       ~datadir
-~restore:              core/compat core/pace wal/record wal ~model ~objstore ~bucket ~history ~backup ~tier ~catalog
-                       ~datadir
-~tableset:             ~model ~fair ~shard ~catalog
-~txncoord:             core/compat core/pace wal/record netio/flow ~model ~txn ~quota ~cache ~route ~shard ~kv
-                       ~catalog ~tableset wal ~changelog replicate
-~coordinator/classic:  wal/record
-~coordinator/consumer: wal/record
-~coordinator/share:    wal/record ~coordinator/consumer
-~coordinator:          core/pace wal/record netio/flow ~model ~quota ~cache ~shard ~inspect ~kv ~catalog ~tableset
-                       ~coordinator/classic ~coordinator/consumer ~coordinator/share ~route ~txn core/compat
-~service:              core/poison core/intrusive core/pace core wal/record wal netio/flow netio fanout
-                       broker/rbac broker/health ~model ~quota ~auth ~queue ~route ~logread ~shard ~inspect ~kv
-                       ~groups ~catalog ~fair netio/kafkabatch ~txncoord
-~sharequeue:           core/pace core wal/record ~model ~quota ~queue ~shard ~inspect ~groups ~service
-~transact:             core/compat wal/record ~txn ~txnindex ~shard ~groups ~txnshard ~txncoord ~service
-~flx:                  core/poison core/intrusive core wal/record wal netio/wire netio/sockets netio/flow netio
-                       fanout broker/rbac ~model ~quota ~queue ~route ~logread ~shard ~inspect ~kv ~groups
-                       ~catalog ~cluster ~service netio/kafkabatch core/compat ~transact
-~kafka:                core/poison core/pace core wal/record wal netio/kafkabatch netio/flow netio fanout
-                       broker/rbac broker/health ~model ~fair ~quota ~dedup ~route ~logread ~shard ~inspect
-                       ~catalog ~cluster ~coordinator/classic ~coordinator/consumer ~coordinator ~service core/compat
-                       ~txn ~txnindex ~txnshard ~txncoord ~auth broker/kafkaacl ~queue ~groups ~coordinator/share
-                       ~sharequeue
-~admin:                affinity/platform affinity/machine core/pace core wal/record wal netio/wire netio/sockets
-                       netio/flow fanout replicate replicate/placement broker/rbac broker/health broker/api
-                       ~model ~fair ~quota ~auth ~auth/jwks ~queue ~route ~logread ~shard ~inspect ~kv ~groups
-                       ~catalog ~mover ~cluster ~service core/compat ~txn ~txncoord ~bucket ~coordinator
-~upgrade:              core/compat replicate/placement broker/api
-~monitor:              affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
-                       fanout replicate/placement broker/health ~quota ~meter ~shard ~inspect ~kv ~groups
-                       ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka ~cleaner
-                       broker/api ~upgrade ~txn ~txnshard ~txncoord ~objstore ~bucket ~archiver ~offload ~tiercache ~sweeper
-~admin/printopenapi:   ~admin
-~requestfuzz:
-~frozen:
-~storage:              affinity/platform core/pace wal broker/api ~model ~shard ~catalog ~cluster ~datadir
-                       ~cleaner
-broker/unstable:       affinity/platform netio ~model ~catalog ~datadir ~service ~kafka
-broker:                core/compat affinity/platform affinity affinity/machine core/pace core wal/record wal netio/udp
-                       netio/sockets netio/flow netio fanout replicate/placement replicate/peer broker/rbac
-                       broker/health broker/api ~archiver ~model ~quota ~auth ~auth/jwks ~clocks ~route ~logread ~shard ~offload
-                       ~kv ~groups ~catalog ~mover ~cluster ~balancer ~datadir ~coordinator ~service ~flx ~kafka
-                       ~admin ~monitor ~storage ~cleaner ~history broker/unstable ~txn ~txnshard ~txncoord
-                       ~objstore ~objstore/backends ~bucket ~sweeper ~backup ~cut ~fullbackup ~restore ~tiercache
-                       ~diskguard ~tier
+~objstore/dirstore:              ~objstore
+~objstore/httpstore:             core/pace
+~objstore/s3store:               ~objstore ~objstore/httpstore
+~objstore/azurestore:            ~objstore ~objstore/httpstore
+~objstore/backends:              ~objstore ~objstore/dirstore ~objstore/s3store ~objstore/azurestore
+~objstore/storetest:             core/pace ~objstore ~objstore/dirstore
+~objstore/bucket:                core/pace core/compat ~objstore
+~objstore/tier:                  wal/record wal ~base/model ~base/txn ~base/txnindex ~objstore ~objstore/bucket
+~objstore/tiercache:             core/intrusive wal/record ~objstore ~objstore/tier
+~shard/dedup:                    core/intrusive wal/record wal netio/flow ~base/model ~base/quota
+~shard/lane:                     core wal/record wal replicate ~base/model
+~shard/route:                    core/poison core/pace core wal/record wal fanout replicate ~base/model ~shard/lane
+~shard/history:                  wal/record wal ~base/model
+~shard/logread:                  core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~base/model
+                                 ~base/txn ~base/txnindex ~base/fair ~base/quota ~objstore ~objstore/tier
+                                 ~objstore/tiercache ~shard/history
+~shard/changelog:                core/poison core wal/record wal ~base/model ~base/clocks ~shard/lane ~shard/logread
+~shard/derived:                  core/poison core wal/record wal ~base/model ~base/txnindex ~base/quota ~shard/dedup
+                                 ~shard/lane ~shard/logread ~shard/changelog
+~shard/route/routetest:          core/golden ~shard/route
+~shard:                          core/poison core wal/record wal netio/kafkabatch netio/flow fanout replicate
+                                 ~base/model ~base/txn ~base/txnindex ~base/quota ~base/meter ~base/clocks
+                                 ~objstore/tiercache ~shard/dedup ~shard/lane ~shard/route ~shard/history ~shard/logread
+                                 ~shard/changelog ~shard/derived
+~shard/inspect:                  core wal/record wal fanout ~base/model ~base/meter ~shard/route ~shard/logread ~shard
+~shard/disktest:                 wal/faultfs
+~shard/shardtest:                core/await core wal/record wal wal/faultfs netio/flow fanout ~base/model ~shard/logread
+                                 ~shard/changelog ~shard ~shard/disktest
+~cache/cachestate:               core/poison wal/record netio/flow
+~cache:                          core/poison core wal/record wal netio/flow fanout ~base/model ~base/quota ~shard/dedup
+                                 ~shard/route ~shard/logread ~shard/changelog ~shard ~shard/inspect ~cache/cachestate
+~queue/queuestate:               wal/record ~base/model ~base/txn
+~queue:                          core/poison core wal/record wal netio/flow fanout ~base/model ~base/txn ~base/quota
+                                 ~base/meter ~shard/route ~shard/logread ~shard/changelog ~shard/derived ~shard
+                                 ~shard/inspect ~queue/queuestate
+~queue/queuetest:                core ~shard ~queue
+~catalog:                        core/intrusive core/pace core/compat core wal/record wal netio/flow fanout replicate
+                                 replicate/placement broker/rbac broker/health ~base/model ~base/fair ~base/quota
+                                 ~objstore/bucket ~shard ~shard/inspect ~cache
+~catalog/datadir:                affinity/platform core/pace core/compat core wal/record wal replicate broker/health
+                                 ~base/model ~base/meter ~shard/history ~shard ~catalog
+~catalog/tableset:               ~base/model ~base/fair ~shard ~catalog
+~cluster/mover:                  core/pace core wal/record wal netio/flow ~base/model ~shard/lane ~shard/route
+                                 ~shard/history ~shard ~catalog
+~cluster/mover/movetest:         core ~base/model ~shard ~shard/shardtest ~catalog ~cluster/mover
+~cluster:                        core/pace core/compat wal/record wal netio/flow replicate replicate/placement
+                                 replicate/peer broker/health broker/api ~base/model ~base/clocks ~objstore/tier
+                                 ~shard/route ~shard/history ~shard ~catalog ~cluster/mover
+~cluster/balancer:               wal/record replicate/placement replicate/balance broker/health ~shard ~shard/inspect
+                                 ~catalog ~cluster
+~cluster/upgrade:                core/compat replicate/placement broker/api
+~transaction/participant:        core wal/record fanout ~base/model ~base/txn ~base/txnindex ~shard/lane ~shard/route
+                                 ~shard ~catalog
+~transaction/coordinator:        core/pace core/compat wal/record wal netio/flow replicate ~base/model ~base/txn
+                                 ~base/quota ~shard/route ~shard/changelog ~shard ~cache/cachestate ~cache ~catalog
+                                 ~catalog/tableset
+~backup:                         core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
+                                 ~shard/history
+~backup/sweeper:                 core/pace wal/record wal ~base/model ~objstore ~objstore/bucket ~objstore/tier
+                                 ~shard/history ~backup
+~backup/cut:                     core/pace core/compat wal replicate ~base/model ~shard/lane ~shard/route ~shard
+                                 ~catalog ~cluster
+~backup/continuous:              core/pace core/compat wal replicate ~base/model ~objstore ~objstore/bucket ~shard/route
+                                 ~shard/history ~catalog ~cluster ~backup ~backup/cut
+~backup/full:                    core/pace core/compat wal/record wal ~base/model ~shard/route ~shard/history ~catalog
+                                 ~catalog/datadir ~cluster ~backup ~backup/cut
+~backup/restore:                 core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
+                                 ~objstore/tier ~shard/history ~catalog ~catalog/datadir ~backup
+~reclaim/compaction:             core/pace core wal/record wal netio/kafkabatch netio/flow ~base/model ~base/txnindex
+                                 ~base/fair ~base/clocks ~shard/route ~shard/history ~shard/logread ~shard
+~reclaim/tiering:                core/pace core/compat core wal/record wal netio/flow ~base/model ~base/fair ~objstore
+                                 ~objstore/bucket ~objstore/tier ~shard/route ~shard/history ~shard/logread ~shard
+                                 ~backup
+~reclaim/diskguard:              core/pace ~base/txn ~shard
+~reclaim/compaction/compactiontest: wal/record ~base/txn ~shard ~shard/shardtest ~transaction/participant
+                                 ~reclaim/compaction
+~reclaim/purge:                  affinity/platform core/pace wal broker/api ~base/model ~shard ~catalog ~catalog/datadir
+                                 ~cluster ~reclaim/compaction
+~service/auth:                   core/intrusive netio/flow broker/rbac broker/api ~base/fair ~base/quota
+~service/auth/jwks:              broker/rbac ~base/fair
+~service:                        core/poison core/intrusive core/pace core wal/record wal netio/kafkabatch netio/flow
+                                 netio fanout broker/rbac broker/health ~base/model ~base/fair ~base/quota ~shard/route
+                                 ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
+                                 ~transaction/coordinator ~service/auth
+~flx/transact:                   core/compat wal/record ~base/txn ~base/txnindex ~shard ~queue ~transaction/participant
+                                 ~transaction/coordinator ~service
+~flx:                            core/poison core/intrusive core/compat core wal/record wal netio/wire netio/kafkabatch
+                                 netio/sockets netio/flow netio fanout broker/rbac ~base/model ~base/quota ~shard/route
+                                 ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog ~cluster
+                                 ~service ~flx/transact
+~kafka/groups/classic:           wal/record
+~kafka/groups/consumer:          wal/record
+~kafka/groups/share:             wal/record ~kafka/groups/consumer
+~kafka/groups:                   core/pace core/compat wal/record netio/flow ~base/model ~base/txn ~base/quota
+                                 ~shard/route ~shard ~shard/inspect ~cache/cachestate ~cache ~catalog ~catalog/tableset
+                                 ~kafka/groups/classic ~kafka/groups/consumer ~kafka/groups/share
+~kafka/sharequeue:               core/pace core wal/record ~base/model ~base/quota ~shard ~shard/inspect
+                                 ~queue/queuestate ~queue ~service
+~kafka:                          core/poison core/pace core/compat core wal/record wal netio/kafkabatch netio/flow netio
+                                 fanout broker/rbac broker/kafkaacl broker/health ~base/model ~base/txn ~base/txnindex
+                                 ~base/fair ~base/quota ~shard/dedup ~shard/route ~shard/logread ~shard ~shard/inspect
+                                 ~queue/queuestate ~queue ~catalog ~cluster ~transaction/participant
+                                 ~transaction/coordinator ~service/auth ~service ~kafka/groups/classic
+                                 ~kafka/groups/consumer ~kafka/groups/share ~kafka/groups ~kafka/sharequeue
+~admin:                          affinity/platform affinity/machine core/pace core/compat core wal/record wal netio/wire
+                                 netio/sockets netio/flow fanout replicate replicate/placement broker/rbac broker/health
+                                 broker/api ~base/model ~base/txn ~base/fair ~base/quota ~objstore/bucket ~shard/route
+                                 ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
+                                 ~cluster/mover ~cluster ~transaction/coordinator ~service/auth ~service/auth/jwks
+                                 ~service ~kafka/groups
+~admin/printopenapi:             ~admin
+~monitor:                        affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
+                                 fanout replicate/placement broker/health broker/api ~base/txn ~base/quota ~base/meter
+                                 ~objstore ~objstore/bucket ~objstore/tiercache ~shard ~shard/inspect ~cache ~queue
+                                 ~catalog ~catalog/datadir ~cluster/mover ~cluster ~cluster/balancer ~cluster/upgrade
+                                 ~transaction/participant ~transaction/coordinator ~backup/sweeper ~backup/continuous
+                                 ~reclaim/compaction ~reclaim/tiering ~service ~flx ~kafka/groups ~kafka
+~tests/requestfuzz:
+~tests/frozen:
+broker/unstable:                 affinity/platform netio ~base/model ~catalog ~catalog/datadir ~service ~kafka
+broker:                          affinity/platform affinity affinity/machine core/pace core/compat core wal/record wal
+                                 netio/udp netio/sockets netio/flow netio fanout replicate/placement replicate/peer
+                                 broker/rbac broker/health broker/api ~base/model ~base/txn ~base/quota ~base/clocks
+                                 ~objstore ~objstore/backends ~objstore/bucket ~objstore/tier ~objstore/tiercache
+                                 ~shard/route ~shard/history ~shard/logread ~shard ~cache ~queue ~catalog
+                                 ~catalog/datadir ~cluster/mover ~cluster ~cluster/balancer ~transaction/participant
+                                 ~transaction/coordinator ~backup ~backup/sweeper ~backup/cut ~backup/continuous
+                                 ~backup/full ~backup/restore ~reclaim/compaction ~reclaim/tiering ~reclaim/diskguard
+                                 ~reclaim/purge ~service/auth ~service/auth/jwks ~service ~flx ~kafka/groups ~kafka
+                                 ~admin ~monitor broker/unstable
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

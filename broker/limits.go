@@ -7,14 +7,14 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/auth"
-	"felix/broker/internal/bucket"
-	"felix/broker/internal/coordinator"
 	"felix/broker/internal/flx"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/logread"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/objstore/bucket"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
-	"felix/broker/internal/txncoord"
+	"felix/broker/internal/service/auth"
+	"felix/broker/internal/shard/logread"
+	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/unstable"
 	"felix/core"
 	"felix/fanout"
@@ -360,7 +360,7 @@ var allLimits = []configLimit{
 		Description: "how long the first rebalance of an empty Kafka group waits for further members"},
 	{Field: "Kafka.Groups.MinSessionTimeout", Key: "kafka_group_min_session_ms", Unit: "ms", Min: 1, Max: 1_800_000,
 		Description: "shortest session timeout that a member of a classic Kafka group may request; the longest is " +
-			fmt.Sprintf("%g minutes", coordinator.MaxSessionTimeout.Minutes()),
+			fmt.Sprintf("%g minutes", groups.MaxSessionTimeout.Minutes()),
 		AtLimit: "INVALID_SESSION_TIMEOUT"},
 	{Field: "Kafka.Groups.ConsumerSessionTimeout", Key: "kafka_group_session_ms", Unit: "ms", Min: 100,
 		Max:         1_800_000,
@@ -507,8 +507,8 @@ var defaultConfig = Config{
 	},
 	Limits:   Limits(service.Limits{}.WithDefaults()),
 	Delivery: defaultDeliveryLimits(),
-	Groups:   GroupLimits(groups.Limits{}.WithDefaults()),
-	Kafka:    KafkaConfig{Groups: coordinator.DefaultSettings()},
+	Groups:   GroupLimits(queue.Limits{}.WithDefaults()),
+	Kafka:    KafkaConfig{Groups: groups.DefaultSettings()},
 	Quotas: QuotaConfig{Burst: time.Second, Shared: SharedQuota{
 		Connections:          8192,
 		Subscriptions:        16384,
@@ -522,7 +522,7 @@ var defaultConfig = Config{
 		TransactionalIDs:     65536,
 		CatalogChangesPerSec: 100,
 	}},
-	Transactions: txncoord.DefaultSettings(),
+	Transactions: coordinator.DefaultSettings(),
 	ObjectStore:  ObjectStoreConfig(bucket.Settings{}.WithDefaults()),
 }
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/unstable"
 	"felix/client"
 	"felix/netio/sockets"

@@ -23,9 +23,9 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/auth"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/core/pace"
 	"felix/replicate/peer"

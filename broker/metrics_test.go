@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/groups"
 	"felix/broker/internal/monitor"
+	"felix/broker/internal/queue"
 	"felix/client"
 	"felix/core/await"
 )
@@ -51,9 +51,9 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 		must(b.CreateStream(ctx, StreamConfig{Name: "of-" + name, Kind: KindCache}))
 		s, err := b.catalog.Stream(DefaultName, DefaultName, name)
 		must(err)
-		must(b.service.DoGroups(ctx, s.Shards(), []*groups.Admin{
-			{Header: groups.Header{Group: "mail"}, Op: groups.Seek},
-			{Header: groups.Header{Group: "mail"}, Op: groups.Seek},
+		must(b.service.DoGroups(ctx, s.Shards(), []*queue.Admin{
+			{Header: queue.Header{Group: "mail"}, Op: queue.Seek},
+			{Header: queue.Header{Group: "mail"}, Op: queue.Seek},
 		}))
 	}
 	eventually(t, "a measurement", func() bool { return len(b.monitor.LocalReport().Streams) >= streams })

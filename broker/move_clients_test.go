@@ -12,8 +12,8 @@ import (
 	"testing"
 
 	"felix/broker/api"
-	"felix/broker/internal/datadir"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/unstable"
 	"felix/client"
 	"felix/netio/memnet"

@@ -8,13 +8,13 @@ import (
 	"testing/synctest"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/datadir"
-	"felix/broker/internal/model"
-	"felix/broker/internal/mover"
+	"felix/broker/internal/cluster/mover"
+	"felix/broker/internal/reclaim/purge"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/storage"
 	"felix/broker/unstable"
 	"felix/client"
 	"felix/netio/memnet"
@@ -109,7 +109,7 @@ func TestForcedCompactionReportsMovingShard(t *testing.T) {
 				f.must(c.Cache("keys").Put(f.ctx, "key", make([]byte, 64<<10), 0))
 			}
 			move(f, b, f.findStream(b, "keys"))
-			local := storage.Local{
+			local := purge.Local{
 				Store: b.store, Hosts: b.shardHosts, Catalog: b.catalog, Node: func() *cluster.Node { return nil },
 			}
 			if _, err := local.CompactChangelogs(f.ctx, 0); err == nil || !strings.Contains(err.Error(), "the shard has moved") {

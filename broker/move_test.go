@@ -9,9 +9,9 @@ import (
 	"sync"
 	"testing"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
-	"felix/broker/internal/mover/movetest"
+	"felix/broker/internal/cluster/mover/movetest"
 	"felix/broker/internal/shard"
 	"felix/client"
 )

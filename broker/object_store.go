@@ -6,9 +6,9 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/bucket"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/backends"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/shard"
 )
 

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/bucket"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/unstable"
 	"felix/core/compat"

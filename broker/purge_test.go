@@ -10,7 +10,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/client"
 )
 

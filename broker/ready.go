@@ -4,7 +4,7 @@ import (
 	"encoding/json"
 	"os"
 
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 )
 
 // ReadyInfo tells clients and tools how to connect to a running broker. felixd writes it to its

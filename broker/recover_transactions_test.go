@@ -13,10 +13,10 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/mover/movetest"
+	"felix/broker/internal/cluster/mover/movetest"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/participant"
 	"felix/client"
 	"felix/netio/memnet"
 )
@@ -59,8 +59,8 @@ func newTearTest(t *testing.T, victim string) *tearTest {
 	return f
 }
 
-func (f *tearTest) group() coordinator.Key {
-	return coordinator.Key{Tenant: DefaultName, Namespace: DefaultName, Name: "readers"}
+func (f *tearTest) group() groups.Key {
+	return groups.Key{Tenant: DefaultName, Namespace: DefaultName, Name: "readers"}
 }
 
 // begin opens a transaction with the given ID in all participants of Kafka clients.
@@ -70,14 +70,14 @@ func (f *tearTest) begin(name string) {
 	f.write("x", name)
 	f.write("y", name)
 	b := f.brokers["a"]
-	caller := coordinator.Caller{
+	caller := groups.Caller{
 		Key: f.group(), MayUse: func(string) bool { return true }, MayUseAnyTopic: func() bool { return true },
 	}
-	commits := make([]coordinator.Commit, 1)
+	commits := make([]groups.Commit, 1)
 	commits[0].Stream = f.findStream(b, "jobs")
-	producer := coordinator.Producer{Key: f.key, Producer: f.producer, MayAdd: true}
+	producer := groups.Producer{Key: f.key, Producer: f.producer, MayAdd: true}
 	f.await("the offsets are pending", func() bool {
-		sender := coordinator.Sender{Generation: -1}
+		sender := groups.Sender{Generation: -1}
 		return b.kafkaGroups.CommitInTransaction(f.ctx, caller, sender, producer, commits) == nil
 	})
 	f.must(commits[0].Err)
@@ -136,7 +136,7 @@ func (f *tearTest) wantOpenTransactionAborted() {
 	f.await("no participant has an open transaction", func() bool {
 		for _, b := range f.brokers {
 			offsets, _ := b.kafkaGroups.ListOpen(f.ctx)
-			records, _ := txnshard.New(b.catalog, b.shardHosts).ListOpen(f.ctx)
+			records, _ := participant.New(b.catalog, b.shardHosts).ListOpen(f.ctx)
 			if len(offsets)+len(records) > 0 {
 				return false
 			}

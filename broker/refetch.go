@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/datadir"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )

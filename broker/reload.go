@@ -14,8 +14,8 @@ import (
 	"felix/affinity"
 	"felix/affinity/platform"
 	"felix/broker/api"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 )
@@ -229,7 +229,7 @@ func (b *Broker) applyReload(plan *reloadPlan) {
 	b.service.SetQuotas(c.Quotas)
 	for _, host := range b.shardHosts {
 		host.SetLimitsOffCore(model.Retention(c.Log.Retention), c.Groups.HandoverWindow)
-		groups.SetLimitsOffCore(host, groups.Limits(c.Groups))
+		queue.SetLimitsOffCore(host, queue.Limits(c.Groups))
 	}
 	if c.Log.Retention != before.Log.Retention {
 		b.catalog.EachStream(func(s *shard.Stream) bool {

@@ -12,9 +12,9 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/inspect"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 )
 
 // withSource returns *c with a ConfigSource that rereads c, as an embedding program might.
@@ -86,7 +86,7 @@ func TestReloadRetention(t *testing.T) {
 	mustReload(t, b, "retention_seconds", "group_max_in_flight")
 	ctx := testContext(t)
 	b.catalog.EachStream(func(s *shard.Stream) bool {
-		if n := groups.LimitsOf(s.Shards()[0]).MaxInFlight; n != 7 {
+		if n := queue.LimitsOf(s.Shards()[0]).MaxInFlight; n != 7 {
 			t.Errorf("%s lets groups have %d records", s.Config.Name, n)
 		}
 		for ; inspect.StoredBytes(s.Shards()[0]) > 0; <-time.After(20 * time.Millisecond) {

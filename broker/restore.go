@@ -10,11 +10,11 @@ import (
 	"time"
 
 	"felix/affinity/platform"
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/backup/restore"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/backends"
-	"felix/broker/internal/restore"
+	"felix/broker/internal/objstore/bucket"
 	"felix/core/compat"
 )
 

@@ -10,10 +10,10 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/backup/restore"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/storetest"
-	"felix/broker/internal/restore"
 	"felix/client"
 	"felix/netio/memnet"
 	"felix/wal"

@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/mover"
-	"felix/broker/internal/mover/movetest"
+	"felix/broker/internal/cluster/mover"
+	"felix/broker/internal/cluster/mover/movetest"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/shard"
 	"felix/client"

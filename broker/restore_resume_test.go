@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
+	"felix/broker/internal/backup/restore"
 	"felix/broker/internal/objstore/storetest"
-	"felix/broker/internal/restore"
 	"felix/broker/unstable"
 	"felix/netio/memnet"
 )

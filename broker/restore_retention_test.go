@@ -13,15 +13,15 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/base/clocks"
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/clocks"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
 	"felix/broker/internal/objstore/storetest"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard/shardtest"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
 	"felix/broker/unstable"
 	"felix/client"
@@ -35,7 +35,7 @@ const (
 	pausedLimit = 30 * time.Second
 )
 
-// An automaticDeletion is a mechanism that removes the first record of a stream. The tests of the packages cleaner
+// An automaticDeletion is a mechanism that removes the first record of a stream. The tests of the packages compaction
 // and kafka cover streams that have gained shards, and the offsets of Kafka groups.
 type automaticDeletion struct {
 	config   StreamConfig
@@ -229,8 +229,8 @@ func TestKeysLeasesAndTransactionsExpireDuringThePause(t *testing.T) {
 		useKey := func() error { return g.call("a", key, http.MethodGet, restStreams, nil, nil) }
 		g.must(useKey())
 		claim := func() int {
-			poll := &groups.Poll{Header: groups.Header{Group: "workers"}, MaxRecords: 1, Lease: pausedLimit}
-			g.must(groupstest.Do(g.ctx, shards[0], poll))
+			poll := &queue.Poll{Header: queue.Header{Group: "workers"}, MaxRecords: 1, Lease: pausedLimit}
+			g.must(queuetest.Do(g.ctx, shards[0], poll))
 			return len(poll.Claims)
 		}
 		shardtest.Check(t, "first claims", claim(), 1)
@@ -238,10 +238,10 @@ func TestKeysLeasesAndTransactionsExpireDuringThePause(t *testing.T) {
 		e := txn.Enlistment{Key: txn.Key{Tenant: DefaultName, Namespace: DefaultName, Name: "dead"}, MayAdd: true}
 		g.await("the coordinator has initialized the producer", func() bool {
 			var err error
-			e.Producer, err = b.transactions.Init(g.ctx, txncoord.InitRequest{Key: e.Key, Timeout: pausedLimit})
+			e.Producer, err = b.transactions.Init(g.ctx, coordinator.InitRequest{Key: e.Key, Timeout: pausedLimit})
 			return err == nil
 		})
-		_, errs := txnshard.Join(g.ctx, b.transactions, e, shards)
+		_, errs := participant.Join(g.ctx, b.transactions, e, shards)
 		g.must(errors.Join(errs...))
 
 		memnet.Advance(pausedLimit + 10*time.Second)

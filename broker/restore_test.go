@@ -19,7 +19,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/backup"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/client"
 	"felix/core/compat"
 	"felix/core/golden"

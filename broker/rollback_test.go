@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/coordinator"
+	"felix/broker/internal/kafka/groups"
 	"felix/netio/memnet"
 )
 
@@ -22,18 +22,18 @@ func (f *testCluster) restoreInPlace(skew time.Duration, running ...string) {
 	f.addNodes("a")
 }
 
-func kafkaCaller(group string) coordinator.Caller {
-	key := coordinator.Key{Tenant: DefaultName, Namespace: DefaultName, Name: group}
-	return coordinator.Caller{Key: key, MayUse: func(string) bool { return true }}
+func kafkaCaller(group string) groups.Caller {
+	key := groups.Key{Tenant: DefaultName, Namespace: DefaultName, Name: group}
+	return groups.Caller{Key: key, MayUse: func(string) bool { return true }}
 }
 
 // commitKafkaOffset commits an offset of the stream "orders" at broker a, which must lead all lanes.
 func (f *testCluster) commitKafkaOffset(group string, offset int64) {
-	b, commits := f.brokers["a"], make([]coordinator.Commit, 1)
+	b, commits := f.brokers["a"], make([]groups.Commit, 1)
 	commits[0].Stream, commits[0].Offset = f.findStream(b, "orders"), offset
 	f.await("the offset is committed", func() bool {
 		_, err := b.kafkaGroups.Locate(f.ctx, kafkaCaller(group).Key)
-		sender := coordinator.Sender{Generation: -1}
+		sender := groups.Sender{Generation: -1}
 		return err == nil && b.kafkaGroups.Commit(f.ctx, kafkaCaller(group), sender, commits) == nil
 	})
 	f.must(commits[0].Err)
@@ -42,10 +42,10 @@ func (f *testCluster) commitKafkaOffset(group string, offset int64) {
 func (f *testCluster) wantKafkaOffsets(when string, want map[string]int64) {
 	f.t.Helper()
 	for group, offset := range want {
-		var got []coordinator.PartitionOffset
+		var got []groups.PartitionOffset
 		f.await("the offset is fetched", func() bool {
 			var err error
-			got, err = f.brokers["a"].kafkaGroups.Fetch(f.ctx, kafkaCaller(group), coordinator.Sender{Generation: -1}, nil)
+			got, err = f.brokers["a"].kafkaGroups.Fetch(f.ctx, kafkaCaller(group), groups.Sender{Generation: -1}, nil)
 			return err == nil
 		})
 		if len(got) != 1 || got[0].Offset != offset {

@@ -11,8 +11,8 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/datadir"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/netio/memnet"

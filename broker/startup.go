@@ -15,7 +15,7 @@ import (
 	"felix/affinity/platform"
 	"felix/broker/api"
 	"felix/broker/internal/admin"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/core/pace"
 	"felix/replicate/peer"
 )

@@ -4,15 +4,15 @@ import (
 	"context"
 	"encoding/json"
 
-	"felix/broker/internal/archiver"
-	"felix/broker/internal/balancer"
-	"felix/broker/internal/cut"
-	"felix/broker/internal/storage"
+	"felix/broker/internal/backup/continuous"
+	"felix/broker/internal/backup/cut"
+	"felix/broker/internal/cluster/balancer"
+	"felix/broker/internal/reclaim/purge"
 )
 
 // newStorageManager returns the manager behind `felix storage`. The store, catalog and cleaner must exist.
-func (b *Broker) newStorageManager() *storage.Manager {
-	local := &storage.Local{
+func (b *Broker) newStorageManager() *purge.Manager {
+	local := &purge.Local{
 		Name:    b.identity.Name,
 		Dir:     b.dir,
 		Store:   b.store,
@@ -21,7 +21,7 @@ func (b *Broker) newStorageManager() *storage.Manager {
 		Cleaner: b.cleaner,
 		Node:    b.membership.Node,
 	}
-	return storage.New(storage.Config{Name: b.identity.Name, Broker: local, Now: b.config.Now, Logger: b.log})
+	return purge.New(purge.Config{Name: b.identity.Name, Broker: local, Now: b.config.Now, Logger: b.log})
 }
 
 // These aliases let a peerQuery embed several types that are named Query.
@@ -34,8 +34,8 @@ type (
 type peerQuery struct {
 	balancerQuery
 	cutQuery
-	storage.Query
-	archiver.PeerQuery
+	purge.Query
+	continuous.PeerQuery
 	Invitations *invitationQuery `json:"invitations,omitempty"`
 }
 

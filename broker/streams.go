@@ -5,7 +5,7 @@ import (
 	"context"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/wal/record"
 )
 

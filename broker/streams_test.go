@@ -7,7 +7,7 @@ import (
 	"testing"
 	"testing/quick"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 )
 
 // A field that is added to a public struct but not to its conversion would be ignored silently.

@@ -4,12 +4,12 @@ import (
 	"context"
 	"fmt"
 
-	"felix/broker/internal/bucket"
-	"felix/broker/internal/model"
-	"felix/broker/internal/offload"
+	"felix/broker/internal/backup/sweeper"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/objstore/bucket"
+	"felix/broker/internal/objstore/tier"
+	"felix/broker/internal/reclaim/tiering"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/sweeper"
-	"felix/broker/internal/tier"
 	"felix/wal"
 )
 
@@ -57,7 +57,7 @@ func (b *Broker) auditTieredShards(ctx context.Context) error {
 		}
 	}
 	for _, s := range shards {
-		if err := offload.Audit(ctx, s, true); err != nil && !s.Stream().Deleted() {
+		if err := tiering.Audit(ctx, s, true); err != nil && !s.Stream().Deleted() {
 			return fmt.Errorf("start the check of the objects of %s: %w", s.Stream().ShardName(s.Index()), err)
 		}
 	}
@@ -87,5 +87,5 @@ func (l sweptLanes) Repair(ctx context.Context, id uint64, corrupt []tier.Entry)
 	if stream == nil || int(index) >= len(stream.Shards()) {
 		return nil
 	}
-	return offload.Repair(ctx, stream.Shards()[index], corrupt)
+	return tiering.Repair(ctx, stream.Shards()[index], corrupt)
 }

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/backup/sweeper"
 	"felix/broker/internal/objstore/storetest"
-	"felix/broker/internal/sweeper"
 	"felix/netio/memnet"
 )
 

@@ -3,7 +3,7 @@ package broker
 import (
 	"cmp"
 
-	"felix/broker/internal/tiercache"
+	"felix/broker/internal/objstore/tiercache"
 )
 
 // The default of tier_cache_bytes is a fraction of the memory budget, within limits. The lower limit lets one reader

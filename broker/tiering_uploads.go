@@ -5,9 +5,9 @@ import (
 	"time"
 
 	"felix/affinity/platform"
-	"felix/broker/internal/bucket"
 	"felix/broker/internal/monitor"
-	"felix/broker/internal/offload"
+	"felix/broker/internal/objstore/bucket"
+	"felix/broker/internal/reclaim/tiering"
 	"felix/wal"
 )
 
@@ -19,11 +19,11 @@ const (
 )
 
 // newOffloader returns the uploader of tiered streams, or nil without an object store.
-func (b *Broker) newOffloader() *offload.Offloader {
+func (b *Broker) newOffloader() *tiering.Offloader {
 	if b.bucket == nil {
 		return nil
 	}
-	return offload.New(offload.Config{
+	return tiering.New(tiering.Config{
 		Hosts:       b.shardHosts,
 		Bucket:      b.bucket,
 		Store:       b.bucket.Store(),
@@ -67,7 +67,7 @@ func (b *Broker) newLanePressureGauge() func(lane uint64) int {
 	}
 }
 
-// newDiskPressureGauge returns a function that gives a recent offload.Disk.Pressure of this broker, and is safe for
+// newDiskPressureGauge returns a function that gives a recent tiering.Disk.Pressure of this broker, and is safe for
 // concurrent use.
 func (b *Broker) newDiskPressureGauge() func() int {
 	var mu sync.Mutex
@@ -93,7 +93,7 @@ func (b *Broker) measureDiskPressure() int {
 		return 0 // the lanes report a failed disk
 	}
 	lanes := b.store.Stats()
-	disk := offload.Disk{CapacityBytes: withoutOtherFiles(usage, lanes).TotalBytes(), FreeBytes: usage.FreeBytes}
+	disk := tiering.Disk{CapacityBytes: withoutOtherFiles(usage, lanes).TotalBytes(), FreeBytes: usage.FreeBytes}
 	for _, lane := range lanes {
 		disk.ReclaimableBytes += lane.ReclaimableBytes
 	}

@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
 	"felix/broker/internal/objstore/storetest"
-	"felix/broker/internal/offload"
+	"felix/broker/internal/reclaim/tiering"
+	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/netio/memnet"
@@ -26,7 +26,7 @@ func startTieringCluster(t *testing.T, names ...string) (*testCluster, *storetes
 	}
 	f.addNodes(names...)
 	for _, b := range f.brokers {
-		b.diskForTest.Store(new(offload.Disk))
+		b.diskForTest.Store(new(tiering.Disk))
 	}
 	return f, store
 }
@@ -55,7 +55,7 @@ func TestFillingDiskOfAFollowerDropsLocalCopies(t *testing.T) {
 				t.Fatalf("without pressure, the progress is %+v", progress)
 			}
 		}
-		follower.diskForTest.Store(&offload.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
+		follower.diskForTest.Store(&tiering.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
 		for _, s := range shards {
 			f.await("the follower drops its copies", func() bool { return inspect.LocalTiering(s).LocalStart == 4 })
 		}
@@ -75,7 +75,7 @@ func TestLostObjectsAndAnOutageCostNoRecord(t *testing.T) {
 		}
 		f.addNodes("a", "b", "c")
 		for _, b := range f.brokers {
-			b.diskForTest.Store(new(offload.Disk))
+			b.diskForTest.Store(new(tiering.Disk))
 		}
 		b, c := f.brokers["a"], f.dial("a")
 		options := client.StreamOptions{Shards: 1, Tiered: true, LocalMaxAge: 30 * 24 * time.Hour}
@@ -113,7 +113,7 @@ func TestLostObjectsAndAnOutageCostNoRecord(t *testing.T) {
 
 		endOutage := f.store.Inject(storetest.Fault{Effect: storetest.Fail})
 		loseObjects()
-		f.brokers["c"].diskForTest.Store(&offload.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
+		f.brokers["c"].diskForTest.Store(&tiering.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
 		memnet.Advance(25 * time.Second)
 		if start := inspect.LocalTiering(s).LocalStart; start != 0 {
 			t.Errorf("during the outage, the copies below %d were dropped", start)
@@ -147,7 +147,7 @@ func TestTieredRecordsCountForTheQuotaAndOnlyPendingRecordsFillTheDisk(t *testin
 		}
 
 		s := f.findStream(b, "events").Shards()[0]
-		b.diskForTest.Store(&offload.Disk{CapacityBytes: 1 << 30})
+		b.diskForTest.Store(&tiering.Disk{CapacityBytes: 1 << 30})
 		store.Clear()
 		f.await("all records have left the disk", func() bool { return inspect.StoredBytes(s) == 0 })
 		change := rbac.Change{Quota: &rbac.Quota{StoredBytes: count * recordBytes}}

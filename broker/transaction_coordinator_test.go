@@ -7,14 +7,14 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
-	"felix/broker/internal/mover/movetest"
+	"felix/broker/internal/cluster/mover/movetest"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/core/compat"
@@ -42,7 +42,7 @@ func newCoordinatorTest(t *testing.T, names ...string) *coordinatorTest {
 }
 
 // onCoordinator repeats a call on all brokers until its result is definite.
-func (f *coordinatorTest) onCoordinator(call func(*txncoord.Coordinator) (txn.Producer, error)) (err error) {
+func (f *coordinatorTest) onCoordinator(call func(*coordinator.Coordinator) (txn.Producer, error)) (err error) {
 	f.await("the coordinator responds", func() bool {
 		for _, b := range f.brokers {
 			var next txn.Producer
@@ -60,14 +60,14 @@ func (f *coordinatorTest) onCoordinator(call func(*txncoord.Coordinator) (txn.Pr
 }
 
 func (f *coordinatorTest) initialize() {
-	f.must(f.onCoordinator(func(c *txncoord.Coordinator) (txn.Producer, error) {
-		return c.Init(f.ctx, txncoord.InitRequest{Key: f.key, Timeout: time.Hour})
+	f.must(f.onCoordinator(func(c *coordinator.Coordinator) (txn.Producer, error) {
+		return c.Init(f.ctx, coordinator.InitRequest{Key: f.key, Timeout: time.Hour})
 	}))
 }
 
 func (f *coordinatorTest) commit() error {
-	return f.onCoordinator(func(c *txncoord.Coordinator) (txn.Producer, error) {
-		return c.End(f.ctx, txncoord.EndRequest{Key: f.key, Producer: f.producer, Decision: txn.Commit, BumpsEpoch: true})
+	return f.onCoordinator(func(c *coordinator.Coordinator) (txn.Producer, error) {
+		return c.End(f.ctx, coordinator.EndRequest{Key: f.key, Producer: f.producer, Decision: txn.Commit, BumpsEpoch: true})
 	})
 }
 
@@ -75,7 +75,7 @@ func (f *coordinatorTest) write(stream, text string) {
 	f.t.Helper()
 	b := f.brokers["a"]
 	shards := f.findStream(b, stream).Shards()
-	id, errs := txnshard.Join(f.ctx, b.transactions, txn.Enlistment{Key: f.key, Producer: f.producer, MayAdd: true}, shards)
+	id, errs := participant.Join(f.ctx, b.transactions, txn.Enlistment{Key: f.key, Producer: f.producer, MayAdd: true}, shards)
 	f.must(errors.Join(errs...))
 	a := shardtest.Payloads(text)
 	a.Transaction = id
@@ -149,7 +149,7 @@ func testCoordinatorServesAllBrokers(t *testing.T) {
 	f := newCoordinatorTest(t, "a", "b", "c")
 	for _, b := range f.brokers {
 		f.write("x", "aborted")
-		list, err := b.transactions.List(f.ctx, txncoord.Filter{OnlyUnfinished: true})
+		list, err := b.transactions.List(f.ctx, coordinator.Filter{OnlyUnfinished: true})
 		f.must(err)
 		shardtest.Check(t, "open transactions", len(list), 1)
 		f.must(b.transactions.Abort(f.ctx, f.key, txn.ID{}))

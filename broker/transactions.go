@@ -3,19 +3,19 @@ package broker
 import (
 	"context"
 
-	"felix/broker/internal/groups"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
 )
 
 // TransactionSettings holds the time limits of transactions. A zero field selects the default.
-type TransactionSettings = txncoord.Settings
+type TransactionSettings = coordinator.Settings
 
 // newTransactionCoordinator returns the coordinator of transactions, with the participants that belong to shards.
-func (b *Broker) newTransactionCoordinator() *txncoord.Coordinator {
-	c := txncoord.New(txncoord.Config{
+func (b *Broker) newTransactionCoordinator() *coordinator.Coordinator {
+	c := coordinator.New(coordinator.Config{
 		Settings: b.config.Transactions,
 		Catalog:  b.catalog,
 		Hosts:    b.shardHosts,
@@ -24,12 +24,12 @@ func (b *Broker) newTransactionCoordinator() *txncoord.Coordinator {
 		Elapsed:  b.uptime,
 		Log:      b.log,
 	})
-	c.Register(txn.Records, txnshard.New(b.catalog, b.shardHosts))
-	c.Register(txn.Claims, groups.NewClaims(groups.ClaimsConfig{
+	c.Register(txn.Records, participant.New(b.catalog, b.shardHosts))
+	c.Register(txn.Claims, queue.NewClaims(queue.ClaimsConfig{
 		Hosts:       b.shardHosts,
 		Coordinator: c,
 		FindShard: func(ctx context.Context, p txn.Participant) (*shard.Shard, error) {
-			return txnshard.Find(ctx, b.catalog, p)
+			return participant.Find(ctx, b.catalog, p)
 		},
 	}))
 	return c

@@ -12,10 +12,10 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/model"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
 	"felix/netio/memnet"
 )
 
@@ -24,7 +24,7 @@ func (f *testCluster) abandonTransaction(name, stream string) txn.ID {
 	e := txn.Enlistment{Key: txn.Key{Tenant: DefaultName, Namespace: DefaultName, Name: name}, MayAdd: true}
 	f.await("the coordinator has initialized the producer", func() bool {
 		for _, b := range f.brokers {
-			p, err := b.transactions.Init(f.ctx, txncoord.InitRequest{Key: e.Key, Principal: "ann", Timeout: time.Hour})
+			p, err := b.transactions.Init(f.ctx, coordinator.InitRequest{Key: e.Key, Principal: "ann", Timeout: time.Hour})
 			if err == nil {
 				e.Producer = p
 				return true
@@ -33,7 +33,7 @@ func (f *testCluster) abandonTransaction(name, stream string) txn.ID {
 		return false
 	})
 	shards := f.findStream(f.brokers["a"], stream).Shards()
-	id, errs := txnshard.Join(f.ctx, f.brokers["a"].transactions, e, shards)
+	id, errs := participant.Join(f.ctx, f.brokers["a"].transactions, e, shards)
 	f.must(errors.Join(errs...))
 	for _, s := range shards {
 		a := batchWithHeaders(nil)

@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/core/compat"
 	"felix/netio/memnet"
 	"felix/replicate/placement"

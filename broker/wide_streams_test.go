@@ -3,8 +3,8 @@ package broker
 import (
 	"testing"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/client"
 	"felix/core/compat"
 )

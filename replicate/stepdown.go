@@ -15,7 +15,7 @@ import (
 //     Package broker/internal/cluster chooses the transferees in its own stepdown.go.
 //
 // Every case passes through onRoleChange, and LeaderTerm returns 0 from then on. The owner of the
-// lane, in broker/internal/lane, then stops serving and resolves the requests in flight.
+// lane, in broker/internal/shard/lane, then stops serving and resolves the requests in flight.
 
 const (
 	// minTicksBetweenTransfers is the minimum number of ticks between two attempts to transfer

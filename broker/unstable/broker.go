@@ -1,8 +1,8 @@
 package unstable
 
 import (
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 )
 
 // A Broker is a *broker.Broker, or a type that embeds one.

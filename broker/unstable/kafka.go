@@ -1,8 +1,8 @@
 package unstable
 
 import (
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/kafka"
-	"felix/broker/internal/model"
 )
 
 // MaxShards is the largest number of shards of a stream, and of partitions of a topic.

@@ -5,8 +5,8 @@ import (
 	"path/filepath"
 
 	"felix/affinity/platform"
-	"felix/broker/internal/datadir"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/catalog/datadir"
 )
 
 // This file has the functions for tools that work on a data directory while no broker is running.

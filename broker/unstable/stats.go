@@ -1,7 +1,7 @@
 package unstable
 
 import (
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/service"
 	"felix/netio"
 )

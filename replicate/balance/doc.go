@@ -2,7 +2,7 @@
 //
 // Package placement gives every node an equal number of lanes. This package then fills the lanes, so that
 // each stream uses all leaders and disks, and so that stored bytes and traffic are even. Start reading at
-// [Plan]. Package broker/internal/balancer takes the measurements and starts the moves.
+// [Plan]. Package broker/internal/cluster/balancer takes the measurements and starts the moves.
 //
 // # Threading
 //

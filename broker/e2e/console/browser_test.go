@@ -22,7 +22,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/admin"
-	"felix/broker/internal/auth"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/broker/unstable"
 )

@@ -15,7 +15,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/api"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/broker/unstable"
 	"felix/client/clienttest"

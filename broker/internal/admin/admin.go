@@ -22,13 +22,13 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/auth"
-	"felix/broker/internal/auth/jwks"
+	"felix/broker/internal/base/fair"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/fair"
-	"felix/broker/internal/groups"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
+	"felix/broker/internal/service/auth"
+	"felix/broker/internal/service/auth/jwks"
 	"felix/netio/sockets"
 )
 
@@ -77,7 +77,7 @@ type Config struct {
 	IsLive func() bool
 	Health Health
 	// KafkaGroups describes and resets Kafka consumer groups.
-	KafkaGroups *coordinator.Coordinator
+	KafkaGroups *groups.Coordinator
 	// Service admits publishes, cache requests and group requests, and dispatches them to their shards.
 	Service *service.Service
 	// OnAuthRejected, if not nil, is called for each request that fails authentication or
@@ -367,9 +367,9 @@ func (s *Server) registerRoutes() {
 	s.registerRoute("GET"+namespace+"/kafka-groups/{group}", s.getKafkaGroup)
 	s.registerRoute("GET"+group+"/dead-letters", s.withPayloadSlot(s.withGroupHandler((*groupHandler).listDeadLetters)))
 	s.registerRoute("POST"+group+"/dead-letters/redrive",
-		s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(groups.Redrive))))
+		s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(queue.Redrive))))
 	s.registerRoute("POST"+group+"/dead-letters/discard",
-		s.withAudit("discard", s.withGroupHandler(redriveOrDiscardHandler(groups.DiscardDeadLetter))))
+		s.withAudit("discard", s.withGroupHandler(redriveOrDiscardHandler(queue.DiscardDeadLetter))))
 	s.registerRoute("GET"+namespace+"/caches", s.listCaches)
 	s.registerRoute("POST"+namespace+"/caches", s.createCache)
 	const cache = namespace + "/caches/{cache}"

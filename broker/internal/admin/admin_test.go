@@ -21,13 +21,13 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/auth"
-	"felix/broker/internal/auth/jwks"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
+	"felix/broker/internal/service/auth"
+	"felix/broker/internal/service/auth/jwks"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core"
@@ -71,8 +71,8 @@ func startFixture(t *testing.T, durable bool) *fixture {
 	var hosts []*shard.Host
 	for _, loop := range group.Loops() {
 		host := shard.NewHost(loop, shard.HostConfig{Slabs: slabs})
-		kv.Register(host)
-		groups.Register(host, groups.Limits{})
+		cache.Register(host)
+		queue.Register(host, queue.Limits{})
 		if durable {
 			id := uint64(loop.ID())
 			lane, recovered, err := wal.Open(filepath.Join(t.TempDir(), fmt.Sprint(id)), wal.Options{
@@ -432,7 +432,7 @@ func (stubHealth) Status(context.Context) *health.Status { return health.Merge()
 func (w stubHealth) History() *health.History            { return w.history }
 func (stubHealth) RecordUDPProbe(string, bool)           {}
 
-func (stubHealth) KafkaGroups(context.Context, *shard.Stream, groups.Selection) ([]health.KafkaGroup, error) {
+func (stubHealth) KafkaGroups(context.Context, *shard.Stream, queue.Selection) ([]health.KafkaGroup, error) {
 	return nil, nil
 }
 

@@ -13,8 +13,8 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/netio/wire"
 )

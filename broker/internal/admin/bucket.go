@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/objstore/bucket"
 	"felix/core/compat"
 )
 

@@ -8,8 +8,8 @@ import (
 
 	"felix/broker"
 	"felix/broker/api"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/unstable"
 	"felix/client"

@@ -5,9 +5,9 @@ import (
 	"net/http"
 
 	"felix/broker/api"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 
@@ -102,9 +102,9 @@ func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
 
 // cacheWithStatsJSON describes a cache, including its entry counts if they can be collected
 // before ctx ends.
-func (s *Server) cacheWithStatsJSON(ctx context.Context, cache *shard.Stream) api.Cache {
-	response := s.cacheJSON(cache)
-	if c, err := kv.CountsOffCore(ctx, cache); err == nil {
+func (s *Server) cacheWithStatsJSON(ctx context.Context, stream *shard.Stream) api.Cache {
+	response := s.cacheJSON(stream)
+	if c, err := cache.CountsOffCore(ctx, stream); err == nil {
 		response.Contents = &api.CacheContents{Values: c.Values, Counters: c.Counters, Bytes: c.Bytes}
 	}
 	return response

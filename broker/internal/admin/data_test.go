@@ -6,11 +6,11 @@ import (
 	"testing"
 
 	"felix/broker/api"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/meter"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/meter"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
 )
 
@@ -24,10 +24,10 @@ func (f *fixture) wantText(method, path, body string, words ...string) {
 	}
 }
 
-func (f *fixture) doGroupRequest(sh *shard.Shard, r groups.Admin) {
+func (f *fixture) doGroupRequest(sh *shard.Shard, r queue.Admin) {
 	f.t.Helper()
 	r.Group = "g"
-	err := groupstest.Do(f.t.Context(), sh, &r)
+	err := queuetest.Do(f.t.Context(), sh, &r)
 	if err != nil || r.Outcome != model.Succeeded {
 		f.t.Fatal(err, r.Outcome)
 	}
@@ -39,13 +39,13 @@ func TestLagCountsShardsThatWereNeverPolled(t *testing.T) {
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
 	sh := f.publish("s", "a", "b", "c", "d")
 	f.do("POST", streams+"/s/trim", `{"shard":0,"before_offset":1}`)
-	f.doGroupRequest(sh.Stream().Shards()[1], groups.Admin{
-		Op: groups.Configure, Config: queue.Config{MaxInFlight: 7},
+	f.doGroupRequest(sh.Stream().Shards()[1], queue.Admin{
+		Op: queue.Configure, Config: queuestate.Config{MaxInFlight: 7},
 	})
 	f.wantText("GET", streams+"/s/groups", "", `"group":"g","lag":3,`, `"max_in_flight":7`)
 	f.wantText("GET", streams+"/s/groups/g", "", `{"shard":0,"position":1,"tail":4,"lag":3,`)
 
-	readings, err := groups.SampleTrafficOffCore(sh.Stream().Shards(), new(meter.LatencyHistogram))
+	readings, err := queue.SampleTrafficOffCore(sh.Stream().Shards(), new(meter.LatencyHistogram))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -81,9 +81,9 @@ func TestPartlyAppliedSeekReportsProgress(t *testing.T) {
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
 	sh := f.publish("s", "a")
 	// Shard 0 has no capacity for another group.
-	for i := range groups.LimitsOf(sh).MaxPerShard {
-		r := &groups.Admin{Header: groups.Header{Group: "full" + strconv.Itoa(i)}, Op: groups.Seek}
-		err := groupstest.Do(t.Context(), sh, r)
+	for i := range queue.LimitsOf(sh).MaxPerShard {
+		r := &queue.Admin{Header: queue.Header{Group: "full" + strconv.Itoa(i)}, Op: queue.Seek}
+		err := queuetest.Do(t.Context(), sh, r)
 		if err != nil {
 			t.Fatal(err)
 		}

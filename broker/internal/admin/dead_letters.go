@@ -14,10 +14,10 @@ import (
 	"unicode/utf8"
 
 	"felix/broker/api"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
 )
 
 // This file lists dead letters. Their payloads are never truncated, and JSON can make a payload
@@ -33,10 +33,10 @@ const (
 
 // A storedDeadLetter is an item of a page before it is encoded.
 type storedDeadLetter struct {
-	queue.DeadLetter
+	queuestate.DeadLetter
 	shard     uint32
-	record    *queue.DeadRecord // nil if the record cannot be read
-	readError string            // the reason why record is nil
+	record    *queuestate.DeadRecord // nil if the record cannot be read
+	readError string                 // the reason why record is nil
 }
 
 // listDeadLetters lists the dead letters of a group, sorted by shard and offset.
@@ -80,7 +80,7 @@ func (c *groupHandler) listDeadLetters() {
 
 // selectDeadLetters returns up to catalog.DefaultPageSize dead letters that follow the cursor, without
 // their records, and whether more follow.
-func selectDeadLetters(responses []*groups.Admin, cursor string) (page []storedDeadLetter, more bool, err error) {
+func selectDeadLetters(responses []*queue.Admin, cursor string) (page []storedDeadLetter, more bool, err error) {
 	afterShard, afterOffset, _ := strings.Cut(cursor, "/")
 	first, err1 := strconv.Atoi(afterShard)
 	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
@@ -107,7 +107,7 @@ func selectDeadLetters(responses []*groups.Admin, cursor string) (page []storedD
 func (c *groupHandler) readDeadLetters(ctx context.Context, letters []storedDeadLetter) (count, pageBytes int) {
 	for i := range letters {
 		letter, size := &letters[i], 0
-		d, err := groups.ReadDeadLetterOffCore(ctx, c.stream.Shards()[letter.shard], letter.DeadLetter)
+		d, err := queue.ReadDeadLetterOffCore(ctx, c.stream.Shards()[letter.shard], letter.DeadLetter)
 		if err != nil && ctx.Err() != nil {
 			return i, pageBytes
 		}
@@ -169,7 +169,7 @@ func (e *partEncoder) writeDeadLetter(letter *storedDeadLetter) {
 		return
 	}
 	item.Attempts = d.Attempts
-	item.Reason = groups.DeadLetterReason(d)
+	item.Reason = queue.DeadLetterReason(d)
 	item.Publisher = d.Publisher
 	item.Appended = time.UnixMicro(d.AppendedMicros).UTC()
 	if d.DeadLetteredMicros != 0 {

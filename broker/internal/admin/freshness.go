@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"net/http"
 
-	"felix/broker/internal/auth"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 )
 

@@ -6,13 +6,13 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/service"
 	"felix/wal/record"
 )
 
 // addGroupSettings gives g the settings that one of its shards has, unless an earlier shard had settings.
-func addGroupSettings(g *api.Group, config *queue.Config) {
+func addGroupSettings(g *api.Group, config *queuestate.Config) {
 	if g.MaxInFlight != 0 || g.RetryDelays != nil || g.Ordering != "" || g.MaxAttempts != 0 || g.Lease != "" {
 		return
 	}
@@ -24,7 +24,7 @@ func addGroupSettings(g *api.Group, config *queue.Config) {
 	if config.Lease != 0 {
 		g.Lease = zeroUnitTrimmer.Replace(config.Lease.String())
 	}
-	if config.Ordering == queue.OrderingKey {
+	if config.Ordering == queuestate.OrderingKey {
 		g.Ordering = "key"
 		g.OnDeadLetter = "continue"
 	}
@@ -39,14 +39,14 @@ func hasGroupSettings(body *api.GroupRequest) bool {
 }
 
 // patchGroupConfig replaces the settings that are present in body. It fails if a value cannot be parsed.
-func patchGroupConfig(config *queue.Config, body *api.GroupRequest) error {
+func patchGroupConfig(config *queuestate.Config, body *api.GroupRequest) error {
 	switch body.Ordering {
 	case "":
 	case "none":
-		config.Ordering = queue.OrderingNone
+		config.Ordering = queuestate.OrderingNone
 		config.BlockOnDeadLetter = false
 	case "key":
-		config.Ordering = queue.OrderingKey
+		config.Ordering = queuestate.OrderingKey
 	default:
 		return fmt.Errorf("ordering is %q; give none or key", body.Ordering)
 	}
@@ -76,9 +76,9 @@ func patchGroupConfig(config *queue.Config, body *api.GroupRequest) error {
 	config.RetryDelays = nil
 	for _, text := range *body.RetryDelays {
 		delay, err := time.ParseDuration(text)
-		if err != nil || delay < 0 || len(*body.RetryDelays) > queue.MaxRetryDelays {
+		if err != nil || delay < 0 || len(*body.RetryDelays) > queuestate.MaxRetryDelays {
 			return fmt.Errorf("retry_delays is %q; give up to %d durations such as 1s, 10s and 1m",
-				*body.RetryDelays, queue.MaxRetryDelays)
+				*body.RetryDelays, queuestate.MaxRetryDelays)
 		}
 		config.RetryDelays = append(config.RetryDelays, delay)
 	}
@@ -88,7 +88,7 @@ func patchGroupConfig(config *queue.Config, body *api.GroupRequest) error {
 // configure applies the settings that are present in the request and keeps all other settings. It creates
 // a missing group at the requested position.
 func (c *groupHandler) configure(body *api.GroupRequest) (created, ok bool) {
-	if err := patchGroupConfig(new(queue.Config), body); err != nil {
+	if err := patchGroupConfig(new(queuestate.Config), body); err != nil {
 		c.rejectInvalid("%v", err)
 		return false, false
 	}
@@ -98,7 +98,7 @@ func (c *groupHandler) configure(body *api.GroupRequest) (created, ok bool) {
 	}
 	change := service.GroupChange{
 		Group: c.group, Starts: make(map[uint32]record.Start),
-		Update: func(config *queue.Config) { _ = patchGroupConfig(config, body) }, // parsed above
+		Update: func(config *queuestate.Config) { _ = patchGroupConfig(config, body) }, // parsed above
 	}
 	for i, sh := range shards {
 		change.Starts[sh.Index()] = starts[i]

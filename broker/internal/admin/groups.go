@@ -11,13 +11,13 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/wal/record"
 )
 
@@ -31,7 +31,7 @@ type groupHandler struct {
 	catalog        *catalog.Catalog
 	service        *service.Service
 	health         Health
-	kafkaGroups    *coordinator.Coordinator
+	kafkaGroups    *groups.Coordinator
 	readLimiter    *readLimiter
 	w              http.ResponseWriter
 	r              *http.Request // its context expires after shardRequestTimeout
@@ -97,8 +97,8 @@ func (c *groupHandler) rejectInvalid(format string, args ...any) {
 
 // sendToShards sends request(i) to shards[i], for all shards concurrently, and waits for the
 // responses. It fails if any shard fails.
-func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) groups.Admin) (
-	responses []*groups.Admin, ok bool,
+func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) queue.Admin) (
+	responses []*queue.Admin, ok bool,
 ) {
 	for i := range shards {
 		r := request(i)
@@ -151,12 +151,12 @@ func (c *groupHandler) failInShard(failure *service.Error) {
 
 // summarizeOutcomes counts the per-shard requests that took effect or have an unknown outcome, and
 // appends the counts to c.appliedSummary.
-func (c *groupHandler) summarizeOutcomes(requests []*groups.Admin) {
+func (c *groupHandler) summarizeOutcomes(requests []*queue.Admin) {
 	applied, unknown := 0, 0
 	for _, r := range requests {
 		switch r.Outcome {
 		case model.Succeeded:
-			if r.Applied || r.Op != groups.Seek && r.Op != groups.Delete {
+			if r.Applied || r.Op != queue.Seek && r.Op != queue.Delete {
 				applied++
 			}
 		case model.OutcomeUnknown, model.LeaderLost:
@@ -174,11 +174,11 @@ func (c *groupHandler) summarizeOutcomes(requests []*groups.Admin) {
 
 // groupOpResultPhrases describes the effect of each consumer group operation. The error message for
 // a partial failure uses it after a count, as in "2 of 4 shards have the new position".
-var groupOpResultPhrases = map[groups.AdminOp]string{
-	groups.Seek:              "shards have the new position",
-	groups.Delete:            "shards have deleted the group",
-	groups.Redrive:           "dead letters were redriven",
-	groups.DiscardDeadLetter: "dead letters were discarded",
+var groupOpResultPhrases = map[queue.AdminOp]string{
+	queue.Seek:              "shards have the new position",
+	queue.Delete:            "shards have deleted the group",
+	queue.Redrive:           "dead letters were redriven",
+	queue.DiscardDeadLetter: "dead letters were discarded",
 }
 
 func (c *groupHandler) appendToSummary(text string) {
@@ -207,7 +207,7 @@ func writePartialFailure(w http.ResponseWriter, progress, cause string) {
 // findGroup returns a slice that contains the requested group, or is empty if the group does not
 // exist.
 func (c *groupHandler) findGroup() (items []api.Group, ok bool) {
-	items, _, err := c.readPage(groups.Selection{Name: c.group, Limit: 1})
+	items, _, err := c.readPage(queue.Selection{Name: c.group, Limit: 1})
 	if err != nil {
 		c.fail(err)
 		return nil, false
@@ -216,9 +216,9 @@ func (c *groupHandler) findGroup() (items []api.Group, ok bool) {
 }
 
 // readPage returns the selected groups, sorted by name, and the cursor of the next page.
-func (c *groupHandler) readPage(selection groups.Selection) (items []api.Group, next string, err error) {
-	selection.Kind = groups.OnlyGroups
-	views, next, err := groups.List(c.r.Context(), c.stream, selection)
+func (c *groupHandler) readPage(selection queue.Selection) (items []api.Group, next string, err error) {
+	selection.Kind = queue.OnlyGroups
+	views, next, err := queue.List(c.r.Context(), c.stream, selection)
 	if err != nil {
 		return nil, "", err
 	}
@@ -238,7 +238,7 @@ func (c *groupHandler) readPage(selection groups.Selection) (items []api.Group, 
 }
 
 // addGroupShard appends the group's state in one shard to g.Shards and adds it to the totals of g.
-func addGroupShard(ctx context.Context, g *api.Group, shard *shard.Shard, i *groups.Info) {
+func addGroupShard(ctx context.Context, g *api.Group, shard *shard.Shard, i *queue.Info) {
 	records := api.GroupCounts{
 		Lag: i.Lag(), InFlight: i.InFlight, AwaitingRedelivery: i.AwaitingRedelivery,
 		DeadLetters: i.DeadLetters, DeadLetterBytes: i.DeadLetterBytes, LostRecords: i.LostRecords,
@@ -279,7 +279,7 @@ func (c *groupHandler) countMembers(items []api.Group) {
 
 func (c *groupHandler) list() {
 	writeList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
-		selection := groups.Selection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPageSize)}
+		selection := queue.Selection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPageSize)}
 		if !c.stream.Config.Durable {
 			items, next, err := c.addKafkaGroups(nil, "", selection)
 			if err == nil && len(items) == 0 && p.After == "" {
@@ -387,10 +387,10 @@ func (c *groupHandler) seek(body *api.GroupRequest, onlyIfNew bool) (moved, ok b
 	if !ok {
 		return false, false
 	}
-	responses, ok := c.sendToShards(shards, func(i int) groups.Admin {
-		return groups.Admin{Op: groups.Seek, Start: starts[i], OnlyIfNewGroup: onlyIfNew}
+	responses, ok := c.sendToShards(shards, func(i int) queue.Admin {
+		return queue.Admin{Op: queue.Seek, Start: starts[i], OnlyIfNewGroup: onlyIfNew}
 	})
-	return slices.ContainsFunc(responses, func(r *groups.Admin) bool { return r.Applied }), ok
+	return slices.ContainsFunc(responses, func(r *queue.Admin) bool { return r.Applied }), ok
 }
 
 // resolveStarts returns the shards that the request selects, and the requested position in each.
@@ -439,12 +439,12 @@ func (c *groupHandler) resolveStarts(body *api.GroupRequest) (shards []*shard.Sh
 }
 
 func (c *groupHandler) remove() {
-	responses, ok := c.sendToShards(c.stream.Shards(), func(int) groups.Admin {
-		return groups.Admin{Op: groups.Delete}
+	responses, ok := c.sendToShards(c.stream.Shards(), func(int) queue.Admin {
+		return queue.Admin{Op: queue.Delete}
 	})
 	switch {
 	case !ok:
-	case slices.ContainsFunc(responses, func(r *groups.Admin) bool { return r.Applied }):
+	case slices.ContainsFunc(responses, func(r *queue.Admin) bool { return r.Applied }):
 		c.w.WriteHeader(http.StatusNoContent)
 	default:
 		c.writeNotFound()
@@ -455,15 +455,15 @@ func (c *groupHandler) remove() {
 const deadLetterBatchSize = 512
 
 // fetchDeadLetters returns the group's dead letters, in one response per shard.
-func (c *groupHandler) fetchDeadLetters() (responses []*groups.Admin, ok bool) {
-	return c.sendToShards(c.stream.Shards(), func(int) groups.Admin {
-		return groups.Admin{Op: groups.ListDeadLetters}
+func (c *groupHandler) fetchDeadLetters() (responses []*queue.Admin, ok bool) {
+	return c.sendToShards(c.stream.Shards(), func(int) queue.Admin {
+		return queue.Admin{Op: queue.ListDeadLetters}
 	})
 }
 
 // redriveOrDiscardHandler returns a handler that redrives or discards, depending on op, one dead letter
 // or all dead letters.
-func redriveOrDiscardHandler(op groups.AdminOp) func(c *groupHandler) {
+func redriveOrDiscardHandler(op queue.AdminOp) func(c *groupHandler) {
 	return func(c *groupHandler) {
 		var body api.DeadLetterRequest
 		if !readBody(c.w, c.r, &body) {
@@ -502,8 +502,8 @@ func redriveOrDiscardHandler(op groups.AdminOp) func(c *groupHandler) {
 		}
 		for first := 0; first < len(offsets); first += deadLetterBatchSize {
 			batch := shards[first:min(first+deadLetterBatchSize, len(shards))]
-			responses, ok := c.sendToShards(batch, func(i int) groups.Admin {
-				return groups.Admin{Op: op, Offset: offsets[first+i]}
+			responses, ok := c.sendToShards(batch, func(i int) queue.Admin {
+				return queue.Admin{Op: op, Offset: offsets[first+i]}
 			})
 			if !ok {
 				return

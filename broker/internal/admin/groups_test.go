@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -102,17 +102,17 @@ func TestGroups(t *testing.T) {
 		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
 	check("listed", stableJSON("GET", path, "", 200), `{"items":[{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"]}]}`)
 
-	send := func(requests ...groups.Request) {
+	send := func(requests ...queue.Request) {
 		t.Helper()
 		for _, r := range requests {
 			r.Head().Group = "g"
-			if err := groupstest.Do(t.Context(), sh, r); err != nil || r.Head().Outcome != model.Succeeded {
+			if err := queuetest.Do(t.Context(), sh, r); err != nil || r.Head().Outcome != model.Succeeded {
 				t.Fatal(err, r.Head().Outcome)
 			}
 		}
 	}
-	send(&groups.Poll{MaxRecords: 3}, &groups.Settle{Op: groups.Ack, Offset: 0},
-		&groups.Settle{Op: groups.DeadLetter, Offset: 1}, &groups.Settle{Op: groups.DeadLetter, Offset: 2})
+	send(&queue.Poll{MaxRecords: 3}, &queue.Settle{Op: queue.Ack, Offset: 0},
+		&queue.Settle{Op: queue.DeadLetter, Offset: 1}, &queue.Settle{Op: queue.DeadLetter, Offset: 2})
 	check("described", stableJSON("GET", path+"/g", "", 200),
 		`{"dead_letter_bytes":8192,"dead_letters":2,"group":"g","lag":1,"max_in_flight":9,"retry_delays":["1s"],"shards":[`+
 			`{"dead_letter_bytes":8192,"dead_letters":2,"lag":1,"position":3,"tail":4},{"shard":1}]}`)

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/auth"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 )
 

@@ -10,8 +10,8 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/inspect"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
 	"felix/core/compat"
 	"felix/wal"
@@ -21,7 +21,7 @@ import (
 // This file adds Kafka consumer groups to the routes that read a stream's groups. reset.go moves them, and the other
 // routes reject them.
 
-// maxKafkaGroupShards limits the groups times shards in one page, as groups.List does for native groups.
+// maxKafkaGroupShards limits the groups times shards in one page, as queue.List does for native groups.
 const maxKafkaGroupShards = 1 << 15
 
 func isKafkaGroup(name string) bool { return strings.HasPrefix(name, rbac.KafkaGroupPrefix) }
@@ -41,7 +41,7 @@ func rejectKafkaGroup(w http.ResponseWriter, r *http.Request, name string) {
 }
 
 // readKafkaPage is like readPage for Kafka groups. It does not set OldestUnprocessedTime.
-func (c *groupHandler) readKafkaPage(selection groups.Selection) (items []api.Group, next string, err error) {
+func (c *groupHandler) readKafkaPage(selection queue.Selection) (items []api.Group, next string, err error) {
 	limit := max(min(selection.Limit, maxKafkaGroupShards/int(c.stream.ShardCount())), 1)
 	selection.Limit = limit + 1 // An extra group shows whether another page follows.
 	found, err := c.health.KafkaGroups(c.r.Context(), c.stream, selection)
@@ -163,7 +163,7 @@ func (c *groupHandler) convertKafkaGroup(group *health.KafkaGroup, contents []wa
 }
 
 // addKafkaGroups merges the selected Kafka groups into a page of native groups, whose cursor is next.
-func (c *groupHandler) addKafkaGroups(page []api.Group, next string, selection groups.Selection) (
+func (c *groupHandler) addKafkaGroups(page []api.Group, next string, selection queue.Selection) (
 	[]api.Group, string, error,
 ) {
 	kafkaPage, kafkaNext, err := c.readKafkaPage(selection)
@@ -201,7 +201,7 @@ func (c *groupHandler) estimateOldestTimes(items []api.Group) {
 
 // describeKafkaGroup responds with the committed offset and the lag of a Kafka group in each shard.
 func (c *groupHandler) describeKafkaGroup() {
-	items, _, err := c.readKafkaPage(groups.Selection{Name: c.group, Limit: 1})
+	items, _, err := c.readKafkaPage(queue.Selection{Name: c.group, Limit: 1})
 	if err != nil {
 		c.fail(err)
 		return

@@ -9,7 +9,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 )
@@ -18,7 +18,7 @@ import (
 type kafkaHealth struct{ Health }
 
 func (kafkaHealth) KafkaGroups(
-	_ context.Context, _ *shard.Stream, s groups.Selection,
+	_ context.Context, _ *shard.Stream, s queue.Selection,
 ) ([]health.KafkaGroup, error) {
 	var groups []health.KafkaGroup
 	for _, name := range []string{"kafka:a", "kafka:b%20c", "kafka:d"} {

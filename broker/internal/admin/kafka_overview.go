@@ -14,9 +14,9 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/inspect"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
 	"felix/wal/record"
 )
@@ -27,19 +27,19 @@ import (
 var shortenedKafkaName = regexp.MustCompile(`^.{242}\.\.\.[0-9a-f]{16}$`)
 
 // kafkaGroupKey returns the key of the Kafka group in the request's path. The error wraps catalog.ErrInvalid.
-func kafkaGroupKey(r *http.Request) (coordinator.Key, error) {
+func kafkaGroupKey(r *http.Request) (groups.Key, error) {
 	name := r.PathValue("group")
 	id, err := url.PathUnescape(strings.TrimPrefix(name, rbac.KafkaGroupPrefix))
 	switch {
 	case shortenedKafkaName.MatchString(name):
-		return coordinator.Key{}, fmt.Errorf("%w: the ID of group %q is too long for this operation; "+
+		return groups.Key{}, fmt.Errorf("%w: the ID of group %q is too long for this operation; "+
 			"use kafka-consumer-groups.sh", catalog.ErrInvalid, name)
 	case err != nil || health.KafkaGroupName(id) != name:
 		// Permissions apply to the listed name, so another spelling must not select the group.
-		return coordinator.Key{}, fmt.Errorf("%w: %.300q is not the name of a Kafka group; "+
+		return groups.Key{}, fmt.Errorf("%w: %.300q is not the name of a Kafka group; "+
 			"give it as `felix group ls` prints it", catalog.ErrInvalid, name)
 	}
-	return coordinator.Key{Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Name: id}, nil
+	return groups.Key{Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Name: id}, nil
 }
 
 func (s *Server) getKafkaGroup(w http.ResponseWriter, r *http.Request) {
@@ -86,7 +86,7 @@ func (s *Server) readKafkaGroup(r *http.Request) (*api.KafkaGroup, map[string]*s
 		return nil, nil, err
 	}
 	overview, err := s.config.KafkaGroups.Inspect(r.Context(), key)
-	if err != nil && !errors.Is(err, coordinator.ErrNotFound) {
+	if err != nil && !errors.Is(err, groups.ErrNotFound) {
 		return nil, nil, err
 	}
 	group := &api.KafkaGroup{
@@ -117,7 +117,7 @@ func (s *Server) readKafkaGroup(r *http.Request) (*api.KafkaGroup, map[string]*s
 
 // addKafkaTopic measures a group on c.stream, and appends the topic and its partitions to group.
 func (c *groupHandler) addKafkaTopic(
-	group *api.KafkaGroup, topic *coordinator.TopicOverview, members []coordinator.Member, mayReset bool,
+	group *api.KafkaGroup, topic *groups.TopicOverview, members []groups.Member, mayReset bool,
 ) error {
 	measured, contents, err := c.measureKafkaGroups([]health.KafkaGroup{{Offsets: topic.Offsets}})
 	if err != nil {

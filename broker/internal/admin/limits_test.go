@@ -11,11 +11,11 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/logread"
 )
 
 // The request announces far more than it sends, so a server that reads the body does not respond.
@@ -60,10 +60,10 @@ func TestParametersAreNotReadFromTheBody(t *testing.T) {
 }
 
 // claim delivers up to n records of a shard to group g.
-func (f *fixture) claim(sh *shard.Shard, n int) *groups.Poll {
+func (f *fixture) claim(sh *shard.Shard, n int) *queue.Poll {
 	f.t.Helper()
-	poll := &groups.Poll{Header: groups.Header{Group: "g"}, MaxRecords: n}
-	err := groupstest.Do(f.t.Context(), sh, poll)
+	poll := &queue.Poll{Header: queue.Header{Group: "g"}, MaxRecords: n}
+	err := queuetest.Do(f.t.Context(), sh, poll)
 	if err != nil || poll.Outcome != model.Succeeded {
 		f.t.Fatal(poll.Outcome, err)
 	}

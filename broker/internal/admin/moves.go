@@ -11,7 +11,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/mover"
+	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/shard"
 )
 

@@ -9,9 +9,9 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/inspect"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
+	"felix/broker/internal/shard/inspect"
 	"felix/wal/record"
 )
 
@@ -52,7 +52,7 @@ func (s *Server) withNamedHandler(serve func(c *namedHandler)) http.HandlerFunc 
 }
 
 // readSubscriptions returns the selected subscriptions, sorted by name, and the cursor of the next page.
-func (c *namedHandler) readSubscriptions(selection groups.Selection) ([]api.NamedSubscription, string, error) {
+func (c *namedHandler) readSubscriptions(selection queue.Selection) ([]api.NamedSubscription, string, error) {
 	page, next, err := service.ListNamedSubscriptions(c.r.Context(), c.stream, selection)
 	if err != nil {
 		return nil, "", err
@@ -84,7 +84,7 @@ func (c *namedHandler) readSubscriptions(selection groups.Selection) ([]api.Name
 func (c *namedHandler) listSubscriptions() {
 	writeList(c.w, c.r, func(p catalog.Page) ([]api.NamedSubscription, string, error) {
 		limit := cmp.Or(p.Limit, catalog.DefaultPageSize)
-		return c.readSubscriptions(groups.Selection{After: p.After, Limit: limit})
+		return c.readSubscriptions(queue.Selection{After: p.After, Limit: limit})
 	}, func(s api.NamedSubscription) api.NamedSubscription {
 		s.Shards = nil
 		return s
@@ -93,7 +93,7 @@ func (c *namedHandler) listSubscriptions() {
 
 // requireSubscription returns the requested subscription. If it does not exist, it responds with an error.
 func (c *namedHandler) requireSubscription() (s api.NamedSubscription, ok bool) {
-	found, _, err := c.readSubscriptions(groups.Selection{Name: c.name, Limit: 1})
+	found, _, err := c.readSubscriptions(queue.Selection{Name: c.name, Limit: 1})
 	switch {
 	case err != nil:
 		c.fail(err)
@@ -132,12 +132,12 @@ func (c *namedHandler) resetSubscription() {
 }
 
 func (c *namedHandler) deleteSubscription() {
-	responses, ok := c.sendToShards(c.stream.Shards(), func(int) groups.Admin {
+	responses, ok := c.sendToShards(c.stream.Shards(), func(int) queue.Admin {
 		return service.DeletePosition(c.name)
 	})
 	switch {
 	case !ok:
-	case slices.ContainsFunc(responses, func(r *groups.Admin) bool { return r.Applied }):
+	case slices.ContainsFunc(responses, func(r *queue.Admin) bool { return r.Applied }):
 		c.w.WriteHeader(http.StatusNoContent)
 	default:
 		c.writeSubscriptionNotFound()

@@ -7,8 +7,8 @@ import (
 	"strconv"
 
 	"felix/broker/api"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"

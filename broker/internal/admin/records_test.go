@@ -19,7 +19,7 @@ import (
 	"felix/broker"
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"

@@ -9,10 +9,10 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
+	"felix/broker/internal/transaction/coordinator"
 	"felix/core/pace"
 	"felix/replicate/placement"
 )
@@ -36,7 +36,7 @@ func (s *Server) findTornTransactions(
 	shards = slices.DeleteFunc(shards, func(sh *shard.Shard) bool { return !sh.Stream().Config.Durable })
 	ctx, cancel := context.WithTimeout(ctx, tornSearchTimeout)
 	defer cancel()
-	var ranges []txncoord.TornRange
+	var ranges []coordinator.TornRange
 	coordinator := s.config.Service.Transactions
 	logs, err := n.SurvivingLogs(ctx, step, shards)
 	if err == nil {
@@ -67,7 +67,7 @@ func (s *Server) findTornTransactions(
 	}
 }
 
-func (s *Server) describeTornParticipant(p txncoord.TornParticipant) string {
+func (s *Server) describeTornParticipant(p coordinator.TornParticipant) string {
 	text := fmt.Sprintf("shard %d of a deleted or lost stream", p.Shard)
 	if stream := s.config.Catalog.LiveStreamByID(p.Stream); stream != nil {
 		text = stream.ShardName(p.Shard)

@@ -12,10 +12,10 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/inspect"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
 	"felix/wal"
 	"felix/wal/record"
@@ -87,13 +87,13 @@ func (c *groupHandler) readPositions() (positions []groupPosition, kafkaMembers 
 }
 
 func (c *groupHandler) addNativePositions(positions []groupPosition) error {
-	selection := groups.Selection{Name: c.group, Limit: 1, Kind: groups.OnlyGroups}
-	views, _, err := groups.List(c.r.Context(), c.stream, selection)
+	selection := queue.Selection{Name: c.group, Limit: 1, Kind: queue.OnlyGroups}
+	views, _, err := queue.List(c.r.Context(), c.stream, selection)
 	if err != nil {
 		return err
 	}
 	if len(views) == 0 {
-		return coordinator.ErrNotFound
+		return groups.ErrNotFound
 	}
 	for _, v := range views {
 		if int(v.Shard) < len(positions) { // the stream may have just grown
@@ -124,23 +124,23 @@ func (c *groupHandler) addKafkaPositions(positions []groupPosition) (members int
 		}
 		return len(overview.Members), nil
 	}
-	return 0, coordinator.ErrNotFound
+	return 0, groups.ErrNotFound
 }
 
-// failReset is like fail, but explains the errors of package coordinator, which both kinds of group use here.
+// failReset is like fail, but explains the errors of package groups, which both kinds of group use here.
 func (c *groupHandler) failReset(err error) {
 	switch {
-	case errors.Is(err, coordinator.ErrNotFound):
+	case errors.Is(err, groups.ErrNotFound):
 		c.writeNotFound()
-	case errors.Is(err, coordinator.ErrNotEmpty):
+	case errors.Is(err, groups.ErrNotEmpty):
 		c.fail(fmt.Errorf("%w: group %q has active members, which would overwrite the new offsets; stop all its "+
 			"consumers, wait until its state is Empty, and try again", rbac.ErrConflict, c.group))
-	case errors.Is(err, coordinator.ErrMoved):
+	case errors.Is(err, groups.ErrMoved):
 		c.fail(fmt.Errorf("%w: group %q has moved since the preview; stop its consumers and preview the reset again",
 			rbac.ErrConflict, c.group))
-	case errors.Is(err, coordinator.ErrQuotaReached):
+	case errors.Is(err, groups.ErrQuotaReached):
 		writeError(c.w, http.StatusConflict, api.CodeLimitExceeded, err.Error())
-	case errors.Is(err, coordinator.ErrWriteRate):
+	case errors.Is(err, groups.ErrWriteRate):
 		writeError(c.w, http.StatusTooManyRequests, api.CodeQuotaReached, err.Error())
 	default:
 		c.fail(err)
@@ -299,31 +299,31 @@ func (c *groupHandler) resetNativeGroup(body *api.GroupResetRequest, positions [
 		current := positions[r.Shard].current
 		isUnmoved := current != nil && (*current == r.NewOffset || r.CurrentOffset != nil && *current == *r.CurrentOffset)
 		if !isUnmoved && !body.IgnoreCurrentOffsets {
-			c.failReset(coordinator.ErrMoved)
+			c.failReset(groups.ErrMoved)
 			return false
 		}
 		shards = append(shards, c.stream.Shards()[r.Shard])
 	}
-	_, ok := c.sendToShards(shards, func(i int) groups.Admin {
+	_, ok := c.sendToShards(shards, func(i int) queue.Admin {
 		start := record.Start{Kind: record.StartOffset, Offset: record.Offset(body.Shards[i].NewOffset)}
 		if start.Offset <= positions[body.Shards[i].Shard].start {
 			start = record.Start{Kind: record.StartEarliest} // retention may be deleting that record
 		}
-		return groups.Admin{Op: groups.Seek, Start: start}
+		return queue.Admin{Op: queue.Seek, Start: start}
 	})
 	return ok
 }
 
 func (c *groupHandler) resetKafkaGroup(body *api.GroupResetRequest, positions []groupPosition) bool {
-	resets := make([]coordinator.OffsetReset, len(body.Shards))
+	resets := make([]groups.OffsetReset, len(body.Shards))
 	for i, r := range body.Shards {
 		// A consumer would replace a deleted offset according to auto.offset.reset, and could skip all records.
 		offset := max(r.NewOffset, uint64(positions[r.Shard].start))
-		resets[i] = coordinator.OffsetReset{Partition: int32(r.Shard), Offset: int64(offset)}
+		resets[i] = groups.OffsetReset{Partition: int32(r.Shard), Offset: int64(offset)}
 		switch {
 		case body.IgnoreCurrentOffsets:
 		case r.CurrentOffset == nil:
-			resets[i].Expected = new(int64(coordinator.NoOffset))
+			resets[i].Expected = new(int64(groups.NoOffset))
 		default:
 			resets[i].Expected = new(int64(*r.CurrentOffset))
 		}

@@ -10,8 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"felix/broker/internal/fair"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/fair"
+	"felix/broker/internal/base/quota"
 	"felix/broker/rbac"
 	"felix/netio/flow"
 )

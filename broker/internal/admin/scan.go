@@ -13,10 +13,10 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
+	"felix/broker/internal/shard/logread"
 	"felix/fanout"
 	"felix/wal/record"
 )

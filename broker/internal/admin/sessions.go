@@ -14,9 +14,9 @@ import (
 	"sync"
 	"time"
 
-	"felix/broker/internal/auth"
-	"felix/broker/internal/auth/jwks"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/service/auth"
+	"felix/broker/internal/service/auth/jwks"
 	"felix/broker/rbac"
 )
 

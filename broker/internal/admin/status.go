@@ -15,7 +15,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 )
 
@@ -33,7 +33,7 @@ type Health interface {
 	GroupMembers(context.Context, health.StreamName) map[health.GroupName]int
 	// KafkaGroups returns the selected Kafka groups of a stream, sorted by name. It waits at most 1 s for their
 	// coordinators.
-	KafkaGroups(context.Context, *shard.Stream, groups.Selection) ([]health.KafkaGroup, error)
+	KafkaGroups(context.Context, *shard.Stream, queue.Selection) ([]health.KafkaGroup, error)
 	// History returns the recorded metrics and problems.
 	History() *health.History
 	// RecordUDPProbe records a client's report on whether it can reach this broker over UDP.

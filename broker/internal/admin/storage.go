@@ -8,7 +8,7 @@ import (
 	"felix/broker/api"
 )
 
-// Storage reports and compacts the storage of all brokers. The methods are those of storage.Manager.
+// Storage reports and compacts the storage of all brokers. The methods are those of purge.Manager.
 type Storage interface {
 	// Report returns the disk use of all brokers and the state of the latest forced compaction.
 	Report(context.Context) api.StorageReport

@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/core/pace"
 	"felix/fanout"
 	"felix/wal"

@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 )
 
 // checkCompaction rejects the values that mergeCompaction cannot convert. The catalog validates the merged settings.

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 )
 
 // checkTiering rejects the values that mergeTiering cannot convert. The catalog validates the merged settings.

@@ -11,10 +11,10 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/auth"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/wal/record"
 )
@@ -102,10 +102,10 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 		if err != nil || chain == nil {
 			return tokens, err
 		}
-		put := &kv.Request{Condition: kv.IfAbsent}
+		put := &cache.Request{Condition: cache.IfAbsent}
 		if try >= tries/2 {
 			if other, version, err := s.readRefreshChain(r, first); err == nil && other.Principal == id.Principal {
-				put.Condition, put.Version = kv.IfVersion, version
+				put.Condition, put.Version = cache.IfVersion, version
 			}
 		}
 		if err := s.storeRefreshChain(r, put, chain, first, tokens, now); err != nil || put.Applied {
@@ -219,7 +219,7 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 		if err != nil { // the token was replayed
 			return nil, cmp.Or(s.revokeRefreshChain(r, chain, token), auth.ErrInvalidRefreshToken)
 		}
-		put := &kv.Request{Condition: kv.IfVersion, Version: version}
+		put := &cache.Request{Condition: cache.IfVersion, Version: version}
 		if err := s.storeRefreshChain(r, put, chain, next, tokens, now); err != nil || put.Applied {
 			return tokens, err
 		}
@@ -229,7 +229,7 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 // readRefreshChain returns the chain stored under the token's storage key, and its version for a
 // compare-and-swap.
 func (s *Server) readRefreshChain(r *http.Request, token auth.RefreshToken) (*auth.RefreshChain, record.Offset, error) {
-	chain, get := new(auth.RefreshChain), &kv.Request{Op: kv.GetValue, Key: token.StorageKey}
+	chain, get := new(auth.RefreshChain), &cache.Request{Op: cache.GetValue, Key: token.StorageKey}
 	if err := s.doRefreshCacheRequest(r.Context(), get); err != nil {
 		return nil, 0, err
 	}
@@ -243,10 +243,10 @@ func (s *Server) readRefreshChain(r *http.Request, token auth.RefreshToken) (*au
 // argument, and adds the refresh token to the response. The caller must check put.Applied to learn
 // whether the condition held.
 func (s *Server) storeRefreshChain(
-	r *http.Request, put *kv.Request, c *auth.RefreshChain, token auth.RefreshToken,
+	r *http.Request, put *cache.Request, c *auth.RefreshChain, token auth.RefreshToken,
 	response *api.Tokens, now time.Time,
 ) (err error) {
-	put.Op = kv.PutValue
+	put.Op = cache.PutValue
 	put.Key = token.StorageKey
 	put.TTL = max(c.Expires.Sub(now), time.Millisecond)
 	response.RefreshToken = token.Text()
@@ -268,7 +268,7 @@ func (s *Server) revokeRefreshChain(r *http.Request, c *auth.RefreshChain, token
 	now := s.config.Now()
 	replay := &rbac.RefreshTokenReplay{ChainID: c.RefreshChainID, DetectedUnix: now.Unix(),
 		RevokedUntilUnix: now.Add(2 * auth.TokenLifetime).Unix()}
-	if s.doRefreshCacheRequest(deleteCtx, &kv.Request{Op: kv.DeleteValue, Key: token.StorageKey}) != nil {
+	if s.doRefreshCacheRequest(deleteCtx, &cache.Request{Op: cache.DeleteValue, Key: token.StorageKey}) != nil {
 		// The margin keeps a broker whose clock is ahead from forgetting a chain that other brokers still accept.
 		replay.RevokedUntilUnix = max(replay.RevokedUntilUnix, c.Expires.Add(auth.TokenLifetime).Unix())
 	}
@@ -280,7 +280,7 @@ func (s *Server) revokeRefreshChain(r *http.Request, c *auth.RefreshChain, token
 }
 
 // doRefreshCacheRequest runs a request on refreshTokenCache and converts its outcome to an error.
-func (s *Server) doRefreshCacheRequest(ctx context.Context, q *kv.Request) error {
+func (s *Server) doRefreshCacheRequest(ctx context.Context, q *cache.Request) error {
 	sh, err := s.config.Catalog.InternalShard(ctx, refreshTokenCache)
 	if err == nil {
 		q.Shard = sh

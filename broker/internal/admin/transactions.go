@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
+	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/rbac"
 )
 
@@ -40,7 +40,7 @@ func readBoolParameter(w http.ResponseWriter, r *http.Request, name string) (val
 }
 
 // transactionCursor returns the position of d in a list. Kafka's IDs come first.
-func transactionCursor(d txncoord.Description) string {
+func transactionCursor(d coordinator.Description) string {
 	if d.Key.IsNative {
 		return "native:" + d.Key.Name
 	}
@@ -54,8 +54,8 @@ func (s *Server) listTransactions(w http.ResponseWriter, r *http.Request) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 	defer cancel()
-	filter := txncoord.Filter{Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), OnlyUnfinished: !all}
-	writeList(w, r, func(p catalog.Page) (page []txncoord.Description, next string, err error) {
+	filter := coordinator.Filter{Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), OnlyUnfinished: !all}
+	writeList(w, r, func(p catalog.Page) (page []coordinator.Description, next string, err error) {
 		if _, err := s.config.Catalog.Namespace(filter.Tenant, filter.Namespace); err != nil {
 			return nil, "", err
 		}
@@ -76,7 +76,7 @@ func (s *Server) listTransactions(w http.ResponseWriter, r *http.Request) {
 	}, transactionJSON)
 }
 
-func transactionJSON(d txncoord.Description) api.Transaction {
+func transactionJSON(d coordinator.Description) api.Transaction {
 	t := api.Transaction{
 		ID: d.Key.Name, Native: d.Key.IsNative, State: d.State.String(), Principal: d.Principal,
 		ProducerID: strconv.FormatUint(d.Producer.ID, 10), ProducerEpoch: int(d.Producer.Epoch), Number: d.ID.Number,
@@ -89,17 +89,17 @@ func transactionJSON(d txncoord.Description) api.Transaction {
 }
 
 // findTransaction describes the ID in the path, for a caller that has one of the actions.
-func (s *Server) findTransaction(r *http.Request, isNative bool, actions rbac.Action) (txncoord.Description, error) {
+func (s *Server) findTransaction(r *http.Request, isNative bool, actions rbac.Action) (coordinator.Description, error) {
 	key := txn.Key{
 		Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Name: r.PathValue("transaction"),
 		IsNative: isNative,
 	}
 	if !mayAccessTransaction(r, key, actions) {
-		return txncoord.Description{}, fmt.Errorf("%w: %s lacks %s on the whole namespace; "+
+		return coordinator.Description{}, fmt.Errorf("%w: %s lacks %s on the whole namespace; "+
 			"an administrator can grant it (felix access grant)", rbac.ErrForbidden, callerOf(r).Principal, actions)
 	}
 	if _, err := s.config.Catalog.Namespace(key.Tenant, key.Namespace); err != nil {
-		return txncoord.Description{}, err
+		return coordinator.Description{}, err
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 	defer cancel()
@@ -170,11 +170,11 @@ func (s *Server) abortTransaction(w http.ResponseWriter, r *http.Request) {
 
 func writeTransactionFailure(w http.ResponseWriter, err error) {
 	switch {
-	case errors.Is(err, txncoord.ErrNotFound):
+	case errors.Is(err, coordinator.ErrNotFound):
 		writeError(w, http.StatusNotFound, api.CodeNotFound, err.Error())
-	case errors.Is(err, txncoord.ErrInvalidName):
+	case errors.Is(err, coordinator.ErrInvalidName):
 		writeInvalid(w, "%v", err)
-	case errors.Is(err, txncoord.ErrCommitted), errors.Is(err, txn.ErrNotOpen):
+	case errors.Is(err, coordinator.ErrCommitted), errors.Is(err, txn.ErrNotOpen):
 		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), txn.ErrNotOpen.Error()+": "))
 	default:
 		writeFailure(w, err)

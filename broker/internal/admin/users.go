@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"felix/broker/api"
-	"felix/broker/internal/auth"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 )
 

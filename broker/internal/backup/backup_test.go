@@ -13,7 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/storetest"
 	"felix/core/golden"
 	"felix/wal/record"

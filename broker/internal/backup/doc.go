@@ -1,4 +1,4 @@
-// Package backup defines the formats of backups. Package fullbackup stores them in a directory, package archiver stores them in
+// Package backup defines the formats of backups. Package full stores them in a directory, package continuous stores them in
 // an object store, and package restore reads both. Package bucket has the overall design.
 //
 // # Frames

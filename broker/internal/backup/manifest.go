@@ -3,8 +3,8 @@ package backup
 import (
 	"time"
 
-	"felix/broker/internal/history"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/history"
 	"felix/wal"
 )
 

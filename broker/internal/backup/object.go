@@ -13,8 +13,8 @@ import (
 
 	"github.com/klauspost/compress/s2"
 
-	"felix/broker/internal/bucket"
 	"felix/broker/internal/objstore"
+	"felix/broker/internal/objstore/bucket"
 	"felix/core/pace"
 	"felix/wal/record"
 )

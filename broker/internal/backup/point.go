@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/bucket"
 	"felix/broker/internal/objstore"
+	"felix/broker/internal/objstore/bucket"
 	"felix/core/compat"
 	"felix/wal"
 	"felix/wal/record"

@@ -4,8 +4,8 @@ import (
 	"context"
 	"errors"
 
-	"felix/broker/internal/fair"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/fair"
+	"felix/broker/internal/base/quota"
 	"felix/broker/rbac"
 )
 

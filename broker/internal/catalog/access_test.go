@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/rbac"
 )
 

@@ -13,10 +13,10 @@ import (
 	"sync"
 	"time"
 
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/fanout"
 	"felix/netio/flow"
 	"felix/replicate/placement"

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 )
 
 func startAuditedFixture(t *testing.T) (*fixture, Config) {

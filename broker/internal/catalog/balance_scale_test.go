@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/replicate"
 	"felix/replicate/balance"
 	"felix/replicate/placement"

@@ -3,7 +3,7 @@ package catalog
 import (
 	"context"
 
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/objstore/bucket"
 	"felix/core/compat"
 	"felix/replicate"
 )

@@ -3,7 +3,7 @@ package catalog
 import (
 	"testing"
 
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/objstore/bucket"
 )
 
 func TestBucketRecordSurvivesSnapshotsButNotRestores(t *testing.T) {

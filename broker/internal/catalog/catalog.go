@@ -13,9 +13,9 @@ import (
 
 	"github.com/puzpuzpuz/xsync/v3"
 
-	"felix/broker/internal/fair"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/fair"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard"
 	"felix/core/compat"
 	"felix/fanout"

@@ -9,9 +9,9 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/wal"

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 )
 
 // This file validates the settings of compaction by key, and converts them from and to Kafka's topic settings.

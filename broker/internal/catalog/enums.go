@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"slices"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/fanout"
 	"felix/replicate/placement"
 	"felix/wal"

@@ -10,8 +10,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -71,7 +71,7 @@ func (f *fixture) start(cfg Config) *fixture {
 	var lanes []Lane
 	for _, l := range group.Loops() {
 		host := shard.NewHost(l, shard.HostConfig{Slabs: slabs})
-		kv.Register(host)
+		cache.Register(host)
 		for range max(f.lanes, 1) {
 			if f.dir == "" {
 				continue

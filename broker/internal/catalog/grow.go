@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"slices"
 
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/shard"
 	"felix/wal"
 )
@@ -37,7 +37,7 @@ func (c *Catalog) admitGrowth(ctx context.Context, tenant, namespace, name strin
 	}
 	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
-	state, err := kv.CountsOffCore(ctx, s)
+	state, err := cache.CountsOffCore(ctx, s)
 	if err != nil {
 		return fmt.Errorf("check %s for keyed state: %w", quotedName(&s.Config), err)
 	}

@@ -3,7 +3,7 @@ package catalog
 import (
 	"context"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 )
 

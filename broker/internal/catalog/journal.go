@@ -9,8 +9,8 @@ import (
 	"maps"
 	"slices"
 
-	"felix/broker/internal/bucket"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/rbac"
 	"felix/core/compat"
 	"felix/replicate/placement"

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/rbac"
 )
 

@@ -8,7 +8,7 @@ import (
 	"maps"
 	"slices"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 )

@@ -1,7 +1,7 @@
 package catalog
 
 import (
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core"
 )
 

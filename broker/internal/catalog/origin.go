@@ -3,7 +3,7 @@ package catalog
 import (
 	"slices"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 	"felix/wal/record"

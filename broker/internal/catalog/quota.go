@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"time"
 
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core/pace"

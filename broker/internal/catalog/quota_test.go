@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/rbac"
 )
 

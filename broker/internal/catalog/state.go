@@ -6,9 +6,9 @@ import (
 	"iter"
 	"strings"
 
-	"felix/broker/internal/bucket"
-	"felix/broker/internal/fair"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/fair"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core/compat"

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"testing"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 )
 
 func TestStreamsWithoutStorageIDsAreRejected(t *testing.T) {

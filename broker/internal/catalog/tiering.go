@@ -6,9 +6,9 @@ import (
 	"fmt"
 	"time"
 
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 )
 
 // This file validates the settings of tiering.

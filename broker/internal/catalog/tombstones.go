@@ -3,7 +3,7 @@ package catalog
 import (
 	"strings"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core/intrusive"
 	"felix/wal/record"
 )

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 )
 

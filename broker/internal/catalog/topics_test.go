@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 )
 
 // Backups and the replicas of a cluster are built from the same entries and snapshots.

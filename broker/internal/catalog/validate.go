@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/fanout"

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/rbac"
 	"felix/core/compat"
 	"felix/replicate/placement"

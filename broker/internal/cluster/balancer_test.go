@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/internal/balancer"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cluster/balancer"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
 )

@@ -11,11 +11,11 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -297,7 +297,7 @@ func (b *history) subscriber(shard int) {
 	})
 }
 
-func (p *process) doCache(r *kv.Request) bool {
+func (p *process) doCache(r *cache.Request) bool {
 	r.Key = []byte("key")
 	return doCache(p.ctx, p.shard("cache", 0), r) == nil && p.ctx.Err() == nil && r.Outcome == model.Succeeded
 }
@@ -306,8 +306,8 @@ func (p *process) doCache(r *kv.Request) bool {
 func (b *history) counter() {
 	sum := int64(0)
 	b.runClient(func(p *process, _ *rand.Rand) bool {
-		r := &kv.Request{
-			Op: kv.AddCounter, Delta: 1, Idempotent: true, ProducerID: 9, Sequence: uint64(sum),
+		r := &cache.Request{
+			Op: cache.AddCounter, Delta: 1, Idempotent: true, ProducerID: 9, Sequence: uint64(sum),
 		}
 		if !p.doCache(r) {
 			return false
@@ -327,20 +327,20 @@ func (b *history) reader() {
 		var sum int64
 		var version record.Offset
 		b.locked(func() { sum, version = b.sum, b.version })
-		r := &kv.Request{
-			Op: []kv.Op{kv.GetCounter, kv.GetValue, kv.PutValue}[rng.IntN(3)],
+		r := &cache.Request{
+			Op: []cache.Op{cache.GetCounter, cache.GetValue, cache.PutValue}[rng.IntN(3)],
 		}
-		if r.Op == kv.PutValue {
+		if r.Op == cache.PutValue {
 			r.Value, r.TTL = []byte("value"), 24*time.Hour
 		}
 		switch {
 		case !p.doCache(r):
 			return false
-		case r.Op == kv.GetCounter && r.Counter < sum:
+		case r.Op == cache.GetCounter && r.Counter < sum:
 			b.w.t.Errorf("the counter has gone back from %d to %d", sum, r.Counter)
-		case r.Op != kv.GetCounter && r.CurrentVersion < version:
+		case r.Op != cache.GetCounter && r.CurrentVersion < version:
 			b.w.t.Errorf("the version has gone back from %d to %d", version, r.CurrentVersion)
-		case r.Op != kv.GetCounter:
+		case r.Op != cache.GetCounter:
 			b.locked(func() { b.version = max(b.version, r.CurrentVersion) })
 		}
 		return true
@@ -349,16 +349,16 @@ func (b *history) reader() {
 
 // worker consumes a shard in strict order, and checks that no acknowledged record is redelivered.
 func (b *history) worker(shardID int) {
-	ask := func(p *process, r groups.Request) bool {
+	ask := func(p *process, r queue.Request) bool {
 		r.Head().Group = "workers"
-		err := groupstest.Do(p.ctx, p.shard("long", shardID), r)
+		err := queuetest.Do(p.ctx, p.shard("long", shardID), r)
 		return err == nil && p.ctx.Err() == nil && r.Head().Outcome == model.Succeeded
 	}
-	ask(b.w.running()[0], &groups.Admin{
-		Op: groups.Configure, Config: queue.Config{MaxInFlight: 1},
+	ask(b.w.running()[0], &queue.Admin{
+		Op: queue.Configure, Config: queuestate.Config{MaxInFlight: 1},
 	})
 	b.runClient(func(p *process, _ *rand.Rand) bool {
-		poll := &groups.Poll{MaxRecords: 1, Lease: time.Second}
+		poll := &queue.Poll{MaxRecords: 1, Lease: time.Second}
 		if !ask(p, poll) || len(poll.Claims) == 0 {
 			return true
 		}
@@ -366,7 +366,7 @@ func (b *history) worker(shardID int) {
 		if b.finished[at] {
 			b.w.t.Errorf("record %d was acknowledged, but is redelivered", at)
 		}
-		b.finished[at] = ask(p, &groups.Settle{Op: groups.Ack, Offset: at, DeliveryID: poll.DeliveryID})
+		b.finished[at] = ask(p, &queue.Settle{Op: queue.Ack, Offset: at, DeliveryID: poll.DeliveryID})
 		return true
 	})
 }
@@ -437,13 +437,13 @@ func (b *history) verifyShard(stream string, shard int) {
 // A cacheDone is closed by the response to a cache request.
 type cacheDone chan struct{}
 
-func (c cacheDone) OnCacheResponse(*core.Loop, *kv.Request) { close(c) }
+func (c cacheDone) OnCacheResponse(*core.Loop, *cache.Request) { close(c) }
 
 // doCache submits r to s and waits for the response. After an error, the shard may still own r.
-func doCache(ctx context.Context, s *shard.Shard, r *kv.Request) error {
+func doCache(ctx context.Context, s *shard.Shard, r *cache.Request) error {
 	done := make(cacheDone)
 	r.Done = done
-	if err := s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) { kv.Submit(l, s, r) })); err != nil {
+	if err := s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) { cache.Submit(l, s, r) })); err != nil {
 		return err
 	}
 	select {

@@ -9,15 +9,15 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/coordinator/consumer"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/groups/consumer"
 	"felix/broker/internal/queue"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/queue/queuestate"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 	"felix/wal/record"
@@ -40,14 +40,14 @@ type timedClient struct {
 	object string // the name of the feature's own stream, cache key and Kafka group
 }
 
-func (c timedClient) doCache(r *kv.Request) bool {
+func (c timedClient) doCache(r *cache.Request) bool {
 	r.Key = []byte(c.object)
 	return doCache(c.ctx, c.shard("cache", 0), r) == nil && c.ctx.Err() == nil && r.Outcome == model.Succeeded
 }
 
-func (c timedClient) caller() coordinator.Caller {
-	return coordinator.Caller{
-		Key:    coordinator.Key{Tenant: "t", Namespace: "n", Name: c.object},
+func (c timedClient) caller() groups.Caller {
+	return groups.Caller{
+		Key:    groups.Key{Tenant: "t", Namespace: "n", Name: c.object},
 		MayUse: func(string) bool { return true }, MayUseAnyTopic: func() bool { return true },
 	}
 }
@@ -66,25 +66,25 @@ func timedFeatures() []timedFeature {
 	const exact, restarted = 200 * time.Millisecond, timedPeriod
 	inCache := func(p timedClient) *shard.Shard { return p.shard("cache", 0) }
 	inStream := func(p timedClient) *shard.Shard { return p.shard(p.object, 0) }
-	write := func(op kv.Op, condition kv.Condition) func(timedClient) bool {
+	write := func(op cache.Op, condition cache.Condition) func(timedClient) bool {
 		return func(p timedClient) bool {
-			r := &kv.Request{Op: op, Condition: condition, Delta: 1, TTL: timedPeriod}
+			r := &cache.Request{Op: op, Condition: condition, Delta: 1, TTL: timedPeriod}
 			return p.doCache(r) && r.Applied
 		}
 	}
-	isAbsent := func(op kv.Op) func(timedClient) bool {
+	isAbsent := func(op cache.Op) func(timedClient) bool {
 		return func(p timedClient) bool {
-			r := &kv.Request{Op: op, Delta: 1}
+			r := &cache.Request{Op: op, Delta: 1}
 			return p.doCache(r) && !r.Found
 		}
 	}
-	do := func(p timedClient, r groups.Request) bool {
+	do := func(p timedClient, r queue.Request) bool {
 		r.Head().Group = "timed"
-		err := groupstest.Do(p.ctx, inStream(p), r)
+		err := queuetest.Do(p.ctx, inStream(p), r)
 		return err == nil && r.Head().Outcome == model.Succeeded
 	}
 	poll := func(p timedClient) bool {
-		r := &groups.Poll{MaxRecords: 2, Lease: timedPeriod}
+		r := &queue.Poll{MaxRecords: 2, Lease: timedPeriod}
 		return do(p, r) && len(r.Claims) > 0
 	}
 	// publish reports whether a new record was stored.
@@ -99,33 +99,33 @@ func timedFeatures() []timedFeature {
 	}
 	publishID := func(p timedClient) bool { return publish(p, record.AppendID(nil, "id")) }
 	// lease leases two records and applies the operations to both.
-	lease := func(config queue.Config, ops ...groups.SettleOp) func(timedClient) bool {
+	lease := func(config queuestate.Config, ops ...queue.SettleOp) func(timedClient) bool {
 		return func(p timedClient) bool {
-			ok := do(p, &groups.Admin{Op: groups.Configure, Config: config})
+			ok := do(p, &queue.Admin{Op: queue.Configure, Config: config})
 			ok = ok && publish(p, nil) && publish(p, nil) && poll(p)
 			for _, op := range ops {
 				for offset := range record.Offset(2) {
-					ok = ok && do(p, &groups.Settle{Op: op, Offset: offset, Attempts: 1, Delay: timedPeriod})
+					ok = ok && do(p, &queue.Settle{Op: op, Offset: offset, Attempts: 1, Delay: timedPeriod})
 				}
 			}
-			return ok && !poll(p) && do(p, &groups.Admin{Op: groups.Describe}) // commits the delivery
+			return ok && !poll(p) && do(p, &queue.Admin{Op: queue.Describe}) // commits the delivery
 		}
 	}
 	patch := func(p timedClient, patch catalog.Patch) bool {
 		_, err := p.catalog.PatchStream(p.ctx, "t", "n", p.object, patch)
 		return err == nil
 	}
-	lock := write(kv.PutValue, kv.IfAbsent)
+	lock := write(cache.PutValue, cache.IfAbsent)
 	return append(timedKafkaFeatures(), []timedFeature{
-		{"value", inCache, write(kv.PutValue, kv.Always), isAbsent(kv.GetValue), exact},
-		{"counter", inCache, write(kv.AddCounter, kv.Always), isAbsent(kv.AddCounter), exact},
+		{"value", inCache, write(cache.PutValue, cache.Always), isAbsent(cache.GetValue), exact},
+		{"counter", inCache, write(cache.AddCounter, cache.Always), isAbsent(cache.AddCounter), exact},
 		{"lock", inCache, lock, lock, exact},
-		{"lease", inStream, lease(queue.Config{}), poll, exact},
-		{"extended lease", inStream, lease(queue.Config{}, groups.Extend), poll, exact},
-		{"lease with one in flight", inStream, lease(queue.Config{MaxInFlight: 1}), poll, restarted},
-		{"lease with key order", inStream, lease(queue.Config{Ordering: queue.OrderingKey}), poll, restarted},
-		{"retry delay", inStream, lease(queue.Config{}, groups.Nack), poll, exact},
-		{"deferred retry", inStream, lease(queue.Config{MaxInFlight: 2}, groups.Nack), poll, exact},
+		{"lease", inStream, lease(queuestate.Config{}), poll, exact},
+		{"extended lease", inStream, lease(queuestate.Config{}, queue.Extend), poll, exact},
+		{"lease with one in flight", inStream, lease(queuestate.Config{MaxInFlight: 1}), poll, restarted},
+		{"lease with key order", inStream, lease(queuestate.Config{Ordering: queuestate.OrderingKey}), poll, restarted},
+		{"retry delay", inStream, lease(queuestate.Config{}, queue.Nack), poll, exact},
+		{"deferred retry", inStream, lease(queuestate.Config{MaxInFlight: 2}, queue.Nack), poll, exact},
 		{"delayed record", inStream, func(p timedClient) bool {
 			due := record.FormatDeliveryTime(time.Now().Add(timedPeriod))
 			headers, _ := record.AddHeader(nil, record.DeliverAtHeader, due)
@@ -144,7 +144,7 @@ func timedFeatures() []timedFeature {
 }
 
 func timedKafkaFeatures() []timedFeature {
-	outsider := coordinator.Sender{Generation: -1}
+	outsider := groups.Sender{Generation: -1}
 	locate := func(p timedClient) *shard.Shard {
 		s, err := p.kafkaGroups().Locate(p.ctx, p.caller().Key)
 		p.w.must(err)
@@ -152,7 +152,7 @@ func timedKafkaFeatures() []timedFeature {
 	}
 	// The commit of an outsider fails while the group has a member.
 	commit := func(p timedClient) bool {
-		commits := make([]coordinator.Commit, 1)
+		commits := make([]groups.Commit, 1)
 		commits[0].Stream = p.stream("short")
 		return p.kafkaGroups().Commit(p.ctx, p.caller(), outsider, commits) == nil
 	}
@@ -184,12 +184,12 @@ func forFeatureSets(t *testing.T, name string, features []timedFeature, scenario
 }
 
 // kafkaGroups returns the coordinator of a process, and starts it on the first call.
-func (p *process) kafkaGroups() *coordinator.Coordinator {
+func (p *process) kafkaGroups() *groups.Coordinator {
 	p.coordinatorMu.Lock()
 	defer p.coordinatorMu.Unlock()
 	if p.coordinator == nil {
-		p.coordinator = coordinator.New(coordinator.Config{
-			Settings: coordinator.Settings{OffsetRetention: timedPeriod, ConsumerSessionTimeout: timedPeriod},
+		p.coordinator = groups.New(groups.Config{
+			Settings: groups.Settings{OffsetRetention: timedPeriod, ConsumerSessionTimeout: timedPeriod},
 			Catalog:  p.catalog, Tenants: quota.NewTable(0), Now: p.now, Elapsed: p.group.NowOffCore,
 			Log: slog.New(slog.DiscardHandler),
 		})
@@ -370,7 +370,7 @@ func TestInMemoryVersionsIncreaseUnderLeaderWithSlowerClock(t *testing.T) {
 			p := m.process
 			s := p.catalog.Caches().Resolve([]byte("t"), []byte("n"), []byte("locks")).Shards()[0]
 			w.pinLane(s.LaneID(), m)
-			r := &kv.Request{Op: kv.PutValue, Key: []byte("lock")}
+			r := &cache.Request{Op: cache.PutValue, Key: []byte("lock")}
 			w.must(doCache(p.ctx, s, r))
 			if r.Outcome != model.Succeeded || r.CurrentVersion <= previous {
 				w.t.Errorf("%s: %v with version %d after version %d", m.name, r.Outcome, r.CurrentVersion, previous)
@@ -385,7 +385,7 @@ func (b *history) locker() {
 	var heldUntil time.Time
 	b.runClient(func(p *process, rng *rand.Rand) bool {
 		ttl := 500 * time.Millisecond << rng.IntN(5)
-		r := &kv.Request{Op: kv.PutValue, Key: []byte("lock"), Condition: kv.IfAbsent, TTL: ttl}
+		r := &cache.Request{Op: cache.PutValue, Key: []byte("lock"), Condition: cache.IfAbsent, TTL: ttl}
 		sent := time.Now()
 		err := doCache(p.ctx, p.shard("cache", 0), r)
 		if err != nil || p.ctx.Err() != nil || r.Outcome != model.Succeeded || !r.Applied {
@@ -413,7 +413,7 @@ func TestEachClockAnchorHasANewOffset(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		p := w.machines[0].process
 		s := p.shard("cache", 0)
-		if !p.doCache(&kv.Request{Op: kv.PutValue, TTL: time.Hour}) {
+		if !p.doCache(&cache.Request{Op: cache.PutValue, TTL: time.Hour}) {
 			w.t.Fatal("the put has failed")
 		}
 		seen := map[record.Offset]bool{}

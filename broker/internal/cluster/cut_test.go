@@ -11,11 +11,11 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
+	"felix/broker/internal/backup/cut"
+	"felix/broker/internal/backup/restore"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cut"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
-	"felix/broker/internal/restore"
 	"felix/core/compat"
 	"felix/replicate/placement"
 	"felix/wal/record"
@@ -120,7 +120,7 @@ func (c *chainChecker) write(p *process, rng *rand.Rand) {
 			write.end = record.Offset(p.catalog.Revision() + 1)
 		}
 	case choice < 6:
-		r := &kv.Request{Op: kv.PutValue, Key: []byte(chainStream), Value: []byte("value")}
+		r := &cache.Request{Op: cache.PutValue, Key: []byte(chainStream), Value: []byte("value")}
 		s := p.shard("cache", 0)
 		if doCache(p.ctx, s, r) == nil && p.ctx.Err() == nil && r.Outcome == model.Succeeded {
 			write.log = model.StorageID(s.Stream().ID, 0, 0)

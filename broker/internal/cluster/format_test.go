@@ -10,8 +10,8 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/clocks"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/clocks"
+	"felix/broker/internal/shard/route"
 	"felix/core/golden"
 	"felix/replicate/placement"
 	"felix/wal"

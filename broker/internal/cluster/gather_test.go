@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 )
 
 // withCommitDelayBySeed gives the machines of every third seed a commit delay.

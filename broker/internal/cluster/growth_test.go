@@ -7,17 +7,17 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/wal/record"
 )
 
-// handoverWindow is the default of groups.Limits.HandoverWindow.
+// handoverWindow is the default of queue.Limits.HandoverWindow.
 const handoverWindow = 7 * time.Second
 
 // A growthScenario has a stream that starts with two shards, and a key-ordered group.
@@ -28,7 +28,7 @@ func runGrowthScenario(t *testing.T, scenario func(growthScenario)) {
 		w.create(jobStream, 2)
 		s := growthScenario{w}
 		for index := range 2 {
-			doGroup(s, index, groups.Admin{Op: groups.Configure, Config: queue.Config{Ordering: queue.OrderingKey}})
+			doGroup(s, index, queue.Admin{Op: queue.Configure, Config: queuestate.Config{Ordering: queuestate.OrderingKey}})
 		}
 		scenario(s)
 	})
@@ -40,7 +40,7 @@ var growthFaults = map[string]func(growthScenario){
 	"failover": func(s growthScenario) {
 		leader, _, _ := s.roles(jobStream)
 		restart := s.kill(leader)
-		doGroup(s, 0, groups.Admin{Op: groups.Describe})
+		doGroup(s, 0, queue.Admin{Op: queue.Describe})
 		restart()
 	},
 	"restart": func(s growthScenario) {
@@ -50,7 +50,7 @@ var growthFaults = map[string]func(growthScenario){
 		for _, m := range s.machines {
 			s.boot(m)
 		}
-		doGroup(s, 0, groups.Admin{Op: groups.Describe})
+		doGroup(s, 0, queue.Admin{Op: queue.Describe})
 	},
 	"move": func(s growthScenario) {
 		lane, leader := s.otherLane(jobStream)
@@ -79,7 +79,7 @@ func (s growthScenario) grow(via *machine, count uint32) {
 // doGroup repeats a request to the group until it succeeds.
 func doGroup[T any, P interface {
 	*T
-	groups.Request
+	queue.Request
 }](s growthScenario, index int, request T) (r P) {
 	P(&request).Head().Group = "ordered"
 	s.eventually("the group responds", func() bool {
@@ -87,7 +87,7 @@ func doGroup[T any, P interface {
 		r = &attempt
 		ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
 		defer cancel()
-		err := groupstest.Do(ctx, p.shard(jobStream, index), r)
+		err := queuetest.Do(ctx, p.shard(jobStream, index), r)
 		return err == nil && r.Head().Outcome == model.Succeeded
 	})
 	return r
@@ -106,9 +106,9 @@ func (s growthScenario) store(index int, key string) {
 }
 
 // poll polls a shard until it delivers a record or the time has passed.
-func (s growthScenario) poll(index int, limit time.Duration) (claims []queue.RecordRange) {
+func (s growthScenario) poll(index int, limit time.Duration) (claims []queuestate.RecordRange) {
 	for start := time.Now(); len(claims) == 0 && time.Since(start) < limit; sleep(100 * time.Millisecond) {
-		claims = doGroup(s, index, groups.Poll{MaxRecords: 1}).Claims
+		claims = doGroup(s, index, queue.Poll{MaxRecords: 1}).Claims
 	}
 	return claims
 }
@@ -127,7 +127,7 @@ func (s growthScenario) finish(index int) {
 	if len(claims) == 0 {
 		s.t.Fatalf("shard %d delivers no record", index)
 	}
-	doGroup(s, index, groups.Settle{Op: groups.Ack, Offset: claims[0].From})
+	doGroup(s, index, queue.Settle{Op: queue.Ack, Offset: claims[0].From})
 }
 
 // A key moves from shard 0 to shard 1 and back.
@@ -194,7 +194,7 @@ func TestMovedKeyWaitsForLateRecordsInItsFormerShard(t *testing.T) {
 		unsettled := s.poll(1, time.Second)
 		s.finish(3)
 		s.expectHeld(3, 3*time.Second)
-		doGroup(s, 1, groups.Settle{Op: groups.Ack, Offset: unsettled[0].From})
+		doGroup(s, 1, queue.Settle{Op: queue.Ack, Offset: unsettled[0].From})
 		s.finish(3)
 	})
 }
@@ -211,7 +211,7 @@ func TestWaitAfterSeekSurvivesLeaderChanges(t *testing.T) {
 				s.finish(1)
 				s.finish(0)
 
-				seek := groups.Admin{Op: groups.Seek, Start: record.Start{Kind: record.StartEarliest}}
+				seek := queue.Admin{Op: queue.Seek, Start: record.Start{Kind: record.StartEarliest}}
 				doGroup(s, 0, seek)
 				fault(s)
 				s.expectHeld(0, handoverWindow/2)

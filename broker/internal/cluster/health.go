@@ -9,7 +9,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/route"
+	"felix/broker/internal/shard/route"
 	"felix/replicate"
 	"felix/replicate/placement"
 )

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/model"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/shard/disktest"
 	"felix/replicate/placement"

@@ -8,11 +8,11 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -42,7 +42,7 @@ type jobHistory struct {
 	isPublished  bool          // the publisher has stopped
 	isDrained    bool          // the group has finished all records below drainedEnd
 	drainedEnd   record.Offset
-	lastInfo     groups.Info
+	lastInfo     queue.Info
 }
 
 // A job is the history of one record. A time is zero until its event has happened.
@@ -121,8 +121,8 @@ func (b *history) startJobsWith(workers int) *jobHistory {
 	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: jobStream, Durable: true}
 	b.w.must(p.catalog.CreateStreamWithParents(p.ctx, config))
 	b.w.eventually("the group is configured", func() bool {
-		return p.doJobs(&groups.Admin{Op: groups.Configure, Config: queue.Config{
-			Ordering: queue.OrderingKey, BlockOnDeadLetter: h.blockOnDeadLetter, MaxInFlight: jobsInFlight,
+		return p.doJobs(&queue.Admin{Op: queue.Configure, Config: queuestate.Config{
+			Ordering: queuestate.OrderingKey, BlockOnDeadLetter: h.blockOnDeadLetter, MaxInFlight: jobsInFlight,
 			MaxAttempts: 3, RetryDelays: []time.Duration{0, 300 * time.Millisecond},
 			Lease: 2 * time.Second, // for share consumers; the native workers choose their own
 		}})
@@ -136,11 +136,11 @@ func (b *history) startJobsWith(workers int) *jobHistory {
 }
 
 // doJobs sends a request to the group, and reports whether it has succeeded.
-func (p *process) doJobs(r groups.Request) bool {
+func (p *process) doJobs(r queue.Request) bool {
 	r.Head().Group = jobGroup
 	ctx, cancel := context.WithTimeout(p.ctx, 5*time.Second+1)
 	defer cancel()
-	err := groupstest.Do(ctx, p.shard(jobStream, 0), r)
+	err := queuetest.Do(ctx, p.shard(jobStream, 0), r)
 	return err == nil && p.ctx.Err() == nil && r.Head().Outcome == model.Succeeded
 }
 
@@ -195,7 +195,7 @@ func (h *jobHistory) publish(p *process, rng *rand.Rand) (mayEnd bool) {
 // work polls once and handles the records.
 func (h *jobHistory) work(p *process, rng *rand.Rand) (mayEnd bool) {
 	lease := []time.Duration{200 * time.Millisecond, time.Second, 4 * time.Second}[rng.IntN(3)]
-	poll := &groups.Poll{MaxRecords: 1 + rng.IntN(3), Lease: lease}
+	poll := &queue.Poll{MaxRecords: 1 + rng.IntN(3), Lease: lease}
 	sent := time.Now()
 	if p.doJobs(poll) {
 		var held []*jobDelivery
@@ -222,24 +222,24 @@ func (h *jobHistory) addDelivery(o record.Offset, pollSent, heldUntil time.Time)
 }
 
 // chooseSettlement decides what a worker does with a record. Once the history is done, it always acknowledges.
-func (h *jobHistory) chooseSettlement(rng *rand.Rand) (op groups.SettleOp, isAbandoned bool) {
+func (h *jobHistory) chooseSettlement(rng *rand.Rand) (op queue.SettleOp, isAbandoned bool) {
 	switch choice := rng.IntN(16); {
 	case h.done.Load(), choice >= 5:
-		return groups.Ack, false
+		return queue.Ack, false
 	case choice == 1:
-		return groups.DeadLetter, false
+		return queue.DeadLetter, false
 	default:
-		return groups.Nack, choice == 0
+		return queue.Nack, choice == 0
 	}
 }
 
 // beginSettlement records that a worker is about to settle a delivery.
-func (h *jobHistory) beginSettlement(d *jobDelivery, op groups.SettleOp) {
+func (h *jobHistory) beginSettlement(d *jobDelivery, op queue.SettleOp) {
 	h.update(d.offset, func(j *job) {
 		if time.Now().Before(d.heldUntil) {
 			d.heldUntil = time.Now()
 		}
-		if op == groups.Ack {
+		if op == queue.Ack {
 			setOnce(&j.ackSent)
 		}
 	})
@@ -252,25 +252,25 @@ func (h *jobHistory) settle(d *jobDelivery, deliveryID uint64, rng *rand.Rand) {
 	if p == nil || isAbandoned {
 		return
 	}
-	r := &groups.Settle{Op: op, Offset: d.offset, DeliveryID: deliveryID}
-	if op == groups.Nack {
+	r := &queue.Settle{Op: op, Offset: d.offset, DeliveryID: deliveryID}
+	if op == queue.Nack {
 		r.Delay = time.Duration(rng.IntN(3)) * time.Second
 	}
 	h.beginSettlement(d, op)
-	if p.doJobs(r) && op == groups.Ack {
+	if p.doJobs(r) && op == queue.Ack {
 		h.update(d.offset, func(j *job) { setOnce(&j.ackReceived) })
 	}
 }
 
 // redrive redrives all dead letters. After the last publish, it also detects that the group is drained.
 func (h *jobHistory) redrive(p *process, _ *rand.Rand) (mayEnd bool) {
-	if list := (&groups.Admin{Op: groups.ListDeadLetters}); p.doJobs(list) {
+	if list := (&queue.Admin{Op: queue.ListDeadLetters}); p.doJobs(list) {
 		for _, letter := range list.DeadLetters {
 			h.update(letter.Offset, func(j *job) { setOnce(&j.redriveSent) })
-			p.doJobs(&groups.Admin{Op: groups.Redrive, Offset: letter.Offset})
+			p.doJobs(&queue.Admin{Op: queue.Redrive, Offset: letter.Offset})
 		}
 	}
-	describe := &groups.Admin{Op: groups.Describe}
+	describe := &queue.Admin{Op: queue.Describe}
 	isDescribed := h.done.Load() && p.doJobs(describe)
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -10,18 +10,18 @@ import (
 	"net/netip"
 	"time"
 
-	"felix/broker/internal/auth"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/coordinator"
 	"felix/broker/internal/flx"
-	"felix/broker/internal/groups"
 	"felix/broker/internal/kafka"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
+	"felix/broker/internal/service/auth"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
 	"felix/client"
 	"felix/netio"
 	"felix/netio/memnet"
@@ -81,7 +81,7 @@ func (w *world) dial(m *machine) *client.Client {
 // listeners holds the parts of a process that serve clients.
 type listeners struct {
 	service      *service.Service
-	transactions *txncoord.Coordinator
+	transactions *coordinator.Coordinator
 	resources    []txn.Resource
 	ports        *netio.Server
 	flx          *flx.Server
@@ -93,24 +93,24 @@ func (p *process) listen(tenants *quota.Table) {
 	w, l := p.w, new(listeners)
 	p.listeners = l
 	log := slog.New(slog.NewTextHandler(w, nil)).With("at", p.m.name)
-	l.transactions = txncoord.New(txncoord.Config{
-		Settings: txncoord.DefaultSettings(),
+	l.transactions = coordinator.New(coordinator.Config{
+		Settings: coordinator.DefaultSettings(),
 		Catalog:  p.catalog, Hosts: p.hosts, Tenants: tenants, Now: p.now, Elapsed: p.group.NowOffCore, Log: log,
 	})
-	p.coordinator = coordinator.New(coordinator.Config{
+	p.coordinator = groups.New(groups.Config{
 		Catalog: p.catalog, Tenants: tenants, Now: p.now, Elapsed: p.group.NowOffCore, Log: log,
-		Settings: coordinator.DefaultSettings(), Transactions: slowCoordinator{l.transactions, p},
+		Settings: groups.DefaultSettings(), Transactions: slowCoordinator{l.transactions, p},
 	})
 	register := func(kind txn.Kind, resource txn.Resource) {
 		l.resources = append(l.resources, resource)
 		l.transactions.Register(kind, unreliableMarkers{resource, p})
 	}
-	register(txn.Records, txnshard.New(p.catalog, p.hosts))
+	register(txn.Records, participant.New(p.catalog, p.hosts))
 	register(txn.Offsets, p.coordinator)
-	register(txn.Claims, groups.NewClaims(groups.ClaimsConfig{
+	register(txn.Claims, queue.NewClaims(queue.ClaimsConfig{
 		Hosts: p.hosts, Coordinator: slowCoordinator{l.transactions, p},
-		FindShard: func(ctx context.Context, participant txn.Participant) (*shard.Shard, error) {
-			return txnshard.Find(ctx, p.catalog, participant)
+		FindShard: func(ctx context.Context, member txn.Participant) (*shard.Shard, error) {
+			return participant.Find(ctx, p.catalog, member)
 		},
 	}))
 

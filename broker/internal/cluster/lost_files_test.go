@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/model"
 	"felix/replicate/placement"
 )
 

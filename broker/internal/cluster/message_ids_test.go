@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )

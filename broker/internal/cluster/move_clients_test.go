@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 )
 
 // This file holds the simulated clients that move and add shards, and the checks of their results.

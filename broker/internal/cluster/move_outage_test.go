@@ -7,11 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"

@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
 	"felix/wal"
 	"felix/wal/record"
@@ -124,15 +124,15 @@ func TestCachesAndGroupsWorkAfterOnlyVoterSkippedOffsets(t *testing.T) {
 	runScenario(t, 1, func(w *world, b *history) {
 		m := w.machines[0]
 		put := func() record.Offset {
-			r := &kv.Request{Op: kv.PutValue, Value: []byte("value")}
+			r := &cache.Request{Op: cache.PutValue, Value: []byte("value")}
 			if !m.process.doCache(r) {
 				w.t.Fatalf("the put ended with %v", r.Outcome)
 			}
 			return r.CurrentVersion
 		}
-		poll := func() *groups.Poll {
-			r := &groups.Poll{Header: groups.Header{Group: "workers"}, MaxRecords: 1}
-			w.must(groupstest.Do(m.process.ctx, m.process.shard("long", 0), r))
+		poll := func() *queue.Poll {
+			r := &queue.Poll{Header: queue.Header{Group: "workers"}, MaxRecords: 1}
+			w.must(queuetest.Do(m.process.ctx, m.process.shard("long", 0), r))
 			return r
 		}
 		lane := m.process.shard("cache", 0).LaneID()

@@ -8,8 +8,8 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/peer"

@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/clocks"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/clocks"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"

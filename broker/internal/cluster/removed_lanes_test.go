@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 )
 

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/route"
+	"felix/broker/internal/shard/route"
 	"felix/core/pace"
 	"felix/netio/flow"
 	"felix/replicate"

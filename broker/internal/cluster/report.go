@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/route"
+	"felix/broker/internal/shard/route"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"

@@ -11,8 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/route"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/peer"

@@ -14,15 +14,15 @@ import (
 	"time"
 
 	"felix/affinity"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
-	"felix/broker/internal/route"
+	"felix/broker/internal/queue/queuestate"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
+	"felix/broker/internal/shard/route"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
 	"felix/wal/record"
@@ -175,7 +175,7 @@ func TestReadsFromRemoteLeaderEndWithTheirContext(t *testing.T) {
 		start := time.Now()
 		_, _, readErr := inspect.Read(ctx, s, 0, 1, 1, 1)
 		_, _, searchErr := inspect.OffsetForTime(ctx, s, 0)
-		_, letterErr := groups.ReadDeadLetterOffCore(ctx, s, queue.DeadLetter{})
+		_, letterErr := queue.ReadDeadLetterOffCore(ctx, s, queuestate.DeadLetter{})
 		errs := []error{readErr, searchErr, letterErr}
 		if took := time.Since(start); took > 2*limit || slices.Contains(errs, nil) {
 			w.t.Errorf("the reads ended after %v with %v", took, errs)
@@ -421,8 +421,8 @@ func TestWorkersAreRejectedWhileTheQuorumHasNoHeadroom(t *testing.T) {
 		join := func() model.Outcome {
 			ctx, cancel := context.WithTimeout(p.ctx, time.Second)
 			defer cancel()
-			r := &groups.Admin{Header: groups.Header{Group: "workers"}, Op: groups.Seek}
-			if groupstest.Do(ctx, p.shard("short", 0), r) != nil {
+			r := &queue.Admin{Header: queue.Header{Group: "workers"}, Op: queue.Seek}
+			if queuetest.Do(ctx, p.shard("short", 0), r) != nil {
 				return model.Pending
 			}
 			return r.Outcome
@@ -653,7 +653,7 @@ func TestSlowStartDoesNotMarkPeersUnreachable(t *testing.T) {
 func TestLeaderChangesDoNotPostponeOrRepeatPurge(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		for range 2 {
-			if !w.running()[0].doCache(&kv.Request{Op: kv.PutValue, Value: []byte("value")}) {
+			if !w.running()[0].doCache(&cache.Request{Op: cache.PutValue, Value: []byte("value")}) {
 				w.t.Fatal("a put failed")
 			}
 		}

@@ -9,11 +9,11 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
+	"felix/broker/internal/queue/queuetest"
 	"felix/replicate"
 	"felix/wal/record"
 )
@@ -190,8 +190,8 @@ func TestRecoveryPreviewReportsLostGroupState(t *testing.T) {
 		b.fill(3)
 		p := w.machines[0].process
 		s := p.shard("long", 0)
-		create := &groups.Admin{Header: groups.Header{Group: "old-group"}, Op: groups.Configure, Config: queue.Config{MaxInFlight: 1}}
-		w.must(groupstest.Do(p.ctx, s, create))
+		create := &queue.Admin{Header: queue.Header{Group: "old-group"}, Op: queue.Configure, Config: queuestate.Config{MaxInFlight: 1}}
+		w.must(queuetest.Do(p.ctx, s, create))
 		sleep(5 * time.Second)
 		w.killTogether(w.machines[1:]...)
 		expectLoss := func(want bool) {

@@ -15,9 +15,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/sharequeue"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/sharequeue"
+	"felix/broker/internal/queue"
 	"felix/core/compat"
 	"felix/wal/record"
 )
@@ -157,7 +157,7 @@ func (c *shareConsumer) heartbeat(conn *shareConnection) error {
 		return err
 	}
 	response := message.(*kmsg.ShareGroupHeartbeatResponse)
-	sessionTimeout := coordinator.DefaultSettings().ConsumerSessionTimeout
+	sessionTimeout := groups.DefaultSettings().ConsumerSessionTimeout
 	switch err := kerr.ErrorForCode(response.ErrorCode); {
 	case err == nil:
 		c.heartbeats.Add(1)
@@ -207,8 +207,8 @@ func (c *shareConsumer) fetch(conn *shareConnection, rng *rand.Rand) error {
 	return nil
 }
 
-var acknowledgementTypes = map[groups.SettleOp]int8{
-	groups.Ack: sharequeue.Accept, groups.Nack: sharequeue.Release, groups.DeadLetter: sharequeue.Reject,
+var acknowledgementTypes = map[queue.SettleOp]int8{
+	queue.Ack: sharequeue.Accept, queue.Nack: sharequeue.Release, queue.DeadLetter: sharequeue.Reject,
 }
 
 // acknowledge is like jobHistory.settle.
@@ -237,7 +237,7 @@ func (c *shareConsumer) acknowledge(conn *shareConnection, d *jobDelivery, rng *
 		return err
 	}
 	conn.sessionEpoch++
-	if op == groups.Ack && response.Topics[0].Partitions[0].ErrorCode == 0 {
+	if op == queue.Ack && response.Topics[0].Partitions[0].ErrorCode == 0 {
 		c.accepted.Add(1)
 		c.update(d.offset, func(j *job) { setOnce(&j.ackReceived) })
 	}

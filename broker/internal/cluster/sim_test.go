@@ -16,8 +16,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/model"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
 	"felix/wal/record"

@@ -8,8 +8,8 @@ import (
 	"slices"
 
 	"felix/broker/health"
-	"felix/broker/internal/model"
-	"felix/broker/internal/mover"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/shard"
 	"felix/replicate/placement"
 )

@@ -5,10 +5,10 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cleaner/cleanertest"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/model"
+	"felix/broker/internal/reclaim/compaction/compactiontest"
 )
 
 // A leader whose catalog has missed a change of the settings must not delete the records that the change protects.
@@ -45,7 +45,7 @@ func TestLeaderWithOutdatedCatalogDeletesNothing(t *testing.T) {
 					})
 					s := leader.shard("limited", 0)
 					for range updates {
-						outcome := leader.publish(s, cleanertest.Updates("key", "value"))[0]
+						outcome := leader.publish(s, compactiontest.Updates("key", "value"))[0]
 						if outcome != model.Appended {
 							w.t.Fatalf("publish: %v", outcome)
 						}

@@ -8,10 +8,10 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/backup/restore"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/objstore/storetest"
-	"felix/broker/internal/restore"
-	"felix/broker/internal/tier"
+	"felix/broker/internal/objstore/tier"
 	"felix/core/compat"
 )
 

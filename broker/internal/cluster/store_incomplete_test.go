@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
-	"felix/broker/internal/model"
+	"felix/broker/internal/backup/restore"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/objstore/storetest"
-	"felix/broker/internal/restore"
 	"felix/core/compat"
 )
 

@@ -10,15 +10,15 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/archiver"
-	"felix/broker/internal/bucket"
-	"felix/broker/internal/cut"
-	"felix/broker/internal/model"
+	"felix/broker/internal/backup/continuous"
+	"felix/broker/internal/backup/cut"
+	"felix/broker/internal/backup/sweeper"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/storetest"
-	"felix/broker/internal/offload"
-	"felix/broker/internal/sweeper"
-	"felix/broker/internal/tier"
-	"felix/broker/internal/tiercache"
+	"felix/broker/internal/objstore/tier"
+	"felix/broker/internal/objstore/tiercache"
+	"felix/broker/internal/reclaim/tiering"
 	"felix/core/pace"
 	"felix/wal"
 )
@@ -53,7 +53,7 @@ type storeUsers struct {
 	bucket    *bucket.Bucket
 	tierCache *tiercache.Cache
 	cuts      *cut.Service
-	archiver  *archiver.Archiver
+	archiver  *continuous.Archiver
 
 	standaloneLogs []*wal.Lane // by lane ID
 }
@@ -96,7 +96,7 @@ func (p *process) newStoreUsers() []func(context.Context) {
 	}
 	p.bucket.Attach(p.catalog)
 	store, settings, elapsed, log := p.bucket.Store(), p.bucket.Settings(), p.group.NowOffCore, p.logger()
-	offloader := offload.New(offload.Config{
+	offloader := tiering.New(tiering.Config{
 		Hosts: p.hosts, Bucket: p.bucket, Store: store, Settings: settings, Version: p.catalog.Version,
 		IsUnrecoverable: func(lane uint64, r wal.MissingRange) bool {
 			node := p.startedNode()
@@ -108,7 +108,7 @@ func (p *process) newStoreUsers() []func(context.Context) {
 	p.cuts = cut.New(cut.Config{
 		Catalog: p.catalog, Hosts: p.hosts, Node: p.startedNode, Random: p.newRandom("cut"), Elapsed: elapsed,
 	})
-	p.archiver = archiver.New(archiver.Config{
+	p.archiver = continuous.New(continuous.Config{
 		Store: store, Settings: settings, Ownership: p.bucket, Catalog: p.catalog, ObjectBytes: 64 << 10,
 		Node: p.startedNode, Standalone: storedLanes{p}, Cuts: p.cuts,
 		HoldCommits: func(context.Context) (func(context.Context) error, error) {
@@ -136,7 +136,7 @@ func (p *process) newStoreUsers() []func(context.Context) {
 	return []func(context.Context){p.bucket.Run, offloader.Run, p.archiver.Run, sweeps.Run, closeStore}
 }
 
-// storedLanes implements archiver.StandaloneLanes and sweeper.Lanes.
+// storedLanes implements continuous.StandaloneLanes and sweeper.Lanes.
 type storedLanes struct{ *process }
 
 func (p storedLanes) StandaloneLaneIDs() (ids []uint64) {
@@ -153,7 +153,7 @@ func (p storedLanes) ShardName(id uint64) string { return p.catalog.LogShardName
 func (p storedLanes) Repair(ctx context.Context, id uint64, corrupt []tier.Entry) error {
 	streamID, index, _ := model.ParseStorageID(id)
 	if stream := p.catalog.LiveStreamByID(streamID); stream != nil {
-		return offload.Repair(ctx, stream.Shards()[index], corrupt)
+		return tiering.Repair(ctx, stream.Shards()[index], corrupt)
 	}
 	return nil
 }

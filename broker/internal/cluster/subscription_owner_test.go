@@ -4,27 +4,27 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/service"
 	"felix/wal/record"
 )
 
 const subscriptionOwner, otherReader = 7, 8
 
-var openReport = service.OpenPosition("report", groups.MinSubscriberID, record.Start{Kind: record.StartLatest})
+var openReport = service.OpenPosition("report", queue.MinSubscriberID, record.Start{Kind: record.StartLatest})
 
 // expectAs sends a request for a named subscription as a principal, and checks whether it is allowed.
-func (s growthScenario) expectAs(principal uint64, index int, request groups.Admin, want model.Outcome) {
+func (s growthScenario) expectAs(principal uint64, index int, request queue.Admin, want model.Outcome) {
 	s.t.Helper()
 	request.PrincipalID = principal
-	var r *groups.Admin
+	var r *queue.Admin
 	s.eventually("the subscription responds", func() bool {
 		p := s.running()[0]
 		r = new(request)
-		err := groupstest.Do(p.ctx, p.shard(jobStream, index), r)
+		err := queuetest.Do(p.ctx, p.shard(jobStream, index), r)
 		return err == nil && (r.Outcome == model.Succeeded || r.Outcome == model.Forbidden)
 	})
 	if r.Outcome != want {
@@ -72,17 +72,17 @@ func TestFirstRequestToAddedShardKeepsSubscriptionOwner(t *testing.T) {
 		openAsManager := openReport
 		openAsManager.IgnoreOwner = true
 		for i, first := range []struct {
-			request groups.Admin
+			request queue.Admin
 			want    model.Outcome
 		}{
 			{openReport, model.Forbidden},
-			{service.CommitPosition("report", groups.MinSubscriberID, 0, true), model.Forbidden},
+			{service.CommitPosition("report", queue.MinSubscriberID, 0, true), model.Forbidden},
 			{service.ResetPosition("report", openReport.Start), model.Succeeded},
 			{openAsManager, model.Succeeded},
 		} {
 			s.expectAs(otherReader, 2+i, first.request, first.want)
 			s.expectOwner(2 + i)
 		}
-		s.expectAs(otherReader, 2, service.OpenPosition("new", groups.MinSubscriberID, openReport.Start), model.Succeeded)
+		s.expectAs(otherReader, 2, service.OpenPosition("new", queue.MinSubscriberID, openReport.Start), model.Succeeded)
 	})
 }

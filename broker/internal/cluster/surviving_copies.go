@@ -8,10 +8,10 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/internal/history"
-	"felix/broker/internal/model"
-	"felix/broker/internal/mover"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/history"
 	"felix/core/pace"
 	"felix/replicate/placement"
 	"felix/wal"

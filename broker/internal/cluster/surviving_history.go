@@ -3,9 +3,9 @@ package cluster
 import (
 	"slices"
 
-	"felix/broker/internal/history"
-	"felix/broker/internal/model"
-	"felix/broker/internal/mover"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cluster/mover"
+	"felix/broker/internal/shard/history"
 	"felix/wal"
 	"felix/wal/record"
 )

@@ -3,7 +3,7 @@ package cluster
 import (
 	"testing"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/wal"
 	"felix/wal/record"
 )

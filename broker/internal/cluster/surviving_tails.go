@@ -4,7 +4,7 @@ import (
 	"context"
 	"slices"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
@@ -15,7 +15,7 @@ import (
 // The number of offsets that ReadBackward reads in its first and in its largest step.
 const firstTailStep, maxTailStep = 16, 1024
 
-// SurvivingLogs reads the logs from which shards would continue after a recovery. It implements txncoord.Survivors.
+// SurvivingLogs reads the logs from which shards would continue after a recovery. It implements coordinator.Survivors.
 type SurvivingLogs struct {
 	node   *Node
 	step   *placement.Step

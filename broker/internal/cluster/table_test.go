@@ -12,12 +12,12 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/cleaner/cleanertest"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
-	"felix/broker/internal/mover"
+	"felix/broker/internal/cluster/mover"
+	"felix/broker/internal/reclaim/compaction/compactiontest"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/logread"
 	"felix/wal"
 	"felix/wal/faultfs"
 	"felix/wal/record"
@@ -71,7 +71,7 @@ func (tb *table) send(p *process) bool {
 	for _, u := range tb.updates[tb.acked:] {
 		pairs = append(pairs, u.key, u.value)
 	}
-	a := cleanertest.Updates(pairs...)
+	a := compactiontest.Updates(pairs...)
 	a.Idempotent, a.ProducerID, a.Sequence = true, 11, tb.sequence
 	if tb.w.seed%2 == 0 && tb.sequence%16 == 15 {
 		compress(a)

@@ -11,8 +11,8 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/model"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"

@@ -1,8 +1,8 @@
 package cluster_test
 
 import (
-	"felix/broker/internal/logread"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/logread"
 )
 
 // verifyLargestTimestamp compares a search in the local replica of s with a scan of its records. It returns false if

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/txn"
 	"felix/core"
 	"felix/core/compat"
 	"felix/core/pace"

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/core/compat"
 	"felix/replicate/placement"
 )

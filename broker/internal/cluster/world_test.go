@@ -17,19 +17,19 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/archiver"
-	"felix/broker/internal/balancer"
+	"felix/broker/internal/backup/continuous"
+	"felix/broker/internal/backup/cut"
+	"felix/broker/internal/base/clocks"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cleaner"
-	"felix/broker/internal/clocks"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/cut"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
-	"felix/broker/internal/mover"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/cluster/balancer"
+	"felix/broker/internal/cluster/mover"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/reclaim/compaction"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -119,15 +119,15 @@ type process struct {
 	catalog  *catalog.Catalog
 	node     *cluster.Node
 	balancer *balancer.Balancer
-	cleaner  *cleaner.Cleaner
+	cleaner  *compaction.Cleaner
 	started  chan struct{}
 	readers  sync.WaitGroup
 	movers   sync.WaitGroup
 
-	coordinator   *coordinator.Coordinator // see kafkaGroups
-	coordinatorMu sync.Mutex               // serializes kafkaGroups
-	listeners     *listeners               // see withListeners
-	storeUsers                             // see withObjectStore
+	coordinator   *groups.Coordinator // see kafkaGroups
+	coordinatorMu sync.Mutex          // serializes kafkaGroups
+	listeners     *listeners          // see withListeners
+	storeUsers                        // see withObjectStore
 
 	links map[cluster.NodeID]*link // guarded by world.mu
 }
@@ -238,8 +238,8 @@ func (w *world) boot(m *machine) *process {
 			Clocks: p.clocks, Tenants: tenants, Tier: p.tierCache,
 		})
 		h.SetCommitDelay(w.commitDelay)
-		kv.Register(h)
-		groups.Register(h, groups.Limits{})
+		cache.Register(h)
+		queue.Register(h, queue.Limits{})
 		loop.AddPoller(h.LanePoller())
 		p.hosts = append(p.hosts, h)
 	}
@@ -287,7 +287,7 @@ func (p *process) startMover(otherTasks ...func(context.Context)) {
 		Catalog: p.catalog, Hosts: p.hosts, BytesPerSec: func() int64 { return 4 << 20 },
 		Elapsed: func() time.Duration { return time.Since(start) + 1 }, Log: slog.New(moveObserver{slog.DiscardHandler, p}),
 	})
-	p.cleaner = cleaner.New(cleaner.Config{
+	p.cleaner = compaction.New(compaction.Config{
 		Hosts: p.hosts, ChunkBytes: 1 << 10, StepBytes: 2 << 10,
 		MemoryBytes: func() int64 { return 4 << 10 },
 		BytesPerSec: func() int64 { return 200 << 10 },
@@ -374,7 +374,7 @@ func (p *process) startedNode() *cluster.Node {
 }
 
 func (p *process) handleQuery(ctx context.Context, body json.RawMessage) (any, error) {
-	var query archiver.PeerQuery
+	var query continuous.PeerQuery
 	if json.Unmarshal(body, &query) == nil && query.Archiver != nil {
 		return p.archiver.Handle(ctx, *query.Archiver)
 	}

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/broker/rbac"
 	"felix/core"
 	"felix/netio/memnet"

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/kv"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -45,7 +45,7 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 	t.Cleanup(group.Close)
 	slabs := fanout.NewSlabPool(fanout.SlabPoolConfig{})
 	host := shard.NewHost(group.Loop(0), shard.HostConfig{Slabs: slabs, Limits: fanout.Limits{RingBytes: 1 << 20}})
-	kv.Register(host)
+	cache.Register(host)
 	group.Loop(0).AddPoller(host)
 	s := &Server{coreGroup: group}
 	streams := catalog.New(catalog.Config{Hosts: []*shard.Host{host}, AutoCreate: true, AutoCreateShards: 48})

@@ -1,7 +1,7 @@
 package flx
 
 import (
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/service"
 	"felix/netio"
 	"felix/netio/flow"

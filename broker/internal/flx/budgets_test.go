@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/service"
 	"felix/netio/flow"
 	"felix/netio/memnet"

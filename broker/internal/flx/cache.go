@@ -6,8 +6,8 @@ import (
 	"encoding/base64"
 	"time"
 
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -117,34 +117,34 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind
 	var expires bool
 	switch m := m.(type) {
 	case *wire.CacheGet:
-		req.Op, key, req.requestID, req.hasRequestID = kv.GetValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Op, key, req.requestID, req.hasRequestID = cache.GetValue, &m.CacheKey, m.RequestID, m.HasRequestID
 	case *wire.CacheDelete:
-		req.Op, key, req.requestID, req.hasRequestID = kv.DeleteValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Op, key, req.requestID, req.hasRequestID = cache.DeleteValue, &m.CacheKey, m.RequestID, m.HasRequestID
 	case *wire.CachePut:
-		req.Op, key, req.requestID, req.hasRequestID = kv.PutValue, &m.CacheKey, m.RequestID, m.HasRequestID
+		req.Op, key, req.requestID, req.hasRequestID = cache.PutValue, &m.CacheKey, m.RequestID, m.HasRequestID
 		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 	case *wire.CachePutIf:
-		req.Op, key, req.requestID = kv.PutValue, &m.CacheKey, m.RequestID
-		req.Condition, req.Version = kv.IfVersion, m.Version
+		req.Op, key, req.requestID = cache.PutValue, &m.CacheKey, m.RequestID
+		req.Condition, req.Version = cache.IfVersion, m.Version
 		req.Value, ttl, expires = m.Value, m.TTLMillis, m.HasTTL
 		if m.IfAbsent {
-			req.Condition = kv.IfAbsent
+			req.Condition = cache.IfAbsent
 		}
 	case *wire.CacheDeleteIf:
-		req.Op, key, req.requestID = kv.DeleteValue, &m.CacheKey, m.RequestID
-		req.Condition, req.Version = kv.IfVersion, m.Version
+		req.Op, key, req.requestID = cache.DeleteValue, &m.CacheKey, m.RequestID
+		req.Condition, req.Version = cache.IfVersion, m.Version
 	case *wire.CounterGet:
-		req.Op, key, req.requestID = kv.GetCounter, &m.CacheKey, m.RequestID
+		req.Op, key, req.requestID = cache.GetCounter, &m.CacheKey, m.RequestID
 	case *wire.CounterAdd:
-		req.Op, key, req.requestID, req.Delta = kv.AddCounter, &m.CacheKey, m.RequestID, m.Delta
+		req.Op, key, req.requestID, req.Delta = cache.AddCounter, &m.CacheKey, m.RequestID, m.Delta
 		ttl, expires = m.TTLMillis, m.HasTTL
 	case *wire.CounterDelete:
-		req.Op, key, req.requestID = kv.DeleteCounter, &m.CacheKey, m.RequestID
+		req.Op, key, req.requestID = cache.DeleteCounter, &m.CacheKey, m.RequestID
 	case *wire.CounterList:
 		key = &wire.CacheKey{CacheScope: m.CacheScope, Key: m.Prefix}
-		req.Op, req.requestID, req.Cursor = kv.ListCounters, m.RequestID, m.Cursor
+		req.Op, req.requestID, req.Cursor = cache.ListCounters, m.RequestID, m.Cursor
 	case *wire.StateGet:
-		req.Op, key, req.requestID = kv.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
+		req.Op, key, req.requestID = cache.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
 	}
 	if m, ok := m.(idempotentMessage); ok && st.features.Has(wire.FeatureIdempotentWrites) {
 		id := m.Idempotency()
@@ -152,7 +152,7 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind
 	}
 	req.Key = []byte(key.Key)
 	req.TTL = time.Duration(ttl) * time.Millisecond
-	const maxTTLMillis = uint64(kv.MaxTTL / time.Millisecond)
+	const maxTTLMillis = uint64(cache.MaxTTL / time.Millisecond)
 	if expires && (ttl == 0 || ttl > maxTTLMillis) {
 		req.rejection = invalidRequest("ttl_ms is %d; it must be 1 to %d, or omitted for a value that does not expire",
 			ttl, maxTTLMillis)
@@ -201,7 +201,7 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	list, isList := req.request.(*wire.CounterList)
 	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.KeySubresource(key.Key, isList),
 		tenant, namespace, name)
-	writes := req.Op == kv.PutValue || req.Op == kv.AddCounter
+	writes := req.Op == cache.PutValue || req.Op == cache.AddCounter
 	if rejected == nil && writes {
 		rejected = rejectionFor(st.session.AdmitCacheWrite(s, len(req.Key)+len(req.Value)))
 	}
@@ -216,7 +216,7 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 		return nil
 	}
 	req.Shard = s.ShardFor(req.Key, true)
-	if req.Op == kv.DeleteValue {
+	if req.Op == cache.DeleteValue {
 		req.omitValueFromResponse = !st.session.Allows(cacheReadRequirement, service.PermissionObject(s).CacheKey(key.Key))
 	}
 	return nil
@@ -423,7 +423,7 @@ func (req *cacheRequest) buildResponse() wire.Message {
 	}
 	exists := req.Found // before the request; an applied put or delete changes it
 	if req.Applied {
-		exists = req.Op == kv.PutValue
+		exists = req.Op == cache.PutValue
 	}
 	return &wire.CacheConditionResult{
 		Applied: req.Applied, Version: req.CurrentVersion, HasVersion: exists, RequestID: req.requestID,

@@ -1,7 +1,7 @@
 package flx
 
 import (
-	"felix/broker/internal/kv"
+	"felix/broker/internal/cache"
 	"felix/netio/wire"
 )
 
@@ -10,8 +10,8 @@ type cacheEventEncoder struct {
 	useBinaryFrames bool // use the binary frame instead of the JSON message
 }
 
-// AppendEvent implements kv.EventEncoder.
-func (enc cacheEventEncoder) AppendEvent(dst []byte, event kv.Event) []byte {
+// AppendEvent implements cache.EventEncoder.
+func (enc cacheEventEncoder) AppendEvent(dst []byte, event cache.Event) []byte {
 	e := wire.CacheEvent{
 		Key: string(event.Key), Value: event.Value, HasValue: event.HasValue,
 		Offset: event.Version, ExpiresAtMillis: event.ExpiresAtMillis,

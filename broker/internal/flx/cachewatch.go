@@ -6,8 +6,8 @@ import (
 	"errors"
 	"fmt"
 
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -49,7 +49,7 @@ func (h *subscribeHandler) tryWatch(m *wire.CacheWatch, attempt int) error {
 	}
 	sub.ID, sub.QueueFrames = id, watchQueueFrames
 	sub.Memory = st.memory
-	sub.watch = &kv.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
+	sub.watch = &cache.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
 		SendCurrentValues: m.Retained,
 		Encoder:           cacheEventEncoder{useBinaryFrames: st.features.Has(wire.FeatureBinaryCacheEvents)}}
 	if m.HasPrefix {
@@ -118,7 +118,7 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *reject
 	return s.Shards()[m.Shard], nil
 }
 
-// A watchStartResult is a channel that receives the result of kv.StartWatch.
+// A watchStartResult is a channel that receives the result of cache.StartWatch.
 type watchStartResult chan error
 
 func (w watchStartResult) OnWatching(_ *core.Loop, err error) { w <- err }
@@ -130,7 +130,7 @@ func (sub *subscription) startWatch() error {
 	sub.watch.Done = done
 	err := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		sub.registeredAt = l.Now()
-		kv.StartWatch(l, sub.shard, sub.watch)
+		cache.StartWatch(l, sub.shard, sub.watch)
 	}))
 	if err != nil {
 		return err

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/netio/memnet"
 	"felix/netio/wire"
 	"felix/wal/record"

@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/poison"

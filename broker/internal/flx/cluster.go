@@ -5,11 +5,11 @@ import (
 	"net"
 	"strconv"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/fanout"
 	"felix/netio/wire"
 )

@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"

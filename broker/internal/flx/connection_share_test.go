@@ -3,7 +3,7 @@ package flx
 import (
 	"testing"
 
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/rbac"
 	"felix/netio/wire"
 )

@@ -6,8 +6,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -86,7 +86,7 @@ type consumer struct {
 // connection's loop owns the other fields.
 type shardWait struct {
 	service.GroupOperation
-	groups.Poll        // the operation's Request
+	queue.Poll         // the operation's Request
 	consumer           *consumer
 	ignoresSoloRecords bool // the wait ignores records that must be delivered alone
 	offerEnded         bool // the shard's offer was claimed or declined, so no records are set aside
@@ -181,7 +181,7 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 // checkVisibilityDelay rejects a visibility timeout or redelivery delay that is below minDelay or above the
 // shard's maximum.
 func checkVisibilityDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
-	if maxDelay := groups.LimitsOf(s).MaxVisibility; d < minDelay || d > maxDelay {
+	if maxDelay := queue.LimitsOf(s).MaxVisibility; d < minDelay || d > maxDelay {
 		return invalidRequest("group %s: a visibility timeout or delay must be from %v up to %v, got %v",
 			group, minDelay, maxDelay, d)
 	}
@@ -201,7 +201,7 @@ func checkNackDelay(s *shard.Shard, group string, d time.Duration) *rejection {
 // delivered only to a consumer that holds no other records.
 func (w *shardWait) submit(l *core.Loop, ignoreSoloRecords bool) {
 	c := w.consumer
-	w.Poll = groups.Poll{Header: c.header(), MemberID: c.memberID, Wait: true, HoldsOtherRecords: ignoreSoloRecords}
+	w.Poll = queue.Poll{Header: c.header(), MemberID: c.memberID, Wait: true, HoldsOtherRecords: ignoreSoloRecords}
 	w.MustExist = true
 	w.Request = &w.Poll
 	w.ignoresSoloRecords = ignoreSoloRecords
@@ -242,8 +242,8 @@ func (w *shardWait) declineOffer(l *core.Loop) {
 func (c *consumer) dispatcher() *service.Dispatcher { return c.stream.conn.coreState.dispatcher }
 
 // header returns the header for the consumer's requests, which are relayed to the leaders of their shards.
-func (c *consumer) header() groups.Header {
-	return groups.Header{Group: c.group, ForwardToLeader: true, CallerIdentity: c.stream.session.EncodedIdentity()}
+func (c *consumer) header() queue.Header {
+	return queue.Header{Group: c.group, ForwardToLeader: true, CallerIdentity: c.stream.session.EncodedIdentity()}
 }
 
 // claimNext claims records from the next ready shard if the client has capacity for them. Otherwise
@@ -289,10 +289,10 @@ func (c *consumer) startClaim(l *core.Loop, maxRecords int, holdsOtherRecords bo
 	claim.turn = c.readyShards.Take()
 	w := claim.turn.Shard
 	claim.shardWait, claim.inFlight = w, true
-	claim.Poll = groups.Poll{
+	claim.Poll = queue.Poll{
 		Header: c.header(), MemberID: c.memberID, HoldsOtherRecords: holdsOtherRecords, Prefetch: true,
 		Lease: c.visibilityTimeout, MaxRecords: maxRecords, MaxBytes: targetClaimBytes,
-		PollResult: groups.PollResult{Claims: claim.Claims[:0]},
+		PollResult: queue.PollResult{Claims: claim.Claims[:0]},
 	}
 	claim.MustExist = true
 	claim.Request = &claim.Poll
@@ -309,11 +309,11 @@ func (c *consumer) startClaim(l *core.Loop, maxRecords int, holdsOtherRecords bo
 // loop or to fetchRecords. The next claim may overwrite it as soon as finishClaim has been called.
 type groupClaim struct {
 	service.GroupOperation
-	groups.Poll  // the operation's Request
+	queue.Poll   // the operation's Request
 	shardWait    *shardWait
 	turn         flow.Turn[*shardWait]
 	inFlight     bool // owned by the connection's loop
-	records      []groups.Record
+	records      []queue.Record
 	scratch      []byte // reused buffer for records with timestamps
 	encodedBytes uint64 // encoded by appendFrames and not yet counted by finishClaim
 }
@@ -403,7 +403,7 @@ func (claim *groupClaim) leavesOfferedRecords(n int) bool {
 
 // appendFrames encodes claimed records and appends them to dst. Consecutive records with the same
 // metadata share one consumer header and one event frame.
-func (claim *groupClaim) appendFrames(dst []byte, records []groups.Record) []byte {
+func (claim *groupClaim) appendFrames(dst []byte, records []queue.Record) []byte {
 	for len(records) > 0 {
 		first, n := &records[0], 0
 		claim.scratch = claim.scratch[:0]
@@ -442,7 +442,7 @@ func (claim *groupClaim) appendFrames(dst []byte, records []groups.Record) []byt
 // frames to the connection's loop. It runs on a goroutine of its own.
 func (claim *groupClaim) fetchRecords() {
 	st := claim.shardWait.consumer.stream
-	memoryFor := func(records []groups.Record) (bytes int64) {
+	memoryFor := func(records []queue.Record) (bytes int64) {
 		for i := range records {
 			bytes += int64(len(records[i].Payload) + recordOverheadBytes)
 		}
@@ -508,22 +508,22 @@ func (c *consumer) leaveIfIdle(l *core.Loop) {
 	c.mustLeaveGroup = false
 	if c.releaseLeasesOnClose {
 		c.pendingShardLeaves = c.consumedShardCount()
-		c.sendToAllShards(l, groups.Leave, c.memberID, service.CompleterFunc(c.onShardLeft))
+		c.sendToAllShards(l, queue.Leave, c.memberID, service.CompleterFunc(c.onShardLeft))
 		return
 	}
-	c.sendToAllShards(l, groups.Disconnect, c.memberID, nil)
+	c.sendToAllShards(l, queue.Disconnect, c.memberID, nil)
 	c.finishLeave()
 }
 
 // sendToAllShards sends a request about a group member to every consumed shard. done may be nil if a failure
 // would only delay a redelivery.
-func (c *consumer) sendToAllShards(l *core.Loop, op groups.MemberOp, member uint32, done service.Completer) {
+func (c *consumer) sendToAllShards(l *core.Loop, op queue.MemberOp, member uint32, done service.Completer) {
 	for i, sh := range c.shards {
 		if !c.consumes(i) {
 			continue
 		}
-		request := &groups.Member{Header: c.header(), Op: op, MemberID: member}
-		if op == groups.Disconnect { // The broker reports a disconnection even if the client has lost its permission.
+		request := &queue.Member{Header: c.header(), Op: op, MemberID: member}
+		if op == queue.Disconnect { // The broker reports a disconnection even if the client has lost its permission.
 			request.CallerIdentity = nil
 		}
 		c.dispatcher().SubmitGroupDeferred(l, &service.GroupOperation{Request: request, Shard: sh}, done)
@@ -565,15 +565,15 @@ type settleBatch struct {
 // settlements or a single dead letter.
 type shardSettle struct {
 	service.GroupOperation
-	groups.SettleBatch // the operation's Request, unless that is a dead letter
-	batch              *settleBatch
-	frameIndexes       []int // for each settlement, the index of its frame in the batch
+	queue.SettleBatch // the operation's Request, unless that is a dead letter
+	batch             *settleBatch
+	frameIndexes      []int // for each settlement, the index of its frame in the batch
 }
 
-var settleOps = [...]groups.SettleOp{
-	wire.SettleAck: groups.Ack, wire.SettleNack: groups.Nack, wire.SettleDeadLetter: groups.DeadLetter,
-	wire.SettleExtend: groups.Extend, wire.SettleStart: groups.StartAttempt,
-	wire.SettleRelease: groups.ReleasePrefetched,
+var settleOps = [...]queue.SettleOp{
+	wire.SettleAck: queue.Ack, wire.SettleNack: queue.Nack, wire.SettleDeadLetter: queue.DeadLetter,
+	wire.SettleExtend: queue.Extend, wire.SettleStart: queue.StartAttempt,
+	wire.SettleRelease: queue.ReleasePrefetched,
 }
 
 // settleControls holds the operations of a settleBatch that configure the consumer instead of
@@ -618,7 +618,7 @@ func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
 	}
 	if s.previousMemberID != 0 && !c.previousMemberReleased {
 		c.previousMemberReleased = true
-		c.sendToAllShards(l, groups.ReleaseAllPrefetched, s.previousMemberID, nil)
+		c.sendToAllShards(l, queue.ReleaseAllPrefetched, s.previousMemberID, nil)
 	}
 	c.releaseLeasesOnClose = c.releaseLeasesOnClose || s.releaseLeasesOnClose
 	c.applyShardControls(l, s.shardControls)
@@ -676,9 +676,9 @@ func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 		case int(s.Shard) >= len(c.shards):
 			return invalidRequest("group %s: shard %d is out of range: the stream has %d shards",
 				c.group, s.Shard, len(c.shards))
-		case s.RecordCount == 0 || s.RecordCount > groups.MaxPollRecords:
+		case s.RecordCount == 0 || s.RecordCount > queue.MaxPollRecords:
 			return invalidRequest("group %s: a settle names %d records; it must name 1 to %d", c.group, s.RecordCount,
-				groups.MaxPollRecords)
+				queue.MaxPollRecords)
 		case s.From > math.MaxUint64-record.Offset(s.RecordCount):
 			return invalidRequest("group %s: a settle of %d records from offset %d ends beyond the largest offset",
 				c.group, s.RecordCount, s.From)
@@ -715,9 +715,9 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 		return p
 	}
 	to := m.From + record.Offset(m.RecordCount)
-	if op == groups.DeadLetter {
+	if op == queue.DeadLetter {
 		p := part()
-		p.Request = &groups.Settle{Header: p.Header, Op: op, Offset: m.From, DeliveryID: m.DeliveryID, Resent: m.Resent}
+		p.Request = &queue.Settle{Header: p.Header, Op: op, Offset: m.From, DeliveryID: m.DeliveryID, Resent: m.Resent}
 		p.frameIndexes = []int{frame}
 		return
 	}
@@ -731,7 +731,7 @@ func (s *settleBatch) add(m *wire.Settle, frame int) {
 		p = part()
 	}
 	p.frameIndexes = append(p.frameIndexes, frame)
-	p.Settlements = append(p.Settlements, groups.Settlement{
+	p.Settlements = append(p.Settlements, queue.Settlement{
 		Op: op, MemberID: c.memberID, DeliveryID: m.DeliveryID, From: m.From, To: to,
 		Delay: durationFromMillis(uint64(m.DelayMillis)), Resent: m.Resent,
 	})

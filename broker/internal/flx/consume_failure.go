@@ -3,8 +3,8 @@ package flx
 import (
 	"time"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/core"
 )
@@ -17,7 +17,7 @@ const (
 
 // onPollFailed ends the consumer. Prefetching reaches a lost object before the program does, and the client does not
 // reconnect after that error. In that case the consumer may therefore first settle the records that it holds.
-func (c *consumer) onPollFailed(l *core.Loop, sh *shard.Shard, h *groups.Header) {
+func (c *consumer) onPollFailed(l *core.Loop, sh *shard.Shard, h *queue.Header) {
 	switch cause := groupRejection(sh, h); {
 	case h.Outcome != model.TierLost:
 		c.fail(cause)

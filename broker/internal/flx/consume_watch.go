@@ -1,8 +1,8 @@
 package flx
 
 import (
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -56,7 +56,7 @@ func (c *consumer) createGroup(l *core.Loop) {
 		}
 		r := &consumerShardRequest{consumer: c, onSuccess: created}
 		r.Shard = sh
-		r.Request = &groups.Member{Header: c.header(), Op: groups.Join}
+		r.Request = &queue.Member{Header: c.header(), Op: queue.Join}
 		r.send(l)
 	}
 }
@@ -66,7 +66,7 @@ func (c *consumer) attachToGroup(l *core.Loop) {
 	c.groupWatches = make([]*consumerShardRequest, len(c.shards))
 	for i, sh := range c.shards {
 		if c.consumes(i) {
-			c.watchGroup(l, sh, groups.WatchState{})
+			c.watchGroup(l, sh, queue.WatchState{})
 			c.shardWaits[i].submit(l, false)
 		}
 	}
@@ -75,10 +75,10 @@ func (c *consumer) attachToGroup(l *core.Loop) {
 // watchGroup asks the shard to report when the group is deleted, a seek revokes deliveries or the group loses records.
 // known is the state that the consumer has seen. The client is notified of each event, and the
 // watch is renewed unless the group was deleted.
-func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known groups.WatchState) {
+func (c *consumer) watchGroup(l *core.Loop, sh *shard.Shard, known queue.WatchState) {
 	r := &consumerShardRequest{consumer: c}
 	r.Shard = sh
-	w := &groups.Watch{
+	w := &queue.Watch{
 		Header: c.header(), Wait: true, WatchesLoss: c.stream.features.Has(wire.FeatureGroupLoss), WatchState: known,
 	}
 	w.MustExist = true

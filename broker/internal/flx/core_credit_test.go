@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/service"
 	"felix/netio/flow"
 	"felix/netio/memnet"

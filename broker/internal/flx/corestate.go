@@ -3,8 +3,8 @@ package flx
 import (
 	"sync/atomic"
 
-	"felix/broker/internal/route"
 	"felix/broker/internal/service"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/netio/wire"
 )

@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core/compat"
@@ -109,7 +109,7 @@ func shardRejection(o model.Outcome, s *shard.Shard) *rejection {
 }
 
 // groupRejection converts the outcome of a group request. It returns nil if the request succeeded.
-func groupRejection(s *shard.Shard, r *groups.Header) *rejection {
+func groupRejection(s *shard.Shard, r *queue.Header) *rejection {
 	return rejectionFor(service.GroupError(s, r.Group, &r.Status))
 }
 

@@ -25,13 +25,13 @@ import (
 	"github.com/quic-go/quic-go"
 	"go.uber.org/goleak"
 
-	"felix/broker/internal/auth"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
+	"felix/broker/internal/service/auth"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/await"
@@ -96,7 +96,7 @@ type fixtureOptions struct {
 	disk   func(wal.Backend) wal.Backend // wraps the log's backend; may be nil
 	ring   fanout.Limits                 // limits of the in-memory ring; zero fields are defaults
 	now    func() time.Duration          // the clock of the loops; nil is the real one
-	groups groups.Limits
+	groups queue.Limits
 	change func(*testConfig)
 }
 
@@ -128,8 +128,8 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 		}
 		t.Cleanup(func() { _ = pacer.Close() })
 		hosts = append(hosts, shard.NewHost(l, shard.HostConfig{Slabs: slabs, Pacer: pacer, Tenants: tenants, Limits: o.ring, NowMicros: func() int64 { return time.Now().UnixMicro() }}))
-		kv.Register(hosts[l.ID()])
-		groups.Register(hosts[l.ID()], o.groups)
+		cache.Register(hosts[l.ID()])
+		queue.Register(hosts[l.ID()], o.groups)
 		if o.log {
 			f.addLane(hosts[l.ID()], l, o.disk)
 		}

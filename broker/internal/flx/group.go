@@ -8,11 +8,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
+	"felix/broker/internal/shard/logread"
 	"felix/broker/rbac"
 	"felix/core"
 	"felix/netio/wire"
@@ -44,8 +44,8 @@ const maxUnchargedDeadLetters, deadLetterEntryBytes = 256, len("1844674407370955
 // loop that is currently processing it.
 type groupRequest struct {
 	service.GroupOperation
-	*groups.Header               // of the operation's Request
-	poll            *groups.Poll // the Request if it is a poll, and otherwise nil
+	*queue.Header               // of the operation's Request
+	poll            *queue.Poll // the Request if it is a poll, and otherwise nil
 	stream          *clientStream
 	requestID       uint64
 	maxWait         time.Duration // how long a poll may wait for records
@@ -66,7 +66,7 @@ type groupRequest struct {
 // share one allocation.
 func newGroupRequest[T any, P interface {
 	*T
-	groups.Request
+	queue.Request
 }](st *clientStream) (*groupRequest, P) {
 	both := new(struct {
 		groupRequest
@@ -80,15 +80,15 @@ func newGroupRequest[T any, P interface {
 
 // These tables map the message types of wire.GroupSettle and wire.GroupRequest to operations.
 var (
-	groupSettleOps = map[string]groups.SettleOp{
-		wire.TypeGroupAck: groups.Ack, wire.TypeGroupNack: groups.Nack, wire.TypeGroupDeadLetter: groups.DeadLetter,
+	groupSettleOps = map[string]queue.SettleOp{
+		wire.TypeGroupAck: queue.Ack, wire.TypeGroupNack: queue.Nack, wire.TypeGroupDeadLetter: queue.DeadLetter,
 	}
-	groupAdminOps = map[string]groups.AdminOp{
-		wire.TypeGroupDiscard:     groups.DiscardDeadLetter,
-		wire.TypeGroupRedrive:     groups.Redrive,
-		wire.TypeGroupDeadLetters: groups.ListDeadLetters,
-		wire.TypeGroupDescribe:    groups.Describe,
-		wire.TypeGroupDelete:      groups.Delete,
+	groupAdminOps = map[string]queue.AdminOp{
+		wire.TypeGroupDiscard:     queue.DiscardDeadLetter,
+		wire.TypeGroupRedrive:     queue.Redrive,
+		wire.TypeGroupDeadLetters: queue.ListDeadLetters,
+		wire.TypeGroupDescribe:    queue.Describe,
+		wire.TypeGroupDelete:      queue.Delete,
 	}
 )
 
@@ -97,43 +97,43 @@ var (
 func parseGroupRequest(st *clientStream, m wire.Message) (*groupRequest, *wire.GroupScope, time.Duration) {
 	switch m := m.(type) {
 	case *wire.GroupPoll:
-		req, r := newGroupRequest[groups.Poll](st)
+		req, r := newGroupRequest[queue.Poll](st)
 		req.poll, req.maxWait = r, durationFromMillis(m.WaitMillis)
-		r.MaxRecords = int(min(m.MaxRecords, groups.MaxPollRecords))
+		r.MaxRecords = int(min(m.MaxRecords, queue.MaxPollRecords))
 		r.Lease = durationFromMillis(m.VisibilityMillis)
 		if n := len(m.Consumer); m.HasConsumer && (n == 0 || n > wire.MaxNameBytes) {
 			req.rejection = invalidRequest("the consumer name has %d bytes; it must have 1 to %d, or be omitted",
 				n, wire.MaxNameBytes)
 		} else if m.HasConsumer {
-			r.MemberID, r.ReclaimLeases = groups.MemberID(st.session.Principal, m.Consumer), m.Reclaim
+			r.MemberID, r.ReclaimLeases = queue.MemberID(st.session.Principal, m.Consumer), m.Reclaim
 			r.ConnectionID = st.conn.clientID()
 		}
 		return req, &m.GroupScope, r.Lease
 	case *wire.GroupSettle:
 		delay := durationFromMillis(m.DelayMillis)
 		if op, ok := groupSettleOps[m.Type]; ok {
-			req, r := newGroupRequest[groups.Settle](st)
-			*r = groups.Settle{Op: op, Offset: m.Offset, Attempts: m.Attempts, Delay: delay}
+			req, r := newGroupRequest[queue.Settle](st)
+			*r = queue.Settle{Op: op, Offset: m.Offset, Attempts: m.Attempts, Delay: delay}
 			return req, &m.GroupScope, delay
 		}
-		req, r := newGroupRequest[groups.Admin](st)
+		req, r := newGroupRequest[queue.Admin](st)
 		r.Op, r.Offset = groupAdminOps[m.Type], m.Offset
 		req.deadLetterMustExist = m.MustExist && st.features.Has(wire.FeatureExactResults)
 		return req, &m.GroupScope, delay
 	case *wire.GroupExtend:
-		req, r := newGroupRequest[groups.Settle](st)
-		*r = groups.Settle{Op: groups.Extend, Offset: m.Offset, Attempts: m.Attempts}
+		req, r := newGroupRequest[queue.Settle](st)
+		*r = queue.Settle{Op: queue.Extend, Offset: m.Offset, Attempts: m.Attempts}
 		r.Delay = durationFromMillis(m.ExtendMillis)
 		if r.Delay == 0 {
 			req.rejection = invalidRequest("extend_ms is 0; it must be positive, or use group_nack to release the record")
 		}
 		return req, &m.GroupScope, 0 // The shard caps an extension and reports the result.
 	case *wire.GroupSeek:
-		req, r := newGroupRequest[groups.Admin](st)
-		*r = groups.Admin{Op: groups.Seek, Start: m.Start, OnlyIfNewGroup: m.OnlyIfNewGroup}
+		req, r := newGroupRequest[queue.Admin](st)
+		*r = queue.Admin{Op: queue.Seek, Start: m.Start, OnlyIfNewGroup: m.OnlyIfNewGroup}
 		return req, &m.GroupScope, 0
 	}
-	req, r := newGroupRequest[groups.Admin](st)
+	req, r := newGroupRequest[queue.Admin](st)
 	r.Op = groupAdminOps[m.MessageType()]
 	return req, &m.(*wire.GroupRequest).GroupScope, 0
 }
@@ -187,7 +187,7 @@ func (req *groupRequest) route(g *wire.GroupScope, delay time.Duration) *rejecti
 	if rejected == nil {
 		rejected = checkVisibilityDelay(sh, g.Group, delay, 0)
 	}
-	if settle, ok := req.Request.(*groups.Settle); ok && rejected == nil && settle.Op == groups.Nack {
+	if settle, ok := req.Request.(*queue.Settle); ok && rejected == nil && settle.Op == queue.Nack {
 		rejected = checkNackDelay(sh, g.Group, delay)
 	}
 	if rejected == nil {
@@ -199,7 +199,7 @@ func (req *groupRequest) route(g *wire.GroupScope, delay time.Duration) *rejecti
 	}
 	if rejected == nil {
 		req.Shard = sh
-		req.maxWait = min(req.maxWait, groups.LimitsOf(sh).MaxWait)
+		req.maxWait = min(req.maxWait, queue.LimitsOf(sh).MaxWait)
 		req.authorizedEpoch = st.session.LastAuthorizedEpoch()
 		req.incarnation = sh.Stream().Incarnation()
 	}
@@ -249,7 +249,7 @@ func (req *groupRequest) Run(l *core.Loop) {
 // It runs on the connection's loop.
 func (req *groupRequest) pollAgain(l *core.Loop) {
 	st := req.stream
-	req.poll.PollResult = groups.PollResult{}
+	req.poll.PollResult = queue.PollResult{}
 	req.poll.Wait = false
 	req.holdsShardWait = false
 	if st.writer.sendFailed || req.authorizedEpoch != st.session.PermissionEpoch() {
@@ -294,7 +294,7 @@ func (req *groupRequest) OnComplete(l *core.Loop) {
 	}
 	out := &st.writer
 	reservedBytes := int64(0)
-	if r, ok := req.Request.(*groups.Admin); ok && len(r.DeadLetters) > maxUnchargedDeadLetters {
+	if r, ok := req.Request.(*queue.Admin); ok && len(r.DeadLetters) > maxUnchargedDeadLetters {
 		reservedBytes = int64(len(r.DeadLetters) * deadLetterEntryBytes)
 		if !st.shares.Responses.TryReserve(reservedBytes) {
 			reservedBytes = 0
@@ -326,9 +326,9 @@ func (req *groupRequest) buildResponse() wire.Message {
 	if req.isNamed {
 		return req.buildNamedResponse()
 	}
-	admin, _ := req.Request.(*groups.Admin)
+	admin, _ := req.Request.(*queue.Admin)
 	if req.deadLetterMustExist && req.Outcome == model.Succeeded && !admin.Applied {
-		req.Status = groups.Status{Outcome: model.DeadLetterNotFound, RejectedOffset: admin.Offset}
+		req.Status = queue.Status{Outcome: model.DeadLetterNotFound, RejectedOffset: admin.Offset}
 	}
 	// the next poll gets the redirect
 	moved := req.poll != nil && req.Outcome == model.NotLeader
@@ -339,24 +339,24 @@ func (req *groupRequest) buildResponse() wire.Message {
 		return req.stream.rejectionMessage(req.rejection, req.requestID)
 	}
 	switch r := req.Request.(type) {
-	case *groups.Poll:
+	case *queue.Poll:
 		return &wire.GroupRecords{RequestID: req.requestID}
-	case *groups.Settle:
-		if r.Op == groups.Extend {
+	case *queue.Settle:
+		if r.Op == queue.Extend {
 			return &wire.GroupExtended{VisibleMillis: uint64(r.GrantedDelay.Milliseconds()), RequestID: req.requestID}
 		}
 		return &wire.CacheOK{RequestID: req.requestID}
 	}
 	switch admin.Op {
-	case groups.Seek:
+	case queue.Seek:
 		position := &wire.GroupPosition{Offset: admin.Position, Moved: admin.Applied, RequestID: req.requestID}
 		if req.stream.features.Has(wire.FeaturePushConsumers) {
 			position.RevokedBelowSequence = admin.RevokedBelowSequence
 		}
 		return position
-	case groups.Delete:
+	case queue.Delete:
 		return &wire.GroupDeleted{Existed: admin.Applied, RequestID: req.requestID}
-	case groups.ListDeadLetters:
+	case queue.ListDeadLetters:
 		list := &wire.GroupDeadLetterList{
 			Offsets: make([]record.Offset, len(admin.DeadLetters)), RequestID: req.requestID,
 		}
@@ -367,7 +367,7 @@ func (req *groupRequest) buildResponse() wire.Message {
 			list.Incarnation = req.incarnation
 		}
 		return list
-	case groups.Describe:
+	case queue.Describe:
 		return req.buildGroupInfo(&admin.Info)
 	}
 	return &wire.CacheOK{RequestID: req.requestID}
@@ -375,7 +375,7 @@ func (req *groupRequest) buildResponse() wire.Message {
 
 // buildPollResponse returns the response to a poll that has claimed records. The response refers to
 // the records' payloads, which are valid until req.poll.Release.
-func (req *groupRequest) buildPollResponse(records []groups.Record) *wire.GroupRecords {
+func (req *groupRequest) buildPollResponse(records []queue.Record) *wire.GroupRecords {
 	features := req.stream.features
 	response := &wire.GroupRecords{Records: make([]wire.GroupRecord, len(records)), RequestID: req.requestID}
 	for i := range records {
@@ -411,7 +411,7 @@ func (req *groupRequest) canEncodeOnLoop() bool {
 func (req *groupRequest) fetchRecords() {
 	st, server := req.stream, req.stream.conn.server
 	maxFrameBytes := server.service.Limits().FrameBytes
-	memoryFor := func(records []groups.Record) (bytes int64) {
+	memoryFor := func(records []queue.Record) (bytes int64) {
 		for i := range records {
 			bytes += int64(recordJSONBytes(&records[i].Record) + len(records[i].Payload))
 		}
@@ -431,7 +431,7 @@ func (req *groupRequest) fetchRecords() {
 	if st.features.Has(wire.FeatureExtendedResponses) {
 		maxFrameBytes = wire.MaxStreamRecordsBytes
 	}
-	records = slices.DeleteFunc(records, func(r groups.Record) bool {
+	records = slices.DeleteFunc(records, func(r queue.Record) bool {
 		tooLarge := base64.StdEncoding.EncodedLen(len(r.Payload))+recordOverheadBytes > maxFrameBytes
 		if tooLarge {
 			req.poll.RejectOversizedOffCore(&r)

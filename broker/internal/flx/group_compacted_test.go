@@ -6,9 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/cleaner"
-	"felix/broker/internal/cleaner/cleanertest"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/reclaim/compaction"
+	"felix/broker/internal/reclaim/compaction/compactiontest"
 	"felix/broker/internal/shard/shardtest"
 	"felix/netio/memnet"
 	"felix/netio/wire"
@@ -22,7 +22,7 @@ func testPollContinuesAfterRemovedClaims(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	s := f.createDurable("updates", 1).Shards()[0]
 	plenty := func() int64 { return 1 << 30 }
-	c := cleaner.New(cleaner.Config{Hosts: f.hosts, MemoryBytes: plenty, BytesPerSec: plenty,
+	c := compaction.New(compaction.Config{Hosts: f.hosts, MemoryBytes: plenty, BytesPerSec: plenty,
 		Elapsed: f.group.NowOffCore})
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
@@ -30,7 +30,7 @@ func testPollContinuesAfterRemovedClaims(t *testing.T) {
 	defer running.Wait()
 	defer stop()
 
-	(&shardtest.Broker{T: t}).Publish(s, cleanertest.Updates("k", "a", "k", "b", "k", "c", "k", "d"))
+	(&shardtest.Broker{T: t}).Publish(s, compactiontest.Updates("k", "a", "k", "b", "k", "c", "k", "d"))
 	shardtest.Check(t, "first poll", p.poll(wire.GroupPoll{MaxRecords: 3}), "0/1=a 1/1=b 2/1=c")
 	s.Stream().SetSettings(model.Settings{Compaction: model.Compaction{Policy: model.CleanupCompact}})
 	shardtest.Check(t, "error of the pass", c.Compact(ctx, s), nil)

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/internal/groups"
+	"felix/broker/internal/queue"
 )
 
 // This file lists the members of consumer groups. A member is an open consumer stream, or an open
@@ -87,7 +87,7 @@ func (s *Server) GroupMembers() map[GroupKey][]uint32 {
 					unnamedClients[from] = map[uint64]bool{}
 				}
 				unnamedClients[from][c.clientID()] = true
-				id = groups.MemberID(host, fmt.Sprint(len(unnamedClients[from])))
+				id = queue.MemberID(host, fmt.Sprint(len(unnamedClients[from])))
 			}
 			idsByGroup[key] = append(idsByGroup[key], id)
 		}

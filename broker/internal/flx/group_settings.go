@@ -5,10 +5,10 @@ import (
 	"errors"
 	"slices"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -32,9 +32,9 @@ func (h *groupHandler) handleConfigure(m *wire.GroupConfigure) error {
 		return st.outbox.rejectWith(rejected)
 	}
 	stream := first.Stream()
-	if len(m.Settings.RetryDelaysMillis) > queue.MaxRetryDelays {
+	if len(m.Settings.RetryDelaysMillis) > queuestate.MaxRetryDelays {
 		return st.outbox.rejectWith(invalidRequest("group %s: there are %d retry delays; the limit is %d",
-			m.Group, len(m.Settings.RetryDelaysMillis), queue.MaxRetryDelays))
+			m.Group, len(m.Settings.RetryDelaysMillis), queuestate.MaxRetryDelays))
 	}
 	if len(m.Starts) > model.MaxShards {
 		return st.outbox.rejectWith(invalidRequest("group %s: there are %d start positions; give at most one per shard",
@@ -58,7 +58,7 @@ func (h *groupHandler) handleConfigure(m *wire.GroupConfigure) error {
 	})
 	err := st.session.ConfigureGroup(stream, service.GroupChange{
 		Group: m.Group, Starts: starts,
-		Update: func(config *queue.Config) { *config = groupConfigFromWire(&m.Settings) },
+		Update: func(config *queuestate.Config) { *config = groupConfigFromWire(&m.Settings) },
 	})
 	if errors.As(err, new(*service.PartialError)) {
 		return st.outbox.rejectWith(&rejection{
@@ -82,13 +82,13 @@ func (h *groupHandler) routeBlocking(g wire.GroupScope, subresource service.Subr
 	return sh, rejected
 }
 
-func groupConfigFromWire(s *wire.GroupSettings) queue.Config {
-	config := queue.Config{
+func groupConfigFromWire(s *wire.GroupSettings) queuestate.Config {
+	config := queuestate.Config{
 		BlockOnDeadLetter: s.BlockOnDeadLetter, MaxAttempts: s.MaxAttempts, MaxInFlight: s.MaxInFlight,
 		Lease: durationFromMillis(s.LeaseMillis),
 	}
 	if s.OrderByKey {
-		config.Ordering = queue.OrderingKey
+		config.Ordering = queuestate.OrderingKey
 	}
 	for _, millis := range s.RetryDelaysMillis {
 		config.RetryDelays = append(config.RetryDelays, durationFromMillis(millis))
@@ -97,7 +97,7 @@ func groupConfigFromWire(s *wire.GroupSettings) queue.Config {
 }
 
 // buildGroupInfo returns the response to a group_describe request that has succeeded.
-func (req *groupRequest) buildGroupInfo(i *groups.Info) *wire.GroupInfo {
+func (req *groupRequest) buildGroupInfo(i *queue.Info) *wire.GroupInfo {
 	response := &wire.GroupInfo{
 		Committed: i.Position, HasCommitted: i.Exists, Tail: i.Tail, InFlight: i.InFlight,
 		AwaitingRedelivery: i.AwaitingRedelivery, DeadLetters: i.DeadLetters, RequestID: req.requestID,
@@ -107,14 +107,14 @@ func (req *groupRequest) buildGroupInfo(i *groups.Info) *wire.GroupInfo {
 		return response
 	}
 	settings := wire.GroupSettings{
-		OrderByKey: i.Config.Ordering == queue.OrderingKey, BlockOnDeadLetter: i.Config.BlockOnDeadLetter,
+		OrderByKey: i.Config.Ordering == queuestate.OrderingKey, BlockOnDeadLetter: i.Config.BlockOnDeadLetter,
 		MaxAttempts: i.Config.MaxAttempts, MaxInFlight: i.Config.MaxInFlight,
 		LeaseMillis: uint64(i.Config.Lease.Milliseconds()),
 	}
 	for _, delay := range i.Config.RetryDelays {
 		settings.RetryDelaysMillis = append(settings.RetryDelaysMillis, uint64(delay.Milliseconds()))
 	}
-	limits := groups.LimitsOf(req.Shard)
+	limits := queue.LimitsOf(req.Shard)
 	lease := min(cmp.Or(i.Config.Lease, limits.Visibility), limits.MaxVisibility)
 	response.HasDetails = true
 	response.Details = wire.GroupDetails{
@@ -169,7 +169,7 @@ func (h *groupHandler) readDeadPage(sh *shard.Shard, m *wire.GroupDeadRead, page
 	if err != nil {
 		return 0, rejectionFor(err)
 	}
-	letters = slices.DeleteFunc(letters, func(letter queue.DeadLetter) bool { return letter.Offset < m.From })
+	letters = slices.DeleteFunc(letters, func(letter queuestate.DeadLetter) bool { return letter.Offset < m.From })
 	jsonBytes := 0
 	for _, letter := range letters {
 		if len(page.Records) == maxDeadPageRecords || jsonBytes >= maxDeadPageBytes {
@@ -177,7 +177,7 @@ func (h *groupHandler) readDeadPage(sh *shard.Shard, m *wire.GroupDeadRead, page
 		}
 		item := wire.GroupDeadRecord{StreamRecord: wire.StreamRecord{Offset: letter.Offset}}
 		jsonBytes += recordOverheadBytes // for the fields that a wire.StreamRecord lacks
-		dead, err := groups.ReadDeadLetterOffCore(h.stream.conn.transport.Context(), sh, letter)
+		dead, err := queue.ReadDeadLetterOffCore(h.stream.conn.transport.Context(), sh, letter)
 		switch {
 		case errors.As(err, new(*wal.CorruptionError)), errors.As(err, new(*wal.TrimmedError)),
 			errors.As(err, new(*fanout.CursorError)):
@@ -197,7 +197,7 @@ func (h *groupHandler) readDeadPage(sh *shard.Shard, m *wire.GroupDeadRead, page
 			item.Publisher = dead.Publisher
 			item.TimestampMicros = uint64(max(dead.AppendedMicros, 0))
 			item.Attempts = dead.Attempts
-			item.Reason = groups.DeadLetterReason(dead)
+			item.Reason = queue.DeadLetterReason(dead)
 			item.DeadLetteredMicros = uint64(max(dead.DeadLetteredMicros, 0))
 			jsonBytes += recordJSONBytes(r)
 		}

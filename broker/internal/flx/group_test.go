@@ -11,8 +11,8 @@ import (
 
 	"github.com/quic-go/quic-go"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -167,7 +167,7 @@ func TestGroupRequests(t *testing.T) {
 // A stream whose sending side has failed ends without waiting for its requests. Its connection may then
 // already be waiting for its goroutines, so no further goroutine may start.
 func TestRequestOfFailedStreamIsNotRerouted(t *testing.T) {
-	req, _ := newGroupRequest[groups.Settle](&clientStream{conn: new(conn)})
+	req, _ := newGroupRequest[queue.Settle](&clientStream{conn: new(conn)})
 	req.Outcome = model.NotLeader
 	req.stream.writer.sendFailed = true
 	if req.rerouteOnce() {
@@ -224,7 +224,7 @@ func TestGroupBadInput(t *testing.T) {
 
 // TestGroupsPerShardAreLimited creates groups up to the limit of a shard.
 func TestGroupsPerShardAreLimited(t *testing.T) {
-	_, p := startGroups(t, fixtureOptions{groups: groups.Limits{MaxPerShard: 2}})
+	_, p := startGroups(t, fixtureOptions{groups: queue.Limits{MaxPerShard: 2}})
 	p.publish("a")
 	for _, name := range []string{"a", "b", "c"} {
 		request := &wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9}
@@ -254,7 +254,7 @@ func testGroupPollWaits(t *testing.T) {
 		t.Helper()
 		waitFor(t, fmt.Sprint(n, " polls to wait"), func() bool {
 			waiting := make(chan int)
-			if err := f.group.Loop(shard.Owner()).PostOffCore(core.Func(func(*core.Loop) { waiting <- groups.WaitingPolls(shard) })); err != nil {
+			if err := f.group.Loop(shard.Owner()).PostOffCore(core.Func(func(*core.Loop) { waiting <- queue.WaitingPolls(shard) })); err != nil {
 				t.Fatal(err)
 			}
 			return <-waiting == n
@@ -466,7 +466,7 @@ func TestAckOfAnOffsetOfADeletedStreamIsStale(t *testing.T) {
 }
 
 func TestCoreGroupLimitNamesItsSetting(t *testing.T) {
-	_, p := startGroups(t, fixtureOptions{groups: groups.Limits{MaxPerCore: 1}})
+	_, p := startGroups(t, fixtureOptions{groups: queue.Limits{MaxPerCore: 1}})
 	p.publish("a")
 	request := &wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9}
 	p.records(p.request(request))

@@ -9,9 +9,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/inspect"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
 	"felix/core"
 	"felix/fanout"

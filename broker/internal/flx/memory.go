@@ -1,7 +1,7 @@
 package flx
 
 import (
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/netio"
 	"felix/netio/flow"
 	"felix/netio/wire"

@@ -13,7 +13,7 @@ import (
 
 	"github.com/quic-go/quic-go"
 
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/fanout"
 	"felix/netio/flow"
 	"felix/netio/memnet"

@@ -4,7 +4,7 @@ import (
 	"math"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/netio/wire"

@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/rbac"
 	"felix/netio/wire"
@@ -27,7 +27,7 @@ const (
 // handleNamed validates and routes a request for a stored position, and queues it in the outbox.
 func (h *groupHandler) handleNamed(m *wire.NamedRequest) {
 	st := h.stream
-	req, r := newGroupRequest[groups.Admin](st)
+	req, r := newGroupRequest[queue.Admin](st)
 	req.isNamed = true
 	req.rejection = req.routeNamed(m, r)
 	if req.rejection == nil && st.request.requiredPermissions.Actions == rbac.GroupManage {
@@ -44,7 +44,7 @@ func (h *groupHandler) handleNamed(m *wire.NamedRequest) {
 
 // routeNamed authorizes and validates m, and sets the Request r and the shard of req. It returns nil on
 // success.
-func (req *groupRequest) routeNamed(m *wire.NamedRequest, r *groups.Admin) *rejection {
+func (req *groupRequest) routeNamed(m *wire.NamedRequest, r *queue.Admin) *rejection {
 	st := req.stream
 	if st.draining.Load() {
 		return errDraining
@@ -57,9 +57,9 @@ func (req *groupRequest) routeNamed(m *wire.NamedRequest, r *groups.Admin) *reje
 	if err := service.CheckNamedSubscription(sh.Stream(), m.Name); err != nil {
 		return rejectionFor(err)
 	}
-	if (m.Type == wire.TypeNamedOpen || m.Type == wire.TypeNamedCommit) && m.Subscriber < groups.MinSubscriberID {
+	if (m.Type == wire.TypeNamedOpen || m.Type == wire.TypeNamedCommit) && m.Subscriber < queue.MinSubscriberID {
 		return invalidRequest("subscriber is %d; use a random number of at least %d",
-			m.Subscriber, groups.MinSubscriberID)
+			m.Subscriber, queue.MinSubscriberID)
 	}
 	switch m.Type {
 	case wire.TypeNamedOpen:
@@ -88,7 +88,7 @@ func (req *groupRequest) buildNamedResponse() wire.Message {
 	if req.rejection != nil {
 		return req.stream.rejectionMessage(req.rejection, req.requestID)
 	}
-	r := req.Request.(*groups.Admin)
+	r := req.Request.(*queue.Admin)
 	return &wire.NamedPosition{
 		Offset: r.Position, Changed: r.Applied, Incarnation: req.incarnation, RequestID: req.requestID,
 	}
@@ -109,7 +109,7 @@ func (h *groupHandler) listNamed(m *wire.NamedList) error {
 	ctx, cancel := context.WithTimeout(st.conn.transport.Context(), namedListTimeout)
 	defer cancel()
 	limit := min(max(maxNamedPagePositions/int(stream.ShardCount()), 1), maxNamedPageNames)
-	page, next, err := service.ListNamedSubscriptions(ctx, stream, groups.Selection{After: m.Cursor, Limit: limit})
+	page, next, err := service.ListNamedSubscriptions(ctx, stream, queue.Selection{After: m.Cursor, Limit: limit})
 	if err != nil {
 		return st.outbox.rejectWith(rejectionFor(err))
 	}

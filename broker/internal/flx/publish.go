@@ -3,7 +3,7 @@ package flx
 import (
 	"sync"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/service"
 	"felix/core"
 	"felix/core/poison"

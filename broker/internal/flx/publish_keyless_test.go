@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/netio/wire"
 )
 

@@ -1,7 +1,7 @@
 package flx
 
 import (
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/service"
 	"felix/netio/wire"
 )

@@ -8,10 +8,10 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
+	"felix/broker/internal/shard/logread"
 	"felix/fanout"
 	"felix/netio/wire"
 	"felix/wal"

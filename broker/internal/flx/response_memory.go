@@ -3,19 +3,19 @@ package flx
 import (
 	"time"
 
-	"felix/broker/internal/groups"
+	"felix/broker/internal/queue"
 	"felix/netio"
 )
 
 // This file reserves memory for responses that consist of records.
 
 // fetchClaimedRecords returns the records that a poll has claimed, like
-// groups.Poll.RecordsOffCore. It blocks until it has reserved the bytes that memoryFor
+// queue.Poll.RecordsOffCore. It blocks until it has reserved the bytes that memoryFor
 // returns for them, and the caller must release those bytes. If the stream ends first, it returns
 // the records to their group, and its result is empty.
 func (st *clientStream) fetchClaimedRecords(
-	poll *groups.Poll, maxBytes, recordBytes int, memoryFor func([]groups.Record) int64,
-) (records []groups.Record, reservedBytes int64, readErr error) {
+	poll *queue.Poll, maxBytes, recordBytes int, memoryFor func([]queue.Record) int64,
+) (records []queue.Record, reservedBytes int64, readErr error) {
 	read := func() int64 {
 		records, readErr = poll.RecordsOffCore(nil, maxBytes, recordBytes)
 		poll.KeepClaims(records)

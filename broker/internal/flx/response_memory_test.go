@@ -4,8 +4,8 @@ import (
 	"math"
 	"testing"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuetest"
 	"felix/netio/flow"
 	"felix/netio/memnet"
 	"felix/netio/wire"
@@ -50,8 +50,8 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 	const letters = maxUnchargedDeadLetters + 1
 	p.publish(make([]string, letters)...)
 	sh := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards()[0]
-	poll := &groups.Poll{Header: groups.Header{Group: "g"}, MaxRecords: letters}
-	err := groupstest.Do(t.Context(), sh, poll)
+	poll := &queue.Poll{Header: queue.Header{Group: "g"}, MaxRecords: letters}
+	err := queuetest.Do(t.Context(), sh, poll)
 	if err != nil {
 		t.Fatal(err)
 	}

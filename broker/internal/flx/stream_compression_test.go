@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"testing"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/netio/wire"
 	"felix/wal/record"
 )

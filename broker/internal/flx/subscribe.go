@@ -7,8 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
@@ -33,7 +33,7 @@ type subscription struct {
 	fanout.Subscription
 	conn           *conn
 	shard          *shard.Shard
-	watch          *kv.Watch     // nil unless this is a cache watch
+	watch          *cache.Watch  // nil unless this is a cache watch
 	clientStream   *clientStream // the stream on which the client subscribed
 	eventStream    netio.PushStream
 	refill         refillTask
@@ -250,7 +250,7 @@ func (sub *subscription) unregister() {
 	done := make(chan struct{})
 	err := sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 		if sub.watch != nil {
-			kv.StopWatch(l, sub.shard, sub.watch)
+			cache.StopWatch(l, sub.shard, sub.watch)
 		} else {
 			sub.shard.Topic().Unsubscribe(l, &sub.Subscription)
 		}
@@ -276,11 +276,11 @@ func (h *subscribeHandler) replyFailure(err error, s *shard.Stream) error {
 		return st.outbox.reject(wire.CodeNotLeader, err.Error())
 	case errors.Is(err, fanout.ErrTooManySubscriptions):
 		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
-	case errors.Is(err, kv.ErrLogFailed):
+	case errors.Is(err, cache.ErrLogFailed):
 		return st.outbox.rejectWith(&rejection{code: wire.CodeStorage, retryOverride: wire.RetryRetry, message: err.Error()})
-	case errors.Is(err, kv.ErrPossiblyStale):
+	case errors.Is(err, cache.ErrPossiblyStale):
 		return st.outbox.rejectWith(&rejection{code: wire.CodeStorage, retryOverride: wire.RetryFatal, message: err.Error()})
-	case errors.Is(err, kv.ErrTooManyKeys):
+	case errors.Is(err, cache.ErrTooManyKeys):
 		return st.outbox.reject(wire.CodeLimitExceeded, err.Error())
 	case errors.Is(err, context.DeadlineExceeded):
 		return st.outbox.reject(wire.CodeLimitExceeded,

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/auth"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/netio/wire"
 )

@@ -1,9 +1,9 @@
 package flx
 
 import (
-	"felix/broker/internal/groups"
+	"felix/broker/internal/flx/transact"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
-	"felix/broker/internal/transact"
 	"felix/core"
 	"felix/netio/flow"
 	"felix/netio/wire"
@@ -129,7 +129,7 @@ func (req *transactRequest) addAck(a *wire.TransactAck) *rejection {
 		return rejected
 	}
 	for _, r := range a.Ranges {
-		err := req.AddClaims(sh, groups.ClaimRange{
+		err := req.AddClaims(sh, queue.ClaimRange{
 			Group: a.Group, DeliveryID: r.DeliveryID, From: r.From, To: r.From + record.Offset(r.RecordCount),
 		})
 		if err != nil {

@@ -29,9 +29,9 @@
 //	produce*.go   Produce and InitProducerId
 //	fetch*.go     Fetch
 //	epochs.go     checking leader epochs, and OffsetForLeaderEpoch
-//	groups*.go    the APIs of consumer groups, whose state is in package coordinator
+//	groups*.go    the APIs of consumer groups, whose state is in package groups
 //	share*.go     the APIs of share groups, which package sharequeue serves from work queues
-//	transactions*.go  the APIs of transactions, whose state is in package txncoord
+//	transactions*.go  the APIs of transactions, whose state is in package coordinator
 //
 // list_offsets.go and describe_partitions.go implement ListOffsets and DescribeTopicPartitions.
 //
@@ -73,7 +73,7 @@
 // The records that have survived compaction by key are merged into batches with gaps in their offset deltas. A fetch
 // inside a gap gets the next records, however far away they are, because some clients advance only with records. If no
 // record follows, a commit marker takes the last offset of the gap; see addTailMarker. It does not count towards
-// min_bytes. Without transactions, such a gap is rare in a topic, whose last record package cleaner keeps.
+// min_bytes. Without transactions, such a gap is rare in a topic, whose last record package compaction keeps.
 //
 // If the records were stored compressed, the batches are compressed in place after the read has given up its turn. The
 // limits of a request apply to the size before that, so they also limit the work and the memory of the compression.

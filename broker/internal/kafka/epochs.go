@@ -6,9 +6,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/logread"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/logread"
 	"felix/netio"
 	"felix/wal/record"
 )
@@ -18,15 +18,15 @@ const noLeaderEpoch = -1
 
 // checkLeaderEpoch returns the leader epoch of a stream, and an error code if the client assumes another epoch.
 func (r *topicResolver) checkLeaderEpoch(stream *shard.Stream, clientEpoch int32) (epoch int32, code int16) {
-	epoch = coordinator.LeaderEpoch(stream)
+	epoch = groups.LeaderEpoch(stream)
 	switch {
-	case !coordinator.IsOtherHistory(clientEpoch, epoch):
+	case !groups.IsOtherHistory(clientEpoch, epoch):
 		return epoch, codeNone
 	case clientEpoch < epoch:
 		return epoch, codeFencedLeaderEpoch
 	}
 	// Clients retry this error without reporting it, which succeeds only if this broker's catalog was outdated.
-	if r.awaitCatalog() && !stream.Deleted() && clientEpoch > coordinator.LeaderEpoch(stream) {
+	if r.awaitCatalog() && !stream.Deleted() && clientEpoch > groups.LeaderEpoch(stream) {
 		r.conn.warn(netio.LogLostHistory, "restart the client, because it has leader epoch %d instead of %d for topic %q",
 			clientEpoch, epoch, stream.Config.Name)
 	}
@@ -103,7 +103,7 @@ func (q epochQuery) setResult(bounds *logread.FetchPart) {
 		return
 	case q.requestedEpoch < 0:
 		return
-	case coordinator.IsOtherHistory(q.requestedEpoch, q.currentEpoch):
+	case groups.IsOtherHistory(q.requestedEpoch, q.currentEpoch):
 		q.result.EndOffset = int64(bounds.Start)
 		if bounds.Start == resolveOffset(q.shard.Stream(), 0) {
 			q.result.EndOffset = 0 // Clients ignore an end above their position, and would use their reset policy.

@@ -12,10 +12,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/logread"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/logread"
 	"felix/broker/rbac"
 	"felix/core/pace"
 	"felix/fanout"

@@ -15,9 +15,9 @@ import (
 	felixbroker "felix/broker"
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cleaner/cleanertest"
-	"felix/broker/internal/model"
+	"felix/broker/internal/reclaim/compaction/compactiontest"
 	"felix/broker/internal/shard"
 	"felix/broker/unstable"
 	"felix/netio/kafkabatch"
@@ -278,7 +278,7 @@ func TestTopicWithDefaultsKeepsRecentChanges(t *testing.T) {
 		topics := map[string]string{"compact": "compact", "both": "compact,delete"}
 		for topic, policy := range topics {
 			a.want("create", a.create(topic, 1, "cleanup.policy="+policy).ErrorCode, nil)
-			b.storeBatch(topic, 0, cleanertest.Updates("row", "insert", "row", "update"))
+			b.storeBatch(topic, 0, compactiontest.Updates("row", "insert", "row", "update"))
 		}
 		b.restart()
 		memnet.Advance(time.Minute)
@@ -296,7 +296,7 @@ func TestGapAtEndOfPartitionDoesNotStarveLargeRecord(t *testing.T) {
 		c.awaitCompaction()
 		c.wantOffsetAt("orders", 0, -1, -1)
 		c.wantOffsetAt("orders", -3, -1, -1)
-		c.broker.storeBatch("orders", 1, cleanertest.Updates("large", strings.Repeat("x", 5000)))
+		c.broker.storeBatch("orders", 1, compactiontest.Updates("large", strings.Repeat("x", 5000)))
 		for _, maxBytes := range []int32{1, 100, 10_000} {
 			var positions [2]int64
 			for range positions {

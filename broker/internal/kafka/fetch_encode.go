@@ -6,7 +6,7 @@ import (
 	"math/bits"
 	"sync"
 
-	"felix/broker/internal/logread"
+	"felix/broker/internal/shard/logread"
 	"felix/core/poison"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"

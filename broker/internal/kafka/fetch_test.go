@@ -16,8 +16,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/broker/unstable"

@@ -4,8 +4,8 @@ import (
 	"encoding/binary"
 	"slices"
 
-	"felix/broker/internal/logread"
-	"felix/broker/internal/txn"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/shard/logread"
 	"felix/netio/kafkabatch"
 	"felix/wal/record"
 )

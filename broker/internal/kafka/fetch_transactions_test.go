@@ -14,10 +14,10 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/api"
-	"felix/broker/internal/cleaner"
-	"felix/broker/internal/cleaner/cleanertest"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/reclaim/compaction"
+	"felix/broker/internal/reclaim/compaction/compactiontest"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txn"
 	"felix/client"
 	"felix/netio/kafkabatch"
 	"felix/netio/memnet"
@@ -69,13 +69,13 @@ func (c *transactionalTopic) shard() *shard.Shard { return c.broker.shardOfTopic
 
 // put appends a batch to the producer's transaction, or a plain batch if producerID is 0.
 func (c *transactionalTopic) put(producerID uint64, codec kafkabatch.Codec, keysAndValues ...string) {
-	a := cleanertest.Updates(keysAndValues...)
+	a := compactiontest.Updates(keysAndValues...)
 	a.Compressed, _ = kafkabatch.Compress(nil, codec, a.Records, true)
 	if producerID != 0 {
 		if c.open[producerID] == nil {
 			id := txn.ID{Producer: txn.Producer{ID: producerID, Epoch: 3}, Number: uint64(c.end) + 1}
 			c.open[producerID] = &modelTransaction{id: id, first: c.end}
-			cleanertest.Join(c.t, c.shard(), id)
+			compactiontest.Join(c.t, c.shard(), id)
 		}
 		a.Transaction = c.open[producerID].id
 	}
@@ -93,7 +93,7 @@ func (c *transactionalTopic) decide(producerID uint64, d txn.Decision) {
 	if open == nil {
 		return
 	}
-	cleanertest.End(c.t, c.shard(), open.id, d)
+	compactiontest.End(c.t, c.shard(), open.id, d)
 	open.decision = d
 	delete(c.open, producerID)
 	key := map[txn.Decision]string{txn.Abort: "\x00\x00\x00\x00", txn.Commit: "\x00\x00\x00\x01"}[d]
@@ -144,7 +144,7 @@ func (c *transactionalTopic) trimTo(start int64) {
 }
 
 func (c *transactionalTopic) compact() {
-	must(c.t, (*c.shard().Host().Cleaner.Load()).(*cleaner.Cleaner).Compact(testContext(c.t), c.shard()))
+	must(c.t, (*c.shard().Host().Cleaner.Load()).(*compaction.Cleaner).Compact(testContext(c.t), c.shard()))
 	latest := map[string]int64{}
 	for _, r := range c.committed(0) {
 		latest[r.key] = r.offset

@@ -8,9 +8,9 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/coordinator/classic"
-	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/groups/classic"
+	"felix/broker/internal/kafka/groups/consumer"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core/compat"
@@ -27,21 +27,21 @@ var groupErrorCodes = []struct {
 	err  error
 	code int16
 }{
-	{coordinator.ErrNotCoordinator, codeNotCoordinator},
-	{coordinator.ErrLoading, codeCoordinatorLoadInProgress},
-	{coordinator.ErrWriteRate, codeCoordinatorLoadInProgress}, // Clients retry without a new lookup.
-	{coordinator.ErrUnavailable, codeCoordinatorNotAvailable},
-	{coordinator.ErrInvalidName, codeInvalidGroupID},
-	{coordinator.ErrNotFound, codeGroupIDNotFound},
-	{coordinator.ErrNotEmpty, codeNonEmptyGroup},
-	{coordinator.ErrQuotaReached, codeGroupMaxSizeReached},
-	{coordinator.ErrSubscribed, codeGroupSubscribedToTopic},
-	{coordinator.ErrLargeMetadata, codeOffsetMetadataTooLarge},
-	{coordinator.ErrSessionTimeout, codeInvalidSessionTimeout},
-	{coordinator.ErrClassicGroup, codeGroupIDNotFound},
-	{coordinator.ErrShareGroup, codeGroupIDNotFound},
-	{coordinator.ErrNotShareGroup, codeGroupIDNotFound},
-	{coordinator.ErrCommitWithoutEpoch, codeUnsupportedVersion},
+	{groups.ErrNotCoordinator, codeNotCoordinator},
+	{groups.ErrLoading, codeCoordinatorLoadInProgress},
+	{groups.ErrWriteRate, codeCoordinatorLoadInProgress}, // Clients retry without a new lookup.
+	{groups.ErrUnavailable, codeCoordinatorNotAvailable},
+	{groups.ErrInvalidName, codeInvalidGroupID},
+	{groups.ErrNotFound, codeGroupIDNotFound},
+	{groups.ErrNotEmpty, codeNonEmptyGroup},
+	{groups.ErrQuotaReached, codeGroupMaxSizeReached},
+	{groups.ErrSubscribed, codeGroupSubscribedToTopic},
+	{groups.ErrLargeMetadata, codeOffsetMetadataTooLarge},
+	{groups.ErrSessionTimeout, codeInvalidSessionTimeout},
+	{groups.ErrClassicGroup, codeGroupIDNotFound},
+	{groups.ErrShareGroup, codeGroupIDNotFound},
+	{groups.ErrNotShareGroup, codeGroupIDNotFound},
+	{groups.ErrCommitWithoutEpoch, codeUnsupportedVersion},
 	{classic.ErrUnknownMember, codeUnknownMemberID},
 	{classic.ErrIllegalGeneration, codeIllegalGeneration},
 	{classic.ErrRebalanceInProgress, codeRebalanceInProgress},
@@ -53,24 +53,24 @@ var groupErrorCodes = []struct {
 
 // A groupCaller is a client's request for one group, with the client's permissions at the start of the request.
 type groupCaller struct {
-	coordinator.Caller
+	groups.Caller
 	conn    *conn
 	actions rbac.Action // any of them suffices
 }
 
 // groupCaller prepares a request that needs any of actions for each topic of the named group. It returns a
-// *coordinator.ForbiddenError if the client has none of them anywhere in the namespace, and no ACL for the group.
+// *groups.ForbiddenError if the client has none of them anywhere in the namespace, and no ACL for the group.
 // Even after an error, the caller can use the code method of the result to convert errors.
 func (c *conn) groupCaller(name string, actions rbac.Action) (groupCaller, error) {
 	g := groupCaller{conn: c, actions: actions}
-	g.Key = coordinator.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name}
+	g.Key = groups.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name}
 	grants, _, err := c.session.Grants()
 	if err != nil {
-		return g, coordinator.ErrNotCoordinator // the connection is about to close, and the client will retry
+		return g, groups.ErrNotCoordinator // the connection is about to close, and the client will retry
 	}
 	caller := c.callerWith(grants, name, actions)
 	if !caller.MayUseGroup && grants.AllowedActionsWithin(c.groupObject(name, ""))&actions == 0 {
-		return g, &coordinator.ForbiddenError{}
+		return g, &groups.ForbiddenError{}
 	}
 	g.Caller = caller
 	return g, nil
@@ -86,15 +86,15 @@ var groupACLs = map[rbac.Action]struct{ onGroup, onTopic rbac.Action }{
 
 // callerWith returns the client as a caller that needs any of actions for each topic of the named group, or the
 // corresponding groupACLs.
-func (c *conn) callerWith(grants *rbac.Grants, name string, actions rbac.Action) coordinator.Caller {
+func (c *conn) callerWith(grants *rbac.Grants, name string, actions rbac.Action) groups.Caller {
 	acl := groupACLs[actions]
 	hasACL := grants.AllowedActions(rbac.KafkaGroupObject(c.session.Tenant, c.namespace, name))&acl.onGroup != 0
 	onTopic := actions
 	if hasACL {
 		onTopic |= acl.onTopic
 	}
-	return coordinator.Caller{
-		Key: coordinator.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name},
+	return groups.Caller{
+		Key: groups.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name},
 		MayUse: func(topic string) bool {
 			return grants.AllowedActions(c.groupObject(name, topic))&onTopic != 0
 		},
@@ -106,15 +106,15 @@ func (c *conn) callerWith(grants *rbac.Grants, name string, actions rbac.Action)
 }
 
 // ignoreACLs makes the caller need its native actions, for a request that no ACL on a group allows. It returns a
-// *coordinator.ForbiddenError if the client has none of them anywhere in the namespace.
+// *groups.ForbiddenError if the client has none of them anywhere in the namespace.
 func (g *groupCaller) ignoreACLs() error {
 	grants, _, err := g.conn.session.Grants()
 	if err != nil {
-		return coordinator.ErrNotCoordinator // the connection is about to close, and the client will retry
+		return groups.ErrNotCoordinator // the connection is about to close, and the client will retry
 	}
 	namespace := g.conn.groupObject(g.Name, "")
 	if grants.AllowedActionsWithin(namespace)&g.actions == 0 {
-		return &coordinator.ForbiddenError{}
+		return &groups.ForbiddenError{}
 	}
 	g.MayUseGroup = false
 	g.MayUse = func(topic string) bool {
@@ -158,7 +158,7 @@ func (g *groupCaller) auditObject() string {
 func (g *groupCaller) auditDeletion(action string, err error) {
 	event := catalog.AuditEvent{Tenant: g.Tenant, Action: action, Object: g.auditObject()}
 	switch {
-	case errors.Is(err, coordinator.ErrUnavailable), errors.Is(err, coordinator.ErrNotCoordinator):
+	case errors.Is(err, groups.ErrUnavailable), errors.Is(err, groups.ErrNotCoordinator):
 		event.Reason = "the outcome is unknown: " + err.Error()
 	case err != nil:
 		return
@@ -168,7 +168,7 @@ func (g *groupCaller) auditDeletion(action string, err error) {
 
 // code returns the code for an error of the coordinator, or codeNone for nil. It audits a missing permission.
 func (g *groupCaller) code(err error) int16 {
-	if forbidden, ok := errors.AsType[*coordinator.ForbiddenError](err); ok {
+	if forbidden, ok := errors.AsType[*groups.ForbiddenError](err); ok {
 		g.audit(forbidden.Topic)
 		return codeGroupAuthorizationFailed
 	}

@@ -7,8 +7,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/coordinator/classic"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/groups/classic"
 	"felix/broker/rbac"
 )
 
@@ -24,7 +24,7 @@ func (c *conn) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*km
 		return response, nil
 	}
 	seesAll := grants.AllowedActions(c.namespaceObject())&rbac.KafkaClusterDescribe != 0
-	callerFor := func(group string) coordinator.Caller {
+	callerFor := func(group string) groups.Caller {
 		caller := c.callerWith(grants, group, observeGroupActions)
 		caller.MayUseGroup = caller.MayUseGroup || seesAll
 		return caller
@@ -75,9 +75,9 @@ func (c *conn) describeGroups(
 			group.State, group.ProtocolType, group.Protocol = d.State.String(), d.ProtocolType, d.Protocol
 			group.Members = describeClassicMembers(d.Members)
 			responseBytes += membersBytes(d.Members)
-		case err == coordinator.ErrNotFound && req.Version < 6:
+		case err == groups.ErrNotFound && req.Version < 6:
 			group.State = "Dead"
-		case err == coordinator.ErrNotFound:
+		case err == groups.ErrNotFound:
 			group.State = "Dead"
 			group.ErrorCode, group.ErrorMessage = codeGroupIDNotFound, new("there is no classic group with this name")
 		default:

@@ -7,7 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator/classic"
+	"felix/broker/internal/kafka/groups/classic"
 	"felix/broker/rbac"
 )
 

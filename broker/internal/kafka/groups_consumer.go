@@ -9,9 +9,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/coordinator/consumer"
-	"felix/broker/internal/fair"
+	"felix/broker/internal/base/fair"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/groups/consumer"
 	"felix/broker/internal/service"
 	"felix/broker/rbac"
 	"felix/netio/flow"
@@ -128,12 +128,12 @@ func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) 
 	}
 	release, err := c.server.regexMatches.Acquire(ctx, fair.Owner{Name: c.session.Tenant})
 	if err != nil {
-		return nil, coordinator.ErrNotCoordinator // the connection is about to close
+		return nil, groups.ErrNotCoordinator // the connection is about to close
 	}
 	defer release()
 	streams, err := c.listTopics()
 	if err != nil {
-		return nil, coordinator.ErrNotCoordinator // the session has ended, and the client will retry
+		return nil, groups.ErrNotCoordinator // the session has ended, and the client will retry
 	}
 	var readable []string
 	for _, stream := range streams {
@@ -152,7 +152,7 @@ func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) 
 func (g *groupCaller) heartbeatCode(err error, memberEpoch int32) int16 {
 	code := g.code(err)
 	switch {
-	case errors.Is(err, coordinator.ErrForbiddenSubscription):
+	case errors.Is(err, groups.ErrForbiddenSubscription):
 		return codeTopicAuthorizationFailed
 	case code == codeGroupIDNotFound && memberEpoch == consumer.JoinEpoch:
 		// The group has another protocol. After GROUP_ID_NOT_FOUND, librdkafka would show only the misleading code, and

@@ -7,7 +7,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 )
@@ -35,14 +35,14 @@ func (r *partitionResolver) selectTopic(name string) {
 
 // resolve returns a partition of the selected topic, or an error code. Before it reports a partition as unknown, it
 // waits once for the catalog to catch up.
-func (r *partitionResolver) resolve(index int32) (coordinator.Partition, int16) {
+func (r *partitionResolver) resolve(index int32) (groups.Partition, int16) {
 	switch {
 	case !r.isAllowed:
-		return coordinator.Partition{}, codeTopicAuthorizationFailed
+		return groups.Partition{}, codeTopicAuthorizationFailed
 	case r.stream != nil && uint32(index) < r.stream.ShardCount():
-		return coordinator.Partition{Stream: r.stream, Index: index}, codeNone
+		return groups.Partition{Stream: r.stream, Index: index}, codeNone
 	case r.hasAwaitedCatalog:
-		return coordinator.Partition{}, codeUnknownTopicOrPartition
+		return groups.Partition{}, codeUnknownTopicOrPartition
 	}
 	r.awaitCatalog()
 	return r.resolve(index)
@@ -58,30 +58,30 @@ func (r *partitionResolver) awaitCatalog() {
 
 // resolveCommit is like resolve, but rejects an offset from another history of the topic, with which the group would
 // skip records. The code is the same as for a deleted topic. The first offset is valid in every history.
-func (r *partitionResolver) resolveCommit(p *kmsg.OffsetCommitRequestTopicPartition) (coordinator.Partition, int16) {
+func (r *partitionResolver) resolveCommit(p *kmsg.OffsetCommitRequestTopicPartition) (groups.Partition, int16) {
 	partition, code := r.resolve(p.Partition)
 	if code != codeNone {
 		return partition, code
 	}
-	epoch := coordinator.LeaderEpoch(partition.Stream)
+	epoch := groups.LeaderEpoch(partition.Stream)
 	if p.LeaderEpoch > epoch && !r.hasAwaitedCatalog {
 		r.awaitCatalog()
 		return r.resolveCommit(p)
 	}
 	skipsNothing := p.LeaderEpoch < epoch && resolveOffset(partition.Stream, p.Offset) == partition.Stream.FirstOffset()
-	if coordinator.IsOtherHistory(p.LeaderEpoch, epoch) && !skipsNothing {
-		return coordinator.Partition{}, codeUnknownTopicOrPartition
+	if groups.IsOtherHistory(p.LeaderEpoch, epoch) && !skipsNothing {
+		return groups.Partition{}, codeUnknownTopicOrPartition
 	}
 	return partition, codeNone
 }
 
 func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) (*kmsg.OffsetCommitResponse, error) {
 	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
-	sender := coordinator.Sender{
+	sender := groups.Sender{
 		MemberID: req.MemberID, InstanceID: emptyIfNull(req.InstanceID), Generation: req.Generation,
 		PredatesEpochs: req.Version < 9,
 	}
-	store := func(commits []coordinator.Commit) error {
+	store := func(commits []groups.Commit) error {
 		return c.server.config.Groups.Commit(ctx, caller.Caller, sender, commits)
 	}
 	codeOf := func(err error) int16 { return caller.commitCode(err, req.Version) }
@@ -94,10 +94,10 @@ func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) 
 // converts the errors of store. Unless groupCode is codeNone, it stores nothing and rejects all partitions with that code.
 func (g *groupCaller) commitOffsets(
 	requested []kmsg.OffsetCommitRequestTopic, groupCode int16,
-	store func([]coordinator.Commit) error, codeOf func(error) int16,
+	store func([]groups.Commit) error, codeOf func(error) int16,
 ) (topics []kmsg.OffsetCommitResponseTopic) {
 	resolver := partitionResolver{caller: g}
-	var commits []coordinator.Commit
+	var commits []groups.Commit
 	var codes []*int16 // in the response, for each element of commits
 	for _, topic := range requested {
 		if groupCode == codeNone {
@@ -109,7 +109,7 @@ func (g *groupCaller) commitOffsets(
 			if groupCode != codeNone {
 				continue
 			}
-			var commit coordinator.Commit
+			var commit groups.Commit
 			commit.Partition, results[i].ErrorCode = resolver.resolveCommit(&p)
 			if results[i].ErrorCode == codeNone {
 				commit.Offset, commit.LeaderEpoch, commit.Metadata = p.Offset, p.LeaderEpoch, emptyIfNull(p.Metadata)
@@ -136,9 +136,9 @@ func (g *groupCaller) commitOffsets(
 // commitCode is like code for the given version of OffsetCommit.
 func (g *groupCaller) commitCode(err error, version int16) int16 {
 	switch {
-	case errors.Is(err, coordinator.ErrNotFound) && version < 9:
+	case errors.Is(err, groups.ErrNotFound) && version < 9:
 		return codeIllegalGeneration
-	case errors.Is(err, coordinator.ErrQuotaReached):
+	case errors.Is(err, groups.ErrQuotaReached):
 		return codeInvalidCommitOffsetSize
 	}
 	return g.code(err)
@@ -160,14 +160,14 @@ func (c *conn) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*
 		}
 		seen[requested.Group] = true
 		group := kmsg.OffsetFetchResponseGroup{Group: requested.Group}
-		var offsets []coordinator.PartitionOffset
-		var unstable []coordinator.Partition
+		var offsets []groups.PartitionOffset
+		var unstable []groups.Partition
 		caller, err := c.groupCaller(requested.Group, observeGroupActions)
 		if err == nil && !isCurrent {
-			err = coordinator.ErrLoading
+			err = groups.ErrLoading
 		}
 		if err == nil {
-			sender := coordinator.Sender{MemberID: emptyIfNull(requested.MemberID), Generation: requested.MemberEpoch}
+			sender := groups.Sender{MemberID: emptyIfNull(requested.MemberID), Generation: requested.MemberEpoch}
 			topics := requestedTopics(requested)
 			offsets, unstable, err = c.server.config.Groups.FetchStable(ctx, caller.Caller, sender, topics)
 		}
@@ -208,17 +208,17 @@ func requestedTopics(requested *kmsg.OffsetFetchRequestGroup) map[string]bool {
 	return names
 }
 
-func fetchedOffset(partition int32, p coordinator.Position) kmsg.OffsetFetchResponseGroupTopicPartition {
+func fetchedOffset(partition int32, p groups.Position) kmsg.OffsetFetchResponseGroupTopicPartition {
 	return kmsg.OffsetFetchResponseGroupTopicPartition{
 		Partition: partition, Offset: p.Offset, LeaderEpoch: p.LeaderEpoch, Metadata: &p.Metadata,
 	}
 }
 
 // noPosition is returned for a partition without a committed offset.
-var noPosition = coordinator.Position{Offset: -1, LeaderEpoch: -1}
+var noPosition = groups.Position{Offset: -1, LeaderEpoch: -1}
 
 // allOffsets converts offsets that are sorted by topic.
-func allOffsets(offsets []coordinator.PartitionOffset) (topics []kmsg.OffsetFetchResponseGroupTopic) {
+func allOffsets(offsets []groups.PartitionOffset) (topics []kmsg.OffsetFetchResponseGroupTopic) {
 	for i, o := range offsets {
 		if i == 0 || o.Stream != offsets[i-1].Stream {
 			topics = append(topics, kmsg.OffsetFetchResponseGroupTopic{Topic: o.Stream.Config.Name})
@@ -231,9 +231,9 @@ func allOffsets(offsets []coordinator.PartitionOffset) (topics []kmsg.OffsetFetc
 
 // selectOffsets returns a result for each requested partition, and omits repetitions.
 func selectOffsets(
-	caller *groupCaller, requested []kmsg.OffsetFetchRequestGroupTopic, offsets []coordinator.PartitionOffset,
+	caller *groupCaller, requested []kmsg.OffsetFetchRequestGroupTopic, offsets []groups.PartitionOffset,
 ) (topics []kmsg.OffsetFetchResponseGroupTopic) {
-	positions := make(map[topicPartition]coordinator.Position, len(offsets))
+	positions := make(map[topicPartition]groups.Position, len(offsets))
 	for _, o := range offsets {
 		positions[topicPartition{o.Stream.Config.Name, o.Index}] = o.Position
 	}
@@ -265,7 +265,7 @@ func selectOffsets(
 }
 
 // withholdUnstable replaces the results for partitions with pending offsets by an error, after which clients retry.
-func withholdUnstable(topics []kmsg.OffsetFetchResponseGroupTopic, unstable []coordinator.Partition) {
+func withholdUnstable(topics []kmsg.OffsetFetchResponseGroupTopic, unstable []groups.Partition) {
 	isUnstable := make(map[topicPartition]bool, len(unstable))
 	for _, p := range unstable {
 		isUnstable[topicPartition{p.Stream.Config.Name, p.Index}] = true
@@ -320,14 +320,14 @@ func downgradeOffsetFetch(req *kmsg.OffsetFetchRequest, response *kmsg.OffsetFet
 func (c *conn) offsetDelete(ctx context.Context, req *kmsg.OffsetDeleteRequest) (*kmsg.OffsetDeleteResponse, error) {
 	caller, err := c.groupCaller(req.Group, rbac.GroupManage)
 	if err == nil && req.Group == "" {
-		err = coordinator.ErrInvalidName
+		err = groups.ErrInvalidName
 	}
 	if err != nil {
 		return &kmsg.OffsetDeleteResponse{ErrorCode: caller.code(err)}, nil
 	}
 	resolver := partitionResolver{caller: &caller}
 	response := kmsg.NewPtrOffsetDeleteResponse()
-	var partitions []coordinator.Partition
+	var partitions []groups.Partition
 	var codes []*int16 // in the response, for each element of partitions
 	for _, topic := range req.Topics {
 		resolver.selectTopic(topic.Topic)

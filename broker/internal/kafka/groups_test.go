@@ -18,7 +18,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/rbac"
 	"felix/broker/unstable"
 	"felix/netio/memnet"
@@ -361,7 +361,7 @@ func TestGroupAdministration(t *testing.T) {
 	wantGroupError(t, "commit of an outsider", outsider.commit("orders", 3, ""), kerr.UnknownMemberID)
 	wantGroupError(t, "commit to a missing topic", m.commit("missing", 3, ""), kerr.UnknownTopicOrPartition)
 	wantGroupError(t, "large metadata", m.commit("orders", 3, strings.Repeat("m", 4097)), kerr.OffsetMetadataTooLarge)
-	longName := newRawMember(m.rawConn, strings.Repeat("n", coordinator.MaxNameBytes+1))
+	longName := newRawMember(m.rawConn, strings.Repeat("n", groups.MaxNameBytes+1))
 	wantGroupError(t, "long name", longName.join("consumer"), kerr.InvalidGroupID)
 	m.wantListed("billing:Stable", "stable")
 	m.wantListed("", "Empty")

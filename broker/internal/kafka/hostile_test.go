@@ -17,8 +17,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/kafka"
-	"felix/broker/internal/txn"
 	"felix/broker/unstable"
 )
 

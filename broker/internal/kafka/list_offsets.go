@@ -8,9 +8,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/logread"
 	"felix/wal/record"
 )
 

@@ -13,9 +13,9 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/mover/movetest"
+	"felix/broker/internal/cluster/mover/movetest"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/logread"
 	"felix/broker/unstable"
 	"felix/client"
 	"felix/netio/memnet"

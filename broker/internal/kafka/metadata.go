@@ -10,7 +10,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -55,7 +55,7 @@ func (c *conn) authorizeView(acl rbac.Action) error {
 }
 
 // topicID returns the ID of a topic. A stream that replaces a deleted stream has another ID.
-func topicID(stream *shard.Stream) [16]byte { return coordinator.TopicUUID(stream) }
+func topicID(stream *shard.Stream) [16]byte { return groups.TopicUUID(stream) }
 
 // checkTopicName returns an error that wraps errInvalidTopic unless name is a valid name for a stream.
 func checkTopicName(name string) error {
@@ -285,7 +285,7 @@ func describePartitions(stream *shard.Stream, brokers *brokerList) []kmsg.Metada
 		if leader, ok := brokers.leaderOf(sh); ok {
 			p.ErrorCode, p.Leader = codeNone, leader.id
 			// librdkafka does not validate its position if it learns a new epoch while there is no leader.
-			p.LeaderEpoch = coordinator.LeaderEpoch(stream)
+			p.LeaderEpoch = groups.LeaderEpoch(stream)
 			if !slices.Contains(p.Replicas, leader.id) {
 				p.Replicas = append(p.Replicas, leader.id) // the leader's replica is being removed
 			}

@@ -12,9 +12,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/dedup"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/dedup"
 	"felix/broker/rbac"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"

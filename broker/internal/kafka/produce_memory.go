@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"felix/broker/internal/fair"
+	"felix/broker/internal/base/fair"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"
 )

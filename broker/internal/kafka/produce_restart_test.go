@@ -10,7 +10,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"felix/broker/internal/route"
+	"felix/broker/internal/shard/route"
 	"felix/core/pace"
 	"felix/netio/memnet"
 )

@@ -1,6 +1,6 @@
 package kafka
 
-import "felix/broker/internal/dedup"
+import "felix/broker/internal/shard/dedup"
 
 // This file decides when a producer that a shard does not know may continue at a sequence number other than 0.
 //

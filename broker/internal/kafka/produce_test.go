@@ -19,7 +19,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/mover/movetest"
+	"felix/broker/internal/cluster/mover/movetest"
 	"felix/broker/internal/shard"
 	"felix/broker/unstable"
 	"felix/client"

@@ -7,12 +7,12 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/base/txnindex"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
-	"felix/broker/internal/txnindex"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
 	"felix/fanout"
 	"felix/netio/kafkabatch"
@@ -57,7 +57,7 @@ func (p *produceReader) readTransactionalID() error {
 		return err
 	}
 	if length > txn.MaxNameBytes {
-		p.rejection = p.transactionError(txncoord.ErrInvalidName)
+		p.rejection = p.transactionError(coordinator.ErrInvalidName)
 		return r.discard(length)
 	}
 	id := make([]byte, length)
@@ -71,7 +71,7 @@ func (p *produceReader) readTransactionalID() error {
 	return nil
 }
 
-// transactionError returns the rejection for an error of conn.transactionKey or txnshard.Join.
+// transactionError returns the rejection for an error of conn.transactionKey or participant.Join.
 func (p *produceReader) transactionError(err error) *produceError {
 	if code, ok := participantCode(err); ok {
 		return &produceError{code, err}
@@ -79,7 +79,7 @@ func (p *produceReader) transactionError(err error) *produceError {
 	return &produceError{transactionCode(err, &kmsg.ProduceRequest{Version: p.format.version}), err}
 }
 
-// participantCode returns the code for an error of package txnshard, or false if the error is not about the shard.
+// participantCode returns the code for an error of package participant, or false if the error is not about the shard.
 func participantCode(err error) (code int16, ok bool) {
 	switch {
 	case errors.Is(err, model.ErrNotLeader):
@@ -123,7 +123,7 @@ func (t *produceTransaction) resultFor(s *shard.Shard) (joinResult, bool) {
 	if result, ok := t.joins[s]; ok {
 		return result, true
 	}
-	if id, ok := txnshard.Joined(s, t.key, t.producer); ok {
+	if id, ok := participant.Joined(s, t.key, t.producer); ok {
 		return joinResult{id: id}, true
 	}
 	return joinResult{rejection: t.transientFailure}, t.transientFailure != nil
@@ -145,7 +145,7 @@ func (p *produceReader) join(ctx context.Context, s *shard.Shard) {
 	}
 	_ = p.conn.awaitRequestRate(ctx) // Join reports the end of ctx
 	enlistment := txn.Enlistment{Key: t.key, Producer: t.producer, MayAdd: p.format.version >= produceVersionImplicitAdd}
-	id, errs := txnshard.Join(ctx, p.conn.server.config.Transactions, enlistment, shards)
+	id, errs := participant.Join(ctx, p.conn.server.config.Transactions, enlistment, shards)
 	for i, s := range shards {
 		result := joinResult{id: id}
 		if errs != nil && errs[i] != nil {

@@ -8,8 +8,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/inspect"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
 )
 

@@ -3,7 +3,7 @@ package kafka
 import (
 	"context"
 
-	"felix/broker/internal/fair"
+	"felix/broker/internal/base/fair"
 	"felix/netio/flow"
 )
 

@@ -15,9 +15,9 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/auth"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/service"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/netio"
 	"felix/wal/record"

@@ -12,13 +12,13 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/base/fair"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/fair"
-	"felix/broker/internal/quota"
-	"felix/broker/internal/route"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
-	"felix/broker/internal/txncoord"
+	"felix/broker/internal/shard/route"
+	"felix/broker/internal/transaction/coordinator"
 	"felix/core"
 	"felix/core/compat"
 	"felix/netio"
@@ -32,9 +32,9 @@ type Config struct {
 	// Service admits the requests and dispatches them to their shards.
 	Service *service.Service
 	// Groups coordinates the consumer groups.
-	Groups *coordinator.Coordinator
+	Groups *groups.Coordinator
 	// Transactions coordinates the transactions.
-	Transactions *txncoord.Coordinator
+	Transactions *coordinator.Coordinator
 	// Catalog provides the running moves and the revision of the metadata.
 	Catalog *catalog.Catalog
 	// Disk returns the free space and the size of the file system that holds the data directory. It may block.

@@ -10,13 +10,13 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/coordinator/consumer"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/groups/consumer"
+	"felix/broker/internal/kafka/sharequeue"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/sharequeue"
 	"felix/broker/rbac"
 	"felix/core/pace"
 	"felix/netio"
@@ -131,7 +131,7 @@ func (call *shareCall) check(memberID string, epoch int32, mayOpen bool) error {
 func (c *conn) openShareSession(group, memberID string) {
 	c.closeShareSession(false)
 	session := &shareSession{group: group, memberID: memberID}
-	session.nativeMemberID = groups.MemberID(c.session.Principal, memberID)
+	session.nativeMemberID = queue.MemberID(c.session.Principal, memberID)
 	session.Session = sharequeue.NewSession(sharequeue.Config{
 		Group: group, MemberID: session.nativeMemberID,
 		Context: c.transport.Context(), Client: c.session, Shares: &c.shares,
@@ -237,7 +237,7 @@ func shareFetchCode(err error) int16 {
 func (call *shareCall) leaseMillis() int32 {
 	lease := call.session.LeaseTime()
 	if lease == 0 {
-		lease = groups.Limits{}.WithDefaults().Visibility
+		lease = queue.Limits{}.WithDefaults().Visibility
 	}
 	return int32(min(lease.Milliseconds(), math.MaxInt32))
 }
@@ -433,7 +433,7 @@ func (call *shareCall) createMissingGroups(ctx context.Context, deliveries []sha
 		switch {
 		case err == nil && slices.Contains(settings.Topics, stream.Config.Name):
 			err = sharequeue.Create(ctx, stream, group, c.shareSetup(settings.Values))
-		case err == nil, err == coordinator.ErrNotShareGroup:
+		case err == nil, err == groups.ErrNotShareGroup:
 			return adminErrorf(codeUnknownTopicOrPartition, "share group %s does not have topic %s; join the group first",
 				group, stream.Config.Name)
 		}
@@ -465,7 +465,7 @@ func encodeDelivery(d *sharequeue.Delivery) []byte {
 	usesAppendTime := stream.Settings().LogAppendTime
 	var encoder kafkabatch.Encoder
 	buffer := make([]byte, 0, kafkabatch.EncodedBytesBound(payloadBytes, len(d.Records)))
-	encoder.Begin(buffer, int64(d.Records[0].Offset), coordinator.LeaderEpoch(stream))
+	encoder.Begin(buffer, int64(d.Records[0].Offset), groups.LeaderEpoch(stream))
 	for i := range d.Records {
 		r := &d.Records[i]
 		encoder.SkipTo(int64(r.Offset))
@@ -481,7 +481,7 @@ const acquiredRangeBytes = 19
 type acquiredRange = kmsg.ShareFetchResponseTopicPartitionAcquiredRecord
 
 // acquiredRanges merges consecutive records with the same number of attempts.
-func acquiredRanges(records []groups.Record) (ranges []acquiredRange) {
+func acquiredRanges(records []queue.Record) (ranges []acquiredRange) {
 	for i := range records {
 		offset, count := int64(records[i].Offset), int16(min(records[i].Attempts, math.MaxInt16))
 		if n := len(ranges); n > 0 && ranges[n-1].LastOffset == offset-1 && ranges[n-1].DeliveryCount == count {

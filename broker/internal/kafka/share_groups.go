@@ -9,11 +9,11 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/coordinator/share"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/groups/share"
+	"felix/broker/internal/kafka/sharequeue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/sharequeue"
 	"felix/broker/rbac"
 	"felix/core/compat"
 	"felix/netio"
@@ -34,7 +34,7 @@ func (c *conn) shareGroupCaller(name string, actions rbac.Action) (groupCaller, 
 	if err := record.CheckName("group", name); err != nil {
 		return caller, adminErrorf(codeInvalidGroupID, "a share group is a work queue of felix: %v", err)
 	}
-	return caller, c.checkFeatureActive(compat.ShareGroups, coordinator.ErrUnavailable)
+	return caller, c.checkFeatureActive(compat.ShareGroups, groups.ErrUnavailable)
 }
 
 // checkShareTopic returns an error unless share groups can consume the stream.
@@ -91,7 +91,7 @@ func (c *conn) shareGroupHeartbeat(
 	return response, c.awaitResponseBudget(ctx, responseBytes)
 }
 
-// prepareShareTopics implements coordinator.PrepareFunc. Only permanent errors reject the heartbeat.
+// prepareShareTopics implements groups.PrepareFunc. Only permanent errors reject the heartbeat.
 func (c *conn) prepareShareTopics(
 	ctx context.Context, group string, pending []share.PendingTopic, settings map[string]string,
 ) (prepared []share.Topic, _ error) {

@@ -8,12 +8,12 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/coordinator/share"
-	"felix/broker/internal/groups"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/groups/share"
+	"felix/broker/internal/kafka/sharequeue"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/sharequeue"
 	"felix/broker/rbac"
 	"felix/wal/record"
 )
@@ -38,7 +38,7 @@ func (a *adminRequest) beginShareAdmin(name string, actions rbac.Action) (s *sha
 	}
 	s.group, err = a.conn.server.config.Groups.DescribeShare(a.ctx, s.caller.Caller)
 	s.exists = err == nil
-	if err == coordinator.ErrNotFound {
+	if err == groups.ErrNotFound {
 		return s, nil
 	}
 	return s, err
@@ -48,7 +48,7 @@ func (a *adminRequest) beginShareAdmin(name string, actions rbac.Action) (s *sha
 func (a *adminRequest) beginShareChange(name string) (*shareAdmin, error) {
 	s, err := a.beginShareAdmin(name, rbac.GroupManage)
 	if err == nil && len(s.group.Members) > 0 {
-		err = fmt.Errorf("%w; stop its share consumers first", coordinator.ErrNotEmpty)
+		err = fmt.Errorf("%w; stop its share consumers first", groups.ErrNotEmpty)
 	}
 	return s, err
 }
@@ -142,7 +142,7 @@ func (c *conn) describeShareGroupOffsets(
 // describeOffsets returns the group's start offset and lag in partitions of one topic.
 func (s *shareAdmin) describeOffsets(query shareOffsetsQuery) shareOffsetsTopic {
 	result := shareOffsetsTopic{Topic: query.Topic}
-	var infos []groups.Info
+	var infos []queue.Info
 	stream, err := s.findShareTopic(query.Topic)
 	if err == nil {
 		ctx, cancel := s.shardContext()
@@ -160,7 +160,7 @@ func (s *shareAdmin) describeOffsets(query shareOffsetsQuery) shareOffsetsTopic 
 		}
 		if index >= 0 && int(index) < len(infos) && infos[index].Exists {
 			p.StartOffset, p.Lag = int64(infos[index].Position), int64(sharequeue.Lag(&infos[index]))
-			p.LeaderEpoch = coordinator.LeaderEpoch(stream)
+			p.LeaderEpoch = groups.LeaderEpoch(stream)
 		}
 		result.Partitions = append(result.Partitions, p)
 	}
@@ -172,7 +172,7 @@ func (c *conn) alterShareGroupOffsets(
 ) (*kmsg.AlterShareGroupOffsetsResponse, error) {
 	response := kmsg.NewPtrAlterShareGroupOffsetsResponse()
 	s, err := c.newAdminRequest(ctx).beginShareChange(req.GroupID)
-	var settings coordinator.ShareSettings
+	var settings groups.ShareSettings
 	if err == nil {
 		err = s.caller.ignoreACLs() // A seek also moves the native workers, so it needs group.manage.
 	}
@@ -216,7 +216,7 @@ func (s *shareAdmin) addTopic(name string, settings map[string]string) (*shard.S
 	}
 	ctx, cancel := s.shardContext()
 	defer cancel()
-	topic := coordinator.ShareTopicOf(stream)
+	topic := groups.ShareTopicOf(stream)
 	if err := sharequeue.Create(ctx, stream, s.caller.Name, s.conn.shareSetup(settings)); err != nil {
 		return nil, err
 	}
@@ -264,7 +264,7 @@ func (c *conn) deleteShareGroupOffsets(
 	response := kmsg.NewPtrDeleteShareGroupOffsetsResponse()
 	s, err := c.newAdminRequest(ctx).beginShareChange(req.GroupID)
 	if err == nil && !s.exists {
-		err = coordinator.ErrNotFound
+		err = groups.ErrNotFound
 	}
 	if err != nil {
 		response.ErrorCode, response.ErrorMessage = s.caller.code(err), errorMessage(err)
@@ -312,12 +312,12 @@ func (a *adminRequest) deleteShareTopics(caller groupCaller) error {
 	s := &shareAdmin{adminRequest: a, caller: caller}
 	group, err := a.conn.server.config.Groups.DescribeShare(a.ctx, caller.Caller)
 	switch {
-	case errors.Is(err, coordinator.ErrNotShareGroup), errors.Is(err, coordinator.ErrNotFound):
+	case errors.Is(err, groups.ErrNotShareGroup), errors.Is(err, groups.ErrNotFound):
 		return nil
 	case err != nil:
 		return err
 	case len(group.Members) > 0:
-		return coordinator.ErrNotEmpty
+		return groups.ErrNotEmpty
 	}
 	for _, topic := range group.Topics {
 		stream := a.conn.streamOf(topic)
@@ -325,7 +325,7 @@ func (a *adminRequest) deleteShareTopics(caller groupCaller) error {
 			continue
 		}
 		if err := s.removeTopic(stream); err != nil {
-			return fmt.Errorf("%w: %v", coordinator.ErrUnavailable, err) // The client retries.
+			return fmt.Errorf("%w: %v", groups.ErrUnavailable, err) // The client retries.
 		}
 	}
 	return nil

@@ -14,11 +14,11 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/groups"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/sharequeue"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/service"
-	"felix/broker/internal/sharequeue"
 	"felix/broker/rbac"
 	"felix/wal/record"
 )
@@ -38,7 +38,7 @@ const maxShareSettingBytes = 64
 
 // describeShareDefaults returns all settings of a group with their defaults, sorted by name. A read-only setting accepts
 // only its default.
-func describeShareDefaults(limits groups.Limits, sessions coordinator.Settings) (configs []describedConfig) {
+func describeShareDefaults(limits queue.Limits, sessions groups.Settings) (configs []describedConfig) {
 	add := func(name string, kind kmsg.ConfigType, value any, isReadOnly bool) {
 		configs = append(configs, describedConfig{
 			Name: name, Value: new(fmt.Sprint(value)), ConfigType: kind, ReadOnly: isReadOnly,
@@ -83,7 +83,7 @@ func parseOffsetReset(value string) (start record.Start, maxAge time.Duration, i
 }
 
 // applyShareSettings sets the fields of config for the given settings, which are valid. An empty value resets a field.
-func applyShareSettings(config *queue.Config, settings map[string]string) {
+func applyShareSettings(config *queuestate.Config, settings map[string]string) {
 	for name, value := range settings {
 		number, _ := strconv.Atoi(value)
 		switch name {
@@ -110,9 +110,9 @@ func (c *conn) shareSetup(settings map[string]string) (setup sharequeue.Setup) {
 
 // shareSettings holds the settings of one group during a request.
 type shareSettings struct {
-	coordinator.ShareSettings
+	groups.ShareSettings
 	caller   groupCaller
-	limits   groups.Limits
+	limits   queue.Limits
 	defaults []describedConfig
 }
 
@@ -133,10 +133,10 @@ func (a *adminRequest) loadShareSettings(
 	if err != nil {
 		return s, s.convert(err)
 	}
-	s.limits = groups.LimitsOf(store)
+	s.limits = queue.LimitsOf(store)
 	s.defaults = describeShareDefaults(s.limits, coordinators.Settings())
 	s.ShareSettings, err = coordinators.ShareSettings(a.ctx, s.caller.Caller)
-	if allowsOtherProtocols && err == coordinator.ErrNotShareGroup {
+	if allowsOtherProtocols && err == groups.ErrNotShareGroup {
 		return s, nil
 	}
 	return s, s.convert(err)
@@ -147,9 +147,9 @@ func (s *shareSettings) convert(err error) error {
 	switch code := s.caller.code(err); {
 	case err == nil:
 		return nil
-	case errors.Is(err, coordinator.ErrNotShareGroup):
+	case errors.Is(err, groups.ErrNotShareGroup):
 		return adminErrorf(codeInvalidRequest, "felix has settings only for share groups: %v", err)
-	case errors.Is(err, coordinator.ErrUnavailable), errors.Is(err, coordinator.ErrWriteRate):
+	case errors.Is(err, groups.ErrUnavailable), errors.Is(err, groups.ErrWriteRate):
 		return adminErrorf(codeRequestTimedOut, "%v", err)
 	default:
 		return adminErrorf(code, "%v", err)
@@ -237,7 +237,7 @@ func (a *adminRequest) configureNativeGroup(group, topic string, values map[stri
 	if exists, err := sharequeue.Exists(ctx, stream, group); !exists {
 		return err
 	}
-	update := func(config *queue.Config) { applyShareSettings(config, values) }
+	update := func(config *queuestate.Config) { applyShareSettings(config, values) }
 	_, err = c.server.service.ConfigureGroup(ctx, stream, service.GroupChange{Group: group, Update: update})
 	return err
 }

@@ -16,7 +16,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/api"
-	"felix/broker/internal/sharequeue"
+	"felix/broker/internal/kafka/sharequeue"
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/netio/memnet"

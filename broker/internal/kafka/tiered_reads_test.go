@@ -22,17 +22,17 @@ import (
 	felixbroker "felix/broker"
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/groups/groupstest"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
-	"felix/broker/internal/mover/movetest"
+	"felix/broker/internal/cluster/mover/movetest"
+	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/storetest"
+	"felix/broker/internal/objstore/tier"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuetest"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/tier"
+	"felix/broker/internal/shard/inspect"
+	"felix/broker/internal/shard/logread"
 	"felix/broker/unstable"
 	"felix/client"
 	"felix/core"
@@ -157,8 +157,8 @@ func wantJobs(t testing.TB, g *client.Group, values ...string) {
 // wantPoll checks the outcome of a poll that does not wait for new records.
 func wantPoll(t testing.TB, s *shard.Shard, group string, want model.Outcome) {
 	t.Helper()
-	poll := &groups.Poll{Header: groups.Header{Group: group}, MaxRecords: 10}
-	must(t, groupstest.Do(testContext(t), s, poll))
+	poll := &queue.Poll{Header: queue.Header{Group: group}, MaxRecords: 10}
+	must(t, queuetest.Do(testContext(t), s, poll))
 	if poll.Outcome != want || (len(poll.Claims) > 0) != (want == model.Succeeded) {
 		t.Errorf("group %s: the poll ends as %v with %v, want %v", group, poll.Outcome, poll.Claims, want)
 	}

@@ -3,8 +3,8 @@ package kafka
 import (
 	"slices"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/model"
 )
 
 // A SettingReview describes how felix treats one topic setting of another cluster.

@@ -10,9 +10,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka"
-	"felix/broker/internal/model"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/unstable"
 	"felix/netio/memnet"

@@ -10,12 +10,12 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
 	"felix/core/compat"
 )
@@ -50,7 +50,7 @@ func (s *Server) announceTransactionVersion(response *kmsg.ApiVersionsResponse) 
 func (c *conn) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
 	key := txn.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: id}
 	if id == "" || len(id) > txn.MaxNameBytes || !utf8.ValidString(id) {
-		return key, txncoord.ErrInvalidName
+		return key, coordinator.ErrInvalidName
 	}
 	if err := c.checkFeatureActive(compat.Transactions, txn.ErrUnavailable); err != nil {
 		return key, err
@@ -89,15 +89,15 @@ func transactionCode(err error, req kmsg.Request) int16 {
 		return choose(producerFencedSince, codeProducerFenced, codeInvalidProducerEpoch)
 	case errors.Is(err, txn.ErrNotOpen):
 		return choose(abortableSince, codeTransactionAbortable, codeInvalidTxnState)
-	case errors.Is(err, txncoord.ErrInvalidState), errors.Is(err, txncoord.ErrCommitted):
+	case errors.Is(err, coordinator.ErrInvalidState), errors.Is(err, coordinator.ErrCommitted):
 		return codeInvalidTxnState
 	case errors.Is(err, txn.ErrUnknownProducer):
 		return codeInvalidProducerIDMapping
-	case errors.Is(err, txncoord.ErrNotFound):
+	case errors.Is(err, coordinator.ErrNotFound):
 		return codeTransactionalIDNotFound
-	case errors.Is(err, txncoord.ErrInvalidName):
+	case errors.Is(err, coordinator.ErrInvalidName):
 		return codeInvalidRequest
-	case errors.Is(err, txncoord.ErrInvalidTimeout):
+	case errors.Is(err, coordinator.ErrInvalidTimeout):
 		return codeInvalidTransactionTimeout
 	case errors.Is(err, txn.ErrQuotaReached), errors.Is(err, txn.ErrInMemory):
 		return codePolicyViolation
@@ -129,13 +129,13 @@ func retriableTransactionCode(err error, key kmsg.Key) int16 {
 		return codeNotLeaderOrFollower
 	case key == kmsg.FindCoordinator:
 		return codeCoordinatorNotAvailable
-	case key == kmsg.TxnOffsetCommit, errors.Is(err, txncoord.ErrLoading):
+	case key == kmsg.TxnOffsetCommit, errors.Is(err, coordinator.ErrLoading):
 		return codeCoordinatorLoadInProgress
 	case key == kmsg.ListTransactions:
 		return codeCoordinatorNotAvailable
 	case errors.Is(err, txn.ErrStillEnding):
 		return codeConcurrentTransactions
-	case errors.Is(err, txncoord.ErrNotCoordinator):
+	case errors.Is(err, coordinator.ErrNotCoordinator):
 		return codeNotCoordinator
 	}
 	return codeCoordinatorNotAvailable
@@ -143,7 +143,7 @@ func retriableTransactionCode(err error, key kmsg.Key) int16 {
 
 // closingError returns err if the connection must close instead of responding, and otherwise nil.
 func closingError(err error) error {
-	if errors.Is(err, txncoord.ErrOldConnection) {
+	if errors.Is(err, coordinator.ErrOldConnection) {
 		return err
 	}
 	return nil
@@ -172,7 +172,7 @@ func (c *conn) initTransactions(ctx context.Context, req *kmsg.InitProducerIDReq
 	if err != nil {
 		return txn.Producer{}, err
 	}
-	request := txncoord.InitRequest{
+	request := coordinator.InitRequest{
 		Key:       key,
 		Principal: c.session.Principal,
 		Timeout:   time.Duration(req.TransactionTimeoutMillis) * time.Millisecond,
@@ -211,7 +211,7 @@ func (c *conn) addPartitionsToTxn(
 				partitionCode = transactionCode(txn.ErrInMemory, req)
 			}
 			if partitionCode == codeNone {
-				participants = append(participants, txnshard.Participant(s))
+				participants = append(participants, participant.Participant(s))
 			} else if err == nil {
 				code = codeOperationNotAttempted
 			}
@@ -280,10 +280,10 @@ func (c *conn) addOffsetsToTxn(
 	switch {
 	case err != nil:
 		response.ErrorCode = caller.code(err)
-	case len(req.Group) > coordinator.MaxNameBytes, !utf8.ValidString(req.Group):
+	case len(req.Group) > groups.MaxNameBytes, !utf8.ValidString(req.Group):
 		response.ErrorCode = codeInvalidGroupID
 	case !caller.MayUseAnyTopic():
-		response.ErrorCode = caller.code(&coordinator.ForbiddenError{})
+		response.ErrorCode = caller.code(&groups.ForbiddenError{})
 	default:
 		offsets := txn.Participant{Kind: txn.Offsets, Group: req.Group}
 		err = c.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), offsets)
@@ -299,7 +299,7 @@ func (c *conn) endTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*kmsg.EndTx
 		response.ErrorCode = transactionCode(err, req)
 		return response, nil
 	}
-	request := txncoord.EndRequest{
+	request := coordinator.EndRequest{
 		Key:        key,
 		Producer:   producerOf(req.ProducerID, req.ProducerEpoch),
 		Decision:   txn.Abort,

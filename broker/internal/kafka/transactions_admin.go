@@ -9,12 +9,12 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
 )
 
@@ -51,7 +51,7 @@ func (c *conn) listTransactions(
 	if grants.AllowedActionsWithin(rbac.ObjectAt(tenant, c.namespace))&viewActions == 0 {
 		return response, nil
 	}
-	all, err := c.server.config.Transactions.ListLocal(ctx, txncoord.Filter{Tenant: tenant, Namespace: c.namespace})
+	all, err := c.server.config.Transactions.ListLocal(ctx, coordinator.Filter{Tenant: tenant, Namespace: c.namespace})
 	response.ErrorCode = transactionCode(err, req)
 	matchesState, matchesProducer := newSetFilter(req.StateFilters), newSetFilter(req.ProducerIDFilters)
 	responseBytes := 0
@@ -178,7 +178,7 @@ func (c *conn) describeProducers(
 // addActiveProducers adds the producers of s, or an error, to the response for its partition. Only its secret ID protects
 // a producer without transactions from other publishers, so a client must manage the topic to see such producers.
 func (c *conn) addActiveProducers(ctx context.Context, to *kmsg.DescribeProducersResponseTopicPartition, s *shard.Shard) {
-	producers, err := txnshard.DescribeProducers(ctx, s)
+	producers, err := participant.DescribeProducers(ctx, s)
 	to.ErrorCode, to.ErrorMessage = describeProducersCode(err), errorMessage(err)
 	seesAll := c.session.Allows(manageRequirement, service.PermissionObject(s.Stream()))
 	for _, p := range producers {
@@ -198,7 +198,7 @@ func (c *conn) addActiveProducers(ctx context.Context, to *kmsg.DescribeProducer
 	}
 }
 
-// describeProducersCode returns the code for an error of txnshard.DescribeProducers, or codeNone for nil.
+// describeProducersCode returns the code for an error of participant.DescribeProducers, or codeNone for nil.
 func describeProducersCode(err error) int16 {
 	if code, ok := participantCode(err); ok {
 		return code
@@ -242,11 +242,11 @@ func (a *adminRequest) abortOpenTransaction(s *shard.Shard, producer txn.Produce
 	if err := a.beginItem(); err != nil {
 		return adminErrorCode(err)
 	}
-	producers, err := txnshard.DescribeProducers(a.ctx, s)
+	producers, err := participant.DescribeProducers(a.ctx, s)
 	if err != nil {
 		return describeProducersCode(err)
 	}
-	i := slices.IndexFunc(producers, func(p txnshard.ProducerState) bool { return p.ID == producer.ID && p.Open != nil })
+	i := slices.IndexFunc(producers, func(p participant.ProducerState) bool { return p.ID == producer.ID && p.Open != nil })
 	if i < 0 {
 		return codeInvalidTxnState
 	}

@@ -6,8 +6,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/coordinator/consumer"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/groups/consumer"
 	"felix/broker/rbac"
 )
 
@@ -24,14 +24,14 @@ func (c *conn) txnOffsetCommit(
 		groupCode = caller.code(groupErr)
 	}
 	// Below version 3, these fields have the values of a client that is not a member.
-	sender := coordinator.Sender{
+	sender := groups.Sender{
 		MemberID: req.MemberID, InstanceID: emptyIfNull(req.InstanceID), Generation: req.Generation,
 	}
-	producer := coordinator.Producer{
+	producer := groups.Producer{
 		Key: key, Producer: producerOf(req.ProducerID, req.ProducerEpoch),
 		MayAdd: req.Version >= txnOffsetCommitVersionAddsGroup,
 	}
-	store := func(commits []coordinator.Commit) error {
+	store := func(commits []groups.Commit) error {
 		return c.server.config.Groups.CommitInTransaction(ctx, caller.Caller, sender, producer, commits)
 	}
 	codeOf := func(err error) int16 { return caller.transactionalCommitCode(err, req) }
@@ -65,7 +65,7 @@ func toCommitTopics(requested []kmsg.TxnOffsetCommitRequestTopic) []kmsg.OffsetC
 // transactionalCommitCode is like commitCode for an error of either coordinator. Producers do not know the codes of the
 // consumer protocol, so they learn of a stale epoch as an illegal generation.
 func (g *groupCaller) transactionalCommitCode(err error, req kmsg.Request) int16 {
-	if errors.Is(err, coordinator.ErrQuotaReached) {
+	if errors.Is(err, groups.ErrQuotaReached) {
 		return codeInvalidCommitOffsetSize
 	}
 	switch code := g.code(err); code {

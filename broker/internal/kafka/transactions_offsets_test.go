@@ -8,8 +8,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/txn"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/rbac"
 	"felix/netio/memnet"
 )
@@ -108,7 +108,7 @@ func TestPermissionsAndLimitsOfTransactionalOffsets(t *testing.T) {
 
 	p.wantCodes("INVALID_COMMIT_OFFSET_SIZE", p.offsetOf(newRawMember(nil, "second"), 5, 1))
 	p.wantCodes("INVALID_GROUP_ID", p.offsetOf(newRawMember(nil, "\xff"), 5, 1))
-	request.Topics[0].Partitions[0].Metadata = new(strings.Repeat("m", coordinator.MaxMetadataBytes+1))
+	request.Topics[0].Partitions[0].Metadata = new(strings.Repeat("m", groups.MaxMetadataBytes+1))
 	p.wantCodes("OFFSET_METADATA_TOO_LARGE", request)
 }
 

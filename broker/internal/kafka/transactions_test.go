@@ -16,7 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kversion"
 
 	felixbroker "felix/broker"
-	"felix/broker/internal/txn"
+	"felix/broker/internal/base/txn"
 	"felix/netio/memnet"
 )
 

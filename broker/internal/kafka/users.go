@@ -9,7 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/auth"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 )
 

@@ -11,7 +11,7 @@ import (
 
 	felixbroker "felix/broker"
 	"felix/broker/api"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/client"
 	"felix/netio/memnet"
 )

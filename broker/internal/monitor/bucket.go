@@ -9,20 +9,20 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/archiver"
-	"felix/broker/internal/bucket"
+	"felix/broker/internal/backup/continuous"
+	"felix/broker/internal/backup/sweeper"
 	"felix/broker/internal/objstore"
-	"felix/broker/internal/offload"
-	"felix/broker/internal/sweeper"
-	"felix/broker/internal/tiercache"
+	"felix/broker/internal/objstore/bucket"
+	"felix/broker/internal/objstore/tiercache"
+	"felix/broker/internal/reclaim/tiering"
 )
 
 // BucketStatus holds the state of all components that use the object store. Without a store, only Status is set.
 type BucketStatus struct {
 	bucket.Status
 	Settings bucket.Settings
-	Backup   archiver.Status
-	Uploads  offload.Status
+	Backup   continuous.Status
+	Uploads  tiering.Status
 	Cache    tiercache.Status
 	Sweeps   sweeper.Status
 }

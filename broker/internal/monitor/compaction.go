@@ -4,8 +4,8 @@ import (
 	"math"
 
 	"felix/broker/health"
-	"felix/broker/internal/inspect"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 )
 
 // addCompaction adds the progress and any stall of a compacted shard that this broker serves to its stream.

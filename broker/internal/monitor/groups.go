@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/flx"
-	"felix/broker/internal/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 )
 
@@ -77,7 +77,7 @@ func (s *subscriberSample) mayHaveDelayedRecords() bool {
 // examineNextPage reads the delivery times of further records that a group has not reached. A group does so
 // itself only while a consumer polls, so the delayed records of a group without members would look like lag.
 func (s *subscriberSample) examineNextPage() {
-	ready, next := groups.ReadyMicrosOffCore(s.shard.Shard, s.examinedTo, s.sampledTail)
+	ready, next := queue.ReadyMicrosOffCore(s.shard.Shard, s.examinedTo, s.sampledTail)
 	if ready != 0 {
 		s.firstUnsentAppendMicros = min(cmp.Or(s.firstUnsentAppendMicros, ready), ready)
 	}
@@ -98,7 +98,7 @@ type readyWait struct {
 
 // add records a sample of the group, and reports whether a delayed record is due. Unless the delivery time
 // gives the exact wait, the wait restarts whenever the group has received a record.
-func (w *readyWait) add(nowMicros int64, g *groups.Sample) (hasDueRecord bool) {
+func (w *readyWait) add(nowMicros int64, g *queue.Sample) (hasDueRecord bool) {
 	hasDueRecord = g.DueMicros != 0 && g.DueMicros <= nowMicros
 	switch {
 	case hasDueRecord && g.Config.Ordering == 0: // no key can have held the record back
@@ -113,7 +113,7 @@ func (w *readyWait) add(nowMicros int64, g *groups.Sample) (hasDueRecord bool) {
 }
 
 // deliveredRecords returns the number of offsets that g has passed and that are neither waiting nor lost.
-func deliveredRecords(g *groups.Sample) uint64 {
+func deliveredRecords(g *queue.Sample) uint64 {
 	return uint64(g.Tail) - min(g.Lag()+g.RemovedOffsets+g.Delayed+g.LostRecords, uint64(g.Tail))
 }
 

@@ -15,7 +15,7 @@ import (
 	"felix/affinity/machine"
 	"felix/affinity/platform"
 	"felix/broker/health"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/netio"
 	"felix/netio/udp"
 )

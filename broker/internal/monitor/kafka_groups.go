@@ -8,8 +8,8 @@ import (
 	"slices"
 
 	"felix/broker/health"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/groups"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -26,10 +26,10 @@ const maxSampledKafkaOffsets = 16384
 // A kafkaGroupQuery selects the Kafka groups of one stream, or the offsets in the shards of one leader.
 type kafkaGroupQuery struct {
 	// These fields select groups of a stream with all their offsets.
-	Tenant    string           `json:"tenant_id,omitzero"`
-	Namespace string           `json:"namespace,omitzero"`
-	StreamID  uint64           `json:"stream_id,omitzero"`
-	Selection groups.Selection `json:"selection,omitzero"`
+	Tenant    string          `json:"tenant_id,omitzero"`
+	Namespace string          `json:"namespace,omitzero"`
+	StreamID  uint64          `json:"stream_id,omitzero"`
+	Selection queue.Selection `json:"selection,omitzero"`
 
 	// Leader is used if StreamID is 0. It is 0 on a standalone broker.
 	Leader shard.NodeID `json:"leader,omitzero"`
@@ -52,7 +52,7 @@ type localKafkaGroup struct {
 
 // localKafkaGroups returns an entry for each stream that a matching group of this coordinator subscribes to or
 // has offsets for. A nil matches selects all groups. The result is sorted with compareKafkaGroups.
-func localKafkaGroups(config *Config, matches func(coordinator.Key) bool) (groups []localKafkaGroup) {
+func localKafkaGroups(config *Config, matches func(groups.Key) bool) (groups []localKafkaGroup) {
 	for _, summary := range config.Coordinator.Groups(matches) {
 		offsetsByStream := map[*shard.Stream]map[uint32]uint64{}
 		for _, topic := range summary.Topics {
@@ -84,7 +84,7 @@ func selectLocalKafkaGroups(config *Config, q *kafkaGroupQuery) (list kafkaGroup
 	if q.StreamID == 0 {
 		return kafkaGroupList{keepOffsetsOfLeader(localKafkaGroups(config, nil), q.Leader)}
 	}
-	inNamespace := func(key coordinator.Key) bool { return key.Tenant == q.Tenant && key.Namespace == q.Namespace }
+	inNamespace := func(key groups.Key) bool { return key.Tenant == q.Tenant && key.Namespace == q.Namespace }
 	for _, g := range localKafkaGroups(config, inNamespace) {
 		hasSelectedName := g.Name > q.Selection.After && (q.Selection.Name == "" || g.Name == q.Selection.Name)
 		if g.StreamID == q.StreamID && hasSelectedName && len(list.Groups) < q.Selection.Limit {
@@ -145,7 +145,7 @@ func queryKafkaGroups(
 // KafkaGroups returns the selected Kafka groups of a stream, sorted by name. selection.Limit must be positive.
 // It fails if a reachable broker does not respond within peerQueryTimeout. It implements admin.Health.
 func (m *Monitor) KafkaGroups(
-	ctx context.Context, stream *shard.Stream, selection groups.Selection,
+	ctx context.Context, stream *shard.Stream, selection queue.Selection,
 ) ([]health.KafkaGroup, error) {
 	groups, err := queryKafkaGroups(ctx, m.config, &kafkaGroupQuery{
 		Tenant: stream.Config.Tenant, Namespace: stream.Config.Namespace, StreamID: stream.ID, Selection: selection,

@@ -16,9 +16,9 @@ import (
 	"github.com/VictoriaMetrics/metrics"
 
 	"felix/broker/health"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/kv"
+	"felix/broker/internal/cache"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/shard/inspect"
 )
 
 const (
@@ -116,8 +116,8 @@ func (m *Monitor) Collect() SampleSet {
 	emitQuotaMetrics(config.Service.Tenants(), emit)
 	for _, host := range config.Hosts {
 		host.Fanout.Counters.EmitMetrics(emit)
-		groups.CountersOf(host).EmitMetrics(emit)
-		kv.CountersOf(host).EmitMetrics(emit)
+		queue.CountersOf(host).EmitMetrics(emit)
+		cache.CountersOf(host).EmitMetrics(emit)
 		host.Changelogs.Counters.EmitMetrics(emit)
 	}
 	for _, loop := range config.Loops {

@@ -9,12 +9,12 @@ import (
 	"strings"
 
 	"felix/broker/health"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/kv"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/wal/record"
 )
 
@@ -95,7 +95,7 @@ func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
 		groupShardsLeft -= emitKafkaGroupMetrics(kafkaLags[s.ID], labels, groupShardsLeft, emit)
 	}
 	for _, s := range oldestStreams(m.config.Catalog.Caches(), MaxLabeledCaches) {
-		c, err := kv.CountsOffCore(ctx, s)
+		c, err := cache.CountsOffCore(ctx, s)
 		if err != nil {
 			return
 		}
@@ -162,8 +162,8 @@ func emitGroupMetrics(
 	if limit == 0 {
 		return 0
 	}
-	views, _, _ := groups.List(ctx, s, groups.Selection{Limit: limit}) // empty after a timeout
-	byName := map[string][]groups.View{}
+	views, _, _ := queue.List(ctx, s, queue.Selection{Limit: limit}) // empty after a timeout
+	byName := map[string][]queue.View{}
 	for _, g := range views {
 		byName[g.Name] = append(byName[g.Name], g)
 	}

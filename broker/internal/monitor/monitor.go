@@ -13,15 +13,15 @@ import (
 
 	"felix/affinity/platform"
 	"felix/broker/health"
-	"felix/broker/internal/balancer"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cleaner"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/coordinator"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/cluster/balancer"
+	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/kafka"
-	"felix/broker/internal/mover"
+	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/reclaim/compaction"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -63,8 +63,8 @@ type Config struct {
 	Logger   *slog.Logger
 
 	Balancer    *balancer.Balancer
-	Cleaner     *cleaner.Cleaner
-	Coordinator *coordinator.Coordinator
+	Cleaner     *compaction.Cleaner
+	Coordinator *groups.Coordinator
 
 	// Uploads returns the current state of the uploads of tiered streams. It does not block.
 	Uploads func() Uploads

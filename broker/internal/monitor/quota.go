@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/service"
 )
 

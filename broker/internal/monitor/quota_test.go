@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 )
 
 func TestQuotaHitsAreReportedOnce(t *testing.T) {

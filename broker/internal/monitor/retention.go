@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/groups"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 )
 
@@ -16,14 +16,14 @@ const minPinDuration = 15 * time.Minute
 
 // findRetentionPin returns the largest obstacle to the retention by settled groups in a shard, or the zero value.
 // It must run before the sample is added to the histories. A group that merely lags is left to the rule for lag.
-func (s *trafficSampler) findRetentionPin(sh *shard.Shard, sample *groups.TrafficSample) (largest health.RetentionPin) {
+func (s *trafficSampler) findRetentionPin(sh *shard.Shard, sample *queue.TrafficSample) (largest health.RetentionPin) {
 	names, contents := sh.Stream().Settings().Retention.SettledGroups, sample.Contents
 	if names == "" || contents.RecordCount == 0 || !sample.HasGroupState() {
 		return largest
 	}
 	for name := range strings.SplitSeq(names, ",") {
 		pin := health.RetentionPin{Group: health.Sanitize(name), Shard: sh.Index()}
-		i := slices.IndexFunc(sample.Groups, func(g groups.Sample) bool { return g.Name == name })
+		i := slices.IndexFunc(sample.Groups, func(g queue.Sample) bool { return g.Name == name })
 		if i < 0 {
 			pin.Bytes = contents.Bytes
 			pin.GroupMissing = true
@@ -45,7 +45,7 @@ func (s *trafficSampler) findRetentionPin(sh *shard.Shard, sample *groups.Traffi
 
 // isPositionStuck reports whether the position of g has not moved for minPinDuration, or whether a delayed record
 // will hold it for that long.
-func (s *trafficSampler) isPositionStuck(sh *shard.Shard, g *groups.Sample) bool {
+func (s *trafficSampler) isPositionStuck(sh *shard.Shard, g *queue.Sample) bool {
 	if g.DueMicros > s.config.Now().Add(minPinDuration).UnixMicro() {
 		return true
 	}
@@ -54,7 +54,7 @@ func (s *trafficSampler) isPositionStuck(sh *shard.Shard, g *groups.Sample) bool
 }
 
 // recordPosition adds a sample of the group's position to its history.
-func (h *subscriberHistory) recordPosition(now time.Duration, g *groups.Sample) {
+func (h *subscriberHistory) recordPosition(now time.Duration, g *queue.Sample) {
 	if h.positionSince == 0 || h.position != g.Position || !g.HasUnsettled() {
 		h.position = g.Position
 		h.positionSince = now

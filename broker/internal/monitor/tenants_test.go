@@ -7,7 +7,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/health"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/unstable"
 	"felix/client"
 	"felix/core/await"

@@ -2,8 +2,8 @@ package monitor
 
 import (
 	"felix/broker/health"
-	"felix/broker/internal/inspect"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 )
 
 // backlogObjects is the number of pending objects of one shard from which its uploads count as too slow.

@@ -9,13 +9,13 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/base/meter"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/flx"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/meter"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/wal/record"
 )
 
@@ -107,7 +107,7 @@ type subscriberSample struct {
 // A sampledShard is a shard with its current sample and its stream's entry in the snapshot.
 type sampledShard struct {
 	*shard.Shard
-	sample *groups.TrafficSample
+	sample *queue.TrafficSample
 	stream *health.Stream
 
 	tieredBytes int64 // see health.Traffic
@@ -162,7 +162,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 		kafkaLags:     kafkaLags{},
 		catalogLimits: s.config.Catalog.Limits(),
 	}
-	remaining, err := groups.SampleTrafficOffCore(shards, &t.ackLatencies)
+	remaining, err := queue.SampleTrafficOffCore(shards, &t.ackLatencies)
 	if err != nil {
 		return nil, err
 	}
@@ -206,7 +206,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 
 // describeStream converts the samples of a stream's shards, which cover intervalSeconds, to rates.
 func (s *trafficSampler) describeStream(
-	stream *shard.Stream, samples []groups.TrafficSample, intervalSeconds float64,
+	stream *shard.Stream, samples []queue.TrafficSample, intervalSeconds float64,
 ) health.Stream {
 	retention := stream.Shards()[0].Retention()
 	result := health.Stream{
@@ -265,7 +265,7 @@ func (s *trafficSampler) describeStream(
 // lets it grow. It adds the stream to the snapshot's lists of growing and of largest streams if it
 // qualifies. sizes holds the stream's earlier sizes and may be nil.
 func (s *trafficSampler) addDiskUsage(
-	t *trafficSnapshot, stream *shard.Stream, samples []groups.TrafficSample, sizes *sizeHistory,
+	t *trafficSnapshot, stream *shard.Stream, samples []queue.TrafficSample, sizes *sizeHistory,
 ) {
 	u := health.StreamUsage{
 		StreamName:             datadir.StreamName(stream),
@@ -414,7 +414,7 @@ func (s *trafficSampler) recordProgress(
 }
 
 // addGroupDetails adds a consumer group's name, state, counts and oldest claim to its sample.
-func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *groups.Sample) {
+func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *queue.Sample) {
 	sample.DisplayName = health.Sanitize(g.Name)
 	sample.IsGroup = true
 	sample.State = health.GroupIdle
@@ -425,7 +425,7 @@ func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *groups.Sam
 		sample.Ordering = g.Config.Ordering.String()
 	}
 	if sample.readyWait.add(s.config.Now().UnixMicro(), g) {
-		sample.LagRecords = max(sample.LagRecords, 1) // groups.Info counts a due record as delayed until a poll
+		sample.LagRecords = max(sample.LagRecords, 1) // queue.Info counts a due record as delayed until a poll
 	}
 	sample.recordPosition(s.sampleTime, g)
 	sample.InFlight = g.InFlight

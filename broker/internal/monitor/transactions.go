@@ -8,10 +8,10 @@ import (
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txncoord"
-	"felix/broker/internal/txnshard"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
 )
 
 // maxDescribedTransactions limits the requests to coordinators per sample. Further transactions have no owner.
@@ -23,18 +23,18 @@ const minReportedAge = time.Second
 // addOpenTransactions reports the transactions that hold back readers of the local shards. streams is parallel to
 // t.streams. It waits at most peerQueryTimeout for the coordinators.
 func (s *trafficSampler) addOpenTransactions(t *trafficSnapshot, streams []*shard.Stream) error {
-	coordinator := s.config.Service.Transactions
-	if !coordinator.IsInUse() {
+	transactions := s.config.Service.Transactions
+	if !transactions.IsInUse() {
 		return nil
 	}
-	oldest, err := txnshard.OldestByStream(s.config.Hosts)
+	oldest, err := participant.OldestByStream(s.config.Hosts)
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), peerQueryTimeout)
 	defer cancel()
 	type description struct {
-		txncoord.Description
+		coordinator.Description
 		err error
 	}
 	descriptions := map[txn.Key]description{}
@@ -48,12 +48,12 @@ func (s *trafficSampler) addOpenTransactions(t *trafficSnapshot, streams []*shar
 		}
 		d, isKnown := descriptions[open.Key]
 		if !isKnown && len(descriptions) < maxDescribedTransactions && ctx.Err() == nil {
-			d.Description, d.err = coordinator.Describe(ctx, open.Key)
+			d.Description, d.err = transactions.Describe(ctx, open.Key)
 			descriptions[open.Key] = d
 		}
 		t.streams[i].OpenTransaction = health.OpenTransaction{
 			ID: health.Sanitize(open.Key.Name), IsNative: open.Key.IsNative, Number: open.ID.Number,
-			Principal: health.Sanitize(d.Principal), IsDecided: d.ID == open.ID && d.State != txncoord.Ongoing,
+			Principal: health.Sanitize(d.Principal), IsDecided: d.ID == open.ID && d.State != coordinator.Ongoing,
 			Age: health.SecondsOf(open.Age), Shard: open.Participant.Shard, Broker: s.config.NodeName,
 			FirstOffset: uint64(open.FirstOffset), ProtectedBytes: unstableBytes(stream),
 			IsCoordinatorDown: errors.Is(d.err, txn.ErrUnavailable),
@@ -72,7 +72,7 @@ func unstableBytes(stream *shard.Stream) (bytes int64) {
 	return bytes
 }
 
-func emitTransactionMetrics(stats txncoord.Stats, oldestAge time.Duration, emit emitFunc) {
+func emitTransactionMetrics(stats coordinator.Stats, oldestAge time.Duration, emit emitFunc) {
 	emit("felix_transactions_committed_total", float64(stats.Committed))
 	emit("felix_transactions_aborted_total", float64(stats.Aborted))
 	emit("felix_transactions_timed_out_total", float64(stats.TimedOut))

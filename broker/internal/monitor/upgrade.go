@@ -5,7 +5,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/upgrade"
+	"felix/broker/internal/cluster/upgrade"
 )
 
 // UpgradeStatus returns the progress of an upgrade. It waits up to peerQueryTimeout for the releases of the

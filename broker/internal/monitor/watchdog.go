@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/service"
 	"felix/core"
 	"felix/wal"

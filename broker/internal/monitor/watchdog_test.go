@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/datadir"
+	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/service"
 	"felix/core"

@@ -1,114 +1,108 @@
-// Package queue implements the state of a shard's consumer groups: which records have been delivered,
-// which leases are active, which records must wait, and which records are dead letters.
-// It does no I/O and reads no clock.
+// Package queue serves the consumer groups and named subscriptions of durable shards. It attaches to a shard as a
+// shard.Attachment, and stores its state in the shard's changelog.
 //
-// A [State] holds the groups of one shard and is derived entirely from the shard's changelog. To
-// serve a poll, the caller asks the group which records to deliver ([Group.SelectRecords]), encodes that
-// decision as a change ([Group.AppendClaim]), writes the change to the changelog, and applies it
-// ([State.Apply]). It later calls [State.Commit] when the change is durable, or [State.Rollback] if
-// the change was lost. Record payloads, waiting polls and responses are the caller's responsibility.
+// # Where to look
 //
-// A group divides the shard's offsets into three ranges:
+//	the life of a request           request.go
+//	leasing records (Poll)          poll.go, records.go
+//	Settle and SettleBatch          settle.go, dead_letters.go
+//	joining and leaving (Member)    member.go
+//	notices to consumers (Watch)    watch.go
+//	administration (Admin)          admin.go, named_subscription.go
+//	the state of a core, a shard    service.go, groups.go
+//	the end of leases and delays    lease_expiry.go
+//	key order and delayed records   admission.go, scan.go
+//	key order across added shards   handover.go, handover_source.go
+//	records removed by compaction   sweep.go
+//	records in the object store     tier.go
+//	claims in transactions          prepare.go, claims.go
+//	limits, quotas and retention    limits.go, quota.go, retention.go
+//	listings and monitoring         inspect.go, sample.go
+//	requests to the leader          forward.go, encoding.go, calls.go
 //
-//	settled                     partly in flight or deferred    not reached yet
-//	---------------------------+-------------------------------+--------------------->
-//	                           Position                        Next                  End
+// # Adding an operation
 //
-// A record in flight moves through these states:
+// An administrative operation needs an AdminOp, a higher numAdminOps and a case in administer. A query belongs in
+// AdminOp.IsQuery, and more than one small change needs a case in Admin.spaceNeeded. All are in admin.go, and the JSON
+// tags of Admin take the operation to the leader. An operation of consumers is a SettleOp or a MemberOp in the same
+// way, but encoding.go must list new fields and the highest valid operation.
 //
-//	leased     -> (removed)   The consumer acknowledges the record.
-//	leased     -> delayed     The lease expires or the consumer releases the record.
-//	delayed    -> ready       The retry delay has passed.
-//	delayed    -> isolated    As above, but only one attempt remains.
-//	delayed    -> exhausted   As above, but no attempt remains.
-//	ready      -> leased      A poll receives the record, which uses an attempt.
-//	isolated   -> leased      A poll from a consumer without other records receives it.
-//	exhausted  -> dead        The caller writes a copy of the record to the changelog.
-//	delayed    -> dead        As above, because retention is about to delete the record (retries.go).
-//	dead       -> ready       The dead letter is redriven. It can also be discarded.
-//
-// A lease with the mode [LeaseUnstarted] covers a record that no program has received. If such a lease
-// expires, the record is ready immediately and the delivery does not count as an attempt.
-//
-// # Key order and delays
-//
-// By default, a group delivers records straight from the log. If the group is key-ordered, or its shard has
-// records with a delivery time, the caller scans the log and passes each record's key and time to [Group.Admit].
-// The group either admits the record, which puts it in flight as ready, or defers it. Deferred records do not
-// count against the limit on records in flight.
-//
-//	scanned   -> ready      The record is due and its key has no unsettled record. The group admits it.
-//	scanned   -> deferred   The record is not due, or an earlier record of its key is unsettled.
-//	deferred  -> ready      The record is due, and all earlier records of its key are settled.
-//	delayed   -> deferred   A retry is moved out of the records in flight to make room ([Group.DeferRetries]).
-//
-// Polls then receive only ready records. A key has at most one record in flight, so leases, retries and dead
-// letters need no knowledge of keys. Keys are not assigned to consumers, and no consumer can hold up a key
-// that it is not working on. A redriven dead letter waits for its key like a deferred record.
-//
-// Deferred records are stored in blocks (deferred.go), which are spread over all checkpoint partitions, so that
-// no checkpoint write is large. An index (index.go) finds the next records to admit without a search.
-//
-// Compaction by key leaves gaps in the offsets. A scan omits them, so [Group.Admit] passes a gap of any size with one
-// change. [Group.SettleRemoved] settles the records that were removed after the group had reached them.
-//
-// # Transactions
-//
-// A [Pin] ties leased records to a transaction (pin.go). A pinned record stays leased, and so holds its key, but its lease
-// does not expire and a [Trim] keeps the record. Pinning starts the attempt. [Group.AppendUnpin] settles the
-// records or makes their deadlines apply again. A seek drops the pins together with their records. The caller must not
-// settle, release, lose or dead-letter a pinned record in any other way.
+// A request affects one shard. Package queuestate defines new kinds of stored changes. A lasting setting belongs in
+// queuestate.Config, which added shards inherit.
 //
 // # Threading
 //
-// A State and its groups belong to one event loop.
+// The shard's loop owns the groups, and each Request from Submit until its completion. Functions that end in
+// OffCore, and List, are for other goroutines. The loop never reads the disk.
 //
-// # Invariants
+// # Deliveries
 //
-//  1. Every record in flight is below NextOffset and unsettled. Settled records use no memory.
-//  2. A change stores resulting values, such as the attempt count and the deadline, instead of
-//     increments. Replaying a suffix of the changelog onto any later state is therefore idempotent.
-//  3. Apply keeps an undo record for each change until Commit. A checkpoint contains only committed
-//     changes.
-//  4. Only [Group.ExpireLeases] and [Group.RestartLeases] change the state
-//     without a change. Two states with the same changes differ at most in their deadlines.
-//  5. A dead letter has a copy of its record in the changelog, and a redriven record keeps that copy.
-//  6. A change affects one checkpoint partition. Moving a record between the records in flight and the
-//     deferred records takes two changes, which the caller commits together.
+// The state of a shard's groups is derived from its changelog by package queuestate. A poll leases records
+// and receives shared frames for the records in memory; the caller reads the rest from the log. A
+// notification poll claims nothing and only learns how many records it should claim. A consumer can
+// therefore wait on many shards and claim from one shard at a time.
 //
-// # Limits
+// Every delivery has a unique ID, derived from the stream's incarnation, the lane's term and the
+// offset of its change. A settlement with that ID is valid until the record is redelivered.
 //
-//   - The caller limits the records in flight with Poll.MaxInFlight. Each record uses 56 bytes, and
-//     [State.Shrink] frees the tombstones of settled records. [State.MemoryBytes] includes both.
-//   - The caller limits the deferred records with Admission.MaxDeferred. Each uses about 45 bytes, and each key
-//     with an unsettled record up to 96 bytes.
-//   - A record has at most 65,535 attempts, and a group's name has at most 255 bytes.
-//   - The caller limits dead letters by size. Each dead letter is charged at least 4 KiB.
+// A poll does not wait for its delivery to be committed, unless the group is key-ordered or allows only one
+// record in flight. After a crash, the latest deliveries are therefore repeated. A settlement is acknowledged
+// only after its commit.
 //
-// # Decisions
+// A key-ordered group, and every group of a shard that has stored a delayed record, examines the records before
+// it delivers them (admission.go, scan.go). The scan advances only while consumers poll. A snapshot
+// slot marks the shards with delayed records, so other shards pay nothing.
 //
-//   - The state stores unsettled records instead of ranges of settled records, because only the
-//     number of unsettled records is limited.
-//   - The records are kept in a slice that is sorted by offset. Most polls take the next offsets, and
-//     most consumers settle them in order, so list.find usually computes the index without searching.
-//   - Expired deadlines are found by scanning the slice. A heap would slow down every claim in order
-//     to save a scan that happens only when a deadline passes.
-//   - The caller assigns each delivery a unique ID. The attempt count cannot identify a delivery,
-//     because it repeats after a record has been returned or redriven.
-//   - The last attempt of a record that has failed before is delivered in isolation. If that record
-//     crashes its consumer, it then cannot use up the attempts of other records.
-//   - A delayed record holds back the later records of its key, because the order of a key is the stronger
-//     guarantee. It holds back no other record.
-//   - The delivery of an admitted record does not report lost records that precede it
-//     (RecordRange.LostBefore). Those records still count in Group.LostRecords.
-//   - Group.ReportedLostRecords is stored, so that a consumer learns of a loss that happened while the group had no
-//     consumer, and later consumers are not notified of it again.
-//   - Each change contains its group's name. A numeric ID would save ten bytes, but would need a
-//     mapping that lives as long as the changelog.
+// # Retries and retention
 //
-// Delivering and settling a record takes 0.1 us, with polls of 64 records and one change per
-// acknowledgement (BenchmarkRecord, loaded 2-vCPU EPYC, 2026-12-17).
+// Retention by age waits for a record that has failed an attempt (shard.RetrySaver). The record becomes a dead letter
+// as soon as it is not leased, whatever its retry delay is. The decision is made when the record expires, because the
+// retention can change after a delay was accepted. The shard limits the wait, after which the record counts as lost.
 //
-// Start reading at Group.SelectRecords, then read State.Apply in change.go. Leases expire in Group.ExpireLeases.
-// Key order and delays start at Group.Admit in schedule.go.
+// # Compaction by key
+//
+// Below Shard.HistoryEnd every group scans the log, so it admits only the surviving records and a gap costs nothing.
+// A record can also be removed after a group has reached it. It is then settled, without being counted, by the first
+// of these events:
+//
+//   - A sweep finds it. A sweep follows each pass and each change of the leader. Without it, a removed record would
+//     hold back its key until its delivery time.
+//   - A poll claims it and cannot read it; see PollResult.HasRemovedRecords.
+//   - It is about to become a dead letter.
+//
+// A record that a consumer has received keeps its lease, because the key's next record must wait for that consumer.
+// Existing dead letters have their own copies, which compaction does not affect.
+//
+// # Tiered shards
+//
+// A record that is only in the object store is offered and leased only once it is cached. The store's latency therefore
+// uses up neither leases nor attempts, and does not delay a consumer's other shards. The group waits for its next record,
+// which preserves the order of deliveries. After logread.MaxTierWait, polls that do not wait fail with TierUnavailable,
+// and local records may overtake a tiered record that is due for delivery. The order of a key is unaffected.
+//
+// A missing or corrupt object fails the group's polls with TierLost. Unlike local corruption, it is never skipped, because
+// an operator may be able to restore the object. A seek or a trim passes it.
+//
+// # Transactions
+//
+// Groups stop at the last stable offset. They scan the log up to its last marker, as they do below Shard.HistoryEnd, and
+// so never admit a hidden offset. No sweep is needed, because a stable record never becomes hidden. A key handover waits
+// for the transactions that are open in the key's former shard.
+//
+// The claims of a shard are a participant of package txn. PrepareOffCore pins claims whose leases have not expired, and the
+// marker acknowledges or releases them. Both changes are synced in every fsync mode. Other events affect a pinned claim
+// as follows:
+//
+//	Extend                          moves the deadline that applies after an abort
+//	Ack, Nack, DeadLetter, release  fail with StaleClaim
+//	expiry, Leave, a reclaim        have no effect; after an abort, the lease runs until its deadline
+//	trim, corruption, compaction    have no effect; the record can be lost only after an abort
+//	Seek, Delete                    drop the pin, with the same result as if they had followed the marker
+//	restart, failover, move         keep the pin, which is in the changelog and its checkpoints
+//	a full disk                     rejects new pins, and lets markers use the reserve
+//
+// # Formats
+//
+// Each operation has one encoding between brokers: Admin requests are JSON, and all others are binary. A change to
+// a golden file in testdata requires a new version of the peer protocol.
 package queue

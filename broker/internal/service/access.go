@@ -4,8 +4,8 @@ import (
 	"context"
 	"errors"
 
-	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 )
 

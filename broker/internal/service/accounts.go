@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/rbac"
 	"felix/netio/flow"
 	"felix/wal/record"

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/rbac"
 	"felix/netio/flow"
 )

@@ -4,9 +4,9 @@ import (
 	"context"
 	"slices"
 
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/netio/flow"
 	"felix/wal/record"
 )

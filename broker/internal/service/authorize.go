@@ -6,10 +6,10 @@ import (
 	"fmt"
 
 	"felix/broker/health"
-	"felix/broker/internal/auth"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/service/auth"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -388,13 +388,13 @@ func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, name
 
 // forwardedCacheActions holds the permission that each forwarded cache operation requires.
 var forwardedCacheActions = [...]rbac.Action{
-	kv.GetValue:      rbac.CacheRead,
-	kv.GetCounter:    rbac.CacheRead,
-	kv.PutValue:      rbac.CacheWrite,
-	kv.DeleteValue:   rbac.CacheWrite,
-	kv.AddCounter:    rbac.CacheRead | rbac.CacheWrite,
-	kv.DeleteCounter: rbac.CacheRead | rbac.CacheWrite,
-	kv.ListCounters:  rbac.CacheRead,
+	cache.GetValue:      rbac.CacheRead,
+	cache.GetCounter:    rbac.CacheRead,
+	cache.PutValue:      rbac.CacheWrite,
+	cache.DeleteValue:   rbac.CacheWrite,
+	cache.AddCounter:    rbac.CacheRead | rbac.CacheWrite,
+	cache.DeleteCounter: rbac.CacheRead | rbac.CacheWrite,
+	cache.ListCounters:  rbac.CacheRead,
 }
 
 // AuthorizeForwarded reports whether the client with the encoded identity may make a request that
@@ -404,7 +404,7 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, acce
 	allows := func(action rbac.Action, kind string, object rbac.Object) bool {
 		return grants.Authorize(rbac.Requirement{Actions: action, ObjectKind: kind}, object) == nil
 	}
-	op := kv.Op(access.Op)
+	op := cache.Op(access.Op)
 	switch {
 	case err != nil || grants.Tenant != target.Config.Tenant:
 		return false
@@ -413,8 +413,8 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, acce
 	case access.Object == model.AccessRecords:
 		return grants.AllowedActions(PermissionObject(target))&(rbac.StreamPublish|rbac.KafkaTopicWrite) != 0
 	case target.Config.Kind != model.KindCache: // a read of a stream's keyed state
-		return op == kv.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
+		return op == cache.GetValue && allows(rbac.StreamSubscribe, "stream", PermissionObject(target))
 	}
-	keys := KeySubresource(string(access.Name), op == kv.ListCounters)(PermissionObject(target))
+	keys := KeySubresource(string(access.Name), op == cache.ListCounters)(PermissionObject(target))
 	return int(op) < len(forwardedCacheActions) && allows(forwardedCacheActions[op], "cache", keys)
 }

@@ -3,9 +3,9 @@ package service
 import (
 	"context"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/cache"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/flow"
@@ -132,7 +132,7 @@ func (s *Service) AdmitRead(tenant string) error {
 }
 
 // DoCache executes a cache request on r.Shard and blocks until r has its Outcome or ctx ends.
-func (s *Service) DoCache(ctx context.Context, r *kv.Request) error {
+func (s *Service) DoCache(ctx context.Context, r *cache.Request) error {
 	c := &CacheOperation{Request: *r}
 	d, done := s.dispatchers[r.Shard.Owner()], make(completionChan, 1)
 	err := d.loop.PostOffCore(core.Func(func(l *core.Loop) { d.SubmitCacheWithoutTimeout(l, c, done) }))
@@ -149,7 +149,7 @@ func (s *Service) DoCache(ctx context.Context, r *kv.Request) error {
 // DoGroups executes requests[i] on shards[i] and blocks until all have completed or ctx ends.
 // Requests for local shards run concurrently. The other requests are forwarded to their leaders one
 // at a time, and an error from forwarding is returned unchanged.
-func (s *Service) DoGroups(ctx context.Context, shards []*shard.Shard, requests []*groups.Admin) error {
+func (s *Service) DoGroups(ctx context.Context, shards []*shard.Shard, requests []*queue.Admin) error {
 	done := make(completionChan, len(requests))
 	for i, r := range requests {
 		if !shards[i].ServedLocally() {

@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"context"
 
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/core/pace"
 	"felix/netio/flow"
 )

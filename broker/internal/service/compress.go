@@ -8,9 +8,9 @@ import (
 	"slices"
 	"sync"
 
-	"felix/broker/internal/fair"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/fair"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/flow"

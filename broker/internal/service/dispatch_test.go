@@ -9,10 +9,10 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/netio/flow"
@@ -138,11 +138,11 @@ func TestTimedOutPublishKeepsItsSlotUntilTheShardResponds(t *testing.T) {
 func TestOperationsTimeOutAndThenComplete(t *testing.T) {
 	for name, submit := range map[string]func(*core.Loop, *Dispatcher, *shard.Shard, Handler){
 		"cache": func(l *core.Loop, d *Dispatcher, s *shard.Shard, h Handler) {
-			request := kv.Request{Shard: s, Op: kv.GetValue, Key: []byte("k")}
+			request := cache.Request{Shard: s, Op: cache.GetValue, Key: []byte("k")}
 			d.SubmitCache(l, &CacheOperation{Request: request}, h)
 		},
 		"group": func(l *core.Loop, d *Dispatcher, s *shard.Shard, h Handler) {
-			request := groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Describe}
+			request := queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe}
 			d.SubmitGroup(l, &GroupOperation{Request: &request, Shard: s}, h)
 		},
 	} {
@@ -162,7 +162,7 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 	f := newFixture(t, Limits{})
 	for _, s := range f.shards {
 		calls := make(chan callback, 2)
-		request := groups.Poll{Header: groups.Header{Group: "g"}, MaxRecords: 1, Wait: true}
+		request := queue.Poll{Header: queue.Header{Group: "g"}, MaxRecords: 1, Wait: true}
 		poll := &GroupOperation{Request: &request, Shard: s}
 		f.onOrigin(func(l *core.Loop, d *Dispatcher) {
 			d.SubmitGroup(l, poll, recorder{0, calls})
@@ -181,7 +181,7 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 func TestOperationIsReusedOnlyAfterItsCompletion(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 2)
-	g := &GroupOperation{Request: &groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Describe}, Shard: f.shards[0]}
+	g := &GroupOperation{Request: &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe}, Shard: f.shards[0]}
 	wantPanic := func(misuse string, use func()) {
 		defer func() {
 			if recover() == nil {
@@ -208,7 +208,7 @@ func TestPollCompletesOnlyAfterItsCancellationHasReturned(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 2)
 	// The watch fails at once, because its group does not exist.
-	request := groups.Watch{Header: groups.Header{Group: "g", MustExist: true}, Wait: true}
+	request := queue.Watch{Header: queue.Header{Group: "g", MustExist: true}, Wait: true}
 	watch := &GroupOperation{Request: &request, Shard: f.shards[1]}
 	responded, stalled := make(chan struct{}), make(chan struct{})
 	resume := sync.OnceFunc(func() { close(stalled) })
@@ -242,7 +242,7 @@ func TestPollCompletesOnlyAfterItsCancellationHasReturned(t *testing.T) {
 func TestDeferredOperationOnTheSameCoreRunsInALaterTask(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 1)
-	g := &GroupOperation{Request: &groups.Admin{Header: groups.Header{Group: "g"}, Op: groups.Describe}, Shard: f.shards[0]}
+	g := &GroupOperation{Request: &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe}, Shard: f.shards[0]}
 	f.onOrigin(func(l *core.Loop, d *Dispatcher) {
 		d.SubmitGroupDeferred(l, g, recorder{0, calls})
 		if g.Request.Head().Done != nil {
@@ -274,9 +274,9 @@ func TestBlockingPublishIsValidatedAndChargedToTheQuota(t *testing.T) {
 
 func TestDoGroupsReturnsTheResponseOfEachShard(t *testing.T) {
 	f := newFixture(t, Limits{})
-	requests := []*groups.Admin{
-		{Header: groups.Header{Group: "g"}, Op: groups.Describe},
-		{Header: groups.Header{Group: "g"}, Op: groups.Seek, Start: record.Start{Kind: record.StartOffset, Offset: 1 << 60}},
+	requests := []*queue.Admin{
+		{Header: queue.Header{Group: "g"}, Op: queue.Describe},
+		{Header: queue.Header{Group: "g"}, Op: queue.Seek, Start: record.Start{Kind: record.StartOffset, Offset: 1 << 60}},
 	}
 	must(t, f.service.DoGroups(t.Context(), f.shards[:], requests))
 	must(t, GroupError(f.shards[0], "g", &requests[0].Status))
@@ -295,7 +295,7 @@ func TestFullStateMemoryRejectsGroupsWithAdvice(t *testing.T) {
 	f := newFixture(t, Limits{})
 	tenant := f.shards[0].Tenant()
 	tenant.Memory.Add(flow.MemoryKeys, tenant.StateLimitBytes())
-	change := GroupChange{Group: "g", Update: func(*queue.Config) {}}
+	change := GroupChange{Group: "g", Update: func(*queuestate.Config) {}}
 	_, err := f.service.ConfigureGroup(t.Context(), f.shards[0].Stream(), change)
 	wantKind(t, err, KindLimitExceeded)
 	for _, want := range []string{"tenant t1 has used up its share of the 384 MiB", "raise memory_budget"} {
@@ -310,7 +310,7 @@ func TestInterruptedGroupChangeReportsItsProgress(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	// Update runs after the shards have been read and before they are changed.
-	change := GroupChange{Group: "g", Update: func(*queue.Config) {
+	change := GroupChange{Group: "g", Update: func(*queuestate.Config) {
 		f.commitsPaused.Store(true)
 		cancel()
 	}}

@@ -6,12 +6,12 @@ import (
 	"time"
 
 	"felix/broker/health"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/cache"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/wal/record"
 )
 
@@ -140,7 +140,7 @@ func AppendError(a *shard.Append) error {
 
 // CacheError returns the *Error for the outcome of a completed cache request, or nil if it
 // succeeded. A protocol that offers idempotent writes handles their outcomes itself.
-func CacheError(r *kv.Request) error {
+func CacheError(r *cache.Request) error {
 	switch r.Outcome {
 	case model.Succeeded:
 		return nil
@@ -159,7 +159,7 @@ func CacheError(r *kv.Request) error {
 
 // GroupError returns the *Error for the outcome of a group request that s has completed, or nil if
 // it succeeded.
-func GroupError(s *shard.Shard, group string, r *groups.Status) error {
+func GroupError(s *shard.Shard, group string, r *queue.Status) error {
 	if err := subscriptionError(s, group, r); err != nil {
 		return err
 	}
@@ -198,7 +198,7 @@ func GroupError(s *shard.Shard, group string, r *groups.Status) error {
 					"delete unused groups of any stream, or raise group_max_per_core", r.GroupsPerCoreLimit)
 		}
 		return fail(KindLimitExceeded, "the shard has reached its limit of %d groups; delete unused groups",
-			groups.LimitsOf(s).MaxPerShard)
+			queue.LimitsOf(s).MaxPerShard)
 	case model.GroupQuotaReached:
 		return fail(KindLimitExceeded, "tenant %s has reached its quota of %d groups; delete unused groups, "+
 			"or ask the operator to raise the quota", s.Tenant().Name, s.Tenant().Limit(quota.Groups))
@@ -207,14 +207,14 @@ func GroupError(s *shard.Shard, group string, r *groups.Status) error {
 	case model.DeadLettersFull:
 		if limit := s.Tenant().Limit(quota.StoredBytes); limit > 0 {
 			return fail(KindLimitExceeded, "the dead letters have reached the tenant's storage quota of %d bytes or "+
-				"the group's limit of %d bytes; discard or redrive some", limit, groups.LimitsOf(s).DeadLetterBytes)
+				"the group's limit of %d bytes; discard or redrive some", limit, queue.LimitsOf(s).DeadLetterBytes)
 		}
 		if s.Tenant().Limit(quota.DeadLetterBytes) > 0 {
 			return fail(KindLimitExceeded, "the dead letters have reached the tenant's fair share of the disk or "+
-				"their limit of %d bytes; discard or redrive some", groups.LimitsOf(s).DeadLetterBytes)
+				"their limit of %d bytes; discard or redrive some", queue.LimitsOf(s).DeadLetterBytes)
 		}
 		return fail(KindLimitExceeded, "the dead letters have reached their limit of %d bytes; "+
-			"discard or redrive some", groups.LimitsOf(s).DeadLetterBytes)
+			"discard or redrive some", queue.LimitsOf(s).DeadLetterBytes)
 	case model.DiskFull:
 		return errorf(KindOverloaded, "group %s, %s: the broker's disk is full, so the group cannot record this "+
 			"request and nothing was changed; the group continues once there is space; see `felix doctor`",

@@ -5,8 +5,8 @@ import (
 	"math"
 	"time"
 
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard"
 	"felix/fanout"
 	"felix/netio/flow"

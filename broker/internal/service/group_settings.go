@@ -10,9 +10,9 @@ import (
 	"sync"
 	"time"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -30,7 +30,7 @@ type GroupChange struct {
 	Group string
 	// Update turns the group's current settings into the new settings. It must not modify the elements of
 	// RetryDelays.
-	Update func(*queue.Config)
+	Update func(*queuestate.Config)
 	// Starts gives the position of a new group by shard. In other shards, it starts at the oldest record.
 	Starts map[uint32]record.Start
 }
@@ -54,10 +54,10 @@ func (s *Session) ConfigureGroup(stream *shard.Stream, change GroupChange) error
 
 // ListDeadLetters returns the dead letters of a group in offset order, for a request that the caller has
 // authorized. It blocks until the shard responds. The error is an *Error.
-func (s *Session) ListDeadLetters(sh *shard.Shard, group string) ([]queue.DeadLetter, error) {
+func (s *Session) ListDeadLetters(sh *shard.Shard, group string) ([]queuestate.DeadLetter, error) {
 	ctx, cancel := context.WithTimeout(s.conn.Context(), groupRequestTimeout)
 	defer cancel()
-	responses, err := s.service.queryGroup(ctx, []*shard.Shard{sh}, group, groups.ListDeadLetters)
+	responses, err := s.service.queryGroup(ctx, []*shard.Shard{sh}, group, queue.ListDeadLetters)
 	if err != nil {
 		return nil, err
 	}
@@ -65,12 +65,12 @@ func (s *Session) ListDeadLetters(sh *shard.Shard, group string) ([]queue.DeadLe
 }
 
 // queryGroup sends a read-only operation to each of the shards. The error is an *Error.
-func (s *Service) queryGroup(ctx context.Context, shards []*shard.Shard, group string, op groups.AdminOp) (
-	[]*groups.Admin, error,
+func (s *Service) queryGroup(ctx context.Context, shards []*shard.Shard, group string, op queue.AdminOp) (
+	[]*queue.Admin, error,
 ) {
-	requests := make([]*groups.Admin, len(shards))
+	requests := make([]*queue.Admin, len(shards))
 	for i := range requests {
-		requests[i] = &groups.Admin{Header: groups.Header{Group: group}, Op: op}
+		requests[i] = &queue.Admin{Header: queue.Header{Group: group}, Op: op}
 	}
 	if err := s.DoGroups(ctx, shards, requests); err != nil {
 		return nil, errorf(KindNoLeader, "group %s: a shard did not respond; try again: %v", group, err)
@@ -93,11 +93,11 @@ func (s *Service) ConfigureGroup(ctx context.Context, stream *shard.Stream, chan
 	created bool, err error,
 ) {
 	shards := stream.Shards()
-	current, err := s.queryGroup(ctx, shards, change.Group, groups.Describe)
+	current, err := s.queryGroup(ctx, shards, change.Group, queue.Describe)
 	if err != nil {
 		return false, err
 	}
-	var config queue.Config
+	var config queuestate.Config
 	for _, r := range current {
 		if config.IsDefault() {
 			config = r.Info.Config
@@ -105,7 +105,7 @@ func (s *Service) ConfigureGroup(ctx context.Context, stream *shard.Stream, chan
 	}
 	previous := config
 	change.Update(&config)
-	if err := checkGroupConfig(&config, groups.LimitsOf(shards[0])); err != nil {
+	if err := checkGroupConfig(&config, queue.LimitsOf(shards[0])); err != nil {
 		return false, errorf(KindInvalid, "group %s: %v", change.Group, err)
 	}
 	if err := checkRetryDelays(shards[0], &previous, &config); err != nil {
@@ -125,7 +125,7 @@ func (s *Service) ConfigureGroup(ctx context.Context, stream *shard.Stream, chan
 }
 
 // checkGroupConfig returns an error if config is invalid or exceeds the broker's limits.
-func checkGroupConfig(config *queue.Config, limits groups.Limits) error {
+func checkGroupConfig(config *queuestate.Config, limits queue.Limits) error {
 	switch {
 	case int64(config.MaxInFlight) > int64(limits.MaxInFlight):
 		return fmt.Errorf("the maximum in flight is %d; use at most %d, or raise group_max_in_flight",
@@ -138,14 +138,14 @@ func checkGroupConfig(config *queue.Config, limits groups.Limits) error {
 
 // checkRetryDelays returns an error if no record would outlast the configured delays, so that it would become a dead
 // letter early. It accepts an unchanged schedule, so that a shortened retention does not keep workers from starting.
-func checkRetryDelays(sh *shard.Shard, previous, config *queue.Config) error {
+func checkRetryDelays(sh *shard.Shard, previous, config *queuestate.Config) error {
 	maxAge, delays := sh.Retention().MaxAge, config.RetryDelays
 	isUnchanged := slices.Equal(previous.RetryDelays, delays) && previous.MaxAttempts == config.MaxAttempts
 	if maxAge == 0 || len(delays) == 0 || isUnchanged {
 		return nil
 	}
 	remaining := maxAge
-	for retry := range cmp.Or(int(config.MaxAttempts), groups.LimitsOf(sh).MaxAttempts) - 1 {
+	for retry := range cmp.Or(int(config.MaxAttempts), queue.LimitsOf(sh).MaxAttempts) - 1 {
 		remaining -= delays[min(retry, len(delays)-1)]
 		if remaining <= 0 {
 			return fmt.Errorf("with the retry delays %v, attempt %d would come too late, because stream %s deletes "+
@@ -157,10 +157,10 @@ func checkRetryDelays(sh *shard.Shard, previous, config *queue.Config) error {
 }
 
 // checkGroupChange returns the error with which a shard in the state info would reject the change.
-func checkGroupChange(sh *shard.Shard, info *groups.Info, config *queue.Config, change *GroupChange) error {
-	var status groups.Status
+func checkGroupChange(sh *shard.Shard, info *queue.Info, config *queuestate.Config, change *GroupChange) error {
+	var status queue.Status
 	start := change.Starts[sh.Index()]
-	startsKeyOrder := config.Ordering == queue.OrderingKey && info.Config.Ordering != queue.OrderingKey
+	startsKeyOrder := config.Ordering == queuestate.OrderingKey && info.Config.Ordering != queuestate.OrderingKey
 	switch {
 	case info.Exists && info.HasUnsettled() && startsKeyOrder:
 		status.Outcome = model.GroupBusy
@@ -177,7 +177,7 @@ func checkGroupChange(sh *shard.Shard, info *groups.Info, config *queue.Config, 
 // CallGroupLeaders executes requests[i] on the leader of shards[i], several at a time, and blocks until all have
 // completed. It returns an error or nil for each request. A rejection is an *Error. After any other error, the leader
 // has not responded and the effect is unknown.
-func CallGroupLeaders(ctx context.Context, shards []*shard.Shard, requests []*groups.Admin) []error {
+func CallGroupLeaders(ctx context.Context, shards []*shard.Shard, requests []*queue.Admin) []error {
 	errs := make([]error, len(shards))
 	var wg sync.WaitGroup
 	for first := range min(len(shards), maxParallelGroupCalls) {
@@ -196,13 +196,13 @@ func CallGroupLeaders(ctx context.Context, shards []*shard.Shard, requests []*gr
 
 // applyGroupConfig sends config to the outdated shards of a stream that has shardCount shards.
 func applyGroupConfig(
-	ctx context.Context, outdated []*shard.Shard, shardCount int, config queue.Config, change *GroupChange,
+	ctx context.Context, outdated []*shard.Shard, shardCount int, config queuestate.Config, change *GroupChange,
 ) (created bool, err error) {
-	requests := make([]*groups.Admin, len(outdated))
+	requests := make([]*queue.Admin, len(outdated))
 	for i, sh := range outdated {
 		start := cmp.Or(change.Starts[sh.Index()], record.Start{Kind: record.StartEarliest})
-		requests[i] = &groups.Admin{
-			Header: groups.Header{Group: change.Group}, Op: groups.SetUp, Config: config, Start: start,
+		requests[i] = &queue.Admin{
+			Header: queue.Header{Group: change.Group}, Op: queue.SetUp, Config: config, Start: start,
 		}
 	}
 	errs := CallGroupLeaders(ctx, outdated, requests)

@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -57,7 +57,7 @@ func (s *Service) ExtendGroups(ctx context.Context, stream *shard.Stream, group 
 	if !stream.Config.Durable || stream.ShardCount() == stream.InitialShardCount() {
 		return nil
 	}
-	selection := groups.Selection{Name: group, Limit: groupCopyPageSize}
+	selection := queue.Selection{Name: group, Limit: groupCopyPageSize}
 	for {
 		next, err := s.extendGroupPage(ctx, stream, selection)
 		if err != nil {
@@ -71,19 +71,19 @@ func (s *Service) ExtendGroups(ctx context.Context, stream *shard.Stream, group 
 	}
 }
 
-// extendGroupPage implements ExtendGroups for one page of groups. next is as for groups.List.
+// extendGroupPage implements ExtendGroups for one page of groups. next is as for queue.List.
 func (s *Service) extendGroupPage(
-	ctx context.Context, stream *shard.Stream, selection groups.Selection,
+	ctx context.Context, stream *shard.Stream, selection queue.Selection,
 ) (next string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, groupCopyTimeout)
 	defer cancel()
-	views, next, err := groups.List(ctx, stream, selection)
+	views, next, err := queue.List(ctx, stream, selection)
 	if err != nil {
 		return "", err
 	}
 	var shards []*shard.Shard
-	var requests []*groups.Admin
-	var source *groups.View // the first shard in which the current group exists
+	var requests []*queue.Admin
+	var source *queue.View // the first shard in which the current group exists
 	for i := range views {
 		v := &views[i]
 		if v.Exists && (source == nil || source.Name != v.Name) {
@@ -92,13 +92,13 @@ func (s *Service) extendGroupPage(
 		if v.Shard < stream.InitialShardCount() || source == nil || source.Name != v.Name {
 			continue
 		}
-		r := &groups.Admin{Header: groups.Header{Group: v.Name}}
+		r := &queue.Admin{Header: queue.Header{Group: v.Name}}
 		switch {
 		case !source.Config.IsDefault() && v.Config.IsDefault():
 			// This request also creates a missing group, at the first record.
-			r.Op, r.Config = groups.Configure, source.Config
+			r.Op, r.Config = queue.Configure, source.Config
 		case !v.Exists:
-			r.Op, r.OnlyIfNewGroup, r.Start = groups.Seek, true, record.Start{Kind: record.StartEarliest}
+			r.Op, r.OnlyIfNewGroup, r.Start = queue.Seek, true, record.Start{Kind: record.StartEarliest}
 		default:
 			continue
 		}

@@ -13,12 +13,12 @@ import (
 
 	"go.uber.org/goleak"
 
-	"felix/broker/internal/auth"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/groups"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/service/auth"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core"
@@ -91,8 +91,8 @@ func newFixture(t *testing.T, limits Limits) *fixture {
 	var hosts []*shard.Host
 	for _, loop := range group.Loops() {
 		host := shard.NewHost(loop, shard.HostConfig{Slabs: slabs, Tenants: tenants})
-		kv.Register(host)
-		groups.Register(host, groups.Limits{})
+		cache.Register(host)
+		queue.Register(host, queue.Limits{})
 		id := uint64(loop.ID())
 		lane, recovered, err := wal.Open(t.TempDir()+"/lane", wal.Options{
 			Lane: id, Now: time.Now, Notify: loop.WakeOffCore, SegmentBytes: 1 << 20, ZeroAheadBytes: -1,

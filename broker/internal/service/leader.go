@@ -4,9 +4,9 @@ import (
 	"context"
 	"time"
 
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/wal"
 )
 

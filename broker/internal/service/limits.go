@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"time"
 
-	"felix/broker/internal/logread"
+	"felix/broker/internal/shard/logread"
 	"felix/netio"
 )
 

@@ -1,7 +1,7 @@
 package service
 
 import (
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"

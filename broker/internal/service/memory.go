@@ -5,7 +5,7 @@ import (
 	"fmt"
 	"slices"
 
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/netio"
 	"felix/netio/flow"
 )

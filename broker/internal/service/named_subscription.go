@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"strings"
 
-	"felix/broker/internal/groups"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -36,13 +36,13 @@ func CheckStoresPositions(stream *shard.Stream) error {
 		"create a durable stream, or subscribe without a name", stream.Config.Name)
 }
 
-// OpenPosition returns a request that makes subscriber, which must be at least groups.MinSubscriberID,
+// OpenPosition returns a request that makes subscriber, which must be at least queue.MinSubscriberID,
 // the only subscriber that may commit the position. If the shard has no position, it is created at start
 // and Applied is set. The response's Position may precede the oldest retained record.
-func OpenPosition(name string, subscriber uint32, start record.Start) groups.Admin {
-	return groups.Admin{
-		Header: groups.Header{Group: record.SubscriptionPrefix + name},
-		Op:     groups.SubscriptionOpen, SubscriberID: subscriber, Start: start,
+func OpenPosition(name string, subscriber uint32, start record.Start) queue.Admin {
+	return queue.Admin{
+		Header: queue.Header{Group: record.SubscriptionPrefix + name},
+		Op:     queue.SubscriptionOpen, SubscriberID: subscriber, Start: start,
 	}
 }
 
@@ -50,17 +50,17 @@ func OpenPosition(name string, subscriber uint32, start record.Start) groups.Adm
 // unfinished record. It never moves the position back, so it may be repeated. It fails with
 // KindStaleDelivery if the position was opened by another subscriber or reset, and with KindGroupDeleted
 // if the shard has no position and create is false.
-func CommitPosition(name string, subscriber uint32, next record.Offset, create bool) groups.Admin {
-	return groups.Admin{
-		Header: groups.Header{Group: record.SubscriptionPrefix + name, MustExist: !create},
-		Op:     groups.SubscriptionCommit, SubscriberID: subscriber,
+func CommitPosition(name string, subscriber uint32, next record.Offset, create bool) queue.Admin {
+	return queue.Admin{
+		Header: queue.Header{Group: record.SubscriptionPrefix + name, MustExist: !create},
+		Op:     queue.SubscriptionCommit, SubscriberID: subscriber,
 		Start: record.Start{Kind: record.StartOffset, Offset: next},
 	}
 }
 
 // IdentifySubscriber adds the session's principal to a request for a named subscription of the stream. Only the
 // subscription's owner, and principals with group.manage on the stream, may open or commit it.
-func (s *Session) IdentifySubscriber(r *groups.Admin, stream *shard.Stream) {
+func (s *Session) IdentifySubscriber(r *queue.Admin, stream *shard.Stream) {
 	if s.Principal != "" {
 		hash := sha256.Sum256([]byte(s.Principal))
 		r.PrincipalID = max(binary.BigEndian.Uint64(hash[:]), 1)
@@ -70,37 +70,37 @@ func (s *Session) IdentifySubscriber(r *groups.Admin, stream *shard.Stream) {
 
 // ResetPosition returns a request that creates the position or moves it in either direction, and that
 // fences its subscriber.
-func ResetPosition(name string, start record.Start) groups.Admin {
-	return groups.Admin{Header: groups.Header{Group: record.SubscriptionPrefix + name}, Op: groups.Seek, Start: start}
+func ResetPosition(name string, start record.Start) queue.Admin {
+	return queue.Admin{Header: queue.Header{Group: record.SubscriptionPrefix + name}, Op: queue.Seek, Start: start}
 }
 
 // DeletePosition returns a request that deletes the position. Applied reports whether it existed.
-func DeletePosition(name string) groups.Admin {
-	return groups.Admin{Header: groups.Header{Group: record.SubscriptionPrefix + name}, Op: groups.Delete}
+func DeletePosition(name string) queue.Admin {
+	return queue.Admin{Header: queue.Header{Group: record.SubscriptionPrefix + name}, Op: queue.Delete}
 }
 
 // A NamedSubscription describes the stored positions of one name.
 type NamedSubscription struct {
 	Name        string
-	Lag         uint64        // retained records at or after the positions
-	LostRecords uint64        // records that were deleted before they were committed
-	Shards      []groups.View // in shard order
+	Lag         uint64       // retained records at or after the positions
+	LostRecords uint64       // records that were deleted before they were committed
+	Shards      []queue.View // in shard order
 }
 
 // ListNamedSubscriptions returns a page of a stream's named subscriptions, sorted by name. The names in
-// selection and next have no record.SubscriptionPrefix. It blocks and pages like groups.List.
+// selection and next have no record.SubscriptionPrefix. It blocks and pages like queue.List.
 func ListNamedSubscriptions(
-	ctx context.Context, stream *shard.Stream, selection groups.Selection,
+	ctx context.Context, stream *shard.Stream, selection queue.Selection,
 ) (page []NamedSubscription, next string, err error) {
 	if err := CheckStoresPositions(stream); err != nil {
 		return nil, "", err
 	}
-	selection.Kind = groups.OnlySubscriptions
+	selection.Kind = queue.OnlySubscriptions
 	selection.After = record.SubscriptionPrefix + selection.After
 	if selection.Name != "" {
 		selection.Name = record.SubscriptionPrefix + selection.Name
 	}
-	views, next, err := groups.List(ctx, stream, selection)
+	views, next, err := queue.List(ctx, stream, selection)
 	if err != nil {
 		return nil, "", err
 	}
@@ -119,7 +119,7 @@ func ListNamedSubscriptions(
 
 // subscriptionError returns the *Error for an outcome that has a special meaning in a request for a named
 // subscription. It returns nil for all other outcomes and requests.
-func subscriptionError(s *shard.Shard, group string, r *groups.Status) error {
+func subscriptionError(s *shard.Shard, group string, r *queue.Status) error {
 	name, isSubscription := strings.CutPrefix(group, record.SubscriptionPrefix)
 	if !isSubscription {
 		return nil

@@ -1,9 +1,9 @@
 package service
 
 import (
-	"felix/broker/internal/groups"
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
+	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal/record"
@@ -46,9 +46,9 @@ func (d *Dispatcher) expireOperations(l *core.Loop) {
 }
 
 // A CacheOperation is a request for a cache, a counter or the keyed state of a stream. The caller
-// fills in the kv.Request, except for Done. It may be submitted again after it has completed.
+// fills in the cache.Request, except for Done. It may be submitted again after it has completed.
 type CacheOperation struct {
-	kv.Request
+	cache.Request
 	// CommittedOffset is an offset below which the response reflects every commit. It is set only for
 	// reads of a stream's keyed state.
 	CommittedOffset record.Offset
@@ -78,11 +78,11 @@ func (c *CacheOperation) execute(l *core.Loop) {
 		// does not reflect the commits that arrive meanwhile.
 		c.CommittedOffset = c.Shard.Stats().Committed
 	}
-	kv.Submit(l, c.Shard, &c.Request)
+	cache.Submit(l, c.Shard, &c.Request)
 }
 
-// OnCacheResponse implements kv.Completer. Only the shard calls it.
-func (c *CacheOperation) OnCacheResponse(l *core.Loop, _ *kv.Request) {
+// OnCacheResponse implements cache.Completer. Only the shard calls it.
+func (c *CacheOperation) OnCacheResponse(l *core.Loop, _ *cache.Request) {
 	if c.readsStreamState() && c.Found {
 		// The commit that wrote the value may still have been in flight at the lookup.
 		c.CommittedOffset = max(c.CommittedOffset, c.CurrentVersion+1)
@@ -98,7 +98,7 @@ func (c *CacheOperation) readsStreamState() bool {
 // Request, except for Done. The shard's core owns the Request from the submission until the
 // completion. Afterwards no other core refers to the operation, and the caller may submit it again.
 type GroupOperation struct {
-	Request groups.Request
+	Request queue.Request
 	Shard   *shard.Shard
 
 	op operation
@@ -114,7 +114,7 @@ type GroupOperation struct {
 // SubmitGroup dispatches a group operation. h may be called before SubmitGroup returns. A poll never
 // times out, because it may be waiting for records; the caller ends it with CancelPoll.
 func (d *Dispatcher) SubmitGroup(l *core.Loop, g *GroupOperation, h Handler) {
-	if _, isPoll := g.Request.(*groups.Poll); isPoll {
+	if _, isPoll := g.Request.(*queue.Poll); isPoll {
 		d.submitCancelable(l, g, sendDirect, h)
 		return
 	}
@@ -179,7 +179,7 @@ func (r *groupResponse) OnComplete(l *core.Loop) {
 type pollCancellation GroupOperation
 
 func (c *pollCancellation) execute(l *core.Loop) {
-	groups.Cancel(l, c.Shard, c.Request)
+	queue.Cancel(l, c.Shard, c.Request)
 	c.cancellation.respond(l)
 }
 
@@ -194,10 +194,10 @@ func (g *GroupOperation) TimedOut() bool { return g.op.timedOut }
 
 func (g *GroupOperation) execute(l *core.Loop) {
 	g.Request.Head().Done = g
-	groups.Submit(l, g.Shard, g.Request)
+	queue.Submit(l, g.Shard, g.Request)
 }
 
-// OnGroupResponse implements groups.Completer. Only the shard calls it.
-func (g *GroupOperation) OnGroupResponse(l *core.Loop, _ groups.Request) {
+// OnGroupResponse implements queue.Completer. Only the shard calls it.
+func (g *GroupOperation) OnGroupResponse(l *core.Loop, _ queue.Request) {
 	g.op.roundTrip.respond(l)
 }

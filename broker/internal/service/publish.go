@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/intrusive"

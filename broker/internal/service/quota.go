@@ -8,10 +8,10 @@ import (
 	"math"
 	"time"
 
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/quota"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
 	"felix/netio/flow"
 	"felix/wal/record"

@@ -4,10 +4,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/auth"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/quota"
-	"felix/broker/internal/txncoord"
+	"felix/broker/internal/service/auth"
+	"felix/broker/internal/transaction/coordinator"
 	"felix/core"
 )
 
@@ -42,7 +42,7 @@ type Config struct {
 // safe for concurrent use.
 type Service struct {
 	// Transactions coordinates transactions. It is set before the listeners start.
-	Transactions *txncoord.Coordinator
+	Transactions *coordinator.Coordinator
 
 	config             Config
 	limits             atomic.Pointer[Limits]

@@ -12,8 +12,8 @@ import (
 	"unicode/utf8"
 
 	"felix/broker/health"
-	"felix/broker/internal/auth"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/netio/flow"
 	"felix/wal/record"

@@ -5,7 +5,7 @@ import (
 	"math"
 	"time"
 
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/quota"
 	"felix/core/pace"
 	"felix/netio/flow"
 )

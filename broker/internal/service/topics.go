@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/inspect"
-	"felix/broker/internal/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
 	"felix/wal/record"
 )

@@ -4,10 +4,10 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/internal/dedup"
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
-	"felix/broker/internal/txn"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/shard/dedup"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -123,7 +123,7 @@ type Append struct {
 	// Commit optionally adds a condition or state changes to the batch. It requires a durable
 	// stream.
 	Commit *Commit
-	// Transaction, if not zero, makes the batch part of a transaction that the shard has joined; see package txnshard.
+	// Transaction, if not zero, makes the batch part of a transaction that the shard has joined; see package participant.
 	// The batch is then synced in every fsync mode. It excludes HasIDs and Commit.
 	Transaction txn.ID
 	Done        AppendCompleter

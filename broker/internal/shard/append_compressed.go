@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 
-	"felix/broker/internal/dedup"
+	"felix/broker/internal/shard/dedup"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"
 	"felix/wal"

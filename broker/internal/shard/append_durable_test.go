@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"

@@ -4,9 +4,9 @@ import (
 	"errors"
 	"fmt"
 
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
-	"felix/broker/internal/txn"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/wal/record"
 )

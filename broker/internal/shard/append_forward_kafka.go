@@ -3,8 +3,8 @@ package shard
 import (
 	"errors"
 
-	"felix/broker/internal/dedup"
-	"felix/broker/internal/route"
+	"felix/broker/internal/shard/dedup"
+	"felix/broker/internal/shard/route"
 	"felix/wal/record"
 )
 

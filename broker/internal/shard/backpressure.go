@@ -3,7 +3,7 @@ package shard
 import (
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core"
 )
 

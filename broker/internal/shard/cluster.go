@@ -3,9 +3,9 @@ package shard
 import (
 	"context"
 
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/replicate"
 	"felix/wal/record"

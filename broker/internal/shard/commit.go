@@ -1,8 +1,8 @@
 package shard
 
 import (
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -17,7 +17,7 @@ type Commit struct {
 	ExpectedOffset    record.Offset
 	HasExpectedOffset bool
 	// Changes are applied together with the records, and are visible to every reader that has seen
-	// the records. Their version is the offset of the first record. kv.Submit reads them.
+	// the records. Their version is the offset of the first record. cache.Submit reads them.
 	// If Changes is non-nil, even if it is empty, the Append waits for an fsync regardless of the
 	// stream's mode. If it is nil, the Append is a plain conditional publish.
 	Changes []StateChange

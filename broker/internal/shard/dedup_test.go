@@ -8,9 +8,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"felix/broker/internal/derived"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/shard/derived"
 	"felix/core"
 	"felix/wal/record"
 )

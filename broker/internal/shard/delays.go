@@ -3,8 +3,8 @@ package shard
 import (
 	"slices"
 
-	"felix/broker/internal/changelog"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/changelog"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"

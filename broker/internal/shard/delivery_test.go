@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 	"testing"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/wire"

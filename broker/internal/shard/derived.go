@@ -3,10 +3,10 @@ package shard
 import (
 	"time"
 
-	"felix/broker/internal/changelog"
-	"felix/broker/internal/derived"
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/changelog"
+	"felix/broker/internal/shard/derived"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/wal"
 )

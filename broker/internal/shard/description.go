@@ -4,8 +4,8 @@ import (
 	"bytes"
 	"errors"
 
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/wal"
 )

@@ -13,12 +13,12 @@
 //	the work of a loop pass       host.go
 //	idempotence                   producer_state.go
 //	state derived from the log    derived.go
-//	transactions                  transactions.go; see packages txnindex and txnshard
+//	transactions                  transactions.go; see packages txnindex and participant
 //	message IDs                   message_ids.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
 //	suspended limits              holds.go; see package diskguard
-//	compaction by key             history.go; see packages history and cleaner
-//	tiering                       tiering.go; see packages tier and offload
+//	compaction by key             history.go; see packages history and compaction
+//	tiering                       tiering.go; see packages tier and tiering
 //	the log of groups and caches  changelog.go
 //	key order across growths      grow.go
 //	memory and quotas of tenants  usage.go
@@ -99,7 +99,7 @@
 //
 // # Services
 //
-// A service, such as package groups, keeps state with a shard under a ServiceID, and is not imported here. It registers
+// A service, such as package queue, keeps state with a shard under a ServiceID, and is not imported here. It registers
 // its per-core state in Host.Services, and its per-shard state implements Attachment.
 //
 // # Time

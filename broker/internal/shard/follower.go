@@ -3,10 +3,10 @@ package shard
 import (
 	"slices"
 
-	"felix/broker/internal/changelog"
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/changelog"
+	"felix/broker/internal/shard/lane"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/wal"
 )

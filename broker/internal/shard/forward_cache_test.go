@@ -6,37 +6,37 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/kv"
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/cache"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
 )
 
 type ignoreResponse struct{}
 
-func (ignoreResponse) OnCacheResponse(*core.Loop, *kv.Request) {}
+func (ignoreResponse) OnCacheResponse(*core.Loop, *cache.Request) {}
 
 func TestForwardedCacheRequestFormat(t *testing.T) {
-	want := kv.Request{
-		Op: kv.AddCounter, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: kv.IfVersion, Version: 21,
+	want := cache.Request{
+		Op: cache.AddCounter, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: cache.IfVersion, Version: 21,
 		Delta: -22, Idempotent: true, ProducerID: 23, Sequence: 24, MaxResultBytes: 25,
 	}
 	r := want
 	r.Done = ignoreResponse{}
 	r.CallerIdentity = []byte("caller")
 	submit := func(l *core.Loop, s *shard.Shard) {
-		kv.Submit(l, s, new(r))
-		kv.Submit(l, s, &r)
+		cache.Submit(l, s, new(r))
+		cache.Submit(l, s, &r)
 	}
 	shard.RoundTrip(t, "cache", submit, func(l *core.Loop, s *shard.Shard, request route.Inbound) {
-		in := reflect.ValueOf(request).Elem().FieldByName("Request").Addr().Interface().(*kv.Request)
-		want.Shard, want.Done, want.ForwardState = s, request.(kv.Completer), in.ForwardState
+		in := reflect.ValueOf(request).Elem().FieldByName("Request").Addr().Interface().(*cache.Request)
+		want.Shard, want.Done, want.ForwardState = s, request.(cache.Completer), in.ForwardState
 		if !reflect.DeepEqual(*in, want) {
 			t.Errorf("decoded cache request %+v, want %+v", *in, want)
 		}
-		*in = kv.Request{
+		*in = cache.Request{
 			Outcome: model.Succeeded, CurrentVersion: 41, ValueBytes: 42, Counter: -43, Found: true, Result: []byte("result"),
 		}
 		want.Done.OnCacheResponse(l, in)

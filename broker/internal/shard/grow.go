@@ -4,7 +4,7 @@ import (
 	"cmp"
 	"slices"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/wal"
 )

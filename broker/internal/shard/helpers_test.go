@@ -12,7 +12,7 @@ import (
 
 	"go.uber.org/goleak"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/fanout"
 	"felix/netio/flow"

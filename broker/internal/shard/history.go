@@ -5,15 +5,15 @@ import (
 	"errors"
 	"time"
 
-	"felix/broker/internal/history"
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/history"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
 )
 
-// This file lets package cleaner replace the start of the live log with a history; see package history.
+// This file lets package compaction replace the start of the live log with a history; see package history.
 
 // ErrHistoryPaused is returned by a HistoryWriter while the shard's logs must keep their data.
 var ErrHistoryPaused = errors.New("a backup or a move is copying the shard")

@@ -1,7 +1,7 @@
 package shard
 
 import (
-	"felix/broker/internal/txn"
+	"felix/broker/internal/base/txn"
 	"felix/core"
 	"felix/wal/record"
 )

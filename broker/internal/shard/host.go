@@ -8,17 +8,17 @@ import (
 
 	"github.com/puzpuzpuz/xsync/v3"
 
-	"felix/broker/internal/changelog"
-	"felix/broker/internal/clocks"
-	"felix/broker/internal/dedup"
-	"felix/broker/internal/derived"
-	"felix/broker/internal/lane"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
-	"felix/broker/internal/route"
-	"felix/broker/internal/tiercache"
-	"felix/broker/internal/txn"
+	"felix/broker/internal/base/clocks"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/objstore/tiercache"
+	"felix/broker/internal/shard/changelog"
+	"felix/broker/internal/shard/dedup"
+	"felix/broker/internal/shard/derived"
+	"felix/broker/internal/shard/lane"
+	"felix/broker/internal/shard/logread"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/core/poison"
 	"felix/fanout"
@@ -106,7 +106,7 @@ type Host struct {
 	// HasOutdatedSettings is set while this broker's catalog may have missed a change. Retention and compaction by key
 	// then wait, because that change may protect the records. Package cluster sets it.
 	HasOutdatedSettings atomic.Bool
-	// Coordinator lets the handlers of package txncoord find their broker's state. It is set before the loop starts.
+	// Coordinator lets the handlers of package coordinator find their broker's state. It is set before the loop starts.
 	Coordinator txn.Coordinator
 
 	loop   *core.Loop

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/core/await"
 	"felix/fanout"

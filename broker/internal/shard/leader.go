@@ -5,9 +5,9 @@ import (
 	"maps"
 	"slices"
 
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"

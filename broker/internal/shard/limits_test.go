@@ -5,8 +5,8 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/route"
 	"felix/netio/kafkabatch"
 	"felix/wal/record"
 )

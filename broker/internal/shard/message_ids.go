@@ -7,10 +7,10 @@ import (
 	"slices"
 	"time"
 
-	"felix/broker/internal/dedup"
-	"felix/broker/internal/derived"
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/dedup"
+	"felix/broker/internal/shard/derived"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 )
 

@@ -6,9 +6,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/wal"
 )

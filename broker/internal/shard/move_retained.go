@@ -3,8 +3,8 @@ package shard
 import (
 	"slices"
 
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/wal/record"
 )

@@ -3,7 +3,7 @@ package shard
 import (
 	"cmp"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/wal/record"
 )
 

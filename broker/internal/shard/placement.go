@@ -1,7 +1,7 @@
 package shard
 
 import (
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/wal"
 )
 

@@ -1,9 +1,9 @@
 package shard
 
 import (
-	"felix/broker/internal/changelog"
-	"felix/broker/internal/dedup"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/changelog"
+	"felix/broker/internal/shard/dedup"
 	"felix/wal"
 	"felix/wal/record"
 )

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"testing"
 
-	"felix/broker/internal/dedup"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/dedup"
 	"felix/wal/record"
 )
 

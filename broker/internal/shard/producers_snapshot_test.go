@@ -3,7 +3,7 @@ package shard
 import (
 	"testing"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"

@@ -5,9 +5,9 @@ import (
 	"runtime"
 	"testing"
 
-	"felix/broker/internal/dedup"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/shard/dedup"
 	"felix/core"
 	"felix/wal/record"
 )

@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"fmt"
 
-	"felix/broker/internal/lane"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
+	"felix/broker/internal/shard/logread"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"

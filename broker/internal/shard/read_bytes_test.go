@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard/disktest"
 	"felix/core"
 	"felix/fanout"

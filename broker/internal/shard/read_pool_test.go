@@ -6,7 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard/disktest"
 	"felix/fanout"
 	"felix/wal"

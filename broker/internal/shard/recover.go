@@ -6,8 +6,8 @@ import (
 	"slices"
 	"sync"
 
-	"felix/broker/internal/changelog"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/changelog"
 	"felix/wal"
 	"felix/wal/record"
 )

@@ -4,9 +4,9 @@ import (
 	"context"
 	"fmt"
 
-	"felix/broker/internal/dedup"
-	"felix/broker/internal/lane"
-	"felix/broker/internal/route"
+	"felix/broker/internal/shard/dedup"
+	"felix/broker/internal/shard/lane"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/wal/record"
 )

@@ -4,8 +4,8 @@ import (
 	"math"
 	"time"
 
-	"felix/broker/internal/clocks"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/clocks"
+	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"

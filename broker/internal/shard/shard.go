@@ -5,12 +5,12 @@ import (
 	"math"
 	"sync/atomic"
 
-	"felix/broker/internal/changelog"
-	"felix/broker/internal/logread"
-	"felix/broker/internal/meter"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
-	"felix/broker/internal/route"
+	"felix/broker/internal/base/meter"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/shard/changelog"
+	"felix/broker/internal/shard/logread"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal"
@@ -53,7 +53,7 @@ type Shard struct {
 	raftLane   atomic.Pointer[Lane]
 	notServing atomic.Bool // this broker is not the leader, or is not ready yet
 	loaded     bool        // the shard's state reflects all entries that the lane has applied
-	// ServingPeriod changes whenever the shard starts to serve or gets a new kv.ExclusiveCache.
+	// ServingPeriod changes whenever the shard starts to serve or gets a new cache.ExclusiveCache.
 	ServingPeriod atomic.Uint32
 	// creationTerm is, for an in-memory shard, the term of raftLane in which its offsets start at
 	// FirstOffset.

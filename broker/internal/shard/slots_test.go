@@ -5,7 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/wal/record"
 )
 

@@ -6,9 +6,9 @@ import (
 	"slices"
 	"testing"
 
-	"felix/broker/internal/changelog"
-	"felix/broker/internal/derived"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/changelog"
+	"felix/broker/internal/shard/derived"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"

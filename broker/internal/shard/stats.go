@@ -3,7 +3,7 @@ package shard
 import (
 	"time"
 
-	"felix/broker/internal/meter"
+	"felix/broker/internal/base/meter"
 	"felix/wal"
 	"felix/wal/record"
 )

@@ -7,7 +7,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"

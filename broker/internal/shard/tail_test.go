@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/logread"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/logread"
 	"felix/core"
 	"felix/fanout"
 	"felix/wal/record"

@@ -4,15 +4,15 @@ import (
 	"context"
 	"fmt"
 
-	"felix/broker/internal/history"
-	"felix/broker/internal/lane"
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/history"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
 )
 
-// This file lets package offload replace the start of the live log with records in the object store; see "Tiered
+// This file lets package tiering replace the start of the live log with records in the object store; see "Tiered
 // shards" in package history.
 
 // An Offloader uploads tiered shards.

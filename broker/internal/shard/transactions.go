@@ -3,11 +3,11 @@ package shard
 import (
 	"iter"
 
-	"felix/broker/internal/dedup"
-	"felix/broker/internal/derived"
-	"felix/broker/internal/lane"
-	"felix/broker/internal/txn"
-	"felix/broker/internal/txnindex"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/base/txnindex"
+	"felix/broker/internal/shard/dedup"
+	"felix/broker/internal/shard/derived"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -16,7 +16,7 @@ import (
 // Transactions returns the current view of the shard's transactions, which may be nil. Any goroutine may call it.
 func (s *Shard) Transactions() *txnindex.View { return s.transactions.View() }
 
-// TransactionState returns the state that package txnshard changes. Any goroutine may call it.
+// TransactionState returns the state that package participant changes. Any goroutine may call it.
 func (s *Shard) TransactionState() *derived.Transactions { return &s.transactions }
 
 // Producers returns the shard's idempotent producers. The result may only be read, and only on the shard's loop.

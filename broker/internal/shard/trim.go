@@ -6,7 +6,7 @@ import (
 	"math"
 	"time"
 
-	"felix/broker/internal/model"
+	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"

@@ -3,9 +3,9 @@ package shard
 import (
 	"unsafe"
 
-	"felix/broker/internal/meter"
-	"felix/broker/internal/model"
-	"felix/broker/internal/quota"
+	"felix/broker/internal/base/meter"
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/netio/flow"
 )
 
@@ -14,7 +14,7 @@ import (
 // so the charges cannot drift, whether a request, a rollback, recovery or replication made the change.
 
 // A Usage is the part of a tenant's resources that one shard holds. Idempotent producers and cache
-// values are evicted across shards, so dedup.Pool and cache.ValueCache charge them. Groups count
+// values are evicted across shards, so dedup.Pool and cachestate.ValueCache charge them. Groups count
 // per stream.
 type Usage struct {
 	shardBytes, GroupBytes, KeyBytes int64

@@ -1,0 +1,287 @@
+package continuous
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"felix/broker/internal/backup"
+	"felix/broker/internal/backup/cut"
+	"felix/broker/internal/cluster"
+	"felix/core/compat"
+)
+
+// pinTimeout limits the wait for the pin of a single lane. It is below coordinator.HoldLease.
+const pinTimeout = 2 * time.Second
+
+var errLayoutChanged = temporaryError{errors.New("shards or lanes keep moving during the backup; check `felix shard moves`")}
+
+// A laneStep is the coordinator's view of a step.
+type laneStep struct {
+	stepRequest
+	node   cluster.NodeID
+	result stepResult
+	err    error // the reason why the lane takes no further part in its round
+}
+
+// A storedCatalog identifies an object with a snapshot of the catalog.
+type storedCatalog struct {
+	key      string
+	revision uint64
+}
+
+// A pinnedState describes the state of the cluster at which the lanes of a round are pinned.
+type pinnedState struct {
+	time     time.Time
+	elapsed  time.Duration // the reading of Config.Elapsed at that time
+	endTime  time.Time     // see backup.Point.EndTime
+	catalog  []byte        // nil if coordinator.catalog is still current
+	revision uint64
+	version  compat.Version
+}
+
+// runRound tries once to store a point.
+func (c *coordinator) runRound(ctx context.Context) error {
+	if err := c.config.checkWritable(ctx, c.term.timeline); err != nil {
+		return err
+	}
+	if c.newestPoint() == nil {
+		if err := c.load(ctx); err != nil {
+			return err
+		}
+	}
+	r := round{steps: c.planSteps(), mayOmit: c.mayOmitLanes()}
+	if err := r.check(); err != nil {
+		return err
+	}
+	return c.withinGrace(ctx, func(ctx context.Context) error {
+		state, err := c.prepareAndCut(ctx, &r)
+		for r.omitSlowNode(err) {
+			state, err = c.prepareAndCut(ctx, &r)
+		}
+		if err != nil {
+			return err
+		}
+		if err := r.runPhase(ctx, c.uploadAndKeep); err != nil {
+			return err
+		}
+		if slices.ContainsFunc(r.activeSteps(), func(s *laneStep) bool { return !s.result.IsComplete }) {
+			return errBehind
+		}
+		return cmp.Or(c.storePoint(ctx, state, r.steps), r.stepError())
+	})
+}
+
+// prepareAndCut pins the active lanes. After an error, no step keeps a pin.
+func (c *coordinator) prepareAndCut(ctx context.Context, r *round) (pinnedState, error) {
+	if err := c.prepareSteps(ctx, r); err != nil {
+		return pinnedState{}, err
+	}
+	state, err := c.takeCut(ctx, r)
+	if err != nil {
+		_ = forEach(r.activeSteps(), func(s *laneStep) error {
+			c.archiver.notify(ctx, s.node, Request{Release: &s.stepID})
+			return nil
+		})
+	}
+	return state, err
+}
+
+func (c *coordinator) prepareSteps(ctx context.Context, r *round) error {
+	planned := len(r.activeSteps())
+	err := r.runPhase(ctx, c.prepare)
+	if err == nil && len(r.activeSteps()) < planned { // The other steps may have expired while one was slow to fail.
+		err = r.runPhase(ctx, c.prepare)
+	}
+	return err
+}
+
+// planSteps selects the chain and the leader of each lane. It adopts finished bases, and abandons corrupt objects.
+// The step of a lane without a leader has already failed.
+func (c *coordinator) planSteps() (steps []*laneStep) {
+	ids := c.config.laneIDs()
+	nodes, errs := make([]cluster.NodeID, len(ids)), make([]error, len(ids))
+	for i, id := range ids {
+		nodes[i], errs[i] = c.config.leader(id)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.findings.has(c.catalog.key) {
+		c.catalog = storedCatalog{}
+	}
+	maps.DeleteFunc(c.lanes, func(id uint64, _ *laneState) bool { return !slices.Contains(ids, id) })
+	for i, id := range ids {
+		l := cmp.Or(c.lanes[id], new(laneState))
+		c.lanes[id] = l
+		if errs[i] != nil {
+			failed := &laneStep{err: errs[i]}
+			failed.Lane = id
+			steps = append(steps, failed)
+			continue
+		}
+		l.leader = nodes[i]
+		l.adoptFinishedBase()
+		isCorrupt := func(run backup.Run) bool { return c.findings.has(c.term.timeline.RunPrefix(id, run.ID)) }
+		if slices.ContainsFunc(l.chain.Runs, isCorrupt) {
+			l.abandonChain(c.config.Settings, c.config.Elapsed())
+		}
+		steps = append(steps, c.newStep(track{Lane: id}, l.leader, l.chain))
+	}
+	return steps
+}
+
+func (c *coordinator) newStep(k track, node cluster.NodeID, chain backup.Chain) *laneStep {
+	id := stepID{track: k, Token: c.config.Random()}
+	return &laneStep{node: node, stepRequest: stepRequest{stepID: id, Timeline: c.term.timeline, Chain: chain}}
+}
+
+func (c *coordinator) prepare(ctx context.Context, s *laneStep) error {
+	response, err := c.archiver.call(ctx, s.node, Request{Prepare: &s.stepRequest})
+	if response.Corruption != "" {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		c.addFindingLocked(s.Timeline.RunPrefix(s.Lane, lastRun(s.Chain).ID), response.Corruption)
+	}
+	return err
+}
+
+func (c *coordinator) pin(ctx context.Context, s *laneStep) error {
+	ctx, cancel := context.WithTimeout(ctx, pinTimeout)
+	defer cancel()
+	_, err := c.archiver.call(ctx, s.node, Request{Pin: &s.stepID})
+	return err
+}
+
+func (c *coordinator) upload(ctx context.Context, s *laneStep) error {
+	response, err := c.archiver.call(ctx, s.node, Request{Upload: &s.stepID})
+	s.result = response.Step
+	return err
+}
+
+// takeCut pins the active lanes and reads the catalog at one consistent cut. The caller releases the steps after an
+// error.
+func (c *coordinator) takeCut(ctx context.Context, r *round) (state pinnedState, err error) {
+	if c.config.Cuts.IsAvailable() {
+		state, err = c.pinAtCut(ctx, r.activeSteps())
+	} else {
+		state, err = c.pinWithoutCut(ctx, r.activeSteps())
+	}
+	if err != nil {
+		return pinnedState{}, temporaryError{err}
+	}
+	state.endTime = c.config.Now().UTC()
+	hasLane := func(s *laneStep, id uint64) bool { return s.Lane == id }
+	if !slices.EqualFunc(r.steps, c.config.laneIDs(), hasLane) {
+		return pinnedState{}, errLayoutChanged
+	}
+	return state, nil
+}
+
+func (c *coordinator) pinAtCut(ctx context.Context, steps []*laneStep) (pinnedState, error) {
+	var parts []cut.Part
+	for _, s := range steps {
+		parts = append(parts, cut.Part{Lane: s.Lane, Node: s.node, Token: s.Token})
+	}
+	state := pinnedState{time: c.config.Now().UTC(), elapsed: c.config.Elapsed()}
+	catalog, err := c.config.Cuts.Take(ctx, parts, c.catalog.revision)
+	state.catalog = catalog.Snapshot
+	state.revision = catalog.Revision
+	state.version = c.config.Catalog.Version().Active
+	return state, err
+}
+
+// uploadAndKeep uploads a step of a round, and keeps its progress even if another lane fails.
+func (c *coordinator) uploadAndKeep(ctx context.Context, s *laneStep) error {
+	if err := c.upload(ctx, s); err != nil {
+		return err
+	}
+	if len(s.result.Chain.Runs) == 0 {
+		return c.endTimeline(ctx, s.Lane)
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	l := c.lanes[s.Lane]
+	if lastRun(s.result.Chain) != lastRun(l.chain) {
+		c.uploads.Add(1)
+	}
+	l.chain = s.result.Chain
+	l.liveBytes = s.result.LiveBytes
+	return nil
+}
+
+// endTimeline keeps the points that have the lost entries of a lane from expiring. It always fails the lane's step.
+func (c *coordinator) endTimeline(ctx context.Context, lane uint64) error {
+	c.config.Log.Warn("backup: a lane has lost entries that its backup has, so a new timeline starts; "+
+		"the earlier restore points are kept until `felix bucket release`", "lane", lane, "timeline", c.term.timeline)
+	if err := c.config.Ownership.EndTimeline(ctx, c.term.timeline); err != nil {
+		return temporaryError{fmt.Errorf("start a new timeline after the loss in lane %d: %w", lane, err)}
+	}
+	return temporaryError{fmt.Errorf("a new timeline is starting after the loss in lane %d; try again", lane)}
+}
+
+// storePoint uploads the catalog if it has changed, and then the manifest. The point is incomplete if a step has
+// failed.
+func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps []*laneStep) error {
+	timeline, uploader := c.term.timeline, c.archiver.uploader
+	if state.catalog != nil {
+		key := timeline.CatalogKey(c.config.Random())
+		var encoder backup.Encoder
+		encoder.AddFrame(backup.FrameCatalog, state.catalog)
+		if err := uploader.put(ctx, key, encoder.Finish(key)); err != nil {
+			return err
+		}
+		c.catalog = storedCatalog{key: key, revision: state.revision}
+	}
+	if err := c.config.checkWritable(ctx, timeline); err != nil {
+		return err
+	}
+	if c.config.localTerm() != c.term {
+		return errNotCoordinator
+	}
+
+	c.sequence++ // A failed upload may still appear, so its number is not used again.
+	point := &backup.Point{
+		Timeline: timeline, Sequence: c.sequence, Time: state.time, EndTime: state.endTime,
+		ClusterVersion: state.version, Catalog: c.catalog.key,
+	}
+	indexes := map[uint64]uint64{}
+	c.mu.Lock()
+	for _, s := range steps {
+		lane := backup.Lane{ID: s.Lane, Chain: s.result.Chain}
+		if s.err != nil {
+			lane = omittedLane(c.point, s.Lane)
+		}
+		lane.Pending = c.lanes[s.Lane].pending
+		point.Lanes = append(point.Lanes, lane)
+		indexes[s.Lane] = s.result.Index
+	}
+	c.mu.Unlock()
+	random := c.pointRandom
+	if !point.HasSameObjects(c.newestPoint()) { // The first point of a coordinator always has a new catalog.
+		random = c.config.Random()
+	}
+	key, object, err := backup.EncodePoint(point, random)
+	if err == nil {
+		err = uploader.put(ctx, key, object)
+	}
+	if err != nil {
+		return err
+	}
+
+	c.pointRandom = random
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.setPointLocked(point)
+	if point.IsIncomplete() {
+		c.nextIncompleteAt = state.elapsed + roundInterval(c.config.Settings, len(steps))
+		return nil
+	}
+	summary := pointSummary{Key: key, Time: point.Time, CatalogRevision: state.revision, Indexes: indexes}
+	c.setSummaryLocked(summary, state.elapsed)
+	c.findings.closeUnused(point, c.config.Elapsed())
+	return nil
+}

@@ -1,2 +1,0 @@
-// Package cleanertest compacts the shards of a shardtest.Broker by key.
-package cleanertest

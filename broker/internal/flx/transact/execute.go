@@ -1,0 +1,180 @@
+package transact
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/base/txnindex"
+	"felix/broker/internal/queue"
+	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/transaction/coordinator"
+	"felix/broker/internal/transaction/participant"
+	"felix/core/compat"
+	"felix/wal/record"
+)
+
+const (
+	// writeTimeout limits an attempt up to its decision, and decisionTimeout limits the rest. Each exceeds the duration
+	// of an election. The coordinator aborts the transaction after their sum.
+	writeTimeout    = 10 * time.Second
+	decisionTimeout = 10 * time.Second
+	// maxConcurrentWrites limits the goroutines of one attempt. Further participants wait.
+	maxConcurrentWrites = 64
+)
+
+// A Result is the outcome of a request that has not failed.
+type Result struct {
+	IsCommitted bool
+	// NewProducer is set if the request had no valid producer, and was therefore not executed.
+	NewProducer string
+}
+
+// Execute runs the attempt, and blocks for at most writeTimeout and decisionTimeout together. A request without
+// parts only makes the outcome of its sequence number final.
+//
+// After an error with service.KindTimeout, the attempt may have committed. After any other error, it never commits.
+// The error is a *compat.FeatureError if the cluster version has no transactions.
+func (r *Request) Execute(ctx context.Context) (Result, error) {
+	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
+	defer cancel()
+	t, hasCommitted, err := r.begin(ctx)
+	switch {
+	case errors.Is(err, txn.ErrUnknownProducer) && len(r.parts) > 0:
+		return r.issueProducer(ctx)
+	case errors.Is(err, txn.ErrUnknownProducer), errors.Is(err, txn.ErrFenced):
+		return Result{}, errorf(service.KindInvalid, "producer %q has expired or has passed the sequence number %d; "+
+			"start a new transaction", service.TruncateName(r.Producer), r.Sequence)
+	case err != nil:
+		return Result{}, notCommittedError(err)
+	case hasCommitted || len(r.parts) == 0:
+		return Result{IsCommitted: hasCommitted}, nil
+	}
+	err = r.join(ctx, t)
+	if err == nil {
+		err = r.writeParts(ctx, t)
+	}
+	err = r.decide(ctx, t, err)
+	return Result{IsCommitted: err == nil}, err
+}
+
+func (r *Request) begin(ctx context.Context) (t txn.Transaction, hasCommitted bool, err error) {
+	namespace, name, _ := strings.Cut(r.Producer, "/")
+	if record.CheckName("namespace", namespace) != nil || record.CheckName("producer", name) != nil {
+		return t, false, txn.ErrUnknownProducer
+	}
+	t.Key = txn.Key{Tenant: r.Session.Tenant, Namespace: namespace, Name: name, IsNative: true}
+	attempt := coordinator.Attempt{
+		Key: t.Key, Principal: r.Session.Principal, Sequence: r.Sequence, Timeout: writeTimeout + decisionTimeout,
+	}
+	for _, p := range r.parts {
+		attempt.Participants = append(attempt.Participants, p.participant)
+	}
+	t.ID, hasCommitted, err = r.Coordinator.Begin(ctx, attempt)
+	return t, hasCommitted, err
+}
+
+func (r *Request) issueProducer(ctx context.Context) (Result, error) {
+	namespace := r.parts[0].shard.Stream().Config.Namespace
+	key, err := r.Coordinator.NewNativeKey(ctx, r.Session.Tenant, namespace, r.Session.Principal)
+	if err != nil {
+		return Result{}, notCommittedError(err)
+	}
+	return Result{NewProducer: key.Namespace + "/" + key.Name}, nil
+}
+
+// join makes the shards of all batches accept the writes of t.
+func (r *Request) join(ctx context.Context, t txn.Transaction) error {
+	if len(r.publishes) == 0 {
+		return nil
+	}
+	shards := make([]*shard.Shard, len(r.publishes))
+	for i, p := range r.publishes {
+		shards[i] = p.Shard
+	}
+	_, errs := participant.Join(ctx, r.Coordinator, txn.Enlistment{Key: t.Key, Producer: t.ID.Producer}, shards)
+	return cmp.Or(errs...)
+}
+
+// writeParts returns nil once every participant has voted for t. After a failure, it starts no further write.
+func (r *Request) writeParts(ctx context.Context, t txn.Transaction) error {
+	errs := make([]error, len(r.parts))
+	var started atomic.Int64
+	var hasFailed atomic.Bool
+	work := func() {
+		for i := started.Add(1) - 1; i < int64(len(r.parts)) && !hasFailed.Load(); i = started.Add(1) - 1 {
+			errs[i] = r.write(ctx, t, &r.parts[i])
+			if errs[i] != nil {
+				hasFailed.Store(true)
+			}
+		}
+	}
+	var others sync.WaitGroup
+	for range min(len(r.parts), maxConcurrentWrites) - 1 {
+		others.Go(work)
+	}
+	work()
+	others.Wait()
+	return cmp.Or(errs...)
+}
+
+func (r *Request) write(ctx context.Context, t txn.Transaction, p *part) error {
+	if p.publish != nil {
+		p.publish.Transaction = t.ID
+		return r.Session.PublishAdmitted(ctx, p.publish)
+	}
+	err := queue.PrepareOffCore(ctx, p.shard, t, p.claims)
+	if rejected, ok := errors.AsType[*queue.PrepareError](err); ok {
+		return cmp.Or(service.GroupError(p.shard, rejected.Group, &rejected.Status), err)
+	}
+	return err
+}
+
+// decide commits t if writeErr is nil, and otherwise aborts it. It continues after the end of ctx, because readers
+// wait for the decision.
+func (r *Request) decide(ctx context.Context, t txn.Transaction, writeErr error) error {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), decisionTimeout)
+	defer cancel()
+	if writeErr != nil {
+		// If this call fails, the next attempt or the timeout aborts t. Only this attempt could have committed it.
+		_, _ = r.Coordinator.Decide(ctx, t, txn.Abort, true)
+		return notCommittedError(writeErr)
+	}
+	stored, err := r.Coordinator.Decide(ctx, t, txn.Commit, true)
+	if err != nil {
+		return errorf(service.KindTimeout, "commit the transaction: %v; resend it to learn the outcome", err)
+	}
+	if stored != txn.Commit {
+		return notCommittedError(errors.New("the coordinator has aborted it"))
+	}
+	return nil
+}
+
+// notCommittedError converts the failure of an attempt that will never commit. The unknown outcome of a single write
+// does not matter then, so it becomes a temporary error.
+func notCommittedError(err error) error {
+	if e, ok := errors.AsType[*service.Error](err); ok {
+		switch e.Kind {
+		case service.KindOutcomeUnknown, service.KindLeaderLost, service.KindTimeout, service.KindInternal,
+			service.KindNotLeader:
+		default:
+			return e
+		}
+	}
+	kind := service.KindNoLeader
+	switch {
+	case errors.As(err, new(*compat.FeatureError)):
+		return err
+	case errors.Is(err, txn.ErrQuotaReached):
+		kind = service.KindQuotaExceeded
+	case errors.Is(err, txnindex.ErrUnreadable):
+		kind = service.KindDataLost
+	}
+	return errorf(kind, "this attempt of the transaction has no effect: %v", err)
+}

@@ -1,4 +1,0 @@
-package groups
-
-// ReadDeadRecordOffCore reads from the local log, even if the shard has moved.
-var ReadDeadRecordOffCore = readDeadRecordOffCore

@@ -1,0 +1,23 @@
+package groups
+
+import (
+	"math"
+
+	"felix/broker/internal/shard"
+)
+
+// minLeaderEpoch is the lowest leader epoch that the broker assigns. It exceeds the epochs that carry no information
+// about a stream: -1, the 0 of clients that leave the field unset, and those of offsets copied from Apache Kafka.
+const minLeaderEpoch = 1 << 20
+
+// LeaderEpoch returns the leader epoch that Kafka clients see for all partitions and records of a stream. It
+// increases when the stream is recreated or rolled back, but not when a leader changes.
+func LeaderEpoch(stream *shard.Stream) int32 {
+	return int32(min(minLeaderEpoch+stream.Origin().Epoch, math.MaxInt32))
+}
+
+// IsOtherHistory reports whether a client's leader epoch shows that its offsets refer to other records than those of
+// the current epoch.
+func IsOtherHistory(clientEpoch, currentEpoch int32) bool {
+	return clientEpoch >= minLeaderEpoch && clientEpoch != currentEpoch
+}

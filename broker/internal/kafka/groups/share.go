@@ -1,0 +1,279 @@
+package groups
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"slices"
+	"time"
+
+	"felix/broker/internal/base/quota"
+	"felix/broker/internal/kafka/groups/consumer"
+	"felix/broker/internal/kafka/groups/share"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
+)
+
+// This file connects package share to the coordinator. Callers must check compat.ShareGroups first.
+
+// A name belongs either to a share group or to a group of the other protocols.
+var (
+	ErrShareGroup    = errors.New("the group is a share group; use another group ID, or delete that group")
+	ErrNotShareGroup = errors.New("the group is not a share group; use another group ID, or delete that group")
+)
+
+// A shareMembership stores each record of its group as an entry.
+type shareMembership struct{ *share.Group }
+
+// ShareTopicOf returns a stream as a topic with all its partitions.
+func ShareTopicOf(stream *shard.Stream) share.Topic {
+	return share.Topic{
+		Name: stream.Config.Name, StreamID: stream.ID, ID: TopicUUID(stream), Partitions: int32(stream.ShardCount()),
+	}
+}
+
+func (g *group) shareConfig() share.Config {
+	c := g.table.config
+	tenant, namespace := []byte(g.key.Tenant), []byte(g.key.Namespace)
+	return share.Config{
+		SessionTimeout:    c.ConsumerSessionTimeout,
+		HeartbeatInterval: c.HeartbeatInterval(),
+		MaxBytes:          MaxMembershipBytes,
+		AllowsGrowth:      g.allowsGrowth,
+		Lookup: func(name string) (share.Topic, bool) {
+			stream := c.Catalog.Resolve(tenant, namespace, []byte(name))
+			if stream == nil {
+				return share.Topic{}, false
+			}
+			return ShareTopicOf(stream), true
+		},
+	}
+}
+
+func restoreShareMembership(g *group, entries map[string][]byte) (membership, error) {
+	restored, err := share.Restore(g.shareConfig(), g.now(), entries)
+	return shareMembership{restored}, err
+}
+
+func (m shareMembership) protocol() Protocol { return Share }
+
+func (m shareMembership) stateName() string { return m.State() }
+
+func (m shareMembership) ProtocolType() string { return "share" }
+
+func (m shareMembership) Topics() (topics iter.Seq[string], isComplete bool) {
+	return m.TopicNames(), true
+}
+
+func (m shareMembership) validateCommit(time.Duration, Sender, []Commit) error { return ErrShareGroup }
+
+func (m shareMembership) validateFetch(Sender) error { return nil }
+
+func (m shareMembership) takeChanges(store func(name string, value []byte)) { m.TakeChanges(store) }
+
+// abandon does nothing, because no request of this protocol waits for other members.
+func (m shareMembership) abandon(time.Duration) {}
+
+// isShareGroupInUse reports whether g is a share group with members, topics or settings.
+func (g *group) isShareGroupInUse() bool {
+	m, isShare := g.members.(shareMembership)
+	return isShare && (m.MemberCount() > 0 || m.HasLastingState())
+}
+
+// withShareGroup is like withGroup for a share group. A group of another protocol that has neither members nor offsets
+// counts as missing, and is replaced if a is creating.
+func (c *Coordinator) withShareGroup(
+	ctx context.Context, caller Caller, a access, operation func(*group, *share.Group) error,
+) error {
+	return c.withGroup(ctx, caller, a, func(g *group) error {
+		m, isShare := g.members.(shareMembership)
+		switch {
+		case isShare:
+		case !g.isIdle() || g.hasOffsets():
+			return ErrNotShareGroup
+		case a&creating == 0:
+			return ErrNotFound
+		default:
+			m = shareMembership{share.New(g.shareConfig())}
+			g.setMembership(m)
+		}
+		return operation(g, m.Group)
+	})
+}
+
+// A PrepareFunc creates the native groups of the pending topics, given the settings of their share group. It returns
+// the topics for which it has succeeded. The other topics are pending again at the next heartbeat. An error rejects
+// the heartbeat.
+type PrepareFunc func(pending []share.PendingTopic, settings map[string]string) ([]share.Topic, error)
+
+// ShareHeartbeat serves a heartbeat that has passed its Validate method, and waits until the group's state is
+// committed. If the member has pending topics, it first calls prepare without a lock.
+func (c *Coordinator) ShareHeartbeat(
+	ctx context.Context, caller Caller, h *share.Heartbeat, prepare PrepareFunc,
+) (response share.Response, err error) {
+	for _, topic := range h.Names {
+		if !caller.MayUse(topic) {
+			return response, fmt.Errorf("%w: %w", ErrForbiddenSubscription, &ForbiddenError{topic})
+		}
+	}
+	a := existing
+	if h.MemberEpoch == consumer.JoinEpoch {
+		a = creating | paced
+	}
+	var pending []share.PendingTopic
+	var settings map[string]string
+	err = c.withShareGroup(ctx, caller, a, func(_ *group, m *share.Group) (err error) {
+		settings = m.Settings()
+		pending, err = m.PendingTopics(h)
+		return err
+	})
+	var prepared []share.Topic
+	if err == nil && len(pending) > 0 {
+		prepared, err = prepare(pending, settings)
+	}
+	if err != nil {
+		return response, err
+	}
+	err = c.withShareGroup(ctx, caller, a, func(g *group, m *share.Group) (err error) {
+		// Other heartbeats must not wait for the write rate, because they keep the session alive.
+		if a == existing && g.tenant.GroupWriteDelay(g.now()) > 0 && m.ChangesProfile(h) {
+			g.tenant.RecordHit(quota.GroupWriteRate)
+			return ErrWriteRate
+		}
+		if err := addTopics(m, prepared); err != nil {
+			return err
+		}
+		response, err = m.Heartbeat(g.now(), h)
+		return err
+	})
+	return response, err
+}
+
+func addTopics(m *share.Group, topics []share.Topic) error {
+	for _, topic := range topics {
+		if err := m.AddTopic(topic); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// DescribeShare describes a share group. It returns ErrNotShareGroup for a group of another protocol.
+func (c *Coordinator) DescribeShare(ctx context.Context, caller Caller) (d share.Description, err error) {
+	err = c.withShareGroup(ctx, caller, confirmed, func(_ *group, m *share.Group) error {
+		d = m.Describe()
+		return nil
+	})
+	return d, err
+}
+
+// AddShareTopics adds topics whose native groups exist to a share group, and creates that group if it is missing. The
+// caller must already be authorized for the topics.
+func (c *Coordinator) AddShareTopics(ctx context.Context, caller Caller, topics []share.Topic) error {
+	return c.withShareGroup(ctx, caller, creating|paced, func(_ *group, m *share.Group) error {
+		return addTopics(m, topics)
+	})
+}
+
+// RemoveShareTopic removes a topic whose native group has been deleted from a share group.
+func (c *Coordinator) RemoveShareTopic(ctx context.Context, caller Caller, topic string) error {
+	return c.withShareGroup(ctx, caller, existing, func(_ *group, m *share.Group) error {
+		m.RemoveTopic(topic)
+		return nil
+	})
+}
+
+// ShareSettings holds the settings of a share group, and the topics that they apply to.
+type ShareSettings struct {
+	Values map[string]string `json:"values,omitempty"` // must not be modified
+	// Topics has the sorted names of the group's topics and of the topics to which its members subscribe.
+	Topics []string `json:"topics,omitempty"`
+}
+
+// A settingsRequest reads the settings of a share group, after applying any changes.
+type settingsRequest struct {
+	Tenant    string            `json:"tenant"`
+	Namespace string            `json:"namespace"`
+	Group     string            `json:"group"`
+	Changes   map[string]string `json:"changes,omitempty"`
+}
+
+type settingsResponse struct {
+	ShareSettings
+	Rejection string `json:"rejection,omitempty"` // a key of settingsRejections
+}
+
+var settingsRejections = rejectionTable{
+	"not_share_group": ErrNotShareGroup, "quota_reached": ErrQuotaReached, "write_rate": ErrWriteRate,
+}
+
+// Kafka clients send the requests for settings to any broker.
+var settingsCall = route.Method[settingsRequest, settingsResponse]{Name: "share_group_settings"}
+
+func init() {
+	shard.Handle(&settingsCall, func(ctx context.Context, s *shard.Shard, q settingsRequest) (r settingsResponse, _ error) {
+		err := serveCall(s, func(c *Coordinator) (err error) {
+			r.ShareSettings, err = c.serveSettings(ctx, q)
+			return err
+		})
+		r.Rejection, err = settingsRejections.encode(err)
+		return r, err
+	})
+}
+
+// serveSettings executes a request that another broker or this broker has authorized.
+func (c *Coordinator) serveSettings(ctx context.Context, q settingsRequest) (settings ShareSettings, _ error) {
+	trusted := Caller{Key: Key{q.Tenant, q.Namespace, q.Group}, MayUse: func(string) bool { return true }}
+	a := confirmed
+	if len(q.Changes) > 0 {
+		a = creating | paced
+	}
+	err := c.withShareGroup(ctx, trusted, a, func(_ *group, m *share.Group) error {
+		m.ChangeSettings(q.Changes)
+		settings = ShareSettings{m.Settings(), slices.Sorted(m.TopicNames())}
+		return nil
+	})
+	if err == ErrNotFound {
+		return ShareSettings{}, nil
+	}
+	return settings, err
+}
+
+// callSettings sends a request to the group's coordinator, and waits for its response.
+func (c *Coordinator) callSettings(ctx context.Context, key Key, changes map[string]string) (ShareSettings, error) {
+	s, err := c.Locate(ctx, key)
+	if err != nil {
+		return ShareSettings{}, err
+	}
+	response, err := settingsCall.Call(ctx, s.Target(), settingsRequest{key.Tenant, key.Namespace, key.Name, changes})
+	if err != nil {
+		return ShareSettings{}, fmt.Errorf("%w: %v", ErrUnavailable, err)
+	}
+	return response.ShareSettings, settingsRejections.decode(response.Rejection)
+}
+
+// ShareSettings returns the settings of a share group, which are empty if it does not exist. Unlike the other methods,
+// it works on any broker. The group's name must be valid UTF-8.
+func (c *Coordinator) ShareSettings(ctx context.Context, caller Caller) (ShareSettings, error) {
+	settings, err := c.callSettings(ctx, caller.Key, nil)
+	if err != nil {
+		return settings, err
+	}
+	for _, topic := range settings.Topics {
+		if !caller.MayUse(topic) {
+			return ShareSettings{}, &ForbiddenError{topic}
+		}
+	}
+	if len(settings.Topics) == 0 && !caller.MayUse("") && !caller.MayUseAnyTopic() {
+		return ShareSettings{}, &ForbiddenError{}
+	}
+	return settings, nil
+}
+
+// ChangeShareSettings applies changes as share.Group.ChangeSettings does, and creates the group if it is missing. It
+// works on any broker. The caller must be authorized for all topics, because the group may use any topic later.
+func (c *Coordinator) ChangeShareSettings(ctx context.Context, key Key, changes map[string]string) error {
+	_, err := c.callSettings(ctx, key, changes)
+	return err
+}

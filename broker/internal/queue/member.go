@@ -1,0 +1,168 @@
+package queue
+
+import (
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue/queuestate"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// A MemberOp is the operation of a Member request. The numbers are sent between brokers.
+type MemberOp uint8
+
+const (
+	// Join creates a missing group at the oldest record. It never moves an existing group.
+	Join MemberOp = 0
+	// Leave reports that the member has closed. Its prefetched records are released, and the
+	// attempts that it had started fail.
+	Leave MemberOp = 1
+	// ReleaseAllPrefetched gives back all prefetched records of the member without counting attempts.
+	ReleaseAllPrefetched MemberOp = 2
+	// Disconnect reports that the member has lost its connection but keeps its leases.
+	Disconnect MemberOp = 3
+	// ReturnClaims takes back Claims that never reached the member, without counting an attempt.
+	ReturnClaims MemberOp = 4
+	declineOffer MemberOp = 5 // makes offeredRecords available to other polls
+	skipLost     MemberOp = 6 // settles Claims whose records cannot be read; rejected from peers
+	skipRemoved  MemberOp = 7 // settles Claims that compaction by key has removed; rejected from peers
+)
+
+// A Member is a Request by which a consumer joins or leaves its group, or gives up records. Its only result is the
+// Status. The array of Claims belongs to the request until it has completed.
+type Member struct {
+	Header
+	Op       MemberOp
+	MemberID uint32
+	// DeliveryID and Claims are a part of a PollResult, for ReturnClaims, skipLost and skipRemoved.
+	DeliveryID uint64
+	Claims     []queuestate.RecordRange
+
+	offeredRecords       int
+	revokedBelowSequence uint64 // set by a Join that has created the group
+}
+
+// MemberID returns the nonzero member ID for a principal's named consumer. Two consumers collide
+// with a probability of 2^-32. Each can then reclaim the other's records, which are processed
+// twice.
+func MemberID(principal, consumer string) uint32 {
+	h := record.KeyHash([]byte(principal + "\x00" + consumer))
+	return max(uint32(h^h>>32), 1)
+}
+
+func (r *Member) spaceNeeded() (int, bool) {
+	switch r.Op {
+	case Disconnect, declineOffer:
+		return 0, false
+	case Leave, ReleaseAllPrefetched:
+		return MaxPollRecords * r.changeBytes(), true
+	case skipLost:
+		return (1+len(r.Claims))*r.changeBytes() + groupsOf(r.shard).dropBytes(r.Group), true
+	}
+	changes := 1
+	for _, run := range r.Claims {
+		changes += int(run.To - run.From)
+	}
+	return changes * r.changeBytes(), true
+}
+
+func (r *Member) serve(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
+	isNew := g == nil
+	g = gs.orNew(g, r.Group)
+	switch r.Op {
+	case Join:
+		if !isNew {
+			gs.finishOnCommit(l, &r.Header, false)
+		} else if gs.mayCreate(l, &r.Header) {
+			r.revokedBelowSequence = gs.moveGroup(l, g, gs.startOffset())
+			gs.finishOnCommit(l, &r.Header, true)
+		}
+		return
+	case Disconnect:
+		gs.cancelSoloReservation(r)
+		r.finish(l, model.Succeeded)
+		return
+	case declineOffer:
+		gs.releaseOffer(r.Group, r.offeredRecords)
+		gs.servePolls(l, r.Group)
+		r.finish(l, model.Succeeded)
+		return
+	case Leave, ReleaseAllPrefetched:
+		gs.endMemberLeases(l, g, r)
+	case ReturnClaims:
+		gs.returnClaims(l, g, r)
+	case skipRemoved:
+		gs.skipRemovedClaims(l, g, r)
+	case skipLost:
+		if !isNew { // A change would recreate the deleted group.
+			gs.skipLostClaims(l, g, r)
+		}
+	}
+	gs.servePolls(l, r.Group)
+	gs.finishOnCommit(l, &r.Header, false)
+}
+
+func (r *Member) onFinished(l *core.Loop, o model.Outcome) {
+	if gs := groupsOf(r.shard); o == model.Succeeded && r.revokedBelowSequence > 0 && gs.isActive() {
+		gs.watches.onSeek(l, r.Group, r.revokedBelowSequence)
+	}
+	r.revokedBelowSequence = 0
+}
+
+// returnClaims releases the records of r.Claims that still have the lease of their delivery.
+func (gs *consumerGroups) returnClaims(l *core.Loop, g *queuestate.Group, r *Member) {
+	for _, run := range r.Claims {
+		for o := run.From; o < run.To; o++ {
+			c, ok := g.Claim(o)
+			isSameDelivery := c.Attempts == run.Attempts && (r.DeliveryID == 0 || c.DeliveryID == r.DeliveryID)
+			if ok && c.Leased && !c.IsPinned && isSameDelivery {
+				gs.appendChange(l, g, g.AppendReleaseWithoutAttempt(gs.service.changeBuf[:0], o, 0))
+			}
+		}
+	}
+}
+
+// skipLostClaims settles the records of r.Claims and counts them as lost.
+func (gs *consumerGroups) skipLostClaims(l *core.Loop, g *queuestate.Group, r *Member) {
+	for _, run := range r.Claims {
+		if run.ChangelogCopyOffset != 0 && copyWasMoved(g, run.From, run.ChangelogCopyOffset) {
+			continue // the record is redelivered when its lease expires
+		}
+		if gs.isOrdered(g) {
+			// A corrupt range can include records that other consumers are still processing.
+			run.To = g.NextLeaseOfOtherDelivery(run.From, run.To, r.DeliveryID)
+		}
+		run.To = g.NextPinned(run.From, run.To)
+		gs.skipLost(l, g, run.From, run.To, run.ChangelogCopyOffset != 0)
+	}
+}
+
+// endMemberLeases ends the unstarted leases of r.MemberID, and for Leave also its started
+// leases. It handles MaxPollRecords records and submits a follow-up request for the rest.
+func (gs *consumerGroups) endMemberLeases(l *core.Loop, g *queuestate.Group, r *Member) {
+	held := g.LeasedBy(nil, r.MemberID, true, MaxPollRecords)
+	left := MaxPollRecords
+	for _, run := range held {
+		gs.releasePrefetched(l, g, run)
+		left -= int(run.To - run.From)
+	}
+	if r.Op == Leave {
+		held = g.LeasedBy(held[:0], r.MemberID, false, left)
+		for _, run := range held {
+			gs.failAttempt(l, g, run, g.RetryDelay(run.Attempts, queuestate.LeaseDefaultBackoff))
+			left -= int(run.To - run.From)
+		}
+	}
+	gs.cancelSoloReservation(r)
+	if left == 0 {
+		more := &Member{Header: Header{Group: r.Group}, Op: r.Op, MemberID: r.MemberID}
+		l.Send(l.ID(), core.Func(func(l *core.Loop) { Submit(l, gs.shard, more) }))
+	}
+}
+
+// cancelSoloReservation applies if the member of r was chosen to receive a record that must be
+// delivered alone. It cancels that choice, so that another member can receive the record.
+func (gs *consumerGroups) cancelSoloReservation(r *Member) {
+	if gs.soloDeliveryMembers[r.Group] == r.MemberID {
+		delete(gs.soloDeliveryMembers, r.Group)
+	}
+}

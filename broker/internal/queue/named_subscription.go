@@ -1,0 +1,161 @@
+package queue
+
+import (
+	"cmp"
+
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue/queuestate"
+	"felix/core"
+	"felix/wal/record"
+)
+
+// This file stores the positions of named subscriptions. A position is a consumer group whose name
+// starts with record.SubscriptionPrefix and that never has records in flight. It therefore shares the
+// groups' changelog, checkpoints, limits and quotas. A commit is one seek in the changelog.
+//
+// Only the subscriber that has opened a position last may commit it. Its ID is part of the group's
+// configuration. Adding shards copies that configuration, which gives a running subscriber the new shards
+// as well.
+//
+// The configuration also names the owner, which is the first authenticated principal that opened the position.
+// The owner stays until the position is deleted, so that a reset gives other readers no chance to take the name.
+
+const (
+	// noSubscriber owns a position after a reset. It is not 0, because a group with the default
+	// configuration would receive the configuration of another shard when shards are added.
+	noSubscriber = 1
+	// MinSubscriberID is the lowest ID that a subscriber of a named subscription may have.
+	MinSubscriberID = noSubscriber + 1
+)
+
+// A Kind selects ordinary consumer groups, named subscriptions, or both.
+type Kind uint8
+
+// The numbers are sent between brokers and must not change.
+const (
+	GroupsAndSubscriptions Kind = 0
+	OnlyGroups             Kind = 1
+	OnlySubscriptions      Kind = 2
+)
+
+func (k Kind) includes(group string) bool {
+	return k == GroupsAndSubscriptions || record.IsSubscription(group) == (k == OnlySubscriptions)
+}
+
+// serveSubscription executes a request for a named subscription, and responds once the state that the
+// response depends on is committed.
+func (gs *consumerGroups) serveSubscription(l *core.Loop, g *queuestate.Group, r *Admin) {
+	switch {
+	case g != nil:
+		r.Outcome = gs.changePosition(l, g, r)
+	case r.Op == Delete, r.Op == Describe:
+		r.Outcome = model.Succeeded
+	case r.needsInheritedOwner():
+		r.hasInherited = true
+		r.fetchSettings(func(l *core.Loop, config queuestate.Config) {
+			r.inheritedOwnerID = config.OwnerID // The request has its own start position.
+			Submit(l, r.shard, r)
+		})
+		return
+	default:
+		r.Outcome = gs.createPosition(l, r)
+	}
+	gs.finishOnCommit(l, &r.Header, false)
+}
+
+// needsInheritedOwner reports whether r must look up the subscription's owner in shard 0 before it creates a position.
+// Otherwise any reader could take the name in an added shard that the configuration has not reached yet.
+func (r *Admin) needsInheritedOwner() bool {
+	return isAddedShard(r.shard) && !r.hasInherited && (r.PrincipalID != 0 || r.Op == Seek)
+}
+
+// createPosition executes r for a subscription that has no position in the shard.
+func (gs *consumerGroups) createPosition(l *core.Loop, r *Admin) model.Outcome {
+	start, subscriber, owner := r.Start, r.SubscriberID, cmp.Or(r.inheritedOwnerID, r.PrincipalID)
+	switch r.Op {
+	case SubscriptionOpen, SubscriptionCommit:
+		if owner != r.PrincipalID && !r.IgnoreOwner {
+			return model.Forbidden
+		}
+	case Seek:
+		subscriber, owner = noSubscriber, r.inheritedOwnerID
+	case Configure: // the shard was added to the stream
+		start, subscriber = record.Start{Kind: record.StartEarliest}, r.Config.SubscriberID
+		owner = r.Config.OwnerID
+	default:
+		return model.GroupNotFound
+	}
+	offset, outcome := gs.resolvePosition(r, start)
+	if outcome == model.Pending {
+		outcome = gs.admitGroup(&r.Header)
+	}
+	if outcome != model.Pending {
+		return outcome
+	}
+	g := gs.NewGroup(r.Group, offset)
+	gs.storePosition(l, g, r, offset)
+	gs.storeSubscriber(l, g, subscriber, owner)
+	return model.Succeeded
+}
+
+// changePosition executes r for the existing position g.
+func (gs *consumerGroups) changePosition(l *core.Loop, g *queuestate.Group, r *Admin) model.Outcome {
+	// Retention advances NextOffset. The subscriber must learn that it has missed these records.
+	r.Position = g.NextOffset - record.Offset(g.LostBeforeNext)
+	owner := cmp.Or(g.Config.OwnerID, r.PrincipalID)
+	mayUse := owner == r.PrincipalID || r.IgnoreOwner
+	switch r.Op {
+	case SubscriptionOpen:
+		if !mayUse {
+			return model.Forbidden
+		}
+		gs.storeSubscriber(l, g, r.SubscriberID, owner)
+	case SubscriptionCommit:
+		if r.SubscriberID != g.Config.SubscriberID {
+			return model.StaleClaim
+		}
+		if !mayUse {
+			return model.Forbidden
+		}
+		if r.Start.Offset <= r.Position || r.Start.Offset < g.NextOffset {
+			break // a repeated or overtaken commit
+		}
+		offset, outcome := gs.resolvePosition(r, r.Start)
+		if outcome != model.Pending {
+			return outcome
+		}
+		gs.storePosition(l, g, r, offset)
+	case Seek:
+		if r.OnlyIfNewGroup {
+			break
+		}
+		offset, outcome := gs.resolvePosition(r, r.Start)
+		if outcome != model.Pending {
+			return outcome
+		}
+		// The subscriber is fenced first, in case a crash keeps only one of the changes.
+		gs.storeSubscriber(l, g, noSubscriber, g.Config.OwnerID)
+		gs.storePosition(l, g, r, offset)
+	case Configure: // a subscriber has reached the added shard first
+	case Describe: // see Header.fetchSettings
+		r.Info.Config = *g.Config
+	case Delete:
+		r.Applied = true
+		gs.appendChange(l, g, g.AppendDelete(gs.service.changeBuf[:0]))
+	default:
+		return model.GroupNotFound
+	}
+	return model.Succeeded
+}
+
+// storePosition moves g to offset and reports the change in r.
+func (gs *consumerGroups) storePosition(l *core.Loop, g *queuestate.Group, r *Admin, offset record.Offset) {
+	r.Position, r.Applied = offset, true
+	gs.appendChange(l, g, g.AppendSeek(gs.service.changeBuf[:0], offset))
+}
+
+// storeSubscriber makes subscriber the only subscriber that may commit g, and sets the owner of g.
+func (gs *consumerGroups) storeSubscriber(l *core.Loop, g *queuestate.Group, subscriber uint32, owner uint64) {
+	config := &queuestate.Config{SubscriberID: subscriber, OwnerID: owner}
+	gs.appendChange(l, g, g.AppendConfig(gs.service.changeBuf[:0], config))
+}

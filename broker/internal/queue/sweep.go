@@ -1,0 +1,149 @@
+package queue
+
+import (
+	"errors"
+	"slices"
+
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/queue/queuestate"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/logread"
+	"felix/core"
+	"felix/wal"
+	"felix/wal/record"
+)
+
+// A sweep settles the records that compaction by key has removed after a group had reached them. It visits one group
+// at a time, and reads only the pages that cover unsettled offsets. It is not persisted, and is owned by the shard's
+// loop.
+type sweep struct {
+	groups     *consumerGroups
+	names      []string      // the groups that are left
+	from       record.Offset // the progress in names[0]
+	mustRepeat bool          // more records may have been removed since the start
+	timer      core.Timer
+}
+
+// onCompacted handles the end of a pass of compaction by key.
+func (gs *consumerGroups) onCompacted(l *core.Loop) {
+	gs.compactions++
+	for _, scan := range gs.scans {
+		scan.discardAll()
+	}
+	gs.startSweep(l)
+}
+
+// startSweep starts a sweep, now or after the running sweep, if a group has unsettled records in the history.
+func (gs *consumerGroups) startSweep(l *core.Loop) {
+	if gs.sweep != nil {
+		gs.sweep.mustRepeat = true
+		return
+	}
+	var names []string
+	for name, g := range gs.Groups() {
+		if g.Position() < min(g.NextOffset, gs.shard.HistoryEnd()) {
+			names = append(names, name)
+		}
+	}
+	if len(names) > 0 {
+		slices.Sort(names)
+		gs.sweep = &sweep{groups: gs, names: names}
+		gs.sweep.step(l)
+	}
+}
+
+// isCurrent reports whether this broker has served the shard ever since the sweep started.
+func (w *sweep) isCurrent() bool { return w.groups.isActive() && w.groups.sweep == w }
+
+// step starts the next read, or ends the sweep.
+func (w *sweep) step(l *core.Loop) {
+	if !w.isCurrent() {
+		return
+	}
+	gs, s := w.groups, w.groups.shard
+	offsets := w.nextOffsets()
+	if len(offsets) == 0 {
+		gs.sweep = nil
+		if w.mustRepeat {
+			gs.startSweep(l)
+		}
+		return
+	}
+	s.Log().Submit(logread.Backlog, func() {
+		removed, next := findRemoved(s, offsets)
+		_ = s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) { w.onRead(l, removed, next) }))
+	})
+}
+
+// nextOffsets returns the next unsettled offsets to check, after moving on to the first group that has any.
+func (w *sweep) nextOffsets() []record.Offset {
+	gs := w.groups
+	for ; len(w.names) > 0; w.names = w.names[1:] {
+		if g := gs.Group(w.names[0]); g != nil {
+			offsets := g.UnsettledOffsets(max(w.from, gs.startOffset()), gs.shard.HistoryEnd(), maxAdmissionRecords)
+			if len(offsets) > 0 {
+				return offsets
+			}
+		}
+		w.from = 0
+	}
+	return nil
+}
+
+// findRemoved reads one page, which ends at next, and returns the given sorted offsets that the page lacks. next is 0
+// if the read must be repeated. The caller has a turn to read.
+func findRemoved(s *shard.Shard, offsets []record.Offset) (removed []record.Offset, next record.Offset) {
+	page, next, err := s.ReadAhead().Scan(s.Log(), offsets[0], offsets[len(offsets)-1]+1, maxAdmissionRecords)
+	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
+		return nil, max(corrupt.To, offsets[0]+1) // The delivery of these records reports their loss.
+	}
+	if err != nil {
+		return nil, 0
+	}
+	return slices.DeleteFunc(offsets, func(o record.Offset) bool {
+		return o >= next || len(logread.SliceRecords(page, o, o+1)) > 0
+	}), next
+}
+
+// onRead applies the result of findRemoved. The result stays true even if the group has moved or was recreated.
+func (w *sweep) onRead(l *core.Loop, removed []record.Offset, next record.Offset) {
+	if !w.isCurrent() {
+		return
+	}
+	gs := w.groups
+	g := gs.Group(w.names[0])
+	switch {
+	case next == 0:
+		gs.service.counters.ScanRetries.Add(1)
+		l.Arm(&w.timer, groupRetryInterval, w.step)
+	case g == nil || len(removed) == 0:
+		w.from = next
+		w.step(l)
+	case gs.reserveForAdmission(l, g, len(removed)) != model.Pending:
+		l.Arm(&w.timer, groupRetryInterval, w.step)
+	default:
+		w.from = next
+		g.SettleRemoved(&gs.service.plan, removed, 0, gs.changeWriter(l))
+		gs.shard.UpdateUsage()
+		gs.scheduleExpiry(l, gs.nowMicros(l)) // The removed records may have held back others.
+		gs.changelog.WaitForCommit(l, gs.changelog.NextOffset(), w)
+	}
+}
+
+// OnCommitted implements changelog.CommitWaiter. Waiting for each step's commit limits the undo records.
+func (w *sweep) OnCommitted(l *core.Loop, _ bool) { l.Arm(&w.timer, 0, w.step) }
+
+// skipRemovedClaims settles the records of r.Claims, which a poll has claimed and then found to be removed.
+func (gs *consumerGroups) skipRemovedClaims(l *core.Loop, g *queuestate.Group, r *Member) {
+	var offsets []record.Offset
+	for _, run := range r.Claims {
+		for o := run.From; o < run.To; o++ {
+			offsets = append(offsets, o)
+		}
+	}
+	slices.Sort(offsets)
+	g.SettleRemoved(&gs.service.plan, offsets, r.DeliveryID, gs.changeWriter(l))
+	if g.Counts().KeyBlocked > 0 {
+		gs.startSweep(l) // During a long pass, polls would otherwise find a key's removed records one at a time.
+	}
+}

@@ -1,0 +1,195 @@
+package purge
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"maps"
+	"reflect"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"felix/broker/api"
+)
+
+// A fakeBroker is a member of a cluster whose requests are function calls.
+type fakeBroker struct {
+	*Manager
+	cluster       map[string]*fakeBroker
+	committed     LaneIndexes
+	coverage      LaneCoverage
+	changelogsErr error
+	unreachable   bool
+	gate          chan struct{} // if not nil, step 2 waits until it is closed
+
+	mu             sync.Mutex
+	keyCalls       []uint64
+	changelogCalls int
+	laneCalls      []LaneIndexes
+}
+
+func newCluster(t *testing.T) (a, b, c *fakeBroker) {
+	cluster := map[string]*fakeBroker{}
+	for _, name := range []string{"a", "b", "c"} {
+		f := &fakeBroker{cluster: cluster}
+		f.Manager = New(Config{Name: name, Broker: f, Now: time.Now, Logger: slog.New(slog.DiscardHandler)})
+		t.Cleanup(f.Close)
+		cluster[name] = f
+	}
+	return cluster["a"], cluster["b"], cluster["c"]
+}
+
+func (f *fakeBroker) Members() []string       { return slices.Sorted(maps.Keys(f.cluster)) }
+func (f *fakeBroker) CatalogRevision() uint64 { return 1 }
+
+func (f *fakeBroker) Send(ctx context.Context, member string, request Request) (Response, error) {
+	if f.cluster[member].unreachable {
+		return Response{}, errors.New("not connected")
+	}
+	return f.cluster[member].Handle(ctx, request)
+}
+
+func (f *fakeBroker) Usage() (api.BrokerStorage, error) {
+	return api.BrokerStorage{Total: api.StorageUsage{DiskBytes: 10}}, nil
+}
+
+func (f *fakeBroker) CompactKeys(_ context.Context, step Step) (LaneCoverage, error) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.keyCalls = append(f.keyCalls, step.StreamID)
+	return f.coverage, nil
+}
+
+func (f *fakeBroker) CompactChangelogs(ctx context.Context, _ uint64) (LaneIndexes, error) {
+	f.mu.Lock()
+	f.changelogCalls++
+	f.mu.Unlock()
+	if f.gate != nil {
+		select {
+		case <-f.gate:
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	return f.committed, f.changelogsErr
+}
+
+func (f *fakeBroker) CompactLanes(_ context.Context, committed LaneIndexes) error {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.laneCalls = append(f.laneCalls, committed)
+	return nil
+}
+
+// compact starts a compaction, and returns when nothing can proceed any further.
+func (f *fakeBroker) compact(t *testing.T) {
+	t.Helper()
+	f.compactStream(t, AllStreams)
+}
+
+func (f *fakeBroker) compactStream(t *testing.T, streamID uint64) {
+	t.Helper()
+	if err := f.Compact(streamID); err != nil {
+		t.Fatal(err)
+	}
+	synctest.Wait()
+}
+
+func (f *fakeBroker) wantState(t *testing.T, state string) {
+	t.Helper()
+	synctest.Wait()
+	if c := f.Report(t.Context()).Compaction; c.State != state {
+		t.Fatalf("compaction is %+v, want state %s", c, state)
+	}
+}
+
+func TestLanesAreCompactedAfterTheChangelogsOfAllBrokers(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c := newCluster(t)
+		a.committed = LaneIndexes{0: 9, 1: 2}
+		b.committed = LaneIndexes{0: 5, 1: 7}
+		b.gate = make(chan struct{})
+		a.compact(t)
+		<-time.After(10 * stepPollWait)
+		a.wantState(t, api.CompactionChangelogs)
+		close(b.gate)
+		a.wantState(t, api.CompactionDone)
+		for _, f := range []*fakeBroker{a, b, c} {
+			if f.changelogCalls != 1 || !reflect.DeepEqual(f.laneCalls, []LaneIndexes{{0: 9, 1: 7}}) {
+				t.Errorf("%s ran step 2 %d times, and step 3 with %v", f.config.Name, f.changelogCalls, f.laneCalls)
+			}
+		}
+	})
+}
+
+func TestFailedBrokersAreReported(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c := newCluster(t)
+		b.changelogsErr = errors.New("disk full")
+		c.unreachable = true
+		a.compact(t)
+		a.wantState(t, api.CompactionIncomplete)
+		report := a.Report(t.Context())
+		want := []api.BrokerCompaction{
+			{Name: "a", Done: true},
+			{Name: "b", Error: "compact changelogs: disk full"},
+			{Name: "c", Error: "compact keys: not connected"},
+		}
+		if !slices.Equal(report.Compaction.Brokers, want) {
+			t.Errorf("got %+v, want %+v", report.Compaction.Brokers, want)
+		}
+		if len(b.laneCalls) != 1 {
+			t.Errorf("b compacted its lanes %d times, want 1", len(b.laneCalls))
+		}
+		if report.Total.DiskBytes != 20 || report.Brokers[2].Error != "not connected" {
+			t.Errorf("report: %+v", report)
+		}
+	})
+}
+
+func TestRepeatedRequestStartsAgain(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, b, c := newCluster(t)
+		b.gate = make(chan struct{})
+		a.compact(t)
+		a.compact(t)
+		c.compact(t) // another coordinator does not disturb a
+		close(b.gate)
+		a.wantState(t, api.CompactionDone)
+		c.wantState(t, api.CompactionDone)
+		if b.changelogCalls != 3 || len(b.laneCalls) != 2 {
+			t.Errorf("b ran step 2 %d times and step 3 %d times, want 3 and 2", b.changelogCalls, len(b.laneCalls))
+		}
+	})
+}
+
+func TestStoppingBrokerFailsItsStep(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a, b, _ := newCluster(t)
+		b.gate = make(chan struct{})
+		a.compact(t)
+		b.Close()
+		a.wantState(t, api.CompactionIncomplete)
+		if err := b.Compact(AllStreams); !errors.Is(err, errStopping) {
+			t.Errorf("Compact after Close: %v", err)
+		}
+	})
+}
+
+func TestPeerMessageFormat(t *testing.T) {
+	step := Step{Coordinator: "a", CompactionID: 1, Name: "lanes", CatalogRevision: 2, Committed: LaneIndexes{3: 4}}
+	step.StreamID = 7
+	step.IsSecondRound = true
+	result := StepResult{Ended: true, Error: "e", Committed: LaneIndexes{5: 6}, Coverage: LaneCoverage{8: true}}
+	const want = `[{"storage":{"step":{"coordinator":"a","compaction_id":1,"name":"lanes","second_round":true,` +
+		`"catalog_revision":2,"stream_id":7,"committed":{"3":4}}}},` +
+		`{"step":{"ended":true,"error":"e","committed":{"5":6},"coverage":{"8":true}}}]`
+	got, err := json.Marshal([]any{Query{&Request{&step}}, Response{Step: &result}})
+	if err != nil || string(got) != want {
+		t.Errorf("encoded %s (%v), want %s", got, err, want)
+	}
+}

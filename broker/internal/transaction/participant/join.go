@@ -1,0 +1,217 @@
+package participant
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"sync/atomic"
+
+	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/txn"
+	"felix/broker/internal/base/txnindex"
+	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
+	"felix/core"
+	"felix/fanout"
+)
+
+const (
+	// maxParallelCalls limits the goroutines of one Join.
+	maxParallelCalls = 16
+	// joinBytes is the state memory that a tenant must have left for a join. It covers a new index and a long key.
+	joinBytes = 2048
+)
+
+var (
+	guardCall   = route.Method[txn.Producer, joinResponse]{Name: "txn_guard"}
+	confirmCall = route.Method[confirmRequest, joinResponse]{Name: "txn_confirm"}
+)
+
+func init() {
+	shard.Handle(&guardCall, serveGuard)
+	shard.Handle(&confirmCall, serveConfirm)
+}
+
+type confirmRequest struct {
+	Transaction txn.Transaction `json:"transaction"`
+	Token       uint64          `json:"token"`
+}
+
+type joinResponse struct {
+	Token     uint64     `json:"token,omitzero"`
+	Rejection *rejection `json:"rejection,omitzero"`
+}
+
+// A rejection is an error that keeps its identity between brokers.
+type rejection struct {
+	Code    string `json:"code"` // a key of causes
+	Message string `json:"message"`
+}
+
+var causes = map[string]error{
+	"not_open":     txn.ErrNotOpen,
+	"still_ending": txn.ErrStillEnding,
+	"quota":        txn.ErrQuotaReached,
+	"unreadable":   txnindex.ErrUnreadable,
+	"guard_lost":   txnindex.ErrGuardLost,
+}
+
+func (r *rejection) Error() string { return r.Message }
+func (r *rejection) Unwrap() error { return causes[r.Code] }
+
+// respond returns the results of a handler.
+func respond(token uint64, err error) (joinResponse, error) {
+	for code, cause := range causes {
+		if errors.Is(err, cause) {
+			return joinResponse{Rejection: &rejection{code, err.Error()}}, nil
+		}
+	}
+	return joinResponse{Token: token}, err
+}
+
+// call executes a step of a join on the leader of s, and returns the errors of Join.
+func call[Q any](ctx context.Context, m *route.Method[Q, joinResponse], s *shard.Shard, q Q) (token uint64, err error) {
+	if !s.Stream().Config.Durable {
+		return 0, fmt.Errorf("%s: %w", s.Target().Name(), txn.ErrInMemory)
+	}
+	r, err := m.Call(ctx, s.Target(), q)
+	switch {
+	case s.Stream().Deleted() || errors.Is(err, fanout.ErrDeleted):
+		return 0, fanout.ErrDeleted
+	case err != nil:
+		return 0, fmt.Errorf("%w: %w", model.ErrNotLeader, err)
+	case r.Rejection == nil:
+		return r.Token, nil
+	case errors.Is(r.Rejection, txnindex.ErrGuardLost):
+		return 0, fmt.Errorf("%w: %w", model.ErrNotLeader, r.Rejection)
+	}
+	return 0, r.Rejection
+}
+
+// Participant returns the name of the records of s.
+func Participant(s *shard.Shard) txn.Participant {
+	return txn.Participant{Kind: txn.Records, Stream: s.Stream().ID, Shard: s.Index()}
+}
+
+// Joined returns the transaction of a producer if this broker leads s and s has joined it. It neither waits for the
+// loop nor allocates. The shard checks the result again for each append.
+func Joined(s *shard.Shard, key txn.Key, p txn.Producer) (id txn.ID, ok bool) {
+	x := s.TransactionState().Index()
+	if x == nil || !s.ServedLocally() {
+		return txn.ID{}, false
+	}
+	return x.JoinedOffCore(key, p)
+}
+
+// Join makes one or more shards accept the batches of a producer's open transaction, and returns its ID. It works on
+// any broker, and calls c.Enlist once, with the shards added to e.Participants.
+//
+// errs is nil if all shards have joined, and otherwise has an element for each shard. An error is that of Enlist, or
+// wraps an error of package txn, fanout.ErrDeleted, txnindex.ErrUnreadable, or model.ErrNotLeader if a retry may succeed.
+func Join(ctx context.Context, c txn.Coordinator, e txn.Enlistment, shards []*shard.Shard) (id txn.ID, errs []error) {
+	errs = make([]error, len(shards))
+	tokens := make([]uint64, len(shards))
+	inParallel(len(shards), func(i int) { tokens[i], errs[i] = call(ctx, &guardCall, shards[i], e.Producer) })
+	if !slices.Contains(errs, nil) {
+		return txn.ID{}, errs
+	}
+	e.Participants = slices.Clip(e.Participants)
+	for i, s := range shards {
+		if errs[i] == nil {
+			e.Participants = append(e.Participants, Participant(s))
+		}
+	}
+	id, err := c.Enlist(ctx, e)
+	inParallel(len(shards), func(i int) {
+		if errs[i] == nil {
+			errs[i] = err
+		}
+		if errs[i] == nil {
+			q := confirmRequest{txn.Transaction{Key: e.Key, ID: id}, tokens[i]}
+			_, errs[i] = call(ctx, &confirmCall, shards[i], q)
+		}
+	})
+	if errors.Join(errs...) == nil {
+		return id, nil
+	}
+	return id, errs
+}
+
+// inParallel calls f for each index below n, and waits for the calls. It starts no goroutine for a single call.
+func inParallel(n int, f func(i int)) {
+	var started atomic.Int64
+	work := func() {
+		for i := int(started.Add(1)); i <= n; i = int(started.Add(1)) {
+			f(i - 1)
+		}
+	}
+	var workers sync.WaitGroup
+	for range min(n, maxParallelCalls) - 1 {
+		workers.Go(work)
+	}
+	work()
+	workers.Wait()
+}
+
+func serveGuard(_ context.Context, s *shard.Shard, p txn.Producer) (joinResponse, error) {
+	var token uint64
+	err := changeIndex(s, func(l *core.Loop) (err error) {
+		state := s.TransactionState()
+		if x := state.Index(); (x == nil || !x.IsOpen(p.ID)) && !s.Tenant().AllowsState(joinBytes) {
+			return fmt.Errorf("%w: no state memory is left for %s; see `felix doctor`", txn.ErrQuotaReached, s.Target().Name())
+		}
+		// A random token differs from those of other leaders, lanes and processes. Its value has no other effect.
+		token, err = state.EnsureIndex().Guard(p.ID, rand.Uint64(), l.Now())
+		return err
+	})
+	return respond(token, err)
+}
+
+func serveConfirm(_ context.Context, s *shard.Shard, q confirmRequest) (joinResponse, error) {
+	key := q.Transaction.Key
+	if q.Transaction.ID.Producer.ID == 0 || max(len(key.Tenant), len(key.Namespace), len(key.Name)) > txn.MaxNameBytes {
+		return joinResponse{}, fmt.Errorf("a transaction needs a producer, and names of at most %d bytes", txn.MaxNameBytes)
+	}
+	return respond(0, changeIndex(s, func(l *core.Loop) error {
+		x := s.TransactionState().Index()
+		if x == nil {
+			return txnindex.ErrGuardLost
+		}
+		return x.Confirm(q.Transaction, q.Token, l.Now())
+	}))
+}
+
+// changeIndex runs a step of a join on the loop of s.
+func changeIndex(s *shard.Shard, change func(*core.Loop) error) error {
+	if !hasDurableRecords(s) {
+		return fmt.Errorf("%s is not a shard of a durable stream", s.Target().Name())
+	}
+	return onLeader(s, func(l *core.Loop) error {
+		err := change(l)
+		state := s.TransactionState()
+		state.OnChanged()
+		state.Shard.ScheduleChecks(l)
+		return err
+	})
+}
+
+func hasDurableRecords(s *shard.Shard) bool {
+	config := &s.Stream().Config
+	return config.Durable && config.Kind != model.KindCache
+}
+
+// onLeader runs f on the loop of s, if this broker serves s.
+func onLeader(s *shard.Shard, f func(*core.Loop) error) (err error) {
+	if failed := s.Host().RunOffCore(func(l *core.Loop) {
+		err = s.UnavailableErr()
+		if err == nil {
+			err = f(l)
+		}
+	}); failed != nil {
+		return failed
+	}
+	return err
+}
