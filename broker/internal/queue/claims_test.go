@@ -42,16 +42,16 @@ func (c *fakeCoordinator) Enlist(_ context.Context, e txn.Enlistment) (_ txn.ID,
 	return transaction(e.Producer.ID).ID, err
 }
 
-// A claimHolder is the claims of one shard.
-type claimHolder struct {
+// A transactor is the claims of one shard.
+type transactor struct {
 	fakeCoordinator
 	t      testing.TB
 	s      *shard.Shard
 	claims *Claims
 }
 
-func newClaimHolder(t testing.TB, s *shard.Shard) *claimHolder {
-	p := &claimHolder{t: t, s: s}
+func newTransactor(t testing.TB, s *shard.Shard) *transactor {
+	p := &transactor{t: t, s: s}
 	p.claims = NewClaims(ClaimsConfig{
 		Hosts: []*shard.Host{s.Host()}, Coordinator: p,
 		FindShard: func(context.Context, txn.Participant) (*shard.Shard, error) { return s, nil },
@@ -62,7 +62,7 @@ func newClaimHolder(t testing.TB, s *shard.Shard) *claimHolder {
 const claimHolder = 7
 
 // claim leases the next record of a group to claimHolder.
-func (p *claimHolder) claim(group string) ClaimRange {
+func (p *transactor) claim(group string) ClaimRange {
 	r := must(p.t, p.s, &Poll{
 		Header: Header{Group: group}, MaxRecords: 1, MemberID: claimHolder, Prefetch: true, Wait: true,
 	})
@@ -70,23 +70,23 @@ func (p *claimHolder) claim(group string) ClaimRange {
 	return ClaimRange{group, r.DeliveryID, r.Claims[0].From, r.Claims[0].To}
 }
 
-func (p *claimHolder) prepare(producer uint64, claims ...ClaimRange) error {
+func (p *transactor) prepare(producer uint64, claims ...ClaimRange) error {
 	return PrepareOffCore(p.t.Context(), p.s, transaction(producer), claims)
 }
 
-func (p *claimHolder) pin(producer uint64, claims ...ClaimRange) {
+func (p *transactor) pin(producer uint64, claims ...ClaimRange) {
 	p.t.Helper()
 	shardtest.Check(p.t, "error of the prepare", p.prepare(producer, claims...), nil)
 }
 
-func (p *claimHolder) end(producer uint64, decision txn.Decision) {
+func (p *transactor) end(producer uint64, decision txn.Decision) {
 	p.t.Helper()
 	t := transaction(producer)
 	err := p.claims.End(p.t.Context(), t.Key, Participant(p.s), txn.Marker{ID: t.ID, Decision: decision})
 	shardtest.Check(p.t, "error of the marker", err, nil)
 }
 
-func (p *claimHolder) wantOpen(want string) {
+func (p *transactor) wantOpen(want string) {
 	p.t.Helper()
 	open, err := p.claims.ListOpen(p.t.Context())
 	shardtest.Check(p.t, "error of the list", err, nil)
@@ -97,7 +97,7 @@ func (p *claimHolder) wantOpen(want string) {
 	shardtest.Check(p.t, "open transactions", strings.Join(names, " "), want)
 }
 
-func (p *claimHolder) settle(op SettleOp, c ClaimRange) model.Outcome {
+func (p *transactor) settle(op SettleOp, c ClaimRange) model.Outcome {
 	r := &Settle{Header: Header{Group: c.Group}, Op: op, Offset: c.From, DeliveryID: c.DeliveryID}
 	return doGroup(p.t, p.s, r).Outcome
 }
@@ -113,7 +113,7 @@ func TestOnlyTheMarkerEndsAPinnedClaim(t *testing.T) {
 	for decision, next := range map[txn.Decision]string{txn.Commit: "1", txn.Abort: "0"} {
 		a := newAdmissionTest(t, Limits{}, byKey)
 		a.add(0, "a", "a")
-		p := newClaimHolder(t, a.s)
+		p := newTransactor(t, a.s)
 		c := p.claim("g")
 		p.pin(1, c, c)
 		for _, op := range []SettleOp{Ack, Nack, DeadLetter, ReleasePrefetched} {
@@ -148,7 +148,7 @@ func TestOnlyTheMarkerEndsAPinnedClaim(t *testing.T) {
 func TestAbortReturnsClaimsToTheirHolder(t *testing.T) {
 	a := newAdmissionTest(t, Limits{}, queuestate.Config{})
 	a.add(0, "", "")
-	p := newClaimHolder(t, a.s)
+	p := newTransactor(t, a.s)
 	first, second := p.claim("g"), p.claim("g")
 	p.pin(1, first, second)
 	shardtest.Check(t, "a repetition must not differ", errors.Is(p.prepare(1, first), txn.ErrNotOpen), true)
@@ -162,28 +162,28 @@ func TestAbortReturnsClaimsToTheirHolder(t *testing.T) {
 }
 
 func TestPrepareWithALostClaimPinsNothing(t *testing.T) {
-	for name, lose := range map[string]func(*admissionTest, *claimHolder, ClaimRange){
-		"acknowledged": func(_ *admissionTest, p *claimHolder, c ClaimRange) { p.settle(Ack, c) },
-		"released":     func(_ *admissionTest, p *claimHolder, c ClaimRange) { p.settle(Nack, c) },
-		"dead letter":  func(_ *admissionTest, p *claimHolder, c ClaimRange) { p.settle(DeadLetter, c) },
-		"expired": func(a *admissionTest, p *claimHolder, c ClaimRange) {
+	for name, lose := range map[string]func(*admissionTest, *transactor, ClaimRange){
+		"acknowledged": func(_ *admissionTest, p *transactor, c ClaimRange) { p.settle(Ack, c) },
+		"released":     func(_ *admissionTest, p *transactor, c ClaimRange) { p.settle(Nack, c) },
+		"dead letter":  func(_ *admissionTest, p *transactor, c ClaimRange) { p.settle(DeadLetter, c) },
+		"expired": func(a *admissionTest, p *transactor, c ClaimRange) {
 			p.settle(StartAttempt, c)
 			a.pass(time.Hour)
 		},
-		"redelivered": func(a *admissionTest, p *claimHolder, _ ClaimRange) {
+		"redelivered": func(a *admissionTest, p *transactor, _ ClaimRange) {
 			a.pass(time.Hour)
 			p.claim("g")
 		},
-		"committed": func(_ *admissionTest, p *claimHolder, c ClaimRange) {
+		"committed": func(_ *admissionTest, p *transactor, c ClaimRange) {
 			p.pin(2, c)
 			p.end(2, txn.Commit)
 		},
-		"deleted group": func(a *admissionTest, _ *claimHolder, _ ClaimRange) { a.administer(Delete, 0) },
+		"deleted group": func(a *admissionTest, _ *transactor, _ ClaimRange) { a.administer(Delete, 0) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			a := newAdmissionTest(t, Limits{}, queuestate.Config{})
 			a.add(0, "")
-			p := newClaimHolder(t, a.s)
+			p := newTransactor(t, a.s)
 			lost := p.claim("g")
 			lose(a, p, lost)
 			held := p.claim("other")
@@ -197,7 +197,7 @@ func TestPrepareWithALostClaimPinsNothing(t *testing.T) {
 func TestLatePreparePinsNothing(t *testing.T) {
 	a := newAdmissionTest(t, Limits{}, queuestate.Config{})
 	a.add(0, "")
-	p := newClaimHolder(t, a.s)
+	p := newTransactor(t, a.s)
 	c := p.claim("g")
 	p.onEnlist = func() error { return txn.ErrFenced }
 	shardtest.Check(t, "rejected after the end", errors.Is(p.prepare(1, c), txn.ErrNotOpen), true)
@@ -224,7 +224,7 @@ func TestEncodingOfPrepare(t *testing.T) {
 func TestPrepareLimit(t *testing.T) {
 	a := newAdmissionTest(t, Limits{MaxInFlight: 2 * MaxPreparedClaims}, queuestate.Config{})
 	a.FillBatch(a.s, MaxPreparedClaims+1)
-	p := newClaimHolder(t, a.s)
+	p := newTransactor(t, a.s)
 	claims := []ClaimRange{p.claim("g")}
 	for end := record.Offset(1); end <= MaxPreparedClaims; end = claims[len(claims)-1].To {
 		r := must(t, a.s, &Poll{MaxRecords: MaxPollRecords})
@@ -240,13 +240,13 @@ func TestPrepareLimit(t *testing.T) {
 func TestPinsAreSyncedInEveryFsyncMode(t *testing.T) {
 	a := newAdmissionTest(t, Limits{}, queuestate.Config{})
 	a.add(0, "", "")
-	restart := func(isPowerCut bool) *claimHolder {
+	restart := func(isPowerCut bool) *transactor {
 		a.restart(t, isPowerCut)
 		a.On(a.s, func(*core.Loop) {}) // The first loop pass starts the shard.
 		settings := a.s.Stream().Settings()
 		settings.FsyncMode = wal.None
 		a.s.Stream().SetSettings(settings)
-		return newClaimHolder(t, a.s)
+		return newTransactor(t, a.s)
 	}
 	p := restart(false)
 	p.pin(1, p.claim("g"), p.claim("other"))
@@ -273,13 +273,13 @@ func TestPinsMoveWithTheirShard(t *testing.T) {
 	b := openBroker(t, shardtest.Options{Cores: 2}, shardtest.OnSimulatedDisk())
 	s := b.Stream(model.StreamConfig{Name: "s", Durable: true}).Shards()[0]
 	b.Fill(s, 0, 1)
-	source := newClaimHolder(t, s)
+	source := newTransactor(t, s)
 	source.pin(1, source.claim("g"))
 	movetest.MoveToOtherCore(b.Broker, s)
 	source.wantOpen("")
 	next := s.Current()
 	b.Eventually(next, "the successor serves", func(*core.Loop) bool { return next.ServedLocally() })
-	newClaimHolder(t, next).wantOpen("worker-1")
+	newTransactor(t, next).wantOpen("worker-1")
 	source.end(1, txn.Commit)
 	shardtest.Check(t, "position", b.info(next).Position, 1)
 }
@@ -289,7 +289,7 @@ func TestTrimmedRecordIsLostOnlyAfterAnAbort(t *testing.T) {
 		a := newAdmissionTest(t, Limits{}, queuestate.Config{})
 		a.add(0, "")
 		a.add(0, "")
-		p := newClaimHolder(t, a.s)
+		p := newTransactor(t, a.s)
 		p.pin(1, p.claim("g"))
 		a.Trim(a.s, 1)
 		shardtest.Check(t, "lost while pinned", a.info(a.s).LostRecords, 0)
@@ -302,7 +302,7 @@ func TestTrimmedRecordIsLostOnlyAfterAnAbort(t *testing.T) {
 func TestCompactionKeepsPinnedClaims(t *testing.T) {
 	a := newTableTest(t, byKey)
 	a.put("k", "1", "k", "2")
-	p := newClaimHolder(t, a.s)
+	p := newTransactor(t, a.s)
 	p.pin(1, p.claim("g"))
 	a.pass(time.Hour)
 	a.compact()
@@ -315,7 +315,7 @@ func TestMarkerSucceedsOnFullDiskAndDeletedStream(t *testing.T) {
 	f := newPurgeFixture(t, 6<<20)
 	s := f.queue()
 	f.Fill(s, 0, 3)
-	p := newClaimHolder(t, s)
+	p := newTransactor(t, s)
 	p.pin(1, p.claim("g"))
 	p.pin(2, p.claim("g"))
 	unpinned := p.claim("g")

@@ -4,11 +4,11 @@
 //
 // # Parts
 //
-//	txncoord   the coordinator, which stores and decides transactions, and resolves those that it has forgotten
-//	txnindex   the open and the aborted transactions of one shard, derived from its log
-//	txnshard   the records of a shard as a participant
-//	coordinator, groups   the offsets of a Kafka group and the claims of a work queue as participants
-//	transact   the execution of a transaction of the Go client, which arrives in one request
+//	transaction/coordinator  stores and decides transactions, and resolves those that it has forgotten
+//	transaction/participant  the records of a shard as a participant
+//	base/txnindex            the open and the aborted transactions of one shard, derived from its log
+//	kafka/groups, queue      the offsets of a Kafka group and the claims of a work queue as participants
+//	flx/transact             the execution of a transaction of the Go client, which arrives in one request
 //
 // # Protocol
 //

@@ -1,15 +1,15 @@
 // Package bucket defines how a cluster uses an object store: the keys of its objects, and the ownership of its prefix.
 // This comment also gives the design that the following packages share. All of it requires compat.ObjectStorage.
 //
-//	objstore    put, get, list and delete on S3, Azure Blob Storage or a directory
-//	backup      the frames of all backups, and the manifests and objects of the continuous backup
-//	fullbackup  sends and saves the output of `felix backup`
-//	archiver    runs the continuous backup
-//	restore     creates a data directory from a directory or from the bucket
-//	tier        the objects and the directory of a tiered shard
-//	offload     uploads tiered shards, and applies their local retention
-//	tiercache   reads tiered records for package logread
-//	sweeper     deletes the objects that nothing refers to
+//	objstore            put, get, list and delete on S3, Azure Blob Storage or a directory
+//	objstore/tier       the objects and the directory of a tiered shard
+//	objstore/tiercache  reads tiered records for package logread
+//	backup              the frames of all backups, and the manifests and objects of the continuous backup
+//	backup/full         sends and saves the output of `felix backup`
+//	backup/continuous   runs the continuous backup
+//	backup/restore      creates a data directory from a directory or from the bucket
+//	backup/sweeper      deletes the objects that nothing refers to
+//	reclaim/tiering     uploads tiered shards, and applies their local retention
 //
 // The continuous backup and tiering are independent. A tiered record is uploaded twice, but no object is ever rewritten.
 //
