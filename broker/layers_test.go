@@ -132,11 +132,12 @@ broker/api:            broker/rbac broker/health
                                  ~catalog/datadir ~cluster ~backup ~backup/cut
 ~backup/restore:                 core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
                                  ~objstore/tier ~shard/history ~catalog ~catalog/datadir ~backup
+~reclaim/worker:                 core ~base/fair ~shard
 ~reclaim/compaction:             core/pace core wal/record wal netio/kafkabatch netio/flow ~base/model ~base/txnindex
-                                 ~base/fair ~base/clocks ~shard/route ~shard/history ~shard/logread ~shard
-~reclaim/tiering:                core/pace core/compat core wal/record wal netio/flow ~base/model ~base/fair ~objstore
+                                 ~base/clocks ~shard/route ~shard/history ~shard/logread ~shard ~reclaim/worker
+~reclaim/tiering:                core/pace core/compat core wal/record wal netio/flow ~base/model ~objstore
                                  ~objstore/bucket ~objstore/tier ~shard/route ~shard/history ~shard/logread ~shard
-                                 ~backup
+                                 ~backup ~reclaim/worker
 ~reclaim/diskguard:              core/pace ~base/txn ~shard
 ~reclaim/compaction/compactiontest: wal/record ~base/txn ~shard ~shard/shardtest ~transaction/participant
                                  ~reclaim/compaction

@@ -12,7 +12,7 @@ import (
 
 	"github.com/puzpuzpuz/xsync/v3"
 
-	"felix/broker/internal/base/fair"
+	"felix/broker/internal/reclaim/worker"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/pace"
@@ -61,18 +61,15 @@ type Counters struct {
 type Cleaner struct {
 	Counters Counters
 
-	config                 Config
-	rate, logRate          flow.TokenBucket
-	shrinkLogRate          flow.TokenBucket
-	smallTurns, largeTurns *fair.Semaphore
-	wake                   chan struct{}
-	granted                chan *task // has space for the tasks of both turns
-	stopped                chan struct{}
-	comparisons            *xsync.MapOf[*shard.Shard, comparisonResult]
+	config               Config
+	rate, logRate        flow.TokenBucket
+	shrinkLogRate        flow.TokenBucket
+	worker               *worker.Worker[shard.HistoryWriter]
+	smallPool, largePool *worker.Pool
+	comparisons          *xsync.MapOf[*shard.Shard, comparisonResult]
 
-	mu     sync.Mutex
-	offers map[*shard.Host][]shard.HistoryWriter
-	tasks  map[*shard.Shard]*task // waiting, running or failed
+	mu    sync.Mutex
+	tasks map[*shard.Shard]*task // waiting, running or failed
 }
 
 // A task is one attempt to bring a shard up to date.
@@ -80,7 +77,6 @@ type task struct {
 	writer   shard.HistoryWriter
 	isForced bool
 	isSmall  bool
-	turn     fair.Ticket
 	done     chan struct{}
 	err      error // valid once done is closed
 
@@ -101,11 +97,12 @@ func New(config Config) *Cleaner {
 		config.Sleep = pace.Sleep
 	}
 	c := &Cleaner{
-		config: config, wake: make(chan struct{}, 1), granted: make(chan *task, 2), stopped: make(chan struct{}),
-		smallTurns: fair.NewSemaphore(fair.Limits{Slots: 1}), largeTurns: fair.NewSemaphore(fair.Limits{Slots: 1}),
-		offers: make(map[*shard.Host][]shard.HistoryWriter), tasks: make(map[*shard.Shard]*task),
+		config: config, tasks: make(map[*shard.Shard]*task),
 		comparisons: xsync.NewMapOf[*shard.Shard, comparisonResult](),
 	}
+	c.worker = worker.New(config.Hosts, c.scheduleDueShards)
+	c.smallPool = c.worker.NewPool(1)
+	c.largePool = c.worker.NewPool(1)
 	for _, h := range config.Hosts {
 		h.Cleaner.Store(new(shard.Cleaner(c)))
 	}
@@ -113,15 +110,7 @@ func New(config Config) *Cleaner {
 }
 
 // Offer implements shard.Cleaner.
-func (c *Cleaner) Offer(h *shard.Host, shards []shard.HistoryWriter) {
-	c.mu.Lock()
-	c.offers[h] = shards
-	c.mu.Unlock()
-	select {
-	case c.wake <- struct{}{}:
-	default:
-	}
-}
+func (c *Cleaner) Offer(h *shard.Host, shards []shard.HistoryWriter) { c.worker.Offer(h, shards) }
 
 // RequestPass implements shard.Cleaner.
 func (c *Cleaner) RequestPass(w shard.HistoryWriter) {
@@ -131,40 +120,21 @@ func (c *Cleaner) RequestPass(w shard.HistoryWriter) {
 }
 
 // Run compacts shards until ctx ends, and then waits for its goroutines. It must be called once.
-func (c *Cleaner) Run(ctx context.Context) {
-	var passes sync.WaitGroup
-	defer close(c.stopped)
-	defer passes.Wait()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-c.wake:
-			c.scheduleDueShards()
-		case t := <-c.granted:
-			passes.Go(func() { c.finish(ctx, t, c.runTask(ctx, t)) })
-		}
-	}
-}
+func (c *Cleaner) Run(ctx context.Context) { c.worker.Run(ctx) }
 
-func (c *Cleaner) scheduleDueShards() {
+func (c *Cleaner) scheduleDueShards(offered []shard.HistoryWriter) {
 	c.mu.Lock()
-	offers := c.offers
-	c.offers = make(map[*shard.Host][]shard.HistoryWriter)
 	maps.DeleteFunc(c.tasks, func(s *shard.Shard, t *task) bool {
 		return t.hasEnded() && (!s.ServedLocally() || s.Stream().Deleted())
 	})
 	c.mu.Unlock()
 	c.forgetComparisons()
-	for _, h := range c.config.Hosts {
-		for _, w := range offers[h] {
-			// A task examines the shard again, and records or clears the error.
-			p, err := c.newPlan(w)
-			if err != nil || p.dueJob(false) != jobNone || c.isComparisonDue(&p, false) ||
-				c.Status(w.Shard).Err != nil {
-				t, _ := c.schedule(w, false)
-				c.updateOverdue(t, &p)
-			}
+	for _, w := range offered {
+		// A task examines the shard again, and records or clears the error.
+		p, err := c.newPlan(w)
+		if err != nil || p.dueJob(false) != jobNone || c.isComparisonDue(&p, false) || c.Status(w.Shard).Err != nil {
+			t, _ := c.schedule(w, false)
+			c.updateOverdue(t, &p)
 		}
 	}
 }
@@ -188,12 +158,11 @@ func (c *Cleaner) schedule(w shard.HistoryWriter, isForced bool) (t *task, isNew
 		t.streak, t.pause = previous.streak, previous.pause
 	}
 	c.tasks[w.Shard] = t
-	t.turn.OnGranted = func() { c.granted <- t }
-	turns := c.largeTurns
+	pool := c.largePool
 	if t.isSmall {
-		turns = c.smallTurns
+		pool = c.smallPool
 	}
-	turns.Enqueue(fair.Owner{Name: w.Shard.Tenant().Name}, &t.turn)
+	pool.Enqueue(w.Shard.Tenant().Name, func(ctx context.Context, _ func()) { c.finish(ctx, t, c.runTask(ctx, t)) })
 	return t, true
 }
 
@@ -244,7 +213,6 @@ func (c *Cleaner) runJobs(ctx context.Context, t *task, memoryBytes int64) error
 }
 
 func (c *Cleaner) finish(ctx context.Context, t *task, err error) {
-	defer t.turn.Release()
 	defer close(t.done)
 	t.err = err
 	s := t.writer.Shard
@@ -313,7 +281,7 @@ func (c *Cleaner) Compact(ctx context.Context, s *shard.Shard) error {
 			if isNew {
 				return t.err
 			}
-		case <-c.stopped:
+		case <-c.worker.Stopped():
 			return core.ErrClosed
 		case <-ctx.Done():
 			return ctx.Err()

@@ -40,10 +40,10 @@
 //
 // # Scheduling
 //
-// Each host offers its shards once a second, and plan.go decides which are due. Two passes run at a time, one for
-// small shards and one for large shards, so that a large table does not delay the deadlines of small ones. Tenants
-// take turns at both. The two passes divide Config.MemoryBytes and share Config.BytesPerSec. Their tables and
-// buffers are charged to the process, because a pass must not make its tenant lose connections.
+// Each host offers its shards once a second (see package worker), and plan.go decides which are due. Two passes run at
+// a time, one for small shards and one for large shards, so that a large table does not delay the deadlines of small
+// ones. Tenants take turns at both. The two passes divide Config.MemoryBytes and share Config.BytesPerSec. Their tables
+// and buffers are charged to the process, because a pass must not make its tenant lose connections.
 //
 // While retention is paused after a restore, a pass removes only trimmed records, even if it is forced. No dirty records
 // enter the history, no tombstone expires, and no shards are compared.

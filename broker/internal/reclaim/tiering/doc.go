@@ -10,10 +10,11 @@
 //
 // # Threading
 //
-// Each host offers its shards once a second. The goroutine of Run owns their state, decides what is due (plan.go) and
-// drops local copies. It never waits for the store. Work that does is a task (task.go). A shard has at most one task
-// that uploads an object or changes the directory, and one that only reads. Tenants take turns at a few slots for each
-// kind, so a hanging upload delays no drop. The buffers of the tasks are charged to the process as flow.MemoryCleaner.
+// Each host offers its shards once a second (see package worker). The goroutine of Run owns their state, decides what
+// is due (plan.go) and drops local copies. It never waits for the store. Work that does is a task (task.go). A shard
+// has at most one task that uploads an object or changes the directory, and one that only reads. Tenants take turns at
+// a few slots for each kind, so a hanging upload delays no drop. The buffers of the tasks are charged to the process as
+// flow.MemoryCleaner.
 //
 // # Uploads
 //

@@ -22,14 +22,14 @@ type flushStep struct {
 	writer  shard.TierWriter
 	end     record.Offset // of the records to upload
 	isFirst bool
-	result  chan error // capacity 1
 }
 
 // Flush uploads the stable records of a durable shard of a tiered stream, whatever their size and age, and applies the
 // local limits. It blocks until that has taken effect, which includes the wait for a backup or a move, or until ctx
 // ends. It returns model.ErrNotLeader unless this broker serves the shard, and otherwise the first failure of a task.
 func (o *Offloader) Flush(ctx context.Context, s *shard.Shard) error {
-	step := flushStep{end: s.Log().StableEnd(), isFirst: true, result: make(chan error, 1)}
+	step := flushStep{end: s.Log().StableEnd(), isFirst: true}
+	result := make(chan error, 1)
 	for isIdle := false; pace.Sleep(ctx, flushPollInterval); step.isFirst = false {
 		var liveStart record.Offset
 		var unavailable error
@@ -41,12 +41,10 @@ func (o *Offloader) Flush(ctx context.Context, s *shard.Shard) error {
 		if err != nil || unavailable != nil || isIdle && s.Log().HistoryBounds().LiveStart >= liveStart {
 			return errors.Join(err, unavailable)
 		}
-		select {
-		case o.flushes <- step:
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := o.worker.Call(ctx, func() { result <- o.flush(step) }); err != nil {
+			return err
 		}
-		err = <-step.result
+		err = <-result
 		if err != nil && err != errFlushIncomplete {
 			return err
 		}

@@ -12,10 +12,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"felix/broker/internal/base/fair"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/bucket"
+	"felix/broker/internal/reclaim/worker"
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/compat"
@@ -84,22 +84,15 @@ type Config struct {
 // An Offloader uploads the tiered shards that its broker serves. It is safe for concurrent use.
 type Offloader struct {
 	config    Config
-	turns     *fair.Semaphore
-	readTurns *fair.Semaphore // of the read-only tasks
-	wake      chan struct{}
-	granted   chan *task // has space for the tasks of all slots
-	finished  chan *task
-	flushes   chan flushStep
-	reports   chan report
+	worker    *worker.Worker[shard.TierWriter]
+	writePool *worker.Pool
+	readPool  *worker.Pool // of the read-only tasks
 	marker    *marker
 	nextTick  atomic.Pointer[chan struct{}] // is closed and replaced at every tick
 
 	status                         atomic.Pointer[Status]
 	uploadedObjects, uploadedBytes atomic.Uint64
 	droppedBytes, failures         atomic.Uint64
-
-	mu     sync.Mutex
-	offers map[*shard.Host][]shard.TierWriter
 
 	// The goroutine of Run owns the remaining fields.
 	shards  map[*shard.Shard]*shardState
@@ -155,14 +148,10 @@ func New(config Config) *Offloader {
 	config.Settings = config.Settings.WithDefaults()
 	config.Log = cmp.Or(config.Log, slog.New(slog.DiscardHandler))
 	slots := int(min(max(config.MemoryBytes/config.Settings.TierObjectBytes, minSlots), maxSlots))
-	readSlots := max(slots, minReadSlots)
-	o := &Offloader{
-		config: config, turns: fair.NewSemaphore(fair.Limits{Slots: slots}),
-		readTurns: fair.NewSemaphore(fair.Limits{Slots: readSlots}),
-		wake:      make(chan struct{}, 1), granted: make(chan *task, slots+readSlots), finished: make(chan *task),
-		flushes: make(chan flushStep), reports: make(chan report, maxQueuedReports),
-		offers: make(map[*shard.Host][]shard.TierWriter), shards: make(map[*shard.Shard]*shardState),
-	}
+	o := &Offloader{config: config, shards: make(map[*shard.Shard]*shardState)}
+	o.worker = worker.New(config.Hosts, o.examineOffers)
+	o.writePool = o.worker.NewPool(slots)
+	o.readPool = o.worker.NewPool(max(slots, minReadSlots))
 	o.marker = newMarker(&o.config)
 	o.nextTick.Store(new(make(chan struct{})))
 	for _, h := range config.Hosts {
@@ -175,63 +164,34 @@ func New(config Config) *Offloader {
 }
 
 // Offer implements shard.Offloader.
-func (o *Offloader) Offer(h *shard.Host, shards []shard.TierWriter) {
-	o.mu.Lock()
-	o.offers[h] = shards
-	o.mu.Unlock()
-	select {
-	case o.wake <- struct{}{}:
-	default:
-	}
-}
+func (o *Offloader) Offer(h *shard.Host, shards []shard.TierWriter) { o.worker.Offer(h, shards) }
 
 // Run offloads shards until ctx ends, and then waits for its goroutines. It must be called once. It uses no timer
 // while the broker serves no tiered shard.
 func (o *Offloader) Run(ctx context.Context) {
-	var tasks sync.WaitGroup
-	defer tasks.Wait()
-	tasks.Go(func() { o.marker.run(ctx) })
-	var tick <-chan time.Time
-	for ctx.Err() == nil {
-		if tick == nil && len(o.shards) > 0 {
-			tick = time.After(tickInterval)
-		}
-		select {
-		case <-ctx.Done():
-		case <-o.wake:
-			o.examine(o.takeOffers(), true)
-			o.publishStatus()
-		case <-tick:
-			tick = nil
-			close(*o.nextTick.Swap(new(make(chan struct{}))))
-			o.forgetShards()
-			o.examine(o.busyShards(), false)
-			o.publishStatus()
-		case t := <-o.granted:
-			tasks.Go(func() { o.runTask(ctx, t) })
-		case t := <-o.finished:
-			o.finish(t)
-		case r := <-o.reports:
-			o.takeReport(r)
-		case step := <-o.flushes:
-			step.result <- o.flush(step)
-		}
-	}
+	var marking sync.WaitGroup
+	marking.Go(func() { o.marker.run(ctx) })
+	o.worker.Run(ctx)
+	marking.Wait()
 }
 
-// takeOffers returns the shards that have been offered since the previous call.
-func (o *Offloader) takeOffers() (writers []shard.TierWriter) {
-	o.mu.Lock()
-	offers := o.offers
-	o.offers = make(map[*shard.Host][]shard.TierWriter)
-	o.mu.Unlock()
-	for _, h := range o.config.Hosts {
-		writers = append(writers, offers[h]...)
-	}
+func (o *Offloader) examineOffers(writers []shard.TierWriter) {
 	for _, w := range writers {
 		o.track(w)
 	}
-	return writers
+	o.examine(writers, true)
+	o.publishStatus()
+}
+
+// tick runs every tickInterval while any shard is tracked.
+func (o *Offloader) tick() {
+	close(*o.nextTick.Swap(new(make(chan struct{}))))
+	o.forgetShards()
+	o.examine(o.busyShards(), false)
+	o.publishStatus()
+	if len(o.shards) > 0 {
+		o.worker.SetTimer(tickInterval, o.tick)
+	}
 }
 
 // track records the offer of a shard, and returns its state.
@@ -240,6 +200,7 @@ func (o *Offloader) track(w shard.TierWriter) *shardState {
 	if state == nil {
 		state = new(shardState)
 		o.shards[w.Shard] = state
+		o.worker.SetTimer(tickInterval, o.tick)
 	}
 	state.writer = w
 	state.offeredAt = o.config.Elapsed()
@@ -479,28 +440,25 @@ func (o *Offloader) schedule(state *shardState, t *task) bool {
 	if f := &state.failures[t.job]; f.err != nil && o.config.Elapsed() < f.retryAt {
 		return false
 	}
-	turns := o.turns
+	pool := o.writePool
 	if t.job.isReadOnly() {
-		turns = o.readTurns
+		pool = o.readPool
 		state.hasReadTask = true
 	} else {
 		state.hasTask = true
 	}
 	t.era = state.era
 	t.writer.IsUrgent = t.writer.IsUrgent || t.job == jobAudit || t.job == jobRepair
-	t.turn.OnGranted = func() { o.granted <- t }
-	turns.Enqueue(fair.Owner{Name: t.writer.Shard.Tenant().Name}, &t.turn)
+	pool.Enqueue(t.writer.Shard.Tenant().Name, func(ctx context.Context, release func()) {
+		t.releaseSlot = release
+		o.runTask(ctx, t)
+	})
 	return true
 }
 
 func (o *Offloader) runTask(ctx context.Context, t *task) {
-	t.endTurn = sync.OnceFunc(t.turn.Release)
-	defer t.endTurn()
 	t.err = o.perform(ctx, t)
-	select {
-	case o.finished <- t:
-	case <-ctx.Done():
-	}
+	_ = o.worker.Call(ctx, func() { o.finish(t) }) // fails only at shutdown
 	if errors.As(t.err, new(storeError)) {
 		pace.Sleep(ctx, storeFailurePause)
 	}

@@ -19,9 +19,6 @@ import (
 const (
 	// maxSuspects limits the suspects of a shard. Beyond it, the last suspect grows, so intact objects are read too.
 	maxSuspects = 256
-	// maxQueuedReports limits the reports that wait for Run. Further reports of readers are discarded, and return with
-	// the readers' next attempts.
-	maxQueuedReports = 256
 	// readerAuditPause limits the audits that the readers of a shard cause. They repeat a failed read every second.
 	readerAuditPause = 10 * time.Minute
 )
@@ -95,42 +92,21 @@ func (q *suspects) learn(t *task) {
 	q.add(rest)
 }
 
-// A report tells Run that the objects of a shard need an audit. It comes from a reader, Audit or Repair.
-type report struct {
-	failedRead *tier.ObjectError
-	writer     shard.TierWriter
-	auditRequest
-}
-
-// reportFailedRead does not block.
+// reportFailedRead does not block. If the worker discards the report, the reader's next attempt repeats it.
 func (o *Offloader) reportFailedRead(err *tier.ObjectError) {
 	o.marker.add(err.Key)
-	select {
-	case o.reports <- report{failedRead: err}:
-	default:
-	}
+	o.worker.Post(func() { o.suspectFailedRead(err) })
 }
 
-// takeReport runs on the goroutine of Run.
-func (o *Offloader) takeReport(r report) {
-	if r.failedRead == nil {
-		state := o.track(r.writer)
-		state.isAudited = false
-		if r.ReadsContent {
-			state.suspects.add(suspect{span: span{0, math.MaxUint64}})
-		}
-		for _, s := range r.Suspects {
-			state.suspects.add(suspect{span: span{s.From, s.To}})
-		}
-		return
-	}
-	key, _ := bucket.ParseKey(r.failedRead.Key)
+// suspectFailedRead runs on the goroutine of Run.
+func (o *Offloader) suspectFailedRead(err *tier.ObjectError) {
+	key, _ := bucket.ParseKey(err.Key)
 	now := o.config.Elapsed()
 	for s, state := range o.shards {
 		if s.Stream().ID != key.Stream || uint32(s.Index()) != key.Shard {
 			continue
 		}
-		state.suspects.add(suspect{span: span{r.failedRead.From, r.failedRead.To}})
+		state.suspects.add(suspect{span: span{err.From, err.To}})
 		if now >= state.nextReaderAudit { // whatever has destroyed this object may have destroyed others
 			state.isAudited = false
 			state.nextReaderAudit = now + readerAuditPause
@@ -178,11 +154,11 @@ func serveAudit(ctx context.Context, s *shard.Shard, request auditRequest) (none
 	if registered == nil || s.Log().History == nil {
 		return none, nil // doctor reports a broker without an object store
 	}
-	r := report{auditRequest: request}
+	var writer shard.TierWriter
 	var unavailable error
 	err := s.Host().RunOffCore(func(l *core.Loop) {
 		unavailable = s.UnavailableErr()
-		r.writer = s.TierWriter(l)
+		writer = s.TierWriter(l)
 	})
 	if err != nil {
 		return none, err
@@ -190,11 +166,19 @@ func serveAudit(ctx context.Context, s *shard.Shard, request auditRequest) (none
 	if unavailable != nil {
 		return none, unavailable
 	}
-	select {
-	case (*registered).(*Offloader).reports <- r:
-		return none, nil
-	case <-ctx.Done():
-		return none, ctx.Err()
+	o := (*registered).(*Offloader)
+	return none, o.worker.Call(ctx, func() { o.acceptAudit(writer, request) })
+}
+
+// acceptAudit runs on the goroutine of Run.
+func (o *Offloader) acceptAudit(w shard.TierWriter, request auditRequest) {
+	state := o.track(w)
+	state.isAudited = false
+	if request.ReadsContent {
+		state.suspects.add(suspect{span: span{0, math.MaxUint64}})
+	}
+	for _, s := range request.Suspects {
+		state.suspects.add(suspect{span: span{s.From, s.To}})
 	}
 }
 

@@ -7,7 +7,6 @@ import (
 	"math"
 	"time"
 
-	"felix/broker/internal/base/fair"
 	"felix/broker/internal/objstore/tier"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
@@ -38,11 +37,10 @@ func (j job) isReadOnly() bool { return j == jobVerify || j == jobAudit }
 
 // A task is one attempt at a job. It belongs to its own goroutine while it runs, and otherwise to that of Run.
 type task struct {
-	job     job
-	writer  shard.TierWriter
-	era     era
-	turn    fair.Ticket
-	endTurn func() // may be called more than once
+	job         job
+	writer      shard.TierWriter
+	era         era
+	releaseSlot func() // may be called more than once
 
 	check   check   // of jobVerify
 	suspect suspect // of jobRepair
@@ -123,7 +121,7 @@ func (o *Offloader) upload(ctx context.Context, t *task, p *plan, put putFunc) e
 	// A full lane has little space left for commits, and each commit group takes whole blocks. The shards therefore
 	// commit together.
 	if p.log.WAL().DiskFullOffCore() {
-		t.endTurn()
+		t.releaseSlot()
 		select {
 		case <-*o.nextTick.Load():
 		case <-ctx.Done():
