@@ -138,7 +138,7 @@ broker/api:            broker/rbac broker/health
 ~reclaim/tiering:                core/pace core/compat core wal/record wal netio/flow ~base/model ~objstore
                                  ~objstore/bucket ~objstore/tier ~shard/route ~shard/history ~shard/logread ~shard
                                  ~backup ~reclaim/worker
-~reclaim/diskguard:              core/pace ~base/txn ~shard
+~reclaim/diskguard:              core/pace core ~base/txn ~shard
 ~reclaim/compaction/compactiontest: wal/record ~base/txn ~shard ~shard/shardtest ~transaction/participant
                                  ~reclaim/compaction
 ~reclaim/purge:                  affinity/platform core/pace wal broker/api ~base/model ~shard ~catalog ~catalog/datadir

@@ -24,10 +24,10 @@ type coreState struct {
 // Register adds key-value state to the shards of h. It must be called before shard.Recover and before the loop runs.
 func Register(h *shard.Host) {
 	state := new(coreState)
-	h.Services[shard.KeyService] = shard.Service{State: state, Attach: newStore, Poll: state.poll}
+	h.RegisterOffCore(shard.KeyService, shard.Service{State: state, Attach: newStore, Poll: state.poll})
 }
 
-func coreOf(h *shard.Host) *coreState { return h.Services[shard.KeyService].State.(*coreState) }
+func coreOf(h *shard.Host) *coreState { return h.ServiceState(shard.KeyService).(*coreState) }
 
 // poll delivers the watch events of this loop pass.
 func (c *coreState) poll() {

@@ -144,7 +144,8 @@ func (c *transactionalTopic) trimTo(start int64) {
 }
 
 func (c *transactionalTopic) compact() {
-	must(c.t, (*c.shard().Host().Cleaner.Load()).(*compaction.Cleaner).Compact(testContext(c.t), c.shard()))
+	cleaner := c.shard().Host().ServiceState(shard.CompactionService).(*compaction.Cleaner)
+	must(c.t, cleaner.Compact(testContext(c.t), c.shard()))
 	latest := map[string]int64{}
 	for _, r := range c.committed(0) {
 		latest[r.key] = r.offset

@@ -40,11 +40,11 @@ func Register(h *shard.Host, limits Limits) {
 		guards:           make(map[*shard.Shard][]*prepare),
 		pinnedSince:      make(map[*consumerGroups]map[txn.ID]time.Duration),
 	}
-	h.Services[shard.GroupService] = shard.Service{State: sv, Attach: sv.attach}
+	h.RegisterOffCore(shard.GroupService, shard.Service{State: sv, Attach: sv.attach})
 	SetLimitsOffCore(h, limits)
 }
 
-func serviceOf(h *shard.Host) *service { return h.Services[shard.GroupService].State.(*service) }
+func serviceOf(h *shard.Host) *service { return h.ServiceState(shard.GroupService).(*service) }
 
 // SetLimitsOffCore replaces the limits of h. MaxAttempts must not change.
 func SetLimitsOffCore(h *shard.Host, limits Limits) {

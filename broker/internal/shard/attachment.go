@@ -5,28 +5,60 @@ import (
 	"felix/wal/record"
 )
 
-// A ServiceID identifies a package that keeps state with shards. A shard notifies its services in the order
+// A ServiceID identifies a package that attaches to hosts and their shards. Services are called in the order
 // of their IDs.
 type ServiceID uint8
 
-// The IDs are indexes of Host.Services and Shard.Attachments. They are neither stored nor sent.
+// The IDs are neither stored nor sent. These services keep state with shards, so their IDs index Shard.Attachments.
 const (
 	KeyService   ServiceID = iota // key-value state and its watches
 	CallService                   // the responders of request/reply calls
 	GroupService                  // consumer groups and named subscriptions
+	numAttachments
+)
+
+// These services attach only to hosts, and take no memory in a shard.
+const (
+	TransactionService = numAttachments + iota // the coordinator of transactions
+	KafkaGroupService                          // the coordinator of Kafka's consumer groups
+	CompactionService                          // compaction by key
+	TieringService                             // uploads to the object store
+	DiskGuardService                           // the limits of holds
 	numServices
 )
 
-// A Service registers a service whose state is stored in the changelogs of a host's shards.
+// A Service connects a feature to a host. All fields are optional. The functions run on the host's loop and must
+// not block.
 type Service struct {
-	// State is the service's own state for the host's core. The host does not use it.
+	// State is the result of Host.ServiceState, with which the service's handlers find their state. The host does
+	// not use it.
 	State any
 	// Attach is called when a shard has created its changelog. It adds the service's state machines to the
 	// changelog, and returns the service's state for the shard, or nil if the shard needs none. The shard
-	// discards the result together with the changelog.
+	// discards the result together with the changelog. The service's ID must index Shard.Attachments.
 	Attach func(*Shard) Attachment
-	// Poll, if not nil, is called at the end of each loop pass, after the changelogs have been flushed.
+	// Poll is called at the end of each loop pass, after the changelogs have been flushed.
 	Poll func()
+	// Maintain is called after each check of retention. That is about once a second, for as long as any shard of
+	// the host needs periodic work.
+	Maintain func(*core.Loop)
+}
+
+// RegisterOffCore adds a service to the host, or replaces it. A service with an Attach function must register
+// before Recover and before the loop starts. Other services may register at any time.
+func (h *Host) RegisterOffCore(id ServiceID, service Service) { h.services[id].Store(&service) }
+
+// ServiceState returns the State of a service, or nil if the service has not registered. Any goroutine may call it.
+func (h *Host) ServiceState(id ServiceID) any { return h.service(id).State }
+
+// noService stands in for the services that have not registered.
+var noService Service
+
+func (h *Host) service(id ServiceID) *Service {
+	if service := h.services[id].Load(); service != nil {
+		return service
+	}
+	return &noService
 }
 
 // An Attachment is the state that a service keeps with one shard. Its methods run on the shard's loop and

@@ -42,9 +42,9 @@ func (s *Shard) Changelog() *changelog.Log {
 		}
 	}
 	s.changelog = s.host.Changelogs.NewLog(cfg)
-	for id, service := range s.host.Services {
-		if service.Attach != nil {
-			s.Attachments[id] = service.Attach(s)
+	for id := range numAttachments {
+		if attach := s.host.service(id).Attach; attach != nil {
+			s.Attachments[id] = attach(s)
 		}
 	}
 	return s.changelog

@@ -99,8 +99,8 @@
 //
 // # Services
 //
-// A service, such as package queue, keeps state with a shard under a ServiceID, and is not imported here. It registers
-// its per-core state in Host.Services, and its per-shard state implements Attachment.
+// A feature, such as package queue or compaction, is not imported here. It passes a Service with its state and its
+// callbacks to Host.RegisterOffCore, under a ServiceID. Its per-shard state, if it has any, implements Attachment.
 //
 // # Time
 //

@@ -79,8 +79,8 @@ func (ln *Lane) Unload(l *core.Loop) {
 func (s *Shard) unload(l *core.Loop) {
 	s.closeChangelog(l)
 	s.notify(l, Unloaded)
-	for id, service := range s.host.Services {
-		if service.Attach != nil {
+	for id := range numAttachments {
+		if s.host.service(id).Attach != nil {
 			s.Attachments[id] = nil
 		}
 	}

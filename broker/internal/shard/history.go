@@ -25,15 +25,6 @@ var ErrHistoryTrimmed = errors.New("the records were trimmed during their compac
 // rejects such settings, so only a change of settings that overlaps a pass can cause it.
 var ErrMixedHistory = errors.New("a shard cannot be both tiered and compacted by key; disable the newer setting")
 
-// A Cleaner compacts shards by key.
-type Cleaner interface {
-	// Offer is called on the host's loop about once a second, if the host serves shards that are compacted or have
-	// chunks. It takes ownership of the slice, and must not block.
-	Offer(*Host, []HistoryWriter)
-	// RequestPass starts a forced pass, unless the shard has a pass in progress or is failing. It does not wait.
-	RequestPass(HistoryWriter)
-}
-
 // A HistoryWriter changes the history of a durable shard for as long as this broker serves it without interruption.
 // Only one goroutine at a time may write to a shard. The methods block until their writes are committed and visible.
 // They return ErrHistoryPaused, the errors of Shard.UnavailableErr, and those of the log.
@@ -70,7 +61,21 @@ func (s *Shard) HistoryEnd() record.Offset {
 	return s.log.historyEnd
 }
 
-// needsCleaner reports whether s must be offered to the host's Cleaner.
+// HistoryWriters returns a new slice with a writer for each served shard that is compacted or has chunks. The slice is
+// empty while the host has outdated settings. It runs on the host's loop.
+func (h *Host) HistoryWriters(l *core.Loop) (writers []HistoryWriter) {
+	if h.HasOutdatedSettings.Load() {
+		return nil
+	}
+	for _, s := range h.retention.shards {
+		if s.needsCleaner() {
+			writers = append(writers, s.HistoryWriter(l))
+		}
+	}
+	return writers
+}
+
+// needsCleaner reports whether s belongs in the result of Host.HistoryWriters.
 func (s *Shard) needsCleaner() bool {
 	if s.log == nil || s.UnavailableErr() != nil || s.appended == 0 || s.log.isTiered {
 		return false

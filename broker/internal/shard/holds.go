@@ -1,6 +1,8 @@
 package shard
 
 import (
+	"slices"
+
 	"felix/broker/internal/base/txn"
 	"felix/core"
 	"felix/wal/record"
@@ -68,6 +70,11 @@ func (h *Host) HoldsOffCore() (holds []Hold, err error) {
 		}
 	})
 	return holds, err
+}
+
+// MayHaveHolds reports whether HoldsOffCore may have a result. It runs on the host's loop.
+func (h *Host) MayHaveHolds() bool {
+	return slices.ContainsFunc(h.retention.shards, (*Shard).mayHaveHolds)
 }
 
 // CheckRetentionOffCore makes the host apply the limits of its shards now instead of within a second. It does not

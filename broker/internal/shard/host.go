@@ -11,7 +11,6 @@ import (
 	"felix/broker/internal/base/clocks"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/quota"
-	"felix/broker/internal/base/txn"
 	"felix/broker/internal/objstore/tiercache"
 	"felix/broker/internal/shard/changelog"
 	"felix/broker/internal/shard/dedup"
@@ -83,20 +82,8 @@ type hostLimits struct {
 type Host struct {
 	*lane.Core
 
-	// Services holds the services of the host's shards. They register before Recover and before the loop
-	// starts. Afterwards any goroutine may read the array.
-	Services [numServices]Service
-	// GroupCoordinator holds the coordinator of Kafka groups, for the calls of other brokers. Any goroutine may set it.
-	GroupCoordinator atomic.Value
 	// Changelogs runs the changelogs of the host's shards.
 	Changelogs *changelog.Scheduler
-	// Cleaner compacts the host's shards by key. Any goroutine may set it.
-	Cleaner atomic.Pointer[Cleaner]
-	// Offloader uploads the host's tiered shards. Any goroutine may set it.
-	Offloader atomic.Pointer[Offloader]
-	// OnHolds is called on the loop once a second while HoldsOffCore may have a result. It must not block. Any
-	// goroutine may set it.
-	OnHolds atomic.Pointer[func()]
 	// IsRetentionPaused stops the retention and the compaction by key of durable shards, and the expiry of Kafka offsets.
 	// The catalog sets it.
 	IsRetentionPaused atomic.Bool
@@ -106,13 +93,13 @@ type Host struct {
 	// HasOutdatedSettings is set while this broker's catalog may have missed a change. Retention and compaction by key
 	// then wait, because that change may protect the records. Package cluster sets it.
 	HasOutdatedSettings atomic.Bool
-	// Coordinator lets the handlers of package coordinator find their broker's state. It is set before the loop starts.
-	Coordinator txn.Coordinator
 
 	loop   *core.Loop
 	cfg    HostConfig
 	limits atomic.Pointer[hostLimits]
 	Fanout *fanout.CoreState // any goroutine may read its Counters
+
+	services [numServices]atomic.Pointer[Service] // see RegisterOffCore
 
 	dirtyShards      []*Shard        // shards with work to do at the end of the pass
 	spareDirtyShards []*Shard        // the previous dirtyShards, kept for reuse
@@ -210,8 +197,8 @@ func (h *Host) Poll(l *core.Loop) (progress int) {
 		s.processPending(l)
 	}
 	h.Changelogs.Poll(l)
-	for i := range h.Services {
-		if poll := h.Services[i].Poll; poll != nil {
+	for id := range numServices {
+		if poll := h.service(id).Poll; poll != nil {
 			poll()
 		}
 	}

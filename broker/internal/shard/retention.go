@@ -100,9 +100,6 @@ func (c *retentionChecker) schedule(l *core.Loop) {
 func (c *retentionChecker) check(l *core.Loop) {
 	now, kept := c.host.AppendMicros(l), c.shards[:0]
 	var logs []retentionCheck
-	var compacted []HistoryWriter
-	var tiered []TierWriter
-	hasHolds := false
 	for _, s := range c.shards {
 		if s.log == nil {
 			s.ring.Trim(now)
@@ -117,16 +114,9 @@ func (c *retentionChecker) check(l *core.Loop) {
 			continue
 		}
 		kept = append(kept, s)
-		hasHolds = hasHolds || s.mayHaveHolds()
 		if s.log != nil && !s.needsRetentionCheck() {
 			s.log.expiredEnd = 0 // the limits may have been removed
 			s.log.retryWait = retryWait{}
-		}
-		if s.needsCleaner() {
-			compacted = append(compacted, s.HistoryWriter(l))
-		}
-		if s.needsOffloader() {
-			tiered = append(tiered, s.TierWriter(l))
 		}
 		// A paused shard stays tracked, so its retention continues as soon as the pause ends.
 		if s.log != nil && !c.isTrimming && s.needsRetentionCheck() && !s.IsRetentionPaused() {
@@ -144,21 +134,16 @@ func (c *retentionChecker) check(l *core.Loop) {
 			}
 		}
 	}
-	mayDelete := !c.host.HasOutdatedSettings.Load()
-	if mayDelete && len(logs) > 0 {
+	if !c.host.HasOutdatedSettings.Load() && len(logs) > 0 {
 		c.trimLogs(logs, now)
-	}
-	if cleaner := c.host.Cleaner.Load(); cleaner != nil && mayDelete && len(compacted) > 0 {
-		(*cleaner).Offer(c.host, compacted)
-	}
-	if offloader := c.host.Offloader.Load(); offloader != nil && len(tiered) > 0 {
-		(*offloader).Offer(c.host, tiered)
-	}
-	if onHolds := c.host.OnHolds.Load(); onHolds != nil && hasHolds {
-		(*onHolds)()
 	}
 	clear(c.shards[len(kept):])
 	c.shards = kept
+	for id := range numServices {
+		if maintain := c.host.service(id).Maintain; maintain != nil {
+			maintain(l)
+		}
+	}
 	if len(kept) > 0 {
 		l.Arm(&c.timer, retentionInterval, c.checkFn)
 	}

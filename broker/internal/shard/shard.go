@@ -45,8 +45,8 @@ type Shard struct {
 	traffic *meter.Publishes // nil before the first publish
 
 	// Attachments holds the state that each service keeps with the shard, or nil. It may be accessed only on
-	// the shard's loop. A service that is not in Host.Services sets and clears its own element.
-	Attachments [numServices]Attachment
+	// the shard's loop. A service without a Service.Attach function sets and clears its own element.
+	Attachments [numAttachments]Attachment
 
 	// raftLane is the lane whose leader serves the shard. In a cluster, in-memory shards have one
 	// too. It is nil on a standalone broker.

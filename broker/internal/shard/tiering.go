@@ -15,13 +15,6 @@ import (
 // This file lets package tiering replace the start of the live log with records in the object store; see "Tiered
 // shards" in package history.
 
-// An Offloader uploads tiered shards.
-type Offloader interface {
-	// Offer is called on the host's loop about once a second, if the host serves tiered shards that have records. It
-	// takes ownership of the slice, and must not block.
-	Offer(*Host, []TierWriter)
-}
-
 // A TierWriter changes the tiered history of a durable shard for as long as this broker serves it without interruption.
 // Only one goroutine at a time may call CommitOffCore or ForgetUploadsOffCore for a shard. The methods that end in
 // OffCore block until their writes are committed and visible. All methods return ErrHistoryPaused, ErrMixedHistory, the
@@ -54,7 +47,18 @@ func (s *Shard) LiveStart() record.Offset {
 	return s.log.liveStart
 }
 
-// needsOffloader reports whether s must be offered to the host's Offloader.
+// TierWriters returns a new slice with a writer for each served shard that is tiered and has records. It runs on the
+// host's loop.
+func (h *Host) TierWriters(l *core.Loop) (writers []TierWriter) {
+	for _, s := range h.retention.shards {
+		if s.needsOffloader() {
+			writers = append(writers, s.TierWriter(l))
+		}
+	}
+	return writers
+}
+
+// needsOffloader reports whether s belongs in the result of Host.TierWriters.
 func (s *Shard) needsOffloader() bool {
 	log := s.log
 	if log == nil || s.UnavailableErr() != nil || log.startOffset == s.appended {

@@ -102,7 +102,7 @@ type loader struct {
 
 // load reads a shard that this broker serves. It blocks on the disk.
 func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) {
-	s.Host().GroupCoordinator.Store(c)
+	s.Host().RegisterOffCore(shard.KafkaGroupService, shard.Service{State: c})
 	store, err := cache.OpenExclusiveOffCore(s)
 	if err != nil {
 		return nil, err

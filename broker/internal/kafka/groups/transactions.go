@@ -145,7 +145,7 @@ func init() {
 // serveCall passes the coordinator on the host of s to serve, for a call that any broker may have made.
 func serveCall(s *shard.Shard, serve func(*Coordinator) error) error {
 	err := ErrLoading // until the first load on this host
-	if c, ok := s.Host().GroupCoordinator.Load().(*Coordinator); ok {
+	if c, ok := s.Host().ServiceState(shard.KafkaGroupService).(*Coordinator); ok {
 		err = serve(c)
 	}
 	if errors.Is(err, ErrNotCoordinator) || errors.Is(err, ErrLoading) {

@@ -47,14 +47,14 @@ func serveVersion(_ context.Context, s *shard.Shard, _ struct{}) (shardVersion, 
 }
 
 func serveRequestPass(_ context.Context, s *shard.Shard, _ struct{}) (struct{}, error) {
-	cleaner := s.Host().Cleaner.Load()
+	cleaner, _ := s.Host().ServiceState(shard.CompactionService).(*Cleaner)
 	if cleaner == nil || s.Log().History == nil {
 		return struct{}{}, errNotCompactable
 	}
 	var w shard.HistoryWriter
 	err := s.Host().RunOffCore(func(l *core.Loop) { w = s.HistoryWriter(l) })
 	if err == nil {
-		(*cleaner).RequestPass(w)
+		cleaner.RequestPass(w)
 	}
 	return struct{}{}, err
 }

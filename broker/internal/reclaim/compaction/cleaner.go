@@ -104,15 +104,19 @@ func New(config Config) *Cleaner {
 	c.smallPool = c.worker.NewPool(1)
 	c.largePool = c.worker.NewPool(1)
 	for _, h := range config.Hosts {
-		h.Cleaner.Store(new(shard.Cleaner(c)))
+		h.RegisterOffCore(shard.CompactionService, shard.Service{State: c, Maintain: func(l *core.Loop) {
+			if shards := h.HistoryWriters(l); len(shards) > 0 {
+				c.Offer(h, shards)
+			}
+		}})
 	}
 	return c
 }
 
-// Offer implements shard.Cleaner.
+// Offer passes the result of Host.HistoryWriters to Run. It takes ownership of the slice, and does not block.
 func (c *Cleaner) Offer(h *shard.Host, shards []shard.HistoryWriter) { c.worker.Offer(h, shards) }
 
-// RequestPass implements shard.Cleaner.
+// RequestPass starts a forced pass, unless the shard has a pass in progress or is failing. It does not wait.
 func (c *Cleaner) RequestPass(w shard.HistoryWriter) {
 	if c.Status(w.Shard).Err == nil {
 		c.schedule(w, true)

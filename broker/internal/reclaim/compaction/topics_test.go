@@ -51,7 +51,7 @@ func newSteppedTable(t *testing.T, settings model.Settings) *steppedTable {
 		MaxSegmentBytes:  func(uint64) int64 { return cmp.Or(tb.maxSegmentBytes, math.MaxInt64) },
 		Log:              slog.New(slog.NewTextHandler(&tb.log, nil)),
 	})
-	tb.Hosts[0].Cleaner.Store(nil)
+	tb.Hosts[0].RegisterOffCore(shard.CompactionService, shard.Service{})
 	var running sync.WaitGroup
 	ctx, stop := context.WithCancel(context.Background())
 	running.Go(func() { tb.cleaner.Run(ctx) })

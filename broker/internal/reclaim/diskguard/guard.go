@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/shard"
+	"felix/core"
 	"felix/core/pace"
 )
 
@@ -55,14 +56,16 @@ type Guard struct {
 // New returns a Guard and attaches it to the hosts. It has no effect until Run is called.
 func New(config Config) *Guard {
 	g := &Guard{config: config, wake: make(chan struct{}, 1), aborts: make(map[string][]txn.ID)}
-	onHolds := func() {
-		select {
-		case g.wake <- struct{}{}:
-		default:
-		}
-	}
 	for _, h := range config.Hosts {
-		h.OnHolds.Store(&onHolds)
+		h.RegisterOffCore(shard.DiskGuardService, shard.Service{Maintain: func(*core.Loop) {
+			if !h.MayHaveHolds() {
+				return
+			}
+			select {
+			case g.wake <- struct{}{}:
+			default:
+			}
+		}})
 	}
 	return g
 }

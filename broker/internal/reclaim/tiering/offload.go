@@ -155,7 +155,11 @@ func New(config Config) *Offloader {
 	o.marker = newMarker(&o.config)
 	o.nextTick.Store(new(make(chan struct{})))
 	for _, h := range config.Hosts {
-		h.Offloader.Store(new(shard.Offloader(o)))
+		h.RegisterOffCore(shard.TieringService, shard.Service{State: o, Maintain: func(l *core.Loop) {
+			if shards := h.TierWriters(l); len(shards) > 0 {
+				o.Offer(h, shards)
+			}
+		}})
 		if cache := h.Config().Tier; cache != nil {
 			cache.OnUnreadable(o.reportFailedRead)
 		}
@@ -163,7 +167,7 @@ func New(config Config) *Offloader {
 	return o
 }
 
-// Offer implements shard.Offloader.
+// Offer passes the result of Host.TierWriters to Run. It takes ownership of the slice, and does not block.
 func (o *Offloader) Offer(h *shard.Host, shards []shard.TierWriter) { o.worker.Offer(h, shards) }
 
 // Run offloads shards until ctx ends, and then waits for its goroutines. It must be called once. It uses no timer

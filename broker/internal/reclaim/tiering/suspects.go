@@ -150,8 +150,8 @@ func Repair(ctx context.Context, s *shard.Shard, objects []tier.Entry) error {
 }
 
 func serveAudit(ctx context.Context, s *shard.Shard, request auditRequest) (none struct{}, _ error) {
-	registered := s.Host().Offloader.Load()
-	if registered == nil || s.Log().History == nil {
+	o, _ := s.Host().ServiceState(shard.TieringService).(*Offloader)
+	if o == nil || s.Log().History == nil {
 		return none, nil // doctor reports a broker without an object store
 	}
 	var writer shard.TierWriter
@@ -166,7 +166,6 @@ func serveAudit(ctx context.Context, s *shard.Shard, request auditRequest) (none
 	if unavailable != nil {
 		return none, unavailable
 	}
-	o := (*registered).(*Offloader)
 	return none, o.worker.Call(ctx, func() { o.acceptAudit(writer, request) })
 }
 

@@ -144,12 +144,13 @@ func (*tally) LiveSize() (int64, int)                     { return 0, 0 }
 
 // useTally makes a tally the key-value state machine of the host's changelogs.
 func useTally(h *shard.Host) {
-	clear(h.Services[:])
-	h.Services[shard.KeyService].Attach = func(s *shard.Shard) shard.Attachment {
+	attach := func(s *shard.Shard) shard.Attachment {
 		s.Changelog().Attach(changelog.KindCache, newTally())
 		s.Changelog().Attach(changelog.KindIdempotentWrite, h.Producers.NewWriters(s.Tenant()))
 		return nil
 	}
+	h.RegisterOffCore(shard.KeyService, shard.Service{Attach: attach})
+	h.RegisterOffCore(shard.GroupService, shard.Service{})
 }
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

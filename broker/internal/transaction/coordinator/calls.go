@@ -82,7 +82,7 @@ func newMethod[Q, R any](
 	m := new(method[Q, R])
 	m.Name = name
 	shard.Handle(&m.Method, func(ctx context.Context, s *shard.Shard, q Q) (none response[R], _ error) {
-		c, _ := s.Host().Coordinator.(*Coordinator)
+		c, _ := s.Host().ServiceState(shard.TransactionService).(*Coordinator)
 		if c == nil || s.Stream() != c.tables.Store() {
 			return none, fmt.Errorf("%s does not store transactions", s.Target().Name())
 		}

@@ -98,7 +98,7 @@ func New(config Config) *Coordinator {
 		},
 	})
 	for _, h := range config.Hosts {
-		h.Coordinator = c
+		h.RegisterOffCore(shard.TransactionService, shard.Service{State: c})
 	}
 	return c
 }
