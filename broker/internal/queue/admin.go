@@ -49,7 +49,7 @@ type Admin struct {
 
 	AdminResult `json:"-"`
 
-	awaitedDeadLetterRounds int    // see consumerGroups.awaitDeadLetters
+	awaitedDeadLetterRounds int    // see deadLetterer.defersQuery
 	hasInherited            bool   // inheritedOwnerID was looked up
 	inheritedOwnerID        uint64 // the owner of the named subscription in shard 0, or 0
 	// inspect, if not nil, is called on the loop with the state that a Describe reports.
@@ -76,7 +76,7 @@ func (r *Admin) spaceNeeded() (int, bool) {
 	case r.Op.IsQuery():
 		return 0, false
 	case r.Op == Seek, r.Op == Delete:
-		return r.changeBytes() + groupsOf(r.shard).dropBytes(r.Group), true
+		return r.changeBytes() + r.dropBytes(), true
 	case r.Op == Configure, r.Op == SetUp:
 		return 2*r.changeBytes() + 10*queuestate.MaxRetryDelays, true
 	}
@@ -87,20 +87,20 @@ func (r *Admin) serve(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
 	createsGroup := g == nil && (r.Op == Seek || r.Op == Configure || r.Op == SetUp)
 	switch {
 	case record.IsSubscription(r.Group):
-		gs.serveSubscription(l, g, r)
-	case g != nil && gs.awaitDeadLetters(l, g, r):
-	case createsGroup && !gs.mayCreate(l, &r.Header):
+		r.serveSubscription(l, gs, g)
+	case g != nil && gs.deadLetters.defersQuery(l, g, r):
+	case createsGroup && !gs.store.mayCreate(l, &r.Header):
 	default:
-		before := gs.changelog.NextOffset()
-		gs.administer(l, gs.orNew(g, r.Group), g != nil, r)
-		gs.finishOnCommit(l, &r.Header, gs.changelog.NextOffset() != before)
+		before := gs.store.changelog.NextOffset()
+		r.administer(l, gs, gs.store.orNew(g, r.Group), g != nil)
+		gs.finishOnCommit(l, &r.Header, gs.store.changelog.NextOffset() != before)
 	}
 }
 
 // onFinished notifies the group's watches of a committed seek or deletion.
 func (r *Admin) onFinished(l *core.Loop, o model.Outcome) {
 	switch gs := groupsOf(r.shard); {
-	case o != model.Succeeded || !r.Applied || !gs.isActive():
+	case o != model.Succeeded || !r.Applied || gs == nil || !gs.store.isActive():
 	case r.Op == Delete:
 		gs.watches.onDelete(l, r.Group)
 	case r.Op == Seek, r.Op == SetUp:
@@ -109,7 +109,7 @@ func (r *Admin) onFinished(l *core.Loop, o model.Outcome) {
 }
 
 // administer executes r for an ordinary group. It sets r.Outcome if it rejects the request.
-func (gs *consumerGroups) administer(l *core.Loop, g *queuestate.Group, exists bool, r *Admin) {
+func (r *Admin) administer(l *core.Loop, gs *consumerGroups, g *queuestate.Group, exists bool) {
 	switch r.Op {
 	case Describe:
 		r.Info = gs.info(g)
@@ -123,37 +123,37 @@ func (gs *consumerGroups) administer(l *core.Loop, g *queuestate.Group, exists b
 		_, r.Applied = g.DeadLetter(r.Offset)
 		switch {
 		case r.Applied && r.Op == DiscardDeadLetter:
-			gs.appendChange(l, g, g.AppendDiscardDeadLetter(gs.service.changeBuf[:0], r.Offset))
+			gs.store.appendChange(l, g, g.AppendDiscardDeadLetter(gs.store.changeBuffer(), r.Offset))
 		case r.Applied:
-			gs.appendChange(l, g, g.AppendRedrive(gs.service.changeBuf[:0], r.Offset))
+			gs.store.appendChange(l, g, g.AppendRedrive(gs.store.changeBuffer(), r.Offset))
 		case r.Op == Redrive:
 			r.Status = Status{Outcome: model.DeadLetterNotFound, RejectedOffset: r.Offset}
 		}
 	case Seek:
 		r.Position = g.Position()
 		if !exists || !r.OnlyIfNewGroup {
-			gs.seek(l, g, r)
+			r.seek(l, gs, g)
 		}
 	case Configure:
-		gs.configure(l, g, r)
+		r.configure(l, gs.store, g)
 	case SetUp:
-		if exists || gs.seek(l, g, r) {
-			gs.configure(l, gs.Group(r.Group), r)
+		if exists || r.seek(l, gs, g) {
+			r.configure(l, gs.store, gs.store.Group(r.Group))
 		}
 	case Delete:
 		r.Applied = exists
-		gs.dropHandover(g.Name)
+		gs.handovers.drop(g.Name)
 		if exists {
-			gs.dropAllDeferred(l, g)
-			gs.syncDroppedPins(g)
-			gs.appendChange(l, g, g.AppendDelete(gs.service.changeBuf[:0]))
+			gs.store.dropAllDeferred(l, g)
+			gs.store.syncDroppedPins(g)
+			gs.store.appendChange(l, g, g.AppendDelete(gs.store.changeBuffer()))
 		}
 	}
 }
 
 // seek moves g to r.Start, and reports whether that position is in the log.
-func (gs *consumerGroups) seek(l *core.Loop, g *queuestate.Group, r *Admin) bool {
-	to, outcome := gs.resolvePosition(r, r.Start)
+func (r *Admin) seek(l *core.Loop, gs *consumerGroups, g *queuestate.Group) bool {
+	to, outcome := r.resolvePosition(gs.store, r.Start)
 	if outcome != model.Pending {
 		r.Outcome = outcome
 		return false
@@ -165,30 +165,30 @@ func (gs *consumerGroups) seek(l *core.Loop, g *queuestate.Group, r *Admin) bool
 
 // moveGroup sets the position of g, which revokes its deliveries, and creates g if necessary.
 func (gs *consumerGroups) moveGroup(l *core.Loop, g *queuestate.Group, to record.Offset) (revokedBelowSequence uint64) {
-	gs.restartHandover(l, g)
-	gs.dropAllDeferred(l, g)
-	gs.syncDroppedPins(g)
-	return uint64(gs.appendChange(l, g, g.AppendSeek(gs.service.changeBuf[:0], to)))
+	gs.handovers.restart(l, g)
+	gs.store.dropAllDeferred(l, g)
+	gs.store.syncDroppedPins(g)
+	return uint64(gs.store.appendChange(l, g, g.AppendSeek(gs.store.changeBuffer(), to)))
 }
 
 // configure gives g the settings of r.
-func (gs *consumerGroups) configure(l *core.Loop, g *queuestate.Group, r *Admin) {
+func (r *Admin) configure(l *core.Loop, st *store, g *queuestate.Group) {
 	startsOrdering := r.Config.Ordering == queuestate.OrderingKey && g.Config.Ordering != queuestate.OrderingKey
 	if startsOrdering && g.Position() < g.NextOffset {
 		r.Outcome = model.GroupBusy // the keys of the unsettled records are unknown
 		return
 	}
-	if gs.Group(r.Group) == nil && g.NextOffset > 0 {
-		gs.appendChange(l, g, g.AppendSeek(nil, g.NextOffset))
+	if st.Group(r.Group) == nil && g.NextOffset > 0 {
+		st.appendChange(l, g, g.AppendSeek(nil, g.NextOffset))
 	}
-	gs.scheduleExpiry(l, gs.nowMicros(l)) // a lower limit of attempts may have exhausted records
-	gs.appendChange(l, g, g.AppendConfig(gs.service.changeBuf[:0], &r.Config))
+	st.scheduleExpiryIn(l, 0) // a lower limit of attempts may have exhausted records
+	st.appendChange(l, g, g.AppendConfig(st.changeBuffer(), &r.Config))
 }
 
 // resolvePosition returns the offset that start selects and Pending, or OffsetOutOfRange. A commit may
 // name a record that retention has deleted in the meantime.
-func (gs *consumerGroups) resolvePosition(r *Admin, start record.Start) (record.Offset, model.Outcome) {
-	oldest, tail := gs.startOffset(), gs.shard.VisibleEnd()
+func (r *Admin) resolvePosition(st *store, start record.Start) (record.Offset, model.Outcome) {
+	oldest, tail := st.startOffset(), st.shard.VisibleEnd()
 	switch {
 	case start.Kind == record.StartEarliest:
 		return oldest, model.Pending

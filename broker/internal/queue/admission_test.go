@@ -317,7 +317,7 @@ func TestScanWaitsForTheCommitOfManyDeferrals(t *testing.T) {
 	a.disk.OnOp(func(faultfs.Op) { <-stalled.Done() })
 	done := submitGroup(a.T, a.s, &Poll{MaxRecords: 1})
 	a.Eventually(a.s, "the scan waits for a commit", func(*core.Loop) bool {
-		scan := groupsOf(a.s).scans["g"]
+		scan := groupsOf(a.s).scanner.scans["g"]
 		return slices.Contains(a.s.Changelog().Stats().CommitWaiters, changelog.CommitWaiter(scan))
 	})
 	resumeDisk()

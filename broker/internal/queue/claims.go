@@ -3,8 +3,6 @@ package queue
 import (
 	"context"
 	"fmt"
-	"maps"
-	"time"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/txn"
@@ -80,52 +78,43 @@ type marker struct {
 	term wal.Term // in which the request found no pins
 }
 
-// groupsPinnedBy returns the groups of which a transaction has pinned records. gs may be nil.
-func (gs *consumerGroups) groupsPinnedBy(id txn.ID) (pinned []*queuestate.Group) {
-	if gs == nil {
-		return nil
-	}
-	for _, g := range gs.Groups() {
-		if g.Pin(id) != nil {
-			pinned = append(pinned, g)
-		}
-	}
-	return pinned
-}
-
 func (r *marker) spaceNeeded() (bytes int, mayUseReserve bool) {
-	for _, g := range groupsOf(r.shard).groupsPinnedBy(r.ID) {
+	gs := groupsOf(r.shard)
+	if gs == nil {
+		return 0, true
+	}
+	for _, g := range gs.pins.groupsPinnedBy(r.ID) {
 		bytes += changelog.HeaderBytes + queuestate.MaxPinBytes(g.Name, txn.Key{}, g.Pin(r.ID).Records())
 	}
 	return bytes, true
 }
 
 func (r *marker) serve(l *core.Loop, gs *consumerGroups, _ *queuestate.Group) {
-	for _, guarded := range gs.service.guards[gs.shard] {
+	for _, guarded := range gs.store.service.guards[gs.store.shard] {
 		if guarded.Transaction.ID == r.ID {
 			guarded.guardOutcome = model.NotInTransaction
 		}
 	}
-	pinned := gs.groupsPinnedBy(r.ID)
+	pinned := gs.pins.groupsPinnedBy(r.ID)
 	if len(pinned) == 0 {
-		r.term = gs.shard.Term()
-		gs.changelog.WaitForCommit(l, gs.changelog.NextOffset(), r)
+		r.term = gs.store.shard.Term()
+		gs.store.changelog.WaitForCommit(l, gs.store.changelog.NextOffset(), r)
 		return
 	}
 	for _, g := range pinned {
 		pin := g.Pin(r.ID)
-		gs.appendChange(l, g, g.AppendUnpin(gs.service.changeBuf[:0], pin, r.Decision))
+		gs.store.appendChange(l, g, g.AppendUnpin(gs.store.changeBuffer(), pin, r.Decision))
 		if r.Decision == txn.Commit {
-			gs.service.counters.Settled.Add(uint64(pin.Records()))
+			gs.store.counters().Settled.Add(uint64(pin.Records()))
 		}
 	}
-	gs.changelog.RequireFsync()
+	gs.store.changelog.RequireFsync()
 	if r.Decision == txn.Abort {
-		gs.scheduleExpiry(l, gs.nowMicros(l)) // The deadlines apply again, and may have passed.
+		gs.store.scheduleExpiryIn(l, 0) // The deadlines apply again, and may have passed.
 	}
 	gs.finishOnCommit(l, &r.Header, false)
 	for _, g := range pinned {
-		gs.servePolls(l, g.Name)
+		gs.dispatcher.servePolls(l, g.Name)
 	}
 }
 
@@ -150,39 +139,7 @@ func (r *marker) OnLeadershipChecked(l *core.Loop, ok bool) {
 
 func (r *marker) onFinished(_ *core.Loop, o model.Outcome) {
 	if gs := groupsOf(r.shard); gs != nil && o == model.Succeeded {
-		gs.forgetTransaction(r.ID)
-	}
-}
-
-// syncDroppedPins must precede a change that drops the pins of g. Their markers will find nothing to do, so a power
-// failure must not bring the pins back.
-func (gs *consumerGroups) syncDroppedPins(g *queuestate.Group) {
-	if g.HasPins() {
-		gs.changelog.RequireFsync()
-	}
-}
-
-// trackTransaction makes ListOpen report a transaction, with an age that starts now.
-func (gs *consumerGroups) trackTransaction(l *core.Loop, id txn.ID) {
-	if gs.service.pinnedSince[gs] == nil {
-		gs.service.pinnedSince[gs] = make(map[txn.ID]time.Duration)
-	}
-	gs.service.pinnedSince[gs][id] = l.Now()
-}
-
-// trackStoredTransactions calls trackTransaction for the pins that were restored or replicated.
-func (gs *consumerGroups) trackStoredTransactions(l *core.Loop) {
-	for _, g := range gs.Groups() {
-		for id := range g.Pins() {
-			gs.trackTransaction(l, id)
-		}
-	}
-}
-
-func (gs *consumerGroups) forgetTransaction(id txn.ID) {
-	delete(gs.service.pinnedSince[gs], id)
-	if len(gs.service.pinnedSince[gs]) == 0 {
-		delete(gs.service.pinnedSince, gs)
+		gs.pins.forget(r.ID)
 	}
 }
 
@@ -190,8 +147,8 @@ func (gs *consumerGroups) forgetTransaction(id txn.ID) {
 func (c *Claims) ListOpen(context.Context) (open []txn.Open, _ error) {
 	for _, h := range c.config.Hosts {
 		err := h.RunOffCore(func(l *core.Loop) {
-			for gs := range serviceOf(h).pinnedSince {
-				open = gs.appendOpen(l, open)
+			for tracker := range serviceOf(h).pinTrackers {
+				open = tracker.appendOpen(l, open)
 			}
 		})
 		if err != nil {
@@ -199,22 +156,4 @@ func (c *Claims) ListOpen(context.Context) (open []txn.Open, _ error) {
 		}
 	}
 	return open, nil
-}
-
-// appendOpen appends the shard's transactions if this broker serves it, and forgets those that have no pins left.
-func (gs *consumerGroups) appendOpen(l *core.Loop, open []txn.Open) []txn.Open {
-	pins := make(map[txn.ID]*queuestate.Pin)
-	for _, g := range gs.Groups() {
-		maps.Copy(pins, g.Pins())
-	}
-	for id, since := range gs.service.pinnedSince[gs] {
-		if pin := pins[id]; pin == nil {
-			gs.forgetTransaction(id)
-		} else if gs.isActive() {
-			open = append(open, txn.Open{
-				Transaction: pin.Transaction, Participant: Participant(gs.shard), Age: l.Now() - since,
-			})
-		}
-	}
-	return open
 }

@@ -106,29 +106,46 @@ type deadLetterQueue struct {
 	uncommittedBytes int // records that have been read, until their requests finish
 }
 
+// A deadLetterer executes the DeadLetter requests of a shard. It also submits such requests itself, in rounds, for
+// the records that have no attempts left and for the retries that retention will delete.
+type deadLetterer struct {
+	store   *store
+	settler *settler
+	watches *groupWatches
+
+	inProgress      int           // the unfinished requests of the current round
+	firstInProgress record.Offset // the lowest offset in that round
+	roundFailed     bool          // a request of that round has failed
+	waiters         []*Admin      // the queries that wait for the end of that round
+
+	// The retries in [expiredFrom, expiredTo) become dead letters. The range is empty unless saveRetries has
+	// found work.
+	expiredFrom, expiredTo record.Offset
+}
+
 // readsRecordFirst reports whether r needs its record before it can be submitted to the changelog. If so, it
 // has started the read.
-func (gs *consumerGroups) readsRecordFirst(l *core.Loop, r *Settle) bool {
-	if r.Op != DeadLetter || r.deadRecord != nil || gs.Group(r.Group) == nil {
+func (dl *deadLetterer) readsRecordFirst(l *core.Loop, r *Settle) bool {
+	if r.Op != DeadLetter || r.deadRecord != nil || dl.store.Group(r.Group) == nil {
 		return false
 	}
-	c, o := gs.validateClaim(l, gs.Group(r.Group), r.settlement(), r.Offset)
+	c, o := dl.settler.validateClaim(l, dl.store.Group(r.Group), r.settlement(), r.Offset)
 	if o == model.Pending {
-		gs.readForDeadLetter(r, c.ChangelogCopyOffset)
+		dl.read(r, c.ChangelogCopyOffset)
 	}
 	return o == model.Pending
 }
 
-// readForDeadLetter reads the record of a DeadLetter request off the loop, and then submits
-// the request. copied is the changelog offset of an existing copy, or 0.
-func (gs *consumerGroups) readForDeadLetter(r *Settle, copied record.Offset) {
-	sv, tenant := gs.service, gs.shard.Tenant()
+// read reads the record of a DeadLetter request off the loop, and then submits the request. copied is the
+// changelog offset of an existing copy, or 0.
+func (dl *deadLetterer) read(r *Settle, copied record.Offset) {
+	sv, tenant := dl.store.service, dl.store.shard.Tenant()
 	r.readCopyOffset = copied
 	if sv.deadLetterQueues[tenant] == nil {
 		sv.deadLetterQueues[tenant] = new(deadLetterQueue)
 	}
 	q := sv.deadLetterQueues[tenant]
-	q.waiting = append(q.waiting, func() { gs.startDeadLetterRead(q, r) })
+	q.waiting = append(q.waiting, func() { dl.startRead(q, r) })
 	sv.startDeadLetterReads(tenant)
 }
 
@@ -148,8 +165,8 @@ func (sv *service) startDeadLetterReads(tenant *quota.Tenant) {
 	}
 }
 
-func (gs *consumerGroups) startDeadLetterRead(q *deadLetterQueue, r *Settle) {
-	s := gs.shard
+func (dl *deadLetterer) startRead(q *deadLetterQueue, r *Settle) {
+	s := dl.store.shard
 	s.Log().Submit(logread.Small, func() {
 		r.deadRecord, r.readErr = readDeadRecord(s, r.Offset, r.readCopyOffset)
 		if r.deadRecord != nil {
@@ -158,16 +175,34 @@ func (gs *consumerGroups) startDeadLetterRead(q *deadLetterQueue, r *Settle) {
 		_ = s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) {
 			q.runningReads--
 			q.uncommittedBytes += r.deadLetterBytes
-			gs.service.startDeadLetterReads(s.Tenant())
-			if !gs.awaitDeadRecord(l, r) {
-				gs.submitDeadLetter(l, r)
+			dl.store.service.startDeadLetterReads(s.Tenant())
+			if !dl.awaitTieredRecord(l, r) {
+				dl.submit(l, r)
 			}
 		}))
 	})
 }
 
+// awaitTieredRecord repeats the read for a consumer's DeadLetter request once its tiered record is cached. It reports
+// whether the request needs this. The shard's own requests do not wait, because queries wait for them. Their read has
+// requested the record for their next round.
+func (dl *deadLetterer) awaitTieredRecord(l *core.Loop, r *Settle) bool {
+	if r.isAutomatic || !errors.Is(r.readErr, model.ErrTierUnavailable) {
+		return false
+	}
+	dl.store.shard.Log().WhenCached(l, r.Offset, func(l *core.Loop, err error) {
+		r.readErr = err
+		if err != nil {
+			dl.submit(l, r)
+			return
+		}
+		dl.read(r, r.readCopyOffset)
+	})
+	return true
+}
+
 // deadLetterReason returns why the record of a DeadLetter request becomes a dead letter.
-func (gs *consumerGroups) deadLetterReason(r *Settle) queuestate.Reason {
+func (r *Settle) deadLetterReason() queuestate.Reason {
 	switch {
 	case r.isOversized:
 		return queuestate.ReasonTooLarge
@@ -189,17 +224,17 @@ func (r *Settle) onFinished(*core.Loop, model.Outcome) {
 	sv.startDeadLetterReads(tenant)
 }
 
-// submitDeadLetter submits a DeadLetter request whose record has been read.
-func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *Settle) {
-	if gs.shard.Stream().Deleted() {
+// submit submits a DeadLetter request whose record has been read.
+func (dl *deadLetterer) submit(l *core.Loop, r *Settle) {
+	if dl.store.shard.Stream().Deleted() {
 		r.finish(l, model.StreamDeleted)
 		return
 	}
-	if !gs.shard.ServedLocally() {
+	if !dl.store.shard.ServedLocally() {
 		r.finish(l, model.NotLeader)
 		return
 	}
-	side := gs.changelog
+	side := dl.store.changelog
 	if r.deadRecord != nil && side.BlockedRequests()*len(r.deadRecord.Payload) > maxBlockedDeadLetterBytes {
 		r.finish(l, model.Overloaded)
 		return
@@ -207,27 +242,27 @@ func (gs *consumerGroups) submitDeadLetter(l *core.Loop, r *Settle) {
 	side.Submit(l, (*call)(&r.Header))
 }
 
-// serveDeadLetter executes a DeadLetter request.
-func (gs *consumerGroups) serveDeadLetter(l *core.Loop, g *queuestate.Group, r *Settle) {
-	c, o := gs.validateClaim(l, g, r.settlement(), r.Offset)
-	r.Status = gs.statusOf(g, r.settlement(), r.Offset, o)
+// serve executes a DeadLetter request, and reports whether it has changed g.
+func (dl *deadLetterer) serve(l *core.Loop, g *queuestate.Group, r *Settle) (isChanged bool) {
+	c, o := dl.settler.validateClaim(l, g, r.settlement(), r.Offset)
+	r.Status = dl.settler.statusOf(g, r.settlement(), r.Offset, o)
 	var change []byte
 	if o == model.Pending {
-		change = gs.deadLetterChange(l, g, r, c.Attempts)
+		change = dl.changeFor(l, g, r, c.Attempts)
 	}
 	r.deadRecord = nil // release the record early; the change has its own copy
 	if change != nil {
-		gs.appendChange(l, g, change)
+		dl.store.appendChange(l, g, change)
 	}
-	gs.notifyLoss(l, g) // The record may have been unreadable.
-	gs.finishOnCommit(l, &r.Header, change != nil)
+	dl.watches.notifyLoss(l, g) // The record may have been unreadable.
+	return change != nil
 }
 
-// deadLetterChange returns the change that dead-letters the record of r. If the record is lost, the
+// changeFor returns the change that dead-letters the record of r. If the record is lost, the
 // change skips it instead. After a read error or at the size limit, it sets r.Outcome and returns
 // nil, except that a record with no attempts left is scheduled for redelivery at the size limit.
-func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queuestate.Group, r *Settle, attempts uint16) []byte {
-	buf, now := gs.service.changeBuf[:0], gs.nowMicros(l)
+func (dl *deadLetterer) changeFor(l *core.Loop, g *queuestate.Group, r *Settle, attempts uint16) []byte {
+	buf, now := dl.store.changeBuffer(), dl.store.nowMicros(l)
 	d := r.deadRecord
 	switch {
 	// compaction moved the copy while it was being read
@@ -238,7 +273,7 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queuestate.Group, r 
 	case errors.Is(r.readErr, errRemoved):
 		return g.AppendSettle(buf, r.Offset, r.Offset+1)
 	case d == nil && isRecordLost(r.readErr):
-		gs.service.counters.Lost.Add(1)
+		dl.store.counters().Lost.Add(1)
 		if r.DeliveryID != 0 {
 			r.Outcome = model.StaleClaim // The consumer must not assume that a dead letter exists.
 		}
@@ -252,8 +287,8 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queuestate.Group, r 
 		return nil
 	}
 	d.Attempts, d.DeadLetteredMicros = attempts, now
-	d.Reason = gs.deadLetterReason(r)
-	if !gs.admitsDeadLetter(g, len(d.Payload)) {
+	d.Reason = r.deadLetterReason()
+	if !dl.store.admitsDeadLetter(g, len(d.Payload)) {
 		r.Outcome = model.DeadLettersFull
 		if !r.isAutomatic || r.isExpired {
 			return nil
@@ -263,136 +298,120 @@ func (gs *consumerGroups) deadLetterChange(l *core.Loop, g *queuestate.Group, r 
 			delay = g.Config.RetryDelays[n-1]
 		}
 		due := now + delay.Microseconds()
-		gs.scheduleExpiry(l, due)
+		dl.store.scheduleExpiry(l, due)
 		return g.AppendReleaseWithoutAttempt(buf, r.Offset, due) // repeat the last attempt later
 	}
-	gs.service.counters.DeadLettered.Add(1)
+	dl.store.counters().DeadLettered.Add(1)
 	return g.AppendDeadLetter(buf, d)
 }
 
-// deadLetterExhaustedRecords starts dead-lettering the records that have used all their attempts, and the
+// startRound starts dead-lettering the records that have used all their attempts, and the
 // expired retries, unless an earlier round is still in progress.
-func (gs *consumerGroups) deadLetterExhaustedRecords(l *core.Loop) {
-	if gs.deadLettersInProgress > 0 {
+func (dl *deadLetterer) startRound(l *core.Loop) {
+	if dl.inProgress > 0 {
 		return
 	}
 	var requests []*Settle
-	gs.firstDeadLetterInProgress = math.MaxUint64
-	for name, g := range gs.Groups() {
+	dl.firstInProgress = math.MaxUint64
+	for name, g := range dl.store.Groups() {
 		limit := maxConcurrentDeadLetters - len(requests)
 		offsets := g.AppendExhaustedOffsets(nil, limit)
 		exhausted := len(offsets)
-		if gs.expiredTo != 0 && gs.admitsDeadLetter(g, 0) {
-			offsets = g.AppendIdleRetries(offsets, gs.expiredFrom, gs.expiredTo, limit)
+		if dl.expiredTo != 0 && dl.store.admitsDeadLetter(g, 0) {
+			offsets = g.AppendIdleRetries(offsets, dl.expiredFrom, dl.expiredTo, limit)
 		}
 		for i, o := range offsets {
 			requests = append(requests, &Settle{
-				Header: Header{Group: name, Done: gs}, Op: DeadLetter, Offset: o,
+				Header: Header{Group: name, Done: dl}, Op: DeadLetter, Offset: o,
 				isAutomatic: true, isExpired: i >= exhausted,
 			})
-			gs.firstDeadLetterInProgress = min(gs.firstDeadLetterInProgress, o)
+			dl.firstInProgress = min(dl.firstInProgress, o)
 		}
 	}
 	if len(requests) == 0 {
-		gs.expiredTo = 0
+		dl.expiredTo = 0
 	}
-	gs.deadLettersInProgress = len(requests)
-	gs.deadLetterRoundFailed = false
+	dl.inProgress = len(requests)
+	dl.roundFailed = false
 	for _, r := range requests {
-		Submit(l, gs.shard, r)
+		Submit(l, dl.store.shard, r)
 	}
 }
 
 // OnGroupResponse implements Completer for the requests that the shard submits itself.
-func (gs *consumerGroups) OnGroupResponse(l *core.Loop, r Request) {
+func (dl *deadLetterer) OnGroupResponse(l *core.Loop, r Request) {
 	pause := leaseCheckInterval
 	if o := r.Head().Outcome; o != model.Succeeded && o != model.DeadLettersFull {
 		pause = groupRetryInterval // the disk may be full
-		gs.deadLetterRoundFailed = true
+		dl.roundFailed = true
 	}
 	if r.Head().Outcome != model.Succeeded && r.(*Settle).isExpired {
-		gs.expiredTo = 0 // The next check of the retention tries again.
+		dl.expiredTo = 0 // The next check of the retention tries again.
 	}
-	gs.deadLettersInProgress--
-	gs.scheduleExpiry(l, gs.nowMicros(l)+pause.Microseconds())
-	if gs.deadLettersInProgress > 0 {
+	dl.inProgress--
+	dl.store.scheduleExpiryIn(l, pause)
+	if dl.inProgress > 0 {
 		return
 	}
-	waiters, failed := gs.deadLetterWaiters, gs.deadLetterRoundFailed
-	gs.deadLetterWaiters = nil
+	waiters, failed := dl.waiters, dl.roundFailed
+	dl.waiters = nil
 	for _, waiter := range waiters {
 		if failed {
 			waiter.awaitedDeadLetterRounds = maxAwaitedDeadLetterRounds
 		}
-		Submit(l, gs.shard, waiter)
+		Submit(l, dl.store.shard, waiter)
 	}
 }
 
-// awaitDeadLetters defers a request for the state or the dead letters of g while g has records without
+// defersQuery defers a request for the state or the dead letters of g while g has records without
 // attempts left, and reports whether it did. The response then includes the dead letters of all attempts that
 // failed before the request, and does not depend on the progress of the background work. The wait ends early
 // if a record cannot be dead-lettered.
-func (gs *consumerGroups) awaitDeadLetters(l *core.Loop, g *queuestate.Group, r *Admin) bool {
+func (dl *deadLetterer) defersQuery(l *core.Loop, g *queuestate.Group, r *Admin) bool {
 	if !r.Op.IsQuery() || r.awaitedDeadLetterRounds >= maxAwaitedDeadLetterRounds || !g.HasExhaustedRecords() {
 		return false
 	}
 	r.awaitedDeadLetterRounds++
-	gs.deadLetterWaiters = append(gs.deadLetterWaiters, r)
-	gs.deadLetterExhaustedRecords(l)
+	dl.waiters = append(dl.waiters, r)
+	dl.startRound(l)
 	return true
 }
 
-// copyWasMoved reports whether the record in flight at offset o has a copy in the changelog that is
-// not at copyOffset. A failed read of copyOffset then does not mean that the record is lost.
-func copyWasMoved(g *queuestate.Group, o, copyOffset record.Offset) bool {
-	claim, _ := g.Claim(o)
-	return claim.ChangelogCopyOffset != 0 && claim.ChangelogCopyOffset != copyOffset
+// maxAdmittedRetries limits the expired retries that one check of the retention moves into a group's records in flight.
+// It is about the number of dead letters that a shard creates between two checks.
+const maxAdmittedRetries = 1024
+
+// saveRetries turns the retries in [from, to) into dead letters, except while they are leased. It has the result of
+// shard.RetrySaver.SaveRetries.
+func (dl *deadLetterer) saveRetries(l *core.Loop, from, to record.Offset) record.Offset {
+	if !dl.store.isActive() || dl.store.changelog.FormatErr() != nil {
+		return to
+	}
+	first := to
+	for _, g := range dl.store.Groups() {
+		retry := g.FirstRetry(from, to)
+		if retry == to {
+			continue
+		}
+		first = min(first, retry)
+		n := maxAdmittedRetries - len(g.AppendIdleRetries(nil, from, to, maxAdmittedRetries))
+		if n = min(n, g.Counts().Delayed); n > 0 && dl.store.reserveForAdmission(l, g, n) == model.Pending {
+			g.AdmitRetries(&dl.store.service.plan, retry, to, n, dl.store.changeWriter(l))
+			dl.store.shard.UpdateUsage()
+		}
+	}
+	if first < to {
+		dl.expiredFrom, dl.expiredTo = first, to
+		dl.store.scheduleExpiryIn(l, 0)
+	}
+	if dl.inProgress > 0 { // Their copies may be uncommitted.
+		first = min(first, max(from, dl.firstInProgress))
+	}
+	return first
 }
 
-// OldestNeededOffset implements changelog.StateMachine. Compaction skips a corrupt copy, which must not keep
-// the changelog from being trimmed.
-func (gs *consumerGroups) OldestNeededOffset() record.Offset {
-	return max(gs.State.OldestNeededOffset(), gs.changelog.CopiedUpTo())
-}
-
-// RewriteIfLive returns a change that writes a dead letter again, or nil if the change stored at the
-// given offset is not a dead letter that a group still refers to.
-func (gs *consumerGroups) RewriteIfLive(at record.Offset, stored []byte) []byte {
-	name, dead, err := queuestate.ParseDeadRecord(stored)
-	if err != nil {
-		return nil // another kind of change
-	}
-	g := gs.Group(name)
-	if g == nil {
-		return nil
-	}
-	letter, _ := g.DeadLetter(dead.Offset)
-	redriven, _ := g.Claim(dead.Offset)
-	if letter.ChangelogCopyOffset != at && redriven.ChangelogCopyOffset != at {
-		return nil
-	}
-	return g.AppendRelocateDeadLetter(nil, dead)
-}
-
-// OldestLiveOffset implements changelog.StateMachine.
-func (gs *consumerGroups) OldestLiveOffset() record.Offset { return gs.OldestNeededOffset() }
-
-// LiveSize implements changelog.StateMachine.
-func (gs *consumerGroups) LiveSize() (logBytes int64, entries int) {
-	for _, g := range gs.Groups() {
-		_, deadLetterBytes := g.DeadLetterTotals()
-		counts := g.Counts()
-		logBytes += deadLetterBytes
-		entries += 1 + g.InFlight() + counts.Delayed + counts.KeyBlocked
-	}
-	return logBytes, entries
-}
-
-// CheckChange implements changelog.StateMachine.
-func (gs *consumerGroups) CheckChange(change []byte) error { return queuestate.CheckChange(change) }
-
-// HasDeadlines implements changelog.StateMachine.
-func (gs *consumerGroups) HasDeadlines() bool { return true }
+// reset forgets the expired retries. A round in progress ends when its requests have failed.
+func (dl *deadLetterer) reset() { dl.expiredTo = 0 }
 
 // deadLetterReasons holds the names of the values of queuestate.DeadRecord.Reason.
 var deadLetterReasons = []string{"", "attempts", "consumer", "too_large"}

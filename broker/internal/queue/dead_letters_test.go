@@ -53,9 +53,9 @@ func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 		for range maxBlockedDeadLetterBytes>>20 + 1 {
 			busy.Submit(l, blockedRequest{})
 		}
-		groupsOf(s).changelog = busy
-		groupsOf(s).submitDeadLetter(l, r)
-		groupsOf(s).changelog = s.Changelog()
+		groupsOf(s).store.changelog = busy
+		groupsOf(s).deadLetters.submit(l, r)
+		groupsOf(s).store.changelog = s.Changelog()
 	})
 	if len(done) == 0 || r.Outcome != model.Overloaded || r.deadRecord != nil {
 		t.Errorf("the outcome is %v, want overloaded", r.Outcome)
@@ -76,7 +76,7 @@ func TestMovedDeadLetterIsNotLost(t *testing.T) {
 	f.On(s, func(*core.Loop) {
 		r := &Settle{Header: Header{Group: "g", Done: done, shard: s}, Op: DeadLetter, Offset: offset}
 		r.request = r
-		groupsOf(s).readForDeadLetter(r, poll.Claims[0].ChangelogCopyOffset)
+		groupsOf(s).deadLetters.read(r, poll.Claims[0].ChangelogCopyOffset)
 	})
 	poll.Release()
 	shardtest.Check(t, "outcome", waitGroup(f.T, done).Outcome, model.Overloaded)

@@ -5,20 +5,43 @@
 //
 //	the life of a request           request.go
 //	leasing records (Poll)          poll.go, records.go
-//	Settle and SettleBatch          settle.go, dead_letters.go
+//	Settle and SettleBatch          settle.go
 //	joining and leaving (Member)    member.go
 //	notices to consumers (Watch)    watch.go
 //	administration (Admin)          admin.go, named_subscription.go
+//	settings of an added shard      inherit.go
+//	claims in transactions          prepare.go, claims.go
+//	reports for a key handover      handover_source.go
 //	the state of a core, a shard    service.go, groups.go
 //	the end of leases and delays    lease_expiry.go
-//	key order and delayed records   admission.go, scan.go
-//	key order across added shards   handover.go, handover_source.go
-//	records removed by compaction   sweep.go
-//	records in the object store     tier.go
-//	claims in transactions          prepare.go, claims.go
-//	limits, quotas and retention    limits.go, quota.go, retention.go
+//	checkpoints of the changelog    state_machine.go
+//	limits and quotas               limits.go, quota.go
 //	listings and monitoring         inspect.go, sample.go
 //	requests to the leader          forward.go, encoding.go, calls.go
+//
+// # Parts
+//
+// The groups of a shard are served by the following parts, each of which owns its state. A part uses only parts above
+// it, and all except waitingPolls use the store.
+//
+//	PART           FILE              RESPONSIBILITY                          ALSO USES
+//	store          store.go          persistent state, clock and timer
+//	waitingPolls   waiting_polls.go  polls that wait for records
+//	groupWatches   watch.go          watches that wait for a notice
+//	settler        settler.go        ending and renewing leases
+//	pinTracker     pins.go           transactions that have pinned claims
+//	deadLetterer   dead_letters.go   creating dead letters                   settler, groupWatches
+//	retention      retention.go      trimmed and corrupt records             groupWatches
+//	sweeper        sweep.go          records removed by compaction
+//	scanner        scan.go           reading keys and delivery times         waitingPolls, retention, sweeper
+//	handoverTable  handover.go       key order across added shards
+//	tierGate       tier.go           records in the object store             waitingPolls
+//	admitter       admission.go      key order and delayed records           retention, scanner, handoverTable
+//	dispatcher     dispatcher.go     leasing records to polls                waitingPolls, scanner, tierGate, admitter
+//
+// The type consumerGroups connects the parts and passes on the shard's events. A request's serve method calls the parts
+// that it needs. A part reaches the parts below it only indirectly: through the store's timer, which runs
+// consumerGroups.expireLeases; through a pollWaker, when a read or a handover report has arrived; and through Submit.
 //
 // # Adding an operation
 //

@@ -39,22 +39,22 @@ func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 	poll.Release()
 	done := make(groupDone[*Settle], 1)
 	b.On(s, func(l *core.Loop) {
-		groupsOf(s).Group("g").ExpireLeases(groupsOf(s).nowMicros(l) + time.Hour.Microseconds())
-		groupsOf(s).deadLetterExhaustedRecords(l)
+		groupsOf(s).store.Group("g").ExpireLeases(groupsOf(s).store.nowMicros(l) + time.Hour.Microseconds())
+		groupsOf(s).deadLetters.startRound(l)
 		Submit(l, s, &Settle{
 			Header: Header{Group: "g", Done: done},
 			Op:     Extend, DeliveryID: poll.DeliveryID, Delay: time.Minute,
 		})
 	})
 	shardtest.Check(t, "extend", waitGroup(b.T, done).Outcome, model.Succeeded)
-	b.Eventually(s, "the record is read", func(*core.Loop) bool { return groupsOf(s).deadLettersInProgress == 0 })
+	b.Eventually(s, "the record is read", func(*core.Loop) bool { return groupsOf(s).deadLetters.inProgress == 0 })
 	shardtest.Check(t, "dead letters", b.info(s).DeadLetters, 0)
 }
 
 func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 	unknownMode := func(s *shard.Shard) []byte {
 		runs := []queuestate.RecordRange{{From: 0, To: 1, Attempts: 1}}
-		return groupsOf(s).NewGroup("g", 0).AppendLease(nil, runs, queuestate.Claim{Mode: 0x40, DeadlineMicros: 1 << 60})
+		return groupsOf(s).store.NewGroup("g", 0).AppendLease(nil, runs, queuestate.Claim{Mode: 0x40, DeadlineMicros: 1 << 60})
 	}
 	for name, write := range map[string]func(*core.Loop, *shard.Shard){
 		"operation": func(l *core.Loop, s *shard.Shard) {

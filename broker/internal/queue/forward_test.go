@@ -195,7 +195,7 @@ func TestForwardedWaitIsCanceledAndItsOfferDeclined(t *testing.T) {
 		doRelayed(follower, &Member{Op: Disconnect}) // follows all earlier requests
 		leader.On(leader.shard, func(*core.Loop) {
 			gs := groupsOf(leader.shard)
-			state = fmt.Sprint(len(gs.waitingPolls["g"]), " waiting, ", gs.offeredRecordCounts["g"], " offered")
+			state = fmt.Sprint(len(gs.waiting.byGroup["g"]), " waiting, ", gs.dispatcher.offeredRecordCounts["g"], " offered")
 		})
 		return state
 	}
@@ -264,7 +264,7 @@ func TestForwardedDeadLetterKeepsItsReason(t *testing.T) {
 	poll.RejectOversizedOffCore(&poll.RecordsInMemory(nil)[0])
 	poll.Release()
 	leader.Eventually(leader.shard, "the record is a dead letter", func(*core.Loop) bool {
-		return len(groupsOf(leader.shard).Group("g").DeadLetters()) == 1
+		return len(groupsOf(leader.shard).store.Group("g").DeadLetters()) == 1
 	})
 	letters := must(leader.T, leader.shard, &Admin{Op: ListDeadLetters}).DeadLetters
 	dead, err := ReadDeadLetterOffCore(t.Context(), leader.shard, letters[0])

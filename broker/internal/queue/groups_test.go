@@ -203,7 +203,7 @@ func TestDeadLetterSizeIsLimited(t *testing.T) {
 	shardtest.Check(t, "polled", b.poll(s, 5), "0/1 1/1 2/1 3/1 4/1")
 	b.advanceGroups(s, 30*time.Second)
 	b.Eventually(s, "dead letters up to the limit", func(*core.Loop) bool {
-		g := groupsOf(s).Group("g")
+		g := groupsOf(s).store.Group("g")
 		n, _ := g.DeadLetterTotals()
 		return n == 3 && g.InFlight() == 2 && g.Counts().AwaitingRedelivery == 0
 	})
@@ -337,14 +337,16 @@ func TestGroupsAndRetention(t *testing.T) {
 		t.Helper()
 		b.Eventually(s, what, func(l *core.Loop) bool {
 			b.Clock.Add(int64(time.Second))
-			return groupsOf(s).startOffset() == want
+			return groupsOf(s).store.startOffset() == want
 		})
 	}
 	must(b.T, s, &Settle{Op: Ack, Offset: 7})
 	for range 10 {
 		b.advanceGroups(s, time.Second)
 	}
-	b.On(s, func(*core.Loop) { shardtest.Check(t, "start while a group is missing", groupsOf(s).startOffset(), 7) })
+	b.On(s, func(*core.Loop) {
+		shardtest.Check(t, "start while a group is missing", groupsOf(s).store.startOffset(), 7)
+	})
 	must(b.T, s, &Admin{Header: Header{Group: "other"}, Op: Seek, Start: record.Start{Kind: record.StartLatest}})
 	sweep("the start behind what both have finished", 8)
 }
@@ -370,8 +372,8 @@ func TestTooManyGroups(t *testing.T) {
 		outcomes[r.Outcome]++
 		r.Release()
 	}
-	if outcomes[model.Succeeded] != limit || outcomes[model.TooManyGroups] != n-limit || len(groupsOf(s).Groups()) != limit || len(groupsOf(s).waitingPolls) > 0 {
-		t.Errorf("%v, %d groups, %d polls wait", outcomes, len(groupsOf(s).Groups()), len(groupsOf(s).waitingPolls))
+	if outcomes[model.Succeeded] != limit || outcomes[model.TooManyGroups] != n-limit || len(groupsOf(s).store.Groups()) != limit || len(groupsOf(s).waiting.byGroup) > 0 {
+		t.Errorf("%v, %d groups, %d polls wait", outcomes, len(groupsOf(s).store.Groups()), len(groupsOf(s).waiting.byGroup))
 	}
 }
 

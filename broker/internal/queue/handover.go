@@ -56,7 +56,7 @@ const (
 type handover struct {
 	history model.KeyHistory
 	shard   uint32
-	bytes   int64 // see consumerGroups.measureHandover
+	bytes   int64 // see handoverTable.measure
 	// homes holds the shards that records have waited for, by index. The entry for this shard itself exists
 	// only to obtain handoverResponse.Starts.
 	homes map[uint32]*formerHome
@@ -148,44 +148,53 @@ func (h *handover) isHeld(hash uint64, offset record.Offset) (isHeld bool) {
 	return isHeld
 }
 
+// A handoverTable holds the handovers of a shard's groups, and requests their reports.
+type handoverTable struct {
+	store *store
+	waker pollWaker
+
+	byGroup map[string]*handover
+	bytes   int64 // the sum of handover.bytes
+}
+
 // handoverOf returns the handover of g for the stream's current history. It returns nil if g has no
 // key order or the stream has never grown.
-func (gs *consumerGroups) handoverOf(g *queuestate.Group) *handover {
-	history := gs.shard.Stream().KeyHistory()
+func (ht *handoverTable) handoverOf(g *queuestate.Group) *handover {
+	history := ht.store.shard.Stream().KeyHistory()
 	if len(history.Growths) == 0 || g.Config.Ordering != queuestate.OrderingKey {
-		gs.dropHandover(g.Name)
+		ht.drop(g.Name)
 		return nil
 	}
-	earlier := gs.handovers[g.Name]
+	earlier := ht.byGroup[g.Name]
 	if earlier != nil && earlier.history.ShardCount() == history.ShardCount() {
 		return earlier
 	}
-	h := &handover{history: history, shard: gs.shard.Index(), homes: make(map[uint32]*formerHome)}
+	h := &handover{history: history, shard: ht.store.shard.Index(), homes: make(map[uint32]*formerHome)}
 	if earlier != nil {
 		h.notBeforeMicros = earlier.notBeforeMicros
-		gs.dropHandover(g.Name)
+		ht.drop(g.Name)
 	}
-	if gs.handovers == nil {
-		gs.handovers = make(map[string]*handover)
+	if ht.byGroup == nil {
+		ht.byGroup = make(map[string]*handover)
 	}
-	gs.handovers[g.Name] = h
-	gs.measureHandover(h)
+	ht.byGroup[g.Name] = h
+	ht.measure(h)
 	g.RecheckHeld()
 	return h
 }
 
-// restartHandover discards the reports of a group whose position changes.
-func (gs *consumerGroups) restartHandover(l *core.Loop, g *queuestate.Group) {
-	gs.dropHandover(g.Name)
-	if h := gs.handoverOf(g); h != nil {
-		h.notBeforeMicros = gs.nowMicros(l) + gs.service.limits.Load().HandoverWindow.Microseconds()
-		gs.shard.Growth().MarkSeek(l)
+// restart discards the reports of a group whose position changes.
+func (ht *handoverTable) restart(l *core.Loop, g *queuestate.Group) {
+	ht.drop(g.Name)
+	if h := ht.handoverOf(g); h != nil {
+		h.notBeforeMicros = ht.store.nowMicros(l) + ht.store.limits().HandoverWindow.Microseconds()
+		ht.store.shard.Growth().MarkSeek(l)
 	}
 }
 
-// awaitsHandover reports whether a record of g waits for another shard.
-func (gs *consumerGroups) awaitsHandover(g *queuestate.Group) bool {
-	if h := gs.handovers[g.Name]; h != nil {
+// awaitsReport reports whether a record of g waits for another shard.
+func (ht *handoverTable) awaitsReport(g *queuestate.Group) bool {
+	if h := ht.byGroup[g.Name]; h != nil {
 		for _, f := range h.homes {
 			if f.isAwaited {
 				return true
@@ -195,33 +204,37 @@ func (gs *consumerGroups) awaitsHandover(g *queuestate.Group) bool {
 	return false
 }
 
-// measureHandover updates the memory usage that is accounted to h.
-func (gs *consumerGroups) measureHandover(h *handover) {
-	gs.handoverBytes -= h.bytes
+// measure updates the memory usage that is accounted to h.
+func (ht *handoverTable) measure(h *handover) {
+	ht.bytes -= h.bytes
 	h.bytes = formerHomeBytes
 	for _, f := range h.homes {
 		h.bytes += formerHomeBytes + handoverKeyBytes*int64(cap(f.report.Keys))
 	}
-	gs.handoverBytes += h.bytes
+	ht.bytes += h.bytes
 }
 
-// dropHandover discards the reports of the named group, if it has any.
-func (gs *consumerGroups) dropHandover(group string) {
-	if h := gs.handovers[group]; h != nil {
-		gs.handoverBytes -= h.bytes
-		delete(gs.handovers, group)
+// drop discards the reports of the named group, if it has any.
+func (ht *handoverTable) drop(group string) {
+	if h := ht.byGroup[group]; h != nil {
+		ht.bytes -= h.bytes
+		delete(ht.byGroup, group)
 	}
 }
+
+// reset discards the reports of all groups. The responses to requests in flight are ignored.
+func (ht *handoverTable) reset() { ht.byGroup, ht.bytes = nil, 0 }
 
 // requestReports sends the requests of h that are due, and arranges for the waiting polls to call it
 // again when the next request is due.
-func (gs *consumerGroups) requestReports(l *core.Loop, group string, h *handover) {
+func (ht *handoverTable) requestReports(l *core.Loop, group string, h *handover) {
 	if h.dueMicros == 0 {
 		return
 	}
-	now := gs.nowMicros(l)
-	if due := max(h.dueMicros, h.notBeforeMicros, now+gs.shard.Growth().InheritedSeekWait(l).Microseconds()); now < due {
-		gs.scheduleExpiry(l, due)
+	now := ht.store.nowMicros(l)
+	seekWait := ht.store.shard.Growth().InheritedSeekWait(l)
+	if due := max(h.dueMicros, h.notBeforeMicros, now+seekWait.Microseconds()); now < due {
+		ht.store.scheduleExpiry(l, due)
 		return
 	}
 	h.dueMicros = 0
@@ -229,20 +242,20 @@ func (gs *consumerGroups) requestReports(l *core.Loop, group string, h *handover
 		if !f.isAwaited || f.inFlight {
 			continue
 		}
-		if now >= f.dueMicros && gs.service.handoverRequests < maxHandoverRequests {
-			gs.requestReport(l, group, h, index)
+		if now >= f.dueMicros && ht.store.service.handoverRequests < maxHandoverRequests {
+			ht.requestReport(l, group, h, index)
 			continue
 		}
 		if due := max(f.dueMicros, now+minHandoverPause.Microseconds()); h.dueMicros == 0 || due < h.dueMicros {
 			h.dueMicros = due
 		}
 	}
-	gs.scheduleExpiry(l, h.dueMicros)
+	ht.store.scheduleExpiry(l, h.dueMicros)
 }
 
 // requestReport sends one request to the shard with the given index. It does not block.
-func (gs *consumerGroups) requestReport(l *core.Loop, group string, h *handover, index uint32) {
-	s, f := gs.shard, h.homes[index]
+func (ht *handoverTable) requestReport(l *core.Loop, group string, h *handover, index uint32) {
+	s, f := ht.store.shard, h.homes[index]
 	q := &handoverRequest{
 		Group: group, ToShard: s.Index(), Shards: h.history.ShardCount(), MaxKeys: maxHandoverKeys / len(h.homes),
 	}
@@ -250,18 +263,18 @@ func (gs *consumerGroups) requestReport(l *core.Loop, group string, h *handover,
 		q.End = f.report.End // A busy shard would never catch up with its current end.
 	}
 	if q.End == 0 {
-		f.coveredWhenScanned = gs.endOffset()
+		f.coveredWhenScanned = ht.store.endOffset()
 	}
 	f.inFlight = true
-	gs.service.handoverRequests++
-	sentMicros := gs.nowMicros(l)
+	ht.store.service.handoverRequests++
+	sentMicros := ht.store.nowMicros(l)
 	s.Host().Reads().Spawn(func() {
 		report := fetchReport(s.Stream(), index, q)
 		_ = s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) {
-			gs.service.handoverRequests--
+			ht.store.service.handoverRequests--
 			f.inFlight = false
-			if gs.isActive() && gs.handovers[group] == h {
-				gs.onReport(l, group, f, report, sentMicros)
+			if ht.store.isActive() && ht.byGroup[group] == h {
+				ht.onReport(l, group, f, report, sentMicros)
 			}
 		}))
 	})
@@ -289,65 +302,22 @@ func (r *handoverResponse) fits(history model.KeyHistory) bool {
 }
 
 // onReport handles the end of a request to f. report is nil if the request has failed.
-func (gs *consumerGroups) onReport(
+func (ht *handoverTable) onReport(
 	l *core.Loop, group string, f *formerHome, report *handoverResponse, sentMicros int64,
 ) {
-	h, now := gs.handovers[group], gs.nowMicros(l)
-	maxPause := min(maxHandoverPause, gs.service.limits.Load().HandoverWindow)
+	h, now := ht.byGroup[group], ht.store.nowMicros(l)
+	maxPause := min(maxHandoverPause, ht.store.limits().HandoverWindow)
 	f.pause = min(2*f.pause, maxPause)
-	if g := gs.Group(group); g != nil && report != nil && report.fits(h.history) && f.update(report) {
+	if g := ht.store.Group(group); g != nil && report != nil && report.fits(h.history) && f.update(report) {
 		f.isAwaited = false // until a record is found that still waits
 		f.pause = min(time.Duration(g.RecheckHeld()*len(h.homes))*pausePerHeldKey, maxPause)
 	}
-	gs.measureHandover(h)
-	gs.shard.UpdateUsage()
+	ht.measure(h)
+	ht.store.shard.UpdateUsage()
 	// Computing a report for a large group is slow, so the pause also limits the load on the other shard's loop.
 	elapsed := time.Duration(now-sentMicros) * time.Microsecond
 	f.pause = max(f.pause, minHandoverPause*time.Duration(len(h.homes)), min(4*elapsed, maxPause))
 	f.dueMicros = now + f.pause.Microseconds()
 	h.dueMicros = now
-	gs.servePolls(l, group)
-}
-
-// isAddedShard reports whether s was added after the creation of its stream.
-func isAddedShard(s *shard.Shard) bool { return s.Index() >= s.Stream().InitialShardCount() }
-
-// fetchSettings handles a request that would create its group in an added shard. The command that added the shard
-// may not have copied the group's settings yet, so fetchSettings reads them from shard 0 and passes them to inherit,
-// on the loop. After a failure it finishes the request instead. It does not block.
-func (h *Header) fetchSettings(inherit func(*core.Loop, queuestate.Config)) {
-	s, describe := h.shard, &Admin{Header: Header{Group: h.Group}, Op: Describe}
-	s.Log().Scheduler.Spawn(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), handoverTimeout)
-		defer cancel()
-		err := describe.CallLeaderOffCore(ctx, s.Stream().Shards()[0])
-		_ = s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) {
-			switch {
-			case s.Closed():
-				h.finish(l, model.StreamDeleted)
-			case err != nil || describe.Outcome != model.Succeeded:
-				h.finish(l, model.NoLeader)
-			default:
-				inherit(l, describe.Info.Config)
-			}
-		}))
-	})
-}
-
-// inherit gives the poll's group the settings of shard 0, and then submits the poll again.
-func (r *Poll) inherit(l *core.Loop, config queuestate.Config) {
-	if gs := groupsOf(r.shard); config.IsDefault() || gs != nil && gs.Group(r.Group) != nil {
-		Submit(l, r.shard, r)
-		return
-	}
-	configure := &Admin{Header: Header{Group: r.Group}, Op: Configure, Config: config}
-	configure.Done = CompleterFunc(func(l *core.Loop) {
-		if configure.Outcome != model.Succeeded {
-			r.Status = configure.Status
-			r.finish(l, configure.Outcome)
-			return
-		}
-		Submit(l, r.shard, r)
-	})
-	Submit(l, r.shard, configure)
+	ht.waker.servePolls(l, group)
 }

@@ -105,7 +105,12 @@ func handleHandoverRPC(ctx context.Context, s *shard.Shard, q *handoverRequest) 
 		return resp, nil
 	}
 	r := Admin{Header: Header{Group: q.Group}, Op: Describe}
-	r.inspect = func(gs *consumerGroups, g *queuestate.Group) { *resp = gs.reportHandover(g, q, history, &at) }
+	r.inspect = func(gs *consumerGroups, g *queuestate.Group) {
+		// Two shards that exchange keys could fill their backlogs with records that wait for each other's scan.
+		// To avoid that deadlock, a stalled shard only has to scan the records from before the growth.
+		isStalled := history.ExchangesKeys() && gs.handovers.awaitsReport(g) && gs.scanner.isBacklogFull(g)
+		*resp = q.report(gs.store, g, history, &at, isStalled)
+	}
 	described, err := serveAdmin(ctx, s, r)
 	if err != nil {
 		return nil, err
@@ -116,19 +121,17 @@ func handleHandoverRPC(ctx context.Context, s *shard.Shard, q *handoverRequest) 
 	return resp, nil
 }
 
-// reportHandover computes the response to q from the current state of g.
-func (gs *consumerGroups) reportHandover(
-	g *queuestate.Group, q *handoverRequest, history model.KeyHistory, at *growthOffsets,
+// report computes the response to q from the current state of g. isStalled reports that the backlog of g is
+// full while it waits for another shard.
+func (q *handoverRequest) report(
+	st *store, g *queuestate.Group, history model.KeyHistory, at *growthOffsets, isStalled bool,
 ) (resp handoverResponse) {
 	// Without key order, the keys of unsettled records are unknown, so all records must be settled.
 	scanned := g.Position()
 	if g.Config.Ordering == queuestate.OrderingKey {
 		scanned = g.NextOffset
 	}
-	scanned = gs.skipHidden(max(scanned, gs.startOffset()))
-	// Two shards that exchange keys could fill their backlogs with records that wait for each other's scan.
-	// To avoid that deadlock, a stalled shard only has to scan the records from before the growth.
-	isStalled := history.ExchangesKeys() && gs.awaitsHandover(g) && gs.info(g).BacklogFull
+	scanned = st.skipHidden(max(scanned, st.startOffset()))
 	hasScanned := func(growth int, end record.Offset) bool {
 		return scanned >= end || isStalled && scanned >= at.starts[growth]
 	}
@@ -146,7 +149,7 @@ func (gs *consumerGroups) reportHandover(
 		resp.Scanned = hasScanned(latest-1, resp.End)
 	}
 
-	keys, listedEpoch := gs.departedKeys(g, q, history, at.starts, end)
+	keys, listedEpoch := q.departedKeys(g, st.shard.Index(), history, at.starts, end)
 	resp.Keys = slices.Sorted(maps.Keys(keys))
 	for _, hash := range resp.Keys {
 		resp.Epochs = append(resp.Epochs, keys[hash])
@@ -160,13 +163,13 @@ func (gs *consumerGroups) reportHandover(
 // each with the epoch in which it arrived there. If there are more than q.MaxKeys, it omits the highest
 // epochs, because their records may be waiting for the lower epochs. listedEpoch is the highest epoch whose
 // keys are all listed.
-func (gs *consumerGroups) departedKeys(
-	g *queuestate.Group, q *handoverRequest, history model.KeyHistory, starts []record.Offset, end record.Offset,
+func (q *handoverRequest) departedKeys(
+	g *queuestate.Group, fromShard uint32, history model.KeyHistory, starts []record.Offset, end record.Offset,
 ) (keys map[uint64]uint8, listedEpoch int) {
 	keys = make(map[uint64]uint8)
 	listedEpoch = len(history.Growths)
 	for hash, offset := range g.OldestUnsettledByKey() {
-		epoch, isRouted := history.EpochOf(hash, gs.shard.Index(), offset, starts)
+		epoch, isRouted := history.EpochOf(hash, fromShard, offset, starts)
 		if !isRouted || offset >= end {
 			continue
 		}

@@ -5,7 +5,6 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/queue/queuestate"
-	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/wal/record"
 )
@@ -44,10 +43,9 @@ func TestReportOmitsTheHighestEpochsAboveItsLimit(t *testing.T) {
 	}
 	g.Admit(new(queuestate.Plan), queuestate.Admission{Scanned: scanned, ScannedTo: 4, MaxAdmitted: 10}, write)
 
-	gs := &consumerGroups{shard: new(shard.Shard)}
 	for maxKeys, want := range []struct{ keys, epoch int }{{0, 0}, {1, 1}, {1, 1}, {3, 2}} {
 		q := &handoverRequest{ToShard: 2, MaxKeys: maxKeys}
-		keys, epoch := gs.departedKeys(g, q, testHistory, []record.Offset{4, 4}, 4)
+		keys, epoch := q.departedKeys(g, 0, testHistory, []record.Offset{4, 4}, 4)
 		shardtest.Check(t, "listed keys", len(keys), want.keys)
 		shardtest.Check(t, "listed epoch", epoch, want.epoch)
 	}

@@ -130,7 +130,7 @@ func (b *broker) waitDeadLetters(s *shard.Shard, want int) {
 	b.Eventually(s, fmt.Sprint(want, " dead letters"), func(*core.Loop) bool {
 		// the shard dead-letters a few records per check
 		b.Clock.Add(int64(leaseCheckInterval))
-		n, _ := groupsOf(s).Group("g").DeadLetterTotals()
+		n, _ := groupsOf(s).store.Group("g").DeadLetterTotals()
 		return n == want
 	})
 }

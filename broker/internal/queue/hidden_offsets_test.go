@@ -35,7 +35,7 @@ func (a *admissionTest) mark(producer uint64, decision txn.Decision) {
 	a.T.Helper()
 	err := participant.End(a.T.Context(), a.s, txn.Marker{ID: transaction(producer).ID, Decision: decision})
 	shardtest.Check(a.T, "error of the marker", err, nil)
-	a.Eventually(a.s, "the delivery", func(*core.Loop) bool { return groupsOf(a.s).endOffset() == a.s.VisibleEnd() })
+	a.Eventually(a.s, "the delivery", func(*core.Loop) bool { return groupsOf(a.s).store.endOffset() == a.s.VisibleEnd() })
 }
 
 func TestGroupsReceiveOnlyCommittedRecords(t *testing.T) {
@@ -73,7 +73,7 @@ func TestHiddenOffsetsNotifyNoConsumer(t *testing.T) {
 	a.addIn(1, 0, make([]string, aborted)...)
 	a.mark(1, txn.Abort)
 	a.Eventually(a.s, "the end of the scan", func(*core.Loop) bool {
-		return groupsOf(a.s).Group("g").Position() == aborted+1 && !groupsOf(a.s).isScanning("g")
+		return groupsOf(a.s).store.Group("g").Position() == aborted+1 && !groupsOf(a.s).dispatcher.isScanning("g")
 	})
 	shardtest.Check(t, "notifications", len(notified), 0)
 	a.addIn(2, 0, "")

@@ -94,14 +94,14 @@ func groupViews(s *shard.Shard, selection Selection) (views []View) {
 		return nil
 	}
 	var names []string
-	for name := range gs.Groups() {
+	for name := range gs.store.Groups() {
 		if name > selection.After && selection.Kind.includes(name) && (selection.Name == "" || name == selection.Name) {
 			names = append(names, name)
 		}
 	}
 	slices.Sort(names)
 	for _, name := range names[:min(len(names), selection.Limit)] {
-		views = append(views, View{name, s.Index(), gs.info(gs.Group(name))})
+		views = append(views, View{name, s.Index(), gs.info(gs.store.Group(name))})
 	}
 	return views
 }
@@ -109,7 +109,7 @@ func groupViews(s *shard.Shard, selection Selection) (views []View) {
 // WaitingPolls returns the number of polls that wait at s. It runs on the loop of s.
 func WaitingPolls(s *shard.Shard) (n int) {
 	if gs := groupsOf(s); gs != nil {
-		for _, polls := range gs.waitingPolls {
+		for _, polls := range gs.waiting.byGroup {
 			n += len(polls)
 		}
 	}
@@ -156,21 +156,22 @@ func (i *Info) HasUnsettled() bool { return i.Position < i.NextOffset }
 
 // info returns the current state of g.
 func (gs *consumerGroups) info(g *queuestate.Group) Info {
-	counts, scan := g.Counts(), gs.scans[g.Name]
+	counts := g.Counts()
 	deadLetters, bytes := g.DeadLetterTotals()
 	position, next := g.Position(), g.NextOffset
-	if gs.Group(g.Name) == g { // An idle group has not passed the latest markers, but must appear to be at the tail.
-		position, next = gs.skipHidden(position), gs.skipHidden(next)
+	if gs.store.Group(g.Name) == g {
+		// An idle group has not passed the latest markers, but must appear to be at the tail.
+		position, next = gs.store.skipHidden(position), gs.store.skipHidden(next)
 	}
 	return Info{
-		Exists: true, Position: position, NextOffset: next, Tail: gs.shard.VisibleEnd(),
+		Exists: true, Position: position, NextOffset: next, Tail: gs.store.shard.VisibleEnd(),
 		InFlight:           uint64(counts.Leased),
 		AwaitingRedelivery: uint64(counts.AwaitingRedelivery),
 		Delayed:            uint64(counts.Retrying + counts.Delayed),
 		KeyBlocked:         uint64(counts.KeyBlocked),
 		Admitted:           uint64(counts.Admitted),
-		RemovedOffsets:     removedFrom(gs.shard, next),
-		BacklogFull:        scan != nil && scan.isBacklogFull && scan.from == g.NextOffset,
+		RemovedOffsets:     removedFrom(gs.store.shard, next),
+		BacklogFull:        gs.scanner.isBacklogFull(g),
 		DeadLetters:        uint64(deadLetters), DeadLetterBytes: uint64(bytes),
 		LostRecords: g.LostRecords, Config: *g.Config,
 	}

@@ -1,10 +1,6 @@
 package queue
 
-import (
-	"time"
-
-	"felix/core"
-)
+import "felix/core"
 
 // This file expires the leases of consumer groups. A poll leases each record until a deadline. If the
 // consumer neither settles the record nor extends the lease by then, the record is redelivered or,
@@ -12,19 +8,19 @@ import (
 
 // expireLeases expires the leases and retry delays that are due, admits the delayed records that are due,
 // dead-letters the records that have no attempts left, and gives the other records to waiting polls. It is
-// the callback of expiryTimer, and also retries the groups' background work.
+// the callback of store.expiryTimer, and also retries the groups' background work.
 func (gs *consumerGroups) expireLeases(l *core.Loop) {
-	if !gs.isActive() {
+	if !gs.store.isActive() {
 		return
 	}
-	now, next := gs.nowMicros(l), int64(0)
+	now, next := gs.store.nowMicros(l), int64(0)
 	isFirstRun := !gs.initialExpiryDone
 	gs.initialExpiryDone = true
-	if isFirstRun && gs.shard.HistoryEnd() > 0 { // An earlier leader may have compacted the shard.
-		gs.shard.ReadAhead().Invalidate()
-		gs.startSweep(l)
+	if isFirstRun && gs.store.shard.HistoryEnd() > 0 { // An earlier leader may have compacted the shard.
+		gs.store.shard.ReadAhead().Invalidate()
+		gs.sweeper.start(l)
 	}
-	for _, g := range gs.Groups() {
+	for _, g := range gs.store.Groups() {
 		if isFirstRun {
 			g.RestartLeases(now)
 		}
@@ -32,24 +28,14 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 			next = at
 		}
 		if g.HasWaitingRecords() {
-			gs.admitRecords(l, g) // Records that are due count as lag even if no consumer polls.
+			gs.admitter.admitRecords(l, g) // Records that are due count as lag even if no consumer polls.
 		}
 	}
-	gs.skipTrimmed(l)
-	gs.deadLetterExhaustedRecords(l)
-	clear(gs.offeredRecordCounts) // a consumer that has not claimed its offer by now may have left
-	gs.serveAllPolls(l)
+	gs.retention.skipTrimmed(l)
+	gs.deadLetters.startRound(l)
+	gs.dispatcher.expireOffers() // a consumer that has not claimed its offer by now may have left
+	gs.dispatcher.serveAllPolls(l)
 	if next != 0 {
-		gs.scheduleExpiry(l, max(next, now+leaseCheckInterval.Microseconds()))
+		gs.store.scheduleExpiry(l, max(next, now+leaseCheckInterval.Microseconds()))
 	}
-}
-
-// scheduleExpiry ensures that expireLeases runs no later than at, a time on the changelog's
-// deadlineClock. It does nothing if at is 0.
-func (gs *consumerGroups) scheduleExpiry(l *core.Loop, at int64) {
-	if at == 0 || gs.expiryTimer.Armed() && gs.timerDueMicros <= at {
-		return
-	}
-	gs.timerDueMicros = at
-	l.Arm(&gs.expiryTimer, time.Duration(at-gs.nowMicros(l))*time.Microsecond, gs.onTimer)
 }

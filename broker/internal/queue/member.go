@@ -56,7 +56,7 @@ func (r *Member) spaceNeeded() (int, bool) {
 	case Leave, ReleaseAllPrefetched:
 		return MaxPollRecords * r.changeBytes(), true
 	case skipLost:
-		return (1+len(r.Claims))*r.changeBytes() + groupsOf(r.shard).dropBytes(r.Group), true
+		return (1+len(r.Claims))*r.changeBytes() + r.dropBytes(), true
 	}
 	changes := 1
 	for _, run := range r.Claims {
@@ -67,102 +67,44 @@ func (r *Member) spaceNeeded() (int, bool) {
 
 func (r *Member) serve(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
 	isNew := g == nil
-	g = gs.orNew(g, r.Group)
+	g = gs.store.orNew(g, r.Group)
 	switch r.Op {
 	case Join:
 		if !isNew {
 			gs.finishOnCommit(l, &r.Header, false)
-		} else if gs.mayCreate(l, &r.Header) {
-			r.revokedBelowSequence = gs.moveGroup(l, g, gs.startOffset())
+		} else if gs.store.mayCreate(l, &r.Header) {
+			r.revokedBelowSequence = gs.moveGroup(l, g, gs.store.startOffset())
 			gs.finishOnCommit(l, &r.Header, true)
 		}
 		return
 	case Disconnect:
-		gs.cancelSoloReservation(r)
+		gs.dispatcher.cancelSoloReservation(r.Group, r.MemberID)
 		r.finish(l, model.Succeeded)
 		return
 	case declineOffer:
-		gs.releaseOffer(r.Group, r.offeredRecords)
-		gs.servePolls(l, r.Group)
+		gs.dispatcher.releaseOffer(r.Group, r.offeredRecords)
+		gs.dispatcher.servePolls(l, r.Group)
 		r.finish(l, model.Succeeded)
 		return
 	case Leave, ReleaseAllPrefetched:
-		gs.endMemberLeases(l, g, r)
+		gs.settler.endMemberLeases(l, g, r)
+		gs.dispatcher.cancelSoloReservation(r.Group, r.MemberID)
 	case ReturnClaims:
-		gs.returnClaims(l, g, r)
+		gs.settler.returnClaims(l, g, r)
 	case skipRemoved:
-		gs.skipRemovedClaims(l, g, r)
+		gs.sweeper.skipRemovedClaims(l, g, r)
 	case skipLost:
 		if !isNew { // A change would recreate the deleted group.
-			gs.skipLostClaims(l, g, r)
+			gs.retention.skipLostClaims(l, g, r)
 		}
 	}
-	gs.servePolls(l, r.Group)
+	gs.dispatcher.servePolls(l, r.Group)
 	gs.finishOnCommit(l, &r.Header, false)
 }
 
 func (r *Member) onFinished(l *core.Loop, o model.Outcome) {
-	if gs := groupsOf(r.shard); o == model.Succeeded && r.revokedBelowSequence > 0 && gs.isActive() {
+	if gs := groupsOf(r.shard); o == model.Succeeded && r.revokedBelowSequence > 0 && gs != nil && gs.store.isActive() {
 		gs.watches.onSeek(l, r.Group, r.revokedBelowSequence)
 	}
 	r.revokedBelowSequence = 0
-}
-
-// returnClaims releases the records of r.Claims that still have the lease of their delivery.
-func (gs *consumerGroups) returnClaims(l *core.Loop, g *queuestate.Group, r *Member) {
-	for _, run := range r.Claims {
-		for o := run.From; o < run.To; o++ {
-			c, ok := g.Claim(o)
-			isSameDelivery := c.Attempts == run.Attempts && (r.DeliveryID == 0 || c.DeliveryID == r.DeliveryID)
-			if ok && c.Leased && !c.IsPinned && isSameDelivery {
-				gs.appendChange(l, g, g.AppendReleaseWithoutAttempt(gs.service.changeBuf[:0], o, 0))
-			}
-		}
-	}
-}
-
-// skipLostClaims settles the records of r.Claims and counts them as lost.
-func (gs *consumerGroups) skipLostClaims(l *core.Loop, g *queuestate.Group, r *Member) {
-	for _, run := range r.Claims {
-		if run.ChangelogCopyOffset != 0 && copyWasMoved(g, run.From, run.ChangelogCopyOffset) {
-			continue // the record is redelivered when its lease expires
-		}
-		if gs.isOrdered(g) {
-			// A corrupt range can include records that other consumers are still processing.
-			run.To = g.NextLeaseOfOtherDelivery(run.From, run.To, r.DeliveryID)
-		}
-		run.To = g.NextPinned(run.From, run.To)
-		gs.skipLost(l, g, run.From, run.To, run.ChangelogCopyOffset != 0)
-	}
-}
-
-// endMemberLeases ends the unstarted leases of r.MemberID, and for Leave also its started
-// leases. It handles MaxPollRecords records and submits a follow-up request for the rest.
-func (gs *consumerGroups) endMemberLeases(l *core.Loop, g *queuestate.Group, r *Member) {
-	held := g.LeasedBy(nil, r.MemberID, true, MaxPollRecords)
-	left := MaxPollRecords
-	for _, run := range held {
-		gs.releasePrefetched(l, g, run)
-		left -= int(run.To - run.From)
-	}
-	if r.Op == Leave {
-		held = g.LeasedBy(held[:0], r.MemberID, false, left)
-		for _, run := range held {
-			gs.failAttempt(l, g, run, g.RetryDelay(run.Attempts, queuestate.LeaseDefaultBackoff))
-			left -= int(run.To - run.From)
-		}
-	}
-	gs.cancelSoloReservation(r)
-	if left == 0 {
-		more := &Member{Header: Header{Group: r.Group}, Op: r.Op, MemberID: r.MemberID}
-		l.Send(l.ID(), core.Func(func(l *core.Loop) { Submit(l, gs.shard, more) }))
-	}
-}
-
-// cancelSoloReservation applies if the member of r was chosen to receive a record that must be
-// delivered alone. It cancels that choice, so that another member can receive the record.
-func (gs *consumerGroups) cancelSoloReservation(r *Member) {
-	if gs.soloDeliveryMembers[r.Group] == r.MemberID {
-		delete(gs.soloDeliveryMembers, r.Group)
-	}
 }

@@ -44,10 +44,10 @@ func (k Kind) includes(group string) bool {
 
 // serveSubscription executes a request for a named subscription, and responds once the state that the
 // response depends on is committed.
-func (gs *consumerGroups) serveSubscription(l *core.Loop, g *queuestate.Group, r *Admin) {
+func (r *Admin) serveSubscription(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
 	switch {
 	case g != nil:
-		r.Outcome = gs.changePosition(l, g, r)
+		r.Outcome = r.changePosition(l, gs.store, g)
 	case r.Op == Delete, r.Op == Describe:
 		r.Outcome = model.Succeeded
 	case r.needsInheritedOwner():
@@ -58,7 +58,7 @@ func (gs *consumerGroups) serveSubscription(l *core.Loop, g *queuestate.Group, r
 		})
 		return
 	default:
-		r.Outcome = gs.createPosition(l, r)
+		r.Outcome = r.createPosition(l, gs.store)
 	}
 	gs.finishOnCommit(l, &r.Header, false)
 }
@@ -70,7 +70,7 @@ func (r *Admin) needsInheritedOwner() bool {
 }
 
 // createPosition executes r for a subscription that has no position in the shard.
-func (gs *consumerGroups) createPosition(l *core.Loop, r *Admin) model.Outcome {
+func (r *Admin) createPosition(l *core.Loop, st *store) model.Outcome {
 	start, subscriber, owner := r.Start, r.SubscriberID, cmp.Or(r.inheritedOwnerID, r.PrincipalID)
 	switch r.Op {
 	case SubscriptionOpen, SubscriptionCommit:
@@ -85,21 +85,21 @@ func (gs *consumerGroups) createPosition(l *core.Loop, r *Admin) model.Outcome {
 	default:
 		return model.GroupNotFound
 	}
-	offset, outcome := gs.resolvePosition(r, start)
+	offset, outcome := r.resolvePosition(st, start)
 	if outcome == model.Pending {
-		outcome = gs.admitGroup(&r.Header)
+		outcome = st.admitGroup(&r.Header)
 	}
 	if outcome != model.Pending {
 		return outcome
 	}
-	g := gs.NewGroup(r.Group, offset)
-	gs.storePosition(l, g, r, offset)
-	gs.storeSubscriber(l, g, subscriber, owner)
+	g := st.NewGroup(r.Group, offset)
+	r.storePosition(l, st, g, offset)
+	storeSubscriber(l, st, g, subscriber, owner)
 	return model.Succeeded
 }
 
 // changePosition executes r for the existing position g.
-func (gs *consumerGroups) changePosition(l *core.Loop, g *queuestate.Group, r *Admin) model.Outcome {
+func (r *Admin) changePosition(l *core.Loop, st *store, g *queuestate.Group) model.Outcome {
 	// Retention advances NextOffset. The subscriber must learn that it has missed these records.
 	r.Position = g.NextOffset - record.Offset(g.LostBeforeNext)
 	owner := cmp.Or(g.Config.OwnerID, r.PrincipalID)
@@ -109,7 +109,7 @@ func (gs *consumerGroups) changePosition(l *core.Loop, g *queuestate.Group, r *A
 		if !mayUse {
 			return model.Forbidden
 		}
-		gs.storeSubscriber(l, g, r.SubscriberID, owner)
+		storeSubscriber(l, st, g, r.SubscriberID, owner)
 	case SubscriptionCommit:
 		if r.SubscriberID != g.Config.SubscriberID {
 			return model.StaleClaim
@@ -120,28 +120,28 @@ func (gs *consumerGroups) changePosition(l *core.Loop, g *queuestate.Group, r *A
 		if r.Start.Offset <= r.Position || r.Start.Offset < g.NextOffset {
 			break // a repeated or overtaken commit
 		}
-		offset, outcome := gs.resolvePosition(r, r.Start)
+		offset, outcome := r.resolvePosition(st, r.Start)
 		if outcome != model.Pending {
 			return outcome
 		}
-		gs.storePosition(l, g, r, offset)
+		r.storePosition(l, st, g, offset)
 	case Seek:
 		if r.OnlyIfNewGroup {
 			break
 		}
-		offset, outcome := gs.resolvePosition(r, r.Start)
+		offset, outcome := r.resolvePosition(st, r.Start)
 		if outcome != model.Pending {
 			return outcome
 		}
 		// The subscriber is fenced first, in case a crash keeps only one of the changes.
-		gs.storeSubscriber(l, g, noSubscriber, g.Config.OwnerID)
-		gs.storePosition(l, g, r, offset)
+		storeSubscriber(l, st, g, noSubscriber, g.Config.OwnerID)
+		r.storePosition(l, st, g, offset)
 	case Configure: // a subscriber has reached the added shard first
 	case Describe: // see Header.fetchSettings
 		r.Info.Config = *g.Config
 	case Delete:
 		r.Applied = true
-		gs.appendChange(l, g, g.AppendDelete(gs.service.changeBuf[:0]))
+		st.appendChange(l, g, g.AppendDelete(st.changeBuffer()))
 	default:
 		return model.GroupNotFound
 	}
@@ -149,13 +149,13 @@ func (gs *consumerGroups) changePosition(l *core.Loop, g *queuestate.Group, r *A
 }
 
 // storePosition moves g to offset and reports the change in r.
-func (gs *consumerGroups) storePosition(l *core.Loop, g *queuestate.Group, r *Admin, offset record.Offset) {
+func (r *Admin) storePosition(l *core.Loop, st *store, g *queuestate.Group, offset record.Offset) {
 	r.Position, r.Applied = offset, true
-	gs.appendChange(l, g, g.AppendSeek(gs.service.changeBuf[:0], offset))
+	st.appendChange(l, g, g.AppendSeek(st.changeBuffer(), offset))
 }
 
 // storeSubscriber makes subscriber the only subscriber that may commit g, and sets the owner of g.
-func (gs *consumerGroups) storeSubscriber(l *core.Loop, g *queuestate.Group, subscriber uint32, owner uint64) {
+func storeSubscriber(l *core.Loop, st *store, g *queuestate.Group, subscriber uint32, owner uint64) {
 	config := &queuestate.Config{SubscriberID: subscriber, OwnerID: owner}
-	gs.appendChange(l, g, g.AppendConfig(gs.service.changeBuf[:0], config))
+	st.appendChange(l, g, g.AppendConfig(st.changeBuffer(), config))
 }

@@ -217,9 +217,9 @@ func (r *prepare) serve(l *core.Loop, gs *consumerGroups, _ *queuestate.Group) {
 
 // holdsAllClaims reports whether every claim is leased, or pinned by an earlier try. If not, it sets the rejection.
 func (r *prepare) holdsAllClaims(l *core.Loop, gs *consumerGroups) bool {
-	now := gs.nowMicros(l)
+	now := gs.store.nowMicros(l)
 	for _, run := range r.Claims {
-		g := gs.orNew(gs.Group(run.Group), run.Group)
+		g := gs.store.orNew(gs.store.Group(run.Group), run.Group)
 		isRepeated := g.Pin(r.Transaction.ID) != nil
 		for o := run.From; o < run.To; o++ {
 			c, _ := g.Claim(o)
@@ -227,7 +227,7 @@ func (r *prepare) holdsAllClaims(l *core.Loop, gs *consumerGroups) bool {
 			if isCurrent && (c.IsPinned && isRepeated || !c.IsPinned && now < c.DeadlineMicros) {
 				continue
 			}
-			r.Status = gs.statusOf(g, &Settlement{DeliveryID: run.DeliveryID}, o, model.StaleClaim)
+			r.Status = gs.settler.statusOf(g, &Settlement{DeliveryID: run.DeliveryID}, o, model.StaleClaim)
 			r.response.Group = run.Group
 			r.response.IsPinned = isCurrent && c.IsPinned
 			return false
@@ -240,7 +240,7 @@ func (r *prepare) holdsAllClaims(l *core.Loop, gs *consumerGroups) bool {
 func (r *prepare) pin(l *core.Loop, gs *consumerGroups) {
 	added := make(map[*queuestate.Group]*queuestate.Pin)
 	for name, offsets := range r.offsets {
-		g := gs.Group(name)
+		g := gs.store.Group(name)
 		pin := g.NewPin(r.Transaction, offsets)
 		if earlier := g.Pin(pin.ID); earlier == nil {
 			added[g] = pin
@@ -250,8 +250,8 @@ func (r *prepare) pin(l *core.Loop, gs *consumerGroups) {
 		}
 	}
 	for g, pin := range added {
-		gs.appendChange(l, g, g.AppendPin(gs.service.changeBuf[:0], pin))
-		gs.changelog.RequireFsync()
-		gs.trackTransaction(l, pin.ID)
+		gs.store.appendChange(l, g, g.AppendPin(gs.store.changeBuffer(), pin))
+		gs.store.changelog.RequireFsync()
+		gs.pins.track(l, pin.ID)
 	}
 }

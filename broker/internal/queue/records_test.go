@@ -78,7 +78,7 @@ func TestGroupThatKeepsUpReadsFromMemory(t *testing.T) {
 	}
 	for next := record.Offset(0); next < 6; next += 2 {
 		waiting := submitGroup(t, s, &Poll{MaxRecords: 1, Wait: true})
-		b.Eventually(s, "a waiting poll", func(*core.Loop) bool { return len(groupsOf(s).waitingPolls) > 0 })
+		b.Eventually(s, "a waiting poll", func(*core.Loop) bool { return len(groupsOf(s).waiting.byGroup) > 0 })
 		b.advanceGroups(s, 10*time.Second)
 		b.Eventually(s, "an empty ring", func(*core.Loop) bool { return s.Ring().MemoryBytes() == 0 })
 		b.Publish(s, shardtest.Payloads("small"))

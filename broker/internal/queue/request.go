@@ -1,8 +1,6 @@
 package queue
 
 import (
-	"slices"
-
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/shard"
@@ -99,7 +97,7 @@ func Submit(l *core.Loop, s *shard.Shard, r Request) {
 		h.finish(l, model.NotLeader)
 	default:
 		log := s.Changelog()
-		if settle, ok := r.(*Settle); ok && groupsOf(s).readsRecordFirst(l, settle) {
+		if settle, ok := r.(*Settle); ok && groupsOf(s).deadLetters.readsRecordFirst(l, settle) {
 			return
 		}
 		log.Submit(l, (*call)(h))
@@ -128,15 +126,12 @@ func Cancel(l *core.Loop, s *shard.Shard, r Request) {
 	if gs == nil {
 		return
 	}
-	gs.changelog.ScheduleShrink(l)
+	gs.store.changelog.ScheduleShrink(l)
 	switch r := r.(type) {
 	case *Watch:
 		gs.watches.cancel(l, r)
 	case *Poll:
-		if i := slices.Index(gs.waitingPolls[r.Group], r); i >= 0 {
-			gs.removePoll(r.Group, i)
-			r.finish(l, model.Succeeded)
-		}
+		gs.waiting.cancel(l, r)
 	}
 }
 
@@ -164,6 +159,14 @@ func (h *Header) onFinished(*core.Loop, model.Outcome) {}
 
 // changeBytes returns the maximum size of one change of the request's group, excluding any lists.
 func (h *Header) changeBytes() int { return groupChangeBytes + len(h.Group) }
+
+// dropBytes returns store.dropBytes for the request's group.
+func (h *Header) dropBytes() int {
+	if gs := groupsOf(h.shard); gs != nil {
+		return gs.store.dropBytes(h.Group)
+	}
+	return 0
+}
 
 // finish completes the request with o. If this node is not the leader and ForwardToLeader is set, it
 // relays the request to the leader instead.
@@ -196,27 +199,10 @@ func (gs *consumerGroups) finishOnCommit(l *core.Loop, h *Header, servesPolls bo
 		h.Outcome = model.Succeeded
 	}
 	group := h.Group // The request may complete during the next call.
-	gs.changelog.WaitForCommit(l, gs.changelog.NextOffset(), (*call)(h))
+	gs.store.changelog.WaitForCommit(l, gs.store.changelog.NextOffset(), (*call)(h))
 	if servesPolls {
-		gs.servePolls(l, group)
+		gs.dispatcher.servePolls(l, group)
 	}
-}
-
-// orNew returns g. If g is nil, it returns a group at the oldest record, which exists only after its first change.
-func (gs *consumerGroups) orNew(g *queuestate.Group, name string) *queuestate.Group {
-	if g == nil {
-		return gs.NewGroup(name, gs.startOffset())
-	}
-	return g
-}
-
-// mayCreate reports whether the request may create its group. If not, it has finished the request.
-func (gs *consumerGroups) mayCreate(l *core.Loop, h *Header) bool {
-	o := gs.admitGroup(h)
-	if o != model.Pending {
-		h.finish(l, o)
-	}
-	return o == model.Pending
 }
 
 // A call is a request in progress. The separate type keeps the callback methods out of the exported API.
@@ -236,7 +222,7 @@ func (c *call) Serve(l *core.Loop, o model.Outcome) {
 	if !gs.initialExpiryDone {
 		gs.expireLeases(l) // leases may have expired during a restart or leader change
 	}
-	g := gs.Group(h.Group)
+	g := gs.store.Group(h.Group)
 	_, isAdmin := h.request.(*Admin)
 	if g == nil && h.MustExist || !isAdmin && record.IsSubscription(h.Group) {
 		h.Outcome = model.GroupNotFound

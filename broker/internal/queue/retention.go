@@ -6,122 +6,119 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/queue/queuestate"
-	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal/record"
 )
 
+// retention settles the records that a shard has lost to trimming or corruption, and tells the shard which records
+// its groups have finished with.
+type retention struct {
+	store   *store
+	watches *groupWatches
+
+	trimmedUpTo record.Offset // all groups have skipped the trimmed records below this offset
+}
+
 // skipTrimmed marks the unsettled records that retention has trimmed as lost, in all groups.
-func (gs *consumerGroups) skipTrimmed(l *core.Loop) {
-	start := gs.startOffset()
-	if start == gs.trimmedUpTo {
+func (rt *retention) skipTrimmed(l *core.Loop) {
+	start := rt.store.startOffset()
+	if start == rt.trimmedUpTo {
 		return
 	}
 	isComplete := true
-	for _, g := range gs.Groups() {
-		if !gs.skipTrimmedOf(l, g) {
+	for _, g := range rt.store.Groups() {
+		if !rt.skipTrimmedOf(l, g) {
 			isComplete = false
 		}
 	}
 	if isComplete {
-		gs.trimmedUpTo = start
+		rt.trimmedUpTo = start
 	}
 }
+
+// catchUp is like skipTrimmed, but only for g.
+func (rt *retention) catchUp(l *core.Loop, g *queuestate.Group) {
+	if rt.trimmedUpTo != rt.store.startOffset() {
+		rt.skipTrimmedOf(l, g)
+	}
+}
+
+// reset makes the next call of skipTrimmed check all groups.
+func (rt *retention) reset() { rt.trimmedUpTo = 0 }
 
 // skipTrimmedOf marks the trimmed records of g as lost, and reports whether none is left. An ordered group keeps a
 // leased record until its lease ends, because its successor would otherwise be delivered while a consumer is still
 // processing it.
-func (gs *consumerGroups) skipTrimmedOf(l *core.Loop, g *queuestate.Group) (isComplete bool) {
-	defer gs.notifyLoss(l, g)
-	trim := g.PlanTrim(gs.startOffset(), gs.isOrdered(g))
+func (rt *retention) skipTrimmedOf(l *core.Loop, g *queuestate.Group) (isComplete bool) {
+	defer rt.watches.notifyLoss(l, g)
+	trim := g.PlanTrim(rt.store.startOffset(), rt.store.isOrdered(g))
 	if trim.Changes() == 0 {
 		return !trim.HasKeptLeases
 	}
-	bytes := trim.Changes()*(groupChangeBytes+len(g.Name)) + gs.dropBytes(g.Name)
-	if gs.changelog.ReserveForBackgroundWork(l, bytes, true) != model.Pending {
-		gs.scheduleExpiry(l, gs.nowMicros(l)+groupRetryInterval.Microseconds())
+	bytes := trim.Changes()*(groupChangeBytes+len(g.Name)) + rt.store.dropBytes(g.Name)
+	if rt.store.changelog.ReserveForBackgroundWork(l, bytes, true) != model.Pending {
+		rt.store.scheduleExpiryIn(l, groupRetryInterval)
 		return false
 	}
-	gs.service.counters.Lost.Add(trim.LostRecords)
-	g.WriteTrim(trim, gs.changeWriter(l))
-	gs.scheduleExpiry(l, gs.nowMicros(l)) // The lost records may have held back others.
+	rt.store.counters().Lost.Add(trim.LostRecords)
+	g.WriteTrim(trim, rt.store.changeWriter(l))
+	rt.store.scheduleExpiryIn(l, 0) // The lost records may have held back others.
 	return !trim.HasKeptLeases
 }
 
 // skipLost settles the unsettled records of g in [from, to) and counts them as lost. Records that
 // have a copy in the changelog are included only if copied is true.
-func (gs *consumerGroups) skipLost(l *core.Loop, g *queuestate.Group, from, to record.Offset, copied bool) {
-	gs.service.counters.Lost.Add(g.CountLost(from, to, copied))
-	gs.appendChange(l, g, g.AppendMarkLost(gs.service.changeBuf[:0], from, to, copied))
-	g.DropDeferred(from, to, gs.changeWriter(l))
-	gs.notifyLoss(l, g)
-	if gs.scansLog(g) {
-		gs.scheduleExpiry(l, gs.nowMicros(l)) // the lost records may have blocked their keys
+func (rt *retention) skipLost(l *core.Loop, g *queuestate.Group, from, to record.Offset, copied bool) {
+	rt.store.counters().Lost.Add(g.CountLost(from, to, copied))
+	rt.store.appendChange(l, g, g.AppendMarkLost(rt.store.changeBuffer(), from, to, copied))
+	g.DropDeferred(from, to, rt.store.changeWriter(l))
+	rt.watches.notifyLoss(l, g)
+	if rt.store.scansLog(g) {
+		rt.store.scheduleExpiryIn(l, 0) // the lost records may have blocked their keys
 	}
 }
 
-// SettledOffset implements shard.Attachment. All groups in Retention.SettledGroups have settled every record
-// below the result. It is 0 if there are no such groups or any of them does not exist.
-func (gs *consumerGroups) SettledOffset() record.Offset {
-	names := gs.shard.Stream().Settings().Retention.SettledGroups
-	if names == "" || gs.changelog.FormatErr() != nil {
+// skipLostClaims settles the records of r.Claims and counts them as lost.
+func (rt *retention) skipLostClaims(l *core.Loop, g *queuestate.Group, r *Member) {
+	for _, run := range r.Claims {
+		if run.ChangelogCopyOffset != 0 && copyWasMoved(g, run.From, run.ChangelogCopyOffset) {
+			continue // the record is redelivered when its lease expires
+		}
+		if rt.store.isOrdered(g) {
+			// A corrupt range can include records that other consumers are still processing.
+			run.To = g.NextLeaseOfOtherDelivery(run.From, run.To, r.DeliveryID)
+		}
+		run.To = g.NextPinned(run.From, run.To)
+		rt.skipLost(l, g, run.From, run.To, run.ChangelogCopyOffset != 0)
+	}
+}
+
+// settledOffset returns the offset below which all groups in Retention.SettledGroups have settled every
+// record. It is 0 if there are no such groups or any of them does not exist.
+func (rt *retention) settledOffset() record.Offset {
+	names := rt.store.shard.Stream().Settings().Retention.SettledGroups
+	if names == "" || rt.store.changelog.FormatErr() != nil {
 		return 0
 	}
 	least := record.Offset(math.MaxUint64)
 	for name := range strings.SplitSeq(names, ",") {
-		o, exists := gs.CommittedPosition(name)
+		o, exists := rt.store.CommittedPosition(name)
 		if !exists {
 			return 0
 		}
-		least = min(least, gs.skipHidden(o))
+		least = min(least, rt.store.skipHidden(o))
 	}
 	return least
 }
 
-var _ shard.SettlementTracker = (*consumerGroups)(nil) // the shard detects this interface at run time
-
-// FinishedRecordsFrom implements shard.SettlementTracker.
-func (gs *consumerGroups) FinishedRecordsFrom(from record.Offset) (most uint64) {
-	for name := range strings.SplitSeq(gs.shard.Stream().Settings().Retention.SettledGroups, ",") {
-		if g := gs.Group(name); g != nil {
+// finishedRecordsFrom computes shard.SettlementTracker.FinishedRecordsFrom.
+func (rt *retention) finishedRecordsFrom(from record.Offset) (most uint64) {
+	for name := range strings.SplitSeq(rt.store.shard.Stream().Settings().Retention.SettledGroups, ",") {
+		if g := rt.store.Group(name); g != nil {
 			counts := g.Counts()
 			unsettled := record.Offset(g.InFlight() + counts.Delayed + counts.KeyBlocked)
 			most = max(most, uint64(g.NextOffset-min(g.NextOffset, from+unsettled)))
 		}
 	}
 	return most
-}
-
-// maxAdmittedRetries limits the expired retries that one check of the retention moves into a group's records in flight.
-// It is about the number of dead letters that a shard creates between two checks.
-const maxAdmittedRetries = 1024
-
-var _ shard.RetrySaver = (*consumerGroups)(nil) // the shard detects this interface at run time
-
-// SaveRetries implements shard.RetrySaver. It turns the retries into dead letters, except while they are leased.
-func (gs *consumerGroups) SaveRetries(l *core.Loop, from, to record.Offset) record.Offset {
-	if !gs.isActive() || gs.changelog.FormatErr() != nil {
-		return to
-	}
-	first := to
-	for _, g := range gs.Groups() {
-		retry := g.FirstRetry(from, to)
-		if retry == to {
-			continue
-		}
-		first = min(first, retry)
-		n := maxAdmittedRetries - len(g.AppendIdleRetries(nil, from, to, maxAdmittedRetries))
-		if n = min(n, g.Counts().Delayed); n > 0 && gs.reserveForAdmission(l, g, n) == model.Pending {
-			g.AdmitRetries(&gs.service.plan, retry, to, n, gs.changeWriter(l))
-			gs.shard.UpdateUsage()
-		}
-	}
-	if first < to {
-		gs.expiredFrom, gs.expiredTo = first, to
-		gs.scheduleExpiry(l, gs.nowMicros(l))
-	}
-	if gs.deadLettersInProgress > 0 { // Their copies may be uncommitted.
-		first = min(first, max(from, gs.firstDeadLetterInProgress))
-	}
-	return first
 }

@@ -29,7 +29,7 @@ func (a *admissionTest) awaitRetention(description string, isDone func() bool) {
 
 func (a *admissionTest) awaitStart(want record.Offset) {
 	a.T.Helper()
-	a.awaitRetention(fmt.Sprint("the shard starts at ", want), func() bool { return groupsOf(a.s).startOffset() == want })
+	a.awaitRetention(fmt.Sprint("the shard starts at ", want), func() bool { return groupsOf(a.s).store.startOffset() == want })
 }
 
 func (a *admissionTest) expectEnd(deadLetters int, lost uint64) {
@@ -111,7 +111,7 @@ func TestRetentionContinuesIfDeadLettersAreFull(t *testing.T) {
 	}
 	a.pass(2 * time.Hour)
 	a.retain(model.Retention{MaxAge: time.Hour})
-	a.awaitRetention("one record is a dead letter", func() bool { return groupsOf(a.s).DeadLetterBytes() > 0 })
+	a.awaitRetention("one record is a dead letter", func() bool { return groupsOf(a.s).store.DeadLetterBytes() > 0 })
 	a.pass(5 * time.Minute)
 	a.awaitStart(2)
 	a.expectEnd(1, 1)

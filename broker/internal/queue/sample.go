@@ -64,13 +64,13 @@ func (t *TrafficSample) addGroups(l *core.Loop, s *shard.Shard) {
 	if gs == nil {
 		return
 	}
-	for name, g := range gs.Groups() {
+	for name, g := range gs.store.Groups() {
 		sample := Sample{Name: name, Info: gs.info(g)}
-		if due, ok := g.NextDueMicros(gs.nowMicros(l) - s.Host().AppendMicros(l)); ok && sample.Delayed > 0 {
+		if due, ok := g.NextDueMicros(gs.store.nowMicros(l) - s.Host().AppendMicros(l)); ok && sample.Delayed > 0 {
 			sample.DueMicros = due
 		}
 		if claim, ok := g.FirstLease(); ok && !claim.IsPinned {
-			sample.LeaseRemaining = time.Duration(claim.DeadlineMicros-gs.nowMicros(l)) * time.Microsecond
+			sample.LeaseRemaining = time.Duration(claim.DeadlineMicros-gs.store.nowMicros(l)) * time.Microsecond
 			sample.DeliveryID = claim.DeliveryID
 		}
 		if !s.HasDelays() {

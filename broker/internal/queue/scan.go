@@ -15,58 +15,119 @@ import (
 	"felix/wal/record"
 )
 
+// A scanner holds the scans of a shard's groups.
+type scanner struct {
+	store     *store
+	waiting   *waitingPolls
+	retention *retention
+	sweeper   *sweeper
+	waker     pollWaker
+
+	scans        map[string]*groupScan // by group
+	scannedBytes int64                 // the memory of the records of scans
+	compactions  uint32                // counts the events shard.Compacted
+}
+
+// scanOf returns the scan of g, and creates it if necessary.
+func (sc *scanner) scanOf(g *queuestate.Group) *groupScan {
+	scan := sc.scans[g.Name]
+	if scan == nil {
+		if sc.scans == nil {
+			sc.scans = make(map[string]*groupScan)
+		}
+		scan = &groupScan{scanner: sc, name: g.Name}
+		sc.scans[g.Name] = scan
+	}
+	return scan
+}
+
+// isPending reports whether the scan of the named group will resume by itself.
+func (sc *scanner) isPending(name string) bool {
+	scan := sc.scans[name]
+	return scan != nil && scan.isPending
+}
+
+// isBacklogFull returns Info.BacklogFull for g.
+func (sc *scanner) isBacklogFull(g *queuestate.Group) bool {
+	scan := sc.scans[g.Name]
+	return scan != nil && scan.isBacklogFull && scan.from == g.NextOffset
+}
+
+// bypassesAdmission reports whether g must deliver its next scanned record straight from the log, because only such
+// a delivery reports the preceding loss.
+func (sc *scanner) bypassesAdmission(g *queuestate.Group) bool {
+	return g.LostBeforeNext > 0 && !sc.store.needsAttributes(g)
+}
+
+// deliverableEnd returns the offset up to which polls may take new records of g straight from the log.
+func (sc *scanner) deliverableEnd(g *queuestate.Group) record.Offset {
+	switch {
+	case !sc.store.scansLog(g):
+		return sc.store.endOffset()
+	case sc.bypassesAdmission(g) && sc.scans[g.Name].startsWith(g.NextOffset):
+		return g.NextOffset + 1
+	}
+	return g.NextOffset
+}
+
+// onCompacted handles the end of a pass of compaction by key, which may have removed scanned records.
+func (sc *scanner) onCompacted() {
+	sc.compactions++
+	for _, scan := range sc.scans {
+		scan.discardAll()
+	}
+}
+
+// memoryBytes returns the memory of the scans.
+func (sc *scanner) memoryBytes() int64 {
+	return int64(len(sc.scans))*(int64(unsafe.Sizeof(groupScan{}))+groupMapEntryBytes) + sc.scannedBytes
+}
+
+// dropIdle frees the scans that have nothing left to do.
+func (sc *scanner) dropIdle() {
+	for name, scan := range sc.scans {
+		if !scan.isPending && (sc.store.Group(name) == nil || !scan.isBacklogFull && len(scan.records) == 0) {
+			scan.discardAll()
+			delete(sc.scans, name)
+		}
+	}
+}
+
+// reset abandons all scans. Their reads in progress have no effect.
+func (sc *scanner) reset() { sc.scans, sc.scannedBytes = nil, 0 }
+
 // A groupScan reads the offsets, keys and delivery times of the records that a group is about to reach. Recent
 // records come from the ring, and older records are read from the log off the loop. A scan is not persisted, and is
 // owned by the shard's loop.
 type groupScan struct {
-	groups *consumerGroups
-	name   string
+	scanner *scanner
+	name    string
 
 	from, to     record.Offset              // the offsets that records covers
 	records      []queuestate.ScannedRecord // about maxAdmissionRecords, or one page of the log
 	hasKeys      bool                       // records was read for a key-ordered group
-	recordsBytes int64                      // the allocation of records, which is part of consumerGroups.scannedBytes
+	recordsBytes int64                      // the allocation of records, which is part of scanner.scannedBytes
 
 	isPending     bool // resume will be called: after a read, after a commit, or in the next loop pass
 	isBacklogFull bool // see Info.BacklogFull
 	timer         core.Timer
 }
 
-// scanOf returns the scan of g, and creates it if necessary.
-func (gs *consumerGroups) scanOf(g *queuestate.Group) *groupScan {
-	scan := gs.scans[g.Name]
-	if scan == nil {
-		if gs.scans == nil {
-			gs.scans = make(map[string]*groupScan)
-		}
-		scan = &groupScan{groups: gs, name: g.Name}
-		gs.scans[g.Name] = scan
-	}
-	return scan
-}
-
-// isScanning reports whether the named group may soon have more records although none is published.
-func (gs *consumerGroups) isScanning(name string) bool {
-	scan := gs.scans[name]
-	_, awaitsTier := gs.tierWaits[name]
-	return awaitsTier || scan != nil && scan.isPending
-}
-
 // next returns the records in [g.NextOffset, to), as far as they are known. If that range is empty, the scan
 // resumes later.
 func (scan *groupScan) next(l *core.Loop, g *queuestate.Group) (records []queuestate.ScannedRecord, to record.Offset) {
-	gs := scan.groups
+	sc := scan.scanner
 	scan.discardPassed(g)
-	if gs.UncommittedDeferrals() >= maxUncommittedDeferrals {
+	if sc.store.UncommittedDeferrals() >= maxUncommittedDeferrals {
 		if !scan.isPending {
 			scan.isPending = true
-			cl := gs.changelog
+			cl := sc.store.changelog
 			cl.WaitForCommit(l, cl.NextOffset(), scan)
 		}
 		return nil, scan.from
 	}
 	if scan.from == scan.to {
-		scan.to = gs.skipHidden(scan.from) // saves the read of an aborted transaction
+		scan.to = sc.store.skipHidden(scan.from) // saves the read of an aborted transaction
 	}
 	if scan.from == scan.to && !scan.readRing() {
 		scan.startRead(g)
@@ -100,14 +161,14 @@ func (scan *groupScan) startsWith(offset record.Offset) bool {
 
 // onAdmitted continues the scan in the next loop pass if an admission has only deferred records.
 func (scan *groupScan) onAdmitted(l *core.Loop, g *queuestate.Group, isBacklogFull bool) {
-	gs := scan.groups
+	sc := scan.scanner
 	scan.discardPassed(g)
 	scan.isBacklogFull = isBacklogFull
 	switch {
 	case isBacklogFull:
-		gs.scheduleExpiry(l, gs.nowMicros(l)+quotaRetryInterval.Microseconds())
-	case gs.deliverableEnd(g) > g.NextOffset: // Polls take the next record straight from the log.
-	case !scan.isPending && gs.readyCount(g) == 0 && g.NextOffset < gs.endOffset():
+		sc.store.scheduleExpiryIn(l, quotaRetryInterval)
+	case sc.deliverableEnd(g) > g.NextOffset: // Polls take the next record straight from the log.
+	case !scan.isPending && readyCount(g) == 0 && g.NextOffset < sc.store.endOffset():
 		scan.resumeInNextPass(l)
 	}
 }
@@ -130,17 +191,17 @@ func scanRecord(offset record.Offset, stored []byte, hasAttributes, needsKey boo
 // if that record is in a frame that is too large to scan on the loop.
 func (scan *groupScan) readRing() bool {
 	const maxFrames, maxBytes = 256, 1 << 20
-	s := scan.groups.shard
+	s, end := scan.scanner.store.shard, scan.scanner.store.endOffset()
 	if scan.from < s.HistoryEnd() {
 		return false // The ring may still have removed records.
 	}
-	frames := s.Ring().ReadFramesTo(nil, scan.from, scan.groups.endOffset(), maxFrames, maxBytes)
+	frames := s.Ring().ReadFramesTo(nil, scan.from, end, maxFrames, maxBytes)
 	defer fanout.ReleaseAll(frames)
 	if len(frames) > 0 && frames[0].Size() > maxBytes {
 		return false
 	}
 	var records []queuestate.ScannedRecord
-	cursor := logread.OpenFrames(frames, scan.from, scan.groups.endOffset())
+	cursor := logread.OpenFrames(frames, scan.from, end)
 	for batch := range cursor.Batches {
 		if len(records) >= maxAdmissionRecords {
 			break
@@ -158,7 +219,7 @@ func (scan *groupScan) readRing() bool {
 func (scan *groupScan) setRecords(records []queuestate.ScannedRecord, to record.Offset) {
 	scan.to = to
 	bytes := int64(cap(records)) * int64(unsafe.Sizeof(queuestate.ScannedRecord{}))
-	scan.groups.scannedBytes += bytes - scan.recordsBytes
+	scan.scanner.scannedBytes += bytes - scan.recordsBytes
 	scan.records, scan.recordsBytes = records, bytes
 }
 
@@ -168,12 +229,12 @@ func (scan *groupScan) startRead(g *queuestate.Group) {
 		return
 	}
 	scan.isPending = true
-	s := scan.groups.shard
-	from, end, needsKeys := scan.from, scan.groups.endOffset(), scan.hasKeys
-	if !scan.groups.needsAttributes(g) {
+	sc, s := scan.scanner, scan.scanner.store.shard
+	from, end, needsKeys := scan.from, sc.store.endOffset(), scan.hasKeys
+	if !sc.store.needsAttributes(g) {
 		end = min(end, gapsEnd(s))
 	}
-	compactions := scan.groups.compactions
+	compactions := sc.compactions
 	s.Log().Submit(logread.Backlog, func() {
 		records, next, err := scanPage(s, from, end, needsKeys)
 		_ = s.Host().Loop().PostOffCore(core.Func(func(l *core.Loop) {
@@ -187,9 +248,9 @@ func (scan *groupScan) startRead(g *queuestate.Group) {
 				scan.from, scan.hasKeys = from, needsKeys
 				scan.setRecords(records, next)
 				scan.resume(l)
-				if scan.groups.compactions != compactions { // The page may include removed records.
+				if sc.compactions != compactions { // The page may include removed records.
 					scan.discardAll()
-					scan.groups.startSweep(l)
+					sc.sweeper.start(l)
 				}
 			}
 		}))
@@ -214,21 +275,38 @@ func scanPage(
 
 // onReadError skips the records from the given offset on if they are lost, and otherwise retries later.
 func (scan *groupScan) onReadError(l *core.Loop, from record.Offset, err error) {
-	gs := scan.groups
+	sc := scan.scanner
 	lostEnd := from
 	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok {
 		lostEnd = trimmed.Available
 	} else if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
 		lostEnd = max(corrupt.To, from+1)
 	}
-	g := gs.Group(scan.name)
-	if lostEnd > from && g != nil && g.NextOffset == from && gs.reserveForAdmission(l, g, 0) == model.Pending {
-		gs.skipLost(l, g, from, lostEnd, false)
+	g := sc.store.Group(scan.name)
+	if lostEnd > from && g != nil && g.NextOffset == from && sc.store.reserveForAdmission(l, g, 0) == model.Pending {
+		sc.retention.skipLost(l, g, from, lostEnd, false)
 		scan.resume(l)
 		return
 	}
-	gs.service.counters.ScanRetries.Add(1)
-	gs.finishImmediatePolls(l, scan.name)
+	sc.store.counters().ScanRetries.Add(1)
+	sc.waiting.finishImmediate(l, scan.name)
+	l.Arm(&scan.timer, quotaRetryInterval, scan.resume)
+}
+
+// onTierResult continues a scan that has waited for the record at from.
+func (scan *groupScan) onTierResult(l *core.Loop, from record.Offset, err error) {
+	if !scan.isCurrent() {
+		return
+	}
+	if err == nil {
+		scan.resume(l)
+		return
+	}
+	sc := scan.scanner
+	sc.store.counters().ScanRetries.Add(1)
+	if g := sc.store.Group(scan.name); g != nil && g.NextOffset == from && readyCount(g) == 0 {
+		sc.waiting.failTierRead(l, scan.name, from, err)
+	}
 	l.Arm(&scan.timer, quotaRetryInterval, scan.resume)
 }
 
@@ -242,7 +320,7 @@ func (scan *groupScan) resumeInNextPass(l *core.Loop) {
 
 // isCurrent reports whether this broker has served the shard ever since the scan was created.
 func (scan *groupScan) isCurrent() bool {
-	return scan.groups.isActive() && scan.groups.scans[scan.name] == scan
+	return scan.scanner.store.isActive() && scan.scanner.scans[scan.name] == scan
 }
 
 // resume serves the polls that wait for the scan. Without such polls the scan pauses.
@@ -251,36 +329,6 @@ func (scan *groupScan) resume(l *core.Loop) {
 	if !scan.isCurrent() {
 		return
 	}
-	scan.groups.servePolls(l, scan.name)
-	if !scan.groups.isScanning(scan.name) {
-		scan.groups.finishImmediatePolls(l, scan.name)
-	}
-}
-
-// finishImmediatePolls responds to the polls of a group that have waited only for its scan.
-func (gs *consumerGroups) finishImmediatePolls(l *core.Loop, name string) {
-	for {
-		i := slices.IndexFunc(gs.waitingPolls[name], func(r *Poll) bool { return !r.Wait })
-		if i < 0 {
-			return
-		}
-		r := gs.waitingPolls[name][i]
-		gs.removePoll(name, i)
-		r.finish(l, model.Succeeded)
-	}
-}
-
-// scanBytes returns the memory of the scans.
-func (gs *consumerGroups) scanBytes() int64 {
-	return int64(len(gs.scans))*(int64(unsafe.Sizeof(groupScan{}))+groupMapEntryBytes) + gs.scannedBytes
-}
-
-// dropIdleScans frees the scans that have nothing left to do.
-func (gs *consumerGroups) dropIdleScans() {
-	for name, scan := range gs.scans {
-		if !scan.isPending && (gs.Group(name) == nil || !scan.isBacklogFull && len(scan.records) == 0) {
-			scan.discardAll()
-			delete(gs.scans, name)
-		}
-	}
+	scan.scanner.waker.servePolls(l, scan.name)
+	scan.scanner.waker.finishIfIdle(l, scan.name)
 }

@@ -2,10 +2,8 @@ package queue
 
 import (
 	"sync/atomic"
-	"time"
 
 	"felix/broker/internal/base/quota"
-	"felix/broker/internal/base/txn"
 	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/shard"
 	"felix/netio/flow"
@@ -22,10 +20,9 @@ type service struct {
 	deadLetterQueues map[*quota.Tenant]*deadLetterQueue // tenants that are dead-lettering records
 	handoverRequests int                                // requests in flight; see maxHandoverRequests
 
-	claims atomic.Pointer[Claims]      // nil until NewClaims is called
-	guards map[*shard.Shard][]*prepare // one for each running call of servePrepare
-	// pinnedSince has the loop time from which on each transaction with pins has been known here.
-	pinnedSince map[*consumerGroups]map[txn.ID]time.Duration
+	claims      atomic.Pointer[Claims]      // nil until NewClaims is called
+	guards      map[*shard.Shard][]*prepare // one for each running call of servePrepare
+	pinTrackers map[*pinTracker]struct{}    // of the shards that have transactions with pins
 
 	plan      queuestate.Plan // reused by the admissions of all groups
 	changeBuf []byte          // reused to encode a change, which is valid until it has been appended
@@ -38,7 +35,7 @@ func Register(h *shard.Host, limits Limits) {
 		forwardedPolls:   flow.NewSharedBudget(budget),
 		deadLetterQueues: make(map[*quota.Tenant]*deadLetterQueue),
 		guards:           make(map[*shard.Shard][]*prepare),
-		pinnedSince:      make(map[*consumerGroups]map[txn.ID]time.Duration),
+		pinTrackers:      make(map[*pinTracker]struct{}),
 	}
 	h.RegisterOffCore(shard.GroupService, shard.Service{State: sv, Attach: sv.attach})
 	SetLimitsOffCore(h, limits)
@@ -77,4 +74,15 @@ func (c *Counters) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_group_lost_total", float64(c.Lost.Load()))
 	emit("felix_group_polls_capped_total", float64(c.PollsAtInFlightLimit.Load()))
 	emit("felix_group_scan_retries_total", float64(c.ScanRetries.Load()))
+}
+
+// countDeliveries adds claims in s to the metrics. Any goroutine may call it.
+func (sv *service) countDeliveries(s *shard.Shard, claims []queuestate.RecordRange) {
+	for _, run := range claims {
+		s.CountDeliveriesOffCore(uint64(run.To - run.From))
+		sv.counters.Delivered.Add(uint64(run.To - run.From))
+		if run.Attempts > 1 {
+			sv.counters.Redelivered.Add(uint64(run.To - run.From))
+		}
+	}
 }

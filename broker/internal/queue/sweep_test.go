@@ -52,7 +52,7 @@ func (a *tableTest) compact() {
 
 func (a *tableTest) awaitSweep() {
 	a.info(a.s) // The first request after a restart starts a sweep.
-	a.Eventually(a.s, "the end of the sweep", func(*core.Loop) bool { return groupsOf(a.s).sweep == nil })
+	a.Eventually(a.s, "the end of the sweep", func(*core.Loop) bool { return groupsOf(a.s).sweeper.current == nil })
 }
 
 func (a *tableTest) put(keysAndValues ...string) {
@@ -121,7 +121,7 @@ func TestRemovedRecordsReleaseTheirKey(t *testing.T) {
 		a.add(0, slices.Repeat([]string{"k"}, 5000)...)
 		a.expect("behind a delayed record", "")
 		if missesPass { // The leader fails before its sweep has done anything.
-			a.On(a.s, func(*core.Loop) { groupsOf(a.s).sweep = new(sweep) })
+			a.On(a.s, func(*core.Loop) { groupsOf(a.s).sweeper.current = new(sweep) })
 			a.s.Stream().SetSettings(model.Settings{Compaction: model.Compaction{Policy: model.CleanupCompact}})
 			shardtest.Check(t, "error of the pass", a.cleaner.Compact(t.Context(), a.s), nil)
 			a.restart(t, false)

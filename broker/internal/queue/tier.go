@@ -2,7 +2,7 @@ package queue
 
 import (
 	"errors"
-	"slices"
+	"time"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/queue/queuestate"
@@ -27,41 +27,57 @@ func tierOutcome(err error) model.Outcome {
 	return model.Pending
 }
 
+// A tierGate keeps polls from leasing records that are only in the object store, and has those records cached.
+type tierGate struct {
+	store   *store
+	waiting *waitingPolls
+	waker   pollWaker
+
+	waits      map[string]record.Offset // the tiered record that each group waits for
+	failsUntil time.Duration            // loop time; see tierFailureMemory
+}
+
+// isWaiting reports whether the named group waits for a tiered record.
+func (t *tierGate) isWaiting(name string) bool {
+	_, isWaiting := t.waits[name]
+	return isWaiting
+}
+
 // localStart returns the offset from which on no read needs the object store.
-func (gs *consumerGroups) localStart() record.Offset {
-	return max(gs.shard.LiveStart(), gs.shard.Log().CorruptCopiesEnd())
+func (t *tierGate) localStart() record.Offset {
+	return max(t.store.shard.LiveStart(), t.store.shard.Log().CorruptCopiesEnd())
 }
 
 // selectReadable is like g.SelectRecords, but stops at the first record that would have to wait for the object store.
 // If no record precedes it, the group's polls are served again when it has arrived. While the store is failing, local
 // records overtake it. dst must be empty.
-func (gs *consumerGroups) selectReadable(
+func (t *tierGate) selectReadable(
 	l *core.Loop, g *queuestate.Group, dst []queuestate.RecordRange, p queuestate.Poll,
 ) []queuestate.RecordRange {
 	claims := g.SelectRecords(dst, p)
-	if len(claims) == 0 || gs.localStart() == 0 {
+	if len(claims) == 0 || t.localStart() == 0 {
 		return claims
 	}
-	if cached := gs.cachedPrefix(claims); len(cached) > 0 {
+	if cached := t.cachedPrefix(claims); len(cached) > 0 {
 		return cached
 	}
-	gs.awaitTier(l, g.Name, claims[0].From)
-	if l.Now() >= gs.tierFailsUntil {
+	t.await(l, g.Name, claims[0].From)
+	if l.Now() >= t.failsUntil {
 		return dst
 	}
-	p.ReadableOffset = gs.localStart()
+	p.ReadableOffset = t.localStart()
 	return g.SelectRecords(dst, p)
 }
 
 // cachedPrefix shortens claims to their leading records that are local or cached.
-func (gs *consumerGroups) cachedPrefix(claims []queuestate.RecordRange) []queuestate.RecordRange {
+func (t *tierGate) cachedPrefix(claims []queuestate.RecordRange) []queuestate.RecordRange {
 	var from, to record.Offset // known to be cached
 	for i, run := range claims {
-		if run.ChangelogCopyOffset != 0 || run.From >= gs.localStart() {
+		if run.ChangelogCopyOffset != 0 || run.From >= t.localStart() {
 			continue
 		}
 		if run.From < from || run.From >= to {
-			from, to = run.From, gs.shard.Log().CachedEnd(run.From)
+			from, to = run.From, t.store.shard.Log().CachedEnd(run.From)
 		}
 		if to == run.From {
 			return claims[:i]
@@ -75,102 +91,48 @@ func (gs *consumerGroups) cachedPrefix(claims []queuestate.RecordRange) []queues
 }
 
 // mayOffer reports whether a claim with the conditions of p would receive a record.
-func (gs *consumerGroups) mayOffer(l *core.Loop, g *queuestate.Group, p queuestate.Poll) bool {
+func (t *tierGate) mayOffer(l *core.Loop, g *queuestate.Group, p queuestate.Poll) bool {
 	if g.AvailableCount(p.EndOffset, p.MaxInFlight, p.HoldsOtherRecords) == 0 {
 		return false
 	}
-	if gs.localStart() == 0 {
+	if t.localStart() == 0 {
 		return true
 	}
 	var first [1]queuestate.RecordRange
 	p.MaxRecords = 1
-	return len(gs.selectReadable(l, g, first[:0], p)) > 0
+	return len(t.selectReadable(l, g, first[:0], p)) > 0
 }
 
-// awaitTier serves the polls of the named group once the record at offset is cached, and fails them if it cannot be read.
+// await serves the polls of the named group once the record at offset is cached, and fails them if it cannot be read.
 // A group has one wait at a time, so further calls only replace the wanted offset.
-func (gs *consumerGroups) awaitTier(l *core.Loop, name string, offset record.Offset) {
-	if gs.tierWaits == nil {
-		gs.tierWaits = make(map[string]record.Offset)
+func (t *tierGate) await(l *core.Loop, name string, offset record.Offset) {
+	if t.waits == nil {
+		t.waits = make(map[string]record.Offset)
 	}
-	_, isWaiting := gs.tierWaits[name]
-	gs.tierWaits[name] = offset
+	_, isWaiting := t.waits[name]
+	t.waits[name] = offset
 	if !isWaiting {
-		gs.shard.Log().WhenCached(l, offset, func(l *core.Loop, err error) { gs.onTierResult(l, name, offset, err) })
+		t.store.shard.Log().WhenCached(l, offset, func(l *core.Loop, err error) { t.onResult(l, name, offset, err) })
 	}
 }
 
-// onTierResult ends the wait of awaitTier.
-func (gs *consumerGroups) onTierResult(l *core.Loop, name string, offset record.Offset, err error) {
-	delete(gs.tierWaits, name)
-	if len(gs.tierWaits) == 0 {
-		gs.tierWaits = nil
+// onResult ends the wait that await has started.
+func (t *tierGate) onResult(l *core.Loop, name string, offset record.Offset, err error) {
+	delete(t.waits, name)
+	if len(t.waits) == 0 {
+		t.waits = nil
 	}
-	if !gs.isActive() {
+	if !t.store.isActive() {
 		return
 	}
-	gs.tierFailsUntil = 0
+	t.failsUntil = 0
 	if errors.Is(err, model.ErrTierUnavailable) {
-		gs.tierFailsUntil = l.Now() + tierFailureMemory
+		t.failsUntil = l.Now() + tierFailureMemory
 	}
 	// The polls are served first, because a seek or a trim may have made the record irrelevant.
-	gs.servePolls(l, name)
-	if wanted, isWaiting := gs.tierWaits[name]; isWaiting && wanted == offset {
-		gs.failPolls(l, name, offset, err)
+	t.waker.servePolls(l, name)
+	if wanted, isWaiting := t.waits[name]; isWaiting && wanted == offset {
+		t.waiting.failTierRead(l, name, offset, err)
 	}
-	if !gs.isScanning(name) {
-		gs.finishImmediatePolls(l, name)
-	}
-}
-
-// failPolls reports the result of a failed wait for the record at offset to the polls of a group. A long poll keeps
-// waiting through an outage. It does nothing if err is nil.
-func (gs *consumerGroups) failPolls(l *core.Loop, name string, offset record.Offset, err error) {
-	outcome := tierOutcome(err)
-	mustFail := func(r *Poll) bool { return outcome == model.TierLost || outcome == model.TierUnavailable && !r.Wait }
-	for {
-		i := slices.IndexFunc(gs.waitingPolls[name], mustFail)
-		if i < 0 {
-			return
-		}
-		r := gs.waitingPolls[name][i]
-		gs.removePoll(name, i)
-		r.RejectedOffset = offset
-		r.finish(l, outcome)
-	}
-}
-
-// onTierResult continues a scan that has waited for the record at from.
-func (scan *groupScan) onTierResult(l *core.Loop, from record.Offset, err error) {
-	if !scan.isCurrent() {
-		return
-	}
-	if err == nil {
-		scan.resume(l)
-		return
-	}
-	gs := scan.groups
-	gs.service.counters.ScanRetries.Add(1)
-	if g := gs.Group(scan.name); g != nil && g.NextOffset == from && gs.readyCount(g) == 0 {
-		gs.failPolls(l, scan.name, from, err)
-	}
-	l.Arm(&scan.timer, quotaRetryInterval, scan.resume)
-}
-
-// awaitDeadRecord repeats the read for a consumer's DeadLetter request once its tiered record is cached. It reports
-// whether the request needs this. The shard's own requests do not wait, because queries wait for them. Their read has
-// requested the record for their next round.
-func (gs *consumerGroups) awaitDeadRecord(l *core.Loop, r *Settle) bool {
-	if r.isAutomatic || !errors.Is(r.readErr, model.ErrTierUnavailable) {
-		return false
-	}
-	gs.shard.Log().WhenCached(l, r.Offset, func(l *core.Loop, err error) {
-		r.readErr = err
-		if err != nil {
-			gs.submitDeadLetter(l, r)
-			return
-		}
-		gs.readForDeadLetter(r, r.readCopyOffset)
-	})
-	return true
+	t.waker.finishIfIdle(l, name)
 }

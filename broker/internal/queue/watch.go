@@ -1,6 +1,7 @@
 package queue
 
 import (
+	"maps"
 	"slices"
 
 	"felix/broker/internal/base/model"
@@ -32,6 +33,8 @@ type WatchState struct {
 // The state is not replicated. If a leader fails between a seek and its notification, the consumer
 // learns of the seek when the next leader rejects the renewal of its leases.
 type groupWatches struct {
+	store *store
+
 	waiting              map[string][]*Watch // by group; at most one request per consumer
 	revokedBelowSequence map[string]uint64   // by group: RevokedBelowSequence of the last committed seek
 }
@@ -48,8 +51,8 @@ func (r *Watch) spaceNeeded() (int, bool) { return 0, false }
 
 func (r *Watch) serve(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
 	if g != nil && r.WatchesLoss {
-		gs.markLossReported(l, g, min(r.Loss.Records, g.LostRecords))
-		if gs.updateLoss(g, r) {
+		gs.watches.markLossReported(l, g, min(r.Loss.Records, g.LostRecords))
+		if gs.watches.updateLoss(g, r) {
 			r.Wait = false
 		}
 	}
@@ -58,38 +61,38 @@ func (r *Watch) serve(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
 
 // markLossReported records that a consumer was notified of the given total of lost records. If the changelog has no
 // space, the next consumer is notified again.
-func (gs *consumerGroups) markLossReported(l *core.Loop, g *queuestate.Group, lostRecords uint64) {
+func (w *groupWatches) markLossReported(l *core.Loop, g *queuestate.Group, lostRecords uint64) {
 	if lostRecords <= g.ReportedLostRecords {
 		return
 	}
-	if gs.changelog.ReserveForBackgroundWork(l, groupChangeBytes+len(g.Name), true) == model.Pending {
-		gs.appendChange(l, g, g.AppendReportLoss(gs.service.changeBuf[:0], lostRecords))
+	if w.store.changelog.ReserveForBackgroundWork(l, groupChangeBytes+len(g.Name), true) == model.Pending {
+		w.store.appendChange(l, g, g.AppendReportLoss(w.store.changeBuffer(), lostRecords))
 	}
 }
 
 // updateLoss sets r.Loss and returns true if the consumer of the watch r needs a notice. A trim of settled records needs
 // none. Notices do not wait for a commit, so a start offset that a failover has rolled back needs a notice too.
-func (gs *consumerGroups) updateLoss(g *queuestate.Group, r *Watch) bool {
-	start, known := gs.startOffset(), r.Loss
+func (w *groupWatches) updateLoss(g *queuestate.Group, r *Watch) bool {
+	start, known := w.store.startOffset(), r.Loss
 	hasTrimmedLeases := start > known.StartOffset && g.Position() < start
 	if g.LostRecords == known.Records && start >= known.StartOffset && !hasTrimmedLeases {
 		return false
 	}
 	r.Loss = Loss{StartOffset: start, Records: g.LostRecords, ReportedRecords: g.ReportedLostRecords}
-	r.Loss.TrimOffset = min(gs.shard.Stats().RequestedTrim, start)
+	r.Loss.TrimOffset = min(w.store.shard.Stats().RequestedTrim, start)
 	return true
 }
 
 // notifyLoss completes the watches of g whose consumers need a notice of lost records.
-func (gs *consumerGroups) notifyLoss(l *core.Loop, g *queuestate.Group) {
+func (w *groupWatches) notifyLoss(l *core.Loop, g *queuestate.Group) {
 	isChanged := false
-	for _, r := range gs.watches.waiting[g.Name] {
-		if r.WatchesLoss && gs.updateLoss(g, r) {
+	for _, r := range w.waiting[g.Name] {
+		if r.WatchesLoss && w.updateLoss(g, r) {
 			isChanged = true
 		}
 	}
 	if isChanged {
-		gs.watches.finishAll(l, g.Name, model.Succeeded)
+		w.finishAll(l, g.Name, model.Succeeded)
 	}
 }
 
@@ -144,6 +147,15 @@ func (w *groupWatches) finishAll(l *core.Loop, group string, o model.Outcome) {
 		r.RevokedBelowSequence = max(r.RevokedBelowSequence, w.revokedBelowSequence[group])
 		r.finish(l, o)
 	}
+}
+
+// mapEntries returns the number of entries in the maps of w.
+func (w *groupWatches) mapEntries() int { return len(w.waiting) + len(w.revokedBelowSequence) }
+
+// reallocateMaps moves the entries that mapEntries counts to new maps.
+func (w *groupWatches) reallocateMaps() {
+	w.waiting = maps.Collect(maps.All(w.waiting))
+	w.revokedBelowSequence = maps.Collect(maps.All(w.revokedBelowSequence))
 }
 
 // close ends all watches when this broker stops serving the shard.
