@@ -54,7 +54,8 @@ func TestLeaseExtendedDuringDeadLetteringIsKept(t *testing.T) {
 func TestUnknownGroupDataIsReportedAndKept(t *testing.T) {
 	unknownMode := func(s *shard.Shard) []byte {
 		runs := []queuestate.RecordRange{{From: 0, To: 1, Attempts: 1}}
-		return groupsOf(s).store.NewGroup("g", 0).AppendLease(nil, runs, queuestate.Claim{Mode: 0x40, DeadlineMicros: 1 << 60})
+		g := groupsOf(s).store.NewGroup("g", 0)
+		return g.AppendLease(nil, runs, queuestate.Claim{Mode: 0x40, DeadlineMicros: 1 << 60})
 	}
 	for name, write := range map[string]func(*core.Loop, *shard.Shard){
 		"operation": func(l *core.Loop, s *shard.Shard) {

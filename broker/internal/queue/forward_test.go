@@ -195,7 +195,8 @@ func TestForwardedWaitIsCanceledAndItsOfferDeclined(t *testing.T) {
 		doRelayed(follower, &Member{Op: Disconnect}) // follows all earlier requests
 		leader.On(leader.shard, func(*core.Loop) {
 			gs := groupsOf(leader.shard)
-			state = fmt.Sprint(len(gs.waiting.byGroup["g"]), " waiting, ", gs.dispatcher.offeredRecordCounts["g"], " offered")
+			waiting, offered := len(gs.waiting.byGroup["g"]), gs.dispatcher.offeredRecordCounts["g"]
+			state = fmt.Sprint(waiting, " waiting, ", offered, " offered")
 		})
 		return state
 	}

@@ -372,8 +372,9 @@ func TestTooManyGroups(t *testing.T) {
 		outcomes[r.Outcome]++
 		r.Release()
 	}
-	if outcomes[model.Succeeded] != limit || outcomes[model.TooManyGroups] != n-limit || len(groupsOf(s).store.Groups()) != limit || len(groupsOf(s).waiting.byGroup) > 0 {
-		t.Errorf("%v, %d groups, %d polls wait", outcomes, len(groupsOf(s).store.Groups()), len(groupsOf(s).waiting.byGroup))
+	groups, waiting := len(groupsOf(s).store.Groups()), len(groupsOf(s).waiting.byGroup)
+	if outcomes[model.Succeeded] != limit || outcomes[model.TooManyGroups] != n-limit || groups != limit || waiting > 0 {
+		t.Errorf("%v, %d groups, %d polls wait", outcomes, groups, waiting)
 	}
 }
 

@@ -35,7 +35,9 @@ func (a *admissionTest) mark(producer uint64, decision txn.Decision) {
 	a.T.Helper()
 	err := participant.End(a.T.Context(), a.s, txn.Marker{ID: transaction(producer).ID, Decision: decision})
 	shardtest.Check(a.T, "error of the marker", err, nil)
-	a.Eventually(a.s, "the delivery", func(*core.Loop) bool { return groupsOf(a.s).store.endOffset() == a.s.VisibleEnd() })
+	a.Eventually(a.s, "the delivery", func(*core.Loop) bool {
+		return groupsOf(a.s).store.endOffset() == a.s.VisibleEnd()
+	})
 }
 
 func TestGroupsReceiveOnlyCommittedRecords(t *testing.T) {

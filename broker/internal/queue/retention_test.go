@@ -29,7 +29,9 @@ func (a *admissionTest) awaitRetention(description string, isDone func() bool) {
 
 func (a *admissionTest) awaitStart(want record.Offset) {
 	a.T.Helper()
-	a.awaitRetention(fmt.Sprint("the shard starts at ", want), func() bool { return groupsOf(a.s).store.startOffset() == want })
+	a.awaitRetention(fmt.Sprint("the shard starts at ", want), func() bool {
+		return groupsOf(a.s).store.startOffset() == want
+	})
 }
 
 func (a *admissionTest) expectEnd(deadLetters int, lost uint64) {
