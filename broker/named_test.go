@@ -239,6 +239,5 @@ func TestNamedSubscriptionRequiresOneDurableStream(t *testing.T) {
 	if e, ok := errors.AsType[*client.Error](err); !ok || e.Op != "subscribe" {
 		t.Errorf("the error does not name the operation: %v", err)
 	}
-	f.wantIs(errorOf(f.c.SubscribePattern(f.ctx, "ev*", client.Named("report"))), client.ErrInvalid)
 	f.wantIs(errorOf(f.c.Subscribe(f.ctx, "events", client.ManualCommit())), client.ErrInvalid)
 }

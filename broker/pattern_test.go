@@ -38,7 +38,7 @@ func (p *patternTest) publish(stream, text string, options ...client.PublishOpti
 	p.must(errorOf(p.writer.Publish(p.ctx, stream, []byte(text), options...)))
 }
 
-func (p *patternTest) subscribe(c *client.Client, options ...client.SubscribeOption) {
+func (p *patternTest) subscribe(c *client.Client, options ...client.PatternOption) {
 	p.t.Helper()
 	sub, err := c.SubscribePattern(p.ctx, "orders.*", options...)
 	p.must(err)
@@ -207,14 +207,6 @@ func TestPatternReportsLimits(t *testing.T) {
 	p.must(p.writer.GrowStream(p.ctx, "orders.b", 3))
 	_, err = p.sub.Next(testContext(t))
 	p.wantError(err, "orders.b", "limit_exceeded")
-
-	for _, option := range []client.SubscribeOption{
-		client.Shard(0), client.FromOffset(1), client.FromCursor(client.Cursor{}),
-	} {
-		if _, err := p.writer.SubscribePattern(p.ctx, "*", option); !errors.Is(err, client.ErrInvalid) {
-			t.Errorf("an option for a single stream was accepted: %v", err)
-		}
-	}
 }
 
 func TestListStreamsReturnsEveryPage(t *testing.T) {

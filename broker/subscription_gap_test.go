@@ -27,16 +27,16 @@ func TestSubscriptionReportsAGapAtTheEndOfTheShard(t *testing.T) {
 			for range records {
 				f.must(errorOf(c.Publish(f.ctx, "jobs", data)))
 			}
-			options := []client.SubscribeOption{client.FromEarliest(), client.QueueCapacity(1)}
+			start, capacity := client.FromEarliest(), client.QueueCapacity(1)
 			var sub reader
 			var err error
 			switch name {
 			case "named":
-				sub, err = c.Subscribe(f.ctx, "jobs", append(options, client.Named("report"))...)
+				sub, err = c.Subscribe(f.ctx, "jobs", start, capacity, client.Named("report"))
 			case "pattern":
-				sub, err = c.SubscribePattern(f.ctx, "*", options...)
+				sub, err = c.SubscribePattern(f.ctx, "*", start, capacity)
 			default:
-				sub, err = c.Subscribe(f.ctx, "jobs", options...)
+				sub, err = c.Subscribe(f.ctx, "jobs", start, capacity)
 			}
 			f.must(err)
 			defer sub.Close()

@@ -19,12 +19,12 @@ func TestBadCertificateAtOneAddressIsNotFatalWhileAnotherMayRecover(t *testing.T
 	var unrelated broker.Config
 	unrelated.TLSCert, unrelated.TLSKey = writeCertificate(t, "unrelated")
 	bad := newProxy(t, "127.0.0.3:"+port, startBroker(t, unrelated).Addr().String())
-	lookup := func(c *config) error {
+	lookup := optionFunc(func(c *config) error {
 		c.lookupHost = func(context.Context, string) ([]netip.Addr, error) {
 			return []netip.Addr{netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("127.0.0.3")}, nil
 		}
 		return nil
-	}
+	})
 	clients := map[string]*Client{
 		"address list": dialTCP(t, good.addr+","+bad.addr, b.CAFile()),
 		"DNS name":     dialTCP(t, "localhost:"+port, b.CAFile(), lookup),

@@ -21,11 +21,11 @@ import (
 
 // WithToken authenticates with a fixed token: an API key, a token issued by felix, or a token from
 // an identity provider. By default the client sends an empty token.
-func WithToken(token string) Option {
-	return func(c *config) error {
+func WithToken(token string) IdentityOption {
+	return optionFunc(func(c *config) error {
 		c.getToken, c.renewsToken = func(context.Context) (string, error) { return token, nil }, false
 		return nil
-	}
+	})
 }
 
 // WithTokenFunc authenticates with tokens from a function, which must always return tokens for the
@@ -34,7 +34,7 @@ func WithToken(token string) Option {
 //
 // The function may be called concurrently. Publishes may wait for it, so it should return a cached
 // token, as an oauth2.ReuseTokenSource does.
-func WithTokenFunc(token func(ctx context.Context) (string, error)) Option {
+func WithTokenFunc(token func(ctx context.Context) (string, error)) IdentityOption {
 	return requiredOption(token != nil, "token function", func(c *config) { c.getToken, c.renewsToken = token, true })
 }
 
@@ -42,7 +42,7 @@ func WithTokenFunc(token func(ctx context.Context) (string, error)) Option {
 // reread whenever the client opens a transport stream and once a second, so a mounted secret can be
 // rotated while the program runs. An API key also sets the tenant, unless a later WithTenant
 // overrides it. Dial fails if the file is unreadable or empty.
-func WithKeyFile(path string) Option {
+func WithKeyFile(path string) IdentityOption {
 	read := func(context.Context) (string, error) {
 		content, err := os.ReadFile(path)
 		token := strings.TrimSpace(string(content))
@@ -51,7 +51,7 @@ func WithKeyFile(path string) Option {
 		}
 		return token, err
 	}
-	return func(c *config) error {
+	return optionFunc(func(c *config) error {
 		token, err := read(context.Background())
 		if err != nil {
 			return fmt.Errorf("key file: %w", err)
@@ -59,15 +59,15 @@ func WithKeyFile(path string) Option {
 		if head, _, ok := strings.Cut(token, "/"); ok && strings.HasPrefix(head, "fxk_") {
 			c.tenant = head[len("fxk_"):]
 		}
-		return WithTokenFunc(read)(c)
-	}
+		return WithTokenFunc(read).apply(c)
+	})
 }
 
 // WithCertificate presents a TLS client certificate, loaded from two PEM files that are reread for
 // each new connection. If no token is configured, the client's principal is cert:SAN, where SAN is
 // the first URI or DNS name in the certificate. Dial fails if the files cannot be loaded.
 func WithCertificate(certFile, keyFile string) Option {
-	return func(c *config) error {
+	return optionFunc(func(c *config) error {
 		c.certificateFile = certFile
 		c.getCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
 			pair, err := tls.LoadX509KeyPair(certFile, keyFile)
@@ -78,16 +78,16 @@ func WithCertificate(certFile, keyFile string) Option {
 		}
 		_, err := c.getCertificate(nil)
 		return err
-	}
+	})
 }
 
 // As returns a new client that authenticates as a different principal, for example one per user of
-// a gateway. opts must supply a token and may set the tenant and namespace; all other settings are
-// inherited from c. The new client shares c's QUIC connections. Over TCP it opens its own
+// a gateway. opts must supply a token and may set the name, tenant and namespace; all other settings
+// are inherited from c. The new client shares c's QUIC connections. Over TCP it opens its own
 // connections.
 //
 // As blocks like Dial until the new client has authenticated. Close the new client before c.
-func (c *Client) As(ctx context.Context, opts ...Option) (*Client, error) {
+func (c *Client) As(ctx context.Context, opts ...IdentityOption) (*Client, error) {
 	config := c.config
 	config.getToken, config.getCertificate, config.parent = defaultConfig(config.network).getToken, nil, c
 	config.certificateFile = ""

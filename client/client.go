@@ -77,10 +77,10 @@ func Dial(ctx context.Context, addr string, opts ...Option) (*Client, error) {
 	return dial(ctx, addr, defaultConfig(sockets.FromContext(ctx)), opts)
 }
 
-func dial(ctx context.Context, addr string, config config, opts []Option) (*Client, error) {
+func dial[O Option](ctx context.Context, addr string, config config, opts []O) (*Client, error) {
 	var problems []error
 	for _, option := range opts {
-		if err := option(&config); err != nil {
+		if err := option.apply(&config); err != nil {
 			problems = append(problems, err)
 		}
 	}

@@ -176,14 +176,14 @@ func TestDialTriesEveryIPAddressOfAName(t *testing.T) {
 	b, first := startProxiedBroker(t)
 	_, port, _ := net.SplitHostPort(first.addr)
 	newProxy(t, "127.0.0.3:"+port, b.Addr().String())
-	lookup := func(c *config) error {
+	lookup := optionFunc(func(c *config) error {
 		c.lookupHost = func(context.Context, string) ([]netip.Addr, error) {
 			return []netip.Addr{
 				netip.MustParseAddr("127.0.0.2"), netip.MustParseAddr("127.0.0.1"), netip.MustParseAddr("127.0.0.3"),
 			}, nil
 		}
 		return nil
-	}
+	})
 	c := dialTCP(t, "localhost:"+port, b.CAFile(), lookup)
 	publishOne(t, c, "orders")
 	first.close()

@@ -33,19 +33,19 @@ func TestStartTimeIncludesRecordsPublishedDuringItsLookup(t *testing.T) {
 			return shards[0].Committed
 		}
 		inGroup("existing", func(g *client.Group) error { return g.Create(ctx, client.FromEarliest()) })
-		for operation, start := range map[string]func(name string, from client.SubscribeOption) client.Offset{
-			"Subscribe": func(_ string, from client.SubscribeOption) client.Offset { return subscribe(from) },
-			"Named": func(name string, from client.SubscribeOption) client.Offset {
+		for operation, start := range map[string]func(name string, from client.StartOption) client.Offset{
+			"Subscribe": func(_ string, from client.StartOption) client.Offset { return subscribe(from) },
+			"Named": func(name string, from client.StartOption) client.Offset {
 				return subscribe(client.Named(name), from)
 			},
-			"ResetSubscription": func(name string, from client.SubscribeOption) client.Offset {
+			"ResetSubscription": func(name string, from client.StartOption) client.Offset {
 				check(t, c.ResetSubscription(ctx, "jobs", name, from))
 				return subscribe(client.Named(name))
 			},
-			"Create": func(name string, from client.SubscribeOption) client.Offset {
+			"Create": func(name string, from client.StartOption) client.Offset {
 				return inGroup(name, func(g *client.Group) error { return g.Create(ctx, from) })
 			},
-			"Seek": func(_ string, from client.SubscribeOption) client.Offset {
+			"Seek": func(_ string, from client.StartOption) client.Offset {
 				return inGroup("existing", func(g *client.Group) error { return g.Seek(ctx, from) })
 			},
 		} {
@@ -83,7 +83,7 @@ func TestPatternStartsInDurableAndInMemoryStreams(t *testing.T) {
 			}
 			memnet.Advance(time.Millisecond)
 		}
-		subscribe := func(from client.SubscribeOption) *client.PatternSubscription {
+		subscribe := func(from client.PatternOption) *client.PatternSubscription {
 			sub, err := c.SubscribePattern(ctx, "orders.*", from)
 			check(t, err)
 			t.Cleanup(func() { sub.Close() })

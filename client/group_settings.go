@@ -80,7 +80,7 @@ func (s *GroupSettings) toWire() (w wire.GroupSettings, err error) {
 // The error is ErrInvalid for invalid settings, and for a change to OrderByKey while the group has
 // unsettled records. No shard has changed in these cases. After a failure of a broker or a connection,
 // only some shards may have the new settings; repeat the call.
-func (g *Group) Configure(ctx context.Context, settings GroupSettings, from ...SubscribeOption) error {
+func (g *Group) Configure(ctx context.Context, settings GroupSettings, from ...SeekOption) error {
 	const op = "group configure"
 	m := &wire.GroupConfigure{Scope: g.client.wireScope(g.stream), Group: g.name}
 	var err error

@@ -294,25 +294,25 @@ func TestGroupPosition(t *testing.T) {
 		return at
 	}
 	for _, test := range []struct {
-		move func(context.Context, ...client.SubscribeOption) error
-		to   []client.SubscribeOption
+		move func(context.Context, ...client.SeekOption) error
+		to   []client.SeekOption
 		want [2]client.Offset
 	}{
-		{g.Create, []client.SubscribeOption{client.FromLatest()}, [2]client.Offset{3, 3}},
-		{g.Create, []client.SubscribeOption{client.FromEarliest()}, [2]client.Offset{3, 3}},
-		{g.Seek, []client.SubscribeOption{client.FromEarliest()}, [2]client.Offset{0, 0}},
-		{g.Seek, []client.SubscribeOption{client.FromOffset(2), client.Shard(1)}, [2]client.Offset{0, 2}},
-		{g.Seek, []client.SubscribeOption{client.FromOffsets(map[uint32]client.Offset{0: 1})}, [2]client.Offset{1, 2}},
-		{g.Seek, []client.SubscribeOption{client.FromLatest(), client.FromOffsets(map[uint32]client.Offset{0: 1})}, [2]client.Offset{1, 3}},
-		{g.Seek, []client.SubscribeOption{client.FromTime(start.Add(-time.Minute))}, [2]client.Offset{0, 0}},
-		{g.Seek, []client.SubscribeOption{client.FromTime(time.Now().Add(time.Hour))}, [2]client.Offset{3, 3}},
+		{g.Create, []client.SeekOption{client.FromLatest()}, [2]client.Offset{3, 3}},
+		{g.Create, []client.SeekOption{client.FromEarliest()}, [2]client.Offset{3, 3}},
+		{g.Seek, []client.SeekOption{client.FromEarliest()}, [2]client.Offset{0, 0}},
+		{g.Seek, []client.SeekOption{client.FromOffset(2), client.Shard(1)}, [2]client.Offset{0, 2}},
+		{g.Seek, []client.SeekOption{client.FromOffsets(map[uint32]client.Offset{0: 1})}, [2]client.Offset{1, 2}},
+		{g.Seek, []client.SeekOption{client.FromLatest(), client.FromOffsets(map[uint32]client.Offset{0: 1})}, [2]client.Offset{1, 3}},
+		{g.Seek, []client.SeekOption{client.FromTime(start.Add(-time.Minute))}, [2]client.Offset{0, 0}},
+		{g.Seek, []client.SeekOption{client.FromTime(time.Now().Add(time.Hour))}, [2]client.Offset{3, 3}},
 	} {
 		check(t, test.move(ctx, test.to...))
 		if got := committed(); got != test.want {
 			t.Errorf("at %v, want %v", got, test.want)
 		}
 	}
-	for _, wrong := range [][]client.SubscribeOption{nil, {client.FromOffset(0)}, {client.FromOffset(9), client.Shard(0)}} {
+	for _, wrong := range [][]client.SeekOption{nil, {client.FromOffset(0)}, {client.FromOffset(9), client.Shard(0)}} {
 		if err := g.Seek(ctx, wrong...); !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("a bad seek: %v", err)
 		}

@@ -170,7 +170,7 @@ func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string
 
 // Create creates the group at the given start position instead of at the oldest record. Shards in
 // which the group already exists are unchanged. It takes the same options as Seek.
-func (g *Group) Create(ctx context.Context, from ...SubscribeOption) error {
+func (g *Group) Create(ctx context.Context, from ...SeekOption) error {
 	return g.seek(ctx, true, from)
 }
 
@@ -182,9 +182,9 @@ func (g *Group) Create(ctx context.Context, from ...SubscribeOption) error {
 //
 // Shards move independently. If only some of them moved, the error matches ErrOutcomeUnknown and
 // ErrPartial; Describe shows the positions. The same holds for Create, Delete, Redrive and Discard.
-func (g *Group) Seek(ctx context.Context, to ...SubscribeOption) error { return g.seek(ctx, false, to) }
+func (g *Group) Seek(ctx context.Context, to ...SeekOption) error { return g.seek(ctx, false, to) }
 
-func (g *Group) seek(ctx context.Context, ifNew bool, options []SubscribeOption) error {
+func (g *Group) seek(ctx context.Context, ifNew bool, options []SeekOption) error {
 	seeks, err := g.resolveSeeks(ctx, "group seek", options)
 	if err != nil {
 		return err
@@ -225,9 +225,9 @@ func (g *Group) checkExists(ctx context.Context, op string, first wire.GroupScop
 }
 
 // resolveSeeks returns a request for each shard that options give a position. There is at least one.
-func (g *Group) resolveSeeks(ctx context.Context, op string, options []SubscribeOption) ([]*wire.GroupSeek, error) {
+func (g *Group) resolveSeeks(ctx context.Context, op string, options []SeekOption) ([]*wire.GroupSeek, error) {
 	var o subscribeOptions
-	if err := o.apply(options); err != nil {
+	if err := applyReaderOptions(&o, options); err != nil {
 		return nil, invalidf(op, g.stream, "%v", err)
 	}
 	r, err := g.client.freshRoute(ctx, g.getStreamState(), op)

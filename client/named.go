@@ -43,20 +43,20 @@ var ErrFenced = errors.New("client: subscriber fenced")
 // A name belongs to the principal that first subscribes with it. For other principals, Subscribe fails with
 // ErrForbidden, unless they have the permission group.manage on the stream.
 func Named(name string) SubscribeOption {
-	return func(o *subscribeOptions) error {
+	return readerOptionFunc(func(o *subscribeOptions) error {
 		o.name = name
 		return record.CheckName("subscription", name)
-	}
+	})
 }
 
 // ManualCommit turns off the automatic commits of a [Named] subscription, so that only
 // [Subscription.Commit] advances its position. Use it if records are still being processed when the
 // program calls Next again. Subscribe fails with ErrInvalid if the subscription has no name.
 func ManualCommit() SubscribeOption {
-	return func(o *subscribeOptions) error {
+	return readerOptionFunc(func(o *subscribeOptions) error {
 		o.manualCommit = true
 		return nil
-	}
+	})
 }
 
 // A namedTarget addresses the stored positions of one name.

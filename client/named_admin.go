@@ -57,14 +57,15 @@ func (c *Client) NamedSubscriptions(ctx context.Context, stream string) ([]Named
 //
 // Shards move independently. If only some of them moved, the error matches ErrOutcomeUnknown and
 // ErrPartial; repeat the call.
-func (c *Client) ResetSubscription(ctx context.Context, stream, name string, to ...SubscribeOption) error {
+func (c *Client) ResetSubscription(ctx context.Context, stream, name string, to ...SeekOption) error {
 	const op = "reset subscription"
-	o := subscribeOptions{namespace: c.config.namespace}
-	err := errors.Join(record.CheckName("stream", stream), record.CheckName("subscription", name), o.apply(to))
+	var o subscribeOptions
+	err := errors.Join(
+		record.CheckName("stream", stream), record.CheckName("subscription", name), applyReaderOptions(&o, to))
 	if err != nil {
 		return invalidf(op, stream, "%v", err)
 	}
-	t := &namedTarget{target: c.getStreamState(o.namespace, stream), name: name, incarnation: o.incarnation}
+	t := &namedTarget{target: c.getStreamState(c.config.namespace, stream), name: name, incarnation: o.incarnation}
 	shards, err := t.selectShards(ctx, op, &o)
 	if err != nil {
 		return err

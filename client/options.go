@@ -23,7 +23,21 @@ import (
 )
 
 // An Option configures a [Client]. An invalid value makes Dial fail before anything is sent.
-type Option func(*config) error
+type Option interface{ apply(*config) error }
+
+// An IdentityOption is an [Option] that sets the credentials, name, tenant or namespace of a client. It also
+// applies to [Client.As].
+type IdentityOption interface {
+	Option
+	isIdentityOption()
+}
+
+// An optionFunc implements Option and IdentityOption. The result type of the function that creates an option
+// decides where it compiles.
+type optionFunc func(*config) error
+
+func (f optionFunc) apply(c *config) error { return f(c) }
+func (optionFunc) isIdentityOption()       {}
 
 // A config holds the result of applying the options of Dial. It is read-only afterwards.
 type config struct {
@@ -125,7 +139,7 @@ func defaultConfig(network sockets.Network) config {
 
 // WithTuning applies the non-zero fields of t. Dial fails if a field is out of range.
 func WithTuning(t Tuning) Option {
-	return func(c *config) error {
+	return optionFunc(func(c *config) error {
 		var problems []error
 		to := &c.Tuning
 		overrideIfSet(&problems, "Backoff", &to.Backoff, t.Backoff, 1, forever)
@@ -142,7 +156,7 @@ func WithTuning(t Tuning) Option {
 		overrideIfSet(&problems, "PublishStreams", &to.PublishStreams, t.PublishStreams, 1, 64)
 		overrideIfSet(&problems, "MaxPacketBytes", &to.MaxPacketBytes, t.MaxPacketBytes, udp.MinPacketBytes, udp.MaxPacketBytes)
 		return errors.Join(problems...)
-	}
+	})
 }
 
 // forever is the longest possible duration. It is the upper bound of settings that have no maximum.
@@ -164,7 +178,7 @@ func overrideIfSet[T int | time.Duration](problems *[]error, name string, field 
 
 // requiredOption returns an Option that applies the function set to the config. If present is
 // false, the Option fails instead with an error that reports the named argument as missing.
-func requiredOption(present bool, name string, set func(*config)) Option {
+func requiredOption(present bool, name string, set func(*config)) optionFunc {
 	return func(c *config) error {
 		if !present {
 			return fmt.Errorf("%s is missing", name)
@@ -177,14 +191,14 @@ func requiredOption(present bool, name string, set func(*config)) Option {
 // WithName sets the name under which operators see the client in `felix top`, the console and
 // problem reports. The default is program@host. The name must be 1 to 1,024 bytes of UTF-8, of
 // which the broker shows 128 characters. It has no effect on permissions.
-func WithName(name string) Option {
-	return func(c *config) error {
+func WithName(name string) IdentityOption {
+	return optionFunc(func(c *config) error {
 		c.clientName = name
 		if name == "" || len(name) > 1024 || !utf8.ValidString(name) {
 			return fmt.Errorf("invalid client name %.40q; use 1 to 1,024 bytes of UTF-8", name)
 		}
 		return nil
-	}
+	})
 }
 
 func defaultName() string {
@@ -195,20 +209,20 @@ func defaultName() string {
 
 // WithTenant sets the tenant for all requests. The default is "default". The token must be valid
 // for this tenant.
-func WithTenant(tenant string) Option {
-	return func(c *config) error {
+func WithTenant(tenant string) IdentityOption {
+	return optionFunc(func(c *config) error {
 		c.tenant = tenant
 		return record.CheckName("tenant", tenant)
-	}
+	})
 }
 
 // WithNamespace sets the namespace for requests that do not specify their own. The default is
 // "default".
-func WithNamespace(namespace string) Option {
-	return func(c *config) error {
+func WithNamespace(namespace string) IdentityOption {
+	return optionFunc(func(c *config) error {
 		c.namespace = namespace
 		return record.CheckName("namespace", namespace)
-	}
+	})
 }
 
 // WithCAFile trusts the certificates in a PEM file instead of the system roots. For a broker with a
@@ -216,11 +230,11 @@ func WithNamespace(namespace string) Option {
 // new connection, so it can be replaced while the program runs. If it becomes unreadable, new
 // connections fail with ErrUnavailable and are retried.
 func WithCAFile(path string) Option {
-	return func(c *config) error {
+	return optionFunc(func(c *config) error {
 		c.caFile = &caFile{path: path}
 		_, err := c.caFile.load()
 		return err
-	}
+	})
 }
 
 // WithRootCAs trusts the certificates in pool instead of the system roots. The caller must not
@@ -271,13 +285,13 @@ func ParseTransport(name string) (Transport, error) {
 // WithTransport restricts the client to one transport. The default, Auto, tries TCP first, and
 // starts QUIC in parallel after 250 ms or as soon as TCP fails.
 func WithTransport(t Transport) Option {
-	return func(c *config) error {
+	return optionFunc(func(c *config) error {
 		if t > QUIC {
 			return fmt.Errorf("invalid transport %d; use Auto, TCP or QUIC", t)
 		}
 		c.transport = t
 		return nil
-	}
+	})
 }
 
 // WithLogger sets the logger for events such as reconnections and resumed subscriptions. By default

@@ -30,14 +30,14 @@ type patternOptions struct {
 // MaxShards sets how many shards the streams of a pattern subscription may have in total, from 1 to
 // 65,536. The default is 4,096. Each shard also counts as one subscription towards the broker's setting
 // max_subscriptions_per_conn and the tenant's quota.
-func MaxShards(n int) SubscribeOption {
-	return func(o *subscribeOptions) error {
+func MaxShards(n int) PatternOption {
+	return readerOptionFunc(func(o *subscribeOptions) error {
 		if n < 1 || n > 1<<16 {
 			return fmt.Errorf("invalid MaxShards %d; use 1 to %d", n, 1<<16)
 		}
 		o.pattern.maxShards = n
 		return nil
-	}
+	})
 }
 
 // A PatternCursor is the position of a pattern subscription. It can be stored as JSON.
@@ -50,11 +50,11 @@ type PatternCursor struct {
 // may belong to a different pattern. Streams and shards that the cursor does not list, and streams that
 // were recreated since, start at their first record. Records that retention has deleted in the meantime
 // are reported as a [*GapError]. With the zero PatternCursor, the other options select the start.
-func FromPatternCursor(cursor PatternCursor) SubscribeOption {
-	return func(o *subscribeOptions) error {
+func FromPatternCursor(cursor PatternCursor) PatternOption {
+	return readerOptionFunc(func(o *subscribeOptions) error {
 		o.pattern.cursors = maps.Clone(cursor.Streams)
 		return nil
-	}
+	})
 }
 
 // A PatternSubscription delivers the records of all streams that match a pattern, in order per shard.
@@ -87,27 +87,14 @@ type PatternSubscription struct {
 // returns, the stream continues at its position.
 //
 // The error is ErrTooManyShards if the streams exceed [MaxShards], and ErrForbidden if the caller has no
-// permission to subscribe in the namespace. It is ErrInvalid for an invalid pattern, and for the options that
-// refer to a single stream, such as Shard, Named, FromOffset, FromOffsets and FromCursor. Retries and the
+// permission to subscribe in the namespace. It is ErrInvalid for an invalid pattern or option. Retries and the
 // context work as in [Client.Subscribe].
 func (c *Client) SubscribePattern(
-	ctx context.Context, pattern string, opts ...SubscribeOption,
+	ctx context.Context, pattern string, opts ...PatternOption,
 ) (*PatternSubscription, error) {
 	const op = "subscribe"
 	o := subscribeOptions{namespace: c.config.namespace, start: record.Start{Kind: record.StartLatest}}
-	problems := []error{o.apply(opts)}
-	if o.singleShard || o.offsets != nil || o.start.Kind == record.StartOffset {
-		problems = append(problems, errors.New(
-			"shards and offsets belong to a single stream; use FromPatternCursor to resume a pattern"))
-	}
-	if o.untilEnd {
-		problems = append(problems, errors.New("UntilEnd needs a single stream; use Subscribe"))
-	}
-	if o.name != "" || o.manualCommit {
-		problems = append(problems, errors.New(
-			"a named subscription belongs to a single stream; use FromPatternCursor to resume a pattern"))
-	}
-	if err := errors.Join(problems...); err != nil {
+	if err := applyReaderOptions(&o, opts); err != nil {
 		return nil, invalidf(op, pattern, "%v", err)
 	}
 	if c.closeCalled.Load() {

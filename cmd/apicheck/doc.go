@@ -3,7 +3,9 @@
 //	go run -C cmd/apicheck .           # check
 //	go run -C cmd/apicheck . -record   # check, and make the current API the baseline
 //
-// The baselines are in the directory released. They do not depend on git history, the toolchain or the module path.
+// The baselines are in the directory released, and describe 0.1.0-rc.2. They do not depend on git history, the
+// toolchain or the module path.
+//
 // Additions pass the check, and become binding when a release records them. The flag -force records an incompatible
 // API too.
 //

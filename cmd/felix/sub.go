@@ -215,12 +215,8 @@ func (o subOptions) subscribeOptions(ctx context.Context, c *client.Client) ([]c
 		options = append(options, client.Shard(0), client.FromOffset(client.Offset(o.startOffset)))
 	case o.hasStartOffset:
 		options = append(options, client.FromOffset(client.Offset(o.startOffset)))
-	case !o.startTime.IsZero():
-		options = append(options, client.FromTime(o.startTime))
-	case o.startPosition == "earliest":
-		options = append(options, client.FromEarliest())
 	default:
-		options = append(options, client.FromLatest())
+		options = append(options, o.startOption())
 	}
 	if o.name != "" {
 		options = append(options, client.Named(o.name))
@@ -229,6 +225,17 @@ func (o subOptions) subscribeOptions(ctx context.Context, c *client.Client) ([]c
 		options = append(options, client.UntilEnd())
 	}
 	return options, nil
+}
+
+// startOption returns the client option for a start position that is not an offset.
+func (o subOptions) startOption() client.StartOption {
+	switch {
+	case !o.startTime.IsZero():
+		return client.FromTime(o.startTime)
+	case o.startPosition == "earliest":
+		return client.FromEarliest()
+	}
+	return client.FromLatest()
 }
 
 // fetchEndOffsets returns the next offset to be written in each selected shard.

@@ -31,10 +31,7 @@ func (a *app) subscribeToPattern(cmd *cobra.Command, o subOptions) error {
 		return err
 	}
 	defer c.Close()
-	options, err := o.subscribeOptions(ctx, c)
-	if err != nil {
-		return err
-	}
+	options := []client.PatternOption{o.startOption()}
 	if cmd.Flags().Changed("max-shards") {
 		options = append(options, client.MaxShards(o.maxShards))
 	}

@@ -54,7 +54,7 @@ func (a *app) followStream(c *client.Client, q *sequence, options ...client.Subs
 	s := q.stream
 	var cursor client.Cursor
 	a.runSessions(a.ctx, q.isComplete, func(ctx context.Context) {
-		start := client.FromEarliest()
+		var start client.SeekOption = client.FromEarliest()
 		if len(cursor.Offsets) > 0 {
 			start = client.FromCursor(cursor)
 		}
@@ -174,7 +174,10 @@ func subscribeByPattern(a *app) {
 	}
 	var cursor client.PatternCursor
 	a.runSessions(a.ctx, isComplete, func(ctx context.Context) {
-		options := append(a.subscribeOptions(), client.FromEarliest(), client.FromPatternCursor(cursor))
+		options := []client.PatternOption{client.FromEarliest(), client.FromPatternCursor(cursor)}
+		for _, option := range a.subscribeOptions() {
+			options = append(options, option.(client.ReceiveOption))
+		}
 		sub, err := c.SubscribePattern(ctx, "*", options...)
 		if !a.check(ctx, "subscribe to a pattern", err) {
 			return
