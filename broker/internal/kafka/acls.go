@@ -45,18 +45,22 @@ func accessErrorCode(err error) int16 {
 	return code
 }
 
-// namespaceObject returns the connection's namespace, which plays the part of Kafka's cluster resource.
-func (c *conn) namespaceObject() rbac.Object { return rbac.ObjectAt(c.session.Tenant, c.namespace) }
+// An aclAPI serves the requests that list, create and delete ACLs.
+type aclAPI struct {
+	client         *client
+	resources      *requestResources
+	isAuthDisabled func() bool
+}
 
 // beginACLRequest authorizes a request for ACLs, and waits until the catalog is current.
-func (c *conn) beginACLRequest(required *rbac.Requirement) error {
-	if c.server.config.IsAuthDisabled() {
+func (a *aclAPI) beginACLRequest(required *rbac.Requirement) error {
+	if a.isAuthDisabled() {
 		return errSecurityDisabled
 	}
-	if err := c.session.Authorize(required, c.namespaceObject()); err != nil {
+	if err := a.client.session.Authorize(required, a.client.namespaceObject()); err != nil {
 		return err
 	}
-	return c.session.AwaitCatalog()
+	return a.client.session.AwaitCatalog()
 }
 
 // A storedACL is a rule and its form as an ACL. Several rules can have the same ACL.
@@ -69,15 +73,15 @@ func (a *storedACL) responseBytes() int { return aclBytes + len(a.ResourceName) 
 
 // listACLs returns the sorted ACLs of the namespace on whose objects the client has any of actions. Their memory is
 // charged to the request.
-func (c *conn) listACLs(actions rbac.Action) (acls []storedACL, err error) {
-	grants, _, err := c.session.Grants()
+func (a *aclAPI) listACLs(actions rbac.Action) (acls []storedACL, err error) {
+	grants, _, err := a.client.session.Grants()
 	if err != nil {
 		return nil, err
 	}
-	for subject, permissions := range c.session.Access().Rules {
+	for subject, permissions := range a.client.session.Access().Rules {
 		for _, permission := range permissions {
 			rule := permission.RuleFor(subject)
-			acl, isACL := kafkaacl.FromRule(rule, c.session.Tenant, c.namespace)
+			acl, isACL := kafkaacl.FromRule(rule, a.client.session.Tenant, a.client.namespace)
 			if !isACL {
 				continue
 			}
@@ -87,7 +91,7 @@ func (c *conn) listACLs(actions rbac.Action) (acls []storedACL, err error) {
 			}
 		}
 	}
-	c.chargeMemory(len(acls) * aclBytes)
+	a.resources.chargeMemory(len(acls) * aclBytes)
 	slices.SortFunc(acls, func(a, b storedACL) int { return kafkaacl.Compare(a.ACL, b.ACL) })
 	return acls, nil
 }
@@ -100,18 +104,18 @@ func checkFilter(filter *kafkaacl.Filter) error {
 	return nil
 }
 
-func (c *conn) describeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest) (*kmsg.DescribeACLsResponse, error) {
+func (a *aclAPI) describeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest) (*kmsg.DescribeACLsResponse, error) {
 	filter := kafkaacl.Filter{
 		ResourceType: req.ResourceType, ResourceName: req.ResourceName, PatternType: req.ResourcePatternType,
 		Principal: req.Principal, Host: req.Host, Operation: req.Operation, Permission: req.PermissionType,
 	}
 	var acls []storedACL
-	err := c.beginACLRequest(&describeACLsRequirement)
+	err := a.beginACLRequest(&describeACLsRequirement)
 	if err == nil {
 		err = checkFilter(&filter)
 	}
 	if err == nil {
-		acls, err = c.listACLs(rbac.RBACView | rbac.KafkaClusterDescribe)
+		acls, err = a.listACLs(rbac.RBACView | rbac.KafkaClusterDescribe)
 	}
 	response := kmsg.NewPtrDescribeACLsResponse()
 	response.ErrorCode, response.ErrorMessage = accessErrorCode(err), errorMessage(err)
@@ -134,18 +138,18 @@ func (c *conn) describeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest) 
 		responseBytes += acl.responseBytes()
 		previous = acl.ACL
 	}
-	return response, c.awaitResponseBudget(ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
 }
 
-func (c *conn) createACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*kmsg.CreateACLsResponse, error) {
-	admin := c.newAdminRequest(ctx)
-	requestErr := c.beginACLRequest(&changeACLsRequirement)
+func (a *aclAPI) createACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*kmsg.CreateACLsResponse, error) {
+	admin := newAdminRequest(ctx, a.client)
+	requestErr := a.beginACLRequest(&changeACLsRequirement)
 	response := kmsg.NewPtrCreateACLsResponse()
 	response.Results = make([]kmsg.CreateACLsResponseResult, len(req.Creations))
 	for i, creation := range req.Creations {
 		err := requestErr
 		if err == nil {
-			err = admin.createACL(kafkaacl.ACL{
+			err = a.createACL(admin, kafkaacl.ACL{
 				ResourceType: creation.ResourceType, ResourceName: creation.ResourceName,
 				PatternType: creation.ResourcePatternType, Principal: creation.Principal, Host: creation.Host,
 				Operation: creation.Operation, Permission: creation.PermissionType,
@@ -156,23 +160,23 @@ func (c *conn) createACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*km
 	return response, nil
 }
 
-func (a *adminRequest) createACL(acl kafkaacl.ACL) error {
-	if err := a.beginItem(); err != nil {
+func (a *aclAPI) createACL(admin *adminRequest, acl kafkaacl.ACL) error {
+	if err := admin.beginItem(); err != nil {
 		return err
 	}
-	rule, err := acl.Rule(a.conn.session.Tenant, a.conn.namespace)
+	rule, err := acl.Rule(a.client.session.Tenant, a.client.namespace)
 	if err != nil {
 		return adminErrorf(codeInvalidRequest, "%v", err)
 	}
-	return a.conn.session.ChangeAccess(rbac.Change{Rule: &rule})
+	return a.client.session.ChangeAccess(rbac.Change{Rule: &rule})
 }
 
-func (c *conn) deleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*kmsg.DeleteACLsResponse, error) {
-	admin := c.newAdminRequest(ctx)
+func (a *aclAPI) deleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*kmsg.DeleteACLsResponse, error) {
+	admin := newAdminRequest(ctx, a.client)
 	var remaining []storedACL
-	requestErr := c.beginACLRequest(&changeACLsRequirement)
+	requestErr := a.beginACLRequest(&changeACLsRequirement)
 	if requestErr == nil {
-		remaining, requestErr = c.listACLs(rbac.RBACPolicyManage)
+		remaining, requestErr = a.listACLs(rbac.RBACPolicyManage)
 	}
 	response := kmsg.NewPtrDeleteACLsResponse()
 	response.Results = make([]kmsg.DeleteACLsResponseResult, len(req.Filters))
@@ -204,13 +208,15 @@ func (c *conn) deleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*km
 			}
 			return matches
 		})
-		result.MatchingACLs = admin.deleteRules(matching)
+		result.MatchingACLs = a.deleteRules(admin, matching)
 	}
-	return response, c.awaitResponseBudget(ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
 }
 
 // deleteRules deletes the rules of sorted ACLs, and returns one result for each distinct ACL.
-func (a *adminRequest) deleteRules(acls []storedACL) (results []kmsg.DeleteACLsResponseResultMatchingACL) {
+func (a *aclAPI) deleteRules(
+	admin *adminRequest, acls []storedACL,
+) (results []kmsg.DeleteACLsResponseResultMatchingACL) {
 	for i, acl := range acls {
 		if i == 0 || acl.ACL != acls[i-1].ACL {
 			results = append(results, kmsg.DeleteACLsResponseResultMatchingACL{
@@ -218,9 +224,9 @@ func (a *adminRequest) deleteRules(acls []storedACL) (results []kmsg.DeleteACLsR
 				Principal: acl.Principal, Host: acl.Host, Operation: acl.Operation, PermissionType: acl.Permission,
 			})
 		}
-		err := a.beginItem()
+		err := admin.beginItem()
 		if err == nil {
-			err = a.conn.session.ChangeAccess(rbac.Change{Rule: &acl.rule, Remove: true})
+			err = a.client.session.ChangeAccess(rbac.Change{Rule: &acl.rule, Remove: true})
 		}
 		if err != nil && !errors.Is(err, rbac.ErrNotFound) { // another request may have deleted it
 			result := &results[len(results)-1]
@@ -228,40 +234,4 @@ func (a *adminRequest) deleteRules(acls []storedACL) (results []kmsg.DeleteACLsR
 		}
 	}
 	return results
-}
-
-// allowsClusterAction reports whether the client may make a request that Kafka authorizes on its cluster resource, and
-// that felix allows to every client with a native permission. Any of actions suffices, anywhere in the namespace.
-func (c *conn) allowsClusterAction(actions rbac.Action) bool {
-	grants, _, err := c.session.Grants()
-	return err == nil && (grants.HasNativeActions() || grants.AllowedActionsWithin(c.namespaceObject())&actions != 0)
-}
-
-// authorizeClusterAction is like allowsClusterAction, but audits a rejection and returns its error.
-func (c *conn) authorizeClusterAction(actions rbac.Action) error {
-	if c.allowsClusterAction(actions) {
-		return nil
-	}
-	required := rbac.Requirement{Actions: actions, ObjectKind: "namespace", AnyActionSuffices: true}
-	if err := c.session.Authorize(&required, c.namespaceObject()); err != nil {
-		c.closeIfDenialIsRetriable(err)
-		return adminErrorf(codeClusterAuthorizationFailed, "%v", err)
-	}
-	return nil
-}
-
-// clusterOperations returns the client's permissions on the cluster as a bit set of Kafka's ACL operations.
-func (c *conn) clusterOperations() (operations int32) {
-	addIf := func(isAllowed bool, operation kmsg.ACLOperation) {
-		if isAllowed {
-			operations |= 1 << operation
-		}
-	}
-	namespace := c.namespaceObject()
-	addIf(c.session.Allows(createRequirement, namespace), kmsg.ACLOperationCreate)
-	addIf(c.session.Allows(changeACLsRequirement, namespace), kmsg.ACLOperationAlter)
-	addIf(c.session.Allows(describeACLsRequirement, namespace), kmsg.ACLOperationDescribe)
-	addIf(c.allowsClusterAction(rbac.KafkaClusterDescribeConfigs), kmsg.ACLOperationDescribeConfigs)
-	addIf(c.allowsClusterAction(rbac.KafkaClusterIdempotentWrite), kmsg.ACLOperationIdempotentWrite)
-	return operations
 }

@@ -16,11 +16,12 @@ import (
 // A handler executes a request whose header has been read. It runs on the connection's reader, and may block
 // until ctx ends. An error closes the connection, so errors for the client belong in the response.
 //
-// The function ordinary builds the handlers of most APIs. Produce and Fetch implement handler themselves:
+// The function ordinary builds the handlers of most APIs. The function direct builds those that transfer records,
+// which must follow these rules:
 //
-//   - A handler that writes with conn.writeResponse or conn.respond, or that calls request.decode, must
-//     first call conn.responses.awaitIdle.
-//   - A handler that responds after it has returned uses conn.responses.reserve and complete.
+//   - A handler that writes with socket.writeResponse or request.respond, or that calls request.decode, must
+//     first call responseQueue.awaitIdle.
+//   - A handler that responds after it has returned uses responseQueue.reserve and complete.
 //   - A Produce request can have 100 MiB, so it must be read field by field and batch by batch, with
 //     request.readFull and request.readChunk, and never with request.decode.
 type handler func(c *conn, ctx context.Context, r *request) error
@@ -43,80 +44,81 @@ var apisByKey = map[kmsg.Key]*api{}
 // The table is filled in at run time, because the handler of ApiVersions refers to it.
 func init() {
 	// Connections
-	offer(kmsg.ApiVersions, 0, 4, ordinary((*conn).apiVersions)).beforeAuth = true
-	offer(kmsg.SASLHandshake, 0, 1, ordinary((*conn).saslHandshake)).beforeAuth = true
-	offer(kmsg.SASLAuthenticate, 0, 2, ordinary((*conn).saslAuthenticate)).beforeAuth = true
-	offer(kmsg.Metadata, 0, 12, ordinary((*conn).metadata))
-	offer(kmsg.DescribeTopicPartitions, 0, 0, ordinary((*conn).describeTopicPartitions))
-	offer(kmsg.DescribeCluster, 0, 2, ordinary((*conn).describeCluster))
+	offer(kmsg.ApiVersions, 0, 4, ordinary(versionsOf, (*versionAPI).apiVersions)).beforeAuth = true
+	offer(kmsg.SASLHandshake, 0, 1, ordinary(authOf, (*authenticator).saslHandshake)).beforeAuth = true
+	offer(kmsg.SASLAuthenticate, 0, 2, ordinary(authOf, (*authenticator).saslAuthenticate)).beforeAuth = true
+	offer(kmsg.Metadata, 0, 12, ordinary(metadataOf, (*metadataAPI).metadata))
+	offer(kmsg.DescribeTopicPartitions, 0, 0, ordinary(metadataOf, (*metadataAPI).describeTopicPartitions))
+	offer(kmsg.DescribeCluster, 0, 2, ordinary(metadataOf, (*metadataAPI).describeCluster))
 
 	// ACLs and users
-	offer(kmsg.DescribeACLs, 1, 3, ordinary((*conn).describeACLs)).isExpensive = true
-	offer(kmsg.CreateACLs, 1, 3, ordinary((*conn).createACLs))
-	offer(kmsg.DeleteACLs, 1, 3, ordinary((*conn).deleteACLs)).isExpensive = true
-	offer(kmsg.DescribeUserSCRAMCredentials, 0, 0, ordinary((*conn).describeUserSCRAMCredentials)).isExpensive = true
-	offer(kmsg.AlterUserSCRAMCredentials, 0, 0, ordinary((*conn).alterUserSCRAMCredentials))
+	offerExpensive(kmsg.DescribeACLs, 1, 3, ordinary(aclsOf, (*aclAPI).describeACLs))
+	offer(kmsg.CreateACLs, 1, 3, ordinary(aclsOf, (*aclAPI).createACLs))
+	offerExpensive(kmsg.DeleteACLs, 1, 3, ordinary(aclsOf, (*aclAPI).deleteACLs))
+	offerExpensive(kmsg.DescribeUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*userAPI).describeUserSCRAMCredentials))
+	offer(kmsg.AlterUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*userAPI).alterUserSCRAMCredentials))
 
-	// Producers
-	offer(kmsg.Produce, 0, 12, (*conn).produce) // librdkafka compresses only if version 0 is offered
-	offer(kmsg.InitProducerID, 0, 5, ordinary((*conn).initProducerID))
+	// Producers. librdkafka compresses only if version 0 of Produce is offered.
+	offer(kmsg.Produce, 0, 12, direct(produceOf, (*produceAPI).produce))
+	offer(kmsg.InitProducerID, 0, 5, ordinary(produceOf, (*produceAPI).initProducerID))
 
 	// Transactions. They are also offered before their cluster version, because clients cache this table.
-	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary((*conn).addPartitionsToTxn)) // only brokers send later versions
-	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary((*conn).addOffsetsToTxn))
-	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary((*conn).txnOffsetCommit))
-	offer(kmsg.EndTxn, 0, 5, ordinary((*conn).endTxn))
-	offer(kmsg.ListTransactions, 0, 1, ordinary((*conn).listTransactions)).isExpensive = true
-	offer(kmsg.DescribeTransactions, 0, 0, ordinary((*conn).describeTransactions)).isExpensive = true
-	offer(kmsg.DescribeProducers, 0, 0, ordinary((*conn).describeProducers)).isExpensive = true
-	offer(kmsg.WriteTxnMarkers, 1, 1, ordinary((*conn).writeTxnMarkers)).isExpensive = true
+	// Only brokers send later versions of AddPartitionsToTxn.
+	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary(transactionsOf, (*transactionAPI).addPartitionsToTxn))
+	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary(transactionsOf, (*transactionAPI).addOffsetsToTxn))
+	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary(transactionsOf, (*transactionAPI).txnOffsetCommit))
+	offer(kmsg.EndTxn, 0, 5, ordinary(transactionsOf, (*transactionAPI).endTxn))
+	offerExpensive(kmsg.ListTransactions, 0, 1, ordinary(transactionsOf, (*transactionAPI).listTransactions))
+	offerExpensive(kmsg.DescribeTransactions, 0, 0, ordinary(transactionsOf, (*transactionAPI).describeTransactions))
+	offerExpensive(kmsg.DescribeProducers, 0, 0, ordinary(transactionsOf, (*transactionAPI).describeProducers))
+	offerExpensive(kmsg.WriteTxnMarkers, 1, 1, ordinary(transactionsOf, (*transactionAPI).writeTxnMarkers))
 
 	// Consumers
-	offer(kmsg.Fetch, 4, 13, (*conn).fetch)
-	offer(kmsg.ListOffsets, 1, 10, ordinary((*conn).listOffsets))
-	offer(kmsg.OffsetForLeaderEpoch, 2, 4, ordinary((*conn).offsetForLeaderEpoch))
+	offer(kmsg.Fetch, 4, 13, direct(fetchOf, (*fetchAPI).fetch))
+	offer(kmsg.ListOffsets, 1, 10, ordinary(offsetsOf, (*offsetAPI).listOffsets))
+	offer(kmsg.OffsetForLeaderEpoch, 2, 4, ordinary(offsetsOf, (*offsetAPI).offsetForLeaderEpoch))
 
 	// Topics
-	offer(kmsg.CreateTopics, 2, 7, ordinary((*conn).createTopics))
-	offer(kmsg.DeleteTopics, 1, 6, ordinary((*conn).deleteTopics))
-	offer(kmsg.CreatePartitions, 0, 3, ordinary((*conn).createPartitions))
-	offer(kmsg.DeleteRecords, 0, 2, ordinary((*conn).deleteRecords))
-	offer(kmsg.DescribeConfigs, 1, 4, ordinary((*conn).describeConfigs))
-	offer(kmsg.AlterConfigs, 0, 2, ordinary((*conn).alterConfigs))
-	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary((*conn).incrementalAlterConfigs))
+	offer(kmsg.CreateTopics, 2, 7, ordinary(topicsOf, (*topicAPI).createTopics))
+	offer(kmsg.DeleteTopics, 1, 6, ordinary(topicsOf, (*topicAPI).deleteTopics))
+	offer(kmsg.CreatePartitions, 0, 3, ordinary(topicsOf, (*topicAPI).createPartitions))
+	offer(kmsg.DeleteRecords, 0, 2, ordinary(topicsOf, (*topicAPI).deleteRecords))
+	offer(kmsg.DescribeConfigs, 1, 4, ordinary(configsOf, (*configAPI).describeConfigs))
+	offer(kmsg.AlterConfigs, 0, 2, ordinary(configsOf, (*configAPI).alterConfigs))
+	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary(configsOf, (*configAPI).incrementalAlterConfigs))
 
 	// Operator tools. With version 5 of DescribeLogDirs, kafka-python would assume all features of Kafka 4.3.
-	offer(kmsg.DescribeLogDirs, 1, 4, ordinary((*conn).describeLogDirs)).isExpensive = true
-	offer(kmsg.ListPartitionReassignments, 0, 0, ordinary((*conn).listPartitionReassignments)).isExpensive = true
-	offer(kmsg.ListConfigResources, 0, 1, ordinary((*conn).listConfigResources)).isExpensive = true
-	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary((*conn).describeClientQuotas))
-	offer(kmsg.DescribeQuorum, 0, 2, ordinary((*conn).describeQuorum)).isExpensive = true
+	offerExpensive(kmsg.DescribeLogDirs, 1, 4, ordinary(operatorOf, (*operatorAPI).describeLogDirs))
+	offerExpensive(kmsg.ListPartitionReassignments, 0, 0, ordinary(operatorOf, (*operatorAPI).listReassignments))
+	offerExpensive(kmsg.ListConfigResources, 0, 1, ordinary(configsOf, (*configAPI).listConfigResources))
+	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary(operatorOf, (*operatorAPI).describeClientQuotas))
+	offerExpensive(kmsg.DescribeQuorum, 0, 2, ordinary(operatorOf, (*operatorAPI).describeQuorum))
 
 	// Classic groups and offsets
-	offer(kmsg.FindCoordinator, 0, 6, ordinary((*conn).findCoordinator))
-	offer(kmsg.JoinGroup, 0, 9, ordinary((*conn).joinGroup))
-	offer(kmsg.SyncGroup, 0, 5, ordinary((*conn).syncGroup))
-	offer(kmsg.Heartbeat, 0, 4, ordinary((*conn).heartbeat))
-	offer(kmsg.LeaveGroup, 0, 5, ordinary((*conn).leaveGroup))
-	offer(kmsg.OffsetCommit, 2, 9, ordinary((*conn).offsetCommit))
-	offer(kmsg.OffsetFetch, 1, 9, ordinary((*conn).offsetFetch)).isExpensive = true
-	offer(kmsg.OffsetDelete, 0, 0, ordinary((*conn).offsetDelete))
-	offer(kmsg.ListGroups, 0, 5, ordinary((*conn).listGroups)).isExpensive = true
-	offer(kmsg.DescribeGroups, 0, 6, ordinary((*conn).describeGroups)).isExpensive = true
-	offer(kmsg.DeleteGroups, 0, 2, ordinary((*conn).deleteGroups))
+	offer(kmsg.FindCoordinator, 0, 6, ordinary(groupsOf, (*groupAPI).findCoordinator))
+	offer(kmsg.JoinGroup, 0, 9, ordinary(groupsOf, (*groupAPI).joinGroup))
+	offer(kmsg.SyncGroup, 0, 5, ordinary(groupsOf, (*groupAPI).syncGroup))
+	offer(kmsg.Heartbeat, 0, 4, ordinary(groupsOf, (*groupAPI).heartbeat))
+	offer(kmsg.LeaveGroup, 0, 5, ordinary(groupsOf, (*groupAPI).leaveGroup))
+	offer(kmsg.OffsetCommit, 2, 9, ordinary(groupsOf, (*groupAPI).offsetCommit))
+	offerExpensive(kmsg.OffsetFetch, 1, 9, ordinary(groupsOf, (*groupAPI).offsetFetch))
+	offer(kmsg.OffsetDelete, 0, 0, ordinary(groupsOf, (*groupAPI).offsetDelete))
+	offerExpensive(kmsg.ListGroups, 0, 5, ordinary(groupsOf, (*groupAPI).listGroups))
+	offerExpensive(kmsg.DescribeGroups, 0, 6, ordinary(groupsOf, (*groupAPI).describeGroups))
+	offer(kmsg.DeleteGroups, 0, 2, ordinary(groupsOf, (*groupAPI).deleteGroups))
 
 	// Groups of the consumer protocol
-	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary((*conn).consumerGroupHeartbeat))
-	offer(kmsg.ConsumerGroupDescribe, 0, 1, ordinary((*conn).consumerGroupDescribe)).isExpensive = true
+	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).heartbeat))
+	offerExpensive(kmsg.ConsumerGroupDescribe, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).describe))
 
 	// Share groups. Like transactions, they are also offered before their cluster version.
-	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary((*conn).shareGroupHeartbeat))
-	offer(kmsg.ShareGroupDescribe, 1, 1, ordinary((*conn).shareGroupDescribe)).isExpensive = true
-	offer(kmsg.ShareFetch, 1, 2, (*conn).shareFetch)
-	offer(kmsg.ShareAcknowledge, 1, 2, (*conn).shareAcknowledge)
-	offer(kmsg.DescribeShareGroupOffsets, 0, 1, ordinary((*conn).describeShareGroupOffsets)).isExpensive = true
-	offer(kmsg.AlterShareGroupOffsets, 0, 0, ordinary((*conn).alterShareGroupOffsets)).isExpensive = true
-	offer(kmsg.DeleteShareGroupOffsets, 0, 0, ordinary((*conn).deleteShareGroupOffsets)).isExpensive = true
+	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).heartbeat))
+	offerExpensive(kmsg.ShareGroupDescribe, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).describe))
+	offer(kmsg.ShareFetch, 1, 2, direct(shareFetchOf, (*shareFetchAPI).shareFetch))
+	offer(kmsg.ShareAcknowledge, 1, 2, direct(shareFetchOf, (*shareFetchAPI).shareAcknowledge))
+	offerExpensive(kmsg.DescribeShareGroupOffsets, 0, 1, ordinary(shareGroupsOf, (*shareGroupAPI).describeOffsets))
+	offerExpensive(kmsg.AlterShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*shareGroupAPI).alterOffsets))
+	offerExpensive(kmsg.DeleteShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*shareGroupAPI).deleteOffsets))
 }
 
 // offer adds an API to apisByKey and returns its entry.
@@ -136,36 +138,60 @@ func offer(key kmsg.Key, minVersion, maxVersion int16, handle handler) *api {
 	return entry
 }
 
+// offerExpensive is like offer for an API whose response can be much larger than its request.
+func offerExpensive(key kmsg.Key, minVersion, maxVersion int16, handle handler) {
+	offer(key, minVersion, maxVersion, handle).isExpensive = true
+}
+
 // ordinary returns a handler that waits for the earlier responses and for the connection's request rate,
 // decodes the request, calls execute, and writes its response in the request's version.
-func ordinary[Request kmsg.Request, Response kmsg.Response](
-	execute func(*conn, context.Context, Request) (Response, error),
+func ordinary[Family any, Request kmsg.Request, Response kmsg.Response](
+	familyOf func(*conn) *Family, execute func(*Family, context.Context, Request) (Response, error),
 ) handler {
 	return func(c *conn, ctx context.Context, r *request) error {
 		if err := c.responses.awaitIdle(ctx); err != nil {
 			return err
 		}
-		if err := c.awaitRequestRate(ctx); err != nil {
+		if err := c.socket.awaitRequestRate(ctx); err != nil {
 			return err
 		}
 		message := r.api.key.Request().(Request)
 		if err := r.decode(ctx, message); err != nil {
 			return err
 		}
-		response, err := execute(c, ctx, message)
+		response, err := execute(familyOf(c), ctx, message)
 		if err != nil {
 			return err
 		}
-		return c.respond(r, response)
+		return r.respond(response)
 	}
 }
 
-func (c *conn) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.ApiVersionsResponse, error) {
+// direct returns a handler for an API that reads its request and writes its response itself.
+func direct[Family any](familyOf func(*conn) *Family, execute func(*Family, context.Context, *request) error) handler {
+	return func(c *conn, ctx context.Context, r *request) error { return execute(familyOf(c), ctx, r) }
+}
+
+// A versionAPI serves ApiVersions, and checks whether the cluster version allows a feature.
+type versionAPI struct {
+	client  *client
+	version func() compat.State
+
+	// A request waits for the current cluster version at most once, with the result versionErr.
+	hasAwaitedVersion bool
+	versionErr        error
+}
+
+func (a *versionAPI) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.ApiVersionsResponse, error) {
 	response := kmsg.NewPtrApiVersionsResponse()
 	response.ApiKeys = offeredAPIs()
 	announceFeature(response, "group.version", 1) // enables the consumer protocol
-	c.server.announceTransactionVersion(response)
-	if c.server.config.Version().Allow(compat.ShareGroups) == nil {
+	// This feature enables KIP-890. A client that has read the response before the finalization uses the older
+	// protocol, which stays available.
+	if a.version().Allow(compat.Transactions) == nil {
+		announceFeature(response, "transaction.version", 2)
+	}
+	if a.version().Allow(compat.ShareGroups) == nil {
 		announceFeature(response, "share.version", 1)
 	}
 	return response, nil
@@ -192,44 +218,27 @@ func announceFeature(response *kmsg.ApiVersionsResponse, name string, level int1
 
 // checkFeatureActive returns a *compat.FeatureError until the cluster version allows a feature. Clients do not retry
 // that error, so it first waits for the catalog. If that fails, it returns errUnavailable.
-func (c *conn) checkFeatureActive(feature compat.Feature, errUnavailable error) error {
-	version := c.server.config.Version
-	if version().Allow(feature) == nil {
+func (a *versionAPI) checkFeatureActive(feature compat.Feature, errUnavailable error) error {
+	if a.version().Allow(feature) == nil {
 		return nil
 	}
-	if !c.resources.hasAwaitedVersion {
-		c.resources.hasAwaitedVersion = true
-		c.resources.versionErr = c.session.AwaitCatalog()
+	if !a.hasAwaitedVersion {
+		a.hasAwaitedVersion = true
+		a.versionErr = a.client.session.AwaitCatalog()
 	}
-	if c.resources.versionErr != nil {
+	if a.versionErr != nil {
 		return errUnavailable
 	}
-	err := version().Allow(feature)
+	err := a.version().Allow(feature)
 	if err != nil {
-		c.warn(netio.LogUpgradeRequired, "%v", err) // most responses have no field for the text
+		a.client.socket.warn(netio.LogUpgradeRequired, "%v", err) // most responses have no field for the text
 	}
 	return err
 }
 
+// endRequest lets the next request wait for the cluster version again.
+func (a *versionAPI) endRequest() { a.hasAwaitedVersion, a.versionErr = false, nil }
+
 func (a *api) versions() kmsg.ApiVersionsResponseApiKey {
 	return kmsg.ApiVersionsResponseApiKey{ApiKey: int16(a.key), MinVersion: a.minVersion, MaxVersion: a.maxVersion}
-}
-
-// rejectAPIVersionsRequest responds to an ApiVersions request of an unknown version. The response has the
-// layout of version 0 and names the versions that the client can try instead (KIP-511).
-func (c *conn) rejectAPIVersionsRequest(r *request) error {
-	if err := r.discard(r.remaining); err != nil {
-		return err
-	}
-	if err := c.responses.awaitIdle(c.ctx); err != nil {
-		return err
-	}
-	if err := c.awaitRequestRate(c.ctx); err != nil {
-		return err
-	}
-	response := kmsg.NewPtrApiVersionsResponse()
-	response.ErrorCode = codeUnsupportedVersion
-	response.ApiKeys = append(response.ApiKeys, apisByKey[kmsg.ApiVersions].versions())
-	r.version = 0
-	return c.respond(r, response)
 }

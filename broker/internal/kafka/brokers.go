@@ -4,6 +4,7 @@ import (
 	"net"
 	"slices"
 	"strconv"
+	"sync/atomic"
 
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard"
@@ -25,11 +26,17 @@ type Cluster interface {
 	MayForwardKafkaBatches() bool
 }
 
-// SetCluster switches the server from standalone to cluster mode.
-func (s *Server) SetCluster(c Cluster) { s.cluster.Store(&c) }
+// A topology provides the brokers that are advertised to clients. It is safe for concurrent use.
+type topology struct {
+	standalone atomic.Pointer[brokerList] // this broker, until it joins a cluster
+	cluster    atomic.Pointer[Cluster]    // nil on a standalone broker
+}
 
-func (s *Server) mayForward() bool {
-	c := s.cluster.Load()
+// SetCluster switches the server from standalone to cluster mode.
+func (s *Server) SetCluster(c Cluster) { s.topology.cluster.Store(&c) }
+
+func (t *topology) mayForward() bool {
+	c := t.cluster.Load()
 	return c != nil && (*c).MayForwardKafkaBatches()
 }
 
@@ -46,7 +53,7 @@ const (
 // SetAdvertisedAddr sets the host:port that a standalone broker announces to its clients.
 func (s *Server) SetAdvertisedAddr(addr string) {
 	self := newBroker(cluster.KafkaEndpoint{Node: standaloneBrokerID, Addr: addr, Responsive: true})
-	s.standalone.Store(&brokerList{selfID: self.id, brokers: []broker{self}})
+	s.topology.standalone.Store(&brokerList{selfID: self.id, brokers: []broker{self}})
 }
 
 // A broker is a node as Kafka clients see it.
@@ -77,10 +84,10 @@ type brokerList struct {
 }
 
 // brokers returns the current brokers. It does not block.
-func (s *Server) brokers() *brokerList {
-	c := s.cluster.Load()
+func (t *topology) brokers() *brokerList {
+	c := t.cluster.Load()
 	if c == nil {
-		return s.standalone.Load()
+		return t.standalone.Load()
 	}
 	list := &brokerList{selfID: int32((*c).NodeID()), cluster: *c}
 	for _, endpoint := range (*c).KafkaEndpoints() {

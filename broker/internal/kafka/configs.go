@@ -15,7 +15,9 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/rbac"
 )
 
@@ -26,9 +28,19 @@ const configBytesPerResource = 12 << 10
 // A describedConfig is a setting as DescribeConfigs reports it.
 type describedConfig = kmsg.DescribeConfigsResponseResourceConfig
 
+// A configAPI serves the requests for the settings of topics, brokers and groups.
+type configAPI struct {
+	client       *client
+	resources    *requestResources
+	shareGroups  *shareGroupAPI
+	transactions *coordinator.Coordinator
+	service      *service.Service
+	topology     *topology
+}
+
 // topicDefaults returns the defaults that depend on the broker's settings.
-func (c *conn) topicDefaults(durable bool) topicValues {
-	defaults := c.session.StreamDefaults()
+func (a *configAPI) topicDefaults(durable bool) topicValues {
+	defaults := a.client.session.StreamDefaults()
 	if !durable {
 		defaults.Retention, defaults.Replicas = model.Retention{}, 1
 	}
@@ -36,14 +48,14 @@ func (c *conn) topicDefaults(durable bool) topicValues {
 	return topicValues{
 		settingRetentionMillis:   millis,
 		settingRetentionBytes:    size,
-		settingMaxMessageBytes:   strconv.Itoa(c.server.service.Limits().FrameBytes),
+		settingMaxMessageBytes:   strconv.Itoa(a.service.Limits().FrameBytes),
 		settingMinInSyncReplicas: strconv.Itoa(defaults.Replicas/2 + 1),
 	}
 }
 
 // describeTopicSettings returns all settings of a topic. Each has its own value and its default as synonyms.
-func (c *conn) describeTopicSettings(settings model.Settings, durable bool) []describedConfig {
-	values, defaults := writtenValuesOf(settings), c.topicDefaults(durable)
+func (a *configAPI) describeTopicSettings(settings model.Settings, durable bool) []describedConfig {
+	values, defaults := writtenValuesOf(settings), a.topicDefaults(durable)
 	configs := make([]describedConfig, len(topicSettings))
 	for i := range topicSettings {
 		setting := &topicSettings[i]
@@ -67,7 +79,7 @@ func (c *conn) describeTopicSettings(settings model.Settings, durable bool) []de
 
 // describeBrokerSettings returns the settings of this broker that have a counterpart in Kafka. They reveal no
 // more than Metadata and the defaults of a topic, so every client with a native permission may read them.
-func (c *conn) describeBrokerSettings() (configs []describedConfig) {
+func (a *configAPI) describeBrokerSettings() (configs []describedConfig) {
 	add := func(name string, kind kmsg.ConfigType, value any) {
 		text := fmt.Sprint(value)
 		configs = append(configs, describedConfig{
@@ -77,8 +89,8 @@ func (c *conn) describeBrokerSettings() (configs []describedConfig) {
 			},
 		})
 	}
-	brokers := c.server.brokers()
-	streams, topics, id := c.session.StreamDefaults(), c.topicDefaults(true), brokers.selfID
+	brokers := a.topology.brokers()
+	streams, topics, id := a.client.session.StreamDefaults(), a.topicDefaults(true), brokers.selfID
 	if self, ok := brokers.findResponsive(id); ok {
 		add("advertised.listeners", kmsg.ConfigTypeList, listenerName+"://"+net.JoinHostPort(self.host, fmt.Sprint(self.port)))
 	}
@@ -95,7 +107,7 @@ func (c *conn) describeBrokerSettings() (configs []describedConfig) {
 	add("min.insync.replicas", kmsg.ConfigTypeInt, topics[settingMinInSyncReplicas])
 	add("node.id", kmsg.ConfigTypeInt, id)
 	add("num.partitions", kmsg.ConfigTypeInt, streams.Shards)
-	transactions := c.server.config.Transactions.Settings()
+	transactions := a.transactions.Settings()
 	millis := func(d time.Duration) int64 { return min(d.Milliseconds(), math.MaxInt32) }
 	add("transaction.max.timeout.ms", kmsg.ConfigTypeInt, millis(transactions.MaxTimeout))
 	add("transaction.partition.verification.enable", kmsg.ConfigTypeBoolean, true)
@@ -104,10 +116,10 @@ func (c *conn) describeBrokerSettings() (configs []describedConfig) {
 	return configs
 }
 
-func (c *conn) describeConfigs(
+func (a *configAPI) describeConfigs(
 	ctx context.Context, req *kmsg.DescribeConfigsRequest,
 ) (*kmsg.DescribeConfigsResponse, error) {
-	admin := c.newAdminRequest(ctx)
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrDescribeConfigsResponse()
 	var found []foundResource
 	resourceOf := func(r kmsg.DescribeConfigsRequestResource) configResource {
@@ -115,10 +127,10 @@ func (c *conn) describeConfigs(
 	}
 	for resource := range distinctItems(req.Resources, resourceOf) {
 		var groupConfigs []describedConfig
-		stream, err := admin.findResource(resourceOf(resource))
+		stream, err := a.findResource(admin, resourceOf(resource))
 		if err == nil && resource.ResourceType == kmsg.ConfigResourceTypeGroupConfig {
-			groupConfigs, err = admin.describeGroupSettings(resource.ResourceName)
-			c.chargeMemory(len(groupConfigs) * entryBytes)
+			groupConfigs, err = a.shareGroups.describeGroupSettings(admin, resource.ResourceName)
+			a.resources.chargeMemory(len(groupConfigs) * entryBytes)
 		}
 		if err == nil && resource.ResourceName != "" { // felix has no dynamic defaults for all brokers
 			found = append(found, foundResource{len(response.Resources), stream, groupConfigs, resource.ConfigNames})
@@ -129,11 +141,11 @@ func (c *conn) describeConfigs(
 		})
 	}
 	reservedBytes := int64(len(found)) * configBytesPerResource
-	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 	for _, resource := range found {
-		response.Resources[resource.index].Configs = c.describeResource(resource, req.IncludeSynonyms)
+		response.Resources[resource.index].Configs = a.describeResource(resource, req.IncludeSynonyms)
 	}
 	return response, nil
 }
@@ -147,18 +159,18 @@ type foundResource struct {
 }
 
 // findResource returns the stream of a topic, or nil for a group or a broker.
-func (a *adminRequest) findResource(resource configResource) (*shard.Stream, error) {
-	if err := a.beginItem(); err != nil {
+func (a *configAPI) findResource(admin *adminRequest, resource configResource) (*shard.Stream, error) {
+	if err := admin.beginItem(); err != nil {
 		return nil, err
 	}
 	switch resource.kind {
 	case kmsg.ConfigResourceTypeTopic:
-		return a.findTopic(&describeConfigsRequirement, resource.name)
+		return admin.findTopic(&describeConfigsRequirement, resource.name)
 	case kmsg.ConfigResourceTypeBroker:
-		if err := a.conn.authorizeClusterAction(rbac.KafkaClusterDescribeConfigs); err != nil {
+		if err := a.client.authorizeClusterAction(rbac.KafkaClusterDescribeConfigs); err != nil {
 			return nil, err
 		}
-		if id := a.conn.server.brokers().selfID; resource.name != "" && resource.name != strconv.Itoa(int(id)) {
+		if id := a.topology.brokers().selfID; resource.name != "" && resource.name != strconv.Itoa(int(id)) {
 			return nil, adminErrorf(codeInvalidRequest, "this is broker %d, not %.20q; ask that broker", id, resource.name)
 		}
 		return nil, nil
@@ -169,14 +181,14 @@ func (a *adminRequest) findResource(resource configResource) (*shard.Stream, err
 		resource.kind)
 }
 
-func (c *conn) describeResource(resource foundResource, includeSynonyms bool) (configs []describedConfig) {
+func (a *configAPI) describeResource(resource foundResource, includeSynonyms bool) (configs []describedConfig) {
 	switch stream := resource.stream; {
 	case stream != nil:
-		configs = c.describeTopicSettings(stream.Settings(), stream.Config.Durable)
+		configs = a.describeTopicSettings(stream.Settings(), stream.Config.Durable)
 	case resource.groupConfigs != nil:
 		configs = resource.groupConfigs
 	default:
-		configs = c.describeBrokerSettings()
+		configs = a.describeBrokerSettings()
 	}
 	configs = slices.DeleteFunc(configs, func(config describedConfig) bool {
 		return len(resource.names) > 0 && !slices.Contains(resource.names, config.Name)
@@ -194,7 +206,7 @@ const configResourceBytes = 64
 
 // listConfigResources lists the topics and brokers. Version 0 asks only for subscriptions to client metrics, of which
 // felix has none.
-func (c *conn) listConfigResources(
+func (a *configAPI) listConfigResources(
 	ctx context.Context, req *kmsg.ListConfigResourcesRequest,
 ) (*kmsg.ListConfigResourcesResponse, error) {
 	response := kmsg.NewPtrListConfigResourcesResponse()
@@ -218,14 +230,14 @@ func (c *conn) listConfigResources(
 			kmsg.ListConfigResourcesResponseConfigResource{Name: name, Type: int8(kind)})
 	}
 	if wantsBrokers {
-		for _, b := range c.server.brokers().brokers {
+		for _, b := range a.topology.brokers().brokers {
 			add(kmsg.ConfigResourceTypeBroker, strconv.Itoa(int(b.id)))
 		}
 	}
 	if !wantsTopics {
 		return response, nil
 	}
-	topics, err := c.listTopics()
+	topics, err := a.client.listTopics()
 	if err != nil {
 		return nil, err
 	}
@@ -233,7 +245,7 @@ func (c *conn) listConfigResources(
 	for _, stream := range topics {
 		reservedBytes += configResourceBytes + int64(len(stream.Config.Name))
 	}
-	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 	for _, stream := range topics {
@@ -248,11 +260,13 @@ type configResource struct {
 	name string
 }
 
-func (c *conn) alterConfigs(ctx context.Context, req *kmsg.AlterConfigsRequest) (*kmsg.AlterConfigsResponse, error) {
+func (a *configAPI) alterConfigs(
+	ctx context.Context, req *kmsg.AlterConfigsRequest,
+) (*kmsg.AlterConfigsResponse, error) {
 	resourceOf := func(r kmsg.AlterConfigsRequestResource) configResource {
 		return configResource{r.ResourceType, r.ResourceName}
 	}
-	admin := c.newAdminRequest(ctx)
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrAlterConfigsResponse()
 	for resource, err := range distinctItems(req.Resources, resourceOf) {
 		var changes []settingChange
@@ -260,7 +274,7 @@ func (c *conn) alterConfigs(ctx context.Context, req *kmsg.AlterConfigsRequest) 
 			changes = append(changes, settingChange{config.Name, kmsg.IncrementalAlterConfigOpSet, config.Value})
 		}
 		if err == nil {
-			err = admin.alterResource(resourceOf(resource), changes, true, req.ValidateOnly)
+			err = a.alterResource(admin, resourceOf(resource), changes, true, req.ValidateOnly)
 		}
 		response.Resources = append(response.Resources, kmsg.AlterConfigsResponseResource{
 			ErrorCode: adminErrorCode(err), ErrorMessage: errorMessage(err),
@@ -270,13 +284,13 @@ func (c *conn) alterConfigs(ctx context.Context, req *kmsg.AlterConfigsRequest) 
 	return response, nil
 }
 
-func (c *conn) incrementalAlterConfigs(
+func (a *configAPI) incrementalAlterConfigs(
 	ctx context.Context, req *kmsg.IncrementalAlterConfigsRequest,
 ) (*kmsg.IncrementalAlterConfigsResponse, error) {
 	resourceOf := func(r kmsg.IncrementalAlterConfigsRequestResource) configResource {
 		return configResource{r.ResourceType, r.ResourceName}
 	}
-	admin := c.newAdminRequest(ctx)
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrIncrementalAlterConfigsResponse()
 	for resource, err := range distinctItems(req.Resources, resourceOf) {
 		var changes []settingChange
@@ -284,7 +298,7 @@ func (c *conn) incrementalAlterConfigs(
 			changes = append(changes, settingChange{config.Name, config.Op, config.Value})
 		}
 		if err == nil {
-			err = admin.alterResource(resourceOf(resource), changes, false, req.ValidateOnly)
+			err = a.alterResource(admin, resourceOf(resource), changes, false, req.ValidateOnly)
 		}
 		response.Resources = append(response.Resources, kmsg.IncrementalAlterConfigsResponseResource{
 			ErrorCode: adminErrorCode(err), ErrorMessage: errorMessage(err),
@@ -296,21 +310,20 @@ func (c *conn) incrementalAlterConfigs(
 
 // alterResource applies all changes to a topic, or none. With replaceAll, the settings that no change names
 // return to their defaults.
-func (a *adminRequest) alterResource(
-	resource configResource, changes []settingChange, replaceAll, validateOnly bool,
+func (a *configAPI) alterResource(
+	admin *adminRequest, resource configResource, changes []settingChange, replaceAll, validateOnly bool,
 ) error {
-	if err := a.beginItem(); err != nil {
+	if err := admin.beginItem(); err != nil {
 		return err
 	}
 	if resource.kind == kmsg.ConfigResourceTypeGroupConfig {
-		return a.alterGroupSettings(resource.name, changes, replaceAll, validateOnly)
+		return a.shareGroups.alterGroupSettings(admin, resource.name, changes, replaceAll, validateOnly)
 	}
 	if resource.kind != kmsg.ConfigResourceTypeTopic {
 		return adminErrorf(codeInvalidRequest, "Kafka clients can change only the settings of topics and share groups, "+
 			"not of a %v; change a broker in its configuration file", resource.kind)
 	}
-	c := a.conn
-	stream, err := a.findTopic(&alterConfigsRequirement, resource.name)
+	stream, err := admin.findTopic(&alterConfigsRequirement, resource.name)
 	if err != nil {
 		return err
 	}
@@ -319,7 +332,7 @@ func (a *adminRequest) alterResource(
 			return adminErrorf(codeInvalidRequest, "the value of %.100s is null; give a value", change.name)
 		}
 	}
-	if err := c.checkSettingChanges(changes); err != nil {
+	if err := a.checkSettingChanges(changes); err != nil {
 		return err
 	}
 	update := func(settings *model.Settings) error {
@@ -337,7 +350,8 @@ func (a *adminRequest) alterResource(
 		return nil
 	}
 	patch := catalog.Patch{Update: update, ValidateOnly: validateOnly}
-	return asConfigError(c.session.PatchTopic(&alterConfigsRequirement, c.namespace, resource.name, patch))
+	err = a.client.session.PatchTopic(&alterConfigsRequirement, a.client.namespace, resource.name, patch)
+	return asConfigError(err)
 }
 
 // asConfigError gives the code INVALID_CONFIG to the catalog's rejection of a topic's tiering, for example without an
@@ -351,7 +365,7 @@ func asConfigError(err error) error {
 
 // checkSettingChanges does the checks that do not depend on a topic's current settings. These checks also limit the
 // work that is done later, while the catalog's mutex is held.
-func (c *conn) checkSettingChanges(changes []settingChange) error {
+func (a *configAPI) checkSettingChanges(changes []settingChange) error {
 	values, seen := topicValues{}, make(map[string]bool)
 	for _, change := range changes {
 		switch {
@@ -367,7 +381,7 @@ func (c *conn) checkSettingChanges(changes []settingChange) error {
 	}
 	// The usual value of 2 is always accepted, like the usual replication factor of 3, so that a production
 	// configuration also works on a single broker.
-	limit := int64(max(c.session.StreamDefaults().Replicas/2+1, 2))
+	limit := int64(max(a.client.session.StreamDefaults().Replicas/2+1, 2))
 	if replicas, _ := values.integer(settingMinInSyncReplicas); replicas > limit {
 		return fmt.Errorf("%w %s=%d: felix acknowledges a write when a quorum of the replicas has it; use at most %d",
 			errInvalidConfig, settingMinInSyncReplicas, replicas, limit)

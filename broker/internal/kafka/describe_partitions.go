@@ -14,25 +14,25 @@ const maxPartitionsPerPage = 2000
 
 // describeTopicPartitions returns the topics of a Metadata response in pages, in the order of their names
 // (KIP-966). It never creates a topic.
-func (c *conn) describeTopicPartitions(
+func (a *metadataAPI) describeTopicPartitions(
 	ctx context.Context, req *kmsg.DescribeTopicPartitionsRequest,
 ) (*kmsg.DescribeTopicPartitionsResponse, error) {
 	var cursor kmsg.DescribeTopicPartitionsRequestCursor
 	if req.Cursor != nil {
 		cursor = *req.Cursor
 	}
-	topics, err := c.selectTopicsFrom(cursor.Topic, req.Topics)
+	topics, err := a.selectTopicsFrom(cursor.Topic, req.Topics)
 	if err != nil {
 		return nil, err
 	}
-	c.chargeTopics(topics)
+	a.chargeTopics(topics)
 	remaining := min(max(int(req.ResponsePartitionLimit), 1), maxPartitionsPerPage)
 	reservedBytes := int64(remaining) * metadataBytesPerPartition
-	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 
-	brokers := c.server.brokers()
+	brokers := a.topology.brokers()
 	response := kmsg.NewPtrDescribeTopicPartitionsResponse()
 	for _, topic := range topics {
 		if remaining == 0 {
@@ -47,7 +47,7 @@ func (c *conn) describeTopicPartitions(
 		}
 		var partitions []kmsg.MetadataResponseTopicPartition
 		if topic.stream != nil {
-			described.AuthorizedOperations = c.authorizedOperations(topic.stream)
+			described.AuthorizedOperations = a.authorizedOperations(topic.stream)
 			partitions = describePartitions(topic.stream, brokers)
 			if first < 0 {
 				described.ErrorCode = codeInvalidRequest
@@ -72,7 +72,7 @@ func (c *conn) describeTopicPartitions(
 
 // selectTopicsFrom returns the requested topics whose name is at least first, sorted by name. An empty
 // request selects all topics.
-func (c *conn) selectTopicsFrom(
+func (a *metadataAPI) selectTopicsFrom(
 	first string, requested []kmsg.DescribeTopicPartitionsRequestTopic,
 ) ([]selectedTopic, error) {
 	selection := kmsg.NewPtrMetadataRequest()
@@ -80,7 +80,7 @@ func (c *conn) selectTopicsFrom(
 	for i := range requested {
 		selection.Topics = append(selection.Topics, kmsg.MetadataRequestTopic{Topic: &requested[i].Topic})
 	}
-	topics, err := c.selectTopics(selection)
+	topics, err := a.selectTopics(selection)
 	topics = slices.DeleteFunc(topics, func(topic selectedTopic) bool { return *topic.name < first })
 	slices.SortFunc(topics, func(a, b selectedTopic) int { return cmp.Compare(*a.name, *b.name) })
 	return topics, err

@@ -10,16 +10,19 @@
 //
 //	server.go     the port, draining, and the periodic checks of all connections
 //	conn.go       the loop that reads and dispatches the requests of a connection
+//	socket.go     transferring bytes within deadlines, and closing the connection
+//	client.go     the session and the budgets of a connection, its permissions, and the lookup of topics
 //	request.go    request headers, and reading a request within the memory budget
 //	layout.go     counting the entries of a request before it is decoded
 //	resources.go  the memory of a request, and the limits on a tenant's expensive requests
 //	response.go   the order of responses, and writing them
 //	apis.go       the table of APIs and versions
+//	families.go   the families of APIs, and what each of them depends on
 //	sasl.go       authentication
 //	users.go      managing the SCRAM credentials of users
-//	acls.go       the ACL APIs, and the permissions on the cluster
+//	acls.go       the ACL APIs
 //	brokers.go    the brokers and leaders that are advertised to clients
-//	metadata.go   Metadata, DescribeCluster and the lookup of topics
+//	metadata.go   Metadata and DescribeCluster
 //	topics.go     creating, growing, trimming and deleting topics
 //	configs.go    describing and changing settings; topic_settings.go maps them to those of a stream
 //	replicas.go   DescribeLogDirs and ListPartitionReassignments
@@ -34,6 +37,23 @@
 //	transactions*.go  the APIs of transactions, whose state is in package coordinator
 //
 // list_offsets.go and describe_partitions.go implement ListOffsets and DescribeTopicPartitions.
+//
+// # Parts of a connection
+//
+// A conn only reads requests, dispatches them and writes responses. It consists of the following parts, which share one
+// allocation. A part refers only to parts above it, and none refers to the conn.
+//
+//	socket            the transport, its deadlines and the request rate
+//	client            the session, the namespace and the shares of the budgets
+//	requestResources  the memory and the slot that the current request holds
+//	responseQueue     the responses to pipelined requests
+//	request           the header and the unread body of the current request
+//	apiFamilies       one value for each family of APIs, such as authenticator, produceAPI, fetchAPI and groupAPI
+//
+// A family has the handlers of its APIs, and owns the state that they keep between requests, such as a fetch session.
+// Its other fields are its dependencies, which apiFamilies.init sets. Families use each other without cycles. For
+// example, produceAPI has transactionAPI authorize a transactional ID. State that lasts for one request is in a type
+// such as fetchCall or adminRequest.
 //
 // # Threading
 //
@@ -124,7 +144,7 @@
 // # Operator tools
 //
 // The read-only APIs read no records, and ask another broker only to confirm that a topic is unknown. They show the
-// topics that Metadata shows. Facts about the whole cluster or tenant require conn.authorizeView.
+// topics that Metadata shows. Facts about the whole cluster or tenant require client.authorizeView.
 //
 // # Errors
 //

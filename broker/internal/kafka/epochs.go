@@ -27,7 +27,8 @@ func (r *topicResolver) checkLeaderEpoch(stream *shard.Stream, clientEpoch int32
 	}
 	// Clients retry this error without reporting it, which succeeds only if this broker's catalog was outdated.
 	if r.awaitCatalog() && !stream.Deleted() && clientEpoch > groups.LeaderEpoch(stream) {
-		r.conn.warn(netio.LogLostHistory, "restart the client, because it has leader epoch %d instead of %d for topic %q",
+		r.client.socket.warn(netio.LogLostHistory,
+			"restart the client, because it has leader epoch %d instead of %d for topic %q",
 			clientEpoch, epoch, stream.Config.Name)
 	}
 	return epoch, codeUnknownLeaderEpoch
@@ -51,7 +52,7 @@ type epochQuery struct {
 
 // offsetForLeaderEpoch returns the offsets up to which the positions of a leader epoch are valid (KIP-320). A
 // consumer beyond such an offset goes back to it, so a quorum must first confirm the leader.
-func (c *conn) offsetForLeaderEpoch(
+func (a *offsetAPI) offsetForLeaderEpoch(
 	ctx context.Context, req *kmsg.OffsetForLeaderEpochRequest,
 ) (*kmsg.OffsetForLeaderEpochResponse, error) {
 	count := len(req.Topics)
@@ -62,7 +63,7 @@ func (c *conn) offsetForLeaderEpoch(
 		return nil, err
 	}
 	response := kmsg.NewPtrOffsetForLeaderEpochResponse()
-	resolver := topicResolver{conn: c}
+	resolver := topicResolver{client: a.client}
 	var queries []epochQuery
 	var shards []logread.FetchSource // for each element of queries
 	for _, topic := range req.Topics {

@@ -47,9 +47,19 @@ var (
 	offsetsRequirement = topicRequirement(rbac.StreamSubscribe, rbac.KafkaTopicDescribe)
 )
 
+// A fetchAPI serves the Fetch requests of a connection.
+type fetchAPI struct {
+	socket *socket
+	client *client
+
+	fetchSession *fetchSession // nil unless the client has opened one
+	// tierMissTime is the time of the last Fetch if that lacked tiered records, and otherwise 0; see socket.now.
+	tierMissTime time.Duration
+}
+
 // A fetchCall is the state of one Fetch request.
 type fetchCall struct {
-	conn    *conn
+	api     *fetchAPI
 	request *request
 	message *kmsg.FetchRequest
 
@@ -114,9 +124,9 @@ func (p *fetchPartition) bounds() partitionBounds {
 var unknownBounds = partitionBounds{-1, -1, -1}
 
 // fetch handles a Fetch request. It ignores replica IDs.
-func (c *conn) fetch(ctx context.Context, r *request) error {
+func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	message := kmsg.NewPtrFetchRequest()
-	if err := c.decodeAfterResponses(ctx, r, message); err != nil {
+	if err := r.decodeAfterResponses(ctx, message); err != nil {
 		return err
 	}
 	count := len(message.Topics)
@@ -126,20 +136,20 @@ func (c *conn) fetch(ctx context.Context, r *request) error {
 	if err := checkReadPartitions(kmsg.Fetch, count); err != nil {
 		return err
 	}
-	f := &fetchCall{conn: c, request: r, message: message}
+	f := &fetchCall{api: a, request: r, message: message}
 	if isIncrementalFetch(message) {
-		session, code := c.continueFetchSession(message)
+		session, code := a.continueFetchSession(message)
 		if code != codeNone {
-			return c.respond(r, &kmsg.FetchResponse{ErrorCode: code})
+			return r.respond(&kmsg.FetchResponse{ErrorCode: code})
 		}
 		f.session = session
 	} else {
-		f.session = c.openFetchSession(message)
+		f.session = a.openFetchSession(message)
 	}
 
 	maxWait := min(time.Duration(message.MaxWaitMillis)*time.Millisecond, maxFetchWait)
-	if c.session.ChargeDelivery(0) > 0 {
-		delay, err := c.awaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
+	if a.client.session.ChargeDelivery(0) > 0 {
+		delay, err := a.client.awaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
 		if err != nil {
 			return err
 		}
@@ -149,10 +159,10 @@ func (c *conn) fetch(ctx context.Context, r *request) error {
 		maxWait = 0
 	}
 
-	f.hasErrors = f.session.resolve(c)
+	f.hasErrors = f.session.resolve(a.client)
 	f.prepare()
 	defer f.session.endRequest()
-	isSlow := c.tierMissTime != 0 && c.server.now()-c.tierMissTime >= slowFetchInterval
+	isSlow := a.tierMissTime != 0 && a.socket.now()-a.tierMissTime >= slowFetchInterval
 	if err := f.awaitRecords(ctx, maxWait); err != nil {
 		return err
 	}
@@ -179,12 +189,12 @@ func (r *topicResolver) streamToRead(name string) (*shard.Stream, int16) {
 
 // streamWith is like streamToRead for another requirement.
 func (r *topicResolver) streamWith(required *rbac.Requirement, name string) (*shard.Stream, int16) {
-	stream, err := r.conn.lookupTopic(required, name)
+	stream, err := r.client.lookupTopic(required, name)
 	if errorCode(err) == codeUnknownTopicOrPartition {
 		if !r.awaitCatalog() {
 			return nil, codeNotLeaderOrFollower
 		}
-		stream, err = r.conn.lookupTopic(required, name)
+		stream, err = r.client.lookupTopic(required, name)
 	}
 	if errors.Is(err, errInvalidTopic) {
 		return nil, codeUnknownTopicOrPartition // Kafka does not validate the name here
@@ -194,27 +204,27 @@ func (r *topicResolver) streamWith(required *rbac.Requirement, name string) (*sh
 
 // streamToReadByID is like streamToRead for a topic ID. The ID of a topic that the client may not see is unknown.
 func (r *topicResolver) streamToReadByID(id [16]byte) (*shard.Stream, int16) {
-	stream, code := r.conn.lookupTopicToRead(id)
+	stream, code := r.lookupTopicToRead(id)
 	if code != codeUnknownTopicID {
 		return stream, code
 	}
 	if !r.awaitCatalog() {
 		return nil, codeNotLeaderOrFollower
 	}
-	return r.conn.lookupTopicToRead(id)
+	return r.lookupTopicToRead(id)
 }
 
 // lookupTopicToRead is like streamToReadByID, but does not wait for the catalog.
-func (c *conn) lookupTopicToRead(id [16]byte) (*shard.Stream, int16) {
-	stream := c.session.StreamByID(c.namespace, binary.BigEndian.Uint64(id[8:]))
+func (r *topicResolver) lookupTopicToRead(id [16]byte) (*shard.Stream, int16) {
+	stream := r.client.session.StreamByID(r.client.namespace, binary.BigEndian.Uint64(id[8:]))
 	if stream == nil || topicID(stream) != id {
 		return nil, codeUnknownTopicID
 	}
-	_, err := c.lookupTopic(&consumeRequirement, stream.Config.Name)
+	_, err := r.client.lookupTopic(&consumeRequirement, stream.Config.Name)
 	switch code := errorCode(err); {
 	case code == codeNone:
 		return stream, codeNone
-	case code == codeTopicAuthorizationFailed && !c.mayDescribe(stream):
+	case code == codeTopicAuthorizationFailed && !r.client.mayDescribe(stream):
 		return nil, codeUnknownTopicID
 	default:
 		return nil, code
@@ -242,17 +252,17 @@ func (r *topicResolver) shardToRead(
 
 // prepare chooses the limit of the response and the priority of the partitions, and selects their shards.
 func (f *fetchCall) prepare() {
-	c := f.conn
+	a := f.api
 	f.framingBytes = f.session.framingBytes()
-	brokerLimit, quotaBytes := int64(maxFetchBytes), c.session.DeliveryBytesPerSec()
+	brokerLimit, quotaBytes := int64(maxFetchBytes), a.client.session.DeliveryBytesPerSec()
 	isTooLarge := func(bytes int64) bool {
-		return !c.shares.Responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes
+		return !a.client.shares.Responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes
 	}
 	for brokerLimit > minFetchBytes && isTooLarge(brokerLimit) {
 		brokerLimit /= 2
 	}
 	brokerLimit = max(brokerLimit-int64(f.framingBytes), brokerLimit/2)
-	brokerLimit = min(brokerLimit, c.session.DeliveryAllowanceBytes()/2) // leaves space for the batch headers
+	brokerLimit = min(brokerLimit, a.client.session.DeliveryAllowanceBytes()/2) // leaves space for the batch headers
 	clientLimit, byPriority := int64(f.message.MaxBytes), f.session.active
 	if !isIncrementalFetch(f.message) {
 		var partitionLimits int64
@@ -296,13 +306,13 @@ func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) err
 	if f.session.reservedWaits > 0 {
 		return f.shards.CollectOffCore(ctx, minBytes, f.limitBytes, maxWait)
 	}
-	waits := f.conn.shares.ShardWaits
+	waits := f.api.client.shares.ShardWaits
 	if waits.TryReserve(partitionCount) {
 		defer waits.Release(partitionCount)
 		return f.shards.CollectOffCore(ctx, minBytes, f.limitBytes, maxWait)
 	}
 	// Kafka has no error for an overloaded consumer, so the request polls instead.
-	f.conn.session.Account.Usage.RecordHit(quota.Memory)
+	f.api.client.session.Account.Usage.RecordHit(quota.Memory)
 	if err := f.collect(ctx); err != nil || f.shards.FoundRecords() {
 		return err
 	}
@@ -320,9 +330,9 @@ func (f *fetchCall) awaitTier(ctx context.Context, maxWait time.Duration, isSlow
 	if f.shards.LacksTieredRecords() && (isSlow || isImmediate && f.shards.RemoteParts() == len(f.session.partitions)) {
 		err = f.shards.AwaitTierOffCore(ctx, maxTierFetchWait)
 	}
-	f.conn.tierMissTime = 0
+	f.api.tierMissTime = 0
 	if f.shards.LacksTieredRecords() {
-		f.conn.tierMissTime = max(f.conn.server.now(), 1)
+		f.api.tierMissTime = max(f.api.socket.now(), 1)
 	}
 	return err
 }
@@ -334,7 +344,7 @@ func (f *fetchCall) collect(ctx context.Context) error {
 
 // reauthorize rejects the partitions for which the client has lost its permission since the request began.
 func (f *fetchCall) reauthorize() {
-	if f.conn.session.PermissionEpoch() == f.session.permissionEpoch {
+	if f.api.client.session.PermissionEpoch() == f.session.permissionEpoch {
 		return
 	}
 	codes := make(map[*fetchTopic]int16)
@@ -343,7 +353,7 @@ func (f *fetchCall) reauthorize() {
 			continue
 		}
 		if _, isChecked := codes[p.topic]; !isChecked {
-			_, err := f.conn.lookupTopic(&consumeRequirement, p.shard.Stream().Config.Name)
+			_, err := f.api.client.lookupTopic(&consumeRequirement, p.shard.Stream().Config.Name)
 			codes[p.topic] = errorCode(err)
 		}
 		p.code = codes[p.topic]
@@ -380,7 +390,7 @@ func (f *fetchCall) responseTopics() (topics []responseTopic) {
 
 // respond reserves memory for the collected records, and encodes and writes the response.
 func (f *fetchCall) respond(ctx context.Context) error {
-	buffer := fetchBuffer{share: f.conn.shares.Responses}
+	buffer := fetchBuffer{share: f.api.client.shares.Responses}
 	defer buffer.release()
 	for minCapacityBytes := 0; ; {
 		size := f.framingBytes + max(min(f.wantedBytes(), f.limitBytes), minCapacityBytes)
@@ -398,7 +408,7 @@ func (f *fetchCall) respond(ctx context.Context) error {
 		if err := encoder.encode(ctx, topics); err != nil {
 			return err
 		}
-		if int64(max(encoder.sentBytes, encoder.oversizedBytes)) > f.conn.session.DeliveryAllowanceBytes() {
+		if int64(max(encoder.sentBytes, encoder.oversizedBytes)) > f.api.client.session.DeliveryAllowanceBytes() {
 			f.shards.ReleaseFrames()
 			buffer.release()
 			return f.respondOverQuota(ctx)
@@ -413,8 +423,8 @@ func (f *fetchCall) respond(ctx context.Context) error {
 		}
 		f.shards.ReleaseFrames()
 		f.session.recordResponse(topics)
-		delay := f.conn.session.ChargeDelivery(encoder.sentBytes)
-		return f.conn.writeResponse(encoder.finish(deliveryThrottleMillis(delay)))
+		delay := f.api.client.session.ChargeDelivery(encoder.sentBytes)
+		return f.api.socket.writeResponse(encoder.finish(deliveryThrottleMillis(delay)))
 	}
 }
 
@@ -424,7 +434,7 @@ const overQuotaPause = time.Second
 
 // respondOverQuota pauses, and sends a response without records.
 func (f *fetchCall) respondOverQuota(ctx context.Context) error {
-	f.conn.session.Account.Usage.RecordHit(quota.DeliveryRate)
+	f.api.client.session.Account.Usage.RecordHit(quota.DeliveryRate)
 	if !pace.Sleep(ctx, overQuotaPause) {
 		return ctx.Err()
 	}
@@ -437,10 +447,10 @@ func (f *fetchCall) respondThrottled(delay time.Duration) error {
 	response := &kmsg.FetchResponse{ThrottleMillis: deliveryThrottleMillis(delay)}
 	if isIncrementalFetch(f.message) {
 		response.SessionID = f.session.id
-	} else if f.session == f.conn.fetchSession {
-		f.conn.closeFetchSession()
+	} else if f.session == f.api.fetchSession {
+		f.api.closeFetchSession()
 	}
-	return f.conn.respond(f.request, response)
+	return f.request.respond(response)
 }
 
 // wantedBytes returns the size that the batches can have without the limit of the whole response.
@@ -457,22 +467,6 @@ func readErrorCode(s *shard.Shard, err error) int16 {
 		return codeOffsetOutOfRange
 	}
 	return errorCode(service.FetchError(s, err))
-}
-
-// awaitDeliveryQuota waits for up to limit while the tenant's delivery quota is exhausted. It returns the
-// remaining delay, which is 0 if the client may read.
-func (c *conn) awaitDeliveryQuota(ctx context.Context, limit time.Duration) (time.Duration, error) {
-	for {
-		delay := c.session.ChargeDelivery(0)
-		if delay == 0 || limit <= 0 {
-			return delay, nil
-		}
-		pause := max(min(delay, limit), time.Millisecond)
-		if !pace.Sleep(ctx, pause) {
-			return 0, ctx.Err()
-		}
-		limit -= pause
-	}
 }
 
 // deliveryThrottleMillis converts a delay of the delivery quota to throttle_time_ms, rounding up.

@@ -289,7 +289,7 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	batch := e.frame[batchAt:]
 	e.batchBytes += len(batch)
 	if e.historyCodec != kafkabatch.CodecNone {
-		batch = e.call.conn.session.CompressFetched(p.shard.Stream(), batch, e.historyCodec, e.allowsZstd())
+		batch = e.call.api.client.session.CompressFetched(p.shard.Stream(), batch, e.historyCodec, e.allowsZstd())
 		e.frame = e.frame[:batchAt+len(batch)]
 	}
 	e.sentBytes += len(batch)

@@ -39,7 +39,7 @@ type fetchSession struct {
 	streamsChanged  <-chan struct{}
 
 	reservedWaits int64 // from service.Budgets.ShardWaits
-	chargedBytes  int64 // to conn.memory
+	chargedBytes  int64 // to client.memory
 }
 
 type fetchPartitionKey struct {
@@ -53,10 +53,10 @@ func isIncrementalFetch(message *kmsg.FetchRequest) bool {
 
 // openFetchSession returns the session for a full request. Its ID is 0 unless the client wants to keep the session
 // and the limits allow that.
-func (c *conn) openFetchSession(message *kmsg.FetchRequest) *fetchSession {
+func (a *fetchAPI) openFetchSession(message *kmsg.FetchRequest) *fetchSession {
 	wantsSession := message.Version >= fetchVersionSessions && message.SessionEpoch == fetchEpochNewSession
-	if c.fetchSession != nil && (wantsSession || message.SessionID == c.fetchSession.id) {
-		c.closeFetchSession()
+	if a.fetchSession != nil && (wantsSession || message.SessionID == a.fetchSession.id) {
+		a.closeFetchSession()
 	}
 	s := &fetchSession{
 		nextEpoch:    1,
@@ -65,20 +65,20 @@ func (c *conn) openFetchSession(message *kmsg.FetchRequest) *fetchSession {
 		partitions:   make(map[fetchPartitionKey]*fetchPartition),
 	}
 	s.update(message.Topics)
-	if !wantsSession || !c.reserveFetchSession(s) {
+	if !wantsSession || !a.reserveFetchSession(s) {
 		s.shards = logread.NewFetch(nil)
 		return s
 	}
 	s.id = 1 + rand.Int32N(math.MaxInt32)
 	s.shards = logread.NewSessionFetch()
-	c.fetchSession = s
+	a.fetchSession = s
 	return s
 }
 
 // continueFetchSession applies an incremental request to the connection's session, and returns the session or an
 // error code. Clients react to each of these codes with a full request.
-func (c *conn) continueFetchSession(message *kmsg.FetchRequest) (*fetchSession, int16) {
-	s := c.fetchSession
+func (a *fetchAPI) continueFetchSession(message *kmsg.FetchRequest) (*fetchSession, int16) {
+	s := a.fetchSession
 	switch {
 	case s == nil || s.id != message.SessionID:
 		return nil, codeFetchSessionIDNotFound
@@ -90,8 +90,8 @@ func (c *conn) continueFetchSession(message *kmsg.FetchRequest) (*fetchSession, 
 	s.nextEpoch = s.nextEpoch%math.MaxInt32 + 1
 	s.update(message.Topics)
 	s.forget(message.ForgottenTopics)
-	if !c.reserveFetchSession(s) {
-		c.closeFetchSession()
+	if !a.reserveFetchSession(s) {
+		a.closeFetchSession()
 		return nil, codeFetchSessionIDNotFound
 	}
 	return s, codeNone
@@ -99,45 +99,44 @@ func (c *conn) continueFetchSession(message *kmsg.FetchRequest) (*fetchSession, 
 
 // reserveFetchSession adjusts the resources of s to its size. It returns false if s has outgrown the limits of a full
 // request, or if the budget of waits is exhausted.
-func (c *conn) reserveFetchSession(s *fetchSession) bool {
+func (a *fetchAPI) reserveFetchSession(s *fetchSession) bool {
 	entries := len(s.topics) + len(s.partitions)
 	if entries > maxReadPartitions || s.nameBytes > maxDecodedRequestBytes {
 		return false
 	}
 	addedWaits := int64(len(s.partitions)) - s.reservedWaits
-	if addedWaits > 0 && !c.shares.ShardWaits.TryReserve(addedWaits) {
-		c.session.Account.Usage.RecordHit(quota.Memory)
+	if addedWaits > 0 && !a.client.shares.ShardWaits.TryReserve(addedWaits) {
+		a.client.session.Account.Usage.RecordHit(quota.Memory)
 		return false
 	}
 	if addedWaits < 0 {
-		c.shares.ShardWaits.Release(-addedWaits)
+		a.client.shares.ShardWaits.Release(-addedWaits)
 	}
 	s.reservedWaits += addedWaits
 	// Maps do not shrink, so the largest size stays charged.
 	if addedBytes := int64(entries*entryBytes+s.nameBytes) - s.chargedBytes; addedBytes > 0 {
 		s.chargedBytes += addedBytes
-		c.memory.Add(flow.MemoryConnections, addedBytes)
-		c.server.service.Tenants().MemoryLimit.Check(c.session.Account.Usage.Memory)
+		a.client.chargeConnection(addedBytes)
 	}
 	return true
 }
 
 // closeFetchSession releases the connection's session, if it has one.
-func (c *conn) closeFetchSession() {
-	s := c.fetchSession
+func (a *fetchAPI) closeFetchSession() {
+	s := a.fetchSession
 	if s == nil {
 		return
 	}
-	c.fetchSession = nil
+	a.fetchSession = nil
 	s.shards.Select(nil)
 	for _, p := range s.partitions {
 		s.detach(p)
 	}
 	s.removeDetached()
 	if s.reservedWaits > 0 {
-		c.shares.ShardWaits.Release(s.reservedWaits)
+		a.client.shares.ShardWaits.Release(s.reservedWaits)
 	}
-	c.memory.Add(flow.MemoryConnections, -s.chargedBytes)
+	a.client.memory.Add(flow.MemoryConnections, -s.chargedBytes)
 }
 
 // update adds or changes partitions. As in Kafka, a repeated partition keeps its first position and its last offset
@@ -222,7 +221,7 @@ func (s *fetchSession) removeDetached() {
 }
 
 // activateChanged activates the partitions whose shards, permissions or topics may have changed.
-func (s *fetchSession) activateChanged(c *conn) {
+func (s *fetchSession) activateChanged(c *client) {
 	s.shards.TakeChanged(s.activatePart)
 	epoch := c.session.PermissionEpoch()
 	select {
@@ -243,9 +242,9 @@ func (s *fetchSession) activateChanged(c *conn) {
 }
 
 // resolve authorizes and finds the active partitions, and reports whether it has rejected any of them.
-func (s *fetchSession) resolve(c *conn) (hasErrors bool) {
+func (s *fetchSession) resolve(c *client) (hasErrors bool) {
 	s.activateChanged(c)
-	resolver := topicResolver{conn: c}
+	resolver := topicResolver{client: c}
 	for _, p := range s.active {
 		p.topic.isResolved = false
 	}

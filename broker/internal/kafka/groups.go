@@ -54,21 +54,21 @@ var groupErrorCodes = []struct {
 // A groupCaller is a client's request for one group, with the client's permissions at the start of the request.
 type groupCaller struct {
 	groups.Caller
-	conn    *conn
+	client  *client
 	actions rbac.Action // any of them suffices
 }
 
-// groupCaller prepares a request that needs any of actions for each topic of the named group. It returns a
+// newGroupCaller prepares a request that needs any of actions for each topic of the named group. It returns a
 // *groups.ForbiddenError if the client has none of them anywhere in the namespace, and no ACL for the group.
 // Even after an error, the caller can use the code method of the result to convert errors.
-func (c *conn) groupCaller(name string, actions rbac.Action) (groupCaller, error) {
-	g := groupCaller{conn: c, actions: actions}
+func newGroupCaller(c *client, name string, actions rbac.Action) (groupCaller, error) {
+	g := groupCaller{client: c, actions: actions}
 	g.Key = groups.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name}
 	grants, _, err := c.session.Grants()
 	if err != nil {
 		return g, groups.ErrNotCoordinator // the connection is about to close, and the client will retry
 	}
-	caller := c.callerWith(grants, name, actions)
+	caller := callerWith(c, grants, name, actions)
 	if !caller.MayUseGroup && grants.AllowedActionsWithin(c.groupObject(name, ""))&actions == 0 {
 		return g, &groups.ForbiddenError{}
 	}
@@ -86,7 +86,7 @@ var groupACLs = map[rbac.Action]struct{ onGroup, onTopic rbac.Action }{
 
 // callerWith returns the client as a caller that needs any of actions for each topic of the named group, or the
 // corresponding groupACLs.
-func (c *conn) callerWith(grants *rbac.Grants, name string, actions rbac.Action) groups.Caller {
+func callerWith(c *client, grants *rbac.Grants, name string, actions rbac.Action) groups.Caller {
 	acl := groupACLs[actions]
 	hasACL := grants.AllowedActions(rbac.KafkaGroupObject(c.session.Tenant, c.namespace, name))&acl.onGroup != 0
 	onTopic := actions
@@ -108,32 +108,20 @@ func (c *conn) callerWith(grants *rbac.Grants, name string, actions rbac.Action)
 // ignoreACLs makes the caller need its native actions, for a request that no ACL on a group allows. It returns a
 // *groups.ForbiddenError if the client has none of them anywhere in the namespace.
 func (g *groupCaller) ignoreACLs() error {
-	grants, _, err := g.conn.session.Grants()
+	grants, _, err := g.client.session.Grants()
 	if err != nil {
 		return groups.ErrNotCoordinator // the connection is about to close, and the client will retry
 	}
-	namespace := g.conn.groupObject(g.Name, "")
+	namespace := g.client.groupObject(g.Name, "")
 	if grants.AllowedActionsWithin(namespace)&g.actions == 0 {
 		return &groups.ForbiddenError{}
 	}
 	g.MayUseGroup = false
 	g.MayUse = func(topic string) bool {
-		return grants.AllowedActions(g.conn.groupObject(g.Name, topic))&g.actions != 0
+		return grants.AllowedActions(g.client.groupObject(g.Name, topic))&g.actions != 0
 	}
 	g.MayUseAnyTopic = func() bool { return grants.AllowsGroupOnAnyStream(g.actions, namespace, g.Name) }
 	return nil
-}
-
-// groupObject returns the permission object for a group's use of a topic, or of all topics if topic is empty. No
-// rule can name a group whose name felix would reject, so such a group needs the permission for the whole topic.
-func (c *conn) groupObject(group, topic string) rbac.Object {
-	switch {
-	case topic == "" || checkTopicName(topic) != nil:
-		return rbac.ObjectAt(c.session.Tenant, c.namespace)
-	case record.CheckName("group", group) != nil:
-		return rbac.ObjectAt(c.session.Tenant, c.namespace, topic)
-	}
-	return rbac.ObjectAt(c.session.Tenant, c.namespace, topic, group)
 }
 
 // audit records that the client lacks the permission for a topic, or for the namespace if topic is empty.
@@ -146,7 +134,7 @@ func (g *groupCaller) audit(topic string) {
 		}
 	}
 	// The request has already failed.
-	g.conn.closeIfDenialIsRetriable(g.conn.session.Authorize(&required, g.conn.groupObject(g.Name, topic)))
+	g.client.socket.closeIfDenialIsRetriable(g.client.session.Authorize(&required, g.client.groupObject(g.Name, topic)))
 }
 
 // auditObject returns the name of the group in the audit trail.
@@ -163,7 +151,7 @@ func (g *groupCaller) auditDeletion(action string, err error) {
 	case err != nil:
 		return
 	}
-	g.conn.session.Audit(event)
+	g.client.session.Audit(event)
 }
 
 // code returns the code for an error of the coordinator, or codeNone for nil. It audits a missing permission.
@@ -201,13 +189,13 @@ func groupErrorCode(err error) int16 {
 // operations. It includes an operation if the client has its permission anywhere in the namespace.
 func (g *groupCaller) authorizedOperations() int32 {
 	operations := int32(1 << kmsg.ACLOperationDescribe)
-	if grants, _, err := g.conn.session.Grants(); err == nil && grants.HasNativeActions() {
+	if grants, _, err := g.client.session.Grants(); err == nil && grants.HasNativeActions() {
 		operations |= 1 << kmsg.ACLOperationDescribeConfigs
 	}
-	if _, err := g.conn.groupCaller(g.Name, rbac.GroupConsume); err == nil {
+	if _, err := newGroupCaller(g.client, g.Name, rbac.GroupConsume); err == nil {
 		operations |= 1 << kmsg.ACLOperationRead
 	}
-	if _, err := g.conn.groupCaller(g.Name, rbac.GroupManage); err == nil {
+	if _, err := newGroupCaller(g.client, g.Name, rbac.GroupManage); err == nil {
 		operations |= 1 << kmsg.ACLOperationDelete
 	}
 	return operations
@@ -219,23 +207,34 @@ const (
 	keyTypeTransaction = 1
 )
 
-func (c *conn) findCoordinator(
+// A groupAPI serves FindCoordinator, the classic rebalance protocol, committed offsets, and the administration of
+// groups.
+type groupAPI struct {
+	client       *client
+	resources    *requestResources
+	shareGroups  *shareGroupAPI
+	transactions *transactionAPI
+	topology     *topology
+	coordinator  *groups.Coordinator
+}
+
+func (a *groupAPI) findCoordinator(
 	ctx context.Context, req *kmsg.FindCoordinatorRequest,
 ) (*kmsg.FindCoordinatorResponse, error) {
 	response := kmsg.NewPtrFindCoordinatorResponse()
-	brokers := c.server.brokers()
+	brokers := a.topology.brokers()
 	if req.Version < 4 {
-		found := c.coordinatorOf(ctx, brokers, req.CoordinatorType, req.CoordinatorKey)
+		found := a.coordinatorOf(ctx, brokers, req.CoordinatorType, req.CoordinatorKey)
 		response.ErrorCode, response.ErrorMessage = found.ErrorCode, found.ErrorMessage
 		response.NodeID, response.Host, response.Port = found.NodeID, found.Host, found.Port
 	}
 	for _, key := range distinct(req.CoordinatorKeys) {
-		response.Coordinators = append(response.Coordinators, c.coordinatorOf(ctx, brokers, req.CoordinatorType, key))
+		response.Coordinators = append(response.Coordinators, a.coordinatorOf(ctx, brokers, req.CoordinatorType, key))
 	}
 	return response, nil
 }
 
-func (c *conn) coordinatorOf(
+func (a *groupAPI) coordinatorOf(
 	ctx context.Context, brokers *brokerList, keyType int8, key string,
 ) kmsg.FindCoordinatorResponseCoordinator {
 	failure := func(code int16, err error) kmsg.FindCoordinatorResponseCoordinator {
@@ -246,16 +245,16 @@ func (c *conn) coordinatorOf(
 	var store *shard.Shard
 	switch keyType {
 	case keyTypeGroup:
-		caller, err := c.groupCaller(key, observeGroupActions)
+		caller, err := newGroupCaller(a.client, key, observeGroupActions)
 		if err == nil {
-			store, err = c.server.config.Groups.Locate(ctx, caller.Key)
+			store, err = a.coordinator.Locate(ctx, caller.Key)
 		}
 		if err != nil {
 			return failure(caller.code(err), err)
 		}
 	case keyTypeTransaction:
 		var err error
-		store, err = c.locateTransaction(ctx, key)
+		store, err = a.transactions.locateTransaction(ctx, key)
 		if err != nil {
 			return failure(transactionCode(err, &kmsg.FindCoordinatorRequest{}), err)
 		}

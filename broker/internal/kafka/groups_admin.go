@@ -13,23 +13,23 @@ import (
 )
 
 // listGroups returns the groups that this broker coordinates. Clients ask every broker.
-func (c *conn) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*kmsg.ListGroupsResponse, error) {
-	grants, _, err := c.session.Grants()
+func (a *groupAPI) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*kmsg.ListGroupsResponse, error) {
+	grants, _, err := a.client.session.Grants()
 	if err != nil {
 		return nil, err
 	}
 	response := kmsg.NewPtrListGroupsResponse()
 	const listActions = observeGroupActions | rbac.KafkaGroupDescribe | rbac.KafkaClusterDescribe
-	if grants.AllowedActionsWithin(c.groupObject("", ""))&listActions == 0 {
+	if grants.AllowedActionsWithin(a.client.groupObject("", ""))&listActions == 0 {
 		return response, nil
 	}
-	seesAll := grants.AllowedActions(c.namespaceObject())&rbac.KafkaClusterDescribe != 0
+	seesAll := grants.AllowedActions(a.client.namespaceObject())&rbac.KafkaClusterDescribe != 0
 	callerFor := func(group string) groups.Caller {
-		caller := c.callerWith(grants, group, observeGroupActions)
+		caller := callerWith(a.client, grants, group, observeGroupActions)
 		caller.MayUseGroup = caller.MayUseGroup || seesAll
 		return caller
 	}
-	groups, err := c.server.config.Groups.List(ctx, c.session.Tenant, c.namespace, callerFor)
+	groups, err := a.coordinator.List(ctx, a.client.session.Tenant, a.client.namespace, callerFor)
 	response.ErrorCode = groupErrorCode(err)
 	matchesState, matchesType := newNameFilter(req.StatesFilter), newNameFilter(req.TypesFilter)
 	responseBytes := 0
@@ -41,7 +41,7 @@ func (c *conn) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*km
 			})
 		}
 	}
-	return response, c.awaitResponseBudget(ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
 }
 
 // newNameFilter returns a function that reports whether a name is in names, ignoring case. An empty list matches
@@ -57,16 +57,16 @@ func newNameFilter(names []string) func(name string) bool {
 	}
 }
 
-func (c *conn) describeGroups(
+func (a *groupAPI) describeGroups(
 	ctx context.Context, req *kmsg.DescribeGroupsRequest,
 ) (*kmsg.DescribeGroupsResponse, error) {
 	response := kmsg.NewPtrDescribeGroupsResponse()
 	responseBytes := 0
 	for _, name := range distinct(req.Groups) {
 		var d classic.Description
-		caller, err := c.groupCaller(name, observeGroupActions)
+		caller, err := newGroupCaller(a.client, name, observeGroupActions)
 		if err == nil {
-			d, err = c.server.config.Groups.DescribeClassic(ctx, caller.Caller)
+			d, err = a.coordinator.DescribeClassic(ctx, caller.Caller)
 		}
 		group := kmsg.NewDescribeGroupsResponseGroup()
 		group.Group = name
@@ -88,7 +88,7 @@ func (c *conn) describeGroups(
 		}
 		response.Groups = append(response.Groups, group)
 	}
-	return response, c.awaitResponseBudget(ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
 }
 
 func describeClassicMembers(members []classic.MemberDescription) (described []kmsg.DescribeGroupsResponseGroupMember) {
@@ -101,16 +101,18 @@ func describeClassicMembers(members []classic.MemberDescription) (described []km
 	return described
 }
 
-func (c *conn) deleteGroups(ctx context.Context, req *kmsg.DeleteGroupsRequest) (*kmsg.DeleteGroupsResponse, error) {
+func (a *groupAPI) deleteGroups(
+	ctx context.Context, req *kmsg.DeleteGroupsRequest,
+) (*kmsg.DeleteGroupsResponse, error) {
 	response := kmsg.NewPtrDeleteGroupsResponse()
-	admin := c.newAdminRequest(ctx)
+	admin := newAdminRequest(ctx, a.client)
 	for _, name := range distinct(req.Groups) {
-		caller, err := c.groupCaller(name, rbac.GroupManage)
+		caller, err := newGroupCaller(a.client, name, rbac.GroupManage)
 		if err == nil {
-			err = admin.deleteShareTopics(caller)
+			err = a.shareGroups.deleteShareTopics(admin, caller)
 		}
 		if err == nil {
-			err = c.server.config.Groups.Delete(ctx, caller.Caller)
+			err = a.coordinator.Delete(ctx, caller.Caller)
 			caller.auditDeletion("delete_group", err)
 		}
 		response.Groups = append(response.Groups,

@@ -2,7 +2,6 @@ package kafka
 
 import (
 	"context"
-	"net"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -17,17 +16,11 @@ func classicIdentity(memberID string, instanceID *string) classic.Identity {
 	return classic.Identity{MemberID: memberID, InstanceID: emptyIfNull(instanceID)}
 }
 
-// clientHost returns the client's IP address in Kafka's format.
-func (c *conn) clientHost() string {
-	host, _, _ := net.SplitHostPort(c.transport.RemoteAddr().String()) // a TCP address always has a port
-	return "/" + host
-}
-
-func (c *conn) joinGroup(ctx context.Context, req *kmsg.JoinGroupRequest) (*kmsg.JoinGroupResponse, error) {
+func (a *groupAPI) joinGroup(ctx context.Context, req *kmsg.JoinGroupRequest) (*kmsg.JoinGroupResponse, error) {
 	join := &classic.JoinRequest{
 		Identity:          classicIdentity(req.MemberID, req.InstanceID),
-		ClientID:          c.clientID,
-		ClientHost:        c.clientHost(),
+		ClientID:          a.client.id,
+		ClientHost:        a.client.socket.clientHost(),
 		SessionTimeout:    time.Duration(req.SessionTimeoutMillis) * time.Millisecond,
 		RebalanceTimeout:  time.Duration(req.RebalanceTimeoutMillis) * time.Millisecond,
 		ProtocolType:      req.ProtocolType,
@@ -40,10 +33,10 @@ func (c *conn) joinGroup(ctx context.Context, req *kmsg.JoinGroupRequest) (*kmsg
 	for _, p := range req.Protocols {
 		join.Protocols = append(join.Protocols, classic.Protocol{Name: p.Name, Metadata: p.Metadata})
 	}
-	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
 	result := classic.JoinResult{Err: err, MemberID: req.MemberID}
 	if err == nil {
-		result = c.server.config.Groups.Join(ctx, caller.Caller, join)
+		result = a.coordinator.Join(ctx, caller.Caller, join)
 	}
 
 	response := kmsg.NewPtrJoinGroupResponse()
@@ -59,7 +52,7 @@ func (c *conn) joinGroup(ctx context.Context, req *kmsg.JoinGroupRequest) (*kmsg
 			MemberID: m.MemberID, InstanceID: nullIfEmpty(m.InstanceID), ProtocolMetadata: m.Metadata,
 		})
 	}
-	return response, c.awaitResponseBudget(ctx, membersBytes(result.Members))
+	return response, a.resources.awaitResponseBudget(ctx, membersBytes(result.Members))
 }
 
 // membersBytes returns the approximate size of the members in a response.
@@ -70,9 +63,9 @@ func membersBytes(members []classic.MemberDescription) (bytes int) {
 	return bytes
 }
 
-func (c *conn) syncGroup(ctx context.Context, req *kmsg.SyncGroupRequest) (*kmsg.SyncGroupResponse, error) {
+func (a *groupAPI) syncGroup(ctx context.Context, req *kmsg.SyncGroupRequest) (*kmsg.SyncGroupResponse, error) {
 	response := kmsg.NewPtrSyncGroupResponse()
-	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
 	if err == nil && req.Version >= 5 && (req.ProtocolType == nil || req.Protocol == nil) {
 		err = classic.ErrInconsistentProtocol
 	}
@@ -90,24 +83,24 @@ func (c *conn) syncGroup(ctx context.Context, req *kmsg.SyncGroupRequest) (*kmsg
 	for _, a := range req.GroupAssignment {
 		sync.Assignments[a.MemberID] = a.MemberAssignment
 	}
-	result := c.server.config.Groups.Sync(ctx, caller.Caller, sync)
+	result := a.coordinator.Sync(ctx, caller.Caller, sync)
 	response.ErrorCode, response.MemberAssignment = caller.code(result.Err), result.Assignment
 	if result.Err == nil {
 		response.ProtocolType, response.Protocol = &result.ProtocolType, &result.Protocol
 	}
-	return response, c.awaitResponseBudget(ctx, len(result.Assignment))
+	return response, a.resources.awaitResponseBudget(ctx, len(result.Assignment))
 }
 
-func (c *conn) heartbeat(ctx context.Context, req *kmsg.HeartbeatRequest) (*kmsg.HeartbeatResponse, error) {
-	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+func (a *groupAPI) heartbeat(ctx context.Context, req *kmsg.HeartbeatRequest) (*kmsg.HeartbeatResponse, error) {
+	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
 	if err == nil {
 		who := classicIdentity(req.MemberID, req.InstanceID)
-		err = c.server.config.Groups.Heartbeat(ctx, caller.Caller, who, req.Generation)
+		err = a.coordinator.Heartbeat(ctx, caller.Caller, who, req.Generation)
 	}
 	return &kmsg.HeartbeatResponse{ErrorCode: caller.code(err)}, nil
 }
 
-func (c *conn) leaveGroup(ctx context.Context, req *kmsg.LeaveGroupRequest) (*kmsg.LeaveGroupResponse, error) {
+func (a *groupAPI) leaveGroup(ctx context.Context, req *kmsg.LeaveGroupRequest) (*kmsg.LeaveGroupResponse, error) {
 	if req.Version < 3 {
 		req.Members = []kmsg.LeaveGroupRequestMember{{MemberID: req.MemberID}}
 	}
@@ -116,9 +109,9 @@ func (c *conn) leaveGroup(ctx context.Context, req *kmsg.LeaveGroupRequest) (*km
 		leaving[i] = classicIdentity(m.MemberID, m.InstanceID)
 	}
 	var errs []error
-	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
 	if err == nil {
-		errs, err = c.server.config.Groups.Leave(ctx, caller.Caller, leaving)
+		errs, err = a.coordinator.Leave(ctx, caller.Caller, leaving)
 	}
 	if err == nil && req.Version < 3 {
 		err = errs[0]

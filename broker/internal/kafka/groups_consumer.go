@@ -25,14 +25,25 @@ const (
 	describedMemberBytes   = 32
 )
 
-func (c *conn) consumerGroupHeartbeat(
+// A consumerGroupAPI serves the requests of the consumer rebalance protocol.
+type consumerGroupAPI struct {
+	socket       *socket
+	client       *client
+	resources    *requestResources
+	coordinator  *groups.Coordinator
+	regexMatches *fair.Semaphore
+
+	lastRegexMatch regexMatch
+}
+
+func (a *consumerGroupAPI) heartbeat(
 	ctx context.Context, req *kmsg.ConsumerGroupHeartbeatRequest,
 ) (*kmsg.ConsumerGroupHeartbeatResponse, error) {
 	response := kmsg.NewPtrConsumerGroupHeartbeatResponse()
-	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
 	var result consumer.Response
 	if err == nil {
-		result, err = c.sendHeartbeat(ctx, &caller, req)
+		result, err = a.sendHeartbeat(ctx, &caller, req)
 	}
 	if err != nil {
 		response.ErrorCode, response.ErrorMessage = caller.heartbeatCode(err, req.MemberEpoch), errorMessage(err)
@@ -48,11 +59,11 @@ func (c *conn) consumerGroupHeartbeat(
 		response.Assignment.Topics = append(response.Assignment.Topics,
 			kmsg.ConsumerGroupHeartbeatResponseAssignmentTopic{TopicID: topic.TopicID, Partitions: topic.Partitions})
 	}
-	return response, c.awaitResponseBudget(ctx, len(result.Assignment)*assignedPartitionBytes)
+	return response, a.resources.awaitResponseBudget(ctx, len(result.Assignment)*assignedPartitionBytes)
 }
 
 // sendHeartbeat passes a request to the coordinator. It sets the request's member ID if the broker must choose it.
-func (c *conn) sendHeartbeat(
+func (a *consumerGroupAPI) sendHeartbeat(
 	ctx context.Context, caller *groupCaller, req *kmsg.ConsumerGroupHeartbeatRequest,
 ) (consumer.Response, error) {
 	if req.Group == "" {
@@ -62,7 +73,7 @@ func (c *conn) sendHeartbeat(
 		req.MemberID = rand.Text()
 	}
 	h := &consumer.Heartbeat{
-		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: c.clientID, ClientHost: c.clientHost(),
+		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: a.client.id, ClientHost: a.socket.clientHost(),
 		InstanceID: req.InstanceID, RackID: req.RackID, Assignor: req.ServerAssignor,
 		RebalanceTimeout: time.Duration(req.RebalanceTimeoutMillis) * time.Millisecond,
 		Names:            req.SubscribedTopicNames, Regex: req.SubscribedTopicRegex,
@@ -78,8 +89,8 @@ func (c *conn) sendHeartbeat(
 	if err := h.Validate(); err != nil {
 		return consumer.Response{}, err
 	}
-	matchTopics := func(regex string) ([]string, error) { return c.matchTopics(ctx, regex) }
-	return c.server.config.Groups.ConsumerHeartbeat(ctx, caller.Caller, h, matchTopics)
+	matchTopics := func(regex string) ([]string, error) { return a.matchTopics(ctx, regex) }
+	return a.coordinator.ConsumerHeartbeat(ctx, caller.Caller, h, matchTopics)
 }
 
 // groupByTopic converts a sorted list of partitions. It leaves the names of the topics empty.
@@ -107,18 +118,18 @@ func (m *regexMatch) memoryBytes() int64 {
 	return int64(len(m.regex) + cap(m.topics)*int(unsafe.Sizeof("")))
 }
 
-// rememberRegexMatch replaces c.lastRegexMatch, which is charged to the connection.
-func (c *conn) rememberRegexMatch(match regexMatch) {
-	c.memory.Add(flow.MemoryConnections, match.memoryBytes()-c.lastRegexMatch.memoryBytes())
-	c.lastRegexMatch = match
+// rememberRegexMatch replaces a.lastRegexMatch, which is charged to the connection.
+func (a *consumerGroupAPI) rememberRegexMatch(match regexMatch) {
+	a.client.memory.Add(flow.MemoryConnections, match.memoryBytes()-a.lastRegexMatch.memoryBytes())
+	a.lastRegexMatch = match
 }
 
 // matchTopics returns the sorted topics that match a regular expression and that the client may read.
 // The caller must not modify the result.
-func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) {
+func (a *consumerGroupAPI) matchTopics(ctx context.Context, regex string) ([]string, error) {
 	// The epoch and the channel are obtained before the scan, so a change during the scan causes another scan.
-	match := regexMatch{regex, c.session.PermissionEpoch(), c.session.StreamsChanged(), nil}
-	last := &c.lastRegexMatch
+	match := regexMatch{regex, a.client.session.PermissionEpoch(), a.client.session.StreamsChanged(), nil}
+	last := &a.lastRegexMatch
 	if last.regex == regex && last.permissionEpoch == match.permissionEpoch {
 		select {
 		case <-last.streamsChanged:
@@ -126,24 +137,24 @@ func (c *conn) matchTopics(ctx context.Context, regex string) ([]string, error) 
 			return last.topics, nil
 		}
 	}
-	release, err := c.server.regexMatches.Acquire(ctx, fair.Owner{Name: c.session.Tenant})
+	release, err := a.regexMatches.Acquire(ctx, fair.Owner{Name: a.client.session.Tenant})
 	if err != nil {
 		return nil, groups.ErrNotCoordinator // the connection is about to close
 	}
 	defer release()
-	streams, err := c.listTopics()
+	streams, err := a.client.listTopics()
 	if err != nil {
 		return nil, groups.ErrNotCoordinator // the session has ended, and the client will retry
 	}
 	var readable []string
 	for _, stream := range streams {
-		if c.session.Allows(consumeRequirement, service.PermissionObject(stream)) {
+		if a.client.session.Allows(consumeRequirement, service.PermissionObject(stream)) {
 			readable = append(readable, stream.Config.Name)
 		}
 	}
 	match.topics, err = consumer.MatchTopics(regex, readable)
 	if err == nil && len(match.topics) <= consumer.MaxTopics {
-		c.rememberRegexMatch(match)
+		a.rememberRegexMatch(match)
 	}
 	return match.topics, err
 }
@@ -167,16 +178,16 @@ var errHiddenTopic = errors.New("the group has a topic that the client may not d
 // memberTypeConsumer marks a member of the consumer protocol in a ConsumerGroupDescribe response.
 const memberTypeConsumer = 1
 
-func (c *conn) consumerGroupDescribe(
+func (a *consumerGroupAPI) describe(
 	ctx context.Context, req *kmsg.ConsumerGroupDescribeRequest,
 ) (*kmsg.ConsumerGroupDescribeResponse, error) {
 	response := kmsg.NewPtrConsumerGroupDescribeResponse()
 	responseBytes := 0
 	for _, name := range distinct(req.Groups) {
 		var d consumer.Description
-		caller, err := c.groupCaller(name, observeGroupActions)
+		caller, err := newGroupCaller(a.client, name, observeGroupActions)
 		if err == nil {
-			d, err = c.server.config.Groups.DescribeConsumer(ctx, caller.Caller)
+			d, err = a.coordinator.DescribeConsumer(ctx, caller.Caller)
 		}
 		group := kmsg.NewConsumerGroupDescribeResponseGroup()
 		group.Group, group.ErrorCode, group.ErrorMessage = name, caller.code(err), errorMessage(err)
@@ -205,7 +216,7 @@ func (c *conn) consumerGroupDescribe(
 		}
 		response.Groups = append(response.Groups, group)
 	}
-	return response, c.awaitResponseBudget(ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
 }
 
 // describeAssignment converts a sorted list of partitions, and omits the topics that have no entry in names.

@@ -27,7 +27,7 @@ func (r *partitionResolver) selectTopic(name string) {
 	r.topic, r.stream = name, nil
 	r.isAllowed = r.caller.MayUse(name)
 	if r.isAllowed {
-		r.stream, _ = r.caller.conn.lookupTopic(&rbac.Requirement{}, name) // any error means that it is unknown
+		r.stream, _ = r.caller.client.lookupTopic(&rbac.Requirement{}, name) // any error means that it is unknown
 	} else {
 		r.caller.audit(name)
 	}
@@ -51,7 +51,7 @@ func (r *partitionResolver) resolve(index int32) (groups.Partition, int16) {
 // awaitCatalog blocks until the catalog is current, and looks the selected topic up again.
 func (r *partitionResolver) awaitCatalog() {
 	r.hasAwaitedCatalog = true
-	if r.caller.conn.session.AwaitCatalog() == nil {
+	if r.caller.client.session.AwaitCatalog() == nil {
 		r.selectTopic(r.topic)
 	}
 }
@@ -75,14 +75,16 @@ func (r *partitionResolver) resolveCommit(p *kmsg.OffsetCommitRequestTopicPartit
 	return partition, codeNone
 }
 
-func (c *conn) offsetCommit(ctx context.Context, req *kmsg.OffsetCommitRequest) (*kmsg.OffsetCommitResponse, error) {
-	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+func (a *groupAPI) offsetCommit(
+	ctx context.Context, req *kmsg.OffsetCommitRequest,
+) (*kmsg.OffsetCommitResponse, error) {
+	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
 	sender := groups.Sender{
 		MemberID: req.MemberID, InstanceID: emptyIfNull(req.InstanceID), Generation: req.Generation,
 		PredatesEpochs: req.Version < 9,
 	}
 	store := func(commits []groups.Commit) error {
-		return c.server.config.Groups.Commit(ctx, caller.Caller, sender, commits)
+		return a.coordinator.Commit(ctx, caller.Caller, sender, commits)
 	}
 	codeOf := func(err error) int16 { return caller.commitCode(err, req.Version) }
 	response := kmsg.NewPtrOffsetCommitResponse()
@@ -144,12 +146,12 @@ func (g *groupCaller) commitCode(err error, version int16) int16 {
 	return g.code(err)
 }
 
-func (c *conn) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*kmsg.OffsetFetchResponse, error) {
+func (a *groupAPI) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*kmsg.OffsetFetchResponse, error) {
 	if req.Version < 8 {
 		req.Groups = []kmsg.OffsetFetchRequestGroup{upgradeOffsetFetch(req)}
 	}
 	// With an outdated catalog, the response could report a deleted topic's offsets for a new topic of that name.
-	isCurrent := c.session.AwaitCatalog() == nil
+	isCurrent := a.client.session.AwaitCatalog() == nil
 	response := kmsg.NewPtrOffsetFetchResponse()
 	responseBytes := 0
 	seen := make(map[string]bool)
@@ -162,14 +164,14 @@ func (c *conn) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*
 		group := kmsg.OffsetFetchResponseGroup{Group: requested.Group}
 		var offsets []groups.PartitionOffset
 		var unstable []groups.Partition
-		caller, err := c.groupCaller(requested.Group, observeGroupActions)
+		caller, err := newGroupCaller(a.client, requested.Group, observeGroupActions)
 		if err == nil && !isCurrent {
 			err = groups.ErrLoading
 		}
 		if err == nil {
 			sender := groups.Sender{MemberID: emptyIfNull(requested.MemberID), Generation: requested.MemberEpoch}
 			topics := requestedTopics(requested)
-			offsets, unstable, err = c.server.config.Groups.FetchStable(ctx, caller.Caller, sender, topics)
+			offsets, unstable, err = a.coordinator.FetchStable(ctx, caller.Caller, sender, topics)
 		}
 		group.ErrorCode = caller.code(err)
 		if err == nil && requested.Topics == nil {
@@ -190,7 +192,7 @@ func (c *conn) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*
 	if req.Version < 8 {
 		downgradeOffsetFetch(req, response)
 	}
-	return response, c.awaitResponseBudget(ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
 }
 
 // fetchedOffsetBytes is the size of an offset without its metadata in an OffsetFetch response.
@@ -317,8 +319,10 @@ func downgradeOffsetFetch(req *kmsg.OffsetFetchRequest, response *kmsg.OffsetFet
 	}
 }
 
-func (c *conn) offsetDelete(ctx context.Context, req *kmsg.OffsetDeleteRequest) (*kmsg.OffsetDeleteResponse, error) {
-	caller, err := c.groupCaller(req.Group, rbac.GroupManage)
+func (a *groupAPI) offsetDelete(
+	ctx context.Context, req *kmsg.OffsetDeleteRequest,
+) (*kmsg.OffsetDeleteResponse, error) {
+	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupManage)
 	if err == nil && req.Group == "" {
 		err = groups.ErrInvalidName
 	}
@@ -343,7 +347,7 @@ func (c *conn) offsetDelete(ctx context.Context, req *kmsg.OffsetDeleteRequest) 
 		response.Topics = append(response.Topics,
 			kmsg.OffsetDeleteResponseTopic{Topic: topic.Topic, Partitions: results})
 	}
-	errs, err := c.server.config.Groups.DeleteOffsets(ctx, caller.Caller, partitions)
+	errs, err := a.coordinator.DeleteOffsets(ctx, caller.Caller, partitions)
 	if err != nil || slices.Contains(errs, nil) {
 		caller.auditDeletion("delete_group_offsets", err)
 	}

@@ -37,6 +37,11 @@ const (
 	maxScanQuotaWait = 5 * time.Second
 )
 
+// An offsetAPI serves ListOffsets and OffsetForLeaderEpoch.
+type offsetAPI struct {
+	client *client
+}
+
 // An offsetQuery is a partition of a ListOffsets request that this broker must look up.
 type offsetQuery struct {
 	timestamp   int64
@@ -50,9 +55,9 @@ func (q *offsetQuery) needsScan() bool { return q.timestamp >= 0 || q.timestamp 
 
 // listOffsets responds only for partitions whose leader a quorum has confirmed. A deposed leader could
 // otherwise send a consumer back to an old end offset.
-func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*kmsg.ListOffsetsResponse, error) {
+func (a *offsetAPI) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*kmsg.ListOffsetsResponse, error) {
 	response := kmsg.NewPtrListOffsetsResponse()
-	queries, err := c.resolveOffsetQueries(req, response)
+	queries, err := a.resolveOffsetQueries(req, response)
 	if err != nil {
 		return nil, err
 	}
@@ -65,7 +70,7 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 	}
 	var delay time.Duration
 	if scans > 0 {
-		delay, err = c.awaitDeliveryQuota(ctx, maxScanQuotaWait)
+		delay, err = a.client.awaitDeliveryQuota(ctx, maxScanQuotaWait)
 		if err != nil {
 			return nil, err
 		}
@@ -74,7 +79,7 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	searcher := timeSearcher{conn: c}
+	searcher := timeSearcher{client: a.client}
 	for i, q := range queries {
 		end := bounds[i].End
 		if req.IsolationLevel == readCommitted {
@@ -105,7 +110,7 @@ func (c *conn) listOffsets(ctx context.Context, req *kmsg.ListOffsetsRequest) (*
 		}
 	}
 	if scans > 0 {
-		response.ThrottleMillis = deliveryThrottleMillis(c.session.ChargeDelivery(0))
+		response.ThrottleMillis = deliveryThrottleMillis(a.client.session.ChargeDelivery(0))
 	}
 	return response, ctx.Err()
 }
@@ -122,7 +127,7 @@ func lastTieredOffset(s *shard.Shard) int64 {
 }
 
 // resolveOffsetQueries adds all partitions of req to response, and returns the partitions that have no error yet.
-func (c *conn) resolveOffsetQueries(
+func (a *offsetAPI) resolveOffsetQueries(
 	req *kmsg.ListOffsetsRequest, response *kmsg.ListOffsetsResponse,
 ) (queries []offsetQuery, err error) {
 	count := len(req.Topics)
@@ -138,7 +143,7 @@ func (c *conn) resolveOffsetQueries(
 			occurrences[topicPartition{topic.Topic, wanted.Partition}]++
 		}
 	}
-	resolver := topicResolver{conn: c}
+	resolver := topicResolver{client: a.client}
 	for _, topic := range req.Topics {
 		stream, topicCode := resolver.streamWith(&offsetsRequirement, topic.Topic)
 		results := make([]kmsg.ListOffsetsResponseTopicPartition, len(topic.Partitions))
@@ -174,7 +179,7 @@ var errScanLimit = errors.New("the request has reached the limit for searches by
 
 // A timeSearcher runs the searches by timestamp of one request.
 type timeSearcher struct {
-	conn         *conn
+	client       *client
 	pending      []offsetQuery
 	scannedBytes int
 }
@@ -214,7 +219,7 @@ func (s *timeSearcher) find(ctx context.Context, q offsetQuery) (*logread.Timest
 	if s.isExhausted() {
 		return nil, errScanLimit
 	}
-	reads := s.conn.shares.PageReads
+	reads := s.client.shares.PageReads
 	if err := reads.Reserve(ctx, 1); err != nil {
 		return nil, err
 	}
@@ -230,7 +235,7 @@ func (s *timeSearcher) find(ctx context.Context, q offsetQuery) (*logread.Timest
 // charge counts bytes against the request's limit and the tenant's delivery quota. ChargeRead limits the debt, so
 // that one request cannot stop all of the tenant's consumers for long.
 func (s *timeSearcher) charge(bytes int) error {
-	s.conn.server.service.ChargeRead(s.conn.session.Tenant, bytes)
+	s.client.service.ChargeRead(s.client.session.Tenant, bytes)
 	s.scannedBytes += bytes
 	if s.isExhausted() {
 		return errScanLimit

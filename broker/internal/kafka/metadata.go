@@ -2,7 +2,6 @@ package kafka
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -43,17 +42,6 @@ func viewRequirement(acl rbac.Action) rbac.Requirement {
 	return rbac.Requirement{Actions: rbac.NamespaceView, KafkaAction: acl, ObjectKind: "namespace"}
 }
 
-// authorizeView returns an error with the code CLUSTER_AUTHORIZATION_FAILED unless the client meets viewRequirement.
-func (c *conn) authorizeView(acl rbac.Action) error {
-	err := c.session.Authorize(new(viewRequirement(acl)), c.namespaceObject())
-	if err == nil {
-		return nil
-	}
-	c.closeIfDenialIsRetriable(err)
-	return adminErrorf(codeClusterAuthorizationFailed,
-		"the request requires ns.view on namespace:%s/%s; ask an administrator for it", c.session.Tenant, c.namespace)
-}
-
 // topicID returns the ID of a topic. A stream that replaces a deleted stream has another ID.
 func topicID(stream *shard.Stream) [16]byte { return groups.TopicUUID(stream) }
 
@@ -65,75 +53,39 @@ func checkTopicName(name string) error {
 	return nil
 }
 
-// lookupTopic authorizes a request and returns the stream with the given name. It never creates a stream and
-// never waits for the catalog, so it can miss a stream that another broker has just created. errorCode
-// converts the error.
-func (c *conn) lookupTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
-	if err := checkTopicName(name); err != nil {
-		return nil, err
-	}
-	c.topicScratch = append(c.topicScratch[:0], name...)
-	stream, err := c.session.Lookup(required, nil, c.tenantBytes, c.namespaceBytes, c.topicScratch)
-	if stream == nil && err == nil {
-		err = service.NotFound("stream", c.session.Tenant, c.namespace, name)
-	}
-	return stream, err
-}
-
-// findTopicByID returns the stream with the given topic ID, or nil if there is no such stream or the client
-// may not see it.
-func (c *conn) findTopicByID(id [16]byte) *shard.Stream {
-	stream := c.session.StreamByID(c.namespace, binary.BigEndian.Uint64(id[8:]))
-	if stream == nil || topicID(stream) != id || !c.mayDescribe(stream) {
-		return nil
-	}
-	return stream
-}
-
-func (c *conn) mayDescribe(stream *shard.Stream) bool {
-	return c.session.Allows(describeRequirement, service.PermissionObject(stream))
-}
-
-// listTopics returns the streams of the connection's namespace that the client may see, sorted by name.
-func (c *conn) listTopics() (topics []*shard.Stream, err error) {
-	scan, err := c.session.ScanStreams(&rbac.Requirement{}, c.session.Tenant, c.namespace, "*", "")
-	for more := true; more && err == nil; {
-		var streams []*shard.Stream
-		streams, more, err = scan.Next()
-		for _, stream := range streams {
-			if c.mayDescribe(stream) {
-				topics = append(topics, stream)
-			}
-		}
-	}
-	return topics, err
+// A metadataAPI serves Metadata, DescribeTopicPartitions and DescribeCluster.
+type metadataAPI struct {
+	client    *client
+	resources *requestResources
+	topology  *topology
+	clusterID string
 }
 
 // metadataBytesPerPartition is the memory of one partition in a Metadata response and in its encoding.
 const metadataBytesPerPartition = 256
 
-func (c *conn) metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.MetadataResponse, error) {
-	topics, err := c.selectTopics(req)
+func (a *metadataAPI) metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.MetadataResponse, error) {
+	topics, err := a.selectTopics(req)
 	if err != nil {
 		return nil, err
 	}
-	c.chargeTopics(topics)
+	a.chargeTopics(topics)
 	var reservedBytes int64
 	for _, topic := range topics {
 		if topic.stream != nil {
 			reservedBytes += int64(topic.stream.ShardCount()) * metadataBytesPerPartition
 		}
 	}
-	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 
-	brokers := c.server.brokers()
+	brokers := a.topology.brokers()
 	response := kmsg.NewPtrMetadataResponse()
-	response.ClusterID = &c.server.config.ClusterID
+	response.ClusterID = &a.clusterID
 	response.ControllerID = brokers.selfID // every broker can change topics
 	if req.IncludeClusterAuthorizedOperations {
-		response.AuthorizedOperations = c.clusterOperations()
+		response.AuthorizedOperations = a.clusterOperations()
 	}
 	for _, b := range brokers.brokers {
 		response.Brokers = append(response.Brokers,
@@ -145,7 +97,7 @@ func (c *conn) metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.M
 		if topic.stream != nil {
 			described.Partitions = describePartitions(topic.stream, brokers)
 			if req.IncludeTopicAuthorizedOperations {
-				described.AuthorizedOperations = c.authorizedOperations(topic.stream)
+				described.AuthorizedOperations = a.authorizedOperations(topic.stream)
 			}
 		}
 		response.Topics = append(response.Topics, described)
@@ -162,8 +114,8 @@ type selectedTopic struct {
 }
 
 // chargeTopics charges a list that the request holds while it waits for the response budget.
-func (c *conn) chargeTopics(topics []selectedTopic) {
-	c.chargeMemory(cap(topics) * int(unsafe.Sizeof(selectedTopic{})))
+func (a *metadataAPI) chargeTopics(topics []selectedTopic) {
+	a.resources.chargeMemory(cap(topics) * int(unsafe.Sizeof(selectedTopic{})))
 }
 
 func selectStream(stream *shard.Stream) selectedTopic {
@@ -171,15 +123,15 @@ func selectStream(stream *shard.Stream) selectedTopic {
 }
 
 // selectTopics returns the topics that a Metadata request asks for, without duplicates.
-func (c *conn) selectTopics(req *kmsg.MetadataRequest) (topics []selectedTopic, err error) {
+func (a *metadataAPI) selectTopics(req *kmsg.MetadataRequest) (topics []selectedTopic, err error) {
 	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
-		streams, err := c.listTopics()
+		streams, err := a.client.listTopics()
 		for _, stream := range streams {
 			topics = append(topics, selectStream(stream))
 		}
 		return topics, err
 	}
-	resolver := topicResolver{conn: c, mayCreate: req.Version < 4 || req.AllowAutoTopicCreation}
+	resolver := topicResolver{client: a.client, mayCreate: req.Version < 4 || req.AllowAutoTopicCreation}
 	seenNames, seenIDs := make(map[string]bool), make(map[[16]byte]bool)
 	for _, requested := range req.Topics {
 		switch hasID := requested.TopicID != [16]byte{}; {
@@ -200,7 +152,7 @@ const maxAutoCreations = 16
 // A topicResolver finds the topics of one Metadata request. Before it reports a topic as unknown, it confirms with a
 // quorum that this broker's catalog is current, because clients fail their requests for an unknown topic.
 type topicResolver struct {
-	conn      *conn
+	client    *client
 	mayCreate bool
 	creations int
 
@@ -212,18 +164,18 @@ type topicResolver struct {
 func (r *topicResolver) awaitCatalog() bool {
 	if !r.hasAwaitedCatalog {
 		r.hasAwaitedCatalog = true
-		r.catalogErr = r.conn.session.AwaitCatalog()
+		r.catalogErr = r.client.session.AwaitCatalog()
 	}
 	return r.catalogErr == nil
 }
 
 func (r *topicResolver) byID(id [16]byte) selectedTopic {
-	stream := r.conn.findTopicByID(id)
+	stream := r.client.findTopicByID(id)
 	if stream == nil {
 		if !r.awaitCatalog() {
 			return selectedTopic{id: id, code: codeLeaderNotAvailable}
 		}
-		stream = r.conn.findTopicByID(id)
+		stream = r.client.findTopicByID(id)
 	}
 	if stream == nil {
 		return selectedTopic{id: id, code: codeUnknownTopicID}
@@ -232,21 +184,21 @@ func (r *topicResolver) byID(id [16]byte) selectedTopic {
 }
 
 func (r *topicResolver) byName(name string) selectedTopic {
-	c := r.conn
-	stream, err := c.lookupTopic(&describeRequirement, name)
+	stream, err := r.client.lookupTopic(&describeRequirement, name)
 	if errorCode(err) == codeUnknownTopicOrPartition {
 		if !r.awaitCatalog() {
 			return selectedTopic{name: &name, code: codeLeaderNotAvailable}
 		}
 		if r.mayCreate && r.creations < maxAutoCreations {
 			r.creations++
-			stream, err = c.autoCreateTopic(name)
+			stream, err = r.autoCreateTopic(name)
 		} else {
-			stream, err = c.lookupTopic(&describeRequirement, name)
+			stream, err = r.client.lookupTopic(&describeRequirement, name)
 		}
 	}
 	if _, isGated := errors.AsType[*compat.FeatureError](err); isGated {
-		c.warn(netio.LogUpgradeRequired, "create topic %s: %v", name, err) // the response has no field for the text
+		// The response has no field for the text.
+		r.client.socket.warn(netio.LogUpgradeRequired, "create topic %s: %v", name, err)
 	}
 	switch code := errorCode(err); code {
 	case codeNone:
@@ -261,7 +213,8 @@ func (r *topicResolver) byName(name string) selectedTopic {
 // autoCreateTopic is like lookupTopic, but creates a missing topic if the broker's settings allow that. As in the
 // native protocol, a client that may only read creates a topic only with auto_create_on_read, and never recreates a
 // deleted topic.
-func (c *conn) autoCreateTopic(name string) (*shard.Stream, error) {
+func (r *topicResolver) autoCreateTopic(name string) (*shard.Stream, error) {
+	c := r.client
 	writes := rbac.Requirement{
 		Actions: rbac.StreamPublish | rbac.StreamManage, AnyActionSuffices: true, KafkaAction: rbac.KafkaTopicCreate,
 	}
@@ -302,11 +255,11 @@ func describePartitions(stream *shard.Stream, brokers *brokerList) []kmsg.Metada
 }
 
 // authorizedOperations returns the client's permissions on a topic as a bit set of Kafka's ACL operations.
-func (c *conn) authorizedOperations(stream *shard.Stream) int32 {
+func (a *metadataAPI) authorizedOperations(stream *shard.Stream) int32 {
 	operations := int32(1 << kmsg.ACLOperationDescribe)
 	object := service.PermissionObject(stream)
 	addIfAllowed := func(required *rbac.Requirement, operation kmsg.ACLOperation) {
-		if c.session.Allows(*required, object) {
+		if a.client.session.Allows(*required, object) {
 			operations |= 1 << operation
 		}
 	}
@@ -326,7 +279,7 @@ const (
 	endpointTypeControllers = 2
 )
 
-func (c *conn) describeCluster(
+func (a *metadataAPI) describeCluster(
 	_ context.Context, req *kmsg.DescribeClusterRequest,
 ) (*kmsg.DescribeClusterResponse, error) {
 	response := kmsg.NewPtrDescribeClusterResponse()
@@ -338,14 +291,30 @@ func (c *conn) describeCluster(
 		response.ErrorMessage = new("felix has only broker endpoints; use --bootstrap-server")
 		return response, nil
 	}
-	brokers := c.server.brokers()
-	response.ClusterID, response.ControllerID = c.server.config.ClusterID, brokers.selfID
+	brokers := a.topology.brokers()
+	response.ClusterID, response.ControllerID = a.clusterID, brokers.selfID
 	for _, b := range brokers.brokers {
 		response.Brokers = append(response.Brokers,
 			kmsg.DescribeClusterResponseBroker{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
 	}
 	if req.IncludeClusterAuthorizedOperations {
-		response.ClusterAuthorizedOperations = c.clusterOperations()
+		response.ClusterAuthorizedOperations = a.clusterOperations()
 	}
 	return response, nil
+}
+
+// clusterOperations returns the client's permissions on the cluster as a bit set of Kafka's ACL operations.
+func (a *metadataAPI) clusterOperations() (operations int32) {
+	addIf := func(isAllowed bool, operation kmsg.ACLOperation) {
+		if isAllowed {
+			operations |= 1 << operation
+		}
+	}
+	namespace := a.client.namespaceObject()
+	addIf(a.client.session.Allows(createRequirement, namespace), kmsg.ACLOperationCreate)
+	addIf(a.client.session.Allows(changeACLsRequirement, namespace), kmsg.ACLOperationAlter)
+	addIf(a.client.session.Allows(describeACLsRequirement, namespace), kmsg.ACLOperationDescribe)
+	addIf(a.client.allowsClusterAction(rbac.KafkaClusterDescribeConfigs), kmsg.ACLOperationDescribeConfigs)
+	addIf(a.client.allowsClusterAction(rbac.KafkaClusterIdempotentWrite), kmsg.ACLOperationIdempotentWrite)
+	return operations
 }

@@ -8,10 +8,12 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/base/fair"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/dedup"
@@ -59,9 +61,38 @@ func produceErrorf(code int16, format string, args ...any) *produceError {
 	return &produceError{code, fmt.Errorf(format, args...)}
 }
 
+// A produceAPI serves the Produce and InitProducerId requests of a connection.
+type produceAPI struct {
+	socket              *socket
+	client              *client
+	responses           *responseQueue
+	transactions        *transactionAPI
+	service             *service.Service
+	topology            *topology
+	chunkPool           *flow.ChunkPool
+	conversionOverdraft *fair.Semaphore
+
+	// runCount is the number of runs that have been submitted and still hold memory. runFinished is signaled
+	// when it has decreased, and only the reader receives from it.
+	runCount    atomic.Int32
+	runFinished chan struct{}
+	// needsForwarding is set once the connection has sent a batch that a former leader would forward.
+	needsForwarding atomic.Bool
+
+	// The reader owns these fields.
+	lastConvertedBytes int     // the size of the latest converted batch
+	lastExpansion      float64 // the growth factor of the latest compressed batch
+
+	// The loop owns the remaining fields.
+	oldestRun, newestRun *produceRun // the runs whose part of a response has not been encoded; linked by next
+	frame                []byte      // the response that is being encoded
+	chargedFrameBytes    int64       // the part of frame that is charged to client.memory
+	failures             failedBatches
+}
+
 // A produceReader holds the state of the Produce request that a connection is reading.
 type produceReader struct {
-	conn    *conn
+	api     *produceAPI
 	request *request
 	run     *produceRun // collects the batches that have not been submitted
 	format  produceFormat
@@ -76,22 +107,22 @@ type produceReader struct {
 	isOverQuota   bool // the rate quota has rejected a batch, and so rejects the remaining batches
 }
 
-// produce implements handler. It returns once all batches have been submitted to the connection's loop, which
+// produce handles a Produce request. It returns once all batches have been submitted to the connection's loop, which
 // writes the response.
-func (c *conn) produce(ctx context.Context, r *request) error {
-	if err := c.awaitProduceTurn(ctx); err != nil {
+func (a *produceAPI) produce(ctx context.Context, r *request) error {
+	if err := a.awaitProduceTurn(ctx); err != nil {
 		return err
 	}
-	ticket, err := c.responses.reserve(ctx)
+	ticket, err := a.responses.reserve(ctx)
 	if err != nil {
 		return err
 	}
-	p := produceReader{conn: c, request: r}
+	p := produceReader{api: a, request: r}
 	p.format = produceFormat{ticket: ticket, version: r.version, flexible: r.flexible}
-	p.run = newProduceRun(c)
+	p.run = newProduceRun(a)
 	p.run.template = r.beginFrame(p.run.template)
 	err = p.readRequest(ctx)
-	throttle := c.session.ChargeAccepted(flow.Volume{})
+	throttle := a.client.session.ChargeAccepted(flow.Volume{})
 	if r.version >= produceVersionThrottle {
 		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(throttle.Milliseconds()))
 	}
@@ -104,24 +135,24 @@ func (c *conn) produce(ctx context.Context, r *request) error {
 
 // awaitProduceTurn blocks until the connection may read a Produce request, or until ctx ends. The wait for the quota
 // precedes the request, so that a client cannot avoid it by opening another connection.
-func (c *conn) awaitProduceTurn(ctx context.Context) error {
-	if c.shares.Responses.Held() >= maxUnreadProduceBytes {
-		if err := c.responses.awaitIdle(ctx); err != nil {
+func (a *produceAPI) awaitProduceTurn(ctx context.Context) error {
+	if a.client.shares.Responses.Held() >= maxUnreadProduceBytes {
+		if err := a.responses.awaitIdle(ctx); err != nil {
 			return err
 		}
 	}
-	if c.session.ChargeAccepted(flow.Volume{}) > 0 {
-		c.handlerStart.Store(int64(c.server.now() + departedProducerGrace))
-		c.session.AwaitPublishQuota(ctx)
-		c.handlerStart.Store(0)
+	if a.client.session.ChargeAccepted(flow.Volume{}) > 0 {
+		a.socket.handlerStart.Store(int64(a.socket.now() + departedProducerGrace))
+		a.client.session.AwaitPublishQuota(ctx)
+		a.socket.handlerStart.Store(0)
 	}
-	return c.awaitMemory(ctx)
+	return a.client.awaitMemory(ctx)
 }
 
 // submitRun passes the collected batches to the loop and starts another run.
 func (p *produceReader) submitRun() {
 	p.run.submit(p.format)
-	p.run = newProduceRun(p.conn)
+	p.run = newProduceRun(p.api)
 }
 
 func (p *produceReader) readRequest(ctx context.Context) error {
@@ -215,14 +246,14 @@ func (p *produceReader) lookupTopic(name string) produceTopic {
 	if p.rejection != nil {
 		return produceTopic{name: name, rejection: p.rejection}
 	}
-	stream, err := p.conn.lookupTopic(&produceRequirement, name)
+	stream, err := p.api.client.lookupTopic(&produceRequirement, name)
 	switch {
 	case errors.Is(err, errInvalidTopic):
 		return produceTopic{name: name, rejection: &produceError{codeUnknownTopicOrPartition, err}}
 	case err != nil:
 		return produceTopic{name: name, rejection: &produceError{errorCode(err), err}}
 	}
-	limit := p.conn.server.service.Limits().FrameBytes
+	limit := p.api.service.Limits().FrameBytes
 	limit = min(cmp.Or(stream.Settings().MaxMessageBytes, limit), limit)
 	return produceTopic{name: name, stream: stream, maxBatchBytes: limit}
 }
@@ -264,18 +295,18 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 	p.run.batches = append(p.run.batches, b)
 	if b.rejection == nil {
 		added := &p.run.batches[len(p.run.batches)-1]
-		p.run.compressedBytes += p.conn.session.Compress(p.conn.shares.Requests, &added.Publish)
+		p.run.compressedBytes += p.api.client.session.Compress(p.api.client.shares.Requests, &added.Publish)
 	}
 	// A run must not hold memory while the reader waits for the client.
 	if r.body == nil || p.run.isFull() {
 		// Batches without records need no chunk, so the memory budget alone would not stop them from flooding the
 		// loop.
 		runLimit := maxProduceRuns
-		if (p.run.isFull() || b.rejection != nil) && p.conn.shares.Requests.Exhausted() {
+		if (p.run.isFull() || b.rejection != nil) && p.api.client.shares.Requests.Exhausted() {
 			runLimit = 0
 		}
 		p.submitRun()
-		if err := p.conn.producer.awaitRunCount(ctx, runLimit); err != nil {
+		if err := p.api.awaitRunCount(ctx, runLimit); err != nil {
 			return err
 		}
 	}
@@ -321,7 +352,7 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 	if header.ProducerID >= 0 {
 		b.Idempotent, b.ProducerID = true, uint64(header.ProducerID)
 		b.RecordSequence = dedup.NewRecordSequence(header.ProducerEpoch, header.BaseSequence, b.RecordCount)
-		b.DelaysRedirect = b.Shard.Stream().Config.Durable && p.conn.server.mayForward()
+		b.DelaysRedirect = b.Shard.Stream().Config.Durable && p.api.topology.mayForward()
 	}
 	if header.IsTransactional {
 		b.rejection = p.assignTransaction(ctx, b, header)
@@ -330,12 +361,12 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 		}
 	}
 	if b.DelaysRedirect {
-		p.conn.producer.needsForwarding.Store(true)
+		p.api.needsForwarding.Store(true)
 	}
 	if err := p.convert(ctx, b, batch); err != nil || b.rejection != nil {
 		return err
 	}
-	if err := p.conn.session.AdmitUncharged(&b.Publish); err != nil {
+	if err := p.api.client.session.AdmitUncharged(&b.Publish); err != nil {
 		b.rejection = &produceError{errorCode(err), err}
 		if rejected, ok := errors.AsType[*service.Error](err); ok && rejected.Kind == service.KindInvalid {
 			b.rejection.code = codeInvalidRecord
@@ -346,7 +377,7 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 		return nil
 	}
 	p.run.holdCompressed(b.Compressed, batch, p.input)
-	p.conn.session.ChargeAccepted(flow.Volume{Records: int64(b.RecordCount)})
+	p.api.client.session.ChargeAccepted(flow.Volume{Records: int64(b.RecordCount)})
 	return nil
 }
 
@@ -381,7 +412,7 @@ func conversionError(err error) *produceError {
 
 // initProducerID gives a producer without transactions a random ID, which needs no state and no coordination between
 // brokers. As in Kafka, such a producer gets a new ID if it asks for the next epoch.
-func (c *conn) initProducerID(
+func (a *produceAPI) initProducerID(
 	ctx context.Context, req *kmsg.InitProducerIDRequest,
 ) (*kmsg.InitProducerIDResponse, error) {
 	response := kmsg.NewPtrInitProducerIDResponse()
@@ -390,12 +421,12 @@ func (c *conn) initProducerID(
 	case (req.ProducerID == -1) != (req.ProducerEpoch == -1):
 		response.ErrorCode = codeInvalidRequest
 	case req.TransactionalID != nil:
-		producer, err := c.initTransactions(ctx, req)
+		producer, err := a.transactions.initTransactions(ctx, req)
 		response.ErrorCode = transactionCode(err, req)
 		if err == nil {
 			response.ProducerID, response.ProducerEpoch = int64(producer.ID), producer.Epoch
 		}
-	case c.authorizeClusterAction(rbac.KafkaClusterIdempotentWrite|rbac.KafkaTopicWrite) != nil:
+	case a.client.authorizeClusterAction(rbac.KafkaClusterIdempotentWrite|rbac.KafkaTopicWrite) != nil:
 		response.ErrorCode = codeClusterAuthorizationFailed
 	default:
 		var random [8]byte

@@ -48,19 +48,19 @@ func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []by
 	if !p.checkAllowance(b, 1) {
 		return nil
 	}
-	c := p.conn
-	limit := c.server.service.Limits().FrameBytes
+	a := p.api
+	limit := a.service.Limits().FrameBytes
 	bound, isUncompressed := kafkabatch.DecodedBytesBound(batch)
 	if isUncompressed {
 		limit = min(limit, bound)
 	}
-	size := min(c.producer.estimateConvertedBytes(len(batch), int(b.RecordCount), isUncompressed), limit)
+	size := min(a.estimateConvertedBytes(len(batch), int(b.RecordCount), isUncompressed), limit)
 	for {
 		if err := p.ensureSpace(ctx, size, len(batch)); err != nil {
 			return err
 		}
 		size = min(len(p.run.free), limit)
-		records, body, err := c.decodeBatch(p.run.free[:0:size], batch, b)
+		records, body, err := a.decodeBatch(p.run.free[:0:size], batch, b)
 		needsMoreSpace := size < limit && errors.Is(err, kafkabatch.ErrTooLarge)
 		bytes := size
 		if err == nil {
@@ -73,9 +73,9 @@ func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []by
 			b.Records, p.run.free = records, p.run.free[len(records):]
 			b.Compressed = body
 			p.chargeUnpacked(bytes)
-			c.producer.lastConvertedBytes = len(records)
+			a.lastConvertedBytes = len(records)
 			if !isUncompressed {
-				c.producer.lastExpansion = float64(len(records)) / float64(len(batch))
+				a.lastExpansion = float64(len(records)) / float64(len(batch))
 			}
 			return nil
 		case !needsMoreSpace:
@@ -91,8 +91,8 @@ func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []by
 // given bytes. Otherwise it sets b.rejection.
 func (p *produceReader) checkAllowance(b *produceBatch, bytes int) bool {
 	volume := flow.Volume{Bytes: int64(bytes), Records: int64(b.RecordCount)}
-	if !p.isOverQuota && volume.Exceeds(p.conn.session.PublishAllowance()) {
-		p.conn.session.RejectForAllowance(volume)
+	if !p.isOverQuota && volume.Exceeds(p.api.client.session.PublishAllowance()) {
+		p.api.client.session.RejectForAllowance(volume)
 		p.isOverQuota = true
 	}
 	if p.isOverQuota {
@@ -104,17 +104,17 @@ func (p *produceReader) checkAllowance(b *produceBatch, bytes int) bool {
 // chargeUnpacked charges the output of a conversion to the request and to the tenant's rate quota.
 func (p *produceReader) chargeUnpacked(bytes int) {
 	p.unpackedBytes += int64(bytes)
-	p.conn.session.ChargeAccepted(flow.Volume{Bytes: int64(bytes)})
+	p.api.client.session.ChargeAccepted(flow.Volume{Bytes: int64(bytes)})
 }
 
 // decodeBatch converts a batch for b into the capacity of the empty slice dst. body is nil unless the batch is to be
 // stored compressed.
-func (c *conn) decodeBatch(dst, batch []byte, b *produceBatch) (records, body []byte, err error) {
+func (a *produceAPI) decodeBatch(dst, batch []byte, b *produceBatch) (records, body []byte, err error) {
 	if kafkabatch.CodecOf(batch) != kafkabatch.CodecNone {
 		// The decompressor uses a buffer of a similar size, but only during the call.
 		scratchBytes := int64(kafkabatch.ScratchBytes(batch, cap(dst)))
-		c.memory.Add(flow.MemoryRequests, scratchBytes)
-		defer c.memory.Add(flow.MemoryRequests, -scratchBytes)
+		a.client.memory.Add(flow.MemoryRequests, scratchBytes)
+		defer a.client.memory.Add(flow.MemoryRequests, -scratchBytes)
 		// Like Kafka, Decode ignores the attribute bits with which felix marks its own bodies.
 		if b.MayStoreCompressed() && kafkabatch.HasTimestamps(batch) {
 			return kafkabatch.Validate(dst, batch, cap(dst))
@@ -138,13 +138,13 @@ func (r *produceRun) holdCompressed(body, received []byte, input *flow.Chunk) {
 }
 
 // estimateConvertedBytes returns the space in which a batch probably fits after its conversion.
-func (s *producerState) estimateConvertedBytes(batchBytes, recordCount int, isUncompressed bool) int {
+func (a *produceAPI) estimateConvertedBytes(batchBytes, recordCount int, isUncompressed bool) int {
 	estimate := batchBytes + recordCount*recordGrowthBytes
 	if !isUncompressed {
-		estimate = max(estimate, int(float64(batchBytes)*s.lastExpansion*expansionMargin))
+		estimate = max(estimate, int(float64(batchBytes)*a.lastExpansion*expansionMargin))
 	}
 	// Clients limit their batches to just under 1 MiB by default, and larger chunks are not pooled.
-	if max(batchBytes, s.lastConvertedBytes) <= flow.MaxPooledBytes {
+	if max(batchBytes, a.lastConvertedBytes) <= flow.MaxPooledBytes {
 		return min(estimate, flow.MaxPooledBytes)
 	}
 	return estimate
@@ -163,25 +163,25 @@ func (p *produceReader) ensureSpace(ctx context.Context, size, batchBytes int) e
 		// The rest of the request probably expands as much as this batch, and can share the chunk.
 		size = max(size, min(size*(batchBytes+r.remaining)/batchBytes, flow.MaxPooledBytes))
 	}
-	c, run := p.conn, p.run
+	a, run := p.api, p.run
 	for {
-		earlierRuns := int(c.producer.runCount.Load())
-		run.chunk = c.server.chunkPool.TryBorrow(c.shares.Requests, size)
+		earlierRuns := int(a.runCount.Load())
+		run.chunk = a.chunkPool.TryBorrow(a.client.shares.Requests, size)
 		if run.chunk != nil || earlierRuns == 0 {
 			break
 		}
-		if err := c.producer.awaitRunCount(ctx, earlierRuns-1); err != nil {
+		if err := a.awaitRunCount(ctx, earlierRuns-1); err != nil {
 			return err
 		}
 	}
 	if run.chunk == nil {
-		release, err := c.server.conversionOverdraft.Acquire(ctx, fair.Owner{Name: c.session.Tenant})
+		release, err := a.conversionOverdraft.Acquire(ctx, fair.Owner{Name: a.client.session.Tenant})
 		if err != nil {
 			return err
 		}
 		run.endOverdraft = release
-		run.chunk = c.server.chunkPool.TryBorrow(nil, size)
-		c.memory.Add(flow.MemoryRequests, int64(len(run.chunk.Buf)))
+		run.chunk = a.chunkPool.TryBorrow(nil, size)
+		a.client.memory.Add(flow.MemoryRequests, int64(len(run.chunk.Buf)))
 	}
 	run.free = run.chunk.Buf
 	return nil

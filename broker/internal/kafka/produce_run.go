@@ -6,7 +6,6 @@ import (
 	"math"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"unsafe"
 
 	"felix/broker/internal/base/model"
@@ -31,36 +30,11 @@ const (
 	partitionResponseBytes = 36
 )
 
-// A producerState holds the state of a connection's Produce requests.
-type producerState struct {
-	// runCount is the number of runs that have been submitted and still hold memory. runFinished is signaled
-	// when it has decreased, and only the reader receives from it.
-	runCount    atomic.Int32
-	runFinished chan struct{}
-	// needsForwarding is set once the connection has sent a batch that a former leader would forward.
-	needsForwarding atomic.Bool
-
-	// The reader owns these fields.
-	lastConvertedBytes int     // the size of the latest converted batch
-	lastExpansion      float64 // the growth factor of the latest compressed batch
-
-	// The loop owns the remaining fields.
-	oldestRun, newestRun *produceRun // the runs whose part of a response has not been encoded; linked by next
-	frame                []byte      // the response that is being encoded
-	chargedFrameBytes    int64       // the part of frame that is charged to conn.memory
-	failures             failedBatches
-}
-
-func (s *producerState) init() {
-	s.runFinished = make(chan struct{}, 1)
-	s.lastExpansion = initialExpansion
-}
-
 // awaitRunCount blocks until at most limit runs are unfinished, or until ctx ends. Only the reader may call it.
-func (s *producerState) awaitRunCount(ctx context.Context, limit int) error {
-	for int(s.runCount.Load()) > limit {
+func (a *produceAPI) awaitRunCount(ctx context.Context, limit int) error {
+	for int(a.runCount.Load()) > limit {
 		select {
-		case <-s.runFinished:
+		case <-a.runFinished:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -90,7 +64,7 @@ type produceBatch struct {
 // reader fills it in, and the loop owns it after submit. It is recycled together with its batches when its part of
 // the response is encoded and the service has completed every batch.
 type produceRun struct {
-	conn    *conn
+	api     *produceAPI
 	format  produceFormat
 	batches []produceBatch
 	// template is the run's part of the response frame, without the responses for the partitions.
@@ -114,10 +88,10 @@ type produceRun struct {
 
 var produceRuns = sync.Pool{New: func() any { return new(produceRun) }}
 
-func newProduceRun(c *conn) *produceRun {
+func newProduceRun(a *produceAPI) *produceRun {
 	r := produceRuns.Get().(*produceRun)
 	poison.Acquire(r, &r.guard)
-	r.conn = c
+	r.api = a
 	return r
 }
 
@@ -127,37 +101,36 @@ func (r *produceRun) isFull() bool {
 
 // submit posts the run to the connection's loop. The caller must not access it afterwards.
 func (r *produceRun) submit(format produceFormat) {
-	c := r.conn
+	a := r.api
 	r.format = format
 	r.reservedBytes += int64(len(r.batches)*int(unsafe.Sizeof(produceBatch{})) + len(r.template))
-	c.shares.Requests.ForceReserve(r.reservedBytes)
-	post := c.loop.PostOffCore
-	if inFlight := c.producer.runCount.Add(1); inFlight == 1 && r.endsRequest {
-		post = c.loop.RunOffCore // saves a wake-up for a client that waits for each response
+	a.client.shares.Requests.ForceReserve(r.reservedBytes)
+	post := a.socket.loop.PostOffCore
+	if inFlight := a.runCount.Add(1); inFlight == 1 && r.endsRequest {
+		post = a.socket.loop.RunOffCore // saves a wake-up for a client that waits for each response
 	}
 	if err := post(r); err != nil { // the broker has stopped
-		c.close()
+		a.socket.close()
 		r.release()
 	}
 }
 
 // Run implements core.Task. It submits the batches to their shards in order.
 func (r *produceRun) Run(l *core.Loop) {
-	c := r.conn
-	s := &c.producer
-	if s.oldestRun == nil {
-		s.oldestRun = r
+	a := r.api
+	if a.oldestRun == nil {
+		a.oldestRun = r
 	} else {
-		s.newestRun.next = r
+		a.newestRun.next = r
 	}
-	s.newestRun = r
-	s.failures.submittedRuns++
+	a.newestRun = r
+	a.failures.submittedRuns++
 	r.refs = 1
 	r.pendingBatches = 1 // keeps the run from being encoded during this call
-	r.publishes.Begin(l, c.server.service.Dispatcher(l.ID()), c.session)
+	r.publishes.Begin(l, a.service.Dispatcher(l.ID()), a.client.session)
 	for i := range r.batches {
 		b := &r.batches[i]
-		s.failures.onSubmit(b)
+		a.failures.onSubmit(b)
 		if b.rejection != nil {
 			r.publishes.CountRejected(r.format.acks != 0)
 			continue
@@ -189,11 +162,11 @@ func (b *produceBatch) OnTimeout(_ *core.Loop, err error) {
 // onBatchDone counts one result, and encodes the oldest runs of the connection that now have all their results.
 func (r *produceRun) onBatchDone() {
 	r.pendingBatches--
-	s := &r.conn.producer
-	for due := s.oldestRun; due != nil && due.pendingBatches == 0; due = s.oldestRun {
-		s.oldestRun = due.next
+	a := r.api
+	for due := a.oldestRun; due != nil && due.pendingBatches == 0; due = a.oldestRun {
+		a.oldestRun = due.next
 		due.encode()
-		s.failures.finishedRuns++
+		a.failures.finishedRuns++
 		due.unref()
 	}
 }
@@ -209,9 +182,9 @@ func (r *produceRun) unref() {
 // release frees the run's memory and recycles it.
 func (r *produceRun) release() {
 	r.guard.CheckInUse()
-	c := r.conn
+	a := r.api
 	if r.endOverdraft != nil {
-		c.memory.Add(flow.MemoryRequests, -int64(len(r.chunk.Buf)))
+		a.client.memory.Add(flow.MemoryRequests, -int64(len(r.chunk.Buf)))
 	}
 	if r.chunk != nil {
 		r.chunk.Release()
@@ -219,7 +192,7 @@ func (r *produceRun) release() {
 	if r.input != nil {
 		r.input.Release()
 	}
-	c.shares.Requests.Release(r.reservedBytes + r.compressedBytes)
+	a.client.shares.Requests.Release(r.reservedBytes + r.compressedBytes)
 	if r.endOverdraft != nil {
 		r.endOverdraft()
 	}
@@ -228,40 +201,39 @@ func (r *produceRun) release() {
 	*r = produceRun{batches: r.batches[:0], template: r.template[:0]}
 	poison.Release(r, &r.guard)
 	produceRuns.Put(r)
-	c.producer.runCount.Add(-1)
+	a.runCount.Add(-1)
 	select {
-	case c.producer.runFinished <- struct{}{}:
+	case a.runFinished <- struct{}{}:
 	default:
 	}
 }
 
 // encode adds the run's part to the response, and queues the response for writing if it is complete.
 func (r *produceRun) encode() {
-	c := r.conn
-	s := &c.producer
-	frame := slices.Grow(s.frame, len(r.template)+len(r.batches)*partitionResponseBytes)
+	a := r.api
+	frame := slices.Grow(a.frame, len(r.template)+len(r.batches)*partitionResponseBytes)
 	copied := 0
 	for i := range r.batches {
 		b := &r.batches[i]
-		failure := s.failures.onResult(b, b.result())
+		failure := a.failures.onResult(b, b.result())
 		if failure != nil && failure != errStoredEarlier && r.format.acks == 0 {
-			c.close() // the only way to make this client refresh its metadata
+			a.socket.close() // the only way to make this client refresh its metadata
 		}
 		frame = append(frame, r.template[copied:b.templateOffset]...)
 		copied = b.templateOffset
 		frame = r.format.appendPartition(frame, b, failure)
 	}
-	s.frame = append(frame, r.template[copied:]...)
+	a.frame = append(frame, r.template[copied:]...)
 	if r.endsRequest {
-		frame, s.frame = endFrame(s.frame), nil
+		frame, a.frame = endFrame(a.frame), nil
 		if !r.format.wantsResponse {
 			frame = nil
 		}
-		c.responses.complete(r.format.ticket, frame)
+		a.responses.complete(r.format.ticket, frame)
 	}
-	if delta := int64(cap(s.frame)) - s.chargedFrameBytes; delta != 0 {
-		s.chargedFrameBytes += delta
-		c.memory.Add(flow.MemoryConnections, delta)
+	if delta := int64(cap(a.frame)) - a.chargedFrameBytes; delta != 0 {
+		a.chargedFrameBytes += delta
+		a.client.memory.Add(flow.MemoryConnections, delta)
 	}
 }
 

@@ -64,14 +64,14 @@ func (p *produceReader) readTransactionalID() error {
 	if err := r.readFull(id); err != nil {
 		return err
 	}
-	p.transaction.key, err = p.conn.transactionKey(string(id), rbac.TransactionWrite)
+	p.transaction.key, err = p.api.transactions.transactionKey(string(id), rbac.TransactionWrite)
 	if err != nil {
 		p.rejection = p.transactionError(err)
 	}
 	return nil
 }
 
-// transactionError returns the rejection for an error of conn.transactionKey or participant.Join.
+// transactionError returns the rejection for an error of transactionAPI.transactionKey or participant.Join.
 func (p *produceReader) transactionError(err error) *produceError {
 	if code, ok := participantCode(err); ok {
 		return &produceError{code, err}
@@ -143,9 +143,9 @@ func (p *produceReader) join(ctx context.Context, s *shard.Shard) {
 	if p.run.chunk != nil { // converted batches must not wait for the coordinator
 		p.submitRun()
 	}
-	_ = p.conn.awaitRequestRate(ctx) // Join reports the end of ctx
+	_ = p.api.socket.awaitRequestRate(ctx) // Join reports the end of ctx
 	enlistment := txn.Enlistment{Key: t.key, Producer: t.producer, MayAdd: p.format.version >= produceVersionImplicitAdd}
-	id, errs := participant.Join(ctx, p.conn.server.config.Transactions, enlistment, shards)
+	id, errs := participant.Join(ctx, p.api.transactions.coordinator, enlistment, shards)
 	for i, s := range shards {
 		result := joinResult{id: id}
 		if errs != nil && errs[i] != nil {
@@ -179,7 +179,7 @@ func (p *produceReader) findShardsToJoin() (found []*shard.Shard) {
 	}
 	entryCount := 0
 	for range readLength(4) {
-		shards := p.conn.publishableShards(string(take(readLength(2))))
+		shards := p.api.publishableShards(string(take(readLength(2))))
 		partitionCount := readLength(4)
 		entryCount += 1 + partitionCount
 		if entryCount > maxProduceEntries {
@@ -205,11 +205,11 @@ func (p *produceReader) findShardsToJoin() (found []*shard.Shard) {
 }
 
 // publishableShards returns the shards of a topic, or nil if the client cannot publish to it. It audits nothing.
-func (c *conn) publishableShards(topic string) []*shard.Shard {
-	if !c.session.Allows(produceRequirement, rbac.ObjectAt(c.session.Tenant, c.namespace, topic)) {
+func (a *produceAPI) publishableShards(topic string) []*shard.Shard {
+	if !a.client.session.Allows(produceRequirement, rbac.ObjectAt(a.client.session.Tenant, a.client.namespace, topic)) {
 		return nil
 	}
-	stream, err := c.lookupTopic(&produceRequirement, topic)
+	stream, err := a.client.lookupTopic(&produceRequirement, topic)
 	if err != nil {
 		return nil
 	}

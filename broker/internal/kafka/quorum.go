@@ -14,11 +14,11 @@ import (
 const metadataTopic = "__cluster_metadata"
 
 // describeQuorum reports the catalog's Raft group. An offset is the number of entries in its log.
-func (c *conn) describeQuorum(
+func (a *operatorAPI) describeQuorum(
 	_ context.Context, req *kmsg.DescribeQuorumRequest,
 ) (*kmsg.DescribeQuorumResponse, error) {
 	response := kmsg.NewPtrDescribeQuorumResponse()
-	if err := c.authorizeView(rbac.KafkaClusterDescribe); err != nil {
+	if err := a.client.authorizeView(rbac.KafkaClusterDescribe); err != nil {
 		response.ErrorCode, response.ErrorMessage = adminErrorCode(err), errorMessage(err)
 		return response, nil
 	}
@@ -36,8 +36,8 @@ func (c *conn) describeQuorum(
 		len(req.Topics[0].Partitions) != 1 || req.Topics[0].Partitions[0].Partition != 0 {
 		return response, nil
 	}
-	brokers := c.server.brokers()
-	response.Topics[0].Partitions[0] = c.server.describeCatalogQuorum(brokers)
+	brokers := a.topology.brokers()
+	response.Topics[0].Partitions[0] = a.describeCatalogQuorum(brokers)
 	for _, b := range brokers.brokers {
 		listener := kmsg.DescribeQuorumResponseNodeListener{Name: listenerName, Host: b.host, Port: uint16(b.port)}
 		response.Nodes = append(response.Nodes, kmsg.DescribeQuorumResponseNode{
@@ -49,18 +49,18 @@ func (c *conn) describeQuorum(
 
 // catalogQuorum returns the state of the catalog's Raft group. A standalone broker has a journal instead, which it
 // describes as a quorum with one voter.
-func (s *Server) catalogQuorum(brokers *brokerList) cluster.Quorum {
+func (a *operatorAPI) catalogQuorum(brokers *brokerList) cluster.Quorum {
 	if brokers.cluster != nil {
 		return brokers.cluster.CatalogQuorum()
 	}
-	revision := s.config.Catalog.StandaloneRevision()
+	revision := a.catalog.StandaloneRevision()
 	self := cluster.QuorumMember{Node: standaloneBrokerID, IsVoter: true, LastIndex: revision}
 	return cluster.Quorum{Leader: self.Node, CommitIndex: revision, Members: []cluster.QuorumMember{self}}
 }
 
-func (s *Server) describeCatalogQuorum(brokers *brokerList) (p kmsg.DescribeQuorumResponseTopicPartition) {
+func (a *operatorAPI) describeCatalogQuorum(brokers *brokerList) (p kmsg.DescribeQuorumResponseTopicPartition) {
 	const unknown = -1
-	quorum, now := s.catalogQuorum(brokers), s.config.Now()
+	quorum, now := a.catalogQuorum(brokers), a.now()
 	if quorum.Leader == 0 {
 		p.ErrorCode, p.LeaderID = codeNotLeaderOrFollower, noBrokerID
 		p.ErrorMessage = new("this broker knows no leader of the catalog; retry, or run `felix cluster`")

@@ -17,11 +17,11 @@ const (
 
 // describeClientQuotas reports the tenant's byte rates as the quota of the default user, because they apply to every
 // client of the tenant. The other limits of a tenant have no counterpart among Kafka's quotas.
-func (c *conn) describeClientQuotas(
+func (a *operatorAPI) describeClientQuotas(
 	_ context.Context, req *kmsg.DescribeClientQuotasRequest,
 ) (*kmsg.DescribeClientQuotasResponse, error) {
 	response := kmsg.NewPtrDescribeClientQuotasResponse()
-	err := c.authorizeView(rbac.KafkaClusterDescribeConfigs)
+	err := a.client.authorizeView(rbac.KafkaClusterDescribeConfigs)
 	if err == nil {
 		err = checkQuotaFilter(req.Components)
 	}
@@ -38,7 +38,7 @@ func (c *conn) describeClientQuotas(
 			entry.Values = append(entry.Values, value)
 		}
 	}
-	publishBytesPerSec, deliverBytesPerSec := c.server.service.ByteRates(c.session.Tenant)
+	publishBytesPerSec, deliverBytesPerSec := a.service.ByteRates(a.client.session.Tenant)
 	add("consumer_byte_rate", deliverBytesPerSec)
 	add("producer_byte_rate", publishBytesPerSec)
 	response.Entries = []kmsg.DescribeClientQuotasResponseEntry{} // null would indicate an error

@@ -4,10 +4,12 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
@@ -21,6 +23,17 @@ const (
 	// replicaReportBytes is the memory of one topic or partition in a response of this file, with its encoding.
 	replicaReportBytes = 256
 )
+
+// An operatorAPI serves the read-only requests for replicas, the quorum and quotas; see "Operator tools" in doc.go.
+type operatorAPI struct {
+	client    *client
+	resources *requestResources
+	service   *service.Service
+	topology  *topology
+	catalog   *catalog.Catalog
+	now       func() time.Time
+	disk      func() (freeBytes, totalBytes int64, err error)
+}
 
 // A partitionSelection holds the partitions that a request names, by topic. nil selects all partitions of all topics.
 type partitionSelection map[string][]int32
@@ -40,9 +53,11 @@ func newPartitionSelection[Topic any](topics []Topic, fieldsOf func(Topic) (stri
 
 // selectShards returns the shards of each selected topic, sorted by name and index, and reserves their part of the
 // response. As Kafka does, it omits unknown topics and partitions. It also omits the topics that the client may not see.
-func (c *conn) selectShards(ctx context.Context, selection partitionSelection) (topics [][]*shard.Shard, err error) {
+func (a *operatorAPI) selectShards(
+	ctx context.Context, selection partitionSelection,
+) (topics [][]*shard.Shard, err error) {
 	if selection == nil {
-		streams, err := c.listTopics()
+		streams, err := a.client.listTopics()
 		if err != nil {
 			return nil, err
 		}
@@ -50,7 +65,7 @@ func (c *conn) selectShards(ctx context.Context, selection partitionSelection) (
 			topics = append(topics, stream.Shards())
 		}
 	}
-	resolver := topicResolver{conn: c}
+	resolver := topicResolver{client: a.client}
 	for _, name := range slices.Sorted(maps.Keys(selection)) {
 		stream := resolver.byName(name).stream
 		if stream == nil {
@@ -70,28 +85,28 @@ func (c *conn) selectShards(ctx context.Context, selection partitionSelection) (
 	for _, shards := range topics {
 		count += len(shards)
 	}
-	return topics, c.reserveResponse(ctx, int64(count)*replicaReportBytes)
+	return topics, a.resources.reserveResponse(ctx, int64(count)*replicaReportBytes)
 }
 
 // describeLogDirs reports the replicas that this broker stores, as a leader or as a follower.
-func (c *conn) describeLogDirs(
+func (a *operatorAPI) describeLogDirs(
 	ctx context.Context, req *kmsg.DescribeLogDirsRequest,
 ) (*kmsg.DescribeLogDirsResponse, error) {
 	fieldsOf := func(t kmsg.DescribeLogDirsRequestTopic) (string, []int32) { return t.Topic, t.Partitions }
-	topics, err := c.selectShards(ctx, newPartitionSelection(req.Topics, fieldsOf))
+	topics, err := a.selectShards(ctx, newPartitionSelection(req.Topics, fieldsOf))
 	if err != nil {
 		return nil, err
 	}
 	const unknownBytes = -1
 	dir := kmsg.DescribeLogDirsResponseDir{Dir: logDirName, TotalBytes: unknownBytes, UsableBytes: unknownBytes}
-	if c.session.Allows(viewRequirement(rbac.KafkaClusterDescribe), c.namespaceObject()) {
-		if free, total, err := c.server.config.Disk(); err != nil {
+	if a.client.session.Allows(viewRequirement(rbac.KafkaClusterDescribe), a.client.namespaceObject()) {
+		if free, total, err := a.disk(); err != nil {
 			dir.ErrorCode = codeKafkaStorageError
 		} else {
 			dir.UsableBytes, dir.TotalBytes = free, total
 		}
 	}
-	brokers := c.server.brokers()
+	brokers := a.topology.brokers()
 	isLocal := make(map[*shard.Lane]bool)
 	for _, shards := range topics {
 		var topic kmsg.DescribeLogDirsResponseDirTopic
@@ -118,17 +133,17 @@ func (c *conn) describeLogDirs(
 // A reassignment is the change of a partition's brokers. Its Replicas include those that are being added and removed.
 type reassignment = kmsg.ListPartitionReassignmentsResponseTopicPartition
 
-// listPartitionReassignments reports the partitions that are moving to another lane, and those whose lane is gaining or
+// listReassignments reports the partitions that are moving to another lane, and those whose lane is gaining or
 // losing a replica.
-func (c *conn) listPartitionReassignments(
+func (a *operatorAPI) listReassignments(
 	ctx context.Context, req *kmsg.ListPartitionReassignmentsRequest,
 ) (*kmsg.ListPartitionReassignmentsResponse, error) {
 	fieldsOf := func(t kmsg.ListPartitionReassignmentsRequestTopic) (string, []int32) { return t.Topic, t.Partitions }
-	topics, err := c.selectShards(ctx, newPartitionSelection(req.Topics, fieldsOf))
+	topics, err := a.selectShards(ctx, newPartitionSelection(req.Topics, fieldsOf))
 	if err != nil {
 		return nil, err
 	}
-	running := newReassignments(c.server.brokers(), c.server.config.Catalog.Moves())
+	running := newReassignments(a.topology.brokers(), a.catalog.Moves())
 	response := kmsg.NewPtrListPartitionReassignmentsResponse()
 	for _, shards := range topics {
 		var topic kmsg.ListPartitionReassignmentsResponseTopic

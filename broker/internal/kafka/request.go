@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/binary"
 	"fmt"
-	"io"
 	"math"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -35,7 +34,12 @@ const (
 // methods below, so a large body needs no buffer of its own size. The connection discards the part of the body that
 // the handler has not read. A request is valid until its handler returns.
 type request struct {
-	conn *conn
+	socket    *socket
+	client    *client
+	resources *requestResources
+	responses *responseQueue
+	chunkPool *flow.ChunkPool
+
 	responseHeader
 	api       *api // nil for ApiVersions of an unsupported version
 	version   int16
@@ -50,9 +54,8 @@ type request struct {
 }
 
 // readHeader waits for the next request and reads its header.
-func (r *request) readHeader(c *conn) (err error) {
-	r.conn = c
-	r.remaining, err = c.readSize()
+func (r *request) readHeader() (err error) {
+	r.remaining, err = r.readSize()
 	if err != nil {
 		return err
 	}
@@ -81,19 +84,19 @@ func (r *request) readHeader(c *conn) (err error) {
 }
 
 // readSize waits for the next request and returns its size in bytes.
-func (c *conn) readSize() (int, error) {
-	if _, err := c.reader.Peek(1); err != nil {
+func (r *request) readSize() (int, error) {
+	if _, err := r.socket.reader.Peek(1); err != nil {
 		return 0, err
 	}
-	prefix := c.request.scratch[:4]
-	if err := c.readFull(prefix, 0); err != nil {
+	prefix := r.scratch[:4]
+	if err := r.socket.readFull(prefix, 0); err != nil {
 		return 0, err
 	}
 	size := int64(binary.BigEndian.Uint32(prefix))
 	switch {
 	case size <= maxRequestBytes:
 		return int(size), nil
-	case prefix[0] == tlsHandshakeRecord && !c.server.config.UseTLS:
+	case prefix[0] == tlsHandshakeRecord && !r.socket.config.UseTLS:
 		return 0, malformedf("the client uses TLS, but kafka_tls is false; set its security.protocol to PLAINTEXT")
 	}
 	message := fmt.Sprintf("a request has %d bytes; the limit is %d", size, maxRequestBytes)
@@ -103,7 +106,7 @@ func (c *conn) readSize() (int, error) {
 // tlsHandshakeRecord is the first byte that a TLS client sends (RFC 8446, section 5.1).
 const tlsHandshakeRecord = 22
 
-// readClientID reads the client ID into conn.clientID. It allocates only if the ID has changed.
+// readClientID reads the client ID into client.id. It allocates only if the ID has changed.
 func (r *request) readClientID() error {
 	if err := r.readFull(r.scratch[:2]); err != nil {
 		return err
@@ -113,8 +116,8 @@ func (r *request) readClientID() error {
 	if err := r.readFull(id); err != nil {
 		return err
 	}
-	if string(id) != r.conn.clientID {
-		r.conn.clientID = string(id)
+	if string(id) != r.client.id {
+		r.client.id = string(id)
 	}
 	return r.discard(length - len(id))
 }
@@ -139,7 +142,7 @@ func (r *request) readFull(b []byte) error {
 	if err := r.consume(len(b)); err != nil {
 		return err
 	}
-	return r.conn.readFull(b, 0)
+	return r.socket.readFull(b, 0)
 }
 
 // ReadByte implements io.ByteReader.
@@ -204,12 +207,7 @@ func (r *request) discard(n int) error {
 	if err := r.consume(n); err != nil || n == 0 || r.body != nil {
 		return err
 	}
-	c := r.conn
-	c.reading.begin(c.server.now(), c.server.service.Limits().FrameTimeout, n)
-	defer c.reading.end()
-	c.reading.End() // the read has a deadline, but it holds no memory
-	_, err := io.CopyN(io.Discard, c.reader, int64(n))
-	return err
+	return r.socket.discard(n)
 }
 
 // readChunk reads the next n bytes of the request into the start of a chunk, which the caller must release.
@@ -219,12 +217,11 @@ func (r *request) readChunk(ctx context.Context, n int) (*flow.Chunk, error) {
 	if err := r.consume(n); err != nil {
 		return nil, err
 	}
-	c := r.conn
-	chunk, err := c.server.chunkPool.Borrow(ctx, c.shares.Requests, n)
+	chunk, err := r.chunkPool.Borrow(ctx, r.client.shares.Requests, n)
 	if err != nil {
 		return nil, err
 	}
-	if err := c.readFull(chunk.Buf[:n], len(chunk.Buf)); err != nil {
+	if err := r.socket.readFull(chunk.Buf[:n], len(chunk.Buf)); err != nil {
 		chunk.Release()
 		return nil, err
 	}
@@ -239,9 +236,9 @@ func (r *request) oversizedError(limit int) error {
 
 // decode reads the whole body and decodes it into message, which does not refer to a pooled buffer
 // afterwards. It blocks until the tenant has the resources for the request, which the connection then holds
-// until conn.releaseResources. The connection must have no responses pending.
+// until requestResources.release. The connection must have no responses pending.
 func (r *request) decode(ctx context.Context, message kmsg.Request) error {
-	c, size := r.conn, r.remaining
+	size := r.remaining
 	if size > maxDecodedRequestBytes {
 		return r.oversizedError(maxDecodedRequestBytes)
 	}
@@ -249,7 +246,7 @@ func (r *request) decode(ctx context.Context, message kmsg.Request) error {
 	if r.api.beforeAuth {
 		return r.decodeBeforeAuth(message)
 	}
-	if err := c.awaitMemory(ctx); err != nil {
+	if err := r.client.awaitMemory(ctx); err != nil {
 		return err
 	}
 	chunk, err := r.readChunk(ctx, size)
@@ -257,7 +254,7 @@ func (r *request) decode(ctx context.Context, message kmsg.Request) error {
 		return err
 	}
 	// The body is copied out of the chunk, so that no request waits for one budget while it holds another.
-	c.chargeMemory(size)
+	r.resources.chargeMemory(size)
 	body := append([]byte{}, chunk.Buf[:size]...)
 	chunk.Release()
 	entryCount, err := r.countEntries(body, maxRequestEntries)
@@ -267,27 +264,27 @@ func (r *request) decode(ctx context.Context, message kmsg.Request) error {
 	// A large fetch is exempt, because it would block other expensive requests while it waits for records.
 	isFetch := r.api.key == kmsg.Fetch || r.api.key == kmsg.ShareFetch
 	if r.api.isExpensive || entryCount > maxCheapEntries && !isFetch {
-		if err := c.beginExpensiveRequest(ctx); err != nil {
+		if err := r.resources.beginExpensiveRequest(ctx); err != nil {
 			return err
 		}
 	}
 	// The reservation delays the requests of a tenant whose responses are unread. It cannot be kept, because the
 	// handler may wait for a long time.
 	decodedBytes := size + entryCount*entryBytes // the strings are copied
-	if err := c.shares.Responses.Reserve(ctx, int64(decodedBytes)); err != nil {
+	if err := r.client.shares.Responses.Reserve(ctx, int64(decodedBytes)); err != nil {
 		return err
 	}
-	c.shares.Responses.Release(int64(decodedBytes))
-	c.chargeMemory(decodedBytes)
-	if err := c.awaitMemory(ctx); err != nil {
+	r.client.shares.Responses.Release(int64(decodedBytes))
+	r.resources.chargeMemory(decodedBytes)
+	if err := r.client.awaitMemory(ctx); err != nil {
 		return err
 	}
 	return r.decodeBody(message, body)
 }
 
 // decodeAfterResponses waits until the connection has no responses pending, and decodes r.
-func (c *conn) decodeAfterResponses(ctx context.Context, r *request, message kmsg.Request) error {
-	if err := c.responses.awaitIdle(ctx); err != nil {
+func (r *request) decodeAfterResponses(ctx context.Context, message kmsg.Request) error {
+	if err := r.responses.awaitIdle(ctx); err != nil {
 		return err
 	}
 	return r.decode(ctx, message)
@@ -309,8 +306,8 @@ func (r *request) decodeBeforeAuth(message kmsg.Request) error {
 // waits, its buffer is charged to the connection itself.
 func (r *request) readWithoutBudget() ([]byte, error) {
 	size := int64(r.remaining)
-	r.conn.transport.AddFixedBytes(size)
-	defer r.conn.transport.AddFixedBytes(-size)
+	r.socket.transport.AddFixedBytes(size)
+	defer r.socket.transport.AddFixedBytes(-size)
 	body := make([]byte, size)
 	return body, r.readFull(body)
 }

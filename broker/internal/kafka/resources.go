@@ -20,64 +20,66 @@ const (
 	maxRegexMatches = 1
 )
 
-// requestResources holds the resources of a connection's current request, which conn.releaseResources releases.
+// requestResources acquires the resources of a connection's current request, and holds them until release.
 type requestResources struct {
-	chargedBytes  int64  // charged to conn.memory
+	client            *client
+	expensiveRequests *fair.Semaphore
+	held              heldResources
+}
+
+type heldResources struct {
+	chargedBytes  int64  // charged to client.memory
 	reservedBytes int64  // reserved from the response budget
 	frameBytes    int    // the expected size of the response, or 0
 	releaseSlot   func() // nil unless the request holds a slot of Server.expensiveRequests
-
-	// A request waits for the current cluster version at most once, with the result versionErr.
-	hasAwaitedVersion bool
-	versionErr        error
 }
 
-// awaitMemory blocks while the tenant exceeds its share of the broker's memory, or until ctx ends.
-func (c *conn) awaitMemory(ctx context.Context) error {
-	return c.server.service.Tenants().MemoryLimit.Await(ctx, c.session.Account.Usage.Memory)
+// chargeMemory charges memory that the current request holds; see client.chargeConnection.
+func (r *requestResources) chargeMemory(bytes int) {
+	r.held.chargedBytes += int64(bytes)
+	r.client.chargeConnection(int64(bytes))
 }
 
-// chargeMemory charges memory that the current request holds. If the tenant then exceeds its share, the broker
-// closes the tenant's largest connections.
-func (c *conn) chargeMemory(bytes int) {
-	c.resources.chargedBytes += int64(bytes)
-	c.memory.Add(flow.MemoryConnections, int64(bytes))
-	c.server.service.Tenants().MemoryLimit.Check(c.session.Account.Usage.Memory)
+// chargeDescription charges the memory of a part of a response whose size the request does not show. It returns an
+// error once the connection has been closed, which happens if the tenant exceeds its share.
+func (r *requestResources) chargeDescription(ctx context.Context, bytes int) error {
+	r.chargeMemory(bytes)
+	return r.client.awaitMemory(ctx)
 }
 
 // beginExpensiveRequest blocks until the tenant may execute another expensive request, or until ctx ends.
-func (c *conn) beginExpensiveRequest(ctx context.Context) error {
-	release, err := c.server.expensiveRequests.Acquire(ctx, fair.Owner{Name: c.session.Tenant})
-	c.resources.releaseSlot = release
+func (r *requestResources) beginExpensiveRequest(ctx context.Context) error {
+	release, err := r.expensiveRequests.Acquire(ctx, fair.Owner{Name: r.client.session.Tenant})
+	r.held.releaseSlot = release
 	return err
 }
 
 // reserveResponse reserves memory from the response budget until the response has been encoded. It blocks while
 // other responses are unread, or until ctx ends. A request may call it only once.
-func (c *conn) reserveResponse(ctx context.Context, bytes int64) error {
-	if err := c.shares.Responses.Reserve(ctx, bytes); err != nil {
+func (r *requestResources) reserveResponse(ctx context.Context, bytes int64) error {
+	if err := r.client.shares.Responses.Reserve(ctx, bytes); err != nil {
 		return err
 	}
-	c.resources.reservedBytes += bytes
+	r.held.reservedBytes += bytes
 	return nil
 }
 
 // awaitResponseBudget is like reserveResponse for a response that only has to be encoded, and that has about the
 // given size.
-func (c *conn) awaitResponseBudget(ctx context.Context, sizeBytes int) error {
-	c.resources.frameBytes = sizeBytes + sizeBytes/16 // the margin is for the fields that the estimate omits
-	return c.reserveResponse(ctx, int64(c.resources.frameBytes))
+func (r *requestResources) awaitResponseBudget(ctx context.Context, sizeBytes int) error {
+	r.held.frameBytes = sizeBytes + sizeBytes/16 // the margin is for the fields that the estimate omits
+	return r.reserveResponse(ctx, int64(r.held.frameBytes))
 }
 
-// releaseResources releases the resources of the current request. It may be called repeatedly.
-func (c *conn) releaseResources() {
-	held := c.resources
-	c.resources = requestResources{}
+// release releases the resources of the current request. It may be called repeatedly.
+func (r *requestResources) release() {
+	held := r.held
+	r.held = heldResources{}
 	if held.chargedBytes > 0 {
-		c.memory.Add(flow.MemoryConnections, -held.chargedBytes)
+		r.client.memory.Add(flow.MemoryConnections, -held.chargedBytes)
 	}
 	if held.reservedBytes > 0 {
-		c.shares.Responses.Release(held.reservedBytes)
+		r.client.shares.Responses.Release(held.reservedBytes)
 	}
 	if held.releaseSlot != nil {
 		held.releaseSlot()

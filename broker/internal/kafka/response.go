@@ -9,6 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/service"
 	"felix/netio"
 )
 
@@ -47,60 +48,43 @@ func (h responseHeader) encodeFrame(response kmsg.Response, expectedBytes int) (
 }
 
 // respond encodes and writes the response to r. The connection must have no responses pending.
-func (c *conn) respond(r *request, response kmsg.Response) error {
+func (r *request) respond(response kmsg.Response) error {
 	response.SetVersion(r.version)
-	frame, err := r.encodeFrame(response, c.resources.frameBytes)
+	frame, err := r.encodeFrame(response, r.resources.held.frameBytes)
 	if err != nil {
 		return err
 	}
-	return c.writeUnreserved(frame)
+	return r.writeUnreserved(frame)
 }
 
-// writeResponse writes a complete frame, and blocks until the kernel has accepted it. The caller has reserved
-// its memory from conn.shares.Responses. The connection must have no responses pending.
-func (c *conn) writeResponse(frame []byte) error {
-	c.writing.begin(c.server.now(), c.server.service.Limits().ResponseTimeout, len(frame))
-	defer c.writing.end()
-	_, err := c.send.Write(frame)
-	return err
-}
-
-// writeUnreserved is like writeResponse, and charges the frame to the response budget while it blocks. That
+// writeUnreserved is like socket.writeResponse, and charges the frame to the response budget while it blocks. That
 // charge replaces the resources of the request.
-func (c *conn) writeUnreserved(frame []byte) error {
-	if c.authenticated.Load() {
-		c.shares.Responses.ForceReserve(int64(cap(frame)))
-		defer c.shares.Responses.Release(int64(cap(frame)))
-		c.releaseResources()
+func (r *request) writeUnreserved(frame []byte) error {
+	if r.client.authenticated.Load() {
+		r.client.shares.Responses.ForceReserve(int64(cap(frame)))
+		defer r.client.shares.Responses.Release(int64(cap(frame)))
+		r.resources.release()
 	}
-	return c.writeResponse(frame)
+	return r.socket.writeResponse(frame)
 }
 
 // A responseQueue writes the responses to pipelined requests in request order, whichever completes first.
 type responseQueue struct {
-	conn *conn
+	socket *socket
+	shares *service.Shares // valid once the client has authenticated
 	// shrunk is signaled when the queue has become shorter. Only the reader receives from it.
 	shrunk chan struct{}
 
-	mu        sync.Mutex
-	slots     [maxPendingResponses]pendingResponse // a ring; guarded by mu
-	first     responseTicket                       // the oldest pending response; guarded by mu
-	next      responseTicket                       // guarded by mu
-	isWriting bool                                 // a goroutine is writing completed responses; guarded by mu
+	mu         sync.Mutex
+	frames     [maxPendingResponses][]byte // a ring; guarded by mu
+	isComplete [maxPendingResponses]bool   // for each element of frames; guarded by mu
+	first      responseTicket              // the oldest pending response; guarded by mu
+	next       responseTicket              // guarded by mu
+	isWriting  bool                        // a goroutine is writing completed responses; guarded by mu
 }
 
 // A responseTicket is a position in a responseQueue.
 type responseTicket uint64
-
-type pendingResponse struct {
-	isComplete bool
-	frame      []byte
-}
-
-func (q *responseQueue) init(c *conn) {
-	q.conn = c
-	q.shrunk = make(chan struct{}, 1)
-}
 
 // reserve returns the position of the next response. It blocks while the queue is full, or until ctx ends.
 // Only the reader may call it, and it must pass every ticket to complete.
@@ -138,17 +122,18 @@ func (q *responseQueue) await(ctx context.Context, maxLength responseTicket) err
 // response.
 // complete is safe for concurrent use and never blocks, so an event loop may call it.
 func (q *responseQueue) complete(ticket responseTicket, frame []byte) {
-	q.conn.shares.Responses.ForceReserve(int64(cap(frame)))
+	q.shares.Responses.ForceReserve(int64(cap(frame)))
 	q.mu.Lock()
-	q.slots[ticket%maxPendingResponses] = pendingResponse{isComplete: true, frame: frame}
+	q.frames[ticket%maxPendingResponses] = frame
+	q.isComplete[ticket%maxPendingResponses] = true
 	wasWriting := q.isWriting
 	q.isWriting = true
 	q.mu.Unlock()
 	if wasWriting {
 		return
 	}
-	if !q.writeCompleted(q.conn.send.TryWriteAll) {
-		go q.writeCompleted(q.conn.writeResponse)
+	if !q.writeCompleted(q.socket.send.TryWriteAll) {
+		go q.writeCompleted(q.socket.writeResponse)
 	}
 }
 
@@ -157,8 +142,8 @@ func (q *responseQueue) complete(ticket responseTicket, frame []byte) {
 func (q *responseQueue) writeCompleted(write func([]byte) error) bool {
 	for {
 		q.mu.Lock()
-		oldest := &q.slots[q.first%maxPendingResponses]
-		frame, isComplete := oldest.frame, oldest.isComplete
+		oldest := q.first % maxPendingResponses
+		frame, isComplete := q.frames[oldest], q.isComplete[oldest]
 		q.isWriting = isComplete
 		q.mu.Unlock()
 		if !isComplete {
@@ -168,9 +153,9 @@ func (q *responseQueue) writeCompleted(write func([]byte) error) bool {
 		if frame != nil && errors.Is(write(frame), netio.ErrWouldBlock) {
 			return false
 		}
-		q.conn.shares.Responses.Release(int64(cap(frame)))
+		q.shares.Responses.Release(int64(cap(frame)))
 		q.mu.Lock()
-		*oldest = pendingResponse{}
+		q.frames[oldest], q.isComplete[oldest] = nil, false
 		q.first++
 		q.mu.Unlock()
 		select {

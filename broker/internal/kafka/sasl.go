@@ -11,7 +11,7 @@ import (
 	"os"
 	"slices"
 	"strings"
-	"time"
+	"sync/atomic"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -30,9 +30,22 @@ const (
 
 var mechanisms = []string{mechanismOAuthBearer, mechanismPlain, rbac.SCRAMSHA256, rbac.SCRAMSHA512}
 
+// An authenticator serves the SASL APIs, and opens and renews the session of a client.
+type authenticator struct {
+	socket       *socket
+	client       *client
+	request      *request
+	service      *service.Service
+	config       *Config
+	authFailures *atomic.Uint64
+
+	sasl        *saslState // nil unless an exchange is in progress
+	closeReason error      // if not nil, the connection closes after the current response
+}
+
 // saslState is the state of a connection between SaslHandshake and the client's credentials.
 type saslState struct {
-	mechanism string // empty unless a handshake is in progress
+	mechanism string
 	// expectsRawToken is set after version 0 of SaslHandshake. The credentials then arrive without a header.
 	expectsRawToken bool
 	// scram and scramLogin are set between the two messages of SCRAM.
@@ -51,50 +64,58 @@ type login struct {
 // errAuthenticationFailed closes a connection after the response that reports the cause.
 var errAuthenticationFailed = errors.New("authentication failed")
 
-func (c *conn) saslHandshake(_ context.Context, req *kmsg.SASLHandshakeRequest) (*kmsg.SASLHandshakeResponse, error) {
+// isExchanging reports whether the client has sent SaslHandshake, and has yet to complete its authentication.
+func (a *authenticator) isExchanging() bool { return a.sasl != nil }
+
+// expectsRawToken reports whether the next message is for authenticateWithRawToken instead of being a request.
+func (a *authenticator) expectsRawToken() bool { return a.isExchanging() && a.sasl.expectsRawToken }
+
+func (a *authenticator) saslHandshake(
+	_ context.Context, req *kmsg.SASLHandshakeRequest,
+) (*kmsg.SASLHandshakeResponse, error) {
 	response := kmsg.NewPtrSASLHandshakeResponse()
 	response.SupportedMechanisms = mechanisms
 	switch {
-	case c.sasl.mechanism != "":
+	case a.isExchanging():
 		response.ErrorCode = codeIllegalSASLState
-		c.closeReason = malformedf("the client sent a second SaslHandshake instead of its credentials")
+		a.closeReason = malformedf("the client sent a second SaslHandshake instead of its credentials")
 	case !slices.Contains(mechanisms, req.Mechanism):
 		response.ErrorCode = codeUnsupportedSASLMechanism
-		c.closeReason = c.rejectLogin(fmt.Errorf("the SASL mechanism %.32q is not supported; use one of %s",
+		a.closeReason = a.rejectLogin(fmt.Errorf("the SASL mechanism %.32q is not supported; use one of %s",
 			req.Mechanism, strings.Join(mechanisms, ", ")))
 	default:
-		c.sasl = saslState{mechanism: req.Mechanism, expectsRawToken: req.Version == 0}
+		a.sasl = &saslState{mechanism: req.Mechanism, expectsRawToken: req.Version == 0}
 	}
 	return response, nil
 }
 
 // saslAuthenticate opens the connection's session, or renews it (KIP-368).
-func (c *conn) saslAuthenticate(
+func (a *authenticator) saslAuthenticate(
 	_ context.Context, req *kmsg.SASLAuthenticateRequest,
 ) (*kmsg.SASLAuthenticateResponse, error) {
 	response := kmsg.NewPtrSASLAuthenticateResponse()
-	if c.sasl.mechanism == "" {
+	if !a.isExchanging() {
 		response.ErrorCode = codeIllegalSASLState
 		response.ErrorMessage = new("SaslAuthenticate must follow SaslHandshake")
-		c.closeReason = malformedf("%s", *response.ErrorMessage)
+		a.closeReason = malformedf("%s", *response.ErrorMessage)
 		return response, nil
 	}
-	challenge, err := c.authenticateWithSASL(req.SASLAuthBytes)
+	challenge, err := a.authenticateWithSASL(req.SASLAuthBytes)
 	if errors.Is(err, errTemporary) {
 		// Clients give up after a failed authentication, but they retry after a closed connection.
-		return nil, c.rejectLogin(err)
+		return nil, a.rejectLogin(err)
 	}
 	if err != nil {
 		response.ErrorCode = codeSASLAuthenticationFailed
 		response.ErrorMessage = errorMessage(err)
-		c.closeReason = c.rejectLogin(err)
+		a.closeReason = a.rejectLogin(err)
 		return response, nil
 	}
 	response.SASLAuthBytes = []byte(challenge)
-	if c.sasl.mechanism != "" {
+	if a.isExchanging() {
 		return response, nil // the exchange continues
 	}
-	if lifetime, expires := c.session.Lifetime(); expires {
+	if lifetime, expires := a.client.session.Lifetime(); expires {
 		// A Node.js timer fires at once if its delay exceeds 31 bits, and the client then authenticates in a loop.
 		response.SessionLifetimeMillis = min(max(lifetime.Milliseconds(), 1), math.MaxInt32)
 	}
@@ -103,9 +124,9 @@ func (c *conn) saslAuthenticate(
 
 // authenticateWithRawToken reads the credentials that follow version 0 of SaslHandshake. That version can
 // report a failure only by closing the connection.
-func (c *conn) authenticateWithRawToken() (err error) {
-	r := &c.request
-	r.remaining, err = c.readSize()
+func (a *authenticator) authenticateWithRawToken() (err error) {
+	r := a.request
+	r.remaining, err = r.readSize()
 	if err != nil {
 		return err
 	}
@@ -116,63 +137,63 @@ func (c *conn) authenticateWithRawToken() (err error) {
 	if err != nil {
 		return err
 	}
-	challenge, err := c.authenticateWithSASL(message)
+	challenge, err := a.authenticateWithSASL(message)
 	if err != nil {
-		return c.rejectLogin(err)
+		return a.rejectLogin(err)
 	}
-	return c.writeUnreserved(append(binary.BigEndian.AppendUint32(nil, uint32(len(challenge))), challenge...))
+	return r.writeUnreserved(append(binary.BigEndian.AppendUint32(nil, uint32(len(challenge))), challenge...))
 }
 
-// authenticateWithSASL processes a message of the client and returns the response. It clears c.sasl unless the
+// authenticateWithSASL processes a message of the client and returns the response. It clears a.sasl unless the
 // exchange needs a further message.
-func (c *conn) authenticateWithSASL(message []byte) (response string, err error) {
-	state := c.sasl
-	c.sasl = saslState{}
+func (a *authenticator) authenticateWithSASL(message []byte) (response string, err error) {
+	state := a.sasl
+	a.sasl = nil
 	var presented login
 	switch {
 	case state.mechanism == mechanismPlain:
-		presented, err = c.server.parsePlain(string(message))
+		presented, err = a.parsePlain(string(message))
 	case state.mechanism == mechanismOAuthBearer:
-		presented, err = c.server.parseOAuthBearer(string(message))
+		presented, err = a.parseOAuthBearer(string(message))
 	case state.scram == nil:
-		return c.beginSCRAM(state, string(message))
+		return a.beginSCRAM(state, string(message))
 	default:
 		presented = state.scramLogin
 		presented.endsSCRAM = true
 		presented.user, response = state.scram.Finish(string(message))
 	}
 	if err == nil {
-		err = c.authenticate(presented)
+		err = a.authenticate(presented)
 	}
 	return response, err
 }
 
 // beginSCRAM returns the challenge for the client's first message.
-func (c *conn) beginSCRAM(state saslState, message string) (challenge string, err error) {
+func (a *authenticator) beginSCRAM(state *saslState, message string) (challenge string, err error) {
 	// The first user may have been created during this broker's absence.
-	if err := c.server.config.Catalog.Freshness.AwaitReturn(c.ctx); err != nil {
+	if err := a.config.Catalog.Freshness.AwaitReturn(a.socket.ctx); err != nil {
 		return "", fmt.Errorf("%w; %w", err, errTemporary)
 	}
-	if c.server.config.IsAuthDisabled() {
+	if a.config.IsAuthDisabled() {
 		// Accepting any password is impossible, because the client verifies that the broker knows its credential.
 		return "", errors.New("authentication is off, so there are no users; " +
 			"use PLAIN or no SASL, or create a user (felix user set)")
 	}
 	resolve := func(name string) (tenant, user string) {
-		state.scramLogin = c.server.userLogin(name)
+		state.scramLogin = a.userLogin(name)
 		return state.scramLogin.tenant, state.scramLogin.user.Name
 	}
-	state.scram, err = c.server.service.BeginSCRAM(c.ctx, state.mechanism, message, resolve)
+	state.scram, err = a.service.BeginSCRAM(a.socket.ctx, state.mechanism, message, resolve)
 	if err != nil {
 		return "", markTemporary(err)
 	}
-	c.sasl = state
+	a.sasl = state
 	return state.scram.Challenge, nil
 }
 
 // userLogin returns the login for the name "user" in the default namespace, or for "tenant/namespace/user".
-func (s *Server) userLogin(name string) login {
-	presented := s.defaultLogin()
+func (a *authenticator) userLogin(name string) login {
+	presented := a.defaultLogin()
 	if parts := strings.SplitN(name, "/", 3); len(parts) == 3 {
 		presented.tenant, presented.namespace, name = parts[0], parts[1], parts[2]
 	}
@@ -182,7 +203,7 @@ func (s *Server) userLogin(name string) login {
 
 // parsePlain parses a message of RFC 4616. With the user name "tenant/namespace", the password is a token. Any other
 // name is that of a user.
-func (s *Server) parsePlain(message string) (login, error) {
+func (a *authenticator) parsePlain(message string) (login, error) {
 	fields := strings.SplitN(message, "\x00", 4)
 	if len(fields) != 3 {
 		return login{}, errors.New("the PLAIN message does not have three fields")
@@ -198,17 +219,17 @@ func (s *Server) parsePlain(message string) (login, error) {
 	if rbac.TenantOf(password) != "" {
 		// The error omits the name, because it could be a token in the wrong field.
 		return login{}, fmt.Errorf("the password is an API key or a token, so the user name must have the form "+
-			"tenant/namespace, such as %s/%s", s.config.DefaultTenant, s.config.DefaultNamespace)
+			"tenant/namespace, such as %s/%s", a.config.DefaultTenant, a.config.DefaultNamespace)
 	}
-	presented := s.userLogin(user)
+	presented := a.userLogin(user)
 	presented.user.Password = password
 	return presented, nil
 }
 
 // parseOAuthBearer parses the initial client response of RFC 7628. The extensions "tenant" and "namespace"
 // (KIP-342) replace the broker's defaults.
-func (s *Server) parseOAuthBearer(message string) (login, error) {
-	presented := s.defaultLogin()
+func (a *authenticator) parseOAuthBearer(message string) (login, error) {
+	presented := a.defaultLogin()
 	for pair := range strings.SplitSeq(message, "\x01") {
 		switch key, value, _ := strings.Cut(pair, "="); key {
 		case "auth":
@@ -227,19 +248,19 @@ func (s *Server) parseOAuthBearer(message string) (login, error) {
 	return presented, nil
 }
 
-func (s *Server) defaultLogin() login {
-	return login{tenant: s.config.DefaultTenant, namespace: s.config.DefaultNamespace}
+func (a *authenticator) defaultLogin() login {
+	return login{tenant: a.config.DefaultTenant, namespace: a.config.DefaultNamespace}
 }
 
 // authenticateWithoutSASL opens a session for a client that has skipped SASL. That succeeds with a client
 // certificate, and on a broker whose authentication is disabled.
-func (c *conn) authenticateWithoutSASL() error {
-	err := c.authenticate(c.server.defaultLogin())
+func (a *authenticator) authenticateWithoutSASL() error {
+	err := a.authenticate(a.defaultLogin())
 	if errors.Is(err, errTemporary) {
-		return c.rejectLogin(err)
+		return a.rejectLogin(err)
 	}
 	if err != nil {
-		return c.rejectLogin(fmt.Errorf("the client does not use SASL: %w", err))
+		return a.rejectLogin(fmt.Errorf("the client does not use SASL: %w", err))
 	}
 	return nil
 }
@@ -247,24 +268,15 @@ func (c *conn) authenticateWithoutSASL() error {
 // authenticateIfIdle waits for the next request of a client that has not authenticated. If none arrives within
 // half of Limits.AuthTimeout and the client needs no SASL, it opens the session. Clients keep connections on which
 // they have only negotiated versions, and the timeout for authentication would otherwise close these connections.
-func (c *conn) authenticateIfIdle() error {
-	wait := c.server.service.Limits().AuthTimeout / 2
-	needsSASL := len(c.transport.Certificates()) == 0 && !c.server.config.IsAuthDisabled()
-	if wait <= 0 || needsSASL || c.input.bytesRead.Load() == 0 {
+func (a *authenticator) authenticateIfIdle() error {
+	wait := a.service.Limits().AuthTimeout / 2
+	needsSASL := len(a.socket.transport.Certificates()) == 0 && !a.config.IsAuthDisabled()
+	if wait <= 0 || needsSASL || a.socket.input.bytesRead.Load() == 0 {
 		return nil
 	}
-	interrupted := make(chan struct{})
-	timer := time.AfterFunc(wait, func() {
-		c.input.SetReadDeadline(time.Unix(1, 0)) // any time in the past
-		close(interrupted)
-	})
-	_, err := c.reader.Peek(1)
-	if !timer.Stop() {
-		<-interrupted
-		c.input.SetReadDeadline(time.Time{})
-	}
+	err := a.socket.awaitInput(wait)
 	if errors.Is(err, os.ErrDeadlineExceeded) {
-		return c.authenticateWithoutSASL()
+		return a.authenticateWithoutSASL()
 	}
 	return err
 }
@@ -275,7 +287,7 @@ var errTemporary = errors.New("the client will retry")
 // authenticate opens the connection's session or, if it has one, replaces its credentials.
 // Its errors are logged, so they omit the presented namespace and an invalid tenant. An API key contains a slash,
 // and its secret would end up there if a client sent it as the user name.
-func (c *conn) authenticate(presented login) error {
+func (a *authenticator) authenticate(presented login) error {
 	err := cmp.Or(record.CheckName("tenant", presented.tenant), record.CheckName("namespace", presented.namespace))
 	if err != nil {
 		return fmt.Errorf("the tenant or the namespace is not a valid name; use 1 to %d letters, digits, dashes, "+
@@ -283,16 +295,16 @@ func (c *conn) authenticate(presented login) error {
 	}
 	// The clones keep the session from retaining the whole message.
 	credentials := service.Credentials{
-		Tenant: strings.Clone(presented.tenant), Token: presented.token, User: presented.user, ClientName: c.clientID,
+		Tenant: strings.Clone(presented.tenant), Token: presented.token, User: presented.user, ClientName: a.client.id,
 		IsRepeated: presented.endsSCRAM,
 	}
 	switch {
-	case c.session == nil:
-		err = c.openSession(credentials, strings.Clone(presented.namespace))
-	case presented.namespace != c.namespace:
+	case a.client.session == nil:
+		err = a.openSession(credentials, strings.Clone(presented.namespace))
+	case presented.namespace != a.client.namespace:
 		err = errors.New("the connection belongs to another namespace; open a new connection")
 	default:
-		err = c.session.Renew(credentials)
+		err = a.client.session.Renew(credentials)
 	}
 	return markTemporary(err)
 }
@@ -306,51 +318,46 @@ func markTemporary(err error) error {
 }
 
 // openSession verifies the credentials, and charges the connection to their tenant.
-func (c *conn) openSession(credentials service.Credentials, namespace string) error {
-	session, err := c.server.service.Authenticate(sessionConn{c.transport, c}, credentials)
+func (a *authenticator) openSession(credentials service.Credentials, namespace string) error {
+	session, err := a.service.Authenticate(sessionConn{a.socket.transport, a.socket}, credentials)
 	if err != nil {
 		return err
 	}
 	tenant := session.Account.Usage.Memory
-	if !c.server.service.Tenants().MemoryLimit.AllowsFixedCost(tenant, connBytes) {
+	if !a.service.Tenants().MemoryLimit.AllowsFixedCost(tenant, connBytes) {
 		session.Account.Usage.RecordHit(quota.Memory)
 		err = fmt.Errorf("the connections of tenant %s hold its whole share of this broker's memory; "+
 			"close some of them or raise memory_budget", session.Tenant)
 	} else {
 		// Each connection counts as one client, because the protocol has no way to group connections.
 		identity := netio.Identity{Tenant: session.Tenant, Principal: session.Principal, Quota: session.Account}
-		_, err = c.transport.Authenticate(identity, rand.Text)
+		_, err = a.socket.transport.Authenticate(identity, rand.Text)
 	}
 	if err != nil {
 		session.Release()
 		return fmt.Errorf("%w; %w", err, errTemporary)
 	}
-	session.Core = c.transport.FlowCore()
-	c.session, c.namespace = session, namespace
-	c.tenantBytes, c.namespaceBytes = []byte(session.Tenant), []byte(namespace)
-	c.memory = c.transport.Meter(tenant)
-	c.shares = *c.server.service.Budgets().NewShares(session.Core, tenant, c.memory)
-	c.authenticated.Store(true)
+	a.client.setSession(session, namespace)
 	return nil
 }
 
 // rejectLogin logs a rejected login, and returns the error that closes the connection. The login counts as a failed
 // authentication unless a limit of the broker has caused the rejection.
-func (c *conn) rejectLogin(cause error) error {
+func (a *authenticator) rejectLogin(cause error) error {
 	if errors.Is(cause, errTemporary) {
-		c.warn(netio.LogRejected, "%v", cause)
+		a.socket.warn(netio.LogRejected, "%v", cause)
 		return cause
 	}
-	c.server.authFailures.Add(1)
-	c.warn(netio.LogAuthFailed, "%v", cause)
+	a.authFailures.Add(1)
+	a.socket.warn(netio.LogAuthFailed, "%v", cause)
 	return errAuthenticationFailed
 }
 
 // sessionConn implements service.Conn for a connection.
 type sessionConn struct {
 	netio.Transport
-	conn *conn
+	socket *socket
 }
 
 // OnSessionExpired ends the connection, so that the client reconnects with new credentials.
-func (c sessionConn) OnSessionExpired() { c.conn.drain() }
+func (c sessionConn) OnSessionExpired() { c.socket.drain() }

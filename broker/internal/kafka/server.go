@@ -13,7 +13,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/base/fair"
-	"felix/broker/internal/base/quota"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
@@ -70,8 +69,7 @@ type Server struct {
 	// These semaphores limit the work of each tenant; see resources.go.
 	expensiveRequests, regexMatches *fair.Semaphore
 
-	standalone atomic.Pointer[brokerList] // this broker, until it joins a cluster
-	cluster    atomic.Pointer[Cluster]    // nil on a standalone broker
+	topology topology
 
 	mu             sync.Mutex
 	conns          map[*conn]struct{} // guarded by mu
@@ -105,9 +103,6 @@ func Listen(config Config) (*Server, error) {
 // Addr returns the address of the port.
 func (s *Server) Addr() netip.AddrPort { return s.addr }
 
-// now returns the monotonic time of the event loops.
-func (s *Server) now() time.Duration { return s.config.Group.NowOffCore() }
-
 // addConn registers a connection. It returns false if the server is draining.
 func (s *Server) addConn(c *conn) bool {
 	s.mu.Lock()
@@ -116,7 +111,7 @@ func (s *Server) addConn(c *conn) bool {
 		return false
 	}
 	s.lastConnNumber++
-	c.number = s.lastConnNumber
+	c.socket.number = s.lastConnNumber
 	s.conns[c] = struct{}{}
 	return true
 }
@@ -139,7 +134,7 @@ const ForwardingPeriod = route.RedirectDelay + 500*time.Millisecond
 
 // NeedsForwarding reports whether a producer is connected whose batches a former leader forwards.
 func (s *Server) NeedsForwarding() bool {
-	return slices.ContainsFunc(s.connections(), func(c *conn) bool { return c.producer.needsForwarding.Load() })
+	return slices.ContainsFunc(s.connections(), func(c *conn) bool { return c.apis.produce.needsForwarding.Load() })
 }
 
 // Drain stops reading requests, ends all waits, and closes each connection once it has written the
@@ -151,7 +146,7 @@ func (s *Server) Drain(ctx context.Context) {
 	s.mu.Unlock()
 	conns := s.connections()
 	for _, c := range conns {
-		c.drain()
+		c.socket.drain()
 	}
 	for _, c := range conns {
 		select {
@@ -178,19 +173,19 @@ func (s *Server) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		now := s.now()
+		now := s.config.Group.NowOffCore()
 		changedByTenant := make(map[string][]*conn)
 		for _, c := range s.connections() {
-			c.checkProgress(now)
-			if c.needsSessionCheck() {
-				changedByTenant[c.session.Tenant] = append(changedByTenant[c.session.Tenant], c)
+			c.socket.checkProgress(now)
+			if c.client.needsSessionCheck() {
+				changedByTenant[c.client.session.Tenant] = append(changedByTenant[c.client.session.Tenant], c)
 			}
 		}
 		// Each tenant has its own goroutine, so that its rules cannot delay the revocations of others.
 		for _, conns := range changedByTenant {
 			sessionChecks.Go(func() {
 				for _, c := range conns {
-					c.checkSession()
+					c.client.checkSession()
 				}
 			})
 		}
@@ -201,18 +196,7 @@ func (s *Server) Run(ctx context.Context) {
 // their requests or read their responses too slowly. It is a service.StallHandler.
 func (s *Server) endStalledTransfers(requests, responses *flow.Contention) {
 	for _, c := range s.connections() {
-		if !c.authenticated.Load() {
-			continue
-		}
-		switch {
-		case requests != nil && requests.MustEnd(c.shares.Requests, &c.reading.Transfer, c.input.bytesRead.Load()):
-			c.abort(netio.LogSlowFrame, "tenant %q held memory for which other clients waited", c.session.Tenant)
-		case responses != nil && responses.MustEnd(c.shares.Responses, &c.writing.Transfer, c.send.WrittenBytes()):
-			c.abort(netio.LogUnreadResponses, "tenant %q held memory for which other clients waited", c.session.Tenant)
-		default:
-			continue
-		}
-		c.session.Account.Usage.RecordHit(quota.Memory)
+		c.client.closeIfStalled(requests, responses)
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"math"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -40,6 +41,18 @@ func shareRequirement(actions rbac.Action) *rbac.Requirement {
 	return &rbac.Requirement{Actions: actions, ObjectKind: "group", AnyActionSuffices: true}
 }
 
+// A shareFetchAPI serves the ShareFetch and ShareAcknowledge requests of a connection.
+type shareFetchAPI struct {
+	socket      *socket
+	client      *client
+	shareGroups *shareGroupAPI
+	service     *service.Service
+
+	// shareSession is nil unless the client has opened one. Other goroutines may only call its method StreamIDs, and
+	// read the fields that identify its member.
+	shareSession atomic.Pointer[shareSession]
+}
+
 // A shareSession is the share session of a connection. Like a fetch session, it ends with the connection.
 type shareSession struct {
 	*sharequeue.Session
@@ -53,6 +66,7 @@ type shareSession struct {
 // A shareCall is the state of one ShareFetch or ShareAcknowledge request.
 type shareCall struct {
 	topicResolver
+	api     *shareFetchAPI
 	caller  groupCaller
 	session *shareSession
 	// partitions has an element for each partition of the request, also if it has no acknowledgements.
@@ -81,8 +95,8 @@ func addPartition[A fetchAcknowledgement | standaloneAcknowledgement](
 // begin authorizes and validates a request, and opens or continues its session. It returns a code and an error for the
 // whole response.
 func (call *shareCall) begin(group, memberID *string, epoch int32, mayOpen bool) (int16, error) {
-	c := call.conn
-	caller, err := c.shareGroupCaller(emptyIfNull(group), rbac.GroupConsume)
+	a := call.api
+	caller, err := a.shareGroups.shareGroupCaller(emptyIfNull(group), rbac.GroupConsume)
 	if err == nil {
 		err = call.check(emptyIfNull(memberID), epoch, mayOpen)
 	}
@@ -90,9 +104,9 @@ func (call *shareCall) begin(group, memberID *string, epoch int32, mayOpen bool)
 		return caller.code(err), err
 	}
 	if epoch == openShareEpoch {
-		c.openShareSession(*group, *memberID)
+		a.openShareSession(*group, *memberID)
 	}
-	session := c.shareSession.Load()
+	session := a.shareSession.Load()
 	switch {
 	case session == nil || session.group != *group || session.memberID != *memberID:
 		return codeShareSessionNotFound, errors.New("the connection has no share session of this member; open one")
@@ -128,41 +142,40 @@ func (call *shareCall) check(memberID string, epoch int32, mayOpen bool) error {
 }
 
 // openShareSession replaces the connection's share session.
-func (c *conn) openShareSession(group, memberID string) {
-	c.closeShareSession(false)
+func (a *shareFetchAPI) openShareSession(group, memberID string) {
+	a.closeShareSession(false)
 	session := &shareSession{group: group, memberID: memberID}
-	session.nativeMemberID = queue.MemberID(c.session.Principal, memberID)
+	session.nativeMemberID = queue.MemberID(a.client.session.Principal, memberID)
 	session.Session = sharequeue.NewSession(sharequeue.Config{
 		Group: group, MemberID: session.nativeMemberID,
-		Context: c.transport.Context(), Client: c.session, Shares: &c.shares,
-		Loop: c.loop, Dispatcher: c.server.service.Dispatcher(c.loop.ID()),
-		Timeout: func() time.Duration { return c.server.service.Limits().AckWait },
-		Now:     c.server.now,
+		Context: a.socket.transport.Context(), Client: a.client.session, Shares: &a.client.shares,
+		Loop: a.socket.loop, Dispatcher: a.service.Dispatcher(a.socket.loop.ID()),
+		Timeout: func() time.Duration { return a.service.Limits().AckWait },
+		Now:     a.socket.now,
 	})
-	c.shareSession.Store(session)
+	a.shareSession.Store(session)
 }
 
 // closeShareSession closes the connection's share session, if it has one; see sharequeue.Session.Close.
-func (c *conn) closeShareSession(consumerHasStopped bool) {
-	if session := c.shareSession.Swap(nil); session != nil {
+func (a *shareFetchAPI) closeShareSession(consumerHasStopped bool) {
+	if session := a.shareSession.Swap(nil); session != nil {
 		session.Close(consumerHasStopped)
-		c.memory.Add(flow.MemoryConnections, -session.chargedBytes)
+		a.client.memory.Add(flow.MemoryConnections, -session.chargedBytes)
 	}
 }
 
 // chargeSession charges the memory of the session to its connection.
 func (call *shareCall) chargeSession() {
-	c, session := call.conn, call.session
+	session := call.session
 	bytes := session.MemoryBytes()
-	c.memory.Add(flow.MemoryConnections, bytes-session.chargedBytes)
+	call.client.chargeConnection(bytes - session.chargedBytes)
 	session.chargedBytes = bytes
-	c.server.service.Tenants().MemoryLimit.Check(c.session.Account.Usage.Memory)
 }
 
 // end must follow a successful begin.
 func (call *shareCall) end(epoch int32) {
 	if epoch == closeShareEpoch {
-		call.conn.closeShareSession(true)
+		call.api.closeShareSession(true)
 	} else {
 		call.chargeSession()
 	}
@@ -172,22 +185,22 @@ var errUnknownTopicID = adminErrorf(codeUnknownTopicID, "no topic has this ID; r
 
 // resolve implements sharequeue.Resolver. The ID of a topic that the client may not see is unknown.
 func (call *shareCall) resolve(key sharequeue.Key) (*shard.Shard, error) {
-	c := call.conn
+	a := call.api
 	id := binary.BigEndian.Uint64(key.TopicID[8:])
-	stream := c.session.StreamByID(c.namespace, id)
+	stream := a.client.session.StreamByID(a.client.namespace, id)
 	if stream == nil || key.Index >= int32(stream.ShardCount()) {
 		if !call.awaitCatalog() {
 			return nil, adminErrorf(codeNotLeaderOrFollower, "%v", call.catalogErr)
 		}
-		stream = c.session.StreamByID(c.namespace, id)
+		stream = a.client.session.StreamByID(a.client.namespace, id)
 	}
 	if stream == nil || topicID(stream) != key.TopicID {
 		return nil, errUnknownTopicID
 	}
 	group := call.session.group
 	required := shareRequirement(rbac.GroupConsume)
-	if err := c.session.Authorize(required, service.PermissionObject(stream, group)); err != nil {
-		if errorCode(err) == codeTopicAuthorizationFailed && !c.mayDescribeForGroup(stream, group) {
+	if err := a.client.session.Authorize(required, service.PermissionObject(stream, group)); err != nil {
+		if errorCode(err) == codeTopicAuthorizationFailed && !a.mayDescribeForGroup(stream, group) {
 			return nil, errUnknownTopicID
 		}
 		return nil, err
@@ -196,9 +209,9 @@ func (call *shareCall) resolve(key sharequeue.Key) (*shard.Shard, error) {
 }
 
 // mayDescribeForGroup reports whether the client may learn that a topic exists.
-func (c *conn) mayDescribeForGroup(stream *shard.Stream, group string) bool {
-	return c.mayDescribe(stream) ||
-		c.session.Allows(*shareRequirement(observeGroupActions), service.PermissionObject(stream, group))
+func (a *shareFetchAPI) mayDescribeForGroup(stream *shard.Stream, group string) bool {
+	return a.client.mayDescribe(stream) ||
+		a.client.session.Allows(*shareRequirement(observeGroupActions), service.PermissionObject(stream, group))
 }
 
 // shareShard returns the shard of a partition that share groups can consume.
@@ -243,12 +256,12 @@ func (call *shareCall) leaseMillis() int32 {
 }
 
 // shareAcknowledge handles a ShareAcknowledge request. Like a fetch, it is exempt from the connection's request rate.
-func (c *conn) shareAcknowledge(ctx context.Context, r *request) error {
+func (a *shareFetchAPI) shareAcknowledge(ctx context.Context, r *request) error {
 	req := kmsg.NewPtrShareAcknowledgeRequest()
-	if err := c.decodeAfterResponses(ctx, r, req); err != nil {
+	if err := r.decodeAfterResponses(ctx, req); err != nil {
 		return err
 	}
-	call := &shareCall{topicResolver: topicResolver{conn: c}}
+	call := &shareCall{topicResolver: topicResolver{client: a.client}, api: a}
 	for _, topic := range req.Topics {
 		for _, p := range topic.Partitions {
 			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches)
@@ -257,7 +270,7 @@ func (c *conn) shareAcknowledge(ctx context.Context, r *request) error {
 	response := kmsg.NewPtrShareAcknowledgeResponse()
 	if code, err := call.begin(req.GroupID, req.MemberID, req.ShareSessionEpoch, false); err != nil {
 		response.ErrorCode, response.ErrorMessage = code, errorMessage(err)
-		return c.respond(r, response)
+		return r.respond(response)
 	}
 	call.session.Acknowledge(call.resolve, call.partitions, req.IsRenewAck)
 	response.AcquisitionLockTimeoutMillis = call.leaseMillis()
@@ -273,16 +286,16 @@ func (c *conn) shareAcknowledge(ctx context.Context, r *request) error {
 		topic := &response.Topics[len(response.Topics)-1]
 		topic.Partitions = append(topic.Partitions, result)
 	}
-	return c.respond(r, response)
+	return r.respond(response)
 }
 
 // shareFetch handles a ShareFetch request: it changes the session's partitions, acknowledges, and then fetches.
-func (c *conn) shareFetch(ctx context.Context, r *request) error {
+func (a *shareFetchAPI) shareFetch(ctx context.Context, r *request) error {
 	req := kmsg.NewPtrShareFetchRequest()
-	if err := c.decodeAfterResponses(ctx, r, req); err != nil {
+	if err := r.decodeAfterResponses(ctx, req); err != nil {
 		return err
 	}
-	call := &shareCall{topicResolver: topicResolver{conn: c}}
+	call := &shareCall{topicResolver: topicResolver{client: a.client}, api: a}
 	for _, topic := range req.Topics {
 		for _, p := range topic.Partitions {
 			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches)
@@ -293,7 +306,7 @@ func (c *conn) shareFetch(ctx context.Context, r *request) error {
 		code, err = call.changePartitions(req)
 	}
 	if err != nil {
-		return c.respond(r, &kmsg.ShareFetchResponse{ErrorCode: code, ErrorMessage: errorMessage(err)})
+		return r.respond(&kmsg.ShareFetchResponse{ErrorCode: code, ErrorMessage: errorMessage(err)})
 	}
 	response := newShareFetchResponse()
 	call.acknowledge(response, req.IsRenewAck)
@@ -314,7 +327,7 @@ func (c *conn) shareFetch(ctx context.Context, r *request) error {
 	if err != nil {
 		return err
 	}
-	return c.writeUnreserved(frame)
+	return r.writeUnreserved(frame)
 }
 
 // changePartitions adds the partitions of a request to the session, and removes its forgotten partitions. After an
@@ -331,8 +344,8 @@ func (call *shareCall) changePartitions(req *kmsg.ShareFetchRequest) (int16, err
 	}
 	call.session.Unsubscribe(forgotten)
 	if err := checkReadPartitions(kmsg.ShareFetch, call.session.PartitionCount()); err != nil {
-		call.conn.closeShareSession(false)
-		call.conn.warn(netio.LogShareGroup, "share group %s: %v", call.session.group, err)
+		call.api.closeShareSession(false)
+		call.api.socket.warn(netio.LogShareGroup, "share group %s: %v", call.session.group, err)
 		return codeShareSessionLimitReached, err
 	}
 	call.chargeSession()
@@ -360,18 +373,18 @@ func (call *shareCall) acknowledge(response *shareFetchResponse, allowsRenew boo
 func (call *shareCall) fetch(
 	ctx context.Context, req *kmsg.ShareFetchRequest, response *shareFetchResponse,
 ) (*sharequeue.Batch, error) {
-	c := call.conn
+	a := call.api
 	maxWait := min(time.Duration(req.MaxWaitMillis)*time.Millisecond, maxFetchWait)
-	if c.session.ChargeDelivery(0) > 0 {
-		delay, err := c.awaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
+	if a.client.session.ChargeDelivery(0) > 0 {
+		delay, err := a.client.awaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
 		if err != nil || delay > 0 {
 			response.ThrottleMillis = deliveryThrottleMillis(delay)
 			return nil, nil
 		}
 		maxWait = 0
 	}
-	maxBytes := max(min(int64(req.MaxBytes), c.session.DeliveryAllowanceBytes()/2), 1)
-	if quotaBytes := c.session.DeliveryBytesPerSec(); quotaBytes > 0 {
+	maxBytes := max(min(int64(req.MaxBytes), a.client.session.DeliveryAllowanceBytes()/2), 1)
+	if quotaBytes := a.client.session.DeliveryBytesPerSec(); quotaBytes > 0 {
 		maxBytes = min(maxBytes, quotaBytes)
 	}
 	limits := sharequeue.Limits{MaxRecords: int(req.MaxRecords), MaxBytes: int(maxBytes), MaxWait: maxWait}
@@ -379,7 +392,7 @@ func (call *shareCall) fetch(
 	if err != nil {
 		return nil, err
 	}
-	if len(batch.Deliveries) > 0 && c.clientHasClosed() { // The records must not use an attempt.
+	if len(batch.Deliveries) > 0 && a.socket.clientHasClosed() { // The records must not use an attempt.
 		batch.Return()
 		batch.Release()
 		return nil, nil
@@ -389,16 +402,16 @@ func (call *shareCall) fetch(
 		encoded[i] = encodeDelivery(&batch.Deliveries[i])
 		recordBytes += len(encoded[i])
 	}
-	if int64(recordBytes) > c.session.DeliveryAllowanceBytes() {
+	if int64(recordBytes) > a.client.session.DeliveryAllowanceBytes() {
 		batch.Return()
 		batch.Release()
-		c.session.Account.Usage.RecordHit(quota.DeliveryRate)
+		a.client.session.Account.Usage.RecordHit(quota.DeliveryRate)
 		pace.Sleep(ctx, overQuotaPause)
 		response.ThrottleMillis = deliveryThrottleMillis(overQuotaPause)
 		return nil, nil
 	}
 	batch.Hold()
-	response.ThrottleMillis = deliveryThrottleMillis(c.session.ChargeDelivery(recordBytes))
+	response.ThrottleMillis = deliveryThrottleMillis(a.client.session.ChargeDelivery(recordBytes))
 	response.sizeBytes += recordBytes
 	call.createMissingGroups(ctx, batch.Deliveries)
 	for i, d := range batch.Deliveries {
@@ -426,13 +439,13 @@ func (call *shareCall) createMissingGroups(ctx context.Context, deliveries []sha
 	}
 	ctx, cancel := context.WithTimeout(ctx, shareSetupTimeout)
 	defer cancel()
-	c, group := call.conn, call.session.group
-	settings, settingsErr := c.server.config.Groups.ShareSettings(ctx, call.caller.Caller)
+	a, group := call.api, call.session.group
+	settings, settingsErr := a.shareGroups.coordinator.ShareSettings(ctx, call.caller.Caller)
 	create := func(stream *shard.Stream) error {
 		err := settingsErr
 		switch {
 		case err == nil && slices.Contains(settings.Topics, stream.Config.Name):
-			err = sharequeue.Create(ctx, stream, group, c.shareSetup(settings.Values))
+			err = sharequeue.Create(ctx, stream, group, a.shareGroups.shareSetup(settings.Values))
 		case err == nil, err == groups.ErrNotShareGroup:
 			return adminErrorf(codeUnknownTopicOrPartition, "share group %s does not have topic %s; join the group first",
 				group, stream.Config.Name)

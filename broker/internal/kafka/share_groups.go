@@ -25,16 +25,27 @@ import (
 // shareSetupTimeout limits the time for which a heartbeat creates native groups. The next heartbeat continues the work.
 const shareSetupTimeout = 8 * time.Second
 
-// shareGroupCaller is like groupCaller for a share group, whose name must also be valid for a native group.
-func (c *conn) shareGroupCaller(name string, actions rbac.Action) (groupCaller, error) {
-	caller, err := c.groupCaller(name, actions)
+// A shareGroupAPI serves the requests for the members, the offsets and the settings of share groups.
+type shareGroupAPI struct {
+	socket      *socket
+	client      *client
+	resources   *requestResources
+	versions    *versionAPI
+	service     *service.Service
+	coordinator *groups.Coordinator
+	now         func() time.Time
+}
+
+// shareGroupCaller is like newGroupCaller for a share group, whose name must also be valid for a native group.
+func (a *shareGroupAPI) shareGroupCaller(name string, actions rbac.Action) (groupCaller, error) {
+	caller, err := newGroupCaller(a.client, name, actions)
 	if err != nil {
 		return caller, err
 	}
 	if err := record.CheckName("group", name); err != nil {
 		return caller, adminErrorf(codeInvalidGroupID, "a share group is a work queue of felix: %v", err)
 	}
-	return caller, c.checkFeatureActive(compat.ShareGroups, groups.ErrUnavailable)
+	return caller, a.versions.checkFeatureActive(compat.ShareGroups, groups.ErrUnavailable)
 }
 
 // checkShareTopic returns an error unless share groups can consume the stream.
@@ -47,27 +58,27 @@ func checkShareTopic(stream *shard.Stream) error {
 }
 
 // streamOf returns the stream of a share group's topic, or nil if it has been deleted.
-func (c *conn) streamOf(topic share.Topic) *shard.Stream {
-	return c.session.StreamByID(c.namespace, topic.StreamID)
+func (a *shareGroupAPI) streamOf(topic share.Topic) *shard.Stream {
+	return a.client.session.StreamByID(a.client.namespace, topic.StreamID)
 }
 
-func (c *conn) shareGroupHeartbeat(
+func (a *shareGroupAPI) heartbeat(
 	ctx context.Context, req *kmsg.ShareGroupHeartbeatRequest,
 ) (*kmsg.ShareGroupHeartbeatResponse, error) {
 	h := &share.Heartbeat{
-		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: c.clientID, ClientHost: c.clientHost(),
+		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: a.client.id, ClientHost: a.socket.clientHost(),
 		RackID: req.RackID, Names: req.SubscribedTopicNames,
 	}
-	caller, err := c.shareGroupCaller(req.GroupID, rbac.GroupConsume)
+	caller, err := a.shareGroupCaller(req.GroupID, rbac.GroupConsume)
 	if err == nil {
 		err = h.Validate()
 	}
 	var result share.Response
 	if err == nil {
 		prepare := func(pending []share.PendingTopic, settings map[string]string) ([]share.Topic, error) {
-			return c.prepareShareTopics(ctx, req.GroupID, pending, settings)
+			return a.prepareShareTopics(ctx, req.GroupID, pending, settings)
 		}
-		result, err = c.server.config.Groups.ShareHeartbeat(ctx, caller.Caller, h, prepare)
+		result, err = a.coordinator.ShareHeartbeat(ctx, caller.Caller, h, prepare)
 	}
 	response := kmsg.NewPtrShareGroupHeartbeatResponse()
 	if err != nil {
@@ -88,17 +99,17 @@ func (c *conn) shareGroupHeartbeat(
 			})
 		responseBytes += assignedTopicBytes(topic)
 	}
-	return response, c.awaitResponseBudget(ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
 }
 
 // prepareShareTopics implements groups.PrepareFunc. Only permanent errors reject the heartbeat.
-func (c *conn) prepareShareTopics(
+func (a *shareGroupAPI) prepareShareTopics(
 	ctx context.Context, group string, pending []share.PendingTopic, settings map[string]string,
 ) (prepared []share.Topic, _ error) {
 	ctx, cancel := context.WithTimeout(ctx, shareSetupTimeout)
 	defer cancel()
 	for _, topic := range pending {
-		stream := c.streamOf(topic.Topic)
+		stream := a.streamOf(topic.Topic)
 		if stream == nil {
 			continue
 		}
@@ -110,7 +121,7 @@ func (c *conn) prepareShareTopics(
 			exists, err = sharequeue.Exists(ctx, stream, group)
 		}
 		if err == nil && !exists {
-			err = sharequeue.Create(ctx, stream, group, c.shareSetup(settings))
+			err = sharequeue.Create(ctx, stream, group, a.shareSetup(settings))
 		}
 		switch rejection, isRejected := errors.AsType[*service.Error](err); {
 		case err == nil:
@@ -118,7 +129,7 @@ func (c *conn) prepareShareTopics(
 		case isRejected && rejection.Kind == service.KindLimitExceeded:
 			return nil, adminErrorf(codeGroupMaxSizeReached, "%v", err)
 		default:
-			c.warn(netio.LogShareGroup, "share group %s cannot use topic %s yet: %v", group, topic.Name, err)
+			a.socket.warn(netio.LogShareGroup, "share group %s cannot use topic %s yet: %v", group, topic.Name, err)
 		}
 	}
 	return prepared, nil
@@ -142,16 +153,16 @@ func assignedTopicBytes(topic share.Topic) int {
 // shareAssignor is the name of Kafka's only assignor for share groups. Tools display it.
 const shareAssignor = "simple"
 
-func (c *conn) shareGroupDescribe(
+func (a *shareGroupAPI) describe(
 	ctx context.Context, req *kmsg.ShareGroupDescribeRequest,
 ) (*kmsg.ShareGroupDescribeResponse, error) {
 	response := kmsg.NewPtrShareGroupDescribeResponse()
 	responseBytes := 0
 	for _, name := range distinct(req.GroupIDs) {
 		var d share.Description
-		caller, err := c.shareGroupCaller(name, observeGroupActions)
+		caller, err := a.shareGroupCaller(name, observeGroupActions)
 		if err == nil {
-			d, err = c.server.config.Groups.DescribeShare(ctx, caller.Caller)
+			d, err = a.coordinator.DescribeShare(ctx, caller.Caller)
 		}
 		if err == nil {
 			err = checkTopicsAreVisible(&caller, &d)
@@ -168,7 +179,7 @@ func (c *conn) shareGroupDescribe(
 		}
 		response.Groups = append(response.Groups, group)
 	}
-	return response, c.awaitResponseBudget(ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
 }
 
 // checkTopicsAreVisible returns an error if the members subscribe to a topic that the client may not describe. An ACL
@@ -218,7 +229,7 @@ func describeShareMembers(group *kmsg.ShareGroupDescribeResponseGroup, d *share.
 // member ID on all brokers.
 func (s *Server) EachShareConsumer(yield func(streamID uint64, group string, memberID uint32)) {
 	for _, c := range s.connections() {
-		if session := c.shareSession.Load(); session != nil {
+		if session := c.apis.shareFetch.shareSession.Load(); session != nil {
 			for _, id := range session.StreamIDs() {
 				yield(id, session.group, session.nativeMemberID)
 			}

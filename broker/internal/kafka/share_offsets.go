@@ -24,19 +24,22 @@ import (
 // A shareAdmin is an administrative request for one share group.
 type shareAdmin struct {
 	*adminRequest
+	api    *shareGroupAPI
 	caller groupCaller
 	group  share.Description // zero if the coordinator has no such group
 	exists bool
 }
 
 // beginShareAdmin authorizes a request, and loads its group. The result's caller can convert the error.
-func (a *adminRequest) beginShareAdmin(name string, actions rbac.Action) (s *shareAdmin, err error) {
-	s = &shareAdmin{adminRequest: a}
-	s.caller, err = a.conn.shareGroupCaller(name, actions)
+func (a *shareGroupAPI) beginShareAdmin(
+	admin *adminRequest, name string, actions rbac.Action,
+) (s *shareAdmin, err error) {
+	s = &shareAdmin{adminRequest: admin, api: a}
+	s.caller, err = a.shareGroupCaller(name, actions)
 	if err != nil {
 		return s, err
 	}
-	s.group, err = a.conn.server.config.Groups.DescribeShare(a.ctx, s.caller.Caller)
+	s.group, err = a.coordinator.DescribeShare(admin.ctx, s.caller.Caller)
 	s.exists = err == nil
 	if err == groups.ErrNotFound {
 		return s, nil
@@ -45,22 +48,17 @@ func (a *adminRequest) beginShareAdmin(name string, actions rbac.Action) (s *sha
 }
 
 // beginShareChange is like beginShareAdmin for a change, which requires a group without members.
-func (a *adminRequest) beginShareChange(name string) (*shareAdmin, error) {
-	s, err := a.beginShareAdmin(name, rbac.GroupManage)
+func (a *shareGroupAPI) beginShareChange(admin *adminRequest, name string) (*shareAdmin, error) {
+	s, err := a.beginShareAdmin(admin, name, rbac.GroupManage)
 	if err == nil && len(s.group.Members) > 0 {
 		err = fmt.Errorf("%w; stop its share consumers first", groups.ErrNotEmpty)
 	}
 	return s, err
 }
 
-// shardContext returns a context for calls to shards, which ends with the request's time.
-func (a *adminRequest) shardContext() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(a.ctx, a.deadline-a.conn.server.now())
-}
-
 // findShareTopic authorizes the group's use of a topic, and returns its stream.
 func (s *shareAdmin) findShareTopic(name string) (*shard.Stream, error) {
-	c := s.conn
+	a := s.api
 	if err := s.beginItem(); err != nil {
 		return nil, err
 	}
@@ -74,12 +72,12 @@ func (s *shareAdmin) findShareTopic(name string) (*shard.Stream, error) {
 	if s.caller.MayUseGroup {
 		required.KafkaAction = groupACLs[s.caller.actions].onTopic
 	}
-	stream, err := c.session.Lookup(required, part, c.tenantBytes, c.namespaceBytes, []byte(name))
+	stream, err := a.client.session.Lookup(required, part, a.client.tenantBytes, a.client.namespaceBytes, []byte(name))
 	switch {
 	case err != nil:
 		return nil, err
 	case stream == nil:
-		return nil, service.NotFound("stream", c.session.Tenant, c.namespace, name)
+		return nil, service.NotFound("stream", a.client.session.Tenant, a.client.namespace, name)
 	}
 	return stream, checkShareTopic(stream)
 }
@@ -87,7 +85,7 @@ func (s *shareAdmin) findShareTopic(name string) (*shard.Stream, error) {
 // audit records a change of the group in one stream before it is attempted, as the native protocol does.
 func (s *shareAdmin) audit(action string, stream *shard.Stream) {
 	object := service.PermissionObject(stream, s.caller.Name).String()
-	s.conn.session.Audit(catalog.AuditEvent{Tenant: s.caller.Tenant, Action: action, Object: object})
+	s.client.session.Audit(catalog.AuditEvent{Tenant: s.caller.Tenant, Action: action, Object: object})
 }
 
 // shardCallCode returns the code for an error that may come from a call to a shard's leader.
@@ -107,14 +105,14 @@ type (
 	shareOffsetsTopic = kmsg.DescribeShareGroupOffsetsResponseGroupTopic
 )
 
-func (c *conn) describeShareGroupOffsets(
+func (a *shareGroupAPI) describeOffsets(
 	ctx context.Context, req *kmsg.DescribeShareGroupOffsetsRequest,
 ) (*kmsg.DescribeShareGroupOffsetsResponse, error) {
-	admin := c.newAdminRequest(ctx)
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrDescribeShareGroupOffsetsResponse()
 	nameOf := func(g kmsg.DescribeShareGroupOffsetsRequestGroup) string { return g.GroupID }
 	for query := range distinctItems(req.Groups, nameOf) {
-		s, err := admin.beginShareAdmin(query.GroupID, observeGroupActions)
+		s, err := a.beginShareAdmin(admin, query.GroupID, observeGroupActions)
 		result := kmsg.DescribeShareGroupOffsetsResponseGroup{
 			GroupID: query.GroupID, ErrorCode: s.caller.code(err), ErrorMessage: errorMessage(err),
 		}
@@ -128,19 +126,19 @@ func (c *conn) describeShareGroupOffsets(
 			}
 		}
 		for i := 0; i < len(topics) && err == nil; i++ {
-			c.chargeMemory(len(topics[i].Partitions) * shareOffsetBytes)
-			if err := c.awaitMemory(ctx); err != nil {
+			a.resources.chargeMemory(len(topics[i].Partitions) * shareOffsetBytes)
+			if err := a.client.awaitMemory(ctx); err != nil {
 				return nil, err
 			}
-			result.Topics = append(result.Topics, s.describeOffsets(topics[i]))
+			result.Topics = append(result.Topics, s.describeTopic(topics[i]))
 		}
 		response.Groups = append(response.Groups, result)
 	}
 	return response, nil
 }
 
-// describeOffsets returns the group's start offset and lag in partitions of one topic.
-func (s *shareAdmin) describeOffsets(query shareOffsetsQuery) shareOffsetsTopic {
+// describeTopic returns the group's start offset and lag in partitions of one topic.
+func (s *shareAdmin) describeTopic(query shareOffsetsQuery) shareOffsetsTopic {
 	result := shareOffsetsTopic{Topic: query.Topic}
 	var infos []queue.Info
 	stream, err := s.findShareTopic(query.Topic)
@@ -167,17 +165,17 @@ func (s *shareAdmin) describeOffsets(query shareOffsetsQuery) shareOffsetsTopic 
 	return result
 }
 
-func (c *conn) alterShareGroupOffsets(
+func (a *shareGroupAPI) alterOffsets(
 	ctx context.Context, req *kmsg.AlterShareGroupOffsetsRequest,
 ) (*kmsg.AlterShareGroupOffsetsResponse, error) {
 	response := kmsg.NewPtrAlterShareGroupOffsetsResponse()
-	s, err := c.newAdminRequest(ctx).beginShareChange(req.GroupID)
+	s, err := a.beginShareChange(newAdminRequest(ctx, a.client), req.GroupID)
 	var settings groups.ShareSettings
 	if err == nil {
 		err = s.caller.ignoreACLs() // A seek also moves the native workers, so it needs group.manage.
 	}
 	if err == nil {
-		settings, err = c.server.config.Groups.ShareSettings(ctx, s.caller.Caller)
+		settings, err = a.coordinator.ShareSettings(ctx, s.caller.Caller)
 	}
 	if err != nil {
 		response.ErrorCode, response.ErrorMessage = s.caller.code(err), errorMessage(err)
@@ -217,10 +215,10 @@ func (s *shareAdmin) addTopic(name string, settings map[string]string) (*shard.S
 	ctx, cancel := s.shardContext()
 	defer cancel()
 	topic := groups.ShareTopicOf(stream)
-	if err := sharequeue.Create(ctx, stream, s.caller.Name, s.conn.shareSetup(settings)); err != nil {
+	if err := sharequeue.Create(ctx, stream, s.caller.Name, s.api.shareSetup(settings)); err != nil {
 		return nil, err
 	}
-	if err := s.conn.server.config.Groups.AddShareTopics(ctx, s.caller.Caller, []share.Topic{topic}); err != nil {
+	if err := s.api.coordinator.AddShareTopics(ctx, s.caller.Caller, []share.Topic{topic}); err != nil {
 		return nil, adminErrorf(s.caller.code(err), "%v", err)
 	}
 	return stream, nil
@@ -258,11 +256,11 @@ func (s *shareAdmin) seek(stream *shard.Stream, partitions []kmsg.AlterShareGrou
 	return errs
 }
 
-func (c *conn) deleteShareGroupOffsets(
+func (a *shareGroupAPI) deleteOffsets(
 	ctx context.Context, req *kmsg.DeleteShareGroupOffsetsRequest,
 ) (*kmsg.DeleteShareGroupOffsetsResponse, error) {
 	response := kmsg.NewPtrDeleteShareGroupOffsetsResponse()
-	s, err := c.newAdminRequest(ctx).beginShareChange(req.GroupID)
+	s, err := a.beginShareChange(newAdminRequest(ctx, a.client), req.GroupID)
 	if err == nil && !s.exists {
 		err = groups.ErrNotFound
 	}
@@ -301,16 +299,16 @@ func (s *shareAdmin) removeTopic(stream *shard.Stream) error {
 	if err := sharequeue.Delete(ctx, stream, s.caller.Name); err != nil {
 		return err
 	}
-	if err := s.conn.server.config.Groups.RemoveShareTopic(ctx, s.caller.Caller, stream.Config.Name); err != nil {
+	if err := s.api.coordinator.RemoveShareTopic(ctx, s.caller.Caller, stream.Config.Name); err != nil {
 		return adminErrorf(s.caller.code(err), "%v", err)
 	}
 	return nil
 }
 
 // deleteShareTopics removes all topics of a share group that is about to be deleted. It does nothing for other groups.
-func (a *adminRequest) deleteShareTopics(caller groupCaller) error {
-	s := &shareAdmin{adminRequest: a, caller: caller}
-	group, err := a.conn.server.config.Groups.DescribeShare(a.ctx, caller.Caller)
+func (a *shareGroupAPI) deleteShareTopics(admin *adminRequest, caller groupCaller) error {
+	s := &shareAdmin{adminRequest: admin, api: a, caller: caller}
+	group, err := a.coordinator.DescribeShare(admin.ctx, caller.Caller)
 	switch {
 	case errors.Is(err, groups.ErrNotShareGroup), errors.Is(err, groups.ErrNotFound):
 		return nil
@@ -320,7 +318,7 @@ func (a *adminRequest) deleteShareTopics(caller groupCaller) error {
 		return groups.ErrNotEmpty
 	}
 	for _, topic := range group.Topics {
-		stream := a.conn.streamOf(topic)
+		stream := a.streamOf(topic)
 		if stream == nil {
 			continue
 		}

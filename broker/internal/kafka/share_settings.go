@@ -98,12 +98,12 @@ func applyShareSettings(config *queuestate.Config, settings map[string]string) {
 }
 
 // shareSetup returns the position and the settings of a new native group of a share group.
-func (c *conn) shareSetup(settings map[string]string) (setup sharequeue.Setup) {
+func (a *shareGroupAPI) shareSetup(settings map[string]string) (setup sharequeue.Setup) {
 	applyShareSettings(&setup.Config, settings)
 	start, maxAge, _ := parseOffsetReset(settings[settingOffsetReset])
 	setup.Start = start
 	if maxAge >= 0 {
-		setup.SinceMicros = max(c.server.config.Now().Add(-maxAge).UnixMicro(), 1)
+		setup.SinceMicros = max(a.now().Add(-maxAge).UnixMicro(), 1)
 	}
 	return setup
 }
@@ -118,24 +118,24 @@ type shareSettings struct {
 
 // loadShareSettings authorizes a request for the settings of a group, and returns them. If allowsOtherProtocols is
 // true, a group that is not a share group has the defaults. adminErrorCode converts the error.
-func (a *adminRequest) loadShareSettings(
-	group string, actions rbac.Action, allowsOtherProtocols bool,
+func (a *shareGroupAPI) loadShareSettings(
+	admin *adminRequest, group string, actions rbac.Action, allowsOtherProtocols bool,
 ) (s shareSettings, err error) {
-	coordinators := a.conn.server.config.Groups
-	s.caller, err = a.conn.shareGroupCaller(group, actions)
+	coordinators := a.coordinator
+	s.caller, err = a.shareGroupCaller(group, actions)
 	if err == nil {
 		err = s.caller.ignoreACLs()
 	}
 	if err != nil {
 		return s, s.convert(err)
 	}
-	store, err := coordinators.Locate(a.ctx, s.caller.Key)
+	store, err := coordinators.Locate(admin.ctx, s.caller.Key)
 	if err != nil {
 		return s, s.convert(err)
 	}
 	s.limits = queue.LimitsOf(store)
 	s.defaults = describeShareDefaults(s.limits, coordinators.Settings())
-	s.ShareSettings, err = coordinators.ShareSettings(a.ctx, s.caller.Caller)
+	s.ShareSettings, err = coordinators.ShareSettings(admin.ctx, s.caller.Caller)
 	if allowsOtherProtocols && err == groups.ErrNotShareGroup {
 		return s, nil
 	}
@@ -157,8 +157,8 @@ func (s *shareSettings) convert(err error) error {
 }
 
 // describeGroupSettings returns all settings of a group. Each has its own value and its default as synonyms.
-func (a *adminRequest) describeGroupSettings(group string) ([]describedConfig, error) {
-	s, err := a.loadShareSettings(group, observeGroupActions, true)
+func (a *shareGroupAPI) describeGroupSettings(admin *adminRequest, group string) ([]describedConfig, error) {
+	s, err := a.loadShareSettings(admin, group, observeGroupActions, true)
 	if err != nil {
 		return nil, err
 	}
@@ -177,8 +177,10 @@ func (a *adminRequest) describeGroupSettings(group string) ([]describedConfig, e
 
 // alterGroupSettings changes the settings of a share group and of its native groups; see alterResource. If it fails
 // partway, repeating it changes the remaining topics.
-func (a *adminRequest) alterGroupSettings(group string, changes []settingChange, replaceAll, validateOnly bool) error {
-	s, err := a.loadShareSettings(group, rbac.GroupManage, false)
+func (a *shareGroupAPI) alterGroupSettings(
+	admin *adminRequest, group string, changes []settingChange, replaceAll, validateOnly bool,
+) error {
+	s, err := a.loadShareSettings(admin, group, rbac.GroupManage, false)
 	if err != nil {
 		return err
 	}
@@ -209,36 +211,34 @@ func (a *adminRequest) alterGroupSettings(group string, changes []settingChange,
 	if validateOnly || len(values) == 0 {
 		return nil
 	}
-	c := a.conn
 	event := catalog.AuditEvent{Tenant: s.caller.Tenant, Action: "request_group_configure", Object: s.caller.auditObject()}
 	event.After, _ = json.Marshal(values) // A map of strings always has an encoding.
-	c.session.Audit(event)
+	a.client.session.Audit(event)
 	for _, topic := range s.Topics {
-		if err := a.configureNativeGroup(group, topic, values); err != nil {
+		if err := a.configureNativeGroup(admin, group, topic, values); err != nil {
 			return adminErrorf(shardCallCode(err), "change group %s of topic %s: %v", group, topic, err)
 		}
 	}
-	return s.convert(c.server.config.Groups.ChangeShareSettings(a.ctx, s.caller.Key, values))
+	return s.convert(a.coordinator.ChangeShareSettings(admin.ctx, s.caller.Key, values))
 }
 
 // configureNativeGroup applies changed settings to the native group of a topic, if that exists.
-func (a *adminRequest) configureNativeGroup(group, topic string, values map[string]string) error {
-	c := a.conn
+func (a *shareGroupAPI) configureNativeGroup(admin *adminRequest, group, topic string, values map[string]string) error {
 	required, part := shareRequirement(rbac.GroupManage), service.GroupSubresource(group)
-	stream, err := c.session.Lookup(required, part, c.tenantBytes, c.namespaceBytes, []byte(topic))
+	stream, err := a.client.session.Lookup(required, part, a.client.tenantBytes, a.client.namespaceBytes, []byte(topic))
 	if checkTopicName(topic) != nil || err == nil && (stream == nil || !stream.Config.Durable) {
 		return nil // A member may subscribe to any name.
 	}
 	if err != nil {
 		return err
 	}
-	ctx, cancel := a.shardContext()
+	ctx, cancel := admin.shardContext()
 	defer cancel()
 	if exists, err := sharequeue.Exists(ctx, stream, group); !exists {
 		return err
 	}
 	update := func(config *queuestate.Config) { applyShareSettings(config, values) }
-	_, err = c.server.service.ConfigureGroup(ctx, stream, service.GroupChange{Group: group, Update: update})
+	_, err = a.service.ConfigureGroup(ctx, stream, service.GroupChange{Group: group, Update: update})
 	return err
 }
 

@@ -56,7 +56,7 @@ var errInvalidConfig = errors.New("invalid topic setting")
 type topicSetting struct {
 	name string
 	kind kmsg.ConfigType
-	// defaultValue is reported while a topic has no value. See conn.topicDefaults for the exceptions.
+	// defaultValue is reported while a topic has no value. See configAPI.topicDefaults for the exceptions.
 	defaultValue string
 	min, max     int64          // the range of a number
 	pattern      *regexp.Regexp // matches the valid values of a string, or the elements of a list

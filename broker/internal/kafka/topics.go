@@ -76,8 +76,9 @@ type adminRequest struct {
 	itemCount int
 }
 
-func (c *conn) newAdminRequest(ctx context.Context) *adminRequest {
-	return &adminRequest{topicResolver: topicResolver{conn: c}, ctx: ctx, deadline: c.server.now() + adminRequestTimeout}
+func newAdminRequest(ctx context.Context, c *client) *adminRequest {
+	deadline := c.socket.now() + adminRequestTimeout
+	return &adminRequest{topicResolver: topicResolver{client: c}, ctx: ctx, deadline: deadline}
 }
 
 // The errors of the items that a request does not start. They are short, because there can be many such items.
@@ -93,22 +94,22 @@ func (a *adminRequest) beginItem() error {
 	switch {
 	case a.itemCount > maxAdminItems:
 		return errTooManyItems
-	case a.ctx.Err() != nil || a.conn.server.now() > a.deadline:
+	case a.ctx.Err() != nil || a.client.socket.now() > a.deadline:
 		return errOutOfTime
 	}
 	return nil
 }
 
-// findTopic is like conn.lookupTopic, but sees every change that any broker acknowledged before the request.
+// findTopic is like client.lookupTopic, but sees every change that any broker acknowledged before the request.
 func (a *adminRequest) findTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
-	_, err := a.conn.lookupTopic(required, name)
+	_, err := a.client.lookupTopic(required, name)
 	if err != nil && errorCode(err) != codeUnknownTopicOrPartition {
 		return nil, err
 	}
 	if !a.awaitCatalog() {
 		return nil, a.catalogErr
 	}
-	return a.conn.lookupTopic(required, name)
+	return a.client.lookupTopic(required, name)
 }
 
 // findTopicToChange finds a topic that is to be grown, trimmed or deleted. Kafka reports an invalid name in these
@@ -124,13 +125,18 @@ func (a *adminRequest) findTopicToChange(required *rbac.Requirement, name string
 // awaitLeaders blocks until Metadata shows a leader for each partition of a stream, for at most the rest of the
 // request's time. A missing leader is not an error, because the change has been made and clients wait for leaders.
 func (a *adminRequest) awaitLeaders(stream *shard.Stream) {
-	ctx, cancel := context.WithTimeout(a.ctx, a.deadline-a.conn.server.now())
+	ctx, cancel := a.shardContext()
 	defer cancel()
 	for _, sh := range stream.Shards() {
 		if _, err := route.AwaitLeader(ctx, sh.Target()); err != nil {
 			return
 		}
 	}
+}
+
+// shardContext returns a context for calls to shards, which ends with the request's time.
+func (a *adminRequest) shardContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(a.ctx, a.deadline-a.client.socket.now())
 }
 
 // distinctItems yields the first item with each key. If a key occurs again, its item comes with errDuplicate.
@@ -154,33 +160,42 @@ func distinctItems[Item any, Key comparable](items []Item, keyOf func(Item) Key)
 var errReplicaAssignment = adminErrorf(codeInvalidReplicaAssignment,
 	"felix places replicas itself; give a number of partitions instead of an assignment")
 
-func (c *conn) createTopics(ctx context.Context, req *kmsg.CreateTopicsRequest) (*kmsg.CreateTopicsResponse, error) {
-	admin := c.newAdminRequest(ctx)
+// A topicAPI serves the requests that create, grow, trim and delete topics.
+type topicAPI struct {
+	client    *client
+	resources *requestResources
+	configs   *configAPI
+}
+
+func (a *topicAPI) createTopics(
+	ctx context.Context, req *kmsg.CreateTopicsRequest,
+) (*kmsg.CreateTopicsResponse, error) {
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrCreateTopicsResponse()
 	created := make(map[int]model.Settings) // by index in the response
 	for topic, err := range distinctItems(req.Topics, func(t kmsg.CreateTopicsRequestTopic) string { return t.Topic }) {
 		result := kmsg.NewCreateTopicsResponseTopic()
 		var config model.StreamConfig
 		if err == nil {
-			config, result.TopicID, err = admin.createTopic(&topic, req.ValidateOnly)
+			config, result.TopicID, err = a.createTopic(admin, &topic, req.ValidateOnly)
 		}
-		object := rbac.ObjectAt(c.session.Tenant, c.namespace, topic.Topic)
-		if err == nil && !c.session.Allows(describeConfigsRequirement, object) {
+		object := rbac.ObjectAt(a.client.session.Tenant, a.client.namespace, topic.Topic)
+		if err == nil && !a.client.session.Allows(describeConfigsRequirement, object) {
 			result.ConfigErrorCode = codeTopicAuthorizationFailed
 		} else if err == nil {
 			created[len(response.Topics)] = config.Settings()
 			result.NumPartitions = int32(config.Shards)
-			result.ReplicationFactor = int16(c.session.StreamDefaults().Replicas)
+			result.ReplicationFactor = int16(a.client.session.StreamDefaults().Replicas)
 		}
 		result.Topic, result.ErrorCode, result.ErrorMessage = topic.Topic, adminErrorCode(err), errorMessage(err)
 		response.Topics = append(response.Topics, result)
 	}
 	reservedBytes := int64(len(created)) * configBytesPerResource
-	if err := c.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 	for i, settings := range created {
-		for _, described := range c.describeTopicSettings(settings, true) {
+		for _, described := range a.configs.describeTopicSettings(settings, true) {
 			response.Topics[i].Configs = append(response.Topics[i].Configs, kmsg.CreateTopicsResponseTopicConfig{
 				Name: described.Name, Value: described.Value, Source: int8(described.Source),
 			})
@@ -190,32 +205,32 @@ func (c *conn) createTopics(ctx context.Context, req *kmsg.CreateTopicsRequest) 
 }
 
 // createTopic creates a topic, and returns its configuration and its ID. With validateOnly, the ID is zero.
-func (a *adminRequest) createTopic(
-	topic *kmsg.CreateTopicsRequestTopic, validateOnly bool,
+func (a *topicAPI) createTopic(
+	admin *adminRequest, topic *kmsg.CreateTopicsRequestTopic, validateOnly bool,
 ) (config model.StreamConfig, id [16]byte, err error) {
-	if err := a.beginItem(); err != nil {
+	if err := admin.beginItem(); err != nil {
 		return config, id, err
 	}
 	// As in Kafka, an existing topic takes precedence over invalid parameters.
-	_, err = a.findTopic(&createRequirement, topic.Topic)
+	_, err = admin.findTopic(&createRequirement, topic.Topic)
 	if err == nil {
 		return config, id, topicExistsError(topic.Topic)
 	}
 	if errorCode(err) != codeUnknownTopicOrPartition {
 		return config, id, err
 	}
-	config, err = a.conn.newTopicConfig(topic)
+	config, err = a.newTopicConfig(topic)
 	if err != nil {
 		return config, id, err
 	}
-	stream, err := a.conn.session.CreateTopic(&createRequirement, config, validateOnly)
+	stream, err := a.client.session.CreateTopic(&createRequirement, config, validateOnly)
 	if errors.Is(err, catalog.ErrExists) {
 		err = topicExistsError(topic.Topic)
 	}
 	if err != nil || validateOnly {
 		return config, id, asConfigError(err)
 	}
-	a.awaitLeaders(stream)
+	admin.awaitLeaders(stream)
 	return config, topicID(stream), nil
 }
 
@@ -225,11 +240,11 @@ func topicExistsError(name string) error {
 }
 
 // newTopicConfig validates the parameters of a new topic and returns the configuration of its stream.
-func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config model.StreamConfig, err error) {
+func (a *topicAPI) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config model.StreamConfig, err error) {
 	const useDefault = -1
 	partitions := topic.NumPartitions
 	if partitions == useDefault {
-		partitions = int32(c.session.StreamDefaults().Shards)
+		partitions = int32(a.client.session.StreamDefaults().Shards)
 	}
 	switch {
 	case len(topic.ReplicaAssignment) > 0:
@@ -245,7 +260,7 @@ func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config mode
 	for _, setting := range topic.Configs {
 		changes = append(changes, settingChange{setting.Name, kmsg.IncrementalAlterConfigOpSet, setting.Value})
 	}
-	if err := c.checkSettingChanges(changes); err != nil {
+	if err := a.configs.checkSettingChanges(changes); err != nil {
 		return config, err
 	}
 	var settings model.Settings
@@ -254,14 +269,16 @@ func (c *conn) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config mode
 		return config, err
 	}
 	return model.StreamConfig{
-		Namespace: c.namespace, Name: topic.Topic, Shards: uint32(partitions), Durable: true,
+		Namespace: a.client.namespace, Name: topic.Topic, Shards: uint32(partitions), Durable: true,
 		Retention: settings.Retention, MaxMessageBytes: settings.MaxMessageBytes, TopicConfig: settings.TopicConfig,
 		FsyncMode: settings.FsyncMode, HasFsyncMode: values.requestsFsync(), LogAppendTime: settings.LogAppendTime,
 		Compression: settings.Compression, Compaction: settings.Compaction, Tiering: settings.Tiering,
 	}, nil
 }
 
-func (c *conn) deleteTopics(ctx context.Context, req *kmsg.DeleteTopicsRequest) (*kmsg.DeleteTopicsResponse, error) {
+func (a *topicAPI) deleteTopics(
+	ctx context.Context, req *kmsg.DeleteTopicsRequest,
+) (*kmsg.DeleteTopicsResponse, error) {
 	keyOf := func(topic kmsg.DeleteTopicsRequestTopic) topicKey {
 		if topic.Topic == nil {
 			return topicKey{id: topic.TopicID}
@@ -272,12 +289,12 @@ func (c *conn) deleteTopics(ctx context.Context, req *kmsg.DeleteTopicsRequest) 
 	for i := range req.TopicNames {
 		topics = append(topics, kmsg.DeleteTopicsRequestTopic{Topic: &req.TopicNames[i]})
 	}
-	admin := c.newAdminRequest(ctx)
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrDeleteTopicsResponse()
 	for topic, err := range distinctItems(topics, keyOf) {
 		result := kmsg.DeleteTopicsResponseTopic{Topic: topic.Topic, TopicID: topic.TopicID}
 		if err == nil {
-			err = admin.deleteTopic(&result)
+			err = a.deleteTopic(admin, &result)
 		}
 		result.ErrorCode, result.ErrorMessage = adminErrorCode(err), errorMessage(err)
 		response.Topics = append(response.Topics, result)
@@ -286,8 +303,8 @@ func (c *conn) deleteTopics(ctx context.Context, req *kmsg.DeleteTopicsRequest) 
 }
 
 // deleteTopic deletes the topic whose name or ID is in result, and fills in the other of the two.
-func (a *adminRequest) deleteTopic(result *kmsg.DeleteTopicsResponseTopic) (err error) {
-	if err := a.beginItem(); err != nil {
+func (a *topicAPI) deleteTopic(admin *adminRequest, result *kmsg.DeleteTopicsResponseTopic) (err error) {
+	if err := admin.beginItem(); err != nil {
 		return err
 	}
 	var stream *shard.Stream
@@ -295,30 +312,30 @@ func (a *adminRequest) deleteTopic(result *kmsg.DeleteTopicsResponseTopic) (err 
 	case hasID == (result.Topic != nil):
 		return adminErrorf(codeInvalidRequest, "give either the name or the ID of the topic")
 	case hasID:
-		stream = a.byID(result.TopicID).stream
+		stream = admin.byID(result.TopicID).stream
 		if stream == nil {
-			return cmp.Or(a.catalogErr, adminErrorf(codeUnknownTopicID, "no topic has this ID"))
+			return cmp.Or(admin.catalogErr, adminErrorf(codeUnknownTopicID, "no topic has this ID"))
 		}
 		result.Topic = &stream.Config.Name
 	default:
-		stream, err = a.findTopicToChange(&deleteRequirement, *result.Topic)
+		stream, err = admin.findTopicToChange(&deleteRequirement, *result.Topic)
 		if err != nil {
 			return err
 		}
 		result.TopicID = topicID(stream)
 	}
-	return a.conn.session.DeleteTopic(&deleteRequirement, stream)
+	return a.client.session.DeleteTopic(&deleteRequirement, stream)
 }
 
-func (c *conn) createPartitions(
+func (a *topicAPI) createPartitions(
 	ctx context.Context, req *kmsg.CreatePartitionsRequest,
 ) (*kmsg.CreatePartitionsResponse, error) {
-	admin := c.newAdminRequest(ctx)
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrCreatePartitionsResponse()
 	nameOf := func(topic kmsg.CreatePartitionsRequestTopic) string { return topic.Topic }
 	for topic, err := range distinctItems(req.Topics, nameOf) {
 		if err == nil {
-			err = admin.growTopic(&topic, req.ValidateOnly)
+			err = a.growTopic(admin, &topic, req.ValidateOnly)
 		}
 		response.Topics = append(response.Topics, kmsg.CreatePartitionsResponseTopic{
 			Topic: topic.Topic, ErrorCode: adminErrorCode(err), ErrorMessage: errorMessage(err),
@@ -327,11 +344,11 @@ func (c *conn) createPartitions(
 	return response, nil
 }
 
-func (a *adminRequest) growTopic(topic *kmsg.CreatePartitionsRequestTopic, validateOnly bool) error {
-	if err := a.beginItem(); err != nil {
+func (a *topicAPI) growTopic(admin *adminRequest, topic *kmsg.CreatePartitionsRequestTopic, validateOnly bool) error {
+	if err := admin.beginItem(); err != nil {
 		return err
 	}
-	stream, err := a.findTopicToChange(&growRequirement, topic.Topic)
+	stream, err := admin.findTopicToChange(&growRequirement, topic.Topic)
 	if err != nil {
 		return err
 	}
@@ -343,20 +360,22 @@ func (a *adminRequest) growTopic(topic *kmsg.CreatePartitionsRequestTopic, valid
 		return errReplicaAssignment
 	}
 	patch := catalog.Patch{Shards: new(uint32(topic.Count)), ValidateOnly: validateOnly}
-	if err := a.conn.session.PatchTopic(&growRequirement, a.conn.namespace, topic.Topic, patch); err != nil {
+	if err := a.client.session.PatchTopic(&growRequirement, a.client.namespace, topic.Topic, patch); err != nil {
 		return err
 	}
-	a.awaitLeaders(stream)
+	admin.awaitLeaders(stream)
 	return nil
 }
 
-func (c *conn) deleteRecords(ctx context.Context, req *kmsg.DeleteRecordsRequest) (*kmsg.DeleteRecordsResponse, error) {
-	admin := c.newAdminRequest(ctx)
+func (a *topicAPI) deleteRecords(
+	ctx context.Context, req *kmsg.DeleteRecordsRequest,
+) (*kmsg.DeleteRecordsResponse, error) {
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrDeleteRecordsResponse()
 	for _, topic := range req.Topics {
 		result := kmsg.DeleteRecordsResponseTopic{Topic: topic.Topic}
 		for _, partition := range topic.Partitions {
-			start, err := admin.trimPartition(topic.Topic, partition.Partition, partition.Offset)
+			start, err := a.trimPartition(admin, topic.Topic, partition.Partition, partition.Offset)
 			trimmed := kmsg.DeleteRecordsResponseTopicPartition{
 				Partition: partition.Partition, LowWatermark: int64(start), ErrorCode: adminErrorCode(err),
 			}
@@ -371,12 +390,14 @@ func (c *conn) deleteRecords(ctx context.Context, req *kmsg.DeleteRecordsRequest
 }
 
 // trimPartition deletes the records below offset, and returns the partition's first offset.
-func (a *adminRequest) trimPartition(topic string, partition int32, offset int64) (record.Offset, error) {
+func (a *topicAPI) trimPartition(
+	admin *adminRequest, topic string, partition int32, offset int64,
+) (record.Offset, error) {
 	const highWatermark = -1
-	if err := a.beginItem(); err != nil {
+	if err := admin.beginItem(); err != nil {
 		return 0, err
 	}
-	stream, err := a.findTopicToChange(&deleteRequirement, topic)
+	stream, err := admin.findTopicToChange(&deleteRequirement, topic)
 	if err != nil {
 		return 0, err
 	}
@@ -393,7 +414,7 @@ func (a *adminRequest) trimPartition(topic string, partition int32, offset int64
 	if offset != highWatermark {
 		below = new(record.Offset(offset))
 	}
-	ctx, cancel := context.WithTimeout(a.ctx, trimTimeout)
+	ctx, cancel := context.WithTimeout(admin.ctx, trimTimeout)
 	defer cancel()
-	return a.conn.session.TrimShard(ctx, &deleteRequirement, shards[partition], below)
+	return a.client.session.TrimShard(ctx, &deleteRequirement, shards[partition], below)
 }

@@ -37,39 +37,42 @@ var (
 	abortableSince = map[kmsg.Key]int16{kmsg.Produce: 11, kmsg.TxnOffsetCommit: 4}
 )
 
-// announceTransactionVersion adds the feature that enables KIP-890 to an ApiVersions response. A client that has read
-// the response before the finalization uses the older protocol, which stays available.
-func (s *Server) announceTransactionVersion(response *kmsg.ApiVersionsResponse) {
-	if s.config.Version().Allow(compat.Transactions) == nil {
-		announceFeature(response, "transaction.version", 2)
-	}
+// A transactionAPI authorizes transactional IDs, and serves the requests of producers and tools for transactions.
+type transactionAPI struct {
+	socket      *socket
+	client      *client
+	resources   *requestResources
+	versions    *versionAPI
+	coordinator *coordinator.Coordinator
+	groups      *groups.Coordinator
+	now         func() time.Time
 }
 
 // transactionKey returns the key of a transactional ID for which the client has any of actions. It checks the cluster
 // version first, because the permission cannot be granted earlier. transactionCode converts its errors.
-func (c *conn) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
-	key := txn.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: id}
+func (a *transactionAPI) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
+	key := txn.Key{Tenant: a.client.session.Tenant, Namespace: a.client.namespace, Name: id}
 	if id == "" || len(id) > txn.MaxNameBytes || !utf8.ValidString(id) {
 		return key, coordinator.ErrInvalidName
 	}
-	if err := c.checkFeatureActive(compat.Transactions, txn.ErrUnavailable); err != nil {
+	if err := a.versions.checkFeatureActive(compat.Transactions, txn.ErrUnavailable); err != nil {
 		return key, err
 	}
 	acl := rbac.KafkaTransactionWrite
 	if actions == rbac.ViewTransactionActions {
 		acl = rbac.KafkaTransactionDescribe
 	}
-	return key, c.authorizeTransaction(key, actions, acl)
+	return key, a.authorizeTransaction(key, actions, acl)
 }
 
 // authorizeTransaction returns an error, and audits it, unless the client has any of actions or acl for key.
-func (c *conn) authorizeTransaction(key txn.Key, actions, acl rbac.Action) error {
+func (a *transactionAPI) authorizeTransaction(key txn.Key, actions, acl rbac.Action) error {
 	if key.IsNative { // no rule can name it
 		required := rbac.Requirement{Actions: actions, ObjectKind: "namespace"}
-		return c.session.Authorize(&required, rbac.ObjectAt(key.Tenant, key.Namespace))
+		return a.client.session.Authorize(&required, rbac.ObjectAt(key.Tenant, key.Namespace))
 	}
 	required := rbac.Requirement{Actions: actions, ObjectKind: "transaction", AnyActionSuffices: true, KafkaAction: acl}
-	return c.session.Authorize(&required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name))
+	return a.client.session.Authorize(&required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name))
 }
 
 // transactionCode returns the code for an error of transactionKey or of the transaction coordinator in the API and
@@ -158,46 +161,48 @@ func producerOf(id int64, epoch int16) txn.Producer {
 }
 
 // locateTransaction returns the shard whose leader coordinates a transactional ID.
-func (c *conn) locateTransaction(ctx context.Context, id string) (*shard.Shard, error) {
-	key, err := c.transactionKey(id, rbac.ViewTransactionActions)
+func (a *transactionAPI) locateTransaction(ctx context.Context, id string) (*shard.Shard, error) {
+	key, err := a.transactionKey(id, rbac.ViewTransactionActions)
 	if err != nil {
 		return nil, err
 	}
-	return c.server.config.Transactions.Locate(ctx, key)
+	return a.coordinator.Locate(ctx, key)
 }
 
 // initTransactions executes an InitProducerId request that has a transactional ID.
-func (c *conn) initTransactions(ctx context.Context, req *kmsg.InitProducerIDRequest) (txn.Producer, error) {
-	key, err := c.transactionKey(*req.TransactionalID, rbac.TransactionWrite)
+func (a *transactionAPI) initTransactions(ctx context.Context, req *kmsg.InitProducerIDRequest) (txn.Producer, error) {
+	key, err := a.transactionKey(*req.TransactionalID, rbac.TransactionWrite)
 	if err != nil {
 		return txn.Producer{}, err
 	}
 	request := coordinator.InitRequest{
 		Key:       key,
-		Principal: c.session.Principal,
+		Principal: a.client.session.Principal,
 		Timeout:   time.Duration(req.TransactionTimeoutMillis) * time.Millisecond,
 	}
 	if req.Version >= initVersionCurrentProducer && req.ProducerID != -1 {
 		request.Current = producerOf(req.ProducerID, req.ProducerEpoch)
 	}
-	return c.server.config.Transactions.Init(ctx, request)
+	return a.coordinator.Init(ctx, request)
 }
 
 // addParticipants adds participants to a producer's transaction, and begins the transaction if necessary.
-func (c *conn) addParticipants(ctx context.Context, key txn.Key, p txn.Producer, added ...txn.Participant) error {
+func (a *transactionAPI) addParticipants(
+	ctx context.Context, key txn.Key, p txn.Producer, added ...txn.Participant,
+) error {
 	enlistment := txn.Enlistment{Key: key, Producer: p, Participants: distinct(added), MayAdd: true}
-	_, err := c.server.config.Transactions.Add(ctx, enlistment, c.number)
+	_, err := a.coordinator.Add(ctx, enlistment, a.socket.number)
 	return err
 }
 
 // addPartitionsToTxn adds all partitions of the request, or none.
-func (c *conn) addPartitionsToTxn(
+func (a *transactionAPI) addPartitionsToTxn(
 	ctx context.Context, req *kmsg.AddPartitionsToTxnRequest,
 ) (*kmsg.AddPartitionsToTxnResponse, error) {
 	response := kmsg.NewPtrAddPartitionsToTxnResponse()
-	key, err := c.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	key, err := a.transactionKey(req.TransactionalID, rbac.TransactionWrite)
 	code := transactionCode(err, req) // of the partitions without an error of their own
-	resolver := topicResolver{conn: c}
+	resolver := topicResolver{client: a.client}
 	var participants []txn.Participant
 	for _, topic := range req.Topics {
 		result := kmsg.AddPartitionsToTxnResponseTopic{Topic: topic.Topic}
@@ -221,7 +226,7 @@ func (c *conn) addPartitionsToTxn(
 		response.Topics = append(response.Topics, result)
 	}
 	if code == codeNone && len(participants) > 0 {
-		err = c.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), participants...)
+		err = a.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), participants...)
 		code = transactionCode(err, req)
 	}
 	for _, topic := range response.Topics {
@@ -242,9 +247,9 @@ type topicShards struct {
 
 // shardsOf authorizes and looks up a topic. It waits for the catalog before it reports that the topic is unknown.
 func (r *topicResolver) shardsOf(required *rbac.Requirement, name string) topicShards {
-	stream, err := r.conn.lookupTopic(required, name)
+	stream, err := r.client.lookupTopic(required, name)
 	if errorCode(err) == codeUnknownTopicOrPartition && !r.hasAwaitedCatalog && r.awaitCatalog() {
-		stream, err = r.conn.lookupTopic(required, name)
+		stream, err = r.client.lookupTopic(required, name)
 	}
 	switch {
 	case err == nil:
@@ -266,17 +271,17 @@ func (t topicShards) at(index int32) (*shard.Shard, int16) {
 	return t.shards[index], codeNone
 }
 
-func (c *conn) addOffsetsToTxn(
+func (a *transactionAPI) addOffsetsToTxn(
 	ctx context.Context, req *kmsg.AddOffsetsToTxnRequest,
 ) (*kmsg.AddOffsetsToTxnResponse, error) {
 	response := kmsg.NewPtrAddOffsetsToTxnResponse()
-	key, err := c.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	key, err := a.transactionKey(req.TransactionalID, rbac.TransactionWrite)
 	if err != nil {
 		response.ErrorCode = transactionCode(err, req)
 		return response, nil
 	}
 	// TxnOffsetCommit authorizes the topics.
-	caller, err := c.groupCaller(req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
 	switch {
 	case err != nil:
 		response.ErrorCode = caller.code(err)
@@ -286,15 +291,15 @@ func (c *conn) addOffsetsToTxn(
 		response.ErrorCode = caller.code(&groups.ForbiddenError{})
 	default:
 		offsets := txn.Participant{Kind: txn.Offsets, Group: req.Group}
-		err = c.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), offsets)
+		err = a.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), offsets)
 		response.ErrorCode = transactionCode(err, req)
 	}
 	return response, closingError(err)
 }
 
-func (c *conn) endTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*kmsg.EndTxnResponse, error) {
+func (a *transactionAPI) endTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*kmsg.EndTxnResponse, error) {
 	response := kmsg.NewPtrEndTxnResponse()
-	key, err := c.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	key, err := a.transactionKey(req.TransactionalID, rbac.TransactionWrite)
 	if err != nil {
 		response.ErrorCode = transactionCode(err, req)
 		return response, nil
@@ -304,12 +309,12 @@ func (c *conn) endTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*kmsg.EndTx
 		Producer:   producerOf(req.ProducerID, req.ProducerEpoch),
 		Decision:   txn.Abort,
 		BumpsEpoch: req.Version >= endVersionBumpsEpoch,
-		Connection: c.number,
+		Connection: a.socket.number,
 	}
 	if req.Commit {
 		request.Decision = txn.Commit
 	}
-	next, err := c.server.config.Transactions.End(ctx, request)
+	next, err := a.coordinator.End(ctx, request)
 	response.ErrorCode = transactionCode(err, req)
 	if err == nil {
 		response.ProducerID, response.ProducerEpoch = int64(next.ID), next.Epoch

@@ -33,10 +33,10 @@ var transactionStates = []string{
 }
 
 // listTransactions lists the transactional IDs that this broker coordinates. Clients ask every broker.
-func (c *conn) listTransactions(
+func (a *transactionAPI) listTransactions(
 	ctx context.Context, req *kmsg.ListTransactionsRequest,
 ) (*kmsg.ListTransactionsResponse, error) {
-	grants, _, err := c.session.Grants()
+	grants, _, err := a.client.session.Grants()
 	if err != nil {
 		return nil, err
 	}
@@ -46,12 +46,12 @@ func (c *conn) listTransactions(
 			response.UnknownStateFilters = append(response.UnknownStateFilters, state)
 		}
 	}
-	tenant := c.session.Tenant
+	tenant := a.client.session.Tenant
 	const viewActions = rbac.ViewTransactionActions | rbac.KafkaTransactionDescribe
-	if grants.AllowedActionsWithin(rbac.ObjectAt(tenant, c.namespace))&viewActions == 0 {
+	if grants.AllowedActionsWithin(rbac.ObjectAt(tenant, a.client.namespace))&viewActions == 0 {
 		return response, nil
 	}
-	all, err := c.server.config.Transactions.ListLocal(ctx, coordinator.Filter{Tenant: tenant, Namespace: c.namespace})
+	all, err := a.coordinator.ListLocal(ctx, coordinator.Filter{Tenant: tenant, Namespace: a.client.namespace})
 	response.ErrorCode = transactionCode(err, req)
 	matchesState, matchesProducer := newSetFilter(req.StateFilters), newSetFilter(req.ProducerIDFilters)
 	responseBytes := 0
@@ -59,14 +59,14 @@ func (c *conn) listTransactions(
 		switch {
 		case d.Key.IsNative, !matchesState(d.State.String()), !matchesProducer(int64(d.Producer.ID)):
 		case req.DurationFilterMillis >= 0 && d.Age.Milliseconds() <= req.DurationFilterMillis:
-		case grants.AllowedActions(rbac.TransactionObject(tenant, c.namespace, d.Key.Name))&viewActions != 0:
+		case grants.AllowedActions(rbac.TransactionObject(tenant, a.client.namespace, d.Key.Name))&viewActions != 0:
 			responseBytes += listedTransactionBytes + len(d.Key.Name)
 			response.TransactionStates = append(response.TransactionStates, kmsg.ListTransactionsResponseTransactionState{
 				TransactionalID: d.Key.Name, ProducerID: int64(d.Producer.ID), TransactionState: d.State.String(),
 			})
 		}
 	}
-	return response, c.awaitResponseBudget(ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
 }
 
 // newSetFilter returns a function that reports whether a value is in values. An empty list matches all values.
@@ -78,14 +78,7 @@ func newSetFilter[T comparable](values []T) func(T) bool {
 	return func(value T) bool { return len(set) == 0 || set[value] }
 }
 
-// chargeDescription charges the memory of a part of a response whose size the request does not show. It returns an
-// error once the connection has been closed, which happens if the tenant exceeds its share.
-func (c *conn) chargeDescription(ctx context.Context, bytes int) error {
-	c.chargeMemory(bytes)
-	return c.awaitMemory(ctx)
-}
-
-func (c *conn) describeTransactions(
+func (a *transactionAPI) describeTransactions(
 	ctx context.Context, req *kmsg.DescribeTransactionsRequest,
 ) (*kmsg.DescribeTransactionsResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, adminRequestTimeout)
@@ -93,7 +86,7 @@ func (c *conn) describeTransactions(
 	response := kmsg.NewPtrDescribeTransactionsResponse()
 	responseBytes := 0
 	for _, id := range distinct(req.TransactionalIDs) {
-		state, err := c.describeTransaction(ctx, id)
+		state, err := a.describeTransaction(ctx, id)
 		state.TransactionalID = id
 		state.ErrorCode = transactionCode(err, req)
 		response.TransactionStates = append(response.TransactionStates, state)
@@ -101,23 +94,23 @@ func (c *conn) describeTransactions(
 		for _, topic := range state.Topics {
 			bytes += len(topic.Topic) + len(topic.Partitions)*participantBytes
 		}
-		if err := c.chargeDescription(c.ctx, bytes); err != nil {
+		if err := a.resources.chargeDescription(a.socket.ctx, bytes); err != nil {
 			return nil, err
 		}
 		responseBytes += bytes
 	}
-	return response, c.awaitResponseBudget(c.ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(a.socket.ctx, responseBytes)
 }
 
 // describeTransaction omits the topics that have been deleted or that the client may not see.
-func (c *conn) describeTransaction(
+func (a *transactionAPI) describeTransaction(
 	ctx context.Context, id string,
 ) (state kmsg.DescribeTransactionsResponseTransactionState, err error) {
-	key, err := c.transactionKey(id, rbac.ViewTransactionActions)
+	key, err := a.transactionKey(id, rbac.ViewTransactionActions)
 	if err != nil {
 		return state, err
 	}
-	d, err := c.server.config.Transactions.Describe(ctx, key)
+	d, err := a.coordinator.Describe(ctx, key)
 	if err != nil {
 		return state, err
 	}
@@ -132,7 +125,8 @@ func (c *conn) describeTransaction(
 		}
 	}
 	for _, streamID := range slices.Sorted(maps.Keys(partitions)) {
-		if stream := c.session.StreamByID(c.namespace, streamID); stream != nil && c.mayDescribe(stream) {
+		stream := a.client.session.StreamByID(a.client.namespace, streamID)
+		if stream != nil && a.client.mayDescribe(stream) {
 			state.Topics = append(state.Topics, kmsg.DescribeTransactionsResponseTransactionStateTopic{
 				Topic: stream.Config.Name, Partitions: partitions[streamID],
 			})
@@ -141,13 +135,13 @@ func (c *conn) describeTransaction(
 	return state, nil
 }
 
-func (c *conn) describeProducers(
+func (a *transactionAPI) describeProducers(
 	ctx context.Context, req *kmsg.DescribeProducersRequest,
 ) (*kmsg.DescribeProducersResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, adminRequestTimeout)
 	defer cancel()
 	response := kmsg.NewPtrDescribeProducersResponse()
-	resolver := topicResolver{conn: c}
+	resolver := topicResolver{client: a.client}
 	seen := make(map[*shard.Shard]bool)
 	responseBytes := 0
 	for _, topic := range req.Topics {
@@ -161,26 +155,28 @@ func (c *conn) describeProducers(
 			partition := kmsg.DescribeProducersResponseTopicPartition{Partition: index, ErrorCode: code}
 			if s != nil {
 				seen[s] = true
-				c.addActiveProducers(ctx, &partition, s)
+				a.addActiveProducers(ctx, &partition, s)
 			}
 			result.Partitions = append(result.Partitions, partition)
 			bytes := len(partition.ActiveProducers) * describedProducerBytes
-			if err := c.chargeDescription(c.ctx, bytes); err != nil {
+			if err := a.resources.chargeDescription(a.socket.ctx, bytes); err != nil {
 				return nil, err
 			}
 			responseBytes += bytes
 		}
 		response.Topics = append(response.Topics, result)
 	}
-	return response, c.awaitResponseBudget(c.ctx, responseBytes)
+	return response, a.resources.awaitResponseBudget(a.socket.ctx, responseBytes)
 }
 
 // addActiveProducers adds the producers of s, or an error, to the response for its partition. Only its secret ID protects
 // a producer without transactions from other publishers, so a client must manage the topic to see such producers.
-func (c *conn) addActiveProducers(ctx context.Context, to *kmsg.DescribeProducersResponseTopicPartition, s *shard.Shard) {
+func (a *transactionAPI) addActiveProducers(
+	ctx context.Context, to *kmsg.DescribeProducersResponseTopicPartition, s *shard.Shard,
+) {
 	producers, err := participant.DescribeProducers(ctx, s)
 	to.ErrorCode, to.ErrorMessage = describeProducersCode(err), errorMessage(err)
-	seesAll := c.session.Allows(manageRequirement, service.PermissionObject(s.Stream()))
+	seesAll := a.client.session.Allows(manageRequirement, service.PermissionObject(s.Stream()))
 	for _, p := range producers {
 		if !p.IsTransactional && !seesAll {
 			continue
@@ -192,7 +188,7 @@ func (c *conn) addActiveProducers(ctx context.Context, to *kmsg.DescribeProducer
 		if p.Open != nil {
 			active.CurrentTxnStartOffset = int64(p.Open.FirstOffset)
 			// Tools search for hanging transactions by this time.
-			active.LastTimestamp = c.server.config.Now().Add(-p.Open.Age).UnixMilli()
+			active.LastTimestamp = a.now().Add(-p.Open.Age).UnixMilli()
 		}
 		to.ActiveProducers = append(to.ActiveProducers, active)
 	}
@@ -208,10 +204,10 @@ func describeProducersCode(err error) int16 {
 
 // writeTxnMarkers lets a tool abort the transaction that a producer has open in a partition. Kafka writes the marker to
 // that partition alone. Here the coordinator aborts the whole transaction, unless it has decided to commit it.
-func (c *conn) writeTxnMarkers(
+func (a *transactionAPI) writeTxnMarkers(
 	ctx context.Context, req *kmsg.WriteTxnMarkersRequest,
 ) (*kmsg.WriteTxnMarkersResponse, error) {
-	admin := c.newAdminRequest(ctx)
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrWriteTxnMarkersResponse()
 	for _, marker := range req.Markers {
 		result := kmsg.WriteTxnMarkersResponseMarker{ProducerID: marker.ProducerID}
@@ -224,7 +220,7 @@ func (c *conn) writeTxnMarkers(
 				if marker.Committed {
 					code = codeInvalidRequest
 				} else if s != nil && !isAborted {
-					code = admin.abortOpenTransaction(s, producerOf(marker.ProducerID, marker.ProducerEpoch))
+					code = a.abortOpenTransaction(admin, s, producerOf(marker.ProducerID, marker.ProducerEpoch))
 					isAborted = code == codeNone
 				}
 				topicResult.Partitions = append(topicResult.Partitions,
@@ -238,11 +234,11 @@ func (c *conn) writeTxnMarkers(
 }
 
 // abortOpenTransaction aborts the transaction that a producer has open in s, and returns the code for the response.
-func (a *adminRequest) abortOpenTransaction(s *shard.Shard, producer txn.Producer) int16 {
-	if err := a.beginItem(); err != nil {
+func (a *transactionAPI) abortOpenTransaction(admin *adminRequest, s *shard.Shard, producer txn.Producer) int16 {
+	if err := admin.beginItem(); err != nil {
 		return adminErrorCode(err)
 	}
-	producers, err := participant.DescribeProducers(a.ctx, s)
+	producers, err := participant.DescribeProducers(admin.ctx, s)
 	if err != nil {
 		return describeProducersCode(err)
 	}
@@ -250,20 +246,20 @@ func (a *adminRequest) abortOpenTransaction(s *shard.Shard, producer txn.Produce
 	if i < 0 {
 		return codeInvalidTxnState
 	}
-	err = a.conn.abortTransaction(a.ctx, producers[i].Open.Transaction, producer)
+	err = a.abortTransaction(admin.ctx, producers[i].Open.Transaction, producer)
 	return transactionCode(err, &kmsg.WriteTxnMarkersRequest{})
 }
 
 // abortTransaction authorizes, executes and audits the abort of t, which must have the given producer and epoch.
-func (c *conn) abortTransaction(ctx context.Context, t txn.Transaction, producer txn.Producer) error {
+func (a *transactionAPI) abortTransaction(ctx context.Context, t txn.Transaction, producer txn.Producer) error {
 	// Kafka requires ALTER on the cluster, so no ACL that felix accepts allows this request.
-	if err := c.authorizeTransaction(t.Key, rbac.TransactionWrite, 0); err != nil {
+	if err := a.authorizeTransaction(t.Key, rbac.TransactionWrite, 0); err != nil {
 		return err
 	}
 	if t.ID.Producer != producer {
 		return txn.ErrFenced
 	}
-	err := c.server.config.Transactions.Abort(ctx, t.Key, t.ID)
+	err := a.coordinator.Abort(ctx, t.Key, t.ID)
 	event := catalog.AuditEvent{Tenant: t.Key.Tenant, Action: "abort_transaction", Object: t.Key.String()}
 	switch {
 	case errors.Is(err, txn.ErrUnavailable):
@@ -271,6 +267,6 @@ func (c *conn) abortTransaction(ctx context.Context, t txn.Transaction, producer
 	case err != nil:
 		return err
 	}
-	c.session.Audit(event)
+	a.client.session.Audit(event)
 	return err
 }

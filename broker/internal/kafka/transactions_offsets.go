@@ -14,11 +14,11 @@ import (
 // txnOffsetCommitVersionAddsGroup is the first version of TxnOffsetCommit that needs no AddOffsetsToTxn (KIP-890).
 const txnOffsetCommitVersionAddsGroup = 5
 
-func (c *conn) txnOffsetCommit(
+func (a *transactionAPI) txnOffsetCommit(
 	ctx context.Context, req *kmsg.TxnOffsetCommitRequest,
 ) (*kmsg.TxnOffsetCommitResponse, error) {
-	key, keyErr := c.transactionKey(req.TransactionalID, rbac.TransactionWrite)
-	caller, groupErr := c.groupCaller(req.Group, rbac.GroupConsume)
+	key, keyErr := a.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	caller, groupErr := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
 	groupCode := transactionCode(keyErr, req)
 	if groupCode == codeNone {
 		groupCode = caller.code(groupErr)
@@ -32,7 +32,7 @@ func (c *conn) txnOffsetCommit(
 		MayAdd: req.Version >= txnOffsetCommitVersionAddsGroup,
 	}
 	store := func(commits []groups.Commit) error {
-		return c.server.config.Groups.CommitInTransaction(ctx, caller.Caller, sender, producer, commits)
+		return a.groups.CommitInTransaction(ctx, caller.Caller, sender, producer, commits)
 	}
 	codeOf := func(err error) int16 { return caller.transactionalCommitCode(err, req) }
 	response := kmsg.NewPtrTxnOffsetCommitResponse()

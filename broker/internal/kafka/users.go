@@ -32,22 +32,29 @@ var (
 	errNoCredential  = adminErrorf(codeResourceNotFound, "the user has no such credential")
 )
 
-func (c *conn) describeUserSCRAMCredentials(
+// A userAPI serves the requests that describe and change the SCRAM credentials of users.
+type userAPI struct {
+	client         *client
+	resources      *requestResources
+	isAuthDisabled func() bool
+}
+
+func (a *userAPI) describeUserSCRAMCredentials(
 	ctx context.Context, req *kmsg.DescribeUserSCRAMCredentialsRequest,
 ) (*kmsg.DescribeUserSCRAMCredentialsResponse, error) {
 	var err error
-	if !c.session.Allows(rbac.Requirement{Actions: rbac.KafkaClusterDescribe}, c.namespaceObject()) {
-		err = c.session.Authorize(&describeUsersRequirement, rbac.ObjectAt(c.session.Tenant))
+	if !a.client.session.Allows(rbac.Requirement{Actions: rbac.KafkaClusterDescribe}, a.client.namespaceObject()) {
+		err = a.client.session.Authorize(&describeUsersRequirement, rbac.ObjectAt(a.client.session.Tenant))
 	}
 	if err == nil {
-		err = c.session.AwaitCatalog()
+		err = a.client.session.AwaitCatalog()
 	}
 	response := kmsg.NewPtrDescribeUserSCRAMCredentialsResponse()
 	if err != nil {
 		response.ErrorCode, response.ErrorMessage = accessErrorCode(err), errorMessage(err)
 		return response, nil
 	}
-	users := c.session.Access().Users
+	users := a.client.session.Access().Users
 	var names []string
 	for _, user := range req.Users {
 		names = append(names, user.Name)
@@ -75,7 +82,7 @@ func (c *conn) describeUserSCRAMCredentials(
 		result.ErrorCode, result.ErrorMessage = accessErrorCode(err), errorMessage(err)
 		response.Results = append(response.Results, result)
 	}
-	return response, c.awaitResponseBudget(ctx, len(response.Results)*describedUserBytes)
+	return response, a.resources.awaitResponseBudget(ctx, len(response.Results)*describedUserBytes)
 }
 
 // A userAlteration is a deletion, which has only a name and a mechanism, or an upsertion.
@@ -84,12 +91,12 @@ type userAlteration struct {
 	isDeletion bool
 }
 
-func (c *conn) alterUserSCRAMCredentials(
+func (a *userAPI) alterUserSCRAMCredentials(
 	ctx context.Context, req *kmsg.AlterUserSCRAMCredentialsRequest,
 ) (*kmsg.AlterUserSCRAMCredentialsResponse, error) {
 	requestErr := errSecurityDisabled
-	if !c.server.config.IsAuthDisabled() {
-		requestErr = c.session.Authorize(&changeUsersRequirement, rbac.ObjectAt(c.session.Tenant))
+	if !a.isAuthDisabled() {
+		requestErr = a.client.session.Authorize(&changeUsersRequirement, rbac.ObjectAt(a.client.session.Tenant))
 	}
 	alterations := make([]userAlteration, 0, len(req.Deletions)+len(req.Upsertions))
 	for _, d := range req.Deletions {
@@ -101,7 +108,7 @@ func (c *conn) alterUserSCRAMCredentials(
 	}
 	// The response has one result for each user, so all alterations of a user are one change.
 	slices.SortStableFunc(alterations, func(a, b userAlteration) int { return cmp.Compare(a.Name, b.Name) })
-	admin := c.newAdminRequest(ctx)
+	admin := newAdminRequest(ctx, a.client)
 	response := kmsg.NewPtrAlterUserSCRAMCredentialsResponse()
 	for len(alterations) > 0 {
 		count := 1
@@ -110,7 +117,7 @@ func (c *conn) alterUserSCRAMCredentials(
 		}
 		err := requestErr
 		if err == nil {
-			err = admin.alterUser(alterations[:count])
+			err = a.alterUser(admin, alterations[:count])
 		}
 		response.Results = append(response.Results, kmsg.AlterUserSCRAMCredentialsResponseResult{
 			User: alterations[0].Name, ErrorCode: accessErrorCode(err), ErrorMessage: errorMessage(err),
@@ -121,8 +128,8 @@ func (c *conn) alterUserSCRAMCredentials(
 }
 
 // alterUser applies all alterations of one user, or none.
-func (a *adminRequest) alterUser(alterations []userAlteration) error {
-	if err := a.beginItem(); err != nil {
+func (a *userAPI) alterUser(admin *adminRequest, alterations []userAlteration) error {
+	if err := admin.beginItem(); err != nil {
 		return err
 	}
 	user := rbac.User{Name: alterations[0].Name, Credentials: make(map[string]rbac.SCRAMCredential)}
@@ -145,7 +152,7 @@ func (a *adminRequest) alterUser(alterations []userAlteration) error {
 		}
 		user.Credentials[mechanism] = credential
 	}
-	err := a.conn.session.ChangeAccess(change)
+	err := a.client.session.ChangeAccess(change)
 	switch {
 	case errors.Is(err, rbac.ErrInvalid):
 		return adminErrorf(codeUnacceptableCredential, "%v", err)

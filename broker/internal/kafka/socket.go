@@ -1,0 +1,204 @@
+package kafka
+
+import (
+	"bufio"
+	"context"
+	"io"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"felix/core"
+	"felix/core/pace"
+	"felix/netio"
+	"felix/netio/flow"
+)
+
+// readBufferBytes is the size of the buffer for headers and small requests. Larger reads bypass it.
+const readBufferBytes = 4 << 10
+
+// A socket transfers the bytes of a connection, within its deadlines and its request rate, and closes the connection.
+type socket struct {
+	config    *Config
+	number    uint64 // higher than that of all earlier connections of the server
+	transport *netio.Conn
+	loop      *core.Loop // the event loop of the connection's core
+	input     countingReader
+	reader    *bufio.Reader // reads input
+	send      netio.SendStream
+
+	// ctx is passed to handlers. It ends with the connection, and when the connection starts to drain.
+	ctx    context.Context
+	cancel context.CancelFunc
+
+	requestRate      flow.RequestRateLimiter
+	reading, writing timedTransfer
+	// handlerStart is the time at which the current request was dispatched. It is 0 between requests
+	// and during Produce, except for awaitProduceTurn.
+	handlerStart atomic.Int64
+}
+
+// init prepares the socket. The caller must call s.cancel when the connection has ended.
+func (s *socket) init(config *Config, transport *netio.Conn, recv netio.ReceiveStream, send netio.SendStream) {
+	s.config = config
+	s.transport = transport
+	s.loop = config.Group.Loop(transport.Core())
+	s.input.ReceiveStream = recv
+	s.reader = bufio.NewReaderSize(&s.input, readBufferBytes)
+	s.send = send
+	s.ctx, s.cancel = context.WithCancel(transport.Context())
+}
+
+// now returns the monotonic time of the event loops.
+func (s *socket) now() time.Duration { return s.config.Group.NowOffCore() }
+
+// readFull fills b from the connection. If it has to wait for the client, it does so as a timed transfer
+// that holds heldBytes of memory.
+func (s *socket) readFull(b []byte, heldBytes int) error {
+	if s.reader.Buffered() < len(b) {
+		s.reading.begin(s.now(), s.config.Service.Limits().FrameTimeout, heldBytes)
+		defer s.reading.end()
+	}
+	_, err := io.ReadFull(s.reader, b)
+	return err
+}
+
+// discard skips the next n bytes from the connection.
+func (s *socket) discard(n int) error {
+	s.reading.begin(s.now(), s.config.Service.Limits().FrameTimeout, n)
+	defer s.reading.end()
+	s.reading.End() // the read has a deadline, but it holds no memory
+	_, err := io.CopyN(io.Discard, s.reader, int64(n))
+	return err
+}
+
+// awaitInput blocks until the client has sent a byte. After timeout, it returns os.ErrDeadlineExceeded, and the socket
+// stays usable.
+func (s *socket) awaitInput(timeout time.Duration) error {
+	interrupted := make(chan struct{})
+	timer := time.AfterFunc(timeout, func() {
+		s.input.SetReadDeadline(time.Unix(1, 0)) // any time in the past
+		close(interrupted)
+	})
+	_, err := s.reader.Peek(1)
+	if !timer.Stop() {
+		<-interrupted
+		s.input.SetReadDeadline(time.Time{})
+	}
+	return err
+}
+
+// writeResponse writes a complete frame, and blocks until the kernel has accepted it. The caller has reserved
+// its memory from client.shares.Responses. The connection must have no responses pending.
+func (s *socket) writeResponse(frame []byte) error {
+	s.writing.begin(s.now(), s.config.Service.Limits().ResponseTimeout, len(frame))
+	defer s.writing.end()
+	_, err := s.send.Write(frame)
+	return err
+}
+
+// awaitRequestRate blocks until the connection's request rate allows another request, or ctx ends.
+func (s *socket) awaitRequestRate(ctx context.Context) error {
+	limit := s.config.Service.Limits().RequestsPerSecond
+	for limit > 0 {
+		wait := s.requestRate.Take(s.now(), limit)
+		if wait == 0 {
+			break
+		}
+		s.warn(netio.LogRequestRate, "the connection exceeds %d requests per second and is slowed down", limit)
+		if !pace.Sleep(ctx, wait) {
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// drain makes the reader stop after the current request. It is safe for concurrent use.
+func (s *socket) drain() {
+	s.cancel()
+	s.input.CancelRead()
+}
+
+// close ends the connection without waiting for its responses. It is safe for concurrent use and does not
+// block, so an event loop may call it.
+func (s *socket) close() { s.send.CancelWrite() }
+
+// abort logs a problem that the client has caused, and closes the connection.
+func (s *socket) abort(cause netio.LogCause, format string, args ...any) {
+	s.warn(cause, format, args...)
+	s.close()
+}
+
+// closeIfDenialIsRetriable makes the client retry a request whose response could only report a denial as final.
+func (s *socket) closeIfDenialIsRetriable(denial error) {
+	if isRetriableDenial(denial) {
+		s.abort(netio.LogRejected, "%v", denial)
+	}
+}
+
+// warn writes a rate-limited log line about the connection's client. It is safe for concurrent use.
+func (s *socket) warn(cause netio.LogCause, format string, args ...any) {
+	s.config.Listener.PeerLog().Warn(cause, s.transport.RemoteAddr(), "Kafka listener: "+format, args...)
+}
+
+// checkProgress closes the connection if it has missed a deadline, or if its client has left while the
+// reader waits in a handler and cannot notice that. Server.Run calls it.
+func (s *socket) checkProgress(now time.Duration) {
+	start := time.Duration(s.handlerStart.Load())
+	switch {
+	case s.reading.isOverdue(now):
+		s.abort(netio.LogSlowFrame, "the rest of a request did not arrive in time")
+	case s.writing.isOverdue(now):
+		s.abort(netio.LogUnreadResponses, "the client did not read a response in time")
+	case start != 0 && now-start > checkInterval && s.clientHasClosed():
+		s.close()
+	}
+}
+
+// clientHasClosed reports whether the client has closed the connection, which the reader cannot notice while it runs a
+// handler. It makes a system call, and is safe for concurrent use.
+func (s *socket) clientHasClosed() bool {
+	return s.transport.Transport.(netio.CloseDetector).PeerHasClosed()
+}
+
+// clientHost returns the client's IP address in Kafka's format.
+func (s *socket) clientHost() string {
+	host, _, _ := net.SplitHostPort(s.transport.RemoteAddr().String()) // a TCP address always has a port
+	return "/" + host
+}
+
+// A countingReader counts the bytes that it has read. Any goroutine may load the count.
+type countingReader struct {
+	netio.ReceiveStream
+	bytesRead atomic.Int64
+}
+
+func (r *countingReader) Read(b []byte) (int, error) {
+	n, err := r.ReceiveStream.Read(b)
+	r.bytesRead.Add(int64(n))
+	return n, err
+}
+
+// A timedTransfer is a read or a write that holds memory and has a deadline.
+type timedTransfer struct {
+	flow.Transfer
+	deadline atomic.Int64 // in the time of the event loops; 0 while idle
+}
+
+// transferBytesPerSecond is the lowest rate at which a large request or response meets its deadline.
+const transferBytesPerSecond = 64 << 10
+
+func (t *timedTransfer) begin(now, timeout time.Duration, sizeBytes int) {
+	t.Begin(int64(sizeBytes))
+	t.deadline.Store(int64(now + timeout + time.Duration(sizeBytes/transferBytesPerSecond)*time.Second))
+}
+
+func (t *timedTransfer) end() {
+	t.deadline.Store(0)
+	t.End()
+}
+
+func (t *timedTransfer) isOverdue(now time.Duration) bool {
+	deadline := t.deadline.Load()
+	return deadline != 0 && int64(now) > deadline
+}
