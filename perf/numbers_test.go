@@ -14,7 +14,7 @@ import (
 func TestDocumentsMatchRecordedSession(t *testing.T) {
 	page, err := os.ReadFile("results/session.md")
 	if err != nil {
-		t.Fatalf("%v; go run -C perf/harness ./matrix records a session", err)
+		t.Fatalf("%v; go run -C perf/harness ./compare nats records a session", err)
 	}
 	for file, marker := range map[string]string{
 		"../docs/getting-started/performance.md": "peers",

@@ -6,7 +6,7 @@
 //
 // The package implements scheduling, in-flight windows, latency histograms and
 // validation. A [Target] implements the transport: [Felix] uses the public Go
-// client, and perf/harness/matrix has a Target for NATS.
+// client, and perf/harness/compare has a Target for NATS.
 //
 //	schedule -> publisher -> Target ... broker ... Target -> reader
 //	                ^          |          |                    |

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"regexp"
 	"strings"
 
 	"felix/perf/harness/internal/results"
@@ -21,10 +20,7 @@ const (
 	maxSlowdown = 1.1
 )
 
-var (
-	baselineFelix = flag.String("baseline-felix", "", "baseline: `path` of a prebuilt felix of "+baselineRevision)
-	recorder      = results.DefineFlags()
-)
+var baselineFelix = flag.String("baseline-felix", "", "baseline: `path` of a prebuilt felix of "+baselineRevision)
 
 // A baselineMetric is one number in the report of a felix bench command.
 type baselineMetric struct {
@@ -47,32 +43,28 @@ var baselineMetrics = []baselineMetric{
 
 func medianAckMicros(m load.Metrics) float64 { return m.AckLatency.P50 }
 
-func compareWithBaseline(r *scenario.Run) {
-	pattern, err := regexp.Compile(*only)
-	r.Must(err)
+// compareWithBaseline compares the working tree with a fixed commit, because small regressions add up unnoticed
+// if each commit is compared only with its parent. The current client cannot connect to that commit's broker, so
+// each side runs its own "felix bench". A significant slowdown beyond maxSlowdown fails the scenario.
+func compareWithBaseline(r run) {
 	old := *baselineFelix
 	if old == "" {
 		old = r.BuildRevision(baselineRevision, "felix")
 	}
-	matched := false
 	for _, metric := range baselineMetrics {
-		if pattern.MatchString(metric.name) {
-			matched = true
-			r.RunInSubscope(func(r *scenario.Run) { metric.compare(r, r.Executable("felix"), old) })
+		if r.selects(metric.name) {
+			r.inSubscope(func(r run) { metric.compare(r, r.Executable("felix"), old) })
 		}
-	}
-	if !matched {
-		r.Fatalf("no metric matches -only %q", *only)
 	}
 }
 
-func (f baselineMetric) compare(r *scenario.Run, current, old string) {
-	sides := scenario.Interleave(*runs,
+func (f baselineMetric) compare(r run, current, old string) {
+	sides := scenario.Interleave(r.runs,
 		func() float64 { return f.measure(r, current) },
 		func() float64 { return f.measure(r, old) })
 	r.Logf("%s: all rounds: %.3g", f.name, sides)
 	got, base := scenario.Median(sides[0]), scenario.Median(sides[1])
-	r.AddRow(f.label, fmt.Sprintf("%.4g", got), fmt.Sprintf("%.4g", base), fmt.Sprintf("%.2f", got/base))
+	r.report(f.label, "%s", against(fmt.Sprintf("%.4g", got), fmt.Sprintf("%.4g", base), got/base))
 	result := results.Result{Row: "baseline/" + f.name, Label: f.label, System: "felix",
 		Values: results.Values{results.Current: got, results.Baseline: base}}
 	slowdown := got / base
@@ -84,15 +76,15 @@ func (f baselineMetric) compare(r *scenario.Run, current, old string) {
 	} else if slowdown > maxSlowdown {
 		r.MissTarget(f.name, "%s: %.4g, against %.4g at %s", f.label, got, base, baselineRevision)
 	}
-	recorder.Append(r, result)
+	recorder.Append(r.Run, result)
 	if dir := recorder.ProfilePath(result.Row); dir != "" {
 		f.measure(r, current, "--profile", dir)
 	}
 }
 
 // measure runs felix bench once. The command starts its own broker.
-func (f baselineMetric) measure(r *scenario.Run, felix string, extraArgs ...string) float64 {
-	args := strings.Fields(fmt.Sprintf("bench %s --duration %v --warmup %v -o json", f.args, *duration, *duration/3))
+func (f baselineMetric) measure(r run, felix string, extraArgs ...string) float64 {
+	args := strings.Fields(fmt.Sprintf("bench %s --duration %v --warmup %v -o json", f.args, r.duration, r.duration/3))
 	cmd := exec.CommandContext(r.Context(), felix, append(args, extraArgs...)...)
 	cmd.Env = scenario.MinimalEnviron("HOME="+r.TempDir(), "TMPDIR="+os.TempDir())
 	var stderr strings.Builder

@@ -1,123 +1,83 @@
-// Compare benchmarks the broker of another commit against the broker of the working tree, and
-// compares the results with benchstat.
-//
-//	go run -C perf/harness ./compare -old HEAD~1     # all workloads, about 15 minutes
-//	go run -C perf/harness ./compare -old v0.1.0-rc.1 -only Lone -runs 20
-//
-// Both brokers are driven by the load generator of the working tree. Each run uses a new felixd
-// process with an empty data directory. The two brokers take turns on each workload, after a
-// warm-up round that is discarded.
-//
-// The command fails if a run is void three times in a row, because the speed of a broker that loses
-// records is meaningless. The results are written to old.txt and new.txt in the Go benchmark format
-// after each workload, so an interrupted comparison is still usable.
-//
-// Small regressions add up unnoticed if each commit is compared only with its parent. The scenario
-// baseline therefore compares the working tree with a fixed commit:
-//
-//	go run -C perf/harness ./compare baseline
-//
-// The current client cannot connect to that commit's broker, so each side runs its own "felix bench".
-// The scenario fails if a metric is more than 10 % worse and the difference is significant.
 package main
 
 import (
 	"cmp"
 	"flag"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"regexp"
 	"slices"
-	"strings"
 	"time"
 
+	"felix/perf/harness/internal/results"
 	"felix/perf/harness/internal/scenario"
-	"felix/perf/load"
 )
 
-// benchstatPackage is the pinned version of the comparison tool. The go command downloads it on
-// first use.
-const benchstatPackage = "golang.org/x/perf/cmd/benchstat@v0.0.0-20260908200009-22c9c6c9d4da"
-
-// A workload is a named benchmark: the defaults of a scenario, modified by conmetric. The "Lone"
-// workloads have a single publisher with one record in flight.
-type workload struct {
-	name      string
-	scenario  load.Scenario
-	conmetric func(c *load.Config)
-}
-
-var workloads = []workload{
-	{"Pub", load.ScenarioPublish, func(*load.Config) {}},
-	{"Pub/batch=64", load.ScenarioPublish, func(c *load.Config) { c.BatchRecords = 64 }},
-	{"Pub/on_commit", load.ScenarioPublish, func(c *load.Config) { c.Durability = load.SyncOnCommit }},
-	{"E2E", load.ScenarioEndToEnd, func(*load.Config) {}},
-	{"FanOut", load.ScenarioFanOut, func(*load.Config) {}},
-	{"Queue", load.ScenarioQueue, func(*load.Config) {}},
-	{"Cache", load.ScenarioCache, func(*load.Config) {}},
-	{"Lone/memory", load.ScenarioPublish, func(c *load.Config) { c.Publishers, c.InFlightBatches = 1, 1 }},
-	{"Lone/on_commit", load.ScenarioPublish,
-		func(c *load.Config) { c.Publishers, c.InFlightBatches, c.Durability = 1, 1, load.SyncOnCommit }},
-}
-
+// These flags apply to several scenarios. The others are declared beside their scenarios.
 var (
-	oldFelixd = scenario.OldFelixdFlags("HEAD")
-	only      = flag.String("only", "", "run only workloads whose name matches this regular expression")
-	runs      = flag.Int("runs", 10, "measured runs per broker and workload; benchstat needs at least 6")
-	duration  = flag.Duration("duration", 3*time.Second, "measured duration of each run")
-	outDir    = flag.String("o", "", "`directory` for old.txt and new.txt (default: perf-out in the source tree)")
+	only      = flag.String("only", "", "measure only the cases whose name matches this `regexp`")
+	runs      = flag.Uint("runs", 0, "measured runs of each side of a comparison (default: set by the scenario)")
+	duration  = flag.Duration("duration", 0, "measured time of a run (default: set by the scenario)")
+	jvmWarmup = flag.Duration("jvm-warmup", 0,
+		"unmeasured load on new JVMs (default: 1m for kafka/transactions, 30s per broker for sustained)")
+	outDir = flag.String("o", "", "`directory` for the files of workloads (default: perf-out in the source tree),\n"+
+		"and for those of nats and report (default: the source tree)")
+	recorder = results.DefineFlags()
 )
+
+// options holds the common flags, with the defaults of one scenario applied.
+type options struct {
+	only     *regexp.Regexp
+	runs     int
+	duration time.Duration
+	outDir   string
+}
+
+// define returns a scenario that uses the given defaults for -runs and -duration.
+func define(name, summary string, defaultRuns uint, defaultDuration time.Duration, f func(run)) scenario.Scenario {
+	return scenario.Scenario{Name: name, Summary: summary, Run: func(sc *scenario.Run) {
+		pattern, err := regexp.Compile(*only)
+		sc.Must(err)
+		r := run{Run: sc, cases: new(caseCounts), options: options{
+			only: pattern, runs: int(cmp.Or(*runs, defaultRuns)), duration: cmp.Or(*duration, defaultDuration),
+			outDir: *outDir,
+		}}
+		f(r)
+		if r.cases.offered > 0 && r.cases.selected == 0 {
+			r.Fatalf("no case matches -only %q; an example of a name is %q", *only, r.cases.example)
+		}
+	}}
+}
 
 func main() {
-	os.Exit(scenario.Program{
-		Name:        "compare",
-		Description: "Compare benchmarks the broker of the working tree against the broker of another commit.",
-		Scenarios: []scenario.Scenario{
-			{Name: "workloads", Summary: "those that -only selects", Run: compareBrokers},
-			{Name: "baseline", Summary: "four metrics against a fixed commit", Run: compareWithBaseline,
-				OnlyIfNamed: true},
-		},
-		TableHeader: []string{"Metric", "Working tree", "Baseline", "Ratio"},
-	}.Main())
-}
-
-func compareBrokers(r *scenario.Run) {
-	pattern, err := regexp.Compile(*only)
-	r.Must(err)
-	old, current := oldFelixd(r), r.Executable("felixd")
-	dir := cmp.Or(*outDir, filepath.Join(r.RepoRoot(), "perf-out"))
-	r.Must(os.MkdirAll(dir, 0o755))
-	files := [2]string{filepath.Join(dir, "old.txt"), filepath.Join(dir, "new.txt")}
-	text := [2]string{load.BenchstatUnitsHeader, load.BenchstatUnitsHeader}
-	selected := slices.DeleteFunc(workloads, func(w workload) bool { return !pattern.MatchString(w.name) })
-	if len(selected) == 0 {
-		r.Fatalf("no workload matches -only %q", *only)
-	}
-	for _, w := range selected {
-		r.Logf("measuring %s", w.name)
-		lines := scenario.Interleave(*runs,
-			func() string { return w.measure(r, "old", old) },
-			func() string { return w.measure(r, "new", current) })
-		for side, file := range files {
-			text[side] += strings.Join(lines[side], "")
-			r.Must(os.WriteFile(file, []byte(text[side]), 0o644))
-		}
-	}
-	benchstat := exec.CommandContext(r.Context(), "go", "run", benchstatPackage, "old="+files[0], "new="+files[1])
-	benchstat.Stdout, benchstat.Stderr = os.Stdout, os.Stderr
-	r.Must(benchstat.Run())
-}
-
-// measure runs the workload on a new broker process, and returns a line in the Go benchmark format.
-func (w workload) measure(r *scenario.Run, side, felixd string) string {
-	c := load.DefaultConfig(w.scenario)
-	c.Duration, c.Warmup = *duration, time.Second
-	w.conmetric(&c)
-	broker := load.ProcessConfig{Command: []string{felixd}}
-	metrics, err := scenario.RetryLonger(r.Context(), w.name+", "+side, c, func(c load.Config) (load.Metrics, error) {
-		return scenario.RunIsolated(r.Context(), broker, (*load.Process).FelixTarget, c)
+	runChildIfRequested()
+	scenarios := slices.Concat([]scenario.Scenario{
+		define("workloads", "the working tree against -old, with benchstat", 10, 3*time.Second, compareWorkloads),
+		define("baseline", "four metrics against a fixed commit", 10, 3*time.Second, compareWithBaseline),
+		define("cores", "pinned and default mode against -old", 10, 200*time.Millisecond, compareCores),
+	}, groupScenarios(), kafkaScenarios(), []scenario.Scenario{
+		define("nats", "felix over TCP and QUIC against NATS; 12 minutes", 6, time.Second, compareWithNATS),
+		define("cells", "queues, caches and tokens against plain streams", 6, time.Second, measureCells),
+		define("access", "cost of token exchange, revocation and forged tokens", 6, time.Second, measureAccessControl),
+		define("cluster", "three brokers in several conditions against one", 6, time.Second, measureClusters),
+		define("limits", "the machine's network and disk without a broker", 6, time.Second, measureMachineLimits),
+		define("watch-start", "time until a watch has all values of a cache", 0, 0, measureWatchInitialSync),
+		define("idle-connections", "broker memory per idle client", 0, 0, measureIdleConnections),
+		define("recovery", "restart time after a crash; writes 4 GiB", 0, 0, measureRecovery),
+		define("sustained", "felix, Kafka and NATS at fixed rates; 45 minutes", 0, 0, measureSustained),
+		define("empty", "disk space of an empty broker with 32 cores", 0, 0, measureEmptyBroker),
+		define("fio", "what fio writes with syncs", 6, 0, measureFio),
+		define("large-batches", "4 KiB records, synced later, against NATS", 6, time.Second, measureLargeBatches),
+		define("queue-scaling", "a work queue on three brokers against one", 6, time.Second, measureQueueScaling),
+		define("report", "write the tables and the chart of -results", 0, 0, writeSavedResults),
 	})
-	r.Must(err)
-	return metrics.FormatBenchmarkLine(w.name)
+	os.Exit(scenario.Program{
+		Name: "compare",
+		Description: "Compare measures the speed of felix against other commits, Kafka, NATS and the limits of the\n" +
+			"machine, which should be idle. The default scenario is workloads. The scenarios nats and report\n" +
+			"overwrite the recorded results unless -o is set.",
+		Scenarios:           scenarios,
+		DefaultArgs:         []string{"workloads"},
+		TableHeader:         scenario.TargetColumns,
+		CheckGoroutineLeaks: true,
+	}.Main())
 }

@@ -27,7 +27,7 @@ type Recorder struct {
 // every broker of a benchmark keeps its data in a temporary directory.
 func DefineFlags() *Recorder {
 	rec := new(Recorder)
-	flag.StringVar(&rec.File, "results", "", "`file` to which results are appended, for \"matrix report\"")
+	flag.StringVar(&rec.File, "results", "", "`file` to which results are appended, for \"compare report\"")
 	flag.StringVar(&rec.ProfileDir, "profiles", "", "`directory` for felix's CPU profile of each of those results")
 	flag.Func("data", "`directory` below which the brokers keep their data (default: $TMPDIR)", func(dir string) error {
 		dir, err := filepath.Abs(dir)

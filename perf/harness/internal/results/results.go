@@ -1,4 +1,4 @@
-// Package results saves the measurements of the programs matrix, kafka and compare, and renders them
+// Package results saves the measurements of the program compare, and renders them
 // as Markdown tables and a chart.
 //
 // A results file has one JSON object per line. A program appends each [Result] as soon as it is known,
@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strings"
 
+	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -27,6 +28,9 @@ const (
 	RecordsPerSec     Quantity = "records_per_sec"
 	MBPerSec          Quantity = "mb_per_sec"
 	CPUMicros         Quantity = "cpu_us_per_record"
+	P50Micros         Quantity = "p50_us"         // of an ack or a commit
+	P99Micros         Quantity = "p99_us"         // likewise
+	TransactionMicros Quantity = "transaction_us" // median time from the start to the end of the commit
 	PeakRSSMiB        Quantity = "peak_rss_mib"
 	DiskMiB           Quantity = "disk_mib" // allocated at the end of the run
 	DevicePerByte     Quantity = "device_per_byte"
@@ -42,6 +46,19 @@ const (
 
 // Values holds the quantities that a run has measured.
 type Values map[Quantity]float64
+
+// Medians returns the median of each quantity of the first run. runs must not be empty.
+func Medians(runs []Values) Values {
+	medians := Values{}
+	for q := range runs[0] {
+		var values []float64
+		for _, run := range runs {
+			values = append(values, run[q])
+		}
+		medians[q] = scenario.Median(values)
+	}
+	return medians
+}
 
 // A Result is the outcome of one workload on one system.
 type Result struct {

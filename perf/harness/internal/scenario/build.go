@@ -2,7 +2,6 @@ package scenario
 
 import (
 	"context"
-	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -88,23 +87,6 @@ func BuildProgram(ctx context.Context, dir, outputPath, pkg string, flags ...str
 		return fmt.Errorf("go build %s in %q: %w\n%s", pkg, dir, err, text)
 	}
 	return nil
-}
-
-// OldFelixdFlags defines the flags -old and -old-felixd, which name an earlier broker. The returned
-// function builds that broker if necessary and returns its path. It skips the scenario if both
-// flags are empty.
-func OldFelixdFlags(defaultRevision string) func(*Run) string {
-	revision := flag.String("old", defaultRevision, "git `revision` of the old broker")
-	prebuilt := flag.String("old-felixd", "", "absolute `path` of a prebuilt old broker, instead of building -old")
-	return func(r *Run) string {
-		if *prebuilt != "" {
-			return *prebuilt
-		}
-		if *revision == "" {
-			r.Skipf("name the old broker in -old or -old-felixd")
-		}
-		return r.BuildRevision(*revision, "felixd")
-	}
 }
 
 // BuildRevision builds felixd or felix from a git revision, and returns the path of the executable.

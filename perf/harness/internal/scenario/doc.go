@@ -8,8 +8,8 @@
 //	PROGRAM [flags] [SCENARIO...]
 //
 // An argument selects the scenario of that name, or a whole group: "cluster" selects every
-// scenario whose name starts with "cluster/". Without arguments, the program runs all scenarios
-// that are not marked OnlyIfNamed.
+// scenario whose name starts with "cluster/". Without arguments, the program uses its DefaultArgs, or
+// else runs all scenarios that are not marked OnlyIfNamed.
 //
 // The exit code is 0 if no scenario failed, 1 if a scenario failed or the program was
 // interrupted, and 2 for a usage error.

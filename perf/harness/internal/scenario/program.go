@@ -1,6 +1,7 @@
 package scenario
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"flag"
@@ -37,6 +38,8 @@ type Scenario struct {
 	Parallel bool
 	// OnlyIfNamed excludes the scenario unless an argument gives its exact name.
 	OnlyIfNamed bool
+	// Timeout limits the scenario if -timeout is zero.
+	Timeout time.Duration
 	// KnownMisses maps the name of each speed target that the scenario is known to miss to the
 	// reason. See [Run.MissTarget].
 	KnownMisses map[string]string
@@ -47,6 +50,7 @@ type Program struct {
 	Name        string
 	Description string // first paragraph of the usage text
 	Scenarios   []Scenario
+	DefaultArgs []string // selects the scenarios if the command line names none; optional
 
 	// ScenarioTimeout is the default of the -timeout flag, which limits each scenario. Zero means
 	// no limit.
@@ -77,7 +81,7 @@ func (p Program) Main() int {
 }
 
 func (p Program) run(ctx context.Context, flags *flag.FlagSet, args []string, out io.Writer) int {
-	timeout := flags.Duration("timeout", p.ScenarioTimeout, "time limit of each scenario; 0 means no limit")
+	timeout := flags.Duration("timeout", p.ScenarioTimeout, "time limit of each scenario; 0 leaves it to the scenario")
 	programsDir := flags.String("programs", "", "`directory` with prebuilt felixd and felix (default: build them)")
 	parallel := 1
 	if slices.ContainsFunc(p.Scenarios, func(s Scenario) bool { return s.Parallel }) {
@@ -104,7 +108,7 @@ func (p Program) run(ctx context.Context, flags *flag.FlagSet, args []string, ou
 	}
 	for _, r := range runs {
 		if !r.scenario.Parallel {
-			r.execute(ctx, *timeout)
+			r.execute(ctx, cmp.Or(*timeout, r.scenario.Timeout))
 		}
 	}
 	var running sync.WaitGroup
@@ -113,7 +117,7 @@ func (p Program) run(ctx context.Context, flags *flag.FlagSet, args []string, ou
 		if r.scenario.Parallel {
 			slots <- struct{}{}
 			running.Go(func() {
-				r.execute(ctx, *timeout)
+				r.execute(ctx, cmp.Or(*timeout, r.scenario.Timeout))
 				<-slots
 			})
 		}
@@ -152,6 +156,9 @@ func (p Program) run(ctx context.Context, flags *flag.FlagSet, args []string, ou
 
 // selectScenarios returns the scenarios that the arguments name, in the program's order.
 func (p Program) selectScenarios(args []string) ([]Scenario, error) {
+	if len(args) == 0 {
+		args = p.DefaultArgs
+	}
 	for _, arg := range args {
 		if !slices.ContainsFunc(p.Scenarios, func(s Scenario) bool { return s.matches(arg) }) {
 			return nil, fmt.Errorf("unknown scenario %q; -h lists the scenarios, and flags must come first", arg)

@@ -1,0 +1,141 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"felix/perf/harness/internal/scenario"
+	"felix/perf/load"
+)
+
+var (
+	oldRevision = flag.String("old", "HEAD", "git `revision` of the old broker")
+	oldPrebuilt = flag.String("old-felixd", "", "absolute `path` of a prebuilt old broker, instead of building -old")
+)
+
+// oldFelixd returns the path of the old broker, which it builds if necessary.
+func (r run) oldFelixd() string {
+	if *oldPrebuilt != "" {
+		return *oldPrebuilt
+	}
+	return r.BuildRevision(*oldRevision, "felixd")
+}
+
+func (r run) newFelixd() string { return r.Executable("felixd") }
+
+// A deployment is a set of running brokers of one product. The end of the scope that has started them
+// kills them.
+type deployment struct {
+	pids    []int
+	dataDir string          // contains the data directory of each broker
+	cluster *load.Cluster   // nil for Apache Kafka
+	felix   []*load.Process // nil for other products
+	kafka   kafkaEndpoint   // zero without a Kafka listener
+}
+
+// deploy configures the given number of processes, and calls start to start them.
+func (r run) deploy(config load.ProcessConfig, brokers int, start func(run, *load.Cluster)) deployment {
+	config.DataDir = r.TempDir()
+	d := deployment{dataDir: config.DataDir, cluster: must(load.NewCluster(config, brokers))}
+	r.Cleanup(func() { r.Must(d.cluster.Close()) })
+	if brokers == 1 {
+		d.cluster.NodeConfigs[0].Env = config.Env // without the settings of a cluster
+	}
+	start(r, d.cluster)
+	for _, broker := range d.cluster.Brokers {
+		d.pids = append(d.pids, broker.PID)
+	}
+	return d
+}
+
+// startAll starts a standalone felix broker, or a cluster, and waits until it is stable.
+func startAll(r run, k *load.Cluster) {
+	if len(k.Brokers) == 1 {
+		r.Must(k.StartNode(r.Context(), 0))
+	} else {
+		r.Must(k.Start(r.Context()))
+	}
+}
+
+// startFelix starts a standalone broker or a cluster from the given executable.
+func (r run) startFelix(felixd string, brokers int, args ...string) deployment {
+	d := r.deploy(load.ProcessConfig{Command: []string{felixd}, Args: args}, brokers, startAll)
+	d.felix = d.cluster.Brokers
+	return d
+}
+
+// startFelixForKafka is like startFelix, and adds a Kafka listener with TLS.
+func (r run) startFelixForKafka(felixd string, brokers int, args ...string) deployment {
+	file, config := r.writeCertificate()
+	listener := []string{"--kafka-listen", "127.0.0.1:0", "--tls-cert", file, "--tls-key", file}
+	d := r.startFelix(felixd, brokers, append(listener, args...)...)
+	d.kafka = kafkaEndpoint{d.felix[0].Kafka, config}
+	r.Logf("felix has the admin listener %s", d.felix[0].Admin)
+	return d
+}
+
+// startNATS starts one NATS server or a cluster.
+func (r run) startNATS(brokers int, syncAlways bool) deployment {
+	return r.deploy(load.ProcessConfig{}, brokers, func(r run, k *load.Cluster) {
+		r.Must(startNATSCluster(r.Context(), k, syncAlways))
+	})
+}
+
+// cpuTime returns the user and system time of all brokers.
+func (d deployment) cpuTime(r run) (total time.Duration) {
+	for _, pid := range d.pids {
+		total += r.CPUTime(pid)
+	}
+	return total
+}
+
+// awaitIdle flushes the page cache, and waits for up to 2 s until the brokers use less than 10 % of a CPU.
+func (d deployment) awaitIdle(r run) {
+	const interval = 100 * time.Millisecond
+	for range 20 {
+		before := d.cpuTime(r)
+		unix.Sync()
+		<-time.After(interval)
+		if d.cpuTime(r)-before < interval/10 {
+			return
+		}
+	}
+}
+
+// measureOnNewBroker runs config on a new felix process. It repeats a void run, and ends the scenario after the third.
+func (r run) measureOnNewBroker(
+	name, felixd string, newTarget func(*load.Process) load.Felix, config load.Config,
+) load.Metrics {
+	broker := load.ProcessConfig{Command: []string{felixd}}
+	metrics, err := scenario.RetryLonger(r.Context(), name, config, func(c load.Config) (load.Metrics, error) {
+		return scenario.RunIsolated(r.Context(), broker, newTarget, c)
+	})
+	r.Must(err)
+	return metrics
+}
+
+// startNATSCluster starts one NATS server, or three with TLS between them. The server that clients
+// connect to leads the streams.
+func startNATSCluster(ctx context.Context, k *load.Cluster, syncAlways bool) error {
+	var starts sync.WaitGroup
+	errs := make([]error, len(k.PeerAddrs))
+	for i := range k.PeerAddrs {
+		routes := strings.Join(append(k.PeerAddrs[i:len(k.PeerAddrs):len(k.PeerAddrs)], k.PeerAddrs[:i]...), ",")
+		config := childConfig("serve-nats", fmt.Sprint("--sync-always=", syncAlways))
+		if len(k.PeerAddrs) > 1 {
+			config.Args = append(config.Args, "--routes", routes)
+		}
+		config.DataDir = k.NodeConfigs[i].DataDir
+		k.NodeConfigs[i] = config
+		starts.Go(func() { errs[i] = k.StartNode(ctx, i) })
+	}
+	starts.Wait()
+	return errors.Join(errs...)
+}
