@@ -60,6 +60,7 @@ broker/api:            broker/rbac broker/health
 ~base/txn:                       wal/record wal
 ~base/txnindex:                  core/intrusive wal/record wal ~base/model ~base/txn
 ~base/fair:
+~base/parallel:
 ~base/quota:                     core/pace netio/flow ~base/fair
 ~base/meter:                     wal/record
 ~base/clocks:                    wal/record
@@ -71,7 +72,8 @@ broker/api:            broker/rbac broker/health
 ~objstore/backends:              ~objstore ~objstore/dirstore ~objstore/s3store ~objstore/azurestore
 ~objstore/storetest:             core/pace ~objstore ~objstore/dirstore
 ~objstore/bucket:                core/pace core/compat ~objstore
-~objstore/tier:                  wal/record wal ~base/model ~base/txn ~base/txnindex ~objstore ~objstore/bucket
+~objstore/tier:                  wal/record wal ~base/model ~base/txn ~base/txnindex ~base/parallel ~objstore
+                                 ~objstore/bucket
 ~objstore/tiercache:             core/intrusive wal/record ~objstore ~objstore/tier
 ~shard/dedup:                    core/intrusive wal/record wal netio/flow ~base/model ~base/quota
 ~shard/lane:                     core wal/record wal replicate ~base/model
@@ -88,7 +90,8 @@ broker/api:            broker/rbac broker/health
                                  ~base/model ~base/txn ~base/txnindex ~base/quota ~base/meter ~base/clocks
                                  ~objstore/tiercache ~shard/dedup ~shard/lane ~shard/route ~shard/history ~shard/logread
                                  ~shard/changelog ~shard/derived
-~shard/inspect:                  core wal/record wal fanout ~base/model ~base/meter ~shard/route ~shard/logread ~shard
+~shard/inspect:                  core wal/record wal fanout ~base/model ~base/meter ~base/parallel ~shard/route
+                                 ~shard/logread ~shard
 ~shard/disktest:                 wal/faultfs
 ~shard/shardtest:                core/await core wal/record wal wal/faultfs netio/flow fanout ~base/model ~shard/logread
                                  ~shard/changelog ~shard ~shard/disktest
@@ -115,15 +118,15 @@ broker/api:            broker/rbac broker/health
 ~cluster/balancer:               wal/record replicate/placement replicate/balance broker/health ~shard ~shard/inspect
                                  ~catalog ~cluster
 ~cluster/upgrade:                core/compat replicate/placement broker/api
-~transaction/participant:        core wal/record fanout ~base/model ~base/txn ~base/txnindex ~shard/lane ~shard/route
-                                 ~shard ~catalog
+~transaction/participant:        core wal/record fanout ~base/model ~base/txn ~base/txnindex ~base/parallel ~shard/lane
+                                 ~shard/route ~shard ~catalog
 ~transaction/coordinator:        core/pace core/compat wal/record wal netio/flow replicate ~base/model ~base/txn
-                                 ~base/quota ~shard/route ~shard/changelog ~shard ~cache/cachestate ~cache ~catalog
-                                 ~catalog/tableset
+                                 ~base/quota ~base/parallel ~shard/route ~shard/changelog ~shard ~cache/cachestate
+                                 ~cache ~catalog ~catalog/tableset
 ~backup:                         core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
                                  ~shard/history
-~backup/sweeper:                 core/pace wal/record wal ~base/model ~objstore ~objstore/bucket ~objstore/tier
-                                 ~shard/history ~backup
+~backup/sweeper:                 core/pace wal/record wal ~base/model ~base/parallel ~objstore ~objstore/bucket
+                                 ~objstore/tier ~shard/history ~backup
 ~backup/cut:                     core/pace core/compat wal replicate ~base/model ~shard/lane ~shard/route ~shard
                                  ~catalog ~cluster
 ~backup/continuous:              core/pace core/compat wal replicate ~base/model ~objstore ~objstore/bucket ~shard/route
@@ -146,9 +149,9 @@ broker/api:            broker/rbac broker/health
 ~service/auth:                   core/intrusive netio/flow broker/rbac broker/api ~base/fair ~base/quota
 ~service/auth/jwks:              broker/rbac ~base/fair
 ~service:                        core/poison core/intrusive core/pace core wal/record wal netio/kafkabatch netio/flow
-                                 netio fanout broker/rbac broker/health ~base/model ~base/fair ~base/quota ~shard/route
-                                 ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
-                                 ~transaction/coordinator ~service/auth
+                                 netio fanout broker/rbac broker/health ~base/model ~base/fair ~base/quota
+                                 ~base/parallel ~shard/route ~shard/logread ~shard ~shard/inspect ~cache
+                                 ~queue/queuestate ~queue ~catalog ~transaction/coordinator ~service/auth
 ~flx/transact:                   core/compat wal/record ~base/txn ~base/txnindex ~shard ~queue ~transaction/participant
                                  ~transaction/coordinator ~service
 ~flx:                            core/poison core/intrusive core/compat core wal/record wal netio/wire netio/kafkabatch

@@ -7,10 +7,10 @@ import (
 	"fmt"
 	"reflect"
 	"slices"
-	"sync"
 	"time"
 
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/shard"
@@ -179,18 +179,12 @@ func checkGroupChange(sh *shard.Shard, info *queue.Info, config *queuestate.Conf
 // has not responded and the effect is unknown.
 func CallGroupLeaders(ctx context.Context, shards []*shard.Shard, requests []*queue.Admin) []error {
 	errs := make([]error, len(shards))
-	var wg sync.WaitGroup
-	for first := range min(len(shards), maxParallelGroupCalls) {
-		wg.Go(func() {
-			for i := first; i < len(shards); i += maxParallelGroupCalls {
-				errs[i] = requests[i].CallLeaderOffCore(ctx, shards[i])
-				if errs[i] == nil {
-					errs[i] = GroupError(shards[i], requests[i].Group, &requests[i].Status)
-				}
-			}
-		})
-	}
-	wg.Wait()
+	parallel.ForEach(len(shards), maxParallelGroupCalls, func(i int) {
+		errs[i] = requests[i].CallLeaderOffCore(ctx, shards[i])
+		if errs[i] == nil {
+			errs[i] = GroupError(shards[i], requests[i].Group, &requests[i].Status)
+		}
+	})
 	return errs
 }
 

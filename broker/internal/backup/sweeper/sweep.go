@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"sync"
 	"time"
 
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/bucket"
 )
@@ -205,15 +205,11 @@ func (w *sweep) confirmOwnership(ctx context.Context) error {
 // inParallel divides items among parallelRequests goroutines, each of which stops at its first error. It waits for
 // them, and returns one of the errors.
 func inParallel[T any](items []T, do func(T) error) error {
-	var workers sync.WaitGroup
 	errs := make([]error, min(len(items), parallelRequests))
-	for worker := range errs {
-		workers.Go(func() {
-			for i := worker; i < len(items) && errs[worker] == nil; i += len(errs) {
-				errs[worker] = do(items[i])
-			}
-		})
-	}
-	workers.Wait()
+	parallel.ForEach(len(errs), len(errs), func(worker int) {
+		for i := worker; i < len(items) && errs[worker] == nil; i += len(errs) {
+			errs[worker] = do(items[i])
+		}
+	})
 	return cmp.Or(errs...)
 }

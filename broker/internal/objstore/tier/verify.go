@@ -7,8 +7,8 @@ import (
 	"maps"
 	"path"
 	"slices"
-	"sync"
 
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/objstore"
 	"felix/wal/record"
 )
@@ -35,15 +35,9 @@ func Verify(
 	ctx context.Context, store objstore.Store, objects []Entry, from record.Offset, isWanted func(Entry) bool,
 ) []Verified {
 	results := make([]Verified, len(objects))
-	var workers sync.WaitGroup
-	for first := range min(verifyRequests, len(objects)) {
-		workers.Go(func() {
-			for i := first; i < len(objects); i += verifyRequests {
-				results[i] = verifyObject(ctx, store, objects[i], from, isWanted)
-			}
-		})
-	}
-	workers.Wait()
+	parallel.ForEach(len(objects), verifyRequests, func(i int) {
+		results[i] = verifyObject(ctx, store, objects[i], from, isWanted)
+	})
 	return results
 }
 

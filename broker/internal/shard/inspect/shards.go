@@ -3,9 +3,9 @@ package inspect
 import (
 	"cmp"
 	"context"
-	"sync"
 
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/route"
 	"felix/core"
@@ -44,18 +44,12 @@ const shardsPerSequence = 1024
 // forEachShard calls visit for the indexes below count, and waits for all calls. An error ends only its own sequence.
 func forEachShard(count int, visit func(index int) error) error {
 	errs := make([]error, 1+count/shardsPerSequence)
-	runSequence := func(n int) {
+	parallel.ForEach(len(errs), len(errs), func(n int) {
 		end := min((n+1)*shardsPerSequence, count)
 		for i := n * shardsPerSequence; i < end && errs[n] == nil; i++ {
 			errs[n] = visit(i)
 		}
-	}
-	var others sync.WaitGroup
-	for n := 1; n < len(errs); n++ {
-		others.Go(func() { runSequence(n) })
-	}
-	runSequence(0)
-	others.Wait()
+	})
 	return cmp.Or(errs...)
 }
 

@@ -173,19 +173,3 @@ func (c *Coordinator) namespaceRevision(key txn.Key) (uint64, bool) {
 	namespace, err := c.config.Catalog.Namespace(key.Tenant, key.Namespace)
 	return namespace.Revision, err == nil
 }
-
-// forEach calls f with the indexes below count on at most limit goroutines, and waits for them.
-func forEach(count, limit int, f func(i int)) {
-	var next atomic.Int64
-	work := func() {
-		for i := next.Add(1); i <= int64(count); i = next.Add(1) {
-			f(int(i - 1))
-		}
-	}
-	var wg sync.WaitGroup
-	for range min(count, limit) - 1 {
-		wg.Go(work)
-	}
-	work()
-	wg.Wait()
-}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"time"
 
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/shard"
 )
@@ -69,7 +70,7 @@ func (c *Coordinator) checkUnused(ctx context.Context) error {
 // forEachShard calls f concurrently for all shards of the cache, and returns the first error.
 func forEachShard(store *shard.Stream, f func(*shard.Shard) error) error {
 	var errs [shardCount]error
-	forEach(shardCount, shardCount, func(i int) { errs[i] = f(store.Shards()[i]) })
+	parallel.ForEach(shardCount, shardCount, func(i int) { errs[i] = f(store.Shards()[i]) })
 	return cmp.Or(errs[:]...)
 }
 

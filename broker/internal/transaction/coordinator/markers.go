@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/shard"
@@ -54,7 +55,7 @@ func (c *Coordinator) sendMarkers(ctx context.Context, key txn.Key, missing []tx
 	var warning sync.Once
 	for pause := markerBackoff.Min; ; pause = markerBackoff.Next(pause) {
 		errs := make([]error, len(missing))
-		forEach(len(missing), maxSenders, func(i int) { errs[i] = c.sendMarker(ctx, key, missing[i], m) })
+		parallel.ForEach(len(missing), maxSenders, func(i int) { errs[i] = c.sendMarker(ctx, key, missing[i], m) })
 		var failed []txn.Participant
 		var cause error
 		for i, err := range errs {
@@ -151,7 +152,7 @@ func (c *Coordinator) resolveOpen(
 	list = slices.DeleteFunc(list, func(o txn.Open) bool { return o.Age < resolveInterval })
 	var mu sync.Mutex
 	next := make(map[resolveRequest]time.Duration)
-	forEach(len(list), maxSenders, func(i int) {
+	parallel.ForEach(len(list), maxSenders, func(i int) {
 		open := list[i]
 		r := resolveRequest{Transaction: open.Transaction, Participant: open.Participant}
 		due := min(dueAges[r], open.Age+maxResolveInterval) // The age starts again with each leadership.

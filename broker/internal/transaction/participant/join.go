@@ -6,10 +6,9 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"sync"
-	"sync/atomic"
 
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/base/txnindex"
 	"felix/broker/internal/shard"
@@ -114,7 +113,9 @@ func Joined(s *shard.Shard, key txn.Key, p txn.Producer) (id txn.ID, ok bool) {
 func Join(ctx context.Context, c txn.Coordinator, e txn.Enlistment, shards []*shard.Shard) (id txn.ID, errs []error) {
 	errs = make([]error, len(shards))
 	tokens := make([]uint64, len(shards))
-	inParallel(len(shards), func(i int) { tokens[i], errs[i] = call(ctx, &guardCall, shards[i], e.Producer) })
+	parallel.ForEach(len(shards), maxParallelCalls, func(i int) {
+		tokens[i], errs[i] = call(ctx, &guardCall, shards[i], e.Producer)
+	})
 	if !slices.Contains(errs, nil) {
 		return txn.ID{}, errs
 	}
@@ -125,7 +126,7 @@ func Join(ctx context.Context, c txn.Coordinator, e txn.Enlistment, shards []*sh
 		}
 	}
 	id, err := c.Enlist(ctx, e)
-	inParallel(len(shards), func(i int) {
+	parallel.ForEach(len(shards), maxParallelCalls, func(i int) {
 		if errs[i] == nil {
 			errs[i] = err
 		}
@@ -138,22 +139,6 @@ func Join(ctx context.Context, c txn.Coordinator, e txn.Enlistment, shards []*sh
 		return id, nil
 	}
 	return id, errs
-}
-
-// inParallel calls f for each index below n, and waits for the calls. It starts no goroutine for a single call.
-func inParallel(n int, f func(i int)) {
-	var started atomic.Int64
-	work := func() {
-		for i := int(started.Add(1)); i <= n; i = int(started.Add(1)) {
-			f(i - 1)
-		}
-	}
-	var workers sync.WaitGroup
-	for range min(n, maxParallelCalls) - 1 {
-		workers.Go(work)
-	}
-	work()
-	workers.Wait()
 }
 
 func serveGuard(_ context.Context, s *shard.Shard, p txn.Producer) (joinResponse, error) {
