@@ -1,19 +1,20 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"net/url"
 	"strconv"
-	"sync"
 	"sync/atomic"
 	"time"
 	"unicode/utf8"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
 
 	"felix/broker/api"
 	"felix/client"
@@ -506,33 +507,24 @@ const concurrentCounterDeletes = 128
 
 // deleteCountersWithPrefix deletes the counters whose keys start with prefix, and returns their number.
 func deleteCountersWithPrefix(ctx context.Context, c *client.Cache, prefix string) (int, error) {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
 	var deleted atomic.Int64
-	var workers sync.WaitGroup
-	keys := make(chan string)
-	for range concurrentCounterDeletes {
-		workers.Go(func() {
-			for key := range keys {
-				_, existed, err := c.DeleteCounter(ctx, key)
-				if err != nil {
-					cancel(err)
-				} else if existed {
-					deleted.Add(1)
-				}
-			}
-		})
-	}
-	for counter, err := range c.Counters(ctx, prefix) {
+	deletes, deleteCtx := errgroup.WithContext(ctx)
+	deletes.SetLimit(concurrentCounterDeletes)
+	for counter, err := range c.Counters(deleteCtx, prefix) {
 		if err != nil {
-			cancel(err)
+			deletes.Go(func() error { return err })
 			break
 		}
-		keys <- counter.Key
+		deletes.Go(func() error {
+			_, existed, err := c.DeleteCounter(deleteCtx, counter.Key)
+			if err == nil && existed {
+				deleted.Add(1)
+			}
+			return err
+		})
 	}
-	close(keys)
-	workers.Wait()
-	return int(deleted.Load()), context.Cause(ctx)
+	err := deletes.Wait()
+	return int(deleted.Load()), cmp.Or(context.Cause(ctx), err)
 }
 
 func (a *app) printCounter(args []string, sum int64) error {

@@ -7,8 +7,8 @@ import (
 	"fmt"
 	"math"
 	"net/http"
-	"sync"
-	"sync/atomic"
+
+	"golang.org/x/sync/errgroup"
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
@@ -29,21 +29,17 @@ const maxConcurrentShardQueries = 8
 // forEachConcurrently calls visit for each index below count, on up to maxConcurrentShardQueries goroutines. It starts
 // no further call after an error or the end of ctx, waits for the running calls, and returns that error.
 func forEachConcurrently(ctx context.Context, count int, visit func(i int) error) error {
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
-	var next atomic.Int64
-	var workers sync.WaitGroup
-	for range min(count, maxConcurrentShardQueries) {
-		workers.Go(func() {
-			for i := int(next.Add(1) - 1); i < count && ctx.Err() == nil; i = int(next.Add(1) - 1) {
-				if err := visit(i); err != nil {
-					cancel(err)
-				}
+	calls, ctx := errgroup.WithContext(ctx)
+	calls.SetLimit(maxConcurrentShardQueries)
+	for i := range count {
+		calls.Go(func() (err error) {
+			if ctx.Err() == nil {
+				err = visit(i)
 			}
+			return cmp.Or(context.Cause(ctx), err)
 		})
 	}
-	workers.Wait()
-	return context.Cause(ctx)
+	return calls.Wait()
 }
 
 // A groupPosition is the state of a native or Kafka group in one shard.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"time"
 
 	"felix/broker/internal/cluster"
@@ -124,5 +125,9 @@ func (s *Service) Drop(ctx context.Context, parts []Part) {
 func (s *Service) notify(ctx context.Context, op string, parts []Part) {
 	ctx, cancel := context.WithTimeout(ctx, noticeTimeout)
 	defer cancel()
-	forEach(s.brokersOf(parts), func(b *broker) { _, _, _ = s.call(ctx, b.node, Request{Op: op, Parts: b.parts}) })
+	var calls sync.WaitGroup
+	for _, b := range s.brokersOf(parts) {
+		calls.Go(func() { _, _, _ = s.call(ctx, b.node, Request{Op: op, Parts: b.parts}) })
+	}
+	calls.Wait()
 }

@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
@@ -128,18 +130,22 @@ func (s *Service) update(part Part, change func(*localPart)) error {
 	return nil
 }
 
-// forEachPart calls f concurrently, so that a busy loop does not delay the other lanes. It returns one of the errors.
+// forEachPart calls f concurrently, so that a busy loop does not delay the other lanes. It returns the first error.
 func forEachPart(parts []Part, f func(Part) error) error {
-	errs := make(chan error, len(parts))
-	forEach(parts, func(part Part) {
-		if err := f(part); err != nil && part.Lane == replicate.CatalogLane {
-			errs <- fmt.Errorf("the catalog: %w", err)
-		} else if err != nil {
-			errs <- fmt.Errorf("lane %d: %w", part.Lane, err)
-		}
-	})
-	close(errs)
-	return <-errs
+	var calls errgroup.Group
+	for _, part := range parts {
+		calls.Go(func() error {
+			switch err := f(part); {
+			case err == nil:
+				return nil
+			case part.Lane == replicate.CatalogLane:
+				return fmt.Errorf("the catalog: %w", err)
+			default:
+				return fmt.Errorf("lane %d: %w", part.Lane, err)
+			}
+		})
+	}
+	return calls.Wait()
 }
 
 // prepare does the work that would otherwise prolong the holds, and returns the remaining rest. It may be repeated.
@@ -254,9 +260,9 @@ func catalogRevision(snapshot *wal.Snapshot) uint64 {
 
 func (s *Service) drop(parts []Part) {
 	s.shortenRest(parts)
-	forEach(parts, func(part Part) {
+	_ = forEachPart(parts, func(part Part) error { // An unknown part has already been dropped.
 		var hold *lane.Hold
-		_ = s.update(part, func(p *localPart) { // An unknown part has already been dropped.
+		err := s.update(part, func(p *localPart) {
 			hold = p.hold
 			p.lease.Stop()
 			delete(s.parts, part.Token)
@@ -264,6 +270,7 @@ func (s *Service) drop(parts []Part) {
 		if hold != nil {
 			hold.CancelOffCore()
 		}
+		return err
 	})
 }
 

@@ -6,8 +6,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard/route"
@@ -209,37 +210,26 @@ func (s *Service) nearestPeer(brokers []*broker) (nearest *broker) {
 func (s *Service) callAll(ctx context.Context, brokers []*broker, r Request, timeout time.Duration) error {
 	limited, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	var first error
-	var once sync.Once
-	forEach(brokers, func(b *broker) {
-		own := r
-		own.Parts = b.parts
-		start := s.config.Elapsed()
-		response, _, err := s.call(limited, b.node, own)
-		b.response = response
-		if b.node != s.self() {
-			b.roundTrip = s.config.Elapsed() - start
-		}
-		if err == nil {
-			return
-		}
-		if b.node != s.self() && ctx.Err() == nil && errors.Is(limited.Err(), context.DeadlineExceeded) {
-			layout := s.config.Catalog.Layout()
-			err = &SlowNodeError{
-				Node: b.node, name: layout.NodeName(b.node), caller: layout.NodeName(s.self()), timeout: timeout,
+	calls, limited := errgroup.WithContext(limited)
+	for _, b := range brokers {
+		calls.Go(func() error {
+			own := r
+			own.Parts = b.parts
+			start := s.config.Elapsed()
+			response, _, err := s.call(limited, b.node, own)
+			b.response = response
+			if b.node == s.self() {
+				return err
 			}
-		}
-		once.Do(func() { first = err })
-		cancel()
-	})
-	return first
-}
-
-// forEach calls f concurrently for all items, and waits for all calls.
-func forEach[T any](items []T, f func(T)) {
-	var calls sync.WaitGroup
-	for _, item := range items {
-		calls.Go(func() { f(item) })
+			b.roundTrip = s.config.Elapsed() - start
+			if err != nil && ctx.Err() == nil && errors.Is(limited.Err(), context.DeadlineExceeded) {
+				layout := s.config.Catalog.Layout()
+				return &SlowNodeError{
+					Node: b.node, name: layout.NodeName(b.node), caller: layout.NodeName(s.self()), timeout: timeout,
+				}
+			}
+			return err
+		})
 	}
-	calls.Wait()
+	return calls.Wait()
 }

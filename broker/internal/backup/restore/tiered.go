@@ -5,7 +5,8 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
+
+	"golang.org/x/sync/errgroup"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/objstore"
@@ -32,21 +33,19 @@ func (b *Backup) checkTieredObjects(ctx context.Context, readsContent bool) erro
 	if b.store == nil {
 		return nil
 	}
-	ctx, cancel := context.WithCancelCause(ctx)
-	defer cancel(nil)
 	shards := b.tieredShards()
-	var workers sync.WaitGroup
-	for first := range min(parallelRequests, len(shards)) {
-		workers.Go(func() {
-			for i := first; i < len(shards) && ctx.Err() == nil; i += parallelRequests {
-				if err := shards[i].check(ctx, b.store, readsContent); err != nil {
-					cancel(fmt.Errorf("check the tiered records of %s: %w", b.State.LogShardName(shards[i].log.ID), err))
-				}
+	checks, checkCtx := errgroup.WithContext(ctx)
+	checks.SetLimit(parallelRequests)
+	for i := 0; i < len(shards) && checkCtx.Err() == nil; i++ {
+		checks.Go(func() error {
+			if err := shards[i].check(checkCtx, b.store, readsContent); err != nil {
+				return fmt.Errorf("check the tiered records of %s: %w", b.State.LogShardName(shards[i].log.ID), err)
 			}
+			return nil
 		})
 	}
-	workers.Wait()
-	if err := context.Cause(ctx); err != nil {
+	err := checks.Wait()
+	if err := cmp.Or(context.Cause(ctx), err); err != nil {
 		return err
 	}
 

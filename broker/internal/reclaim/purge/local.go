@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"felix/affinity/platform"
 	"felix/broker/api"
 	"felix/broker/internal/base/model"
@@ -213,23 +215,18 @@ func (l *Local) checkLeaders(logs map[uint64]*wal.Lane) error {
 
 // CompactLanes implements [Broker]. The lanes run in parallel, each at its own pace.
 func (l *Local) CompactLanes(ctx context.Context, committed LaneIndexes) error {
-	logs := l.Store.Logs()
-	errs := make([]error, len(logs))
-	var wg sync.WaitGroup
-	next := 0
-	for id, log := range logs {
-		result := &errs[next]
-		next++
-		wg.Go(func() {
+	var lanes errgroup.Group
+	for id, log := range l.Store.Logs() {
+		lanes.Go(func() error {
 			// A replica that lags is compacted too, which frees space if its disk is full.
 			lagErr := waitUntilApplied(ctx, log, committed[id])
 			if err := cmp.Or(log.CompactOffCore(ctx), lagErr); err != nil {
-				*result = fmt.Errorf("lane %d: %w", id, err)
+				return fmt.Errorf("lane %d: %w", id, err)
 			}
+			return nil
 		})
 	}
-	wg.Wait()
-	return cmp.Or(errs...)
+	return lanes.Wait()
 }
 
 // waitUntilApplied waits up to catchUpTimeout until log has applied the Raft entry at index.
