@@ -60,7 +60,7 @@ func (c *Cleaner) logShrunkSegment(p *plan) {
 	if c.shrinkLogRate.Take(c.config.Elapsed(), cost, burst-cost, burst) != 0 {
 		return
 	}
-	c.config.Log.Warn("cleaner: compacting recent records of a topic early, so a consumer that is behind can miss "+
+	c.config.Log.Warn("compaction: compacting recent records of a topic early, so a consumer that is behind can miss "+
 		"changes; free disk space, raise the tenant's storage limit, or abort fewer transactions",
 		"shard", p.Shard.Target().Name(), "kept_bytes", p.shrunkSegmentBytes,
 		"at_storage_limit", p.isAtStorageLimit, "aborted_transactions", p.Shard.Transactions().AbortedCount())

@@ -85,7 +85,7 @@ func (c *Cleaner) updateOverdue(t *task, p *plan) {
 
 func (c *Cleaner) logFailure(s *shard.Shard, err error) {
 	stream := &s.Stream().Config
-	c.config.Log.Warn("cleaner: compaction by key failed and will be retried; `felix doctor` reports it if it persists",
+	c.config.Log.Warn("compaction: a pass failed and will be retried; `felix doctor` reports it if it persists",
 		"tenant", stream.Tenant, "namespace", stream.Namespace, "stream", stream.Name, "shard", s.Index(), "error", err)
 }
 

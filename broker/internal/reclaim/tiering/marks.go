@@ -74,7 +74,7 @@ func (m *marker) run(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), markShutdownTime)
 	defer cancel()
 	if err := m.storePending(ctx); err != nil {
-		m.config.Log.Warn("offload: could not mark an object as corrupt; run `felix restore URL` to find it again",
+		m.config.Log.Warn("tiering: could not mark an object as corrupt; run `felix restore URL` to find it again",
 			"error", err)
 	}
 }

@@ -550,7 +550,7 @@ func (o *Offloader) recordFailure(f *failure, t *task) {
 	if f.pause == 0 && o.logRate.Take(now, cost, time.Minute-cost, time.Minute) == 0 {
 		s := t.writer.Shard
 		stream := &s.Stream().Config
-		o.config.Log.Warn("offload: tiering failed and will be retried; `felix doctor` reports it if it persists",
+		o.config.Log.Warn("tiering: a task failed and will be retried; `felix doctor` reports it if it persists",
 			"tenant", stream.Tenant, "namespace", stream.Namespace, "stream", stream.Name, "shard", s.Index(),
 			"error", f.err)
 	}

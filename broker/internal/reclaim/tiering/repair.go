@@ -34,7 +34,7 @@ func (o *Offloader) repair(ctx context.Context, t *task, p *plan) (err error) {
 	if err := o.upload(ctx, t, p, replace); err != nil {
 		return fmt.Errorf("replace the lost object %s: %w", corrupt.Key(), err)
 	}
-	o.config.Log.Warn("offload: replaced a missing or corrupt object; find out what has changed the bucket",
+	o.config.Log.Warn("tiering: replaced a missing or corrupt object; find out what has changed the bucket",
 		"object", corrupt.Key(), "error", t.reading.cause.Err)
 	return nil
 }
