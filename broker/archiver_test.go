@@ -328,7 +328,7 @@ func TestArchiverUploadsBacklogsAndBasesInSteps(t *testing.T) {
 		f.backUp()
 		wantAllRecords(0)
 
-		// The base is interrupted after its first step, and the next coordinator resumes it.
+		// The base is interrupted after its first step, and the next controller resumes it.
 		ctx, cancel := context.WithTimeout(f.ctx, 60*time.Millisecond)
 		defer cancel()
 		if s, err := f.archiver.BackUp(ctx, true); !errors.Is(err, context.DeadlineExceeded) || s.BasesInProgress != 1 {
@@ -469,26 +469,26 @@ func TestArchiverContinuesAfterFailoverAndDrainsAWholeCluster(t *testing.T) {
 		old := f.newestPoint()
 		want, err := f.brokers["c"].archiver.BackUp(f.ctx, true)
 		f.must(err)
-		first, coordinator := f.newestPoint(), ""
+		first, controller := f.newestPoint(), ""
 		for name, b := range f.brokers {
 			s := b.archiver.Status()
 			if s.PointTime.Before(want.PointTime) || s.BasesInProgress != 0 || firstRunID(first) == firstRunID(old) {
 				t.Errorf("broker %s does not know the new base: %+v", name, s)
 			}
-			if s.IsCoordinator {
-				coordinator = name
+			if s.IsController {
+				controller = name
 			}
 		}
 
 		f.publishRange(c, 1, 2)
-		f.stop(coordinator)
+		f.stop(controller)
 		for _, b := range f.brokers {
 			f.archiver = b.archiver
 		}
 		if p := f.backUp(); firstRunID(p) != firstRunID(first) || p.Sequence <= first.Sequence {
 			t.Errorf("%+v does not continue %+v", p, first)
 		}
-		f.must(f.start(coordinator))
+		f.must(f.start(controller))
 		f.awaitStable()
 		c = f.dial("a")
 		f.publishRange(c, 2, 3)

@@ -73,11 +73,11 @@ func TestOtherLanesAreBackedUpWhileOneCannotBe(t *testing.T) {
 		stopped := b.newTieredLog(trimmedStream, model.Retention{})
 		running := b.newTieredLog(limitedStream, model.Retention{})
 		logs := []*tieredLog{stopped, running}
-		coordinator := func() *machine {
+		controller := func() *machine {
 			var leader *machine
-			w.eventually("a broker coordinates the backup", func() bool {
+			w.eventually("a broker controls the backup", func() bool {
 				for _, p := range w.running() {
-					if p.archiver.Status().IsCoordinator {
+					if p.archiver.Status().IsController {
 						leader = p.m
 					}
 				}
@@ -117,8 +117,8 @@ func TestOtherLanesAreBackedUpWhileOneCannotBe(t *testing.T) {
 		sleep(3 * w.store.settings.BackupRetention)
 		expectIncompletePoint()
 
-		w.logf("a new coordinator continues the chains")
-		w.powerCut(coordinator())()
+		w.logf("a new controller continues the chains")
+		w.powerCut(controller())()
 		expectIncompletePoint()
 		for _, p := range w.running() {
 			s := p.archiver.Status()

@@ -63,13 +63,13 @@ type Config struct {
 
 // An Archiver is one broker's part of the continuous backup. It is safe for concurrent use.
 type Archiver struct {
-	config      Config
-	uploader    *uploader
-	coordinator atomic.Pointer[coordinator] // nil unless this broker leads the catalog
-	calls       callTable
-	status      statusTracker
-	wake        signal
-	isDraining  atomic.Bool // true from BeginDrain until the final round has ended
+	config     Config
+	uploader   *uploader
+	controller atomic.Pointer[controller] // nil unless this broker leads the catalog
+	calls      callTable
+	status     statusTracker
+	wake       signal
+	isDraining atomic.Bool // true from BeginDrain until the final round has ended
 }
 
 // New returns an Archiver, which does nothing until Run is called. Call it before the lanes accept writes.
@@ -88,7 +88,7 @@ func (a *Archiver) Run(ctx context.Context) {
 	defer a.calls.close()
 	ticker := time.NewTicker(min(tickInterval, a.config.Settings.BackupInterval))
 	defer ticker.Stop()
-	// Every broker keeps the coordinator's two goroutines, so that its idle state does not depend on its role.
+	// Every broker keeps the controller's two goroutines, so that its idle state does not depend on its role.
 	loops := make(chan func())
 	var workers sync.WaitGroup
 	defer workers.Wait()
@@ -101,14 +101,14 @@ func (a *Archiver) Run(ctx context.Context) {
 		})
 	}
 	var current term
-	stopCoordinator := func() {}
+	stopController := func() {}
 	for ctx.Err() == nil {
 		changed := a.config.Ownership.Changed()
 		a.status.setTimeline(a.config.timeline())
 		if next := a.config.localTerm(); next != current {
-			stopCoordinator()
+			stopController()
 			current = next
-			stopCoordinator = a.startCoordinator(ctx, current, loops)
+			stopController = a.startController(ctx, current, loops)
 		}
 		a.calls.expire()
 		a.uploader.expire()
@@ -119,16 +119,16 @@ func (a *Archiver) Run(ctx context.Context) {
 		case <-a.wake:
 		}
 	}
-	stopCoordinator()
+	stopController()
 }
 
-// startCoordinator runs the coordinator of a term, unless the term is zero. stop waits until it has ended.
-func (a *Archiver) startCoordinator(ctx context.Context, t term, loops chan<- func()) (stop func()) {
+// startController runs the controller of a term, unless the term is zero. stop waits until it has ended.
+func (a *Archiver) startController(ctx context.Context, t term, loops chan<- func()) (stop func()) {
 	if t == (term{}) {
 		return func() {}
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	c := newCoordinator(a, t, ctx.Done())
+	c := newController(a, t, ctx.Done())
 	for _, loop := range []func(context.Context){c.run, c.verifyPeriodically} {
 		c.tasks.Add(1)
 		loops <- func() {
@@ -136,9 +136,9 @@ func (a *Archiver) startCoordinator(ctx context.Context, t term, loops chan<- fu
 			loop(ctx)
 		}
 	}
-	a.coordinator.Store(c)
+	a.controller.Store(c)
 	return func() {
-		a.coordinator.Store(nil)
+		a.controller.Store(nil)
 		cancel()
 		c.tasks.Wait()
 	}
@@ -152,7 +152,7 @@ func (a *Archiver) BackUp(ctx context.Context, base bool) (Status, error) {
 	return a.Status(), err
 }
 
-// requestPoint sends a request to the coordinator, and repeats it if the coordinator changes.
+// requestPoint sends a request to the controller, and repeats it if the controller changes.
 func (a *Archiver) requestPoint(ctx context.Context, r pointRequest) error {
 	timeline, err := a.config.writableTimeline(ctx)
 	if err != nil {
@@ -182,12 +182,12 @@ func (a *Archiver) requestPoint(ctx context.Context, r pointRequest) error {
 	}
 }
 
-// servePoint is the coordinator's side of requestPoint.
+// servePoint is the controller's side of requestPoint.
 func (a *Archiver) servePoint(ctx context.Context, r pointRequest) (report, error) {
-	c := a.coordinator.Load()
+	c := a.controller.Load()
 	if c == nil || c.term != a.config.localTerm() {
 		a.wake.notify()
-		return report{}, errNotCoordinator
+		return report{}, errNotController
 	}
 	err := c.awaitPoint(ctx, r)
 	return a.status.report(), err

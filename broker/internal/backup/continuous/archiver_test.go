@@ -92,7 +92,7 @@ func TestReasonsForABase(t *testing.T) {
 	}
 }
 
-func TestAgeSurvivesChangesOfTheCoordinator(t *testing.T) {
+func TestAgeSurvivesChangesOfTheController(t *testing.T) {
 	var now time.Duration
 	tracker := statusTracker{elapsed: func() time.Duration { return now }}
 	tracker.setTimeline(testTimeline)
@@ -106,7 +106,7 @@ func TestAgeSurvivesChangesOfTheCoordinator(t *testing.T) {
 		{"first point", 1, "a", 1, 1},
 		{"successor during an outage", 2, "", 0, 11},
 		{"successor with a wrong clock", 2, "a", 999, 21},
-		{"deposed coordinator", 1, "b", 0, 31},
+		{"deposed controller", 1, "b", 0, 31},
 		{"next point", 2, "c", 2, 2},
 	} {
 		now += 10
@@ -186,7 +186,7 @@ func TestEachObjectIsReadOnceADay(t *testing.T) {
 		isOverwritten   bool
 		want            int // the reads of each object
 	}{
-		"one coordinator":     {restartInterval: 1000 * time.Hour, want: 1 + days},
+		"one controller":      {restartInterval: 1000 * time.Hour, want: 1 + days},
 		"a restart each hour": {restartInterval: time.Hour, want: 1 + days},
 		"overwritten once":    {restartInterval: 1000 * time.Hour, isOverwritten: true, want: 2 + days},
 	} {

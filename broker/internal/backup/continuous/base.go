@@ -41,7 +41,7 @@ func nextBasePause(s bucket.Settings, previous, minRounds time.Duration) time.Du
 	return pace.Backoff{Min: minRounds * s.BackupInterval, Max: maxBasePauseRounds * s.BackupInterval}.Next(previous)
 }
 
-// A laneState is the coordinator's knowledge of one lane. coordinator.mu guards it.
+// A laneState is the controller's knowledge of one lane. controller.mu guards it.
 type laneState struct {
 	leader    cluster.NodeID
 	liveBytes int64
@@ -108,7 +108,7 @@ func (l *laneState) abandonChain(s bucket.Settings, now time.Duration) {
 }
 
 // startBasesLocked starts a base on each broker that needs one and is not uploading one. The oldest chains come first.
-func (c *coordinator) startBasesLocked(ctx context.Context) {
+func (c *controller) startBasesLocked(ctx context.Context) {
 	isBusy := map[cluster.NodeID]bool{}
 	for _, l := range c.lanes {
 		isBusy[l.leader] = isBusy[l.leader] || l.isBuilding
@@ -128,7 +128,7 @@ func (c *coordinator) startBasesLocked(ctx context.Context) {
 }
 
 // buildBase extends a lane's new base until it has caught up or a step fails. A later round adopts or resumes the base.
-func (c *coordinator) buildBase(ctx context.Context, id uint64, l *laneState) {
+func (c *controller) buildBase(ctx context.Context, id uint64, l *laneState) {
 	step := func(ctx context.Context) error { return c.extendBase(ctx, id, l) }
 	err := c.withinGrace(ctx, step)
 	for errors.Is(err, errBehind) && pace.Sleep(ctx, retryBackoff.Min) {
@@ -156,7 +156,7 @@ func (c *coordinator) buildBase(ctx context.Context, id uint64, l *laneState) {
 }
 
 // extendBase runs one step of a new base. It returns errBehind if another step is needed.
-func (c *coordinator) extendBase(ctx context.Context, id uint64, l *laneState) error {
+func (c *controller) extendBase(ctx context.Context, id uint64, l *laneState) error {
 	c.mu.Lock()
 	s := c.newStep(track{Lane: id, IsBase: true}, l.leader, l.pending)
 	s.LostInOldChain = l.chain.Lost

@@ -1,8 +1,8 @@
 // Package continuous runs the continuous backup. Package bucket has the overall design, and package backup has the formats.
 //
 // Every broker with an object store has an Archiver, which has two roles. The uploader (uploader.go) copies the lanes that
-// the broker leads. The coordinator (coordinator.go) runs on the catalog's leader, and decides what is uploaded. Neither role
-// stores anything locally: a new coordinator reads the newest point, and a new uploader reads the last object of a chain.
+// the broker leads. The controller (controller.go) runs on the catalog's leader, and decides what is uploaded. Neither role
+// stores anything locally: a new controller reads the newest point, and a new uploader reads the last object of a chain.
 //
 // # Steps
 //
@@ -17,7 +17,7 @@
 //
 //	prepare  each leader loads the snapshot at the end of its chain
 //	cut      package cut pins all lanes and reads the catalog; before cluster version 18, legacy.go does so without a cut
-//	upload   the leaders upload their steps, and then the coordinator uploads the catalog and the manifest
+//	upload   the leaders upload their steps, and then the controller uploads the catalog and the manifest
 //
 // An unchanged lane or catalog is not uploaded. A manifest always is, because it proves how recent the backup is, and
 // shows to a take-over that the cluster is running.
@@ -27,13 +27,13 @@
 // If rounds keep failing, they continue without the lanes that have no leader or whose steps fail (incomplete.go). Such
 // a round cuts only the other lanes and the catalog, and stores an incomplete point, in which each omitted lane has its
 // state from the previous point. The round still counts as failed, so the age of the backup grows, and requests get the
-// lane's error. No base starts meanwhile. A new coordinator continues the chains of the newest point of either kind.
+// lane's error. No base starts meanwhile. A new controller continues the chains of the newest point of either kind.
 //
 // # Bases
 //
 // A new base (base.go) is built beside the old chain, which it replaces once it has caught up. Each broker uploads one such
 // base at a time. If a chain has a missing or corrupt object (verify.go), the chain is abandoned instead, and no
-// point is stored until the new base is complete. If a lane has lost entries that its chain has, the coordinator ends
+// point is stored until the new base is complete. If a lane has lost entries that its chain has, the controller ends
 // the timeline. All lanes then get new bases, and the earlier points stay until they are released.
 //
 // # Shutdown
@@ -61,7 +61,7 @@
 // # Decisions
 //
 //   - A point that omits a lane can tear a transaction or lose a moved shard. A restore therefore uses it only on
-//     request. Without a leader of the catalog, there is no coordinator and no point at all.
+//     request. Without a leader of the catalog, there is no controller and no point at all.
 //   - Chains include the unfinished copies of moves, which a restore drops. Otherwise the end of a large move would stop
 //     the points until the whole shard had been uploaded.
 //   - A chain identifies the version of a slot by its offset, as a lagging replica does; see wal.SnapshotSlot. Where a

@@ -19,7 +19,7 @@ const omitLanesAfter = 3 * time.Second
 
 // mayOmitLanes reports whether the next round may store an incomplete point. Such points are as far apart as complete
 // points. The rounds between them only try for a complete point, which costs no request while a lane has no leader.
-func (c *coordinator) mayOmitLanes() bool {
+func (c *controller) mayOmitLanes() bool {
 	now := c.config.Elapsed()
 	if now-c.failingSince < omitLanesAfter || c.config.Catalog.Version().Allow(compat.IncompletePoints) != nil {
 		return false
@@ -79,7 +79,7 @@ func (r *round) runPhase(ctx context.Context, phase func(context.Context, *laneS
 }
 
 // omittedLane returns the entry of a lane that keeps its state from the previous point. It does not use the
-// coordinator's chain, which may end with a partial snapshot.
+// controller's chain, which may end with a partial snapshot.
 func omittedLane(previous *backup.Point, id uint64) backup.Lane {
 	lane := previous.Lane(id)
 	origin := new(backup.Origin)

@@ -24,7 +24,7 @@ var (
 // pinWithoutCut pins all lanes, and then reads the catalog. The catalog therefore knows every stream that has pinned
 // data, unless the stream was deleted. A shard that has moved in between might be complete in neither lane, so it
 // spoils the round.
-func (c *coordinator) pinWithoutCut(ctx context.Context, steps []*laneStep) (state pinnedState, err error) {
+func (c *controller) pinWithoutCut(ctx context.Context, steps []*laneStep) (state pinnedState, err error) {
 	catalog := c.config.Catalog
 	moved := catalog.MovedShards()
 	err = c.withStableHistories(ctx, steps, func() error {
@@ -59,7 +59,7 @@ func (c *coordinator) pinWithoutCut(ctx context.Context, steps []*laneStep) (sta
 // withStableHistories calls pinLanes, and fails if a compacted stream that has gained shards was compacted meanwhile.
 // The cleaner removes a record from one such shard because of a record in another, so histories from different times
 // could lack a key or revive it.
-func (c *coordinator) withStableHistories(ctx context.Context, steps []*laneStep, pinLanes func() error) error {
+func (c *controller) withStableHistories(ctx context.Context, steps []*laneStep, pinLanes func() error) error {
 	streams := c.grownCompactedStreams()
 	sumRevisions := func() (uint64, error) {
 		var sum atomic.Uint64
@@ -96,7 +96,7 @@ func (c *coordinator) withStableHistories(ctx context.Context, steps []*laneStep
 }
 
 // grownCompactedStreams returns, by lane, the ascending IDs of the compacted streams that have gained shards.
-func (c *coordinator) grownCompactedStreams() map[uint64][]uint64 {
+func (c *controller) grownCompactedStreams() map[uint64][]uint64 {
 	streams := map[uint64][]uint64{}
 	for stream := range c.config.Catalog.EachStream {
 		if stream.Compaction().IsEnabled() && len(stream.KeyHistory().Growths) > 0 {

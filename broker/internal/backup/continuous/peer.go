@@ -83,7 +83,7 @@ type stepRequest struct {
 
 type stepResult struct {
 	// Chain extends or replaces the chain of the request. It is empty if the lane has lost entries of that chain. The
-	// coordinator then ends the timeline, or starts a base if it is of an earlier release.
+	// controller then ends the timeline, or starts a base if it is of an earlier release.
 	Chain backup.Chain `json:"chain"`
 	// IsComplete is set if Chain has all data of the pinned snapshot, which ends at the log entry Index.
 	IsComplete bool   `json:"complete,omitzero"`

@@ -14,14 +14,14 @@ import (
 const rereadInterval = 24 * time.Hour
 
 // A readSchedule decides which objects are read back: those that a listing shows as new or overwritten, and those whose
-// time of day has come. That time follows from the key, so a new coordinator continues the schedule of its predecessor
+// time of day has come. That time follows from the key, so a new controller continues the schedule of its predecessor
 // without any stored state. The schedule holds at most 40 bytes for each object of the newest point.
 //
-// Its durations are readings of Config.Elapsed. coordinator.mu guards it.
+// Its durations are readings of Config.Elapsed. controller.mu guards it.
 type readSchedule struct {
 	// clockOffset turns a reading into a Unix time. It is set once, so a wall clock that jumps causes no reads.
 	clockOffset time.Duration
-	// An earlier coordinator has read the objects that were stored up to inheritedUntil, on the store's clock, and
+	// An earlier controller has read the objects that were stored up to inheritedUntil, on the store's clock, and
 	// those whose time of day came before startedAt.
 	inheritedUntil time.Time
 	startedAt      time.Duration

@@ -20,7 +20,7 @@ const pinTimeout = 2 * time.Second
 
 var errLayoutChanged = temporaryError{errors.New("shards or lanes keep moving during the backup; check `felix shard moves`")}
 
-// A laneStep is the coordinator's view of a step.
+// A laneStep is the controller's view of a step.
 type laneStep struct {
 	stepRequest
 	node   cluster.NodeID
@@ -39,13 +39,13 @@ type pinnedState struct {
 	time     time.Time
 	elapsed  time.Duration // the reading of Config.Elapsed at that time
 	endTime  time.Time     // see backup.Point.EndTime
-	catalog  []byte        // nil if coordinator.catalog is still current
+	catalog  []byte        // nil if controller.catalog is still current
 	revision uint64
 	version  compat.Version
 }
 
 // runRound tries once to store a point.
-func (c *coordinator) runRound(ctx context.Context) error {
+func (c *controller) runRound(ctx context.Context) error {
 	if err := c.config.checkWritable(ctx, c.term.timeline); err != nil {
 		return err
 	}
@@ -77,7 +77,7 @@ func (c *coordinator) runRound(ctx context.Context) error {
 }
 
 // prepareAndCut pins the active lanes. After an error, no step keeps a pin.
-func (c *coordinator) prepareAndCut(ctx context.Context, r *round) (pinnedState, error) {
+func (c *controller) prepareAndCut(ctx context.Context, r *round) (pinnedState, error) {
 	if err := c.prepareSteps(ctx, r); err != nil {
 		return pinnedState{}, err
 	}
@@ -91,7 +91,7 @@ func (c *coordinator) prepareAndCut(ctx context.Context, r *round) (pinnedState,
 	return state, err
 }
 
-func (c *coordinator) prepareSteps(ctx context.Context, r *round) error {
+func (c *controller) prepareSteps(ctx context.Context, r *round) error {
 	planned := len(r.activeSteps())
 	err := r.runPhase(ctx, c.prepare)
 	if err == nil && len(r.activeSteps()) < planned { // The other steps may have expired while one was slow to fail.
@@ -102,7 +102,7 @@ func (c *coordinator) prepareSteps(ctx context.Context, r *round) error {
 
 // planSteps selects the chain and the leader of each lane. It adopts finished bases, and abandons corrupt objects.
 // The step of a lane without a leader has already failed.
-func (c *coordinator) planSteps() (steps []*laneStep) {
+func (c *controller) planSteps() (steps []*laneStep) {
 	ids := c.config.laneIDs()
 	nodes, errs := make([]cluster.NodeID, len(ids)), make([]error, len(ids))
 	for i, id := range ids {
@@ -134,12 +134,12 @@ func (c *coordinator) planSteps() (steps []*laneStep) {
 	return steps
 }
 
-func (c *coordinator) newStep(k track, node cluster.NodeID, chain backup.Chain) *laneStep {
+func (c *controller) newStep(k track, node cluster.NodeID, chain backup.Chain) *laneStep {
 	id := stepID{track: k, Token: c.config.Random()}
 	return &laneStep{node: node, stepRequest: stepRequest{stepID: id, Timeline: c.term.timeline, Chain: chain}}
 }
 
-func (c *coordinator) prepare(ctx context.Context, s *laneStep) error {
+func (c *controller) prepare(ctx context.Context, s *laneStep) error {
 	response, err := c.archiver.call(ctx, s.node, Request{Prepare: &s.stepRequest})
 	if response.Corruption != "" {
 		c.mu.Lock()
@@ -149,14 +149,14 @@ func (c *coordinator) prepare(ctx context.Context, s *laneStep) error {
 	return err
 }
 
-func (c *coordinator) pin(ctx context.Context, s *laneStep) error {
+func (c *controller) pin(ctx context.Context, s *laneStep) error {
 	ctx, cancel := context.WithTimeout(ctx, pinTimeout)
 	defer cancel()
 	_, err := c.archiver.call(ctx, s.node, Request{Pin: &s.stepID})
 	return err
 }
 
-func (c *coordinator) upload(ctx context.Context, s *laneStep) error {
+func (c *controller) upload(ctx context.Context, s *laneStep) error {
 	response, err := c.archiver.call(ctx, s.node, Request{Upload: &s.stepID})
 	s.result = response.Step
 	return err
@@ -164,7 +164,7 @@ func (c *coordinator) upload(ctx context.Context, s *laneStep) error {
 
 // takeCut pins the active lanes and reads the catalog at one consistent cut. The caller releases the steps after an
 // error.
-func (c *coordinator) takeCut(ctx context.Context, r *round) (state pinnedState, err error) {
+func (c *controller) takeCut(ctx context.Context, r *round) (state pinnedState, err error) {
 	if c.config.Cuts.IsAvailable() {
 		state, err = c.pinAtCut(ctx, r.activeSteps())
 	} else {
@@ -181,7 +181,7 @@ func (c *coordinator) takeCut(ctx context.Context, r *round) (state pinnedState,
 	return state, nil
 }
 
-func (c *coordinator) pinAtCut(ctx context.Context, steps []*laneStep) (pinnedState, error) {
+func (c *controller) pinAtCut(ctx context.Context, steps []*laneStep) (pinnedState, error) {
 	var parts []cut.Part
 	for _, s := range steps {
 		parts = append(parts, cut.Part{Lane: s.Lane, Node: s.node, Token: s.Token})
@@ -195,7 +195,7 @@ func (c *coordinator) pinAtCut(ctx context.Context, steps []*laneStep) (pinnedSt
 }
 
 // uploadAndKeep uploads a step of a round, and keeps its progress even if another lane fails.
-func (c *coordinator) uploadAndKeep(ctx context.Context, s *laneStep) error {
+func (c *controller) uploadAndKeep(ctx context.Context, s *laneStep) error {
 	if err := c.upload(ctx, s); err != nil {
 		return err
 	}
@@ -214,7 +214,7 @@ func (c *coordinator) uploadAndKeep(ctx context.Context, s *laneStep) error {
 }
 
 // endTimeline keeps the points that have the lost entries of a lane from expiring. It always fails the lane's step.
-func (c *coordinator) endTimeline(ctx context.Context, lane uint64) error {
+func (c *controller) endTimeline(ctx context.Context, lane uint64) error {
 	c.config.Log.Warn("backup: a lane has lost entries that its backup has, so a new timeline starts; "+
 		"the earlier restore points are kept until `felix bucket release`", "lane", lane, "timeline", c.term.timeline)
 	if err := c.config.Ownership.EndTimeline(ctx, c.term.timeline); err != nil {
@@ -225,7 +225,7 @@ func (c *coordinator) endTimeline(ctx context.Context, lane uint64) error {
 
 // storePoint uploads the catalog if it has changed, and then the manifest. The point is incomplete if a step has
 // failed.
-func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps []*laneStep) error {
+func (c *controller) storePoint(ctx context.Context, state pinnedState, steps []*laneStep) error {
 	timeline, uploader := c.term.timeline, c.archiver.uploader
 	if state.catalog != nil {
 		key := timeline.CatalogKey(c.config.Random())
@@ -240,7 +240,7 @@ func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps [
 		return err
 	}
 	if c.config.localTerm() != c.term {
-		return errNotCoordinator
+		return errNotController
 	}
 
 	c.sequence++ // A failed upload may still appear, so its number is not used again.
@@ -261,7 +261,7 @@ func (c *coordinator) storePoint(ctx context.Context, state pinnedState, steps [
 	}
 	c.mu.Unlock()
 	random := c.pointRandom
-	if !point.HasSameObjects(c.newestPoint()) { // The first point of a coordinator always has a new catalog.
+	if !point.HasSameObjects(c.newestPoint()) { // The first point of a controller always has a new catalog.
 		random = c.config.Random()
 	}
 	key, object, err := backup.EncodePoint(point, random)

@@ -13,8 +13,8 @@ import (
 // Status describes the continuous backup of the cluster. The counters cover the work of this process only.
 type Status struct {
 	// IsActive is set if the cluster has a timeline, so that points are expected. An outage does not clear it.
-	IsActive      bool
-	IsCoordinator bool
+	IsActive     bool
+	IsController bool
 	// PointKey and PointTime identify the newest complete point. They are zero if this broker knows of none.
 	PointKey  string
 	PointTime time.Time
@@ -42,7 +42,7 @@ func (a *Archiver) Status() Status {
 	t := &a.status
 	r := t.report()
 	return Status{
-		IsActive: !r.Timeline.IsZero(), IsCoordinator: a.coordinator.Load() != nil,
+		IsActive: !r.Timeline.IsZero(), IsController: a.controller.Load() != nil,
 		Interval: roundInterval(a.config.Settings, len(a.config.laneIDs())),
 		PointKey: r.Point.Key, PointTime: r.Point.Time, Age: r.Age, ChainBytes: r.Point.ChainBytes,
 		BasesInProgress: r.Bases, LastError: r.Error, Corruption: r.Corruption, RepairedCorruption: r.Repaired,
@@ -52,7 +52,7 @@ func (a *Archiver) Status() Status {
 	}
 }
 
-// A report is the part of the status that the coordinator sends to all brokers after each round.
+// A report is the part of the status that the controller sends to all brokers after each round.
 type report struct {
 	Timeline bucket.Timeline `json:"timeline"`
 	// Term and Number order the reports of a timeline.
@@ -82,7 +82,7 @@ type statusTracker struct {
 
 	rounds, failedRounds, bases, uploadedObjects, uploadedBytes, corruptObjects atomic.Uint64
 
-	reports atomic.Uint64 // the last report.Number of this broker's coordinators
+	reports atomic.Uint64 // the last report.Number of this broker's controllers
 
 	mu      sync.Mutex
 	latest  report
@@ -104,7 +104,7 @@ func (t *statusTracker) setTimeline(timeline bucket.Timeline) {
 	}
 }
 
-// accept stores a report unless it is outdated. A new coordinator that cannot read the bucket does not reset the age.
+// accept stores a report unless it is outdated. A new controller that cannot read the bucket does not reset the age.
 func (t *statusTracker) accept(r report) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -21,15 +21,15 @@ import (
 const localNode cluster.NodeID = 0
 
 var (
-	errNotCoordinator = temporaryError{errors.New("the leader of the catalog is changing; try again")}
-	errNoQuorum       = errors.New("a quorum of the brokers is not reachable; check `felix cluster status`")
+	errNotController = temporaryError{errors.New("the leader of the catalog is changing; try again")}
+	errNoQuorum      = errors.New("a quorum of the brokers is not reachable; check `felix cluster status`")
 )
 
 func noLeaderError(lane uint64) error {
 	return temporaryError{fmt.Errorf("lane %d has no leader; check `felix cluster status`", lane)}
 }
 
-// A term is a period in which one broker coordinates the backup of one timeline.
+// A term is a period in which one broker controls the backup of one timeline.
 type term struct {
 	timeline bucket.Timeline
 	raft     wal.Term // of the catalog's lane, or 0 on a standalone broker
@@ -38,7 +38,7 @@ type term struct {
 // timeline returns the cluster's timeline, which is zero unless the cluster is meant to have a continuous backup.
 func (c *Config) timeline() bucket.Timeline { return c.Ownership.Record().Timeline }
 
-// localTerm returns the current term if this broker is its coordinator, and otherwise zero.
+// localTerm returns the current term if this broker is its controller, and otherwise zero.
 func (c *Config) localTerm() term {
 	t := term{timeline: c.timeline()}
 	if t.timeline.IsZero() || c.Catalog.Layout() == nil {
@@ -91,7 +91,7 @@ func (c *Config) leader(id uint64) (cluster.NodeID, error) {
 	}
 	n := c.Node()
 	if n == nil {
-		return 0, errNotCoordinator
+		return 0, errNotController
 	}
 	view := n.View()
 	lane := view.Lane(id)
@@ -107,7 +107,7 @@ func (c *Config) leader(id uint64) (cluster.NodeID, error) {
 func (c *Config) catalogLeader() (cluster.NodeID, error) {
 	node, err := c.leader(replicate.CatalogLane)
 	if err != nil {
-		return 0, errNotCoordinator
+		return 0, errNotController
 	}
 	return node, nil
 }

@@ -234,7 +234,7 @@ func (u *uploader) sumRevisions(ctx context.Context, r historyRequest) (sum uint
 	return sum, nil
 }
 
-// expire releases the steps of a failed coordinator, and the tips of the lanes that other brokers now lead.
+// expire releases the steps of a failed controller, and the tips of the lanes that other brokers now lead.
 func (u *uploader) expire() {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -16,7 +16,7 @@ import (
 )
 
 // Every point depends on all earlier objects of its chains, so one lost object would make all later points useless. The
-// coordinator therefore lists the objects of the newest point, and reads back those that are due (reads.go).
+// controller therefore lists the objects of the newest point, and reads back those that are due (reads.go).
 const (
 	// listingRounds is the number of backup intervals between two listings, or about two minutes by default. A listing
 	// costs at most one request for each run and each pageObjects objects.
@@ -97,7 +97,7 @@ func (p part) check(listing iter.Seq2[objstore.Object, error]) (modified []time.
 }
 
 // verifyPeriodically ignores outages, which the rounds report.
-func (c *coordinator) verifyPeriodically(ctx context.Context) {
+func (c *controller) verifyPeriodically(ctx context.Context) {
 	interval := c.config.Settings.BackupInterval
 	listings := time.NewTicker(listingRounds * interval)
 	defer listings.Stop()
@@ -118,7 +118,7 @@ func (c *coordinator) verifyPeriodically(ctx context.Context) {
 
 // listPoint lists all parts of the newest point, and queues the reads that are due. It returns an error only if the
 // store has failed.
-func (c *coordinator) listPoint(ctx context.Context) error {
+func (c *controller) listPoint(ctx context.Context) error {
 	point := c.newestPoint()
 	parts := partsOf(point)
 	page, err := c.listSmallBackup(ctx, parts)
@@ -148,7 +148,7 @@ func (c *coordinator) listPoint(ctx context.Context) error {
 
 // listSmallBackup returns the first page of the objects of all lanes, if that can replace the listings of several runs.
 // Otherwise the result is empty. The cost of a small backup thus does not grow with the number of lanes.
-func (c *coordinator) listSmallBackup(ctx context.Context, parts []part) (iter.Seq2[objstore.Object, error], error) {
+func (c *controller) listSmallBackup(ctx context.Context, parts []part) (iter.Seq2[objstore.Object, error], error) {
 	var page []objstore.Object
 	objects := 0
 	for _, p := range parts {
@@ -176,7 +176,7 @@ func (c *coordinator) listSmallBackup(ctx context.Context, parts []part) (iter.S
 
 // readNext reads the next object that is due, if there is one. It returns the pause until the next read, in backup
 // intervals.
-func (c *coordinator) readNext(ctx context.Context) (rounds float64) {
+func (c *controller) readNext(ctx context.Context) (rounds float64) {
 	c.mu.Lock()
 	r, ok := c.reads.pop()
 	wasKnown := ok && c.findings.has(r.prefix)
@@ -202,8 +202,8 @@ func (c *coordinator) readNext(ctx context.Context) (rounds float64) {
 	return max(1.0/readsPerRound, float64(len(content))/readBytesPerRound)
 }
 
-// putMark makes a finding outlast the coordinator, whose successor would not read the object for up to a day.
-func (c *coordinator) putMark(ctx context.Context, object string) {
+// putMark makes a finding outlast the controller, whose successor would not read the object for up to a day.
+func (c *controller) putMark(ctx context.Context, object string) {
 	key, _ := bucket.ParseKey(object)
 	if err := backup.PutMark(ctx, c.config.Store, key.Mark(c.term.timeline)); err != nil {
 		c.config.Log.Warn("backup: could not mark an object as corrupt; after a restart, run "+
@@ -211,10 +211,10 @@ func (c *coordinator) putMark(ctx context.Context, object string) {
 	}
 }
 
-// ReportCorruption makes the coordinator replace the part of the newest point that has the corrupt object with the
+// ReportCorruption makes the controller replace the part of the newest point that has the corrupt object with the
 // given key. It does nothing on other brokers, and does not block.
 func (a *Archiver) ReportCorruption(key string, cause error) {
-	c := a.coordinator.Load()
+	c := a.controller.Load()
 	if c == nil {
 		return
 	}
@@ -226,7 +226,7 @@ func (a *Archiver) ReportCorruption(key string, cause error) {
 }
 
 // verify runs a check of a part. If that finds corruption, it starts a round to replace the part, and returns nil.
-func (c *coordinator) verify(p part, check func() error) error {
+func (c *controller) verify(p part, check func() error) error {
 	err := rereadIfCorrupt(check)
 	if !isCorruption(err) {
 		return err
@@ -235,7 +235,7 @@ func (c *coordinator) verify(p part, check func() error) error {
 	return nil
 }
 
-func (c *coordinator) addFinding(p part, err error) {
+func (c *controller) addFinding(p part, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if hasPart(c.point, p.prefix) && !c.findings.has(p.prefix) { // The sweeper may have deleted an obsolete part.
@@ -244,7 +244,7 @@ func (c *coordinator) addFinding(p part, err error) {
 	}
 }
 
-func (c *coordinator) addFindingLocked(prefix, description string) {
+func (c *controller) addFindingLocked(prefix, description string) {
 	if c.findings.has(prefix) {
 		return
 	}

@@ -27,8 +27,8 @@ const (
 // errBehind ends a round in which a step was incomplete. It is no failure, and the next round starts at once.
 var errBehind = errors.New("the lanes are uploading a backlog; if this lasts, check the bandwidth to the object store")
 
-// A coordinator runs the rounds, the bases and the verification during one term.
-type coordinator struct {
+// A controller runs the rounds, the bases and the verification during one term.
+type controller struct {
 	archiver *Archiver
 	config   *Config
 	term     term
@@ -41,7 +41,7 @@ type coordinator struct {
 
 	// These fields belong to the goroutine of run.
 	sequence         uint64        // the highest number that a manifest may have
-	pointRandom      uint64        // the last part of the key of the last manifest that this coordinator has stored
+	pointRandom      uint64        // the last part of the key of the last manifest that this controller has stored
 	failingSince     time.Duration // the start of the first round after the last one that has succeeded
 	catalog          storedCatalog
 	historyConflicts int // the consecutive rounds that a compaction by key has spoiled; see legacy.go
@@ -70,15 +70,15 @@ type outcome struct {
 
 func newOutcome() *outcome { return &outcome{done: make(chan struct{})} }
 
-func newCoordinator(a *Archiver, t term, stopped <-chan struct{}) *coordinator {
-	return &coordinator{
+func newController(a *Archiver, t term, stopped <-chan struct{}) *controller {
+	return &controller{
 		archiver: a, config: &a.config, term: t, stopped: stopped, wake: newSignal(), relist: newSignal(),
 		lanes: map[uint64]*laneState{}, next: newOutcome(), findings: findings{open: map[string]string{}},
 		reads: newReadSchedule(a.config.Now(), a.config.Elapsed()),
 	}
 }
 
-func (c *coordinator) run(ctx context.Context) {
+func (c *controller) run(ctx context.Context) {
 	var pause time.Duration
 	var err error
 	for ctx.Err() == nil {
@@ -125,7 +125,7 @@ func roundInterval(s bucket.Settings, lanes int) time.Duration {
 }
 
 // sleep waits for d, or until a round is requested.
-func (c *coordinator) sleep(ctx context.Context, d time.Duration) {
+func (c *controller) sleep(ctx context.Context, d time.Duration) {
 	select {
 	case <-ctx.Done():
 	case <-c.wake:
@@ -133,7 +133,7 @@ func (c *coordinator) sleep(ctx context.Context, d time.Duration) {
 	}
 }
 
-func (c *coordinator) beginRound() *outcome {
+func (c *controller) beginRound() *outcome {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	select {
@@ -147,7 +147,7 @@ func (c *coordinator) beginRound() *outcome {
 }
 
 // endRound starts the bases that are due, and passes the result of a round to all brokers and then to the waiting requests.
-func (c *coordinator) endRound(ctx context.Context, result *outcome, err error) {
+func (c *controller) endRound(ctx context.Context, result *outcome, err error) {
 	defer close(result.done)
 	status := &c.archiver.status
 	status.rounds.Add(1)
@@ -187,7 +187,7 @@ func (c *coordinator) endRound(ctx context.Context, result *outcome, err error) 
 // isLasting reports whether err is a failure that a prompt retry is unlikely to overcome.
 func isLasting(err error) bool { return err != nil && !isTemporary(err) && !errors.Is(err, errBehind) }
 
-func (c *coordinator) updateStatusLocked() {
+func (c *controller) updateStatusLocked() {
 	status := &c.archiver.status
 	now := c.config.Elapsed()
 	r := report{
@@ -208,8 +208,8 @@ func (c *coordinator) updateStatusLocked() {
 	status.accept(r)
 }
 
-// awaitPoint serves a request. Only errNotCoordinator asks the sender to repeat it.
-func (c *coordinator) awaitPoint(ctx context.Context, r pointRequest) error {
+// awaitPoint serves a request. Only errNotController asks the sender to repeat it.
+func (c *controller) awaitPoint(ctx context.Context, r pointRequest) error {
 	if (r.Verify || r.Base) && c.newestPoint() == nil {
 		if err := c.awaitRound(ctx, false); err != nil {
 			return err
@@ -224,7 +224,7 @@ func (c *coordinator) awaitPoint(ctx context.Context, r pointRequest) error {
 }
 
 // awaitRound starts a round, and waits until that round or a later one has stored a point.
-func (c *coordinator) awaitRound(ctx context.Context, base bool) error {
+func (c *controller) awaitRound(ctx context.Context, base bool) error {
 	c.mu.Lock()
 	for _, l := range c.lanes {
 		l.repairAt = 0
@@ -241,7 +241,7 @@ func (c *coordinator) awaitRound(ctx context.Context, base bool) error {
 		case <-ctx.Done():
 			return fmt.Errorf("wait for the uploads to the object store: %w", ctx.Err())
 		case <-c.stopped:
-			return errNotCoordinator
+			return errNotController
 		case <-result.done:
 		}
 		switch {
@@ -262,14 +262,14 @@ func (c *coordinator) awaitRound(ctx context.Context, base bool) error {
 	}
 }
 
-func (c *coordinator) newestPoint() *backup.Point {
+func (c *controller) newestPoint() *backup.Point {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.point
 }
 
-// load reads the newest point, whose chains the coordinator continues. If that point is corrupt, all lanes get new bases.
-func (c *coordinator) load(ctx context.Context) error {
+// load reads the newest point, whose chains the controller continues. If that point is corrupt, all lanes get new bases.
+func (c *controller) load(ctx context.Context) error {
 	var newest, complete backup.PointInfo
 	for info, err := range backup.ListAllPoints(ctx, c.config.Store, c.term.timeline) {
 		if err != nil {
@@ -310,7 +310,7 @@ func (c *coordinator) load(ctx context.Context) error {
 	if complete.Key != "" {
 		c.setSummaryLocked(pointSummary{Key: complete.Key, Time: complete.Time}, elapsedAt(complete.Time))
 	}
-	// The previous coordinator may not have listed, read or replaced the objects of its last two listing periods.
+	// The previous controller may not have listed, read or replaced the objects of its last two listing periods.
 	unlisted := 2 * listingRounds * c.config.Settings.BackupInterval
 	c.reads.inheritedUntil = newest.Modified.Add(-unlisted)
 	c.reads.startedAt = elapsedAt(point.Time) - unlisted
@@ -320,7 +320,7 @@ func (c *coordinator) load(ctx context.Context) error {
 
 // setPointLocked records the newest point. A point with a new chain is listed at once, because the first objects of
 // that chain may be hours old.
-func (c *coordinator) setPointLocked(point *backup.Point) {
+func (c *controller) setPointLocked(point *backup.Point) {
 	for _, lane := range point.Lanes {
 		if c.point == nil || !c.point.Lane(lane.ID).Chain.StartedAt.Equal(lane.Chain.StartedAt) {
 			c.relist.notify()
@@ -330,7 +330,7 @@ func (c *coordinator) setPointLocked(point *backup.Point) {
 }
 
 // setSummaryLocked records the newest complete point, and adds the size of the current chains to its summary.
-func (c *coordinator) setSummaryLocked(summary pointSummary, at time.Duration) {
+func (c *controller) setSummaryLocked(summary pointSummary, at time.Duration) {
 	for _, lane := range c.point.Lanes {
 		summary.ChainBytes += lane.Chain.Bytes()
 	}
@@ -339,7 +339,7 @@ func (c *coordinator) setSummaryLocked(summary pointSummary, at time.Duration) {
 }
 
 // withinGrace calls f with a deadline that keeps the sweeper from taking its uploads for orphans.
-func (c *coordinator) withinGrace(ctx context.Context, f func(context.Context) error) error {
+func (c *controller) withinGrace(ctx context.Context, f func(context.Context) error) error {
 	limit := c.config.Settings.Grace / 2
 	limited, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
