@@ -59,6 +59,7 @@ broker/api:            broker/rbac broker/health
 ~base/model:                     wal/record wal fanout
 ~base/txn:                       wal/record wal
 ~base/txnindex:                  core/intrusive wal/record wal ~base/model ~base/txn
+~base/errcode:                   fanout ~base/model ~base/txn ~base/txnindex
 ~base/fair:
 ~base/parallel:
 ~base/quota:                     core/pace netio/flow ~base/fair
@@ -77,7 +78,8 @@ broker/api:            broker/rbac broker/health
 ~objstore/tiercache:             core/intrusive wal/record ~objstore ~objstore/tier
 ~shard/dedup:                    core/intrusive wal/record wal netio/flow ~base/model ~base/quota
 ~shard/lane:                     core wal/record wal replicate ~base/model
-~shard/route:                    core/poison core/pace core wal/record wal fanout replicate ~base/model ~shard/lane
+~shard/route:                    core/poison core/pace core wal/record wal fanout replicate ~base/model ~base/errcode
+                                 ~shard/lane
 ~shard/history:                  wal/record wal ~base/model
 ~shard/logread:                  core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~base/model
                                  ~base/txn ~base/txnindex ~base/fair ~base/quota ~objstore ~objstore/tier
@@ -118,11 +120,11 @@ broker/api:            broker/rbac broker/health
 ~cluster/balancer:               wal/record replicate/placement replicate/balance broker/health ~shard ~shard/inspect
                                  ~catalog ~cluster
 ~cluster/upgrade:                core/compat replicate/placement broker/api
-~transaction/participant:        core wal/record fanout ~base/model ~base/txn ~base/txnindex ~base/parallel ~shard/lane
-                                 ~shard/route ~shard ~catalog
+~transaction/participant:        core wal/record fanout ~base/model ~base/txn ~base/txnindex ~base/errcode
+                                 ~base/parallel ~shard/lane ~shard/route ~shard ~catalog
 ~transaction/coordinator:        core/pace core/compat wal/record wal netio/flow replicate ~base/model ~base/txn
-                                 ~base/quota ~base/parallel ~shard/route ~shard/changelog ~shard ~cache/cachestate
-                                 ~cache ~catalog ~catalog/tableset
+                                 ~base/errcode ~base/quota ~base/parallel ~shard/route ~shard/changelog ~shard
+                                 ~cache/cachestate ~cache ~catalog ~catalog/tableset
 ~backup:                         core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
                                  ~shard/history
 ~backup/sweeper:                 core/pace wal/record wal ~base/model ~base/parallel ~objstore ~objstore/bucket
@@ -161,9 +163,9 @@ broker/api:            broker/rbac broker/health
 ~kafka/groups/classic:           wal/record
 ~kafka/groups/consumer:          wal/record
 ~kafka/groups/share:             wal/record ~kafka/groups/consumer
-~kafka/groups:                   core/pace core/compat wal/record netio/flow ~base/model ~base/txn ~base/quota
-                                 ~shard/route ~shard ~shard/inspect ~cache/cachestate ~cache ~catalog ~catalog/tableset
-                                 ~kafka/groups/classic ~kafka/groups/consumer ~kafka/groups/share
+~kafka/groups:                   core/pace core/compat wal/record netio/flow ~base/model ~base/txn ~base/errcode
+                                 ~base/quota ~shard/route ~shard ~shard/inspect ~cache/cachestate ~cache ~catalog
+                                 ~catalog/tableset ~kafka/groups/classic ~kafka/groups/consumer ~kafka/groups/share
 ~kafka/sharequeue:               core/pace core wal/record ~base/model ~base/quota ~shard ~shard/inspect
                                  ~queue/queuestate ~queue ~service
 ~kafka:                          core/poison core/pace core/compat core wal/record wal netio/kafkabatch netio/flow netio

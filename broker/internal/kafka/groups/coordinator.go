@@ -9,6 +9,7 @@ import (
 	"log/slog"
 	"time"
 
+	"felix/broker/internal/base/errcode"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/quota"
 	"felix/broker/internal/base/txn"
@@ -25,10 +26,10 @@ var (
 	// ErrUnavailable is wrapped by failures of the storage. A write may or may not have been applied.
 	ErrUnavailable    = errors.New("the group's coordinator is unavailable")
 	ErrInvalidName    = fmt.Errorf("a group's name must have 1 to %d bytes", MaxNameBytes)
-	ErrNotFound       = errors.New("the group does not exist")
-	ErrNotEmpty       = errors.New("the group has members")
-	ErrQuotaReached   = errors.New("the tenant has reached its quota of groups or storage, or its share of memory")
-	ErrWriteRate      = errors.New("the groups of the tenant exceed their rate of disk writes; retry")
+	ErrNotFound       = errcode.ErrGroupNotFound
+	ErrNotEmpty       = errcode.ErrGroupNotEmpty
+	ErrQuotaReached   = errcode.ErrGroupQuota
+	ErrWriteRate      = errcode.ErrGroupWriteRate
 	ErrSubscribed     = errors.New("the group subscribes to the topic")
 	ErrLargeMetadata  = fmt.Errorf("the metadata of an offset may have at most %d bytes", MaxMetadataBytes)
 	ErrSessionTimeout = errors.New("the session timeout is outside the broker's range")

@@ -2,12 +2,12 @@ package groups
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"math"
 	"slices"
 
+	"felix/broker/internal/base/errcode"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/kafka/groups/classic"
 	"felix/broker/internal/shard"
@@ -23,7 +23,7 @@ var OperatorCalls = compat.Feature{
 }
 
 // ErrMoved rejects a reset whose expected offsets are outdated.
-var ErrMoved = errors.New("the group's offsets have changed")
+var ErrMoved = errcode.ErrGroupMoved
 
 // NoOffset stands for a partition without a committed offset.
 const NoOffset = -1
@@ -71,37 +71,27 @@ type operatorRequest struct {
 	Resets    []OffsetReset `json:"resets,omitzero"`
 }
 
-// An operatorResponse has either a key of operatorRejections, or the result of Inspect.
+// An operatorResponse has either a rejection, or the result of Inspect.
 type operatorResponse struct {
-	Rejection string   `json:"rejection,omitzero"`
-	Overview  Overview `json:"overview,omitzero"`
+	Rejection errcode.Group `json:"rejection,omitzero"`
+	Overview  Overview      `json:"overview,omitzero"`
 }
 
-// A rejectionTable names the errors of a call that keep their identity between brokers. Nothing was changed after any
-// of them.
-type rejectionTable map[string]error
-
-// encode returns the name of err, or err itself if it has no name.
-func (t rejectionTable) encode(err error) (name string, _ error) {
-	for name, rejection := range t {
-		if errors.Is(err, rejection) {
-			return name, nil
-		}
+// encodeRejection returns the code of err, or err itself if it has none. Nothing was changed after an error with a code.
+func encodeRejection[C errcode.Group | errcode.Settings](err error) (C, error) {
+	if code := errcode.Of[C](err); code != "" {
+		return code, nil
 	}
 	return "", err
 }
 
-// decode returns the error with the given name, or nil for an empty name.
-func (t rejectionTable) decode(name string) error {
-	if name != "" && t[name] == nil {
-		return fmt.Errorf("%w: the coordinator rejected the request with %q", ErrUnavailable, name)
+// decodeRejection returns the error with the given code, or nil for an empty code.
+func decodeRejection[C errcode.Group | errcode.Settings](code C) error {
+	err := errcode.Lookup(code)
+	if err == nil && code != "" {
+		return fmt.Errorf("%w: the coordinator rejected the request with %q", ErrUnavailable, code)
 	}
-	return t[name]
-}
-
-var operatorRejections = rejectionTable{
-	"not_found": ErrNotFound, "not_empty": ErrNotEmpty, "moved": ErrMoved,
-	"quota": ErrQuotaReached, "write_rate": ErrWriteRate,
+	return err
 }
 
 type operatorMethod = route.Method[operatorRequest, operatorResponse]
@@ -124,7 +114,7 @@ func handleOperatorCall(
 			r.Overview, err = serve(c, ctx, &q)
 			return err
 		})
-		r.Rejection, err = operatorRejections.encode(err)
+		r.Rejection, err = encodeRejection[errcode.Group](err)
 		return r, err
 	})
 }
@@ -153,7 +143,7 @@ func (c *Coordinator) callCoordinator(
 	if err != nil {
 		return Overview{}, err
 	}
-	return response.Overview, operatorRejections.decode(response.Rejection)
+	return response.Overview, decodeRejection(response.Rejection)
 }
 
 // Inspect describes a group that any broker coordinates. It blocks until a quorum has confirmed the coordinator. The

@@ -2,6 +2,7 @@ package groups
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"felix/broker/internal/base/model"
@@ -63,7 +64,7 @@ func (c earlierCommit) limitToSurvivingRecords(ctx context.Context) error {
 // survivingEnd returns the offset below which s still has the records of the commit's incarnation.
 func (c earlierCommit) survivingEnd(ctx context.Context, s *shard.Shard) (record.Offset, error) {
 	history, err := inspect.Rollbacks(ctx, s)
-	if route.IsUnknownMethod(err) {
+	if errors.Is(err, route.ErrUnknownMethod) {
 		return c.estimateSurvivingEnd(ctx, s)
 	}
 	if err != nil {

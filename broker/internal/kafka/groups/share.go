@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/base/errcode"
 	"felix/broker/internal/base/quota"
 	"felix/broker/internal/kafka/groups/consumer"
 	"felix/broker/internal/kafka/groups/share"
@@ -20,7 +21,7 @@ import (
 // A name belongs either to a share group or to a group of the other protocols.
 var (
 	ErrShareGroup    = errors.New("the group is a share group; use another group ID, or delete that group")
-	ErrNotShareGroup = errors.New("the group is not a share group; use another group ID, or delete that group")
+	ErrNotShareGroup = errcode.ErrNotShareGroup
 )
 
 // A shareMembership stores each record of its group as an entry.
@@ -201,11 +202,7 @@ type settingsRequest struct {
 
 type settingsResponse struct {
 	ShareSettings
-	Rejection string `json:"rejection,omitempty"` // a key of settingsRejections
-}
-
-var settingsRejections = rejectionTable{
-	"not_share_group": ErrNotShareGroup, "quota_reached": ErrQuotaReached, "write_rate": ErrWriteRate,
+	Rejection errcode.Settings `json:"rejection,omitempty"`
 }
 
 // Kafka clients send the requests for settings to any broker.
@@ -217,7 +214,7 @@ func init() {
 			r.ShareSettings, err = c.serveSettings(ctx, q)
 			return err
 		})
-		r.Rejection, err = settingsRejections.encode(err)
+		r.Rejection, err = encodeRejection[errcode.Settings](err)
 		return r, err
 	})
 }
@@ -250,7 +247,7 @@ func (c *Coordinator) callSettings(ctx context.Context, key Key, changes map[str
 	if err != nil {
 		return ShareSettings{}, fmt.Errorf("%w: %v", ErrUnavailable, err)
 	}
-	return response.ShareSettings, settingsRejections.decode(response.Rejection)
+	return response.ShareSettings, decodeRejection(response.Rejection)
 }
 
 // ShareSettings returns the settings of a share group, which are empty if it does not exist. Unlike the other methods,

@@ -20,7 +20,7 @@ type RollbackHistory struct {
 }
 
 // Rollbacks returns the history of a durable shard. It blocks on the shard's leader and a quorum. If the leader has an
-// earlier build, the error satisfies route.IsUnknownMethod.
+// earlier build, the error wraps route.ErrUnknownMethod.
 func Rollbacks(ctx context.Context, s *shard.Shard) (RollbackHistory, error) {
 	return rollbacksCall.Call(ctx, s.Target(), struct{}{})
 }

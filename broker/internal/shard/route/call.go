@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"strings"
 	"time"
 
 	"felix/broker/internal/base/model"
@@ -20,7 +19,8 @@ import (
 const CallTimeout = 10 * time.Second
 
 // A Method is a blocking operation of the leader, with the argument Q and the result R. Between nodes, both
-// are encoded as JSON, except that a result of type []byte is sent as it is.
+// are encoded as JSON, except that a result of type []byte is sent as it is. Package errcode lists the
+// errors that keep their identity. A cluster.Method is the counterpart for a given node.
 type Method[Q, R any] struct {
 	// Name is unique, and is part of the peer protocol.
 	Name string
@@ -51,19 +51,17 @@ func (m *Method[Q, R]) Register(handle func(context.Context, Target, Q) (R, erro
 	}
 }
 
-// unknownMethodText is part of the peer protocol, because the error has no code.
-const unknownMethodText = "unknown method"
-
-// IsUnknownMethod reports whether a call has failed because the leader has an earlier build.
-func IsUnknownMethod(err error) bool {
-	return err != nil && strings.Contains(err.Error(), unknownMethodText)
+// unknownMethod returns the error for a method without a handler. Its text is part of the peer protocol, because
+// earlier builds neither send nor know its code.
+func unknownMethod(name string) error {
+	return fmt.Errorf("%w %q; upgrade this broker", ErrUnknownMethod, name)
 }
 
 // ServeCall executes the call of another node, and returns the arguments for EncodeResult. It blocks.
 func ServeCall(ctx context.Context, t Target, method string, argument []byte) (value any, payload []byte, err error) {
 	handle := methods[method]
 	if handle == nil {
-		return nil, nil, fmt.Errorf("%s %q; upgrade this broker", unknownMethodText, method)
+		return nil, nil, unknownMethod(method)
 	}
 	value, err = handle(ctx, t, argument)
 	if payload, isRaw := value.([]byte); isRaw {
@@ -171,7 +169,7 @@ func (c *call) await(ctx context.Context, value any) (payload []byte, err error)
 	case o := <-c.done:
 		switch o {
 		case model.Succeeded:
-			return ParseResult(c.result, value)
+			return c.parseResult(value)
 		case model.NotLeader:
 			return nil, errNotConnected
 		}
@@ -180,6 +178,15 @@ func (c *call) await(ctx context.Context, value any) (payload []byte, err error)
 	case <-ctx.Done():
 	}
 	return nil, errNoResponse
+}
+
+// parseResult is like ParseResult, and also recognizes ErrUnknownMethod from a build that has no code for it.
+func (c *call) parseResult(value any) (payload []byte, err error) {
+	payload, err = ParseResult(c.result, value)
+	if err != nil && err.Error() == unknownMethod(c.method).Error() {
+		return nil, unknownMethod(c.method)
+	}
+	return payload, err
 }
 
 func (c *call) send(l *core.Loop) {

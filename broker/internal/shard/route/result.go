@@ -1,58 +1,37 @@
 package route
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/base/errcode"
 	"felix/broker/internal/base/model"
 	"felix/fanout"
 	"felix/wal/record"
 )
 
-// ErrNoLeader reports that a request timed out while its target had no leader.
-var ErrNoLeader = errors.New("no leader: the shard's lane has no quorum or is holding an election; " +
-	"run `felix cluster status` to see which brokers are unreachable")
-
 var (
+	// ErrNoLeader reports that a request timed out while its target had no leader.
+	ErrNoLeader = errcode.ErrNoLeader
+	// ErrUnknownMethod reports that a call has failed because the other node has an earlier build.
+	ErrUnknownMethod = errcode.ErrUnknownMethod
+
 	// errNotConnected means that the request was not sent, so the caller may look for the leader again.
-	errNotConnected error = &remoteError{"not connected", model.ErrNotLeader}
+	errNotConnected error = &remoteError{Code: errcode.Of[errcode.Result](model.ErrNotLeader), Message: "not connected"}
 	// errNoResponse means that the request may or may not have been executed.
 	errNoResponse = errors.New("no response")
 )
 
-// The codes of a result. The numbers are part of the peer protocol. An error that describes the responding
-// node, such as its full disk or its shutdown, has codeFailed, so that the caller cannot take it for its own.
+// The codes of a result, apart from those in package errcode. The numbers are part of the peer protocol.
 const (
 	codeSucceeded = 0
-	codeFailed    = 1
+	codeFailed    = 1 // an error that has no code
 	codeCursor    = 2 // the details are a fanout.CursorError
-	codeNotLeader = 3
-	codeNoLeader  = 4
-	codeDeleted   = 5
-
-	codeTierUnavailable = 6
-	codeTierLost        = 7
 )
 
-// codedErrors lists the errors that errors.Is also finds on the calling node.
-var codedErrors = [...]error{
-	codeNotLeader: model.ErrNotLeader,
-	codeNoLeader:  ErrNoLeader,
-	codeDeleted:   fanout.ErrDeleted,
-
-	codeTierUnavailable: model.ErrTierUnavailable,
-	codeTierLost:        model.ErrTierLost,
-}
-
-// A remoteError is an error of another node. Its message is only for people.
-type remoteError struct {
-	message string
-	cause   error // an element of codedErrors; may be nil
-}
-
-func (e *remoteError) Error() string { return e.message }
-func (e *remoteError) Unwrap() error { return e.cause }
+type remoteError = errcode.Error[errcode.Result]
 
 // EncodeResult returns the parts of a frame that hold err, or else a JSON value and a binary payload.
 // It does not copy the payload.
@@ -60,18 +39,12 @@ func EncodeResult(value any, payload []byte, err error) [][]byte {
 	if err == nil {
 		return [][]byte{record.AppendBytes([]byte{codeSucceeded}, mustEncodeJSON(value)), payload}
 	}
-	head := record.AppendBytes([]byte{codeFailed}, err.Error())
-	for code, cause := range codedErrors {
-		if errors.Is(err, cause) {
-			head[0] = byte(code)
-			return [][]byte{head}
-		}
+	code := errcode.Of[errcode.Result](err)
+	if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && code == 0 {
+		return [][]byte{record.AppendBytes([]byte{codeCursor}, err.Error()), mustEncodeJSON(cursor)}
 	}
-	if cursor, ok := errors.AsType[*fanout.CursorError](err); ok {
-		head[0] = codeCursor
-		return [][]byte{head, mustEncodeJSON(cursor)}
-	}
-	return [][]byte{head}
+	head := record.AppendUvarints(nil, uint64(cmp.Or(code, codeFailed)))
+	return [][]byte{record.AppendBytes(head, err.Error())}
 }
 
 // ParseResult reverses EncodeResult. It decodes the JSON into value, which may be nil. The payload points into b.
@@ -88,10 +61,8 @@ func ParseResult(b []byte, value any) (payload []byte, err error) {
 			return nil, err
 		}
 		return nil, cursor
-	case code < uint64(len(codedErrors)):
-		return nil, &remoteError{string(text), codedErrors[code]}
-	default: // a code of a later version
-		return nil, errors.New(string(text))
+	default:
+		return nil, &remoteError{Code: errcode.Result(code), Message: string(text)}
 	}
 }
 

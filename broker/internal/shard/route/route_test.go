@@ -261,10 +261,30 @@ func TestFlushSendsWhatAFailedRequestAdds(t *testing.T) {
 	}
 }
 
+// A wrappedError hides the message of its cause.
+type wrappedError struct{ cause error }
+
+func (e wrappedError) Error() string { return "message" }
+func (e wrappedError) Unwrap() error { return e.cause }
+
+func TestUnknownMethodIsRecognizedWithAndWithoutItsCode(t *testing.T) {
+	const text = `unknown method "later"; upgrade this broker`
+	current := slices.Concat(EncodeResult(ServeCall(t.Context(), nil, "later", nil))...)
+	if _, err := ParseResult(current, nil); !errors.Is(err, ErrUnknownMethod) || err.Error() != text {
+		t.Errorf("this build responds with %#v", err)
+	}
+	for method, want := range map[string]bool{"later": true, "other": false} {
+		c := call{method: method, result: record.AppendBytes([]byte{codeFailed}, text)}
+		if _, err := c.parseResult(nil); errors.Is(err, ErrUnknownMethod) != want {
+			t.Errorf("%s: the response of an earlier build gives %#v", method, err)
+		}
+	}
+}
+
 func TestErrorsKeepTheirCodes(t *testing.T) {
 	var all []byte
 	transmit := func(cause error) error {
-		result := slices.Concat(EncodeResult(nil, nil, &remoteError{"message", cause})...)
+		result := slices.Concat(EncodeResult(nil, nil, wrappedError{cause})...)
 		all = append(all, result...)
 		_, err := ParseResult(result, nil)
 		return err

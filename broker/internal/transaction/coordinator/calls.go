@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"felix/broker/internal/base/errcode"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/shard"
@@ -26,51 +27,10 @@ var (
 	releaseMethod  = newMethod("coordinator_release", (*Coordinator).serveRelease)
 )
 
-// codedErrors lists the errors that keep their identity between brokers. The indexes are part of the peer protocol. The
-// last match applies, and any other error or code counts as txn.ErrUnavailable.
-var codedErrors = [...]error{
-	0:  txn.ErrUnavailable,
-	1:  txn.ErrFenced,
-	2:  txn.ErrUnknownProducer,
-	3:  txn.ErrNotOpen,
-	4:  txn.ErrStillEnding,
-	5:  txn.ErrQuotaReached,
-	6:  ErrInvalidState,
-	7:  ErrInvalidTimeout,
-	8:  ErrNotFound,
-	9:  ErrCommitted,
-	10: ErrDiskFull,
-}
-
-// A codedError is an error in a response.
-type codedError struct {
-	Code    uint   `json:"code"`
-	Message string `json:"message"`
-}
-
-func encodeError(err error) *codedError {
-	coded := &codedError{Message: err.Error()}
-	for code, cause := range codedErrors {
-		if errors.Is(err, cause) {
-			coded.Code = uint(code)
-		}
-	}
-	return coded
-}
-
-func (e *codedError) Error() string { return e.Message }
-
-func (e *codedError) Unwrap() error {
-	if e.Code >= uint(len(codedErrors)) {
-		return txn.ErrUnavailable
-	}
-	return codedErrors[e.Code]
-}
-
-// A response holds either the result or the error of a method.
+// A response holds either the result or the error of a method. An error without a code counts as txn.ErrUnavailable.
 type response[R any] struct {
-	Result R           `json:"result,omitzero"`
-	Error  *codedError `json:"error,omitzero"`
+	Result R                                   `json:"result,omitzero"`
+	Error  *errcode.Error[errcode.Transaction] `json:"error,omitzero"`
 }
 
 // A method is an operation of the broker that serves a shard of the cache. It may be executed more than once.
@@ -91,7 +51,7 @@ func newMethod[Q, R any](
 		case errors.Is(err, ErrNotCoordinator) && ctx.Err() == nil:
 			return none, model.ErrNotLeader
 		case err != nil:
-			return response[R]{Error: encodeError(err)}, nil
+			return response[R]{Error: errcode.Encode[errcode.Transaction](err)}, nil
 		}
 		return response[R]{Result: result}, nil
 	})

@@ -11,6 +11,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"felix/broker/internal/base/errcode"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/quota"
 	"felix/broker/internal/base/txn"
@@ -24,12 +25,12 @@ import (
 var (
 	ErrNotCoordinator = fmt.Errorf("%w: this broker does not coordinate the transactional ID", txn.ErrUnavailable)
 	ErrLoading        = fmt.Errorf("%w: it is loading its transactions", txn.ErrUnavailable)
-	ErrDiskFull       = fmt.Errorf("%w: its disk is full", txn.ErrUnavailable)
+	ErrDiskFull       = errcode.ErrTxnDiskFull
 	ErrInvalidName    = fmt.Errorf("a transactional ID must have 1 to %d bytes of UTF-8", txn.MaxNameBytes)
-	ErrInvalidTimeout = errors.New("the transaction's timeout is outside the broker's range")
-	ErrInvalidState   = errors.New("the transaction's state does not allow the request")
-	ErrNotFound       = errors.New("the transactional ID does not exist")
-	ErrCommitted      = errors.New("the transaction has committed and cannot be aborted")
+	ErrInvalidTimeout = errcode.ErrTxnTimeout
+	ErrInvalidState   = errcode.ErrTxnState
+	ErrNotFound       = errcode.ErrTxnNotFound
+	ErrCommitted      = errcode.ErrTxnCommitted
 	ErrOldConnection  = errors.New("the request may belong to an earlier transaction; repeat it on a new connection")
 )
 

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/errcode"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/shard/route/routetest"
 	"felix/core/golden"
@@ -67,8 +68,11 @@ func TestCallFormats(t *testing.T) {
 	routetest.CheckCall(t, &holdMethod.Method)
 	routetest.CheckCall(t, &releaseMethod.Method)
 	var codes strings.Builder
-	for _, err := range codedErrors {
-		fmt.Fprintln(&codes, encodeError(err).Code, err)
+	for _, err := range []error{
+		txn.ErrUnavailable, txn.ErrFenced, txn.ErrUnknownProducer, txn.ErrNotOpen, txn.ErrStillEnding, txn.ErrQuotaReached,
+		ErrInvalidState, ErrInvalidTimeout, ErrNotFound, ErrCommitted, ErrDiskFull,
+	} {
+		fmt.Fprintln(&codes, errcode.Of[errcode.Transaction](err), err)
 	}
 	golden.Check(t, "testdata/errors.txt", codes.String())
 }

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 
+	"felix/broker/internal/base/errcode"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/base/txn"
@@ -40,33 +41,14 @@ type confirmRequest struct {
 }
 
 type joinResponse struct {
-	Token     uint64     `json:"token,omitzero"`
-	Rejection *rejection `json:"rejection,omitzero"`
+	Token     uint64                       `json:"token,omitzero"`
+	Rejection *errcode.Error[errcode.Join] `json:"rejection,omitzero"`
 }
-
-// A rejection is an error that keeps its identity between brokers.
-type rejection struct {
-	Code    string `json:"code"` // a key of causes
-	Message string `json:"message"`
-}
-
-var causes = map[string]error{
-	"not_open":     txn.ErrNotOpen,
-	"still_ending": txn.ErrStillEnding,
-	"quota":        txn.ErrQuotaReached,
-	"unreadable":   txnindex.ErrUnreadable,
-	"guard_lost":   txnindex.ErrGuardLost,
-}
-
-func (r *rejection) Error() string { return r.Message }
-func (r *rejection) Unwrap() error { return causes[r.Code] }
 
 // respond returns the results of a handler.
 func respond(token uint64, err error) (joinResponse, error) {
-	for code, cause := range causes {
-		if errors.Is(err, cause) {
-			return joinResponse{Rejection: &rejection{code, err.Error()}}, nil
-		}
+	if errcode.Of[errcode.Join](err) != "" {
+		return joinResponse{Rejection: errcode.Encode[errcode.Join](err)}, nil
 	}
 	return joinResponse{Token: token}, err
 }
