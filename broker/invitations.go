@@ -14,6 +14,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/admin"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )
@@ -172,10 +173,17 @@ func (v *invitation) claim(joiner *placement.Node, remoteAddr string) (waitReaso
 	return waitReason, rejection
 }
 
-// An invitationQuery asks a broker for its invitations. The response is a []api.Invitation.
+var invitationsMethod = cluster.Method[invitationQuery, []api.Invitation]{Name: "invitations"}
+
+// An invitationQuery asks a broker for its invitations.
 type invitationQuery struct {
 	ID       string              `json:"id,omitempty"`       // selects one invitation; empty selects all
 	Decision api.InvitationState `json:"decision,omitempty"` // is applied first, if the state allows it
+}
+
+// serveInvitations is the handler of invitationsMethod.
+func (m *membership) serveInvitations(_ context.Context, q invitationQuery) ([]api.Invitation, error) {
+	return m.handleInvitationQuery(q), nil
 }
 
 // handleInvitationQuery executes a query on this broker's invitations.
@@ -219,8 +227,7 @@ func (m *membership) queryInvitations(ctx context.Context, q invitationQuery) ap
 			continue
 		}
 		queries.Go(func() {
-			var found []api.Invitation
-			err := n.Query(ctx, node.ID, peerQuery{Invitations: &q}, &found)
+			found, err := invitationsMethod.Call(ctx, n, node.ID, q)
 			mu.Lock()
 			defer mu.Unlock()
 			list.Items = append(list.Items, found...)

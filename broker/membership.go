@@ -358,7 +358,7 @@ func (m *membership) newNode() *cluster.Node {
 		Now:                c.Now,
 		Elapsed:            b.uptime,
 		Log:                b.log,
-		HandleQuery:        b.handlePeerQuery,
+		Handlers:           b.peerHandlers(),
 		DiskPressure:       b.newDiskPressureGauge(),
 		LowOnDisk: func() bool { // more than 80 % full
 			disk, err := b.diskForPlacement()

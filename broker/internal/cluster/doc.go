@@ -33,6 +33,11 @@
 // destination lists records that no replica has, the repair fetches them from a source copy. If that log ends
 // before the copy did, its leader appends the rest before it serves the shard. Node.IntactOffsets predicts both.
 //
+// # Calls between nodes
+//
+// Another package calls a node by declaring a Method, whose Handler the broker lists in Config.Handlers (method.go).
+// A handler that may need more than route.CallTimeout uses LongCalls.
+//
 // # Formats
 //
 // A frame starts with its kind. Numbers are unsigned varints, and "bytes" is a length followed by data.

@@ -1,7 +1,6 @@
 package cluster
 
 import (
-	"context"
 	"maps"
 	"slices"
 	"strings"
@@ -145,29 +144,4 @@ func (n *Node) ClientAddr(id NodeID) string {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.peerLocked(id).clientAddr
-}
-
-// Query sends query to the Config.HandleQuery of a node and decodes the result into response. Both are
-// encoded as JSON. It blocks for at most route.CallTimeout.
-func (n *Node) Query(ctx context.Context, to NodeID, query, response any) error {
-	_, err := n.QueryPayload(ctx, to, query, response)
-	return err
-}
-
-// QueryUrgently is like Query, but does not wait behind bulk data. The query and its response must be small, because
-// they share a connection with heartbeats.
-func (n *Node) QueryUrgently(ctx context.Context, to NodeID, query, response any) error {
-	_, err := n.call(ctx, to, rpcRequest{Query: mustEncodeJSON(query), IsUrgent: true}, response)
-	return err
-}
-
-// A ResultWithPayload is a result of Config.HandleQuery that has bulk data, which is sent without an encoding.
-type ResultWithPayload struct {
-	Result  any
-	Payload []byte
-}
-
-// QueryPayload is like Query, and also returns the payload of a ResultWithPayload.
-func (n *Node) QueryPayload(ctx context.Context, to NodeID, query, response any) ([]byte, error) {
-	return n.call(ctx, to, rpcRequest{Query: mustEncodeJSON(query)}, response)
 }

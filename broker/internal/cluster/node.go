@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -71,8 +70,8 @@ type Config struct {
 	// AuthorizeForwarded checks the permissions of a forwarded request; see shard.Directory.
 	AuthorizeForwarded func(caller []byte, stream *shard.Stream, access model.Access) bool
 
-	// HandleQuery returns the response to a query that a node has sent with Node.Query.
-	HandleQuery func(ctx context.Context, query json.RawMessage) (any, error)
+	// Handlers has one element for each Method that this node serves.
+	Handlers []Handler
 
 	Now     func() time.Time     // the wall clock
 	Elapsed func() time.Duration // the monotonic clock

@@ -51,7 +51,7 @@ type rpcRequest struct {
 	RecoverLostNodes *[]string `json:"recover,omitempty"`
 	// SalvageCatalog runs Node.salvageCatalog. The result is the node's catalog revision.
 	SalvageCatalog bool `json:"salvage_catalog,omitempty"`
-	// Query is passed to Config.HandleQuery.
+	// Query is the call of a Method: an object that maps its name to its argument, or is empty for the empty name.
 	Query json.RawMessage `json:"query,omitempty"`
 
 	// IsUrgent lets a small request and its small response bypass bulk data. An older build responds on the bulk
@@ -242,14 +242,11 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) (result any, payloa
 	case r.RecoverLostNodes != nil:
 		_, _, err = n.Recover(ctx, *r.RecoverLostNodes, false)
 	case r.Query != nil:
-		result, err = n.HandleQuery(ctx, r.Query)
-		if bulk, ok := result.(ResultWithPayload); ok {
-			return bulk.Result, bulk.Payload, err
-		}
+		return serveMethod(ctx, n.Handlers, r.Query)
 	case r.SalvageCatalog:
 		result, err = n.salvageCatalog(ctx)
 	default:
-		err = errors.New("unknown RPC method; upgrade that node")
+		err = fmt.Errorf("%w; upgrade that node", route.ErrUnknownMethod)
 	}
 	return result, payload, err
 }

@@ -3,7 +3,6 @@ package cluster_test
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"fmt"
 	"hash/crc32"
 	"log/slog"
@@ -337,8 +336,8 @@ func (p *process) startNode(first func()) {
 		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ model.Access) bool {
 			return string(caller) != "mallory"
 		},
-		HandleQuery: p.handleQuery,
-		Log:         p.logger(),
+		Handlers: p.handlers(),
+		Log:      p.logger(),
 	})
 	first()
 	w.locked(func() { p.node, m.rejoin = node, false })
@@ -373,19 +372,22 @@ func (p *process) startedNode() *cluster.Node {
 	}
 }
 
-func (p *process) handleQuery(ctx context.Context, body json.RawMessage) (any, error) {
-	var query continuous.PeerQuery
-	if json.Unmarshal(body, &query) == nil && query.Archiver != nil {
-		return p.archiver.Handle(ctx, *query.Archiver)
+// handlers looks up each component only when it is called, because the node may be created first.
+func (p *process) handlers() []cluster.Handler {
+	return []cluster.Handler{
+		continuous.Method.Handler(func(ctx context.Context, r continuous.Request) (continuous.Response, error) {
+			return p.archiver.Handle(ctx, r)
+		}),
+		cut.Method.Handler(func(ctx context.Context, r cut.Request) (cut.Response, error) {
+			if delay := time.Duration(p.m.cutDelay.Load()); delay > 0 {
+				sleep(delay)
+			}
+			return p.cuts.Handle(ctx, r)
+		}),
+		balancer.Method.Handler(func(ctx context.Context, q bool) (balancer.Measurement, error) {
+			return p.balancer.Handle(ctx, q)
+		}),
 	}
-	var cutQuery cut.Query
-	if json.Unmarshal(body, &cutQuery) == nil && cutQuery.Cut != nil {
-		if delay := time.Duration(p.m.cutDelay.Load()); delay > 0 {
-			sleep(delay)
-		}
-		return p.cuts.Handle(ctx, *cutQuery.Cut)
-	}
-	return p.balancer.Measure()
 }
 
 // bootstrap turns a standalone machine into a cluster of one node.

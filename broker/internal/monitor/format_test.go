@@ -4,20 +4,28 @@ import (
 	"encoding/json"
 	"os"
 	"reflect"
+	"slices"
 	"testing"
 	"time"
 )
+
+func TestMethodNamesNeverChange(t *testing.T) {
+	got := []string{summaryMethod.Name, subscriptionsMethod.Name, membersMethod.Name, kafkaGroupsMethod.Name}
+	if want := []string{"", "subscriptions", "members_of", "kafka_groups"}; !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
 
 // The golden file pins the envelopes of the monitor's peer messages. Packages health and flx define
 // the reports and subscriptions inside them.
 func TestPeerMessagesMatchGoldenFile(t *testing.T) {
 	type messages struct {
-		Query  peerQuery        `json:"query"`
+		Query  map[string]bool  `json:"query"`
 		Report peerReport       `json:"report"`
 		Page   subscriptionPage `json:"page"`
 	}
 	want := messages{
-		peerQuery{FullReport: true},
+		map[string]bool{fullReportMethod.Name: true},
 		peerReport{SystemTime: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC), NodesWithDataLoss: []string{"b"}},
 		subscriptionPage{HasMore: true},
 	}

@@ -60,7 +60,7 @@ func (m *Monitor) GroupMembers(ctx context.Context, stream health.StreamName) ma
 		ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
 		defer cancel()
 		// The error is ignored, because a broker that does not respond serves no members either.
-		_ = queryPeers(ctx, n, peerQuery{MembersOf: &stream}, func(_ string, remote []health.GroupMembers) {
+		_ = queryPeers(ctx, n, membersMethod, stream, func(_ string, remote []health.GroupMembers) {
 			lists = append(lists, remote...)
 		})
 	}

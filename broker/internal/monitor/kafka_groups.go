@@ -133,7 +133,7 @@ func queryKafkaGroups(
 	if n := config.Node(); n != nil {
 		ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
 		defer cancel()
-		err = queryPeers(ctx, n, peerQuery{KafkaGroups: q}, func(_ string, remote kafkaGroupList) {
+		err = queryPeers(ctx, n, kafkaGroupsMethod, *q, func(_ string, remote kafkaGroupList) {
 			groups = append(groups, remote.Groups...)
 		})
 	}

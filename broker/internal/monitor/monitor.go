@@ -130,8 +130,8 @@ type Monitor struct {
 	logReadSemaphore chan struct{} // semaphore for scrapes that read the log; see collectWithTimeout
 }
 
-// New returns a monitor that is not running yet. Before Start, only HandleQuery, MarkDataLost and
-// Close may be called.
+// New returns a monitor that is not running yet. Before Start, only Handlers and its results,
+// MarkDataLost and Close may be used.
 func New(config Config) *Monitor {
 	return &Monitor{
 		config:             &config,

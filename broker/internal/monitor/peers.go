@@ -3,7 +3,6 @@ package monitor
 import (
 	"context"
 	"crypto/tls"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -25,15 +24,15 @@ import (
 // peerReportTTL is how long a peer's last report is used while no newer report arrives.
 const peerReportTTL = 3 * health.EvaluationInterval
 
-// A peerQuery requests a peerReport from another broker. It requests a subscriptionPage if Subscriptions is
-// set, a list of health.GroupMembers if MembersOf is set, and a kafkaGroupList if KafkaGroups is set.
-type peerQuery struct {
-	// FullReport requests all streams and subscribers instead of a summary.
-	FullReport    bool                       `json:"full,omitempty"`
-	Subscriptions *service.SubscriptionQuery `json:"subscriptions,omitempty"`
-	MembersOf     *health.StreamName         `json:"members_of,omitempty"`
-	KafkaGroups   *kafkaGroupQuery           `json:"kafka_groups,omitempty"`
-}
+// The methods with which monitors query each other.
+var (
+	summaryMethod = cluster.Method[struct{}, peerReport]{Name: ""}
+	// fullReportMethod requests all streams and subscribers instead of a summary. Its argument is always true.
+	fullReportMethod    = cluster.Method[bool, peerReport]{Name: "full"}
+	subscriptionsMethod = cluster.Method[service.SubscriptionQuery, subscriptionPage]{Name: "subscriptions"}
+	membersMethod       = cluster.Method[health.StreamName, []health.GroupMembers]{Name: "members_of"}
+	kafkaGroupsMethod   = cluster.Method[kafkaGroupQuery, kafkaGroupList]{Name: "kafka_groups"}
+)
 
 // A peerReport is a broker's response to a query for its measurements.
 type peerReport struct {
@@ -53,28 +52,32 @@ type subscriptionPage struct {
 	HasMore       bool                       `json:"more"`
 }
 
-// HandleQuery responds to a query from another broker's monitor. It implements
-// cluster.Config.HandleQuery.
-func (m *Monitor) HandleQuery(ctx context.Context, body json.RawMessage) (any, error) {
-	var query peerQuery
-	if err := json.Unmarshal(body, &query); err != nil {
-		return nil, err
+// Handlers returns the handlers for the queries of other brokers' monitors.
+func (m *Monitor) Handlers() []cluster.Handler {
+	return []cluster.Handler{
+		summaryMethod.Handler(func(ctx context.Context, _ struct{}) (peerReport, error) {
+			return m.serveReport(ctx, false)
+		}),
+		fullReportMethod.Handler(m.serveReport),
+		subscriptionsMethod.Handler(func(ctx context.Context, q service.SubscriptionQuery) (subscriptionPage, error) {
+			page, more, err := m.config.FLX.Subscriptions(ctx, q)
+			return subscriptionPage{page, more}, err
+		}),
+		membersMethod.Handler(func(_ context.Context, stream health.StreamName) ([]health.GroupMembers, error) {
+			return m.localMembersOf(stream), nil
+		}),
+		kafkaGroupsMethod.Handler(func(_ context.Context, q kafkaGroupQuery) (kafkaGroupList, error) {
+			return selectLocalKafkaGroups(m.config, &q), nil
+		}),
 	}
-	if query.Subscriptions != nil {
-		page, more, err := m.config.FLX.Subscriptions(ctx, *query.Subscriptions)
-		return subscriptionPage{page, more}, err
-	}
-	if query.MembersOf != nil {
-		return m.localMembersOf(*query.MembersOf), nil
-	}
-	if query.KafkaGroups != nil {
-		return selectLocalKafkaGroups(m.config, query.KafkaGroups), nil
-	}
+}
+
+func (m *Monitor) serveReport(_ context.Context, isFull bool) (peerReport, error) {
 	response := peerReport{Report: m.LocalReport(), SystemTime: m.config.SystemNow()}
 	if response.Report == nil {
-		return nil, errors.New("broker is still starting")
+		return peerReport{}, errors.New("broker is still starting")
 	}
-	if query.FullReport {
+	if isFull {
 		response.Report = response.Report.WithoutRemoteStreams()
 	} else {
 		response.Report = response.Report.Summary()
@@ -85,10 +88,10 @@ func (m *Monitor) HandleQuery(ctx context.Context, body json.RawMessage) (any, e
 	return response, nil
 }
 
-// queryPeers sends query to all reachable peers in parallel, and calls handle with each response.
+// queryPeers calls a method on all reachable peers in parallel, and calls handle with each response.
 // The calls of handle do not overlap. It returns the errors of the peers that did not respond.
-func queryPeers[R any](
-	ctx context.Context, n *cluster.Node, query peerQuery, handle func(nodeName string, response R),
+func queryPeers[Q, R any](
+	ctx context.Context, n *cluster.Node, method cluster.Method[Q, R], q Q, handle func(nodeName string, response R),
 ) (err error) {
 	var mu sync.Mutex
 	var wg sync.WaitGroup
@@ -98,8 +101,7 @@ func queryPeers[R any](
 			continue
 		}
 		wg.Go(func() {
-			var response R
-			queryErr := n.Query(ctx, id, query, &response)
+			response, queryErr := method.Call(ctx, n, id, q)
 			mu.Lock()
 			defer mu.Unlock()
 			err = errors.Join(err, queryErr)
@@ -123,7 +125,7 @@ func (m *Monitor) pollPeers() {
 	defer cancel()
 	sentAt := m.config.SystemNow()
 	// The error is ignored, because the health rules report peers that do not respond.
-	_ = queryPeers(ctx, n, peerQuery{}, func(nodeName string, r peerReport) {
+	_ = queryPeers(ctx, n, summaryMethod, struct{}{}, func(nodeName string, r peerReport) {
 		r.receivedAt = m.config.Elapsed()
 		// The peer read its clock between sentAt and now. Only the distance from that interval
 		// counts, so network latency never looks like clock skew.
@@ -233,7 +235,7 @@ func (m *Monitor) Status(ctx context.Context) *health.Status {
 		defer cancel()
 		reports := []*health.Report{m.LocalReport()}
 		// If a peer does not respond, health.Shard.Broker stays empty for the shards that it leads.
-		_ = queryPeers(ctx, n, peerQuery{FullReport: true}, func(_ string, r peerReport) {
+		_ = queryPeers(ctx, n, fullReportMethod, true, func(_ string, r peerReport) {
 			reports = append(reports, r.Report)
 		})
 		merged := health.Merge(reports...)
@@ -255,7 +257,7 @@ func (m *Monitor) Subscriptions(
 	if n == nil || err != nil {
 		return page, more, err
 	}
-	err = queryPeers(ctx, n, peerQuery{Subscriptions: &query}, func(_ string, p subscriptionPage) {
+	err = queryPeers(ctx, n, subscriptionsMethod, query, func(_ string, p subscriptionPage) {
 		page = append(page, p.Subscriptions...)
 		more = more || p.HasMore
 	})

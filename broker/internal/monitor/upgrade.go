@@ -16,7 +16,7 @@ func (m *Monitor) UpgradeStatus(ctx context.Context) api.UpgradeStatus {
 		ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
 		defer cancel()
 		// The status shows no release for a peer that does not respond.
-		_ = queryPeers(ctx, n, peerQuery{}, func(nodeName string, r peerReport) {
+		_ = queryPeers(ctx, n, summaryMethod, struct{}{}, func(nodeName string, r peerReport) {
 			if r.Report != nil {
 				releases[nodeName] = r.Report.Broker.Version
 			}

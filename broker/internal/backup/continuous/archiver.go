@@ -65,8 +65,8 @@ type Config struct {
 type Archiver struct {
 	config     Config
 	uploader   *uploader
-	controller atomic.Pointer[controller] // nil unless this broker leads the catalog
-	calls      callTable
+	controller atomic.Pointer[controller]          // nil unless this broker leads the catalog
+	calls      cluster.LongCalls[uint64, Response] // the requests of other brokers, by Request.ID
 	status     statusTracker
 	wake       signal
 	isDraining atomic.Bool // true from BeginDrain until the final round has ended
@@ -76,16 +76,16 @@ type Archiver struct {
 func New(config Config) *Archiver {
 	a := &Archiver{config: config, wake: newSignal()}
 	a.status.elapsed = config.Elapsed
-	a.calls.elapsed = config.Elapsed
+	a.calls.Lease = callLease
 	a.uploader = newUploader(&a.config, &a.status)
 	return a
 }
 
 // Run serves both roles until ctx ends. It returns after all uploads have ended and all pins have been released.
 func (a *Archiver) Run(ctx context.Context) {
-	a.calls.open(ctx)
+	a.calls.Open(ctx)
 	defer a.uploader.close()
-	defer a.calls.close()
+	defer a.calls.Close()
 	ticker := time.NewTicker(min(tickInterval, a.config.Settings.BackupInterval))
 	defer ticker.Stop()
 	// Every broker keeps the controller's two goroutines, so that its idle state does not depend on its role.
@@ -110,7 +110,6 @@ func (a *Archiver) Run(ctx context.Context) {
 			current = next
 			stopController = a.startController(ctx, current, loops)
 		}
-		a.calls.expire()
 		a.uploader.expire()
 		select {
 		case <-ctx.Done():

@@ -28,7 +28,7 @@ func TestPeerFormat(t *testing.T) {
 		Timeline: testTimeline, Term: 7, Number: 8, Age: time.Second, Bases: 9, Error: "e", Corruption: "c", Repaired: "r",
 		Point: pointSummary{Key: "k", Time: testTime, ChainBytes: 10, CatalogRevision: 11, Indexes: map[uint64]uint64{1: 12}},
 	}
-	golden.JSON(t, "testdata/query.json", PeerQuery{&Request{
+	golden.JSON(t, "testdata/query.json", map[string]Request{Method.Name: {
 		ID: 13, Poll: true, Prepare: &stepRequest{id, testTimeline, chain, chain.Lost}, Pin: &id, Upload: &id, Release: &id,
 		Histories: &historyRequest{Lane: 1, Streams: []uint64{14}, PauseCompaction: true},
 		Point:     &pointRequest{Verify: true, Base: true}, Report: &r, IsDraining: true,
@@ -115,33 +115,6 @@ func TestAgeSurvivesChangesOfTheController(t *testing.T) {
 			t.Errorf("%s: the age is %d, want %d", step.name, got, step.wantAge)
 		}
 	}
-}
-
-func TestRequestIsCancelledOnlyWhenPollingStops(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		start := time.Now()
-		table := callTable{elapsed: func() time.Duration { return time.Since(start) }}
-		table.open(t.Context())
-		err := table.start(1, func(ctx context.Context) Response {
-			<-ctx.Done()
-			return Response{}
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
-		for time.Since(start) < 2*callLease {
-			table.expire()
-			if response, err := table.poll(t.Context(), 1); !response.IsRunning {
-				t.Fatalf("the request has ended: %v", err)
-			}
-		}
-		<-time.After(callLease)
-		table.expire()
-		if _, err := table.poll(t.Context(), 1); err == nil {
-			t.Error("the request is still known")
-		}
-		table.close()
-	})
 }
 
 func TestDrainWaitsForASilentPeerWhileItIsReachable(t *testing.T) {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"sync"
 	"time"
 
 	"felix/broker/internal/backup"
@@ -16,20 +15,14 @@ import (
 
 // An upload can take longer than route.CallTimeout. A request therefore runs in the background, and its sender polls it.
 const (
-	// pollWait is how long a query waits for the result of its request.
-	pollWait = route.CallTimeout / 4
 	// callLease is the time without a query after which a request is cancelled, and after which an unused pin is released.
 	callLease = 2 * route.CallTimeout
-	// maxCalls limits the requests of other brokers that run at a time. Further requests are rejected.
-	maxCalls = 4096
 	// noticeTimeout limits a request whose failure is harmless.
 	noticeTimeout = time.Second
 )
 
-// A PeerQuery is the part of a peer query that addresses the Archiver.
-type PeerQuery struct {
-	Archiver *Request `json:"archiver,omitempty"`
-}
+// Method sends a Request to the Archiver of another broker.
+var Method = cluster.Method[Request, Response]{Name: "archiver"}
 
 // A Request has an ID and one other field, which selects the operation.
 type Request struct {
@@ -117,8 +110,8 @@ func (a *Archiver) call(ctx context.Context, node cluster.NodeID, r Request) (Re
 	}
 	r.ID = a.config.Random()
 	for ; ; r = (Request{ID: r.ID, Poll: true}) {
-		var response Response
-		if err := a.config.Node().Query(ctx, node, PeerQuery{&r}, &response); err != nil {
+		response, err := Method.Call(ctx, a.config.Node(), node, r)
+		if err != nil {
 			return Response{}, temporaryError{err}
 		}
 		if response.Error != "" {
@@ -141,21 +134,34 @@ func (a *Archiver) notify(ctx context.Context, node cluster.NodeID, r Request) {
 	_, _ = a.call(ctx, node, r)
 }
 
-// Handle responds to the query of another broker. It blocks for a few seconds at most.
+// Handle is the handler of Method. It blocks for at most cluster.PollWait.
 func (a *Archiver) Handle(ctx context.Context, r Request) (Response, error) {
-	if !r.Poll {
-		err := a.calls.start(r.ID, func(ctx context.Context) Response {
-			response, err := a.execute(ctx, r)
-			if err != nil {
-				return Response{Error: err.Error(), IsTemporary: isTemporary(err) || ctx.Err() != nil}
-			}
-			return response
-		})
-		if err != nil {
-			return Response{}, err
-		}
+	call, err := a.findOrStart(r)
+	if err != nil {
+		return Response{}, err
 	}
-	return a.calls.poll(ctx, r.ID)
+	response, hasEnded := call.Poll(ctx)
+	if !hasEnded {
+		return Response{IsRunning: true}, nil
+	}
+	a.calls.Remove(r.ID)
+	return response, nil
+}
+
+func (a *Archiver) findOrStart(r Request) (*cluster.LongCall[Response], error) {
+	if call := a.calls.Find(r.ID); call != nil {
+		return call, nil
+	}
+	if r.Poll {
+		return nil, errors.New("a request of the continuous backup was interrupted; try again")
+	}
+	return a.calls.Start(r.ID, func(ctx context.Context) Response {
+		response, err := a.execute(ctx, r)
+		if err != nil {
+			return Response{Error: err.Error(), IsTemporary: isTemporary(err) || ctx.Err() != nil}
+		}
+		return response
+	})
 }
 
 func (a *Archiver) execute(ctx context.Context, r Request) (response Response, err error) {
@@ -180,91 +186,4 @@ func (a *Archiver) execute(ctx context.Context, r Request) (response Response, e
 		err = errors.New("unknown request of the continuous backup; upgrade that node")
 	}
 	return response, err
-}
-
-// A callTable holds the requests of other brokers until their results have been collected.
-type callTable struct {
-	elapsed func() time.Duration
-	tasks   sync.WaitGroup
-
-	mu    sync.Mutex
-	ctx   context.Context         // ends all requests
-	calls map[uint64]*inboundCall // nil unless the table is open
-}
-
-type inboundCall struct {
-	cancel   context.CancelFunc
-	result   chan Response // has capacity 1
-	polledAt time.Duration
-}
-
-func (t *callTable) open(ctx context.Context) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.ctx = ctx
-	t.calls = map[uint64]*inboundCall{}
-}
-
-// close waits for the running requests. The context of open must have ended.
-func (t *callTable) close() {
-	t.mu.Lock()
-	t.calls = nil
-	t.mu.Unlock()
-	t.tasks.Wait()
-}
-
-func (t *callTable) start(id uint64, run func(context.Context) Response) error {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	switch {
-	case t.calls == nil:
-		return errors.New("the broker is starting or stopping; try again")
-	case len(t.calls) >= maxCalls:
-		return fmt.Errorf("%d requests of the continuous backup are running; try again", maxCalls)
-	case t.calls[id] != nil:
-		return nil
-	}
-	ctx, cancel := context.WithCancel(t.ctx)
-	c := &inboundCall{cancel: cancel, result: make(chan Response, 1), polledAt: t.elapsed()}
-	t.calls[id] = c
-	t.tasks.Go(func() {
-		defer cancel()
-		c.result <- run(ctx)
-	})
-	return nil
-}
-
-func (t *callTable) poll(ctx context.Context, id uint64) (Response, error) {
-	t.mu.Lock()
-	c := t.calls[id]
-	if c != nil {
-		c.polledAt = t.elapsed()
-	}
-	t.mu.Unlock()
-	if c == nil {
-		return Response{}, errors.New("a request of the continuous backup was interrupted; try again")
-	}
-	ctx, cancel := context.WithTimeout(ctx, pollWait)
-	defer cancel()
-	select {
-	case <-ctx.Done():
-		return Response{IsRunning: true}, nil
-	case response := <-c.result:
-		t.mu.Lock()
-		defer t.mu.Unlock()
-		delete(t.calls, id)
-		return response, nil
-	}
-}
-
-// expire cancels the requests whose senders have stopped polling.
-func (t *callTable) expire() {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for id, c := range t.calls {
-		if t.elapsed()-c.polledAt > callLease {
-			c.cancel()
-			delete(t.calls, id)
-		}
-	}
 }

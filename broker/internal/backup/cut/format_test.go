@@ -10,11 +10,11 @@ import (
 )
 
 func TestPeerFormat(t *testing.T) {
-	var queries []Query
+	var queries []map[string]Request
 	for _, op := range []string{opPrepare, opHold, opRelease, opDirect, opDrop, opRenew, opSnapshot, opFetch} {
-		queries = append(queries, Query{&Request{Op: op}})
+		queries = append(queries, map[string]Request{Method.Name: {Op: op}})
 	}
-	*queries[0].Cut = Request{
+	queries[0][Method.Name] = Request{
 		Op: opPrepare, Parts: []Part{{Lane: 1, Node: 2, Token: 3}}, Limit: time.Second,
 		Ranges: []wal.MissingRange{{Shard: 4, From: 5, To: 6, Slot: 7}},
 	}

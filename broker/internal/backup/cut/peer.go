@@ -26,9 +26,10 @@ const (
 	opFetch    = "fetch"
 )
 
-// A Query is the part of a peer query that addresses the Service.
-type Query struct {
-	Cut *Request `json:"cut,omitempty"`
+// Method sends a Request to another broker.
+var Method = cluster.Method[Request, Response]{
+	Name:     "cut",
+	IsUrgent: func(r Request) bool { return r.Op != opSnapshot && r.Op != opFetch },
 }
 
 // A Request applies an operation to parts that its receiver leads.
@@ -39,19 +40,15 @@ type Request struct {
 	Ranges []wal.MissingRange `json:"ranges,omitempty"`     // fetch
 }
 
-// A Response is the result of a Request. The results of snapshot and fetch are in the payload.
+// A Response is the result of a Request.
 type Response struct {
-	Rest     time.Duration `json:"rest_nanos,omitzero"` // prepare: the time until the broker accepts a hold
-	Revision uint64        `json:"revision,omitzero"`   // release, direct: of the catalog, if its lane is a part
+	Rest         time.Duration `json:"rest_nanos,omitzero"` // prepare: the time until the broker accepts a hold
+	Revision     uint64        `json:"revision,omitzero"`   // release, direct: of the catalog, if its lane is a part
+	cluster.Bulk               // snapshot, fetch
 }
 
-// Handle responds to the query of another broker, as cluster.Config.HandleQuery does. It blocks at most until ctx ends.
-func (s *Service) Handle(ctx context.Context, r Request) (any, error) {
-	response, payload, err := s.execute(ctx, r)
-	return cluster.ResultWithPayload{Result: response, Payload: payload}, err
-}
-
-func (s *Service) execute(ctx context.Context, r Request) (response Response, payload []byte, err error) {
+// Handle is the handler of Method. It blocks at most until ctx ends.
+func (s *Service) Handle(ctx context.Context, r Request) (response Response, err error) {
 	switch r.Op {
 	case opPrepare:
 		response.Rest, err = s.prepare(r.Parts)
@@ -66,11 +63,11 @@ func (s *Service) execute(ctx context.Context, r Request) (response Response, pa
 	case opRenew:
 		err = s.renew(r.Parts)
 	case opSnapshot, opFetch:
-		payload, err = s.read(r)
+		response.Payload, err = s.read(r)
 	default:
 		err = fmt.Errorf("unknown operation %q of a backup; upgrade that node", r.Op)
 	}
-	return response, payload, err
+	return response, err
 }
 
 // self returns the ID of this broker, which is 0 without a cluster.
@@ -82,36 +79,30 @@ func (s *Service) self() cluster.NodeID {
 }
 
 // call executes a request on a node. Node 0 is this broker.
-func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (Response, []byte, error) {
+func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (Response, error) {
 	if node == 0 || node == s.self() {
-		return s.execute(ctx, r)
+		return s.Handle(ctx, r)
 	}
 	n := s.config.Node()
 	if n == nil {
-		return Response{}, nil, errors.New("the broker is starting or stopping; try again")
+		return Response{}, errors.New("the broker is starting or stopping; try again")
 	}
-	var response Response
-	if r.Op != opSnapshot && r.Op != opFetch {
-		err := n.QueryUrgently(ctx, node, Query{&r}, &response)
-		return response, nil, err
-	}
-	payload, err := n.QueryPayload(ctx, node, Query{&r}, &response)
-	return response, payload, err
+	return Method.Call(ctx, n, node, r)
 }
 
 // Snapshot returns a copy of the snapshot that Take has pinned for a part.
 func (s *Service) Snapshot(ctx context.Context, part Part) (*wal.Snapshot, error) {
-	_, encoded, err := s.call(ctx, part.Node, Request{Op: opSnapshot, Parts: []Part{part}})
+	response, err := s.call(ctx, part.Node, Request{Op: opSnapshot, Parts: []Part{part}})
 	if err != nil {
 		return nil, err
 	}
-	return wal.ParseSnapshot(encoded)
+	return wal.ParseSnapshot(response.Payload)
 }
 
 // Fetch reads pinned data as wal.Pin.Fetch does. Its errors are meant for the operator, and have no type.
 func (s *Service) Fetch(ctx context.Context, part Part, ranges []wal.MissingRange) ([]byte, error) {
-	_, data, err := s.call(ctx, part.Node, Request{Op: opFetch, Parts: []Part{part}, Ranges: ranges})
-	return data, err
+	response, err := s.call(ctx, part.Node, Request{Op: opFetch, Parts: []Part{part}, Ranges: ranges})
+	return response.Payload, err
 }
 
 // Renew restarts the leases of pins. It ignores errors, because the next use of a lost pin reports the loss.
@@ -127,7 +118,7 @@ func (s *Service) notify(ctx context.Context, op string, parts []Part) {
 	defer cancel()
 	var calls sync.WaitGroup
 	for _, b := range s.brokersOf(parts) {
-		calls.Go(func() { _, _, _ = s.call(ctx, b.node, Request{Op: op, Parts: b.parts}) })
+		calls.Go(func() { _, _ = s.call(ctx, b.node, Request{Op: op, Parts: b.parts}) })
 	}
 	calls.Wait()
 }

@@ -166,7 +166,7 @@ func (s *Service) holdAll(
 		for _, b := range brokers {
 			r.Parts = append(r.Parts, b.parts...)
 		}
-		response, _, err := s.call(ctx, nearest.node, r)
+		response, err := s.call(ctx, nearest.node, r)
 		return response.Revision, err
 	}
 	var rest time.Duration
@@ -216,7 +216,7 @@ func (s *Service) callAll(ctx context.Context, brokers []*broker, r Request, tim
 			own := r
 			own.Parts = b.parts
 			start := s.config.Elapsed()
-			response, _, err := s.call(limited, b.node, own)
+			response, err := s.call(limited, b.node, own)
 			b.response = response
 			if b.node == s.self() {
 				return err

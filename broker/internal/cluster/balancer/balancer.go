@@ -37,8 +37,7 @@ const (
 type Config struct {
 	Catalog *catalog.Catalog
 	Hosts   []*shard.Host
-	// Node returns the broker's cluster node, or nil while the broker is standalone. Its
-	// cluster.Config.HandleQuery must respond to a Query with the result of Balancer.Measure.
+	// Node returns the broker's cluster node, or nil while the broker is standalone. It must serve Method.
 	Node func() *cluster.Node
 	// Disk returns the free and the total space of this broker's disk.
 	Disk func() (freeBytes, totalBytes int64, err error)

@@ -12,7 +12,7 @@
 //
 // # Formats
 //
-// A Query and its response, a Measurement, are JSON and part of the peer protocol. Nothing is stored. A
+// Method and its result, a Measurement, are part of the peer protocol. Nothing is stored. A
 // new leader of the catalog's lane starts with no traffic measured.
 //
 // # Invariants

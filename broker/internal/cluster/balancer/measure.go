@@ -9,6 +9,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/replicate/balance"
@@ -22,10 +23,8 @@ const (
 	writeOverheadBytes = 128
 )
 
-// A Query is the part of a query between brokers that requests a Measurement.
-type Query struct {
-	MeasureShards bool `json:"measure_shards,omitempty"`
-}
+// Method requests a Measurement from a broker. Its argument is always true.
+var Method = cluster.Method[bool, Measurement]{Name: "measure_shards"}
 
 // A Measurement describes a broker's disk and the shards that the broker serves.
 type Measurement struct {
@@ -33,6 +32,9 @@ type Measurement struct {
 	TotalBytes int64          `json:"total_bytes"`
 	Shards     []inspect.Load `json:"shards"`
 }
+
+// Handle is the handler of Method.
+func (b *Balancer) Handle(context.Context, bool) (Measurement, error) { return b.Measure() }
 
 // Measure measures this broker. It waits for the event loops, but reads no records.
 func (b *Balancer) Measure() (m Measurement, err error) {
@@ -139,7 +141,7 @@ func (b *Balancer) fetchMeasurements(ctx context.Context) ([]Measurement, error)
 	measurements, errs := make([]Measurement, len(nodes)), make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, id := range nodes {
-		wg.Go(func() { errs[i] = b.config.Node().Query(ctx, id, Query{MeasureShards: true}, &measurements[i]) })
+		wg.Go(func() { measurements[i], errs[i] = Method.Call(ctx, b.config.Node(), id, true) })
 	}
 	wg.Wait()
 	return measurements, errors.Join(errs...)

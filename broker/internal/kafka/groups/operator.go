@@ -77,7 +77,7 @@ type operatorResponse struct {
 	Overview  Overview      `json:"overview,omitzero"`
 }
 
-// encodeRejection returns the code of err, or err itself if it has none. Nothing was changed after an error with a code.
+// encodeRejection returns the code of err, or err itself if it has none. An error with a code has changed nothing.
 func encodeRejection[C errcode.Group | errcode.Settings](err error) (C, error) {
 	if code := errcode.Of[C](err); code != "" {
 		return code, nil

@@ -64,8 +64,7 @@ func (l *Local) Send(ctx context.Context, member string, request Request) (respo
 	if err != nil {
 		return response, err
 	}
-	err = n.Query(ctx, node.ID, Query{Storage: &request}, &response)
-	return response, err
+	return Method.Call(ctx, n, node.ID, request)
 }
 
 // CatalogRevision implements [Broker].

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/cluster"
 )
 
 // usageTimeout limits how long Report waits for another broker. After it, the report has an error
@@ -59,13 +60,14 @@ type Manager struct {
 	ctx        context.Context // canceled by Close
 	cancel     context.CancelFunc
 	goroutines sync.WaitGroup
+	steps      cluster.LongCalls[stepID, StepResult]
 
 	mu           sync.Mutex
-	latest       *api.Compaction         // nil before the first call of Compact
-	cancelLatest context.CancelFunc      // stops coordinating latest
-	lastID       int64                   // Step.CompactionID of latest
-	lastStreamID uint64                  // Step.StreamID of latest
-	steps        map[string]*runningStep // the latest step of each coordinator
+	latest       *api.Compaction    // nil before the first call of Compact
+	cancelLatest context.CancelFunc // stops coordinating latest
+	lastID       int64              // Step.CompactionID of latest
+	lastStreamID uint64             // Step.StreamID of latest
+	latestSteps  map[string]stepID  // the latest step of each coordinator
 }
 
 var errStopping = errors.New("broker is stopping")
@@ -73,7 +75,9 @@ var errStopping = errors.New("broker is stopping")
 // New returns a manager, which must be closed.
 func New(config Config) *Manager {
 	ctx, cancel := context.WithCancel(context.Background())
-	return &Manager{config: config, ctx: ctx, cancel: cancel, steps: map[string]*runningStep{}}
+	m := &Manager{config: config, ctx: ctx, cancel: cancel, latestSteps: map[string]stepID{}}
+	m.steps.Open(ctx)
+	return m
 }
 
 // Close cancels all compactions and waits for them. The event loops must still be running.
@@ -82,6 +86,7 @@ func (m *Manager) Close() {
 	m.cancel()
 	m.mu.Unlock()
 	m.goroutines.Wait()
+	m.steps.Close()
 }
 
 // Report returns the disk use of all brokers and the state of the latest forced compaction.

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/cluster"
 )
 
 // A fakeBroker is a member of a cluster whose requests are function calls.
@@ -114,7 +115,7 @@ func TestLanesAreCompactedAfterTheChangelogsOfAllBrokers(t *testing.T) {
 		b.committed = LaneIndexes{0: 5, 1: 7}
 		b.gate = make(chan struct{})
 		a.compact(t)
-		<-time.After(10 * stepPollWait)
+		<-time.After(10 * cluster.PollWait)
 		a.wantState(t, api.CompactionChangelogs)
 		close(b.gate)
 		a.wantState(t, api.CompactionDone)
@@ -188,7 +189,7 @@ func TestPeerMessageFormat(t *testing.T) {
 	const want = `[{"storage":{"step":{"coordinator":"a","compaction_id":1,"name":"lanes","second_round":true,` +
 		`"catalog_revision":2,"stream_id":7,"committed":{"3":4}}}},` +
 		`{"step":{"ended":true,"error":"e","committed":{"5":6},"coverage":{"8":true}}}]`
-	got, err := json.Marshal([]any{Query{&Request{&step}}, Response{Step: &result}})
+	got, err := json.Marshal([]any{map[string]Request{Method.Name: {&step}}, Response{Step: &result}})
 	if err != nil || string(got) != want {
 		t.Errorf("encoded %s (%v), want %s", got, err, want)
 	}

@@ -4,22 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/cluster"
 )
-
-// stepPollWait is how long Handle waits for a step before it responds that the step is still
-// running. It is well below the cluster's RPC timeout.
-const stepPollWait = 2 * time.Second
 
 // errUnsupported means that a response lacks the requested part.
 var errUnsupported = errors.New("broker does not support storage requests; upgrade it")
 
-// A Query is the envelope that distinguishes a Request from the other queries between brokers.
-type Query struct {
-	Storage *Request `json:"storage"`
-}
+// Method sends a Request to the Manager of another broker.
+var Method = cluster.Method[Request, Response]{Name: "storage"}
 
 // A Request asks a broker to run a step or, if Step is nil, for its disk use. It is part of the peer
 // protocol.
@@ -53,16 +47,16 @@ type StepResult struct {
 	Coverage  LaneCoverage `json:"coverage,omitempty"`  // the output of step 1
 }
 
-// A runningStep is a step that this broker is running or has finished.
-type runningStep struct {
-	Step
-	cancel context.CancelFunc
-	ended  chan struct{}
-	result StepResult // valid once ended is closed
+// A stepID identifies a Step.
+type stepID struct {
+	coordinator   string
+	compactionID  int64
+	name          string
+	isSecondRound bool
 }
 
-// Handle responds to a request from a coordinator. It starts the requested step unless it has
-// already done so, and waits up to stepPollWait for it. The step continues after ctx ends.
+// Handle is the handler of Method. It starts the requested step unless it has already done so, and
+// waits up to cluster.PollWait for it. The step continues after ctx ends.
 func (m *Manager) Handle(ctx context.Context, request Request) (Response, error) {
 	if request.Step == nil {
 		usage, err := m.config.Broker.Usage()
@@ -72,49 +66,37 @@ func (m *Manager) Handle(ctx context.Context, request Request) (Response, error)
 	if err != nil {
 		return Response{}, err
 	}
-	select {
-	case <-running.ended:
-		return Response{Step: &running.result}, nil
-	case <-time.After(stepPollWait):
-		return Response{Step: &StepResult{}}, nil
-	case <-ctx.Done():
-		return Response{}, ctx.Err()
-	}
+	result, _ := running.Poll(ctx) // The zero result says that the step has not ended.
+	return Response{Step: &result}, ctx.Err()
 }
 
 // startStep returns the running instance of step. A new step cancels its coordinator's previous step.
-func (m *Manager) startStep(step Step) (*runningStep, error) {
+func (m *Manager) startStep(step Step) (*cluster.LongCall[StepResult], error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.ctx.Err() != nil {
 		return nil, errStopping
 	}
-	if previous := m.steps[step.Coordinator]; previous != nil {
-		if previous.CompactionID == step.CompactionID && previous.Name == step.Name &&
-			previous.IsSecondRound == step.IsSecondRound {
-			return previous, nil
-		}
-		previous.cancel()
+	id := stepID{step.Coordinator, step.CompactionID, step.Name, step.IsSecondRound}
+	if previous := m.latestSteps[step.Coordinator]; previous != id {
+		m.steps.Remove(previous)
+		m.latestSteps[step.Coordinator] = id
 	}
-	ctx, cancel := context.WithCancel(m.ctx)
-	running := &runningStep{Step: step, cancel: cancel, ended: make(chan struct{})}
-	m.steps[step.Coordinator] = running
-	m.goroutines.Go(func() {
-		defer close(running.ended)
+	return m.steps.Start(id, func(ctx context.Context) StepResult {
 		result, err := m.runStep(ctx, step)
 		switch {
 		case err == nil:
-			running.result = result
+			return result
 		case m.ctx.Err() != nil:
-			running.result = StepResult{Ended: true, Error: errStopping.Error()}
-		case ctx.Err() == nil:
-			result.Error = err.Error()
-			running.result = result
+			return StepResult{Ended: true, Error: errStopping.Error()}
+		case ctx.Err() != nil:
+			// The step was replaced, possibly by a delayed request for an older step. Its result
+			// says that it has not ended, so a coordinator that still wants it asks again.
+			return StepResult{}
 		}
-		// Otherwise the step was replaced, possibly by a delayed request for an older step. Its
-		// result says that it has not ended, so a coordinator that still wants it asks again.
+		result.Error = err.Error()
+		return result
 	})
-	return running, nil
 }
 
 func (m *Manager) runStep(ctx context.Context, step Step) (result StepResult, err error) {

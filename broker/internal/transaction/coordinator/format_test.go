@@ -69,8 +69,8 @@ func TestCallFormats(t *testing.T) {
 	routetest.CheckCall(t, &releaseMethod.Method)
 	var codes strings.Builder
 	for _, err := range []error{
-		txn.ErrUnavailable, txn.ErrFenced, txn.ErrUnknownProducer, txn.ErrNotOpen, txn.ErrStillEnding, txn.ErrQuotaReached,
-		ErrInvalidState, ErrInvalidTimeout, ErrNotFound, ErrCommitted, ErrDiskFull,
+		txn.ErrUnavailable, txn.ErrFenced, txn.ErrUnknownProducer, txn.ErrNotOpen, txn.ErrStillEnding,
+		txn.ErrQuotaReached, ErrInvalidState, ErrInvalidTimeout, ErrNotFound, ErrCommitted, ErrDiskFull,
 	} {
 		fmt.Fprintln(&codes, errcode.Of[errcode.Transaction](err), err)
 	}
