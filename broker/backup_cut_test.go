@@ -118,9 +118,9 @@ func (f *testCluster) chainSteps(c *client.Client) []chainStep {
 		},
 	}, {
 		"caches",
-		func(int) error { return errorOf(c.Cache("counts").Add(f.ctx, "rounds", 1)) },
+		func(int) error { return errorOf(c.Cache("counts").Add(f.ctx, "rounds", 1, 0)) },
 		func(restored *client.Client) (int, error) {
-			sum, err := restored.Cache("counts").Add(f.ctx, "rounds", 0)
+			sum, err := restored.Cache("counts").Add(f.ctx, "rounds", 0, 0)
 			return int(sum), err
 		},
 	}, {

@@ -424,7 +424,7 @@ func TestReadsDoNotAutoCreate(t *testing.T) {
 	if _, err := c.Subscribe(ctx, "typo"); !errors.Is(err, client.ErrNotFound) {
 		t.Errorf("subscribe: got %v, want ErrNotFound", err)
 	}
-	if _, err := c.Request(ctx, "typo", nil); !errors.Is(err, client.ErrNotFound) {
+	if _, err := c.Request(ctx, "typo", client.Envelope{}); !errors.Is(err, client.ErrNotFound) {
 		t.Errorf("request: got %v, want ErrNotFound", err)
 	}
 	group, err := c.Group("typo", "workers")

@@ -311,7 +311,7 @@ func (f *testCluster) listen(c *client.Client) (got *sync.Map) {
 	})
 	tasks.Go(func() {
 		echo := func(_ context.Context, e client.Envelope) (client.Envelope, error) { return e, nil }
-		note("server", nil, c.ServeWithHeaders(ctx, "calls", echo))
+		note("server", nil, c.Serve(ctx, "calls", echo))
 	})
 	return got
 }
@@ -331,12 +331,12 @@ func (f *testCluster) useEverything(c *client.Client, round int) {
 	f.must(err)
 	same("the page", page.Records[0].Data, nil)
 	f.must(cache.Put(f.ctx, "tea", data, 0))
-	sum, err := cache.Add(f.ctx, "rounds", 1)
+	sum, err := cache.Add(f.ctx, "rounds", 1, 0)
 	same("the counter", fmt.Append(nil, sum-1), err)
 	request := client.Envelope{Data: data}
 	f.must(request.AddHeader("round", string(data)))
 	f.await("a call gets a reply", func() bool {
-		reply, _ := c.RequestWithHeaders(f.ctx, "calls", request)
+		reply, _ := c.Request(f.ctx, "calls", request)
 		return bytes.Equal(reply.Data, data) && reply.Headers.Get("round") == string(data)
 	})
 	for name, b := range f.brokers {

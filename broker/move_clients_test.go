@@ -40,15 +40,17 @@ func TestCallsAndWatchesFollowMoves(t *testing.T) {
 	defer cancel()
 	responder := f.dial("a")
 	running.Go(func() {
-		err := responder.Serve(ctx, "calls", func(_ context.Context, b []byte) ([]byte, error) { return b, nil })
+		err := responder.Serve(ctx, "calls", func(_ context.Context, request client.Envelope) (client.Envelope, error) {
+			return request, nil
+		})
 		if ctx.Err() == nil {
 			t.Errorf("the responder has stopped: %v", err)
 		}
 	})
-	f.await("the responder has registered", func() bool { return errorOf(c.Request(ctx, "calls", nil)) == nil })
+	f.await("the responder has registered", func() bool { return errorOf(c.Request(ctx, "calls", client.Envelope{})) == nil })
 	running.Go(func() {
 		for ctx.Err() == nil {
-			if _, err := c.Request(ctx, "calls", nil); err != nil && ctx.Err() == nil {
+			if _, err := c.Request(ctx, "calls", client.Envelope{}); err != nil && ctx.Err() == nil {
 				t.Errorf("call during a move: %v", err)
 				return
 			}
@@ -65,7 +67,7 @@ func TestCallsAndWatchesFollowMoves(t *testing.T) {
 		}
 		f.moveToNextLane(b, "keys", 2)
 		f.moveToNextLane(b, "calls", 2)
-		f.must(errorOf(c.Request(ctx, "calls", nil)))
+		f.must(errorOf(c.Request(ctx, "calls", client.Envelope{})))
 	}
 }
 

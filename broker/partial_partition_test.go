@@ -67,7 +67,7 @@ func testPartialPartition(t *testing.T, blocked map[string]string) {
 	c := f.dial("a")
 	f.publishRange(c, 0, 1)
 	visits := c.Cache("visits")
-	f.must(errorOf(visits.Add(f.ctx, "home", 1)))
+	f.must(errorOf(visits.Add(f.ctx, "home", 1, 0)))
 	for _, node := range f.brokers["a"].ClusterReport().Nodes {
 		for from, to := range blocked {
 			if to == node.Name {
@@ -79,7 +79,7 @@ func testPartialPartition(t *testing.T, blocked map[string]string) {
 		memnet.Advance(1600 * time.Millisecond) // long enough for the client to check an idle connection
 		start := time.Now()
 		f.publishRange(c, round, round+1)
-		f.must(errorOf(visits.Add(f.ctx, "home", 1)))
+		f.must(errorOf(visits.Add(f.ctx, "home", 1, 0)))
 		f.must(errorOf(c.ReadPage(f.ctx, "orders", 0, 0, client.ReadOptions{})))
 		f.wantRecords(c, round+1)
 		if elapsed := memnet.Since(start); elapsed > time.Second {

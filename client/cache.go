@@ -140,14 +140,11 @@ func (k *Cache) writeIf(ctx context.Context, key string, q request) (current Off
 // Add atomically adds delta to a counter and returns the new value. Counters start at 0. A counter
 // and a value may have the same key and stay independent. Changing or deleting a counter reveals its
 // value, and therefore needs the permission cache.read as well as cache.write.
-func (k *Cache) Add(ctx context.Context, key string, delta int64) (sum int64, err error) {
-	return k.AddWithTTL(ctx, key, delta, 0)
-}
-
-// AddWithTTL is like Add, and makes the counter expire after ttl unless it already has an expiry.
-// Later additions do not extend the expiry, and an expired counter starts again at 0, so the counter
-// counts the events in a fixed window. ttl must be at least 1 ms, or 0 to set no expiry.
-func (k *Cache) AddWithTTL(ctx context.Context, key string, delta int64, ttl time.Duration) (sum int64, err error) {
+//
+// The counter expires after ttl, unless it already has an expiry. Later additions do not extend the
+// expiry, and an expired counter starts again at 0, so the counter counts the events in a fixed window.
+// ttl must be at least 1 ms, or 0 to set no expiry.
+func (k *Cache) Add(ctx context.Context, key string, delta int64, ttl time.Duration) (sum int64, err error) {
 	millis, err := k.ttlMillis("counter add", ttl)
 	if err != nil {
 		return 0, err

@@ -132,7 +132,7 @@ func testCounter(t *testing.T, transport client.Option) {
 	for i := range adders {
 		wg.Go(func() {
 			for range each {
-				sum, err := k.Add(ctx, "n", 2)
+				sum, err := k.Add(ctx, "n", 2, 0)
 				if err != nil {
 					t.Error(err)
 				}
@@ -148,7 +148,7 @@ func testCounter(t *testing.T, transport client.Option) {
 			t.Fatalf("sum %d was returned where %d was due", sum, 2*i+2)
 		}
 	}
-	if sum, err := k.Add(ctx, "n", -2*adders*each); sum != 0 || err != nil {
+	if sum, err := k.Add(ctx, "n", -2*adders*each, 0); sum != 0 || err != nil {
 		t.Errorf("back to zero: %d, %v", sum, err)
 	}
 	if sum, ok, err := k.Counter(ctx, "n"); sum != 0 || !ok || err != nil {

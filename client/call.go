@@ -37,21 +37,6 @@ func (e *HandlerError) Error() string {
 	return fmt.Sprintf("client: request %q: handler failed: %s", e.Stream, e.Message)
 }
 
-// Request sends data, at most 1 MiB, to one of the clients that run Serve for the stream, and
-// blocks until the reply arrives or the context ends. The broker distributes requests round-robin
-// and does not store them. The caller owns the returned slice.
-//
-// If the stream does not exist, because no server has ever registered, the error is ErrNotFound.
-// If the stream has no server, Request fails immediately with ErrNoServer, except that it retries
-// for 5 s after a lost connection or a leader change, while servers reconnect. If the handler
-// fails, the error is a [*HandlerError]. If the connection is lost or the context ends after the
-// request was sent, the error is ErrOutcomeUnknown, because a server may have received it. Requests
-// that certainly reached no server are retried.
-func (c *Client) Request(ctx context.Context, stream string, data []byte) ([]byte, error) {
-	reply, err := c.RequestWithHeaders(ctx, stream, Envelope{Data: data})
-	return reply.Data, err
-}
-
 // An Envelope is a request or a reply with its headers.
 type Envelope struct {
 	Headers Headers
@@ -73,9 +58,17 @@ func (e *Envelope) AddHeader(name, value string) error {
 	return nil
 }
 
-// RequestWithHeaders is like [Client.Request], but sends the headers of the request and returns the
-// headers of the reply. A [*HandlerError] has no headers.
-func (c *Client) RequestWithHeaders(ctx context.Context, stream string, request Envelope) (Envelope, error) {
+// Request sends a request to one of the clients that run Serve for the stream, and
+// blocks until the reply arrives or the context ends. The broker distributes requests round-robin
+// and does not store them. The caller owns the slices of the reply.
+//
+// If the stream does not exist, because no server has ever registered, the error is ErrNotFound.
+// If the stream has no server, Request fails immediately with ErrNoServer, except that it retries
+// for 5 s after a lost connection or a leader change, while servers reconnect. If the handler
+// fails, the error is a [*HandlerError], which has no headers. If the connection is lost or the context ends
+// after the request was sent, the error is ErrOutcomeUnknown, because a server may have received it.
+// Requests that certainly reached no server are retried.
+func (c *Client) Request(ctx context.Context, stream string, request Envelope) (Envelope, error) {
 	const op = "request"
 	if n := len(request.Data); n > wire.MaxCallBytes {
 		return Envelope{}, invalidf(op, stream, "request has %d bytes; the maximum is %d", n, wire.MaxCallBytes)
@@ -111,9 +104,9 @@ type ServeOption struct{ concurrency int }
 // requests, which reduces the latency of sequential requests by about 10%.
 func Concurrency(n int) ServeOption { return ServeOption{concurrency: n} }
 
-// Serve calls handler for each request to the stream and sends its result as the reply, which may
-// have up to 1 MiB. The handler owns the request slice. If it returns an error, the requester receives a
-// [*HandlerError].
+// Serve calls handler for each request to the stream and sends its result as the reply, whose data may
+// have up to 1 MiB. The handler owns the slices of the request. The requester receives a [*HandlerError] if the
+// handler returns an error, if the reply's headers are invalid, or if the broker is too old to relay them.
 //
 // The handler's context ends when the connection is lost or the requester's timeout has passed. That
 // timeout is the time that the requester had left, plus 50 ms, and it starts when Serve reads the request.
@@ -126,18 +119,7 @@ func Concurrency(n int) ServeOption { return ServeOption{concurrency: n} }
 //
 // After ctx has ended and no handler is running, Serve waits about 1 s for an unresponsive broker,
 // or Tuning.CloseTimeout if replies are still being written.
-func (c *Client) Serve(ctx context.Context, stream string, handler func(context.Context, []byte) ([]byte, error),
-	options ...ServeOption) error {
-	return c.ServeWithHeaders(ctx, stream, func(ctx context.Context, request Envelope) (Envelope, error) {
-		reply, err := handler(ctx, request.Data)
-		return Envelope{Data: reply}, err
-	}, options...)
-}
-
-// ServeWithHeaders is like [Client.Serve], but the handler receives the headers of the request and
-// returns the headers of the reply. If the reply's headers are invalid, or the broker is too old
-// to relay them, the requester receives a [*HandlerError].
-func (c *Client) ServeWithHeaders(ctx context.Context, stream string,
+func (c *Client) Serve(ctx context.Context, stream string,
 	handler func(context.Context, Envelope) (Envelope, error), options ...ServeOption) error {
 	const op = "serve"
 	v := &callServer{handler: handler, concurrency: defaultServeConcurrency}

@@ -30,18 +30,18 @@ func TestRequestWithHeaders(t *testing.T) {
 		return e, nil
 	}
 	serving.Go(func() {
-		if err := server.ServeWithHeaders(ctx, "prices", echo); err != nil {
-			t.Errorf("ServeWithHeaders: %v", err)
+		if err := server.Serve(ctx, "prices", echo); err != nil {
+			t.Errorf("Serve: %v", err)
 		}
 	})
 	awaitServers(t, c, 1)
 
-	_, err := c.RequestWithHeaders(ctx, "prices", client.Envelope{Headers: truncated})
+	_, err := c.Request(ctx, "prices", client.Envelope{Headers: truncated})
 	if !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("a request with invalid headers: %v", err)
 	}
 	var failed *client.HandlerError
-	_, err = c.Request(ctx, "prices", []byte("invalid"))
+	_, err = c.Request(ctx, "prices", client.Envelope{Data: []byte("invalid")})
 	if !errors.As(err, &failed) || !strings.Contains(failed.Message, "header 1 is truncated") {
 		t.Errorf("a reply with invalid headers: %v", err)
 	}
@@ -51,7 +51,7 @@ func TestRequestWithHeaders(t *testing.T) {
 	if err := largest.AddHeader("b", ""); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("a header beyond the limit: %v", err)
 	}
-	reply, err := c.RequestWithHeaders(ctx, "prices", largest)
+	reply, err := c.Request(ctx, "prices", largest)
 	if err != nil || !bytes.Equal(reply.Headers, largest.Headers) || !bytes.Equal(reply.Data, largest.Data) {
 		t.Errorf("the reply has %d bytes of headers and %d of data: %v", len(reply.Headers), len(reply.Data), err)
 	}

@@ -20,7 +20,7 @@ import (
 
 // serve runs Serve until the test ends or stop is called, and returns after the first reply. Serve
 // must return nil.
-func serve(t testing.TB, c *client.Client, handler func(context.Context, []byte) ([]byte, error), options ...client.ServeOption) (stop func()) {
+func serve(t testing.TB, c *client.Client, handler func(context.Context, client.Envelope) (client.Envelope, error), options ...client.ServeOption) (stop func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
@@ -40,10 +40,10 @@ func awaitServers(t testing.TB, c *client.Client, names int) {
 	t.Helper()
 	seen := make(map[string]bool)
 	for deadline := time.Now().Add(30 * time.Second); len(seen) < names; {
-		reply, err := c.Request(within(t), "prices", []byte("who"))
+		reply, err := c.Request(within(t), "prices", client.Envelope{Data: []byte("who")})
 		switch {
 		case err == nil:
-			seen[string(reply)] = true
+			seen[string(reply.Data)] = true
 		case errors.Is(err, client.ErrNotFound) && time.Now().Before(deadline):
 			// The first server has not created the stream yet.
 		case !errors.Is(err, client.ErrNoServer) || time.Now().After(deadline):
@@ -52,8 +52,10 @@ func awaitServers(t testing.TB, c *client.Client, names int) {
 	}
 }
 
-func named(name string) func(context.Context, []byte) ([]byte, error) {
-	return func(_ context.Context, data []byte) ([]byte, error) { return []byte(name), nil }
+func named(name string) func(context.Context, client.Envelope) (client.Envelope, error) {
+	return func(_ context.Context, request client.Envelope) (client.Envelope, error) {
+		return client.Envelope{Data: []byte(name)}, nil
+	}
 }
 
 // forEachTransport runs a test over TCP and over QUIC.
@@ -79,40 +81,40 @@ func testRequest(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	b.Stream("prices", 3)
 	c, ctx := b.Client(transport), within(t)
-	if _, err := c.Request(ctx, "prices", nil); !errors.Is(err, client.ErrNoServer) || !errors.Is(err, client.ErrUnavailable) {
+	if _, err := c.Request(ctx, "prices", client.Envelope{}); !errors.Is(err, client.ErrNoServer) || !errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("without a server: %v", err)
 	}
-	if _, err := c.Request(ctx, "prices", make([]byte, wire.MaxCallBytes+1)); !errors.Is(err, client.ErrInvalid) {
+	if _, err := c.Request(ctx, "prices", client.Envelope{Data: make([]byte, wire.MaxCallBytes+1)}); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("too large: %v", err)
 	}
 	given := make(chan struct{}) // signals that the handler's context has ended
-	stop := serve(t, b.Client(transport), func(ctx context.Context, data []byte) ([]byte, error) {
-		switch string(data) {
+	stop := serve(t, b.Client(transport), func(ctx context.Context, request client.Envelope) (client.Envelope, error) {
+		switch string(request.Data) {
 		case "fail":
-			return nil, errors.New("no such thing")
+			return client.Envelope{}, errors.New("no such thing")
 		case "wait":
 			<-ctx.Done()
 			<-given
-			return nil, ctx.Err()
+			return client.Envelope{}, ctx.Err()
 		case "large":
-			return make([]byte, wire.MaxCallBytes), nil
+			return client.Envelope{Data: make([]byte, wire.MaxCallBytes)}, nil
 		case "larger":
-			return make([]byte, wire.MaxCallBytes+1), nil
+			return client.Envelope{Data: make([]byte, wire.MaxCallBytes+1)}, nil
 		}
-		return append([]byte("reply to "), data...), nil
+		return client.Envelope{Data: append([]byte("reply to "), request.Data...)}, nil
 	})
 	awaitServers(t, c, 1)
-	if reply, err := c.Request(ctx, "prices", []byte("hello")); err != nil || string(reply) != "reply to hello" {
-		t.Errorf("%s, %v", reply, err)
+	if reply, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("hello")}); err != nil || string(reply.Data) != "reply to hello" {
+		t.Errorf("%s, %v", reply.Data, err)
 	}
-	if reply, err := c.Request(ctx, "prices", []byte("large")); err != nil || len(reply) != wire.MaxCallBytes {
-		t.Errorf("%d bytes, %v", len(reply), err)
+	if reply, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("large")}); err != nil || len(reply.Data) != wire.MaxCallBytes {
+		t.Errorf("%d bytes, %v", len(reply.Data), err)
 	}
-	if _, err := c.Request(ctx, "prices", []byte("larger")); !errors.Is(err, client.ErrInvalid) {
+	if _, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("larger")}); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("a reply that is too large: %v", err)
 	}
 	var failed *client.HandlerError
-	if _, err := c.Request(ctx, "prices", []byte("fail")); !errors.As(err, &failed) || failed.Message != "no such thing" {
+	if _, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("fail")}); !errors.As(err, &failed) || failed.Message != "no such thing" {
 		t.Errorf("a handler that fails: %v", err)
 	} else if want := `client: request "prices": handler failed: no such thing`; err.Error() != want {
 		t.Errorf("got %v, want %s", err, want)
@@ -120,7 +122,7 @@ func testRequest(t *testing.T, transport client.Option) {
 	start := time.Now()
 	short, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
 	defer cancel()
-	if _, err := c.Request(short, "prices", []byte("wait")); !errors.Is(err, client.ErrOutcomeUnknown) || !errors.Is(err, context.DeadlineExceeded) {
+	if _, err := c.Request(short, "prices", client.Envelope{Data: []byte("wait")}); !errors.Is(err, client.ErrOutcomeUnknown) || !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("a caller that gives up: %v", err)
 	}
 	// A caller that reads its own response checks its context every 20 ms.
@@ -129,7 +131,7 @@ func testRequest(t *testing.T, transport client.Option) {
 	}
 	close(given)
 	stop()
-	if _, err := c.Request(ctx, "prices", nil); !errors.Is(err, client.ErrNoServer) {
+	if _, err := c.Request(ctx, "prices", client.Envelope{}); !errors.Is(err, client.ErrNoServer) {
 		t.Errorf("after the server has left: %v", err)
 	}
 	ended, last := make(chan error), b.Client(transport)
@@ -151,11 +153,11 @@ func testRequestsAreSpread(t *testing.T, transport client.Option) {
 	const servers, callers, each = 4, 64, 50
 	var handled [servers]atomic.Int64
 	for i := range servers {
-		serve(t, b.Client(transport), func(_ context.Context, data []byte) ([]byte, error) {
-			if string(data) != "who" {
+		serve(t, b.Client(transport), func(_ context.Context, request client.Envelope) (client.Envelope, error) {
+			if string(request.Data) != "who" {
 				handled[i].Add(1)
 			}
-			return fmt.Append(nil, i, string(data)), nil
+			return client.Envelope{Data: fmt.Append(nil, i, string(request.Data))}, nil
 		}, client.Concurrency(1+63*(i%2)))
 	}
 	c := b.Client(transport)
@@ -166,12 +168,12 @@ func testRequestsAreSpread(t *testing.T, transport client.Option) {
 		wg.Go(func() {
 			for n := range each {
 				data := fmt.Sprintf("/%d/%d", caller, n)
-				reply, err := c.Request(within(t), "prices", []byte(data))
-				if err != nil || string(reply[1:]) != data {
-					t.Errorf("%s: %s, %v", data, reply, err)
+				reply, err := c.Request(within(t), "prices", client.Envelope{Data: []byte(data)})
+				if err != nil || string(reply.Data[1:]) != data {
+					t.Errorf("%s: %s, %v", data, reply.Data, err)
 					return
 				}
-				acked[reply[0]-'0'].Add(1)
+				acked[reply.Data[0]-'0'].Add(1)
 			}
 		})
 	}
@@ -192,12 +194,14 @@ func BenchmarkRequest(b *testing.B) {
 		broker.Stream("prices", 1)
 		connect := func() *client.Client { return broker.Client(client.WithTransport(transport)) }
 		c, ctx, data := connect(), context.Background(), make([]byte, 256)
-		serve(b, connect(), func(_ context.Context, data []byte) ([]byte, error) { return data, nil }, client.Concurrency(1))
+		serve(b, connect(), func(_ context.Context, request client.Envelope) (client.Envelope, error) {
+			return request, nil
+		}, client.Concurrency(1))
 		awaitServers(b, c, 1)
 		b.Run(name+"/reply", func(b *testing.B) {
 			b.ReportAllocs()
 			for b.Loop() {
-				_, err := c.Request(ctx, "prices", data)
+				_, err := c.Request(ctx, "prices", client.Envelope{Data: data})
 				check(b, err)
 			}
 		})
@@ -241,11 +245,11 @@ func testRequestsSurviveRestarts(t *testing.T, transport client.Option) {
 	}
 	var handled, acked atomic.Int64
 	for range 2 {
-		serve(t, dial(), func(_ context.Context, data []byte) ([]byte, error) {
+		serve(t, dial(), func(_ context.Context, request client.Envelope) (client.Envelope, error) {
 			handled.Add(1)
 			// Delay, so that each restart overlaps with running handlers.
 			<-time.After(time.Millisecond)
-			return data, nil
+			return request, nil
 		})
 	}
 	c := dial()
@@ -258,7 +262,7 @@ func testRequestsSurviveRestarts(t *testing.T, transport client.Option) {
 	for range 8 {
 		wg.Go(func() {
 			for ctx.Err() == nil {
-				if _, err := c.Request(within(t), "prices", []byte("x")); err != nil {
+				if _, err := c.Request(within(t), "prices", client.Envelope{Data: []byte("x")}); err != nil {
 					t.Error(err)
 					return
 				}
@@ -298,27 +302,27 @@ func testOversizedFrameFailsNoOtherRequest(t *testing.T, transport client.Option
 	c, ctx := b.Client(transport), within(t)
 	large := make([]byte, frameBytes)
 	started, finish := make(chan struct{}), make(chan struct{})
-	serve(t, b.Client(transport), func(_ context.Context, data []byte) ([]byte, error) {
-		switch string(data) {
+	serve(t, b.Client(transport), func(_ context.Context, request client.Envelope) (client.Envelope, error) {
+		switch string(request.Data) {
 		case "wait":
 			close(started)
 			<-finish
 		case "large reply":
-			return large, nil
+			return client.Envelope{Data: large}, nil
 		case "large error":
-			return nil, errors.New(string(large))
+			return client.Envelope{}, errors.New(string(large))
 		}
-		return nil, nil
+		return client.Envelope{}, nil
 	}, client.Concurrency(2))
 	awaitServers(t, c, 1)
 	pending := make(chan error)
 	go func() {
-		_, err := c.Request(ctx, "prices", []byte("wait"))
+		_, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("wait")})
 		pending <- err
 	}()
 	<-started
 
-	_, requestErr := c.Request(ctx, "prices", large)
+	_, requestErr := c.Request(ctx, "prices", client.Envelope{Data: large})
 	_, _, publishErr := c.PublishIf(ctx, "prices", 0, [][]byte{large})
 	_, commitErr := c.Commit(ctx, "prices", "entity", large)
 	for _, err := range []error{requestErr, publishErr, commitErr} {
@@ -327,7 +331,7 @@ func testOversizedFrameFailsNoOtherRequest(t *testing.T, transport client.Option
 		}
 	}
 	for _, request := range []string{"large reply", "large error"} {
-		_, err := c.Request(ctx, "prices", []byte(request))
+		_, err := c.Request(ctx, "prices", client.Envelope{Data: []byte(request)})
 		if !errors.As(err, new(*client.HandlerError)) || !strings.Contains(err.Error(), "max_frame_bytes") {
 			t.Errorf("%s: %v", request, err)
 		}

@@ -466,10 +466,12 @@ func testBlockingCallsObeyCancellationWhileTheBrokerIsFrozen(t *testing.T) {
 	}
 	for _, n := range []int{1, 2} {
 		stream := "service" + strconv.Itoa(n)
-		echo := func(_ context.Context, data []byte) ([]byte, error) { return data, nil }
+		echo := func(_ context.Context, request Envelope) (Envelope, error) {
+			return request, nil
+		}
 		start("Serve "+stream, func() { c.Serve(ctx, stream, echo, Concurrency(n)) })
 		eventually(t, "the stream is served", func() bool {
-			_, err := c.Request(within(t), stream, nil)
+			_, err := c.Request(within(t), stream, Envelope{})
 			return err == nil
 		})
 	}
@@ -508,7 +510,7 @@ func testBlockingCallsObeyCancellationWhileTheBrokerIsFrozen(t *testing.T) {
 		},
 		"Get":     func() { cache.Get(ctx, "key") },
 		"Put":     func() { cache.Put(ctx, "key", large, 0) },
-		"Request": func() { c.Request(ctx, "service2", large) },
+		"Request": func() { c.Request(ctx, "service2", Envelope{Data: large}) },
 		"Watch": func() {
 			for range cache.Watch(ctx, WatchOptions{}) {
 			}

@@ -33,7 +33,7 @@ func testCountersExpireAndStayDeletedAfterARestart(t *testing.T) {
 	check(t, s.broker.CreateStream(within(t), s.cache))
 	k, ctx := s.dial().Cache("visits"), within(t)
 	add := func(key string, ttl time.Duration) int64 {
-		sum, err := k.AddWithTTL(ctx, key, 1, ttl)
+		sum, err := k.Add(ctx, key, 1, ttl)
 		if err != nil {
 			t.Error(err)
 		}

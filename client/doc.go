@@ -88,13 +88,13 @@
 // # Request-reply
 //
 // [Client.Request] sends a request to one of the clients that run [Client.Serve] for a stream, and
-// waits for the reply. The broker stores neither message. [Client.RequestWithHeaders] and
-// [Client.ServeWithHeaders] also exchange headers.
+// waits for the reply. The broker stores neither message. An [Envelope] holds the data and headers of each.
 //
-//	go c.Serve(ctx, "prices", func(ctx context.Context, item []byte) ([]byte, error) {
-//		return lookUpPrice(ctx, item)
+//	go c.Serve(ctx, "prices", func(ctx context.Context, request client.Envelope) (client.Envelope, error) {
+//		price, err := lookUpPrice(ctx, request.Data)
+//		return client.Envelope{Data: price}, err
 //	})
-//	price, err := c.Request(ctx, "prices", []byte("coffee"))
+//	reply, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("coffee")})
 //
 // # Errors
 //
@@ -122,7 +122,7 @@
 //     silently: missed records are reported as a [GapError].
 //   - A consumer group delivers each record at least once. [Client.Transact] publishes the results of a record
 //     and acknowledges it atomically, so that the results are stored exactly once.
-//   - Cache writes, counter updates, commits and conditional publishes are applied once, even if
+//   - Cache writes, counter updates, events and conditional publishes are applied once, even if
 //     the client has to resend them.
 //   - A request-reply call is never resent if a server may have received it.
 //
@@ -142,7 +142,7 @@
 //     A cache value may have 12 MiB, and a request
 //     or reply 1 MiB.
 //   - The client buffers up to 16 MiB of unacknowledged records per stream. Further publishes block.
-//   - Up to 1,024 cache writes, commits and conditional publishes are in flight per stream or cache.
+//   - Up to 1,024 cache writes, events and conditional publishes are in flight per stream or cache.
 //     Further calls block.
 //   - A subscription buffers 16 network reads of 4 KiB to 1 MiB each, and a watch buffers 64
 //     changes. A slower reader applies backpressure to the broker.

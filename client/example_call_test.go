@@ -9,11 +9,11 @@ import (
 	"felix/client"
 )
 
-func ExampleClient_RequestWithHeaders() {
+func ExampleEnvelope() {
 	ctx, c, stop := connect()
 	defer stop()
 
-	go c.ServeWithHeaders(ctx, "prices", func(_ context.Context, request client.Envelope) (client.Envelope, error) {
+	go c.Serve(ctx, "prices", func(_ context.Context, request client.Envelope) (client.Envelope, error) {
 		reply := client.Envelope{Data: []byte("3.50 " + request.Headers.Get("currency"))}
 		err := reply.AddHeader("valid-until", "noon")
 		return reply, err
@@ -23,9 +23,9 @@ func ExampleClient_RequestWithHeaders() {
 	if err := request.AddHeader("currency", "EUR"); err != nil {
 		log.Fatal(err)
 	}
-	reply, err := c.RequestWithHeaders(ctx, "prices", request)
+	reply, err := c.Request(ctx, "prices", request)
 	for errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrNoServer) { // the server is still starting
-		reply, err = c.RequestWithHeaders(ctx, "prices", request)
+		reply, err = c.Request(ctx, "prices", request)
 	}
 	if err != nil {
 		log.Fatal(err)

@@ -173,8 +173,8 @@ func ExampleCache_Add() {
 	views := c.Cache("views")
 
 	fmt.Println(views.Counter(ctx, "home"))
-	fmt.Println(views.Add(ctx, "home", 3))
-	fmt.Println(views.Add(ctx, "home", -1))
+	fmt.Println(views.Add(ctx, "home", 3, 0))
+	fmt.Println(views.Add(ctx, "home", -1, 0))
 	fmt.Println(views.Counter(ctx, "home"))
 	// Output:
 	// 0 false <nil>
@@ -324,12 +324,12 @@ func ExampleFromCursor() {
 
 // A counter with a time to live counts the requests of one window. Counters can also be listed and
 // deleted.
-func ExampleCache_AddWithTTL() {
+func ExampleCache_Add_expiry() {
 	ctx, c, stop := connect()
 	defer stop()
 	requests := c.Cache("requests")
 	for range 3 {
-		n, err := requests.AddWithTTL(ctx, "ann", 1, time.Minute)
+		n, err := requests.Add(ctx, "ann", 1, time.Minute)
 		if err != nil {
 			log.Fatal(err)
 		}

@@ -108,17 +108,17 @@ func ExampleClient_Request() {
 	ctx, c, stop := connect()
 	defer stop()
 
-	go c.Serve(ctx, "greetings", func(_ context.Context, name []byte) ([]byte, error) {
-		return fmt.Appendf(nil, "hello %s", name), nil
+	go c.Serve(ctx, "greetings", func(_ context.Context, request client.Envelope) (client.Envelope, error) {
+		return client.Envelope{Data: fmt.Appendf(nil, "hello %s", request.Data)}, nil
 	}, client.Concurrency(8))
-	reply, err := c.Request(ctx, "greetings", []byte("felix"))
+	reply, err := c.Request(ctx, "greetings", client.Envelope{Data: []byte("felix")})
 	for errors.Is(err, client.ErrNotFound) || errors.Is(err, client.ErrNoServer) { // Serve may not have registered yet
-		reply, err = c.Request(ctx, "greetings", []byte("felix"))
+		reply, err = c.Request(ctx, "greetings", client.Envelope{Data: []byte("felix")})
 	}
 	if err != nil {
 		log.Fatal(err)
 	}
-	fmt.Printf("%s\n", reply)
+	fmt.Printf("%s\n", reply.Data)
 	// Output: hello felix
 }
 

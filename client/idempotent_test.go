@@ -71,7 +71,7 @@ func testResentWritesApplyOnce(t *testing.T, transport Transport) {
 			do   func() (any, error)
 			want any
 		}{
-			{func() (any, error) { return k.Add(ctx, "sum", 2) }, int64(2*i + 2)},
+			{func() (any, error) { return k.Add(ctx, "sum", 2, 0) }, int64(2*i + 2)},
 			{func() (any, error) { return nil, k.Put(ctx, "put", value, 0) }, nil},
 			{func() (any, error) { _, ok, err := k.PutIf(ctx, "changed", value, 0, version); return ok, err }, true},
 			{func() (any, error) { _, ok, err := k.DeleteIf(ctx, "deleted", last); return ok, err }, true},

@@ -104,7 +104,7 @@ func testLostResponses(t *testing.T, b *fakeBroker) {
 		{wire.TypeCachePut, 2, func() error { return k.Put(ctx, "k", nil, 0) }},
 		{wire.TypeCachePutIf, 2, func() error { _, _, err := k.PutIf(ctx, "k", nil, 0, 1); return err }},
 		{wire.TypeCacheDeleteIf, 2, func() error { _, _, err := k.DeleteIf(ctx, "k", 1); return err }},
-		{wire.TypeCounterAdd, 2, func() error { _, err := k.Add(ctx, "k", 1); return err }},
+		{wire.TypeCounterAdd, 2, func() error { _, err := k.Add(ctx, "k", 1, 0); return err }},
 		{wire.TypeCommit, 2, func() error { _, err := c.Commit(ctx, "orders", "k", nil); return err }},
 		{wire.TypePublishIf, 2, func() error { _, _, err := c.PublishIf(ctx, "orders", 0, [][]byte{nil}); return err }},
 		{wire.TypeGroupDiscard, 2, func() error { return g.Discard(ctx, DeadLetter{}) }},
@@ -157,7 +157,7 @@ func testSharedStream(t *testing.T, b *fakeBroker) {
 	}
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
-	if _, err := k.Add(ended, "k", 1); !errors.Is(err, context.Canceled) || errors.Is(err, ErrOutcomeUnknown) {
+	if _, err := k.Add(ended, "k", 1, 0); !errors.Is(err, context.Canceled) || errors.Is(err, ErrOutcomeUnknown) {
 		t.Errorf("an add after the end of its context: %v", err)
 	}
 }
@@ -171,7 +171,7 @@ func TestUnsupportedRequestsAreNotSent(t *testing.T) {
 	if _, err := c.Commit(ctx, "orders", "k", nil); !errors.Is(err, ErrUnsupported) || count(wire.TypeCommit) > 0 {
 		t.Errorf("a commit: %v", err)
 	}
-	if _, err := c.Cache("values").Add(ctx, "k", 1); !errors.Is(err, ErrUnsupported) || count(wire.TypeCounterAdd) > 0 {
+	if _, err := c.Cache("values").Add(ctx, "k", 1, 0); !errors.Is(err, ErrUnsupported) || count(wire.TypeCounterAdd) > 0 {
 		t.Errorf("an add: %v", err)
 	}
 	b.set(func() { b.features &^= wire.FeatureBinaryPublishShard })

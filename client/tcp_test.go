@@ -328,15 +328,18 @@ func TestRequestOutlivesOtherConnections(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	served := make(chan error, 1)
 	go func() {
-		served <- server.Serve(ctx, "prices", func(_ context.Context, data []byte) ([]byte, error) {
-			if len(data) > 0 {
+		served <- server.Serve(ctx, "prices", func(_ context.Context, request Envelope) (Envelope, error) {
+			if len(request.Data) > 0 {
 				close(arrived)
 				<-release
 			}
-			return data, nil
+			return request, nil
 		})
 	}()
-	ask := func(data string) error { _, err := c.Request(within(t), "prices", []byte(data)); return err }
+	ask := func(data string) error {
+		_, err := c.Request(within(t), "prices", Envelope{Data: []byte(data)})
+		return err
+	}
 	eventually(t, "a server is registered", func() bool { return ask("") == nil })
 	slow := make(chan error, 1)
 	go func() { slow <- ask("slow") }()

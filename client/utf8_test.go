@@ -36,7 +36,7 @@ func TestKeysThatAreNotUTF8AreRejected(t *testing.T) {
 		"PutIf":        last(k.PutIf(ctx, bad, nil, 0, client.Absent)),
 		"Delete":       last(k.Delete(ctx, bad)),
 		"DeleteIf":     last(k.DeleteIf(ctx, bad, 0)),
-		"Add":          last(k.Add(ctx, bad, 1)),
+		"Add":          last(k.Add(ctx, bad, 1, 0)),
 		"Counter":      last(k.Counter(ctx, bad)),
 		"Watch key":    watch(client.WatchOptions{Key: bad}),
 		"Watch prefix": watch(client.WatchOptions{Prefix: bad}),

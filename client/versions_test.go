@@ -72,7 +72,7 @@ func TestFeaturesAreNegotiatedAgainAfterRollback(t *testing.T) {
 	count, _ := serveRequests(b)
 	c := b.dial(WithTransport(TCP))
 	b.set(func() { b.features &^= wire.FeatureCounters })
-	_, err := c.Cache("values").Add(within(t), "k", 1)
+	_, err := c.Cache("values").Add(within(t), "k", 1, 0)
 	if sent := count(wire.TypeCounterAdd); !errors.Is(err, ErrUnsupported) || sent > 0 {
 		t.Errorf("got %v after %d requests, want ErrUnsupported and no request", err, sent)
 	}

@@ -101,7 +101,7 @@ func TestCaches(t *testing.T) {
 			if sum := callMethod[int64](d, methodCall("counter_add", "values", "n", 3)); sum != 5*i+3 {
 				t.Fatalf("sum %d, want %d", sum, 5*i+3)
 			}
-			if sum, err := ours.Add(ctx, "n", 2); sum != 5*i+5 || err != nil {
+			if sum, err := ours.Add(ctx, "n", 2, 0); sum != 5*i+5 || err != nil {
 				t.Fatalf("our sum is %d, %v, want %d", sum, err, 5*i+5)
 			}
 		}

@@ -25,38 +25,23 @@ func (t *tracer) withTraceHeaders(ctx context.Context, e client.Envelope) client
 	return traced
 }
 
-// Request is like RequestWithHeaders for a request and a reply without headers of their own.
-func (c *Client) Request(ctx context.Context, stream string, data []byte) ([]byte, error) {
-	reply, err := c.RequestWithHeaders(ctx, stream, client.Envelope{Data: data})
-	return reply.Data, err
-}
-
-// RequestWithHeaders calls [client.Client.RequestWithHeaders] in a request span. If the server is traced
+// Request calls [client.Client.Request] in a request span. If the server is traced
 // too and replies, the span links to the server's process span.
-func (c *Client) RequestWithHeaders(
+func (c *Client) Request(
 	ctx context.Context, stream string, request client.Envelope,
 ) (client.Envelope, error) {
 	ctx, span := c.tracer.start(ctx, opRequest, stream)
 	defer span.End()
-	reply, err := c.Client.RequestWithHeaders(ctx, stream, c.tracer.withTraceHeaders(ctx, request))
+	reply, err := c.Client.Request(ctx, stream, c.tracer.withTraceHeaders(ctx, request))
 	if link := trace.LinkFromContext(c.tracer.extract(ctx, reply.Headers)); link.SpanContext.IsValid() {
 		span.AddLink(link)
 	}
 	return reply, recordError(span, err)
 }
 
-// Serve is like ServeWithHeaders for a handler that does not use headers.
-func (c *Client) Serve(ctx context.Context, stream string,
-	handler func(context.Context, []byte) ([]byte, error), options ...client.ServeOption) error {
-	return c.ServeWithHeaders(ctx, stream, func(ctx context.Context, request client.Envelope) (client.Envelope, error) {
-		reply, err := handler(ctx, request.Data)
-		return client.Envelope{Data: reply}, err
-	}, options...)
-}
-
-// ServeWithHeaders is like [client.Client.ServeWithHeaders], but calls handler in a process span, which is
+// Serve is like [client.Client.Serve], but calls handler in a process span, which is
 // a child of the request span. The reply carries the context of the process span, without baggage.
-func (c *Client) ServeWithHeaders(ctx context.Context, stream string,
+func (c *Client) Serve(ctx context.Context, stream string,
 	handler func(context.Context, client.Envelope) (client.Envelope, error), options ...client.ServeOption) error {
 	traced := func(ctx context.Context, request client.Envelope) (client.Envelope, error) {
 		ctx = c.tracer.extract(ctx, request.Headers)
@@ -68,5 +53,5 @@ func (c *Client) ServeWithHeaders(ctx context.Context, stream string,
 		}
 		return c.tracer.withTraceHeaders(baggage.ContextWithoutBaggage(ctx), reply), nil
 	}
-	return c.Client.ServeWithHeaders(ctx, stream, traced, options...)
+	return c.Client.Serve(ctx, stream, traced, options...)
 }

@@ -265,7 +265,7 @@ func TestLinksOnly(t *testing.T) {
 
 func TestRequestAndReplyShareTrace(t *testing.T) {
 	f := newFixture(t)
-	if _, err := f.c.Request(f.ctx, "orders", nil); !errors.Is(err, client.ErrNoServer) {
+	if _, err := f.c.Request(f.ctx, "orders", client.Envelope{}); !errors.Is(err, client.ErrNoServer) {
 		t.Fatalf("without a server: %v", err)
 	}
 	f.wantSpan(f.last("request orders"), trace.SpanKindProducer, "error.type=no_server")
@@ -275,24 +275,24 @@ func TestRequestAndReplyShareTrace(t *testing.T) {
 	ctx, cancel := context.WithCancel(f.ctx)
 	defer cancel()
 	serving.Go(func() {
-		err := f.c.Serve(ctx, "orders", func(ctx context.Context, data []byte) ([]byte, error) {
+		err := f.c.Serve(ctx, "orders", func(ctx context.Context, request client.Envelope) (client.Envelope, error) {
 			_, lookup := f.tracer.Start(ctx, "lookup")
 			defer lookup.End()
-			if len(data) == 0 {
-				return nil, errors.New("no item")
+			if len(request.Data) == 0 {
+				return client.Envelope{}, errors.New("no item")
 			}
-			return data, nil
+			return request, nil
 		})
 		if err != nil {
 			t.Errorf("Serve: %v", err)
 		}
 	})
-	reply, err := f.c.Request(ctx, "orders", []byte("tea"))
+	reply, err := f.c.Request(ctx, "orders", client.Envelope{Data: []byte("tea")})
 	for errors.Is(err, client.ErrNoServer) {
-		reply, err = f.c.Request(ctx, "orders", []byte("tea"))
+		reply, err = f.c.Request(ctx, "orders", client.Envelope{Data: []byte("tea")})
 	}
-	if err != nil || string(reply) != "tea" {
-		t.Fatalf("reply %q, %v", reply, err)
+	if err != nil || string(reply.Data) != "tea" {
+		t.Fatalf("reply %q, %v", reply.Data, err)
 	}
 	request, process := f.last("request orders"), f.last("process orders")
 	f.wantSpan(request, trace.SpanKindProducer, "operation.type=send")
@@ -301,7 +301,7 @@ func TestRequestAndReplyShareTrace(t *testing.T) {
 	f.wantRelations(process, request, request)
 	f.wantRelations(f.last("lookup"), process)
 
-	if _, err := f.c.Request(ctx, "orders", nil); err == nil {
+	if _, err := f.c.Request(ctx, "orders", client.Envelope{}); err == nil {
 		t.Fatal("the handler's error was lost")
 	}
 	f.wantSpan(f.last("request orders"), trace.SpanKindProducer, "error.type=*client.HandlerError")

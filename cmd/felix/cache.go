@@ -416,7 +416,7 @@ func (a *app) counterCommand() *cobra.Command {
 					return usageError(cmd, fmt.Sprintf("%q is not a 64-bit integer", args[2]))
 				}
 			}
-			sum, err := c.AddWithTTL(cmd.Context(), args[1], delta, ttl)
+			sum, err := c.Add(cmd.Context(), args[1], delta, ttl)
 			if err != nil {
 				return err
 			}

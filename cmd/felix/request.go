@@ -54,7 +54,7 @@ func (a *app) requestCommand() *cobra.Command {
 			defer c.Close()
 			ctx, cancel := context.WithTimeout(cmd.Context(), timeout)
 			defer cancel()
-			reply, err := c.RequestWithHeaders(ctx, args[0], request)
+			reply, err := c.Request(ctx, args[0], request)
 			if err != nil {
 				return err
 			}
@@ -150,7 +150,7 @@ func (a *app) serveCommand() *cobra.Command {
 				output, err := runHandlerCommand(ctx, command, environ, request.Data)
 				return client.Envelope{Headers: emptyReply.Headers, Data: output}, err
 			}
-			return c.ServeWithHeaders(ctx, stream, handler, client.Concurrency(concurrency))
+			return c.Serve(ctx, stream, handler, client.Concurrency(concurrency))
 		},
 	}
 	cmd.Flags().IntVar(&concurrency, "concurrency", runtime.NumCPU(), "maximum number of commands that run at once")

@@ -354,15 +354,15 @@ func TestEveryRouteRejectsUnauthorizedCallers(t *testing.T) {
 		var wg sync.WaitGroup
 		defer func() { cancel(); wg.Wait(); c.Close() }()
 		wg.Go(func() {
-			c.Serve(ctx, "default", func(context.Context, []byte) ([]byte, error) {
+			c.Serve(ctx, "default", func(context.Context, client.Envelope) (client.Envelope, error) {
 				close(handling)
 				<-ctx.Done()
-				return nil, nil
+				return client.Envelope{}, nil
 			})
 		})
 		wg.Go(func() {
 			for err := client.ErrNoServer; errors.Is(err, client.ErrNoServer) || errors.Is(err, client.ErrNotFound); {
-				_, err = c.Request(ctx, "default", nil)
+				_, err = c.Request(ctx, "default", client.Envelope{})
 			}
 		})
 		select {

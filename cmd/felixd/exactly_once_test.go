@@ -34,7 +34,7 @@ func TestWritesApplyExactlyOnceAcrossKills(t *testing.T) {
 		wg.Go(func() {
 			key, version := fmt.Sprint(n), client.Absent
 			for i := 1; !stop.Load(); i++ {
-				sum, err := k.Add(ctx, key, 1)
+				sum, err := k.Add(ctx, key, 1, 0)
 				if err != nil || sum != int64(i) {
 					t.Errorf("add %d of writer %d: %d, %v", i, n, sum, err)
 					return

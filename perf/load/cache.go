@@ -40,7 +40,7 @@ func (s *felixStream) newCacheClient(
 	switch {
 	case s.config.Scenario == ScenarioCounter:
 		k.sendRequest = func(ctx context.Context, key int, _ []byte) error {
-			_, err := k.cache.Add(ctx, counterName((key+index)%len(keys)), 1)
+			_, err := k.cache.Add(ctx, counterName((key+index)%len(keys)), 1, 0)
 			return err
 		}
 	case s.config.CacheGets:

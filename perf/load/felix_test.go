@@ -104,7 +104,7 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 		"watches":  {scenario: ScenarioWatch, change: func(c *Config) { c.Shards = 3 }},
 		"counters": {scenario: ScenarioCounter},
 		"counters, another add": {scenario: ScenarioCounter, void: "counters sum to", disturb: func(ctx context.Context, s *felixStream) error {
-			_, err := s.cacheClients[0].cache.Add(ctx, counterName(0), 1)
+			_, err := s.cacheClients[0].cache.Add(ctx, counterName(0), 1, 0)
 			return err
 		}},
 	} {

@@ -36,7 +36,7 @@ func TestLateTenantAfterAnotherHasFilledTheMemory(t *testing.T) {
 	operations := map[string]func(name string) error{
 		"put": func(name string) error { return c.Cache(name).Put(ctx, "k", nil, 0) },
 		"add": func(name string) error {
-			_, err := c.Cache(name).Add(ctx, "k", 1)
+			_, err := c.Cache(name).Add(ctx, "k", 1, 0)
 			return err
 		},
 		"publish": func(name string) error {

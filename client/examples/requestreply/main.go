@@ -41,7 +41,7 @@ func run(ctx context.Context) error {
 	}
 
 	// Requests are not queued for a server that starts later.
-	_, err = c.Request(ctx, stream, []byte("coffee"))
+	_, err = c.Request(ctx, stream, client.Envelope{Data: []byte("coffee")})
 	if errors.Is(err, client.ErrNoServer) {
 		fmt.Println("no server is running yet")
 	} else if err != nil {
@@ -79,12 +79,12 @@ func run(ctx context.Context) error {
 
 // lookUpPrice handles one request. Serve calls it concurrently, and its context ends when the
 // caller's deadline passes.
-func lookUpPrice(_ context.Context, item []byte) ([]byte, error) {
-	price, ok := prices[string(item)]
+func lookUpPrice(_ context.Context, request client.Envelope) (client.Envelope, error) {
+	price, ok := prices[string(request.Data)]
 	if !ok {
-		return nil, fmt.Errorf("%s is not on the menu", item)
+		return client.Envelope{}, fmt.Errorf("%s is not on the menu", request.Data)
 	}
-	return []byte(price), nil
+	return client.Envelope{Data: []byte(price)}, nil
 }
 
 // requestPrice calls the service, and retries while no server is running. That retry is always
@@ -94,9 +94,9 @@ func requestPrice(ctx context.Context, c *client.Client, item string) ([]byte, e
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	for {
-		price, err := c.Request(ctx, stream, []byte(item))
+		reply, err := c.Request(ctx, stream, client.Envelope{Data: []byte(item)})
 		if !errors.Is(err, client.ErrNoServer) {
-			return price, err
+			return reply.Data, err
 		}
 		time.Sleep(10 * time.Millisecond)
 	}

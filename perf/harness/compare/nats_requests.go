@@ -41,11 +41,13 @@ func (t requestTarget) Open(ctx context.Context, c load.Config) (load.Stream, er
 	s := &requestStream{caller: caller, server: server}
 	ctx, stop := context.WithCancelCause(ctx)
 	s.serveTask.Go(func() {
-		reply := func(_ context.Context, data []byte) ([]byte, error) { return data, nil }
+		reply := func(_ context.Context, request client.Envelope) (client.Envelope, error) {
+			return request, nil
+		}
 		stop(server.Serve(ctx, serviceStream, reply, client.Concurrency(t.maxConcurrentHandlers)))
 	})
 	for err = client.ErrNoServer; errors.Is(err, client.ErrNoServer); {
-		_, err = caller.Request(ctx, serviceStream, nil)
+		_, err = caller.Request(ctx, serviceStream, client.Envelope{})
 	}
 	if err != nil {
 		return nil, errors.Join(err, context.Cause(ctx), s.Close(ctx))
@@ -66,7 +68,7 @@ func (s *requestStream) NewPublisher(
 	p.useBlockingCalls(func(_ context.Context, stream string, record []byte) error {
 		// Use no deadline: felix would forward it to the server, which starts a timer. NATS does
 		// not.
-		_, err := s.caller.Request(context.Background(), stream, record)
+		_, err := s.caller.Request(context.Background(), stream, client.Envelope{Data: record})
 		return err
 	})
 	return p, nil

@@ -329,7 +329,7 @@ func (w *workload) addCacheActivities(transport client.Transport) {
 	})
 	w.add(prefix+" counter", frequently, func(ctx context.Context, iteration int) error {
 		const addsPerCounter = 4
-		_, err := cache.Add(ctx, fmt.Sprint("counter-", iteration/addsPerCounter), 1)
+		_, err := cache.Add(ctx, fmt.Sprint("counter-", iteration/addsPerCounter), 1, 0)
 		return err
 	})
 }

@@ -136,7 +136,7 @@ func (n *node) newCounterWriter() *timedWriter {
 	const name, key = "totals", "orders"
 	n.cli("cache", "create", name)
 	write := func(ctx context.Context, _ client.Offset) error {
-		_, err := n.client.Cache(name).Add(ctx, key, 1)
+		_, err := n.client.Cache(name).Add(ctx, key, 1, 0)
 		return err
 	}
 	count := func(restored *node) int64 {

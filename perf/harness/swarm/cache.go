@@ -118,7 +118,7 @@ func (u *cacheUser) step(maxBytes int) error {
 	case 4:
 		delta := int64(u.between(-100, 100))
 		u.counters[key] += delta
-		sum, err := u.cache.Add(u.ctx, key, delta)
+		sum, err := u.cache.Add(u.ctx, key, delta, 0)
 		if err == nil && sum != u.counters[key] {
 			u.failf("the counter %.20s is %d instead of %d", key, sum, u.counters[key])
 		}
@@ -198,7 +198,9 @@ func requestAndServe(a *app) {
 	var services, callers sync.WaitGroup
 	defer services.Wait()
 	defer stop()
-	echo := func(_ context.Context, request []byte) ([]byte, error) { return request, nil }
+	echo := func(_ context.Context, request client.Envelope) (client.Envelope, error) {
+		return request, nil
+	}
 	for range a.between(1, 2) {
 		services.Go(func() {
 			a.runSessions(ctx, func() bool { return false }, func(ctx context.Context) {
@@ -209,9 +211,9 @@ func requestAndServe(a *app) {
 	sizes := a.newSizeMix(name)
 	call := func() error {
 		request := newPayload(a.random, min(sizes.draw(a.random), maxCallBytes, a.frameBytes/2))
-		reply, err := caller.Request(a.ctx, name, request)
-		if err == nil && !bytes.Equal(reply, request) {
-			a.failf("the reply to %+v is %+v", digestOf(request), digestOf(reply))
+		reply, err := caller.Request(a.ctx, name, client.Envelope{Data: request})
+		if err == nil && !bytes.Equal(reply.Data, request) {
+			a.failf("the reply to %+v is %+v", digestOf(request), digestOf(reply.Data))
 		}
 		a.check(a.ctx, "request", err, client.ErrNoServer)
 		return err

@@ -36,13 +36,13 @@ func writeCache(s *tenant) {
 	cache := s.client.Cache("values")
 	for _, key := range []string{"plain", "deleted"} {
 		s.must(cache.Put(s.ctx, key, []byte("old"), 0))
-		s.must(errorOf(cache.Add(s.ctx, key, -7)))
+		s.must(errorOf(cache.Add(s.ctx, key, -7, 0)))
 	}
 	s.must(cache.Put(s.ctx, "plain", []byte("round 0"), 0))
 	s.must(cache.Put(s.ctx, "empty", []byte{}, 0))
 	s.must(cache.Put(s.ctx, "large", []byte(text(100<<10)), afterRounds))
 	s.must(cache.Put(s.ctx, "expiring", []byte("soon"), betweenRounds))
-	s.must(errorOf(cache.AddWithTTL(s.ctx, "expiring", 1<<40, betweenRounds)))
+	s.must(errorOf(cache.Add(s.ctx, "expiring", 1<<40, betweenRounds)))
 	s.must(errorOf(cache.Delete(s.ctx, "deleted")))
 	_, _, err := cache.DeleteCounter(s.ctx, "deleted")
 	s.must(err)
@@ -74,5 +74,5 @@ func checkCache(s *tenant) {
 		s.equal("counter "+key, sum, want)
 	}
 	s.must(cache.Put(s.ctx, "plain", fmt.Append(nil, "round ", s.round+1), 0))
-	s.must(errorOf(cache.Add(s.ctx, "plain", 10)))
+	s.must(errorOf(cache.Add(s.ctx, "plain", 10, 0)))
 }
