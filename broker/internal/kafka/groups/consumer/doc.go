@@ -1,6 +1,6 @@
 // Package consumer implements the membership of a Kafka group that uses the consumer protocol
 // (KIP-848). It does no I/O and reads no clock. Offsets, storage and permissions are the owner's
-// responsibility, and a [Group] is not safe for concurrent use.
+// responsibility, and a [Group] is not safe for concurrent use. Package share reuses [MemberTable].
 //
 // The broker assigns the partitions, and members follow independently of each other, with no
 // barrier. Three kinds of epoch track the progress:

@@ -41,7 +41,7 @@ func TestFailoverCausesNoRebalanceAndNoWrite(t *testing.T) {
 	for id, epoch := range map[string]int32{"x": 2, "z": 4} {
 		response, err := f.group.Heartbeat(f.now, &Heartbeat{
 			MemberID: id, MemberEpoch: epoch, RebalanceTimeout: -1,
-			ClientID: f.group.members[id].clientID, ClientHost: f.group.members[id].clientHost,
+			ClientID: f.group.members.Get(id).clientID, ClientHost: f.group.members.Get(id).clientHost,
 		})
 		if records := f.commit(); err != nil || response.MemberEpoch != epoch || records != 0 {
 			t.Errorf("member %s got %+v (error %v) and changed %d records", id, response, err, records)

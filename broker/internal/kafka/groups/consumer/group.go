@@ -18,9 +18,6 @@ const (
 	partitionOverheadBytes    = 96
 )
 
-// Never is the deadline of a group without members.
-const Never = time.Duration(math.MaxInt64)
-
 // Heartbeat intervals during a rebalance. The interval grows with the group, so that the group
 // sends at most 500 heartbeats per second.
 const (
@@ -53,14 +50,12 @@ type Group struct {
 	// Replicated state.
 	epoch           int32 // advances whenever the input of the assignor changes
 	assignmentEpoch int32 // the group epoch for which the target assignment was computed
-	members         map[string]*member
+	members         MemberTable[*member]
 	topicsHash      uint64 // hash of the topic metadata of the group epoch
 
 	// Indexes of the replicated state.
-	instances   map[string]*member // static members by instance ID
-	subscribers map[string]int     // number of subscribers by topic name
-	memberBytes int64              // sum of the members' memoryBytes
-	held        map[Partition]bool // partitions that are assigned to a member or being revoked
+	instances map[string]*member // static members by instance ID
+	held      map[Partition]bool // partitions that are assigned to a member or being revoked
 
 	topics         map[string]Topic // the subscribed topics that existed at the last lookup
 	partitionCount int64            // sum over topics
@@ -68,7 +63,6 @@ type Group struct {
 	settledAt      time.Duration // end of the short heartbeat intervals after an assignment
 	nextAssignment time.Duration // earliest time of the next assignment
 	nextLookup     time.Duration // earliest time of the next lookup of unchanged subscriptions
-	nextDeadline   time.Duration // lower bound of the members' deadlines
 
 	// The records that TakeChanges must write or delete. The maps are keyed by member ID.
 	headerChanged      bool
@@ -82,12 +76,10 @@ func New(config Config) *Group {
 		config:             config,
 		epoch:              initialEpoch,
 		assignmentEpoch:    initialEpoch,
-		members:            map[string]*member{},
+		members:            NewMemberTable[*member](),
 		topics:             map[string]Topic{},
 		instances:          map[string]*member{},
-		subscribers:        map[string]int{},
 		held:               map[Partition]bool{},
-		nextDeadline:       Never,
 		headerChanged:      true,
 		changedProfiles:    map[string]bool{},
 		changedAssignments: map[string]bool{},
@@ -95,11 +87,11 @@ func New(config Config) *Group {
 }
 
 // MemberCount returns the number of members, including static members that are away.
-func (g *Group) MemberCount() int { return len(g.members) }
+func (g *Group) MemberCount() int { return g.members.Len() }
 
 // Regex returns the regular expression to which a member subscribes, or "" if there is none.
 func (g *Group) Regex(memberID string) string {
-	if m := g.members[memberID]; m != nil {
+	if m := g.members.Get(memberID); m != nil {
 		return m.regex
 	}
 	return ""
@@ -110,15 +102,14 @@ func (g *Group) markChanged(memberID string) { g.changedAssignments[memberID] = 
 // MemoryBytes returns the approximate memory of the group, in constant time.
 func (g *Group) MemoryBytes() int64 {
 	partitions := max(g.partitionCount, int64(len(g.held)))
-	return groupOverheadBytes + g.memberBytes + int64(len(g.subscribers))*topicOverheadBytes +
+	return groupOverheadBytes + g.members.MemoryBytes() + int64(len(g.members.Subscribers()))*topicOverheadBytes +
 		partitions*partitionOverheadBytes
 }
 
 // Shrink releases the memory that the group keeps for removed members, subscriptions and partitions.
 func (g *Group) Shrink() {
-	g.members = maps.Collect(maps.All(g.members))
+	g.members.Shrink()
 	g.instances = maps.Collect(maps.All(g.instances))
-	g.subscribers = maps.Collect(maps.All(g.subscribers))
 	g.held = maps.Collect(maps.All(g.held))
 	g.topics = maps.Collect(maps.All(g.topics))
 	g.changedProfiles = maps.Collect(maps.All(g.changedProfiles))
@@ -126,16 +117,10 @@ func (g *Group) Shrink() {
 }
 
 // NextDeadline returns the time at which the owner must call Expire, or Never. It takes constant time.
-func (g *Group) NextDeadline() time.Duration { return g.nextDeadline }
+func (g *Group) NextDeadline() time.Duration { return g.members.NextDeadline() }
 
 func (g *Group) renewSession(now time.Duration, m *member) {
-	m.sessionDeadline = g.deadlineAt(now + g.config.SessionTimeout)
-}
-
-// deadlineAt includes the given time in NextDeadline and returns it.
-func (g *Group) deadlineAt(at time.Duration) time.Duration {
-	g.nextDeadline = min(g.nextDeadline, at)
-	return at
+	m.sessionDeadline = g.members.WatchDeadline(now + g.config.SessionTimeout)
 }
 
 func (g *Group) advanceEpoch() {
@@ -191,7 +176,7 @@ func (g *Group) Heartbeat(now time.Duration, h *Heartbeat) (Response, error) {
 
 // findMember returns the member that a heartbeat continues or replaces, or nil for a new member.
 func (g *Group) findMember(h *Heartbeat) (*member, error) {
-	m := g.members[h.MemberID]
+	m := g.members.Get(h.MemberID)
 	joins := h.MemberEpoch == JoinEpoch
 	if h.InstanceID != nil {
 		instance := g.instances[*h.InstanceID]
@@ -240,7 +225,7 @@ func (m *member) isAssignedAll(partitions []Partition) bool {
 
 // ChangesProfile reports whether h would rewrite the stored subscription and settings of a member that stays.
 func (g *Group) ChangesProfile(h *Heartbeat) bool {
-	m := g.members[h.MemberID]
+	m := g.members.Get(h.MemberID)
 	if m == nil || h.MemberEpoch < JoinEpoch {
 		return false
 	}
@@ -295,18 +280,18 @@ func unionOf(names, matches []string) []string {
 
 // checkLimits returns an *Error if the group has no capacity for a new member or a larger profile.
 func (g *Group) checkLimits(m *member, isNew bool, updated *profile) error {
-	growth := updated.memoryBytes()
+	growth := updated.MemoryBytes()
 	if !isNew {
-		growth -= m.memoryBytes()
+		growth -= m.MemoryBytes()
 	}
 	for _, name := range updated.topics {
-		if g.subscribers[name] == 0 {
+		if g.members.Subscribers()[name] == 0 {
 			topic, _ := g.config.Lookup(name)
 			growth += topicOverheadBytes + int64(topic.Partitions)*partitionOverheadBytes
 		}
 	}
 	switch {
-	case isNew && len(g.members) >= g.config.MaxMembers:
+	case isNew && g.members.Len() >= g.config.MaxMembers:
 		return reject(GroupMaxSizeReached, "the group has reached its limit of %d members", g.config.MaxMembers)
 	case len(updated.topics) > MaxTopics:
 		return reject(GroupMaxSizeReached, "the member subscribes to %d topics; use at most %d",
@@ -339,14 +324,10 @@ func (g *Group) update(m *member, isNew bool, id string, updated profile) {
 
 // add inserts a member into the group and its indexes.
 func (g *Group) add(m *member) {
-	g.members[m.id] = m
+	g.members.Add(m)
 	if m.instanceID != "" {
 		g.instances[m.instanceID] = m
 	}
-	for _, name := range m.topics {
-		g.subscribers[name]++
-	}
-	g.memberBytes += m.memoryBytes()
 	for _, held := range slices.Concat(m.assigned, m.revoking) {
 		g.held[held.Partition] = true
 	}
@@ -354,15 +335,8 @@ func (g *Group) add(m *member) {
 
 // remove is the reverse of add.
 func (g *Group) remove(m *member) {
-	delete(g.members, m.id)
+	g.members.Remove(m)
 	delete(g.instances, m.instanceID)
-	for _, name := range m.topics {
-		g.subscribers[name]--
-		if g.subscribers[name] == 0 {
-			delete(g.subscribers, name)
-		}
-	}
-	g.memberBytes -= m.memoryBytes()
 	g.release(m.assigned)
 	g.release(m.revoking)
 	g.markChanged(m.id)
@@ -373,15 +347,14 @@ func (g *Group) remove(m *member) {
 func (g *Group) evict(m *member) {
 	g.remove(m)
 	g.advanceEpoch()
-	if len(g.members) == 0 {
+	if g.members.Len() == 0 {
 		g.assignmentEpoch = g.epoch // nothing is left to assign
 		// New maps release the memory of the old maps.
 		g.topics = map[string]Topic{}
-		g.subscribers = map[string]int{}
+		g.members = NewMemberTable[*member]()
 		g.held = map[Partition]bool{}
 		g.partitionCount = 0
 		g.topicsHash = 0
-		g.nextDeadline = Never
 	}
 }
 
@@ -409,32 +382,20 @@ func (g *Group) interval(now time.Duration, m *member) time.Duration {
 	if m.isReconciled(g.epoch) && now >= g.settledAt {
 		return regular
 	}
-	return min(regular, max(minRebalanceInterval, time.Duration(len(g.members))*rebalanceIntervalPerMember))
+	return min(regular, max(minRebalanceInterval, time.Duration(g.members.Len())*rebalanceIntervalPerMember))
 }
 
 // Expire removes the members that have exceeded the session timeout or their rebalance timeout.
-func (g *Group) Expire(now time.Duration) {
-	if now < g.nextDeadline {
-		return
-	}
-	g.nextDeadline = Never
-	for _, m := range g.members {
-		if now >= m.deadline() {
-			g.evict(m)
-		} else {
-			g.deadlineAt(m.deadline())
-		}
-	}
-}
+func (g *Group) Expire(now time.Duration) { g.members.Expire(now, g.evict) }
 
 // CheckCommit returns an *Error unless a member may commit offsets for all the partitions. An
 // earlier epoch is valid for a partition that the member has held since that epoch (KIP-1251). A
 // negative epoch, which tools and consumers without a subscription send, needs an empty group.
 func (g *Group) CheckCommit(memberID string, epoch int32, partitions iter.Seq[Partition]) error {
-	if epoch < 0 && len(g.members) == 0 {
+	if epoch < 0 && g.members.Len() == 0 {
 		return nil
 	}
-	m := g.members[memberID]
+	m := g.members.Get(memberID)
 	switch {
 	case m == nil:
 		return unknownMember(memberID)
@@ -458,7 +419,7 @@ func (g *Group) CheckCommit(memberID string, epoch int32, partitions iter.Seq[Pa
 // CheckFetch returns an *Error unless a member has the given epoch. A request without a member ID
 // and with a negative epoch comes from a tool and is always valid.
 func (g *Group) CheckFetch(memberID string, epoch int32) error {
-	m := g.members[memberID]
+	m := g.members.Get(memberID)
 	switch {
 	case memberID == "" && epoch < 0:
 		return nil
@@ -478,12 +439,12 @@ func staleEpoch(m *member, epoch int32) error {
 // State returns Kafka's name for the state of the group: Empty, Assigning, Reconciling or Stable.
 func (g *Group) State() string {
 	switch {
-	case len(g.members) == 0:
+	case g.members.Len() == 0:
 		return "Empty"
 	case g.assignmentEpoch != g.epoch:
 		return "Assigning"
 	}
-	for _, m := range g.members {
+	for m := range g.members.All() {
 		if !m.isReconciled(g.assignmentEpoch) {
 			return "Reconciling"
 		}
@@ -520,7 +481,7 @@ func (g *Group) Describe() Description {
 	for name, topic := range g.topics {
 		d.Topics[topic.ID] = name
 	}
-	for _, m := range g.members {
+	for m := range g.members.All() {
 		held := partitionsOf(slices.Concat(m.assigned, m.revoking))
 		slices.SortFunc(held, Partition.compare)
 		d.Members = append(d.Members, MemberDescription{

@@ -21,6 +21,9 @@ type member struct {
 	revokeDeadline  time.Duration
 }
 
+func (m *member) ID() string             { return m.id }
+func (m *member) Subscription() []string { return m.topics }
+
 // A profile is the information that a member provides about itself.
 type profile struct {
 	instanceID       string // empty for a dynamic member
@@ -87,9 +90,9 @@ func (p *profile) equal(q *profile) bool {
 		p.hasSameSubscription(q)
 }
 
-// memoryBytes returns the approximate memory of a member without its partitions. It exceeds the size
+// MemoryBytes returns the approximate memory of a member without its partitions. It exceeds the size
 // of the member's records.
-func (p *profile) memoryBytes() int64 {
+func (p *profile) MemoryBytes() int64 {
 	bytes := memberOverheadBytes + len(p.instanceID) + len(p.rackID) + len(p.clientID) + len(p.clientHost)
 	for _, name := range slices.Concat(p.names, p.matches) {
 		bytes += subscriptionOverheadBytes + len(name)
@@ -102,8 +105,8 @@ func (m *member) isReconciled(assignmentEpoch int32) bool {
 	return m.epoch == assignmentEpoch && len(m.revoking) == 0 && len(m.assigned) == len(m.target)
 }
 
-// deadline returns the time at which the member is removed unless it makes progress.
-func (m *member) deadline() time.Duration {
+// Deadline returns the time at which the member is removed unless it makes progress.
+func (m *member) Deadline() time.Duration {
 	if len(m.revoking) > 0 && m.revokeDeadline < m.sessionDeadline {
 		return m.revokeDeadline
 	}
@@ -134,7 +137,7 @@ func (g *Group) reconcile(now time.Duration, m *member, owned []Partition) (chan
 		// The member stays in its epoch, so that it can still commit the offsets of these partitions.
 		m.assigned = kept
 		m.revoking = lost
-		m.revokeDeadline = g.deadlineAt(now + m.rebalanceTimeout)
+		m.revokeDeadline = g.members.WatchDeadline(now + m.rebalanceTimeout)
 		g.markChanged(m.id)
 		return true
 	}

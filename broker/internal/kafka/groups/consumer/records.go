@@ -40,7 +40,7 @@ func (g *Group) TakeChanges(write func(key string, value []byte)) {
 	take := func(kind string, changed map[string]bool, encode func(*member) []byte) {
 		for id := range changed {
 			var value []byte
-			if m := g.members[id]; m != nil {
+			if m := g.members.Get(id); m != nil {
 				value = encode(m)
 			}
 			write(kind+id, value)
@@ -139,10 +139,10 @@ func Restore(config Config, now time.Duration, records map[string][]byte) (*Grou
 			return nil, fmt.Errorf("restore consumer group: member %q shares a partition or its instance ID", id)
 		}
 		g.renewSession(now, m)
-		m.revokeDeadline = g.deadlineAt(now + m.rebalanceTimeout)
+		m.revokeDeadline = g.members.WatchDeadline(now + m.rebalanceTimeout)
 	}
-	if len(records) != 1+2*len(g.members) {
-		return nil, fmt.Errorf("restore consumer group: %d records for %d members", len(records), len(g.members))
+	if len(records) != 1+2*g.members.Len() {
+		return nil, fmt.Errorf("restore consumer group: %d records for %d members", len(records), g.members.Len())
 	}
 	g.lookUpTopics(now)
 	return g, nil

@@ -66,9 +66,13 @@ func (s *simulation) heartbeat(c *simulatedClient, faults bool) {
 	}
 	s.commit()
 	if faults && s.random.IntN(25) == 0 {
-		before := fmt.Sprint(s.group.Describe().Members, s.group.epoch, s.group.memberBytes, len(s.group.held))
+		snapshot := func() string {
+			g := s.group
+			return fmt.Sprint(g.Describe().Members, g.epoch, g.members.MemoryBytes(), len(g.held))
+		}
+		before := snapshot()
 		s.failOver()
-		after := fmt.Sprint(s.group.Describe().Members, s.group.epoch, s.group.memberBytes, len(s.group.held))
+		after := snapshot()
 		if after != before {
 			s.t.Fatalf("a failover changed the group from\n%s to\n%s", before, after)
 		}
@@ -103,7 +107,7 @@ func (s *simulation) advance(d time.Duration) {
 	s.commit()
 	for _, c := range s.clients {
 		wasMember := slices.ContainsFunc(before, func(m MemberDescription) bool { return m.ID == c.id })
-		if wasMember && s.group.members[c.id] == nil {
+		if wasMember && s.group.members.Get(c.id) == nil {
 			c.owned, c.assigned = nil, nil
 		}
 	}
@@ -166,7 +170,7 @@ func (s *simulation) checkSafety() map[Partition]*simulatedClient {
 	}
 	for p, owner := range owners {
 		for _, c := range s.clients {
-			m := s.group.members[c.id]
+			m := s.group.members.Get(c.id)
 			hasOldEpoch := c != owner && m != nil && m.epoch != c.epoch
 			if hasOldEpoch && s.group.CheckCommit(c.id, c.epoch, slices.Values([]Partition{p})) == nil {
 				s.t.Fatalf("%s may commit %v, which %s consumes, with an old epoch", c.id, p, owner.id)
@@ -205,7 +209,7 @@ func (s *simulation) checkConvergence() {
 				}
 			}
 		}
-		if s.group.subscribers[name] > 0 {
+		if s.group.members.Subscribers()[name] > 0 {
 			subscribed += int(topic.Partitions)
 		}
 	}

@@ -50,20 +50,20 @@ const (
 
 // Topics returns the topics to which a member subscribes by name or by regular expression. Topics
 // that do not exist are included.
-func (g *Group) Topics() iter.Seq[string] { return maps.Keys(g.subscribers) }
+func (g *Group) Topics() iter.Seq[string] { return maps.Keys(g.members.Subscribers()) }
 
 // lookUpTopics replaces g.topics with the current metadata, and returns a hash of that metadata.
 func (g *Group) lookUpTopics(now time.Duration) (hash uint64) {
 	clear(g.topics)
 	g.partitionCount = 0
-	for name := range g.subscribers {
+	for name := range g.members.Subscribers() {
 		if topic, exists := g.config.Lookup(name); exists {
 			g.topics[name] = topic
 			g.partitionCount += int64(topic.Partitions)
 			hash += topic.hash()
 		}
 	}
-	g.nextLookup = now + time.Duration(len(g.subscribers))*pausePerWork
+	g.nextLookup = now + time.Duration(len(g.members.Subscribers()))*pausePerWork
 	return hash
 }
 
@@ -79,7 +79,7 @@ func (t Topic) hash() uint64 {
 // assignor returns the assignor that most members have asked for. Uniform wins a tie.
 func (g *Group) assignor() string {
 	votes := map[string]int{}
-	for _, m := range g.members {
+	for m := range g.members.All() {
 		votes[m.assignor]++
 	}
 	if votes[Range] > votes[Uniform] {
@@ -90,8 +90,8 @@ func (g *Group) assignor() string {
 
 // assign computes the target assignment for the group epoch.
 func (g *Group) assign(now time.Duration) {
-	members := make([]*assignee, 0, len(g.members))
-	for _, m := range g.members {
+	members := make([]*assignee, 0, g.members.Len())
+	for m := range g.members.All() {
 		members = append(members, &assignee{member: m})
 	}
 	// Static members keep their position, and thus their range, when their member IDs change.

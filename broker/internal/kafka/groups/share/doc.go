@@ -1,5 +1,6 @@
 // Package share implements the membership of a Kafka share group (KIP-932). It does no I/O and reads no clock, and a
-// [Group] is not safe for concurrent use. Package sharequeue delivers the records.
+// [Group] is not safe for concurrent use. Package sharequeue delivers the records. The members and their sessions are
+// kept in a [consumer.MemberTable].
 //
 // A share group has members, settings and topics. A topic belongs to the group once the owner has created the native
 // consumer group of the same name in its partitions, and has reported that with [Group.AddTopic]. The topic stays after

@@ -55,14 +55,12 @@ type Group struct {
 	config Config
 
 	epoch    int32 // the highest epoch of any member; it also advances when a member leaves
-	members  map[string]*member
+	members  consumer.MemberTable[*member]
 	topics   map[string]Topic
 	settings map[string]string // replaced instead of modified
 
-	subscribers  map[string]int // number of subscribers by topic name
-	memoryBytes  int64
-	nextDeadline time.Duration   // lower bound of the members' deadlines
-	changed      map[string]bool // keys of the records that TakeChanges must write or delete
+	topicBytes int64           // the approximate memory of topics
+	changed    map[string]bool // keys of the records that TakeChanges must write or delete
 }
 
 type member struct {
@@ -73,13 +71,17 @@ type member struct {
 	deadline       time.Duration
 }
 
+func (m *member) ID() string              { return m.id }
+func (m *member) Subscription() []string  { return m.names }
+func (m *member) Deadline() time.Duration { return m.deadline }
+
 // A profile holds the fields that a member chooses.
 type profile struct {
 	id, rackID, clientID, clientHost string
 	names                            []string // sorted; replaced instead of modified
 }
 
-func (p *profile) memoryBytes() int64 {
+func (p *profile) MemoryBytes() int64 {
 	bytes := memberOverheadBytes + len(p.id) + len(p.rackID) + len(p.clientID) + len(p.clientHost)
 	for _, name := range p.names {
 		bytes += nameOverheadBytes + len(name)
@@ -90,8 +92,8 @@ func (p *profile) memoryBytes() int64 {
 // New returns an empty group, which has no records.
 func New(config Config) *Group {
 	return &Group{
-		config: config, members: map[string]*member{}, topics: map[string]Topic{}, subscribers: map[string]int{},
-		changed: map[string]bool{}, memoryBytes: groupOverheadBytes, nextDeadline: consumer.Never,
+		config: config, members: consumer.NewMemberTable[*member](), topics: map[string]Topic{},
+		changed: map[string]bool{},
 	}
 }
 
@@ -177,11 +179,11 @@ func (g *Group) Heartbeat(now time.Duration, h *Heartbeat) (Response, error) {
 
 // findMember returns the member that has sent a heartbeat, or nil for a new member.
 func (g *Group) findMember(h *Heartbeat) (*member, error) {
-	m := g.members[h.MemberID]
+	m := g.members.Get(h.MemberID)
 	switch {
 	case m == nil && h.MemberEpoch != consumer.JoinEpoch:
 		return nil, reject(consumer.UnknownMemberID, "member %q is not in the group; join again", h.MemberID)
-	case m == nil && len(g.members) >= MaxMembers:
+	case m == nil && g.members.Len() >= MaxMembers:
 		return nil, reject(consumer.GroupMaxSizeReached, "the group has reached its limit of %d members", MaxMembers)
 	case h.MemberEpoch <= consumer.JoinEpoch, h.MemberEpoch == m.epoch, h.MemberEpoch == m.previousEpoch:
 		return m, nil
@@ -209,7 +211,7 @@ func updatedProfile(m *member, h *Heartbeat) (p profile) {
 
 // ChangesProfile reports whether h would add a member, or rewrite the stored subscription of a member that stays.
 func (g *Group) ChangesProfile(h *Heartbeat) bool {
-	m := g.members[h.MemberID]
+	m := g.members.Get(h.MemberID)
 	if m == nil || h.MemberEpoch == consumer.LeaveEpoch {
 		return h.MemberEpoch == consumer.JoinEpoch
 	}
@@ -221,9 +223,9 @@ func (g *Group) ChangesProfile(h *Heartbeat) bool {
 // updateMember applies the fields of h to m, or adds a member if m is nil.
 func (g *Group) updateMember(m *member, h *Heartbeat) (*member, error) {
 	updated := updatedProfile(m, h)
-	growth := updated.memoryBytes()
+	growth := updated.MemoryBytes()
 	if m != nil {
-		growth -= m.memoryBytes()
+		growth -= m.MemoryBytes()
 	}
 	if err := g.checkGrowth(growth); err != nil {
 		return nil, err
@@ -231,10 +233,10 @@ func (g *Group) updateMember(m *member, h *Heartbeat) (*member, error) {
 	if m == nil {
 		m = new(member)
 	} else {
-		g.remove(m)
+		g.members.Remove(m)
 	}
 	m.profile = updated
-	g.add(m)
+	g.members.Add(m)
 	g.changed[kindMember+m.id] = true
 	return m, nil
 }
@@ -242,9 +244,9 @@ func (g *Group) updateMember(m *member, h *Heartbeat) (*member, error) {
 func (g *Group) checkGrowth(bytes int64) error {
 	switch {
 	case bytes <= 0:
-	case g.memoryBytes+bytes > g.config.MaxBytes:
+	case g.MemoryBytes()+bytes > g.config.MaxBytes:
 		return reject(consumer.GroupMaxSizeReached, "the group's members and topics would need %d bytes, and the "+
-			"limit is %d; use several groups", g.memoryBytes+bytes, g.config.MaxBytes)
+			"limit is %d; use several groups", g.MemoryBytes()+bytes, g.config.MaxBytes)
 	case !g.config.AllowsGrowth(bytes):
 		return reject(consumer.GroupMaxSizeReached, "the tenant has no memory for %d more bytes of this group; "+
 			"delete unused groups or raise the tenant's quota", bytes)
@@ -252,34 +254,13 @@ func (g *Group) checkGrowth(bytes int64) error {
 	return nil
 }
 
-// add inserts a member into the group and its indexes.
-func (g *Group) add(m *member) {
-	g.members[m.id] = m
-	g.memoryBytes += m.memoryBytes()
-	for _, name := range m.names {
-		g.subscribers[name]++
-	}
-}
-
-// remove is the reverse of add.
-func (g *Group) remove(m *member) {
-	delete(g.members, m.id)
-	g.memoryBytes -= m.memoryBytes()
-	for _, name := range m.names {
-		g.subscribers[name]--
-		if g.subscribers[name] == 0 {
-			delete(g.subscribers, name)
-		}
-	}
-}
-
 // evict removes a member and its record.
 func (g *Group) evict(m *member) {
-	g.remove(m)
+	g.members.Remove(m)
 	g.advanceEpoch()
 	g.changed[kindMember+m.id] = true
-	if len(g.members) == 0 {
-		g.nextDeadline = consumer.Never
+	if g.members.Len() == 0 {
+		g.members = consumer.NewMemberTable[*member]() // has no deadline
 	}
 }
 
@@ -289,8 +270,7 @@ func (g *Group) advanceEpoch() {
 }
 
 func (g *Group) renewSession(now time.Duration, m *member) {
-	m.deadline = now + g.config.SessionTimeout
-	g.nextDeadline = min(g.nextDeadline, m.deadline)
+	m.deadline = g.members.WatchDeadline(now + g.config.SessionTimeout)
 }
 
 // assignmentOf returns the partitions of a member. The result is not nil.
@@ -357,7 +337,7 @@ func (g *Group) AddTopic(topic Topic) error {
 		if err := g.checkGrowth(topicBytes(topic.Name)); err != nil {
 			return err
 		}
-		g.memoryBytes += topicBytes(topic.Name)
+		g.topicBytes += topicBytes(topic.Name)
 	}
 	g.topics[topic.Name] = topic
 	g.changed[kindTopic+topic.Name] = true
@@ -371,7 +351,7 @@ func topicBytes(name string) int64 { return int64(nameOverheadBytes + len(name))
 func (g *Group) RemoveTopic(name string) {
 	if _, wasAdded := g.topics[name]; wasAdded {
 		delete(g.topics, name)
-		g.memoryBytes -= topicBytes(name)
+		g.topicBytes -= topicBytes(name)
 		g.changed[kindTopic+name] = true
 	}
 }
@@ -398,13 +378,13 @@ func (g *Group) AddedTopics() (topics []Topic) {
 // TopicNames yields the names of the subscribed topics and of AddedTopics, each once.
 func (g *Group) TopicNames() iter.Seq[string] {
 	return func(yield func(string) bool) {
-		for name := range g.subscribers {
+		for name := range g.members.Subscribers() {
 			if !yield(name) {
 				return
 			}
 		}
 		for name := range g.topics {
-			if g.subscribers[name] > 0 {
+			if g.members.Subscribers()[name] > 0 {
 				continue
 			}
 			if _, ok := g.currentTopic(name); ok && !yield(name) {
@@ -434,37 +414,29 @@ func (g *Group) ChangeSettings(changes map[string]string) {
 func (g *Group) HasLastingState() bool { return len(g.topics) > 0 || len(g.settings) > 0 }
 
 // MemberCount returns the number of members.
-func (g *Group) MemberCount() int { return len(g.members) }
+func (g *Group) MemberCount() int { return g.members.Len() }
 
 // MemoryBytes returns the approximate memory of the group, in constant time.
-func (g *Group) MemoryBytes() int64 { return g.memoryBytes }
+func (g *Group) MemoryBytes() int64 {
+	return groupOverheadBytes + g.members.MemoryBytes() + g.topicBytes
+}
 
 // Shrink releases the memory that the group keeps for removed members and topics.
 func (g *Group) Shrink() {
-	g.members = maps.Collect(maps.All(g.members))
+	g.members.Shrink()
 	g.topics = maps.Collect(maps.All(g.topics))
-	g.subscribers = maps.Collect(maps.All(g.subscribers))
 	g.changed = maps.Collect(maps.All(g.changed))
 }
 
 // NextDeadline returns the time at which the owner must call Expire, or consumer.Never.
-func (g *Group) NextDeadline() time.Duration { return g.nextDeadline }
+func (g *Group) NextDeadline() time.Duration { return g.members.NextDeadline() }
 
 // Expire removes the members that have exceeded the session timeout.
-func (g *Group) Expire(now time.Duration) {
-	g.nextDeadline = consumer.Never
-	for _, m := range g.members {
-		if now >= m.deadline {
-			g.evict(m)
-		} else {
-			g.nextDeadline = min(g.nextDeadline, m.deadline)
-		}
-	}
-}
+func (g *Group) Expire(now time.Duration) { g.members.Expire(now, g.evict) }
 
 // State returns Kafka's name for the state of the group: Empty or Stable.
 func (g *Group) State() string {
-	if len(g.members) == 0 {
+	if g.members.Len() == 0 {
 		return "Empty"
 	}
 	return "Stable"
@@ -488,8 +460,8 @@ type MemberDescription struct {
 // Describe returns a snapshot of the group.
 func (g *Group) Describe() Description {
 	d := Description{State: g.State(), Epoch: g.epoch, Topics: g.AddedTopics()}
-	for _, id := range slices.Sorted(maps.Keys(g.members)) {
-		m := g.members[id]
+	byID := func(a, b *member) int { return cmp.Compare(a.id, b.id) }
+	for _, m := range slices.SortedFunc(g.members.All(), byID) {
 		d.Members = append(d.Members, MemberDescription{m.id, m.rackID, m.clientID, m.clientHost, m.epoch, m.names})
 	}
 	return d

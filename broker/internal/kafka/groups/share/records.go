@@ -35,7 +35,7 @@ func (g *Group) TakeChanges(write func(key string, value []byte)) {
 
 // encode returns the value of a record, or nil if the record does not exist.
 func (g *Group) encode(kind, name string) (b []byte) {
-	m := g.members[name]
+	m := g.members.Get(name)
 	topic, hasTopic := g.topics[name]
 	switch {
 	case kind == kindHeader:
@@ -87,11 +87,11 @@ func (g *Group) decode(now time.Duration, kind, name string, value []byte) bool 
 		for range d.ListLen() {
 			m.names = append(m.names, string(d.Bytes()))
 		}
-		g.add(m)
+		g.members.Add(m)
 		g.renewSession(now, m)
 	case kindTopic:
 		g.topics[name] = Topic{Name: name, StreamID: d.Uvarint(), Partitions: readInt32()}
-		g.memoryBytes += topicBytes(name)
+		g.topicBytes += topicBytes(name)
 	default:
 		return false
 	}
