@@ -17,19 +17,12 @@ const (
 	finalBackupDivisor = 4
 )
 
-// newArchiver returns the broker's part of the continuous backup, or nil without an object store.
-func (b *Broker) newArchiver() *continuous.Archiver {
-	if b.bucket == nil {
-		return nil
-	}
-	return continuous.New(b.archiverConfig())
-}
-
+// archiverConfig configures the broker's part of the continuous backup. The broker must have an object store.
 func (b *Broker) archiverConfig() continuous.Config {
 	return continuous.Config{
-		Settings:    b.bucket.Settings(),
-		Store:       b.bucket.Store(),
-		Ownership:   b.bucket,
+		Settings:    b.objects.bucket.Settings(),
+		Store:       b.objects.bucket.Store(),
+		Ownership:   b.objects.bucket,
 		Catalog:     b.catalog,
 		Node:        b.membership.Node,
 		Standalone:  b.store,
@@ -43,21 +36,24 @@ func (b *Broker) archiverConfig() continuous.Config {
 	}
 }
 
-func (b *Broker) handleArchiverQuery(ctx context.Context, r continuous.Request) (continuous.Response, error) {
-	if b.archiver == nil {
+func (o *objectStorage) handleArchiverQuery(ctx context.Context, r continuous.Request) (continuous.Response, error) {
+	if o.archiver == nil {
 		return continuous.Response{Error: "it has no object store; start every broker with the same object_store"}, nil
 	}
-	return b.archiver.Handle(ctx, r)
+	return o.archiver.Handle(ctx, r)
 }
 
-// drainAndBackUp drains the broker within limit, and ends with a round of the continuous backup if there is one.
-func (b *Broker) drainAndBackUp(ctx context.Context, limit time.Duration) error {
-	if b.archiver == nil {
-		return b.drainWithin(ctx, limit)
+// drainAndBackUp calls drain with a part of limit, and ends with a round of the continuous backup. Without an object
+// store, drain gets the whole limit.
+func (o *objectStorage) drainAndBackUp(
+	ctx context.Context, limit time.Duration, drain func(context.Context, time.Duration) error,
+) error {
+	if o.archiver == nil {
+		return drain(ctx, limit)
 	}
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	b.archiver.BeginDrain()
-	err := b.drainWithin(ctx, limit-limit/finalBackupDivisor)
-	return errors.Join(err, b.archiver.FinishDrain(ctx))
+	o.archiver.BeginDrain()
+	err := drain(ctx, limit-limit/finalBackupDivisor)
+	return errors.Join(err, o.archiver.FinishDrain(ctx))
 }

@@ -86,7 +86,7 @@ func newArchivedClusterWith(
 		f.config(name).ObjectStore = config
 	}
 	f.addNodes(names...)
-	f.archiver = f.brokers["a"].archiver
+	f.archiver = f.brokers["a"].objects.archiver
 	f.publishRange(f.dial("a"), 0, 1)
 	f.await("the first point is stored", func() bool { return f.archiver.Status().PointKey != "" })
 	f.backUp()
@@ -275,7 +275,7 @@ func TestArchiverOutlastsFailuresOfTheStore(t *testing.T) {
 		c = f.dial("a")
 		publish()
 		f.must(f.brokers["a"].Drain(f.ctx))
-		if s := f.brokers["a"].archiver.Status(); s.Bases != 0 {
+		if s := f.brokers["a"].objects.archiver.Status(); s.Bases != 0 {
 			t.Errorf("a restart has caused a base: %+v", s)
 		}
 		f.wantRecords(f.restored(), end)
@@ -464,14 +464,14 @@ func TestArchiverContinuesAfterFailoverAndDrainsAWholeCluster(t *testing.T) {
 		f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: transactShards}))
 		f.must(f.transactOnEveryShard(c))
 		f.store.Inject(storetest.Fault{Ops: storetest.Put, Key: "/lanes/", Latency: 3 * time.Second}) // needs a second poll
-		f.must(errorOf(f.brokers["b"].archiver.BackUp(f.ctx, false)))
+		f.must(errorOf(f.brokers["b"].objects.archiver.BackUp(f.ctx, false)))
 		f.store.Clear()
 		old := f.newestPoint()
-		want, err := f.brokers["c"].archiver.BackUp(f.ctx, true)
+		want, err := f.brokers["c"].objects.archiver.BackUp(f.ctx, true)
 		f.must(err)
 		first, controller := f.newestPoint(), ""
 		for name, b := range f.brokers {
-			s := b.archiver.Status()
+			s := b.objects.archiver.Status()
 			if s.PointTime.Before(want.PointTime) || s.BasesInProgress != 0 || firstRunID(first) == firstRunID(old) {
 				t.Errorf("broker %s does not know the new base: %+v", name, s)
 			}
@@ -483,7 +483,7 @@ func TestArchiverContinuesAfterFailoverAndDrainsAWholeCluster(t *testing.T) {
 		f.publishRange(c, 1, 2)
 		f.stop(controller)
 		for _, b := range f.brokers {
-			f.archiver = b.archiver
+			f.archiver = b.objects.archiver
 		}
 		if p := f.backUp(); firstRunID(p) != firstRunID(first) || p.Sequence <= first.Sequence {
 			t.Errorf("%+v does not continue %+v", p, first)
@@ -495,7 +495,7 @@ func TestArchiverContinuesAfterFailoverAndDrainsAWholeCluster(t *testing.T) {
 		f.must(f.transactOnEveryShard(c))
 
 		// Broker c is the last to finish, and still needs the others for a quorum.
-		f.brokers["c"].archiver.BeginDrain()
+		f.brokers["c"].objects.archiver.BeginDrain()
 		var draining sync.WaitGroup
 		for name, b := range f.brokers {
 			draining.Go(func() {
@@ -568,9 +568,9 @@ func TestArchiverFollowsGrowthAndRecoveryOfTheCluster(t *testing.T) {
 		f.stop("a", "b")
 		f.must(f.start("c"))
 		f.recover("c", "a", "b")
-		f.archiver = f.brokers["c"].archiver
+		f.archiver = f.brokers["c"].objects.archiver
 		f.await("the recovered broker stores a point", func() bool { return errorOf(f.archiver.BackUp(f.ctx, false)) == nil })
-		if s := f.brokers["c"].bucketStatus(); len(s.EndedTimelines()) != 1 {
+		if s := f.brokers["c"].objects.status(); len(s.EndedTimelines()) != 1 {
 			t.Errorf("the recovery has not ended the timeline: %+v", s)
 		}
 		f.publishRange(f.dial("c"), 1, 3)
@@ -604,7 +604,7 @@ func TestArchiverContinuesAfterLocalDataIsLost(t *testing.T) {
 			var c *client.Client
 			start := func() {
 				f.must(f.start("a"))
-				f.archiver, c = f.brokers["a"].archiver, f.dial("a")
+				f.archiver, c = f.brokers["a"].objects.archiver, f.dial("a")
 				f.backUp()
 				memnet.Advance(0)
 			}
@@ -657,7 +657,7 @@ func TestArchiverContinuesAfterLocalDataIsLost(t *testing.T) {
 
 			// The points of the earlier timeline have the only copy of the lost entries.
 			hasLostEntries := loss == "tail" || loss == "lane"
-			if status := f.brokers["a"].bucket.Status(); (len(status.Inherited) == 1) != hasLostEntries {
+			if status := f.brokers["a"].objects.bucket.Status(); (len(status.Inherited) == 1) != hasLostEntries {
 				t.Errorf("the bucket has the status %+v", status)
 			}
 
@@ -699,7 +699,7 @@ func BenchmarkArchiverRound(b *testing.B) {
 		must(server.catalog.CreateStreamWithParents(ctx, config))
 		shards = append(shards, server.catalog.Resolve([]byte("t"), []byte("n"), []byte(config.Name)).Shards()...)
 	}
-	before, err := server.archiver.BackUp(ctx, false)
+	before, err := server.objects.archiver.BackUp(ctx, false)
 	must(err)
 	for b.Loop() {
 		b.StopTimer()
@@ -715,7 +715,7 @@ func BenchmarkArchiverRound(b *testing.B) {
 			}
 		}
 		b.StartTimer()
-		must(errorOf(server.archiver.BackUp(ctx, false)))
+		must(errorOf(server.objects.archiver.BackUp(ctx, false)))
 	}
-	b.ReportMetric(float64(server.archiver.Status().UploadedObjects-before.UploadedObjects)/float64(b.N), "uploads/op")
+	b.ReportMetric(float64(server.objects.archiver.Status().UploadedObjects-before.UploadedObjects)/float64(b.N), "uploads/op")
 }

@@ -95,8 +95,8 @@ func TestAuthModeAtStartup(t *testing.T) {
 			}
 			continue
 		}
-		if got := requiresAuth(t, b); got != tt.asks || tt.rejected != "" || !strings.HasSuffix(b.authSummary(), tt.tokens) {
-			t.Errorf("%s: asks for a token: %v; %s", name, got, b.authSummary())
+		if got := requiresAuth(t, b); got != tt.asks || tt.rejected != "" || !strings.HasSuffix(b.auth.summary(), tt.tokens) {
+			t.Errorf("%s: asks for a token: %v; %s", name, got, b.auth.summary())
 		}
 		if err := b.Close(); err != nil {
 			t.Error(err)
@@ -167,7 +167,7 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 		b.catalog.ViewAccess(DefaultName, func(tenant *rbac.Tenant) {
 			now := b.config.Now()
 			var err error
-			text, err = b.sessions.Config().MintToken(tenant, rbac.Identity{Principal: "key:ann", AuthenticatedBy: "key:ann"},
+			text, err = b.auth.sessions.Config().MintToken(tenant, rbac.Identity{Principal: "key:ann", AuthenticatedBy: "key:ann"},
 				[]string{auth.AudienceBroker}, now, now.Add(auth.TokenLifetime))
 			if err != nil {
 				t.Fatal(err)
@@ -176,21 +176,21 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 		return text
 	}
 	good := func(text string) bool {
-		s, err := b.sessions.Open(auth.Request{Tenant: DefaultName, Token: text, Audience: auth.AudienceBroker}, b.config.Now())
+		s, err := b.auth.sessions.Open(auth.Request{Tenant: DefaultName, Token: text, Audience: auth.AudienceBroker}, b.config.Now())
 		if err == nil {
-			b.sessions.Close(s)
+			b.auth.sessions.Close(s)
 		}
 		return err == nil
 	}
 	first := token()
-	if err := b.rotateSigningSecret(t.Context(), false); err != nil {
+	if err := b.auth.rotateSigningSecret(t.Context(), false); err != nil {
 		t.Fatal(err)
 	}
 	second := token()
 	if !good(first) || !good(second) {
 		t.Error("a new secret has ended tokens")
 	}
-	if err := b.rotateSigningSecret(t.Context(), true); err != nil {
+	if err := b.auth.rotateSigningSecret(t.Context(), true); err != nil {
 		t.Fatal(err)
 	}
 	if good(first) || good(second) || !good(token()) {
@@ -244,7 +244,7 @@ func TestCredentialFilesAreRefreshed(t *testing.T) {
 		return string(chainPEM(tls.Certificate{Certificate: [][]byte{c.ConnectionState().PeerCertificates[0].Raw}}))
 	}
 	admin := func(key string) bool {
-		_, err := b.sessions.Open(auth.Request{Token: strings.Repeat(key, 32)}, now)
+		_, err := b.auth.sessions.Open(auth.Request{Token: strings.Repeat(key, 32)}, now)
 		return err == nil
 	}
 	if served() != string(pairs[0][0]) || !admin("a") || admin("b") || len(faultTexts(b)) != 0 {
@@ -254,8 +254,8 @@ func TestCredentialFilesAreRefreshed(t *testing.T) {
 	put("cert.pem", pairs[1][0]) // the matching key has not been written yet
 	put("ca.pem", nil)
 	put("admin", []byte("b"))
-	b.refreshCredentials()
-	b.refreshCredentials()
+	b.reloader.refreshCredentials()
+	b.reloader.refreshCredentials()
 	warnings := strings.Join(faultTexts(b), "\n")
 	for _, want := range []string{
 		"do not form a key pair", "holds no certificate", "which holds 1 characters", "the previous version is still in use",
@@ -272,7 +272,7 @@ func TestCredentialFilesAreRefreshed(t *testing.T) {
 	put("ca.pem", pairs[1][0])
 	put("admin", []byte(strings.Repeat("b", 32)))
 	clientCAs := b.credentials.clientCAs.Load()
-	b.refreshCredentials()
+	b.reloader.refreshCredentials()
 	if served() != string(pairs[1][0]) || admin("a") || !admin("b") || b.credentials.clientCAs.Load() == clientCAs ||
 		len(faultTexts(b)) != 0 {
 		t.Errorf("new files are not used: %q", faultTexts(b))
@@ -280,7 +280,7 @@ func TestCredentialFilesAreRefreshed(t *testing.T) {
 
 	put("cert.pem", pairs[2][0])
 	put("key.pem", pairs[2][1])
-	b.refreshCredentials()
+	b.reloader.refreshCredentials()
 	if w := faultTexts(b); served() != string(pairs[2][0]) || len(w) != 0 {
 		t.Errorf("a certificate that ends soon: %q", w)
 	}

@@ -25,12 +25,12 @@ func TestIdempotentPublisherThroughAFullQueue(t *testing.T) {
 		t.Fatal(err)
 	}
 	sent := 0
-	for b.stats().PublishRejected == 0 || sent < 100 {
+	for b.reporter.stats().PublishRejected == 0 || sent < 100 {
 		publishInOrder(t, ctx, p, sent, 50)
 		sent += 50
 	}
 	wantRecords(t, ctx, c, "orders", sent)
-	if s := b.stats(); s.PublishRecords != uint64(sent) || s.WaitersAdmitted != s.SlotsFreedWhileWaiting || s.SlotsInUse != 0 || s.SlotsWaiting != 0 {
+	if s := b.reporter.stats(); s.PublishRecords != uint64(sent) || s.WaitersAdmitted != s.SlotsFreedWhileWaiting || s.SlotsInUse != 0 || s.SlotsWaiting != 0 {
 		t.Errorf("%d sent; %+v", sent, s.ServerStats)
 	}
 }
@@ -87,7 +87,7 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 	start := time.Now()
 	n := 0
 	// on a busy machine, publishes may be slow enough to stay within the quota
-	for n < 10 || b.stats().PublishRejected == 0 {
+	for n < 10 || b.reporter.stats().PublishRejected == 0 {
 		// The client makes at most 5 attempts, so it would fail if it used only its own backoff of
 		// 1 ms.
 		if _, err := c.Publish(ctx, "orders", fmt.Appendf(nil, "record %d", n)); err != nil {
@@ -99,7 +99,7 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 		t.Errorf("%d records within %v, the quota allows them in %v", n, took, least)
 	}
 	wantRecords(t, ctx, c, "orders", n)
-	s := b.stats()
+	s := b.reporter.stats()
 	if len(s.Tenants) != 1 || s.Tenants[0].Tenant != DefaultName || s.Tenants[0].QuotaRejected == 0 || s.PublishRecords != uint64(n) {
 		t.Errorf("tenants %+v, %d records", s.Tenants, s.PublishRecords)
 	}
@@ -132,7 +132,7 @@ func testIdempotentPublisherKeepsItsOrderUnderAQuota(t *testing.T) {
 	const sent = 100
 	publishInOrder(t, ctx, p, 0, sent)
 	wantRecords(t, ctx, c, "orders", sent)
-	if s := b.stats(); s.PublishRejected == 0 || s.PublishRecords != sent {
+	if s := b.reporter.stats(); s.PublishRejected == 0 || s.PublishRecords != sent {
 		t.Errorf("%d refused, %d records", s.PublishRejected, s.PublishRecords)
 	}
 }
@@ -144,7 +144,7 @@ func TestClientWaitsForItsRequests(t *testing.T) {
 	c := mustDial(t, b, client.WithTuning(client.Tuning{Backoff: time.Millisecond, MaxBackoff: 4 * time.Millisecond}))
 	var names []string
 	// a slow machine may stay within the limit at first
-	for len(names) < 15 || b.stats().RequestsRejected == 0 {
+	for len(names) < 15 || b.reporter.stats().RequestsRejected == 0 {
 		name := fmt.Sprintf("orders-%d", len(names))
 		names = append(names, name)
 		if err := b.CreateStream(ctx, StreamConfig{Name: name}); err != nil {

@@ -8,8 +8,6 @@ import (
 	"felix/affinity/platform"
 	"felix/broker/internal/backup"
 	"felix/broker/internal/backup/full"
-	"felix/broker/internal/cluster"
-	"felix/wal"
 )
 
 // A BackupManifest lists the contents of a backup: its Format, the time CreatedAt, its Files, and the ClusterVersion that a
@@ -39,36 +37,11 @@ func (b *Broker) backupSource() *full.Source {
 		Catalog:      b.catalog,
 		Cuts:         b.cuts,
 		Transactions: b.transactions,
-		LaneIDs:      b.dataLaneIDs,
-		Snapshot:     b.snapshotLane,
+		LaneIDs:      b.lanes.ids,
+		Snapshot:     b.lanes.snapshot,
 		ExportCA:     b.membership.exportCA,
 		Elapsed:      b.uptime,
 	}
-}
-
-// dataLaneIDs returns the lanes of the cluster, or of the standalone broker.
-func (b *Broker) dataLaneIDs() (ids []uint64) {
-	if layout := b.catalog.Layout(); layout != nil {
-		for _, lane := range layout.DataLanes() {
-			ids = append(ids, lane.ID)
-		}
-		return ids
-	}
-	return b.store.StandaloneLaneIDs()
-}
-
-// snapshotLane implements full.Source.Snapshot.
-func (b *Broker) snapshotLane(ctx context.Context, id uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error) {
-	if n := b.membership.Node(); n != nil {
-		return n.FetchSnapshot(ctx, id, confirm)
-	}
-	lane := b.store.StandaloneLane(id)
-	return lane.SnapshotOffCore(), func(missing []wal.MissingRange, pauseCompaction bool) ([]byte, error) {
-		if pauseCompaction {
-			lane.PauseCompactionOffCore()
-		}
-		return lane.FetchOffCore(missing)
-	}, nil
 }
 
 // SaveBackup reads the output of Broker.Backup from r, stores it durably in dir, and returns its

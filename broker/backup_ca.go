@@ -1,7 +1,6 @@
 package broker
 
 import (
-	"cmp"
 	"crypto/x509"
 	"encoding/json"
 	"encoding/pem"
@@ -119,20 +118,9 @@ func (m *membership) loadRestoredCA() (err error) {
 	if m.restoredCA == nil || b.config.TLSCert != "" {
 		return err
 	}
-	cert, err := b.newRestoredCertificate(m.restoredCA)
+	cert, err := b.credentials.newRestoredCertificate(m.restoredCA)
 	if err != nil {
 		return err
 	}
-	return b.useIssuedCertificate(cert)
-}
-
-func (b *Broker) newRestoredCertificate(ca *datadir.PortableCA) (*certificate, error) {
-	peerHost := stripPort(cmp.Or(b.config.Cluster.Advertise, b.config.Cluster.Listen))
-	cert, err := b.newClusterCertificate(ca.Identity(), peerHost)
-	if err != nil {
-		return nil, fmt.Errorf("issue a certificate from the restored CA: %w; delete tls/ in the data directory, "+
-			"and give the clients the new certificate", err)
-	}
-	cert.summary = "issued by the restored CA"
-	return cert, nil
+	return b.credentials.useIssuedCertificate(cert)
 }

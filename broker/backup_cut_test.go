@@ -42,7 +42,7 @@ func TestRestoreShowsOnlyWholeTransactions(t *testing.T) {
 			f.config("a").Cores = 2
 			f.addNodes(names...)
 			b, c := f.brokers["a"], f.dial("a")
-			lanes := len(b.dataLaneIDs())
+			lanes := len(b.lanes.ids())
 			f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: transactShards}))
 			f.must(c.CreateStream(f.ctx, "open", client.StreamOptions{Shards: 1}))
 			early := strings.Repeat("early record ", 6000)
@@ -226,7 +226,7 @@ func TestFullBackupIsAConsistentCut(t *testing.T) {
 			f.must(errorOf(SaveBackup(dir, &sent)))
 			restored, _ := f.startRestored(dir)
 			reader := restored.dial("a")
-			want := rounds - len(b.dataLaneIDs())
+			want := rounds - len(b.lanes.ids())
 			for _, step := range steps {
 				if got, err := step.count(reader); got != want || err != nil {
 					t.Errorf("%s: got %d of %d rounds, want %d (error: %v)", step.name, got, rounds, want, err)
@@ -252,7 +252,7 @@ func TestRestoreCompletesACommitWhoseMarkersAreMissing(t *testing.T) {
 		f := newArchivedCluster(t, onlyOnRequest, 2, "a")
 		b, c := f.brokers["a"], f.dial("a")
 		memnet.Advance(0)
-		b.transactions.Register(txn.Records, partialResource{participant.New(b.catalog, b.shardHosts)})
+		b.transactions.Register(txn.Records, partialResource{participant.New(b.catalog, b.cores.hosts)})
 		f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: transactShards}))
 		f.must(f.transactOnEveryShard(c))
 		if page, err := c.ReadPage(f.ctx, "ledger", 1, 0, client.ReadOptions{}); err != nil || len(page.Records) > 0 {

@@ -115,7 +115,7 @@ func TestBackupGuardsHistoriesOfGrownStream(t *testing.T) {
 	source := r.backupSource()
 	source.Cuts = noCuts{}
 	source.Snapshot = func(ctx context.Context, id uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error) {
-		snapshot, fetch, err := r.snapshotLane(ctx, id, confirm)
+		snapshot, fetch, err := r.lanes.snapshot(ctx, id, confirm)
 		return snapshot, func(ranges []wal.MissingRange, pause bool) ([]byte, error) {
 			// Only the guard's pauses take effect, except for the first, which ends early.
 			return fetch(ranges, pause && ranges == nil && len(passes) > 0)

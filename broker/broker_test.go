@@ -130,7 +130,7 @@ func TestZeroConfigBroker(t *testing.T) {
 		t.Errorf("the CA file does not hold the certificate: %v", err)
 	}
 	roundTrip(t, b, "orders", "hello")
-	if s := b.stats(); s.PublishRecords != 1 || s.EventsQueued != 1 || s.Subscribes != 1 {
+	if s := b.reporter.stats(); s.PublishRecords != 1 || s.EventsQueued != 1 || s.Subscribes != 1 {
 		t.Errorf("stats %+v", s)
 	}
 	ready := b.ReadyInfo()
@@ -181,7 +181,7 @@ func TestTwoBrokers(t *testing.T) {
 	roundTrip(t, one, "orders", "another")
 	roundTrip(t, two, "orders", "two")
 	for b, want := range map[*Broker]uint64{one: 2, two: 1} {
-		if got := b.stats().PublishRecords; got != want {
+		if got := b.reporter.stats().PublishRecords; got != want {
 			t.Errorf("%d records published, want %d", got, want)
 		}
 		if _, text := get(t, b, "/metrics"); !strings.Contains(text, fmt.Sprintf("\nfelix_publish_records_total %d\n", want)) {
@@ -350,13 +350,13 @@ func TestDrain(t *testing.T) {
 		t.Errorf("drain: %v", err)
 	}
 	// The client reconnects immediately, so connections are counted only after Close.
-	if s := b.stats(); s.SlotsInUse != 0 || s.PublishRecords != uint64(ack.Offset)+1 {
+	if s := b.reporter.stats(); s.SlotsInUse != 0 || s.PublishRecords != uint64(ack.Offset)+1 {
 		t.Errorf("after the drain %+v", s)
 	}
 	// Wait until the requests of the reconnected client have been rejected.
 	poller := await.Poller{Interval: time.Millisecond, Timeout: testTimeout}
-	if !poller.Poll(func() bool { return b.stats().IngressBytes == 0 }) {
-		t.Fatalf("after the drain %+v", b.stats())
+	if !poller.Poll(func() bool { return b.reporter.stats().IngressBytes == 0 }) {
+		t.Fatalf("after the drain %+v", b.reporter.stats())
 	}
 	if status, r := readReady(t, b); status != http.StatusServiceUnavailable || r.Ready || len(r.Reasons) != 1 || !strings.HasPrefix(r.Reasons[0], "draining") {
 		t.Errorf("after: %d %+v", status, r)
@@ -370,7 +370,7 @@ func TestDrain(t *testing.T) {
 	if err := b.Close(); err != nil {
 		t.Error(err)
 	}
-	if s := b.stats(); s.Connections != 0 || s.Streams != 0 || s.Subscriptions != 0 {
+	if s := b.reporter.stats(); s.Connections != 0 || s.Streams != 0 || s.Subscriptions != 0 {
 		t.Errorf("after the end %+v", s)
 	}
 }

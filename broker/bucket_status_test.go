@@ -32,7 +32,7 @@ func testBucketProblemsBeginAndEnd(t *testing.T) {
 	must(err)
 	defer c.Close()
 	must(b.CreateStream(ctx, StreamConfig{Name: "events", Durable: true, Tiering: Tiering{Enabled: true, LocalMaxAge: time.Second}}))
-	must(bucketAdmin{b}.BackUp(ctx, false))
+	must(b.objects.BackUp(ctx, false))
 	wantProblemsAfter := func(d time.Duration, want ...health.Code) {
 		t.Helper()
 		memnet.Advance(d)
@@ -49,7 +49,7 @@ func testBucketProblemsBeginAndEnd(t *testing.T) {
 
 	// A single failure is no outage, even if no request of its kind follows.
 	store.Inject(storetest.Fault{Ops: storetest.Delete, Times: 1, Effect: storetest.Fail})
-	if err := b.bucket.Check(ctx); err == nil {
+	if err := b.objects.bucket.Check(ctx); err == nil {
 		t.Error("the check has succeeded without a deletion")
 	}
 	wantProblemsAfter(20 * time.Second)

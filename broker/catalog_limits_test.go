@@ -19,13 +19,13 @@ func TestSigningSecretsAreLimited(t *testing.T) {
 	f := newTestCluster(t, "a")
 	b := f.brokers["a"]
 	newKey(t, b)
-	for len(b.keyring.Secrets()) < datadir.MaxSigningSecrets {
-		f.must(b.keyring.Rotate(time.Now(), false))
+	for len(b.auth.keyring.Secrets()) < datadir.MaxSigningSecrets {
+		f.must(b.auth.keyring.Rotate(time.Now(), false))
 	}
-	if err := b.rotateSigningSecret(f.ctx, false); !errors.As(err, new(*catalog.LimitError)) {
+	if err := b.auth.rotateSigningSecret(f.ctx, false); !errors.As(err, new(*catalog.LimitError)) {
 		t.Errorf("got %v, want a LimitError", err)
 	}
-	f.must(b.rotateSigningSecret(f.ctx, true)) // leaked secrets can always be replaced
+	f.must(b.auth.rotateSigningSecret(f.ctx, true)) // leaked secrets can always be replaced
 }
 
 func TestJoinRejectsOversizedNodeFields(t *testing.T) {

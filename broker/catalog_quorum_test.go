@@ -32,7 +32,7 @@ func requestOverSocket(b *Broker, method, path, body string) (int, string, error
 }
 
 func socketClient(b *Broker) *http.Client {
-	socket, _ := b.adminSocketPath()
+	socket, _ := b.listeners.adminSocketPath()
 	dial := func(ctx context.Context, _, _ string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "unix", socket)
 	}

@@ -26,7 +26,7 @@ func TestLostCatalogChangesDeleteNothing(t *testing.T) {
 			f.must(os.Remove(filepath.Join(data, "meta", "catalog.journal")))
 			f.must(errorOf(unstable.RebuildCatalog(data, false)))
 			f.restart("a")
-			f.must(errorOf(f.brokers["a"].bucket.TakeOver(f.ctx, true)))
+			f.must(errorOf(f.brokers["a"].objects.bucket.TakeOver(f.ctx, true)))
 		},
 		"truncated journal": func(f restoreFixture, data, before string) {
 			journal := filepath.Join("meta", "catalog.journal")
@@ -59,7 +59,7 @@ func TestLostCatalogChangesDeleteNothing(t *testing.T) {
 				t.Error("the earlier retention has deleted the record")
 			}
 			b := f.brokers["a"]
-			if s := b.bucketStatus(); s.State != bucket.StateOwner || len(s.Inherited) != 1 {
+			if s := b.objects.status(); s.State != bucket.StateOwner || len(s.Inherited) != 1 {
 				t.Errorf("the bucket has the status %+v", s)
 			}
 			reportsTimeline := func() bool {
@@ -71,7 +71,7 @@ func TestLostCatalogChangesDeleteNothing(t *testing.T) {
 				t.Errorf("doctor reports %v", b.Problems())
 			}
 
-			f.must(b.bucket.Release(f.ctx))
+			f.must(b.objects.bucket.Release(f.ctx))
 			f.must(f.call("a", "", http.MethodPost, resumeRetentionRoute, nil, nil))
 			memnet.Advance(time.Minute)
 			if reportsTimeline() || f.reportsPausedRetention("a") || f.hasFirstRecord(f.dial("a"), "limited") {
@@ -92,7 +92,7 @@ func TestRestoreWithTakeOverEndsNoFurtherTimeline(t *testing.T) {
 		f.stop("a")
 		g, _ := f.restore(f.config("a").ObjectStore.URL, WithTakeOver(true))
 		memnet.Advance(time.Minute)
-		if s := g.brokers["a"].bucketStatus(); len(s.Inherited) != 1 || s.EndedTimelines() != nil {
+		if s := g.brokers["a"].objects.status(); len(s.Inherited) != 1 || s.EndedTimelines() != nil {
 			t.Errorf("the bucket has the status %+v", s)
 		}
 	})

@@ -25,10 +25,6 @@ func newProcessID() uint64 {
 	return binary.LittleEndian.Uint64(id[:])
 }
 
-// clusterNow returns the time for credentials and delivery times, which other brokers also evaluate. It differs
-// from config.Now only while a majority of the cluster contradicts this broker's clock.
-func (b *Broker) clusterNow() time.Time { return b.clocks.ClusterTime(b.config.Now()) }
-
 // A brokerClock provides record timestamps and the time from which their age is measured. It starts
 // at the system time and advances with the monotonic clock. If the system clock jumps, or the
 // machine resumes from sleep, it converges gradually, so that retention neither deletes young

@@ -31,18 +31,18 @@ func newCorruptionFixture(t *testing.T) corruptionFixture {
 	f.config("a").ObjectStore.BackupInterval = time.Second
 	f.addNodes("a")
 	b, c := f.brokers["a"], f.dial("a")
-	b.diskForTest.Store(new(tiering.Disk))
+	b.disk.forTest.Store(new(tiering.Disk))
 	f.must(c.CreateStream(f.ctx, "events", client.StreamOptions{Shards: 1, Tiered: true, LocalMaxAge: 24 * time.Hour}))
 	f.publishEvents(c, "c")
 	f.offloadEvents()
-	f.object = f.store.Keys(b.bucket.Record().Timeline.TierPrefix())[0]
+	f.object = f.store.Keys(b.objects.bucket.Record().Timeline.TierPrefix())[0]
 	f.publishEvents(c, "d")
 	return f
 }
 
 func (f corruptionFixture) dropLocalCopies() {
 	stream := f.findStream(f.brokers["a"], "events")
-	f.brokers["a"].diskForTest.Store(&tiering.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
+	f.brokers["a"].disk.forTest.Store(&tiering.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
 	f.await("the copies are dropped", func() bool { return inspect.LocalTiering(stream.Shards()[0]).LocalStart > 0 })
 }
 
@@ -93,7 +93,7 @@ func TestReportOfCorruptionOutlastsARestart(t *testing.T) {
 			f.restart()
 			memnet.Advance(5 * time.Second)
 			f.takePoint()
-			f.wantError(f.brokers["a"].sweeper.Sweep(f.ctx), "the only good copy")
+			f.wantError(f.brokers["a"].objects.sweeper.Sweep(f.ctx), "the only good copy")
 			f.wantError(fmt.Errorf("%+v", f.brokers["a"].monitor.BucketReport()), f.object)
 
 			drill, _ := f.restore(f.store.URL(), WithRestoreTime(lastCopy))
@@ -142,10 +142,10 @@ func TestVerificationCausesTheRepairOfTheBackup(t *testing.T) {
 			f.wantError(errorOf(Restore(f.store.URL(), "")), key, "could not be reported")
 			end()
 			f.wantError(errorOf(Restore(f.store.URL(), "")), key, "was reported")
-			f.wantError(f.brokers["a"].sweeper.Sweep(f.ctx), "keep all restore points", key)
+			f.wantError(f.brokers["a"].objects.sweeper.Sweep(f.ctx), "keep all restore points", key)
 			memnet.Advance(5 * time.Second)
 			f.verify()
-			f.must(f.brokers["a"].sweeper.Sweep(f.ctx))
+			f.must(f.brokers["a"].objects.sweeper.Sweep(f.ctx))
 			if marks := f.store.Keys(point.Timeline.CorruptPrefix()); len(marks) > 0 {
 				t.Errorf("the marks %v remain", marks)
 			}
@@ -158,14 +158,14 @@ func TestFindingOfTheBackupOutlastsARestart(t *testing.T) {
 	memnet.Test(t, func(t *testing.T) {
 		f := newCorruptionFixture(t)
 		f.takePoint()
-		lanes := f.brokers["a"].bucket.Record().Timeline.LanesPrefix()
+		lanes := f.brokers["a"].objects.bucket.Record().Timeline.LanesPrefix()
 		key := f.store.Keys(lanes)[0]
 		f.store.Inject(storetest.Fault{Ops: storetest.Get, Key: key, Effect: storetest.Corrupt})
 		f.takePoint()
 		f.store.Inject(storetest.Fault{Ops: storetest.Put, Key: lanes, Effect: storetest.Fail}) // prevents a base
-		f.await("the corruption is found", func() bool { return f.brokers["a"].archiver.Status().Corruption != "" })
+		f.await("the corruption is found", func() bool { return f.brokers["a"].objects.archiver.Status().Corruption != "" })
 		memnet.Advance(time.Second)
 		f.restart()
-		f.wantError(f.brokers["a"].sweeper.Sweep(f.ctx), "keep all restore points", key)
+		f.wantError(f.brokers["a"].objects.sweeper.Sweep(f.ctx), "keep all restore points", key)
 	})
 }

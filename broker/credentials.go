@@ -24,6 +24,8 @@ const credentialRefreshInterval = 30 * time.Second
 // reread every credentialRefreshInterval. If a file has become invalid, its previous content stays
 // in use and the broker reports a problem.
 type credentials struct {
+	*environment
+
 	cert atomic.Pointer[certificate]
 	// startupCert is presented while cert is nil. It is set before the admin listener starts.
 	startupCert *certificate

@@ -1,10 +1,12 @@
 package broker
 
 import (
+	"cmp"
 	"math"
 	"slices"
 
 	"felix/broker/health"
+	"felix/broker/internal/reclaim/compaction"
 	"felix/broker/internal/reclaim/diskguard"
 	"felix/replicate/placement"
 )
@@ -12,13 +14,34 @@ import (
 // newDiskGuard returns the guard against streams whose limits are suspended. The monitor must exist before it runs.
 func (b *Broker) newDiskGuard() *diskguard.Guard {
 	return diskguard.New(diskguard.Config{
-		Hosts: b.shardHosts,
+		Hosts: b.cores.hosts,
 		Abort: b.transactions.Abort,
 		PeerLimitBytes: func(lane uint64) int64 {
 			return peerHoldLimit(b.monitor.LatestStatus(), b.catalog.Layout(), lane)
 		},
 		TenantLimitBytes: b.service.HoldLimitBytes,
 		Log:              b.log,
+	})
+}
+
+// newCleaner returns the component that compacts shards by key. The monitor must exist before it runs.
+func (b *Broker) newCleaner() *compaction.Cleaner {
+	diskPressure := b.disk.newLanePressureGauge()
+	return compaction.New(compaction.Config{
+		Hosts: b.cores.hosts,
+		MemoryBytes: func() int64 {
+			return cmp.Or(b.reloader.currentConfig().Log.CleanerMemoryBytes, defaultCleanerBytes(b.memoryBudget))
+		},
+		Log:              b.log,
+		BytesPerSec:      func() int64 { return b.reloader.currentConfig().Log.CleanerBytesPerSec },
+		IsAtStorageLimit: b.service.IsAtStorageLimit,
+		MaxSegmentBytes: func(lane uint64) int64 {
+			if diskPressure(lane) == 0 {
+				return math.MaxInt64
+			}
+			return activeSegmentLimit(b.monitor.LatestStatus(), b.catalog.Layout(), lane)
+		},
+		Elapsed: b.uptime,
 	})
 }
 

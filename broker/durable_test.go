@@ -109,7 +109,7 @@ func TestRestart(t *testing.T) {
 				t.Errorf("a stream of the name of a deleted one: %+v, %v", ack, err)
 			}
 		}
-		if r := b.readiness(); !r.Ready || len(r.Problems) != 0 {
+		if r := b.reporter.readiness(); !r.Ready || len(r.Problems) != 0 {
 			t.Errorf("round %d: %+v", round, r)
 		}
 		c.Close()
@@ -174,7 +174,7 @@ func TestBrokerStartsWithCorruptLog(t *testing.T) {
 	}
 
 	b = mustStart(t, Config{DataDir: dir, Cores: 1})
-	if r := b.readiness(); len(r.Problems) != 1 ||
+	if r := b.reporter.readiness(); len(r.Problems) != 1 ||
 		!strings.Contains(r.Problems[0].Evidence[0], "shard 0 of stream default/default/orders offsets [4, 5)") {
 		t.Errorf("%+v", r)
 	}
@@ -220,7 +220,7 @@ func TestStorageStats(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	s := b.stats()
+	s := b.reporter.stats()
 	if len(s.Lanes) != 2 {
 		t.Fatalf("%d lanes", len(s.Lanes))
 	}
@@ -266,7 +266,7 @@ func TestDurabilitySummary(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got := (&Broker{config: checked}).durabilitySummary(); got != want {
+		if got := durabilitySummary(&checked.Config, false); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
@@ -347,7 +347,7 @@ func TestCoreCounts(t *testing.T) {
 			}
 		}
 		// Every lane takes part.
-		for i, lane := range b.stats().Lanes {
+		for i, lane := range b.reporter.stats().Lanes {
 			if lane.Batches == 0 || lane.Failure != nil {
 				t.Errorf("round %d: lane %d: %+v", round, i, lane)
 			}
@@ -379,14 +379,14 @@ func TestDeletedStreamFreesDiskSpace(t *testing.T) {
 	b := mustStart(t, config)
 	c := mustDial(t, b)
 	settled := func() bool { // only the open segments and the spares remain
-		s := b.stats().Lanes[0]
+		s := b.reporter.stats().Lanes[0]
 		return s.Segments <= 3 && s.DiskBytes <= 8<<20
 	}
 	waitReason := func(what string) {
 		t.Helper()
 		for again := time.NewTicker(20 * time.Millisecond); !settled(); <-again.C {
 			if ctx.Err() != nil {
-				t.Fatalf("%s: %+v", what, b.stats().Lanes[0])
+				t.Fatalf("%s: %+v", what, b.reporter.stats().Lanes[0])
 			}
 		}
 	}
@@ -406,7 +406,7 @@ func TestDeletedStreamFreesDiskSpace(t *testing.T) {
 			}
 		}
 		if settled() {
-			t.Fatalf("10 MiB take %+v", b.stats().Lanes[0])
+			t.Fatalf("10 MiB take %+v", b.reporter.stats().Lanes[0])
 		}
 		check := func(what string) {
 			t.Helper()

@@ -55,7 +55,7 @@ func (m *membership) Invite(autoAccept bool, creator admin.InvitationCreator) (c
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	now := m.broker.clusterNow()
-	if lifecycleState(m.broker.state.Load()) > stateServing {
+	if m.broker.lifecycle.state() > stateServing {
 		return created, ErrClosed
 	}
 	m.forgetOldInvitations(now)

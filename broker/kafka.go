@@ -10,11 +10,10 @@ import (
 	"os"
 	"strconv"
 	"strings"
-	"sync"
 	"time"
 
-	"felix/affinity/platform"
 	"felix/broker/internal/base/txn"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/kafka"
 	"felix/broker/internal/kafka/groups"
 	"felix/core/pace"
@@ -99,56 +98,50 @@ func kafkaPortError(err error) error {
 	return fmt.Errorf("%w (--kafka-listen)", err)
 }
 
-// listenForKafka adds the Kafka port to the client listener, if the configuration has such a port.
-func (b *Broker) listenForKafka() error {
-	c := &b.config
+// openKafka adds the Kafka port to the client listener, if the configuration has such a port.
+func (l *listeners) openKafka(b *Broker) error {
+	c := &l.config
 	if !c.kafka.listenAddr.IsValid() {
 		return nil
 	}
 	server, err := kafka.Listen(kafka.Config{
-		Group:            b.cores,
+		Group:            l.cores.group,
 		Service:          b.service,
 		Groups:           b.kafkaGroups,
 		Transactions:     b.transactions,
 		Catalog:          b.catalog,
-		Disk:             b.diskSpace,
+		Disk:             b.disk.space,
 		Version:          b.catalog.Version,
 		Now:              c.Now,
-		Listener:         b.listener,
+		Listener:         l.clients,
 		Listen:           c.kafka.listenAddr,
 		UseTLS:           !c.Kafka.Plaintext,
 		AllowTLS12:       c.Kafka.AllowTLS12,
-		ClusterID:        cmp.Or(b.membership.identity.ClusterID, b.identity.ClusterID),
+		ClusterID:        cmp.Or(b.membership.identity.ClusterID, l.identity.ClusterID),
 		DefaultTenant:    c.kafka.tenant,
 		DefaultNamespace: c.kafka.namespace,
-		IsAuthDisabled:   b.authDisabled.Load,
+		IsAuthDisabled:   l.auth.isDisabled.Load,
 	})
 	if err != nil {
 		return kafkaPortError(err)
 	}
-	b.kafka = server
+	l.kafka = server
 	hostName, err := os.Hostname()
 	if err != nil {
 		hostName = "localhost" // loadDevCertificate reports the error
 	}
-	server.SetAdvertisedAddr(b.advertisedKafkaAddr(hostName))
+	server.SetAdvertisedAddr(l.advertisedKafkaAddr(hostName))
 	return nil
-}
-
-// diskSpace returns the free space and the size of the file system that holds the data directory.
-func (b *Broker) diskSpace() (freeBytes, totalBytes int64, err error) {
-	disk, err := platform.StatDisk(b.dir.Path())
-	return disk.FreeBytes, disk.TotalBytes(), err
 }
 
 // advertisedKafkaAddr returns the host:port that Kafka clients should use. It uses fallbackHost if the
 // configuration names no host.
-func (b *Broker) advertisedKafkaAddr(fallbackHost string) string {
-	c := &b.config
+func (l *listeners) advertisedKafkaAddr(fallbackHost string) string {
+	c := &l.config
 	if _, _, err := net.SplitHostPort(c.Kafka.Advertise); err == nil {
 		return c.Kafka.Advertise
 	}
-	bound := b.kafka.Addr()
+	bound := l.kafka.Addr()
 	host := cmp.Or(stripPort(c.Advertise), fallbackHost)
 	if !bound.Addr().IsUnspecified() {
 		host = bound.Addr().String()
@@ -158,35 +151,22 @@ func (b *Broker) advertisedKafkaAddr(fallbackHost string) string {
 
 // forwardKafkaBatches keeps a draining broker up until its Kafka producers can find the new leaders without a pause,
 // but no longer than limit. It returns early if the producers have left or all other brokers are stopping.
-func (b *Broker) forwardKafkaBatches(ctx context.Context, limit time.Duration) {
+func (l *listeners) forwardKafkaBatches(ctx context.Context, node *cluster.Node, limit time.Duration) {
 	const pollInterval = 50 * time.Millisecond
-	node := b.membership.Node()
-	if b.kafka == nil || node == nil {
+	if l.kafka == nil || node == nil {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, min(limit, kafka.ForwardingPeriod-drainForwardingPeriod))
 	defer cancel()
-	for ctx.Err() == nil && b.kafka.NeedsForwarding() && len(node.ClientEndpoints()) > 0 {
+	for ctx.Err() == nil && l.kafka.NeedsForwarding() && len(node.ClientEndpoints()) > 0 {
 		pace.Sleep(ctx, pollInterval)
 	}
 }
 
-// drainClients drains the connections of all client protocols at the same time. It returns the error of
-// ctx if that ends first.
-func (b *Broker) drainClients(ctx context.Context) error {
-	var draining sync.WaitGroup
-	if b.kafka != nil {
-		draining.Go(func() { b.kafka.Drain(ctx) })
-	}
-	err := b.flx.Drain(ctx)
-	draining.Wait()
-	return cmp.Or(err, ctx.Err())
-}
-
 // KafkaAddr returns the address of the Kafka listener, or the zero AddrPort if it is disabled.
 func (b *Broker) KafkaAddr() netip.AddrPort {
-	if b.kafka == nil {
+	if b.listeners.kafka == nil {
 		return netip.AddrPort{}
 	}
-	return b.kafka.Addr()
+	return b.listeners.kafka.Addr()
 }

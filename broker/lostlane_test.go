@@ -199,7 +199,7 @@ func TestLostLane(t *testing.T) {
 	if warnings := faultTexts(b); len(warnings) > 0 {
 		t.Errorf("/ready warns of %q", warnings)
 	}
-	if lost := b.stats().Lanes[0].TimesLost; lost != 1 {
+	if lost := b.reporter.stats().Lanes[0].TimesLost; lost != 1 {
 		t.Errorf("lane 0 was lost %d times", lost)
 	}
 	publish(b)

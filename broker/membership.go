@@ -4,17 +4,12 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net"
 	"net/netip"
 	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -185,7 +180,7 @@ func (m *membership) openPeerPort(previousAddr string) error {
 		Key: key, JoinHandler: (*joinHandler)(m), Network: m.broker.network, Now: c.Now, Log: m.broker.log,
 	}
 	config.OnEvict = func(remote netip.Addr) {
-		if lifecycleState(m.broker.state.Load()) == stateServing { // the port opens before the service exists
+		if m.broker.lifecycle.state() == stateServing { // the port opens before the service exists
 			m.broker.service.RecordEviction("peer", remote)
 		}
 	}
@@ -227,7 +222,7 @@ func (m *membership) nodeRecord() placement.Node {
 		KeyFingerprint: m.mesh.Fingerprint(),
 		Addr:           m.advertisedPeerAddr,
 		Zone:           c.Zone,
-		Cores:          len(m.broker.shardHosts),
+		Cores:          len(m.broker.cores.hosts),
 	}
 }
 
@@ -302,7 +297,8 @@ func (m *membership) resumeAfterRestart(layout *placement.Layout) error {
 		return m.metaFileError(datadir.NodeKeyFile, fmt.Errorf("its fingerprint is %s, but the catalog lists node %s with %s",
 			key, self.Name, self.KeyFingerprint))
 	}
-	return errors.Join(m.issueCertificate(), b.keyring.ImportEncryptedSecrets(m.identity.Secret, layout.TokenSecrets))
+	return errors.Join(m.issueCertificate(),
+		b.auth.keyring.ImportEncryptedSecrets(m.identity.Secret, layout.TokenSecrets))
 }
 
 // bootstrap creates a new cluster with this running broker as its first node. The caller holds mu.
@@ -323,7 +319,7 @@ func (m *membership) bootstrap() (err error) {
 		return err
 	}
 	n := m.newNode()
-	if err := b.keyring.BootstrapCluster(m.identity.Secret, func(sealed []byte) error {
+	if err := b.auth.keyring.BootstrapCluster(m.identity.Secret, func(sealed []byte) error {
 		return b.catalog.BootstrapCluster(m.identity.ClusterID, m.nodeRecord(), sealed)
 	}); err != nil {
 		return err
@@ -345,23 +341,23 @@ func (m *membership) newNode() *cluster.Node {
 		Addr:               m.advertisedPeerAddr,
 		SeedAddrs:          c.Cluster.peerAddrs(),
 		Zone:               c.Cluster.Zone,
-		Hosts:              b.shardHosts,
+		Hosts:              b.cores.hosts,
 		Catalog:            b.catalog,
 		Network:            m.mesh,
 		Dir:                b.dir.LanesPath(),
 		LogOptions:         b.store.ReplicaOptions,
 		OnLogAttached:      b.store.WriteOnLoop,
 		RecoveryProgress:   b.startup.reportLane,
-		RepairBytesPerSec:  func() int64 { return b.currentConfig().Cluster.RepairBytesPerSec },
+		RepairBytesPerSec:  func() int64 { return b.reloader.currentConfig().Cluster.RepairBytesPerSec },
 		Rejoin:             c.Cluster.Rejoin,
 		AuthorizeForwarded: b.service.AuthorizeForwarded,
 		Now:                c.Now,
 		Elapsed:            b.uptime,
 		Log:                b.log,
 		Handlers:           b.peerHandlers(),
-		DiskPressure:       b.newDiskPressureGauge(),
+		DiskPressure:       b.disk.newPressureGauge(),
 		LowOnDisk: func() bool { // more than 80 % full
-			disk, err := b.diskForPlacement()
+			disk, err := b.disk.usageForPlacement()
 			return err == nil && disk.UsedBytes > 4*disk.FreeBytes
 		},
 	})
@@ -377,13 +373,13 @@ func (m *membership) startNode(n *cluster.Node) error {
 	if err := n.Start(); err != nil {
 		return errors.Join(err, n.Close())
 	}
-	m.broker.flx.SetCluster(n)
+	m.broker.listeners.flx.SetCluster(n)
 	m.node.Store(n)
-	if kafka := m.broker.kafka; kafka != nil {
+	if kafka := m.broker.listeners.kafka; kafka != nil {
 		kafka.SetCluster(n)
-		n.SetKafkaAddr(m.broker.advertisedKafkaAddr(stripPort(m.advertisedPeerAddr)))
+		n.SetKafkaAddr(m.broker.listeners.advertisedKafkaAddr(stripPort(m.advertisedPeerAddr)))
 	}
-	n.SetClientAddrs(m.broker.flx.Addrs(stripPort(m.advertisedPeerAddr)))
+	n.SetClientAddrs(m.broker.listeners.flx.Addrs(stripPort(m.advertisedPeerAddr)))
 	if err := m.configureMesh(n); err != nil {
 		return err
 	}
@@ -401,90 +397,17 @@ func (m *membership) issueCertificate() error {
 	if c.TLSCert != "" {
 		return nil
 	}
-	cert, err := b.newClusterCertificate(m.identity, stripPort(m.advertisedPeerAddr))
+	cert, err := b.credentials.newClusterCertificate(m.identity, stripPort(m.advertisedPeerAddr))
 	if err != nil {
 		return m.metaFileError(datadir.ClusterIdentityFile, err)
 	}
-	return b.useIssuedCertificate(cert)
-}
-
-// useIssuedCertificate presents a result of newClusterCertificate to clients, and writes the roots that they must trust.
-func (b *Broker) useIssuedCertificate(cert *certificate) error {
-	c := &b.config
-	b.credentials.cert.Store(cert)
-	err := os.MkdirAll(filepath.Dir(cert.file), 0o755)
-	if err == nil && !fileHasContent(cert.file, cert.trustPEM) {
-		err = datadir.WriteFileAtomic(cert.file, cert.trustPEM, 0o644)
-	}
-	if err != nil {
-		return certStoreError(filepath.Dir(cert.file), err)
-	}
-	if c.TLSCertExport == "" {
-		return nil
-	}
-	return exportCertificate(c.TLSCertExport, cert.trustPEM)
-}
-
-// newClusterCertificate returns a client-facing certificate from the CA in identity.
-func (b *Broker) newClusterCertificate(identity datadir.ClusterIdentity, peerHost string) (*certificate, error) {
-	pair, err := b.issueServerCertificate(peer.Authority{Cert: identity.CACert, Key: identity.CAKey}, peerHost)
-	if err != nil {
-		return nil, err
-	}
-	ca, err := x509.ParseCertificate(identity.CACert)
-	if err != nil {
-		return nil, err
-	}
-	pair.Certificate = append(pair.Certificate, identity.CrossCerts...)
-	cert := &certificate{
-		keyPair:   *pair,
-		caExpires: ca.NotAfter,
-		trustPEM:  pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: identity.CACert}),
-		file:      filepath.Join(b.dir.Path(), "tls", "cert.pem"),
-		summary:   "issued by cluster " + identity.ClusterID,
-	}
-	if identity.OtherCACert != nil {
-		cert.trustPEM = append(cert.trustPEM, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: identity.OtherCACert})...)
-	}
-	standalone, err := tls.X509KeyPair(identity.PreClusterCertPEM, identity.PreClusterCertPEM)
-	if err != nil {
-		return cert, nil // the cluster has no pre-cluster certificate
-	}
-	// The file lists the certificate for longer than this broker presents it, because another broker may
-	// be one phase behind in a rotation, or may have started earlier.
-	cert.trustPEM = append(chainPEM(standalone), cert.trustPEM...)
-	isReissued := len(identity.CrossCerts) > 0
-	if !isReissued && standalone.Leaf.NotAfter.Sub(b.config.Now()) > devCertRenewalMargin {
-		cert.preClusterCert = &standalone
-	}
-	return cert, nil
-}
-
-// issueServerCertificate returns a new key with a certificate for this broker's host names and for
-// peerHost. With the zero Authority, the certificate is self-signed.
-func (b *Broker) issueServerCertificate(ca peer.Authority, peerHost string) (*tls.Certificate, error) {
-	c := &b.config
-	hostName, _ := os.Hostname()
-	names := certNamesFor(hostName, stripPort(c.Advertise), peerHost, c.listenAddr.Addr().String(),
-		stripPort(c.Kafka.Advertise), c.kafka.listenAddr.Addr().String())
-	leaf := &x509.Certificate{
-		Subject: pkix.Name{CommonName: "felix"}, DNSNames: names.dns,
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
-	}
-	for _, ip := range names.ips {
-		leaf.IPAddresses = append(leaf.IPAddresses, ip.AsSlice())
-	}
-	key, err := peer.NewKey()
-	if err != nil {
-		return nil, err
-	}
-	return ca.Issue(key, c.Now(), leaf)
+	return b.credentials.useIssuedCertificate(cert)
 }
 
 // runMaintenance runs every second. It detects this node's removal, saves the peer addresses,
 // exchanges quota usage with the peers, and checks whether the catalog is stale.
 func (m *membership) runMaintenance() {
-	n, limit := m.Node(), m.broker.currentConfig().Cluster.MaxStaleness
+	n, limit := m.Node(), m.broker.reloader.currentConfig().Cluster.MaxStaleness
 	if n == nil {
 		return
 	}
@@ -498,7 +421,7 @@ func (m *membership) runMaintenance() {
 	m.broker.service.ExchangeUsageWithPeers(n.ExchangeGossip)
 	stale := limit > 0 && m.catalogStaleness(n) > limit
 	if m.catalogIsStale.Swap(stale) != stale {
-		m.broker.sessions.Invalidate("")
+		m.broker.auth.sessions.Invalidate("")
 	}
 }
 
@@ -549,7 +472,7 @@ func (m *membership) SetDenied(tenant, subject string, denied bool) error {
 	if err := m.updateDenylist(tenant, subject, denied); err != nil {
 		return err
 	}
-	m.broker.sessions.Invalidate(tenant)
+	m.broker.auth.sessions.Invalidate(tenant)
 	return nil
 }
 

@@ -69,6 +69,6 @@ func resolveMemoryBudget(configured, ingressBytes, cleanerBytes int64) (int64, e
 // included.
 func (b *Broker) GoMemoryLimit() int64 {
 	lanes := int64(max(b.dir.CountLanes(), 1))
-	return b.memoryBudget/4*5 + fixedOverheadBytes + b.tierCacheBytes() +
+	return b.memoryBudget/4*5 + fixedOverheadBytes + b.objects.tierCacheBytes() +
 		lanes*(b.config.Log.IndexCacheBytes+laneBufferBytes)
 }

@@ -35,7 +35,7 @@ func TestSmallestBudgetLeavesRoomForWindows(t *testing.T) {
 	record := make([]byte, 64<<10)
 	// initial window of a connection; the client has a connection to each core
 	const first = 32 << 10
-	for m := b.stats().Memory; m.Bytes[flow.MemoryWindows] <= 8*first; m = b.stats().Memory {
+	for m := b.reporter.stats().Memory; m.Bytes[flow.MemoryWindows] <= 8*first; m = b.reporter.stats().Memory {
 		if m.GrowthDenied > 0 {
 			t.Fatalf("a window may not grow: %+v", m)
 		}

@@ -38,7 +38,7 @@ func TestLiveFailsForStalledCore(t *testing.T) {
 	stuck := make(chan struct{})
 	release := sync.OnceFunc(func() { close(stuck) })
 	defer release()
-	for _, loop := range b.cores.Loops() {
+	for _, loop := range b.cores.group.Loops() {
 		go loop.PostOffCore(core.Func(func(*core.Loop) { <-stuck }))
 	}
 	awaitProblem(t, b, health.CoreStalled, true)

@@ -23,7 +23,7 @@ import (
 // copyWithoutSwitch fences the first shard of s and copies it to the other of two lanes.
 func (f *testCluster) copyWithoutSwitch(b *Broker, s *shard.Stream) {
 	source := s.Shards()[0]
-	f.must(mover.NewCopy(source, shard.FindLane(b.shardHosts, 1-source.LaneID()), 1).Finish(f.ctx))
+	f.must(mover.NewCopy(source, shard.FindLane(b.cores.hosts, 1-source.LaneID()), 1).Finish(f.ctx))
 }
 
 func keepObsoleteCopies(b *Broker) {
@@ -110,7 +110,7 @@ func TestForcedCompactionReportsMovingShard(t *testing.T) {
 			}
 			move(f, b, f.findStream(b, "keys"))
 			local := purge.Local{
-				Store: b.store, Hosts: b.shardHosts, Catalog: b.catalog, Node: func() *cluster.Node { return nil },
+				Store: b.store, Hosts: b.cores.hosts, Catalog: b.catalog, Node: func() *cluster.Node { return nil },
 			}
 			if _, err := local.CompactChangelogs(f.ctx, 0); err == nil || !strings.Contains(err.Error(), "the shard has moved") {
 				t.Errorf("the compaction ends with %v", err)

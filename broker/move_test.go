@@ -44,7 +44,7 @@ func (f *testCluster) awaitNoObsoleteCopies(b *Broker, name string, lanes uint64
 	s := f.findStream(b, name)
 	f.await("the old copies are deleted", func() bool {
 		for id := range lanes {
-			for _, stored := range shard.FindLane(b.shardHosts, id).Log().SnapshotOffCore().Shards {
+			for _, stored := range shard.FindLane(b.cores.hosts, id).Log().SnapshotOffCore().Shards {
 				stream, index, generation := model.ParseStorageID(stored.ID)
 				if stream == s.ID && generation != s.Shards()[index].Placement().Generation {
 					return false

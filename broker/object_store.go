@@ -6,9 +6,15 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/backup/continuous"
+	"felix/broker/internal/backup/sweeper"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/monitor"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/backends"
 	"felix/broker/internal/objstore/bucket"
+	"felix/broker/internal/objstore/tiercache"
+	"felix/broker/internal/reclaim/tiering"
 	"felix/broker/internal/shard"
 )
 
@@ -62,36 +68,87 @@ func (c ObjectStoreConfig) check() error {
 	}
 }
 
-// openBucket sets b.bucket if the broker has an object store. It makes no request.
-func (b *Broker) openBucket() error {
-	c := b.config.ObjectStore
+// objectStorage holds the components that use the object store. They are all nil if the broker has no store.
+type objectStorage struct {
+	*environment
+	catalog *catalog.Catalog // set by attach
+	monitor *monitor.Monitor // set before start
+
+	bucket    *bucket.Bucket
+	tierCache *tiercache.Cache
+	archiver  *continuous.Archiver
+	sweeper   *sweeper.Sweeper
+	offloader *tiering.Offloader
+}
+
+// open creates the bucket and the cache of tiered records. It makes no request.
+func (o *objectStorage) open() error {
+	c := o.config.ObjectStore
 	if !c.isEnabled() {
 		return nil
 	}
-	store, err := backends.Open(c.URL, b.uptime)
+	store, err := backends.Open(c.URL, o.uptime)
 	if err != nil {
 		return err
 	}
-	b.bucket = bucket.New(bucket.Config{
-		Store: store, Settings: bucket.Settings(c), Random: bucket.Random, Elapsed: b.uptime, Log: b.log,
+	o.bucket = bucket.New(bucket.Config{
+		Store: store, Settings: bucket.Settings(c), Random: bucket.Random, Elapsed: o.uptime, Log: o.log,
 	})
+	o.tierCache = tiercache.New(o.bucket.Store(), o.tierCacheBytes(), o.config.Now)
 	return nil
 }
 
-// bucketStatus also describes a broker without an object store. It does not block.
-func (b *Broker) bucketStatus() bucket.Status {
-	switch {
-	case b.bucket != nil:
-		return b.bucket.Status()
-	case b.config.ObjectStore.URL == bucket.Off:
-		return b.statusWithStoreOff()
+// attach connects the bucket to the catalog, which records its ownership.
+func (o *objectStorage) attach(c *catalog.Catalog) {
+	o.catalog = c
+	if o.bucket != nil {
+		o.bucket.Attach(c)
 	}
-	return bucket.StatusWithoutStore(b.catalog.Bucket())
+}
+
+// createWorkers creates the archiver, the sweeper and the offloader from the services of b.
+func (o *objectStorage) createWorkers(b *Broker) {
+	if o.bucket == nil {
+		return
+	}
+	o.archiver = continuous.New(b.archiverConfig())
+	o.sweeper = o.newSweeper(b.lanes)
+	o.offloader = o.newOffloader(b.cores.hosts, b.disk, b.membership.Node)
+}
+
+// start runs the bucket and the workers.
+func (o *objectStorage) start(tasks *taskGroup) {
+	if o.bucket == nil {
+		return
+	}
+	tasks.start(o.bucket.Run)
+	tasks.start(o.sweeper.Run)
+	tasks.start(o.offloader.Run)
+	tasks.start(o.archiver.Run)
+}
+
+// close releases the store. The tasks and the cores must have stopped.
+func (o *objectStorage) close() {
+	if o.bucket != nil {
+		o.tierCache.Close()
+		o.bucket.Store().Close()
+	}
+}
+
+// status also describes a broker without an object store. It does not block.
+func (o *objectStorage) status() bucket.Status {
+	switch {
+	case o.bucket != nil:
+		return o.bucket.Status()
+	case o.config.ObjectStore.URL == bucket.Off:
+		return o.statusWithStoreOff()
+	}
+	return bucket.StatusWithoutStore(o.catalog.Bucket())
 }
 
 // statusWithStoreOff reports a problem for as long as this broker leads a shard with records that only the store has.
-func (b *Broker) statusWithStoreOff() bucket.Status {
-	for stream := range b.catalog.EachStream {
+func (o *objectStorage) statusWithStoreOff() bucket.Status {
+	for stream := range o.catalog.EachStream {
 		if i := slices.IndexFunc(stream.Shards(), servesRemoteRecords); i >= 0 {
 			log := stream.Shards()[i].Log()
 			return bucket.Status{State: bucket.StateUnconfigured, Reason: fmt.Sprintf(

@@ -17,7 +17,7 @@ import (
 func (f *testCluster) awaitOwnership(want bucket.State, names ...string) {
 	f.t.Helper()
 	for _, name := range names {
-		f.await(name+" is "+string(want), func() bool { return f.brokers[name].bucketStatus().State == want })
+		f.await(name+" is "+string(want), func() bool { return f.brokers[name].objects.status().State == want })
 	}
 }
 
@@ -37,7 +37,7 @@ func testClusterHasOneClaim(t *testing.T) {
 	}
 	// A package starts its broker before the operator makes that broker join.
 	f.restart("b")
-	f.must(f.brokers["b"].bucket.Check(f.ctx))
+	f.must(f.brokers["b"].objects.bucket.Check(f.ctx))
 	f.awaitOwnership(bucket.StateUnclaimed, "b")
 	f.stop("b")
 
@@ -52,11 +52,11 @@ func testClusterHasOneClaim(t *testing.T) {
 	}
 
 	f.must(store.Delete(f.ctx, claims[0]))
-	f.wantError(f.brokers["b"].bucket.Check(f.ctx), "was emptied", "take-over --force")
-	timeline, err := f.brokers["b"].bucket.TakeOver(f.ctx, true)
+	f.wantError(f.brokers["b"].objects.bucket.Check(f.ctx), "was emptied", "take-over --force")
+	timeline, err := f.brokers["b"].objects.bucket.TakeOver(f.ctx, true)
 	f.must(err)
 	for name, b := range f.brokers {
-		f.await(name+" has the new timeline", func() bool { return b.bucketStatus().Timeline == timeline })
+		f.await(name+" has the new timeline", func() bool { return b.objects.status().Timeline == timeline })
 		f.awaitOwnership(bucket.StateOwner, name)
 	}
 
@@ -85,8 +85,8 @@ func TestOwnershipAfterUpgradeRestoreAndRebuild(t *testing.T) {
 	config.build = nil
 	f.restartWithURL("a", store.URL())
 	a := f.brokers["a"]
-	f.must(a.bucket.Check(f.ctx))
-	f.wantError(errorOf(a.bucket.TakeOver(f.ctx, true)), "--finalize")
+	f.must(a.objects.bucket.Check(f.ctx))
+	f.wantError(errorOf(a.objects.bucket.TakeOver(f.ctx, true)), "--finalize")
 	f.wantError(a.catalog.SwapBucket(f.ctx, bucket.Record{}, bucket.Record{Pending: true}), "--finalize")
 	if keys := store.Keys(""); keys != nil {
 		t.Errorf("the store has %v before the finalization", keys)
@@ -99,7 +99,7 @@ func TestOwnershipAfterUpgradeRestoreAndRebuild(t *testing.T) {
 	f.config("drill").ObjectStore.URL = view.URL()
 	f.must(errorOf(Restore(f.saveBackupOf("a"), f.config("drill").DataDir)))
 	f.restart("drill")
-	f.wantError(f.brokers["drill"].bucket.Check(f.ctx), "was restored")
+	f.wantError(f.brokers["drill"].objects.bucket.Check(f.ctx), "was restored")
 	f.must(f.brokers["drill"].Drain(f.ctx))
 	f.stop("a", "drill")
 	if writes := view.Count(storetest.Put | storetest.Delete); writes > 0 {
@@ -111,8 +111,8 @@ func TestOwnershipAfterUpgradeRestoreAndRebuild(t *testing.T) {
 	f.must(errorOf(unstable.RebuildCatalog(config.DataDir, false)))
 	f.restart("a")
 	f.awaitOwnership(bucket.StateForeign, "a")
-	f.must(errorOf(f.brokers["a"].bucket.TakeOver(f.ctx, true)))
-	if s := f.brokers["a"].bucketStatus(); s.Timeline.Number != 2 || len(s.Inherited) != 1 {
+	f.must(errorOf(f.brokers["a"].objects.bucket.TakeOver(f.ctx, true)))
+	if s := f.brokers["a"].objects.status(); s.Timeline.Number != 2 || len(s.Inherited) != 1 {
 		t.Errorf("after the take-over: got %+v", s)
 	}
 }

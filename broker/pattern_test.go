@@ -181,7 +181,7 @@ func TestPatternFollowsPermissions(t *testing.T) {
 	change(rbac.Change{Rule: rule("stream.subscribe", "orders.eu"), Remove: true})
 	change(rbac.Change{Rule: rule("stream.subscribe", "orders.us"), Remove: true})
 	change(rbac.Change{Rule: rule("stream.publish", "orders.secret"), Remove: true})
-	p.await("the broker has ended both streams", func() bool { return b.flx.Stats().Subscriptions == 0 })
+	p.await("the broker has ended both streams", func() bool { return b.listeners.flx.Stats().Subscriptions == 0 })
 	p.publish("orders.us", "2")
 	p.publish("orders.eu", "2")
 	change(rbac.Change{Rule: rule("stream.subscribe", "orders.eu")})

@@ -49,6 +49,6 @@ func (b *Broker) ReadyInfo() ReadyInfo {
 	if addr := b.KafkaAddr(); addr.IsValid() {
 		r.Kafka = addr.String()
 	}
-	r.AdminSocket, _ = b.adminSocketPath()
+	r.AdminSocket, _ = b.listeners.adminSocketPath()
 	return r
 }

@@ -136,7 +136,7 @@ func (f *tearTest) wantOpenTransactionAborted() {
 	f.await("no participant has an open transaction", func() bool {
 		for _, b := range f.brokers {
 			offsets, _ := b.kafkaGroups.ListOpen(f.ctx)
-			records, _ := participant.New(b.catalog, b.shardHosts).ListOpen(f.ctx)
+			records, _ := participant.New(b.catalog, b.cores.hosts).ListOpen(f.ctx)
 			if len(offsets)+len(records) > 0 {
 				return false
 			}

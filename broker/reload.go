@@ -63,12 +63,21 @@ var reloadableFields = func() map[string]string {
 // isReloadable reports whether Broker.Reload can change the named setting without a restart.
 func isReloadable(key string) bool { return reloadableFields[key] != "" }
 
-// reloadState holds the results of reloads. Broker.config always keeps the configuration from
-// startup.
-type reloadState struct {
+// A reloader rereads the configuration and the credential files of a broker, and holds the results.
+type reloader struct {
+	*environment
+	broker *Broker
+
 	mu               sync.Mutex             // held while the configuration or the credential files are read
-	currentConfig    atomic.Pointer[Config] // validated, with defaults filled in
+	current          atomic.Pointer[Config] // validated, with defaults filled in
 	unappliedChanges atomic.Pointer[unappliedConfig]
+}
+
+func newReloader(b *Broker) *reloader {
+	r := &reloader{environment: b.environment, broker: b}
+	r.current.Store(new(b.config.Config))
+	r.unappliedChanges.Store(new(unappliedConfig))
+	return r
 }
 
 // unappliedConfig describes the changes that the last reload did not apply: its errors, and the
@@ -76,46 +85,50 @@ type reloadState struct {
 type unappliedConfig struct{ reloadErrors, pendingRestart []string }
 
 // currentConfig returns the configuration with all reloads applied. The caller must not modify it.
-func (b *Broker) currentConfig() *Config { return b.reloads.currentConfig.Load() }
+func (r *reloader) currentConfig() *Config { return r.current.Load() }
 
 // Reload rereads the configuration (see ConfigSource), the certificates and the keys, and applies
 // all changes that do not need a restart. If anything is invalid, nothing changes and the error
 // lists every problem on its own line.
-func (b *Broker) Reload() (ReloadResult, error) {
-	b.reloads.mu.Lock()
-	defer b.reloads.mu.Unlock()
-	if lifecycleState(b.state.Load()) == stateClosed {
+func (b *Broker) Reload() (ReloadResult, error) { return b.reloader.reload() }
+
+func (r *reloader) reload() (ReloadResult, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.broker.lifecycle.state() == stateClosed {
 		return ReloadResult{}, ErrClosed
 	}
 	var u unappliedConfig
-	plan, err := b.planReload()
+	plan, err := r.plan()
 	if err != nil {
-		b.log.Error("configuration rejected; nothing has changed", "error", err)
+		r.log.Error("configuration rejected; nothing has changed", "error", err)
 		u.reloadErrors = strings.Split("a reload has failed: "+err.Error(), "\n")
 	} else {
-		b.applyReload(&plan)
-		b.log.Info("the configuration is reloaded", "changed", plan.Changed,
+		r.apply(&plan)
+		r.log.Info("the configuration is reloaded", "changed", plan.Changed,
 			"pending_restart", plan.PendingRestart, "notes", plan.Notes)
 	}
 	for _, c := range plan.PendingRestart {
 		u.pendingRestart = append(u.pendingRestart,
 			fmt.Sprintf("%s needs a restart to change from %s to %s", c.Key, c.From, c.To))
 	}
-	b.reloads.unappliedChanges.Store(&u)
+	r.unappliedChanges.Store(&u)
 	return plan.ReloadResult, err
 }
 
 // CheckReload is a dry run of Reload: it returns the same result but changes nothing.
-func (b *Broker) CheckReload() (ReloadResult, error) {
-	b.reloads.mu.Lock()
-	defer b.reloads.mu.Unlock()
-	plan, err := b.planReload()
+func (b *Broker) CheckReload() (ReloadResult, error) { return b.reloader.check() }
+
+func (r *reloader) check() (ReloadResult, error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	plan, err := r.plan()
 	return plan.ReloadResult, err
 }
 
 // Settings returns the settings of Config.Source with the values that are currently in effect.
 func (b *Broker) Settings() []Setting {
-	settings := append([]Setting{}, b.currentConfig().Source.Settings...)
+	settings := append([]Setting{}, b.reloader.currentConfig().Source.Settings...)
 	for i := range settings {
 		settings[i].Reloadable = isReloadable(settings[i].Key)
 	}
@@ -129,15 +142,14 @@ type reloadPlan struct {
 	credentialFiles credentialFiles
 }
 
-// planReload reads and validates the configuration and the credentials. The caller holds
-// reloads.mu.
-func (b *Broker) planReload() (_ reloadPlan, err error) {
-	plan, now := reloadPlan{config: *b.currentConfig()}, b.config.Now()
+// plan reads and validates the configuration and the credentials. The caller holds r.mu.
+func (r *reloader) plan() (_ reloadPlan, err error) {
+	plan, now := reloadPlan{config: *r.currentConfig()}, r.config.Now()
 	plan.PendingRestart = []api.SettingChange{}
 	if read := plan.config.Source.Read; read != nil {
-		wanted, err := read(b.Settings())
+		wanted, err := read(r.broker.Settings())
 		if err == nil {
-			err = b.checkStartable(&wanted, now)
+			err = r.checkStartable(&wanted, now)
 		}
 		if err != nil {
 			return reloadPlan{}, err
@@ -145,7 +157,7 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 		plan.mergeSettings(&wanted)
 	}
 	checked, invalid := plan.config.check()
-	_, tooLarge := resolveMemoryBudget(b.memoryBudget, checked.Limits.IngressBytes, checked.Log.CleanerMemoryBytes)
+	_, tooLarge := resolveMemoryBudget(r.memoryBudget, checked.Limits.IngressBytes, checked.Log.CleanerMemoryBytes)
 	plan.config = checked.Config
 	plan.credentialFiles, err = readCredentials(&plan.config, now)
 	err = errors.Join(invalid, tooLarge, err)
@@ -156,29 +168,29 @@ func (b *Broker) planReload() (_ reloadPlan, err error) {
 		}
 		return reloadPlan{}, err
 	}
-	plan.Changed = append(b.credentials.listChanges(plan.credentialFiles), plan.Changed...)
+	plan.Changed = append(r.broker.credentials.listChanges(plan.credentialFiles), plan.Changed...)
 	return plan, nil
 }
 
 // checkStartable validates c and also checks it against this machine's memory, files and CPUs. A
 // mistake in a setting that needs a restart is thus reported by the reload and not by the next
 // start.
-func (b *Broker) checkStartable(c *Config, now time.Time) error {
+func (r *reloader) checkStartable(c *Config, now time.Time) error {
 	_, tooLarge := resolveMemoryBudget(c.MemoryBudget, c.Limits.IngressBytes, c.Log.CleanerMemoryBytes)
 	_, unusable := readCredentials(c, now)
 	problems := []error{
-		c.Validate(), tooLarge, unusable, c.checkWritable("admin_socket", c.AdminSocket, b.config.AdminSocket),
-		c.checkWritable("tls_cert_export", c.TLSCertExport, b.config.TLSCertExport),
+		c.Validate(), tooLarge, unusable, c.checkWritable("admin_socket", c.AdminSocket, r.config.AdminSocket),
+		c.checkWritable("tls_cert_export", c.TLSCertExport, r.config.TLSCertExport),
 	}
 	allowed, err := affinity.AllowedCPUs()
 	unavailable := func(cpu int) bool {
-		return !slices.Contains(allowed, cpu) && !slices.Contains(b.config.CoreCPUs, cpu)
+		return !slices.Contains(allowed, cpu) && !slices.Contains(r.config.CoreCPUs, cpu)
 	}
 	if err == nil && slices.ContainsFunc(c.CoreCPUs, unavailable) {
 		problems = append(problems, fmt.Errorf("core_cpus is %v; choose among the CPUs of this process, %v",
 			c.CoreCPUs, allowed))
 	}
-	if c.Cluster.MustJoin && c.Cluster.Join == "" && c.Cluster.Peers == "" && b.membership.Node() == nil {
+	if c.Cluster.MustJoin && c.Cluster.Join == "" && c.Cluster.Peers == "" && r.broker.membership.Node() == nil {
 		problems = append(problems, errors.New("must_join is set, but this broker does not belong to a cluster; remove it"))
 	}
 	return errors.Join(problems...)
@@ -219,25 +231,25 @@ func (p *reloadPlan) mergeSettings(newConfig *Config) {
 	p.Notes = newConfig.Source.Notes
 }
 
-// applyReload passes the new configuration to the components. It does not wait for any core, so it
+// apply passes the new configuration to the components. It does not wait for any core, so it
 // also works on an overloaded or stalled broker.
-func (b *Broker) applyReload(plan *reloadPlan) {
+func (r *reloader) apply(plan *reloadPlan) {
 	c := &plan.config
-	before := b.reloads.currentConfig.Swap(c)
-	b.service.SetLimits(b.currentLimits())
-	b.listener.SetLimits(b.service.ListenerLimits())
-	b.service.SetQuotas(c.Quotas)
-	for _, host := range b.shardHosts {
+	before := r.current.Swap(c)
+	r.broker.service.SetLimits(r.currentLimits())
+	r.broker.listeners.clients.SetLimits(r.broker.service.ListenerLimits())
+	r.broker.service.SetQuotas(c.Quotas)
+	for _, host := range r.broker.cores.hosts {
 		host.SetLimitsOffCore(model.Retention(c.Log.Retention), c.Groups.HandoverWindow)
 		queue.SetLimitsOffCore(host, queue.Limits(c.Groups))
 	}
 	if c.Log.Retention != before.Log.Retention {
-		b.catalog.EachStream(func(s *shard.Stream) bool {
+		r.broker.catalog.EachStream(func(s *shard.Stream) bool {
 			s.ScheduleRetention()
 			return true
 		})
 	}
-	b.applyCredentials(plan.credentialFiles, nil)
+	r.broker.auth.applyCredentials(plan.credentialFiles, nil)
 	if c.Source.Applied != nil {
 		c.Source.Applied(*c)
 	}
@@ -245,8 +257,18 @@ func (b *Broker) applyReload(plan *reloadPlan) {
 
 // currentLimits returns the limits that are in effect, including the default of IngressBytes, which
 // depends on the memory budget.
-func (b *Broker) currentLimits() service.Limits {
-	l := service.Limits(b.currentConfig().Limits)
-	l.IngressBytes = cmp.Or(l.IngressBytes, defaultIngressBytes(b.memoryBudget, l.ConnectionBytes))
+func (r *reloader) currentLimits() service.Limits {
+	l := service.Limits(r.currentConfig().Limits)
+	l.IngressBytes = cmp.Or(l.IngressBytes, defaultIngressBytes(r.memoryBudget, l.ConnectionBytes))
 	return l
+}
+
+// refreshCredentials retires expired signing secrets, and rereads the certificate and key files.
+func (r *reloader) refreshCredentials() {
+	r.broker.auth.retireExpiredSigningSecrets()
+	// If the lock is held, a reload is reading the same files. Waiting would delay session expiry.
+	if r.mu.TryLock() {
+		defer r.mu.Unlock()
+		r.broker.auth.applyCredentials(readCredentials(&r.config.Config, r.config.Now()))
+	}
 }

@@ -55,7 +55,7 @@ func TestReloadQuotas(t *testing.T) {
 	}
 	config.Quotas.Default.BytesPerSec = 1
 	mustReload(t, b, "tenant_publish_bytes_per_sec")
-	for ctx.Err() == nil && len(b.stats().Tenants) == 0 {
+	for ctx.Err() == nil && len(b.reporter.stats().Tenants) == 0 {
 		brief, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		c.Publish(brief, "orders", nil)
 		cancel()
@@ -114,7 +114,7 @@ func TestReloadIsAtomic(t *testing.T) {
 
 	renew(1)
 	config.Limits.Connections, config.Limits.Slots = 7, 7
-	if _, err := b.Reload(); err == nil || string(b.CertificatePEM()) != first || b.currentLimits().Connections == 7 {
+	if _, err := b.Reload(); err == nil || string(b.CertificatePEM()) != first || b.reloader.currentLimits().Connections == 7 {
 		t.Fatalf("the reload was partly applied: %v", err)
 	}
 	rejected := func(text string) {
@@ -133,14 +133,14 @@ func TestReloadIsAtomic(t *testing.T) {
 	renew(minSecretBytes + 1)
 	mustReload(t, b, "tls_cert", "admin_key_file", "max_client_connections")
 	roundTrip(t, b, "orders", "trusts only the new certificate")
-	if l := b.service.ListenerLimits(); l.Clients != 7 || b.currentLimits().Slots == 7 {
-		t.Errorf("in effect: %+v of %+v", l, b.currentLimits())
+	if l := b.service.ListenerLimits(); l.Clients != 7 || b.reloader.currentLimits().Slots == 7 {
+		t.Errorf("in effect: %+v of %+v", l, b.reloader.currentLimits())
 	}
 	rejected("pub_queue_depth needs a restart")
 
 	config.Limits.Slots = 0
-	if mustReload(t, b); len(b.currentFaults()) > 0 {
-		t.Errorf("everything was applied, but faults remain: %+v", b.currentFaults())
+	if mustReload(t, b); len(b.reporter.currentFaults()) > 0 {
+		t.Errorf("everything was applied, but faults remain: %+v", b.reporter.currentFaults())
 	}
 }
 

@@ -37,7 +37,7 @@ func newRestoreFixture(t *testing.T, store *storetest.Store) restoreFixture {
 func (f restoreFixture) takePoint() time.Time {
 	f.t.Helper()
 	memnet.Advance(time.Millisecond)
-	status, err := f.brokers["a"].archiver.BackUp(f.ctx, false)
+	status, err := f.brokers["a"].objects.archiver.BackUp(f.ctx, false)
 	f.must(err)
 	memnet.Advance(time.Millisecond)
 	return status.PointTime
@@ -71,8 +71,8 @@ func eventOf(letter byte) []byte { return bytes.Repeat([]byte{letter}, 2<<(lette
 func (f restoreFixture) offloadEvents() {
 	f.t.Helper()
 	b := f.brokers["a"]
-	f.must(errorOf(b.bucket.Confirm(f.ctx)))
-	f.must(b.offloader.Flush(f.ctx, f.findStream(b, "events").Shards()[0]))
+	f.must(errorOf(b.objects.bucket.Confirm(f.ctx)))
+	f.must(b.objects.offloader.Flush(f.ctx, f.findStream(b, "events").Shards()[0]))
 }
 
 func (f restoreFixture) wantEvents(letters string) {
@@ -107,7 +107,7 @@ func TestClusterIsRestoredFromTheBucketAlone(t *testing.T) {
 		f.takePoint()
 
 		keepObsoleteCopies(b)
-		f.moveToNextLane(b, "orders", uint64(len(b.dataLaneIDs())))
+		f.moveToNextLane(b, "orders", uint64(len(b.lanes.ids())))
 		f.publishRange(c, 3, 6)
 		f.must(f.transactOnEveryShard(c))
 		f.abandonTransaction("a", "ledger")
@@ -126,7 +126,7 @@ func TestClusterIsRestoredFromTheBucketAlone(t *testing.T) {
 		if _, err := drill.dial("a").ReadPage(f.ctx, "orders", 0, 0, client.ReadOptions{}); !errors.Is(err, client.ErrNotFound) {
 			t.Errorf("a read of the deleted stream returns %v", err)
 		}
-		drill.wantError(errorOf(drill.brokers["a"].archiver.BackUp(f.ctx, false)), "take-over")
+		drill.wantError(errorOf(drill.brokers["a"].objects.archiver.BackUp(f.ctx, false)), "take-over")
 		drill.stop("a")
 		f.wantError(errorOf(Restore(url, t.TempDir(), WithTakeOver(false))), "--force")
 		if f.store.Count(storetest.Put|storetest.Delete) > writes+2 { // The rejected take-over has used a probe.
@@ -215,7 +215,7 @@ func TestRestoredTieredStreamReusesOffsets(t *testing.T) {
 		f.createTieredStream(c)
 		f.publishEvents(c, "abcd")
 		f.offloadEvents()
-		oldest := f.store.Keys(f.brokers["a"].bucket.Record().Timeline.TierPrefix())[0]
+		oldest := f.store.Keys(f.brokers["a"].objects.bucket.Record().Timeline.TierPrefix())[0]
 		f.publishEvents(c, "ef")
 		at := f.takePoint()
 		f.publishEvents(c, "ghi")
@@ -264,7 +264,7 @@ func TestFullBackupCatchesUpWithLocalRetention(t *testing.T) {
 		source := b.backupSource()
 		source.Cuts = noCuts{}
 		source.Snapshot = func(ctx context.Context, id uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error) {
-			snapshot, fetch, err := b.snapshotLane(ctx, id, confirm)
+			snapshot, fetch, err := b.lanes.snapshot(ctx, id, confirm)
 			return snapshot, func(ranges []wal.MissingRange, _ bool) ([]byte, error) { // A filling disk ignores pauses.
 				if len(unpublished) > 0 && slices.ContainsFunc(ranges, isEvents) {
 					f.offloadEvents()

@@ -47,7 +47,7 @@ func TestIncompletePointIsRestoredOnlyOnRequest(t *testing.T) {
 		moved := f.findStream(b, "moved")
 		older := 1 - moved.Shards()[0].LaneID()
 		// The complete point has an unfinished copy of the shard in that lane.
-		unfinished := mover.NewCopy(moved.Shards()[0], shard.FindLane(b.shardHosts, older), 1)
+		unfinished := mover.NewCopy(moved.Shards()[0], shard.FindLane(b.cores.hosts, older), 1)
 		f.must(errorOf(unfinished.CatchUp(f.ctx, func(int) error { return nil })))
 		complete := f.takePoint()
 
@@ -58,7 +58,7 @@ func TestIncompletePointIsRestoredOnlyOnRequest(t *testing.T) {
 		f.abandonTransaction("a", "ledger")
 		f.publishRange(c, 0, 1)
 		memnet.Advance(70 * time.Second)
-		f.wantError(errorOf(b.archiver.BackUp(f.ctx, false)), "incomplete restore point")
+		f.wantError(errorOf(b.objects.archiver.BackUp(f.ctx, false)), "incomplete restore point")
 		f.awaitLog("code=backup-stale")
 
 		points, err := ListRestorePoints(f.ctx, url)

@@ -73,8 +73,8 @@ func automaticDeletions() map[string]automaticDeletion {
 			config: StreamConfig{Retention: byAge, Tiering: Tiering{Enabled: true, LocalMaxBytes: 1}}, isPaused: true,
 			beforeBackup: func(f restoreFixture, _ *client.Client, stream string) {
 				b := f.brokers["a"]
-				f.must(errorOf(b.bucket.Confirm(f.ctx)))
-				f.must(b.offloader.Flush(f.ctx, f.findStream(b, stream).Shards()[0]))
+				f.must(errorOf(b.objects.bucket.Confirm(f.ctx)))
+				f.must(b.objects.offloader.Flush(f.ctx, f.findStream(b, stream).Shards()[0]))
 			},
 		},
 		"compaction": {config: StreamConfig{Compaction: byKey}, isPaused: true},
@@ -301,7 +301,7 @@ func TestPauseSurvivesARebuildAndItsEndIsAudited(t *testing.T) {
 func TestRestoredBrokerAllowsForTheSkewOfEarlierLeaders(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a")
-	allowance := func(c *testCluster) time.Duration { return c.brokers["a"].shardHosts[0].SkewAllowance(time.Hour, 0) }
+	allowance := func(c *testCluster) time.Duration { return c.brokers["a"].cores.hosts[0].SkewAllowance(time.Hour, 0) }
 	if got := allowance(f); got != 0 {
 		t.Errorf("the original broker allows for %v", got)
 	}

@@ -82,7 +82,7 @@ func TestCARotation(t *testing.T) {
 	f.wantRecords(oldClient, published)
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(f.brokers["a"].CertificatePEM())
-	forged, err := f.brokers["a"].issueServerCertificate(peer.Authority{Cert: old.CACert, Key: old.CAKey}, "")
+	forged, err := f.brokers["a"].credentials.issueServerCertificate(peer.Authority{Cert: old.CACert, Key: old.CAKey}, "")
 	f.must(err)
 	standalone, err := tls.X509KeyPair(old.PreClusterCertPEM, old.PreClusterCertPEM)
 	f.must(err)
@@ -245,7 +245,7 @@ func TestCertificateFileAcceptsBrokersInAdjacentPhases(t *testing.T) {
 	for _, phase := range []placement.CAPhase{placement.CATrust, placement.CAReissue, placement.CARetire} {
 		rotation.Phase = phase
 		f.must(errorOf(m.storeRotationPhase(rotation, new(bool))))
-		after, err := b.newClusterCertificate(m.currentIdentity(), "")
+		after, err := b.credentials.newClusterCertificate(m.currentIdentity(), "")
 		f.must(err)
 		if err := verifyPresentedChain(before, after.trustPEM); err != nil {
 			t.Errorf("the file of phase %s rejects a broker in the previous phase: %v", phase, err)

@@ -83,7 +83,7 @@ func TestScrubberRestoresMetaFiles(t *testing.T) {
 			r := newResizedBroker(t)
 			r.next.Log.ScrubInterval = time.Second
 			r.restart(1)
-			r.must(r.keyring.EnsureSecret())
+			r.must(r.auth.keyring.EnsureSecret())
 			r.create("before", 0)
 			identity := r.identity
 			originals := map[string]os.FileInfo{}

@@ -1,27 +1,18 @@
 package broker
 
 import (
-	"cmp"
 	"context"
-	"crypto/tls"
 	"fmt"
 	"log/slog"
-	"os"
-	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"felix/affinity/platform"
 	"felix/broker/api"
-	"felix/broker/internal/admin"
-	"felix/broker/internal/catalog/datadir"
-	"felix/core/pace"
-	"felix/replicate/peer"
 )
 
-// This file has the parts of a broker that work while Start is still running: progress reports,
-// cancellation and the admin listener.
+// This file has the parts of a broker that work while Start is still running: progress reports
+// and cancellation.
 
 const (
 	// startupLogInterval is how often the progress of a recovery is logged. A shorter recovery logs
@@ -158,102 +149,4 @@ func (t *startupTracker) logPeriodically(log *slog.Logger) (stop func()) {
 		close(quit)
 		logging.Wait()
 	}
-}
-
-// awaitKilledPredecessor waits until the previous broker of the data directory has exited, if that
-// broker is exiting. kill(2) returns at once, but the process keeps its ports and its locks until
-// the kernel has finished its disk writes and freed its memory.
-func (b *Broker) awaitKilledPredecessor(ctx context.Context) error {
-	pid := datadir.LastOwnerPID(b.config.DataDir)
-	for pid > 0 && platform.IsProcessExiting(pid) && b.uptime() < predecessorExitTimeout {
-		if !pace.Sleep(ctx, predecessorPollInterval) {
-			return fmt.Errorf("wait for the previous broker (pid %d) to exit: %w", pid, context.Cause(ctx))
-		}
-	}
-	return nil
-}
-
-// openAdminListener starts the admin listener, if one is needed. It serves only the probes until
-// it is activated.
-func (b *Broker) openAdminListener() (err error) {
-	c := &b.config
-	socket, problem := b.adminSocketPath()
-	if problem != "" {
-		b.log.Warn(problem)
-	}
-	if !c.adminAddr.IsValid() && socket == "" {
-		return nil
-	}
-	var secure *tls.Config
-	if c.adminAddr.IsValid() && !c.adminAddr.Addr().IsLoopback() {
-		secure = b.credentials.tlsConfig()
-		b.credentials.startupCert, err = b.startupCertificate()
-		if err != nil {
-			return fmt.Errorf("create a certificate for the admin listener: %w", err)
-		}
-	}
-	b.admin, err = admin.Listen(admin.Config{
-		Network:         b.network,
-		ListenAddr:      c.adminAddr,
-		TLS:             secure,
-		SocketPath:      socket,
-		StartupProgress: b.startup.progress,
-		Logger:          c.Logger,
-	})
-	if err != nil {
-		return err
-	}
-	b.admin.Start()
-	if c.OnAdminListening != nil {
-		c.OnAdminListening(b.startingInfo(socket))
-	}
-	return nil
-}
-
-// startingInfo returns the ReadyInfo of a broker that has only its admin listener so far.
-func (b *Broker) startingInfo(socket string) ReadyInfo {
-	info := ReadyInfo{
-		Starting:    true,
-		Listen:      b.config.listenAddr.String(),
-		Ports:       []uint16{},
-		AdminSocket: socket,
-		PID:         os.Getpid(),
-	}
-	if addr := b.AdminAddr(); addr.IsValid() {
-		info.Admin = addr.String()
-	}
-	info.CAFile = filepath.Join(b.dir.Path(), "tls", "cert.pem")
-	if configured := b.credentials.cert.Load(); configured != nil {
-		info.CAFile = configured.file
-	}
-	return info
-}
-
-// startupCertificate returns the certificate that the admin listener presents until the catalog
-// shows whether this broker belongs to a cluster. Clients that trusted the broker before its restart
-// trust this certificate too. A new broker gets a temporary self-signed certificate. No file is
-// written, because tls/cert.pem must not name a root that the broker will not use.
-func (b *Broker) startupCertificate() (*certificate, error) {
-	if configured := b.credentials.cert.Load(); configured != nil {
-		return configured, nil
-	}
-	// Later steps of the startup report files that cannot be read.
-	peerHost := stripPort(cmp.Or(b.config.Cluster.Advertise, b.config.Cluster.Listen))
-	if identity, err := b.dir.ReadClusterIdentity(); err == nil {
-		if cert, err := b.newClusterCertificate(identity, peerHost); err == nil {
-			return cert, nil
-		}
-	}
-	if ca, _ := b.dir.ReadRestoredCA(); ca != nil {
-		return b.newRestoredCertificate(ca)
-	}
-	dir := filepath.Join(b.dir.Path(), "tls")
-	if pair, err := tls.LoadX509KeyPair(filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")); err == nil {
-		return &certificate{keyPair: pair}, nil
-	}
-	pair, err := b.issueServerCertificate(peer.Authority{}, peerHost)
-	if err != nil {
-		return nil, err
-	}
-	return &certificate{keyPair: *pair}, nil
 }

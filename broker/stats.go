@@ -1,44 +1,90 @@
 package broker
 
 import (
+	"cmp"
+	"fmt"
 	"io"
+	"net"
+	"path/filepath"
 	"slices"
+	"strconv"
+	"time"
 
+	"felix/affinity/machine"
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/monitor"
 	"felix/broker/unstable"
+	"felix/replicate/placement"
 )
 
 // unstableHandle lets Broker embed the handle without exporting a field.
 type unstableHandle = unstable.Handle
 
-// newUnstableHandle returns the handle through which package unstable reads b.
-func (b *Broker) newUnstableHandle() unstable.Handle {
+// A reporter describes the state of a broker for the monitor, the admin API and package unstable. It changes nothing.
+type reporter struct {
+	*environment
+	broker *Broker
+}
+
+// newUnstableHandle returns the handle through which package unstable reads the broker.
+func (r *reporter) newUnstableHandle() unstable.Handle {
+	b := r.broker
 	return unstable.NewHandle(unstable.Internals{
 		Catalog:            func() *catalog.Catalog { return b.catalog },
-		Stats:              b.stats,
-		SubscriptionStates: func() map[string]int64 { return b.flx.SubscriptionStates() },
+		Stats:              r.stats,
+		SubscriptionStates: func() map[string]int64 { return b.listeners.flx.SubscriptionStates() },
 		Summary: func() unstable.Summary {
 			return unstable.Summary{
-				Auth:        b.authSummary(),
+				Auth:        b.auth.summary(),
 				Certificate: b.credentials.cert.Load().summary,
-				Durability:  b.durabilitySummary(),
+				Durability:  durabilitySummary(&r.config.Config, r.isReplicated()),
 			}
 		},
 	})
 }
 
+// isReplicated reports whether the broker belongs to a cluster that is large enough to replicate its lanes.
+func (r *reporter) isReplicated() bool {
+	b := r.broker
+	return b.membership.Node() != nil && len(b.catalog.Layout().CurrentNodes()) >= placement.MinReplicationFactor
+}
+
+// durabilitySummary returns a short, human-readable statement of what an acknowledgement guarantees
+// for durable streams with the default fsync mode. It also mentions if auto-created streams are in
+// memory.
+func durabilitySummary(c *Config, isReplicated bool) string {
+	if isReplicated {
+		return "an ack means on disk on a quorum of replicas"
+	}
+	text := ""
+	switch c.Log.FsyncMode {
+	case Periodic:
+		text = fmt.Sprintf("periodic: an ack means written; a power cut loses at most the last %v",
+			c.Log.SyncInterval)
+	case NoSync:
+		text = "none: an ack means written; a power cut loses data that the OS has not flushed"
+	default:
+		text = "on_commit: an ack means on disk"
+	}
+	if c.AutoCreateMemory {
+		text += "; auto-created streams are in memory"
+	}
+	return text
+}
+
 // stats returns a snapshot of the broker's counters.
-func (b *Broker) stats() unstable.Stats {
+func (r *reporter) stats() unstable.Stats {
+	b := r.broker
 	s := unstable.Stats{
-		ServerStats: b.serverStats(),
-		HeldBytes:   b.slabs.InUseBytes(),
-		RingBytes:   b.slabs.RingBytes(),
+		ServerStats: r.serverStats(),
+		HeldBytes:   b.cores.slabs.InUseBytes(),
+		RingBytes:   b.cores.slabs.RingBytes(),
 		Lanes:       b.store.Stats(),
 	}
-	for _, host := range b.shardHosts {
+	for _, host := range b.cores.hosts {
 		c := &host.Fanout.Counters
 		s.FramesSealed += c.FramesSealed.Load()
 		s.Encodes += c.FramesEncoded.Load()
@@ -50,8 +96,9 @@ func (b *Broker) stats() unstable.Stats {
 }
 
 // serverStats combines the statistics of the listener, the service and the FLX1 server.
-func (b *Broker) serverStats() unstable.ServerStats {
-	conns, publishes, flx := b.listener.Stats(), b.service.Stats(), b.flx.Stats()
+func (r *reporter) serverStats() unstable.ServerStats {
+	b := r.broker
+	conns, publishes, flx := b.listeners.clients.Stats(), b.service.Stats(), b.listeners.flx.Stats()
 	s := unstable.ServerStats{
 		Connections:             conns.Clients,
 		Unauthenticated:         conns.Unauthenticated,
@@ -63,7 +110,7 @@ func (b *Broker) serverStats() unstable.ServerStats {
 		RetriesSent:             conns.RetriesSent,
 		AuthTimeouts:            conns.AuthTimeouts,
 		LogLinesSuppressed:      conns.SuppressedLogLines,
-		Memory:                  b.listener.Memory().Stats(),
+		Memory:                  b.listeners.clients.Memory().Stats(),
 		IngressBytes:            b.service.Budgets().IngressBytes(),
 		PublishFrames:           publishes.Batches,
 		PublishRecords:          publishes.Records,
@@ -115,25 +162,25 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		MemoryBudgetBytes: b.memoryBudget,
 		Dir:               b.dir,
 		Store:             b.store,
-		Loops:             b.cores.Loops(),
-		Hosts:             b.shardHosts,
-		Slabs:             b.slabs,
+		Loops:             b.cores.group.Loops(),
+		Hosts:             b.cores.hosts,
+		Slabs:             b.cores.slabs,
 		Catalog:           b.catalog,
 		Service:           b.service,
 		Mover:             b.mover,
 		Cleaner:           b.cleaner,
-		Uploads:           b.uploadState,
-		Listener:          b.listener,
-		FLX:               b.flx,
+		Uploads:           b.objects.uploadState,
+		Listener:          b.listeners.clients,
+		FLX:               b.listeners.flx,
 		Network:           b.network,
-		Kafka:             b.kafka,
+		Kafka:             b.listeners.kafka,
 		Balancer:          b.balancer,
 		Coordinator:       b.kafkaGroups,
 		Logger:            b.log,
 		Node:              b.membership.Node,
-		State:             b.monitorState,
-		Bucket:            b.monitorBucket,
-		Faults:            b.currentFaults,
+		State:             b.reporter.monitorState,
+		Bucket:            b.objects.monitorStatus,
+		Faults:            b.reporter.currentFaults,
 		OnStall:           b.config.OnStall,
 		Now:               b.config.Now,
 		SystemNow:         b.systemNow,
@@ -143,28 +190,30 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 
 // monitorState returns the broker's lifecycle, authentication and certificate state for the
 // monitor.
-func (b *Broker) monitorState() monitor.BrokerState {
-	current := lifecycleState(b.state.Load())
+func (r *reporter) monitorState() monitor.BrokerState {
+	b := r.broker
+	current := b.lifecycle.state()
 	cert := b.credentials.cert.Load()
 	leaf := cert.keyPair.Leaf
 	return monitor.BrokerState{
 		Serving:                current == stateServing,
 		Stopping:               current > stateServing,
-		AuthDisabled:           b.authDisabled.Load(),
-		DrainDurationMillis:    b.drainDurationMillis.Load(),
-		SettingsPendingRestart: b.reloads.unappliedChanges.Load().pendingRestart,
+		AuthDisabled:           b.auth.isDisabled.Load(),
+		DrainDurationMillis:    b.lifecycle.drainDurationMillis.Load(),
+		SettingsPendingRestart: b.reloader.unappliedChanges.Load().pendingRestart,
 		Certificate: health.Certificate{
 			File:       cert.file,
 			Name:       append(slices.Clip(leaf.DNSNames), leaf.Subject.CommonName)[0],
 			Expires:    leaf.NotAfter,
 			CAExpires:  cert.caExpires,
-			SelfSigned: b.config.TLSCert == "",
+			SelfSigned: r.config.TLSCert == "",
 		},
 	}
 }
 
 // currentFaults returns the broker's current faults in authentication, auditing, configuration and retention.
-func (b *Broker) currentFaults() (faults []health.Fault) {
+func (r *reporter) currentFaults() (faults []health.Fault) {
+	b := r.broker
 	add := func(code health.Code, texts ...string) {
 		for _, text := range texts {
 			if text != "" {
@@ -172,24 +221,83 @@ func (b *Broker) currentFaults() (faults []health.Fault) {
 			}
 		}
 	}
-	add(health.IssuerDown, b.oidcKeys.DescribeFailedFetches(b.catalog.Issuers())...)
-	if text := b.auditError.Load(); text != nil {
+	add(health.IssuerDown, b.auth.oidcKeys.DescribeFailedFetches(b.catalog.Issuers())...)
+	if text := b.audit.lastError.Load(); text != nil {
 		add(health.AuditBacklog, *text)
 	}
 	if text := b.credentials.lastRefreshError.Load(); text != nil {
 		add(health.ConfigNotApplied, *text+"; the previous version is still in use")
 	}
-	add(health.ConfigNotApplied, b.reloads.unappliedChanges.Load().reloadErrors...)
+	add(health.ConfigNotApplied, b.reloader.unappliedChanges.Load().reloadErrors...)
 	if b.catalog.IsRetentionPaused() {
 		add(health.RetentionPaused, "retention is paused after a restore or a recovery")
 	}
-	if b.bucket != nil {
-		add(health.DataKept, health.DescribeEndedTimelines(b.bucket.Status().EndedTimelines()))
+	if b.objects.bucket != nil {
+		add(health.DataKept, health.DescribeEndedTimelines(b.objects.bucket.Status().EndedTimelines()))
 	}
-	if b.authDisabled.Load() {
-		add(health.AuthDisabled, b.authWarnings()...)
+	if b.auth.isDisabled.Load() {
+		add(health.AuthDisabled, b.auth.warnings()...)
 	} else {
-		add(health.ConfigNotApplied, b.authWarnings()...)
+		add(health.ConfigNotApplied, b.auth.warnings()...)
 	}
 	return faults
+}
+
+// readiness returns the response of /ready, with the reasons why clients should currently use
+// another broker.
+func (r *reporter) readiness() api.Readiness {
+	b := r.broker
+	ready := api.Readiness{Problems: b.monitor.LatestStatus().Problems}
+	switch b.lifecycle.state() {
+	case stateStarting:
+		ready.Reasons = append(ready.Reasons, "starting")
+	case stateDraining:
+		ready.Reasons = append(ready.Reasons, "draining: new streams are rejected")
+	case stateClosed:
+		ready.Reasons = append(ready.Reasons, "closed")
+	}
+	ready.Reasons = slices.Concat(ready.Reasons,
+		b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.membership.unreadyReasons())
+	if b.listeners.clients.Memory().IsExhausted() {
+		ready.Reasons = append(ready.Reasons, "memory_budget is used up, and closing connections cannot free it")
+	}
+	if r.config.Now().After(b.credentials.cert.Load().keyPair.Leaf.NotAfter) {
+		ready.Reasons = append(ready.Reasons, "the TLS certificate has expired")
+	}
+	ready.Ready = len(ready.Reasons) == 0
+	return ready
+}
+
+// describeNode describes this broker for the admin API's cluster routes.
+func (r *reporter) describeNode() (n api.Node) {
+	b := r.broker
+	addr := r.config.Advertise
+	if _, _, err := net.SplitHostPort(addr); err != nil {
+		addr = net.JoinHostPort(cmp.Or(addr, b.Addr().Addr().String()), strconv.Itoa(int(b.Addr().Port())))
+	}
+	n.NodeID = r.identity.Name
+	n.Spec.ClientAddr = addr
+	n.Status.Lifecycle = "active"
+	if b.lifecycle.state() >= stateDraining {
+		n.Status.Lifecycle = "draining"
+	}
+	return n
+}
+
+// newDoctorConfig returns the data sources of `felix doctor` for the admin API.
+func (r *reporter) newDoctorConfig() admin.Diagnostics {
+	b := r.broker
+	inspector := machine.NewInspector("", r.dir.Path(), time.Now)
+	inspect := func() *machine.Report {
+		backend := ""
+		for _, lane := range b.store.Stats() {
+			backend = cmp.Or(backend, lane.Backend)
+		}
+		return inspector.Inspect(backend, b.cores.cpuLayout())
+	}
+	return admin.Diagnostics{
+		CheckMachine: inspect,
+		RecentLog:    r.config.RecentLog,
+		StallDumpDir: filepath.Join(r.dir.Path(), health.StallDumpDir),
+	}
 }

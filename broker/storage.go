@@ -14,7 +14,7 @@ func (b *Broker) newStorageManager() *purge.Manager {
 		Name:    b.identity.Name,
 		Dir:     b.dir,
 		Store:   b.store,
-		Hosts:   b.shardHosts,
+		Hosts:   b.cores.hosts,
 		Catalog: b.catalog,
 		Cleaner: b.cleaner,
 		Node:    b.membership.Node,
@@ -27,7 +27,7 @@ func (b *Broker) peerHandlers() []cluster.Handler {
 	return append(b.monitor.Handlers(),
 		invitationsMethod.Handler(b.membership.serveInvitations),
 		balancer.Method.Handler(b.balancer.Handle),
-		continuous.Method.Handler(b.handleArchiverQuery),
+		continuous.Method.Handler(b.objects.handleArchiverQuery),
 		cut.Method.Handler(b.cuts.Handle),
 		purge.Method.Handler(b.storage.Handle),
 	)

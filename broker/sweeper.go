@@ -13,33 +13,32 @@ import (
 	"felix/wal"
 )
 
-// newSweeper returns the broker's sweeper, or nil without an object store. The catalog must exist.
-func (b *Broker) newSweeper() *sweeper.Sweeper {
-	if b.bucket == nil {
-		return nil
-	}
+// newSweeper returns the broker's sweeper.
+func (o *objectStorage) newSweeper(lanes *laneSet) *sweeper.Sweeper {
 	return sweeper.New(sweeper.Config{
-		Store:    b.bucket.Store(),
-		Settings: b.bucket.Settings(),
+		Store:    o.bucket.Store(),
+		Settings: o.bucket.Settings(),
 		IsResponsible: func() bool {
-			_, err := b.bucket.Writable()
-			return err == nil && (b.catalog.Layout() == nil || b.catalog.StreamByID(0).Shards()[0].Lane().Link().LeadsOffCore())
+			if _, err := o.bucket.Writable(); err != nil {
+				return false
+			}
+			return o.catalog.Layout() == nil || o.catalog.StreamByID(0).Shards()[0].Lane().Link().LeadsOffCore()
 		},
-		Confirm:           b.bucket.Confirm,
-		Record:            b.bucket.Record,
-		Lanes:             sweptLanes{b},
-		BackupCorruption:  func() string { return b.archiver.Status().Corruption },
-		RepairBackup:      func(key string, cause error) { b.archiver.ReportCorruption(key, cause) },
-		UnreadableObjects: b.unreadableObjects,
+		Confirm:           o.bucket.Confirm,
+		Record:            o.bucket.Record,
+		Lanes:             sweptLanes{lanes},
+		BackupCorruption:  func() string { return o.archiver.Status().Corruption },
+		RepairBackup:      func(key string, cause error) { o.archiver.ReportCorruption(key, cause) },
+		UnreadableObjects: o.unreadableObjects,
 		Random:            bucket.Random,
-		Elapsed:           b.uptime,
-		Log:               b.log,
+		Elapsed:           o.uptime,
+		Log:               o.log,
 	})
 }
 
 // unreadableObjects returns the keys of the tiered objects that readers have recently failed to read on any broker.
-func (b *Broker) unreadableObjects() (keys []string) {
-	for _, broker := range b.monitor.LatestStatus().Brokers {
+func (o *objectStorage) unreadableObjects() (keys []string) {
+	for _, broker := range o.monitor.LatestStatus().Brokers {
 		if key := broker.Bucket.UnreadableObject; key != "" {
 			keys = append(keys, key)
 		}
@@ -49,9 +48,9 @@ func (b *Broker) unreadableObjects() (keys []string) {
 
 // auditTieredShards makes the leaders of all tiered shards download the objects of their local copies, and replace
 // those that are corrupt. It blocks until they have accepted the requests.
-func (b *Broker) auditTieredShards(ctx context.Context) error {
+func (o *objectStorage) auditTieredShards(ctx context.Context) error {
 	var shards []*shard.Shard
-	for stream := range b.catalog.EachStream {
+	for stream := range o.catalog.EachStream {
 		if stream.Tiering().IsUsed() {
 			shards = append(shards, stream.Shards()...)
 		}
@@ -65,25 +64,25 @@ func (b *Broker) auditTieredShards(ctx context.Context) error {
 }
 
 // sweptLanes implements sweeper.Lanes.
-type sweptLanes struct{ broker *Broker }
+type sweptLanes struct{ *laneSet }
 
 func (l sweptLanes) Locations(ctx context.Context) (map[uint64]uint64, error) {
-	if err := l.broker.catalog.CatchUp(ctx); err != nil {
+	if err := l.catalog.CatchUp(ctx); err != nil {
 		return nil, err
 	}
-	return l.broker.catalog.DurableShardLanes(), nil
+	return l.catalog.DurableShardLanes(), nil
 }
 
 func (l sweptLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, sweeper.Fetch, error) {
-	snapshot, fetch, err := l.broker.snapshotLane(ctx, lane, true)
+	snapshot, fetch, err := l.snapshot(ctx, lane, true)
 	return snapshot, func(ranges []wal.MissingRange) ([]byte, error) { return fetch(ranges, false) }, err
 }
 
-func (l sweptLanes) ShardName(id uint64) string { return l.broker.catalog.LogShardName(id) }
+func (l sweptLanes) ShardName(id uint64) string { return l.catalog.LogShardName(id) }
 
 func (l sweptLanes) Repair(ctx context.Context, id uint64, corrupt []tier.Entry) error {
 	streamID, index, _ := model.ParseStorageID(id)
-	stream := l.broker.catalog.LiveStreamByID(streamID)
+	stream := l.catalog.LiveStreamByID(streamID)
 	if stream == nil || int(index) >= len(stream.Shards()) {
 		return nil
 	}

@@ -32,16 +32,16 @@ func testDeletionReachesTheBucket(t *testing.T, names ...string) {
 	f.createTieredStream(c)
 	f.publishEvents(c, "abcd")
 	f.offloadEvents()
-	timeline := b.bucket.Record().Timeline
+	timeline := b.objects.bucket.Record().Timeline
 	tiered := f.store.Keys(timeline.TierPrefix())
 	orphan := timeline.TierKey(f.findStream(b, "events").ID, 0, 1)
 	f.must(f.store.Put(f.ctx, orphan, []byte("upload of a deposed leader")))
 	if len(names) > 1 {
 		f.addNodes(names[1:]...)
-		f.moveToNextLane(b, "events", uint64(len(b.dataLaneIDs())))
+		f.moveToNextLane(b, "events", uint64(len(b.lanes.ids())))
 	}
 	const baseTime = 3 * time.Second // the rounds that start and adopt a base
-	deletionTime := sweeper.DeletionTime(b.bucket.Settings()) + baseTime
+	deletionTime := sweeper.DeletionTime(b.objects.bucket.Settings()) + baseTime
 	memnet.Advance(deletionTime)
 	if got := f.store.Keys(timeline.TierPrefix()); len(got) == 0 || !slices.Equal(got, tiered) {
 		t.Fatalf("the tiered objects are %v, want %v", got, tiered)
@@ -64,7 +64,7 @@ func testDeletionReachesTheBucket(t *testing.T, names ...string) {
 	f.must(errorOf(Restore(f.store.URL(), "")))
 	active := 0
 	for name, b := range f.brokers {
-		status := b.sweeper.Status()
+		status := b.objects.sweeper.Status()
 		if status.IsActive {
 			active++
 		}

@@ -26,7 +26,7 @@ func startTieringCluster(t *testing.T, names ...string) (*testCluster, *storetes
 	}
 	f.addNodes(names...)
 	for _, b := range f.brokers {
-		b.diskForTest.Store(new(tiering.Disk))
+		b.disk.forTest.Store(new(tiering.Disk))
 	}
 	return f, store
 }
@@ -55,7 +55,7 @@ func TestFillingDiskOfAFollowerDropsLocalCopies(t *testing.T) {
 				t.Fatalf("without pressure, the progress is %+v", progress)
 			}
 		}
-		follower.diskForTest.Store(&tiering.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
+		follower.disk.forTest.Store(&tiering.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
 		for _, s := range shards {
 			f.await("the follower drops its copies", func() bool { return inspect.LocalTiering(s).LocalStart == 4 })
 		}
@@ -75,7 +75,7 @@ func TestLostObjectsAndAnOutageCostNoRecord(t *testing.T) {
 		}
 		f.addNodes("a", "b", "c")
 		for _, b := range f.brokers {
-			b.diskForTest.Store(new(tiering.Disk))
+			b.disk.forTest.Store(new(tiering.Disk))
 		}
 		b, c := f.brokers["a"], f.dial("a")
 		options := client.StreamOptions{Shards: 1, Tiered: true, LocalMaxAge: 30 * 24 * time.Hour}
@@ -83,7 +83,7 @@ func TestLostObjectsAndAnOutageCostNoRecord(t *testing.T) {
 		f.publishEvents(c, "abcdef")
 		s := f.findStream(b, "events").Shards()[0]
 		f.await("the shard is uploaded", func() bool { return inspect.LocalTiering(s).UploadedEnd == 6 })
-		prefix := b.bucket.Record().Timeline.TierPrefix()
+		prefix := b.objects.bucket.Record().Timeline.TierPrefix()
 		loseObjects := func() {
 			for _, key := range f.store.Keys(prefix) {
 				f.must(f.store.Backend().Delete(f.ctx, key))
@@ -107,13 +107,13 @@ func TestLostObjectsAndAnOutageCostNoRecord(t *testing.T) {
 			f.store.CorruptObject(key)
 		}
 		wantCorruption(true)
-		f.must(bucketAdmin{b}.BackUp(f.ctx, true))
+		f.must(b.objects.BackUp(f.ctx, true))
 		memnet.Advance(2 * time.Second)
 		wantCorruption(false)
 
 		endOutage := f.store.Inject(storetest.Fault{Effect: storetest.Fail})
 		loseObjects()
-		f.brokers["c"].diskForTest.Store(&tiering.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
+		f.brokers["c"].disk.forTest.Store(&tiering.Disk{CapacityBytes: 1 << 30, FreeBytes: 100 << 20})
 		memnet.Advance(25 * time.Second)
 		if start := inspect.LocalTiering(s).LocalStart; start != 0 {
 			t.Errorf("during the outage, the copies below %d were dropped", start)
@@ -147,7 +147,7 @@ func TestTieredRecordsCountForTheQuotaAndOnlyPendingRecordsFillTheDisk(t *testin
 		}
 
 		s := f.findStream(b, "events").Shards()[0]
-		b.diskForTest.Store(&tiering.Disk{CapacityBytes: 1 << 30})
+		b.disk.forTest.Store(&tiering.Disk{CapacityBytes: 1 << 30})
 		store.Clear()
 		f.await("all records have left the disk", func() bool { return inspect.StoredBytes(s) == 0 })
 		change := rbac.Change{Quota: &rbac.Quota{StoredBytes: count * recordBytes}}

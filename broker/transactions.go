@@ -18,15 +18,15 @@ func (b *Broker) newTransactionCoordinator() *coordinator.Coordinator {
 	c := coordinator.New(coordinator.Config{
 		Settings: b.config.Transactions,
 		Catalog:  b.catalog,
-		Hosts:    b.shardHosts,
+		Hosts:    b.cores.hosts,
 		Tenants:  b.tenants,
 		Now:      b.clusterNow,
 		Elapsed:  b.uptime,
 		Log:      b.log,
 	})
-	c.Register(txn.Records, participant.New(b.catalog, b.shardHosts))
+	c.Register(txn.Records, participant.New(b.catalog, b.cores.hosts))
 	c.Register(txn.Claims, queue.NewClaims(queue.ClaimsConfig{
-		Hosts:       b.shardHosts,
+		Hosts:       b.cores.hosts,
 		Coordinator: c,
 		FindShard: func(ctx context.Context, p txn.Participant) (*shard.Shard, error) {
 			return participant.Find(ctx, b.catalog, p)
