@@ -1,10 +1,10 @@
 package main
 
 import (
-	"context"
 	"errors"
 	"flag"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -81,10 +81,23 @@ func (r run) startFelixForKafka(felixd string, brokers int, args ...string) depl
 	return d
 }
 
-// startNATS starts one NATS server or a cluster.
+// startNATS starts one NATS server, or a cluster with TLS between its servers.
 func (r run) startNATS(brokers int, syncAlways bool) deployment {
 	return r.deploy(load.ProcessConfig{}, brokers, func(r run, k *load.Cluster) {
-		r.Must(startNATSCluster(r.Context(), k, syncAlways))
+		var starts sync.WaitGroup
+		errs := make([]error, brokers)
+		for i := range brokers {
+			config := childConfig("serve-nats", fmt.Sprint("--sync-always=", syncAlways))
+			if brokers > 1 {
+				routes := slices.Concat(k.PeerAddrs[i:], k.PeerAddrs[:i])
+				config.Args = append(config.Args, "--routes", strings.Join(routes, ","))
+			}
+			config.DataDir = k.NodeConfigs[i].DataDir
+			k.NodeConfigs[i] = config
+			starts.Go(func() { errs[i] = k.StartNode(r.Context(), i) })
+		}
+		starts.Wait()
+		r.Must(errors.Join(errs...))
 	})
 }
 
@@ -119,23 +132,4 @@ func (r run) measureOnNewBroker(
 	})
 	r.Must(err)
 	return metrics
-}
-
-// startNATSCluster starts one NATS server, or three with TLS between them. The server that clients
-// connect to leads the streams.
-func startNATSCluster(ctx context.Context, k *load.Cluster, syncAlways bool) error {
-	var starts sync.WaitGroup
-	errs := make([]error, len(k.PeerAddrs))
-	for i := range k.PeerAddrs {
-		routes := strings.Join(append(k.PeerAddrs[i:len(k.PeerAddrs):len(k.PeerAddrs)], k.PeerAddrs[:i]...), ",")
-		config := childConfig("serve-nats", fmt.Sprint("--sync-always=", syncAlways))
-		if len(k.PeerAddrs) > 1 {
-			config.Args = append(config.Args, "--routes", routes)
-		}
-		config.DataDir = k.NodeConfigs[i].DataDir
-		k.NodeConfigs[i] = config
-		starts.Go(func() { errs[i] = k.StartNode(ctx, i) })
-	}
-	starts.Wait()
-	return errors.Join(errs...)
 }

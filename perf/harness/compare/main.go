@@ -24,23 +24,12 @@ var (
 	recorder = results.DefineFlags()
 )
 
-// options holds the common flags, with the defaults of one scenario applied.
-type options struct {
-	only     *regexp.Regexp
-	runs     int
-	duration time.Duration
-	outDir   string
-}
-
 // define returns a scenario that uses the given defaults for -runs and -duration.
 func define(name, summary string, defaultRuns uint, defaultDuration time.Duration, f func(run)) scenario.Scenario {
 	return scenario.Scenario{Name: name, Summary: summary, Run: func(sc *scenario.Run) {
 		pattern, err := regexp.Compile(*only)
 		sc.Must(err)
-		r := run{Run: sc, cases: new(caseCounts), options: options{
-			only: pattern, runs: int(cmp.Or(*runs, defaultRuns)), duration: cmp.Or(*duration, defaultDuration),
-			outDir: *outDir,
-		}}
+		r := run{sc, pattern, int(cmp.Or(*runs, defaultRuns)), cmp.Or(*duration, defaultDuration), new(caseCounts)}
 		f(r)
 		if r.cases.offered > 0 && r.cases.selected == 0 {
 			r.Fatalf("no case matches -only %q; an example of a name is %q", *only, r.cases.example)

@@ -12,21 +12,13 @@ import (
 	"felix/perf/load"
 )
 
-// writeReports writes the results so far as benchmark text, as a Markdown page and as a chart.
-func (s *benchmarkSession) writeReports() error {
-	return writeFiles(s.outDir, map[string]string{
-		"perf/results/session.txt": s.formatBenchmarkLines(), "perf/results/session.md": s.renderMarkdown(),
-		"docs/nats.svg": s.renderSVGChart(),
-	})
-}
-
 // formatBenchmarkLines returns every run in Go's benchmark format.
 func (s *benchmarkSession) formatBenchmarkLines() string {
 	m := &s.machine
 	var b strings.Builder
 	fmt.Fprintf(&b, "date: %s\ncommit: %s\ncpu: %s x %d\nkernel: %s\ngo: %s\n%s",
 		m.BenchmarkStartTime, s.gitCommit, m.CPUModel, m.CPUs, m.KernelVersion, m.GoVersion, load.BenchstatUnitsHeader)
-	for _, r := range s.results {
+	for _, r := range s.pairs {
 		for side, runs := range r.runsByBroker {
 			for i := range runs {
 				b.WriteString(runs[i].FormatBenchmarkLine("Pair/" + r.name + "/broker=" + comparedBrokers[side].name))
@@ -50,7 +42,7 @@ type ratio struct {
 
 // buildReportRows returns a row for each comparison that has results for all brokers.
 func (s *benchmarkSession) buildReportRows() (rows []reportRow) {
-	for _, r := range s.results {
+	for _, r := range s.pairs {
 		if slices.ContainsFunc(r.runsByBroker[:], func(runs []load.Metrics) bool { return len(runs) == 0 }) {
 			continue
 		}
@@ -222,7 +214,7 @@ func (s *benchmarkSession) renderMarkdown() string {
 		}
 	}
 	var trials, failures strings.Builder
-	for _, r := range s.results {
+	for _, r := range s.pairs {
 		for _, t := range r.trials {
 			fmt.Fprintf(&trials, "| %s | %s | %s |\n", r.label, r.describeNATS(t.variant), t.formatResult())
 		}

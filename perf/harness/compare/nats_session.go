@@ -5,14 +5,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"os/exec"
 	"slices"
-	"strings"
-	"syscall"
 	"time"
 
 	"felix/client"
+	"felix/perf/harness/internal/results"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
@@ -20,43 +17,46 @@ import (
 // warmupDuration is the unmeasured time at the start of a run in the other scenarios.
 const warmupDuration = 500 * time.Millisecond
 
-// compareWithNATS runs the nats scenario.
+// compareWithNATS chooses the NATS variants in a warm-up round and then runs the measured rounds. It writes
+// the reports after each measured round.
 func compareWithNATS(r run) {
-	r.outDir = cmp.Or(r.outDir, r.RepoRoot())
-	r.Must(runSession(r.Context(), r.newFelixd(), r.options))
-}
-
-// runSession runs the comparisons that o selects and writes the reports below o.outDir.
-func runSession(ctx context.Context, felixd string, o options) error {
-	root, err := scenario.RepoRoot()
-	if err != nil {
-		return err
-	}
-	s := &benchmarkSession{options: o, felixdPath: felixd, machine: load.ThisMachine()}
-	commit, _ := exec.CommandContext(ctx, "git", "-C", root, "describe", "--always", "--dirty", "--abbrev=12").Output()
-	s.gitCommit = strings.TrimSpace(string(commit))
-	for _, p := range allComparisons() {
-		if o.only.MatchString(p.name) {
-			s.results = append(s.results, &comparisonResult{comparison: p})
+	s := &benchmarkSession{run: r, machine: load.ThisMachine(), gitCommit: results.Commit()}
+	for _, c := range allComparisons() {
+		if r.selects(c.name) {
+			s.pairs = append(s.pairs, &comparisonResult{comparison: c})
 		}
 	}
-	if len(s.results) == 0 {
-		return fmt.Errorf("no pair matches -only %q", o.only)
+	if len(s.pairs) == 0 {
+		return
 	}
-	return s.runRounds(ctx)
+	r.Logf("warm-up round: choosing the fastest NATS mode for each workload")
+	for _, pair := range s.pairs {
+		s.chooseNATSVariant(pair)
+	}
+	for round := range r.runs {
+		r.Logf("round %d of %d", round+1, r.runs)
+		for _, planned := range s.planRound(round) {
+			s.runOnce(planned.result, planned.brokerIndex)
+		}
+		s.completedRounds++
+		r.Must(writeFiles(cmp.Or(*outDir, r.RepoRoot()), map[string]string{
+			"perf/results/session.txt": s.formatBenchmarkLines(),
+			"perf/results/session.md":  s.renderMarkdown(),
+			"docs/nats.svg":            s.renderSVGChart(),
+		}))
+	}
 }
 
 // A benchmarkSession holds all measurements of one execution of the nats scenario.
 type benchmarkSession struct {
-	options
+	run
 	machine         load.Machine
 	gitCommit       string
-	felixdPath      string
-	results         []*comparisonResult
+	pairs           []*comparisonResult
 	completedRounds int
 
-	// cluster is the running cluster of felix or NATS, if any. Consecutive three-broker runs share
-	// it, because a cluster takes longer to start than a run takes.
+	// cluster holds the running brokers of felix or NATS, if any. Consecutive three-broker runs share
+	// them, because a cluster takes longer to start than a run takes.
 	cluster       *load.Cluster
 	clusterIsNATS bool
 }
@@ -79,35 +79,6 @@ var comparedBrokers = [...]struct {
 
 const natsBrokerIndex = len(comparedBrokers) - 1 // index in comparedBrokers
 
-// runRounds chooses the NATS variants in a warm-up round and then runs the measured rounds. It writes
-// the reports after each measured round.
-func (s *benchmarkSession) runRounds(ctx context.Context) (err error) {
-	defer func() { err = errors.Join(err, s.stopCluster()) }()
-	begun := time.Now()
-	fmt.Fprintln(os.Stderr, "warm-up round: choosing the fastest NATS mode for each workload")
-	for _, r := range s.results {
-		s.chooseNATSVariant(ctx, r)
-	}
-	for round := range s.runs {
-		fmt.Fprintf(os.Stderr, "%v: round %d of %d\n", time.Since(begun).Round(time.Second), round+1, s.runs)
-		for _, run := range s.planRound(round) {
-			s.runOnce(ctx, run.result, run.brokerIndex)
-			if ctx.Err() != nil {
-				return ctx.Err()
-			}
-		}
-		s.completedRounds++
-		if err := s.writeReports(); err != nil {
-			return err
-		}
-	}
-	fmt.Fprintf(os.Stderr, "%v: finished\n", time.Since(begun).Round(time.Second))
-	for _, r := range s.results {
-		err = errors.Join(err, errors.Join(r.failures...))
-	}
-	return err
-}
-
 // A plannedRun is one workload on one of comparedBrokers.
 type plannedRun struct {
 	result      *comparisonResult
@@ -118,16 +89,16 @@ type plannedRun struct {
 // three-broker runs come last and are grouped by product, so that each cluster starts once.
 func (s *benchmarkSession) planRound(round int) []plannedRun {
 	var standalone, felixCluster, natsCluster []plannedRun
-	for _, r := range s.results {
+	for _, r := range s.pairs {
 		for _, side := range scenario.Turns(round, len(comparedBrokers)) {
-			run := plannedRun{r, side}
+			planned := plannedRun{r, side}
 			switch {
 			case r.mode != modeReplicatedStream:
-				standalone = append(standalone, run)
-			case run.brokerIndex == natsBrokerIndex:
-				natsCluster = append(natsCluster, run)
+				standalone = append(standalone, planned)
+			case side == natsBrokerIndex:
+				natsCluster = append(natsCluster, planned)
 			default:
-				felixCluster = append(felixCluster, run)
+				felixCluster = append(felixCluster, planned)
 			}
 		}
 	}
@@ -156,89 +127,61 @@ func (s *benchmarkSession) timedConfig(c comparison) load.Config {
 	return config
 }
 
-// runOnce runs a comparison's workload on one broker and records the result or the failure.
-func (s *benchmarkSession) runOnce(ctx context.Context, r *comparisonResult, brokerIndex int) {
-	config := s.timedConfig(r.comparison)
+// runOnce runs a comparison's workload on one broker and records the result. If every attempt fails, it
+// records the failure, and the scenario fails but continues.
+func (s *benchmarkSession) runOnce(r *comparisonResult, brokerIndex int) {
 	name := r.name + " on " + comparedBrokers[brokerIndex].name
-	begun := time.Now()
-	metrics, err := scenario.RetryLonger(ctx, name, config, func(config load.Config) (load.Metrics, error) {
-		return s.measure(ctx, r, brokerIndex, config)
-	})
+	measure := func(config load.Config) (load.Metrics, error) { return s.measure(r, brokerIndex, config) }
+	metrics, err := scenario.RetryLonger(s.Context(), name, s.timedConfig(r.comparison), measure)
+	s.Must(context.Cause(s.Context()))
 	if err != nil {
+		s.Errorf("%v", err)
 		r.failures = append(r.failures, err)
 		return
 	}
 	r.runsByBroker[brokerIndex] = append(r.runsByBroker[brokerIndex], metrics)
-	fmt.Fprintf(os.Stderr, "  %s: %s (took %.1f s)\n", name, r.formatCell(metrics), time.Since(begun).Seconds())
+	s.Logf("%s: %s", name, r.formatCell(metrics))
 }
 
 // measure runs config once on a new broker process or on the shared cluster.
-func (s *benchmarkSession) measure(
-	ctx context.Context, r *comparisonResult, brokerIndex int, config load.Config,
-) (metrics load.Metrics, err error) {
-	if brokerIndex == natsBrokerIndex && r.variant.smallWindow {
+func (s *benchmarkSession) measure(r *comparisonResult, brokerIndex int, config load.Config) (load.Metrics, error) {
+	isNATS := brokerIndex == natsBrokerIndex
+	if isNATS && r.variant.smallWindow {
 		config.InFlightBatches /= 4
 	}
-	if r.mode == modeReplicatedStream {
-		metrics, err = s.measureOnCluster(ctx, r, brokerIndex, config)
-		if err != nil {
-			err = errors.Join(err, s.stopCluster())
-		}
-		return metrics, err
+	if r.mode != modeReplicatedStream {
+		s.replaceBrokers(1, isNATS, config.Durability == load.SyncOnCommit && r.mode != modeWorkQueue)
+		metrics, err := r.runValidated(s.Context(), r.newTarget(s.cluster.Brokers[0], brokerIndex), config)
+		return metrics, errors.Join(err, s.stopBrokers())
 	}
-	if err := s.stopCluster(); err != nil {
-		return metrics, err
-	}
-	broker := load.ProcessConfig{Command: []string{s.felixdPath}}
-	if brokerIndex == natsBrokerIndex {
-		always := config.Durability == load.SyncOnCommit && r.mode != modeWorkQueue
-		broker = childConfig("serve-nats", fmt.Sprintf("--sync-always=%v", always))
-	}
-	p, err := load.StartProcess(ctx, broker)
-	if err != nil {
-		return metrics, err
-	}
-	metrics, err = r.runValidated(ctx, r.newTarget(p, brokerIndex), config)
-	return metrics, errors.Join(err, p.StopWithSignal(syscall.SIGKILL)) // the data is not needed
-}
-
-func (s *benchmarkSession) measureOnCluster(
-	ctx context.Context, r *comparisonResult, brokerIndex int, config load.Config,
-) (metrics load.Metrics, err error) {
-	isNATS := brokerIndex == natsBrokerIndex
 	isNew := s.cluster == nil || s.clusterIsNATS != isNATS
 	if isNew {
-		if err := s.startCluster(ctx, isNATS); err != nil {
-			return metrics, err
-		}
+		s.replaceBrokers(3, isNATS, true)
 	}
 	target := clusterTarget{r.newTarget(s.cluster.Brokers[0], brokerIndex), s.cluster}
-	if isNew {
-		// Discard a first run, during which the logs create their first files.
-		if _, err := r.runValidated(ctx, target, config); err != nil {
-			return metrics, err
-		}
+	metrics, err := r.runValidated(s.Context(), target, config)
+	if isNew && err == nil {
+		// Discard the first run, during which the logs have created their first files.
+		metrics, err = r.runValidated(s.Context(), target, config)
 	}
-	return r.runValidated(ctx, target, config)
+	if err != nil {
+		err = errors.Join(err, s.stopBrokers())
+	}
+	return metrics, err
 }
 
-// startCluster replaces the running cluster, if any, with three new brokers.
-func (s *benchmarkSession) startCluster(ctx context.Context, isNATS bool) (err error) {
-	if err := s.stopCluster(); err != nil {
-		return err
-	}
-	s.cluster, err = load.NewCluster(load.ProcessConfig{Command: []string{s.felixdPath}}, 3)
-	if err != nil {
-		return err
-	}
+// replaceBrokers stops the running brokers, if any, and starts new ones. syncAlways applies only to NATS.
+func (s *benchmarkSession) replaceBrokers(count int, isNATS, syncAlways bool) {
+	s.Must(s.stopBrokers())
 	s.clusterIsNATS = isNATS
 	if isNATS {
-		return startNATSCluster(ctx, s.cluster, true)
+		s.cluster = s.startNATS(count, syncAlways).cluster
+	} else {
+		s.cluster = s.startFelix(s.newFelixd(), count).cluster
 	}
-	return s.cluster.Start(ctx)
 }
 
-func (s *benchmarkSession) stopCluster() error {
+func (s *benchmarkSession) stopBrokers() error {
 	if s.cluster == nil {
 		return nil
 	}
@@ -270,15 +213,15 @@ func (shortRunTarget) Info() load.TargetInfo { return load.TargetInfo{BrokerName
 // runValidated runs config once. It returns an error unless the record counts agree, no publish
 // failed and the comparison's metric was measured.
 func (c comparison) runValidated(ctx context.Context, target load.Target, config load.Config) (load.Metrics, error) {
-	run, err := scenario.RunLoad(ctx, target, config)
+	report, err := scenario.RunLoad(ctx, target, config)
 	if err != nil {
 		return load.Metrics{}, err
 	}
-	if run.RejectedRecords+run.UnknownOutcomeRecords > 0 {
-		return load.Metrics{}, fmt.Errorf("some publishes failed: %q", run.Warnings)
+	if report.RejectedRecords+report.UnknownOutcomeRecords > 0 {
+		return load.Metrics{}, fmt.Errorf("some publishes failed: %q", report.Warnings)
 	}
-	if value := c.metric.extractValue(&run.Metrics); value == nil || !(*value > 0) {
+	if value := c.metric.extractValue(&report.Metrics); value == nil || !(*value > 0) {
 		return load.Metrics{}, errors.New("the run was too short to measure")
 	}
-	return run.Metrics, nil
+	return report.Metrics, nil
 }

@@ -4,8 +4,8 @@ import (
 	"errors"
 	"math/rand/v2"
 	"os"
+	"os/exec"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -13,13 +13,18 @@ import (
 
 	"go.uber.org/goleak"
 
-	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
-// TestMain lets the test binary act as the servers that the tests start.
+// asProgramEnv makes the test binary act as the program.
+const asProgramEnv = "COMPARE_TEST_AS_PROGRAM"
+
+// TestMain lets the test binary act as the program and as the servers that the tests start.
 func TestMain(m *testing.M) {
 	runChildIfRequested()
+	if os.Getenv(asProgramEnv) != "" {
+		main()
+	}
 	goleak.VerifyTestMain(m)
 }
 
@@ -58,10 +63,10 @@ func TestReportShowsWinsAndLosses(t *testing.T) {
 				})
 			}
 		}
-		s.results = append(s.results, r)
+		s.pairs = append(s.pairs, r)
 	}
 	lost := &comparisonResult{comparison: allComparisons()[3], failures: []error{errors.New("count mismatch")}}
-	s.results = append(s.results, lost)
+	s.pairs = append(s.pairs, lost)
 	page := s.renderMarkdown()
 	for _, want := range []string{
 		"| 1 M/s (1.5 µs) | 2.0× faster | **3.3× slower** | core NATS |",
@@ -84,16 +89,11 @@ func TestReportShowsWinsAndLosses(t *testing.T) {
 // mode.
 func TestShortSessionWritesReports(t *testing.T) {
 	dir := t.TempDir()
-	felixd := filepath.Join(dir, "felixd")
-	if err := scenario.BuildProgram(t.Context(), "../../..", felixd, "./cmd/felixd"); err != nil {
-		t.Fatal(err)
-	}
-	err := runSession(t.Context(), felixd, options{
-		only: regexp.MustCompile("^(core-256B-64|lone-sync|lone-request-1|fanout10-4KiB-64|queue|get-lone|watch-50)$"),
-		runs: 1, duration: 300 * time.Millisecond, outDir: dir,
-	})
-	if err != nil {
-		t.Error(err)
+	program := exec.CommandContext(t.Context(), os.Args[0], "-runs", "1", "-duration", "300ms", "-o", dir,
+		"-only", "^(core-256B-64|lone-sync|lone-request-1|fanout10-4KiB-64|queue|get-lone|watch-50)$", "nats")
+	program.Env = append(os.Environ(), asProgramEnv+"=1")
+	if output, err := program.CombinedOutput(); err != nil {
+		t.Errorf("%v:\n%s", err, output)
 	}
 	text, err := os.ReadFile(filepath.Join(dir, "perf/results/session.txt"))
 	if n := strings.Count(string(text), "\nBenchmarkPair/"); err != nil || n != 21 {

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"os"
 
 	"felix/perf/load"
 )
@@ -66,19 +65,20 @@ func (c comparison) natsChoices() (methods []publishMethod, streamCounts []int) 
 // chooseNATSVariant sets r.variant to the fastest variant. It tries each publish method with the
 // default number of streams, and then the fastest method with the other numbers of streams and
 // with a smaller window.
-func (s *benchmarkSession) chooseNATSVariant(ctx context.Context, r *comparisonResult) {
+func (s *benchmarkSession) chooseNATSVariant(r *comparisonResult) {
 	methods, streamCounts := r.natsChoices()
 	best := natsTrial{variant: natsVariant{method: methods[0], streams: streamCounts[0]}}
 	try := func(v natsVariant) {
 		r.variant = v
 		trial := natsTrial{variant: v}
-		metrics, err := s.measure(ctx, r, natsBrokerIndex, s.timedConfig(r.comparison))
+		metrics, err := s.measure(r, natsBrokerIndex, s.timedConfig(r.comparison))
+		s.Must(context.Cause(s.Context()))
 		if err == nil {
 			trial.rate = *r.metric.extractValue(&metrics)
 		}
 		trial.err = err
 		r.trials = append(r.trials, trial)
-		fmt.Fprintf(os.Stderr, "  %s: %s: %s\n", r.name, r.describeNATS(v), trial.formatResult())
+		s.Logf("%s: %s: %s", r.name, r.describeNATS(v), trial.formatResult())
 		if trial.rate > best.rate {
 			best = trial
 		}

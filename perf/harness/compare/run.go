@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"time"
 
@@ -19,7 +20,12 @@ const minRateRatio = 0.95
 // A run is one execution of a scenario.
 type run struct {
 	*scenario.Run
-	options
+
+	// These are the common flags, with the scenario's defaults applied.
+	only     *regexp.Regexp
+	runs     int
+	duration time.Duration
+
 	cases *caseCounts
 }
 
@@ -42,7 +48,7 @@ func (r run) selects(name string) bool {
 
 // inSubscope is like [scenario.Run.RunInSubscope].
 func (r run) inSubscope(f func(run)) {
-	r.RunInSubscope(func(inner *scenario.Run) { f(run{inner, r.options, r.cases}) })
+	r.RunInSubscope(func(inner *scenario.Run) { f(run{inner, r.only, r.runs, r.duration, r.cases}) })
 }
 
 // alternate measures each side once per round, and returns the medians by side.

@@ -85,13 +85,13 @@ func (c comparison) medianValues(runs []load.Metrics) results.Values {
 // measureLargeBatches runs one pair of the nats scenario, without QUIC.
 func measureLargeBatches(r run) {
 	const row = "large-batches"
-	s := &benchmarkSession{options: r.options, felixdPath: r.newFelixd()}
+	s := &benchmarkSession{run: r}
 	pair := &comparisonResult{comparison: comparisonNamed("jetstream-file-4KiB-64")}
-	s.chooseNATSVariant(r.Context(), pair)
+	s.chooseNATSVariant(pair)
 	sides := []int{0, natsBrokerIndex}
 	for round := range r.runs {
 		for _, turn := range scenario.Turns(round, len(sides)) {
-			s.runOnce(r.Context(), pair, sides[turn])
+			s.runOnce(pair, sides[turn])
 			r.Must(errors.Join(pair.failures...))
 		}
 	}
@@ -148,7 +148,7 @@ func writeSavedResults(r run) {
 	}
 	tables := set.Markdown()
 	fmt.Print(tables)
-	r.Must(writeFiles(cmp.Or(r.outDir, r.RepoRoot()), map[string]string{
+	r.Must(writeFiles(cmp.Or(*outDir, r.RepoRoot()), map[string]string{
 		"perf/results/sustained.md": before + begin + tables + end + after,
 		"docs/latency.svg":          set.Chart(),
 	}))

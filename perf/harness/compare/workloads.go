@@ -64,7 +64,7 @@ func compareWorkloads(r run) {
 		return
 	}
 	old, current := r.oldFelixd(), r.newFelixd()
-	dir := cmp.Or(r.outDir, filepath.Join(r.RepoRoot(), "perf-out"))
+	dir := cmp.Or(*outDir, filepath.Join(r.RepoRoot(), "perf-out"))
 	texts := map[string]string{"old.txt": load.BenchstatUnitsHeader, "new.txt": load.BenchstatUnitsHeader}
 	for _, w := range selected {
 		r.Logf("measuring %s", w.name)

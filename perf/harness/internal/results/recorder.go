@@ -45,14 +45,20 @@ func (rec *Recorder) Append(r *scenario.Run, result Result) {
 	if rec.File == "" {
 		return
 	}
-	result.Commit = "unknown"
-	if commit, err := exec.Command("git", "describe", "--always", "--dirty", "--abbrev=12").Output(); err == nil {
-		result.Commit = strings.TrimSpace(string(commit))
-	}
+	result.Commit = Commit()
 	result.Machine = load.ThisMachine()
 	file, err := os.OpenFile(rec.File, os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
 	r.Must(err)
 	r.Must(errors.Join(json.NewEncoder(file).Encode(result), file.Close()))
+}
+
+// Commit describes the commit of the working directory, or returns "unknown".
+func Commit() string {
+	commit, err := exec.Command("git", "describe", "--always", "--dirty", "--abbrev=12").Output()
+	if err != nil {
+		return "unknown"
+	}
+	return strings.TrimSpace(string(commit))
 }
 
 // ProfilePath returns the common prefix of the paths of a row's profiles, or "" without -profiles.
