@@ -127,7 +127,9 @@ func (f *testCluster) chainSteps(c *client.Client) []chainStep {
 		"keyed state",
 		func(round int) error {
 			change := client.StateChange{Key: "rounds", Value: make([]byte, round+1)}
-			return errorOf(c.Commit(f.ctx, "entities", "entity", nil, change))
+			return errorOf(c.PublishEvent(f.ctx, "entities", client.Event{
+				Entity: "entity", Changes: []client.StateChange{change},
+			}))
 		},
 		func(restored *client.Client) (int, error) {
 			state, err := restored.StateGet(f.ctx, "entities", "entity", "rounds")

@@ -527,7 +527,7 @@ func TestMetricsOfGroupsAndCaches(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	must(c.PublishBatch(ctx, "jobs", make([][]byte, 3)))
+	must(c.PublishBatch(ctx, "jobs", make([]client.BatchRecord, 3)))
 	g, err := c.Group("jobs", "g")
 	must(g, err)
 	defer g.Close()

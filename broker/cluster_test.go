@@ -323,7 +323,9 @@ func (f *testCluster) useEverything(c *client.Client, round int) {
 			f.t.Fatalf("round %d: %s is %q, %v", round, what, got, err)
 		}
 	}
-	ack, err := c.Commit(f.ctx, "jobs", "entity", data, client.StateChange{Key: "state", Value: data})
+	ack, err := c.PublishEvent(f.ctx, "jobs", client.Event{
+		Entity: "entity", Data: data, Changes: []client.StateChange{{Key: "state", Value: data}},
+	})
 	f.must(err)
 	state, err := c.StateGet(f.ctx, "jobs", "entity", "state")
 	same("the state", state.Value, err)

@@ -28,7 +28,7 @@ func (f *testCluster) createOverwrittenTable(name string, maxLag time.Duration) 
 	c := f.dial("a")
 	for key := range 20 {
 		values := [][]byte{[]byte("old-" + name), []byte("new-" + name)}
-		f.must(errorOf(c.PublishBatch(f.ctx, name, values, client.Key(fmt.Sprint(key)))))
+		f.must(errorOf(c.PublishBatch(f.ctx, name, client.Records(values...), client.Key(fmt.Sprint(key)))))
 	}
 }
 

@@ -28,7 +28,7 @@ func checkGrowth(t *testing.T, a, b *Broker, stream string, inMemory bool) {
 	sub, err := reader.Subscribe(ctx, stream)
 	must(err)
 	cursor := sub.Cursor()
-	publish := func(c *client.Client, phase string, opts ...client.PublishOption) {
+	publish := func(c *client.Client, phase string, opts ...client.PublisherOption) {
 		p, err := c.Publisher(stream, opts...)
 		must(err)
 		for i := range growthRecords {
@@ -121,7 +121,9 @@ func TestStreamWithKeyedStateCannotGrow(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a")
 	c := f.dial("a")
-	_, err := c.Commit(f.ctx, "accounts", "ann", []byte("opened"), client.StateChange{Key: "balance", Value: []byte("0")})
+	_, err := c.PublishEvent(f.ctx, "accounts", client.Event{
+		Entity: "ann", Data: []byte("opened"), Changes: []client.StateChange{{Key: "balance", Value: []byte("0")}},
+	})
 	f.must(err)
 	err = c.GrowStream(f.ctx, "accounts", 2)
 	if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), "keyed state") {

@@ -78,7 +78,9 @@ func (f *testCluster) deletionCases(c *client.Client) []deletionCase {
 		return g
 	}
 	commit := func(change client.StateChange) {
-		f.must(errorOf(c.Commit(ctx, "entities", "e", []byte("event"), change)))
+		f.must(errorOf(c.PublishEvent(ctx, "entities", client.Event{
+			Entity: "e", Data: []byte("event"), Changes: []client.StateChange{change},
+		})))
 	}
 	return []deletionCase{
 		{"<deleted stream>", func(marker string) func() {
@@ -99,7 +101,7 @@ func (f *testCluster) deletionCases(c *client.Client) []deletionCase {
 			return func() { rest("POST", streams+"trimmed/trim", `{"all":true}`) }
 		}},
 		{"<trimmed within a batch>", func(marker string) func() {
-			f.must(errorOf(c.PublishBatch(ctx, "split", [][]byte{[]byte(marker), []byte("<kept in a batch>")})))
+			f.must(errorOf(c.PublishBatch(ctx, "split", client.Records([]byte(marker), []byte("<kept in a batch>")))))
 			return func() { rest("POST", streams+"split/trim", `{"shard":0,"before_offset":1}`) }
 		}},
 		{"<too old>", func(marker string) func() {

@@ -38,10 +38,14 @@ func TestRebuildCatalog(t *testing.T) {
 		}
 	}
 	// creates a changelog, which is deleted with the stream
-	if _, err := c.Commit(ctx, "deleted", "e", nil, client.StateChange{Key: "k"}); err != nil {
+	if _, err := c.PublishEvent(ctx, "deleted", client.Event{
+		Entity: "e", Changes: []client.StateChange{{Key: "k"}},
+	}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Commit(ctx, "committed", "e", nil, client.StateChange{Key: "k", Value: []byte("v")}); err != nil {
+	if _, err := c.PublishEvent(ctx, "committed", client.Event{
+		Entity: "e", Changes: []client.StateChange{{Key: "k", Value: []byte("v")}},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	jobs := mustGroup(t, c, "first-use")

@@ -54,7 +54,7 @@ func TestAllocations(t *testing.T) {
 		must(ack, err)
 		responses <- struct{}{}
 	}
-	batch := [][]byte{data, data, data}
+	batch := Records(data, data, data)
 	key := []byte("a key of more than thirty-two bytes, which no stack buffer holds")
 	for _, tt := range []struct {
 		name   string
@@ -64,6 +64,9 @@ func TestAllocations(t *testing.T) {
 		{"Publish", 0, func() { must(c.Publish(ctx, "orders", data)) }},
 		{"Publish keyed", 0, func() { must(c.Publish(ctx, "orders", data, Key(key))) }},
 		{"PublishBatch", 0, func() { must(c.PublishBatch(ctx, "orders", batch, Key("k1"))) }},
+		{"PublishBatch with attributes", 0, func() {
+			must(c.PublishBatch(ctx, "orders", []BatchRecord{{Data: data, Key: key}, {IsNull: true}}))
+		}},
 		{"Publisher.Publish", 0, func() { must(p.Publish(ctx, data, Key("k1"))) }},
 		{"PublishAsync", 0, func() {
 			p.PublishAsync(ctx, data, acked, Key("k1"))

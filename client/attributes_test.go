@@ -80,7 +80,7 @@ func testAttributes(t *testing.T, transport client.Option) {
 				for _, end := range ended {
 					check(t, (<-end).err)
 				}
-				_, err = c.PublishBatch(ctx, "orders", [][]byte{[]byte("a"), nil}, client.Key("k"), client.Header("h", "v"))
+				_, err = c.PublishBatch(ctx, "orders", client.Records([]byte("a"), nil), client.Key("k"), client.Header("h", "v"))
 				check(t, err)
 				want = append(want, "a key=k h=v", " key=k h=v")
 			}
@@ -182,9 +182,9 @@ func testReadAttributes(t *testing.T, c *client.Client, want []string) {
 // Conditional publishes carry attributes too, and the key of a commit's event is its entity.
 func TestAttributesOfCommits(t *testing.T) {
 	c, ctx := clienttest.Run(t).Client(), within(t)
-	_, err := c.Commit(ctx, "orders", "order-7", []byte("paid"))
+	_, err := c.PublishEvent(ctx, "orders", client.Event{Entity: "order-7", Data: []byte("paid")})
 	check(t, err)
-	_, ok, err := c.PublishIf(ctx, "orders", 1, [][]byte{[]byte("sent")}, client.Header("by", "ann"))
+	_, ok, err := c.PublishIf(ctx, "orders", 1, client.Records([]byte("sent")), client.Header("by", "ann"))
 	check(t, err)
 	if !ok {
 		t.Fatal("not published")
@@ -253,8 +253,8 @@ func TestLargeKeysAndHeaders(t *testing.T) {
 		want = append(want, fmt.Sprintf("p key=%s h=%s felix-id=%s", text, text, id))
 	}
 	name, key := strings.Repeat("n", 300), strings.Repeat("k", 100_000)
-	opts := append(slices.Repeat([]client.PublishOption{client.Header(name, "")}, 300), client.Key(key))
-	_, _, err := c.PublishIf(ctx, "orders", client.Offset(len(want)), [][]byte{nil}, opts...)
+	opts := append(slices.Repeat([]client.PublishIfOption{client.Header(name, "")}, 300), client.Key(key))
+	_, _, err := c.PublishIf(ctx, "orders", client.Offset(len(want)), client.Records(nil), opts...)
 	check(t, err)
 	testReadAttributes(t, c, append(want, " key="+key+strings.Repeat(" "+name+"=", 300)))
 }
@@ -270,7 +270,7 @@ func TestBatchOfManyRecords(t *testing.T) {
 	sub, err := c.Subscribe(ctx, "orders", client.FromEarliest())
 	check(t, err)
 	defer sub.Close()
-	_, err = c.PublishBatch(ctx, "orders", batch[1:])
+	_, err = c.PublishBatch(ctx, "orders", client.Records(batch[1:]...))
 	check(t, err)
 	for i, want := range batch {
 		m, err := sub.Next(ctx)

@@ -16,12 +16,12 @@ func BenchmarkBroker(b *testing.B) {
 	for _, tt := range []struct {
 		name  string
 		batch int
-		opts  []client.PublishOption
+		opts  []client.PublisherOption
 	}{
 		{"acked/batch=1", 1, nil},
 		{"acked/batch=64", 64, nil},
-		{"unacked/batch=1", 1, []client.PublishOption{client.NoAck()}},
-		{"at most once/batch=1", 1, []client.PublishOption{client.AtMostOnce()}},
+		{"unacked/batch=1", 1, []client.PublisherOption{client.NoAck()}},
+		{"at most once/batch=1", 1, []client.PublisherOption{client.AtMostOnce()}},
 	} {
 		b.Run(tt.name, func(b *testing.B) {
 			broker := clienttest.Run(b)
@@ -33,9 +33,9 @@ func BenchmarkBroker(b *testing.B) {
 			}
 			ctx := context.Background()
 			data := make([]byte, 256)
-			records := make([][]byte, tt.batch)
+			records := make([]client.BatchRecord, tt.batch)
 			for i := range records {
-				records[i] = data
+				records[i].Data = data
 			}
 			b.SetBytes(int64(len(data) * tt.batch))
 			b.ReportAllocs()
@@ -135,9 +135,9 @@ func BenchmarkBrokerFanOut(b *testing.B) {
 					if err != nil {
 						b.Fatal(err)
 					}
-					records := make([][]byte, 64)
+					records := make([]client.BatchRecord, 64)
 					for i := range records {
-						records[i] = make([]byte, size)
+						records[i].Data = make([]byte, size)
 					}
 					b.SetBytes(int64(n * size))
 					b.ReportAllocs()

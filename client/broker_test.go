@@ -56,7 +56,7 @@ func TestBrokerDeliversEverythingOnce(t *testing.T) {
 }
 
 func testBrokerDeliversEverythingOnce(t *testing.T, transport client.Option) {
-	for name, opts := range map[string][]client.PublishOption{
+	for name, opts := range map[string][]client.PublisherOption{
 		"exactly once": nil, "at most once": {client.AtMostOnce()}, "at least once": {client.AtLeastOnce()},
 	} {
 		for _, n := range []int{1, 4} {

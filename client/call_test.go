@@ -323,8 +323,8 @@ func testOversizedFrameFailsNoOtherRequest(t *testing.T, transport client.Option
 	<-started
 
 	_, requestErr := c.Request(ctx, "prices", client.Envelope{Data: large})
-	_, _, publishErr := c.PublishIf(ctx, "prices", 0, [][]byte{large})
-	_, commitErr := c.Commit(ctx, "prices", "entity", large)
+	_, _, publishErr := c.PublishIf(ctx, "prices", 0, client.Records(large))
+	_, commitErr := c.PublishEvent(ctx, "prices", client.Event{Entity: "entity", Data: large})
 	for _, err := range []error{requestErr, publishErr, commitErr} {
 		if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), "max_frame_bytes") {
 			t.Errorf("an oversized request: %v", err)

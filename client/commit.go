@@ -7,50 +7,52 @@ import (
 	"felix/wal/record"
 )
 
-// This file implements conditional publishes, and commits, which atomically write an event and its
-// state changes. Both are idempotent writes (see idempotent.go).
+// This file implements conditional publishes, and events with state changes, which the protocol
+// calls commits. Both are idempotent writes (see idempotent.go).
 
-// A StateChange sets or deletes one key in the state of an entity; see [Client.Commit]. The key
+// A StateChange sets or deletes one key in the state of an entity; see [Client.PublishEvent]. The key
 // must be valid UTF-8. The entity and the value may hold any bytes.
 type StateChange = wire.StateChange
 
-// Commit atomically publishes an event for an entity, such as an order, and applies changes to the
-// entity's key-value state. Subscribers receive the event as an ordinary record, and a subscriber
-// that has received it can read the changes with StateGet. The entity is the key of the record and
-// selects the shard, as with [Key].
+// An Event is a record that belongs to an entity, such as an order, with changes to the entity's key-value state.
+type Event struct {
+	Entity  string // the key of the record, which selects the shard as [Key] does
+	Data    []byte
+	Changes []StateChange
+}
+
+// PublishEvent atomically publishes an event and applies its changes. Subscribers receive the event as an
+// ordinary record, and a subscriber that has received it can read the changes with StateGet.
 //
-// The stream must be durable. Commit blocks until the event and the changes are on disk or the
+// The stream must be durable. PublishEvent blocks until the event and the changes are on disk or the
 // context ends. It is applied once, even if it has to be resent. The caller may reuse the slices
 // after the call returns.
-func (c *Client) Commit(ctx context.Context, stream, entity string, event []byte, changes ...StateChange) (Ack, error) {
-	ack, _, err := c.commit(ctx, stream, &wire.Commit{EntityKey: []byte(entity), Event: event, Changes: changes})
+func (c *Client) PublishEvent(ctx context.Context, stream string, e Event) (Ack, error) {
+	ack, _, err := c.sendEvent(ctx, stream, e, &wire.Commit{})
 	return ack, err
 }
 
-// CommitIf is like Commit, but succeeds only if next is the next offset of the shard, that is, if
+// PublishEventIf is like PublishEvent, but succeeds only if next is the next offset of the shard, that is, if
 // nothing was appended since the caller last read the shard. If ok is true, offset is the offset of
 // the event. Otherwise nothing was written, and offset is the shard's actual next offset. A
-// mismatch is not an error.
-func (c *Client) CommitIf(
-	ctx context.Context, stream, entity string, event []byte, next Offset, changes ...StateChange,
-) (offset Offset, ok bool, err error) {
-	return c.CommitIfIncarnation(ctx, stream, entity, event, 0, next, changes...)
-}
-
-// CommitIfIncarnation is like CommitIf for an offset that was read in the given incarnation of the
-// stream. It fails with ErrIncarnationChanged if the stream now has a different incarnation.
-func (c *Client) CommitIfIncarnation(
-	ctx context.Context, stream, entity string, event []byte, incarnation Incarnation, next Offset,
-	changes ...StateChange,
-) (offset Offset, ok bool, err error) {
-	ack, ok, err := c.commit(ctx, stream, &wire.Commit{
-		Scope:     wire.Scope{Incarnation: incarnation},
-		EntityKey: []byte(entity), Event: event, Changes: changes, ExpectedOffset: next, HasExpectedOffset: true,
-	})
+// mismatch is not an error. With [IfIncarnation], the stream must also still have the incarnation in which
+// next was read.
+func (c *Client) PublishEventIf(ctx context.Context, stream string, next Offset, e Event, opts ...IncarnationOption) (
+	offset Offset, ok bool, err error,
+) {
+	m := &wire.Commit{ExpectedOffset: next, HasExpectedOffset: true}
+	for _, option := range opts {
+		m.Incarnation = option.incarnation
+	}
+	ack, ok, err := c.sendEvent(ctx, stream, e, m)
 	return ack.Offset, ok, err
 }
 
-func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack, bool, error) {
+// sendEvent adds e to m, which holds the conditions, and sends it.
+func (c *Client) sendEvent(ctx context.Context, stream string, e Event, m *wire.Commit) (Ack, bool, error) {
+	m.EntityKey = []byte(e.Entity)
+	m.Event = e.Data
+	m.Changes = e.Changes
 	m.Scope = c.wireScopeWithIncarnation(stream, m.Incarnation)
 	required := wire.FeatureAtomicCommit
 	if m.HasExpectedOffset {
@@ -63,7 +65,8 @@ func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack
 
 // PublishIf atomically publishes batch only if next is the next offset of the target shard, so at
 // most one of several writers that expect the same offset succeeds. [Key] or [ToShard] selects the
-// shard; the default is shard 0. With [IfIncarnation], the stream must also still have the
+// shard; the default is shard 0. Records with their own keys require ToShard, and none may have an ID.
+// With [IfIncarnation], the stream must also still have the
 // incarnation in which next was read.
 //
 // If ok is true, offset is the offset of the first record. Otherwise nothing was written, and
@@ -72,29 +75,30 @@ func (c *Client) commit(ctx context.Context, stream string, m *wire.Commit) (Ack
 //
 // The protocol sends batch as Base64, so a batch of more than three quarters of the broker's
 // max_frame_bytes is rejected.
-func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batch [][]byte, opts ...PublishOption) (
+func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batch []BatchRecord, opts ...PublishIfOption) (
 	offset Offset, ok bool, err error,
 ) {
-	o := publishOptions{namespace: c.config.namespace, conditional: true}
-	if err := o.apply(stream, opts); err != nil {
+	o := publishInput{records: batch}
+	o.namespace, o.conditional = c.config.namespace, true
+	if err := applyPublishOptions(&o.publishOptions, stream, opts); err != nil {
 		return 0, false, err
 	}
-	if err := o.checkNullValues(stream, batch); err != nil {
+	if err := o.validate(stream); err != nil {
 		return 0, false, err
+	}
+	switch {
+	case o.ownIDCount > 0:
+		return 0, false, invalidf("publish", stream, conditionalIDMessage)
+	case o.ownKeyCount > 0 && !o.hasShard:
+		return 0, false, invalidf("publish", stream, "the records have their own keys; select the shard with ToShard")
 	}
 	m := &wire.PublishIf{
 		Scope: c.wireScopeWithIncarnation(stream, o.incarnation), Count: uint32(len(batch)), Key: []byte(o.key),
 		HasKey: o.hasKey, Shard: o.shard, HasShard: o.hasShard, ExpectedOffset: next,
 	}
 	m.Namespace = o.namespace
-	for _, data := range batch {
-		m.HasAttributes = o.hasAttributes()
-		if m.HasAttributes {
-			m.Records = record.AppendWithMeta(m.Records, o.meta, o.key, o.hasKey, o.headers, data)
-		} else {
-			m.Records = record.Append(m.Records, data)
-		}
-	}
+	m.HasAttributes = o.hasAttributes()
+	m.Records = o.appendRecords(nil, m.HasAttributes)
 	ack, ok, err := c.writeToShard(ctx, m.Scope, &request{
 		message: m, requestID: &m.RequestID, shard: o.shard, key: o.key, hasKey: o.hasKey && !o.hasShard,
 		requiredFeatures: wire.FeaturePublishConditional,
@@ -137,12 +141,12 @@ func (c *Client) writeToShard(ctx context.Context, s wire.Scope, q *request) (re
 	return Ack{}, false, outcomeUnknownError(q.op, s.Stream, errUnexpectedResponse)
 }
 
-// State is the value of one key of an entity, as written by [Client.Commit].
+// State is the value of one key of an entity, as written by [Client.PublishEvent].
 type State struct {
 	Value   []byte // nil if the key has no value; an empty value is not nil
 	Version Offset // offset of the event that wrote Value; Absent if there is no value
 	// AsOf is the offset of a record up to which Value reflects every commit of the shard, or Absent
-	// if there is no such record. Pass AsOf+1 to [Client.CommitIf] for a read-modify-write.
+	// if there is no such record. Pass AsOf+1 to [Client.PublishEventIf] for a read-modify-write.
 	AsOf Offset
 }
 

@@ -11,7 +11,7 @@ import (
 	"felix/client/clienttest"
 )
 
-// Commit returns the offset of its event, StateGet returns that offset as the version, and CommitIf
+// PublishEvent returns the offset of its event, StateGet returns that offset as the version, and PublishEventIf
 // rejects a write with an outdated offset.
 func TestCommit(t *testing.T) { forEachTransport(t, testCommit) }
 
@@ -22,14 +22,18 @@ func testCommit(t *testing.T, transport client.Option) {
 	put := func(key, value string) client.StateChange { return client.StateChange{Key: key, Value: []byte(value)} }
 	for i := range 20 {
 		entity := fmt.Sprintf("order-%d", i)
-		ack, err := c.Commit(ctx, "orders", entity, []byte(entity), put("status", "new"), put("note", ""))
+		ack, err := c.PublishEvent(ctx, "orders", client.Event{
+			Entity: entity, Data: []byte(entity), Changes: []client.StateChange{put("status", "new"), put("note", "")},
+		})
 		check(t, err)
 		page, err := c.ReadPage(ctx, "orders", ack.Shard, ack.Offset, client.ReadOptions{MaxRecords: 1})
 		check(t, err)
 		if len(page.Records) != 1 || page.Records[0].Offset != ack.Offset || string(page.Records[0].Data) != entity {
 			t.Fatalf("at %d: %+v", ack.Offset, page.Records)
 		}
-		last, err := c.Commit(ctx, "orders", entity, nil, put("status", "paid"), client.StateChange{Key: "gone", Delete: true})
+		last, err := c.PublishEvent(ctx, "orders", client.Event{
+			Entity: entity, Changes: []client.StateChange{put("status", "paid"), {Key: "gone", Delete: true}},
+		})
 		check(t, err)
 		for key, want := range map[string]client.State{
 			"status": {Value: []byte("paid"), Version: last.Offset}, "note": {Value: []byte{}, Version: ack.Offset},
@@ -42,9 +46,13 @@ func testCommit(t *testing.T, transport client.Option) {
 				t.Errorf("%s of %s: %+v, want %+v", key, entity, got, want)
 			}
 		}
-		if now, ok, err := c.CommitIf(ctx, "orders", entity, nil, last.Offset, put("status", "lost")); ok || now <= last.Offset || err != nil {
+		if now, ok, err := c.PublishEventIf(ctx, "orders", last.Offset, client.Event{
+			Entity: entity, Changes: []client.StateChange{put("status", "lost")},
+		}); ok || now <= last.Offset || err != nil {
 			t.Errorf("a stale commit: %d, %t, %v", now, ok, err)
-		} else if at, ok, err := c.CommitIf(ctx, "orders", entity, nil, now, put("status", "sent")); !ok || at != now || err != nil {
+		} else if at, ok, err := c.PublishEventIf(ctx, "orders", now, client.Event{
+			Entity: entity, Changes: []client.StateChange{put("status", "sent")},
+		}); !ok || at != now || err != nil {
 			t.Errorf("a commit at the next offset: %d, %t, %v", at, ok, err)
 		}
 		if got, err := c.StateGet(ctx, "orders", entity, "status"); string(got.Value) != "sent" || err != nil {
@@ -67,7 +75,7 @@ func testPublishIf(t *testing.T, transport client.Option) {
 		wg.Go(func() {
 			for next.Load() < 100 {
 				expected := client.Offset(next.Load())
-				now, ok, err := c.PublishIf(ctx, "seats", expected, [][]byte{{1}, {2}}, client.ToShard(1))
+				now, ok, err := c.PublishIf(ctx, "seats", expected, client.Records([]byte{1}, []byte{2}), client.ToShard(1))
 				switch {
 				case err != nil:
 					t.Error(err)
@@ -92,13 +100,13 @@ func testPublishIf(t *testing.T, transport client.Option) {
 	if _, _, err := c.PublishIf(ctx, "seats", 0, nil); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("no records: %v", err)
 	}
-	if _, _, err := c.PublishIf(ctx, "memory", 0, [][]byte{{1}}); !errors.Is(err, client.ErrInvalid) {
+	if _, _, err := c.PublishIf(ctx, "memory", 0, client.Records([]byte{1})); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("a stream in memory: %v", err)
 	}
 }
 
 // AsOf covers the commit that wrote the value, and no later commit to the same key. Otherwise a
-// CommitIf at AsOf+1 would fail needlessly, or would overwrite that later commit.
+// PublishEventIf at AsOf+1 would fail needlessly, or would overwrite that later commit.
 func TestStateAsOfDuringCommits(t *testing.T) {
 	b := clienttest.Run(t, cores(1))
 	durable(t, b, "orders", 1)
@@ -107,7 +115,9 @@ func TestStateAsOfDuringCommits(t *testing.T) {
 	for range 8 {
 		writers.Go(func() {
 			for range 5 {
-				_, commitErr := c.Commit(ctx, "orders", "order-1", nil, client.StateChange{Key: "status"})
+				_, commitErr := c.PublishEvent(ctx, "orders", client.Event{
+					Entity: "order-1", Changes: []client.StateChange{{Key: "status"}},
+				})
 				state, err := c.StateGet(ctx, "orders", "order-1", "status")
 				// Every commit writes the key, so the newest commit that was read is its version.
 				if commitErr != nil || err != nil || state.AsOf != state.Version {

@@ -23,8 +23,8 @@ func TestFramesAreCompressedOnlyIfUseful(t *testing.T) {
 		"random":            {noise, wire.FeatureCompression, false},
 		"old broker":        {make([]byte, 2000), 0, false},
 	} {
-		m := &publishInput{records: [][]byte{test.data}}
-		check(t, m.apply("s", []PublishOption{Compression(LZ4)}))
+		m := &publishInput{records: Records(test.data)}
+		check(t, applyPublishOptions(&m.publishOptions, "s", []PublishOption{Compression(LZ4)}))
 		f := new(Client).newFrame(&shardQueue{target: new(streamOrCache)}, m, new(route), m.encodedBytes())
 		f.addPublish(m, nil, 0)
 		s := &publishStream{conn: new(conn)}

@@ -28,12 +28,12 @@ const (
 //
 // Concurrent and asynchronous publishes with the same codec share batches of up to 32 KiB, without waiting for each
 // other. A batch is sent uncompressed if it has less than 512 bytes, if it does not shrink, if only some of its
-// records have a [Timestamp], or if the broker is too old. PublishIf never compresses. A batch with an [ID] or a
+// records have a [Timestamp], or if the broker is too old. A batch with an [ID] or a
 // delay is stored uncompressed. Size limits and rate quotas count uncompressed bytes.
 //
 // The publish fails with ErrInvalid for an unknown codec.
-func Compression(codec Codec) PublishOption {
-	return PublishOption{kind: optionCompression, text: string(codec)}
+func Compression(codec Codec) DeliveryOption {
+	return DeliveryOption{publishSetting{kind: optionCompression, text: string(codec)}}
 }
 
 // setCodec validates and sets the codec. stream is used only in errors.

@@ -34,7 +34,7 @@ func TestCompressedAndPlainBatchesReachAllReaders(t *testing.T) {
 						batch = append(batch, []byte(data))
 						want = append(want, data+variant.suffix)
 					}
-					p.PublishBatchAsync(ctx, batch, nil, client.Compression(codec), variant.option)
+					p.PublishBatchAsync(ctx, client.Records(batch...), nil, client.Compression(codec), variant.option)
 				}
 			}
 		}

@@ -596,8 +596,8 @@ func TestCallerLeavesALargePublishToTheWriter(t *testing.T) {
 		ctx, cancel := context.WithCancel(memnet.Context(t))
 		defer cancel()
 		enqueue := func(bytes int) *pendingPublish {
-			m, pending := &publishInput{records: [][]byte{make([]byte, bytes)}}, c.newPendingPublish()
-			target, err := c.resolvePublishTarget("orders", &m.publishOptions, nil)
+			m, pending := &publishInput{records: Records(make([]byte, bytes))}, c.newPendingPublish()
+			target, err := resolvePublishTarget[PublishOption](c, "orders", &m.publishOptions, nil)
 			check(t, err)
 			_, err = target.enqueuePublish(ctx, m, pending)
 			check(t, err)

@@ -80,7 +80,7 @@ func testConsumerKeepsLeasesAcrossReconnect(t *testing.T, transport Transport, s
 		return shards[0]
 	}
 	if scenario != "died" {
-		_, err := other.client.PublishBatch(ctx, "jobs", [][]byte{nil, nil, nil})
+		_, err := other.client.PublishBatch(ctx, "jobs", Records(nil, nil, nil))
 		check(t, err)
 		mine := claim(g, 3)
 		mute(true)
@@ -123,7 +123,7 @@ func testConsumerKeepsLeasesAcrossReconnect(t *testing.T, transport Transport, s
 	}
 
 	// A consumer that dies loses its records when their leases expire, and its late ack fails.
-	_, err = other.client.PublishBatch(ctx, "jobs", [][]byte{nil, nil})
+	_, err = other.client.PublishBatch(ctx, "jobs", Records(nil, nil))
 	check(t, err)
 	mine := claim(g, 2)
 	check(t, g.Extend(ctx, mine[1], time.Millisecond)) // the broker has seen both starts

@@ -20,8 +20,8 @@ import (
 // A copied header felix-id would make the records duplicates of their original. Unless the publish also has the option
 // [ID], the client therefore appends "/delayed-" and a hash of that ID and the payloads to the ID. A repetition of
 // the publish with the same payloads is still a duplicate.
-func DeliverAt(at time.Time) PublishOption {
-	return PublishOption{kind: optionDeliverAt, value: record.FormatDeliveryTime(at)}
+func DeliverAt(at time.Time) RecordOption {
+	return RecordOption{publishSetting{kind: optionDeliverAt, value: record.FormatDeliveryTime(at)}}
 }
 
 // Delay is like [DeliverAt] with a delivery time of d after each publish call, by the client's clock.
@@ -29,7 +29,9 @@ func DeliverAt(at time.Time) PublishOption {
 // The brokers compare that time with their own clocks. If the client's clock is behind, the records are therefore
 // delivered early by the difference, and if it is ahead, they are late. The delay of [Group.Nack] is a duration that
 // the broker measures, and does not depend on the client's clock.
-func Delay(d time.Duration) PublishOption { return PublishOption{kind: optionDelay, delay: d} }
+func Delay(d time.Duration) RecordOption {
+	return RecordOption{publishSetting{kind: optionDelay, delay: d}}
+}
 
 // applyDelay completes the options of a publish call that has a delay or a delivery time.
 func (o *publishOptions) applyDelay(stream string) (err error) {

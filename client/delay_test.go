@@ -69,10 +69,10 @@ func TestOptionsOverrideCopiedHeaders(t *testing.T) {
 		sub, err := c.Subscribe(ctx, "jobs")
 		check(t, err)
 		defer sub.Close()
-		type options = []client.PublishOption
+		type options = []client.RecordOption
 		var next client.Offset
 		publish := func(o options) error {
-			_, err := c.Publish(ctx, "jobs", nil, o...)
+			_, err := c.Publish(ctx, "jobs", nil, o[0], o[1])
 			return err
 		}
 		paths := map[string]func(options) error{
@@ -84,7 +84,7 @@ func TestOptionsOverrideCopiedHeaders(t *testing.T) {
 				return errors.Join(err, p.Close(ctx))
 			},
 			"PublishIf": func(o options) error {
-				_, _, err := c.PublishIf(ctx, "jobs", next, [][]byte{nil}, o...)
+				_, _, err := c.PublishIf(ctx, "jobs", next, client.Records(nil), o[0], o[1])
 				return err
 			},
 		}
@@ -121,8 +121,11 @@ func TestOptionsOverrideCopiedHeaders(t *testing.T) {
 			}
 		}
 		copiedID := client.Header("felix-id", "old")
-		for id, o := range map[string]options{"a": {copiedID, client.ID("a")}, "b": {client.ID("b"), copiedID}} {
-			check(t, publish(o))
+		for id, o := range map[string][]client.PublishOption{
+			"a": {copiedID, client.ID("a")}, "b": {client.ID("b"), copiedID},
+		} {
+			_, err := c.Publish(ctx, "jobs", nil, o...)
+			check(t, err)
 			wantHeader(id, "felix-id", func(value string) bool { return value == id })
 		}
 		if _, err := c.Publish(ctx, "memory", nil, copied); err != nil {
@@ -160,7 +163,7 @@ func TestRetryDelaysMustFitIntoRetention(t *testing.T) {
 			}
 			wantRejection(test, g.Configure(ctx, settings), test.isRejected)
 		}
-		_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 3))
+		_, err := c.PublishBatch(ctx, "jobs", make([]client.BatchRecord, 3))
 		check(t, err)
 		claims := claim(t, ctx, g, 3)
 		wantRejection("a long nack", g.Nack(ctx, claims[0], time.Hour), true)
@@ -225,7 +228,7 @@ func TestDelayedCopyIsNoDuplicateOfItsOriginal(t *testing.T) {
 			}
 		}
 		id := strings.Repeat("x", 256)
-		_, err = c.PublishBatch(ctx, "jobs", [][]byte{[]byte("a"), []byte("b")}, client.ID(id))
+		_, err = c.PublishBatch(ctx, "jobs", client.Records([]byte("a"), []byte("b")), client.ID(id))
 		check(t, err)
 		for i := range 6 { // Both jobs of the batch are retried three times.
 			m, err := sub.Next(ctx)

@@ -16,7 +16,7 @@ import (
 func ExampleClient_Group() {
 	ctx, c, stop := connect()
 	defer stop()
-	if _, err := c.PublishBatch(ctx, "mails", [][]byte{[]byte("welcome"), []byte("invoice")}); err != nil {
+	if _, err := c.PublishBatch(ctx, "mails", client.Records([]byte("welcome"), []byte("invoice"))); err != nil {
 		log.Fatal(err)
 	}
 
@@ -99,7 +99,7 @@ func ExampleGroup_Nack() {
 func ExampleGroup_Seek() {
 	ctx, c, stop := connect()
 	defer stop()
-	if _, err := c.PublishBatch(ctx, "mails", [][]byte{[]byte("welcome"), []byte("invoice")}); err != nil {
+	if _, err := c.PublishBatch(ctx, "mails", client.Records([]byte("welcome"), []byte("invoice"))); err != nil {
 		log.Fatal(err)
 	}
 	g, err := c.Group("mails", "archive")
@@ -256,12 +256,14 @@ func ExampleCache_Exists() {
 }
 
 // Commit writes an event and the resulting state changes atomically.
-func ExampleClient_Commit() {
+func ExampleClient_PublishEvent() {
 	ctx, c, stop := connect()
 	defer stop()
 
-	ack, err := c.Commit(ctx, "orders", "order-42", []byte("paid"),
-		client.StateChange{Key: "status", Value: []byte("paid")}, client.StateChange{Key: "draft", Delete: true})
+	ack, err := c.PublishEvent(ctx, "orders", client.Event{
+		Entity: "order-42", Data: []byte("paid"),
+		Changes: []client.StateChange{{Key: "status", Value: []byte("paid")}, {Key: "draft", Delete: true}},
+	})
 	if err != nil {
 		log.Fatal(err)
 	}
@@ -269,7 +271,7 @@ func ExampleClient_Commit() {
 	fmt.Printf("%s by event %d %v\n", state.Value, state.Version, err)
 
 	// This commit is not applied, because the offset is already taken.
-	next, ok, err := c.CommitIf(ctx, "orders", "order-42", []byte("sent"), ack.Offset)
+	next, ok, err := c.PublishEventIf(ctx, "orders", ack.Offset, client.Event{Entity: "order-42", Data: []byte("sent")})
 	fmt.Println(next, ok, err)
 	// Output:
 	// paid by event 0 <nil>
@@ -281,7 +283,7 @@ func ExampleClient_PublishIf() {
 	ctx, c, stop := connect()
 	defer stop()
 	for _, who := range []string{"ann", "bob"} {
-		now, ok, err := c.PublishIf(ctx, "seats", 0, [][]byte{[]byte(who)})
+		now, ok, err := c.PublishIf(ctx, "seats", 0, client.Records([]byte(who)))
 		fmt.Println(who, now, ok, err)
 	}
 	// Output:
@@ -312,9 +314,9 @@ func ExampleFromCursor() {
 	_, err = c.Subscribe(ctx, "seats", client.FromCursor(cursor))
 	fmt.Println(errors.Is(err, client.ErrIncarnationChanged))
 	next := cursor.Offsets[0]
-	_, _, err = c.PublishIf(ctx, "seats", next, [][]byte{[]byte("ann")}, client.IfIncarnation(cursor.Incarnation))
+	_, _, err = c.PublishIf(ctx, "seats", next, client.Records([]byte("ann")), client.IfIncarnation(cursor.Incarnation))
 	fmt.Println(errors.Is(err, client.ErrIncarnationChanged))
-	_, _, err = c.CommitIfIncarnation(ctx, "seats", "row-1", []byte("ann"), cursor.Incarnation, next)
+	_, _, err = c.PublishEventIf(ctx, "seats", next, client.Event{Entity: "row-1", Data: []byte("ann")}, client.IfIncarnation(cursor.Incarnation))
 	fmt.Println(errors.Is(err, client.ErrIncarnationChanged))
 	// Output:
 	// true

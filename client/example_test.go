@@ -136,7 +136,7 @@ func ExamplePublisher() {
 		p.PublishAsync(ctx, fmt.Appendf(nil, "order %d", i), nil)
 	}
 	// The records of a batch get consecutive offsets.
-	p.PublishBatchAsync(ctx, [][]byte{[]byte("order 997"), []byte("order 998")}, nil)
+	p.PublishBatchAsync(ctx, client.Records([]byte("order 997"), []byte("order 998")), nil)
 	p.PublishAsync(ctx, []byte("order 999"), func(ack client.Ack, err error) {
 		fmt.Println("the last one is at offset", ack.Offset)
 	})
@@ -375,7 +375,7 @@ func ExampleClient_Shutdown() {
 func ExampleSubscription_NextBatch() {
 	ctx, c, stop := connect()
 	defer stop()
-	if _, err := c.PublishBatch(ctx, "orders", [][]byte{[]byte("tea"), []byte("cake")}); err != nil {
+	if _, err := c.PublishBatch(ctx, "orders", client.Records([]byte("tea"), []byte("cake"))); err != nil {
 		log.Fatal(err)
 	}
 
@@ -537,7 +537,7 @@ func ExampleCompression() {
 	}
 	// The batches of one stream may have different codecs.
 	for _, codec := range []client.Codec{client.Zstd, client.LZ4, client.Snappy, client.Gzip, client.NoCompression} {
-		if _, err := c.PublishBatch(ctx, "logs", batch, client.Compression(codec)); err != nil {
+		if _, err := c.PublishBatch(ctx, "logs", client.Records(batch...), client.Compression(codec)); err != nil {
 			log.Fatal(err)
 		}
 	}

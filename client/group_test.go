@@ -113,7 +113,7 @@ func testGroupSharesRecords(t *testing.T, transport client.Option) {
 				for j := range 10 {
 					batch = append(batch, fmt.Appendf(nil, "job %d", 10*i+j))
 				}
-				_, err := publisher.PublishBatch(ctx, "jobs", batch)
+				_, err := publisher.PublishBatch(ctx, "jobs", client.Records(batch...))
 				check(t, err)
 			}
 			wg.Wait()
@@ -176,7 +176,7 @@ func testGroupDeadLetters(t *testing.T, transport client.Option) {
 	durable(t, b, "jobs", 2)
 	c, ctx := b.Client(transport), within(t)
 	for shard := range uint32(2) {
-		_, err := c.PublishBatch(ctx, "jobs", [][]byte{[]byte("bad"), []byte("worse")}, client.ToShard(shard))
+		_, err := c.PublishBatch(ctx, "jobs", client.Records([]byte("bad"), []byte("worse")), client.ToShard(shard))
 		check(t, err)
 	}
 	g := group(t, c)
@@ -216,7 +216,7 @@ func testGroupClose(t *testing.T, transport client.Option) {
 	ctx := within(t)
 	publisher := b.Client(transport)
 	for shard := range uint32(4) {
-		_, err := publisher.PublishBatch(ctx, "jobs", [][]byte{[]byte("a"), []byte("b"), []byte("c")}, client.ToShard(shard))
+		_, err := publisher.PublishBatch(ctx, "jobs", client.Records([]byte("a"), []byte("b"), []byte("c")), client.ToShard(shard))
 		check(t, err)
 	}
 	first, second := group(t, b.Client(transport), client.Prefetch(5)), group(t, b.Client(transport))
@@ -280,7 +280,7 @@ func TestGroupPosition(t *testing.T) {
 	c, ctx := b.Client(), within(t)
 	start := time.Now()
 	for shard := range uint32(2) {
-		_, err := c.PublishBatch(ctx, "jobs", [][]byte{[]byte("a"), []byte("b"), []byte("c")}, client.ToShard(shard))
+		_, err := c.PublishBatch(ctx, "jobs", client.Records([]byte("a"), []byte("b"), []byte("c")), client.ToShard(shard))
 		check(t, err)
 	}
 	g := group(t, c)
@@ -415,7 +415,7 @@ func testGroupIsFair(t *testing.T, transport client.Option) {
 	second, single := group(t, b.Client(transport)), group(t, b.Client(transport), client.Prefetch(1))
 
 	// Each consumer first receives records, which proves that it has connected.
-	_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 21), client.ToShard(1))
+	_, err := c.PublishBatch(ctx, "jobs", make([]client.BatchRecord, 21), client.ToShard(1))
 	check(t, err)
 	held := claim(t, ctx, first, 20)
 	check(t, second.Ack(ctx, claim(t, ctx, second, 1)...))
@@ -423,14 +423,14 @@ func testGroupIsFair(t *testing.T, transport client.Option) {
 
 	wantNoRecord(t, first, time.Second)
 	wantNoRecord(t, second, time.Second)
-	_, err = c.PublishBatch(ctx, "jobs", make([][]byte, 20), client.ToShard(1))
+	_, err = c.PublishBatch(ctx, "jobs", make([]client.BatchRecord, 20), client.ToShard(1))
 	check(t, err)
 	check(t, first.Ack(ctx, claim(t, ctx, first, 10)...))
 	check(t, second.Ack(ctx, claim(t, ctx, second, 10)...))
 	check(t, first.Close())
 	check(t, second.Close())
 	for shard := range uint32(3) {
-		_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 3), client.ToShard(shard))
+		_, err := c.PublishBatch(ctx, "jobs", make([]client.BatchRecord, 3), client.ToShard(shard))
 		check(t, err)
 	}
 	for range 9 {
@@ -456,7 +456,7 @@ func testGroupIsolatesLastAttempt(t *testing.T, transport client.Option) {
 	})
 	durable(t, b, "jobs", 1)
 	c, ctx := b.Client(transport), within(t)
-	_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 4))
+	_, err := c.PublishBatch(ctx, "jobs", make([]client.BatchRecord, 4))
 	check(t, err)
 	g := group(t, c, client.Prefetch(4))
 	claims := claim(t, ctx, g, 4)
@@ -470,7 +470,7 @@ func testGroupIsolatesLastAttempt(t *testing.T, transport client.Option) {
 	if got := groupTotals(t, ctx, g); got.AwaitingRedelivery != 1 {
 		t.Fatalf("after the delay of the nack: %+v", got)
 	}
-	_, err = c.PublishBatch(ctx, "jobs", make([][]byte, 8))
+	_, err = c.PublishBatch(ctx, "jobs", make([]client.BatchRecord, 8))
 	check(t, err)
 	wantNoRecord(t, g, time.Second) // the consumer must first finish its other records
 	check(t, g.Ack(ctx, claims[1:]...))
@@ -500,7 +500,7 @@ func TestShardsTakeTurns(t *testing.T) {
 		ctx := within(t)
 		c := b.Client()
 		for shard := range uint32(shards) {
-			_, err := c.PublishBatch(ctx, "jobs", slices.Repeat([][]byte{[]byte("job")}, recordsPerShard),
+			_, err := c.PublishBatch(ctx, "jobs", client.Records(slices.Repeat([][]byte{[]byte("job")}, recordsPerShard)...),
 				client.ToShard(shard))
 			check(t, err)
 		}

@@ -34,7 +34,7 @@ func testAckedWorkOutlivesARestart(t *testing.T) {
 		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "jobs", Shards: 1, Durable: true,
 	}))
 	for range records / 1000 {
-		_, err := c.PublishBatch(ctx, "jobs", make([][]byte, 1000))
+		_, err := c.PublishBatch(ctx, "jobs", make([]client.BatchRecord, 1000))
 		check(t, err)
 	}
 	all, done := context.WithCancel(ctx)

@@ -24,7 +24,7 @@ const layoutCheckInterval = 2 * time.Millisecond
 // key-ordered consumer group keeps the order of such a key across the change. Running publishers,
 // subscriptions and consumers start to use the added shards without an error.
 //
-// The error is ErrInvalid if the stream has more shards, or has keyed state from [Client.Commit].
+// The error is ErrInvalid if the stream has more shards, or has keyed state from [Client.PublishEvent].
 // Other errors are as for CreateStream.
 func (c *Client) GrowStream(ctx context.Context, stream string, shards uint32) error {
 	err := c.sendStreamChange(ctx, "grow", stream, &wire.StreamGrow{Scope: c.wireScope(stream), Shards: shards})

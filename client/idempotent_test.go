@@ -76,10 +76,12 @@ func testResentWritesApplyOnce(t *testing.T, transport Transport) {
 			{func() (any, error) { _, ok, err := k.PutIf(ctx, "changed", value, 0, version); return ok, err }, true},
 			{func() (any, error) { _, ok, err := k.DeleteIf(ctx, "deleted", last); return ok, err }, true},
 			{func() (any, error) {
-				return c.Commit(ctx, "orders", "e", nil, StateChange{Key: "k"})
+				return c.PublishEvent(ctx, "orders", Event{
+					Entity: "e", Changes: []StateChange{{Key: "k"}},
+				})
 			}, Ack{Offset: Offset(i), HasOffset: true}},
 			{func() (any, error) {
-				now, ok, err := c.PublishIf(ctx, "seats", Offset(2*i), [][]byte{nil, nil})
+				now, ok, err := c.PublishIf(ctx, "seats", Offset(2*i), Records(nil, nil))
 				return fmt.Sprint(now, ok), err
 			}, fmt.Sprint(2*i, true)},
 		}

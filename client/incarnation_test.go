@@ -222,11 +222,11 @@ func testPositionsAreRejected(t *testing.T, r reset) {
 	}
 	_, err = c.ReadPage(ctx, "orders", 0, first, client.ReadOptions{Incarnation: cursor.Incarnation})
 	wantIncarnationChanged(t, "ReadPage", err)
-	_, _, err = c.PublishIf(ctx, "orders", first+5, [][]byte{nil}, client.IfIncarnation(cursor.Incarnation))
+	_, _, err = c.PublishIf(ctx, "orders", first+5, client.Records(nil), client.IfIncarnation(cursor.Incarnation))
 	wantIncarnationChanged(t, "PublishIf", err)
-	_, _, err = c.CommitIfIncarnation(ctx, "orders", "entity", nil, cursor.Incarnation, first+5)
-	wantIncarnationChanged(t, "CommitIfIncarnation", err)
-	_, ok, err = c.PublishIf(ctx, "orders", first+5, [][]byte{nil}, client.IfIncarnation(m.Incarnation))
+	_, _, err = c.PublishEventIf(ctx, "orders", first+5, client.Event{Entity: "entity"}, client.IfIncarnation(cursor.Incarnation))
+	wantIncarnationChanged(t, "PublishEventIf", err)
+	_, ok, err = c.PublishIf(ctx, "orders", first+5, client.Records(nil), client.IfIncarnation(m.Incarnation))
 	if !ok || err != nil {
 		t.Errorf("PublishIf in the current incarnation: applied %v, error %v", ok, err)
 	}

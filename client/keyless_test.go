@@ -40,7 +40,7 @@ func TestCreateCompactedStream(t *testing.T) {
 // The broker rejects a whole frame, but only the publishes without a key may fail.
 func TestMissingKeyFailsOnlyItsOwnPublish(t *testing.T) {
 	b := clienttest.Run(t)
-	for stream, option := range map[string]client.PublishOption{
+	for stream, option := range map[string]client.PublisherOption{
 		"plain":         client.Ordered(),
 		"stale-route":   client.Ordered(),
 		"compressed":    client.Compression(client.Zstd),

@@ -16,18 +16,22 @@ import (
 // restarts of the publisher. The window is 2 minutes unless the stream sets another; see [StreamOptions].
 //
 // Each shard has its own IDs, so a retry must use the same [Key], [ToShard] or [Ordered] option. Without
-// these options, the ID selects the shard. With PublishBatch, the ID identifies the whole batch. Consumers
+// these options, the ID selects the shard. With PublishBatch, the ID identifies the whole batch; see also [BatchRecord].
+// Consumers
 // receive it in the header "felix-id", and setting that header is the same as calling ID. If a publish has both,
 // ID takes precedence. Together with [Delay] or [DeliverAt], the header gives a derived ID; see DeliverAt.
 //
-// The publish fails with ErrInvalid if the ID is empty or too long, or if it is used with PublishIf.
-// [Client.Publisher] rejects this option, because an ID belongs to one message.
-func ID(id string) PublishOption { return PublishOption{kind: optionID, value: id} }
+// The publish fails with ErrInvalid if the ID is empty or too long.
+func ID(id string) IDOption {
+	return IDOption{publishSetting{kind: optionID, value: id}}
+}
+
+const conditionalIDMessage = "PublishIf does not accept an ID; its offset already prevents duplicates"
 
 // setID validates and sets the message ID. stream is used only in errors.
 func (o *publishOptions) setID(stream, id string) error {
 	if o.conditional {
-		return invalidf("publish", stream, "PublishIf does not accept an ID; its offset already prevents duplicates")
+		return invalidf("publish", stream, conditionalIDMessage)
 	}
 	if err := record.CheckID(len(id)); err != nil {
 		return invalidf("publish", stream, "%v", err)
@@ -46,8 +50,8 @@ func (m *publishInput) deriveDelayedID() {
 	const separator, hashBytes = "/delayed-", 16
 	hash := sha256.New()
 	hash.Write([]byte(m.id))
-	for _, data := range m.records {
-		hash.Write(data)
+	for i := range m.records {
+		hash.Write(m.records[i].Data)
 	}
 	suffix := separator + hex.EncodeToString(hash.Sum(nil)[:hashBytes])
 	original, _, _ := strings.Cut(m.id, separator)
@@ -55,31 +59,17 @@ func (m *publishInput) deriveDelayedID() {
 	m.hasIDOption = true
 }
 
-// idBytes returns how much the message ID adds to the attributes of each record.
-func (o *publishOptions) idBytes() int {
-	withID := record.FieldBytes(len(o.headers) + record.IDOverheadBytes + len(o.id))
-	switch {
-	case o.id == "":
+// idHashes holds the hashes of the message IDs of the first and last record of a publish. The broker treats adjacent
+// records with the same ID as one message, so adjacent publishes in a frame must differ where they meet.
+type idHashes struct{ first, last uint32 }
+
+// hashID returns a hash of a message ID, which is 0 only for the empty ID.
+func hashID(id string) uint32 {
+	if id == "" {
 		return 0
-	case len(o.headers) == 0:
-		return withID
 	}
-	return withID - record.FieldBytes(len(o.headers))
+	return uint32(maphash.String(idSeed, id)) | 1
 }
-
-// appendRecordsWithID appends the records of m, which has a message ID, to dst.
-func (m *publishInput) appendRecordsWithID(dst []byte) []byte {
-	var buf [128]byte // avoids an allocation for usual headers
-	headers := record.AppendID(append(buf[:0], m.headers...), m.id)
-	for _, data := range m.records {
-		dst = record.AppendWithMeta(dst, m.meta, m.key, m.hasKey, headers, data)
-	}
-	return dst
-}
-
-// hashID returns a nonzero hash of a message ID. The broker treats adjacent records with the same ID as one
-// message, so adjacent publishes in a frame must have different hashes.
-func hashID(id string) uint32 { return uint32(maphash.String(idSeed, id)) | 1 }
 
 var idSeed = maphash.MakeSeed()
 
@@ -88,8 +78,8 @@ func (f *publishFrame) separatesEqualIDs(i int) bool {
 	if i == 0 || i == len(f.publishes)-1 {
 		return false
 	}
-	before := f.publishes[i-1].idHash
-	return before != 0 && before == f.publishes[i+1].idHash
+	before := f.publishes[i-1].idHashes.last
+	return before != 0 && before == f.publishes[i+1].idHashes.first
 }
 
 // shardOfID returns the shard for a message that has an ID and no key.

@@ -27,7 +27,7 @@ func TestMessageIDs(t *testing.T) {
 		for i := range acks {
 			id := fmt.Sprint(idAt(i))
 			batch := [][]byte{[]byte(id), []byte(id)}[:1+idAt(i)%2]
-			p.PublishBatchAsync(ctx, batch, func(ack client.Ack, err error) {
+			p.PublishBatchAsync(ctx, client.Records(batch...), func(ack client.Ack, err error) {
 				if acks[i] = ack; err != nil {
 					t.Error(err)
 				}
@@ -60,9 +60,9 @@ func TestMessageIDs(t *testing.T) {
 
 	_, emptyErr := c.Publish(ctx, "orders", nil, client.ID(""))
 	_, longErr := c.Publish(ctx, "orders", nil, client.ID(strings.Repeat("x", 257)))
-	_, _, conditionalErr := c.PublishIf(ctx, "orders", 0, [][]byte{nil}, client.ID("a"))
+	_, _, conditionalErr := c.PublishIf(ctx, "orders", 0, []client.BatchRecord{{ID: "a"}})
 	windowErr := c.CreateStream(ctx, "other", client.StreamOptions{DedupWindow: 25 * time.Hour})
-	_, publisherErr := c.Publisher("orders", client.ID("a"))
+	_, publisherErr := c.Publisher("orders", client.Header("felix-id", "a"))
 	for i, err := range []error{emptyErr, longErr, conditionalErr, windowErr, publisherErr} {
 		if !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("case %d: got %v, want ErrInvalid", i, err)

@@ -11,6 +11,11 @@ import (
 // An option must compile only in the calls on which it has an effect.
 func TestOptionsCompileOnlyWhereTheyApply(t *testing.T) {
 	methods := map[string]any{
+		"Publish":           (*client.Client).Publish,
+		"Publisher":         (*client.Client).Publisher,
+		"PublishIf":         (*client.Client).PublishIf,
+		"PublishEventIf":    (*client.Client).PublishEventIf,
+		"Tx.Publish":        (*client.Tx).Publish,
 		"Dial":              client.Dial,
 		"As":                (*client.Client).As,
 		"Subscribe":         (*client.Client).Subscribe,
@@ -38,6 +43,13 @@ func TestOptionsCompileOnlyWhereTheyApply(t *testing.T) {
 			},
 			[]string{"Dial", "As"},
 		},
+		{
+			[]any{client.Key[string], client.Header, client.Delay},
+			[]string{"Publish", "Publisher", "PublishIf", "Tx.Publish"},
+		},
+		{[]any{client.AtLeastOnce, client.AtMostOnce, client.NoAck, client.Compression}, []string{"Publish", "Publisher"}},
+		{[]any{client.ID}, []string{"Publish"}},
+		{[]any{client.IfIncarnation}, []string{"PublishIf", "PublishEventIf"}},
 		{[]any{client.Named, client.ManualCommit, client.UntilEnd}, []string{"Subscribe"}},
 		{[]any{client.MaxShards, client.FromPatternCursor}, []string{"SubscribePattern"}},
 		{

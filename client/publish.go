@@ -33,7 +33,7 @@ type Headers = record.Headers
 //     and survive a crash of the broker process.
 //   - For an in-memory stream, the records last as long as the broker process.
 type Ack struct {
-	// Offset is the offset of the first record; record i of a batch is at Offset + i. It is valid
+	// Offset is the offset of the first record; [Ack.Record] locates the others. It is valid
 	// only if HasOffset is true, which is never the case with NoAck.
 	Offset    Offset
 	HasOffset bool
@@ -42,12 +42,62 @@ type Ack struct {
 	// Duplicate reports that nothing was stored, because the shard already had a message with the same [ID].
 	// Offset is then the offset of that message.
 	Duplicate bool
+
+	records *[]Ack // by index in the batch; nil unless records with their own IDs may have been dropped
 }
 
-// A PublishOption configures a publish. The options of a [Publisher] apply to all its publishes,
-// followed by the options of each call. If several of AtLeastOnce, AtMostOnce and NoAck are given,
-// the last takes effect.
-type PublishOption struct {
+// A PublishOption configures a publish: it is a [RecordOption], a [DeliveryOption] or an [IDOption]. The options
+// of a [Publisher] apply to all its publishes, followed by the options of each call.
+type PublishOption interface{ isPublishOption() }
+
+// A PublisherOption configures all publishes of a [Publisher]: it is a [RecordOption] or a [DeliveryOption].
+type PublisherOption interface {
+	PublishOption
+	isPublisherOption()
+}
+
+// A PublishIfOption configures [Client.PublishIf]: it is a [RecordOption] or an [IncarnationOption].
+type PublishIfOption interface{ isPublishIfOption() }
+
+// A RecordOption sets an attribute or the destination of records. It also applies to [Tx.Publish].
+type RecordOption struct{ publishSetting }
+
+// A DeliveryOption selects how records travel to the broker. If several of AtLeastOnce, AtMostOnce and NoAck
+// are given, the last takes effect.
+type DeliveryOption struct{ publishSetting }
+
+// An IDOption is the result of [ID].
+type IDOption struct{ publishSetting }
+
+// An IncarnationOption is the result of [IfIncarnation].
+type IncarnationOption struct{ publishSetting }
+
+func (RecordOption) isPublishOption()        {}
+func (RecordOption) isPublisherOption()      {}
+func (RecordOption) isPublishIfOption()      {}
+func (DeliveryOption) isPublishOption()      {}
+func (DeliveryOption) isPublisherOption()    {}
+func (IDOption) isPublishOption()            {}
+func (IncarnationOption) isPublishIfOption() {}
+
+// settingOf returns the content of an option, or the zero value for nil. It uses a type switch, because a call
+// of an interface method would move each option to the heap.
+func settingOf(option any) publishSetting {
+	switch o := option.(type) {
+	case RecordOption:
+		return o.publishSetting
+	case DeliveryOption:
+		return o.publishSetting
+	case IDOption:
+		return o.publishSetting
+	case IncarnationOption:
+		return o.publishSetting
+	}
+	return publishSetting{}
+}
+
+// A publishSetting is the content of any publish option.
+type publishSetting struct {
 	kind      publishOptionKind
 	text      string // key, header name, namespace or codec
 	value     string
@@ -84,8 +134,8 @@ const (
 // without a key are distributed over all shards, one batch at a time, unless [Ordered] or [ID] is given.
 //
 // A []byte key is not copied, and must not be modified until the publish call returns.
-func Key[K ~string | ~[]byte](key K) PublishOption {
-	o := PublishOption{kind: optionKey}
+func Key[K ~string | ~[]byte](key K) RecordOption {
+	o := publishSetting{kind: optionKey}
 	switch k := any(key).(type) {
 	case string:
 		o.text = k
@@ -94,48 +144,59 @@ func Key[K ~string | ~[]byte](key K) PublishOption {
 	default:
 		o.text = string(key)
 	}
-	return o
+	return RecordOption{o}
 }
 
 // Header adds a header to the records. Consumers receive it in Msg.Headers. Only the size of a
 // record limits its key and headers. The name must be UTF-8 and not empty, and the value may
 // hold any bytes. If a name is repeated, Headers.Get returns the last value.
-func Header(name, value string) PublishOption {
-	return PublishOption{kind: optionHeader, text: name, value: value}
+func Header(name, value string) RecordOption {
+	return RecordOption{publishSetting{kind: optionHeader, text: name, value: value}}
 }
 
 // Ordered sends records without a key to shard 0, so that they keep their publish order.
-func Ordered() PublishOption { return PublishOption{kind: optionOrdered} }
+func Ordered() RecordOption {
+	return RecordOption{publishSetting{kind: optionOrdered}}
+}
 
 // ToShard sends the records to the given shard, regardless of their key. The publish fails with
 // ErrInvalid if the stream has no such shard.
-func ToShard(shard uint32) PublishOption { return PublishOption{kind: optionShard, shard: shard} }
-
-// InNamespace publishes to a stream in the given namespace instead of the client's namespace.
-func InNamespace(namespace string) PublishOption {
-	return PublishOption{kind: optionNamespace, text: namespace}
+func ToShard(shard uint32) RecordOption {
+	return RecordOption{publishSetting{kind: optionShard, shard: shard}}
 }
 
-// IfIncarnation makes PublishIf fail with ErrIncarnationChanged unless the stream still has the
-// incarnation in which the caller read the expected offset. Other publish methods reject it.
-func IfIncarnation(incarnation Incarnation) PublishOption {
-	return PublishOption{kind: optionIncarnation, incarnation: incarnation}
+// InNamespace publishes to a stream in the given namespace instead of the client's namespace. The
+// methods of a Publisher fail with ErrInvalid if it names another namespace than the publisher's.
+func InNamespace(namespace string) RecordOption {
+	return RecordOption{publishSetting{kind: optionNamespace, text: namespace}}
+}
+
+// IfIncarnation makes PublishIf and PublishEventIf fail with ErrIncarnationChanged unless the stream still
+// has the incarnation in which the caller read the expected offset.
+func IfIncarnation(incarnation Incarnation) IncarnationOption {
+	return IncarnationOption{publishSetting{kind: optionIncarnation, incarnation: incarnation}}
 }
 
 // AtLeastOnce turns off deduplication: the client resends records whose outcome is unknown, which
 // may store them twice. The broker keeps no producer state for these publishes, and Tuning.Attempts
 // does not apply to them.
-func AtLeastOnce() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: atLeastOnce} }
+func AtLeastOnce() DeliveryOption {
+	return DeliveryOption{publishSetting{kind: optionGuarantee, guarantee: atLeastOnce}}
+}
 
 // AtMostOnce never resends records that may have been stored. If the acknowledgement is lost, the
 // publish fails with ErrOutcomeUnknown. The broker keeps no producer state for these publishes.
-func AtMostOnce() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: atMostOnce} }
+func AtMostOnce() DeliveryOption {
+	return DeliveryOption{publishSetting{kind: optionGuarantee, guarantee: atMostOnce}}
+}
 
 // NoAck publishes without an acknowledgement (fire and forget). The publish succeeds as soon as the
 // records are queued for sending, and does not report whether they are lost or rejected later. An
 // overloaded broker slows the publisher down through flow control. [Publisher.Flush] waits until
 // the broker has read the records.
-func NoAck() PublishOption { return PublishOption{kind: optionGuarantee, guarantee: noAck} }
+func NoAck() DeliveryOption {
+	return DeliveryOption{publishSetting{kind: optionGuarantee, guarantee: noAck}}
+}
 
 // A deliveryGuarantee is the delivery guarantee of a publish.
 type deliveryGuarantee uint8
@@ -171,16 +232,11 @@ type publishOptions struct {
 	isPublisherDefault bool // the options belong to a Publisher, so the delay has not started
 }
 
-// hasAttributes reports whether the records have attributes, which are encoded before the payload.
-func (o *publishOptions) hasAttributes() bool {
-	return o.hasKey || len(o.headers) > 0 || o.id != "" || o.meta.HasTimestamp || o.meta.IsNull
-}
-
-// apply validates opts and applies them to o. stream is used only in errors.
-func (o *publishOptions) apply(stream string, opts []PublishOption) error {
+// applyPublishOptions validates opts and applies them to o. stream is used only in errors.
+func applyPublishOptions[O any](o *publishOptions, stream string, opts []O) error {
 	var owned Headers // see addHeader
 	for i := range opts {
-		switch p := &opts[i]; p.kind {
+		switch p := settingOf(opts[i]); p.kind {
 		case optionKey:
 			o.key, o.hasKey = p.text, true
 		case optionID:
@@ -201,7 +257,7 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			if err := record.CheckHeaderName(p.text); err != nil {
 				return invalidf("publish", stream, "%v", err)
 			}
-			owned = o.addHeader(owned, p)
+			owned = o.addHeader(owned, &p)
 			if p.text == record.DeliverAtHeader {
 				o.hasDeliveryHeader = true
 			}
@@ -209,7 +265,7 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 			if err := checkNullHeader(stream, p.text); err != nil {
 				return err
 			}
-			owned = o.addHeader(owned, p)
+			owned = o.addHeader(owned, &p)
 		case optionTimestamp:
 			if err := o.setTimestamp(stream, p.millis); err != nil {
 				return err
@@ -238,9 +294,6 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 		case optionGuarantee:
 			o.guarantee = p.guarantee
 		case optionIncarnation:
-			if !o.conditional {
-				return invalidf("publish", stream, "IfIncarnation is valid only with PublishIf")
-			}
 			o.incarnation = p.incarnation
 		default:
 			return invalidf("publish", stream, "zero PublishOption; create options with functions such as Key")
@@ -256,7 +309,7 @@ func (o *publishOptions) apply(stream string, opts []PublishOption) error {
 
 // addHeader adds the valid header of p to o.headers, and returns the result. owned is the result of the previous
 // call, or nil. Only the first call copies the headers, which a Publisher shares between its publishes.
-func (o *publishOptions) addHeader(owned Headers, p *PublishOption) Headers {
+func (o *publishOptions) addHeader(owned Headers, p *publishSetting) Headers {
 	if owned == nil {
 		size := len(o.headers) + record.HeaderBytes(len(p.text), len(p.value))
 		owned = append(make(Headers, 0, size), o.headers...)
@@ -264,44 +317,6 @@ func (o *publishOptions) addHeader(owned Headers, p *PublishOption) Headers {
 	owned = record.AppendHeader(owned, p.text, p.value, p.kind == optionNullHeader)
 	o.headers = owned
 	return owned
-}
-
-// A publishInput holds the arguments of one publish call. It lives on the caller's stack and refers
-// to the caller's memory.
-type publishInput struct {
-	records       [][]byte
-	idHash        uint32 // see hashID; set by enqueuePublish
-	isFlushMarker bool   // has no records; its ack proves that the broker read all earlier frames
-	publishOptions
-}
-
-// attributesBytes returns the encoded size of the attributes of each record.
-func (m *publishInput) attributesBytes() int {
-	if !m.hasAttributes() {
-		return 0
-	}
-	return record.AttributesBytes(m.key, m.hasKey, m.headers) + m.idBytes() + m.meta.EncodedBytes()
-}
-
-// checkRecordSizes returns ErrInvalid if a record with its attributes exceeds limitBytes. The broker checks this too,
-// but cannot report the result for a NoAck publish.
-func (m *publishInput) checkRecordSizes(stream string, limitBytes int) error {
-	for _, data := range m.records {
-		if size := m.attributesBytes() + len(data); size > limitBytes {
-			return invalidf("publish", stream, "a record has %d bytes with its key and headers, and readers of the "+
-				"stream can receive at most %d; publish smaller records", size, limitBytes)
-		}
-	}
-	return nil
-}
-
-// encodedBytes returns the size of the message's records in a frame.
-func (m *publishInput) encodedBytes() (n int) {
-	n = len(m.records) * m.attributesBytes()
-	for _, data := range m.records {
-		n += record.LengthPrefixBytes + len(data)
-	}
-	return n
 }
 
 // Publish publishes one record and blocks until the broker acknowledges it or the context ends. See
@@ -314,16 +329,21 @@ func (m *publishInput) encodedBytes() (n int) {
 // while it was in flight or the broker lost its deduplication state. After any other error the
 // record was not stored. If the context ends before the record was sent, the publish is canceled.
 func (c *Client) Publish(ctx context.Context, stream string, data []byte, opts ...PublishOption) (Ack, error) {
-	return c.PublishBatch(ctx, stream, [][]byte{data}, opts...)
+	return c.PublishBatch(ctx, stream, []BatchRecord{{Data: data}}, opts...)
 }
 
 // PublishBatch is like Publish, but publishes several records atomically: they get consecutive
 // offsets in one shard and a single acknowledgement. It fails with ErrInvalid if the batch is empty
 // or exceeds the broker's max_frame_bytes, which is 16 MiB by default.
 // A record of a durable stream may have 12 MiB less 64 KiB, including its key and headers.
-func (c *Client) PublishBatch(ctx context.Context, stream string, batch [][]byte, opts ...PublishOption) (Ack, error) {
+//
+// Each [BatchRecord] may have its own key, headers and ID. The batch fails with ErrInvalid if these keys and IDs select
+// different shards, unless [ToShard] is given. To spread records over the shards, use [Publisher.PublishAsync].
+func (c *Client) PublishBatch(
+	ctx context.Context, stream string, batch []BatchRecord, opts ...PublishOption,
+) (Ack, error) {
 	var o publishOptions
-	t, err := c.resolvePublishTarget(stream, &o, opts)
+	t, err := resolvePublishTarget(c, stream, &o, opts)
 	if err != nil {
 		return Ack{}, err
 	}
@@ -331,9 +351,9 @@ func (c *Client) PublishBatch(ctx context.Context, stream string, batch [][]byte
 }
 
 // resolvePublishTarget applies opts to o, validates the stream name and returns the stream's state.
-func (c *Client) resolvePublishTarget(stream string, o *publishOptions, opts []PublishOption) (*streamOrCache, error) {
+func resolvePublishTarget[O any](c *Client, stream string, o *publishOptions, opts []O) (*streamOrCache, error) {
 	o.namespace = c.config.namespace
-	if err := o.apply(stream, opts); err != nil {
+	if err := applyPublishOptions(o, stream, opts); err != nil {
 		return nil, err
 	}
 	if err := record.CheckName("stream", stream); err != nil {
@@ -392,7 +412,6 @@ func (c *Client) publishAndWait(ctx context.Context, t *streamOrCache, m *publis
 func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *pendingPublish) (*shardQueue, error) {
 	c, stream := t.client, t.scope.Stream
 	m.deriveDelayedID()
-	bytes := m.encodedBytes()
 	switch {
 	case c.closeCalled.Load() && !m.isFlushMarker:
 		return nil, closedError("publish", stream)
@@ -401,9 +420,10 @@ func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *
 	case ctx.Err() != nil:
 		return nil, contextError("publish", stream, ctx)
 	}
-	if err := m.checkNullValues(stream, m.records); err != nil {
+	if err := m.validate(stream); err != nil {
 		return nil, err
 	}
+	bytes := m.encodedBytes()
 	r, err := c.routeWithRetry(ctx, t, "publish")
 	if err == nil && m.hasShard {
 		r, err = t.routeWithShard(ctx, "publish", r, m.shard)
@@ -425,16 +445,20 @@ func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *
 	if m.hasShard && m.shard >= r.shardCount {
 		return nil, invalidf("publish", stream, "shard %d of a stream with %d shards", m.shard, r.shardCount)
 	}
-	if m.hasKey && !m.hasShard {
+	if (m.hasKey || m.ownKeyCount > 0) && !m.hasShard {
 		if err := t.awaitEarlierLayouts(ctx, r.shardCount); err != nil {
 			return nil, err
 		}
 	}
-	if m.id != "" {
+	if m.id != "" || m.ownIDCount > 0 {
 		if r.idShardCount == 0 {
 			return nil, unsupportedError("publish", stream, "message IDs")
 		}
-		m.idHash = hashID(m.id)
+		m.idHashes = idHashes{hashID(m.idOf(&m.records[0])), hashID(m.idOf(&m.records[len(m.records)-1]))}
+	}
+	shard, hasShard, err := m.selectShard(stream, r)
+	if err != nil {
+		return nil, err
 	}
 	reservedBytes := int64(bytes + publishOverheadBytes)
 	if !t.bufferBudget.ReserveUntil(ctx, c.closing, reservedBytes) {
@@ -442,14 +466,9 @@ func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *
 	}
 	queues := t.shardQueues(r.shardCount)
 	var q *shardQueue
-	switch {
-	case m.hasShard:
-		q = queues[m.shard]
-	case m.hasKey || m.ordered || r.shardCount == 1:
-		q = queues[r.shardOf(m.key, m.hasKey)]
-	case m.id != "":
-		q = queues[r.shardOfID(m.id)]
-	default:
+	if hasShard {
+		q = queues[shard]
+	} else {
 		// Keep using one shard until its open frame is written, then move to the next shard.
 		cursor := t.roundRobinCounter.Load()
 		q = queues[cursor%r.shardCount]
@@ -543,9 +562,9 @@ type Publisher struct {
 // Publisher returns a publisher for a stream, with opts applied to all its publishes. It does not
 // contact the broker, and fails only with ErrInvalid for an invalid name or option. Close the
 // publisher or the client after use.
-func (c *Client) Publisher(stream string, opts ...PublishOption) (*Publisher, error) {
+func (c *Client) Publisher(stream string, opts ...PublisherOption) (*Publisher, error) {
 	o := publishOptions{isPublisherDefault: true}
-	t, err := c.resolvePublishTarget(stream, &o, opts)
+	t, err := resolvePublishTarget(c, stream, &o, opts)
 	if err != nil {
 		return nil, err
 	}
@@ -564,7 +583,7 @@ func (p *Publisher) applyOptions(m *publishInput, opts []PublishOption) error {
 	stream := p.target.scope.Stream
 	m.publishOptions = p.options
 	m.isPublisherDefault = false
-	if err := m.apply(stream, opts); err != nil {
+	if err := applyPublishOptions(&m.publishOptions, stream, opts); err != nil {
 		return err
 	}
 	if m.namespace != p.options.namespace {
@@ -578,11 +597,11 @@ func (p *Publisher) applyOptions(m *publishInput, opts []PublishOption) error {
 
 // Publish is like [Client.Publish], with the publisher's stream and options.
 func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...PublishOption) (Ack, error) {
-	return p.PublishBatch(ctx, [][]byte{data}, opts...)
+	return p.PublishBatch(ctx, []BatchRecord{{Data: data}}, opts...)
 }
 
 // PublishBatch is like [Client.PublishBatch], with the publisher's stream and options.
-func (p *Publisher) PublishBatch(ctx context.Context, batch [][]byte, opts ...PublishOption) (Ack, error) {
+func (p *Publisher) PublishBatch(ctx context.Context, batch []BatchRecord, opts ...PublishOption) (Ack, error) {
 	m := publishInput{records: batch}
 	if err := p.applyOptions(&m, opts); err != nil {
 		return Ack{}, err
@@ -605,13 +624,13 @@ func (p *Publisher) PublishBatch(ctx context.Context, batch [][]byte, opts ...Pu
 // stored. PublishAsync fails them with the code stale_width instead. [Client.GrowStream] causes no
 // such failure.
 func (p *Publisher) PublishAsync(ctx context.Context, data []byte, done func(Ack, error), opts ...PublishOption) {
-	p.PublishBatchAsync(ctx, [][]byte{data}, done, opts...)
+	p.PublishBatchAsync(ctx, []BatchRecord{{Data: data}}, done, opts...)
 }
 
 // PublishBatchAsync is like PublishAsync, but publishes several records atomically, as
 // [Client.PublishBatch] does.
 func (p *Publisher) PublishBatchAsync(
-	ctx context.Context, batch [][]byte, done func(Ack, error), opts ...PublishOption,
+	ctx context.Context, batch []BatchRecord, done func(Ack, error), opts ...PublishOption,
 ) {
 	m := publishInput{records: batch}
 	if err := p.applyOptions(&m, opts); err != nil {

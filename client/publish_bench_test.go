@@ -9,14 +9,14 @@ import (
 
 // publishers runs n goroutines that each keep inFlight keyed publishes in flight, for b.N publishes
 // in total.
-func publishers(b *testing.B, c *Client, n, inFlight int, data []byte, batch int, opts ...PublishOption) {
+func publishers(b *testing.B, c *Client, n, inFlight int, data []byte, batch int, opts ...PublisherOption) {
 	b.Helper()
 	p, err := c.Publisher("orders", opts...)
 	check(b, err)
 	ctx := context.Background()
-	records := make([][]byte, batch)
+	records := make([]BatchRecord, batch)
 	for i := range records {
-		records[i] = data
+		records[i].Data = data
 	}
 	b.SetBytes(int64(len(data) * batch))
 	b.ReportAllocs()
@@ -54,8 +54,8 @@ func BenchmarkPublishOffline(b *testing.B) {
 	for _, tt := range []struct {
 		name  string
 		batch int
-		opts  []PublishOption
-	}{{"acked/batch=1", 1, nil}, {"acked/batch=64", 64, nil}, {"unacked/batch=1", 1, []PublishOption{NoAck()}}} {
+		opts  []PublisherOption
+	}{{"acked/batch=1", 1, nil}, {"acked/batch=64", 64, nil}, {"unacked/batch=1", 1, []PublisherOption{NoAck()}}} {
 		b.Run(tt.name, func(b *testing.B) {
 			c, _ := offline()
 			defer c.Close()
@@ -81,8 +81,8 @@ func BenchmarkPublish(b *testing.B) {
 	for _, tt := range []struct {
 		name  string
 		batch int
-		opts  []PublishOption
-	}{{"acked/batch=1", 1, nil}, {"acked/batch=64", 64, nil}, {"unacked/batch=1", 1, []PublishOption{NoAck()}}, {"at most once/batch=1", 1, []PublishOption{AtMostOnce()}}} {
+		opts  []PublisherOption
+	}{{"acked/batch=1", 1, nil}, {"acked/batch=64", 64, nil}, {"unacked/batch=1", 1, []PublisherOption{NoAck()}}, {"at most once/batch=1", 1, []PublisherOption{AtMostOnce()}}} {
 		b.Run(tt.name, func(b *testing.B) {
 			f := newFakeBroker(b)
 			f.discard.Store(true)

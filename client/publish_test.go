@@ -28,7 +28,7 @@ func TestPublish(t *testing.T) {
 			t.Fatalf("publish %d: %+v", i, ack)
 		}
 	}
-	ack, err := c.PublishBatch(ctx, "orders", [][]byte{[]byte("a"), nil, []byte("c")})
+	ack, err := c.PublishBatch(ctx, "orders", Records([]byte("a"), nil, []byte("c")))
 	check(t, err)
 	if ack.Offset != 10 {
 		t.Fatalf("batch at %d", ack.Offset)
@@ -180,7 +180,7 @@ func TestInvalidPublishOptions(t *testing.T) {
 	for name, opts := range map[string][]PublishOption{
 		"long key":        {Key(make([]byte, wire.MaxFrameBytes))},
 		"empty namespace": {InNamespace("")},
-		"zero option":     {{}},
+		"zero option":     {RecordOption{}},
 	} {
 		if _, err := c.Publish(ctx, "orders", nil, opts...); !errors.Is(err, ErrInvalid) {
 			t.Errorf("%s: %v", name, err)

@@ -26,7 +26,7 @@ func start(ctx context.Context, p *Publisher, data []byte, opts ...PublishOption
 }
 
 // newPublisher is Client.Publisher for the stream "orders".
-func newPublisher(t testing.TB, c *Client, opts ...PublishOption) *Publisher {
+func newPublisher(t testing.TB, c *Client, opts ...PublisherOption) *Publisher {
 	t.Helper()
 	p, err := c.Publisher("orders", opts...)
 	check(t, err)
@@ -57,7 +57,7 @@ func testPublishAsync(t *testing.T) {
 		}
 		data = fmt.Appendf(data[:0], "%d", i) // the publisher copies
 		if key := Key(fmt.Sprint(i % 100)); i%10 == 0 {
-			p.PublishBatchAsync(ctx, [][]byte{data}, done, key)
+			p.PublishBatchAsync(ctx, Records(data), done, key)
 		} else {
 			p.PublishAsync(ctx, data, done, key)
 		}

@@ -54,7 +54,7 @@ type publishFrame struct {
 	hasKeyed      bool // a publish with a key was added
 	hasKeyless    bool // a publish without a key was added
 	recordCount   uint32
-	lastIDHash    uint32          // of the last publish, or 0 if it has no message ID; see hashID
+	lastIDHash    uint32          // of the last record, or 0 if it has no message ID; see hashID
 	publishes     []framedPublish // in record order; empty for NoAck frames
 	buf           []byte
 	recordsPos    int   // index in buf of the first record
@@ -83,7 +83,8 @@ type publishFrame struct {
 type framedPublish struct {
 	pending                  *pendingPublish
 	recordCount, recordBytes uint32 // number and encoded size of its records
-	idHash                   uint32 // see hashID; 0 without a message ID
+	idHashes                 idHashes
+	hasOwnIDs                bool // its records may form several messages
 	hasKey                   bool
 }
 
@@ -134,36 +135,29 @@ func (f *publishFrame) release() {
 // canAppend reports whether m, whose encoded size is bytes, is compatible with the frame and fits
 // into it.
 func (f *publishFrame) canAppend(m *publishInput, r *route, bytes int) bool {
-	if r.requiresKeys && (m.hasKey && f.hasKeyless || !m.hasKey && f.hasKeyed) {
+	if r.requiresKeys && (m.isKeyed() && f.hasKeyless || !m.isKeyed() && f.hasKeyed) {
 		return false // The broker would reject the whole frame.
 	}
 	maxBytes := min(maxFrameBytes, r.maxRecordBytes-len(m.records)) // Each record may need a byte for its attributes.
 	return f.guarantee == m.guarantee && f.codec == m.codec && (f.hasAttributes || !m.hasAttributes()) &&
-		f.shardCount == r.shardCount && f.routing == r.routing && (m.idHash == 0 || m.idHash != f.lastIDHash) &&
+		f.shardCount == r.shardCount && f.routing == r.routing &&
+		(m.idHashes.first == 0 || m.idHashes.first != f.lastIDHash) &&
 		int(f.recordCount)+len(m.records) <= maxFrameRecords && len(f.buf)-f.recordsPos+bytes <= maxBytes
 }
 
 // addPublish copies the records of m into the frame, which takes over their budget reservation.
 func (f *publishFrame) addPublish(m *publishInput, p *pendingPublish, reservedBytes int64) {
 	before := len(f.buf)
-	switch {
-	case m.id != "":
-		f.buf = m.appendRecordsWithID(f.buf)
-	case f.hasAttributes:
-		for _, data := range m.records {
-			f.buf = record.AppendWithMeta(f.buf, m.meta, m.key, m.hasKey, m.headers, data)
-		}
-	default:
-		for _, data := range m.records {
-			f.buf = record.Append(f.buf, data)
-		}
-	}
-	f.lastIDHash = m.idHash
-	f.hasKeyed = f.hasKeyed || m.hasKey
-	f.hasKeyless = f.hasKeyless || !m.hasKey
+	f.buf = m.appendRecords(f.buf, f.hasAttributes)
+	f.lastIDHash = m.idHashes.last
+	f.hasKeyed = f.hasKeyed || m.isKeyed()
+	f.hasKeyless = f.hasKeyless || !m.isKeyed()
 	count := uint32(len(m.records))
 	if m.guarantee != noAck {
-		f.publishes = append(f.publishes, framedPublish{p, count, uint32(len(f.buf) - before), m.idHash, m.hasKey})
+		f.publishes = append(f.publishes, framedPublish{
+			pending: p, recordCount: count, recordBytes: uint32(len(f.buf) - before),
+			idHashes: m.idHashes, hasKey: m.isKeyed(), hasOwnIDs: m.ownIDCount > 0,
+		})
 	}
 	f.recordCount += count
 	f.reservedBytes += reservedBytes
@@ -179,7 +173,7 @@ func (f *publishFrame) removePublish(i int) {
 	f.publishes = slices.Delete(f.publishes, i, i+1)
 	f.recordCount -= u.recordCount
 	if i > 0 && i == len(f.publishes) {
-		f.lastIDHash = f.publishes[i-1].idHash
+		f.lastIDHash = f.publishes[i-1].idHashes.last
 	}
 }
 
@@ -216,12 +210,9 @@ func (f *publishFrame) encode(requestID uint64) []byte {
 // and the queue's reference.
 func (f *publishFrame) complete() {
 	target := f.queue.target
-	ack := Ack{HasOffset: f.hasOffset}
 	var index uint32
 	for _, u := range f.publishes {
-		ack.Offset, ack.Duplicate = f.duplicates.Locate(f.baseOffset, index)
-		ack.Shard = f.duplicates.ShardAt(f.queue.shard, index)
-		target.client.completePublish(u.pending, ack, f.err)
+		target.client.completePublish(u.pending, f.ackOf(u, index), f.err)
 		index += u.recordCount
 	}
 	target.bufferBudget.Release(f.reservedBytes)

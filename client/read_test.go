@@ -109,7 +109,7 @@ func TestBrokerReadPage(t *testing.T) {
 		for j := range each {
 			batch = append(batch, fmt.Appendf(nil, "record %d", i*each+j))
 		}
-		_, err := c.PublishBatch(ctx, "orders", batch, client.ToShard(1))
+		_, err := c.PublishBatch(ctx, "orders", client.Records(batch...), client.ToShard(1))
 		check(t, err)
 	}
 	for _, o := range []client.ReadOptions{{}, {MaxRecords: 5}, {MaxBytes: 64}, {MaxBytes: 1}, {MaxRecords: 1000, MaxBytes: 100, To: 33}} {

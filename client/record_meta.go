@@ -12,22 +12,26 @@ import (
 // timestamp. Retention and seeks by time use the append time instead.
 //
 // The zero time means no timestamp. The publish fails with ErrInvalid for any other time before 1970.
-func Timestamp(t time.Time) PublishOption {
+func Timestamp(t time.Time) RecordOption {
 	if t.IsZero() {
-		return PublishOption{kind: optionNoTimestamp}
+		return RecordOption{publishSetting{kind: optionNoTimestamp}}
 	}
-	return PublishOption{kind: optionTimestamp, millis: t.UnixMilli()}
+	return RecordOption{publishSetting{kind: optionTimestamp, millis: t.UnixMilli()}}
 }
 
 // NullValue publishes records with a null value, which Kafka applications call tombstones and distinguish
 // from empty values. Consumers receive Msg.IsNull. In a stream with StreamOptions.Compact, a tombstone deletes
 // its key. The publish fails with ErrInvalid unless the data is empty.
-func NullValue() PublishOption { return PublishOption{kind: optionNullValue} }
+func NullValue() RecordOption {
+	return RecordOption{publishSetting{kind: optionNullValue}}
+}
 
 // NullHeader is like [Header] for a header with a null value. Headers.Lookup and Headers.AllBytes return
 // nil for such a value, and Headers.Get and Headers.All return "". The publish fails with ErrInvalid for the
 // headers of [ID] and [DeliverAt], which need a value.
-func NullHeader(name string) PublishOption { return PublishOption{kind: optionNullHeader, text: name} }
+func NullHeader(name string) RecordOption {
+	return RecordOption{publishSetting{kind: optionNullHeader, text: name}}
+}
 
 // setTimestamp validates and sets the producer timestamp. stream is used only in errors.
 func (o *publishOptions) setTimestamp(stream string, millis int64) error {
@@ -46,19 +50,6 @@ func checkNullHeader(stream, name string) error {
 	}
 	if err := record.CheckHeaderName(name); err != nil {
 		return invalidf("publish", stream, "%v", err)
-	}
-	return nil
-}
-
-// checkNullValues returns an error if the records are to be null but have data. stream is used only in errors.
-func (o *publishOptions) checkNullValues(stream string, records [][]byte) error {
-	if !o.meta.IsNull {
-		return nil
-	}
-	for i, data := range records {
-		if len(data) > 0 {
-			return invalidf("publish", stream, "record %d has %d bytes; NullValue needs empty data", i, len(data))
-		}
 	}
 	return nil
 }

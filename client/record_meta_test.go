@@ -27,7 +27,7 @@ func formatMeta(timestamp time.Time, isNull bool, headers client.Headers, data [
 func TestTimestampsAndNulls(t *testing.T) {
 	c, ctx := clienttest.Run(t).Client(), within(t)
 	at := client.Timestamp(time.UnixMilli(1234))
-	_, _, err := c.PublishIf(ctx, "orders", 0, [][]byte{nil}, at, client.NullValue())
+	_, _, err := c.PublishIf(ctx, "orders", 0, client.Records(nil), at, client.NullValue())
 	check(t, err)
 	want := []string{`"" null=true at=1234`}
 	publish := func(text, data string, opts ...client.PublishOption) {
@@ -90,13 +90,13 @@ func TestTimestampsAndNulls(t *testing.T) {
 		t.Errorf("five readers saw %d records of %d", seen, len(want))
 	}
 
-	for text, option := range map[string]client.PublishOption{
+	for text, option := range map[string]client.RecordOption{
 		"NullValue needs empty data": client.NullValue(),
 		"before 1970":                client.Timestamp(time.UnixMilli(-1)),
 		"felix-id needs a value":     client.NullHeader("felix-id"),
 	} {
 		_, publishErr := c.Publish(ctx, "orders", []byte("data"), option)
-		_, _, conditionalErr := c.PublishIf(ctx, "orders", 0, [][]byte{[]byte("data")}, option)
+		_, _, conditionalErr := c.PublishIf(ctx, "orders", 0, client.Records([]byte("data")), option)
 		for _, err := range []error{publishErr, conditionalErr} {
 			if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), text) {
 				t.Errorf("got %v, want %s", err, text)

@@ -105,8 +105,8 @@ func testLostResponses(t *testing.T, b *fakeBroker) {
 		{wire.TypeCachePutIf, 2, func() error { _, _, err := k.PutIf(ctx, "k", nil, 0, 1); return err }},
 		{wire.TypeCacheDeleteIf, 2, func() error { _, _, err := k.DeleteIf(ctx, "k", 1); return err }},
 		{wire.TypeCounterAdd, 2, func() error { _, err := k.Add(ctx, "k", 1, 0); return err }},
-		{wire.TypeCommit, 2, func() error { _, err := c.Commit(ctx, "orders", "k", nil); return err }},
-		{wire.TypePublishIf, 2, func() error { _, _, err := c.PublishIf(ctx, "orders", 0, [][]byte{nil}); return err }},
+		{wire.TypeCommit, 2, func() error { _, err := c.PublishEvent(ctx, "orders", Event{Entity: "k"}); return err }},
+		{wire.TypePublishIf, 2, func() error { _, _, err := c.PublishIf(ctx, "orders", 0, Records(nil)); return err }},
 		{wire.TypeGroupDiscard, 2, func() error { return g.Discard(ctx, DeadLetter{}) }},
 		{wire.TypeGroupRedrive, 1, func() error { return g.Redrive(ctx, DeadLetter{}) }},
 	} {
@@ -168,7 +168,7 @@ func TestUnsupportedRequestsAreNotSent(t *testing.T) {
 	count, _ := serveRequests(b)
 	b.set(func() { b.features &^= wire.FeatureAtomicCommit | wire.FeatureCounters })
 	c, ctx := b.dial(), within(t)
-	if _, err := c.Commit(ctx, "orders", "k", nil); !errors.Is(err, ErrUnsupported) || count(wire.TypeCommit) > 0 {
+	if _, err := c.PublishEvent(ctx, "orders", Event{Entity: "k"}); !errors.Is(err, ErrUnsupported) || count(wire.TypeCommit) > 0 {
 		t.Errorf("a commit: %v", err)
 	}
 	if _, err := c.Cache("values").Add(ctx, "k", 1, 0); !errors.Is(err, ErrUnsupported) || count(wire.TypeCounterAdd) > 0 {

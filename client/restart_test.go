@@ -165,7 +165,7 @@ func testQueuesOverRestarts(t *testing.T, transport client.Option) {
 			for j := range batch {
 				batch[j] = fmt.Append(nil, i+j)
 			}
-			_, err := c.PublishBatch(ctx, "jobs", batch)
+			_, err := c.PublishBatch(ctx, "jobs", client.Records(batch...))
 			check(t, err)
 		}
 	}

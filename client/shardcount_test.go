@@ -81,7 +81,7 @@ func TestCommitReportsItsShardInARecreatedStream(t *testing.T) {
 		s.recreateWithShards(shards)
 		fresh := s.dial()
 		for _, entity := range []string{"a", "b", "c", "d", "e", "f"} {
-			got, err := c.Commit(ctx, "orders", entity, nil)
+			got, err := c.PublishEvent(ctx, "orders", client.Event{Entity: entity})
 			check(t, err)
 			next, err := fresh.Publish(ctx, "orders", nil, client.Key(entity))
 			check(t, err)

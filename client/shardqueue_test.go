@@ -199,13 +199,13 @@ func TestKeylessRecordsSpread(t *testing.T) {
 // later frames.
 func TestLostFrames(t *testing.T) {
 	for name, tt := range map[string]struct {
-		opts    []PublishOption
+		opts    []PublisherOption
 		outcome error // result of the in-flight frame
 		stored  int   // number of times that it is stored
 	}{
 		"exactly once":  {nil, nil, 1},
-		"at least once": {[]PublishOption{AtLeastOnce()}, nil, 2},
-		"at most once":  {[]PublishOption{AtMostOnce()}, ErrOutcomeUnknown, 1},
+		"at least once": {[]PublisherOption{AtLeastOnce()}, nil, 2},
+		"at most once":  {[]PublisherOption{AtMostOnce()}, ErrOutcomeUnknown, 1},
 	} {
 		memnet.Run(t, name, func(t *testing.T) {
 			arrived, lose := make(chan struct{}), make(chan struct{})
@@ -398,7 +398,7 @@ func TestUnsentPublishIsCanceled(t *testing.T) {
 	}
 	for i := range 10 {
 		go func() {
-			_, err := p.PublishBatch(gaveUp, [][]byte{[]byte("back"), nil})
+			_, err := p.PublishBatch(gaveUp, Records([]byte("back"), nil))
 			results <- err
 		}()
 		eventually(t, "it gathers", func() bool { return gathered() == 2+2*i })

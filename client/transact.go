@@ -107,19 +107,19 @@ func (tx *Tx) update(change func() error) error {
 // Publish adds a record for a durable stream to the transaction, and copies data. The records of a shard get
 // consecutive offsets in the order of the calls. A stream's records without a key all go to the same shard.
 //
-// The options are those of [Client.Publish]. [ID], [AtLeastOnce], [AtMostOnce], [NoAck] and compression by the
-// client fail with ErrInvalid. The broker still compresses the records if their stream has a codec.
-func (tx *Tx) Publish(stream string, data []byte, opts ...PublishOption) error {
+// The error is ErrInvalid for the header of [ID]. The broker compresses the records if their stream has a codec.
+func (tx *Tx) Publish(stream string, data []byte, opts ...RecordOption) error {
 	return tx.update(func() error {
-		m := publishInput{records: [][]byte{data}}
-		target, err := tx.client.resolvePublishTarget(stream, &m.publishOptions, opts)
+		m := publishInput{records: []BatchRecord{{Data: data}}}
+		target, err := resolvePublishTarget(tx.client, stream, &m.publishOptions, opts)
 		if err != nil {
 			return err
 		}
 		if err := m.checkTransactional(stream); err != nil {
 			return err
 		}
-		size := record.LengthPrefixBytes + max(m.attributesBytes(), 1) + len(data) // the flags are always present
+		attributesBytes := max(m.attributesBytes(&m.records[0]), 1) // the flags are always present
+		size := record.LengthPrefixBytes + attributesBytes + len(data)
 		tx.recordBytes += size
 		if tx.recordBytes > wire.MaxTransactBytes {
 			return invalidf(transactOp, stream, "the records take %d bytes, and the limit is %d; "+
@@ -127,7 +127,7 @@ func (tx *Tx) Publish(stream string, data []byte, opts ...PublishOption) error {
 		}
 		tx.records = append(tx.records, txRecord{
 			target: target, shard: m.shard, hasShard: m.hasShard, ordered: m.ordered,
-			encoded: record.AppendWithMeta(make([]byte, 0, size), m.meta, m.key, m.hasKey, m.headers, data),
+			encoded: m.appendRecords(make([]byte, 0, size), true),
 		})
 		return nil
 	})
@@ -135,15 +135,10 @@ func (tx *Tx) Publish(stream string, data []byte, opts ...PublishOption) error {
 
 // checkTransactional returns ErrInvalid if m cannot be part of a transaction.
 func (m *publishInput) checkTransactional(stream string) error {
-	switch {
-	case m.id != "":
+	if m.id != "" {
 		return invalidf(transactOp, stream, "a transaction does not accept the message ID %q; remove it", m.id)
-	case m.guarantee != exactlyOnce:
-		return invalidf(transactOp, stream, "a transaction commits exactly once; remove AtLeastOnce, AtMostOnce or NoAck")
-	case m.codec != 0:
-		return invalidf(transactOp, stream, "the client does not compress a transaction; set a codec on the stream")
 	}
-	return m.checkNullValues(stream, m.records)
+	return m.validate(stream)
 }
 
 // Ack adds the acknowledgement of claims to the transaction. They may come from any consumers of this client;

@@ -82,8 +82,12 @@ func TestTransactionStoresRecordsLikePublish(t *testing.T) {
 		for _, shards := range []uint32{2, 5} {
 			check(t, errors.Join(c.GrowStream(f.ctx, "plain", shards), c.GrowStream(f.ctx, "atomic", shards)))
 			check(t, c.Transact(f.ctx, func(tx *Tx) error {
-				both := func(data []byte, opts ...PublishOption) {
-					_, err := c.Publish(f.ctx, "plain", data, opts...)
+				both := func(data []byte, opts ...RecordOption) {
+					var plain []PublishOption
+					for _, option := range opts {
+						plain = append(plain, option)
+					}
+					_, err := c.Publish(f.ctx, "plain", data, plain...)
 					check(t, errors.Join(err, tx.Publish("atomic", data, opts...)))
 				}
 				for i := range 19 {
@@ -121,8 +125,7 @@ func TestRejectedTransactionHasNoEffect(t *testing.T) {
 			"missing key":       func(tx *Tx) { tx.Publish("table", nil) },
 			"missing shard":     func(tx *Tx) { tx.Publish("results", nil, ToShard(1)) },
 			"long delay":        func(tx *Tx) { tx.Publish("results", nil, Delay(10_000*time.Hour)) },
-			"message ID":        func(tx *Tx) { tx.Publish("results", nil, ID("a")) },
-			"no ack":            func(tx *Tx) { tx.Publish("results", nil, NoAck()) },
+			"message ID":        func(tx *Tx) { tx.Publish("results", nil, Header("felix-id", "a")) },
 			"one byte too many": func(tx *Tx) { tx.Publish("results", []byte(largest[overheadBytes-1:])) },
 			"foreign claim":     func(tx *Tx) { tx.Ack(Claim{}) },
 		} {

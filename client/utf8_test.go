@@ -40,8 +40,10 @@ func TestKeysThatAreNotUTF8AreRejected(t *testing.T) {
 		"Counter":      last(k.Counter(ctx, bad)),
 		"Watch key":    watch(client.WatchOptions{Key: bad}),
 		"Watch prefix": watch(client.WatchOptions{Prefix: bad}),
-		"Commit":       last(c.Commit(ctx, "orders", "e", nil, client.StateChange{Key: bad})),
-		"StateGet":     last(c.StateGet(ctx, "orders", "e", bad)),
+		"Commit": last(c.PublishEvent(ctx, "orders", client.Event{
+			Entity: "e", Changes: []client.StateChange{{Key: bad}},
+		})),
+		"StateGet": last(c.StateGet(ctx, "orders", "e", bad)),
 	} {
 		if !errors.Is(err, client.ErrInvalid) || !strings.Contains(err.Error(), `"user\x80"`) {
 			t.Errorf("%s: got %v, want ErrInvalid with the key", name, err)
@@ -53,7 +55,9 @@ func TestKeysThatAreNotUTF8AreRejected(t *testing.T) {
 	}
 
 	// Entity keys travel as bytes, so they stay distinct.
-	_, err = c.Commit(ctx, "orders", "e\x80", nil, client.StateChange{Key: "k", Value: []byte("v")})
+	_, err = c.PublishEvent(ctx, "orders", client.Event{
+		Entity: "e\x80", Changes: []client.StateChange{{Key: "k", Value: []byte("v")}},
+	})
 	check(t, err)
 	state, err := c.StateGet(ctx, "orders", "e\x81", "k")
 	if err != nil || state.Value != nil {

@@ -42,7 +42,7 @@ func newBlocked(t *testing.T) *blockedClient {
 
 	// Connect, route and authenticate first, so that the calls block only on responses.
 	ctx := stepContext(t)
-	publisher := func(opts ...client.PublishOption) *client.Publisher {
+	publisher := func(opts ...client.PublisherOption) *client.Publisher {
 		p, err := c.Publisher("memory", opts...)
 		check(t, err)
 		_, err = p.Publish(ctx, []byte("first"))
@@ -70,7 +70,7 @@ func newBlocked(t *testing.T) *blockedClient {
 			return err
 		}},
 		{name: "PublishBatch", call: func(ctx context.Context) error {
-			_, err := c.PublishBatch(ctx, "durable", [][]byte{data, data})
+			_, err := c.PublishBatch(ctx, "durable", client.Records(data, data))
 			return err
 		}},
 		{name: "Publish at most once", call: func(ctx context.Context) error { _, err := once.Publish(ctx, data); return err }},

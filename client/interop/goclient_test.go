@@ -63,7 +63,7 @@ func publishAll(t *testing.T, c *client.Client, stream string, records [][]byte)
 	t.Helper()
 	ctx := stepContext(t)
 	for batch := range slices.Chunk(records, publishBatch) {
-		if _, err := c.PublishBatch(ctx, stream, batch, client.Ordered()); err != nil {
+		if _, err := c.PublishBatch(ctx, stream, client.Records(batch...), client.Ordered()); err != nil {
 			t.Fatal(err)
 		}
 	}

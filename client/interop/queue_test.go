@@ -281,8 +281,10 @@ func TestCommits(t *testing.T) {
 		if err != nil || string(got.Value) != "new" || got.Version != client.Offset(offset) {
 			t.Errorf("our client reads %+v, %v, committed at %d", got, err, offset)
 		}
-		ack, err := ours.Commit(ctx, "orders", "order-1", []byte("paid"),
-			client.StateChange{Key: "status", Value: []byte("paid")}, client.StateChange{Key: "note", Delete: true})
+		ack, err := ours.PublishEvent(ctx, "orders", client.Event{
+			Entity: "order-1", Data: []byte("paid"),
+			Changes: []client.StateChange{{Key: "status", Value: []byte("paid")}, {Key: "note", Delete: true}},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}

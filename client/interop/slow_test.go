@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"felix/client"
 )
 
 // slowPhaseDuration is how long the publisher outpaces the subscriber in
@@ -81,7 +83,7 @@ func TestSlowSubscriberOfADurableStream(t *testing.T) {
 					batch[i] = make([]byte, size)
 					binary.BigEndian.PutUint64(batch[i], uint64(published.Load())+uint64(i))
 				}
-				if _, err = p.PublishBatch(t.Context(), batch); err == nil {
+				if _, err = p.PublishBatch(t.Context(), client.Records(batch...)); err == nil {
 					published.Add(perTick)
 				}
 				select {

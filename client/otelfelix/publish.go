@@ -12,15 +12,15 @@ import (
 )
 
 // startPublish starts a publish span, and returns opts with the headers that propagate it. The new headers
-// come first, so that a header of the same name in opts takes precedence.
-func (t *tracer) startPublish(
-	ctx context.Context, stream string, opts []client.PublishOption, attributes ...attribute.KeyValue,
-) (trace.Span, []client.PublishOption) {
+// come first, so that a header of the same name in opts takes precedence. O must admit a client.RecordOption.
+func startPublish[O any](
+	t *tracer, ctx context.Context, stream string, opts []O, attributes ...attribute.KeyValue,
+) (trace.Span, []O) {
 	ctx, span := t.start(ctx, opPublish, stream, trace.WithAttributes(attributes...))
 	headers := t.inject(ctx)
-	all := make([]client.PublishOption, 0, len(headers)+len(opts))
+	all := make([]O, 0, len(headers)+len(opts))
 	for name, value := range headers {
-		all = append(all, client.Header(name, value))
+		all = append(all, any(client.Header(name, value)).(O))
 	}
 	return span, append(all, opts...)
 }
@@ -42,7 +42,7 @@ func endPublish(span trace.Span, ack client.Ack, err error) {
 func (c *Client) Publish(
 	ctx context.Context, stream string, data []byte, opts ...client.PublishOption,
 ) (client.Ack, error) {
-	span, opts := c.tracer.startPublish(ctx, stream, opts)
+	span, opts := startPublish(c.tracer, ctx, stream, opts)
 	ack, err := c.Client.Publish(ctx, stream, data, opts...)
 	endPublish(span, ack, err)
 	return ack, err
@@ -50,9 +50,9 @@ func (c *Client) Publish(
 
 // PublishBatch calls [client.Client.PublishBatch] in one publish span, which all the records refer to.
 func (c *Client) PublishBatch(
-	ctx context.Context, stream string, batch [][]byte, opts ...client.PublishOption,
+	ctx context.Context, stream string, batch []client.BatchRecord, opts ...client.PublishOption,
 ) (client.Ack, error) {
-	span, opts := c.tracer.startPublish(ctx, stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
+	span, opts := startPublish(c.tracer, ctx, stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
 	ack, err := c.Client.PublishBatch(ctx, stream, batch, opts...)
 	endPublish(span, ack, err)
 	return ack, err
@@ -61,9 +61,9 @@ func (c *Client) PublishBatch(
 // PublishIf calls [client.Client.PublishIf] in a publish span. If the condition does not hold, the span
 // has no offset and is not marked as failed.
 func (c *Client) PublishIf(
-	ctx context.Context, stream string, next client.Offset, batch [][]byte, opts ...client.PublishOption,
+	ctx context.Context, stream string, next client.Offset, batch []client.BatchRecord, opts ...client.PublishIfOption,
 ) (offset client.Offset, ok bool, err error) {
-	span, opts := c.tracer.startPublish(ctx, stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
+	span, opts := startPublish(c.tracer, ctx, stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
 	defer span.End()
 	offset, ok, err = c.Client.PublishIf(ctx, stream, next, batch, opts...)
 	if ok {
@@ -83,7 +83,7 @@ type Publisher struct {
 }
 
 // Publisher is like [client.Client.Publisher], but returns a publisher that traces its publishes.
-func (c *Client) Publisher(stream string, opts ...client.PublishOption) (*Publisher, error) {
+func (c *Client) Publisher(stream string, opts ...client.PublisherOption) (*Publisher, error) {
 	p, err := c.Client.Publisher(stream, opts...)
 	if err != nil {
 		return nil, err
@@ -93,7 +93,7 @@ func (c *Client) Publisher(stream string, opts ...client.PublishOption) (*Publis
 
 // Publish calls [client.Publisher.Publish] in a publish span.
 func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...client.PublishOption) (client.Ack, error) {
-	span, opts := p.tracer.startPublish(ctx, p.stream, opts)
+	span, opts := startPublish(p.tracer, ctx, p.stream, opts)
 	ack, err := p.publisher.Publish(ctx, data, opts...)
 	endPublish(span, ack, err)
 	return ack, err
@@ -101,9 +101,9 @@ func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...client.Pub
 
 // PublishBatch calls [client.Publisher.PublishBatch] in one publish span.
 func (p *Publisher) PublishBatch(
-	ctx context.Context, batch [][]byte, opts ...client.PublishOption,
+	ctx context.Context, batch []client.BatchRecord, opts ...client.PublishOption,
 ) (client.Ack, error) {
-	span, opts := p.tracer.startPublish(ctx, p.stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
+	span, opts := startPublish(p.tracer, ctx, p.stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
 	ack, err := p.publisher.PublishBatch(ctx, batch, opts...)
 	endPublish(span, ack, err)
 	return ack, err
@@ -115,15 +115,15 @@ func (p *Publisher) PublishBatch(
 func (p *Publisher) PublishAsync(
 	ctx context.Context, data []byte, done func(client.Ack, error), opts ...client.PublishOption,
 ) {
-	span, opts := p.tracer.startPublish(ctx, p.stream, opts)
+	span, opts := startPublish(p.tracer, ctx, p.stream, opts)
 	p.publisher.PublishAsync(ctx, data, p.callback(span, done), opts...)
 }
 
 // PublishBatchAsync is like PublishAsync, but calls [client.Publisher.PublishBatchAsync].
 func (p *Publisher) PublishBatchAsync(
-	ctx context.Context, batch [][]byte, done func(client.Ack, error), opts ...client.PublishOption,
+	ctx context.Context, batch []client.BatchRecord, done func(client.Ack, error), opts ...client.PublishOption,
 ) {
-	span, opts := p.tracer.startPublish(ctx, p.stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
+	span, opts := startPublish(p.tracer, ctx, p.stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
 	p.publisher.PublishBatchAsync(ctx, batch, p.callback(span, done), opts...)
 }
 

@@ -41,8 +41,8 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (err error
 }
 
 // Publish calls [client.Tx.Publish] in a publish span, which has neither a shard nor an offset.
-func (tx *Tx) Publish(stream string, data []byte, opts ...client.PublishOption) error {
-	span, opts := tx.tracer.startPublish(tx.ctx, stream, opts)
+func (tx *Tx) Publish(stream string, data []byte, opts ...client.RecordOption) error {
+	span, opts := startPublish(tx.tracer, tx.ctx, stream, opts)
 	tx.mu.Lock()
 	defer tx.mu.Unlock()
 	if err := tx.Tx.Publish(stream, data, opts...); err != nil {

@@ -110,7 +110,7 @@ func (d *demoRun) runQueueDemo(ctx context.Context) (*queueDemoResult, error) {
 	}
 	for shard := range uint32(demoQueueShards) {
 		part := jobs[int(shard)*demoJobCount/demoQueueShards : int(shard+1)*demoJobCount/demoQueueShards]
-		if _, err := c.PublishBatch(ctx, demoQueueName, part, client.ToShard(shard)); err != nil {
+		if _, err := c.PublishBatch(ctx, demoQueueName, client.Records(part...), client.ToShard(shard)); err != nil {
 			return nil, err
 		}
 	}

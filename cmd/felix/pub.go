@@ -252,7 +252,7 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 	if err != nil {
 		return err
 	}
-	options := []client.PublishOption{client.Compression(o.codec)}
+	options := []client.PublisherOption{client.Compression(o.codec)}
 	var batchOptions []client.PublishOption
 	for _, header := range o.headers {
 		if name, value, _ := strings.Cut(header, "="); name != record.IDHeader {
@@ -341,7 +341,7 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 			unit.bytes += int64(len(record))
 		}
 		onResult := func(ack client.Ack, err error) { unit.result <- batchResult{ack, err} }
-		p.PublishBatchAsync(sending, batch, onResult, batchOptions...)
+		p.PublishBatchAsync(sending, client.Records(batch...), onResult, batchOptions...)
 		sent = append(sent, unit)
 		if o.acks == acksEach || len(sent) == maxBatchesInFlight {
 			return awaitOldest()

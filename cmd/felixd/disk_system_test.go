@@ -182,7 +182,7 @@ func TestWorkersDrainAFullDisk(t *testing.T) {
 		acceptedAt := time.Now()
 		eventually(t, "the disk stays full", func() bool {
 			for {
-				_, err := c.PublishBatch(ctx, stream, batch)
+				_, err := c.PublishBatch(ctx, stream, client.Records(batch...))
 				if errors.Is(err, client.ErrOverloaded) {
 					return time.Since(acceptedAt) >= fullAfter
 				}

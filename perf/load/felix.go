@@ -43,7 +43,7 @@ type Felix struct {
 	// Transport restricts the client to one transport. With client.Auto, the client chooses.
 	Transport client.Transport
 	// PublishOptions are applied to every publisher.
-	PublishOptions []client.PublishOption
+	PublishOptions []client.PublisherOption
 	// ListenerCount is the number of addresses that the broker advertises, one per listening core.
 	// A client opens a connection to each of them.
 	ListenerCount int
@@ -236,6 +236,7 @@ type felixPublisher struct {
 	ackCallbacks []func(client.Ack, error) // indexed by batch ID
 	nextID       []byte                    // a random prefix and a counter; nil without Config.MessageIDs
 	idCount      uint64
+	batch        []client.BatchRecord // reused by each publish
 }
 
 // idPrefixBytes is the length of the part of a message ID that identifies its publisher.
@@ -256,7 +257,11 @@ func (p *felixPublisher) Publish(ctx context.Context, batchID, key int, records 
 	case len(records) == 1:
 		p.publisher.PublishAsync(ctx, records[0], done, options...)
 	default:
-		p.publisher.PublishBatchAsync(ctx, records, done, options...)
+		p.batch = p.batch[:0]
+		for _, data := range records {
+			p.batch = append(p.batch, client.BatchRecord{Data: data})
+		}
+		p.publisher.PublishBatchAsync(ctx, p.batch, done, options...)
 	}
 }
 

@@ -23,8 +23,8 @@ func positionOf(stream string, m client.Msg) position {
 	return position{partition{stream, int32(m.Shard)}, int64(m.Offset)}
 }
 
-func (w *write) options() []client.PublishOption {
-	return []client.PublishOption{client.Key(w.key()), client.ToShard(uint32(w.partition.shard))}
+func (w *write) options() (key, shard client.RecordOption) {
+	return client.Key(w.key()), client.ToShard(uint32(w.partition.shard))
 }
 
 // fail reports the error that has ended a client, unless the workload was closed.
@@ -80,7 +80,8 @@ func (w *Workload) publishPlain(p partition, content write) (offset int64, err e
 	t := w.history.begin("the plain publisher", "")
 	record := w.history.add(t, p, content)
 	w.history.setState(t, inDoubt)
-	ack, err := w.config.Clients[0].Publish(w.ctx, p.stream, record.value(), record.options()...)
+	key, shard := record.options()
+	ack, err := w.config.Clients[0].Publish(w.ctx, p.stream, record.value(), key, shard)
 	if err == nil {
 		w.history.onStored(record, int64(ack.Offset))
 		w.history.setState(t, committed)
@@ -93,7 +94,8 @@ func (w *Workload) transact(c *client.Client, t *transaction, claims []client.Cl
 	w.history.setState(t, inDoubt)
 	err := c.Transact(w.ctx, func(tx *client.Tx) error {
 		for _, record := range t.writes {
-			if err := tx.Publish(record.partition.stream, record.value(), record.options()...); err != nil {
+			key, shard := record.options()
+			if err := tx.Publish(record.partition.stream, record.value(), key, shard); err != nil {
 				return err
 			}
 		}

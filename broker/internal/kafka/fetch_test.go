@@ -243,7 +243,7 @@ func TestKafkaConsumerReadsNativeRecords(t *testing.T) {
 		records := record.Append(nil, []byte("published"))
 		b.storeBatch(topic, 0, &shard.Append{Records: records, RecordCount: 1, Key: []byte("k2")})
 	}
-	_, err := native.Commit(ctx, "durable", "k3", []byte("commit"))
+	_, err := native.PublishEvent(ctx, "durable", client.Event{Entity: "k3", Data: []byte("commit")})
 	must(t, err)
 	var got []string
 	for len(got) < 5 {

@@ -1,7 +1,7 @@
 // Eventsourcing keeps a bank account as a stream of events, with the current balance beside it.
 //
-// Commit appends an event and updates the balance atomically, so the two always agree and reading
-// the balance needs no replay. CommitIf adds optimistic concurrency control, which keeps concurrent
+// PublishEvent appends an event and updates the balance atomically, so the two always agree and reading
+// the balance needs no replay. PublishEventIf adds optimistic concurrency control, which keeps concurrent
 // withdrawals from overdrawing the account.
 package main
 
@@ -50,13 +50,14 @@ func run(ctx context.Context) error {
 	}
 
 	// The account is the entity: it is the key of its events, and it has its own state keys.
-	// Commit is unconditional, so it suits an event that does not depend on the current state.
+	// PublishEvent is unconditional, so it suits an event that does not depend on the current state.
 	const account = "ann"
 	opened, err := json.Marshal(event{"opened", 100})
 	if err != nil {
 		return err
 	}
-	if _, err := c.Commit(ctx, stream, account, opened, setBalance(100)); err != nil {
+	opening := client.Event{Entity: account, Data: opened, Changes: []client.StateChange{setBalance(100)}}
+	if _, err := c.PublishEvent(ctx, stream, opening); err != nil {
 		return err
 	}
 
@@ -112,7 +113,9 @@ func withdraw(ctx context.Context, c *client.Client, account string, amount int)
 		}
 		// The balance reflects every record up to AsOf, so it is still current if AsOf+1 is free.
 		next := state.AsOf + 1
-		_, ok, err := c.CommitIf(ctx, stream, account, withdrawn, next, setBalance(balance-amount))
+		_, ok, err := c.PublishEventIf(ctx, stream, next, client.Event{
+			Entity: account, Data: withdrawn, Changes: []client.StateChange{setBalance(balance - amount)},
+		})
 		if err != nil || ok {
 			return err // do not retry ErrOutcomeUnknown, because that could withdraw twice
 		}

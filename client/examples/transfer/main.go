@@ -37,7 +37,7 @@ func run(ctx context.Context) error {
 		}
 	}
 	batch := [][]byte{[]byte("ann bob 30"), []byte("bob eve 20"), []byte("eve ann 5")}
-	if _, err := c.PublishBatch(ctx, orders, batch); err != nil {
+	if _, err := c.PublishBatch(ctx, orders, client.Records(batch...)); err != nil {
 		return err
 	}
 	g, err := c.Group(orders, "bookkeepers")

@@ -130,7 +130,7 @@ func measureRevocationDelay(r run, p *load.Process) {
 		for range 256 {
 			publishers.Go(func() {
 				for batch := slices.Repeat([][]byte{make([]byte, 256)}, 16); ; last.Store(new(time.Now())) {
-					if _, err := c.PublishBatch(r.Context(), "orders", batch); err != nil {
+					if _, err := c.PublishBatch(r.Context(), "orders", client.Records(batch...)); err != nil {
 						return
 					}
 				}

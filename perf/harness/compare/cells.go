@@ -77,7 +77,7 @@ func (r run) selectedBenchmarkCases() (all []benchmarkCase) {
 	add("full, at most once", ackedRate, "", 0, load.ScenarioPublish, 64, load.InMemory, full)
 	all[len(all)-1].newTarget = func(p *load.Process) load.Felix {
 		f := p.FelixTarget()
-		f.PublishOptions = []client.PublishOption{client.AtMostOnce()}
+		f.PublishOptions = []client.PublisherOption{client.AtMostOnce()}
 		return f
 	}
 	add("full", ackedRate, "full, at most once", 0.95, load.ScenarioPublish, 64, load.InMemory, full)
@@ -229,7 +229,7 @@ func fillCache(r run, k *client.Cache, keys, size int) {
 func leaseJobs(r run, c *client.Client, jobs int) {
 	batch := make([][]byte, 1000)
 	for range jobs / len(batch) {
-		if _, err := c.PublishBatch(r.Context(), "jobs", batch); err != nil {
+		if _, err := c.PublishBatch(r.Context(), "jobs", client.Records(batch...)); err != nil {
 			r.Fatalf("%v", err)
 		}
 	}

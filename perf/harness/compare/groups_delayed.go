@@ -31,7 +31,7 @@ func (n *node) publishDelayed(stream string, backlog, due int, firstDue time.Tim
 	parts := max(due, 1)
 	for part, position := range rand.Perm(parts) {
 		for left := backlog*(part+1)/parts - backlog*part/parts; left > 0; left -= len(batch) {
-			p.PublishBatchAsync(ctx, batch[:min(left, len(batch))], nil, client.Delay(time.Hour+rand.N(time.Hour)))
+			p.PublishBatchAsync(ctx, client.Records(batch[:min(left, len(batch))]...), nil, client.Delay(time.Hour+rand.N(time.Hour)))
 		}
 		if due > 0 {
 			at := firstDue.Add(*duePeriod * time.Duration(position) / time.Duration(due))

@@ -54,7 +54,7 @@ type publisher struct {
 }
 
 func newPublisher(l *oracle, c *client.Client, stream string, m deliveryGuarantee, source *rand.Rand) (*publisher, error) {
-	var opts []client.PublishOption
+	var opts []client.PublisherOption
 	switch m {
 	case atMostOnce:
 		opts = append(opts, client.AtMostOnce())
@@ -99,7 +99,7 @@ func (p *publisher) sendWithKey(ctx context.Context, key int) {
 			f.firstSequence = number
 		}
 	}
-	p.clientPublisher.PublishBatchAsync(ctx, batch,
+	p.clientPublisher.PublishBatchAsync(ctx, client.Records(batch...),
 		func(ack client.Ack, err error) { f.result <- publishResult{ack, err} }, client.Key(p.keys[key]))
 	p.pendingBatches = append(p.pendingBatches, f)
 }

@@ -71,7 +71,7 @@ func (q *queueChecker) produce(stopCtx context.Context, c *client.Client) {
 	ctx := q.cluster.ctx
 	batch := make([][]byte, queueBatchRecords)
 	for shard := uint32(0); stopCtx.Err() == nil; shard = (shard + 1) % queueShards {
-		_, err := c.PublishBatch(ctx, queueStream, batch, client.ToShard(shard))
+		_, err := c.PublishBatch(ctx, queueStream, client.Records(batch...), client.ToShard(shard))
 		if err != nil && ctx.Err() == nil {
 			q.cluster.scenarioRun.Errorf("publish to shard %d of the queue: %v", shard, err)
 			return

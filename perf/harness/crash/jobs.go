@@ -369,7 +369,7 @@ func killConsumers(sc *scenario.Run) {
 			for i := range batch {
 				batch[i] = binary.BigEndian.AppendUint64(make([]byte, 0, 100), uint64(from+i))[:100]
 			}
-			if _, err := r.client.PublishBatch(ctx, "jobs", batch); err != nil && ctx.Err() == nil {
+			if _, err := r.client.PublishBatch(ctx, "jobs", client.Records(batch...)); err != nil && ctx.Err() == nil {
 				sc.Errorf("publish the batch at record %d: %v", from, err)
 				return
 			}

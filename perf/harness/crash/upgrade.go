@@ -97,7 +97,7 @@ func (k *cluster) storeBacklog() {
 			left -= len(value)
 			number++
 		}
-		_, err := c.PublishBatch(k.ctx, "backlog", batch, client.ToShard(rand.Uint32N(probeShards)))
+		_, err := c.PublishBatch(k.ctx, "backlog", client.Records(batch...), client.ToShard(rand.Uint32N(probeShards)))
 		k.must(err)
 	}
 }

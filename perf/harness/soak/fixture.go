@@ -130,7 +130,7 @@ func startProducer(ctx context.Context, c *client.Client, stream string, size in
 			for i := range records { // the publisher may still reference the previous records
 				records[i] = newRecord(next+uint64(i), size)
 			}
-			ack, err := publisher.PublishBatch(ctx, records)
+			ack, err := publisher.PublishBatch(ctx, client.Records(records...))
 			if err == nil && (!ack.HasOffset || uint64(ack.Offset) != next) {
 				err = fmt.Errorf("publish to stream %s: got ack %+v, want offset %d", stream, ack, next)
 			}

@@ -211,7 +211,7 @@ func (n *node) tryPublish(c *client.Client, s *stream, records int) bool {
 	for i := range client.Offset(records) {
 		batch = append(batch, s.appendPayload(nil, 0, s.ends[0]+i))
 	}
-	_, err := c.PublishBatch(n.Context(), s.name, batch, client.AtMostOnce())
+	_, err := c.PublishBatch(n.Context(), s.name, client.Records(batch...), client.AtMostOnce())
 	rejected := errors.Is(err, client.ErrOverloaded) || errors.Is(err, client.ErrStorage)
 	if rejected && !errors.Is(err, client.ErrOutcomeUnknown) {
 		return false

@@ -15,12 +15,23 @@ import (
 var goAbilities = abilities{batches: true, keys: true, headers: true, messageIDs: true, delays: true,
 	largeAttributes: true}
 
-// options returns the attributes of m as options of the Go client.
-func (m *message) options() []client.PublishOption {
-	options := []client.PublishOption{client.Timestamp(m.timestamp)}
+// options returns the attributes, ID and codec of m as options of the Go client.
+func (m *message) options() (options []client.PublishOption) {
+	for _, option := range m.recordOptions() {
+		options = append(options, option)
+	}
 	if m.codec != "" {
 		options = append(options, client.Compression(m.codec))
 	}
+	if m.id != "" {
+		options = append(options, client.ID(m.id))
+	}
+	return options
+}
+
+// recordOptions returns the options of m that also apply to transactions and conditional publishes.
+func (m *message) recordOptions() []client.RecordOption {
+	options := []client.RecordOption{client.Timestamp(m.timestamp)}
 	if m.key != nil {
 		options = append(options, client.Key(m.key))
 	}
@@ -33,9 +44,6 @@ func (m *message) options() []client.PublishOption {
 	}
 	if m.isNull {
 		options = append(options, client.NullValue())
-	}
-	if m.id != "" {
-		options = append(options, client.ID(m.id))
 	}
 	if m.delay > 0 {
 		options = append(options, client.Delay(m.delay))
@@ -62,12 +70,12 @@ func publishBlocking(a *app) {
 	}
 	defer a.release(c)
 	a.publish(s, goAbilities, func(m *message) {
-		ack, err := c.PublishBatch(a.ctx, s.name, m.payloads, m.options()...)
+		ack, err := c.PublishBatch(a.ctx, s.name, client.Records(m.payloads...), m.options()...)
 		if !a.report(s, m, ack, err) || m.id == "" || !s.isDurable || a.chance(0.5) {
 			return
 		}
 		s.history.sending(m.contents, false)
-		again, err := c.PublishBatch(a.ctx, s.name, m.payloads, m.options()...)
+		again, err := c.PublishBatch(a.ctx, s.name, client.Records(m.payloads...), m.options()...)
 		isOriginal := again.Duplicate && again.Shard == ack.Shard && again.Offset == ack.Offset
 		mayHaveExpired := s.history.table != nil && time.Since(m.createdAt) >= tableDedupWindow
 		switch {
@@ -100,7 +108,7 @@ func publishAsyncTo(a *app, s *stream) {
 		call := len(acks)
 		acks = append(acks, keyedAck{})
 		mu.Unlock()
-		p.PublishBatchAsync(a.ctx, m.payloads, func(ack client.Ack, err error) {
+		p.PublishBatchAsync(a.ctx, client.Records(m.payloads...), func(ack client.Ack, err error) {
 			if a.report(s, m, ack, err) && m.key != nil {
 				mu.Lock()
 				defer mu.Unlock()
@@ -131,17 +139,18 @@ func publishWeakly(a *app) {
 		can.delays = false
 		can.maxBytes = a.frameBytes / 2 // A rejection would go unnoticed.
 	}
-	option := map[string]client.PublishOption{
+	option := map[string]client.PublisherOption{
 		"at least once": client.AtLeastOnce(), "at most once": client.AtMostOnce(), "no ack": client.NoAck(),
 	}[mode]
-	a.withPublisher(s, can, []client.PublishOption{option}, func(p *client.Publisher, m *message) {
-		p.PublishBatchAsync(a.ctx, m.payloads, func(ack client.Ack, err error) { a.report(s, m, ack, err) }, m.options()...)
+	a.withPublisher(s, can, []client.PublisherOption{option}, func(p *client.Publisher, m *message) {
+		report := func(ack client.Ack, err error) { a.report(s, m, ack, err) }
+		p.PublishBatchAsync(a.ctx, client.Records(m.payloads...), report, m.options()...)
 	})
 }
 
 // withPublisher is like publish, with a Publisher that is flushed and closed at the end.
 func (a *app) withPublisher(
-	s *stream, can abilities, options []client.PublishOption, send func(*client.Publisher, *message),
+	s *stream, can abilities, options []client.PublisherOption, send func(*client.Publisher, *message),
 ) {
 	c := a.dial()
 	if c == nil {
@@ -173,9 +182,12 @@ func publishConditionally(a *app) {
 		m.isBase64 = true
 		m.choosesShard = true
 		shard := uint32(a.IntN(s.shardCount()))
-		options := append(m.options(), client.ToShard(shard))
+		options := []client.PublishIfOption{client.ToShard(shard)}
+		for _, option := range m.recordOptions() {
+			options = append(options, option)
+		}
 		for range 2 { // The first attempt often only learns the next offset.
-			offset, ok, err := c.PublishIf(a.ctx, s.name, next[shard], m.payloads, options...)
+			offset, ok, err := c.PublishIf(a.ctx, s.name, next[shard], client.Records(m.payloads...), options...)
 			if ok && offset != next[shard] {
 				a.failf("a publish for offset %d of shard %d was stored at %d", next[shard], shard, offset)
 			}
@@ -204,7 +216,9 @@ func commitEvents(a *app) {
 		if !change.Delete {
 			change.Value = newPayload(a.random, min(s.sizes.draw(a.random), a.frameBytes/8, largeRecordBytes))
 		}
-		ack, err := c.Commit(a.ctx, s.name, entity, m.payloads[0], change)
+		ack, err := c.PublishEvent(a.ctx, s.name, client.Event{
+			Entity: entity, Data: m.payloads[0], Changes: []client.StateChange{change},
+		})
 		if !a.report(s, m, ack, err) {
 			return
 		}

@@ -114,7 +114,7 @@ func (a *app) commit(ctx context.Context, c *client.Client, x *transaction, jobs
 	err := c.Transact(ctx, func(tx *client.Tx) error {
 		for _, w := range x.writes {
 			for _, payload := range w.payloads {
-				if err := tx.Publish(w.stream.name, payload, w.options()...); err != nil {
+				if err := tx.Publish(w.stream.name, payload, w.recordOptions()...); err != nil {
 					return err
 				}
 			}

@@ -8,11 +8,13 @@ import (
 
 func writeCommits(s *tenant) {
 	s.create("events", client.StreamOptions{})
-	s.must(errorOf(s.client.Commit(s.ctx, "events", "order", []byte("created"),
-		client.StateChange{Key: "cart", Value: []byte("full")})))
-	s.must(errorOf(s.client.Commit(s.ctx, "events", "order", []byte("paid"),
-		client.StateChange{Key: "cart", Delete: true},
-		client.StateChange{Key: "status", Value: []byte("paid")})))
+	s.must(errorOf(s.client.PublishEvent(s.ctx, "events", client.Event{
+		Entity: "order", Data: []byte("created"), Changes: []client.StateChange{{Key: "cart", Value: []byte("full")}},
+	})))
+	s.must(errorOf(s.client.PublishEvent(s.ctx, "events", client.Event{
+		Entity: "order", Data: []byte("paid"),
+		Changes: []client.StateChange{{Key: "cart", Delete: true}, {Key: "status", Value: []byte("paid")}},
+	})))
 	s.noteRecords("events", 2)
 }
 

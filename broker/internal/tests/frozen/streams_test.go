@@ -38,7 +38,7 @@ func writeRecords(s *tenant) {
 	s.publish(stream, "timestamp", client.Timestamp(producerTime))
 	s.publish(stream, "", client.Key("k"), client.NullValue())
 	s.publish(stream, "no producer", client.AtLeastOnce())
-	s.must(errorOf(s.client.PublishBatch(s.ctx, stream, batchOf(3), client.Key("shared"))))
+	s.must(errorOf(s.client.PublishBatch(s.ctx, stream, client.Records(batchOf(3)...), client.Key("shared"))))
 	s.request("POST "+s.streams+"/records/records", `{"key": "k", "payload": "over HTTP"}`)
 	s.noteRecords(stream, 16)
 }
@@ -49,12 +49,12 @@ func writeCodecs(s *tenant) {
 	s.create("codecs", client.StreamOptions{})
 	codecs := []client.Codec{client.Zstd, client.LZ4, client.Snappy, client.Gzip}
 	for _, codec := range codecs {
-		s.must(errorOf(s.client.PublishBatch(s.ctx, "codecs", batchOf(3), client.Compression(codec),
+		s.must(errorOf(s.client.PublishBatch(s.ctx, "codecs", client.Records(batchOf(3)...), client.Compression(codec),
 			client.Key("k"), client.Header("codec", string(codec)))))
 	}
 	for _, codec := range codecs {
 		s.request("PATCH "+s.streams+"/codecs", `{"compression": %q}`, codec)
-		s.must(errorOf(s.client.PublishBatch(s.ctx, "codecs", batchOf(3))))
+		s.must(errorOf(s.client.PublishBatch(s.ctx, "codecs", client.Records(batchOf(3)...))))
 	}
 	s.request("POST "+s.streams+"/codecs/trim", `{"before_offset": 1}`)
 	s.noteRecords("codecs", 23)
