@@ -92,7 +92,7 @@ func TestOperationsInvalidateClaimedRecords(t *testing.T) {
 		{"purge", "POST", lossStreamPath + "/trim", object{"all": true}, 0, records},
 		{"trim", "POST", lossStreamPath + "/trim", object{"shard": 0, "before_offset": 15}, 5, 15},
 		{"retention", "PATCH", lossStreamPath, object{"retention": object{"max_age_seconds": 1}}, 0, records},
-		{"seek", "POST", lossStreamPath + "/groups/workers/seek", object{"start": "latest"}, 0, 0},
+		{"reset", "POST", lossStreamPath + "/groups/workers/reset", object{"start": "latest"}, 0, 0},
 		{"delete group", "DELETE", lossStreamPath + "/groups/workers", nil, 0, 0},
 		{"delete stream", "DELETE", lossStreamPath, nil, 0, 0},
 		{"delete namespace", "DELETE", "/v1/tenants/default/namespaces/default", nil, 0, 0},

@@ -63,7 +63,7 @@ func (m *membership) CAStatus() (api.CAStatus, error) {
 		if node.State == placement.Leaving {
 			awaited.Obstacle = "it is leaving; the rotation continues once it has been removed"
 		} else if v.NodeStatuses[node.ID] == nil {
-			awaited.Obstacle = "it is unreachable; start it, or run `felix cluster remove " + node.Name + "`"
+			awaited.Obstacle = "it is unreachable; start it, or run `felix cluster nodes rm " + node.Name + "`"
 		}
 		status.WaitingFor = append(status.WaitingFor, awaited)
 	}

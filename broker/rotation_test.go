@@ -62,7 +62,7 @@ func TestCARotation(t *testing.T) {
 		t.Fatalf("the first request returned %+v, and the second %+v", first, repeated)
 	}
 	f.awaitRotation("only c is awaited", func(s api.CAStatus) bool {
-		return s.Phase == "trust" && len(s.WaitingFor) == 1 && strings.Contains(s.WaitingFor[0].Obstacle, "cluster remove c")
+		return s.Phase == "trust" && len(s.WaitingFor) == 1 && strings.Contains(s.WaitingFor[0].Obstacle, "cluster nodes rm c")
 	})
 	f.stop("b")
 	f.must(f.start("b"))

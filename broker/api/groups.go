@@ -56,10 +56,10 @@ type GroupShard struct {
 	GroupCounts
 }
 
-// A GroupRequest creates or reconfigures a consumer group (POST .../groups), or moves its position
-// (POST .../groups/{group}/seek). Creating a group that already exists does not move it.
+// A GroupRequest creates or reconfigures a consumer group (POST .../groups). Creating a group that
+// already exists does not move it.
 type GroupRequest struct {
-	// Group is the name of the group to create. A seek ignores it.
+	// Group is the name of the group to create.
 	Group string `json:"group,omitempty"`
 	// Start is "earliest" or "latest". Offset or Time takes precedence over it. A new group starts at
 	// "earliest" by default.
@@ -70,22 +70,22 @@ type GroupRequest struct {
 	Time time.Time `json:"time,omitzero"`
 	// Shard restricts the start position to one shard. Nil means all shards.
 	Shard *uint32 `json:"shard,omitempty"`
-	// MaxInFlight limits the records in flight per shard. A seek ignores it.
+	// MaxInFlight limits the records in flight per shard.
 	MaxInFlight *uint32 `json:"max_in_flight,omitempty"`
 	// RetryDelays are the delays after the first, second and later failed deliveries, as Go durations
-	// such as "10s". A seek ignores them.
+	// such as "10s".
 	RetryDelays *[]string `json:"retry_delays,omitempty"`
 	// Ordering is "none", or "key" to deliver the records of each key one at a time. A change to "key" fails
-	// while the group has unsettled records. A seek ignores it.
+	// while the group has unsettled records.
 	Ordering string `json:"ordering,omitempty"`
 	// OnDeadLetter is "continue", or "block" to hold back the key of a dead letter until the dead letter is
-	// redriven or discarded. "block" requires the ordering "key". A seek ignores it.
+	// redriven or discarded. "block" requires the ordering "key".
 	OnDeadLetter string `json:"on_dead_letter,omitempty"`
 	// MaxAttempts is the number of deliveries after which a record becomes a dead letter. Zero selects the
-	// broker's setting. A seek ignores it.
+	// broker's setting.
 	MaxAttempts *uint16 `json:"max_attempts,omitempty"`
 	// Lease is the lease time of consumers that specify none, as a Go duration. "0s" selects the broker's
-	// setting. A seek ignores it.
+	// setting.
 	Lease string `json:"lease,omitempty"`
 }
 
@@ -149,11 +149,20 @@ type ShardReset struct {
 	NewOffset uint64 `json:"new_offset,omitzero"`
 }
 
-// A GroupResetRequest applies the positions of a [ResetPreview] (POST .../groups/{group}/reset).
+// A GroupResetRequest moves a consumer group (POST .../groups/{group}/reset). It has either a position in Start,
+// Offset or Time, or the offsets of a [ResetPreview] in Shards.
 type GroupResetRequest struct {
+	// Start is "earliest" or "latest". Offset or Time takes precedence over it.
+	Start string `json:"start,omitzero"`
+	// Offset is the new position. It requires Shard if the stream has several shards.
+	Offset *uint64 `json:"offset,omitzero"`
+	// Time selects the first record that was appended at or after this time.
+	Time time.Time `json:"time,omitzero"`
+	// Shard restricts Start, Offset or Time to one shard. Nil means all shards.
+	Shard *uint32 `json:"shard,omitzero"`
 	// Shards lists each shard at most once. The limits of a request body allow 400 shards.
 	Shards []ShardReset `json:"shards,omitzero"`
-	// IgnoreCurrentOffsets applies the new offsets even if the group has moved since the preview.
+	// IgnoreCurrentOffsets applies the offsets in Shards even if the group has moved since the preview.
 	IgnoreCurrentOffsets bool `json:"ignore_current_offsets,omitzero"`
 }
 

@@ -123,7 +123,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].RecentDeadLetters = uint64(x) }},
 		KeyBlocked: {1, 0, "redrive orders billing --all",
 			func(s *Status, _ *Broker, x float64) { s.Subscribers[0].BlockingDeadLetters = uint64(x) }},
-		BacklogFull: {1, 0, "describe orders billing",
+		BacklogFull: {1, 0, "show orders billing",
 			func(s *Status, _ *Broker, _ float64) { s.Subscribers[0].BacklogFull = true }},
 		SubscriberLag: {250, 59, "before Saturday 03:07", func(s *Status, _ *Broker, x float64) {
 			s.Subscribers[0].Lag, s.Subscribers[0].TimeToRetentionLoss = Seconds(x), 2*day

@@ -83,7 +83,7 @@ func TestLagOfANamedSubscriptionSuggestsItsOwnCommand(t *testing.T) {
 		StreamName: orders, DisplayName: "subscription:report", IsGroup: true, MaxLag: minute, LagRecords: 500, Lag: hour,
 	}}}
 	problems := evaluateGroups(&report, new(Report)).Problems
-	if len(problems) != 1 || !strings.Contains(problems[0].SuggestedCommand, "subscription describe orders report") {
+	if len(problems) != 1 || !strings.Contains(problems[0].SuggestedCommand, "subscription show orders report") {
 		t.Errorf("got %+v", problems)
 	}
 }

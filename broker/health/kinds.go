@@ -332,8 +332,8 @@ up automatically.
 
 If its process is running, check whether it is suspended or its peer ports are
 blocked. If the broker is permanently lost, join a new broker with the same
-name, which replaces it. Use "felix cluster remove" only if no broker will take
-over that name.`,
+name, which replaces it. Use "felix cluster nodes rm" only if no broker will
+take over that name.`,
 	check: checkNodeDown,
 }, {
 	Code:               NoQuorum,
@@ -612,7 +612,7 @@ to try it again, or discard it to continue with the next record of its key.`,
 	RaiseAfter:         30 * time.Second,
 	ClearAfter:         debouncePeriod,
 	PossibleCauses:     []Code{GroupStuck, KeyBlocked},
-	Remediation:        "`felix group describe STREAM GROUP`",
+	Remediation:        "`felix group show STREAM GROUP`",
 	Help: `A group remembers each record that waits for its delivery time or for an earlier
 record of its key, so that it can deliver later records. At the limit of this memory,
 the group stops reading the shard. No record is lost, but later records wait even

@@ -56,7 +56,7 @@ func checkNodeDown(c *ruleEvaluation) {
 			Description: fmt.Sprintf("%s has been unreachable for %v", b.Name, b.UnreachableFor),
 			Impact:      "Other brokers serve its lanes, and nothing is lost. " + c.describeFailureTolerance(),
 			Advice: start + " If it is permanently lost, join a new broker with the same name, or run " +
-				"`felix cluster remove " + shellQuote(b.Name) + "`. This command waits until all replicas are in sync:",
+				"`felix cluster nodes rm " + shellQuote(b.Name) + "`. This command waits until all replicas are in sync:",
 			SuggestedCommand: waitForStableCommand,
 		}
 		if b.StoppedCleanly {
@@ -113,7 +113,7 @@ func checkNoQuorum(c *ruleEvaluation) {
 		Impact: "Their shards accept and deliver nothing. No acknowledged record is lost while the disks are intact.",
 		Advice: "All their brokers are running. After a start or a recovery, wait a few seconds. Otherwise check the " +
 			"network between them. Only if their replicas have failed, run `felix cluster recover --dry-run`.",
-		SuggestedCommand: "felix cluster lanes",
+		SuggestedCommand: "felix cluster lanes ls",
 		Evidence:         []string{"lanes " + strings.Join(lanes, ", ")},
 	}
 	if outOfSync != nil {
@@ -198,7 +198,7 @@ func checkLeaderFlapping(c *ruleEvaluation) {
 		Description: fmt.Sprintf("%d elections in 5 min, %d for lanes of %s: %s", total,
 			worst.RecentFailoverCount, worst.Name, cause),
 		Impact:           "Each election delays publishes by up to 3 s. No durable record is lost.",
-		SuggestedCommand: "felix cluster nodes",
+		SuggestedCommand: "felix cluster nodes ls",
 	}
 	if c.canDrain(worst) {
 		p.adviseDrain(worst)

@@ -60,13 +60,13 @@ func checkCompactionStalled(c *ruleEvaluation) {
 			p.SuggestedCommand = s.formatCLICommand("storage compact", "", s.Stream)
 		case StallPaused:
 			p.Description = fmt.Sprintf("compaction of %s waits for a backup or a move", s.StreamName)
-			p.Advice = "Let the copy finish, or stop it. `felix cluster lanes` shows the replicas. To list the moves, run:"
-			p.SuggestedCommand = "felix shard moves"
+			p.Advice = "Let the copy finish, or stop it. `felix cluster lanes ls` shows the replicas. To list the moves, run:"
+			p.SuggestedCommand = "felix shard moves ls"
 		default:
 			p.Description = fmt.Sprintf("compaction of %s is too slow for its maximum lag", s.StreamName)
 			p.Advice = "Raise cleaner_bytes_per_sec or cleaner_memory_bytes on " + stall.Broker +
 				", or raise the stream's maximum compaction lag."
-			p.SuggestedCommand = s.formatCLICommand("stream info", "", s.Stream)
+			p.SuggestedCommand = s.formatCLICommand("stream show", "", s.Stream)
 		}
 		c.raise(p)
 	}

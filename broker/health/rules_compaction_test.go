@@ -12,7 +12,7 @@ func TestStallOfAnIdleStreamReachesOtherBrokers(t *testing.T) {
 		return &Report{Streams: []Stream{{StreamName: orders, Shards: make([]Shard, 4), CompactionStall: stall}}}
 	}
 	for cause, want := range map[string]string{
-		StallFailing: "bad checksum", StallPaused: "felix shard moves", StallSlow: "cleaner_memory_bytes on b",
+		StallFailing: "bad checksum", StallPaused: "felix shard moves ls", StallSlow: "cleaner_memory_bytes on b",
 	} {
 		merged := Merge(report(CompactionStall{ShardCount: 1, Broker: "a", DueFor: minute}),
 			report(CompactionStall{ShardCount: 2, Broker: "b", DueFor: hour, Cause: cause,

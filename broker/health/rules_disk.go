@@ -150,7 +150,7 @@ func (c *ruleEvaluation) adviseTrim(p *Problem, u StreamUsage) {
 	}
 	if u.OldestRecordAge <= u.NewestRecordAge { // the first record is unreadable or is the only record
 		p.Advice = "Enlarge the disk, or trim this stream."
-		p.SuggestedCommand = u.formatCLICommand("stream info", "", u.Stream)
+		p.SuggestedCommand = u.formatCLICommand("stream show", "", u.Stream)
 		return
 	}
 	p.Advice = fmt.Sprintf("Enlarge the disk, or permanently delete the older half of the time range of %s, "+

@@ -38,7 +38,7 @@ func (s *Subscriber) newLossProblem() Problem {
 	p.Severity = SeverityActNow
 	p.Impact = "Retention, a trim or corruption removed these records. They may include delayed records."
 	p.Advice = "Publish the records again, and make the retention longer than the group's lag and the longest delay."
-	p.SuggestedCommand = s.formatCLICommand("stream info", "", s.Stream)
+	p.SuggestedCommand = s.formatCLICommand("stream show", "", s.Stream)
 	return p
 }
 
@@ -65,6 +65,6 @@ func checkBacklogFull(c *ruleEvaluation, s *Subscriber) {
 	p.Impact = fmt.Sprintf("It has %s and %s blocked by key. Later records wait, even if they are due.",
 		formatCount(s.Delayed, "delayed record"), formatCount(s.KeyBlocked, "record"))
 	p.Advice = "Unblock the keys, or move the delayed records to a stream of their own."
-	p.SuggestedCommand = s.formatCLICommand("group describe", "", s.Stream, s.DisplayName)
+	p.SuggestedCommand = s.formatCLICommand("group show", "", s.Stream, s.DisplayName)
 	c.raise(p)
 }

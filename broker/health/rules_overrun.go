@@ -55,7 +55,7 @@ func (p *Problem) describeOverrun(o Overrun) {
 // p.
 func (p *Problem) adviseEndOfHold(s *Stream) {
 	p.knownCause = RetentionPinned
-	p.SuggestedCommand = s.formatCLICommand("stream info", "", s.Stream)
+	p.SuggestedCommand = s.formatCLICommand("stream show", "", s.Stream)
 	switch s.Overrun.Cause {
 	case holdTransaction:
 		p.knownCause = TransactionOpen

@@ -50,7 +50,7 @@ func checkShardHot(c *ruleEvaluation) {
 				Impact: fmt.Sprintf("It gets %s records/s, and core %d of %s is %s busy. Adding shards does not help.",
 					formatNumber(rate), shard.Core, shard.Broker, formatPercent(load)),
 				Advice:           "Publish with more varied keys.",
-				SuggestedCommand: s.formatCLICommand("stream info", "", s.Stream),
+				SuggestedCommand: s.formatCLICommand("stream show", "", s.Stream),
 			})
 		}
 	}
@@ -85,7 +85,7 @@ func checkCoreHot(c *ruleEvaluation, b *Broker) {
 			laneRates[shard.Lane] += rate
 			if rate > highestRate {
 				highestRate = rate
-				p.SuggestedCommand = s.formatCLICommand("stream info", "", s.Stream)
+				p.SuggestedCommand = s.formatCLICommand("stream show", "", s.Stream)
 				p.Evidence = []string{fmt.Sprintf("shard %d of %s handles %s records/s", i, s.StreamName, formatNumber(rate))}
 			}
 		}
@@ -176,7 +176,7 @@ func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 	switch {
 	case isNamed:
 		p.Advice = "Start or speed up the subscriber " + name + ", or remove the subscription if it is no longer needed."
-		p.SuggestedCommand = s.formatCLICommand("subscription describe", "", s.Stream, name)
+		p.SuggestedCommand = s.formatCLICommand("subscription show", "", s.Stream, name)
 	case s.IsKafkaGroup():
 		p.Advice = "Add Kafka consumers, up to the number of partitions, or restart any that are hung or do not commit."
 		if s.Members == 0 {
@@ -187,7 +187,7 @@ func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 		p.Shard = new(s.Shard)
 		p.Evidence = append(p.Evidence,
 			fmt.Sprintf("the oldest uncommitted record is in shard %d on %s", s.Shard, s.Broker))
-		p.SuggestedCommand = s.formatCLICommand("group describe", "", s.Stream, s.DisplayName)
+		p.SuggestedCommand = s.formatCLICommand("group show", "", s.Stream, s.DisplayName)
 	case s.IsGroup:
 		p.Advice = "Start more workers for " + s.DisplayName + ", or restart any that are hung."
 		if s.Members == 0 {
@@ -196,7 +196,7 @@ func checkSubscriberLag(c *ruleEvaluation, s *Subscriber) {
 		}
 		p.Shard = new(s.Shard)
 		p.Evidence = append(p.Evidence, fmt.Sprintf("the oldest waiting record is in shard %d on %s", s.Shard, s.Broker))
-		p.SuggestedCommand = s.formatCLICommand("group describe", "", s.Stream, s.DisplayName)
+		p.SuggestedCommand = s.formatCLICommand("group show", "", s.Stream, s.DisplayName)
 	case s.ReadRecordsPerSec == 0:
 		p.Advice = "The program at " + s.ClientAddr + " is hung or suspended. Resume or restart it."
 	default:
@@ -248,7 +248,7 @@ func checkGroupStuck(c *ruleEvaluation, s *Subscriber) {
 		p := s.newProblem("has held one record for %v on", s.OldestClaimAge)
 		p.Impact = fmt.Sprintf("A worker keeps extending its lease of %v, so the record is not redelivered.", s.LeaseDuration)
 		p.Advice = "Restart the hung worker."
-		p.SuggestedCommand = s.formatCLICommand("group describe", "", s.Stream, s.DisplayName)
+		p.SuggestedCommand = s.formatCLICommand("group show", "", s.Stream, s.DisplayName)
 		c.raise(p)
 	}
 }

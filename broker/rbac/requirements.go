@@ -91,7 +91,6 @@ var RouteRequirements = map[string]Requirement{
 	"POST" + streamPath + "/groups":       {Actions: GroupManage, ObjectKind: "stream"},
 	"GET" + groupPath:                     {Actions: GroupConsume, ObjectKind: "group"},
 	"DELETE" + groupPath:                  {Actions: GroupManage, ObjectKind: "group"},
-	"POST" + groupPath + "/seek":          {Actions: GroupManage, ObjectKind: "group"},
 	"GET" + groupPath + "/dead-letters":   {Actions: GroupConsume, ObjectKind: "group"},
 
 	"GET" + groupPath + "/reset":  {Actions: GroupManage, ObjectKind: "group"},

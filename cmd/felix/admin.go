@@ -250,7 +250,7 @@ func explainRejection(err error, summary, kind, name string) error {
 	case r.Code == api.CodeLimitExceeded:
 		p.exitCode, p.hint = exitFailure, hintRemoveStream
 	case p.exitCode == exitConflict, p.exitCode == exitUsage && record.CheckName(kind, name) == nil:
-		p.hint = "`felix " + kind + " info " + name + "`"
+		p.hint = "`felix " + kind + " show " + name + "`"
 	default:
 		p.hint = "`felix " + kind + " ls`"
 	}

@@ -34,7 +34,6 @@ func addNoHeadersFlag(cmd *cobra.Command) {
 // listCommand returns an ls command with the --no-headers flag.
 func listCommand(short string, run func(*cobra.Command, []string) error) *cobra.Command {
 	cmd := simpleCommand("ls", short, 0, run)
-	cmd.Aliases = []string{"list"}
 	addNoHeadersFlag(cmd)
 	return cmd
 }

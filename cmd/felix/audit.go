@@ -37,7 +37,7 @@ func (a *app) auditCommand() *cobra.Command {
 				return []string{v.Time.Format(time.RFC3339), v.Tenant, v.Principal, v.RemoteAddr, v.Action, v.Object, detail}
 			})
 	})
-	cmd.Use, cmd.Aliases = "audit", nil
+	cmd.Use = "audit"
 	cmd.Long = "List the tenant's audit events, oldest first.\n" +
 		"With -o json, each change includes the state before and after it."
 	cmd.Flags().DurationVar(&since, "since", 24*time.Hour, "how far back to search; events are kept for 30 days")

@@ -123,7 +123,7 @@ func TestBench(t *testing.T) {
 		if len(r.Runs) != 3 || r.Config.Stream != "orders" || r.Config.InFlightBatches != 1 || r.Config.BatchRecords != 1 {
 			t.Errorf("%+v", r)
 		}
-		f.mustRun("", "stream", "info", "orders")
+		f.mustRun("", "stream", "show", "orders")
 	})
 	t.Run("table output", func(t *testing.T) {
 		text := f.mustRun("", "bench", "e2e", "--duration", "2s", "--warmup", "0", "--publishers", "2")

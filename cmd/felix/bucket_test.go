@@ -63,12 +63,12 @@ func TestStreamTieringFlags(t *testing.T) {
 	f.wantResult("stream create events --tiered --local-max-size much", exitUsage, "invalid --local-max-size")
 	f.wantResult("stream create events --tiered --local-max-age 1d", exitOK, "disk, tiered")
 	f.wantResult("stream set events --local-max-size 1KiB", exitOK, "disk, tiered")
-	f.wantResult("stream info events", exitOK, "24h0m0s, 1.0 KiB per shard")
+	f.wantResult("stream show events", exitOK, "24h0m0s, 1.0 KiB per shard")
 	f.mustRun("", "pub", "events", strings.Repeat("x", 5000), "--count", "8", "--batch", "1", "--acks", "each")
 	await.Poller{Timeout: testTimeout, Interval: 100 * time.Millisecond}.Until(t, "records that have left the disk", func() bool {
-		return strings.Contains(f.mustRun("", "stream", "info", "events"), "KiB only in the object store")
+		return strings.Contains(f.mustRun("", "stream", "show", "events"), "KiB only in the object store")
 	})
 	f.wantResult("stream ls", exitOK, "tiered")
 	f.wantResult("stream set events --tiered=false", exitOK, "disk, fsync")
-	f.wantResult("stream info events", exitOK, "KiB only in the object store")
+	f.wantResult("stream show events", exitOK, "KiB only in the object store")
 }

@@ -33,10 +33,26 @@ func cacheTableCells(c api.Cache) []string {
 }
 
 func (a *app) cacheCommand() *cobra.Command {
+	keys := collectionCommand("keys", "List or remove the keys of a cache",
+		a.cacheKeysListCommand(), a.cacheKeysRemoveCommand())
 	return parentCommand("cache", "Read, write, watch and manage caches",
-		a.cacheGetCommand(), a.cachePutCommand(), a.cacheDeleteCommand(), a.cacheKeysCommand(),
-		a.cacheWatchCommand(), a.cacheCreateCommand(), a.cacheListCommand(), a.cacheInfoCommand(),
-		a.removeResourceCommand("cache", "values and counters"))
+		a.cacheGetCommand(), a.cachePutCommand(), keys, a.cacheWatchCommand(),
+		a.cacheCreateCommand(), a.cacheListCommand(), a.cacheShowCommand(), a.cacheRemoveCommand())
+}
+
+func (a *app) cacheRemoveCommand() *cobra.Command {
+	cmd := a.removeResourceCommand("cache", "values and counters")
+	cmd.Long = "Remove a whole cache with all its values and counters. To remove one key, use felix cache keys rm."
+	requireName := cmd.Args
+	cmd.Args = func(cmd *cobra.Command, args []string) error {
+		if len(args) == 2 {
+			p := usageError(cmd, "this command removes a whole cache, and takes no key")
+			p.hint = "`felix cache keys rm --help`"
+			return p
+		}
+		return requireName(cmd, args)
+	}
+	return cmd
 }
 
 func (a *app) cacheCreateCommand() *cobra.Command {
@@ -82,9 +98,9 @@ func (a *app) cacheListCommand() *cobra.Command {
 	return cmd
 }
 
-func (a *app) cacheInfoCommand() *cobra.Command {
+func (a *app) cacheShowCommand() *cobra.Command {
 	const short = "Show a cache's settings and size"
-	return a.resourceSubcommand("cache", "info NAME", short, func(cmd *cobra.Command, name string) error {
+	return a.resourceSubcommand("cache", "show NAME", short, func(cmd *cobra.Command, name string) error {
 		c := a.newAdminClient(cmd, readAccess)
 		var found api.Cache
 		if err := a.getResource(cmd.Context(), c, "cache", name, &found); err != nil {
@@ -201,7 +217,7 @@ func (a *app) cacheGetCommand() *cobra.Command {
 				return &userError{
 					exitNotFound, fmt.Sprintf("key %q was not found", args[1]),
 					fmt.Sprintf("it was never written to cache %q, or it was deleted or has expired", args[0]),
-					"`felix cache keys " + args[0] + "`",
+					"`felix cache keys ls " + args[0] + "`",
 				}
 			case a.outputFormat != "raw":
 				return a.printStructured(newCacheEntry(args[0], args[1], value, version))
@@ -279,8 +295,9 @@ func putConflictError(args []string, currentVersion client.Offset) error {
 	return p
 }
 
-func (a *app) cacheDeleteCommand() *cobra.Command {
-	cmd := a.cacheClientCommand("del CACHE KEY", "Delete a key", requireArgCount(2, 2, "a cache and a key"), "table json yaml",
+func (a *app) cacheKeysRemoveCommand() *cobra.Command {
+	return a.cacheClientCommand("rm CACHE KEY", "Remove one key from a cache",
+		requireArgCount(2, 2, "a cache and a key"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			deleted, err := deleteCacheKey(cmd.Context(), c, args[1])
 			if err != nil {
@@ -294,8 +311,6 @@ func (a *app) cacheDeleteCommand() *cobra.Command {
 				Deleted bool `json:"deleted"`
 			}{deleted}, text, args[1], args[0])
 		})
-	cmd.Aliases = []string{"delete"}
-	return cmd
 }
 
 // deleteCacheKey deletes a key and reports whether it existed. The result of Cache.Delete does not distinguish an
@@ -315,9 +330,9 @@ func deleteCacheKey(ctx context.Context, c *client.Cache, key string) (deleted b
 	return deleted, err
 }
 
-func (a *app) cacheKeysCommand() *cobra.Command {
+func (a *app) cacheKeysListCommand() *cobra.Command {
 	var prefix string
-	cmd := a.cacheClientCommand("keys CACHE", "List the keys of a cache", requireArgCount(1, 1, "a cache"), "raw json",
+	cmd := a.cacheClientCommand("ls CACHE", "List the keys of a cache", requireArgCount(1, 1, "a cache"), "raw json",
 		func(cmd *cobra.Command, c *client.Cache, args []string) error {
 			return a.runWithBufferedOutput(cmd.Context(), func(ctx context.Context, out *autoFlushWriter) error {
 				for key, err := range c.Keys(ctx, prefix) {
@@ -427,8 +442,8 @@ func (a *app) counterCommand() *cobra.Command {
 	add.Example = "  felix counter add visits home\n  felix counter add stock apples -- -12\n" +
 		"  felix counter add requests alice --ttl 1m"
 	add.Flags().DurationVar(&ttl, "ttl", 0, "time to live of a counter that has no expiry yet, such as 1m (default: no expiry)")
-	return parentCommand("counter", "Read, update, list and delete the counters in a cache",
-		add, get, a.counterListCommand(), a.counterDeleteCommand())
+	return parentCommand("counter", "Read, update, list and remove the counters in a cache",
+		add, get, a.counterListCommand(), a.counterRemoveCommand())
 }
 
 func (a *app) counterListCommand() *cobra.Command {
@@ -448,7 +463,6 @@ func (a *app) counterListCommand() *cobra.Command {
 				return nil
 			})
 		})
-	cmd.Aliases = []string{"list"}
 	cmd.Flags().StringVar(&prefix, "prefix", "", "list only counters whose keys have this prefix")
 	return cmd
 }
@@ -470,9 +484,9 @@ func (a *app) printListedCounter(out io.Writer, c client.CounterEntry) error {
 	return err
 }
 
-func (a *app) counterDeleteCommand() *cobra.Command {
+func (a *app) counterRemoveCommand() *cobra.Command {
 	var prefix string
-	cmd := a.cacheClientCommand("del CACHE [KEY]", "Delete a counter, or all counters with a prefix",
+	cmd := a.cacheClientCommand("rm CACHE [KEY]", "Remove a counter, or all counters with a prefix",
 		requireArgCount(1, 2, "a cache and a key"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) (err error) {
 			hasKey := len(args) == 2
@@ -496,9 +510,8 @@ func (a *app) counterDeleteCommand() *cobra.Command {
 			}
 			return a.printDataOrText(result, "deleted %s from cache %s\n", pluralize(result.Deleted, "counter"), args[0])
 		})
-	cmd.Aliases = []string{"delete"}
-	cmd.Example = "  felix counter del visits home\n  felix counter del requests --prefix 2026-11-"
-	cmd.Flags().StringVar(&prefix, "prefix", "", "delete all counters whose keys have this prefix")
+	cmd.Example = "  felix counter rm visits home\n  felix counter rm requests --prefix 2026-11-"
+	cmd.Flags().StringVar(&prefix, "prefix", "", "remove all counters whose keys have this prefix")
 	return cmd
 }
 

@@ -33,7 +33,7 @@ func TestCacheScenario(t *testing.T) {
 	step("", "cache", "create", "quick", "--memory", "-o", "json")
 	step("", "cache", "ls")
 	step("", "cache", "ls", "-o", "csv")
-	step("", "cache", "info", "sessions")
+	step("", "cache", "show", "sessions")
 	step("", "cache", "put", "sessions", "alice", "a <b>")
 	step("from a pipe", "cache", "put", "sessions", "bob", "--ttl", "1h")
 	step("", "cache", "put", "sessions", "bob", "x", "--if-absent")
@@ -41,12 +41,12 @@ func TestCacheScenario(t *testing.T) {
 	step("", "cache", "put", "sessions", "carol", "x", "--if-absent", "--if-version", "3")
 	step("", "cache", "get", "sessions", "alice")
 	step("", "cache", "get", "sessions", "bob", "-o", "json")
-	step("", "cache", "keys", "sessions", "--prefix", "a")
-	step("", "cache", "keys", "sessions", "--prefix", "b", "-o", "json")
+	step("", "cache", "keys", "ls", "sessions", "--prefix", "a")
+	step("", "cache", "keys", "ls", "sessions", "--prefix", "b", "-o", "json")
 	step("", "cache", "watch", "sessions", "carol", "--retained", "--count", "1")
 	step("", "cache", "watch", "sessions", "--prefix", "al", "--retained", "--count", "1", "-o", "json")
-	step("", "cache", "del", "sessions", "alice")
-	step("", "cache", "del", "sessions", "alice")
+	step("", "cache", "keys", "rm", "sessions", "alice")
+	step("", "cache", "keys", "rm", "sessions", "alice")
 	step("", "cache", "get", "sessions", "alice")
 	step("", "cache", "get", "none", "alice")
 	step("", "counter", "get", "sessions", "visits")
@@ -66,8 +66,8 @@ func TestCountersAreListedAndDeletedByPrefix(t *testing.T) {
 	}
 	for _, step := range []struct{ command, want string }{
 		{"counter ls visits --prefix new -o json", `{"key":"new","value":7}`},
-		{"counter del visits --prefix old-", "deleted 2 counters from cache visits"},
-		{"counter del visits --prefix old-", "deleted 0 counters from cache visits"},
+		{"counter rm visits --prefix old-", "deleted 2 counters from cache visits"},
+		{"counter rm visits --prefix old-", "deleted 0 counters from cache visits"},
 		{"counter ls visits", "new = 7"},
 	} {
 		if got := f.mustRun("", strings.Fields(step.command)...); got != step.want+"\n" {

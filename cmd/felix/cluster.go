@@ -26,11 +26,14 @@ import (
 const clusterPollInterval = 100 * time.Millisecond
 
 func (a *app) clusterCommand() *cobra.Command {
+	nodes := collectionCommand("nodes", "List or remove brokers", a.clusterNodesListCommand(),
+		a.placementCommand("rm NODE", "Remove a broker permanently, after moving its replicas to other brokers"))
+	lanes := collectionCommand("lanes", "List the lanes, or show one lane",
+		a.clusterLanesListCommand(), a.clusterLanesShowCommand())
 	return parentCommand("cluster", "Manage the cluster",
-		a.clusterStatusCommand(), a.clusterNodesCommand(), a.clusterLanesCommand(), a.clusterInviteCommand(),
+		a.clusterStatusCommand(), nodes, lanes, a.clusterInviteCommand(),
 		a.placementCommand("drain NODE", "Move leadership off a broker, and its replicas too if other brokers can take them"),
 		a.placementCommand("undrain NODE", "Return a drained broker to service"),
-		a.placementCommand("remove NODE", "Remove a broker permanently, after moving its replicas to other brokers"),
 		a.placementCommand("move LANE NODE", "Transfer leadership of a lane and all its shards to a broker"),
 		a.placementCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
 		a.placementCommand("resume", "Resume automatic replica and leader moves after a pause"),
@@ -76,7 +79,7 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 		if err == nil && (wait > 0 || brokers > 0) && !isHealthy() {
 			return &userError{
 				exitFailure, "the cluster is not stable, or has too few brokers", "timed out after " + wait.String(),
-				"`felix cluster lanes`",
+				"`felix cluster lanes ls`",
 			}
 		}
 		return err
@@ -118,8 +121,8 @@ func formatClusterStatus(r *api.ClusterReport) string {
 	return text + formatReplicationFactor(r) + formatPendingUpgrade(r)
 }
 
-func (a *app) clusterNodesCommand() *cobra.Command {
-	cmd := listCommand("List the brokers", func(cmd *cobra.Command, _ []string) error {
+func (a *app) clusterNodesListCommand() *cobra.Command {
+	return listCommand("List the brokers", func(cmd *cobra.Command, _ []string) error {
 		r, err := a.fetchClusterReport(cmd)
 		if err != nil {
 			return err
@@ -136,34 +139,34 @@ func (a *app) clusterNodesCommand() *cobra.Command {
 				}
 			})
 	})
-	cmd.Use, cmd.Aliases = "nodes", nil
-	return cmd
 }
 
-func (a *app) clusterLanesCommand() *cobra.Command {
-	cmd := simpleCommand("lanes [LANE]", "List the lanes and their replicas, or the shards of one lane", 0,
-		func(cmd *cobra.Command, args []string) error {
-			if len(args) > 0 {
-				var lane api.LaneDetail
-				err := a.callAdmin(cmd, http.MethodGet, "/v1/cluster/lanes/"+url.PathEscape(args[0]), nil, &lane)
-				return a.printUnlessError(err, lane, "lane %s: %s, led by %s, on %s\n%s", lane.Name, formatLaneHealth(lane.LaneReport),
-					cmp.Or(lane.Leader, "no broker"), formatReplicas(lane.Replicas), formatLaneShards(lane.HostedShards))
-			}
-			r, err := a.fetchClusterReport(cmd)
-			if err != nil {
-				return err
-			}
-			return printSanitizedList(a, cmd, r.Lanes, strings.TrimSpace(formatClusterStatus(&r)),
-				"LANE HEALTH LEADER TERM COMMIT SHARDS REPLICAS",
-				func(l api.LaneReport) []string {
-					return []string{
-						l.Name, formatLaneHealth(l), l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.CommitIndex),
-						fmt.Sprint(l.Shards), formatReplicas(l.Replicas),
-					}
-				})
-		})
-	addNoHeadersFlag(cmd)
-	return cmd
+func (a *app) clusterLanesListCommand() *cobra.Command {
+	return listCommand("List the lanes and their replicas", func(cmd *cobra.Command, _ []string) error {
+		r, err := a.fetchClusterReport(cmd)
+		if err != nil {
+			return err
+		}
+		return printSanitizedList(a, cmd, r.Lanes, strings.TrimSpace(formatClusterStatus(&r)),
+			"LANE HEALTH LEADER TERM COMMIT SHARDS REPLICAS",
+			func(l api.LaneReport) []string {
+				return []string{
+					l.Name, formatLaneHealth(l), l.Leader, fmt.Sprint(l.Term), fmt.Sprint(l.CommitIndex),
+					fmt.Sprint(l.Shards), formatReplicas(l.Replicas),
+				}
+			})
+	})
+}
+
+func (a *app) clusterLanesShowCommand() *cobra.Command {
+	run := func(cmd *cobra.Command, args []string) error {
+		var lane api.LaneDetail
+		err := a.callAdmin(cmd, http.MethodGet, "/v1/cluster/lanes/"+url.PathEscape(args[0]), nil, &lane)
+		return a.printUnlessError(err, lane, "lane %s: %s, led by %s, on %s\n%s",
+			lane.Name, formatLaneHealth(lane.LaneReport), cmp.Or(lane.Leader, "no broker"),
+			formatReplicas(lane.Replicas), formatLaneShards(lane.HostedShards))
+	}
+	return simpleCommand("show LANE", "Show a lane's replicas and shards", 1, run)
 }
 
 // formatReplicas lists the nodes of the replicas, with a status for each replica that is not an
@@ -210,6 +213,9 @@ const (
 func (a *app) placementCommand(use, short string) *cobra.Command {
 	words := strings.Fields(use)
 	c := api.ClusterCommand{Verb: words[0]}
+	if c.Verb == "rm" {
+		c.Verb = "remove" // the name of the command in the REST API
+	}
 	cmd := simpleCommand(use, short, len(words)-1, func(cmd *cobra.Command, args []string) (err error) {
 		if len(args) > 0 {
 			c.Node = args[len(args)-1]
@@ -217,7 +223,7 @@ func (a *app) placementCommand(use, short string) *cobra.Command {
 		if len(args) > 1 {
 			c.Lane, err = strconv.ParseUint(args[0], 10, 64)
 			if err != nil {
-				return usageError(cmd, fmt.Sprintf("invalid lane %q; use a lane number from `felix cluster lanes`", args[0]))
+				return usageError(cmd, fmt.Sprintf("invalid lane %q; use a lane number from `felix cluster lanes ls`", args[0]))
 			}
 		}
 		var done api.CommandResult

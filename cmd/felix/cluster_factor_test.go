@@ -41,5 +41,5 @@ func TestReplicationFactorCommand(t *testing.T) {
 	expect(0, waitStable, "the replication factor is 5")
 	expect(0, "stream ls -o json", `"replication_factor":5`)
 	expect(0, "cluster replication-factor 5", "no change is needed")
-	expect(0, "cluster remove e --dry-run", "three voters")
+	expect(0, "cluster nodes rm e --dry-run", "three voters")
 }

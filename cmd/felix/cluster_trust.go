@@ -12,7 +12,7 @@ import (
 	"felix/broker/api"
 )
 
-// This file contains the commands that list and revoke invitations, and that rotate the cluster's CA.
+// This file contains the commands that list and remove invitations, and that rotate the cluster's CA.
 
 func (a *app) clusterInvitationsCommand() *cobra.Command {
 	list := listCommand("List the invitations of all brokers", func(cmd *cobra.Command, _ []string) error {
@@ -31,13 +31,13 @@ func (a *app) clusterInvitationsCommand() *cobra.Command {
 				}
 			})
 	})
-	revoke := simpleCommand("revoke ID", "Revoke an invitation, so that no broker can join with its token", 1,
+	remove := simpleCommand("rm ID", "Remove an invitation, so that no broker can join with its token", 1,
 		func(cmd *cobra.Command, args []string) error {
 			var v api.Invitation
 			err := a.callAdmin(cmd, http.MethodDelete, invitationsPath+"/"+url.PathEscape(args[0]), nil, &v)
 			return a.printUnlessError(err, v, "invitation %s is %s\n", v.ID, v.State)
 		})
-	return parentCommand("invitations", "List and revoke invitations", list, revoke)
+	return collectionCommand("invitations", "List or remove invitations", list, remove)
 }
 
 const caStatusPath = "/v1/cluster/ca"

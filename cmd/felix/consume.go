@@ -72,7 +72,7 @@ number of attempts. Ctrl-C exits after the records in progress are done.
 
 If the lease on a record is lost, COMMAND and its process group are killed, because another consumer
 may get the record. That happens after about the group's lease time without contact to the broker,
-after a seek, and when COMMAND has run for an hour.
+after a reset, and when COMMAND has run for an hour.
 
 A record is acknowledged only after its output has been written. If that fails, consume exits with 1.
 

@@ -5,13 +5,13 @@
 //	felix sub orders --from earliest         subscribe to all shards of a stream
 //	felix request prices coffee              send a request and print the reply
 //	felix serve prices -- COMMAND            handle requests with a command
-//	felix stream create orders --shards 8    streams: create, ls, info, set, trim, purge, rm
+//	felix stream create orders --shards 8    streams: create, ls, show, set, trim, purge, rm
 //	felix group ls orders                    consumer groups and their dead letters
 //	felix consume orders --group mail        process records in a consumer group
 //	felix cache put sessions alice x         caches; see also felix counter
 //	felix bench pub --batch 64               measure throughput and latency
 //	felix subscription ls orders             list subscribers and their lag
-//	felix wal verify ./felix-data            inspect, verify or dump the log without a broker
+//	felix wal verify ./felix-data            show, verify or dump the log without a broker
 //	felix key create shop --role publisher   API keys: create, ls, rotate, rm
 //	felix access why shop publish orders     permissions: grant, revoke, ls, why, deny, undeny
 //	felix context add prod --server ...      saved brokers; see also felix login, felix whoami
@@ -21,6 +21,13 @@
 //	felix top --at 02:50                     show live or historical status
 //	felix explain subscriber-lag             print the help page for a problem code
 //	felix version
+//
+// # Names of commands
+//
+// A command is a noun followed by a verb. The verb ls lists objects, show prints one object, and rm
+// removes one. The verb status reports on a subsystem, which has no name. The parts of an object have
+// a noun of their own, as in cache keys rm. A removed command fails with a hint (verbs.go), and
+// TestVerbsAreUniform checks the names of new commands.
 //
 // # Selecting a broker
 //
@@ -60,7 +67,7 @@
 // terminates the process immediately.
 //
 // A failed write to standard output makes every command exit with 1 (stdout.go). The only exception
-// is a closed pipe in sub, cache watch and cache keys, which change nothing and are commonly piped
+// is a closed pipe in sub, cache watch and cache keys ls, which change nothing and are commonly piped
 // to a reader such as head.
 //
 // Start reading at run in main.go, then pub.go.

@@ -15,6 +15,9 @@ felix consists of two programs: [~felix~](#felix) is the client and administrati
 [~felixd~](#felixd) is the broker. This page is generated from their commands and has the same text as
 ~--help~. It assumes the terms in [Concepts](../getting-started/concepts.md).
 
+**Verbs.** ~ls~ lists objects, ~show~ prints one object, and ~rm~ removes one. The parts of an object have
+a noun of their own: ~felix cache keys rm~ removes a key, and ~felix cache rm~ removes the whole cache.
+
 **Choosing a broker.** Without ~--server~ or a saved context, ~felix~ uses the broker that you run on
 this machine. For a remote broker, ~--server~ is the address for publishing and consuming, and
 ~--admin~ is the address of its [HTTP API](http-api.md). ~felix context add~ saves both under a name.

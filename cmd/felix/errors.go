@@ -71,6 +71,12 @@ func replaceControlChars(text string) string {
 // flagError converts a flag parsing error to a usage error. For an invalid value, it keeps the
 // value and the flag name and drops the parser's details.
 func flagError(cmd *cobra.Command, err error) error {
+	if cmd.HasSubCommands() {
+		// The flag may be unknown only because the subcommand is.
+		if argsErr := cmd.ValidateArgs(cmd.Flags().Args()); argsErr != nil {
+			return argsErr
+		}
+	}
 	text := err.Error()
 	if argument, rest, ok := strings.Cut(text, " for "); ok && strings.HasPrefix(argument, "invalid argument ") {
 		name, _, _ := strings.Cut(rest, " flag:")
@@ -177,21 +183,21 @@ func explainClientError(err error) *userError {
 		p.exitCode = exitConflict
 		p.hint = hintShowUpgrade
 	case clientErr.Reason == wire.ReasonTenantQuota:
-		p.hint = "`felix tenant describe`"
+		p.hint = "`felix tenant show`"
 	case clientErr.Code == wire.CodeLimitExceeded:
-		p.hint = "`felix tenant describe` to see the quota, or `felix stream ls` to find a stream to remove"
+		p.hint = "`felix tenant show` to see the quota, or `felix stream ls` to find a stream to remove"
 	case errors.Is(err, client.ErrOverloaded):
 		p.exitCode = exitUnavailable
 		p.hint = "retry in a moment"
 	case errors.Is(err, client.ErrInvalid), errors.Is(err, client.ErrUnsupported):
 		p.exitCode = exitUsage
-		p.hint = fmt.Sprintf("`felix %s info %s`", resourceKind(clientErr), clientErr.Stream)
+		p.hint = fmt.Sprintf("`felix %s show %s`", resourceKind(clientErr), clientErr.Stream)
 		if record.CheckName(resourceKind(clientErr), clientErr.Stream) != nil {
 			p.hint = "`felix " + resourceKind(clientErr) + " ls`"
 		}
 	case errors.Is(err, client.ErrOutcomeUnknown) && resourceKind(clientErr) == "cache":
 		p.exitCode = exitUnavailable
-		p.hint = "check whether the change was applied with `felix cache keys " + clientErr.Stream + "` or a get of the key"
+		p.hint = "check whether the change was applied with `felix cache keys ls " + clientErr.Stream + "` or a get of the key"
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		p.exitCode = exitUnavailable
 		p.hint = "check whether the record was stored with `felix sub " + clientErr.Stream + " --from earliest`"

@@ -30,8 +30,8 @@ type deadLetter struct {
 
 func (a *app) groupCommand() *cobra.Command {
 	return parentCommand("group", "Manage consumer groups",
-		a.groupCreateCommand(), a.groupListCommand(), a.groupDescribeCommand(), a.groupPollCommand(),
-		a.groupSeekCommand(), a.groupRemoveCommand(), a.deadLettersCommand())
+		a.groupCreateCommand(), a.groupListCommand(), a.groupShowCommand(), a.groupPollCommand(),
+		a.groupResetCommand(), a.groupRemoveCommand(), a.deadLettersCommand())
 }
 
 // groupSubcommand returns a command that takes a stream and a group as arguments. It passes the
@@ -186,9 +186,8 @@ var groupStatsHeaders = []string{
 
 func (a *app) groupListCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:     "ls STREAM",
-		Aliases: []string{"list"},
-		Short:   "List the consumer groups of a stream",
+		Use:   "ls STREAM",
+		Short: "List the consumer groups of a stream",
 		Long: `List the consumer groups of a stream and their unacknowledged records.
 
   ORDERING      key if the records of each key are delivered in order, otherwise none
@@ -203,7 +202,7 @@ func (a *app) groupListCommand() *cobra.Command {
   LOST          records lost to retention or corruption before they were acknowledged
 
 A Kafka consumer group is listed as kafka:ID, with the ordering "partition". Its LAG counts the
-records after its committed offsets. Use kafka-consumer-groups.sh to move or delete it.`,
+records after its committed offsets. Use kafka-consumer-groups.sh to delete it.`,
 		Args:              requireArgCount(1, 1, "the name of a stream"),
 		Annotations:       map[string]string{outputFormatsAnnotation: listOutputFormats},
 		ValidArgsFunction: a.completeStreamName,
@@ -229,7 +228,7 @@ records after its committed offsets. Use kafka-consumer-groups.sh to move or del
 	return cmd
 }
 
-func (a *app) groupDescribeCommand() *cobra.Command {
+func (a *app) groupShowCommand() *cobra.Command {
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		var g api.Group
 		if _, err := c.do(cmd.Context(), http.MethodGet, path, nil, &g); err != nil {
@@ -264,7 +263,7 @@ func (a *app) groupDescribeCommand() *cobra.Command {
 		fmt.Fprintln(a.stdout)
 		return printTable(a.stdout, append([]string{"SHARD", "POSITION", "TAIL"}, groupStatsHeaders...), rows)
 	}
-	return a.groupSubcommand("describe", "Show a consumer group's position and lag in each shard", readAccess, run)
+	return a.groupSubcommand("show", "Show a consumer group's position and lag in each shard", readAccess, run)
 }
 
 // explainGroupRejection converts an *api.Error about a consumer group to a *userError, and returns
@@ -277,7 +276,7 @@ func explainGroupRejection(err error, outcome, stream, group string) error {
 	return err
 }
 
-func (a *app) groupSeekCommand() *cobra.Command {
+func (a *app) groupResetCommand() *cobra.Command {
 	var to string
 	var shard uint32
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
@@ -289,16 +288,16 @@ func (a *app) groupSeekCommand() *cobra.Command {
 			body["shard"] = shard
 		}
 		var g api.Group
-		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/seek", body, &g); err != nil {
+		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/reset", body, &g); err != nil {
 			return explainGroupRejection(err, "was not moved", stream, name)
 		}
 		return a.printDataOrText(g, "moved group %s of stream %s to %s; lag: %s\n",
 			name, stream, to, humanize.Comma(int64(g.Lag)))
 	}
-	cmd := a.groupSubcommand("seek", "Move a consumer group to another position", writeAccess, run)
+	cmd := a.groupSubcommand("reset", "Move a consumer group to another position", writeAccess, run)
 	cmd.Long = "Move a consumer group to another position. Its consumers lose their leases; dead letters are kept.\n" +
 		"A Kafka group, which is named kafka:ID, can be moved only while it has no members."
-	cmd.Example = "  felix group seek orders mail --to latest\n  felix group seek orders mail --to -2h"
+	cmd.Example = "  felix group reset orders mail --to latest\n  felix group reset orders mail --to -2h"
 	cmd.Flags().StringVar(&to, "to", "", "new position: "+streamPositionHelp)
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "apply to this shard only (default: all shards)")
 	return cmd
@@ -341,7 +340,7 @@ func (a *app) deadLettersCommand() *cobra.Command {
 	}
 	ls := a.groupSubcommand("ls", "List a consumer group's dead letters", readAccess, run)
 	ls.Annotations[outputFormatsAnnotation] = listOutputFormats
-	return parentCommand("dead-letters", "List, redrive or discard a consumer group's dead letters", ls,
+	return collectionCommand("dead-letters", "List, redrive or discard a consumer group's dead letters", ls,
 		a.redriveOrDiscardCommand("redrive", "Redeliver dead letters to the group", "redrove"),
 		a.redriveOrDiscardCommand("discard", "Discard dead letters", "discarded"))
 }

@@ -233,30 +233,6 @@ func (a *app) chooseOutputFormat(cmd *cobra.Command) error {
 	return nil
 }
 
-// parentCommand returns a command that only groups subcommands.
-func parentCommand(use, short string, subcommands ...*cobra.Command) *cobra.Command {
-	cmd := &cobra.Command{
-		Use: use, Short: short, Args: rejectUnknownSubcommand,
-		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
-	}
-	cmd.AddCommand(subcommands...)
-	return cmd
-}
-
-// rejectUnknownSubcommand validates the arguments of a parent command. It rejects any argument and
-// suggests the most similar subcommand.
-func rejectUnknownSubcommand(cmd *cobra.Command, args []string) error {
-	if len(args) == 0 {
-		return nil
-	}
-	p := usageError(cmd, fmt.Sprintf("unknown command %q", args[0]))
-	cmd.SuggestionsMinimumDistance = 2
-	if near := cmd.SuggestionsFor(args[0]); len(near) > 0 {
-		p.hint = "`" + cmd.CommandPath() + " " + near[0] + " --help`"
-	}
-	return p
-}
-
 // requireArgCount returns a validator for the number of arguments. A negative maxArgs means no
 // limit. description names the expected arguments in the error message.
 func requireArgCount(minArgs, maxArgs int, description string) cobra.PositionalArgs {

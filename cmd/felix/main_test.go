@@ -136,10 +136,10 @@ func TestStreamScenario(t *testing.T) {
 	step("", "stream", "ls", "-o", "json")
 	step("", "stream", "ls", "-o", "wide")
 	step("", "stream", "ls", "-o", "csv")
-	step("", "stream", "info", "trail", "-o", "yaml")
-	step("", "stream", "info", "events")
-	step("", "stream", "info", "events", "-o", "json")
-	step("", "stream", "info", "audit")
+	step("", "stream", "show", "trail", "-o", "yaml")
+	step("", "stream", "show", "events")
+	step("", "stream", "show", "events", "-o", "json")
+	step("", "stream", "show", "audit")
 	step("", "stream", "set", "audit", "--fsync", "none", "--on-slow", "catch_up", "--retention", "1h")
 	step("", "stream", "set", "audit", "--retention-bytes", "10MiB", "-o", "json")
 	step("", "stream", "set", "audit", "--retention", "0")
@@ -382,7 +382,7 @@ func TestStreamContents(t *testing.T) {
 	if got := words(f.mustRun("", "stream", "ls", "--no-headers")); !strings.HasPrefix(got, "orders 1 3 ") {
 		t.Errorf("ls: %s", got)
 	}
-	if got := words(f.mustRun("", "stream", "info", "orders")); !strings.Contains(got, " OLDEST NEWEST 0 3 ") || !strings.Contains(got, " B 0 2 20") {
+	if got := words(f.mustRun("", "stream", "show", "orders")); !strings.Contains(got, " OLDEST NEWEST 0 3 ") || !strings.Contains(got, " B 0 2 20") {
 		t.Errorf("info: %s", got)
 	}
 	for _, step := range [][2]string{{"trim orders --before 1h", "3"}, {"trim orders --before 2 --shard 0", "1"}, {"purge orders --yes", "0"}} {

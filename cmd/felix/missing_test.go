@@ -15,38 +15,39 @@ func TestCommandsDoNotCreateMissingObjects(t *testing.T) {
 	u.run(exitOK, "stream create jobs --shards 2")
 	u.run(exitOK, "pub jobs one")
 	for _, line := range []string{
-		"group seek jobs typo1 --to latest",
-		"group seek jobs typo2 --to 0 --shard 1",
-		"group describe jobs typo",
+		"group reset jobs typo1 --to latest",
+		"group reset jobs typo2 --to 0 --shard 1",
+		"group show jobs typo",
 		"group rm jobs typo --yes",
 		"group dead-letters ls jobs typo",
 		"group dead-letters redrive jobs typo --all",
 		"group dead-letters redrive jobs typo --offset 0 --shard 0",
 		"group dead-letters discard jobs typo --offset 0 --shard 0",
 		"subscription reset jobs typo1 --to latest",
-		"subscription describe jobs typo",
+		"subscription show jobs typo",
 		"subscription rm jobs typo --yes",
 		"group create typo g",
-		"group seek typo g --to latest",
+		"group reset typo g --to latest",
 		"group ls typo",
 		"subscription ls typo",
 		"subscription reset typo s --to latest",
-		"stream info typo",
+		"stream show typo",
 		"stream set typo --shards 2",
 		"stream trim typo --before 1h",
 		"stream purge typo --yes",
 		"stream rm typo --yes",
 		"sub typo --until-end",
 		"shard move typo 0 --core 0",
-		"cache info typo",
+		"cache show typo",
 		"cache rm typo --yes",
 		"cache get typo1 k",
-		"cache del typo2 k",
-		"cache keys typo3",
+		"cache keys rm typo2 k",
+		"cache keys ls typo3",
 		"counter get typo4 k",
-		"counter del typo5 k",
+		"counter rm typo5 k",
 		"counter ls typo6",
-		"tenant describe typo",
+		"tenant show typo",
+		"tenant rm typo --yes",
 		"tenant quota typo --streams 5",
 		"key rotate typo",
 		"key rm typo",
@@ -70,8 +71,8 @@ func TestCacheCommandsReportMissingCacheWithoutAdminListener(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	u := user{t: t, environ: f.environ}
 	for _, line := range []string{
-		"cache get typo1 k", "cache del typo2 k", "cache keys typo3",
-		"counter get typo4 k", "counter del typo5 k", "counter ls typo6",
+		"cache get typo1 k", "cache keys rm typo2 k", "cache keys ls typo3",
+		"counter get typo4 k", "counter rm typo5 k", "counter ls typo6",
 	} {
 		u.run(exitNotFound, "%s --admin 127.0.0.1:1", line)
 	}
@@ -89,8 +90,8 @@ func TestCacheCommandsWithOnlyWritePermission(t *testing.T) {
 	socket := f.broker.ReadyInfo().AdminSocket
 	u.run(exitOK, "key create writer --role cache.write --cache c --out %s --admin %s", keyFile, socket)
 	for _, want := range []string{"deleted k", "key k does not exist"} {
-		if got := u.run(exitOK, "cache del c k --key-file %s", keyFile); !strings.Contains(got, want) {
-			t.Errorf("cache del printed %q, want %q", got, want)
+		if got := u.run(exitOK, "cache keys rm c k --key-file %s", keyFile); !strings.Contains(got, want) {
+			t.Errorf("cache keys rm printed %q, want %q", got, want)
 		}
 	}
 	_, _, got := runCommand(t.Context(), u.environ, "", "counter", "add", "c", "n", "1", "--key-file", keyFile)

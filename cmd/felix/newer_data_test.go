@@ -29,7 +29,7 @@ func TestOfflineCommandsLeaveNewerDataUntouched(t *testing.T) {
 	const cause = "the cluster version is 999"
 	golden.CheckUnchanged(t, data, func() {
 		for _, path := range []string{data, data + "/lanes", data + "/lanes/lane-0/", data + "/lanes/lane-1", elsewhere + "/link"} {
-			for _, command := range []string{"inspect", "verify", "dump", "catalog rebuild"} {
+			for _, command := range []string{"show", "verify", "dump", "catalog rebuild"} {
 				wantAll(t, u.run(exitFailure, "wal %s %s", command, path), cause, "install a newer release")
 			}
 		}

@@ -190,7 +190,7 @@ func TestNoCommandSucceedsAfterAFailedWrite(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.mustRun("", "pub", "orders", "a")
 	for _, command := range []string{
-		"--help", "stream", "--version", "version", "completion bash", "stream ls", "stream info orders", "top --once",
+		"--help", "stream", "--version", "version", "completion bash", "stream ls", "stream show orders", "top --once",
 		"pub orders a b --acks each", "pub orders a", "counter add visits home 1", "explain",
 	} {
 		for _, cause := range []error{syscall.ENOSPC, syscall.EPIPE} {

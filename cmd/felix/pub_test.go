@@ -37,7 +37,7 @@ func TestStreamCompression(t *testing.T) {
 			t.Errorf("--compression %s printed %q", step[1], confirmation)
 		}
 		f.mustRun("", "pub", "logs", strings.Repeat("x", 1000))
-		if got := f.mustRun("", "stream", "info", "logs"); !strings.Contains(got, step[1]+"; compression ratio") {
+		if got := f.mustRun("", "stream", "show", "logs"); !strings.Contains(got, step[1]+"; compression ratio") {
 			t.Errorf("after %v:\n%s", step, got)
 		}
 	}
@@ -47,7 +47,7 @@ func TestStreamTimestampType(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	for _, step := range [][2]string{{"create", "LogAppendTime"}, {"set", "CreateTime"}, {"set", "LogAppendTime"}} {
 		f.mustRun("", "stream", step[0], "orders", "--timestamp-type", step[1])
-		got := f.mustRun("", "stream", "info", "orders")
+		got := f.mustRun("", "stream", "show", "orders")
 		if strings.Contains(got, "LogAppendTime") != (step[1] == "LogAppendTime") {
 			t.Errorf("after %v:\n%s", step, got)
 		}

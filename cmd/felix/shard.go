@@ -18,8 +18,9 @@ import (
 const shardMovesPath = "/v1/shard-moves"
 
 func (a *app) shardCommand() *cobra.Command {
+	moves := collectionCommand("moves", "List the moves of shards", a.shardMovesListCommand())
 	cmd := parentCommand("shard", "Show where shards are, and move them to other cores or brokers",
-		a.shardListCommand(), a.shardMoveCommand(), a.shardMovesCommand(), a.shardCancelCommand())
+		a.shardListCommand(), a.shardMoveCommand(), moves, a.shardCancelCommand())
 	cmd.Aliases = []string{"shards"}
 	return cmd
 }
@@ -43,7 +44,6 @@ func (a *app) shardListCommand() *cobra.Command {
 					}
 				})
 		})
-	cmd.Aliases = []string{"list"}
 	addNoHeadersFlag(cmd)
 	return cmd
 }
@@ -103,7 +103,7 @@ func (a *app) shardMoveCommand() *cobra.Command {
 			case dryRun:
 				return a.printDataOrText(result, "%s%s", formatMovePlan(result.Move), dryRunNotice)
 			case noWait:
-				return a.printDataOrText(result, "%sto see the progress, run `felix shard moves`\n", formatMovePlan(result.Move))
+				return a.printDataOrText(result, "%sto see the progress, run `felix shard moves ls`\n", formatMovePlan(result.Move))
 			}
 			fmt.Fprint(a.stderr, formatMovePlan(result.Move))
 			move, err := a.awaitMove(cmd, *result.Move)
@@ -187,8 +187,8 @@ func (a *app) awaitMove(cmd *cobra.Command, move api.ShardMove) (api.ShardMove, 
 	return move, nil
 }
 
-func (a *app) shardMovesCommand() *cobra.Command {
-	cmd := simpleCommand("moves", "List the running moves of all tenants, and the latest finished moves", 0,
+func (a *app) shardMovesListCommand() *cobra.Command {
+	cmd := simpleCommand("ls", "List the running moves of all tenants, and the latest finished moves", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			moves, err := fetchAllPages[api.ShardMove](cmd.Context(), a.newAdminClient(cmd, readAccess),
 				shardMovesPath, url.Values{})

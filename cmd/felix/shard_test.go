@@ -27,14 +27,14 @@ func TestShardMove(t *testing.T) {
 		want     string
 	}{
 		{"move orders 0 --dry-run --core " + to, true, "size: "},
-		{"moves", true, "No shard has moved"},
+		{"moves ls", true, "No shard has moved"},
 		{"move orders 0", false, "exactly one of"},
 		{"move orders 0 --core 7", false, "core 7 does not exist"},
 		{"move orders 0 --lane 7", false, "lane 7"},
 		{"move orders 0 --to elsewhere", false, `no broker named "elsewhere"`},
 		{"move orders 0 --core " + to, true, "moved shard 0 of stream orders"},
 		{"move orders 0 --core " + to, true, "is already in lane"},
-		{"moves", true, "done"},
+		{"moves ls", true, "done"},
 		{"cancel orders 0", false, "is not moving"},
 	} {
 		code, stdout, stderr := runCommand(t.Context(), f.environ, "", strings.Fields("shard "+step.args)...)

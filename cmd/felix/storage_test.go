@@ -80,8 +80,8 @@ func TestStorageCompactForcesAPassByKey(t *testing.T) {
 	if names := filesContaining(t, dir, "erased-"); names != nil {
 		t.Errorf("a superseded value remains in %q", names)
 	}
-	wantAll(t, f.mustRun("", "stream", "info", "users"), "UNCOMPACTED", "LAST PASS", " 0 B")
+	wantAll(t, f.mustRun("", "stream", "show", "users"), "UNCOMPACTED", "LAST PASS", " 0 B")
 	f.broker.Close()
-	wantAll(t, f.mustRun("", "wal", "inspect", dir), "0 compacted chunks")
+	wantAll(t, f.mustRun("", "wal", "show", dir), "0 compacted chunks")
 	f.mustRun("", "wal", "verify", dir)
 }

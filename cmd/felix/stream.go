@@ -30,7 +30,7 @@ var slowSubscriberPolicies = []string{"catch_up", "drop_new", "drop_old", "block
 
 func (a *app) streamCommand() *cobra.Command {
 	return parentCommand("stream", "Manage streams",
-		a.streamCreateCommand(), a.streamListCommand(), a.streamInfoCommand(), a.streamSetCommand(),
+		a.streamCreateCommand(), a.streamListCommand(), a.streamShowCommand(), a.streamSetCommand(),
 		a.streamTrimCommand(), a.streamPurgeCommand(), a.removeResourceCommand("stream", "records"))
 }
 
@@ -310,8 +310,8 @@ func (a *app) streamListCommand() *cobra.Command {
 	return cmd
 }
 
-func (a *app) streamInfoCommand() *cobra.Command {
-	return a.streamSubcommand("info NAME", "Show a stream's settings and the contents of its shards", func(cmd *cobra.Command, name string) error {
+func (a *app) streamShowCommand() *cobra.Command {
+	return a.streamSubcommand("show NAME", "Show a stream's settings and the contents of its shards", func(cmd *cobra.Command, name string) error {
 		c := a.newAdminClient(cmd, readAccess)
 		s, err := a.getStream(cmd.Context(), c, name)
 		if err != nil {

@@ -20,7 +20,7 @@ func TestStreamCompactionFlags(t *testing.T) {
 		{"set users --compact --retention forever", "compact;"},
 	} {
 		f.mustRun("", strings.Fields("stream "+step[0])...)
-		if got := f.mustRun("", "stream", "info", "users"); !strings.Contains(got, step[1]) {
+		if got := f.mustRun("", "stream", "show", "users"); !strings.Contains(got, step[1]) {
 			t.Errorf("after %q, want %q in:\n%s", step[0], step[1], got)
 		}
 	}

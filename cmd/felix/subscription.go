@@ -15,7 +15,7 @@ import (
 
 func (a *app) subscriptionCommand() *cobra.Command {
 	cmd := parentCommand("subscription", "Inspect subscriptions, and manage named subscriptions",
-		a.subscriptionListCommand(), a.subscriptionDescribeCommand(), a.subscriptionResetCommand(),
+		a.subscriptionListCommand(), a.subscriptionShowCommand(), a.subscriptionResetCommand(),
 		a.subscriptionRemoveCommand())
 	cmd.Aliases = []string{"subscriptions"}
 	return cmd
@@ -24,9 +24,8 @@ func (a *app) subscriptionCommand() *cobra.Command {
 func (a *app) subscriptionListCommand() *cobra.Command {
 	var dropping, named bool
 	cmd := &cobra.Command{
-		Use:     "ls [STREAM]",
-		Aliases: []string{"list"},
-		Short:   "List the subscriptions of the namespace, or of one stream",
+		Use:   "ls [STREAM]",
+		Short: "List the subscriptions of the namespace, or of one stream",
 		Long: `List subscriptions. A client has one subscription for each shard that it reads.
 
 STATE is one of:

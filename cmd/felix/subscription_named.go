@@ -55,7 +55,7 @@ func (a *app) listNamedSubscriptions(cmd *cobra.Command, c *adminClient, stream 
 	})
 }
 
-func (a *app) subscriptionDescribeCommand() *cobra.Command {
+func (a *app) subscriptionShowCommand() *cobra.Command {
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		var s api.NamedSubscription
 		if _, err := c.do(cmd.Context(), http.MethodGet, path, nil, &s); err != nil {
@@ -74,7 +74,7 @@ func (a *app) subscriptionDescribeCommand() *cobra.Command {
 		}
 		return printTable(a.stdout, []string{"SHARD", "POSITION", "TAIL", "LAG"}, rows)
 	}
-	return a.namedSubcommand("describe", "Show a named subscription's position and lag in each shard", readAccess, run)
+	return a.namedSubcommand("show", "Show a named subscription's position and lag in each shard", readAccess, run)
 }
 
 func (a *app) subscriptionResetCommand() *cobra.Command {

@@ -19,7 +19,7 @@ func TestNamedSubscriptionScenario(t *testing.T) {
 	step("", "subscription", "ls", "orders", "--named")
 	step("", "pub", "orders", "one", "two", "three")
 	step("", "sub", "orders", "--name", "report", "--count", "2")
-	step("", "subscription", "describe", "orders", "report")
+	step("", "subscription", "show", "orders", "report")
 	step("", "sub", "orders", "--name", "report", "--until-end")
 	step("", "sub", "orders", "--name", "new", "--from", "latest", "--until-end")
 	step("", "sub", "orders", "--name=", "--until-end")

@@ -25,7 +25,8 @@ func (a *app) tenantCommand() *cobra.Command {
 	}
 	return parentCommand("tenant", "Manage tenants and their quotas",
 		simpleCommand("create NAME", "Create a tenant", 1, a.createTenant), listCommand("List the tenants", a.listTenants),
-		simpleCommand("describe [NAME]", "Show a tenant's usage and quota", 0, a.updateAndShowQuota), quota)
+		simpleCommand("show [NAME]", "Show a tenant's usage and quota", 0, a.updateAndShowQuota), quota,
+		a.tenantRemoveCommand())
 }
 
 func (a *app) createTenant(cmd *cobra.Command, args []string) error {
@@ -42,6 +43,27 @@ func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
 	}
 	return printSanitizedList(a, cmd, all, "No tenants. Create one: `felix tenant create acme`", "TENANT NAME",
 		func(t api.Tenant) []string { return []string{t.TenantID, t.DisplayName} })
+}
+
+func (a *app) tenantRemoveCommand() *cobra.Command {
+	const contents = "namespaces, streams, caches, keys and permissions"
+	var yes bool
+	cmd := simpleCommand("rm NAME", "Remove a tenant and its "+contents, 1, func(cmd *cobra.Command, args []string) error {
+		c, name := a.newAdminClient(cmd, writeAccess), args[0]
+		if !yes {
+			if _, err := c.do(cmd.Context(), http.MethodGet, api.TenantPath(name), nil, nil); err != nil {
+				return err
+			}
+			target := fmt.Sprintf("tenant %s at %s with all its %s", name, c.brokerAddr, contents)
+			if err := a.confirmRemoval(cmd, name, target); err != nil {
+				return err
+			}
+		}
+		_, err := c.do(cmd.Context(), http.MethodDelete, api.TenantPath(name), nil, nil)
+		return a.printUnlessError(err, removalResult{name, c.brokerAddr}, "removed tenant %s at %s\n", name, c.brokerAddr)
+	})
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
+	return cmd
 }
 
 // A quotaRow describes one limit of a tenant's quota and its current usage.

@@ -89,14 +89,14 @@ func incidentStatus(round int) *health.Status {
 		Description: "billing is 4 min 10 s behind on payments, shard 3",
 		Impact:      "It reads 0 records/s where 301 arrive. Nothing is lost before Sunday 03:07 UTC, when retention reaches it.",
 		Advice:      "Start more workers of billing.", Evidence: []string{"consumer group, served by fx-1"},
-		SuggestedCommand: "felix group info payments billing",
+		SuggestedCommand: "felix group show payments billing",
 	}, {
 		Code: health.DiskSlow, Severity: health.SeveritySoon, Since: incidentTime.Add(-7 * time.Minute), Broker: "fx-2",
 		Description: "disk of fx-2 needs 8.4 ms for a sync, usually 0.30 ms", SuggestedCommand: "felix cluster drain fx-2",
 	}, {
 		Code: health.ShardHot, Severity: health.SeveritySoon, Since: incidentTime.Add(-3 * time.Hour), StreamName: streamName("clicks"),
 		Shard: new(uint32(5)), HotKeys: keys, Description: "shard 5 of clicks takes 58 % of its records",
-		SuggestedCommand: "felix stream info clicks",
+		SuggestedCommand: "felix stream show clicks",
 	}}
 	return s
 }
@@ -182,7 +182,7 @@ func TestTopPicture(t *testing.T) {
 func TestTopKeys(t *testing.T) {
 	term := openTerminal(t, 80, 24, newFakeAdmin(t, incidentStatus(0)).environ, "top")
 	term.press("", lastLine)
-	term.press("\r", "subscriber-lag, act now", "Nothing is lost", "served by fx-1", "felix group info payments billing")
+	term.press("\r", "subscriber-lag, act now", "Nothing is lost", "served by fx-1", "felix group show payments billing")
 	term.press("c", "SUBSCRIBER", "billing")
 	term.press("b", "\n\nBROKER", "fx-3")
 	term.press("f", "BASELINE", "740,000/s")

@@ -43,9 +43,8 @@ func (a *app) transactionCommand() *cobra.Command {
 func (a *app) transactionListCommand() *cobra.Command {
 	var all bool
 	cmd := &cobra.Command{
-		Use:     "ls",
-		Aliases: []string{"list"},
-		Short:   "List the unfinished transactions of the namespace",
+		Use:   "ls",
+		Short: "List the unfinished transactions of the namespace",
 		Long: `List the unfinished transactions of the namespace in the whole cluster.
 
 STATE is one of:
@@ -131,9 +130,7 @@ func (a *app) transactionShowCommand() *cobra.Command {
 		fmt.Fprintln(a.stdout)
 		return printTable(a.stdout, []string{"KIND", "STREAM OR GROUP", "SHARD"}, rows)
 	}
-	cmd := a.transactionSubcommand("show", "Show a transaction and its participants", &native, run)
-	cmd.Aliases = []string{"describe", "info"}
-	return cmd
+	return a.transactionSubcommand("show", "Show a transaction and its participants", &native, run)
 }
 
 func (a *app) transactionAbortCommand() *cobra.Command {

@@ -67,7 +67,7 @@ func TestCommandsTolerateNewerBroker(t *testing.T) {
 	})
 	for command, want := range map[string]string{
 		"stream ls":          "orders",
-		"stream info orders": "later",
+		"stream show orders": "later",
 		"tenant ls":          "default",
 		"tenant quota":       "LIMIT",
 		"top":                "A later text.",
@@ -112,7 +112,7 @@ func TestCommandsReportOlderBroker(t *testing.T) {
 		}
 		next.ServeHTTP(w, r)
 	})
-	for _, command := range []string{"tenant ls", "tenant create shop", "stream create orders", "stream info orders"} {
+	for _, command := range []string{"tenant ls", "tenant create shop", "stream create orders", "stream show orders"} {
 		code, _, stderr := runCommand(t.Context(), f.environ, "", strings.Fields(command)...)
 		if code != exitFailure || !strings.Contains(stderr, "the broker is too old") {
 			t.Errorf("felix %s: exit code %d\n%s", command, code, stderr)

@@ -33,12 +33,12 @@ const (
 
 func (a *app) walCommand() *cobra.Command {
 	cmd := parentCommand("wal", "Inspect the write-ahead log in a data directory, without a broker",
-		a.walInspectCommand(), a.walVerifyCommand(), a.walDumpCommand(),
+		a.walShowCommand(), a.walVerifyCommand(), a.walDumpCommand(),
 		parentCommand("catalog", "Rebuild a lost catalog from the log", a.walCatalogRebuildCommand()))
 	cmd.Long = `Read the write-ahead log in a felixd data directory, or in a single lane directory. Only
 "catalog rebuild" modifies files.
 
-Inspect and dump work while a broker is running, although the end of the log may then change. Verify
+Show and dump work while a broker is running, although the end of the log may then change. Verify
 needs exclusive access, because a write in progress would look like corruption.`
 	return cmd
 }
@@ -129,7 +129,7 @@ func (a *app) warnIfInUse(lanes []laneDir) {
 // broker with process ID holderPID is using it.
 func dataDirInUseError(summary, holderPID, dir string) error {
 	return &userError{exitConflict, summary, fmt.Sprintf("a broker (pid %s) is using %s", holderPID, dir),
-		"stop the broker or copy the directory first; `felix wal inspect " + shellQuote(dir) + "` works while it runs"}
+		"stop the broker or copy the directory first; `felix wal show " + shellQuote(dir) + "` works while it runs"}
 }
 
 // unreadableLaneError converts an error from package wal to a *userError.
@@ -149,11 +149,11 @@ func corruptionError(regions int) error {
 	}
 }
 
-func (a *app) walInspectCommand() *cobra.Command {
+func (a *app) walShowCommand() *cobra.Command {
 	return &cobra.Command{
-		Use:         "inspect DIR",
+		Use:         "show DIR",
 		Short:       "Show a log's segments, shards and known corruption",
-		Example:     "  felix wal inspect ./felix-data\n  felix wal inspect ./felix-data/lanes/lane-0 -o json",
+		Example:     "  felix wal show ./felix-data\n  felix wal show ./felix-data/lanes/lane-0 -o json",
 		Args:        requireArgCount(1, 1, "a directory"),
 		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"},
 		RunE: func(_ *cobra.Command, args []string) error {
@@ -340,7 +340,7 @@ func (a *app) walDumpCommand() *cobra.Command {
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if o.Shard == 0 && (from != 0 || to != 0) {
 				return usageError(cmd,
-					"--from and --to require --shard; `felix wal inspect "+shellQuote(args[0])+"` lists the shards")
+					"--from and --to require --shard; `felix wal show "+shellQuote(args[0])+"` lists the shards")
 			}
 			lanes, err := findLanes(args[0])
 			if err != nil {
@@ -374,7 +374,7 @@ func (a *app) walDumpCommand() *cobra.Command {
 		},
 	}
 	flags := cmd.Flags()
-	flags.Uint64Var(&o.Shard, "shard", 0, "only this shard, by its number in felix wal inspect")
+	flags.Uint64Var(&o.Shard, "shard", 0, "only this shard, by its number in felix wal show")
 	flags.Uint64Var(&from, "from", 0, "with --shard: start at this offset")
 	flags.Uint64Var(&to, "to", 0, "with --shard: stop before this offset (default: end of the log)")
 	flags.BoolVar(&o.IncludePayloads, "payloads", false, "also print the record payloads")

@@ -68,7 +68,7 @@ func TestWalReadsALog(t *testing.T) {
 	f := &fixture{t: t}
 	one := filepath.Join(dir, "lanes", "lane-1")
 
-	text := f.mustRun("", "wal", "inspect", dir)
+	text := f.mustRun("", "wal", "show", dir)
 	for _, want := range []string{"lane 0 in " + filepath.Join(dir, "lanes", "lane-0") + ": format ", "lane 1 in " + one, "  SEGMENT ", "  SHARD ", "[0, 20)"} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is missing in:\n%s", want, text)
@@ -81,13 +81,13 @@ func TestWalReadsALog(t *testing.T) {
 		t.Errorf("the log of the group is missing in:\n%s", text)
 	}
 	var inspected struct{ Lanes []wal.Inspection }
-	if err := json.Unmarshal([]byte(f.mustRun("", "wal", "inspect", dir, "-o", "json")), &inspected); err != nil || len(inspected.Lanes) != 2 || inspected.Lanes[1].Lane != 1 {
+	if err := json.Unmarshal([]byte(f.mustRun("", "wal", "show", dir, "-o", "json")), &inspected); err != nil || len(inspected.Lanes) != 2 || inspected.Lanes[1].Lane != 1 {
 		t.Errorf("%+v, %v", inspected, err)
 	}
-	if text := f.mustRun("", "wal", "inspect", one); strings.Contains(text, "lane-0") || strings.Count(text, "[0, 20)") != 2 {
+	if text := f.mustRun("", "wal", "show", one); strings.Contains(text, "lane-0") || strings.Count(text, "[0, 20)") != 2 {
 		t.Errorf("one lane:\n%s", text)
 	}
-	if text := f.mustRun("", "wal", "inspect", filepath.Join(dir, "lanes")); strings.Count(text, "[0, 20)") != 4 {
+	if text := f.mustRun("", "wal", "show", filepath.Join(dir, "lanes")); strings.Count(text, "[0, 20)") != 4 {
 		t.Errorf("the directory of the lanes:\n%s", text)
 	}
 
@@ -175,7 +175,7 @@ func TestWalFindsCorruption(t *testing.T) {
 func TestWalWithRunningBroker(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.mustRun("", "pub", "orders", "hello")
-	for _, verb := range []string{"inspect", "dump"} {
+	for _, verb := range []string{"show", "dump"} {
 		code, stdout, stderr := runCommand(t.Context(), nil, "", "wal", verb, f.broker.DataDir())
 		if want := fmt.Sprintf("felix: a broker (pid %d) is using this log, so its end may change\n", os.Getpid()); code != exitOK || stdout == "" || stderr != want {
 			t.Errorf("%s: exit code %d\n%s%s", verb, code, stdout, stderr)
@@ -227,7 +227,7 @@ func TestWalNamesAnUnreadableLane(t *testing.T) {
 		must(t, os.Remove(segment))
 		must(t, os.Symlink(segment, segment)) // Even root cannot open a link to itself.
 	}
-	for _, command := range []string{"inspect", "verify", "dump"} {
+	for _, command := range []string{"show", "verify", "dump"} {
 		output := newUser(t).run(exitFailure, "wal %s %s", command, lane)
 		wantAll(t, output, "cannot read the log", lane+": ", "use a backup")
 	}

@@ -250,7 +250,7 @@ func (v *View) PinLeader(id uint64, name string) (*Step, error) {
 	case err != nil:
 		return nil, err
 	case v.Lane(id) == nil || id == replicate.CatalogLane:
-		return nil, fmt.Errorf("lane %w: %d; `felix cluster lanes` lists them", ErrNotFound, id)
+		return nil, fmt.Errorf("lane %w: %d; `felix cluster lanes ls` lists them", ErrNotFound, id)
 	case n.State != Active:
 		return rejectf("%s is %s; choose an active node, or run `felix cluster undrain %[1]s`", name, n.State)
 	case v.NodeStatuses[n.ID] == nil:
@@ -325,7 +325,7 @@ func (v *View) Recover(lost []string, coordinator NodeID) (*Step, error) {
 	}
 	if len(step.Lanes) == 0 {
 		return rejectf("every lane has a quorum, so there is nothing to recover; " +
-			"to remove a node that is permanently lost, run `felix cluster remove`")
+			"to remove a node that is permanently lost, run `felix cluster nodes rm`")
 	}
 	return step, nil
 }

@@ -40,7 +40,7 @@ func (v *View) FinalizeUpgrade(target compat.Version) (*Step, error) {
 	}
 	if len(unreachable) > 0 {
 		return rejectf("cluster version %d needs every broker, but %s cannot be reached; start each missing broker, "+
-			"or remove it with `felix cluster remove`", target, strings.Join(unreachable, ", "))
+			"or remove it with `felix cluster nodes rm`", target, strings.Join(unreachable, ", "))
 	}
 	return &Step{Layout{RequiredVersion: target}, fmt.Sprintf("cluster version %d is being finalized", target)}, nil
 }

@@ -193,7 +193,7 @@ func TestConsoleResetsGroups(t *testing.T) {
 	b.waitForText("#notice", "specify the shard")
 	b.enter("[name=shard]", "0\r")
 	b.waitForText("#changes td", "0|100|40|0|60")
-	s.want(200, "POST "+streams+"orders/groups/mail/seek", `{"start":"latest"}`)
+	s.want(200, "POST "+streams+"orders/groups/mail/reset", `{"start":"latest"}`)
 	b.click("#apply")
 	b.agree("receives 60 records again", "\t\r")
 	b.waitForText("#notice", "has moved since the preview")

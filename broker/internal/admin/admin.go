@@ -361,7 +361,6 @@ func (s *Server) registerRoutes() {
 	const group = stream + "/groups/{group}"
 	s.registerRoute("GET"+group, s.withAnyGroupHandler((*groupHandler).describe))
 	s.registerRoute("DELETE"+group, s.withAudit("delete_group", s.withGroupHandler((*groupHandler).remove)))
-	s.registerRoute("POST"+group+"/seek", s.withAudit("seek_group", s.withAnyGroupHandler((*groupHandler).seekGroup)))
 	s.registerRoute("GET"+group+"/reset", s.withAnyGroupHandler((*groupHandler).previewReset))
 	s.registerRoute("POST"+group+"/reset", s.withAudit("reset_group", s.withAnyGroupHandler((*groupHandler).reset)))
 	s.registerRoute("GET"+namespace+"/kafka-groups/{group}", s.getKafkaGroup)

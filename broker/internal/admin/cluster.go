@@ -98,7 +98,7 @@ func outOfSyncReason(report *api.ClusterReport) string {
 			inSync := lane.Leader != "" && replica.State == api.ReplicaInSync &&
 				replica.LagEntries <= cluster.LagThresholdEntries
 			if replica.Node == report.Self && !inSync {
-				return "this broker's replica of lane " + lane.Name + " is not in sync; run `felix cluster lanes`"
+				return "this broker's replica of lane " + lane.Name + " is not in sync; run `felix cluster lanes ls`"
 			}
 		}
 	}
@@ -122,7 +122,7 @@ func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
 		writeJSON(w, http.StatusOK, s.laneDetail(n.View(), id))
 		return
 	}
-	writeFailure(w, fmt.Errorf("lane %w: %q; `felix cluster lanes` lists them", placement.ErrNotFound, r.PathValue("lane")))
+	writeFailure(w, fmt.Errorf("lane %w: %q; `felix cluster lanes ls` lists them", placement.ErrNotFound, r.PathValue("lane")))
 }
 
 func (s *Server) postClusterCommand(w http.ResponseWriter, r *http.Request) {

@@ -89,7 +89,7 @@ func TestPartlyAppliedSeekReportsProgress(t *testing.T) {
 		}
 	}
 	f.do("POST", streams+"/s/groups", `{"group":"g","shard":1}`)
-	f.wantError("POST", streams+"/s/groups/g/seek", `{"start":"latest"}`,
+	f.wantError("POST", streams+"/s/groups/g/reset", `{"start":"latest"}`,
 		503, api.CodeIncomplete, "1 of 2", "shard 0")
 }
 

@@ -74,8 +74,7 @@
 //	/streams/S/records                        GET by offset, time, key or text; POST publishes a record
 //	/streams/S/records/SHARD/OFFSET/payload   GET; the complete payload, which a page may truncate
 //	/streams/S/groups[/G]                     GET, POST, DELETE; consumer groups
-//	/streams/S/groups/G/seek                  POST
-//	/streams/S/groups/G/reset                 GET previews a seek; POST applies the previewed positions
+//	/streams/S/groups/G/reset                 GET previews a reset; POST moves the group
 //	/kafka-groups/G                           GET; a Kafka group on all its topics, with the owners of the partitions
 //	/streams/S/groups/G/dead-letters          GET; POST to /redrive or /discard below it
 //

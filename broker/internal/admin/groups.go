@@ -366,20 +366,6 @@ func (c *groupHandler) create() {
 	c.writeGroup(status)
 }
 
-func (c *groupHandler) seekGroup() {
-	if isKafkaGroup(c.group) {
-		c.seekKafkaGroup()
-		return
-	}
-	var body api.GroupRequest
-	if !c.requireNativeGroup() || !readBody(c.w, c.r, &body) || !c.requireGroup() {
-		return
-	}
-	if _, ok := c.seek(&body, false); ok {
-		c.writeGroup(http.StatusOK)
-	}
-}
-
 // seek moves the group to the position in the request. With onlyIfNew, it skips the shards in which
 // the group already exists. The first result reports whether any shard was changed.
 func (c *groupHandler) seek(body *api.GroupRequest, onlyIfNew bool) (moved, ok bool) {

@@ -135,18 +135,20 @@ func TestGroups(t *testing.T) {
 	f.wantError("POST", path+"/x/dead-letters/redrive", `{"all":true}`, 404, "not_found", "group not found")
 	f.want("POST", path+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":1}`)
 	f.want("POST", path+"/g/dead-letters/discard", `{"all":true}`, 200, `{"changed":0}`)
-	check("moved", stableJSON("POST", path+"/g/seek", `{"offset":2,"shard":0}`, 200),
+	check("moved", stableJSON("POST", path+"/g/reset", `{"offset":2,"shard":0}`, 200),
 		`{"group":"g","lag":2,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":2,"position":2,"tail":4},{"shard":1}]}`)
-	check("moved to a time", stableJSON("POST", path+"/g/seek", `{"time":"1970-01-01T00:00:00Z"}`, 200),
+	check("moved to a time", stableJSON("POST", path+"/g/reset", `{"time":"1970-01-01T00:00:00Z"}`, 200),
 		`{"group":"g","lag":4,"max_in_flight":9,"retry_delays":["1s"],"shards":[{"lag":4,"tail":4},{"shard":1}]}`)
 
 	for _, rejected := range []struct{ path, body, word string }{
 		{"", `{"group":"a/b"}`, "group name"},
 		{"", `{"group":"g","retry_delays":["soon"]}`, "retry_delays"},
-		{"/g/seek", `{}`, "earliest or latest"},
-		{"/g/seek", `{"offset":1}`, "specify the shard"},
-		{"/g/seek", `{"offset":5,"shard":0}`, "offset 5"},
-		{"/g/seek", `{"start":"latest","shard":2}`, "from 0 to 1"},
+		{"/g/reset", `{}`, "earliest or latest"},
+		{"/g/reset", `{"start":"latest","shards":[{}]}`, "cannot be combined"},
+		{"/g/reset", `{"shard":0,"shards":[{}]}`, "cannot be combined"},
+		{"/g/reset", `{"offset":1}`, "specify the shard"},
+		{"/g/reset", `{"offset":5,"shard":0}`, "offset 5"},
+		{"/g/reset", `{"start":"latest","shard":2}`, "from 0 to 1"},
 		{"/g/dead-letters/discard", `{}`, "all: true"},
 		{"/g/dead-letters/discard", `{"all":true,"offset":1}`, "all: true"},
 	} {

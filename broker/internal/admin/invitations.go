@@ -108,7 +108,7 @@ func (s *Server) getOrPatchInvitation(w http.ResponseWriter, r *http.Request) {
 func (s *Server) revokeInvitation(w http.ResponseWriter, r *http.Request) {
 	v, err := s.config.Cluster.GetOrDecideInvitation(r.Context(), r.PathValue("invitation"), api.InvitationRevoked)
 	if err == nil && v.State == api.InvitationJoined {
-		err = fmt.Errorf("%w: %s has already joined with invitation %s; remove it with `felix cluster remove %[2]s`",
+		err = fmt.Errorf("%w: %s has already joined with invitation %s; remove it with `felix cluster nodes rm %[2]s`",
 			rbac.ErrConflict, v.JoinerName, v.ID)
 	}
 	writeResult(w, v, err)

@@ -391,17 +391,6 @@ var operationGroups = []operationGroup{{
 			kept.`,
 		idempotence: idempotentDelete,
 	}, {
-		route:   "POST " + groupPath + "/seek",
-		summary: "Move a consumer group",
-		description: `Moves the group to the position in ~start~, ~offset~ or ~time~. Its
-			consumers lose their leases, and its dead letters are kept. It fails with ~not_found~
-			if the group does not exist. A Kafka group needs cluster version 17 and a committed offset
-			for the stream, and the request fails with ~conflict~ while that group has members.`,
-		idempotence: `Repeating the request moves the group again, which can redeliver or skip
-			further records.`,
-		request:  api.GroupRequest{},
-		response: api.Group{},
-	}, {
 		route:   "GET " + groupPath + "/reset",
 		summary: "Preview a reset of a consumer group",
 		description: `Returns the group's current and new position in each shard, and the number of records
@@ -415,15 +404,20 @@ var operationGroups = []operationGroup{{
 		response: api.ResetPreview{},
 	}, {
 		route:   "POST " + groupPath + "/reset",
-		summary: "Apply a previewed reset",
-		description: `Moves the group to the given offsets. It fails with ~conflict~, and changes nothing, if
-			the group is no longer at the previewed offsets, or if it is a Kafka group with members. The offsets
-			of a Kafka group are checked and written in one step. A native group is checked first and then
-			moved like in a seek. Send several requests for more than 400 shards.`,
-		idempotence: `Repeating the request is safe, unless it has ~ignore_current_offsets~: it fails with
-			~conflict~ once the group has advanced from the new offsets.`,
-		query:   []parameter{incarnationParameter},
-		request: api.GroupResetRequest{},
+		summary: "Reset a consumer group",
+		description: `Moves the group to the position in ~start~, ~offset~ or ~time~, or to the offsets of a
+			preview in ~shards~. Its consumers lose their leases, and its dead letters are kept. It fails with
+			~not_found~ if the group does not exist. A Kafka group needs cluster version 17 and a committed offset
+			for the stream, and the request fails with ~conflict~ while that group has members. With ~shards~, it
+			also fails with ~conflict~, and changes nothing, if the group is no longer at the previewed offsets.
+			The offsets of a Kafka group are checked and written in one step. A native group is checked first and
+			then moved. Send several requests for more than 400 entries in ~shards~.`,
+		idempotence: `Repeating a request with ~shards~ is safe, unless it has ~ignore_current_offsets~: it fails
+			with ~conflict~ once the group has advanced from the new offsets. Repeating any other request moves the
+			group again, which can redeliver or skip further records.`,
+		query:    []parameter{incarnationParameter},
+		request:  api.GroupResetRequest{},
+		response: api.Group{},
 	}, {
 		route:   "GET " + namespacePath + "/kafka-groups/{group}",
 		summary: "Get a Kafka consumer group on all its topics",

@@ -143,7 +143,7 @@ func (c *groupHandler) failReset(err error) {
 	}
 }
 
-// parseResetTarget converts the query parameters of a preview to the body of the equivalent seek.
+// parseResetTarget converts the query parameters of a preview to a position.
 func parseResetTarget(r *http.Request) (*api.GroupRequest, error) {
 	target, index := &api.GroupRequest{Start: r.FormValue("start")}, -1
 	err := errors.Join(parseTimeParam(r, "time", &target.Time), parseIntParam(r, "shard", 0, math.MaxInt32, &index))
@@ -246,31 +246,54 @@ func (c *groupHandler) previewReset() {
 	writeResult(c.w, preview, err)
 }
 
+// reset moves the group to one position or to the offsets of a preview, and responds with the group's new state.
 func (c *groupHandler) reset() {
 	var body api.GroupResetRequest
 	if !readBody(c.w, c.r, &body) {
 		return
 	}
-	positions, _, ok := c.readPositions()
-	if !ok || !c.checkReset(body.Shards, positions) {
-		return
-	}
-	if isKafkaGroup(c.group) {
-		ok = c.resetKafkaGroup(&body, positions)
-	} else {
-		ok = c.resetNativeGroup(&body, positions)
+	target := api.GroupRequest{Start: body.Start, Offset: body.Offset, Time: body.Time, Shard: body.Shard}
+	var ok bool
+	switch {
+	case len(body.Shards) == 0:
+		ok = c.resetToTarget(&target)
+	case target != api.GroupRequest{}:
+		c.rejectInvalid("shards cannot be combined with start, offset, time or shard; give only one kind of position")
+	default:
+		ok = c.applyPreview(&body)
 	}
 	if ok {
-		c.w.WriteHeader(http.StatusNoContent)
+		c.describe()
 	}
+}
+
+// resetToTarget moves the group regardless of its current position. If it fails, it responds with an error.
+func (c *groupHandler) resetToTarget(target *api.GroupRequest) bool {
+	if isKafkaGroup(c.group) {
+		plan, positions, _, ok := c.planReset(target)
+		return ok && c.resetKafkaGroup(&api.GroupResetRequest{Shards: plan, IgnoreCurrentOffsets: true}, positions)
+	}
+	if !c.requireNativeGroup() || !c.requireGroup() {
+		return false
+	}
+	_, ok := c.seek(target, false)
+	return ok
+}
+
+// applyPreview moves the group to the offsets in body.Shards. If it fails, it responds with an error.
+func (c *groupHandler) applyPreview(body *api.GroupResetRequest) bool {
+	positions, _, ok := c.readPositions()
+	if !ok || !c.checkReset(body.Shards, positions) {
+		return false
+	}
+	if isKafkaGroup(c.group) {
+		return c.resetKafkaGroup(body, positions)
+	}
+	return c.resetNativeGroup(body, positions)
 }
 
 // checkReset reports whether the resets are valid. If not, it responds with an error.
 func (c *groupHandler) checkReset(resets []api.ShardReset, positions []groupPosition) bool {
-	if len(resets) == 0 {
-		c.rejectInvalid("shards is empty; give the shards of a preview")
-		return false
-	}
 	seen := make(map[uint32]bool)
 	for _, r := range resets {
 		switch {
@@ -332,16 +355,4 @@ func (c *groupHandler) resetKafkaGroup(body *api.GroupResetRequest, positions []
 		c.failReset(err)
 	}
 	return err == nil
-}
-
-// seekKafkaGroup plans and applies a reset in one request.
-func (c *groupHandler) seekKafkaGroup() {
-	var body api.GroupRequest
-	if !readBody(c.w, c.r, &body) {
-		return
-	}
-	plan, positions, _, ok := c.planReset(&body)
-	if ok && c.resetKafkaGroup(&api.GroupResetRequest{Shards: plan, IgnoreCurrentOffsets: true}, positions) {
-		c.describeKafkaGroup()
-	}
 }

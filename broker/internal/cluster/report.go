@@ -71,7 +71,7 @@ func remedyForUnreachable(v *placement.View, node placement.Node) string {
 	case v.Leader(v.Lane(replicate.CatalogLane)).ID != 0 && node.State == placement.Leaving:
 		return "it is being removed"
 	case v.Leader(v.Lane(replicate.CatalogLane)).ID != 0:
-		return "start it, or if it is permanently lost, run `felix cluster remove " + node.Name + "`"
+		return "start it, or if it is permanently lost, run `felix cluster nodes rm " + node.Name + "`"
 	}
 	var lost []string // A recovery requires that every unreachable node is named.
 	for _, other := range v.CurrentNodes() {
@@ -185,7 +185,7 @@ func (n *Node) describeLaneProblem(lane *placement.Lane, r *api.LaneReport) stri
 	} else if r.Health == api.LaneLeaderless {
 		text += "; if this persists and the missing brokers cannot be started, run `felix cluster recover --dry-run`"
 	} else if r.Shards > 0 {
-		text += fmt.Sprintf("; `felix cluster lanes %d` lists its shards", lane.ID)
+		text += fmt.Sprintf("; `felix cluster lanes show %d` lists its shards", lane.ID)
 	}
 	return text
 }

@@ -29,8 +29,8 @@ var unsupportedAPIs = map[kmsg.Key]string{
 	kmsg.AlterPartitionAssignments: "All shards of a lane have the same replicas. | Use `felix shard move`.",
 	kmsg.AlterClientQuotas:         "Quotas belong to tenants, not to users or client IDs. | Use `felix tenant`.",
 	kmsg.UpdateFeatures:            "Features follow the cluster version. | Use `felix cluster upgrade --finalize`.",
-	kmsg.UnregisterBroker:          "A removal has to move the broker's replicas. | Use `felix cluster remove`.",
-	kmsg.UnregisterController:      "felix has no separate controllers. | Use `felix cluster remove`.",
+	kmsg.UnregisterBroker:          "A removal has to move the broker's replicas. | Use `felix cluster nodes rm`.",
+	kmsg.UnregisterController:      "felix has no separate controllers. | Use `felix cluster nodes rm`.",
 
 	kmsg.CreateDelegationToken:   noTokens,
 	kmsg.RenewDelegationToken:    noTokens,

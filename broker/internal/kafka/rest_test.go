@@ -114,8 +114,8 @@ func testEveryBrokerDescribesAndResetsGroups(t *testing.T) {
 	name := url.PathEscape("kafka:" + url.PathEscape(id))
 	first.commitFirstPartition(id, 1, "orders", "refunds")
 	first.callREST(http.StatusCreated, "POST streams/orders/groups", api.GroupRequest{Group: "native"}, nil)
-	first.callREST(http.StatusOK, "POST streams/orders/groups/native/seek",
-		api.GroupRequest{Offset: new(uint64(1)), Shard: new(uint32)}, nil)
+	first.callREST(http.StatusOK, "POST streams/orders/groups/native/reset",
+		api.GroupResetRequest{Offset: new(uint64(1)), Shard: new(uint32)}, nil)
 
 	for _, b := range brokers {
 		for group, second := range map[string]string{name: "1 - 4 0 0\n", "native": "1 0 4 4 0\n"} {
@@ -142,13 +142,13 @@ func testEveryBrokerDescribesAndResetsGroups(t *testing.T) {
 		publish("orders", 0, 1) // the reset must not skip this record
 		first.callREST(http.StatusConflict, fmt.Sprint("POST ", path, "/reset?incarnation=", incarnation+1), toEnd, nil)
 		for _, b := range brokers { // a repetition is harmless
-			b.callREST(http.StatusNoContent, fmt.Sprint("POST ", path, "/reset?incarnation=", incarnation), toEnd, nil)
+			b.callREST(http.StatusOK, fmt.Sprint("POST ", path, "/reset?incarnation=", incarnation), toEnd, nil)
 			wantText(t, "the error", b.callREST(http.StatusConflict, "POST "+path+"/reset", toStart, nil), "has moved")
 		}
 		_, _, got := first.previewReset(path, "start=latest")
 		wantText(t, "the position after the reset", got, fmt.Sprintf("0 %d %d 1 0\n1 4 4 0 0\n", 5+i, 6+i))
 		toStart.IgnoreCurrentOffsets = true
-		first.callREST(http.StatusNoContent, "POST "+path+"/reset", toStart, nil)
+		first.callREST(http.StatusOK, "POST "+path+"/reset", toStart, nil)
 	}
 
 	for i, protocol := range []string{"classic", "consumer"} {
@@ -163,8 +163,8 @@ func testEveryBrokerDescribesAndResetsGroups(t *testing.T) {
 		want := fmt.Sprintf("%[1]s 1 12 3\norders 0 0 7 %[1]s-app\norders 1 0 4 %[1]s-app\nrefunds 0 1 1\n", protocol)
 		for _, b := range brokers {
 			wantText(t, "the group", b.describeKafkaGroup("", name), want)
-			message := b.callREST(http.StatusConflict, "POST streams/refunds/groups/"+name+"/seek",
-				api.GroupRequest{Start: "latest"}, nil)
+			message := b.callREST(http.StatusConflict, "POST streams/refunds/groups/"+name+"/reset",
+				api.GroupResetRequest{Start: "latest"}, nil)
 			wantText(t, "the error", message, "stop all its consumers")
 		}
 		wantText(t, "the last page", brokers[i].describeKafkaGroup("", name+"?sort=lag&offset=2"), "12 3\nrefunds 0 1 1\n")
@@ -204,7 +204,7 @@ func testResetOverRESTCountsRecordsAndNeedsPermission(t *testing.T) {
 	const path = "streams/orders/groups/kafka:g"
 	toEnd, _, got := b.previewReset(path, "start=latest&shard=0")
 	wantText(t, "the preview of a compacted topic", got, "0 0 5 3 0\n")
-	b.callREST(http.StatusNotFound, "POST streams/unused/groups/kafka:g/seek", api.GroupRequest{Start: "latest"}, nil)
+	b.callREST(http.StatusNotFound, "POST streams/unused/groups/kafka:g/reset", api.GroupResetRequest{Start: "latest"}, nil)
 	b.callREST(http.StatusBadRequest, "GET kafka-groups/kafka:%2567", nil, nil) // another spelling of g
 	long := "kafka:" + strings.Repeat("x", 236) + "...0123456789abcdef"
 	wantText(t, "the error", b.callREST(http.StatusBadRequest, "GET kafka-groups/"+long, nil, nil), "too long")
@@ -218,7 +218,7 @@ func testResetOverRESTCountsRecordsAndNeedsPermission(t *testing.T) {
 		b.callRESTWithKey(key, http.StatusForbidden, "GET "+path+"/reset?start=latest", nil, nil)
 		b.callRESTWithKey(key, http.StatusForbidden, "POST "+path+"/reset", toEnd, nil)
 	}
-	b.callRESTWithKey(manager, http.StatusNoContent, "POST "+path+"/reset", toEnd, nil)
+	b.callRESTWithKey(manager, http.StatusOK, "POST "+path+"/reset", toEnd, nil)
 	b.restart()
 	wantText(t, "the group after a restart", b.describeKafkaGroup(manager, "kafka:g"), "orders 0 5 0\n")
 }

@@ -582,7 +582,7 @@ func testShareGroupID(t *testing.T) {
 		q.callREST(http.StatusNotFound, "GET "+path, nil, nil)
 		q.callREST(http.StatusNotFound, "GET "+path+"/reset?start=latest", nil, nil)
 		q.callREST(http.StatusNotFound, "POST "+path+"/reset", api.GroupResetRequest{Shards: []api.ShardReset{{}}}, nil)
-		q.callREST(http.StatusNotFound, "POST "+path+"/seek", api.GroupRequest{Start: "latest"}, nil)
+		q.callREST(http.StatusNotFound, "POST "+path+"/reset", api.GroupResetRequest{Start: "latest"}, nil)
 
 		join := &kmsg.JoinGroupRequest{
 			Group: "workers", SessionTimeoutMillis: 10_000, ProtocolType: "consumer",

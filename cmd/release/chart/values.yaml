@@ -3,7 +3,7 @@ image:
   tag: "" # empty: the version of the chart
   pullSecrets: []
 
-# 1, or 3 to 64. Before you lower it, "felix cluster remove" the brokers with the highest numbers.
+# 1, or 3 to 64. Before you lower it, "felix cluster nodes rm" the brokers with the highest numbers.
 # Afterwards delete their volume claims: a removed broker does not start again.
 replicas: 3
 

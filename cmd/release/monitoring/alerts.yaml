@@ -117,7 +117,7 @@ groups:
             code: backlog-full
             severity: critical
           annotations:
-            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: `felix group describe STREAM GROUP`. For details, run `felix explain backlog-full`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: `felix group show STREAM GROUP`. For details, run `felix explain backlog-full`.'
             runbook_url: docs/reference/problems.md#backlog-full
             summary: A consumer group can hold back no more records
         - alert: FelixSubscriberLag

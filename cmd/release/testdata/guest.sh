@@ -105,7 +105,7 @@ first_boot() {
   findmnt --noheadings /var/lib/felix | grep 'md.*xfs.*noatime'
   grep 16777216 /proc/sys/net/core/rmem_max
   start_peers
-  felix cluster nodes | grep 'felix-0.*west-1'
+  felix cluster nodes ls | grep 'felix-0.*west-1'
   felix key create ann --role admin --out /root/key
   seq 100 | with_key felix pub orders
 
@@ -145,7 +145,7 @@ moved() {
   start_peers
   is MainPID "$pid"
   with_key has_records 200
-  felix cluster nodes
+  felix cluster nodes ls
 }
 
 "$1"

@@ -251,7 +251,7 @@ func TestChartFormsCluster(t *testing.T) {
 		b.start(bin+"felixd", "--config /etc/felix/felix.yaml")
 	}
 	b.await("", bin+"felix", "cluster", "status", "--brokers", "3", "--wait", "1m")
-	b.await("z1", bin+"felix", "cluster", "nodes")
+	b.await("z1", bin+"felix", "cluster", "nodes", "ls")
 	b.await("", bin+"felix", "pub", "orders", "hello")
 	for _, n := range []string{"0", "1", "2"} {
 		checkTLSPort(t, subnet+n+":9092")

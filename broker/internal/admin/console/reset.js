@@ -1,7 +1,7 @@
 // The page that resets the offsets of a native or Kafka group on one stream. It sends the offsets of the preview
 // back to the broker, so it applies exactly those offsets even if records have arrived meanwhile.
 
-import {fetchJSON, queryString, rawOffset, request} from './api.js'
+import {fetchJSON, queryString, rawOffset} from './api.js'
 import {groupPath} from './messages.js'
 import {emptyCell, isKafkaGroup} from './metrics.js'
 import {
@@ -90,7 +90,7 @@ async function apply(page, ignoresMoves) {
   }))
   for (let done = 0; done < resets.length; done += shardsPerRequest) {
     const body = {shards: resets.slice(done, done + shardsPerRequest), ignore_current_offsets: ignoresMoves}
-    await request(`${groupPath(page)}/reset` + queryString({incarnation}), {body}).catch(error => {
+    await fetchJSON(`${groupPath(page)}/reset` + queryString({incarnation}), {body}).catch(error => {
       if (done) error.message = `The first ${formatCount(done, noun)} were reset; then: ${error.message}`
       throw error
     })

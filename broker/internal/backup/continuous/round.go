@@ -18,7 +18,7 @@ import (
 // pinTimeout limits the wait for the pin of a single lane. It is below coordinator.HoldLease.
 const pinTimeout = 2 * time.Second
 
-var errLayoutChanged = temporaryError{errors.New("shards or lanes keep moving during the backup; check `felix shard moves`")}
+var errLayoutChanged = temporaryError{errors.New("shards or lanes keep moving during the backup; check `felix shard moves ls`")}
 
 // A laneStep is the controller's view of a step.
 type laneStep struct {

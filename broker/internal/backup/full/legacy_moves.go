@@ -15,7 +15,7 @@ import (
 
 // errShardsKeepMoving ends a backup after maxAttempts rounds.
 var errShardsKeepMoving = fmt.Errorf("shards moved into lanes that had already been copied, %d times in a row; "+
-	"try again when `felix shard moves` lists no running move, or turn the setting balancer off first", maxAttempts)
+	"try again when `felix shard moves ls` lists no running move, or turn the setting balancer off first", maxAttempts)
 
 // movedShards is a result of catalog.Catalog.MovedShards.
 type movedShards map[uint64]catalog.ShardLocation

@@ -162,7 +162,7 @@ func (l *Local) waitForCatalog(ctx context.Context, revision uint64) error {
 func (l *Local) checkMoves(revision uint64) error {
 	if len(l.Catalog.Moves()) > 0 || l.Catalog.LatestSwitch() > revision {
 		return errors.New("a shard may have kept deleted data, because the shard has moved meanwhile or is moving; " +
-			"compact again when `felix shard moves` shows no running move")
+			"compact again when `felix shard moves ls` shows no running move")
 	}
 	return nil
 }

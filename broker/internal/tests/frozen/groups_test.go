@@ -93,7 +93,7 @@ func writeWorkQueue(s *tenant) {
 	s.must(g.Extend(s.ctx, s.take(g, 5), betweenRounds))
 
 	s.request("POST "+groups, `{"group": "sought", "max_in_flight": 9}`)
-	s.request("POST "+groups+"/sought/seek", `{"offset": 4}`)
+	s.request("POST "+groups+"/sought/reset", `{"offset": 4}`)
 	s.request("POST "+groups, `{"group": "deleted"}`)
 	s.request("DELETE "+groups+"/deleted", "")
 	s.noteGroups("jobs")
@@ -111,7 +111,7 @@ func writeDelays(s *tenant) {
 	s.publish("delays", "record 2", client.Delay(afterRounds))
 	s.wantJobs("delays", "waiting", "1/1")
 	s.wantJobs("delays", "skipping", "1/1")
-	s.request("POST "+s.streams+"/delays/groups/skipping/seek", `{"start": "latest"}`)
+	s.request("POST "+s.streams+"/delays/groups/skipping/reset", `{"start": "latest"}`)
 }
 
 func checkDelays(s *tenant) {

@@ -98,8 +98,10 @@ func (g *generator) restRequest(method, path string, o *operation) restRequest {
 		g.overrides["user"] = "alice"
 	case strings.HasSuffix(path, "/kafka-groups/{group}"):
 		g.overrides["group"] = "kafka:" + groupName
-	case strings.HasSuffix(path, "/reset"):
-		g.alsoRequired = "shards"
+	case strings.HasSuffix(path, "/{group}/reset") && method == "POST":
+		if g.pick("previewed", switchField, 2) == 0 {
+			g.alsoRequired, g.notRequired = "shards", "start"
+		}
 	}
 	g.spareBytes = maxURLBytes
 	r := restRequest{method: method, url: g.path(path) + "?" + g.query(o.Parameters)}
@@ -160,7 +162,7 @@ func (g *generator) query(parameters []parameter) string {
 func (g *generator) includes(name string, first int) bool {
 	isExtreme := slices.ContainsFunc(g.fields[first:], field.isExtreme)
 	isToggled := g.pick(name+"?", switchField, 2) == 1
-	isRequired := slices.Contains(requiredFields, name) || name == g.alsoRequired
+	isRequired := slices.Contains(requiredFields, name) && name != g.notRequired || name == g.alsoRequired
 	return isExtreme || isRequired != isToggled
 }
 

@@ -42,6 +42,7 @@ type generator struct {
 	spareBytes   int
 	overrides    map[string]any // replaces entries of validValues
 	alsoRequired string         // a field that only the current request requires
+	notRequired  string         // an entry of requiredFields that the current request does not require
 	// serialNumber differs between requests, so that an idempotent write is not a duplicate.
 	serialNumber int
 }
