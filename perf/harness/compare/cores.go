@@ -163,7 +163,13 @@ func (l layout) measureIdle(r run) {
 	before := r.CPUTime(pid)
 	r.Sleep(idleDuration)
 	percent := 100 * float64(r.CPUTime(pid)-before) / float64(idleDuration)
-	r.ReportTarget(l.name+"/idle, pinned", fmt.Sprintf("%.2f %%", percent), "at most 1 % of a core", percent <= 1)
+	t := idleTarget(l.name, percent)
+	r.ReportTarget(t.subject, t.figure, t.goal, t.met)
+}
+
+// idleTarget judges the CPU use of an idle broker, which is given in percent of a core.
+func idleTarget(layout string, percent float64) target {
+	return target{layout + "/idle, pinned", "at most 1 % of a core", fmt.Sprintf("%.2f %%", percent), percent <= 1}
 }
 
 // A preciseTarget reads the broker's CPU time from the kernel. The broker's own metric advances in

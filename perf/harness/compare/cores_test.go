@@ -16,7 +16,7 @@ func TestTargetVerdicts(t *testing.T) {
 		{splitLayout, "tcp", oneSubscriber, [...]summary{measured(100, 100, 0), measured(100, 100, 0), measured(100, 100, 0)}},
 		{splitLayout, "tcp", manySubscribers, [...]summary{measured(1, 900, 0), measured(5, 400, 0), measured(9, 200, 1)}},
 	}
-	targets := layoutTargets(splitLayout, cells)
+	targets := append(layoutTargets(splitLayout, cells), idleTarget(splitLayout, 2))
 	for _, want := range []target{
 		{"split/tcp/lone-memory, pinned", "ack p50 at most 0.5 of old", "0.50", true},
 		{"split/tcp/500-subscribers, new", "ack p99 at most 2000 µs", "800.00", true},
@@ -24,6 +24,7 @@ func TestTargetVerdicts(t *testing.T) {
 		{"split/tcp/500-subscribers, pinned", "ack p50 at most 3 times that with one subscriber",
 			"2.00, with invalid runs", false},
 		{"split, new", "rate at least 0.95 of old in every cell", "lowest 0.90; tcp/lone-memory 0.90", false},
+		{"split/idle, pinned", "at most 1 % of a core", "2.00 %", false},
 	} {
 		if !slices.Contains(targets, want) {
 			t.Errorf("%v is missing in %v", want, targets)
