@@ -67,11 +67,8 @@ const maxMethods = 70
 // largeTypes has the limits of the types that exceed maxMethods. Instead of raising a limit, move some state together
 // with its methods into a type of its own.
 var largeTypes = map[string]int{
-	"broker.Broker":                          117,
 	"broker/internal/catalog.Catalog":        156,
-	"broker/internal/cluster.Node":           133,
-	"broker/internal/kafka.conn":             149,
-	"broker/internal/queue.consumerGroups":   133,
+	"broker/internal/cluster.Node":           130,
 	"broker/internal/queue/queuestate.Group": 82,
 	"broker/internal/service.Session":        74,
 	"broker/internal/shard.Shard":            103,
