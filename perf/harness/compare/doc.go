@@ -14,9 +14,9 @@
 // brokers.go starts felix, NATS and Apache Kafka, and run.go selects cases, compares and reports. The other
 // files are named after their scenarios. The sides of a comparison take turns in an order that rotates between
 // rounds, so that changes in the machine's speed affect all sides alike. A warm-up round is discarded, and the
-// figures are medians.
+// results are medians.
 //
-// The program ends with one table of figures and their targets. A missed target fails only the scenario
+// The program ends with one table of results and their targets. A missed target fails only the scenario
 // baseline. Any scenario fails if a measurement cannot be made. workloads and cluster produce Go's benchmark
 // format instead of table rows.
 //
