@@ -68,7 +68,6 @@ const maxMethods = 70
 // with its methods into a type of its own.
 var largeTypes = map[string]int{
 	"broker/internal/catalog.Catalog":        156,
-	"broker/internal/cluster.Node":           130,
 	"broker/internal/queue/queuestate.Group": 82,
 	"broker/internal/service.Session":        74,
 	"broker/internal/shard.Shard":            103,

@@ -6,6 +6,22 @@
 // simulation in this package's tests runs the production code. Start reading at Node.reconcile.
 // stepdown.go decides when a leader transfers leadership.
 //
+// # Parts
+//
+// A Node itself tracks its peers, leaders and faults. Node.createParts connects the parts that do the other work:
+//
+//	part             file                 responsibility
+//	rpcEndpoint      rpc.go               requests to and from other nodes
+//	shardDirectory   node.go              finds the targets of forwarded requests
+//	catalogFollower  catalog.go           keeps the local catalog up to date
+//	replicaManager   replicas.go          runs the local replicas, and records their state in the replicaTable
+//	laneFiles        lane_files.go        opens, inspects and marks the logs on disk
+//	deletionGuard    kept.go              sets data aside that may be the last copy
+//	repairer         repair.go            fetches missing records
+//	copyFinder       surviving_copies.go  lists and reads the copies of a shard on all nodes
+//	copySettler      source_copies.go     releases and completes the copies that moves have left
+//	recoverer        recovery.go          restores lanes that have permanently lost their quorum
+//
 // # Threading
 //
 // A Node's methods may be called from any goroutine except an event loop, unless they implement an
@@ -52,7 +68,7 @@
 //
 //  1. The files of a replica are deleted only if the catalog has dropped the replica, or has replaced it
 //     with a newer replica while another node serves the lane. A replica whose committed entries
-//     conflict with a leader's is marked on disk and never deleted; see tail.go. A replica or the copy of a
+//     conflict with a leader's is marked on disk and never deleted; see lane_files.go. A replica or the copy of a
 //     moved shard is set aside instead if it may have records that the cluster has lost; see kept.go.
 //  2. A replica that has lost acknowledged entries is marked on disk and never rejoins its Raft group.
 //  3. If several processes present the same node's key, at most one is admitted at a time.

@@ -5,6 +5,6 @@ package cluster
 func (n *Node) HoldReplicaClosed(id uint64) (reopen func(), err error) {
 	lane := n.View().Lane(id)
 	replica := *lane.ReplicaOn(n.Self)
-	reopen = func() { n.recordOpenResult(lane, replica.ID, n.openReplica(n.View(), lane, replica)) }
-	return reopen, n.closeReplica(lane)
+	reopen = func() { n.replicas.recordOpenResult(lane, replica.ID, n.replicas.openReplica(n.View(), lane, replica)) }
+	return reopen, n.replicas.closeReplica(lane)
 }

@@ -113,7 +113,7 @@ func (n *Node) Faults() (faults []health.Fault) {
 	for _, subject := range slices.Sorted(maps.Keys(n.faults)) {
 		faults = append(faults, n.faults[subject])
 	}
-	if at := time.Duration(n.lastRepairAt.Load()); at > 0 && n.Elapsed()-at < repairNoticeDuration {
+	if at := time.Duration(n.repairer.lastRepairAt.Load()); at > 0 && n.Elapsed()-at < repairNoticeDuration {
 		faults = append(faults, health.Fault{
 			Code: health.DiskCorrupt, Text: "corrupt records were repaired from another replica",
 		})

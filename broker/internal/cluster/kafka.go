@@ -56,10 +56,8 @@ func (n *Node) VotersOf(laneID uint64) (nodes []NodeID) {
 	if lane == nil {
 		return nil
 	}
-	for _, replica := range lane.Replicas {
-		if replica.Role == placement.RoleVoter {
-			nodes = append(nodes, replica.Node())
-		}
+	for _, id := range lane.Members().Voters {
+		nodes = append(nodes, replicate.NodeOf(id))
 	}
 	return nodes
 }

@@ -2,16 +2,17 @@ package cluster
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"maps"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"time"
 
 	"felix/broker/health"
 	"felix/broker/internal/base/model"
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/objstore/tier"
 	"felix/broker/internal/shard"
@@ -31,7 +32,7 @@ import (
 //	the replica of a removed lane                         discardRemovedLane
 //	the source of a move, or a rolled-back destination    findReleasable and keepUniqueCopies
 //	the records that a copy skips after a recovery        keepSkippedRecords
-//	log entries that conflict with a leader's             package replicate; see tail.go
+//	log entries that conflict with a leader's             package replicate; see divergedMarker
 
 const (
 	// keptPrefix starts the name of a directory with data that was set aside.
@@ -40,78 +41,61 @@ const (
 	keepingDir = "keeping"
 )
 
+// A deletionGuard deletes data only if the cluster has its records elsewhere, and otherwise sets the data aside.
+type deletionGuard struct {
+	environment
+	files         *laneFiles
+	copies        *copyFinder
+	fetchSnapshot func(ctx context.Context, lane uint64, confirmLeader bool) (*wal.Snapshot, RangeFetcher, error)
+	wakeReplicas  wakeup
+
+	hasNoKeptData atomic.Bool // see reportKeptData
+}
+
 // reportKeptData raises a fault while there are directories that start with keptPrefix. The caller holds
-// n.replicaFilesLock.
-func (n *Node) reportKeptData() {
-	if n.hasNoKeptData.Swap(true) {
+// replicaManager.filesLock.
+func (g *deletionGuard) reportKeptData() {
+	if g.hasNoKeptData.Swap(true) {
 		return
 	}
-	names, err := n.LogOptions(replicate.CatalogLane, n.Hosts[0]).FS.ReadDir(n.Dir)
+	names, err := g.LogOptions(replicate.CatalogLane, g.Hosts[0]).FS.ReadDir(g.Dir)
 	names = slices.DeleteFunc(names, func(name string) bool { return !strings.HasPrefix(name, keptPrefix) })
 	var fault error
 	if len(names) > 0 {
 		fault = fmt.Errorf("%s may hold acknowledged records that the cluster has lost", strings.Join(names, ", "))
 	}
 	if err != nil || fault != nil {
-		n.hasNoKeptData.Store(false)
+		g.hasNoKeptData.Store(false)
 	}
-	n.SetFault(health.DataKept, "the directory "+n.Dir, fault)
-}
-
-// A storedLog describes the log in a lane's directory.
-type storedLog struct {
-	lastEntry       wal.EntryID // including uncommitted entries
-	membersRevision uint64
-	isEmpty         bool // it has no records, snapshot slots or uncommitted entries
-}
-
-// inspectLog opens and closes the log of a closed replica.
-func (n *Node) inspectLog(lane *placement.Lane) (stored storedLog, err error) {
-	log, recovered, err := n.openLog(lane)
-	if err != nil {
-		return stored, err
-	}
-	defer log.Close()
-	snapshot := log.SnapshotOffCore()
-	stored.lastEntry = snapshot.LastEntry()
-	if n := len(recovered.PendingEntries); n > 0 {
-		last := recovered.PendingEntries[n-1]
-		stored.lastEntry = wal.EntryID{Index: last.Index, Term: last.Term}
-	}
-	hasData := func(s wal.SnapshotShard) bool { return s.End > s.Start || len(s.Slots) > 0 }
-	stored.isEmpty = len(recovered.PendingEntries) == 0 && !slices.ContainsFunc(snapshot.Shards, hasData)
-	members, _ := replicate.ParseMembers(snapshot.Members) // Unreadable members count as the oldest.
-	stored.membersRevision = members.Revision
-	return stored, nil
+	g.setFault(health.DataKept, "the directory "+g.Dir, fault)
 }
 
 // discardReplica empties the directory of a closed replica. The caller has checked that the lane has an in-sync leader
 // or restarts empty. discardReplica deletes the files if that leader has their records, and otherwise sets them aside.
 // wasRunning means that the leader could have fetched records from the replica. It fails with replicate.ErrDiverged for
 // a diverged replica.
-func (n *Node) discardReplica(v *placement.View, lane *placement.Lane, wasRunning bool) error {
-	dir, opts := n.laneDirAndOptions(lane)
+func (g *deletionGuard) discardReplica(v *placement.View, lane *placement.Lane, wasRunning bool) error {
+	dir, opts := g.files.dirAndOptions(lane)
 	names, _ := opts.FS.ReadDir(dir) // deleteLaneFiles reports the error.
 	// Every node has the catalog in its journal too.
 	hasLog := slices.ContainsFunc(names, wal.IsLaneFile)
-	mayBeLast := lane.ID != replicate.CatalogLane && hasLog && !hasDivergedMarker(names)
-	if !mayBeLast || n.isRedundantReplica(v, lane, names, wasRunning) {
+	mayBeLast := lane.ID != replicate.CatalogLane && hasLog && !divergedMarker.isAmong(names...)
+	if !mayBeLast || g.isRedundantReplica(v, lane, names, wasRunning) {
 		return deleteLaneFiles(opts.FS, dir)
 	}
-	return n.setAside(opts.FS, dir, fmt.Sprintf("lane-%d-revision-%d", lane.ID, v.NextRevision-1))
+	return g.setAside(opts.FS, dir, fmt.Sprintf("lane-%d-revision-%d", lane.ID, v.NextRevision-1))
 }
 
 // isRedundantReplica reports whether the leader of a lane has every record of the closed local replica, whose directory
 // has the given files.
-func (n *Node) isRedundantReplica(v *placement.View, lane *placement.Lane, names []string, wasRunning bool) bool {
+func (g *deletionGuard) isRedundantReplica(
+	v *placement.View, lane *placement.Lane, names []string, wasRunning bool,
+) bool {
 	mayFillGap := v.Leader(lane).MissingRecords > 0 && !wasRunning
 	if !mayFillGap && !v.WasRecoveredAfter(0) {
 		return true // Raft guarantees it.
 	}
-	stored, err := n.inspectLog(lane)
-	isMarkedLost := slices.ContainsFunc(names, func(name string) bool {
-		return strings.HasPrefix(name, lostMarkerPrefix)
-	})
+	stored, err := g.files.inspectLog(lane)
 	switch {
 	case err != nil:
 		return false
@@ -121,10 +105,10 @@ func (n *Node) isRedundantReplica(v *placement.View, lane *placement.Lane, names
 		return false
 	case stored.membersRevision >= lane.BootstrapRevision:
 		return true // The replica has followed the recovered log.
-	case lane.BootstrapEmpty, isMarkedLost, stored.lastEntry.Term > lane.MinTerm:
+	case lane.BootstrapEmpty, lostMarker.isAmong(names...), stored.lastEntry.Term > lane.MinTerm:
 		return false
 	}
-	leader, _, err := n.FetchSnapshot(n.ctx, lane.ID, false)
+	leader, _, err := g.fetchSnapshot(g.ctx, lane.ID, false)
 	return err == nil && slices.ContainsFunc(leader.TermEnds, func(end wal.EntryID) bool {
 		return end.Term == stored.lastEntry.Term && end.Index >= stored.lastEntry.Index
 	})
@@ -132,51 +116,51 @@ func (n *Node) isRedundantReplica(v *placement.View, lane *placement.Lane, names
 
 // discardRemovedLane is discardReplica for a lane that the layout no longer has. Placement removes a lane once it has
 // no shard that the catalog knows, but a recovery can leave other records in it.
-func (n *Node) discardRemovedLane(layout *placement.Layout, id uint64) error {
-	dir, fsys := LaneDir(n.Dir, id), n.LogOptions(id, n.Hosts[0]).FS
+func (g *deletionGuard) discardRemovedLane(layout *placement.Layout, id uint64) error {
+	dir, fsys := LaneDir(g.Dir, id), g.LogOptions(id, g.Hosts[0]).FS
 	mayBeLast := func(s wal.ShardState) bool {
 		streamID, _, _ := model.ParseStorageID(s.Shard)
-		stream := n.Catalog.StreamByID(streamID)
+		stream := g.Catalog.StreamByID(streamID)
 		return streamID != 0 && s.End > s.Start && (stream == nil || !stream.Deleted() && layout.WasRecoveredAfter(0))
 	}
-	if names, _ := fsys.ReadDir(dir); len(names) > 0 && !hasDivergedMarker(names) {
+	if names, _ := fsys.ReadDir(dir); len(names) > 0 && !divergedMarker.isAmong(names...) {
 		log, err := wal.Inspect(fsys, dir)
 		isInDoubt := err != nil && slices.ContainsFunc(names, wal.IsLaneFile) && layout.WasRecoveredAfter(0)
 		if isInDoubt || err == nil && slices.ContainsFunc(log.Shards, mayBeLast) {
-			return n.setAside(fsys, dir, fmt.Sprintf("lane-%d", id))
+			return g.setAside(fsys, dir, fmt.Sprintf("lane-%d", id))
 		}
 	}
 	return deleteLaneFiles(fsys, dir)
 }
 
 // setAside atomically renames dir to keptPrefix and name. The next call of syncReplicas reports it.
-func (n *Node) setAside(fsys wal.FS, dir, name string) error {
-	kept := n.Dir + "/" + keptPrefix + name
+func (g *deletionGuard) setAside(fsys wal.FS, dir, name string) error {
+	kept := g.Dir + "/" + keptPrefix + name
 	if err := fsys.Rename(dir, kept); err != nil {
 		return fmt.Errorf("keep data that the cluster may lack: %w; move %s elsewhere yourself", err, dir)
 	}
-	n.Log.Warn("cluster: kept data that may hold acknowledged records that the cluster has lost", "directory", kept)
-	n.hasNoKeptData.Store(false)
-	n.wakeReplicas.notify()
-	return fsys.SyncDir(n.Dir)
+	g.Log.Warn("cluster: kept data that may hold acknowledged records that the cluster has lost", "directory", kept)
+	g.hasNoKeptData.Store(false)
+	g.wakeReplicas.notify()
+	return fsys.SyncDir(g.Dir)
 }
 
 // keepUniqueCopies prepares the argument of shard.Host.ReleaseCopiesOffCore. It sets those copies aside that the call
 // would delete, and whose records their shards may have lost in a recovery. It removes a shard from releasable if that
 // is not possible yet, and returns an error if the disk was the cause. It blocks on peers and on the disk.
-func (n *Node) keepUniqueCopies(releasable map[*shard.Shard]bool) (fault error) {
-	if !n.Catalog.Layout().WasRecoveredAfter(0) {
+func (g *deletionGuard) keepUniqueCopies(releasable map[*shard.Shard]bool) (fault error) {
+	if !g.Catalog.Layout().WasRecoveredAfter(0) {
 		return nil
 	}
 	shards := slices.SortedFunc(maps.Keys(releasable), func(a, b *shard.Shard) int {
 		return cmp.Compare(a.ID(), b.ID())
 	})
-	found, err := n.findCopies(n.ctx, storageIDs(shards), 0)
+	found, err := g.copies.findCopies(g.ctx, storageIDs(shards), 0)
 	if err != nil {
 		clear(releasable)
 		return nil
 	}
-	v := n.View()
+	v := g.view()
 	for _, s := range shards {
 		copies := found[originalID(s.ID())]
 		var current storedCopy
@@ -188,13 +172,13 @@ func (n *Node) keepUniqueCopies(releasable map[*shard.Shard]bool) (fault error) 
 		for _, c := range copies {
 			_, index, generation := model.ParseStorageID(c.ID)
 			isReleased := s.Stream().IsObsolete(index, generation) && (releasable[s] || c.ID > s.ID())
-			lane := (*shardDirectory)(n).Lane(c.Lane)
-			if c.node != n.Self || !isReleased || s.Stream().Deleted() || lane == nil || !lane.Link().LeadsOffCore() {
+			lane := localLane(g.Catalog, c.Lane)
+			if c.node != g.Self || !isReleased || s.Stream().Deleted() || lane == nil || !lane.Link().LeadsOffCore() {
 				continue
 			}
-			isRedundant, err := n.isRedundantCopy(c, current)
+			isRedundant, err := g.isRedundantCopy(c, current)
 			if isRedundant && leader.InSync {
-				isRedundant, err = n.hasObjectsFor(c, current.records, current)
+				isRedundant, err = g.hasObjectsFor(c, current.records, current)
 			}
 			if err != nil || !leader.InSync {
 				delete(releasable, s)
@@ -203,9 +187,9 @@ func (n *Node) keepUniqueCopies(releasable map[*shard.Shard]bool) (fault error) 
 			if isRedundant {
 				continue
 			}
-			if err := n.exportCopy(c, lane, ""); err != nil {
+			if err := g.exportCopy(c, lane, ""); err != nil {
 				fault = fmt.Errorf("%s may have lost records that lane %d still has; writing them to %s is retried: %w",
-					s.Target().Name(), c.Lane, n.Dir, err)
+					s.Target().Name(), c.Lane, g.Dir, err)
 				delete(releasable, s)
 				break
 			}
@@ -215,7 +199,7 @@ func (n *Node) keepUniqueCopies(releasable map[*shard.Shard]bool) (fault error) 
 }
 
 // isRedundantCopy reports whether the current copy of a shard has, or has trimmed, all that an earlier copy has.
-func (n *Node) isRedundantCopy(earlier, current storedCopy) (bool, error) {
+func (g *deletionGuard) isRedundantCopy(earlier, current storedCopy) (bool, error) {
 	for _, logs := range [][2]wal.SnapshotShard{
 		{earlier.records, current.records}, {earlier.cleaned, current.cleaned}, {earlier.changelog, current.changelog},
 	} {
@@ -233,7 +217,7 @@ func (n *Node) isRedundantCopy(earlier, current storedCopy) (bool, error) {
 		}
 		// A recovery reuses offsets. A move preserves the append time, so it identifies the record at an offset.
 		last := []wal.MissingRange{{Shard: now.ID, From: old.End - 1, To: old.End}}
-		chunk, err := n.fetchFromCopy(current, now.ID&^model.LogIDBits, last)
+		chunk, err := g.copies.fetchFromCopy(current, now.ID&^model.LogIDBits, last)
 		if len(chunk) == 0 {
 			return false, err
 		}
@@ -249,20 +233,20 @@ func (n *Node) isRedundantCopy(earlier, current storedCopy) (bool, error) {
 // hasObjectsFor reports whether the object store has the records of c that the live log next retains only as tiered
 // records. A recovery can start that log beyond them, without the check that precedes an ordinary drop. holder has the
 // directory of next. hasObjectsFor downloads the objects, and fails if the store or holder does not respond.
-func (n *Node) hasObjectsFor(c storedCopy, next wal.SnapshotShard, holder storedCopy) (bool, error) {
+func (g *deletionGuard) hasObjectsFor(c storedCopy, next wal.SnapshotShard, holder storedCopy) (bool, error) {
 	bounds := history.BoundsOf(next)
 	from, to := max(c.records.Start, bounds.Start), min(c.records.End, bounds.LiveStart)
 	if !bounds.IsTiered || from >= to {
 		return true, nil
 	}
-	cache := n.Hosts[0].Config().Tier
+	cache := g.Hosts[0].Config().Tier
 	if cache == nil {
 		return false, nil
 	}
 	slot := wal.MissingRange{Shard: holder.ID, From: record.Offset(bounds.Revision), Slot: model.SlotTierDirectory}
-	chunk, err := n.fetchFromCopy(holder, holder.ID, []wal.MissingRange{slot})
+	chunk, err := g.copies.fetchFromCopy(holder, holder.ID, []wal.MissingRange{slot})
 	for directory := range wal.Batches(chunk) {
-		err := cache.Verify(n.ctx, directory.Records, from, to)
+		err := cache.Verify(g.ctx, directory.Records, from, to)
 		if tier.IsPermanent(err) {
 			return false, nil
 		}
@@ -273,7 +257,7 @@ func (n *Node) hasObjectsFor(c storedCopy, next wal.SnapshotShard, holder stored
 
 // keepSkippedRecords sets the local, incomplete copy of s aside if its completion from source would delete records that
 // exist nowhere else. source may be empty. The shard does not wait for the end of an outage of the object store.
-func (n *Node) keepSkippedRecords(s *shard.Shard, incomplete, source storedCopy) error {
+func (g *deletionGuard) keepSkippedRecords(s *shard.Shard, incomplete, source storedCopy) error {
 	if incomplete.records.Start == incomplete.records.End && incomplete.cleaned.Start == incomplete.cleaned.End {
 		return nil
 	}
@@ -287,23 +271,23 @@ func (n *Node) keepSkippedRecords(s *shard.Shard, incomplete, source storedCopy)
 		holder = source
 	}
 	if !source.losesHistory {
-		if isRedundant, _ := n.hasObjectsFor(incomplete, next, holder); isRedundant {
+		if isRedundant, _ := g.hasObjectsFor(incomplete, next, holder); isRedundant {
 			return nil
 		}
 	}
-	if err := n.exportCopy(incomplete, s.Lane(), "-incomplete"); err != nil {
-		return fmt.Errorf("keep the records that the copy must skip in %s: %w", n.Dir, err)
+	if err := g.exportCopy(incomplete, s.Lane(), "-incomplete"); err != nil {
+		return fmt.Errorf("keep the records that the copy must skip in %s: %w", g.Dir, err)
 	}
 	return nil
 }
 
 // exportCopy writes a local copy of a shard to a log of its own, and sets that log aside under a name that ends with
 // suffix. It does nothing if an earlier call has done so.
-func (n *Node) exportCopy(c storedCopy, lane *shard.Lane, suffix string) error {
+func (g *deletionGuard) exportCopy(c storedCopy, lane *shard.Lane, suffix string) error {
 	stream, index, generation := model.ParseStorageID(c.ID)
 	name := fmt.Sprintf("stream-%d-shard-%d-generation-%d%s", stream, index, generation, suffix)
-	dir, opts := n.Dir+"/"+keepingDir, n.LogOptions(c.Lane, lane.Host())
-	if existing, _ := opts.FS.ReadDir(n.Dir + "/" + keptPrefix + name); len(existing) > 0 {
+	dir, opts := g.Dir+"/"+keepingDir, g.LogOptions(c.Lane, lane.Host())
+	if existing, _ := opts.FS.ReadDir(g.Dir + "/" + keptPrefix + name); len(existing) > 0 {
 		return nil
 	}
 	opts.Notify, opts.RunOwnerInline = func() {}, nil
@@ -313,22 +297,22 @@ func (n *Node) exportCopy(c storedCopy, lane *shard.Lane, suffix string) error {
 		err = wal.StoreOffline(dir, opts, &wal.RaftWrite{Snapshot: c.Snapshot})
 	}
 	if err == nil {
-		err = n.fillLog(dir, opts, lane.Log())
+		err = g.fillLog(dir, opts, lane.Log())
 	}
 	if err != nil {
 		return errors.Join(err, deleteLaneFiles(opts.FS, dir))
 	}
-	return n.setAside(opts.FS, dir, name)
+	return g.setAside(opts.FS, dir, name)
 }
 
 // fillLog copies the data that the closed log in dir is missing from source, as far as source has it.
-func (n *Node) fillLog(dir string, opts wal.Options, source *wal.Lane) (err error) {
+func (g *deletionGuard) fillLog(dir string, opts wal.Options, source *wal.Lane) (err error) {
 	log, _, err := wal.Open(dir, opts)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, log.Close()) }()
-	for missing := log.MissingRangesOffCore(); len(missing) > 0 && n.ctx.Err() == nil; {
+	for missing := log.MissingRangesOffCore(); len(missing) > 0 && g.ctx.Err() == nil; {
 		chunk, err := source.FetchOffCore(missing[:min(len(missing), MaxRangesPerFetch)])
 		if len(chunk) == 0 {
 			return err
@@ -336,51 +320,12 @@ func (n *Node) fillLog(dir string, opts wal.Options, source *wal.Lane) (err erro
 		err = log.BackfillOffCore(chunk)
 		switch {
 		case errors.Is(err, wal.ErrBusy):
-			pace.Sleep(n.ctx, 10*time.Millisecond)
+			pace.Sleep(g.ctx, 10*time.Millisecond)
 		case err != nil:
 			return err
 		default:
 			missing, _ = RemainingRanges(missing, chunk)
 		}
 	}
-	return n.ctx.Err()
-}
-
-// cancelForgottenMoves rolls back the moves that a recovery of the catalog has lost, but whose copies are in the lanes
-// that this node leads. The next move of such a shard would otherwise mistake the copy for its own. It examines a lane
-// once per term and recovery.
-func (n *Node) cancelForgottenMoves(v *placement.View) {
-	catalogLane := v.Lane(replicate.CatalogLane)
-	for _, lane := range v.DataLanes() {
-		leader := v.Leader(&lane)
-		check := [2]uint64{uint64(leader.Term), catalogLane.BootstrapRevision}
-		if replicate.NodeOf(leader.ID) != n.Self || n.checkedForMoves[lane.ID] == check {
-			continue
-		}
-		log := n.laneLog(lane.ID)
-		if awaitApplied(n.ctx, log) != nil {
-			return
-		}
-		stored := log.SnapshotOffCore().Shards
-		if n.Catalog.CatchUp(n.ctx) != nil { // Each copy's move began before this barrier.
-			return
-		}
-		running := n.Catalog.Moves()
-		for _, c := range stored {
-			id, index, generation := model.ParseStorageID(c.ID)
-			stream := n.Catalog.LiveStreamByID(id)
-			isRunning := slices.ContainsFunc(running, func(m catalog.Move) bool {
-				return m.Stream == stream && m.Shard == index && m.Generation == generation
-			})
-			if stream == nil || isRunning || index >= stream.ShardCount() ||
-				generation <= stream.Shards()[index].Placement().LastMove {
-				continue
-			}
-			_, err := n.Catalog.CancelMove(n.ctx, stream, index, generation, "a recovery has lost the move")
-			if err != nil {
-				return
-			}
-		}
-		n.checkedForMoves[lane.ID] = check
-	}
+	return g.ctx.Err()
 }

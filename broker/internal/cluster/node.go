@@ -79,8 +79,8 @@ type Config struct {
 	Log     *slog.Logger
 }
 
-// A Node is this broker's membership in a cluster. It tracks the other nodes and runs the local
-// replicas. All points in time in a Node are values of Config.Elapsed.
+// A Node is this broker's membership in a cluster. It tracks the other nodes, and directs the local
+// lanes. All points in time in a Node and its parts are values of Config.Elapsed.
 type Node struct {
 	Config
 	ctx    context.Context
@@ -90,46 +90,52 @@ type Node struct {
 	// Each of these wakes one worker goroutine; see Start.
 	wakeReconcile, wakeReplicas, wakeRepair, wakeCatalog, wakePlacement, wakeCopies wakeup
 
-	rpcs          rpcTable
+	// The package documentation describes these parts.
+	rpc       *rpcEndpoint
+	directory *shardDirectory
+	table     *replicaTable
+	replicas  *replicaManager
+	copies    *copyFinder
+	repairer  *repairer
+	settler   *copySettler
+	follower  *catalogFollower
+	recoverer *recoverer
+
 	lastHeartbeat heartbeatState // owned by the reconcile worker
 
-	// These locks are held across disk I/O. They are channels of capacity 1, because
-	// testing/synctest does not advance time while a goroutine waits for a mutex.
-	catalogApplyLock chan struct{} // serializes applying catalog entries
-	replicaFilesLock chan struct{} // serializes opening, closing and deleting replicas
+	electionsWon    atomic.Uint64            // see EmitMetrics
+	stopping        atomic.Bool              // TransferLeadership was called
+	removed         atomic.Bool              // a peer has reported that this node was removed
+	outdated        atomic.Bool              // see IsOutdated
+	clientAddrs     atomic.Pointer[[]string] // see SetClientAddrs
+	kafkaAddr       atomic.Pointer[string]   // see SetKafkaAddr
+	mayForwardKafka atomic.Bool              // see MayForwardKafkaBatches
+	gossip          atomic.Pointer[[]byte]   // see ExchangeGossip
 
-	deletedLanes map[uint64]bool // removed lanes whose files are gone; guarded by replicaFilesLock
-
-	checkedForMoves map[uint64][2]uint64 // by lane ID; see cancelForgottenMoves; owned by settleCopies
-	hasNoKeptData   atomic.Bool          // see reportKeptData
-
-	electionsWon, fetchedBytes, corruptionsFound, replicasLost atomic.Uint64 // see EmitMetrics
-
-	stopping             atomic.Bool                   // TransferLeadership was called
-	lowOnDisk            atomic.Bool                   // latest result of Config.LowOnDisk
-	diskPressure         atomic.Int32                  // latest result of Config.DiskPressure
-	removed              atomic.Bool                   // a peer has reported that this node was removed
-	outdated             atomic.Bool                   // see IsOutdated
-	recovering           atomic.Bool                   // Recover is running
-	skipCatalogWaitUntil atomic.Int64                  // see awaitCatalog
-	lastRepairAt         atomic.Int64                  // when corruption was last repaired
-	recoveryEntry        atomic.Pointer[recoveryEntry] // the latest, for peers that lack it
-	clientAddrs          atomic.Pointer[[]string]      // see SetClientAddrs
-	kafkaAddr            atomic.Pointer[string]        // see SetKafkaAddr
-	mayForwardKafka      atomic.Bool                   // see MayForwardKafkaBatches
-	gossip               atomic.Pointer[[]byte]        // see ExchangeGossip
-
-	mu                sync.Mutex
+	mu                sync.Mutex               // also guards the contents of table
 	peers             map[NodeID]*peerState    // includes the local node
-	replicas          map[uint64]localReplica  // by lane ID
 	faults            map[string]health.Fault  // by subject
 	leaders           map[uint64]route.Leader  // last known leader, by lane ID
 	lanesEmptySince   map[uint64]time.Duration // see measureEmptyLanes
 	startedAt         time.Duration
 	catalogUpToDateAt time.Duration // when the catalog was last known to be up to date
-	diskFailedUntil   time.Duration // the node accepts no new replica until then
 	slowDiskUntil     time.Duration // the node avoids leadership until then
 }
+
+// An environment holds the dependencies that the parts of a Node have in common.
+type environment struct {
+	*Config
+	ctx      context.Context // ends when the node stops
+	view     func() *placement.View
+	setFault func(code health.Code, subject string, err error)
+}
+
+// An ioLock is a lock that is held across disk I/O. It is a channel of capacity 1, because
+// testing/synctest does not advance time while a goroutine waits for a mutex.
+type ioLock chan struct{}
+
+func (l ioLock) lock()   { l <- struct{}{} }
+func (l ioLock) unlock() { <-l }
 
 // A peerState is the local node's knowledge of one node, from its handshakes and heartbeats.
 type peerState struct {
@@ -163,36 +169,64 @@ func (a wakeup) notify() {
 // Start is called.
 func New(c Config) *Node {
 	n := &Node{
-		Config:           c,
-		wakeReconcile:    make(wakeup, 1),
-		wakeReplicas:     make(wakeup, 1),
-		wakeRepair:       make(wakeup, 1),
-		wakeCatalog:      make(wakeup, 1),
-		wakePlacement:    make(wakeup, 1),
-		wakeCopies:       make(wakeup, 1),
-		catalogApplyLock: make(chan struct{}, 1),
-		replicaFilesLock: make(chan struct{}, 1),
-		peers:            map[NodeID]*peerState{},
-		replicas:         map[uint64]localReplica{},
-		faults:           map[string]health.Fault{},
-		leaders:          map[uint64]route.Leader{},
-		deletedLanes:     map[uint64]bool{},
-		checkedForMoves:  map[uint64][2]uint64{},
-		startedAt:        c.Elapsed(),
-		// A random first ID keeps responses to a previous process from matching new RPCs.
-		rpcs: rpcTable{pending: map[uint64]pendingRPC{}, lastID: c.ProcessID >> 1},
+		Config:        c,
+		wakeReconcile: make(wakeup, 1),
+		wakeReplicas:  make(wakeup, 1),
+		wakeRepair:    make(wakeup, 1),
+		wakeCatalog:   make(wakeup, 1),
+		wakePlacement: make(wakeup, 1),
+		wakeCopies:    make(wakeup, 1),
+		peers:         map[NodeID]*peerState{},
+		faults:        map[string]health.Fault{},
+		leaders:       map[uint64]route.Leader{},
+		startedAt:     c.Elapsed(),
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())
+	n.createParts()
 	for _, h := range c.Hosts {
 		h.JoinOffCore(shardPeersAdapter{n, c.Network.NewSender()})
 	}
 	return n
 }
 
+// createParts creates the parts of a new node, each after the parts that it uses.
+func (n *Node) createParts() {
+	env := environment{Config: &n.Config, ctx: n.ctx, view: n.View, setFault: n.SetFault}
+	n.rpc = &rpcEndpoint{
+		environment: env, tasks: &n.tasks, handle: n.handleRPC, pending: map[uint64]pendingRPC{},
+		// A random first ID keeps responses to a previous process from matching new RPCs.
+		lastID: n.ProcessID >> 1,
+	}
+	n.directory = &shardDirectory{environment: env, rpc: n.rpc}
+	n.table = &replicaTable{mu: &n.mu, byLane: map[uint64]localReplica{}}
+	n.copies = &copyFinder{environment: env, rpc: n.rpc, table: n.table}
+	files := &laneFiles{environment: env, stopNode: n.cancel}
+	guard := &deletionGuard{
+		environment: env, files: files, copies: n.copies, fetchSnapshot: n.FetchSnapshot, wakeReplicas: n.wakeReplicas,
+	}
+	n.replicas = &replicaManager{
+		environment: env, table: n.table, files: files, guard: guard,
+		wakeReconcile: n.wakeReconcile, isNodeRemoved: n.Removed, forgetLane: n.forgetLane,
+		filesLock: make(ioLock, 1), deletedLanes: map[uint64]bool{},
+	}
+	n.repairer = &repairer{
+		environment: env, rpc: n.rpc, table: n.table, copies: n.copies, wakeReconcile: n.wakeReconcile,
+	}
+	n.settler = &copySettler{
+		environment: env, rpc: n.rpc, table: n.table, copies: n.copies, guard: guard,
+		checkedForMoves: map[uint64][2]uint64{},
+	}
+	n.follower = &catalogFollower{environment: env, rpc: n.rpc, wakeAll: n.wakeAll, applyLock: make(ioLock, 1)}
+	n.recoverer = &recoverer{
+		environment: env, rpc: n.rpc, replicas: n.replicas, follower: n.follower,
+		executeCommand: n.ExecuteCommand, isNodeOutdated: n.IsOutdated,
+	}
+}
+
 // Start opens the local replicas, which blocks on the disk, and then starts the worker goroutines.
 // The event loops must be running. Start fails only if Config.RecoveryProgress stops the node.
 func (n *Node) Start() error {
-	n.syncReplicas()
+	n.replicas.syncReplicas()
 	if err := n.ctx.Err(); err != nil {
 		return err
 	}
@@ -207,11 +241,11 @@ func (n *Node) Start() error {
 	n.Catalog.Freshness.Start(n.Catalog, n.Elapsed)
 	n.tasks.Go(func() { n.Catalog.Freshness.Run(n.ctx) })
 	n.runWorker(n.wakeReconcile, n.reconcile)
-	n.runWorker(n.wakeReplicas, n.syncReplicas)
-	n.runWorker(n.wakeRepair, n.repairReplicas)
-	n.runWorker(n.wakeCatalog, n.followCatalog)
+	n.runWorker(n.wakeReplicas, n.replicas.syncReplicas)
+	n.runWorker(n.wakeRepair, n.repairer.repairReplicas)
+	n.runWorker(n.wakeCatalog, n.follower.followCatalog)
 	n.runWorker(n.wakePlacement, n.runPlacement)
-	n.runWorker(n.wakeCopies, n.settleCopies)
+	n.runWorker(n.wakeCopies, n.settler.settleCopies)
 	n.tasks.Go(func() {
 		defer n.wakeAll()
 		// Heartbeats are aligned with the ticks of the event loops, so that an idle node wakes up
@@ -251,10 +285,10 @@ func (n *Node) Close() error {
 	n.tasks.Wait()
 	var errs []error
 	for _, lane := range n.Catalog.Layout().Lanes {
-		errs = append(errs, n.closeReplica(&lane))
+		errs = append(errs, n.replicas.closeReplica(&lane))
 	}
 	for id := range n.Catalog.Layout().RemovedLanes.NextID {
-		errs = append(errs, n.closeRemovedReplica(id))
+		errs = append(errs, n.replicas.closeRemovedReplica(id))
 	}
 	return errors.Join(errs...)
 }
@@ -379,7 +413,7 @@ func (n *Node) OnDisconnect(id NodeID, dead bool) {
 	for _, h := range n.Hosts {
 		h.PeerLostOffCore(id, dead)
 	}
-	n.rpcs.failAll(id)
+	n.rpc.failAll(id)
 	n.wakeReconcile.notify()
 }
 
@@ -429,25 +463,24 @@ func (k shardPeersAdapter) Done() <-chan struct{} { return k.n.ctx.Done() }
 // Send uses the core's own connections, except that all cores share the connection of the bulk channel.
 func (k shardPeersAdapter) Send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
 	if channel == replicate.ChannelBulk {
-		return k.n.send(to, channel, head, parts...)
+		return k.n.rpc.send(to, channel, head, parts...)
 	}
 	return k.Sender.Send(to, channel, head, parts...)
 }
 
-// shardDirectory adapts a Node to shard.Directory, which documents the methods.
-type shardDirectory Node
-
-func (d *shardDirectory) Lane(id uint64) *shard.Lane {
-	if lane := d.Catalog.Layout().Lane(id); lane != nil {
-		return d.Catalog.Lane(lane)
-	}
-	return nil
+// A shardDirectory resolves the requests that other nodes forward. shard.Directory documents the methods.
+type shardDirectory struct {
+	environment
+	rpc                  *rpcEndpoint
+	skipCatalogWaitUntil atomic.Int64 // see awaitCatalog
 }
+
+func (d *shardDirectory) Lane(id uint64) *shard.Lane { return localLane(d.Catalog, id) }
 
 func (d *shardDirectory) Shard(stream uint64, index uint32) (*shard.Shard, model.Outcome) {
 	// A stream's ID is the catalog revision that created it.
 	created := func(ctx context.Context) bool { return d.Catalog.WaitForRevision(ctx, stream) == nil }
-	if d.Catalog.Revision() < stream && !(*Node)(d).awaitCatalog(created) {
+	if d.Catalog.Revision() < stream && !d.awaitCatalog(created) {
 		return nil, model.NoLeader
 	}
 	s := d.Catalog.StreamByID(stream)
@@ -456,7 +489,7 @@ func (d *shardDirectory) Shard(stream uint64, index uint32) (*shard.Shard, model
 	}
 	// The shard may have been added in a revision that this node has not applied yet.
 	caughtUp := func(ctx context.Context) bool { return d.Catalog.CatchUp(ctx) == nil }
-	if index >= s.ShardCount() && !(*Node)(d).awaitCatalog(caughtUp) {
+	if index >= s.ShardCount() && !d.awaitCatalog(caughtUp) {
 		return nil, model.NoLeader
 	}
 	if shards := s.Shards(); int(index) < len(shards) {
@@ -466,7 +499,7 @@ func (d *shardDirectory) Shard(stream uint64, index uint32) (*shard.Shard, model
 }
 
 func (d *shardDirectory) AwaitCatalog(isReady func() bool) bool {
-	return (*Node)(d).awaitCatalog(func(ctx context.Context) bool {
+	return d.awaitCatalog(func(ctx context.Context) bool {
 		for revision := d.Catalog.Revision(); !isReady(); revision = d.Catalog.Revision() {
 			if d.Catalog.WaitForRevision(ctx, revision+1) != nil {
 				return false
@@ -482,7 +515,31 @@ func (d *shardDirectory) Authorize(caller []byte, of *shard.Stream, access model
 		return true
 	}
 	// The permission may have been granted in a revision that this node has not applied yet.
-	return (*Node)(d).awaitCatalog(func(ctx context.Context) bool {
+	return d.awaitCatalog(func(ctx context.Context) bool {
 		return d.Catalog.CatchUp(ctx) == nil && d.AuthorizeForwarded(caller, of, access)
 	})
+}
+
+func (d *shardDirectory) Serve(to NodeID, head []byte, handle func(context.Context) (any, []byte, error)) {
+	d.rpc.serve(to, replicate.ChannelBulk, head, handle)
+}
+
+// catalogWaitTimeout is how long a forwarded request waits for a catalog entry that its sender has
+// already applied.
+const catalogWaitTimeout = time.Second
+
+// awaitCatalog calls the given function, which waits for a catalog change, with a timeout of
+// catalogWaitTimeout, and returns its result. For one catalogWaitTimeout after a wait has failed,
+// it returns false immediately, because each wait delays all later frames on the peer connection.
+func (d *shardDirectory) awaitCatalog(wait func(context.Context) bool) bool {
+	if d.Elapsed() < time.Duration(d.skipCatalogWaitUntil.Load()) {
+		return false
+	}
+	ctx, cancel := context.WithTimeout(d.ctx, catalogWaitTimeout)
+	defer cancel()
+	arrived := wait(ctx)
+	if !arrived {
+		d.skipCatalogWaitUntil.Store(int64(d.Elapsed() + catalogWaitTimeout))
+	}
+	return arrived
 }

@@ -13,6 +13,7 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/base/clocks"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/route"
 	"felix/replicate"
@@ -88,7 +89,7 @@ func (n *Node) reconcile() {
 	local := n.buildOwnStatus(v, clock)
 	n.mu.Lock()
 	n.recordFailoversLocked(v)
-	replicas := maps.Clone(n.replicas)
+	replicas := maps.Clone(n.table.byLane)
 	var silent []NodeID
 	for id, p := range n.peers {
 		if p.status == nil || p.status.CannotLeadReason == reasonIsolated && id != n.Self ||
@@ -96,15 +97,16 @@ func (n *Node) reconcile() {
 			silent = append(silent, id)
 		}
 	}
-	if v.Leader(v.Lane(replicate.CatalogLane)).ID != 0 && n.nodeWithNewestCatalog(v) == n.Self {
+	if v.Leader(v.Lane(replicate.CatalogLane)).ID != 0 && nodeWithNewestCatalog(v, n.Self) == n.Self {
 		n.catalogUpToDateAt = n.Elapsed()
 	}
 	n.mu.Unlock()
 	for id := range v.UnreachableFor {
-		n.rpcs.failAll(id)
+		n.rpc.failAll(id)
 	}
 
-	isOutdated := n.nodeWithNewestCatalog(v) != n.Self || n.Catalog.Freshness.IsReturning() || isCutOffFromCatalog(v)
+	isOutdated := nodeWithNewestCatalog(v, n.Self) != n.Self || n.Catalog.Freshness.IsReturning() ||
+		isCutOffFromCatalog(v)
 	for _, h := range n.Hosts {
 		h.HasOutdatedSettings.Store(isOutdated)
 		var placed []*placement.Lane
@@ -211,7 +213,7 @@ func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placem
 		Zone: n.Zone, Cores: len(n.Hosts), ClockTrusted: clock.trusted, AcceptsKafkaBatches: true,
 		KafkaAddr:   *cmp.Or(n.kafkaAddr.Load(), new("")),
 		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},
-		DiskPressurePercent: int(n.diskPressure.Load()),
+		DiskPressurePercent: int(n.replicas.diskPressure.Load()),
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -232,11 +234,11 @@ func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placem
 		s.CannotLeadReason = "it has not caught up with the catalog"
 	}
 	switch {
-	case n.Elapsed() < n.diskFailedUntil:
+	case n.Elapsed() < n.table.diskFailedUntil:
 		s.NoNewReplicaReason = "its disk has failed"
-	case n.hasDivergedReplicaLocked():
+	case n.table.hasDivergedLocked():
 		s.NoNewReplicaReason = "it holds a replica that conflicts with its leader"
-	case n.lowOnDisk.Load():
+	case n.replicas.lowOnDisk.Load():
 		s.NoNewReplicaReason = "its disk is more than 80 % full"
 	}
 	return s
@@ -332,6 +334,20 @@ func (n *Node) buildReplicaStatus(
 		n.mu.Unlock()
 	}
 	return s
+}
+
+// isDrained returns the value of placement.ReplicaStatus.Drained for the local replica of a lane.
+func (n *Node) isDrained(lane *placement.Lane) bool {
+	if !lane.Retiring || !n.Catalog.IsLaneEmpty(lane.ID) {
+		return false
+	}
+	for _, stored := range n.Catalog.Lane(lane).Log().SnapshotOffCore().Shards {
+		streamID, index, generation := model.ParseStorageID(stored.ID)
+		if s := n.Catalog.StreamByID(streamID); s != nil && !s.Deleted() && s.IsObsolete(index, generation) {
+			return false
+		}
+	}
+	return true
 }
 
 // sendHeartbeat records the local status and sends a heartbeat to all peers, if one is due or the

@@ -31,46 +31,51 @@ func (n *Node) measureEmptyLanes(layout *placement.Layout) (emptyFor map[uint64]
 	return emptyFor
 }
 
+// forgetLane deletes the replica record and the last known leader of a removed lane.
+func (n *Node) forgetLane(id uint64) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	delete(n.table.byLane, id)
+	delete(n.leaders, id)
+}
+
 // forgetRemovedLanes closes the local replicas of removed lanes, deletes their files and releases
 // their state. It visits every lane that was ever removed, because the node may have been down at the
 // time, and a worker with an older layout may have recreated some state. The caller holds
-// n.replicaFilesLock.
-func (n *Node) forgetRemovedLanes(layout *placement.Layout) {
+// m.filesLock.
+func (m *replicaManager) forgetRemovedLanes(layout *placement.Layout) {
 	for id := range layout.RemovedLanes.NextID {
 		if layout.Lane(id) != nil {
 			continue
 		}
-		_ = n.closeRemovedReplica(id) // its data is no longer needed
-		for _, h := range n.Hosts {
+		_ = m.closeRemovedReplica(id) // its data is no longer needed
+		for _, h := range m.Hosts {
 			_, _ = h.RemoveLaneOffCore(id) // the next wakeup retries
 		}
-		n.mu.Lock()
-		delete(n.replicas, id)
-		delete(n.leaders, id)
-		n.mu.Unlock()
+		m.forgetLane(id)
 		lane := &placement.Lane{ID: id}
-		n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(), nil)
-		n.SetFault(health.DiskCorrupt, "the log tail of "+lane.Name(), nil)
-		if n.deletedLanes[id] || n.Removed() { // a removed node leaves its files untouched
+		m.setFault(health.DiskCorrupt, "the records of "+lane.Name(), nil)
+		m.setFault(health.DiskCorrupt, "the log tail of "+lane.Name(), nil)
+		if m.deletedLanes[id] || m.isNodeRemoved() { // a removed node leaves its files untouched
 			continue
 		}
-		dir, fsys := LaneDir(n.Dir, id), n.LogOptions(id, n.Hosts[0]).FS
-		err := n.discardRemovedLane(layout, id)
-		n.SetFault(health.DiskCorrupt, "the replica of "+lane.Name(), n.withDivergedAdvice(lane, err))
+		dir, fsys := LaneDir(m.Dir, id), m.LogOptions(id, m.Hosts[0]).FS
+		err := m.guard.discardRemovedLane(layout, id)
+		m.setFault(health.DiskCorrupt, "the replica of "+lane.Name(), m.files.withDivergedAdvice(lane, err))
 		if err == nil {
 			_ = fsys.Remove(dir) // the directory stays if it holds files that felix did not create
-			n.deletedLanes[id] = true
+			m.deletedLanes[id] = true
 		}
 	}
 }
 
 // closeRemovedReplica is closeReplica for a lane that is no longer in the layout.
-func (n *Node) closeRemovedReplica(id uint64) (err error) {
-	if c, _ := n.lookupLocalReplica(id); !c.open {
+func (m *replicaManager) closeRemovedReplica(id uint64) (err error) {
+	if c, _ := m.table.lookup(id); !c.open {
 		return nil
 	}
-	n.updateReplica(id, func(c *localReplica) { c.open = false })
-	for _, h := range n.Hosts {
+	m.table.update(id, func(c *localReplica) { c.open = false })
+	for _, h := range m.Hosts {
 		if lane := h.FindLaneOffCore(id); lane != nil {
 			err = errors.Join(err, lane.DetachReplicaOffCore())
 		}

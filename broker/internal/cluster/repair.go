@@ -4,10 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"felix/broker/health"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard/route"
 	"felix/core/pace"
 	"felix/netio/flow"
@@ -31,17 +34,28 @@ const (
 	maxRepairTurn       = time.Second
 )
 
-// repairReplicas fetches the records that the local replicas are missing. The lanes take turns,
-// until no lane makes progress.
-func (n *Node) repairReplicas() {
-	for busy := true; busy && n.ctx.Err() == nil; {
+// A repairer fetches the records that the local replicas are missing, and gives up on those that no node has.
+type repairer struct {
+	environment
+	rpc           *rpcEndpoint
+	table         *replicaTable
+	copies        *copyFinder
+	wakeReconcile wakeup
+
+	lastRepairAt                   atomic.Int64  // when corruption was last repaired
+	fetchedBytes, corruptionsFound atomic.Uint64 // see Node.EmitMetrics
+}
+
+// repairReplicas repairs the lanes in turns, until no lane makes progress.
+func (r *repairer) repairReplicas() {
+	for busy := true; busy && r.ctx.Err() == nil; {
 		busy = false
-		v := n.View()
+		v := r.view()
 		for _, lane := range slices.Backward(v.Lanes) {
-			c, _ := n.lookupLocalReplica(lane.ID)
+			c, _ := r.table.lookup(lane.ID)
 			local := v.ReplicaStatus(&lane, c.id)
 			if c.open && local.Initialized && (!local.InSync || c.unrecoverable || c.missingRecords > 0) {
-				busy = n.repairLane(v, &lane, local) || busy
+				busy = r.repairLane(v, &lane, local) || busy
 			}
 		}
 	}
@@ -49,11 +63,11 @@ func (n *Node) repairReplicas() {
 
 // repairLane takes one turn at fetching a replica's missing records from a peer. It reports whether
 // the caller should continue. If no peer has the records, it marks them unrecoverable.
-func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placement.ReplicaStatus) bool {
-	log, start := n.Catalog.Lane(lane).Log(), n.Elapsed()
+func (r *repairer) repairLane(v *placement.View, lane *placement.Lane, local placement.ReplicaStatus) bool {
+	log, start := r.Catalog.Lane(lane).Log(), r.Elapsed()
 	missing, wasCorrupt := log.MissingRangesOffCore(), log.HasCorruptionOffCore()
 	at := log.AppliedIndexOffCore()
-	n.updateMissingRanges(lane, local.LogGeneration, missing, at)
+	r.updateMissingRanges(lane, local.LogGeneration, missing, at)
 	if len(missing) == 0 {
 		return false
 	}
@@ -69,7 +83,7 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 	for _, id := range others {
 		survivor := !slices.Contains(local.Members.All(), id)
 		if status := v.ReplicaStatus(lane, id); !status.Initialized {
-			if n.isLostPredecessor(v, lane, local, id) {
+			if r.isLostPredecessor(v, lane, local, id) {
 				continue
 			}
 			if survivor && status.Failure == "" &&
@@ -83,9 +97,9 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 		for ranges := range slices.Chunk(missing, MaxRangesPerFetch) {
 			var settled [2]uint64
 			request := rpcRequest{FetchRecords: &fetchRequest{Lane: lane.ID, Ranges: ranges}}
-			chunk, err := n.call(n.ctx, replicate.NodeOf(id), request, &settled)
+			chunk, err := r.rpc.call(r.ctx, replicate.NodeOf(id), request, &settled)
 			if len(chunk) == 0 {
-				c, _ := n.lookupLocalReplica(lane.ID)
+				c, _ := r.table.lookup(lane.ID)
 				unavailable = unavailable && err == nil
 				if !survivor {
 					// A lagging peer may still receive the records.
@@ -95,41 +109,41 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 				continue
 			}
 			extraChunks := len(missing) / rangesPerExtraChunk
-			err = n.backfill(log, replicate.NodeOf(id), *request.FetchRecords, chunk, extraChunks, start)
+			err = r.backfill(log, replicate.NodeOf(id), *request.FetchRecords, chunk, extraChunks, start)
 			if errors.Is(err, wal.ErrBusy) {
-				return pace.Sleep(n.ctx, 10*time.Millisecond)
+				return pace.Sleep(r.ctx, 10*time.Millisecond)
 			}
 			if err != nil {
-				n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
+				r.setFault(health.DiskCorrupt, "the records of "+lane.Name(),
 					fmt.Errorf("store records fetched from %s: %w", v.NodeName(replicate.NodeOf(id)), err))
 				unavailable = false
 				break
 			}
 			if wasCorrupt && !log.HasCorruptionOffCore() {
-				n.corruptionsFound.Add(1)
-				n.lastRepairAt.Store(int64(n.Elapsed()))
-				n.Log.Warn("log: corrupt records were repaired",
+				r.corruptionsFound.Add(1)
+				r.lastRepairAt.Store(int64(r.Elapsed()))
+				r.Log.Warn("log: corrupt records were repaired",
 					"lane", lane.ID, "from", v.NodeName(replicate.NodeOf(id)))
 			}
-			return n.ctx.Err() == nil && !slices.Equal(missing, log.MissingRangesOffCore())
+			return r.ctx.Err() == nil && !slices.Equal(missing, log.MissingRangesOffCore())
 		}
 	}
 	if !unavailable {
 		return false
 	}
-	hasFound, err := n.repairFromEarlierCopies(log, missing)
+	hasFound, err := r.repairFromEarlierCopies(log, missing)
 	switch {
 	case errors.Is(err, wal.ErrBusy):
-		return pace.Sleep(n.ctx, 10*time.Millisecond)
+		return pace.Sleep(r.ctx, 10*time.Millisecond)
 	case err != nil:
-		if c, _ := n.lookupLocalReplica(lane.ID); !c.unrecoverable {
-			n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
+		if c, _ := r.table.lookup(lane.ID); !c.unrecoverable {
+			r.setFault(health.DiskCorrupt, "the records of "+lane.Name(),
 				fmt.Errorf("restore records from the source copy of a move: %w", err))
 		}
 	case hasFound && !slices.Equal(missing, log.MissingRangesOffCore()):
 		return true
 	default:
-		n.markUnrecoverable(lane, local.LogGeneration, at, asOf)
+		r.markUnrecoverable(lane, local.LogGeneration, at, asOf)
 	}
 	return false
 }
@@ -137,20 +151,22 @@ func (n *Node) repairLane(v *placement.View, lane *placement.Lane, local placeme
 // isLostPredecessor reports whether the local replica is a learner that need not wait for the records of the
 // stopped replica with the given ID, which it replaces. That replica will not respond again, and an in-sync leader
 // has every record that can be recovered. Otherwise, one unrecoverable record would prevent the replacement.
-func (n *Node) isLostPredecessor(v *placement.View, lane *placement.Lane, local placement.ReplicaStatus, id uint64) bool {
-	own, leader := lane.ReplicaOn(n.Self), v.Leader(lane)
+func (r *repairer) isLostPredecessor(
+	v *placement.View, lane *placement.Lane, local placement.ReplicaStatus, id uint64,
+) bool {
+	own, leader := lane.ReplicaOn(r.Self), v.Leader(lane)
 	if own == nil || own.ID != local.ID || own.Replaces != id {
 		return false
 	}
 	node := replicate.NodeOf(id)
-	isLost := node == n.Self || v.ReplicaStatus(lane, id).Failure != "" || v.Node(node).State == placement.Leaving
+	isLost := node == r.Self || v.ReplicaStatus(lane, id).Failure != "" || v.Node(node).State == placement.Leaving
 	return isLost && leader.InSync && slices.Contains(local.Members.Voters, leader.ID)
 }
 
 // backfill stores chunk, a peer's response to request, and then fetches and stores up to extraChunks
 // further chunks of the same ranges. After each chunk it sleeps as long as RepairBytesPerSec
 // requires, measured from start. It returns only errors of the local log.
-func (n *Node) backfill(
+func (r *repairer) backfill(
 	log *wal.Lane, peer NodeID, request fetchRequest, chunk []byte, extraChunks int, start time.Duration,
 ) error {
 	var rate flow.TokenBucket
@@ -158,9 +174,9 @@ func (n *Node) backfill(
 		if err := log.BackfillOffCore(chunk); err != nil {
 			return err
 		}
-		n.fetchedBytes.Add(uint64(len(chunk)))
-		due := rate.Charge(start, len(chunk), n.RepairBytesPerSec())
-		if !pace.Sleep(n.ctx, due-n.Elapsed()) || extraChunks == 0 || n.Elapsed()-start >= maxRepairTurn {
+		r.fetchedBytes.Add(uint64(len(chunk)))
+		due := rate.Charge(start, len(chunk), r.RepairBytesPerSec())
+		if !pace.Sleep(r.ctx, due-r.Elapsed()) || extraChunks == 0 || r.Elapsed()-start >= maxRepairTurn {
 			break
 		}
 		request.Ranges, _ = RemainingRanges(request.Ranges, chunk)
@@ -168,9 +184,47 @@ func (n *Node) backfill(
 			break
 		}
 		// A failure ends the turn. The next turn asks again, and also tries the other peers.
-		chunk, _ = n.call(n.ctx, peer, rpcRequest{FetchRecords: &request}, nil)
+		chunk, _ = r.rpc.call(r.ctx, peer, rpcRequest{FetchRecords: &request}, nil)
 	}
 	return nil
+}
+
+// repairFromEarlierCopies takes one turn at fetching data that no replica of a lane has from the source copies of
+// moves. It reports whether it has found any. It has no rate limit, because the lane cannot serve meanwhile.
+func (r *repairer) repairFromEarlierCopies(log *wal.Lane, missing []wal.MissingRange) (hasFound bool, err error) {
+	byShard := groupByShard(missing)
+	maps.DeleteFunc(byShard, func(id uint64, _ []wal.MissingRange) bool { return id == originalID(id) })
+	ids := slices.Sorted(maps.Keys(byShard))
+	found, err := r.copies.findCopies(r.ctx, ids, r.Catalog.Revision())
+	if err != nil {
+		return false, err
+	}
+	start := r.Elapsed()
+	for _, id := range ids {
+		// This slot has no value, and the source of a first move does not have it.
+		if slices.Contains(byShard[id], wal.MissingRange{Shard: id, Slot: model.SlotCopyComplete}) {
+			marker := wal.Batch{Kind: wal.KindSnapshotSlot, Shard: id, Slot: model.SlotCopyComplete}
+			return true, log.BackfillOffCore(wal.EntryData(marker))
+		}
+		for _, c := range found[originalID(id)] {
+			for ranges := byShard[id]; c.ID < id && len(ranges) > 0; {
+				chunk, fetchErr := r.copies.fetchFromCopy(c, id, ranges)
+				if len(chunk) == 0 {
+					err = errors.Join(err, fetchErr)
+					break
+				}
+				hasFound = true
+				if err := log.BackfillOffCore(chunk); err != nil || r.Elapsed()-start >= maxRepairTurn {
+					return true, err
+				}
+				ranges, _ = RemainingRanges(ranges, chunk)
+			}
+			if hasFound {
+				return true, nil
+			}
+		}
+	}
+	return false, err
 }
 
 // RemainingRanges returns the parts of ranges that follow the data in chunk, which is a valid result
@@ -214,26 +268,28 @@ func RemainingRanges(ranges []wal.MissingRange, chunk []byte) (remaining, gaps [
 
 // updateMissingRanges stores the ranges that a lane's local replica is missing as of the given Raft
 // index. Any change counts as progress of the repair, and clears the replica's unrecoverable flag.
-func (n *Node) updateMissingRanges(lane *placement.Lane, generation uint64, missing []wal.MissingRange, appliedIndex uint64) {
-	before, _ := n.lookupLocalReplica(lane.ID)
+func (r *repairer) updateMissingRanges(
+	lane *placement.Lane, generation uint64, missing []wal.MissingRange, appliedIndex uint64,
+) {
+	before, _ := r.table.lookup(lane.ID)
 	if before.logGeneration == generation && slices.Equal(before.missingRanges, missing) {
 		return
 	}
-	n.updateReplica(lane.ID, func(c *localReplica) {
+	r.table.update(lane.ID, func(c *localReplica) {
 		c.logGeneration = generation
 		c.missingRanges = missing
 		c.missingSinceIndex = appliedIndex
 		c.unavailableAtIndex = 0
 		c.unrecoverable = false
-		c.lastProgressAt = n.Elapsed()
+		c.lastProgressAt = r.Elapsed()
 		c.missingRecords = 0
 		for _, k := range missing {
 			c.missingRecords += uint64(max(k.To, k.From+1) - k.From)
 		}
 	})
-	n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(), nil)
+	r.setFault(health.DiskCorrupt, "the records of "+lane.Name(), nil)
 	if len(missing) == 0 {
-		n.wakeReconcile.notify()
+		r.wakeReconcile.notify()
 	}
 }
 
@@ -244,9 +300,9 @@ var errNoIntactReplica = errors.New("corrupt on every replica; reads of them fai
 // without them. The peers may merely have trimmed those records. They therefore count as lost only
 // once the local replica has applied the log as far as the peers had, that is, once localIndex has
 // reached peerIndex.
-func (n *Node) markUnrecoverable(lane *placement.Lane, generation, localIndex, peerIndex uint64) {
+func (r *repairer) markUnrecoverable(lane *placement.Lane, generation, localIndex, peerIndex uint64) {
 	var lost uint64
-	n.updateReplica(lane.ID, func(c *localReplica) {
+	r.table.update(lane.ID, func(c *localReplica) {
 		if c.unavailableAtIndex == 0 {
 			c.unavailableAtIndex = peerIndex
 		}
@@ -256,15 +312,15 @@ func (n *Node) markUnrecoverable(lane *placement.Lane, generation, localIndex, p
 		}
 	})
 	if lost > 0 {
-		n.SetFault(health.DiskCorrupt, "the records of "+lane.Name(),
+		r.setFault(health.DiskCorrupt, "the records of "+lane.Name(),
 			fmt.Errorf("%d records are %w", lost, errNoIntactReplica))
-		n.wakeReconcile.notify()
+		r.wakeReconcile.notify()
 	}
 }
 
 // IsUnrecoverable reports whether the local replica of a lane has given up on repairing the first record of a range.
 func (n *Node) IsUnrecoverable(lane uint64, r wal.MissingRange) bool {
-	c, _ := n.lookupLocalReplica(lane)
+	c, _ := n.table.lookup(lane)
 	return c.unrecoverable && slices.ContainsFunc(c.missingRanges, func(k wal.MissingRange) bool {
 		return k.Shard == r.Shard && k.From <= r.From && r.From < k.To
 	})
@@ -283,7 +339,7 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64, confirmLeader bool)
 	if from == 0 {
 		return nil, nil, fmt.Errorf("lane %d: %w", id, route.ErrNoLeader)
 	}
-	encoded, err := n.call(ctx, from, rpcRequest{SnapshotOfLane: &id, ConfirmLeader: confirmLeader}, nil)
+	encoded, err := n.rpc.call(ctx, from, rpcRequest{SnapshotOfLane: &id, ConfirmLeader: confirmLeader}, nil)
 	if err != nil {
 		return nil, nil, fmt.Errorf("lane %d (%w): %w", id, err, route.ErrNoLeader)
 	}
@@ -293,7 +349,7 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64, confirmLeader bool)
 	}
 	return s, func(missing []wal.MissingRange, pauseCompaction bool) ([]byte, error) {
 		request := &fetchRequest{Lane: id, Ranges: missing, PauseCompaction: pauseCompaction}
-		chunk, err := n.call(ctx, from, rpcRequest{FetchRecords: request}, nil)
+		chunk, err := n.rpc.call(ctx, from, rpcRequest{FetchRecords: request}, nil)
 		if err != nil {
 			err = fmt.Errorf("lane %d (%w): %w", id, err, route.ErrNoLeader)
 		}
@@ -303,8 +359,8 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64, confirmLeader bool)
 
 // encodeSnapshot is the leader's side of FetchSnapshot.
 func (n *Node) encodeSnapshot(ctx context.Context, id uint64, confirmLeader bool) ([]byte, error) {
-	log := n.laneLog(id)
-	if lane := (*shardDirectory)(n).Lane(id); lane != nil && confirmLeader {
+	log := laneLog(n.Catalog, id)
+	if lane := localLane(n.Catalog, id); lane != nil && confirmLeader {
 		if err := lane.ConfirmLeaderOffCore(ctx); err != nil {
 			return nil, err
 		}

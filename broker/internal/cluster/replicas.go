@@ -4,9 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"slices"
-	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"felix/broker/health"
@@ -55,117 +55,159 @@ type localReplica struct {
 	unrecoverable      bool   // no replica has the missing records
 }
 
-// lookupLocalReplica returns the record of the local replica of a lane, and whether there is a record.
-func (n *Node) lookupLocalReplica(lane uint64) (localReplica, bool) {
-	n.mu.Lock()
-	defer n.mu.Unlock()
-	c, known := n.replicas[lane]
+// A replicaTable holds the records of the local replicas.
+type replicaTable struct {
+	mu              *sync.Mutex // Node.mu
+	byLane          map[uint64]localReplica
+	diskFailedUntil time.Duration // the node accepts no new replica until then
+}
+
+// lookup returns the record of the local replica of a lane, and whether there is a record.
+func (t *replicaTable) lookup(lane uint64) (localReplica, bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	c, known := t.byLane[lane]
 	return c, known
 }
 
-// updateReplica modifies the record of the local replica of a lane. It calls change with n.mu held.
-func (n *Node) updateReplica(lane uint64, change func(*localReplica)) {
-	n.mu.Lock()
-	c := n.replicas[lane]
+// update modifies the record of the local replica of a lane. It calls change with t.mu held.
+func (t *replicaTable) update(lane uint64, change func(*localReplica)) {
+	t.mu.Lock()
+	c := t.byLane[lane]
 	change(&c)
-	n.replicas[lane] = c
-	n.mu.Unlock()
+	t.byLane[lane] = c
+	t.mu.Unlock()
+}
+
+// hasDivergedLocked reports whether a replica on this node has diverged. The caller holds t.mu.
+func (t *replicaTable) hasDivergedLocked() bool {
+	for _, c := range t.byLane {
+		if c.diverged {
+			return true
+		}
+	}
+	return false
+}
+
+// recordDiskFailure keeps the node from accepting a new replica for diskFailureCooldown.
+func (t *replicaTable) recordDiskFailure(now time.Duration) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.diskFailedUntil = now + diskFailureCooldown
+}
+
+// A replicaManager runs the local replicas that the layout assigns to this node.
+type replicaManager struct {
+	environment
+	table         *replicaTable
+	files         *laneFiles
+	guard         *deletionGuard
+	wakeReconcile wakeup
+	isNodeRemoved func() bool
+	forgetLane    func(id uint64)
+
+	filesLock    ioLock          // serializes opening, closing and deleting replicas
+	deletedLanes map[uint64]bool // removed lanes whose files are gone; guarded by filesLock
+
+	lowOnDisk    atomic.Bool  // latest result of Config.LowOnDisk
+	diskPressure atomic.Int32 // latest result of Config.DiskPressure
+
+	corruptionsFound, replicasLost atomic.Uint64 // see Node.EmitMetrics
 }
 
 // syncReplicas opens, creates, closes and deletes local replicas until they match the layout. It
 // blocks on the disk.
-func (n *Node) syncReplicas() {
-	n.replicaFilesLock <- struct{}{}
-	defer func() { <-n.replicaFilesLock }()
-	n.lowOnDisk.Store(n.LowOnDisk())
-	if n.DiskPressure != nil {
-		n.diskPressure.Store(int32(n.DiskPressure()))
+func (m *replicaManager) syncReplicas() {
+	m.filesLock.lock()
+	defer m.filesLock.unlock()
+	m.lowOnDisk.Store(m.LowOnDisk())
+	if m.DiskPressure != nil {
+		m.diskPressure.Store(int32(m.DiskPressure()))
 	}
-	v := n.View()
-	n.forgetRemovedLanes(v.Layout)
+	v := m.view()
+	m.forgetRemovedLanes(v.Layout)
 	for _, lane := range slices.Backward(v.Lanes) {
-		want := lane.ReplicaOn(n.Self)
-		c, known := n.lookupLocalReplica(lane.ID)
+		want := lane.ReplicaOn(m.Self)
+		c, known := m.table.lookup(lane.ID)
 		switch {
-		case n.ctx.Err() != nil:
+		case m.ctx.Err() != nil:
 			return
-		case n.Removed():
-			_ = n.closeReplica(&lane) // a removed node leaves its files untouched
+		case m.isNodeRemoved():
+			_ = m.closeReplica(&lane) // a removed node leaves its files untouched
 			continue
 		case want == nil && (c.id != 0 || !known):
-			n.dropReplica(v, &lane)
+			m.dropReplica(v, &lane)
 		case want == nil:
 			continue
 		case c.id != want.ID, c.bootstrapRevision != lane.BootstrapRevision && want.Role == placement.RoleVoter,
-			c.retryAt != 0 && n.Elapsed() >= c.retryAt:
+			c.retryAt != 0 && m.Elapsed() >= c.retryAt:
 			// Unwritten data is either not needed, or its loss is detected on reopening.
-			_ = n.closeReplica(&lane)
-			n.recordOpenResult(&lane, want.ID, n.openReplica(v, &lane, *want))
+			_ = m.closeReplica(&lane)
+			m.recordOpenResult(&lane, want.ID, m.openReplica(v, &lane, *want))
 		case c.open && v.ReplicaStatus(&lane, c.id).Err != nil:
-			_ = n.closeReplica(&lane) // would only repeat the replica's error
-			n.recordOpenResult(&lane, c.id, v.ReplicaStatus(&lane, c.id).Err)
+			_ = m.closeReplica(&lane) // would only repeat the replica's error
+			m.recordOpenResult(&lane, c.id, v.ReplicaStatus(&lane, c.id).Err)
 		default:
 			continue
 		}
-		n.wakeReconcile.notify()
+		m.wakeReconcile.notify()
 	}
-	n.reportKeptData()
+	m.guard.reportKeptData()
 }
 
 // recordOpenResult records the state of a local replica: open if err is nil, and otherwise failed.
 // Depending on the error, it schedules another attempt to open the replica, or marks the replica on
 // disk as lost or diverged.
-func (n *Node) recordOpenResult(lane *placement.Lane, id uint64, err error) {
+func (m *replicaManager) recordOpenResult(lane *placement.Lane, id uint64, err error) {
 	c := localReplica{
-		id: id, bootstrapRevision: lane.BootstrapRevision, open: err == nil, lastProgressAt: n.Elapsed(),
+		id: id, bootstrapRevision: lane.BootstrapRevision, open: err == nil, lastProgressAt: m.Elapsed(),
 	}
 	switch {
 	case err == nil:
 	case errors.Is(err, context.Canceled):
 		err = nil // the node is stopping
 	case errors.Is(err, errOldFilesPresent), errors.Is(err, wal.ErrBusy):
-		c.retryAt = n.Elapsed() + heartbeatInterval
+		c.retryAt = m.Elapsed() + heartbeatInterval
 		if errors.Is(err, errOldFilesPresent) {
-			c.replacedLogEnd = n.replacedLogEnd(lane, id)
+			c.replacedLogEnd = m.replacedLogEnd(lane, id)
 		}
 		err = nil // not a fault
 	case errors.Is(err, replicate.ErrDiverged):
 		c.failure = err.Error()
 		c.diverged = true
-		err = errors.Join(n.withDivergedAdvice(lane, err), n.createMarkerFile(lane, divergedMarkerName(id)))
-		c.lastEntry = n.lastEntryOnDisk(lane)
+		err = errors.Join(m.files.withDivergedAdvice(lane, err),
+			m.files.createMarkerFile(lane, divergedMarker.fileName(id)))
+		c.lastEntry = m.files.lastEntryOnDisk(lane)
 	case errors.Is(err, replicate.ErrStateLost):
 		c.failure = err.Error()
-		c.lastEntry = n.lastEntryOnDisk(lane)
+		c.lastEntry = m.files.lastEntryOnDisk(lane)
 		err = errors.Join(
 			fmt.Errorf("%w; the replica will be rebuilt once the lane has a leader", err),
-			n.createMarkerFile(lane, lostMarkerName(id)))
-		n.replicasLost.Add(1)
+			m.files.createMarkerFile(lane, lostMarker.fileName(id)))
+		m.replicasLost.Add(1)
 	default:
 		c.failure = err.Error()
 		c.lastEntry = unreadableLogEnd
-		c.retryAt = n.Elapsed() + reopenRetryDelay
+		c.retryAt = m.Elapsed() + reopenRetryDelay
 		if errors.Is(err, wal.ErrPoisoned) {
 			c.retryAt = 0
 		}
-		if before, _ := n.lookupLocalReplica(lane.ID); before.id != id || before.failure == "" {
-			n.mu.Lock()
-			n.diskFailedUntil = n.Elapsed() + diskFailureCooldown
-			n.mu.Unlock()
+		if before, _ := m.table.lookup(lane.ID); before.id != id || before.failure == "" {
+			m.table.recordDiskFailure(m.Elapsed())
 		}
 	}
-	n.SetFault(health.DiskCorrupt, "the replica of "+lane.Name(), err)
-	n.updateReplica(lane.ID, func(h *localReplica) { *h = c })
+	m.setFault(health.DiskCorrupt, "the replica of "+lane.Name(), err)
+	m.table.update(lane.ID, func(h *localReplica) { *h = c })
 }
 
 // replacedLogEnd returns placement.ReplicaStatus.ReplacedLogEnd for a replica that has failed to open with
 // errOldFilesPresent.
-func (n *Node) replacedLogEnd(lane *placement.Lane, id uint64) uint64 {
-	if before, _ := n.lookupLocalReplica(lane.ID); before.id == id && before.replacedLogEnd != 0 {
+func (m *replicaManager) replacedLogEnd(lane *placement.Lane, id uint64) uint64 {
+	if before, _ := m.table.lookup(lane.ID); before.id == id && before.replacedLogEnd != 0 {
 		return before.replacedLogEnd
 	}
 	// Files from before an earlier recovery belong to a history that the lane has left.
-	if stored, err := n.inspectLog(lane); err == nil && stored.membersRevision >= lane.BootstrapRevision {
+	if stored, err := m.files.inspectLog(lane); err == nil && stored.membersRevision >= lane.BootstrapRevision {
 		return stored.lastEntry.Index
 	}
 	return 0
@@ -173,74 +215,61 @@ func (n *Node) replacedLogEnd(lane *placement.Lane, id uint64) uint64 {
 
 // closeReplica detaches the local replica from its lane and closes its log. It does nothing if the
 // replica is not open.
-func (n *Node) closeReplica(lane *placement.Lane) error {
-	if c, _ := n.lookupLocalReplica(lane.ID); !c.open {
+func (m *replicaManager) closeReplica(lane *placement.Lane) error {
+	if c, _ := m.table.lookup(lane.ID); !c.open {
 		return nil
 	}
-	n.updateReplica(lane.ID, func(c *localReplica) { c.open = false })
-	return n.Catalog.Lane(lane).DetachReplicaOffCore()
+	m.table.update(lane.ID, func(c *localReplica) { c.open = false })
+	return m.Catalog.Lane(lane).DetachReplicaOffCore()
 }
 
 // dropReplica closes a replica that the layout no longer assigns to this node. It discards the files
 // only if the lane has an in-sync leader and no reachable node has a newer catalog.
-func (n *Node) dropReplica(v *placement.View, lane *placement.Lane) {
-	_ = n.closeReplica(lane) // its data is no longer needed
-	if v.Leader(lane).InSync && n.nodeWithNewestCatalog(v) == n.Self {
-		c, _ := n.lookupLocalReplica(lane.ID)
-		err := n.discardReplica(v, lane, c.id != 0 && c.failure == "" && c.retryAt == 0)
-		n.SetFault(health.DiskCorrupt, "the replica of "+lane.Name(), n.withDivergedAdvice(lane, err))
-		n.updateReplica(lane.ID, func(c *localReplica) {
+func (m *replicaManager) dropReplica(v *placement.View, lane *placement.Lane) {
+	_ = m.closeReplica(lane) // its data is no longer needed
+	if v.Leader(lane).InSync && nodeWithNewestCatalog(v, m.Self) == m.Self {
+		c, _ := m.table.lookup(lane.ID)
+		err := m.guard.discardReplica(v, lane, c.id != 0 && c.failure == "" && c.retryAt == 0)
+		m.setFault(health.DiskCorrupt, "the replica of "+lane.Name(), m.files.withDivergedAdvice(lane, err))
+		m.table.update(lane.ID, func(c *localReplica) {
 			*c = localReplica{diverged: errors.Is(err, replicate.ErrDiverged)}
 		})
 	}
 }
 
-// LaneDir returns the directory under root that holds the log of a lane.
-func LaneDir(root string, lane uint64) string {
-	if lane == replicate.CatalogLane {
-		return root + "/catalog"
-	}
-	return fmt.Sprintf("%s/lane-%d", root, lane)
-}
-
-// laneDirAndOptions returns the directory and the options with which to open the log of a lane.
-func (n *Node) laneDirAndOptions(lane *placement.Lane) (dir string, opts wal.Options) {
-	return LaneDir(n.Dir, lane.ID), n.LogOptions(lane.ID, n.Catalog.Lane(lane).Host())
-}
-
 // openReplica opens the given replica and attaches it to its lane. It reuses the log on disk if
 // that log belongs to the replica and is intact. Otherwise it creates a new log, or fails if that
 // would be unsafe.
-func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placement.Replica) error {
-	hostLane := n.Catalog.Lane(lane)
+func (m *replicaManager) openReplica(v *placement.View, lane *placement.Lane, want placement.Replica) error {
+	hostLane := m.Catalog.Lane(lane)
 	if hostLane.Log().IsStandaloneOffCore() {
 		return hostLane.BootstrapRaftOffCore(lane.Members())
 	}
 	if lane.MinTerm > 0 && !lane.BootstrapEmpty { // Only a recovery sets MinTerm.
 		hostLane.RecoveryRevision.Store(lane.BootstrapRevision)
 	}
-	dir, opts := n.laneDirAndOptions(lane)
+	dir, opts := m.files.dirAndOptions(lane)
 	bootstrapping := lane.AppliedRevision < lane.BootstrapRevision && want.Role == placement.RoleVoter
 	names, _ := opts.FS.ReadDir(dir)
-	if hasDivergedMarker(names) {
-		if !bootstrapping || !slices.Contains(names, divergedMarkerName(want.ID)) {
+	if divergedMarker.isAmong(names...) {
+		if !bootstrapping || !slices.Contains(names, divergedMarker.fileName(want.ID)) {
 			return errStillDiverged
 		}
 		// An operator's recovery has chosen this replica as the lane's log.
-		if err := opts.FS.Remove(dir + "/" + divergedMarkerName(want.ID)); err != nil {
+		if err := opts.FS.Remove(dir + "/" + divergedMarker.fileName(want.ID)); err != nil {
 			return err
 		}
 	}
-	if slices.Contains(names, lostMarkerName(want.ID)) || n.Rejoin {
-		if !bootstrapping || n.Rejoin {
+	if slices.Contains(names, lostMarker.fileName(want.ID)) || m.Rejoin {
+		if !bootstrapping || m.Rejoin {
 			return errMarkedLost
 		}
-		if err := opts.FS.Remove(dir + "/" + lostMarkerName(want.ID)); err != nil {
+		if err := opts.FS.Remove(dir + "/" + lostMarker.fileName(want.ID)); err != nil {
 			return err
 		}
 	}
 
-	log, recovered, err := n.openLog(lane)
+	log, recovered, err := m.files.openLog(lane)
 	if errors.Is(err, context.Canceled) || errors.Is(err, record.ErrUnknownFormat) {
 		return err // the log is intact, so it must not be replaced below
 	}
@@ -250,12 +279,12 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 		if err == nil && recovered.ReplicaID == want.ID && !recovered.RaftStateLost &&
 			(!bootstrapping || members.Revision >= lane.BootstrapRevision) {
 			if members.IsSoleVoter(want.ID) {
-				n.reportLostTail(lane, recovered.DiscardedTail)
+				m.reportLostTail(lane, recovered.DiscardedTail)
 				if mustSkipOffsets(lane, recovered) {
-					return n.attachWithSkippedOffsets(lane, log, recovered)
+					return m.attachWithSkippedOffsets(lane, log, recovered)
 				}
 			}
-			return n.attachReplica(lane, log, recovered)
+			return m.attachReplica(lane, log, recovered)
 		}
 		err = errors.Join(err, log.Close())
 	}
@@ -264,9 +293,9 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	isSameReplica := err == nil && recovered.ReplicaID == want.ID
 	switch {
 	case bootstrapping && lane.BootstrapEmpty:
-		err = n.discardReplica(v, lane, false)
+		err = m.guard.discardReplica(v, lane, false)
 		initialWrites = []*wal.RaftWrite{
-			{Snapshot: n.emptySnapshot(lane)},
+			{Snapshot: m.emptySnapshot(lane)},
 			{ReplicaID: want.ID, Term: lane.MinTerm + 1, Members: lane.Members().Encode()},
 		}
 	case err != nil && want.Role != placement.RoleLearner:
@@ -285,106 +314,55 @@ func (n *Node) openReplica(v *placement.View, lane *placement.Lane, want placeme
 	case err == nil && recovered.ReplicaID > want.ID, !v.Leader(lane).InSync:
 		return errOldFilesPresent
 	default:
-		err = n.discardReplica(v, lane, false)
+		err = m.guard.discardReplica(v, lane, false)
 	}
 	if err == nil {
 		err = wal.StoreOffline(dir, opts, initialWrites...)
 	}
 	if err == nil {
-		log, recovered, err = n.openLog(lane)
+		log, recovered, err = m.files.openLog(lane)
 	}
 	if err != nil {
 		return err
 	}
-	return n.attachReplica(lane, log, recovered)
+	return m.attachReplica(lane, log, recovered)
 }
 
 // attachReplica logs the findings of recovery and hands an open log to the lane's event loop. It closes
 // the log if that fails.
-func (n *Node) attachReplica(lane *placement.Lane, log *wal.Lane, recovered *wal.Recovered) error {
+func (m *replicaManager) attachReplica(lane *placement.Lane, log *wal.Lane, recovered *wal.Recovered) error {
 	for _, notice := range recovered.Warnings {
-		n.Log.Warn("log: "+notice, "lane", lane.ID)
+		m.Log.Warn("log: "+notice, "lane", lane.ID)
 	}
 	if len(log.MissingRangesOffCore()) > 0 {
 		for _, d := range recovered.Corruption {
 			if d.Segment != "" {
-				n.corruptionsFound.Add(1)
-				n.Log.Warn("log: corrupt records will be fetched from other replicas", "corruption", d.String())
+				m.corruptionsFound.Add(1)
+				m.Log.Warn("log: corrupt records will be fetched from other replicas", "corruption", d.String())
 			}
 		}
 	}
-	if err := n.Catalog.Lane(lane).AttachReplicaOffCore(log, recovered); err != nil {
+	if err := m.Catalog.Lane(lane).AttachReplicaOffCore(log, recovered); err != nil {
 		return errors.Join(err, log.Close())
 	}
-	if n.OnLogAttached != nil {
-		n.OnLogAttached(lane.ID, log, n.Catalog.Lane(lane).Host())
+	if m.OnLogAttached != nil {
+		m.OnLogAttached(lane.ID, log, m.Catalog.Lane(lane).Host())
 	}
 	return nil
 }
 
 // emptySnapshot returns the encoded snapshot from which a lane restarts empty. Its shards start at
 // offsets that were never used.
-func (n *Node) emptySnapshot(lane *placement.Lane) []byte {
+func (m *replicaManager) emptySnapshot(lane *placement.Lane) []byte {
 	var s wal.Snapshot
 	if at := record.Offset(lane.BootstrapRevision + 1); lane.ID == replicate.CatalogLane {
 		s.Shards = append(s.Shards, wal.SnapshotShard{Start: at, End: at})
 	}
-	for _, shard := range n.Catalog.ShardsIn(lane.ID) {
+	for _, shard := range m.Catalog.ShardsIn(lane.ID) {
 		if shard.Stream().Config.Durable {
 			at := record.Offset(lane.OffsetGeneration)*record.OffsetsPerGeneration + shard.Stream().FirstOffset()
 			s.Shards = append(s.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})
 		}
 	}
 	return s.Append(nil)
-}
-
-// unreadableLogEnd is the placeholder that is reported as the last entry of an unreadable log. It
-// is so low that a forced recovery chooses this log only if there is no other.
-var unreadableLogEnd = wal.EntryID{Index: 1}
-
-// lastEntryOnDisk returns the last log entry of a closed replica, or unreadableLogEnd.
-func (n *Node) lastEntryOnDisk(lane *placement.Lane) wal.EntryID {
-	stored, err := n.inspectLog(lane)
-	if err != nil {
-		return unreadableLogEnd
-	}
-	return stored.lastEntry
-}
-
-// lostMarkerPrefix starts the name of an empty file that marks a replica as lost. Such a replica
-// never rejoins its Raft group.
-const lostMarkerPrefix = "lost-"
-
-// lostMarkerName returns the name of the file that marks the given replica as lost.
-func lostMarkerName(id uint64) string { return fmt.Sprintf("%s%x", lostMarkerPrefix, id) }
-
-// createMarkerFile durably creates an empty file in the directory of a lane.
-func (n *Node) createMarkerFile(lane *placement.Lane, name string) error {
-	dir, opts := n.laneDirAndOptions(lane)
-	if err := opts.FS.MkdirAll(dir); err != nil {
-		return err
-	}
-	f, err := opts.FS.Create(dir + "/" + name)
-	if err != nil {
-		return err
-	}
-	return errors.Join(f.Close(), opts.FS.SyncDir(dir))
-}
-
-// deleteLaneFiles deletes the files of the replica in dir, and leaves files that felix did not create. It fails with
-// replicate.ErrDiverged for a diverged replica. Its callers are in kept.go.
-func deleteLaneFiles(fsys wal.FS, dir string) error {
-	names, err := fsys.ReadDir(dir)
-	if errors.Is(err, fs.ErrNotExist) || err == nil && len(names) == 0 {
-		return nil
-	}
-	if hasDivergedMarker(names) {
-		return errStillDiverged
-	}
-	for _, name := range names {
-		if wal.IsLaneFile(name) || strings.HasPrefix(name, lostMarkerPrefix) {
-			err = errors.Join(err, fsys.Remove(dir+"/"+name))
-		}
-	}
-	return errors.Join(err, fsys.SyncDir(dir))
 }

@@ -57,7 +57,7 @@ func (n *Node) Report() *api.ClusterReport {
 		r.Lanes = append(r.Lanes, l)
 		r.Stable = r.Stable && l.Health == api.LaneHealthy && l.PreferredLeader == ""
 		if l.Health != api.LaneHealthy && l.Health != api.LaneMoving {
-			r.Faults = append(r.Faults, n.describeLaneProblem(&lane, &l))
+			r.Faults = append(r.Faults, describeLaneProblem(&lane, &l))
 		}
 	}
 	return r
@@ -169,7 +169,7 @@ func ReportLane(v *placement.View, lane *placement.Lane) api.LaneReport {
 
 // describeLaneProblem returns a description of an unhealthy lane for operators. It names no stream,
 // because the readiness endpoint needs no authentication.
-func (n *Node) describeLaneProblem(lane *placement.Lane, r *api.LaneReport) string {
+func describeLaneProblem(lane *placement.Lane, r *api.LaneReport) string {
 	var replicas []string
 	for _, c := range r.Replicas {
 		replicas = append(replicas, c.Node+" "+c.State)
@@ -199,9 +199,10 @@ const maxStreamMetrics = 100
 func (n *Node) EmitMetrics(emit func(name string, value float64)) {
 	boolValue := func(condition bool) float64 { return float64(record.PackFlags(condition)) }
 	emit("felix_cluster_elections_won_total", float64(n.electionsWon.Load()))
-	emit("felix_cluster_fetched_bytes_total", float64(n.fetchedBytes.Load()))
-	emit("felix_cluster_corruptions_total", float64(n.corruptionsFound.Load()))
-	emit("felix_cluster_replicas_lost_total", float64(n.replicasLost.Load()))
+	emit("felix_cluster_fetched_bytes_total", float64(n.repairer.fetchedBytes.Load()))
+	corruptions := n.replicas.corruptionsFound.Load() + n.repairer.corruptionsFound.Load()
+	emit("felix_cluster_corruptions_total", float64(corruptions))
+	emit("felix_cluster_replicas_lost_total", float64(n.replicas.replicasLost.Load()))
 	stale, _ := n.CatalogStaleness()
 	emit("felix_cluster_catalog_stale_seconds", stale.Truncate(time.Second).Seconds())
 	r := n.Report()

@@ -11,6 +11,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/route"
 	"felix/core/pace"
@@ -41,15 +42,15 @@ type rpcRequest struct {
 	SnapshotOfLane *uint64 `json:"snapshot_of_lane,omitempty"`
 	// ConfirmLeader makes SnapshotOfLane fail unless a quorum confirms that the node leads the lane.
 	ConfirmLeader bool `json:"confirm_leader,omitzero"`
-	// ConfirmCopies runs Node.confirmCopies. The result is an array of storage IDs.
+	// ConfirmCopies runs copySettler.confirmCopies. The result is an array of storage IDs.
 	ConfirmCopies *confirmRequest `json:"confirm_copies,omitempty"`
-	// ListCopies runs Node.listCopies. The result is an array of storedCopy.
+	// ListCopies runs copyFinder.listCopies. The result is an array of storedCopy.
 	ListCopies *listRequest `json:"list_copies,omitempty"`
 	// CatalogAfterRevision requests the catalog entries after this revision, as the payload.
 	CatalogAfterRevision *uint64 `json:"catalog_after,omitempty"`
 	// RecoverLostNodes runs Node.Recover with these nodes declared lost.
 	RecoverLostNodes *[]string `json:"recover,omitempty"`
-	// SalvageCatalog runs Node.salvageCatalog. The result is the node's catalog revision.
+	// SalvageCatalog runs recoverer.salvageCatalog. The result is the node's catalog revision.
 	SalvageCatalog bool `json:"salvage_catalog,omitempty"`
 	// Query is the call of a Method: an object that maps its name to its argument, or is empty for the empty name.
 	Query json.RawMessage `json:"query,omitempty"`
@@ -75,8 +76,12 @@ type fetchRequest struct {
 	PauseCompaction bool `json:"pause_compaction,omitempty"`
 }
 
-// An rpcTable tracks the RPCs in flight.
-type rpcTable struct {
+// An rpcEndpoint sends and serves the RPCs of a node, and tracks those in flight.
+type rpcEndpoint struct {
+	environment
+	tasks  *sync.WaitGroup // the node's goroutines
+	handle func(context.Context, *rpcRequest) (result any, payload []byte, err error)
+
 	mu           sync.Mutex
 	lastID       uint64
 	pending      map[uint64]pendingRPC // outbound RPCs, by ID
@@ -91,48 +96,48 @@ type pendingRPC struct {
 
 // complete delivers the response to a pending RPC, or fails the RPC if response is nil. It does
 // nothing if the RPC was sent to a node other than the given sender.
-func (c *rpcTable) complete(id uint64, sender NodeID, response []byte) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if rpc, ok := c.pending[id]; ok && rpc.to == sender {
-		delete(c.pending, id)
+func (e *rpcEndpoint) complete(id uint64, sender NodeID, response []byte) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	if rpc, ok := e.pending[id]; ok && rpc.to == sender {
+		delete(e.pending, id)
 		rpc.response <- response
 	}
 }
 
 // failAll fails all pending RPCs to a node.
-func (c *rpcTable) failAll(to NodeID) {
-	c.mu.Lock()
-	ids := slices.Sorted(maps.Keys(c.pending))
-	c.mu.Unlock()
+func (e *rpcEndpoint) failAll(to NodeID) {
+	e.mu.Lock()
+	ids := slices.Sorted(maps.Keys(e.pending))
+	e.mu.Unlock()
 	for _, id := range ids {
-		c.complete(id, to, nil)
+		e.complete(id, to, nil)
 	}
 }
 
 // call sends an RPC to a node, which may be the local node, and waits up to route.CallTimeout for the
 // response. It decodes the JSON result into result, which may be nil, and returns the binary
 // payload.
-func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([]byte, error) {
+func (e *rpcEndpoint) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([]byte, error) {
 	ctx, cancel := context.WithTimeout(ctx, route.CallTimeout)
 	defer cancel()
-	defer context.AfterFunc(n.ctx, cancel)()
-	c, response := &n.rpcs, make(chan []byte, 1)
-	c.mu.Lock()
-	c.lastID++
-	id := c.lastID
-	c.pending[id] = pendingRPC{to, response}
-	c.mu.Unlock()
-	defer context.AfterFunc(ctx, func() { c.complete(id, to, nil) })()
+	defer context.AfterFunc(e.ctx, cancel)()
+	response := make(chan []byte, 1)
+	e.mu.Lock()
+	e.lastID++
+	id := e.lastID
+	e.pending[id] = pendingRPC{to, response}
+	e.mu.Unlock()
+	defer context.AfterFunc(ctx, func() { e.complete(id, to, nil) })()
 
 	err := errors.New("no response")
-	if to == n.Self {
-		c.complete(id, to, slices.Concat(route.EncodeResult(n.handleRPC(ctx, &r))...))
+	if to == e.Self {
+		e.complete(id, to, slices.Concat(route.EncodeResult(e.handle(ctx, &r))...))
 	} else {
 		head := record.AppendUvarints(nil, frameRPCRequest, id)
-		if !n.send(to, r.channel(), head, mustEncodeJSON(r)) {
+		if !e.send(to, r.channel(), head, mustEncodeJSON(r)) {
 			err = errors.New("not connected")
-			c.complete(id, to, nil)
+			e.complete(id, to, nil)
 		}
 	}
 	if frame := <-response; frame != nil {
@@ -142,13 +147,13 @@ func (n *Node) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([
 			return payload, nil
 		}
 	}
-	return nil, fmt.Errorf("node %s: %w", n.Catalog.Layout().NodeName(to), err)
+	return nil, fmt.Errorf("node %s: %w", e.Catalog.Layout().NodeName(to), err)
 }
 
 // send sends one frame and flushes it. It returns false if the frame was dropped.
-func (n *Node) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
-	defer n.Network.Flush()
-	return n.Network.Send(to, channel, head, parts...)
+func (e *rpcEndpoint) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
+	defer e.Network.Flush()
+	return e.Network.Send(to, channel, head, parts...)
 }
 
 func mustEncodeJSON(v any) []byte {
@@ -157,6 +162,40 @@ func mustEncodeJSON(v any) []byte {
 		panic(fmt.Sprintf("BUG: cluster: encode %+v as JSON: %v", v, err))
 	}
 	return b
+}
+
+// onRequest starts a goroutine that handles an inbound RPC and sends the response.
+func (e *rpcEndpoint) onRequest(from NodeID, id uint64, text []byte) error {
+	var r rpcRequest
+	if err := json.Unmarshal(text, &r); err != nil {
+		return err
+	}
+	head := record.AppendUvarints(nil, frameRPCResponse, id)
+	e.serve(from, r.channel(), head, func(ctx context.Context) (any, []byte, error) { return e.handle(ctx, &r) })
+	return nil
+}
+
+// serve is like shard.Directory.Serve, and responds on the given channel.
+func (e *rpcEndpoint) serve(to NodeID, channel int, head []byte, handle func(context.Context) (any, []byte, error)) {
+	serving := e.inboundCount.Add(1)
+	if serving > maxConcurrentRPCs {
+		e.inboundCount.Add(-1)
+		rejection := route.EncodeResult(nil, nil, errors.New("too many concurrent peer requests; retry"))
+		e.send(to, channel, head, rejection...)
+		return
+	}
+	e.tasks.Go(func() {
+		defer e.inboundCount.Add(-1)
+		ctx, cancel := context.WithTimeout(e.ctx, route.CallTimeout)
+		defer cancel()
+		response := route.EncodeResult(handle(ctx))
+		// Retry, because the outbound connection may come up a moment after the inbound connection.
+		for !e.send(to, channel, head, response...) {
+			if !pace.Sleep(ctx, 10*time.Millisecond) {
+				return
+			}
+		}
+	})
 }
 
 // Receive handles a frame from an admitted peer and takes ownership of it. more reports whether
@@ -169,62 +208,24 @@ func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 	f := record.NewDecoder(frame)
 	switch kind := f.Uvarint(); kind {
 	case route.FrameConsensus, route.FrameRequests, route.FrameResponses, route.FrameCall, route.FrameResult:
-		return shard.ReceiveOffCore((*shardDirectory)(n), from, frame, more)
+		return shard.ReceiveOffCore(n.directory, from, frame, more)
 	case frameHeartbeat:
 		return n.onHeartbeat(from, &f)
 	case frameRPCRequest:
-		return n.onRPCRequest(from, f.Uvarint(), f.Rest())
+		return n.rpc.onRequest(from, f.Uvarint(), f.Rest())
 	case frameRPCResponse:
-		n.rpcs.complete(f.Uvarint(), from, f.Rest())
+		n.rpc.complete(f.Uvarint(), from, f.Rest())
 		return nil
 	default:
 		return fmt.Errorf("receive from peer: unknown frame kind %d", kind)
 	}
 }
 
-// onRPCRequest starts a goroutine that handles an inbound RPC and sends the response.
-func (n *Node) onRPCRequest(from NodeID, id uint64, text []byte) error {
-	var r rpcRequest
-	if err := json.Unmarshal(text, &r); err != nil {
-		return err
-	}
-	head := record.AppendUvarints(nil, frameRPCResponse, id)
-	n.serve(from, r.channel(), head, func(ctx context.Context) (any, []byte, error) { return n.handleRPC(ctx, &r) })
-	return nil
-}
-
-func (d *shardDirectory) Serve(to NodeID, head []byte, handle func(context.Context) (any, []byte, error)) {
-	(*Node)(d).serve(to, replicate.ChannelBulk, head, handle)
-}
-
-// serve is like shard.Directory.Serve, and responds on the given channel.
-func (n *Node) serve(to NodeID, channel int, head []byte, handle func(context.Context) (any, []byte, error)) {
-	serving := n.rpcs.inboundCount.Add(1)
-	if serving > maxConcurrentRPCs {
-		n.rpcs.inboundCount.Add(-1)
-		rejection := route.EncodeResult(nil, nil, errors.New("too many concurrent peer requests; retry"))
-		n.send(to, channel, head, rejection...)
-		return
-	}
-	n.tasks.Go(func() {
-		defer n.rpcs.inboundCount.Add(-1)
-		ctx, cancel := context.WithTimeout(n.ctx, route.CallTimeout)
-		defer cancel()
-		response := route.EncodeResult(handle(ctx))
-		// Retry, because the outbound connection may come up a moment after the inbound connection.
-		for !n.send(to, channel, head, response...) {
-			if !pace.Sleep(ctx, 10*time.Millisecond) {
-				return
-			}
-		}
-	})
-}
-
 // handleRPC executes a request.
 func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) (result any, payload []byte, err error) {
 	switch {
 	case r.FetchRecords != nil:
-		log := n.laneLog(r.FetchRecords.Lane)
+		log := laneLog(n.Catalog, r.FetchRecords.Lane)
 		if r.FetchRecords.PauseCompaction {
 			log.PauseCompactionOffCore()
 		}
@@ -234,27 +235,34 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) (result any, payloa
 	case r.SnapshotOfLane != nil:
 		payload, err = n.encodeSnapshot(ctx, *r.SnapshotOfLane, r.ConfirmLeader)
 	case r.ConfirmCopies != nil:
-		result = n.confirmCopies(r.ConfirmCopies)
+		result = n.settler.confirmCopies(r.ConfirmCopies)
 	case r.ListCopies != nil:
-		result, err = n.listCopies(ctx, r.ListCopies)
+		result, err = n.copies.listCopies(ctx, r.ListCopies)
 	case r.CatalogAfterRevision != nil:
-		payload = n.catalogEntriesAfter(*r.CatalogAfterRevision)
+		payload = n.follower.entriesAfter(*r.CatalogAfterRevision)
 	case r.RecoverLostNodes != nil:
 		_, _, err = n.Recover(ctx, *r.RecoverLostNodes, false)
 	case r.Query != nil:
 		return serveMethod(ctx, n.Handlers, r.Query)
 	case r.SalvageCatalog:
-		result, err = n.salvageCatalog(ctx)
+		result, err = n.recoverer.salvageCatalog()
 	default:
 		err = fmt.Errorf("%w; upgrade that node", route.ErrUnknownMethod)
 	}
 	return result, payload, err
 }
 
-// laneLog returns the local log of a lane, or an empty placeholder if this node has no replica of
-// it.
-func (n *Node) laneLog(id uint64) *wal.Lane {
-	if lane := (*shardDirectory)(n).Lane(id); lane != nil {
+// localLane returns the lane with the given ID, or nil if the layout does not have it.
+func localLane(c *catalog.Catalog, id uint64) *shard.Lane {
+	if lane := c.Layout().Lane(id); lane != nil {
+		return c.Lane(lane)
+	}
+	return nil
+}
+
+// laneLog returns the local log of a lane, or an empty placeholder if this node has no replica of it.
+func laneLog(c *catalog.Catalog, id uint64) *wal.Lane {
+	if lane := localLane(c, id); lane != nil {
 		return lane.Log()
 	}
 	return wal.NewPlaceholder()

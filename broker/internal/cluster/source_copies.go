@@ -9,9 +9,12 @@ import (
 
 	"felix/broker/health"
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/shard"
+	"felix/replicate"
 	"felix/replicate/placement"
+	"felix/wal"
 )
 
 // This file decides when the source copy of a moved shard may be deleted.
@@ -26,34 +29,45 @@ type confirmRequest struct {
 	Shards  []uint64 `json:"shards"` // storage IDs
 }
 
+// A copySettler releases, completes and cancels the copies of shards that moves have left on this node.
+type copySettler struct {
+	environment
+	rpc    *rpcEndpoint
+	table  *replicaTable
+	copies *copyFinder
+	guard  *deletionGuard
+
+	checkedForMoves map[uint64][2]uint64 // by lane ID; see cancelForgottenMoves
+}
+
 // settleCopies releases the source copies that no replica needs any longer, and completes the copies that a
 // recovery has cut off. The next wakeup retries after a failure.
-func (n *Node) settleCopies() {
+func (cs *copySettler) settleCopies() {
 	var fault, keepErr error
-	if n.Catalog.Layout().Lane(CatalogLane).WasRecoveredAfter(0) {
-		n.cancelForgottenMoves(n.View())
+	if cs.Catalog.Layout().Lane(CatalogLane).WasRecoveredAfter(0) {
+		cs.cancelForgottenMoves(cs.view())
 	}
-	for _, h := range n.Hosts {
+	for _, h := range cs.Hosts {
 		moved, incomplete := h.PendingCopiesOffCore()
 		if len(moved) > 0 {
-			releasable := n.findReleasable(moved)
-			keepErr = cmp.Or(n.keepUniqueCopies(releasable), keepErr)
+			releasable := cs.findReleasable(moved)
+			keepErr = cmp.Or(cs.guard.keepUniqueCopies(releasable), keepErr)
 			h.ReleaseCopiesOffCore(releasable)
 		}
 		for _, s := range incomplete {
-			err := n.completeCopy(s)
+			err := cs.completeCopy(s)
 			if err != nil && !errors.Is(err, model.ErrNotLeader) {
 				fault = fmt.Errorf("unavailable until it has been copied into lane %d, which is retried: %w", s.LaneID(), err)
 			}
 		}
 	}
-	n.SetFault(health.DiskCorrupt, "a shard that moved before a recovery", fault)
-	n.SetFault(health.DataKept, "the copy that a move has left", keepErr)
+	cs.setFault(health.DiskCorrupt, "a shard that moved before a recovery", fault)
+	cs.setFault(health.DataKept, "the copy that a move has left", keepErr)
 }
 
 // findReleasable reports for each shard whether it is deleted or is complete on every replica of its lane.
-func (n *Node) findReleasable(shards []*shard.Shard) map[*shard.Shard]bool {
-	v := n.View()
+func (cs *copySettler) findReleasable(shards []*shard.Shard) map[*shard.Shard]bool {
+	v := cs.view()
 	byLane := map[uint64][]*shard.Shard{}
 	for _, s := range shards {
 		byLane[s.LaneID()] = append(byLane[s.LaneID()], s)
@@ -61,7 +75,7 @@ func (n *Node) findReleasable(shards []*shard.Shard) map[*shard.Shard]bool {
 	releasable := map[*shard.Shard]bool{}
 	for _, id := range slices.Sorted(maps.Keys(byLane)) {
 		for chunk := range slices.Chunk(byLane[id], maxShardsPerRPC) {
-			confirmed := n.confirmOnAllReplicas(v, v.Lane(id), storageIDs(chunk))
+			confirmed := cs.confirmOnAllReplicas(v, v.Lane(id), storageIDs(chunk))
 			for _, s := range chunk {
 				releasable[s] = s.Stream().Deleted() || slices.Contains(confirmed, s.ID())
 			}
@@ -79,7 +93,7 @@ func storageIDs(shards []*shard.Shard) (ids []uint64) {
 
 // confirmOnAllReplicas returns the IDs of the shards that are complete on every replica that stays in the lane.
 // lane is nil if it was removed.
-func (n *Node) confirmOnAllReplicas(v *placement.View, lane *placement.Lane, ids []uint64) []uint64 {
+func (cs *copySettler) confirmOnAllReplicas(v *placement.View, lane *placement.Lane, ids []uint64) []uint64 {
 	if lane == nil {
 		return nil
 	}
@@ -94,7 +108,8 @@ func (n *Node) confirmOnAllReplicas(v *placement.View, lane *placement.Lane, ids
 	for _, c := range staying {
 		var confirmed []uint64
 		request := &confirmRequest{Lane: lane.ID, Replica: c.ID, Shards: ids}
-		if _, err := n.call(n.ctx, c.Node(), rpcRequest{ConfirmCopies: request}, &confirmed); err != nil || len(confirmed) == 0 {
+		_, err := cs.rpc.call(cs.ctx, c.Node(), rpcRequest{ConfirmCopies: request}, &confirmed)
+		if err != nil || len(confirmed) == 0 {
 			return nil
 		}
 		ids = confirmed
@@ -104,16 +119,16 @@ func (n *Node) confirmOnAllReplicas(v *placement.View, lane *placement.Lane, ids
 
 // confirmCopies returns the IDs of the requested shards that this node could serve from the lane on its own.
 // That also takes a catalog that knows of the move.
-func (n *Node) confirmCopies(r *confirmRequest) (confirmed []uint64) {
-	replica, _ := n.lookupLocalReplica(r.Lane)
+func (cs *copySettler) confirmCopies(r *confirmRequest) (confirmed []uint64) {
+	replica, _ := cs.table.lookup(r.Lane)
 	if !replica.open || replica.id != r.Replica {
 		return nil
 	}
-	log := n.laneLog(r.Lane)
+	log := laneLog(cs.Catalog, r.Lane)
 	log.PollApplied(log.CommitIndexOffCore()) // a replica applies snapshot slots lazily
 	for _, id := range r.Shards {
 		streamID, index, _ := model.ParseStorageID(id)
-		stream := n.Catalog.StreamByID(streamID)
+		stream := cs.Catalog.StreamByID(streamID)
 		stored, _ := log.ShardSnapshotOffCore(id)
 		isCurrent := stream != nil && int(index) < len(stream.Shards()) && stream.Shards()[index].ID() == id
 		if isCurrent && mover.IsCompleteCopy(stored) {
@@ -130,16 +145,65 @@ func (n *Node) confirmCopies(r *confirmRequest) (confirmed []uint64) {
 	return slices.DeleteFunc(confirmed, func(id uint64) bool { return isMissing[id] })
 }
 
-// isDrained returns the value of placement.ReplicaStatus.Drained for the local replica of a lane.
-func (n *Node) isDrained(lane *placement.Lane) bool {
-	if !lane.Retiring || !n.Catalog.IsLaneEmpty(lane.ID) {
-		return false
+// completeCopy restores a shard whose lane was recovered from a log that ends before the shard's move did.
+func (cs *copySettler) completeCopy(s *shard.Shard) error {
+	found, err := cs.copies.findCopies(cs.ctx, []uint64{s.ID()}, cs.Catalog.Revision())
+	if err != nil {
+		return err
 	}
-	for _, stored := range n.Catalog.Lane(lane).Log().SnapshotOffCore().Shards {
-		streamID, index, generation := model.ParseStorageID(stored.ID)
-		if s := n.Catalog.StreamByID(streamID); s != nil && !s.Deleted() && s.IsObsolete(index, generation) {
-			return false
+	copies := found[originalID(s.ID())]
+	incomplete := currentCopy(s, copies, cs.Self)
+	source := chooseSource(s, incomplete, copies)
+	if err := cs.guard.keepSkippedRecords(s, incomplete, source); err != nil {
+		return err
+	}
+	var logs []wal.SnapshotShard
+	for _, log := range []wal.SnapshotShard{source.records, source.cleaned, source.changelog} {
+		if log.ID != 0 {
+			log.ID = s.ID() | log.ID&model.LogIDBits
+			logs = append(logs, log)
 		}
 	}
-	return true
+	return mover.CompleteCopy(cs.ctx, s, logs, func(ranges []wal.MissingRange) ([]byte, error) {
+		return cs.copies.fetchFromCopy(source, s.ID(), ranges)
+	})
+}
+
+// cancelForgottenMoves rolls back the moves that a recovery of the catalog has lost, but whose copies are in the lanes
+// that this node leads. The next move of such a shard would otherwise mistake the copy for its own. It examines a lane
+// once per term and recovery.
+func (cs *copySettler) cancelForgottenMoves(v *placement.View) {
+	catalogLane := v.Lane(replicate.CatalogLane)
+	for _, lane := range v.DataLanes() {
+		leader := v.Leader(&lane)
+		check := [2]uint64{uint64(leader.Term), catalogLane.BootstrapRevision}
+		if replicate.NodeOf(leader.ID) != cs.Self || cs.checkedForMoves[lane.ID] == check {
+			continue
+		}
+		log := laneLog(cs.Catalog, lane.ID)
+		if awaitApplied(cs.ctx, log) != nil {
+			return
+		}
+		stored := log.SnapshotOffCore().Shards
+		if cs.Catalog.CatchUp(cs.ctx) != nil { // Each copy's move began before this barrier.
+			return
+		}
+		running := cs.Catalog.Moves()
+		for _, c := range stored {
+			id, index, generation := model.ParseStorageID(c.ID)
+			stream := cs.Catalog.LiveStreamByID(id)
+			isRunning := slices.ContainsFunc(running, func(m catalog.Move) bool {
+				return m.Stream == stream && m.Shard == index && m.Generation == generation
+			})
+			if stream == nil || isRunning || index >= stream.ShardCount() ||
+				generation <= stream.Shards()[index].Placement().LastMove {
+				continue
+			}
+			_, err := cs.Catalog.CancelMove(cs.ctx, stream, index, generation, "a recovery has lost the move")
+			if err != nil {
+				return
+			}
+		}
+		cs.checkedForMoves[lane.ID] = check
+	}
 }

@@ -2,7 +2,6 @@ package cluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -19,7 +18,7 @@ import (
 )
 
 // This file finds the copies of a shard that have survived a loss, including the source copies of its moves.
-// It restores the shard from them, and predicts the result for the preview of a recovery.
+// It chooses the copy that restores a shard, and predicts the result for the preview of a recovery.
 
 // A listRequest asks a node for its copies of some shards, in all lanes.
 type listRequest struct {
@@ -48,19 +47,26 @@ func originalID(id uint64) uint64 {
 	return model.StorageID(stream, index, 0)
 }
 
+// A copyFinder lists and reads the copies of shards on all reachable nodes.
+type copyFinder struct {
+	environment
+	rpc   *rpcEndpoint
+	table *replicaTable
+}
+
 // listCopies responds to a listRequest.
-func (n *Node) listCopies(ctx context.Context, r *listRequest) (copies []storedCopy, err error) {
-	if err := n.Catalog.WaitForRevision(ctx, r.Revision); err != nil {
+func (f *copyFinder) listCopies(ctx context.Context, r *listRequest) (copies []storedCopy, err error) {
+	if err := f.Catalog.WaitForRevision(ctx, r.Revision); err != nil {
 		return nil, fmt.Errorf("wait for catalog revision %d: %w", r.Revision, err)
 	}
 	slices.Sort(r.Shards)
-	for _, lane := range n.Catalog.Layout().DataLanes() {
-		for r.Revision != 0 && n.isAboutToOpen(&lane) {
+	for _, lane := range f.Catalog.Layout().DataLanes() {
+		for r.Revision != 0 && f.isAboutToOpen(&lane) {
 			if !pace.Sleep(ctx, 10*time.Millisecond) {
 				return nil, fmt.Errorf("wait until the replica of %s is open: %w", lane.Name(), ctx.Err())
 			}
 		}
-		log := n.laneLog(lane.ID)
+		log := laneLog(f.Catalog, lane.ID)
 		if err := awaitApplied(ctx, log); err != nil {
 			return nil, err
 		}
@@ -81,9 +87,9 @@ func (n *Node) listCopies(ctx context.Context, r *listRequest) (copies []storedC
 }
 
 // isAboutToOpen reports whether syncReplicas has yet to try to open or reopen the local replica of a lane.
-func (n *Node) isAboutToOpen(lane *placement.Lane) bool {
-	want := lane.ReplicaOn(n.Self)
-	c, _ := n.lookupLocalReplica(lane.ID)
+func (f *copyFinder) isAboutToOpen(lane *placement.Lane) bool {
+	want := lane.ReplicaOn(f.Self)
+	c, _ := f.table.lookup(lane.ID)
 	return want != nil && want.Role == placement.RoleVoter && (c.id != want.ID || c.bootstrapRevision < lane.BootstrapRevision)
 }
 
@@ -99,8 +105,8 @@ func groupByShard(ranges []wal.MissingRange) map[uint64][]wal.MissingRange {
 
 // findCopies asks all reachable nodes for their copies of some shards, and returns them by originalID.
 // See listRequest for revision.
-func (n *Node) findCopies(ctx context.Context, ids []uint64, revision uint64) (map[uint64][]storedCopy, error) {
-	nodes := slices.Sorted(maps.Keys(n.View().NodeStatuses))
+func (f *copyFinder) findCopies(ctx context.Context, ids []uint64, revision uint64) (map[uint64][]storedCopy, error) {
+	nodes := slices.Sorted(maps.Keys(f.view().NodeStatuses))
 	found := map[uint64][]storedCopy{}
 	for chunk := range slices.Chunk(ids, maxShardsPerRPC) {
 		request := &listRequest{Revision: revision}
@@ -109,7 +115,7 @@ func (n *Node) findCopies(ctx context.Context, ids []uint64, revision uint64) (m
 		}
 		for _, node := range nodes {
 			var copies []storedCopy
-			if _, err := n.call(ctx, node, rpcRequest{ListCopies: request}, &copies); err != nil {
+			if _, err := f.rpc.call(ctx, node, rpcRequest{ListCopies: request}, &copies); err != nil {
 				return nil, fmt.Errorf("list the copies of shards: %w", err)
 			}
 			for _, c := range copies {
@@ -205,12 +211,12 @@ func chooseSource(s *shard.Shard, incomplete storedCopy, copies []storedCopy) (b
 }
 
 // fetchFromCopy reads ranges of the shard with the given storage ID from an earlier copy, like wal.Lane.FetchOffCore.
-func (n *Node) fetchFromCopy(c storedCopy, id uint64, ranges []wal.MissingRange) ([]byte, error) {
+func (f *copyFinder) fetchFromCopy(c storedCopy, id uint64, ranges []wal.MissingRange) ([]byte, error) {
 	ranges = slices.Clone(ranges[:min(len(ranges), MaxRangesPerFetch)])
 	for i := range ranges {
 		ranges[i].Shard = c.ID | ranges[i].Shard&model.LogIDBits
 	}
-	chunk, err := n.call(n.ctx, c.node, rpcRequest{FetchRecords: &fetchRequest{Lane: c.Lane, Ranges: ranges}}, nil)
+	chunk, err := f.rpc.call(f.ctx, c.node, rpcRequest{FetchRecords: &fetchRequest{Lane: c.Lane, Ranges: ranges}}, nil)
 	if len(chunk) == 0 {
 		return nil, err
 	}
@@ -223,68 +229,6 @@ func (n *Node) fetchFromCopy(c storedCopy, id uint64, ranges []wal.MissingRange)
 		batches = append(batches, *b)
 	}
 	return wal.EntryData(batches...), nil
-}
-
-// completeCopy restores a shard whose lane was recovered from a log that ends before the shard's move did.
-func (n *Node) completeCopy(s *shard.Shard) error {
-	found, err := n.findCopies(n.ctx, []uint64{s.ID()}, n.Catalog.Revision())
-	if err != nil {
-		return err
-	}
-	copies := found[originalID(s.ID())]
-	incomplete := currentCopy(s, copies, n.Self)
-	source := chooseSource(s, incomplete, copies)
-	if err := n.keepSkippedRecords(s, incomplete, source); err != nil {
-		return err
-	}
-	var logs []wal.SnapshotShard
-	for _, log := range []wal.SnapshotShard{source.records, source.cleaned, source.changelog} {
-		if log.ID != 0 {
-			log.ID = s.ID() | log.ID&model.LogIDBits
-			logs = append(logs, log)
-		}
-	}
-	return mover.CompleteCopy(n.ctx, s, logs, func(ranges []wal.MissingRange) ([]byte, error) {
-		return n.fetchFromCopy(source, s.ID(), ranges)
-	})
-}
-
-// repairFromEarlierCopies takes one turn at fetching data that no replica of a lane has from the source copies of
-// moves. It reports whether it has found any. It has no rate limit, because the lane cannot serve meanwhile.
-func (n *Node) repairFromEarlierCopies(log *wal.Lane, missing []wal.MissingRange) (hasFound bool, err error) {
-	byShard := groupByShard(missing)
-	maps.DeleteFunc(byShard, func(id uint64, _ []wal.MissingRange) bool { return id == originalID(id) })
-	ids := slices.Sorted(maps.Keys(byShard))
-	found, err := n.findCopies(n.ctx, ids, n.Catalog.Revision())
-	if err != nil {
-		return false, err
-	}
-	start := n.Elapsed()
-	for _, id := range ids {
-		// This slot has no value, and the source of a first move does not have it.
-		if slices.Contains(byShard[id], wal.MissingRange{Shard: id, Slot: model.SlotCopyComplete}) {
-			marker := wal.Batch{Kind: wal.KindSnapshotSlot, Shard: id, Slot: model.SlotCopyComplete}
-			return true, log.BackfillOffCore(wal.EntryData(marker))
-		}
-		for _, c := range found[originalID(id)] {
-			for ranges := byShard[id]; c.ID < id && len(ranges) > 0; {
-				chunk, fetchErr := n.fetchFromCopy(c, id, ranges)
-				if len(chunk) == 0 {
-					err = errors.Join(err, fetchErr)
-					break
-				}
-				hasFound = true
-				if err := log.BackfillOffCore(chunk); err != nil || n.Elapsed()-start >= maxRepairTurn {
-					return true, err
-				}
-				ranges, _ = RemainingRanges(ranges, chunk)
-			}
-			if hasFound {
-				return true, nil
-			}
-		}
-	}
-	return false, err
 }
 
 // A RecoveryPreview maps the storage ID of each durable shard of the recovered lanes to the offset below which the
@@ -308,7 +252,7 @@ func (n *Node) IntactOffsets(ctx context.Context, step *placement.Step) (Recover
 			shards = append(shards, n.Catalog.ShardsIn(lane.ID)...)
 		}
 	}
-	found, err := n.findCopies(ctx, storageIDs(shards), 0)
+	found, err := n.copies.findCopies(ctx, storageIDs(shards), 0)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w; try again, or stop that node and also name it as lost", placement.ErrRejected, err)
 	}

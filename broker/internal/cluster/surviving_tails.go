@@ -17,18 +17,18 @@ const firstTailStep, maxTailStep = 16, 1024
 
 // SurvivingLogs reads the logs from which shards would continue after a recovery. It implements coordinator.Survivors.
 type SurvivingLogs struct {
-	node   *Node
+	finder *copyFinder
 	step   *placement.Step
 	copies map[uint64]storedCopy // by storage ID
 }
 
 // SurvivingLogs locates the given shards for a step that Recover has planned. It fails if a survivor does not respond.
 func (n *Node) SurvivingLogs(ctx context.Context, step *placement.Step, shards []*shard.Shard) (*SurvivingLogs, error) {
-	found, err := n.findCopies(ctx, storageIDs(shards), 0)
+	found, err := n.copies.findCopies(ctx, storageIDs(shards), 0)
 	if err != nil {
 		return nil, err
 	}
-	logs, v := &SurvivingLogs{node: n, step: step, copies: map[uint64]storedCopy{}}, n.View()
+	logs, v := &SurvivingLogs{finder: n.copies, step: step, copies: map[uint64]storedCopy{}}, n.View()
 	for _, s := range shards {
 		var node NodeID
 		switch recovered := logs.recoveredLane(s); {
@@ -81,7 +81,7 @@ func (l *SurvivingLogs) ReadBackward(
 			if err := ctx.Err(); err != nil {
 				return false, err
 			}
-			chunk, err := l.node.fetchFromCopy(c, log.ID&^model.LogIDBits, ranges)
+			chunk, err := l.finder.fetchFromCopy(c, log.ID&^model.LogIDBits, ranges)
 			if err != nil {
 				return false, err
 			}

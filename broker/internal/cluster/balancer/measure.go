@@ -33,11 +33,8 @@ type Measurement struct {
 	Shards     []inspect.Load `json:"shards"`
 }
 
-// Handle is the handler of Method.
-func (b *Balancer) Handle(context.Context, bool) (Measurement, error) { return b.Measure() }
-
-// Measure measures this broker. It waits for the event loops, but reads no records.
-func (b *Balancer) Measure() (m Measurement, err error) {
+// Handle is the handler of Method, and measures this broker. It waits for the event loops, but reads no records.
+func (b *Balancer) Handle(context.Context, bool) (m Measurement, err error) {
 	m.FreeBytes, m.TotalBytes, err = b.config.Disk()
 	if err != nil {
 		return m, fmt.Errorf("measure the free disk space: %w", err)
@@ -135,7 +132,7 @@ func (b *Balancer) measureAll(ctx context.Context) error {
 func (b *Balancer) fetchMeasurements(ctx context.Context) ([]Measurement, error) {
 	nodes := b.topology.nodes
 	if nodes == nil {
-		m, err := b.Measure()
+		m, err := b.Handle(ctx, true)
 		return []Measurement{m}, err
 	}
 	measurements, errs := make([]Measurement, len(nodes)), make([]error, len(nodes))
