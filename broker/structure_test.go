@@ -70,7 +70,6 @@ var largeTypes = map[string]int{
 	"broker/internal/catalog.Catalog":        156,
 	"broker/internal/queue/queuestate.Group": 82,
 	"broker/internal/service.Session":        74,
-	"broker/internal/shard.Shard":            103,
 	"broker/internal/shard/changelog.Log":    82,
 	"client.Group":                           86,
 	"wal.Lane":                               110,

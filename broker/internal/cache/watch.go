@@ -13,6 +13,7 @@ import (
 	"unsafe"
 
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/cache/cachestate"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/changelog"
@@ -465,7 +466,7 @@ func (ws *watchSet) deliver() {
 		from = ws.recipientEndByEvent[i]
 	}
 	if local.Counters.QueuesShed.Load() != shedBefore {
-		ws.shard.OnQueueShed()
+		ws.shard.Tenant().RecordHit(quota.Memory)
 	}
 	local.WakeWriters()
 	fanout.ReleaseAll(frames)

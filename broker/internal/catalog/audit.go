@@ -336,12 +336,12 @@ func (t *auditBuffer) pendingEntries() (entries []entry) {
 func (t *auditBuffer) discardFlushed(auditStream *stream, revision uint64) {
 	t.lastJournaledRevision = revision
 	t.droppedEvents = 0
-	if auditStream == nil || auditStream.Shards()[0].Committed() == 0 {
+	if auditStream == nil || auditStream.Shards()[0].VisibleEnd() == 0 {
 		return
 	}
 	var last AuditEvent
 	events := auditStream.Shards()[0]
-	page, _, err := inspect.Read(context.Background(), events, events.Committed()-1, 0, 1, 0)
+	page, _, err := inspect.Read(context.Background(), events, events.VisibleEnd()-1, 0, 1, 0)
 	if err == nil && len(page) == 1 && json.Unmarshal(page[0].Payload, &last) == nil {
 		t.mu.Lock()
 		defer t.mu.Unlock()

@@ -59,7 +59,7 @@ func (h *readHandler) handleRead(m *wire.StreamRead) error {
 		return st.outbox.reply(response)
 	}
 	// The wait for the object store must not occupy a share of the page reads.
-	if err := sh.Log().AwaitCached(st.send.Context(), sh.SkipHidden(m.From)); err != nil {
+	if err := sh.Log().AwaitCached(st.send.Context(), sh.Transactions().SkipHidden(m.From)); err != nil {
 		return h.replyFailure(sh, err)
 	}
 	server := st.conn.server

@@ -71,7 +71,7 @@ func (o tierStore) disturbReads(latency time.Duration, effect storetest.Effect) 
 func (o tierStore) offload(s *shard.Shard, blockBytes int, dropEnd record.Offset) string {
 	ctx, log := testContext(o.t), s.Log()
 	var w shard.TierWriter
-	must(o.t, s.Host().RunOffCore(func(l *core.Loop) { w = s.TierWriter(l) }))
+	must(o.t, s.Host().RunOffCore(func(l *core.Loop) { w = s.Durable().TierWriter(l) }))
 	w.IsUrgent = true
 	end, err := w.LimitOffCore(ctx)
 	must(o.t, err)
@@ -340,7 +340,7 @@ func (c *tieredTopic) checkMonitoringNeedsNoStore() {
 	if !c.broker.readAdminRoute(ordersRoute+"/groups/plain", &group) || group.Shards[0].OldestUnprocessedTime.IsZero() {
 		c.t.Errorf("the group has no oldest time: %+v", group)
 	}
-	if contents := c.shard().LogContentsOffCore(); contents.FirstTimeMicros == 0 || contents.LastTimeMicros == 0 {
+	if contents := c.shard().Durable().ContentsOffCore(); contents.FirstTimeMicros == 0 || contents.LastTimeMicros == 0 {
 		c.t.Errorf("the shard has no times: %+v", contents)
 	}
 }

@@ -240,7 +240,7 @@ func (s *trafficSampler) describeStream(
 				entry.TieredBytes = inspect.LocalTiering(shard).RemoteBytes
 			}
 			entry.SavedBytes = sample.Contents.SavedBytes
-			if o := shard.Overrun(); o != nil {
+			if o := shard.Durable().Overrun(); o != nil {
 				result.Overrun.Add(health.Overrun{
 					Bytes: o.Bytes, Cause: string(o.Cause), RejectsPublishes: o.RejectsAppends,
 				})

@@ -21,9 +21,10 @@ import (
 // completed reads.
 func (b *broker) replay(s *shard.Shard, n record.Offset) *atomic.Int64 {
 	completed := new(atomic.Int64)
+	archive := s.FetchSource().(fanout.Archive)
 	b.On(s, func(l *core.Loop) {
 		for from := range n {
-			s.ReadArchive(l, from, fanout.Format{}, 1, 1, func(_ *core.Loop, frames []*fanout.Frame, err error) {
+			archive.ReadArchive(l, from, fanout.Format{}, 1, 1, func(_ *core.Loop, frames []*fanout.Frame, err error) {
 				if err != nil {
 					b.T.Error(err)
 				}

@@ -17,7 +17,7 @@ func (gs *consumerGroups) expireLeases(l *core.Loop) {
 	isFirstRun := !gs.initialExpiryDone
 	gs.initialExpiryDone = true
 	if isFirstRun && gs.store.shard.HistoryEnd() > 0 { // An earlier leader may have compacted the shard.
-		gs.store.shard.ReadAhead().Invalidate()
+		gs.store.shard.Durable().ReadAhead().Invalidate()
 		gs.sweeper.start(l)
 	}
 	for _, g := range gs.store.Groups() {

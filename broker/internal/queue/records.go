@@ -174,10 +174,10 @@ func (r *Poll) readClaimOffCore(
 		switch {
 		case at < r.historyEnd:
 			// A chunk is read as a whole, and usually has the records of the following claims too.
-			read, next, err = s.ReadAhead().Read(s.Log(), at, min(r.historyEnd, at+logread.MaxPageRecords))
+			read, next, err = s.Durable().ReadAhead().Read(s.Log(), at, min(r.historyEnd, at+logread.MaxPageRecords))
 			read = logread.SliceRecords(read, at, run.To)
 		case at >= r.FirstNewOffset:
-			read, next, err = s.ReadAhead().Read(s.Log(), at, run.To)
+			read, next, err = s.Durable().ReadAhead().Read(s.Log(), at, run.To)
 		default:
 			// The neighbours of a redelivered record are usually settled, so nothing is read ahead.
 			release := s.Log().Acquire(logread.ClassFor(uint64(run.To-at), logread.Backlog))

@@ -262,7 +262,7 @@ func (scan *groupScan) startRead(g *queuestate.Group) {
 func scanPage(
 	s *shard.Shard, from, end record.Offset, needsKeys bool,
 ) (_ []queuestate.ScannedRecord, next record.Offset, _ error) {
-	page, next, err := s.ReadAhead().Scan(s.Log(), from, end, maxAdmissionRecords)
+	page, next, err := s.Durable().ReadAhead().Scan(s.Log(), from, end, maxAdmissionRecords)
 	if err != nil {
 		return nil, from, err
 	}

@@ -82,7 +82,7 @@ func gapsEnd(s *shard.Shard) record.Offset {
 
 // skipHidden returns the end of the stable offsets at from that are known to be hidden, or from if there are none.
 func (st *store) skipHidden(from record.Offset) record.Offset {
-	return max(from, min(st.shard.SkipHidden(from), st.endOffset()))
+	return max(from, min(st.shard.Transactions().SkipHidden(from), st.endOffset()))
 }
 
 // orNew returns g. If g is nil, it returns a group at the oldest record, which exists only after its first change.

@@ -108,7 +108,7 @@ func (w *sweep) nextOffsets() []record.Offset {
 // findRemoved reads one page, which ends at next, and returns the given sorted offsets that the page lacks. next is 0
 // if the read must be repeated. The caller has a turn to read.
 func findRemoved(s *shard.Shard, offsets []record.Offset) (removed []record.Offset, next record.Offset) {
-	page, next, err := s.ReadAhead().Scan(s.Log(), offsets[0], offsets[len(offsets)-1]+1, maxAdmissionRecords)
+	page, next, err := s.Durable().ReadAhead().Scan(s.Log(), offsets[0], offsets[len(offsets)-1]+1, maxAdmissionRecords)
 	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
 		return nil, max(corrupt.To, offsets[0]+1) // The delivery of these records reports their loss.
 	}

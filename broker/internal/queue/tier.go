@@ -45,7 +45,7 @@ func (t *tierGate) isWaiting(name string) bool {
 
 // localStart returns the offset from which on no read needs the object store.
 func (t *tierGate) localStart() record.Offset {
-	return max(t.store.shard.LiveStart(), t.store.shard.Log().CorruptCopiesEnd())
+	return max(t.store.shard.Durable().LiveStart(), t.store.shard.Log().CorruptCopiesEnd())
 }
 
 // selectReadable is like g.SelectRecords, but stops at the first record that would have to wait for the object store.

@@ -120,7 +120,7 @@ func AppendError(a *shard.Append) error {
 		return errorf(KindQueueFull, "publish queue full: the shard is waiting for a slow subscriber "+
 			"or for its log; nothing was stored, try again")
 	case model.DiskFull:
-		if overrun := a.Shard.Overrun(); overrun != nil && overrun.RejectsAppends {
+		if overrun := a.Shard.Durable().Overrun(); overrun != nil && overrun.RejectsAppends {
 			return errorf(KindOverloaded, "%s keeps too much of the disk, because %s; nothing was stored, and writes "+
 				"resume automatically; see `felix doctor`", shardName(a.Shard),
 				health.DescribeHold(string(overrun.Cause))).retryAfter(StorageRetryDelay)

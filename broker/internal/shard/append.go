@@ -170,9 +170,9 @@ func (a *Append) finish(l *core.Loop, o model.Outcome) {
 	a.Done.OnAppended(l, a)
 }
 
-// An appendQueue is an intrusive FIFO list of appends. Shard.blockedAppends lists appends blocked by
-// backpressure, and shardLog.awaitingDisk lists appends that wait for the disk. Each append holds a
-// publish slot, which limits the length. HostConfig.MaxBlockedRequests also limits Shard.blockedAppends.
+// An appendQueue is an intrusive FIFO list of appends. appender.blocked lists appends blocked by
+// backpressure, and DurableLog.awaitingDisk lists appends that wait for the disk. Each append holds a
+// publish slot, which limits the length. HostConfig.MaxBlockedRequests also limits appender.blocked.
 type appendQueue struct {
 	first, last *Append
 	length      int

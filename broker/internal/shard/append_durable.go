@@ -14,7 +14,7 @@ import (
 )
 
 // markBlocked records that the lane rejected an append as busy, and schedules a retry.
-func (log *shardLog) markBlocked(l *core.Loop) {
+func (log *DurableLog) markBlocked(l *core.Loop) {
 	log.blockedByBusyLane = true
 	log.lane.blockedShards = append(log.lane.blockedShards, log.shard)
 	log.lane.host.ScheduleRetry(l)
@@ -22,11 +22,11 @@ func (log *shardLog) markBlocked(l *core.Loop) {
 
 // appendDurable writes a batch to the lane, or completes the request with a rejection.
 // If the lane is busy, it changes nothing and returns false.
-func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
+func (log *DurableLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	s := log.shard
 	ln := log.lane
 	a.deferredOutcome, a.Duplicates = model.Appended, nil
-	if !s.transactionAllows(a) {
+	if !log.transactionAllows(a) {
 		log.finishWithoutAppend(l, a, model.NotInTransaction)
 		return true
 	}
@@ -44,7 +44,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	// commits are tracked in the changelog.
 	fromProducer := a.Idempotent && a.Commit == nil
 	if a.Idempotent && !fromProducer {
-		if proceed, done := s.checkIdempotentCommit(l, a); !proceed {
+		if proceed, done := log.checkIdempotentCommit(l, a); !proceed {
 			return done
 		}
 	}
@@ -109,7 +109,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		a.finish(l, model.Appended)
 		return true
 	}
-	timestamps := s.prepareTimestamps(a, records)
+	timestamps := s.appender.prepareTimestamps(a, records)
 	b := &ln.batch
 	*b = wal.Batch{
 		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: count,
@@ -137,7 +137,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	case a.isTransactional():
 		_, err = log.appendTransactional(b, a.Transaction, txn.Undecided)
 	case a.Commit != nil && (a.Commit.Changes != nil || a.Idempotent):
-		err = s.appendCommit(l, a, b)
+		err = log.appendCommit(l, a, b)
 	default:
 		_, err = ln.Log().Append(b, s.stream.settings.Load().FsyncMode, log.writer.Token(lane.TokenAppend))
 	}
@@ -156,7 +156,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		s.ids.Keep(addedIDs)
 	}
 	a.BaseOffset = s.appended
-	s.tail().add(l, records, a.Compressed, count, b.Time, a.Publisher, attributed)
+	log.tail.add(l, records, a.Compressed, count, b.Time, a.Publisher, attributed)
 	a.reportAppendTime(timestamps, b.Time)
 	ln.AppendedBytes += uint64(storedBytes) + lane.BatchOverheadBytes
 	s.markDirty(l)
@@ -170,7 +170,7 @@ func (log *shardLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 
 // finishWithoutAppend completes an append that wrote nothing. A rejection is based on local state,
 // which a newer leader may have superseded, so it is sent only after a leadership check.
-func (log *shardLog) finishWithoutAppend(l *core.Loop, a *Append, o model.Outcome) {
+func (log *DurableLog) finishWithoutAppend(l *core.Loop, a *Append, o model.Outcome) {
 	s := log.shard
 	if o == model.Duplicate {
 		a.finish(l, o)
@@ -220,7 +220,7 @@ func (a *Append) reject(l *core.Loop, err error) (done bool) {
 }
 
 // OnDurable implements lane.Sink. It records the completion of an append or of the shard's deletion.
-func (log *shardLog) OnDurable(kind lane.TokenKind, upTo record.Offset, err error) {
+func (log *DurableLog) OnDurable(kind lane.TokenKind, upTo record.Offset, err error) {
 	switch {
 	case kind == lane.TokenDelete:
 		if err == nil {
@@ -235,7 +235,7 @@ func (log *shardLog) OnDurable(kind lane.TokenKind, upTo record.Offset, err erro
 
 // ProcessCompletions advances the commit offset and responds to the appends that the lane has
 // completed. Their records are delivered to subscribers at the end of the loop pass.
-func (log *shardLog) ProcessCompletions(l *core.Loop) {
+func (log *DurableLog) ProcessCompletions(l *core.Loop) {
 	s := log.shard
 	previous := s.committed
 	s.committed = max(s.committed, s.commitOffset())
@@ -243,7 +243,7 @@ func (log *shardLog) ProcessCompletions(l *core.Loop) {
 		return
 	}
 	s.transactions.Commit(s.committed)
-	s.notifyUnstable(previous)
+	log.notifyUnstable(previous)
 	s.markDirty(l)
 	for a := log.awaitingDisk.first; a != nil && (s.mayAck(a.endOffset()) || log.failed); a = log.awaitingDisk.first {
 		log.awaitingDisk.pop()

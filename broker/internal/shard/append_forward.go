@@ -54,7 +54,7 @@ func (a *outboundAppend) Traits(t route.Target) route.Traits {
 
 func (a *outboundAppend) Execute(l *core.Loop, t route.Target) {
 	a.routedTo = Of(t)
-	Of(t).appendLocal(l, (*Append)(a))
+	Of(t).appender.appendLocal(l, (*Append)(a))
 }
 
 func (a *outboundAppend) Finish(l *core.Loop, t route.Target, o model.Outcome) {

@@ -7,17 +7,18 @@ import (
 	"felix/core"
 )
 
-// This file enforces the deadlines of blocked appends. An append waits in Shard.blockedAppends
+// This file enforces the deadlines of blocked appends. An append waits in appender.blocked
 // while a slow subscriber or a busy lane applies backpressure.
 
-// trackDeadline arranges for a blocked append of s to be rejected when its deadline passes.
-func (h *Host) trackDeadline(l *core.Loop, s *Shard, a *Append) {
+// trackDeadline arranges for a blocked append to be rejected when its deadline passes.
+func (p *appender) trackDeadline(l *core.Loop, a *Append) {
 	if a.Deadline == 0 {
 		return
 	}
-	if !s.hasDeadlines {
-		s.hasDeadlines = true
-		h.shardsWithDeadlines = append(h.shardsWithDeadlines, s)
+	h := p.shard.host
+	if !p.hasDeadlines {
+		p.hasDeadlines = true
+		h.appendersWithDeadlines = append(h.appendersWithDeadlines, p)
 	}
 	if !h.deadlineTimer.Armed() {
 		l.Arm(&h.deadlineTimer, a.Deadline-l.Now(), h.expireBlockedAppendsFn)
@@ -31,21 +32,21 @@ const deadlineCheckInterval = 10 * time.Millisecond
 // expireBlockedAppends rejects the blocked appends whose deadline has passed, in all shards, and
 // rearms the timer.
 func (h *Host) expireBlockedAppends(l *core.Loop) {
-	shards := h.shardsWithDeadlines
-	h.shardsWithDeadlines = nil
+	appenders := h.appendersWithDeadlines
+	h.appendersWithDeadlines = nil
 	var next time.Duration
-	for _, s := range shards {
-		s.hasDeadlines = false
-		earliest := s.blockedAppends.expire(l)
+	for _, p := range appenders {
+		p.hasDeadlines = false
+		earliest := p.blocked.expire(l)
 		if earliest == 0 {
 			continue
 		}
 		if next == 0 || earliest < next {
 			next = earliest
 		}
-		if !s.hasDeadlines {
-			s.hasDeadlines = true
-			h.shardsWithDeadlines = append(h.shardsWithDeadlines, s)
+		if !p.hasDeadlines {
+			p.hasDeadlines = true
+			h.appendersWithDeadlines = append(h.appendersWithDeadlines, p)
 		}
 	}
 	if next != 0 {

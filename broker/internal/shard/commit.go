@@ -59,7 +59,8 @@ func commitStoreOf(s *Shard) CommitStore {
 // If proceed is true, the caller must append the commit. Otherwise, if done is true, the response
 // has been sent or scheduled. If both are false, the lane is busy and the caller must retry. A
 // commit with the wrong expected offset still consumes its sequence number.
-func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
+func (log *DurableLog) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
+	s := log.shard
 	switch o, upTo := commitStoreOf(s).CheckCommit(l, a, s.appended); o {
 	case model.Appended:
 		return true, false
@@ -70,7 +71,7 @@ func (s *Shard) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bo
 		a.waitingShard = s
 		s.changelog.WaitForCommit(l, upTo, a)
 	case model.UnknownProducer, model.SequenceGap, model.SequenceExpired, model.SequenceReused:
-		s.log.finishWithoutAppend(l, a, o)
+		log.finishWithoutAppend(l, a, o)
 	default:
 		a.finish(l, o)
 	}
@@ -88,11 +89,11 @@ func (a *Append) OnCommitted(l *core.Loop, ok bool) {
 
 // appendCommit writes the request's state changes and then its record batch b to the lane, both in
 // one commit group.
-func (s *Shard) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
-	ln, c := s.log.lane, a.Commit
+func (log *DurableLog) appendCommit(l *core.Loop, a *Append, b *wal.Batch) error {
+	ln, c := log.lane, a.Commit
 	if len(c.Changes) == 0 && !a.Idempotent {
-		_, err := ln.Log().Append(b, wal.OnCommit, s.log.writer.Token(lane.TokenAppend))
+		_, err := ln.Log().Append(b, wal.OnCommit, log.writer.Token(lane.TokenAppend))
 		return err
 	}
-	return commitStoreOf(s).AppendCommit(l, a, b)
+	return commitStoreOf(log.shard).AppendCommit(l, a, b)
 }

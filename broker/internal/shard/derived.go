@@ -50,7 +50,7 @@ func newSnapshotters(s *Shard) snapshotters {
 }
 
 // allSnapshotters lists the snapshotters that are in use. Each saves its state before a trim and before a move.
-func (log *shardLog) allSnapshotters() []*derived.Snapshotter {
+func (log *DurableLog) allSnapshotters() []*derived.Snapshotter {
 	if sn := log.shard.transactions.Snapshotter(); sn != nil {
 		return []*derived.Snapshotter{&log.producerSnapshotter, sn}
 	}
@@ -59,7 +59,7 @@ func (log *shardLog) allSnapshotters() []*derived.Snapshotter {
 
 // load restores the state of one of the shard's two logs, which hold its records and its changelog. It reports
 // which of them stored describes. It blocks on the disk.
-func (log *shardLog) load(stored wal.ShardState, r changelog.Restorer) (isChangelog bool) {
+func (log *DurableLog) load(stored wal.ShardState, r changelog.Restorer) (isChangelog bool) {
 	s := log.shard
 	if stored.Shard == log.id && s.stream.Config.Kind != model.KindCache {
 		r.Apply(func() { log.setBounds(stored.Start, stored.End) })
@@ -89,7 +89,7 @@ func (s *Shard) Growth() *derived.GrowthMarks { return &s.growth }
 func (s *Shard) Rollbacks() *derived.RollbackMarks { return &s.rollbacks }
 
 // markRecovery calls RollbackMarks.MarkRecovery if the lane was recovered after the stream had been created.
-func (log *shardLog) markRecovery(l *core.Loop) error {
+func (log *DurableLog) markRecovery(l *core.Loop) error {
 	s := log.shard
 	if s.stream.ID >= log.lane.RecoveryRevision.Load() || s.stream.Config.Kind == model.KindCache {
 		return nil

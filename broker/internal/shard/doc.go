@@ -7,7 +7,8 @@
 //
 // # Where to look
 //
-//	appending a batch             shard.go, append*.go, backpressure.go
+//	appending a batch             appender.go, append*.go, backpressure.go
+//	the log of a durable shard    durable_log.go
 //	the ring of a durable shard   tail.go
 //	the shards of a lane          lane.go
 //	the work of a loop pass       host.go
@@ -27,6 +28,9 @@
 //	requests to other nodes       forward.go, append_forward.go, remote.go, cluster.go; see package route
 //	measurements                  stats.go; see package inspect
 //	attached services             attachment.go
+//
+// A Shard holds the offsets, the ring and the subscriptions. Its appender runs and blocks appends, its DurableLog has
+// everything that exists only on disk, and its Move has its part in moves between lanes.
 //
 // # Threading
 //
@@ -56,7 +60,7 @@
 // here, so digests cover them. Only code that presents records separates them, with Record.Split.
 //
 // While a subscriber with the Block policy or a busy lane applies backpressure, appends wait in
-// order in Shard.blockedAppends and keep the slots and bytes that their sessions reserved. They resume in the
+// order in appender.blocked and keep the slots and bytes that their sessions reserved. They resume in the
 // loop pass in which the backpressure ends. An append whose deadline passes first is rejected.
 //
 // Startup has this order: open the lanes, Host.AddLane, Stream.Open, Recover, and start the loops.

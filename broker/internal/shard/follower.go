@@ -28,7 +28,7 @@ func (ln *Lane) Apply(l *core.Loop, entry []byte) {
 }
 
 // applyReplicated applies a committed batch that another replica appended.
-func (log *shardLog) applyReplicated(l *core.Loop, b *wal.Batch) {
+func (log *DurableLog) applyReplicated(l *core.Loop, b *wal.Batch) {
 	s := log.shard
 	isChangelog := b.Shard&model.ChangelogIDBit != 0 || s.stream.Config.Kind == model.KindCache
 	switch {
@@ -157,7 +157,7 @@ func (ln *Lane) Load() {
 }
 
 // restoreFrom restores the shard and its changelog from the lane while the loops are running.
-func (log *shardLog) restoreFrom(r changelog.Restorer) {
+func (log *DurableLog) restoreFrom(r changelog.Restorer) {
 	for _, id := range []uint64{log.id, log.id | model.ChangelogIDBit} {
 		t, known := r.Log.ShardSnapshotOffCore(id)
 		if !known {

@@ -43,12 +43,13 @@ type HistoryWriter struct {
 	period uint32 // see Shard.ServingPeriod
 }
 
-// HistoryWriter returns a writer for a durable shard of a stream. It runs on the shard's loop.
-func (s *Shard) HistoryWriter(l *core.Loop) HistoryWriter {
+// HistoryWriter returns a writer for the shard, which must belong to a stream. It runs on the shard's loop.
+func (log *DurableLog) HistoryWriter(l *core.Loop) HistoryWriter {
+	s := log.shard
 	return HistoryWriter{
-		Shard: s, Start: s.log.startOffset, Limit: min(s.delivered, s.ids.Table.Floor()),
-		NowMicros: s.host.AppendMicros(l), ServedFor: l.Now() - s.log.servedSince, period: s.ServingPeriod.Load(),
-		IsRetentionHeld: s.log.isRetentionHeld && s.needsRetentionCheck(),
+		Shard: s, Start: log.startOffset, Limit: min(s.delivered, s.ids.Table.Floor()),
+		NowMicros: s.host.AppendMicros(l), ServedFor: l.Now() - log.servedSince, period: s.ServingPeriod.Load(),
+		IsRetentionHeld: log.isRetentionHeld && s.host.retention.needsRetentionCheck(s),
 	}
 }
 
@@ -68,56 +69,56 @@ func (h *Host) HistoryWriters(l *core.Loop) (writers []HistoryWriter) {
 		return nil
 	}
 	for _, s := range h.retention.shards {
-		if s.needsCleaner() {
-			writers = append(writers, s.HistoryWriter(l))
+		if s.log != nil && s.log.needsCleaner() {
+			writers = append(writers, s.log.HistoryWriter(l))
 		}
 	}
 	return writers
 }
 
-// needsCleaner reports whether s belongs in the result of Host.HistoryWriters.
-func (s *Shard) needsCleaner() bool {
-	if s.log == nil || s.UnavailableErr() != nil || s.appended == 0 || s.log.isTiered {
+// needsCleaner reports whether the shard belongs in the result of Host.HistoryWriters.
+func (log *DurableLog) needsCleaner() bool {
+	s := log.shard
+	if s.UnavailableErr() != nil || s.appended == 0 || log.isTiered {
 		return false
 	}
-	return s.log.hasCleanedLog || s.stream.Compaction().IsEnabled()
+	return log.hasCleanedLog || s.stream.Compaction().IsEnabled()
 }
 
 // write runs step as a lane.Write, unless the shard must not be changed.
 func (w *HistoryWriter) write(ctx context.Context, step func(*core.Loop, *lane.Write) error) error {
-	s := w.Shard
-	return s.writeInPeriod(ctx, w.period, func(l *core.Loop, write *lane.Write) error {
+	log := w.Shard.log
+	return log.writeInPeriod(ctx, w.period, func(l *core.Loop, write *lane.Write) error {
 		switch {
-		case s.log.isTiered:
+		case log.isTiered:
 			return ErrMixedHistory
-		case s.isBeingCopied():
+		case log.isBeingCopied():
 			return ErrHistoryPaused
 		}
 		return step(l, write)
 	})
 }
 
-// isBeingCopied reports whether a backup, a repair or a move is reading the logs of a durable shard.
-func (s *Shard) isBeingCopied() bool { return s.log.lane.Log().CompactionPaused() || s.isMoving() }
-
-func (s *Shard) isMoving() bool {
-	move := s.Move.Progress.Load()
-	return move != nil && !s.Move.HasEnded(move.Generation)
+// isBeingCopied reports whether a backup, a repair or a move is reading the shard's logs.
+func (log *DurableLog) isBeingCopied() bool {
+	return log.lane.Log().CompactionPaused() || log.shard.Move.isRunning()
 }
 
 // checkPeriod returns an error unless the shard is still served in the given ServingPeriod.
-func (s *Shard) checkPeriod(period uint32) error {
-	if err := s.UnavailableErr(); err != nil || s.ServingPeriod.Load() == period {
+func (log *DurableLog) checkPeriod(period uint32) error {
+	if err := log.shard.UnavailableErr(); err != nil || log.shard.ServingPeriod.Load() == period {
 		return err
 	}
 	return model.ErrNotLeader
 }
 
 // writeInPeriod runs step as a lane.Write if checkPeriod allows it, and blocks until its writes are visible.
-func (s *Shard) writeInPeriod(ctx context.Context, period uint32, step func(*core.Loop, *lane.Write) error) error {
-	ln := s.log.lane
+func (log *DurableLog) writeInPeriod(
+	ctx context.Context, period uint32, step func(*core.Loop, *lane.Write) error,
+) error {
+	ln := log.lane
 	err := ln.WriteOffCore(ctx, func(l *core.Loop, write *lane.Write) error {
-		if err := s.checkPeriod(period); err != nil {
+		if err := log.checkPeriod(period); err != nil {
 			return err
 		}
 		return step(l, write)
@@ -130,10 +131,9 @@ func (s *Shard) writeInPeriod(ctx context.Context, period uint32, step func(*cor
 
 // RefreshOffCore waits for all earlier writes to the history, and renews the fields.
 func (w *HistoryWriter) RefreshOffCore(ctx context.Context) error {
-	s := w.Shard
 	var current HistoryWriter
 	err := w.write(ctx, func(l *core.Loop, _ *lane.Write) error {
-		current = s.HistoryWriter(l)
+		current = w.Shard.log.HistoryWriter(l)
 		return nil
 	})
 	if err == nil {
@@ -227,21 +227,21 @@ func (w *HistoryWriter) AllowRetentionOffCore(ctx context.Context, end record.Of
 }
 
 // limitRetention returns how far the stream's cleanup policy lets retention advance towards start.
-func (log *shardLog) limitRetention(start record.Offset) record.Offset {
+func (log *DurableLog) limitRetention(start record.Offset) record.Offset {
 	log.isRetentionHeld = false
 	switch {
 	case log.shard.stream.Compaction().Policy == model.CleanupCompact:
 		return 0
-	case log.shard.retentionAwaitsCleaner():
+	case log.retentionAwaitsCleaner():
 		log.isRetentionHeld = start > max(log.comparedEnd, log.startOffset)
 		return min(start, log.comparedEnd)
 	}
 	return start
 }
 
-// retentionAwaitsCleaner reports whether the retention of s needs AllowRetentionOffCore.
-func (s *Shard) retentionAwaitsCleaner() bool {
-	return s.stream.Compaction().Policy == model.CleanupCompactDelete && len(s.stream.Growths()) > 0
+// retentionAwaitsCleaner reports whether the shard's retention needs AllowRetentionOffCore.
+func (log *DurableLog) retentionAwaitsCleaner() bool {
+	return log.shard.stream.Compaction().Policy == model.CleanupCompactDelete && len(log.shard.stream.Growths()) > 0
 }
 
 // ReleaseOffCore frees the data that a trim or an interrupted commit has left behind. d is the current directory.
@@ -251,7 +251,7 @@ func (w *HistoryWriter) ReleaseOffCore(ctx context.Context, d *history.Directory
 }
 
 // releaseReplaced trims the live log to the end of the history, and the cleaned log to the chunks of d.
-func (log *shardLog) releaseReplaced(write *lane.Write, d *history.Directory) error {
+func (log *DurableLog) releaseReplaced(write *lane.Write, d *history.Directory) error {
 	stored := log.lane.Log()
 	if start, _, _ := stored.RangeOffCore(log.id); start < log.historyEnd {
 		for _, snapshotter := range log.allSnapshotters() {
@@ -274,7 +274,7 @@ func (log *shardLog) releaseReplaced(write *lane.Write, d *history.Directory) er
 }
 
 // writeStart writes a new oldest retained offset to the lane. It may be repeated after an error.
-func (log *shardLog) writeStart(start record.Offset, mode wal.Mode) error {
+func (log *DurableLog) writeStart(start record.Offset, mode wal.Mode) error {
 	if start > log.historyEnd || log.isTiered && start > log.liveStart {
 		if err := log.writer.SetStart(log.id, start, mode); err != nil {
 			return err
@@ -288,7 +288,7 @@ func (log *shardLog) writeStart(start record.Offset, mode wal.Mode) error {
 }
 
 // applyStart updates the bounds for a committed batch of the live log on a follower.
-func (log *shardLog) applyStart(b *wal.Batch) {
+func (log *DurableLog) applyStart(b *wal.Batch) {
 	isSlot := b.Kind == wal.KindSnapshotSlot
 	if b.IsSetStart() {
 		log.liveStart = b.Base

@@ -48,23 +48,23 @@ type Overrun struct {
 	RejectsAppends bool
 }
 
-// Overrun returns the value of the last SetOverrun, or nil. Any goroutine may call it.
-func (s *Shard) Overrun() *Overrun {
-	if s.log == nil {
+// Overrun returns the value of the last SetOverrun, or nil. Any goroutine may call it, and log may be nil.
+func (log *DurableLog) Overrun() *Overrun {
+	if log == nil {
 		return nil
 	}
-	return s.log.overrun.Load()
+	return log.overrun.Load()
 }
 
-// SetOverrun sets the overrun of a durable shard, or ends it if o is nil. Any goroutine may call it.
-func (s *Shard) SetOverrun(o *Overrun) { s.log.overrun.Store(o) }
+// SetOverrun sets the shard's overrun, or ends it if o is nil. Any goroutine may call it.
+func (log *DurableLog) SetOverrun(o *Overrun) { log.overrun.Store(o) }
 
 // HoldsOffCore returns the holds of the shards that the host serves. Only that of a transaction can have no bytes. It
 // waits for the loop, and the only error is core.ErrClosed.
 func (h *Host) HoldsOffCore() (holds []Hold, err error) {
 	err = h.RunOffCore(func(l *core.Loop) {
 		for _, s := range h.retention.shards {
-			if s.mayHaveHolds() {
+			if s.log != nil && s.log.mayHaveHolds() {
 				holds = s.log.appendHolds(l, holds)
 			}
 		}
@@ -74,7 +74,7 @@ func (h *Host) HoldsOffCore() (holds []Hold, err error) {
 
 // MayHaveHolds reports whether HoldsOffCore may have a result. It runs on the host's loop.
 func (h *Host) MayHaveHolds() bool {
-	return slices.ContainsFunc(h.retention.shards, (*Shard).mayHaveHolds)
+	return slices.ContainsFunc(h.retention.shards, func(s *Shard) bool { return s.log != nil && s.log.mayHaveHolds() })
 }
 
 // CheckRetentionOffCore makes the host apply the limits of its shards now instead of within a second. It does not
@@ -83,20 +83,21 @@ func (h *Host) CheckRetentionOffCore() {
 	h.EnqueueOffCore(func(l *core.Loop) { l.Arm(&h.retention.timer, 0, h.retention.checkFn) })
 }
 
-// mayHaveHolds reports whether any cause of a hold applies to s. It does not access the lane's index.
-func (s *Shard) mayHaveHolds() bool {
-	if s.log == nil || s.UnavailableErr() != nil {
+// mayHaveHolds reports whether any cause of a hold applies to the shard. It does not access the lane's index.
+func (log *DurableLog) mayHaveHolds() bool {
+	s := log.shard
+	if s.UnavailableErr() != nil {
 		return false
 	}
 	if s.IsRetentionPaused() && !s.stream.Tiering().IsEnabled {
 		return false // Only uploads continue during the pause, so the end of any other hold would free nothing.
 	}
-	return s.Transactions().HasOpen() || s.ids.Table != nil || s.retentionAwaitsCleaner() || s.isMoving() ||
-		s.log.finishedBytes() > 0
+	return s.Transactions().HasOpen() || s.ids.Table != nil || log.retentionAwaitsCleaner() || s.Move.isRunning() ||
+		log.finishedBytes() > 0
 }
 
 // finishedBytes estimates the size of the finished records that the retention by settled groups cannot delete.
-func (log *shardLog) finishedBytes() int64 {
+func (log *DurableLog) finishedBytes() int64 {
 	s := log.shard
 	tracker, ok := s.Attachments[GroupService].(SettlementTracker)
 	if !ok || s.stream.settings.Load().Retention.SettledGroups == "" {
@@ -107,7 +108,7 @@ func (log *shardLog) finishedBytes() int64 {
 }
 
 // appendHolds appends the holds of the shard to holds.
-func (log *shardLog) appendHolds(l *core.Loop, holds []Hold) []Hold {
+func (log *DurableLog) appendHolds(l *core.Loop, holds []Hold) []Hold {
 	s := log.shard
 	stable := s.VisibleEnd()
 	add := func(cause HoldCause, bytes, quotaBytes int64) {
@@ -151,10 +152,10 @@ func (log *shardLog) appendHolds(l *core.Loop, holds []Hold) []Hold {
 	}
 
 	switch {
-	case s.retentionAwaitsCleaner():
+	case log.retentionAwaitsCleaner():
 		freed := max(log.expiredBytes(log.comparedEnd)-expiredUnstableBytes, 0)
 		add(HeldByCompaction, freed, freed)
-	case isCompacted && s.isMoving():
+	case isCompacted && s.Move.isRunning():
 		freed := log.bytesBetween(log.historyEnd, floor) / uncertainGainDivisor
 		add(HeldByMove, freed, freed)
 	}
@@ -166,13 +167,13 @@ func (log *shardLog) appendHolds(l *core.Loop, holds []Hold) []Hold {
 const uncertainGainDivisor = 2
 
 // bytesBetween estimates the size of the offsets [from, to) in the live log.
-func (log *shardLog) bytesBetween(from, to record.Offset) int64 {
+func (log *DurableLog) bytesBetween(from, to record.Offset) int64 {
 	return log.lane.Log().EstimateBytesOffCore(log.id, from, to)
 }
 
 // expiredBytes estimates the size of the records from the given offset on that exceed the retention's age or size. The
 // size is compared again, because a fast publisher can add much within one retentionInterval.
-func (log *shardLog) expiredBytes(from record.Offset) int64 {
+func (log *DurableLog) expiredBytes(from record.Offset) int64 {
 	if log.shard.IsRetentionPaused() {
 		return 0
 	}

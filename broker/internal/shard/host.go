@@ -108,7 +108,7 @@ type Host struct {
 
 	retention retentionChecker
 
-	shardsWithDeadlines    []*Shard // shards that hold appends with a deadline
+	appendersWithDeadlines []*appender // those that hold appends with a deadline
 	deadlineTimer          core.Timer
 	expireBlockedAppendsFn func(*core.Loop)
 

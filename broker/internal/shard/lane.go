@@ -163,9 +163,9 @@ func (ln *Lane) retryBlocked(l *core.Loop) (progress int) {
 			continue
 		}
 		s.log.blockedByBusyLane = false
-		before := s.blockedAppends.length
-		s.retryBlockedAppends(l)
-		progress += max(before-s.blockedAppends.length, 0)
+		before := s.appender.blocked.length
+		s.appender.retryBlocked(l)
+		progress += max(before-s.appender.blocked.length, 0)
 	}
 	return progress
 }
@@ -173,7 +173,7 @@ func (ln *Lane) retryBlocked(l *core.Loop) (progress int) {
 // queueDeletion schedules the deletion of a log of a deleted stream that has no open shard.
 func (ln *Lane) queueDeletion(stream *Stream, id uint64) {
 	s := &Shard{stream: stream, host: ln.host, deleted: true}
-	s.log = newShardLog(s, ln, id)
+	s.log = newDurableLog(s, ln, id)
 	ln.pendingDeletes = append(ln.pendingDeletes, s)
 }
 

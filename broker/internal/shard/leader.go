@@ -110,7 +110,7 @@ func (s *Shard) startServing(l *core.Loop) {
 		s.changelog.ResumeAsLeader(l)
 		s.notify(l, ServingStarted)
 	}
-	s.applyRetention(l, s.stream.settings.Load().Retention)
+	s.host.retention.apply(l, s, s.stream.settings.Load().Retention)
 }
 
 // suspendShards stops accepting requests at the start of a step-down.
@@ -160,9 +160,7 @@ func (s *Shard) stopServing(l *core.Loop, outcome model.Outcome) {
 		log.resetWatermarks(s.committed)
 		s.ring.Init(s.host.Fanout, nil, s.committed)
 	}
-	for s.blockedAppends.length > 0 {
-		s.blockedAppends.pop().enqueue(l, s, false)
-	}
+	s.appender.forwardBlocked(l)
 }
 
 // AbandonedOutcome returns the outcome of a change that the shard abandoned before it was committed.

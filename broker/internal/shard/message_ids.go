@@ -57,8 +57,7 @@ func (d *idState) resolveRemote(l *core.Loop, a *Append) bool {
 	case hasFailed:
 		a.finish(l, model.NoLeader)
 	case !isResolved:
-		s.blockedAppends.pushFront(a)
-		s.host.trackDeadline(l, s, a)
+		s.appender.holdFirst(l, a)
 		if !d.Remote.InFlight() {
 			d.startLookup()
 		}
@@ -71,7 +70,7 @@ func (d *idState) startLookup() {
 	s := d.shard
 	remote := d.Remote
 	requests := remote.BeginLookup(func(yield func(dedup.Batch) bool) {
-		for a := s.blockedAppends.first; a != nil; a = a.next {
+		for a := s.appender.blocked.first; a != nil; a = a.next {
 			if a.HasIDs && !yield(s.host.derived.Splitter.Split(a.Records, a.Key)) {
 				return
 			}
@@ -91,7 +90,7 @@ func (d *idState) startLookup() {
 				return // The shard has stopped serving or was deleted.
 			}
 			remote.CompleteLookup(requests, responses)
-			s.OnBackpressureEnded(l)
+			s.appender.OnBackpressureEnded(l)
 		}))
 	})
 }

@@ -56,6 +56,12 @@ func (m *Move) HasEnded(generation uint32) bool {
 	return m.shard.Current().Move.lastMove.Load() >= generation || m.shard.stream.Deleted()
 }
 
+// isRunning reports whether the destination of a move is copying the shard. It knows that only on the source's leader.
+func (m *Move) isRunning() bool {
+	progress := m.Progress.Load()
+	return progress != nil && !m.HasEnded(progress.Generation)
+}
+
 // SwitchLane replaces the shard, which must be current, by a new shard in target. hosts lists all hosts of the
 // broker. It does not block, and must not run concurrently with other changes to the stream's shards.
 func (m *Move) SwitchLane(hosts []*Host, target *Lane, placement model.Placement) {

@@ -91,9 +91,7 @@ func (m *Move) beginFence(l *core.Loop, w *lane.Write, generation uint32) error 
 	m.isFencing = true
 	s.notServing.Store(true)
 	s.log.lane.link.GiveBack(func() {
-		for s.blockedAppends.length > 0 {
-			s.blockedAppends.pop().enqueue(l, s, false)
-		}
+		s.appender.forwardBlocked(l)
 		if s.changelog != nil {
 			s.changelog.RejectBlockedRequests(l, model.NotLeader)
 		}
@@ -176,7 +174,7 @@ func (m *Move) FenceIfEmptyOffCore(ctx context.Context, generation uint32) error
 func (m *Move) fenceInMemory(generation uint32) (err error) {
 	s := m.shard
 	failed := s.host.RunOffCore(func(*core.Loop) {
-		hasUnfinishedWrites := s.delivered < s.appended || s.blockedAppends.length > 0 ||
+		hasUnfinishedWrites := s.delivered < s.appended || s.appender.blocked.length > 0 ||
 			s.changelog != nil && s.changelog.CommittedOffset() < s.changelog.NextOffset()
 		switch {
 		case m.HasEnded(generation):

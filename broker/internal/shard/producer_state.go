@@ -8,7 +8,7 @@ import (
 	"felix/wal/record"
 )
 
-// A producerState is the derived.State for idempotent producers. shardLog.producerSnapshotter persists it.
+// A producerState is the derived.State for idempotent producers. DurableLog.producerSnapshotter persists it.
 type producerState struct {
 	dedup.Producers
 	shard *Shard

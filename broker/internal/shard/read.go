@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard/lane"
 	"felix/broker/internal/shard/logread"
 	"felix/core"
@@ -31,14 +32,20 @@ func (s *Shard) Log() logread.Log {
 // FetchSource returns the shard as the source of a logread.FetchPart. Any goroutine may call it.
 func (s *Shard) FetchSource() logread.FetchSource { return readSource{s} }
 
-// ReadAhead returns the page cache for the consumer groups of a durable shard. Any goroutine may call it.
-func (s *Shard) ReadAhead() *logread.ReadAhead { return &s.log.readAhead }
+// ReadAhead returns the page cache for the shard's consumer groups. Any goroutine may call it.
+func (log *DurableLog) ReadAhead() *logread.ReadAhead { return &log.readAhead }
 
 // Reads returns the scheduler of the host's disk reads. Any goroutine may call it.
 func (h *Host) Reads() *logread.Scheduler { return h.reads }
 
-// A readSource implements logread.Source and logread.FetchSource.
+// A readSource adapts a Shard to the interfaces through which packages fanout and logread read it.
 type readSource struct{ *Shard }
+
+// fanout.Topic detects these interfaces at run time.
+var (
+	_ fanout.TransactionalArchive = readSource{}
+	_ fanout.ShedListener         = readSource{}
+)
 
 func (s readSource) Name() string               { return s.stream.ShardName(s.index) }
 func (s readSource) FirstOffset() record.Offset { return s.stream.FirstOffset() }
@@ -68,7 +75,8 @@ func (s readSource) Watermarks() (stable, committed, appended record.Offset, err
 
 // notifyUnstable reports the records from the previous high watermark on to the fetches, if an open transaction
 // prevents their delivery.
-func (s *Shard) notifyUnstable(previous record.Offset) {
+func (log *DurableLog) notifyUnstable(previous record.Offset) {
+	s := log.shard
 	if s.fetches.HasWaiters() && max(previous, s.VisibleEnd()) < s.committed {
 		s.fetches.NotifyUnstable(int(s.committed-previous) * int(max(s.MeanRecordBytes(), 1)))
 	}
@@ -96,9 +104,22 @@ func (ln *Lane) RequestRepair() bool {
 	return true
 }
 
+// ReadFrames implements fanout.Log. For a durable shard, it returns no frames for records that are
+// not in the ring; ReadArchive reads them.
+func (s readSource) ReadFrames(dst []*fanout.Frame, from record.Offset, maxFrames, maxBytes int) []*fanout.Frame {
+	if s.log != nil {
+		s.log.tail.onRead(from)
+		return s.ring.ReadFramesTo(dst, from, s.delivered, maxFrames, maxBytes)
+	}
+	if from >= s.ring.SealedEnd() {
+		s.ring.Seal()
+	}
+	return s.ring.ReadFrames(dst, from, maxFrames, maxBytes)
+}
+
 // ReadArchive implements fanout.Archive. It reads committed records that are no longer in the ring
 // from the log, off the loop, and passes them to done on the loop.
-func (s *Shard) ReadArchive(
+func (s readSource) ReadArchive(
 	l *core.Loop, from record.Offset, format fanout.Format, maxFrames, maxBytes int,
 	done func(*core.Loop, []*fanout.Frame, error),
 ) {
@@ -110,14 +131,17 @@ func (s *Shard) ReadArchive(
 }
 
 // Committed implements fanout.Archive.
-func (s *Shard) Committed() record.Offset { return s.VisibleEnd() }
+func (s readSource) Committed() record.Offset { return s.VisibleEnd() }
 
 // CountHidden implements fanout.TransactionalArchive.
-func (s *Shard) CountHidden(from, to record.Offset) uint64 {
+func (s readSource) CountHidden(from, to record.Offset) uint64 {
 	return s.Transactions().CountHidden(from, to)
 }
 
 // SkipHidden implements fanout.TransactionalArchive.
-func (s *Shard) SkipHidden(from record.Offset) record.Offset {
+func (s readSource) SkipHidden(from record.Offset) record.Offset {
 	return s.Transactions().SkipHidden(from)
 }
+
+// OnQueueShed implements fanout.ShedListener. The hit raises a problem that names the tenant.
+func (s readSource) OnQueueShed() { s.tenant.RecordHit(quota.Memory) }

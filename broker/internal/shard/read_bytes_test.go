@@ -55,7 +55,7 @@ func TestScansReadALargeBatchOnce(t *testing.T) {
 		},
 		"backlog": func() {
 			for at := record.Offset(0); at < count; {
-				page, _, err := s.ReadAhead().Read(s.Log(), at, at+10)
+				page, _, err := s.log.ReadAhead().Read(s.Log(), at, at+10)
 				check(t, "error", err, nil)
 				at += record.Offset(len(page))
 			}

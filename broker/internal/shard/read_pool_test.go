@@ -32,7 +32,7 @@ func TestBlockedBacklogReadDoesNotBlockOtherGroups(t *testing.T) {
 		for from := range record.Offset(3) {
 			held := disk.Hold(func() {
 				polls.Go(func() {
-					if page, _, err := s.ReadAhead().Read(s.Log(), from, from+1); len(page) != 1 ||
+					if page, _, err := s.log.ReadAhead().Read(s.Log(), from, from+1); len(page) != 1 ||
 						page[0].Offset != from {
 						t.Errorf("read offset %d: %v, %v", from, page, err)
 					}
@@ -40,7 +40,7 @@ func TestBlockedBacklogReadDoesNotBlockOtherGroups(t *testing.T) {
 			})
 			check(t, "reads for neighbouring claims", held, 1)
 		}
-		if page, _, err := s.ReadAhead().Read(s.Log(), 1000, 1001); len(page) != 1 {
+		if page, _, err := s.log.ReadAhead().Read(s.Log(), 1000, 1001); len(page) != 1 {
 			t.Fatal(err)
 		}
 		disk.ReleaseAll()

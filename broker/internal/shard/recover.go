@@ -123,7 +123,7 @@ func (h *Host) recover(stream func(id uint64) *Stream, proceed func() bool) (orp
 }
 
 // recover restores one of the shard's logs and schedules its periodic work. It runs before the loops start.
-func (log *shardLog) recover(state wal.ShardState, r changelog.Restorer) {
+func (log *DurableLog) recover(state wal.ShardState, r changelog.Restorer) {
 	s := log.shard
 	if isChangelog := log.load(state, r); isChangelog {
 		s.host.needsTimersAfterRecovery = true

@@ -18,29 +18,6 @@ const retentionInterval = time.Second
 // default lease. A record can expire during the wait for earlier records, so it is deleted at most two waits late.
 const minRetryWait, maxRetryWait = time.Minute, 5 * time.Minute
 
-// needsPeriodicCheck reports whether the retentionChecker has work for s. It also frees the rings of durable shards.
-func (s *Shard) needsPeriodicCheck() bool {
-	if s.log != nil && s.transactions.NeedsCheck(max(s.log.startOffset, s.HistoryEnd(), s.LiveStart())) {
-		return true
-	}
-	return s.log != nil && s.ring.MemoryBytes() > 0 || s.needsRetentionCheck() || s.needsCleaner() || s.needsOffloader()
-}
-
-// needsRetentionCheck reports whether s needs periodic retention checks. A non-empty durable shard
-// needs them if it has any retention limit, and a non-empty in-memory shard if it has an age limit.
-// The same checks expire message IDs and advance the marks of growths.
-func (s *Shard) needsRetentionCheck() bool {
-	if s.ids.Table != nil || s.growth.NeedsCheck() {
-		return s.ServedLocally()
-	}
-	// false for a cache, whose start and appended stay 0; compaction trims it
-	if s.log != nil {
-		return !s.deleted && s.ServedLocally() && s.log.startOffset < s.appended &&
-			(s.Retention() != (wal.Retention{}) || s.stream.settings.Load().Retention.SettledGroups != "")
-	}
-	return s.Retention().MaxAge > 0 && s.ring.MemoryBytes() > 0
-}
-
 // DefaultRetention returns the broker's current default limits for durable shards. Any goroutine may call it.
 func (h *Host) DefaultRetention() model.Retention { return h.limits.Load().retention }
 
@@ -73,6 +50,44 @@ type retentionChecker struct {
 	isTrimming bool // trimLogs is in progress
 }
 
+// needsPeriodicCheck reports whether the checker has work for s. It also frees the rings of durable shards.
+func (c *retentionChecker) needsPeriodicCheck(s *Shard) bool {
+	log := s.log
+	if log == nil {
+		return c.needsRetentionCheck(s)
+	}
+	return s.transactions.NeedsCheck(max(log.startOffset, s.HistoryEnd(), log.LiveStart())) ||
+		s.ring.MemoryBytes() > 0 || c.needsRetentionCheck(s) || log.needsCleaner() || log.needsOffloader()
+}
+
+// needsRetentionCheck reports whether s needs periodic retention checks. A non-empty durable shard
+// needs them if it has any retention limit, and a non-empty in-memory shard if it has an age limit.
+// The same checks expire message IDs and advance the marks of growths.
+func (c *retentionChecker) needsRetentionCheck(s *Shard) bool {
+	if s.ids.Table != nil || s.growth.NeedsCheck() {
+		return s.ServedLocally()
+	}
+	// false for a cache, whose start and appended stay 0; compaction trims it
+	if s.log != nil {
+		return !s.deleted && s.ServedLocally() && s.log.startOffset < s.appended &&
+			(s.Retention() != (wal.Retention{}) || s.stream.settings.Load().Retention.SettledGroups != "")
+	}
+	return s.Retention().MaxAge > 0 && s.ring.MemoryBytes() > 0
+}
+
+// apply applies r to an in-memory shard immediately, and schedules the periodic check for any shard.
+func (c *retentionChecker) apply(l *core.Loop, s *Shard, r model.Retention) {
+	if s.log != nil {
+		c.track(l, s)
+		return
+	}
+	s.ring.SetRetention(r.MaxSizeBytes, r.MaxAge.Microseconds())
+	if s.ring.MemoryBytes() > 0 {
+		s.ring.Trim(c.host.AppendMicros(l))
+		c.track(l, s)
+	}
+}
+
 // track adds s to the periodic check if it needs one. It stays there while needsPeriodicCheck is true.
 func (c *retentionChecker) track(l *core.Loop, s *Shard) {
 	if c.add(s) {
@@ -82,7 +97,7 @@ func (c *retentionChecker) track(l *core.Loop, s *Shard) {
 
 // add is the part of track that may run before the loop starts. If it returns true, schedule must follow.
 func (c *retentionChecker) add(s *Shard) bool {
-	if s.retentionTracked || !s.needsPeriodicCheck() {
+	if s.retentionTracked || !c.needsPeriodicCheck(s) {
 		return false
 	}
 	s.retentionTracked = true
@@ -104,22 +119,22 @@ func (c *retentionChecker) check(l *core.Loop) {
 		if s.log == nil {
 			s.ring.Trim(now)
 		} else {
-			s.tail().trim(l)
+			s.log.tail.trim(l)
 		}
 		s.ids.Expire(l)
 		s.growth.Advance(l)
 		s.transactions.Check(l)
-		if !s.needsPeriodicCheck() {
+		if !c.needsPeriodicCheck(s) {
 			s.retentionTracked = false
 			continue
 		}
 		kept = append(kept, s)
-		if s.log != nil && !s.needsRetentionCheck() {
+		if s.log != nil && !c.needsRetentionCheck(s) {
 			s.log.expiredEnd = 0 // the limits may have been removed
 			s.log.retryWait = retryWait{}
 		}
 		// A paused shard stays tracked, so its retention continues as soon as the pause ends.
-		if s.log != nil && !c.isTrimming && s.needsRetentionCheck() && !s.IsRetentionPaused() {
+		if s.log != nil && !c.isTrimming && c.needsRetentionCheck(s) && !s.IsRetentionPaused() {
 			retention := s.Retention()
 			if retention.MaxAge > 0 && s.ids.Table != nil {
 				retention.MaxAge = max(retention.MaxAge, s.ids.Lifetime()) // the IDs are restored from the records
@@ -200,7 +215,7 @@ type retryWait struct {
 }
 
 // awaitRetries returns the part of r.start that the shard's RetrySaver allows. The size limit never waits.
-func (log *shardLog) awaitRetries(l *core.Loop, r retentionCheck) record.Offset {
+func (log *DurableLog) awaitRetries(l *core.Loop, r retentionCheck) record.Offset {
 	w := &log.retryWait
 	saver, ok := log.shard.Attachments[GroupService].(RetrySaver)
 	if !ok || r.start <= max(log.startOffset, r.sizeStart) {

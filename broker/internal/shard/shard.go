@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"fmt"
 	"math"
 	"sync/atomic"
 
@@ -26,13 +25,18 @@ type Shard struct {
 	Charged Usage         // the part of the tenant's usage that UpdateUsage has charged; read-only for services
 	index   uint32
 
+	loaded           bool // the shard's state reflects all entries that the lane has applied
+	dirty            bool // listed in host.dirtyShards
+	retentionTracked bool // listed in host.retention.shards
+	deleted          bool // the stream was deleted
+
 	watermarks
 	derivedStates
-	ring           fanout.Ring    // the records in memory, up to the appended offset; empty for a cache
-	topic          fanout.Topic   // the subscriptions. Empty for a cache
-	blockedAppends appendQueue    // appends blocked by backpressure
-	log            *shardLog      // nil for an in-memory shard
-	changelog      *changelog.Log // nil until Changelog creates it
+	ring      fanout.Ring  // the records in memory, up to the appended offset; empty for a cache
+	topic     fanout.Topic // the subscriptions. Empty for a cache
+	appender  appender
+	log       *DurableLog    // nil for an in-memory shard
+	changelog *changelog.Log // nil until Changelog creates it
 
 	keyedStateBytes atomic.Int64 // a copy of Charged.KeyedStateBytes for other goroutines
 	// VersionBase is added to the offset of a cache change to form its version; see Origin.
@@ -52,7 +56,6 @@ type Shard struct {
 	// too. It is nil on a standalone broker.
 	raftLane   atomic.Pointer[Lane]
 	notServing atomic.Bool // this broker is not the leader, or is not ready yet
-	loaded     bool        // the shard's state reflects all entries that the lane has applied
 	// ServingPeriod changes whenever the shard starts to serve or gets a new cache.ExclusiveCache.
 	ServingPeriod atomic.Uint32
 	// creationTerm is, for an in-memory shard, the term of raftLane in which its offsets start at
@@ -63,15 +66,7 @@ type Shard struct {
 	order     route.Order
 	// Move is the shard's part in moves between lanes.
 	Move Move
-
-	dirty             bool // listed in host.dirtyShards
-	backpressureEnded bool // subscriber backpressure has ended, so blocked appends can proceed
-	hasDeadlines      bool // listed in host.shardsWithDeadlines
-	retentionTracked  bool // listed in host.retention.shards
-	deleted           bool // the stream was deleted
 }
-
-var _ fanout.TransactionalArchive = (*Shard)(nil) // fanout.Topic detects this interface at run time
 
 // watermarks holds the end offset of each stage that a record passes through.
 //
@@ -97,6 +92,9 @@ func (s *Shard) Owner() core.ID { return s.host.loop.ID() }
 // Host returns the host that owns the shard. Any goroutine may call it.
 func (s *Shard) Host() *Host { return s.host }
 
+// Durable returns the shard's log on disk, or nil for an in-memory shard. Any goroutine may call it.
+func (s *Shard) Durable() *DurableLog { return s.log }
+
 // Ring returns the shard's records in memory. The result may be used only on the shard's loop.
 func (s *Shard) Ring() *fanout.Ring { return &s.ring }
 
@@ -121,87 +119,7 @@ func (s *Shard) Append(l *core.Loop, a *Append) {
 		a.enqueue(l, s, false)
 		return
 	}
-	s.appendLocal(l, a)
-}
-
-// appendLocal appends a on this broker, or holds it while there is backpressure.
-func (s *Shard) appendLocal(l *core.Loop, a *Append) {
-	if a.FromKafka {
-		a.StartOffset, _ = s.Bounds()
-	}
-	switch {
-	case s.deleted:
-		a.finish(l, model.StreamDeleted)
-	case s.blockedAppends.length == 0 && !s.topic.BlocksAppends():
-		s.tryAppend(l, a)
-	case s.blockedAppends.length < s.host.cfg.MaxBlockedRequests:
-		s.blockedAppends.push(a)
-		s.host.trackDeadline(l, s, a)
-	default:
-		a.finish(l, model.Overloaded)
-	}
-}
-
-// tryAppend appends a, or puts it at the head of the queue of blocked appends if the log is busy or a
-// needs message IDs of other shards. If it calls Done, that is its last action, because the callback may
-// append again.
-func (s *Shard) tryAppend(l *core.Loop, a *Append) {
-	if a.HasIDs && !s.ids.resolveRemote(l, a) {
-		return
-	}
-	if s.log == nil {
-		s.appendInMemory(l, a)
-	} else if !s.log.appendDurable(l, a) {
-		s.blockedAppends.pushFront(a)
-		s.host.trackDeadline(l, s, a)
-		s.log.markBlocked(l)
-	}
-}
-
-// appendInMemory appends a to an in-memory shard and completes it immediately.
-func (s *Shard) appendInMemory(l *core.Loop, a *Append) {
-	if a.isTransactional() {
-		a.finish(l, model.NotInTransaction)
-		return
-	}
-	records, attributed := s.host.recordsToStore(a)
-	if a.Idempotent {
-		if o := s.producers.checkAppend(a, records); o != model.Appended {
-			a.finish(l, o)
-			return
-		}
-	}
-	if a.HasIDs {
-		newRecords, added, err := s.ids.dropDuplicates(l, a)
-		if err != nil {
-			a.finish(l, model.OutcomeOfLogError(err))
-			return
-		}
-		records = newRecords
-		s.ids.Keep(added)
-	}
-	a.BaseOffset = s.appended
-	if count := a.StoredRecordCount(); count > 0 {
-		timestamps := s.prepareTimestamps(a, records)
-		if s.ring.NeedsNewSlab(records, count, a.Publisher, attributed) {
-			// Deliver first, so that the ring can release its oldest slab.
-			s.flush(l)
-		}
-		micros := s.host.AppendMicros(l)
-		s.ring.Append(records, count, micros, a.Publisher, attributed)
-		s.ring.IndexTimestamp(a.BaseOffset, timestamps.MaxMillis(micros))
-		a.reportAppendTime(timestamps, micros)
-		s.appended = s.ring.Tail()
-		s.markDirty(l)
-	}
-	if a.Idempotent {
-		s.producers.Remember(a.sequence(), records, a.BaseOffset)
-	}
-	s.committed = s.commitOffset()
-	if !s.mayAck(s.appended) {
-		panic(fmt.Sprintf("BUG: shard: in-memory shard ends at %d but is committed at %d", s.appended, s.committed))
-	}
-	a.finish(l, model.Appended)
+	s.appender.appendLocal(l, a)
 }
 
 // commitOffset returns the end of the records that are as durable as the stream requires. In-memory
@@ -223,8 +141,8 @@ func (s *Shard) VisibleEnd() record.Offset { return s.Transactions().StableEnd(s
 // HighWatermark returns the end of the records that are committed to the log, including those of open transactions.
 func (s *Shard) HighWatermark() record.Offset { return s.committed }
 
-// Bounds implements fanout.Log. For an in-memory shard the end is the commit offset, because
-// ReadFrames seals the open frame on demand. A durable shard's last frame may contain uncommitted
+// Bounds returns the range of offsets that readers can get. For an in-memory shard the end is the commit offset,
+// because readSource.ReadFrames seals the open frame on demand. A durable shard's last frame may contain uncommitted
 // records, so its end is the delivered offset, which is a frame boundary.
 func (s *Shard) Bounds() (start, end record.Offset) {
 	if s.log != nil {
@@ -232,29 +150,6 @@ func (s *Shard) Bounds() (start, end record.Offset) {
 	}
 	return s.ring.Start(), s.VisibleEnd()
 }
-
-// ReadFrames implements fanout.Log. For a durable shard, it returns no frames for records that are
-// not in the ring; ReadArchive reads them.
-func (s *Shard) ReadFrames(dst []*fanout.Frame, from record.Offset, maxFrames, maxBytes int) []*fanout.Frame {
-	if s.log != nil {
-		s.tail().onRead(from)
-		return s.ring.ReadFramesTo(dst, from, s.delivered, maxFrames, maxBytes)
-	}
-	if from >= s.ring.SealedEnd() {
-		s.ring.Seal()
-	}
-	return s.ring.ReadFrames(dst, from, maxFrames, maxBytes)
-}
-
-// OnBackpressureEnded implements fanout.BackpressureListener. It resumes the blocked appends when subscriber
-// backpressure ends.
-func (s *Shard) OnBackpressureEnded(l *core.Loop) {
-	s.backpressureEnded = true
-	s.markDirty(l)
-}
-
-// OnQueueShed implements fanout.ShedListener. The hit raises a problem that names the tenant.
-func (s *Shard) OnQueueShed() { s.tenant.RecordHit(quota.Memory) }
 
 // markDirty makes Host.Poll call processPending at the end of the loop pass.
 func (s *Shard) markDirty(l *core.Loop) {
@@ -268,25 +163,14 @@ func (s *Shard) markDirty(l *core.Loop) {
 // Host.Poll calls it.
 func (s *Shard) processPending(l *core.Loop) {
 	s.dirty = false // new work from here on schedules another pass
-	if s.backpressureEnded {
-		s.backpressureEnded = false
+	if s.appender.backpressureEnded {
+		s.appender.backpressureEnded = false
 		// A batch that starts a new slab delivers the previous slab, which may cause backpressure
 		// again.
-		s.retryBlockedAppends(l)
+		s.appender.retryBlocked(l)
 	}
 	s.flush(l)
 	s.notify(l, RecordsDelivered)
-}
-
-// retryBlockedAppends retries the blocked appends in order until backpressure applies again.
-func (s *Shard) retryBlockedAppends(l *core.Loop) {
-	for s.blockedAppends.length > 0 && s.ServedLocally() && !s.topic.BlocksAppends() &&
-		(s.log == nil || !s.log.blockedByBusyLane) && !s.ids.Remote.InFlight() {
-		s.tryAppend(l, s.blockedAppends.pop())
-	}
-	if s.blockedAppends.length == 0 {
-		s.ids.Remote.DropResults()
-	}
 }
 
 // flush seals the open frame, offers the committed frames to the subscriptions, and trims the ring
@@ -297,7 +181,7 @@ func (s *Shard) flush(l *core.Loop) {
 	}
 	s.ring.Seal()
 	if s.log != nil {
-		s.tail().deliverBypassed(l)
+		s.log.tail.deliverBypassed(l)
 		if s.delivered < s.ring.Start() || s.ring.MemoryBytes() == 0 {
 			return
 		}
@@ -334,20 +218,6 @@ func (s *Shard) flush(l *core.Loop) {
 // maxFramesPerFlush is the maximum number of frames in one offer to the subscriptions.
 const maxFramesPerFlush = 256
 
-// applyRetention applies r to an in-memory shard immediately, and schedules the periodic check for
-// any shard.
-func (s *Shard) applyRetention(l *core.Loop, r model.Retention) {
-	if s.log != nil {
-		s.host.retention.track(l, s)
-		return
-	}
-	s.ring.SetRetention(r.MaxSizeBytes, r.MaxAge.Microseconds())
-	if s.ring.MemoryBytes() > 0 {
-		s.ring.Trim(s.host.AppendMicros(l))
-		s.host.retention.track(l, s)
-	}
-}
-
 // close shuts down the shard of a deleted stream. It fails all pending requests and frees the
 // shard's memory.
 func (s *Shard) close(l *core.Loop) {
@@ -357,8 +227,8 @@ func (s *Shard) close(l *core.Loop) {
 	if ln := s.Lane(); ln != nil {
 		delete(ln.shards, s.ID())
 	}
-	for s.blockedAppends.length > 0 {
-		s.blockedAppends.pop().finish(l, model.StreamDeleted)
+	for s.appender.blocked.length > 0 {
+		s.appender.blocked.pop().finish(l, model.StreamDeleted)
 	}
 	s.closeChangelog(l)
 	if s.log != nil {

@@ -43,7 +43,7 @@ func TestAppendsOfOnePassShareATimestamp(t *testing.T) {
 		check(t, "clock readings", asked, 1)
 	})
 	b.on(s, func(*core.Loop) {
-		frames := s.ReadFrames(nil, 0, 10, 1<<20)
+		frames := s.Log().ReadFrames(nil, 0, 10, 1<<20)
 		check(t, "append time", frames[0].AppendMicros, 1000)
 		fanout.ReleaseAll(frames)
 	})

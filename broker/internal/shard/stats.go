@@ -26,7 +26,7 @@ type ShardStats struct {
 func (s *Shard) Stats() ShardStats {
 	st := ShardStats{
 		Appended: s.appended, Committed: s.committed, LastStable: s.VisibleEnd(), Delivered: s.delivered,
-		BlockedAppends: s.blockedAppends.length, Producers: s.producers.Len(),
+		BlockedAppends: s.appender.blocked.length, Producers: s.producers.Len(),
 		Subscriptions: len(s.topic.Subscriptions()),
 	}
 	if s.log != nil {
@@ -97,9 +97,10 @@ type oldestRecord struct {
 	appendMicros    int64
 }
 
-// LogContentsOffCore summarizes the records of a durable shard. If the index lacks the first record's
+// ContentsOffCore summarizes the shard's records. If the index lacks the first record's
 // timestamp, it reads that record and caches the timestamp until a trim or a compaction. It may block on the disk.
-func (s *Shard) LogContentsOffCore() wal.ShardContents {
+func (log *DurableLog) ContentsOffCore() wal.ShardContents {
+	s := log.shard
 	c := s.Log().Contents()
 	if c.FirstTimeMicros != 0 || c.Start == c.End {
 		return c
@@ -108,7 +109,7 @@ func (s *Shard) LogContentsOffCore() wal.ShardContents {
 		c.FirstTimeMicros = s.Log().AppendMicros(c.Start)
 		return c
 	}
-	first := s.log.oldestRecord.Load()
+	first := log.oldestRecord.Load()
 	revision := s.Log().HistoryBounds().Revision
 	if first == nil || first.start != c.Start || first.historyRevision != revision {
 		page, _, err := s.Log().TryRead(c.Start, 0, 1, 1)
@@ -116,7 +117,7 @@ func (s *Shard) LogContentsOffCore() wal.ShardContents {
 			return c // the record is corrupt or has just been trimmed
 		}
 		first = &oldestRecord{start: c.Start, historyRevision: revision, appendMicros: page[0].AppendMicros}
-		s.log.oldestRecord.Store(first)
+		log.oldestRecord.Store(first)
 	}
 	c.FirstTimeMicros = first.appendMicros
 	return c

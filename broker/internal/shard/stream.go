@@ -101,6 +101,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 	if placement.Generation != 0 {
 		shard.placement = new(placement)
 	}
+	shard.appender.shard = shard
 	shard.Move.shard = shard
 	shard.Move.lastMove.Store(placement.LastMove)
 	shard.order.AnnouncedMove = placement.LastMove
@@ -108,7 +109,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 	shard.watermarks = watermarks{first, first, first}
 	shard.VersionBase = s.versionBase()
 	if s.Config.Durable {
-		shard.log = newShardLog(shard, ln, shard.ID())
+		shard.log = newDurableLog(shard, ln, shard.ID())
 		shard.log.snapshotters = newSnapshotters(shard)
 		shard.log.setBounds(first, first)
 		// no topic: lagging subscriptions read from the log
@@ -118,7 +119,7 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 		retention := s.settings.Load().Retention
 		shard.ring.SetRetention(retention.MaxSizeBytes, retention.MaxAge.Microseconds())
 	}
-	shard.topic.Init(h.Fanout, shard, shard)
+	shard.topic.Init(h.Fanout, readSource{shard}, &shard.appender)
 	shard.ring.SetOwner(shard.tenant.Memory, &shard.topic)
 	shard.UpdateUsage()
 	return shard
@@ -202,7 +203,7 @@ func (s *Stream) SetSettings(set model.Settings) { s.settings.Store(&set) }
 func (s *Stream) ApplyRetention(ctx context.Context) error {
 	return RunOnHostsOffCore(ctx, s.Shards(), func(l *core.Loop, shards []*Shard) {
 		for _, shard := range shards {
-			shard.applyRetention(l, s.settings.Load().Retention)
+			shard.host.retention.apply(l, shard, s.settings.Load().Retention)
 		}
 	})
 }

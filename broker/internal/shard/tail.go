@@ -36,9 +36,6 @@ type logTail struct {
 	recentBytes, recentRecords int64
 }
 
-// tail returns the logTail of a durable shard.
-func (s *Shard) tail() *logTail { return &s.log.tail }
-
 // add advances the shard's appended offset past a batch that the lane has accepted. It copies the batch into the
 // ring if a reader is near the end of the log. The arguments are those of fanout.Ring.AppendCompressed.
 func (t *logTail) add(
@@ -143,8 +140,8 @@ func (t *logTail) trim(l *core.Loop) {
 // OnPull reports a request for the records from the given offset on, by a reader that keeps no subscription. If the
 // offset is near the end of a durable shard, the shard keeps new records in its ring for the reader's next request.
 func (s *Shard) OnPull(l *core.Loop, from record.Offset) {
-	if s.log != nil && s.tail().onRead(from) {
-		s.tail().pulls.add(l.Now(), from)
+	if s.log != nil && s.log.tail.onRead(from) {
+		s.log.tail.pulls.add(l.Now(), from)
 	}
 }
 
@@ -153,7 +150,7 @@ func (s *Shard) MeanRecordBytes() int64 {
 	if s.log == nil {
 		return s.ring.MeanRecordBytes()
 	}
-	return s.tail().recentBytes / max(s.tail().recentRecords, 1)
+	return s.log.tail.recentBytes / max(s.log.tail.recentRecords, 1)
 }
 
 // recentPulls summarizes the offsets that readers without a subscription have requested. Its size does not depend

@@ -109,7 +109,7 @@ func TestBypassedBatchWakesFetch(t *testing.T) {
 	f, done := logread.NewFetch([]*logread.FetchPart{part}), make(chan error, 1)
 	go func() { done <- f.CollectOffCore(t.Context(), 1, 1<<20, time.Hour) }()
 	b.eventually(s, "the fetch waits", func(*core.Loop) bool { return s.fetches.HasWaiters() })
-	b.on(s, func(*core.Loop) { s.tail().isFilling = false })
+	b.on(s, func(*core.Loop) { s.log.tail.isFilling = false })
 	b.fill(s, 0, 3)
 	b.eventually(s, "the fetch ends", func(*core.Loop) bool { return len(done) > 0 })
 	check(t, "error", <-done, nil)

@@ -31,37 +31,38 @@ type TierWriter struct {
 	period uint32 // see Shard.ServingPeriod
 }
 
-// TierWriter returns a writer for a durable shard of a stream. It runs on the shard's loop.
-func (s *Shard) TierWriter(l *core.Loop) TierWriter {
+// TierWriter returns a writer for the shard, which must belong to a stream. It runs on the shard's loop.
+func (log *DurableLog) TierWriter(l *core.Loop) TierWriter {
+	s := log.shard
 	return TierWriter{
 		Shard: s, NowMicros: s.host.AppendMicros(l), KeptFrom: s.ids.Table.Floor(), period: s.ServingPeriod.Load(),
 	}
 }
 
 // LiveStart returns the offset below which the records are only in the object store, or 0 if the shard has never
-// uploaded any. It runs on the shard's loop.
-func (s *Shard) LiveStart() record.Offset {
-	if s.log == nil || !s.log.isTiered {
+// uploaded any. It runs on the shard's loop, and log may be nil.
+func (log *DurableLog) LiveStart() record.Offset {
+	if log == nil || !log.isTiered {
 		return 0
 	}
-	return s.log.liveStart
+	return log.liveStart
 }
 
 // TierWriters returns a new slice with a writer for each served shard that is tiered and has records. It runs on the
 // host's loop.
 func (h *Host) TierWriters(l *core.Loop) (writers []TierWriter) {
 	for _, s := range h.retention.shards {
-		if s.needsOffloader() {
-			writers = append(writers, s.TierWriter(l))
+		if s.log != nil && s.log.needsOffloader() {
+			writers = append(writers, s.log.TierWriter(l))
 		}
 	}
 	return writers
 }
 
-// needsOffloader reports whether s belongs in the result of Host.TierWriters.
-func (s *Shard) needsOffloader() bool {
-	log := s.log
-	if log == nil || s.UnavailableErr() != nil || log.startOffset == s.appended {
+// needsOffloader reports whether the shard belongs in the result of Host.TierWriters.
+func (log *DurableLog) needsOffloader() bool {
+	s := log.shard
+	if s.UnavailableErr() != nil || log.startOffset == s.appended {
 		return false
 	}
 	return s.stream.Tiering().IsEnabled || log.isTiered && log.startOffset < log.historyEnd
@@ -69,19 +70,19 @@ func (s *Shard) needsOffloader() bool {
 
 // check returns the reason why the writer must not change the shard now, or nil.
 func (w TierWriter) check() error {
-	switch err := w.Shard.checkPeriod(w.period); {
+	switch err := w.Shard.log.checkPeriod(w.period); {
 	case err != nil:
 		return err
 	case w.Shard.log.hasCleanedLog || w.Shard.HistoryEnd() > 0:
 		return ErrMixedHistory
-	case !w.IsUrgent && w.Shard.isBeingCopied():
+	case !w.IsUrgent && w.Shard.log.isBeingCopied():
 		return ErrHistoryPaused
 	}
 	return nil
 }
 
 func (w TierWriter) write(ctx context.Context, step func(*lane.Write) error) error {
-	return w.Shard.writeInPeriod(ctx, w.period, func(_ *core.Loop, write *lane.Write) error {
+	return w.Shard.log.writeInPeriod(ctx, w.period, func(_ *core.Loop, write *lane.Write) error {
 		if err := w.check(); err != nil {
 			return err
 		}
@@ -135,7 +136,7 @@ func (w TierWriter) CommitOffCore(ctx context.Context, directory []byte, from, t
 	})
 }
 
-func (log *shardLog) writeUploadedEnd(write *lane.Write, end record.Offset) error {
+func (log *DurableLog) writeUploadedEnd(write *lane.Write, end record.Offset) error {
 	for range history.BoundWrites {
 		if err := write.SetSlot(log.id, model.SlotHistoryEnd, uint64(end)); err != nil {
 			return err

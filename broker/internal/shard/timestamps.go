@@ -4,9 +4,9 @@ import "felix/wal/record"
 
 // prepareTimestamps returns the summary to store with records, which are the part of a that the shard is about to
 // append. It also sets the timestamp type of the ring's next frame.
-func (s *Shard) prepareTimestamps(a *Append, records []byte) record.Timestamps {
-	isLogAppendTime := s.stream.settings.Load().LogAppendTime
-	s.ring.SetLogAppendTime(isLogAppendTime)
+func (p *appender) prepareTimestamps(a *Append, records []byte) record.Timestamps {
+	isLogAppendTime := p.shard.stream.settings.Load().LogAppendTime
+	p.shard.ring.SetLogAppendTime(isLogAppendTime)
 	switch {
 	case isLogAppendTime:
 		return record.Timestamps{IsLogAppendTime: true}

@@ -37,8 +37,8 @@ func (h *Host) ShardsWithTransactions() iter.Seq[*Shard] {
 func (a *Append) isTransactional() bool { return a.Transaction.Producer.ID != 0 }
 
 // transactionAllows reports whether a belongs to a joined transaction, or else has a producer without an open one.
-func (s *Shard) transactionAllows(a *Append) bool {
-	x := s.transactions.Index()
+func (log *DurableLog) transactionAllows(a *Append) bool {
+	x := log.shard.transactions.Index()
 	if a.isTransactional() {
 		return x != nil && x.Accepts(a.Transaction) && !a.HasIDs && a.Commit == nil
 	}
@@ -46,7 +46,7 @@ func (s *Shard) transactionAllows(a *Append) bool {
 }
 
 // appendTransactional writes b to the lane as part of a transaction that the index accepts; see txnindex.Index.Add.
-func (log *shardLog) appendTransactional(b *wal.Batch, id txn.ID, d txn.Decision) (*txnindex.Ending, error) {
+func (log *DurableLog) appendTransactional(b *wal.Batch, id txn.ID, d txn.Decision) (*txnindex.Ending, error) {
 	state := &log.shard.transactions
 	if err := state.Snapshotter().WriteReplayOffset(); err != nil {
 		return nil, err
@@ -68,22 +68,23 @@ const markerReserveBytes = wal.MaxBatchOverheadBytes + 64
 // AppendMarker appends the marker of an open transaction that the index accepts. It runs on the leader's loop, and
 // returns the errors of wal.Lane.Append. The marker overtakes blocked appends, and may use the space that a full disk
 // keeps for maintenance, because readers and retention cannot advance without it.
-func (s *Shard) AppendMarker(l *core.Loop, m txn.Marker) (*txnindex.Ending, error) {
-	ln := s.log.lane
+func (log *DurableLog) AppendMarker(l *core.Loop, m txn.Marker) (*txnindex.Ending, error) {
+	s := log.shard
+	ln := log.lane
 	if err := ln.Log().Reserve(markerReserveBytes, true); err != nil {
 		return nil, err
 	}
 	b := &ln.batch
 	*b = wal.Batch{
-		Kind: wal.KindRecords, Shard: s.log.id, Base: s.appended, Count: 1, Time: s.host.AppendMicros(l),
+		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: 1, Time: s.host.AppendMicros(l),
 		Records: markerRecords[:], Extensions: ln.extensionsBuf[:0], ReservedBytes: markerReserveBytes,
 	}
-	ending, err := s.log.appendTransactional(b, m.ID, m.Decision)
+	ending, err := log.appendTransactional(b, m.ID, m.Decision)
 	if err != nil {
 		ln.Log().Unreserve(markerReserveBytes)
 		return nil, err
 	}
-	s.tail().bypass(1, int(s.MeanRecordBytes())) // leaves the mean unchanged
+	log.tail.bypass(1, int(s.MeanRecordBytes())) // leaves the mean unchanged
 	ln.AppendedBytes += uint64(len(b.Extensions)) + lane.BatchOverheadBytes
 	s.markDirty(l)
 	return ending, nil

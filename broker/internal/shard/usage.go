@@ -55,7 +55,7 @@ func fixedShardBytes(c *model.StreamConfig) int64 {
 		bytes += int64(unsafe.Sizeof(meter.Publishes{}))
 	}
 	if c.Durable {
-		bytes += int64(unsafe.Sizeof(shardLog{})) + logIndexBytes
+		bytes += int64(unsafe.Sizeof(DurableLog{})) + logIndexBytes
 	}
 	if c.Durable || c.Kind == model.KindCache {
 		bytes += changelogBytes

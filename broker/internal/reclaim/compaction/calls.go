@@ -52,7 +52,7 @@ func serveRequestPass(_ context.Context, s *shard.Shard, _ struct{}) (struct{}, 
 		return struct{}{}, errNotCompactable
 	}
 	var w shard.HistoryWriter
-	err := s.Host().RunOffCore(func(l *core.Loop) { w = s.HistoryWriter(l) })
+	err := s.Host().RunOffCore(func(l *core.Loop) { w = s.Durable().HistoryWriter(l) })
 	if err == nil {
 		cleaner.RequestPass(w)
 	}
@@ -73,7 +73,7 @@ func serveListKeys(ctx context.Context, s *shard.Shard, q listKeysRequest) ([]by
 		return nil, errNotCompactable
 	}
 	var w shard.HistoryWriter
-	if err := s.Host().RunOffCore(func(l *core.Loop) { w = s.HistoryWriter(l) }); err != nil {
+	if err := s.Host().RunOffCore(func(l *core.Loop) { w = s.Durable().HistoryWriter(l) }); err != nil {
 		return nil, err
 	}
 	firstOpen := s.Transactions().StableEnd(math.MaxUint64) // read first, because the transaction may end meanwhile

@@ -276,7 +276,7 @@ func (c *Cleaner) pace(ctx context.Context, began time.Duration, bytes int) erro
 func (c *Cleaner) Compact(ctx context.Context, s *shard.Shard) error {
 	for {
 		var w shard.HistoryWriter
-		if err := s.Host().RunOffCore(func(l *core.Loop) { w = s.HistoryWriter(l) }); err != nil {
+		if err := s.Host().RunOffCore(func(l *core.Loop) { w = s.Durable().HistoryWriter(l) }); err != nil {
 			return err
 		}
 		t, isNew := c.schedule(w, true)

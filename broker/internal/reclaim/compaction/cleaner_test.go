@@ -234,7 +234,7 @@ func TestRetentionAndSearchesIncludeTheHistory(t *testing.T) {
 		tb.put(kafkabatch.CodecNone, key, strings.Repeat("x", 900))
 	}
 	tb.compact()
-	offset, _, err := tb.shard.Log().OffsetForTime(tb.shard.LogContentsOffCore().FirstTimeMicros + 1)
+	offset, _, err := tb.shard.Log().OffsetForTime(tb.shard.Durable().ContentsOffCore().FirstTimeMicros + 1)
 	if offset != 2 || err != nil {
 		t.Errorf("the search found offset %d: %v", offset, err)
 	}

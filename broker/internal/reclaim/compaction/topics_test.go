@@ -65,7 +65,7 @@ func (tb *steppedTable) settle(wait time.Duration) {
 	tb.Advance(wait)
 	for range 2 { // The second job removes the tombstones that have no retention.
 		var w shard.HistoryWriter
-		tb.On(tb.shard, func(l *core.Loop) { w = tb.shard.HistoryWriter(l) })
+		tb.On(tb.shard, func(l *core.Loop) { w = tb.shard.Durable().HistoryWriter(l) })
 		shardtest.Check(tb.T, "error", tb.cleaner.RunDueJob(w), nil)
 	}
 }

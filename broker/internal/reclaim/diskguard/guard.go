@@ -187,11 +187,11 @@ func findExcess(holds []shard.Hold, size measure, limitBytes int64) (excess []sh
 func (g *Guard) publish(overruns map[*shard.Shard]*shard.Overrun) {
 	for s := range g.overruns {
 		if overruns[s] == nil {
-			s.SetOverrun(nil)
+			s.Durable().SetOverrun(nil)
 		}
 	}
 	for s, overrun := range overruns {
-		s.SetOverrun(overrun)
+		s.Durable().SetOverrun(overrun)
 	}
 	g.overruns = overruns
 }

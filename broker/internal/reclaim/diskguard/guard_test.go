@@ -264,7 +264,7 @@ func TestNoPartyLetsAStreamFillTheDisk(t *testing.T) {
 				endsWithAbort := test.isAborted && (test.config == tiered || test.config == bySettled)
 				var rejectedFor shard.HoldCause
 				for i := 0; i < diskSize*5/4/recordBytes && (!endsWithAbort || f.abortedProducers() == nil); i++ {
-					overrun := f.s.Overrun()
+					overrun := f.s.Durable().Overrun()
 					switch outcome := f.publish(f.s, batch(nil, recordBytes)); {
 					case f.s.Log().WAL().DiskFullOffCore():
 						f.T.Fatalf("the disk is full after %d records", i)
@@ -303,7 +303,7 @@ func TestStreamResumesWhenTheCoordinatorIsBack(t *testing.T) {
 		f.wantAborted(1)
 		for _, s := range shards {
 			f.fill(s, recordBytes)
-			shardtest.Check(f.T, "overrun", s.Overrun(), nil)
+			shardtest.Check(f.T, "overrun", s.Durable().Overrun(), nil)
 		}
 	})
 }

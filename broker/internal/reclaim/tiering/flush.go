@@ -34,8 +34,8 @@ func (o *Offloader) Flush(ctx context.Context, s *shard.Shard) error {
 		var liveStart record.Offset
 		var unavailable error
 		err := s.Host().RunOffCore(func(l *core.Loop) {
-			step.writer = s.TierWriter(l)
-			liveStart = s.LiveStart()
+			step.writer = s.Durable().TierWriter(l)
+			liveStart = s.Durable().LiveStart()
 			unavailable = s.UnavailableErr()
 		})
 		if err != nil || unavailable != nil || isIdle && s.Log().HistoryBounds().LiveStart >= liveStart {

@@ -419,7 +419,7 @@ func (o *Offloader) scheduleCheck(state *shardState, p *plan, lane *laneSurvey, 
 // applyDrops runs on the loop of the shards, while Run waits. The next examination repeats a drop that fails.
 func (o *Offloader) applyDrops(l *core.Loop, drops []drop) {
 	for _, d := range drops {
-		before := d.writer.Shard.LiveStart()
+		before := d.writer.Shard.Durable().LiveStart()
 		if before < d.from { // the proof does not cover the oldest local copies
 			d.state.proof = proof{}
 			d.state.droppedEnd = before

@@ -286,7 +286,7 @@ func TestOnlyPressureInterruptsABackup(t *testing.T) {
 	f.put(objectBytes / 2)
 	f.shard.Log().WAL().PauseCompactionOffCore()
 	f.On(f.shard, func(l *core.Loop) {
-		_, err := f.shard.TierWriter(l).DropLocal(l, 1)
+		_, err := f.shard.Durable().TierWriter(l).DropLocal(l, 1)
 		shardtest.Check(t, "the error of a drop", err, shard.ErrHistoryPaused)
 	})
 	f.pressure.Store(100)

@@ -158,7 +158,7 @@ func serveAudit(ctx context.Context, s *shard.Shard, request auditRequest) (none
 	var unavailable error
 	err := s.Host().RunOffCore(func(l *core.Loop) {
 		unavailable = s.UnavailableErr()
-		writer = s.TierWriter(l)
+		writer = s.Durable().TierWriter(l)
 	})
 	if err != nil {
 		return none, err

@@ -33,7 +33,7 @@ func StreamContents(ctx context.Context, s *shard.Stream) ([]wal.ShardContents, 
 	err := forEachShard(len(current), func(i int) (err error) {
 		shard := current[i]
 		wasServed := shard.ServedLocally()
-		all[i] = shard.LogContentsOffCore()
+		all[i] = shard.Durable().ContentsOffCore()
 		if !wasServed || !shard.ServedLocally() {
 			all[i], err = inspectAtLeader(ctx, shard, &contentsCall, struct{}{})
 		}
@@ -47,7 +47,7 @@ func serveContents(ctx context.Context, s *shard.Shard, q struct{}) (wal.ShardCo
 	if !s.Stream().Config.Durable || err != nil {
 		return contents, err
 	}
-	contents = s.LogContentsOffCore()
+	contents = s.Durable().ContentsOffCore()
 	if !s.ServedLocally() { // A move may have deleted the log meanwhile.
 		return wal.ShardContents{}, model.ErrNotLeader
 	}
@@ -114,7 +114,7 @@ func OldestAppendMicros(s *shard.Stream) (micros int64) {
 		return 0
 	}
 	for _, shard := range s.Shards() {
-		if first := shard.LogContentsOffCore().FirstTimeMicros; first != 0 {
+		if first := shard.Durable().ContentsOffCore().FirstTimeMicros; first != 0 {
 			micros = min(cmp.Or(micros, first), first)
 		}
 	}

@@ -34,13 +34,13 @@ func TestReplayOfAHistoryWithOneRecordRuns(t *testing.T) {
 		updates = append(updates, fmt.Sprint(i), "value", "deleted", "")
 	}
 	publish("deleted", "value")
-	oldestMicros := s.LogContentsOffCore().FirstTimeMicros
+	oldestMicros := s.Durable().ContentsOffCore().FirstTimeMicros
 	publish(updates...)
 	for range 2 { // the second pass removes the tombstone
 		b.Advance(time.Second)
 		shardtest.Check(t, "error", cleaner.Compact(t.Context(), s), nil)
 	}
-	shardtest.Check(t, "oldest record is newer", s.LogContentsOffCore().FirstTimeMicros > oldestMicros, true)
+	shardtest.Check(t, "oldest record is newer", s.Durable().ContentsOffCore().FirstTimeMicros > oldestMicros, true)
 
 	sub := &fanout.Subscription{Policy: fanout.CatchUp, QueueFrames: 1}
 	var lag uint64

@@ -126,7 +126,7 @@ func appendMarker(l *core.Loop, s *shard.Shard, m txn.Marker) (*txnindex.Ending,
 	if ending := x.Leave(m.ID); !x.Accepts(m.ID) {
 		return ending, nil
 	}
-	return s.AppendMarker(l, m)
+	return s.Durable().AppendMarker(l, m)
 }
 
 // ListOpen implements txn.Resource.

@@ -13,9 +13,10 @@ import (
 	"felix/wal/record"
 )
 
-// A shardLog is a durable shard's view of its log in a lane. It is owned by the shard's loop. The
-// fields shard, lane and id never change, so any goroutine may read them.
-type shardLog struct {
+// A DurableLog is the part of a shard that only a durable shard has: its log in a lane, and the history that
+// compaction by key or tiering makes of that log. It is owned by the shard's loop. The fields shard, lane and id never
+// change, so any goroutine may read them.
+type DurableLog struct {
 	shard *Shard
 	lane  *Lane
 	id    uint64 // the shard's ID in the lane; see StorageID
@@ -47,25 +48,25 @@ type shardLog struct {
 
 	history      logread.HistoryCache
 	readAhead    logread.ReadAhead
-	oldestRecord atomic.Pointer[oldestRecord] // for LogContentsOffCore
+	oldestRecord atomic.Pointer[oldestRecord] // for ContentsOffCore
 	overrun      atomic.Pointer[Overrun]
 }
 
-func newShardLog(s *Shard, ln *Lane, id uint64) *shardLog {
-	log := &shardLog{shard: s, lane: ln, id: id, tail: logTail{shard: s}}
+func newDurableLog(s *Shard, ln *Lane, id uint64) *DurableLog {
+	log := &DurableLog{shard: s, lane: ln, id: id, tail: logTail{shard: s}}
 	log.writer = lane.Writer{Lane: ln.Lane, ID: id, Records: log}
 	return log
 }
 
 // writeSlot writes value to one of the shard's snapshot slots. See wal.SnapshotSlot for offset.
-func (log *shardLog) writeSlot(slot uint8, offset record.Offset, value []byte, mode wal.Mode) error {
+func (log *DurableLog) writeSlot(slot uint8, offset record.Offset, value []byte, mode wal.Mode) error {
 	return log.writer.WriteSlot(log.id, slot, offset, value, mode)
 }
 
 // writeFirstOffset writes the shard's first offset to the lane. It must precede the shard's first write,
 // because a lane assumes that an unknown shard starts at 0. It returns the errors of
 // wal.Lane.SetStart.
-func (log *shardLog) writeFirstOffset() error {
+func (log *DurableLog) writeFirstOffset() error {
 	first := log.shard.stream.FirstOffset()
 	if first == 0 || log.shard.appended != first {
 		return nil
@@ -79,7 +80,7 @@ func (log *shardLog) writeFirstOffset() error {
 }
 
 // setBounds sets the offset range of a durable shard to that of its live log, [start, end), and its history.
-func (log *shardLog) setBounds(start, end record.Offset) {
+func (log *DurableLog) setBounds(start, end record.Offset) {
 	stored := log.lane.Log()
 	_, _, log.hasCleanedLog = stored.RangeOffCore(log.id | model.CleanedLogIDBit)
 	log.historyEnd, log.comparedEnd = 0, 0
@@ -96,14 +97,14 @@ func (log *shardLog) setBounds(start, end record.Offset) {
 
 // resetWatermarks sets all watermarks of a durable shard to end, which must be committed. Delivery stays at the
 // last stable offset.
-func (log *shardLog) resetWatermarks(end record.Offset) {
+func (log *DurableLog) resetWatermarks(end record.Offset) {
 	log.shard.watermarks, log.durableOffset = watermarks{end, end, end}, end
 	log.shard.delivered = log.shard.VisibleEnd()
 }
 
 // advanceStartOffset advances the oldest retained offset to start, but not beyond the delivered offset. If it
 // returns an error, such as wal.ErrBusy, nothing has changed.
-func (log *shardLog) advanceStartOffset(l *core.Loop, start record.Offset, mode wal.Mode) error {
+func (log *DurableLog) advanceStartOffset(l *core.Loop, start record.Offset, mode wal.Mode) error {
 	s := log.shard
 	start = min(start, s.delivered)
 	if s.deleted || start <= log.startOffset {
@@ -127,7 +128,7 @@ func (log *shardLog) advanceStartOffset(l *core.Loop, start record.Offset, mode 
 }
 
 // saveBeforeTrim saves the state that must outlive the records below start. It returns false if the lane is busy.
-func (log *shardLog) saveBeforeTrim(start record.Offset) bool {
+func (log *DurableLog) saveBeforeTrim(start record.Offset) bool {
 	for _, snapshotter := range log.allSnapshotters() {
 		if !snapshotter.SaveBeforeTrim(start) {
 			return false
@@ -138,7 +139,7 @@ func (log *shardLog) saveBeforeTrim(start record.Offset) bool {
 
 // close deletes the log of a deleted stream. Appends that wait for the disk fail with
 // StreamDeleted.
-func (log *shardLog) close(l *core.Loop) {
+func (log *DurableLog) close(l *core.Loop) {
 	for log.awaitingDisk.length > 0 {
 		log.awaitingDisk.pop().finish(l, model.StreamDeleted)
 	}
