@@ -361,7 +361,7 @@ func TestArchiverWithoutCutsRepeatsSpoiledRounds(t *testing.T) {
 			Tenant: DefaultName, Namespace: DefaultName, Name: "table", Durable: true,
 			Compaction: model.Compaction{Policy: model.CleanupCompactDelete},
 		}))
-		f.must(errorOf(b.catalog.PatchStream(f.ctx, DefaultName, DefaultName, "table", catalog.Patch{Shards: new(uint32(2))})))
+		f.must(errorOf(b.catalog.Streams.Patch(f.ctx, DefaultName, DefaultName, "table", catalog.Patch{Shards: new(uint32(2))})))
 
 		// An event runs on the test's goroutine, after the lanes were pinned and before the catalog is read.
 		var isArmed atomic.Bool
@@ -410,7 +410,7 @@ func TestArchiverWithoutCutsRepeatsSpoiledRounds(t *testing.T) {
 
 		wantCuts(10, "lost holds, which must not leak pins", 9, func() error { return errors.New("the hold was lost") })
 		f.must(c.Cache("deleted").Put(f.ctx, "k", []byte("w"), 0))
-		wantCuts(1, "deletion", 1, func() error { return b.catalog.Caches().DeleteStream(f.ctx, DefaultName, DefaultName, "deleted") })
+		wantCuts(1, "deletion", 1, func() error { return b.catalog.Caches.Delete(f.ctx, DefaultName, DefaultName, "deleted") })
 		wantCuts(2, "move", 1, func() error {
 			f.moveToNextLane(b, "orders", 2)
 			return nil
@@ -697,7 +697,7 @@ func BenchmarkArchiverRound(b *testing.B) {
 	for i := range 40 {
 		config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: fmt.Sprint("s", i), Durable: true, Shards: 250}
 		must(server.catalog.CreateStreamWithParents(ctx, config))
-		shards = append(shards, server.catalog.Resolve([]byte("t"), []byte("n"), []byte(config.Name)).Shards()...)
+		shards = append(shards, server.catalog.Streams.Resolve([]byte("t"), []byte("n"), []byte(config.Name)).Shards()...)
 	}
 	before, err := server.objects.archiver.BackUp(ctx, false)
 	must(err)

@@ -36,11 +36,11 @@ func (w *auditWriter) run(ctx context.Context) {
 
 // flush writes the pending events, with the summaries of suppressed events that are due at the given time.
 func (w *auditWriter) flush(at time.Time) {
-	w.catalog.SummarizeSuppressedEvents(at)
+	w.catalog.Audit.SummarizeSuppressedEvents(at)
 	ctx, cancel := context.WithTimeout(context.Background(), auditWriteTimeout)
 	defer cancel()
 	var problem *string
-	if err := w.catalog.FlushAudit(ctx); err != nil {
+	if err := w.catalog.Audit.Flush(ctx); err != nil {
 		problem = new(fmt.Sprintf("recent audit events have not been written to the audit stream yet: %v", err))
 	}
 	w.lastError.Store(problem)

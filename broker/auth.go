@@ -79,7 +79,7 @@ func (a *authenticator) open(state *catalog.State) error {
 		MaxSessionBytes:        a.memoryBudget / sessionBudgetDivisor,
 		Tenants:                a.tenants,
 		AcquireVerifySlot:      auth.NewVerifyLimiter(runtime.GOMAXPROCS(0), a.uptime).Acquire,
-	}, func(tenant string, view func(*rbac.Tenant)) { a.broker.catalog.ViewAccess(tenant, view) })
+	}, func(tenant string, view func(*rbac.Tenant)) { view(a.broker.catalog.Access.Tenant(tenant)) })
 	return nil
 }
 
@@ -101,7 +101,7 @@ func (a *authenticator) onAccessChanged(tenant string) {
 			a.log.Error("cannot store the new signing secret", "error", err)
 		}
 	}
-	if a.broker.catalog.HasAccessControl() {
+	if a.broker.catalog.Access.IsConfigured() {
 		if err := a.keyring.EnsureSecret(); err != nil {
 			a.log.Error("cannot issue tokens without a signing secret; API keys still work", "error", err)
 		}
@@ -194,7 +194,7 @@ func (a *authenticator) summary() string {
 	switch {
 	case a.isDisabled.Load():
 		return "any token is accepted"
-	case !a.broker.catalog.HasAccessControl():
+	case !a.broker.catalog.Access.IsConfigured():
 		return "needed; for the first administrator: felix key create NAME --role admin"
 	}
 	return "needed"

@@ -30,7 +30,7 @@ func newKey(t *testing.T, b *Broker) string {
 	hash := sha256.Sum256([]byte(text))
 	for _, change := range []rbac.Change{{Key: &rbac.APIKey{Name: "ann", Hash: hash[:]}},
 		{RoleBinding: &rbac.RoleBinding{User: "key:ann", Role: "role:admin"}}} {
-		if _, err := b.catalog.ChangeAccess(testContext(t), root, DefaultName, change); err != nil {
+		if _, err := b.catalog.Access.Change(testContext(t), root, DefaultName, change); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -164,15 +164,14 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 	// Rotating the signing secret invalidates existing tokens only if it has leaked.
 	token := func() (text string) {
 		t.Helper()
-		b.catalog.ViewAccess(DefaultName, func(tenant *rbac.Tenant) {
-			now := b.config.Now()
-			var err error
-			text, err = b.auth.sessions.Config().MintToken(tenant, rbac.Identity{Principal: "key:ann", AuthenticatedBy: "key:ann"},
-				[]string{auth.AudienceBroker}, now, now.Add(auth.TokenLifetime))
-			if err != nil {
-				t.Fatal(err)
-			}
-		})
+		tenant := b.catalog.Access.Tenant(DefaultName)
+		now := b.config.Now()
+		var err error
+		text, err = b.auth.sessions.Config().MintToken(tenant, rbac.Identity{Principal: "key:ann", AuthenticatedBy: "key:ann"},
+			[]string{auth.AudienceBroker}, now, now.Add(auth.TokenLifetime))
+		if err != nil {
+			t.Fatal(err)
+		}
 		return text
 	}
 	good := func(text string) bool {

@@ -293,7 +293,7 @@ func TestCacheThatIsDeletedAfterTheCutLeavesNoMissingSlot(t *testing.T) {
 	source.Cuts = noCuts{}
 	source.Transactions = scriptedCut{
 		before: sync.OnceValue(func() error { return mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0) }),
-		after:  sync.OnceValue(func() error { return r.catalog.Caches().DeleteStream(ctx, DefaultName, DefaultName, "c") }),
+		after:  sync.OnceValue(func() error { return r.catalog.Caches.Delete(ctx, DefaultName, DefaultName, "c") }),
 	}
 	var sent bytes.Buffer
 	r.must(source.Send(ctx, &sent, false))

@@ -36,7 +36,7 @@ func newTableBroker(t *testing.T) tableBroker {
 }
 
 func (r tableBroker) table() *shard.Shard {
-	return r.catalog.Resolve([]byte("t"), []byte("n"), []byte("table")).Shards()[0]
+	return r.catalog.Streams.Resolve([]byte("t"), []byte("n"), []byte("table")).Shards()[0]
 }
 
 func (r tableBroker) put(keysAndValues ...string) {
@@ -110,7 +110,7 @@ func TestBackupGuardsHistoriesOfGrownStream(t *testing.T) {
 	t.Parallel()
 	r, ctx := newTableBroker(t), t.Context()
 	r.put("a", "1")
-	r.must(errorOf(r.catalog.PatchStream(ctx, "t", "n", "table", catalog.Patch{Shards: new(uint32(2))})))
+	r.must(errorOf(r.catalog.Streams.Patch(ctx, "t", "n", "table", catalog.Patch{Shards: new(uint32(2))})))
 	var passes []error // one for each time that the lane is written
 	source := r.backupSource()
 	source.Cuts = noCuts{}

@@ -75,7 +75,7 @@ func growUnderLoad(t *testing.T, cores int) {
 			}
 		}
 		t.Logf("%d brokers after %v, %d finished moves and %d publishes: shards led %v (%.1f %%), bytes %.0f (%.1f %%)",
-			len(f.brokers), time.Since(start).Round(time.Second), len(f.brokers["a"].catalog.FinishedMoves()),
+			len(f.brokers), time.Since(start).Round(time.Second), len(f.brokers["a"].catalog.Moves.Finished()),
 			published.Load(), led, 100*largestDeviation(led), slices.Sorted(maps.Values(stored)), 100*largestDeviation(stored))
 	}
 }
@@ -86,7 +86,7 @@ func (f *testCluster) measureBrokers(stream string) (led, stored map[string]floa
 	led, stored = map[string]float64{}, map[string]float64{}
 	for name, b := range f.brokers {
 		led[name], stored[name] = 0, 0
-		s, err := b.catalog.Stream(DefaultName, DefaultName, stream)
+		s, err := b.catalog.Streams.Get(DefaultName, DefaultName, stream)
 		if err != nil {
 			continue // the broker has just joined
 		}

@@ -402,7 +402,7 @@ func TestAutoCreate(t *testing.T) {
 	if info, err := c.StreamInfo(ctx, "fresh"); err != nil || info.Shards != 3 {
 		t.Errorf("auto_create on: %+v, %v", info, err)
 	}
-	if err := on.catalog.DeleteStream(ctx, "t1", "n1", "fresh"); err != nil {
+	if err := on.catalog.Streams.Delete(ctx, "t1", "n1", "fresh"); err != nil {
 		t.Fatal(err)
 	}
 	if info, err := c.StreamInfo(ctx, "fresh"); err == nil {
@@ -456,7 +456,7 @@ func TestRejectedNamesReportTheReason(t *testing.T) {
 	b := mustStart(t, Config{AutoCreateMemory: true})
 	c := mustDial(t, b)
 	for i := range 1024 {
-		if _, err := b.catalog.EnsureStream(ctx, DefaultName, DefaultName, fmt.Sprint("s", i)); err != nil {
+		if _, err := b.catalog.Streams.Ensure(ctx, DefaultName, DefaultName, fmt.Sprint("s", i)); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -472,7 +472,7 @@ func TestRejectedNamesReportTheReason(t *testing.T) {
 		}
 	}
 	check("more", wire.CodeLimitExceeded, "limit of 1024 streams created on first use")
-	if err := b.catalog.DeleteStream(ctx, DefaultName, DefaultName, "s0"); err != nil {
+	if err := b.catalog.Streams.Delete(ctx, DefaultName, DefaultName, "s0"); err != nil {
 		t.Fatal(err)
 	}
 	check("s0", wire.CodeNotFound, "was deleted")
@@ -578,7 +578,7 @@ func TestMissingCacheIsEmptyUntilFirstWrite(t *testing.T) {
 	for counter, err := range cache.Counters(ctx, "") {
 		t.Errorf("Counters yields %v, %v", counter, err)
 	}
-	for range r.catalog.Caches().EachStream {
+	for range r.catalog.Caches.Each {
 		t.Error("the cache was created")
 	}
 	r.must(mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0))

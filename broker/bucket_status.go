@@ -37,7 +37,7 @@ func (o *objectStorage) hasDeletedRecords(objectKey string, end record.Offset) b
 	if key.Kind != bucket.KindTier {
 		return false
 	}
-	for stream := range o.catalog.EachStream { // LiveStreamByID may block
+	for stream := range o.catalog.Streams.Each { // LiveStreamByID may block
 		if shards := stream.Shards(); stream.ID == key.Stream && int(key.Shard) < len(shards) {
 			s := shards[key.Shard]
 			return s.ServedLocally() && (s.Log().HistoryBounds().Start >= end || !s.Log().MayNeedObject(objectKey))

@@ -91,7 +91,7 @@ func TestTruncatedCatalogPreventsStart(t *testing.T) {
 	streams := func(want string) {
 		t.Helper()
 		b := mustStart(t, config)
-		list, _, err := b.catalog.Streams(DefaultName, DefaultName, catalog.Page{})
+		list, _, err := b.catalog.Streams.List(DefaultName, DefaultName, catalog.Page{})
 		var names []string
 		for _, s := range list {
 			names = append(names, s.Config.Name)

@@ -53,12 +53,12 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 	bar := rbac.Change{DenySubject: "cert:shop"}
 	before := f.brokers["c"].catalog
 	f.must(before.CreateStreamWithParents(f.ctx, stream("deleted", 1)))
-	f.must(errorOf(before.ChangeAccess(f.ctx, root, DefaultName, bar)))
+	f.must(errorOf(before.Access.Change(f.ctx, root, DefaultName, bar)))
 	f.stop("c")
 	current := f.brokers["a"].catalog
 	unbar := rbac.Change{DenySubject: "cert:shop", Remove: true}
-	f.must(errorOf(current.ChangeAccess(f.ctx, root, DefaultName, unbar)))
-	f.must(current.DeleteStream(f.ctx, DefaultName, DefaultName, "deleted"))
+	f.must(errorOf(current.Access.Change(f.ctx, root, DefaultName, unbar)))
+	f.must(current.Streams.Delete(f.ctx, DefaultName, DefaultName, "deleted"))
 	f.must(current.CreateStreamWithParents(f.ctx, stream("created", 1)))
 	f.stop("a", "b")
 	f.must(f.start("c"))
@@ -67,7 +67,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 	var commands sync.WaitGroup
 	for name, command := range map[string]func() error{
 		"bar again": func() error {
-			return errorOf(c.catalog.ChangeAccess(f.ctx, root, DefaultName, bar))
+			return errorOf(c.catalog.Access.Change(f.ctx, root, DefaultName, bar))
 		},
 		"create again": func() error { return c.catalog.CreateStreamWithParents(f.ctx, stream("deleted", 1)) },
 		"create different": func() error {
@@ -75,10 +75,10 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 			return err
 		},
 		"delete": func() error {
-			return c.catalog.DeleteStream(f.ctx, DefaultName, DefaultName, "created")
+			return c.catalog.Streams.Delete(f.ctx, DefaultName, DefaultName, "created")
 		},
 		"empty patch": func() error {
-			return errorOf(c.catalog.PatchStream(f.ctx, DefaultName, DefaultName, "deleted", catalog.Patch{}))
+			return errorOf(c.catalog.Streams.Patch(f.ctx, DefaultName, DefaultName, "deleted", catalog.Patch{}))
 		},
 	} {
 		commands.Go(func() {

@@ -649,7 +649,7 @@ func testAccessInACluster(t *testing.T) {
 		return err == nil && c.Close() == nil
 	}
 	change := func(c rbac.Change) error {
-		return errorOf(f.brokers["c"].catalog.ChangeAccess(f.ctx, root, DefaultName, c))
+		return errorOf(f.brokers["c"].catalog.Access.Change(f.ctx, root, DefaultName, c))
 	}
 
 	f.must(change(rbac.Change{Quota: &rbac.Quota{Connections: 2}}))

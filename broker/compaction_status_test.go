@@ -124,7 +124,7 @@ func testRetentionRequestsAPassFromAnotherBroker(t *testing.T) {
 		f.must(errorOf(c.Publish(f.ctx, "users", []byte("old"), client.Key(fmt.Sprint(key)))))
 	}
 	patch := catalog.Patch{Shards: new(uint32(2)), Retention: &model.Retention{MaxSizeBytes: 16 << 10}}
-	f.must(errorOf(f.brokers["a"].catalog.PatchStream(f.ctx, DefaultName, DefaultName, "users", patch)))
+	f.must(errorOf(f.brokers["a"].catalog.Streams.Patch(f.ctx, DefaultName, DefaultName, "users", patch)))
 	stream := f.findStream(f.brokers["a"], "users")
 	for i, s := range stream.Shards() {
 		pin := func(v *placement.View, to string) (*placement.Step, error) { return v.PinLeader(s.LaneID(), to) }

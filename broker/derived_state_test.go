@@ -54,13 +54,13 @@ var derivedCases = map[string]derivedCase{
 		}
 	},
 	"growth": func(f *derivedFixture, n int) (*shard.Append, func()) {
-		// A leader that is cut off would step down before PatchStream returns, so it learns of the growth directly.
+		// A leader that is cut off would step down before the patch returns, so it learns of the growth directly.
 		stream := f.shard().Stream()
 		growth := model.Growth{FromShards: stream.ShardCount(), ToShards: stream.ShardCount() + 1}
 		stream.SetGrowths(append(slices.Clone(stream.Growths()), growth))
 		f.commitGrowth = func() {
 			patch := catalog.Patch{Shards: &growth.ToShards}
-			f.must(errorOf(f.brokers[f.leader].catalog.PatchStream(f.ctx, "default", "default", "s", patch)))
+			f.must(errorOf(f.brokers[f.leader].catalog.Streams.Patch(f.ctx, "default", "default", "s", patch)))
 		}
 		first := batchWithHeaders(nil)
 		return first, func() {

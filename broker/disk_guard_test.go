@@ -82,7 +82,7 @@ func TestDeadProducerCannotFillTheDisk(t *testing.T) {
 			f.must(c.CreateStream(f.ctx, "x", client.StreamOptions{MaxBytes: 1 << 20}))
 			f.must(c.CreateStream(f.ctx, "other", client.StreamOptions{}))
 			change := rbac.Change{Quota: &rbac.Quota{StoredBytes: test.quotaBytes}}
-			f.must(errorOf(b.catalog.ChangeAccess(f.ctx, rbac.Identity{Root: true}, DefaultName, change)))
+			f.must(errorOf(b.catalog.Access.Change(f.ctx, rbac.Identity{Root: true}, DefaultName, change)))
 			b.service.ReloadQuota(DefaultName)
 			id := f.abandonTransaction("dead", "x")
 			payload := make([]byte, 256<<10)

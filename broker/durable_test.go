@@ -55,7 +55,7 @@ func TestRestart(t *testing.T) {
 				acked[shard] = append(acked[shard], text)
 			}
 		}
-		s, err := b.catalog.Stream(DefaultName, DefaultName, "orders")
+		s, err := b.catalog.Streams.Get(DefaultName, DefaultName, "orders")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -87,7 +87,7 @@ func TestRestart(t *testing.T) {
 			if _, err := c.Publish(ctx, "deleted", []byte("x")); err != nil {
 				t.Fatal(err)
 			}
-			if err := b.catalog.DeleteStream(ctx, DefaultName, DefaultName, "deleted"); err != nil {
+			if err := b.catalog.Streams.Delete(ctx, DefaultName, DefaultName, "deleted"); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -98,7 +98,7 @@ func TestRestart(t *testing.T) {
 			t.Errorf("round %d: in memory %+v, %v", round, ack, err)
 		}
 		if round == 1 {
-			if _, err := b.catalog.Stream(DefaultName, DefaultName, "deleted"); err == nil {
+			if _, err := b.catalog.Streams.Get(DefaultName, DefaultName, "deleted"); err == nil {
 				t.Error("the deleted stream is back")
 			}
 			// Its successor is empty and does not reuse its offsets.
@@ -438,7 +438,7 @@ func TestDeletedStreamFreesDiskSpace(t *testing.T) {
 		}
 		restart()
 		check("after a restart")
-		if err := b.catalog.DeleteStream(ctx, DefaultName, DefaultName, "big"); err != nil {
+		if err := b.catalog.Streams.Delete(ctx, DefaultName, DefaultName, "big"); err != nil {
 			t.Fatal(err)
 		}
 		if generation == 1 {

@@ -68,7 +68,7 @@ func TestStartWithMissingOrCorruptFiles(t *testing.T) {
 			return "rejected"
 		}
 		defer b.Close()
-		if _, err := b.catalog.Stream(DefaultName, DefaultName, "last"); err != nil {
+		if _, err := b.catalog.Streams.Get(DefaultName, DefaultName, "last"); err != nil {
 			t.Error(err)
 		}
 		c := mustDial(t, b)

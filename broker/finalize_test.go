@@ -46,7 +46,7 @@ func testFinalizeThroughREST(t *testing.T, names ...string) {
 			{Key: &rbac.APIKey{Name: name, Hash: hash[:]}},
 			{Rule: &rbac.Rule{Subject: "key:" + name, Object: "cluster:*", Action: action}},
 		} {
-			f.must(errorOf(f.brokers["a"].catalog.ChangeAccess(f.ctx, root, DefaultName, change)))
+			f.must(errorOf(f.brokers["a"].catalog.Access.Change(f.ctx, root, DefaultName, change)))
 		}
 		return key
 	}

@@ -52,7 +52,7 @@ func checkGrowth(t *testing.T, a, b *Broker, stream string, inMemory bool) {
 
 	must(operator.GrowStream(ctx, stream, 5))
 	if !inMemory {
-		grown := a.catalog.Resolve([]byte("default"), []byte("default"), []byte(stream))
+		grown := a.catalog.Streams.Resolve([]byte("default"), []byte("default"), []byte(stream))
 		views, _, err := queue.List(ctx, grown, queue.Selection{Limit: 1})
 		must(err)
 		if v := views[4]; !v.Exists || v.Config.MaxInFlight != 77 {

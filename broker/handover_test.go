@@ -194,7 +194,7 @@ func TestPollOfAnAddedShardInheritsKeyOrder(t *testing.T) {
 // growCatalog adds shards without extending the groups.
 func (s *handoverScenario) growCatalog(count uint32) *shard.Stream {
 	patch := catalog.Patch{Shards: &count}
-	stream, err := s.brokers["a"].catalog.PatchStream(s.ctx, "default", "default", "orders", patch)
+	stream, err := s.brokers["a"].catalog.Streams.Patch(s.ctx, "default", "default", "orders", patch)
 	s.must(err)
 	return stream
 }

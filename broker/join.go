@@ -211,7 +211,7 @@ func (h *joinHandler) auditRejectedJoin(ticket, remoteAddr, reason string) {
 	if h.node.Load() == nil {
 		return
 	}
-	h.broker.catalog.AuditRateLimited(catalog.AuditEvent{
+	h.broker.catalog.Audit.RecordRateLimited(catalog.AuditEvent{
 		Actor:  catalog.Actor{Time: h.broker.config.Now().UTC(), RemoteAddr: remoteAddr},
 		Action: "reject_join", Object: cmp.Or(ticket, "cluster_secret_file"), Reason: reason,
 	})

@@ -25,7 +25,7 @@ func TestUsersAndACLsNeedTheirClusterVersion(t *testing.T) {
 		{Rule: &rbac.Rule{Subject: "user:alice", Action: "kafka.topic.read", Object: "topic:default/default/a*"}},
 	}
 	apply := func(change rbac.Change) error {
-		return errorOf(b.catalog.ChangeAccess(f.ctx, rbac.Identity{Root: true}, DefaultName, change))
+		return errorOf(b.catalog.Access.Change(f.ctx, rbac.Identity{Root: true}, DefaultName, change))
 	}
 	for _, change := range changes {
 		f.wantError(apply(change), "felix cluster upgrade --finalize")

@@ -41,7 +41,7 @@ func TestKafkaTransactionsNeedTheirClusterVersion(t *testing.T) {
 	}
 	grant := func() error {
 		rule := rbac.Rule{Subject: "role:app", Action: "transaction.write", Object: "transaction:default/default/app"}
-		return errorOf(b.catalog.ChangeAccess(f.ctx, rbac.Identity{Root: true}, DefaultName, rbac.Change{Rule: &rule}))
+		return errorOf(b.catalog.Access.Change(f.ctx, rbac.Identity{Root: true}, DefaultName, rbac.Change{Rule: &rule}))
 	}
 
 	f.must(errorOf(early.Broker(1).Request(f.ctx, kmsg.NewPtrMetadataRequest()))) // caches the versions

@@ -62,10 +62,10 @@ func (r *resizedBroker) restartWithLostLane(id uint64) {
 // create creates a durable stream with four shards, and checks the set of their lanes.
 func (r *resizedBroker) create(name string, wantLanes ...uint64) {
 	r.t.Helper()
-	before := r.catalog.ShardCountByLane()
+	before := r.catalog.Lanes.ShardCounts()
 	r.must(r.CreateStream(testContext(r.t), StreamConfig{Name: name, Durable: true, Shards: 4}))
 	var lanes []uint64
-	for id, count := range r.catalog.ShardCountByLane() {
+	for id, count := range r.catalog.Lanes.ShardCounts() {
 		if count > before[id] {
 			lanes = append(lanes, id)
 		}
@@ -124,7 +124,7 @@ func TestStandaloneLanesFollowCores(t *testing.T) {
 	r.create("four", 0, 1, 2, 3)
 
 	r.restartWithLostLane(3) // lane 3 gets offset generation 1
-	r.must(r.catalog.DeleteStream(ctx, DefaultName, DefaultName, "four"))
+	r.must(r.catalog.Streams.Delete(ctx, DefaultName, DefaultName, "four"))
 	r.restart(1)
 	r.create("one", 0)
 	r.removeLanesDownTo(2)
@@ -162,11 +162,11 @@ func TestShardsOutliveRetiringLanes(t *testing.T) {
 	publishToAll(0)
 
 	r.restart(1)
-	orders, err := r.catalog.Stream(DefaultName, DefaultName, "orders")
+	orders, err := r.catalog.Streams.Get(DefaultName, DefaultName, "orders")
 	r.must(err)
 	for _, s := range orders.Shards() {
 		request := catalog.MoveRequest{Stream: orders, Shard: s.Index(), ToLane: 1}
-		if _, err := r.catalog.StartMove(ctx, request); err == nil {
+		if _, err := r.catalog.Moves.Start(ctx, request); err == nil {
 			t.Errorf("shard %d moves to a retiring lane", s.Index())
 		}
 		if s.LaneID() != 0 {

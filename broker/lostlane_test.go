@@ -83,7 +83,7 @@ func TestLostLane(t *testing.T) {
 		t.Fatal(err)
 	}
 	c := mustDial(t, b)
-	orders, err := b.catalog.Stream(DefaultName, DefaultName, "orders")
+	orders, err := b.catalog.Streams.Get(DefaultName, DefaultName, "orders")
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -49,7 +49,7 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 		}
 		must(b.CreateStream(ctx, StreamConfig{Name: name, Durable: true, Shards: 2}))
 		must(b.CreateStream(ctx, StreamConfig{Name: "of-" + name, Kind: KindCache}))
-		s, err := b.catalog.Stream(DefaultName, DefaultName, name)
+		s, err := b.catalog.Streams.Get(DefaultName, DefaultName, name)
 		must(err)
 		must(b.service.DoGroups(ctx, s.Shards(), []*queue.Admin{
 			{Header: queue.Header{Group: "mail"}, Op: queue.Seek},

@@ -51,7 +51,7 @@ func TestRebuildFindsMovesThatTheDescriptionLacks(t *testing.T) {
 		"rolled back": func(f *testCluster, b *Broker, s *shard.Stream) {
 			keepObsoleteCopies(b)
 			f.copyWithoutSwitch(b, s)
-			f.must(errorOf(b.catalog.CancelMove(f.ctx, s, 0, 1, "")))
+			f.must(errorOf(b.catalog.Moves.Cancel(f.ctx, s, 0, 1, "")))
 		},
 	} {
 		memnet.Run(t, name, func(t *testing.T) {
@@ -86,7 +86,7 @@ func TestRebuildFindsMovesThatTheDescriptionLacks(t *testing.T) {
 func TestForcedCompactionReportsMovingShard(t *testing.T) {
 	for name, move := range map[string]func(*testCluster, *Broker, *shard.Stream){
 		"copying": func(f *testCluster, b *Broker, s *shard.Stream) {
-			f.must(errorOf(b.catalog.StartMove(f.ctx, catalog.MoveRequest{Stream: s, ToLane: 1 - s.Shards()[0].LaneID()})))
+			f.must(errorOf(b.catalog.Moves.Start(f.ctx, catalog.MoveRequest{Stream: s, ToLane: 1 - s.Shards()[0].LaneID()})))
 			synctest.Wait()
 		},
 		"fenced": (*testCluster).copyWithoutSwitch,
@@ -94,7 +94,7 @@ func TestForcedCompactionReportsMovingShard(t *testing.T) {
 			target := b.store.Logs()[1-s.Shards()[0].LaneID()]
 			target.PauseCompactionOffCore()
 			f.copyWithoutSwitch(b, s)
-			f.must(errorOf(b.catalog.CancelMove(f.ctx, s, 0, 1, "")))
+			f.must(errorOf(b.catalog.Moves.Cancel(f.ctx, s, 0, 1, "")))
 			time.AfterFunc(10*time.Second, target.PauseCompactionOffCore) // as a long backup does
 			synctest.Wait()
 		},
@@ -125,7 +125,7 @@ func TestAcceptingLostLaneKeepsTheCopyOfAMove(t *testing.T) {
 		"after the switch": func(f *testCluster, b *Broker, _ *shard.Stream) { f.moveToNextLane(b, "numbers", 2) },
 		"after a rollback": func(f *testCluster, b *Broker, s *shard.Stream) {
 			f.copyWithoutSwitch(b, s)
-			f.must(errorOf(b.catalog.CancelMove(f.ctx, s, 0, 1, "")))
+			f.must(errorOf(b.catalog.Moves.Cancel(f.ctx, s, 0, 1, "")))
 		},
 	} {
 		memnet.Run(t, name, func(t *testing.T) {

@@ -20,9 +20,9 @@ func (f *testCluster) findStream(b *Broker, name string) *shard.Stream {
 	f.t.Helper()
 	var s *shard.Stream
 	f.await(name+" exists", func() bool {
-		s = b.catalog.Resolve([]byte("default"), []byte("default"), []byte(name))
+		s = b.catalog.Streams.Resolve([]byte("default"), []byte("default"), []byte(name))
 		if s == nil {
-			s = b.catalog.Caches().Resolve([]byte("default"), []byte("default"), []byte(name))
+			s = b.catalog.Caches.Resolve([]byte("default"), []byte("default"), []byte(name))
 		}
 		return s != nil
 	})

@@ -102,7 +102,7 @@ func (o *objectStorage) open() error {
 func (o *objectStorage) attach(c *catalog.Catalog) {
 	o.catalog = c
 	if o.bucket != nil {
-		o.bucket.Attach(c)
+		o.bucket.Attach(c, &c.Bucket)
 	}
 }
 
@@ -143,12 +143,12 @@ func (o *objectStorage) status() bucket.Status {
 	case o.config.ObjectStore.URL == bucket.Off:
 		return o.statusWithStoreOff()
 	}
-	return bucket.StatusWithoutStore(o.catalog.Bucket())
+	return bucket.StatusWithoutStore(o.catalog.Bucket.Record())
 }
 
 // statusWithStoreOff reports a problem for as long as this broker leads a shard with records that only the store has.
 func (o *objectStorage) statusWithStoreOff() bucket.Status {
-	for stream := range o.catalog.EachStream {
+	for stream := range o.catalog.Streams.Each {
 		if i := slices.IndexFunc(stream.Shards(), servesRemoteRecords); i >= 0 {
 			log := stream.Shards()[i].Log()
 			return bucket.Status{State: bucket.StateUnconfigured, Reason: fmt.Sprintf(

@@ -87,13 +87,13 @@ func TestOwnershipAfterUpgradeRestoreAndRebuild(t *testing.T) {
 	a := f.brokers["a"]
 	f.must(a.objects.bucket.Check(f.ctx))
 	f.wantError(errorOf(a.objects.bucket.TakeOver(f.ctx, true)), "--finalize")
-	f.wantError(a.catalog.SwapBucket(f.ctx, bucket.Record{}, bucket.Record{Pending: true}), "--finalize")
+	f.wantError(a.catalog.Bucket.Swap(f.ctx, bucket.Record{}, bucket.Record{Pending: true}), "--finalize")
 	if keys := store.Keys(""); keys != nil {
 		t.Errorf("the store has %v before the finalization", keys)
 	}
 	f.must(a.FinalizeUpgrade(f.ctx, int(compat.ObjectStorage.Since)))
 	f.awaitOwnership(bucket.StateOwner, "a")
-	f.wantError(a.catalog.SwapBucket(f.ctx, bucket.Record{}, bucket.Record{Pending: true}), "has just changed")
+	f.wantError(a.catalog.Bucket.Swap(f.ctx, bucket.Record{}, bucket.Record{Pending: true}), "has just changed")
 
 	view := store.View(t)
 	f.config("drill").ObjectStore.URL = view.URL()

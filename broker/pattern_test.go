@@ -155,7 +155,7 @@ func TestPatternFollowsPermissions(t *testing.T) {
 	p := newPatternTest(t, mustDial(t, b, client.WithToken(newKey(t, b))))
 	key := rbac.FormatKey(DefaultName, "bob", [32]byte{2})
 	hash := sha256.Sum256([]byte(key))
-	change := func(c rbac.Change) { p.must(errorOf(b.catalog.ChangeAccess(p.ctx, root, DefaultName, c))) }
+	change := func(c rbac.Change) { p.must(errorOf(b.catalog.Access.Change(p.ctx, root, DefaultName, c))) }
 	rule := func(action, stream string) *rbac.Rule {
 		return &rbac.Rule{Subject: "key:bob", Action: action, Object: "stream:default/default/" + stream}
 	}
@@ -216,7 +216,7 @@ func TestListStreamsReturnsEveryPage(t *testing.T) {
 	names := make([]string, 600)
 	for i := range names {
 		names[i] = fmt.Sprintf("s%05d", i)
-		p.must(errorOf(b.catalog.EnsureStream(p.ctx, DefaultName, DefaultName, names[i])))
+		p.must(errorOf(b.catalog.Streams.Ensure(p.ctx, DefaultName, DefaultName, names[i])))
 	}
 	for pattern, want := range map[string][]string{
 		"*": names, "s*599": names[599:], "s001*": names[100:200], "s00007": names[7:8], "t*": nil,

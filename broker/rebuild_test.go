@@ -28,7 +28,7 @@ func TestRebuildCatalog(t *testing.T) {
 		}
 	}
 	retention := model.Retention{MaxAge: time.Hour}
-	if _, err := b.catalog.PatchStream(ctx, "shop", DefaultName, "orders", catalog.Patch{Retention: &retention}); err != nil {
+	if _, err := b.catalog.Streams.Patch(ctx, "shop", DefaultName, "orders", catalog.Patch{Retention: &retention}); err != nil {
 		t.Fatal(err)
 	}
 	c := mustDial(t, b)
@@ -61,11 +61,11 @@ func TestRebuildCatalog(t *testing.T) {
 	if err := c.Cache("empty").Put(ctx, "k", []byte("cached"), 0); err != nil {
 		t.Fatal(err)
 	}
-	gone, err := b.catalog.Stream(DefaultName, DefaultName, "deleted")
+	gone, err := b.catalog.Streams.Get(DefaultName, DefaultName, "deleted")
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := b.catalog.DeleteStream(ctx, DefaultName, DefaultName, "deleted"); err != nil {
+	if err := b.catalog.Streams.Delete(ctx, DefaultName, DefaultName, "deleted"); err != nil {
 		t.Fatal(err)
 	}
 	c.Close()
@@ -127,15 +127,15 @@ func TestRebuildCatalog(t *testing.T) {
 		}
 
 		b := mustStart(t, config)
-		s, err := b.catalog.Stream("shop", DefaultName, "orders")
+		s, err := b.catalog.Streams.Get("shop", DefaultName, "orders")
 		if err != nil || s.Settings().Retention != retention || len(s.Shards()) != 3 {
 			t.Fatalf("round %d: %+v, %v", round, s, err)
 		}
-		if _, err := b.catalog.Stream(DefaultName, DefaultName, "deleted"); err == nil {
+		if _, err := b.catalog.Streams.Get(DefaultName, DefaultName, "deleted"); err == nil {
 			t.Errorf("round %d: the deleted stream is back", round)
 		}
 		c := mustDial(t, b)
-		if _, err := b.catalog.Caches().Stream(DefaultName, DefaultName, "empty"); err != nil {
+		if _, err := b.catalog.Caches.Get(DefaultName, DefaultName, "empty"); err != nil {
 			t.Errorf("round %d: %v", round, err)
 		}
 		if state, err := c.StateGet(ctx, "committed", "e", "k"); err != nil || string(state.Value) != "v" {
@@ -154,7 +154,7 @@ func TestRebuildCatalog(t *testing.T) {
 		if err := b.CreateStream(ctx, StreamConfig{Name: name, Durable: true}); err != nil {
 			t.Fatal(err)
 		}
-		made, err := b.catalog.Stream(DefaultName, DefaultName, name)
+		made, err := b.catalog.Streams.Get(DefaultName, DefaultName, name)
 		if err != nil || made.ID <= newest {
 			t.Errorf("round %d: id %d after %d, %v", round, made.ID, newest, err)
 		}

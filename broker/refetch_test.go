@@ -50,7 +50,7 @@ func TestMemberRefetchesCorruptCatalog(t *testing.T) {
 		if err := f.start("a"); err != nil {
 			t.Fatalf("%s: %v", fault.name, err)
 		}
-		if _, err := f.brokers["a"].catalog.Stream(DefaultName, DefaultName, "orders"); err != nil {
+		if _, err := f.brokers["a"].catalog.Streams.Get(DefaultName, DefaultName, "orders"); err != nil {
 			t.Fatalf("%s: %v", fault.name, err)
 		}
 	}
@@ -66,7 +66,7 @@ func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
 	f.stop("c")
-	f.must(errorOf(f.brokers["a"].catalog.EnsureStream(f.ctx, DefaultName, DefaultName, "new")))
+	f.must(errorOf(f.brokers["a"].catalog.Streams.Ensure(f.ctx, DefaultName, DefaultName, "new")))
 	f.stop("a", "b")
 	f.must(f.start("c"))
 	journal := f.metaFile("a", "catalog.journal")
@@ -93,7 +93,7 @@ func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
 
 	f.must(f.start("b"))
 	f.must(f.start("a"))
-	f.must(errorOf(f.brokers["a"].catalog.Stream(DefaultName, DefaultName, "new")))
+	f.must(errorOf(f.brokers["a"].catalog.Streams.Get(DefaultName, DefaultName, "new")))
 }
 
 func TestRemovedMemberCannotRefetchTheCatalog(t *testing.T) {

@@ -244,7 +244,7 @@ func (r *reloader) apply(plan *reloadPlan) {
 		queue.SetLimitsOffCore(host, queue.Limits(c.Groups))
 	}
 	if c.Log.Retention != before.Log.Retention {
-		r.broker.catalog.EachStream(func(s *shard.Stream) bool {
+		r.broker.catalog.Streams.Each(func(s *shard.Stream) bool {
 			s.ScheduleRetention()
 			return true
 		})

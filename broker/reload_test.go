@@ -85,7 +85,7 @@ func TestReloadRetention(t *testing.T) {
 	config.Log.Retention.MaxAge, config.Groups.MaxInFlight = time.Second, 7
 	mustReload(t, b, "retention_seconds", "group_max_in_flight")
 	ctx := testContext(t)
-	b.catalog.EachStream(func(s *shard.Stream) bool {
+	b.catalog.Streams.Each(func(s *shard.Stream) bool {
 		if n := queue.LimitsOf(s.Shards()[0]).MaxInFlight; n != 7 {
 			t.Errorf("%s lets groups have %d records", s.Config.Name, n)
 		}

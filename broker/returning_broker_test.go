@@ -143,7 +143,7 @@ func newAbsenceTest(t *testing.T, further ...string) *absenceTest {
 
 func (f *absenceTest) change(c rbac.Change) {
 	f.t.Helper()
-	f.must(errorOf(f.brokers["a"].catalog.ChangeAccess(f.ctx, root, DefaultName, c)))
+	f.must(errorOf(f.brokers["a"].catalog.Access.Change(f.ctx, root, DefaultName, c)))
 }
 
 func keyOf(name string) string { return rbac.FormatKey(DefaultName, name, [32]byte{1}) }
@@ -179,7 +179,7 @@ func (f *absenceTest) makeChanges() {
 	f.change(rbac.Change{User: &rbac.User{Name: "removed"}, Remove: true})
 	f.bindRole("granted", false)
 	f.bindRole("revoked", true)
-	f.must(f.brokers["a"].catalog.DeleteStream(f.ctx, DefaultName, DefaultName, "deleted"))
+	f.must(f.brokers["a"].catalog.Streams.Delete(f.ctx, DefaultName, DefaultName, "deleted"))
 	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "created", Durable: true}))
 }
 

@@ -129,7 +129,7 @@ func TestInvitationsAreRecheckedListedAndRevoked(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a", "b")
 	a := f.brokers["a"]
-	change := func(c rbac.Change) { f.must(errorOf(a.catalog.ChangeAccess(f.ctx, root, DefaultName, c))) }
+	change := func(c rbac.Change) { f.must(errorOf(a.catalog.Access.Change(f.ctx, root, DefaultName, c))) }
 	mayInvite := func(name string) *rbac.Rule {
 		return &rbac.Rule{Subject: "key:" + name, Object: "cluster:*", Action: "cluster.manage"}
 	}
@@ -191,7 +191,7 @@ func testSigningSecretRotatesOnAllBrokers(t *testing.T) {
 	f := newTestCluster(t, "a")
 	key := newKey(t, f.brokers["a"])
 	rule := rbac.Rule{Subject: "key:ann", Action: "cluster.manage", Object: "cluster:*"}
-	f.must(errorOf(f.brokers["a"].catalog.ChangeAccess(f.ctx, root, DefaultName, rbac.Change{Rule: &rule})))
+	f.must(errorOf(f.brokers["a"].catalog.Access.Change(f.ctx, root, DefaultName, rbac.Change{Rule: &rule})))
 	f.addNodes("b", "c")
 	newToken := func() string {
 		var tokens api.Tokens

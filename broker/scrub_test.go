@@ -113,7 +113,7 @@ func TestScrubberRestoresMetaFiles(t *testing.T) {
 			r.must(err)
 			r.must(os.Remove(r.dir.MetaPath("signing"))) // the catalog has no identity that belongs to it
 			r.restart(1)
-			if shards := r.catalog.ShardCountByLane()[0]; shards < 8 || r.identity != identity {
+			if shards := r.catalog.Lanes.ShardCounts()[0]; shards < 8 || r.identity != identity {
 				t.Errorf("the broker restarts with %d shards, and same identity: %v", shards, r.identity == identity)
 			}
 		})

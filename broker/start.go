@@ -259,7 +259,7 @@ func (b *Broker) createDefaultNamespace(ctx context.Context) error {
 
 // startServing starts the background tasks, and lets the listeners accept clients.
 func (b *Broker) startServing() {
-	b.auth.oidcKeys.Refresh(b.catalog.Issuers())
+	b.auth.oidcKeys.Refresh(b.catalog.Access.Issuers())
 	b.tasks.start(b.maintenanceLoop)
 	b.tasks.start(b.audit.run)
 	b.tasks.start(func(ctx context.Context) { b.lanes.removeRetiring(ctx, len(b.cores.hosts), b.log) })
@@ -291,7 +291,7 @@ func (b *Broker) maintenanceLoop(ctx context.Context) {
 		b.auth.sessions.SweepExpired(b.clusterNow())
 		b.service.MeasureUsage()
 		b.membership.runMaintenance()
-		b.auth.oidcKeys.Refresh(b.catalog.Issuers())
+		b.auth.oidcKeys.Refresh(b.catalog.Access.Issuers())
 		if b.uptime()-lastRefresh >= credentialRefreshInterval {
 			lastRefresh = b.uptime()
 			b.reloader.refreshCredentials()

@@ -221,7 +221,7 @@ func (r *reporter) currentFaults() (faults []health.Fault) {
 			}
 		}
 	}
-	add(health.IssuerDown, b.auth.oidcKeys.DescribeFailedFetches(b.catalog.Issuers())...)
+	add(health.IssuerDown, b.auth.oidcKeys.DescribeFailedFetches(b.catalog.Access.Issuers())...)
 	if text := b.audit.lastError.Load(); text != nil {
 		add(health.AuditBacklog, *text)
 	}

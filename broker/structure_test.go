@@ -67,7 +67,6 @@ const maxMethods = 70
 // largeTypes has the limits of the types that exceed maxMethods. Instead of raising a limit, move some state together
 // with its methods into a type of its own.
 var largeTypes = map[string]int{
-	"broker/internal/catalog.Catalog":        156,
 	"broker/internal/queue/queuestate.Group": 82,
 	"broker/internal/service.Session":        74,
 	"broker/internal/shard/changelog.Log":    82,

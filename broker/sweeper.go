@@ -50,7 +50,7 @@ func (o *objectStorage) unreadableObjects() (keys []string) {
 // those that are corrupt. It blocks until they have accepted the requests.
 func (o *objectStorage) auditTieredShards(ctx context.Context) error {
 	var shards []*shard.Shard
-	for stream := range o.catalog.EachStream {
+	for stream := range o.catalog.Streams.Each {
 		if stream.Tiering().IsUsed() {
 			shards = append(shards, stream.Shards()...)
 		}
@@ -70,7 +70,7 @@ func (l sweptLanes) Locations(ctx context.Context) (map[uint64]uint64, error) {
 	if err := l.catalog.CatchUp(ctx); err != nil {
 		return nil, err
 	}
-	return l.catalog.DurableShardLanes(), nil
+	return l.catalog.Lanes.OfDurableShards(), nil
 }
 
 func (l sweptLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, sweeper.Fetch, error) {

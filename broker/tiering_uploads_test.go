@@ -36,7 +36,7 @@ func (f *testCluster) updateSettings(stream string, update func(*model.Settings)
 		update(s)
 		return nil
 	}}
-	return errorOf(f.brokers["a"].catalog.PatchStream(f.ctx, DefaultName, DefaultName, stream, patch))
+	return errorOf(f.brokers["a"].catalog.Streams.Patch(f.ctx, DefaultName, DefaultName, stream, patch))
 }
 
 func enableTiering(s *model.Settings) { s.Tiering.IsEnabled = true }
@@ -151,7 +151,7 @@ func TestTieredRecordsCountForTheQuotaAndOnlyPendingRecordsFillTheDisk(t *testin
 		store.Clear()
 		f.await("all records have left the disk", func() bool { return inspect.StoredBytes(s) == 0 })
 		change := rbac.Change{Quota: &rbac.Quota{StoredBytes: count * recordBytes}}
-		f.must(errorOf(b.catalog.ChangeAccess(f.ctx, rbac.Identity{Root: true}, DefaultName, change)))
+		f.must(errorOf(b.catalog.Access.Change(f.ctx, rbac.Identity{Root: true}, DefaultName, change)))
 		f.await("the quota is reached", func() bool { return b.service.IsAtStorageLimit(DefaultName) })
 		f.must(f.updateSettings("events", func(s *model.Settings) { s.Retention.MaxAge = time.Second }))
 		f.await("the quota is lifted", func() bool { return !b.service.IsAtStorageLimit(DefaultName) })

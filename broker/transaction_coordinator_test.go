@@ -168,7 +168,7 @@ func testCoordinatorServesAllBrokers(t *testing.T) {
 	// The deletion of a stream prevents neither the commit nor the next transaction.
 	f.write("x", "1")
 	f.write("y", "deleted")
-	f.must(f.brokers["a"].catalog.DeleteStream(f.ctx, DefaultName, DefaultName, "y"))
+	f.must(f.brokers["a"].catalog.Streams.Delete(f.ctx, DefaultName, DefaultName, "y"))
 	f.must(f.dial("a").CreateStream(f.ctx, "y", client.StreamOptions{}))
 	f.must(f.commit())
 	f.write("y", "2")

@@ -44,7 +44,7 @@ func withTokens(t *testing.T, config broker.Config, test func(*testing.T, authBr
 
 func (b authBroker) change(c rbac.Change) {
 	b.t.Helper()
-	_, err := unstable.Catalog(b).ChangeAccess(within(b.t), rbac.Identity{Root: true}, "acme", c)
+	_, err := unstable.Catalog(b).Access.Change(within(b.t), rbac.Identity{Root: true}, "acme", c)
 	check(b.t, err)
 }
 

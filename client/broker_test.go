@@ -336,7 +336,7 @@ func testCreateAndDeleteStream(t *testing.T, transport client.Option) {
 		for range 2 {
 			check(t, c.CreateStream(ctx, name, tt.options))
 		}
-		s, err := unstable.Catalog(b).Stream(broker.DefaultName, "new", name)
+		s, err := unstable.Catalog(b).Streams.Get(broker.DefaultName, "new", name)
 		check(t, err)
 		got := s.Config
 		if got.Shards != tt.want.Shards || got.Durable != tt.want.Durable || got.OnSlow != tt.want.OnSlow ||

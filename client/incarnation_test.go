@@ -104,8 +104,8 @@ func (s *testDeployment) replaceDataDir(prepare func(dir string)) {
 
 func deleteBoth(s *testDeployment) {
 	const name = broker.DefaultName
-	check(s.t, unstable.Catalog(s.broker).DeleteStream(within(s.t), name, name, "orders"))
-	check(s.t, unstable.Catalog(s.broker).Caches().DeleteStream(within(s.t), name, name, "locks"))
+	check(s.t, unstable.Catalog(s.broker).Streams.Delete(within(s.t), name, name, "orders"))
+	check(s.t, unstable.Catalog(s.broker).Caches.Delete(within(s.t), name, name, "locks"))
 }
 
 var resets = []reset{

@@ -58,7 +58,7 @@ func TestMissingKeyFailsOnlyItsOwnPublish(t *testing.T) {
 			ctx, c := t.Context(), b.Client()
 			must(nil, c.CreateStream(ctx, stream, client.StreamOptions{Compact: stream != "stale-route"}))
 			must(c.Publish(ctx, stream, nil, client.Key("")))
-			must(unstable.Catalog(b).PatchStream(ctx, "default", "default", stream,
+			must(unstable.Catalog(b).Streams.Patch(ctx, "default", "default", stream,
 				unstable.StreamPatch{Update: func(s *unstable.StreamSettings) error {
 					s.Compaction.Policy = "compact"
 					s.Compaction.MinLag = time.Hour

@@ -74,7 +74,7 @@ func testLaggedSubscriptionReportsRetentionGap(t *testing.T, transport client.Op
 	ctx := within(t)
 	prober := b.Client()
 	retention := unstable.Retention{MaxSizeBytes: 1 << 20}
-	_, err := unstable.Catalog(b).PatchStream(ctx, broker.DefaultName, broker.DefaultName, "orders",
+	_, err := unstable.Catalog(b).Streams.Patch(ctx, broker.DefaultName, broker.DefaultName, "orders",
 		unstable.StreamPatch{Retention: &retention})
 	check(t, err)
 	for tooOld := false; !tooOld; { // retention runs once a second

@@ -25,7 +25,7 @@ func NewHandle(functions Internals) Handle { return Handle{functions} }
 func (h *Handle) internals() Internals { return h.functions }
 
 type (
-	// StreamPatch lists the settings that the catalog's PatchStream changes.
+	// StreamPatch lists the settings that catalog.Directory.Patch changes.
 	StreamPatch = catalog.Patch
 	// StreamSettings holds the changeable settings of a stream, for StreamPatch.Update.
 	StreamSettings = model.Settings

@@ -33,7 +33,7 @@ func newAccessFixture(t *testing.T) accessFixture {
 func (f accessFixture) changeAccess(change rbac.Change) {
 	f.t.Helper()
 	root := rbac.Identity{Root: true, Principal: "root"}
-	_, err := unstable.Catalog(f.broker).ChangeAccess(f.t.Context(), root, "default", change)
+	_, err := unstable.Catalog(f.broker).Access.Change(f.t.Context(), root, "default", change)
 	if err != nil {
 		f.t.Fatal(err)
 	}

@@ -35,15 +35,13 @@ func TestUserCommands(t *testing.T) {
 	run(zooKeeper+kraft, "user import bob", 0, "SCRAM-SHA-256 and SCRAM-SHA-512")
 	run(kraft, "user import carol", exitUsage, `belongs to user "bob"`)
 	run("salt=c2FsdA==", "user import carol", exitUsage, "lacks")
-	unstable.Catalog(f.broker).ViewAccess("default", func(tenant *rbac.Tenant) {
-		credentials := tenant.Users["bob"].Credentials
-		short, long := credentials[rbac.SCRAMSHA256], credentials[rbac.SCRAMSHA512]
-		got := fmt.Sprintf("%d %s %.1s%.1s %d %.1s%.1s", short.Iterations, short.Salt, short.StoredKey, short.ServerKey,
-			long.Iterations, long.StoredKey, long.ServerKey)
-		if got != "8192 salt ab 4096 cd" {
-			t.Errorf("the imported credentials are %s", got)
-		}
-	})
+	credentials := unstable.Catalog(f.broker).Access.Tenant("default").Users["bob"].Credentials
+	short, long := credentials[rbac.SCRAMSHA256], credentials[rbac.SCRAMSHA512]
+	got := fmt.Sprintf("%d %s %.1s%.1s %d %.1s%.1s", short.Iterations, short.Salt, short.StoredKey, short.ServerKey,
+		long.Iterations, long.StoredKey, long.ServerKey)
+	if got != "8192 salt ab 4096 cd" {
+		t.Errorf("the imported credentials are %s", got)
+	}
 
 	run("", "user ls", 0, "user:bob")
 	run("", "user rm bob", 0, "removed user bob")

@@ -133,7 +133,7 @@ func TestProvokedErrors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := unstable.Catalog(secured).ChangeAccess(t.Context(), rbac.Identity{Root: true}, broker.DefaultName, admin); err != nil {
+	if _, err := unstable.Catalog(secured).Access.Change(t.Context(), rbac.Identity{Root: true}, broker.DefaultName, admin); err != nil {
 		t.Fatal(err)
 	}
 	if err := secured.Close(); err != nil {

@@ -124,7 +124,7 @@ func (s *testBroker) create(name string, shards uint32, durable bool) {
 
 // fill appends one batch of n equal records to the first shard.
 func (s *testBroker) fill(name string, n int, payload string) {
-	stream, err := unstable.Catalog(s).Stream("default", "default", name)
+	stream, err := unstable.Catalog(s).Streams.Get("default", "default", name)
 	check(s.t, err)
 	batch := &shard.Append{RecordCount: uint32(n), Records: bytes.Repeat(record.Append(nil, []byte(payload)), n)}
 	done, err := stream.Shards()[0].AppendOffCore(batch)

@@ -48,7 +48,7 @@ func (s *Server) registerAccessRoutes(tenant string) {
 // applyRBACChange applies c to the tenant in the request path, with the caller's permissions. It
 // returns the new revision, or 0 if the change had no effect.
 func (s *Server) applyRBACChange(r *http.Request, c rbac.Change) (revision uint64, err error) {
-	return s.config.Catalog.ChangeAccess(r.Context(), callerOf(r).Identity, r.PathValue("tenant"), c)
+	return s.config.Catalog.Access.Change(r.Context(), callerOf(r).Identity, r.PathValue("tenant"), c)
 }
 
 // ruleChangeHandler returns a handler that adds (POST) or removes (DELETE) the rule or role binding
@@ -82,9 +82,8 @@ func rbacListHandler[T any](s *Server, name func(T) string, read func(*rbac.Tena
 			if _, err := s.config.Catalog.Tenant(r.PathValue("tenant")); err != nil {
 				return nil, "", err
 			}
-			s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-				page, next = catalog.Paginate(read(t, callerOf(r).grants), p, name)
-			})
+			t := s.config.Catalog.Access.Tenant(r.PathValue("tenant"))
+			page, next = catalog.Paginate(read(t, callerOf(r).grants), p, name)
 			return page, next, nil
 		}, func(item T) T { return item })
 	}
@@ -118,20 +117,19 @@ func (s *Server) explainAccess(w http.ResponseWriter, r *http.Request) {
 	}
 	var v api.AccessCheck
 	tenant := r.PathValue("tenant")
-	s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) {
-		identity := rbac.Identity{Principal: subjects[0], Groups: subjects[1:]}
-		v.Rule, v.Allowed = t.FindAllowingRule(identity, parsedAction, parsedObject)
-		for _, subject := range subjects {
-			if _, denied := t.Denylist[subject]; denied {
-				v.DeniedSubject, v.Allowed = subject, false
-			}
+	t := s.config.Catalog.Access.Tenant(tenant)
+	identity := rbac.Identity{Principal: subjects[0], Groups: subjects[1:]}
+	v.Rule, v.Allowed = t.FindAllowingRule(identity, parsedAction, parsedObject)
+	for _, subject := range subjects {
+		if _, denied := t.Denylist[subject]; denied {
+			v.DeniedSubject, v.Allowed = subject, false
 		}
-		v.UnknownKey = t.IsUnknownKey(subjects[0])
-		expiry := t.KeyExpiry(subjects[0])
-		if expiry != 0 && expiry <= s.config.Now().Unix() {
-			v.KeyExpiredAt = unixTimeOrZero(expiry)
-		}
-	})
+	}
+	v.UnknownKey = t.IsUnknownKey(subjects[0])
+	expiry := t.KeyExpiry(subjects[0])
+	if expiry != 0 && expiry <= s.config.Now().Unix() {
+		v.KeyExpiredAt = unixTimeOrZero(expiry)
+	}
 	for _, subject := range subjects {
 		if s.config.Cluster != nil && s.config.Cluster.IsDenied(tenant, subject) {
 			v.LocallyDeniedSubject = subject
@@ -165,8 +163,6 @@ func (s *Server) callerJSON(caller rbac.Identity, expires time.Time) *api.Caller
 		AuthenticatedBy: caller.AuthenticatedBy, ExpiresAt: expires,
 		LimitedTo: caller.Scope, Rules: []rbac.Rule{},
 	}
-	s.config.Catalog.ViewAccess(caller.Tenant, func(t *rbac.Tenant) {
-		response.Rules = append(response.Rules, t.EffectiveRules(caller)...)
-	})
+	response.Rules = append(response.Rules, s.config.Catalog.Access.Tenant(caller.Tenant).EffectiveRules(caller)...)
 	return response
 }

@@ -96,7 +96,7 @@ func startFixture(t *testing.T, durable bool) *fixture {
 			}
 			return nil
 		},
-	}, func(tenant string, look func(*rbac.Tenant)) { f.catalog.ViewAccess(tenant, look) })
+	}, func(tenant string, look func(*rbac.Tenant)) { look(f.catalog.Access.Tenant(tenant)) })
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, OnAccessChange: sessions.Invalidate})
 	f.allowAll.Store(true)
 	providers := jwks.New(jwks.Config{Now: time.Now, AllowLoopback: true})
@@ -120,7 +120,8 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		TokenTTL:     time.Hour,
 		Quota: func(tenant string) service.QuotaReport {
 			report := service.QuotaReport{Sources: map[string]string{"streams": "set"}, Used: rbac.Quota{Streams: 3}}
-			f.catalog.ViewAccess(tenant, func(t *rbac.Tenant) { report.Stored, report.Effective = t.Quota, t.Quota })
+			t := f.catalog.Access.Tenant(tenant)
+			report.Stored, report.Effective = t.Quota, t.Quota
 			return report
 		},
 		StandaloneNode: func() (n api.Node) {

@@ -60,7 +60,8 @@ func (o *auditWriter) Unwrap() http.ResponseWriter { return o.ResponseWriter }
 func (s *Server) withAudit(action string, handle http.HandlerFunc) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		if tenant := r.PathValue("tenant"); tenant != "" && r.Method != http.MethodDelete {
-			if err := s.config.Catalog.AdmitAuditedRequest(r.Context(), tenant, int(r.ContentLength)); err != nil {
+			err := s.config.Catalog.Quotas.AdmitAuditedRequest(r.Context(), tenant, int(r.ContentLength))
+			if err != nil {
 				writeFailure(w, err)
 				return
 			}
@@ -76,7 +77,7 @@ func (s *Server) withAudit(action string, handle http.HandlerFunc) http.HandlerF
 		if o.auditBody != nil {
 			event.After, _ = json.Marshal(o.auditBody) // cannot fail: the body is an API type
 		}
-		s.config.Catalog.Audit(event)
+		s.config.Catalog.Audit.Record(event)
 	}
 }
 
@@ -86,7 +87,7 @@ func (s *Server) auditRejection(o *auditWriter, r *http.Request, route string) {
 	if o.errorStatus == http.StatusUnauthorized || o.errorStatus == http.StatusForbidden {
 		v := s.newAuditEvent(r, o.errorBody.Code)
 		v.Reason = o.errorBody.Message
-		s.config.Catalog.AuditRateLimited(v)
+		s.config.Catalog.Audit.RecordRateLimited(v)
 		if s.config.OnAuthRejected != nil {
 			host, _, _ := net.SplitHostPort(r.RemoteAddr)
 			counted := o.missingPermission
@@ -111,8 +112,8 @@ func (s *Server) listAudit(w http.ResponseWriter, r *http.Request) {
 		ctx, cancel := context.WithTimeout(r.Context(), time.Second)
 		defer cancel()
 		// on failure, list the stored events; /ready reports the backlog
-		_ = s.config.Catalog.FlushAudit(ctx)
-		return s.config.Catalog.ReadAudit(r.Context(), r.PathValue("tenant"), since, p)
+		_ = s.config.Catalog.Audit.Flush(ctx)
+		return s.config.Catalog.Audit.Read(r.Context(), r.PathValue("tenant"), since, p)
 	}, auditEventJSON)
 }
 

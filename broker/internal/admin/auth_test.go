@@ -46,7 +46,7 @@ func (f *fixture) key(name string, grant ...rbac.Rule) string {
 		changes = append(changes, rbac.Change{Rule: &r})
 	}
 	for _, change := range changes {
-		if _, err := f.catalog.ChangeAccess(ctx, rootIdentity, "default", change); err != nil {
+		if _, err := f.catalog.Access.Change(ctx, rootIdentity, "default", change); err != nil {
 			f.t.Fatal(err)
 		}
 	}

@@ -80,7 +80,7 @@ func TestTieringPatchChangesOnlyItsFields(t *testing.T) {
 	s.want(400, patch, `{"tiering":{"local_max_age_seconds":1}}`)
 
 	// A limit that a Kafka client has stored would otherwise take effect with that client's next change.
-	_, err := unstable.Catalog(s.Broker).PatchStream(t.Context(), "default", "default", "events", catalog.Patch{
+	_, err := unstable.Catalog(s.Broker).Streams.Patch(t.Context(), "default", "default", "events", catalog.Patch{
 		Update: func(settings *model.Settings) error {
 			settings.TopicConfig = model.NewTopicConfig(map[string]string{"local.retention.ms": "1000"})
 			return nil

@@ -22,7 +22,7 @@ func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
 	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
-		return s.config.Catalog.Caches().Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
+		return s.config.Catalog.Caches.List(r.PathValue("tenant"), r.PathValue("namespace"), p)
 	}, func(cache *shard.Stream) api.Cache { return s.cacheWithStatsJSON(ctx, cache) })
 }
 
@@ -65,7 +65,7 @@ func (s *Server) getCache(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) findCache(r *http.Request) (*shard.Stream, error) {
-	return s.config.Catalog.Caches().Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache"))
+	return s.config.Catalog.Caches.Get(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache"))
 }
 
 func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
@@ -86,7 +86,7 @@ func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
 	if err == nil {
 		patch.DisplayName = body.DisplayName
 		c := &cache.Config
-		cache, err = s.config.Catalog.Caches().PatchStream(r.Context(), c.Tenant, c.Namespace, c.Name, patch)
+		cache, err = s.config.Catalog.Caches.Patch(r.Context(), c.Tenant, c.Namespace, c.Name, patch)
 	}
 	if err != nil {
 		writeFailure(w, err)
@@ -97,7 +97,7 @@ func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
 	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache")
-	writeNoContent(w, s.config.Catalog.Caches().DeleteStream(r.Context(), tenant, namespace, name))
+	writeNoContent(w, s.config.Catalog.Caches.Delete(r.Context(), tenant, namespace, name))
 }
 
 // cacheWithStatsJSON describes a cache, including its entry counts if they can be collected

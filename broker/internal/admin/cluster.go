@@ -110,7 +110,7 @@ var errStandalone = fmt.Errorf("%w: this is the only broker, so its lanes cannot
 
 func (s *Server) laneDetail(v *placement.View, id uint64) api.LaneDetail {
 	lane := api.LaneDetail{LaneReport: cluster.ReportLane(v, v.Lane(id)), HostedShards: []api.LaneShard{}}
-	for _, shard := range s.config.Catalog.ShardsIn(id) {
+	for _, shard := range s.config.Catalog.Lanes.ShardsIn(id) {
 		lane.HostedShards = append(lane.HostedShards, api.LaneShard{Name: shardName(shard)})
 	}
 	return lane
@@ -196,7 +196,7 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	done := api.CommandResult{Description: step.Reason, DryRun: c.DryRun}
-	if timeline := s.config.Catalog.Bucket().Timeline; !timeline.IsZero() {
+	if timeline := s.config.Catalog.Bucket.Record().Timeline; !timeline.IsZero() {
 		done.EndedTimeline = timeline.String()
 	}
 	for _, next := range step.Lanes {
@@ -206,7 +206,7 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 			lane.SourceNode = v.NodeName(next.PreferredLeader)
 		}
 		lane.HostedShards = lane.HostedShards[:0]
-		for _, shard := range s.config.Catalog.ShardsIn(next.ID) {
+		for _, shard := range s.config.Catalog.Lanes.ShardsIn(next.ID) {
 			if shard.Stream().Config.Durable {
 				lane.HostedShards = append(lane.HostedShards, api.LaneShard{
 					Name:              shardName(shard),
@@ -267,13 +267,11 @@ func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err
 		return false, fmt.Errorf("%w: subject has %d bytes; give at most %d", catalog.ErrInvalid,
 			len(subject), rbac.MaxSubjectBytes)
 	}
-	s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) {
-		if t.APIKeys[subject].Name != "" {
-			err = fmt.Errorf("%w: %q is the name of a key; give key:%[2]s", catalog.ErrInvalid, subject)
-		}
-		unknownKey = t.IsUnknownKey(subject)
-	})
-	return unknownKey, err
+	t := s.config.Catalog.Access.Tenant(tenant)
+	if t.APIKeys[subject].Name != "" {
+		err = fmt.Errorf("%w: %q is the name of a key; give key:%[2]s", catalog.ErrInvalid, subject)
+	}
+	return t.IsUnknownKey(subject), err
 }
 
 func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
@@ -284,7 +282,7 @@ func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if withCA { // recorded before the key leaves the broker
-		s.config.Catalog.Audit(s.newAuditEvent(r, "request_ca_key"))
+		s.config.Catalog.Audit.Record(s.newAuditEvent(r, "request_ca_key"))
 	}
 	w.Header().Set("Content-Type", "application/octet-stream")
 	// Clear the read deadline, because its expiry would cancel the request and truncate the backup.

@@ -25,7 +25,7 @@ func (c appended) OnAppended(*core.Loop, *shard.Append) { c <- struct{}{} }
 // publish appends records to shard 0 of a stream.
 func (f *fixture) publish(stream string, payloads ...string) *shard.Shard {
 	f.t.Helper()
-	s, err := f.catalog.Stream("t1", "n1", stream)
+	s, err := f.catalog.Streams.Get("t1", "n1", stream)
 	if err != nil {
 		f.t.Fatal(err)
 	}

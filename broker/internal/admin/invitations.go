@@ -33,24 +33,20 @@ func (s *Server) invitationCreator(r *http.Request) InvitationCreator {
 		return creator
 	}
 	credential := *caller.credential
-	var keyAtCreation rbac.APIKey
-	s.config.Catalog.ViewAccess(credential.Tenant, func(t *rbac.Tenant) {
-		keyAtCreation = apiKeyOf(t, &credential)
-		// A console session can outlast the provider's token with which it was opened.
-		if expires := credential.ExpiresAt(t); expires.After(s.config.Now()) {
-			creator.Expires = expires
-		}
-	})
-	creator.Recheck = func() (err error) {
+	t := s.config.Catalog.Access.Tenant(credential.Tenant)
+	keyAtCreation := apiKeyOf(t, &credential)
+	// A console session can outlast the provider's token with which it was opened.
+	if expires := credential.ExpiresAt(t); expires.After(s.config.Now()) {
+		creator.Expires = expires
+	}
+	creator.Recheck = func() error {
 		for _, subject := range append([]string{credential.Principal}, credential.Groups...) {
 			if s.config.Cluster.IsDenied(credential.Tenant, subject) {
 				return fmt.Errorf("%s is denied on this broker", subject)
 			}
 		}
-		s.config.Catalog.ViewAccess(credential.Tenant, func(t *rbac.Tenant) {
-			err = checkMayInvite(t, &credential, keyAtCreation.Hash, s.config.Now())
-		})
-		return err
+		current := s.config.Catalog.Access.Tenant(credential.Tenant)
+		return checkMayInvite(current, &credential, keyAtCreation.Hash, s.config.Now())
 	}
 	return creator
 }

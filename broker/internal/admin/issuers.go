@@ -29,13 +29,10 @@ func (s *Server) createIssuer(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	body.Revision = 0
-	var existed bool
-	var err error
 	change := rbac.Change{Issuer: &body}
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-		_, existed = t.Issuers[body.URL]
-		_, err = t.CheckChange(callerOf(r).grants, &change, s.config.Now().Unix())
-	})
+	t := s.config.Catalog.Access.Tenant(r.PathValue("tenant"))
+	_, existed := t.Issuers[body.URL]
+	_, err := t.CheckChange(callerOf(r).grants, &change, s.config.Now().Unix())
 	if err == nil {
 		_, err = s.fetchProviderKeys(r, body)
 		if !errors.Is(err, rbac.ErrInvalid) && !errors.Is(err, errBusy) {
@@ -69,10 +66,7 @@ func (s *Server) testIssuer(w http.ResponseWriter, r *http.Request) {
 	if !readBody(w, r, &body) {
 		return
 	}
-	var issuer rbac.Issuer
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-		issuer = t.Issuers[r.PathValue("issuer")]
-	})
+	issuer := s.config.Catalog.Access.Tenant(r.PathValue("tenant")).Issuers[r.PathValue("issuer")]
 	if issuer.URL == "" {
 		writeFailure(w, fmt.Errorf("issuer %w: %q", rbac.ErrNotFound, r.PathValue("issuer")))
 		return

@@ -99,7 +99,7 @@ func (s *Server) readKafkaGroup(r *http.Request) (*api.KafkaGroup, map[string]*s
 		if allowed&(rbac.GroupConsume|rbac.GroupManage) == 0 {
 			continue
 		}
-		stream, err := s.config.Catalog.Stream(key.Tenant, key.Namespace, topic.Name)
+		stream, err := s.config.Catalog.Streams.Get(key.Tenant, key.Namespace, topic.Name)
 		if err != nil || stream.ID != topic.StreamID {
 			continue // the topic has just been deleted or created
 		}

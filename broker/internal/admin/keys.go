@@ -38,8 +38,7 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 			ttlSeconds, oldTTLSeconds, maxKeyTTLSeconds)
 		return
 	}
-	var current rbac.APIKey
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { current = t.APIKeys[body.Name] })
+	current := s.config.Catalog.Access.Tenant(r.PathValue("tenant")).APIKeys[body.Name]
 	if current.Name == "" && body.OldSecretExpiresInSeconds != nil {
 		writeFailure(w, fmt.Errorf("key %w: %q; only an existing key can be rotated", rbac.ErrNotFound, body.Name))
 		return
@@ -139,9 +138,7 @@ func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.Signi
 func (s *Server) createSigningKey(w http.ResponseWriter, r *http.Request) {
 	generation, err := s.applyRBACChange(r, rbac.Change{SigningKeyGeneration: new(uint64)})
 	response := api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation)}
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-		response.Active = t.ActiveSigningKeyGeneration == generation
-	})
+	response.Active = s.config.Catalog.Access.Tenant(r.PathValue("tenant")).ActiveSigningKeyGeneration == generation
 	writeCreated(w, true, response, err)
 }
 
@@ -162,8 +159,7 @@ func (s *Server) activateOrDeleteSigningKey(w http.ResponseWriter, r *http.Reque
 // the keys would reveal that the tenant exists and has identities.
 func (s *Server) getJWKS(w http.ResponseWriter, r *http.Request) {
 	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-		set.Keys = append(set.Keys, s.config.Sessions.Config().SigningKeys(t).Keys...)
-	})
+	t := s.config.Catalog.Access.Tenant(r.PathValue("tenant"))
+	set.Keys = append(set.Keys, s.config.Sessions.Config().SigningKeys(t).Keys...)
 	writeJSON(w, http.StatusOK, set)
 }

@@ -50,8 +50,8 @@ func (s *Server) listMoves(w http.ResponseWriter, r *http.Request) {
 	name, leaderOf := r.FormValue("stream"), s.laneLeaders()
 	isExcluded := func(m catalog.Move) bool { return name != "" && m.Stream.Config.Name != name }
 	// A move that ends between the two calls is in both lists, so no move is missed.
-	running := slices.DeleteFunc(s.config.Catalog.Moves(), isExcluded)
-	finished := slices.DeleteFunc(s.config.Catalog.FinishedMoves(), isExcluded)
+	running := slices.DeleteFunc(s.config.Catalog.Moves.Running(), isExcluded)
+	finished := slices.DeleteFunc(s.config.Catalog.Moves.Finished(), isExcluded)
 	running = slices.DeleteFunc(running, func(m catalog.Move) bool {
 		return slices.ContainsFunc(finished, func(ended catalog.Move) bool {
 			return ended.Stream == m.Stream && ended.Shard == m.Shard && ended.Generation == m.Generation
@@ -112,7 +112,7 @@ func (s *Server) startMove(ctx context.Context, source *shard.Shard, m *api.Move
 	request := catalog.MoveRequest{
 		Stream: source.Stream(), Shard: source.Index(), ToLane: lane, Reason: "requested by an operator", DryRun: true,
 	}
-	move, err := s.config.Catalog.StartMove(ctx, request)
+	move, err := s.config.Catalog.Moves.Start(ctx, request)
 	if err != nil {
 		return result, err
 	}
@@ -130,7 +130,7 @@ func (s *Server) startMove(ctx context.Context, source *shard.Shard, m *api.Move
 	state := api.MovePlanned
 	if !m.DryRun {
 		request.DryRun = false
-		move, err = s.config.Catalog.StartMove(ctx, request)
+		move, err = s.config.Catalog.Moves.Start(ctx, request)
 		if err != nil {
 			return result, err
 		}
@@ -155,7 +155,7 @@ func hasLane(s *shard.Shard) bool {
 }
 
 func (s *Server) runningMove(source *shard.Shard) (catalog.Move, bool) {
-	for _, move := range s.config.Catalog.Moves() {
+	for _, move := range s.config.Catalog.Moves.Running() {
 		if move.Stream == source.Stream() && move.Shard == source.Index() {
 			return move, true
 		}
@@ -181,7 +181,7 @@ func (s *Server) chooseDestination(source *shard.Shard, m *api.MoveRequest, lead
 	case hasCore && s.clusterNode() != nil:
 		return reject("a core can be the destination only on a standalone broker; name a broker or a lane")
 	}
-	targets := slices.DeleteFunc(s.config.Catalog.MoveTargets(), func(t catalog.MoveTarget) bool {
+	targets := slices.DeleteFunc(s.config.Catalog.Moves.Targets(), func(t catalog.MoveTarget) bool {
 		return hasCore && uint32(t.Core) != *m.Core || hasNode && leaderOf(t.Lane) != m.Destination
 	})
 	switch {
@@ -248,7 +248,8 @@ func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, source *shar
 	move.Error = "an operator cancelled it"
 	if isCancelled {
 		var err error
-		isCancelled, err = s.config.Catalog.CancelMove(r.Context(), move.Stream, move.Shard, move.Generation, move.Error)
+		isCancelled, err = s.config.Catalog.Moves.Cancel(r.Context(), move.Stream, move.Shard, move.Generation,
+			move.Error)
 		if err != nil {
 			writeFailure(w, err)
 			return

@@ -179,11 +179,11 @@ func (s *Server) withShard(handle func(http.ResponseWriter, *http.Request, *shar
 
 // findShard returns the shard that a request names. If there is none, it writes the error response.
 func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Shard {
-	view := s.config.Catalog
+	directory := &s.config.Catalog.Streams
 	if m.Kind == model.KindCache.Noun() {
-		view = view.Caches()
+		directory = &s.config.Catalog.Caches
 	}
-	stream, err := view.Stream(m.TenantID, m.Namespace, m.Stream)
+	stream, err := directory.Get(m.TenantID, m.Namespace, m.Stream)
 	switch {
 	case err != nil:
 		writeFailure(w, err)

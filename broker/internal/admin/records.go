@@ -63,7 +63,7 @@ func formatIncarnation(stream *shard.Stream) string {
 // findStream returns the stream in the request's path. If the request has the query parameter "incarnation", it
 // rejects any other stream of that name with an error that wraps rbac.ErrConflict.
 func (s *Server) findStream(r *http.Request) (*shard.Stream, error) {
-	stream, err := s.config.Catalog.Stream(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
+	stream, err := s.config.Catalog.Streams.Get(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream"))
 	wanted := r.FormValue("incarnation")
 	if err == nil && r.Form.Has("incarnation") && wanted != formatIncarnation(stream) {
 		return nil, fmt.Errorf("%w: stream %q does not have the incarnation %.20q, because it was recreated or "+

@@ -137,7 +137,7 @@ func (s *testBroker) create(name string, shards uint32, durable bool) {
 
 // fill appends one batch of n equal records to the first shard.
 func (s *testBroker) fill(name string, n int, payload string) {
-	stream, err := unstable.Catalog(s).Stream("default", "default", name)
+	stream, err := unstable.Catalog(s).Streams.Get("default", "default", name)
 	check(s.t, err)
 	batch := &shard.Append{RecordCount: uint32(n), Records: bytes.Repeat(record.Append(nil, []byte(payload)), n)}
 	done, err := stream.Shards()[0].AppendOffCore(batch)
@@ -187,7 +187,7 @@ func TestRecords(t *testing.T) {
 	brokers[0].create("memory", 3, false)
 	awaitNoComplaint(t, func() string {
 		for _, s := range brokers {
-			if _, err := unstable.Catalog(s).Stream("default", "default", "memory"); err != nil || !s.ClusterReport().Stable {
+			if _, err := unstable.Catalog(s).Streams.Get("default", "default", "memory"); err != nil || !s.ClusterReport().Stable {
 				return "the cluster is not stable"
 			}
 		}

@@ -31,7 +31,7 @@ func (s *Server) findTornTransactions(
 ) {
 	var shards []*shard.Shard
 	for _, lane := range s.config.Catalog.Layout().DataLanes() {
-		shards = append(shards, s.config.Catalog.ShardsIn(lane.ID)...)
+		shards = append(shards, s.config.Catalog.Lanes.ShardsIn(lane.ID)...)
 	}
 	shards = slices.DeleteFunc(shards, func(sh *shard.Shard) bool { return !sh.Stream().Config.Durable })
 	ctx, cancel := context.WithTimeout(ctx, tornSearchTimeout)

@@ -33,7 +33,7 @@ func TestRunningResponseEndsWhenItsKeyIsRemoved(t *testing.T) {
 	}
 	defer response.Body.Close()
 	remove := rbac.Change{Key: &rbac.APIKey{Name: "ops"}, Remove: true}
-	if _, err := f.catalog.ChangeAccess(t.Context(), rootIdentity, "default", remove); err != nil {
+	if _, err := f.catalog.Access.Change(t.Context(), rootIdentity, "default", remove); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := io.Copy(io.Discard, response.Body); response.StatusCode != 200 || err != io.ErrUnexpectedEOF {

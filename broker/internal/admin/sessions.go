@@ -148,7 +148,7 @@ func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error 
 	}
 	var until time.Time
 	if session.Kind != auth.KindProviderToken {
-		s.config.Catalog.ViewAccess(session.Tenant, func(t *rbac.Tenant) { until = session.ExpiresAt(t) })
+		until = session.ExpiresAt(s.config.Catalog.Access.Tenant(session.Tenant))
 	}
 	err := errSignedOut
 	if until.IsZero() || now.Before(until) {
@@ -201,13 +201,11 @@ func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
 	}
 	if err != nil {
 		response.Error = err.Error()
-		s.config.Catalog.ViewAccess(name("tenant"), func(t *rbac.Tenant) {
-			for _, issuer := range issuersOf(t, nil) {
-				if issuer.ConsoleOAuthClient.ClientID != "" {
-					response.Issuers = append(response.Issuers, issuer.URL)
-				}
+		for _, issuer := range issuersOf(s.config.Catalog.Access.Tenant(name("tenant")), nil) {
+			if issuer.ConsoleOAuthClient.ClientID != "" {
+				response.Issuers = append(response.Issuers, issuer.URL)
 			}
-		})
+		}
 	} else {
 		response.SignedIn, response.Principal = true, caller.Principal
 		response.Tenant = name("tenant")
@@ -267,7 +265,7 @@ func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth
 	http.SetCookie(w, cookie)
 	event := s.newAuditEvent(r, "sign_in")
 	event.Tenant = session.Tenant
-	s.config.Catalog.AuditRateLimited(event)
+	s.config.Catalog.Audit.RecordRateLimited(event)
 	return jsonObject{"proof": proof}, nil
 }
 
@@ -306,7 +304,7 @@ func (s *Server) codeFlowHandler(
 			Code:         body.Code,
 			PKCEVerifier: body.PKCEVerifier,
 		}
-		s.config.Catalog.ViewAccess(tenant, func(t *rbac.Tenant) { flow.Issuer = t.Issuers[body.Issuer] })
+		flow.Issuer = s.config.Catalog.Access.Tenant(tenant).Issuers[body.Issuer]
 		if flow.Issuer.ConsoleOAuthClient.ClientID == "" {
 			writeFailure(w, fmt.Errorf("issuer %w: %.200q; an administrator can add it: felix issuer add --console-client-id",
 				rbac.ErrNotFound, body.Issuer))

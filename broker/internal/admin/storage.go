@@ -45,7 +45,7 @@ func (s *Server) compactStorage(w http.ResponseWriter, r *http.Request) {
 			writeInvalid(w, "the parameter stream is missing or empty; name a stream, or omit all parameters")
 			return
 		}
-		stream, err := s.config.Catalog.Stream(tenant, namespace, name)
+		stream, err := s.config.Catalog.Streams.Get(tenant, namespace, name)
 		if err != nil {
 			writeFailure(w, err)
 			return

@@ -25,7 +25,7 @@ func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
 	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
 	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
-		return s.config.Catalog.Streams(r.PathValue("tenant"), r.PathValue("namespace"), p)
+		return s.config.Catalog.Streams.List(r.PathValue("tenant"), r.PathValue("namespace"), p)
 	}, func(stream *shard.Stream) api.Stream {
 		response := s.streamWithStatsJSON(ctx, stream)
 		response.ShardContents = nil
@@ -89,7 +89,7 @@ func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	patch.Target = current
-	stream, err := s.config.Catalog.PatchStream(r.Context(), tenant, namespace, name, patch)
+	stream, err := s.config.Catalog.Streams.Patch(r.Context(), tenant, namespace, name, patch)
 	if err == nil && patch.Shards != nil {
 		err = s.config.Service.ExtendGroups(r.Context(), stream, "")
 	}

@@ -20,7 +20,7 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 	q.TenantID, q.Namespace, q.Stream = r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
 	var err error
 	if q.Stream != "" {
-		_, err = s.config.Catalog.Stream(q.TenantID, q.Namespace, q.Stream)
+		_, err = s.config.Catalog.Streams.Get(q.TenantID, q.Namespace, q.Stream)
 	} else {
 		_, err = s.config.Catalog.Namespace(q.TenantID, q.Namespace)
 	}

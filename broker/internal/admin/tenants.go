@@ -5,7 +5,6 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
-	"felix/broker/rbac"
 )
 
 func (s *Server) listTenants(w http.ResponseWriter, r *http.Request) {
@@ -27,8 +26,7 @@ func (s *Server) getTenant(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) deleteTenant(w http.ResponseWriter, r *http.Request) {
-	var err error
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { err = t.AuthorizeDeletion(callerOf(r).grants) })
+	err := s.config.Catalog.Access.Tenant(r.PathValue("tenant")).AuthorizeDeletion(callerOf(r).grants)
 	if err == nil {
 		err = s.config.Catalog.DeleteTenant(r.Context(), r.PathValue("tenant"))
 	}

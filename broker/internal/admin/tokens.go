@@ -47,7 +47,7 @@ func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, 
 		defer cancel()
 		tokens, err := issue(r.WithContext(ctx), body)
 		if err == nil {
-			s.config.Catalog.AuditRateLimited(s.newAuditEvent(r, "issue_token"))
+			s.config.Catalog.Audit.RecordRateLimited(s.newAuditEvent(r, "issue_token"))
 		}
 		writeResult(w, tokens, err)
 	}
@@ -83,22 +83,21 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 		var tokens *api.Tokens
 		var chain *auth.RefreshChain
 		var first auth.RefreshToken
-		s.config.Catalog.ViewAccess(id.Tenant, func(t *rbac.Tenant) {
-			// Check the credential again, because the new token carries the tenant's current revision.
-			err = credentials.CheckNotRevoked(t)
-			switch {
-			case err != nil:
-			case !mayHaveToken(t, id, body.Audience):
-				err = noPermissionsError(credentials, id.Scope != nil)
-			case credentials.Kind == auth.KindAPIKey:
-				tokens, err = s.issueToken(t, id, body.Audience, now, credentials.ExpiresAt(t))
-			default:
-				var random [64]byte
-				rand.Read(random[:])
-				chain, first = auth.NewRefreshChain(t, id, body.Audience, slots, random, now)
-				tokens, err = s.issueToken(t, chain.Identity, body.Audience, now, chain.Expires)
-			}
-		})
+		t := s.config.Catalog.Access.Tenant(id.Tenant)
+		// Check the credential again, because the new token carries the tenant's current revision.
+		err = credentials.CheckNotRevoked(t)
+		switch {
+		case err != nil:
+		case !mayHaveToken(t, id, body.Audience):
+			err = noPermissionsError(credentials, id.Scope != nil)
+		case credentials.Kind == auth.KindAPIKey:
+			tokens, err = s.issueToken(t, id, body.Audience, now, credentials.ExpiresAt(t))
+		default:
+			var random [64]byte
+			rand.Read(random[:])
+			chain, first = auth.NewRefreshChain(t, id, body.Audience, slots, random, now)
+			tokens, err = s.issueToken(t, chain.Identity, body.Audience, now, chain.Expires)
+		}
 		if err != nil || chain == nil {
 			return tokens, err
 		}
@@ -190,7 +189,7 @@ func (s *Server) issueToken(
 // revokes the whole chain.
 func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.Tokens, error) {
 	token, err := auth.ParseRefreshToken(body.RefreshToken)
-	if err != nil || !s.config.Catalog.HasAccessControl() {
+	if err != nil || !s.config.Catalog.Access.IsConfigured() {
 		return nil, auth.ErrInvalidRefreshToken
 	}
 	// Retry until the request times out. A retry means that a concurrent request has used the token.
@@ -202,16 +201,15 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 		var tokens *api.Tokens
 		var next auth.RefreshToken
 		now, audience := s.config.Now(), cmp.Or(body.Audience, chain.Audience)
-		s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) {
-			next, err = chain.Rotate(t, token, []byte(rand.Text()), now)
-			switch {
-			case err != nil:
-			case chain.Audience != "" && audience != chain.Audience || !mayHaveToken(t, chain.Identity, audience):
-				err = auth.ErrInvalidRefreshToken
-			default:
-				tokens, err = s.issueToken(t, chain.Identity, audience, now, chain.Expires)
-			}
-		})
+		t := s.config.Catalog.Access.Tenant(r.PathValue("tenant"))
+		next, err = chain.Rotate(t, token, []byte(rand.Text()), now)
+		switch {
+		case err != nil:
+		case chain.Audience != "" && audience != chain.Audience || !mayHaveToken(t, chain.Identity, audience):
+			err = auth.ErrInvalidRefreshToken
+		default:
+			tokens, err = s.issueToken(t, chain.Identity, audience, now, chain.Expires)
+		}
 		if err != nil && err != auth.ErrRefreshTokenReplayed {
 			return nil, err
 		}
@@ -272,9 +270,9 @@ func (s *Server) revokeRefreshChain(r *http.Request, c *auth.RefreshChain, token
 		// The margin keeps a broker whose clock is ahead from forgetting a chain that other brokers still accept.
 		replay.RevokedUntilUnix = max(replay.RevokedUntilUnix, c.Expires.Add(auth.TokenLifetime).Unix())
 	}
-	_, err := s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{TokenReplay: replay})
+	_, err := s.config.Catalog.Access.Change(ctx, rootIdentity, c.Tenant, rbac.Change{TokenReplay: replay})
 	if errors.As(err, new(*rbac.LimitError)) {
-		_, err = s.config.Catalog.ChangeAccess(ctx, rootIdentity, c.Tenant, rbac.Change{DenySubject: c.Principal})
+		_, err = s.config.Catalog.Access.Change(ctx, rootIdentity, c.Tenant, rbac.Change{DenySubject: c.Principal})
 	}
 	return err
 }

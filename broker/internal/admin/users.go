@@ -37,8 +37,7 @@ func (s *Server) setUser(w http.ResponseWriter, r *http.Request) {
 	if err == nil {
 		_, err = s.applyRBACChange(r, rbac.Change{User: &user})
 	}
-	var response api.User
-	s.config.Catalog.ViewAccess(r.PathValue("tenant"), func(t *rbac.Tenant) { response = userJSON(t, body.Name) })
+	response := userJSON(s.config.Catalog.Access.Tenant(r.PathValue("tenant")), body.Name)
 	writeResult(w, response, err)
 }
 

@@ -9,7 +9,10 @@ import (
 	"felix/broker/rbac"
 )
 
-// maxUnlockedChecks is how often ChangeAccess checks a change without holding the catalog's mutex.
+// Access reads and changes the permissions, credentials and stored quotas of tenants.
+type Access struct{ catalog *Catalog }
+
+// maxUnlockedChecks is how often Access.Change checks a change without holding the catalog's mutex.
 // If the permissions change after each of these checks, it checks the change once more under the
 // mutex, so that a tenant cannot prevent a revocation by changing its rules all the time.
 const maxUnlockedChecks = 3
@@ -25,33 +28,35 @@ type accessCheck struct {
 	err                  error
 }
 
-// ChangeAccess changes a tenant's permissions, credentials or quota, if caller is authorized to
+// Change changes a tenant's permissions, credentials or quota, if caller is authorized to
 // make the change. It returns the revision of the change, or 0 if the tenant was already in the
 // requested state. A rejected change yields an error that wraps an error of package rbac, or a
 // *LimitError.
 //
 // The change is checked without a lock that other tenants need. A change that is rejected or has no
 // effect therefore never waits for their commands. A revocation goes ahead of waiting commands.
-func (c *Catalog) ChangeAccess(
+func (a *Access) Change(
 	ctx context.Context, caller rbac.Identity, tenant string, change rbac.Change,
 ) (revision uint64, err error) {
 	// Only an operator can change a quota, and must be able to do so for a tenant that is at its rate.
 	if change.Quota == nil && !caller.Root {
-		if err := c.admitChange(ctx, tenant, estimateAccessChangeBytes(&change), change.IsRevocation()); err != nil {
+		sizeBytes := estimateAccessChangeBytes(&change)
+		if err := a.catalog.Quotas.admitChange(ctx, tenant, sizeBytes, change.IsRevocation()); err != nil {
 			return 0, err
 		}
 	}
-	revision, err = c.changeAccess(ctx, caller, tenant, change)
+	revision, err = a.change(ctx, caller, tenant, change)
 	if errors.As(err, new(*LimitError)) {
-		c.cfg.Tenants.Tenant(tenant).RecordHit(quota.AccessControl)
+		a.catalog.cfg.Tenants.Tenant(tenant).RecordHit(quota.AccessControl)
 	}
 	return revision, err
 }
 
-// changeAccess implements ChangeAccess for a change that the tenant's rate has admitted.
-func (c *Catalog) changeAccess(
+// change implements Change for a change that the tenant's rate has admitted.
+func (a *Access) change(
 	ctx context.Context, caller rbac.Identity, tenant string, change rbac.Change,
 ) (revision uint64, err error) {
+	c := a.catalog
 	if err := c.RequireQuorum(ctx); err != nil {
 		return 0, err
 	}
@@ -72,11 +77,11 @@ func (c *Catalog) changeAccess(
 	defer release()
 	ctx = context.WithValue(ctx, commandOwnerContextKey{}, owner)
 	for attempt := 1; ; attempt++ {
-		check := c.checkAccessChange(c.access(tenant), c.access(caller.Tenant), caller, &change)
+		check := a.check(a.Tenant(tenant), a.Tenant(caller.Tenant), caller, &change)
 		if check.alreadyApplied || check.err != nil {
 			return 0, check.err
 		}
-		c.measureAccessStates(t, &change)
+		a.measureStates(t, &change)
 		revision, err = c.execute(ctx, func() (*entry, error) {
 			if _, err := c.state.findTenant(tenant); err != nil {
 				return nil, err
@@ -86,7 +91,7 @@ func (c *Catalog) changeAccess(
 				if attempt < maxUnlockedChecks {
 					return nil, errCheckOutdated
 				}
-				check = c.checkAccessChange(target, callerTenant, caller, &change)
+				check = a.check(target, callerTenant, caller, &change)
 			}
 			if check.alreadyApplied || check.err != nil {
 				return nil, check.err
@@ -99,8 +104,8 @@ func (c *Catalog) changeAccess(
 	}
 }
 
-// checkAccessChange authorizes and validates a change to target. It needs no lock.
-func (c *Catalog) checkAccessChange(
+// check authorizes and validates a change to target. It needs no lock.
+func (a *Access) check(
 	target, callerTenant *rbac.Tenant, caller rbac.Identity, change *rbac.Change,
 ) accessCheck {
 	check := accessCheck{target: target, callerTenant: callerTenant}
@@ -111,27 +116,28 @@ func (c *Catalog) checkAccessChange(
 		return check
 	}
 	var nowUnix int64
-	if now := c.cfg.Entropy.NowMicros; now != nil {
+	if now := a.catalog.cfg.Entropy.NowMicros; now != nil {
 		nowUnix = now() / 1e6
 	}
 	check.alreadyApplied, check.err = target.CheckChange(callerTenant.Grants(caller), change, nowUnix)
 	return check
 }
 
-// ViewAccess calls view with an immutable snapshot of a tenant's access state, which is empty if the
-// tenant does not exist. No lock is held during the call. ViewAccess may wait while an entry is
-// applied in memory, but never waits for the disk.
-func (c *Catalog) ViewAccess(tenant string, view func(*rbac.Tenant)) { view(c.access(tenant)) }
-
-// access returns the current snapshot of a tenant's access state.
-func (c *Catalog) access(tenant string) *rbac.Tenant {
+// Tenant returns an immutable snapshot of a tenant's access state, which is empty if the tenant does not exist. It may
+// wait while an entry is applied in memory, but never waits for the disk.
+func (a *Access) Tenant(tenant string) *rbac.Tenant {
+	c := a.catalog
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
 	return c.state.tenantAccess(tenant)
 }
 
+// View passes the result of Tenant to view. It has the signature that auth.NewSessions needs.
+func (a *Access) View(tenant string, view func(*rbac.Tenant)) { view(a.Tenant(tenant)) }
+
 // Issuers returns the token issuers (identity providers) of all tenants, in no particular order.
-func (c *Catalog) Issuers() (all []rbac.Issuer) {
+func (a *Access) Issuers() (all []rbac.Issuer) {
+	c := a.catalog
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
 	for _, t := range c.state.tenants.byName {
@@ -146,8 +152,9 @@ func (c *Catalog) Issuers() (all []rbac.Issuer) {
 	return all
 }
 
-// HasAccessControl reports whether access control was ever configured; see State.HasAccessControl.
-func (c *Catalog) HasAccessControl() bool {
+// IsConfigured reports whether access control was ever configured; see State.HasAccessControl.
+func (a *Access) IsConfigured() bool {
+	c := a.catalog
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
 	return c.state.HasAccessControl()

@@ -15,10 +15,8 @@ import (
 
 // accessJSON returns a tenant's access state as JSON.
 func accessJSON(c *Catalog, tenant string) (text string) {
-	c.ViewAccess(tenant, func(t *rbac.Tenant) {
-		b, err := json.Marshal(t)
-		text = fmt.Sprint(string(b), err)
-	})
+	b, err := json.Marshal(c.Access.Tenant(tenant))
+	text = fmt.Sprint(string(b), err)
 	return text
 }
 
@@ -30,7 +28,7 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	f.start(cfg)
 	root, admin := rbac.Identity{Root: true}, rbac.Identity{Tenant: "t", Principal: "key:a"}
 	change := func(by rbac.Identity, tenant string, c rbac.Change) error {
-		_, err := f.ChangeAccess(ctx, by, tenant, c)
+		_, err := f.Access.Change(ctx, by, tenant, c)
 		return err
 	}
 	must := func(err error) {
@@ -45,12 +43,12 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	if err := change(root, "t", key("a")); !errors.Is(err, ErrNotFound) {
 		t.Errorf("missing tenant: %v", err)
 	}
-	_, err := f.EnsureStream(ctx, "t", "n", "first use") // invalid name
+	_, err := f.Streams.Ensure(ctx, "t", "n", "first use") // invalid name
 	if err == nil {
 		t.Fatal("no error")
 	}
 	// auto-creates the tenant; the access changes below make it permanent
-	_, err = f.EnsureStream(ctx, "t", "n", "s")
+	_, err = f.Streams.Ensure(ctx, "t", "n", "s")
 	must(err)
 	_, _, err = f.CreateTenant(ctx, "u", "")
 	must(err)

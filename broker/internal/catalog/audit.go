@@ -28,7 +28,7 @@ import (
 // so a full or failed lane never delays a change. Events that do not belong to a catalog change
 // exist only in memory until they are flushed.
 //
-//	entry.Audit, Audit, AuditRateLimited -> auditBuffer -> FlushAudit -> audit stream -> ReadAudit
+//	entry.Audit, Record, RecordRateLimited -> auditBuffer -> Flush -> audit stream -> Read
 //
 // Invariant: revisions never decrease along the audit stream. At startup, the stream's last event
 // therefore shows which journaled events have already been flushed.
@@ -47,9 +47,9 @@ const (
 	// auditBatchBytes is the approximate size of one append to the audit stream.
 	auditBatchBytes = 128 << 10
 	// maxAuditEventsPerKeyPerMinute is how many events with the same rateLimitKey are recorded in a
-	// minute. AuditRateLimited only counts further events.
+	// minute. RecordRateLimited only counts further events.
 	maxAuditEventsPerKeyPerMinute = 10
-	// maxAuditRateLimitKeys limits how many keys AuditRateLimited counts separately. Beyond it, or
+	// maxAuditRateLimitKeys limits how many keys RecordRateLimited counts separately. Beyond it, or
 	// once an owner has as many keys as are still free, the owner's events with new keys are counted
 	// together, by action. See rateLimitOwner.
 	maxAuditRateLimitKeys = 1024
@@ -62,6 +62,9 @@ const (
 var auditStreamConfig = model.StreamConfig{
 	Name: "audit", Retention: model.Retention{MaxAge: auditMaxAge, MaxSizeBytes: auditMaxBytes},
 }
+
+// An AuditTrail records audit events, flushes them to the audit stream, and reads them.
+type AuditTrail struct{ catalog *Catalog }
 
 // An Actor records who made an audited request, when, and from which network address.
 type Actor struct {
@@ -110,7 +113,9 @@ func withoutActor(ctx context.Context) context.Context {
 	return context.WithValue(ctx, actorContextKey{}, nil)
 }
 
-func (c *Catalog) auditEnabled() bool { return c.cfg.AuditEnabled != nil && c.cfg.AuditEnabled() }
+func (a *AuditTrail) isEnabled() bool {
+	return a.catalog.cfg.AuditEnabled != nil && a.catalog.cfg.AuditEnabled()
+}
 
 // newAuditEvent returns the audit event for e. It must be called before e is applied, because it
 // reads the previous settings.
@@ -233,7 +238,7 @@ func newAuditBuffer() *auditBuffer {
 	}
 }
 
-// A rateLimitKey identifies the events that AuditRateLimited counts together.
+// A rateLimitKey identifies the events that RecordRateLimited counts together.
 type rateLimitKey struct{ owner, tenant, principal, principalTenant, action, object string }
 
 // A rateWindow counts the events with one rateLimitKey during one minute.
@@ -350,20 +355,21 @@ func (t *auditBuffer) discardFlushed(auditStream *stream, revision uint64) {
 	}
 }
 
-// Audit records an event that is not a catalog change, if auditing is enabled. It never waits for
-// the disk, so a crash before the next FlushAudit loses the event.
-func (c *Catalog) Audit(v AuditEvent) {
-	if c.auditEnabled() {
-		c.state.audit.add(v, false)
+// Record records an event that is not a catalog change, if auditing is enabled. It never waits for
+// the disk, so a crash before the next Flush loses the event.
+func (a *AuditTrail) Record(v AuditEvent) {
+	if a.isEnabled() {
+		a.catalog.state.audit.add(v, false)
 	}
 }
 
-// AuditRateLimited is like Audit, for events that clients can trigger at any rate, such as rejected
+// RecordRateLimited is like Record, for events that clients can trigger at any rate, such as rejected
 // requests. It records at most 10 events per minute for each combination of tenant, principal,
 // action and object. The object is ignored for rejections. Further events are only counted; see
 // SummarizeSuppressedEvents.
-func (c *Catalog) AuditRateLimited(v AuditEvent) {
-	if !c.auditEnabled() {
+func (a *AuditTrail) RecordRateLimited(v AuditEvent) {
+	c := a.catalog
+	if !a.isEnabled() {
 		return
 	}
 	c.stateMu.RLock()
@@ -414,11 +420,11 @@ func (st *State) rateLimitOwner(v *AuditEvent) string {
 	return v.Tenant
 }
 
-// SummarizeSuppressedEvents closes the one-minute windows of AuditRateLimited that have ended by
+// SummarizeSuppressedEvents closes the one-minute windows of RecordRateLimited that have ended by
 // now. For each window that suppressed events, it records one event with their number in
 // SuppressedCount.
-func (c *Catalog) SummarizeSuppressedEvents(now time.Time) {
-	t := c.state.audit
+func (a *AuditTrail) SummarizeSuppressedEvents(now time.Time) {
+	t := a.catalog.state.audit
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for key, r := range t.rateWindows {
@@ -438,19 +444,19 @@ func (c *Catalog) SummarizeSuppressedEvents(now time.Time) {
 	}
 }
 
-// AuditBacklog returns the number of audit events that are waiting to be flushed, and the number
+// Backlog returns the number of audit events that are waiting to be flushed, and the number
 // that were dropped because the buffer was full.
-func (c *Catalog) AuditBacklog() (pending int, dropped uint64) {
-	t := c.state.audit
+func (a *AuditTrail) Backlog() (pending int, dropped uint64) {
+	t := a.catalog.state.audit
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return len(t.pending), t.droppedEvents
 }
 
-// FlushAudit appends the pending audit events to the audit stream and blocks until they are
+// Flush appends the pending audit events to the audit stream and blocks until they are
 // durable. After an error, the unflushed events stay pending for the next call.
-func (c *Catalog) FlushAudit(ctx context.Context) error {
-	t := c.state.audit
+func (a *AuditTrail) Flush(ctx context.Context) error {
+	t := a.catalog.state.audit
 	select {
 	case t.flushLock <- struct{}{}:
 		defer func() { <-t.flushLock }()
@@ -459,20 +465,20 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 	}
 	for {
 		if t.appendDone == nil {
-			if pending, _ := c.AuditBacklog(); pending == 0 {
-				return c.replicateAuditFlushProgress(ctx)
+			if pending, _ := a.Backlog(); pending == 0 {
+				return a.replicateFlushProgress(ctx)
 			}
-			shard, err := c.InternalShard(ctx, auditStreamConfig)
+			shard, err := a.catalog.InternalShard(ctx, auditStreamConfig)
 			if err != nil {
 				return err
 			}
 			// Every node has the journaled events, so only the node that serves the shard flushes
 			// them.
-			a := t.nextBatch(shard.ServedLocally())
-			if a.RecordCount == 0 {
-				return c.replicateAuditFlushProgress(ctx)
+			batch := t.nextBatch(shard.ServedLocally())
+			if batch.RecordCount == 0 {
+				return a.replicateFlushProgress(ctx)
 			}
-			done, err := shard.AppendOffCore(a)
+			done, err := shard.AppendOffCore(batch)
 			if err != nil {
 				return err
 			}
@@ -498,10 +504,11 @@ func (c *Catalog) FlushAudit(ctx context.Context) error {
 	}
 }
 
-// replicateAuditFlushProgress records in the cluster layout how far this node has flushed the
+// replicateFlushProgress records in the cluster layout how far this node has flushed the
 // journaled events, so that the other nodes can discard them. It does nothing on a standalone
 // broker.
-func (c *Catalog) replicateAuditFlushProgress(ctx context.Context) error {
+func (a *AuditTrail) replicateFlushProgress(ctx context.Context) error {
+	c := a.catalog
 	step := &placement.Step{Layout: placement.Layout{AuditedRevision: c.state.audit.flushedRevision}}
 	if l := c.Layout(); l == nil || l.AuditedRevision >= step.AuditedRevision {
 		return nil
@@ -530,15 +537,16 @@ func (t *auditBuffer) nextBatch(includeJournaled bool) *shard.Append {
 	return a
 }
 
-// ReadAudit returns one page of the audit events whose time is not earlier than startTime, oldest
+// Read returns one page of the audit events whose time is not earlier than startTime, oldest
 // first. If tenant is not empty, it returns only that tenant's events, and omits the events of a
 // deleted tenant of the same name.
 //
 // next is the cursor of the following page, or "" at the end. An empty page does not mean the end.
-// ReadAudit blocks on the disk, and until ctx ends on the leader of the audit stream.
-func (c *Catalog) ReadAudit(
+// Read blocks on the disk, and until ctx ends on the leader of the audit stream.
+func (a *AuditTrail) Read(
 	ctx context.Context, tenant string, startTime time.Time, p Page,
 ) (events []AuditEvent, next string, err error) {
+	c := a.catalog
 	var current Tenant
 	if tenant != "" {
 		current, err = c.Tenant(tenant)

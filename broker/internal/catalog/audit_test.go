@@ -18,10 +18,10 @@ func startAuditedFixture(t *testing.T) (*fixture, Config) {
 // auditActions flushes the pending events and returns the actions that are visible to tenant.
 func (f *fixture) auditActions(tenant string) string {
 	f.t.Helper()
-	check(f.t, "flush", f.FlushAudit(f.t.Context()), nil)
+	check(f.t, "flush", f.Audit.Flush(f.t.Context()), nil)
 	var actions []string
 	for p, more := (Page{Limit: 3}), true; more; more = p.After != "" {
-		events, next, err := f.ReadAudit(context.Background(), tenant, time.Time{}, p)
+		events, next, err := f.Audit.Read(context.Background(), tenant, time.Time{}, p)
 		check(f.t, "read", err, nil)
 		for _, v := range events {
 			actions = append(actions, strings.TrimSuffix(fmt.Sprintf("%s*%d", v.Action, v.SuppressedCount), "*0"))
@@ -47,9 +47,9 @@ func TestEachChangeIsAuditedOnce(t *testing.T) {
 	want := "create_tenant create_namespace create_stream"
 	for i, compacted := range []bool{false, true, false} {
 		restart(compacted)
-		f.Audit(AuditEvent{Tenant: "t", Action: "note"})
+		f.Audit.Record(AuditEvent{Tenant: "t", Action: "note"})
 		check(t, "trail", f.auditActions("t"), want+" note")
-		_, err := f.PatchStream(ctx, "t", "n", "s", Patch{Retention: &model.Retention{MaxSizeBytes: int64(i + 1)}})
+		_, err := f.Streams.Patch(ctx, "t", "n", "s", Patch{Retention: &model.Retention{MaxSizeBytes: int64(i + 1)}})
 		check(t, "patch", err, nil)
 		want += " note patch_stream"
 	}
@@ -58,24 +58,24 @@ func TestEachChangeIsAuditedOnce(t *testing.T) {
 	check(t, "recreated tenant", f.auditActions("t"), "create_tenant")
 	check(t, "the cluster", f.auditActions(""), want+" delete_tenant create_tenant")
 	check(t, "streams", f.Counts().Streams, 0)
-	check(t, "by its name", f.Resolve([]byte(internalTenant), []byte(internalTenant), []byte("audit")), nil)
+	check(t, "by its name", f.Streams.Resolve([]byte(internalTenant), []byte(internalTenant), []byte("audit")), nil)
 }
 
 func TestSuppressedEventsAreCounted(t *testing.T) {
 	f, _ := startAuditedFixture(t)
 	now := time.Unix(100, 0)
 	for i := range 25 {
-		f.AuditRateLimited(AuditEvent{Actor: Actor{Time: now}, Tenant: fmt.Sprint("made-up-", i), Action: "a"})
+		f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Time: now}, Tenant: fmt.Sprint("made-up-", i), Action: "a"})
 	}
-	f.SummarizeSuppressedEvents(now.Add(time.Minute - 1))
-	f.AuditRateLimited(AuditEvent{Actor: Actor{Time: now}, Action: "b"})
-	f.SummarizeSuppressedEvents(now.Add(time.Minute))
+	f.Audit.SummarizeSuppressedEvents(now.Add(time.Minute - 1))
+	f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Time: now}, Action: "b"})
+	f.Audit.SummarizeSuppressedEvents(now.Add(time.Minute))
 	check(t, "trail", f.auditActions(""), strings.Repeat("a ", 10)+"b a*15")
 
 	for range maxPendingAuditEvents {
-		f.Audit(AuditEvent{})
+		f.Audit.Record(AuditEvent{})
 	}
 	f.CreateTenant(WithActor(t.Context(), Actor{}), "t", "")
-	waiting, lost := f.AuditBacklog()
+	waiting, lost := f.Audit.Backlog()
 	check(t, "backlog after a flood and a change", [2]int{waiting, int(lost)}, [2]int{maxPendingAuditEvents/2 + 1, maxPendingAuditEvents / 2})
 }

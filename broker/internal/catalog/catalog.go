@@ -4,9 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"hash/maphash"
 	"maps"
-	"math/bits"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -49,7 +47,7 @@ type Config struct {
 	// Entropy supplies the values that distinguish a stream or cache from earlier ones with the
 	// same name.
 	Entropy Entropy
-	// AutoCreate allows EnsureStream to create a missing tenant, namespace and stream on first use.
+	// AutoCreate allows Directory.Ensure to create a missing tenant, namespace and stream on first use.
 	AutoCreate bool
 	// AutoCreateShards is the shard count of auto-created streams, at most model.MaxNarrowShards. Zero
 	// means 1.
@@ -69,7 +67,7 @@ type Config struct {
 	// auditing while it runs without access control. Nil disables auditing.
 	AuditEnabled func() bool
 	// MaxAutoCreatedStreams limits the number of auto-created streams that have not been created
-	// explicitly since. At the limit, EnsureStream returns a *LimitError. Zero means 1,024.
+	// explicitly since. At the limit, Directory.Ensure returns a *LimitError. Zero means 1,024.
 	MaxAutoCreatedStreams int
 	// MaxTenants, MaxNamespaces, MaxStreams and MaxTotalShards limit the size of the whole catalog.
 	// A command that would exceed a limit returns a *LimitError. Zero means 4,096, 16,384, 65,536
@@ -80,17 +78,21 @@ type Config struct {
 // A Catalog holds a broker's metadata (its State) and keeps the shards of its streams open. It is
 // safe for concurrent use. Methods that take a context may block and must not be called on an event
 // loop.
+//
+// The Catalog itself executes and replicates commands, and creates tenants, namespaces and streams. Each other subject
+// has a part, which shares the Catalog's locks and its rules for concurrent use.
 type Catalog struct {
-	*sharedState
-	kind model.Kind // KindCache if the stream methods operate on caches; see Caches
-}
+	Streams, Caches Directory
+	Access          Access
+	Audit           AuditTrail
+	Bucket          BucketOwnership
+	Journal         JournalWriter
+	Lanes           Lanes
+	Moves           Moves
+	Quotas          Quotas
+	// Freshness reports whether requests may rely on this catalog. Package cluster runs it.
+	Freshness Freshness
 
-// Caches returns a view of the same catalog in which the stream methods (Stream, Streams, Resolve
-// and so on) operate on caches instead of streams.
-func (c *Catalog) Caches() *Catalog { return &Catalog{c.sharedState, model.KindCache} }
-
-// sharedState holds the data that a Catalog shares with its Caches view.
-type sharedState struct {
 	// OrphanShards lists the shards that New found in the lanes but that belong to no known stream.
 	// RecoveryWarnings holds messages for the operator from the recovery of the lanes.
 	OrphanShards     []shard.OrphanShard
@@ -98,17 +100,9 @@ type sharedState struct {
 	// RecoveryErr is the error of Config.RecoveryProgress. If it is set, the catalog must not be used.
 	RecoveryErr error
 
-	// Freshness reports whether requests may rely on this catalog. Package cluster runs it.
-	Freshness Freshness
-
-	cfg          Config
-	nameHashSeed maphash.Seed
-	version      atomic.Pointer[compat.State] // a copy of state.version
-
-	// streamsByNameHash is the lock-free index for Resolve. It maps the hash of a stream's full
-	// name to all streams with that hash. A stored slice is never modified, only replaced. Writers
-	// hold mu.
-	streamsByNameHash *xsync.MapOf[uint64, []*shard.Stream]
+	cfg     Config
+	names   nameIndex                    // writers hold mu
+	version atomic.Pointer[compat.State] // a copy of state.version
 
 	// commandTurns admits one command at a time to mu. Tenants take turns, and revocations go first.
 	// In a cluster, the command keeps its turn until its proposal has been applied.
@@ -122,26 +116,16 @@ type sharedState struct {
 	mu    sync.Mutex
 	state *State
 	// stateMu is locked, after mu, while an entry is applied to state. Readers that must not wait for
-	// the disk, such as ViewAccess, lock only stateMu.
+	// the disk, such as Access.Tenant, lock only stateMu.
 	stateMu sync.RWMutex
-	quotas  map[string]*tenantQuota // by tenant name; guarded by stateMu
 	// deletedStreamsPruneThreshold is the size of state.deletedStreams above which
 	// pruneDeletedStreams runs next.
 	deletedStreamsPruneThreshold int
-	// isCompacting is set while the journal is compacted. appendedSinceSnapshot then holds the entries
-	// that the compaction's snapshot lacks. mu guards both.
-	isCompacting          bool
-	appendedSinceSnapshot [][]byte
-	recordings            []*Recording // guarded by mu
+	recordings                   []*Recording // guarded by mu
 
 	// descriptionMu serializes storeStreamDescription, so that an older description of a stream cannot
 	// overwrite a newer one. It is locked before listingMu.
 	descriptionMu sync.Mutex
-
-	movesChanged chan struct{} // capacity 1; see MovesChanged
-
-	bucketView    atomic.Pointer[bucketView]
-	bucketChanged chan struct{} // capacity 1; see BucketChanged
 
 	streamChanges streamChangeSignals // see StreamsChanged
 
@@ -165,10 +149,16 @@ func New(cfg Config) *Catalog {
 	cfg.MaxNamespaces = cmp.Or(cfg.MaxNamespaces, defaultMaxNamespaces)
 	cfg.MaxStreams = cmp.Or(cfg.MaxStreams, defaultMaxStreams)
 	cfg.MaxTotalShards = cmp.Or(cfg.MaxTotalShards, defaultMaxTotalShards)
-	// The random seed affects only the in-memory name index, so it does not make the state
-	// nondeterministic.
-	c := &Catalog{sharedState: &sharedState{cfg: cfg, state: cfg.State, nameHashSeed: maphash.MakeSeed()}}
-	c.streamsByNameHash = xsync.NewMapOf[uint64, []*shard.Stream]()
+	c := &Catalog{cfg: cfg, state: cfg.State, names: newNameIndex()}
+	c.Streams = Directory{catalog: c, kind: model.KindStream}
+	c.Caches = Directory{catalog: c, kind: model.KindCache}
+	c.Access = Access{catalog: c}
+	c.Audit = AuditTrail{catalog: c}
+	c.Bucket = BucketOwnership{catalog: c, changed: make(chan struct{}, 1)}
+	c.Journal = JournalWriter{catalog: c}
+	c.Lanes = Lanes{catalog: c}
+	c.Moves = Moves{catalog: c, changed: make(chan struct{}, 1)}
+	c.Quotas = Quotas{catalog: c, byTenant: make(map[string]*tenantQuota)}
 	c.streamsByID = xsync.NewMapOf[uint64, *shard.Stream]()
 	c.commandTurns = fair.NewSemaphore(fair.Limits{Slots: 1})
 	if c.state == nil {
@@ -178,16 +168,14 @@ func New(cfg Config) *Catalog {
 		c.cfg.Build = ThisBuild()
 	}
 	c.version.Store(new(c.state.version))
-	c.bucketChanged = make(chan struct{}, 1)
-	c.publishBucketView()
+	c.Bucket.publish()
 	c.publishRetentionPause()
 	c.state.accessIsShared = true
 	c.state.moves.unannounced = nil // the shards are opened with the results of these moves
-	c.movesChanged = make(chan struct{}, 1)
 	if cfg.Tenants == nil {
 		c.cfg.Tenants = quota.NewTable(0)
 	}
-	c.initQuotas()
+	c.Quotas.init()
 	if c.state.layout == nil {
 		c.state.renewInMemoryOrigins(cfg.Entropy)
 	}
@@ -254,7 +242,7 @@ func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), onAp
 	if err == nil && onApplied != nil {
 		onApplied()
 	}
-	compactionDue := c.isCompactionDue()
+	compactionDue := c.Journal.isCompactionDue()
 	c.mu.Unlock()
 	endTurn()
 	if e == nil || err != nil {
@@ -262,7 +250,7 @@ func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), onAp
 	}
 	err = c.afterApply(ctx, e, deleted)
 	if compactionDue {
-		c.CompactJournal()
+		c.Journal.Compact()
 	}
 	return e.Revision, err
 }
@@ -291,14 +279,14 @@ func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error))
 	if err := c.checkGates(e); err != nil {
 		return nil, err
 	}
-	if err := c.checkSizeLimits(e); err != nil {
+	if err := c.Quotas.checkSizeLimits(e); err != nil {
 		return nil, err
 	}
 	e.Revision = c.state.revision + 1
 	// Access changes other than quotas are always audited. This covers the change that enables
 	// access control, which is made while auditing is still disabled.
 	actor, hasActor := ctx.Value(actorContextKey{}).(Actor)
-	if hasActor && (c.auditEnabled() || e.Op == opChangeAccess && e.AccessChange.Quota == nil) {
+	if hasActor && (c.Audit.isEnabled() || e.Op == opChangeAccess && e.AccessChange.Quota == nil) {
 		e.Audit = c.state.newAuditEvent(e, actor)
 	}
 	return e, nil
@@ -310,7 +298,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	if err := c.prepareVersion(e); err != nil {
 		return nil, err
 	}
-	if err := c.appendToJournal(e); err != nil {
+	if err := c.Journal.append(e); err != nil {
 		if c.state.layout == nil {
 			// The entry may have reached the disk, so its revision must not be reused.
 			c.state.revision++
@@ -325,9 +313,9 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	wasShared := c.state.isShared()
 	created, deleted, err := c.state.apply(e)
 	c.version.Store(new(c.state.version))
-	c.publishBucketView()
+	c.Bucket.publish()
 	c.publishRetentionPause()
-	c.applyToQuotas(e, deleted, wasShared)
+	c.Quotas.apply(e, deleted, wasShared)
 	c.stateMu.Unlock()
 	if err != nil {
 		panic(fmt.Sprintf("BUG: catalog: apply validated entry %+v: %v", e, err))
@@ -339,12 +327,12 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 		c.openStream(created)
 	}
 	c.openAddedShards(e)
-	c.announceMoves(e)
+	c.Moves.announce(e)
 	c.announceStreamChanges(e, created, deleted)
 	c.listingMu.Unlock()
 	if c.state.layout != nil {
 		// A cluster applies its entries one at a time, so releasing c.mu would let no other entry pass.
-		c.compactJournal(func(work func()) { work() })
+		c.Journal.compact(func(work func()) { work() })
 	}
 	return deleted, nil
 }
@@ -396,12 +384,9 @@ func (c *Catalog) openStream(s *stream) {
 	} else {
 		s.Open(c.cfg.Hosts, s.shardLaneIDs)
 	}
-	if isInternal(&s.Config) {
-		return
+	if !isInternal(&s.Config) {
+		c.names.add(s.Stream)
 	}
-	h := c.hashName(&s.Config)
-	list, _ := c.streamsByNameHash.Load(h)
-	c.streamsByNameHash.Store(h, append(slices.Clone(list), s.Stream))
 }
 
 // unregisterStream removes a deleted stream from the name index. The caller must still close its
@@ -410,14 +395,7 @@ func (c *Catalog) unregisterStream(s *shard.Stream) {
 	if !s.Config.Durable {
 		c.streamsByID.Delete(s.ID)
 	}
-	h := c.hashName(&s.Config)
-	list, _ := c.streamsByNameHash.Load(h)
-	list = slices.DeleteFunc(slices.Clone(list), func(other *shard.Stream) bool { return other == s })
-	if len(list) == 0 {
-		c.streamsByNameHash.Delete(h)
-	} else {
-		c.streamsByNameHash.Store(h, list)
-	}
+	c.names.remove(s)
 	if len(c.state.deletedStreams) > c.deletedStreamsPruneThreshold {
 		c.pruneDeletedStreams()
 		c.deletedStreamsPruneThreshold = 2*len(c.state.deletedStreams) + 64
@@ -433,64 +411,19 @@ func (c *Catalog) IsDeletedStream(id uint64) bool {
 }
 
 // pruneDeletedStreams removes from state.deletedStreams the streams whose data every lane has
-// purged. In a cluster it removes only the oldest streams; see pruneOldestDeletedStreams.
+// purged. No node of a cluster knows that, so a cluster keeps the maxDeletedStreams streams with the highest IDs.
 func (c *Catalog) pruneDeletedStreams() {
 	c.stateMu.Lock() // for IsDeletedStream
 	defer c.stateMu.Unlock()
-	if c.state.layout != nil {
-		c.pruneOldestDeletedStreams()
+	if c.state.layout == nil {
+		maps.DeleteFunc(c.state.deletedStreams, func(_ uint64, s *shard.Stream) bool { return s.Purged() })
 		return
 	}
-	maps.DeleteFunc(c.state.deletedStreams, func(_ uint64, s *shard.Stream) bool { return s.Purged() })
-}
-
-// Resolve returns the stream with the given name, or nil if there is none. It does not lock,
-// allocate or retain its arguments, and may be called on an event loop.
-func (c *Catalog) Resolve(tenant, namespace, stream []byte) *shard.Stream {
-	h := combineHashes(maphash.Bytes(c.nameHashSeed, tenant), maphash.Bytes(c.nameHashSeed, namespace),
-		maphash.Bytes(c.nameHashSeed, stream))
-	list, _ := c.streamsByNameHash.Load(h)
-	for _, s := range list {
-		cfg := &s.Config
-		if cfg.Name == string(stream) && cfg.Namespace == string(namespace) &&
-			cfg.Tenant == string(tenant) && c.matchesKind(s) {
-			return s
-		}
+	ids := slices.Sorted(maps.Keys(c.state.deletedStreams))
+	for _, id := range ids[:max(len(ids)-maxDeletedStreams, 0)] {
+		delete(c.state.deletedStreams, id)
+		c.streamsByID.Delete(id)
 	}
-	return nil
-}
-
-// combineHashes mixes the hashes of the three parts of a stream's name into a key of the name
-// index.
-func combineHashes(tenant, namespace, stream uint64) uint64 {
-	h := bits.RotateLeft64(tenant*0x9e3779b97f4a7c15, 29) ^ namespace
-	return bits.RotateLeft64(h*0x9e3779b97f4a7c15, 29) ^ stream
-}
-
-// hashName returns a stream's key in the name index. It must match the key that Resolve computes.
-func (c *Catalog) hashName(cfg *model.StreamConfig) uint64 {
-	return combineHashes(maphash.String(c.nameHashSeed, cfg.Tenant), maphash.String(c.nameHashSeed, cfg.Namespace),
-		maphash.String(c.nameHashSeed, cfg.Name))
-}
-
-// matchesKind reports whether s belongs to this view of the catalog: a cache for the Caches view,
-// and a stream or queue otherwise.
-func (c *Catalog) matchesKind(s *shard.Stream) bool {
-	return (s.Config.Kind == model.KindCache) == (c.kind == model.KindCache)
-}
-
-// EachStream calls f for every stream, in no particular order, until f returns false. It takes no
-// lock, so it may miss streams that are created or deleted concurrently. It may be called on an
-// event loop.
-func (c *Catalog) EachStream(f func(*shard.Stream) bool) {
-	c.streamsByNameHash.Range(func(_ uint64, list []*shard.Stream) bool {
-		for _, s := range list {
-			if c.matchesKind(s) && !f(s) {
-				return false
-			}
-		}
-		return true
-	})
 }
 
 // Counts holds the number of objects of each type in a catalog. Streams excludes caches and
@@ -568,34 +501,6 @@ func (c *Catalog) Namespaces(tenant string, p Page) (list []Namespace, next stri
 	found, next := t.namespaces.page(p)
 	for _, n := range found {
 		list = append(list, n.Namespace)
-	}
-	return list, next, nil
-}
-
-// Stream returns the named stream, or an error that wraps ErrNotFound or ErrInvalid. Unlike
-// Resolve, it may block while an entry is applied.
-func (c *Catalog) Stream(tenant, namespace, name string) (*shard.Stream, error) {
-	c.listingMu.RLock()
-	defer c.listingMu.RUnlock()
-	s, err := c.state.findStream(c.kind, tenant, namespace, name)
-	if err != nil {
-		return nil, err
-	}
-	return s.Stream, nil
-}
-
-// Streams returns one page of a namespace's streams, sorted by name. next is the cursor of the
-// following page, or "" on the last page.
-func (c *Catalog) Streams(tenant, namespace string, p Page) (list []*shard.Stream, next string, err error) {
-	c.listingMu.RLock()
-	defer c.listingMu.RUnlock()
-	n, err := c.state.findNamespace(tenant, namespace)
-	if err != nil {
-		return nil, "", err
-	}
-	found, next := n.tableFor(c.kind).page(p)
-	for _, s := range found {
-		list = append(list, s.Stream)
 	}
 	return list, next, nil
 }

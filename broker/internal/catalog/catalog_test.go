@@ -48,9 +48,9 @@ func TestStreamsAreCreatedOnce(t *testing.T) {
 		check(t, "index", shard.Index(), uint32(i))
 		check(t, "stream", shard.Stream(), s)
 	}
-	check(t, "resolved", c.Resolve([]byte("t1"), []byte("default"), []byte("updates")), s)
+	check(t, "resolved", c.Streams.Resolve([]byte("t1"), []byte("default"), []byte("updates")), s)
 	for _, names := range [][3]string{{"t1", "default", "update"}, {"default", "t1", "updates"}, {"", "", ""}, {"t1default", "", "updates"}} {
-		check(t, "resolved "+fmt.Sprint(names), c.Resolve([]byte(names[0]), []byte(names[1]), []byte(names[2])), nil)
+		check(t, "resolved "+fmt.Sprint(names), c.Streams.Resolve([]byte(names[0]), []byte(names[1]), []byte(names[2])), nil)
 	}
 
 	// Repeating a create succeeds and does not use a revision.
@@ -147,7 +147,7 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 	ctx := context.Background()
 	t.Run("off", func(t *testing.T) {
 		c := (&fixture{t: t}).start(Config{})
-		_, err := c.EnsureStream(ctx, "t1", "default", "s")
+		_, err := c.Streams.Ensure(ctx, "t1", "default", "s")
 		if !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "stream not found") {
 			t.Fatal(err)
 		}
@@ -156,85 +156,85 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 	})
 	t.Run("on", func(t *testing.T) {
 		c := (&fixture{t: t}).start(Config{AutoCreate: true, AutoCreateShards: 3, MaxAutoCreatedStreams: 2})
-		s, err := c.EnsureStream(ctx, "t1", "default", "s")
+		s, err := c.Streams.Ensure(ctx, "t1", "default", "s")
 		if err != nil {
 			t.Fatal(err)
 		}
 		check(t, "shards", s.Config.Shards, 3)
-		again, err := c.EnsureStream(ctx, "t1", "default", "s")
+		again, err := c.Streams.Ensure(ctx, "t1", "default", "s")
 		if again != s || err != nil {
 			t.Fatal(err)
 		}
 		check(t, "counts", c.Counts(), Counts{1, 1, 1, 0, 1, 3})
 		for _, reject := range [][3]string{{"", "n", "s"}, {"t", "..", "s"}, {"t", "n", "a/b"}} {
-			if _, err := c.EnsureStream(ctx, reject[0], reject[1], reject[2]); !errors.Is(err, ErrInvalid) {
+			if _, err := c.Streams.Ensure(ctx, reject[0], reject[1], reject[2]); !errors.Is(err, ErrInvalid) {
 				t.Errorf("%q: %v", reject, err)
 			}
 		}
-		if _, err := c.EnsureStream(ctx, "t2", "default", "s"); err != nil {
+		if _, err := c.Streams.Ensure(ctx, "t2", "default", "s"); err != nil {
 			t.Fatal(err)
 		}
 		revision := c.state.revision
 		var limit *LimitError
-		if _, err := c.EnsureStream(ctx, "t3", "default", "s"); !errors.As(err, &limit) || limit.Limit != 2 {
+		if _, err := c.Streams.Ensure(ctx, "t3", "default", "s"); !errors.As(err, &limit) || limit.Limit != 2 {
 			t.Fatal(err)
 		}
 		check(t, "revision after a rejection", c.state.revision, revision)
 		if _, created, err := c.CreateStream(ctx, model.StreamConfig{Tenant: "t1", Namespace: "default", Name: "explicit"}); !created || err != nil {
 			t.Fatal(err)
 		}
-		if err := c.DeleteStream(ctx, "t1", "default", "s"); err != nil {
+		if err := c.Streams.Delete(ctx, "t1", "default", "s"); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.EnsureStream(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "deleted") {
+		if _, err := c.Streams.Ensure(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "deleted") {
 			t.Fatal(err)
 		}
-		if _, err := c.EnsureStream(ctx, "t1", "default", "another"); err != nil {
+		if _, err := c.Streams.Ensure(ctx, "t1", "default", "another"); err != nil {
 			t.Fatal(err)
 		}
 		back, created, err := c.CreateStream(ctx, model.StreamConfig{Tenant: "t1", Namespace: "default", Name: "s"})
 		if err != nil || !created || back == s || back.ID == s.ID || back.ID <= s.ID {
 			t.Fatal(back, created, err)
 		}
-		if got, err := c.EnsureStream(ctx, "t1", "default", "s"); got != back || err != nil {
+		if got, err := c.Streams.Ensure(ctx, "t1", "default", "s"); got != back || err != nil {
 			t.Fatal(err)
 		}
 		check(t, "auto", c.Counts().AutoCreatedStreams, 2)
 	})
 	t.Run("a deleted tenant and its contents are not auto-created again", func(t *testing.T) {
 		c := (&fixture{t: t}).start(Config{AutoCreate: true})
-		if _, err := c.EnsureStream(ctx, "t1", "default", "s"); err != nil {
+		if _, err := c.Streams.Ensure(ctx, "t1", "default", "s"); err != nil {
 			t.Fatal(err)
 		}
 		if err := c.DeleteTenant(ctx, "t1"); err != nil {
 			t.Fatal(err)
 		}
 		check(t, "counts", c.Counts(), Counts{})
-		if _, err := c.EnsureStream(ctx, "t1", "other", "s"); !errors.Is(err, ErrNotFound) {
+		if _, err := c.Streams.Ensure(ctx, "t1", "other", "s"); !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}
 		if _, _, err := c.CreateTenant(ctx, "t1", ""); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.EnsureStream(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) {
+		if _, err := c.Streams.Ensure(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}
-		if _, err := c.EnsureStream(ctx, "t1", "other", "s"); err != nil {
+		if _, err := c.Streams.Ensure(ctx, "t1", "other", "s"); err != nil {
 			t.Fatal(err)
 		}
 		if _, _, err := c.CreateNamespace(ctx, "t1", "default", ""); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.EnsureStream(ctx, "t1", "default", "new"); err != nil {
+		if _, err := c.Streams.Ensure(ctx, "t1", "default", "new"); err != nil {
 			t.Fatal(err)
 		}
 		if err := c.DeleteNamespace(ctx, "t1", "default"); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.EnsureStream(ctx, "t1", "default", "new"); !errors.Is(err, ErrNotFound) {
+		if _, err := c.Streams.Ensure(ctx, "t1", "default", "new"); !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}
-		if _, err := c.EnsureStream(ctx, "t1", "default", "another"); !errors.Is(err, ErrNotFound) {
+		if _, err := c.Streams.Ensure(ctx, "t1", "default", "another"); !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}
 		check(t, "counts", c.Counts(), Counts{1, 1, 1, 0, 1, 1})
@@ -249,12 +249,12 @@ func TestCacheAndStreamMayShareAName(t *testing.T) {
 	f.start(cfg)
 	stream := f.createStream(model.StreamConfig{Name: "x"})
 	named := f.createStream(model.StreamConfig{Name: "x", Kind: model.KindCache, Shards: 3, Durable: true, DisplayName: "X"})
-	used, err := f.Caches().EnsureStream(ctx, "t", "n", "used")
+	used, err := f.Caches.Ensure(ctx, "t", "n", "used")
 	if err != nil {
 		t.Fatal(err)
 	}
 	check(t, "kind", used.Config.Kind, model.KindCache)
-	if _, err := f.Caches().PatchStream(ctx, "t", "n", "x", Patch{DisplayName: ptr("Y")}); err != nil {
+	if _, err := f.Caches.Patch(ctx, "t", "n", "x", Patch{DisplayName: ptr("Y")}); err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := f.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Kind: model.KindCache,
@@ -262,12 +262,12 @@ func TestCacheAndStreamMayShareAName(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, when := range []string{"before", "after", "from a snapshot"} {
-		names := func(c *Catalog) (text string) {
-			list, _, err := c.Streams("t", "n", Page{})
+		names := func(c *Directory) (text string) {
+			list, _, err := c.List("t", "n", Page{})
 			if err != nil {
 				t.Fatal(err)
 			}
-			c.EachStream(func(s *shard.Stream) bool {
+			c.Each(func(s *shard.Stream) bool {
 				check(t, "listed "+when, slices.Contains(list, s), true)
 				return true
 			})
@@ -276,10 +276,10 @@ func TestCacheAndStreamMayShareAName(t *testing.T) {
 			}
 			return text
 		}
-		check(t, "streams "+when, names(f.Catalog), fmt.Sprintf("%d x 1 ;", stream.ID))
-		check(t, "caches "+when, names(f.Caches()), fmt.Sprintf("%d used 1 ;%d x 3 Y;", used.ID, named.ID))
-		check(t, "stream "+when, f.Resolve([]byte("t"), []byte("n"), []byte("x")).ID, stream.ID)
-		check(t, "cache "+when, f.Caches().Resolve([]byte("t"), []byte("n"), []byte("x")).ID, named.ID)
+		check(t, "streams "+when, names(&f.Streams), fmt.Sprintf("%d x 1 ;", stream.ID))
+		check(t, "caches "+when, names(&f.Caches), fmt.Sprintf("%d used 1 ;%d x 3 Y;", used.ID, named.ID))
+		check(t, "stream "+when, f.Streams.Resolve([]byte("t"), []byte("n"), []byte("x")).ID, stream.ID)
+		check(t, "cache "+when, f.Caches.Resolve([]byte("t"), []byte("n"), []byte("x")).ID, named.ID)
 		check(t, "counts "+when, f.Counts(), Counts{Tenants: 1, Namespaces: 1, Streams: 1, Caches: 2, AutoCreatedStreams: 1, Shards: 5})
 		if when == "after" {
 			f.journal.entries = [][]byte{f.Snapshot()}
@@ -287,13 +287,13 @@ func TestCacheAndStreamMayShareAName(t *testing.T) {
 		f.stop()
 		f.start(cfg)
 	}
-	if err := f.Caches().DeleteStream(ctx, "t", "n", "x"); err != nil {
+	if err := f.Caches.Delete(ctx, "t", "n", "x"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := f.Caches().EnsureStream(ctx, "t", "n", "x"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "cache not found") {
+	if _, err := f.Caches.Ensure(ctx, "t", "n", "x"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "cache not found") {
 		t.Fatal(err)
 	}
-	check(t, "the stream", f.Resolve([]byte("t"), []byte("n"), []byte("x")).ID, stream.ID)
+	check(t, "the stream", f.Streams.Resolve([]byte("t"), []byte("n"), []byte("x")).ID, stream.ID)
 	if err := f.DeleteNamespace(ctx, "t", "n"); err != nil {
 		t.Fatal(err)
 	}
@@ -341,7 +341,7 @@ func TestCatalogLimits(t *testing.T) {
 	}
 	_, _, err := c.CreateTenant(ctx, "t9", "")
 	limit("tenants", err)
-	c.QuotaTable().SetShared(false) // fair shares would apply before the limits
+	c.Quotas.Table().SetShared(false) // fair shares would apply before the limits
 	for i := range 3 {
 		if _, _, err := c.CreateNamespace(ctx, fmt.Sprint("t", i%2), fmt.Sprint("n", i), ""); err != nil {
 			t.Fatal(err)
@@ -377,7 +377,7 @@ func TestListsAreSortedAndPaged(t *testing.T) {
 	var got []string
 	pages, after := 0, ""
 	for {
-		list, next, err := b.Streams("t", "n", Page{Limit: 10, After: after})
+		list, next, err := b.Streams.List("t", "n", Page{Limit: 10, After: after})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -389,14 +389,14 @@ func TestListsAreSortedAndPaged(t *testing.T) {
 			break
 		}
 		// The cursor stays valid after its stream is deleted.
-		if err := b.DeleteStream(ctx, "t", "n", next); err != nil {
+		if err := b.Streams.Delete(ctx, "t", "n", next); err != nil {
 			t.Fatal(err)
 		}
 		after = next
 	}
 	check(t, "pages", pages, 3)
 	check(t, "names", strings.Join(got, " "), strings.Join(want, " "))
-	if _, _, err := b.Streams("t", "x", Page{}); !errors.Is(err, ErrNotFound) {
+	if _, _, err := b.Streams.List("t", "x", Page{}); !errors.Is(err, ErrNotFound) {
 		t.Fatal(err)
 	}
 	tenants, next, err := b.Tenants(Page{})
@@ -411,7 +411,7 @@ func TestListsAreSortedAndPaged(t *testing.T) {
 		t.Fatal(err)
 	}
 	seen := 0
-	b.EachStream(func(*shard.Stream) bool { seen++; return seen < 20 })
+	b.Streams.Each(func(*shard.Stream) bool { seen++; return seen < 20 })
 	check(t, "streams seen", seen, 20)
 }
 
@@ -421,21 +421,21 @@ func TestPatchStreamChangesSettings(t *testing.T) {
 	s := b.createStream(model.StreamConfig{Name: "s"})
 	block, catchUp := fanout.Block, fanout.CatchUp
 	revision := b.state.revision
-	got, err := b.PatchStream(ctx, "t", "n", "s", Patch{OnSlow: &block})
+	got, err := b.Streams.Patch(ctx, "t", "n", "s", Patch{OnSlow: &block})
 	if err != nil || got != s {
 		t.Fatal(err)
 	}
 	check(t, "settings", s.Settings(), model.Settings{OnSlow: fanout.Block})
-	if _, err := b.PatchStream(ctx, "t", "n", "s", Patch{OnSlow: &block}); err != nil {
+	if _, err := b.Streams.Patch(ctx, "t", "n", "s", Patch{OnSlow: &block}); err != nil {
 		t.Fatal(err)
 	}
 	check(t, "revision after no change", b.state.revision, revision+1)
 	for _, p := range []Patch{{OnSlow: &catchUp}, {Retention: &model.Retention{MaxAge: 1}}} {
-		if _, err := b.PatchStream(ctx, "t", "n", "s", p); !errors.Is(err, ErrInvalid) {
+		if _, err := b.Streams.Patch(ctx, "t", "n", "s", p); !errors.Is(err, ErrInvalid) {
 			t.Fatal(err)
 		}
 	}
-	if _, err := b.PatchStream(ctx, "t", "n", "x", Patch{}); !errors.Is(err, ErrNotFound) {
+	if _, err := b.Streams.Patch(ctx, "t", "n", "x", Patch{}); !errors.Is(err, ErrNotFound) {
 		t.Fatal(err)
 	}
 	// A repeated create is compared with the patched settings.
@@ -443,10 +443,10 @@ func TestPatchStreamChangesSettings(t *testing.T) {
 	if _, created, err := b.CreateStream(ctx, cfg); created || err != nil {
 		t.Fatal(created, err)
 	}
-	if _, err := b.Stream("t", "n", "s"); err != nil {
+	if _, err := b.Streams.Get("t", "n", "s"); err != nil {
 		t.Fatal(err)
 	}
-	for _, err := range []error{b.DeleteStream(ctx, "t", "n", "x"), b.DeleteNamespace(ctx, "t", "x"), b.DeleteTenant(ctx, "x")} {
+	for _, err := range []error{b.Streams.Delete(ctx, "t", "n", "x"), b.DeleteNamespace(ctx, "t", "x"), b.DeleteTenant(ctx, "x")} {
 		if !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}
@@ -491,8 +491,8 @@ func TestDeleteReturnsWhenContextIsCanceled(t *testing.T) {
 	<-busy
 	ctx, cancel := context.WithCancel(t.Context())
 	failed := make(chan error)
-	go func() { failed <- b.DeleteStream(ctx, "t", "n", "s") }()
-	for b.Resolve([]byte("t"), []byte("n"), []byte("s")) != nil {
+	go func() { failed <- b.Streams.Delete(ctx, "t", "n", "s") }()
+	for b.Streams.Resolve([]byte("t"), []byte("n"), []byte("s")) != nil {
 		runtime.Gosched()
 	}
 	cancel()
@@ -532,7 +532,7 @@ func TestResolveDuringChanges(t *testing.T) {
 					return
 				default:
 				}
-				if s := b.Resolve([]byte("t"), []byte("n"), []byte("s")); s != nil && len(s.Shards()) != 2 {
+				if s := b.Streams.Resolve([]byte("t"), []byte("n"), []byte("s")); s != nil && len(s.Shards()) != 2 {
 					t.Error("Resolve returned a partially opened stream")
 					return
 				}
@@ -541,11 +541,11 @@ func TestResolveDuringChanges(t *testing.T) {
 	}
 	for range 200 {
 		s := b.createStream(model.StreamConfig{Name: "s", Shards: 2})
-		check(t, "resolved", b.Resolve([]byte("t"), []byte("n"), []byte("s")), s)
-		if err := b.DeleteStream(ctx, "t", "n", "s"); err != nil {
+		check(t, "resolved", b.Streams.Resolve([]byte("t"), []byte("n"), []byte("s")), s)
+		if err := b.Streams.Delete(ctx, "t", "n", "s"); err != nil {
 			t.Fatal(err)
 		}
-		check(t, "resolved", b.Resolve([]byte("t"), []byte("n"), []byte("s")), nil)
+		check(t, "resolved", b.Streams.Resolve([]byte("t"), []byte("n"), []byte("s")), nil)
 	}
 	close(stop)
 	wg.Wait()
@@ -556,7 +556,7 @@ func TestResolveAllocatesNothing(t *testing.T) {
 	s := f.createStream(model.StreamConfig{Name: "s"})
 	tenant, namespace, name := []byte("t"), []byte("n"), []byte("s")
 	if n := testing.AllocsPerRun(1000, func() {
-		if f.Resolve(tenant, namespace, name) != s || f.Resolve(tenant, namespace, namespace) != nil {
+		if f.Streams.Resolve(tenant, namespace, name) != s || f.Streams.Resolve(tenant, namespace, namespace) != nil {
 			t.Fatal("Resolve returned the wrong stream")
 		}
 	}); n != 0 {
@@ -571,14 +571,14 @@ func BenchmarkResolve(b *testing.B) {
 		b.Run(fmt.Sprintf("streams=%d", streams), func(b *testing.B) {
 			f := (&fixture{t: b}).start(Config{AutoCreate: true, MaxAutoCreatedStreams: streams})
 			for i := range streams {
-				if _, err := f.EnsureStream(b.Context(), "default", "default", fmt.Sprint("stream-", i)); err != nil {
+				if _, err := f.Streams.Ensure(b.Context(), "default", "default", fmt.Sprint("stream-", i)); err != nil {
 					b.Fatal(err)
 				}
 			}
 			tenant, namespace, name := []byte("default"), []byte("default"), []byte("stream-0")
 			b.ReportAllocs()
 			for b.Loop() {
-				runtime.KeepAlive(f.Resolve(tenant, namespace, name))
+				runtime.KeepAlive(f.Streams.Resolve(tenant, namespace, name))
 			}
 		})
 	}

@@ -118,36 +118,6 @@ func (c *Catalog) Lane(lane *placement.Lane) *shard.Lane {
 	return c.cfg.Hosts[lane.CoreOrdinal%len(c.cfg.Hosts)].LaneOffCore(lane.ID, lane.HashSeed)
 }
 
-// ShardsIn returns the shards that are assigned to a lane of the cluster, including those of
-// internal streams, ordered by stream ID and shard index.
-func (c *Catalog) ShardsIn(lane uint64) (shards []*shard.Shard) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	var ids []uint64
-	for id, s := range c.state.streams {
-		if slices.Contains(s.shardLaneIDs, lane) {
-			ids = append(ids, id)
-		}
-	}
-	slices.Sort(ids)
-	for _, id := range ids {
-		s := c.state.streams[id]
-		for i, shardLane := range s.shardLaneIDs {
-			if shardLane == lane {
-				shards = append(shards, s.Shards()[i])
-			}
-		}
-	}
-	return shards
-}
-
-// ShardCountByLane returns a new map from lane ID to the number of shards assigned to that lane.
-func (c *Catalog) ShardCountByLane() map[uint64]int {
-	c.stateMu.RLock()
-	defer c.stateMu.RUnlock()
-	return maps.Clone(c.state.shardCountByLane)
-}
-
 // openStreamInCluster attaches each shard of s to its cluster lane and registers s for StreamByID.
 func (c *Catalog) openStreamInCluster(s *stream) {
 	lanes := make([]*shard.Lane, len(s.shardLaneIDs))
@@ -370,7 +340,7 @@ func noQuorumError(mayBeCommitted bool) error {
 // ChangeLayout changes the cluster layout and returns the step that was committed. It calls plan
 // with the current layout and the revision that the step will get; plan returns a nil step if
 // nothing needs to change. plan may be called several times. It runs with the catalog locked, so
-// the only Catalog method that it may call is ShardCountByLane.
+// the only method of the catalog that it may call is Lanes.ShardCounts.
 func (c *Catalog) ChangeLayout(
 	ctx context.Context, plan func(l *placement.Layout, revision uint64) (*placement.Step, error),
 ) (step *placement.Step, err error) {
@@ -392,26 +362,4 @@ func (c *Catalog) EncodeLayoutEntry(step *placement.Step, revision uint64) []byt
 	e := c.newLayoutEntry(step)
 	e.Revision = revision
 	return e.encode()
-}
-
-// assignClusterLanes chooses a lane for each shard of the stream that e creates. For an in-memory
-// stream it also records the current term of each lane.
-func (c *Catalog) assignClusterLanes(e *entry) {
-	layout := c.state.layout
-	e.ShardLanes = layout.AssignShards(int(e.Config.Shards), c.state.shardCountByLane)
-	if !e.Config.Durable {
-		for _, id := range e.ShardLanes {
-			e.CreationTerms = append(e.CreationTerms, c.Lane(layout.Lane(id)).Link().Leader().Term)
-		}
-	}
-}
-
-// pruneOldestDeletedStreams keeps only the maxDeletedStreams deleted streams with the highest IDs. A
-// cluster needs this fixed limit, because no node knows when every lane has purged a stream.
-func (c *Catalog) pruneOldestDeletedStreams() {
-	ids := slices.Sorted(maps.Keys(c.state.deletedStreams))
-	for _, id := range ids[:max(len(ids)-maxDeletedStreams, 0)] {
-		delete(c.state.deletedStreams, id)
-		c.streamsByID.Delete(id)
-	}
 }

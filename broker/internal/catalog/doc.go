@@ -5,14 +5,28 @@
 // Package shard implements the shards and does not depend on the catalog. The caller provides the
 // journal file (see package datadir).
 //
+// # Parts
+//
+// The Catalog owns the State and its locks, and executes and replicates commands. Its fields have the other subjects:
+//
+//	Streams, Caches  lookups and changes by name             directory.go, commands.go
+//	Access           permissions and credentials             access.go
+//	Audit            the audit trail                         audit.go
+//	Bucket           the timeline in the object store        bucket.go
+//	Journal          appends to the journal, and snapshots   journal.go
+//	Lanes            the assignment of shards to lanes       lanes.go, assignment.go
+//	Moves            moves of shards between lanes           moves*.go
+//	Quotas           quotas, limits and rates of changes     quota.go, limits.go
+//	Freshness        whether requests may rely on the state  freshness.go
+//
 // # Threading
 //
 // A Catalog is safe for concurrent use. Commands hold its mutex while the journal writes to disk,
-// which can take a long time, so no reader takes that mutex. Resolve and EachStream read a lock-free
-// name index. ViewAccess and the listing methods take locks that are never held during I/O.
+// which can take a long time, so no reader takes that mutex. Directory.Resolve and Each read a lock-free
+// name index. Access.Tenant and the listing methods take locks that are never held during I/O.
 //
 // Commands queue for the mutex by tenant, and tenants take turns. Revocations go first. A tenant's
-// access state is an immutable snapshot: ChangeAccess checks a change against it and measures its
+// access state is an immutable snapshot: Access.Change checks a change against it and measures its
 // size without a lock, and under the mutex only confirms that the snapshot is still current.
 //
 // # Life of a change
@@ -61,7 +75,7 @@
 //     found only in a lane.
 //  4. A lane deletes a shard only because an entry deleted its stream. Shards of unknown streams are
 //     left untouched and reported in Catalog.OrphanShards.
-//  5. Startup requires exactly the lanes recorded by SetLanes, each with its recorded log. A
+//  5. Startup requires exactly the lanes recorded by Lanes.Set, each with its recorded log. A
 //     retiring lane gets no new shards, only an empty retiring lane is removed, and a lane ID is
 //     never reused. A lane that is recreated after a loss keeps its ID, its shards and the IDs of
 //     its earlier logs, and gets a higher offset generation than any lane has ever had.
@@ -109,8 +123,8 @@
 // which the catalog may have lost changes (rollback.go).
 //
 // A cache is a stream of kind KindCache, with the same lifecycle, journal entries and limits. Caches
-// have a separate name table, so a cache and a stream may have the same name. Catalog.Caches returns
-// a view whose stream methods operate on caches.
+// have a separate name table, so a cache and a stream may have the same name. Catalog.Streams and
+// Catalog.Caches are the directories of the two tables.
 //
 // Start reading at state.go.
 package catalog

@@ -15,7 +15,7 @@ func TestReadsAndIneffectiveChangesDoNotWaitForCommands(t *testing.T) {
 	deny := rbac.Change{DenySubject: "cert:a"}
 	_, _, err := f.CreateTenant(t.Context(), "t", "")
 	check(t, "create", err, nil)
-	_, err = f.ChangeAccess(t.Context(), superuser, "t", deny)
+	_, err = f.Access.Change(t.Context(), superuser, "t", deny)
 	check(t, "deny", err, nil)
 
 	f.mu.Lock()
@@ -23,9 +23,9 @@ func TestReadsAndIneffectiveChangesDoNotWaitForCommands(t *testing.T) {
 	check(t, "tenants", f.Counts().Tenants, 1)
 	_, _, err = f.Namespaces("t", Page{})
 	check(t, "list", err, nil)
-	_, err = f.ChangeAccess(t.Context(), superuser, "t", deny)
+	_, err = f.Access.Change(t.Context(), superuser, "t", deny)
 	check(t, "repeated change", err, nil)
-	_, err = f.ChangeAccess(t.Context(), rbac.Identity{Tenant: "t", Principal: "p"}, "t", deny)
+	_, err = f.Access.Change(t.Context(), rbac.Identity{Tenant: "t", Principal: "p"}, "t", deny)
 	check(t, "forbidden change", errors.Is(err, rbac.ErrForbidden), true)
 }
 
@@ -43,10 +43,10 @@ func TestChangeIsCheckedAgainstTheCurrentPermissions(t *testing.T) {
 		if checks > maxUnlockedChecks {
 			return nil
 		}
-		_, err := f.ChangeAccess(t.Context(), superuser, "ops", rbac.Change{DenySubject: fmt.Sprint("cert:", checks)})
+		_, err := f.Access.Change(t.Context(), superuser, "ops", rbac.Change{DenySubject: fmt.Sprint("cert:", checks)})
 		return err
 	}}
-	revision, err := f.ChangeAccess(t.Context(), caller, "t", rbac.Change{DenySubject: "cert:a"})
+	revision, err := f.Access.Change(t.Context(), caller, "t", rbac.Change{DenySubject: "cert:a"})
 	check(t, "change", err, nil)
 	check(t, "applied", revision > 0, true)
 	check(t, "checks", checks, maxUnlockedChecks+1)

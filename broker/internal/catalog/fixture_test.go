@@ -94,7 +94,7 @@ func (f *fixture) start(cfg Config) *fixture {
 	cfg.Hosts = f.hosts
 	f.Catalog = New(cfg)
 	if f.journal != nil && len(cfg.State.Lanes()) == 0 {
-		if err := f.SetLanes(f.t.Context(), lanes); err != nil {
+		if err := f.Lanes.Set(f.t.Context(), lanes); err != nil {
 			f.t.Fatal(err)
 		}
 	}

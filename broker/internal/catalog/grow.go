@@ -17,11 +17,11 @@ import (
 // admitGrowth does the checks for a new shard count that block, and therefore cannot run under the
 // catalog's mutex. It charges the added shards to the tenant's rate of changes, and rejects a stream
 // that has keyed state. A commit that stores the first key after this check is not detected.
-func (c *Catalog) admitGrowth(ctx context.Context, tenant, namespace, name string, count uint32) error {
-	if err := c.RequireQuorum(ctx); err != nil {
+func (d *Directory) admitGrowth(ctx context.Context, tenant, namespace, name string, count uint32) error {
+	if err := d.catalog.RequireQuorum(ctx); err != nil {
 		return err
 	}
-	s, err := c.Stream(tenant, namespace, name)
+	s, err := d.Get(tenant, namespace, name)
 	if err != nil {
 		return err
 	}
@@ -29,7 +29,7 @@ func (c *Catalog) admitGrowth(ctx context.Context, tenant, namespace, name strin
 	if err := checkShardCountChange(s, count); err != nil || count == current {
 		return err
 	}
-	if err := c.admitChange(ctx, tenant, int(count-current)*bytesPerChange/shardsPerChange, false); err != nil {
+	if err := d.catalog.Quotas.admitShards(ctx, tenant, count-current); err != nil {
 		return err
 	}
 	if !s.Config.Durable {
@@ -80,8 +80,9 @@ func checkStorageIDs(cfg *model.StreamConfig, streamID uint64, count uint32) err
 }
 
 // planGrowth completes the patch entry e so that it gives s count shards, or returns the reason why
-// that is not allowed. The caller holds c.mu.
-func (c *Catalog) planGrowth(e *entry, s *stream, count uint32) error {
+// that is not allowed. The caller holds Catalog.mu.
+func (d *Directory) planGrowth(e *entry, s *stream, count uint32) error {
+	c := d.catalog
 	if err := checkShardCountChange(s.Stream, count); err != nil {
 		return err
 	}
@@ -93,17 +94,12 @@ func (c *Catalog) planGrowth(e *entry, s *stream, count uint32) error {
 	}
 	added := s.Config
 	added.Shards = count - s.ShardCount()
-	if err := c.checkShardLimits(&added); err != nil {
+	if err := c.Quotas.checkShardLimits(&added); err != nil {
 		return err
 	}
-	placed := entry{Config: &added}
-	if c.state.layout != nil {
-		c.assignClusterLanes(&placed)
-	} else if added.Durable {
-		placed.ShardLanes = c.assignStandaloneLanes(s.ID, s.ShardCount(), added.Shards)
-	}
-	e.Tenant = added.Tenant // for applyToQuotas
-	e.ShardCount, e.ShardLanes, e.CreationTerms = count, placed.ShardLanes, placed.CreationTerms
+	e.Tenant = added.Tenant // for Quotas.apply
+	e.ShardCount = count
+	e.ShardLanes, e.CreationTerms = c.Lanes.assign(&added, s.ID, s.ShardCount())
 	e.Growths = extendGrowths(s, count)
 	return nil
 }

@@ -14,7 +14,7 @@ import (
 
 func (f *fixture) grow(name string, count uint32) error {
 	ctx := WithActor(f.t.Context(), Actor{Principal: "ann"})
-	_, err := f.PatchStream(ctx, "t", "n", name, Patch{Shards: &count})
+	_, err := f.Streams.Patch(ctx, "t", "n", name, Patch{Shards: &count})
 	return err
 }
 
@@ -26,8 +26,8 @@ func TestGrowthSurvivesRestartCompactionAndRebuild(t *testing.T) {
 		check(t, "grow to 3", f.grow("s", 3), nil)
 		check(t, "grow to 5", f.grow("s", 5), nil)
 		check(t, "publish", f.publish(s.Shards()[4], 3), model.Appended)
-		check(t, "flush", f.FlushAudit(t.Context()), nil)
-		events, _, err := f.ReadAudit(context.Background(), "t", time.Time{}, Page{})
+		check(t, "flush", f.Audit.Flush(t.Context()), nil)
+		events, _, err := f.Audit.Read(context.Background(), "t", time.Time{}, Page{})
 		if err != nil || len(events) != 2 || !strings.Contains(string(events[1].Before), `"shards":3`) ||
 			!strings.Contains(string(events[1].After), `"shards":5`) {
 			t.Fatalf("audit trail: %+v, %v", events, err)
@@ -72,7 +72,7 @@ func TestGrowthRespectsLimits(t *testing.T) {
 	check(t, "repeat", f.grow("s", 4), nil)
 	check(t, "grow beyond the quota", errors.As(f.grow("s", 5), new(*LimitError)), true)
 	check(t, "shards", s.ShardCount(), 4)
-	check(t, "delete", f.DeleteStream(t.Context(), "t", "n", "s"), nil)
+	check(t, "delete", f.Streams.Delete(t.Context(), "t", "n", "s"), nil)
 	check(t, "shards after the deletion", f.Counts().Shards, 0)
 }
 

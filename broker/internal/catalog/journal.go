@@ -43,6 +43,15 @@ type Compactor interface {
 	Compact(snapshot iter.Seq[[]byte], allowAppends func(work func()) (appended [][]byte))
 }
 
+// A JournalWriter appends a catalog's entries to its Journal, and compacts that journal.
+type JournalWriter struct {
+	catalog *Catalog
+	// isCompacting is set while the journal is compacted. appendedSinceSnapshot then holds the entries
+	// that the compaction's snapshot lacks. Catalog.mu guards both.
+	isCompacting          bool
+	appendedSinceSnapshot [][]byte
+}
+
 // maxDeletedNamesPerEntry is the maximum number of deleted names in one entry of
 // State.SnapshotEntries.
 const maxDeletedNamesPerEntry = 1024
@@ -168,17 +177,17 @@ func parseEntry(b []byte) (*entry, error) {
 	return e, nil
 }
 
-// appendToJournal writes e to the journal, unless e is volatile or the catalog has no journal.
-func (c *Catalog) appendToJournal(e *entry) error {
-	if c.cfg.Journal == nil || e.skipJournal {
+// append writes e to the journal, unless e is volatile or the catalog has no journal.
+func (w *JournalWriter) append(e *entry) error {
+	if w.catalog.cfg.Journal == nil || e.skipJournal {
 		return nil
 	}
 	encoded := e.encode()
-	if err := c.cfg.Journal.Append(e.Revision, encoded); err != nil {
+	if err := w.catalog.cfg.Journal.Append(e.Revision, encoded); err != nil {
 		return fmt.Errorf("%w: %s: %w", ErrJournalWrite, e.Op, err)
 	}
-	if c.isCompacting {
-		c.appendedSinceSnapshot = append(c.appendedSinceSnapshot, encoded)
+	if w.isCompacting {
+		w.appendedSinceSnapshot = append(w.appendedSinceSnapshot, encoded)
 	}
 	return nil
 }
@@ -277,50 +286,53 @@ func (c *Catalog) SnapshotAfter(known uint64) (snapshot []byte, revision uint64)
 	return c.Snapshot(), revision
 }
 
-// CompactJournal passes a snapshot to the journal if the journal is a Compactor and compaction is
+// Compact passes a snapshot to the journal if the journal is a Compactor and compaction is
 // due. It blocks on the disk, but other commands run while the snapshot is encoded and written.
 // Commands compact automatically, so the broker calls this only once, at startup.
-func (c *Catalog) CompactJournal() {
+func (w *JournalWriter) Compact() {
+	c := w.catalog
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.compactJournal(func(work func()) {
+	w.compact(func(work func()) {
 		c.mu.Unlock()
 		defer c.mu.Lock()
 		work()
 	})
 }
 
-// WithIdleJournal calls access while the catalog makes no call to its journal, so that access can check or replace
+// WhileIdle calls access while the catalog makes no call to its journal, so that access can check or replace
 // the journal's file. snapshot returns entries that can replace the journal's entries. Commands wait meanwhile.
-// WithIdleJournal does nothing during a compaction.
-func (c *Catalog) WithIdleJournal(access func(snapshot func() iter.Seq[[]byte])) {
+// WhileIdle does nothing during a compaction.
+func (w *JournalWriter) WhileIdle(access func(snapshot func() iter.Seq[[]byte])) {
+	c := w.catalog
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.isCompacting {
+	if !w.isCompacting {
 		access(c.state.SnapshotEntries)
 	}
 }
 
-// isCompactionDue reports whether a compaction should start. The caller holds c.mu.
-func (c *Catalog) isCompactionDue() bool {
-	j, ok := c.cfg.Journal.(Compactor)
-	return ok && !c.isCompacting && j.CompactionDue()
+// isCompactionDue reports whether a compaction should start. The caller holds Catalog.mu.
+func (w *JournalWriter) isCompactionDue() bool {
+	j, ok := w.catalog.cfg.Journal.(Compactor)
+	return ok && !w.isCompacting && j.CompactionDue()
 }
 
-// compactJournal compacts the journal if that is due. The caller holds c.mu, which runSlow may
+// compact compacts the journal if that is due. The caller holds Catalog.mu, which runSlow may
 // release while it runs its argument.
-func (c *Catalog) compactJournal(runSlow func(work func())) {
-	if !c.isCompactionDue() {
+func (w *JournalWriter) compact(runSlow func(work func())) {
+	c := w.catalog
+	if !w.isCompactionDue() {
 		return
 	}
 	c.pruneDeletedStreams()
-	c.isCompacting = true
+	w.isCompacting = true
 	c.cfg.Journal.(Compactor).Compact(c.state.SnapshotEntries(), func(work func()) [][]byte {
 		runSlow(work)
-		return c.appendedSinceSnapshot
+		return w.appendedSinceSnapshot
 	})
-	c.isCompacting = false
-	c.appendedSinceSnapshot = nil
+	w.isCompacting = false
+	w.appendedSinceSnapshot = nil
 }
 
 // SnapshotEntries returns a snapshot of the state as a sequence of small entries, one for each

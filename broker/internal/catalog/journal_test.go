@@ -28,8 +28,8 @@ func dumpCatalog(c *Catalog) string {
 		namespaces, _, _ := c.Namespaces(t.Name, Page{})
 		for _, n := range namespaces {
 			fmt.Fprintln(&b, " ", n)
-			streams, _, _ := c.Streams(t.Name, n.Name, Page{})
-			caches, _, _ := c.Caches().Streams(t.Name, n.Name, Page{})
+			streams, _, _ := c.Streams.List(t.Name, n.Name, Page{})
+			caches, _, _ := c.Caches.List(t.Name, n.Name, Page{})
 			for _, s := range append(streams, caches...) {
 				s := c.state.streams[s.ID]
 				fmt.Fprintf(&b, "    %d %+v %v\n", s.ID, s.currentConfig(), s.shardLaneIDs)
@@ -62,13 +62,13 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 	memory := f.createStreamIn(model.StreamConfig{Tenant: "a", Namespace: "x", Name: "three", OnSlow: fanout.Block})
 	for _, p := range []Patch{{FsyncMode: new(wal.Mode)}, {OnSlow: ptr(fanout.CatchUp), FsyncMode: ptr(wal.None), Retention: &model.Retention{MaxAge: time.Minute}},
 		{Consistency: ptr(model.ConsistencyQuorum), Delivery: ptr(model.AtMostOnce)}} {
-		_, err = f.PatchStream(ctx, "a", "x", "two", p)
+		_, err = f.Streams.Patch(ctx, "a", "x", "two", p)
 		must(err)
 	}
-	_, err = f.PatchStream(ctx, "a", "x", "three", Patch{OnSlow: ptr(fanout.DropOld)})
+	_, err = f.Streams.Patch(ctx, "a", "x", "three", Patch{OnSlow: ptr(fanout.DropOld)})
 	must(err)
 	for name, p := range map[string]Patch{"three": {FsyncMode: ptr(wal.None), OnSlow: ptr(fanout.CatchUp)}, "two": {FsyncMode: ptr(wal.Mode(7))}} {
-		if _, err := f.PatchStream(ctx, "a", "x", name, p); !errors.Is(err, ErrInvalid) {
+		if _, err := f.Streams.Patch(ctx, "a", "x", name, p); !errors.Is(err, ErrInvalid) {
 			t.Fatal(err)
 		}
 	}
@@ -78,7 +78,7 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 	f.createStreamIn(model.StreamConfig{Tenant: "b", Namespace: "z", Name: "kept"})
 	f.createStreamIn(model.StreamConfig{Tenant: "c", Namespace: "z", Name: "gone", Durable: true})
 	must(f.DeleteNamespace(ctx, "b", "y"))
-	must(f.DeleteStream(ctx, "b", "z", "gone"))
+	must(f.Streams.Delete(ctx, "b", "z", "gone"))
 	must(f.DeleteTenant(ctx, "c"))
 	want := dumpCatalog(f.Catalog)
 	maps.DeleteFunc(f.state.shardCountByLane, func(_ uint64, n int) bool { return n == 0 })
@@ -86,9 +86,9 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 
 	// Auto-created in-memory streams must not survive the restart.
 	for _, name := range []string{"e1", "e2"} {
-		_, err = f.EnsureStream(ctx, "auto", "auto", name)
+		_, err = f.Streams.Ensure(ctx, "auto", "auto", name)
 		must(err)
-		_, err = f.EnsureStream(ctx, "a", "x", name)
+		_, err = f.Streams.Ensure(ctx, "a", "x", name)
 		must(err)
 	}
 	f.stop()
@@ -106,7 +106,7 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 			t.Fatalf("revision %d", f.state.revision)
 		}
 		for _, names := range [][3]string{{"b", "y", "gone"}, {"b", "z", "gone"}, {"c", "z", "gone"}} {
-			if _, err := f.EnsureStream(ctx, names[0], names[1], names[2]); !errors.Is(err, ErrNotFound) {
+			if _, err := f.Streams.Ensure(ctx, names[0], names[1], names[2]); !errors.Is(err, ErrNotFound) {
 				t.Fatalf("round %d: %v: %v", round, names, err)
 			}
 		}
@@ -179,7 +179,7 @@ func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	f := &fixture{t: t, dir: t.TempDir(), journal: &memoryJournal{}}
 	cfg := Config{AutoCreate: true, AutoCreateDurable: true, InMemoryOverflowPolicy: fanout.DropOld, AutoCreateShards: 2}
 	f.start(cfg)
-	s, err := f.EnsureStream(ctx, "t", "n", "s")
+	s, err := f.Streams.Ensure(ctx, "t", "n", "s")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -188,7 +188,7 @@ func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	f.publish(s.Shards()[1], 3)
 	f.stop()
 	f.start(cfg)
-	again := f.Resolve([]byte("t"), []byte("n"), []byte("s"))
+	again := f.Streams.Resolve([]byte("t"), []byte("n"), []byte("s"))
 	check(t, "id", again.ID, s.ID)
 	check(t, "counts", f.Counts(), Counts{Tenants: 1, Namespaces: 1, Streams: 1, AutoCreatedStreams: 1, Shards: 2})
 	check(t, "end", f.endOffset(again.Shards()[1]), 3)
@@ -197,7 +197,7 @@ func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	// An auto-created in-memory stream survives a restart once it is created explicitly.
 	cfg.AutoCreateDurable = false
 	f.start(cfg)
-	if _, err := f.EnsureStream(ctx, "u", "n", "s"); err != nil {
+	if _, err := f.Streams.Ensure(ctx, "u", "n", "s"); err != nil {
 		t.Fatal(err)
 	}
 	before := len(f.journal.entries)
@@ -213,7 +213,7 @@ func TestAutoCreatedStreamsAfterRestart(t *testing.T) {
 	check(t, "counts", f.Counts().AutoCreatedStreams, 1)
 	f.stop()
 	f.start(cfg)
-	if f.Resolve([]byte("u"), []byte("n"), []byte("s")) == nil {
+	if f.Streams.Resolve([]byte("u"), []byte("n"), []byte("s")) == nil {
 		t.Fatal("the stream did not survive the restart")
 	}
 }
@@ -228,12 +228,12 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 	_, _, err1 := f.CreateTenant(ctx, "x", "")
 	_, _, err2 := f.CreateNamespace(ctx, "t", "x", "")
 	_, _, err3 := f.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Durable: true})
-	_, err4 := f.PatchStream(ctx, "t", "n", "s", Patch{FsyncMode: ptr(wal.None)})
-	err5 := f.DeleteStream(ctx, "t", "n", "s")
+	_, err4 := f.Streams.Patch(ctx, "t", "n", "s", Patch{FsyncMode: ptr(wal.None)})
+	err5 := f.Streams.Delete(ctx, "t", "n", "s")
 	err6 := f.DeleteNamespace(ctx, "t", "n")
 	err7 := f.DeleteTenant(ctx, "t")
-	_, err8 := f.EnsureStream(ctx, "y", "n", "s")
-	_, err9 := f.EnsureStream(ctx, "t", "y", "s")
+	_, err8 := f.Streams.Ensure(ctx, "y", "n", "s")
+	_, err9 := f.Streams.Ensure(ctx, "t", "y", "s")
 	for i, err := range []error{err1, err2, err3, err4, err5, err6, err7, err8, err9} {
 		if !errors.Is(err, ErrJournalWrite) || !errors.Is(err, f.journal.fail) {
 			t.Errorf("%d: %v", i+1, err)
@@ -285,7 +285,7 @@ func TestInterruptedDeletionCompletesAtStartup(t *testing.T) {
 	s := f.createStream(model.StreamConfig{Name: "s", Durable: true})
 	f.publish(s.Shards()[0], 3)
 	before := disk.CrashProcess()
-	if err := f.DeleteStream(t.Context(), "t", "n", "s"); err != nil {
+	if err := f.Streams.Delete(t.Context(), "t", "n", "s"); err != nil {
 		t.Fatal(err)
 	}
 	f.stop()
@@ -313,14 +313,14 @@ func TestInterruptedDeletionCompletesAtStartup(t *testing.T) {
 // recorded its creation.
 func TestDeletedNamespaceIsNotAutoCreatedAgain(t *testing.T) {
 	f := (&fixture{t: t, journal: &memoryJournal{}}).start(Config{AutoCreate: true})
-	if _, err := f.EnsureStream(t.Context(), "t", "n", "s"); err != nil {
+	if _, err := f.Streams.Ensure(t.Context(), "t", "n", "s"); err != nil {
 		t.Fatal(err)
 	}
 	if err := f.DeleteNamespace(t.Context(), "t", "n"); err != nil {
 		t.Fatal(err)
 	}
 	for _, when := range []string{"before", "after"} {
-		if _, err := f.EnsureStream(t.Context(), "t", "n", "s"); !errors.Is(err, ErrNotFound) {
+		if _, err := f.Streams.Ensure(t.Context(), "t", "n", "s"); !errors.Is(err, ErrNotFound) {
 			t.Errorf("%s the restart: %v", when, err)
 		}
 		f.stop()

@@ -8,7 +8,9 @@ import (
 	"felix/replicate/placement"
 )
 
-// This file handles the lanes of a standalone broker, whose number follows the number of cores.
+// Lanes assigns shards to lanes and reports that assignment. It also records the lanes of a standalone broker, whose
+// number follows the number of cores.
+type Lanes struct{ catalog *Catalog }
 
 // RemovedLanes summarizes the lanes that were removed from a standalone broker.
 func (st *State) RemovedLanes() placement.RemovedLanes { return st.removedLanes }
@@ -23,9 +25,33 @@ func (st *State) MaxOffsetGeneration() int {
 	return highest
 }
 
-// laneIDsForNewShards returns the IDs of the lanes that accept new shards, grouped by host. It omits
-// the hosts that have no such lane. The caller holds c.mu.
-func (c *Catalog) laneIDsForNewShards() (idsByHost [][]uint64) {
+// Set records the lanes of a standalone broker. Every later startup requires exactly these
+// lanes.
+func (ls *Lanes) Set(ctx context.Context, lanes []Lane) error {
+	_, err := ls.catalog.execute(ctx, func() (*entry, error) {
+		return &entry{Op: opSetLanes, LaneSet: lanes, Version: ls.catalog.state.storedVersion()}, nil
+	}, nil)
+	return err
+}
+
+// hasWAL reports whether the broker has a write-ahead log, which durable streams require.
+func (ls *Lanes) hasWAL() bool {
+	return ls.catalog.state.layout != nil || len(ls.idsForNewShards()) > 0
+}
+
+// byID returns an existing lane. The caller holds Catalog.mu or Catalog.listingMu.
+func (ls *Lanes) byID(id uint64) *shard.Lane {
+	c := ls.catalog
+	if c.state.layout != nil {
+		return c.Lane(c.state.layout.Lane(id))
+	}
+	return shard.FindLane(c.cfg.Hosts, id)
+}
+
+// idsForNewShards returns the IDs of the lanes that accept new shards, grouped by host. It omits
+// the hosts that have no such lane. The caller holds Catalog.mu.
+func (ls *Lanes) idsForNewShards() (idsByHost [][]uint64) {
+	c := ls.catalog
 	isExcluded := func(id uint64) bool {
 		accepts := func(l Lane) bool { return l.ID == id && !l.Retiring }
 		return len(c.state.lanes) > 0 && !slices.ContainsFunc(c.state.lanes, accepts)
@@ -38,8 +64,9 @@ func (c *Catalog) laneIDsForNewShards() (idsByHost [][]uint64) {
 	return idsByHost
 }
 
-// IsLaneEmpty reports whether no shard is assigned to a lane and no shard is moving to it.
-func (c *Catalog) IsLaneEmpty(id uint64) bool {
+// IsEmpty reports whether no shard is assigned to a lane and no shard is moving to it.
+func (ls *Lanes) IsEmpty(id uint64) bool {
+	c := ls.catalog
 	c.stateMu.RLock()
 	defer c.stateMu.RUnlock()
 	return c.state.isLaneEmpty(id)
@@ -59,12 +86,12 @@ func (st *State) isLaneEmpty(id uint64) bool {
 	return st.shardCountByLane[id] == 0
 }
 
-// RemoveLane removes a lane of a standalone broker if the lane is retiring and empty, and reports
-// whether it did. The caller then closes the lane and deletes its files. In a cluster RemoveLane
+// Remove removes a lane of a standalone broker if the lane is retiring and empty, and reports
+// whether it did. The caller then closes the lane and deletes its files. In a cluster Remove
 // does nothing, because placement removes the lanes.
-func (c *Catalog) RemoveLane(ctx context.Context, id uint64) (removed bool, err error) {
-	revision, err := c.execute(ctx, func() (*entry, error) {
-		st := c.state
+func (ls *Lanes) Remove(ctx context.Context, id uint64) (removed bool, err error) {
+	revision, err := ls.catalog.execute(ctx, func() (*entry, error) {
+		st := ls.catalog.state
 		i := slices.IndexFunc(st.lanes, func(l Lane) bool { return l.ID == id && l.Retiring })
 		if i < 0 || st.layout != nil || !st.isLaneEmpty(id) {
 			return nil, nil

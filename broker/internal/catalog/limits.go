@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"unicode/utf8"
 
+	"felix/broker/health"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/quota"
 	"felix/broker/rbac"
@@ -78,8 +79,8 @@ func streamTextBytes(cfg *model.StreamConfig, settings model.Settings) int {
 
 // checkSizeLimits returns a *LimitError if e would take the catalog over a limit in bytes, or its
 // tenant over a fair share of that limit. An entry that adds nothing always passes.
-func (c *Catalog) checkSizeLimits(e *entry) error {
-	st, tenant, added := c.state, e.Tenant, 0
+func (q *Quotas) checkSizeLimits(e *entry) error {
+	st, tenant, added := q.catalog.state, e.Tenant, 0
 	switch e.Op {
 	case opChangeAccess:
 		return st.checkAccessStateSize(st.tenants.byName[e.Tenant], e.AccessChange)
@@ -103,7 +104,7 @@ func (c *Catalog) checkSizeLimits(e *entry) error {
 		return &LimitError{Resource: resource, Limit: maxTotalTextBytes, Hint: hint}
 	}
 	if t := st.tenants.byName[tenant]; t != nil && st.isShared() && t.textBytes+added > free {
-		c.cfg.Tenants.Tenant(tenant).RecordHit(quota.CatalogText)
+		q.catalog.cfg.Tenants.Tenant(tenant).RecordHit(quota.CatalogText)
 		return &LimitError{Resource: resource + " in the tenant's fair share", Limit: max(t.textBytes, free), Hint: hint}
 	}
 	return nil
@@ -126,9 +127,10 @@ func estimateAccessChangeBytes(c *rbac.Change) int {
 	return len(mustMarshalJSON(c)) + accessChangeOverheadBytes
 }
 
-// measureAccessStates replaces upper bounds with exact sizes if the bounds would reject a change to
+// measureStates replaces upper bounds with exact sizes if the bounds would reject a change to
 // the tenant. It encodes the access states without holding a lock.
-func (c *Catalog) measureAccessStates(target *tenant, change *rbac.Change) {
+func (a *Access) measureStates(target *tenant, change *rbac.Change) {
+	c := a.catalog
 	type measurement struct {
 		tenant *tenant
 		access *rbac.Tenant
@@ -180,7 +182,7 @@ func (st *State) measuredAccessStateBytes() (n int) {
 }
 
 // checkAccessStateSize implements checkSizeLimits for an access change. It uses the upper
-// bounds, which measureAccessStates has made exact where that matters.
+// bounds, which Access.measureStates has made exact where that matters.
 func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
 	if c.Remove || c.DenySubject == "*" || c.Quota != nil || c.SigningKeyGeneration != nil {
 		return nil // these changes add at most a few numbers to a tenant
@@ -206,4 +208,69 @@ func (st *State) checkAccessStateSize(t *tenant, c *rbac.Change) error {
 		return &LimitError{Resource: resource + " in the tenant's fair share", Limit: max(held, free), Hint: hint}
 	}
 	return nil
+}
+
+func (q *Quotas) checkTenantLimit() error {
+	c := q.catalog
+	if len(c.state.tenants.names) < c.cfg.MaxTenants {
+		return nil
+	}
+	return &LimitError{Resource: "tenants", Limit: c.cfg.MaxTenants, Hint: "delete a tenant"}
+}
+
+func (q *Quotas) checkNamespaceLimit(tenant string) error {
+	return q.checkCount(tenant, 1, countLimit{
+		resource: quota.Namespaces, used: q.catalog.state.namespaceCount, max: q.catalog.cfg.MaxNamespaces,
+		totalNoun: "namespaces", tenantNoun: "namespaces", hint: "delete a namespace",
+	})
+}
+
+// checkStreamLimits returns a *LimitError if a new stream with cfg would exceed its tenant's quota,
+// a limit of the catalog or the memory for state.
+func (q *Quotas) checkStreamLimits(cfg *model.StreamConfig) error {
+	c := q.catalog
+	if err := checkStorageIDs(cfg, c.state.revision+1, cfg.Shards); err != nil {
+		return err
+	}
+	err := q.checkCount(cfg.Tenant, 1, countLimit{
+		resource: quota.Streams, used: len(c.state.streams), max: c.cfg.MaxStreams,
+		totalNoun: "streams", tenantNoun: "streams and caches", hint: "delete a stream or cache",
+	})
+	if err != nil {
+		return err
+	}
+	return q.checkShardLimits(cfg)
+}
+
+// checkShardLimits returns a *LimitError if cfg.Shards more shards would exceed a limit on their number or memory.
+func (q *Quotas) checkShardLimits(cfg *model.StreamConfig) error {
+	err := q.checkCount(cfg.Tenant, int(cfg.Shards), countLimit{
+		resource: quota.Shards, used: q.catalog.state.shardCount, max: q.catalog.cfg.MaxTotalShards,
+		totalNoun: "shards of all streams", tenantNoun: "shards", hint: "delete a stream or cache, or request fewer shards",
+	})
+	if err != nil {
+		return err
+	}
+	return q.checkShardMemory(cfg)
+}
+
+// Limits returns the current usage and the maximum of the broker-wide limits on the catalog and on
+// the memory for state, for health reports.
+func (q *Quotas) Limits() []health.ResourceLimit {
+	c := q.catalog
+	n := c.Counts()
+	c.stateMu.RLock()
+	textBytes, accessBytes := c.state.totalTextBytes, c.state.measuredAccessStateBytes()
+	c.stateMu.RUnlock()
+	return []health.ResourceLimit{
+		{Resource: "tenants", Used: int64(n.Tenants), Max: int64(c.cfg.MaxTenants)},
+		{Resource: "namespaces", Used: int64(n.Namespaces), Max: int64(c.cfg.MaxNamespaces)},
+		{Resource: "streams and caches", Used: int64(n.Streams + n.Caches), Max: int64(c.cfg.MaxStreams)},
+		{Resource: "auto-created streams", Used: int64(n.AutoCreatedStreams), Max: int64(c.cfg.MaxAutoCreatedStreams)},
+		{Resource: "shards", Used: int64(n.Shards), Max: int64(c.cfg.MaxTotalShards)},
+		{Resource: "bytes of display names and other text", Used: int64(textBytes), Max: maxTotalTextBytes},
+		{Resource: "bytes of rules, keys and issuers", Used: int64(accessBytes), Max: maxAccessControlBytesAllTenants},
+		{Resource: "bytes of shards, groups and keys", Setting: health.MemoryBudgetSetting,
+			Used: c.cfg.Tenants.Memory.StateBytes(), Max: c.cfg.Tenants.StateLimitBytes()},
+	}
 }

@@ -23,7 +23,7 @@ func TestOversizedFieldsAreRejected(t *testing.T) {
 	_, _, errs["tenant"] = f.CreateTenant(ctx, "u", long)
 	_, _, errs["invalid UTF-8"] = f.CreateTenant(ctx, "v", "\x80")
 	_, _, errs["namespace"] = f.CreateNamespace(ctx, "t", "m", long)
-	_, errs["patch"] = f.Caches().PatchStream(ctx, "t", "n", "c", Patch{DisplayName: &long})
+	_, errs["patch"] = f.Caches.Patch(ctx, "t", "n", "c", Patch{DisplayName: &long})
 	errs["cache"] = f.CreateStreamWithParents(ctx, model.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "d", Kind: model.KindCache, DisplayName: long,
 	})
@@ -40,10 +40,10 @@ func TestOversizedFieldsAreRejected(t *testing.T) {
 		"scopes":        {Audiences: one, ConsoleOAuthClient: rbac.ConsoleClient{Scopes: long}},
 	} {
 		issuer.URL = "https://provider"
-		_, errs[name] = f.ChangeAccess(ctx, superuser, "t", rbac.Change{Issuer: &issuer})
+		_, errs[name] = f.Access.Change(ctx, superuser, "t", rbac.Change{Issuer: &issuer})
 	}
 	rule := &rbac.Rule{Subject: "a", Action: "cache.read", Object: "cache:t/n/c/" + long}
-	_, errs["rule object"] = f.ChangeAccess(ctx, superuser, "t", rbac.Change{Rule: rule})
+	_, errs["rule object"] = f.Access.Change(ctx, superuser, "t", rbac.Change{Rule: rule})
 	for name, err := range errs {
 		if !errors.Is(err, ErrInvalid) || len(err.Error()) > 1000 {
 			t.Errorf("%s: got %.200v, want a short ErrInvalid", name, err)
@@ -70,7 +70,7 @@ func TestTotalTextIsLimited(t *testing.T) {
 	cache := model.StreamConfig{Tenant: "t", Namespace: "n0", Name: "c", Kind: model.KindCache}
 	check(t, "a cache without text", f.CreateStreamWithParents(ctx, cache), nil)
 	patch := func() error {
-		_, err := f.Caches().PatchStream(ctx, "t", "n0", "c", Patch{DisplayName: &text})
+		_, err := f.Caches.Patch(ctx, "t", "n0", "c", Patch{DisplayName: &text})
 		return err
 	}
 	check(t, "patch is rejected", errors.As(patch(), new(*LimitError)), true)
@@ -86,7 +86,7 @@ func TestTotalTextIsLimited(t *testing.T) {
 func TestTotalAccessStateIsLimited(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{})
 	change := func(tenant string, c rbac.Change) error {
-		_, err := f.ChangeAccess(t.Context(), superuser, tenant, c)
+		_, err := f.Access.Change(t.Context(), superuser, tenant, c)
 		return err
 	}
 	text := strings.Repeat("<", 1000)
@@ -145,10 +145,10 @@ func TestSnapshotEntriesReplayToTheSameState(t *testing.T) {
 		cfg := model.StreamConfig{Tenant: "t", Namespace: "n", Name: name}
 		check(t, "create", f.CreateStreamWithParents(t.Context(), cfg), nil)
 		if i > 2 {
-			check(t, "delete", f.DeleteStream(t.Context(), "t", "n", name), nil)
+			check(t, "delete", f.Streams.Delete(t.Context(), "t", "n", name), nil)
 		}
 	}
-	_, err := f.ChangeAccess(t.Context(), superuser, "t", rbac.Change{DenySubject: "cert:a"})
+	_, err := f.Access.Change(t.Context(), superuser, "t", rbac.Change{DenySubject: "cert:a"})
 	check(t, "deny", err, nil)
 	want := f.Snapshot()
 	entries := slices.Collect(f.state.SnapshotEntries())

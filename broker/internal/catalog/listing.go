@@ -2,35 +2,10 @@ package catalog
 
 import (
 	"hash/maphash"
-	"slices"
-	"strings"
 	"sync/atomic"
 
 	"felix/broker/internal/shard"
 )
-
-// StreamsWithPrefix returns up to limit streams of a namespace, sorted by name, whose names begin with
-// prefix and sort after the given name. A missing tenant or namespace has no streams.
-func (c *Catalog) StreamsWithPrefix(tenant, namespace, prefix, after string, limit int) (list []*shard.Stream) {
-	c.listingMu.RLock()
-	defer c.listingMu.RUnlock()
-	n, err := c.state.findNamespace(tenant, namespace)
-	if err != nil {
-		return nil
-	}
-	table := n.tableFor(c.kind)
-	first, found := slices.BinarySearch(table.names, max(prefix, after))
-	if found && after >= prefix {
-		first++
-	}
-	for _, name := range table.names[first:] {
-		if len(list) == limit || !strings.HasPrefix(name, prefix) {
-			break
-		}
-		list = append(list, table.byName[name].Stream)
-	}
-	return list
-}
 
 // streamChangeSignals holds the channels of StreamsChanged. Tenants share them by the hash of their names,
 // so the table needs no cleanup. An element is nil while no caller waits for it.
@@ -38,7 +13,7 @@ type streamChangeSignals [256]atomic.Pointer[chan struct{}]
 
 // streamChangeSignal returns the tenant's element of c.streamChanges.
 func (c *Catalog) streamChangeSignal(tenant string) *atomic.Pointer[chan struct{}] {
-	return &c.streamChanges[maphash.String(c.nameHashSeed, tenant)%uint64(len(c.streamChanges))]
+	return &c.streamChanges[maphash.String(c.names.seed, tenant)%uint64(len(c.streamChanges))]
 }
 
 // StreamsChanged returns a channel that is closed when a stream of the tenant is next created, deleted

@@ -13,7 +13,11 @@ import (
 	"felix/replicate/placement"
 )
 
-// This file records the moves of shards between lanes. Package mover copies the data.
+// Moves records the moves of shards between lanes. Package mover copies the data.
+type Moves struct {
+	catalog *Catalog
+	changed chan struct{} // capacity 1; see Changed
+}
 
 const (
 	// MaxMoves limits the moves that run at a time.
@@ -75,22 +79,22 @@ type moveTable struct {
 	unannounced []Move
 }
 
-// StartMove records the move of a shard, and returns without waiting for the copy. If the same move is
-// already running, it returns that move. An in-memory shard of a cluster has moved when StartMove returns,
+// Start records the move of a shard, and returns without waiting for the copy. If the same move is
+// already running, it returns that move. An in-memory shard of a cluster has moved when Start returns,
 // and has lost its records. An automatic move is rejected instead of losing data, unless the shard's lane
 // is retiring. Rejections wrap ErrNotFound, ErrInvalid or ErrCannotMove.
-func (c *Catalog) StartMove(ctx context.Context, r MoveRequest) (Move, error) {
+func (m *Moves) Start(ctx context.Context, r MoveRequest) (Move, error) {
 	if !r.Automatic || r.DryRun || r.Stream.Config.Durable {
-		return c.recordMove(ctx, r, nil)
+		return m.record(ctx, r, nil)
 	}
 	preview := r
 	preview.DryRun = true
-	planned, err := c.recordMove(ctx, preview, nil)
+	planned, err := m.record(ctx, preview, nil)
 	if err != nil {
 		return planned, err
 	}
-	if lane := c.Layout().Lane(planned.FromLane); lane != nil && lane.Retiring {
-		return c.recordMove(ctx, r, nil)
+	if lane := m.catalog.Layout().Lane(planned.FromLane); lane != nil && lane.Retiring {
+		return m.record(ctx, r, nil)
 	}
 	// If the switch fails, the mover on the shard's leader lifts the fence.
 	source := r.Stream.Shards()[r.Shard]
@@ -98,7 +102,7 @@ func (c *Catalog) StartMove(ctx context.Context, r MoveRequest) (Move, error) {
 	if err := source.Move.FenceIfEmptyOffCore(ctx, planned.Generation); err != nil {
 		return planned, fmt.Errorf("%w %s: %w", ErrCannotMove, planned, err)
 	}
-	return c.recordMove(ctx, r, func(move Move) error {
+	return m.record(ctx, r, func(move Move) error {
 		if current, _ := source.Route(); current != leader || move.Generation != planned.Generation {
 			return fmt.Errorf("%w %s: it is in memory and may have received data meanwhile", ErrCannotMove, move)
 		}
@@ -106,15 +110,15 @@ func (c *Catalog) StartMove(ctx context.Context, r MoveRequest) (Move, error) {
 	})
 }
 
-// recordMove plans a move and commits its first entry. check, which may be nil, can reject the planned move.
-func (c *Catalog) recordMove(ctx context.Context, r MoveRequest, check func(Move) error) (move Move, err error) {
-	_, err = c.execute(ctx, func() (*entry, error) {
-		running, isMoving := c.state.moves.running[shardKey{r.Stream.ID, r.Shard}]
+// record plans a move and commits its first entry. check, which may be nil, can reject the planned move.
+func (m *Moves) record(ctx context.Context, r MoveRequest, check func(Move) error) (move Move, err error) {
+	_, err = m.catalog.execute(ctx, func() (*entry, error) {
+		running, isMoving := m.catalog.state.moves.running[shardKey{r.Stream.ID, r.Shard}]
 		if isMoving && running.ToLane == r.ToLane {
 			move = running
 			return nil, nil
 		}
-		move, err = c.planMove(r)
+		move, err = m.plan(r)
 		if err == nil && check != nil {
 			err = check(move)
 		}
@@ -122,15 +126,16 @@ func (c *Catalog) recordMove(ctx context.Context, r MoveRequest, check func(Move
 		case err != nil || r.DryRun:
 			return nil, err
 		case !r.Stream.Config.Durable:
-			return c.newFinishEntry(move), nil
+			return m.newFinishEntry(move), nil
 		}
 		return &entry{Op: opStartMove, StreamID: r.Stream.ID, Move: &move}, nil
 	}, nil)
 	return move, err
 }
 
-// planMove checks a request. The caller holds c.mu.
-func (c *Catalog) planMove(r MoveRequest) (Move, error) {
+// plan checks a request. The caller holds Catalog.mu.
+func (m *Moves) plan(r MoveRequest) (Move, error) {
+	c := m.catalog
 	s := c.state.streams[r.Stream.ID]
 	name := r.Stream.ShardName(r.Shard)
 	reject := func(format string, args ...any) (Move, error) {
@@ -161,7 +166,7 @@ func (c *Catalog) planMove(r MoveRequest) (Move, error) {
 		FromLane: s.shardLaneIDs[r.Shard], ToLane: r.ToLane, Reason: shortenMoveText(r.Reason), Automatic: r.Automatic,
 	}
 	for _, id := range []uint64{move.FromLane, move.ToLane} {
-		if c.state.layout != nil && c.laneByID(id).Link().Leader().Node == 0 {
+		if c.state.layout != nil && c.Lanes.byID(id).Link().Leader().Node == 0 {
 			return reject("lane %d has no leader; see `felix cluster status`", id)
 		}
 	}
@@ -180,34 +185,27 @@ func (st *State) laneAcceptsShards(id uint64) bool {
 	return slices.ContainsFunc(st.lanes, func(l Lane) bool { return l.ID == id && !l.Retiring })
 }
 
-// laneByID returns an existing lane. The caller holds c.mu or c.listingMu.
-func (c *Catalog) laneByID(id uint64) *shard.Lane {
-	if c.state.layout != nil {
-		return c.Lane(c.state.layout.Lane(id))
-	}
-	return shard.FindLane(c.cfg.Hosts, id)
-}
-
-// FinishMove switches a shard to the destination of its move, whose copy must be complete. It returns an
+// Finish switches a shard to the destination of its move, whose copy must be complete. It returns an
 // error that wraps ErrCannotMove if the move is no longer running. After any other error the switch may
 // still take effect.
-func (c *Catalog) FinishMove(ctx context.Context, move Move) error {
-	_, err := c.execute(ctx, func() (*entry, error) {
-		running := c.state.moves.running[shardKey{move.Stream.ID, move.Shard}]
+func (m *Moves) Finish(ctx context.Context, move Move) error {
+	_, err := m.catalog.execute(ctx, func() (*entry, error) {
+		running := m.catalog.state.moves.running[shardKey{move.Stream.ID, move.Shard}]
 		if running.Generation != move.Generation {
 			return nil, fmt.Errorf("%w %s: the move has already ended", ErrCannotMove, move)
 		}
-		return c.newFinishEntry(running), nil
+		return m.newFinishEntry(running), nil
 	}, nil)
 	return err
 }
 
-// CancelMove rolls back the move of a shard with the given generation, and records why. It reports false
+// Cancel rolls back the move of a shard with the given generation, and records why. It reports false
 // if that move has already ended. It also lifts the fence of a move that the catalog has lost, for
 // example in a restore from a backup.
-func (c *Catalog) CancelMove(
+func (m *Moves) Cancel(
 	ctx context.Context, stream *shard.Stream, index, generation uint32, cause string,
 ) (cancelled bool, err error) {
+	c := m.catalog
 	revision, err := c.execute(ctx, func() (*entry, error) {
 		s := c.state.streams[stream.ID]
 		if s == nil || int(index) >= len(s.shardLaneIDs) || s.placements[index].LastMove >= generation {
@@ -219,19 +217,20 @@ func (c *Catalog) CancelMove(
 			move = Move{Stream: stream, Shard: index, Generation: generation, FromLane: lane, ToLane: lane}
 		}
 		move.Error = shortenMoveText(cmp.Or(cause, "it was cancelled"))
-		return c.newFinishEntry(move), nil
+		return m.newFinishEntry(move), nil
 	}, nil)
 	return revision > 0 && err == nil, err
 }
 
 // newFinishEntry returns the entry that ends a move, by a switch unless move.Error is set. The entry holds
 // the whole resulting placement. It thus overrides an earlier entry whose write seemed to fail.
-func (c *Catalog) newFinishEntry(move Move) *entry {
+func (m *Moves) newFinishEntry(move Move) *entry {
 	source := move.Stream.Shards()[move.Shard]
 	placement := source.Placement()
 	placement.LastMove = move.Generation
 	if move.Error == "" {
-		placement = source.Move.PlacementAfter(c.laneByID(move.ToLane), move.Generation, c.state.revision+1)
+		target := m.catalog.Lanes.byID(move.ToLane)
+		placement = source.Move.PlacementAfter(target, move.Generation, m.catalog.state.revision+1)
 	}
 	return &entry{
 		Op: opFinishMove, StreamID: move.Stream.ID, Move: &move,
@@ -330,66 +329,71 @@ func (st *State) runningMoves() (moves []Move) {
 	return moves
 }
 
-// announceMoves passes the moves that an entry has ended to the open shards, and wakes the mover. The caller
-// holds c.mu.
-func (c *Catalog) announceMoves(e *entry) {
+// announce passes the moves that an entry has ended to the open shards, and wakes the mover. The caller
+// holds Catalog.mu.
+func (m *Moves) announce(e *entry) {
+	c := m.catalog
 	ended := c.state.moves.unannounced
 	c.state.moves.unannounced = nil
 	for _, move := range ended {
 		source := move.Stream.Shards()[move.Shard]
 		switch {
 		case move.Error == "":
-			source.Move.SwitchLane(c.cfg.Hosts, c.laneByID(move.ToLane), e.Placements[move.Shard])
+			source.Move.SwitchLane(c.cfg.Hosts, c.Lanes.byID(move.ToLane), e.Placements[move.Shard])
 		case move.ToLane == move.FromLane:
 			source.Move.RollBack(nil, move.Generation)
 			source.Move.DiscardLostCopy(c.cfg.Hosts, move.Generation)
 		default:
-			source.Move.RollBack(c.laneByID(move.ToLane), move.Generation)
+			source.Move.RollBack(c.Lanes.byID(move.ToLane), move.Generation)
 		}
 	}
 	if len(ended) > 0 || e.Op == opStartMove {
 		select {
-		case c.movesChanged <- struct{}{}:
+		case m.changed <- struct{}{}:
 		default:
 		}
 	}
 }
 
-// MovesChanged returns a channel that receives a value after a move has started or ended. It is meant for a
+// Changed returns a channel that receives a value after a move has started or ended. It is meant for a
 // single receiver.
-func (c *Catalog) MovesChanged() <-chan struct{} { return c.movesChanged }
+func (m *Moves) Changed() <-chan struct{} { return m.changed }
 
-// Moves returns the running moves, ordered by stream ID and shard.
-func (c *Catalog) Moves() []Move {
+// Running returns the running moves, ordered by stream ID and shard.
+func (m *Moves) Running() []Move {
+	c := m.catalog
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
 	return c.state.runningMoves()
 }
 
 // IsMoving reports whether this broker's catalog lists a running move of s.
-func (c *Catalog) IsMoving(s *shard.Shard) bool {
+func (m *Moves) IsMoving(s *shard.Shard) bool {
+	c := m.catalog
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
 	_, isRunning := c.state.moves.running[shardKey{s.Stream().ID, s.Index()}]
 	return isRunning
 }
 
-// FinishedMoves returns up to 256 moves that have ended, oldest first. A restart may forget them.
-func (c *Catalog) FinishedMoves() []Move {
+// Finished returns up to 256 moves that have ended, oldest first. A restart may forget them.
+func (m *Moves) Finished() []Move {
+	c := m.catalog
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
 	return slices.Clone(c.state.moves.finished)
 }
 
-// MoveEndpoints returns the shard that a move copies and the lane that it copies to, or nil and nil if the
+// Endpoints returns the shard that a move copies and the lane that it copies to, or nil and nil if the
 // move has ended.
-func (c *Catalog) MoveEndpoints(move Move) (*shard.Shard, *shard.Lane) {
+func (m *Moves) Endpoints(move Move) (*shard.Shard, *shard.Lane) {
+	c := m.catalog
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
 	if c.state.moves.running[shardKey{move.Stream.ID, move.Shard}].Generation != move.Generation {
 		return nil, nil
 	}
-	return move.Stream.Shards()[move.Shard], c.laneByID(move.ToLane)
+	return move.Stream.Shards()[move.Shard], c.Lanes.byID(move.ToLane)
 }
 
 // PlacementOf returns the placement of a shard of a stream, or the zero value if the stream is unknown.

@@ -12,14 +12,15 @@ type MoveTarget struct {
 	Shards int     // the number of shards in the lane
 }
 
-// MoveTargets returns the lanes to which a shard may move.
-func (c *Catalog) MoveTargets() (targets []MoveTarget) {
-	counts := c.ShardCountByLane()
+// Targets returns the lanes to which a shard may move.
+func (m *Moves) Targets() (targets []MoveTarget) {
+	c := m.catalog
+	counts := c.Lanes.ShardCounts()
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
 	add := func(id uint64) {
 		if c.state.laneAcceptsShards(id) {
-			targets = append(targets, MoveTarget{id, c.laneByID(id).Host().Loop().ID(), counts[id]})
+			targets = append(targets, MoveTarget{id, c.Lanes.byID(id).Host().Loop().ID(), counts[id]})
 		}
 	}
 	if c.state.layout != nil {
@@ -42,7 +43,8 @@ type ShardLocation struct {
 
 // MovedShards returns the location of each durable shard that has ever moved. The key is the shard's
 // storage ID for generation 0.
-func (c *Catalog) MovedShards() map[uint64]ShardLocation {
+func (m *Moves) MovedShards() map[uint64]ShardLocation {
+	c := m.catalog
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
 	moved := make(map[uint64]ShardLocation)
@@ -56,24 +58,9 @@ func (c *Catalog) MovedShards() map[uint64]ShardLocation {
 	return moved
 }
 
-// DurableShardLanes returns the lane of the current copy of each durable shard, by storage ID.
-func (c *Catalog) DurableShardLanes() map[uint64]uint64 {
-	c.listingMu.RLock()
-	defer c.listingMu.RUnlock()
-	lanes := make(map[uint64]uint64)
-	for id, s := range c.state.streams {
-		if !s.Config.Durable {
-			continue
-		}
-		for index := range uint32(len(s.shardLaneIDs)) {
-			lanes[model.StorageID(id, index, s.placements[index].Generation)] = s.shardLaneIDs[index]
-		}
-	}
-	return lanes
-}
-
 // IsObsoleteCopy reports whether a storage ID belongs to a copy that a move of an existing stream has left behind.
-func (c *Catalog) IsObsoleteCopy(id uint64) bool {
+func (m *Moves) IsObsoleteCopy(id uint64) bool {
+	c := m.catalog
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
 	stream, index, generation := model.ParseStorageID(id)
@@ -82,7 +69,8 @@ func (c *Catalog) IsObsoleteCopy(id uint64) bool {
 }
 
 // LatestSwitch returns the revision of the entry that last switched a durable shard to another lane, or 0.
-func (c *Catalog) LatestSwitch() (latest uint64) {
+func (m *Moves) LatestSwitch() (latest uint64) {
+	c := m.catalog
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
 	for _, s := range c.state.streams {

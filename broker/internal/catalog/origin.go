@@ -73,18 +73,17 @@ func (e Entropy) epoch(minEpoch uint64) uint64 {
 }
 
 // newOrigin chooses the incarnation, the epoch and the base offset of a stream or cache that is being created.
-// The caller holds c.mu.
-func (c *Catalog) newOrigin(cfg *model.StreamConfig) model.Origin {
-	o := model.Origin{Incarnation: c.cfg.Entropy.newIncarnation()}
+func (st *State) newOrigin(cfg *model.StreamConfig, e Entropy) model.Origin {
+	o := model.Origin{Incarnation: e.newIncarnation()}
 	key := tombstoneKey(cfg.Kind, streamPath(cfg))
-	next := c.state.tombstones.nextBaseOffsets[key]
+	next := st.tombstones.nextBaseOffsets[key]
 	switch {
 	case cfg.Kind != model.KindCache:
 		o.BaseOffset = next
-		o.Epoch = c.cfg.Entropy.epoch(c.state.tombstones.nextEpochs[key])
+		o.Epoch = e.epoch(st.tombstones.nextEpochs[key])
 	// An in-memory cache derives its versions from the clock and needs no base.
 	case cfg.Durable:
-		o.BaseOffset = c.cfg.Entropy.cacheBaseVersion(next)
+		o.BaseOffset = e.cacheBaseVersion(next)
 	}
 	return o
 }

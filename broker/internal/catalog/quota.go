@@ -14,9 +14,13 @@ import (
 	"felix/netio/flow"
 )
 
-// This file copies the stored quotas to the quota.Table, and enforces the quotas on catalog objects
-// and on the rate of changes. Quotas are checked only when a command is planned. Applying an entry
+// Quotas copies the stored quotas to the quota.Table, and enforces the quotas and limits on catalog objects
+// and on the rate of changes. They are checked only when a command is planned. Applying an entry
 // never fails because of a quota, so brokers with different settings still reach the same State.
+type Quotas struct {
+	catalog  *Catalog
+	byTenant map[string]*tenantQuota // guarded by Catalog.stateMu
+}
 
 const (
 	// changeBurst is how much of its unused rate of catalog changes a tenant can accumulate.
@@ -72,28 +76,28 @@ type tenantQuota struct {
 	changes, revocations flow.TokenBucket
 }
 
-// QuotaTable returns the table to which the catalog copies the tenants' quotas.
-func (c *Catalog) QuotaTable() *quota.Table { return c.cfg.Tenants }
+// Table returns the table to which the catalog copies the tenants' quotas.
+func (q *Quotas) Table() *quota.Table { return q.catalog.cfg.Tenants }
 
-// initQuotas copies the quotas and the usage of all tenants to the table.
-func (c *Catalog) initQuotas() {
-	c.quotas = make(map[string]*tenantQuota)
+// init copies the quotas and the usage of all tenants to the table.
+func (q *Quotas) init() {
+	c := q.catalog
 	for _, name := range c.state.tenants.names {
-		c.updateQuota(name, true)
+		q.update(name, true)
 	}
 	// The broker's own streams are subject to no quota.
 	internal := c.cfg.Tenants.Tenant(internalTenant)
 	for r := range quota.ResourceCount {
 		internal.SetLimit(r, quota.Unlimited)
 	}
-	c.quotas[internalTenant] = &tenantQuota{usage: internal}
+	q.byTenant[internalTenant] = &tenantQuota{usage: internal}
 	c.cfg.Tenants.SetShared(c.state.isShared())
 	c.state.audit.tenants = c.cfg.Tenants
 }
 
-// applyToQuotas updates the table after e has been applied. wasShared is the result of isShared
-// before e. The caller holds c.stateMu.
-func (c *Catalog) applyToQuotas(e *entry, deleted []*shard.Stream, wasShared bool) {
+// apply updates the table after e has been applied. wasShared is the result of isShared
+// before e. The caller holds Catalog.stateMu.
+func (q *Quotas) apply(e *entry, deleted []*shard.Stream, wasShared bool) {
 	name := e.Tenant
 	switch {
 	case e.Config != nil:
@@ -102,23 +106,23 @@ func (c *Catalog) applyToQuotas(e *entry, deleted []*shard.Stream, wasShared boo
 		name = deleted[0].Config.Tenant
 	}
 	if name != "" && name != internalTenant {
-		c.updateQuota(name, e.Op == opDeleteTenant || e.AccessChange != nil && e.AccessChange.Quota != nil)
+		q.update(name, e.Op == opDeleteTenant || e.AccessChange != nil && e.AccessChange.Quota != nil)
 	}
-	if shared := c.state.isShared(); shared != wasShared {
-		c.cfg.Tenants.SetShared(shared)
+	if shared := q.catalog.state.isShared(); shared != wasShared {
+		q.catalog.cfg.Tenants.SetShared(shared)
 	}
 }
 
-// updateQuota copies the usage of the named tenant to the table, and also its limits if withLimits
+// update copies the usage of the named tenant to the table, and also its limits if withLimits
 // is set. If the tenant does not exist, both are reset.
-func (c *Catalog) updateQuota(name string, withLimits bool) {
-	if c.quotas[name] == nil {
-		c.quotas[name] = &tenantQuota{usage: c.cfg.Tenants.Tenant(name)}
+func (q *Quotas) update(name string, withLimits bool) {
+	if q.byTenant[name] == nil {
+		q.byTenant[name] = &tenantQuota{usage: q.catalog.cfg.Tenants.Tenant(name)}
 	}
-	usage, t := c.quotas[name].usage, c.state.tenants.byName[name]
+	usage, t := q.byTenant[name].usage, q.catalog.state.tenants.byName[name]
 	if t == nil {
 		t = new(tenant)
-		delete(c.quotas, name)
+		delete(q.byTenant, name)
 	}
 	usage.SetUsed(quota.Namespaces, int64(len(t.namespaces.names)))
 	usage.SetUsed(quota.Streams, int64(t.streamCount))
@@ -149,8 +153,8 @@ type countLimit struct {
 
 // checkCount returns a *LimitError if the named tenant may not add n objects, because of the limit,
 // its quota or its fair share. The tenant need not exist yet.
-func (c *Catalog) checkCount(tenant string, n int, l countLimit) error {
-	usage := c.cfg.Tenants.Tenant(tenant)
+func (q *Quotas) checkCount(tenant string, n int, l countLimit) error {
+	usage := q.catalog.cfg.Tenants.Tenant(tenant)
 	held, free := usage.Used(l.resource), int64(l.max-l.used)
 	switch {
 	case !usage.Allows(l.resource, int64(n)):
@@ -172,12 +176,12 @@ func (c *Catalog) checkCount(tenant string, n int, l countLimit) error {
 
 // checkShardMemory returns a *LimitError if the shards of a new stream do not fit into the memory
 // that its tenant may use for state.
-func (c *Catalog) checkShardMemory(cfg *model.StreamConfig) error {
-	usage := c.cfg.Tenants.Tenant(cfg.Tenant)
+func (q *Quotas) checkShardMemory(cfg *model.StreamConfig) error {
+	usage := q.catalog.cfg.Tenants.Tenant(cfg.Tenant)
 	if usage.AllowsState(shard.FixedBytes(cfg)) {
 		return nil
 	}
-	if shard.FixedBytes(cfg) > c.cfg.Tenants.FreeStateBytes() {
+	if shard.FixedBytes(cfg) > q.catalog.cfg.Tenants.FreeStateBytes() {
 		return &LimitError{
 			Resource: "bytes of memory for the shards, groups and keys of all tenants", Limit: int(usage.StateLimitBytes()),
 			Hint: "request fewer shards, or ask the operator to free memory or to raise memory_budget",
@@ -192,34 +196,39 @@ func (c *Catalog) checkShardMemory(cfg *model.StreamConfig) error {
 // AdmitAuditedRequest charges a request that bypasses the catalog, but is recorded in the audit trail,
 // to the named tenant's rate of catalog changes. All tenants share that trail, so no tenant may write
 // to it at will. It blocks and fails like a command.
-func (c *Catalog) AdmitAuditedRequest(ctx context.Context, tenant string, bodyBytes int) error {
-	return c.admitChange(ctx, tenant, bodyBytes, false)
+func (q *Quotas) AdmitAuditedRequest(ctx context.Context, tenant string, bodyBytes int) error {
+	return q.admitChange(ctx, tenant, bodyBytes, false)
 }
 
 // shardsPerChange is the number of shards for which the creation of a stream counts as one more
 // change. Deleted shards stay in memory until their lane has recorded the deletion.
 const shardsPerChange = 8
 
+// admitShards is admitChange for a command that creates count shards.
+func (q *Quotas) admitShards(ctx context.Context, tenant string, count uint32) error {
+	return q.admitChange(ctx, tenant, int(count)*bytesPerChange/shardsPerChange, false)
+}
+
 // admitChange charges a command to the named tenant's rate of catalog changes, whether or not the
 // command will change anything. It counts once more for each bytesPerChange in sizeBytes.
 // It blocks for up to maxChangeDelay. If the command would have to wait
 // longer, the error wraps ErrChangeRate, but a revocation is never rejected. Commands of the broker
 // itself and of other tenants' principals, such as the operator, are free.
-func (c *Catalog) admitChange(ctx context.Context, tenant string, sizeBytes int, isRevocation bool) error {
+func (q *Quotas) admitChange(ctx context.Context, tenant string, sizeBytes int, isRevocation bool) error {
 	actor, _ := ctx.Value(actorContextKey{}).(Actor)
-	c.stateMu.RLock()
-	q := c.quotas[tenant]
-	c.stateMu.RUnlock()
-	if q == nil || actor.PrincipalTenant != tenant {
+	q.catalog.stateMu.RLock()
+	own := q.byTenant[tenant]
+	q.catalog.stateMu.RUnlock()
+	if own == nil || actor.PrincipalTenant != tenant {
 		return nil
 	}
-	perSecond := q.usage.Limit(quota.CatalogChanges)
+	perSecond := own.usage.Limit(quota.CatalogChanges)
 	if perSecond == 0 {
 		return nil
 	}
-	bucket := &q.changes
+	bucket := &own.changes
 	if isRevocation {
-		bucket = &q.revocations
+		bucket = &own.revocations
 	}
 	now, cost := time.Duration(actor.Time.UnixNano()), time.Second/time.Duration(perSecond)
 	cost = min(cost*time.Duration(1+sizeBytes/bytesPerChange), maxChangeDelay)
@@ -229,7 +238,7 @@ func (c *Catalog) admitChange(ctx context.Context, tenant string, sizeBytes int,
 	if delay <= 0 && !rejected {
 		return nil
 	}
-	q.usage.RecordHit(quota.CatalogChanges)
+	own.usage.RecordHit(quota.CatalogChanges)
 	if rejected && !isRevocation {
 		return fmt.Errorf("%w: tenant %q has exceeded its quota of %d per second, and nothing was changed; "+
 			"try again later", ErrChangeRate, tenant, perSecond)

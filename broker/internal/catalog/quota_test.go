@@ -28,7 +28,7 @@ func startShared(t *testing.T, cfg Config) *fixture {
 }
 
 func (f *fixture) setQuota(tenant string, q rbac.Quota) {
-	_, err := f.ChangeAccess(f.t.Context(), rbac.Identity{Root: true}, tenant, rbac.Change{Quota: &q})
+	_, err := f.Access.Change(f.t.Context(), rbac.Identity{Root: true}, tenant, rbac.Change{Quota: &q})
 	check(f.t, "set quota", err, nil)
 }
 
@@ -50,11 +50,11 @@ func countUntilLimit(t *testing.T, prefix string, create func(name string) error
 
 func TestUnusedDefaultTenantDoesNotMakeABrokerShared(t *testing.T) {
 	f := (&fixture{t: t}).start(Config{AutoCreate: true})
-	table, ctx := f.QuotaTable(), t.Context()
+	table, ctx := f.Quotas.Table(), t.Context()
 	f.CreateTenant(ctx, DefaultTenant, "")
 	f.CreateTenant(ctx, "a", "")
 	check(t, "shared with an unused default tenant", table.IsShared(), false)
-	f.EnsureStream(ctx, DefaultTenant, "n", "s")
+	f.Streams.Ensure(ctx, DefaultTenant, "n", "s")
 	check(t, "shared with a used default tenant", table.IsShared(), true)
 	f.DeleteTenant(ctx, "a")
 	check(t, "shared after the deletion", table.IsShared(), false)
@@ -76,13 +76,13 @@ func TestCountsHaveDefaultsAndFairShares(t *testing.T) {
 			return err
 		}},
 		quota.AutoCreatedStreams: {Config{AutoCreate: true, MaxAutoCreatedStreams: 32}, func(f *fixture, tenant, name string) error {
-			_, err := f.EnsureStream(f.t.Context(), tenant, "n", name)
+			_, err := f.Streams.Ensure(f.t.Context(), tenant, "n", name)
 			return err
 		}},
 	} {
 		t.Run(r.String(), func(t *testing.T) {
 			f := startShared(t, c.cfg)
-			table := f.QuotaTable()
+			table := f.Quotas.Table()
 			fill := func(tenant, prefix string) int64 {
 				countUntilLimit(t, prefix, func(name string) error { return c.create(f, tenant, name) })
 				return table.Tenant(tenant).Used(r)
@@ -111,7 +111,7 @@ func TestShardsMustFitIntoStateMemory(t *testing.T) {
 	f := startShared(t, Config{Tenants: quota.NewTable(64 << 10)})
 	_, _, err := f.CreateStream(t.Context(), model.StreamConfig{Tenant: "a", Namespace: "n", Name: "s", Shards: 1024})
 	check(t, "is a LimitError", errors.As(err, new(*LimitError)), true)
-	check(t, "hits", f.QuotaTable().Tenant("a").Hits(quota.StateMemory), 1)
+	check(t, "hits", f.Quotas.Table().Tenant("a").Hits(quota.StateMemory), 1)
 }
 
 func TestBytesHaveFairShares(t *testing.T) {
@@ -146,11 +146,11 @@ func TestChangeRateSparesRevocationsAndDeletions(t *testing.T) {
 	}
 	canceled, cancel := context.WithCancel(as("a", 0))
 	cancel()
-	check(t, "the next change waits", f.admitChange(canceled, "a", 0, false), context.Canceled)
+	check(t, "the next change waits", f.Quotas.admitChange(canceled, "a", 0, false), context.Canceled)
 	check(t, "a further change is rejected", errors.Is(repeatCreate(as("a", 0)), ErrChangeRate), true)
-	check(t, "hits", f.QuotaTable().Tenant("a").Hits(quota.CatalogChanges), 2)
+	check(t, "hits", f.Quotas.Table().Tenant("a").Hits(quota.CatalogChanges), 2)
 	check(t, "the operator", repeatCreate(as(DefaultTenant, 0)), nil)
-	check(t, "a revocation", f.admitChange(as("a", 0), "a", 0, true), nil)
+	check(t, "a revocation", f.Quotas.admitChange(as("a", 0), "a", 0, true), nil)
 	check(t, "a deletion", f.DeleteNamespace(as("a", 0), "a", "n"), nil)
 	check(t, "later", repeatCreate(as("a", 2*time.Second)), nil)
 }
@@ -161,7 +161,7 @@ func TestLargeAuditedRequestsCountAsSeveralChanges(t *testing.T) {
 	ctx, cancel := context.WithCancel(WithActor(t.Context(), Actor{Time: time.Unix(1000, 0), PrincipalTenant: "a"}))
 	cancel() // a request that has to wait fails
 	admitted := 0
-	for f.AdmitAuditedRequest(ctx, "a", 49*bytesPerChange) == nil {
+	for f.Quotas.AdmitAuditedRequest(ctx, "a", 49*bytesPerChange) == nil {
 		admitted++
 	}
 	check(t, "requests in the burst", admitted, 60)
@@ -170,24 +170,24 @@ func TestLargeAuditedRequestsCountAsSeveralChanges(t *testing.T) {
 func TestOneTenantCannotFillTheAuditBuffer(t *testing.T) {
 	f := startShared(t, Config{AuditEnabled: func() bool { return true }})
 	for i := range maxPendingAuditEvents {
-		f.AuditRateLimited(AuditEvent{Actor: Actor{Principal: fmt.Sprint(i)}, Tenant: "a", Action: "forbidden"})
-		f.Audit(AuditEvent{Tenant: "a", Action: "seek_group"})
+		f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Principal: fmt.Sprint(i)}, Tenant: "a", Action: "forbidden"})
+		f.Audit.Record(AuditEvent{Tenant: "a", Action: "seek_group"})
 	}
-	before, _ := f.AuditBacklog()
-	f.AuditRateLimited(AuditEvent{Actor: Actor{Principal: "p"}, Tenant: "b", Action: "forbidden"})
-	after, _ := f.AuditBacklog()
+	before, _ := f.Audit.Backlog()
+	f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Principal: "p"}, Tenant: "b", Action: "forbidden"})
+	after, _ := f.Audit.Backlog()
 	check(t, "events of the other tenant", after-before, 1)
 }
 
 func TestOthersCannotSuppressATenantsAuditEvents(t *testing.T) {
 	f := startShared(t, Config{AuditEnabled: func() bool { return true }})
 	for i := range 2 * maxAuditRateLimitKeys {
-		f.AuditRateLimited(AuditEvent{Actor: Actor{Principal: fmt.Sprint(i), PrincipalTenant: "a"}, Tenant: "b", Action: "forbidden"})
-		f.AuditRateLimited(AuditEvent{Tenant: "b", Action: "forbidden", Object: fmt.Sprint(i)})
+		f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Principal: fmt.Sprint(i), PrincipalTenant: "a"}, Tenant: "b", Action: "forbidden"})
+		f.Audit.RecordRateLimited(AuditEvent{Tenant: "b", Action: "forbidden", Object: fmt.Sprint(i)})
 	}
-	before, _ := f.AuditBacklog()
-	f.AuditRateLimited(AuditEvent{Actor: Actor{Principal: "p", PrincipalTenant: "b"}, Tenant: "b", Action: "forbidden"})
-	after, _ := f.AuditBacklog()
+	before, _ := f.Audit.Backlog()
+	f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Principal: "p", PrincipalTenant: "b"}, Tenant: "b", Action: "forbidden"})
+	after, _ := f.Audit.Backlog()
 	check(t, "events of the attacked tenant", after-before, 1)
 }
 

@@ -97,7 +97,7 @@ type (
 		namespaces      sortedMap[*namespace]
 		access          *rbac.Tenant // nil until the first access change
 		accessStateSize accessStateSize
-		// accessChangeTurns admits one ChangeAccess for this tenant at a time, which limits the CPU
+		// accessChangeTurns admits one Access.Change for this tenant at a time, which limits the CPU
 		// time that the tenant can spend on checks.
 		accessChangeTurns *fair.Semaphore
 
@@ -167,7 +167,7 @@ func newState() *State {
 }
 
 // Lanes returns the lanes that a standalone broker must open at startup, in the order of their
-// assignment to cores. The result is empty before the first SetLanes. It is the State's own slice,
+// assignment to cores. The result is empty before the first Lanes.Set. It is the State's own slice,
 // not a copy.
 func (st *State) Lanes() []Lane { return st.lanes }
 

@@ -13,7 +13,7 @@ import (
 
 // This file validates the settings of tiering.
 
-// errTieringNotAdmitted makes PatchStream call admitTiering and plan the change again. A client sees it only if the
+// errTieringNotAdmitted makes Directory.Patch call admitTiering and plan the change again. A client sees it only if the
 // stream is recreated meanwhile.
 var errTieringNotAdmitted = errors.New("the stream was replaced while tiering was being enabled; retry")
 

@@ -21,7 +21,7 @@ func TestTieringIsValidated(t *testing.T) {
 		return err
 	}
 	patch := func(tiering model.Tiering, compaction model.Compaction) error {
-		_, err := f.PatchStream(t.Context(), "t", "n", "events", Patch{Update: func(s *model.Settings) error {
+		_, err := f.Streams.Patch(t.Context(), "t", "n", "events", Patch{Update: func(s *model.Settings) error {
 			s.Tiering, s.Compaction = tiering, compaction
 			return nil
 		}})

@@ -21,7 +21,7 @@ var ErrExists = errors.New("already exists")
 func (c *Catalog) CreateTopic(
 	ctx context.Context, cfg model.StreamConfig, validateOnly bool,
 ) (s *shard.Stream, err error) {
-	if err := c.admitChange(ctx, cfg.Tenant, int(cfg.Shards)*bytesPerChange/shardsPerChange, false); err != nil {
+	if err := c.Quotas.admitShards(ctx, cfg.Tenant, cfg.Shards); err != nil {
 		return nil, err
 	}
 	revision, err := c.execute(ctx, func() (*entry, error) {
@@ -35,7 +35,7 @@ func (c *Catalog) CreateTopic(
 		if n.streams.byName[cfg.Name] != nil {
 			return nil, fmt.Errorf("%s %w", quotedName(&cfg), ErrExists)
 		}
-		if err := c.checkStreamLimits(&cfg); err != nil {
+		if err := c.Quotas.checkStreamLimits(&cfg); err != nil {
 			return nil, err
 		}
 		e := c.newCreateStreamEntry(&cfg)
@@ -55,13 +55,13 @@ func (c *Catalog) CreateTopic(
 	return s, err
 }
 
-// EnsureTopic is like EnsureStream, but also recreates a deleted stream, unless its tenant or namespace was deleted.
+// EnsureTopic is like Ensure, but also recreates a deleted stream, unless its tenant or namespace was deleted.
 // The offsets of the new stream do not overlap with those of its predecessor, whose clients may still be running.
-func (c *Catalog) EnsureTopic(ctx context.Context, tenant, namespace, name string) (*shard.Stream, error) {
-	return c.ensureStream(ctx, tenant, namespace, name, true)
+func (d *Directory) EnsureTopic(ctx context.Context, tenant, namespace, name string) (*shard.Stream, error) {
+	return d.ensure(ctx, tenant, namespace, name, true)
 }
 
-// DeleteTopic is like DeleteStream, but never deletes a later stream with the same name as target.
+// DeleteTopic is like Directory.Delete, but never deletes a later stream with the same name as target.
 func (c *Catalog) DeleteTopic(ctx context.Context, target *shard.Stream) error {
 	_, err := c.execute(ctx, func() (*entry, error) {
 		s := c.state.streams[target.ID]

@@ -15,7 +15,7 @@ func TestTopicSettingsSurviveRestartCompactionAndRebuild(t *testing.T) {
 	name := strings.Repeat("_", 249)
 	s := f.createStream(model.StreamConfig{Tenant: "t", Namespace: "n", Name: name, Durable: true})
 	ctx := WithActor(t.Context(), Actor{Principal: "ann"})
-	_, err := f.PatchStream(ctx, "t", "n", name, Patch{Update: func(settings *model.Settings) error {
+	_, err := f.Streams.Patch(ctx, "t", "n", name, Patch{Update: func(settings *model.Settings) error {
 		settings.Retention = model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize}
 		settings.Compaction = model.Compaction{Policy: model.CleanupCompact, MaxLag: time.Hour, DeleteRetention: -1}
 		settings.MaxMessageBytes = 7
@@ -26,8 +26,8 @@ func TestTopicSettingsSurviveRestartCompactionAndRebuild(t *testing.T) {
 	want := s.Settings()
 	check(t, "compaction", want.Compaction.IsEnabled(), true)
 
-	check(t, "flush", f.FlushAudit(t.Context()), nil)
-	events, _, err := f.ReadAudit(context.Background(), "t", time.Time{}, Page{})
+	check(t, "flush", f.Audit.Flush(t.Context()), nil)
+	events, _, err := f.Audit.Read(context.Background(), "t", time.Time{}, Page{})
 	if err != nil || len(events) != 1 || !strings.Contains(string(events[0].After), `"cleanup.policy":"compact"`) {
 		t.Fatalf("audit trail: %+v, %v", events, err)
 	}

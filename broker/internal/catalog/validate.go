@@ -86,7 +86,7 @@ func (c *Catalog) normalizeStreamConfig(cfg *model.StreamConfig) error {
 	if _, ok := model.ParseDelivery(cfg.Delivery.String()); !ok {
 		reject("delivery is %d; use AtLeastOnce or AtMostOnce", uint8(cfg.Delivery))
 	}
-	if cfg.Durable && !c.hasWAL() {
+	if cfg.Durable && !c.Lanes.hasWAL() {
 		reject("durable is true, but this broker has no write-ahead log; " +
 			"set durable to false to keep the records in memory")
 	}

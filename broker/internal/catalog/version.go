@@ -145,7 +145,7 @@ func (c *Catalog) prepareVersion(e *entry) error {
 	return nil
 }
 
-// StartAt sets the cluster version of a new or rebuilt catalog. The first SetLanes or snapshot stores it.
+// StartAt sets the cluster version of a new or rebuilt catalog. The first Lanes.Set or snapshot stores it.
 func (st *State) StartAt(v compat.Version) { st.version = compat.Finalized(v) }
 
 // storedVersion returns the value for entry.Version, which omits compat.First.

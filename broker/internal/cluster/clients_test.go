@@ -57,9 +57,9 @@ func (p *process) shard(stream string, index int) *shard.Shard {
 
 // stream returns the stream or the cache with the given name, or nil.
 func (p *process) stream(name string) *shard.Stream {
-	names := p.catalog
+	names := &p.catalog.Streams
 	if name == "cache" {
-		names = names.Caches()
+		names = &p.catalog.Caches
 	}
 	return names.Resolve([]byte("t"), []byte("n"), []byte(name))
 }
@@ -212,11 +212,11 @@ func (b *history) deleter() {
 	b.runClient(func(p *process, rng *rand.Rand) bool {
 		ctx, cancel := context.WithTimeout(p.ctx, time.Second+1)
 		defer cancel()
-		switch stream := p.catalog.Resolve([]byte("t"), []byte("n"), []byte(config.Name)); {
+		switch stream := p.catalog.Streams.Resolve([]byte("t"), []byte("n"), []byte(config.Name)); {
 		case stream == nil:
 			p.catalog.CreateStreamWithParents(ctx, config)
 		case rng.IntN(6) == 0:
-			p.catalog.DeleteStream(ctx, "t", "n", config.Name)
+			p.catalog.Streams.Delete(ctx, "t", "n", config.Name)
 		default:
 			p.publish(stream.Shards()[0], singleRecord(doomedPayload+strings.Repeat(".", rng.IntN(16<<10))))
 		}
@@ -230,8 +230,8 @@ func (b *history) verifyPurged() {
 	w := b.w
 	w.eventually("the stream is deleted", func() bool {
 		p := w.running()[0]
-		p.catalog.DeleteStream(p.ctx, "t", "n", "doomed")
-		return p.catalog.CatchUp(p.ctx) == nil && p.catalog.Resolve([]byte("t"), []byte("n"), []byte("doomed")) == nil
+		p.catalog.Streams.Delete(p.ctx, "t", "n", "doomed")
+		return p.catalog.CatchUp(p.ctx) == nil && p.catalog.Streams.Resolve([]byte("t"), []byte("n"), []byte("doomed")) == nil
 	})
 	dead := [][]byte{[]byte(doomedPayload)}
 	start := record.Offset(0)

@@ -112,7 +112,7 @@ func timedFeatures() []timedFeature {
 		}
 	}
 	patch := func(p timedClient, patch catalog.Patch) bool {
-		_, err := p.catalog.PatchStream(p.ctx, "t", "n", p.object, patch)
+		_, err := p.catalog.Streams.Patch(p.ctx, "t", "n", p.object, patch)
 		return err == nil
 	}
 	lock := write(cache.PutValue, cache.IfAbsent)
@@ -209,7 +209,7 @@ func (w *world) moveAll(shards []*shard.Shard, lane uint64) {
 	p := w.machines[0].process
 	for _, s := range shards {
 		if s.Current().LaneID() != lane {
-			_, err := p.catalog.StartMove(p.ctx, catalog.MoveRequest{Stream: s.Stream(), Shard: s.Index(), ToLane: lane})
+			_, err := p.catalog.Moves.Start(p.ctx, catalog.MoveRequest{Stream: s.Stream(), Shard: s.Index(), ToLane: lane})
 			w.must(err)
 			w.expectMoveEnd(p.m, "")
 		}
@@ -368,7 +368,7 @@ func TestInMemoryVersionsIncreaseUnderLeaderWithSlowerClock(t *testing.T) {
 		var previous record.Offset
 		for _, m := range w.machines {
 			p := m.process
-			s := p.catalog.Caches().Resolve([]byte("t"), []byte("n"), []byte("locks")).Shards()[0]
+			s := p.catalog.Caches.Resolve([]byte("t"), []byte("n"), []byte("locks")).Shards()[0]
 			w.pinLane(s.LaneID(), m)
 			r := &cache.Request{Op: cache.PutValue, Key: []byte("lock")}
 			w.must(doCache(p.ctx, s, r))

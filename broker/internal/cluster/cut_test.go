@@ -116,7 +116,7 @@ func (c *chainChecker) write(p *process, rng *rand.Rand) {
 		ctx, cancel := context.WithTimeout(p.ctx, time.Second+1)
 		defer cancel()
 		limit := model.Retention{MaxSizeBytes: 16<<10 + c.patches.Add(1)} // always a change
-		if _, err := p.catalog.PatchStream(ctx, "t", "n", chainStream, catalog.Patch{Retention: &limit}); err == nil {
+		if _, err := p.catalog.Streams.Patch(ctx, "t", "n", chainStream, catalog.Patch{Retention: &limit}); err == nil {
 			write.end = record.Offset(p.catalog.Revision() + 1)
 		}
 	case choice < 6:

@@ -71,7 +71,7 @@ func keyWithHomes(homes ...uint64) string {
 
 func (s growthScenario) grow(via *machine, count uint32) {
 	p := via.process
-	_, err := p.catalog.PatchStream(p.ctx, "t", "n", jobStream, catalog.Patch{Shards: &count})
+	_, err := p.catalog.Streams.Patch(p.ctx, "t", "n", jobStream, catalog.Patch{Shards: &count})
 	s.must(err)
 	sleep(500 * time.Millisecond)
 }

@@ -388,7 +388,7 @@ func TestRedundantCopiesAreDeleted(t *testing.T) {
 				lane, _ := w.otherLane("long")
 				p := r.survivor.process
 				proceed := w.startMoveUntil("fencing", r.survivor, "long", lane)
-				_, err := p.catalog.CancelMove(p.ctx, p.stream("long"), 0, 2, "")
+				_, err := p.catalog.Moves.Cancel(p.ctx, p.stream("long"), 0, 2, "")
 				w.must(err)
 				proceed()
 			}},

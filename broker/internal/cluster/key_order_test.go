@@ -101,7 +101,7 @@ func (w *world) disturbJobLeader(b *history) {
 		if p := victim.process; w.rng.IntN(2) == 0 {
 			lanes := p.catalog.Layout().DataLanes()
 			request := catalog.MoveRequest{Stream: p.stream(jobStream), ToLane: lanes[w.rng.IntN(len(lanes))].ID}
-			b.clients.Go(func() { p.catalog.StartMove(p.ctx, request) }) // may fail
+			b.clients.Go(func() { p.catalog.Moves.Start(p.ctx, request) }) // may fail
 			w.waitUpTo(time.Millisecond << w.rng.IntN(9))
 		}
 		undo := faults[w.rng.IntN(len(faults))](victim)

@@ -118,7 +118,7 @@ func (p *process) listen(tenants *quota.Table) {
 	var err error
 	l.service, err = service.New(service.Config{
 		Cores: p.group, Catalog: p.catalog, Tenants: tenants, Now: p.now,
-		Sessions: auth.NewSessions(auth.Config{IsAuthDisabled: isAuthDisabled}, p.catalog.ViewAccess),
+		Sessions: auth.NewSessions(auth.Config{IsAuthDisabled: isAuthDisabled}, p.catalog.Access.View),
 	})
 	w.must(err)
 	l.service.Transactions = l.transactions

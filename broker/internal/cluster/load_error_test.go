@@ -31,7 +31,7 @@ func TestMemberLogsOnceWhyShardCannotBeLoaded(t *testing.T) {
 func checkLoadErrorIsLoggedOnce(t *testing.T, snapshot []byte, reason string) {
 	simulate(t, *firstSeed, func(w *world, _ *history) {
 		m := w.machines[0]
-		shard := m.process.catalog.ShardsIn(0)[0]
+		shard := m.process.catalog.Lanes.ShardsIn(0)[0]
 		w.killTogether(m)
 		w.storeUnreadableProducers(m, 0, shard.ID(), snapshot)
 		w.boot(m)

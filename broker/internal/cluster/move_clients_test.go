@@ -97,7 +97,7 @@ func (p *process) moveRandomShard(rng *rand.Rand) {
 	if layout := p.catalog.Layout(); layout != nil {
 		request.ToLane = layout.DataLanes()[rng.IntN(len(layout.DataLanes()))].ID
 	}
-	move, err := p.catalog.StartMove(p.ctx, request)
+	move, err := p.catalog.Moves.Start(p.ctx, request)
 	if err != nil {
 		return
 	}
@@ -106,7 +106,7 @@ func (p *process) moveRandomShard(rng *rand.Rand) {
 		return
 	}
 	sleep(time.Duration(rng.Int64N(int64(time.Millisecond) << rng.IntN(8))))
-	if cancelled, _ := p.catalog.CancelMove(p.ctx, stream, move.Shard, move.Generation, ""); cancelled {
+	if cancelled, _ := p.catalog.Moves.Cancel(p.ctx, stream, move.Shard, move.Generation, ""); cancelled {
 		p.w.logf("%s has cancelled move %d of %v", p.m.name, move.Generation, move)
 		p.w.rollbacks.Add(1)
 	}
@@ -148,7 +148,7 @@ func (b *history) grower() {
 	b.runClient(func(p *process, rng *rand.Rand) bool {
 		count := p.stream("long").ShardCount() + 1
 		if count <= grownShards && (rng.IntN(20) == 0 || b.done.Load()) {
-			_, err := p.catalog.PatchStream(p.ctx, "t", "n", "long", catalog.Patch{Shards: &count})
+			_, err := p.catalog.Streams.Patch(p.ctx, "t", "n", "long", catalog.Patch{Shards: &count})
 			b.w.logf("%s grows the stream to %d shards: %v", p.m.name, count, err)
 		}
 		return count > grownShards
@@ -192,7 +192,7 @@ func (p *process) unfinishedMove() string {
 	if err := p.catalog.CatchUp(p.ctx); err != nil {
 		return err.Error()
 	}
-	if moves := p.catalog.Moves(); len(moves) > 0 {
+	if moves := p.catalog.Moves.Running(); len(moves) > 0 {
 		return fmt.Sprint("running moves: ", moves)
 	}
 	for _, h := range p.hosts {
@@ -203,7 +203,7 @@ func (p *process) unfinishedMove() string {
 	for _, placed := range p.catalog.Layout().DataLanes() {
 		lane := p.catalog.Lane(&placed)
 		current := map[uint64]bool{}
-		for _, s := range p.catalog.ShardsIn(placed.ID) {
+		for _, s := range p.catalog.Lanes.ShardsIn(placed.ID) {
 			current[model.StorageID(s.Stream().ID, s.Index(), s.Placement().Generation)] = true
 			if s.ServedLocally() != lane.Link().LeadsOffCore() {
 				return fmt.Sprintf("%s is served: %v", s.Stream().ShardName(s.Index()), s.ServedLocally())

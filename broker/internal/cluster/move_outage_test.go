@@ -227,7 +227,7 @@ func (w *world) moveDuringOutage(_ *history, m *machine) {
 	sleep(3 * time.Second)
 	p, lanes := w.randomProcess(w.rng), w.layout().DataLanes()
 	request := catalog.MoveRequest{Stream: p.stream("long"), ToLane: lanes[w.rng.IntN(len(lanes))].ID, Automatic: true}
-	_, err := p.catalog.StartMove(p.ctx, request)
+	_, err := p.catalog.Moves.Start(p.ctx, request)
 	w.logf("a shard moves to lane %d while %s is down: %v", request.ToLane, m.name, err)
 	w.waitUpTo(simPurgeAfter)
 	undo := w.dropRaft(request.ToLane, m)
@@ -252,7 +252,7 @@ func TestAutomaticMoveLosesNoInMemoryRecord(t *testing.T) {
 			lane, _ := w.otherLane(name)
 			result := make(chan error, 1)
 			time.AfterFunc(time.Millisecond, func() {
-				_, err := p.catalog.StartMove(p.ctx, catalog.MoveRequest{Stream: p.stream(name), ToLane: lane, Automatic: true})
+				_, err := p.catalog.Moves.Start(p.ctx, catalog.MoveRequest{Stream: p.stream(name), ToLane: lane, Automatic: true})
 				result <- err
 			})
 			sleep(time.Duration(i) * 300 * time.Microsecond)

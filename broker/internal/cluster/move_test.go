@@ -32,7 +32,7 @@ func (w *world) otherLane(stream string) (lane uint64, leader *machine) {
 // startMove starts a move through the given machine.
 func (w *world) startMove(via *machine, stream string, lane uint64) catalog.Move {
 	p := via.process
-	move, err := p.catalog.StartMove(p.ctx, catalog.MoveRequest{Stream: p.stream(stream), ToLane: lane})
+	move, err := p.catalog.Moves.Start(p.ctx, catalog.MoveRequest{Stream: p.stream(stream), ToLane: lane})
 	w.must(err)
 	return move
 }
@@ -40,8 +40,8 @@ func (w *world) startMove(via *machine, stream string, lane uint64) catalog.Move
 // startMoveUntil starts a move and holds its mover before the named step, until proceed is called.
 func (w *world) startMoveUntil(name string, via *machine, stream string, lane uint64) (proceed func()) {
 	p := via.process
-	// The first step may begin before StartMove returns. If StartMove fails, the wait below times out.
-	w.tasks.Go(func() { p.catalog.StartMove(p.ctx, catalog.MoveRequest{Stream: p.stream(stream), ToLane: lane}) })
+	// The first step may begin before Moves.Start returns. If it fails, the wait below times out.
+	w.tasks.Go(func() { p.catalog.Moves.Start(p.ctx, catalog.MoveRequest{Stream: p.stream(stream), ToLane: lane}) })
 	for {
 		select {
 		case step := <-w.moveSteps:
@@ -59,8 +59,8 @@ func (w *world) startMoveUntil(name string, via *machine, stream string, lane ui
 func (w *world) expectMoveEnd(m *machine, wantError string) {
 	w.t.Helper()
 	c := m.process.catalog
-	w.eventually("the move ends", func() bool { return c.CatchUp(m.process.ctx) == nil && len(c.Moves()) == 0 })
-	finished := c.FinishedMoves()
+	w.eventually("the move ends", func() bool { return c.CatchUp(m.process.ctx) == nil && len(c.Moves.Running()) == 0 })
+	finished := c.Moves.Finished()
 	if got := finished[len(finished)-1].Error; !strings.Contains(got, wantError) || wantError == "" && got != "" {
 		w.t.Fatalf("the move ends with %q, want %q", got, wantError)
 	}
@@ -301,7 +301,7 @@ func TestRollbackWhileFenceIsInFlightFailsNoPublish(t *testing.T) {
 		undo := w.dropRaft(s.LaneID(), followers...)
 		proceed()
 		w.eventually("the fence is appended", func() bool { return !s.ServedLocally() })
-		_, err := p.catalog.CancelMove(p.ctx, s.Stream(), 0, 1, "")
+		_, err := p.catalog.Moves.Cancel(p.ctx, s.Stream(), 0, 1, "")
 		w.must(err)
 		undo()
 		w.expectMoveEnd(source, "cancelled")

@@ -56,7 +56,7 @@ func (n *Node) View() *placement.View { return n.buildView(n.Catalog.Layout(), n
 // buildView is like View for a given layout. revision is the catalog revision of the next step.
 func (n *Node) buildView(layout *placement.Layout, revision uint64) *placement.View {
 	v := &placement.View{
-		Layout: layout, NextRevision: revision, ShardCounts: n.Catalog.ShardCountByLane(),
+		Layout: layout, NextRevision: revision, ShardCounts: n.Catalog.Lanes.ShardCounts(),
 		NodeStatuses: map[NodeID]*placement.NodeStatus{}, UnreachableFor: map[NodeID]time.Duration{},
 	}
 	v.EmptyFor = n.measureEmptyLanes(layout)
@@ -338,7 +338,7 @@ func (n *Node) buildReplicaStatus(
 
 // isDrained returns the value of placement.ReplicaStatus.Drained for the local replica of a lane.
 func (n *Node) isDrained(lane *placement.Lane) bool {
-	if !lane.Retiring || !n.Catalog.IsLaneEmpty(lane.ID) {
+	if !lane.Retiring || !n.Catalog.Lanes.IsEmpty(lane.ID) {
 		return false
 	}
 	for _, stored := range n.Catalog.Lane(lane).Log().SnapshotOffCore().Shards {

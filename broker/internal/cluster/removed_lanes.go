@@ -14,7 +14,7 @@ import (
 func (n *Node) measureEmptyLanes(layout *placement.Layout) (emptyFor map[uint64]time.Duration) {
 	emptySince, now := map[uint64]time.Duration{}, n.Elapsed()
 	for _, lane := range layout.Lanes {
-		if lane.Retiring && n.Catalog.IsLaneEmpty(lane.ID) {
+		if lane.Retiring && n.Catalog.Lanes.IsEmpty(lane.ID) {
 			emptySince[lane.ID] = now
 		}
 	}

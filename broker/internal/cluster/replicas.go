@@ -358,7 +358,7 @@ func (m *replicaManager) emptySnapshot(lane *placement.Lane) []byte {
 	if at := record.Offset(lane.BootstrapRevision + 1); lane.ID == replicate.CatalogLane {
 		s.Shards = append(s.Shards, wal.SnapshotShard{Start: at, End: at})
 	}
-	for _, shard := range m.Catalog.ShardsIn(lane.ID) {
+	for _, shard := range m.Catalog.Lanes.ShardsIn(lane.ID) {
 		if shard.Stream().Config.Durable {
 			at := record.Offset(lane.OffsetGeneration)*record.OffsetsPerGeneration + shard.Stream().FirstOffset()
 			s.Shards = append(s.Shards, wal.SnapshotShard{ID: shard.ID(), Start: at, End: at})

@@ -229,7 +229,7 @@ func (n *Node) EmitMetrics(emit func(name string, value float64)) {
 		if lane.Health == api.LaneHealthy || lane.Health == api.LaneMoving {
 			continue
 		}
-		for _, shard := range n.Catalog.ShardsIn(lane.ID) {
+		for _, shard := range n.Catalog.Lanes.ShardsIn(lane.ID) {
 			if s := shard.Stream(); named[s.ID] || len(named) < maxStreamMetrics {
 				named[s.ID] = true
 				emit(fmt.Sprintf("felix_cluster_stream_unhealthy_shards{tenant=%q,namespace=%q,stream=%q,health=%q}",

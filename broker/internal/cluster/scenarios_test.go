@@ -77,7 +77,7 @@ func (w *world) create(name string, shards uint32) {
 
 func (w *world) recreate(name string) {
 	p := w.running()[0]
-	w.must(p.catalog.DeleteStream(p.ctx, "t", "n", name))
+	w.must(p.catalog.Streams.Delete(p.ctx, "t", "n", name))
 	w.create(name, 1)
 }
 
@@ -137,7 +137,7 @@ func TestRequestsTimeOutWithoutQuorum(t *testing.T) {
 		p, start := followers[1].process, time.Now()
 		w.expectPublish(p.m, "long", singleRecord("in flight"), model.LeaderLost)
 		w.expectPublish(p.m, "long", singleRecord("later"), model.NoLeader)
-		if p.catalog.DeleteStream(p.ctx, "t", "n", "long") == nil {
+		if p.catalog.Streams.Delete(p.ctx, "t", "n", "long") == nil {
 			w.t.Error("the catalog has changed without a majority")
 		}
 		if p.node.TransferLeadership(p.ctx); time.Since(start) > 15*time.Second {

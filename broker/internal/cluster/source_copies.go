@@ -188,7 +188,7 @@ func (cs *copySettler) cancelForgottenMoves(v *placement.View) {
 		if cs.Catalog.CatchUp(cs.ctx) != nil { // Each copy's move began before this barrier.
 			return
 		}
-		running := cs.Catalog.Moves()
+		running := cs.Catalog.Moves.Running()
 		for _, c := range stored {
 			id, index, generation := model.ParseStorageID(c.ID)
 			stream := cs.Catalog.LiveStreamByID(id)
@@ -199,7 +199,7 @@ func (cs *copySettler) cancelForgottenMoves(v *placement.View) {
 				generation <= stream.Shards()[index].Placement().LastMove {
 				continue
 			}
-			_, err := cs.Catalog.CancelMove(cs.ctx, stream, index, generation, "a recovery has lost the move")
+			_, err := cs.Catalog.Moves.Cancel(cs.ctx, stream, index, generation, "a recovery has lost the move")
 			if err != nil {
 				return
 			}

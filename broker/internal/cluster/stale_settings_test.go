@@ -40,7 +40,7 @@ func TestLeaderWithOutdatedCatalogDeletesNothing(t *testing.T) {
 					sleep(time.Second)
 
 					leader, end := miss.begin(w, func(p *process) {
-						_, err := p.catalog.PatchStream(p.ctx, "t", "n", "limited", tt.patch)
+						_, err := p.catalog.Streams.Patch(p.ctx, "t", "n", "limited", tt.patch)
 						w.must(err)
 					})
 					s := leader.shard("limited", 0)

@@ -94,7 +94,7 @@ func (p *process) newStoreUsers() []func(context.Context) {
 	if p.w.store == nil {
 		return nil
 	}
-	p.bucket.Attach(p.catalog)
+	p.bucket.Attach(p.catalog, &p.catalog.Bucket)
 	store, settings, elapsed, log := p.bucket.Store(), p.bucket.Settings(), p.group.NowOffCore, p.logger()
 	offloader := tiering.New(tiering.Config{
 		Hosts: p.hosts, Bucket: p.bucket, Store: store, Settings: settings, Version: p.catalog.Version,
@@ -160,7 +160,7 @@ func (p storedLanes) Repair(ctx context.Context, id uint64, corrupt []tier.Entry
 
 func (p storedLanes) Locations(ctx context.Context) (map[uint64]uint64, error) {
 	err := p.catalog.CatchUp(ctx)
-	return p.catalog.DurableShardLanes(), err
+	return p.catalog.Lanes.OfDurableShards(), err
 }
 
 func (p storedLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, sweeper.Fetch, error) {

@@ -249,7 +249,7 @@ func (n *Node) IntactOffsets(ctx context.Context, step *placement.Step) (Recover
 	for _, lane := range step.Lanes {
 		if !lane.BootstrapEmpty {
 			chosenNodes[lane.ID] = lane.PreferredLeader
-			shards = append(shards, n.Catalog.ShardsIn(lane.ID)...)
+			shards = append(shards, n.Catalog.Lanes.ShardsIn(lane.ID)...)
 		}
 	}
 	found, err := n.copies.findCopies(ctx, storageIDs(shards), 0)

@@ -88,7 +88,7 @@ func (m *replicaManager) skipOffsets(lane *placement.Lane, snapshot *wal.Snapsho
 		snapshot.Shards[i].End += wal.LostOffsets
 		stored[snapshot.Shards[i].ID] = true
 	}
-	for _, shard := range m.Catalog.ShardsIn(lane.ID) {
+	for _, shard := range m.Catalog.Lanes.ShardsIn(lane.ID) {
 		if !shard.Stream().Config.Durable || stored[shard.ID()] {
 			continue
 		}

@@ -283,13 +283,13 @@ func TestCorruptCatalogTailLosesNoAcknowledgedChange(t *testing.T) {
 		w.boot(corrupt)
 		p := w.boot(lagging)
 		sleep(10 * time.Second)
-		if err := p.catalog.DeleteStream(p.ctx, "t", "n", "short"); err == nil {
+		if err := p.catalog.Streams.Delete(p.ctx, "t", "n", "short"); err == nil {
 			w.t.Fatal("a catalog without the acknowledged change has accepted another one")
 		}
 		w.boot(intact)
 		w.awaitStable()
 		for _, p := range w.running() {
-			if p.catalog.Resolve([]byte("t"), []byte("n"), []byte("new")) == nil {
+			if p.catalog.Streams.Resolve([]byte("t"), []byte("n"), []byte("new")) == nil {
 				w.t.Errorf("%s lacks the stream", p.m.name)
 			}
 		}

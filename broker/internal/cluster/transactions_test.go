@@ -153,7 +153,7 @@ func (b *history) moveContinuously(names []string) {
 			return false
 		}
 		lanes := p.catalog.Layout().DataLanes()
-		_, err := p.catalog.StartMove(p.ctx, catalog.MoveRequest{
+		_, err := p.catalog.Moves.Start(p.ctx, catalog.MoveRequest{
 			Stream: stream, Shard: rng.Uint32N(stream.ShardCount()), ToLane: lanes[rng.IntN(len(lanes))].ID,
 		})
 		hasMoved = hasMoved || err == nil

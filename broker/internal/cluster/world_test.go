@@ -269,7 +269,7 @@ func (w *world) boot(m *machine) *process {
 	storeTasks := p.newStoreUsers()
 	p.group.Start()
 	if lanes != nil {
-		w.must(p.catalog.SetLanes(p.ctx, lanes))
+		w.must(p.catalog.Lanes.Set(p.ctx, lanes))
 	} else {
 		p.startNode(func() {})
 	}

@@ -139,7 +139,7 @@ func TestEveryRequestIsAuthorized(t *testing.T) {
 			check("boss", "t2", wire.CodeForbidden)
 			publish("t2", wire.CodeForbidden)
 			for _, tenant := range []string{"t1", "t2"} {
-				for _, c := range []*catalog.Catalog{f.catalog, f.catalog.Caches()} {
+				for _, c := range []*catalog.Directory{&f.catalog.Streams, &f.catalog.Caches} {
 					if c.Resolve([]byte(tenant), []byte("default"), []byte("orders")) != nil {
 						t.Errorf("a request that was rejected has created something in %s", tenant)
 					}
@@ -208,7 +208,7 @@ func testEveryMessageNeedsAToken(t *testing.T) {
 		k.wantError(wire.CodeUnauthenticated)
 		k.mustEnd()
 	}
-	if s := f.stats(); s.Batches+s.Dropped != 0 || f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("orders")) != nil {
+	if s := f.stats(); s.Batches+s.Dropped != 0 || f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("orders")) != nil {
 		t.Errorf("unauthenticated clients changed the counters: %+v", s)
 	}
 }
@@ -338,7 +338,7 @@ func TestPermissionsOnSubresources(t *testing.T) {
 			t.Errorf("%+v: %+v, want code %v", tt.request, m, tt.want)
 		}
 	}
-	if f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("new")) != nil {
+	if f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("new")) != nil {
 		t.Error("a view-only principal created a stream")
 	}
 	for name, want := range map[string]bool{"ab": true, "ac": false} {
@@ -421,7 +421,7 @@ func TestShardCountRequestDoesNotCreateStream(t *testing.T) {
 	if m, ok := k.readMessage().(*wire.StreamShardsView); !ok || m.Shards != 1 {
 		t.Errorf("got %+v, want 1 shard", m)
 	}
-	if f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("typo")) != nil {
+	if f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("typo")) != nil {
 		t.Error("the request created the stream")
 	}
 }

@@ -67,7 +67,7 @@ func newPublishPath(t testing.TB, principal string) *publishPath {
 	}
 	d.stream.session.Principal = principal
 	d.stream.writer.sendFailed = true // there is no client, so responses are encoded and dropped
-	if _, err := streams.EnsureStream(t.Context(), "default", "default", "updates"); err != nil {
+	if _, err := streams.Streams.Ensure(t.Context(), "default", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
 	return d

@@ -23,7 +23,7 @@ func cacheKey(key string) wire.CacheKey {
 func (f *fixture) createCache() {
 	f.t.Helper()
 	f.createStream("c", 1, 0) // a stream with the same name is a different object
-	_, _, err := f.catalog.Caches().CreateStream(f.t.Context(),
+	_, _, err := f.catalog.CreateStream(f.t.Context(),
 		model.StreamConfig{Tenant: "t1", Namespace: "default", Name: "c", Kind: model.KindCache, Shards: 2, Durable: true})
 	if err != nil {
 		f.t.Fatal(err)
@@ -219,7 +219,7 @@ func TestAbandonedCacheFetchReleasesItsChunk(t *testing.T) {
 			t.Run(fmt.Sprintf("%s/shard=%d", cause, shardIndex), func(t *testing.T) {
 				f := startServer(t, fixtureOptions{log: true})
 				f.createCache()
-				cache := f.catalog.Caches().Resolve([]byte("t1"), []byte("default"), []byte("c"))
+				cache := f.catalog.Caches.Resolve([]byte("t1"), []byte("default"), []byte("c"))
 				key := strings.Repeat("k", maxUnchargedKeyBytes+1)
 				for cache.ShardFor([]byte(key), true).Index() != shardIndex {
 					key += "k"

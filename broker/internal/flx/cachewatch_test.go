@@ -184,7 +184,7 @@ func TestWatches(t *testing.T) {
 	}
 
 	// Deleting the cache ends a watch after its queued events.
-	if err := f.catalog.Caches().DeleteStream(t.Context(), "t1", "default", "people"); err != nil {
+	if err := f.catalog.Caches.Delete(t.Context(), "t1", "default", "people"); err != nil {
 		t.Fatal(err)
 	}
 	all.want("d=d")

@@ -80,7 +80,7 @@ func (f *fixture) startResponder(places uint32) *testStream {
 
 // responders returns the number of responders in the stream's pool.
 func (f *fixture) responders() (n int) {
-	first := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("prices")).Shards()[0]
+	first := f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("prices")).Shards()[0]
 	f.onLoop(first.Owner(), func(*core.Loop) {
 		if s, ok := first.Attachments[shard.CallService].(*responderPool); ok {
 			n = len(s.responders)
@@ -189,7 +189,7 @@ func TestRespondersLeaveOnDeleteAndDrain(t *testing.T) {
 		q := server.readCall(wire.CallRequest)
 		drained := make(chan error, 1)
 		if code == wire.CodeNotFound {
-			if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "prices"); err != nil {
+			if err := f.catalog.Streams.Delete(t.Context(), "t1", "default", "prices"); err != nil {
 				t.Fatal(err)
 			}
 		} else {

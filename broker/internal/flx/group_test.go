@@ -249,7 +249,7 @@ func testGroupPollWaits(t *testing.T) {
 		k.send(&wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 10, WaitMillis: 1 << 60, RequestID: 9})
 		return k
 	}
-	shard := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards()[0]
+	shard := f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards()[0]
 	polls := func(n int) {
 		t.Helper()
 		waitFor(t, fmt.Sprint(n, " polls to wait"), func() bool {
@@ -344,7 +344,7 @@ func TestTrimmedClaims(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	p.publish("a", "b", "c", "d", "e")
 	p.poll(wire.GroupPoll{MaxRecords: 2, VisibilityMillis: 1})
-	sh := f.catalog.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards()[0]
+	sh := f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards()[0]
 	if err := sh.TrimOffCore(t.Context(), 4, shard.AnyTime); err != nil {
 		t.Fatal(err)
 	}
@@ -453,7 +453,7 @@ func TestAckOfAnOffsetOfADeletedStreamIsStale(t *testing.T) {
 	f, p := startGroups(t, fixtureOptions{})
 	p.publish("old")
 	p.poll(wire.GroupPoll{})
-	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "updates"); err != nil {
+	if err := f.catalog.Streams.Delete(t.Context(), "t1", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
 	f.createDurable("updates", 1)

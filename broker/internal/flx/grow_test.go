@@ -33,7 +33,7 @@ func TestEarlierShardCountAfterGrowth(t *testing.T) {
 	}
 	idempotent(1, 0, 0)
 	idempotent(2, 1, 1)
-	_, err := f.catalog.PatchStream(t.Context(), "t1", "default", "updates", catalog.Patch{Shards: new(uint32(4))})
+	_, err := f.catalog.Streams.Patch(t.Context(), "t1", "default", "updates", catalog.Patch{Shards: new(uint32(4))})
 	if err != nil {
 		t.Fatal(err)
 	}

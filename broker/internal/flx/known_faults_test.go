@@ -175,7 +175,7 @@ func TestPublishToRecreatedStream(t *testing.T) {
 	free := f.occupySlots()
 	k.publish(batch(5, "updates", "", "for the old one"))
 	f.awaitSlotWaiters(1)
-	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "updates"); err != nil {
+	if err := f.catalog.Streams.Delete(t.Context(), "t1", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
 	f.createStream("updates", 1, fanout.DropNew)

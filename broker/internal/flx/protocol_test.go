@@ -570,7 +570,7 @@ func TestStreamDeletedEndsSubscription(t *testing.T) {
 	e := p.acceptEvents()
 	k.publish(batch(1, "updates", "", "last"))
 	k.readAck()
-	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "updates"); err != nil {
+	if err := f.catalog.Streams.Delete(t.Context(), "t1", "default", "updates"); err != nil {
 		t.Fatal(err)
 	}
 	if ev := e.next(); ev.Count != 1 {

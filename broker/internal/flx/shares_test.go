@@ -57,7 +57,7 @@ func (f *fixture) putInNewCache(tenant string, valueBytes int) *wire.CacheGet {
 		f.t.Fatal(err)
 	}
 	config := model.StreamConfig{Tenant: tenant, Namespace: "default", Name: "c", Kind: model.KindCache, Shards: 1}
-	if _, _, err := f.catalog.Caches().CreateStream(ctx, config); err != nil {
+	if _, _, err := f.catalog.CreateStream(ctx, config); err != nil {
 		f.t.Fatal(err)
 	}
 	key := cacheKey("k")

@@ -21,7 +21,7 @@ import (
 // setOnSlow sets a stream's slow-subscriber policy for future subscriptions.
 func (f *fixture) setOnSlow(name string, policy fanout.Policy) {
 	f.t.Helper()
-	if _, err := f.catalog.PatchStream(f.t.Context(), "t1", "default", name,
+	if _, err := f.catalog.Streams.Patch(f.t.Context(), "t1", "default", name,
 		catalog.Patch{OnSlow: &policy}); err != nil {
 		f.t.Fatal(err)
 	}
@@ -96,7 +96,7 @@ func TestSubscriptionLagged(t *testing.T) {
 				}
 			}
 			if !tt.told {
-				if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
+				if err := f.catalog.Streams.Delete(t.Context(), "t1", "default", "orders"); err != nil {
 					t.Fatal(err)
 				}
 				if end, missed, m := e.readToEnd(0); missed == 0 && end == records ||
@@ -154,7 +154,7 @@ func testDeletedStreamWhileCatchingUp(t *testing.T) {
 	if n := f.server.SubscriptionStates()["catching_up"]; n != 1 {
 		t.Fatalf("the subscriber does not read the log: %v", f.server.SubscriptionStates())
 	}
-	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
+	if err := f.catalog.Streams.Delete(t.Context(), "t1", "default", "orders"); err != nil {
 		t.Fatal(err)
 	}
 	end, missed, m := e.readToEnd(first.BaseOffset + record.Offset(first.Count))
@@ -171,7 +171,7 @@ func testDeletedStreamWhileCatchingUp(t *testing.T) {
 	old.send(subscribeTo("orders", 0, record.Start{}))
 	old.readMessage()
 	e = p.acceptEvents()
-	if err := f.catalog.DeleteStream(t.Context(), "t1", "default", "orders"); err != nil {
+	if err := f.catalog.Streams.Delete(t.Context(), "t1", "default", "orders"); err != nil {
 		t.Fatal(err)
 	}
 	if end, _, m := e.readToEnd(0); end != 0 || m != nil {

@@ -53,7 +53,7 @@ func newCompactedTopic(t *testing.T) *compactedTopic {
 
 // makeNative turns the topic into a native stream, whose partitions can end with a gap.
 func (c *compactedTopic) makeNative() {
-	_, err := unstable.Catalog(c.broker).PatchStream(testContext(c.t), "default", "default", "orders", catalog.Patch{
+	_, err := unstable.Catalog(c.broker).Streams.Patch(testContext(c.t), "default", "default", "orders", catalog.Patch{
 		Update: func(settings *model.Settings) error {
 			settings.TopicConfig = ""
 			return nil

@@ -173,7 +173,7 @@ func TestFetchSessionThroughMoveAndRecreation(t *testing.T) {
 		byID := b.dialRaw().openSession(request)
 
 		poll, source := s.startPoll(1), b.shardOfTopic("orders", 0)
-		_, err := unstable.Catalog(b).StartMove(ctx, catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()})
+		_, err := unstable.Catalog(b).Moves.Start(ctx, catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()})
 		must(t, err)
 		wantFetched(t, s.receive(poll), kerr.NotLeaderForPartition.Message)
 		waitFor(t, "the move", func() bool { return source.Current() != source && source.Current().ServedLocally() })
@@ -183,7 +183,7 @@ func TestFetchSessionThroughMoveAndRecreation(t *testing.T) {
 		wantFetched(t, byID.do(byID.next()), "[0=a]")
 		wantFetched(t, s.do(s.next(positionAt("orders", 0, 1))), "[]")
 
-		must(t, unstable.Catalog(b).DeleteStream(ctx, "default", "default", "orders"))
+		must(t, unstable.Catalog(b).Streams.Delete(ctx, "default", "default", "orders"))
 		b.createTopic("orders", 1)
 		b.storeValues("orders", 0, "b")
 		for range 2 {

@@ -31,7 +31,7 @@ func (b *testBroker) shardOfTopic(topic string, partition int) *shard.Shard {
 	b.t.Helper()
 	var stream *shard.Stream
 	waitFor(b.t, "topic "+topic, func() bool {
-		stream = unstable.Catalog(b).Resolve([]byte("default"), []byte("default"), []byte(topic))
+		stream = unstable.Catalog(b).Streams.Resolve([]byte("default"), []byte("default"), []byte(topic))
 		return stream != nil
 	})
 	return stream.Shards()[partition]
@@ -283,14 +283,14 @@ func testLongPollThroughMoveDeletionAndRecreation(t *testing.T) {
 
 	poll = c.startLongPoll("orders", 1)
 	source := b.shardOfTopic("orders", 0)
-	_, err := unstable.Catalog(b).StartMove(ctx, catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()})
+	_, err := unstable.Catalog(b).Moves.Start(ctx, catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()})
 	must(t, err)
 	wantFetched(t, c.receive(poll), kerr.NotLeaderForPartition.Message)
 	waitFor(t, "the move", func() bool { return source.Current() != source && source.Current().ServedLocally() })
 	wantFetched(t, c.do(fetchFrom("orders", 0)), "[0=a]")
 
 	poll = c.startLongPoll("orders", 1)
-	must(t, unstable.Catalog(b).DeleteStream(ctx, "default", "default", "orders"))
+	must(t, unstable.Catalog(b).Streams.Delete(ctx, "default", "default", "orders"))
 	wantFetched(t, c.receive(poll), "UNKNOWN_TOPIC_OR_PARTITION")
 
 	b.createTopic("orders", 1)

@@ -89,10 +89,10 @@ func TestDeletionsOfGroupsAndOffsetsAreAudited(t *testing.T) {
 	wantGroupError(t, "commit", m.commit("orders", 1, ""), nil)
 	wantGroupError(t, "delete", m.deleteGroup(), nil)
 
-	must(t, unstable.Catalog(b).FlushAudit(testContext(t)))
+	must(t, unstable.Catalog(b).Audit.Flush(testContext(t)))
 	var got []string
 	for cursor := "0"; cursor != ""; {
-		events, next, err := unstable.Catalog(b).ReadAudit(context.Background(), "", time.Time{}, catalog.Page{After: cursor})
+		events, next, err := unstable.Catalog(b).Audit.Read(context.Background(), "", time.Time{}, catalog.Page{After: cursor})
 		must(t, err)
 		for _, event := range events {
 			if event.Principal == "key:admin" && event.Tenant == "default" {
@@ -160,7 +160,7 @@ func TestCompactPolicyAndRetentionBySettledGroups(t *testing.T) {
 	b := startBroker(t)
 	a := topicAdmin{rawConn: b.dialRaw()}
 	a.want("create", a.create("state", 1, "cleanup.policy=compact").ErrorCode, nil)
-	stream, err := unstable.Catalog(b).PatchStream(testContext(t), "default", "default", "state", catalog.Patch{
+	stream, err := unstable.Catalog(b).Streams.Patch(testContext(t), "default", "default", "state", catalog.Patch{
 		Update: func(settings *model.Settings) error {
 			settings.Retention.SettledGroups = "workers"
 			settings.Compaction.Policy = model.CleanupCompactDelete

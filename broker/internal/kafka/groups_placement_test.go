@@ -66,7 +66,7 @@ func testGroupsSurviveMovesBetweenBrokersAndNodeRemoval(t *testing.T) {
 			}
 			next := lanes[(i+1)%len(lanes)].ID
 			move := catalog.MoveRequest{Stream: store, Shard: s.Index(), ToLane: next}
-			_, err := unstable.Catalog(brokers[0]).StartMove(testContext(t), move)
+			_, err := unstable.Catalog(brokers[0]).Moves.Start(testContext(t), move)
 			must(t, err)
 			waitFor(t, "the move", func() bool {
 				return !slices.ContainsFunc(brokers, func(b *testBroker) bool {

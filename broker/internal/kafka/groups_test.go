@@ -271,10 +271,10 @@ func testGroupsSurviveRestartsMovesAndBackups(t *testing.T) {
 	store := unstable.Catalog(b).InternalStream("kafka-groups")
 	for _, s := range store.Shards() {
 		move := catalog.MoveRequest{Stream: store, Shard: s.Index(), ToLane: 1 - s.LaneID()}
-		_, err := unstable.Catalog(b).StartMove(ctx, move)
+		_, err := unstable.Catalog(b).Moves.Start(ctx, move)
 		must(t, err)
 	}
-	waitFor(t, "the moves", func() bool { return len(unstable.Catalog(b).MovedShards()) == len(store.Shards()) })
+	waitFor(t, "the moves", func() bool { return len(unstable.Catalog(b).Moves.MovedShards()) == len(store.Shards()) })
 	checkAndCommit(b)
 
 	var backup bytes.Buffer
@@ -409,7 +409,7 @@ func testObsoleteOffsetsAreRemoved(t *testing.T) {
 	wantGroupError(t, "commit", active.commit("orders", 1, ""), nil)
 	wantGroupError(t, "commit", active.commit("recreated", 1, ""), nil)
 	wantGroupError(t, "commit", simple.commit("orders", 1, ""), nil)
-	must(t, unstable.Catalog(b).DeleteStream(testContext(t), "default", "default", "recreated"))
+	must(t, unstable.Catalog(b).Streams.Delete(testContext(t), "default", "default", "recreated"))
 	b.createTopic("recreated", 1)
 	active.wantOffsets("orders/0=1")
 

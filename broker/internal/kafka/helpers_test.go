@@ -159,7 +159,7 @@ func (b *testBroker) changeAccess(changes ...rbac.Change) {
 	b.t.Helper()
 	root := rbac.Identity{Root: true, Principal: "root"}
 	for _, change := range changes {
-		_, err := unstable.Catalog(b).ChangeAccess(testContext(b.t), root, felixbroker.DefaultName, change)
+		_, err := unstable.Catalog(b).Access.Change(testContext(b.t), root, felixbroker.DefaultName, change)
 		must(b.t, err)
 	}
 }

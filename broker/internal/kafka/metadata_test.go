@@ -64,7 +64,7 @@ func TestMetadata(t *testing.T) {
 	if topic := c.do(byID).(*kmsg.MetadataResponse).Topics[0]; topic.ErrorCode != 0 || *topic.Topic != "orders" {
 		t.Errorf("after a restart, the ID selects %+v", topic)
 	}
-	must(t, unstable.Catalog(b).DeleteStream(testContext(t), "default", "default", "orders"))
+	must(t, unstable.Catalog(b).Streams.Delete(testContext(t), "default", "default", "orders"))
 	b.createTopic("orders", 3)
 	if got := topicErrorCodes(c.do(byID).(*kmsg.MetadataResponse)); got[0] != kerr.UnknownTopicID.Code {
 		t.Errorf("the ID of a deleted topic gets code %d", got[0])
@@ -106,7 +106,7 @@ func TestOnlyAWriterAutoCreatesADeletedTopic(t *testing.T) {
 	writer := b.dialRawWithKey(b.createKey("writer", "stream.publish namespace:default/default"))
 	unknown := kerr.UnknownTopicOrPartition
 	for range 2 {
-		must(t, unstable.Catalog(b).DeleteStream(ctx, "default", "default", "orders"))
+		must(t, unstable.Catalog(b).Streams.Delete(ctx, "default", "default", "orders"))
 		wantGroupError(t, "reader", reader.metadata(true, "orders").Topics[0].ErrorCode, unknown)
 		wantGroupError(t, "without auto-creation", writer.metadata(false, "orders").Topics[0].ErrorCode, unknown)
 		wantGroupError(t, "writer", writer.metadata(true, "orders").Topics[0].ErrorCode, nil)

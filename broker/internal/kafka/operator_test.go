@@ -104,7 +104,7 @@ func (b *testBroker) startSlowMove(topic string, toLane uint64) {
 		b.storeValues(topic, 0, strings.Repeat("x", 512<<10))
 	}
 	move := catalog.MoveRequest{Stream: b.shardOfTopic(topic, 0).Stream(), ToLane: toLane}
-	_, err := unstable.Catalog(b).StartMove(testContext(b.t), move)
+	_, err := unstable.Catalog(b).Moves.Start(testContext(b.t), move)
 	must(b.t, err)
 }
 

@@ -120,7 +120,7 @@ func (c *rawConn) expectBatches(want string, batches ...[]byte) {
 func (b *testBroker) producedStream(name string) *shard.Stream {
 	var stream *shard.Stream
 	waitFor(b.t, "the stream "+name, func() bool {
-		stream = unstable.Catalog(b).Resolve([]byte("default"), []byte("default"), []byte(name))
+		stream = unstable.Catalog(b).Streams.Resolve([]byte("default"), []byte("default"), []byte(name))
 		return stream != nil
 	})
 	return stream

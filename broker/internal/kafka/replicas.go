@@ -143,7 +143,7 @@ func (a *operatorAPI) listReassignments(
 	if err != nil {
 		return nil, err
 	}
-	running := newReassignments(a.topology.brokers(), a.catalog.Moves())
+	running := newReassignments(a.topology.brokers(), a.catalog.Moves.Running())
 	response := kmsg.NewPtrListPartitionReassignmentsResponse()
 	for _, shards := range topics {
 		var topic kmsg.ListPartitionReassignmentsResponseTopic

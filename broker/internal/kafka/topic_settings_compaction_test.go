@@ -51,7 +51,7 @@ func TestCompactionSettingsKeepTheirText(t *testing.T) {
 	}
 
 	// A native change replaces the stored text.
-	_, err := unstable.Catalog(b).PatchStream(testContext(t), "default", "default", "t", catalog.Patch{
+	_, err := unstable.Catalog(b).Streams.Patch(testContext(t), "default", "default", "t", catalog.Patch{
 		Update: func(settings *model.Settings) error {
 			settings.Compaction = model.Compaction{Policy: "compact", MaxLag: time.Second}
 			return nil

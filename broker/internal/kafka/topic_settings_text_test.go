@@ -122,7 +122,7 @@ func TestNativeChangesReplaceOnlyTheirOwnTexts(t *testing.T) {
 		b := startBroker(t)
 		a := topicAdmin{rawConn: b.dialRaw()}
 		patch := func(p catalog.Patch) {
-			_, err := unstable.Catalog(b).PatchStream(testContext(t), "default", "default", "t", p)
+			_, err := unstable.Catalog(b).Streams.Patch(testContext(t), "default", "default", "t", p)
 			must(t, err)
 		}
 		const set = kmsg.IncrementalAlterConfigOpSet

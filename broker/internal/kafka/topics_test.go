@@ -191,7 +191,7 @@ func TestTopicSettings(t *testing.T) {
 	})
 	a := topicAdmin{rawConn: b.dialRaw()}
 	stream := func() *shard.Stream {
-		s, err := unstable.Catalog(b).Stream("default", "default", "state")
+		s, err := unstable.Catalog(b).Streams.Get("default", "default", "state")
 		must(t, err)
 		return s
 	}

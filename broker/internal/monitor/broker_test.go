@@ -128,7 +128,7 @@ func TestCorruptionIsReportedUntilTrimmed(t *testing.T) {
 		}
 		wantListed(1)
 	}
-	s, err := unstable.Catalog(b).Stream(broker.DefaultName, broker.DefaultName, "orders")
+	s, err := unstable.Catalog(b).Streams.Get(broker.DefaultName, broker.DefaultName, "orders")
 	must(err)
 	must(s.Shards()[0].TrimOffCore(ctx, 2, shard.AnyTime))
 	wantListed(0)

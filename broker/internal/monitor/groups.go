@@ -30,7 +30,7 @@ func localGroupMembers(config *Config) (lists []health.GroupMembers) {
 		return nil
 	}
 	streams := map[uint64]*shard.Stream{}
-	for stream := range config.Catalog.EachStream {
+	for stream := range config.Catalog.Streams.Each {
 		streams[stream.ID] = stream
 	}
 	for key, ids := range idsByGroup {

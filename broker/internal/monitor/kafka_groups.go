@@ -56,7 +56,7 @@ func localKafkaGroups(config *Config, matches func(groups.Key) bool) (groups []l
 	for _, summary := range config.Coordinator.Groups(matches) {
 		offsetsByStream := map[*shard.Stream]map[uint32]uint64{}
 		for _, topic := range summary.Topics {
-			if stream, err := config.Catalog.Stream(summary.Tenant, summary.Namespace, topic); err == nil {
+			if stream, err := config.Catalog.Streams.Get(summary.Tenant, summary.Namespace, topic); err == nil {
 				offsetsByStream[stream] = nil
 			}
 		}

@@ -94,7 +94,7 @@ func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
 		groupShardsLeft -= emitGroupMetrics(ctx, s, labels, groupShardsLeft, emit)
 		groupShardsLeft -= emitKafkaGroupMetrics(kafkaLags[s.ID], labels, groupShardsLeft, emit)
 	}
-	for _, s := range oldestStreams(m.config.Catalog.Caches(), MaxLabeledCaches) {
+	for _, s := range oldestStreams(&m.config.Catalog.Caches, MaxLabeledCaches) {
 		c, err := cache.CountsOffCore(ctx, s)
 		if err != nil {
 			return
@@ -113,10 +113,10 @@ func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
 func (m *Monitor) labeledStreams() (streams []*shard.Stream) {
 	byTraffic := m.LocalReport().Streams
 	if len(byTraffic) <= health.MaxBusiestStreams {
-		return oldestStreams(m.config.Catalog, health.MaxBusiestStreams)
+		return oldestStreams(&m.config.Catalog.Streams, health.MaxBusiestStreams)
 	}
 	for _, busy := range byTraffic[:health.MaxBusiestStreams] {
-		s, err := m.config.Catalog.Stream(busy.Tenant, busy.Namespace, busy.Stream)
+		s, err := m.config.Catalog.Streams.Get(busy.Tenant, busy.Namespace, busy.Stream)
 		if err == nil { // the stream may have been deleted since it was measured
 			streams = append(streams, s)
 		}
@@ -124,9 +124,9 @@ func (m *Monitor) labeledStreams() (streams []*shard.Stream) {
 	return streams
 }
 
-// oldestStreams returns up to n streams or caches of c, in the order of their creation.
-func oldestStreams(c *catalog.Catalog, n int) []*shard.Stream {
-	list := slices.SortedFunc(c.EachStream, func(a, b *shard.Stream) int { return cmp.Compare(a.ID, b.ID) })
+// oldestStreams returns up to n streams or caches of d, in the order of their creation.
+func oldestStreams(d *catalog.Directory, n int) []*shard.Stream {
+	list := slices.SortedFunc(d.Each, func(a, b *shard.Stream) int { return cmp.Compare(a.ID, b.ID) })
 	return list[:min(n, len(list))]
 }
 

@@ -26,7 +26,7 @@ func TestLateTenantAfterAnotherHasFilledTheMemory(t *testing.T) {
 	ctx := t.Context()
 	b, _ := startBroker(t, broker.Config{Cores: 1, MemoryBudget: 128 << 20})
 	mustSucceed(t, b.CreateStream(ctx, broker.StreamConfig{Name: "first"}))
-	first := unstable.Catalog(b).QuotaTable().Tenant(broker.DefaultName)
+	first := unstable.Catalog(b).Quotas.Table().Tenant(broker.DefaultName)
 	first.Memory.Add(flow.MemoryKeys, first.StateLimitBytes())
 	_, _, err := unstable.Catalog(b).CreateTenant(ctx, "late", "")
 	mustSucceed(t, err)
@@ -82,7 +82,7 @@ func TestDeadLettersAreLimitedByTheStorageQuota(t *testing.T) {
 	defer c.Close()
 	_, err = c.Publish(ctx, "jobs", make([]byte, 400_000))
 	mustSucceed(t, err)
-	unstable.Catalog(b).QuotaTable().Tenant(broker.DefaultName).SetLimit(quota.StoredBytes, 1_000_000)
+	unstable.Catalog(b).Quotas.Table().Tenant(broker.DefaultName).SetLimit(quota.StoredBytes, 1_000_000)
 	deadLetter := func(name string) (*client.Group, error) {
 		g, err := c.Group("jobs", name)
 		mustSucceed(t, err)

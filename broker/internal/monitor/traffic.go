@@ -150,7 +150,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 	var streams []*shard.Stream
 	var shards []*shard.Shard
 	var shardsByStream [][]*shard.Shard // A stream may gain shards while it is sampled.
-	for stream := range s.config.Catalog.EachStream {
+	for stream := range s.config.Catalog.Streams.Each {
 		current := stream.Shards()
 		streams = append(streams, stream)
 		shardsByStream = append(shardsByStream, current)
@@ -160,7 +160,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 		streams:       make([]health.Stream, len(streams)),
 		groupMembers:  localGroupMembers(s.config),
 		kafkaLags:     kafkaLags{},
-		catalogLimits: s.config.Catalog.Limits(),
+		catalogLimits: s.config.Catalog.Quotas.Limits(),
 	}
 	remaining, err := queue.SampleTrafficOffCore(shards, &t.ackLatencies)
 	if err != nil {
@@ -314,7 +314,7 @@ func (s *trafficSampler) addDiskUsage(
 // setOldestRecordAges sets the age of each stream's oldest record.
 func (s *trafficSampler) setOldestRecordAges(usages []health.StreamUsage) {
 	for i, u := range usages {
-		if stream, err := s.config.Catalog.Stream(u.Tenant, u.Namespace, u.Stream); err == nil {
+		if stream, err := s.config.Catalog.Streams.Get(u.Tenant, u.Namespace, u.Stream); err == nil {
 			usages[i].OldestRecordAge = s.ageOf(inspect.OldestAppendMicros(stream))
 		}
 	}

@@ -16,7 +16,7 @@ import (
 func (s *Service) BeginSCRAM(
 	ctx context.Context, mechanism, message string, resolve func(name string) (tenant, user string),
 ) (*auth.SCRAMExchange, error) {
-	if err := s.streamCatalog.Freshness.Confirm(ctx); err == catalog.ErrCatchingUp {
+	if err := s.catalog.Freshness.Confirm(ctx); err == catalog.ErrCatchingUp {
 		return nil, errorf(KindOverloaded, "%v", err)
 	}
 	return s.config.Sessions.BeginSCRAM(mechanism, message, resolve)
@@ -24,13 +24,10 @@ func (s *Service) BeginSCRAM(
 
 // Access returns an immutable snapshot of the access control state of the session's tenant. The caller must
 // authorize what it reveals.
-func (s *Session) Access() (snapshot *rbac.Tenant) {
-	s.service.streamCatalog.ViewAccess(s.Tenant, func(t *rbac.Tenant) { snapshot = t })
-	return snapshot
-}
+func (s *Session) Access() *rbac.Tenant { return s.service.catalog.Access.Tenant(s.Tenant) }
 
 // ChangeAccess authorizes a change to the session's tenant, and blocks until it is stored and audited. A missing
-// permission is audited and has KindForbidden. The other errors are those of catalog.Catalog.ChangeAccess.
+// permission is audited and has KindForbidden. The other errors are those of catalog.Access.Change.
 func (s *Session) ChangeAccess(change rbac.Change) error {
 	if _, _, err := s.Grants(); err != nil {
 		return err
@@ -38,7 +35,7 @@ func (s *Session) ChangeAccess(change rbac.Change) error {
 	credential := &s.identity.Load().Credential
 	caller := credential.Identity
 	caller.Revalidate = credential.CheckNotRevoked
-	_, err := s.service.streamCatalog.ChangeAccess(s.catalogContext(), caller, s.Tenant, change)
+	_, err := s.service.catalog.Access.Change(s.catalogContext(), caller, s.Tenant, change)
 	if errors.Is(err, rbac.ErrForbidden) || errors.Is(err, auth.ErrRevoked) {
 		return s.rejectForbidden(err.Error(), nil, "")
 	}

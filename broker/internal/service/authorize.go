@@ -214,7 +214,7 @@ func (s *Session) Lookup(
 	}
 	isCache := required.ObjectKind == "cache"
 	if !cached || last.isCache != isCache {
-		found := s.service.catalogOf(isCache).Resolve(tenant, namespace, name)
+		found := s.service.directoryOf(isCache).Resolve(tenant, namespace, name)
 		if found == nil {
 			return nil, nil
 		}
@@ -234,7 +234,7 @@ func (s *Session) Lookup(
 // TryLookupStream is like Lookup for a whole stream, but it never blocks and audits nothing, so an event
 // loop may call it. It returns nil if Lookup would have to do more than return an existing stream.
 func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace, name []byte) *shard.Stream {
-	if s.service.streamCatalog.Freshness.IsReturning() {
+	if s.service.catalog.Freshness.IsReturning() {
 		return nil
 	}
 	last := &s.lookupCache
@@ -243,7 +243,7 @@ func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace,
 		if grants == nil || string(tenant) != s.Tenant || checkNameLengths(namespace, name) != nil {
 			return nil
 		}
-		found := s.service.streamCatalog.Resolve(tenant, namespace, name)
+		found := s.service.catalog.Streams.Resolve(tenant, namespace, name)
 		if found == nil {
 			return nil
 		}
@@ -282,8 +282,8 @@ func (s *Session) Resolve(
 		}
 	}
 	isCache := required.ObjectKind == "cache"
-	names := s.service.catalogOf(isCache)
-	created, err := names.EnsureStream(s.catalogContext(), string(tenant), string(namespace), string(name))
+	names := s.service.directoryOf(isCache)
+	created, err := names.Ensure(s.catalogContext(), string(tenant), string(namespace), string(name))
 	if err != nil {
 		return nil, err
 	}
@@ -314,7 +314,7 @@ func (s *Session) ResolveExisting(
 	if isCache {
 		kind = "cache"
 	}
-	found, futureShards, err = s.service.catalogOf(isCache).PreviewStream(s.catalogContext(),
+	found, futureShards, err = s.service.directoryOf(isCache).Preview(s.catalogContext(),
 		string(tenant), string(namespace), string(name))
 	_, atLimit := errors.AsType[*catalog.LimitError](err)
 	if err != nil && !atLimit {
@@ -341,7 +341,7 @@ func (s *Session) LookupAnyTenant(
 		return nil, err
 	}
 	resolve := func() *shard.Stream {
-		return s.service.catalogOf(isCache).Resolve([]byte(tenant), []byte(namespace), []byte(name))
+		return s.service.directoryOf(isCache).Resolve([]byte(tenant), []byte(namespace), []byte(name))
 	}
 	if found := resolve(); found != nil {
 		return found, nil
@@ -358,7 +358,7 @@ func (s *Session) CreateStream(required *rbac.Requirement, config model.StreamCo
 	if err := s.authorizeStreamChange(required, config.Tenant, config.Namespace, config.Name); err != nil {
 		return err
 	}
-	return s.service.streamCatalog.CreateStreamWithParents(s.catalogContext(), config)
+	return s.service.catalog.CreateStreamWithParents(s.catalogContext(), config)
 }
 
 // DeleteStream authorizes and deletes a stream. It blocks until the catalog has stored the change.
@@ -366,7 +366,7 @@ func (s *Session) DeleteStream(required *rbac.Requirement, tenant, namespace, na
 	if err := s.authorizeStreamChange(required, tenant, namespace, name); err != nil {
 		return err
 	}
-	return s.service.streamCatalog.DeleteStream(s.catalogContext(), tenant, namespace, name)
+	return s.service.catalog.Streams.Delete(s.catalogContext(), tenant, namespace, name)
 }
 
 func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, namespace, name string) error {
@@ -379,7 +379,7 @@ func (s *Session) authorizeStreamChange(required *rbac.Requirement, tenant, name
 	if err := checkNameLengths(namespace, name); err != nil {
 		return err
 	}
-	if !s.service.streamCatalog.AutoCreateEnabled() {
+	if !s.service.catalog.StreamDefaults().AutoCreate {
 		return errorf(KindForbidden,
 			"clients may not create or delete streams because auto_create is off; use the admin listener")
 	}

@@ -24,7 +24,7 @@ type compressedRun struct {
 
 func newCompressedRun(t *testing.T, limits Limits) *compressedRun {
 	f := newFixture(t, limits)
-	_, err := f.catalog.PatchStream(t.Context(), "t1", "ns", "orders",
+	_, err := f.catalog.Streams.Patch(t.Context(), "t1", "ns", "orders",
 		catalog.Patch{Compression: new(model.CompressionZstd)})
 	must(t, err)
 	requests := f.service.budgets.NewShares(flow.Core{}, nil, nil).Requests

@@ -5,7 +5,7 @@ package service
 // AwaitReturn returns at once unless the broker is returning from an absence, and then waits for the catalog to catch
 // up. The error has KindNoLeader. A root session gets no error, because no rule applies to it.
 func (s *Session) AwaitReturn() error {
-	freshness := &s.service.streamCatalog.Freshness
+	freshness := &s.service.catalog.Freshness
 	if !freshness.IsReturning() {
 		return nil
 	}
@@ -18,7 +18,7 @@ func (s *Session) AwaitReturn() error {
 // checkDenial returns an error that clients retry if the catalog that has denied a request may be outdated.
 func (s *Session) checkDenial(denial string) error {
 	epoch := s.PermissionEpoch()
-	err := s.service.streamCatalog.Freshness.Check(s.conn.Context())
+	err := s.service.catalog.Freshness.Check(s.conn.Context())
 	switch {
 	case err != nil:
 		return staleCatalogError(denial+"; ", err)

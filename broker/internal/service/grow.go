@@ -26,7 +26,7 @@ func (s *Session) GrowStream(required *rbac.Requirement, tenant, namespace, name
 		return err
 	}
 	ctx := s.catalogContext()
-	stream, err := s.service.streamCatalog.PatchStream(ctx, tenant, namespace, name, catalog.Patch{Shards: &shards})
+	stream, err := s.service.catalog.Streams.Patch(ctx, tenant, namespace, name, catalog.Patch{Shards: &shards})
 	if err != nil {
 		return err
 	}

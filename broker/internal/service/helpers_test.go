@@ -103,7 +103,7 @@ func newFixture(t *testing.T, limits Limits) *fixture {
 		hosts = append(hosts, host)
 	}
 	f.catalog = catalog.New(catalog.Config{Hosts: hosts, Tenants: tenants, AutoCreate: true})
-	sessions := auth.NewSessions(auth.Config{IsAuthDisabled: func() bool { return true }}, f.catalog.ViewAccess)
+	sessions := auth.NewSessions(auth.Config{IsAuthDisabled: func() bool { return true }}, f.catalog.Access.View)
 	f.service, err = New(Config{Cores: group, Catalog: f.catalog, Sessions: sessions, Now: time.Now, Limits: limits})
 	must(t, err)
 	for i, loop := range group.Loops() {

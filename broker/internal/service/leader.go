@@ -21,10 +21,10 @@ func (s *Service) RequireLeader(ctx context.Context, sh *shard.Shard) error {
 	if sh.Current().ServedLocally() {
 		return nil
 	}
-	if s.streamCatalog.IsMoving(sh) {
+	if s.catalog.Moves.IsMoving(sh) {
 		// A broker that already knows of the switch may have sent the client here. Clients fail if they are sent back.
 		catchUpCtx, cancel := context.WithTimeout(ctx, switchWaitTimeout)
-		_ = s.streamCatalog.CatchUp(catchUpCtx) // Without a quorum, the known leader is still the best hint.
+		_ = s.catalog.CatchUp(catchUpCtx) // Without a quorum, the known leader is still the best hint.
 		cancel()
 	}
 	leader, err := route.AwaitLeader(ctx, sh.Target())

@@ -60,7 +60,7 @@ func (sc *StreamScan) Next() (selected []*shard.Stream, more bool, err error) {
 		return nil, false, err
 	}
 	prefix := record.PatternPrefix(sc.pattern)
-	chunk := s.service.streamCatalog.StreamsWithPrefix(s.Tenant, sc.namespace, prefix, sc.after, StreamScanChunk)
+	chunk := s.service.catalog.Streams.WithPrefix(s.Tenant, sc.namespace, prefix, sc.after, StreamScanChunk)
 	for _, stream := range chunk {
 		sc.after = stream.Config.Name
 		if record.MatchPattern(sc.pattern, sc.after) &&
@@ -75,7 +75,7 @@ func (sc *StreamScan) Next() (selected []*shard.Stream, more bool, err error) {
 // and otherwise nil. It checks no permission: the caller must authorize the request before it reveals
 // anything about the stream.
 func (s *Session) StreamByID(namespace string, id uint64) *shard.Stream {
-	stream := s.service.streamCatalog.LiveStreamByID(id)
+	stream := s.service.catalog.LiveStreamByID(id)
 	if stream == nil || stream.Config.Kind == model.KindCache {
 		return nil
 	}
@@ -88,10 +88,10 @@ func (s *Session) StreamByID(namespace string, id uint64) *shard.Stream {
 // AwaitCatalog blocks until this broker knows every change of the catalog that was acknowledged before the call.
 // The error wraps catalog.ErrNoQuorum.
 func (s *Session) AwaitCatalog() error {
-	return s.service.streamCatalog.RequireQuorum(s.catalogContext())
+	return s.service.catalog.RequireQuorum(s.catalogContext())
 }
 
 // StreamsChanged returns a channel that is closed when the streams of the session's tenant may have changed.
 func (s *Session) StreamsChanged() <-chan struct{} {
-	return s.service.streamCatalog.StreamsChanged(s.Tenant)
+	return s.service.catalog.StreamsChanged(s.Tenant)
 }

@@ -249,8 +249,8 @@ func (s *Service) addStorageUsage(usage map[string]*Usage) (uploadedBytes map[st
 	for tenant, used := range usage {
 		used.StoredBytes += s.config.Tenants.Tenant(tenant).Used(quota.StoredBytes) // its Kafka groups
 	}
-	for _, c := range []*catalog.Catalog{s.streamCatalog, s.cacheCatalog} {
-		c.EachStream(func(stream *shard.Stream) bool {
+	for _, d := range []*catalog.Directory{&s.catalog.Streams, &s.catalog.Caches} {
+		d.Each(func(stream *shard.Stream) bool {
 			if used := usage[stream.Config.Tenant]; used != nil {
 				for _, sh := range stream.Shards() {
 					used.StoredBytes += inspect.StoredBytes(sh) + sh.KeyedStateBytesOffCore()

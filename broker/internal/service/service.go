@@ -48,8 +48,7 @@ type Service struct {
 	limits             atomic.Pointer[Limits]
 	budgets            *Budgets
 	compressors        *compressorPool
-	streamCatalog      *catalog.Catalog
-	cacheCatalog       *catalog.Catalog
+	catalog            *catalog.Catalog
 	dispatchers        []*Dispatcher // indexed by core
 	accounts           accountTable
 	rejections         rejectionTable
@@ -65,13 +64,13 @@ func New(config Config) (*Service, error) {
 		config.LocalNow = config.Now
 	}
 	if config.Tenants == nil {
-		config.Tenants = config.Catalog.QuotaTable()
+		config.Tenants = config.Catalog.Quotas.Table()
 	}
-	s := &Service{config: config, streamCatalog: config.Catalog, cacheCatalog: config.Catalog.Caches()}
+	s := &Service{config: config, catalog: config.Catalog}
 	s.limits.Store(new(config.Limits.WithDefaults()))
 	s.budgets = newBudgets(s.Limits(), config.Tenants)
 	s.compressors = newCompressorPool(len(config.Cores.Loops()), config.Tenants)
-	s.accounts.init(config.Quotas, config.Tenants, config.Cores.NowOffCore, config.Catalog.ViewAccess)
+	s.accounts.init(config.Quotas, config.Tenants, config.Cores.NowOffCore, config.Catalog.Access.View)
 	for _, loop := range config.Cores.Loops() {
 		s.dispatchers = append(s.dispatchers, newDispatcher(s, loop))
 	}
@@ -85,10 +84,10 @@ func (s *Service) Tenants() *quota.Table { return s.config.Tenants }
 // write responses, so that Stats counts a request before the client receives its response.
 func (s *Service) Dispatcher(id core.ID) *Dispatcher { return s.dispatchers[id] }
 
-// catalogOf returns the catalog of caches or the catalog of streams.
-func (s *Service) catalogOf(isCache bool) *catalog.Catalog {
+// directoryOf returns the directory of caches or that of streams.
+func (s *Service) directoryOf(isCache bool) *catalog.Directory {
 	if isCache {
-		return s.cacheCatalog
+		return &s.catalog.Caches
 	}
-	return s.streamCatalog
+	return &s.catalog.Streams
 }

@@ -165,7 +165,7 @@ func (s *Session) recordAuthFailure(tenant string, cause error) error {
 	}
 	event := catalog.AuditEvent{Actor: s.auditActor(), Tenant: tenant, Action: action, Reason: cause.Error()}
 	event.Principal = auth.PrincipalOf(cause)
-	s.service.streamCatalog.AuditRateLimited(event)
+	s.service.catalog.Audit.RecordRateLimited(event)
 
 	// An unauthenticated client must not choose the name that operators see, or blame a tenant.
 	rejection := health.AuthRejection{Client: s.ClientName, Principal: event.Principal, Reason: event.Reason}
@@ -216,7 +216,7 @@ const (
 // an event are merged.
 func (s *Session) Audit(event catalog.AuditEvent) {
 	event.Actor = s.auditActor()
-	s.service.streamCatalog.AuditRateLimited(event)
+	s.service.catalog.Audit.RecordRateLimited(event)
 }
 
 func (s *Session) auditActor() catalog.Actor {

@@ -14,7 +14,7 @@ func TestResolveRejectsAnotherTenantBeforeCreatingAnything(t *testing.T) {
 		_, err := f.session.Resolve(&publishRequirement, nil, tenant, namespace, name)
 		wantKind(t, err, KindForbidden)
 	}
-	if f.catalog.Resolve(tenant, namespace, name) != nil {
+	if f.catalog.Streams.Resolve(tenant, namespace, name) != nil {
 		t.Error("the rejected request created a stream")
 	}
 	if got := f.service.Rejections(); len(got) != 1 || got[0].Count != 2 || got[0].Tenant != "t1" {

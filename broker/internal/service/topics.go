@@ -25,16 +25,16 @@ var (
 
 // StreamDefaults returns the broker's settings for streams that do not choose their own.
 func (s *Session) StreamDefaults() catalog.StreamDefaults {
-	return s.service.streamCatalog.StreamDefaults()
+	return s.service.catalog.StreamDefaults()
 }
 
-// EnsureTopic authorizes catalog.Catalog.EnsureTopic in the session's tenant, and calls it. Unlike the other methods
+// EnsureTopic authorizes catalog.Directory.EnsureTopic in the session's tenant, and calls it. Unlike the other methods
 // in this file, it creates nothing while auto_create is off.
 func (s *Session) EnsureTopic(required *rbac.Requirement, namespace, name string) (*shard.Stream, error) {
 	if err := s.Authorize(required, rbac.ObjectAt(s.Tenant, namespace, name)); err != nil {
 		return nil, err
 	}
-	return s.service.streamCatalog.EnsureTopic(s.catalogContext(), s.Tenant, namespace, name)
+	return s.service.catalog.Streams.EnsureTopic(s.catalogContext(), s.Tenant, namespace, name)
 }
 
 // CreateTopic authorizes catalog.Catalog.CreateTopic in the session's tenant, and calls it. It creates a
@@ -46,7 +46,7 @@ func (s *Session) CreateTopic(
 	if err := s.Authorize(required, rbac.ObjectAt(s.Tenant, config.Namespace, config.Name)); err != nil {
 		return nil, err
 	}
-	streams := s.service.streamCatalog
+	streams := s.service.catalog
 	stream, err := streams.CreateTopic(s.catalogContext(), config, validateOnly)
 	if !errors.Is(err, catalog.ErrNotFound) {
 		return stream, err
@@ -54,7 +54,7 @@ func (s *Session) CreateTopic(
 	_, tenantErr := streams.Tenant(s.Tenant)
 	mayCreateParents := s.Allows(createNamespaceRequirement, rbac.ObjectAt(s.Tenant)) &&
 		(tenantErr == nil || s.Allows(createTenantRequirement, rbac.ClusterObject))
-	if !mayCreateParents && !streams.AutoCreateEnabled() {
+	if !mayCreateParents && !streams.StreamDefaults().AutoCreate {
 		return nil, errorf(KindForbidden, "%v; ask an administrator to create it", err)
 	}
 	if validateOnly {
@@ -78,7 +78,7 @@ func (s *Session) PatchTopic(required *rbac.Requirement, namespace, name string,
 		return err
 	}
 	ctx := s.catalogContext()
-	stream, err := s.service.streamCatalog.PatchStream(ctx, s.Tenant, namespace, name, patch)
+	stream, err := s.service.catalog.Streams.Patch(ctx, s.Tenant, namespace, name, patch)
 	if err != nil || patch.Shards == nil || patch.ValidateOnly {
 		return err
 	}
@@ -90,7 +90,7 @@ func (s *Session) DeleteTopic(required *rbac.Requirement, stream *shard.Stream) 
 	if err := s.Authorize(required, PermissionObject(stream)); err != nil {
 		return err
 	}
-	return s.service.streamCatalog.DeleteTopic(s.catalogContext(), stream)
+	return s.service.catalog.DeleteTopic(s.catalogContext(), stream)
 }
 
 // ErrTrimBeyondEnd is returned by TrimShard for an offset above the shard's end.

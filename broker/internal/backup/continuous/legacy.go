@@ -26,7 +26,7 @@ var (
 // spoils the round.
 func (c *controller) pinWithoutCut(ctx context.Context, steps []*laneStep) (state pinnedState, err error) {
 	catalog := c.config.Catalog
-	moved := catalog.MovedShards()
+	moved := catalog.Moves.MovedShards()
 	err = c.withStableHistories(ctx, steps, func() error {
 		release, err := c.config.HoldCommits(ctx)
 		if err != nil {
@@ -50,7 +50,7 @@ func (c *controller) pinWithoutCut(ctx context.Context, steps []*laneStep) (stat
 	if c.config.Cuts.IsAvailable() { // A restore would take this point for a cut.
 		return pinnedState{}, errVersionChanged
 	}
-	if !maps.Equal(moved, catalog.MovedShards()) {
+	if !maps.Equal(moved, catalog.Moves.MovedShards()) {
 		return pinnedState{}, errLayoutChanged
 	}
 	return state, nil
@@ -98,7 +98,7 @@ func (c *controller) withStableHistories(ctx context.Context, steps []*laneStep,
 // grownCompactedStreams returns, by lane, the ascending IDs of the compacted streams that have gained shards.
 func (c *controller) grownCompactedStreams() map[uint64][]uint64 {
 	streams := map[uint64][]uint64{}
-	for stream := range c.config.Catalog.EachStream {
+	for stream := range c.config.Catalog.Streams.Each {
 		if stream.Compaction().IsEnabled() && len(stream.KeyHistory().Growths) > 0 {
 			for _, s := range stream.Shards() {
 				streams[s.LaneID()] = append(streams[s.LaneID()], stream.ID)

@@ -79,7 +79,7 @@ func (c *copier) catchUp(ctx context.Context) error {
 
 // copyRecords sends the current records of a lane that its file lacks, as far as they stay readable.
 func (c *copier) copyRecords(ctx context.Context, id uint64) error {
-	moved := c.source.Catalog.MovedShards()
+	moved := c.source.Catalog.Moves.MovedShards()
 	snapshot, fetch, err := c.source.Snapshot(ctx, id, true)
 	if err != nil {
 		return err

@@ -63,7 +63,7 @@ func (src *Source) backUpLanes(ctx context.Context, w io.Writer) (snapshot []byt
 		}
 		// The lanes and the moves are read after the snapshot, so they include all changes that it has.
 		snapshot = src.Catalog.Snapshot()
-		pending = run.written.pending(src.LaneIDs(), src.Catalog.MovedShards())
+		pending = run.written.pending(src.LaneIDs(), src.Catalog.Moves.MovedShards())
 		cause = errShardsKeepMoving
 		if len(pending) == 0 {
 			pending = run.guard.changedLanes(ctx)
@@ -104,7 +104,7 @@ func (c *capturedLane) isChangelog(id uint64) bool { return c.changelogs[id] }
 
 // capture takes the snapshot of a lane. It writes nothing.
 func (r *backupRun) capture(ctx context.Context, id uint64, confirm bool) (*capturedLane, error) {
-	moved := movedShards(r.source.Catalog.MovedShards())
+	moved := movedShards(r.source.Catalog.Moves.MovedShards())
 	snapshot, fetch, err := r.guard.snapshotLane(ctx, id, confirm)
 	if err != nil {
 		return nil, err

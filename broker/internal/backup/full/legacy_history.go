@@ -20,7 +20,7 @@ const pauseRenewalInterval = 10 * time.Second
 // compactedShards returns the storage IDs of the shards in snapshot whose logs the cleaner may trim.
 func (src *Source) compactedShards(snapshot *wal.Snapshot) map[uint64]bool {
 	streams, shards := map[uint64]bool{}, map[uint64]bool{}
-	for stream := range src.Catalog.EachStream {
+	for stream := range src.Catalog.Streams.Each {
 		streams[stream.ID] = stream.Compaction().IsEnabled()
 	}
 	for _, log := range snapshot.Shards {
@@ -49,7 +49,7 @@ func newHistoryGuard(src *Source) *historyGuard {
 // shardsByLane returns the storage IDs of the guarded shards.
 func (g *historyGuard) shardsByLane() map[uint64]map[uint64]bool {
 	lanes := map[uint64]map[uint64]bool{}
-	for stream := range g.source.Catalog.EachStream {
+	for stream := range g.source.Catalog.Streams.Each {
 		if !stream.Compaction().IsEnabled() || len(stream.KeyHistory().Growths) == 0 {
 			continue
 		}

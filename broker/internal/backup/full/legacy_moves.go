@@ -17,7 +17,7 @@ import (
 var errShardsKeepMoving = fmt.Errorf("shards moved into lanes that had already been copied, %d times in a row; "+
 	"try again when `felix shard moves ls` lists no running move, or turn the setting balancer off first", maxAttempts)
 
-// movedShards is a result of catalog.Catalog.MovedShards.
+// movedShards is a result of catalog.Moves.MovedShards.
 type movedShards map[uint64]catalog.ShardLocation
 
 // isOtherGeneration reports whether a lane's log is an obsolete or unfinished copy of a shard.

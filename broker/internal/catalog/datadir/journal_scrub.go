@@ -14,7 +14,7 @@ import (
 func (j *Journal) scrub(c *catalog.Catalog) (err error) {
 	var file *os.File
 	var sizeBytes int64
-	c.WithIdleJournal(func(func() iter.Seq[[]byte]) { file, sizeBytes = j.file, j.sizeBytes })
+	c.Journal.WhileIdle(func(func() iter.Seq[[]byte]) { file, sizeBytes = j.file, j.sizeBytes })
 	if file == nil {
 		return nil
 	}
@@ -23,7 +23,7 @@ func (j *Journal) scrub(c *catalog.Catalog) (err error) {
 	intactBytes, _, readErr := readJournal(j.path, io.NewSectionReader(file, 0, sizeBytes), func([]byte) error { return nil })
 	isIntact := readErr == nil && intactBytes == sizeBytes
 
-	c.WithIdleJournal(func(snapshot func() iter.Seq[[]byte]) {
+	c.Journal.WhileIdle(func(snapshot func() iter.Seq[[]byte]) {
 		if j.err != nil || j.file != file {
 			err = j.err
 			return

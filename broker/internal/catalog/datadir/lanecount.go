@@ -93,7 +93,7 @@ func (s *Store) matchLanesToCores() {
 	if !changed && len(added) == 0 {
 		return
 	}
-	if err := s.catalog.SetLanes(context.Background(), lanes); err != nil {
+	if err := s.catalog.Lanes.Set(context.Background(), lanes); err != nil {
 		// The entry may have reached the disk, so the new directories must stay.
 		for _, lane := range added {
 			err = errors.Join(err, lane.Close())
@@ -148,10 +148,10 @@ func (s *Store) RemoveEmptyLanes(ctx context.Context) error {
 	// The lanes after the first lane of each core are the surplus.
 	for _, lane := range lanes[min(len(s.config.Hosts), len(lanes)):] {
 		id := lane.startupStats.ID
-		if s.catalog.Layout() != nil || !s.catalog.IsLaneEmpty(id) || holdsStreamData(lane.Lane) {
+		if s.catalog.Layout() != nil || !s.catalog.Lanes.IsEmpty(id) || holdsStreamData(lane.Lane) {
 			continue
 		}
-		removed, err := s.catalog.RemoveLane(ctx, id)
+		removed, err := s.catalog.Lanes.Remove(ctx, id)
 		if err != nil {
 			return fmt.Errorf("remove empty lane %d: %w", id, err)
 		}

@@ -215,14 +215,14 @@ func (s *Store) Journal() *Journal { return s.journal }
 func (s *Store) AttachCatalog(c *catalog.Catalog) error {
 	s.catalog = c
 	if s.unsavedLanes != nil {
-		if err := c.SetLanes(context.Background(), s.unsavedLanes); err != nil {
+		if err := c.Lanes.Set(context.Background(), s.unsavedLanes); err != nil {
 			return err
 		}
 	} else {
 		if err := s.journal.syncRevisionFile(); err != nil {
 			return err
 		}
-		c.CompactJournal()
+		c.Journal.Compact()
 	}
 	if c.Layout() == nil {
 		s.matchLanesToCores()
@@ -589,7 +589,7 @@ func (s *Store) Corruptions() (texts []string) {
 	}
 	locator := rangeLocator{s.localLanes(), map[uint64]*history.Cache{}}
 	streams := map[uint64]*shard.Stream{}
-	for stream := range s.catalog.EachStream {
+	for stream := range s.catalog.Streams.Each {
 		streams[stream.ID] = stream
 	}
 	for _, c := range found {

@@ -114,7 +114,7 @@ func (b *Balancer) round(ctx context.Context) {
 			return
 		}
 	}
-	streams, running := b.config.Catalog.Assignment()
+	streams, running := b.config.Catalog.Lanes.Assignment()
 	b.observeMoves(running)
 	in := b.buildInput(streams, running, isFresh)
 	if in == nil {
@@ -148,7 +148,7 @@ func (b *Balancer) observeMoves(running []catalog.Move) {
 			b.historyOf(move.Stream).heldUntil = now + manualMoveHold
 		}
 	}
-	for _, move := range b.config.Catalog.FinishedMoves() {
+	for _, move := range b.config.Catalog.Moves.Finished() {
 		if move.Stream.Deleted() {
 			continue
 		}
@@ -216,7 +216,7 @@ func (b *Balancer) buildInput(streams []catalog.StreamLanes, running []catalog.M
 // moves depend on the earlier moves.
 func (b *Balancer) startMoves(ctx context.Context, streams []catalog.StreamLanes, in *balance.Input, moves []balance.Move) {
 	for _, m := range moves {
-		_, err := b.config.Catalog.StartMove(ctx, catalog.MoveRequest{
+		_, err := b.config.Catalog.Moves.Start(ctx, catalog.MoveRequest{
 			Stream: streams[m.Stream].Stream, Shard: uint32(m.Shard), ToLane: b.topology.laneIDs[m.ToLane],
 			Reason: string(m.Reason), Automatic: true,
 		})

@@ -84,13 +84,13 @@ func newFixture(t *testing.T) *fixture {
 func (f *fixture) setRetiring(retiring bool) {
 	second := f.lanes[1]
 	second.Retiring = retiring
-	f.must(f.catalog.SetLanes(f.t.Context(), []catalog.Lane{f.lanes[0], second}))
+	f.must(f.catalog.Lanes.Set(f.t.Context(), []catalog.Lane{f.lanes[0], second}))
 }
 
 func (f *fixture) createStream() *shard.Stream {
 	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", Shards: 4, Durable: true}
 	f.must(f.catalog.CreateStreamWithParents(f.t.Context(), config))
-	s, err := f.catalog.Stream("t", "n", "s")
+	s, err := f.catalog.Streams.Get("t", "n", "s")
 	f.must(err)
 	return s
 }
@@ -109,14 +109,14 @@ func (f *fixture) wantMovesAfter(d time.Duration, want int) {
 		f.now += roundInterval
 		f.round(f.t.Context())
 	}
-	if moves := f.catalog.Moves(); len(moves) != want {
+	if moves := f.catalog.Moves.Running(); len(moves) != want {
 		f.t.Fatalf("at %v the moves are %v, want %d", f.now, moves, want)
 	}
 }
 
 func (f *fixture) cancelMoves() {
-	for _, m := range f.catalog.Moves() {
-		_, err := f.catalog.CancelMove(f.t.Context(), m.Stream, m.Shard, m.Generation, "test")
+	for _, m := range f.catalog.Moves.Running() {
+		_, err := f.catalog.Moves.Cancel(f.t.Context(), m.Stream, m.Shard, m.Generation, "test")
 		f.must(err)
 	}
 }
@@ -156,7 +156,7 @@ func TestFailedMovesAreRetriedLater(t *testing.T) {
 
 func TestManualMoveHoldsTheStream(t *testing.T) {
 	f := newFixture(t)
-	_, err := f.catalog.StartMove(t.Context(), catalog.MoveRequest{Stream: f.createUnevenStream(), ToLane: 1})
+	_, err := f.catalog.Moves.Start(t.Context(), catalog.MoveRequest{Stream: f.createUnevenStream(), ToLane: 1})
 	f.must(err)
 	f.wantMovesAfter(time.Minute, 1)
 	f.cancelMoves()

@@ -22,7 +22,7 @@
 //  2. Only retiring lanes are emptied while a node is draining or leaving, because the shards would
 //     have to move back after the maintenance.
 //  3. An in-memory shard loses its data when it moves. It moves only out of a retiring lane, or if the
-//     same round has measured it as empty and idle. Catalog.StartMove rejects the move if data has arrived since.
+//     same round has measured it as empty and idle. Moves.Start rejects the move if data has arrived since.
 //  4. A stream in which an operator has moved a shard is left alone for manualMoveHold, and the shards of
 //     a lane whose leader an operator has pinned stay where they are.
 //

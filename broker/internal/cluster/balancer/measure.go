@@ -39,7 +39,7 @@ func (b *Balancer) Handle(context.Context, bool) (m Measurement, err error) {
 	if err != nil {
 		return m, fmt.Errorf("measure the free disk space: %w", err)
 	}
-	streams, _ := b.config.Catalog.Assignment()
+	streams, _ := b.config.Catalog.Lanes.Assignment()
 	var shards []*shard.Shard
 	for _, s := range streams {
 		shards = append(shards, s.Stream.Shards()...)
@@ -104,7 +104,7 @@ func (b *Balancer) measureAll(ctx context.Context) error {
 		return err
 	}
 	maps.DeleteFunc(b.streams, func(_ uint64, h *streamHistory) bool { return h.stream.Deleted() })
-	streams, _ := b.config.Catalog.Assignment()
+	streams, _ := b.config.Catalog.Lanes.Assignment()
 	shardCount := 0
 	for _, s := range streams {
 		shardCount += len(s.LaneIDs)

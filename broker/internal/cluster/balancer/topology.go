@@ -38,7 +38,7 @@ func (b *Balancer) readTopology() *topology {
 		}
 		return clusterTopology(node.View())
 	}
-	lanes, cores := b.config.Catalog.StandaloneLanes()
+	lanes, cores := b.config.Catalog.Lanes.Standalone()
 	if len(lanes) < 2 {
 		return nil
 	}

@@ -89,7 +89,7 @@ func New(config Config) *Mover {
 
 // EmitMetrics calls emit with the name and value of each metric. Any goroutine may call it.
 func (m *Mover) EmitMetrics(emit func(name string, value float64)) {
-	emit("felix_shard_moves_running", float64(len(m.config.Catalog.Moves())))
+	emit("felix_shard_moves_running", float64(len(m.config.Catalog.Moves.Running())))
 	emit("felix_shard_moves_total", float64(m.switches.Load()))
 	emit("felix_shard_move_rollbacks_total", float64(m.rollbacks.Load()))
 	emit("felix_shard_move_bytes_total", float64(m.copiedBytes.Load()))
@@ -102,7 +102,7 @@ func (m *Mover) Run(ctx context.Context) {
 	timer := time.NewTimer(idleCheckInterval)
 	defer timer.Stop()
 	for {
-		moves := m.config.Catalog.Moves()
+		moves := m.config.Catalog.Moves.Running()
 		m.updateWorkers(ctx, moves)
 		m.watchSources(ctx, moves)
 		timer.Reset(idleCheckInterval)
@@ -113,7 +113,7 @@ func (m *Mover) Run(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		case <-timer.C:
-		case <-m.config.Catalog.MovesChanged():
+		case <-m.config.Catalog.Moves.Changed():
 		}
 	}
 }
@@ -129,7 +129,7 @@ func (m *Mover) updateWorkers(ctx context.Context, moves []catalog.Move) {
 		}
 	}
 	for _, move := range moves {
-		source, target := m.config.Catalog.MoveEndpoints(move)
+		source, target := m.config.Catalog.Moves.Endpoints(move)
 		if source == nil || m.workers[idOf(move)] != nil || !target.Link().LeadsOffCore() {
 			continue
 		}
@@ -190,8 +190,8 @@ func (a *attempt) run(ctx context.Context) error {
 		return err
 	}
 	a.logStep(slog.LevelDebug, "switching")
-	// The switch ends the move and thereby ctx, possibly before FinishMove has returned.
-	if err := a.config.Catalog.FinishMove(ctx, a.move); err != nil && !a.hasSwitched() {
+	// The switch ends the move and thereby ctx, possibly before Moves.Finish has returned.
+	if err := a.config.Catalog.Moves.Finish(ctx, a.move); err != nil && !a.hasSwitched() {
 		return err
 	}
 	a.switches.Add(1)
@@ -243,7 +243,7 @@ func (a *attempt) catchUp(ctx context.Context) error {
 func (m *Mover) watchSources(ctx context.Context, moves []catalog.Move) {
 	now := m.config.Elapsed()
 	for _, move := range moves {
-		source, _ := m.config.Catalog.MoveEndpoints(move)
+		source, _ := m.config.Catalog.Moves.Endpoints(move)
 		if source == nil || !source.ServedLocally() {
 			continue
 		}
@@ -299,7 +299,7 @@ func (m *Mover) rollBackInBackground(ctx context.Context, w *watch, stream *shar
 
 // rollBack cancels a move. If the catalog cannot be changed, the caller's next check tries again.
 func (m *Mover) rollBack(ctx context.Context, stream *shard.Stream, id moveID, cause string) {
-	cancelled, _ := m.config.Catalog.CancelMove(ctx, stream, id.index, id.generation, cause)
+	cancelled, _ := m.config.Catalog.Moves.Cancel(ctx, stream, id.index, id.generation, cause)
 	if cancelled {
 		m.rollbacks.Add(1)
 		m.config.Log.Warn("move: rolled back the move of " + stream.ShardName(id.index) + ": " + cause)

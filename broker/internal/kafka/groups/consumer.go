@@ -63,7 +63,7 @@ func (g *group) consumerConfig() consumer.Config {
 		MaxBytes:          MaxMembershipBytes,
 		AllowsGrowth:      g.allowsGrowth,
 		Lookup: func(name string) (consumer.Topic, bool) {
-			stream := g.table.config.Catalog.Resolve(tenant, namespace, []byte(name))
+			stream := g.table.config.Catalog.Streams.Resolve(tenant, namespace, []byte(name))
 			if stream == nil {
 				return consumer.Topic{}, false
 			}

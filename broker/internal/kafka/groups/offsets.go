@@ -62,7 +62,7 @@ func topicIDOf(s *shard.Stream) topicID {
 
 // streamOf returns the stream of a topic, or nil if it was deleted.
 func (g *group) streamOf(topic topicID) *shard.Stream {
-	s := g.table.config.Catalog.Resolve([]byte(g.key.Tenant), []byte(g.key.Namespace), []byte(topic.name))
+	s := g.table.config.Catalog.Streams.Resolve([]byte(g.key.Tenant), []byte(g.key.Namespace), []byte(topic.name))
 	if s == nil || topicIDOf(s) != topic {
 		return nil
 	}

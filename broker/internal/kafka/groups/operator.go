@@ -208,7 +208,7 @@ type overviewBuilder struct {
 // topic returns the entry of a topic, which it adds if necessary. It returns nil if the topic does not exist.
 func (b *overviewBuilder) topic(name string) *TopicOverview {
 	if b.topics[name] == nil {
-		stream := b.config.Catalog.Resolve([]byte(b.request.Tenant), []byte(b.request.Namespace), []byte(name))
+		stream := b.config.Catalog.Streams.Resolve([]byte(b.request.Tenant), []byte(b.request.Namespace), []byte(name))
 		if stream == nil {
 			return nil
 		}

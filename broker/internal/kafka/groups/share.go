@@ -43,7 +43,7 @@ func (g *group) shareConfig() share.Config {
 		MaxBytes:          MaxMembershipBytes,
 		AllowsGrowth:      g.allowsGrowth,
 		Lookup: func(name string) (share.Topic, bool) {
-			stream := c.Catalog.Resolve(tenant, namespace, []byte(name))
+			stream := c.Catalog.Streams.Resolve(tenant, namespace, []byte(name))
 			if stream == nil {
 				return share.Topic{}, false
 			}

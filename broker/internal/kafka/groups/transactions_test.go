@@ -67,7 +67,7 @@ func (f *fixture) createTopic() {
 	names := f.groups.config.Catalog
 	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "orders", Durable: true}
 	f.must(names.CreateStreamWithParents(f.t.Context(), config))
-	f.stream = names.Resolve([]byte("t"), []byte("n"), []byte("orders"))
+	f.stream = names.Streams.Resolve([]byte("t"), []byte("n"), []byte("orders"))
 }
 
 func transactionID(producer uint64) txn.ID {
@@ -204,7 +204,7 @@ func TestDeletionsIncludePendingOffsets(t *testing.T) {
 			f.must(err)
 		},
 		func() {
-			f.must(f.groups.config.Catalog.DeleteStream(t.Context(), "t", "n", "orders"))
+			f.must(f.groups.config.Catalog.Streams.Delete(t.Context(), "t", "n", "orders"))
 			f.createTopic()
 			f.inspect(func(g *group) { g.removeObsoleteOffsets(0) })
 		},

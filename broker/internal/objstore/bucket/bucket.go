@@ -29,14 +29,18 @@ const (
 // Catalog is the part of catalog.Catalog that a Bucket uses.
 type Catalog interface {
 	Version() compat.State
-	Bucket() Record
-	BucketChanged() <-chan struct{}
-	MayClaimBucket() bool
-	SwapBucket(ctx context.Context, old, next Record) error
 	RequireQuorum(ctx context.Context) error
 }
 
-// ErrRecordChanged is the error of Catalog.SwapBucket if the catalog has another record than the caller expects.
+// A RecordStore keeps the cluster's Record in the catalog; see catalog.BucketOwnership.
+type RecordStore interface {
+	Record() Record
+	Changed() <-chan struct{}
+	MayClaim() bool
+	Swap(ctx context.Context, old, next Record) error
+}
+
+// ErrRecordChanged is the error of RecordStore.Swap if the catalog has another record than the caller expects.
 var ErrRecordChanged = fmt.Errorf("%w: the cluster's timeline has just changed; see `felix bucket status`", ErrRejected)
 
 // Config configures a Bucket. All fields are required.
@@ -54,6 +58,7 @@ type Bucket struct {
 	cfg      Config
 	location string
 	catalog  Catalog
+	records  RecordStore
 	listings atomic.Uint64
 
 	mu        sync.Mutex
@@ -69,7 +74,9 @@ func New(cfg Config) *Bucket {
 }
 
 // Attach sets the catalog. It must be called before other goroutines use b.
-func (b *Bucket) Attach(catalog Catalog) { b.catalog = catalog }
+func (b *Bucket) Attach(catalog Catalog, records RecordStore) {
+	b.catalog, b.records = catalog, records
+}
 
 // Store returns the store, which does not itself check the ownership.
 func (b *Bucket) Store() *objstore.Client { return b.cfg.Store }
@@ -78,7 +85,7 @@ func (b *Bucket) Store() *objstore.Client { return b.cfg.Store }
 func (b *Bucket) Settings() Settings { return b.cfg.Settings }
 
 // Record returns the record that this broker's catalog has applied.
-func (b *Bucket) Record() Record { return b.catalog.Bucket() }
+func (b *Bucket) Record() Record { return b.records.Record() }
 
 // Changed returns a channel that is closed at the next change of the state or the timeline.
 func (b *Bucket) Changed() <-chan struct{} {
@@ -145,7 +152,7 @@ func (b *Bucket) Run(ctx context.Context) {
 		}
 		select {
 		case <-time.After(cmp.Or(pause, min(ownerIntervals*interval, lease/ownerIntervals))):
-		case <-b.catalog.BucketChanged():
+		case <-b.records.Changed():
 			pause = 0
 		case <-ctx.Done():
 			return
@@ -202,10 +209,10 @@ func (b *Bucket) advanceFirstClaim(ctx context.Context, l *listing) error {
 	switch state, _ := l.evaluate(b.location); {
 	case state == StateForeign:
 		return b.catalog.RequireQuorum(ctx) // the claim may be the cluster's own, and newer than this broker's catalog
-	case state != StateUnclaimed || !b.catalog.MayClaimBucket():
+	case state != StateUnclaimed || !b.records.MayClaim():
 		return nil
 	case !r.Pending:
-		return b.catalog.SwapBucket(ctx, r, Record{Timeline: Timeline{1, b.cfg.Random()}, Location: b.location, Pending: true})
+		return b.records.Swap(ctx, r, Record{Timeline: Timeline{1, b.cfg.Random()}, Location: b.location, Pending: true})
 	}
 	if err := putClaim(ctx, b.cfg.Store, r.Timeline); err != nil {
 		return err
@@ -213,7 +220,7 @@ func (b *Bucket) advanceFirstClaim(ctx context.Context, l *listing) error {
 	next := r
 	next.Location = b.location
 	next.Pending = false
-	return b.catalog.SwapBucket(ctx, r, next)
+	return b.records.Swap(ctx, r, next)
 }
 
 // EndTimeline starts the timeline after current, so that the points and objects of current stay until Release. It does
@@ -226,7 +233,7 @@ func (b *Bucket) EndTimeline(ctx context.Context, current Timeline) error {
 	if _, err := b.Confirm(ctx); err != nil {
 		return err
 	}
-	return b.catalog.SwapBucket(ctx, r, r.WithNextTimeline(b.cfg.Random()))
+	return b.records.Swap(ctx, r, r.WithNextTimeline(b.cfg.Random()))
 }
 
 // observe stores the result of an attempt, and announces a change. l is nil if the listing has failed.
@@ -292,7 +299,7 @@ func (b *Bucket) TakeOver(ctx context.Context, force bool) (Timeline, error) {
 	if err != nil {
 		return Timeline{}, err
 	}
-	if err := b.catalog.SwapBucket(ctx, r, next); err != nil {
+	if err := b.records.Swap(ctx, r, next); err != nil {
 		return Timeline{}, err
 	}
 	return b.Confirm(ctx)
@@ -321,7 +328,7 @@ func (b *Bucket) Release(ctx context.Context) error {
 	}
 	next := r
 	next.Released = r.Timeline
-	return b.catalog.SwapBucket(ctx, r, next)
+	return b.records.Swap(ctx, r, next)
 }
 
 // prepareCommand brings the catalog and the state up to date.

@@ -24,17 +24,17 @@ type fakeCatalog struct {
 }
 
 func (c *fakeCatalog) Version() compat.State               { return compat.Finalized(compat.ObjectStorage.Since) }
-func (c *fakeCatalog) BucketChanged() <-chan struct{}      { return nil }
-func (c *fakeCatalog) MayClaimBucket() bool                { return true }
+func (c *fakeCatalog) Changed() <-chan struct{}            { return nil }
+func (c *fakeCatalog) MayClaim() bool                      { return true }
 func (c *fakeCatalog) RequireQuorum(context.Context) error { return nil }
 
-func (c *fakeCatalog) Bucket() Record {
+func (c *fakeCatalog) Record() Record {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.record
 }
 
-func (c *fakeCatalog) SwapBucket(_ context.Context, old, next Record) error {
+func (c *fakeCatalog) Swap(_ context.Context, old, next Record) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.swaps++
@@ -59,7 +59,7 @@ func newBroker(t *testing.T, store *storetest.Store, catalog *fakeCatalog) testB
 		Store: store.Client(), Random: Random, Log: slog.New(slog.DiscardHandler),
 		Elapsed: func() time.Duration { return time.Since(start) },
 	})
-	b.Attach(catalog)
+	b.Attach(catalog, catalog)
 	return testBroker{b, t}
 }
 

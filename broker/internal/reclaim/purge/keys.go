@@ -30,7 +30,7 @@ func (l *Local) CompactKeys(ctx context.Context, step Step) (LaneCoverage, error
 	}
 	coverage := LaneCoverage{}
 	var shards []*shard.Shard
-	for stream := range l.Catalog.EachStream {
+	for stream := range l.Catalog.Streams.Each {
 		if !stream.Config.Durable || step.StreamID != AllStreams && stream.ID != step.StreamID {
 			continue
 		}
@@ -61,7 +61,7 @@ func (l *Local) forcePass(ctx context.Context, s *shard.Shard) error {
 		return nil
 	}
 	isOwnMove := func(m catalog.Move) bool { return m.Stream == s.Stream() && m.Shard == s.Index() }
-	if !s.ServedLocally() || slices.ContainsFunc(l.Catalog.Moves(), isOwnMove) {
+	if !s.ServedLocally() || slices.ContainsFunc(l.Catalog.Moves.Running(), isOwnMove) {
 		err = errors.New("the shard has moved, is moving or has changed its leader, so compact again")
 	}
 	return fmt.Errorf("stream %s, shard %d: %w", datadir.StreamName(s.Stream()), s.Index(), err)

@@ -119,7 +119,7 @@ func (l *Local) CompactChangelogs(ctx context.Context, catalogRevision uint64) (
 		return nil, err
 	}
 	if l.Node() == nil {
-		catalogRevision = l.Catalog.LatestSwitch()
+		catalogRevision = l.Catalog.Moves.LatestSwitch()
 	}
 	errs := make([]error, len(l.Hosts))
 	var wg sync.WaitGroup
@@ -160,7 +160,7 @@ func (l *Local) waitForCatalog(ctx context.Context, revision uint64) error {
 // checkMoves returns an error if a shard is moving, or has moved after the given catalog revision. Its copy
 // may then hold data that the source has trimmed, or both of its leaders may have skipped it.
 func (l *Local) checkMoves(revision uint64) error {
-	if len(l.Catalog.Moves()) > 0 || l.Catalog.LatestSwitch() > revision {
+	if len(l.Catalog.Moves.Running()) > 0 || l.Catalog.Moves.LatestSwitch() > revision {
 		return errors.New("a shard may have kept deleted data, because the shard has moved meanwhile or is moving; " +
 			"compact again when `felix shard moves ls` shows no running move")
 	}
@@ -175,7 +175,7 @@ func (l *Local) waitForDeletions(ctx context.Context, logs map[uint64]*wal.Lane)
 	for id, log := range logs {
 		for _, s := range log.SnapshotOffCore().Shards {
 			stream, _, _ := datadir.DecodeLogShardID(s.ID)
-			isObsolete := l.Catalog.IsObsoleteCopy(s.ID)
+			isObsolete := l.Catalog.Moves.IsObsoleteCopy(s.ID)
 			if !isObsolete && !l.Catalog.IsDeletedStream(stream) {
 				continue
 			}

@@ -116,7 +116,7 @@ func (f *fixture) populate() error {
 		{Rule: &rbac.Rule{Subject: "key:guest", Object: "stream:default/default/other", Action: "stream.publish"}},
 	}
 	for _, change := range changes {
-		if _, err := unstable.Catalog(f.broker).ChangeAccess(context.Background(), root, dataTenant, change); err != nil {
+		if _, err := unstable.Catalog(f.broker).Access.Change(context.Background(), root, dataTenant, change); err != nil {
 			return err
 		}
 	}
@@ -164,7 +164,7 @@ func (f *fixture) resetScratchTenant() error {
 
 // deleteNewStream deletes the stream that stream_create has created, so that it can be created again.
 func (f *fixture) deleteNewStream() error {
-	err := unstable.Catalog(f.broker).DeleteStream(context.Background(), dataTenant, namespace, newName)
+	err := unstable.Catalog(f.broker).Streams.Delete(context.Background(), dataTenant, namespace, newName)
 	if errors.Is(err, catalog.ErrNotFound) {
 		return nil // the request was rejected, or has chosen another name
 	}

@@ -19,7 +19,7 @@ func TestParticipantThatTheCatalogNeverHadTearsItsTransaction(t *testing.T) {
 		create := func(name string) (id uint64) {
 			config := model.StreamConfig{Tenant: "other", Namespace: "n", Name: name, Durable: true, Shards: 1}
 			f.must(names.CreateStreamWithParents(f.ctx, config))
-			for s := range names.EachStream {
+			for s := range names.Streams.Each {
 				if s.Config.Name == name {
 					id = s.ID
 				}
@@ -27,7 +27,7 @@ func TestParticipantThatTheCatalogNeverHadTearsItsTransaction(t *testing.T) {
 			return id
 		}
 		live, deleted := create("live"), create("deleted")
-		f.must(names.DeleteStream(f.ctx, "other", "n", "deleted"))
+		f.must(names.Streams.Delete(f.ctx, "other", "n", "deleted"))
 		r := &review{Coordinator: f.Coordinator, survivors: intactLanes{}}
 		for name, test := range map[string]struct {
 			participant txn.Participant

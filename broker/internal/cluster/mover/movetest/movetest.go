@@ -21,7 +21,7 @@ const (
 // cluster simulator checks the length of the pause on a virtual clock.
 func Complete(ctx context.Context, c *catalog.Catalog, request catalog.MoveRequest) error {
 	for attempt := 1; ; attempt++ {
-		move, err := c.StartMove(ctx, request)
+		move, err := c.Moves.Start(ctx, request)
 		if err != nil {
 			return err
 		}
@@ -39,7 +39,7 @@ func Complete(ctx context.Context, c *catalog.Catalog, request catalog.MoveReque
 func awaitEnd(ctx context.Context, c *catalog.Catalog, move catalog.Move) (cause string, err error) {
 	for {
 		if move.Stream.Shards()[move.Shard].Placement().LastMove >= move.Generation {
-			for _, m := range c.FinishedMoves() {
+			for _, m := range c.Moves.Finished() {
 				if m.Stream == move.Stream && m.Shard == move.Shard && m.Generation == move.Generation {
 					return m.Error, nil
 				}
