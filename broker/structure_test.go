@@ -67,7 +67,7 @@ const maxMethods = 70
 // largeTypes has the limits of the types that exceed maxMethods. Instead of raising a limit, move some state together
 // with its methods into a type of its own.
 var largeTypes = map[string]int{
-	"broker/internal/queue/queuestate.Group": 82,
+	"broker/internal/queue/queuestate.Group": 81,
 	"broker/internal/service.Session":        74,
 	"broker/internal/shard/changelog.Log":    82,
 	"client.Group":                           86,

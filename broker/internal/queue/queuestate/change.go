@@ -82,14 +82,8 @@ func (g *Group) appendChange(dst []byte, o op, numbers ...uint64) []byte {
 	return appendUvarints(append(dst, g.Name...), numbers...)
 }
 
-// AppendClaim appends to dst a change that leases the given record ranges to a member until
-// deadlineMicros, a Unix time. The same change also extends an existing lease. runs must not be
-// empty. delivery is a unique ID for this delivery.
-func (g *Group) AppendClaim(dst []byte, runs []RecordRange, member uint32, deadlineMicros int64, delivery uint64) []byte {
-	return g.AppendLease(dst, runs, Claim{MemberID: member, DeadlineMicros: deadlineMicros, DeliveryID: delivery})
-}
-
-// AppendLease is like AppendClaim, but takes the member, deadline, delivery ID, mode and duration from c.
+// AppendLease appends to dst a change that leases the given record ranges to the member of c, until the deadline of c.
+// The same change also extends an existing lease. runs must not be empty.
 func (g *Group) AppendLease(dst []byte, runs []RecordRange, c Claim) []byte {
 	switch {
 	case c.LeaseMillis != 0:

@@ -4,7 +4,7 @@
 //
 // A [State] holds the groups of one shard and is derived entirely from the shard's changelog. To
 // serve a poll, the caller asks the group which records to deliver ([Group.SelectRecords]), encodes that
-// decision as a change ([Group.AppendClaim]), writes the change to the changelog, and applies it
+// decision as a change ([Group.AppendLease]), writes the change to the changelog, and applies it
 // ([State.Apply]). It later calls [State.Commit] when the change is durable, or [State.Rollback] if
 // the change was lost. Record payloads, waiting polls and responses are the caller's responsibility.
 //

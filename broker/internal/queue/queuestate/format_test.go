@@ -36,7 +36,7 @@ func TestStoredFormat(t *testing.T) {
 	lease := Claim{MemberID: 8, DeadlineMicros: 2000, DeliveryID: 12, Mode: LeaseUnstarted | LeaseDefaultBackoff}
 
 	apply("config", g.AppendConfig(nil, &Config{MaxInFlight: 64, RetryDelays: []time.Duration{time.Second}}))
-	apply("claim", g.AppendClaim(nil, []RecordRange{{From: 0, To: 4, Attempts: 1}}, 7, 1000, 11))
+	apply("claim", g.appendClaim(nil, []RecordRange{{From: 0, To: 4, Attempts: 1}}, 7, 1000, 11))
 	apply("lease", g.AppendLease(nil, []RecordRange{{From: 4, To: 6, Attempts: 1}}, lease))
 	apply("release", g.AppendRelease(nil, RecordRange{From: 0, To: 1, Attempts: 1, DeliveryID: 11}, 3000))
 	apply("settle", g.AppendSettle(nil, 1, 2))

@@ -193,7 +193,7 @@ func (s *scenario) step() {
 			return
 		}
 		member, deadlineMicros := uint32(rng.IntN(4)), s.now+1+rng.Int64N(100)
-		change = g.AppendClaim(nil, runs, member, deadlineMicros, uint64(at+1))
+		change = g.appendClaim(nil, runs, member, deadlineMicros, uint64(at+1))
 		for _, r := range runs {
 			for o := r.From; o < r.To; o++ {
 				m.open[o] = modelClaim{r.Attempts, deadlineMicros, true, member, r.ChangelogCopyOffset, uint64(at + 1)}
@@ -237,7 +237,7 @@ func (s *scenario) step() {
 			return
 		}
 		c.due = s.now + rng.Int64N(200)
-		change = g.AppendClaim(nil, []RecordRange{{From: o, To: o + 1, Attempts: c.attempts, ChangelogCopyOffset: c.copy}}, c.member, c.due, c.delivery)
+		change = g.appendClaim(nil, []RecordRange{{From: o, To: o + 1, Attempts: c.attempts, ChangelogCopyOffset: c.copy}}, c.member, c.due, c.delivery)
 		m.open[o] = c
 	case 10:
 		if !claimed {
@@ -527,7 +527,7 @@ func BenchmarkRecord(b *testing.B) {
 				for n := 0; n < b.N; n += most {
 					g.ExpireLeases(1)
 					runs = g.SelectRecords(runs[:0], Poll{MaxRecords: most, EndOffset: math.MaxUint64, MaxInFlight: inFlight})
-					change = g.AppendClaim(change[:0], runs, 0, 1<<40, 1<<20)
+					change = g.appendClaim(change[:0], runs, 0, 1<<40, 1<<20)
 					apply()
 					g = f.Group("workers")
 					for settled+record.Offset(inFlight-most) < g.NextOffset {
@@ -553,7 +553,7 @@ func TestMemoryInFlight(t *testing.T) {
 	before, f := heap(), New(5)
 	g := f.NewGroup("workers", 0)
 	for at := range record.Offset(inFlight) {
-		f.Apply(at, g.AppendClaim(nil, g.SelectRecords(nil, Poll{MaxRecords: 1, EndOffset: math.MaxUint64, MaxInFlight: inFlight}), 0, 1<<40, 1<<20))
+		f.Apply(at, g.appendClaim(nil, g.SelectRecords(nil, Poll{MaxRecords: 1, EndOffset: math.MaxUint64, MaxInFlight: inFlight}), 0, 1<<40, 1<<20))
 		f.Commit(at + 1)
 		g = f.Group("workers")
 	}
@@ -573,4 +573,9 @@ func iterations(short, normal, long uint64) uint64 {
 		return long
 	}
 	return normal
+}
+
+// appendClaim is AppendLease for a claim with the default mode and duration.
+func (g *Group) appendClaim(dst []byte, runs []RecordRange, member uint32, deadlineMicros int64, id uint64) []byte {
+	return g.AppendLease(dst, runs, Claim{MemberID: member, DeadlineMicros: deadlineMicros, DeliveryID: id})
 }
