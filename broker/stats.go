@@ -86,8 +86,6 @@ func (r *reporter) stats() unstable.Stats {
 	}
 	for _, host := range b.cores.hosts {
 		c := &host.Fanout.Counters
-		s.FramesSealed += c.FramesSealed.Load()
-		s.Encodes += c.FramesEncoded.Load()
 		s.EventsQueued += c.EventsDelivered.Load()
 		s.EventsDropped += c.EventsDropped.Load()
 		s.Lagged += c.LaggedSubscriptions.Load()
@@ -100,41 +98,24 @@ func (r *reporter) serverStats() unstable.ServerStats {
 	b := r.broker
 	conns, publishes, flx := b.listeners.clients.Stats(), b.service.Stats(), b.listeners.flx.Stats()
 	s := unstable.ServerStats{
-		Connections:             conns.Clients,
-		Unauthenticated:         conns.Unauthenticated,
-		ConnectionsPerCore:      conns.AcceptedPerCore,
-		RejectedTotalLimit:      conns.RejectedTotalLimit,
-		RejectedPerIPLimit:      conns.RejectedPerIPLimit,
-		RejectedUnauthenticated: conns.RejectedUnauthenticated,
-		EvictedUnauthenticated:  conns.EvictedUnauthenticated,
-		RetriesSent:             conns.RetriesSent,
-		AuthTimeouts:            conns.AuthTimeouts,
-		LogLinesSuppressed:      conns.SuppressedLogLines,
-		Memory:                  b.listeners.clients.Memory().Stats(),
-		IngressBytes:            b.service.Budgets().IngressBytes(),
-		PublishFrames:           publishes.Batches,
-		PublishRecords:          publishes.Records,
-		PublishBytes:            publishes.PayloadBytes,
-		PublishDuplicates:       publishes.Duplicates,
-		PublishAcked:            publishes.Acked,
-		PublishRejected:         publishes.Rejected,
-		PublishDropped:          publishes.Dropped,
-		PublishShed:             publishes.Shed,
-		SlotsInUse:              publishes.SlotsInUse,
-		SlotsWaiting:            publishes.SlotsWaiting,
-		WaitersAdmitted:         publishes.WaitersAdmitted,
-		SlotsFreedWhileWaiting:  publishes.SlotsFreedWhileWaiting,
-		Tenants:                 publishes.Tenants,
-		Streams:                 flx.Streams,
-		Subscriptions:           flx.Subscriptions,
-		MalformedFrames:         flx.MalformedFrames,
-		UnknownFlags:            flx.UnknownFlags,
-		OversizedFrames:         flx.OversizedFrames,
-		SlowFrames:              flx.SlowFrames,
-		Subscribes:              flx.Subscribes,
-		StreamsAbandoned:        flx.StreamsAbandoned,
-		SubscriberStalls:        flx.SubscriberStalls,
-		RequestsRejected:        flx.RequestsRejected,
+		Connections:            conns.Clients,
+		Unauthenticated:        conns.Unauthenticated,
+		ConnectionsPerCore:     conns.AcceptedPerCore,
+		Memory:                 b.listeners.clients.Memory().Stats(),
+		IngressBytes:           b.service.Budgets().IngressBytes(),
+		PublishFrames:          publishes.Batches,
+		PublishRecords:         publishes.Records,
+		PublishDuplicates:      publishes.Duplicates,
+		PublishRejected:        publishes.Rejected,
+		SlotsInUse:             publishes.SlotsInUse,
+		SlotsWaiting:           publishes.SlotsWaiting,
+		WaitersAdmitted:        publishes.WaitersAdmitted,
+		SlotsFreedWhileWaiting: publishes.SlotsFreedWhileWaiting,
+		Tenants:                publishes.Tenants,
+		Streams:                flx.Streams,
+		Subscriptions:          flx.Subscriptions,
+		Subscribes:             flx.Subscribes,
+		RequestsRejected:       flx.RequestsRejected,
 	}
 	for _, n := range conns.AcceptedPerCore {
 		s.ConnectionsAccepted += n

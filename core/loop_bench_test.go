@@ -121,7 +121,7 @@ func BenchmarkSlots(b *testing.B) {
 			b.ReportAllocs()
 			i := 0
 			for b.Loop() {
-				if e := entrants[i]; !e.Queued() {
+				if e := entrants[i]; e.queue == nil {
 					s.Acquire(l, &e.SlotWaiter)
 				}
 				s.Release(l, 1)

@@ -26,7 +26,7 @@ func (l *Loop) runPass() {
 		tasks += l.drainRing(&l.inboundRings[i])
 	}
 	tasks += l.drainSelfSentTasks()
-	fired := l.fireTimers()
+	l.fireTimers()
 	polled := 0
 	for _, p := range l.pollers {
 		polled += p.Poll(l)
@@ -38,9 +38,6 @@ func (l *Loop) runPass() {
 	if tasks > 0 {
 		l.taskCount += uint64(tasks)
 		l.stats.tasks.Store(l.taskCount)
-	}
-	if tasks > 0 || polled > 0 || sent > 0 || fired > 0 {
-		l.stats.lastProgressNanos.Store(int64(l.now))
 	}
 	// Timers do not count as work here, because a periodic timer would prevent the group from
 	// closing.
@@ -111,9 +108,8 @@ func (l *Loop) drainSelfSentTasks() int {
 
 // fireTimers runs up to maxTasksPerPass expired timers. It skips timers that were armed during this
 // pass.
-func (l *Loop) fireTimers() int {
-	n := 0
-	for ; n < maxTasksPerPass && len(l.timers.heap) > 0; n++ {
+func (l *Loop) fireTimers() {
+	for n := 0; n < maxTasksPerPass && len(l.timers.heap) > 0; n++ {
 		t := l.timers.heap[0]
 		if t.deadline > l.now || t.armSequence > l.timerSeqAtPassStart {
 			break
@@ -122,7 +118,6 @@ func (l *Loop) fireTimers() int {
 		l.timers.disarm(t)
 		f(l)
 	}
-	return n
 }
 
 // flushOutboundTasks pushes the tasks for other cores into their rings, with one batch and at most one wake-up

@@ -29,9 +29,6 @@ type SlotWaiter struct {
 	link  intrusive.Link[SlotWaiter]
 }
 
-// Queued reports whether w is waiting for a slot.
-func (w *SlotWaiter) Queued() bool { return w.queue != nil }
-
 // A tenantQueue holds one tenant's waiters in arrival order.
 type tenantQueue struct {
 	tenant            uint64

@@ -188,7 +188,7 @@ func TestArrivalsDoNotOvertake(t *testing.T) {
 		if s.Acquire(l, &newTestWaiter(1, 10, 3, note).SlotWaiter) || s.Acquire(l, &newTestWaiter(2, 10, 4, note).SlotWaiter) {
 			t.Error("a newcomer overtook a waiter")
 		}
-		if !second.Queued() {
+		if second.queue == nil {
 			t.Error("second is not queued")
 		}
 	})

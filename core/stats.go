@@ -9,7 +9,6 @@ import (
 // except for wakes, which the signalling goroutine increments.
 type loopCounters struct {
 	passes, tasks, progressTicks atomic.Uint64
-	lastProgressNanos            atomic.Int64 // start time of the last pass that did any work
 	busyTime                     atomic.Int64
 	wakeups                      atomic.Uint64
 }
@@ -42,11 +41,9 @@ type LoopStats struct {
 	ProgressTicks uint64        // increases during a pass that runs many tasks
 	Wakeups       uint64        // wake-ups of the loop's goroutine
 	BusyTime      time.Duration // time spent in passes, excluding spinning
-	// LastProgress is the start time, on the group's clock, of the last pass that did any work.
-	LastProgress time.Duration
-	InboxTasks   int  // tasks waiting in the inbox
-	RingTasks    int  // tasks waiting in the inbound rings
-	Busy         bool // a pass is running or about to start
+	InboxTasks    int           // tasks waiting in the inbox
+	RingTasks     int           // tasks waiting in the inbound rings
+	Busy          bool          // a pass is running or about to start
 }
 
 // StatsOffCore returns the loop's counters. The fields are read separately, so they may be slightly
@@ -58,7 +55,6 @@ func (l *Loop) StatsOffCore() LoopStats {
 		Tasks:         l.stats.tasks.Load(),
 		Wakeups:       l.stats.wakeups.Load(),
 		ProgressTicks: l.stats.progressTicks.Load(),
-		LastProgress:  time.Duration(l.stats.lastProgressNanos.Load()),
 		InboxTasks:    int(l.inbox.length.Load()),
 		Busy:          l.state.Load() != stateParked,
 	}

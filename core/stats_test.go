@@ -18,7 +18,7 @@ func TestStalledSince(t *testing.T) {
 	do(t, l, func(*Loop) {})
 	idle(t, l)
 	second := l.StatsOffCore()
-	if second.StalledSince(first) || second.Tasks != first.Tasks+1 || second.Passes <= first.Passes || second.LastProgress < first.LastProgress {
+	if second.StalledSince(first) || second.Tasks != first.Tasks+1 || second.Passes <= first.Passes {
 		t.Errorf("after one task: %+v, before %+v", second, first)
 	}
 	entered, release := make(chan struct{}), make(chan struct{})

@@ -27,7 +27,6 @@ const (
 	// minSlabBytes is the size of the smallest slab, which is the only slab that a mostly idle
 	// stream holds. Including its catalog entry, such a stream uses 2.4 KiB.
 	minSlabBytes = 1 << 10
-	maxSlabBytes = minSlabBytes << (2 * (numSizeClasses - 1)) // 1 MiB
 
 	// A slab's frame table has one entry per slabBytesPerFrame bytes, and at least minFramesPerSlab
 	// entries. For comparison, a frame with one 256-byte record has 284 bytes.

@@ -14,7 +14,7 @@ func TestSlabClassesGrowFourfold(t *testing.T) {
 		check(t, "bytes", sizeClassBufferBytes(class), want)
 		check(t, "frames", sizeClassMaxFrames(class), want/256)
 	}
-	check(t, "largest", maxSlabBytes, 1<<20)
+	check(t, "largest", minSlabBytes<<(2*(numSizeClasses-1)), 1<<20)
 	check(t, "after which a busy ring stays", sizeClassBufferBytes(maxGrowthSizeClass), 256<<10)
 	if sizeClassTotalBytes(0) > 2<<10 {
 		t.Errorf("a quiet stream's slab takes %d bytes", sizeClassTotalBytes(0))

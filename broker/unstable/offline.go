@@ -11,12 +11,8 @@ import (
 
 // This file has the functions for tools that work on a data directory while no broker is running.
 
-type (
-	// A RebuildResult describes the catalog that RebuildCatalog has written, or would write.
-	RebuildResult = datadir.RebuildResult
-	// A RebuiltStream describes a stream or cache that RebuildCatalog found in the log.
-	RebuiltStream = datadir.RebuiltStream
-)
+// A RebuildResult describes the catalog that RebuildCatalog has written, or would write.
+type RebuildResult = datadir.RebuildResult
 
 // RebuildCatalog reconstructs the catalog of a standalone broker from the log in dataDir, and keeps
 // the previous catalog file under another name. It fails if a broker is using the directory or if

@@ -38,7 +38,7 @@ func (s *Server) countDelivered(session core.ID, f *fanout.Frame) {
 	c.bytes.Add(uint64(f.PayloadBytes()))
 }
 
-// Stats is a snapshot of a server's gauges (int64) and counters (uint64); see unstable.ServerStats.
+// Stats is a snapshot of a server's gauges (int64) and counters (uint64).
 type Stats struct {
 	Streams, Subscriptions int64
 

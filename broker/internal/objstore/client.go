@@ -61,7 +61,6 @@ type operation struct {
 type OpStats struct {
 	Requests int64
 	Failures int64 // excludes cancelled requests, and gets of missing objects
-	Bytes    int64 // of successful requests
 	InFlight int64
 	Time     time.Duration // the sum over all finished requests
 }
@@ -264,7 +263,6 @@ func (c *Client) count(op *operation, start time.Duration, r response) {
 	defer c.mu.Unlock()
 	now := c.elapsed()
 	op.stats.Requests++
-	op.stats.Bytes += int64(len(r.data))
 	op.stats.Time += now - start
 	switch {
 	case errors.Is(r.err, context.Canceled):

@@ -12,7 +12,7 @@ import (
 
 // ShardStats is a snapshot of a shard's watermarks and queue lengths.
 type ShardStats struct {
-	Appended, Committed, LastStable, Delivered record.Offset
+	Appended, Committed, Delivered record.Offset
 
 	ChangelogEnd        record.Offset // 0 without a changelog
 	RequestedTrim       record.Offset // the highest start offset that an operator has requested here
@@ -25,7 +25,7 @@ type ShardStats struct {
 // Stats returns the shard's current statistics. It runs on the shard's loop.
 func (s *Shard) Stats() ShardStats {
 	st := ShardStats{
-		Appended: s.appended, Committed: s.committed, LastStable: s.VisibleEnd(), Delivered: s.delivered,
+		Appended: s.appended, Committed: s.committed, Delivered: s.delivered,
 		BlockedAppends: s.appender.blocked.length, Producers: s.producers.Len(),
 		Subscriptions: len(s.topic.Subscriptions()),
 	}

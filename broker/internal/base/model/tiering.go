@@ -1,9 +1,6 @@
 package model
 
-import (
-	"fmt"
-	"time"
-)
+import "time"
 
 // Tiering configures the upload of a durable stream's records to the object store. Retention then limits all records,
 // and the local limits apply to the copies of uploaded records on the brokers' disks.
@@ -22,10 +19,3 @@ type Tiering struct {
 func (t Tiering) IsUsed() bool {
 	return t.IsEnabled || t.WasEnabled
 }
-
-// A Timeline identifies the history of one cluster in an object store; see package bucket. The high 24 bits count the
-// owners of the prefix from 1, and the low 40 bits are random. The zero value means none.
-type Timeline uint64
-
-// String returns the 16 hexadecimal digits that keys contain.
-func (t Timeline) String() string { return fmt.Sprintf("%016x", uint64(t)) }

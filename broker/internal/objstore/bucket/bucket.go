@@ -123,9 +123,6 @@ func (b *Bucket) ownershipLocked() Status {
 	r := b.Record()
 	s := Status{Location: b.location, Timeline: r.Timeline, RestoredFrom: r.RestoredFrom}
 	s.State, s.Reason = evaluate(b.catalog.Version(), r, b.location, b.seen, b.cfg.Elapsed())
-	if b.seen.listing != nil {
-		s.Owner = ownerOf(b.seen.listing.claims)
-	}
 	return s
 }
 

@@ -41,7 +41,6 @@ type Status struct {
 	Reason       string // the cause of the state and its remedy; empty for StateOwner and StateDisabled
 	Location     string
 	Timeline     Timeline   // of this cluster
-	Owner        Timeline   // of the prefix
 	RestoredFrom Timeline   // see Record
 	Inherited    []Timeline // the earlier timelines that have not been released
 	Store        objstore.Stats

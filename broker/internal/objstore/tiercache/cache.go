@@ -34,8 +34,6 @@ const unreadableNotice = 10 * time.Minute
 type Status struct {
 	LimitBytes, UsedBytes int64
 	InFlight, Queued      int    // requests
-	Hits                  uint64 // lookups of blocks that have returned a block
-	Requests              uint64
 	FailedRequests        uint64 // without cancelled requests
 	FetchedBytes          uint64
 	UnreadableReads       uint64 // failed requests for which tier.IsPermanent is true
@@ -157,7 +155,6 @@ func (c *Cache) block(tenant string, d *tier.Directory, offset, readAheadTo reco
 	if isRead || n.state != unread {
 		c.setState(n, active)
 	}
-	c.status.Hits++
 	passedBytes := c.continueRun(n, readAheadTo > n.entry.To)
 	c.dispatch()
 	if passedBytes > 0 {

@@ -80,7 +80,6 @@ func (c *Cache) start(n *node) {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	n.cancel = cancel
-	c.status.Requests++
 	c.requests.Go(func() {
 		defer cancel()
 		c.load(ctx, n)

@@ -112,7 +112,7 @@ type shardState struct {
 	nextReaderAudit time.Duration
 	knowledge
 
-	pendingBytes, droppableBytes   int64
+	pendingBytes                   int64
 	isUnderPressure, isDropDelayed bool
 	failures                       [jobCount]failure
 }
@@ -290,7 +290,6 @@ func (o *Offloader) examineLane(plans []plan, isOffer bool) {
 			state.failures[jobVerify] = failure{}
 			continue
 		}
-		state.droppableBytes = max(p.log.WAL().ContentsOffCore(p.log.ID).Bytes-p.pendingBytes, 0)
 		if s := state.proof; s.isEmpty() {
 			o.scheduleCheck(state, p, &lane, isOffer)
 		} else if isOwner {
@@ -336,7 +335,6 @@ func (o *Offloader) survey(plans []plan, isOffer bool) laneSurvey {
 // observe updates the state from a new plan.
 func (state *shardState) observe(p *plan, timeline bucket.Timeline, now time.Duration) {
 	state.pendingBytes = p.pendingBytes
-	state.droppableBytes = 0
 	state.isDropDelayed = false
 	state.isUnderPressure = p.IsUrgent
 	current := era{p.Shard.ServingPeriod.Load(), timeline, state.era.rewrites}

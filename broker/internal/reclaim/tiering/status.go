@@ -10,8 +10,7 @@ import (
 
 // A Status describes the tiered shards that one broker serves. The sizes are estimates.
 type Status struct {
-	PendingBytes   int64 // stable records that have not been uploaded
-	DroppableBytes int64 // local copies of uploaded records
+	PendingBytes int64 // stable records that have not been uploaded
 	// IsDiskFilling is set if local copies are dropped early, because this broker or a follower needs the space.
 	IsDiskFilling bool
 	// AreDropsBlocked is set if local copies are due for a drop, but their objects cannot be verified.
@@ -47,7 +46,6 @@ func (o *Offloader) publishStatus() {
 	var longestName string
 	for _, state := range o.shards {
 		s.PendingBytes += state.pendingBytes
-		s.DroppableBytes += state.droppableBytes
 		s.IsDiskFilling = s.IsDiskFilling || state.isUnderPressure
 		s.AreDropsBlocked = s.AreDropsBlocked || state.failures[jobVerify].err != nil
 		for _, suspect := range state.suspects {

@@ -298,7 +298,7 @@ func (c *Config) verifyJWT(t *rbac.Tenant, p Request, now time.Time) (*Credentia
 		return nil, unauthenticatedf("the token's issuer %.200q is not configured in tenant %q; "+
 			"an administrator can add this exact URL (felix issuer add)", tokenClaims.Issuer, t.Name)
 	}
-	return c.verifyProviderToken(t, &i, p.Token, now)
+	return c.verifyProviderToken(&i, p.Token, now)
 }
 
 // base64URL rejects non-zero padding bits, so that each token has a single valid encoding.

@@ -46,7 +46,7 @@ type UnknownSigningKeyError struct {
 func (e *UnknownSigningKeyError) Unwrap() error { return e.error }
 
 // verifyProviderToken verifies a token of the issuer i against the issuer's cached keys.
-func (c *Config) verifyProviderToken(t *rbac.Tenant, i *rbac.Issuer, text string, now time.Time) (*Credential, error) {
+func (c *Config) verifyProviderToken(i *rbac.Issuer, text string, now time.Time) (*Credential, error) {
 	algorithms := c.Algorithms
 	if algorithms == nil {
 		algorithms = []jose.SignatureAlgorithm{jose.RS256, jose.ES256}
