@@ -1,5 +1,5 @@
-// Package monitoring generates alerts.yaml for Prometheus and dashboard.json for Grafana. Both
-// files are committed, so neither a release nor its users need this code. To regenerate them:
+// Package monitoring holds alerts.yaml for Prometheus and dashboard.json for Grafana. Its tests
+// generate both files, which are committed. To regenerate them:
 //
 //	go test -C cmd/release ./monitoring -run Files -update
 //

@@ -56,7 +56,8 @@ func withRules(t *testing.T, content object) (file string) {
 }
 
 func TestGeneratedFilesAreCurrent(t *testing.T) {
-	for file, generate := range map[string]func() ([]byte, error){"alerts.yaml": AlertsYAML, "dashboard.json": DashboardJSON} {
+	generators := map[string]func() ([]byte, error){"alerts.yaml": generateAlerts, "dashboard.json": generateDashboard}
+	for file, generate := range generators {
 		want, err := generate()
 		if must(t, err); *update {
 			must(t, os.WriteFile(file, want, 0o644))

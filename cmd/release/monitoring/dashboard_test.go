@@ -132,8 +132,8 @@ func activeProblemsQuery(severity health.Severity) string {
 		metricSelector("felix_problem", fmt.Sprintf("severity=%q", severity)))
 }
 
-// DashboardJSON returns the content of dashboard.json.
-func DashboardJSON() ([]byte, error) {
+// generateDashboard returns the content of dashboard.json.
+func generateDashboard() ([]byte, error) {
 	source := common.DataSourceRef{Type: new("prometheus"), Uid: new("${datasource}")}
 	//lint:ignore SA1019 older Grafana versions read only the classic schema
 	board := dashboard.NewDashboardBuilder("felix")

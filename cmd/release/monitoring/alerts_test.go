@@ -63,8 +63,8 @@ func problemAlertRules() (rules []alertRule) {
 	return rules
 }
 
-// AlertsYAML returns the content of alerts.yaml.
-func AlertsYAML() ([]byte, error) {
+// generateAlerts returns the content of alerts.yaml.
+func generateAlerts() ([]byte, error) {
 	text, err := yaml.Marshal(map[string][]map[string]any{
 		"groups": {{"name": "felix", "interval": "5s", "rules": append(problemAlertRules(), noBrokerScrapedRule)}},
 	})
