@@ -40,8 +40,8 @@ netio/wire:            wal/record
 netio/kafkabatch:      core/poison wal/record
 netio/udp:
 netio/sockets:         netio/udp
-netio/memnet:          netio/udp netio/sockets
-netio/tcp:             core/poison netio/sockets
+netio/memnet:          core/pace netio/udp netio/sockets
+netio/tcp:             core/poison core/pace netio/sockets
 netio/flow:            core/poison core/intrusive core/pace
 netio:                 affinity/platform core/pace core netio/udp netio/sockets netio/tcp netio/flow
 fanout:                core/poison core/intrusive core wal/record netio/wire netio/flow
@@ -49,7 +49,7 @@ replicate:             core wal/record wal
 replicate/placement:   core/compat wal replicate
 replicate/balance:
 replicate/peer:        core/compat core/poison core/pace netio/sockets netio/tcp netio/flow replicate
-client:                core/poison wal/record netio/wire netio/udp netio/sockets netio/tcp netio/flow
+client:                core/poison core/pace wal/record netio/wire netio/udp netio/sockets netio/tcp netio/flow
                        netio/kafkabatch
 client/interop:
 broker/rbac:           wal/record
@@ -81,8 +81,8 @@ broker/api:            broker/rbac broker/health
 ~shard/route:                    core/poison core/pace core wal/record wal fanout replicate ~base/model ~base/errcode
                                  ~shard/lane
 ~shard/history:                  wal/record wal ~base/model
-~shard/logread:                  core/intrusive core wal/record wal netio/kafkabatch netio/flow fanout ~base/model
-                                 ~base/txn ~base/txnindex ~base/fair ~base/quota ~objstore ~objstore/tier
+~shard/logread:                  core/intrusive core/pace core wal/record wal netio/kafkabatch netio/flow fanout
+                                 ~base/model ~base/txn ~base/txnindex ~base/fair ~base/quota ~objstore ~objstore/tier
                                  ~objstore/tiercache ~shard/history
 ~shard/changelog:                core/poison core wal/record wal ~base/model ~base/clocks ~shard/lane ~shard/logread
 ~shard/derived:                  core/poison core wal/record wal ~base/model ~base/txnindex ~base/quota ~shard/dedup
@@ -95,8 +95,8 @@ broker/api:            broker/rbac broker/health
 ~shard/inspect:                  core wal/record wal fanout ~base/model ~base/meter ~base/parallel ~shard/route
                                  ~shard/logread ~shard
 ~shard/disktest:                 wal/faultfs
-~shard/shardtest:                core/await core wal/record wal wal/faultfs netio/flow fanout ~base/model ~shard/logread
-                                 ~shard/changelog ~shard ~shard/disktest
+~shard/shardtest:                core/await core/pace core wal/record wal wal/faultfs netio/flow fanout ~base/model
+                                 ~shard/logread ~shard/changelog ~shard ~shard/disktest
 ~cache/cachestate:               core/poison wal/record netio/flow
 ~cache:                          core/poison core wal/record wal netio/flow fanout ~base/model ~base/quota ~shard/dedup
                                  ~shard/route ~shard/logread ~shard/changelog ~shard ~shard/inspect ~cache/cachestate
@@ -137,7 +137,7 @@ broker/api:            broker/rbac broker/health
                                  ~catalog/datadir ~cluster ~backup ~backup/cut
 ~backup/restore:                 core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
                                  ~objstore/tier ~shard/history ~catalog ~catalog/datadir ~backup
-~reclaim/worker:                 core ~base/fair ~shard
+~reclaim/worker:                 core/pace core ~base/fair ~shard
 ~reclaim/compaction:             core/pace core wal/record wal netio/kafkabatch netio/flow ~base/model ~base/txnindex
                                  ~base/clocks ~shard/route ~shard/history ~shard/logread ~shard ~reclaim/worker
 ~reclaim/tiering:                core/pace core/compat core wal/record wal netio/flow ~base/model ~objstore

@@ -10,6 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/core/pace"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -255,12 +256,7 @@ func (g *Group) stopCause() error {
 }
 
 // wakeReader wakes one goroutine that is waiting in nextClaim. It does not block.
-func (g *Group) wakeReader() {
-	select {
-	case g.recordsReady <- struct{}{}:
-	default:
-	}
-}
+func (g *Group) wakeReader() { pace.Wake(g.recordsReady) }
 
 // dequeueClaim removes and returns the next queued record whose lease is still open, or a zero
 // Claim if there is none or if that record awaits a renewal. more reports whether the queue may hold

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/core/pace"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -182,12 +183,7 @@ func (p *PatternSubscription) setListed(listed map[string]ListedStream) {
 	p.requestReconcile()
 }
 
-func (p *PatternSubscription) requestReconcile() {
-	select {
-	case p.wake <- struct{}{}:
-	default:
-	}
-}
+func (p *PatternSubscription) requestReconcile() { pace.Wake(p.wake) }
 
 // listLoop updates the list whenever it may have changed. digest is that of the current list. The loop
 // runs until the subscription ends.

@@ -7,6 +7,7 @@ import (
 	"time"
 	"unsafe"
 
+	"felix/core/pace"
 	"felix/core/poison"
 	"felix/netio/kafkabatch"
 	"felix/netio/wire"
@@ -661,10 +662,7 @@ func (p *Publisher) startPublish(ctx context.Context, m *publishInput, done func
 func (p *Publisher) finishPublish(epoch uint32, done func(Ack, error), ack Ack, err error) {
 	p.reportResult(done, ack, err)
 	if p.inFlight[epoch&1].Add(-1) == 0 {
-		select {
-		case p.epochDrained <- struct{}{}:
-		default:
-		}
+		pace.Wake(p.epochDrained)
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"sync/atomic"
 
 	"felix/core"
+	"felix/core/pace"
 	"felix/netio/sockets"
 	"felix/netio/tcp"
 )
@@ -183,11 +184,6 @@ func watchInMemory(l *core.Loop, conn sockets.InMemoryTCPConn, watcher core.Watc
 	return w
 }
 
-func (w *inMemoryWatch) CallAgain() {
-	select {
-	case w.again <- struct{}{}:
-	default:
-	}
-}
+func (w *inMemoryWatch) CallAgain() { pace.Wake(w.again) }
 
 func (w *inMemoryWatch) Close() { close(w.closed) }

@@ -14,6 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"felix/affinity/platform"
+	"felix/core/pace"
 )
 
 // ringBackend writes to the page cache with a system call and syncs through io_uring, so that the
@@ -82,14 +83,7 @@ func (r *ringBackend) watchEventFD() {
 		if _, err := r.eventFD.Read(count[:]); err != nil {
 			return
 		}
-		r.wakeWaiter()
-	}
-}
-
-func (r *ringBackend) wakeWaiter() {
-	select {
-	case r.wake <- struct{}{}:
-	default:
+		pace.Wake(r.wake)
 	}
 }
 
@@ -97,7 +91,7 @@ func (r *ringBackend) wakeWaiter() {
 // It makes no system call.
 func (r *ringBackend) Poll() {
 	if r.syncInFlight.Load() && r.ring.hasCompletion() {
-		r.wakeWaiter()
+		pace.Wake(r.wake)
 	}
 }
 

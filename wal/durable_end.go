@@ -8,6 +8,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"felix/core/pace"
 )
 
 // The END file is a second record of where a lane's log ends. Without it, a tail that the disk has
@@ -142,14 +144,6 @@ func (f *endFile) writeBuffer() error {
 	return f.file.Writev(f.bufs[:], 0)
 }
 
-// trySignal sends to c unless its buffer is full.
-func trySignal(c chan<- struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
 // open opens or creates the END file, and writes and syncs the given record. It does not
 // truncate an existing file, so it needs no space on a full disk.
 func (f *endFile) open(record endFileRecord) error {
@@ -183,7 +177,7 @@ func (f *endFile) open(record endFileRecord) error {
 func (f *endFile) scheduleWrite(sequence uint64) {
 	if f.file != nil && f.syncedEntrySequence.Load() != sequence {
 		f.syncedEntrySequence.Store(sequence)
-		trySignal(f.dirtySignal)
+		pace.Wake(f.dirtySignal)
 	}
 }
 
@@ -211,7 +205,7 @@ func (w *writer) writeReplicaEndFile() error {
 		return l.poison(fmt.Errorf("write %s/%s: %w", l.dir, endFileName, err))
 	}
 	if !mustSync {
-		trySignal(l.endFile.dirtySignal)
+		pace.Wake(l.endFile.dirtySignal)
 	}
 	return nil
 }
@@ -312,4 +306,4 @@ func (f *endFile) onError(err error) {
 // the replica may have acknowledged, so that the next Open does not report an UncertainTail. It
 // does not block. If the process exits before the change reaches the disk, the next Open reports
 // the UncertainTail again.
-func (l *Lane) ClearUncertainTail() { trySignal(l.endFile.uncertaintyResolved) }
+func (l *Lane) ClearUncertainTail() { pace.Wake(l.endFile.uncertaintyResolved) }

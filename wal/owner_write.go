@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"slices"
 	"syscall"
+
+	"felix/core/pace"
 )
 
 // This file lets the owner of a lane write a commit group without the writer goroutine:
@@ -275,7 +277,7 @@ func (o *ownerWriter) end(w *ownerWrite, err error) {
 	if w.writesEndFile {
 		if err == nil {
 			l.endFile.record.syncedSequence = w.group.header.sequence
-			trySignal(l.endFile.dirtySignal)
+			pace.Wake(l.endFile.dirtySignal)
 		}
 		l.endFile.mu.Unlock()
 	}

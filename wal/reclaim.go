@@ -3,6 +3,7 @@ package wal
 import (
 	"slices"
 
+	"felix/core/pace"
 	"felix/wal/record"
 )
 
@@ -113,5 +114,5 @@ const maxReleasesPerGroup = 256
 func (l *Lane) requestReclaim() {
 	l.manager.reclaimNeeded.Store(true)
 	l.manager.wakeUp()
-	trySignal(l.compactor.wake)
+	pace.Wake(l.compactor.wake)
 }

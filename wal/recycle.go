@@ -6,6 +6,8 @@ import (
 	"io/fs"
 	"slices"
 	"time"
+
+	"felix/core/pace"
 )
 
 const (
@@ -156,7 +158,7 @@ func (k *segmentManager) recycleSegments() {
 	k.mu.Lock()
 	k.retiredSegments = slices.DeleteFunc(k.retiredSegments, func(s *segment) bool { return isGone[s] })
 	k.mu.Unlock()
-	trySignal(l.compactor.wake) // a compaction may be waiting for the space
+	pace.Wake(l.compactor.wake) // a compaction may be waiting for the space
 }
 
 // recycleSegment turns the file of s into a spare or removes it, and removes its index file.

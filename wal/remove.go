@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"time"
+
+	"felix/core/pace"
 )
 
 // Removing a large file can stall the device, above all on a file system that discards freed blocks. On
@@ -46,7 +48,7 @@ func (k *segmentManager) removeOrDefer(r removal) (deferred bool, err error) {
 	k.mu.Lock()
 	k.removals = append(k.removals, r)
 	k.mu.Unlock()
-	trySignal(k.lane.remover.wake)
+	pace.Wake(k.lane.remover.wake)
 	return true, nil
 }
 
@@ -93,7 +95,7 @@ func (m *remover) removeDeferredFiles() {
 		if l.diskFull.Load() {
 			k.wakeUp()
 		}
-		trySignal(l.compactor.wake) // a compaction may be waiting for the space
+		pace.Wake(l.compactor.wake) // a compaction may be waiting for the space
 	}
 }
 

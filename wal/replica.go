@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/core/pace"
 	"felix/wal/record"
 )
 
@@ -310,10 +311,7 @@ func (l *Lane) PollApplied(index uint64) bool {
 	if l.appliedIndex.Load() >= index {
 		return true
 	}
-	select {
-	case l.writer.commitSignal <- struct{}{}:
-	default:
-	}
+	pace.Wake(l.writer.commitSignal)
 	return false
 }
 
@@ -405,7 +403,7 @@ const offlineStoreTimeout = time.Minute
 // on disk I/O.
 func StoreOffline(dir string, opts Options, writes ...*RaftWrite) error {
 	notified := make(chan struct{}, 1)
-	opts.Notify = func() { trySignal(notified) }
+	opts.Notify = func() { pace.Wake(notified) }
 	opts.RunOwnerInline = nil
 	l, _, err := Open(dir, opts)
 	if err != nil {

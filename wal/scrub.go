@@ -8,6 +8,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"felix/core/pace"
 )
 
 // This file decides when the scrubber checks which segment. doc.go describes the design.
@@ -107,7 +109,7 @@ func (c *scrubber) markIfUnreadable(seg *segment, err error) {
 // markSuspect has seg checked ahead of the pass. Any goroutine may call it.
 func (c *scrubber) markSuspect(seg *segment) {
 	seg.suspect.Store(true)
-	trySignal(c.wake)
+	pace.Wake(c.wake)
 }
 
 // run is the scrubber goroutine. It runs until the lane is closed or poisoned.

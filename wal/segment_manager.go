@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+
+	"felix/core/pace"
 )
 
 // A segmentManager holds the state of the goroutine that manages a lane's segment files. The
@@ -56,12 +58,7 @@ type segmentManager struct {
 }
 
 // wakeUp wakes the manager goroutine. It does not block.
-func (k *segmentManager) wakeUp() {
-	select {
-	case k.wake <- struct{}{}:
-	default:
-	}
-}
+func (k *segmentManager) wakeUp() { pace.Wake(k.wake) }
 
 // addActiveSegment appends s to the log's segments as the new active segment, which completes a
 // segment roll.
@@ -181,7 +178,7 @@ func (k *segmentManager) setNextSegment(s *segment) {
 	l.nextSegmentFreeBytes.Store(s.capacityBytes)
 	k.mu.Unlock()
 	if s.recycled {
-		trySignal(l.compactor.wake) // the file's old data has a purge deadline
+		pace.Wake(l.compactor.wake) // the file's old data has a purge deadline
 	}
 	l.opts.Notify()
 }

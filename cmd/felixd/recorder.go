@@ -66,12 +66,7 @@ func (r *stallRecorder) recentLog() []byte {
 
 // onStall triggers a capture without blocking the watchdog. It does nothing during another capture
 // or its cooldown.
-func (r *stallRecorder) onStall() {
-	select {
-	case r.stallDetected <- struct{}{}:
-	default:
-	}
-}
+func (r *stallRecorder) onStall() { pace.Wake(r.stallDetected) }
 
 // start starts a goroutine that saves the diagnostics of each stall to dir until stop is called. If
 // traceAlways is true, the flight recorder runs continuously and the trace covers the time before

@@ -1,4 +1,4 @@
-// Package pace computes the pauses of retries and of background work with a limited rate. It keeps no
+// Package pace computes and ends the pauses of retries and of background work. It keeps no
 // state and reads no clock. Goroutines that share one rate use flow.TokenBucket.Charge.
 package pace
 
@@ -28,6 +28,15 @@ func Sleep(ctx context.Context, d time.Duration) bool {
 	case <-ctx.Done():
 	}
 	return ctx.Err() == nil
+}
+
+// Wake signals a goroutine that waits on c, and never blocks. If c has a buffer of one, the signals that arrive while
+// that goroutine is busy are merged into one. If c has no buffer, they are dropped.
+func Wake(c chan<- struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
 }
 
 // StepBytes is the amount of data that background work may copy, compress or checksum between two calls of Yield. That

@@ -183,12 +183,7 @@ func (l *MemoryLimit) Check(tenant *Meter) {
 }
 
 // Signal signals Pressure.
-func (l *MemoryLimit) Signal() {
-	select {
-	case l.pressure <- struct{}{}:
-	default:
-	}
-}
+func (l *MemoryLimit) Signal() { pace.Wake(l.pressure) }
 
 // Pressure returns the channel on which the goroutine that closes connections waits. It is nil if
 // there is no limit.

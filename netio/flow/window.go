@@ -3,6 +3,8 @@ package flow
 import (
 	"context"
 	"sync/atomic"
+
+	"felix/core/pace"
 )
 
 // A Window limits the publishes in flight on one client stream. The stream's reader acquires a
@@ -50,9 +52,6 @@ func (w *Window) Wait(ctx context.Context) error {
 // half of the window is in use. It is called on the event loop.
 func (w *Window) Release(n int32) {
 	if w.inFlight.Add(-n) <= w.limit/2 && w.waiting.Load() && w.waiting.CompareAndSwap(true, false) {
-		select {
-		case w.wake <- struct{}{}:
-		default: // a token from an earlier wait is still pending and wakes the reader
-		}
+		pace.Wake(w.wake) // a pending token from an earlier wait also wakes the reader
 	}
 }

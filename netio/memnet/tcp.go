@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"time"
 
+	"felix/core/pace"
 	"felix/netio/sockets"
 )
 
@@ -143,10 +144,7 @@ func (c *tcpConn) opError(op string, err error) error {
 // notifyInput wakes the goroutines that wait for the input of c. The caller must hold the mutex.
 func (c *tcpConn) notifyInput() {
 	c.state.changed.Broadcast()
-	select {
-	case c.inputEvents <- struct{}{}:
-	default:
-	}
+	pace.Wake(c.inputEvents)
 }
 
 func (c *tcpConn) Read(b []byte) (int, error) {

@@ -12,6 +12,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"felix/core/pace"
 	"felix/netio/sockets"
 )
 
@@ -67,13 +68,6 @@ func (c *Conn) Detach() *Detached {
 // its InputEvents instead of a descriptor.
 func (d *Detached) InMemory() sockets.InMemoryTCPConn { return d.inMemory }
 
-func trySignal(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
-	}
-}
-
 // Notify reports events of the descriptor. It never blocks.
 func (d *Detached) Notify(readable, writable, hungUp bool) {
 	if hungUp {
@@ -81,10 +75,10 @@ func (d *Detached) Notify(readable, writable, hungUp bool) {
 	}
 	if readable || hungUp {
 		d.mayHaveData.Store(true)
-		trySignal(d.readWake)
+		pace.Wake(d.readWake)
 	}
 	if writable || hungUp {
-		trySignal(d.writeWake)
+		pace.Wake(d.writeWake)
 	}
 }
 
@@ -175,8 +169,8 @@ func (d *Detached) tryReadInMemory(b []byte) (int, error) {
 func (d *Detached) SetReadDeadline(t time.Time) error {
 	d.readExpired.Store(!t.IsZero())
 	if !t.IsZero() {
-		trySignal(d.readWake)
-		trySignal(d.interrupt)
+		pace.Wake(d.readWake)
+		pace.Wake(d.interrupt)
 	}
 	return nil
 }
@@ -195,9 +189,9 @@ func (d *Detached) Close() error {
 		err = os.NewSyscallError("close", syscall.Close(d.fd))
 	}
 	d.fd = -1
-	trySignal(d.readWake)
-	trySignal(d.writeWake)
-	trySignal(d.interrupt)
+	pace.Wake(d.readWake)
+	pace.Wake(d.writeWake)
+	pace.Wake(d.interrupt)
 	return err
 }
 

@@ -69,12 +69,7 @@ type remoteNode struct {
 }
 
 // notify wakes the link's goroutine without blocking.
-func (k *link) notify() {
-	select {
-	case k.wake <- struct{}{}:
-	default:
-	}
-}
+func (k *link) notify() { pace.Wake(k.wake) }
 
 // remoteNode returns the state of a node. The first call for a node creates the shared links and
 // starts dialling them.

@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/service"
 	"felix/core"
+	"felix/core/pace"
 	"felix/core/poison"
 	"felix/netio/flow"
 )
@@ -202,10 +203,7 @@ func (r *produceRun) release() {
 	poison.Release(r, &r.guard)
 	produceRuns.Put(r)
 	a.runCount.Add(-1)
-	select {
-	case a.runFinished <- struct{}{}:
-	default:
-	}
+	pace.Wake(a.runFinished)
 }
 
 // encode adds the run's part to the response, and queues the response for writing if it is complete.

@@ -10,6 +10,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/service"
+	"felix/core/pace"
 	"felix/netio"
 )
 
@@ -158,10 +159,7 @@ func (q *responseQueue) writeCompleted(write func([]byte) error) bool {
 		q.frames[oldest], q.isComplete[oldest] = nil, false
 		q.first++
 		q.mu.Unlock()
-		select {
-		case q.shrunk <- struct{}{}:
-		default:
-		}
+		pace.Wake(q.shrunk)
 	}
 }
 

@@ -83,10 +83,7 @@ func (w *wait) OnComplete(l *core.Loop) {
 	if !isFetching {
 		w.DeclineOffer(l)
 	}
-	select {
-	case s.wake <- struct{}{}:
-	default:
-	}
+	pace.Wake(s.wake)
 }
 
 func (w *wait) submit(l *core.Loop) {

@@ -61,10 +61,7 @@ func New(config Config) *Guard {
 			if !h.MayHaveHolds() {
 				return
 			}
-			select {
-			case g.wake <- struct{}{}:
-			default:
-			}
+			pace.Wake(g.wake)
 		}})
 	}
 	return g

@@ -49,10 +49,7 @@ func (m *marker) add(object string) {
 		return
 	}
 	m.pending[object] = true
-	select {
-	case m.wake <- struct{}{}:
-	default:
-	}
+	pace.Wake(m.wake)
 }
 
 // run stores the requested marks until ctx ends, and then makes a last attempt. It retries for as long as the store

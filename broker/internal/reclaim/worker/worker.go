@@ -8,6 +8,7 @@ import (
 	"felix/broker/internal/base/fair"
 	"felix/broker/internal/shard"
 	"felix/core"
+	"felix/core/pace"
 )
 
 // maxPosts limits the functions of Post that wait for the goroutine of Run.
@@ -72,10 +73,7 @@ func (w *Worker[S]) Offer(h *shard.Host, shards []S) {
 	w.mu.Lock()
 	w.offers[h] = shards
 	w.mu.Unlock()
-	select {
-	case w.wake <- struct{}{}:
-	default:
-	}
+	pace.Wake(w.wake)
 }
 
 func (w *Worker[S]) takeOffers() (shards []S) {

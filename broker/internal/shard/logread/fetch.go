@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/core/intrusive"
+	"felix/core/pace"
 	"felix/fanout"
 	"felix/wal/record"
 )
@@ -308,10 +309,7 @@ func (f *Fetch) countBytes(bytes int) {
 // wake ends the wait of the fetch. It never blocks.
 func (f *Fetch) wake() {
 	f.missingBytes.Store(0)
-	select {
-	case f.woken <- struct{}{}:
-	default:
-	}
+	pace.Wake(f.woken)
 }
 
 // ReleaseFrames returns the borrowed frames. The parts cannot be read until the next CollectOffCore.

@@ -21,6 +21,7 @@ import (
 	"felix/broker/internal/shard/logread"
 	"felix/core"
 	"felix/core/await"
+	"felix/core/pace"
 	"felix/fanout"
 	"felix/netio/flow"
 	"felix/wal"
@@ -451,10 +452,7 @@ func IdleDurable(
 	h = shard.NewHost(l, cfg)
 	notified := make(chan struct{}, 1)
 	lane, recovered, err := wal.Open(t.TempDir(), wal.Options{Now: time.Now, SegmentBytes: 256 << 20, Notify: func() {
-		select {
-		case notified <- struct{}{}:
-		default:
-		}
+		pace.Wake(notified)
 	}})
 	if err != nil {
 		t.Fatal(err)
