@@ -18,11 +18,11 @@ const (
 	clockSkewWarningThreshold = time.Minute // smallest difference that is logged
 )
 
-// newProcessID returns a random number that distinguishes this run of the broker from all others.
-func newProcessID() uint64 {
-	var id [8]byte
-	rand.Read(id[:])
-	return binary.LittleEndian.Uint64(id[:])
+// randomUint64 returns a number from the system's secure source of randomness.
+func randomUint64() uint64 {
+	var b [8]byte
+	rand.Read(b[:]) // never returns an error
+	return binary.LittleEndian.Uint64(b[:])
 }
 
 // A brokerClock provides record timestamps and the time from which their age is measured. It starts

@@ -13,7 +13,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"math/big"
 	"net/netip"
 	"os"
 	"path/filepath"
@@ -170,12 +169,7 @@ func generateCertificate(certFile, keyFile string, names devCertNames, now time.
 	if err != nil {
 		return err
 	}
-	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
-	if err != nil {
-		return err
-	}
 	template := x509.Certificate{
-		SerialNumber:          serial,
 		Subject:               pkix.Name{CommonName: "felix development"},
 		NotBefore:             now.Add(-time.Hour), // tolerates clients whose clock is slow
 		NotAfter:              now.Add(devCertLifetime),

@@ -50,7 +50,7 @@ func newEnvironment(config checkedConfig, network sockets.Network) (*environment
 		e.systemNow = time.Now
 	}
 	e.config.Now = newBrokerClock(e.systemNow, e.uptime, e.log).now
-	e.clocks = clocks.NewTable(newProcessID(), e.uptime)
+	e.clocks = clocks.NewTable(randomUint64(), e.uptime)
 	return e, nil
 }
 

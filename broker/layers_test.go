@@ -154,8 +154,8 @@ broker/api:            broker/rbac broker/health
                                  netio fanout broker/rbac broker/health ~base/model ~base/fair ~base/quota
                                  ~base/parallel ~shard/route ~shard/logread ~shard ~shard/inspect ~cache
                                  ~queue/queuestate ~queue ~catalog ~transaction/coordinator ~service/auth
-~flx/transact:                   core/compat wal/record ~base/txn ~base/txnindex ~shard ~queue ~transaction/participant
-                                 ~transaction/coordinator ~service
+~flx/transact:                   core/compat wal/record ~base/txn ~base/txnindex ~base/parallel ~shard ~queue
+                                 ~transaction/participant ~transaction/coordinator ~service
 ~flx:                            core/poison core/intrusive core/compat core wal/record wal netio/wire netio/kafkabatch
                                  netio/sockets netio/flow netio fanout broker/rbac ~base/model ~base/quota ~shard/route
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog ~cluster

@@ -336,7 +336,7 @@ func (m *membership) newNode() *cluster.Node {
 	b, c := m.broker, &m.broker.config
 	return cluster.New(cluster.Config{
 		Self:               m.identity.NodeID,
-		ProcessID:          newProcessID(),
+		ProcessID:          randomUint64(),
 		Clocks:             b.clocks,
 		Addr:               m.advertisedPeerAddr,
 		SeedAddrs:          c.Cluster.peerAddrs(),

@@ -2,8 +2,6 @@ package broker
 
 import (
 	"context"
-	"crypto/rand"
-	"encoding/binary"
 	"time"
 
 	"felix/broker/internal/admin"
@@ -176,11 +174,7 @@ func (b *Broker) openCatalog(state *catalog.State) error {
 // catalogEntropy returns the catalog's sources of randomness and wall-clock time.
 func catalogEntropy(now func() time.Time) catalog.Entropy {
 	return catalog.Entropy{
-		Random: func() uint64 {
-			var b [8]byte
-			rand.Read(b[:]) // never returns an error
-			return binary.LittleEndian.Uint64(b[:])
-		},
+		Random:    randomUint64,
 		NowMicros: func() int64 { return now().UnixMicro() },
 	}
 }

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -384,10 +385,7 @@ func (c *Client) shouldRetry(state *retryState, e *Error, mode retryMode) (wait 
 	case e.Code == wire.CodeNotFound:
 		timeLimit = c.config.NotFoundRetryTimeout
 	case mode == retryResume:
-		timeLimit = policy.ResumeTimeout
-		if timeLimit == 0 {
-			timeLimit = math.MaxInt64
-		}
+		timeLimit = cmp.Or(policy.ResumeTimeout, math.MaxInt64)
 	case mode != retryAtLeastOnce && state.rejections >= policy.Attempts:
 		return 0, false
 	}

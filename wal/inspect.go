@@ -7,6 +7,7 @@ import (
 	"io"
 	"io/fs"
 	"math"
+	"slices"
 	"time"
 
 	"felix/wal/record"
@@ -223,12 +224,7 @@ func (g *scannedGroup) batchPosition(i int) int64 {
 
 // isDiscarded reports whether the group at position pos of s is part of the discarded tail.
 func (r *recovery) isDiscarded(s *segment, pos int64) bool {
-	for _, g := range r.discardedGroups {
-		if g.seg == s && g.pos <= pos {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(r.discardedGroups, func(g groupSummary) bool { return g.seg == s && g.pos <= pos })
 }
 
 // DumpOptions selects the batches that Dump prints, and the output format.

@@ -3,6 +3,7 @@ package otelfelix
 import (
 	"context"
 	"errors"
+	"maps"
 	"strconv"
 
 	"go.opentelemetry.io/otel"
@@ -115,10 +116,7 @@ func (t *tracer) inject(ctx context.Context) map[string]string {
 // extract returns ctx with the span context and the baggage that the headers carry. The span of ctx is
 // removed even if the headers carry none.
 func (t *tracer) extract(ctx context.Context, headers client.Headers) context.Context {
-	carrier := propagation.MapCarrier{}
-	for name, value := range headers.All() {
-		carrier[name] = value
-	}
+	carrier := propagation.MapCarrier(maps.Collect(headers.All()))
 	return t.propagator.Extract(trace.ContextWithSpanContext(ctx, trace.SpanContext{}), carrier)
 }
 

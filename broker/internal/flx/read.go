@@ -227,8 +227,7 @@ func (h *readHandler) replyFailure(shard *shard.Shard, err error) error {
 	if s := shard.Stream(); s.Deleted() {
 		return st.outbox.rejectWith(notFoundRejection("stream", s.Config.Tenant, s.Config.Namespace, s.Config.Name))
 	}
-	var cursor *fanout.CursorError
-	if errors.As(err, &cursor) {
+	if cursor, ok := errors.AsType[*fanout.CursorError](err); ok {
 		return st.outbox.reply(&wire.SubscribeCursorError{Reason: cursor.Reason, RequestedOffset: cursor.Requested,
 			AvailableOffset: cursor.Available})
 	}

@@ -128,10 +128,7 @@ func (s *Server) SetListener(listener *netio.Server) {
 		}
 		host = s.listener.Addr().Addr().String()
 	}
-	node := s.config.NodeID
-	if node == "" {
-		node = "felix"
-	}
+	node := cmp.Or(s.config.NodeID, "felix")
 	for i, port := range s.listener.DedicatedPorts() {
 		s.coreEndpoints = append(s.coreEndpoints, wire.Broker{
 			NodeID: node + "." + strconv.Itoa(i),

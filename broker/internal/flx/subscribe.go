@@ -94,6 +94,10 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	if rejected == nil {
 		sh, rejected = st.router.requireLeader(s.Shards()[m.Shard])
 	}
+	var id uint64
+	if rejected == nil {
+		id, rejected = h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
+	}
 	if rejected != nil {
 		server.counters.subscribesRejected.Add(1)
 		return st.outbox.rejectWith(rejected)
@@ -101,12 +105,6 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	if start.Kind == record.StartOffset && start.Offset >= wire.LiveOffsetBias {
 		// the client resumes at the live_offset that it received
 		start.Offset -= wire.LiveOffsetBias
-	}
-
-	id, rejected := h.reserveID(m.SubscriptionID, m.HasSubscriptionID)
-	if rejected != nil {
-		server.counters.subscribesRejected.Add(1)
-		return st.outbox.rejectWith(rejected)
 	}
 	sub := &subscription{
 		conn: st.conn, shard: sh, clientStream: st, authorizedEpoch: st.session.LastAuthorizedEpoch(),

@@ -1,6 +1,7 @@
 package kafka
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -248,10 +249,7 @@ func shareFetchCode(err error) int16 {
 
 // leaseMillis returns the acquisition lock timeout for a response. Before the first delivery, clients ignore it.
 func (call *shareCall) leaseMillis() int32 {
-	lease := call.session.LeaseTime()
-	if lease == 0 {
-		lease = queue.Limits{}.WithDefaults().Visibility
-	}
+	lease := cmp.Or(call.session.LeaseTime(), queue.Limits{}.WithDefaults().Visibility)
 	return int32(min(lease.Milliseconds(), math.MaxInt32))
 }
 

@@ -5,10 +5,10 @@ import (
 	"context"
 	"errors"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/base/txnindex"
 	"felix/broker/internal/queue"
@@ -105,22 +105,16 @@ func (r *Request) join(ctx context.Context, t txn.Transaction) error {
 // writeParts returns nil once every participant has voted for t. After a failure, it starts no further write.
 func (r *Request) writeParts(ctx context.Context, t txn.Transaction) error {
 	errs := make([]error, len(r.parts))
-	var started atomic.Int64
 	var hasFailed atomic.Bool
-	work := func() {
-		for i := started.Add(1) - 1; i < int64(len(r.parts)) && !hasFailed.Load(); i = started.Add(1) - 1 {
-			errs[i] = r.write(ctx, t, &r.parts[i])
-			if errs[i] != nil {
-				hasFailed.Store(true)
-			}
+	parallel.ForEach(len(r.parts), maxConcurrentWrites, func(i int) {
+		if hasFailed.Load() {
+			return
 		}
-	}
-	var others sync.WaitGroup
-	for range min(len(r.parts), maxConcurrentWrites) - 1 {
-		others.Go(work)
-	}
-	work()
-	others.Wait()
+		errs[i] = r.write(ctx, t, &r.parts[i])
+		if errs[i] != nil {
+			hasFailed.Store(true)
+		}
+	})
 	return cmp.Or(errs...)
 }
 

@@ -68,18 +68,10 @@ const (
 	opUnpin              op = 22 // settles or releases the records of a pin
 )
 
-// appendUvarints appends each number to dst as an unsigned varint.
-func appendUvarints(dst []byte, numbers ...uint64) []byte {
-	for _, n := range numbers {
-		dst = binary.AppendUvarint(dst, n)
-	}
-	return dst
-}
-
 // appendChange appends a change's op, the group's name and the given numeric fields to dst.
 func (g *Group) appendChange(dst []byte, o op, numbers ...uint64) []byte {
 	dst = append(dst, byte(o), byte(len(g.Name)))
-	return appendUvarints(append(dst, g.Name...), numbers...)
+	return record.AppendUvarints(append(dst, g.Name...), numbers...)
 }
 
 // AppendLease appends to dst a change that leases the given record ranges to the member of c, until the deadline of c.
@@ -94,9 +86,10 @@ func (g *Group) AppendLease(dst []byte, runs []RecordRange, c Claim) []byte {
 		dst = g.appendChange(dst, opClaim)
 	}
 	next := max(g.NextOffset, runs[len(runs)-1].To)
-	dst = appendUvarints(dst, uint64(next), uint64(c.MemberID), uint64(c.DeadlineMicros), c.DeliveryID)
+	dst = record.AppendUvarints(dst, uint64(next), uint64(c.MemberID), uint64(c.DeadlineMicros), c.DeliveryID)
 	for _, r := range runs {
-		dst = appendUvarints(dst, uint64(r.From), uint64(r.To-r.From), uint64(r.Attempts), uint64(r.ChangelogCopyOffset))
+		dst = record.AppendUvarints(dst, uint64(r.From), uint64(r.To-r.From), uint64(r.Attempts),
+			uint64(r.ChangelogCopyOffset))
 	}
 	return dst
 }
@@ -216,18 +209,18 @@ func (g *Group) AppendConfig(dst []byte, c *Config) []byte {
 
 func appendOptions(dst []byte, c *Config) []byte {
 	hasOwner := c.OwnerID != 0
-	dst = appendUvarints(dst, uint64(c.Ordering), record.PackFlags(c.BlockOnDeadLetter, hasOwner), uint64(c.MaxAttempts),
-		uint64(c.Lease.Microseconds()), uint64(c.SubscriberID))
+	dst = record.AppendUvarints(dst, uint64(c.Ordering), record.PackFlags(c.BlockOnDeadLetter, hasOwner),
+		uint64(c.MaxAttempts), uint64(c.Lease.Microseconds()), uint64(c.SubscriberID))
 	if hasOwner {
-		dst = appendUvarints(dst, c.OwnerID)
+		dst = record.AppendUvarints(dst, c.OwnerID)
 	}
 	return dst
 }
 
 func appendConfig(dst []byte, c *Config) []byte {
-	dst = appendUvarints(dst, uint64(c.MaxInFlight))
+	dst = record.AppendUvarints(dst, uint64(c.MaxInFlight))
 	for _, d := range c.RetryDelays {
-		dst = appendUvarints(dst, uint64(d.Microseconds()))
+		dst = record.AppendUvarints(dst, uint64(d.Microseconds()))
 	}
 	return dst
 }
@@ -291,7 +284,7 @@ func (g *Group) appendDeadRecord(dst []byte, o op, d *DeadRecord) []byte {
 	}
 	dst = g.appendChange(dst, o, uint64(d.Offset), uint64(d.Attempts), uint64(d.Reason),
 		uint64(d.DeadLetteredMicros), uint64(d.AppendedMicros), uint64(key))
-	dst = appendUvarints(append(dst, d.Key...), uint64(len(d.Publisher)))
+	dst = record.AppendUvarints(append(dst, d.Key...), uint64(len(d.Publisher)))
 	dst = append(append(dst, d.Publisher...), 0)
 	if d.HasAttributes {
 		dst[len(dst)-1] = 1

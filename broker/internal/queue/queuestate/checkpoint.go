@@ -57,21 +57,21 @@ func (s *State) AppendPartition(dst []byte, partition int) []byte {
 			return
 		}
 		if g.Config.hasOptions() {
-			dst = appendOptions(appendUvarints(dst, 0, sectionOptions), g.Config)
+			dst = appendOptions(record.AppendUvarints(dst, 0, sectionOptions), g.Config)
 		}
-		dst = append(appendUvarints(dst, uint64(len(g.Name))), g.Name...)
-		dst = appendUvarints(dst, uint64(g.NextOffset), g.LostRecords, g.LostBeforeNext)
-		dst = appendUvarints(dst, uint64(g.Config.MaxInFlight), uint64(len(g.Config.RetryDelays)))
+		dst = append(record.AppendUvarints(dst, uint64(len(g.Name))), g.Name...)
+		dst = record.AppendUvarints(dst, uint64(g.NextOffset), g.LostRecords, g.LostBeforeNext)
+		dst = record.AppendUvarints(dst, uint64(g.Config.MaxInFlight), uint64(len(g.Config.RetryDelays)))
 		for _, d := range g.Config.RetryDelays {
-			dst = appendUvarints(dst, uint64(d.Microseconds()))
+			dst = record.AppendUvarints(dst, uint64(d.Microseconds()))
 		}
 		dst = g.inFlight.appendEncoded(dst)
 		dst = g.deadLetters.appendEncoded(dst)
 		if g.ReportedLostRecords != 0 {
-			dst = appendUvarints(dst, 0, sectionReportedLoss, g.ReportedLostRecords)
+			dst = record.AppendUvarints(dst, 0, sectionReportedLoss, g.ReportedLostRecords)
 		}
 		for _, p := range g.Pins() {
-			dst = record.AppendBytes(appendUvarints(dst, 0, sectionPin), p.appendTo(nil))
+			dst = record.AppendBytes(record.AppendUvarints(dst, 0, sectionPin), p.appendTo(nil))
 		}
 	}
 	for _, g := range s.groups {
@@ -86,7 +86,7 @@ func (s *State) AppendPartition(dst []byte, partition int) []byte {
 	for name, d := range s.deferredSets {
 		for _, b := range s.committedBlocks(d, partition) {
 			records = slices.AppendSeq(records[:0], b.all())
-			dst = append(appendUvarints(dst, 0, sectionBlock, uint64(len(name))), name...)
+			dst = append(record.AppendUvarints(dst, 0, sectionBlock, uint64(len(name))), name...)
 			dst = appendRecordList(dst, records)
 		}
 	}
@@ -94,19 +94,19 @@ func (s *State) AppendPartition(dst []byte, partition int) []byte {
 }
 
 func (l *entryList) appendEncoded(dst []byte) []byte {
-	dst = appendUvarints(dst, uint64(l.len()))
+	dst = record.AppendUvarints(dst, uint64(l.len()))
 	previous := record.Offset(0)
 	for _, e := range l.entries {
 		if e.state == stateRemoved {
 			continue
 		}
-		dst = appendUvarints(dst, uint64(e.offset-previous), uint64(e.deadlineMicros), uint64(e.changelogCopyOffset),
-			uint64(e.member), uint64(e.attempts), e.deliveryID, e.checkpointFlags())
+		dst = record.AppendUvarints(dst, uint64(e.offset-previous), uint64(e.deadlineMicros),
+			uint64(e.changelogCopyOffset), uint64(e.member), uint64(e.attempts), e.deliveryID, e.checkpointFlags())
 		if e.keyHash != 0 {
 			dst = binary.BigEndian.AppendUint64(dst, e.keyHash)
 		}
 		if e.leaseMillis != 0 {
-			dst = appendUvarints(dst, uint64(e.leaseMillis))
+			dst = record.AppendUvarints(dst, uint64(e.leaseMillis))
 		}
 		previous = e.offset
 	}

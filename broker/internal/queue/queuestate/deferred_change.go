@@ -22,10 +22,10 @@ type WriteFunc func(partition int, change []byte)
 //
 // The due time is a signed varint, relative to the due time of the previous record.
 func appendRecordList(dst []byte, records []deferredRecord) []byte {
-	dst = appendUvarints(dst, uint64(len(records)))
+	dst = record.AppendUvarints(dst, uint64(len(records)))
 	var previous deferredRecord
 	for _, r := range records {
-		dst = appendUvarints(dst, uint64(r.offset-previous.offset), uint64(r.attempts)<<1|min(r.keyHash, 1))
+		dst = record.AppendUvarints(dst, uint64(r.offset-previous.offset), uint64(r.attempts)<<1|min(r.keyHash, 1))
 		if r.keyHash != 0 {
 			dst = binary.BigEndian.AppendUint64(dst, r.keyHash)
 		}
@@ -67,7 +67,7 @@ func (g *Group) writeByBlock(p *Plan, o op, records []deferredRecord, write Writ
 		} else {
 			previous := record.Offset(0)
 			for _, r := range records[:n] {
-				p.buf = appendUvarints(p.buf, uint64(r.offset-previous))
+				p.buf = record.AppendUvarints(p.buf, uint64(r.offset-previous))
 				previous = r.offset
 			}
 		}

@@ -134,14 +134,14 @@ func (g *Group) AppendPin(dst []byte, p *Pin) []byte { return p.appendTo(g.appen
 // until their deadlines.
 func (g *Group) AppendUnpin(dst []byte, p *Pin, decision txn.Decision) []byte {
 	dst = p.ID.AppendTo(g.appendChange(dst, opUnpin))
-	return p.appendRuns(appendUvarints(dst, uint64(decision)))
+	return p.appendRuns(record.AppendUvarints(dst, uint64(decision)))
 }
 
 func (p *Pin) appendTo(dst []byte) []byte { return p.appendRuns(p.Key.AppendTo(p.ID.AppendTo(dst))) }
 
 func (p *Pin) appendRuns(dst []byte) []byte {
 	for _, run := range p.runs {
-		dst = appendUvarints(dst, uint64(run.from), uint64(run.to-run.from), uint64(run.attempts), run.deliveryID)
+		dst = record.AppendUvarints(dst, uint64(run.from), uint64(run.to-run.from), uint64(run.attempts), run.deliveryID)
 	}
 	return dst
 }

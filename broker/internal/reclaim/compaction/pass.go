@@ -1,6 +1,7 @@
 package compaction
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -209,10 +210,7 @@ func (p *pass) extendRun(run *history.Run, e *entry) {
 	if !e.isTombstone || p.isLastOfTopic(e) { // The retention of such a tombstone starts in a later pass.
 		return
 	}
-	run.KeptMicros = e.run.KeptMicros
-	if run.KeptMicros == 0 {
-		run.KeptMicros = max(p.NowMicros, run.AppendMicros, 1)
-	}
+	run.KeptMicros = cmp.Or(e.run.KeptMicros, max(p.NowMicros, run.AppendMicros, 1))
 }
 
 // writeChunk appends the chunk in p.builder to the cleaned log, unless it is empty.
