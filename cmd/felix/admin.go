@@ -278,8 +278,3 @@ func fetchAllPages[T any](ctx context.Context, c *adminClient, path string, quer
 	all, err := api.ListAll[T](ctx, &c.client, path, query)
 	return all, c.explainRequestError(ctx, err)
 }
-
-func (a *app) listStreams(ctx context.Context, c *adminClient) ([]api.Stream, error) {
-	all, err := fetchAllPages[api.Stream](ctx, c, a.streamsPath(), url.Values{})
-	return all, explainRejection(err, "cannot list streams", "stream", "")
-}

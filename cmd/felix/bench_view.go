@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"time"
 
@@ -203,13 +204,10 @@ func formatShortCount(n float64) string {
 	return fmt.Sprintf("%.0fT", n)
 }
 
-// sparkline draws values as bars, scaled to the largest value.
+// sparkline draws at least one value as bars, scaled to the largest value.
 func sparkline(values []time.Duration) string {
 	bars := []rune("▁▂▃▄▅▆▇█")
-	maxValue := time.Duration(1)
-	for _, v := range values {
-		maxValue = max(maxValue, v)
-	}
+	maxValue := max(slices.Max(values), 1)
 	var text strings.Builder
 	for _, v := range values {
 		text.WriteRune(bars[int(float64(v)/float64(maxValue)*float64(len(bars)-1)+0.5)])

@@ -46,10 +46,12 @@ func (a *app) fetchClusterReport(cmd *cobra.Command) (r api.ClusterReport, err e
 	return r, err
 }
 
-// sleepClusterPollInterval sleeps for clusterPollInterval or until ctx ends, and returns ctx.Err().
-func sleepClusterPollInterval(ctx context.Context) error {
-	pace.Sleep(ctx, clusterPollInterval)
-	return ctx.Err()
+// pollAgain sleeps for clusterPollInterval, and then is like retryDuringOutage.
+func (a *app) pollAgain(ctx context.Context, deadline time.Time, request func() error) error {
+	if !pace.Sleep(ctx, clusterPollInterval) {
+		return ctx.Err()
+	}
+	return a.retryDuringOutage(ctx, deadline, request)
 }
 
 func (a *app) clusterStatusCommand() *cobra.Command {
@@ -70,10 +72,7 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 		err := a.retryDuringOutage(cmd.Context(), retryUntil, fetch)
 		isHealthy := func() bool { return r.Stable && len(r.Nodes) >= brokers }
 		for err == nil && !isHealthy() && time.Now().Before(end) {
-			err = sleepClusterPollInterval(cmd.Context())
-			if err == nil {
-				err = a.retryDuringOutage(cmd.Context(), retryUntil, fetch)
-			}
+			err = a.pollAgain(cmd.Context(), retryUntil, fetch)
 		}
 		err = a.printUnlessError(err, r, "%s", formatClusterStatus(&r))
 		if err == nil && (wait > 0 || brokers > 0) && !isHealthy() {
@@ -226,23 +225,28 @@ func (a *app) placementCommand(use, short string) *cobra.Command {
 				return usageError(cmd, fmt.Sprintf("invalid lane %q; use a lane number from `felix cluster lanes ls`", args[0]))
 			}
 		}
-		var done api.CommandResult
-		err = a.callAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
-		text := cmp.Or(done.Description, "no change is needed") + "\n"
-		if c.Verb == "move" && len(done.Lanes) > 0 {
-			text += formatLaneShards(done.Lanes[0].HostedShards)
-		} else if len(done.Lanes) > 0 {
-			text += fmt.Sprintf("the broker has replicas of %s\n", pluralize(len(done.Lanes), "lane"))
-		}
-		if c.DryRun {
-			text += dryRunNotice
-		} else if len(done.Lanes) > 0 {
-			text += "to wait for completion, run `felix cluster status --wait 10m`\n"
-		}
-		return a.printUnlessError(err, done, "%s", text)
+		return a.runClusterCommand(cmd, c)
 	})
 	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunFlagHelp)
 	return cmd
+}
+
+// runClusterCommand sends a command that changes the placement of replicas or leaders, and prints its result.
+func (a *app) runClusterCommand(cmd *cobra.Command, c api.ClusterCommand) error {
+	var done api.CommandResult
+	err := a.callAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
+	text := cmp.Or(done.Description, "no change is needed") + "\n"
+	if c.Verb == "move" && len(done.Lanes) > 0 {
+		text += formatLaneShards(done.Lanes[0].HostedShards)
+	} else if c.Verb != "replication-factor" && len(done.Lanes) > 0 {
+		text += fmt.Sprintf("the broker has replicas of %s\n", pluralize(len(done.Lanes), "lane"))
+	}
+	if c.DryRun {
+		text += dryRunNotice
+	} else if len(done.Lanes) > 0 {
+		text += "to wait for completion, run `felix cluster status --wait 10m`\n"
+	}
+	return a.printUnlessError(err, done, "%s", text)
 }
 
 // confirmYesNo asks a yes/no question on the terminal. It returns false if ctx ends first.
@@ -487,10 +491,7 @@ func (a *app) awaitBrokerJoin(cmd *cobra.Command, v *api.Invitation) error {
 			lastError = v.Error
 			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.JoinerName, replaceControlChars(lastError))
 		}
-		if err := sleepClusterPollInterval(cmd.Context()); err != nil {
-			return err
-		}
-		err := a.retryDuringOutage(cmd.Context(), time.Now().Add(maxOutage), func() error {
+		err := a.pollAgain(cmd.Context(), time.Now().Add(maxOutage), func() error {
 			return a.callAdmin(cmd, method, path, body, v) // A decision is idempotent.
 		})
 		if err != nil {

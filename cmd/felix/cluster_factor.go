@@ -1,9 +1,7 @@
 package main
 
 import (
-	"cmp"
 	"fmt"
-	"net/http"
 	"strconv"
 
 	"github.com/spf13/cobra"
@@ -20,15 +18,7 @@ func (a *app) replicationFactorCommand() *cobra.Command {
 			if err != nil {
 				return usageError(cmd, fmt.Sprintf("invalid replication factor %q; use 3 or 5", args[0]))
 			}
-			var done api.CommandResult
-			err = a.callAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
-			text := cmp.Or(done.Description, "no change is needed") + "\n"
-			if c.DryRun {
-				text += dryRunNotice
-			} else if len(done.Lanes) > 0 {
-				text += "to wait for completion, run `felix cluster status --wait 10m`\n"
-			}
-			return a.printUnlessError(err, done, "%s", text)
+			return a.runClusterCommand(cmd, c)
 		})
 	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunFlagHelp)
 	return cmd

@@ -90,13 +90,10 @@ func (a *app) rotateCACommand() *cobra.Command {
 					fmt.Fprint(a.stderr, progress)
 					lastProgress = progress
 				}
-				err = sleepClusterPollInterval(cmd.Context())
-				if err == nil {
-					status = api.CAStatus{}
-					err = a.retryDuringOutage(cmd.Context(), end, func() error {
-						return a.callAdmin(cmd, http.MethodGet, caStatusPath, nil, &status)
-					})
-				}
+				status = api.CAStatus{}
+				err = a.pollAgain(cmd.Context(), end, func() error {
+					return a.callAdmin(cmd, http.MethodGet, caStatusPath, nil, &status)
+				})
 			}
 			if status.Phase == api.CAPhaseDone {
 				return a.printUnlessError(err, status, "%s%s", formatCAStatus(&status), caRotatedNotice)

@@ -105,10 +105,7 @@ func (a *app) finalizeUpgrade(cmd *cobra.Command, target int, wait time.Duration
 			fmt.Fprintln(a.stderr, "waiting for", awaited)
 			lastAwaited = awaited
 		}
-		if err := sleepClusterPollInterval(cmd.Context()); err != nil {
-			return err
-		}
-		err = a.retryDuringOutage(cmd.Context(), end, func() (err error) {
+		err = a.pollAgain(cmd.Context(), end, func() (err error) {
 			status, err = a.fetchUpgradeStatus(cmd)
 			return err
 		})

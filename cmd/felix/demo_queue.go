@@ -15,6 +15,7 @@ import (
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
+	"golang.org/x/sync/errgroup"
 
 	"felix/affinity/platform"
 	"felix/broker"
@@ -221,28 +222,19 @@ func finishRemainingJobs(ctx context.Context, c *client.Client, acksPerJob []int
 		}
 		return nil
 	}
-	var working sync.WaitGroup
-	errs := make(chan error, demoSurvivingConsumers*demoWorkersPerConsumer)
-	var groups []*client.Group
+	var workers errgroup.Group
 	for range demoSurvivingConsumers {
 		g, err := c.Group(demoQueueName, demoQueueName)
 		if err != nil {
 			return err
 		}
-		groups = append(groups, g)
+		defer g.Close()
 		for range demoWorkersPerConsumer {
-			working.Go(func() { errs <- work(g) })
+			workers.Go(func() error { return work(g) })
 		}
 	}
-	working.Wait()
-	close(errs)
-	for _, g := range groups {
-		_ = g.Close()
-	}
-	for err := range errs {
-		if err != nil && ctx.Err() == nil {
-			return err
-		}
+	if err := workers.Wait(); ctx.Err() == nil {
+		return err
 	}
 	return nil
 }

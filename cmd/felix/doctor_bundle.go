@@ -162,11 +162,10 @@ func (discardWriterAt) WriteAt(p []byte, _ int64) (int, error) { return len(p), 
 func (b *supportBundle) addJSONFile(name string, value any, collectErr error) {
 	content, err := json.Marshal(value)
 	b.addFile(name, content, cmp.Or(collectErr, err))
-	// addFile writes a file to the archive. If collectErr is not nil, it instead records that the
-	// file is missing, and why.
 }
 
-// addFile writes a part to the archive or, if missing is not nil, records why the part was skipped.
+// addFile writes a file to the archive. If collectErr is not nil, it instead records that the
+// file is missing, and why.
 func (b *supportBundle) addFile(name string, content []byte, collectErr error) {
 	if collectErr != nil {
 		b.MissingFiles = append(b.MissingFiles, name+": "+collectErr.Error())
@@ -178,8 +177,6 @@ func (b *supportBundle) addFile(name string, content []byte, collectErr error) {
 		_, b.writeErr = b.archive.Write(content)
 	}
 	b.IncludedFiles = append(b.IncludedFiles, name)
-	// redactRecordKeys removes all record keys from s. Keys appear only in its problems and in the
-	// shards of its streams.
 }
 
 // redactRecordKeys removes all record keys from s. Package health stores them only in these two

@@ -163,11 +163,8 @@ func (a *app) awaitMove(cmd *cobra.Command, move api.ShardMove) (api.ShardMove, 
 			shownStep = step
 			fmt.Fprintln(a.stderr, "copied", formatMoveProgress(&move))
 		}
-		if err := sleepClusterPollInterval(cmd.Context()); err != nil {
-			return move, err
-		}
 		var moves []api.ShardMove
-		err := a.retryDuringOutage(cmd.Context(), time.Now().Add(maxOutage), func() (err error) {
+		err := a.pollAgain(cmd.Context(), time.Now().Add(maxOutage), func() (err error) {
 			moves, err = fetchAllPages[api.ShardMove](cmd.Context(), c, shardMovesPath, url.Values{"stream": {move.Stream}})
 			return err
 		})

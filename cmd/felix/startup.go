@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/core/pace"
 )
 
 // maxOutage is how long a waiting command without a timeout tolerates an outage of the broker. A longer outage
@@ -67,8 +68,8 @@ func (a *app) retryDuringOutage(ctx context.Context, deadline time.Time, request
 		if isFirst {
 			fmt.Fprintf(a.stderr, "felix: waiting for the broker: %s\n", replaceControlChars(err.Error()))
 		}
-		if err := sleepClusterPollInterval(ctx); err != nil {
-			return err
+		if !pace.Sleep(ctx, clusterPollInterval) {
+			return ctx.Err()
 		}
 	}
 }

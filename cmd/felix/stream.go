@@ -290,9 +290,9 @@ func (a *app) createResource(
 func (a *app) streamListCommand() *cobra.Command {
 	cmd := listCommand("List the streams in the namespace", func(cmd *cobra.Command, _ []string) error {
 		c := a.newAdminClient(cmd, readAccess)
-		all, err := a.listStreams(cmd.Context(), c)
+		all, err := fetchAllPages[api.Stream](cmd.Context(), c, a.streamsPath(), url.Values{})
 		if err != nil {
-			return err
+			return explainRejection(err, "cannot list streams", "stream", "")
 		}
 		emptyMessage := fmt.Sprintf("No streams in namespace %s of tenant %s at %s. "+
 			"Create one: `felix stream create orders --shards 8`", a.namespace, a.tenant, c.brokerAddr)

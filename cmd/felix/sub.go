@@ -6,8 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"os"
 	"strconv"
+	"strings"
 	"sync"
 	"time"
 
@@ -160,7 +162,7 @@ func (a *app) subscribe(cmd *cobra.Command, o subOptions) error {
 	defer sub.Close()
 
 	err = a.runWithBufferedOutput(ctx, func(ctx context.Context, out *autoFlushWriter) error {
-		err := a.printRecords(ctx, sub, o, out)
+		err := a.printRecords(ctx, sub.All(ctx), o, out)
 		if err != nil || o.name == "" || ctx.Err() != nil {
 			return err // after an interruption, the last record may not have been printed
 		}
@@ -270,8 +272,25 @@ func (o subOptions) openSubscription(
 	}
 }
 
-// scheduleWaitingNotice returns a timer that tells an interactive user that source has sent no record yet.
+// describeGap describes records that the subscriber has missed.
+func (o subOptions) describeGap(gap *client.GapError) string {
+	switch {
+	case isPattern(o.stream): // the error names the stream
+		return strings.TrimPrefix(gap.Error(), "client: subscribe ")
+	case gap.LostLog():
+		return fmt.Sprintf("the broker has lost the log of shard %d from offset %d on; continuing at %d",
+			gap.Shard, gap.From, gap.To)
+	}
+	return fmt.Sprintf("missed %s of shard %d, offsets %d to %d",
+		pluralize(int(gap.To-gap.From), "record"), gap.Shard, gap.From, gap.To-1)
+}
+
+// scheduleWaitingNotice returns a timer that tells an interactive user that no record has arrived yet. source is a
+// stream or a pattern.
 func (a *app) scheduleWaitingNotice(source string) *time.Timer {
+	if isPattern(source) {
+		source = "streams that match " + source
+	}
 	return time.AfterFunc(waitingForRecordsNoticeDelay, func() {
 		if a.interactive {
 			fmt.Fprintf(a.stderr, "felix: waiting for records of %s at %s; press Ctrl-C to stop\n",
@@ -282,21 +301,17 @@ func (a *app) scheduleWaitingNotice(source string) *time.Timer {
 
 // printRecords prints records until --count is reached, every shard has reached its end offset
 // (with --until-end), or the subscription ends.
-func (a *app) printRecords(ctx context.Context, sub *client.Subscription, o subOptions, out *autoFlushWriter) error {
+func (a *app) printRecords(
+	ctx context.Context, records iter.Seq2[client.Msg, error], o subOptions, out *autoFlushWriter,
+) error {
 	waitingNotice := a.scheduleWaitingNotice(o.stream)
 	defer waitingNotice.Stop()
 	printed := 0
 	asJSON := newJSONEncoder(out)
 	var line []byte // reused
-	for m, err := range sub.All(ctx) {
+	for m, err := range records {
 		if gap, ok := errors.AsType[*client.GapError](err); ok {
-			if gap.LostLog() {
-				fmt.Fprintf(a.stderr, "felix: the broker has lost the log of shard %d from offset %d on; continuing at %d\n",
-					gap.Shard, gap.From, gap.To)
-			} else {
-				fmt.Fprintf(a.stderr, "felix: missed %s of shard %d, offsets %d to %d\n",
-					pluralize(int(gap.To-gap.From), "record"), gap.Shard, gap.From, gap.To-1)
-			}
+			fmt.Fprintln(a.stderr, "felix:", o.describeGap(gap))
 			continue
 		}
 		if ctx.Err() != nil {

@@ -39,7 +39,7 @@ func (a *app) subscribeToPattern(cmd *cobra.Command, o subOptions) error {
 	if err == nil {
 		defer sub.Close()
 		err = a.runWithBufferedOutput(ctx, func(ctx context.Context, out *autoFlushWriter) error {
-			return a.printPatternRecords(ctx, sub, o, out)
+			return a.printRecords(ctx, sub.All(ctx), o, out)
 		})
 	}
 	if errors.Is(err, client.ErrTooManyShards) {
@@ -50,39 +50,4 @@ func (a *app) subscribeToPattern(cmd *cobra.Command, o subOptions) error {
 		}
 	}
 	return err
-}
-
-// printPatternRecords prints records until --count is reached or the subscription ends.
-func (a *app) printPatternRecords(
-	ctx context.Context, sub *client.PatternSubscription, o subOptions, out *autoFlushWriter,
-) error {
-	waitingNotice := a.scheduleWaitingNotice("streams that match " + o.stream)
-	defer waitingNotice.Stop()
-	printed := 0
-	asJSON := newJSONEncoder(out)
-	for m, err := range sub.All(ctx) {
-		if gap, ok := errors.AsType[*client.GapError](err); ok {
-			fmt.Fprintf(a.stderr, "felix: %s\n", strings.TrimPrefix(gap.Error(), "client: subscribe "))
-			continue
-		}
-		if ctx.Err() != nil {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-		if a.outputFormat == "json" {
-			err = asJSON.Encode(newReceivedRecord(&m))
-		} else {
-			_, err = fmt.Fprintf(out, "%s\n", m.Data)
-		}
-		if printed == 0 {
-			waitingNotice.Stop()
-		}
-		printed++
-		if err != nil || printed == o.maxRecords {
-			return err
-		}
-	}
-	return nil
 }

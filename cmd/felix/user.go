@@ -6,10 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"net/url"
 	"os"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -113,9 +115,7 @@ func readSaltedCredentials(cmd *cobra.Command, request *api.UserRequest) error {
 		}
 		byMechanism[credential.Mechanism] = credential
 	}
-	for _, credential := range byMechanism {
-		request.Credentials = append(request.Credentials, credential)
-	}
+	request.Credentials = slices.Collect(maps.Values(byMechanism))
 	if len(request.Credentials) == 0 {
 		return errors.New("standard input has no credential")
 	}
