@@ -166,8 +166,7 @@ broker/api:            broker/rbac broker/health
 ~kafka/groups:                   core/pace core/compat wal/record netio/flow ~base/model ~base/txn ~base/errcode
                                  ~base/quota ~shard/route ~shard ~shard/inspect ~cache/cachestate ~cache ~catalog
                                  ~catalog/tableset ~kafka/groups/classic ~kafka/groups/consumer ~kafka/groups/share
-~kafka/sharequeue:               core/pace core wal/record ~base/model ~base/quota ~shard ~shard/inspect
-                                 ~queue/queuestate ~queue ~service
+~kafka/sharequeue:               core/pace core wal/record ~base/model ~base/quota ~shard ~queue ~service
 ~kafka:                          core/poison core/pace core/compat core wal/record wal netio/kafkabatch netio/flow netio
                                  fanout broker/rbac broker/kafkaacl broker/health ~base/model ~base/txn ~base/txnindex
                                  ~base/fair ~base/quota ~shard/dedup ~shard/route ~shard/logread ~shard ~shard/inspect
@@ -219,7 +218,7 @@ perf/load:             affinity/platform affinity client broker/api broker
 perf/txncheck:         core/pace netio/sockets client
 cmd/internal/clidoc:
 cmd/internal/contexts: affinity/platform broker
-cmd/internal/settings: broker/unstable broker
+cmd/internal/settings: broker/rbac broker/unstable broker
 cmd/internal/version:  core/compat broker
 cmd/felixd:            core/compat affinity core/pace broker/api broker cmd/internal/settings
                        broker/health broker/unstable cmd/internal/contexts cmd/internal/version

@@ -68,7 +68,7 @@ const maxMethods = 70
 // with its methods into a type of its own.
 var largeTypes = map[string]int{
 	"broker/internal/queue/queuestate.Group": 81,
-	"broker/internal/service.Session":        74,
+	"broker/internal/service.Session":        72,
 	"broker/internal/shard/changelog.Log":    82,
 	"client.Group":                           86,
 	"wal.Lane":                               110,

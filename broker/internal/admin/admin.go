@@ -353,7 +353,7 @@ func (s *Server) registerRoutes() {
 	s.registerRoute("GET"+named, s.withNamedHandler((*namedHandler).listSubscriptions))
 	s.registerRoute("GET"+named+"/{name}", s.withNamedHandler((*namedHandler).describeSubscription))
 	s.registerRoute("DELETE"+named+"/{name}",
-		s.withAudit("delete_subscription", s.withNamedHandler((*namedHandler).deleteSubscription)))
+		s.withAudit("delete_subscription", s.withNamedHandler((*namedHandler).remove)))
 	s.registerRoute("POST"+named+"/{name}/reset",
 		s.withAudit("reset_subscription", s.withNamedHandler((*namedHandler).resetSubscription)))
 	s.registerRoute("GET"+stream+"/groups", s.withAnyGroupHandler((*groupHandler).list))
@@ -366,9 +366,9 @@ func (s *Server) registerRoutes() {
 	s.registerRoute("GET"+namespace+"/kafka-groups/{group}", s.getKafkaGroup)
 	s.registerRoute("GET"+group+"/dead-letters", s.withPayloadSlot(s.withGroupHandler((*groupHandler).listDeadLetters)))
 	s.registerRoute("POST"+group+"/dead-letters/redrive",
-		s.withAudit("redrive", s.withGroupHandler(redriveOrDiscardHandler(queue.Redrive))))
+		s.withAudit("redrive", s.withGroupHandler(clearDeadLettersHandler(queue.Redrive))))
 	s.registerRoute("POST"+group+"/dead-letters/discard",
-		s.withAudit("discard", s.withGroupHandler(redriveOrDiscardHandler(queue.DiscardDeadLetter))))
+		s.withAudit("discard", s.withGroupHandler(clearDeadLettersHandler(queue.DiscardDeadLetter))))
 	s.registerRoute("GET"+namespace+"/caches", s.listCaches)
 	s.registerRoute("POST"+namespace+"/caches", s.createCache)
 	const cache = namespace + "/caches/{cache}"

@@ -18,10 +18,12 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/queue/queuestate"
+	"felix/broker/internal/service"
+	"felix/wal/record"
 )
 
-// This file lists dead letters. Their payloads are never truncated, and JSON can make a payload
-// much larger, so a page is encoded while it is sent.
+// This file lists, redrives and discards dead letters. Their payloads are never truncated, and JSON can make a
+// payload much larger, so a page is encoded while it is sent.
 
 const (
 	// maxDeadLetterPageBytes limits the total size of the payloads and keys in a page of dead letters.
@@ -33,29 +35,69 @@ const (
 
 // A storedDeadLetter is an item of a page before it is encoded.
 type storedDeadLetter struct {
-	queuestate.DeadLetter
-	shard     uint32
+	service.DeadLetter
 	record    *queuestate.DeadRecord // nil if the record cannot be read
 	readError string                 // the reason why record is nil
 }
 
+// clearDeadLettersHandler returns a handler that redrives or discards, depending on op, one dead letter or all dead
+// letters.
+func clearDeadLettersHandler(op queue.AdminOp) func(c *groupHandler) error {
+	return func(c *groupHandler) error {
+		var body api.DeadLetterRequest
+		if !readBody(c.w, c.r, &body) {
+			return nil
+		}
+		letters, err := c.requestedDeadLetters(&body)
+		if err == nil && (len(letters) == 0 || !body.All) {
+			err = c.checkExists()
+		}
+		if err != nil {
+			return err
+		}
+		found, err := c.admin().ClearDeadLetters(c.r.Context(), op, letters)
+		switch {
+		case err != nil:
+			return err
+		case found == 0 && !body.All:
+			return invalidf("shard %d has no dead letter at offset %d; list them first",
+				letters[0].Shard, *body.Offset)
+		}
+		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{AffectedCount: len(letters)})
+		return nil
+	}
+}
+
+// requestedDeadLetters returns the dead letters that a request names. A dead letter with a given offset may not exist.
+func (c *groupHandler) requestedDeadLetters(body *api.DeadLetterRequest) ([]service.DeadLetter, error) {
+	shards, err := c.selectShards(body.Shard)
+	switch {
+	case body.All == (body.Offset != nil):
+		return nil, invalidf("specify either the offset and shard of one dead letter, or all: true")
+	case err != nil:
+		return nil, err
+	case body.All:
+		return c.admin().DeadLetters(c.r.Context(), shards...)
+	}
+	letter := queuestate.DeadLetter{Offset: record.Offset(*body.Offset)}
+	return []service.DeadLetter{{DeadLetter: letter, Shard: shards[0].Index()}}, nil
+}
+
 // listDeadLetters lists the dead letters of a group, sorted by shard and offset.
-func (c *groupHandler) listDeadLetters() {
+func (c *groupHandler) listDeadLetters() error {
 	if err := c.service.AdmitRead(c.stream.Config.Tenant); err != nil {
-		writeFailure(c.w, err)
-		return
+		return err
 	}
-	responses, ok := c.fetchDeadLetters()
-	if !ok {
-		return
-	}
-	letters, more, err := selectDeadLetters(responses, c.r.FormValue("cursor"))
+	all, err := c.admin().DeadLetters(c.r.Context(), c.stream.Shards()...)
 	if err != nil {
-		c.rejectInvalid("%v", err)
-		return
+		return err
 	}
-	if len(letters) == 0 && !c.requireGroup() {
-		return
+	letters, more, err := selectDeadLetters(all, c.r.FormValue("cursor"))
+	if err == nil && len(letters) == 0 {
+		err = c.checkExists()
+	}
+	if err != nil {
+		return err
 	}
 	var count, pageBytes int
 	err = c.readLimiter.run(c.r, func(ctx context.Context) error {
@@ -66,37 +108,35 @@ func (c *groupHandler) listDeadLetters() {
 		return nil
 	})
 	if err != nil {
-		writeFailure(c.w, err)
-		return
+		return err
 	}
 	nextCursor := ""
 	if more || count < len(letters) {
-		nextCursor = fmt.Sprintf("%d/%d", letters[count-1].shard, letters[count-1].Offset)
+		nextCursor = fmt.Sprintf("%d/%d", letters[count-1].Shard, letters[count-1].Offset)
 	}
 	release := guardOf(c.w).holdUnread(pageBytes)
 	defer release()
 	writeDeadLetters(c.w, letters[:count], nextCursor)
+	return nil
 }
 
 // selectDeadLetters returns up to catalog.DefaultPageSize dead letters that follow the cursor, without
 // their records, and whether more follow.
-func selectDeadLetters(responses []*queue.Admin, cursor string) (page []storedDeadLetter, more bool, err error) {
+func selectDeadLetters(all []service.DeadLetter, cursor string) (page []storedDeadLetter, more bool, err error) {
 	afterShard, afterOffset, _ := strings.Cut(cursor, "/")
 	first, err1 := strconv.Atoi(afterShard)
 	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
 	if cursor != "" && (err1 != nil || err2 != nil) {
-		return nil, false, fmt.Errorf("cursor is %q; use the next_cursor of the previous page", cursor)
+		return nil, false, invalidf("cursor is %q; use the next_cursor of the previous page", cursor)
 	}
-	for i, r := range responses {
-		for _, letter := range r.DeadLetters {
-			if cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
-				continue
-			}
-			if len(page) == catalog.DefaultPageSize {
-				return page, true, nil
-			}
-			page = append(page, storedDeadLetter{DeadLetter: letter, shard: uint32(i)})
+	for _, letter := range all {
+		if i := int(letter.Shard); cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
+			continue
 		}
+		if len(page) == catalog.DefaultPageSize {
+			return page, true, nil
+		}
+		page = append(page, storedDeadLetter{DeadLetter: letter})
 	}
 	return page, false, nil
 }
@@ -107,7 +147,7 @@ func selectDeadLetters(responses []*queue.Admin, cursor string) (page []storedDe
 func (c *groupHandler) readDeadLetters(ctx context.Context, letters []storedDeadLetter) (count, pageBytes int) {
 	for i := range letters {
 		letter, size := &letters[i], 0
-		d, err := queue.ReadDeadLetterOffCore(ctx, c.stream.Shards()[letter.shard], letter.DeadLetter)
+		d, err := queue.ReadDeadLetterOffCore(ctx, c.stream.Shards()[letter.Shard], letter.DeadLetter.DeadLetter)
 		if err != nil && ctx.Err() != nil {
 			return i, pageBytes
 		}
@@ -162,7 +202,7 @@ func (e *partEncoder) encode(value any) []byte {
 }
 
 func (e *partEncoder) writeDeadLetter(letter *storedDeadLetter) {
-	item, d := api.DeadLetter{Shard: letter.shard, Offset: uint64(letter.Offset)}, letter.record
+	item, d := api.DeadLetter{Shard: letter.Shard, Offset: uint64(letter.Offset)}, letter.record
 	if d == nil {
 		item.ReadError = letter.readError
 		e.Write(e.encode(item))

@@ -1,14 +1,11 @@
 package admin
 
 import (
-	"errors"
 	"fmt"
 	"time"
 
 	"felix/broker/api"
 	"felix/broker/internal/queue/queuestate"
-	"felix/broker/internal/service"
-	"felix/wal/record"
 )
 
 // addGroupSettings gives g the settings that one of its shards has, unless an earlier shard had settings.
@@ -83,31 +80,4 @@ func patchGroupConfig(config *queuestate.Config, body *api.GroupRequest) error {
 		config.RetryDelays = append(config.RetryDelays, delay)
 	}
 	return nil
-}
-
-// configure applies the settings that are present in the request and keeps all other settings. It creates
-// a missing group at the requested position.
-func (c *groupHandler) configure(body *api.GroupRequest) (created, ok bool) {
-	if err := patchGroupConfig(new(queuestate.Config), body); err != nil {
-		c.rejectInvalid("%v", err)
-		return false, false
-	}
-	shards, starts, ok := c.resolveStarts(body)
-	if !ok {
-		return false, false
-	}
-	change := service.GroupChange{
-		Group: c.group, Starts: make(map[uint32]record.Start),
-		Update: func(config *queuestate.Config) { _ = patchGroupConfig(config, body) }, // parsed above
-	}
-	for i, sh := range shards {
-		change.Starts[sh.Index()] = starts[i]
-	}
-	created, err := c.service.ConfigureGroup(c.r.Context(), c.stream, change)
-	if partial, ok := errors.AsType[*service.PartialError](err); ok {
-		writePartialFailure(c.w, partial.Progress, partial.Cause.Error())
-	} else if failure, ok := errors.AsType[*service.Error](err); ok {
-		c.failInShard(failure)
-	}
-	return created, err == nil
 }

@@ -6,18 +6,19 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"slices"
 	"strings"
+	"time"
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/queue"
+	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
+	"felix/broker/rbac"
 	"felix/wal/record"
 )
 
@@ -25,47 +26,44 @@ import (
 // "2h".
 var zeroUnitTrimmer = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 
-// A groupHandler serves one request about the consumer groups of a stream. A method that reports
-// failure has already written the error response.
+// A groupHandler serves one request about the consumer groups of a stream. Its methods write only successful
+// responses, and return the other results as errors.
 type groupHandler struct {
-	catalog        *catalog.Catalog
-	service        *service.Service
-	health         Health
-	kafkaGroups    *groups.Coordinator
-	readLimiter    *readLimiter
-	w              http.ResponseWriter
-	r              *http.Request // its context expires after shardRequestTimeout
-	stream         *shard.Stream
-	group          string // name of the group; empty if the request names none
-	appliedSummary string // describes the changes applied so far, for error messages
+	catalog     *catalog.Catalog
+	service     *service.Service
+	health      Health
+	kafkaGroups *groups.Coordinator
+	readLimiter *readLimiter
+	w           http.ResponseWriter
+	r           *http.Request // its context expires after shardRequestTimeout
+	stream      *shard.Stream
+	group       string // name of the group; empty if the request names none
 }
 
 // withGroupHandler returns a handler that looks up the stream in the path and calls serve. It rejects
 // Kafka groups, and in-memory streams, which cannot have native consumer groups.
-func (s *Server) withGroupHandler(serve func(c *groupHandler)) http.HandlerFunc {
-	return s.withAnyGroupHandler(func(c *groupHandler) {
-		if c.requireNativeGroup() {
-			serve(c)
+func (s *Server) withGroupHandler(serve func(c *groupHandler) error) http.HandlerFunc {
+	return s.withAnyGroupHandler(func(c *groupHandler) error {
+		if err := c.checkNativeGroup(); err != nil {
+			return err
 		}
+		return serve(c)
 	})
 }
 
-// requireNativeGroup reports whether the stream can have native groups, and c.group is empty or a valid name of
-// such a group. If not, it responds with an error.
-func (c *groupHandler) requireNativeGroup() bool {
+// checkNativeGroup returns an error unless the stream can have native groups, and c.group is empty or a valid name of
+// such a group.
+func (c *groupHandler) checkNativeGroup() error {
 	if isKafkaGroup(c.group) {
-		rejectKafkaGroup(c.w, c.r, c.group)
-		return false
+		return kafkaGroupError(c.r, c.group)
 	}
 	if !c.stream.Config.Durable {
-		writeFailure(c.w, c.newInMemoryError())
-		return false
+		return c.newInMemoryError()
 	}
 	if err := record.CheckName("group", c.group); err != nil && c.group != "" {
-		c.rejectInvalid("%v", err)
-		return false
+		return invalidf("%v", err)
 	}
-	return true
+	return nil
 }
 
 func (c *groupHandler) newInMemoryError() error {
@@ -74,7 +72,7 @@ func (c *groupHandler) newInMemoryError() error {
 }
 
 // withAnyGroupHandler is like withGroupHandler, but accepts every stream and group name.
-func (s *Server) withAnyGroupHandler(serve func(c *groupHandler)) http.HandlerFunc {
+func (s *Server) withAnyGroupHandler(serve func(c *groupHandler) error) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		stream, err := s.findStream(r)
 		if err != nil {
@@ -83,136 +81,60 @@ func (s *Server) withAnyGroupHandler(serve func(c *groupHandler)) http.HandlerFu
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 		defer cancel()
-		serve(&groupHandler{
+		c := &groupHandler{
 			catalog: s.config.Catalog, kafkaGroups: s.config.KafkaGroups,
 			service: s.config.Service, health: s.config.Health, readLimiter: s.scanLimiter, w: w, r: r.WithContext(ctx),
 			stream: stream, group: r.PathValue("group"),
-		})
-	}
-}
-
-func (c *groupHandler) rejectInvalid(format string, args ...any) {
-	writeInvalid(c.w, format, args...)
-}
-
-// sendToShards sends request(i) to shards[i], for all shards concurrently, and waits for the
-// responses. It fails if any shard fails.
-func (c *groupHandler) sendToShards(shards []*shard.Shard, request func(i int) queue.Admin) (
-	responses []*queue.Admin, ok bool,
-) {
-	for i := range shards {
-		r := request(i)
-		r.Group = c.group
-		responses = append(responses, &r)
-	}
-	if len(responses) == 0 {
-		return nil, true
-	}
-	changes := !responses[0].Op.IsQuery()
-	if err := c.service.DoGroups(c.r.Context(), shards, responses); err != nil {
-		if changes {
-			c.appendToSummary("the change may have been applied to some shards")
 		}
-		c.fail(err)
-		return nil, false
-	}
-	if changes {
-		c.summarizeOutcomes(responses)
-	}
-	for i, r := range responses {
-		var failure *service.Error
-		if !errors.As(service.GroupError(shards[i], r.Group, &r.Status), &failure) {
-			continue
-		}
-		c.failInShard(failure)
-		return nil, false
-	}
-	return responses, true
-}
-
-// failInShard sends the error response for a request that a shard has rejected.
-func (c *groupHandler) failInShard(failure *service.Error) {
-	message := failure.Message
-	if c.appliedSummary != "" {
-		writePartialFailure(c.w, c.appliedSummary, message)
-		return
-	}
-	switch failure.Kind {
-	case service.KindNotFound, service.KindGroupDeleted:
-		writeError(c.w, http.StatusNotFound, api.CodeNotFound, message)
-	case service.KindInvalid:
-		writeError(c.w, http.StatusBadRequest, api.CodeInvalidRequest, message)
-	case service.KindLimitExceeded:
-		writeError(c.w, http.StatusConflict, api.CodeLimitExceeded, message)
-	default:
-		writeError(c.w, http.StatusServiceUnavailable, api.CodeBusy, message)
-	}
-}
-
-// summarizeOutcomes counts the per-shard requests that took effect or have an unknown outcome, and
-// appends the counts to c.appliedSummary.
-func (c *groupHandler) summarizeOutcomes(requests []*queue.Admin) {
-	applied, unknown := 0, 0
-	for _, r := range requests {
-		switch r.Outcome {
-		case model.Succeeded:
-			if r.Applied || r.Op != queue.Seek && r.Op != queue.Delete {
-				applied++
-			}
-		case model.OutcomeUnknown, model.LeaderLost:
-			unknown++
+		if err := serve(c); err != nil {
+			c.fail(err)
 		}
 	}
-	change := groupOpResultPhrases[requests[0].Op]
-	if applied > 0 {
-		c.appendToSummary(fmt.Sprintf("%d of %d %s", applied, len(requests), change))
-	}
-	if unknown > 0 {
-		c.appendToSummary(fmt.Sprintf("possibly %d of %d %s", unknown, len(requests), change))
-	}
 }
 
-// groupOpResultPhrases describes the effect of each consumer group operation. The error message for
-// a partial failure uses it after a count, as in "2 of 4 shards have the new position".
-var groupOpResultPhrases = map[queue.AdminOp]string{
-	queue.Seek:              "shards have the new position",
-	queue.Delete:            "shards have deleted the group",
-	queue.Redrive:           "dead letters were redriven",
-	queue.DiscardDeadLetter: "dead letters were discarded",
-}
-
-func (c *groupHandler) appendToSummary(text string) {
-	if c.appliedSummary != "" {
-		c.appliedSummary += "; "
-	}
-	c.appliedSummary += text
-}
-
-// fail sends an error response for err. If some changes have already been applied, the response
-// also describes them.
+// fail sends the error response for err.
 func (c *groupHandler) fail(err error) {
-	if c.appliedSummary == "" {
+	rejection, isRejection := errors.AsType[*service.Error](err)
+	switch {
+	case errors.Is(err, groups.ErrNotFound):
+		writeFailure(c.w, c.newNotFoundError())
+	case errors.Is(err, groups.ErrNotEmpty):
+		writeFailure(c.w, fmt.Errorf("%w: group %q has active members, which would overwrite the new offsets; stop all "+
+			"its consumers, wait until its state is Empty, and try again", rbac.ErrConflict, c.group))
+	case errors.Is(err, groups.ErrMoved):
+		writeFailure(c.w, fmt.Errorf("%w: group %q has moved since the preview; stop its consumers and preview the "+
+			"reset again", rbac.ErrConflict, c.group))
+	case errors.Is(err, groups.ErrQuotaReached), isRejection && rejection.Kind == service.KindLimitExceeded:
+		writeError(c.w, http.StatusConflict, api.CodeLimitExceeded, err.Error())
+	case errors.Is(err, groups.ErrWriteRate):
+		writeError(c.w, http.StatusTooManyRequests, api.CodeQuotaReached, err.Error())
+	case !isRejection, rejection.Kind == service.KindInvalid, rejection.Kind == service.KindQuotaExceeded:
 		writeFailure(c.w, err)
-		return
+	case rejection.Kind == service.KindNotFound, rejection.Kind == service.KindGroupDeleted:
+		writeError(c.w, http.StatusNotFound, api.CodeNotFound, rejection.Message)
+	default: // No shard has changed, so the request may be repeated.
+		writeError(c.w, http.StatusServiceUnavailable, api.CodeBusy, rejection.Message)
 	}
-	writePartialFailure(c.w, c.appliedSummary, err.Error())
 }
 
-// writePartialFailure sends the error response for a request that was applied only in part. The
-// argument progress describes the applied changes, and cause describes the failure.
-func writePartialFailure(w http.ResponseWriter, progress, cause string) {
-	writeError(w, http.StatusServiceUnavailable, api.CodeIncomplete, progress+"; then: "+cause)
+func (c *groupHandler) newNotFoundError() error {
+	noun := "group"
+	name, isSubscription := strings.CutPrefix(c.group, record.SubscriptionPrefix)
+	if isSubscription {
+		noun = "subscription"
+	}
+	return fmt.Errorf("%s %w: %q of stream %q", noun, catalog.ErrNotFound, name, c.stream.Config.Name)
 }
 
-// findGroup returns a slice that contains the requested group, or is empty if the group does not
-// exist.
-func (c *groupHandler) findGroup() (items []api.Group, ok bool) {
-	items, _, err := c.readPage(queue.Selection{Name: c.group, Limit: 1})
-	if err != nil {
-		c.fail(err)
-		return nil, false
+func (c *groupHandler) admin() service.GroupAdmin { return c.service.Group(c.stream, c.group) }
+
+// checkExists returns an error unless a shard has the native group.
+func (c *groupHandler) checkExists() error {
+	_, exists, err := c.admin().Describe(c.r.Context())
+	if err == nil && !exists {
+		return c.newNotFoundError()
 	}
-	return items, true
+	return err
 }
 
 // readPage returns the selected groups, sorted by name, and the cursor of the next page.
@@ -257,10 +179,15 @@ func addGroupShard(ctx context.Context, g *api.Group, shard *shard.Shard, i *que
 	g.DeadLetters += records.DeadLetters
 	g.DeadLetterBytes += records.DeadLetterBytes
 	g.LostRecords += records.LostRecords
-	if at := records.OldestUnprocessedTime; !at.IsZero() &&
-		(g.OldestUnprocessedTime.IsZero() || at.Before(g.OldestUnprocessedTime)) {
-		g.OldestUnprocessedTime = at
+	g.OldestUnprocessedTime = earlierTime(g.OldestUnprocessedTime, records.OldestUnprocessedTime)
+}
+
+// earlierTime returns the earlier of two times, and ignores a time that is zero.
+func earlierTime(a, b time.Time) time.Time {
+	if a.IsZero() || !b.IsZero() && b.Before(a) {
+		return b
 	}
+	return a
 }
 
 func (c *groupHandler) streamName() health.StreamName {
@@ -277,7 +204,7 @@ func (c *groupHandler) countMembers(items []api.Group) {
 	}
 }
 
-func (c *groupHandler) list() {
+func (c *groupHandler) list() error {
 	writeList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
 		selection := queue.Selection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPageSize)}
 		if !c.stream.Config.Durable {
@@ -297,210 +224,111 @@ func (c *groupHandler) list() {
 		g.Shards = nil
 		return g
 	})
+	return nil
 }
 
-// writeGroup responds with the current state of the group.
-func (c *groupHandler) writeGroup(status int) {
-	items, ok := c.findGroup()
-	switch {
-	case !ok:
-	case len(items) == 0:
-		c.writeNotFound()
-	default:
-		c.countMembers(items)
-		writeJSON(c.w, status, items[0])
+// writeGroup responds with the current state of the native group.
+func (c *groupHandler) writeGroup(status int) error {
+	items, _, err := c.readPage(queue.Selection{Name: c.group, Limit: 1})
+	if err != nil || len(items) == 0 {
+		return cmp.Or(err, c.newNotFoundError())
 	}
+	c.countMembers(items)
+	writeJSON(c.w, status, items[0])
+	return nil
 }
 
-func (c *groupHandler) describe() {
+func (c *groupHandler) describe() error {
 	if isKafkaGroup(c.group) {
-		c.describeKafkaGroup()
-	} else if c.requireNativeGroup() {
-		c.writeGroup(http.StatusOK)
+		return c.describeKafkaGroup()
 	}
-}
-
-func (c *groupHandler) writeNotFound() {
-	writeFailure(c.w, fmt.Errorf("group %w: %q of stream %q", catalog.ErrNotFound, c.group, c.stream.Config.Name))
-}
-
-// requireGroup reports whether the group exists in any shard. If not, it responds with an error.
-func (c *groupHandler) requireGroup() bool {
-	items, ok := c.findGroup()
-	if ok && len(items) == 0 {
-		c.writeNotFound()
-		return false
+	if err := c.checkNativeGroup(); err != nil {
+		return err
 	}
-	return ok
+	return c.writeGroup(http.StatusOK)
 }
 
-// create creates a group. If the group already exists, create changes its settings but not its
-// position.
-func (c *groupHandler) create() {
+// create creates a group. If the group already exists, create changes the settings that the request has, but not the
+// group's position.
+func (c *groupHandler) create() error {
 	body := api.GroupRequest{Start: "earliest"}
 	if !readBody(c.w, c.r, &body) {
-		return
+		return nil
 	}
 	if isKafkaGroup(body.Group) {
-		rejectKafkaGroup(c.w, c.r, body.Group)
-		return
+		return kafkaGroupError(c.r, body.Group)
 	}
-	if err := record.CheckName("group", body.Group); err != nil {
-		c.rejectInvalid("%v", err)
-		return
+	if err := cmp.Or(record.CheckName("group", body.Group), patchGroupConfig(new(queuestate.Config), &body)); err != nil {
+		return invalidf("%v", err)
 	}
 	c.group = body.Group
-	var moved, ok bool
-	if hasGroupSettings(&body) {
-		moved, ok = c.configure(&body)
-	} else {
-		moved, ok = c.seek(&body, true)
-	}
-	if !ok {
-		return
-	}
-	status := http.StatusOK
-	if moved {
-		status = http.StatusCreated
-	}
-	c.writeGroup(status)
-}
-
-// seek moves the group to the position in the request. With onlyIfNew, it skips the shards in which
-// the group already exists. The first result reports whether any shard was changed.
-func (c *groupHandler) seek(body *api.GroupRequest, onlyIfNew bool) (moved, ok bool) {
-	shards, starts, ok := c.resolveStarts(body)
-	if !ok {
-		return false, false
-	}
-	responses, ok := c.sendToShards(shards, func(i int) queue.Admin {
-		return queue.Admin{Op: queue.Seek, Start: starts[i], OnlyIfNewGroup: onlyIfNew}
-	})
-	return slices.ContainsFunc(responses, func(r *queue.Admin) bool { return r.Applied }), ok
-}
-
-// resolveStarts returns the shards that the request selects, and the requested position in each.
-func (c *groupHandler) resolveStarts(body *api.GroupRequest) (shards []*shard.Shard, starts []record.Start, ok bool) {
-	shards = c.stream.Shards()
-	if body.Shard != nil {
-		if int(*body.Shard) >= len(shards) {
-			c.rejectInvalid("shard is %d; give a number from 0 to %d", *body.Shard, len(shards)-1)
-			return nil, nil, false
-		}
-		shards = shards[*body.Shard : *body.Shard+1]
-	}
-	start := record.Start{Kind: record.StartLatest}
-	switch {
-	case body.Offset != nil && len(shards) > 1:
-		c.rejectInvalid("offset is %d, but offsets are per shard and the stream has %d shards; specify the shard",
-			*body.Offset, len(shards))
-		return nil, nil, false
-	case body.Offset != nil:
-		start = record.Start{Kind: record.StartOffset, Offset: record.Offset(*body.Offset)}
-	case body.Time.IsZero() && body.Start == "earliest":
-		start.Kind = record.StartEarliest
-	case body.Time.IsZero() && body.Start != "latest":
-		c.rejectInvalid("start is %q; give earliest or latest, or an offset or a time instead", body.Start)
-		return nil, nil, false
-	}
-	// Resolve all times first, so that a failed lookup moves no shard.
-	starts = slices.Repeat([]record.Start{start}, len(shards))
-	if body.Time.IsZero() {
-		return shards, starts, true
-	}
-	err := forEachConcurrently(c.r.Context(), len(shards), func(i int) error {
-		first, _, err := inspect.OffsetForTime(c.r.Context(), shards[i], body.Time.UnixMicro())
-		if err != nil {
-			return fmt.Errorf("look up offset by time in shard %d: %w", shards[i].Index(), err)
-		}
-		// Without such a record, first is the end at the time of the lookup. "latest" would skip newer records.
-		starts[i] = record.Start{Kind: record.StartOffset, Offset: max(first, c.stream.FirstOffset())}
-		return nil
-	})
+	starts, err := c.resolveStarts(&body)
 	if err != nil {
-		c.fail(err)
-		return nil, nil, false
+		return err
 	}
-	return shards, starts, true
-}
-
-func (c *groupHandler) remove() {
-	responses, ok := c.sendToShards(c.stream.Shards(), func(int) queue.Admin {
-		return queue.Admin{Op: queue.Delete}
-	})
+	var created bool
+	if hasGroupSettings(&body) {
+		patch := func(config *queuestate.Config) { _ = patchGroupConfig(config, &body) } // validated above
+		created, err = c.admin().Configure(c.r.Context(), starts, patch)
+	} else {
+		created, err = c.admin().Seek(c.r.Context(), starts, true)
+	}
 	switch {
-	case !ok:
-	case slices.ContainsFunc(responses, func(r *queue.Admin) bool { return r.Applied }):
-		c.w.WriteHeader(http.StatusNoContent)
-	default:
-		c.writeNotFound()
+	case err != nil:
+		return err
+	case created:
+		return c.writeGroup(http.StatusCreated)
 	}
+	return c.writeGroup(http.StatusOK)
 }
 
-// deadLetterBatchSize is the number of dead letters that are redriven or discarded concurrently.
-const deadLetterBatchSize = 512
-
-// fetchDeadLetters returns the group's dead letters, in one response per shard.
-func (c *groupHandler) fetchDeadLetters() (responses []*queue.Admin, ok bool) {
-	return c.sendToShards(c.stream.Shards(), func(int) queue.Admin {
-		return queue.Admin{Op: queue.ListDeadLetters}
-	})
+// seek moves the native group or the subscription to the position in the request.
+func (c *groupHandler) seek(body *api.GroupRequest) error {
+	starts, err := c.resolveStarts(body)
+	if err == nil {
+		_, err = c.admin().Seek(c.r.Context(), starts, false)
+	}
+	return err
 }
 
-// redriveOrDiscardHandler returns a handler that redrives or discards, depending on op, one dead letter
-// or all dead letters.
-func redriveOrDiscardHandler(op queue.AdminOp) func(c *groupHandler) {
-	return func(c *groupHandler) {
-		var body api.DeadLetterRequest
-		if !readBody(c.w, c.r, &body) {
-			return
-		}
-		if body.All == (body.Offset != nil) {
-			c.rejectInvalid("specify either the offset and shard of one dead letter, or all: true")
-			return
-		}
-		index := int(*cmp.Or(body.Shard, new(uint32)))
-		if index >= len(c.stream.Shards()) {
-			c.rejectInvalid("shard is %d; give a number from 0 to %d", index, len(c.stream.Shards())-1)
-			return
-		}
-		var shards []*shard.Shard
-		var offsets []record.Offset
-		if body.Offset != nil {
-			shards, offsets = c.stream.Shards()[index:index+1], []record.Offset{record.Offset(*body.Offset)}
-		} else {
-			responses, ok := c.fetchDeadLetters()
-			if !ok {
-				return
-			}
-			for i, r := range responses {
-				if body.Shard != nil && i != index {
-					continue
-				}
-				for _, letter := range r.DeadLetters {
-					shards = append(shards, c.stream.Shards()[i])
-					offsets = append(offsets, letter.Offset)
-				}
-			}
-		}
-		if (len(offsets) == 0 || body.Offset != nil) && !c.requireGroup() {
-			return
-		}
-		for first := 0; first < len(offsets); first += deadLetterBatchSize {
-			batch := shards[first:min(first+deadLetterBatchSize, len(shards))]
-			responses, ok := c.sendToShards(batch, func(i int) queue.Admin {
-				return queue.Admin{Op: op, Offset: offsets[first+i]}
-			})
-			if !ok {
-				return
-			}
-			if body.Offset != nil && !responses[0].Applied {
-				c.rejectInvalid("shard %d has no dead letter at offset %d; list them first", index, *body.Offset)
-				return
-			}
-			c.appliedSummary = "" // one total replaces the counts of the batches
-			c.appendToSummary(fmt.Sprintf("%d of %d %s", first+len(batch), len(offsets), groupOpResultPhrases[op]))
-		}
-		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{AffectedCount: len(offsets)})
+// selectShards returns the shard with the given index, or all shards if the index is nil.
+func (c *groupHandler) selectShards(index *uint32) ([]*shard.Shard, error) {
+	shards := c.stream.Shards()
+	switch {
+	case index == nil:
+		return shards, nil
+	case int64(*index) >= int64(len(shards)):
+		return nil, invalidf("shard is %d; give a number from 0 to %d", *index, len(shards)-1)
 	}
+	return shards[*index : *index+1], nil
+}
+
+// resolveStarts returns the requested position in each shard that the request selects.
+func (c *groupHandler) resolveStarts(body *api.GroupRequest) (service.Starts, error) {
+	shards, err := c.selectShards(body.Shard)
+	position := service.GroupPosition{Start: record.Start{Kind: record.StartLatest}, Time: body.Time}
+	switch {
+	case err != nil:
+		return nil, err
+	case body.Offset != nil && len(shards) > 1:
+		return nil, invalidf("offset is %d, but offsets are per shard and the stream has %d shards; specify the shard",
+			*body.Offset, len(shards))
+	case body.Offset != nil:
+		position.Start = record.Start{Kind: record.StartOffset, Offset: record.Offset(*body.Offset)}
+	case body.Start == "earliest":
+		position.Start.Kind = record.StartEarliest
+	case body.Time.IsZero() && body.Start != "latest":
+		return nil, invalidf("start is %q; give earliest or latest, or an offset or a time instead", body.Start)
+	}
+	return position.Resolve(c.r.Context(), shards)
+}
+
+// remove deletes the native group or the subscription.
+func (c *groupHandler) remove() error {
+	existed, err := c.admin().Delete(c.r.Context())
+	if err != nil || !existed {
+		return cmp.Or(err, c.newNotFoundError())
+	}
+	c.w.WriteHeader(http.StatusNoContent)
+	return nil
 }

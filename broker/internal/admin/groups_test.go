@@ -174,7 +174,7 @@ func TestInterruptedGroupRequestReportsPossibleChanges(t *testing.T) {
 	}
 	for method, want := range map[string]string{
 		"GET":    "the request did not complete",
-		"DELETE": "the change may have been applied to some shards; then: ",
+		"DELETE": "0 of 2 shards have deleted the group, and possibly 1 more; then: ",
 	} {
 		conn, err := net.Dial("tcp", f.server.Addr().String())
 		if err != nil {

@@ -26,8 +26,8 @@ const maxKafkaGroupShards = 1 << 15
 
 func isKafkaGroup(name string) bool { return strings.HasPrefix(name, rbac.KafkaGroupPrefix) }
 
-// rejectKafkaGroup responds with an error that says how the request's operation is done for a Kafka group.
-func rejectKafkaGroup(w http.ResponseWriter, r *http.Request, name string) {
+// kafkaGroupError returns an error that says how the request's operation is done for a Kafka group.
+func kafkaGroupError(r *http.Request, name string) error {
 	var remedy string
 	switch {
 	case r.Method == http.MethodDelete:
@@ -37,7 +37,7 @@ func rejectKafkaGroup(w http.ResponseWriter, r *http.Request, name string) {
 	default:
 		remedy = "a Kafka client creates and configures it, for example `kafka-console-consumer.sh --group`"
 	}
-	writeInvalid(w, "%.300q is a Kafka consumer group; %s", name, remedy)
+	return invalidf("%.300q is a Kafka consumer group; %s", name, remedy)
 }
 
 // readKafkaPage is like readPage for Kafka groups. It does not set OldestUnprocessedTime.
@@ -200,15 +200,10 @@ func (c *groupHandler) estimateOldestTimes(items []api.Group) {
 }
 
 // describeKafkaGroup responds with the committed offset and the lag of a Kafka group in each shard.
-func (c *groupHandler) describeKafkaGroup() {
+func (c *groupHandler) describeKafkaGroup() error {
 	items, _, err := c.readKafkaPage(queue.Selection{Name: c.group, Limit: 1})
-	if err != nil {
-		c.fail(err)
-		return
-	}
-	if len(items) == 0 {
-		c.writeNotFound()
-		return
+	if err != nil || len(items) == 0 {
+		return cmp.Or(err, c.newNotFoundError())
 	}
 	g := &items[0]
 	for i := range g.Shards {
@@ -217,14 +212,10 @@ func (c *groupHandler) describeKafkaGroup() {
 			continue
 		}
 		from, end := record.Offset(s.Position), record.Offset(s.Tail)
-		appended := inspect.FirstAppendTime(c.r.Context(), c.stream.Shards()[s.Shard], from, end)
-		if appended.IsZero() {
-			continue // the record has just been trimmed, or is corrupt
-		}
-		s.OldestUnprocessedTime = appended
-		if g.OldestUnprocessedTime.IsZero() || s.OldestUnprocessedTime.Before(g.OldestUnprocessedTime) {
-			g.OldestUnprocessedTime = s.OldestUnprocessedTime
-		}
+		// The time is zero if the record has just been trimmed, or is corrupt.
+		s.OldestUnprocessedTime = inspect.FirstAppendTime(c.r.Context(), c.stream.Shards()[s.Shard], from, end)
+		g.OldestUnprocessedTime = earlierTime(g.OldestUnprocessedTime, s.OldestUnprocessedTime)
 	}
 	writeJSON(c.w, http.StatusOK, g)
+	return nil
 }

@@ -75,7 +75,7 @@ func TestDeadLettersOfOversizedRecordsAreListedAndRedriven(t *testing.T) {
 	f := startFixture(t, true)
 	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true}`)
-	const letters = deadLetterBatchSize + 1
+	const letters = 513 // more than the service clears in one batch
 	sh := f.publish("s", make([]string, letters)...)
 	poll := f.claim(sh, letters)
 	records, err := poll.RecordsOffCore(nil, logread.MaxPageBytes, 0)

@@ -2,10 +2,7 @@ package admin
 
 import (
 	"cmp"
-	"context"
-	"fmt"
 	"net/http"
-	"slices"
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
@@ -18,37 +15,21 @@ import (
 // A namedHandler serves one request about the named subscriptions of a stream. The embedded handler
 // addresses the group that stores the subscription's positions.
 type namedHandler struct {
-	groupHandler
+	*groupHandler
 	name string // empty if the request names no subscription
 }
 
 // withNamedHandler returns a handler that looks up the stream in the path, checks the subscription's
 // name, and calls serve.
-func (s *Server) withNamedHandler(serve func(c *namedHandler)) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		stream, err := s.findStream(r)
-		if err != nil {
-			writeFailure(w, err)
-			return
+func (s *Server) withNamedHandler(serve func(c *namedHandler) error) http.HandlerFunc {
+	return s.withAnyGroupHandler(func(c *groupHandler) error {
+		name := c.r.PathValue("name")
+		if err := service.CheckNamedSubscription(c.stream, name); err != nil && name != "" {
+			return err
 		}
-		name := r.PathValue("name")
-		if name == "" {
-			err = service.CheckStoresPositions(stream)
-		} else {
-			err = service.CheckNamedSubscription(stream, name)
-		}
-		if err != nil {
-			writeInvalid(w, "%v", err)
-			return
-		}
-		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
-		defer cancel()
-		serve(&namedHandler{name: name, groupHandler: groupHandler{
-			catalog: s.config.Catalog,
-			service: s.config.Service, w: w, r: r.WithContext(ctx), stream: stream,
-			group: record.SubscriptionPrefix + name,
-		}})
-	}
+		c.group = record.SubscriptionPrefix + name
+		return serve(&namedHandler{c, name})
+	})
 }
 
 // readSubscriptions returns the selected subscriptions, sorted by name, and the cursor of the next page.
@@ -69,19 +50,14 @@ func (c *namedHandler) readSubscriptions(selection queue.Selection) ([]api.Named
 				Shard: v.Shard, Position: uint64(v.Position), Tail: uint64(v.Tail), Lag: v.Lag(),
 			})
 			appended := inspect.FirstAppendTime(c.r.Context(), c.stream.Shards()[v.Shard], v.Position, v.Tail)
-			if appended.IsZero() {
-				continue
-			}
-			if item.OldestUnprocessedTime.IsZero() || appended.Before(item.OldestUnprocessedTime) {
-				item.OldestUnprocessedTime = appended
-			}
+			item.OldestUnprocessedTime = earlierTime(item.OldestUnprocessedTime, appended)
 		}
 		all = append(all, item)
 	}
 	return all, next, nil
 }
 
-func (c *namedHandler) listSubscriptions() {
+func (c *namedHandler) listSubscriptions() error {
 	writeList(c.w, c.r, func(p catalog.Page) ([]api.NamedSubscription, string, error) {
 		limit := cmp.Or(p.Limit, catalog.DefaultPageSize)
 		return c.readSubscriptions(queue.Selection{After: p.After, Limit: limit})
@@ -89,57 +65,31 @@ func (c *namedHandler) listSubscriptions() {
 		s.Shards = nil
 		return s
 	})
+	return nil
 }
 
-// requireSubscription returns the requested subscription. If it does not exist, it responds with an error.
-func (c *namedHandler) requireSubscription() (s api.NamedSubscription, ok bool) {
+func (c *namedHandler) describeSubscription() error {
 	found, _, err := c.readSubscriptions(queue.Selection{Name: c.name, Limit: 1})
-	switch {
-	case err != nil:
-		c.fail(err)
-	case len(found) == 0:
-		c.writeSubscriptionNotFound()
-	default:
-		return found[0], true
+	if err != nil || len(found) == 0 {
+		return cmp.Or(err, c.newNotFoundError())
 	}
-	return s, false
+	writeJSON(c.w, http.StatusOK, found[0])
+	return nil
 }
 
-func (c *namedHandler) describeSubscription() {
-	if s, ok := c.requireSubscription(); ok {
-		writeJSON(c.w, http.StatusOK, s)
-	}
-}
-
-func (c *namedHandler) writeSubscriptionNotFound() {
-	writeFailure(c.w, fmt.Errorf("subscription %w: %q of stream %q", catalog.ErrNotFound, c.name, c.stream.Config.Name))
-}
-
-func (c *namedHandler) resetSubscription() {
+func (c *namedHandler) resetSubscription() error {
 	var body api.ResetRequest
 	if !readBody(c.w, c.r, &body) {
-		return
+		return nil
 	}
 	if !body.Create {
-		if _, ok := c.requireSubscription(); !ok {
-			return
+		if err := c.checkExists(); err != nil {
+			return err
 		}
 	}
 	position := api.GroupRequest{Start: body.Start, Offset: body.Offset, Time: body.Time, Shard: body.Shard}
-	if _, ok := c.seek(&position, false); ok {
-		c.describeSubscription()
+	if err := c.seek(&position); err != nil {
+		return err
 	}
-}
-
-func (c *namedHandler) deleteSubscription() {
-	responses, ok := c.sendToShards(c.stream.Shards(), func(int) queue.Admin {
-		return service.DeletePosition(c.name)
-	})
-	switch {
-	case !ok:
-	case slices.ContainsFunc(responses, func(r *queue.Admin) bool { return r.Applied }):
-		c.w.WriteHeader(http.StatusNoContent)
-	default:
-		c.writeSubscriptionNotFound()
-	}
+	return c.describeSubscription()
 }

@@ -4,19 +4,18 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
+	"maps"
 	"math"
 	"net/http"
+	"slices"
 
 	"golang.org/x/sync/errgroup"
 
 	"felix/broker/api"
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
-	"felix/broker/internal/queue"
+	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
-	"felix/broker/rbac"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -59,43 +58,32 @@ func newGroupPosition(stream *shard.Stream, contents *wal.ShardContents) groupPo
 }
 
 // readPositions returns the group's position in each shard. It counts the members only for a Kafka group.
-func (c *groupHandler) readPositions() (positions []groupPosition, kafkaMembers int, ok bool) {
-	if !isKafkaGroup(c.group) && !c.requireNativeGroup() {
-		return nil, 0, false
+func (c *groupHandler) readPositions() (positions []groupPosition, kafkaMembers int, err error) {
+	if err := c.checkNativeGroup(); err != nil && !isKafkaGroup(c.group) {
+		return nil, 0, err
 	}
 	contents, err := inspect.StreamContents(c.r.Context(), c.stream)
 	if err != nil {
-		c.fail(err)
-		return nil, 0, false
+		return nil, 0, err
 	}
 	for i := range contents {
 		positions = append(positions, newGroupPosition(c.stream, &contents[i]))
 	}
 	if isKafkaGroup(c.group) {
 		kafkaMembers, err = c.addKafkaPositions(positions)
-	} else {
-		err = c.addNativePositions(positions)
+		return positions, kafkaMembers, err
 	}
-	if err != nil {
-		c.failReset(err)
-	}
-	return positions, kafkaMembers, err == nil
+	return positions, 0, c.addNativePositions(positions)
 }
 
 func (c *groupHandler) addNativePositions(positions []groupPosition) error {
-	selection := queue.Selection{Name: c.group, Limit: 1, Kind: queue.OnlyGroups}
-	views, _, err := queue.List(c.r.Context(), c.stream, selection)
-	if err != nil {
-		return err
+	infos, exists, err := c.admin().Describe(c.r.Context())
+	if err != nil || !exists {
+		return cmp.Or(err, c.newNotFoundError())
 	}
-	if len(views) == 0 {
-		return groups.ErrNotFound
-	}
-	for _, v := range views {
-		if int(v.Shard) < len(positions) { // the stream may have just grown
-			p := &positions[v.Shard]
-			p.current, p.reached, p.end = new(uint64(v.Position)), v.NextOffset, max(v.Tail, p.start)
-		}
+	for i := range positions { // infos is longer if the stream has just grown
+		p, info := &positions[i], &infos[i]
+		p.current, p.reached, p.end = new(uint64(info.Position)), info.NextOffset, max(info.Tail, p.start)
 	}
 	return nil
 }
@@ -123,26 +111,6 @@ func (c *groupHandler) addKafkaPositions(positions []groupPosition) (members int
 	return 0, groups.ErrNotFound
 }
 
-// failReset is like fail, but explains the errors of package groups, which both kinds of group use here.
-func (c *groupHandler) failReset(err error) {
-	switch {
-	case errors.Is(err, groups.ErrNotFound):
-		c.writeNotFound()
-	case errors.Is(err, groups.ErrNotEmpty):
-		c.fail(fmt.Errorf("%w: group %q has active members, which would overwrite the new offsets; stop all its "+
-			"consumers, wait until its state is Empty, and try again", rbac.ErrConflict, c.group))
-	case errors.Is(err, groups.ErrMoved):
-		c.fail(fmt.Errorf("%w: group %q has moved since the preview; stop its consumers and preview the reset again",
-			rbac.ErrConflict, c.group))
-	case errors.Is(err, groups.ErrQuotaReached):
-		writeError(c.w, http.StatusConflict, api.CodeLimitExceeded, err.Error())
-	case errors.Is(err, groups.ErrWriteRate):
-		writeError(c.w, http.StatusTooManyRequests, api.CodeQuotaReached, err.Error())
-	default:
-		c.fail(err)
-	}
-}
-
 // parseResetTarget converts the query parameters of a preview to a position.
 func parseResetTarget(r *http.Request) (*api.GroupRequest, error) {
 	target, index := &api.GroupRequest{Start: r.FormValue("start")}, -1
@@ -168,36 +136,35 @@ func parseResetTarget(r *http.Request) (*api.GroupRequest, error) {
 
 // planReset resolves target to an offset in each selected shard. positions is indexed by shard.
 func (c *groupHandler) planReset(target *api.GroupRequest) (
-	plan []api.ShardReset, positions []groupPosition, kafkaMembers int, ok bool,
+	plan []api.ShardReset, positions []groupPosition, kafkaMembers int, err error,
 ) {
 	// The positions are read afterwards, so that they cover these shards and offsets.
-	shards, starts, ok := c.resolveStarts(target)
-	if ok {
-		positions, kafkaMembers, ok = c.readPositions()
+	starts, err := c.resolveStarts(target)
+	if err == nil {
+		positions, kafkaMembers, err = c.readPositions()
 	}
-	if !ok {
-		return nil, nil, 0, false
+	if err != nil {
+		return nil, nil, 0, err
 	}
-	for i, s := range shards {
-		p, offset := &positions[s.Index()], starts[i].Offset
+	for _, index := range slices.Sorted(maps.Keys(starts)) {
+		p, offset := &positions[index], starts[index].Offset
 		switch {
-		case starts[i].Kind == record.StartEarliest:
+		case starts[index].Kind == record.StartEarliest:
 			offset = p.start
-		case starts[i].Kind == record.StartLatest:
+		case starts[index].Kind == record.StartLatest:
 			offset = p.end
 		case !target.Time.IsZero():
 			offset = min(max(offset, p.start), p.end)
 		case offset < p.start || offset > p.end:
-			c.rejectOffset(s.Index(), offset, p)
-			return nil, nil, 0, false
+			return nil, nil, 0, p.offsetError(index, offset)
 		}
-		plan = append(plan, api.ShardReset{Shard: s.Index(), CurrentOffset: p.current, NewOffset: uint64(offset)})
+		plan = append(plan, api.ShardReset{Shard: index, CurrentOffset: p.current, NewOffset: uint64(offset)})
 	}
-	return plan, positions, kafkaMembers, true
+	return plan, positions, kafkaMembers, nil
 }
 
-func (c *groupHandler) rejectOffset(shard uint32, offset record.Offset, p *groupPosition) {
-	c.rejectInvalid("offset %d is outside shard %d; give an offset from %d to %d", offset, shard, p.start, p.end)
+func (p *groupPosition) offsetError(shard uint32, offset record.Offset) error {
+	return invalidf("offset %d is outside shard %d; give an offset from %d to %d", offset, shard, p.start, p.end)
 }
 
 // countRecords returns the number of retained records in [from, to).
@@ -212,15 +179,14 @@ func (p *groupPosition) countRecords(ctx context.Context, s *shard.Shard, from, 
 	return inspect.CountRecords(ctx, s, from, to)
 }
 
-func (c *groupHandler) previewReset() {
+func (c *groupHandler) previewReset() error {
 	target, err := parseResetTarget(c.r)
 	if err != nil {
-		writeFailure(c.w, fmt.Errorf("%w: %w", catalog.ErrInvalid, err))
-		return
+		return invalidf("%v", err)
 	}
-	plan, positions, members, ok := c.planReset(target)
-	if !ok {
-		return
+	plan, positions, members, err := c.planReset(target)
+	if err != nil {
+		return err
 	}
 	ctx := c.r.Context()
 	preview := api.ResetPreview{
@@ -244,96 +210,99 @@ func (c *groupHandler) previewReset() {
 		preview.Members = counted[0].Members
 	}
 	writeResult(c.w, preview, err)
+	return nil
 }
 
 // reset moves the group to one position or to the offsets of a preview, and responds with the group's new state.
-func (c *groupHandler) reset() {
+func (c *groupHandler) reset() error {
 	var body api.GroupResetRequest
 	if !readBody(c.w, c.r, &body) {
-		return
+		return nil
 	}
 	target := api.GroupRequest{Start: body.Start, Offset: body.Offset, Time: body.Time, Shard: body.Shard}
-	var ok bool
+	var err error
 	switch {
 	case len(body.Shards) == 0:
-		ok = c.resetToTarget(&target)
+		err = c.resetToTarget(&target)
 	case target != api.GroupRequest{}:
-		c.rejectInvalid("shards cannot be combined with start, offset, time or shard; give only one kind of position")
+		err = invalidf("shards cannot be combined with start, offset, time or shard; give only one kind of position")
 	default:
-		ok = c.applyPreview(&body)
+		err = c.applyPreview(&body)
 	}
-	if ok {
-		c.describe()
+	if err != nil {
+		return err
 	}
+	return c.describe()
 }
 
-// resetToTarget moves the group regardless of its current position. If it fails, it responds with an error.
-func (c *groupHandler) resetToTarget(target *api.GroupRequest) bool {
+// resetToTarget moves the group regardless of its current position.
+func (c *groupHandler) resetToTarget(target *api.GroupRequest) error {
 	if isKafkaGroup(c.group) {
-		plan, positions, _, ok := c.planReset(target)
-		return ok && c.resetKafkaGroup(&api.GroupResetRequest{Shards: plan, IgnoreCurrentOffsets: true}, positions)
+		plan, positions, _, err := c.planReset(target)
+		if err != nil {
+			return err
+		}
+		return c.resetKafkaGroup(&api.GroupResetRequest{Shards: plan, IgnoreCurrentOffsets: true}, positions)
 	}
-	if !c.requireNativeGroup() || !c.requireGroup() {
-		return false
+	if err := c.checkNativeGroup(); err != nil {
+		return err
 	}
-	_, ok := c.seek(target, false)
-	return ok
+	if err := c.checkExists(); err != nil {
+		return err
+	}
+	return c.seek(target)
 }
 
-// applyPreview moves the group to the offsets in body.Shards. If it fails, it responds with an error.
-func (c *groupHandler) applyPreview(body *api.GroupResetRequest) bool {
-	positions, _, ok := c.readPositions()
-	if !ok || !c.checkReset(body.Shards, positions) {
-		return false
+// applyPreview moves the group to the offsets in body.Shards.
+func (c *groupHandler) applyPreview(body *api.GroupResetRequest) error {
+	positions, _, err := c.readPositions()
+	if err == nil {
+		err = checkResets(body.Shards, positions)
 	}
-	if isKafkaGroup(c.group) {
+	switch {
+	case err != nil:
+		return err
+	case isKafkaGroup(c.group):
 		return c.resetKafkaGroup(body, positions)
 	}
 	return c.resetNativeGroup(body, positions)
 }
 
-// checkReset reports whether the resets are valid. If not, it responds with an error.
-func (c *groupHandler) checkReset(resets []api.ShardReset, positions []groupPosition) bool {
+func checkResets(resets []api.ShardReset, positions []groupPosition) error {
 	seen := make(map[uint32]bool)
 	for _, r := range resets {
 		switch {
 		case int64(r.Shard) >= int64(len(positions)) || seen[r.Shard]:
-			c.rejectInvalid("shard is %d; give each number from 0 to %d at most once", r.Shard, len(positions)-1)
+			return invalidf("shard is %d; give each number from 0 to %d at most once", r.Shard, len(positions)-1)
 		case record.Offset(r.NewOffset) > positions[r.Shard].end:
-			c.rejectOffset(r.Shard, record.Offset(r.NewOffset), &positions[r.Shard])
+			return positions[r.Shard].offsetError(r.Shard, record.Offset(r.NewOffset))
 		case r.CurrentOffset != nil && *r.CurrentOffset > math.MaxInt64:
-			c.rejectInvalid("current_offset of shard %d is %d; give the value of a preview", r.Shard, *r.CurrentOffset)
-		default:
-			seen[r.Shard] = true
-			continue
+			return invalidf("current_offset of shard %d is %d; give the value of a preview", r.Shard, *r.CurrentOffset)
 		}
-		return false
+		seen[r.Shard] = true
 	}
-	return true
+	return nil
 }
 
-func (c *groupHandler) resetNativeGroup(body *api.GroupResetRequest, positions []groupPosition) bool {
-	var shards []*shard.Shard
+func (c *groupHandler) resetNativeGroup(body *api.GroupResetRequest, positions []groupPosition) error {
+	starts := make(service.Starts)
 	for _, r := range body.Shards {
-		current := positions[r.Shard].current
-		isUnmoved := current != nil && (*current == r.NewOffset || r.CurrentOffset != nil && *current == *r.CurrentOffset)
+		current := *positions[r.Shard].current
+		isUnmoved := current == r.NewOffset || r.CurrentOffset != nil && current == *r.CurrentOffset
 		if !isUnmoved && !body.IgnoreCurrentOffsets {
-			c.failReset(groups.ErrMoved)
-			return false
+			return groups.ErrMoved
 		}
-		shards = append(shards, c.stream.Shards()[r.Shard])
-	}
-	_, ok := c.sendToShards(shards, func(i int) queue.Admin {
-		start := record.Start{Kind: record.StartOffset, Offset: record.Offset(body.Shards[i].NewOffset)}
-		if start.Offset <= positions[body.Shards[i].Shard].start {
+		start := record.Start{Kind: record.StartOffset, Offset: record.Offset(r.NewOffset)}
+		if start.Offset <= positions[r.Shard].start {
 			start = record.Start{Kind: record.StartEarliest} // retention may be deleting that record
 		}
-		return queue.Admin{Op: queue.Seek, Start: start}
-	})
-	return ok
+		starts[r.Shard] = start
+	}
+	_, err := c.admin().Seek(c.r.Context(), starts, false)
+	return err
 }
 
-func (c *groupHandler) resetKafkaGroup(body *api.GroupResetRequest, positions []groupPosition) bool {
+func (c *groupHandler) resetKafkaGroup(body *api.GroupResetRequest, positions []groupPosition) error {
 	resets := make([]groups.OffsetReset, len(body.Shards))
 	for i, r := range body.Shards {
 		// A consumer would replace a deleted offset according to auto.offset.reset, and could skip all records.
@@ -348,11 +317,8 @@ func (c *groupHandler) resetKafkaGroup(body *api.GroupResetRequest, positions []
 		}
 	}
 	key, err := kafkaGroupKey(c.r)
-	if err == nil {
-		err = c.kafkaGroups.Reset(c.r.Context(), key, c.stream, resets)
-	}
 	if err != nil {
-		c.failReset(err)
+		return err
 	}
-	return err == nil
+	return c.kafkaGroups.Reset(c.r.Context(), key, c.stream, resets)
 }

@@ -87,13 +87,9 @@ func writeList[E, J any](
 	w http.ResponseWriter, r *http.Request, read func(catalog.Page) ([]E, string, error), toJSON func(E) J,
 ) {
 	page := catalog.Page{After: r.FormValue("cursor")}
-	if text := r.FormValue("limit"); text != "" {
-		limit, err := strconv.Atoi(text)
-		if err != nil || limit < 1 || limit > catalog.MaxPageSize {
-			writeInvalid(w, "limit is %q; give a number from 1 to %d", text, catalog.MaxPageSize)
-			return
-		}
-		page.Limit = limit
+	if err := parseIntParam(r, "limit", 1, catalog.MaxPageSize, &page.Limit); err != nil {
+		writeInvalid(w, "%v", err)
+		return
 	}
 	entries, next, err := read(page)
 	if err != nil {
@@ -105,6 +101,23 @@ func writeList[E, J any](
 		response.Items = append(response.Items, toJSON(e))
 	}
 	writeJSON(w, http.StatusOK, response)
+}
+
+// parseBoolParam returns the value of a boolean query parameter, or false if it is absent.
+func parseBoolParam(r *http.Request, name string) (bool, error) {
+	query := r.URL.Query()
+	text := query.Get(name)
+	value, err := strconv.ParseBool(text)
+	// A change with "?dry_run" and no value must not be executed.
+	if err != nil && (text != "" || r.Method != http.MethodGet && query.Has(name)) {
+		return false, invalidf("%s is %.40q; give true or false", name, text)
+	}
+	return value, nil
+}
+
+// invalidf returns an error for which writeFailure responds with invalid_request and the formatted message.
+func invalidf(format string, args ...any) error {
+	return fmt.Errorf("%w: %s", catalog.ErrInvalid, fmt.Sprintf(format, args...))
 }
 
 // writeResult responds with err if it is not nil, and otherwise with status 200 and body.
@@ -149,6 +162,8 @@ func writeFailure(w http.ResponseWriter, err error) {
 	switch {
 	case errors.As(err, &rejection):
 		writeServiceError(w, rejection)
+	case errors.As(err, new(*service.PartialError)):
+		writeError(w, http.StatusServiceUnavailable, api.CodeIncomplete, err.Error())
 	case errors.As(err, &conflict), errors.Is(err, catalog.ErrCannotMove):
 		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
 	case errors.As(err, new(*compat.FeatureError)):

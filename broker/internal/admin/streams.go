@@ -13,6 +13,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/core/pace"
@@ -164,7 +165,7 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 			// A trim that timed out or lost its leader may still take effect.
 			progress := fmt.Sprintf("%d of %d shards were trimmed, and shard %d may have been",
 				i, len(shards), shard.Index())
-			writePartialFailure(w, progress, err.Error())
+			writeFailure(w, &service.PartialError{Progress: progress, Cause: err})
 			return
 		}
 	}

@@ -24,23 +24,16 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 	} else {
 		_, err = s.config.Catalog.Namespace(q.TenantID, q.Namespace)
 	}
+	if err == nil {
+		q.Dropping, err = parseBoolParam(r, "dropping")
+	}
 	if err != nil {
 		writeFailure(w, err)
 		return
 	}
-	if text := r.FormValue("limit"); text != "" {
-		q.Limit, err = strconv.Atoi(text)
-		if err != nil || q.Limit < 1 || q.Limit > wire.MaxSubscriptionsPageSize {
-			writeInvalid(w, "limit is %q; give a number from 1 to %d", text, wire.MaxSubscriptionsPageSize)
-			return
-		}
-	}
-	if text := r.FormValue("dropping"); text != "" {
-		q.Dropping, err = strconv.ParseBool(text)
-		if err != nil {
-			writeInvalid(w, "dropping is %q; give true or false", text)
-			return
-		}
+	if err := parseIntParam(r, "limit", 1, wire.MaxSubscriptionsPageSize, &q.Limit); err != nil {
+		writeInvalid(w, "%v", err)
+		return
 	}
 	if text := r.FormValue("cursor"); text != "" {
 		q.HasAfter = parseSubscriptionCursor(text, &q.After)

@@ -30,15 +30,6 @@ func mayAccessTransaction(r *http.Request, key txn.Key, actions rbac.Action) boo
 	return callerOf(r).grants.AllowedActions(object)&actions != 0
 }
 
-// readBoolParameter parses an optional query parameter. If ok is false, it has written the error response.
-func readBoolParameter(w http.ResponseWriter, r *http.Request, name string) (value, ok bool) {
-	value, err := strconv.ParseBool(cmp.Or(r.FormValue(name), "false"))
-	if err != nil {
-		writeInvalid(w, "%s is %.100q; give true or false", name, r.FormValue(name))
-	}
-	return value, err == nil
-}
-
 // transactionCursor returns the position of d in a list. Kafka's IDs come first.
 func transactionCursor(d coordinator.Description) string {
 	if d.Key.IsNative {
@@ -48,8 +39,9 @@ func transactionCursor(d coordinator.Description) string {
 }
 
 func (s *Server) listTransactions(w http.ResponseWriter, r *http.Request) {
-	all, ok := readBoolParameter(w, r, "all")
-	if !ok {
+	all, err := parseBoolParam(r, "all")
+	if err != nil {
+		writeFailure(w, err)
 		return
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
@@ -107,8 +99,9 @@ func (s *Server) findTransaction(r *http.Request, isNative bool, actions rbac.Ac
 }
 
 func (s *Server) getTransaction(w http.ResponseWriter, r *http.Request) {
-	isNative, ok := readBoolParameter(w, r, "native")
-	if !ok {
+	isNative, err := parseBoolParam(r, "native")
+	if err != nil {
+		writeFailure(w, err)
 		return
 	}
 	d, err := s.findTransaction(r, isNative, rbac.ViewTransactionActions)

@@ -157,17 +157,22 @@ func (h *groupHandler) handle(m wire.Message) {
 	if req.rejection == nil && req.poll != nil {
 		st.conn.recordPoller(req)
 	}
-	// Audit the request instead of its outcome, which is known only on a loop that must not take locks.
 	if req.rejection == nil && st.request.requiredPermissions.Actions == rbac.GroupManage {
-		st.session.Audit(catalog.AuditEvent{
-			Tenant: st.session.Tenant,
-			Action: "request_" + m.MessageType(),
-			Object: service.PermissionObject(req.Shard.Stream(), req.Group).String(),
-			After:  wire.AppendMessage(nil, m)[wire.HeaderBytes:],
-		})
+		h.audit(m, service.PermissionObject(req.Shard.Stream(), req.Group))
 	}
 	st.pendingRequests.addRequest()
 	st.outbox.enqueue(req)
+}
+
+// audit records a request that changes the object. It does not record the outcome, which is known only on a loop that
+// must not take locks.
+func (h *groupHandler) audit(m wire.Message, object rbac.Object) {
+	h.stream.session.Audit(catalog.AuditEvent{
+		Tenant: h.stream.session.Tenant,
+		Action: "request_" + m.MessageType(),
+		Object: object.String(),
+		After:  wire.AppendMessage(nil, m)[wire.HeaderBytes:],
+	})
 }
 
 // route validates and authorizes the request, and sets req.Shard. It returns nil on success.
@@ -176,14 +181,7 @@ func (req *groupRequest) route(g *wire.GroupScope, delay time.Duration) *rejecti
 	if st.draining.Load() {
 		return errDraining
 	}
-	if err := record.CheckName("group", g.Group); err != nil {
-		return invalidRequest("%v", err)
-	}
-	to := newRouteTarget(g.Scope, nil, false, g.Shard, true)
-	sh, rejected := st.router.route(&st.request.requiredPermissions, service.GroupSubresource(g.Group), to)
-	if rejected == nil && !sh.Stream().Config.Durable {
-		rejected = nonDurableGroupRejection(g.Stream)
-	}
+	sh, rejected := st.groupHandler.resolveShard(*g, service.GroupSubresource(g.Group))
 	if rejected == nil {
 		rejected = checkVisibilityDelay(sh, g.Group, delay, 0)
 	}

@@ -2,11 +2,12 @@ package flx
 
 import (
 	"cmp"
+	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"felix/broker/internal/base/model"
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/service"
@@ -23,11 +24,14 @@ import (
 // encoding reaches maxDeadPageBytes.
 const maxDeadPageRecords, maxDeadPageBytes = 1000, 1 << 20
 
+// groupRequestTimeout limits the wait for the shards of a group. It exceeds the duration of an election.
+const groupRequestTimeout = 8 * time.Second
+
 // handleConfigure serves a group_configure request.
 func (h *groupHandler) handleConfigure(m *wire.GroupConfigure) error {
 	st := h.stream
 	// As in the REST API, the permission must cover the stream, not only the group.
-	first, rejected := h.routeBlocking(wire.GroupScope{Scope: m.Scope, Group: m.Group}, nil)
+	first, rejected := h.resolveShard(wire.GroupScope{Scope: m.Scope, Group: m.Group}, nil)
 	if rejected != nil {
 		return st.outbox.rejectWith(rejected)
 	}
@@ -40,7 +44,7 @@ func (h *groupHandler) handleConfigure(m *wire.GroupConfigure) error {
 		return st.outbox.rejectWith(invalidRequest("group %s: there are %d start positions; give at most one per shard",
 			m.Group, len(m.Starts)))
 	}
-	starts := make(map[uint32]record.Start)
+	starts := make(service.Starts)
 	for _, s := range m.Starts {
 		if err := st.session.AwaitShards(stream, s.Shard+1); err != nil {
 			return st.outbox.replyStatus(err)
@@ -50,16 +54,11 @@ func (h *groupHandler) handleConfigure(m *wire.GroupConfigure) error {
 		}
 		starts[s.Shard] = s.Start
 	}
-	st.session.Audit(catalog.AuditEvent{
-		Tenant: st.session.Tenant,
-		Action: "request_" + m.MessageType(),
-		Object: service.PermissionObject(stream, m.Group).String(),
-		After:  wire.AppendMessage(nil, m)[wire.HeaderBytes:],
-	})
-	err := st.session.ConfigureGroup(stream, service.GroupChange{
-		Group: m.Group, Starts: starts,
-		Update: func(config *queuestate.Config) { *config = groupConfigFromWire(&m.Settings) },
-	})
+	h.audit(m, service.PermissionObject(stream, m.Group))
+	ctx, cancel := context.WithTimeout(st.conn.transport.Context(), groupRequestTimeout)
+	defer cancel()
+	replace := func(config *queuestate.Config) { *config = groupConfigFromWire(&m.Settings) }
+	_, err := st.conn.server.service.Group(stream, m.Group).Configure(ctx, starts, replace)
 	if errors.As(err, new(*service.PartialError)) {
 		return st.outbox.rejectWith(&rejection{
 			code: wire.CodeShardUnavailable, retryOverride: wire.RetryOutcomeUnknown, message: err.Error(),
@@ -68,8 +67,8 @@ func (h *groupHandler) handleConfigure(m *wire.GroupConfigure) error {
 	return st.outbox.replyStatus(err)
 }
 
-// routeBlocking validates and authorizes a request, and returns its shard, which another broker may lead.
-func (h *groupHandler) routeBlocking(g wire.GroupScope, subresource service.Subresource) (*shard.Shard, *rejection) {
+// resolveShard validates and authorizes a request, and returns its shard, which another broker may lead.
+func (h *groupHandler) resolveShard(g wire.GroupScope, subresource service.Subresource) (*shard.Shard, *rejection) {
 	st := h.stream
 	if err := record.CheckName("group", g.Group); err != nil {
 		return nil, invalidRequest("%v", err)
@@ -133,7 +132,7 @@ func (h *groupHandler) handleDeadRead(m *wire.GroupDeadRead) error {
 	if rejected := st.outbox.requireDedicatedStream(m.MessageType()); rejected != nil {
 		return st.outbox.rejectWith(rejected)
 	}
-	sh, rejected := h.routeBlocking(m.GroupScope, service.GroupSubresource(m.Group))
+	sh, rejected := h.resolveShard(m.GroupScope, service.GroupSubresource(m.Group))
 	if rejected == nil {
 		sh, rejected = st.router.requireLeader(sh)
 	}
@@ -165,11 +164,13 @@ func (h *groupHandler) handleDeadRead(m *wire.GroupDeadRead) error {
 func (h *groupHandler) readDeadPage(sh *shard.Shard, m *wire.GroupDeadRead, page *wire.GroupDeadRecords) (
 	int64, *rejection,
 ) {
-	letters, err := h.stream.session.ListDeadLetters(sh, m.Group)
+	ctx, cancel := context.WithTimeout(h.stream.conn.transport.Context(), groupRequestTimeout)
+	defer cancel()
+	letters, err := h.stream.conn.server.service.Group(sh.Stream(), m.Group).DeadLetters(ctx, sh)
 	if err != nil {
 		return 0, rejectionFor(err)
 	}
-	letters = slices.DeleteFunc(letters, func(letter queuestate.DeadLetter) bool { return letter.Offset < m.From })
+	letters = slices.DeleteFunc(letters, func(letter service.DeadLetter) bool { return letter.Offset < m.From })
 	jsonBytes := 0
 	for _, letter := range letters {
 		if len(page.Records) == maxDeadPageRecords || jsonBytes >= maxDeadPageBytes {
@@ -177,7 +178,7 @@ func (h *groupHandler) readDeadPage(sh *shard.Shard, m *wire.GroupDeadRead, page
 		}
 		item := wire.GroupDeadRecord{StreamRecord: wire.StreamRecord{Offset: letter.Offset}}
 		jsonBytes += recordOverheadBytes // for the fields that a wire.StreamRecord lacks
-		dead, err := queue.ReadDeadLetterOffCore(h.stream.conn.transport.Context(), sh, letter)
+		dead, err := queue.ReadDeadLetterOffCore(h.stream.conn.transport.Context(), sh, letter.DeadLetter)
 		switch {
 		case errors.As(err, new(*wal.CorruptionError)), errors.As(err, new(*wal.TrimmedError)),
 			errors.As(err, new(*fanout.CursorError)):

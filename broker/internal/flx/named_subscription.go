@@ -5,7 +5,6 @@ import (
 	"time"
 
 	"felix/broker/internal/base/model"
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/rbac"
@@ -31,12 +30,7 @@ func (h *groupHandler) handleNamed(m *wire.NamedRequest) {
 	req.isNamed = true
 	req.rejection = req.routeNamed(m, r)
 	if req.rejection == nil && st.request.requiredPermissions.Actions == rbac.GroupManage {
-		st.session.Audit(catalog.AuditEvent{
-			Tenant: st.session.Tenant,
-			Action: "request_" + m.Type,
-			Object: service.PermissionObject(req.Shard.Stream()).String(),
-			After:  wire.AppendMessage(nil, m)[wire.HeaderBytes:],
-		})
+		h.audit(m, service.PermissionObject(req.Shard.Stream()))
 	}
 	st.pendingRequests.addRequest()
 	st.outbox.enqueue(req)

@@ -443,7 +443,7 @@ func (call *shareCall) createMissingGroups(ctx context.Context, deliveries []sha
 		err := settingsErr
 		switch {
 		case err == nil && slices.Contains(settings.Topics, stream.Config.Name):
-			err = sharequeue.Create(ctx, stream, group, a.shareGroups.shareSetup(settings.Values))
+			err = a.shareGroups.createNativeGroup(ctx, stream, group, settings.Values)
 		case err == nil, err == groups.ErrNotShareGroup:
 			return adminErrorf(codeUnknownTopicOrPartition, "share group %s does not have topic %s; join the group first",
 				group, stream.Config.Name)

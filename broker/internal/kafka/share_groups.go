@@ -11,7 +11,6 @@ import (
 
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/kafka/groups/share"
-	"felix/broker/internal/kafka/sharequeue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
@@ -118,10 +117,10 @@ func (a *shareGroupAPI) prepareShareTopics(
 		}
 		exists, err := false, error(nil)
 		if topic.WasAdded {
-			exists, err = sharequeue.Exists(ctx, stream, group)
+			exists, err = a.service.Group(stream, group).IsCreated(ctx)
 		}
 		if err == nil && !exists {
-			err = sharequeue.Create(ctx, stream, group, a.shareSetup(settings))
+			err = a.createNativeGroup(ctx, stream, group, settings)
 		}
 		switch rejection, isRejected := errors.AsType[*service.Error](err); {
 		case err == nil:

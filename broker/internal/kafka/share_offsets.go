@@ -1,6 +1,7 @@
 package kafka
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,7 +11,6 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/kafka/groups/share"
-	"felix/broker/internal/kafka/sharequeue"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -82,6 +82,10 @@ func (s *shareAdmin) findShareTopic(name string) (*shard.Stream, error) {
 	return stream, checkShareTopic(stream)
 }
 
+func (s *shareAdmin) nativeGroup(stream *shard.Stream) service.GroupAdmin {
+	return s.api.service.Group(stream, s.caller.Name)
+}
+
 // audit records a change of the group in one stream before it is attempted, as the native protocol does.
 func (s *shareAdmin) audit(action string, stream *shard.Stream) {
 	object := service.PermissionObject(stream, s.caller.Name).String()
@@ -146,7 +150,7 @@ func (s *shareAdmin) describeTopic(query shareOffsetsQuery) shareOffsetsTopic {
 		ctx, cancel := s.shardContext()
 		defer cancel()
 		result.TopicID = topicID(stream)
-		infos, err = sharequeue.Describe(ctx, stream, s.caller.Name)
+		infos, _, err = s.nativeGroup(stream).Describe(ctx)
 	}
 	if errorCode(err) == codeUnknownTopicOrPartition {
 		err = nil // As in Kafka, the group merely has no offsets there.
@@ -157,7 +161,10 @@ func (s *shareAdmin) describeTopic(query shareOffsetsQuery) shareOffsetsTopic {
 			Partition: index, StartOffset: -1, LeaderEpoch: noLeaderEpoch, Lag: -1, ErrorCode: code, ErrorMessage: message,
 		}
 		if index >= 0 && int(index) < len(infos) && infos[index].Exists {
-			p.StartOffset, p.Lag = int64(infos[index].Position), int64(sharequeue.Lag(&infos[index]))
+			info := &infos[index]
+			p.StartOffset = int64(info.Position)
+			// Kafka's lag includes every record that the group has not settled.
+			p.Lag = int64(info.Lag() + info.InFlight + info.AwaitingRedelivery + info.Delayed)
 			p.LeaderEpoch = groups.LeaderEpoch(stream)
 		}
 		result.Partitions = append(result.Partitions, p)
@@ -215,7 +222,7 @@ func (s *shareAdmin) addTopic(name string, settings map[string]string) (*shard.S
 	ctx, cancel := s.shardContext()
 	defer cancel()
 	topic := groups.ShareTopicOf(stream)
-	if err := sharequeue.Create(ctx, stream, s.caller.Name, s.api.shareSetup(settings)); err != nil {
+	if err := s.api.createNativeGroup(ctx, stream, s.caller.Name, settings); err != nil {
 		return nil, err
 	}
 	if err := s.api.coordinator.AddShareTopics(ctx, s.caller.Caller, []share.Topic{topic}); err != nil {
@@ -227,12 +234,10 @@ func (s *shareAdmin) addTopic(name string, settings map[string]string) (*shard.S
 // seek moves the group in partitions of one topic, and returns an error or nil for each.
 func (s *shareAdmin) seek(stream *shard.Stream, partitions []kmsg.AlterShareGroupOffsetsRequestTopicPartition) []error {
 	errs := make([]error, len(partitions))
-	var positions []int
-	var shards []*shard.Shard
-	var offsets []record.Offset
+	starts := make(service.Starts)
 	isNamed := make(map[int32]bool)
 	for i, p := range partitions {
-		target, err := shareShard(stream, p.Partition)
+		_, err := shareShard(stream, p.Partition)
 		switch {
 		case err != nil:
 			errs[i] = err
@@ -241,17 +246,16 @@ func (s *shareAdmin) seek(stream *shard.Stream, partitions []kmsg.AlterShareGrou
 		case p.StartOffset < 0:
 			errs[i] = adminErrorf(codeInvalidRequest, "the start offset is %d; it must not be negative", p.StartOffset)
 		default:
-			positions = append(positions, i)
-			shards = append(shards, target)
-			offsets = append(offsets, record.Offset(p.StartOffset))
+			starts[uint32(p.Partition)] = record.Start{Kind: record.StartOffset, Offset: record.Offset(p.StartOffset)}
 		}
 		isNamed[p.Partition] = true
 	}
 	ctx, cancel := s.shardContext()
 	defer cancel()
 	s.audit("request_group_seek", stream)
-	for i, err := range sharequeue.Seek(ctx, shards, s.caller.Name, offsets) {
-		errs[positions[i]] = err
+	shardErrs := s.nativeGroup(stream).SeekEach(ctx, starts)
+	for i, p := range partitions {
+		errs[i] = cmp.Or(errs[i], shardErrs[uint32(p.Partition)])
 	}
 	return errs
 }
@@ -296,7 +300,7 @@ func (s *shareAdmin) removeTopic(stream *shard.Stream) error {
 	ctx, cancel := s.shardContext()
 	defer cancel()
 	s.audit("request_group_delete", stream)
-	if err := sharequeue.Delete(ctx, stream, s.caller.Name); err != nil {
+	if _, err := s.nativeGroup(stream).Delete(ctx); err != nil {
 		return err
 	}
 	if err := s.api.coordinator.RemoveShareTopic(ctx, s.caller.Caller, stream.Config.Name); err != nil {

@@ -1,6 +1,7 @@
 package kafka
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -15,10 +16,10 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
-	"felix/broker/internal/kafka/sharequeue"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/wal/record"
 )
@@ -97,15 +98,18 @@ func applyShareSettings(config *queuestate.Config, settings map[string]string) {
 	}
 }
 
-// shareSetup returns the position and the settings of a new native group of a share group.
-func (a *shareGroupAPI) shareSetup(settings map[string]string) (setup sharequeue.Setup) {
-	applyShareSettings(&setup.Config, settings)
+// createNativeGroup creates the native group of a share group with the given settings, in the shards that lack it.
+func (a *shareGroupAPI) createNativeGroup(
+	ctx context.Context, stream *shard.Stream, group string, settings map[string]string,
+) error {
+	var config queuestate.Config
+	applyShareSettings(&config, settings)
 	start, maxAge, _ := parseOffsetReset(settings[settingOffsetReset])
-	setup.Start = start
+	position := service.GroupPosition{Start: start, FallsBackToStart: true}
 	if maxAge >= 0 {
-		setup.SinceMicros = max(a.now().Add(-maxAge).UnixMicro(), 1)
+		position.Time = time.UnixMicro(max(a.now().Add(-maxAge).UnixMicro(), 1))
 	}
-	return setup
+	return a.service.Group(stream, group).Create(ctx, config, position)
 }
 
 // shareSettings holds the settings of one group during a request.
@@ -234,11 +238,11 @@ func (a *shareGroupAPI) configureNativeGroup(admin *adminRequest, group, topic s
 	}
 	ctx, cancel := admin.shardContext()
 	defer cancel()
-	if exists, err := sharequeue.Exists(ctx, stream, group); !exists {
+	native := a.service.Group(stream, group)
+	if exists, err := native.IsCreated(ctx); !exists {
 		return err
 	}
-	update := func(config *queuestate.Config) { applyShareSettings(config, values) }
-	_, err = a.service.ConfigureGroup(ctx, stream, service.GroupChange{Group: group, Update: update})
+	_, err = native.Configure(ctx, nil, func(config *queuestate.Config) { applyShareSettings(config, values) })
 	return err
 }
 

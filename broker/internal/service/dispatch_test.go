@@ -295,8 +295,7 @@ func TestFullStateMemoryRejectsGroupsWithAdvice(t *testing.T) {
 	f := newFixture(t, Limits{})
 	tenant := f.shards[0].Tenant()
 	tenant.Memory.Add(flow.MemoryKeys, tenant.StateLimitBytes())
-	change := GroupChange{Group: "g", Update: func(*queuestate.Config) {}}
-	_, err := f.service.ConfigureGroup(t.Context(), f.shards[0].Stream(), change)
+	_, err := f.service.Group(f.shards[0].Stream(), "g").Configure(t.Context(), nil, func(*queuestate.Config) {})
 	wantKind(t, err, KindLimitExceeded)
 	for _, want := range []string{"tenant t1 has used up its share of the 384 MiB", "raise memory_budget"} {
 		if err == nil || !strings.Contains(err.Error(), want) {
@@ -309,13 +308,13 @@ func TestInterruptedGroupChangeReportsItsProgress(t *testing.T) {
 	f := newFixture(t, Limits{})
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	// Update runs after the shards have been read and before they are changed.
-	change := GroupChange{Group: "g", Update: func(*queuestate.Config) {
+	// update runs after the shards have been read and before they are changed.
+	update := func(*queuestate.Config) {
 		f.commitsPaused.Store(true)
 		cancel()
-	}}
+	}
 	defer f.commitsPaused.Store(false)
-	_, err := f.service.ConfigureGroup(ctx, f.shards[0].Stream(), change)
+	_, err := f.service.Group(f.shards[0].Stream(), "g").Configure(ctx, nil, update)
 	const want = "0 of 2 shards have the new settings, and possibly 2 more; then: context canceled"
 	if !errors.As(err, new(*PartialError)) || err.Error() != want {
 		t.Errorf("got %v, want %s", err, want)

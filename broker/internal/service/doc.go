@@ -23,6 +23,9 @@
 // blocking methods in blocking.go. They validate, reserve and dispatch with the same code. Such a
 // handler authenticates and authorizes each request by itself, against the same auth.Sessions.
 //
+// Every protocol administers consumer groups and named subscriptions through a [GroupAdmin], which covers all shards
+// of a stream. Only the FLX1 requests that name a single shard are submitted directly, like the requests of consumers.
+//
 // A result is the model.Outcome in the request, or an error. [AppendError], [CacheError] and
 // [GroupError] convert an outcome to an [*Error], and each protocol maps its [ErrorKind] to its own codes.
 // Errors of the catalog are returned unchanged.

@@ -3,97 +3,25 @@ package service
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"reflect"
 	"slices"
-	"time"
 
 	"felix/broker/internal/base/model"
-	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
 
-const (
-	// groupRequestTimeout limits how long a session waits for the shards of a group. It exceeds the
-	// duration of an election.
-	groupRequestTimeout = 8 * time.Second
-	// maxParallelGroupCalls is the number of shards that CallGroupLeaders calls at a time.
-	maxParallelGroupCalls = 16
-)
-
-// A GroupChange is the argument of ConfigureGroup.
-type GroupChange struct {
-	Group string
-	// Update turns the group's current settings into the new settings. It must not modify the elements of
-	// RetryDelays.
-	Update func(*queuestate.Config)
-	// Starts gives the position of a new group by shard. In other shards, it starts at the oldest record.
-	Starts map[uint32]record.Start
-}
-
-// A PartialError reports that a change has failed after it may have been applied to some shards.
-type PartialError struct {
-	Progress string // describes the shards that were changed
-	Cause    error
-}
-
-// Error returns the progress, followed by the cause.
-func (e *PartialError) Error() string { return e.Progress + "; then: " + e.Cause.Error() }
-
-// ConfigureGroup calls Service.ConfigureGroup for a request that the caller has authorized.
-func (s *Session) ConfigureGroup(stream *shard.Stream, change GroupChange) error {
-	ctx, cancel := context.WithTimeout(s.conn.Context(), groupRequestTimeout)
-	defer cancel()
-	_, err := s.service.ConfigureGroup(ctx, stream, change)
-	return err
-}
-
-// ListDeadLetters returns the dead letters of a group in offset order, for a request that the caller has
-// authorized. It blocks until the shard responds. The error is an *Error.
-func (s *Session) ListDeadLetters(sh *shard.Shard, group string) ([]queuestate.DeadLetter, error) {
-	ctx, cancel := context.WithTimeout(s.conn.Context(), groupRequestTimeout)
-	defer cancel()
-	responses, err := s.service.queryGroup(ctx, []*shard.Shard{sh}, group, queue.ListDeadLetters)
-	if err != nil {
-		return nil, err
-	}
-	return responses[0].DeadLetters, nil
-}
-
-// queryGroup sends a read-only operation to each of the shards. The error is an *Error.
-func (s *Service) queryGroup(ctx context.Context, shards []*shard.Shard, group string, op queue.AdminOp) (
-	[]*queue.Admin, error,
-) {
-	requests := make([]*queue.Admin, len(shards))
-	for i := range requests {
-		requests[i] = &queue.Admin{Header: queue.Header{Group: group}, Op: op}
-	}
-	if err := s.DoGroups(ctx, shards, requests); err != nil {
-		return nil, errorf(KindNoLeader, "group %s: a shard did not respond; try again: %v", group, err)
-	}
-	for i, r := range requests {
-		if err := GroupError(shards[i], r.Group, &r.Status); err != nil {
-			return nil, err
-		}
-	}
-	return requests, nil
-}
-
-// ConfigureGroup gives a consumer group of a durable stream the same settings in all shards, and creates
-// it in the shards that lack it. It reports whether it created the group in any shard, and blocks until
-// the changes are committed.
+// Configure gives the group the same settings in all shards, and creates it in the shards that lack it: at the position
+// in starts, or else at the oldest record. It reports whether it has created the group in any shard. It checks all
+// shards before it changes the first.
 //
-// It checks all shards before it changes the first. After an *Error, no shard has changed. After a
-// *PartialError, repeating the call changes the remaining shards.
-func (s *Service) ConfigureGroup(ctx context.Context, stream *shard.Stream, change GroupChange) (
-	created bool, err error,
-) {
-	shards := stream.Shards()
-	current, err := s.queryGroup(ctx, shards, change.Group, queue.Describe)
+// update turns the current settings into the new settings. It must not modify the elements of RetryDelays.
+func (g GroupAdmin) Configure(ctx context.Context, starts Starts, update func(*queuestate.Config)) (bool, error) {
+	shards := g.stream.Shards()
+	current, err := g.query(ctx, shards, queue.Describe)
 	if err != nil {
 		return false, err
 	}
@@ -104,24 +32,58 @@ func (s *Service) ConfigureGroup(ctx context.Context, stream *shard.Stream, chan
 		}
 	}
 	previous := config
-	change.Update(&config)
+	update(&config)
 	if err := checkGroupConfig(&config, queue.LimitsOf(shards[0])); err != nil {
-		return false, errorf(KindInvalid, "group %s: %v", change.Group, err)
+		return false, errorf(KindInvalid, "group %s: %v", g.name, err)
 	}
 	if err := checkRetryDelays(shards[0], &previous, &config); err != nil {
-		return false, errorf(KindInvalid, "group %s: %v", change.Group, err)
+		return false, errorf(KindInvalid, "group %s: %v", g.name, err)
 	}
 	var outdated []*shard.Shard
 	for i, sh := range shards {
 		info := &current[i].Info
-		if err := checkGroupChange(sh, info, &config, &change); err != nil {
+		if err := g.checkChange(sh, info, &config, starts[sh.Index()]); err != nil {
 			return false, err
 		}
 		if !info.Exists || !reflect.DeepEqual(info.Config, config) {
 			outdated = append(outdated, sh)
 		}
 	}
-	return applyGroupConfig(ctx, outdated, len(shards), config, &change)
+	calls := g.call(ctx, outdated, setUpRequest(config), starts)
+	return summarizeCalls(calls, len(shards)-len(outdated), len(shards), "shards have the new settings")
+}
+
+func setUpRequest(config queuestate.Config) queue.Admin {
+	return queue.Admin{Op: queue.SetUp, Config: config, Start: record.Start{Kind: record.StartEarliest}}
+}
+
+// Create creates the group in the shards that lack it, and changes no other shard. If the first shard has the group,
+// the arguments do not apply: the other shards get its settings, and start at their oldest records. The first shard is
+// therefore created last, so that concurrent and interrupted calls give all shards the same kind of position.
+//
+// The error is that of the first shard that has failed, and never a *PartialError.
+func (g GroupAdmin) Create(ctx context.Context, config queuestate.Config, position GroupPosition) error {
+	shards := g.stream.Shards()
+	infos, _, err := g.Describe(ctx)
+	if err != nil {
+		return err
+	}
+	if infos[0].Exists {
+		config, position = infos[0].Config, GroupPosition{Start: record.Start{Kind: record.StartEarliest}}
+	}
+	for _, step := range [][]*shard.Shard{shards[1:], shards[:1]} {
+		missing := slices.DeleteFunc(slices.Clone(step), func(sh *shard.Shard) bool { return infos[sh.Index()].Exists })
+		starts, err := position.Resolve(ctx, missing)
+		if err != nil {
+			return err
+		}
+		for _, c := range g.call(ctx, missing, setUpRequest(config), starts) {
+			if c.err != nil {
+				return c.err
+			}
+		}
+	}
+	return nil
 }
 
 // checkGroupConfig returns an error if config is invalid or exceeds the broker's limits.
@@ -156,10 +118,11 @@ func checkRetryDelays(sh *shard.Shard, previous, config *queuestate.Config) erro
 	return nil
 }
 
-// checkGroupChange returns the error with which a shard in the state info would reject the change.
-func checkGroupChange(sh *shard.Shard, info *queue.Info, config *queuestate.Config, change *GroupChange) error {
+// checkChange returns the error with which a shard in the state info would reject the change.
+func (g GroupAdmin) checkChange(
+	sh *shard.Shard, info *queue.Info, config *queuestate.Config, start record.Start,
+) error {
 	var status queue.Status
-	start := change.Starts[sh.Index()]
 	startsKeyOrder := config.Ordering == queuestate.OrderingKey && info.Config.Ordering != queuestate.OrderingKey
 	switch {
 	case info.Exists && info.HasUnsettled() && startsKeyOrder:
@@ -171,52 +134,5 @@ func checkGroupChange(sh *shard.Shard, info *queue.Info, config *queuestate.Conf
 	default:
 		return nil
 	}
-	return GroupError(sh, change.Group, &status)
-}
-
-// CallGroupLeaders executes requests[i] on the leader of shards[i], several at a time, and blocks until all have
-// completed. It returns an error or nil for each request. A rejection is an *Error. After any other error, the leader
-// has not responded and the effect is unknown.
-func CallGroupLeaders(ctx context.Context, shards []*shard.Shard, requests []*queue.Admin) []error {
-	errs := make([]error, len(shards))
-	parallel.ForEach(len(shards), maxParallelGroupCalls, func(i int) {
-		errs[i] = requests[i].CallLeaderOffCore(ctx, shards[i])
-		if errs[i] == nil {
-			errs[i] = GroupError(shards[i], requests[i].Group, &requests[i].Status)
-		}
-	})
-	return errs
-}
-
-// applyGroupConfig sends config to the outdated shards of a stream that has shardCount shards.
-func applyGroupConfig(
-	ctx context.Context, outdated []*shard.Shard, shardCount int, config queuestate.Config, change *GroupChange,
-) (created bool, err error) {
-	requests := make([]*queue.Admin, len(outdated))
-	for i, sh := range outdated {
-		start := cmp.Or(change.Starts[sh.Index()], record.Start{Kind: record.StartEarliest})
-		requests[i] = &queue.Admin{
-			Header: queue.Header{Group: change.Group}, Op: queue.SetUp, Config: config, Start: start,
-		}
-	}
-	errs := CallGroupLeaders(ctx, outdated, requests)
-	applied, unknown := 0, 0
-	for i, r := range requests {
-		switch {
-		case errs[i] == nil:
-			applied++
-			created = created || r.Applied
-		case !errors.As(errs[i], new(*Error)) || r.Outcome == model.OutcomeUnknown || r.Outcome == model.LeaderLost:
-			unknown++
-		}
-	}
-	err = cmp.Or(errs...)
-	if err == nil || applied+unknown == 0 {
-		return created, err
-	}
-	progress := fmt.Sprintf("%d of %d shards have the new settings", shardCount-len(outdated)+applied, shardCount)
-	if unknown > 0 {
-		progress += fmt.Sprintf(", and possibly %d more", unknown)
-	}
-	return created, &PartialError{Progress: progress, Cause: err}
+	return GroupError(sh, g.name, &status)
 }

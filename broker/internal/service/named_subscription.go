@@ -16,7 +16,7 @@ import (
 
 // This file defines the requests for named subscriptions, whose positions the shards store. A protocol
 // authorizes a request, calls CheckNamedSubscription, and submits the request like any other group
-// request, with Dispatcher.SubmitGroup or Service.DoGroups. GroupError converts its outcome.
+// request, with Dispatcher.SubmitGroup. GroupError converts its outcome.
 
 // CheckNamedSubscription returns an error with KindInvalid unless the stream can have a named
 // subscription with the given name.
@@ -24,11 +24,11 @@ func CheckNamedSubscription(stream *shard.Stream, name string) error {
 	if err := record.CheckName("subscription", name); err != nil {
 		return errorf(KindInvalid, "%v", err)
 	}
-	return CheckStoresPositions(stream)
+	return checkStoresPositions(stream)
 }
 
-// CheckStoresPositions returns an error with KindInvalid if the stream is in memory.
-func CheckStoresPositions(stream *shard.Stream) error {
+// checkStoresPositions returns an error with KindInvalid if the stream is in memory.
+func checkStoresPositions(stream *shard.Stream) error {
 	if stream.Config.Durable {
 		return nil
 	}
@@ -92,7 +92,7 @@ type NamedSubscription struct {
 func ListNamedSubscriptions(
 	ctx context.Context, stream *shard.Stream, selection queue.Selection,
 ) (page []NamedSubscription, next string, err error) {
-	if err := CheckStoresPositions(stream); err != nil {
+	if err := checkStoresPositions(stream); err != nil {
 		return nil, "", err
 	}
 	selection.Kind = queue.OnlySubscriptions

@@ -35,7 +35,7 @@ const (
 )
 
 // ErrNoGroup is the error of a Delivery whose shard lacks the group. A fetch never creates a group, because it knows
-// neither the position nor the settings; see Create.
+// neither the position nor the settings; see service.GroupAdmin.Create.
 var ErrNoGroup = errors.New("the partition has no such group")
 
 // Limits holds the limits of one fetch. MaxRecords and MaxBytes must be positive.
