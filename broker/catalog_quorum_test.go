@@ -99,7 +99,7 @@ func TestBrokerWithoutQuorumRejectsCatalogCommands(t *testing.T) {
 		{"PATCH", streams + "/deleted", `{"shards":2}`, 503},
 		{"GET", streams + "/created", "", 503},
 		{"DELETE", streams + "/created/groups/workers", "", 503},
-		{"POST", "/v1/cluster/commands", `{"verb":"resume"}`, 503},
+		{"POST", "/v1/placement/resume", "", 503},
 		{"GET", tenant + "/rbac/why?subject=key:shop&action=tenant.manage&object=tenant:default", "", 503},
 		// An operator needs these during an outage.
 		{"GET", streams, "", 200},

@@ -26,7 +26,7 @@ func TestRESTReportsAndChecksReplicationFactor(t *testing.T) {
 		{"POST", streams, `{"stream":"five","replication_factor":5}`, 400, "felix cluster replication-factor 5"},
 		{"PATCH", caches + "/c", `{"replication_factor":5}`, 400, "replication factor is 3"},
 		{"POST", streams, `{"stream":"seven","replication_factor":7}`, 400, "from 1 to 5"},
-		{"POST", "/v1/cluster/commands", `{"verb":"replication-factor","replication_factor":5}`, 200, "the cluster has 3"},
+		{"POST", "/v1/cluster/replication-factor", `{"replication_factor":5}`, 200, "the cluster has 3"},
 		{"GET", "/v1/cluster", "", 200, `"replication_factor":5`},
 		{"POST", streams, `{"stream":"five","durable":true,"replication_factor":5}`, 201, `"replication_factor":3`},
 	} {

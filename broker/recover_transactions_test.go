@@ -112,7 +112,7 @@ func (f *tearTest) victimDir(broker string) string {
 func (f *tearTest) recover(lost ...string) (named []string) {
 	memnet.Advance(5 * time.Second)
 	var preview api.CommandResult
-	command := api.ClusterCommand{LostNodes: lost, DryRun: true}
+	command := api.RecoverRequest{LostNodes: lost, DryRun: true}
 	f.must(f.call("a", "", http.MethodPost, "/v1/cluster/recover", command, &preview))
 	for _, torn := range preview.Transactions {
 		if torn.Native {

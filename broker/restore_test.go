@@ -85,11 +85,10 @@ func testRestoreKeepsClusterSettings(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	f.publishRange(f.dial("a"), 0, 5)
 	f.moveLeadersTo("b")
-	for _, command := range []api.ClusterCommand{
-		{Verb: "pause"}, {Verb: "replication-factor", ReplicationFactor: 5}, {Verb: "drain", Node: "c"},
-	} {
-		f.must(f.call("a", "", http.MethodPost, "/v1/cluster/commands", command, nil))
-	}
+	f.must(f.call("a", "", http.MethodPost, "/v1/placement/pause", nil, nil))
+	factor := api.ReplicationFactorRequest{ReplicationFactor: 5}
+	f.must(f.call("a", "", http.MethodPost, "/v1/cluster/replication-factor", factor, nil))
+	f.must(f.call("a", "", http.MethodPost, "/v1/nodes/c/drain", nil, nil))
 	f, notes := f.startRestored(f.saveBackupOf("b"))
 	f.wantError(errors.New(notes), "factor 5", "stays paused", "drain of c", "b as the leader of lane")
 
@@ -109,7 +108,7 @@ func testRestoreKeepsClusterSettings(t *testing.T) {
 
 	f.must(f.start("a"))
 	f.awaitStable()
-	f.must(f.call("a", "", http.MethodPost, "/v1/cluster/commands", api.ClusterCommand{Verb: "resume"}, nil))
+	f.must(f.call("a", "", http.MethodPost, "/v1/placement/resume", nil, nil))
 	f.awaitStable()
 	if _, notes := f.startRestored(f.saveBackupOf("a")); strings.Contains(notes, "paused") {
 		t.Errorf("a restore has revived the pause: %s", notes)

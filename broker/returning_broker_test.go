@@ -399,7 +399,7 @@ func TestReturningBrokerIgnoresItsOldCatalog(t *testing.T) {
 					f.t.Errorf("%s: %s", route, got)
 				}
 			}
-			lost := api.ClusterCommand{LostNodes: []string{"a", "b"}}
+			lost := api.RecoverRequest{LostNodes: []string{"a", "b"}}
 			f.must(f.call("c", keyOf("operator"), http.MethodPost, "/v1/cluster/recover", lost, nil))
 			f.await("c admits clients", func() bool { return f.askFLX(client.WithToken(keyOf("operator"))) == accepted })
 		},

@@ -110,21 +110,23 @@ type LaneShard struct {
 	LosesGroupState bool `json:"loses_group_state,omitempty"`
 }
 
-// A ClusterCommand changes the membership or placement of a cluster (POST /v1/cluster/commands), or
-// recovers it from the permanent loss of a quorum (POST /v1/cluster/recover).
-type ClusterCommand struct {
-	// Verb is "drain", "undrain", "remove", "move", "pause", "resume" or "replication-factor". A recovery
-	// ignores it.
-	Verb      string   `json:"verb,omitempty"`
-	Node      string   `json:"node,omitempty"`    // node to act on, or the destination of a move
-	Lane      uint64   `json:"lane,omitempty"`    // lane to move
-	LostNodes []string `json:"lost,omitempty"`    // for a recovery, the nodes that are permanently lost
+// A RecoverRequest recovers a cluster from the permanent loss of a quorum. It is the body of POST /v1/cluster/recover.
+type RecoverRequest struct {
+	LostNodes []string `json:"lost,omitempty"`    // the nodes that are permanently lost
 	DryRun    bool     `json:"dry_run,omitempty"` // report the effect without changing anything
-	// ReplicationFactor is the new factor, 3 or 5, for the verb "replication-factor".
-	ReplicationFactor int `json:"replication_factor,omitempty"`
 }
 
-// A CommandResult describes the effect of a [ClusterCommand].
+// A LaneMoveRequest is the body of POST /v1/cluster/lanes/{lane}/move.
+type LaneMoveRequest struct {
+	Node string `json:"node"` // the node that is to lead the lane
+}
+
+// A ReplicationFactorRequest is the body of POST /v1/cluster/replication-factor.
+type ReplicationFactorRequest struct {
+	ReplicationFactor int `json:"replication_factor"` // the number of replicas of every lane, 3 or 5
+}
+
+// A CommandResult describes the effect of a change of the cluster's membership or placement, or of a recovery.
 type CommandResult struct {
 	// Description describes the change. It is empty if the cluster was already in the requested state.
 	Description string `json:"step"`

@@ -2,12 +2,18 @@ package api
 
 // The types in this file belong to the routes that the published FLX1 tools use.
 
-// A Node describes a broker. It is the response of POST /v1/nodes/{node}/drain and
-// POST /v1/nodes/{node}/deregister.
+// A Node describes a broker.
 type Node struct {
 	NodeID string     `json:"node_id"`
 	Spec   NodeSpec   `json:"spec"`
 	Status NodeStatus `json:"status"`
+}
+
+// A NodeResult describes a broker after a change, and that change. It is the response of POST /v1/nodes/{node}/drain,
+// .../undrain and .../deregister.
+type NodeResult struct {
+	Node
+	CommandResult
 }
 
 // A NodeView describes a broker and whether it can be assigned shards. It is the response of
@@ -55,4 +61,5 @@ type Assignment struct {
 // PlacementState is the response of POST /v1/placement/pause and POST /v1/placement/resume.
 type PlacementState struct {
 	Paused bool `json:"paused"` // the cluster starts no moves on its own
+	CommandResult
 }

@@ -46,7 +46,7 @@ func (b *brokerProcess) awaitStable() (r broker.ClusterReport) {
 // transferAllLeaders makes node the leader of every lane.
 func (b *brokerProcess) transferAllLeaders(node string) {
 	for lane := range len(b.awaitStable().Lanes) - 1 {
-		b.rest(http.MethodPost, "/v1/cluster/commands", command{"verb": "move", "lane": lane, "node": node}, http.StatusOK)
+		b.rest(http.MethodPost, fmt.Sprintf("/v1/cluster/lanes/%d/move", lane), command{"node": node}, http.StatusOK)
 	}
 	b.awaitStable()
 }

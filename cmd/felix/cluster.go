@@ -12,7 +12,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 
@@ -27,16 +26,16 @@ const clusterPollInterval = 100 * time.Millisecond
 
 func (a *app) clusterCommand() *cobra.Command {
 	nodes := collectionCommand("nodes", "List or remove brokers", a.clusterNodesListCommand(),
-		a.placementCommand("rm NODE", "Remove a broker permanently, after moving its replicas to other brokers"))
+		a.nodeCommand("rm", "Remove a broker permanently, after moving its replicas to other brokers"))
 	lanes := collectionCommand("lanes", "List the lanes, or show one lane",
 		a.clusterLanesListCommand(), a.clusterLanesShowCommand())
 	return parentCommand("cluster", "Manage the cluster",
 		a.clusterStatusCommand(), nodes, lanes, a.clusterInviteCommand(),
-		a.placementCommand("drain NODE", "Move leadership off a broker, and its replicas too if other brokers can take them"),
-		a.placementCommand("undrain NODE", "Return a drained broker to service"),
-		a.placementCommand("move LANE NODE", "Transfer leadership of a lane and all its shards to a broker"),
-		a.placementCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
-		a.placementCommand("resume", "Resume automatic replica and leader moves after a pause"),
+		a.nodeCommand("drain", "Move leadership off a broker, and its replicas too if other brokers can take them"),
+		a.nodeCommand("undrain", "Return a drained broker to service"),
+		a.moveLaneCommand(),
+		a.pauseCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
+		a.pauseCommand("resume", "Resume automatic replica and leader moves after a pause"),
 		a.replicationFactorCommand(), a.clusterRecoverCommand(), a.clusterDenyCommand(), a.rotateSecretCommand(),
 		a.clusterInvitationsCommand(), a.clusterCACommand(), a.rotateCACommand(), a.clusterUpgradeCommand())
 }
@@ -206,49 +205,6 @@ const (
 	dryRunNotice   = "dry run: nothing was changed\n"
 )
 
-// placementCommand returns a command that asks the cluster to change replica or leader placement.
-// use is the command's usage line, such as "move LANE NODE". If the command takes arguments, the
-// last argument is a node.
-func (a *app) placementCommand(use, short string) *cobra.Command {
-	words := strings.Fields(use)
-	c := api.ClusterCommand{Verb: words[0]}
-	if c.Verb == "rm" {
-		c.Verb = "remove" // the name of the command in the REST API
-	}
-	cmd := simpleCommand(use, short, len(words)-1, func(cmd *cobra.Command, args []string) (err error) {
-		if len(args) > 0 {
-			c.Node = args[len(args)-1]
-		}
-		if len(args) > 1 {
-			c.Lane, err = strconv.ParseUint(args[0], 10, 64)
-			if err != nil {
-				return usageError(cmd, fmt.Sprintf("invalid lane %q; use a lane number from `felix cluster lanes ls`", args[0]))
-			}
-		}
-		return a.runClusterCommand(cmd, c)
-	})
-	cmd.Flags().BoolVar(&c.DryRun, "dry-run", false, dryRunFlagHelp)
-	return cmd
-}
-
-// runClusterCommand sends a command that changes the placement of replicas or leaders, and prints its result.
-func (a *app) runClusterCommand(cmd *cobra.Command, c api.ClusterCommand) error {
-	var done api.CommandResult
-	err := a.callAdmin(cmd, http.MethodPost, "/v1/cluster/commands", c, &done)
-	text := cmp.Or(done.Description, "no change is needed") + "\n"
-	if c.Verb == "move" && len(done.Lanes) > 0 {
-		text += formatLaneShards(done.Lanes[0].HostedShards)
-	} else if c.Verb != "replication-factor" && len(done.Lanes) > 0 {
-		text += fmt.Sprintf("the broker has replicas of %s\n", pluralize(len(done.Lanes), "lane"))
-	}
-	if c.DryRun {
-		text += dryRunNotice
-	} else if len(done.Lanes) > 0 {
-		text += "to wait for completion, run `felix cluster status --wait 10m`\n"
-	}
-	return a.printUnlessError(err, done, "%s", text)
-}
-
 // confirmYesNo asks a yes/no question on the terminal. It returns false if ctx ends first.
 func (a *app) confirmYesNo(ctx context.Context, question string) bool {
 	fmt.Fprintf(a.stderr, "%s [y/N] ", question)
@@ -269,12 +225,12 @@ func (a *app) confirmYesNo(ctx context.Context, question string) bool {
 const recoveryTimeout = 90 * time.Second
 
 func (a *app) clusterRecoverCommand() *cobra.Command {
-	var c api.ClusterCommand
+	var c api.RecoverRequest
 	var yes bool
 	cmd := simpleCommand("recover", "Recover from a permanent loss of quorum; acknowledged records may be lost", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var done api.CommandResult
-			send := func(c api.ClusterCommand) error {
+			send := func(c api.RecoverRequest) error {
 				admin := a.newAdminClient(cmd, writeAccess)
 				admin.client.Timeout = recoveryTimeout
 				done = api.CommandResult{}
@@ -286,7 +242,7 @@ func (a *app) clusterRecoverCommand() *cobra.Command {
 					return usageError(cmd,
 						"recovery may lose records; without a terminal, review it with --dry-run, then pass --yes")
 				}
-				if err := send(api.ClusterCommand{LostNodes: c.LostNodes, DryRun: true}); err != nil {
+				if err := send(api.RecoverRequest{LostNodes: c.LostNodes, DryRun: true}); err != nil {
 					return err
 				}
 				question := formatRecoveryResult(&done) + "The lost brokers must never run again. Continue?"

@@ -50,6 +50,7 @@ func TestClusterCommands(t *testing.T) {
 	expect(0, "cluster rotate-ca", "no longer trust the old CA")
 	expect(0, "cluster ca", "valid until")
 	expect(0, waitStable, "healthy")
+	expect(0, "cluster drain b --dry-run", "has replicas of", "nothing was changed")
 	expect(0, "cluster drain b", "b is draining")
 	expect(0, "cluster nodes ls", "draining")
 	expect(exitConflict, "cluster drain c", "one of the last 2")

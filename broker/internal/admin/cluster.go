@@ -50,7 +50,8 @@ func (s *Server) registerClusterRoutes() {
 		writeJSON(w, http.StatusOK, s.clusterReport())
 	})
 	s.registerRoute("GET /v1/cluster/lanes/{lane}", s.getLane)
-	s.registerRoute("POST /v1/cluster/commands", s.postClusterCommand)
+	s.registerRoute("POST /v1/cluster/lanes/{lane}/move", s.moveLane)
+	s.registerRoute("POST /v1/cluster/replication-factor", s.setReplicationFactor)
 	s.registerRoute("POST /v1/cluster/recover", s.withAudit("recover_cluster", s.recoverCluster))
 	s.registerRoute(createInvitationRoute, s.withAudit("invite", s.createInvitation))
 	s.registerRoute("GET /v1/cluster/invitations/{invitation}", s.getOrPatchInvitation)
@@ -125,45 +126,52 @@ func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
 	writeFailure(w, fmt.Errorf("lane %w: %q; `felix cluster lanes ls` lists them", placement.ErrNotFound, r.PathValue("lane")))
 }
 
-func (s *Server) postClusterCommand(w http.ResponseWriter, r *http.Request) {
-	var c api.ClusterCommand
-	if readBody(w, r, &c) {
-		done, err := s.runClusterCommand(r.Context(), &c)
-		writeResult(w, done, err)
+func (s *Server) moveLane(w http.ResponseWriter, r *http.Request) {
+	var body api.LaneMoveRequest
+	if !readBody(w, r, &body) {
+		return
 	}
+	lane, err := strconv.ParseUint(r.PathValue("lane"), 10, 64)
+	if err != nil {
+		writeInvalid(w, "lane is %.40q; give a number from `felix cluster lanes ls`", r.PathValue("lane"))
+		return
+	}
+	done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
+		return v.PinLeader(lane, body.Node)
+	})
+	writeResult(w, done, err)
 }
 
-// runClusterCommand executes a cluster command. The result lists the affected lanes in their state before
-// the command.
-func (s *Server) runClusterCommand(ctx context.Context, c *api.ClusterCommand) (done api.CommandResult, err error) {
-	n := s.clusterNode()
-	if n == nil && c.Verb == "replication-factor" {
-		return done, fmt.Errorf("%w: this broker is standalone and keeps 1 replica; "+
+func (s *Server) setReplicationFactor(w http.ResponseWriter, r *http.Request) {
+	var body api.ReplicationFactorRequest
+	if !readBody(w, r, &body) {
+		return
+	}
+	done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
+		return v.SetReplicationFactor(body.ReplicationFactor)
+	})
+	if err == errStandalone {
+		err = fmt.Errorf("%w: this broker is standalone and keeps 1 replica; "+
 			"add brokers with `felix cluster invite` first", placement.ErrRejected)
-	} else if n == nil {
-		return done, errStandalone
+	}
+	writeResult(w, done, err)
+}
+
+// changePlacement commits the step that plan returns, unless the request has the query parameter dry_run. The result
+// lists the affected lanes in their state before the step.
+func (s *Server) changePlacement(
+	r *http.Request, plan func(*placement.View) (*placement.Step, error),
+) (done api.CommandResult, err error) {
+	done.Lanes = []api.LaneDetail{}
+	done.DryRun, err = parseBoolParam(r, "dry_run")
+	n := s.clusterNode()
+	if err != nil || n == nil {
+		return done, cmp.Or(err, errStandalone)
 	}
 	before := n.View()
-	step, err := n.ExecuteCommand(ctx, c.DryRun, func(v *placement.View) (*placement.Step, error) {
-		switch c.Verb {
-		case "drain":
-			return v.DrainNode(c.Node)
-		case "undrain":
-			return v.UndrainNode(c.Node)
-		case "remove":
-			return v.RemoveNode(c.Node)
-		case "move":
-			return v.PinLeader(c.Lane, c.Node)
-		case "pause", "resume":
-			return v.SetPaused(c.Verb == "pause")
-		case "replication-factor":
-			return v.SetReplicationFactor(c.ReplicationFactor)
-		}
-		return nil, fmt.Errorf("%w: verb is %q; give drain, undrain, remove, move, pause, resume or replication-factor",
-			catalog.ErrInvalid, c.Verb)
-	})
+	step, err := n.ExecuteCommand(r.Context(), done.DryRun, plan)
 	step = cmp.Or(step, new(placement.Step))
-	done = api.CommandResult{Description: step.Reason, DryRun: c.DryRun, Lanes: []api.LaneDetail{}}
+	done.Description = step.Reason
 	for _, lane := range before.DataLanes() {
 		if step.Factor != 0 || step.Lane(lane.ID) != nil ||
 			len(step.Nodes) > 0 && lane.ReplicaOn(step.Nodes[0].ID) != nil {
@@ -176,7 +184,7 @@ func (s *Server) runClusterCommand(ctx context.Context, c *api.ClusterCommand) (
 // recoverCluster recovers the cluster from the permanent loss of nodes. It always plans the
 // recovery first, so that the response can report from which offset each shard may lose records.
 func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
-	var c api.ClusterCommand
+	var c api.RecoverRequest
 	if !readBody(w, r, &c) {
 		return
 	}
@@ -275,10 +283,9 @@ func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err
 }
 
 func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
-	text := cmp.Or(r.FormValue("include_ca"), "false")
-	withCA, err := strconv.ParseBool(text)
+	withCA, err := parseBoolParam(r, "include_ca")
 	if err != nil {
-		writeFailure(w, fmt.Errorf("%w include_ca %.40q: give true or false", catalog.ErrInvalid, text))
+		writeFailure(w, err)
 		return
 	}
 	if withCA { // recorded before the key leaves the broker

@@ -47,9 +47,11 @@
 //	/v1/cluster/invitations[/I]   GET, POST; GET, PATCH and DELETE for one invitation
 //	/v1/cluster/upgrade           GET; POST finalizes a cluster version
 //	/v1/cluster/ca                GET; POST /v1/cluster/rotate-ca starts a rotation
-//	/v1/cluster/commands, /recover, /local-denylist, /rotate-secret     POST
+//	/v1/cluster/lanes/L/move, /replication-factor, /recover, /local-denylist, /rotate-secret   POST
 //	/v1/shard-moves               GET, POST; DELETE .../T/N/S/SHARD cancels a move
-//	/v1/nodes, /v1/shard-assignments, /v1/placement/                    for the published tools
+//	/v1/nodes[/N]                 GET; POST .../drain, /undrain and /deregister
+//	/v1/placement                 POST .../pause and /resume
+//	/v1/shard-assignments         GET
 //	/v1/tenants[/T]               GET, POST, DELETE
 //
 // Below /v1/tenants/T:

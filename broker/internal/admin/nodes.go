@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
+	"felix/broker/rbac"
 	"felix/replicate/placement"
 )
 
@@ -20,16 +21,17 @@ import (
 func (s *Server) registerNodeRoutes() {
 	s.registerRoute("GET /v1/nodes", s.listNodes)
 	s.registerRoute("GET /v1/nodes/{node}", s.getNode)
-	s.registerRoute("POST /v1/nodes/{node}/drain", s.nodeCommandHandler("drain"))
-	s.registerRoute("POST /v1/nodes/{node}/deregister", s.nodeCommandHandler("remove"))
+	s.registerRoute("POST /v1/nodes/{node}/drain", s.nodeCommandHandler((*placement.View).DrainNode))
+	s.registerRoute("POST /v1/nodes/{node}/undrain", s.nodeCommandHandler((*placement.View).UndrainNode))
+	s.registerRoute("POST /v1/nodes/{node}/deregister", s.nodeCommandHandler((*placement.View).RemoveNode))
 	s.registerRoute("GET /v1/shard-assignments", s.listShards)
 	s.registerRoute("GET /v1/shard-moves", s.listMoves)
 	s.registerRoute("POST /v1/shard-moves", s.moveShard)
 	const shard = "/{tenant}/{namespace}/{stream}/{shard}"
 	s.registerRoute("DELETE /v1/shard-moves"+shard, s.withShard(s.cancelMove))
 	s.registerRoute("POST /v1/placement/abandon"+shard, s.withShard(s.abandonShard))
-	s.registerRoute("POST /v1/placement/pause", s.placementCommandHandler("pause"))
-	s.registerRoute("POST /v1/placement/resume", s.placementCommandHandler("resume"))
+	s.registerRoute("POST /v1/placement/pause", s.placementCommandHandler(true))
+	s.registerRoute("POST /v1/placement/resume", s.placementCommandHandler(false))
 }
 
 func (s *Server) nodeViews() (all []api.NodeView) {
@@ -73,18 +75,25 @@ func (s *Server) getNode(w http.ResponseWriter, r *http.Request) {
 
 // nodeCommandHandler returns a handler that runs a cluster command on the node in the path and responds
 // with the node's new state.
-func (s *Server) nodeCommandHandler(verb string) http.HandlerFunc {
+func (s *Server) nodeCommandHandler(plan func(*placement.View, string) (*placement.Step, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
+		var done api.CommandResult
 		v, err := s.findNode(r)
 		if err == nil {
-			_, err = s.runClusterCommand(r.Context(), &api.ClusterCommand{Verb: verb, Node: v.Node.NodeID})
+			done, err = s.changePlacement(r, func(view *placement.View) (*placement.Step, error) {
+				return plan(view, v.Node.NodeID)
+			})
+		}
+		// A permission on one node does not reveal the other nodes or the streams of the tenants.
+		if callerOf(r).grants.AllowedActions(rbac.ClusterObject)&rbac.NodeManage == 0 {
+			done.Lanes = []api.LaneDetail{}
 		}
 		if updated, findErr := s.findNode(r); findErr == nil {
 			v = updated
 		} else {
 			v.Node.Status.Lifecycle = string(placement.Removed)
 		}
-		writeResult(w, v.Node, err)
+		writeResult(w, api.NodeResult{Node: v.Node, CommandResult: done}, err)
 	}
 }
 
@@ -198,12 +207,12 @@ func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Sha
 
 // placementCommandHandler returns a handler that pauses or resumes placement. On a standalone broker it
 // succeeds without any effect.
-func (s *Server) placementCommandHandler(verb string) http.HandlerFunc {
+func (s *Server) placementCommandHandler(paused bool) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		var err error
-		if s.clusterNode() != nil {
-			_, err = s.runClusterCommand(r.Context(), &api.ClusterCommand{Verb: verb})
+		done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) { return v.SetPaused(paused) })
+		if err == errStandalone {
+			err = nil
 		}
-		writeResult(w, api.PlacementState{Paused: verb == "pause"}, err)
+		writeResult(w, api.PlacementState{Paused: paused, CommandResult: done}, err)
 	}
 }

@@ -89,6 +89,9 @@ var (
 		{"limit", "integer", "The maximum number of items, from 1 to 1,000. The default is 1,000."},
 		cursorParameter,
 	}
+	dryRunParameters = []parameter{
+		{"dry_run", "boolean", "If true, reports the effect without changing anything."},
+	}
 	shardKindParameters = []parameter{
 		{"kind", "string", "The value ~cache~ means that the path names a cache instead of a stream."},
 	}
@@ -937,15 +940,22 @@ var operationGroups = []operationGroup{{
 			fails with ~not_found~.`,
 		response: api.LaneDetail{},
 	}, {
-		route:   "POST /v1/cluster/commands",
-		summary: "Run a cluster command",
-		description: `Drains, undrains or removes a node, moves the leadership of a lane, pauses or
-			resumes automatic placement, or sets the replication factor. The response comes when the decision is
-			committed; replicas and leaders then move in the background. A command that is
-			unsafe in the current state, and any command on a standalone broker, fails with
-			~conflict~.`,
-		idempotence: "Repeating a command that is already in effect changes nothing.",
-		request:     api.ClusterCommand{},
+		route:   "POST /v1/cluster/lanes/{lane}/move",
+		summary: "Move the leadership of a lane",
+		description: `Starts to transfer the leadership of the lane and all its shards to a node. It fails with
+			~conflict~ if that is unsafe in the current state, and on a standalone broker.`,
+		idempotence: idempotent,
+		query:       dryRunParameters,
+		request:     api.LaneMoveRequest{},
+		response:    api.CommandResult{},
+	}, {
+		route:   "POST /v1/cluster/replication-factor",
+		summary: "Set the replication factor",
+		description: `Sets the number of replicas of every lane. Replicas are then added or removed in the
+			background. It fails with ~conflict~ on a standalone broker.`,
+		idempotence: idempotent,
+		query:       dryRunParameters,
+		request:     api.ReplicationFactorRequest{},
 		response:    api.CommandResult{},
 	}, {
 		route:   "POST /v1/cluster/recover",
@@ -955,7 +965,7 @@ var operationGroups = []operationGroup{{
 			first: the response shows the offset below which each shard is intact.`,
 		idempotence: `Check the state of the cluster before you repeat the request, because a
 			recovery continues after the caller has disconnected.`,
-		request:  api.ClusterCommand{},
+		request:  api.RecoverRequest{},
 		response: api.CommandResult{},
 	}, {
 		route:   "POST /v1/cluster/invitations",
@@ -1038,9 +1048,10 @@ var operationGroups = []operationGroup{{
 		response:    api.LocalDenyResult{},
 	}},
 }, {
-	title: "Cluster operations of the Felix tools",
-	introduction: `These operations exist for the administration tools that the Felix project
-		publishes. ~felix shard~ also uses the operations for shard assignments and moves.`,
+	title: "Nodes and placement",
+	introduction: `These operations supply ~felix cluster~, ~felix shard~ and the administration tools that the
+		Felix project publishes. The response to a change of a node lists the affected ~lanes~ only if the caller has
+		~node.manage~ on the whole cluster.`,
 	operations: []operation{{
 		route:       "GET /v1/nodes",
 		summary:     "List nodes",
@@ -1057,14 +1068,23 @@ var operationGroups = []operationGroup{{
 		description: `Starts to move leadership off the node, and also each replica that another
 			node can take. It fails with ~conflict~ if there are fewer than three active nodes.`,
 		idempotence: idempotent,
-		response:    api.Node{},
+		query:       dryRunParameters,
+		response:    api.NodeResult{},
+	}, {
+		route:       "POST /v1/nodes/{node}/undrain",
+		summary:     "Undrain a node",
+		description: "Returns a draining or leaving node to service.",
+		idempotence: idempotent,
+		query:       dryRunParameters,
+		response:    api.NodeResult{},
 	}, {
 		route:   "POST /v1/nodes/{node}/deregister",
 		summary: "Remove a node",
 		description: `Starts to move the node's replicas to other nodes, and then removes the
 			node permanently. It is rejected if it could lose data or a quorum.`,
 		idempotence: "Repeating the request while the node is leaving changes nothing.",
-		response:    api.Node{},
+		query:       dryRunParameters,
+		response:    api.NodeResult{},
 	}, {
 		route:       "GET /v1/shard-assignments",
 		summary:     "List shard assignments",
@@ -1115,6 +1135,7 @@ var operationGroups = []operationGroup{{
 		description: `Starts no further automatic moves of replicas and leaders. Moves in
 			progress complete. It has no effect on a standalone broker.`,
 		idempotence: idempotent,
+		query:       dryRunParameters,
 		response:    api.PlacementState{},
 	}, {
 		route:   "POST /v1/placement/resume",
@@ -1122,6 +1143,7 @@ var operationGroups = []operationGroup{{
 		description: `Lets the cluster move replicas and leaders automatically again. It has no
 			effect on a standalone broker.`,
 		idempotence: idempotent,
+		query:       dryRunParameters,
 		response:    api.PlacementState{},
 	}},
 }}

@@ -89,13 +89,13 @@ func testGroupsSurviveMovesBetweenBrokersAndNodeRemoval(t *testing.T) {
 		}))
 		checkAndCommit()
 		admin := api.Client{BaseURL: "http://" + brokers[1].AdminAddr().String(), Transport: brokers[1].httpTransport()}
-		remove := api.ClusterCommand{Verb: "remove", Node: brokers[0].config.Cluster.Name}
-		_, err = admin.Do(testContext(t), http.MethodPost, "/v1/cluster/commands", remove, nil)
+		remove := "/v1/nodes/" + brokers[0].config.Cluster.Name + "/deregister"
+		_, err = admin.Do(testContext(t), http.MethodPost, remove, nil, nil)
 		must(t, err)
 		select {
 		case <-brokers[0].Removed():
 		case <-testContext(t).Done():
-			t.Fatalf("%s was not removed", remove.Node)
+			t.Fatalf("%s was not removed", brokers[0].config.Cluster.Name)
 		}
 		must(t, brokers[0].Close())
 		brokers = brokers[1:]

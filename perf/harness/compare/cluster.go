@@ -5,10 +5,10 @@ import (
 	"fmt"
 	"io"
 	"net"
-	"net/http"
 	"syscall"
 	"time"
 
+	"felix/broker/api"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
@@ -87,9 +87,9 @@ func (t clusterTarget) FetchCounters(ctx context.Context) (load.Counters, error)
 func startForwarding(r run, k *load.Cluster) {
 	k.NodeConfigs[1].Args = []string{"--advertise", "127.0.0.9"}
 	startAll(r, k)
+	admin := &api.Client{BaseURL: "http://" + k.Brokers[0].Admin}
 	for lane := range len(must(k.Brokers[0].FetchClusterReport(r.Context())).Lanes) - 1 {
-		move := map[string]any{"verb": "move", "lane": lane, "node": "b"}
-		must(k.Brokers[0].FelixTarget().AdminRequest(r.Context(), http.MethodPost, "/v1/cluster/commands", move))
+		r.Must(scenario.MoveLane(r.Context(), admin, uint64(lane), "b"))
 	}
 	startAll(r, k)
 }

@@ -135,9 +135,8 @@ func moveLeaders(a *app) {
 
 // moveLeader asks the cluster to make n the leader of a lane, and does not wait for the transfer.
 func (a *app) moveLeader(lane uint64, n *node) {
-	command := api.ClusterCommand{Verb: "move", Lane: lane, Node: n.name}
 	// The command is rejected if the broker is restarting or its replica is not in sync.
-	if err := a.request(http.MethodPost, "/v1/cluster/commands", command, nil); !hasCode(err, api.CodeConflict) {
+	if err := scenario.MoveLane(a.ctx, a.anyNode().admin, lane, n.name); !hasCode(err, api.CodeConflict) {
 		a.check(a.ctx, "move a leader", err)
 	}
 }

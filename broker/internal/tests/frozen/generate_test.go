@@ -126,12 +126,11 @@ func (f *fixture) join(name string) {
 }
 
 func (f *fixture) generateCluster() (directories, backupFiles tree) {
-	const command = "POST /v1/cluster/commands"
 	f.writeEarlyTenant()
 	for _, name := range []string{"b", "d", "c"} {
 		f.join(name)
 	}
-	f.request(command, `{"verb": "remove", "node": "d"}`)
+	f.request("POST /v1/nodes/d/deregister", "")
 	eventually(f.t, "d is removed", func() bool { return len(f.brokers["a"].ClusterReport().Nodes) == 3 })
 	f.stop("d")
 	f.must(os.RemoveAll(filepath.Join(f.root, "d")))
@@ -140,11 +139,11 @@ func (f *fixture) generateCluster() (directories, backupFiles tree) {
 		return f.request("GET /v1/cluster/ca", "")["phase"] == "done"
 	})
 	// Broker b will serve data of the early tenant that it has received as a snapshot.
-	f.request(command, `{"verb": "move", "lane": 0, "node": "b"}`)
+	f.request("POST /v1/cluster/lanes/0/move", `{"node": "b"}`)
 	f.awaitStable()
 	s := f.createTenant("late")
-	f.request(command, `{"verb": "replication-factor", "replication_factor": 5}`)
-	f.request(command, `{"verb": "pause"}`)
+	f.request("POST /v1/cluster/replication-factor", `{"replication_factor": 5}`)
+	f.request("POST /v1/placement/pause", "")
 	f.awaitStable()
 
 	f.backUpToBucket()

@@ -1,0 +1,125 @@
+package main
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"felix/broker/api"
+)
+
+// A placementRequest asks the cluster to change its membership, or the placement of replicas and leaders.
+type placementRequest struct {
+	path string
+	body any
+	// formerBody is the same request for POST /v1/cluster/commands, the only route for it in 0.1.0-rc.1.
+	formerBody map[string]any
+}
+
+// sendPlacementRequest sends r to a broker of this release or of 0.1.0-rc.1. That release rejects the query parameter
+// dry_run as unsupported before it changes anything.
+func (a *app) sendPlacementRequest(cmd *cobra.Command, r placementRequest, dryRun bool) (api.CommandResult, error) {
+	var done api.CommandResult
+	err := a.callAdmin(cmd, http.MethodPost, r.path+"?dry_run="+strconv.FormatBool(dryRun), r.body, &done)
+	if rejection, ok := errors.AsType[*api.Error](err); ok && rejection.Reason == api.ReasonUnsupported {
+		r.formerBody["dry_run"] = dryRun
+		err = a.callAdmin(cmd, http.MethodPost, "/v1/cluster/commands", r.formerBody, &done)
+	}
+	return done, err
+}
+
+// placementCommand returns a command that sends the request that parse makes of its arguments. use is the command's
+// usage line, such as "move LANE NODE".
+func (a *app) placementCommand(use, short string, parse func(args []string) (placementRequest, error)) *cobra.Command {
+	var dryRun bool
+	cmd := simpleCommand(use, short, strings.Count(use, " "), func(cmd *cobra.Command, args []string) error {
+		request, err := parse(args)
+		if err != nil {
+			return usageError(cmd, err.Error())
+		}
+		done, err := a.sendPlacementRequest(cmd, request, dryRun)
+		text := cmp.Or(done.Description, "no change is needed") + "\n"
+		switch {
+		case len(done.Lanes) == 0:
+		case cmd.Name() == "move":
+			text += formatLaneShards(done.Lanes[0].HostedShards)
+		case strings.HasSuffix(use, "NODE"):
+			text += fmt.Sprintf("the broker has replicas of %s\n", pluralize(len(done.Lanes), "lane"))
+		}
+		if dryRun {
+			text += dryRunNotice
+		} else if len(done.Lanes) > 0 {
+			text += "to wait for completion, run `felix cluster status --wait 10m`\n"
+		}
+		return a.printUnlessError(err, done, "%s", text)
+	})
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, dryRunFlagHelp)
+	return cmd
+}
+
+// nodeCommand returns the command drain, undrain or rm.
+func (a *app) nodeCommand(name, short string) *cobra.Command {
+	action, formerVerb := name, name
+	if name == "rm" {
+		action, formerVerb = "deregister", "remove"
+	}
+	return a.placementCommand(name+" NODE", short, func(args []string) (placementRequest, error) {
+		path := "/v1/nodes/" + url.PathEscape(args[0]) + "/" + action
+		return placementRequest{path: path, formerBody: map[string]any{"verb": formerVerb, "node": args[0]}}, nil
+	})
+}
+
+// pauseCommand returns the command pause or resume.
+func (a *app) pauseCommand(name, short string) *cobra.Command {
+	return a.placementCommand(name, short, func([]string) (placementRequest, error) {
+		return placementRequest{path: "/v1/placement/" + name, formerBody: map[string]any{"verb": name}}, nil
+	})
+}
+
+func (a *app) moveLaneCommand() *cobra.Command {
+	const short = "Transfer leadership of a lane and all its shards to a broker"
+	return a.placementCommand("move LANE NODE", short, func(args []string) (placementRequest, error) {
+		lane, err := strconv.ParseUint(args[0], 10, 64)
+		if err != nil {
+			return placementRequest{}, fmt.Errorf("invalid lane %q; use a lane number from `felix cluster lanes ls`", args[0])
+		}
+		return placementRequest{
+			path: fmt.Sprintf("/v1/cluster/lanes/%d/move", lane), body: api.LaneMoveRequest{Node: args[1]},
+			formerBody: map[string]any{"verb": "move", "lane": lane, "node": args[1]},
+		}, nil
+	})
+}
+
+func (a *app) replicationFactorCommand() *cobra.Command {
+	const short = "Set the number of replicas of every lane: 3 tolerates one failed broker, and 5 tolerates two"
+	return a.placementCommand("replication-factor FACTOR", short, func(args []string) (placementRequest, error) {
+		factor, err := strconv.Atoi(args[0])
+		if err != nil {
+			return placementRequest{}, fmt.Errorf("invalid replication factor %q; use 3 or 5", args[0])
+		}
+		return placementRequest{
+			path: "/v1/cluster/replication-factor", body: api.ReplicationFactorRequest{ReplicationFactor: factor},
+			formerBody: map[string]any{"verb": "replication-factor", "replication_factor": factor},
+		}, nil
+	})
+}
+
+// formatReplicationFactor returns a line for the cluster status, or "" if the cluster has the default
+// replication factor.
+func formatReplicationFactor(r *api.ClusterReport) string {
+	if r.ReplicationFactor <= 3 {
+		return ""
+	}
+	text := fmt.Sprintf("  the replication factor is %d", r.ReplicationFactor)
+	if len(r.Nodes) < r.ReplicationFactor {
+		text += fmt.Sprintf(", but it takes effect only with %d brokers; add brokers with `felix cluster invite`",
+			r.ReplicationFactor)
+	}
+	return text + "\n"
+}
