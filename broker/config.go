@@ -199,7 +199,7 @@ type Config struct {
 	Advertise string
 	// Kafka configures the listener for Kafka clients, which is disabled by default.
 	Kafka KafkaConfig
-	// Transactions holds the time limits of transactions [transaction_*].
+	// Transactions holds the time limits of transactions [transaction_max_timeout_ms].
 	Transactions TransactionSettings
 
 	// Cores is the number of event loops that run as ordinary goroutines, from 1 to 64. It is meant
@@ -220,9 +220,9 @@ type Config struct {
 	// ignores it; felixd re-executes itself to apply it.
 	TimerSlack time.Duration
 	// FlightRecorder enables continuous execution tracing, so that the seconds before a stall can
-	// be saved [flight_recorder]. felixd implements it, and Start ignores it.
+	// be saved [profiling: trace]. felixd implements it, and Start ignores it.
 	FlightRecorder bool
-	// ContentionProfiles enables the mutex and block profiles [contention_profiles]. They apply to
+	// ContentionProfiles enables the mutex and block profiles [profiling: contention]. They apply to
 	// the whole process, so felixd enables them, and Start ignores the field.
 	ContentionProfiles bool
 	// RecentLog, if not nil, returns the last lines of the process's log for `felix doctor
@@ -274,7 +274,7 @@ type Config struct {
 	// caches, further ones are rejected with limit_exceeded.
 	AutoCreate Toggle
 	// AutoCreateOnRead extends AutoCreate to every request that names a stream, such as a subscribe
-	// [auto_create_on_read]. A mistyped name then creates a stream instead of failing.
+	// [auto_create: on_read]. A mistyped name then creates a stream instead of failing.
 	AutoCreateOnRead bool
 	// DevShards is the shard count of auto-created streams, from 1 to 1,024 [dev_shards]. The
 	// default is 1.
@@ -309,7 +309,7 @@ type Config struct {
 	DrainLinger time.Duration
 	// Limits restricts the connections, requests and memory that clients can use.
 	Limits Limits
-	// Quotas holds the tenants' default quotas [tenant_*]. A quota that was set through the
+	// Quotas holds the tenants' default quotas [tenant_quota]. A quota that was set through the
 	// admin API takes precedence.
 	Quotas QuotaConfig
 	// SubQueuePolicy is the overflow policy of in-memory streams that are auto-created or do not
@@ -324,7 +324,7 @@ type Config struct {
 	// ObjectStore configures the continuous backup and tiered streams, which are disabled by default.
 	ObjectStore ObjectStoreConfig
 	// AutoCreateMemory makes auto-created streams in-memory instead of durable
-	// [auto_create_memory].
+	// [auto_create: memory].
 	AutoCreateMemory bool
 
 	// Cluster configures the broker's cluster membership.

@@ -62,7 +62,7 @@ func TestInvalidConfigIsRejected(t *testing.T) {
 		{"event bytes over frame", Config{Delivery: DeliveryLimits{FrameBytes: 1 << 20}, Limits: Limits{FrameBytes: 64 << 10}}, "event_batch_max_bytes (1048576) exceeds max_frame_bytes (65536)"},
 		{"ring records", Config{Delivery: DeliveryLimits{RingRecords: -1}}, "Delivery.RingRecords is -1"},
 		{"ring bytes", Config{Delivery: DeliveryLimits{RingBytes: 1}}, "[replay_ring_max_bytes] is 1"},
-		{"block", Config{Delivery: DeliveryLimits{MaxBlock: time.Hour}}, "[max_block_ms] is 1h0m0s"},
+		{"block", Config{Delivery: DeliveryLimits{MaxBlock: time.Hour}}, "Delivery.MaxBlock is 1h0m0s"},
 	}
 	for _, test := range tests {
 		err := test.config.Validate()

@@ -31,7 +31,7 @@ type KafkaConfig struct {
 	Advertise string
 	// Plaintext disables TLS [kafka_tls=false]. Listen must then be a loopback address.
 	Plaintext bool
-	// AllowTLS12 also accepts TLS 1.2 with an ECDHE key exchange and an AEAD cipher [kafka_allow_tls12].
+	// AllowTLS12 also accepts TLS 1.2 with an ECDHE key exchange and an AEAD cipher [kafka_tls: allow_tls12].
 	AllowTLS12 bool
 	// Namespace is the "tenant/namespace" of clients that do not name one [kafka_namespace]. The default
 	// is "default/default".

@@ -31,6 +31,11 @@ type configLimit struct {
 	Field      string
 	Key        string // name of felixd's setting; empty if only Config can set the limit
 	Reloadable bool   // Broker.Reload applies a change without a restart
+	// Quota is the name of the limit in the setting tenant_quota, which has replaced Key. It is also the flag of
+	// `felix tenant quota`.
+	Quota string
+	// IsRetired means that Key is no longer a setting. felixd still applies its value, and logs a warning.
+	IsRetired bool
 
 	Unit       string // unit of Min, Max and the setting; "us", "ms" or "s" for a time.Duration
 	Min, Max   int64  // valid range; a zero field always selects the default
@@ -224,16 +229,16 @@ var allLimits = []configLimit{
 			"memory_budget",
 		AtLimit: "the same as for the limit per connection; each tenant and connection gets a fair share, " +
 			"and one frame that is too large for a share may exceed the limit"},
-	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Reloadable: true,
-		Unit: unitBytes, Max: service.MaxQuotaRate,
+	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Quota: "publish-bytes",
+		Reloadable: true, Unit: unitBytes, Max: service.MaxQuotaRate,
 		Description: "bytes per second that each tenant may publish; 0 = unlimited",
 		AtLimit: "a publish with an ack fails with overloaded (reason tenant_quota) and a retry delay; a " +
 			"publish without an ack waits, or is dropped if pub_ingress_wait is false"},
-	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Reloadable: true,
-		Unit: "records", Max: service.MaxQuotaRate,
+	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Quota: "publish-records",
+		Reloadable: true, Unit: "records", Max: service.MaxQuotaRate,
 		Description: "records per second that each tenant may publish; 0 = unlimited",
-		AtLimit:     "the same as for tenant_publish_bytes_per_sec"},
-	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", Reloadable: true,
+		AtLimit:     "the same as for the bytes per second"},
+	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", IsRetired: true, Reloadable: true,
 		Unit: "ms", Min: 1, Max: 3_600_000,
 		Description: "size of the burst that a tenant's quota allows, as the time that the quota's rate needs " +
 			"for it",
@@ -283,7 +288,8 @@ var allLimits = []configLimit{
 		Description: "default capacity of a subscriber's queue, in batches",
 		AtLimit: "the stream's overflow policy applies: catch_up reads the log, drop_new and drop_old drop and " +
 			"count records, and block applies backpressure to the shard's publishers"},
-	{Field: "Delivery.MaxBlock", Key: "max_block_ms", Unit: "ms", Min: 1, Max: 60_000,
+	{Field: "Delivery.MaxBlock", Key: "max_block_ms", IsRetired: true,
+		Unit: "ms", Min: 1, Max: 60_000,
 		Description: "how long a stalled subscriber with policy block may delay publishes",
 		AtLimit:     "the subscriber is then treated as drop_new"},
 	{Field: "Delivery.FrameRecords", Key: "event_batch_max_events", Unit: "records", Min: 1, Max: 8192,
@@ -346,11 +352,12 @@ var allLimits = []configLimit{
 	{Field: "Groups.MaxPerShard", Unit: "groups", Min: 1, Max: 1 << 16,
 		Description: "consumer groups per shard",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Groups.HandoverWindow", Key: "group_handover_window_ms", Unit: "ms", Min: 1, Max: 600_000,
+	{Field: "Groups.HandoverWindow", Key: "group_handover_window_ms", IsRetired: true,
+		Unit: "ms", Min: 1, Max: 600_000,
 		Description: "time for which a key-ordered group holds back the keys that have moved to another shard, " +
 			"after shards were added and after a seek",
 		AtLimit: "a moved key continues once its records in its former shards are settled"},
-	{Field: "Groups.MaxPerCore", Key: "group_max_per_core", Reloadable: true,
+	{Field: "Groups.MaxPerCore", Key: "group_max_per_core", IsRetired: true, Reloadable: true,
 		Unit: "groups", Min: 1, Max: 1 << 24,
 		Description: "maximum number of consumer groups per core; a group counts once for each shard that it " +
 			"uses",
@@ -358,7 +365,8 @@ var allLimits = []configLimit{
 	{Field: "Kafka.Groups.InitialRebalanceDelay", Key: "kafka_group_initial_delay_ms", Unit: "ms", Min: 1, Max: 300_000,
 		CanDisable:  true,
 		Description: "how long the first rebalance of an empty Kafka group waits for further members"},
-	{Field: "Kafka.Groups.MinSessionTimeout", Key: "kafka_group_min_session_ms", Unit: "ms", Min: 1, Max: 1_800_000,
+	{Field: "Kafka.Groups.MinSessionTimeout", Key: "kafka_group_min_session_ms", IsRetired: true,
+		Unit: "ms", Min: 1, Max: 1_800_000,
 		Description: "shortest session timeout that a member of a classic Kafka group may request; the longest is " +
 			fmt.Sprintf("%g minutes", groups.MaxSessionTimeout.Minutes()),
 		AtLimit: "INVALID_SESSION_TIMEOUT"},
@@ -375,7 +383,7 @@ var allLimits = []configLimit{
 		Field: "Transactions.MaxTimeout", Key: "transaction_max_timeout_ms", Unit: "ms", Min: 1000, Max: 1<<31 - 1,
 		Description: "longest timeout that the producer of a transaction may request",
 		AtLimit:     "INVALID_TRANSACTION_TIMEOUT"},
-	{Field: "Transactions.IDRetention", Key: "transaction_id_retention_seconds", Unit: "s", Min: 1,
+	{Field: "Transactions.IDRetention", Unit: "s", Min: 1,
 		Max:         100 * 365 * 24 * 3600,
 		Description: "how long the transactional ID of a Kafka client is kept after its last transaction",
 		AtLimit:     "its producer gets INVALID_PRODUCER_ID_MAPPING and must initialize the ID again"},
@@ -387,14 +395,14 @@ var allLimits = []configLimit{
 	{Field: "ObjectStore.BackupRetention", Key: "backup_retention", Unit: "s", Min: 1, Max: 365 * 24 * 3600, HasSoftMin: true,
 		Description: "how far back a restore from the object store can go",
 		AtLimit:     "older restore points are deleted, except for the newest point"},
-	{Field: "ObjectStore.Grace", Key: "object_store_grace", Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
+	{Field: "ObjectStore.Grace", Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
 		Description: "age below which an object is never deleted; an upload may take half of this time",
 		AtLimit:     "an object that nothing refers to can be deleted"},
-	{Field: "ObjectStore.SweepInterval", Key: "object_store_sweep_interval",
+	{Field: "ObjectStore.SweepInterval", Key: "object_store_sweep_interval", IsRetired: true,
 		Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
 		Description: "time between searches for objects that can be deleted",
 		AtLimit:     "the next search starts"},
-	{Field: "ObjectStore.TierObjectBytes", Key: "tier_object_bytes",
+	{Field: "ObjectStore.TierObjectBytes", Key: "tier_object_bytes", IsRetired: true,
 		Unit: unitBytes, Min: 4 << 10, Max: 256 << 20, HasSoftMin: true,
 		Description: "size at which the new records of a tiered shard are uploaded",
 		AtLimit:     "the records become one object"},
@@ -408,54 +416,54 @@ var allLimits = []configLimit{
 		AtLimit:     "cached records are evicted, and reads wait"},
 
 	{section: "Default quotas with more than one tenant",
-		Field: "Quotas.Shared.Connections", Key: "tenant_max_connections", Reloadable: true,
-		Unit: "connections", Min: 1, Max: 1 << 30, CanDisable: true,
+		Field: "Quotas.Shared.Connections", Key: "tenant_max_connections", Quota: "connections",
+		Reloadable: true, Unit: "connections", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: clients of a tenant on all brokers",
 		AtLimit:     "further connections of the tenant are rejected as overloaded"},
-	{Field: "Quotas.Shared.Subscriptions", Key: "tenant_max_subscriptions", Reloadable: true,
-		Unit: "subscriptions", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.Subscriptions", Key: "tenant_max_subscriptions", Quota: "subscriptions",
+		Reloadable: true, Unit: "subscriptions", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: subscriptions and cache watches of a tenant on all brokers",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Quotas.Shared.Namespaces", Key: "tenant_max_namespaces", Reloadable: true,
-		Unit: "namespaces", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.Namespaces", Key: "tenant_max_namespaces", Quota: "namespaces",
+		Reloadable: true, Unit: "namespaces", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: namespaces of a tenant",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Quotas.Shared.Streams", Key: "tenant_max_streams", Reloadable: true,
-		Unit: "streams", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.Streams", Key: "tenant_max_streams", Quota: "streams",
+		Reloadable: true, Unit: "streams", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: streams and caches of a tenant",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Quotas.Shared.Shards", Key: "tenant_max_shards", Reloadable: true,
-		Unit: "shards", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.Shards", Key: "tenant_max_shards", Quota: "shards",
+		Reloadable: true, Unit: "shards", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: shards of a tenant",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Quotas.Shared.AutoCreatedStreams", Key: "tenant_max_auto_created_streams", Reloadable: true,
-		Unit: "streams", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.AutoCreatedStreams", Key: "tenant_max_auto_created_streams", Quota: "auto-created-streams",
+		Reloadable: true, Unit: "streams", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: auto-created streams and caches of a tenant",
 		AtLimit:     "limit_exceeded; streams can still be created explicitly"},
-	{Field: "Quotas.Shared.Groups", Key: "tenant_max_groups", Reloadable: true,
-		Unit: "groups", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.Groups", Key: "tenant_max_groups", Quota: "groups",
+		Reloadable: true, Unit: "groups", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: consumer groups of a tenant on one broker; a group counts once, however many " +
 			"shards it uses",
 		AtLimit: "no further group is created"},
-	{Field: "Quotas.Shared.Keys", Key: "tenant_max_keys", Reloadable: true,
-		Unit: "keys", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.Keys", Key: "tenant_max_keys", Quota: "keys",
+		Reloadable: true, Unit: "keys", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: keys of the caches, counters and keyed state of a tenant on one broker",
 		AtLimit:     "writes of new keys are rejected"},
-	{Field: "Quotas.Shared.RecordsInFlight", Key: "tenant_max_records_in_flight", Reloadable: true,
-		Unit: "records", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.RecordsInFlight", Key: "tenant_max_records_in_flight", Quota: "records-in-flight",
+		Reloadable: true, Unit: "records", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: claimed and unsettled records of a tenant on one broker",
 		AtLimit:     "consumers get no new records until some are settled"},
-	{Field: "Quotas.Shared.TransactionalIDs", Key: "tenant_max_transactional_ids", Reloadable: true,
-		Unit: "IDs", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.TransactionalIDs", Key: "tenant_max_transactional_ids", Quota: "transactional-ids",
+		Reloadable: true, Unit: "IDs", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: transactional IDs, and thus open transactions, of a tenant on one broker",
 		AtLimit:     "no further ID is created"},
-	{Field: "Quotas.Shared.CatalogChangesPerSec", Key: "tenant_catalog_changes_per_sec", Reloadable: true,
-		Unit: "changes/s", Min: 1, Max: 1 << 30, CanDisable: true,
+	{Field: "Quotas.Shared.CatalogChangesPerSec", Key: "tenant_catalog_changes_per_sec", Quota: "catalog-changes",
+		Reloadable: true, Unit: "changes/s", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: requests of a tenant to change the catalog, per second on one broker; " +
 			"a burst is allowed",
 		AtLimit: "a request waits briefly, and then fails with quota_reached; revocations and deletions never fail"},
-	{Field: "Quotas.Shared.StoredBytes", Key: "tenant_max_stored_bytes", Reloadable: true,
-		Unit: unitBytes, Max: 1 << 60,
+	{Field: "Quotas.Shared.StoredBytes", Key: "tenant_max_stored_bytes", Quota: "stored-bytes",
+		Reloadable: true, Unit: unitBytes, Max: 1 << 60,
 		Description: "default quota: bytes that a tenant stores on all brokers; 0 = as much disk space as is still free",
 		AtLimit:     "writes fail with overloaded (reason tenant_quota), and nothing is stored"},
 
@@ -474,6 +482,8 @@ func init() {
 		}
 		unstable.NumericSettings = append(unstable.NumericSettings, unstable.NumericSetting{
 			Key:         l.Key,
+			Quota:       l.Quota,
+			IsRetired:   l.IsRetired,
 			Default:     l.DefaultText(),
 			Range:       l.RangeText(),
 			Description: l.Description,
@@ -529,6 +539,17 @@ var defaultConfig = Config{
 // durationUnits maps the Unit of a time.Duration field to its length.
 var durationUnits = map[string]time.Duration{"us": time.Microsecond, "ms": time.Millisecond, "s": time.Second}
 
+// settingName returns the current setting of felixd for the limit, or "" if there is none.
+func (l configLimit) settingName() string {
+	switch {
+	case l.Quota != "":
+		return "tenant_quota: " + l.Quota
+	case l.IsRetired:
+		return ""
+	}
+	return l.Key
+}
+
 // configField returns the field of c that l describes.
 func (l configLimit) configField(c *Config) reflect.Value { return c.fieldByPath(l.Field) }
 
@@ -557,8 +578,8 @@ func (l configLimit) validateOrSetDefault(c *Config) error {
 	case l.HasSoftMin && n > 0 && n < l.Min*l.unitMultiplier():
 	case n < l.Min*l.unitMultiplier() || n > l.Max*l.unitMultiplier():
 		name, given := l.Field, fmt.Sprint(v) // prints a time.Duration with its unit
-		if l.Key != "" {
-			name += " [" + l.Key + "]"
+		if setting := l.settingName(); setting != "" {
+			name += " [" + setting + "]"
 		}
 		if l.Unit == unitBytes {
 			given = formatSize(n)

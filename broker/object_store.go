@@ -35,13 +35,12 @@ type ObjectStoreConfig struct {
 	BackupInterval time.Duration
 	// BackupRetention is how far back a restore can go [backup_retention]. The default is 24 h.
 	BackupRetention time.Duration
-	// Grace is the age below which an object is never deleted [object_store_grace]. An upload may take half of
+	// Grace is the age below which an object is never deleted. An upload may take half of
 	// this time. The default is 1 h.
 	Grace time.Duration
-	// SweepInterval is the time between two searches for objects that can be deleted
-	// [object_store_sweep_interval]. The default is 1 h.
+	// SweepInterval is the time between two searches for objects that can be deleted. The default is 1 h.
 	SweepInterval time.Duration
-	// TierObjectBytes is the size at which a tiered shard's new records are uploaded [tier_object_bytes]. The default
+	// TierObjectBytes is the size at which a tiered shard's new records are uploaded. The default
 	// is 32 MiB.
 	TierObjectBytes int64
 	// TierUploadAfter is the age at which a tiered shard's new records are uploaded, whatever their size

@@ -36,8 +36,8 @@ type ConfigSource struct {
 	// Notes holds warnings that explain why an edited setting may have no effect. They are copied
 	// to the ReloadResult.
 	Notes []string
-	// Read returns the latest configuration, whose Source must list the same settings in the same
-	// order. It receives the settings that are currently in effect.
+	// Read returns the latest configuration, whose Source must list at least the same settings. It
+	// receives the settings that are currently in effect. A further setting counts as changed from its Default.
 	Read func(current []Setting) (Config, error)
 	// Applied, if not nil, is called with the effective configuration after each reload, so that
 	// the caller can apply process-wide settings such as the log level.
@@ -50,7 +50,7 @@ type ConfigSource struct {
 var reloadableFields = func() map[string]string {
 	fields := map[string]string{
 		"log_level": "LogLevel", "pub_ingress_wait": "Limits.ShedUnacked", "tenant_publish_quotas": "Quotas.Tenants",
-		"balancer": "DisableBalancer",
+		"balancer": "DisableBalancer", "tenant_quota": "Quotas",
 	}
 	for _, l := range allLimits {
 		if l.Reloadable {
@@ -214,8 +214,13 @@ func (c *Config) checkWritable(key, path, currentPath string) error {
 // that are reloadable into the plan, and marks the other changed settings as pending a restart.
 func (p *reloadPlan) mergeSettings(newConfig *Config) {
 	settings := slices.Clone(newConfig.Source.Settings)
-	for i, have := range p.config.Source.Settings {
-		change := api.SettingChange{Key: have.Key, From: have.Value, To: settings[i].Value}
+	current := p.config.Source.Settings
+	for i, wanted := range settings {
+		have := Setting{Key: wanted.Key, Value: wanted.Default, Origin: "default", Default: wanted.Default, Help: wanted.Help}
+		if j := slices.IndexFunc(current, func(s Setting) bool { return s.Key == wanted.Key }); j >= 0 {
+			have = current[j]
+		}
+		change := api.SettingChange{Key: have.Key, From: have.Value, To: wanted.Value}
 		switch path := reloadableFields[have.Key]; {
 		case change.From == change.To:
 		case path != "":

@@ -302,7 +302,7 @@ func (k *Cache) wireKey(key string) wire.CacheKey {
 }
 
 // Exists reports whether the cache exists. Like any read, it creates a missing cache only if the
-// broker's auto_create_on_read setting is on.
+// broker's auto_create setting has on_read.
 func (k *Cache) Exists(ctx context.Context) (bool, error) {
 	if _, err := k.getCacheState(); err != nil {
 		return false, err

@@ -13,7 +13,7 @@ func TestQuickstart(t *testing.T) {
 	for _, script := range []string{"quickstart.py", "quickstart_async.py"} {
 		t.Run(script, func(t *testing.T) {
 			t.Parallel()
-			b := startBroker(t, "--auto-create-on-read") // the programs subscribe before they publish
+			b := startBroker(t, "--auto-create=on_read") // the programs subscribe before they publish
 			var stderr output
 			cmd, stdout := pythonCommand(t, &stderr, script, b.Listen, b.CAFile, "events")
 			if err := cmd.Start(); err != nil {

@@ -41,7 +41,7 @@ func TestSubscribe(t *testing.T) {
 // error. Subscribing from earliest starts at the oldest retained record.
 func TestSubscribeOutOfRange(t *testing.T) {
 	forEachAPI(t, func(t *testing.T, apiStyle string) {
-		b := startBroker(t, "--memory-budget", "512MiB", "--auto-create-memory")
+		b := startBroker(t, "--memory-budget", "512MiB", "--auto-create=memory")
 		d := startDriver(t, apiStyle).connect(b, b.Listen)
 		const stream = "range"
 		d.do("publish", command{"stream": stream, "records": labeledRecords("kept", 3)})

@@ -21,7 +21,7 @@ func TestClientSurvivesTenTokenExpiries(t *testing.T) {
 		t.Fatal(err)
 	}
 	args := []string{"--auth", "tokens", "--admin-key-file", file, "--exchange-token-ttl-seconds", "4"}
-	args = append(args, "--auto-create-on-read") // the script subscribes before it publishes
+	args = append(args, "--auto-create=on_read") // the script subscribes before it publishes
 	strict := os.Getenv("FELIX_INTEROP_STRICT") == "1"
 	if strict {
 		args = append(args, "--session-max-age-seconds", "0")

@@ -3,7 +3,6 @@ package main
 import (
 	"encoding/json"
 	"fmt"
-	"math"
 	"net/http"
 	"net/url"
 	"strings"
@@ -13,6 +12,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/cmd/internal/settings"
 )
 
 func (a *app) tenantCommand() *cobra.Command {
@@ -96,18 +96,6 @@ func quotaRows(q *api.Quota) []quotaRow {
 // notMeasured is the quotaRow.used of a resource whose usage the broker does not report.
 const notMeasured = -1
 
-// parseQuotaLimit parses the value of a quota flag as a field of rbac.Quota.
-func parseQuotaLimit(text string) (limit int64, ok bool) {
-	switch text {
-	case "default":
-		return 0, true
-	case "unlimited":
-		return rbac.Unlimited, true
-	}
-	n, err := humanize.ParseBytes(text)
-	return int64(n), err == nil && n <= math.MaxInt64
-}
-
 func (r quotaRow) formatAmount(n int64) string {
 	if strings.HasSuffix(r.flagName, "-bytes") {
 		return formatBytes(n)
@@ -146,7 +134,7 @@ func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 	changes := map[string]int64{}
 	for _, r := range quotaRows(&q) {
 		if f := cmd.Flags().Lookup(r.flagName); f != nil && f.Changed {
-			limit, ok := parseQuotaLimit(f.Value.String())
+			limit, ok := settings.ParseQuotaLimit(f.Value.String())
 			if !ok {
 				return usageError(cmd, fmt.Sprintf(
 					"invalid --%s %q; use a number such as 100, 50k or 10MiB, default or unlimited", r.flagName, f.Value))

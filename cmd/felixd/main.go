@@ -379,7 +379,7 @@ func addSettingFlags(cmd *cobra.Command) (explicit func() map[string]string) {
 	flags := cmd.PersistentFlags()
 	flags.SortFlags = false // the table's order groups related settings
 	cmd.Flags().SortFlags = false
-	for _, s := range settings.All() {
+	for _, s := range settings.Accepted() {
 		help := fmt.Sprintf("%s (%s; default %s; %s)", s.Help, s.AllowedValues, s.Default, s.EnvVars[0])
 		// pflag would print a backquoted phrase as the name of the flag's value.
 		flags.String(s.FlagName(), "", strings.ReplaceAll(help, "`", `"`))
@@ -390,7 +390,7 @@ func addSettingFlags(cmd *cobra.Command) (explicit func() map[string]string) {
 	}
 	return func() map[string]string {
 		values := map[string]string{}
-		for _, s := range settings.All() {
+		for _, s := range settings.Accepted() {
 			if f := flags.Lookup(s.FlagName()); f.Changed {
 				values[s.Key] = f.Value.String()
 			}

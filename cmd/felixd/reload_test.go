@@ -88,6 +88,24 @@ func TestReload(t *testing.T) {
 	}
 }
 
+func TestReloadOfFormerSettings(t *testing.T) {
+	t.Parallel()
+	d := startWithConfig(t, "tenant_publish_bytes_per_sec: 1000")
+	d.waitForLog("is deprecated")
+	for _, step := range []struct{ content, change, limit string }{
+		{"tenant_publish_msgs_per_sec: 7", "tenant_publish_bytes_per_sec changed: 1000 -> 0", `"msgs_per_sec":7`},
+		{"tenant_quota: publish-records=9", "tenant_quota changed", `"msgs_per_sec":9`},
+		{"tenant_publish_quotas: default=0/5", "tenant_publish_quotas changed: none ->", `"msgs_per_sec":5`},
+	} {
+		writeFile(t, d.ConfigFile, step.content)
+		d.expectCommand("reload", exitOK, step.change)
+		_, quota := d.adminRequest("GET", "/v1/tenants/default/quota", "")
+		if !strings.Contains(quota, step.limit) || strings.Contains(quota, ":1000") {
+			t.Errorf("after %q, the quota is %s", step.content, quota)
+		}
+	}
+}
+
 func TestReloadOfBrokenFiles(t *testing.T) {
 	t.Parallel()
 	d := startWithConfig(t, "memory_budget: 128MiB\nmax_client_connections: 5")

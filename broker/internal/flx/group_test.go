@@ -471,7 +471,7 @@ func TestCoreGroupLimitNamesItsSetting(t *testing.T) {
 	request := &wire.GroupPoll{GroupScope: groupScope(), MaxRecords: 1, RequestID: 9}
 	p.records(p.request(request))
 	request.Group = "another"
-	p.wantError(request, wire.CodeLimitExceeded, wire.RetryFatal, "group_max_per_core")
+	p.wantError(request, wire.CodeLimitExceeded, wire.RetryFatal, "groups in total")
 }
 
 // A large response to a poll is written in parts, and an inline event must not get between them.

@@ -211,7 +211,7 @@ func (r *topicResolver) byName(name string) selectedTopic {
 }
 
 // autoCreateTopic is like lookupTopic, but creates a missing topic if the broker's settings allow that. As in the
-// native protocol, a client that may only read creates a topic only with auto_create_on_read, and never recreates a
+// native protocol, a client that may only read creates a topic only with auto_create: on_read, and never recreates a
 // deleted topic.
 func (r *topicResolver) autoCreateTopic(name string) (*shard.Stream, error) {
 	c := r.client

@@ -230,7 +230,7 @@ func TestTLS12IsOptionalAndHasOnlyModernCiphers(t *testing.T) {
 	if handshake(b.addr()) == nil {
 		t.Error("TLS 1.2 is accepted by default")
 	}
-	waitFor(t, "a hint", func() bool { return strings.Contains(b.log.String(), "set kafka_allow_tls12") })
+	waitFor(t, "a hint", func() bool { return strings.Contains(b.log.String(), "set kafka_tls to allow_tls12") })
 	b.config.Kafka.AllowTLS12 = true
 	b.restart()
 	must(t, handshake(b.addr()))

@@ -195,7 +195,7 @@ var MetricSections = []MetricSection{
 			"event frames queued, counted once per subscriber"},
 		{"felix_sub_records_dropped_total", counter, "records", "records dropped for slow subscribers"},
 		{"felix_sub_stalls_expired_total", counter, "count",
-			"times that a slow subscriber blocked publishes until max_block_ms expired"},
+			"times that a slow subscriber blocked publishes for the longest permitted time"},
 		{"felix_sub_stalls_total", counter, "count",
 			"times that a slow subscriber began to block publishes (policy block)"},
 		{"felix_sub_watchdog_stalls_total", counter, "count",

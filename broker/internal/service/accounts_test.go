@@ -52,7 +52,7 @@ func TestQuotaConfigValidateNamesEveryProblem(t *testing.T) {
 		Default: Quota{BytesPerSec: -1}, Burst: time.Microsecond,
 		Tenants: map[string]Quota{"a": {MsgsPerSec: MaxQuotaRate + 1}, "b c": {}},
 	}.Validate()
-	for _, part := range []string{"burst", "per_sec are -1", `tenant "a"`, `"b c"`} {
+	for _, part := range []string{"burst", "tenant_quota are -1", `tenant "a"`, `"b c"`} {
 		if err == nil || !strings.Contains(err.Error(), part) {
 			t.Errorf("%v does not mention %s", err, part)
 		}

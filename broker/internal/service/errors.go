@@ -195,7 +195,7 @@ func GroupError(s *shard.Shard, group string, r *queue.Status) error {
 		if r.GroupsPerCoreLimit > 0 {
 			return fail(KindLimitExceeded,
 				"the shards on this shard's core have reached their limit of %d groups in total; "+
-					"delete unused groups of any stream, or raise group_max_per_core", r.GroupsPerCoreLimit)
+					"delete unused groups of any stream, or add cores", r.GroupsPerCoreLimit)
 		}
 		return fail(KindLimitExceeded, "the shard has reached its limit of %d groups; delete unused groups",
 			queue.LimitsOf(s).MaxPerShard)

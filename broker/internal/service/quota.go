@@ -96,11 +96,11 @@ type QuotaConfig struct {
 func (c QuotaConfig) Validate() error {
 	var problems []error
 	if c.Burst < 0 || c.Burst > time.Hour || c.Burst != 0 && c.Burst < time.Millisecond {
-		problems = append(problems, fmt.Errorf("tenant_publish_burst_ms is %v; it must be from 1 ms to 1 h", c.Burst))
+		problems = append(problems, fmt.Errorf("the burst of the publish quotas is %v; it must be from 1 ms to 1 h", c.Burst))
 	}
 	if err := c.Default.validate(); err != nil {
 		problems = append(problems,
-			fmt.Errorf("tenant_publish_bytes_per_sec and tenant_publish_msgs_per_sec are %w", err))
+			fmt.Errorf("the publish rates of tenant_quota are %w", err))
 	}
 	if len(c.Tenants) > maxConfiguredQuotas {
 		problems = append(problems, fmt.Errorf("tenant_publish_quotas names %d tenants; the limit is %d",

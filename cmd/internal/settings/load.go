@@ -44,13 +44,15 @@ type ResolvedSetting struct {
 	// Origin states where the value came from, such as "default", "felix.yaml:3", "environment
 	// FELIX_AUTH" or "flag --auth".
 	Origin string
+
+	precedence int // of the origin, from 0 for the default to 3 for a flag
 }
 
 // A LoadResult is the configuration that Load produced, with the origin of each value.
 type LoadResult struct {
 	Config     broker.Config
-	Values     []ResolvedSetting // one per setting, in the order of All
-	Warnings   []string          // messages about FELIX_ environment variables that have no effect
+	Values     []ResolvedSetting // the former settings that are set, followed by All
+	Warnings   []string          // about former settings, and FELIX_ environment variables that have no effect
 	ConfigFile string            // absolute path of the configuration file, or "" if there is none
 
 	input             Input    // for reloading; its ConfigFile includes a path from ConfigFileEnvVar
@@ -92,6 +94,13 @@ func (in Input) reload(current []broker.Setting) (broker.Config, error) {
 			in.ConfigFile, current[i].Key)
 	}
 	next.Config.Source = next.ConfigSource()
+	// A former setting that is no longer set must stay in the list, so that the broker notices the change.
+	for _, s := range current {
+		if !slices.ContainsFunc(next.Values, func(v ResolvedSetting) bool { return v.Key == s.Key }) {
+			s.Value, s.Origin, s.PendingValue = s.Default, OriginDefault, ""
+			next.Config.Source.Settings = append(next.Config.Source.Settings, s)
+		}
+	}
 	return next.Config, err
 }
 
@@ -108,13 +117,13 @@ var clientEnvNames = []string{
 // publish only after writing it. felix always does, so an attempt to disable this causes a warning.
 const ackOnCommitEnvVar = "FELIX_ACK_ON_COMMIT"
 
-// removedKeys lists the former settings that have become fixed limits.
+// removedKeys lists the settings that have become fixed limits, and are no longer accepted.
 var removedKeys = []string{
 	"group_max_wait_ms", "max_streams_per_conn", "preauth_max_frame_bytes", "preauth_max_streams_per_conn",
 	"subscriber_queue_capacity_max",
 }
 
-// CheckRemoved returns an error if name is the key or the flag name of a former setting.
+// CheckRemoved returns an error if name is the key or the flag name of a removed setting.
 func CheckRemoved(name string) error {
 	if !slices.Contains(removedKeys, strings.ReplaceAll(name, "-", "_")) {
 		return nil
@@ -144,10 +153,11 @@ func Load(in Input) (*LoadResult, error) {
 	fromFile, err := result.readFile(in.ConfigFile)
 	errs = append(errs, err)
 
-	for _, s := range allSettings {
+	var assignments []ResolvedSetting
+	for _, s := range acceptedSettings {
 		value := ResolvedSetting{Setting: s, Text: s.Default, Origin: OriginDefault}
 		if given, ok := fromFile[s.Key]; ok {
-			value.Text, value.Origin = given.text, given.origin
+			value.Text, value.Origin, value.precedence = given.text, given.origin, 1
 		}
 		name, fromEnv := "", ""
 		for _, candidate := range s.EnvVars {
@@ -157,10 +167,17 @@ func Load(in Input) (*LoadResult, error) {
 			}
 		}
 		if fromEnv != "" {
-			value.Text, value.Origin = fromEnv, "environment "+name
+			value.Text, value.Origin, value.precedence = fromEnv, "environment "+name, 2
 		}
 		if given, ok := in.Flags[s.Key]; ok {
-			value.Text, value.Origin = given, "flag --"+s.FlagName()
+			value.Text, value.Origin, value.precedence = given, "flag --"+s.FlagName(), 3
+		}
+		if s.isFormer() && value.Origin == OriginDefault {
+			continue
+		}
+		if s.isFormer() {
+			result.Warnings = append(result.Warnings,
+				fmt.Sprintf("%s (%s) is deprecated, but still applies; %s", s.Key, value.Origin, s.advice))
 		}
 		if given, ok := fromFile[s.Key]; ok && given.text != value.Text {
 			result.configSourceNotes = append(result.configSourceNotes,
@@ -179,11 +196,15 @@ func Load(in Input) (*LoadResult, error) {
 			shown.Text = "(not shown)" // an invalid URL may contain credentials
 		}
 		result.Values = append(result.Values, shown)
-		if value.Origin == OriginDefault && !s.setsDefaultExplicitly {
-			continue
+		if value.Origin != OriginDefault || s.setsDefaultExplicitly {
+			assignments = append(assignments, value)
 		}
-		if err := s.parseAndSet(&result.Config, value.Text); err != nil {
-			errs = append(errs, fmt.Errorf("%s is %q (%s); %w", s.Key, value.Text, value.Origin, err))
+	}
+	// A former setting and its replacement set the same field. The replacement wins if they come from the same source.
+	slices.SortStableFunc(assignments, func(a, b ResolvedSetting) int { return a.precedence - b.precedence })
+	for _, v := range assignments {
+		if err := v.parseAndSet(&result.Config, v.Text); err != nil {
+			errs = append(errs, fmt.Errorf("%s is %q (%s); %w", v.Key, v.Text, v.Origin, err))
 		}
 	}
 	for _, key := range removedKeys {
@@ -192,7 +213,7 @@ func Load(in Input) (*LoadResult, error) {
 			delete(environ, name)
 		}
 	}
-	result.Warnings = unusedEnvWarnings(environ)
+	result.Warnings = append(result.Warnings, unusedEnvWarnings(environ)...)
 	errs = append(errs, result.Config.Validate())
 	return result, errors.Join(errs...)
 }
@@ -218,7 +239,7 @@ func felixEnvVars(environ []string) map[string]string {
 // setting has used.
 func unusedEnvWarnings(environ map[string]string) []string {
 	var known []string
-	for _, s := range allSettings {
+	for _, s := range acceptedSettings {
 		known = append(known, s.EnvVars...)
 	}
 	var warnings []string
@@ -289,7 +310,7 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 			file, root.Line, root.Column)
 	}
 	var keys []string
-	for _, s := range allSettings {
+	for _, s := range acceptedSettings {
 		keys = append(keys, s.Key)
 	}
 	values := map[string]fileValue{}
@@ -344,7 +365,7 @@ func yamlScalarText(node *yaml.Node) (text string, ok bool) {
 // none is similar.
 func MostSimilarFlag(flag string) string {
 	var flags []string
-	for _, s := range allSettings {
+	for _, s := range All() {
 		flags = append(flags, s.FlagName())
 	}
 	return MostSimilar(flag, flags)

@@ -10,7 +10,7 @@ const (
 )
 
 // EnableContentionProfiles makes the process record the mutex and block profiles. It implements
-// the setting contention_profiles.
+// the setting profiling: contention.
 func EnableContentionProfiles() {
 	runtime.SetMutexProfileFraction(mutexProfileFraction)
 	runtime.SetBlockProfileRate(blockProfileRateNanos)

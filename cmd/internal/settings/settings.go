@@ -23,6 +23,8 @@ type Setting struct {
 	Help          string   // one-line description
 	IsBool        bool     // the flag may be used without a value
 
+	// advice is set for a former setting, and tells the operator how to do without it.
+	advice string
 	// setsDefaultExplicitly makes Load set Default explicitly, because the zero value of the Config
 	// field has a different meaning.
 	setsDefaultExplicitly bool
@@ -72,26 +74,23 @@ var customEnvVarsByKey = map[string][]string{
 	"max_conn_window":             {"FELIX_BROKER_PUB_CONN_RECV_WINDOW"},
 }
 
-// All returns a copy of the table of settings, in the order in which they are documented.
-func All() []Setting { return slices.Clone(allSettings) }
+// All returns the settings, in the order in which they are documented.
+func All() []Setting { return slices.DeleteFunc(Accepted(), Setting.isFormer) }
 
-var allSettings = buildSettings()
+// Accepted returns the former settings, followed by All. A former setting keeps its effect, so that a broker can be
+// upgraded with an unchanged configuration, and causes a warning.
+func Accepted() []Setting { return slices.Clone(acceptedSettings) }
 
-// buildSettings returns the table of all settings. The numeric settings come from broker/limits.go.
-// Those that the table does not list at a specific position are appended at its end.
+func (s Setting) isFormer() bool { return s.advice != "" }
+
+var acceptedSettings = buildSettings()
+
+// buildSettings returns the table of the former and the current settings. The numeric settings come from
+// broker/limits.go. Those that the table does not list at a specific position are appended at its end.
 func buildSettings() []Setting {
 	numbers := map[string]Setting{}
-	var keys []string
 	for _, s := range unstable.NumericSettings {
-		numbers[s.Key] = Setting{
-			Key:           s.Key,
-			Default:       s.Default,
-			AllowedValues: s.Range,
-			Help:          s.Description,
-			parseAndSet:   func(c *broker.Config, text string) error { return s.Set(c, text) },
-			formatValue:   func(c *broker.Config) string { return s.Format(c) },
-		}
-		keys = append(keys, s.Key)
+		numbers[s.Key] = numericSetting(s)
 	}
 	number := func(key string) Setting {
 		s := numbers[key]
@@ -125,12 +124,11 @@ func buildSettings() []Setting {
 			"address that the broker tells Kafka clients to use; taken from kafka_listen, advertise or the "+
 				"host name if unset",
 			func(c *broker.Config) *string { return &c.Kafka.Advertise }),
-		boolSetting("kafka_tls", true,
-			"use TLS on the Kafka listener; false is allowed only if kafka_listen is a loopback address",
-			func(c *broker.Config, on bool) { c.Kafka.Plaintext = !on }),
-		boolSetting("kafka_allow_tls12", false,
-			"also accept TLS 1.2 on the Kafka listener, with ECDHE and AES-GCM or ChaCha20-Poly1305 only",
-			func(c *broker.Config, on bool) { c.Kafka.AllowTLS12 = on }),
+		switchSetting("kafka_tls", true,
+			"use TLS 1.3 on the Kafka listener; allow_tls12 also accepts TLS 1.2 with ECDHE and AES-GCM or "+
+				"ChaCha20-Poly1305; false is allowed only if kafka_listen is a loopback address",
+			func(c *broker.Config, on bool) { c.Kafka.Plaintext = !on },
+			switchOption{"allow_tls12", func(c *broker.Config) { c.Kafka.AllowTLS12 = true }}),
 		stringSetting("kafka_namespace", "default/default", "tenant/namespace",
 			"namespace of the Kafka clients that do not name one when they authenticate",
 			func(c *broker.Config) *string { return &c.Kafka.Namespace }),
@@ -144,13 +142,13 @@ func buildSettings() []Setting {
 			parseAndSet: setCoreCPUs},
 		number("core_spin_us"),
 		slack,
-		boolSetting("flight_recorder", false,
-			"record a Go execution trace continuously, at some CPU cost, so that a stall report "+
-				"covers the 10 s before the stall instead of the 2 s after it",
-			func(c *broker.Config, on bool) { c.FlightRecorder = on }),
-		boolSetting("contention_profiles", false,
-			"record the mutex and block profiles of pprof, at some CPU cost",
-			func(c *broker.Config, on bool) { c.ContentionProfiles = on }),
+		{Key: "profiling", Default: "none", AllowedValues: "contention, trace or both",
+			Help: "diagnostics that cost some CPU: contention records the mutex and block profiles of pprof, and " +
+				"trace makes a stall report cover the 10 s before the stall instead of the 2 s after it",
+			parseAndSet: optionListSetter(
+				switchOption{"none", func(*broker.Config) {}},
+				switchOption{"contention", func(c *broker.Config) { c.ContentionProfiles = true }},
+				switchOption{"trace", func(c *broker.Config) { c.FlightRecorder = true }})},
 		stringSetting("admin", "127.0.0.1:8080", "IP:port, or off",
 			"address of the HTTP API, web console, health checks, metrics and pprof; it uses TLS "+
 				"unless it is a loopback address",
@@ -208,20 +206,18 @@ func buildSettings() []Setting {
 			"allow identity providers at private network addresses; a tenant administrator can then "+
 				"make the broker send requests into that network",
 			func(c *broker.Config, on bool) { c.OIDCAllowPrivate = on }),
-		boolSetting("auto_create", true,
-			"create a missing stream on the first publish and a missing cache on first use, up to 1,024 in total; "+
-				"also let clients create and delete streams",
+		switchSetting("auto_create", true,
+			"create a missing stream on the first publish and a missing cache on first use, up to 1,024 in total, "+
+				"and let clients create and delete streams; on_read also creates a stream when a client subscribes, "+
+				"consumes or sends a request; memory makes these streams in-memory instead of durable",
 			func(c *broker.Config, on bool) {
 				c.AutoCreate = broker.Off
 				if on {
 					c.AutoCreate = broker.On
 				}
-			}),
-		boolSetting("auto_create_on_read", false,
-			"with auto_create, also create a missing stream when a client subscribes, consumes or sends a request",
-			func(c *broker.Config, on bool) { c.AutoCreateOnRead = on }),
-		boolSetting("auto_create_memory", false, "make auto-created streams in-memory instead of durable",
-			func(c *broker.Config, on bool) { c.AutoCreateMemory = on }),
+			},
+			switchOption{"on_read", func(c *broker.Config) { c.AutoCreateOnRead = true }},
+			switchOption{"memory", func(c *broker.Config) { c.AutoCreateMemory = true }}),
 		number("dev_shards"),
 		boolSetting("balancer", true,
 			"move shards between lanes to even out streams, stored bytes and traffic, and to empty retiring lanes",
@@ -278,16 +274,17 @@ func buildSettings() []Setting {
 			"if true, a publish without an ack waits when slots, memory or quota are exhausted; if "+
 				"false, it is dropped and counted",
 			func(c *broker.Config, on bool) { c.Limits.ShedUnacked = !on }),
-		{Key: "tenant_publish_quotas", Default: "none", AllowedValues: "tenant=bytes/records, ...",
-			Help: "publish quotas for individual tenants, in bytes and records per second; they override " +
-				"the default quota, and `felix tenant quota` overrides them",
-			parseAndSet: setTenantQuotas},
+		tenantQuotaSetting(),
 	}
-	for _, key := range keys {
-		if _, left := numbers[key]; left {
-			rows = append(rows, number(key))
+	former := formerSettings()
+	for _, n := range unstable.NumericSettings {
+		if s, isLeft := numbers[n.Key]; s.isFormer() {
+			former = append(former, s)
+		} else if isLeft {
+			rows = append(rows, s)
 		}
 	}
+	rows = append(former, rows...)
 	for i := range rows {
 		s := &rows[i]
 		s.EnvVars = customEnvVarsByKey[s.Key]
@@ -296,6 +293,42 @@ func buildSettings() []Setting {
 		}
 	}
 	return rows
+}
+
+// numericSetting converts a row of broker/limits.go.
+func numericSetting(n unstable.NumericSetting) Setting {
+	s := Setting{
+		Key: n.Key, Default: n.Default, AllowedValues: n.Range, Help: n.Description,
+		parseAndSet: func(c *broker.Config, text string) error { return n.Set(c, text) },
+		formatValue: func(c *broker.Config) string { return n.Format(c) },
+	}
+	switch {
+	case n.Quota != "":
+		s.advice = fmt.Sprintf("set `tenant_quota: %s=LIMIT` instead, where LIMIT is a number or unlimited", n.Quota)
+	case n.IsRetired:
+		s.advice = "remove it, because a later release will always use the default of " + n.Default
+	}
+	return s
+}
+
+// formerSettings returns the former settings that are not numeric.
+func formerSettings() []Setting {
+	replaced := func(key, replacement string, apply func(c *broker.Config, on bool)) Setting {
+		s := boolSetting(key, false, "the same as "+replacement, apply)
+		s.advice = "remove it, and set `" + replacement + "` if it was true"
+		return s
+	}
+	return []Setting{
+		replaced("auto_create_on_read", "auto_create: on_read", func(c *broker.Config, on bool) { c.AutoCreateOnRead = on }),
+		replaced("auto_create_memory", "auto_create: memory", func(c *broker.Config, on bool) { c.AutoCreateMemory = on }),
+		replaced("contention_profiles", "profiling: contention",
+			func(c *broker.Config, on bool) { c.ContentionProfiles = on }),
+		replaced("flight_recorder", "profiling: trace", func(c *broker.Config, on bool) { c.FlightRecorder = on }),
+		{Key: "tenant_publish_quotas", Default: "none", AllowedValues: "tenant=bytes/records, ...",
+			Help:        "publish quotas for individual tenants, in bytes and records per second",
+			advice:      "set each quota with `felix tenant quota TENANT --publish-bytes N --publish-records N` instead",
+			parseAndSet: setTenantQuotas},
+	}
 }
 
 // lostLanesPattern matches the value of accept_lost_lane: comma-separated pairs of a lane number
@@ -371,6 +404,51 @@ func boolSetting(key string, defaultValue bool, help string, apply func(c *broke
 		}}
 }
 
+// A switchOption is a word in the value of a setting that turns on one feature.
+type switchOption struct {
+	name   string
+	enable func(*broker.Config)
+}
+
+// optionListSetter returns a function that parses a comma-separated list of options, and enables each of them.
+func optionListSetter(options ...switchOption) func(*broker.Config, string) error {
+	return func(c *broker.Config, value string) error {
+		for word := range strings.SplitSeq(value, ",") {
+			i := slices.IndexFunc(options, func(o switchOption) bool { return o.name == strings.TrimSpace(word) })
+			if i < 0 {
+				return errors.New("give a list of " + optionNames(options))
+			}
+			options[i].enable(c)
+		}
+		return nil
+	}
+}
+
+func optionNames(options []switchOption) string {
+	var names []string
+	for _, o := range options {
+		names = append(names, o.name)
+	}
+	return strings.Join(names, ", ")
+}
+
+// switchSetting is like boolSetting, but also accepts a list of options, which implies true.
+func switchSetting(
+	key string, defaultValue bool, help string, apply func(c *broker.Config, on bool), options ...switchOption,
+) Setting {
+	s := boolSetting(key, defaultValue, help, apply)
+	s.AllowedValues += ", or a list of " + optionNames(options)
+	s.parseAndSet = func(c *broker.Config, value string) error {
+		on, err := parseBool(value)
+		if err != nil && optionListSetter(options...)(c, value) != nil {
+			return errors.New("give " + s.AllowedValues)
+		}
+		apply(c, on || err != nil)
+		return nil
+	}
+	return s
+}
+
 func parseBool(value string) (bool, error) {
 	switch strings.ToLower(value) {
 	case "true", "1", "yes", "on":
@@ -408,30 +486,4 @@ func enumSetting[T any](
 			}
 			return errors.New("give " + strings.Join(texts, " or "))
 		}}
-}
-
-// setTenantQuotas parses a comma-separated list of tenant=bytes/records quotas, each per second,
-// and replaces the per-tenant quotas in c.
-func setTenantQuotas(c *broker.Config, value string) error {
-	c.Quotas.Tenants = nil
-	if value == "" {
-		return nil
-	}
-	list := map[string]broker.Quota{}
-	for word := range strings.SplitSeq(value, ",") {
-		tenant, quota, _ := strings.Cut(strings.TrimSpace(word), "=")
-		size, records, ok := strings.Cut(quota, "/")
-		n, err := unstable.ParseSize(size)
-		m, err2 := strconv.ParseInt(records, 10, 64)
-		if !ok || tenant == "" || err != nil || err2 != nil {
-			return fmt.Errorf("invalid quota %q; give comma-separated tenant=bytes/records entries, "+
-				"for example orders=10MiB/5000,audit=0/100, where 0 means unlimited", word)
-		}
-		if _, duplicate := list[tenant]; duplicate {
-			return fmt.Errorf("tenant %s is listed twice; give one quota per tenant", tenant)
-		}
-		list[tenant] = broker.Quota{BytesPerSec: n, MsgsPerSec: m}
-	}
-	c.Quotas.Tenants = list
-	return nil
 }

@@ -98,7 +98,7 @@ func TestSettingsPrecedence(t *testing.T) {
 // work.
 func TestSettingsNames(t *testing.T) {
 	seen := map[string]bool{}
-	for _, s := range allSettings {
+	for _, s := range acceptedSettings {
 		for _, name := range append([]string{s.Key, s.FlagName()}, s.EnvVars...) {
 			if seen[name] && name != s.Key {
 				t.Errorf("%s: the name %s is taken", s.Key, name)
@@ -183,7 +183,8 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"kafka_listen":                  {"127.0.0.1:9092", func(c broker.Config) bool { return c.Kafka.Listen == "127.0.0.1:9092" }},
 		"kafka_advertise":               {"b.example", func(c broker.Config) bool { return c.Kafka.Advertise == "b.example" }},
 		"kafka_tls":                     {"false", func(c broker.Config) bool { return c.Kafka.Plaintext }},
-		"kafka_allow_tls12":             {"true", func(c broker.Config) bool { return c.Kafka.AllowTLS12 }},
+		"profiling":                     {"trace, contention", func(c broker.Config) bool { return c.FlightRecorder && c.ContentionProfiles }},
+		"tenant_quota":                  {"streams=9", func(c broker.Config) bool { return c.Quotas.Shared.Streams == 9 }},
 		"kafka_group_initial_delay_ms":  {"0", func(c broker.Config) bool { return c.Kafka.Groups.InitialRebalanceDelay == -1 }},
 		"kafka_group_min_session_ms":    {"9", func(c broker.Config) bool { return c.Kafka.Groups.MinSessionTimeout == 9*time.Millisecond }},
 		"kafka_group_session_ms":        {"900", func(c broker.Config) bool { return c.Kafka.Groups.ConsumerSessionTimeout == 900*time.Millisecond }},
@@ -223,13 +224,10 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"tenant_max_groups":               {"9", func(c broker.Config) bool { return c.Quotas.Shared.Groups == 9 }},
 		"tenant_max_keys":                 {"9", func(c broker.Config) bool { return c.Quotas.Shared.Keys == 9 }},
 		"transaction_max_timeout_ms":      {"9000", func(c broker.Config) bool { return c.Transactions.MaxTimeout == 9*time.Second }},
-		"transaction_id_retention_seconds": {"9", func(c broker.Config) bool {
-			return c.Transactions.IDRetention == 9*time.Second
-		}},
-		"tenant_max_transactional_ids":   {"9", func(c broker.Config) bool { return c.Quotas.Shared.TransactionalIDs == 9 }},
-		"tenant_max_records_in_flight":   {"9", func(c broker.Config) bool { return c.Quotas.Shared.RecordsInFlight == 9 }},
-		"tenant_catalog_changes_per_sec": {"9", func(c broker.Config) bool { return c.Quotas.Shared.CatalogChangesPerSec == 9 }},
-		"tenant_max_stored_bytes":        {"9", func(c broker.Config) bool { return c.Quotas.Shared.StoredBytes == 9 }},
+		"tenant_max_transactional_ids":    {"9", func(c broker.Config) bool { return c.Quotas.Shared.TransactionalIDs == 9 }},
+		"tenant_max_records_in_flight":    {"9", func(c broker.Config) bool { return c.Quotas.Shared.RecordsInFlight == 9 }},
+		"tenant_catalog_changes_per_sec":  {"9", func(c broker.Config) bool { return c.Quotas.Shared.CatalogChangesPerSec == 9 }},
+		"tenant_max_stored_bytes":         {"9", func(c broker.Config) bool { return c.Quotas.Shared.StoredBytes == 9 }},
 
 		"tenant_publish_burst_ms": {"9", func(c broker.Config) bool { return c.Quotas.Burst == 9*time.Millisecond }},
 		"pub_queue_depth":         {"9", func(c broker.Config) bool { return c.Limits.Slots == 9 }},
@@ -274,13 +272,12 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"object_store":                {"s3://b/p", func(c broker.Config) bool { return c.ObjectStore.URL == "s3://b/p" }},
 		"backup_interval":             {"60", func(c broker.Config) bool { return c.ObjectStore.BackupInterval == time.Minute }},
 		"backup_retention":            {"60", func(c broker.Config) bool { return c.ObjectStore.BackupRetention == time.Minute }},
-		"object_store_grace":          {"60", func(c broker.Config) bool { return c.ObjectStore.Grace == time.Minute }},
 		"object_store_sweep_interval": {"60", func(c broker.Config) bool { return c.ObjectStore.SweepInterval == time.Minute }},
 		"tier_object_bytes":           {"9 MiB", func(c broker.Config) bool { return c.ObjectStore.TierObjectBytes == 9<<20 }},
 		"tier_upload_after":           {"60", func(c broker.Config) bool { return c.ObjectStore.TierUploadAfter == time.Minute }},
 		"tier_cache_bytes":            {"9 MiB", func(c broker.Config) bool { return c.ObjectStore.CacheBytes == 9<<20 }},
 	}
-	for _, s := range allSettings {
+	for _, s := range acceptedSettings {
 		test, ok := tests[s.Key]
 		if !ok {
 			t.Errorf("%s: no test", s.Key)
@@ -311,7 +308,7 @@ func isCrossSettingError(err error) bool {
 }
 
 func TestInvalidValuesAreRejected(t *testing.T) {
-	for _, s := range allSettings {
+	for _, s := range acceptedSettings {
 		if slices.Contains([]string{"data", "tls_cert", "tls_key", "tls_cert_export", "tls_client_ca", "admin_socket",
 			"admin_key_file", "join", "cluster_secret_file"}, s.Key) {
 			continue // any text is a path
@@ -341,7 +338,11 @@ func TestInvalidValuesAreRejected(t *testing.T) {
 		{"core_cpus", "1-3,2", []string{"2 is listed twice"}},
 		{"listener_ports", "70000", []string{"0 to 65535"}},
 		{"sub_queue_policy", "catch_up", []string{"give drop_new or drop_old or block"}},
-		{"auto_create", "maybe", []string{"give true or false"}},
+		{"auto_create", "maybe", []string{"give true, false, or a list of on_read, memory"}},
+		{"balancer", "maybe", []string{"give true or false"}},
+		{"tenant_quota", "streams=1, streams=2", []string{"at most once"}},
+		{"tenant_quota", "streams", []string{"give streams as default, unlimited or a number from 1 to"}},
+		{"tenant_quota", "keys=1TiB", []string{"give keys as"}},
 		{"auth", "oidc", []string{"give tokens or any"}},
 	}
 	for _, test := range tests {
@@ -418,7 +419,7 @@ func FuzzSettingsFile(f *testing.F) {
 	f.Fuzz(func(t *testing.T, content []byte) {
 		values, _ := parseSettingsFile("f", content)
 		for key, v := range values {
-			for _, s := range allSettings {
+			for _, s := range acceptedSettings {
 				if s.Key == key {
 					s.parseAndSet(&broker.Config{}, v.text)
 				}
@@ -461,6 +462,64 @@ func TestRemovedSettingsAreRejected(t *testing.T) {
 		if flag := (Setting{Key: key}).FlagName(); CheckRemoved(flag) == nil {
 			t.Errorf("--%s is not reported as removed", flag)
 		}
+	}
+}
+
+// Every setting is something that an operator has to understand. Merge or derive settings instead of raising the limit.
+func TestThereAreFewerThan100Settings(t *testing.T) {
+	if n := len(All()); n >= 100 {
+		t.Errorf("there are %d settings", n)
+	}
+}
+
+func TestMergedSettings(t *testing.T) {
+	result, err := load(nil, map[string]string{
+		"tenant_quota": "publish-bytes=2MiB, streams=5k, keys=unlimited, groups=default, stored-bytes=1 GiB",
+		"auto_create":  "memory, on_read", "kafka_tls": "allow_tls12", "kafka_listen": "127.0.0.1:9092",
+	})
+	if err != nil || len(result.Warnings) > 0 {
+		t.Fatal(err, result.Warnings)
+	}
+	c := result.Config
+	want := broker.SharedQuota{Streams: 5000, Keys: -1, Groups: 8192, StoredBytes: 1 << 30}
+	if c.Quotas.Shared != want || c.Quotas.Default != (broker.Quota{BytesPerSec: 2 << 20}) {
+		t.Errorf("the quotas are %+v", c.Quotas)
+	}
+	if c.AutoCreate != broker.On || !c.AutoCreateMemory || !c.AutoCreateOnRead ||
+		c.Kafka.Plaintext || !c.Kafka.AllowTLS12 {
+		t.Errorf("the options are not all enabled in %+v", c)
+	}
+}
+
+// testdata/settings-0.1.0-rc.1.txt has the key and the environment variables of each setting of that release.
+func TestSettingsOfThePreviousReleaseAreAccepted(t *testing.T) {
+	list, err := os.ReadFile("testdata/settings-0.1.0-rc.1.txt")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for line := range strings.Lines(string(list)) {
+		names := strings.Fields(line)
+		matches := func(s Setting) bool { return s.Key == names[0] && slices.Equal(s.EnvVars, names[1:]) }
+		if !slices.ContainsFunc(Accepted(), matches) {
+			t.Errorf("%q is not accepted", names)
+		}
+	}
+}
+
+func TestFormerSettingsApplyWithAWarning(t *testing.T) {
+	file := writeFile(t, "tenant_max_streams: 1\ntenant_max_keys: 2\ntenant_quota: keys=3, shards=4\n"+
+		"auto_create: true\nauto_create_memory: true\n")
+	result, err := Load(Input{ConfigFile: file, Environ: []string{"FELIX_TENANT_MAX_SHARDS=5"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := broker.SharedQuota{Streams: 1, Keys: 3, Shards: 5}
+	if c := result.Config; c.Quotas.Shared != want || !c.AutoCreateMemory {
+		t.Errorf("quotas %+v, in-memory streams %v", c.Quotas.Shared, c.AutoCreateMemory)
+	}
+	warning := "tenant_max_streams (" + file + ":1) is deprecated, but still applies; set `tenant_quota: streams="
+	if len(result.Warnings) != 4 || !strings.Contains(strings.Join(result.Warnings, "\n"), warning) {
+		t.Errorf("warnings %q", result.Warnings)
 	}
 }
 
@@ -533,17 +592,33 @@ Shortening the retention deletes records.
 |---|---|---|---|---|---|
 `, "~", "`")
 
+const formerSettingsPreface = `
+## Former settings
+
+These names still have their effect as keys, flags and environment variables, and cause a warning. A later release
+will reject them. Change them after all brokers have been upgraded, because 0.1.0-rc.1 does not know the replacements.
+
+| Key | What to do |
+|---|---|
+`
+
 // docs/reference/settings.md matches the table of settings.
 func TestSettingsDocumentIsCurrent(t *testing.T) {
 	var b strings.Builder
 	b.WriteString(settingsPreface)
-	for _, s := range allSettings {
+	for _, s := range All() {
 		by := "restart"
 		if unstable.IsReloadable(s.Key) {
 			by = "reload"
 		}
 		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n",
 			s.Key, strings.Join(s.EnvVars, "`, `"), s.Default, s.AllowedValues, by, s.Help)
+	}
+	b.WriteString(formerSettingsPreface)
+	for _, s := range acceptedSettings {
+		if s.isFormer() {
+			fmt.Fprintf(&b, "| `%s` | %s |\n", s.Key, s.advice)
+		}
 	}
 	const file = "../../../docs/reference/settings.md"
 	golden.Check(t, file, b.String())

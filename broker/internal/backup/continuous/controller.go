@@ -345,7 +345,7 @@ func (c *controller) withinGrace(ctx context.Context, f func(context.Context) er
 	defer cancel()
 	err := f(limited)
 	if err != nil && limited.Err() != nil && ctx.Err() == nil {
-		return temporaryError{fmt.Errorf("uploads took more than %v, which is half of object_store_grace: %w", limit, err)}
+		return temporaryError{fmt.Errorf("uploads took more than %v, half of their grace period: %w", limit, err)}
 	}
 	return err
 }
