@@ -27,7 +27,6 @@ func (b *Broker) archiverConfig() continuous.Config {
 		Node:        b.membership.Node,
 		Standalone:  b.store,
 		Cuts:        b.cuts,
-		HoldCommits: b.transactions.HoldCommits,
 		ObjectBytes: int(min(b.memoryBudget/backupObjectDivisor, maxBackupObjectBytes)),
 		Random:      bucket.Random,
 		Now:         b.clusterNow,

@@ -19,11 +19,13 @@ type BackupManifest = backup.Manifest
 type BackupFile = backup.File
 
 // Backup streams a backup of the broker, or of its whole cluster, to w. Pass the stream to
-// SaveBackup to store it. Since cluster version 18, the backup is a consistent cut: if it has a durable write, it also
-// has every durable write that was acknowledged or readable before that write began. Clients are served throughout. The
-// cut delays their writes by at most 250 ms, or by 1 s in the lanes of a broker that is more than 100 ms from the
-// others. A backup contains no token signing secrets and no records of in-memory streams. It contains the certificate
-// authority only with [WithCA]. Of a tiered stream, it contains only the records on the brokers' disks.
+// SaveBackup to store it. The backup is a consistent cut: if it has a durable write, it also has every durable write
+// that was acknowledged or readable before that write began. Clients are served throughout. The cut delays their writes
+// by at most 250 ms, or by 1 s in the lanes of a broker that is more than 100 ms from the others. A backup contains no
+// token signing secrets and no records of in-memory streams. It contains the certificate authority only with [WithCA].
+// Of a tiered stream, it contains only the records on the brokers' disks.
+//
+// During an upgrade, Backup fails while a broker of release 0.1.0-rc.1 leads a lane. Take the backup on that broker.
 func (b *Broker) Backup(ctx context.Context, w io.Writer, options ...BackupOption) error {
 	return b.writeBackup(ctx, w, applyBackupOptions(options).withCA)
 }
@@ -34,13 +36,11 @@ func (b *Broker) writeBackup(ctx context.Context, w io.Writer, withCA bool) erro
 
 func (b *Broker) backupSource() *full.Source {
 	return &full.Source{
-		Catalog:      b.catalog,
-		Cuts:         b.cuts,
-		Transactions: b.transactions,
-		LaneIDs:      b.lanes.ids,
-		Snapshot:     b.lanes.snapshot,
-		ExportCA:     b.membership.exportCA,
-		Elapsed:      b.uptime,
+		Catalog:  b.catalog,
+		Cuts:     b.cuts,
+		LaneIDs:  b.lanes.ids,
+		Snapshot: b.lanes.snapshot,
+		ExportCA: b.membership.exportCA,
 	}
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"reflect"
 	"strings"
 	"sync"
 	"testing"
@@ -14,9 +15,9 @@ import (
 	"felix/broker/internal/backup"
 	"felix/broker/internal/backup/cut"
 	"felix/broker/internal/backup/full"
-	"felix/broker/internal/backup/restore"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/txn"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/transaction/participant"
 	"felix/client"
 	"felix/core/compat"
@@ -181,11 +182,13 @@ func TestFullBackupIsAConsistentCut(t *testing.T) {
 	for _, test := range []struct {
 		name     string
 		brokers  []string
+		version  compat.Version // 0 means the newest
 		failures int
 		event    func(f *testCluster, round int)
 	}{
 		{name: "a standalone broker", brokers: []string{"a"}},
 		{name: "a cluster", brokers: []string{"a", "b", "c"}},
+		{name: "a cluster that is not finalized", brokers: []string{"a", "b", "c"}, version: compat.First},
 		{name: "lost pins", brokers: []string{"a"}, failures: 9},
 		{name: "a shard that keeps moving", brokers: []string{"a"}, event: func(f *testCluster, _ int) {
 			f.moveToNextLane(f.brokers["a"], "results", 2)
@@ -205,6 +208,9 @@ func TestFullBackupIsAConsistentCut(t *testing.T) {
 		memnet.Run(t, test.name, func(t *testing.T) {
 			f := newTestCluster(t)
 			f.config("a").Cores = 2
+			if test.version != 0 {
+				f.config("a").build = buildUpTo(test.version)
+			}
 			f.addNodes(test.brokers...)
 			b := f.brokers["a"]
 			steps := f.chainSteps(f.dial("a"))
@@ -270,50 +276,84 @@ func TestRestoreCompletesACommitWhoseMarkersAreMissing(t *testing.T) {
 	})
 }
 
-// noCuts makes a backup behave as it does before compat.ConsistentCuts.
-type noCuts struct{ full.Cuts }
-
-func (noCuts) IsAvailable() bool { return false }
-
-// A scriptedCut makes a backup without cuts hold the commits of transactions, and calls its functions before and after
-// the snapshots.
-type scriptedCut struct{ before, after func() error }
-
-func (scriptedCut) IsInUse() bool { return true }
-
-func (c scriptedCut) HoldCommits(context.Context) (func(context.Context) error, error) {
-	return func(context.Context) error { return c.after() }, c.before()
-}
-
-func TestCacheThatIsDeletedAfterTheCutLeavesNoMissingSlot(t *testing.T) {
+// A restore of release 0.1.0-rc.1 backfills every data frame, also those that the snapshot at the cut does not list.
+func TestBackupNeedsNoFilterInTheRestore(t *testing.T) {
 	t.Parallel()
-	r, ctx := newResizedBroker(t), t.Context()
-	r.restart(1)
-	source := r.backupSource()
-	source.Cuts = noCuts{}
-	source.Transactions = scriptedCut{
-		before: sync.OnceValue(func() error { return mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0) }),
-		after:  sync.OnceValue(func() error { return r.catalog.Caches.Delete(ctx, DefaultName, DefaultName, "c") }),
-	}
+	r, ctx := newTableBroker(t), t.Context()
+	r.put("a", "1", "b", "1")
+	r.must(mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0))
 	var sent bytes.Buffer
-	r.must(source.Send(ctx, &sent, false))
+	afterFirstCopy := sync.OnceFunc(func() {
+		r.must(r.catalog.Caches.Delete(ctx, DefaultName, DefaultName, "c"))
+		r.put("a", "2")
+		r.must(r.compact())
+	})
+	r.must(r.Backup(ctx, writerFunc(func(b []byte) (int, error) {
+		if len(b) == backup.FrameHeaderBytes && b[0] == backup.FrameData {
+			afterFirstCopy()
+		}
+		return sent.Write(b)
+	})))
 
-	// Restore would drop the deleted cache, so the test restores all logs of the lane.
-	var lane restore.Lane
-	var frames []byte
-	r.must(backup.ForEachFrame(&sent, func(kind byte, body []byte) (err error) {
+	var frames [][]byte
+	var snapshot []byte
+	r.must(backup.ForEachFrameIn(sent.Bytes(), func(kind byte, body []byte) error {
 		switch kind {
 		case backup.FrameData:
-			frames = backup.AppendFrame(frames, kind, body)
+			frames = append(frames, body)
 		case backup.FrameSnapshot:
-			lane.Snapshot, err = wal.ParseSnapshot(body)
+			snapshot = body
 		}
-		return err
+		return nil
 	}))
-	lane.Frames = func(_ context.Context, handle backup.FrameHandler) error {
-		return backup.ForEachFrameIn(frames, handle)
+	want, err := wal.ParseSnapshot(snapshot)
+	r.must(err)
+	dir, options := t.TempDir(), wal.Options{Now: time.Now, ZeroAheadBytes: -1}
+	r.must(wal.StoreOffline(dir, options, &wal.RaftWrite{Term: want.LastEntry().Term, Snapshot: snapshot}))
+	lane, _, err := wal.Open(dir, options)
+	r.must(err)
+	for _, data := range frames {
+		r.must(lane.BackfillOffCore(data))
 	}
-	r.must(errorOf(lane.Create(ctx, t.TempDir(), time.Now)))
+	r.must(lane.Close())
+	lane, _, err = wal.Open(dir, options)
+	r.must(err)
+	defer lane.Close()
+	got, missing := lane.SnapshotOffCore(), lane.MissingRangesOffCore()
+	if len(missing) > 0 || !reflect.DeepEqual(got.Shards, want.Shards) {
+		t.Errorf("the lane has %+v and lacks %v, want %+v", got.Shards, missing, want.Shards)
+	}
+}
+
+func TestBackupNamesTheLeadersOfAnEarlierRelease(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		f := newTestCluster(t)
+		f.config("a").build = buildUpTo(compat.First)
+		f.addNodes("a", "b", "c")
+		f.publishRange(f.dial("a"), 0, 1)
+		f.moveLeadersTo("b")
+		// Release 0.1.0-rc.1 responds to an unknown method with its health report.
+		report := cluster.Method[struct{}, map[string]any]{Name: cut.Method.Name}.Handler(
+			func(context.Context, struct{}) (map[string]any, error) { return map[string]any{"report": nil}, nil })
+		rollBack := sync.OnceFunc(func() {
+			memnet.Advance(0)
+			node := f.brokers["b"].membership.Node()
+			node.Handlers = append([]cluster.Handler{report}, node.Handlers...)
+		})
+		for _, wantsCopy := range []bool{true, false} { // The first backup has begun before the rollback.
+			hasCopied := false
+			err := f.brokers["a"].Backup(f.ctx, writerFunc(func(frame []byte) (int, error) {
+				hasCopied = hasCopied || bytes.HasPrefix(frame, []byte("lane-"))
+				rollBack()
+				return len(frame), nil
+			}))
+			f.wantError(err, "cannot take part in a cut: b;", "take the backup on one of these brokers")
+			if hasCopied != wantsCopy {
+				t.Errorf("the backup has copied a lane: %v, want %v", hasCopied, wantsCopy)
+			}
+		}
+	})
 }
 
 func TestOnlyTheLeaderConfirmsASnapshot(t *testing.T) {

@@ -2,7 +2,6 @@ package broker
 
 import (
 	"bytes"
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -11,15 +10,11 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/backup"
 	"felix/broker/internal/base/model"
-	"felix/broker/internal/catalog"
-	"felix/broker/internal/cluster"
 	"felix/broker/internal/reclaim/compaction/compactiontest"
 	"felix/broker/internal/shard"
 	"felix/broker/unstable"
 	"felix/core/await"
-	"felix/wal"
 )
 
 // A tableBroker is a standalone broker with one lane and a stream that is compacted by key.
@@ -76,7 +71,7 @@ func TestBackupDuringCompactionRestoresEveryKey(t *testing.T) {
 			r.put("d", "2", "a", "2")
 			want := "map[a:2 b:1 c:2 d:2]"
 			var sent bytes.Buffer
-			// The first write follows the snapshot of the lane, and precedes the pause.
+			// The first write follows the first snapshot of the lane.
 			r.must(r.Backup(t.Context(), writerFunc(func(b []byte) (int, error) {
 				switch name {
 				case "trim in the history":
@@ -103,32 +98,6 @@ func TestBackupDuringCompactionRestoresEveryKey(t *testing.T) {
 				t.Errorf("the restored table is %s, and %s after a pass; want %s", restored, compacted, want)
 			}
 		})
-	}
-}
-
-func TestBackupGuardsHistoriesOfGrownStream(t *testing.T) {
-	t.Parallel()
-	r, ctx := newTableBroker(t), t.Context()
-	r.put("a", "1")
-	r.must(errorOf(r.catalog.Streams.Patch(ctx, "t", "n", "table", catalog.Patch{Shards: new(uint32(2))})))
-	var passes []error // one for each time that the lane is written
-	source := r.backupSource()
-	source.Cuts = noCuts{}
-	source.Snapshot = func(ctx context.Context, id uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error) {
-		snapshot, fetch, err := r.lanes.snapshot(ctx, id, confirm)
-		return snapshot, func(ranges []wal.MissingRange, pause bool) ([]byte, error) {
-			// Only the guard's pauses take effect, except for the first, which ends early.
-			return fetch(ranges, pause && ranges == nil && len(passes) > 0)
-		}, err
-	}
-	r.must(source.Send(ctx, writerFunc(func(b []byte) (int, error) {
-		if len(b) == backup.FrameHeaderBytes && b[0] == backup.FrameSnapshot {
-			passes = append(passes, r.compact())
-		}
-		return len(b), nil
-	}), false))
-	if len(passes) != 2 || passes[0] != nil || !errors.Is(passes[1], shard.ErrHistoryPaused) {
-		t.Errorf("the passes return %v, want a success that repeats the lane, and then a pause", passes)
 	}
 }
 

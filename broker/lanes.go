@@ -29,18 +29,13 @@ func (s *laneSet) ids() (ids []uint64) {
 	return s.store.StandaloneLaneIDs()
 }
 
-// snapshot implements full.Source.Snapshot.
-func (s *laneSet) snapshot(ctx context.Context, id uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error) {
+// snapshot returns a current snapshot of a lane, and a function that fetches its data.
+func (s *laneSet) snapshot(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
 	if n := s.node(); n != nil {
-		return n.FetchSnapshot(ctx, id, confirm)
+		return n.FetchSnapshot(ctx, id, true)
 	}
 	lane := s.store.StandaloneLane(id)
-	return lane.SnapshotOffCore(), func(missing []wal.MissingRange, pauseCompaction bool) ([]byte, error) {
-		if pauseCompaction {
-			lane.PauseCompactionOffCore()
-		}
-		return lane.FetchOffCore(missing)
-	}, nil
+	return lane.SnapshotOffCore(), lane.FetchOffCore, nil
 }
 
 // removeRetiring removes the retiring lanes of a standalone broker once they are empty. It has its own

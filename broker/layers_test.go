@@ -133,8 +133,8 @@ broker/api:            broker/rbac broker/health
                                  ~catalog ~cluster
 ~backup/continuous:              core/pace core/compat wal replicate ~base/model ~objstore ~objstore/bucket ~shard/route
                                  ~shard/history ~catalog ~cluster ~backup ~backup/cut
-~backup/full:                    core/pace core/compat wal/record wal ~base/model ~shard/route ~shard/history ~catalog
-                                 ~catalog/datadir ~cluster ~backup ~backup/cut
+~backup/full:                    core/pace core/compat wal ~base/model ~shard/route ~catalog ~catalog/datadir ~cluster
+                                 ~backup ~backup/cut
 ~backup/restore:                 core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
                                  ~objstore/tier ~shard/history ~catalog ~catalog/datadir ~backup
 ~reclaim/worker:                 core/pace core ~base/fair ~shard

@@ -74,8 +74,7 @@ func (l sweptLanes) Locations(ctx context.Context) (map[uint64]uint64, error) {
 }
 
 func (l sweptLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, sweeper.Fetch, error) {
-	snapshot, fetch, err := l.snapshot(ctx, lane, true)
-	return snapshot, func(ranges []wal.MissingRange) ([]byte, error) { return fetch(ranges, false) }, err
+	return l.snapshot(ctx, lane)
 }
 
 func (l sweptLanes) ShardName(id uint64) string { return l.catalog.LogShardName(id) }

@@ -156,14 +156,8 @@ func testCoordinatorServesAllBrokers(t *testing.T) {
 		_, err = b.transactions.Enlist(f.ctx, txn.Enlistment{Key: f.key, Producer: f.producer})
 		shardtest.Check(t, "fenced", errors.Is(err, txn.ErrFenced), true)
 		f.initialize()
-		release, err := b.transactions.HoldCommits(f.ctx)
-		f.must(err)
-		f.must(release(f.ctx))
 	}
-	release, err := f.brokers["b"].transactions.HoldCommits(f.ctx)
-	f.must(err)
 	f.moveCoordinator()
-	f.wantError(release(f.ctx), "interrupted")
 
 	// The deletion of a stream prevents neither the commit nor the next transaction.
 	f.write("x", "1")

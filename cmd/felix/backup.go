@@ -39,8 +39,8 @@ func (a *app) backupCommand() *cobra.Command {
 					"the broker does not support --include-ca", "upgrade the broker, and take another backup"}
 			}
 			if since := int(compat.ConsistentCuts.Since); m.ClusterVersion < since {
-				warning += fmt.Sprintf("It is not a consistent cut across lanes, which needs cluster version %d; "+
-					"see `felix cluster upgrade`.\n", since)
+				warning += fmt.Sprintf("It is a consistent cut across lanes only if the broker supports "+
+					"cluster version %d; see `felix cluster upgrade`.\n", since)
 			}
 			return a.printDataOrText(m, "%s contains %s\n%s%s", args[0], formatBackupManifest(m), describeExcludedRecords(m), warning)
 		})

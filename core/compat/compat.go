@@ -38,7 +38,8 @@ var ShareGroups = Feature{Name: "share groups", Since: WithKafkaMigration}
 // WithSafeRestores is the version that adds the formats which keep the last good copy of data, and make restores consistent.
 const WithSafeRestores Version = 18
 
-// ConsistentCuts covers the peer messages that pin all lanes at one cut. Every backup since this version is such a cut.
+// ConsistentCuts means that every broker can pin its lanes at a cut, so every backup since this version is such a cut.
+// At earlier versions, that depends on the release that has taken the backup.
 var ConsistentCuts = Feature{Name: "consistent cuts for backups", Since: WithSafeRestores}
 
 // PartialTierRepairs covers the entries of a tiered shard's directory that stand for a part of an object or a page.

@@ -19,7 +19,7 @@ const (
 	FrameSnapshot   = 3 // the lane's wal.Snapshot at a committed entry; ends the lane's file
 	FrameCatalog    = 4 // a snapshot of the catalog; ends the backup
 	FrameFailure    = 5 // an error message; aborts the backup
-	FrameFileResume = 6 // continues the named file; requires compat.Transactions
+	FrameFileResume = 6 // continues the named file; the `felix` command of 0.1.0-rc.1 rejects it
 
 	firstOptionalFrame = 128
 	FrameCA            = 128 // a datadir.PortableCA as JSON
@@ -127,4 +127,31 @@ func Extends(later, earlier *wal.Snapshot) bool {
 		return s != nil && (s.Start < old.Start || s.End < old.End)
 	}
 	return ContinuesLog(later, earlier) && !slices.ContainsFunc(earlier.Shards, hasMovedBack)
+}
+
+// NewSlots returns the versions of slots that later lists and earlier does not.
+func NewSlots(later, earlier *wal.Snapshot) (slots []wal.MissingRange) {
+	for _, s := range later.Shards {
+		old := FindLog(earlier, s.ID)
+		for _, slot := range s.Slots {
+			if old == nil || !slices.Contains(old.Slots, slot) {
+				slots = append(slots, wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot})
+			}
+		}
+	}
+	return slots
+}
+
+// NewRecords returns the records of later that follow the end of their log in earlier.
+func NewRecords(later, earlier *wal.Snapshot) (records []wal.MissingRange) {
+	for _, s := range later.Shards {
+		from := s.Start
+		if old := FindLog(earlier, s.ID); old != nil {
+			from = max(from, old.End)
+		}
+		if from < s.End {
+			records = append(records, wal.MissingRange{Shard: s.ID, From: from, To: s.End})
+		}
+	}
+	return records
 }

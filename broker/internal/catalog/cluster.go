@@ -59,16 +59,6 @@ func (c *Catalog) LogShardName(shardID uint64) string {
 	return c.state.LogShardName(shardID)
 }
 
-// IsChangelog reports whether the log shard with the given ID is the changelog of a cache or of
-// consumer groups, as opposed to the records of a stream.
-func (c *Catalog) IsChangelog(shardID uint64) bool {
-	c.stateMu.RLock()
-	defer c.stateMu.RUnlock()
-	streamID, _, _ := model.ParseStorageID(shardID)
-	s := c.state.streams[streamID]
-	return shardID&model.ChangelogIDBit != 0 || s != nil && s.Config.Kind == model.KindCache
-}
-
 // Layout returns the cluster's current layout, or nil for a standalone broker. It never blocks. The
 // caller must not modify the layout.
 func (c *Catalog) Layout() *placement.Layout { return c.layout.Load() }

@@ -274,18 +274,6 @@ func (c *Catalog) Snapshot() []byte {
 	return snapshot.encode()
 }
 
-// SnapshotAfter is like Snapshot, but returns nil if the catalog is still at the known revision. The snapshot includes at
-// least the returned revision.
-func (c *Catalog) SnapshotAfter(known uint64) (snapshot []byte, revision uint64) {
-	c.mu.Lock()
-	revision = c.state.revision
-	c.mu.Unlock()
-	if revision == known {
-		return nil, revision
-	}
-	return c.Snapshot(), revision
-}
-
 // Compact passes a snapshot to the journal if the journal is a Compactor and compaction is
 // due. It blocks on the disk, but other commands run while the snapshot is encoded and written.
 // Commands compact automatically, so the broker calls this only once, at startup.

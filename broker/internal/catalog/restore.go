@@ -97,7 +97,7 @@ func RestoreStandalone(
 }
 
 // RestoreNotes returns a sentence for each of the operator's decisions in st that RestoreStandalone postpones or drops,
-// and one if the backup is not a consistent cut.
+// and one if the backup may not be a consistent cut.
 func (st *State) RestoreNotes() (notes []string) {
 	add := func(format string, args ...any) { notes = append(notes, fmt.Sprintf(format, args...)) }
 	settings := st.clusterSettings
@@ -116,8 +116,9 @@ func (st *State) RestoreNotes() (notes []string) {
 			"repeat `felix cluster upgrade --finalize`.", v.Required)
 	}
 	if st.version.Active < compat.ConsistentCuts.Since {
-		add("The backup is not a consistent cut, because its cluster version is below %d. "+
-			"It can have a write to one lane without an earlier write to another.", compat.ConsistentCuts.Since)
+		add("The backup has a cluster version below %d. If a release without that version has taken it, it is not a "+
+			"consistent cut, and can have a write to one lane without an earlier write to another.",
+			compat.ConsistentCuts.Since)
 	}
 	if moves := len(st.runningMoves()); moves > 0 {
 		add("Running shard moves (%d) are rolled back.", moves)

@@ -328,8 +328,8 @@ func (n *Node) IsUnrecoverable(lane uint64, r wal.MissingRange) bool {
 
 // FetchSnapshot requests the snapshot of a lane from the lane's leader. It also returns a function
 // that fetches the records listed in the snapshot from that leader. A lane that was removed has an
-// empty snapshot and no such function. With confirmLeader, which requires compat.Transactions, the snapshot includes every
-// write that was acknowledged before the call.
+// empty snapshot and no such function. With confirmLeader, the snapshot includes every write that was acknowledged
+// before the call, unless the leader runs a release without compat.Transactions.
 func (n *Node) FetchSnapshot(ctx context.Context, id uint64, confirmLeader bool) (*wal.Snapshot, RangeFetcher, error) {
 	v := n.View()
 	if v.Lane(id) == nil {
@@ -347,8 +347,8 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64, confirmLeader bool)
 	if err == nil && len(s.Members) == 0 { // the leader has just closed its replica
 		err = fmt.Errorf("lane %d: %w", id, route.ErrNoLeader)
 	}
-	return s, func(missing []wal.MissingRange, pauseCompaction bool) ([]byte, error) {
-		request := &fetchRequest{Lane: id, Ranges: missing, PauseCompaction: pauseCompaction}
+	return s, func(missing []wal.MissingRange) ([]byte, error) {
+		request := &fetchRequest{Lane: id, Ranges: missing}
 		chunk, err := n.rpc.call(ctx, from, rpcRequest{FetchRecords: request}, nil)
 		if err != nil {
 			err = fmt.Errorf("lane %d (%w): %w", id, err, route.ErrNoLeader)
@@ -372,6 +372,5 @@ func (n *Node) encodeSnapshot(ctx context.Context, id uint64, confirmLeader bool
 }
 
 // A RangeFetcher reads the next chunk of at most MaxRangesPerFetch ranges from a lane's leader, as
-// wal.Lane.FetchOffCore does. If pauseCompaction is true, the leader first pauses compaction so that
-// the ranges stay readable.
-type RangeFetcher func(missing []wal.MissingRange, pauseCompaction bool) ([]byte, error)
+// wal.Lane.FetchOffCore does.
+type RangeFetcher = func(missing []wal.MissingRange) ([]byte, error)

@@ -72,7 +72,7 @@ func (r *rpcRequest) channel() int {
 type fetchRequest struct {
 	Lane   uint64             `json:"lane"`
 	Ranges []wal.MissingRange `json:"ranges"`
-	// PauseCompaction keeps the peer from compacting the lane while a backup reads it.
+	// PauseCompaction keeps the peer from compacting the lane while the backup of an earlier release reads it.
 	PauseCompaction bool `json:"pause_compaction,omitempty"`
 }
 

@@ -111,9 +111,6 @@ func (p *process) newStoreUsers() []func(context.Context) {
 	p.archiver = continuous.New(continuous.Config{
 		Store: store, Settings: settings, Ownership: p.bucket, Catalog: p.catalog, ObjectBytes: 64 << 10,
 		Node: p.startedNode, Standalone: storedLanes{p}, Cuts: p.cuts,
-		HoldCommits: func(context.Context) (func(context.Context) error, error) {
-			return func(context.Context) error { return nil }, nil // these scenarios have no transactions
-		},
 		Now:    time.Now, // without the machine's skew, so that a point can be compared with the acknowledgements
 		Random: p.newRandom("archiver"), Elapsed: elapsed, Log: log,
 	})
@@ -168,8 +165,7 @@ func (p storedLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, 
 	if node == nil {
 		return p.StandaloneLane(lane).SnapshotOffCore(), p.StandaloneLane(lane).FetchOffCore, nil
 	}
-	snapshot, fetch, err := node.FetchSnapshot(ctx, lane, true)
-	return snapshot, func(ranges []wal.MissingRange) ([]byte, error) { return fetch(ranges, false) }, err
+	return node.FetchSnapshot(ctx, lane, true)
 }
 
 // startStoreFaults keeps disturbing the requests of one process or of all processes, and varies the disk pressure.

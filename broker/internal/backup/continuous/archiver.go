@@ -51,8 +51,6 @@ type Config struct {
 	Node       func() *cluster.Node
 	Standalone StandaloneLanes
 	Cuts       *cut.Service
-	// HoldCommits is coordinator.Coordinator.HoldCommits. It is used only before compat.ConsistentCuts is active.
-	HoldCommits func(context.Context) (release func(context.Context) error, err error)
 	// ObjectBytes is the uncompressed size at which an object is full. At most four objects are uploaded at a time.
 	ObjectBytes int
 	Random      func() uint64

@@ -40,11 +40,10 @@ type controller struct {
 	uploads atomic.Uint64
 
 	// These fields belong to the goroutine of run.
-	sequence         uint64        // the highest number that a manifest may have
-	pointRandom      uint64        // the last part of the key of the last manifest that this controller has stored
-	failingSince     time.Duration // the start of the first round after the last one that has succeeded
-	catalog          storedCatalog
-	historyConflicts int // the consecutive rounds that a compaction by key has spoiled; see legacy.go
+	sequence     uint64        // the highest number that a manifest may have
+	pointRandom  uint64        // the last part of the key of the last manifest that this controller has stored
+	failingSince time.Duration // the start of the first round after the last one that has succeeded
+	catalog      storedCatalog
 
 	mu       sync.Mutex
 	lanes    map[uint64]*laneState

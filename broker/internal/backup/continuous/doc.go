@@ -16,7 +16,7 @@
 // A round (round.go) runs one step on every lane, and stores a point if all steps were complete:
 //
 //	prepare  each leader loads the snapshot at the end of its chain
-//	cut      package cut pins all lanes and reads the catalog; before cluster version 18, legacy.go does so without a cut
+//	cut      package cut pins all lanes and reads the catalog
 //	upload   the leaders upload their steps, and then the controller uploads the catalog and the manifest
 //
 // An unchanged lane or catalog is not uploaded. A manifest always is, because it proves how recent the backup is, and

@@ -15,7 +15,7 @@ import (
 	"felix/core/compat"
 )
 
-// pinTimeout limits the wait for the pin of a single lane. It is below coordinator.HoldLease.
+// pinTimeout limits the wait for the pin of a single lane.
 const pinTimeout = 2 * time.Second
 
 var errLayoutChanged = temporaryError{errors.New("shards or lanes keep moving during the backup; check `felix shard moves ls`")}
@@ -36,12 +36,11 @@ type storedCatalog struct {
 
 // A pinnedState describes the state of the cluster at which the lanes of a round are pinned.
 type pinnedState struct {
-	time     time.Time
-	elapsed  time.Duration // the reading of Config.Elapsed at that time
-	endTime  time.Time     // see backup.Point.EndTime
-	catalog  []byte        // nil if controller.catalog is still current
-	revision uint64
-	version  compat.Version
+	time    time.Time
+	elapsed time.Duration // the reading of Config.Elapsed at that time
+	endTime time.Time     // see backup.Point.EndTime
+	catalog cut.Catalog   // has no snapshot if controller.catalog is still current
+	version compat.Version
 }
 
 // runRound tries once to store a point.
@@ -164,34 +163,24 @@ func (c *controller) upload(ctx context.Context, s *laneStep) error {
 
 // takeCut pins the active lanes and reads the catalog at one consistent cut. The caller releases the steps after an
 // error.
-func (c *controller) takeCut(ctx context.Context, r *round) (state pinnedState, err error) {
-	if c.config.Cuts.IsAvailable() {
-		state, err = c.pinAtCut(ctx, r.activeSteps())
-	} else {
-		state, err = c.pinWithoutCut(ctx, r.activeSteps())
+func (c *controller) takeCut(ctx context.Context, r *round) (pinnedState, error) {
+	var parts []cut.Part
+	for _, s := range r.activeSteps() {
+		parts = append(parts, cut.Part{Lane: s.Lane, Node: s.node, Token: s.Token})
 	}
+	state := pinnedState{time: c.config.Now().UTC(), elapsed: c.config.Elapsed()}
+	catalog, err := c.config.Cuts.Take(ctx, parts, c.catalog.revision)
 	if err != nil {
 		return pinnedState{}, temporaryError{err}
 	}
+	state.catalog = catalog
+	state.version = c.config.Catalog.Version().Active
 	state.endTime = c.config.Now().UTC()
 	hasLane := func(s *laneStep, id uint64) bool { return s.Lane == id }
 	if !slices.EqualFunc(r.steps, c.config.laneIDs(), hasLane) {
 		return pinnedState{}, errLayoutChanged
 	}
 	return state, nil
-}
-
-func (c *controller) pinAtCut(ctx context.Context, steps []*laneStep) (pinnedState, error) {
-	var parts []cut.Part
-	for _, s := range steps {
-		parts = append(parts, cut.Part{Lane: s.Lane, Node: s.node, Token: s.Token})
-	}
-	state := pinnedState{time: c.config.Now().UTC(), elapsed: c.config.Elapsed()}
-	catalog, err := c.config.Cuts.Take(ctx, parts, c.catalog.revision)
-	state.catalog = catalog.Snapshot
-	state.revision = catalog.Revision
-	state.version = c.config.Catalog.Version().Active
-	return state, err
 }
 
 // uploadAndKeep uploads a step of a round, and keeps its progress even if another lane fails.
@@ -227,14 +216,14 @@ func (c *controller) endTimeline(ctx context.Context, lane uint64) error {
 // failed.
 func (c *controller) storePoint(ctx context.Context, state pinnedState, steps []*laneStep) error {
 	timeline, uploader := c.term.timeline, c.archiver.uploader
-	if state.catalog != nil {
+	if state.catalog.Snapshot != nil {
 		key := timeline.CatalogKey(c.config.Random())
 		var encoder backup.Encoder
-		encoder.AddFrame(backup.FrameCatalog, state.catalog)
+		encoder.AddFrame(backup.FrameCatalog, state.catalog.Snapshot)
 		if err := uploader.put(ctx, key, encoder.Finish(key)); err != nil {
 			return err
 		}
-		c.catalog = storedCatalog{key: key, revision: state.revision}
+		c.catalog = storedCatalog{key: key, revision: state.catalog.Revision}
 	}
 	if err := c.config.checkWritable(ctx, timeline); err != nil {
 		return err
@@ -280,7 +269,7 @@ func (c *controller) storePoint(ctx context.Context, state pinnedState, steps []
 		c.nextIncompleteAt = state.elapsed + roundInterval(c.config.Settings, len(steps))
 		return nil
 	}
-	summary := pointSummary{Key: key, Time: point.Time, CatalogRevision: state.revision, Indexes: indexes}
+	summary := pointSummary{Key: key, Time: point.Time, CatalogRevision: state.catalog.Revision, Indexes: indexes}
 	c.setSummaryLocked(summary, state.elapsed)
 	c.findings.closeUnused(point, c.config.Elapsed())
 	return nil

@@ -2,7 +2,6 @@ package continuous
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -244,20 +243,7 @@ func retainsAll(later, earlier *wal.Snapshot) bool {
 
 // missingRanges returns the data of snapshot that previous lacks. Slots come first, because they are replaced soonest.
 func missingRanges(snapshot, previous *wal.Snapshot) []wal.MissingRange {
-	var slots, records []wal.MissingRange
-	var absent wal.SnapshotShard
-	for _, s := range snapshot.Shards {
-		old := cmp.Or(backup.FindLog(previous, s.ID), &absent)
-		for _, slot := range s.Slots {
-			if !slices.Contains(old.Slots, slot) {
-				slots = append(slots, wal.MissingRange{Shard: s.ID, From: slot.Offset, Slot: slot.Slot})
-			}
-		}
-		if from := max(s.Start, old.End); from < s.End {
-			records = append(records, wal.MissingRange{Shard: s.ID, From: from, To: s.End})
-		}
-	}
-	return append(slots, records...)
+	return append(backup.NewSlots(snapshot, previous), backup.NewRecords(snapshot, previous)...)
 }
 
 // removeRanges removes the unread rest of missingRanges from snapshot.

@@ -90,7 +90,7 @@ func (u *uploader) prepare(ctx context.Context, r stepRequest) (corruption strin
 	}
 	previous := s.previous
 	u.park(s) // This discards the part of a step that is prepared again, so it precedes Omit.
-	if !r.IsBase && u.config.Cuts.IsAvailable() {
+	if !r.IsBase {
 		if err := u.config.Cuts.Omit(r.Token, previous); err != nil {
 			return "", temporaryError{err}
 		}

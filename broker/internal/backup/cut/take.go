@@ -12,7 +12,6 @@ import (
 
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard/route"
-	"felix/core/compat"
 	"felix/core/pace"
 	"felix/replicate"
 )
@@ -62,11 +61,6 @@ type SlowNodeError struct {
 func (e *SlowNodeError) Error() string {
 	return fmt.Sprintf("node %s did not respond to node %s within %v; "+
 		"check their load and their network, and run `felix cluster drain` for the slow node", e.name, e.caller, e.timeout)
-}
-
-// IsAvailable reports whether all brokers support cuts.
-func (s *Service) IsAvailable() bool {
-	return s.config.Catalog.Version().Allow(compat.ConsistentCuts) == nil
 }
 
 // NewPart returns a part for the current leader of a lane. The error wraps route.ErrNoLeader.

@@ -80,7 +80,7 @@ func (c *copier) catchUp(ctx context.Context) error {
 // copyRecords sends the current records of a lane that its file lacks, as far as they stay readable.
 func (c *copier) copyRecords(ctx context.Context, id uint64) error {
 	moved := c.source.Catalog.Moves.MovedShards()
-	snapshot, fetch, err := c.source.Snapshot(ctx, id, true)
+	snapshot, fetch, err := c.source.Snapshot(ctx, id)
 	if err != nil {
 		return err
 	}
@@ -91,9 +91,7 @@ func (c *copier) copyRecords(ctx context.Context, id uint64) error {
 	if err != nil {
 		return err
 	}
-	f.missing, err = c.copyRanges(ctx, f.missing, func(ranges []wal.MissingRange) ([]byte, error) {
-		return fetch(ranges, false)
-	})
+	f.missing, err = c.copyRanges(ctx, f.missing, fetch)
 	return err
 }
 
@@ -181,7 +179,7 @@ func (c *copier) finishLane(ctx context.Context, part cut.Part, state *catalog.S
 		}
 		return data, nil
 	}
-	slots, err := c.copyRanges(ctx, slotsOf(snapshot), fetch)
+	slots, err := c.copyRanges(ctx, backup.NewSlots(snapshot, new(wal.Snapshot)), fetch)
 	if err != nil {
 		return err
 	}
@@ -194,15 +192,6 @@ func (c *copier) finishLane(ctx context.Context, part cut.Part, state *catalog.S
 		return failed(fmt.Errorf("the leader has skipped data of %s; run `felix doctor`", name))
 	}
 	return backup.WriteFrame(c.w, backup.FrameSnapshot, snapshot.Append(nil))
-}
-
-func slotsOf(snapshot *wal.Snapshot) (slots []wal.MissingRange) {
-	for _, log := range snapshot.Shards {
-		for _, slot := range log.Slots {
-			slots = append(slots, wal.MissingRange{Shard: log.ID, From: slot.Offset, Slot: slot.Slot})
-		}
-	}
-	return slots
 }
 
 // emptyFile completes the file of a lane that the cluster has removed.
@@ -234,23 +223,14 @@ func (f *laneFile) advance(later *wal.Snapshot) {
 			missing = append(missing, r)
 		}
 	}
-	for _, log := range later.Shards {
-		from := log.Start
-		if earlier := backup.FindLog(f.snapshot, log.ID); earlier != nil {
-			from = max(from, earlier.End)
-		}
-		if from < log.End {
-			missing = append(missing, wal.MissingRange{Shard: log.ID, From: from, To: log.End})
-		}
-	}
+	f.missing = append(missing, backup.NewRecords(later, f.snapshot)...)
 	f.snapshot = later
-	f.missing = missing
 }
 
 // copyRanges sends the data of ranges. It returns the ranges that fetch has skipped, and after an error also the unread
 // rest.
 func (c *copier) copyRanges(
-	ctx context.Context, ranges []wal.MissingRange, fetch func([]wal.MissingRange) ([]byte, error),
+	ctx context.Context, ranges []wal.MissingRange, fetch cluster.RangeFetcher,
 ) (missing []wal.MissingRange, err error) {
 	for remaining := range slices.Chunk(ranges, cluster.MaxRangesPerFetch) {
 		for len(remaining) > 0 && err == nil {

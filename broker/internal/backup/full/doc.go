@@ -16,10 +16,9 @@
 //
 // A backup has the local records and the directory of a tiered shard, but none of its objects.
 //
-// # Earlier cluster versions
+// # Upgrades
 //
-// Before compat.ConsistentCuts, other brokers cannot pin their lanes for a backup. The files legacy*.go then copy one
-// lane after another and the catalog last, and repeat a lane if a concurrent change has made the copy inconsistent. The
-// result is consistent for each lane and each transaction, but is not a cut. These files can be deleted once
-// compat.Supported excludes such versions.
+// The algorithm is the same at every cluster version. Release 0.1.0-rc.1 restores its output, because a backfill
+// ignores unlisted data too. A broker of that release cannot take part in a cut, so Send fails while such a broker
+// leads a lane. That broker can take the backup itself, for which the other brokers still serve its requests.
 package full

@@ -16,7 +16,7 @@ import (
 )
 
 const (
-	// maxAttempts limits how often the backup of a lane is restarted; then the backup fails.
+	// maxAttempts limits how often the copy of a lane, or the cut, is attempted; then the backup fails.
 	maxAttempts = 10
 	// retryStep is by how much the pause grows with each attempt. The pauses add up to more than an election takes.
 	retryStep = 100 * time.Millisecond
@@ -24,35 +24,25 @@ const (
 
 // A Source is a broker's access to the data of its cluster.
 type Source struct {
-	Catalog      *catalog.Catalog
-	Cuts         Cuts
-	Transactions Transactions
+	Catalog *catalog.Catalog
+	Cuts    Cuts
 	// LaneIDs returns the current data lanes, in a new slice.
 	LaneIDs func() []uint64
-	// Snapshot returns a snapshot of a local or remote lane, and a function that fetches its data. With confirm, it never
-	// returns the outdated snapshot of a deposed leader.
-	Snapshot func(ctx context.Context, lane uint64, confirm bool) (*wal.Snapshot, cluster.RangeFetcher, error)
+	// Snapshot returns a current snapshot of a local or remote lane, and a function that fetches its data.
+	Snapshot func(ctx context.Context, lane uint64) (*wal.Snapshot, cluster.RangeFetcher, error)
 	// ExportCA returns the body of a backup.FrameCA.
 	ExportCA func() ([]byte, error)
-	// Elapsed is a monotonic clock.
-	Elapsed func() time.Duration
 }
 
 // Cuts has the methods of cut.Service that a backup needs.
 type Cuts interface {
-	IsAvailable() bool
+	CheckLeaders(ctx context.Context, lanes []uint64) error
 	NewPart(lane uint64) (cut.Part, error)
 	Take(ctx context.Context, parts []cut.Part, knownRevision uint64) (cut.Catalog, error)
 	Snapshot(context.Context, cut.Part) (*wal.Snapshot, error)
 	Fetch(context.Context, cut.Part, []wal.MissingRange) ([]byte, error)
 	Renew(context.Context, []cut.Part)
 	Drop(context.Context, []cut.Part)
-}
-
-// Transactions has the methods of coordinator.Coordinator that a backup needs while cuts are not available.
-type Transactions interface {
-	IsInUse() bool
-	HoldCommits(ctx context.Context) (release func(context.Context) error, err error)
 }
 
 // Send writes a backup to w as frames, and blocks until it is complete. It also sends any error that it returns.
@@ -62,12 +52,16 @@ func (src *Source) Send(ctx context.Context, w io.Writer, withCA bool) (err erro
 			_ = backup.WriteFrame(w, backup.FrameFailure, []byte(err.Error()))
 		}
 	}()
-	if withCA { // fail before the lanes are copied
+	// These checks spare a copy that could not be completed.
+	if err := src.Cuts.CheckLeaders(ctx, src.LaneIDs()); err != nil {
+		return err
+	}
+	if withCA {
 		if _, err := src.ExportCA(); err != nil {
 			return err
 		}
 	}
-	snapshot, err := src.sendLanes(ctx, w)
+	snapshot, err := src.copyToCut(ctx, w)
 	if err != nil {
 		return err
 	}
@@ -81,18 +75,6 @@ func (src *Source) Send(ctx context.Context, w io.Writer, withCA bool) (err erro
 		}
 	}
 	return backup.WriteSingleFrameFile(w, backup.CatalogFile, backup.FrameCatalog, snapshot)
-}
-
-// sendLanes writes every data lane, and returns the matching snapshot of the catalog.
-func (src *Source) sendLanes(ctx context.Context, w io.Writer) ([]byte, error) {
-	if !src.Cuts.IsAvailable() {
-		snapshot, err := src.backUpLanes(ctx, w)
-		// After a finalization during the backup, a restore would take the result for a cut.
-		if err != nil || !src.Cuts.IsAvailable() {
-			return snapshot, err
-		}
-	}
-	return src.copyToCut(ctx, w)
 }
 
 // retry calls step until its error is not temporary, at most maxAttempts times.
@@ -119,6 +101,5 @@ type temporaryError struct{ error }
 func (e temporaryError) Unwrap() error { return e.error }
 
 func isTemporary(err error) bool {
-	return errors.As(err, new(temporaryError)) || errors.Is(err, route.ErrNoLeader) ||
-		errors.Is(err, errDataUnavailable) || errors.Is(err, errNoCut)
+	return errors.As(err, new(temporaryError)) || errors.Is(err, route.ErrNoLeader)
 }

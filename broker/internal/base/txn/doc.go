@@ -49,6 +49,5 @@
 //
 // A backup is a consistent cut (package cut), so a backup with a marker has its decision, and a backup with a decision
 // to commit has all writes of the transaction. The restored coordinator sends the missing markers, and aborts the
-// undecided transactions. Before cluster version 18, a backup instead holds new decisions to commit, and waits for the
-// markers of the earlier ones.
+// undecided transactions.
 package txn

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/shard"
 )
@@ -208,4 +209,11 @@ func (c *Coordinator) serveAbort(ctx context.Context, s *shard.Shard, target txn
 		awaitBriefly(ctx, markers)
 	}
 	return struct{}{}, err
+}
+
+// forEachShard calls f concurrently for all shards of the cache, and returns the first error.
+func forEachShard(store *shard.Stream, f func(*shard.Shard) error) error {
+	var errs [shardCount]error
+	parallel.ForEach(shardCount, shardCount, func(i int) { errs[i] = f(store.Shards()[i]) })
+	return cmp.Or(errs[:]...)
 }

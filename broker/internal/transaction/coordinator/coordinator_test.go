@@ -205,28 +205,28 @@ func TestOperatorListsAndAborts(t *testing.T) {
 	})
 }
 
-func TestHoldCommits(t *testing.T) {
+func TestHoldForTheBackupOfAnEarlierBuild(t *testing.T) {
 	withFixture(t, func(f *fixture) {
+		c := f.newClient(testKey)
 		holdDuring := func(event func()) error {
-			release, err := f.HoldCommits(f.ctx)
+			token, err := holdMethod.callFor(f.ctx, f.Coordinator, testKey, holdRequest{})
 			f.must(err)
 			event()
-			return release(f.ctx)
+			return errorOf(releaseMethod.callFor(f.ctx, f.Coordinator, testKey, releaseRequest{Token: token}))
 		}
-		var c testClient
 		f.must(holdDuring(func() {}))
-		f.wantErr(holdDuring(func() { c = f.newClient(testKey) }), errHoldLost)
 		f.wantErr(holdDuring(f.failOver), txn.ErrUnavailable)
 		f.wantErr(holdDuring(func() {
 			c.add(1)
-			memnet.Advance(HoldLease)
+			memnet.Advance(holdLease)
 			f.must(c.end(txn.Commit, false))
 		}), txn.ErrUnavailable)
 
 		f.resource.isStuck.Store(true)
 		id := c.add(0)
 		f.must(c.end(txn.Commit, false))
-		f.wantErr(errorOf(f.HoldCommits(f.ctx)), txn.ErrStillEnding)
+		_, err := holdMethod.callFor(f.ctx, f.Coordinator, testKey, holdRequest{IsTrial: true})
+		f.wantErr(err, txn.ErrStillEnding)
 		time.AfterFunc(time.Second, func() { f.resource.isStuck.Store(false) })
 		committed := make(chan error, 1)
 		f.must(holdDuring(func() {

@@ -1,19 +1,21 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"time"
 
-	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/shard"
 )
 
-// HoldLease is how long a hold lasts unless it is released. It limits the delay of commits if the holder fails.
-const HoldLease = 5 * time.Second
+// This file serves the backups that earlier builds take without a cut, before compat.ConsistentCuts. Such a backup
+// holds the decisions to commit in every shard, and waits for the markers of the earlier commits. If all its releases
+// succeed, no transaction has committed in between.
+
+// holdLease is how long a hold lasts unless it is released. It limits the delay of commits if the holder fails.
+const holdLease = 5 * time.Second
 
 var errHoldLost = errors.New("the hold on commits was interrupted")
 
@@ -21,57 +23,6 @@ var errHoldLost = errors.New("the hold on commits was interrupted")
 type hold struct {
 	expiresAt time.Duration
 	ended     chan struct{}
-}
-
-// HoldCommits serves the backups of cluster versions before compat.ConsistentCuts.
-// It delays new decisions to commit in the whole cluster, and returns once all earlier commits have all their
-// markers. The caller must call release once, within HoldLease of this call. If release returns nil, no transaction has
-// committed between the two calls. After an error of either call, the caller may start again.
-func (c *Coordinator) HoldCommits(ctx context.Context) (release func(context.Context) error, err error) {
-	store := c.tables.Store()
-	if store == nil {
-		return c.checkUnused, nil
-	}
-	var tokens [shardCount]uint64
-	release = func(ctx context.Context) error {
-		return forEachShard(store, func(s *shard.Shard) error {
-			if tokens[s.Index()] == 0 {
-				return errHoldLost
-			}
-			_, err := releaseMethod.call(ctx, s, releaseRequest{Token: tokens[s.Index()]})
-			return err
-		})
-	}
-	// The trial keeps an unavailable coordinator or participant from delaying the commits of all others.
-	for _, isTrial := range []bool{true, false} {
-		err := forEachShard(store, func(s *shard.Shard) (err error) {
-			tokens[s.Index()], err = holdMethod.call(ctx, s, holdRequest{IsTrial: isTrial})
-			return err
-		})
-		if err != nil {
-			_ = release(ctx) // The remaining holds expire.
-			return nil, fmt.Errorf("hold the commits of transactions: %w", err)
-		}
-	}
-	return release, nil
-}
-
-// checkUnused returns an error unless the cluster has never had a transaction.
-func (c *Coordinator) checkUnused(ctx context.Context) error {
-	if err := c.catchUp(ctx); err != nil {
-		return err
-	}
-	if c.IsInUse() {
-		return fmt.Errorf("%w by the first use of transactions; retry", errHoldLost)
-	}
-	return nil
-}
-
-// forEachShard calls f concurrently for all shards of the cache, and returns the first error.
-func forEachShard(store *shard.Stream, f func(*shard.Shard) error) error {
-	var errs [shardCount]error
-	parallel.ForEach(shardCount, shardCount, func(i int) { errs[i] = f(store.Shards()[i]) })
-	return cmp.Or(errs[:]...)
 }
 
 type holdRequest struct {
@@ -87,7 +38,7 @@ func (c *Coordinator) serveHold(ctx context.Context, s *shard.Shard, r holdReque
 		held = t
 		if !r.IsTrial {
 			token = randomID()
-			t.holds[token] = &hold{expiresAt: c.config.Elapsed() + HoldLease, ended: make(chan struct{})}
+			t.holds[token] = &hold{expiresAt: c.config.Elapsed() + holdLease, ended: make(chan struct{})}
 		}
 		for e := range t.active {
 			if e.state == PrepareCommit {
@@ -124,7 +75,7 @@ func (c *Coordinator) serveRelease(ctx context.Context, s *shard.Shard, r releas
 	return struct{}{}, c.run(ctx, s, "", func(t *table) error {
 		t.expireHolds()
 		if t.holds[r.Token] == nil {
-			return fmt.Errorf("%w by a change of the coordinator or by its limit of %v; retry", errHoldLost, HoldLease)
+			return fmt.Errorf("%w by a change of the coordinator or by its limit of %v; retry", errHoldLost, holdLease)
 		}
 		t.endHold(r.Token)
 		return nil
