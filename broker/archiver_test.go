@@ -223,7 +223,7 @@ func TestArchiverReplacesMissingAndCorruptObjects(t *testing.T) {
 			if !isRepaired() {
 				t.Fatalf("case %d: %s is not replaced: %+v", i, key, f.archiver.Status())
 			}
-			f.must(errorOf(Restore(f.store.URL(), "")))
+			f.must(errorOf(Restore(f.ctx, f.store.URL(), "")))
 		}
 
 		before := f.archiver.Status().CorruptObjects

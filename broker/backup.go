@@ -18,6 +18,11 @@ type BackupManifest = backup.Manifest
 // last log entry, the number of its Records, and the number of TieredRecords that only the object store has.
 type BackupFile = backup.File
 
+// A BackupOption changes the behaviour of [Broker.Backup].
+type BackupOption func(*backupOptions)
+
+type backupOptions struct{ withCA bool }
+
 // Backup streams a backup of the broker, or of its whole cluster, to w. Pass the stream to
 // SaveBackup to store it. The backup is a consistent cut: if it has a durable write, it also has every durable write
 // that was acknowledged or readable before that write began. Clients are served throughout. The cut delays their writes
@@ -27,7 +32,11 @@ type BackupFile = backup.File
 //
 // During an upgrade, Backup fails while a broker of release 0.1.0-rc.1 leads a lane. Take the backup on that broker.
 func (b *Broker) Backup(ctx context.Context, w io.Writer, options ...BackupOption) error {
-	return b.writeBackup(ctx, w, applyBackupOptions(options).withCA)
+	var o backupOptions
+	for _, option := range options {
+		option(&o)
+	}
+	return b.writeBackup(ctx, w, o.withCA)
 }
 
 func (b *Broker) writeBackup(ctx context.Context, w io.Writer, withCA bool) error {

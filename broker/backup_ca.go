@@ -15,31 +15,16 @@ import (
 // This file carries the certificate authority (CA) through a backup. Restore writes it to tls/restored-ca. The standalone
 // broker issues its certificate from that file as a member would, and moves the CA to meta/cluster when it bootstraps a cluster.
 
-// A BackupOption changes the behaviour of [Broker.Backup] and [Restore].
-type BackupOption func(*backupOptions)
-
-type backupOptions struct {
-	withCA          bool
-	at              time.Time
-	age             time.Duration
-	takeOver, force bool
-	allowIncomplete bool
-}
-
 // WithCA makes [Broker.Backup] include the cluster's certificate authority, or the generated certificate of a standalone
-// broker, and makes [Restore] keep it. Clients then need no new CA file. The backup contains the private key, with which
-// any reader can impersonate the brokers to those clients.
+// broker, for [WithRestoreCA]. The backup then contains the private key, with which any reader can impersonate the
+// brokers to their clients.
 //
-// Backup fails during a rotation of the CA, and on a standalone broker that has only [Config.TLSCert]. Restore fails if
-// the backup has no CA, or if the CA has expired.
+// Backup fails during a rotation of the CA, and on a standalone broker that has only [Config.TLSCert].
 func WithCA() BackupOption { return func(o *backupOptions) { o.withCA = true } }
 
-func applyBackupOptions(options []BackupOption) (o backupOptions) {
-	for _, option := range options {
-		option(&o)
-	}
-	return o
-}
+// WithRestoreCA makes [Restore] keep the certificate authority of a backup that was taken with [WithCA], so that
+// clients need no new CA file. Restore fails if the backup has no CA, or if the CA has expired.
+func WithRestoreCA() RestoreOption { return func(o *restoreOptions) { o.withCA = true } }
 
 // exportCA returns the body of a backup.FrameCA.
 func (m *membership) exportCA() ([]byte, error) {

@@ -90,7 +90,7 @@ func TestBackupDuringCompactionRestoresEveryKey(t *testing.T) {
 			dir := t.TempDir()
 			r.next.DataDir = t.TempDir()
 			r.must(errorOf(SaveBackup(dir, &sent)))
-			r.must(errorOf(Restore(dir, r.next.DataDir)))
+			r.must(errorOf(Restore(t.Context(), dir, r.next.DataDir)))
 			r.restart(1)
 			restored := r.replay()
 			r.must(r.compact())

@@ -21,7 +21,7 @@ func TestVerificationRejectsBackupThatCannotBeRestored(t *testing.T) {
 	dir := t.TempDir()
 	complete, err := SaveBackup(dir, &sent)
 	f.must(err)
-	f.must(errorOf(Restore(dir, "")))
+	f.must(errorOf(Restore(f.ctx, dir, "")))
 
 	for i, missing := range complete.Files {
 		partial := *complete
@@ -29,7 +29,7 @@ func TestVerificationRejectsBackupThatCannotBeRestored(t *testing.T) {
 		text, err := json.Marshal(partial)
 		f.must(err)
 		f.must(os.WriteFile(filepath.Join(dir, backup.ManifestFile), text, 0o600))
-		f.wantError(errorOf(Restore(dir, "")), "lacks "+missing.Name)
+		f.wantError(errorOf(Restore(f.ctx, dir, "")), "lacks "+missing.Name)
 	}
 }
 
@@ -54,5 +54,5 @@ func TestBackupIncludesLanesThatAreAddedMeanwhile(t *testing.T) {
 	})))
 	dir := t.TempDir()
 	f.must(errorOf(SaveBackup(dir, &sent)))
-	f.must(errorOf(Restore(dir, "")))
+	f.must(errorOf(Restore(f.ctx, dir, "")))
 }

@@ -694,10 +694,10 @@ func TestBackupAndRestore(t *testing.T) {
 		m, err := SaveBackup(dir, &sent)
 		f.must(err)
 		f.publishRange(c, 30, 31)
-		f.wantError(errorOf(Restore(dir, f.config("a").DataDir)), "is not empty")
+		f.wantError(errorOf(Restore(f.ctx, dir, f.config("a").DataDir)), "is not empty")
 
 		g := newTestCluster(t)
-		g.must(errorOf(Restore(dir, g.config("a").DataDir)))
+		g.must(errorOf(Restore(g.ctx, dir, g.config("a").DataDir)))
 		g.addNodes("a", "b", "c")
 		g.stop("a")
 		c = g.dial("b")
@@ -715,10 +715,10 @@ func TestBackupAndRestore(t *testing.T) {
 		g.wantRecords(c, 40)
 
 		f.must(os.Truncate(filepath.Join(dir, m.Files[0].Name), m.Files[0].Bytes-1))
-		f.wantError(errorOf(Restore(dir, "")), m.Files[0].Name, "does not match the manifest")
+		f.wantError(errorOf(Restore(f.ctx, dir, "")), m.Files[0].Name, "does not match the manifest")
 		m.Files = slices.Delete(m.Files, 0, 1)
 		text, _ := json.Marshal(m)
 		f.must(os.WriteFile(filepath.Join(dir, backup.ManifestFile), text, 0o600))
-		f.wantError(errorOf(Restore(dir, t.TempDir())), "lacks lane-0")
+		f.wantError(errorOf(Restore(f.ctx, dir, t.TempDir())), "lacks lane-0")
 	}
 }

@@ -53,7 +53,7 @@ func (f corruptionFixture) failToRead() {
 
 func (f corruptionFixture) verify() *RestoreResult {
 	f.takePoint()
-	result, err := Restore(f.store.URL(), "")
+	result, err := Restore(f.ctx, f.store.URL(), "")
 	f.must(err)
 	return result
 }
@@ -139,9 +139,9 @@ func TestVerificationCausesTheRepairOfTheBackup(t *testing.T) {
 			f.store.Inject(storetest.Fault{Ops: storetest.Get, Key: key, Effect: storetest.Corrupt})
 
 			end := f.rejectMarks()
-			f.wantError(errorOf(Restore(f.store.URL(), "")), key, "could not be reported")
+			f.wantError(errorOf(Restore(f.ctx, f.store.URL(), "")), key, "could not be reported")
 			end()
-			f.wantError(errorOf(Restore(f.store.URL(), "")), key, "was reported")
+			f.wantError(errorOf(Restore(f.ctx, f.store.URL(), "")), key, "was reported")
 			f.wantError(f.brokers["a"].objects.sweeper.Sweep(f.ctx), "keep all restore points", key)
 			memnet.Advance(5 * time.Second)
 			f.verify()

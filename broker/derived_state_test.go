@@ -198,7 +198,7 @@ var derivedEvents = map[string]func(f *derivedFixture){
 		f.must(errorOf(SaveBackup(dir, &backup)))
 		f.stop("a")
 		f.config("a").DataDir = f.t.TempDir()
-		f.must(errorOf(Restore(dir, f.config("a").DataDir)))
+		f.must(errorOf(Restore(f.ctx, dir, f.config("a").DataDir)))
 		f.addNodes("a")
 	},
 }

@@ -139,7 +139,7 @@ func TestOlderBackupIsRejected(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(saved, backup.ManifestFile), []byte(`{"format":1}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Restore(saved, ""); err == nil || !strings.Contains(err.Error(), "has format 1") {
+	if _, err := Restore(t.Context(), saved, ""); err == nil || !strings.Contains(err.Error(), "has format 1") {
 		t.Errorf("got %v, want an error about the format", err)
 	}
 }

@@ -120,7 +120,7 @@ func TestBackupIncludesShardThatMovesMeanwhile(t *testing.T) {
 	})))
 	dir := t.TempDir()
 	f.must(errorOf(SaveBackup(dir, &sent)))
-	f.must(errorOf(Restore(dir, f.config("restored").DataDir)))
+	f.must(errorOf(Restore(f.ctx, dir, f.config("restored").DataDir)))
 	f.must(f.start("restored"))
 	ack, err := f.dial("restored").Publish(f.ctx, "numbers", []byte("record"))
 	if f.must(err); ack.Offset != 3 {

@@ -39,6 +39,13 @@ func (f *namedFixture) subscribe(options ...client.SubscribeOption) *client.Subs
 	return s
 }
 
+func (f *namedFixture) subscribeManually(options ...client.SubscribeOption) *client.Subscription {
+	f.t.Helper()
+	s, err := f.c.Subscribe(f.ctx, "events", append(options, client.Named("report", client.ManualCommit()))...)
+	f.must(err)
+	return s
+}
+
 func (f *namedFixture) read(s *client.Subscription, payloads ...string) {
 	f.t.Helper()
 	for _, want := range payloads {
@@ -78,7 +85,7 @@ func TestNamedSubscriptionResumesAfterFinishedRecords(t *testing.T) {
 	f.must(s.Close())
 	f.wantPositions(0, 1) // "b" was not finished
 
-	s = f.subscribe(client.FromLatest(), client.ManualCommit())
+	s = f.subscribeManually(client.FromLatest())
 	f.read(s, "b")
 	f.must(s.Commit(f.ctx))
 	f.read(s, "c", "d")
@@ -119,20 +126,20 @@ func TestLateCommitIsRejected(t *testing.T) {
 		func() { f.subscribe() },
 		func() { f.must(f.c.ResetSubscription(f.ctx, "events", "report", client.FromEarliest())) },
 	} {
-		s := f.subscribe(client.ManualCommit())
+		s := f.subscribeManually()
 		f.read(s, "a", "b")
 		change()
 		f.wantIs(s.Commit(f.ctx), client.ErrFenced)
 		f.wantPositions(0, 0)
 	}
 
-	s := f.subscribe(client.ManualCommit())
+	s := f.subscribeManually()
 	f.read(s, "a")
 	f.must(f.c.DeleteSubscription(f.ctx, "events", "report"))
 	f.wantIs(s.Commit(f.ctx), client.ErrFenced)
 	f.wantIs(f.c.DeleteSubscription(f.ctx, "events", "report"), client.ErrNotFound)
 
-	s = f.subscribe(client.ManualCommit())
+	s = f.subscribeManually()
 	f.read(s, "a")
 	f.must(f.c.DeleteStream(f.ctx, "events"))
 	f.must(f.c.CreateStream(f.ctx, "events", client.StreamOptions{Shards: 2}))
@@ -201,7 +208,7 @@ func TestNamedSubscriptionAndMessageIDsSurviveMove(t *testing.T) {
 		}
 	}
 	publishWithID(false)
-	s := f.subscribe(client.ManualCommit())
+	s := f.subscribeManually()
 	f.read(s, "a")
 	f.must(s.Commit(f.ctx))
 
@@ -239,5 +246,4 @@ func TestNamedSubscriptionRequiresOneDurableStream(t *testing.T) {
 	if e, ok := errors.AsType[*client.Error](err); !ok || e.Op != "subscribe" {
 		t.Errorf("the error does not name the operation: %v", err)
 	}
-	f.wantIs(errorOf(f.c.Subscribe(f.ctx, "events", client.ManualCommit())), client.ErrInvalid)
 }

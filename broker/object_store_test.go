@@ -97,7 +97,7 @@ func TestOwnershipAfterUpgradeRestoreAndRebuild(t *testing.T) {
 
 	view := store.View(t)
 	f.config("drill").ObjectStore.URL = view.URL()
-	f.must(errorOf(Restore(f.saveBackupOf("a"), f.config("drill").DataDir)))
+	f.must(errorOf(Restore(f.ctx, f.saveBackupOf("a"), f.config("drill").DataDir)))
 	f.restart("drill")
 	f.wantError(f.brokers["drill"].objects.bucket.Check(f.ctx), "was restored")
 	f.must(f.brokers["drill"].Drain(f.ctx))

@@ -52,20 +52,31 @@ type RestorePoint struct {
 	Details string `json:"details,omitempty"`
 }
 
+// A RestoreOption changes the behaviour of [Restore].
+type RestoreOption func(*restoreOptions)
+
+type restoreOptions struct {
+	withCA          bool
+	at              time.Time
+	age             time.Duration
+	takeOver, force bool
+	allowIncomplete bool
+}
+
 // WithIncomplete lets [Restore] select an incomplete point in an object store, if that is later than the complete point
 // that it would use otherwise. A cluster stores such points while some of its lanes have no leader or cannot upload.
 // The result may have parts of transactions, and lacks the shards that have moved into those lanes since their last
 // backup.
-func WithIncomplete() BackupOption { return func(o *backupOptions) { o.allowIncomplete = true } }
+func WithIncomplete() RestoreOption { return func(o *restoreOptions) { o.allowIncomplete = true } }
 
 // WithRestoreTime makes [Restore] use the latest point in an object store that has no change from after t, by the
 // clock of the broker that took it. The exact time of a point selects that point, although it can include changes that
 // were made while it was being taken. So can a point from a release that did not record when it was finished.
-func WithRestoreTime(t time.Time) BackupOption { return func(o *backupOptions) { o.at = t } }
+func WithRestoreTime(t time.Time) RestoreOption { return func(o *restoreOptions) { o.at = t } }
 
 // WithRestoreAge is like [WithRestoreTime] for the time that is age before the call of [Restore]. Unlike that option,
 // it lets a repeated call resume an interrupted restore, although the time has moved on.
-func WithRestoreAge(age time.Duration) BackupOption { return func(o *backupOptions) { o.age = age } }
+func WithRestoreAge(age time.Duration) RestoreOption { return func(o *restoreOptions) { o.age = age } }
 
 // ErrRestoreIncomplete matches the errors of [Restore] after which the data directory holds a part of the backup.
 var ErrRestoreIncomplete = restore.ErrResumable
@@ -73,8 +84,8 @@ var ErrRestoreIncomplete = restore.ErrResumable
 // WithTakeOver makes the broker that [Restore] creates the owner of the object store's prefix, so that it continues the
 // backup and the uploads. Unless force is set, Restore fails if the current owner appears to be running, or if that owner
 // did not write the restored point.
-func WithTakeOver(force bool) BackupOption {
-	return func(o *backupOptions) { o.takeOver, o.force = true, force }
+func WithTakeOver(force bool) RestoreOption {
+	return func(o *restoreOptions) { o.takeOver, o.force = true, force }
 }
 
 // ListRestorePoints returns the points of the continuous backup in an object store, oldest first. It does not verify them.
@@ -119,24 +130,26 @@ func openBackupStore(url string) (*objstore.Client, error) {
 // object store for each corrupt object, so that the running cluster repairs it or keeps the points that have its
 // records. Without write access, it reports that failure in [RestoreResult.Notes] or in its error.
 //
-// After a crash or an error that matches [ErrRestoreIncomplete], no broker starts on dataDir. A call with the same
-// arguments resumes the restore, with the same point even if the object store now has newer points. A call that selects
-// another backup fails, unless the first backup has proved corrupt.
+// Restore blocks until it is complete or ctx ends. After a crash or an error that matches [ErrRestoreIncomplete], no
+// broker starts on dataDir. A call with the same arguments resumes the restore, with the same point even if the object
+// store now has newer points. A call that selects another backup fails, unless the first backup has proved
+// corrupt.
 //
 // The result is the data directory of a standalone broker with that cluster version. When other brokers join it,
 // the new cluster gets the replication factor and the paused placement of the old cluster. It gets the old
-// certificate authority only with [WithCA], and writes to the object store only after a take-over; see [WithTakeOver].
+// certificate authority only with [WithRestoreCA], and writes to the object store only with [WithTakeOver].
 // Retention and compaction by key are paused until an operator runs `felix storage resume-retention`.
-func Restore(source, dataDir string, options ...BackupOption) (*RestoreResult, error) {
-	return RestoreContext(context.Background(), source, dataDir, options...)
+func Restore(ctx context.Context, source, dataDir string, options ...RestoreOption) (*RestoreResult, error) {
+	var o restoreOptions
+	for _, option := range options {
+		option(&o)
+	}
+	return restoreBackup(ctx, source, dataDir, thisBuild.Versions, o)
 }
 
-// RestoreContext is like [Restore], but fails when ctx ends.
-func RestoreContext(ctx context.Context, source, dataDir string, options ...BackupOption) (*RestoreResult, error) {
-	return restoreBackup(ctx, source, dataDir, thisBuild.Versions, applyBackupOptions(options))
-}
-
-func restoreBackup(ctx context.Context, source, dataDir string, supported compat.Range, o backupOptions) (*RestoreResult, error) {
+func restoreBackup(
+	ctx context.Context, source, dataDir string, supported compat.Range, o restoreOptions,
+) (*RestoreResult, error) {
 	if err := platform.CheckBrokerSupport(); err != nil {
 		return nil, err
 	}
@@ -160,7 +173,7 @@ func restoreBackup(ctx context.Context, source, dataDir string, supported compat
 }
 
 func restorePoint(
-	ctx context.Context, url string, target restore.Target, supported compat.Range, o backupOptions,
+	ctx context.Context, url string, target restore.Target, supported compat.Range, o restoreOptions,
 ) (_ *RestoreResult, err error) {
 	switch {
 	case o.withCA:

@@ -44,10 +44,10 @@ func (f restoreFixture) takePoint() time.Time {
 }
 
 // restore starts broker a of a new cluster from a directory or a URL.
-func (f restoreFixture) restore(source string, options ...BackupOption) (restoreFixture, *RestoreResult) {
+func (f restoreFixture) restore(source string, options ...RestoreOption) (restoreFixture, *RestoreResult) {
 	f.t.Helper()
 	g := newRestoreFixture(f.t, f.store)
-	result, err := RestoreContext(f.ctx, source, g.config("a").DataDir, options...)
+	result, err := Restore(f.ctx, source, g.config("a").DataDir, options...)
 	f.must(err)
 	g.addNodes("a")
 	return g, result
@@ -128,7 +128,7 @@ func TestClusterIsRestoredFromTheBucketAlone(t *testing.T) {
 		}
 		drill.wantError(errorOf(drill.brokers["a"].objects.archiver.BackUp(f.ctx, false)), "take-over")
 		drill.stop("a")
-		f.wantError(errorOf(Restore(url, t.TempDir(), WithTakeOver(false))), "--force")
+		f.wantError(errorOf(Restore(f.ctx, url, t.TempDir(), WithTakeOver(false))), "--force")
 		if f.store.Count(storetest.Put|storetest.Delete) > writes+2 { // The rejected take-over has used a probe.
 			t.Error("the drill has changed the bucket")
 		}
@@ -166,7 +166,7 @@ func TestRestoreNeverFallsBackToAnOlderPoint(t *testing.T) {
 	memnet.Test(t, func(t *testing.T) {
 		f := newRestoreFixture(t, storetest.Memory(t))
 		url, data := f.store.URL(), t.TempDir()
-		f.wantError(errorOf(Restore(url, "")), "no restore point")
+		f.wantError(errorOf(Restore(f.ctx, url, "")), "no restore point")
 		f.addNodes("a")
 		for i := range 2 {
 			f.publishRange(f.dial("a"), i, i+1)
@@ -180,8 +180,8 @@ func TestRestoreNeverFallsBackToAnOlderPoint(t *testing.T) {
 		f.must(err)
 		for _, key := range append(slices.Collect(point.Keys()), newest) {
 			remove := f.store.Inject(storetest.Fault{Ops: storetest.Get, Key: key, Effect: storetest.Corrupt})
-			f.wantError(errorOf(Restore(url, "")), key, "corrupt", "--at")
-			f.wantError(errorOf(Restore(url, data, WithTakeOver(true))), key, "corrupt", "--at")
+			f.wantError(errorOf(Restore(f.ctx, url, "")), key, "corrupt", "--at")
+			f.wantError(errorOf(Restore(f.ctx, url, data, WithTakeOver(true))), key, "corrupt", "--at")
 			remove()
 		}
 
@@ -190,19 +190,19 @@ func TestRestoreNeverFallsBackToAnOlderPoint(t *testing.T) {
 		remove := f.store.Inject(storetest.Fault{Key: first, Effect: storetest.Hang})
 		ctx, cancel := context.WithTimeout(f.ctx, time.Second)
 		defer cancel()
-		f.wantError(errorOf(RestoreContext(ctx, url, data, WithTakeOver(true))), "deadline")
+		f.wantError(errorOf(Restore(ctx, url, data, WithTakeOver(true))), "deadline")
 		remove()
 
 		// The failures have left no claim.
 		if claims := f.store.Keys(bucket.ClaimsPrefix); len(claims) != 1 {
 			t.Errorf("the claims are %v", claims)
 		}
-		f.must(errorOf(Restore(url, data, WithTakeOver(true))))
-		result, err := Restore(url, "")
+		f.must(errorOf(Restore(f.ctx, url, data, WithTakeOver(true))))
+		result, err := Restore(t.Context(), url, "")
 		f.must(err)
 		f.wantError(fmt.Errorf("%q", result.Notes), "earlier timeline")
 		f.must(f.store.Delete(f.ctx, first))
-		f.wantError(errorOf(Restore(url, "")), first, "does not exist", "--at")
+		f.wantError(errorOf(Restore(f.ctx, url, "")), first, "does not exist", "--at")
 	})
 }
 
@@ -235,13 +235,13 @@ func TestRestoredTieredStreamReusesOffsets(t *testing.T) {
 		h.wantEvents("abcdefXYZ")
 
 		f.store.CorruptObject(oldest)
-		result, err := Restore(url, "")
+		result, err := Restore(t.Context(), url, "")
 		f.must(err)
 		f.wantError(fmt.Errorf("%d corrupt: %s", result.MissingObjects, result.Notes), "1 corrupt", oldest)
 
 		f.must(f.store.Delete(f.ctx, oldest))
 		for _, data := range []string{"", t.TempDir()} {
-			result, err := Restore(url, data)
+			result, err := Restore(t.Context(), url, data)
 			f.must(err)
 			f.wantError(fmt.Errorf("%d missing: %s", result.MissingObjects, result.Notes),
 				"1 missing", oldest, "events", "--shard 0 --before 4`")

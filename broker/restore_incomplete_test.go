@@ -104,7 +104,7 @@ func TestIncompletePointIsRestoredOnlyOnRequest(t *testing.T) {
 
 		resume()
 		f.takePoint()
-		if result, err := Restore(url, "", WithIncomplete()); err != nil || result.Incomplete {
+		if result, err := Restore(t.Context(), url, "", WithIncomplete()); err != nil || result.Incomplete {
 			t.Errorf("after the lane has caught up, got %+v and the error %v", result, err)
 		}
 	})
@@ -124,10 +124,10 @@ func TestIncompletePointsBeforeTheFirstCompletePoint(t *testing.T) {
 			f.publishRange(f.dial("a"), 0, 1)
 			memnet.Advance(30 * time.Second)
 			if version < compat.IncompletePoints.Since {
-				f.wantError(errorOf(Restore(f.store.URL(), "", WithIncomplete())), "has no restore point")
+				f.wantError(errorOf(Restore(f.ctx, f.store.URL(), "", WithIncomplete())), "has no restore point")
 				return
 			}
-			f.wantError(errorOf(Restore(f.store.URL(), "")), "--incomplete")
+			f.wantError(errorOf(Restore(f.ctx, f.store.URL(), "")), "--incomplete")
 			g, result := f.restore(f.store.URL(), WithIncomplete())
 			if !strings.Contains(result.Notes[0], "Lane 1 has no backup yet") {
 				t.Errorf("the notes are %q", result.Notes)

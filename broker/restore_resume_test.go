@@ -49,20 +49,20 @@ func newInterruptedRestore(t *testing.T, rounds int) interruptedRestore {
 }
 
 // failAt runs a restore in which the download of key fails.
-func (f interruptedRestore) failAt(key string, effect storetest.Effect, data string, options ...BackupOption) {
+func (f interruptedRestore) failAt(key string, effect storetest.Effect, data string, options ...RestoreOption) {
 	f.t.Helper()
 	defer f.reader.Inject(storetest.Fault{Ops: storetest.Get, Key: key, Effect: effect})()
-	if _, err := RestoreContext(f.ctx, f.reader.URL(), data, options...); !errors.Is(err, ErrRestoreIncomplete) {
+	if _, err := Restore(f.ctx, f.reader.URL(), data, options...); !errors.Is(err, ErrRestoreIncomplete) {
 		f.t.Fatalf("got %v, want an incomplete restore", err)
 	}
 }
 
 // killAt leaves the progress that a restore had stored when it began to wait for key.
-func (f interruptedRestore) killAt(key, data string, options ...BackupOption) {
+func (f interruptedRestore) killAt(key, data string, options ...RestoreOption) {
 	defer f.reader.Inject(storetest.Fault{Ops: storetest.Get, Key: key, Effect: storetest.Hang})()
 	ctx, cancel := context.WithCancel(f.ctx)
 	done := make(chan error)
-	go func() { done <- errorOf(RestoreContext(ctx, f.reader.URL(), data, options...)) }()
+	go func() { done <- errorOf(Restore(ctx, f.reader.URL(), data, options...)) }()
 	memnet.Advance(time.Second)
 	path := filepath.Join(data, "meta", "restoring")
 	progress, err := os.ReadFile(path)
@@ -104,11 +104,11 @@ func TestInterruptedRestoreResumesWithItsPoint(t *testing.T) {
 	memnet.Test(t, func(t *testing.T) {
 		f := newInterruptedRestore(t, chainRounds)
 		key := f.keys[len(f.keys)-10]
-		byAge := []BackupOption{WithRestoreAge(time.Microsecond)}
+		byAge := []RestoreOption{WithRestoreAge(time.Microsecond)}
 		cases := []struct {
 			name      string
 			interrupt func(data string)
-			options   []BackupOption
+			options   []RestoreOption
 			maxGets   int
 			data      string
 		}{
@@ -134,7 +134,7 @@ func TestInterruptedRestoreResumesWithItsPoint(t *testing.T) {
 		f.takePoint()
 		for _, c := range cases {
 			before := f.reader.Count(storetest.Get)
-			result, err := RestoreContext(f.ctx, f.reader.URL(), c.data, c.options...)
+			result, err := Restore(f.ctx, f.reader.URL(), c.data, c.options...)
 			f.must(err)
 			if gets := f.reader.Count(storetest.Get) - before; gets > c.maxGets {
 				t.Errorf("%s: the second attempt made %d downloads, want at most %d", c.name, gets, c.maxGets)
@@ -164,27 +164,27 @@ func TestIncompleteRestoreIsNeitherUsedNorMixed(t *testing.T) {
 		lanes := describeTree(t, filepath.Join(data, "lanes"))
 		f.wantError(errorOf(startInTestMode(f.ctx, Config{DataDir: data})), "incomplete restore", "felix restore")
 		f.wantError(errorOf(unstable.RebuildCatalog(data, false)), "incomplete restore")
-		f.wantError(errorOf(Restore(url, data, WithRestoreTime(later))), "another backup")
-		f.wantError(errorOf(Restore(saved, data)), "another backup")
-		f.wantError(errorOf(Restore(url, data, WithTakeOver(false))), "no longer the newest", "--force")
+		f.wantError(errorOf(Restore(f.ctx, url, data, WithRestoreTime(later))), "another backup")
+		f.wantError(errorOf(Restore(f.ctx, saved, data)), "another backup")
+		f.wantError(errorOf(Restore(f.ctx, url, data, WithTakeOver(false))), "no longer the newest", "--force")
 		if !maps.Equal(describeTree(t, filepath.Join(data, "lanes")), lanes) {
 			t.Error("the rejected commands have changed the lanes")
 		}
 
-		f.must(errorOf(Restore(url, faulty, WithRestoreTime(later))))
+		f.must(errorOf(Restore(f.ctx, url, faulty, WithRestoreTime(later))))
 		f.wantRestored(faulty, 4)
 		// A crash can leave the progress beside the catalog.
 		f.must(os.WriteFile(filepath.Join(faulty, "meta", "restoring"), progress, 0o600))
-		f.wantError(errorOf(Restore(url, faulty)), "not empty")
+		f.wantError(errorOf(Restore(f.ctx, url, faulty)), "not empty")
 		f.wantRestored(faulty, 5)
 		f.must(os.Remove(filepath.Join(faulty, "meta", "catalog.journal")))
-		f.wantError(errorOf(Restore(url, faulty)), "not empty")
+		f.wantError(errorOf(Restore(f.ctx, url, faulty)), "not empty")
 
 		points, _, err := restore.ListPoints(f.ctx, f.store)
 		f.must(err)
 		for _, point := range points[:len(points)-1] {
 			f.must(f.store.Delete(f.ctx, point.Key))
 		}
-		f.wantError(errorOf(Restore(url, data)), "no longer exists", "empty that directory")
+		f.wantError(errorOf(Restore(f.ctx, url, data)), "no longer exists", "empty that directory")
 	})
 }

@@ -153,7 +153,7 @@ func testRestorePausesDeletions(t *testing.T, isDirectory bool) {
 	for _, config := range g.configs {
 		config.Log.Retention.MaxAge = pausedLimit
 	}
-	result, err := RestoreContext(ctx, source, g.config("a").DataDir)
+	result, err := Restore(ctx, source, g.config("a").DataDir)
 	g.must(err)
 	if !result.RetentionPaused {
 		t.Error("the result does not report the pause")
@@ -220,7 +220,7 @@ func TestKeysLeasesAndTransactionsExpireDuringThePause(t *testing.T) {
 		f.addNodes("a")
 		f.publishRange(f.dial("a", client.WithToken(f.newAdminKey(rootKey, "ann", 0))), 0, 1)
 		key := f.newAdminKey(rootKey, "bob", pausedLimit)
-		g.must(errorOf(Restore(f.saveBackupOf("a"), g.config("a").DataDir)))
+		g.must(errorOf(Restore(g.ctx, f.saveBackupOf("a"), g.config("a").DataDir)))
 		f.stop("a")
 		g.addNodes("a")
 		b := g.brokers["a"]

@@ -38,11 +38,11 @@ func (f *testCluster) saveBackupOf(name string, options ...BackupOption) string 
 }
 
 // startRestored restores a backup as broker a of another cluster on the same host, and returns the restore's notes.
-func (f *testCluster) startRestored(saved string, options ...BackupOption) (g *testCluster, notes string) {
+func (f *testCluster) startRestored(saved string, options ...RestoreOption) (g *testCluster, notes string) {
 	f.t.Helper()
 	g = newTestCluster(f.t)
 	g.host = f.host
-	result, err := Restore(saved, g.config("a").DataDir, options...)
+	result, err := Restore(f.ctx, saved, g.config("a").DataDir, options...)
 	f.must(err)
 	g.addNodes("a")
 	return g, strings.Join(result.Notes, "\n")
@@ -73,7 +73,7 @@ func (f *testCluster) editManifest(saved string, edit func(manifest map[string]a
 func (f *testCluster) wantRestoreRejected(saved string, supported compat.Range, words ...string) {
 	f.t.Helper()
 	data := filepath.Join(f.t.TempDir(), "data")
-	f.wantError(errorOf(restoreBackup(f.ctx, saved, data, supported, backupOptions{})), words...)
+	f.wantError(errorOf(restoreBackup(f.ctx, saved, data, supported, restoreOptions{})), words...)
 	if _, err := os.Stat(data); !errors.Is(err, fs.ErrNotExist) {
 		f.t.Errorf("the data directory was created (%v)", err)
 	}
@@ -146,7 +146,7 @@ func TestRestoreKeepsCA(t *testing.T) {
 				f.awaitStable()
 				caFiles[0] = currentFile() // the rotation has discarded the standalone certificate
 			}
-			f.wantError(errorOf(Restore(f.saveBackupOf("a"), "", WithCA())), "has no CA")
+			f.wantError(errorOf(Restore(f.ctx, f.saveBackupOf("a"), "", WithRestoreCA())), "has no CA")
 			saved := f.saveBackupOf("a", WithCA())
 			g, _ := f.startRestored(saved)
 			f.wantError(g.connectTrusting("a", caFiles[0]), "certificate")
@@ -159,11 +159,11 @@ func TestRestoreKeepsCA(t *testing.T) {
 					}
 				}
 			}
-			g, _ = f.startRestored(saved, WithCA())
+			g, _ = f.startRestored(saved, WithRestoreCA())
 			g.stop("a")
 			g.addNodes("a")
 			wantTrusted()
-			g, _ = f.startRestored(g.saveBackupOf("a", WithCA()), WithCA())
+			g, _ = f.startRestored(g.saveBackupOf("a", WithCA()), WithRestoreCA())
 			keyFile := filepath.Join(g.config("a").DataDir, "tls", "restored-ca")
 			for _, file := range []string{keyFile, filepath.Join(saved, backup.CAFile)} {
 				if info, err := os.Stat(file); err != nil || info.Mode() != 0o600 {
@@ -191,7 +191,7 @@ func testRestoredCADoesNotAdmitOldMembers(t *testing.T) {
 	g := newTestCluster(t) // the standalone certificate does not cover its host
 	g.config("a").Cluster.Listen = f.brokers["a"].membership.advertisedPeerAddr
 	f.stop("a")
-	g.must(errorOf(Restore(saved, g.config("a").DataDir, WithCA())))
+	g.must(errorOf(Restore(g.ctx, saved, g.config("a").DataDir, WithRestoreCA())))
 	g.addNodes("a")
 	g.must(g.connectTrusting("a", caFile))
 	g.addNodes("b")
@@ -216,7 +216,7 @@ func testRestoreKeepsClusterVersion(t *testing.T) {
 	restoreWith := func(build catalog.Build, saved string, want compat.Version) *testCluster {
 		t.Helper()
 		g := newTestCluster(t)
-		result, err := restoreBackup(g.ctx, saved, g.config("a").DataDir, build.Versions, backupOptions{})
+		result, err := restoreBackup(g.ctx, saved, g.config("a").DataDir, build.Versions, restoreOptions{})
 		g.must(err)
 		g.config("a").build = &build
 		g.addNodes("a")

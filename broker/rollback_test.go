@@ -18,7 +18,7 @@ func (f *testCluster) restoreInPlace(skew time.Duration, running ...string) {
 	f.stop(running...)
 	f.config("a").DataDir = f.t.TempDir()
 	f.config("a").Now = func() time.Time { return time.Now().Add(skew) }
-	f.must(errorOf(Restore(dir, f.config("a").DataDir)))
+	f.must(errorOf(Restore(f.ctx, dir, f.config("a").DataDir)))
 	f.addNodes("a")
 }
 

@@ -61,7 +61,7 @@ func testDeletionReachesTheBucket(t *testing.T, names ...string) {
 			t.Errorf("%s remains", key)
 		}
 	}
-	f.must(errorOf(Restore(f.store.URL(), "")))
+	f.must(errorOf(Restore(f.ctx, f.store.URL(), "")))
 	active := 0
 	for name, b := range f.brokers {
 		status := b.objects.sweeper.Status()

@@ -92,7 +92,7 @@ func TestLostObjectsAndAnOutageCostNoRecord(t *testing.T) {
 		wantCorruption := func(want bool) {
 			t.Helper()
 			f.takePoint()
-			result, err := Restore(f.store.URL(), "")
+			result, err := Restore(f.ctx, f.store.URL(), "")
 			f.must(err)
 			if (result.MissingObjects > 0) != want {
 				t.Errorf("the verification has found %d corrupt objects: %s", result.MissingObjects, result.Notes)

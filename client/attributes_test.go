@@ -60,7 +60,7 @@ func testAttributes(t *testing.T, transport client.Option) {
 				var ended []<-chan outcome
 				for i := range 300 {
 					data := fmt.Sprintf("%d/%s", i, strings.Repeat("x", i))
-					var opts []client.PublishOption
+					var opts []client.SendOption
 					switch i % 4 {
 					case 0:
 						want = append(want, data+" from=p")

@@ -41,7 +41,7 @@ type outcome struct {
 }
 
 // start starts an asynchronous publish and returns a channel for its result.
-func start(ctx context.Context, p *client.Publisher, data []byte, opts ...client.PublishOption) <-chan outcome {
+func start(ctx context.Context, p *client.Publisher, data []byte, opts ...client.SendOption) <-chan outcome {
 	ended := make(chan outcome, 1)
 	p.PublishAsync(ctx, data, func(ack client.Ack, err error) { ended <- outcome{ack, err} }, opts...)
 	return ended

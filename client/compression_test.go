@@ -22,7 +22,7 @@ func TestCompressedAndPlainBatchesReachAllReaders(t *testing.T) {
 			for _, size := range []int{300, 1, 40_000} {
 				id := fmt.Sprint(len(want))
 				for _, variant := range []struct {
-					option client.PublishOption
+					option client.SendOption
 					suffix string
 				}{
 					{client.Ordered(), ""}, {client.Key("k"), " key=k"}, {client.NoAck(), ""},

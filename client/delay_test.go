@@ -23,14 +23,14 @@ func TestInvalidDelayFailsOnlyItsOwnPublish(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	invalid := map[int]client.PublishOption{
+	invalid := map[int]client.SendOption{
 		17:  client.Delay(2 * time.Hour),
 		200: client.DeliverAt(time.Now().AddDate(2, 0, 0)),
 		201: client.Header("felix-deliver-at", "soon"),
 	}
 	acks, errs := make([]client.Ack, 500), make([]error, 500)
 	for i := range acks {
-		var options []client.PublishOption
+		var options []client.SendOption
 		if option, ok := invalid[i]; ok {
 			options = append(options, option)
 		}
@@ -90,7 +90,7 @@ func TestOptionsOverrideCopiedHeaders(t *testing.T) {
 		}
 		paths["Transact"] = func(o options) error {
 			defer func() { next++ }() // for the marker
-			return c.Transact(ctx, func(tx *client.Tx) error { return tx.Publish("jobs", nil, o...) })
+			return c.Transact(ctx, func(tx *client.Tx) error { return tx.Publish("jobs", nil, o[0], o[1]) })
 		}
 		wantHeader := func(description, name string, isWanted func(value string) bool) {
 			m, err := sub.Next(ctx)

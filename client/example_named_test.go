@@ -40,7 +40,7 @@ func ExampleSubscription_Commit() {
 	}
 	defer c.Close()
 
-	sub, err := c.Subscribe(ctx, "orders", client.Named("archive"), client.ManualCommit())
+	sub, err := c.Subscribe(ctx, "orders", client.Named("archive", client.ManualCommit()))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -125,7 +125,7 @@ var resets = []reset{
 	{name: "restart in memory", inMemory: true},
 	{name: "restore", reusesOffsets: true, offline: func(s *testDeployment) {
 		s.replaceDataDir(func(dir string) {
-			_, err := broker.Restore(s.backup, dir)
+			_, err := broker.Restore(within(s.t), s.backup, dir)
 			check(s.t, err)
 		})
 	}},

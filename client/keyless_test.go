@@ -70,7 +70,7 @@ func TestMissingKeyFailsOnlyItsOwnPublish(t *testing.T) {
 			errs := make([]error, 400)
 			var want, got []string
 			for i := range errs {
-				var options []client.PublishOption
+				var options []client.SendOption
 				if !isKeyless(i) {
 					options = append(options, client.Key(fmt.Sprint(i)))
 					want = append(want, fmt.Sprint(i))

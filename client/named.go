@@ -42,22 +42,23 @@ var ErrFenced = errors.New("client: subscriber fenced")
 //
 // A name belongs to the principal that first subscribes with it. For other principals, Subscribe fails with
 // ErrForbidden, unless they have the permission group.manage on the stream.
-func Named(name string) SubscribeOption {
+func Named(name string, opts ...NamedOption) SubscribeOption {
 	return readerOptionFunc(func(o *subscribeOptions) error {
 		o.name = name
+		for _, option := range opts {
+			option(o)
+		}
 		return record.CheckName("subscription", name)
 	})
 }
 
+// A NamedOption configures a [Named] subscription.
+type NamedOption func(*subscribeOptions)
+
 // ManualCommit turns off the automatic commits of a [Named] subscription, so that only
 // [Subscription.Commit] advances its position. Use it if records are still being processed when the
-// program calls Next again. Subscribe fails with ErrInvalid if the subscription has no name.
-func ManualCommit() SubscribeOption {
-	return readerOptionFunc(func(o *subscribeOptions) error {
-		o.manualCommit = true
-		return nil
-	})
-}
+// program calls Next again.
+func ManualCommit() NamedOption { return func(o *subscribeOptions) { o.manualCommit = true } }
 
 // A namedTarget addresses the stored positions of one name.
 type namedTarget struct {

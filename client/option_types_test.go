@@ -13,6 +13,8 @@ func TestOptionsCompileOnlyWhereTheyApply(t *testing.T) {
 	methods := map[string]any{
 		"Publish":           (*client.Client).Publish,
 		"Publisher":         (*client.Client).Publisher,
+		"Publisher.Publish": (*client.Publisher).Publish,
+		"Named":             client.Named,
 		"PublishIf":         (*client.Client).PublishIf,
 		"PublishEventIf":    (*client.Client).PublishEventIf,
 		"Tx.Publish":        (*client.Tx).Publish,
@@ -45,12 +47,17 @@ func TestOptionsCompileOnlyWhereTheyApply(t *testing.T) {
 		},
 		{
 			[]any{client.Key[string], client.Header, client.Delay},
-			[]string{"Publish", "Publisher", "PublishIf", "Tx.Publish"},
+			[]string{"Publish", "Publisher", "Publisher.Publish", "PublishIf", "Tx.Publish"},
 		},
-		{[]any{client.AtLeastOnce, client.AtMostOnce, client.NoAck, client.Compression}, []string{"Publish", "Publisher"}},
-		{[]any{client.ID}, []string{"Publish"}},
+		{[]any{client.InNamespace}, []string{"Publish", "Publisher", "PublishIf", "Tx.Publish"}},
+		{
+			[]any{client.AtLeastOnce, client.AtMostOnce, client.NoAck, client.Compression},
+			[]string{"Publish", "Publisher", "Publisher.Publish"},
+		},
+		{[]any{client.ID}, []string{"Publish", "Publisher.Publish"}},
 		{[]any{client.IfIncarnation}, []string{"PublishIf", "PublishEventIf"}},
-		{[]any{client.Named, client.ManualCommit, client.UntilEnd}, []string{"Subscribe"}},
+		{[]any{client.Named, client.UntilEnd}, []string{"Subscribe"}},
+		{[]any{client.ManualCommit}, []string{"Named"}},
 		{[]any{client.MaxShards, client.FromPatternCursor}, []string{"SubscribePattern"}},
 		{
 			[]any{client.QueueCapacity, client.WithDetails, client.FromNamespace},

@@ -47,21 +47,36 @@ type Ack struct {
 	records *[]Ack // by index in the batch; nil unless records with their own IDs may have been dropped
 }
 
-// A PublishOption configures a publish: it is a [RecordOption], a [DeliveryOption] or an [IDOption]. The options
-// of a [Publisher] apply to all its publishes, followed by the options of each call.
+// A PublishOption configures [Client.Publish] and [Client.PublishBatch]: it is a [RecordOption], a [DeliveryOption], an
+// [IDOption] or a [NamespaceOption].
 type PublishOption interface{ isPublishOption() }
 
-// A PublisherOption configures all publishes of a [Publisher]: it is a [RecordOption] or a [DeliveryOption].
+// A PublisherOption configures all publishes of a [Publisher]: it is a [RecordOption], a [DeliveryOption] or a
+// [NamespaceOption].
 type PublisherOption interface {
 	PublishOption
 	isPublisherOption()
 }
 
-// A PublishIfOption configures [Client.PublishIf]: it is a [RecordOption] or an [IncarnationOption].
+// A SendOption configures one publish of a [Publisher], and is applied after the publisher's own options. It is a
+// [RecordOption], a [DeliveryOption] or an [IDOption].
+type SendOption interface {
+	PublishOption
+	isSendOption()
+}
+
+// A PublishIfOption configures [Client.PublishIf]: it is a [RecordOption], a [NamespaceOption] or an
+// [IncarnationOption].
 type PublishIfOption interface{ isPublishIfOption() }
 
-// A RecordOption sets an attribute or the destination of records. It also applies to [Tx.Publish].
+// A TxPublishOption configures [Tx.Publish]: it is a [RecordOption] or a [NamespaceOption].
+type TxPublishOption interface{ isTxPublishOption() }
+
+// A RecordOption sets an attribute or the shard of records.
 type RecordOption struct{ publishSetting }
+
+// A NamespaceOption is the result of [InNamespace].
+type NamespaceOption struct{ publishSetting }
 
 // A DeliveryOption selects how records travel to the broker. If several of AtLeastOnce, AtMostOnce and NoAck
 // are given, the last takes effect.
@@ -75,10 +90,18 @@ type IncarnationOption struct{ publishSetting }
 
 func (RecordOption) isPublishOption()        {}
 func (RecordOption) isPublisherOption()      {}
+func (RecordOption) isSendOption()           {}
 func (RecordOption) isPublishIfOption()      {}
+func (RecordOption) isTxPublishOption()      {}
+func (NamespaceOption) isPublishOption()     {}
+func (NamespaceOption) isPublisherOption()   {}
+func (NamespaceOption) isPublishIfOption()   {}
+func (NamespaceOption) isTxPublishOption()   {}
 func (DeliveryOption) isPublishOption()      {}
 func (DeliveryOption) isPublisherOption()    {}
+func (DeliveryOption) isSendOption()         {}
 func (IDOption) isPublishOption()            {}
+func (IDOption) isSendOption()               {}
 func (IncarnationOption) isPublishIfOption() {}
 
 // settingOf returns the content of an option, or the zero value for nil. It uses a type switch, because a call
@@ -86,6 +109,8 @@ func (IncarnationOption) isPublishIfOption() {}
 func settingOf(option any) publishSetting {
 	switch o := option.(type) {
 	case RecordOption:
+		return o.publishSetting
+	case NamespaceOption:
 		return o.publishSetting
 	case DeliveryOption:
 		return o.publishSetting
@@ -166,10 +191,9 @@ func ToShard(shard uint32) RecordOption {
 	return RecordOption{publishSetting{kind: optionShard, shard: shard}}
 }
 
-// InNamespace publishes to a stream in the given namespace instead of the client's namespace. The
-// methods of a Publisher fail with ErrInvalid if it names another namespace than the publisher's.
-func InNamespace(namespace string) RecordOption {
-	return RecordOption{publishSetting{kind: optionNamespace, text: namespace}}
+// InNamespace publishes to a stream in the given namespace instead of the client's namespace.
+func InNamespace(namespace string) NamespaceOption {
+	return NamespaceOption{publishSetting{kind: optionNamespace, text: namespace}}
 }
 
 // IfIncarnation makes PublishIf and PublishEventIf fail with ErrIncarnationChanged unless the stream still
@@ -580,15 +604,12 @@ func (c *Client) Publisher(stream string, opts ...PublisherOption) (*Publisher, 
 
 // applyOptions applies the publisher's options and then opts to m. It fails if the publisher is
 // closed.
-func (p *Publisher) applyOptions(m *publishInput, opts []PublishOption) error {
+func (p *Publisher) applyOptions(m *publishInput, opts []SendOption) error {
 	stream := p.target.scope.Stream
 	m.publishOptions = p.options
 	m.isPublisherDefault = false
 	if err := applyPublishOptions(&m.publishOptions, stream, opts); err != nil {
 		return err
-	}
-	if m.namespace != p.options.namespace {
-		return invalidf("publish", stream, "InNamespace cannot override the publisher's namespace %q", p.options.namespace)
 	}
 	if p.closed.Load() {
 		return closedError("publish", stream)
@@ -597,12 +618,12 @@ func (p *Publisher) applyOptions(m *publishInput, opts []PublishOption) error {
 }
 
 // Publish is like [Client.Publish], with the publisher's stream and options.
-func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...PublishOption) (Ack, error) {
+func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...SendOption) (Ack, error) {
 	return p.PublishBatch(ctx, []BatchRecord{{Data: data}}, opts...)
 }
 
 // PublishBatch is like [Client.PublishBatch], with the publisher's stream and options.
-func (p *Publisher) PublishBatch(ctx context.Context, batch []BatchRecord, opts ...PublishOption) (Ack, error) {
+func (p *Publisher) PublishBatch(ctx context.Context, batch []BatchRecord, opts ...SendOption) (Ack, error) {
 	m := publishInput{records: batch}
 	if err := p.applyOptions(&m, opts); err != nil {
 		return Ack{}, err
@@ -624,14 +645,14 @@ func (p *Publisher) PublishBatch(ctx context.Context, batch []BatchRecord, opts 
 // If the stream is recreated with a different shard count, Publish reroutes records that were not
 // stored. PublishAsync fails them with the code stale_width instead. [Client.GrowStream] causes no
 // such failure.
-func (p *Publisher) PublishAsync(ctx context.Context, data []byte, done func(Ack, error), opts ...PublishOption) {
+func (p *Publisher) PublishAsync(ctx context.Context, data []byte, done func(Ack, error), opts ...SendOption) {
 	p.PublishBatchAsync(ctx, []BatchRecord{{Data: data}}, done, opts...)
 }
 
 // PublishBatchAsync is like PublishAsync, but publishes several records atomically, as
 // [Client.PublishBatch] does.
 func (p *Publisher) PublishBatchAsync(
-	ctx context.Context, batch []BatchRecord, done func(Ack, error), opts ...PublishOption,
+	ctx context.Context, batch []BatchRecord, done func(Ack, error), opts ...SendOption,
 ) {
 	m := publishInput{records: batch}
 	if err := p.applyOptions(&m, opts); err != nil {

@@ -19,7 +19,7 @@ type outcome struct {
 }
 
 // start starts an asynchronous publish and returns a channel for its result.
-func start(ctx context.Context, p *Publisher, data []byte, opts ...PublishOption) <-chan outcome {
+func start(ctx context.Context, p *Publisher, data []byte, opts ...SendOption) <-chan outcome {
 	ended := make(chan outcome, 1)
 	p.PublishAsync(ctx, data, func(ack Ack, err error) { ended <- outcome{ack, err} }, opts...)
 	return ended
@@ -107,7 +107,7 @@ func TestPublishAsyncCompletesImmediately(t *testing.T) {
 	c := b.dial()
 	ctx := within(t)
 	p := newPublisher(t, c)
-	now := func(ctx context.Context, opts ...PublishOption) error {
+	now := func(ctx context.Context, opts ...SendOption) error {
 		select {
 		case o := <-start(ctx, p, []byte("x"), opts...):
 			return o.err
@@ -116,9 +116,6 @@ func TestPublishAsyncCompletesImmediately(t *testing.T) {
 		}
 	}
 	check(t, now(ctx, NoAck()))
-	if err := now(ctx, InNamespace("elsewhere")); !errors.Is(err, ErrInvalid) {
-		t.Errorf("in another namespace: %v", err)
-	}
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
 	if err := now(ended); !errors.Is(err, context.Canceled) {

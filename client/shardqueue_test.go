@@ -131,7 +131,7 @@ func TestRecordsShareFrames(t *testing.T) {
 	const n = 600
 	var under []<-chan outcome
 	for i := range n {
-		var opts []PublishOption
+		var opts []SendOption
 		// The first record has a key, since a frame without attributes cannot take keyed records.
 		if i%3 < 2 {
 			opts = append(opts, Key(fmt.Sprint("k", i%50)))

@@ -108,7 +108,7 @@ func (tx *Tx) update(change func() error) error {
 // consecutive offsets in the order of the calls. A stream's records without a key all go to the same shard.
 //
 // The error is ErrInvalid for the header of [ID]. The broker compresses the records if their stream has a codec.
-func (tx *Tx) Publish(stream string, data []byte, opts ...RecordOption) error {
+func (tx *Tx) Publish(stream string, data []byte, opts ...TxPublishOption) error {
 	return tx.update(func() error {
 		m := publishInput{records: []BatchRecord{{Data: data}}}
 		target, err := resolvePublishTarget(tx.client, stream, &m.publishOptions, opts)

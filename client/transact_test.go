@@ -84,11 +84,13 @@ func TestTransactionStoresRecordsLikePublish(t *testing.T) {
 			check(t, c.Transact(f.ctx, func(tx *Tx) error {
 				both := func(data []byte, opts ...RecordOption) {
 					var plain []PublishOption
+					var atomic []TxPublishOption
 					for _, option := range opts {
 						plain = append(plain, option)
+						atomic = append(atomic, option)
 					}
 					_, err := c.Publish(f.ctx, "plain", data, plain...)
-					check(t, errors.Join(err, tx.Publish("atomic", data, opts...)))
+					check(t, errors.Join(err, tx.Publish("atomic", data, atomic...)))
 				}
 				for i := range 19 {
 					both(make([]byte, 1<<i), Key(strings.Repeat("k", i)), Header("i", fmt.Sprint(i)))

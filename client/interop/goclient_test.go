@@ -29,7 +29,7 @@ type outcome struct {
 }
 
 // startPublish publishes asynchronously and returns the channel for the outcome.
-func startPublish(ctx context.Context, p *client.Publisher, data []byte, opts ...client.PublishOption) <-chan outcome {
+func startPublish(ctx context.Context, p *client.Publisher, data []byte, opts ...client.SendOption) <-chan outcome {
 	ended := make(chan outcome, 1)
 	p.PublishAsync(ctx, data, func(ack client.Ack, err error) { ended <- outcome{ack, err} }, opts...)
 	return ended

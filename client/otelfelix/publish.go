@@ -92,7 +92,7 @@ func (c *Client) Publisher(stream string, opts ...client.PublisherOption) (*Publ
 }
 
 // Publish calls [client.Publisher.Publish] in a publish span.
-func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...client.PublishOption) (client.Ack, error) {
+func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...client.SendOption) (client.Ack, error) {
 	span, opts := startPublish(p.tracer, ctx, p.stream, opts)
 	ack, err := p.publisher.Publish(ctx, data, opts...)
 	endPublish(span, ack, err)
@@ -101,7 +101,7 @@ func (p *Publisher) Publish(ctx context.Context, data []byte, opts ...client.Pub
 
 // PublishBatch calls [client.Publisher.PublishBatch] in one publish span.
 func (p *Publisher) PublishBatch(
-	ctx context.Context, batch []client.BatchRecord, opts ...client.PublishOption,
+	ctx context.Context, batch []client.BatchRecord, opts ...client.SendOption,
 ) (client.Ack, error) {
 	span, opts := startPublish(p.tracer, ctx, p.stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
 	ack, err := p.publisher.PublishBatch(ctx, batch, opts...)
@@ -113,7 +113,7 @@ func (p *Publisher) PublishBatch(
 // The span ends on the goroutine that reads acknowledgements, so use a span processor that does not
 // block, such as the SDK's batch processor.
 func (p *Publisher) PublishAsync(
-	ctx context.Context, data []byte, done func(client.Ack, error), opts ...client.PublishOption,
+	ctx context.Context, data []byte, done func(client.Ack, error), opts ...client.SendOption,
 ) {
 	span, opts := startPublish(p.tracer, ctx, p.stream, opts)
 	p.publisher.PublishAsync(ctx, data, p.callback(span, done), opts...)
@@ -121,7 +121,7 @@ func (p *Publisher) PublishAsync(
 
 // PublishBatchAsync is like PublishAsync, but calls [client.Publisher.PublishBatchAsync].
 func (p *Publisher) PublishBatchAsync(
-	ctx context.Context, batch []client.BatchRecord, done func(client.Ack, error), opts ...client.PublishOption,
+	ctx context.Context, batch []client.BatchRecord, done func(client.Ack, error), opts ...client.SendOption,
 ) {
 	span, opts := startPublish(p.tracer, ctx, p.stream, opts, semconv.MessagingBatchMessageCount(len(batch)))
 	p.publisher.PublishBatchAsync(ctx, batch, p.callback(span, done), opts...)

@@ -41,7 +41,7 @@ func (c *Client) Transact(ctx context.Context, fn func(tx *Tx) error) (err error
 }
 
 // Publish calls [client.Tx.Publish] in a publish span, which has neither a shard nor an offset.
-func (tx *Tx) Publish(stream string, data []byte, opts ...client.RecordOption) error {
+func (tx *Tx) Publish(stream string, data []byte, opts ...client.TxPublishOption) error {
 	span, opts := startPublish(tx.tracer, tx.ctx, stream, opts)
 	tx.mu.Lock()
 	defer tx.mu.Unlock()

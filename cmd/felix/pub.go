@@ -253,7 +253,7 @@ func (a *app) publish(cmd *cobra.Command, o pubOptions) (err error) {
 		return err
 	}
 	options := []client.PublisherOption{client.Compression(o.codec)}
-	var batchOptions []client.PublishOption
+	var batchOptions []client.SendOption
 	for _, header := range o.headers {
 		if name, value, _ := strings.Cut(header, "="); name != record.IDHeader {
 			options = append(options, client.Header(name, value))

@@ -78,9 +78,9 @@ func (a *app) listRestorePoints(cmd *cobra.Command, url string) error {
 	return err
 }
 
-func (f restoreFlags) options(now time.Time) (options []broker.BackupOption, err error) {
+func (f restoreFlags) options(now time.Time) (options []broker.RestoreOption, err error) {
 	if f.keepCA {
-		options = append(options, broker.WithCA())
+		options = append(options, broker.WithRestoreCA())
 	}
 	if f.takeOver {
 		options = append(options, broker.WithTakeOver(f.force))
@@ -107,7 +107,7 @@ func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) e
 	if err != nil {
 		return usageError(cmd, err.Error())
 	}
-	r, err := broker.RestoreContext(cmd.Context(), source, data, options...)
+	r, err := broker.Restore(cmd.Context(), source, data, options...)
 	if errors.Is(err, broker.ErrRestoreIncomplete) {
 		return errorWithHint("the restore is incomplete, and resumes when you repeat this command", err)
 	}

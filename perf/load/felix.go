@@ -180,10 +180,10 @@ func (s *felixStream) NewPublisher(ctx context.Context, index int, keys []string
 	p := &felixPublisher{
 		publisher:    out,
 		synchronous:  !s.config.NoAcks && window == 1 && s.config.BatchRecords == 1,
-		optionsByKey: [][]client.PublishOption{nil},
+		optionsByKey: [][]client.SendOption{nil},
 	}
 	for _, key := range keys {
-		p.optionsByKey = append(p.optionsByKey, []client.PublishOption{client.Key(key)})
+		p.optionsByKey = append(p.optionsByKey, []client.SendOption{client.Key(key)})
 	}
 	if s.config.MessageIDs {
 		p.nextID = []byte(rand.Text()[:idPrefixBytes])
@@ -232,7 +232,7 @@ func outcomeFromError(err error) PublishOutcome {
 type felixPublisher struct {
 	publisher    *client.Publisher
 	synchronous  bool                      // use the blocking Publish call, with one record in flight
-	optionsByKey [][]client.PublishOption  // indexed by key index + 1; element 0 means no key
+	optionsByKey [][]client.SendOption     // indexed by key index + 1; element 0 means no key
 	ackCallbacks []func(client.Ack, error) // indexed by batch ID
 	nextID       []byte                    // a random prefix and a counter; nil without Config.MessageIDs
 	idCount      uint64
@@ -247,7 +247,7 @@ func (p *felixPublisher) Publish(ctx context.Context, batchID, key int, records 
 	if p.nextID != nil {
 		p.idCount++
 		p.nextID = strconv.AppendUint(p.nextID[:idPrefixBytes], p.idCount, 36)
-		var buf [3]client.PublishOption
+		var buf [3]client.SendOption
 		// Ordered keeps records without a key in shard 0, as in a run without IDs.
 		options = append(append(buf[:0], options...), client.Ordered(), client.ID(string(p.nextID)))
 	}

@@ -80,7 +80,7 @@ func (b *testBroker) restartFromBackup() {
 	_, err := felixbroker.SaveBackup(backupDir, &backup)
 	must(b.t, err)
 	b.config.DataDir = filepath.Join(b.t.TempDir(), "data")
-	_, err = felixbroker.Restore(backupDir, b.config.DataDir)
+	_, err = felixbroker.Restore(testContext(b.t), backupDir, b.config.DataDir)
 	must(b.t, err)
 	b.restart()
 }

@@ -136,7 +136,7 @@ func testRestoredOffsetsDoNotSkipNewRecords(t *testing.T) {
 	backupDir, dataDir := t.TempDir(), filepath.Join(t.TempDir(), "data")
 	_, err := felixbroker.SaveBackup(backupDir, backup)
 	must(t, err)
-	_, err = felixbroker.Restore(backupDir, dataDir)
+	_, err = felixbroker.Restore(t.Context(), backupDir, dataDir)
 	must(t, err)
 
 	restored := startBroker(t, func(c *felixbroker.Config) { c.DataDir = dataDir })

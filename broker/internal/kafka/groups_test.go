@@ -282,7 +282,7 @@ func testGroupsSurviveRestartsMovesAndBackups(t *testing.T) {
 	backupDir, dataDir := t.TempDir(), filepath.Join(t.TempDir(), "data")
 	_, err := felixbroker.SaveBackup(backupDir, &backup)
 	must(t, err)
-	_, err = felixbroker.Restore(backupDir, dataDir)
+	_, err = felixbroker.Restore(t.Context(), backupDir, dataDir)
 	must(t, err)
 	restored := startBroker(t, func(c *felixbroker.Config) { c.DataDir = dataDir })
 	checkAndCommit(restored)
@@ -438,7 +438,7 @@ func TestRestorePausesTheExpiryOfOffsets(t *testing.T) {
 		backupDir, dataDir := t.TempDir(), t.TempDir()
 		_, err := felixbroker.SaveBackup(backupDir, &backup)
 		must(t, err)
-		_, err = felixbroker.Restore(backupDir, dataDir)
+		_, err = felixbroker.Restore(t.Context(), backupDir, dataDir)
 		must(t, err)
 		restored := startBroker(t, func(c *felixbroker.Config) {
 			c.DataDir = dataDir

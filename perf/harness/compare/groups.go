@@ -74,7 +74,7 @@ func keyOfJob(number int64) int {
 
 // publishJobs publishes -jobs records with the keys of keyOfJob.
 func (n *node) publishJobs(stream string) {
-	n.publish(stream, *jobCount, func(i int) client.PublishOption { return client.Key(strconv.Itoa(keyOfJob(int64(i)))) })
+	n.publish(stream, *jobCount, func(i int) client.SendOption { return client.Key(strconv.Itoa(keyOfJob(int64(i)))) })
 }
 
 // newOrderedStream creates a stream with a key-ordered group.
@@ -138,7 +138,7 @@ func measureOrdering(r run) {
 // and the memory that the group needs for them.
 func (n *node) newStuckStream() (stream string, groupBytes float64) {
 	stream = n.newOrderedStream()
-	n.publish(stream, 1+*waitingCount, func(int) client.PublishOption { return client.Key(stuckKey) })
+	n.publish(stream, 1+*waitingCount, func(int) client.SendOption { return client.Key(stuckKey) })
 	before := n.heapBytes()
 	stop := n.startWorkers(stream, func(client.Claim) error {
 		return client.RedeliverAfter(time.Hour, errors.New("the key is stuck on purpose"))
@@ -165,7 +165,7 @@ func (n *node) plainPublishRate() float64 { return n.publish(n.newStream(), *job
 
 func measureIDs(r run) {
 	n := r.startNode(r.newFelixd())
-	withID := func(i int) client.PublishOption { return client.ID(strconv.Itoa(i)) }
+	withID := func(i int) client.SendOption { return client.ID(strconv.Itoa(i)) }
 	r.compareRates("publishing with IDs against plain", 0.7,
 		func() float64 { return n.publish(n.newStream(), *jobCount, withID) }, n.plainPublishRate)
 }

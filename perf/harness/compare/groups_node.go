@@ -72,7 +72,7 @@ func numberOf(m client.Claim) int64 { return int64(binary.BigEndian.Uint64(m.Dat
 
 // publish publishes records with the numbers 0 to count-1, and returns the records per second. Unless
 // option is nil, it returns the option of each record.
-func (n *node) publish(stream string, count int, option func(i int) client.PublishOption) float64 {
+func (n *node) publish(stream string, count int, option func(i int) client.SendOption) float64 {
 	p, err := n.client.Publisher(stream)
 	n.Must(err)
 	payload := make([]byte, *payloadBytes)

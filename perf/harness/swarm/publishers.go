@@ -16,10 +16,8 @@ var goAbilities = abilities{batches: true, keys: true, headers: true, messageIDs
 	largeAttributes: true}
 
 // options returns the attributes, ID and codec of m as options of the Go client.
-func (m *message) options() (options []client.PublishOption) {
-	for _, option := range m.recordOptions() {
-		options = append(options, option)
-	}
+func (m *message) options() []client.SendOption {
+	options := asOptions[client.SendOption](m.recordOptions())
 	if m.codec != "" {
 		options = append(options, client.Compression(m.codec))
 	}
@@ -27,6 +25,14 @@ func (m *message) options() (options []client.PublishOption) {
 		options = append(options, client.ID(m.id))
 	}
 	return options
+}
+
+// asOptions converts options to the interface To, which they must implement.
+func asOptions[To, From any](options []From) (converted []To) {
+	for _, option := range options {
+		converted = append(converted, any(option).(To))
+	}
+	return converted
 }
 
 // recordOptions returns the options of m that also apply to transactions and conditional publishes.
@@ -70,12 +76,13 @@ func publishBlocking(a *app) {
 	}
 	defer a.release(c)
 	a.publish(s, goAbilities, func(m *message) {
-		ack, err := c.PublishBatch(a.ctx, s.name, client.Records(m.payloads...), m.options()...)
+		options := asOptions[client.PublishOption](m.options())
+		ack, err := c.PublishBatch(a.ctx, s.name, client.Records(m.payloads...), options...)
 		if !a.report(s, m, ack, err) || m.id == "" || !s.isDurable || a.chance(0.5) {
 			return
 		}
 		s.history.sending(m.contents, false)
-		again, err := c.PublishBatch(a.ctx, s.name, client.Records(m.payloads...), m.options()...)
+		again, err := c.PublishBatch(a.ctx, s.name, client.Records(m.payloads...), options...)
 		isOriginal := again.Duplicate && again.Shard == ack.Shard && again.Offset == ack.Offset
 		mayHaveExpired := s.history.table != nil && time.Since(m.createdAt) >= tableDedupWindow
 		switch {

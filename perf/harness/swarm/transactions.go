@@ -114,7 +114,8 @@ func (a *app) commit(ctx context.Context, c *client.Client, x *transaction, jobs
 	err := c.Transact(ctx, func(tx *client.Tx) error {
 		for _, w := range x.writes {
 			for _, payload := range w.payloads {
-				if err := tx.Publish(w.stream.name, payload, w.recordOptions()...); err != nil {
+				options := asOptions[client.TxPublishOption](w.recordOptions())
+				if err := tx.Publish(w.stream.name, payload, options...); err != nil {
 					return err
 				}
 			}

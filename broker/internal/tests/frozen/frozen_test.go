@@ -99,7 +99,7 @@ func TestFrozenData(t *testing.T) {
 }
 
 func (f *fixture) restoreFromDirectory() {
-	f.must(errorOf(broker.Restore(filepath.Join(f.root, backup), filepath.Join(f.root, "a"), broker.WithCA())))
+	f.must(errorOf(broker.Restore(f.ctx, filepath.Join(f.root, backup), filepath.Join(f.root, "a"), broker.WithRestoreCA())))
 }
 
 // checkArchive runs both rounds. It calls restore if the archive is a backup.
