@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/backup"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/tier"
@@ -155,11 +156,8 @@ func (s *directoryScan) scanLane(ctx context.Context, lane uint64, ids []uint64)
 }
 
 func findLog(snapshot *wal.Snapshot, id uint64) (wal.SnapshotShard, bool) {
-	i, ok := slices.BinarySearchFunc(snapshot.Shards, id, func(log wal.SnapshotShard, id uint64) int {
-		return cmp.Compare(log.ID, id)
-	})
-	if !ok {
-		return wal.SnapshotShard{}, false
+	if log := backup.FindLog(snapshot, id); log != nil {
+		return *log, true
 	}
-	return snapshot.Shards[i], true
+	return wal.SnapshotShard{}, false
 }
