@@ -99,7 +99,8 @@ func TestFrozenData(t *testing.T) {
 }
 
 func (f *fixture) restoreFromDirectory() {
-	f.must(errorOf(broker.Restore(f.ctx, filepath.Join(f.root, backup), filepath.Join(f.root, "a"), broker.WithRestoreCA())))
+	source, data := filepath.Join(f.root, backup), filepath.Join(f.root, "a")
+	f.must(errorOf(broker.Restore(f.ctx, source, data, broker.WithRestoreCA())))
 }
 
 // checkArchive runs both rounds. It calls restore if the archive is a backup.
