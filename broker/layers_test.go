@@ -214,7 +214,7 @@ client/examples/eventsourcing: client
 client/examples/requestreply:  client
 client/examples/embedded:      client broker
 perf:
-perf/load:             affinity/platform affinity client broker/api broker
+perf/load:             netio/sockets affinity/platform affinity client broker/api broker
 perf/txncheck:         core/pace netio/sockets client
 cmd/internal/clidoc:
 cmd/internal/contexts: affinity/platform broker

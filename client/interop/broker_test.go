@@ -1,14 +1,11 @@
 package interop
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"encoding/json"
 	"io"
 	"net/http"
-	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -17,8 +14,9 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker"
+	"felix/broker/brokertest"
 	"felix/core/await"
+	"felix/perf/load"
 )
 
 // tenant is the tenant of all test clients. The namespace is always "default".
@@ -26,77 +24,38 @@ const tenant = "t1"
 
 // A brokerProcess is a felixd process.
 type brokerProcess struct {
-	broker.ReadyInfo
-	t      *testing.T
-	token  string // for the admin listener
-	cmd    *exec.Cmd
-	stderr output
-	exited chan struct{} // closed when the process has exited
-	err    error         // result of cmd.Wait; set before exited is closed
+	load.Node
+	t     *testing.T
+	token string // for the admin listener
 }
 
 // startBroker starts felixd on free loopback ports with a temporary data directory. At the end of
 // the test, it drains the broker with SIGTERM and requires exit status 0.
 func startBroker(t *testing.T, args ...string) *brokerProcess {
 	t.Helper()
-	dir := t.TempDir()
-	b := &brokerProcess{t: t, exited: make(chan struct{})}
-	readyFile := filepath.Join(dir, "ready.json")
-	if os.Getenv("FELIX_TEST_PINNED") == "1" {
-		// A later flag from the test overrides this one.
-		args = append([]string{"--core-shards", "2"}, args...)
+	b := &brokerProcess{t: t}
+	b.Config = load.ProcessConfig{
+		Command: []string{tools.felixd}, Args: args, Env: brokertest.DaemonEnv(), DataDir: filepath.Join(t.TempDir(), "data"),
 	}
-	args = append([]string{
-		"--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--data", filepath.Join(dir, "data"), "--ready-file", readyFile,
-	}, args...)
-	ctx, cancel := context.WithTimeout(context.Background(), 10*waitTimeout)
-	t.Cleanup(cancel)
-	b.cmd = exec.CommandContext(ctx, tools.felixd, args...)
-	// Keep felixd's discovery file out of the user's real configuration directory.
-	b.cmd.Env = append(cleanEnviron(os.Environ()), "HOME="+dir, "XDG_CONFIG_HOME="+dir)
-	b.cmd.Stderr = &b.stderr
-	stdout, err := b.cmd.StdoutPipe()
-	if err != nil {
+	if err := b.Start(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if err := b.cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	ready := make(chan struct{})
-	go func() {
-		defer close(b.exited)
-		banner := bufio.NewReader(stdout)
-		if _, err := banner.ReadString('\n'); err == nil {
-			close(ready) // felixd prints this once it accepts connections.
-		}
-		_, _ = io.Copy(io.Discard, banner)
-		b.err = b.cmd.Wait()
-	}()
-	t.Cleanup(func() {
-		b.drain()
-		if b.err != nil || t.Failed() {
-			t.Errorf("felixd ended with %v\n%s", b.err, b.stderr.String())
-		}
-	})
-	if _, ok := receive(t, ready, b.exited, "felixd to be ready"); !ok {
-		t.Fatal("felixd ended before it was ready")
-	}
-	content, err := os.ReadFile(readyFile)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := json.Unmarshal(content, &b.ReadyInfo); err != nil {
-		t.Fatalf("%s: %v", content, err)
-	}
+	t.Cleanup(b.drain)
 	return b
 }
 
-// drain stops the broker with SIGTERM.
-func (b *brokerProcess) drain() {
+// drain stops the broker with SIGTERM, and requires exit status 0.
+func (b *brokerProcess) drain() { b.stop(syscall.SIGTERM) }
+
+// stop sends a signal to the broker, unless it was stopped before, and waits for its exit.
+func (b *brokerProcess) stop(signal syscall.Signal) {
 	b.t.Helper()
-	// If it has already exited, b.err holds the reason.
-	_ = b.cmd.Process.Signal(syscall.SIGTERM)
-	receiveWithTimeout(b.t, b.exited, "felixd to drain")
+	if p := b.Process(); p != nil && b.t.Failed() {
+		b.t.Logf("the log of felixd ends with\n%s", p.LogTail())
+	}
+	if err := b.Stop(signal); err != nil {
+		b.t.Error(err)
+	}
 }
 
 // streamConfig is the REST request body that creates a stream.

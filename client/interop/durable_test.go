@@ -5,21 +5,15 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 
 	"felix/client"
 	"felix/netio/sockets"
 )
 
-// kill stops the broker with SIGKILL and disables the check for a clean exit.
-func (b *brokerProcess) kill() {
-	b.t.Helper()
-	if err := b.cmd.Process.Kill(); err != nil {
-		b.t.Fatalf("felixd is gone before it is killed: %v\n%s", err, b.stderr.String())
-	}
-	receiveWithTimeout(b.t, b.exited, "felixd to be killed")
-	b.err = nil
-}
+// kill stops the broker with SIGKILL.
+func (b *brokerProcess) kill() { b.stop(syscall.SIGKILL) }
 
 // startDurableBroker starts felixd on the data directory dir. Streams are created on first use,
 // durable and with the given shard count. If previous is not nil, the new broker reuses its ports.

@@ -48,9 +48,9 @@ func (a *app) runClusterDemo(ctx context.Context) (r clusterDemoResult, err erro
 		return r, err
 	}
 	r.BrokerCount, r.KilledBroker = 3, load.NodeName(0)
-	k, err := load.NewCluster(load.ProcessConfig{
+	k, err := load.NewCluster(load.ClusterConfig{Size: r.BrokerCount, Process: load.ProcessConfig{
 		Command: []string{self, benchBrokerCommandName}, Env: []string{"GOMAXPROCS=2", "FELIX_DURABLE_SEGMENT_BYTES=8MiB"},
-	}, r.BrokerCount)
+	}})
 	if err != nil {
 		return r, err
 	}
@@ -60,7 +60,7 @@ func (a *app) runClusterDemo(ctx context.Context) (r clusterDemoResult, err erro
 	}
 	printStep("cluster     brokers a, b and c in separate processes; a record is acked once it is on two disks")
 
-	c, err := client.Dial(ctx, k.Brokers[0].Listen, client.WithCAFile(k.Brokers[0].CAFile))
+	c, err := client.Dial(ctx, k.Nodes[0].Listen, client.WithCAFile(k.Nodes[0].CAFile))
 	if err != nil {
 		return r, err
 	}
@@ -75,7 +75,7 @@ func (a *app) runClusterDemo(ctx context.Context) (r clusterDemoResult, err erro
 		return r, err
 	}
 
-	killed := k.StopNode(0, syscall.SIGKILL)
+	killed := k.Nodes[0].Stop(syscall.SIGKILL)
 	gap, err := w.MeasureMaxAckWait(ctx, clusterDemoRecordsPerPhase)
 	r.MaxAckWaitMillis = gap.Milliseconds()
 	if killed != nil || err != nil {

@@ -1,11 +1,11 @@
 package load
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"net/http"
 	"net/url"
 	"os"
@@ -13,6 +13,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"felix/broker/api"
 )
@@ -129,21 +131,50 @@ var countersByMetricName = map[string]CounterName{
 	"felix_udp_read_buffer_bytes":            SocketBufferBytes,
 }
 
-// parseMetrics extracts Counters from the Prometheus text format. It skips unknown metrics and
-// malformed lines.
+// A Sample is one line of the Prometheus text format.
+type Sample struct {
+	Name, Series string // Series is the name with its labels
+	Value        float64
+}
+
+// Samples parses the Prometheus text format. It skips comments and malformed lines.
+func Samples(text []byte) iter.Seq[Sample] {
+	return func(yield func(Sample) bool) {
+		for line := range strings.SplitSeq(string(text), "\n") {
+			space := strings.LastIndexByte(line, ' ')
+			if space < 0 || line[0] == '#' {
+				continue
+			}
+			name, _, _ := strings.Cut(line[:space], "{")
+			value, err := strconv.ParseFloat(line[space+1:], 64)
+			if err == nil && !yield(Sample{name, line[:space], value}) {
+				return
+			}
+		}
+	}
+}
+
+// SumMetrics fetches the metrics of the brokers, and sums them by name over all labels and brokers.
+func SumMetrics(ctx context.Context, brokers ...*api.Client) (map[string]int64, error) {
+	sums := make(map[string]int64)
+	for _, b := range brokers {
+		var text []byte
+		if _, err := b.Do(ctx, http.MethodGet, "/metrics", nil, &text); err != nil {
+			return nil, err
+		}
+		for sample := range Samples(text) {
+			sums[sample.Name] += int64(sample.Value)
+		}
+	}
+	return sums, nil
+}
+
+// parseMetrics extracts Counters from the Prometheus text format. It skips unknown metrics.
 func parseMetrics(text []byte) Counters {
 	c := Counters{}
-	for lines := bufio.NewScanner(bytes.NewReader(text)); lines.Scan(); {
-		line := lines.Text()
-		space := strings.LastIndexByte(line, ' ')
-		if space < 0 {
-			continue
-		}
-		name, _, _ := strings.Cut(line[:space], "{")
-		counter, ok := countersByMetricName[name]
-		value, err := strconv.ParseFloat(line[space+1:], 64)
-		if ok && err == nil {
-			c[counter] += value
+	for sample := range Samples(text) {
+		if counter, ok := countersByMetricName[sample.Name]; ok {
+			c[counter] += sample.Value
 		}
 	}
 	if bytes.Count(text, []byte("\nfelix_cluster_node_up{")) > 1 {
@@ -161,20 +192,16 @@ func (f Felix) CollectProfiles(ctx context.Context, dir string, duration time.Du
 		return err
 	}
 	names := map[string]string{"cpu": "profile", "allocs": "allocs", "mutex": "mutex", "block": "block"}
-	errs := make(chan error, len(names))
+	var requests errgroup.Group
 	for name, path := range names {
-		go func() {
+		requests.Go(func() error {
 			path := fmt.Sprintf("/debug/pprof/%s?seconds=%d", path, max(int(duration.Seconds()), 1))
 			profile, err := f.AdminRequest(ctx, http.MethodGet, path, nil)
-			if err == nil {
-				err = os.WriteFile(filepath.Join(dir, name+".pprof"), profile, 0o644)
+			if err != nil {
+				return err
 			}
-			errs <- err
-		}()
+			return os.WriteFile(filepath.Join(dir, name+".pprof"), profile, 0o644)
+		})
 	}
-	var all error
-	for range names {
-		all = errors.Join(all, <-errs)
-	}
-	return all
+	return requests.Wait()
 }

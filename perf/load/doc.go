@@ -69,6 +69,11 @@
 // passes the origin of the run's clock to the child once. A run is invalid if the
 // child exits or does not respond for 20 seconds. The child ends with its parent.
 //
+// # Brokers
+//
+// The package also has the launcher that the felix command and all programs of perf/harness use. A [Process] is one
+// run of a broker, a [Node] restarts it, and a [Cluster] configures one or more nodes and waits for their state.
+//
 // # Limits
 //
 // The limits of a [Config] are in config.go. Latencies are clamped to ten

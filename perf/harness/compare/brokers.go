@@ -1,12 +1,10 @@
 package main
 
 import (
-	"errors"
 	"flag"
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -43,31 +41,21 @@ type deployment struct {
 // deploy configures the given number of processes, and calls start to start them.
 func (r run) deploy(config load.ProcessConfig, brokers int, start func(run, *load.Cluster)) deployment {
 	config.DataDir = r.TempDir()
-	d := deployment{dataDir: config.DataDir, cluster: must(load.NewCluster(config, brokers))}
+	d := deployment{dataDir: config.DataDir, cluster: must(load.NewCluster(load.ClusterConfig{Process: config, Size: brokers}))}
 	r.Cleanup(func() { r.Must(d.cluster.Close()) })
-	if brokers == 1 {
-		d.cluster.NodeConfigs[0].Env = config.Env // without the settings of a cluster
-	}
 	start(r, d.cluster)
-	for _, broker := range d.cluster.Brokers {
+	for _, broker := range d.cluster.Processes() {
 		d.pids = append(d.pids, broker.PID)
 	}
 	return d
 }
 
-// startAll starts a standalone felix broker, or a cluster, and waits until it is stable.
-func startAll(r run, k *load.Cluster) {
-	if len(k.Brokers) == 1 {
-		r.Must(k.StartNode(r.Context(), 0))
-	} else {
-		r.Must(k.Start(r.Context()))
-	}
-}
+func startAll(r run, k *load.Cluster) { r.Must(k.Start(r.Context())) }
 
 // startFelix starts a standalone broker or a cluster from the given executable.
 func (r run) startFelix(felixd string, brokers int, args ...string) deployment {
 	d := r.deploy(load.ProcessConfig{Command: []string{felixd}, Args: args}, brokers, startAll)
-	d.felix = d.cluster.Brokers
+	d.felix = d.cluster.Processes()
 	return d
 }
 
@@ -83,21 +71,16 @@ func (r run) startFelixForKafka(felixd string, brokers int, args ...string) depl
 
 // startNATS starts one NATS server, or a cluster with TLS between its servers.
 func (r run) startNATS(brokers int, syncAlways bool) deployment {
-	return r.deploy(load.ProcessConfig{}, brokers, func(r run, k *load.Cluster) {
-		var starts sync.WaitGroup
-		errs := make([]error, brokers)
-		for i := range brokers {
-			config := childConfig("serve-nats", fmt.Sprint("--sync-always=", syncAlways))
-			if brokers > 1 {
-				routes := slices.Concat(k.PeerAddrs[i:], k.PeerAddrs[:i])
-				config.Args = append(config.Args, "--routes", strings.Join(routes, ","))
+	config := childConfig("serve-nats", fmt.Sprint("--sync-always=", syncAlways))
+	return r.deploy(config, brokers, func(r run, k *load.Cluster) {
+		for i, n := range k.Nodes {
+			var routes []string
+			for _, peer := range slices.Concat(k.Nodes[i:], k.Nodes[:i]) {
+				routes = append(routes, peer.PeerAddr)
 			}
-			config.DataDir = k.NodeConfigs[i].DataDir
-			k.NodeConfigs[i] = config
-			starts.Go(func() { errs[i] = k.StartNode(r.Context(), i) })
+			n.Config.Args = append(slices.Clip(config.Args), "--routes="+strings.Join(routes, ","))
 		}
-		starts.Wait()
-		r.Must(errors.Join(errs...))
+		r.Must(k.ForEach(func(n *load.Node) error { return n.Start(r.Context()) }))
 	})
 }
 

@@ -1,16 +1,10 @@
 package main
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"flag"
 	"fmt"
-	"math/big"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -23,25 +17,15 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/affinity/platform"
+	"felix/perf/harness/internal/scenario"
 )
 
 var kafkaLib = flag.String("kafka-lib", "", "kafka, sustained: `directory` with the jars of Apache Kafka")
 
 // writeCertificate writes a self-signed certificate and its key to one PEM file.
 func (r run) writeCertificate() (file string, config *tls.Config) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	certificatePEM, keyPEM, err := scenario.NewCertificate(365 * 24 * time.Hour)
 	r.Must(err)
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().AddDate(1, 0, 0),
-	}
-	template.Subject.CommonName = "localhost"
-	certificateDER, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
-	r.Must(err)
-	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
-	r.Must(err)
-	certificatePEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: certificateDER})
-	keyPEM := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER})
 	file = filepath.Join(r.TempDir(), "broker.pem")
 	r.Must(os.WriteFile(file, slices.Concat(certificatePEM, keyPEM), 0o600))
 	config = &tls.Config{RootCAs: x509.NewCertPool()}

@@ -8,7 +8,6 @@ import (
 	"syscall"
 	"time"
 
-	"felix/broker/api"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
@@ -51,7 +50,7 @@ func (s clusterSetup) measure(r run) {
 			k = r.deploy(load.ProcessConfig{Command: []string{r.newFelixd()}}, s.brokers, s.start).cluster
 			c.Warmup = 4 * warmupDuration // the logs are creating their first segments
 		}
-		m := must(load.Run(r.Context(), clusterTarget{k.Brokers[0].FelixTarget(), k}, c))
+		m := must(load.Run(r.Context(), clusterTarget{k.Nodes[0].Process().FelixTarget(), k}, c))
 		if m.Invalid || m.AckLatency == nil || m.BrokerCPUMicrosPerRecord == nil {
 			fmt.Printf("%s is invalid at %.0f acks/s: %v\n", name, m.AckedPerSec, m.Runs[0].InvalidReasons)
 			continue
@@ -70,14 +69,12 @@ type clusterTarget struct {
 
 func (t clusterTarget) FetchCounters(ctx context.Context) (load.Counters, error) {
 	all := load.Counters{}
-	for _, b := range t.cluster.Brokers {
-		if b != nil {
-			one, err := b.FelixTarget().FetchCounters(ctx)
-			if err != nil {
-				return nil, err
-			}
-			all[load.CPUSeconds] += one[load.CPUSeconds]
+	for _, p := range t.cluster.Processes() {
+		one, err := p.FelixTarget().FetchCounters(ctx)
+		if err != nil {
+			return nil, err
 		}
+		all[load.CPUSeconds] += one[load.CPUSeconds]
 	}
 	return all, nil
 }
@@ -85,11 +82,10 @@ func (t clusterTarget) FetchCounters(ctx context.Context) (load.Counters, error)
 // startForwarding makes broker b lead every lane but advertise an unreachable address, so that
 // broker a must forward all publishes.
 func startForwarding(r run, k *load.Cluster) {
-	k.NodeConfigs[1].Args = []string{"--advertise", "127.0.0.9"}
+	k.Nodes[1].Config.Args = []string{"--advertise", "127.0.0.9"}
 	startAll(r, k)
-	admin := &api.Client{BaseURL: "http://" + k.Brokers[0].Admin}
-	for lane := range len(must(k.Brokers[0].FetchClusterReport(r.Context())).Lanes) - 1 {
-		r.Must(scenario.MoveLane(r.Context(), admin, uint64(lane), "b"))
+	for lane := range len(must(k.Nodes[0].REST.Cluster(r.Context())).Lanes) - 1 {
+		r.Must(scenario.MoveLane(r.Context(), k.Nodes[0].REST, uint64(lane), "b"))
 	}
 	startAll(r, k)
 }
@@ -97,41 +93,24 @@ func startForwarding(r run, k *load.Cluster) {
 // startWithRejoinedNode kills a broker, publishes without it, and lets it catch up.
 func startWithRejoinedNode(r run, k *load.Cluster) {
 	startAll(r, k)
-	r.Must(k.StopNode(1, syscall.SIGKILL))
+	r.Must(k.Nodes[1].Stop(syscall.SIGKILL))
 	c := load.DefaultConfig(load.ScenarioPublish)
 	c.Durability, c.InFlightBatches, c.Runs, c.Duration, c.Warmup = load.SyncOnCommit, 1, 1, warmupDuration, 0
-	must(load.Run(r.Context(), clusterTarget{k.Brokers[0].FelixTarget(), k}, c))
+	must(load.Run(r.Context(), clusterTarget{k.Nodes[0].Process().FelixTarget(), k}, c))
 	startAll(r, k)
 }
 
 // startWithPeerDelay delays all traffic between brokers by one millisecond.
 func startWithPeerDelay(r run, k *load.Cluster) {
-	for i, addr := range k.PeerAddrs {
-		l := must(load.ListenLowPort())
-		r.Cleanup(func() { l.Close() })
-		k.NodeConfigs[i].Args = []string{"--peer-advertise", l.Addr().String()}
-		go func() {
-			for front, err := l.Accept(); err == nil; front, err = l.Accept() {
-				go forwardDelayed(front, addr)
-			}
-		}()
+	for _, n := range k.Nodes {
+		n.Config.Args = []string{"--peer-advertise", r.StartProxy(n.PeerAddr, copyDelayed)}
 	}
 	startAll(r, k)
 }
 
-// forwardDelayed proxies a connection to addr, and delays the data in that direction by one
-// millisecond.
-func forwardDelayed(front net.Conn, addr string) {
-	back, err := net.DialTimeout("tcp", addr, 10*time.Second)
-	if err != nil {
-		front.Close()
-		return
-	}
-	defer back.Close()
-	go func() {
-		io.Copy(front, back)
-		front.Close()
-	}()
+// copyDelayed copies the data of a connection with a delay of one millisecond.
+func copyDelayed(back, front net.Conn) {
+	var err error
 	writes := make(chan func(), 1024)
 	go func() {
 		defer close(writes)

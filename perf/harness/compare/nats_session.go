@@ -151,14 +151,14 @@ func (s *benchmarkSession) measure(r *comparisonResult, brokerIndex int, config 
 	}
 	if r.mode != modeReplicatedStream {
 		s.replaceBrokers(1, isNATS, config.Durability == load.SyncOnCommit && r.mode != modeWorkQueue)
-		metrics, err := r.runValidated(s.Context(), r.newTarget(s.cluster.Brokers[0], brokerIndex), config)
+		metrics, err := r.runValidated(s.Context(), r.newTarget(s.cluster.Nodes[0].Process(), brokerIndex), config)
 		return metrics, errors.Join(err, s.stopBrokers())
 	}
 	isNew := s.cluster == nil || s.clusterIsNATS != isNATS
 	if isNew {
 		s.replaceBrokers(3, isNATS, true)
 	}
-	target := clusterTarget{r.newTarget(s.cluster.Brokers[0], brokerIndex), s.cluster}
+	target := clusterTarget{r.newTarget(s.cluster.Nodes[0].Process(), brokerIndex), s.cluster}
 	metrics, err := r.runValidated(s.Context(), target, config)
 	if isNew && err == nil {
 		// Discard the first run, during which the logs have created their first files.

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"math"
-	"net/http"
 	"os"
 	"path/filepath"
 	"runtime/debug"
@@ -16,8 +15,9 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"felix/broker/api"
+	"felix/core/pace"
 	"felix/perf/harness/internal/results"
-	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -47,7 +47,7 @@ func (d sustainedSystem) measure(r run, row sustainedRow, profileName string) (r
 	var background sync.WaitGroup
 	afterWarmup := func(f func()) {
 		background.Go(func() {
-			if scenario.Sleep(ctx, row.warmup) {
+			if pace.Sleep(ctx, row.warmup) {
 				f()
 			}
 		})
@@ -151,19 +151,17 @@ func (m *meter) deviceBytes(field int) float64 {
 }
 
 func (m *meter) felixMetrics() map[string]int64 {
-	var text []byte
-	for _, broker := range m.felix {
-		page, err := broker.FelixTarget().AdminRequest(m.run.Context(), http.MethodGet, "/metrics", nil)
-		m.run.Must(err)
-		text = append(text, page...)
+	var brokers []*api.Client
+	for i := range m.felix {
+		brokers = append(brokers, m.cluster.Nodes[i].REST)
 	}
-	return m.run.SumMetrics(string(text))
+	return must(load.SumMetrics(m.run.Context(), brokers...))
 }
 
 // sampleUntilDone takes a sample at once, every second, and when ctx is cancelled.
 func (m *meter) sampleUntilDone(ctx context.Context) {
 	m.sample()
-	for scenario.Sleep(ctx, time.Second) {
+	for pace.Sleep(ctx, time.Second) {
 		m.sample()
 	}
 	m.sample()
@@ -208,7 +206,7 @@ func (m *meter) addUsage(values results.Values) {
 	values[results.LateDevicePerByte] = devicePerByte(m.samples[(len(m.samples)-1)*2/3])
 	values[results.CPUMicros] = (last.cpuMicros - first.cpuMicros) / (last.ackedRecords - first.ackedRecords)
 	values[results.PeakRSSMiB] = m.peakRSSBytes / (1 << 20)
-	values[results.DiskMiB] = allocatedMiB(m.run, m.dataDir)
+	values[results.DiskMiB] = float64(m.run.DiskBytes(m.dataDir)) / (1 << 20)
 
 	records := float64(m.topic.ackedRecords.Load())
 	values[results.SentPerByte] = float64(m.topic.consumerDialer.receivedBytes.Load()) / records / sustainedRecordBytes
@@ -228,16 +226,4 @@ func (m *meter) addUsage(values results.Values) {
 			values[quantity] = float64(total-m.metricsBefore[name]) / records / replicatedRecordBytes
 		}
 	}
-}
-
-// allocatedMiB returns the disk space of the files below dir.
-func allocatedMiB(r run, dir string) float64 {
-	var sectors int64
-	r.ForEachFile(dir, func(path string) error {
-		var stat unix.Stat_t
-		err := unix.Stat(path, &stat)
-		sectors += stat.Blocks
-		return err
-	})
-	return float64(sectors) * 512 / (1 << 20)
 }

@@ -42,7 +42,7 @@ func (d deployment) overNATS(variant natsVariant) sustainedSystem {
 	if len(d.pids) > 1 {
 		mode = modeReplicatedStream
 	}
-	target := natsTarget{d.cluster.Brokers[0], mode, variant}
+	target := natsTarget{d.cluster.Nodes[0].Process(), mode, variant}
 	return sustainedSystem{d, comparison{mode: mode}.describeNATS(variant), target.createTopic}
 }
 

@@ -26,7 +26,7 @@ func measureEmptyBroker(r run) {
 	size := -1.0
 	_, constant := r.Poll(2*time.Second, time.Minute, func() bool {
 		previous := size
-		size = allocatedMiB(r, node.Config.DataDir)
+		size = float64(r.DiskBytes(node.Config.DataDir)) / (1 << 20)
 		return size == previous
 	})
 	result := results.Result{Row: "empty", System: "felix", Values: results.Values{results.DiskMiB: size}}
@@ -99,8 +99,8 @@ func measureLargeBatches(r run) {
 	recorder.Append(r.Run, results.Result{Row: row, System: "nats", Note: pair.describeNATS(pair.variant),
 		Values: pair.medianValues(pair.runsByBroker[natsBrokerIndex])})
 	cluster := r.startFelix(r.newFelixd(), 1).cluster
-	recorder.ProfileRepeated(r.Run, row, cluster.Brokers, func() {
-		_, err := pair.runValidated(r.Context(), pair.newTarget(cluster.Brokers[0], 0), s.timedConfig(pair.comparison))
+	recorder.ProfileRepeated(r.Run, row, cluster.Processes(), func() {
+		_, err := pair.runValidated(r.Context(), pair.newTarget(cluster.Nodes[0].Process(), 0), s.timedConfig(pair.comparison))
 		r.Must(err)
 	})
 }
@@ -114,7 +114,7 @@ func measureQueueScaling(r run) {
 	config.MeasureTotals = true
 	measure := func(cluster *load.Cluster) load.Metrics {
 		metrics, err := queue.runValidated(r.Context(),
-			clusterTarget{cluster.Brokers[0].FelixTarget(), cluster}, config)
+			clusterTarget{cluster.Nodes[0].Process().FelixTarget(), cluster}, config)
 		r.Must(err)
 		return metrics
 	}
@@ -124,9 +124,9 @@ func measureQueueScaling(r run) {
 		func() load.Metrics { return measure(one) },
 		func() load.Metrics { return measure(three) })
 	for side, cluster := range []*load.Cluster{one, three} {
-		row := fmt.Sprint("queue/", len(cluster.Brokers))
+		row := fmt.Sprint("queue/", len(cluster.Nodes))
 		recorder.Append(r.Run, results.Result{Row: row, System: "felix", Values: queue.medianValues(runs[side])})
-		recorder.ProfileRepeated(r.Run, row, cluster.Brokers, func() { measure(cluster) })
+		recorder.ProfileRepeated(r.Run, row, cluster.Processes(), func() { measure(cluster) })
 	}
 }
 

@@ -16,7 +16,9 @@ import (
 	"syscall"
 	"time"
 
+	"felix/broker/api"
 	"felix/client"
+	"felix/perf/harness/internal/swarm"
 	"felix/perf/load"
 )
 
@@ -25,20 +27,20 @@ import (
 const mixedFaultTimePerCluster = 3 * time.Minute
 
 // injectMixedFaults injects randomly chosen faults, one at a time, until duration has passed.
-func (n *peerProxy) injectMixedFaults(k *cluster, duration time.Duration) {
+func injectMixedFaults(k *cluster, duration time.Duration) {
 	k.transactions = k.startTransactions(0)
 	faults := []struct {
 		name   string
 		inject func(broker int)
 	}{
-		{"kill", func(i int) { k.must(k.StopNode(i, syscall.SIGKILL)) }},
-		{"restart", func(i int) { k.must(k.StopNode(i, syscall.SIGTERM)) }},
+		{"kill", func(i int) { k.kill(i) }},
+		{"restart", func(i int) { k.must(k.Nodes[i].Stop(syscall.SIGTERM)) }},
 		{"random kills", func(int) { killRandomBrokers(k) }},
 		{"connection resets", func(int) { resetConnections(k) }},
-		{"move of a Kafka partition", func(int) { k.moveShard(kafkaTopic, mathrand.Uint32N(kafkaPartitions)) }},
+		{"move of a shard of the swarm", func(int) { k.moveShard(sharedStream, mathrand.Uint32N(swarm.DrivenShards)) }},
 		{"move of a shard with transactions", func(int) { k.moveTransactionalShard() }},
 		{"quorum loss", func(i int) { loseQuorum(k, i) }},
-		{"catalog commands in a partition", func(i int) { n.checkCatalogDuringPartition(k, i) }},
+		{"catalog commands in a partition", func(i int) { checkCatalogDuringPartition(k, i) }},
 		{"stream recreated during a freeze", func(i int) { recreateStreamWhileBrokerFrozen(k, i) }},
 		{"bit flip in the log tail", func(i int) { corruptLogTail(k, i, 0, flipCommitGroupHeaderBits) }},
 		{"zeroed log tail", func(i int) { corruptLogTail(k, i, durableEndPersistWait, zeroLastCommitGroups) }},
@@ -46,7 +48,7 @@ func (n *peerProxy) injectMixedFaults(k *cluster, duration time.Duration) {
 	end := time.Now().Add(duration)
 	for time.Now().Before(end) && !k.scenarioRun.Failed() {
 		fault := faults[mathrand.N(len(faults))]
-		broker := mathrand.N(len(k.Brokers))
+		broker := mathrand.N(len(k.Nodes))
 		k.scenarioRun.Logf("fault: %s, broker %s", fault.name, load.NodeName(broker))
 		fault.inject(broker)
 		k.must(k.Start(k.ctx))
@@ -56,20 +58,15 @@ func (n *peerProxy) injectMixedFaults(k *cluster, duration time.Duration) {
 
 // loseQuorum kills every broker except survivor and keeps them down for the outage.
 func loseQuorum(k *cluster, survivor int) {
-	k.must(k.StopNode((survivor+1)%3, syscall.SIGKILL))
-	k.must(k.StopNode((survivor+2)%3, syscall.SIGKILL))
+	k.kill((survivor + 1) % 3)
+	k.kill((survivor + 2) % 3)
 	<-time.After(*outageDuration)
 }
 
 // resetConnections repeatedly breaks half of the TCP connections of this process to the brokers. These
 // belong to the clients and to the peer proxy.
 func resetConnections(k *cluster) {
-	isBrokerPort := map[string]bool{}
-	for i, b := range k.Brokers {
-		for _, address := range []string{b.Listen, b.Kafka, k.PeerAddrs[i]} {
-			isBrokerPort[address[strings.LastIndexByte(address, ':')+1:]] = true
-		}
-	}
+	isBrokerPort := map[int]bool{load.ClientPort: true, load.KafkaPort: true, load.PeerPort: true}
 	broken := 0
 	for range 4 * *faultRounds {
 		<-time.After(mathrand.N(500 * time.Millisecond))
@@ -80,7 +77,7 @@ func resetConnections(k *cluster) {
 			address, _ := syscall.Getpeername(fd)
 			peer, ok := address.(*syscall.SockaddrInet4)
 			socketType, _ := syscall.GetsockoptInt(fd, syscall.SOL_SOCKET, syscall.SO_TYPE)
-			if !ok || socketType != syscall.SOCK_STREAM || !isBrokerPort[strconv.Itoa(peer.Port)] || mathrand.N(2) == 0 {
+			if !ok || socketType != syscall.SOCK_STREAM || !isBrokerPort[peer.Port] || mathrand.N(2) == 0 {
 				continue
 			}
 			// Without lingering, the owner's Close sends a reset. Both calls fail if it has already closed.
@@ -102,14 +99,12 @@ const namespacesPath = "/v1/tenants/default/namespaces"
 // checkCatalogDuringPartition checks that an isolated broker does not serve requests from its stale
 // catalog. It isolates one broker, creates and deletes namespaces through the other two, and
 // expects the isolated broker to fail requests for those namespaces.
-func (n *peerProxy) checkCatalogDuringPartition(k *cluster, isolated int) {
+func checkCatalogDuringPartition(k *cluster, isolated int) {
 	connected := (isolated + 1) % 3
 	deleted, created := uniqueName("deleted"), uniqueName("created")
 	k.retryAdminRequest(isolated, http.MethodPost, namespacesPath, deleted, http.StatusCreated, http.StatusOK)
 
-	isolation := &networkPartition{isolated, k.Brokers[isolated].PID, true, true, make(chan struct{})}
-	n.activePartition.Store(isolation)
-	defer close(isolation.healed)
+	defer k.isolate(isolated, true, true)()
 	k.awaitProgress()
 	k.retryAdminRequest(connected, http.MethodDelete, namespacesPath+"/"+deleted, "", http.StatusNoContent, http.StatusNotFound)
 	k.retryAdminRequest(connected, http.MethodPost, namespacesPath, created, http.StatusCreated, http.StatusOK)
@@ -134,22 +129,15 @@ func uniqueName(prefix string) string { return prefix + "-" + strings.ToLower(ra
 // sendAdminRequest sends a REST request to a broker and returns the response's status. If namespace
 // is not empty, the body of the request describes that namespace.
 func (k *cluster) sendAdminRequest(broker int, method, path, namespace string) (int, error) {
-	body := ""
+	var body any
 	if namespace != "" {
-		body = fmt.Sprintf(`{"namespace":%q}`, namespace)
+		body = api.Namespace{Namespace: namespace}
 	}
-	url := "http://" + k.Brokers[broker].Admin + path
-	request, err := http.NewRequestWithContext(k.ctx, method, url, strings.NewReader(body))
-	if err != nil {
-		return 0, err
+	status, err := k.Nodes[broker].REST.Do(k.ctx, method, path, body, nil)
+	if rejection, ok := errors.AsType[*api.Error](err); ok {
+		return rejection.Status, nil
 	}
-	request.Header.Set("Content-Type", "application/json")
-	request.Close = true
-	response, err := http.DefaultClient.Do(request)
-	if err != nil {
-		return 0, err
-	}
-	return response.StatusCode, response.Body.Close()
+	return status, err
 }
 
 // retryAdminRequest repeats a REST request while the broker responds with a server error. The final
@@ -200,13 +188,13 @@ func recreateStreamWhileBrokerFrozen(k *cluster, frozen int) {
 		subscriptions = append(subscriptions, sub)
 	}
 
-	pid := k.Brokers[frozen].PID
+	pid := k.Nodes[frozen].PID
 	k.must(syscall.Kill(pid, syscall.SIGSTOP))
 	k.awaitProgress()
 	k.retryAdminRequest(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
 	fill("new", newRecords)
 	// The kill discards the notification that the broker would send after SIGCONT.
-	k.must(k.StopNode(frozen, syscall.SIGKILL))
+	k.kill(frozen)
 
 	for shard, sub := range subscriptions {
 		m, err := sub.Next(k.ctx)
@@ -245,29 +233,33 @@ const (
 // delivery verifier sees an offset that is used twice.
 func corruptLogTail(k *cluster, victim int, delay time.Duration, corrupt func(segment []byte, groups []int)) {
 	intact, outdated := (victim+1)%3, (victim+2)%3
-	k.must(k.StopNode(outdated, syscall.SIGKILL))
+	k.kill(outdated)
 	k.awaitProgress()
-	k.must(k.StopNode(intact, syscall.SIGKILL))
+	k.kill(intact)
 	<-time.After(delay)
-	k.must(k.StopNode(victim, syscall.SIGKILL))
+	k.kill(victim)
 
-	lanes, err := filepath.Glob(filepath.Join(k.NodeConfigs[victim].DataDir, "lanes", "lane-*"))
-	k.must(err)
-	if len(lanes) == 0 {
-		k.scenarioRun.Fatalf("no lanes in %s", k.NodeConfigs[victim].DataDir)
-	}
-	for _, lane := range lanes {
+	for _, lane := range k.laneDirs(victim) {
 		k.must(corruptNewestSegment(lane, corrupt))
 	}
 
-	errs := make([]error, len(k.Brokers))
-	var starts sync.WaitGroup
-	starts.Go(func() { errs[victim] = k.StartNode(k.ctx, victim) })
-	starts.Go(func() { errs[outdated] = k.StartNode(k.ctx, outdated) })
-	<-time.After(electionWait)
-	errs[intact] = k.StartNode(k.ctx, intact)
-	starts.Wait()
-	k.must(errors.Join(errs...))
+	k.must(k.ForEach(func(n *load.Node) error {
+		if n == k.Nodes[intact] {
+			<-time.After(electionWait)
+		}
+		return n.Start(k.ctx)
+	}))
+}
+
+// laneDirs returns the directories of a broker's lanes, of which there must be at least one.
+func (k *cluster) laneDirs(broker int) []string {
+	dataDir := k.Nodes[broker].Config.DataDir
+	lanes, err := filepath.Glob(filepath.Join(dataDir, "lanes", "lane-*"))
+	k.must(err)
+	if len(lanes) == 0 {
+		k.scenarioRun.Fatalf("no lanes in %s", dataDir)
+	}
+	return lanes
 }
 
 // These constants describe the log format; see package wal.

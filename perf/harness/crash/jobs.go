@@ -50,7 +50,7 @@ type jobHistory struct {
 
 // A jobsScenario is the state of the jobs scenario: a broker and a group of consumer processes.
 type jobsScenario struct {
-	broker  *scenario.Broker
+	broker  *load.Node
 	client  *client.Client
 	group   *client.Group
 	workers []*jobWorker // running consumers
@@ -343,13 +343,13 @@ func killConsumers(sc *scenario.Run) {
 		n, consumers, restarts = 10_000, 6, 4
 	}
 	node := sc.NewNode(load.ProcessConfig{Env: brokertest.DaemonEnv()})
-	node.KeepPorts = true
+	node.UseOwnHost()
 	node.Start()
 	ctx, end := context.WithCancel(sc.Context())
-	r := &jobsScenario{broker: &node.Broker, killedWorkerIDs: make(map[uint16]bool)}
+	r := &jobsScenario{broker: node.Node, killedWorkerIDs: make(map[uint16]bool)}
 	stream := load.Config{Shards: jobShards, Durability: load.SyncOnCommit}
 	sc.Must(node.Process().FelixTarget().CreateStream(ctx, "jobs", stream))
-	r.client = node.Dial(client.Tuning{RetryTimeout: publishRetryTimeout})
+	r.client = node.Dial(client.Tuning{RetryTimeout: 2 * time.Minute})
 	var err error
 	r.group, err = r.client.Group("jobs", "workers")
 	sc.Must(err)

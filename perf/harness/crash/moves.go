@@ -16,6 +16,7 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
+	"felix/perf/harness/internal/swarm"
 	"felix/perf/load"
 )
 
@@ -25,26 +26,19 @@ const movesPath = "/v1/shard-moves"
 // followed by the deletion of the source.
 var moveSteps = []string{"move: copying", "move: fencing", "move: switching", "move: moved"}
 
-func adminClient(b *load.Process) *api.Client {
-	return &api.Client{BaseURL: "http://" + b.Admin, DisableKeepAlives: true}
-}
-
 func newMoveRequest(kind, name string, shard uint32, lane uint64) api.MoveRequest {
 	return api.MoveRequest{TenantID: "default", Namespace: "default", Kind: kind, Stream: name, Shard: shard, Lane: &lane}
 }
 
 // moveRandomShards keeps moving the shards of a standalone broker between its first two lanes, until ctx
 // ends. It returns the number of moves that it has started.
-func moveRandomShards(ctx context.Context, b *load.Process) (started int) {
+func moveRandomShards(ctx context.Context, b *load.Node) (started int) {
 	for ctx.Err() == nil {
-		stream := string(fsyncModes[mathrand.N(len(fsyncModes))])
-		if mathrand.N(4) == 0 {
-			stream = kafkaTopic
-		}
-		request := newMoveRequest("stream", stream, mathrand.Uint32N(shardsPerStream), mathrand.Uint64N(2))
+		stream := fsyncModes[mathrand.N(len(fsyncModes))]
+		request := newMoveRequest("stream", stream, mathrand.Uint32N(swarm.DrivenShards), mathrand.Uint64N(2))
 		var result api.MoveResult
 		// The request fails if the shard is already moving, or if the broker has been killed.
-		if _, err := adminClient(b).Do(ctx, http.MethodPost, movesPath, request, &result); err == nil && result.Move != nil {
+		if _, err := b.REST.Do(ctx, http.MethodPost, movesPath, request, &result); err == nil && result.Move != nil {
 			started++
 		}
 		<-time.After(mathrand.N(5 * time.Millisecond))
@@ -53,23 +47,18 @@ func moveRandomShards(ctx context.Context, b *load.Process) (started int) {
 }
 
 // prepareForMoves makes the brokers log each step of a move, and leaves all moves to the scenario.
-func prepareForMoves(k *cluster) {
-	for i := range k.NodeConfigs {
-		c := &k.NodeConfigs[i]
-		c.Env = append(slices.Clip(c.Env), "FELIX_LOG_LEVEL=debug", "FELIX_BALANCER=false")
-	}
-}
+func prepareForMoves(k *cluster) { k.setEnv("FELIX_LOG_LEVEL=debug", "FELIX_BALANCER=false") }
 
 // planMove returns the request that moves a shard to a lane with another leader, and its dry run.
 func (k *cluster) planMove(kind, name string, shard uint32) (api.MoveRequest, api.ShardMove) {
-	report, err := k.Brokers[0].FetchClusterReport(k.ctx)
+	report, err := k.Nodes[0].REST.Cluster(k.ctx)
 	k.must(err)
 	for {
 		lane := report.Lanes[mathrand.N(len(report.Lanes)-1)] // the catalog's lane is last
 		request := newMoveRequest(kind, name, shard, lane.ID)
 		request.DryRun = true
 		var result api.MoveResult
-		_, err := adminClient(k.Brokers[0]).Do(k.ctx, http.MethodPost, movesPath, request, &result)
+		_, err := k.Nodes[0].REST.Do(k.ctx, http.MethodPost, movesPath, request, &result)
 		k.must(err)
 		if move := result.Move; move != nil && move.FromNode != move.ToNode {
 			request.DryRun = false
@@ -79,7 +68,7 @@ func (k *cluster) planMove(kind, name string, shard uint32) (api.MoveRequest, ap
 }
 
 func (k *cluster) startMove(broker int, request api.MoveRequest) error {
-	_, err := adminClient(k.Brokers[broker]).Do(k.ctx, http.MethodPost, movesPath, request, nil)
+	_, err := k.Nodes[broker].REST.Do(k.ctx, http.MethodPost, movesPath, request, nil)
 	return err
 }
 
@@ -91,7 +80,7 @@ func (k *cluster) awaitMove(broker int, planned api.ShardMove) api.ShardMove {
 	}
 	for {
 		var moves api.List[api.ShardMove]
-		_, err := adminClient(k.Brokers[broker]).Do(k.ctx, http.MethodGet, movesPath, nil, &moves)
+		_, err := k.Nodes[broker].REST.Do(k.ctx, http.MethodGet, movesPath, nil, &moves)
 		k.must(err)
 		if i := slices.IndexFunc(moves.Items, isPlanned); i >= 0 && !slices.ContainsFunc(moves.Items, isRunning) {
 			return moves.Items[i]
@@ -113,18 +102,18 @@ func nodeIndex(name string) int { return int(name[0] - load.NodeName(0)[0]) }
 func (k *cluster) awaitStep(planned api.ShardMove, step string) {
 	message := fmt.Sprintf(`%s shard %d of %s default/default/%s from lane %d to lane %d","attempt":%d`,
 		step, planned.Shard, planned.Kind, planned.Stream, planned.FromLane, planned.ToLane, planned.Attempt)
-	for !strings.Contains(k.Brokers[nodeIndex(planned.ToNode)].LogTail(), message) {
+	for !strings.Contains(k.Nodes[nodeIndex(planned.ToNode)].Process().LogTail(), message) {
 		k.must(k.ctx.Err())
 		<-time.After(50 * time.Microsecond)
 	}
 }
 
-// killAtEachStep moves shards of the stream, the queues, the cache and the Kafka topic under load, and kills the
+// killAtEachStep moves shards of the verified stream, the shared stream and the cache under load, and kills the
 // source's or the destination's leader right after each step has begun.
 func killAtEachStep(k *cluster) {
 	subjects := [][2]string{
-		{"stream", "orders"}, {"stream", queueStream}, {"stream", kafkaTopic}, {"stream", orderedStream},
-		{"cache", "prices"}, {"stream", kafkaTopic}, {"stream", orderedStream},
+		{"stream", "orders"}, {"stream", sharedStream}, {"cache", swarm.ContendedCache},
+		{"stream", sharedStream}, {"stream", sharedStream},
 	}
 	outcomes := map[string]int{}
 	for round := range *faultRounds {
@@ -139,7 +128,7 @@ func killAtEachStep(k *cluster) {
 				_ = k.startMove(bystander, request) // the log shows the start, and the kill may cut the response off
 			}()
 			k.awaitStep(planned, moveSteps[i/2])
-			k.must(k.StopNode(victim, syscall.SIGKILL))
+			k.kill(victim)
 			<-started
 			outcomes[k.awaitMove(bystander, planned).State]++
 			k.publishStalls = append(k.publishStalls, k.awaitProgress())
@@ -149,11 +138,11 @@ func killAtEachStep(k *cluster) {
 	k.scenarioRun.Logf("outcomes of the moves: %v", outcomes)
 }
 
-// measureMovePause moves shards of the verified stream and of the Kafka topic without any fault, and records the
-// longest wait for an ack during each move of the stream.
+// measureMovePause moves shards of the verified stream and of the shared stream without any fault, and records the
+// longest wait for an ack during each move of the verified stream.
 func measureMovePause(k *cluster) {
 	for round := range 4 * *faultRounds {
-		k.moveShard(kafkaTopic, uint32(round%kafkaPartitions))
+		k.moveShard(sharedStream, uint32(round%swarm.DrivenShards))
 		request, planned := k.planMove("stream", "orders", uint32(round%6))
 		k.awaitProgress()
 		k.must(k.startMove(0, request))
@@ -169,9 +158,7 @@ const largeShardMiB = 56
 
 func slowDownMoves(k *cluster) {
 	prepareForMoves(k)
-	for i := range k.NodeConfigs {
-		k.NodeConfigs[i].Env = append(k.NodeConfigs[i].Env, "FELIX_MOVE_BYTES_PER_SEC=4MiB")
-	}
+	k.setEnv("FELIX_MOVE_BYTES_PER_SEC=4MiB")
 }
 
 // startSlowMove fills a new stream, starts to move its only shard, and waits until the copy has begun.
@@ -224,17 +211,15 @@ func deleteMovingStream(k *cluster) {
 }
 
 // partitionDuringMove isolates the destination's leader and then the source's leader. The other two brokers
-// must finish each move. The isolated broker must reject a new move. A shard of the ordered stream and a shard of
-// the Kafka topic move before each partition.
-func (n *peerProxy) partitionDuringMove(k *cluster) {
+// must finish each move. The isolated broker must reject a new move. A shard of the shared stream moves
+// before each partition.
+func partitionDuringMove(k *cluster) {
 	for round := range 2 {
-		k.moveShard(orderedStream, 0)
-		k.moveShard(kafkaTopic, 0)
+		k.moveShard(sharedStream, 0)
 		planned := k.startSlowMove()
 		other, _ := k.planMove("stream", "orders", 0)
 		isolated := nodeIndex([]string{planned.ToNode, planned.FromNode}[round])
-		isolation := &networkPartition{isolated, k.Brokers[isolated].PID, true, true, make(chan struct{})}
-		n.activePartition.Store(isolation)
+		heal := k.isolate(isolated, true, true)
 		k.awaitProgress()
 		err := k.startMove(isolated, other)
 		k.scenarioRun.Logf("a move on the isolated broker: %v", err)
@@ -243,7 +228,7 @@ func (n *peerProxy) partitionDuringMove(k *cluster) {
 		}
 		move := k.awaitMove((isolated+1)%3, planned)
 		k.scenarioRun.Logf("the interrupted move is %s %s", move.State, move.Error)
-		close(isolation.healed)
+		heal()
 		k.must(k.Start(k.ctx))
 		k.expectWholeShard(planned.Stream)
 	}
@@ -252,7 +237,7 @@ func (n *peerProxy) partitionDuringMove(k *cluster) {
 // mountSmallDisks gives each broker a small tmpfs, and slows moves down.
 func mountSmallDisks(k *cluster) {
 	slowDownMoves(k)
-	for i := range k.NodeConfigs {
+	for i := range k.Nodes {
 		mountSmallDiskFor(k, i)
 	}
 }
@@ -261,8 +246,8 @@ func mountSmallDisks(k *cluster) {
 func fillDisksDuringMove(k *cluster) {
 	planned := k.startSlowMove()
 	var ballasts []*os.File
-	for _, config := range k.NodeConfigs {
-		ballast, err := os.Create(filepath.Join(config.DataDir, "../ballast"))
+	for _, n := range k.Nodes {
+		ballast, err := os.Create(filepath.Join(n.Config.DataDir, "../ballast"))
 		k.must(err)
 		defer ballast.Close()
 		ballasts = append(ballasts, ballast)

@@ -145,11 +145,7 @@ func findBugsInCluster(sc *scenario.Run) {
 	felixd := buildWithBugs(sc, "./cmd/felixd", "build")
 	expectAnomalies(sc, func(environmentEntry string, _ int) string {
 		var violations error
-		prepare := func(k *cluster) {
-			for i := range k.NodeConfigs {
-				k.NodeConfigs[i].Env = append(slices.Clip(k.NodeConfigs[i].Env), environmentEntry)
-			}
-		}
+		prepare := func(k *cluster) { k.setEnv(environmentEntry) }
 		sc.RunInSubscope(func(sc *scenario.Run) {
 			runOnIdleCluster(sc, felixd, prepare, func(k *cluster) {
 				workload := k.startTransactions(20 * time.Second)

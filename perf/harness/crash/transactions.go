@@ -13,7 +13,7 @@ import (
 // startTransactions starts the workload of package txncheck. Zero patience selects its default.
 func (k *cluster) startTransactions(patience time.Duration) *txncheck.Workload {
 	config := txncheck.Config{
-		KafkaAddrs: k.kafkaAddrs, Clients: []*client.Client{k.dial(0), k.dial(1)}, Seed: rand.Uint64(),
+		KafkaAddrs: k.kafkaAddrs(), Clients: []*client.Client{k.dial(0), k.dial(1)}, Seed: rand.Uint64(),
 		MaxPause: 200 * time.Millisecond, MaxRecordBytes: 300 << 10, Patience: patience,
 	}
 	if *logKafkaClients {
@@ -39,31 +39,25 @@ func (k *cluster) moveTransactionalShard() {
 
 // disturbTransactions injects each of its faults once per round, in random order. Transactions must commit while one
 // broker is down, frozen or isolated. The end of a freeze or a partition delivers the delayed requests and markers.
-func (n *peerProxy) disturbTransactions(k *cluster) {
+func disturbTransactions(k *cluster) {
 	k.transactions = k.startTransactions(0)
 	faults := []struct {
 		name   string
 		inject func(broker int)
 	}{
 		{"kill", func(i int) {
-			k.must(k.StopNode(i, syscall.SIGKILL))
+			k.kill(i)
 			k.must(k.transactions.AwaitProgress())
 		}},
-		{"kill of all brokers", func(int) {
-			for i := range k.Brokers {
-				k.must(k.StopNode(i, syscall.SIGKILL))
-			}
-		}},
-		{"restart", func(i int) { k.must(k.StopNode(i, syscall.SIGTERM)) }},
+		{"kill of all brokers", func(int) { k.must(k.Stop(syscall.SIGKILL)) }},
+		{"restart", func(i int) { k.must(k.Nodes[i].Stop(syscall.SIGTERM)) }},
 		{"freeze", func(i int) {
-			k.must(syscall.Kill(k.Brokers[i].PID, syscall.SIGSTOP))
-			defer syscall.Kill(k.Brokers[i].PID, syscall.SIGCONT)
+			k.must(syscall.Kill(k.Nodes[i].PID, syscall.SIGSTOP))
+			defer syscall.Kill(k.Nodes[i].PID, syscall.SIGCONT)
 			k.must(k.transactions.AwaitProgress())
 		}},
 		{"partition", func(i int) {
-			isolation := &networkPartition{i, k.Brokers[i].PID, true, true, make(chan struct{})}
-			n.activePartition.Store(isolation)
-			defer close(isolation.healed)
+			defer k.isolate(i, true, true)()
 			k.must(k.transactions.AwaitProgress())
 		}},
 		{"moves", func(int) {
@@ -76,7 +70,7 @@ func (n *peerProxy) disturbTransactions(k *cluster) {
 	for range *faultRounds {
 		for _, i := range rand.Perm(len(faults)) {
 			k.must(k.transactions.AwaitProgress())
-			broker := rand.N(len(k.Brokers))
+			broker := rand.N(len(k.Nodes))
 			k.scenarioRun.Logf("fault: %s, broker %s", faults[i].name, load.NodeName(broker))
 			faults[i].inject(broker)
 			k.must(k.Start(k.ctx))

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"os"
 	"os/exec"
 	"strconv"
 	"sync"
@@ -15,6 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	"felix/client"
+	"felix/core/pace"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
@@ -46,8 +48,8 @@ func upgradeFromOldRelease(sc *scenario.Run) {
 func measureUpgrade(sc *scenario.Run, oldFelixd, newFelixd string) {
 	felix := sc.Executable("felix")
 	useOldBuild := func(k *cluster) {
-		for i := range k.NodeConfigs {
-			k.NodeConfigs[i].Command = []string{oldFelixd}
+		for i := range k.Nodes {
+			k.Nodes[i].Config.Command = []string{oldFelixd}
 		}
 	}
 	runOnCluster(sc, useOldBuild, func(k *cluster) {
@@ -63,16 +65,16 @@ func measureUpgrade(sc *scenario.Run, oldFelixd, newFelixd string) {
 		for _, round := range []struct{ name, felixd string }{
 			{"upgrade", newFelixd}, {"rollback", oldFelixd}, {"second upgrade", newFelixd},
 		} {
-			for i := range k.Brokers {
-				k.must(k.StopNode(i, syscall.SIGTERM))
-				k.NodeConfigs[i].Command = []string{round.felixd}
+			for i := range k.Nodes {
+				k.must(k.Nodes[i].Stop(syscall.SIGTERM))
+				k.Nodes[i].Config.Command = []string{round.felixd}
 				k.must(k.Start(k.ctx))
 				endStep(round.name + " of " + load.NodeName(i))
 				transactions.check(i)
 			}
 		}
 		finalize := exec.CommandContext(k.ctx, felix, "cluster", "upgrade", "--finalize", "--yes")
-		finalize.Env = scenario.MinimalEnviron("HOME="+sc.TempDir(), "FELIX_ADMIN="+k.Brokers[0].Admin)
+		finalize.Env = scenario.MinimalEnviron("HOME="+sc.TempDir(), "FELIX_ADMIN="+k.Nodes[0].Admin)
 		output, err := finalize.CombinedOutput()
 		sc.Logf("%s", output)
 		k.must(err)
@@ -134,8 +136,8 @@ type probe struct {
 }
 
 func (k *cluster) startNativeProbe() *probe {
-	c, err := client.Dial(k.ctx, k.Brokers[0].Listen,
-		client.WithCAFile(k.Brokers[0].CAFile), client.WithTransport(transport))
+	c, err := client.Dial(k.ctx, k.Nodes[0].Listen,
+		client.WithCAFile(k.Nodes[0].CAFile), client.WithTransport(*transport))
 	k.must(err)
 	k.scenarioRun.Cleanup(func() { c.Close() })
 	return k.startProbe(nativeProbe, func(key, value []byte) error {
@@ -145,7 +147,12 @@ func (k *cluster) startNativeProbe() *probe {
 }
 
 func (k *cluster) startKafkaProbe() *probe {
-	c, err := kgo.NewClient(append(kafkaLogOptions(kafkaProbe), kgo.SeedBrokers(k.kafka.addrs...))...)
+	options := []kgo.Opt{kgo.SeedBrokers(k.kafkaAddrs()...)}
+	if *logKafkaClients {
+		prefix := func() string { return time.Now().Format("15:04:05.000 ") }
+		options = append(options, kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelInfo, prefix)))
+	}
+	c, err := kgo.NewClient(options...)
 	k.must(err)
 	context.AfterFunc(k.ctx, c.Close)
 	return k.startProbe(kafkaProbe, func(key, value []byte) error {
@@ -159,7 +166,7 @@ func (k *cluster) startProbe(name string, publish func(key, value []byte) error)
 	p := &probe{cluster: k, name: name, stop: stop}
 	for key := range probeKeys {
 		p.publishers.Go(func() {
-			for scenario.Sleep(ctx, rand.N(100*time.Millisecond)) {
+			for pace.Sleep(ctx, rand.N(100*time.Millisecond)) {
 				value := probeValue(key, p.acked[key].Load())
 				start := time.Now()
 				if err := publish([]byte(strconv.Itoa(key)), value); err != nil && k.ctx.Err() == nil {
@@ -183,7 +190,7 @@ func (p *probe) reportPause(step string) {
 		before[key] = p.acked[key].Load()
 	}
 	for key := range before {
-		for p.acked[key].Load() == before[key] && scenario.Sleep(p.cluster.ctx, pollInterval) {
+		for p.acked[key].Load() == before[key] && pace.Sleep(p.cluster.ctx, pollInterval) {
 		}
 	}
 	sc.Must(p.cluster.ctx.Err())

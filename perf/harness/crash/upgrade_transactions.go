@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"net/http"
@@ -37,12 +36,11 @@ func (k *cluster) newTransactionGate() *transactionGate {
 // isOpen reports whether broker i has the cluster version of transactions.
 func (g *transactionGate) isOpen(i int) bool {
 	k := g.cluster
-	body, err := k.Brokers[i].FelixTarget().AdminRequest(k.ctx, http.MethodGet, "/v1/cluster/upgrade", nil)
-	k.must(err)
 	var status struct {
 		Active compat.Version `json:"active_version"`
 	}
-	k.must(json.Unmarshal(body, &status))
+	_, err := k.Nodes[i].REST.Do(k.ctx, http.MethodGet, "/v1/cluster/upgrade", nil, &status)
+	k.must(err)
 	return status.Active >= compat.Transactions.Since
 }
 
@@ -70,7 +68,7 @@ func (g *transactionGate) check(i int) {
 		try(nativeProbe, func(value []byte) error { return g.transactNatively(c, value) }, client.ErrUnsupported)
 	}
 	// The second error comes from a release without transactions.
-	try(kafkaProbe, func(value []byte) error { return g.transactWithKafka(k.kafka.addrs[i], value) },
+	try(kafkaProbe, func(value []byte) error { return g.transactWithKafka(k.kafkaAddrs()[i], value) },
 		kerr.UnsupportedVersion, kerr.TransactionalIDAuthorizationFailed)
 }
 
@@ -106,7 +104,7 @@ func (g *transactionGate) transactWithKafka(addr string, value []byte) error {
 // finish checks that every broker accepts transactions, and that the stream has only the committed values.
 func (g *transactionGate) finish() {
 	k := g.cluster
-	for i := range k.Brokers {
+	for i := range k.Nodes {
 		if !g.isOpen(i) {
 			k.scenarioRun.Fatalf("broker %d does not have the version of transactions after the finalization", i)
 		}

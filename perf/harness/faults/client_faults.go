@@ -12,6 +12,7 @@ import (
 
 	"felix/broker/health"
 	"felix/client"
+	"felix/core/pace"
 	"felix/perf/harness/internal/scenario"
 )
 
@@ -202,24 +203,11 @@ func injectStuckConsumerGroup(sc *scenario.Run) {
 // startThrottledProxy starts a proxy that limits traffic to the broker to 160 KiB/s, and returns
 // its address.
 func (n *node) startThrottledProxy() string {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	n.Must(err)
-	context.AfterFunc(n.Context(), func() { l.Close() })
-	n.repeatInBackground(0, func(context.Context) {
-		near, err := l.Accept()
-		if err != nil {
-			return
+	return n.StartProxy(n.listenAddr(0), func(to, from net.Conn) {
+		for err := error(nil); err == nil; pace.Sleep(n.Context(), 100*time.Millisecond) {
+			_, err = io.CopyN(to, from, 16<<10)
 		}
-		far, err := net.DialTimeout("tcp", n.listenAddr(0), 10*time.Second)
-		if err != nil {
-			near.Close()
-			return
-		}
-		context.AfterFunc(n.Context(), func() { near.Close(); far.Close() })
-		n.backgroundTasks.Go(func() { io.Copy(near, far) })
-		n.repeatInBackground(100*time.Millisecond, func(context.Context) { io.CopyN(far, near, 16<<10) })
 	})
-	return l.Addr().String()
 }
 
 // exhaustPublishMemory exhausts the memory for publishes in flight by sending large batches slowly.
@@ -284,7 +272,7 @@ func approachConnectionLimits(sc *scenario.Run) {
 
 	for _, l := range n.fetchStatus("/v1/status").Brokers[0].Limits {
 		if l.Resource == "TCP connections" {
-			n.runRemediation(fmt.Sprintf("prlimit --pid %d --nofile=%d:", n.readyInfo.PID, 2*l.Used+12))
+			n.runRemediation(fmt.Sprintf("prlimit --pid %d --nofile=%d:", n.broker.PID, 2*l.Used+12))
 		}
 	}
 	n.runRemediation(n.expectProblem(health.NearLimit, "TCP connections", 0).SuggestedCommand)

@@ -16,12 +16,10 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
-	"felix/broker"
 	"felix/broker/health"
 	"felix/client"
 	"felix/perf/harness/internal/scenario"
+	"felix/perf/load"
 )
 
 // extraWaitTime is added to the expected duration of every wait, to allow for a busy machine.
@@ -50,8 +48,7 @@ type node struct {
 	basePort      int // client port; the next two are the admin and peer ports
 	settings      map[string]string
 	brokerCommand []string // starts the broker
-	process       *exec.Cmd
-	readyInfo     broker.ReadyInfo
+	broker        load.Node
 }
 
 // newDeployment prepares brokers with the given names, without starting them. In fault scenarios
@@ -67,7 +64,7 @@ func newDeployment(sc *scenario.Run, names ...string) *deployment {
 	s.Must(err)
 	sc.Cleanup(func() { os.RemoveAll(dir) })
 	if injectsFault {
-		s.mountTmpfs(dir, "1t")
+		s.MountTmpfs(dir, 1<<40)
 	}
 	sc.Cleanup(s.close)
 	for _, name := range names {
@@ -106,11 +103,6 @@ func (n *node) listenAddr(portOffset int) string {
 func (n *node) homePath(name string) string { return filepath.Join(n.homeDir, name) }
 func (n *node) dataDir() string             { return n.homePath("data") }
 
-func (s *deployment) mountTmpfs(dir, size string) {
-	s.Must(unix.Mount("tmpfs", dir, "tmpfs", 0, "mode=700,size="+size))
-	s.Cleanup(func() { unix.Unmount(dir, unix.MNT_DETACH) })
-}
-
 // await polls done and fails the scenario if it is not true within the expected time plus
 // extraWaitTime.
 func (s *deployment) await(condition string, expected time.Duration, done func() bool) {
@@ -136,12 +128,15 @@ func (s *deployment) repeatInBackground(pause time.Duration, action func(context
 	return func() { cancel(); <-done }
 }
 
+func (n *node) environ() []string {
+	return []string{"HOME=" + n.homeDir, "LANG=C.UTF-8", "PATH=" + n.homeDir + ":" + n.programsDir + ":" + os.Getenv("PATH")}
+}
+
 // shellCommand returns a command that runs a shell line in the node's home directory and environment.
-func (n *node) shellCommand(line string, args ...string) *exec.Cmd {
-	cmd := exec.Command("sh", append([]string{"-c", line, "sh"}, args...)...)
+func (n *node) shellCommand(line string) *exec.Cmd {
+	cmd := exec.Command("sh", "-c", line)
 	cmd.Dir, cmd.SysProcAttr = n.homeDir, &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	cmd.Env = scenario.MinimalEnviron("HOME="+n.homeDir, "LANG=C.UTF-8",
-		"PATH="+n.homeDir+":"+n.programsDir+":"+os.Getenv("PATH"))
+	cmd.Env = scenario.MinimalEnviron(n.environ()...)
 	return cmd
 }
 
@@ -168,26 +163,20 @@ func (n *node) writeConfig() {
 	n.Must(os.WriteFile(n.homePath("felix.yaml"), text, 0o600))
 }
 
+// start starts the broker in the node's home directory, with its configuration file. All starts append to one log.
 func (n *node) start(args ...string) {
 	n.writeConfig()
-	os.Remove(n.homePath("ready"))
-	n.process = n.shellCommand(`exec "$@" --config felix.yaml --ready-file ready 2>>log`, append(n.brokerCommand, args...)...)
-	n.Must(n.process.Start())
-	n.await(n.name+" starts", 0, func() bool {
-		text, _ := os.ReadFile(n.homePath("ready"))
-		return json.Unmarshal(text, &n.readyInfo) == nil
-	})
-}
-
-func (n *node) signal(sig syscall.Signal) { n.process.Process.Signal(sig) }
-
-func (n *node) stop(sig syscall.Signal) {
-	if n.process != nil {
-		n.signal(sig)
-		n.process.Wait()
-		n.process = nil
+	n.broker.Config = load.ProcessConfig{
+		Command: append([]string{"sh", "-c", `cd && unset XDG_CONFIG_HOME && exec "$@" 2>>log`, "sh"}, n.brokerCommand...),
+		Args:    append([]string{"--config", "felix.yaml", "--listen", n.listenAddr(0), "--admin", n.listenAddr(1)}, args...),
+		Env:     n.environ(), DataDir: n.dataDir(),
 	}
+	n.Must(n.broker.Start(n.Context()))
 }
+
+func (n *node) signal(sig syscall.Signal) { syscall.Kill(n.broker.PID, sig) }
+
+func (n *node) stop(sig syscall.Signal) { n.Must(n.broker.Stop(sig)) }
 
 // createJoinToken creates a join token for n and returns the path of its file.
 func (n *node) createJoinToken() string {
@@ -220,7 +209,7 @@ func (n *node) dial(name string, opts ...client.Option) *client.Client {
 }
 
 func (n *node) dialAt(addr, name string, opts ...client.Option) *client.Client {
-	usual := []client.Option{client.WithName(name), client.WithCAFile(n.readyInfo.CAFile), client.WithToken(n.operatorAPIKey)}
+	usual := []client.Option{client.WithName(name), client.WithCAFile(n.broker.CAFile), client.WithToken(n.operatorAPIKey)}
 	c, err := client.Dial(n.Context(), addr, append(usual, opts...)...)
 	n.Must(err)
 	n.Cleanup(func() { c.Close() })
@@ -271,7 +260,9 @@ func (s *deployment) startLoad() (verify func()) {
 func (s *deployment) close() {
 	s.backgroundTasks.Wait()
 	for _, n := range s.nodes {
-		n.stop(syscall.SIGKILL)
+		if err := n.broker.Stop(syscall.SIGKILL); err != nil {
+			s.Errorf("%s: %v", n.name, err)
+		}
 	}
 	for _, n := range s.nodes {
 		for _, l := range n.logLines("problem begins") {

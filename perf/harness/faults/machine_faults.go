@@ -3,11 +3,6 @@ package main
 import (
 	"bytes"
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"encoding/pem"
 	"fmt"
 	"net"
 	"net/http"
@@ -38,7 +33,7 @@ func (n *node) limitWithCgroup(controller, v1Limit, v2Limit string) {
 	n.Must(os.Mkdir(dir, 0o755))
 	n.Cleanup(func() { n.stop(syscall.SIGKILL); os.Remove(dir) })
 	file, value, _ := strings.Cut(limit, " ")
-	n.runShell(fmt.Sprintf("cd %s && echo %s > %s && echo %d > cgroup.procs", dir, value, file, n.readyInfo.PID))
+	n.runShell(fmt.Sprintf("cd %s && echo %s > %s && echo %d > cgroup.procs", dir, value, file, n.broker.PID))
 	n.startFaultTimer()
 }
 
@@ -66,7 +61,7 @@ func (n *node) publishAtFixedRate(stream string, size int) (stop func()) {
 
 func fillDiskGradually(sc *scenario.Run) {
 	n := newStandalone(sc)
-	n.mountTmpfs(n.dataDir(), "2g")
+	n.MountTmpfs(n.dataDir(), 2<<30)
 	n.start()
 	defer n.startLoad()()
 	n.publishAtFixedRate("logs", 16<<10)
@@ -80,7 +75,7 @@ func fillDiskGradually(sc *scenario.Run) {
 
 func fillStandaloneDisk(sc *scenario.Run) {
 	n := newStandalone(sc)
-	n.mountTmpfs(n.dataDir(), "160m")
+	n.MountTmpfs(n.dataDir(), 160<<20)
 	n.start()
 	defer n.startLoad()()
 	n.allowedProblems[health.DiskFilling] = "fx-1"
@@ -99,7 +94,7 @@ func fillStandaloneDisk(sc *scenario.Run) {
 // replicate must not be reported as corruption.
 func fillReplicaDisk(sc *scenario.Run) {
 	a, _, c := newThreeNodes(sc)
-	c.mountTmpfs(c.dataDir(), "260m")
+	c.MountTmpfs(c.dataDir(), 260<<20)
 	a.startAll()
 	defer a.startLoad()()
 	a.allowedProblems[health.DiskFilling] = "fx-3"
@@ -273,20 +268,11 @@ func injectClockSkew(sc *scenario.Run) {
 
 // writeCertificate gives the node a self-signed certificate with the given lifetime.
 func (n *node) writeCertificate(lifetime time.Duration) {
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	certificate, key, err := scenario.NewCertificate(lifetime)
 	n.Must(err)
-	leaf := &x509.Certificate{
-		DNSNames: []string{"localhost"}, IPAddresses: []net.IP{{127, 0, 0, 1}}, NotAfter: time.Now().Add(lifetime),
-	}
-	cert, err := x509.CreateCertificate(rand.Reader, leaf, leaf, key.Public(), key)
-	n.Must(err)
-	secret, err := x509.MarshalPKCS8PrivateKey(key)
-	n.Must(err)
-	for setting, block := range map[string]*pem.Block{
-		"tls_cert": {Type: "CERTIFICATE", Bytes: cert}, "tls_key": {Type: "PRIVATE KEY", Bytes: secret},
-	} {
+	for setting, text := range map[string][]byte{"tls_cert": certificate, "tls_key": key} {
 		n.settings[setting] = n.homePath(setting)
-		n.Must(os.WriteFile(n.homePath(setting), pem.EncodeToMemory(block), 0o600))
+		n.Must(os.WriteFile(n.homePath(setting), text, 0o600))
 	}
 }
 

@@ -15,6 +15,7 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
+	"felix/core/pace"
 	"felix/netio/wire"
 )
 
@@ -186,7 +187,7 @@ func (a *attacker) pause(d time.Duration) {
 	if a.isCombined {
 		d *= combinedSlowdown
 	}
-	sleep(a.ctx, d)
+	pace.Sleep(a.ctx, d)
 }
 
 func (a *attacker) count(name string, n int) {

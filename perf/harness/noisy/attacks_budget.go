@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/core/pace"
 	"felix/netio/wire"
 )
 
@@ -201,7 +202,7 @@ func startTrickle(a *attacker) {
 		}
 		a.count("frames", 1)
 		a.workers.Go(func() {
-			for rest := frame[firstBytes:]; len(rest) > kiB && sleep(ctx, 100*time.Millisecond); rest = rest[kiB:] {
+			for rest := frame[firstBytes:]; len(rest) > kiB && pace.Sleep(ctx, 100*time.Millisecond); rest = rest[kiB:] {
 				if _, err := s.Write(rest[:kiB]); err != nil {
 					return // The reader reports the cause.
 				}

@@ -9,9 +9,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -20,6 +18,7 @@ import (
 	"felix/broker/brokertest"
 	"felix/broker/health"
 	"felix/broker/rbac"
+	"felix/core/pace"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
@@ -50,13 +49,9 @@ type testBroker struct {
 
 // startBroker starts a broker, which is killed when the scenario ends.
 func startBroker(r *scenario.Run) *testBroker {
-	path := *felixdPath
-	if path == "" {
-		path = r.Executable("felixd")
-	}
 	b := &testBroker{Run: r, peerAddr: r.FreeAddr()}
 	b.node = r.StartNode(load.ProcessConfig{
-		Command: append(r.NewMemoryCgroup(cgroupLimitBytes).Launcher(), path),
+		Command: append(r.NewMemoryCgroup(cgroupLimitBytes).Launcher(), r.Executable("felixd")),
 		Args:    []string{"--auth", "tokens", "--peer-listen", b.peerAddr, "--kafka-listen", "127.0.0.1:0"},
 		Env:     brokertest.DaemonEnv(),
 	})
@@ -76,8 +71,6 @@ func startBroker(r *scenario.Run) *testBroker {
 	return b
 }
 
-var peakResidentPattern = regexp.MustCompile(`VmHWM:\s+(\d+) kB`)
-
 // watchMemory polls the peak resident memory, because the kernel forgets it when the process exits.
 // For the same reason, it requests a heap profile as soon as the peak exceeds the limit.
 func (b *testBroker) watchMemory() {
@@ -87,13 +80,11 @@ func (b *testBroker) watchMemory() {
 	saveProfile := sync.OnceFunc(func() { tasks.Go(b.saveHeapProfile) })
 	tasks.Go(func() {
 		for isLast := false; !isLast; {
-			isLast = !sleep(ctx, 20*time.Millisecond)
-			status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", b.process.PID))
-			match := peakResidentPattern.FindSubmatch(status)
-			if match == nil {
+			isLast = !pace.Sleep(ctx, 20*time.Millisecond)
+			kilobytes, err := scenario.ProcessField(b.process.PID, "status", "VmHWM")
+			if err != nil {
 				return // The process has exited.
 			}
-			kilobytes, _ := strconv.ParseInt(string(match[1]), 10, 64)
 			peakBytes = max(peakBytes, kilobytes*kiB)
 			if peakBytes > b.maxResidentBytes {
 				saveProfile()
@@ -169,7 +160,7 @@ func (b *testBroker) retrySetup(step func() error) error {
 		if err == nil || classify(err) != countRejected || time.Now().After(deadline) {
 			return err
 		}
-		if !sleep(b.Context(), 100*time.Millisecond) {
+		if !pace.Sleep(b.Context(), 100*time.Millisecond) {
 			return err
 		}
 	}
@@ -235,14 +226,4 @@ func (b *testBroker) createCache(t tenant, name string) {
 func (b *testBroker) newRESTClient(key string, transport *http.Transport) *api.Client {
 	b.Cleanup(transport.CloseIdleConnections)
 	return &api.Client{BaseURL: "http://" + b.process.Admin, Token: api.StaticToken(key), Transport: transport}
-}
-
-// sleep waits for d. It returns false if ctx is cancelled first.
-func sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-		return ctx.Err() == nil
-	case <-ctx.Done():
-		return false
-	}
 }

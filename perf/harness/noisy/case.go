@@ -3,11 +3,9 @@ package main
 import (
 	"context"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"syscall"
-	"text/tabwriter"
 	"time"
 
 	"felix/broker/health"
@@ -42,28 +40,20 @@ type testCase struct {
 	separateTenants bool // each attack has a tenant of its own
 }
 
-// runner returns a scenario that runs the case once for each transport and adds rows to results.
-func (c testCase) runner(results *resultTable) func(*scenario.Run) {
-	return func(r *scenario.Run) {
-		// Only the outermost scope can skip the scenario, so check the permission here.
-		r.NewMemoryCgroup(cgroupLimitBytes)
-		hasRun := false
-		for _, transport := range selectedTransports {
-			attacks := c.attacksOver(transport)
-			if len(attacks) == 0 {
-				continue
-			}
+// runOverEachTransport runs the case once for each transport that it can use.
+func (c testCase) runOverEachTransport(r *scenario.Run) {
+	// Only the outermost scope can skip the scenario, so check the permission here.
+	r.NewMemoryCgroup(cgroupLimitBytes)
+	hasRun := false
+	for _, transport := range []client.Transport{client.TCP, client.QUIC} {
+		attacks := c.attacksOver(transport)
+		if len(attacks) > 0 && (*onlyTransport == client.Auto || *onlyTransport == transport) {
 			hasRun = true
-			row := &result{name: r.Name(), transport: transport.String(), failedChecks: []string{"setup"}}
-			if len(attacks) == 1 && attacks[0].channel == overHTTP {
-				row.transport = "http"
-			}
-			*results = append(*results, row)
-			r.RunInSubscope(func(r *scenario.Run) { c.run(r, attacks, transport, row) })
+			r.RunInSubscope(func(r *scenario.Run) { c.run(r, attacks, transport) })
 		}
-		if !hasRun {
-			r.Skipf("the attack does not use the selected transport")
-		}
+	}
+	if !hasRun {
+		r.Skipf("the attack does not use the selected transport")
 	}
 }
 
@@ -77,14 +67,18 @@ func (c testCase) attacksOver(transport client.Transport) []*attack {
 		case overQUIC:
 			return transport != client.QUIC
 		case overHTTP:
-			return len(c.attacks) == 1 && transport != selectedTransports[0]
+			return len(c.attacks) == 1 && transport != client.TCP && *onlyTransport == client.Auto
 		}
 		return false
 	})
 }
 
-// run starts a broker, runs the attacks beside the well-behaved clients, and fills in row.
-func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Transport, row *result) {
+// run starts a broker, runs the attacks beside the well-behaved clients, and adds a row to the table.
+func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Transport) {
+	over := transport.String()
+	if len(attacks) == 1 && attacks[0].channel == overHTTP {
+		over = "http"
+	}
 	b := startBroker(r)
 	attackCtx, stopAttacks := context.WithCancel(r.Context())
 	defer stopAttacks()
@@ -105,52 +99,51 @@ func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Trans
 	})
 	good.stop() // Requests in flight must finish while the attack continues.
 	isUp := b.isRunning()
-	row.peakBytes = b.stopWatchingMemory()
+	peakBytes := b.stopWatchingMemory()
 	stopAttacks()
 
-	row.failedChecks = nil
+	var failedChecks []string
 	fail := func(check, format string, args ...any) {
-		row.failedChecks = append(row.failedChecks, check)
-		r.Errorf("%s: %s", row.transport, fmt.Sprintf(format, args...))
+		failedChecks = append(failedChecks, check)
+		r.Errorf("%s: %s", over, fmt.Sprintf(format, args...))
 	}
 	if !isUp {
-		fail("crash", "%v", b.node.Broker.Stop(syscall.SIGKILL))
+		fail("crash", "%v", b.node.Node.Stop(syscall.SIGKILL))
 	}
-	if row.peakBytes > b.maxResidentBytes {
+	if peakBytes > b.maxResidentBytes {
 		fail("memory", "the peak resident memory was %d MiB, and the limit is %d MiB; heap profile: %s",
-			row.peakBytes/miB, b.maxResidentBytes/miB, b.heapProfile)
+			peakBytes/miB, b.maxResidentBytes/miB, b.heapProfile)
 	}
-	row.slowest = good.slowest
 	if good.slowest.latency > maxLatency {
 		isKnown := r.MissTarget(latencyTarget, "%s: the slowest request was %v, and the limit is %v",
-			row.transport, good.slowest, maxLatency)
+			over, good.slowest, maxLatency)
 		if !isKnown {
-			row.failedChecks = append(row.failedChecks, latencyTarget)
+			failedChecks = append(failedChecks, latencyTarget)
 		}
 	}
-	row.requests = good.requests
-	row.errors = good.errors
 	if good.errors > 0 {
 		fail("errors", "well-behaved clients saw %d errors:\n%s", good.errors, good.describeErrors())
 	}
-	row.problem = "none"
+	problem := "none"
 	if finding != nil {
-		row.problem = string(finding.Code)
-		r.Logf("%s: doctor: %s: %s", row.transport, finding.Code, finding.Description)
+		problem = string(finding.Code)
+		r.Logf("%s: doctor: %s: %s", over, finding.Code, finding.Description)
 	} else if isProblemRequired {
 		fail("doctor", "no problem names %q", offenderName(attackers))
 	}
 	for _, a := range attackers {
 		a.workers.Wait()
-		r.Logf("%s: %s: %s", row.transport, a.attack.name, a.describe())
+		r.Logf("%s: %s: %s", over, a.attack.name, a.describe())
 		if err := a.verify(); err != nil {
 			fail("attack", "%s: %v", a.attack.name, err)
 		}
 	}
-	row.counts = fmt.Sprintf("%d attacks; see the log", len(attackers))
+	work := fmt.Sprintf("%d attacks; see the log", len(attackers))
 	if len(attackers) == 1 {
-		row.counts = attackers[0].counts.String()
+		work = attackers[0].counts.String()
 	}
+	r.AddRow(r.Name(), over, strings.Join(slices.Compact(failedChecks), ", "), fmt.Sprintf("%d MiB", peakBytes/miB),
+		good.slowest.String(), fmt.Sprintf("%d of %d", good.errors, good.requests), problem, work)
 }
 
 // startAttackers starts the attacks. In a combined case, it waits for -duration before it starts
@@ -198,34 +191,4 @@ func offenderName(attackers []*attacker) string {
 		return hostileAddressPrefix
 	}
 	return hostileTenant
-}
-
-// A result is the outcome of one case over one transport.
-type result struct {
-	name, transport  string
-	failedChecks     []string
-	peakBytes        int64
-	slowest          timedRequest
-	requests, errors int    // of the well-behaved clients
-	problem          string // code of the problem that names the offender
-	counts           string // work that the attack did
-}
-
-type resultTable []*result
-
-func (t resultTable) print(out io.Writer) {
-	if len(t) == 0 {
-		return
-	}
-	w := tabwriter.NewWriter(out, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(w, "\nCASE\tOVER\tFAILED CHECKS\tPEAK RSS\tSLOWEST REQUEST\tERRORS\tDOCTOR\tATTACK")
-	for _, row := range t {
-		failed := "-"
-		if len(row.failedChecks) > 0 {
-			failed = strings.Join(slices.Compact(row.failedChecks), ",")
-		}
-		fmt.Fprintf(w, "%s\t%s\t%s\t%d MiB\t%v\t%d/%d\t%s\t%s\n", row.name, row.transport, failed,
-			row.peakBytes/miB, row.slowest, row.errors, row.requests, row.problem, row.counts)
-	}
-	w.Flush()
 }

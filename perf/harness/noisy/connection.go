@@ -15,6 +15,7 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
+	"felix/core/pace"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -309,7 +310,7 @@ func (s *clientStream) stall(ctx context.Context) error {
 		<-stream.Context().Done()
 		return context.Cause(stream.Context())
 	}
-	for sleep(ctx, 250*time.Millisecond) {
+	for pace.Sleep(ctx, 250*time.Millisecond) {
 		if _, err := s.Write(wire.AppendHeartbeat(nil)); err != nil {
 			return err
 		}

@@ -17,6 +17,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
+
+	"felix/core/pace"
 )
 
 // This file contains the Kafka clients of the well-behaved tenant, and the hostile clients' side of
@@ -226,7 +228,7 @@ func (c kafkaConn) do(request kmsg.Request) (kmsg.Response, error) {
 // detects the former by writing one byte of further requests at a time.
 func (c kafkaConn) stall(ctx context.Context) error {
 	request := encodeKafka(&kmsg.ApiVersionsRequest{})
-	for i := 0; sleep(ctx, 250*time.Millisecond); i++ {
+	for i := 0; pace.Sleep(ctx, 250*time.Millisecond); i++ {
 		if _, err := c.Write([]byte{request[i%len(request)]}); err != nil {
 			return err
 		}

@@ -16,6 +16,7 @@ import (
 
 	"felix/broker/api"
 	"felix/client"
+	"felix/core/pace"
 )
 
 const (
@@ -104,14 +105,14 @@ func (w *workload) start() {
 	for i, a := range w.activities {
 		w.running.Go(func() {
 			// Spread the activities over time.
-			sleep(running, a.pause*time.Duration(i)/time.Duration(len(w.activities)))
+			pace.Sleep(running, a.pause*time.Duration(i)/time.Duration(len(w.activities)))
 			for iteration := 1; running.Err() == nil; iteration++ {
 				ctx, cancel := context.WithTimeout(w.broker.Context(), requestTimeout)
 				start := time.Now()
 				err := a.run(ctx, iteration)
 				w.record(timedRequest{a.kind, time.Since(start)}, err)
 				cancel()
-				sleep(running, a.pause)
+				pace.Sleep(running, a.pause)
 			}
 		})
 	}

@@ -38,7 +38,7 @@ func startBroker(ctx context.Context, stream broker.StreamConfig, configure func
 
 // dial connects a new client.
 func (b embeddedBroker) dial(ctx context.Context) (*client.Client, error) {
-	return client.Dial(ctx, b.Addr().String(), client.WithTransport(transport), client.WithCAFile(b.CAFile()))
+	return client.Dial(ctx, b.Addr().String(), client.WithTransport(*transport), client.WithCAFile(b.CAFile()))
 }
 
 // A taskGroup runs goroutines and cancels all of them when one fails.

@@ -6,7 +6,6 @@ import (
 	"os"
 	"time"
 
-	"felix/client"
 	"felix/perf/harness/internal/scenario"
 )
 
@@ -15,18 +14,13 @@ var (
 	slowScenarioMinRecords   = flag.Int("records", 1, "slow: minimum number of records to publish")
 	churnClients             = flag.Int("clients", 50, "churn: number of clients")
 	overloadSeconds          = flag.Int("seconds", 1, "overload: duration of each phase; throughput is checked from 10 on")
-
-	transport = client.Auto // set by -transport
+	transport                = scenario.TransportFlag("joins, slow: client transport: auto (default), tcp or quic")
 )
 
 // A logFunc prints a line of results.
 type logFunc func(format string, args ...any)
 
 func main() {
-	flag.Func("transport", "joins, slow: client transport: auto (default), tcp or quic", func(name string) (err error) {
-		transport, err = client.ParseTransport(name)
-		return err
-	})
 	os.Exit(scenario.Program{
 		Name: "soak",
 		Description: "Soak puts a broker under sustained load and checks ordering, backpressure and resource usage.\n" +

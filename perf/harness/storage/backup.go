@@ -95,7 +95,7 @@ func (n *node) awaitCluster(condition string, holds func(*api.ClusterReport) boo
 	var report *api.ClusterReport
 	_, ok := n.Poll(100*time.Millisecond, limit, func() bool {
 		var err error
-		report, err = n.Process().FetchClusterReport(n.Context())
+		report, err = n.REST.Cluster(n.Context())
 		n.Must(err)
 		return holds(report)
 	})

@@ -7,8 +7,6 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"felix/broker"
 	"felix/broker/api"
 	"felix/client"
@@ -99,10 +97,7 @@ func runSmallDisk(r *run) {
 	const bytesPerSec = 50e6
 	diskBytes := scaled(giB)
 	dir := r.TempDir()
-	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, fmt.Sprint("mode=700,size=", diskBytes)); err != nil {
-		r.Skipf("this scenario needs root to mount a file system: %v", err)
-	}
-	r.Cleanup(func() { r.Must(unix.Unmount(dir, unix.MNT_DETACH)) })
+	r.MountTmpfs(dir, diskBytes)
 	store := r.startObjectStore(seaweedFS)
 	n := r.newNode(dir, scaledSegmentBytes(defaultSegmentBytes))
 	n.use(store)

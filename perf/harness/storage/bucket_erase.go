@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"felix/client"
-	"felix/perf/harness/internal/scenario"
+	"felix/core/pace"
 )
 
 // maxLostTime is the target for the writes that the loss of all disks takes with it.
@@ -26,7 +26,7 @@ type timedWriter struct {
 }
 
 func (w *timedWriter) run(ctx context.Context) error {
-	for scenario.Sleep(ctx, 10*time.Millisecond) {
+	for pace.Sleep(ctx, 10*time.Millisecond) {
 		if err := w.write(ctx, client.Offset(len(w.ackedAt))); err != nil && ctx.Err() == nil {
 			return fmt.Errorf("%s: %w", w.name, err)
 		} else if err == nil {
@@ -59,7 +59,7 @@ func eraseAllDisks(kind storeKind) func(*run) {
 		cancel()
 		erasedAt := time.Now()
 		for _, member := range nodes {
-			r.Must(member.Broker.Stop(syscall.SIGKILL))
+			r.Must(member.Node.Node.Stop(syscall.SIGKILL))
 		}
 		for _, member := range nodes {
 			r.Must(os.RemoveAll(member.Config.DataDir))

@@ -76,9 +76,7 @@ func runDistinctKeys(r *run) {
 	s.verify()
 }
 
-func (n *node) peakResidentBytes() int64 {
-	return n.numberAfter(n.readFile(fmt.Sprintf("/proc/%d/status", n.PID)), "VmHWM:") * kiB
-}
+func (n *node) peakResidentBytes() int64 { return n.processField("status", "VmHWM") * kiB }
 
 // runKeyWrites shares the table's lane with a small stream that is kept, so that segments must be rewritten.
 func runKeyWrites(r *run) {

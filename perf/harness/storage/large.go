@@ -57,7 +57,7 @@ func (n *node) checkMemoryLimit(group scenario.MemoryCgroup, activity string) {
 // pages are charged to. It reads no file content.
 func (n *node) pageCacheBytes() (total int64) {
 	pageBytes := os.Getpagesize()
-	n.ForEachFile(func(path string) error {
+	n.ForEachFile(n.Config.DataDir, func(path string) error {
 		file, err := os.Open(path)
 		if err != nil {
 			return err

@@ -10,8 +10,6 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"felix/broker/api"
 	"felix/client"
 	"felix/perf/harness/internal/scenario"
@@ -126,13 +124,18 @@ func (u usage) formatReads() string {
 
 // usage returns the resources that the broker has used since it started.
 func (n *node) usage() usage {
-	ioFile := n.readFile(fmt.Sprintf("/proc/%d/io", n.PID))
 	return usage{
-		readBytes:        n.numberAfter(ioFile, "rchar:"),
-		diskReadBytes:    n.numberAfter(ioFile, "read_bytes:"),
-		diskWrittenBytes: n.numberAfter(ioFile, "write_bytes:"),
+		readBytes:        n.processField("io", "rchar"),
+		diskReadBytes:    n.processField("io", "read_bytes"),
+		diskWrittenBytes: n.processField("io", "write_bytes"),
 		cpu:              n.CPUTime(n.PID),
 	}
+}
+
+func (n *node) processField(file, name string) int64 {
+	value, err := scenario.ProcessField(n.PID, file, name)
+	n.Must(err)
+	return value
 }
 
 func (r *run) readFile(path string) string {
@@ -147,28 +150,7 @@ func (r *run) parseInt(text string) int64 {
 	return value
 }
 
-// numberAfter returns the number that follows the word key in text.
-func (r *run) numberAfter(text, key string) int64 {
-	words := strings.Fields(text)
-	for i := 1; i < len(words); i++ {
-		if words[i-1] == key {
-			return r.parseInt(words[i])
-		}
-	}
-	r.Fatalf("%q not found in %q", key, text)
-	return 0
-}
-
-// diskBytes returns the size of the blocks of all files in the data directory, like du.
-func (n *node) diskBytes() (total int64) {
-	n.ForEachFile(func(path string) error {
-		var stat unix.Stat_t
-		err := unix.Stat(path, &stat)
-		total += stat.Blocks * 512
-		return err
-	})
-	return total
-}
+func (n *node) diskBytes() int64 { return n.DiskBytes(n.Config.DataDir) }
 
 // requireCold ends the scenario if too little of the delivered data came from the disk.
 func (n *node) requireCold(used usage, deliveredBytes int64) {

@@ -22,7 +22,7 @@ import (
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
-	"felix/perf/harness/internal/scenario"
+	"felix/core/pace"
 )
 
 // A storeKind names a server for objects.
@@ -85,7 +85,7 @@ func (r *run) startObjectStore(kind storeKind) *objectStore {
 
 func (s *objectStore) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	s.requests.Add(1)
-	if !scenario.Sleep(s.ctx, time.Duration(s.delayNanos.Load())) {
+	if !pace.Sleep(s.ctx, time.Duration(s.delayNanos.Load())) {
 		panic(http.ErrAbortHandler)
 	}
 	if request.Method == http.MethodPut {

@@ -160,10 +160,7 @@ func runFullDisk(r *run) {
 		fullAfter = 2 * time.Second
 	)
 	dir := r.TempDir()
-	if err := unix.Mount("tmpfs", dir, "tmpfs", 0, fmt.Sprint("mode=700,size=", diskBytes)); err != nil {
-		r.Skipf("this scenario needs root to mount a file system of 256 MiB: %v", err)
-	}
-	r.Cleanup(func() { r.Must(unix.Unmount(dir, unix.MNT_DETACH)) })
+	r.MountTmpfs(dir, diskBytes)
 	n := r.newNode(dir, defaultSegmentBytes)
 	n.start()
 	large := n.createStream("large", 1, defaultRecordBytes)

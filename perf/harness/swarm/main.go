@@ -1,18 +1,18 @@
 package main
 
 import (
-	"context"
-	"debug/buildinfo"
 	"flag"
 	"fmt"
 	"os"
-	"runtime/debug"
-	"slices"
+	"os/exec"
+	"path/filepath"
 	"strings"
 	"sync"
+	"syscall"
 	"time"
 
 	"felix/perf/harness/internal/scenario"
+	"felix/perf/harness/internal/swarm"
 )
 
 var (
@@ -51,46 +51,62 @@ func main() {
 	}.Main())
 }
 
-// An environment holds the resources that all trials share.
-type environment struct {
-	felixd, felix   string       // paths of the programs
-	upgrade         *upgradePath // nil unless the trials upgrade their brokers to felixd
-	canBackUpCA     bool         // false if a broker may run the pinned old build
-	hasCuts         bool         // backups are consistent cuts from the start of a trial
-	hasOldBrokers   bool         // the brokers run the pinned old build throughout
-	missingFeatures []string     // features that the brokers do not support
-	thresholds      []int        // see findThresholds
-	logf            func(format string, args ...any)
-	// python returns the path of an interpreter that has the published client. The first call installs it.
-	python func() (string, error)
-}
-
 func runSeeds(r *scenario.Run) {
 	if *listFeatures {
-		for _, f := range features {
-			fmt.Printf("%-22s %s\n", f.name, f.summary)
-		}
+		swarm.PrintFeatures(os.Stdout)
 		return
 	}
-	env := newEnvironment(r, r.Executable("felixd"), r.Executable("felix"))
-	env.canBackUpCA = true
-	env.hasCuts = true
+	runTrials(r, swarm.NewEnvironment(r, r.Executable("felixd"), r.Executable("felix")))
+}
+
+func runUpgrades(r *scenario.Run) {
+	env := swarm.NewEnvironment(r, releases.Next(r, "cmd/felixd"), releases.Next(r, "cmd/felix"))
+	env.UpgradeFrom(releases.Old(r, "cmd/felixd"), r.Executable("felixd"))
 	runTrials(r, env)
 }
 
+func runOldBrokers(r *scenario.Run) {
+	env := swarm.NewEnvironment(r, releases.Old(r, "cmd/felixd"), r.Executable("felix"))
+	env.ExpectOldBrokers()
+	runTrials(r, env)
+}
+
+// oldCLIScript runs the old CLI, except for the commands that read a broker's files, which need the broker's release.
+const oldCLIScript = `#!/bin/sh
+case $1 in wal | backup | restore) exec "$0-new" "$@" ;; esac
+exec "$0-old" "$@"
+`
+
+// runOldClients runs the swarm program of the old release, and passes on the flags that select its trials.
+func runOldClients(r *scenario.Run) {
+	dir := r.TempDir()
+	r.Must(os.Symlink(r.Executable("felixd"), filepath.Join(dir, "felixd")))
+	r.Must(os.Symlink(r.Executable("felix"), filepath.Join(dir, "felix-new")))
+	r.Must(os.Symlink(releases.Old(r, "cmd/felix"), filepath.Join(dir, "felix-old")))
+	r.Must(os.WriteFile(filepath.Join(dir, "felix"), []byte(oldCLIScript), 0o755))
+	command := exec.CommandContext(r.Context(), releases.Old(r, "perf/harness/swarm"), "-programs", dir)
+	flag.Visit(func(f *flag.Flag) {
+		if f.Name != "old" && !strings.HasSuffix(f.Name, "programs") {
+			command.Args = append(command.Args, fmt.Sprintf("-%s=%v", f.Name, f.Value))
+		}
+	})
+	command.Cancel = func() error { return command.Process.Signal(syscall.SIGTERM) }
+	command.Stdout, command.Stderr = os.Stdout, os.Stderr
+	r.Must(command.Run())
+}
+
 // runTrials runs the seeds that the flags select.
-func runTrials(r *scenario.Run, env *environment) {
+func runTrials(r *scenario.Run, env *swarm.Environment) {
 	choice, err := parseChoice()
 	r.Must(err)
-	choice.omitted = append(choice.omitted, env.missingFeatures...)
-	if env.upgrade != nil {
-		choice.required = append(choice.required, "restarts")
-	}
+	env.Activity = *activityTime
+	env.Stall = *stallTimeout
+	env.IsVerbose = *verbose
 	start := time.Now()
 	var (
 		trials            sync.WaitGroup
 		mu                sync.Mutex
-		failed            []plan
+		failed            []uint64 // seeds
 		passed, onCluster int
 	)
 	mayContinue := func() bool {
@@ -106,28 +122,27 @@ func runTrials(r *scenario.Run, env *environment) {
 		}
 		trials.Go(func() {
 			defer func() { <-slots }()
-			p := choice.plan(seed)
-			result := runTrial(r.Context(), env, p)
+			result := env.Run(choice, seed)
 			mu.Lock()
 			defer mu.Unlock()
-			if result.err != nil {
+			if result.Err != nil {
 				r.Errorf("seed %d failed after %.0f s of testing: %v\nfeatures: %s\nevidence: %s",
-					seed, time.Since(start).Seconds(), result.err, p, result.evidenceDir)
-				failed = append(failed, p)
+					seed, time.Since(start).Seconds(), result.Err, result.Features, result.EvidenceDir)
+				failed = append(failed, seed)
 				return
 			}
-			r.Logf("seed %d passed: %s", seed, result.summary)
+			r.Logf("seed %d passed: %s", seed, result.Summary)
 			passed++
-			if p.has("cluster") {
+			if result.IsCluster {
 				onCluster++
 			}
 		})
 	}
 	trials.Wait()
 	r.Logf("%d seeds passed, %d of them on three brokers, and %d failed", passed, onCluster, len(failed))
-	for _, p := range failed {
+	for _, seed := range failed {
 		r.Logf("the smallest set of features that has failed:\ngo run -C perf/harness ./swarm -seed %d -features %s %s",
-			p.seed, shrinkFailure(r.Context(), env, p), r.Name())
+			seed, env.Shrink(choice, seed, *shrinkTime), r.Name())
 	}
 }
 
@@ -149,56 +164,18 @@ func hasTimeFor(seed uint64, start time.Time) bool {
 }
 
 // parseChoice returns the constraints that the flags put on the features.
-func parseChoice() (choice, error) {
+func parseChoice() (swarm.Choice, error) {
 	split := func(list string) []string { return strings.FieldsFunc(list, func(r rune) bool { return r == ',' }) }
-	c := choice{required: split(*onlyFeatures + "," + *withFeatures), omitted: split(*omitFeatures)}
-	c.isFixed = *onlyFeatures != ""
+	c := swarm.Choice{Required: split(*onlyFeatures + "," + *withFeatures), Omitted: split(*omitFeatures)}
+	c.IsFixed = *onlyFeatures != ""
 	switch *brokerCount {
 	case 0:
 	case 1:
-		c.omitted = append(c.omitted, "cluster")
+		c.Omitted = append(c.Omitted, "cluster")
 	case 3:
-		c.required = append(c.required, "cluster")
+		c.Required = append(c.Required, "cluster")
 	default:
 		return c, fmt.Errorf("-brokers is %d; it must be 1 or 3", *brokerCount)
 	}
-	for _, name := range slices.Concat(c.required, c.omitted) {
-		if name != noFeatures && !isFeature(name) {
-			return c, fmt.Errorf("unknown feature %q; -list prints the features", name)
-		}
-	}
-	return c, nil
-}
-
-func newEnvironment(r *scenario.Run, felixd, felix string) *environment {
-	env := &environment{felixd: felixd, felix: felix, logf: r.Logf}
-	info, err := buildinfo.ReadFile(env.felixd)
-	r.Must(err)
-	if !slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
-		r.Logf("WARNING: %s was built without -race, so data races are not detected", env.felixd)
-	}
-	env.thresholds, err = findThresholds(r.RepoRoot())
-	r.Must(err)
-	env.python = sync.OnceValues(func() (string, error) { return installPythonClient(r.Context(), r.TempDir()) })
-	return env
-}
-
-// shrinkFailure returns the smallest subset of a failed plan that also fails, as far as it can be found within
-// -shrink.
-func shrinkFailure(ctx context.Context, env *environment, failed plan) plan {
-	deadline := time.Now().Add(*shrinkTime)
-	hasTime := func() bool { return time.Now().Before(deadline) && ctx.Err() == nil }
-	return shrink(failed, hasTime, func(p plan) bool {
-		result := runTrial(ctx, env, p)
-		if result.err == nil {
-			return false
-		}
-		os.RemoveAll(result.evidenceDir)
-		if ctx.Err() != nil {
-			return false
-		}
-		firstLine, _, _ := strings.Cut(result.err.Error(), "\n")
-		env.logf("%d features still fail: %s", len(p.features), firstLine)
-		return true
-	})
+	return c, c.Validate()
 }

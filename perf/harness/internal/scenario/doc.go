@@ -25,9 +25,9 @@
 //
 // # Brokers
 //
-// Package load starts a single process or a cluster, because the felix command needs that too. A
-// [Broker] adds restarts, and a [Node] ties a Broker to a scenario. Only the faults program starts
-// felixd by other means, because it must use an operator's shell commands and configuration file.
+// Package load has the launcher for processes, nodes and clusters, because the felix command needs it too. A [Node]
+// ties a load.Node to a scenario. Only the guides of the faults program start felixd by other means, because their
+// commands must run literally.
 //
 // # Comparisons
 //

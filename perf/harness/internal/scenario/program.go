@@ -18,6 +18,8 @@ import (
 	"time"
 
 	"go.uber.org/goleak"
+
+	"felix/client"
 )
 
 // These are the exit codes of a Program.
@@ -191,4 +193,14 @@ func (p Program) printUsage(flags *flag.FlagSet) {
 	fmt.Fprintln(w, "\nFlags:")
 	flags.PrintDefaults()
 	fmt.Fprintln(w, "\nExit code: 0 on success, 1 if a scenario failed, 2 for a usage error.")
+}
+
+// TransportFlag defines the flag -transport, and returns its value.
+func TransportFlag(usage string) *client.Transport {
+	transport := new(client.Auto)
+	flag.Func("transport", usage, func(name string) (err error) {
+		*transport, err = client.ParseTransport(name)
+		return err
+	})
+	return transport
 }

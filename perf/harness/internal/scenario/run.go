@@ -12,6 +12,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"felix/core/pace"
 )
 
 // shutdownGracePeriod is how long a cancelled scenario may take to return and clean up. After that
@@ -175,18 +177,9 @@ func (r *Run) TempDir() string {
 	return dir
 }
 
-// Sleep waits for d or until ctx is cancelled. It returns false if ctx is cancelled.
-func Sleep(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-time.After(d):
-	case <-ctx.Done():
-	}
-	return ctx.Err() == nil
-}
-
 // Sleep waits for d, and ends the scenario if it is cancelled.
 func (r *Run) Sleep(d time.Duration) {
-	if !Sleep(r.ctx, d) {
+	if !pace.Sleep(r.ctx, d) {
 		r.Must(context.Cause(r.ctx))
 	}
 }

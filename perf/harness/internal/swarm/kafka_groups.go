@@ -1,0 +1,207 @@
+package swarm
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"sync"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/core/pace"
+)
+
+// This file has the consumer groups of the Kafka protocol.
+
+// rebalanceErrors lists the errors that a member gets when its group has moved on without it.
+var rebalanceErrors = []error{
+	kerr.RebalanceInProgress, kerr.IllegalGeneration, kerr.UnknownMemberID, kerr.FencedMemberEpoch, kerr.StaleMemberEpoch,
+}
+
+// offsets holds a rising offset for each partition, which starts at 0. It is safe for concurrent use.
+type offsets struct {
+	mu          sync.Mutex
+	byPartition map[int32]int64
+}
+
+// raise sets the offset of a partition unless it is higher, and returns its previous value.
+func (o *offsets) raise(partition int32, offset int64) (previous int64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.byPartition == nil {
+		o.byPartition = make(map[int32]int64)
+	}
+	previous = o.byPartition[partition]
+	o.byPartition[partition] = max(previous, offset)
+	return previous
+}
+
+func (o *offsets) snapshot() map[int32]int64 {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	return maps.Clone(o.byPartition)
+}
+
+// A kafkaGroup is a consumer group that is named after its application. Its members commit after each poll.
+type kafkaGroup struct {
+	*app
+	received  *coverage
+	protocol  kgo.Opt
+	consumed  offsets // follow the records that the members have received
+	committed offsets // confirmed by a commit or an OffsetFetch
+}
+
+func consumeInClassicGroup(a *app) {
+	protocol := kgo.Balancers(pick(a.random, kgo.CooperativeStickyBalancer(), kgo.RangeBalancer()))
+	a.newKafkaGroup(a.durableStream(), protocol).run(a.between(1, 3))
+}
+
+func consumeInKIP848Group(a *app) {
+	a.newKafkaGroup(a.durableStream(), kgo.ServerSideBalancer()).run(a.between(1, 3))
+}
+
+func (a *app) newKafkaGroup(s *stream, protocol kgo.Opt) *kafkaGroup {
+	return &kafkaGroup{app: a, received: a.newCoverage(s), protocol: protocol}
+}
+
+// run runs members until they have received the end markers.
+func (g *kafkaGroup) run(count int) {
+	ctx, stop := context.WithCancel(g.ctx)
+	defer stop()
+	var members sync.WaitGroup
+	for range count {
+		members.Go(func() {
+			defer stop()
+			g.runSessions(ctx, g.received.hasEndMarkers, func(ctx context.Context) { g.runMember(ctx, time.Hour) })
+		})
+	}
+	members.Wait()
+}
+
+// runMember runs a member until ctx ends, the group has the end markers, or lifetime has passed since its first record.
+func (g *kafkaGroup) runMember(ctx context.Context, lifetime time.Duration) {
+	s := g.received.stream
+	var floors offsets // the group's commits at the times when this member was assigned the partitions
+	options := append(g.fetchOptions(s), g.protocol,
+		kgo.ConsumerGroup(g.name), kgo.DisableAutoCommit(), kgo.BlockRebalanceOnPoll(),
+		kgo.SessionTimeout(10*time.Second), kgo.RebalanceTimeout(10*time.Second),
+		kgo.HeartbeatInterval(200*time.Millisecond))
+	if g.driver != nil {
+		options = append(options, kgo.ConsumeResetOffset(kgo.NoResetOffset().AtStart()),
+			kgo.OnPartitionsAssigned(func(_ context.Context, _ *kgo.Client, assigned map[string][]int32) {
+				committed := g.committed.snapshot()
+				for _, partition := range assigned[s.name] {
+					floors.raise(partition, committed[partition])
+				}
+			}))
+	}
+	c := g.newKafkaClient(options...)
+	defer c.CloseAllowingRebalance()
+	var end time.Time
+	for ctx.Err() == nil && !g.received.hasEndMarkers() && (end.IsZero() || time.Now().Before(end)) {
+		fetches := g.poll(ctx, c, g.received.receive)
+		lowest := floors.snapshot()
+		for r := range fetches.RecordsAll() {
+			end = cmp.Or(end, time.Now().Add(lifetime))
+			if g.driver != nil {
+				g.checkTimestamp(s, r)
+				g.must("consume", g.checkPosition(r, lowest[r.Partition]))
+			}
+		}
+		g.commit(ctx, c)
+		c.AllowRebalance()
+	}
+}
+
+// checkPosition returns an error if the group has skipped a record, or if a member has started below its floor.
+func (g *kafkaGroup) checkPosition(r *kgo.Record, floor int64) error {
+	if next := g.consumed.raise(r.Partition, r.Offset+1); r.Offset > next {
+		return fmt.Errorf("the group has skipped from offset %d to %d in partition %d", next, r.Offset, r.Partition)
+	}
+	if r.Offset < floor {
+		return fmt.Errorf("the group has returned to offset %d of partition %d after a commit of %d",
+			r.Offset, r.Partition, floor)
+	}
+	return nil
+}
+
+// commit commits the positions of a member that have changed since its last successful commit.
+func (g *kafkaGroup) commit(ctx context.Context, c *kgo.Client) {
+	var last []*kgo.Record
+	for topic, positions := range c.UncommittedOffsets() {
+		for partition, next := range positions {
+			last = append(last, &kgo.Record{Topic: topic, Partition: partition, LeaderEpoch: next.Epoch, Offset: next.Offset - 1})
+		}
+	}
+	if len(last) > 0 && g.checkKafka(ctx, "commit offsets", c.CommitRecords(ctx, last...), rebalanceErrors...) {
+		for _, r := range last {
+			g.committed.raise(r.Partition, r.Offset+1)
+		}
+	}
+}
+
+// watchOffsets keeps fetching the group's offsets from one broker during the activity, whether or not that broker is
+// the coordinator. A deposed coordinator thus gets the chance to return outdated offsets.
+func (g *kafkaGroup) watchOffsets(broker *kgo.Broker) {
+	for pace.Sleep(g.activity, g.upTo(2*retryPause)) {
+		floors := g.committed.snapshot()
+		request := kmsg.NewPtrOffsetFetchRequest()
+		request.Groups = []kmsg.OffsetFetchRequestGroup{{Group: g.name, MemberEpoch: -1}}
+		response, err := request.RequestWith(g.activity, broker)
+		if err == nil {
+			err = kerr.ErrorForCode(response.Groups[0].ErrorCode)
+		}
+		if !g.checkKafka(g.activity, "fetch offsets", err) {
+			continue
+		}
+		fetched := make(map[int32]int64)
+		for _, topic := range response.Groups[0].Topics {
+			for _, p := range topic.Partitions {
+				fetched[p.Partition] = p.Offset
+			}
+		}
+		g.must("fetch offsets", g.checkFetched(floors, fetched))
+	}
+}
+
+// checkFetched checks the result of an OffsetFetch. floors has the committed offsets from before the request.
+func (g *kafkaGroup) checkFetched(floors, fetched map[int32]int64) error {
+	for partition, floor := range floors {
+		if floor > 0 && fetched[partition] < floor {
+			return fmt.Errorf("the offset of partition %d went back from %d to %d", partition, floor, fetched[partition])
+		}
+	}
+	consumed := g.consumed.snapshot()
+	for partition, offset := range fetched {
+		if offset > consumed[partition] {
+			return fmt.Errorf("partition %d has the offset %d, which no member has reached", partition, offset)
+		}
+		g.committed.raise(partition, offset)
+	}
+	return nil
+}
+
+// deleteKafkaGroups deletes the groups of the Kafka clients. It waits for members that have not left to expire.
+func (a *app) deleteKafkaGroups() {
+	c := a.newKafkaClient()
+	defer c.Close()
+	groups := []string{"kafka-classic-group", "kafka-848-group", shareFeature, "backups", "continuous-backup"}
+	for _, group := range groups {
+		if !a.has(group) {
+			continue
+		}
+		a.await(func() error {
+			request := kmsg.NewDeleteGroupsRequest()
+			request.Groups = []string{group}
+			response, err := request.RequestWith(a.ctx, c)
+			if err != nil || response.Groups[0].ErrorCode == kerr.GroupIDNotFound.Code {
+				return err
+			}
+			return kerr.ErrorForCode(response.Groups[0].ErrorCode)
+		})
+	}
+}
