@@ -35,7 +35,8 @@ func startBroker(t *testing.T, args ...string) *brokerProcess {
 	t.Helper()
 	b := &brokerProcess{t: t}
 	b.Config = load.ProcessConfig{
-		Command: []string{tools.felixd}, Args: args, Env: brokertest.DaemonEnv(), DataDir: filepath.Join(t.TempDir(), "data"),
+		Command: []string{tools.felixd}, Args: args, Env: brokertest.DaemonEnv(),
+		DataDir: filepath.Join(t.TempDir(), "data"),
 	}
 	if err := b.Start(t.Context()); err != nil {
 		t.Fatal(err)

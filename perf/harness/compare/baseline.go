@@ -49,7 +49,7 @@ func medianAckMicros(m load.Metrics) float64 { return m.AckLatency.P50 }
 func compareWithBaseline(r run) {
 	old := *baselineFelix
 	if old == "" {
-		old = r.BuildRevision(baselineRevision, "felix")
+		old = r.BuildRevision(baselineRevision, "cmd/felix")
 	}
 	for _, metric := range baselineMetrics {
 		if r.selects(metric.name) {

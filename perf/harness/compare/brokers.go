@@ -23,7 +23,7 @@ func (r run) oldFelixd() string {
 	if *oldPrebuilt != "" {
 		return *oldPrebuilt
 	}
-	return r.BuildRevision(*oldRevision, "felixd")
+	return r.BuildRevision(*oldRevision, "cmd/felixd")
 }
 
 func (r run) newFelixd() string { return r.Executable("felixd") }
@@ -41,7 +41,8 @@ type deployment struct {
 // deploy configures the given number of processes, and calls start to start them.
 func (r run) deploy(config load.ProcessConfig, brokers int, start func(run, *load.Cluster)) deployment {
 	config.DataDir = r.TempDir()
-	d := deployment{dataDir: config.DataDir, cluster: must(load.NewCluster(load.ClusterConfig{Process: config, Size: brokers}))}
+	cluster := must(load.NewCluster(load.ClusterConfig{Process: config, Size: brokers}))
+	d := deployment{dataDir: config.DataDir, cluster: cluster}
 	r.Cleanup(func() { r.Must(d.cluster.Close()) })
 	start(r, d.cluster)
 	for _, broker := range d.cluster.Processes() {

@@ -9,6 +9,8 @@ import (
 	"syscall"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"felix/client"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
@@ -210,19 +212,12 @@ func measureRecovery(r run) {
 // fillCache puts the given number of keys, each with a value of size bytes.
 func fillCache(r run, k *client.Cache, keys, size int) {
 	value := bytes.Repeat([]byte("x"), size)
-	const writers = 128
-	var writing sync.WaitGroup
-	for w := range writers {
-		writing.Go(func() {
-			for i := w; i < keys; i += writers {
-				if err := k.Put(r.Context(), fmt.Sprint(i), value, 0); err != nil {
-					r.Errorf("%v", err)
-					return
-				}
-			}
-		})
+	var puts errgroup.Group
+	puts.SetLimit(128)
+	for i := range keys {
+		puts.Go(func() error { return k.Put(r.Context(), fmt.Sprint(i), value, 0) })
 	}
-	writing.Wait()
+	r.Must(puts.Wait())
 }
 
 // leaseJobs publishes jobs and has consumers lease them without acking them.

@@ -98,7 +98,7 @@ func (n *node) awaitScan(stream string) {
 }
 
 func measureDelayed(r run) {
-	n := r.startNode(r.newFelixd())
+	n := r.startNode()
 	plain := n.newStream()
 	lateness, stop := n.startTimedWorkers(plain)
 	plainP99, plainSummary := n.probe(plain, lateness)
@@ -125,7 +125,7 @@ func measureDelayed(r run) {
 }
 
 func measureDelayedOnDisk(r run) {
-	n := r.startNode(r.newFelixd())
+	n := r.startNode()
 	stream := n.newStream()
 	firstDue := time.Now().Add(*leadTime)
 	_, stop := n.startTimedWorkers(stream)

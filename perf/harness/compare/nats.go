@@ -82,10 +82,10 @@ type natsStream struct {
 	name           string
 	maxAge         time.Duration // of a record in a JetStream stream; 0 means no limit
 	compression    jetstream.StoreCompression
-	publisherConns []*nats.Conn // shared by the publishers, round robin
+	publisherConns []natsConn // shared by the publishers, round robin
 
-	mu              sync.Mutex
-	subscriberConns []*nats.Conn // the subscribers' connections; guarded by mu
+	mu    sync.Mutex
+	conns []*nats.Conn // of publishers and subscribers; guarded by mu
 
 	newestConsumerJobs chan jetstream.Msg // feeds the workers of the newest queue consumer
 }
@@ -114,7 +114,8 @@ func (s *natsStream) open(ctx context.Context) error {
 	case modeMemoryKV, modeFileKV:
 		return s.createBuckets(ctx)
 	}
-	js, err := jetstream.New(s.publisherConns[0])
+	var err error
+	js := s.publisherConns[0].js
 	for shard := 0; err == nil && shard < s.variant.streams; shard++ {
 		c := jetstream.StreamConfig{
 			Name: s.streamName(shard), Subjects: []string{s.subject(shard)}, Storage: jetstream.FileStorage,
@@ -155,10 +156,29 @@ func (s *natsStream) createReplicatedStream(ctx context.Context, js jetstream.Je
 	return fmt.Errorf("server %s did not become the leader of %s: %v", here, c.Name, err)
 }
 
-func (s *natsStream) connect() (*nats.Conn, error) {
-	return nats.Connect("tls://"+s.server.Listen, nats.RootCAs(s.server.CAFile), nats.Timeout(time.Minute),
+// A natsConn is a connection with its JetStream interface.
+type natsConn struct {
+	*nats.Conn
+	js     jetstream.JetStream
+	closed chan struct{}
+}
+
+// connect opens a connection, which Close closes.
+func (s *natsStream) connect(options ...nats.Option) (c natsConn, err error) {
+	c.closed = make(chan struct{})
+	c.Conn, err = nats.Connect("tls://"+s.server.Listen, append(options,
+		nats.RootCAs(s.server.CAFile), nats.Timeout(time.Minute),
+		nats.ClosedHandler(func(*nats.Conn) { close(c.closed) }),
 		// the record counts detect losses
-		nats.ErrorHandler(func(*nats.Conn, *nats.Subscription, error) {}))
+		nats.ErrorHandler(func(*nats.Conn, *nats.Subscription, error) {}))...)
+	if err != nil {
+		return c, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.conns = append(s.conns, c.Conn)
+	c.js, err = jetstream.New(c.Conn)
+	return c, err
 }
 
 // startResponder echoes requests sequentially on a separate connection.
@@ -167,9 +187,8 @@ func (s *natsStream) startResponder(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	s.subscriberConns = append(s.subscriberConns, nc)
 	_, err = nc.Subscribe(s.subject(0), func(m *nats.Msg) { _ = m.Respond(m.Data) })
-	return errors.Join(err, flush(ctx, nc))
+	return errors.Join(err, flush(ctx, nc.Conn))
 }
 
 func (s *natsStream) subject(shard int) string { return fmt.Sprintf("%s.%d", s.name, shard) }
@@ -187,24 +206,14 @@ func flush(ctx context.Context, nc *nats.Conn) error {
 // Close closes the connections. A standalone server's streams are deleted with its directory.
 func (s *natsStream) Close(ctx context.Context) (err error) {
 	if s.mode == modeReplicatedStream && len(s.publisherConns) > 0 {
-		err = s.deleteStreams(ctx)
+		for i := range s.variant.streams { // They would slow later runs on the same servers.
+			err = errors.Join(err, s.publisherConns[0].js.DeleteStream(ctx, s.streamName(i)))
+		}
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, nc := range append(s.publisherConns, s.subscriberConns...) {
+	for _, nc := range s.conns {
 		nc.Close()
-	}
-	return err
-}
-
-// deleteStreams deletes the run's streams, so that they do not slow later runs on the same servers.
-func (s *natsStream) deleteStreams(ctx context.Context) error {
-	js, err := jetstream.New(s.publisherConns[0])
-	if err != nil {
-		return err
-	}
-	for i := range s.variant.streams {
-		err = errors.Join(err, js.DeleteStream(ctx, s.streamName(i)))
 	}
 	return err
 }
@@ -225,18 +234,18 @@ func (s *natsStream) NewPublisher(
 	// A publisher sends all its keys to one stream, which keeps each key in order and allows the
 	// longest batches. Work queues are the exception, because every consumer's stream needs jobs.
 	shard := index % s.variant.streams
-	p := &publisher{conn: s.publisherConns[index%len(s.publisherConns)], subjects: []string{s.subject(shard)},
-		reportOutcome: reportOutcome}
+	nc := s.publisherConns[index%len(s.publisherConns)]
+	p := &publisher{conn: nc.Conn, subjects: []string{s.subject(shard)}, reportOutcome: reportOutcome}
 	for i := range keys {
 		if s.mode == modeWorkQueue {
 			shard = i % s.variant.streams
 		}
 		p.subjects = append(p.subjects, s.subject(shard))
 	}
-	js, err := jetstream.New(p.conn)
+	var err error
 	switch {
 	case s.usesBuckets():
-		return p, s.configureBucketPublisher(ctx, p, s.streamName(shard), keys)
+		return p, s.configureBucketPublisher(ctx, p, nc.js, s.streamName(shard), keys)
 	case s.mode == modeCoreNATS && s.config.NoAcks:
 		p.send = func(batchID int, subject string, records [][]byte) {
 			if p.write(batchID, subject, records) {
@@ -252,7 +261,7 @@ func (s *natsStream) NewPublisher(
 		})
 	case s.variant.method == syncPublish:
 		p.useBlockingCalls(func(ctx context.Context, subject string, record []byte) error {
-			_, err := js.Publish(ctx, subject, record)
+			_, err := nc.js.Publish(ctx, subject, record)
 			return err
 		})
 	case s.variant.method == fastPublish:
@@ -421,17 +430,12 @@ func (s *natsStream) Subscribe(ctx context.Context, index int, _ bool) (load.Rec
 	if err != nil {
 		return nil, err
 	}
-	s.mu.Lock()
-	s.subscriberConns = append(s.subscriberConns, nc)
-	s.mu.Unlock()
 	in := &subscriber{bufferNonEmpty: make(chan struct{}, 1), bufferDrained: make(chan struct{}, 1)}
-	closed := make(chan struct{})
-	nc.SetClosedHandler(func(*nats.Conn) { close(closed) })
-	sub, err := nc.Subscribe(s.name+".*", func(m *nats.Msg) { in.deliver(m, closed) })
+	sub, err := nc.Subscribe(s.name+".*", func(m *nats.Msg) { in.deliver(m, nc.closed) })
 	if err != nil {
 		return nil, err
 	}
-	return in.receive, errors.Join(sub.SetPendingLimits(-1, maxSubscriberPendingBytes), flush(ctx, nc))
+	return in.receive, errors.Join(sub.SetPendingLimits(-1, maxSubscriberPendingBytes), flush(ctx, nc.Conn))
 }
 
 // notify sends a signal on c unless one is already pending.

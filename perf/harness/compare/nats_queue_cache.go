@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 
 	"felix/perf/load"
@@ -22,25 +21,18 @@ func (s *natsStream) newQueueWorker(ctx context.Context, index int) (load.Receiv
 		if err != nil {
 			return nil, err
 		}
-		s.subscriberConns = append(s.subscriberConns, nc)
-		js, err := jetstream.New(nc)
-		if err != nil {
-			return nil, err
-		}
 		stream := s.streamName(index / s.config.WorkersPerConsumer % s.variant.streams)
-		consumer, err := js.CreateOrUpdateConsumer(ctx, stream, jetstream.ConsumerConfig{
+		consumer, err := nc.js.CreateOrUpdateConsumer(ctx, stream, jetstream.ConsumerConfig{
 			Durable: "workers", AckPolicy: jetstream.AckExplicitPolicy, MaxAckPending: 10_000,
 		})
 		if err != nil {
 			return nil, err
 		}
 		jobs := make(chan jetstream.Msg, s.config.WorkersPerConsumer)
-		closed := make(chan struct{})
-		nc.SetClosedHandler(func(*nats.Conn) { close(closed) })
 		if _, err := consumer.Consume(func(m jetstream.Msg) {
 			select {
 			case jobs <- m:
-			case <-closed:
+			case <-nc.closed:
 			}
 		}, jetstream.PullMaxMessages(2*s.config.WorkersPerConsumer)); err != nil {
 			return nil, err
@@ -65,17 +57,13 @@ func (s *natsStream) newQueueWorker(ctx context.Context, index int) (load.Receiv
 
 // createBuckets creates the key-value buckets of a run.
 func (s *natsStream) createBuckets(ctx context.Context) error {
-	js, err := jetstream.New(s.publisherConns[0])
-	if err != nil {
-		return err
-	}
 	c := jetstream.KeyValueConfig{Storage: jetstream.FileStorage}
 	if s.mode == modeMemoryKV {
 		c.Storage = jetstream.MemoryStorage
 	}
 	for i := range s.variant.streams {
 		c.Bucket = s.streamName(i)
-		if _, err := js.CreateKeyValue(ctx, c); err != nil {
+		if _, err := s.publisherConns[0].js.CreateKeyValue(ctx, c); err != nil {
 			return err
 		}
 	}
@@ -84,11 +72,9 @@ func (s *natsStream) createBuckets(ctx context.Context) error {
 
 // configureBucketPublisher makes p put values or, in a get workload, fills the bucket and makes p
 // get values.
-func (s *natsStream) configureBucketPublisher(ctx context.Context, p *publisher, bucketName string, keys []string) error {
-	js, err := jetstream.New(p.conn)
-	if err != nil {
-		return err
-	}
+func (s *natsStream) configureBucketPublisher(
+	ctx context.Context, p *publisher, js jetstream.JetStream, bucketName string, keys []string,
+) error {
 	bucket, err := js.KeyValue(ctx, bucketName)
 	if err != nil {
 		return err
@@ -123,12 +109,7 @@ func (s *natsStream) startWatch(ctx context.Context) (load.ReceiveFunc, error) {
 	if err != nil {
 		return nil, err
 	}
-	s.subscriberConns = append(s.subscriberConns, nc)
-	js, err := jetstream.New(nc)
-	if err != nil {
-		return nil, err
-	}
-	bucket, err := js.KeyValue(ctx, s.streamName(0))
+	bucket, err := nc.js.KeyValue(ctx, s.streamName(0))
 	if err != nil {
 		return nil, err
 	}

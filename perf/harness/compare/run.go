@@ -106,27 +106,22 @@ type metric struct {
 }
 
 var (
-	ackedRate     = metric{"/s", false, func(f *load.Metrics) *float64 { return &f.AckedPerSec }}
-	deliveredRate = metric{"/s", false, func(f *load.Metrics) *float64 { return f.DeliveredPerSec }}
-	ackLatencyP50 = metric{" µs", true, func(f *load.Metrics) *float64 {
-		if f.AckLatency == nil {
-			return nil
-		}
-		return &f.AckLatency.P50
-	}}
-	endToEndLatencyP50 = metric{" µs", true, func(f *load.Metrics) *float64 {
-		if f.UncorrectedEndToEndLatency == nil {
-			return nil
-		}
-		return &f.UncorrectedEndToEndLatency.P50
-	}}
-	jobAckLatencyP50 = metric{" µs", true, func(f *load.Metrics) *float64 {
-		if f.JobAckLatency == nil {
-			return nil
-		}
-		return &f.JobAckLatency.P50
-	}}
+	ackedRate          = metric{"/s", false, func(f *load.Metrics) *float64 { return &f.AckedPerSec }}
+	deliveredRate      = metric{"/s", false, func(f *load.Metrics) *float64 { return f.DeliveredPerSec }}
+	ackLatencyP50      = medianOf(func(f *load.Metrics) *load.Latency { return f.AckLatency })
+	endToEndLatencyP50 = medianOf(func(f *load.Metrics) *load.Latency { return f.UncorrectedEndToEndLatency })
+	jobAckLatencyP50   = medianOf(func(f *load.Metrics) *load.Latency { return f.JobAckLatency })
 )
+
+// medianOf returns the metric for the median of a distribution, which is nil if it was not measured.
+func medianOf(distribution func(*load.Metrics) *load.Latency) metric {
+	return metric{" µs", true, func(f *load.Metrics) *float64 {
+		if l := distribution(f); l != nil {
+			return &l.P50
+		}
+		return nil
+	}}
+}
 
 // formatNumber formats v with three significant digits.
 func formatNumber(v float64) string {

@@ -109,19 +109,13 @@ type storedNATSStream struct {
 }
 
 func (s storedNATSStream) Subscribe(ctx context.Context, _ int, _ bool) (load.ReceiveFunc, error) {
-	conn, err := nats.Connect("tls://"+s.server.Listen, nats.RootCAs(s.server.CAFile),
-		nats.Timeout(time.Minute), nats.SetCustomDialer(s.dialer))
-	if err != nil {
-		return nil, err
-	}
-	s.run.Cleanup(conn.Close)
-	js, err := jetstream.New(conn)
+	nc, err := s.connect(nats.SetCustomDialer(s.dialer))
 	if err != nil {
 		return nil, err
 	}
 	payloads := make(chan []byte, natsPullRecords)
 	for i := range s.variant.streams {
-		consumer, err := js.OrderedConsumer(ctx, s.streamName(i), jetstream.OrderedConsumerConfig{})
+		consumer, err := nc.js.OrderedConsumer(ctx, s.streamName(i), jetstream.OrderedConsumerConfig{})
 		if err != nil {
 			return nil, err
 		}

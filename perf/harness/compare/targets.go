@@ -98,9 +98,9 @@ func measureLargeBatches(r run) {
 	recorder.Append(r.Run, results.Result{Row: row, System: "felix", Values: pair.medianValues(pair.runsByBroker[0])})
 	recorder.Append(r.Run, results.Result{Row: row, System: "nats", Note: pair.describeNATS(pair.variant),
 		Values: pair.medianValues(pair.runsByBroker[natsBrokerIndex])})
-	cluster := r.startFelix(r.newFelixd(), 1).cluster
-	recorder.ProfileRepeated(r.Run, row, cluster.Processes(), func() {
-		_, err := pair.runValidated(r.Context(), pair.newTarget(cluster.Nodes[0].Process(), 0), s.timedConfig(pair.comparison))
+	brokers := r.startFelix(r.newFelixd(), 1).felix
+	recorder.ProfileRepeated(r.Run, row, brokers, func() {
+		_, err := pair.runValidated(r.Context(), pair.newTarget(brokers[0], 0), s.timedConfig(pair.comparison))
 		r.Must(err)
 	})
 }

@@ -50,6 +50,12 @@ func (k *cluster) must(err error) { k.scenarioRun.Must(err) }
 
 func (k *cluster) kill(broker int) { k.must(k.Nodes[broker].Stop(syscall.SIGKILL)) }
 
+// freeze suspends a broker with SIGSTOP.
+func (k *cluster) freeze(broker int) (resume func()) {
+	k.must(syscall.Kill(k.Nodes[broker].PID, syscall.SIGSTOP))
+	return func() { k.must(syscall.Kill(k.Nodes[broker].PID, syscall.SIGCONT)) }
+}
+
 // newCluster configures brokers that are killed when the scenario ends.
 func newCluster(sc *scenario.Run, felixd string, size int, env ...string) *cluster {
 	brokers, err := load.NewCluster(load.ClusterConfig{Size: size, OwnHosts: true, Process: load.ProcessConfig{
@@ -142,7 +148,8 @@ func (k *cluster) runUnderLoad(inject func(*cluster)) {
 
 // dial connects a client to broker i. The client retries for longer than any outage lasts.
 func (k *cluster) dial(i int) *client.Client {
-	c, err := client.Dial(k.ctx, k.Nodes[i].Listen, client.WithCAFile(k.Nodes[i].CAFile), client.WithTransport(*transport),
+	c, err := client.Dial(k.ctx, k.Nodes[i].Listen,
+		client.WithCAFile(k.Nodes[i].CAFile), client.WithTransport(*transport),
 		client.WithTuning(client.Tuning{RetryTimeout: *outageDuration + time.Minute, Attempts: 1000}))
 	k.must(err)
 	k.scenarioRun.Cleanup(func() { c.Close() })
@@ -197,7 +204,7 @@ func clusterScenarios() []scenario.Scenario {
 			func(k *cluster) { k.restartEachBroker(syscall.SIGTERM) }),
 		define("random-kills", "kill up to three brokers at random moments", nil, killRandomBrokers),
 		define("freeze", "freeze each broker in turn with SIGSTOP", nil, freezeEachBroker),
-		define("quorum-loss", "kill two brokers", nil, killQuorum),
+		define("quorum-loss", "kill two brokers", nil, func(k *cluster) { loseQuorum(k, 2) }),
 		define("cpu-starvation", "saturate the CPUs and count elections", nil, starveCPUs),
 		define("full-disk", "fill one broker's disk; skipped unless run as root", mountSmallDisk, fillDisk),
 		define("partition", "isolate each broker in one or both directions",
@@ -281,18 +288,18 @@ func freezeEachBroker(k *cluster) {
 		}
 	})
 	k.injectIntoEachBroker(func(_, i int) func() {
-		k.must(syscall.Kill(k.Nodes[i].PID, syscall.SIGSTOP))
+		resume := k.freeze(i)
 		return func() {
 			checkSubscriber()
-			k.must(syscall.Kill(k.Nodes[i].PID, syscall.SIGCONT))
+			resume()
 		}
 	})
 }
 
-// killQuorum kills two brokers and checks that no publish is acknowledged during the outage.
-func killQuorum(k *cluster) {
-	k.kill(0)
-	k.kill(1)
+// loseQuorum kills every broker except survivor, and checks that no publish is acknowledged during the outage.
+func loseQuorum(k *cluster, survivor int) {
+	k.kill((survivor + 1) % 3)
+	k.kill((survivor + 2) % 3)
 	ctx, cancel := context.WithTimeout(k.ctx, *outageDuration)
 	defer cancel()
 	if _, err := k.verifier.MeasureMaxAckWait(ctx, 3); !errors.Is(err, context.DeadlineExceeded) {
@@ -360,14 +367,14 @@ func fillDisk(k *cluster) {
 type networkPartition struct {
 	brokerIndex, pid            int
 	blockInbound, blockOutbound bool
-	healed                      chan struct{}
+	ended                       chan struct{}
 }
 
 // isolate starts a partition of one broker from its peers. It needs startProxies.
-func (k *cluster) isolate(broker int, inbound, outbound bool) (heal func()) {
+func (k *cluster) isolate(broker int, inbound, outbound bool) (reconnect func()) {
 	partition := &networkPartition{broker, k.Nodes[broker].PID, inbound, outbound, make(chan struct{})}
 	k.activePartition.Store(partition)
-	return func() { close(partition.healed) }
+	return func() { close(partition.ended) }
 }
 
 // startProxies starts a proxy for each peer port, and configures the brokers to reach each other through them.
@@ -393,7 +400,7 @@ func (k *cluster) forward(back, clientConn net.Conn, targetBroker int) {
 			if c.blockInbound && c.brokerIndex == targetBroker ||
 				c.blockOutbound && processOwnsPort(c.pid, clientConn.RemoteAddr().(*net.TCPAddr).Port) {
 				select {
-				case <-c.healed:
+				case <-c.ended:
 				case <-k.scenarioRun.Context().Done():
 				}
 			}
@@ -419,7 +426,7 @@ func processOwnsPort(pid, port int) bool {
 func partitionEachBroker(k *cluster) {
 	k.injectIntoEachBroker(func(round, i int) func() {
 		direction := (round + round/3) % 3
-		heal := k.isolate(i, direction != 1, direction != 0)
+		reconnect := k.isolate(i, direction != 1, direction != 0)
 		return func() {
 			r, err := k.Nodes[(i+1)%3].REST.Cluster(k.ctx)
 			k.must(err)
@@ -428,7 +435,7 @@ func partitionEachBroker(k *cluster) {
 					k.scenarioRun.Errorf("isolated broker %s still leads lane %d", lane.Leader, lane.ID)
 				}
 			}
-			heal()
+			reconnect()
 		}
 	})
 }

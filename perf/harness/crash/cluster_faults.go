@@ -26,14 +26,25 @@ import (
 // several clusters in turn, which limits the disk space that the logs take.
 const mixedFaultTimePerCluster = 3 * time.Minute
 
+// A fault disturbs a cluster, usually by way of one broker.
+type fault struct {
+	name   string
+	inject func(broker int)
+}
+
+// inject applies a fault to a random broker, and then restarts the brokers that are down.
+func (k *cluster) inject(f fault) {
+	broker := mathrand.N(len(k.Nodes))
+	k.scenarioRun.Logf("fault: %s, broker %s", f.name, k.Nodes[broker].Name)
+	f.inject(broker)
+	k.must(k.Start(k.ctx))
+}
+
 // injectMixedFaults injects randomly chosen faults, one at a time, until duration has passed.
 func injectMixedFaults(k *cluster, duration time.Duration) {
 	k.transactions = k.startTransactions(0)
-	faults := []struct {
-		name   string
-		inject func(broker int)
-	}{
-		{"kill", func(i int) { k.kill(i) }},
+	faults := []fault{
+		{"kill", k.kill},
 		{"restart", func(i int) { k.must(k.Nodes[i].Stop(syscall.SIGTERM)) }},
 		{"random kills", func(int) { killRandomBrokers(k) }},
 		{"connection resets", func(int) { resetConnections(k) }},
@@ -47,20 +58,9 @@ func injectMixedFaults(k *cluster, duration time.Duration) {
 	}
 	end := time.Now().Add(duration)
 	for time.Now().Before(end) && !k.scenarioRun.Failed() {
-		fault := faults[mathrand.N(len(faults))]
-		broker := mathrand.N(len(k.Nodes))
-		k.scenarioRun.Logf("fault: %s, broker %s", fault.name, load.NodeName(broker))
-		fault.inject(broker)
-		k.must(k.Start(k.ctx))
+		k.inject(faults[mathrand.N(len(faults))])
 		k.awaitProgress()
 	}
-}
-
-// loseQuorum kills every broker except survivor and keeps them down for the outage.
-func loseQuorum(k *cluster, survivor int) {
-	k.kill((survivor + 1) % 3)
-	k.kill((survivor + 2) % 3)
-	<-time.After(*outageDuration)
 }
 
 // resetConnections repeatedly breaks half of the TCP connections of this process to the brokers. These
@@ -188,8 +188,7 @@ func recreateStreamWhileBrokerFrozen(k *cluster, frozen int) {
 		subscriptions = append(subscriptions, sub)
 	}
 
-	pid := k.Nodes[frozen].PID
-	k.must(syscall.Kill(pid, syscall.SIGSTOP))
+	k.freeze(frozen)
 	k.awaitProgress()
 	k.retryAdminRequest(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
 	fill("new", newRecords)

@@ -36,9 +36,8 @@
 //
 // These inject faults into three brokers (cluster.go, cluster_faults.go). The swarm's publishers, subscriber, work
 // queues and Kafka clients share one stream, and further clients contend for a cache. Beside them, a
-// load.DeliveryVerifier keeps a publish in flight in every shard of its own stream, and measures the longest wait for an
-// ack. The verifier and the Kafka clients must make progress while one broker is still down,
-// frozen or isolated.
+// load.DeliveryVerifier keeps a publish in flight in every shard of its own stream, and measures the longest wait for
+// an ack. The verifier and the Kafka clients must make progress while one broker is still down, frozen or isolated.
 //
 // The scenarios in moves.go move the shards of these workloads, and interrupt the moves.
 //

@@ -50,6 +50,7 @@ type jobHistory struct {
 
 // A jobsScenario is the state of the jobs scenario: a broker and a group of consumer processes.
 type jobsScenario struct {
+	*scenario.Run
 	broker  *load.Node
 	client  *client.Client
 	group   *client.Group
@@ -74,19 +75,15 @@ type jobWorker struct {
 }
 
 // startWorker starts a consumer process.
-func (r *jobsScenario) startWorker() error {
+func (r *jobsScenario) startWorker() {
 	r.lastWorkerID++
 	w := &jobWorker{id: r.lastWorkerID, cmd: exec.Command(os.Args[0]), becameIdle: make(chan struct{}, 2)}
 	w.cmd.Env = append(os.Environ(), workerAddressEnv+"="+r.broker.Listen, workerCAFileEnv+"="+r.broker.CAFile)
 	w.cmd.Stderr = os.Stderr
 	w.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	events, err := w.cmd.StdoutPipe()
-	if err == nil {
-		err = w.cmd.Start()
-	}
-	if err != nil {
-		return err
-	}
+	r.Must(err)
+	r.Must(w.cmd.Start())
 	r.workers = append(r.workers, w)
 	r.wg.Go(func() {
 		r.readEvents(w, bufio.NewReaderSize(events, 64<<10))
@@ -98,7 +95,6 @@ func (r *jobsScenario) startWorker() error {
 			r.workerErr = fmt.Errorf("consumer %d exited unexpectedly: %v", w.id, w.cmd.ProcessState)
 		}
 	})
-	return nil
 }
 
 // killWorker kills the consumer at index i of r.workers.
@@ -113,27 +109,23 @@ func (r *jobsScenario) killWorker(i int) error {
 
 // pauseWorkers makes all consumer processes finish their current records, and returns when they are
 // idle. Sending them SIGUSR2 resumes them.
-func (r *jobsScenario) pauseWorkers() error {
+func (r *jobsScenario) pauseWorkers() {
 	for _, w := range r.workers {
 		if !w.ready {
 			<-w.becameIdle
 			w.ready = true
 		}
 	}
-	if err := r.signalWorkers(syscall.SIGUSR1); err != nil {
-		return err
-	}
+	r.signalWorkers(syscall.SIGUSR1)
 	for _, w := range r.workers {
 		<-w.becameIdle
 	}
-	return nil
 }
 
-func (r *jobsScenario) signalWorkers(s os.Signal) (err error) {
+func (r *jobsScenario) signalWorkers(s os.Signal) {
 	for _, w := range r.workers {
-		err = errors.Join(err, w.cmd.Process.Signal(s))
+		r.Must(w.cmd.Process.Signal(s))
 	}
-	return err
 }
 
 // A consumer reports events on its standard output. Each event has jobEventBytes bytes: kind (1),
@@ -188,13 +180,11 @@ func (r *jobsScenario) readEvents(w *jobWorker, events io.Reader) {
 // stableGroupState polls the group until its state stops changing, and returns that state. By then
 // the paused consumers have filled their prefetch windows, and exhausted records have been
 // dead-lettered.
-func (r *jobsScenario) stableGroupState(ctx context.Context) (now [jobShards]client.GroupInfo, err error) {
+func (r *jobsScenario) stableGroupState() (now [jobShards]client.GroupInfo) {
 	same := 0
 	for last := now; ; last = now {
-		shards, err := r.group.Describe(ctx)
-		if err != nil {
-			return now, err
-		}
+		shards, err := r.group.Describe(r.Context())
+		r.Must(err)
 		copy(now[:], shards)
 		for i := range now { // ignore whether a redelivery delay has expired
 			now[i].InFlight += now[i].Delayed + now[i].AwaitingRedelivery
@@ -205,7 +195,7 @@ func (r *jobsScenario) stableGroupState(ctx context.Context) (now [jobShards]cli
 			same = 0
 		}
 		if same == 5 {
-			return now, nil
+			return now
 		}
 		<-time.After(50 * time.Millisecond)
 	}
@@ -215,35 +205,25 @@ func (r *jobsScenario) stableGroupState(ctx context.Context) (now [jobShards]cli
 // restart drains the broker and checks that the group's state is unchanged afterwards. If
 // checkAttempts is set, it also verifies the attempt counts, which is valid only before any process
 // has been killed.
-func (r *jobsScenario) restartBroker(ctx context.Context, planned, checkAttempts bool) (err error) {
+func (r *jobsScenario) restartBroker(planned, checkAttempts bool) {
 	if !planned {
-		if err := r.broker.Stop(syscall.SIGKILL); err != nil {
-			return err
-		}
-		return r.broker.Start(ctx)
+		r.Must(r.broker.Stop(syscall.SIGKILL))
+		r.Must(r.broker.Start(r.Context()))
+		return
 	}
-	if err := r.pauseWorkers(); err != nil {
-		return err
+	r.pauseWorkers()
+	before := r.stableGroupState()
+	if checkAttempts {
+		r.Must(r.checkAttempts())
 	}
-	before, err := r.stableGroupState(ctx)
-	if err == nil && checkAttempts {
-		err = r.checkAttempts()
+	r.signalWorkers(syscall.SIGSTOP) // frozen consumers cannot poll
+	r.Must(r.broker.Stop(syscall.SIGTERM))
+	r.Must(r.broker.Start(r.Context()))
+	if after := r.stableGroupState(); after != before {
+		r.Fatalf("planned restart changed the group state to %+v from %+v", after, before)
 	}
-	if err != nil {
-		return err
-	}
-	// frozen consumers cannot poll
-	if err := errors.Join(r.signalWorkers(syscall.SIGSTOP), r.broker.Stop(syscall.SIGTERM)); err != nil {
-		return err
-	}
-	if err := r.broker.Start(ctx); err != nil {
-		return err
-	}
-	after, err := r.stableGroupState(ctx)
-	if err == nil && after != before {
-		err = fmt.Errorf("planned restart changed the group state to %+v from %+v", after, before)
-	}
-	return errors.Join(err, r.signalWorkers(syscall.SIGCONT), r.signalWorkers(syscall.SIGUSR2))
+	r.signalWorkers(syscall.SIGCONT)
+	r.signalWorkers(syscall.SIGUSR2)
 }
 
 // isFinished reports whether all n records are acked or dead-lettered.
@@ -346,7 +326,7 @@ func killConsumers(sc *scenario.Run) {
 	node.UseOwnHost()
 	node.Start()
 	ctx, end := context.WithCancel(sc.Context())
-	r := &jobsScenario{broker: node.Node, killedWorkerIDs: make(map[uint16]bool)}
+	r := &jobsScenario{Run: sc, broker: node.Node, killedWorkerIDs: make(map[uint16]bool)}
 	stream := load.Config{Shards: jobShards, Durability: load.SyncOnCommit}
 	sc.Must(node.Process().FelixTarget().CreateStream(ctx, "jobs", stream))
 	r.client = node.Dial(client.Tuning{RetryTimeout: 2 * time.Minute})
@@ -361,7 +341,7 @@ func killConsumers(sc *scenario.Run) {
 	}()
 	defer end()
 	for range consumers {
-		sc.Must(r.startWorker())
+		r.startWorker()
 	}
 	r.wg.Go(func() { // publish in batches while the consumers run
 		for from := 0; from < n; from += 100 {
@@ -385,7 +365,7 @@ func killConsumers(sc *scenario.Run) {
 		r.mu.Unlock()
 		sc.Must(failed)
 		if restartsDone < restarts && settled >= n*(restartsDone+1)/(restarts+2) {
-			sc.Must(r.restartBroker(ctx, restartsDone < restarts/2, kills == 0))
+			r.restartBroker(restartsDone < restarts/2, kills == 0)
 			restartsDone++
 			continue
 		}
@@ -394,7 +374,7 @@ func killConsumers(sc *scenario.Run) {
 			// the first two restarts check exact attempt counts
 			if restartsDone > 1 && settled < n*9/10 {
 				sc.Must(r.killWorker(rand.IntN(len(r.workers))))
-				sc.Must(r.startWorker())
+				r.startWorker()
 				kills++
 			}
 		case <-time.After(20 * time.Millisecond):

@@ -61,7 +61,8 @@ func runKillCycles(sc *scenario.Run, seed uint64, cycles int) {
 	k.drive(seed, fsyncModes...)
 	defer func() {
 		if evidenceDir := k.applications.Close(); evidenceDir != "" {
-			k.must(errors.Join(k.Stop(syscall.SIGKILL), os.Rename(k.broker.Config.DataDir, filepath.Join(evidenceDir, "data"))))
+			err := k.Stop(syscall.SIGKILL)
+			k.must(errors.Join(err, os.Rename(k.broker.Config.DataDir, filepath.Join(evidenceDir, "data"))))
 		}
 	}()
 	k.kill(0) // The new streams must survive in the catalog.
@@ -78,7 +79,8 @@ func runKillCycles(sc *scenario.Run, seed uint64, cycles int) {
 	k.applications.Finish()
 	k.must(k.Stop(syscall.SIGTERM))
 	k.verifyOffline()
-	sc.Logf("%d kills under load, %d during startup, %d moves, %d torn tails", cycles, k.startupKills, k.moves, k.tornTails)
+	sc.Logf("%d kills under load, %d during startup, %d moves, %d torn tails",
+		cycles, k.startupKills, k.moves, k.tornTails)
 }
 
 // restart starts the broker. Sometimes it first starts a broker and kills it, whether or not it is ready.

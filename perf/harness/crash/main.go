@@ -12,7 +12,7 @@ import (
 
 var (
 	killCycles = flag.Int("cycles", 8, "kill: number of kill-and-recover cycles")
-	seed       = flag.Uint64("seed", 0, "kill, cluster: random seed, to repeat the choices of an earlier run (default: random)")
+	seed       = flag.Uint64("seed", 0, "kill, cluster: seed, to repeat the choices of an earlier run (default: random)")
 	jobCount   = flag.Int("jobs", 0,
 		"jobs: number of records for 32 consumers (default: 10,000 records for 6 consumers)")
 	faultRounds         = flag.Int("rounds", 3, "cluster: number of times that a scenario injects its fault")

@@ -219,7 +219,7 @@ func partitionDuringMove(k *cluster) {
 		planned := k.startSlowMove()
 		other, _ := k.planMove("stream", "orders", 0)
 		isolated := nodeIndex([]string{planned.ToNode, planned.FromNode}[round])
-		heal := k.isolate(isolated, true, true)
+		reconnect := k.isolate(isolated, true, true)
 		k.awaitProgress()
 		err := k.startMove(isolated, other)
 		k.scenarioRun.Logf("a move on the isolated broker: %v", err)
@@ -228,7 +228,7 @@ func partitionDuringMove(k *cluster) {
 		}
 		move := k.awaitMove((isolated+1)%3, planned)
 		k.scenarioRun.Logf("the interrupted move is %s %s", move.State, move.Error)
-		heal()
+		reconnect()
 		k.must(k.Start(k.ctx))
 		k.expectWholeShard(planned.Stream)
 	}

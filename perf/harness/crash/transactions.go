@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"felix/client"
-	"felix/perf/load"
 	"felix/perf/txncheck"
 )
 
@@ -41,10 +40,7 @@ func (k *cluster) moveTransactionalShard() {
 // broker is down, frozen or isolated. The end of a freeze or a partition delivers the delayed requests and markers.
 func disturbTransactions(k *cluster) {
 	k.transactions = k.startTransactions(0)
-	faults := []struct {
-		name   string
-		inject func(broker int)
-	}{
+	faults := []fault{
 		{"kill", func(i int) {
 			k.kill(i)
 			k.must(k.transactions.AwaitProgress())
@@ -52,8 +48,7 @@ func disturbTransactions(k *cluster) {
 		{"kill of all brokers", func(int) { k.must(k.Stop(syscall.SIGKILL)) }},
 		{"restart", func(i int) { k.must(k.Nodes[i].Stop(syscall.SIGTERM)) }},
 		{"freeze", func(i int) {
-			k.must(syscall.Kill(k.Nodes[i].PID, syscall.SIGSTOP))
-			defer syscall.Kill(k.Nodes[i].PID, syscall.SIGCONT)
+			defer k.freeze(i)()
 			k.must(k.transactions.AwaitProgress())
 		}},
 		{"partition", func(i int) {
@@ -70,10 +65,7 @@ func disturbTransactions(k *cluster) {
 	for range *faultRounds {
 		for _, i := range rand.Perm(len(faults)) {
 			k.must(k.transactions.AwaitProgress())
-			broker := rand.N(len(k.Nodes))
-			k.scenarioRun.Logf("fault: %s, broker %s", faults[i].name, load.NodeName(broker))
-			faults[i].inject(broker)
-			k.must(k.Start(k.ctx))
+			k.inject(faults[i])
 		}
 	}
 	k.finishTransactions()

@@ -129,7 +129,8 @@ func (s *deployment) repeatInBackground(pause time.Duration, action func(context
 }
 
 func (n *node) environ() []string {
-	return []string{"HOME=" + n.homeDir, "LANG=C.UTF-8", "PATH=" + n.homeDir + ":" + n.programsDir + ":" + os.Getenv("PATH")}
+	path := n.homeDir + ":" + n.programsDir + ":" + os.Getenv("PATH")
+	return []string{"HOME=" + n.homeDir, "LANG=C.UTF-8", "PATH=" + path}
 }
 
 // shellCommand returns a command that runs a shell line in the node's home directory and environment.
@@ -166,10 +167,10 @@ func (n *node) writeConfig() {
 // start starts the broker in the node's home directory, with its configuration file. All starts append to one log.
 func (n *node) start(args ...string) {
 	n.writeConfig()
+	shell := []string{"sh", "-c", `cd && unset XDG_CONFIG_HOME && exec "$@" 2>>log`, "sh"}
+	flags := []string{"--config", "felix.yaml", "--listen", n.listenAddr(0), "--admin", n.listenAddr(1)}
 	n.broker.Config = load.ProcessConfig{
-		Command: append([]string{"sh", "-c", `cd && unset XDG_CONFIG_HOME && exec "$@" 2>>log`, "sh"}, n.brokerCommand...),
-		Args:    append([]string{"--config", "felix.yaml", "--listen", n.listenAddr(0), "--admin", n.listenAddr(1)}, args...),
-		Env:     n.environ(), DataDir: n.dataDir(),
+		Command: append(shell, n.brokerCommand...), Args: append(flags, args...), Env: n.environ(), DataDir: n.dataDir(),
 	}
 	n.Must(n.broker.Start(n.Context()))
 }

@@ -159,6 +159,17 @@ func (a *attacker) repeat(n int, step func(ctx context.Context, worker int) erro
 	}
 }
 
+// repeatSessions is like repeat, and opens a new connection with one client stream for each call.
+func (a *attacker) repeatSessions(n int, step func(ctx context.Context, s *clientStream, worker int) error) {
+	a.repeat(n, func(ctx context.Context, worker int) error {
+		s, err := a.connect(ctx, a.transport, sessionOptions{})
+		if err != nil {
+			return err
+		}
+		return step(ctx, s, worker)
+	})
+}
+
 // repeatRequests starts n workers, each of which opens a client stream and calls step with it again
 // and again. A worker keeps its connection after a rejection, and replaces it after other errors.
 func (a *attacker) repeatRequests(n int, transport client.Transport, step func(s *clientStream) error) {
@@ -194,6 +205,24 @@ func (a *attacker) count(name string, n int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.counts[name] += n
+}
+
+// countSuccess counts n units of work and pauses, unless their request has failed. It returns err.
+func (a *attacker) countSuccess(err error, name string, n int, pause time.Duration) error {
+	if err == nil {
+		a.count(name, n)
+		a.pause(pause)
+	}
+	return err
+}
+
+// countRejections reads responses until another error occurs. The requests that the broker has accepted stay open.
+func (a *attacker) countRejections(s *clientStream) error {
+	err := s.drain()
+	for ; classify(err) == countRejected; err = s.drain() {
+		a.countError(err)
+	}
+	return err
 }
 
 func (a *attacker) counted(name string) int {

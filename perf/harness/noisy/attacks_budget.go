@@ -143,11 +143,7 @@ func (a *attacker) startUnreadRequests(connections int, newRequest func(a *attac
 
 func startUnreadCalls(a *attacker) {
 	template := wire.Call{Tenant: []byte(a.tenant.name), Namespace: []byte(namespace), Stream: []byte(a.streamName(0))}
-	a.repeat(16, func(ctx context.Context, _ int) error {
-		s, err := a.connect(ctx, a.transport, sessionOptions{})
-		if err != nil {
-			return err
-		}
+	a.repeatSessions(16, func(ctx context.Context, s *clientStream, _ int) error {
 		serve := template
 		serve.Kind = wire.CallServe
 		serve.ID = 1
@@ -179,24 +175,14 @@ func startUnreadCalls(a *attacker) {
 				a.pause(25 * time.Millisecond)
 			}
 		})
-		for { // Keep the calls that the broker has accepted.
-			err := s.drain()
-			if classify(err) != countRejected {
-				return err
-			}
-			a.countError(err)
-		}
+		return a.countRejections(s)
 	})
 }
 
 func startTrickle(a *attacker) {
 	const firstBytes = 8 * kiB
 	frame := encodePublish(a.streamScope(0), 1, wire.MaxFrameBytes-kiB)
-	a.repeat(tricklers, func(ctx context.Context, _ int) error {
-		s, err := a.connect(ctx, a.transport, sessionOptions{})
-		if err != nil {
-			return err
-		}
+	a.repeatSessions(tricklers, func(ctx context.Context, s *clientStream, _ int) error {
 		if _, err := s.Write(frame[:firstBytes]); err != nil {
 			return err
 		}
@@ -222,11 +208,7 @@ func startPartialFrames(a *attacker) {
 		encodePublish(a.streamScope(0), 1, 63*kiB),
 		encodePublish(a.streamScope(0), 1, 512*kiB),
 	}
-	a.repeat(partialFrames, func(ctx context.Context, worker int) error {
-		s, err := a.connect(ctx, a.transport, sessionOptions{})
-		if err != nil {
-			return err
-		}
+	a.repeatSessions(partialFrames, func(ctx context.Context, s *clientStream, worker int) error {
 		if _, err := s.Write(frames[worker%len(frames)][:kiB]); err != nil {
 			return err
 		}

@@ -78,12 +78,8 @@ var exhaustionAttacks = []*attack{
 func startStreamExhaustion(a *attacker) {
 	var serial atomic.Int64
 	a.repeatRequests(4, a.transport, func(s *clientStream) error {
-		if err := s.request(encodePublish(a.streamScope(int(serial.Add(1))), 1, 1)); err != nil {
-			return err
-		}
-		a.count("streams", 1)
-		a.pause(time.Millisecond)
-		return nil
+		frame := encodePublish(a.streamScope(int(serial.Add(1))), 1, 1)
+		return a.countSuccess(s.request(frame), "streams", 1, time.Millisecond)
 	})
 }
 
@@ -109,12 +105,8 @@ func startNamespaceExhaustion(a *attacker) {
 	var serial atomic.Int64
 	a.repeat(workers, func(ctx context.Context, _ int) error {
 		request := api.Namespace{Namespace: fmt.Sprint("namespace-", serial.Add(1))}
-		if _, err := rest.Do(ctx, http.MethodPost, a.tenant.path()+"/namespaces", request, nil); err != nil {
-			return err
-		}
-		a.count("namespaces", 1)
-		a.pause(time.Millisecond)
-		return nil
+		_, err := rest.Do(ctx, http.MethodPost, a.tenant.path()+"/namespaces", request, nil)
+		return a.countSuccess(err, "namespaces", 1, time.Millisecond)
 	})
 }
 

@@ -331,11 +331,7 @@ func (a *attacker) startTimeScans(connections int) {
 	}
 	request := &kmsg.ListOffsetsRequest{Version: 7, Topics: []kmsg.ListOffsetsRequestTopic{topic}}
 	a.repeatKafka(connections, "searches", func(c kafkaConn, _ int) error {
-		response, err := c.do(request)
-		if err != nil {
-			return err
-		}
-		return kafkaError(response.(*kmsg.ListOffsetsResponse).Topics[0].Partitions[0].ErrorCode)
+		return send(c, request, func(r *kmsg.ListOffsetsResponse) int16 { return r.Topics[0].Partitions[0].ErrorCode })
 	})
 }
 
@@ -350,19 +346,12 @@ func startStoredBombReads(a *attacker) {
 			p.CurrentLeaderEpoch = -1
 			p.FetchOffset = rand.Int64N(recordsPerPartition)
 		}
-		response, err := c.do(request)
-		if err != nil {
-			return err
-		}
-		return kafkaError(response.(*kmsg.FetchResponse).Topics[0].Partitions[0].ErrorCode)
+		return send(c, request, func(r *kmsg.FetchResponse) int16 { return r.Topics[0].Partitions[0].ErrorCode })
 	})
 	a.repeatRequests(2, a.transport, func(s *clientStream) error {
 		from := rand.N[record.Offset](recordsPerPartition)
-		err := s.request(encode(&wire.StreamRead{Scope: a.streamScope(0), From: from, MaxRecords: 1}))
-		if err == nil {
-			a.count("reads", 1)
-		}
-		return err
+		request := &wire.StreamRead{Scope: a.streamScope(0), From: from, MaxRecords: 1}
+		return a.countSuccess(s.request(encode(request)), "reads", 1, 0)
 	})
 	a.repeat(4, func(ctx context.Context, _ int) error {
 		return a.subscribeWithoutReading(ctx, 0, record.StartEarliest, 0)
@@ -377,10 +366,6 @@ func startTopicCreations(a *attacker) {
 			request.Topics = append(request.Topics,
 				kmsg.CreateTopicsRequestTopic{Topic: next(), NumPartitions: 16, ReplicationFactor: -1})
 		}
-		response, err := c.do(request)
-		if err != nil {
-			return err
-		}
-		return kafkaError(response.(*kmsg.CreateTopicsResponse).Topics[0].ErrorCode)
+		return send(c, request, func(r *kmsg.CreateTopicsResponse) int16 { return r.Topics[0].ErrorCode })
 	})
 }

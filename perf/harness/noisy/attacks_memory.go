@@ -184,12 +184,7 @@ func (a *attacker) startPublisher(subscriptions, streams, recordMiB int, pause t
 			return nil
 		}
 		next++
-		if err := s.request(frames[next%streams]); err != nil {
-			return err
-		}
-		a.count("MiB published", recordMiB)
-		a.pause(pause)
-		return nil
+		return a.countSuccess(s.request(frames[next%streams]), "MiB published", recordMiB, pause)
 	})
 }
 
@@ -302,22 +297,13 @@ func startUnreadWatches(a *attacker) {
 	})
 	put := a.encodePut("0", 512*kiB)
 	a.repeatRequests(1, client.TCP, func(s *clientStream) error {
-		if err := s.request(put); err != nil {
-			return err
-		}
-		a.count("puts", 1)
-		a.pause(10 * time.Millisecond)
-		return nil
+		return a.countSuccess(s.request(put), "puts", 1, 10*time.Millisecond)
 	})
 }
 
 func startIdleSubscriptions(a *attacker) {
 	const perBatch = 128
-	a.repeat(16, func(ctx context.Context, worker int) error {
-		s, err := a.connect(ctx, a.transport, sessionOptions{})
-		if err != nil {
-			return err
-		}
+	a.repeatSessions(16, func(ctx context.Context, s *clientStream, worker int) error {
 		frames := encodeMany(perBatch, func(uint64) wire.Message {
 			return &wire.Subscribe{Scope: a.streamScope(0), Shard: uint32(worker), HasShard: true}
 		})
@@ -358,11 +344,7 @@ func startClientStreams(a *attacker) {
 
 func startWaitingPolls(a *attacker) {
 	const perBatch = 128
-	a.repeat(32, func(ctx context.Context, worker int) error {
-		s, err := a.connect(ctx, a.transport, sessionOptions{})
-		if err != nil {
-			return err
-		}
+	a.repeatSessions(32, func(ctx context.Context, s *clientStream, worker int) error {
 		a.workers.Go(func() {
 			for batch := range uint64(1024 / perBatch) {
 				frames := encodeMany(perBatch, func(id uint64) wire.Message {
@@ -375,13 +357,7 @@ func startWaitingPolls(a *attacker) {
 				a.pause(100 * time.Millisecond)
 			}
 		})
-		for { // Keep the polls that the broker has accepted.
-			err := s.drain()
-			if classify(err) != countRejected {
-				return err
-			}
-			a.countError(err)
-		}
+		return a.countRejections(s)
 	})
 }
 
@@ -411,11 +387,7 @@ func startPastWatches(a *attacker) {
 	const watchesPerConnection = 16
 	var serial atomic.Int64
 	value := make([]byte, 180*kiB)
-	a.repeat(2, func(ctx context.Context, _ int) error {
-		s, err := a.connect(ctx, a.transport, sessionOptions{})
-		if err != nil {
-			return err
-		}
+	a.repeatSessions(2, func(ctx context.Context, s *clientStream, _ int) error {
 		for range watchesPerConnection {
 			n := int(serial.Add(1))
 			key := a.cacheKey(fmt.Sprint(n))
@@ -472,9 +444,6 @@ func startWideStreams(a *attacker) {
 			Scope: a.streamScope(n / 1024), Count: 1, Records: records, Shard: uint32(n % 1024), HasShard: true,
 			RequestID: 1, ProducerID: rand.Uint64(),
 		}))
-		if err == nil {
-			a.count("records", 1)
-		}
-		return err
+		return a.countSuccess(err, "records", 1, 0)
 	})
 }

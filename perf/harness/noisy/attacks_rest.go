@@ -2,12 +2,12 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"net/http"
-	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"felix/broker/api"
 	"felix/broker/rbac"
@@ -100,12 +100,8 @@ func (a *attacker) startGets(workers int, countName, subpath string) {
 			return err
 		}
 		defer body.Close()
-		if _, err := io.Copy(io.Discard, body); err != nil {
-			return err
-		}
-		a.count(countName, 1)
-		a.pause(10 * time.Millisecond)
-		return nil
+		_, err = io.Copy(io.Discard, body)
+		return a.countSuccess(err, countName, 1, 10*time.Millisecond)
 	})
 }
 
@@ -175,22 +171,18 @@ var largeRoleBinding = rbac.RoleBinding{User: "key:rules", Role: "role:large"}
 
 // prepareRules gives the attack a key of its own, so that the rules do not slow down other attacks.
 func prepareRules(a *attacker) {
-	const workers = 8
-	var errs [workers]error
-	var tasks sync.WaitGroup
-	for worker := range workers {
-		tasks.Go(func() {
-			for i := worker; i < ruleCount && errs[worker] == nil; i += workers {
-				errs[worker] = a.broker.tryPost(a.tenant.path()+"/rbac/policies", rbac.Rule{
-					Subject: largeRoleBinding.Role,
-					Object:  fmt.Sprintf("stream:%s/%s/stream-%d", a.tenant.name, namespace, i),
-					Action:  "stream.publish",
-				}, nil)
-			}
+	var requests errgroup.Group
+	requests.SetLimit(8)
+	for i := range ruleCount {
+		requests.Go(func() error {
+			return a.broker.tryPost(a.tenant.path()+"/rbac/policies", rbac.Rule{
+				Subject: largeRoleBinding.Role,
+				Object:  fmt.Sprintf("stream:%s/%s/stream-%d", a.tenant.name, namespace, i),
+				Action:  "stream.publish",
+			}, nil)
 		})
 	}
-	tasks.Wait()
-	a.broker.Must(errors.Join(errs[:]...))
+	a.broker.Must(requests.Wait())
 	a.tenant.key = a.broker.createKey(a.tenant, "rules", "role:admin")
 	a.broker.post(a.tenant.path()+"/rbac/groupings", largeRoleBinding, nil)
 }
@@ -199,11 +191,7 @@ func startNoOpChanges(a *attacker) {
 	const workers = 8
 	rest := a.newRESTClient(workers)
 	a.repeat(workers, func(ctx context.Context, _ int) error {
-		if _, err := rest.Do(ctx, http.MethodPost, a.tenant.path()+"/rbac/groupings", largeRoleBinding, nil); err != nil {
-			return err
-		}
-		a.count("changes", 1)
-		a.pause(10 * time.Millisecond)
-		return nil
+		_, err := rest.Do(ctx, http.MethodPost, a.tenant.path()+"/rbac/groupings", largeRoleBinding, nil)
+		return a.countSuccess(err, "changes", 1, 10*time.Millisecond)
 	})
 }

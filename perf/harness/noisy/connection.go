@@ -103,6 +103,13 @@ type connection struct {
 
 // dial completes a handshake. The connection is closed when ctx is cancelled.
 func (a *attacker) dial(ctx context.Context, transport client.Transport) (connection, error) {
+	return a.dialAt(ctx, transport, a.broker.process.Listen, hostileTLS)
+}
+
+// dialAt is like dial, but uses the given address and configuration for TCP.
+func (a *attacker) dialAt(
+	ctx context.Context, transport client.Transport, addr string, config *tls.Config,
+) (connection, error) {
 	select {
 	case a.handshakes <- struct{}{}:
 		defer func() { <-a.handshakes }()
@@ -114,11 +121,11 @@ func (a *attacker) dial(ctx context.Context, transport client.Transport) (connec
 	defer cancel()
 	n := a.network
 	if transport == client.TCP {
-		socket, err := n.dialTCP(ctx, a.broker.process.Listen)
+		socket, err := n.dialTCP(ctx, addr)
 		if err != nil {
 			return connection{}, err
 		}
-		conn := tls.Client(socket, hostileTLS)
+		conn := tls.Client(socket, config)
 		return connection{tls: conn}, conn.HandshakeContext(handshakeCtx)
 	}
 	// Streams that are never read must not use up the window of the whole connection.

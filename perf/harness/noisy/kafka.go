@@ -18,6 +18,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/sasl/plain"
 
+	"felix/client"
 	"felix/core/pace"
 )
 
@@ -110,21 +111,8 @@ type kafkaConn struct{ net.Conn }
 
 // dialKafka completes a TLS handshake. The connection is closed when ctx is cancelled.
 func (a *attacker) dialKafka(ctx context.Context) (kafkaConn, error) {
-	select {
-	case a.handshakes <- struct{}{}:
-		defer func() { <-a.handshakes }()
-	case <-ctx.Done():
-		return kafkaConn{}, ctx.Err()
-	}
-	a.pause(time.Millisecond)
-	socket, err := a.network.dialTCP(ctx, a.broker.process.Kafka)
-	if err != nil {
-		return kafkaConn{}, err
-	}
-	handshakeCtx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	conn := tls.Client(socket, kafkaTLS)
-	return kafkaConn{conn}, conn.HandshakeContext(handshakeCtx)
+	conn, err := a.dialAt(ctx, client.TCP, a.broker.process.Kafka, kafkaTLS)
+	return kafkaConn{conn.tls}, err
 }
 
 // connectKafka is like dialKafka, and authenticates with the tenant's key.
@@ -224,6 +212,15 @@ func (c kafkaConn) do(request kmsg.Request) (kmsg.Response, error) {
 	return response, nil
 }
 
+// send sends a request, and returns the error for the code that the function code finds in its response.
+func send[R kmsg.Response](c kafkaConn, request kmsg.Request, code func(R) int16) error {
+	response, err := c.do(request)
+	if err != nil {
+		return err
+	}
+	return kafkaError(code(response.(R)))
+}
+
 // stall reads nothing, and returns when the broker has closed the connection or ctx is cancelled. It
 // detects the former by writing one byte of further requests at a time.
 func (c kafkaConn) stall(ctx context.Context) error {
@@ -273,20 +270,12 @@ func (a *attacker) newProduce(partitions int, batches ...[]byte) *kmsg.ProduceRe
 
 // produce returns the error of the first batch.
 func (c kafkaConn) produce(request *kmsg.ProduceRequest) error {
-	response, err := c.do(request)
-	if err != nil {
-		return err
-	}
-	return kafkaError(response.(*kmsg.ProduceResponse).Topics[0].Partitions[0].ErrorCode)
+	return send(c, request, func(r *kmsg.ProduceResponse) int16 { return r.Topics[0].Partitions[0].ErrorCode })
 }
 
 // commit returns the error of the first partition.
 func (c kafkaConn) commit(request *kmsg.OffsetCommitRequest) error {
-	response, err := c.do(request)
-	if err != nil {
-		return err
-	}
-	return kafkaError(response.(*kmsg.OffsetCommitResponse).Topics[0].Partitions[0].ErrorCode)
+	return send(c, request, func(r *kmsg.OffsetCommitResponse) int16 { return r.Topics[0].Partitions[0].ErrorCode })
 }
 
 // joinAndSync adds a static member to a classic group that has no other members, and assigns payload to it.

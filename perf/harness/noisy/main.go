@@ -64,6 +64,8 @@ func main() {
 			"It needs root, to create a memory cgroup.",
 		ScenarioTimeout: 10 * time.Minute,
 		Scenarios:       scenarios,
-		TableHeader:     []string{"Case", "Over", "Failed checks", "Peak RSS", "Slowest request", "Errors", "Doctor", "Attack"},
+		TableHeader: []string{
+			"Case", "Over", "Failed checks", "Peak RSS", "Slowest request", "Errors", "Doctor", "Attack",
+		},
 	}.Main())
 }

@@ -4,8 +4,6 @@ import (
 	"context"
 	"crypto/tls"
 	"crypto/x509"
-	"errors"
-	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
@@ -13,7 +11,6 @@ import (
 	"os"
 	"runtime"
 	"strings"
-	"sync/atomic"
 	"time"
 
 	"github.com/quic-go/quic-go"
@@ -22,6 +19,7 @@ import (
 	"felix/broker/unstable"
 	"felix/netio/udp"
 	"felix/netio/wire"
+	"felix/perf/harness/internal/scenario"
 	"felix/wal/record"
 )
 
@@ -76,75 +74,49 @@ func countOpenFiles(excludedDir string) (n int) {
 	return n
 }
 
-// runConnectionChurn has n clients connect, publish, subscribe and disconnect in random ways, and
+// runConnectionChurn has -clients clients connect, publish, subscribe and disconnect in random ways, and
 // checks that the broker releases all their resources. A client that vanishes holds its resources
 // until the idle timeout.
-func runConnectionChurn(ctx context.Context, logf logFunc, n int) (err error) {
-	b, err := startBroker(ctx, broker.StreamConfig{Name: churnStream, Durable: true, OnSlow: broker.CatchUp}, nil)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, b.Close()) }()
+func runConnectionChurn(sc *scenario.Run) {
+	withBroker(sc, broker.StreamConfig{Name: churnStream, Durable: true, OnSlow: broker.CatchUp}, checkChurn)
+}
+
+func checkChurn(b embeddedBroker) {
+	sc, n := b.run, *churnClients
 	// A warm-up round allocates the rings, pools and runtime goroutines that the process keeps.
-	if err := runChurnRound(ctx, b, 4*disconnectModeCount); err != nil {
-		return err
-	}
+	runChurnRound(b, 4*disconnectModeCount)
 	// Take the baseline once the counts have been stable for a second, so that pending timers have
 	// fired.
 	baseline := b.resourceUsage()
 	same := 0
-	err = await(ctx, "stable resource usage", func() bool {
+	sc.Must(await(sc.Context(), "stable resource usage", func() bool {
 		if now := b.resourceUsage(); now != baseline {
 			baseline, same = now, 0
 		}
 		same++
 		return same > 200 && baseline.Connections == 0
-	})
-	if err != nil {
-		return err
-	}
+	}))
 	start := time.Now()
-	if err := runChurnRound(ctx, b, n); err != nil {
-		return err
-	}
+	runChurnRound(b, n)
 	took := time.Since(start)
-	now := baseline
-	err = await(ctx, "resource usage to return to the baseline", func() bool {
-		now = b.resourceUsage()
-		return now == baseline
-	})
-	if err != nil {
-		return fmt.Errorf("%w\n have %+v\n want %+v", err, now, baseline)
+	isIdle := func() bool { return b.resourceUsage() == baseline }
+	if err := await(sc.Context(), "resource usage to return to the baseline", isIdle); err != nil {
+		sc.Fatalf("%v\n have %+v\n want %+v", err, b.resourceUsage(), baseline)
 	}
-	logf("%d clients at %.0f/s; resource usage is back at %+v", n, float64(n)/took.Seconds(), baseline)
+	sc.Logf("%d clients at %.0f/s; resource usage is back at %+v", n, float64(n)/took.Seconds(), baseline)
 	if s := unstable.ReadStats(b); s.Subscribes < uint64(n) {
-		return fmt.Errorf("broker counted %d subscriptions for %d clients", s.Subscribes, n)
+		sc.Errorf("broker counted %d subscriptions for %d clients", s.Subscribes, n)
 	}
-	return nil
 }
 
-func runChurnRound(ctx context.Context, b embeddedBroker, n int) error {
+func runChurnRound(b embeddedBroker, n int) {
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(b.CertificatePEM())
-	group := newTaskGroup(ctx)
-	var left atomic.Int64
-	left.Store(int64(n))
-	for range churnWorkers {
-		group.start(func(ctx context.Context) error {
-			for left.Add(-1) >= 0 {
-				err := runChurnClient(ctx, b.Addr(), roots)
-				// the client was starved of CPU; retry
-				for errors.As(err, new(*quic.IdleTimeoutError)) {
-					err = runChurnClient(ctx, b.Addr(), roots)
-				}
-				if err != nil {
-					return err
-				}
-			}
-			return nil
-		})
-	}
-	return group.wait()
+	// An idle timeout means that the client was starved of CPU.
+	_, err := share[*quic.IdleTimeoutError](b.run.Context(), n, churnWorkers, func(ctx context.Context, _ int) error {
+		return runChurnClient(ctx, b.Addr(), roots)
+	})
+	b.run.Must(err)
 }
 
 // runChurnClient runs one client directly on QUIC, so that it can misbehave.

@@ -3,82 +3,74 @@ package main
 import (
 	"context"
 	"encoding/binary"
+	"errors"
 	"fmt"
-	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"felix/broker"
 	"felix/broker/brokertest"
 	"felix/client"
+	"felix/core/pace"
+	"felix/perf/harness/internal/scenario"
 )
 
-// An embeddedBroker is a broker that runs in this process.
-type embeddedBroker struct{ *broker.Broker }
+// An embeddedBroker is a broker with one stream that runs in this process.
+type embeddedBroker struct {
+	*broker.Broker
+	run    *scenario.Run
+	stream string
+}
 
-// startBroker starts an embedded broker with one stream. If configure is not nil, it is called
-// first and may modify the broker's configuration.
-func startBroker(ctx context.Context, stream broker.StreamConfig, configure func(*broker.Config)) (embeddedBroker, error) {
+// withBroker calls use with a new broker, and closes the broker afterwards.
+func withBroker(sc *scenario.Run, stream broker.StreamConfig, use func(embeddedBroker)) {
 	var c broker.Config
 	c.Limits.AckWait = time.Minute // a slow disk must not fail the run
 	c.Limits.Connections, c.Limits.ConnectionsPerIP = -1, -1
-	if configure != nil {
-		configure(&c)
-	}
-	b, err := brokertest.Start(ctx, c)
-	if err != nil {
-		return embeddedBroker{}, err
-	}
+	b, err := brokertest.Start(sc.Context(), c)
+	sc.Must(err)
+	defer func() { sc.Must(b.Close()) }()
 	stream.HasOnSlow = true
-	if err := b.CreateStream(ctx, stream); err != nil {
-		return embeddedBroker{}, fmt.Errorf("%w; %v", err, b.Close())
+	sc.Must(b.CreateStream(sc.Context(), stream))
+	use(embeddedBroker{b, sc, stream.Name})
+}
+
+// dial connects a new client, which the caller must close.
+func (b embeddedBroker) dial() *client.Client {
+	c, err := client.Dial(b.run.Context(), b.Addr().String(),
+		client.WithTransport(*transport), client.WithCAFile(b.CAFile()))
+	b.run.Must(err)
+	return c
+}
+
+// share calls step n times in total on the given number of workers, until a call fails. It repeats a call whose error
+// has the type E.
+func share[E error](
+	ctx context.Context, n, workers int, step func(ctx context.Context, worker int) error,
+) (repeats int64, err error) {
+	group, ctx := errgroup.WithContext(ctx)
+	var started, repeated atomic.Int64
+	for worker := range workers {
+		group.Go(func() (err error) {
+			for err == nil && started.Add(1) <= int64(n) {
+				for err = step(ctx, worker); errors.As(err, new(E)); err = step(ctx, worker) {
+					repeated.Add(1)
+				}
+			}
+			return err
+		})
 	}
-	return embeddedBroker{b}, nil
-}
-
-// dial connects a new client.
-func (b embeddedBroker) dial(ctx context.Context) (*client.Client, error) {
-	return client.Dial(ctx, b.Addr().String(), client.WithTransport(*transport), client.WithCAFile(b.CAFile()))
-}
-
-// A taskGroup runs goroutines and cancels all of them when one fails.
-type taskGroup struct {
-	ctx     context.Context
-	cancel  context.CancelCauseFunc
-	running sync.WaitGroup
-}
-
-func newTaskGroup(ctx context.Context) *taskGroup {
-	g := &taskGroup{}
-	g.ctx, g.cancel = context.WithCancelCause(ctx)
-	return g
-}
-
-func (g *taskGroup) start(f func(ctx context.Context) error) {
-	g.running.Go(func() {
-		if err := f(g.ctx); err != nil {
-			g.cancel(err)
-		}
-	})
-}
-
-// wait waits for all goroutines and returns the first error.
-func (g *taskGroup) wait() error {
-	g.running.Wait()
-	err := context.Cause(g.ctx)
-	g.cancel(nil)
-	return err
+	err = group.Wait()
+	return repeated.Load(), err
 }
 
 // await polls done until it returns true or ctx is cancelled. The description names the wait in the
 // error.
 func await(ctx context.Context, description string, done func() bool) error {
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
 	for !done() {
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
+		if !pace.Sleep(ctx, 5*time.Millisecond) {
 			return fmt.Errorf("waiting for %s: %w", description, context.Cause(ctx))
 		}
 	}
@@ -101,52 +93,4 @@ func checkRecord(m client.Msg, next client.Offset) error {
 			m.Offset, m.Data[:min(len(m.Data), 8)])
 	}
 	return nil
-}
-
-// A producer publishes numbered records to a stream, one batch at a time, until it is stopped. It
-// checks the offset of every acknowledgement.
-type producer struct {
-	ackedRecords atomic.Uint64 // number of acknowledged records, which is also the next offset
-	cancel       context.CancelFunc
-	tasks        *taskGroup
-}
-
-// producerBatchRecords is large enough that a single batch in flight keeps a broker busy.
-const producerBatchRecords = 256
-
-// startProducer starts publishing records of size bytes as fast as the broker accepts them.
-func startProducer(ctx context.Context, c *client.Client, stream string, size int) (*producer, error) {
-	publisher, err := c.Publisher(stream)
-	if err != nil {
-		return nil, err
-	}
-	running, cancel := context.WithCancel(ctx)
-	// lets the last batch finish
-	p := &producer{cancel: cancel, tasks: newTaskGroup(context.WithoutCancel(ctx))}
-	p.tasks.start(func(ctx context.Context) error {
-		records := make([][]byte, producerBatchRecords)
-		for running.Err() == nil {
-			next := p.ackedRecords.Load()
-			for i := range records { // the publisher may still reference the previous records
-				records[i] = newRecord(next+uint64(i), size)
-			}
-			ack, err := publisher.PublishBatch(ctx, client.Records(records...))
-			if err == nil && (!ack.HasOffset || uint64(ack.Offset) != next) {
-				err = fmt.Errorf("publish to stream %s: got ack %+v, want offset %d", stream, ack, next)
-			}
-			if err != nil {
-				return err
-			}
-			p.ackedRecords.Add(producerBatchRecords)
-		}
-		return nil
-	})
-	return p, nil
-}
-
-// stop stops the producer and returns the number of acknowledged records.
-func (p *producer) stop() (records uint64, err error) {
-	p.cancel()
-	err = p.tasks.wait()
-	return p.ackedRecords.Load(), err
 }

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"flag"
 	"os"
 	"time"
@@ -17,9 +16,6 @@ var (
 	transport                = scenario.TransportFlag("joins, slow: client transport: auto (default), tcp or quic")
 )
 
-// A logFunc prints a line of results.
-type logFunc func(format string, args ...any)
-
 func main() {
 	os.Exit(scenario.Program{
 		Name: "soak",
@@ -30,23 +26,16 @@ func main() {
 		Scenarios: []scenario.Scenario{
 			{Name: "churn",
 				Summary: "clients connect and disappear; no resource may leak",
-				Run:     scenarioWithCount(runConnectionChurn, churnClients)},
+				Run:     runConnectionChurn},
 			{Name: "joins",
 				Summary: "subscribers move from history to live records at full rate",
-				Run:     scenarioWithCount(runCatchUpSubscriptions, catchUpSubscriptionCount)},
+				Run:     runCatchUpSubscriptions},
 			{Name: "slow",
 				Summary: "stalled subscribers must not affect the others",
-				Run:     scenarioWithCount(runStalledSubscribers, slowScenarioMinRecords)},
+				Run:     runStalledSubscribers},
 			{Name: "overload",
 				Summary: "ten times the publishers that saturate the broker",
-				Run: func(sc *scenario.Run) {
-					sc.Must(runOverload(sc.Context(), sc.Logf, sc.Executable("felixd"), *overloadSeconds))
-				}},
+				Run:     runOverload},
 		},
 	}.Main())
-}
-
-// scenarioWithCount turns a workload into a scenario whose size is the value of a flag.
-func scenarioWithCount(workload func(context.Context, logFunc, int) error, count *int) func(*scenario.Run) {
-	return func(sc *scenario.Run) { sc.Must(workload(sc.Context(), sc.Logf, *count)) }
 }

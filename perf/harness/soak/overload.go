@@ -1,8 +1,6 @@
 package main
 
 import (
-	"context"
-	"fmt"
 	"strconv"
 	"time"
 
@@ -20,32 +18,31 @@ const (
 	minSecondsToCheckThroughput = 10        // seconds; shorter runs are too noisy to compare
 )
 
-// runOverload runs a saturation phase and an overload phase, each for the given number of seconds
+// runOverload runs a saturation phase and an overload phase, each for -seconds
 // against a new felixd process. It checks the broker's memory and throughput.
-func runOverload(ctx context.Context, logf logFunc, felixd string, seconds int) error {
-	broker := load.ProcessConfig{Command: []string{felixd}, Env: brokertest.DaemonEnv(),
+func runOverload(sc *scenario.Run) {
+	broker := load.ProcessConfig{Command: []string{sc.Executable("felixd")}, Env: brokertest.DaemonEnv(),
 		Args: []string{"--memory-budget", strconv.Itoa(overloadMemoryBudgetBytes)}}
 	var rates []float64
 	for _, publishers := range []int{saturationPublishers, saturationPublishers * overloadFactor} {
 		c := load.DefaultConfig(load.ScenarioEndToEnd)
 		c.Publishers, c.InFlightBatches, c.PayloadBytes = publishers, 64, 1<<10
-		c.Duration = time.Duration(seconds) * time.Second
+		c.Duration = time.Duration(*overloadSeconds) * time.Second
 		c.Warmup = c.Duration / 10
-		r, err := scenario.RunIsolated(ctx, broker, (*load.Process).FelixTarget, c)
+		r, err := scenario.RunIsolated(sc.Context(), broker, (*load.Process).FelixTarget, c)
 		if err != nil {
-			return fmt.Errorf("%d publishers: %w", publishers, err)
+			sc.Fatalf("%d publishers: %v", publishers, err)
 		}
-		logf("%d publishers: %.0f records/s, %d acknowledged, %d rejected, broker %.0f MB",
+		sc.Logf("%d publishers: %.0f records/s, %d acknowledged, %d rejected, broker %.0f MB",
 			publishers, r.AckedPerSec, r.AckedRecords, r.RejectedRecords, *r.BrokerRSSMB)
 		if *r.BrokerRSSMB*1e6 > maxResidentBytes || r.UnknownOutcomeRecords > 0 {
-			return fmt.Errorf("%d publishers: %d records with unknown outcome, %.0f MB of memory with a budget of %d MB",
+			sc.Fatalf("%d publishers: %d records with unknown outcome, %.0f MB of memory with a budget of %d MB",
 				publishers, r.UnknownOutcomeRecords, *r.BrokerRSSMB, overloadMemoryBudgetBytes/1_000_000)
 		}
 		rates = append(rates, r.AckedPerSec)
 	}
-	if seconds >= minSecondsToCheckThroughput && rates[1] < minThroughputRatio*rates[0] {
-		return fmt.Errorf("throughput under overload is %.0f records/s, below %g times the saturated %.0f",
+	if *overloadSeconds >= minSecondsToCheckThroughput && rates[1] < minThroughputRatio*rates[0] {
+		sc.Fatalf("throughput under overload is %.0f records/s, below %g times the saturated %.0f",
 			rates[1], minThroughputRatio, rates[0])
 	}
-	return nil
 }

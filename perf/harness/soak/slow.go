@@ -7,9 +7,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	"felix/broker"
 	"felix/broker/unstable"
 	"felix/client"
+	"felix/perf/harness/internal/scenario"
 )
 
 const (
@@ -21,19 +24,16 @@ const (
 	publishBurstRecords = 128
 	// stalledQueueFrames is the queue capacity of a stalled subscriber, in frames.
 	stalledQueueFrames = 4
+
+	durableStream = "durable"
 )
 
-// runStalledSubscribers publishes at least n records while some subscribers do not read, and then
+// runStalledSubscribers publishes at least -records records while some subscribers do not read, and then
 // lets them resume. On a durable stream they must receive every record. On an in-memory stream they
 // must receive every record that is not covered by a reported gap.
-func runStalledSubscribers(ctx context.Context, logf logFunc, n int) error {
-	for _, stream := range []broker.StreamConfig{{Name: "memory", OnSlow: broker.DropNew},
-		{Name: "durable", Durable: true, OnSlow: broker.CatchUp}} {
-		if err := runStalledSubscribersOnStream(ctx, logf, stream, uint64(n+1)/2); err != nil {
-			return fmt.Errorf("%s: %w", stream.Name, err)
-		}
-	}
-	return nil
+func runStalledSubscribers(sc *scenario.Run) {
+	withBroker(sc, broker.StreamConfig{Name: "memory", OnSlow: broker.DropNew}, stallSubscribers)
+	withBroker(sc, broker.StreamConfig{Name: durableStream, Durable: true, OnSlow: broker.CatchUp}, stallSubscribers)
 }
 
 // A checkingSubscriber reads a subscription and checks that every offset is either received or
@@ -70,39 +70,26 @@ func (s *checkingSubscriber) readAndCheck(ctx context.Context) error {
 	}
 }
 
-func runStalledSubscribersOnStream(ctx context.Context, logf logFunc, stream broker.StreamConfig, n uint64) (err error) {
-	b, err := startBroker(ctx, stream, nil)
-	if err != nil {
-		return err
-	}
-	defer func() { err = errors.Join(err, b.Close()) }()
+func stallSubscribers(b embeddedBroker) {
+	sc, n := b.run, uint64(*slowScenarioMinRecords+1)/2
 	readers := make([]checkingSubscriber, totalSubscribers)
 	stalled, healthy := readers[:stalledSubscribers], readers[stalledSubscribers:]
 	for i := range readers {
-		c, err := b.dial(ctx)
-		if err != nil {
-			return err
-		}
+		c := b.dial()
 		defer c.Close()
 		var opts []client.SubscribeOption
 		if i < stalledSubscribers {
 			opts = append(opts, client.QueueCapacity(stalledQueueFrames))
 		}
-		readers[i].sub, err = c.Subscribe(ctx, stream.Name, opts...)
-		if err != nil {
-			return err
-		}
+		sub, err := c.Subscribe(sc.Context(), b.stream, opts...)
+		sc.Must(err)
+		readers[i].sub = sub
 	}
-	pc, err := b.dial(ctx)
-	if err != nil {
-		return err
-	}
+	pc := b.dial()
 	defer pc.Close()
-	publisher, err := pc.Publisher(stream.Name)
-	if err != nil {
-		return err
-	}
-	group := newTaskGroup(ctx)
+	publisher, err := pc.Publisher(b.stream)
+	sc.Must(err)
+	group, ctx := errgroup.WithContext(sc.Context())
 	reading, stop := context.WithCancel(ctx)
 	defer stop()
 	published := uint64(0)
@@ -116,18 +103,16 @@ func runStalledSubscribersOnStream(ctx context.Context, logf logFunc, stream bro
 			return true
 		}
 	}
-	publish := func(records int) error {
+	publish := func(records int) {
 		for range records {
-			publisher.PublishAsync(ctx, newRecord(published, slowScenarioRecordBytes), nil)
+			publisher.PublishAsync(sc.Context(), newRecord(published, slowScenarioRecordBytes), nil)
 			published++
 		}
-		if err := publisher.Flush(ctx); err != nil {
-			return err
-		}
-		return await(group.ctx, "the healthy subscribers", caughtUp(healthy))
+		sc.Must(publisher.Flush(sc.Context()))
+		sc.Must(await(ctx, "the healthy subscribers", caughtUp(healthy)))
 	}
 	for i := range healthy {
-		group.start(func(context.Context) error { return healthy[i].readAndCheck(reading) })
+		group.Go(func() error { return healthy[i].readAndCheck(reading) })
 	}
 	// Keep publishing until the stalled subscribers have lost records or fallen back to reading the
 	// log.
@@ -136,39 +121,31 @@ func runStalledSubscribersOnStream(ctx context.Context, logf logFunc, stream bro
 		return unstable.ReadStats(b).EventsDropped > 0 || states["catching_up"]+states["blocked_by_peer"] >= stalledSubscribers
 	}
 	for published < n || !affected() {
-		if err := publish(publishBurstRecords); err != nil {
-			return err
-		}
+		publish(publishBurstRecords)
 	}
 	for i := range stalled {
-		group.start(func(context.Context) error { return stalled[i].readAndCheck(reading) })
+		group.Go(func() error { return stalled[i].readAndCheck(reading) })
 	}
 	// A gap is reported only together with the next record, so publish single records until the
 	// stalled subscribers have received the latest.
 	for done := false; !done; {
-		if err := publish(1); err != nil {
-			return err
-		}
-		attempt, cancel := context.WithTimeout(group.ctx, time.Second)
-		done = await(attempt, "the stalled subscribers", caughtUp(stalled)) == nil || group.ctx.Err() != nil
+		publish(1)
+		attempt, cancel := context.WithTimeout(ctx, time.Second)
+		done = await(attempt, "the stalled subscribers", caughtUp(stalled)) == nil || ctx.Err() != nil
 		cancel()
 	}
 	stop()
-	if err := group.wait(); err != nil {
-		return err
-	}
+	sc.Must(group.Wait())
 	missed, dropped := uint64(0), unstable.ReadStats(b).EventsDropped
 	for i := range readers {
 		missed += readers[i].missedRecords.Load()
 		if i >= stalledSubscribers && readers[i].missedRecords.Load() > 0 {
-			return fmt.Errorf("healthy subscriber %d missed %d records", i, readers[i].missedRecords.Load())
+			sc.Errorf("healthy subscriber %d missed %d records", i, readers[i].missedRecords.Load())
 		}
 	}
-	logf("%s: %d records, %d subscribers, of which %d stalled and missed %d",
-		stream.Name, published, len(readers), len(stalled), missed)
-	if missed != dropped || stream.Durable && dropped > 0 {
-		return fmt.Errorf("gaps cover %d records, and the broker dropped %d",
-			missed, dropped)
+	sc.Logf("%s: %d records, %d subscribers, of which %d stalled and missed %d",
+		b.stream, published, len(readers), len(stalled), missed)
+	if missed != dropped || b.stream == durableStream && dropped > 0 {
+		sc.Errorf("gaps cover %d records, and the broker dropped %d", missed, dropped)
 	}
-	return nil
 }

@@ -17,11 +17,7 @@ func backupAndReplica(shards int) func(*run) {
 	return func(r *run) {
 		source := r.startNode(r.memberArgs("a")...)
 		s := source.createStream("orders", shards, defaultRecordBytes)
-		w := source.newWriter()
-		for range scaled(105e6) / defaultRecordBytes {
-			w.write(s)
-		}
-		w.flush()
+		source.fill(s, scaled(105e6))
 		source.measureBackup(s)
 		source.measureNewReplica(s)
 	}

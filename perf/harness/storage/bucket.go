@@ -219,11 +219,8 @@ func (r *run) measurePublishP99(hasStore, hangs bool) time.Duration {
 	}
 	probe := n.startProbe()
 	n.publishAtRate(10*miB/defaultRecordBytes, duration, s)
-	var latencies []time.Duration
-	for _, sample := range probe.finish() {
-		r.Must(sample.err)
-		latencies = append(latencies, sample.end.Sub(sample.start))
-	}
+	r.Must(probe.finish())
+	latencies := probe.latencies(period{end: time.Now()})
 	if hasStore && store.requests.Load() == 0 {
 		r.Fatalf("the broker sent no request to the store")
 	}

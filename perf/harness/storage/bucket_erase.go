@@ -6,9 +6,10 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"sync"
 	"syscall"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"felix/client"
 	"felix/core/pace"
@@ -46,10 +47,9 @@ func eraseAllDisks(kind storeKind) func(*run) {
 		writers := []*timedWriter{n.newRecordWriter(history), n.newTransactionWriter(), n.newCounterWriter()}
 		ctx, cancel := context.WithCancel(r.Context())
 		defer cancel()
-		var running sync.WaitGroup
-		errs := make([]error, len(writers))
-		for i, w := range writers {
-			running.Go(func() { errs[i] = w.run(ctx) })
+		var running errgroup.Group
+		for _, w := range writers {
+			running.Go(func() error { return w.run(ctx) })
 		}
 		r.Sleep(16 * time.Second)
 		n.awaitTiered(history, 0.5)
@@ -64,8 +64,7 @@ func eraseAllDisks(kind storeKind) func(*run) {
 		for _, member := range nodes {
 			r.Must(os.RemoveAll(member.Config.DataDir))
 		}
-		running.Wait()
-		r.Must(errors.Join(errs...))
+		r.Must(running.Wait())
 
 		store.fetchedTieredBytes.Store(0)
 		restored, result := r.restoreFrom(store)

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"path/filepath"
 	"slices"
@@ -105,16 +106,10 @@ func (n *node) measureCompaction(totals *compactionTotals) {
 		totals.unfinished++
 	}
 
-	for _, sample := range probe.finish() {
-		switch {
-		case sample.err != nil:
-			totals.rejected++
-		case baseline.overlaps(sample.period):
-			totals.before = append(totals.before, sample.end.Sub(sample.start))
-		case slices.ContainsFunc(active, sample.overlaps):
-			totals.during = append(totals.during, sample.end.Sub(sample.start))
-		}
-	}
+	_ = probe.finish() // The rejections have their own row.
+	totals.before = append(totals.before, probe.latencies(baseline)...)
+	totals.during = append(totals.during, probe.latencies(active...)...)
+	totals.rejected += len(probe.errs)
 	n.restartCold()
 	n.verify(survivors)
 	if totals.rejected == 0 { // a rejection shifts the offsets of later records
@@ -125,23 +120,36 @@ func (n *node) measureCompaction(totals *compactionTotals) {
 // deleteAndWatch deletes a stream and waits until the given segment files are gone. It returns the
 // periods in which the broker was compacting, and whether it finished within reclaimTimeLimit.
 func (n *node) deleteAndWatch(s *stream, segments []string) (active []period, finished bool) {
-	lastUsage := n.usage()
-	lastTime := time.Now()
+	deletion := period{start: time.Now()}
 	n.Must(n.client.DeleteStream(n.Context(), s.name))
-	_, finished = n.Poll(activityInterval, reclaimTimeLimit, func() bool {
+	deletion.end = time.Now()
+	active, _, finished = n.watchActivity(reclaimTimeLimit, func(hasRead bool) (isBusy, isDone bool) {
 		existing := n.segmentFiles()
 		count := len(segments)
 		segments = slices.DeleteFunc(segments, func(path string) bool { return !slices.Contains(existing, path) })
-		current := n.usage()
-		now := time.Now()
-		if len(segments) < count || current.since(lastUsage).readBytes >= minActivityBytes {
-			active = append(active, period{lastTime, now})
-		}
-		lastUsage = current
-		lastTime = now
-		return len(segments) == 0
+		return hasRead || len(segments) < count, len(segments) == 0
 	})
-	return active, finished
+	return append(active, deletion), finished
+}
+
+// watchActivity calls judge after each activityInterval, until that reports the end or the limit has passed. It divides
+// the time into the periods in which the broker was busy and quiet.
+func (n *node) watchActivity(
+	limit time.Duration, judge func(hasRead bool) (isBusy, isDone bool),
+) (busy, quiet []period, isDone bool) {
+	lastTime, lastUsage := time.Now(), n.usage()
+	_, isDone = n.Poll(activityInterval, limit, func() bool {
+		now, current := time.Now(), n.usage()
+		isBusy, isDone := judge(current.since(lastUsage).readBytes >= minActivityBytes)
+		if isBusy {
+			busy = append(busy, period{lastTime, now})
+		} else {
+			quiet = append(quiet, period{lastTime, now})
+		}
+		lastTime, lastUsage = now, current
+		return isDone
+	})
+	return busy, quiet, isDone
 }
 
 // segmentFiles returns the paths of the lane's segments, oldest first.
@@ -157,12 +165,6 @@ func (p period) overlaps(other period) bool {
 	return p.start.Before(other.end) && other.start.Before(p.end)
 }
 
-// A probeSample is one publish, from the call until the response.
-type probeSample struct {
-	period
-	err error
-}
-
 // A probe publishes small records at a fixed rate to a stream that syncs before each ack. It does
 // not wait for acks, so a stall is counted once for each publish that it delays, and it does not
 // retry, so every rejection is visible.
@@ -172,7 +174,8 @@ type probe struct {
 	pending sync.WaitGroup // the publishing goroutine and the publishes in flight
 
 	mu      sync.Mutex
-	samples []probeSample // guarded by mu
+	samples []period // from each successful call until its response; guarded by mu
+	errs    []error  // guarded by mu
 }
 
 func (n *node) startProbe() *probe {
@@ -203,13 +206,27 @@ func (p *probe) publish(ctx context.Context, publisher *client.Publisher) {
 		defer p.pending.Done()
 		p.mu.Lock()
 		defer p.mu.Unlock()
-		p.samples = append(p.samples, probeSample{period{start, time.Now()}, err})
+		if err != nil {
+			p.errs = append(p.errs, err)
+			return
+		}
+		p.samples = append(p.samples, period{start, time.Now()})
 	})
 }
 
-// finish stops publishing, waits for all responses and returns them.
-func (p *probe) finish() []probeSample {
+// finish stops publishing, waits for all responses and returns their errors.
+func (p *probe) finish() error {
 	p.stop()
 	p.pending.Wait()
-	return p.samples
+	return errors.Join(p.errs...)
+}
+
+// latencies returns the durations of a finished probe's publishes that overlap any of the periods.
+func (p *probe) latencies(periods ...period) (durations []time.Duration) {
+	for _, sample := range p.samples {
+		if slices.ContainsFunc(periods, sample.overlaps) {
+			durations = append(durations, sample.end.Sub(sample.start))
+		}
+	}
+	return durations
 }

@@ -164,15 +164,8 @@ func runKeyLatency(r *run) {
 		busy, _ := s.watchPasses(0)
 		active = append(active, busy...)
 	}
-	var without, during []time.Duration
-	for _, sample := range probe.finish() {
-		n.Must(sample.err)
-		if slices.ContainsFunc(active, sample.overlaps) {
-			during = append(during, sample.end.Sub(sample.start))
-		} else if slices.ContainsFunc(idle, sample.overlaps) {
-			without = append(without, sample.end.Sub(sample.start))
-		}
-	}
+	n.Must(probe.finish())
+	without, during := probe.latencies(idle...), probe.latencies(active...)
 	if len(without) == 0 || len(during) == 0 {
 		r.Fatalf("%d publishes ran without a pass and %d during one; raise -scale", len(without), len(during))
 	}
@@ -190,18 +183,8 @@ func runKeyLatency(r *run) {
 func (s *keyedStream) watchPasses(minimum time.Duration) (busy, quiet []period) {
 	n := s.node
 	start := time.Now()
-	lastTime, lastUsage := start, n.usage()
-	_, isDone := n.Poll(activityInterval, passTimeLimit, func() bool {
-		isCompacted := n.contents(s.stream).UncompactedBytes == 0
-		now, current := time.Now(), n.usage()
-		isBusy := current.since(lastUsage).readBytes >= minActivityBytes
-		if isBusy {
-			busy = append(busy, period{lastTime, now})
-		} else {
-			quiet = append(quiet, period{lastTime, now})
-		}
-		lastTime, lastUsage = now, current
-		return isCompacted && !isBusy && now.Sub(start) >= minimum
+	busy, quiet, isDone := n.watchActivity(passTimeLimit, func(hasRead bool) (isBusy, isDone bool) {
+		return hasRead, !hasRead && n.contents(s.stream).UncompactedBytes == 0 && time.Since(start) >= minimum
 	})
 	if !isDone {
 		n.Fatalf("stream %s is not compacted after %v", s.name, passTimeLimit)

@@ -7,9 +7,10 @@ import (
 	"fmt"
 	"hash/crc32"
 	"math/rand/v2"
-	"sync"
 	"sync/atomic"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"felix/client"
 	"felix/perf/load"
@@ -177,22 +178,14 @@ func (n *node) replay(limit time.Duration, streams ...*stream) (deliveredBytes i
 	ctx, cancel := context.WithTimeout(n.Context(), limit)
 	defer cancel()
 	var delivered atomic.Int64
-	var failure atomic.Pointer[error]
-	var readers sync.WaitGroup
+	readers, readersCtx := errgroup.WithContext(ctx)
 	for _, s := range streams {
-		readers.Go(func() {
-			err := s.replay(ctx, n.client, &delivered)
-			if err != nil && ctx.Err() == nil {
-				failure.CompareAndSwap(nil, &err)
-				cancel()
-			}
-		})
+		readers.Go(func() error { return s.replay(readersCtx, n.client, &delivered) })
 	}
-	readers.Wait()
+	if err := readers.Wait(); ctx.Err() == nil {
+		n.Must(err)
+	}
 	n.Must(context.Cause(n.Context()))
-	if err := failure.Load(); err != nil {
-		n.Must(*err)
-	}
 	return delivered.Load()
 }
 

@@ -89,19 +89,15 @@ func BuildProgram(ctx context.Context, dir, outputPath, pkg string, flags ...str
 	return nil
 }
 
-// BuildRevision builds felixd or felix from a git revision, and returns the path of the executable.
-func (r *Run) BuildRevision(revision, name string) string {
-	dir := r.CheckOut(revision)
-	r.Must(BuildProgram(r.ctx, dir, name, "./cmd/"+name))
-	return filepath.Join(dir, name)
-}
-
-// CheckOut returns a temporary directory with the source tree of a git revision.
-func (r *Run) CheckOut(revision string) string {
+// BuildRevision builds a program of a git revision, and returns the path of the executable. pkg is its directory in the
+// repository, such as "cmd/felixd".
+func (r *Run) BuildRevision(revision, pkg string, flags ...string) string {
 	dir := r.TempDir()
 	unpack := exec.Command("sh", "-c", `git -C "$0" archive "$1" | tar -xC "$2"`, r.RepoRoot(), revision, dir)
 	if out, err := unpack.CombinedOutput(); err != nil {
 		r.Fatalf("check out revision %s: %v: %s\nin a shallow clone, run `git fetch --unshallow`", revision, err, out)
 	}
-	return dir
+	path := filepath.Join(r.TempDir(), filepath.Base(pkg))
+	r.Must(BuildProgram(r.ctx, filepath.Join(dir, pkg), path, ".", flags...))
+	return path
 }

@@ -27,14 +27,11 @@ func ReleaseFlags() Releases {
 
 // Old returns a program of the previous release. pkg is its directory in the repository, such as "cmd/felixd".
 func (s Releases) Old(r *Run, pkg string) string {
-	name := filepath.Base(pkg)
 	if *s.oldDir != "" {
-		return r.prebuilt(*s.oldDir, name)
+		return r.prebuilt(*s.oldDir, filepath.Base(pkg))
 	}
-	path := filepath.Join(r.TempDir(), name)
 	// With -trimpath, the build cache serves all checkouts of the revision.
-	r.Must(BuildProgram(r.ctx, filepath.Join(r.CheckOut(*s.revision), pkg), path, ".", "-trimpath"))
-	return path
+	return r.BuildRevision(*s.revision, pkg, "-trimpath")
 }
 
 // Next is like Old for the working tree with the build tag nextversion, which imitates the next release.

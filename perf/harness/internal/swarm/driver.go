@@ -63,6 +63,9 @@ func NewDriver(ctx context.Context, r *scenario.Run, c DriverConfig) *Driver {
 	t.driver = d
 	t.dir = c.Brokers.Dir
 	t.brokers = &deployment{Cluster: c.Brokers, trial: t, caFile: c.Brokers.Nodes[0].CAFile}
+	for _, n := range c.Brokers.Nodes {
+		t.brokers.adopt(n)
+	}
 	t.activity, d.endActivity = context.WithCancel(t.ctx)
 	sizes := sizeMix{classes: []func(random) int{func(r random) int {
 		if r.chance(0.005) {

@@ -120,7 +120,7 @@ func produceWithKafkaTo(a *app, s *stream, replaceChance float64) {
 				}
 				a.stored(s, m, position{uint32(r.Partition), uint64(r.Offset)})
 				if end := ends.raise(r.Partition, r.Offset+1); r.Offset < end {
-					a.failf("partition %d of %s has stored a record at %d, after %d", r.Partition, s.name, r.Offset, end-1)
+					a.failf("%s/%d has stored a record at %d, after %d", s.name, r.Partition, r.Offset, end-1)
 				}
 				s.kafkaEnds.raise(r.Partition, r.Offset+1)
 			})

@@ -134,7 +134,8 @@ func (g *kafkaGroup) commit(ctx context.Context, c *kgo.Client) {
 	var last []*kgo.Record
 	for topic, positions := range c.UncommittedOffsets() {
 		for partition, next := range positions {
-			last = append(last, &kgo.Record{Topic: topic, Partition: partition, LeaderEpoch: next.Epoch, Offset: next.Offset - 1})
+			r := &kgo.Record{Topic: topic, Partition: partition, LeaderEpoch: next.Epoch, Offset: next.Offset - 1}
+			last = append(last, r)
 		}
 	}
 	if len(last) > 0 && g.checkKafka(ctx, "commit offsets", c.CommitRecords(ctx, last...), rebalanceErrors...) {

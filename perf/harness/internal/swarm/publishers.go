@@ -65,6 +65,8 @@ func (a *app) report(s *stream, m *message, ack client.Ack, err error) bool {
 		a.failed(s, m, err, !errors.Is(err, client.ErrOutcomeUnknown), client.ErrInvalid)
 	case ack.HasOffset:
 		a.stored(s, m, position{ack.Shard, uint64(ack.Offset)})
+	case a.driver != nil:
+		a.failf("a publish to %s was acknowledged without an offset", s.name)
 	}
 	return err == nil
 }
@@ -154,8 +156,19 @@ func publishWeaklyTo(a *app, s *stream, mode string) {
 		"at least once": client.AtLeastOnce(), "at most once": client.AtMostOnce(), "no ack": client.NoAck(),
 	}[mode]
 	a.withPublisher(s, can, []client.PublisherOption{option}, func(p *client.Publisher, m *message) {
-		report := func(ack client.Ack, err error) { a.report(s, m, ack, err) }
-		p.PublishBatchAsync(a.ctx, client.Records(m.payloads...), report, m.options()...)
+		ctx := a.ctx
+		if a.driver != nil && a.chance(0.02) { // A publish that is withdrawn in time must not be stored.
+			var cancel context.CancelFunc
+			ctx, cancel = context.WithCancel(ctx)
+			time.AfterFunc(a.upTo(time.Millisecond), cancel)
+		}
+		p.PublishBatchAsync(ctx, client.Records(m.payloads...), func(ack client.Ack, err error) {
+			if !errors.Is(err, context.Canceled) || errors.Is(err, client.ErrOutcomeUnknown) {
+				a.report(s, m, ack, err)
+			} else {
+				s.history.rejected(m.contents)
+			}
+		}, m.options()...)
 	})
 }
 
