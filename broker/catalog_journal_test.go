@@ -13,7 +13,7 @@ import (
 
 const journalHeader = "felix catalog 12\n"
 
-func TestJournalIsCompactedWhileTheBrokerRuns(t *testing.T) {
+func TestSnapshotReplacesJournalWhileTheBrokerRuns(t *testing.T) {
 	config := Config{DataDir: t.TempDir(), Cores: 1}
 	b, err := startInTestMode(t.Context(), config)
 	if err != nil {

@@ -42,15 +42,15 @@ func testForcedPassIsVisibleOnAllBrokers(t *testing.T) {
 	f.createOverwrittenTable("users", 0)
 	f.createOverwrittenTable("carts", 0)
 	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "plain", Durable: true}))
-	compact := func(query string) error {
-		return f.call("b", "", http.MethodPost, "/v1/storage/compact?"+query, nil, nil)
+	purge := func(query string) error {
+		return f.call("b", "", http.MethodPost, "/v1/storage/purge?"+query, nil, nil)
 	}
-	f.wantError(compact("stream=plain"), "not compacted by key")
-	f.wantError(compact("stream=nothing"), "not found")
-	f.wantError(compact("stream="), "name a stream")
-	f.must(compact("stream=users"))
-	f.await("the compaction is done", func() bool {
-		return f.brokers["b"].storage.Report(f.ctx).Compaction.State == api.CompactionDone
+	f.wantError(purge("stream=plain"), "not compacted by key")
+	f.wantError(purge("stream=nothing"), "not found")
+	f.wantError(purge("stream="), "name a stream")
+	f.must(purge("stream=users"))
+	f.await("the purge is done", func() bool {
+		return f.brokers["b"].storage.Report(f.ctx).Purge.State == api.PurgeDone
 	})
 	if found := f.markersOnDisk([]string{"old-users", "old-carts"}); !slices.Equal(found, []string{"old-carts"}) {
 		t.Errorf("the disks have %q", found)
@@ -95,7 +95,7 @@ func testLongBackupStallsCompaction(t *testing.T) {
 	}
 	for i, want := range []bool{false, false, false, true} {
 		for _, log := range b.store.Logs() {
-			log.PauseCompactionOffCore()
+			log.PauseRewritesOffCore()
 		}
 		memnet.Advance(20 * time.Second)
 		if isStalled() != want {

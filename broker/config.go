@@ -141,11 +141,11 @@ type LogConfig struct {
 	// [segment_bytes]. The default is 64 MiB, or 8 MiB in a temporary directory.
 	SegmentBytes int64
 	// PurgeAfter is the longest time that deleted data stays in the log's files, from 5 s to a year
-	// [purge_after]. The default is 24 h. A shorter time makes compaction rewrite live data more often.
+	// [purge_after]. The default is 24 h. A shorter time makes defragmentation copy live data more often.
 	PurgeAfter time.Duration
-	// CompactionBytesPerSec limits the rate of each lane's compaction, to which the lane's own write
-	// rate is added [compaction_bytes_per_sec]. The default is 64 MiB.
-	CompactionBytesPerSec int64
+	// DefragBytesPerSec limits the rate of each lane's defragmentation, to which the lane's own write
+	// rate is added [defrag_bytes_per_sec]. The default is 64 MiB.
+	DefragBytesPerSec int64
 	// ScrubInterval is the time between the starts of two passes of the scrubber, which verifies all
 	// stored records, from 1 s to a year [scrub_interval]. The default is 24 h.
 	ScrubInterval time.Duration

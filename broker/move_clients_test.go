@@ -134,7 +134,7 @@ func TestRebuildPrefersTheCurrentCopyOfMovedShard(t *testing.T) {
 	b, c := f.brokers["a"], f.dial("a")
 	f.must(c.CreateStream(f.ctx, "numbers", client.StreamOptions{}))
 	for id := range uint64(2) { // keeps the obsolete copies
-		b.store.StandaloneLane(id).PauseCompactionOffCore()
+		b.store.StandaloneLane(id).PauseRewritesOffCore()
 	}
 	for range 2 {
 		f.moveToNextLane(b, "numbers", 2)

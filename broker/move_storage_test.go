@@ -28,7 +28,7 @@ func (f *testCluster) copyWithoutSwitch(b *Broker, s *shard.Stream) {
 
 func keepObsoleteCopies(b *Broker) {
 	for _, log := range b.store.Logs() {
-		log.PauseCompactionOffCore()
+		log.PauseRewritesOffCore()
 	}
 }
 
@@ -83,7 +83,7 @@ func TestRebuildFindsMovesThatTheDescriptionLacks(t *testing.T) {
 	}
 }
 
-func TestForcedCompactionReportsMovingShard(t *testing.T) {
+func TestPurgeReportsMovingShard(t *testing.T) {
 	for name, move := range map[string]func(*testCluster, *Broker, *shard.Stream){
 		"copying": func(f *testCluster, b *Broker, s *shard.Stream) {
 			f.must(errorOf(b.catalog.Moves.Start(f.ctx, catalog.MoveRequest{Stream: s, ToLane: 1 - s.Shards()[0].LaneID()})))
@@ -92,10 +92,10 @@ func TestForcedCompactionReportsMovingShard(t *testing.T) {
 		"fenced": (*testCluster).copyWithoutSwitch,
 		"obsolete copy": func(f *testCluster, b *Broker, s *shard.Stream) {
 			target := b.store.Logs()[1-s.Shards()[0].LaneID()]
-			target.PauseCompactionOffCore()
+			target.PauseRewritesOffCore()
 			f.copyWithoutSwitch(b, s)
 			f.must(errorOf(b.catalog.Moves.Cancel(f.ctx, s, 0, 1, "")))
-			time.AfterFunc(10*time.Second, target.PauseCompactionOffCore) // as a long backup does
+			time.AfterFunc(10*time.Second, target.PauseRewritesOffCore) // as a long backup does
 			synctest.Wait()
 		},
 	} {
@@ -112,8 +112,9 @@ func TestForcedCompactionReportsMovingShard(t *testing.T) {
 			local := purge.Local{
 				Store: b.store, Hosts: b.cores.hosts, Catalog: b.catalog, Node: func() *cluster.Node { return nil },
 			}
-			if _, err := local.CompactChangelogs(f.ctx, 0); err == nil || !strings.Contains(err.Error(), "the shard has moved") {
-				t.Errorf("the compaction ends with %v", err)
+			_, err := local.RewriteChangelogs(f.ctx, 0)
+			if err == nil || !strings.Contains(err.Error(), "the shard has moved") {
+				t.Errorf("the purge ends with %v", err)
 			}
 		})
 	}

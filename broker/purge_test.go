@@ -28,7 +28,7 @@ func (f *testCluster) markersOnDisk(markers []string) (found []string) {
 			}
 		}
 		if errors.Is(err, fs.ErrNotExist) {
-			return nil // compaction has removed the file
+			return nil // defragmentation has removed the file
 		}
 		return err
 	}
@@ -168,7 +168,7 @@ func TestDeletedDataLeavesTheDataDirectory(t *testing.T) {
 				markers = append(markers, deletion.marker)
 				removals = append(removals, deletion.store(deletion.marker))
 			}
-			// A search can miss data that compaction is moving.
+			// A search can miss data that defragmentation is moving.
 			f.await("the disk has all markers", func() bool { return len(f.markersOnDisk(markers)) == len(markers) })
 			for _, remove := range removals {
 				remove()
@@ -183,7 +183,7 @@ func TestDeletedDataLeavesTheDataDirectory(t *testing.T) {
 			ticker := time.NewTicker(time.Second)
 			defer ticker.Stop()
 			deadline := time.Now().Add(testTimeout)
-			// A search can miss data that compaction is moving, so two searches must agree.
+			// A search can miss data that defragmentation is moving, so two searches must agree.
 			for emptySearches := 0; emptySearches < 2; {
 				if len(f.markersOnDisk(markers)) == 0 {
 					emptySearches++

@@ -178,8 +178,8 @@ func testRestorePausesDeletions(t *testing.T, isDirectory bool) {
 			t.Errorf("%s, doctor does not report the pause", when)
 		}
 	}
-	g.wantError(g.call("a", "", http.MethodPost, "/v1/storage/compact?stream=compaction", nil, nil), "resume-retention")
-	g.must(g.call("a", "", http.MethodPost, "/v1/storage/compact", nil, nil))
+	g.wantError(g.call("a", "", http.MethodPost, "/v1/storage/purge?stream=compaction", nil, nil), "resume-retention")
+	g.must(g.call("a", "", http.MethodPost, "/v1/storage/purge", nil, nil))
 	wantPaused("after the start", "a")
 	if value, _, _ := c.Cache("sessions").Get(ctx, "ann"); len(value) > 0 {
 		t.Error("a cache value has outlived its TTL")

@@ -94,22 +94,22 @@ func (b *Broker) openStore() (*catalog.State, error) {
 		return scrubRate.Charge(now, bytes, c.Log.ScrubBytesPerSec) - now
 	}
 	b.store = datadir.NewStore(b.dir, datadir.StoreConfig{
-		Hosts:                 b.cores.hosts,
-		WritesOnLoop:          writesOnLoop,
-		FS:                    c.laneFS,
-		Backend:               backend,
-		SegmentBytes:          c.Log.SegmentBytes,
-		SyncInterval:          c.Log.SyncInterval,
-		PurgeAfter:            c.Log.purgeStage(),
-		CompactionBytesPerSec: c.Log.CompactionBytesPerSec,
-		IndexCacheBytes:       c.Log.IndexCacheBytes,
-		ScrubInterval:         c.Log.ScrubInterval,
-		ScrubPause:            scrubPause,
-		AcceptLostLane:        c.Log.AcceptLostLane,
-		RecoveryProgress:      b.startup.reportLane,
-		Now:                   c.Now,
-		Elapsed:               b.uptime,
-		Logger:                b.log,
+		Hosts:             b.cores.hosts,
+		WritesOnLoop:      writesOnLoop,
+		FS:                c.laneFS,
+		Backend:           backend,
+		SegmentBytes:      c.Log.SegmentBytes,
+		SyncInterval:      c.Log.SyncInterval,
+		PurgeAfter:        c.Log.purgeStage(),
+		DefragBytesPerSec: c.Log.DefragBytesPerSec,
+		IndexCacheBytes:   c.Log.IndexCacheBytes,
+		ScrubInterval:     c.Log.ScrubInterval,
+		ScrubPause:        scrubPause,
+		AcceptLostLane:    c.Log.AcceptLostLane,
+		RecoveryProgress:  b.startup.reportLane,
+		Now:               c.Now,
+		Elapsed:           b.uptime,
+		Logger:            b.log,
 	})
 	return b.store.Open()
 }

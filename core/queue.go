@@ -12,7 +12,7 @@ func (q *taskQueue) len() int { return len(q.items) - q.head }
 
 func (q *taskQueue) push(t Task) {
 	if q.head > 0 && len(q.items) == cap(q.items) {
-		// Compact instead of growing if at least half of the slice is unused. This keeps the
+		// Move the entries to the front instead of growing if at least half of the slice is unused. This keeps the
 		// amortized cost per task constant.
 		if q.head >= len(q.items)/2 {
 			n := copy(q.items, q.items[q.head:])

@@ -4,7 +4,7 @@ import (
 	"testing"
 )
 
-// The queue preserves order and reuses its memory when it compacts.
+// The queue preserves order and reuses its memory when it moves its entries to the front.
 func TestQueue(t *testing.T) {
 	var q taskQueue
 	pushed, popped := 0, 0

@@ -47,9 +47,9 @@ func (w *logWindow) append(e raftpb.Entry) {
 	w.dataBytes += len(e.Data)
 }
 
-// compact drops the oldest entries until the window is within both limits, but drops no entry
+// truncate drops the oldest entries until the window is within both limits, but drops no entry
 // after index upTo.
-func (w *logWindow) compact(upTo uint64, maxEntries, maxBytes int) {
+func (w *logWindow) truncate(upTo uint64, maxEntries, maxBytes int) {
 	for w.baseEntry.Index < upTo && (len(w.entries) > maxEntries || w.dataBytes > maxBytes) {
 		w.baseEntry, _ = w.entryID(w.baseEntry.Index + 1)
 		w.dataBytes -= len(w.entries[0].Data)
@@ -107,7 +107,7 @@ func (s *raftStorage) Entries(from, to, maxBytes uint64) ([]raftpb.Entry, error)
 }
 
 // Snapshot returns the lane's current snapshot. The snapshot is temporarily unavailable until it
-// covers all compacted entries and the latest membership change.
+// covers all truncated entries and the latest membership change.
 func (s *raftStorage) Snapshot() (raftpb.Snapshot, error) {
 	if !s.lane.PollApplied(max(s.log.baseEntry.Index, s.membersIndex)) {
 		return raftpb.Snapshot{}, raft.ErrSnapshotTemporarilyUnavailable

@@ -77,7 +77,7 @@ func (r *Replica) Work() (workDone int) {
 		r.processReady()
 	}
 	if workDone > 0 {
-		r.compactLog()
+		r.truncateLog()
 	}
 	return workDone
 }
@@ -249,15 +249,15 @@ func (r *Replica) applyEntries(m *raftpb.Message) {
 	r.deliverResponses(m.Responses)
 }
 
-// compactLog drops from memory the applied entries that no follower is likely to need. It must be
+// truncateLog drops from memory the applied entries that no follower is likely to need. It must be
 // called only after all of Raft's messages have been sent, because they may refer to those entries.
-func (r *Replica) compactLog() {
+func (r *Replica) truncateLog() {
 	replicated := r.appliedIndex
 	if r.isLeader() {
 		r.raft.WithProgress(func(_ uint64, _ raft.ProgressType, p tracker.Progress) {
 			replicated = min(replicated, p.Match)
 		})
 	}
-	r.log.compact(replicated, retainedEntries, retainedBytes)
-	r.log.compact(r.appliedIndex, maxRetainedEntries, maxRetainedBytes)
+	r.log.truncate(replicated, retainedEntries, retainedBytes)
+	r.log.truncate(r.appliedIndex, maxRetainedEntries, maxRetainedBytes)
 }

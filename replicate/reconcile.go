@@ -49,12 +49,12 @@ func (r *Replica) Reconcile(desired DesiredState) {
 	}
 	r.processReady()
 
-	// Force a snapshot on each lagging replica whose disk is full, by compacting the entry that it
+	// Force a snapshot on each lagging replica whose disk is full, by truncating the entry that it
 	// needs next. The snapshot carries the shards' start offsets, which let the replica free space
 	// without first storing the entries that do not fit.
 	for _, id := range desired.DiskFullReplicas {
 		if match := r.progressOf(id).Match; match < r.commitAtLastTick {
-			r.log.compact(min(match+1, r.appliedIndex), 0, 0)
+			r.log.truncate(min(match+1, r.appliedIndex), 0, 0)
 		}
 	}
 

@@ -310,14 +310,14 @@ func TestTransferSkipsReplicaThatIsNotInSync(t *testing.T) {
 func TestLaggingFollowerResumesFromSnapshot(t *testing.T) {
 	withThreeVoters(t, func(t *testing.T, a, _, c *testNode) {
 		c.isolated = true
-		a.propose("compacted")
-		a.log.compact(a.appliedIndex, 0, 0)
+		a.propose("truncated")
+		a.log.truncate(a.appliedIndex, 0, 0)
 		before := c.snapshots
 		c.isolated = false
 		a.tick(3)
 		a.propose("later")
 		a.tick(1)
-		if c.snapshots != before+1 || c.hasApplied("compacted") || !c.hasApplied("later") {
+		if c.snapshots != before+1 || c.hasApplied("truncated") || !c.hasApplied("later") {
 			t.Errorf("%d snapshots, status %+v, error %v", c.snapshots-before, c.Status(), c.Err())
 		}
 	})

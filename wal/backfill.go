@@ -284,15 +284,15 @@ func (x *index) markRepaired(b *Batch) {
 	}
 }
 
-// compactionPauseDuration is how long compaction stays paused after a call of
-// PauseCompactionOffCore.
-const compactionPauseDuration = 30 * time.Second
+// rewritePauseDuration is how long rewrites stay paused after a call of
+// PauseRewritesOffCore.
+const rewritePauseDuration = 30 * time.Second
 
-// PauseCompactionOffCore asks the lane's event loop to postpone changelog compaction for 30
+// PauseRewritesOffCore asks the lane's event loop to postpone the rewrites of changelogs, and compaction by key, for 30
 // seconds, so that a backup or another replica can finish reading the data listed in a Snapshot.
 // Another call extends the pause. So that a slow reader cannot fill the disk, the pause has no effect while less
 // than half of the free disk space at its start is left. The call may block on the file system.
-func (l *Lane) PauseCompactionOffCore() {
+func (l *Lane) PauseRewritesOffCore() {
 	if l.IsPlaceholderOffCore() {
 		return
 	}
@@ -300,18 +300,18 @@ func (l *Lane) PauseCompactionOffCore() {
 	if free, err := l.fs.FreeBytes(l.dir); err == nil {
 		l.lastFreeBytes.Store(free)
 	}
-	if now.UnixNano() > l.compactionPausedUntil.Load() {
+	if now.UnixNano() > l.rewritesPausedUntil.Load() {
 		l.pauseMinFreeBytes.Store(l.lastFreeBytes.Load() / 2)
 	}
-	l.compactionPausedUntil.Store(now.Add(compactionPauseDuration).UnixNano())
+	l.rewritesPausedUntil.Store(now.Add(rewritePauseDuration).UnixNano())
 }
 
-// CompactionPaused reports whether a pause requested by PauseCompactionOffCore is in effect. A full
+// RewritesPaused reports whether a pause requested by PauseRewritesOffCore is in effect. A full
 // disk ends the pause early.
-func (l *Lane) CompactionPaused() bool {
-	until := l.compactionPausedUntil.Load()
+func (l *Lane) RewritesPaused() bool {
+	until := l.rewritesPausedUntil.Load()
 	if until != 0 && (l.diskFull.Load() || l.quorumLowOnDisk || l.opts.Now().UnixNano() > until) {
-		return !l.compactionPausedUntil.CompareAndSwap(until, 0)
+		return !l.rewritesPausedUntil.CompareAndSwap(until, 0)
 	}
 	return until != 0 && l.lastFreeBytes.Load() >= l.pauseMinFreeBytes.Load()
 }

@@ -28,7 +28,7 @@ func TestBitRot(t *testing.T) {
 		trials /= 5
 	}
 	t.Run("log", func(t *testing.T) { bitRotInLog(t, trials) })
-	t.Run("compacted segments", func(t *testing.T) { bitRotInCompactedSegments(t, trials/4) })
+	t.Run("defragmented segments", func(t *testing.T) { bitRotInDefragmentedSegments(t, trials/4) })
 	t.Run("index files", func(t *testing.T) { bitRotInIndexFiles(t, trials/10) })
 }
 
@@ -133,9 +133,9 @@ func checkCorruptImage(t *testing.T, image *faultfs.Disk, opts wal.Options, plac
 	return nil
 }
 
-// runOnCompactedLane calls fn with a lane that has compacted, sealed and active segments. Shard 1 and
-// its slot are only in compacted segments, and shard 3 is in all kinds. All batches have two records.
-func runOnCompactedLane(t *testing.T, fn func(t *testing.T, s *scenario)) {
+// runOnDefragmentedLane calls fn with a lane that has defragmented, sealed and active segments. Shard 1 and
+// its slot are only in defragmented segments, and shard 3 is in all kinds. All batches have two records.
+func runOnDefragmentedLane(t *testing.T, fn func(t *testing.T, s *scenario)) {
 	runScenario(t, 1<<30, wal.Options{SegmentBytes: 64 << 10}, func(t *testing.T, s *scenario) {
 		s.opaqueEvery = 2
 		s.setSlot(1, "slot of the quiet shard")
@@ -144,7 +144,7 @@ func runOnCompactedLane(t *testing.T, fn func(t *testing.T, s *scenario)) {
 		}
 		s.trim(1, 4)
 		s.delete(2)
-		s.compact()
+		s.defragment()
 		for range 50 {
 			s.add(3, 2, 600)
 		}
@@ -156,8 +156,8 @@ func runOnCompactedLane(t *testing.T, fn func(t *testing.T, s *scenario)) {
 	})
 }
 
-func bitRotInCompactedSegments(t *testing.T, trials int) {
-	runOnCompactedLane(t, func(t *testing.T, s *scenario) {
+func bitRotInDefragmentedSegments(t *testing.T, trials int) {
+	runOnDefragmentedLane(t, func(t *testing.T, s *scenario) {
 		intact := s.stop()
 		places := map[string][]wal.DataRange{}
 		for _, r := range wal.DataRanges(intact, "l") {
@@ -198,7 +198,7 @@ func bitRotInCompactedSegments(t *testing.T, trials int) {
 }
 
 func bitRotInIndexFiles(t *testing.T, trials int) {
-	runOnCompactedLane(t, func(t *testing.T, s *scenario) {
+	runOnDefragmentedLane(t, func(t *testing.T, s *scenario) {
 		intact := s.stop()
 		names := s.files(".index")
 		rng := rand.New(rand.NewPCG(1, 2))
@@ -230,7 +230,7 @@ func checkIndexIsRebuilt(s *scenario, image *faultfs.Disk, name string, want []b
 }
 
 func TestBadIndexFileIsRebuilt(t *testing.T) {
-	runOnCompactedLane(t, func(t *testing.T, s *scenario) {
+	runOnDefragmentedLane(t, func(t *testing.T, s *scenario) {
 		intact := s.stop()
 		names := []string{s.files(".compacted.index")[0], s.files(".seg.index")[0]}
 		for i, name := range names {
@@ -249,8 +249,8 @@ func TestBadIndexFileIsRebuilt(t *testing.T) {
 	})
 }
 
-func TestCompactionWithoutIndexFiles(t *testing.T) {
-	runOnCompactedLane(t, func(t *testing.T, s *scenario) {
+func TestDefragWithoutIndexFiles(t *testing.T) {
+	runOnDefragmentedLane(t, func(t *testing.T, s *scenario) {
 		disk := s.stop()
 		for _, name := range s.files(".index") {
 			s.must(disk.Remove(name))
@@ -258,21 +258,21 @@ func TestCompactionWithoutIndexFiles(t *testing.T) {
 		s.open(disk)
 		s.trim(1, 5)
 		s.trim(3, 61)
-		s.compact()
+		s.defragment()
 		s.restart()
 		s.check()
 	})
 }
 
 // TestCorruptFirstCheckpoint destroys the only checkpoint that starts a segment, so that no record in the
-// log may mention the shard that lives in a compacted segment.
+// log may mention the shard that lives in a defragmented segment.
 func TestCorruptFirstCheckpoint(t *testing.T) {
 	for _, kind := range []string{"checkpoint", "group header"} {
 		for _, hasLaterCheckpoint := range []bool{false, true} {
 			t.Run(fmt.Sprintf("%s, later checkpoint %v", kind, hasLaterCheckpoint), func(t *testing.T) {
-				runOnCompactedLane(t, func(t *testing.T, s *scenario) {
+				runOnDefragmentedLane(t, func(t *testing.T, s *scenario) {
 					s.delete(3)
-					s.compact()
+					s.defragment()
 					s.add(4, 2, 600)
 					s.flush()
 					if hasLaterCheckpoint {
@@ -297,7 +297,7 @@ func TestCorruptFirstCheckpoint(t *testing.T) {
 					s.check()
 					s.add(1, 2, 600)
 					s.delete(4)
-					s.compact()
+					s.defragment()
 					s.restart()
 					s.check()
 				})
@@ -307,7 +307,7 @@ func TestCorruptFirstCheckpoint(t *testing.T) {
 }
 
 // TestCorruptCheckpointAfterFreedSegments makes recovery fall back to the checkpoint of an old segment.
-// The segments in between, in which a quiet shard was created, have been compacted.
+// The segments in between, in which a quiet shard was created, have been defragmented.
 func TestCorruptCheckpointAfterFreedSegments(t *testing.T) {
 	for _, kind := range []string{"checkpoint", "group header"} {
 		t.Run(kind, func(t *testing.T) {
@@ -321,7 +321,7 @@ func TestCorruptCheckpointAfterFreedSegments(t *testing.T) {
 				s.setSlot(1, "new value")
 				s.setSlot(2, "slot of the quiet shard")
 				s.delete(3)
-				s.compact()
+				s.defragment()
 				disk := s.stop()
 				ranges := wal.DataRanges(disk, "l")
 				active := ranges[len(ranges)-1].Name

@@ -42,7 +42,7 @@ func groupsOf(t *testing.T, dir string) (list []groupHeader, names []string, at 
 func TestTermsAndIndexes(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
-	opts.SegmentBytes, opts.DisableCompaction = 64<<10, true
+	opts.SegmentBytes, opts.DisableDefrag = 64<<10, true
 	published := uint64(0)
 	for opening := range Term(12) {
 		r := openTestOwner(t, dir, opts)

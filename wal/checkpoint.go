@@ -28,7 +28,7 @@ type checkpointShard struct {
 type storedSlot struct {
 	shard uint64
 	slot  uint8
-	// segmentEpoch is the log segment that holds the value. It is 0 if the value is in a compacted
+	// segmentEpoch is the log segment that holds the value. It is 0 if the value is in a defragmented
 	// segment or is missing.
 	segmentEpoch uint64
 	offset       record.Offset
@@ -134,7 +134,7 @@ func parseCheckpoint(p []byte, c *checkpoint) error {
 type footer struct {
 	dataBytes, dataBatches int64        // see segment
 	runs                   []offsetRun  // the extents that the segment had when it was sealed
-	slots                  []storedSlot // only in a compacted segment; checkpoints list the others
+	slots                  []storedSlot // only in a defragmented segment; checkpoints list the others
 }
 
 // An offsetRun is an extent in a footer.

@@ -73,7 +73,7 @@ func benchDeviceBytes(b *testing.B, groupBytes int, hasRetention bool) {
 	other := report("device", device)
 	other -= report("log", after.LogBytes-before.LogBytes)
 	other -= report("zeros", after.ZeroedBytes-before.ZeroedBytes)
-	other -= report("compaction", after.CompactionWrittenBytes-before.CompactionWrittenBytes)
+	other -= report("defragmentation", after.DefragWrittenBytes-before.DefragWrittenBytes)
 	b.ReportMetric(other, "other")
 }
 

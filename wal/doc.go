@@ -22,7 +22,7 @@
 //	segment_manager.go  segment creation; reclaim.go and recycle.go free segments
 //	remove.go           the gradual removal of large files
 //	durable_end.go      the END file
-//	compact*.go         compaction and purging; reserve.go keeps disk space for them
+//	defrag*.go          defragmentation and purging; reserve.go keeps disk space for them
 //	headroom.go         segments for the maintenance of a full lane
 //	pin*.go             snapshots whose data stays readable, for backups
 //	barrier.go          a pin at an exact commit group, with a pause of the later groups
@@ -43,7 +43,7 @@
 //   - An epoch is the number of a segment, and is never reused.
 //   - Data is live while a shard retains it, and dead after a trim, a deletion, or a newer value of
 //     its snapshot slot. Purging removes dead data from the disk by a deadline.
-//   - A compacted segment is an immutable file of live batches, sorted by shard. It is not part of
+//   - A defragmented segment is an immutable file of live batches, sorted by shard. It is not part of
 //     the log's sequence of groups.
 //   - An extent is a range of a shard's offsets that one segment holds.
 //   - A hole is a range of offsets between a shard's start and end that no segment holds.
@@ -56,7 +56,7 @@
 //	owner            Lane            Append, AppendPair, Reserve, SetStart, Delete, Commit, Drain, Close
 //	writer           writer          writes and syncs groups, updates the index, rolls segments
 //	segment manager  segmentManager  creates and zeroes the next segment; writes index files; frees empty segments
-//	compactor        compactor       copies the live data of sparse segments into compacted segments
+//	defragmenter     defragmenter    copies the live data of sparse segments into defragmented segments
 //	scrubber         scrubber        reads all segments from the device and verifies their checksums
 //	remover          remover         frees the blocks of removed files gradually
 //	END goroutine    endFile         syncs the END file, and also writes it on a standalone lane
@@ -83,10 +83,10 @@
 //
 //	<lane>/LOCK                       flock; contains the holder's process ID
 //	<lane>/END                        the position at which the synced log ends
-//	<lane>/RESERVE                    preallocated space for compaction on a full disk; no data
+//	<lane>/RESERVE                    preallocated space for defragmentation on a full disk; no data
 //	<lane>/SCRUB                      the scrubber's position
 //	<lane>/<16 hex epoch>.seg         segment of the log
-//	<lane>/<16 hex number>.compacted  compacted segment
+//	<lane>/<16 hex number>.compacted  defragmented segment
 //	<lane>/<segment name>.index       index of a sealed segment (index_file.go)
 //	<lane>/<16 hex epoch>.spare       released segment whose blocks will be reused
 //	<lane>/<16 hex epoch>.new         segment that is being created
@@ -98,7 +98,7 @@
 //	segment
 //	  0 header  4096 second header  8192 groups, ending with the footer group  size-4096 seal
 //	segment header
-//	  0 "FXS1"  4 u32 crc of 8-63  8 u16 version  10 u16 flags (1 recycled, 2 compacted)  12 u32 0
+//	  0 "FXS1"  4 u32 crc of 8-63  8 u16 version  10 u16 flags (1 recycled, 2 defragmented)  12 u32 0
 //	  16 lane  24 epoch  32 salt  40 size  48 i64 creation time in us  56 log ID
 //	group
 //	  0 "FXG1"  4 u32 crc of (88 to the end of the directory, 8-87, previous ends)
@@ -148,14 +148,14 @@
 // end), about 14 bytes per batch in the index file, and 112 bytes plus padding per group.
 //
 // The format version is 6. Unknown extensions and snapshot slots are preserved. Another version, or an unknown kind or
-// flag under a valid checksum, is neither a torn write nor corruption: Open, a read or a compaction fails with
+// flag under a valid checksum, is neither a torn write nor corruption: Open, a read or a defragmentation fails with
 // record.ErrUnknownFormat and changes nothing. docs/design/formats.md says how each structure can grow.
 //
 // # Opaque batches
 //
 // The body of an opaque batch, such as compressed records, has an encoding that only the caller knows. Where a read,
-// a compaction or a backfill would cut a plain batch, it keeps the whole body, and changes only the base, the count
-// and the number of skipped records. The offsets in a batch's header are therefore always exact, and no code that
+// a defragmentation or a backfill would cut a plain batch, it keeps the whole body, and changes only the base, the
+// count and the number of skipped records. The offsets in a batch's header are therefore always exact, and no code that
 // indexes or copies batches has to tell the two kinds apart.
 //
 // # The index
@@ -212,10 +212,10 @@
 // The END file costs one block per second, and a sync marker one block per pause. A replica's commit index
 // is part of the next group. Only larger groups can lower these ratios much further.
 //
-// # Compaction
+// # Defragmentation
 //
-// A segment without live data is freed at once. Otherwise the compactor copies the live batches
-// and snapshot slots of a few segments into one compacted segment, as BookKeeper does with its entry
+// A segment without live data is freed at once. Otherwise the defragmenter copies the live batches
+// and snapshot slots of a few segments into one defragmented segment, as BookKeeper does with its entry
 // logs. The survivors are sorted by shard, which makes later reads sequential. They are kept apart
 // from new data, so long-lived records are normally copied only once. The steps are:
 //
@@ -223,33 +223,33 @@
 //  2. Point the index at the output. The sources now have no live data.
 //  3. Free the sources like any other empty segment (invariant 5).
 //
-// The log never refers to a compacted segment, so compaction does not involve Raft. Recovery replays
-// the log, and then points the index at the compacted segments, oldest first. A crash at any step is
-// safe, because the shards' starts and ends still come from the log, and because a compacted segment
+// The log never refers to a defragmented segment, so defragmentation does not involve Raft. Recovery replays
+// the log, and then points the index at the defragmented segments, oldest first. A crash at any step is
+// safe, because the shards' starts and ends still come from the log, and because a defragmented segment
 // holds only committed records, which never change. A replica syncs its commit index before step 1.
 //
-// A snapshot slot is taken from a compacted segment only if its offset, size and checksum match the
-// version in the log. A batch that was backfilled after a compaction began takes precedence over
-// that compaction's output, because it may repair corruption in the output. To tell which came
-// first, the high bits of a compacted segment's number hold the epoch of the segment that was active
-// when the compaction began.
+// A snapshot slot is taken from a defragmented segment only if its offset, size and checksum match the
+// version in the log. A batch that was backfilled after a defragmentation began takes precedence over
+// that defragmentation's output, because it may repair corruption in the output. To tell which came
+// first, the high bits of a defragmented segment's number hold the epoch of the segment that was active
+// when the defragmentation began.
 //
-// The compactor chooses segments for four reasons (compact_policy.go):
+// The defragmenter chooses segments for four reasons (defrag_policy.go):
 //
 //   - The lane's reclaimable bytes exceed one segment plus a third of its live bytes, or a quarter
 //     of the free disk space. The emptiest segments go first. The limit applies to the whole
 //     lane, so a segment that retention is still emptying is usually left alone. The second limit
-//     makes compaction start earlier as the disk fills.
-//   - A segment is less than a quarter live and has not changed for Options.CompactionDelay.
-//   - Eight small compacted segments of similar size can be merged, which limits the file count.
+//     makes defragmentation start earlier as the disk fills.
+//   - A segment is less than a quarter live and has not changed for Options.DefragDelay.
+//   - Eight small defragmented segments of similar size can be merged, which limits the file count.
 //   - A segment holds dead data that is due to be purged.
 //
 // Padding counts as reclaimable once a segment has stopped changing. If the segment has hardly any dead
 // data, that takes ten minutes, so that records with a short retention are not written twice. The longer
 // delay does not apply if three quarters of the segment are padding, or if the disk is filling.
 //
-// Compaction is paced by Options.CompactionBytesPerSec, unless the disk is nearly full. If there is
-// no free space for the output, the compactor writes it into the RESERVE file.
+// Defragmentation is paced by Options.DefragBytesPerSec, unless the disk is nearly full. If there is
+// no free space for the output, the defragmenter writes it into the RESERVE file.
 //
 // # Purging
 //
@@ -270,8 +270,9 @@
 // # Pins
 //
 // A Pin is a Snapshot with a copy of the extents and slot locations that an earlier snapshot lacks, and with a
-// reference to their segments, like that of a read in progress. Trims, compaction and the release of segments continue,
-// and only the removal or reuse of a released file waits. Nothing about a pin is stored, so a restart ends it.
+// reference to their segments, like that of a read in progress. Trims, defragmentation and the release of segments
+// continue, and only the removal or reuse of a released file waits. Nothing about a pin is stored, so a restart ends
+// it.
 //
 // The index is copied in small steps, between which the writer continues. A shard that is about to change is copied
 // first, so the result still describes a single entry (pin_capture.go).
@@ -314,11 +315,11 @@
 //
 // If a segment is corrupt, the scrubber looks up the live batches in the bad parts, and adds those that
 // fail their own checksum to the lane's corrupt ranges. A replica fetches these ranges from its peers,
-// and a standalone lane can only report them. The segment is then compacted, which replaces corrupt
+// and a standalone lane can only report them. The segment is then defragmented, which replaces corrupt
 // metadata and moves the intact data away from the bad blocks.
 //
 // A suspect segment is checked ahead of the pass. A segment is suspect after a restart if it was corrupt
-// before, and whenever a read or a compaction gets EIO from it. That read still returns the I/O error
+// before, and whenever a read or a defragmentation gets EIO from it. That read still returns the I/O error
 // and not a CorruptionError, because the failure may be temporary and callers skip corrupt records.
 // A fetch skips the data once the scrubber has confirmed the failure. Replicas with bad sectors can
 // therefore repair each other, and can agree that none of them has a record.
@@ -348,7 +349,7 @@
 //
 // The footer of a segment still lists records that are rolled back after the seal. Checkpoints list
 // these offsets for as long as the segment exists, so recovery drops the records even if the file with their
-// replacements is lost (recover_replaced.go). Such a segment is compacted as soon as possible.
+// replacements is lost (recover_replaced.go). Such a segment is defragmented as soon as possible.
 //
 // A replica that is new or far behind installs a Snapshot (entry.go) and continues from there with
 // holes. These holes, and holes left by corruption, are backfilled from other replicas by shard and
@@ -420,7 +421,7 @@
 // at least twice Options.ReserveBytes free. When a reservation for maintenance finds no space in a lane without a next
 // segment, it gets ErrBusy while the lane rolls to a small segment from that space. It gets ErrDiskFull if that fails. The
 // lane still rejects records, except from a leader whose quorum needs it. The previous segment holds mostly padding and
-// replaced values, so compaction returns its space to the headroom, after a hundredth of Options.CompactionDelay.
+// replaced values, so defragmentation returns its space to the headroom, after a hundredth of Options.DefragDelay.
 // A learner takes no entries from the headroom, because no quorum depends on it. A backfill never uses the headroom.
 //
 // # Decisions
@@ -448,7 +449,7 @@
 //   - The index covers one segment instead of one shard, so it is freed with its segment and the
 //     number of files does not depend on the number of shards.
 //   - The live bytes of a partly trimmed extent are estimated from its record count, because the
-//     exact figure would need a disk read. Zero is always exact. Compaction and the reported sizes use
+//     exact figure would need a disk read. Zero is always exact. Defragmentation and the reported sizes use
 //     the estimate. Retention by size does not: it measures such an extent in the segment's index.
 //   - An I/O error during recovery makes Open fail, because the unreadable region cannot be
 //     classified as either a torn write or corruption.

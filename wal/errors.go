@@ -25,7 +25,7 @@ var (
 	// ErrUnknownShard is returned by reads of a shard that the lane has no record of.
 	ErrUnknownShard = errors.New("wal: unknown shard")
 	// ErrLostLog is returned by Open if the directory does not contain the log identified by
-	// Options.LogID, or if only the compacted segments of a log remain.
+	// Options.LogID, or if only the defragmented segments of a log remain.
 	ErrLostLog = errors.New("wal: expected log not found")
 	// ErrTooLarge is returned for a batch larger than Options.MaxBatchBytes.
 	ErrTooLarge = errors.New("wal: batch too large")

@@ -33,7 +33,7 @@ func DataRanges(fsys FS, dir string) []DataRange {
 	defer done()
 	var out []DataRange
 	for _, s := range r.allSegments() {
-		if !s.compacted && (r.lastSegment == nil || s.epoch > r.lastSegment.epoch) {
+		if !s.defragmented && (r.lastSegment == nil || s.epoch > r.lastSegment.epoch) {
 			continue
 		}
 		out = append(out, DataRange{s.name, 0, segmentHeaderSize, "segment header", false},
@@ -48,7 +48,7 @@ func DataRanges(fsys FS, dir string) []DataRange {
 				break
 			}
 			head := int64(g.encodedLen())
-			last := !s.compacted && g.sequence == r.lastSequence
+			last := !s.defragmented && g.sequence == r.lastSequence
 			out = append(out, DataRange{s.name, g.pos, g.pos + groupHeaderSize, "group header", last})
 			if head > groupHeaderSize {
 				out = append(out, DataRange{s.name, g.pos + groupHeaderSize, g.pos + head, "directory", last})

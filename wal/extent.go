@@ -187,9 +187,9 @@ func (s *shardIndex) setStart(start record.Offset) {
 	s.removeRange(0, start)
 }
 
-// putCompactedExtent makes e, which is in a compacted segment, the location of its retained offsets.
-// Offsets that were backfilled after the compaction began keep their location.
-func (s *shardIndex) putCompactedExtent(e ratedExtent) {
+// putDefragmentedExtent makes e, which is in a defragmented segment, the location of its retained offsets.
+// Offsets that were backfilled after the defragmentation began keep their location.
+func (s *shardIndex) putDefragmentedExtent(e ratedExtent) {
 	end := min(e.to(), s.end)
 	for from := max(e.from, s.start); from < end; {
 		to, next := end, end
@@ -259,9 +259,9 @@ func (s *shardIndex) putSlot(at slotLocation) {
 	s.slots = append(s.slots, at)
 }
 
-// putCompactedSlot moves a snapshot slot to its copy in a compacted segment. It does nothing if the
-// slot has a different value by now, or has been backfilled after the compaction began.
-func (s *shardIndex) putCompactedSlot(at slotLocation) {
+// putDefragmentedSlot moves a snapshot slot to its copy in a defragmented segment. It does nothing if the
+// slot has a different value by now, or has been backfilled after the defragmentation began.
+func (s *shardIndex) putDefragmentedSlot(at slotLocation) {
 	old := s.slot(at.slot)
 	if old == nil || old.offset != at.offset || old.size != at.size || old.crc != at.crc {
 		return

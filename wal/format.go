@@ -320,7 +320,7 @@ type segmentHeader struct {
 	epoch         uint64
 	salt          uint64
 	size          int64  // bytes of the file, a multiple of blockSize
-	compacted     bool   // the file is a compacted segment, and epoch is its number
+	defragmented  bool   // the file is a defragmented segment, and epoch is its number
 	recycled      bool   // all blocks have been written before, so no zeroing is needed
 	createdMicros int64  // creation time in Unix microseconds
 	logID         uint64 // random ID shared by all segments of a log
@@ -328,18 +328,18 @@ type segmentHeader struct {
 
 // Flags in a segment header.
 const (
-	segmentFlagRecycled  = 1
-	segmentFlagCompacted = 2
+	segmentFlagRecycled     = 1
+	segmentFlagDefragmented = 2
 )
 
 func appendSegmentHeader(dst []byte, h *segmentHeader) []byte {
 	start := len(dst)
-	flags := h.flags &^ (segmentFlagRecycled | segmentFlagCompacted)
+	flags := h.flags &^ (segmentFlagRecycled | segmentFlagDefragmented)
 	if h.recycled {
 		flags |= segmentFlagRecycled
 	}
-	if h.compacted {
-		flags |= segmentFlagCompacted
+	if h.defragmented {
+		flags |= segmentFlagDefragmented
 	}
 	dst = le.AppendUint32(dst, segmentMagic)
 	dst = le.AppendUint32(dst, 0)
@@ -361,7 +361,7 @@ func (h *segmentHeader) checkFormat() error {
 	switch {
 	case h.version != formatVersion:
 		return unknownFormatf("it has format version %d and this program reads version %d", h.version, formatVersion)
-	case h.flags&^(segmentFlagRecycled|segmentFlagCompacted) != 0:
+	case h.flags&^(segmentFlagRecycled|segmentFlagDefragmented) != 0:
 		return unknownFormatf("its header has flags %#x", h.flags)
 	}
 	return nil
@@ -378,7 +378,7 @@ func parseSegmentHeader(b []byte, h *segmentHeader) error {
 		return errBadSegmentHeader
 	}
 	h.version, h.flags = le.Uint16(b[8:]), le.Uint16(b[10:])
-	h.compacted = h.flags&segmentFlagCompacted != 0
+	h.defragmented = h.flags&segmentFlagDefragmented != 0
 	h.lane, h.epoch, h.salt = le.Uint64(b[16:]), le.Uint64(b[24:]), le.Uint64(b[32:])
 	h.size, h.createdMicros = int64(le.Uint64(b[40:])), int64(le.Uint64(b[48:]))
 	h.recycled = h.flags&segmentFlagRecycled != 0
@@ -424,22 +424,24 @@ func parseSeal(b []byte, s *segmentSeal) error {
 }
 
 const (
-	segmentSuffix   = ".seg"       // a segment of the log
-	tempSuffix      = ".new"       // a segment that is being created
-	spareSuffix     = ".spare"     // a released segment whose blocks will be reused
-	compactedSuffix = ".compacted" // a compacted segment
-	indexSuffix     = ".index"     // appended to the name of a sealed segment
-	lockFileName    = "LOCK"
+	segmentSuffix      = ".seg"       // a segment of the log
+	tempSuffix         = ".new"       // a segment that is being created
+	spareSuffix        = ".spare"     // a released segment whose blocks will be reused
+	defragmentedSuffix = ".compacted" // a defragmented segment; the suffix is part of the stored format
+	indexSuffix        = ".index"     // appended to the name of a sealed segment
+	lockFileName       = "LOCK"
 )
 
 func segmentName(epoch uint64) string { return fmt.Sprintf("%016x%s", epoch, segmentSuffix) }
 
-func compactedName(number uint64) string { return fmt.Sprintf("%016x%s", number, compactedSuffix) }
+func defragmentedName(number uint64) string {
+	return fmt.Sprintf("%016x%s", number, defragmentedSuffix)
+}
 
 // fileName returns the name that the file with header h must have.
 func (h *segmentHeader) fileName() string {
-	if h.compacted {
-		return compactedName(h.epoch)
+	if h.defragmented {
+		return defragmentedName(h.epoch)
 	}
 	return segmentName(h.epoch)
 }
@@ -447,8 +449,8 @@ func (h *segmentHeader) fileName() string {
 // isIndexName reports whether name is the name of an index file.
 func isIndexName(name string) bool {
 	_, ofLog := parseSegmentName(name, segmentSuffix+indexSuffix)
-	_, ofCompacted := parseSegmentName(name, compactedSuffix+indexSuffix)
-	return ofLog || ofCompacted
+	_, ofDefragmented := parseSegmentName(name, defragmentedSuffix+indexSuffix)
+	return ofLog || ofDefragmented
 }
 
 // parseSegmentName returns the epoch in a file name with the given suffix, and whether the name is

@@ -28,7 +28,7 @@ func checkDecoded(t *testing.T, got, want any, err error) {
 func TestGoldenSegmentHeader(t *testing.T) {
 	for name, want := range map[string]segmentHeader{
 		"segment_header":           {version: formatVersion},
-		"segment_header_compacted": {version: formatVersion, flags: segmentFlagCompacted, compacted: true},
+		"segment_header_compacted": {version: formatVersion, flags: segmentFlagDefragmented, defragmented: true},
 		"segment_header_recycled":  {version: formatVersion, flags: segmentFlagRecycled, recycled: true},
 	} {
 		want.lane, want.epoch, want.salt, want.logID = 1, 2, 3, 4

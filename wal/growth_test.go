@@ -30,7 +30,7 @@ func TestQuietLaneStaysSmall(t *testing.T) {
 		for shard := range uint64(6) { // each purge seals a nearly empty segment
 			s.add(shard, 1, 100)
 			s.delete(shard)
-			s.compact()
+			s.defragment()
 		}
 		s.atMost("disk bytes after the purges", s.checkStats().DiskBytes, 8<<20)
 	})
@@ -87,12 +87,12 @@ func TestNewLaneAcceptsBurst(t *testing.T) {
 	}
 }
 
-func TestGrowingLaneCompactsOnFullDisk(t *testing.T) {
+func TestGrowingLaneDefragmentsOnFullDisk(t *testing.T) {
 	runScenario(t, 1<<40, wal.Options{SegmentBytes: wal.DefaultSegmentBytes}, func(t *testing.T, s *scenario) {
 		s.addRounds(100, 2, 20000)
 		takeFreeSpace(s.disk)
 		s.delete(2)
-		s.compact()
+		s.defragment()
 		if files := s.filesWith(shardMarker(2), ""); len(files) > 0 {
 			t.Errorf("the deleted shard is still in %v", files)
 		}

@@ -79,7 +79,7 @@ func TestMaintenanceWaitsForTheHeadroom(t *testing.T) {
 		opts := diskOptions(disk)
 		opts.SegmentBytes = 256 << 10
 		opts.ReserveBytes = 1 << 20
-		opts.CompactionDelay = 15 * time.Second
+		opts.DefragDelay = 15 * time.Second
 		l := openWithHeadroom(t, opts)
 		defer l.Close()
 		var index uint64

@@ -13,7 +13,7 @@ import (
 // from a checkpoint, the footers and a scan, and the writer goroutine applies each group after
 // writing it and, if its Mode requires, syncing it.
 //
-// The writer goroutine modifies the index with mu held, and so does the compactor when it has moved
+// The writer goroutine modifies the index with mu held, and so does the defragmenter when it has moved
 // data. Readers hold mu for lookups only, never during a disk read.
 type index struct {
 	mu     sync.RWMutex
@@ -232,7 +232,7 @@ func (x *index) buildCheckpoint() *checkpoint {
 				continue // the value is lost, and there is no other replica to fetch it from
 			}
 			slot := storedSlot{shard: id, slot: at.slot, offset: at.offset, batchLocation: at.batchLocation}
-			if at.seg != nil && !at.seg.compacted {
+			if at.seg != nil && !at.seg.defragmented {
 				slot.segmentEpoch = at.seg.epoch
 			}
 			c.slots = append(c.slots, slot)

@@ -26,7 +26,7 @@ func TestShardIndexAgainstModel(t *testing.T) {
 		var segments []*segment
 		for epoch := range uint64(4) {
 			segments = append(segments, &segment{segmentHeader: segmentHeader{epoch: epoch}},
-				&segment{segmentHeader: segmentHeader{epoch: epoch << compactedNumberShift, compacted: true}})
+				&segment{segmentHeader: segmentHeader{epoch: epoch << defragmentedNumberShift, defragmented: true}})
 		}
 		x := newIndex()
 		models := map[uint64]*shardModel{}
@@ -48,12 +48,12 @@ func TestShardIndexAgainstModel(t *testing.T) {
 	}
 }
 
-// changeShardAtRandom applies the same operation to s and m. Log segments and compacted segments
+// changeShardAtRandom applies the same operation to s and m. Log segments and defragmented segments
 // alternate in segments.
 func changeShardAtRandom(rng *rand.Rand, s *shardIndex, m *shardModel, segments []*segment) {
-	logSegment, compacted := segments[2*rng.IntN(4)], segments[2*rng.IntN(4)+1]
+	logSegment, defragmented := segments[2*rng.IntN(4)], segments[2*rng.IntN(4)+1]
 	isLater := func(seg *segment) bool {
-		return seg != nil && !seg.compacted && seg.epoch<<compactedNumberShift >= compacted.epoch
+		return seg != nil && !seg.defragmented && seg.epoch<<defragmentedNumberShift >= defragmented.epoch
 	}
 	count := 1 + rng.Uint32N(12)
 	at := batchLocation{pos: rng.Uint32(), size: 1 + rng.Uint32N(50*count)}
@@ -76,12 +76,12 @@ func changeShardAtRandom(rng *rand.Rand, s *shardIndex, m *shardModel, segments 
 		}
 	case 5, 6:
 		if from < to {
-			s.putCompactedExtent(ratedExtent{extent: extent{from: from, count: uint32(to - from),
-				bytes: at.size, seg: compacted}})
+			s.putDefragmentedExtent(ratedExtent{extent: extent{from: from, count: uint32(to - from),
+				bytes: at.size, seg: defragmented}})
 		}
 		for offset := max(from, m.start); offset < to; offset++ {
 			if !isLater(m.segments[offset]) {
-				m.segments[offset] = compacted
+				m.segments[offset] = defragmented
 			}
 		}
 	case 7:
@@ -94,8 +94,8 @@ func changeShardAtRandom(rng *rand.Rand, s *shardIndex, m *shardModel, segments 
 		s.putSlot(slot)
 		m.slots[slot.slot] = slot
 	case 9:
-		slot.seg = compacted
-		s.putCompactedSlot(slot)
+		slot.seg = defragmented
+		s.putDefragmentedSlot(slot)
 		if old, ok := m.slots[slot.slot]; ok && old.offset == slot.offset && !isLater(old.seg) {
 			m.slots[slot.slot] = slot
 		}

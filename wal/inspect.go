@@ -18,14 +18,14 @@ import (
 
 // SegmentInfo describes a segment file.
 type SegmentInfo struct {
-	Name       string `json:"name"`
-	Bytes      int64  `json:"bytes"`
-	Sealed     bool   `json:"sealed"`
-	Compacted  bool   `json:"compacted,omitempty"`
-	HasFooter  bool   `json:"footer"` // the footer is readable
-	UsedBytes  int64  `json:"used_bytes"`
-	ShardCount int    `json:"shards"`
-	CreatedAt  string `json:"created"` // RFC 3339
+	Name         string `json:"name"`
+	Bytes        int64  `json:"bytes"`
+	Sealed       bool   `json:"sealed"`
+	Defragmented bool   `json:"compacted,omitempty"`
+	HasFooter    bool   `json:"footer"` // the footer is readable
+	UsedBytes    int64  `json:"used_bytes"`
+	ShardCount   int    `json:"shards"`
+	CreatedAt    string `json:"created"` // RFC 3339
 }
 
 // An Inspection describes a lane's directory as recovery would find it.
@@ -56,7 +56,7 @@ func Inspect(fsys FS, dir string) (*Inspection, error) {
 		}
 		_, _, ok := readFooter(s.file, &s.segmentHeader, size)
 		out.Segments = append(out.Segments, SegmentInfo{Name: s.name, Bytes: size, Sealed: s.sealed, HasFooter: ok,
-			UsedBytes: s.writePos, ShardCount: shardCounts[s], Compacted: s.compacted,
+			UsedBytes: s.writePos, ShardCount: shardCounts[s], Defragmented: s.defragmented,
 			CreatedAt: time.UnixMicro(s.createdMicros).UTC().Format(time.RFC3339)})
 	}
 	return out, nil
@@ -154,7 +154,7 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 	if err != nil {
 		return err
 	}
-	later := s.compacted || r.lastSegment != nil && s.epoch < r.lastSegment.epoch
+	later := s.defragmented || r.lastSegment != nil && s.epoch < r.lastSegment.epoch
 	var sequence uint64
 	var newest EntryID
 	end := int64(segmentDataStart)
@@ -206,7 +206,7 @@ func (v *Verification) verifySegment(r *recovery, s *segment) error {
 	v.BytesRead += sc.bytesRead
 	// Every segment but the last has a footer, unless there was no space for it.
 	if _, _, ok := readFooter(s.file, &s.segmentHeader, sc.endPos+blockSize); later && !ok &&
-		(s.compacted || end+s.maxFooterBytes(0) <= s.size-blockSize) {
+		(s.defragmented || end+s.maxFooterBytes(0) <= s.size-blockSize) {
 		v.addCorruption(Corruption{Lane: r.lane, Segment: s.name, Position: end, Bytes: s.size - end,
 			Reason: "unreadable segment footer or seal; no data is lost, and the segment is scanned instead"})
 	}
@@ -275,7 +275,7 @@ type dumpLine struct {
 	Records          []byte `json:"records,omitempty"`
 }
 
-// Dump writes a line to w for each selected batch in dir, first from the compacted segments and then
+// Dump writes a line to w for each selected batch in dir, first from the defragmented segments and then
 // in log order. If fsys is nil, it uses OSFS.
 func Dump(fsys FS, dir string, w io.Writer, o DumpOptions) error {
 	r, done, err := loadOffline(fsys, dir)

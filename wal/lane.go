@@ -14,7 +14,7 @@ import (
 //
 // A lane is owned by one core's event loop, which calls all methods without a suffix. Methods that
 // end in OffCore may be called from any goroutine. The lane itself runs six goroutines: the
-// writer, the segment manager, the compactor, the scrubber, the remover, and a goroutine that syncs
+// writer, the segment manager, the defragmenter, the scrubber, the remover, and a goroutine that syncs
 // the END file.
 type Lane struct {
 	opts Options
@@ -33,17 +33,17 @@ type Lane struct {
 	ownerWriter     *ownerWriter // nil unless OpenOwnerRing has succeeded
 
 	// Fields that belong to the owner of a replicated lane.
-	entryArena            entryArena
-	uncommittedGroups     []*groupBuffer // closed groups awaiting CompleteProposal, oldest first
-	proposedGroupCount    int            // leading uncommittedGroups that TakeProposal has returned
-	storedWriteCount      int            // see TakeStoredWriteCount
-	quorumLowOnDisk       bool           // see SetQuorumLowOnDisk
-	neededForQuorum       bool           // see SetNeededForQuorum
-	isLearner             bool           // see SetLearner
-	isCommitStalled       bool           // see SetCommitStalled
-	compactionPausedUntil atomic.Int64   // Unix nanoseconds; see PauseCompactionOffCore
-	pauseMinFreeBytes     atomic.Int64   // the free disk space below which that pause has no effect
-	lastFreeBytes         atomic.Int64   // the free disk space at the last pause or new segment
+	entryArena          entryArena
+	uncommittedGroups   []*groupBuffer // closed groups awaiting CompleteProposal, oldest first
+	proposedGroupCount  int            // leading uncommittedGroups that TakeProposal has returned
+	storedWriteCount    int            // see TakeStoredWriteCount
+	quorumLowOnDisk     bool           // see SetQuorumLowOnDisk
+	neededForQuorum     bool           // see SetNeededForQuorum
+	isLearner           bool           // see SetLearner
+	isCommitStalled     bool           // see SetCommitStalled
+	rewritesPausedUntil atomic.Int64   // Unix nanoseconds; see PauseRewritesOffCore
+	pauseMinFreeBytes   atomic.Int64   // the free disk space below which that pause has no effect
+	lastFreeBytes       atomic.Int64   // the free disk space at the last pause or new segment
 
 	replicated   atomic.Bool   // the lane is a Raft replica
 	appliedIndex atomic.Uint64 // see PollApplied
@@ -76,19 +76,19 @@ type Lane struct {
 	// rebuildSlot limits the rebuilds of index files to one at a time; capacity 1.
 	rebuildSlot chan struct{}
 
-	compactor  compactor
-	scrubber   scrubber
-	remover    remover
-	reserve    spaceReserve
-	pins       pinSet
-	idx        *index
-	writer     writer
-	manager    segmentManager
-	endFile    endFile
-	stats      laneStats
-	indexCache indexCache
-	failure    atomic.Pointer[error]
-	poller     atomic.Pointer[completionPoller] // set if the writer's backend can be polled
+	defragmenter defragmenter
+	scrubber     scrubber
+	remover      remover
+	reserve      spaceReserve
+	pins         pinSet
+	idx          *index
+	writer       writer
+	manager      segmentManager
+	endFile      endFile
+	stats        laneStats
+	indexCache   indexCache
+	failure      atomic.Pointer[error]
+	poller       atomic.Pointer[completionPoller] // set if the writer's backend can be polled
 
 	stop       chan struct{}
 	goroutines sync.WaitGroup
@@ -157,8 +157,8 @@ func Open(dir string, opts Options) (*Lane, *Recovered, error) {
 	l.goroutines.Go(l.remover.run)
 	l.goroutines.Go(l.endFile.run)
 	l.goroutines.Go(l.scrubber.run)
-	if !opts.DisableCompaction {
-		l.goroutines.Go(l.compactor.run)
+	if !opts.DisableDefrag {
+		l.goroutines.Go(l.defragmenter.run)
 	}
 	return l, rec, nil
 }
@@ -168,7 +168,7 @@ func (l *Lane) initWorkers() {
 	newSignal := func() chan struct{} { return make(chan struct{}, 1) }
 	l.writer = writer{lane: l, backend: syncBackend{}, jobs: make(chan *writeJob), commitSignal: newSignal()}
 	l.manager = segmentManager{lane: l, wake: newSignal()}
-	l.compactor = compactor{lane: l, wake: newSignal()}
+	l.defragmenter = defragmenter{lane: l, wake: newSignal()}
 	l.scrubber = scrubber{lane: l, wake: newSignal()}
 	l.remover = remover{lane: l, wake: newSignal()}
 	l.endFile = endFile{lane: l, dirtySignal: newSignal(), uncertaintyResolved: newSignal()}

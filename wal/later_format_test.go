@@ -108,8 +108,8 @@ func TestLaterFormatInSealedSegmentIsNeitherSkippedNorDropped(t *testing.T) {
 	if err := o.do(func(token uint64) error { return o.lane.SetStart(1, 1, wal.OnCommit, token) }); err != nil {
 		t.Fatal(err)
 	}
-	if err := o.lane.CompactOffCore(t.Context()); !errors.Is(err, record.ErrUnknownFormat) {
-		t.Errorf("the compaction returned %v", err)
+	if err := o.lane.DefragmentOffCore(t.Context()); !errors.Is(err, record.ErrUnknownFormat) {
+		t.Errorf("the defragmentation returned %v", err)
 	}
 	r := o.lane.NewReaderOffCore(1, 1)
 	defer r.Close()
@@ -122,7 +122,7 @@ func TestLaterFormatInSealedSegmentIsNeitherSkippedNorDropped(t *testing.T) {
 	}
 }
 
-func TestLaterOptionalDataSurvivesCompactionAndRestart(t *testing.T) {
+func TestLaterOptionalDataSurvivesDefragAndRestart(t *testing.T) {
 	dir, extension := newClosedLane(t, 2), wal.AppendExtension(nil, 100, "later")
 	o := openOwner(t, dir, smallSegments)
 	var err error
@@ -136,7 +136,7 @@ func TestLaterOptionalDataSurvivesCompactionAndRestart(t *testing.T) {
 		}))
 	}
 	trim := func(token uint64) error { return o.lane.SetStart(1, 2, wal.OnCommit, token) }
-	if err := errors.Join(err, o.do(trim), o.lane.CompactOffCore(t.Context())); err != nil {
+	if err := errors.Join(err, o.do(trim), o.lane.DefragmentOffCore(t.Context())); err != nil {
 		t.Fatal(err)
 	}
 	o.mustClose()

@@ -36,7 +36,7 @@ func TestTrimInsideOpaqueBatch(t *testing.T) {
 			s.add(1, 10, 100)
 		}
 		s.trim(1, 13)
-		for _, step := range []func(){s.flush, s.restart, s.compact, s.restart} {
+		for _, step := range []func(){s.flush, s.restart, s.defragment, s.restart} {
 			step()
 			for _, limits := range []wal.ReadLimits{{}, {Records: 3}, {Bytes: 1}, {Bytes: 1500, WholeBatches: true}} {
 				if got, corrupt := s.replay(1, limits); got != 27*100 || corrupt > 0 {
@@ -66,7 +66,7 @@ func TestTrimInsideOpaqueBatch(t *testing.T) {
 		}
 
 		s.trim(1, 20)
-		s.compact()
+		s.defragment()
 		if files := s.filesWith(marker(1, 12), ""); len(files) > 0 {
 			t.Errorf("a body without live records remains in %v", files)
 		}

@@ -15,7 +15,7 @@ func (l *Lane) recover() (*Recovered, error) {
 	err := r.load()
 	l.idx, l.manager.pool = r.idx, r.pool
 	l.manager.segments = r.segments // so that closeFiles closes them after an error
-	l.manager.compactedSegments = r.compactedSegments
+	l.manager.defragmentedSegments = r.defragmentedSegments
 	for _, s := range r.allSegments() {
 		s.onReleased = l.manager.queueForRecycling
 	}
@@ -31,9 +31,9 @@ func (l *Lane) recover() (*Recovered, error) {
 		return nil, fmt.Errorf("%w: %s contains no data of log %016x; restore its segment files",
 			ErrLostLog, l.dir, want)
 	}
-	if r.lastSegment == nil && len(r.compactedSegments) > 0 {
+	if r.lastSegment == nil && len(r.defragmentedSegments) > 0 {
 		// A new log would adopt their records, for example after an interrupted removal of a replica.
-		return nil, fmt.Errorf("%w: %s contains compacted segments but no log; restore its segment files",
+		return nil, fmt.Errorf("%w: %s contains defragmented segments but no log; restore its segment files",
 			ErrLostLog, l.dir)
 	}
 	if err := l.endFile.persistTailState(&r); err != nil {
@@ -76,7 +76,7 @@ func (l *Lane) recover() (*Recovered, error) {
 		l.manager.spareFiles = append(l.manager.spareFiles, spareFile{name: name})
 	}
 	l.manager.removeExpiredSpares()
-	l.compactor.lastNumber = r.lastCompactedNumber
+	l.defragmenter.lastNumber = r.lastDefragmentedNumber
 	l.checkpointEpoch.Store(r.checkpointEpoch)
 	l.checkpointBytes.Store(estimateCheckpointBytes(&r))
 	if err := l.initIndexFiles(&r); err != nil {
@@ -217,7 +217,7 @@ func (l *Lane) initDiskReserve(segmentBytes int64) error {
 	}
 	usable := free + segmentBytes
 	l.manager.minFreeDiskBytes = cmp.Or(l.opts.ReserveBytes, DefaultReserveBytes(usable))
-	if l.opts.DisableCompaction {
+	if l.opts.DisableDefrag {
 		return nil
 	}
 	l.reserve.maxBytes = min(l.opts.SegmentBytes, usable/reserveDivisor&^(blockSize-1))
@@ -254,7 +254,7 @@ func (l *Lane) initSegments(r *recovery) error {
 			w.lastWriteMicros = max(w.lastWriteMicros, s.lastWriteMicros)
 		}
 	}
-	for _, s := range slices.Concat(k.compactedSegments, live) {
+	for _, s := range slices.Concat(k.defragmentedSegments, live) {
 		if s.sealed {
 			k.usedBytes.Add(s.writePos)
 		}
@@ -294,7 +294,7 @@ func (l *Lane) initSegments(r *recovery) error {
 		l.manager.setNextSegment(empty[0])
 		k.recycleQueue = append(k.recycleQueue, empty[1:]...)
 	}
-	for _, s := range slices.Concat(k.compactedSegments, live) {
+	for _, s := range slices.Concat(k.defragmentedSegments, live) {
 		if s.hasDeadData() {
 			s.deadSinceMicros.Store(s.createdMicros) // the earliest possible time
 		}
@@ -337,13 +337,13 @@ func (l *Lane) closeFiles() {
 	}
 	k := &l.manager
 	k.mu.Lock()
-	held := slices.Concat(k.compactedSegments, k.segments)
+	held := slices.Concat(k.defragmentedSegments, k.segments)
 	if k.nextSegment != nil {
 		held = append(held, k.nextSegment)
 	}
 	retired := k.recycleQueue
 	k.segments, k.nextSegment, k.recycleQueue = nil, nil, nil
-	k.compactedSegments, k.retiredSegments, k.unstoredIndexes = nil, nil, nil
+	k.defragmentedSegments, k.retiredSegments, k.unstoredIndexes = nil, nil, nil
 	k.closed = true
 	k.mu.Unlock()
 	for _, s := range held {

@@ -112,7 +112,7 @@ type Options struct {
 	// ZeroBytesPerSec limits the rate at which zeros are written. Zero means 256 MiB per second.
 	ZeroBytesPerSec int64
 	// SpareSegments is the number of released segment files that are kept for reuse, for at most an hour.
-	// Up to three more are kept in place of dead data that compaction would tolerate. Zero means 1, and a
+	// Up to three more are kept in place of dead data that defragmentation would tolerate. Zero means 1, and a
 	// negative value keeps none.
 	SpareSegments int
 	// ReserveBytes is the disk space that segments leave free, so that deletions and catalog writes
@@ -123,19 +123,19 @@ type Options struct {
 	KeepsHeadroom bool
 
 	// PurgeAfter is the time within which trimmed and deleted data is removed from the lane's files.
-	// Zero means 24 hours. A short time makes compaction rewrite live data more often.
+	// Zero means 24 hours. A short time makes defragmentation copy live data more often.
 	PurgeAfter time.Duration
-	// CompactionBytesPerSec limits the rate at which compaction copies live data. The lane's own write
+	// DefragBytesPerSec limits the rate at which defragmentation copies live data. The lane's own write
 	// rate is added to it, and it does not apply while the disk is nearly full. Zero means 64 MiB.
-	CompactionBytesPerSec int64
-	// CompactionDelay is the time for which a segment must be unchanged before it is compacted only
+	DefragBytesPerSec int64
+	// DefragDelay is the time for which a segment must be unchanged before it is defragmented only
 	// because it is sparse or holds much padding. Zero means 15 seconds. A segment with hardly any dead
 	// data waits 40 times as long, unless three quarters of it are padding or the disk is filling.
-	// On a full disk, a sparse segment waits only a hundredth of CompactionDelay.
-	CompactionDelay time.Duration
-	// DisableCompaction turns off compaction and purging, for tests that inspect particular files.
+	// On a full disk, a sparse segment waits only a hundredth of DefragDelay.
+	DefragDelay time.Duration
+	// DisableDefrag turns off defragmentation and purging, for tests that inspect particular files.
 	// Segments without live data are still freed.
-	DisableCompaction bool
+	DisableDefrag bool
 	// IndexCacheBytes limits the memory for cached pages of index files. Zero means 8 MiB.
 	IndexCacheBytes int64
 
@@ -167,8 +167,8 @@ func (o Options) withDefaults() (Options, error) {
 	o.ZeroBytesPerSec = cmp.Or(o.ZeroBytesPerSec, 256<<20)
 	o.SpareSegments = cmp.Or(o.SpareSegments, 1)
 	o.PurgeAfter = cmp.Or(o.PurgeAfter, DefaultPurgeAfter)
-	o.CompactionBytesPerSec = cmp.Or(o.CompactionBytesPerSec, 64<<20)
-	o.CompactionDelay = cmp.Or(o.CompactionDelay, 15*time.Second)
+	o.DefragBytesPerSec = cmp.Or(o.DefragBytesPerSec, 64<<20)
+	o.DefragDelay = cmp.Or(o.DefragDelay, 15*time.Second)
 	o.IndexCacheBytes = cmp.Or(o.IndexCacheBytes, 8<<20)
 	if o.startWriteback == nil {
 		o.startWriteback = startWriteback
@@ -220,8 +220,8 @@ func (o Options) withDefaults() (Options, error) {
 	check(o.ZeroBytesPerSec > 0, "ZeroBytesPerSec is %d; must be positive", o.ZeroBytesPerSec)
 	check(o.ReserveBytes >= 0, "ReserveBytes is %d; must not be negative", o.ReserveBytes)
 	check(o.PurgeAfter > 0, "PurgeAfter is %v; must be positive", o.PurgeAfter)
-	check(o.CompactionBytesPerSec > 0, "CompactionBytesPerSec is %d; must be positive", o.CompactionBytesPerSec)
-	check(o.CompactionDelay > 0, "CompactionDelay is %v; must be positive", o.CompactionDelay)
+	check(o.DefragBytesPerSec > 0, "DefragBytesPerSec is %d; must be positive", o.DefragBytesPerSec)
+	check(o.DefragDelay > 0, "DefragDelay is %v; must be positive", o.DefragDelay)
 	check(o.IndexCacheBytes > 0, "IndexCacheBytes is %d; must be positive", o.IndexCacheBytes)
 	check(o.ScrubInterval >= 0, "ScrubInterval is %v; must not be negative", o.ScrubInterval)
 	return o, errors.Join(errs...)

@@ -13,7 +13,7 @@ const (
 	// maxPins limits the pins of a lane. At the limit, PinOffCore returns ErrTooManyPins.
 	maxPins = 8
 	// minFreeSegmentsToPin is the usable disk space, in segments, below which pins lose their dead segments. It
-	// covers the next segment and the output of a compaction.
+	// covers the next segment and the output of a defragmentation.
 	minFreeSegmentsToPin = 2
 )
 
@@ -26,7 +26,7 @@ var (
 	ErrPinRevoked = errors.New("wal: pinned data was freed for a purge or for disk space; take a new snapshot")
 )
 
-// A Pin keeps the data of a Snapshot readable despite later trims, deletions, slot changes and compactions.
+// A Pin keeps the data of a Snapshot readable despite later trims, deletions, slot changes and defragmentations.
 // Its methods are safe for concurrent use, and must not be called on an event loop.
 type Pin struct {
 	lane     *Lane
@@ -163,7 +163,7 @@ func (k *segmentManager) revokePins() (wait time.Duration) {
 		free < k.minFreeDiskBytes+minFreeSegmentsToPin*l.opts.SegmentBytes
 	now := l.now().UnixMicro()
 	for _, s := range pinned {
-		// The compactor, which normally sets this time, does not survey released segments.
+		// The defragmenter, which normally sets this time, does not survey released segments.
 		if since := s.deadSinceMicros.Load(); since == 0 || since > now {
 			s.deadSinceMicros.Store(now)
 		}

@@ -77,7 +77,7 @@ func (p *Pin) locate(k MissingRange) (locatedRange, error) {
 		return pinned, nil
 	}
 
-	// A compaction may have moved the data out of a revoked segment, or a backfill may have supplied it.
+	// A defragmentation may have moved the data out of a revoked segment, or a backfill may have supplied it.
 	x := p.lane.idx
 	x.mu.RLock()
 	defer x.mu.RUnlock()

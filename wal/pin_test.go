@@ -98,7 +98,7 @@ func (s *scenario) churn() {
 }
 
 func TestPinOutlastsChangesOfLane(t *testing.T) {
-	opts := wal.Options{CompactionDelay: time.Second, MaxGroupBytes: 32 << 10}
+	opts := wal.Options{DefragDelay: time.Second, MaxGroupBytes: 32 << 10}
 	runScenario(t, 1<<30, opts, func(t *testing.T, s *scenario) {
 		s.setSlot(3, "old value")
 		for i := range 30 {
@@ -115,8 +115,8 @@ func TestPinOutlastsChangesOfLane(t *testing.T) {
 		s.setSlot(3, "new value")
 		s.churn()
 		s.churn()
-		if stats := s.lane.StatsOffCore(); stats.Compactions == 0 || stats.RecycledSegments == 0 {
-			t.Fatalf("the lane has %d compactions and %d recycled segments", stats.Compactions, stats.RecycledSegments)
+		if stats := s.lane.StatsOffCore(); stats.Defrags == 0 || stats.RecycledSegments == 0 {
+			t.Fatalf("the lane has %d defragmentations and %d recycled segments", stats.Defrags, stats.RecycledSegments)
 		}
 		s.must(p.verify())
 		s.check()
@@ -124,7 +124,7 @@ func TestPinOutlastsChangesOfLane(t *testing.T) {
 		s.restart() // finds released segments from before several checkpoints
 		p.wantError(wal.ErrClosed)
 		s.check()
-		s.compact()
+		s.defragment()
 		if files := s.filesWith(shardMarker(1), ""); len(files) > 0 {
 			t.Errorf("the deleted shard is still in %v", files)
 		}
@@ -167,7 +167,7 @@ func TestPinFreesDeadData(t *testing.T) {
 		{"release", func(_ *scenario, p scenarioPin) { p.Release() }, wal.ErrPinExpired},
 		{"lease", func(*scenario, scenarioPin) { advance(wal.PinLease) }, wal.ErrPinExpired},
 		{"full disk", func(s *scenario, _ scenarioPin) { takeFreeSpace(s.disk) }, wal.ErrPinRevoked},
-		{"requested purge", func(s *scenario, _ scenarioPin) { s.compact() }, wal.ErrPinRevoked},
+		{"requested purge", func(s *scenario, _ scenarioPin) { s.defragment() }, wal.ErrPinRevoked},
 		{"due purge", func(s *scenario, p scenarioPin) {
 			for range 9 {
 				advance(purgeAfter / 10)
@@ -201,7 +201,7 @@ func TestRevokedPinReadsLiveData(t *testing.T) {
 		s.addRounds(40, 2, 4000)
 		s.delete(2)
 		p := s.pin(nil)
-		s.compact()
+		s.defragment()
 		s.must(p.verify())
 		s.setSlot(1, "new value") // at the same offset
 		p.wantError(wal.ErrPinRevoked)

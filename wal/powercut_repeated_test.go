@@ -44,15 +44,15 @@ func (m *cutModel) resetFromLane(t *testing.T, l *wal.Lane, ids []uint64) {
 }
 
 // TestRepeatedPowerCuts cuts the power repeatedly, also during Open, and continues on the resulting
-// disk each time. Discarded groups then lie underneath later groups in recycled segments, and compaction
-// meets the remains of interrupted compactions. The runs take turns: the cut comes early, at a random
-// operation, or at the next of compactionSteps.
+// disk each time. Discarded groups then lie underneath later groups in recycled segments, and defragmentation
+// meets the remains of interrupted defragmentations. The runs take turns: the cut comes early, at a random
+// operation, or at the next of defragSteps.
 func TestRepeatedPowerCuts(t *testing.T) { synctest.Test(t, repeatedPowerCuts) }
 
 func repeatedPowerCuts(t *testing.T) {
 	// maxRunOps ends a run in which the awaited step does not occur.
 	const maxRunOps = 5000
-	runs := max(*powerCutOps/10, 3*len(compactionSteps))
+	runs := max(*powerCutOps/10, 3*len(defragSteps))
 	rng := rand.New(rand.NewPCG(uint64(runs), 1))
 	model := &cutModel{shards: map[uint64]*cutShard{}, nextID: 6}
 	ids := []uint64{1, 2, 3, 4, 5, 6}
@@ -66,7 +66,7 @@ func repeatedPowerCuts(t *testing.T) {
 	for run := range runs {
 		last, awaited := 1+rng.Int64N([]int64{12, 200, 1}[run%3]), ""
 		if run%3 == 2 {
-			last, awaited = maxRunOps, compactionSteps[run/3%len(compactionSteps)]
+			last, awaited = maxRunOps, defragSteps[run/3%len(defragSteps)]
 		}
 		if strings.HasSuffix(awaited, "RESERVE") {
 			disk.InjectFaults(denySpaceForOutput)
@@ -125,7 +125,7 @@ func repeatedPowerCuts(t *testing.T) {
 	}
 }
 
-// denySpaceForOutput makes the compactor use the RESERVE file, as if another program had just filled the
+// denySpaceForOutput makes the defragmenter use the RESERVE file, as if another program had just filled the
 // disk.
 func denySpaceForOutput(op faultfs.Op) error {
 	if stepName(op) == "allocate output" && op.Off <= 64<<10 {

@@ -360,11 +360,11 @@ func (o *cutOwner) step(ids []uint64) {
 
 const cutPurgeAfter = time.Second
 
-// cutOptions returns the options of a lane that compacts and purges often. They need testing/synctest.
+// cutOptions returns the options of a lane that defragments and purges often. They need testing/synctest.
 func cutOptions(disk *faultfs.Disk, notify chan struct{}) wal.Options {
 	return wal.Options{Lane: 3, FS: disk, SegmentBytes: 64 << 10, MaxGroupBytes: 16 << 10, Backend: wal.BackendSync,
 		ZeroAheadBytes: 32 << 10, SyncInterval: time.Millisecond, SyncMarkerDelay: time.Millisecond, SpareSegments: 2,
-		CompactionDelay: time.Millisecond, PurgeAfter: cutPurgeAfter, CheckpointBytes: 32 << 10, Now: time.Now,
+		DefragDelay: time.Millisecond, PurgeAfter: cutPurgeAfter, CheckpointBytes: 32 << 10, Now: time.Now,
 		Notify: func() {
 			select {
 			case notify <- struct{}{}:
@@ -373,8 +373,8 @@ func cutOptions(disk *faultfs.Disk, notify chan struct{}) wal.Options {
 		}}
 }
 
-// compactionSteps lists the disk operations of compaction and of freeing segments, as named by stepName.
-var compactionSteps = []string{
+// defragSteps lists the disk operations of defragmentation and of freeing segments, as named by stepName.
+var defragSteps = []string{
 	"create output", "allocate output", "write output", "sync output", "truncate output", "rename output",
 	"create RESERVE", "allocate RESERVE", "rename RESERVE",
 	"create .seg.index", "write .seg.index", "remove .seg.index",
@@ -387,7 +387,7 @@ func stepName(op faultfs.Op) string {
 	file := path.Base(op.Path)
 	if number, suffix, ok := strings.Cut(file, "."); ok {
 		file = "." + suffix
-		if isCompacted := !strings.HasPrefix(number, "0000000000"); isCompacted && suffix == "new" {
+		if isDefragmented := !strings.HasPrefix(number, "0000000000"); isDefragmented && suffix == "new" {
 			file = "output"
 		}
 	}
@@ -409,9 +409,9 @@ func TestPowerCut(t *testing.T) {
 			powerCut(t, 64<<10, zero, nil, func(o *cutOwner, _ *faultfs.Disk) { randomCutWorkload(o, ops) })
 		})
 	}
-	t.Run("compaction", func(t *testing.T) {
+	t.Run("defragmentation", func(t *testing.T) {
 		t.Parallel()
-		powerCut(t, 64<<10, -1, compactionSteps, compactionCutWorkload)
+		powerCut(t, 64<<10, -1, defragSteps, defragCutWorkload)
 	})
 	t.Run("growth", func(t *testing.T) {
 		t.Parallel()
@@ -452,8 +452,8 @@ func randomCutWorkload(o *cutOwner, ops int) {
 	}
 }
 
-// compactionCutWorkload goes through each kind of compaction. Shard 1 survives all of them.
-func compactionCutWorkload(o *cutOwner, disk *faultfs.Disk) {
+// defragCutWorkload goes through each kind of defragmentation. Shard 1 survives all of them.
+func defragCutWorkload(o *cutOwner, disk *faultfs.Disk) {
 	// purge waits until the dead data is gone, which must move the slot of shard 1 to a new file.
 	var home string
 	purge := func(phase string) (rolls uint64) {
@@ -489,7 +489,7 @@ func compactionCutWorkload(o *cutOwner, disk *faultfs.Disk) {
 	for _, id := range []uint64{4, 5, 6} {
 		o.replace(id)
 	}
-	purge("compacted sources")
+	purge("defragmented sources")
 
 	o.trim(1, o.shards[1].acked-1, 0)
 	o.replace(3)
@@ -537,8 +537,8 @@ func powerCut(
 			t.Fatal(<-c.failures)
 		}
 		t.Logf("%d disk operations, %d cuts, %d cuts during recovery", disk.OpCount(), c.cuts.Load(), c.again.Load())
-		t.Logf("%d groups, %d rolls, %d released, %d recycled, %d compactions, %d sync markers", stats.Groups,
-			stats.SegmentRolls, stats.ReleasedSegments, stats.RecycledSegments, stats.Compactions, stats.SyncMarkers)
+		t.Logf("%d groups, %d rolls, %d released, %d recycled, %d defragmentations, %d sync markers", stats.Groups,
+			stats.SegmentRolls, stats.ReleasedSegments, stats.RecycledSegments, stats.Defrags, stats.SyncMarkers)
 		if c.cuts.Load() == 0 || c.again.Load() == 0 {
 			t.Error("no cuts were made")
 		}

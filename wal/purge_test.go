@@ -44,19 +44,19 @@ var purgeCases = []purgeCase{
 		s.delete(9)
 		return shardMarker(9)
 	}, ".seg"},
-	{"compacted segment", func(s *scenario) string {
+	{"defragmented segment", func(s *scenario) string {
 		s.add(9, 1, 100)
 		s.addRounds(40, 2, 4000)
 		s.delete(2)
-		s.compact()
+		s.defragment()
 		s.delete(9)
 		return shardMarker(9)
 	}, ".compacted"},
-	{"snapshot slot in a compacted segment", func(s *scenario) string {
+	{"snapshot slot in a defragmented segment", func(s *scenario) string {
 		s.setSlot(1, "old value")
 		s.addRounds(20, 2, 4000)
 		s.delete(2)
-		s.compact()
+		s.defragment()
 		s.setSlot(1, "new value")
 		return "old value"
 	}, ".compacted"},
@@ -131,19 +131,19 @@ func TestRestartsDoNotPostponePurge(t *testing.T) {
 	})
 }
 
-func TestCompactOffCorePurgesAtOnce(t *testing.T) {
+func TestDefragmentOffCorePurgesAtOnce(t *testing.T) {
 	forEachPurgeCase(t, time.Hour, func(t *testing.T, s *scenario) {
 		began := time.Now()
-		s.must(s.lane.CompactOffCore(t.Context()))
+		s.must(s.lane.DefragmentOffCore(t.Context()))
 		if took := time.Since(began); took > 5*time.Second {
 			t.Errorf("the call took %v of simulated time", took)
 		}
 	})
 }
 
-// slowCompaction runs fn on a lane on which shard 1 is deleted and compaction takes about a minute.
-func slowCompaction(t *testing.T, fn func(t *testing.T, s *scenario)) {
-	runScenario(t, 1<<30, wal.Options{CompactionBytesPerSec: 8 << 10}, func(t *testing.T, s *scenario) {
+// slowDefrag runs fn on a lane on which shard 1 is deleted and defragmentation takes about a minute.
+func slowDefrag(t *testing.T, fn func(t *testing.T, s *scenario)) {
+	runScenario(t, 1<<30, wal.Options{DefragBytesPerSec: 8 << 10}, func(t *testing.T, s *scenario) {
 		for range 12 {
 			s.add(1, 1, 100)
 			s.add(2, 40, 1000)
@@ -153,11 +153,11 @@ func slowCompaction(t *testing.T, fn func(t *testing.T, s *scenario)) {
 	})
 }
 
-func TestCompactOffCoreContinuesAfterCancellation(t *testing.T) {
-	slowCompaction(t, func(t *testing.T, s *scenario) {
+func TestDefragmentOffCoreContinuesAfterCancellation(t *testing.T) {
+	slowDefrag(t, func(t *testing.T, s *scenario) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
-		if err := s.lane.CompactOffCore(ctx); !errors.Is(err, context.DeadlineExceeded) {
+		if err := s.lane.DefragmentOffCore(ctx); !errors.Is(err, context.DeadlineExceeded) {
 			t.Fatalf("got %v, want the error of the context", err)
 		}
 		advance(5 * time.Minute)
@@ -168,8 +168,8 @@ func TestCompactOffCoreContinuesAfterCancellation(t *testing.T) {
 	})
 }
 
-func TestConcurrentCompactOffCore(t *testing.T) {
-	slowCompaction(t, func(t *testing.T, s *scenario) {
+func TestConcurrentDefragmentOffCore(t *testing.T) {
+	slowDefrag(t, func(t *testing.T, s *scenario) {
 		const calls = 3
 		results := make(chan error, calls)
 		for shard := uint64(11); shard < 11+calls; shard++ {
@@ -177,7 +177,7 @@ func TestConcurrentCompactOffCore(t *testing.T) {
 			s.add(2, 1, 100)
 			s.delete(shard)
 			go func() {
-				err := s.lane.CompactOffCore(t.Context())
+				err := s.lane.DefragmentOffCore(t.Context())
 				if files := append(s.filesWith(shardMarker(1), ""), s.filesWith(shardMarker(shard), "")...); len(files) > 0 {
 					err = errors.Join(err, fmt.Errorf("deleted data is still in %v", files))
 				}
@@ -194,16 +194,16 @@ func TestConcurrentCompactOffCore(t *testing.T) {
 	})
 }
 
-func TestCloseInterruptsCompactOffCore(t *testing.T) {
-	slowCompaction(t, func(t *testing.T, s *scenario) {
+func TestCloseInterruptsDefragmentOffCore(t *testing.T) {
+	slowDefrag(t, func(t *testing.T, s *scenario) {
 		result := make(chan error, 1)
-		go func() { result <- s.lane.CompactOffCore(t.Context()) }()
+		go func() { result <- s.lane.DefragmentOffCore(t.Context()) }()
 		advance(time.Second)
 		s.stop()
 		if err := <-result; !errors.Is(err, wal.ErrClosed) {
 			t.Errorf("the interrupted call returned %v", err)
 		}
-		if err := s.lane.CompactOffCore(t.Context()); !errors.Is(err, wal.ErrClosed) {
+		if err := s.lane.DefragmentOffCore(t.Context()); !errors.Is(err, wal.ErrClosed) {
 			t.Errorf("a call on the closed lane returned %v", err)
 		}
 		if files := s.files(".new"); len(files) > 0 {
@@ -214,18 +214,18 @@ func TestCloseInterruptsCompactOffCore(t *testing.T) {
 	})
 }
 
-func TestCompactOffCoreOnFullDisk(t *testing.T) {
+func TestDefragmentOffCoreOnFullDisk(t *testing.T) {
 	// The RESERVE file of such a small disk is too small for the live data of a segment.
 	runScenario(t, 3<<20, wal.Options{}, func(t *testing.T, s *scenario) {
 		s.add(9, 1, 100)
 		s.addRounds(100, 1, 4000)
 		s.delete(9)
 		taken := takeFreeSpace(s.disk)
-		if err := s.lane.CompactOffCore(t.Context()); !errors.Is(err, wal.ErrDiskFull) {
+		if err := s.lane.DefragmentOffCore(t.Context()); !errors.Is(err, wal.ErrDiskFull) {
 			t.Fatalf("got %v, want ErrDiskFull", err)
 		}
 		s.disk.ConsumeSpace(-taken)
-		s.compact()
+		s.defragment()
 		if files := s.filesWith(shardMarker(9), ""); len(files) > 0 {
 			t.Errorf("the deleted shard is still in %v", files)
 		}
@@ -233,7 +233,7 @@ func TestCompactOffCoreOnFullDisk(t *testing.T) {
 	})
 }
 
-func TestCorruptBatchDoesNotStopCompaction(t *testing.T) {
+func TestCorruptBatchDoesNotStopDefrag(t *testing.T) {
 	runScenario(t, 1<<30, wal.Options{}, func(t *testing.T, s *scenario) {
 		s.addRounds(60, 3, 4000)
 		bad := s.filesWith(marker(2, 5), ".seg")[0]
@@ -241,7 +241,7 @@ func TestCorruptBatchDoesNotStopCompaction(t *testing.T) {
 		s.delete(1)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		err := s.lane.CompactOffCore(ctx)
+		err := s.lane.DefragmentOffCore(ctx)
 		if err == nil || !strings.Contains(err.Error(), strings.TrimPrefix(bad, "l/")) {
 			t.Fatalf("got %v, want an error that names %s", err, bad)
 		}
@@ -253,7 +253,7 @@ func TestCorruptBatchDoesNotStopCompaction(t *testing.T) {
 			t.Error("the batch after the corrupt batch was not copied")
 		}
 		if read := s.measureReads(func() { advance(time.Hour) }); read > 0 {
-			t.Errorf("the compactor tried again and read %d bytes", read)
+			t.Errorf("the defragmenter tried again and read %d bytes", read)
 		}
 		s.restart()
 		if _, corrupt := s.replayAll(); corrupt != 1 {
@@ -261,7 +261,7 @@ func TestCorruptBatchDoesNotStopCompaction(t *testing.T) {
 		}
 
 		s.trim(2, 6)
-		s.compact()
+		s.defragment()
 		if files := s.filesWith(shardMarker(1), ""); len(files) > 0 {
 			t.Errorf("after the corrupt record was trimmed, the deleted shard is still in %v", files)
 		}

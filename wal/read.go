@@ -32,7 +32,7 @@ type ReadLimits struct {
 
 // A Reader reads the records of a shard sequentially. It reads only the batches that it returns. It
 // blocks on disk I/O, so it must not be used on an event loop. A Reader is not safe for concurrent
-// use, but different Readers may run concurrently with each other, with appends and with compaction.
+// use, but different Readers may run concurrently with each other, with appends and with defragmentation.
 //
 // Between calls, a Reader holds only memory: about the size of its last result, plus the rest of a
 // batch that it has returned in part.

@@ -11,7 +11,7 @@ import (
 	"felix/wal/record"
 )
 
-// A batchBuffer holds encoded batches that were read from segments. Readers and the compactor use it.
+// A batchBuffer holds encoded batches that were read from segments. Readers and the defragmenter use it.
 type batchBuffer struct {
 	data    []byte
 	batches []bufferedBatch

@@ -32,7 +32,7 @@ func TestReplayReadsOnlyItsShard(t *testing.T) {
 func TestPointReadCost(t *testing.T) {
 	runScenario(t, 1<<30, wal.Options{}, func(t *testing.T, s *scenario) {
 		s.addRounds(1000, 5, 100)
-		for _, place := range []string{"log", "compacted segment"} {
+		for _, place := range []string{"log", "defragmented segment"} {
 			for _, offset := range []record.Offset{0, 500, 999} {
 				s.restart()
 				read := s.measureReads(func() {
@@ -44,7 +44,7 @@ func TestPointReadCost(t *testing.T) {
 				s.atMost("bytes read for a record in the "+place, read, 200+2*4096)
 			}
 			s.delete(1)
-			s.compact()
+			s.defragment()
 		}
 	})
 }

@@ -15,7 +15,7 @@ import (
 // next to truncated records.
 func TestReadRecord(t *testing.T) {
 	opts := testOptions()
-	opts.SegmentBytes, opts.CompactionDelay = 256<<10, time.Millisecond
+	opts.SegmentBytes, opts.DefragDelay = 256<<10, time.Millisecond
 	r := openTestOwner(t, t.TempDir(), opts)
 	defer r.close()
 	rng := rand.New(rand.NewPCG(1, 1))

@@ -21,10 +21,10 @@ type timedBatch struct {
 	bytes    int64 // encoded size
 }
 
-// runOnTimedShard calls fn with the readable batches of shard 1, which is spread over compacted, sealed
+// runOnTimedShard calls fn with the readable batches of shard 1, which is spread over defragmented, sealed
 // and active segments. It calls fn again after one segment of each sealed kind has been lost.
 func runOnTimedShard(t *testing.T, fn func(t *testing.T, s *scenario, batches []timedBatch)) {
-	runScenario(t, 1<<30, wal.Options{SegmentBytes: 64 << 10, CompactionDelay: time.Hour}, func(t *testing.T, s *scenario) {
+	runScenario(t, 1<<30, wal.Options{SegmentBytes: 64 << 10, DefragDelay: time.Hour}, func(t *testing.T, s *scenario) {
 		rng := rand.New(rand.NewPCG(1, 2))
 		var batches []timedBatch
 		for i := range 300 {
@@ -40,7 +40,7 @@ func runOnTimedShard(t *testing.T, fn func(t *testing.T, s *scenario, batches []
 				s.add(2, 1, 20)
 			} else if i == 150 {
 				s.delete(2)
-				s.compact()
+				s.defragment()
 			}
 		}
 		s.trim(1, batches[3].from)
@@ -125,7 +125,7 @@ func TestRetentionBySizeIsExactAfterTrimsAndRollbacks(t *testing.T) {
 	for seed := range uint64(4) {
 		synctest.Test(t, func(t *testing.T) {
 			m := newReplicaModel(t, seed)
-			m.withOptions(func(o *wal.Options) { o.CompactionDelay, o.PurgeAfter = time.Hour, time.Hour })
+			m.withOptions(func(o *wal.Options) { o.DefragDelay, o.PurgeAfter = time.Hour, time.Hour })
 			check := func() {
 				t.Helper()
 				m.commit(m.last().Index)
@@ -156,7 +156,7 @@ func TestRetentionBySizeIsExactAfterTrimsAndRollbacks(t *testing.T) {
 					check()
 				}
 			}
-			m.mustCompact()
+			m.mustDefragment()
 			check()
 			m.reopen(m.disk)
 			check()

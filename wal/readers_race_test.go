@@ -17,7 +17,7 @@ import (
 )
 
 // TestReadersInTinySegments runs all kinds of readers on 1, 2 and 8 processors while segments are
-// filled, sealed, compacted, freed and recycled within a few groups. No read may fail or return a
+// filled, sealed, defragmented, freed and recycled within a few groups. No read may fail or return a
 // wrong record. The disk is in memory, so thousands of segments take only seconds.
 func TestReadersInTinySegments(t *testing.T) {
 	rounds := 600
@@ -36,7 +36,7 @@ func readersInTinySegments(t *testing.T, rounds int) {
 	const shards, quiet = 4, 3 // the quiet shard's batches are moved again and again
 	d := faultfs.New(16 << 20)
 	opts := diskOptions(d)
-	opts.SpareSegments, opts.CompactionDelay, opts.IndexCacheBytes, opts.ZeroAheadBytes = 2, time.Millisecond, 1, 16<<10
+	opts.SpareSegments, opts.DefragDelay, opts.IndexCacheBytes, opts.ZeroAheadBytes = 2, time.Millisecond, 1, 16<<10
 	opts.SyncMarkerDelay, opts.SyncInterval = 2*time.Millisecond, time.Millisecond
 	var clock atomic.Int64
 	// called from several goroutines

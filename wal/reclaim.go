@@ -7,7 +7,7 @@ import (
 	"felix/wal/record"
 )
 
-// reclaimCandidates returns the segments that may be freed or compacted: the compacted segments,
+// reclaimCandidates returns the segments that may be freed or defragmented: the defragmented segments,
 // followed by the sealed segments of the log, oldest first. It excludes the segments that recovery
 // needs for their checkpoint or their uncommitted entries. It also excludes corrupt segments while
 // any shard has missing offsets.
@@ -23,9 +23,9 @@ func (k *segmentManager) reclaimCandidates() []*segment {
 	l.idx.mu.RUnlock()
 
 	k.mu.Lock()
-	out := slices.Concat(k.compactedSegments, k.segments)
+	out := slices.Concat(k.defragmentedSegments, k.segments)
 	k.mu.Unlock()
-	out = slices.DeleteFunc(out, func(s *segment) bool { return !s.compacted && s.epoch >= limit })
+	out = slices.DeleteFunc(out, func(s *segment) bool { return !s.defragmented && s.epoch >= limit })
 
 	isCorrupt := func(s *segment) bool { return s.corrupt.Load() }
 	if slices.ContainsFunc(out, isCorrupt) && l.idx.hasHoles() {
@@ -72,7 +72,7 @@ func (k *segmentManager) releaseEmptySegments() error {
 			break
 		}
 		empty[s] = true
-		if !s.compacted {
+		if !s.defragmented {
 			j.batches = append(j.batches, Batch{Kind: kindReleaseSegment, Base: record.Offset(s.epoch),
 				Time: l.now().UnixMicro()})
 		}
@@ -93,7 +93,7 @@ func (k *segmentManager) releaseEmptySegments() error {
 	}
 	k.mu.Lock()
 	k.segments = slices.DeleteFunc(k.segments, moveIfEmpty)
-	k.compactedSegments = slices.DeleteFunc(k.compactedSegments, moveIfEmpty)
+	k.defragmentedSegments = slices.DeleteFunc(k.defragmentedSegments, moveIfEmpty)
 	k.retiredSegments = append(k.retiredSegments, released...)
 	k.mu.Unlock()
 	for _, s := range released {
@@ -109,10 +109,10 @@ func (k *segmentManager) releaseEmptySegments() error {
 // the space that a segment of the default size keeps for control operations.
 const maxReleasesPerGroup = 256
 
-// requestReclaim notifies the segment manager and the compactor that data has died or that a segment
+// requestReclaim notifies the segment manager and the defragmenter that data has died or that a segment
 // was sealed. It does not block.
 func (l *Lane) requestReclaim() {
 	l.manager.reclaimNeeded.Store(true)
 	l.manager.wakeUp()
-	pace.Wake(l.compactor.wake)
+	pace.Wake(l.defragmenter.wake)
 }

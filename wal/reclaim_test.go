@@ -10,13 +10,13 @@ import (
 	"felix/wal/record"
 )
 
-// TestCompactedSegmentWithoutFooter destroys the seals of all segments after the original segment of a
+// TestDefragmentedSegmentWithoutFooter destroys the seals of all segments after the original segment of a
 // quiet shard has been freed. Recovery must then derive its extents from the scanned groups alone.
-func TestCompactedSegmentWithoutFooter(t *testing.T) {
+func TestDefragmentedSegmentWithoutFooter(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
 	opts.SegmentBytes, opts.SpareSegments = 64<<10, -1
-	opts.CompactionDelay = time.Millisecond
+	opts.DefragDelay = time.Millisecond
 	r := openTestOwner(t, dir, opts)
 	r.publish(9, 2, 50, OnCommit) // quiet from here on
 	r.publish(9, 3, 50, OnCommit)
@@ -47,14 +47,14 @@ func TestCompactedSegmentWithoutFooter(t *testing.T) {
 	for fileExists(filepath.Join(dir, first.name)) {
 		busy()
 	}
-	compacted := home()
+	defragmented := home()
 	r.close()
 
 	names, err := filepath.Glob(filepath.Join(dir, "*"+segmentSuffix))
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, name := range append(names, filepath.Join(dir, compacted.name)) {
+	for _, name := range append(names, filepath.Join(dir, defragmented.name)) {
 		f, err := os.OpenFile(name, os.O_RDWR, 0)
 		if err != nil {
 			t.Fatal(err)

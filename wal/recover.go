@@ -87,20 +87,20 @@ type recovery struct {
 	progress              func(done, total int) error // see Options.Progress; may be nil
 	stepsDone, stepsTotal int
 
-	pool                *filePool
-	idx                 *index
-	segments            []*segment // sorted by epoch
-	compactedSegments   []*segment // sorted by number
-	lastCompactedNumber uint64     // includes unreadable files
-	indexFiles          []string
-	segmentsByEpoch     map[uint64]*segment
-	spareFiles          []string
-	tempFiles           []string // files of unfinished segments
-	releasedEpochs      map[uint64]bool
-	missingSegments     []string   // names of expected segments that are absent or unreadable
-	incompleteSegments  []*segment // truncated or footerless segments, which may explain holes
-	checkpoint          *checkpoint
-	checkpointEpoch     uint64 // segment that starts with checkpoint
+	pool                   *filePool
+	idx                    *index
+	segments               []*segment // sorted by epoch
+	defragmentedSegments   []*segment // sorted by number
+	lastDefragmentedNumber uint64     // includes unreadable files
+	indexFiles             []string
+	segmentsByEpoch        map[uint64]*segment
+	spareFiles             []string
+	tempFiles              []string // files of unfinished segments
+	releasedEpochs         map[uint64]bool
+	missingSegments        []string   // names of expected segments that are absent or unreadable
+	incompleteSegments     []*segment // truncated or footerless segments, which may explain holes
+	checkpoint             *checkpoint
+	checkpointEpoch        uint64 // segment that starts with checkpoint
 	// shardListLost is set if the index may lack shards, because a part of the log that recovery needs
 	// is unreadable or has been freed, and no later checkpoint makes up for it.
 	shardListLost    bool
@@ -159,8 +159,8 @@ func (r *recovery) load() error {
 	}
 }
 
-// allSegments returns the compacted segments, followed by the segments of the log.
-func (r *recovery) allSegments() []*segment { return slices.Concat(r.compactedSegments, r.segments) }
+// allSegments returns the defragmented segments, followed by the segments of the log.
+func (r *recovery) allSegments() []*segment { return slices.Concat(r.defragmentedSegments, r.segments) }
 
 func (r *recovery) closeFiles() {
 	for _, s := range r.allSegments() {
@@ -218,7 +218,7 @@ func (r *recovery) loadOnce() error {
 	if err := r.replayFromCheckpoint(base); err != nil {
 		return err
 	}
-	if err := r.applyCompactedSegments(); err != nil {
+	if err := r.applyDefragmentedSegments(); err != nil {
 		return err
 	}
 	r.skipLostOffsets()
@@ -240,7 +240,7 @@ func (r *recovery) openSegments() error {
 	for _, name := range names {
 		if strings.HasSuffix(name, segmentSuffix) {
 			r.stepsTotal += progressStepsPerSegment
-		} else if strings.HasSuffix(name, compactedSuffix) {
+		} else if strings.HasSuffix(name, defragmentedSuffix) {
 			r.stepsTotal += progressStepsPerSegment - 1 // it has no place in the order of the log
 		}
 	}
@@ -262,9 +262,9 @@ func (r *recovery) openSegments() error {
 			continue
 		}
 		epoch, ok := parseSegmentName(name, segmentSuffix)
-		if number, isCompacted := parseSegmentName(name, compactedSuffix); isCompacted {
+		if number, isDefragmented := parseSegmentName(name, defragmentedSuffix); isDefragmented {
 			epoch, ok = number, true
-			r.lastCompactedNumber = max(r.lastCompactedNumber, number)
+			r.lastDefragmentedNumber = max(r.lastDefragmentedNumber, number)
 		}
 		if !ok {
 			r.warnf("%s is not a file of this lane and is ignored; move it elsewhere", path)
@@ -276,8 +276,8 @@ func (r *recovery) openSegments() error {
 	}
 	byEpoch := func(a, b *segment) int { return cmp.Compare(a.epoch, b.epoch) }
 	slices.SortFunc(r.segments, byEpoch)
-	slices.SortFunc(r.compactedSegments, byEpoch)
-	r.result.SegmentCount = len(r.segments) + len(r.compactedSegments)
+	slices.SortFunc(r.defragmentedSegments, byEpoch)
+	r.result.SegmentCount = len(r.segments) + len(r.defragmentedSegments)
 	return nil
 }
 
@@ -335,8 +335,8 @@ func (r *recovery) openSegment(name, path string, epoch uint64) error {
 		r.incompleteSegments = append(r.incompleteSegments, s)
 	}
 	r.result.LogBytes += size
-	if s.compacted {
-		r.compactedSegments = append(r.compactedSegments, s)
+	if s.defragmented {
+		r.defragmentedSegments = append(r.defragmentedSegments, s)
 		return nil
 	}
 	r.segments = append(r.segments, s)

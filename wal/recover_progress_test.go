@@ -8,7 +8,7 @@ import (
 )
 
 func TestOpenReportsProgressAndCanBeStopped(t *testing.T) {
-	runOnCompactedLane(t, func(t *testing.T, s *scenario) {
+	runOnDefragmentedLane(t, func(t *testing.T, s *scenario) {
 		disk := s.stop()
 		calls, lastDone, lastTotal := 0, -1, 0
 		s.opts.Progress = func(done, total int) error {

@@ -17,7 +17,7 @@ import (
 type segmentShard struct{ epoch, shard uint64 }
 
 // markRolledBack records that a rollback has removed a shard's records from prev.end on from the sealed
-// segment seg. The segment is compacted soon, which keeps the list short. The caller holds x.mu for writing.
+// segment seg. The segment is defragmented soon, which keeps the list short. The caller holds x.mu for writing.
 func (x *index) markRolledBack(seg *segment, prev shardEnd) {
 	key := segmentShard{seg.epoch, prev.shard}
 	if from, ok := x.rolledBackFrom[key]; !ok || prev.end < from {
@@ -28,7 +28,7 @@ func (x *index) markRolledBack(seg *segment, prev shardEnd) {
 
 // forgetRollbacksIn removes the rollbacks of a segment that checkpoints no longer list. It locks x.mu.
 func (x *index) forgetRollbacksIn(seg *segment) {
-	if seg.compacted {
+	if seg.defragmented {
 		return
 	}
 	x.mu.Lock()

@@ -50,7 +50,7 @@ type spareFile struct {
 // isSpareUsable reports whether a spare file may still be reused. After the clock was set back, its
 // age is unknown.
 func (k *segmentManager) isSpareUsable(f spareFile, nowMicros int64) bool {
-	return f.createdMicros <= nowMicros && nowMicros < f.expiresMicros && k.lane.compactor.requests.Load() == 0
+	return f.createdMicros <= nowMicros && nowMicros < f.expiresMicros && k.lane.defragmenter.requests.Load() == 0
 }
 
 // openSpare opens a spare segment file of size h.size for reuse, sets h.recycled, and returns the
@@ -158,7 +158,7 @@ func (k *segmentManager) recycleSegments() {
 	k.mu.Lock()
 	k.retiredSegments = slices.DeleteFunc(k.retiredSegments, func(s *segment) bool { return isGone[s] })
 	k.mu.Unlock()
-	pace.Wake(l.compactor.wake) // a compaction may be waiting for the space
+	pace.Wake(l.defragmenter.wake) // a defragmentation may be waiting for the space
 }
 
 // recycleSegment turns the file of s into a spare or removes it, and removes its index file.
@@ -179,7 +179,7 @@ func (k *segmentManager) recycleSegment(s *segment) (deferred bool, err error) {
 		createdMicros: now,
 		expiresMicros: min(now+maxSpareAge.Microseconds(), oldest+l.maxReuseDelayMicros()),
 	}
-	isReusable := !s.compacted && s.size == l.opts.SegmentBytes && !k.cannotPreallocate && s.fullyWritten()
+	isReusable := !s.defragmented && s.size == l.opts.SegmentBytes && !k.cannotPreallocate && s.fullyWritten()
 	// Purging a recycled file seals segments without data. If they were recycled in turn, an idle lane
 	// would roll forever.
 	isReusable = isReusable && s.dataBytes.Load() > 0 && !s.purgeRequested.Load()

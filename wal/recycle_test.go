@@ -8,7 +8,7 @@ import (
 )
 
 // A slow lane with padded groups, whose retention frees three segments at a time, needs neither zeros nor
-// compaction.
+// defragmentation.
 func TestSteadyRetentionWritesEachByteOnce(t *testing.T) {
 	runScenario(t, 1<<30, wal.Options{ZeroAheadBytes: 128 << 10}, func(t *testing.T, s *scenario) {
 		const groupsPerRound, retainedRounds = 90, 5
@@ -26,13 +26,13 @@ func TestSteadyRetentionWritesEachByteOnce(t *testing.T) {
 		after := s.checkStats()
 		written := int64(after.LogBytes - before.LogBytes)
 		s.atMost("bytes zeroed", int64(after.ZeroedBytes-before.ZeroedBytes), written/10)
-		s.atMost("bytes copied", int64(after.CompactionWrittenBytes-before.CompactionWrittenBytes), written/10)
+		s.atMost("bytes copied", int64(after.DefragWrittenBytes-before.DefragWrittenBytes), written/10)
 		s.check()
 	})
 }
 
-// Compaction on a full disk writes into the RESERVE file. It stalls if a freed segment remains a spare.
-func TestSparesDoNotStallCompactionOnAFullDisk(t *testing.T) {
+// Defragmentation on a full disk writes into the RESERVE file. It stalls if a freed segment remains a spare.
+func TestSparesDoNotStallDefragOnAFullDisk(t *testing.T) {
 	runScenario(t, 1<<30, wal.Options{}, func(t *testing.T, s *scenario) {
 		s.addRounds(200, 3, 10000)
 		advance(time.Second)
@@ -65,7 +65,7 @@ func TestSparesAreRemoved(t *testing.T) {
 					t.Fatalf("the spares are %v, want four", spares)
 				}
 				tc.change(s)
-				advance(time.Minute) // a compaction may leave a new spare, which stays for 30 s
+				advance(time.Minute) // a defragmentation may leave a new spare, which stays for 30 s
 				s.atMost("spares", int64(len(s.files(".spare"))), tc.maxSpares)
 				s.checkStats()
 			})

@@ -95,7 +95,7 @@ func (m *remover) removeDeferredFiles() {
 		if l.diskFull.Load() {
 			k.wakeUp()
 		}
-		pace.Wake(l.compactor.wake) // a compaction may be waiting for the space
+		pace.Wake(l.defragmenter.wake) // a defragmentation may be waiting for the space
 	}
 }
 

@@ -192,7 +192,7 @@ func (l *Lane) replicationSuspended() bool {
 
 // AcceptsSnapshot reports whether the encoded snapshot should be stored. The result is true unless
 // replication is suspended because the disk is full. In that case the snapshot is accepted only if
-// it trims enough records for a segment to be freed or compacted.
+// it trims enough records for a segment to be freed or defragmented.
 func (l *Lane) AcceptsSnapshot(snapshot []byte) bool {
 	if !l.replicationSuspended() {
 		return true
@@ -335,10 +335,11 @@ func (l *Lane) DiskFullOffCore() bool { return l.diskFull.Load() }
 func IsLaneFile(name string) bool {
 	return name == lockFileName || name == endFileName || name == reserveFileName || name == scrubFileName ||
 		isIndexName(name) ||
-		slices.ContainsFunc([]string{segmentSuffix, compactedSuffix, spareSuffix, tempSuffix}, func(suffix string) bool {
-			_, ok := parseSegmentName(name, suffix)
-			return ok
-		})
+		slices.ContainsFunc([]string{segmentSuffix, defragmentedSuffix, spareSuffix, tempSuffix},
+			func(suffix string) bool {
+				_, ok := parseSegmentName(name, suffix)
+				return ok
+			})
 }
 
 // applyCommitIndex applies the trims, deletions and snapshot slots of newly committed entries to

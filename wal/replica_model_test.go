@@ -70,7 +70,7 @@ type replicaModel struct {
 	term        wal.Term
 	commitIndex uint64
 	lastID      uint64 // of shards and payloads
-	compactions uint64
+	defrags     uint64
 
 	nextRingFault func() wal.RingFault // nil unless the owner has a ring
 }
@@ -79,7 +79,7 @@ func newReplicaModel(t *testing.T, seed uint64) *replicaModel {
 	m := &replicaModel{owner: &owner{t: t}, rng: rand.New(rand.NewPCG(seed, 0)), term: 1}
 	m.entries = []modelEntry{{shards: map[uint64]modelShard{}}}
 	m.opts = wal.Options{SegmentBytes: 64 << 10, Backend: wal.BackendSync, ZeroAheadBytes: -1, Now: time.Now,
-		CheckpointBytes: 20 << 10, CompactionDelay: time.Second, PurgeAfter: 4 * time.Second}
+		CheckpointBytes: 20 << 10, DefragDelay: time.Second, PurgeAfter: 4 * time.Second}
 	m.open(faultfs.New(64 << 20))
 	t.Cleanup(func() { m.lane.Close() })
 	m.store(&wal.RaftWrite{ReplicaID: 1})
@@ -98,7 +98,7 @@ func (m *replicaModel) open(disk *faultfs.Disk) {
 // reopen closes the lane and recovers it from image. The recovered log must be complete.
 func (m *replicaModel) reopen(image *faultfs.Disk) {
 	m.t.Helper()
-	m.compactions += m.lane.StatsOffCore().Compactions
+	m.defrags += m.lane.StatsOffCore().Defrags
 	m.mustClose()
 	m.open(image)
 	last := m.lane.AppliedIndexOffCore() + uint64(len(m.rec.PendingEntries))
@@ -288,7 +288,7 @@ func (m *replicaModel) backfill(k wal.MissingRange) {
 	m.retry(func() error { return m.lane.BackfillOffCore(wal.EntryData(b)) })
 }
 
-// corruptAndRepair flips a bit of a record in a compacted segment, and repairs the record.
+// corruptAndRepair flips a bit of a record in a defragmented segment, and repairs the record.
 func (m *replicaModel) corruptAndRepair() {
 	<-time.After(time.Second) // the sync marker stores the commit index
 	synctest.Wait()
@@ -421,7 +421,7 @@ func (m *replicaModel) step() string {
 }
 
 // A replica stores, rolls back, commits, installs snapshots, backfills and crashes at random, while it
-// compacts and purges. It never loses a committed value that it has stored, and never returns another.
+// defragments and purges. It never loses a committed value that it has stored, and never returns another.
 func TestReplicaMatchesModel(t *testing.T) {
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1)) // makes the order of the goroutines reproducible
 	for seed := range *replicaSeeds {
@@ -435,8 +435,8 @@ func TestReplicaMatchesModel(t *testing.T) {
 						t.Fatalf("%v\nafter %q", err, steps)
 					}
 				}
-				if m.compactions == 0 {
-					t.Error("nothing was compacted")
+				if m.defrags == 0 {
+					t.Error("nothing was defragmented")
 				}
 			})
 		})

@@ -16,22 +16,22 @@ const (
 	reserveDivisor = 32
 )
 
-// A spaceReserve is the state of the RESERVE file, a preallocated file into which the compactor writes
+// A spaceReserve is the state of the RESERVE file, a preallocated file into which the defragmenter writes
 // its output when the disk is full. A file protects that space from other lanes and other programs,
 // which a margin of free space cannot.
 type spaceReserve struct {
 	maxBytes int64 // set by Open
 	bytes    atomic.Int64
-	// takenBytes is the largest size that the compactor has taken since the file was last complete, or 0.
+	// takenBytes is the largest size that the defragmenter has taken since the file was last complete, or 0.
 	takenBytes atomic.Int64
 	// mu is held while the file is grown or renamed. It is locked only with TryLock, so that neither the
-	// segment manager nor the compactor waits for the other's disk I/O.
+	// segment manager nor the defragmenter waits for the other's disk I/O.
 	mu sync.Mutex
 }
 
 // refillReserve creates the RESERVE file, or grows it to the size of the largest segment with data, as far
 // as the free space allows. A lane needs none until it has a sealed segment. The segment manager calls it
-// before it creates a segment, so space that compaction has freed restores the reserve first.
+// before it creates a segment, so space that defragmentation has freed restores the reserve first.
 func (k *segmentManager) refillReserve() error {
 	l := k.lane
 	r := &l.reserve
@@ -39,7 +39,7 @@ func (k *segmentManager) refillReserve() error {
 		return nil
 	}
 	k.mu.Lock()
-	segments := slices.Concat(k.compactedSegments, k.segments)
+	segments := slices.Concat(k.defragmentedSegments, k.segments)
 	k.mu.Unlock()
 	var want int64
 	for _, s := range segments {
@@ -50,7 +50,7 @@ func (k *segmentManager) refillReserve() error {
 	}
 	defer r.mu.Unlock()
 
-	free, err := l.compactionFreeBytes()
+	free, err := l.defragFreeBytes()
 	if err != nil {
 		return err
 	}
@@ -82,16 +82,16 @@ func (k *segmentManager) refillReserve() error {
 	return nil
 }
 
-// compactionFreeBytes returns the free disk space that compaction may use. That includes half of the
+// defragFreeBytes returns the free disk space that defragmentation may use. That includes half of the
 // margin that segments leave free; the other half remains for the catalog.
-func (l *Lane) compactionFreeBytes() (int64, error) {
+func (l *Lane) defragFreeBytes() (int64, error) {
 	free, err := l.fs.FreeBytes(l.dir)
 	if err != nil {
 		return 0, fmt.Errorf("get free space of %s: %w", l.dir, err)
 	}
 	margin := l.manager.minFreeDiskBytes
 	if taken := l.reserve.takenBytes.Load(); taken > 0 {
-		// Otherwise the margin would absorb all space that a small lane frees, and its compaction would stop.
+		// Otherwise the margin would absorb all space that a small lane frees, and its defragmentation would stop.
 		margin = min(margin, taken)
 	}
 	return max(free-margin/2, 0), nil
@@ -99,7 +99,7 @@ func (l *Lane) compactionFreeBytes() (int64, error) {
 
 // takeReserve renames the RESERVE file to path and opens it. It returns ErrBusy if the file is being
 // grown.
-func (c *compactor) takeReserve(path string) (File, error) {
+func (c *defragmenter) takeReserve(path string) (File, error) {
 	l := c.lane
 	r := &l.reserve
 	if !r.mu.TryLock() {

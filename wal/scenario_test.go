@@ -200,9 +200,9 @@ func (s *scenario) setSlot(shard uint64, value string) {
 	s.shard(shard).slot = value
 }
 
-func (s *scenario) compact() {
+func (s *scenario) defragment() {
 	s.t.Helper()
-	s.must(s.lane.CompactOffCore(s.t.Context()))
+	s.must(s.lane.DefragmentOffCore(s.t.Context()))
 	synctest.Wait()
 }
 

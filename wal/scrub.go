@@ -148,7 +148,7 @@ func (c *scrubber) segments() []*segment {
 	k := &c.lane.manager
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	return slices.Concat(k.compactedSegments, k.segments)
+	return slices.Concat(k.defragmentedSegments, k.segments)
 }
 
 // resume continues from the SCRUB file. Without that file, the age of the oldest segment decides when the
@@ -199,7 +199,7 @@ func (c *scrubber) listRemaining(segments []*segment) {
 	var passBytes, checkedBytes int64
 	for _, seg := range segments {
 		epoch := seg.epoch
-		if seg.compacted {
+		if seg.defragmented {
 			epoch = seg.activeEpoch()
 		}
 		if epoch > c.state.lastEpoch {

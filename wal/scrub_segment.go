@@ -12,7 +12,7 @@ import (
 
 const (
 	// While a replica's list of corrupt ranges is full, the scrubber waits for the repair for at most
-	// maxRepairWait. It then leaves the rest of the segment to compaction and to the next pass.
+	// maxRepairWait. It then leaves the rest of the segment to defragmentation and to the next pass.
 	maxRepairWait      = 10 * time.Second
 	repairPollInterval = 100 * time.Millisecond
 )
@@ -30,7 +30,7 @@ type segmentCheck struct {
 }
 
 // verifySegment scans seg. If it is corrupt, verifySegment reports the affected live data and has the
-// segment compacted. The caller holds a reference to seg.
+// segment defragmented. The caller holds a reference to seg.
 func (c *scrubber) verifySegment(seg *segment) error {
 	l := c.lane
 	file, err := c.openFile(seg)
@@ -167,7 +167,7 @@ func (c *segmentCheck) checkSlot(live MissingRange) error {
 }
 
 // checkRecords reports the committed offsets of live that no intact batch holds. Uncommitted records cannot
-// be fetched yet; the compaction of the segment reports them after their commit.
+// be fetched yet; the defragmentation of the segment reports them after their commit.
 func (c *segmentCheck) checkRecords(live MissingRange) error {
 	_, committedEnd, _ := c.lane.RangeOffCore(live.Shard)
 	end := min(live.To, committedEnd)

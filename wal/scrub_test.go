@@ -23,7 +23,7 @@ const (
 )
 
 func scrubOptions() wal.Options {
-	return wal.Options{ScrubInterval: scrubInterval, CompactionDelay: never, PurgeAfter: never}
+	return wal.Options{ScrubInterval: scrubInterval, DefragDelay: never, PurgeAfter: never}
 }
 
 // failSector makes the reads of one byte of a file fail with EIO.
@@ -45,10 +45,10 @@ type scrubTarget struct {
 	pos  int64
 }
 
-// newScrubTarget stores a record or a slot in a segment that is "active", "sealed" or "compacted".
+// newScrubTarget stores a record or a slot in a segment that is "active", "sealed" or "defragmented".
 func newScrubTarget(t *testing.T, place string, isSlot bool) *scrubTarget {
 	m := newReplicaModel(t, 0)
-	m.withOptions(func(o *wal.Options) { o.ScrubInterval, o.CompactionDelay, o.PurgeAfter = scrubInterval, never, never })
+	m.withOptions(func(o *wal.Options) { o.ScrubInterval, o.DefragDelay, o.PurgeAfter = scrubInterval, never, never })
 	m.storeRecord()
 	m.storeRecord()
 	value := m.last().shards[1].records[1]
@@ -65,8 +65,8 @@ func newScrubTarget(t *testing.T, place string, isSlot bool) *scrubTarget {
 		m.storeUntilRoll()
 	}
 	m.commit(m.last().Index)
-	if place == "compacted" {
-		m.mustCompact()
+	if place == "defragmented" {
+		m.mustDefragment()
 	}
 	advance(time.Second)
 	for _, name := range m.disk.FileNames() {
@@ -118,7 +118,7 @@ func TestScrubberRestoresReplica(t *testing.T) {
 			f.Writev([][]byte{s.disk.ReadFile(s.file)[at-4096 : at]}, at)
 		},
 	} {
-		for _, place := range []string{"active", "sealed", "compacted"} {
+		for _, place := range []string{"active", "sealed", "defragmented"} {
 			if name == "seal" && place == "active" {
 				continue
 			}
@@ -150,7 +150,7 @@ func TestBadSectorIsRepairedBeforeNextPass(t *testing.T) {
 			_, err := l.FetchOffCore([]wal.MissingRange{{Shard: 1, From: 1, To: 2}})
 			return err
 		},
-		"compaction": func(l *wal.Lane) error { return l.CompactOffCore(context.Background()) },
+		"defragmentation": func(l *wal.Lane) error { return l.DefragmentOffCore(context.Background()) },
 	} {
 		for _, hasIndex := range []bool{true, false} {
 			t.Run(fmt.Sprint(name, "/index=", hasIndex), func(t *testing.T) {

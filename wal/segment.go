@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 )
 
-// A segment is a file of a lane's log, or a compacted segment. Only the writer goroutine accesses the
+// A segment is a file of a lane's log, or a defragmented segment. Only the writer goroutine accesses the
 // fields of the active segment, and they do not change after the seal. The exceptions are the atomic
 // fields, and the fields whose comment names a lock or an owner.
 type segment struct {
@@ -48,14 +48,14 @@ type segment struct {
 	hasOldBlocks atomic.Bool
 	// deadSinceMicros is the time at which the segment's first data died, or 0.
 	deadSinceMicros atomic.Int64
-	purgeRequested  atomic.Bool // set by CompactOffCore, by the scrubber, and by a rollback after the seal
-	// owesReserve is set if the live data was compacted while the RESERVE file was in use. The segment's space must
-	// refill that file, or the next compaction would stall.
+	purgeRequested  atomic.Bool // set by DefragmentOffCore, by the scrubber, and by a rollback after the seal
+	// owesReserve is set if the live data was defragmented while the RESERVE file was in use. The segment's space must
+	// refill that file, or the next defragmentation would stall.
 	owesReserve atomic.Bool
-	// uncopyableBytes is the value of liveBytes after a compaction could not empty the segment
-	// because of corruption. The segment is not compacted again until liveBytes changes.
+	// uncopyableBytes is the value of liveBytes after a defragmentation could not empty the segment
+	// because of corruption. The segment is not defragmented again until liveBytes changes.
 	uncopyableBytes atomic.Int64
-	// The compactor owns these fields: liveBytes at its last survey, and the time of the last change.
+	// The defragmenter owns these fields: liveBytes at its last survey, and the time of the last change.
 	surveyedLiveBytes, changedMicros int64
 
 	// refCount counts one reference for each read in progress and each pin, and one for the lane until it
@@ -110,23 +110,23 @@ func (s *segment) countData(dir []dirEntry) {
 	s.dataBatches.Add(batches)
 }
 
-// compactedNumberShift divides a compacted segment's number into two parts. The high bits are the epoch
-// of the segment that was active when the compaction began, and the low bits count the compactions
+// defragmentedNumberShift divides a defragmented segment's number into two parts. The high bits are the epoch
+// of the segment that was active when the defragmentation began, and the low bits count the defragmentations
 // during that epoch.
-const compactedNumberShift = 24
+const defragmentedNumberShift = 24
 
-// activeEpoch returns the epoch of the segment that was active when the compaction that produced s began.
-func (s *segment) activeEpoch() uint64 { return s.epoch >> compactedNumberShift }
+// activeEpoch returns the epoch of the segment that was active when the defragmentation that produced s began.
+func (s *segment) activeEpoch() uint64 { return s.epoch >> defragmentedNumberShift }
 
-// supersedes reports whether a batch in s takes precedence over its copy in a compacted segment. That is
-// the case if s may have been written after the compaction began.
-func (s *segment) supersedes(compacted *segment) bool {
-	return !s.compacted && s.epoch >= compacted.activeEpoch()
+// supersedes reports whether a batch in s takes precedence over its copy in a defragmented segment. That is
+// the case if s may have been written after the defragmentation began.
+func (s *segment) supersedes(defragmented *segment) bool {
+	return !s.defragmented && s.epoch >= defragmented.activeEpoch()
 }
 
 // logOrder returns a key that sorts segments approximately by the age of their data.
 func (s *segment) logOrder() uint64 {
-	if s.compacted {
+	if s.defragmented {
 		return s.epoch
 	}
 	return 1<<63 | s.epoch
@@ -144,11 +144,11 @@ func (s *segment) liveShare() float64 {
 	return min(float64(s.liveBytes.Load())/float64(max(s.dataBytes.Load(), 1)), 1)
 }
 
-// neededBytes estimates the disk space that the segment's live data would take after a compaction,
+// neededBytes estimates the disk space that the segment's live data would take after a defragmentation,
 // which removes dead data and the padding of small groups.
 func (s *segment) neededBytes() int64 {
 	packedBytes := s.size
-	if !s.compacted {
+	if !s.defragmented {
 		packedBytes = min(s.size, s.dataBytes.Load()+s.dataBatches.Load()*dirEntrySize)
 	}
 	return int64(float64(packedBytes) * s.liveShare())

@@ -18,17 +18,17 @@ import (
 type segmentManager struct {
 	lane *Lane
 
-	mu                sync.Mutex
-	segments          []*segment // segments of the log by epoch; the last is active
-	nextSegment       *segment   // preallocated successor of the active segment, or nil
-	rollingSegment    *segment   // the former nextSegment, until it has become the active segment
-	rollInProgress    bool       // no segment may be created now; see isLastSegmentLost
-	recycleQueue      []*segment // released and unreferenced, waiting to be recycled
-	compactedSegments []*segment // by number
-	retiredSegments   []*segment // released, but their files still exist
-	removals          []removal  // files that wait for the remover goroutine, or that it is removing
-	unstoredIndexes   []*segment // sealed segments whose index file is yet to be written
-	closed            bool       // the lane is closed; files are closed on release
+	mu                   sync.Mutex
+	segments             []*segment // segments of the log by epoch; the last is active
+	nextSegment          *segment   // preallocated successor of the active segment, or nil
+	rollingSegment       *segment   // the former nextSegment, until it has become the active segment
+	rollInProgress       bool       // no segment may be created now; see isLastSegmentLost
+	recycleQueue         []*segment // released and unreferenced, waiting to be recycled
+	defragmentedSegments []*segment // by number
+	retiredSegments      []*segment // released, but their files still exist
+	removals             []removal  // files that wait for the remover goroutine, or that it is removing
+	unstoredIndexes      []*segment // sealed segments whose index file is yet to be written
+	closed               bool       // the lane is closed; files are closed on release
 	// missingEpochs lists the segments that are absent or whose headers are unreadable. Checkpoints
 	// keep listing them while any shard has missing offsets, so that a file restored from a backup
 	// is not mistaken for a released segment.
@@ -39,7 +39,7 @@ type segmentManager struct {
 	// usedBytes determines the size of new segments. It counts the bytes written to sealed segments,
 	// including those that Open has found, and the batches that have needed a larger segment.
 	usedBytes atomic.Int64
-	// spareBudgetBytes is the space for spares beyond Options.SpareSegments. The compactor sets it.
+	// spareBudgetBytes is the space for spares beyond Options.SpareSegments. The defragmenter sets it.
 	spareBudgetBytes atomic.Int64
 	zeroSavings      zeroSavings
 
@@ -78,11 +78,11 @@ func (k *segmentManager) beginRoll() bool {
 	return k.rollInProgress
 }
 
-// segmentsInUse returns the compacted segments, the segments of the log, and the next segment.
+// segmentsInUse returns the defragmented segments, the segments of the log, and the next segment.
 func (k *segmentManager) segmentsInUse() []*segment {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	all := slices.Concat(k.compactedSegments, k.segments)
+	all := slices.Concat(k.defragmentedSegments, k.segments)
 	if k.nextSegment != nil {
 		all = append(all, k.nextSegment)
 	}
@@ -93,7 +93,7 @@ func (k *segmentManager) segmentsInUse() []*segment {
 func (k *segmentManager) acquireIfInUse(s *segment) bool {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	inUse := slices.Contains(k.segments, s) || slices.Contains(k.compactedSegments, s)
+	inUse := slices.Contains(k.segments, s) || slices.Contains(k.defragmentedSegments, s)
 	if inUse {
 		s.acquire()
 	}
@@ -124,7 +124,7 @@ func (k *segmentManager) requestPurge(shouldPurge func(s *segment, sealed bool) 
 	for i, s := range k.segments {
 		consider(s, i < len(k.segments)-1)
 	}
-	for _, s := range slices.Concat(k.compactedSegments, k.retiredSegments) {
+	for _, s := range slices.Concat(k.defragmentedSegments, k.retiredSegments) {
 		consider(s, true)
 	}
 	for _, s := range []*segment{k.rollingSegment, k.nextSegment} {
@@ -178,7 +178,7 @@ func (k *segmentManager) setNextSegment(s *segment) {
 	l.nextSegmentFreeBytes.Store(s.capacityBytes)
 	k.mu.Unlock()
 	if s.recycled {
-		pace.Wake(l.compactor.wake) // the file's old data has a purge deadline
+		pace.Wake(l.defragmenter.wake) // the file's old data has a purge deadline
 	}
 	l.opts.Notify()
 }
@@ -279,7 +279,7 @@ func (k *segmentManager) maintainSegments() time.Duration {
 	err := k.storeIndexFiles()
 	k.logFailureOnce("index", err)
 	if err != nil {
-		retryAfter(compactionRetryInterval)
+		retryAfter(defragRetryInterval)
 	}
 	retryAfter(k.zeroAhead())
 	return wait

@@ -14,8 +14,8 @@ type laneStats struct {
 	prezeroedGroups, zeroedBytes                         atomic.Uint64
 	recycledSegments, releasedSegments, relocatedBatches atomic.Uint64
 	diskFullErrors                                       atomic.Uint64
-	compactions, indexRebuilds                           atomic.Uint64
-	compactionReadBytes, compactionWrittenBytes          atomic.Uint64
+	defrags, indexRebuilds                               atomic.Uint64
+	defragReadBytes, defragWrittenBytes                  atomic.Uint64
 	spareSegments                                        atomic.Int64 // current number of spare files
 	backendName                                          atomic.Pointer[string]
 
@@ -60,8 +60,8 @@ type Stats struct {
 	PrezeroedGroups  uint64 // groups written to already initialized blocks
 	ZeroedBytes      uint64 // zeros written ahead of the log
 	RecycledSegments uint64 // segments created from spares
-	ReleasedSegments uint64 // segments freed after retention or compaction had emptied them
-	RelocatedBatches uint64 // batches copied by compaction
+	ReleasedSegments uint64 // segments freed after retention or defragmentation had emptied them
+	RelocatedBatches uint64 // batches copied by defragmentation
 	DiskFullErrors   uint64 // segment creations that failed for lack of space
 	Segments         int    // segments that are part of the log
 	ReservedBytes    int64  // disk space reserved for data that is not yet written
@@ -71,11 +71,11 @@ type Stats struct {
 	IsHeadroomUsedUp bool   // the last attempt to continue the maintenance on a full disk has failed
 	Failure          error
 
-	Compactions            uint64 // compacted segments written
-	CompactionReadBytes    uint64
-	CompactionWrittenBytes uint64
-	IndexRebuilds          uint64 // segments scanned because their index file was missing or corrupt
-	CompactedSegments      int
+	Defrags              uint64 // defragmented segments written
+	DefragReadBytes      uint64
+	DefragWrittenBytes   uint64
+	IndexRebuilds        uint64 // segments scanned because their index file was missing or corrupt
+	DefragmentedSegments int
 
 	// DiskBytes is the size of the lane's segments, index files, spares and RESERVE file. It is the sum
 	// of the next three fields, which are estimates.
@@ -107,9 +107,9 @@ func (l *Lane) StatsOffCore() Stats {
 	out.IsHeadroomUsedUp = l.isHeadroomUsedUp.Load()
 	out.OwnerWrites = s.ownerWrites.Load()
 	out.OpenSegments = l.manager.pool.openCount()
-	out.Compactions = s.compactions.Load()
-	out.CompactionReadBytes = s.compactionReadBytes.Load()
-	out.CompactionWrittenBytes = s.compactionWrittenBytes.Load()
+	out.Defrags = s.defrags.Load()
+	out.DefragReadBytes = s.defragReadBytes.Load()
+	out.DefragWrittenBytes = s.defragWrittenBytes.Load()
 	out.IndexRebuilds = s.indexRebuilds.Load()
 	l.manager.addDiskUse(&out)
 	return out
@@ -118,8 +118,8 @@ func (l *Lane) StatsOffCore() Stats {
 // addDiskUse fills in the fields of out that describe the lane's files.
 func (k *segmentManager) addDiskUse(out *Stats) {
 	k.mu.Lock()
-	out.Segments, out.CompactedSegments = len(k.segments), len(k.compactedSegments)
-	inUse := slices.Concat(k.compactedSegments, k.segments)
+	out.Segments, out.DefragmentedSegments = len(k.segments), len(k.defragmentedSegments)
+	inUse := slices.Concat(k.defragmentedSegments, k.segments)
 	for _, seg := range k.retiredSegments {
 		out.ReclaimableBytes += seg.size + seg.indexBytes.Load()
 	}
@@ -172,10 +172,10 @@ func (s Stats) EmitMetrics(emit func(name string, value float64)) {
 	emit("felix_storage_live_bytes", float64(s.LiveBytes))
 	emit("felix_storage_reclaimable_bytes", float64(s.ReclaimableBytes))
 	emit("felix_storage_reserved_bytes", float64(s.PreallocatedBytes))
-	emit("felix_storage_compacted_segments", float64(s.CompactedSegments))
-	emit("felix_storage_compactions_total", float64(s.Compactions))
-	emit("felix_storage_compaction_read_bytes_total", float64(s.CompactionReadBytes))
-	emit("felix_storage_compaction_written_bytes_total", float64(s.CompactionWrittenBytes))
+	emit("felix_storage_compacted_segments", float64(s.DefragmentedSegments))
+	emit("felix_storage_compactions_total", float64(s.Defrags))
+	emit("felix_storage_compaction_read_bytes_total", float64(s.DefragReadBytes))
+	emit("felix_storage_compaction_written_bytes_total", float64(s.DefragWrittenBytes))
 	emit("felix_storage_index_rebuilds_total", float64(s.IndexRebuilds))
 	emit("felix_storage_segments", float64(s.Segments))
 	emit("felix_storage_open_sealed_segments", float64(s.OpenSegments))

@@ -13,13 +13,13 @@ import (
 )
 
 // TestConcurrentReaders reads from several goroutines while the owner appends and the segments
-// being read are compacted, freed and recycled. Every returned record must be correct.
+// being read are defragmented, freed and recycled. Every returned record must be correct.
 func TestConcurrentReaders(t *testing.T) {
 	t.Parallel()
 	for _, kind := range []BackendKind{BackendSync, BackendURing} {
 		opts := testOptions()
 		opts.SegmentBytes, opts.MaxGroupBytes = 64<<10, 16<<10
-		opts.SpareSegments, opts.CompactionDelay, opts.IndexCacheBytes = 2, time.Millisecond, 16<<10
+		opts.SpareSegments, opts.DefragDelay, opts.IndexCacheBytes = 2, time.Millisecond, 16<<10
 		opts.Backend, opts.ZeroAheadBytes = kind, 64<<10
 		r := openTestOwner(t, t.TempDir(), opts)
 		for shard := range uint64(3) {

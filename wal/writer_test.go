@@ -253,7 +253,7 @@ func TestOneQuietShardDoesNotPinTheDisk(t *testing.T) {
 	dir := t.TempDir()
 	opts := testOptions()
 	opts.SegmentBytes, opts.SpareSegments = 64<<10, 2
-	opts.CompactionDelay = time.Millisecond
+	opts.DefragDelay = time.Millisecond
 	r := openTestOwner(t, dir, opts)
 	r.publish(9, 2, 50, OnCommit) // quiet from here on
 	for range 400 {

@@ -3,16 +3,16 @@ package api
 import "time"
 
 // A StorageReport describes the disk use of every broker. It is the response of GET /v1/storage and
-// POST /v1/storage/compact.
+// POST /v1/storage/purge.
 type StorageReport struct {
 	Brokers []BrokerStorage `json:"brokers"` // sorted by name
 	Total   StorageUsage    `json:"total"`   // sum over the brokers that responded
-	// Compaction is the latest forced compaction that the responding broker has coordinated since
+	// Purge is the latest purge that the responding broker has initiated since
 	// it started. It is absent if there was none.
-	Compaction *Compaction `json:"compaction,omitempty"`
+	Purge *Purge `json:"purge,omitempty"`
 	// RetentionPaused is true from a restore, or a recovery or rebuild of the catalog, until
-	// POST /v1/storage/resume-retention. Retention then deletes no records, and no compaction, forced or not, removes
-	// records by key.
+	// POST /v1/storage/resume-retention. Retention then deletes no records, and neither compaction nor a purge
+	// removes records by key.
 	RetentionPaused bool `json:"retention_paused,omitempty"`
 }
 
@@ -51,12 +51,12 @@ type StorageUsage struct {
 	DiskBytes int64 `json:"disk_bytes"`
 	// LiveBytes is the size of the data that can still be read, with its index and framing.
 	LiveBytes int64 `json:"live_bytes"`
-	// ReclaimableBytes is the size of the deleted data that compaction has not removed yet.
+	// ReclaimableBytes is the size of the deleted data that defragmentation has not removed yet.
 	ReclaimableBytes int64 `json:"reclaimable_bytes"`
-	// ReservedBytes is the space that is allocated in advance for new writes and for compaction.
+	// ReservedBytes is the space that is allocated in advance for new writes and for defragmentation.
 	ReservedBytes int64 `json:"reserved_bytes"`
-	// CompactionWrittenBytes is the amount that compaction has written since the log was opened.
-	CompactionWrittenBytes uint64 `json:"compaction_written_bytes"`
+	// DefragWrittenBytes is the amount that defragmentation has written since the log was opened.
+	DefragWrittenBytes uint64 `json:"compaction_written_bytes"`
 }
 
 // Add adds other to u.
@@ -65,36 +65,36 @@ func (u *StorageUsage) Add(other StorageUsage) {
 	u.LiveBytes += other.LiveBytes
 	u.ReclaimableBytes += other.ReclaimableBytes
 	u.ReservedBytes += other.ReservedBytes
-	u.CompactionWrittenBytes += other.CompactionWrittenBytes
+	u.DefragWrittenBytes += other.DefragWrittenBytes
 }
 
-// Values of [Compaction.State], in the order in which a compaction passes through them.
+// Values of [Purge.State], in the order in which a purge passes through them.
 const (
-	CompactionKeys       = "keys"       // compacted streams discard superseded records
-	CompactionChangelogs = "changelogs" // shards discard overwritten cache values and old group state
-	CompactionLanes      = "lanes"      // lanes remove deleted data from their files
-	CompactionDone       = "done"       // every broker has finished
-	CompactionIncomplete = "incomplete" // the compaction has ended, but at least one broker failed
+	PurgeKeys       = "keys"       // compacted streams discard superseded records
+	PurgeChangelogs = "changelogs" // shards discard overwritten cache values and old group state
+	PurgeLanes      = "lanes"      // lanes remove deleted data from their files
+	PurgeDone       = "done"       // every broker has finished
+	PurgeIncomplete = "incomplete" // the purge has ended, but at least one broker failed
 )
 
-// A Compaction is a forced compaction of all brokers.
-type Compaction struct {
-	Coordinator string `json:"coordinator"` // the broker that received the request
-	// Started is the time of the request. The compaction removes the data that was deleted before.
+// A Purge is the forced removal of all deleted data from the disks of all brokers.
+type Purge struct {
+	Initiator string `json:"initiator"` // the broker that received the request
+	// Started is the time of the request. The purge removes the data that was deleted before.
 	Started time.Time `json:"started"`
-	// State is "keys", "changelogs" or "lanes" while the compaction runs. It ends as "done", or as
+	// State is "keys", "changelogs" or "lanes" while the purge runs. It ends as "done", or as
 	// "incomplete" if any broker has an error.
-	State   string             `json:"state"`
-	Brokers []BrokerCompaction `json:"brokers"` // the members at the time of the request, sorted by name
+	State   string        `json:"state"`
+	Brokers []BrokerPurge `json:"brokers"` // the members at the time of the request, sorted by name
 }
 
-// Ended reports whether the compaction has stopped running, successfully or not.
-func (c *Compaction) Ended() bool {
-	return c.State == CompactionDone || c.State == CompactionIncomplete
+// Ended reports whether the purge has stopped running, successfully or not.
+func (c *Purge) Ended() bool {
+	return c.State == PurgeDone || c.State == PurgeIncomplete
 }
 
-// A BrokerCompaction is the outcome of a [Compaction] on one broker.
-type BrokerCompaction struct {
+// A BrokerPurge is the outcome of a [Purge] on one broker.
+type BrokerPurge struct {
 	Name string `json:"name"`
 	Done bool   `json:"done"` // the broker has finished without an error
 	// Error is the broker's first failure. Deleted data may remain on its disk.

@@ -48,7 +48,7 @@
 //     A small backlog is not urgent, because it is normal for long jobs and for scheduled workers.
 //   - Disk growth is forecast per stream, up to each stream's retention. Extrapolating free space
 //     alone raises a false alarm for every new stream and keeps alerting after retention is set.
-//     Reclaimable bytes count as free space, so the cycle of compaction does not move the forecast.
+//     Reclaimable bytes count as free space, so the cycle of defragmentation does not move the forecast.
 //
 // Start reading at ProblemKinds in kinds.go, then the rules_*.go files.
 package health

@@ -137,7 +137,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		TransactionOpen: {60, 0, "abort 'a b' --native --number 7", func(s *Status, _ *Broker, x float64) {
 			s.Streams[0].OpenTransaction = OpenTransaction{ID: "a b", IsNative: true, Number: 7, Age: Seconds(x)}
 		}},
-		CompactionStalled: {1, 0, "storage compact orders", func(s *Status, _ *Broker, _ float64) {
+		CompactionStalled: {1, 0, "storage purge orders", func(s *Status, _ *Broker, _ float64) {
 			s.Streams[0].CompactionStall = CompactionStall{ShardCount: 1, Cause: StallFailing}
 		}},
 		BucketFailing: {15, 0, "disk of c is full in 2 d", func(s *Status, b *Broker, x float64) {
@@ -239,8 +239,8 @@ func TestDiskFullAdviceFollowsTheUseOfTheSpace(t *testing.T) {
 		liveGiB, reclaimableGiB, reservedGiB, streamGiB int64 // of 100 GiB
 		want                                            string
 	}{
-		{5, 90, 5, 5, "felix storage compact"},
-		{60, 35, 5, 60, "felix storage compact"},
+		{5, 90, 5, 5, "felix storage purge"},
+		{60, 35, 5, 60, "felix storage purge"},
 		{90, 5, 5, 90, "felix stream trim"},
 		{5, 0, 90, 5, "lower segment_bytes"},
 		{90, 0, 5, 1, "Live data uses the space"},

@@ -225,13 +225,13 @@ restart does not help. Consumer groups continue more slowly. If another program
 has also taken their headroom, they get a retryable error until there is space.
 
 The problem's details divide the disk into live, reclaimable and reserved bytes
-and other files. Compaction frees the reclaimable bytes by itself, also on a
-full disk, and publishes then resume.
+and other files. Defragmentation frees the reclaimable bytes by itself, also on
+a full disk, and publishes then resume.
 
 If little is reclaimable, enlarge the disk, delete other files, or trim or
 delete a stream. Trimming deletes the stream's oldest records on every replica.
 Afterwards, set a retention limit on the stream. Do neither to a compacted
-stream, whose oldest records may be current values; run "felix storage compact".`,
+stream, whose oldest records may be current values; run "felix storage purge".`,
 	check: perBrokerRule(checkDiskFull),
 }, {
 	Code:                    DiskSlow,
@@ -261,10 +261,10 @@ Latency that the broker's own load explains is not counted.`,
 	ClearAfter:         debouncePeriod,
 	Remediation:        "`felix stream set STREAM --retention AGE`, starting with the largest stream",
 	Help: `The forecast assumes that each stream grows at its current rate until it reaches
-its retention limit. Reclaimable bytes count as free space, because compaction
-frees them as the disk fills. The suggested retention lets the stream use half
-of the remaining space. It deletes nothing now, but will delete older records
-later.
+its retention limit. Reclaimable bytes count as free space, because
+defragmentation frees them as the disk fills. The suggested retention lets the
+stream use half of the remaining space. It deletes nothing now, but will delete
+older records later.
 
 A compacted stream is expected to stay near its earlier peak size until it grows
 beyond it. Retention would delete its current values, so it is not suggested.`,

@@ -240,9 +240,9 @@ type Disk struct {
 
 	// LiveBytes is the size of the data in the broker's lanes that can still be read, with its index.
 	LiveBytes int64 `json:"live_bytes"`
-	// ReclaimableBytes is the size of the deleted data that compaction has not removed yet.
+	// ReclaimableBytes is the size of the deleted data that defragmentation has not removed yet.
 	ReclaimableBytes int64 `json:"reclaimable_bytes"`
-	// ReservedBytes is the space that the lanes allocate in advance for new writes and for compaction.
+	// ReservedBytes is the space that the lanes allocate in advance for new writes and for defragmentation.
 	ReservedBytes int64 `json:"reserved_bytes"`
 	// DroppableBytes is the part of LiveBytes that the object store also has, and that leaves the disk as it fills.
 	DroppableBytes int64 `json:"droppable_bytes,omitempty"`

@@ -57,7 +57,7 @@ func checkCompactionStalled(c *ruleEvaluation) {
 			p.Description = fmt.Sprintf("compaction of %s keeps failing", s.StreamName)
 			p.Evidence = append(p.Evidence, stall.Error)
 			p.Advice = "Fix the cause of the error in the details. The broker retries every minute. To retry now, run:"
-			p.SuggestedCommand = s.formatCLICommand("storage compact", "", s.Stream)
+			p.SuggestedCommand = s.formatCLICommand("storage purge", "", s.Stream)
 		case StallPaused:
 			p.Description = fmt.Sprintf("compaction of %s waits for a backup or a move", s.StreamName)
 			p.Advice = "Let the copy finish, or stop it. `felix cluster lanes ls` shows the replicas. To list the moves, run:"
@@ -76,5 +76,5 @@ func checkCompactionStalled(c *ruleEvaluation) {
 func (p *Problem) adviseCompaction(u StreamUsage) {
 	p.Advice = fmt.Sprintf("Enlarge the disk, or delete keys of %s with tombstones. It is compacted by key, so its "+
 		"oldest records may be current values. To remove its superseded records now, run:", u)
-	p.SuggestedCommand = u.formatCLICommand("storage compact", "", u.Stream)
+	p.SuggestedCommand = u.formatCLICommand("storage purge", "", u.Stream)
 }

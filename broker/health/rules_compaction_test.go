@@ -37,7 +37,7 @@ func TestDiskAdviceKeepsTheValuesOfCompactedStreams(t *testing.T) {
 			d.ForecastUsage(d.LargestStreams, 0)
 		})
 		p := s.Problems[0]
-		if p.SuggestedCommand != "felix storage compact orders" || strings.Contains(p.Advice, "retention") {
+		if p.SuggestedCommand != "felix storage purge orders" || strings.Contains(p.Advice, "retention") {
 			t.Errorf("%#v", p)
 		}
 	}

@@ -117,9 +117,9 @@ func checkDiskFull(c *ruleEvaluation, b *Broker) {
 	case isMostlyOther && (d.IsHeadroomUsedUp || d.ReclaimableBytes <= d.CapacityBytes/10): // rather than a trim
 		p.adviseFindOtherFiles(b, "use most of the space")
 	case d.ReclaimableBytes > d.CapacityBytes/10: // this remedy deletes nothing, so it comes first
-		p.Advice = fmt.Sprintf("Compaction is freeing %s of deleted data, and publishes resume by themselves. "+
+		p.Advice = fmt.Sprintf("Defragmentation is freeing %s of deleted data, and publishes resume by themselves. "+
 			"To free all of it now and follow the progress, run:", formatBytes(d.ReclaimableBytes))
-		p.SuggestedCommand = "felix storage compact"
+		p.SuggestedCommand = "felix storage purge"
 	case streamsAreLarge && c.findStream(d.LargestStreams[0].StreamName).OpenTransaction.protects(d.LargestStreams[0]):
 		p.adviseEndOfTransaction(c.findStream(d.LargestStreams[0].StreamName))
 		p.Advice = fmt.Sprintf("Enlarge the disk. Neither a trim nor compaction can shrink %s while it has an open "+

@@ -51,7 +51,7 @@ var quotaTexts = map[string]quotaText{
 		"Discard or redrive its dead letters, or add --stored-bytes with a value."},
 	"stored_bytes": {"quota or fair share of stored bytes",
 		"Delete or trim its streams, shorten their retention, delete its unused keys and Kafka groups, or add " +
-			"--stored-bytes with a value. For a compacted stream, run `felix storage compact` instead of a trim."},
+			"--stored-bytes with a value. For a compacted stream, run `felix storage purge` instead of a trim."},
 }
 
 // effectOnOthers returns a sentence that states whether the limit concerns other tenants.

@@ -127,8 +127,8 @@ var RouteRequirements = map[string]Requirement{
 	"GET /v1/reload":   {Actions: NodeManage, ObjectKind: "cluster"},
 	"POST /v1/reload":  {Actions: NodeManage, ObjectKind: "cluster"},
 
-	"GET /v1/storage":          {Actions: NodeView, ObjectKind: "cluster"},
-	"POST /v1/storage/compact": {Actions: NodeManage, ObjectKind: "cluster"},
+	"GET /v1/storage":        {Actions: NodeView, ObjectKind: "cluster"},
+	"POST /v1/storage/purge": {Actions: NodeManage, ObjectKind: "cluster"},
 	// It deletes records of all tenants, which the role operator must not do.
 	"POST /v1/storage/resume-retention": {Actions: ClusterManage, ObjectKind: "cluster"},
 

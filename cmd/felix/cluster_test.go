@@ -72,7 +72,7 @@ func TestClusterCommands(t *testing.T) {
 	expect(0, "cache put sessions alice kept-value", "")
 	expect(0, "pub gone erased-record", "")
 	expect(0, "stream rm gone --yes", "")
-	expect(0, "storage compact", "compacted 3 of 3 brokers (a, b, c)")
+	expect(0, "storage purge", "purged 3 of 3 brokers (a, b, c)")
 	if names := filesContaining(t, dir, "erased-"); names != nil {
 		t.Errorf("deleted data remains in %q", names)
 	}

@@ -16,7 +16,7 @@
 //	felix access why shop publish orders     permissions: grant, revoke, ls, why, deny, undeny
 //	felix context add prod --server ...      saved brokers; see also felix login, felix whoami
 //	felix tenant, issuer, audit, cluster     quotas, identity providers, audit log, membership
-//	felix storage status                     disk use of all lanes; see also felix storage compact
+//	felix storage status                     disk use of all lanes; see also felix storage purge
 //	felix doctor                             diagnose problems and suggest fixes
 //	felix top --at 02:50                     show live or historical status
 //	felix explain subscriber-lag             print the help page for a problem code

@@ -54,9 +54,9 @@ func TestWaitingCommandsSurviveAFailedPoll(t *testing.T) {
 		args        []string
 		first, last any
 	}{{
-		[]string{"storage", "compact"},
-		api.StorageReport{Compaction: &api.Compaction{}},
-		api.StorageReport{Compaction: &api.Compaction{State: api.CompactionDone}},
+		[]string{"storage", "purge"},
+		api.StorageReport{Purge: &api.Purge{}},
+		api.StorageReport{Purge: &api.Purge{State: api.PurgeDone}},
 	}, {
 		[]string{"cluster", "invite", "--auto", filepath.Join(t.TempDir(), "token")},
 		api.Invitation{ID: "1", Expires: time.Now().Add(time.Hour)},

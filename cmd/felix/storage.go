@@ -16,16 +16,16 @@ import (
 )
 
 const (
-	// compactionProgressInterval is the time between the progress lines of `felix storage compact`,
+	// purgeProgressInterval is the time between the progress lines of `felix storage purge`,
 	// and the longest time between its requests.
-	compactionProgressInterval = time.Second
-	// firstCompactionPoll is the delay of its first request. Each further delay is twice as long.
-	firstCompactionPoll = 10 * time.Millisecond
+	purgeProgressInterval = time.Second
+	// firstPurgePoll is the delay of its first request. Each further delay is twice as long.
+	firstPurgePoll = 10 * time.Millisecond
 )
 
 func (a *app) storageCommand() *cobra.Command {
 	return parentCommand("storage", "Show and reclaim the disk space of all brokers",
-		a.storageStatusCommand(), a.storageCompactCommand(), a.storageResumeRetentionCommand())
+		a.storageStatusCommand(), a.storagePurgeCommand(), a.storageResumeRetentionCommand())
 }
 
 const retentionPausedNote = "retention and compaction by key are paused after a restore or a recovery; " +
@@ -62,8 +62,8 @@ func (a *app) storageStatusCommand() *cobra.Command {
 	cmd.Long = `Show how much disk space every lane uses on every broker.
 
   LIVE         data that can still be read, with its index
-  RECLAIMABLE  deleted data that compaction has not removed yet
-  RESERVED     space that is allocated in advance for new writes and for compaction
+  RECLAIMABLE  deleted data that defragmentation has not removed yet
+  RESERVED     space that is allocated in advance for new writes and for defragmentation
   ON DISK      the sum of these three
   FREE         free space on the broker's file system
 
@@ -91,7 +91,7 @@ func describeScrub(s api.ScrubStatus) string {
 }
 
 // formatStorageReport returns a table of all lanes with totals, followed by notes on the scrubbers,
-// on brokers that did not respond and on the latest forced compaction.
+// on brokers that did not respond and on the latest purge.
 func formatStorageReport(r *api.StorageReport) string {
 	row := func(broker, lane string, u api.StorageUsage, free string) []string {
 		return []string{
@@ -117,13 +117,13 @@ func formatStorageReport(r *api.StorageReport) string {
 	if len(r.Brokers) > 1 {
 		rows = append(rows, row("(all)", "total", r.Total, formatBytes(freeBytes)))
 	}
-	if c := r.Compaction; c != nil {
+	if c := r.Purge; c != nil {
 		state := c.State
 		if !c.Ended() {
-			state = "compacting " + state
+			state = "purging " + state
 		}
-		notes = append(notes, "forced compaction of "+formatExpiry(c.Started)+": "+state)
-		notes = append(notes, describeCompactionFailures(c)...)
+		notes = append(notes, "purge of "+formatExpiry(c.Started)+": "+state)
+		notes = append(notes, describePurgeFailures(c)...)
 	}
 	if r.RetentionPaused {
 		notes = append(notes, retentionPausedNote)
@@ -136,7 +136,7 @@ func formatStorageReport(r *api.StorageReport) string {
 	return text.String()
 }
 
-func describeCompactionFailures(c *api.Compaction) (texts []string) {
+func describePurgeFailures(c *api.Purge) (texts []string) {
 	for _, b := range c.Brokers {
 		if b.Error != "" {
 			texts = append(texts, b.Name+" failed: "+b.Error)
@@ -145,11 +145,11 @@ func describeCompactionFailures(c *api.Compaction) (texts []string) {
 	return texts
 }
 
-func (a *app) storageCompactCommand() *cobra.Command {
+func (a *app) storagePurgeCommand() *cobra.Command {
 	var noWait bool
-	cmd := simpleCommand("compact [STREAM]", "Remove all deleted data from the disks of all brokers now", 0,
+	cmd := simpleCommand("purge [STREAM]", "Remove all deleted data from the disks of all brokers now", 0,
 		func(cmd *cobra.Command, args []string) error {
-			path := "/v1/storage/compact"
+			path := "/v1/storage/purge"
 			if len(args) > 0 {
 				path += "?" + url.Values{"tenant_id": {a.tenant}, "namespace": {a.namespace}, "stream": args}.Encode()
 			}
@@ -158,40 +158,42 @@ func (a *app) storageCompactCommand() *cobra.Command {
 				return err
 			}
 			if noWait {
-				return a.printDataOrText(report, "started a compaction; `felix storage status` shows its state\n")
+				return a.printDataOrText(report, "started a purge; `felix storage status` shows its state\n")
 			}
-			final, err := a.awaitCompaction(cmd, &report)
+			final, err := a.awaitPurge(cmd, &report)
 			if err != nil {
 				return err
 			}
-			return a.printCompactionResult(final)
+			return a.printPurgeResult(final)
 		})
 	cmd.Long = `Remove all deleted data from the disks of all brokers, and wait until that is done.
 
-Brokers compact by themselves, so you need this command only to free space or to erase data sooner.
+Brokers remove such data by themselves; this command only frees space and erases data sooner.
 It covers deleted streams, trimmed records, discarded dead letters, and overwritten, deleted or
-expired cache values. It may rewrite all live data, at the rate of compaction_bytes_per_sec.
+expired cache values. It may copy all live data, at the rate of defrag_bytes_per_sec.
 
-It first forces a pass by key over all compacted streams, or only over STREAM. The pass ignores the
-dirty ratio and the active segment of a Kafka topic, but respects the minimum lag and the retention
-of tombstones. The other steps always cover all streams, because streams share their files.
+It first forces a compaction pass over all compacted streams, or only over STREAM. The pass ignores
+the dirty ratio and the active segment of a Kafka topic, but respects the minimum lag and the
+retention of tombstones. It then rewrites the changelogs and defragments the lanes. These steps
+always cover all streams, because streams share their files. Unlike "felix stream purge", this
+command keeps the live records of STREAM.
 
-The compaction continues if you interrupt the command. Running the command again starts a new
-compaction in its place. The command exits with 1 unless every broker has finished.`
-	cmd.Flags().BoolVar(&noWait, "no-wait", false, "start the compaction and exit")
+The purge continues if you interrupt the command. Running the command again starts a new
+purge in its place. The command exits with 1 unless every broker has finished.`
+	cmd.Flags().BoolVar(&noWait, "no-wait", false, "start the purge and exit")
 	return cmd
 }
 
-// awaitCompaction polls until the compaction in first, or a later compaction that replaced it, has
+// awaitPurge polls until the purge in first, or a later purge that replaced it, has
 // ended. It prints progress to standard error, and returns the last report.
-func (a *app) awaitCompaction(cmd *cobra.Command, first *api.StorageReport) (*api.StorageReport, error) {
+func (a *app) awaitPurge(cmd *cobra.Command, first *api.StorageReport) (*api.StorageReport, error) {
 	report := first
-	backoff := pace.Backoff{Min: firstCompactionPoll, Max: compactionProgressInterval}
+	backoff := pace.Backoff{Min: firstPurgePoll, Max: purgeProgressInterval}
 	for delay := backoff.Min; ; delay = backoff.Next(delay) {
-		c := report.Compaction
-		if c == nil || c.Coordinator != first.Compaction.Coordinator {
+		c := report.Purge
+		if c == nil || c.Initiator != first.Purge.Initiator {
 			return nil, &userError{
-				exitFailure, "the outcome of the compaction is unknown",
+				exitFailure, "the outcome of the purge is unknown",
 				"the broker has restarted, or another broker now responds at its address",
 				"run the command again, with the address of a single broker",
 			}
@@ -199,12 +201,12 @@ func (a *app) awaitCompaction(cmd *cobra.Command, first *api.StorageReport) (*ap
 		if c.Ended() {
 			return report, nil
 		}
-		if delay == compactionProgressInterval && c.State == api.CompactionKeys {
+		if delay == purgeProgressInterval && c.State == api.PurgeKeys {
 			fmt.Fprintf(a.stderr, "felix: compacting by key: %s live\n", formatBytes(report.Total.LiveBytes))
-		} else if delay == compactionProgressInterval {
+		} else if delay == purgeProgressInterval {
 			// The counter restarts with a broker, so it can be below its first value.
-			written := max(int64(report.Total.CompactionWrittenBytes-first.Total.CompactionWrittenBytes), 0)
-			fmt.Fprintf(a.stderr, "felix: compacting %s: %s rewritten, %s still reclaimable\n",
+			written := max(int64(report.Total.DefragWrittenBytes-first.Total.DefragWrittenBytes), 0)
+			fmt.Fprintf(a.stderr, "felix: purging %s: %s copied, %s still reclaimable\n",
 				replaceControlChars(c.State), formatBytes(written), formatBytes(report.Total.ReclaimableBytes))
 		}
 		pace.Sleep(cmd.Context(), delay)
@@ -213,7 +215,7 @@ func (a *app) awaitCompaction(cmd *cobra.Command, first *api.StorageReport) (*ap
 			return a.callAdmin(cmd, http.MethodGet, "/v1/storage", nil, report)
 		})
 		if cmd.Context().Err() != nil {
-			fmt.Fprintln(a.stderr, "felix: the compaction continues; `felix storage status` shows its state")
+			fmt.Fprintln(a.stderr, "felix: the purge continues; `felix storage status` shows its state")
 			return nil, cmd.Context().Err()
 		}
 		if err != nil {
@@ -222,11 +224,11 @@ func (a *app) awaitCompaction(cmd *cobra.Command, first *api.StorageReport) (*ap
 	}
 }
 
-// printCompactionResult names the brokers that were compacted. It returns an error if any broker was
+// printPurgeResult names the brokers that were purged. It returns an error if any broker was
 // not.
-func (a *app) printCompactionResult(report *api.StorageReport) error {
+func (a *app) printPurgeResult(report *api.StorageReport) error {
 	var done []string
-	for _, b := range report.Compaction.Brokers {
+	for _, b := range report.Purge.Brokers {
 		if b.Done {
 			done = append(done, b.Name)
 		}
@@ -236,14 +238,14 @@ func (a *app) printCompactionResult(report *api.StorageReport) error {
 	if report.RetentionPaused {
 		note = "superseded records remain, because " + retentionPausedNote + "\n"
 	}
-	err := a.printDataOrText(report, "compacted %d of %s (%s); now %s live, %s reclaimable, %s reserved\n%s",
-		len(done), pluralize(len(report.Compaction.Brokers), "broker"),
+	err := a.printDataOrText(report, "purged %d of %s (%s); now %s live, %s reclaimable, %s reserved\n%s",
+		len(done), pluralize(len(report.Purge.Brokers), "broker"),
 		replaceControlChars(cmp.Or(strings.Join(done, ", "), "none")),
 		formatBytes(total.LiveBytes), formatBytes(total.ReclaimableBytes), formatBytes(total.ReservedBytes), note)
-	if report.Compaction.State != api.CompactionDone {
+	if report.Purge.State != api.PurgeDone {
 		return &userError{
-			exitFailure, "the compaction is incomplete, so deleted data may remain on disk",
-			replaceControlChars(strings.Join(describeCompactionFailures(report.Compaction), "; ")),
+			exitFailure, "the purge is incomplete, so deleted data may remain on disk",
+			replaceControlChars(strings.Join(describePurgeFailures(report.Purge), "; ")),
 			"check the brokers with `felix doctor`, then run the command again",
 		}
 	}

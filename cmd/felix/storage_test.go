@@ -27,7 +27,7 @@ func filesContaining(t *testing.T, dir, text string) (names []string) {
 	return names
 }
 
-func TestStorageCompactErasesDeletedData(t *testing.T) {
+func TestStoragePurgeErasesDeletedData(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	f := newFixture(t, broker.Config{DataDir: dir, Cores: 1, Log: broker.LogConfig{SegmentBytes: 1 << 20}})
@@ -45,27 +45,27 @@ func TestStorageCompactErasesDeletedData(t *testing.T) {
 	f.mustRun("", "stream", "rm", "gone", "--yes")
 	if before.LiveBytes < deletedBytes || before.ReservedBytes == 0 ||
 		before.LiveBytes+before.ReclaimableBytes+before.ReservedBytes != before.DiskBytes {
-		t.Errorf("before the compaction: %+v", before)
+		t.Errorf("before the purge: %+v", before)
 	}
 	if filesContaining(t, dir, "erased-") == nil {
-		t.Fatal("the deleted data is gone before the compaction")
+		t.Fatal("the deleted data is gone before the purge")
 	}
 
-	code, stdout, stderr := runCommand(t.Context(), f.environ, "", "storage", "compact")
-	if code != exitOK || !strings.HasPrefix(stdout, "compacted 1 of 1 broker") {
+	code, stdout, stderr := runCommand(t.Context(), f.environ, "", "storage", "purge")
+	if code != exitOK || !strings.HasPrefix(stdout, "purged 1 of 1 broker") {
 		t.Fatalf("exit code %d\n%s%s", code, stdout, stderr)
 	}
 	if names := filesContaining(t, dir, "erased-"); names != nil {
 		t.Errorf("deleted data remains in %q", names)
 	}
 	if after := status().Total; after.LiveBytes+after.ReclaimableBytes >= deletedBytes {
-		t.Errorf("after the compaction: %+v", after)
+		t.Errorf("after the purge: %+v", after)
 	}
 	wantAll(t, f.mustRun("", "cache", "get", "sessions", "alice"), "kept-value")
 	wantAll(t, f.mustRun("", "storage", "status"), "RECLAIMABLE", "total", ": done", "no complete pass yet")
 }
 
-func TestStorageCompactForcesAPassByKey(t *testing.T) {
+func TestStoragePurgeForcesAPassByKey(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	f := newFixture(t, broker.Config{DataDir: dir, Cores: 1, Log: broker.LogConfig{SegmentBytes: 1 << 20}})
@@ -74,7 +74,7 @@ func TestStorageCompactForcesAPassByKey(t *testing.T) {
 	must(t, f.broker.CreateStream(t.Context(), config))
 	f.mustRun("", "pub", "users", "--key", "alice", "erased-value")
 	f.mustRun("", "pub", "users", "--key", "alice", "kept-value")
-	if code, stdout, stderr := runCommand(t.Context(), f.environ, "", "storage", "compact", "users"); code != exitOK {
+	if code, stdout, stderr := runCommand(t.Context(), f.environ, "", "storage", "purge", "users"); code != exitOK {
 		t.Fatalf("exit code %d\n%s%s", code, stdout, stderr)
 	}
 	if names := filesContaining(t, dir, "erased-"); names != nil {

@@ -20,9 +20,10 @@ var standardVerbs = map[string]string{
 // replacedCommands maps the removed commands to their replacements where standardVerbs would give a wrong hint or none.
 // In particular, a user who wants to remove a key must not be sent to the command that removes the whole cache.
 var replacedCommands = map[string]string{
-	"felix cache del":      "felix cache keys rm",
-	"felix cache delete":   "felix cache keys rm",
-	"felix cluster remove": "felix cluster nodes rm",
+	"felix cache del":       "felix cache keys rm",
+	"felix cache delete":    "felix cache keys rm",
+	"felix cluster remove":  "felix cluster nodes rm",
+	"felix storage compact": "felix storage purge",
 }
 
 // parentCommand returns a command that only groups subcommands. It gives the subcommand ls the alias list.

@@ -174,9 +174,9 @@ func TestWorkersDrainAFullDisk(t *testing.T) {
 	args := []string{"--data", data, "--core-shards", "2"}
 	d := startDaemon(t, nil, args...)
 	c := d.dial(ctx, once)
-	// Batches leave little padding, which compaction could free.
+	// Batches leave little padding, which defragmentation could free.
 	batch := [][]byte{make([]byte, 70_000), make([]byte, 3000), make([]byte, 100)}
-	// The publisher keeps retrying, and so takes all the space that compaction frees.
+	// The publisher keeps retrying, and so takes all the space that defragmentation frees.
 	const fullAfter = 3 * time.Second
 	fill := func(stream string) (jobs int) {
 		acceptedAt := time.Now()

@@ -44,7 +44,7 @@ func (m *CacheWatch) encodeOrDecode(f *fieldCodec) {
 type CacheWatchStarted struct {
 	SubscriptionID uint64
 	ResumeOffset   record.Offset // every change at or after this offset is delivered
-	// Resnapshot is set if the requested changes were compacted, so that the broker sends the
+	// Resnapshot is set if the requested changes have left the changelog, so that the broker sends the
 	// current values instead.
 	Resnapshot       bool
 	RetainedCount    uint64 // number of current values that precede the changes

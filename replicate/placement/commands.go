@@ -282,9 +282,9 @@ func (v *View) SetPaused(paused bool) (*Step, error) {
 // that has no quorum without them. This can lose acknowledged records.
 //
 // A data lane continues from its longest surviving log. If no log survives, the lane restarts empty
-// on the coordinator node. The catalog's lane always restarts empty on that node, because every
-// node also has the catalog in its own journal.
-func (v *View) Recover(lost []string, coordinator NodeID) (*Step, error) {
+// on the initiator, the node that runs the recovery. The catalog's lane always restarts empty on that node, because
+// every node also has the catalog in its own journal.
+func (v *View) Recover(lost []string, initiator NodeID) (*Step, error) {
 	step := &Step{Reason: "recovery declares lost: " + cmp.Or(strings.Join(lost, ", "), "no node")}
 	var lostIDs []NodeID
 	for _, name := range lost {
@@ -318,7 +318,7 @@ func (v *View) Recover(lost []string, coordinator NodeID) (*Step, error) {
 		case v.hasQuorum(&lane, lostIDs):
 			continue
 		case lane.ID == replicate.CatalogLane || !v.bootstrapFromLongestLog(&lane):
-			v.bootstrapLane(&lane, replicate.ReplicaID(v.NextRevision, coordinator), true)
+			v.bootstrapLane(&lane, replicate.ReplicaID(v.NextRevision, initiator), true)
 			lane.OffsetGeneration = v.MaxOffsetGeneration() + 1
 		}
 		step.Lanes = append(step.Lanes, lane)

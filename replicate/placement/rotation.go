@@ -102,7 +102,7 @@ func (r *CARotation) sealKeys(l *Layout, nodes []Node, seal KeySealer) (added bo
 
 // AdvanceCARotation returns the next step that node self can contribute to the rotation, or nil if
 // there is none. applied is the phase that self has stored and acts on. Any node can take any step,
-// so a rotation needs no coordinator.
+// so a rotation needs no node that directs it.
 func (l *Layout) AdvanceCARotation(self NodeID, applied CAPhase, seal KeySealer) *Step {
 	if !l.CARotation.InProgress() || !l.IsMember(self) || applied != l.CARotation.Phase {
 		return nil

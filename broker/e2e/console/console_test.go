@@ -64,7 +64,7 @@ func TestConsoleShowsIncident(t *testing.T) {
 	b.waitForText("h1", "3 problems")
 	b.visit("overview?at=2030-01-01T00:00:00Z", "h1", "3 problems")
 	b.waitUntil("location.hash == '#/overview'")
-	b.visit("brokers", "section dd", "290 GiB, deleted and waiting for compaction")
+	b.visit("brokers", "section dd", "290 GiB, deleted and waiting for defragmentation")
 	b.checkLayout("brokers")
 	b.press("gh")
 	b.waitUntil("document.querySelectorAll('figure').length == 30 && document.querySelectorAll('[data-code]').length == 3")

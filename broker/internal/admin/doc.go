@@ -40,7 +40,7 @@
 //	/v1/audit                     GET; the audit log of all tenants, with since=TIME
 //	/v1/settings                  GET; this broker's current settings
 //	/v1/reload                    POST reloads the configuration; GET is a dry run
-//	/v1/storage                   GET; POST .../compact starts a forced compaction
+//	/v1/storage                   GET; POST .../purge starts a purge
 //	/v1/backup                    GET; streams a backup
 //	/v1/bucket                    GET; POST .../check, /backup, /take-over and /release
 //	/v1/cluster[/lanes/L]         GET; the cluster as this broker sees it

@@ -838,16 +838,16 @@ var operationGroups = []operationGroup{{
 		route:   "GET /v1/storage",
 		summary: "Get the disk use",
 		description: `Returns the live, reclaimable and reserved bytes of every lane on every broker,
-			and the state of the latest forced compaction that this broker has coordinated. A
+			and the state of the latest purge that this broker has initiated. A
 			broker that does not respond within 2 s is listed with an error.`,
 		response: api.StorageReport{},
 	}, {
-		route:   "POST /v1/storage/compact",
-		summary: "Force a compaction",
+		route:   "POST /v1/storage/purge",
+		summary: "Purge deleted data",
 		description: `Starts removing all deleted data from the disks of all brokers, and responds
-			without waiting. Poll ~GET /v1/storage~ on the same broker until ~compaction.state~ is
-			~done~ or ~incomplete~. If ~compaction~ is absent, that broker has restarted; repeat
-			the request. The compaction begins with a pass by key over the compacted streams.
+			without waiting. Poll ~GET /v1/storage~ on the same broker until ~purge.state~ is
+			~done~ or ~incomplete~. If ~purge~ is absent, that broker has restarted; repeat
+			the request. The purge begins with a compaction pass over the compacted streams.
 			While ~retention_paused~ is true, that pass removes only trimmed records, and a request
 			with ~stream~ fails with ~conflict~.`,
 		query: []parameter{
@@ -855,7 +855,7 @@ var operationGroups = []operationGroup{{
 			{"tenant_id", "string", "The tenant of that stream. The default is ~default~."},
 			{"namespace", "string", "The namespace of that stream. The default is ~default~."},
 		},
-		idempotence: "A repeated request replaces a compaction that is still running.",
+		idempotence: "A repeated request replaces a purge that is still running.",
 		response:    api.StorageReport{},
 		statuses:    []int{202},
 	}, {

@@ -8,19 +8,19 @@ import (
 	"felix/broker/api"
 )
 
-// Storage reports and compacts the storage of all brokers. The methods are those of purge.Manager.
+// Storage reports and purges the storage of all brokers. The methods are those of purge.Manager.
 type Storage interface {
-	// Report returns the disk use of all brokers and the state of the latest forced compaction.
+	// Report returns the disk use of all brokers and the state of the latest purge.
 	Report(context.Context) api.StorageReport
-	// Compact starts a forced compaction and does not wait for it. A streamID of 0 selects all streams.
-	Compact(streamID uint64) error
+	// Purge starts a purge and does not wait for it. A streamID of 0 selects all streams.
+	Purge(streamID uint64) error
 }
 
 func (s *Server) registerStorageRoutes() {
 	s.registerRoute("GET /v1/storage", func(w http.ResponseWriter, r *http.Request) {
 		writeJSON(w, http.StatusOK, s.storageReport(r.Context()))
 	})
-	s.registerRoute("POST /v1/storage/compact", s.withAudit("compact_storage", s.compactStorage))
+	s.registerRoute("POST /v1/storage/purge", s.withAudit("compact_storage", s.purgeStorage))
 	s.registerRoute("POST /v1/storage/resume-retention", func(w http.ResponseWriter, r *http.Request) {
 		if err := s.config.Catalog.ResumeRetention(r.Context()); err != nil {
 			writeFailure(w, err)
@@ -36,7 +36,7 @@ func (s *Server) storageReport(ctx context.Context) api.StorageReport {
 	return report
 }
 
-func (s *Server) compactStorage(w http.ResponseWriter, r *http.Request) {
+func (s *Server) purgeStorage(w http.ResponseWriter, r *http.Request) {
 	var streamID uint64
 	if query := r.URL.Query(); query.Has("tenant_id") || query.Has("namespace") || query.Has("stream") {
 		tenant, namespace := cmp.Or(query.Get("tenant_id"), "default"), cmp.Or(query.Get("namespace"), "default")
@@ -51,20 +51,20 @@ func (s *Server) compactStorage(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 		if !stream.Compaction().IsEnabled() {
-			writeInvalid(w, "stream %q is not compacted by key; change its policy, or compact without a stream", name)
+			writeInvalid(w, "stream %q is not compacted by key; change its policy, or purge without a stream", name)
 			return
 		}
 		if s.config.Catalog.IsRetentionPaused() {
 			writeError(w, http.StatusConflict, api.CodeConflict,
 				"compaction by key is paused after a restore or a recovery; "+
-					"run `felix storage resume-retention` first, or compact without a stream")
+					"run `felix storage resume-retention` first, or purge without a stream")
 			return
 		}
 		streamID = stream.ID
 		w.(*auditWriter).auditBody = map[string]string{"tenant_id": tenant, "namespace": namespace, "stream": name}
 	}
-	if err := s.config.Storage.Compact(streamID); err != nil {
-		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable, "start compaction: "+err.Error())
+	if err := s.config.Storage.Purge(streamID); err != nil {
+		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable, "start purge: "+err.Error())
 		return
 	}
 	writeJSON(w, http.StatusAccepted, s.storageReport(r.Context()))

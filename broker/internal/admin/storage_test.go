@@ -5,13 +5,13 @@ import (
 	"testing"
 )
 
-func TestForcedCompactionNeedsAnOperatorAndIsAudited(t *testing.T) {
+func TestPurgeNeedsAnOperatorAndIsAudited(t *testing.T) {
 	t.Parallel()
 	s := newTestBroker(t, secured(t))
-	s.want(403, "POST /v1/storage/compact", "", as(s.key("ann", "admin"))...)
-	s.want(202, "POST /v1/storage/compact", "", as(s.key("ops", "operator"))...)
+	s.want(403, "POST /v1/storage/purge", "", as(s.key("ann", "admin"))...)
+	s.want(202, "POST /v1/storage/purge", "", as(s.key("ops", "operator"))...)
 	if events := s.want(200, "GET /v1/audit", ""); !bytes.Contains(events, []byte(`"compact_storage"`)) {
-		t.Errorf("the audit log lacks the compaction: %s", events)
+		t.Errorf("the audit log lacks the purge: %s", events)
 	}
 }
 

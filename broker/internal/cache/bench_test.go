@@ -70,19 +70,19 @@ func BenchmarkCache(b *testing.B) {
 	}
 }
 
-// BenchmarkCompaction measures the effect of compaction on request latency. 16 clients overwrite
-// and read 4 KiB values, either without compaction or with compaction as soon as half of the log is
+// BenchmarkRewrite measures the effect of rewriting on request latency. 16 clients overwrite
+// and read 4 KiB values, either without rewriting or with rewriting as soon as half of the log is
 // garbage. The p99 latencies, including the round trip to the loop, are 0.2 and 0.9 ms for a get,
 // and 3.6 and 7.8 ms for a put (2-vCPU EPYC, 2026-12-17). In production the log may grow by another
-// changelog.DefaultGarbageLimitBytes, so compaction copies less.
-func BenchmarkCompaction(b *testing.B) {
-	for _, compacts := range []bool{false, true} {
-		b.Run(fmt.Sprintf("compacts=%v", compacts), func(b *testing.B) {
+// changelog.DefaultGarbageLimitBytes, so rewriting copies less.
+func BenchmarkRewrite(b *testing.B) {
+	for _, rewrites := range []bool{false, true} {
+		b.Run(fmt.Sprintf("rewrites=%v", rewrites), func(b *testing.B) {
 			broker := Open(b, shardtest.Options{SkipOwnerChecks: true}, shardtest.Durable{Dir: b.TempDir(), WAL: wal.Options{SegmentBytes: 16 << 20}})
 			s := broker.Stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true, FsyncMode: wal.Periodic}).Shards()[0]
 			const keys, clients = 4096, 16
 			broker.On(s, func(*core.Loop) {
-				if s.Changelog(); !compacts {
+				if s.Changelog(); !rewrites {
 					s.Host().Changelogs.GarbageLimitBytes = math.MaxInt64 / 2
 				} else {
 					s.Host().Changelogs.GarbageLimitBytes = 0
@@ -111,7 +111,7 @@ func BenchmarkCompaction(b *testing.B) {
 			}
 			work(8*keys, 0) // create some garbage in the log
 			took = [2][]time.Duration{}
-			before := s.Host().Changelogs.Counters.ValuesCompacted.Load()
+			before := s.Host().Changelogs.Counters.ValuesRewritten.Load()
 			b.ResetTimer()
 			var wg sync.WaitGroup
 			for i := range uint64(clients) {
@@ -123,7 +123,7 @@ func BenchmarkCompaction(b *testing.B) {
 				slices.Sort(took[op])
 				b.ReportMetric(float64(took[op][len(took[op])*99/100].Microseconds()), name+"-p99-us")
 			}
-			b.ReportMetric(float64(s.Host().Changelogs.Counters.ValuesCompacted.Load()-before), "copies")
+			b.ReportMetric(float64(s.Host().Changelogs.Counters.ValuesRewritten.Load()-before), "copies")
 		})
 	}
 }

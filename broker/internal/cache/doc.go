@@ -5,7 +5,7 @@
 //
 //	requests and their execution   request.go, serve.go
 //	requests to other nodes        forward.go
-//	expiry, memory and compaction  store.go
+//	expiry, memory and rewrites    store.go
 //	commits                        commit.go
 //	watches                        watch.go, watch_tree.go
 //	caches of internal components  exclusive.go

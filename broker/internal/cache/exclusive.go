@@ -259,7 +259,7 @@ func readCacheValue(log logread.Log, cursor *logread.Cursor, offset record.Offse
 }
 
 // isLost reports whether the error of reading e is permanent. It is not if another replica can repair the
-// corruption, or if compaction has moved the value meanwhile.
+// corruption, or if a rewrite has moved the value meanwhile.
 func (x *ExclusiveCache) isLost(e *scannedEntry, readErr error) (isLost bool) {
 	s := x.shard
 	if _, corrupt := errors.AsType[*wal.CorruptionError](readErr); corrupt {

@@ -109,9 +109,9 @@ func TestCacheResponsesWaitOnlyForTheirKey(t *testing.T) {
 	}
 }
 
-// The test writes more values than fit in memory, compacts the log, and reads everything back:
+// The test writes more values than fit in memory, rewrites the log, and reads everything back:
 // immediately, after a shutdown, and after a crash.
-func TestCacheSurvivesCompactionAndRestart(t *testing.T) {
+func TestCacheSurvivesRewriteAndRestart(t *testing.T) {
 	t.Parallel()
 	d := shardtest.OnSimulatedDisk()
 	o := shardtest.Options{Host: shard.HostConfig{Limits: fanout.Limits{BudgetBytes: 4 << 20}}} // 1 MiB of values
@@ -145,10 +145,10 @@ func TestCacheSurvivesCompactionAndRestart(t *testing.T) {
 	}
 	write(15000) // 45 MB in total, of which 6 MB are live
 	checkAll("at once", 15000)
-	b.Eventually(s, "the log is compacted", func(*core.Loop) bool {
+	b.Eventually(s, "the log is rewritten", func(*core.Loop) bool {
 		return s.Changelog().StartOffset() > 0 && s.Log().Contents().Bytes < 40<<20
 	})
-	checkAll("after compaction", 15000)
+	checkAll("after rewriting", 15000)
 	killed := d.CrashImage() // the writes have reached the files
 	if err := b.Close(); err != nil {
 		t.Fatal(err)
@@ -180,7 +180,7 @@ func TestDeletedKeyStaysDeletedAfterCrash(t *testing.T) {
 		b.doCache(s, &Request{Op: DeleteValue, Key: fmt.Append(nil, "gone", i)})
 	}
 	big := make([]byte, 64<<10)
-	// enough to checkpoint all parts and then compact
+	// enough to checkpoint all parts and then rewrite
 	for range 2 * (changelog.DefaultGarbageLimitBytes + 2*changelog.CheckpointIntervalBytes) / len(big) {
 		b.Put(s, "churn", string(big), 0)
 	}
@@ -339,12 +339,12 @@ var linearizable = porcupine.Model{
 }
 
 // Clients work on a few keys through power cuts and restarts, with continuous checkpoints and
-// compaction. The history of each key must be linearizable.
+// rewriting. The history of each key must be linearizable.
 func TestCacheIsLinearizable(t *testing.T) {
 	cuts := shardtest.Iterations(10, 20, 60)
-	compacted, trimmed := uint64(0), record.Offset(0)
+	rewritten, trimmed := uint64(0), record.Offset(0)
 	for seed := range cuts {
-		// the other keys are written rarely, so that compaction copies them
+		// the other keys are written rarely, so that rewriting copies them
 		const clients, keys, busy = 6, 12, 4
 		disk := faultfs.New(256 << 20)
 		d := shardtest.Durable{Dir: "d", Streams: &shardtest.Catalog{}, WAL: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
@@ -410,7 +410,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 				for cut.Load() == nil && !t.Failed() {
 					b.On(s, func(*core.Loop) {
 						s.Changelog().SetNextCheckpoint(0)
-						s.Changelog().QueueCompaction()
+						s.Changelog().QueueRewrite()
 					})
 				}
 			})
@@ -418,7 +418,7 @@ func TestCacheIsLinearizable(t *testing.T) {
 			if t.Failed() {
 				return
 			}
-			compacted += s.Host().Changelogs.Counters.ValuesCompacted.Load()
+			rewritten += s.Host().Changelogs.Counters.ValuesRewritten.Load()
 			b.Close()
 			trimmed += s.Changelog().StartOffset()
 			disk = cut.Load()
@@ -446,12 +446,12 @@ func TestCacheIsLinearizable(t *testing.T) {
 			}
 		}
 	}
-	if compacted == 0 || trimmed == 0 {
-		t.Errorf("%d values were copied, and %d offsets have left the logs", compacted, trimmed)
+	if rewritten == 0 || trimmed == 0 {
+		t.Errorf("%d values were copied, and %d offsets have left the logs", rewritten, trimmed)
 	}
 }
 
-func TestCompactorForgetsDeletedStreamsAtOnce(t *testing.T) {
+func TestRewriterForgetsDeletedStreamsAtOnce(t *testing.T) {
 	b := Open(t, shardtest.Options{}, shardtest.Durable{Dir: t.TempDir()})
 	stream := b.Stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true})
 	s := stream.Shards()[0]

@@ -165,7 +165,7 @@ func (r *call) Serve(l *core.Loop, o model.Outcome) {
 		r.wroteChange = true
 	}
 	if r.needsDiskRead && !c.IsCommitted(r.valueOffset) {
-		// a copy made by compaction is readable only after its commit
+		// a copy made by a rewrite is readable only after its commit
 		wait = max(wait, r.valueOffset+1)
 	}
 	if wait == 0 && !r.needsDiskRead {

@@ -353,7 +353,7 @@ func (w *Watch) addInitialValue(key []byte, e *cachestate.Entry) {
 	default:
 		w.valueOffsets = append(w.valueOffsets, e.Offset)
 		w.oldestNeededOffset.Store(min(w.oldestNeededOffset.Load(), uint64(e.Offset)))
-		// a copy made by compaction is readable only after its commit
+		// a copy made by a rewrite is readable only after its commit
 		w.requiredCommitOffset = max(w.requiredCommitOffset, e.Offset+1)
 	}
 	w.InitialValueCount++
@@ -503,7 +503,7 @@ func (ws *watchSet) close(l *core.Loop) {
 // an event loop. Its buffers are charged to Queue.Memory, and it waits while the tenant exceeds the
 // memory limit.
 //
-// It returns the error of ctx, the first error of write, a *wal.CorruptionError, or a read error. If compaction has
+// It returns the error of ctx, the first error of write, a *wal.CorruptionError, or a read error. If a rewrite has
 // trimmed changes since FromVersion, it returns a *fanout.CursorError; all changes below the error's
 // Requested offset have been written.
 func (w *Watch) WriteInitialEventsOffCore(ctx context.Context, write func(events []byte) error) error {
@@ -636,7 +636,7 @@ func (w *Watch) initialChanges(ctx context.Context, yield func(*cachestate.Chang
 		for _, r := range page {
 			isValue := changelog.KindOf(r.Payload[0]) == changelog.KindCache &&
 				c.Parse(r.Offset, r.Payload[1:]) && !c.Op.IsForCounter()
-			if isValue && !c.FromCompaction && w.matches(c.Key) && !yield(&c, nil) {
+			if isValue && !c.IsRewritten && w.matches(c.Key) && !yield(&c, nil) {
 				return
 			}
 		}
@@ -658,7 +658,7 @@ func (w *Watch) readValues(at []record.Offset, maxBytes int) (page []model.Recor
 		page, err = w.readFirstValue(at)
 	}
 	if errors.As(err, new(*wal.TrimmedError)) || errors.As(err, new(*fanout.CursorError)) {
-		err = fmt.Errorf("initial values were not read within %s and have been compacted; start the watch again",
+		err = fmt.Errorf("initial values were not read within %s and have left the changelog; start the watch again",
 			initialValuesReadTimeout)
 	}
 	return page, err

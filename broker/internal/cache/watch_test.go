@@ -265,7 +265,7 @@ func TestWatchesShareScans(t *testing.T) {
 
 // The log keeps a watch's unread initial values until the pin times out. A watch that asks for
 // trimmed changes gets the current values instead.
-func TestCompactionWaitsForWatches(t *testing.T) {
+func TestRewriteWaitsForWatches(t *testing.T) {
 	t.Parallel()
 	b := Open(t, shardtest.Options{Host: shard.HostConfig{Limits: fanout.Limits{BudgetBytes: 2 << 20}}}, shardtest.Durable{Dir: t.TempDir()})
 	s := b.Stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true, FsyncMode: wal.None}).Shards()[0]
@@ -294,7 +294,7 @@ func TestCompactionWaitsForWatches(t *testing.T) {
 
 	b.Advance(initialValuesReadTimeout)
 	overwrite()
-	b.Eventually(s, "compaction goes on", func(*core.Loop) bool { return s.Changelog().StartOffset() > oldest })
+	b.Eventually(s, "rewriting goes on", func(*core.Loop) bool { return s.Changelog().StartOffset() > oldest })
 	if got, err := slow.Initial(t); err == nil || !strings.Contains(err.Error(), "watch again") || len(got) == 100 {
 		t.Errorf("%d live values, and %v", len(got), err)
 	}

@@ -36,8 +36,8 @@ func (f *fixture) auditActions(tenant string) string {
 func TestEachChangeIsAuditedOnce(t *testing.T) {
 	f, cfg := startAuditedFixture(t)
 	ctx := WithActor(t.Context(), Actor{Principal: "ann"})
-	restart := func(compacted bool) {
-		if compacted {
+	restart := func(snapshotted bool) {
+		if snapshotted {
 			f.journal.entries = [][]byte{f.Snapshot()}
 		}
 		f.stop()
@@ -45,8 +45,8 @@ func TestEachChangeIsAuditedOnce(t *testing.T) {
 	}
 	check(t, "create", f.CreateStreamWithParents(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "s"}), nil)
 	want := "create_tenant create_namespace create_stream"
-	for i, compacted := range []bool{false, true, false} {
-		restart(compacted)
+	for i, snapshotted := range []bool{false, true, false} {
+		restart(snapshotted)
 		f.Audit.Record(AuditEvent{Tenant: "t", Action: "note"})
 		check(t, "trail", f.auditActions("t"), want+" note")
 		_, err := f.Streams.Patch(ctx, "t", "n", "s", Patch{Retention: &model.Retention{MaxSizeBytes: int64(i + 1)}})

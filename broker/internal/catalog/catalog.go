@@ -242,15 +242,15 @@ func (c *Catalog) execute(ctx context.Context, plan func() (*entry, error), onAp
 	if err == nil && onApplied != nil {
 		onApplied()
 	}
-	compactionDue := c.Journal.isCompactionDue()
+	snapshotDue := c.Journal.isSnapshotDue()
 	c.mu.Unlock()
 	endTurn()
 	if e == nil || err != nil {
 		return 0, err
 	}
 	err = c.afterApply(ctx, e, deleted)
-	if compactionDue {
-		c.Journal.Compact()
+	if snapshotDue {
+		c.Journal.Snapshot()
 	}
 	return e.Revision, err
 }
@@ -332,7 +332,7 @@ func (c *Catalog) writeAndApply(e *entry) (deleted []*shard.Stream, err error) {
 	c.listingMu.Unlock()
 	if c.state.layout != nil {
 		// A cluster applies its entries one at a time, so releasing c.mu would let no other entry pass.
-		c.Journal.compact(func(work func()) { work() })
+		c.Journal.snapshot(func(work func()) { work() })
 	}
 	return deleted, nil
 }

@@ -86,8 +86,8 @@
 // has 1 to 128 bytes, or 249 for a stream. A page has at most 10,000 items, and 65,536 deleted names
 // are remembered.
 // limits.go sets byte limits on each text field, on all such text together, and on the access state
-// of one tenant and of all tenants. A journal that implements Compactor receives a snapshot
-// whenever it reports that compaction is due. On a standalone broker, other commands run while the
+// of one tenant and of all tenants. A journal that implements Snapshotter receives a snapshot
+// whenever it reports that one is due. On a standalone broker, other commands run while the
 // snapshot is encoded and written.
 //
 // While there is more than one tenant, each tenant gets only a fair share of these limits (see package

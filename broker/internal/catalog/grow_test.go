@@ -18,7 +18,7 @@ func (f *fixture) grow(name string, count uint32) error {
 	return err
 }
 
-func TestGrowthSurvivesRestartCompactionAndRebuild(t *testing.T) {
+func TestGrowthSurvivesRestartSnapshotAndRebuild(t *testing.T) {
 	for _, durable := range []bool{true, false} {
 		f, cfg := startAuditedFixture(t)
 		config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "s", Shards: 2, Durable: durable}
@@ -33,8 +33,8 @@ func TestGrowthSurvivesRestartCompactionAndRebuild(t *testing.T) {
 			t.Fatalf("audit trail: %+v, %v", events, err)
 		}
 		before, counts := dumpCatalog(f.Catalog), f.Counts()
-		for _, compacted := range []bool{false, true} {
-			if compacted {
+		for _, snapshotted := range []bool{false, true} {
+			if snapshotted {
 				f.journal.entries = [][]byte{f.Snapshot()}
 			}
 			f.stop()

@@ -27,28 +27,28 @@ type Journal interface {
 	Append(revision uint64, entry []byte) error
 }
 
-// A Compactor is a Journal that can replace its entries with a snapshot. The catalog calls its
+// A Snapshotter is a Journal that can replace its entries with a snapshot. The catalog calls its
 // methods after an entry has taken effect, and never on an event loop. Calls are not concurrent, except
-// that Append may be called during Compact's calls of allowAppends.
-type Compactor interface {
-	// CompactionDue reports whether the journal has grown enough to be worth a snapshot.
-	CompactionDue() bool
-	// Compact may replace the journal with snapshot, which it may iterate several times before it
+// that Append may be called during Snapshot's calls of allowAppends.
+type Snapshotter interface {
+	// SnapshotDue reports whether the journal has grown enough to be worth a snapshot.
+	SnapshotDue() bool
+	// Snapshot may replace the journal with snapshot, which it may iterate several times before it
 	// returns. It returns no error, because the command that triggered it has already succeeded;
 	// the journal must log a failure itself.
 	//
 	// allowAppends runs slow work, such as an iteration of snapshot, while further entries may be
 	// appended. It returns all entries that have been appended since the snapshot was taken, which
 	// must follow the snapshot in the new journal.
-	Compact(snapshot iter.Seq[[]byte], allowAppends func(work func()) (appended [][]byte))
+	Snapshot(snapshot iter.Seq[[]byte], allowAppends func(work func()) (appended [][]byte))
 }
 
-// A JournalWriter appends a catalog's entries to its Journal, and compacts that journal.
+// A JournalWriter appends a catalog's entries to its Journal, and replaces them with snapshots.
 type JournalWriter struct {
 	catalog *Catalog
-	// isCompacting is set while the journal is compacted. appendedSinceSnapshot then holds the entries
-	// that the compaction's snapshot lacks. Catalog.mu guards both.
-	isCompacting          bool
+	// isSnapshotting is set while a snapshot replaces the journal. appendedSinceSnapshot then holds the entries
+	// that the snapshot lacks. Catalog.mu guards both.
+	isSnapshotting        bool
 	appendedSinceSnapshot [][]byte
 }
 
@@ -186,7 +186,7 @@ func (w *JournalWriter) append(e *entry) error {
 	if err := w.catalog.cfg.Journal.Append(e.Revision, encoded); err != nil {
 		return fmt.Errorf("%w: %s: %w", ErrJournalWrite, e.Op, err)
 	}
-	if w.isCompacting {
+	if w.isSnapshotting {
 		w.appendedSinceSnapshot = append(w.appendedSinceSnapshot, encoded)
 	}
 	return nil
@@ -274,14 +274,14 @@ func (c *Catalog) Snapshot() []byte {
 	return snapshot.encode()
 }
 
-// Compact passes a snapshot to the journal if the journal is a Compactor and compaction is
+// Snapshot passes a snapshot to the journal if the journal is a Snapshotter and a snapshot is
 // due. It blocks on the disk, but other commands run while the snapshot is encoded and written.
-// Commands compact automatically, so the broker calls this only once, at startup.
-func (w *JournalWriter) Compact() {
+// Commands take snapshots automatically, so the broker calls this only once, at startup.
+func (w *JournalWriter) Snapshot() {
 	c := w.catalog
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	w.compact(func(work func()) {
+	w.snapshot(func(work func()) {
 		c.mu.Unlock()
 		defer c.mu.Lock()
 		work()
@@ -290,36 +290,36 @@ func (w *JournalWriter) Compact() {
 
 // WhileIdle calls access while the catalog makes no call to its journal, so that access can check or replace
 // the journal's file. snapshot returns entries that can replace the journal's entries. Commands wait meanwhile.
-// WhileIdle does nothing during a compaction.
+// WhileIdle does nothing during a snapshot.
 func (w *JournalWriter) WhileIdle(access func(snapshot func() iter.Seq[[]byte])) {
 	c := w.catalog
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !w.isCompacting {
+	if !w.isSnapshotting {
 		access(c.state.SnapshotEntries)
 	}
 }
 
-// isCompactionDue reports whether a compaction should start. The caller holds Catalog.mu.
-func (w *JournalWriter) isCompactionDue() bool {
-	j, ok := w.catalog.cfg.Journal.(Compactor)
-	return ok && !w.isCompacting && j.CompactionDue()
+// isSnapshotDue reports whether a snapshot should start. The caller holds Catalog.mu.
+func (w *JournalWriter) isSnapshotDue() bool {
+	j, ok := w.catalog.cfg.Journal.(Snapshotter)
+	return ok && !w.isSnapshotting && j.SnapshotDue()
 }
 
-// compact compacts the journal if that is due. The caller holds Catalog.mu, which runSlow may
+// snapshot replaces the journal with a snapshot if that is due. The caller holds Catalog.mu, which runSlow may
 // release while it runs its argument.
-func (w *JournalWriter) compact(runSlow func(work func())) {
+func (w *JournalWriter) snapshot(runSlow func(work func())) {
 	c := w.catalog
-	if !w.isCompactionDue() {
+	if !w.isSnapshotDue() {
 		return
 	}
 	c.pruneDeletedStreams()
-	w.isCompacting = true
-	c.cfg.Journal.(Compactor).Compact(c.state.SnapshotEntries(), func(work func()) [][]byte {
+	w.isSnapshotting = true
+	c.cfg.Journal.(Snapshotter).Snapshot(c.state.SnapshotEntries(), func(work func()) [][]byte {
 		runSlow(work)
 		return w.appendedSinceSnapshot
 	})
-	w.isCompacting = false
+	w.isSnapshotting = false
 	w.appendedSinceSnapshot = nil
 }
 

@@ -191,31 +191,31 @@ func TestOthersCannotSuppressATenantsAuditEvents(t *testing.T) {
 	check(t, "events of the attacked tenant", after-before, 1)
 }
 
-// A compactingJournal is a Compactor in memory that calls duringCompaction while appends are allowed.
-type compactingJournal struct {
-	entries          [][]byte
-	duringCompaction func() // compaction is due while it is not nil
+// A snapshotJournal is a Snapshotter in memory that calls duringSnapshot while appends are allowed.
+type snapshotJournal struct {
+	entries        [][]byte
+	duringSnapshot func() // a snapshot is due while it is not nil
 }
 
-func (j *compactingJournal) Append(_ uint64, entry []byte) error {
+func (j *snapshotJournal) Append(_ uint64, entry []byte) error {
 	j.entries = append(j.entries, entry)
 	return nil
 }
 
-func (j *compactingJournal) CompactionDue() bool { return j.duringCompaction != nil }
+func (j *snapshotJournal) SnapshotDue() bool { return j.duringSnapshot != nil }
 
-func (j *compactingJournal) Compact(snapshot iter.Seq[[]byte], allowAppends func(func()) [][]byte) {
-	appended := allowAppends(j.duringCompaction)
+func (j *snapshotJournal) Snapshot(snapshot iter.Seq[[]byte], allowAppends func(func()) [][]byte) {
+	appended := allowAppends(j.duringSnapshot)
 	j.entries = append(slices.Collect(snapshot), appended...)
-	j.duringCompaction = nil
+	j.duringSnapshot = nil
 }
 
-func TestCommandsRunDuringJournalCompaction(t *testing.T) {
-	journal := new(compactingJournal)
+func TestCommandsRunDuringJournalSnapshot(t *testing.T) {
+	journal := new(snapshotJournal)
 	f := startShared(t, Config{})
 	f.setQuota("a", rbac.Quota{Keys: 1})
 	f.cfg.Journal = journal
-	journal.duringCompaction = func() {
+	journal.duringSnapshot = func() {
 		f.setQuota("a", rbac.Quota{Keys: 2})
 		_, _, err := f.CreateTenant(t.Context(), "late", "")
 		check(t, "create tenant", err, nil)

@@ -10,7 +10,7 @@ import (
 )
 
 // Backups and the replicas of a cluster are built from the same entries and snapshots.
-func TestTopicSettingsSurviveRestartCompactionAndRebuild(t *testing.T) {
+func TestTopicSettingsSurviveRestartSnapshotAndRebuild(t *testing.T) {
 	f, cfg := startAuditedFixture(t)
 	name := strings.Repeat("_", 249)
 	s := f.createStream(model.StreamConfig{Tenant: "t", Namespace: "n", Name: name, Durable: true})
@@ -31,8 +31,8 @@ func TestTopicSettingsSurviveRestartCompactionAndRebuild(t *testing.T) {
 	if err != nil || len(events) != 1 || !strings.Contains(string(events[0].After), `"cleanup.policy":"compact"`) {
 		t.Fatalf("audit trail: %+v, %v", events, err)
 	}
-	for _, compacted := range []bool{false, true} {
-		if compacted {
+	for _, snapshotted := range []bool{false, true} {
+		if snapshotted {
 			f.journal.entries = [][]byte{f.Snapshot()}
 		}
 		f.stop()

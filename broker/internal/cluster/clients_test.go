@@ -225,7 +225,7 @@ func (b *history) deleter() {
 }
 
 // verifyPurged checks that the deleted and the trimmed records leave all disks, and that the lanes have
-// compacted segments. The clients must have stopped.
+// defragmented segments. The clients must have stopped.
 func (b *history) verifyPurged() {
 	w := b.w
 	w.eventually("the stream is deleted", func() bool {
@@ -254,10 +254,10 @@ func (b *history) verifyPurged() {
 			}
 		}
 	}
-	if w.compactions.Load() == 0 {
-		w.t.Error("no lane has compacted a segment")
+	if w.defrags.Load() == 0 {
+		w.t.Error("no lane has defragmented a segment")
 	}
-	w.logf("%d compactions", w.compactions.Load())
+	w.logf("%d defragmentations", w.defrags.Load())
 }
 
 func (b *history) locked(f func()) {

@@ -25,7 +25,7 @@ const (
 	// records under those IDs.
 	recoveryRevisionGap = 1 << 12
 	// replicaOpenTimeout limits how long a recovery waits for logs to be opened. It leaves time for the recovery
-	// within the call to the coordinator.
+	// within the call to the initiator.
 	replicaOpenTimeout = route.CallTimeout / 2
 	// detectionTimeout limits how long a recovery waits for the failure detector to notice a stop or a start.
 	detectionTimeout = unreachableAfter + 2*heartbeatInterval
@@ -56,7 +56,7 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 	}
 }
 
-// A recoverer carries out a forced recovery, as its coordinator or as another survivor.
+// A recoverer carries out a forced recovery, as its initiator or as another survivor.
 type recoverer struct {
 	environment
 	rpc            *rpcEndpoint
@@ -75,14 +75,14 @@ func (r *recoverer) attempt(ctx context.Context, lost []string, dryRun bool) (*p
 		return nil, v, fmt.Errorf("%w: this node %w", placement.ErrRejected, peer.ErrOutdated)
 	}
 	// Only the reachable node with the lowest ID recovers. Two recoveries would fork the catalog.
-	coordinator := slices.Min(append(slices.Collect(maps.Keys(v.NodeStatuses)), r.Self))
-	command := func(v *placement.View) (*placement.Step, error) { return v.Recover(lost, coordinator) }
+	initiator := slices.Min(append(slices.Collect(maps.Keys(v.NodeStatuses)), r.Self))
+	command := func(v *placement.View) (*placement.Step, error) { return v.Recover(lost, initiator) }
 	step, err := command(v)
 	if err != nil || dryRun {
 		return step, v, err
 	}
-	if coordinator != r.Self {
-		_, err = r.rpc.call(ctx, coordinator, rpcRequest{RecoverLostNodes: new(append([]string{}, lost...))}, nil)
+	if initiator != r.Self {
+		_, err = r.rpc.call(ctx, initiator, rpcRequest{RecoverLostNodes: new(append([]string{}, lost...))}, nil)
 		if err != nil {
 			err = fmt.Errorf("%w: %w", placement.ErrRejected, err)
 		}

@@ -46,7 +46,7 @@ func TestNewReplicaReadsTheLogOnce(t *testing.T) {
 }
 
 // Without its group header and the index file, a batch is known only from the footer of its segment.
-func TestCompactionRepairsBatchBehindCorruptGroupHeader(t *testing.T) {
+func TestDefragRepairsBatchBehindCorruptGroupHeader(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		const marker = "the unread record"
 		w.create("other", 1)

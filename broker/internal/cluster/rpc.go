@@ -72,8 +72,9 @@ func (r *rpcRequest) channel() int {
 type fetchRequest struct {
 	Lane   uint64             `json:"lane"`
 	Ranges []wal.MissingRange `json:"ranges"`
-	// PauseCompaction keeps the peer from compacting the lane while the backup of an earlier release reads it.
-	PauseCompaction bool `json:"pause_compaction,omitempty"`
+	// PauseRewrites keeps the peer from rewriting the lane's changelogs while the backup of an earlier release reads
+	// it.
+	PauseRewrites bool `json:"pause_compaction,omitempty"`
 }
 
 // An rpcEndpoint sends and serves the RPCs of a node, and tracks those in flight.
@@ -226,8 +227,8 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) (result any, payloa
 	switch {
 	case r.FetchRecords != nil:
 		log := laneLog(n.Catalog, r.FetchRecords.Lane)
-		if r.FetchRecords.PauseCompaction {
-			log.PauseCompactionOffCore()
+		if r.FetchRecords.PauseRewrites {
+			log.PauseRewritesOffCore()
 		}
 		from := log.AppliedIndexOffCore()
 		payload, err = log.FetchOffCore(r.FetchRecords.Ranges)

@@ -391,7 +391,7 @@ func TestFullLearnerLeavesTheHeadroom(t *testing.T) {
 	runScenario(t, 2, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
 		w.fillUntilFull(leader, followers[0], 1<<20)
-		// A compaction may free the lane's first segment, which the learner then reuses without any headroom.
+		// A defragmentation may free the lane's first segment, which the learner then reuses without any headroom.
 		sleep(simPurgeAfter / 2)
 		w.publishUntilFull(leader, followers[0])
 		lane := followers[0].process.shard("short", 0).Log().WAL()
@@ -665,7 +665,7 @@ func TestLeaderChangesDoNotPostponeOrRepeatPurge(t *testing.T) {
 		copies := uint64(0)
 		for _, p := range w.running() {
 			for _, h := range p.hosts {
-				copies += h.Changelogs.Counters.ValuesCompacted.Load()
+				copies += h.Changelogs.Counters.ValuesRewritten.Load()
 			}
 		}
 		if copies != 1 {

@@ -120,7 +120,7 @@ func TestScrubberRepairsReplicasWithoutReads(t *testing.T) {
 				for range 30 {
 					w.expectPublish(p.m, stream, singleRecord(strings.Repeat(".", 20<<10)), model.Appended)
 				}
-				sleep(3 * simPurgeAfter) // compaction, which would also find the corruption, has ended
+				sleep(3 * simPurgeAfter) // defragmentation, which would also find the corruption, has ended
 				if test.inCatalog {
 					lane = replicate.CatalogLane
 				}

@@ -45,7 +45,7 @@ import (
 
 const (
 	diskBytes = 64 << 20
-	// simPurgeAfter is so short that lanes compact and purge their segments during the faults.
+	// simPurgeAfter is so short that lanes defragment and purge their segments during the faults.
 	simPurgeAfter = 8 * time.Second
 )
 
@@ -66,7 +66,7 @@ type world struct {
 	store         *simStore      // see withObjectStore
 	commitDelay   time.Duration  // see lane.Core.SetCommitDelay
 
-	compactions atomic.Int64 // compacted segments that the machines have indexed
+	defrags     atomic.Int64 // defragmented segments that the machines have indexed
 	switches    atomic.Int64 // moves that a mover has completed
 	rollbacks   atomic.Int64 // moves that a mover or a client has rolled back
 	isBalancing atomic.Bool  // the balancers may start moves
@@ -213,7 +213,7 @@ func (w *world) boot(m *machine) *process {
 			m.readBytes.Add(int64(op.Len))
 		}
 		if op.Kind == faultfs.OpCreate && strings.HasSuffix(op.Path, ".compacted.index") {
-			w.compactions.Add(1)
+			w.defrags.Add(1)
 		}
 		if op.Kind != faultfs.OpSync || p.ctx.Err() != nil {
 			return nil
@@ -313,7 +313,7 @@ func (p *process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Opti
 			RunOwnerInline: h.Loop().WakeInlineOffCore,
 			SegmentBytes:   256 << 10, ZeroAheadBytes: -1, SpareSegments: 1, ReserveBytes: 1, CheckpointBytes: 64 << 10,
 			SyncMarkerDelay: 250*time.Millisecond + time.Duration(lane+1),
-			CompactionDelay: simPurgeAfter / 8, PurgeAfter: simPurgeAfter,
+			DefragDelay:     simPurgeAfter / 8, PurgeAfter: simPurgeAfter,
 			ScrubInterval: p.w.scrubInterval, FirstSegmentBytes: 64 << 10,
 			KeepsHeadroom: lane != replicate.CatalogLane,
 		}

@@ -265,7 +265,7 @@ func (dl *deadLetterer) changeFor(l *core.Loop, g *queuestate.Group, r *Settle, 
 	buf, now := dl.store.changeBuffer(), dl.store.nowMicros(l)
 	d := r.deadRecord
 	switch {
-	// compaction moved the copy while it was being read
+	// a rewrite of the changelog moved the copy while it was being read
 	case d == nil && copyWasMoved(g, r.Offset, r.readCopyOffset):
 		r.Outcome = model.Overloaded
 		return nil

@@ -62,7 +62,7 @@ func TestDeadLetterRequestsDoNotKeepTheirRecords(t *testing.T) {
 	}
 }
 
-// A redriven record is read off the loop when it becomes a dead letter again, so compaction can move
+// A redriven record is read off the loop when it becomes a dead letter again, so a rewrite can move
 // its copy after the read has been queued.
 func TestMovedDeadLetterIsNotLost(t *testing.T) {
 	f := newPurgeFixture(t, 64<<20)
@@ -71,7 +71,7 @@ func TestMovedDeadLetterIsNotLost(t *testing.T) {
 	f.Trim(s, offset+1)
 	must(f.T, s, &Admin{Op: Redrive, Offset: offset})
 	poll := must(f.T, s, &Poll{MaxRecords: 1})
-	shardtest.Check(t, "error of the compaction", s.Host().CompactChangelogsOffCore(t.Context()), nil)
+	shardtest.Check(t, "error of the rewrite", s.Host().RewriteChangelogsOffCore(t.Context()), nil)
 	done := make(groupDone[*Settle], 1)
 	f.On(s, func(*core.Loop) {
 		r := &Settle{Header: Header{Group: "g", Done: done, shard: s}, Op: DeadLetter, Offset: offset}

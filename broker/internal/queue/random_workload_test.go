@@ -26,7 +26,7 @@ import (
 )
 
 // A workload runs every feature on one lane: records, a consumer group, commits, a cache and
-// counters, with continuous checkpoints, compaction and retention. Each worker has one request in
+// counters, with continuous checkpoints, rewrites and retention. Each worker has one request in
 // flight, so after a power cut at most one request per worker has an unknown outcome.
 type workload struct {
 	t     *testing.T
@@ -289,7 +289,7 @@ func (m *workload) maintain() worker {
 				m.b.On(s, func(*core.Loop) {
 					g := s.Changelog()
 					g.SetNextCheckpoint(0)
-					g.QueueCompaction()
+					g.QueueRewrite()
 				})
 			}
 		}
@@ -554,11 +554,11 @@ func (m *workload) verifyRecovery(d shardtest.Durable, cut powerCut, rng *rand.R
 	j.b.Close()
 }
 
-func hasCompactedSegment(disk *faultfs.Disk) bool {
+func hasDefragmentedSegment(disk *faultfs.Disk) bool {
 	return slices.ContainsFunc(disk.FileNames(), func(name string) bool { return strings.HasSuffix(name, ".compacted") })
 }
 
-// The power is cut at every disk operation of a mixed workload, while the lane compacts and purges.
+// The power is cut at every disk operation of a mixed workload, while the lane defragments and purges.
 // No acknowledged operation is lost, redelivered, applied twice or reverted, and no version is
 // reused. The same holds after a disk failure, which rolls back the requests in flight.
 func TestPowerCutsUnderMixedWorkload(t *testing.T) {
@@ -566,17 +566,17 @@ func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 	if testing.Short() {
 		seeds, cuts = 1, 20
 	}
-	var deadLetters, lost, cutOff, compacted, cutsAfterCompaction uint64
+	var deadLetters, lost, cutOff, rewritten, cutsAfterDefrag uint64
 	// The situations that a seed reaches also depend on timing.
 	missed := func() bool {
-		return !testing.Short() && (deadLetters == 0 || lost == 0 || cutOff == 0 || compacted == 0 ||
-			cutsAfterCompaction == 0)
+		return !testing.Short() && (deadLetters == 0 || lost == 0 || cutOff == 0 || rewritten == 0 ||
+			cutsAfterDefrag == 0)
 	}
 	for seed := uint64(0); seed < seeds || missed() && seed < 5*seeds; seed++ {
 		disk := faultfs.New(256 << 20)
 		d := shardtest.Durable{Dir: "d", Streams: &shardtest.Catalog{}, WAL: wal.Options{
 			FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10,
-			CompactionDelay: time.Microsecond, PurgeAfter: 20 * time.Millisecond,
+			DefragDelay: time.Microsecond, PurgeAfter: 20 * time.Millisecond,
 		}}
 		m := &workload{t: t, acked: map[record.Offset]int{}}
 		rng := rand.New(rand.NewPCG(seed, 2))
@@ -588,7 +588,7 @@ func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 			info := m.b.info(m.jobs)
 			deadLetters, lost = deadLetters+info.DeadLetters, lost+info.LostRecords
 			m.b.On(m.cache, func(*core.Loop) { cutOff += uint64(m.cache.Changelog().StartOffset()) })
-			compacted += m.cache.Host().Changelogs.Counters.ValuesCompacted.Load()
+			rewritten += m.cache.Host().Changelogs.Counters.ValuesRewritten.Load()
 			fails := run%3 == 1
 			if fails {
 				disk.InjectFaults(func(op faultfs.Op) error {
@@ -602,8 +602,8 @@ func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 			}
 			for i, cut := range all {
 				m.name = fmt.Sprintf("seed %d, life %d, cut %d", seed, run, i)
-				if hasCompactedSegment(cut.disk) {
-					cutsAfterCompaction++
+				if hasDefragmentedSegment(cut.disk) {
+					cutsAfterDefrag++
 				}
 				if m.verifyRecovery(d, cut, rng); t.Failed() {
 					return
@@ -618,7 +618,7 @@ func TestPowerCutsUnderMixedWorkload(t *testing.T) {
 	}
 	if missed() {
 		t.Errorf("%d dead letters, %d records lost to retention, %d offsets cut off, %d values copied, "+
-			"%d power cuts with a compacted segment", deadLetters, lost, cutOff, compacted, cutsAfterCompaction)
+			"%d power cuts with a defragmented segment", deadLetters, lost, cutOff, rewritten, cutsAfterDefrag)
 	}
 }
 

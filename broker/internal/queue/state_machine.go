@@ -18,7 +18,7 @@ type stateMachine struct {
 // acks is that records are delivered again.
 func (m *stateMachine) MarkPartitionStale(int, record.Offset) {}
 
-// OldestNeededOffset implements changelog.StateMachine. Compaction skips a corrupt copy, which must not keep
+// OldestNeededOffset implements changelog.StateMachine. A rewrite skips a corrupt copy, which must not keep
 // the changelog from being trimmed.
 func (m *stateMachine) OldestNeededOffset() record.Offset {
 	return max(m.State.OldestNeededOffset(), m.changelog.CopiedUpTo())

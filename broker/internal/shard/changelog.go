@@ -68,20 +68,20 @@ func (s changelogOwner) FsyncMode() wal.Mode  { return s.stream.settings.Load().
 func (s changelogOwner) HasMoved() bool       { return s.order.IsRetired }
 func (s changelogOwner) IsSteppingDown() bool { return s.Lane().Role() == lane.SteppingDown }
 
-// CompactChangelogsOffCore compacts every changelog of this host that the broker leads and that
+// RewriteChangelogsOffCore rewrites every changelog of this host that the broker leads and that
 // holds deleted or overwritten data, or much other garbage. It returns when the trims are durable,
-// after which wal.Lane.CompactOffCore can remove the data from the disk. It waits while a backup
-// pauses compaction.
+// after which wal.Lane.DefragmentOffCore can remove the data from the disk. It waits while a backup
+// pauses rewrites.
 //
-// If a changelog cannot be compacted, for example after a loss of leadership or on a full disk, the
-// others are still compacted and the first error is returned. If ctx ends first, it returns
+// If a changelog cannot be rewritten, for example after a loss of leadership or on a full disk, the
+// others are still rewritten and the first error is returned. If ctx ends first, it returns
 // ctx.Err() and the work continues.
-func (h *Host) CompactChangelogsOffCore(ctx context.Context) error {
+func (h *Host) RewriteChangelogsOffCore(ctx context.Context) error {
 	done := make(chan error, 1)
 	request := core.Func(func(l *core.Loop) {
 		h.RunTasks(l) // adds the shards that have just moved here
 		logs, skipped := h.servedChangelogs()
-		h.Changelogs.Compact(l, logs, func(err error) { done <- cmp.Or(skipped, err) })
+		h.Changelogs.Rewrite(l, logs, func(err error) { done <- cmp.Or(skipped, err) })
 	})
 	if err := h.loop.PostOffCore(request); err != nil {
 		return err

@@ -69,15 +69,15 @@ func (h *Host) HistoryWriters(l *core.Loop) (writers []HistoryWriter) {
 		return nil
 	}
 	for _, s := range h.retention.shards {
-		if s.log != nil && s.log.needsCleaner() {
+		if s.log != nil && s.log.needsCompaction() {
 			writers = append(writers, s.log.HistoryWriter(l))
 		}
 	}
 	return writers
 }
 
-// needsCleaner reports whether the shard belongs in the result of Host.HistoryWriters.
-func (log *DurableLog) needsCleaner() bool {
+// needsCompaction reports whether the shard belongs in the result of Host.HistoryWriters.
+func (log *DurableLog) needsCompaction() bool {
 	s := log.shard
 	if s.UnavailableErr() != nil || s.appended == 0 || log.isTiered {
 		return false
@@ -101,7 +101,7 @@ func (w *HistoryWriter) write(ctx context.Context, step func(*core.Loop, *lane.W
 
 // isBeingCopied reports whether a backup, a repair or a move is reading the shard's logs.
 func (log *DurableLog) isBeingCopied() bool {
-	return log.lane.Log().CompactionPaused() || log.shard.Move.isRunning()
+	return log.lane.Log().RewritesPaused() || log.shard.Move.isRunning()
 }
 
 // checkPeriod returns an error unless the shard is still served in the given ServingPeriod.

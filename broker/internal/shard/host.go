@@ -186,7 +186,7 @@ func (h *Host) SetLimitsOffCore(retention model.Retention, growthWindow time.Dur
 func (h *Host) Config() *HostConfig { return &h.cfg }
 
 // Poll does the host's work at the end of a loop pass. It resumes blocked appends, delivers new
-// records and watch events, compacts and flushes changelogs, evicts frames if the memory budget is
+// records and watch events, rewrites and flushes changelogs, evicts frames if the memory budget is
 // exceeded, and commits the lanes.
 func (h *Host) Poll(l *core.Loop) (progress int) {
 	h.BeginPoll(l)

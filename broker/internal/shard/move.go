@@ -234,7 +234,7 @@ func (ln *Lane) discardCopy(l *core.Loop, c obsoleteCopy) {
 
 // deleteObsoleteCopies writes the scheduled deletions, unless a backup or a repair is reading the lane.
 func (ln *Lane) deleteObsoleteCopies(l *core.Loop) {
-	if ln.Log().CompactionPaused() || l.Now() < ln.retryDeletionsAt {
+	if ln.Log().RewritesPaused() || l.Now() < ln.retryDeletionsAt {
 		ln.host.ScheduleRetry(l)
 		return
 	}

@@ -57,7 +57,7 @@ func (c *retentionChecker) needsPeriodicCheck(s *Shard) bool {
 		return c.needsRetentionCheck(s)
 	}
 	return s.transactions.NeedsCheck(max(log.startOffset, s.HistoryEnd(), log.LiveStart())) ||
-		s.ring.MemoryBytes() > 0 || c.needsRetentionCheck(s) || log.needsCleaner() || log.needsOffloader()
+		s.ring.MemoryBytes() > 0 || c.needsRetentionCheck(s) || log.needsCompaction() || log.needsTiering()
 }
 
 // needsRetentionCheck reports whether s needs periodic retention checks. A non-empty durable shard

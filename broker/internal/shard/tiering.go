@@ -52,15 +52,15 @@ func (log *DurableLog) LiveStart() record.Offset {
 // host's loop.
 func (h *Host) TierWriters(l *core.Loop) (writers []TierWriter) {
 	for _, s := range h.retention.shards {
-		if s.log != nil && s.log.needsOffloader() {
+		if s.log != nil && s.log.needsTiering() {
 			writers = append(writers, s.log.TierWriter(l))
 		}
 	}
 	return writers
 }
 
-// needsOffloader reports whether the shard belongs in the result of Host.TierWriters.
-func (log *DurableLog) needsOffloader() bool {
+// needsTiering reports whether the shard belongs in the result of Host.TierWriters.
+func (log *DurableLog) needsTiering() bool {
 	s := log.shard
 	if s.UnavailableErr() != nil || log.startOffset == s.appended {
 		return false

@@ -103,6 +103,7 @@ func buildSettings() []Setting {
 	segment := number("segment_bytes")
 	// otherwise a broker without a data directory would use smaller segments
 	segment.setsDefaultExplicitly = true
+	defragRate := number("defrag_bytes_per_sec")
 
 	rows := []Setting{
 		stringSetting("listen", "127.0.0.1:5000", "IP:port",
@@ -233,7 +234,7 @@ func buildSettings() []Setting {
 		number("commit_delay_ms"),
 		segment,
 		number("purge_after"),
-		number("compaction_bytes_per_sec"),
+		defragRate,
 		number("scrub_interval"),
 		number("scrub_bytes_per_sec"),
 		number("index_cache_bytes"),
@@ -276,7 +277,7 @@ func buildSettings() []Setting {
 			func(c *broker.Config, on bool) { c.Limits.ShedUnacked = !on }),
 		tenantQuotaSetting(),
 	}
-	former := formerSettings()
+	former := append(formerSettings(), formerName("compaction_bytes_per_sec", defragRate))
 	for _, n := range unstable.NumericSettings {
 		if s, isLeft := numbers[n.Key]; s.isFormer() {
 			former = append(former, s)
@@ -308,6 +309,14 @@ func numericSetting(n unstable.NumericSetting) Setting {
 	case n.IsRetired:
 		s.advice = "remove it, because a later release will always use the default of " + n.Default
 	}
+	return s
+}
+
+// formerName returns a former setting with the given key and the effect of s.
+func formerName(key string, s Setting) Setting {
+	s.advice = "rename it to `" + s.Key + "`"
+	s.Help = "the same as " + s.Key
+	s.Key = key
 	return s
 }
 

@@ -8,7 +8,7 @@
 // the outside: through /proc, the sizes of their files, their metrics and the public client. The
 // exception is the index scenario, which runs a test of package wal on synthetic segments. The
 // program ends with a Markdown table, and its exit code is 1 if a target was missed, other than
-// the latency during compaction and uploads.
+// the latency during defragmentation and uploads.
 //
 // # Rules
 //
@@ -23,7 +23,7 @@
 //  4. Live data is the size of the payloads that can still be read. Disk usage is the size of the
 //     blocks of the whole data directory, as du reports it. The fixed reserve is six segments.
 //  5. -scale multiplies the amount of data. Below 1 it also shrinks the segments, and so the fixed
-//     reserve, which would otherwise hide a miss. It scales the compactor's memory in keys/distinct.
+//     reserve, which would otherwise hide a miss. It scales the memory of compaction in keys/distinct.
 //
 // The brokers keep their data in $TMPDIR, which must be on a disk and have 15 GB free, or 30 GB for
 // the large scenario. The scenarios full-disk, bucket/small-disk and large need root. -programs selects other

@@ -29,9 +29,9 @@ func main() {
 	}
 	large := row("large", "several of the rows on a log that is ten times the page cache", runLarge)
 	large.OnlyIfNamed = true
-	compaction := row("compaction", "bytes read by compaction, and its effect on another stream", runCompaction)
-	compaction.KnownMisses = map[string]string{
-		latencyTarget: "a sync of the log waits for the compactor's current step on the disk",
+	defrag := row("defrag", "bytes read by defragmentation, and its effect on another stream", runDefrag)
+	defrag.KnownMisses = map[string]string{
+		latencyTarget: "a sync of the log waits for the defragmenter's current step on the disk",
 	}
 	uploadLatency := row("bucket/latency", "publish latency during uploads, and while the store hangs", runUploadLatency)
 	uploadLatency.KnownMisses = map[string]string{
@@ -50,7 +50,7 @@ func main() {
 			row("backup/64", "the same in 64 shards", backupAndReplica(64)),
 			row("backup/1024", "the same in 1,024 shards", backupAndReplica(1024)),
 			row("restart", "restart after SIGKILL with 10,000 recently written shards", runRestart),
-			compaction,
+			defrag,
 			row("delete", "disk usage after deleting 86 % of a lane", runDelete),
 			row("retention", "disk usage of short retention beside a stream that is kept", runRetention),
 			row("full-disk", "publishes resume after deleting a stream on a full disk", runFullDisk),

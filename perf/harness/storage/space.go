@@ -16,7 +16,7 @@ import (
 const (
 	// reserveSegments is the fixed reserve: the active segment, the next segment, a spare, the RESERVE
 	// file, a segment that retention is still emptying, and a segment of dead data that does not start
-	// a compaction yet.
+	// a defragmentation yet.
 	reserveSegments = 6
 	// reclaimTimeLimit is how long a broker may take to give space back.
 	reclaimTimeLimit = time.Minute
@@ -78,7 +78,7 @@ func (n *node) measureDelete(log *mixedLog, others ...*stream) {
 	n.Must(n.client.DeleteStream(n.Context(), log.bulk.name))
 	liveBytes := payloadBytes(log.kept()...) + payloadBytes(others...)
 	sample, elapsed := n.awaitReclaim(liveBytes)
-	// The target can be met before compaction has finished, so also show where the usage ends up.
+	// The target can be met before defragmentation has finished, so also show where the usage ends up.
 	n.Sleep(reclaimTimeLimit - elapsed)
 	n.Logf("a minute after the deletion: %v; %s", n.sampleSpace(liveBytes), n.describeSpace())
 	n.Stop(unix.SIGTERM) // empties the replay rings
@@ -128,7 +128,7 @@ func runRetention(r *run) {
 		worst.String(), worst.target(), worst.excessBytes() <= 0)
 
 	sample, elapsed := n.awaitReclaim(payloadBytes(kept))
-	n.awaitIdle() // the compaction in progress counts towards the write amplification
+	n.awaitIdle() // the defragmentation in progress counts towards the write amplification
 	metrics := n.Metrics()
 	used := n.usage().since(before)
 	n.restartCold()
@@ -136,9 +136,10 @@ func runRetention(r *run) {
 	n.reportReclaim(subject+": disk usage after the last publish", sample, elapsed)
 	written := metrics["felix_storage_log_bytes_total"] + metrics["felix_storage_compaction_written_bytes_total"]
 	n.report(subject+": write amplification",
-		fmt.Sprintf("%.2f by the log and compaction; %.2f to disk, of which %.2f is pre-zeroing", ratio(written, published),
+		fmt.Sprintf("%.2f by the log and defragmentation; %.2f to disk, of which %.2f is pre-zeroing",
+			ratio(written, published),
 			ratio(used.diskWrittenBytes, published), ratio(metrics["felix_storage_zeroed_bytes_total"], published)),
-		"at most 1.5 by the log and compaction", written <= published*3/2)
+		"at most 1.5 by the log and defragmentation", written <= published*3/2)
 }
 
 // verifyLastRecord checks the newest record of a stream with one shard.

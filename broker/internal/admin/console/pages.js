@@ -146,8 +146,8 @@ const brokerDetails = ({disk, cpu, udp, certificate, bucket, ...b}) =>
       ],
     ],
     ['live data', formatBytes(disk.live_bytes)],
-    ['reclaimable', `${formatBytes(disk.reclaimable_bytes)}, deleted and waiting for compaction`],
-    ['reserved', `${formatBytes(disk.reserved_bytes)}, for new writes and compaction`],
+    ['reclaimable', `${formatBytes(disk.reclaimable_bytes)}, deleted and waiting for defragmentation`],
+    ['reserved', `${formatBytes(disk.reserved_bytes)}, for new writes and defragmentation`],
     ['baseline sync', disk.baseline_sync_seconds > 0 && formatDuration(disk.baseline_sync_seconds)],
     [
       'largest streams',

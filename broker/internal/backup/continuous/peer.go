@@ -87,9 +87,9 @@ type stepResult struct {
 // A historyRequest asks for the sum of the revisions of the streams' histories in a lane. Each change raises that sum.
 // Only the controllers of earlier builds send it, in place of a cut before compat.ConsistentCuts.
 type historyRequest struct {
-	Lane            uint64   `json:"lane"`
-	Streams         []uint64 `json:"streams"` // in ascending order
-	PauseCompaction bool     `json:"pause_compaction,omitzero"`
+	Lane          uint64   `json:"lane"`
+	Streams       []uint64 `json:"streams"` // in ascending order
+	PauseRewrites bool     `json:"pause_compaction,omitzero"`
 }
 
 type pointRequest struct {

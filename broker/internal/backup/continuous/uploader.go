@@ -222,8 +222,8 @@ func (u *uploader) sumRevisions(ctx context.Context, r historyRequest) (sum uint
 	if err != nil {
 		return 0, err
 	}
-	if r.PauseCompaction {
-		log.PauseCompactionOffCore()
+	if r.PauseRewrites {
+		log.PauseRewritesOffCore()
 	}
 	for _, s := range log.SnapshotOffCore().Shards {
 		stream, _, _ := model.ParseStorageID(s.ID)

@@ -10,9 +10,9 @@
 //  2. It takes a consistent cut of all lanes and the catalog; see package cut.
 //  3. It sends the snapshot slots of the cut, the records that the files still lack, the snapshots and the catalog.
 //
-// A restore ignores the data that the last snapshot of a file does not list. Trims, compaction, tiering, shard moves
-// and transactions therefore need no special treatment. After a failure, the next attempt keeps the records that were
-// sent.
+// A restore ignores the data that the last snapshot of a file does not list. Trims, rewrites, compaction,
+// defragmentation, tiering, shard moves and transactions therefore need no special treatment. After a failure, the next
+// attempt keeps the records that were sent.
 //
 // A backup has the local records and the directory of a tiered shard, but none of its objects.
 //

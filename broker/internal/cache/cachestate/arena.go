@@ -42,7 +42,7 @@ const (
 const (
 	flagCounter       = 0x01
 	flagDeleted       = 0x02 // a tombstone; kept until it is committed, or while its partition is possibly stale
-	flagRewritten     = 0x04 // the last change was written by compaction
+	flagRewritten     = 0x04 // the last change was written by a rewrite
 	flagPossiblyStale = 0x08 // a later change to the key may have been lost
 	flagFree          = 0x10 // the entry was removed and no slot refers to it
 	flagAbsent        = 0x20 // used only in undos: the key did not exist before the change

@@ -40,10 +40,10 @@ type Change struct {
 	// Version is the version of the value. It equals Offset unless HasVersion is set.
 	Version    record.Offset
 	HasVersion bool
-	// FromCompaction means that compaction wrote an existing value again. Readers observe no change.
-	FromCompaction bool
+	// IsRewritten means that a rewrite of the changelog wrote an existing value again. Readers observe no change.
+	IsRewritten bool
 	// PossiblyStale means that a later change to the key may have been lost (see
-	// Store.MarkPartitionStale). It is set only together with FromCompaction.
+	// Store.MarkPartitionStale). It is set only together with IsRewritten.
 	PossiblyStale bool
 }
 
@@ -76,7 +76,8 @@ func (c *Change) Append(dst []byte) []byte {
 		set bool
 		bit byte
 	}{
-		{c.ExpiresMillis != 0, changeFlagExpires}, {c.HasVersion, changeFlagVersion}, {c.FromCompaction, changeFlagRewritten},
+		{c.ExpiresMillis != 0, changeFlagExpires}, {c.HasVersion, changeFlagVersion},
+		{c.IsRewritten, changeFlagRewritten},
 		{c.PossiblyStale, changeFlagPossiblyStale},
 	} {
 		if f.set {
@@ -115,7 +116,7 @@ func (c *Change) Parse(offset record.Offset, b []byte) bool {
 	head, end := b[0], 3+int(littleEndian.Uint16(b[1:]))
 	*c = Change{
 		Offset: offset, Op: Op(head & changeOpMask), Key: b[3:end:end], Version: offset, HasVersion: head&changeFlagVersion != 0,
-		FromCompaction: head&changeFlagRewritten != 0, PossiblyStale: head&changeFlagPossiblyStale != 0,
+		IsRewritten: head&changeFlagRewritten != 0, PossiblyStale: head&changeFlagPossiblyStale != 0,
 	}
 	b = b[end:]
 	word := func() (v uint64) {

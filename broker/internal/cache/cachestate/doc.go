@@ -25,13 +25,13 @@
 //  1. A change stores the resulting value instead of an increment, so replaying a suffix of the
 //     changelog onto any later state is idempotent.
 //  2. A client must not see an entry until the change that wrote it is committed (Entry.RequiredCommitOffset).
-//     Reads do not wait for changes to other keys or for compaction.
+//     Reads do not wait for changes to other keys or for a rewrite of the changelog.
 //  3. A snapshot contains only committed changes. It consists of 120 partitions, each of which may be
 //     taken at a different offset.
 //  4. A key is removed when its delete is committed. An older value cannot reappear, because the
 //     changelog is trimmed only at its start, which removes that value before the delete.
 //  5. The value of an uncommitted change is always in memory.
-//  6. A value keeps its version when compaction rewrites it.
+//  6. A value keeps its version when a rewrite copies it.
 //
 // # Limits
 //

@@ -22,7 +22,7 @@ func TestStoredFormat(t *testing.T) {
 		{Offset: 4, Version: 4, Op: Delete, Key: []byte("deleted")},
 		{
 			Offset: 5, Version: 1, HasVersion: true, Op: Put, Key: []byte("a key of more than 16 bytes"),
-			Value: []byte("v"), FromCompaction: true, PossiblyStale: true,
+			Value: []byte("v"), IsRewritten: true, PossiblyStale: true,
 		},
 		{Offset: 6, Version: 6, Op: SetCounter, Key: []byte("window"), Counter: 3, ExpiresMillis: 6123},
 		{Offset: 7, Version: 7, Op: DeleteCounter, Key: []byte("plain")},

@@ -10,7 +10,7 @@ import (
 // the changelog.
 type Store struct {
 	// OnCommitted, if not nil, is called in order for every committed change, except for rewrites
-	// by compaction. The change and its slices are valid only during the call, which must not
+	// by a rewrite. The change and its slices are valid only during the call, which must not
 	// modify the store.
 	OnCommitted func(*Change)
 	// OnEvicted is called when a memory-only store loses a value to eviction. The value then counts
@@ -45,7 +45,7 @@ type Counts struct {
 	Values       int   `json:"values"`
 	Counters     int   `json:"counters"`
 	ExpiringKeys int   `json:"expiring"` // values and counters that have an expiry
-	Bytes        int64 `json:"bytes"`    // approximate size of a fully compacted changelog
+	Bytes        int64 `json:"bytes"`    // approximate size of a fully rewritten changelog
 }
 
 // New returns an empty store. seed must be random and must stay the same for the life of the
@@ -116,7 +116,7 @@ func (s *Store) Apply(offset record.Offset, b []byte) (deletesData bool) {
 	counter := c.Op.IsForCounter()
 	keyHash := s.hash(counter, c.Key)
 	updated := entryMetadata{offset: offset, version: c.Version,
-		flags: flagIf(counter, flagCounter) | flagIf(c.FromCompaction, flagRewritten) |
+		flags: flagIf(counter, flagCounter) | flagIf(c.IsRewritten, flagRewritten) |
 			flagIf(c.PossiblyStale, flagPossiblyStale) | flagIf(c.Op.isDelete(), flagDeleted)}
 	u := undoRecord{offset: offset, keyHash: keyHash, old: entryMetadata{flags: flagAbsent}}
 	switch {
@@ -124,7 +124,7 @@ func (s *Store) Apply(offset record.Offset, b []byte) (deletesData bool) {
 		updated.counter, updated.expiresMillis = c.Counter, c.ExpiresMillis
 	case c.Op == Put:
 		updated.valueBytes, updated.expiresMillis = uint32(len(c.Value)), c.ExpiresMillis
-		if !c.FromCompaction && len(c.Value) > 0 {
+		if !c.IsRewritten && len(c.Value) > 0 {
 			// Add the value before looking up the key, because eviction may modify other entries.
 			u.valueRef = s.values.add(s.indexInValueCache, keyHash, c.Value)
 			s.values.blocks[u.valueRef>>16].pinCount++
@@ -134,7 +134,7 @@ func (s *Store) Apply(offset record.Offset, b []byte) (deletesData bool) {
 	t, i, found := s.find(keyHash, counter, c.Key)
 	if found {
 		u.old = decodeMetadata(s.entryAt(t.slots[i].arenaRef), t.slots[i].expiresSeconds)
-		if c.FromCompaction {
+		if c.IsRewritten {
 			updated.valueRef = u.old.valueRef
 		}
 	} else {
@@ -144,7 +144,7 @@ func (s *Store) Apply(offset record.Offset, b []byte) (deletesData bool) {
 	s.setMetadata(t, i, u.old, updated)
 	s.undoLog = append(s.undoLog, u)
 	s.defragment()
-	return c.Op.isDelete() || found && !c.FromCompaction
+	return c.Op.isDelete() || found && !c.IsRewritten
 }
 
 // HasUncommittedChanges reports whether Rollback could undo a change.
@@ -309,7 +309,7 @@ func (s *Store) entryForSlot(slot slot, now int64) Entry {
 		Offset:        e.offset, Version: e.version, ExpiresMillis: e.expiresMillis,
 		ValueBytes: int(e.valueBytes), Counter: e.counter, valueRef: e.valueRef,
 	}
-	// compaction rewrites only committed values
+	// a rewrite copies only committed values
 	if e.offset >= s.committedOffset && e.flags&flagRewritten == 0 {
 		found.RequiredCommitOffset = e.offset + 1
 	}
@@ -367,7 +367,7 @@ func (s *Store) evict(keyHash, valueRef uint32, value []byte, read bool) {
 	}
 }
 
-// RewriteIfLive is called by compaction for a change that it is about to trim. If c still holds the key's
+// RewriteIfLive is called by a rewrite for a change that it is about to trim. If c still holds the key's
 // current value, it returns a change that writes the value again. Otherwise live is false.
 func (s *Store) RewriteIfLive(c *Change) (rewrite Change, live bool) {
 	if c.Op != Put {
@@ -383,7 +383,7 @@ func (s *Store) RewriteIfLive(c *Change) (rewrite Change, live bool) {
 	}
 	return Change{
 		Op: Put, Key: c.Key, Value: c.Value, ExpiresMillis: e.ExpiresMillis,
-		Version: e.Version, HasVersion: true, FromCompaction: true,
+		Version: e.Version, HasVersion: true, IsRewritten: true,
 		PossiblyStale: e.PossiblyStale,
 	}, true
 }

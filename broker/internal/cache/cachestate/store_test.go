@@ -70,8 +70,8 @@ func (h *history) commit(upTo record.Offset) {
 	h.store.Commit(upTo)
 }
 
-// compact rewrites the live values below an offset and trims the log to that offset.
-func (h *history) compact(below record.Offset) {
+// rewrite rewrites the live values below an offset and trims the log to that offset.
+func (h *history) rewrite(below record.Offset) {
 	below = min(below, h.committed)
 	for offset := h.start; offset < below; offset++ {
 		var c Change
@@ -148,7 +148,7 @@ func (h *history) check(log [][]byte) {
 	for offset, b := range log {
 		var c Change
 		c.Parse(record.Offset(offset), b)
-		if !c.FromCompaction {
+		if !c.IsRewritten {
 			applyToModel(want, &c)
 		}
 	}
@@ -179,8 +179,8 @@ func (h *history) check(log [][]byte) {
 	}
 }
 
-// TestStoreMatchesModel compares random histories with a map: puts, deletes, sums, compaction, snapshots of parts at different
-// times, restarts and rollbacks.
+// TestStoreMatchesModel compares random histories with a map: puts, deletes, sums, rewriting, snapshots of parts at
+// different times, restarts and rollbacks.
 func TestStoreMatchesModel(t *testing.T) {
 	trimmed, copies := record.Offset(0), 0
 	for round := range 3000 {
@@ -203,7 +203,7 @@ func TestStoreMatchesModel(t *testing.T) {
 				}
 			case 9:
 				before := len(h.log)
-				h.compact(h.start + record.Offset(r.IntN(20)))
+				h.rewrite(h.start + record.Offset(r.IntN(20)))
 				copies += len(h.log) - before
 			case 10:
 				h.store.Rollback(h.committed)
@@ -404,7 +404,7 @@ func TestWaitOffset(t *testing.T) {
 	wait("b", 0)
 	s.Commit(1)
 	wait("a", 0)
-	apply(1, Change{Op: Put, Key: []byte("a"), Value: []byte("1"), HasVersion: true, FromCompaction: true})
+	apply(1, Change{Op: Put, Key: []byte("a"), Value: []byte("1"), HasVersion: true, IsRewritten: true})
 	wait("a", 0)
 	apply(2, Change{Op: Delete, Key: []byte("a")})
 	wait("a", 3) // a delete must not be visible before it is committed
@@ -416,7 +416,7 @@ func TestChange(t *testing.T) {
 	for _, c := range []Change{
 		{Op: Put, Key: []byte("k"), Value: []byte("v")},
 		{Op: Put, Key: []byte{}, Value: []byte{}, ExpiresMillis: 1 << 41},
-		{Op: Put, Key: []byte("k"), Value: []byte("v"), ExpiresMillis: 5, Version: 7, HasVersion: true, FromCompaction: true, PossiblyStale: true},
+		{Op: Put, Key: []byte("k"), Value: []byte("v"), ExpiresMillis: 5, Version: 7, HasVersion: true, IsRewritten: true, PossiblyStale: true},
 		{Op: Delete, Key: []byte("k")},
 		{Op: SetCounter, Key: []byte("k"), Counter: -1},
 	} {

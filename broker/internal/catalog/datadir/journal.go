@@ -54,14 +54,14 @@ type Journal struct {
 	path string
 	// file is the open journal. In a new directory it is nil until the first entry is appended, so
 	// that a failed start leaves no journal.
-	file           *os.File
-	revisionFile   *os.File // catalog.end; nil until it is needed
-	sizeBytes      int64    // bytes of the intact lines
-	hasTornTail    bool     // an invalid line follows the intact lines
-	allocatedBytes int64    // end of the preallocated space
-	lastRevision   uint64
-	compactAtBytes int64 // size at which the next compaction is due
-	log            *slog.Logger
+	file            *os.File
+	revisionFile    *os.File // catalog.end; nil until it is needed
+	sizeBytes       int64    // bytes of the intact lines
+	hasTornTail     bool     // an invalid line follows the intact lines
+	allocatedBytes  int64    // end of the preallocated space
+	lastRevision    uint64
+	snapshotAtBytes int64 // size at which the next snapshot is due
+	log             *slog.Logger
 
 	// err is the first failure of a write or sync. The file's content is unknown after that, so
 	// all later appends fail.
@@ -75,7 +75,7 @@ type CorruptCatalogError struct{ error }
 // openJournal opens the journal at path and calls apply with each entry, which is valid only during
 // the call. It does not change the file's content.
 func openJournal(path string, apply func(entry []byte) error) (*Journal, error) {
-	j := &Journal{path: path, compactAtBytes: journalReserveBytes, log: slog.New(slog.DiscardHandler)}
+	j := &Journal{path: path, snapshotAtBytes: journalReserveBytes, log: slog.New(slog.DiscardHandler)}
 	info, err := os.Stat(path)
 	if errors.Is(err, fs.ErrNotExist) || err == nil && info.Size() == 0 {
 		return j, nil
@@ -436,13 +436,13 @@ func (j *Journal) failPermanently(err error) error {
 	return j.err
 }
 
-// CompactionDue implements catalog.Compactor. It reports whether the journal has grown enough for
-// another call of Compact.
-func (j *Journal) CompactionDue() bool { return j.err == nil && j.sizeBytes >= j.compactAtBytes }
+// SnapshotDue implements catalog.Snapshotter. It reports whether the journal has grown enough for
+// another call of Snapshot.
+func (j *Journal) SnapshotDue() bool { return j.err == nil && j.sizeBytes >= j.snapshotAtBytes }
 
-// Compact implements catalog.Compactor. It replaces the journal if the snapshot is much shorter.
+// Snapshot implements catalog.Snapshotter. It replaces the journal if the snapshot is much shorter.
 // After a failure, for example on a full disk, it tries again when the journal has grown further.
-func (j *Journal) Compact(snapshot iter.Seq[[]byte], allowAppends func(work func()) (appended [][]byte)) {
+func (j *Journal) Snapshot(snapshot iter.Seq[[]byte], allowAppends func(work func()) (appended [][]byte)) {
 	var snapshotBytes int64
 	allowAppends(func() {
 		for entry := range snapshot {
@@ -465,10 +465,10 @@ func (j *Journal) Compact(snapshot iter.Seq[[]byte], allowAppends func(work func
 	if j.sizeBytes >= 2*snapshotBytes+journalReserveBytes {
 		removeTemporaryFiles(j.path)
 		if err := j.replaceEntries(entries); err != nil {
-			j.log.Warn("catalog: journal compaction failed", "error", err)
+			j.log.Warn("catalog: journal snapshot failed", "error", err)
 		}
 	}
-	j.compactAtBytes = j.sizeBytes + max(snapshotBytes, journalReserveBytes)
+	j.snapshotAtBytes = j.sizeBytes + max(snapshotBytes, journalReserveBytes)
 }
 
 // writeJournal atomically replaces the file at path with a journal of entries, and returns its size.

@@ -105,10 +105,10 @@ func TestJournalFailsIfRemovalOfEntryCannotBeSynced(t *testing.T) {
 	}
 }
 
-func TestJournalAcceptsAppendsAfterAFailedCompaction(t *testing.T) {
+func TestJournalAcceptsAppendsAfterAFailedSnapshot(t *testing.T) {
 	large := strings.Repeat("x", 2*journalReserveBytes)
 	j := newJournal(t, large)
-	j.Compact(slices.Values([][]byte{[]byte("snapshot")}), func(work func()) [][]byte {
+	j.Snapshot(slices.Values([][]byte{[]byte("snapshot")}), func(work func()) [][]byte {
 		work()
 		removeTemporaryFiles(j.path) // makes the rename fail
 		return nil

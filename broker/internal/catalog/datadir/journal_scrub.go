@@ -18,7 +18,7 @@ func (j *Journal) scrub(c *catalog.Catalog) (err error) {
 	if file == nil {
 		return nil
 	}
-	// Appends do not change these bytes. A compaction may close the file, which is detected below.
+	// Appends do not change these bytes. Snapshot may close the file, which is detected below.
 	evictFromPageCache(j.path)
 	intactBytes, _, readErr := readJournal(j.path, io.NewSectionReader(file, 0, sizeBytes), func([]byte) error { return nil })
 	isIntact := readErr == nil && intactBytes == sizeBytes

@@ -48,7 +48,7 @@ func TestJournalOnAFullDisk(t *testing.T) {
 	if !wal.IsOutOfSpace(err) || len(want) < 100 || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "free space") {
 		t.Fatalf("after %d records: %v", len(want), err)
 	}
-	j.Compact(slices.Values([][]byte{[]byte("{}")}), func(work func()) [][]byte {
+	j.Snapshot(slices.Values([][]byte{[]byte("{}")}), func(work func()) [][]byte {
 		work()
 		return nil
 	})

@@ -117,7 +117,7 @@ func TestCorruptJournalIsRejected(t *testing.T) {
 	}
 }
 
-func TestJournalCompacts(t *testing.T) {
+func TestSnapshotReplacesJournal(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "catalog.journal")
 	j, _, err := openJournalEntries(path)
 	if err != nil {
@@ -129,7 +129,7 @@ func TestJournalCompacts(t *testing.T) {
 		}
 	}
 	var appended [][]byte
-	j.Compact(slices.Values([][]byte{[]byte(`{"all":1}`)}), func(work func()) [][]byte {
+	j.Snapshot(slices.Values([][]byte{[]byte(`{"all":1}`)}), func(work func()) [][]byte {
 		work()
 		entry := fmt.Appendf(nil, `{"late":%d}`, len(appended))
 		if err := j.Append(1, entry); err != nil {
@@ -144,7 +144,7 @@ func TestJournalCompacts(t *testing.T) {
 	j.Close()
 	_, records, err := openJournalEntries(path)
 	if err != nil || string(bytes.Join(records, nil)) != `{"all":1}{"late":0}{"late":1}{"op":"y"}` {
-		t.Fatalf("after compaction: %s, %v", records, err)
+		t.Fatalf("after snapshot: %s, %v", records, err)
 	}
 }
 

@@ -22,7 +22,7 @@ import (
 // the catalog does not list and that holds no data. The next start deletes that directory.
 
 // segmentsPerLane is the disk space that a lane may need besides its live data, in segments: the
-// active segment, the next segment, a spare, the reserve, and two segments that await compaction.
+// active segment, the next segment, a spare, the reserve, and two segments that await defragmentation.
 const segmentsPerLane = 6
 
 // leftoverLaneDirs returns the IDs in onDisk that an interrupted addition or removal of a lane has left.

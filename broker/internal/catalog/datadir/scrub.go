@@ -74,7 +74,7 @@ func (s *Store) appendScrubFindings(known []corruption) []corruption {
 			switch {
 			case f.Slot == model.SlotHistoryDirectory:
 				text := fmt.Sprintf("%s: the directory of the compacted records is corrupt %s, "+
-					"or run `felix storage compact` to write it again", name, where)
+					"or run `felix storage purge` to write it again", name, where)
 				known = append(known, corruption{description: text})
 			case f.Slot == model.SlotTierDirectory:
 				text := fmt.Sprintf("%s: the directory of the tiered records is corrupt %s", name, where)

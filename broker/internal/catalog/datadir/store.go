@@ -48,15 +48,15 @@ type StoreConfig struct {
 	Hosts []*shard.Host
 
 	// These fields are passed to every lane; see wal.Options.
-	FS                    wal.FS // nil means the real file system
-	Backend               wal.BackendKind
-	SegmentBytes          int64
-	SyncInterval          time.Duration
-	PurgeAfter            time.Duration
-	CompactionBytesPerSec int64
-	IndexCacheBytes       int64
-	ScrubInterval         time.Duration
-	ScrubPause            func(bytes int) time.Duration
+	FS                wal.FS // nil means the real file system
+	Backend           wal.BackendKind
+	SegmentBytes      int64
+	SyncInterval      time.Duration
+	PurgeAfter        time.Duration
+	DefragBytesPerSec int64
+	IndexCacheBytes   int64
+	ScrubInterval     time.Duration
+	ScrubPause        func(bytes int) time.Duration
 
 	// WritesOnLoop lets the event loops write their lanes; see wal.Lane.OpenOwnerRing.
 	WritesOnLoop bool
@@ -210,7 +210,7 @@ func (s *Store) Open() (state *catalog.State, err error) {
 func (s *Store) Journal() *Journal { return s.journal }
 
 // AttachCatalog completes the start. It records newly created lanes in the catalog or, if there are
-// none, updates catalog.end and compacts the journal. On a standalone broker it then adjusts the lanes
+// none, updates catalog.end and snapshots the journal. On a standalone broker it then adjusts the lanes
 // to the number of cores. It must be called before the event loops start.
 func (s *Store) AttachCatalog(c *catalog.Catalog) error {
 	s.catalog = c
@@ -222,7 +222,7 @@ func (s *Store) AttachCatalog(c *catalog.Catalog) error {
 		if err := s.journal.syncRevisionFile(); err != nil {
 			return err
 		}
-		c.Journal.Compact()
+		c.Journal.Snapshot()
 	}
 	if c.Layout() == nil {
 		s.matchLanesToCores()
@@ -407,21 +407,21 @@ func (d *Dir) MayHaveRecords() bool {
 
 func (s *Store) laneOptions(lane catalog.Lane, notify, runOwner func()) wal.Options {
 	o := wal.Options{
-		Lane:                  lane.ID,
-		LogID:                 lane.LogID,
-		FS:                    s.config.FS,
-		Now:                   s.config.Now,
-		Notify:                notify,
-		RunOwnerInline:        runOwner,
-		Backend:               s.config.Backend,
-		SegmentBytes:          s.config.SegmentBytes,
-		SyncInterval:          s.config.SyncInterval,
-		PurgeAfter:            s.config.PurgeAfter,
-		CompactionBytesPerSec: s.config.CompactionBytesPerSec,
-		IndexCacheBytes:       s.config.IndexCacheBytes,
-		ScrubInterval:         s.config.ScrubInterval,
-		ScrubPause:            s.config.ScrubPause,
-		Log:                   s.logLaneWarning,
+		Lane:              lane.ID,
+		LogID:             lane.LogID,
+		FS:                s.config.FS,
+		Now:               s.config.Now,
+		Notify:            notify,
+		RunOwnerInline:    runOwner,
+		Backend:           s.config.Backend,
+		SegmentBytes:      s.config.SegmentBytes,
+		SyncInterval:      s.config.SyncInterval,
+		PurgeAfter:        s.config.PurgeAfter,
+		DefragBytesPerSec: s.config.DefragBytesPerSec,
+		IndexCacheBytes:   s.config.IndexCacheBytes,
+		ScrubInterval:     s.config.ScrubInterval,
+		ScrubPause:        s.config.ScrubPause,
+		Log:               s.logLaneWarning,
 		// Consumer groups and tiering must write before they can free a full disk.
 		KeepsHeadroom: true,
 		ReserveBytes:  s.reserveBytes,

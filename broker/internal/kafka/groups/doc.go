@@ -6,7 +6,7 @@
 // # Storage
 //
 // The groups of all tenants are stored in one internal durable cache with 8 shards, which is created on first
-// use. The cache provides replication, compaction, moves, backups and recovery. A hash of the tenant, namespace
+// use. The cache provides replication, rewrites, moves, backups and recovery. A hash of the tenant, namespace
 // and group name selects the shard, and the broker that serves the shard is the group's coordinator. That broker
 // loads the shard into a table in memory. store.go has the format.
 //

@@ -51,7 +51,7 @@
 // The catalog's leader runs a round about every 8 s:
 //
 //  1. The leaders pin snapshots of their lanes at a consistent cut; see package cut. A pin keeps the snapshot's
-//     data readable, without pausing trims or compaction.
+//     data readable, without pausing trims, rewrites or compaction.
 //  2. Each leader uploads the frames that the previous point lacks, followed by the snapshot.
 //  3. The catalog's leader uploads the catalog if it has changed, and then the manifest.
 //

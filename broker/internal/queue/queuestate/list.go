@@ -65,9 +65,9 @@ type entryList struct {
 
 const (
 	// tombstoneSlack is the number by which tombstones may outnumber live entries before the list
-	// is compacted.
+	// drops them.
 	tombstoneSlack = 64
-	// spareCapacity is the unused capacity, in entries, that a list keeps after a compaction.
+	// spareCapacity is the unused capacity, in entries, that a list keeps after dropTombstones.
 	spareCapacity = 1024
 )
 
@@ -121,7 +121,7 @@ func (l *entryList) put(e entry) (previous entry) {
 		return e
 	case i == len(l.entries):
 		if l.countsByState[stateRemoved] > l.len()+tombstoneSlack {
-			l.compact()
+			l.dropTombstones()
 			i = len(l.entries)
 		}
 		l.entries = append(l.entries, e)
@@ -134,7 +134,7 @@ func (l *entryList) put(e entry) (previous entry) {
 	switch e.state {
 	case stateRemoved:
 		if l.len() == 0 {
-			l.compact()
+			l.dropTombstones()
 			l.nextDeadline = 0
 		}
 	case stateReady, stateReadySolo:
@@ -158,8 +158,8 @@ func (l *entryList) adjustCounts(e entry, delta int) {
 	}
 }
 
-// compact deletes the tombstones.
-func (l *entryList) compact() {
+// dropTombstones deletes the tombstones.
+func (l *entryList) dropTombstones() {
 	l.entries = slices.DeleteFunc(l.entries, func(e entry) bool { return e.state == stateRemoved })
 	l.countsByState[stateRemoved], l.firstReadyIndex = 0, 0
 	if cap(l.entries) > 4*len(l.entries)+spareCapacity {

@@ -104,7 +104,7 @@ func (s *State) Shrink() {
 // shrink reallocates the list if less than a third of its capacity holds live entries.
 func (l *entryList) shrink() {
 	if cap(l.entries) > 3*l.len() {
-		l.compact()
+		l.dropTombstones()
 		l.entries = slices.Concat(l.entries)
 	}
 }

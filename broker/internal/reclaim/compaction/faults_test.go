@@ -30,7 +30,7 @@ func newDirtyTable(t *testing.T) *table {
 	tb := &table{disk: shardtest.OnSimulatedDisk(), memoryBytes: 1 << 20}
 	tb.settings = model.Compaction{Policy: model.CleanupCompact, DeleteRetention: -1}
 	tb.disk.WAL = wal.Options{
-		FS: faultfs.New(8 << 20), SegmentBytes: 256 << 10, ReserveBytes: 1, CompactionDelay: 10 * time.Millisecond,
+		FS: faultfs.New(8 << 20), SegmentBytes: 256 << 10, ReserveBytes: 1, DefragDelay: 10 * time.Millisecond,
 	}
 	tb.open(t)
 	tb.put(kafkabatch.CodecNone, append(allKeys("old", 1), "5", "")...)

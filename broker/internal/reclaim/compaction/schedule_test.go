@@ -152,7 +152,7 @@ func TestPersistentFailureIsLoggedOnceAndStalls(t *testing.T) {
 func TestOnlyALongPauseStalls(t *testing.T) {
 	b := newPacedBroker(t)
 	s := b.newShard("a", "table", 10)
-	s.Log().WAL().PauseCompactionOffCore()
+	s.Log().WAL().PauseRewritesOffCore()
 	for _, want := range []bool{false, false, true} {
 		if err := b.Compact(t.Context(), s); !errors.Is(err, shard.ErrHistoryPaused) {
 			t.Fatal(err)

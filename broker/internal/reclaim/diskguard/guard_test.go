@@ -244,7 +244,7 @@ func TestNoPartyLetsAStreamFillTheDisk(t *testing.T) {
 			rejectsFor: shard.HeldByCompaction,
 		},
 		"slow backup, compaction": {
-			config: compacted, repeat: func(f *fixture) { f.s.Log().WAL().PauseCompactionOffCore() },
+			config: compacted, repeat: func(f *fixture) { f.s.Log().WAL().PauseRewritesOffCore() },
 		},
 		"renewed pin": {
 			config: bySize,

@@ -62,7 +62,7 @@ func (l *Local) forcePass(ctx context.Context, s *shard.Shard) error {
 	}
 	isOwnMove := func(m catalog.Move) bool { return m.Stream == s.Stream() && m.Shard == s.Index() }
 	if !s.ServedLocally() || slices.ContainsFunc(l.Catalog.Moves.Running(), isOwnMove) {
-		err = errors.New("the shard has moved, is moving or has changed its leader, so compact again")
+		err = errors.New("the shard has moved, is moving or has changed its leader, so purge again")
 	}
 	return fmt.Errorf("stream %s, shard %d: %w", datadir.StreamName(s.Stream()), s.Index(), err)
 }

@@ -45,27 +45,27 @@ func TestShardsThatNoBrokerServedAreReported(t *testing.T) {
 		a, b, _ := newCluster(t)
 		a.coverage = LaneCoverage{1: true, 2: false}
 		b.coverage = LaneCoverage{1: false, 2: false}
-		a.compact(t)
-		a.wantState(t, api.CompactionIncomplete)
-		if got := a.latestCompaction().Brokers[0].Error; !strings.Contains(got, "lane 2") {
+		a.purge(t)
+		a.wantState(t, api.PurgeIncomplete)
+		if got := a.latestPurge().Brokers[0].Error; !strings.Contains(got, "lane 2") {
 			t.Errorf("the error is %q", got)
 		}
 		b.coverage[2] = true
-		a.compact(t)
-		a.wantState(t, api.CompactionDone)
+		a.purge(t)
+		a.wantState(t, api.PurgeDone)
 	})
 }
 
-func TestReplacementCoversTheStreamsOfTheRunningCompaction(t *testing.T) {
+func TestReplacementCoversTheStreamsOfTheRunningPurge(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, _ := newCluster(t)
 		b.gate = make(chan struct{})
-		a.compactStream(t, 7)
-		a.compactStream(t, 7)
-		a.compactStream(t, 8)
+		a.purgeStream(t, 7)
+		a.purgeStream(t, 7)
+		a.purgeStream(t, 8)
 		close(b.gate)
-		a.wantState(t, api.CompactionDone)
-		a.compactStream(t, 9)
+		a.wantState(t, api.PurgeDone)
+		a.purgeStream(t, 9)
 		if want := []uint64{7, 7, 7, 7, AllStreams, AllStreams, 9, 9}; !slices.Equal(b.keyCalls, want) {
 			t.Errorf("compacted the streams %v, want %v", b.keyCalls, want)
 		}

@@ -84,11 +84,11 @@ func (l *Local) Usage() (api.BrokerStorage, error) {
 	broker := api.BrokerStorage{FreeBytes: disk.FreeBytes, Lanes: []api.LaneStorage{}}
 	for _, lane := range l.Store.Stats() {
 		usage := api.StorageUsage{
-			DiskBytes:              lane.DiskBytes,
-			LiveBytes:              lane.LiveBytes,
-			ReclaimableBytes:       lane.ReclaimableBytes,
-			ReservedBytes:          lane.PreallocatedBytes,
-			CompactionWrittenBytes: lane.CompactionWrittenBytes,
+			DiskBytes:          lane.DiskBytes,
+			LiveBytes:          lane.LiveBytes,
+			ReclaimableBytes:   lane.ReclaimableBytes,
+			ReservedBytes:      lane.PreallocatedBytes,
+			DefragWrittenBytes: lane.DefragWrittenBytes,
 		}
 		broker.Lanes = append(broker.Lanes, api.LaneStorage{ID: lane.ID, Usage: usage})
 		broker.Total.Add(usage)
@@ -113,8 +113,8 @@ func (l *Local) scrubStatus() (status api.ScrubStatus) {
 	return status
 }
 
-// CompactChangelogs implements [Broker].
-func (l *Local) CompactChangelogs(ctx context.Context, catalogRevision uint64) (LaneIndexes, error) {
+// RewriteChangelogs implements [Broker].
+func (l *Local) RewriteChangelogs(ctx context.Context, catalogRevision uint64) (LaneIndexes, error) {
 	if err := l.waitForCatalog(ctx, catalogRevision); err != nil {
 		return nil, err
 	}
@@ -124,13 +124,13 @@ func (l *Local) CompactChangelogs(ctx context.Context, catalogRevision uint64) (
 	errs := make([]error, len(l.Hosts))
 	var wg sync.WaitGroup
 	for i, host := range l.Hosts {
-		wg.Go(func() { errs[i] = host.CompactChangelogsOffCore(ctx) })
+		wg.Go(func() { errs[i] = host.RewriteChangelogsOffCore(ctx) })
 	}
 	wg.Wait()
 	logs := l.Store.Logs()
 	err := cmp.Or(cmp.Or(errs...), l.checkLeaders(logs), l.checkMoves(catalogRevision))
 	if errors.Is(err, model.ErrNotLeader) {
-		err = fmt.Errorf("%w; the shard has moved or changed its leader meanwhile, so compact again", err)
+		err = fmt.Errorf("%w; the shard has moved or changed its leader meanwhile, so purge again", err)
 	}
 	if err == nil {
 		err = l.waitForDeletions(ctx, logs)
@@ -162,7 +162,7 @@ func (l *Local) waitForCatalog(ctx context.Context, revision uint64) error {
 func (l *Local) checkMoves(revision uint64) error {
 	if len(l.Catalog.Moves.Running()) > 0 || l.Catalog.Moves.LatestSwitch() > revision {
 		return errors.New("a shard may have kept deleted data, because the shard has moved meanwhile or is moving; " +
-			"compact again when `felix shard moves ls` shows no running move")
+			"purge again when `felix shard moves ls` shows no running move")
 	}
 	return nil
 }
@@ -185,7 +185,7 @@ func (l *Local) waitForDeletions(ctx context.Context, logs map[uint64]*wal.Lane)
 				return !known
 			})
 			if err != nil && isObsolete {
-				return fmt.Errorf("lane %d keeps an old copy of a shard after the shard has moved; compact again "+
+				return fmt.Errorf("lane %d keeps an old copy of a shard after the shard has moved; purge again "+
 					"when all replicas are in sync and no backup is running: %w", id, err)
 			}
 			if err != nil {
@@ -212,14 +212,14 @@ func (l *Local) checkLeaders(logs map[uint64]*wal.Lane) error {
 	return nil
 }
 
-// CompactLanes implements [Broker]. The lanes run in parallel, each at its own pace.
-func (l *Local) CompactLanes(ctx context.Context, committed LaneIndexes) error {
+// DefragmentLanes implements [Broker]. The lanes run in parallel, each at its own pace.
+func (l *Local) DefragmentLanes(ctx context.Context, committed LaneIndexes) error {
 	var lanes errgroup.Group
 	for id, log := range l.Store.Logs() {
 		lanes.Go(func() error {
-			// A replica that lags is compacted too, which frees space if its disk is full.
+			// A replica that lags is defragmented too, which frees space if its disk is full.
 			lagErr := waitUntilApplied(ctx, log, committed[id])
-			if err := cmp.Or(log.CompactOffCore(ctx), lagErr); err != nil {
+			if err := cmp.Or(log.DefragmentOffCore(ctx), lagErr); err != nil {
 				return fmt.Errorf("lane %d: %w", id, err)
 			}
 			return nil

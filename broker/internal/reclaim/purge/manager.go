@@ -37,10 +37,10 @@ type Broker interface {
 	Usage() (api.BrokerStorage, error)
 	// CompactKeys runs one round of step 1.
 	CompactKeys(ctx context.Context, step Step) (LaneCoverage, error)
-	// CompactChangelogs runs step 2, and returns the commit indexes even if it fails.
-	CompactChangelogs(ctx context.Context, catalogRevision uint64) (LaneIndexes, error)
-	// CompactLanes runs step 3.
-	CompactLanes(ctx context.Context, committed LaneIndexes) error
+	// RewriteChangelogs runs step 2, and returns the commit indexes even if it fails.
+	RewriteChangelogs(ctx context.Context, catalogRevision uint64) (LaneIndexes, error)
+	// DefragmentLanes runs step 3.
+	DefragmentLanes(ctx context.Context, committed LaneIndexes) error
 }
 
 // LaneIndexes maps lane IDs to Raft indexes.
@@ -53,8 +53,8 @@ type LaneCoverage map[uint64]bool
 // AllStreams selects all streams in place of a stream's ID.
 const AllStreams = 0
 
-// A Manager coordinates the forced compactions that this broker is asked for, and runs the steps
-// of every coordinator.
+// A Manager initiates the purges that this broker is asked for, and runs the steps
+// of every initiator.
 type Manager struct {
 	config     Config
 	ctx        context.Context // canceled by Close
@@ -63,11 +63,11 @@ type Manager struct {
 	steps      cluster.LongCalls[stepID, StepResult]
 
 	mu           sync.Mutex
-	latest       *api.Compaction    // nil before the first call of Compact
+	latest       *api.Purge         // nil before the first call of Purge
 	cancelLatest context.CancelFunc // stops coordinating latest
-	lastID       int64              // Step.CompactionID of latest
+	lastID       int64              // Step.PurgeID of latest
 	lastStreamID uint64             // Step.StreamID of latest
-	latestSteps  map[string]stepID  // the latest step of each coordinator
+	latestSteps  map[string]stepID  // the latest step of each initiator
 }
 
 var errStopping = errors.New("broker is stopping")
@@ -80,7 +80,7 @@ func New(config Config) *Manager {
 	return m
 }
 
-// Close cancels all compactions and waits for them. The event loops must still be running.
+// Close cancels all purges and waits for them. The event loops must still be running.
 func (m *Manager) Close() {
 	m.mu.Lock() // goroutines start under mu, and only while m.ctx is not canceled
 	m.cancel()
@@ -89,10 +89,10 @@ func (m *Manager) Close() {
 	m.steps.Close()
 }
 
-// Report returns the disk use of all brokers and the state of the latest forced compaction.
+// Report returns the disk use of all brokers and the state of the latest purge.
 func (m *Manager) Report(ctx context.Context) api.StorageReport {
 	// The state is read first, so that the sizes are never older than a state of "done".
-	report := api.StorageReport{Compaction: m.latestCompaction()}
+	report := api.StorageReport{Purge: m.latestPurge()}
 	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
 	defer cancel()
 	members := m.config.Broker.Members()
@@ -120,7 +120,7 @@ func (m *Manager) usageOf(ctx context.Context, member string) api.BrokerStorage 
 	return *response.Usage
 }
 
-func (m *Manager) latestCompaction() *api.Compaction {
+func (m *Manager) latestPurge() *api.Purge {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.latest == nil {
@@ -131,13 +131,13 @@ func (m *Manager) latestCompaction() *api.Compaction {
 	return &c
 }
 
-// Compact starts a forced compaction of all brokers and returns without waiting for it. It replaces
-// a compaction that is still running. streamID restricts only the compaction by key, because all streams
+// Purge starts a purge of all brokers and returns without waiting for it. It replaces
+// a purge that is still running. streamID restricts only the compaction by key, because all streams
 // share the lanes' files. It fails only after Close.
-func (m *Manager) Compact(streamID uint64) error {
-	c := &api.Compaction{Coordinator: m.config.Name, Started: m.config.Now().UTC(), State: api.CompactionKeys}
+func (m *Manager) Purge(streamID uint64) error {
+	c := &api.Purge{Initiator: m.config.Name, Started: m.config.Now().UTC(), State: api.PurgeKeys}
 	for _, member := range m.config.Broker.Members() {
-		c.Brokers = append(c.Brokers, api.BrokerCompaction{Name: member})
+		c.Brokers = append(c.Brokers, api.BrokerPurge{Name: member})
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -162,30 +162,30 @@ func (m *Manager) Compact(streamID uint64) error {
 }
 
 // coordinate runs all steps on all brokers of c, and records the outcome in c.
-func (m *Manager) coordinate(ctx context.Context, c *api.Compaction, id int64, streamID uint64) {
+func (m *Manager) coordinate(ctx context.Context, c *api.Purge, id int64, streamID uint64) {
 	for _, isSecondRound := range []bool{false, true} {
 		keys := m.runEverywhere(ctx, c, Step{
-			Coordinator: m.config.Name, CompactionID: id, Name: api.CompactionKeys, IsSecondRound: isSecondRound,
+			Initiator: m.config.Name, PurgeID: id, Name: api.PurgeKeys, IsSecondRound: isSecondRound,
 			CatalogRevision: m.config.Broker.CatalogRevision(), StreamID: streamID,
 		})
 		m.checkCoverage(c, keys.Coverage)
 	}
 	changelogs := m.runEverywhere(ctx, c, Step{
-		Coordinator: m.config.Name, CompactionID: id, Name: api.CompactionChangelogs,
+		Initiator: m.config.Name, PurgeID: id, Name: api.PurgeChangelogs,
 		CatalogRevision: m.config.Broker.CatalogRevision(),
 	})
 	m.runEverywhere(ctx, c, Step{
-		Coordinator: m.config.Name, CompactionID: id, Name: api.CompactionLanes, Committed: changelogs.Committed,
+		Initiator: m.config.Name, PurgeID: id, Name: api.PurgeLanes, Committed: changelogs.Committed,
 	})
-	state := api.CompactionDone
+	state := api.PurgeDone
 	for _, broker := range c.Brokers {
 		if broker.Done {
 			continue
 		}
-		state = api.CompactionIncomplete
+		state = api.PurgeIncomplete
 		if ctx.Err() == nil {
-			m.config.Logger.Warn("storage: forced compaction failed on a broker; fix the cause and run "+
-				"`felix storage compact` again", "broker", broker.Name, "error", broker.Error)
+			m.config.Logger.Warn("storage: purge failed on a broker; fix the cause and run "+
+				"`felix storage purge` again", "broker", broker.Name, "error", broker.Error)
 		}
 	}
 	m.mu.Lock()
@@ -193,25 +193,25 @@ func (m *Manager) coordinate(ctx context.Context, c *api.Compaction, id int64, s
 	c.State = state
 }
 
-// checkCoverage records a failure of the coordinator if all brokers have succeeded, but have skipped a lane.
-func (m *Manager) checkCoverage(c *api.Compaction, coverage LaneCoverage) {
+// checkCoverage records a failure of the initiator if all brokers have succeeded, but have skipped a lane.
+func (m *Manager) checkCoverage(c *api.Purge, coverage LaneCoverage) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if slices.ContainsFunc(c.Brokers, func(b api.BrokerCompaction) bool { return b.Error != "" }) {
+	if slices.ContainsFunc(c.Brokers, func(b api.BrokerPurge) bool { return b.Error != "" }) {
 		return
 	}
-	self := slices.IndexFunc(c.Brokers, func(b api.BrokerCompaction) bool { return b.Name == c.Coordinator })
+	self := slices.IndexFunc(c.Brokers, func(b api.BrokerPurge) bool { return b.Name == c.Initiator })
 	for lane, isCovered := range coverage {
 		if !isCovered {
-			c.Brokers[self].Error = fmt.Sprintf("compact keys: no broker served a shard of lane %d; "+
-				"the shard has moved or had no leader, so compact again", lane)
+			c.Brokers[self].Error = fmt.Sprintf("purge keys: no broker served a shard of lane %d; "+
+				"the shard has moved or had no leader, so purge again", lane)
 		}
 	}
 }
 
 // runEverywhere runs a step on all brokers of c and waits for them. It returns the highest commit
 // index that the brokers report for each lane, and the lanes that any of them has covered.
-func (m *Manager) runEverywhere(ctx context.Context, c *api.Compaction, step Step) StepResult {
+func (m *Manager) runEverywhere(ctx context.Context, c *api.Purge, step Step) StepResult {
 	m.mu.Lock()
 	c.State = step.Name
 	m.mu.Unlock()
@@ -230,9 +230,9 @@ func (m *Manager) runEverywhere(ctx context.Context, c *api.Compaction, step Ste
 				merged.Coverage[lane] = merged.Coverage[lane] || isCovered
 			}
 			if err != nil && broker.Error == "" {
-				broker.Error = fmt.Sprintf("compact %s: %v", step.Name, err)
+				broker.Error = fmt.Sprintf("purge %s: %v", step.Name, err)
 			}
-			broker.Done = step.Name == api.CompactionLanes && broker.Error == ""
+			broker.Done = step.Name == api.PurgeLanes && broker.Error == ""
 		})
 	}
 	wg.Wait()

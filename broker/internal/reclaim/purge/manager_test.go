@@ -65,7 +65,7 @@ func (f *fakeBroker) CompactKeys(_ context.Context, step Step) (LaneCoverage, er
 	return f.coverage, nil
 }
 
-func (f *fakeBroker) CompactChangelogs(ctx context.Context, _ uint64) (LaneIndexes, error) {
+func (f *fakeBroker) RewriteChangelogs(ctx context.Context, _ uint64) (LaneIndexes, error) {
 	f.mu.Lock()
 	f.changelogCalls++
 	f.mu.Unlock()
@@ -79,22 +79,22 @@ func (f *fakeBroker) CompactChangelogs(ctx context.Context, _ uint64) (LaneIndex
 	return f.committed, f.changelogsErr
 }
 
-func (f *fakeBroker) CompactLanes(_ context.Context, committed LaneIndexes) error {
+func (f *fakeBroker) DefragmentLanes(_ context.Context, committed LaneIndexes) error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.laneCalls = append(f.laneCalls, committed)
 	return nil
 }
 
-// compact starts a compaction, and returns when nothing can proceed any further.
-func (f *fakeBroker) compact(t *testing.T) {
+// purge starts a purge, and returns when nothing can proceed any further.
+func (f *fakeBroker) purge(t *testing.T) {
 	t.Helper()
-	f.compactStream(t, AllStreams)
+	f.purgeStream(t, AllStreams)
 }
 
-func (f *fakeBroker) compactStream(t *testing.T, streamID uint64) {
+func (f *fakeBroker) purgeStream(t *testing.T, streamID uint64) {
 	t.Helper()
-	if err := f.Compact(streamID); err != nil {
+	if err := f.Purge(streamID); err != nil {
 		t.Fatal(err)
 	}
 	synctest.Wait()
@@ -103,22 +103,22 @@ func (f *fakeBroker) compactStream(t *testing.T, streamID uint64) {
 func (f *fakeBroker) wantState(t *testing.T, state string) {
 	t.Helper()
 	synctest.Wait()
-	if c := f.Report(t.Context()).Compaction; c.State != state {
-		t.Fatalf("compaction is %+v, want state %s", c, state)
+	if c := f.Report(t.Context()).Purge; c.State != state {
+		t.Fatalf("purge is %+v, want state %s", c, state)
 	}
 }
 
-func TestLanesAreCompactedAfterTheChangelogsOfAllBrokers(t *testing.T) {
+func TestLanesAreDefragmentedAfterTheChangelogsOfAllBrokers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, c := newCluster(t)
 		a.committed = LaneIndexes{0: 9, 1: 2}
 		b.committed = LaneIndexes{0: 5, 1: 7}
 		b.gate = make(chan struct{})
-		a.compact(t)
+		a.purge(t)
 		<-time.After(10 * cluster.PollWait)
-		a.wantState(t, api.CompactionChangelogs)
+		a.wantState(t, api.PurgeChangelogs)
 		close(b.gate)
-		a.wantState(t, api.CompactionDone)
+		a.wantState(t, api.PurgeDone)
 		for _, f := range []*fakeBroker{a, b, c} {
 			if f.changelogCalls != 1 || !reflect.DeepEqual(f.laneCalls, []LaneIndexes{{0: 9, 1: 7}}) {
 				t.Errorf("%s ran step 2 %d times, and step 3 with %v", f.config.Name, f.changelogCalls, f.laneCalls)
@@ -132,19 +132,19 @@ func TestFailedBrokersAreReported(t *testing.T) {
 		a, b, c := newCluster(t)
 		b.changelogsErr = errors.New("disk full")
 		c.unreachable = true
-		a.compact(t)
-		a.wantState(t, api.CompactionIncomplete)
+		a.purge(t)
+		a.wantState(t, api.PurgeIncomplete)
 		report := a.Report(t.Context())
-		want := []api.BrokerCompaction{
+		want := []api.BrokerPurge{
 			{Name: "a", Done: true},
-			{Name: "b", Error: "compact changelogs: disk full"},
-			{Name: "c", Error: "compact keys: not connected"},
+			{Name: "b", Error: "purge changelogs: disk full"},
+			{Name: "c", Error: "purge keys: not connected"},
 		}
-		if !slices.Equal(report.Compaction.Brokers, want) {
-			t.Errorf("got %+v, want %+v", report.Compaction.Brokers, want)
+		if !slices.Equal(report.Purge.Brokers, want) {
+			t.Errorf("got %+v, want %+v", report.Purge.Brokers, want)
 		}
 		if len(b.laneCalls) != 1 {
-			t.Errorf("b compacted its lanes %d times, want 1", len(b.laneCalls))
+			t.Errorf("b defragmented its lanes %d times, want 1", len(b.laneCalls))
 		}
 		if report.Total.DiskBytes != 20 || report.Brokers[2].Error != "not connected" {
 			t.Errorf("report: %+v", report)
@@ -156,12 +156,12 @@ func TestRepeatedRequestStartsAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, c := newCluster(t)
 		b.gate = make(chan struct{})
-		a.compact(t)
-		a.compact(t)
-		c.compact(t) // another coordinator does not disturb a
+		a.purge(t)
+		a.purge(t)
+		c.purge(t) // another initiator does not disturb a
 		close(b.gate)
-		a.wantState(t, api.CompactionDone)
-		c.wantState(t, api.CompactionDone)
+		a.wantState(t, api.PurgeDone)
+		c.wantState(t, api.PurgeDone)
 		if b.changelogCalls != 3 || len(b.laneCalls) != 2 {
 			t.Errorf("b ran step 2 %d times and step 3 %d times, want 3 and 2", b.changelogCalls, len(b.laneCalls))
 		}
@@ -172,17 +172,17 @@ func TestStoppingBrokerFailsItsStep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a, b, _ := newCluster(t)
 		b.gate = make(chan struct{})
-		a.compact(t)
+		a.purge(t)
 		b.Close()
-		a.wantState(t, api.CompactionIncomplete)
-		if err := b.Compact(AllStreams); !errors.Is(err, errStopping) {
-			t.Errorf("Compact after Close: %v", err)
+		a.wantState(t, api.PurgeIncomplete)
+		if err := b.Purge(AllStreams); !errors.Is(err, errStopping) {
+			t.Errorf("Purge after Close: %v", err)
 		}
 	})
 }
 
 func TestPeerMessageFormat(t *testing.T) {
-	step := Step{Coordinator: "a", CompactionID: 1, Name: "lanes", CatalogRevision: 2, Committed: LaneIndexes{3: 4}}
+	step := Step{Initiator: "a", PurgeID: 1, Name: "lanes", CatalogRevision: 2, Committed: LaneIndexes{3: 4}}
 	step.StreamID = 7
 	step.IsSecondRound = true
 	result := StepResult{Ended: true, Error: "e", Committed: LaneIndexes{5: 6}, Coverage: LaneCoverage{8: true}}

@@ -21,11 +21,11 @@ type Request struct {
 	Step *Step `json:"step,omitempty"`
 }
 
-// A Step is one of the three steps of a forced compaction. Its first four fields identify it.
+// A Step is one of the three steps of a purge. Its first four fields identify it.
 type Step struct {
-	Coordinator   string `json:"coordinator"`
-	CompactionID  int64  `json:"compaction_id"`
-	Name          string `json:"name"`                   // api.CompactionKeys, CompactionChangelogs or CompactionLanes
+	Initiator     string `json:"coordinator"`
+	PurgeID       int64  `json:"compaction_id"`
+	Name          string `json:"name"`                   // api.PurgeKeys, PurgeChangelogs or PurgeLanes
 	IsSecondRound bool   `json:"second_round,omitempty"` // restricts step 1 to streams that have gained shards
 
 	CatalogRevision uint64      `json:"catalog_revision,omitempty"` // the input of steps 1 and 2
@@ -49,8 +49,8 @@ type StepResult struct {
 
 // A stepID identifies a Step.
 type stepID struct {
-	coordinator   string
-	compactionID  int64
+	initiator     string
+	purgeID       int64
 	name          string
 	isSecondRound bool
 }
@@ -70,17 +70,17 @@ func (m *Manager) Handle(ctx context.Context, request Request) (Response, error)
 	return Response{Step: &result}, ctx.Err()
 }
 
-// startStep returns the running instance of step. A new step cancels its coordinator's previous step.
+// startStep returns the running instance of step. A new step cancels its initiator's previous step.
 func (m *Manager) startStep(step Step) (*cluster.LongCall[StepResult], error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.ctx.Err() != nil {
 		return nil, errStopping
 	}
-	id := stepID{step.Coordinator, step.CompactionID, step.Name, step.IsSecondRound}
-	if previous := m.latestSteps[step.Coordinator]; previous != id {
+	id := stepID{step.Initiator, step.PurgeID, step.Name, step.IsSecondRound}
+	if previous := m.latestSteps[step.Initiator]; previous != id {
 		m.steps.Remove(previous)
-		m.latestSteps[step.Coordinator] = id
+		m.latestSteps[step.Initiator] = id
 	}
 	return m.steps.Start(id, func(ctx context.Context) StepResult {
 		result, err := m.runStep(ctx, step)
@@ -91,7 +91,7 @@ func (m *Manager) startStep(step Step) (*cluster.LongCall[StepResult], error) {
 			return StepResult{Ended: true, Error: errStopping.Error()}
 		case ctx.Err() != nil:
 			// The step was replaced, possibly by a delayed request for an older step. Its result
-			// says that it has not ended, so a coordinator that still wants it asks again.
+			// says that it has not ended, so an initiator that still wants it asks again.
 			return StepResult{}
 		}
 		result.Error = err.Error()
@@ -102,12 +102,12 @@ func (m *Manager) startStep(step Step) (*cluster.LongCall[StepResult], error) {
 func (m *Manager) runStep(ctx context.Context, step Step) (result StepResult, err error) {
 	result.Ended = true
 	switch step.Name {
-	case api.CompactionKeys:
+	case api.PurgeKeys:
 		result.Coverage, err = m.config.Broker.CompactKeys(ctx, step)
-	case api.CompactionChangelogs:
-		result.Committed, err = m.config.Broker.CompactChangelogs(ctx, step.CatalogRevision)
-	case api.CompactionLanes:
-		err = m.config.Broker.CompactLanes(ctx, step.Committed)
+	case api.PurgeChangelogs:
+		result.Committed, err = m.config.Broker.RewriteChangelogs(ctx, step.CatalogRevision)
+	case api.PurgeLanes:
+		err = m.config.Broker.DefragmentLanes(ctx, step.Committed)
 	default:
 		err = fmt.Errorf("unknown step %q; upgrade this broker", step.Name)
 	}

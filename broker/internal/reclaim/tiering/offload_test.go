@@ -284,7 +284,7 @@ func TestMoveCopiesOnlyTheLocalRecords(t *testing.T) {
 func TestOnlyPressureInterruptsABackup(t *testing.T) {
 	f := newFixture(t, keepAll)
 	f.put(objectBytes / 2)
-	f.shard.Log().WAL().PauseCompactionOffCore()
+	f.shard.Log().WAL().PauseRewritesOffCore()
 	f.On(f.shard, func(l *core.Loop) {
 		_, err := f.shard.Durable().TierWriter(l).DropLocal(l, 1)
 		shardtest.Check(t, "the error of a drop", err, shard.ErrHistoryPaused)
@@ -413,7 +413,7 @@ func TestDiskThatAnOutageHasFilledIsFreed(t *testing.T) {
 				f.disk.WAL.ReserveBytes = test.reserveBytes
 				f.disk.WAL.KeepsHeadroom = true
 				if test.isLastSegmentUsedUp {
-					f.disk.WAL.CompactionDelay = time.Hour // after a long outage, no padding is left to remove
+					f.disk.WAL.DefragDelay = time.Hour // after a long outage, no padding is left to remove
 				}
 				f.settings.TierObjectBytes = 256 << 10
 				f.store = storetest.Memory(t)

@@ -226,7 +226,7 @@ func TestKnownCorruptionIsRepairedBeforeAnyDropIsDue(t *testing.T) {
 			f.audit(false)
 		},
 		"sweep during a backup": func(f *fixture) {
-			f.shard.Log().WAL().PauseCompactionOffCore()
+			f.shard.Log().WAL().PauseRewritesOffCore()
 			f.audit(false)
 		},
 	}

@@ -16,7 +16,7 @@
 //	Scheduler.Poll      write the changes of a loop pass as one batch
 //	ProcessCompletions  notify state machines and watches, then respond    => committed
 //
-// # Checkpoints and compaction
+// # Checkpoints and rewrites
 //
 // The state is checkpointed in partitions. Each partition has its own snapshot slot and offset. At
 // most one partition is written per loop pass, paced by the growth of the lane. Recovery replays
@@ -24,17 +24,17 @@
 // checkpoints and state machines allow, so offsets never change and a deleted value never
 // reappears.
 //
-// Compaction copies the live values and dead letters to the end of the log, so that its start can be
-// trimmed (compaction.go). The core's compactor starts it without any new writes: when
+// A rewrite copies the live values and dead letters to the end of the log, so that its start can be
+// trimmed (rewrite.go). The core's rewriter starts it without any new writes: when
 // the oldest deletion approaches SchedulerConfig.PurgeAfter, or when the garbage of all changelogs
-// together is too large (compactor.go). The time of the oldest deletion is kept in a
+// together is too large (rewriter.go). The time of the oldest deletion is kept in a
 // snapshot slot, so a restart or leader change does not postpone the purge.
 //
 // # Failures
 //
 //	lane busy     requests wait in order
 //	disk full     requests that add data are rejected; settlements, deletes, checkpoints and
-//	              compaction continue in the rest of the segment
+//	              rewrites continue in the rest of the segment
 //	disk failure  the state is rolled back to the last commit and stays readable; waiting writes
 //	              fail with OutcomeUnknown
 //	corruption    MarkPartitionStale reports the partitions that lost changes after their checkpoint

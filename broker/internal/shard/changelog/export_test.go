@@ -12,6 +12,6 @@ func (cl *Log) StageNoOp()                     { cl.bufferChange(model.SlotNoOp,
 
 // SaveDeletion records a deletion and saves its time, as a checkpoint does.
 func (cl *Log) SaveDeletion(micros int64) error {
-	cl.compaction.recordDeletion(micros)
+	cl.rewrite.recordDeletion(micros)
 	return cl.saveOldestDeletion()
 }

@@ -11,21 +11,21 @@ import (
 // Stats describes the background work of a changelog.
 type Stats struct {
 	CheckpointOffset     record.Offset // the last complete checkpoint includes the changes below this offset
-	OldestDeletionMicros int64         // Unix time of the oldest deletion that no compaction covers, or 0
+	OldestDeletionMicros int64         // Unix time of the oldest deletion that no rewrite covers, or 0
 	CommitWaiters        []CommitWaiter
-	IsTracked            bool // the compactor's scans include the changelog
-	IsCompacting         bool // a full compaction is running
+	IsTracked            bool // the rewriter's scans include the changelog
+	IsRewriting          bool // a full rewrite is running
 	AwaitsShrink         bool
-	CoreCompactions      int // the queued and running full compactions of all changelogs of the core
+	CoreRewrites         int // the queued and running full rewrites of all changelogs of the core
 }
 
 // Stats returns the current state of the background work.
 func (cl *Log) Stats() Stats {
-	c, compactor := &cl.compaction, &cl.scheduler.compactor
+	c, rewriter := &cl.rewrite, &cl.scheduler.rewriter
 	stats := Stats{
 		CheckpointOffset: cl.checkpoint.completeUpTo, OldestDeletionMicros: c.oldestDeletionMicros,
-		IsTracked: slices.Contains(compactor.tracked, cl), IsCompacting: c.running != nil,
-		AwaitsShrink: cl.awaitsShrink, CoreCompactions: len(compactor.queue) + len(compactor.running),
+		IsTracked: slices.Contains(rewriter.tracked, cl), IsRewriting: c.running != nil,
+		AwaitsShrink: cl.awaitsShrink, CoreRewrites: len(rewriter.queue) + len(rewriter.running),
 	}
 	for _, w := range cl.waiters[cl.firstWaiter:] {
 		stats.CommitWaiters = append(stats.CommitWaiters, w.done)

@@ -70,7 +70,7 @@ type Log struct {
 	formatErr error
 
 	checkpoint checkpoint
-	compaction compaction
+	rewrite    rewrite
 	clock      deadlineClock
 }
 
@@ -232,7 +232,7 @@ func (cl *Log) Append(l *core.Loop, kind Kind, partition int, change []byte) rec
 func (cl *Log) RequireFsync() { cl.needsFsync = true }
 
 // AppendWithoutSync is like Append, but does not request a sync. It suits changes for which
-// normally no request waits, such as deliveries and compaction copies. The change is synced with
+// normally no request waits, such as deliveries and the copies of a rewrite. The change is synced with
 // the next change that requires a sync, or when a caller waits for it.
 func (cl *Log) AppendWithoutSync(l *core.Loop, kind Kind, partition int, change []byte) record.Offset {
 	at := cl.appendedOffset
@@ -276,11 +276,11 @@ func (cl *Log) Stage(kind Kind, partition int, change []byte) {
 }
 
 // applyNewChange applies a change that this broker has just buffered, and schedules the work that
-// follows a change: its write, checkpoints and compaction.
+// follows a change: its write, checkpoints and rewrites.
 func (cl *Log) applyNewChange(l *core.Loop, kind Kind, at record.Offset, change []byte) {
 	deletesData := cl.stateMachines[kind].Apply(at, change)
 	if deletesData && cl.lane != nil {
-		cl.compaction.recordDeletion(cl.scheduler.core.AppendMicros(l))
+		cl.rewrite.recordDeletion(cl.scheduler.core.AppendMicros(l))
 	}
 	cl.schedule(l)
 }
@@ -389,7 +389,7 @@ func (cl *Log) processPending(l *core.Loop) {
 	cl.scheduled = false
 	cl.checkpointIfDue()
 	cl.copyIfOversized()
-	cl.scheduler.compactor.track(l, cl)
+	cl.scheduler.rewriter.track(l, cl)
 }
 
 // Flush passes the buffered changes to the lane as one batch. It returns false if the write must be
@@ -470,7 +470,7 @@ func (cl *Log) buildBatch(l *core.Loop) (*wal.Batch, error) {
 // the batch was written without a sync.
 func (cl *Log) onBatchWritten(commits bool) {
 	cl.lane.AppendedBytes += uint64(len(cl.buffer)) + lane.BatchOverheadBytes
-	cl.compaction.bytesSinceSizeCheck += len(cl.buffer)
+	cl.rewrite.bytesSinceSizeCheck += len(cl.buffer)
 	if commits {
 		cl.committingUpTo = cl.appendedOffset
 	}
@@ -483,8 +483,8 @@ func (cl *Log) onBatchWritten(commits bool) {
 
 // OnDurable implements lane.Sink.
 func (cl *Log) OnDurable(kind lane.TokenKind, upTo record.Offset, err error) {
-	if kind == lane.TokenCompaction {
-		cl.onCompactionDurable(err)
+	if kind == lane.TokenRewrite {
+		cl.onRewriteDurable(err)
 		return
 	}
 	cl.batchesInFlight--
@@ -537,7 +537,7 @@ func (cl *Log) rollback() {
 // Resume restarts the background work of the changelog. It needs a running loop because it
 // arms timers.
 func (cl *Log) Resume(l *core.Loop) {
-	cl.scheduler.compactor.track(l, cl)
+	cl.scheduler.rewriter.track(l, cl)
 }
 
 // Close fails all pending requests. It is called when the stream is deleted or the shard is unloaded.
@@ -545,7 +545,7 @@ func (cl *Log) Resume(l *core.Loop) {
 func (cl *Log) Close(l *core.Loop) {
 	cl.closed = true
 	// The changelog's memory is no longer charged, so it must not stay reachable until the next scan.
-	cl.scheduler.compactor.untrack(cl)
+	cl.scheduler.rewriter.untrack(cl)
 	if cl.lane != nil {
 		cl.lane.Log().Unreserve(cl.reservedBytes)
 	}

@@ -266,7 +266,7 @@ func (s *changelogScenario) step() {
 		switch s.rng.IntN(10) {
 		case 0:
 			g.SetNextCheckpoint(0)
-		case 1: // compaction: rewrite the oldest entries
+		case 1: // a rewrite: copy the oldest entries
 			if g.ReserveForBackgroundWork(l, 40*(9+changelog.HeaderBytes), true) != model.Pending {
 				return
 			}
@@ -724,7 +724,7 @@ func TestFirstDeletionAfterPurgeChangesSlotOffset(t *testing.T) {
 		return binary.LittleEndian.Uint64(value), offset
 	}
 	deleteKey()
-	shardtest.Check(t, "error of the purge", s.Host().CompactChangelogsOffCore(t.Context()), nil)
+	shardtest.Check(t, "error of the purge", s.Host().RewriteChangelogsOffCore(t.Context()), nil)
 	micros, withoutDeletions := slot()
 	shardtest.Check(t, "oldest deletion after the purge", micros, 0)
 	deleteKey()

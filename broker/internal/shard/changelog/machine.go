@@ -50,7 +50,7 @@ type StateMachine interface {
 	// RewriteIfLive returns a change that writes the data of the change at the given offset again, or
 	// nil if the state no longer refers to that data. The result is valid until the next call.
 	RewriteIfLive(at record.Offset, change []byte) []byte
-	// LiveSize estimates what a full compaction writes: the bytes of the rewritten changes, and the
+	// LiveSize estimates what a full rewrite writes: the bytes of the rewritten changes, and the
 	// number of small entries that exist only in the checkpoint.
 	LiveSize() (logBytes int64, entries int)
 
@@ -94,7 +94,7 @@ type Request interface {
 	// SpaceNeeded returns the maximum number of bytes that Serve appends, including
 	// HeaderBytes per change, or 0 for a read. mayUseReserve allows the request to use the
 	// emergency reserve when the disk is full. It is true for deliveries, settlements, deletes and
-	// compaction copies, which help to free space, and false for puts and adds.
+	// the copies of a rewrite, which help to free space, and false for puts and adds.
 	SpaceNeeded() (bytes int, mayUseReserve bool)
 	// Serve is called once, on the loop. If o is Pending, the space is reserved and the request may
 	// append changes. Otherwise o is the reason for the rejection, and Serve must not append:

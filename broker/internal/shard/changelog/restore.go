@@ -58,7 +58,7 @@ func (cl *Log) Restore(state wal.ShardState, r Restorer) {
 	_, c.completeUpTo, _ = read(model.SlotCheckpoint)
 	if slices.Contains(state.Slots, model.SlotOldestDeletion) {
 		value, _, _ := read(model.SlotOldestDeletion)
-		r.Apply(func() { cl.compaction.restoreOldestDeletion(value) })
+		r.Apply(func() { cl.rewrite.restoreOldestDeletion(value) })
 	}
 	if value, _, ok := read(model.SlotClock); ok {
 		r.Apply(func() { cl.clock.restore(value) })
@@ -145,7 +145,7 @@ func (cl *Log) replayChange(at record.Offset, change []byte, micros int64) {
 		cl.failOnUnknownFormat(fmt.Errorf("change %d: %w", at, err))
 	}
 	if cl.formatErr == nil && cl.stateMachines[kind].Apply(at, change[1:]) {
-		cl.compaction.recordDeletion(micros)
+		cl.rewrite.recordDeletion(micros)
 	}
 }
 
@@ -242,7 +242,7 @@ func (cl *Log) ApplyReplicated(l *core.Loop, b *wal.Batch) {
 		cl.replayBatch(b)
 		cl.onUsed(l)
 	case b.Slot == model.SlotOldestDeletion:
-		cl.compaction.restoreOldestDeletion(b.Records)
+		cl.rewrite.restoreOldestDeletion(b.Records)
 	case b.Slot == model.SlotClock:
 		cl.clock.restore(b.Records)
 	}
@@ -259,7 +259,7 @@ func (cl *Log) ResumeAsLeader(l *core.Loop) {
 	c.completeUpTo = saved[model.SlotCheckpoint]
 	c.nextPartition = 0
 	cl.startOffset = t.Start
-	cl.compaction.savedDeletionMicros = unknownDeletionTime // this node's last write may have been rolled back
+	cl.rewrite.savedDeletionMicros = unknownDeletionTime // this node's last write may have been rolled back
 	for i := range c.partitions {
 		c.partitions[i].savedUpTo = max(c.completeUpTo, saved[model.SlotFirstPartition+i])
 	}

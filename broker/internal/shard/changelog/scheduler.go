@@ -23,19 +23,19 @@ type SchedulerConfig struct {
 	HasOnlyLocalTimes func() bool
 }
 
-// A Scheduler writes, compacts and shrinks the changelogs of one core. It is owned by that core's loop.
+// A Scheduler writes, rewrites and shrinks the changelogs of one core. It is owned by that core's loop.
 type Scheduler struct {
 	// GarbageLimitBytes is the garbage that a changelog may hold in addition to the size of its live data. The
-	// compactor applies the same limit to all changelogs together.
+	// rewriter applies the same limit to all changelogs together.
 	GarbageLimitBytes int64
 	// BeforeShrink, if not nil, is called before the recently used changelogs are shrunk.
 	BeforeShrink func()
 	// Counters may be read by any goroutine.
 	Counters Counters
 
-	core      *lane.Core
-	cfg       SchedulerConfig
-	compactor compactor
+	core     *lane.Core
+	cfg      SchedulerConfig
+	rewriter rewriter
 
 	dirty       []*Log // changelogs with work to do at the end of the pass
 	spareDirty  []*Log // the previous dirty, kept for reuse
@@ -51,31 +51,31 @@ type Scheduler struct {
 	monotonicClockBaseMicros int64 // see monotonicUnixMicros
 }
 
-// Counters holds the compaction metrics of one core.
+// Counters holds the rewrite metrics of one core.
 type Counters struct {
-	ValuesCompacted   atomic.Uint64 // live changes rewritten by compaction
-	Compactions       atomic.Uint64 // completed full compactions
-	CompactionsFailed atomic.Uint64 // full compactions that failed, except for leader changes
+	ValuesRewritten atomic.Uint64 // live changes that rewrites have copied
+	Rewrites        atomic.Uint64 // completed full rewrites
+	RewritesFailed  atomic.Uint64 // full rewrites that failed, except for leader changes
 }
 
 // EmitMetrics calls emit with the metric name and current value of each counter.
 func (c *Counters) EmitMetrics(emit func(name string, value float64)) {
-	emit("felix_cache_compacted_total", float64(c.ValuesCompacted.Load()))
-	emit("felix_changelog_compactions_total", float64(c.Compactions.Load()))
-	emit("felix_changelog_compaction_failures_total", float64(c.CompactionsFailed.Load()))
+	emit("felix_cache_compacted_total", float64(c.ValuesRewritten.Load()))
+	emit("felix_changelog_compactions_total", float64(c.Rewrites.Load()))
+	emit("felix_changelog_compaction_failures_total", float64(c.RewritesFailed.Load()))
 }
 
 // NewScheduler returns the scheduler for the changelogs in the lanes of c.
 func NewScheduler(c *lane.Core, cfg SchedulerConfig) *Scheduler {
 	sc := &Scheduler{GarbageLimitBytes: DefaultGarbageLimitBytes, core: c, cfg: cfg}
 	sc.shrinkFn = sc.shrinkChangelogs
-	sc.compactor = compactor{scheduler: sc, scanFn: sc.compactor.scan}
+	sc.rewriter = rewriter{scheduler: sc, scanFn: sc.rewriter.scan}
 	return sc
 }
 
-// Poll advances the compactions and passes the changes of this loop pass to the lanes, which the caller then commits.
+// Poll advances the rewrites and passes the changes of this loop pass to the lanes, which the caller then commits.
 func (sc *Scheduler) Poll(l *core.Loop) {
-	sc.compactor.poll(l)
+	sc.rewriter.poll(l)
 	work := sc.dirty
 	sc.dirty, sc.spareDirty = sc.spareDirty[:0], work
 	for i, cl := range work {

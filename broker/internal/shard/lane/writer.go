@@ -20,7 +20,7 @@ const (
 	TokenNoWaiter                           // snapshot slots and start offsets, which have no waiter
 	TokenChangelog                          // changelog changes whose completion commits them
 	TokenUnsyncedChangelog                  // changelog changes that may not be synced yet
-	TokenCompaction                         // the last write of a full compaction
+	TokenRewrite                            // the last write of a full rewrite
 	tokenLaneWrite                          // the batches of a Write; has no index
 
 	tokenKindBits = 3
@@ -31,7 +31,7 @@ type Sink interface {
 	// OnDurable records that the batch that ends at upTo has completed, or has failed with err. It must not append.
 	OnDurable(kind TokenKind, upTo record.Offset, err error)
 	// ProcessCompletions acts on the recorded completions, and may append. It does not follow a completion of the
-	// kind TokenDelete or TokenCompaction.
+	// kind TokenDelete or TokenRewrite.
 	ProcessCompletions(l *core.Loop)
 }
 
@@ -41,7 +41,7 @@ type Writer struct {
 	Lane      *Lane  // never changes
 	ID        uint64 // the storage ID without model.LogIDBits; never changes
 	Records   Sink   // receives TokenAppend and TokenDelete
-	Changelog Sink   // receives TokenChangelog, TokenUnsyncedChangelog and TokenCompaction
+	Changelog Sink   // receives TokenChangelog, TokenUnsyncedChangelog and TokenRewrite
 
 	tokenIndex          uint32 // index in Lane.writers
 	hasTokenIndex       bool   // tokenIndex is valid
@@ -135,7 +135,7 @@ func (ln *Lane) OnDurable(id uint64, upTo record.Offset, token uint64, err error
 			w.hasCompletedChanges = true
 			ln.completedChangelogs = append(ln.completedChangelogs, w)
 		}
-	case TokenCompaction:
+	case TokenRewrite:
 		w.Changelog.OnDurable(kind, upTo, err)
 	case TokenAppend:
 		w.Records.OnDurable(kind, upTo, err)

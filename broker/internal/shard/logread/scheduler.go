@@ -22,7 +22,7 @@ const (
 	// Backlog is a read of many records for a consumer group. Their leases are already running,
 	// so it must not wait for replays.
 	Backlog
-	// Bulk is one step of a longer scan, such as a replay or a compaction.
+	// Bulk is one step of a longer scan, such as a replay or a rewrite.
 	Bulk
 )
 

@@ -10,7 +10,7 @@
 //	backup.tar.zst      a backup of such a cluster, with its certificate authority
 //
 // The generator uses every entry of the table features in two tenants. After the tenant "early", it
-// forces checkpoints, a compaction and a snapshot of the catalog. The state of the tenant "late" is
+// forces checkpoints, a purge and a snapshot of the catalog. The state of the tenant "late" is
 // mostly still in the logs. Each feature is therefore stored both as a snapshot and as changes.
 //
 // Each archive also contains notes.json, with the credentials that the brokers issued, and with the

@@ -139,7 +139,7 @@ func (f *fixture) checkArchive(v compat.Version, restore func(*fixture)) {
 	}
 	f.checkRound()
 	f.request("POST /v1/tenants", `{"tenant_id": "added"}`)
-	f.compactStorage()
+	f.purgeStorage()
 	f.stopAll()
 
 	memnet.Advance(2 * betweenRounds)
@@ -206,14 +206,14 @@ func (f *fixture) verifyLanes() (torn int) {
 	return torn
 }
 
-func (f *fixture) compactStorage() {
+func (f *fixture) purgeStorage() {
 	f.t.Helper()
-	eventually(f.t, "a forced compaction succeeds", func() bool {
-		compaction, _ := f.request("GET /v1/storage", "")["compaction"].(object)
-		// A compaction is incomplete while the source of a move still exists.
-		if compaction == nil || compaction["state"] == "incomplete" {
-			f.request("POST /v1/storage/compact", "")
+	eventually(f.t, "a purge succeeds", func() bool {
+		purge, _ := f.request("GET /v1/storage", "")["purge"].(object)
+		// A purge is incomplete while the source of a move still exists.
+		if purge == nil || purge["state"] == "incomplete" {
+			f.request("POST /v1/storage/purge", "")
 		}
-		return compaction["state"] == "done"
+		return purge["state"] == "done"
 	})
 }

@@ -75,13 +75,13 @@ func (f *fixture) writeEarlyTenant() {
 	f.must(s.client.DeleteStream(f.ctx, "filler"))
 	for attempt := 0; !f.hasCatalogSnapshot(); attempt++ {
 		if attempt == 1000 {
-			f.t.Fatal("the catalog's journal is never compacted")
+			f.t.Fatal("the catalog's journal is never replaced by a snapshot")
 		}
 		f.request("POST /v1/tenants", `{"tenant_id": "filler", "display_name": %q}`, text(256))
 		f.request("DELETE /v1/tenants/filler", "")
 		memnet.Advance(50 * time.Millisecond) // a snapshot saves nothing until the audit events are flushed
 	}
-	f.compactStorage()
+	f.purgeStorage()
 	f.request("POST /v1/cluster/rotate-secret", "{}")
 	f.backUpToBucket()
 }

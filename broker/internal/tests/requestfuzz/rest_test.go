@@ -92,7 +92,7 @@ func (g *generator) restRequest(method, path string, o *operation) restRequest {
 	}
 	g.overrides = map[string]any{"tenant": tenant, "tenant_id": tenant}
 	switch {
-	case path == "/v1/storage/compact":
+	case path == "/v1/storage/purge":
 		g.overrides["stream"] = tableName
 	case strings.HasSuffix(path, "/users/{user}"):
 		g.overrides["user"] = "alice"

@@ -50,7 +50,7 @@
 //
 // A recovery can still lose a stored decision or a part of a committed transaction, as it can lose any acknowledged write.
 // FindTorn names such transactions for the preview (recovery.go). It takes their participants from the cache's
-// changelog, which has them until its next compaction, and looks for the marker of each participant in a recovered
+// changelog, which has them until its next rewrite, and looks for the marker of each participant in a recovered
 // lane. A participant that the surviving catalog has never had counts as lost. If the evidence may be incomplete,
 // FindTorn says so.
 //

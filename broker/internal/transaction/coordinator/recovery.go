@@ -157,7 +157,7 @@ func (r *review) get(id txn.ID) *reviewed {
 
 // FindTorn returns the transactions that a planned recovery may tear, sorted by key. shards lists all durable shards,
 // including those of internal caches. An error means that further transactions may be torn, for example because
-// ctx has ended or a log has been compacted. The result then covers the parts of the logs that were read.
+// ctx has ended or a log has been rewritten. The result then covers the parts of the logs that were read.
 func (c *Coordinator) FindTorn(ctx context.Context, survivors Survivors, shards []*shard.Shard) ([]TornRange, error) {
 	r := &review{
 		Coordinator: c, survivors: survivors,
@@ -214,7 +214,7 @@ func (r *review) readCoordinator(ctx context.Context, s *shard.Shard) error {
 		})
 	})
 	if !isWhole {
-		r.missingEvidence = errors.New("the log of their coordinator has been compacted, or was read only in part")
+		r.missingEvidence = errors.New("the log of their coordinator has been rewritten, or was read only in part")
 	}
 	return err
 }

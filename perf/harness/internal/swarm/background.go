@@ -1,6 +1,7 @@
 package swarm
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -142,33 +143,39 @@ func (a *app) moveLeader(lane uint64, n *load.Node) {
 	}
 }
 
-// compactStorage forces compactions, one after the other.
-func compactStorage(a *app) {
-	a.repeat(time.Second, func() { a.forceCompaction("") })
+// purgeStorage forces purges, one after the other.
+func purgeStorage(a *app) {
+	a.repeat(time.Second, func() { a.forcePurge("") })
 }
 
-// forceCompaction starts a compaction with the given query string, and waits for its end.
-func (a *app) forceCompaction(query string) {
+// forcePurge starts a purge with the given query string, and waits for its end.
+func (a *app) forcePurge(query string) {
 	n := a.anyNode()
-	_, err := n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/compact"+query, nil, nil)
+	status, err := n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/purge"+query, nil, nil)
+	if status == http.StatusNotFound || status == http.StatusMethodNotAllowed { // a broker of release 0.1.0-rc.1
+		_, err = n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/compact"+query, nil, nil)
+	}
 	ctx, stop := context.WithCancel(a.ctx)
 	defer stop()
 	go a.watchPasses(ctx)
-	for a.check(a.ctx, "compact", err) && pace.Sleep(a.ctx, retryPause) {
-		var report api.StorageReport
+	for a.check(a.ctx, "purge", err) && pace.Sleep(a.ctx, retryPause) {
+		var report struct {
+			Purge    *api.Purge `json:"purge"`
+			OldPurge *api.Purge `json:"compaction"` // the name in release 0.1.0-rc.1
+		}
 		_, err = n.REST.Do(a.ctx, http.MethodGet, "/v1/storage", nil, &report)
-		if c := report.Compaction; err == nil && (c == nil || c.Ended()) {
+		if c := cmp.Or(report.Purge, report.OldPurge); err == nil && (c == nil || c.Ended()) {
 			if !a.isExpectedEnd(c) {
-				a.failf("a compaction has ended as %+v", c)
+				a.failf("a purge has ended as %+v", c)
 			}
 			return
 		}
 	}
 }
 
-// watchPasses counts each completed pass over a compacted shard as progress, until ctx ends. A forced compaction makes
+// watchPasses counts each completed pass over a compacted shard as progress, until ctx ends. A purge makes
 // one pass per shard, which together can outlast -stall on a slow machine. Passes cease once the publishers have
-// stopped, so a compaction that hangs is still found.
+// stopped, so a purge that hangs is still found.
 func (a *app) watchPasses(ctx context.Context) {
 	previous := int64(-1)
 	for pace.Sleep(ctx, a.env.Stall/10) {
@@ -196,16 +203,16 @@ func (a *app) sumMetric(name string) (int64, error) {
 	return sums[name], err
 }
 
-// isExpectedEnd reports whether docs/operations/storage/erase.md allows a compaction to end as c, which is nil
+// isExpectedEnd reports whether docs/operations/storage/erase.md allows a purge to end as c, which is nil
 // after a restart.
-func (t *trial) isExpectedEnd(c *api.Compaction) bool {
+func (t *trial) isExpectedEnd(c *api.Purge) bool {
 	switch {
 	case t.has("restarts", "cluster"):
 		return true
 	case c == nil:
 		return false
 	}
-	return c.State == api.CompactionDone || t.has("moves") && strings.Contains(c.Brokers[0].Error, "the shard has moved")
+	return c.State == api.PurgeDone || t.has("moves") && strings.Contains(c.Brokers[0].Error, "the shard has moved")
 }
 
 // checkScrubbers fails the trial if a scrubber has found corruption, which no feature causes. It returns the status

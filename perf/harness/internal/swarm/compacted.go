@@ -113,7 +113,7 @@ func (a *app) auditTable(c *client.Client, s *stream) replay {
 	isPaused := a.has("backups") // A backup pauses compaction for several times the length of a trial.
 	for left := model.removable(p); len(left) > 0 && !isPaused && a.ctx.Err() == nil; left = model.removable(p) {
 		if a.has("growth") { // The pause between two comparisons of shards can be longer than a trial.
-			a.forceCompaction("?tenant_id=default&namespace=default&stream=" + s.name)
+			a.forcePurge("?tenant_id=default&namespace=default&stream=" + s.name)
 		}
 		a.awaitRemoval(c, s, left)
 		p = a.replayTableAgain(c, s, p)

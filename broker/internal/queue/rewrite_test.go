@@ -64,15 +64,15 @@ func (f *purgeFixture) queue() *shard.Shard {
 	return f.Stream(model.StreamConfig{Name: "q", Durable: true}).Shards()[0]
 }
 
-// pass lets time pass, and waits for the scan and the compactions that follow.
+// pass lets time pass, and waits for the scan and the rewrites that follow.
 func (f *purgeFixture) pass(s *shard.Shard, d time.Duration) {
 	f.T.Helper()
 	f.On(s, func(*core.Loop) {}) // the first loop pass arms the timers
 	f.wallMicros.Add(d.Microseconds())
 	f.Advance(d)
 	f.On(s, func(*core.Loop) {})
-	f.Eventually(s, "the compactions end", func(*core.Loop) bool {
-		return s.Changelog().Stats().CoreCompactions == 0
+	f.Eventually(s, "the rewrites end", func(*core.Loop) bool {
+		return s.Changelog().Stats().CoreRewrites == 0
 	})
 }
 
@@ -178,12 +178,14 @@ func TestDeletedDataLeavesChangelogInTime(t *testing.T) {
 				test.delete(f, target())
 
 				f.pass(target(), testPurgeAfter/2)
-				shardtest.Check(t, "data is present before the compaction is due", f.changelogHolds(target(), marker), true)
+				shardtest.Check(t, "data is present before the rewrite is due",
+					f.changelogHolds(target(), marker), true)
 				if interruption != "none" {
 					f.restart(interruption == "restart")
 				}
 				f.pass(target(), testPurgeAfter*3/8)
-				shardtest.Check(t, "data is present after the compaction is due", f.changelogHolds(target(), marker), false)
+				shardtest.Check(t, "data is present after the rewrite is due",
+					f.changelogHolds(target(), marker), false)
 
 				f.restart(false)
 				s := target()
@@ -203,12 +205,12 @@ func TestDeletedDataLeavesChangelogInTime(t *testing.T) {
 func TestCacheIsRewrittenOncePerDeletion(t *testing.T) {
 	f := newPurgeFixture(t, 64<<20)
 	s := f.cache("c")
-	copies := &s.Host().Changelogs.Counters.ValuesCompacted
+	copies := &s.Host().Changelogs.Counters.ValuesRewritten
 	for i := range 20 {
 		f.put(s, fmt.Sprint(i), strings.Repeat("v", 1000), 0)
 	}
 	f.pass(s, 2*testPurgeAfter)
-	shardtest.Check(t, "error of a forced compaction", s.Host().CompactChangelogsOffCore(t.Context()), nil)
+	shardtest.Check(t, "error of a forced rewrite", s.Host().RewriteChangelogsOffCore(t.Context()), nil)
 	shardtest.Check(t, "copies without a deletion", copies.Load(), 0)
 	f.On(s, func(*core.Loop) {
 		shardtest.Check(t, "changelogs left to scan", s.Changelog().Stats().IsTracked, false)
@@ -222,7 +224,7 @@ func TestCacheIsRewrittenOncePerDeletion(t *testing.T) {
 }
 
 func TestGarbageOfSmallChangelogsAddsUp(t *testing.T) {
-	const limit, shards = 200 << 10, 3 * changelog.MaxFullCompactions
+	const limit, shards = 200 << 10, 3 * changelog.MaxFullRewrites
 	f := newPurgeFixture(t, 64<<20)
 	first := f.cache("0")
 	f.On(first, func(*core.Loop) { first.Host().Changelogs.GarbageLimitBytes = limit })
@@ -261,27 +263,27 @@ func TestOverwrittenValuesFreeFullDisk(t *testing.T) {
 	f.Eventually(s, "the lane reports a full disk", func(*core.Loop) bool { return s.Lane().RejectsNewData() })
 	f.pass(s, changelog.MaxScanInterval)
 	f.Eventually(s, "the disk has space", func(*core.Loop) bool { return !s.Lane().RejectsNewData() })
-	shardtest.Check(t, "outcome after the compaction", overwrite(), model.Succeeded)
+	shardtest.Check(t, "outcome after the rewrite", overwrite(), model.Succeeded)
 	shardtest.Check(t, "value", string(f.get(s, "kept").Result), "kept")
 }
 
-func TestForcedCompaction(t *testing.T) {
+func TestForcedRewrite(t *testing.T) {
 	f := newPurgeFixture(t, 64<<20)
 	s := f.cache("c")
 	f.put(s, "k", "SECRET", 0)
 	f.put(s, "k", "new", 0)
-	shardtest.Check(t, "error", s.Host().CompactChangelogsOffCore(t.Context()), nil)
+	shardtest.Check(t, "error", s.Host().RewriteChangelogsOffCore(t.Context()), nil)
 	shardtest.Check(t, "the old value is present", f.changelogHolds(s, "SECRET"), false)
 
-	// A shutdown ends a compaction that waits for a backup.
+	// A shutdown ends a rewrite that waits for a backup.
 	f.put(s, "k", "newer", 0)
-	s.Lane().Log().PauseCompactionOffCore()
+	s.Lane().Log().PauseRewritesOffCore()
 	result := make(chan error)
-	go func() { result <- s.Host().CompactChangelogsOffCore(t.Context()) }()
-	f.Eventually(s, "the compaction starts", func(*core.Loop) bool { return s.Changelog().Stats().IsCompacting })
+	go func() { result <- s.Host().RewriteChangelogsOffCore(t.Context()) }()
+	f.Eventually(s, "the rewrite starts", func(*core.Loop) bool { return s.Changelog().Stats().IsRewriting })
 	f.restart(true)
 	shardtest.Check(t, "the error reports the shutdown", errors.Is(<-result, core.ErrClosed), true)
 	s = f.cache("c")
 	f.pass(s, testPurgeAfter)
-	shardtest.Check(t, "copies after the restart", s.Host().Changelogs.Counters.ValuesCompacted.Load(), 1)
+	shardtest.Check(t, "copies after the restart", s.Host().Changelogs.Counters.ValuesRewritten.Load(), 1)
 }

@@ -7,12 +7,12 @@ import (
 	"felix/wal/record"
 )
 
-// applyCompactedSegments points the index at the data in the compacted segments, after the log has been
-// replayed. doc.go explains why that is correct after a crash at any step of a compaction.
-func (r *recovery) applyCompactedSegments() error {
+// applyDefragmentedSegments points the index at the data in the defragmented segments, after the log has been
+// replayed. doc.go explains why that is correct after a crash at any step of a defragmentation.
+func (r *recovery) applyDefragmentedSegments() error {
 	extents := map[uint64][]ratedExtent{} // by shard, oldest segment first
-	for _, seg := range r.compactedSegments {
-		content, err := r.readCompactedFooter(seg)
+	for _, seg := range r.defragmentedSegments {
+		content, err := r.readDefragmentedFooter(seg)
 		if err != nil {
 			return err
 		}
@@ -20,18 +20,18 @@ func (r *recovery) applyCompactedSegments() error {
 			extents[run.shard] = append(extents[run.shard], run.extent(seg))
 		}
 		for _, slot := range content.slots {
-			r.applyCompactedSlot(seg, slot)
+			r.applyDefragmentedSlot(seg, slot)
 		}
 	}
 	for id, list := range extents {
-		r.applyCompactedExtents(id, list)
+		r.applyDefragmentedExtents(id, list)
 	}
 	return nil
 }
 
-// readCompactedFooter returns the footer of a compacted segment. If the footer is unreadable, it is
+// readDefragmentedFooter returns the footer of a defragmented segment. If the footer is unreadable, it is
 // reconstructed by a scan.
-func (r *recovery) readCompactedFooter(seg *segment) (*footer, error) {
+func (r *recovery) readDefragmentedFooter(seg *segment) (*footer, error) {
 	seg.sealed = true
 	content, err := r.readFooter(seg)
 	if content != nil || err != nil {
@@ -54,28 +54,28 @@ func (r *recovery) readCompactedFooter(seg *segment) (*footer, error) {
 	return content, nil
 }
 
-// applyCompactedSlot points a snapshot slot at its copy in seg, if that is the current version.
-func (r *recovery) applyCompactedSlot(seg *segment, slot storedSlot) {
+// applyDefragmentedSlot points a snapshot slot at its copy in seg, if that is the current version.
+func (r *recovery) applyDefragmentedSlot(seg *segment, slot storedSlot) {
 	if r.shardListLost {
 		// Without a checkpoint, the newest copy is the best that remains.
 		s := r.idx.ensureShard(slot.shard)
-		if have := s.slot(slot.slot); have == nil || have.seg != nil && have.seg.compacted {
+		if have := s.slot(slot.slot); have == nil || have.seg != nil && have.seg.defragmented {
 			s.putSlot(slot.location(seg))
 		}
 	}
 	if s := r.idx.shards[slot.shard]; s != nil {
-		s.putCompactedSlot(slot.location(seg))
+		s.putDefragmentedSlot(slot.location(seg))
 	}
 }
 
-// applyCompactedExtents adds a shard's extents in the compacted segments to the index. list is sorted by
+// applyDefragmentedExtents adds a shard's extents in the defragmented segments to the index. list is sorted by
 // segment, oldest first.
-func (r *recovery) applyCompactedExtents(id uint64, list []ratedExtent) {
+func (r *recovery) applyDefragmentedExtents(id uint64, list []ratedExtent) {
 	from, to := list[0].from, record.Offset(0)
 	minEnd := record.Offset(0)
 	for _, e := range list {
 		from, to = min(from, e.from), max(to, e.to())
-		// A checkpoint that was written after the compacted records knows the shard's end. That end is
+		// A checkpoint that was written after the defragmented records knows the shard's end. That end is
 		// lower than theirs if the shard was deleted and then written again.
 		if r.shardListLost || r.checkpointEpoch < e.seg.activeEpoch() {
 			minEnd = max(minEnd, e.to())
@@ -95,7 +95,7 @@ func (r *recovery) applyCompactedExtents(id uint64, list []ratedExtent) {
 	}
 	if minEnd > s.end {
 		// These offsets were committed, so they must not be used again.
-		r.warnf("%s: the log ends at offset %d of %s, but a compacted segment holds its records up to offset %d",
+		r.warnf("%s: the log ends at offset %d of %s, but a defragmented segment holds its records up to offset %d",
 			r.dir, s.end, defaultShardName(id), minEnd)
 		r.result.RaftStateLost = true
 		s.end = minEnd
@@ -107,7 +107,7 @@ func (r *recovery) applyCompactedExtents(id uint64, list []ratedExtent) {
 	s.extents = s.extents[:i]
 	laterSavings := s.savings.cut(i)
 	for _, e := range list {
-		s.putCompactedExtent(e)
+		s.putDefragmentedExtent(e)
 	}
 	for k, rate := range laterSavings {
 		s.savings.set(len(s.extents)+k, rate)

@@ -15,24 +15,24 @@ import (
 )
 
 const (
-	// compactionRounds is the number of compactions whose latencies are pooled. One compaction of
+	// defragRounds is the number of defragmentations whose latencies are pooled. One defragmentation of
 	// 100 MB is too short for a 99th percentile.
-	compactionRounds = 3
-	// compactionSegmentBytes is small, so that most of the 100 MB is in sealed segments.
-	compactionSegmentBytes = 16 * miB
-	survivingShards        = 100
-	survivingPercent       = 10
-	baselineDuration       = 2 * time.Second
-	probeInterval          = time.Millisecond
-	// An interval of activityInterval counts as compaction if the broker reads minActivityBytes in
+	defragRounds = 3
+	// defragSegmentBytes is small, so that most of the 100 MB is in sealed segments.
+	defragSegmentBytes = 16 * miB
+	survivingShards    = 100
+	survivingPercent   = 10
+	baselineDuration   = 2 * time.Second
+	probeInterval      = time.Millisecond
+	// An interval of activityInterval counts as defragmentation if the broker reads minActivityBytes in
 	// it, which is far more than the probe's requests, or if it frees a segment. Counting the whole
 	// time after the deletion would dilute the percentile with idle periods.
 	activityInterval = 50 * time.Millisecond
 	minActivityBytes = 64 * kiB
 )
 
-// compactionTotals holds the sums of all rounds.
-type compactionTotals struct {
+// defragTotals holds the sums of all rounds.
+type defragTotals struct {
 	logBytes       int64 // size of the log at the deletion
 	used           usage
 	before, during []time.Duration // publish latencies
@@ -40,24 +40,26 @@ type compactionTotals struct {
 	unfinished     int // rounds in which segments were not freed within reclaimTimeLimit
 }
 
-func runCompaction(r *run) {
-	var totals compactionTotals
-	for range compactionRounds {
-		n := r.newNode(r.TempDir(), scaledSegmentBytes(compactionSegmentBytes))
+func runDefrag(r *run) {
+	var totals defragTotals
+	for range defragRounds {
+		n := r.newNode(r.TempDir(), scaledSegmentBytes(defragSegmentBytes))
 		n.start()
-		n.measureCompaction(&totals)
+		n.measureDefrag(&totals)
 		n.Stop(syscall.SIGKILL)
 	}
-	subject := fmt.Sprintf("Compaction of %s with %d surviving shards", formatBytes(scaled(100e6)), survivingShards)
+	subject := fmt.Sprintf("Defragmentation of %s with %d surviving shards",
+		formatBytes(scaled(100e6)), survivingShards)
 	measured := fmt.Sprintf("%.2f times the log read, %.2f from disk",
 		ratio(totals.used.readBytes, totals.logBytes), ratio(totals.used.diskReadBytes, totals.logBytes))
 	if totals.unfinished > 0 {
-		measured += fmt.Sprintf("; %d of %d rounds did not finish in a minute", totals.unfinished, compactionRounds)
+		measured += fmt.Sprintf("; %d of %d rounds did not finish in a minute", totals.unfinished, defragRounds)
 	}
 	r.report(subject+": bytes read", measured, "each segment read at most once",
 		totals.used.readBytes <= totals.logBytes && totals.unfinished == 0)
 	if len(totals.before) == 0 || len(totals.during) == 0 {
-		r.Fatalf("%d publishes succeeded before the compaction and %d during it", len(totals.before), len(totals.during))
+		r.Fatalf("%d publishes succeeded before the defragmentation and %d during it",
+			len(totals.before), len(totals.during))
 	}
 	before := scenario.Percentile(totals.before, 99)
 	during := scenario.Percentile(totals.during, 99)
@@ -69,8 +71,8 @@ func runCompaction(r *run) {
 		"p99 at most doubled", during <= 2*before)
 }
 
-// measureCompaction runs one round and adds its results to totals.
-func (n *node) measureCompaction(totals *compactionTotals) {
+// measureDefrag runs one round and adds its results to totals.
+func (n *node) measureDefrag(totals *defragTotals) {
 	doomed := n.createStream("doomed", 1, defaultRecordBytes)
 	survivors := n.createStream("survivors", survivingShards, defaultRecordBytes)
 	w := n.newWriter()
@@ -118,7 +120,7 @@ func (n *node) measureCompaction(totals *compactionTotals) {
 }
 
 // deleteAndWatch deletes a stream and waits until the given segment files are gone. It returns the
-// periods in which the broker was compacting, and whether it finished within reclaimTimeLimit.
+// periods in which the broker was defragmenting, and whether it finished within reclaimTimeLimit.
 func (n *node) deleteAndWatch(s *stream, segments []string) (active []period, finished bool) {
 	deletion := period{start: time.Now()}
 	n.Must(n.client.DeleteStream(n.Context(), s.name))

@@ -38,19 +38,19 @@ func (m *replicaModel) withOptions(change func(*wal.Options)) {
 	m.reopen(m.disk)
 }
 
-func (m *replicaModel) mustCompact() {
+func (m *replicaModel) mustDefragment() {
 	m.t.Helper()
-	if err := m.lane.CompactOffCore(m.t.Context()); err != nil {
+	if err := m.lane.DefragmentOffCore(m.t.Context()); err != nil {
 		m.t.Fatal(err)
 	}
 	if len(filesWithSuffix(m.disk, ".compacted")) == 0 {
-		m.t.Fatal("nothing was compacted")
+		m.t.Fatal("nothing was defragmented")
 	}
 }
 
-// A replica that did not know that the records of a compacted segment are committed would let a leader
+// A replica that did not know that the records of a defragmented segment are committed would let a leader
 // replace them after a forced recovery, and would bring them back at its next restart.
-func TestCompactedRecordsAreDurablyCommitted(t *testing.T) {
+func TestDefragmentedRecordsAreDurablyCommitted(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newReplicaModel(t, 0)
 		m.withOptions(func(o *wal.Options) { o.SyncMarkerDelay = time.Hour })
@@ -64,10 +64,10 @@ func TestCompactedRecordsAreDurablyCommitted(t *testing.T) {
 			}
 		})
 		m.commit(m.last().Index)
-		m.mustCompact()
+		m.mustDefragment()
 		m.reopen(image.Load())
 		if n := len(m.rec.PendingEntries); n > 0 {
-			t.Errorf("%d entries are pending, although their records were compacted", n)
+			t.Errorf("%d entries are pending, although their records were defragmented", n)
 		}
 	})
 }
@@ -77,7 +77,7 @@ func TestCompactedRecordsAreDurablyCommitted(t *testing.T) {
 func TestRolledBackRecordsDoNotReplaceLostFile(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newReplicaModel(t, 0)
-		m.withOptions(func(o *wal.Options) { o.CompactionDelay, o.PurgeAfter = time.Hour, time.Hour })
+		m.withOptions(func(o *wal.Options) { o.DefragDelay, o.PurgeAfter = time.Hour, time.Hour })
 		m.storeUntilRoll()
 		m.changeLeader(m.last().Index - 3)
 		m.storeUntilRoll()
@@ -97,16 +97,16 @@ func TestRolledBackRecordsDoNotReplaceLostFile(t *testing.T) {
 	})
 }
 
-// The same holds while the sealed segment has not been compacted yet, and if its footer is lost too.
-func TestRolledBackRecordsAreNotServedBeforeCompaction(t *testing.T) {
+// The same holds while the sealed segment has not been defragmented yet, and if its footer is lost too.
+func TestRolledBackRecordsAreNotServedBeforeDefrag(t *testing.T) {
 	for _, losesFooter := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			m := newReplicaModel(t, 0)
-			m.withOptions(func(o *wal.Options) { o.CompactionDelay, o.PurgeAfter = time.Hour, time.Hour })
+			m.withOptions(func(o *wal.Options) { o.DefragDelay, o.PurgeAfter = time.Hour, time.Hour })
 			m.storeUntilRoll()
 			m.changeLeader(m.last().Index - 3)
 			keptRecords := len(m.last().shards[1].records)
-			m.storeUntilRoll() // No segment is compacted while it has uncommitted entries.
+			m.storeUntilRoll() // No segment is defragmented while it has uncommitted entries.
 			image := m.disk.CrashProcess()
 			if err := image.Remove("lane/0000000000000002.seg"); err != nil {
 				t.Fatal(err)
@@ -128,7 +128,7 @@ func TestRolledBackRecordsAreNotServedBeforeCompaction(t *testing.T) {
 	}
 }
 
-// The same holds if the segment cannot be compacted for a long time, or is corrupt itself.
+// The same holds if the segment cannot be defragmented for a long time, or is corrupt itself.
 func TestRolledBackRecordsAreNeverServed(t *testing.T) {
 	const sealed = "lane/0000000000000001.seg"
 	for name, disturb := range map[string]func(m *replicaModel, rolledBack []byte){
@@ -147,7 +147,7 @@ func TestRolledBackRecordsAreNeverServed(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				m := newReplicaModel(t, 0)
-				m.withOptions(func(o *wal.Options) { o.DisableCompaction = true })
+				m.withOptions(func(o *wal.Options) { o.DisableDefrag = true })
 				m.storeUntilRoll()
 				oldRecords := m.last().shards[1].records
 				m.changeLeader(m.last().Index - 3)
@@ -212,14 +212,14 @@ func TestRollbackRemovesCreatedShard(t *testing.T) {
 	}
 }
 
-// An interrupted removal of a replica can leave only its compacted segments. Their records must not
+// An interrupted removal of a replica can leave only its defragmented segments. Their records must not
 // become part of the next replica in that directory.
-func TestOpenRejectsCompactedSegmentsWithoutLog(t *testing.T) {
+func TestOpenRejectsDefragmentedSegmentsWithoutLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newReplicaModel(t, 0)
 		m.storeUntilRoll()
 		m.commit(m.last().Index)
-		m.mustCompact()
+		m.mustDefragment()
 		image := m.disk.CrashProcess()
 		for _, name := range filesWithSuffix(image, ".seg") {
 			if err := image.Remove(name); err != nil {
@@ -241,7 +241,7 @@ func TestOpenRejectsCompactedSegmentsWithoutLog(t *testing.T) {
 func TestFullReplicaFreesSpaceAfterRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newReplicaModel(t, 0)
-		m.withOptions(func(o *wal.Options) { o.CompactionDelay = time.Hour })
+		m.withOptions(func(o *wal.Options) { o.DefragDelay = time.Hour })
 		m.storeUntilRoll()
 		m.disk.ConsumeSpace(64 << 20)
 		m.storeUntilRoll()
@@ -249,7 +249,7 @@ func TestFullReplicaFreesSpaceAfterRestart(t *testing.T) {
 		for m.lane.Store(&wal.RaftWrite{Term: m.term}) == nil {
 			synctest.Wait()
 		}
-		m.withOptions(func(o *wal.Options) { o.CompactionDelay = time.Second })
+		m.withOptions(func(o *wal.Options) { o.DefragDelay = time.Second })
 		<-time.After(time.Minute)
 		if stats := m.lane.StatsOffCore(); stats.ReleasedSegments == 0 {
 			t.Errorf("no segment was freed: %+v", stats)
@@ -257,7 +257,7 @@ func TestFullReplicaFreesSpaceAfterRestart(t *testing.T) {
 	})
 }
 
-// A crash must not leave the output of a compaction in the RESERVE file, which is never purged.
+// A crash must not leave the output of a defragmentation in the RESERVE file, which is never purged.
 func TestReserveFileHoldsNoRecordsAfterCrash(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := newReplicaModel(t, 0)
@@ -273,19 +273,19 @@ func TestReserveFileHoldsNoRecordsAfterCrash(t *testing.T) {
 			}
 		})
 		m.commit(m.last().Index)
-		m.mustCompact()
+		m.mustDefragment()
 	})
 }
 
 // A leader whose catalog lags may write to a shard that its predecessor has deleted. The shard then
-// starts again at offset 0, and the compacted records from before the deletion must stay dead.
-func TestCompactedRecordsDoNotExtendRecreatedShard(t *testing.T) {
+// starts again at offset 0, and the defragmented records from before the deletion must stay dead.
+func TestDefragmentedRecordsDoNotExtendRecreatedShard(t *testing.T) {
 	for _, bySnapshot := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			m := newReplicaModel(t, 0)
 			m.storeUntilRoll()
 			m.commit(m.last().Index)
-			m.mustCompact()
+			m.mustDefragment()
 			name := filesWithSuffix(m.disk, ".compacted")[0]
 			content := m.disk.ReadFile(name)
 
@@ -318,7 +318,7 @@ func TestCompactedRecordsDoNotExtendRecreatedShard(t *testing.T) {
 func (m *replicaModel) withClockYearAhead() *atomic.Bool {
 	isAhead := new(atomic.Bool)
 	m.withOptions(func(o *wal.Options) {
-		o.CompactionDelay, o.PurgeAfter = time.Hour, time.Hour
+		o.DefragDelay, o.PurgeAfter = time.Hour, time.Hour
 		o.Now = func() time.Time {
 			if isAhead.Load() {
 				return time.Now().AddDate(1, 0, 0)

@@ -14,52 +14,52 @@ import (
 )
 
 const (
-	// A compaction reads at most maxCompactionSources files. Their total size is limited to
-	// maxSourceSegments times the segment size, so that they stay in the page cache while the compaction
+	// A defragmentation reads at most maxDefragSources files. Their total size is limited to
+	// maxSourceSegments times the segment size, so that they stay in the page cache while the defragmentation
 	// copies one shard after another.
-	maxCompactionSources = 32
-	maxSourceSegments    = 4
-	// maxCompactionBatches is the number of batches after which a compaction takes no further source.
-	// Each batch needs about 100 bytes of memory until the compaction ends.
-	maxCompactionBatches = 128 << 10
-	// maxCompactionBytes keeps the positions in the output within 32 bits. The rest of a larger source
-	// is left to the next compaction.
-	maxCompactionBytes = 2 << 30
+	maxDefragSources  = 32
+	maxSourceSegments = 4
+	// maxDefragBatches is the number of batches after which a defragmentation takes no further source.
+	// Each batch needs about 100 bytes of memory until the defragmentation ends.
+	maxDefragBatches = 128 << 10
+	// maxDefragBytes keeps the positions in the output within 32 bits. The rest of a larger source
+	// is left to the next defragmentation.
+	maxDefragBytes = 2 << 30
 
 	// minSurveyInterval keeps a lane with frequent trims from being surveyed after each of them.
 	minSurveyInterval = 20 * time.Millisecond
-	// compactionRetryInterval is the delay after a failed compaction.
-	compactionRetryInterval = time.Second
+	// defragRetryInterval is the delay after a failed defragmentation.
+	defragRetryInterval = time.Second
 	// failedBytesPerSec lengthens that delay by the bytes that the attempt has read, so that a lasting failure does not
-	// keep the disk busy. It does not apply to a full disk, which needs the compaction as soon as it can succeed.
+	// keep the disk busy. It does not apply to a full disk, which needs the defragmentation as soon as it can succeed.
 	failedBytesPerSec = 1 << 20
-	// compactPollInterval is how often CompactOffCore checks whether its segments are gone.
-	compactPollInterval = 20 * time.Millisecond
+	// defragPollInterval is how often DefragmentOffCore checks whether its segments are gone.
+	defragPollInterval = 20 * time.Millisecond
 )
 
-// A compactor holds the state of the goroutine that compacts and purges a lane's segments.
-type compactor struct {
+// A defragmenter holds the state of the goroutine that defragments and purges a lane's segments.
+type defragmenter struct {
 	lane *Lane
 
 	wake     chan struct{}         // signals that the lane has changed; capacity 1
-	requests atomic.Int32          // calls of CompactOffCore in progress
+	requests atomic.Int32          // calls of DefragmentOffCore in progress
 	failure  atomic.Pointer[error] // error of the last attempt, or nil
 
-	// The remaining fields belong to the compactor goroutine, or to Open before it starts.
-	lastNumber      uint64 // highest number of a compacted segment
+	// The remaining fields belong to the defragmenter goroutine, or to Open before it starts.
+	lastNumber      uint64 // highest number of a defragmented segment
 	lastLogBytes    uint64 // Stats.LogBytes at the last call of pace
 	lastCreditBytes int64  // growth of Stats.LogBytes between the last two calls of pace
-	readBytesBefore uint64 // Stats.CompactionReadBytes before the last survey
-	isUrgent        bool   // see compactionPlan
+	readBytesBefore uint64 // Stats.DefragReadBytes before the last survey
+	isUrgent        bool   // see defragPlan
 	timer           *time.Timer
 }
 
-// run is the compactor goroutine. It runs until the lane is closed.
-func (c *compactor) run() {
+// run is the defragmenter goroutine. It runs until the lane is closed.
+func (c *defragmenter) run() {
 	c.timer = stoppedTimer()
 	defer c.timer.Stop()
 	for {
-		wait, err := c.compactUntilDone()
+		wait, err := c.defragmentUntilDone()
 		switch {
 		case errors.Is(err, ErrClosed):
 			return
@@ -93,29 +93,29 @@ func (c *compactor) run() {
 }
 
 // retryDelay returns the delay after the failure of the last attempt.
-func (c *compactor) retryDelay(err error) time.Duration {
+func (c *defragmenter) retryDelay(err error) time.Duration {
 	if errors.Is(err, ErrDiskFull) || c.isUrgent {
-		return compactionRetryInterval
+		return defragRetryInterval
 	}
-	readBytes := c.lane.stats.compactionReadBytes.Load() - c.readBytesBefore
-	return max(compactionRetryInterval, time.Duration(readBytes)*time.Second/failedBytesPerSec)
+	readBytes := c.lane.stats.defragReadBytes.Load() - c.readBytesBefore
+	return max(defragRetryInterval, time.Duration(readBytes)*time.Second/failedBytesPerSec)
 }
 
-// compactUntilDone compacts segments until a survey finds no work. It returns the delay until the next
+// defragmentUntilDone defragments segments until a survey finds no work. It returns the delay until the next
 // survey, or 0 to wait for a change.
-func (c *compactor) compactUntilDone() (time.Duration, error) {
+func (c *defragmenter) defragmentUntilDone() (time.Duration, error) {
 	for c.lane.Err() == nil {
-		c.readBytesBefore = c.lane.stats.compactionReadBytes.Load()
-		free, err := c.lane.compactionFreeBytes()
+		c.readBytesBefore = c.lane.stats.defragReadBytes.Load()
+		free, err := c.lane.defragFreeBytes()
 		if err != nil {
 			return 0, err
 		}
-		plan := c.planCompaction(free)
+		plan := c.planDefrag(free)
 		c.isUrgent = plan.isUrgent
 		c.lane.manager.setSpareBudget(plan.spareBudgetBytes)
 		switch {
 		case len(plan.sources) > 0:
-			err = c.compact(plan.sources, free)
+			err = c.defragment(plan.sources, free)
 		case plan.needsRoll:
 			err = c.lane.writer.submitJob(&writeJob{kind: jobRoll, reply: make(chan error, 1)})
 			if errors.Is(err, ErrBusy) && c.lane.diskFull.Load() {
@@ -131,27 +131,27 @@ func (c *compactor) compactUntilDone() (time.Duration, error) {
 	return 0, nil
 }
 
-// A liveBatch is a batch that a compaction copies. The count of a snapshot slot is 0.
+// A liveBatch is a batch that a defragmentation copies. The count of a snapshot slot is 0.
 type liveBatch struct {
 	batchRef
 	seg *segment
 }
 
-// A compaction is the input of a single compacted segment.
-type compaction struct {
-	sources     []*segment // referenced until the compaction ends
+// A defragmentation is the input of a single defragmented segment.
+type defrag struct {
+	sources     []*segment // referenced until the defragmentation ends
 	sourceBytes int64
 	batches     []liveBatch
 	batchBytes  int64
 	isPartial   bool // batches does not cover all live data of the sources
 }
 
-// compact copies the live data of the first candidates into a compacted segment, and points the index at
+// defragment copies the live data of the first candidates into a defragmented segment, and points the index at
 // the copy. freeBytes is the free disk space that it may use.
-func (c *compactor) compact(candidates []*segment, freeBytes int64) error {
+func (c *defragmenter) defragment(candidates []*segment, freeBytes int64) error {
 	l := c.lane
-	number, salt := c.nextCompactedID() // before the index is read; see segment.supersedes
-	var input compaction
+	number, salt := c.nextDefragmentedID() // before the index is read; see segment.supersedes
+	var input defrag
 	defer func() {
 		for _, s := range input.sources {
 			s.release()
@@ -170,16 +170,16 @@ func (c *compactor) compact(candidates []*segment, freeBytes int64) error {
 		slices.SortFunc(input.batches, func(a, b liveBatch) int {
 			return cmp.Or(cmp.Compare(a.shard, b.shard), cmp.Compare(a.from, b.from))
 		})
-		header := segmentHeader{version: formatVersion, compacted: true, lane: l.opts.Lane, epoch: number, salt: salt,
-			createdMicros: l.now().UnixMicro(), logID: l.manager.logID}
-		seg, content, err := c.writeCompactedSegment(header, &input, freeBytes)
+		header := segmentHeader{version: formatVersion, defragmented: true, lane: l.opts.Lane, epoch: number,
+			salt: salt, createdMicros: l.now().UnixMicro(), logID: l.manager.logID}
+		seg, content, err := c.writeDefragmentedSegment(header, &input, freeBytes)
 		if err != nil {
-			return fmt.Errorf("compact %s: %w", input.sources[0].name, err)
+			return fmt.Errorf("defragment %s: %w", input.sources[0].name, err)
 		}
 		for _, s := range input.sources {
 			s.owesReserve.Store(l.reserve.takenBytes.Load() > 0)
 		}
-		c.installCompactedSegment(seg, content)
+		c.installDefragmentedSegment(seg, content)
 	}
 	for _, s := range input.sources {
 		if live := s.liveBytes.Load(); live > 0 && !input.isPartial {
@@ -194,10 +194,10 @@ func (c *compactor) compact(candidates []*segment, freeBytes int64) error {
 	return nil
 }
 
-// reportUncopiedData asks a replica to repair the live data that a compaction has left in seg. It scans all
+// reportUncopiedData asks a replica to repair the live data that a defragmentation has left in seg. It scans all
 // shards, because the segment's own index may lack a batch whose group header is corrupt. It holds the index
 // lock for one shard at a time.
-func (c *compactor) reportUncopiedData(seg *segment) {
+func (c *defragmenter) reportUncopiedData(seg *segment) {
 	l := c.lane
 	l.idx.mu.RLock()
 	shards := slices.Collect(maps.Keys(l.idx.shards))
@@ -231,29 +231,29 @@ func (x *index) liveRangesIn(seg *segment, shard uint64) (ranges []MissingRange)
 	return ranges
 }
 
-// nextCompactedID returns the number and the salt of a new compacted segment. The salt is derived from
+// nextDefragmentedID returns the number and the salt of a new defragmented segment. The salt is derived from
 // the active segment's, which is equally secret, because Options.Rand need not be safe for concurrent use.
-func (c *compactor) nextCompactedID() (number, salt uint64) {
+func (c *defragmenter) nextDefragmentedID() (number, salt uint64) {
 	k := &c.lane.manager
 	k.mu.Lock()
 	active := k.segments[len(k.segments)-1]
 	k.mu.Unlock()
-	c.lastNumber = max(c.lastNumber+1, active.epoch<<compactedNumberShift)
+	c.lastNumber = max(c.lastNumber+1, active.epoch<<defragmentedNumberShift)
 	return c.lastNumber, active.salt + c.lastNumber
 }
 
 // collect adds candidates and their live batches to input, until input reaches a limit. It skips a candidate that
 // would make the output exceed maxOutputBytes, and fails if it has skipped all of them.
-func (c *compactor) collect(input *compaction, candidates []*segment, maxOutputBytes int64) error {
+func (c *defragmenter) collect(input *defrag, candidates []*segment, maxOutputBytes int64) error {
 	var skipped error
-	for _, s := range candidates[:min(len(candidates), maxCompactionSources)] {
+	for _, s := range candidates[:min(len(candidates), maxDefragSources)] {
 		needed := s.neededBytes()
 		isFull := input.sourceBytes+s.size > maxSourceSegments*c.lane.opts.SegmentBytes ||
-			input.batchBytes+needed > c.lane.opts.SegmentBytes || len(input.batches) >= maxCompactionBatches
+			input.batchBytes+needed > c.lane.opts.SegmentBytes || len(input.batches) >= maxDefragBatches
 		if isFull && len(input.sources) > 0 {
 			break
 		}
-		noSpace := fmt.Errorf("compact %s: %w: its live data needs about %d bytes, and %d are available; "+
+		noSpace := fmt.Errorf("defragment %s: %w: its live data needs about %d bytes, and %d are available; "+
 			"free some space or lower retention", s.name, ErrDiskFull, needed, maxOutputBytes)
 		if input.batchBytes+s.liveBytes.Load() > maxOutputBytes {
 			skipped = noSpace
@@ -287,13 +287,13 @@ func (c *compactor) collect(input *compaction, candidates []*segment, maxOutputB
 
 // addLiveBatches adds the batches of seg that the index still refers to. It holds the index lock for one
 // shard at a time.
-func (c *compactor) addLiveBatches(input *compaction, seg *segment) error {
+func (c *defragmenter) addLiveBatches(input *defrag, seg *segment) error {
 	refs, err := c.lane.allRefs(seg)
 	if err != nil {
 		return err
 	}
 	add := func(ref batchRef) {
-		if input.batchBytes+int64(ref.size)+dirEntrySize*int64(len(input.batches)) > maxCompactionBytes {
+		if input.batchBytes+int64(ref.size)+dirEntrySize*int64(len(input.batches)) > maxDefragBytes {
 			input.isPartial = true
 			return
 		}
@@ -339,21 +339,21 @@ func (c *compactor) addLiveBatches(input *compaction, seg *segment) error {
 	return nil
 }
 
-// installCompactedSegment points the index at the runs and snapshot slots of a durable compacted segment.
+// installDefragmentedSegment points the index at the runs and snapshot slots of a durable defragmented segment.
 // Data that has died since it was copied is ignored.
-func (c *compactor) installCompactedSegment(seg *segment, content *footer) {
+func (c *defragmenter) installDefragmentedSegment(seg *segment, content *footer) {
 	x := c.lane.idx
 	for _, run := range content.runs {
 		x.mu.Lock()
 		if s := x.shards[run.shard]; s != nil {
-			s.putCompactedExtent(run.extent(seg))
+			s.putDefragmentedExtent(run.extent(seg))
 		}
 		x.mu.Unlock()
 	}
 	for _, slot := range content.slots {
 		x.mu.Lock()
 		if s := x.shards[slot.shard]; s != nil {
-			s.putCompactedSlot(slot.location(seg))
+			s.putDefragmentedSlot(slot.location(seg))
 		}
 		x.mu.Unlock()
 	}
@@ -363,30 +363,30 @@ func (c *compactor) installCompactedSegment(seg *segment, content *footer) {
 	// The segment is listed last, because the segment manager frees a listed segment without live bytes.
 	k := &c.lane.manager
 	k.mu.Lock()
-	k.compactedSegments = append(k.compactedSegments, seg)
+	k.defragmentedSegments = append(k.defragmentedSegments, seg)
 	k.mu.Unlock()
 	c.lane.manager.scheduleIndexFile(seg)
-	c.lane.stats.compactions.Add(1)
+	c.lane.stats.defrags.Add(1)
 }
 
-// resetPace starts the pacing of a compaction. Earlier writes of the lane give it no credit.
-func (c *compactor) resetPace() {
+// resetPace starts the pacing of a defragmentation. Earlier writes of the lane give it no credit.
+func (c *defragmenter) resetPace() {
 	c.lastLogBytes = c.lane.stats.logBytes.Load()
 	c.lastCreditBytes = 0
 }
 
-// pace sleeps for the time that copying n bytes takes at Options.CompactionBytesPerSec. The bytes that the
-// lane has written since the previous call are subtracted from n, so compaction keeps up with any write
+// pace sleeps for the time that copying n bytes takes at Options.DefragBytesPerSec. The bytes that the
+// lane has written since the previous call are subtracted from n, so defragmentation keeps up with any write
 // rate. In an idle lane, the time since start, when the copying began, counts too; a lane in use keeps the
 // whole pause for its own I/O. pace returns ErrClosed if the lane is closed.
-func (c *compactor) pace(n int64, start time.Time) error {
+func (c *defragmenter) pace(n int64, start time.Time) error {
 	logBytes := c.lane.stats.logBytes.Load()
 	c.lastCreditBytes = int64(logBytes - c.lastLogBytes)
 	c.lastLogBytes = logBytes
 	if c.isUrgent {
 		return c.sleep(0)
 	}
-	pause := pace.Cost(n-c.lastCreditBytes, c.lane.opts.CompactionBytesPerSec)
+	pause := pace.Cost(n-c.lastCreditBytes, c.lane.opts.DefragBytesPerSec)
 	if c.lane.isIdle() {
 		pause -= max(c.lane.now().Sub(start), 0)
 	}
@@ -400,7 +400,7 @@ func (l *Lane) isIdle() bool {
 }
 
 // sleep waits for d. It returns ErrClosed as soon as the lane is closed.
-func (c *compactor) sleep(d time.Duration) error {
+func (c *defragmenter) sleep(d time.Duration) error {
 	if d > 0 {
 		c.timer.Reset(d)
 		select {
@@ -424,21 +424,21 @@ func (l *Lane) isStopped() bool {
 	}
 }
 
-// CompactOffCore removes all data that is dead at the time of the call from the lane's files, without
-// waiting for Options.PurgeAfter. It also compacts sealed segments that consist mostly of padding. It
+// DefragmentOffCore removes all data that is dead at the time of the call from the lane's files, without
+// waiting for Options.PurgeAfter. It also defragments sealed segments that consist mostly of padding. It
 // blocks until the files are gone; Stats.ReclaimableBytes shows the progress. The work is paced like any
-// compaction, and continues in the background if ctx ends first.
+// defragmentation, and continues in the background if ctx ends first.
 //
 // It returns the error of ctx, ErrClosed, ErrPoisoned, ErrDiskFull if there is no space for the live data,
 // or an error that names a corrupt segment that cannot be freed.
-func (l *Lane) CompactOffCore(ctx context.Context) error {
+func (l *Lane) DefragmentOffCore(ctx context.Context) error {
 	if l.IsPlaceholderOffCore() {
 		return nil
 	}
-	if l.opts.DisableCompaction {
-		return fmt.Errorf("wal: compaction of lane %d is disabled", l.opts.Lane)
+	if l.opts.DisableDefrag {
+		return fmt.Errorf("wal: defragmentation of lane %d is disabled", l.opts.Lane)
 	}
-	ticker := time.NewTicker(compactPollInterval)
+	ticker := time.NewTicker(defragPollInterval)
 	defer ticker.Stop()
 	waitUntil := func(isDone func() (bool, error)) error {
 		for {
@@ -464,12 +464,12 @@ func (l *Lane) CompactOffCore(ctx context.Context) error {
 		return err
 	}
 
-	c := &l.compactor
+	c := &l.defragmenter
 	c.requests.Add(1) // stops recycling
 	defer c.requests.Add(-1)
 	oldFailure := c.failure.Load()
 	l.manager.requestPurge(func(s *segment, sealed bool) bool {
-		isMostlyPadding := sealed && !s.compacted && s.neededBytes() < s.size/2
+		isMostlyPadding := sealed && !s.defragmented && s.neededBytes() < s.size/2
 		return isMostlyPadding || s.hasDeadData()
 	})
 	return waitUntil(func() (bool, error) {

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// This file decides which segments to compact, and when. doc.go gives the reasons.
+// This file decides which segments to defragment, and when. doc.go gives the reasons.
 
 const (
 	// A lane tolerates reclaimable bytes of up to one segment plus 1/liveBytesDivisor of its live
@@ -16,20 +16,20 @@ const (
 	liveBytesDivisor = 3
 	freeBytesDivisor = 4
 
-	// A segment whose compaction would free less than minGainPercent of its size is compacted only to
+	// A segment whose defragmentation would free less than minGainPercent of its size is defragmented only to
 	// purge it. This limits the write amplification on a nearly full disk to 10.
 	minGainPercent = 10
-	// sparseGainPercent is the gain at which an unchanging segment is compacted in any case.
+	// sparseGainPercent is the gain at which an unchanging segment is defragmented in any case.
 	sparseGainPercent = 75
-	// paddingDelayFactor multiplies Options.CompactionDelay for a segment whose only gain is its padding.
+	// paddingDelayFactor multiplies Options.DefragDelay for a segment whose only gain is its padding.
 	// Removing the padding writes every record again, which is wasted if retention soon frees the segment.
 	// The default of ten minutes also limits the padding that waits to what the lane writes in that time.
 	paddingDelayFactor = 40
-	// fullDiskDelayDivisor divides Options.CompactionDelay for a sparse segment of a full lane, whose maintenance can
+	// fullDiskDelayDivisor divides Options.DefragDelay for a sparse segment of a full lane, whose maintenance can
 	// continue only as fast as its padding is removed. The default gives 150 ms, which is below managerRetryInterval.
 	fullDiskDelayDivisor = 100
 
-	// Compacted segments below 1/mergeFanIn of the segment size are grouped into size classes, which grow
+	// Defragmented segments below 1/mergeFanIn of the segment size are grouped into size classes, which grow
 	// by a factor of mergeFanIn. The segments of a class are merged when there are mergeFanIn of them.
 	mergeFanInBits = 3
 	mergeFanIn     = 1 << mergeFanInBits
@@ -56,12 +56,12 @@ func (l *Lane) oldestDeadMicros(s *segment) int64 {
 	return since
 }
 
-// A compactionPlan is the result of a survey of the lane.
-type compactionPlan struct {
-	sources []*segment // segments to compact, most urgent first
+// A defragPlan is the result of a survey of the lane.
+type defragPlan struct {
+	sources []*segment // segments to defragment, most urgent first
 	// needsRoll is set if a segment can be freed only after the active segment has been sealed.
 	needsRoll bool
-	// isUrgent is set if the disk is so full that compaction must not be paced.
+	// isUrgent is set if the disk is so full that defragmentation must not be paced.
 	isUrgent bool
 	// spareBudgetBytes is the part of the tolerated reclaimable bytes that the lane does not use, up to a
 	// third of its live bytes.
@@ -69,17 +69,17 @@ type compactionPlan struct {
 	wait             time.Duration // time until the next survey if nothing changes, or 0 for never
 }
 
-// A survey holds the state of planCompaction.
+// A survey holds the state of planDefrag.
 type survey struct {
 	*Lane
 	nowMicros int64
-	plan      compactionPlan
+	plan      defragPlan
 }
 
-// planCompaction surveys the lane's segments. It runs on the compactor goroutine. Its cost is linear in
+// planDefrag surveys the lane's segments. It runs on the defragmenter goroutine. Its cost is linear in
 // the number of segments, and it does not hold the index lock meanwhile. freeBytes is the free disk
 // space.
-func (c *compactor) planCompaction(freeBytes int64) compactionPlan {
+func (c *defragmenter) planDefrag(freeBytes int64) defragPlan {
 	l := c.lane
 	v := survey{Lane: l, nowMicros: l.now().UnixMicro()}
 	checkpointEpoch := l.checkpointEpoch.Load()
@@ -88,7 +88,7 @@ func (c *compactor) planCompaction(freeBytes int64) compactionPlan {
 		v.observe(s)
 		if v.isPurgeDue(s) {
 			isDue[s] = true
-			v.plan.needsRoll = v.plan.needsRoll || !s.compacted && s.epoch >= checkpointEpoch
+			v.plan.needsRoll = v.plan.needsRoll || !s.defragmented && s.epoch >= checkpointEpoch
 		}
 	}
 	v.plan.needsRoll = v.plan.needsRoll || l.manager.hasEmptySealedSegmentFrom(checkpointEpoch)
@@ -115,7 +115,7 @@ func (c *compactor) planCompaction(freeBytes int64) compactionPlan {
 	return v.plan
 }
 
-// checkAgainAt makes the compactor survey the lane again at the given time.
+// checkAgainAt makes the defragmenter survey the lane again at the given time.
 func (v *survey) checkAgainAt(micros int64) {
 	v.plan.wait = earlier(v.plan.wait, time.Duration(max(micros-v.nowMicros, 1))*time.Microsecond)
 }
@@ -153,7 +153,7 @@ func (v *survey) isPurgeDue(s *segment) bool {
 	return due <= v.nowMicros
 }
 
-// chooseWasteful adds the segments whose compaction would free enough space to the plan.
+// chooseWasteful adds the segments whose defragmentation would free enough space to the plan.
 func (v *survey) chooseWasteful(candidates []*segment, freeBytes int64) {
 	type choice struct {
 		*segment
@@ -169,7 +169,7 @@ func (v *survey) chooseWasteful(candidates []*segment, freeBytes int64) {
 	hasSpaceForPadding := unneededBytes <= freeBytes/freeBytesDivisor
 	for _, s := range candidates {
 		c := choice{segment: s, gainBytes: s.size - s.neededBytes()}
-		delayMicros := v.opts.CompactionDelay.Microseconds()
+		delayMicros := v.opts.DefragDelay.Microseconds()
 		isSparse := c.gainBytes*100 >= s.size*sparseGainPercent
 		isOnlyPadded := s.liveShare()*100 > 100-minGainPercent && !isSparse
 		switch {
@@ -210,13 +210,13 @@ func (v *survey) chooseWasteful(candidates []*segment, freeBytes int64) {
 	}
 }
 
-// chooseSmall adds mergeFanIn small compacted segments of similar size to the plan, if that many
+// chooseSmall adds mergeFanIn small defragmented segments of similar size to the plan, if that many
 // exist. Each merge moves data to a larger class, so a record is copied a logarithmic number of times.
 func (v *survey) chooseSmall(candidates []*segment) {
 	classes := map[int][]*segment{}
 	for _, s := range candidates {
 		live := s.liveBytes.Load()
-		if !s.compacted || live >= v.opts.SegmentBytes/mergeFanIn {
+		if !s.defragmented || live >= v.opts.SegmentBytes/mergeFanIn {
 			continue
 		}
 		class := bits.Len64(uint64(live)) / mergeFanInBits

@@ -5,33 +5,33 @@ import (
 	"fmt"
 )
 
-// A compacted segment has the layout of a log segment, so the same code scans, verifies and indexes both.
+// A defragmented segment has the layout of a log segment, so the same code scans, verifies and indexes both.
 // Its groups are local and numbered from 1, and its footer also lists its snapshot slots.
 
-// smallGroupBytes is the size of the compactor's groups while the lane is in use. The compactor reads,
+// smallGroupBytes is the size of the defragmenter's groups while the lane is in use. The defragmenter reads,
 // writes and syncs one group at a time, and a sync of the log may have to wait for that I/O. With groups of
 // 1 MiB, such a wait took up to 2 ms, which is three times the usual 99th percentile (2026-12-26).
 const smallGroupBytes = 64 << 10
 
-// minGroupBytes returns the lowest value of nextGroupBytes during the current compaction.
-func (c *compactor) minGroupBytes() int {
+// minGroupBytes returns the lowest value of nextGroupBytes during the current defragmentation.
+func (c *defragmenter) minGroupBytes() int {
 	if c.isUrgent {
 		return c.lane.opts.MaxGroupBytes
 	}
 	return min(smallGroupBytes, c.lane.opts.MaxGroupBytes)
 }
 
-// nextGroupBytes returns the size limit of the compactor's next group. The group may be as large as the
-// log's own writes during the previous group, because the compactor must keep up with them.
-func (c *compactor) nextGroupBytes() int {
+// nextGroupBytes returns the size limit of the defragmenter's next group. The group may be as large as the
+// log's own writes during the previous group, because the defragmenter must keep up with them.
+func (c *defragmenter) nextGroupBytes() int {
 	if c.lane.isIdle() {
 		return c.lane.opts.MaxGroupBytes
 	}
 	return max(int(min(c.lastCreditBytes, int64(c.lane.opts.MaxGroupBytes))), c.minGroupBytes())
 }
 
-// maxOutputBytes returns an upper bound on the size of the compacted segment for input.
-func (c *compactor) maxOutputBytes(input *compaction) int64 {
+// maxOutputBytes returns an upper bound on the size of the defragmented segment for input.
+func (c *defragmenter) maxOutputBytes(input *defrag) int64 {
 	batches := int64(len(input.batches))
 	// A group ends when it has maxGroupBatches, or when the next batch does not fit. Two consecutive
 	// groups of the second kind hold more than minGroupBytes.
@@ -40,8 +40,8 @@ func (c *compactor) maxOutputBytes(input *compaction) int64 {
 	return segmentDataStart + alignToBlock(data) + footerGroupBytes(0, len(input.batches)) + blockSize
 }
 
-// A compactedWriter writes a compacted segment.
-type compactedWriter struct {
+// A defragmentedWriter writes a defragmented segment.
+type defragmentedWriter struct {
 	l        *Lane
 	header   segmentHeader
 	file     File
@@ -54,17 +54,17 @@ type compactedWriter struct {
 	refs   memoryIndex
 }
 
-// writeCompactedSegment copies the batches of input, which are sorted, into a new file, and makes the file and
+// writeDefragmentedSegment copies the batches of input, which are sorted, into a new file, and makes the file and
 // its name durable. Corrupt batches are left out. It uses the RESERVE file if the output might exceed
 // freeBytes.
-func (c *compactor) writeCompactedSegment(
-	h segmentHeader, input *compaction, freeBytes int64,
+func (c *defragmenter) writeDefragmentedSegment(
+	h segmentHeader, input *defrag, freeBytes int64,
 ) (*segment, *footer, error) {
 	l := c.lane
-	name := compactedName(h.epoch)
+	name := defragmentedName(h.epoch)
 	path := l.dir + "/" + name
 	temp := fmt.Sprintf("%s/%016x%s", l.dir, h.epoch, tempSuffix)
-	w := compactedWriter{l: c.lane, header: h, writePos: segmentDataStart, refs: memoryIndex{}}
+	w := defragmentedWriter{l: c.lane, header: h, writePos: segmentDataStart, refs: memoryIndex{}}
 	var err error
 	w.file, err = c.createOutputFile(temp, c.maxOutputBytes(input), freeBytes)
 	if err != nil {
@@ -97,7 +97,7 @@ func (c *compactor) writeCompactedSegment(
 }
 
 // createOutputFile creates a file with size bytes of preallocated space.
-func (c *compactor) createOutputFile(path string, size, freeBytes int64) (File, error) {
+func (c *defragmenter) createOutputFile(path string, size, freeBytes int64) (File, error) {
 	if size > freeBytes {
 		return c.takeReserve(path)
 	}
@@ -117,11 +117,11 @@ func (c *compactor) createOutputFile(path string, size, freeBytes int64) (File, 
 }
 
 // writeAll writes and syncs the whole file, and returns the position of its footer.
-func (w *compactedWriter) writeAll(batches []liveBatch) (footerPos int64, err error) {
-	w.l.compactor.resetPace()
+func (w *defragmentedWriter) writeAll(batches []liveBatch) (footerPos int64, err error) {
+	w.l.defragmenter.resetPace()
 	for len(batches) > 0 {
 		start := w.l.now()
-		maxBytes := w.l.compactor.nextGroupBytes()
+		maxBytes := w.l.defragmenter.nextGroupBytes()
 		n, bytes := 1, int(batches[0].size)
 		for n < min(len(batches), maxGroupBatches) && bytes+int(batches[n].size) <= maxBytes {
 			bytes += int(batches[n].size)
@@ -130,7 +130,7 @@ func (w *compactedWriter) writeAll(batches []liveBatch) (footerPos int64, err er
 		if err := w.copyGroup(batches[:n]); err != nil {
 			return 0, err
 		}
-		if err := w.l.compactor.pace(int64(bytes), start); err != nil {
+		if err := w.l.defragmenter.pace(int64(bytes), start); err != nil {
 			return 0, err
 		}
 		batches = batches[n:]
@@ -155,7 +155,7 @@ func (w *compactedWriter) writeAll(batches []liveBatch) (footerPos int64, err er
 }
 
 // copyGroup copies the given batches as one group.
-func (w *compactedWriter) copyGroup(batches []liveBatch) error {
+func (w *defragmentedWriter) copyGroup(batches []liveBatch) error {
 	if err := w.readBatches(batches); err != nil {
 		return err
 	}
@@ -190,7 +190,7 @@ func (w *compactedWriter) copyGroup(batches []liveBatch) error {
 }
 
 // readBatches replaces the content of w.input with the given batches, in the same order.
-func (w *compactedWriter) readBatches(batches []liveBatch) error {
+func (w *defragmentedWriter) readBatches(batches []liveBatch) error {
 	w.input.reset()
 	var refs []batchRef
 	for len(batches) > 0 {
@@ -205,7 +205,7 @@ func (w *compactedWriter) readBatches(batches []liveBatch) error {
 			return w.input.load(seg, f, refs)
 		})
 		if isBadSector(err) {
-			// A bad sector must not keep the other segments from being compacted.
+			// A bad sector must not keep the other segments from being defragmented.
 			seg.corrupt.Store(true)
 			seg.uncopyableBytes.Store(seg.liveBytes.Load())
 			w.l.scrubber.markSuspect(seg)
@@ -214,12 +214,12 @@ func (w *compactedWriter) readBatches(batches []liveBatch) error {
 			return err
 		}
 	}
-	w.l.stats.compactionReadBytes.Add(uint64(len(w.input.data)))
+	w.l.stats.defragReadBytes.Add(uint64(len(w.input.data)))
 	return nil
 }
 
 // writeGroup appends w.group to the file, and returns the position of its first batch.
-func (w *compactedWriter) writeGroup() (bodyPos int64, err error) {
+func (w *defragmentedWriter) writeGroup() (bodyPos int64, err error) {
 	g := &w.group
 	setChecksums(g.directory, g.body)
 	w.sequence++
@@ -232,12 +232,12 @@ func (w *compactedWriter) writeGroup() (bodyPos int64, err error) {
 	}
 	bodyPos = w.writePos + int64(len(head))
 	w.writePos += h.diskLen()
-	w.l.stats.compactionWrittenBytes.Add(uint64(h.diskLen()))
+	w.l.stats.defragWrittenBytes.Add(uint64(h.diskLen()))
 	return bodyPos, nil
 }
 
 // indexBatch adds a written batch to the footer and to the index.
-func (w *compactedWriter) indexBatch(b *Batch, at batchLocation) {
+func (w *defragmentedWriter) indexBatch(b *Batch, at batchLocation) {
 	w.footer.dataBytes += int64(at.size)
 	w.footer.dataBatches++
 	w.l.stats.relocatedBatches.Add(1)

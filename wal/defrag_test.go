@@ -24,8 +24,8 @@ func (s *scenario) checkStats() wal.Stats {
 	if want := s.diskBytes(); sum != want || stats.DiskBytes != want || isNegative {
 		s.t.Fatalf("the files %v have %d bytes, but the lane reports %+v", s.disk.FileNames(), want, stats)
 	}
-	if want := len(s.files(".compacted")); stats.CompactedSegments != want {
-		s.t.Fatalf("the lane reports %d compacted segments, want %d", stats.CompactedSegments, want)
+	if want := len(s.files(".compacted")); stats.DefragmentedSegments != want {
+		s.t.Fatalf("the lane reports %d defragmented segments, want %d", stats.DefragmentedSegments, want)
 	}
 	return stats
 }
@@ -53,7 +53,7 @@ func TestDeletionFreesSpace(t *testing.T) {
 		live := s.check()
 		after := s.checkStats()
 		s.atMost("disk bytes", s.diskBytes(), live*3/2+s.fixedBytes())
-		s.atMost("bytes copied", int64(after.CompactionReadBytes), live*11/10)
+		s.atMost("bytes copied", int64(after.DefragReadBytes), live*11/10)
 		const indexBytes = 8192 // of each source
 		s.atMost("bytes read", read, live*11/10+int64(before.Segments)*indexBytes)
 		s.atMost("live bytes after the deletion", after.LiveBytes, live*3/2)
@@ -84,13 +84,13 @@ func TestShortRetentionBesideKeptShard(t *testing.T) {
 		// The peak varies by a segment with the order in which the lane's goroutines run.
 		s.atMost("disk bytes beyond 1.5 times the live data", peakExcess, s.fixedBytes()+2*s.opts.SegmentBytes)
 		stats := s.lane.StatsOffCore()
-		s.atMost("bytes written", int64(stats.LogBytes+stats.CompactionWrittenBytes), s.publishedBytes*3/2)
-		s.atMost("bytes copied", int64(stats.CompactionReadBytes), 1200*keptBytes*2)
+		s.atMost("bytes written", int64(stats.LogBytes+stats.DefragWrittenBytes), s.publishedBytes*3/2)
+		s.atMost("bytes copied", int64(stats.DefragReadBytes), 1200*keptBytes*2)
 		s.check()
 	})
 }
 
-func TestSmallCompactedSegmentsAreMerged(t *testing.T) {
+func TestSmallDefragmentedSegmentsAreMerged(t *testing.T) {
 	runScenario(t, 1<<30, wal.Options{}, func(t *testing.T, s *scenario) {
 		const rounds, size = 100, 1000
 		most := 0
@@ -98,18 +98,18 @@ func TestSmallCompactedSegmentsAreMerged(t *testing.T) {
 			s.add(1, 1, size)
 			s.add(100+i, 1, size)
 			s.delete(100 + i)
-			s.compact()
+			s.defragment()
 			most = max(most, len(s.files(".compacted")))
 		}
 		// Each of three size classes may have seven files, and a record is copied once per class.
-		s.atMost("compacted segments", int64(most), 3*7)
-		s.atMost("bytes copied", int64(s.checkStats().CompactionReadBytes), 3*rounds*size*11/10)
+		s.atMost("defragmented segments", int64(most), 3*7)
+		s.atMost("bytes copied", int64(s.checkStats().DefragReadBytes), 3*rounds*size*11/10)
 		s.restart()
 		s.check()
 	})
 }
 
-func TestSavedBytesSurviveCompactionAndRestart(t *testing.T) {
+func TestSavedBytesSurviveDefragAndRestart(t *testing.T) {
 	runScenario(t, 1<<30, wal.Options{SegmentBytes: 64 << 10}, func(t *testing.T, s *scenario) {
 		var want int64
 		add := func() {
@@ -128,7 +128,7 @@ func TestSavedBytesSurviveCompactionAndRestart(t *testing.T) {
 				s.flush()
 			}
 		}
-		for i, step := range []func(){add, s.restart, func() { s.delete(2) }, s.compact, add, s.restart} {
+		for i, step := range []func(){add, s.restart, func() { s.delete(2) }, s.defragment, add, s.restart} {
 			step()
 			if got := s.lane.ContentsOffCore(1).SavedBytes; got < want-100 || got > want+100 {
 				t.Fatalf("step %d: %d bytes are saved, want about %d", i, got, want)
@@ -137,20 +137,20 @@ func TestSavedBytesSurviveCompactionAndRestart(t *testing.T) {
 	})
 }
 
-func TestCompactionIsPaced(t *testing.T) {
+func TestDefragIsPaced(t *testing.T) {
 	const rate = 64 << 10
-	runScenario(t, 1<<30, wal.Options{CompactionBytesPerSec: rate}, func(t *testing.T, s *scenario) {
+	runScenario(t, 1<<30, wal.Options{DefragBytesPerSec: rate}, func(t *testing.T, s *scenario) {
 		s.addRounds(250, 3, 4000)
 		s.delete(1, 2)
 		advance(5 * time.Second)
 		// The pause follows each group, and the appended bytes pay for some more.
-		copied := int64(s.lane.StatsOffCore().CompactionReadBytes)
+		copied := int64(s.lane.StatsOffCore().DefragReadBytes)
 		s.atMost("bytes copied", copied, 5*rate+3*(64<<10))
 		s.atMost("bytes that the rate allows", 4*rate, copied)
 	})
 }
 
-func TestFailingCompactionDoesNotKeepTheDiskBusy(t *testing.T) {
+func TestFailingDefragDoesNotKeepTheDiskBusy(t *testing.T) {
 	runScenario(t, 1<<30, wal.Options{SegmentBytes: 16 << 20}, func(t *testing.T, s *scenario) {
 		s.addRounds(30, 5, 200_000)
 		s.disk.InjectFaults(func(op faultfs.Op) error {
@@ -162,7 +162,7 @@ func TestFailingCompactionDoesNotKeepTheDiskBusy(t *testing.T) {
 		s.delete(1, 2, 3, 4)
 		const seconds = 60
 		advance(seconds * time.Second)
-		read := int64(s.lane.StatsOffCore().CompactionReadBytes)
+		read := int64(s.lane.StatsOffCore().DefragReadBytes)
 		s.atMost("bytes read", read, (seconds+10)<<20)
 		s.atMost("bytes of several attempts", 10<<20, read)
 	})
@@ -202,13 +202,13 @@ func TestFullDiskRecoversAfterDeletion(t *testing.T) {
 	}
 }
 
-func TestPaddingIsCompactedLate(t *testing.T) {
+func TestPaddingIsDefragmentedLate(t *testing.T) {
 	for _, tc := range []struct {
-		name        string
-		recordBytes int
-		freeBytes   int64
-		after       time.Duration
-		isCompacted bool
+		name           string
+		recordBytes    int
+		freeBytes      int64
+		after          time.Duration
+		isDefragmented bool
 	}{
 		{"young", 2000, 1 << 29, 8 * time.Minute, false},
 		{"old", 2000, 1 << 29, 10 * time.Minute, true},
@@ -222,8 +222,8 @@ func TestPaddingIsCompactedLate(t *testing.T) {
 				takeFreeSpace(s.disk)
 				s.disk.ConsumeSpace(-tc.freeBytes)
 				advance(tc.after)
-				if n := s.checkStats().Compactions; (n > 0) != tc.isCompacted {
-					t.Errorf("the lane made %d compactions", n)
+				if n := s.checkStats().Defrags; (n > 0) != tc.isDefragmented {
+					t.Errorf("the lane made %d defragmentations", n)
 				}
 				s.check()
 			})
