@@ -312,7 +312,7 @@ func shellQuote(path string) string {
 }
 
 // adminCommandPattern matches suggested commands that need the admin listener.
-var adminCommandPattern = regexp.MustCompile("`felix (stream |group |whoami|tenant |cache (?:ls|info|create))")
+var adminCommandPattern = regexp.MustCompile("`felix (stream |group |whoami|tenant |cache (?:ls|show|create))")
 
 // addGlobalFlagsToHint adds the global flags of the current command line, except --token and
 // --output, to every felix command suggested in text. The suggested commands then address the same

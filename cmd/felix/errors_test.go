@@ -317,3 +317,18 @@ func curl(t *testing.T, out io.Writer, words []string) int {
 	io.Copy(out, response.Body)
 	return response.StatusCode
 }
+
+func TestAdminCommandPatternNamesExistingCommands(t *testing.T) {
+	for command, needsAdmin := range map[string]bool{
+		"stream show": true, "group show": true, "tenant show": true, "whoami": true,
+		"cache ls": true, "cache show": true, "cache create": true,
+		"cache get": false, "cache keys ls": false, "pub": false,
+	} {
+		if code, _, stderr := runCommand(t.Context(), nil, "", strings.Fields(command+" --help")...); code != exitOK {
+			t.Errorf("felix %s --help exited with %d: %s", command, code, stderr)
+		}
+		if got := adminCommandPattern.MatchString("`felix " + command + "`"); got != needsAdmin {
+			t.Errorf("the pattern matches felix %s: got %v, want %v", command, got, needsAdmin)
+		}
+	}
+}
