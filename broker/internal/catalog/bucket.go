@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/objstore/bucket"
 	"felix/core/compat"
+	"felix/core/pace"
 	"felix/replicate"
 )
 
@@ -67,8 +68,5 @@ func (b *BucketOwnership) publish() {
 	if old := b.view.Swap(&view); old == nil || *old == view {
 		return
 	}
-	select {
-	case b.changed <- struct{}{}:
-	default:
-	}
+	pace.Wake(b.changed)
 }

@@ -97,10 +97,7 @@ func (f *Freshness) markReturningLocked(now time.Duration) {
 
 // requestBarrierLocked returns a barrier that begins after the call.
 func (f *Freshness) requestBarrierLocked() *barrier {
-	select {
-	case f.wake <- struct{}{}:
-	default:
-	}
+	pace.Wake(f.wake)
 	return f.next
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 	"felix/replicate/placement"
 )
 
@@ -348,10 +349,7 @@ func (m *Moves) announce(e *entry) {
 		}
 	}
 	if len(ended) > 0 || e.Op == opStartMove {
-		select {
-		case m.changed <- struct{}{}:
-		default:
-		}
+		pace.Wake(m.changed)
 	}
 }
 

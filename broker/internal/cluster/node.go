@@ -159,10 +159,7 @@ type peerState struct {
 type wakeup chan struct{}
 
 func (a wakeup) notify() {
-	select {
-	case a <- struct{}{}:
-	default:
-	}
+	pace.Wake(a)
 }
 
 // New returns a Node and switches the hosts to cluster mode. The catalog must have a layout before

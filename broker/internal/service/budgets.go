@@ -68,10 +68,7 @@ func newBudgets(limits *Limits, tenants *quota.Table) *Budgets {
 	memoryBytes := cmp.Or(tenants.BudgetBytes(), unlimitedBudgetBytes)
 	b := &Budgets{contended: make(chan struct{}, 1)}
 	onWait := func() {
-		select {
-		case b.contended <- struct{}{}:
-		default:
-		}
+		pace.Wake(b.contended)
 	}
 	bytes := func(kind flow.MemoryKind, limit, connLimit int64) *flow.SharedBudget {
 		return flow.NewSharedBudget(flow.SharedBudgetConfig{

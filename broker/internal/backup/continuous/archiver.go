@@ -196,10 +196,7 @@ type signal chan struct{}
 func newSignal() signal { return make(signal, 1) }
 
 func (s signal) notify() {
-	select {
-	case s <- struct{}{}:
-	default:
-	}
+	pace.Wake(s)
 }
 
 // forEach calls f concurrently for all items, and waits for all calls. It prefers an error that is not temporary.

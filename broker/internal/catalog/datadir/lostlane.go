@@ -11,6 +11,7 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
+	"felix/core/pace"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -106,10 +107,7 @@ func (s *Store) recreateLostLane(root string, lane *catalog.Lane, generation int
 	start := record.Offset(len(lane.LostLogIDs)) * record.OffsetsPerGeneration
 	woken := make(chan struct{}, 1)
 	notify := func() {
-		select {
-		case woken <- struct{}{}:
-		default:
-		}
+		pace.Wake(woken)
 	}
 	log, _, err := wal.Open(LanePath(root, lane.ID), s.laneOptions(*lane, notify, nil))
 	if err != nil {
