@@ -77,8 +77,10 @@ func TestIncompletePointIsNeverTakenForACompletePoint(t *testing.T) {
 	if err != nil || !reflect.DeepEqual(point, want) {
 		t.Errorf("decoded %+v (%v)", point, err)
 	}
-	for info := range ListPoints(t.Context(), store, testTimeline) {
-		t.Errorf("%s is listed as complete", info.Key)
+	for info := range ListAllPoints(t.Context(), store, testTimeline) {
+		if !info.IsIncomplete {
+			t.Errorf("%s is listed as complete", info.Key)
+		}
 	}
 	if _, err := ParsePoint(testTimeline.PointKey(9, want.Time, 1), text); !errors.Is(err, ErrCorrupt) {
 		t.Errorf("under the key of a complete point, got %v", err)
@@ -134,7 +136,7 @@ func TestPointsAreListedBySequence(t *testing.T) {
 		must(t, err)
 	}
 	var got []uint64
-	for info, err := range ListPoints(t.Context(), store, testTimeline) {
+	for info, err := range ListAllPoints(t.Context(), store, testTimeline) {
 		must(t, err)
 		got = append(got, info.Sequence)
 	}

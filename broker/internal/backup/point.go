@@ -207,17 +207,6 @@ type PointInfo struct {
 	IsIncomplete bool
 }
 
-// ListPoints is like ListAllPoints, but omits the incomplete points.
-func ListPoints(ctx context.Context, store objstore.Store, timeline bucket.Timeline) iter.Seq2[PointInfo, error] {
-	return func(yield func(PointInfo, error) bool) {
-		for info, err := range ListAllPoints(ctx, store, timeline) {
-			if !info.IsIncomplete && !yield(info, err) {
-				return
-			}
-		}
-	}
-}
-
 // ListAllPoints yields the points of a timeline, oldest first, and ends after an error. It skips objects whose keys
 // PutPoint cannot have produced, such as the directory markers of tools that copy buckets.
 func ListAllPoints(ctx context.Context, store objstore.Store, timeline bucket.Timeline) iter.Seq2[PointInfo, error] {

@@ -68,14 +68,6 @@ func (l *Lane) readParts(ctx context.Context, first int, handle backup.FrameHand
 	})
 }
 
-// Create writes the lane into dir, and returns the ID of its log. It fails if the frames lack any data of the snapshot.
-func (l *Lane) Create(ctx context.Context, dir string, now func() time.Time) (logID uint64, err error) {
-	if err := l.installSnapshot(dir, now); err != nil {
-		return 0, err
-	}
-	return l.backfill(ctx, dir, now, laneProgress{}, func(laneProgress) error { return nil })
-}
-
 func (l *Lane) options(now func() time.Time) wal.Options {
 	// Each write is awaited, so io_uring would gain nothing.
 	return wal.Options{Lane: l.ID, Now: now, ZeroAheadBytes: -1, Backend: wal.BackendSync}

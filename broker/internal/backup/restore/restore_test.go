@@ -75,7 +75,9 @@ func TestLaneRestoresLiveDataFromFramesInAnyOrder(t *testing.T) {
 	rand.New(rand.NewPCG(1, 2)).Shuffle(len(batches), reflect.Swapper(batches))
 	batches = append(batches, slotAt(7, "first"), slotAt(7, "second"), slotAt(6, "dead value"))
 	dir := t.TempDir()
-	_, err := laneOf(start, end, batches).Create(t.Context(), dir, time.Now)
+	lane := laneOf(start, end, batches)
+	must(t, lane.installSnapshot(dir, time.Now))
+	_, err := lane.backfill(t.Context(), dir, time.Now, laneProgress{}, func(laneProgress) error { return nil })
 	must(t, err)
 
 	segments, _ := filepath.Glob(dir + "/*.seg")
