@@ -207,7 +207,7 @@ func testRestorePausesDeletions(t *testing.T, isDirectory bool) {
 	}
 }
 
-// TestRestorePausesAutomaticDeletions covers the TTLs of caches.
+// The TTLs of caches are not tested here, because TestRestorePausesAutomaticDeletions covers them.
 func TestKeysLeasesAndTransactionsExpireDuringThePause(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {
