@@ -37,7 +37,7 @@ func Tiering(ctx context.Context, s *shard.Shard) (TieringProgress, error) {
 
 func serveTiering(_ context.Context, s *shard.Shard, _ struct{}) (TieringProgress, error) {
 	if s.Log().History != nil {
-		// Package tiering reports an unreadable directory, which must not hide the other figures.
+		// The error is ignored so that the rest of the progress is still returned. Package tiering reports it.
 		_, _, _ = s.Log().TierDirectory()
 	}
 	progress := LocalTiering(s)
