@@ -619,7 +619,8 @@ func BenchmarkArchiverRound(b *testing.B) {
 	for i := range 40 {
 		config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: fmt.Sprint("s", i), Durable: true, Shards: 250}
 		must(server.catalog.CreateStreamWithParents(ctx, config))
-		shards = append(shards, server.catalog.Streams.Resolve([]byte("t"), []byte("n"), []byte(config.Name)).Shards()...)
+		shards = append(shards,
+			server.catalog.Streams.Resolve([]byte("t"), []byte("n"), []byte(config.Name)).Shards()...)
 	}
 	before, err := server.objects.archiver.BackUp(ctx, false)
 	must(err)
@@ -639,5 +640,6 @@ func BenchmarkArchiverRound(b *testing.B) {
 		b.StartTimer()
 		must(errorOf(server.objects.archiver.BackUp(ctx, false)))
 	}
-	b.ReportMetric(float64(server.objects.archiver.Status().UploadedObjects-before.UploadedObjects)/float64(b.N), "uploads/op")
+	b.ReportMetric(float64(server.objects.archiver.Status().UploadedObjects-before.UploadedObjects)/float64(b.N),
+		"uploads/op")
 }

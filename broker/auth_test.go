@@ -95,7 +95,8 @@ func TestAuthModeAtStartup(t *testing.T) {
 			}
 			continue
 		}
-		if got := requiresAuth(t, b); got != tt.asks || tt.rejected != "" || !strings.HasSuffix(b.auth.summary(), tt.tokens) {
+		if got := requiresAuth(t, b); got != tt.asks || tt.rejected != "" ||
+			!strings.HasSuffix(b.auth.summary(), tt.tokens) {
 			t.Errorf("%s: asks for a token: %v; %s", name, got, b.auth.summary())
 		}
 		if err := b.Close(); err != nil {
@@ -167,7 +168,8 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 		tenant := b.catalog.Access.Tenant(DefaultName)
 		now := b.config.Now()
 		var err error
-		text, err = b.auth.sessions.Config().MintToken(tenant, rbac.Identity{Principal: "key:ann", AuthenticatedBy: "key:ann"},
+		text, err = b.auth.sessions.Config().MintToken(tenant,
+			rbac.Identity{Principal: "key:ann", AuthenticatedBy: "key:ann"},
 			[]string{auth.AudienceBroker}, now, now.Add(auth.TokenLifetime))
 		if err != nil {
 			t.Fatal(err)
@@ -175,7 +177,8 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 		return text
 	}
 	good := func(text string) bool {
-		s, err := b.auth.sessions.Open(auth.Request{Tenant: DefaultName, Token: text, Audience: auth.AudienceBroker}, b.config.Now())
+		s, err := b.auth.sessions.Open(auth.Request{Tenant: DefaultName, Token: text, Audience: auth.AudienceBroker},
+			b.config.Now())
 		if err == nil {
 			b.auth.sessions.Close(s)
 		}

@@ -30,7 +30,8 @@ func TestIdempotentPublisherThroughAFullQueue(t *testing.T) {
 		sent += 50
 	}
 	wantRecords(t, ctx, c, "orders", sent)
-	if s := b.reporter.stats(); s.PublishRecords != uint64(sent) || s.WaitersAdmitted != s.SlotsFreedWhileWaiting || s.SlotsInUse != 0 || s.SlotsWaiting != 0 {
+	if s := b.reporter.stats(); s.PublishRecords != uint64(sent) || s.WaitersAdmitted != s.SlotsFreedWhileWaiting ||
+		s.SlotsInUse != 0 || s.SlotsWaiting != 0 {
 		t.Errorf("%d sent; %+v", sent, s.ServerStats)
 	}
 }

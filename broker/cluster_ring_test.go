@@ -20,7 +20,8 @@ func TestPinnedCoresWriteTheirReplicas(t *testing.T) {
 
 	published := 20
 	for name, b := range f.brokers {
-		log := b.catalog.Streams.Resolve([]byte("default"), []byte("default"), []byte("orders")).Shards()[0].Lane().Log()
+		stream := b.catalog.Streams.Resolve([]byte("default"), []byte("default"), []byte("orders"))
+		log := stream.Shards()[0].Lane().Log()
 		before := log.StatsOffCore()
 		if before.Backend != "io_uring" {
 			t.Skip("the test needs io_uring")

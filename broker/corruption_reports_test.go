@@ -163,7 +163,9 @@ func TestFindingOfTheBackupOutlastsARestart(t *testing.T) {
 		f.store.Inject(storetest.Fault{Ops: storetest.Get, Key: key, Effect: storetest.Corrupt})
 		f.takePoint()
 		f.store.Inject(storetest.Fault{Ops: storetest.Put, Key: lanes, Effect: storetest.Fail}) // prevents a base
-		f.await("the corruption is found", func() bool { return f.brokers["a"].objects.archiver.Status().Corruption != "" })
+		f.await("the corruption is found", func() bool {
+			return f.brokers["a"].objects.archiver.Status().Corruption != ""
+		})
 		memnet.Advance(time.Second)
 		f.restart()
 		f.wantError(f.brokers["a"].objects.sweeper.Sweep(f.ctx), "keep all restore points", key)

@@ -128,7 +128,8 @@ func TestKafkaGroupRoutesWaitForTheFinalization(t *testing.T) {
 		path := api.NamespacePath(DefaultName, DefaultName)
 		f.wantRESTError(f.call("a", "", http.MethodGet, path+"/kafka-groups/kafka:g", nil, nil), code, text)
 		reset := api.GroupResetRequest{Start: "latest"}
-		f.wantRESTError(f.call("a", "", http.MethodPost, path+"/streams/orders/groups/kafka:g/reset", reset, nil), code, text)
+		f.wantRESTError(f.call("a", "", http.MethodPost, path+"/streams/orders/groups/kafka:g/reset", reset, nil), code,
+			text)
 	}
 	wantErrors(api.CodeUpgradeRequired, "--finalize")
 	finalize := api.FinalizeRequest{Version: int(groups.OperatorCalls.Since)}

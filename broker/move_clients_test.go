@@ -47,7 +47,9 @@ func TestCallsAndWatchesFollowMoves(t *testing.T) {
 			t.Errorf("the responder has stopped: %v", err)
 		}
 	})
-	f.await("the responder has registered", func() bool { return errorOf(c.Request(ctx, "calls", client.Envelope{})) == nil })
+	f.await("the responder has registered", func() bool {
+		return errorOf(c.Request(ctx, "calls", client.Envelope{})) == nil
+	})
 	running.Go(func() {
 		for ctx.Err() == nil {
 			if _, err := c.Request(ctx, "calls", client.Envelope{}); err != nil && ctx.Err() == nil {

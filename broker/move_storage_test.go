@@ -86,7 +86,8 @@ func TestRebuildFindsMovesThatTheDescriptionLacks(t *testing.T) {
 func TestPurgeReportsMovingShard(t *testing.T) {
 	for name, move := range map[string]func(*testCluster, *Broker, *shard.Stream){
 		"copying": func(f *testCluster, b *Broker, s *shard.Stream) {
-			f.must(errorOf(b.catalog.Moves.Start(f.ctx, catalog.MoveRequest{Stream: s, ToLane: 1 - s.Shards()[0].LaneID()})))
+			f.must(errorOf(b.catalog.Moves.Start(f.ctx,
+				catalog.MoveRequest{Stream: s, ToLane: 1 - s.Shards()[0].LaneID()})))
 			synctest.Wait()
 		},
 		"fenced": (*testCluster).copyWithoutSwitch,

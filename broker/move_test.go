@@ -57,7 +57,9 @@ func (f *testCluster) awaitNoObsoleteCopies(b *Broker, name string, lanes uint64
 
 // keepPublishing publishes consecutive numbers with many in flight. stop returns their count, and
 // fails the test unless each was acknowledged at the offset that equals it.
-func (f *testCluster) keepPublishing(c *client.Client, stream string, options ...client.PublisherOption) (stop func() int) {
+func (f *testCluster) keepPublishing(
+	c *client.Client, stream string, options ...client.PublisherOption,
+) (stop func() int) {
 	p, err := c.Publisher(stream, options...)
 	f.must(err)
 	ctx, cancel := context.WithCancel(f.ctx)

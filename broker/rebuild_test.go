@@ -28,7 +28,8 @@ func TestRebuildCatalog(t *testing.T) {
 		}
 	}
 	retention := model.Retention{MaxAge: time.Hour}
-	if _, err := b.catalog.Streams.Patch(ctx, "shop", DefaultName, "orders", catalog.Patch{Retention: &retention}); err != nil {
+	_, err := b.catalog.Streams.Patch(ctx, "shop", DefaultName, "orders", catalog.Patch{Retention: &retention})
+	if err != nil {
 		t.Fatal(err)
 	}
 	c := mustDial(t, b)

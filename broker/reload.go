@@ -216,7 +216,8 @@ func (p *reloadPlan) mergeSettings(newConfig *Config) {
 	settings := slices.Clone(newConfig.Source.Settings)
 	current := p.config.Source.Settings
 	for i, wanted := range settings {
-		have := Setting{Key: wanted.Key, Value: wanted.Default, Origin: "default", Default: wanted.Default, Help: wanted.Help}
+		have := Setting{Key: wanted.Key, Value: wanted.Default, Origin: "default", Default: wanted.Default,
+			Help: wanted.Help}
 		if j := slices.IndexFunc(current, func(s Setting) bool { return s.Key == wanted.Key }); j >= 0 {
 			have = current[j]
 		}

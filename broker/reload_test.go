@@ -114,7 +114,8 @@ func TestReloadIsAtomic(t *testing.T) {
 
 	renew(1)
 	config.Limits.Connections, config.Limits.Slots = 7, 7
-	if _, err := b.Reload(); err == nil || string(b.CertificatePEM()) != first || b.reloader.currentLimits().Connections == 7 {
+	if _, err := b.Reload(); err == nil || string(b.CertificatePEM()) != first ||
+		b.reloader.currentLimits().Connections == 7 {
 		t.Fatalf("the reload was partly applied: %v", err)
 	}
 	rejected := func(text string) {

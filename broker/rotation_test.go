@@ -62,7 +62,8 @@ func TestCARotation(t *testing.T) {
 		t.Fatalf("the first request returned %+v, and the second %+v", first, repeated)
 	}
 	f.awaitRotation("only c is awaited", func(s api.CAStatus) bool {
-		return s.Phase == "trust" && len(s.WaitingFor) == 1 && strings.Contains(s.WaitingFor[0].Obstacle, "cluster nodes rm c")
+		return s.Phase == "trust" && len(s.WaitingFor) == 1 &&
+			strings.Contains(s.WaitingFor[0].Obstacle, "cluster nodes rm c")
 	})
 	f.stop("b")
 	f.must(f.start("b"))
@@ -82,7 +83,8 @@ func TestCARotation(t *testing.T) {
 	f.wantRecords(oldClient, published)
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(f.brokers["a"].CertificatePEM())
-	forged, err := f.brokers["a"].credentials.issueServerCertificate(peer.Authority{Cert: old.CACert, Key: old.CAKey}, "")
+	forged, err := f.brokers["a"].credentials.issueServerCertificate(peer.Authority{Cert: old.CACert, Key: old.CAKey},
+		"")
 	f.must(err)
 	standalone, err := tls.X509KeyPair(old.PreClusterCertPEM, old.PreClusterCertPEM)
 	f.must(err)

@@ -35,7 +35,8 @@ func TestDiskBytes(t *testing.T) {
 	for again := time.NewTicker(20 * time.Millisecond); ; <-again.C {
 		s := b.reporter.stats().Lanes[0]
 		spares, _ := filepath.Glob(filepath.Join(b.DataDir(), "lanes", "lane-0", "*.spare"))
-		if n := files(); s.RecycledSegments+s.ReleasedSegments > 0 && len(spares) > 0 && n == s.DiskBytes && b.reporter.stats().Lanes[0].DiskBytes == n {
+		if n := files(); s.RecycledSegments+s.ReleasedSegments > 0 && len(spares) > 0 && n == s.DiskBytes &&
+			b.reporter.stats().Lanes[0].DiskBytes == n {
 			break
 		}
 		if ctx.Err() != nil {

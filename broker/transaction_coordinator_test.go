@@ -67,7 +67,8 @@ func (f *coordinatorTest) initialize() {
 
 func (f *coordinatorTest) commit() error {
 	return f.onCoordinator(func(c *coordinator.Coordinator) (txn.Producer, error) {
-		return c.End(f.ctx, coordinator.EndRequest{Key: f.key, Producer: f.producer, Decision: txn.Commit, BumpsEpoch: true})
+		return c.End(f.ctx,
+			coordinator.EndRequest{Key: f.key, Producer: f.producer, Decision: txn.Commit, BumpsEpoch: true})
 	})
 }
 
@@ -75,7 +76,8 @@ func (f *coordinatorTest) write(stream, text string) {
 	f.t.Helper()
 	b := f.brokers["a"]
 	shards := f.findStream(b, stream).Shards()
-	id, errs := participant.Join(f.ctx, b.transactions, txn.Enlistment{Key: f.key, Producer: f.producer, MayAdd: true}, shards)
+	id, errs := participant.Join(f.ctx, b.transactions, txn.Enlistment{Key: f.key, Producer: f.producer, MayAdd: true},
+		shards)
 	f.must(errors.Join(errs...))
 	a := shardtest.Payloads(text)
 	a.Transaction = id

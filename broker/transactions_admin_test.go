@@ -24,7 +24,8 @@ func (f *testCluster) abandonTransaction(name, stream string) txn.ID {
 	e := txn.Enlistment{Key: txn.Key{Tenant: DefaultName, Namespace: DefaultName, Name: name}, MayAdd: true}
 	f.await("the coordinator has initialized the producer", func() bool {
 		for _, b := range f.brokers {
-			p, err := b.transactions.Init(f.ctx, coordinator.InitRequest{Key: e.Key, Principal: "ann", Timeout: time.Hour})
+			p, err := b.transactions.Init(f.ctx,
+				coordinator.InitRequest{Key: e.Key, Principal: "ann", Timeout: time.Hour})
 			if err == nil {
 				e.Producer = p
 				return true

@@ -80,7 +80,8 @@ func testAttributes(t *testing.T, transport client.Option) {
 				for _, end := range ended {
 					check(t, (<-end).err)
 				}
-				_, err = c.PublishBatch(ctx, "orders", client.Records([]byte("a"), nil), client.Key("k"), client.Header("h", "v"))
+				_, err = c.PublishBatch(ctx, "orders", client.Records([]byte("a"), nil), client.Key("k"),
+					client.Header("h", "v"))
 				check(t, err)
 				want = append(want, "a key=k h=v", " key=k h=v")
 			}

@@ -29,7 +29,8 @@ func TestBatchHasAttributesPerRecord(t *testing.T) {
 	for _, want := range []string{"ann/own/a/", "all/all//last"} {
 		m, err := sub.Next(ctx)
 		check(t, err)
-		if got := fmt.Sprintf("%s/%s/%s/%s", m.Key, m.Headers.Get("h"), m.Headers.Get("felix-id"), m.Data); got != want {
+		got := fmt.Sprintf("%s/%s/%s/%s", m.Key, m.Headers.Get("h"), m.Headers.Get("felix-id"), m.Data)
+		if got != want {
 			t.Errorf("got %s, want %s", got, want)
 		}
 	}

@@ -20,7 +20,10 @@ import (
 
 // serve runs Serve until the test ends or stop is called, and returns after the first reply. Serve
 // must return nil.
-func serve(t testing.TB, c *client.Client, handler func(context.Context, client.Envelope) (client.Envelope, error), options ...client.ServeOption) (stop func()) {
+func serve(
+	t testing.TB, c *client.Client, handler func(context.Context, client.Envelope) (client.Envelope, error),
+	options ...client.ServeOption,
+) (stop func()) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
@@ -81,10 +84,12 @@ func testRequest(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t, cores(2))
 	b.Stream("prices", 3)
 	c, ctx := b.Client(transport), within(t)
-	if _, err := c.Request(ctx, "prices", client.Envelope{}); !errors.Is(err, client.ErrNoServer) || !errors.Is(err, client.ErrUnavailable) {
+	if _, err := c.Request(ctx, "prices", client.Envelope{}); !errors.Is(err, client.ErrNoServer) ||
+		!errors.Is(err, client.ErrUnavailable) {
 		t.Errorf("without a server: %v", err)
 	}
-	if _, err := c.Request(ctx, "prices", client.Envelope{Data: make([]byte, wire.MaxCallBytes+1)}); !errors.Is(err, client.ErrInvalid) {
+	_, err := c.Request(ctx, "prices", client.Envelope{Data: make([]byte, wire.MaxCallBytes+1)})
+	if !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("too large: %v", err)
 	}
 	given := make(chan struct{}) // signals that the handler's context has ended
@@ -104,17 +109,20 @@ func testRequest(t *testing.T, transport client.Option) {
 		return client.Envelope{Data: append([]byte("reply to "), request.Data...)}, nil
 	})
 	awaitServers(t, c, 1)
-	if reply, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("hello")}); err != nil || string(reply.Data) != "reply to hello" {
+	if reply, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("hello")}); err != nil ||
+		string(reply.Data) != "reply to hello" {
 		t.Errorf("%s, %v", reply.Data, err)
 	}
-	if reply, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("large")}); err != nil || len(reply.Data) != wire.MaxCallBytes {
+	if reply, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("large")}); err != nil ||
+		len(reply.Data) != wire.MaxCallBytes {
 		t.Errorf("%d bytes, %v", len(reply.Data), err)
 	}
 	if _, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("larger")}); !errors.Is(err, client.ErrInvalid) {
 		t.Errorf("a reply that is too large: %v", err)
 	}
 	var failed *client.HandlerError
-	if _, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("fail")}); !errors.As(err, &failed) || failed.Message != "no such thing" {
+	if _, err := c.Request(ctx, "prices", client.Envelope{Data: []byte("fail")}); !errors.As(err, &failed) ||
+		failed.Message != "no such thing" {
 		t.Errorf("a handler that fails: %v", err)
 	} else if want := `client: request "prices": handler failed: no such thing`; err.Error() != want {
 		t.Errorf("got %v, want %s", err, want)
@@ -122,7 +130,8 @@ func testRequest(t *testing.T, transport client.Option) {
 	start := time.Now()
 	short, cancel := context.WithTimeout(ctx, 50*time.Millisecond)
 	defer cancel()
-	if _, err := c.Request(short, "prices", client.Envelope{Data: []byte("wait")}); !errors.Is(err, client.ErrOutcomeUnknown) || !errors.Is(err, context.DeadlineExceeded) {
+	_, err = c.Request(short, "prices", client.Envelope{Data: []byte("wait")})
+	if !errors.Is(err, client.ErrOutcomeUnknown) || !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("a caller that gives up: %v", err)
 	}
 	// A caller that reads its own response checks its context every 20 ms.

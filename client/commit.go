@@ -75,9 +75,9 @@ func (c *Client) sendEvent(ctx context.Context, stream string, e Event, m *wire.
 //
 // The protocol sends batch as Base64, so a batch of more than three quarters of the broker's
 // max_frame_bytes is rejected.
-func (c *Client) PublishIf(ctx context.Context, stream string, next Offset, batch []BatchRecord, opts ...PublishIfOption) (
-	offset Offset, ok bool, err error,
-) {
+func (c *Client) PublishIf(
+	ctx context.Context, stream string, next Offset, batch []BatchRecord, opts ...PublishIfOption,
+) (offset Offset, ok bool, err error) {
 	o := publishInput{records: batch}
 	o.namespace, o.conditional = c.config.namespace, true
 	if err := applyPublishOptions(&o.publishOptions, stream, opts); err != nil {

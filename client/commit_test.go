@@ -75,7 +75,8 @@ func testPublishIf(t *testing.T, transport client.Option) {
 		wg.Go(func() {
 			for next.Load() < 100 {
 				expected := client.Offset(next.Load())
-				now, ok, err := c.PublishIf(ctx, "seats", expected, client.Records([]byte{1}, []byte{2}), client.ToShard(1))
+				now, ok, err := c.PublishIf(ctx, "seats", expected, client.Records([]byte{1}, []byte{2}),
+					client.ToShard(1))
 				switch {
 				case err != nil:
 					t.Error(err)

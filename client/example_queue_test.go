@@ -316,7 +316,8 @@ func ExampleFromCursor() {
 	next := cursor.Offsets[0]
 	_, _, err = c.PublishIf(ctx, "seats", next, client.Records([]byte("ann")), client.IfIncarnation(cursor.Incarnation))
 	fmt.Println(errors.Is(err, client.ErrIncarnationChanged))
-	_, _, err = c.PublishEventIf(ctx, "seats", next, client.Event{Entity: "row-1", Data: []byte("ann")}, client.IfIncarnation(cursor.Incarnation))
+	_, _, err = c.PublishEventIf(ctx, "seats", next, client.Event{Entity: "row-1", Data: []byte("ann")},
+		client.IfIncarnation(cursor.Incarnation))
 	fmt.Println(errors.Is(err, client.ErrIncarnationChanged))
 	// Output:
 	// true

@@ -216,7 +216,8 @@ func testGroupClose(t *testing.T, transport client.Option) {
 	ctx := within(t)
 	publisher := b.Client(transport)
 	for shard := range uint32(4) {
-		_, err := publisher.PublishBatch(ctx, "jobs", client.Records([]byte("a"), []byte("b"), []byte("c")), client.ToShard(shard))
+		_, err := publisher.PublishBatch(ctx, "jobs", client.Records([]byte("a"), []byte("b"), []byte("c")),
+			client.ToShard(shard))
 		check(t, err)
 	}
 	first, second := group(t, b.Client(transport), client.Prefetch(5)), group(t, b.Client(transport))
@@ -280,7 +281,8 @@ func TestGroupPosition(t *testing.T) {
 	c, ctx := b.Client(), within(t)
 	start := time.Now()
 	for shard := range uint32(2) {
-		_, err := c.PublishBatch(ctx, "jobs", client.Records([]byte("a"), []byte("b"), []byte("c")), client.ToShard(shard))
+		_, err := c.PublishBatch(ctx, "jobs", client.Records([]byte("a"), []byte("b"), []byte("c")),
+			client.ToShard(shard))
 		check(t, err)
 	}
 	g := group(t, c)
@@ -303,7 +305,8 @@ func TestGroupPosition(t *testing.T) {
 		{g.Seek, []client.SeekOption{client.FromEarliest()}, [2]client.Offset{0, 0}},
 		{g.Seek, []client.SeekOption{client.FromOffset(2), client.Shard(1)}, [2]client.Offset{0, 2}},
 		{g.Seek, []client.SeekOption{client.FromOffsets(map[uint32]client.Offset{0: 1})}, [2]client.Offset{1, 2}},
-		{g.Seek, []client.SeekOption{client.FromLatest(), client.FromOffsets(map[uint32]client.Offset{0: 1})}, [2]client.Offset{1, 3}},
+		{g.Seek, []client.SeekOption{client.FromLatest(), client.FromOffsets(map[uint32]client.Offset{0: 1})},
+			[2]client.Offset{1, 3}},
 		{g.Seek, []client.SeekOption{client.FromTime(start.Add(-time.Minute))}, [2]client.Offset{0, 0}},
 		{g.Seek, []client.SeekOption{client.FromTime(time.Now().Add(time.Hour))}, [2]client.Offset{3, 3}},
 	} {
@@ -500,7 +503,8 @@ func TestShardsTakeTurns(t *testing.T) {
 		ctx := within(t)
 		c := b.Client()
 		for shard := range uint32(shards) {
-			_, err := c.PublishBatch(ctx, "jobs", client.Records(slices.Repeat([][]byte{[]byte("job")}, recordsPerShard)...),
+			_, err := c.PublishBatch(ctx, "jobs",
+				client.Records(slices.Repeat([][]byte{[]byte("job")}, recordsPerShard)...),
 				client.ToShard(shard))
 			check(t, err)
 		}

@@ -224,7 +224,8 @@ func testPositionsAreRejected(t *testing.T, r reset) {
 	wantIncarnationChanged(t, "ReadPage", err)
 	_, _, err = c.PublishIf(ctx, "orders", first+5, client.Records(nil), client.IfIncarnation(cursor.Incarnation))
 	wantIncarnationChanged(t, "PublishIf", err)
-	_, _, err = c.PublishEventIf(ctx, "orders", first+5, client.Event{Entity: "entity"}, client.IfIncarnation(cursor.Incarnation))
+	_, _, err = c.PublishEventIf(ctx, "orders", first+5, client.Event{Entity: "entity"},
+		client.IfIncarnation(cursor.Incarnation))
 	wantIncarnationChanged(t, "PublishEventIf", err)
 	_, ok, err = c.PublishIf(ctx, "orders", first+5, client.Records(nil), client.IfIncarnation(m.Incarnation))
 	if !ok || err != nil {

@@ -16,8 +16,8 @@ import (
 // restarts of the publisher. The window is 2 minutes unless the stream sets another; see [StreamOptions].
 //
 // Each shard has its own IDs, so a retry must use the same [Key], [ToShard] or [Ordered] option. Without
-// these options, the ID selects the shard. With PublishBatch, the ID identifies the whole batch; see also [BatchRecord].
-// Consumers
+// these options, the ID selects the shard. With PublishBatch, the ID identifies the whole batch; see also
+// [BatchRecord]. Consumers
 // receive it in the header "felix-id", and setting that header is the same as calling ID. If a publish has both,
 // ID takes precedence. Together with [Delay] or [DeliverAt], the header gives a derived ID; see DeliverAt.
 //

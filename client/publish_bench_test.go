@@ -82,7 +82,12 @@ func BenchmarkPublish(b *testing.B) {
 		name  string
 		batch int
 		opts  []PublisherOption
-	}{{"acked/batch=1", 1, nil}, {"acked/batch=64", 64, nil}, {"unacked/batch=1", 1, []PublisherOption{NoAck()}}, {"at most once/batch=1", 1, []PublisherOption{AtMostOnce()}}} {
+	}{
+		{"acked/batch=1", 1, nil},
+		{"acked/batch=64", 64, nil},
+		{"unacked/batch=1", 1, []PublisherOption{NoAck()}},
+		{"at most once/batch=1", 1, []PublisherOption{AtMostOnce()}},
+	} {
 		b.Run(tt.name, func(b *testing.B) {
 			f := newFakeBroker(b)
 			f.discard.Store(true)

@@ -168,10 +168,12 @@ func TestUnsupportedRequestsAreNotSent(t *testing.T) {
 	count, _ := serveRequests(b)
 	b.set(func() { b.features &^= wire.FeatureAtomicCommit | wire.FeatureCounters })
 	c, ctx := b.dial(), within(t)
-	if _, err := c.PublishEvent(ctx, "orders", Event{Entity: "k"}); !errors.Is(err, ErrUnsupported) || count(wire.TypeCommit) > 0 {
+	if _, err := c.PublishEvent(ctx, "orders", Event{Entity: "k"}); !errors.Is(err, ErrUnsupported) ||
+		count(wire.TypeCommit) > 0 {
 		t.Errorf("a commit: %v", err)
 	}
-	if _, err := c.Cache("values").Add(ctx, "k", 1, 0); !errors.Is(err, ErrUnsupported) || count(wire.TypeCounterAdd) > 0 {
+	if _, err := c.Cache("values").Add(ctx, "k", 1, 0); !errors.Is(err, ErrUnsupported) ||
+		count(wire.TypeCounterAdd) > 0 {
 		t.Errorf("an add: %v", err)
 	}
 	b.set(func() { b.features &^= wire.FeatureBinaryPublishShard })

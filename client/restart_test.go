@@ -205,7 +205,8 @@ func testQueuesOverRestarts(t *testing.T, transport client.Option) {
 			wg.Go(func() {
 				for m, err := range g.Messages(working) {
 					if err == nil {
-						if _, err = counts.Add(ctx, "done", 1, 0); err == nil && len(m.Data) > 0 && m.Data[len(m.Data)-1] == '0' {
+						if _, err = counts.Add(ctx, "done", 1, 0); err == nil && len(m.Data) > 0 &&
+							m.Data[len(m.Data)-1] == '0' {
 							err = counts.Put(ctx, "last/"+string(m.Data), m.Data, 0)
 						}
 					}

@@ -38,7 +38,8 @@ func (r *Replica) learnPromotion(m *Message) {
 		return
 	}
 	// Only a leader's message can raise the commit index in the Raft library.
-	_ = r.raft.Step(raftpb.Message{Type: raftpb.MsgHeartbeat, From: m.From, To: r.id, Term: status.Term, Commit: change})
+	_ = r.raft.Step(raftpb.Message{Type: raftpb.MsgHeartbeat, From: m.From, To: r.id, Term: status.Term,
+		Commit: change})
 	_ = r.raft.ForgetLeader() // Neither call fails.
 }
 

@@ -140,8 +140,8 @@ type CommandResult struct {
 	// PausesRetention is set by a recovery of the catalog, which may bring back earlier settings of streams. Retention
 	// and compaction by key then wait for POST /v1/storage/resume-retention.
 	PausesRetention bool `json:"pauses_retention,omitempty"`
-	// EndedTimeline is the timeline in the object store that a recovery ends. Its restore points and tiered objects stay
-	// until POST /v1/bucket/release.
+	// EndedTimeline is the timeline in the object store that a recovery ends. Its restore points and tiered objects
+	// stay until POST /v1/bucket/release.
 	EndedTimeline string `json:"ended_timeline,omitempty"`
 }
 

@@ -56,7 +56,8 @@ func checkNodeDown(c *ruleEvaluation) {
 			Description: fmt.Sprintf("%s has been unreachable for %v", b.Name, b.UnreachableFor),
 			Impact:      "Other brokers serve its lanes, and nothing is lost. " + c.describeFailureTolerance(),
 			Advice: start + " If it is permanently lost, join a new broker with the same name, or run " +
-				"`felix cluster nodes rm " + shellQuote(b.Name) + "`. This command waits until all replicas are in sync:",
+				"`felix cluster nodes rm " + shellQuote(b.Name) + "`. " +
+				"This command waits until all replicas are in sync:",
 			SuggestedCommand: waitForStableCommand,
 		}
 		if b.StoppedCleanly {

@@ -60,7 +60,8 @@ func checkCompactionStalled(c *ruleEvaluation) {
 			p.SuggestedCommand = s.formatCLICommand("storage purge", "", s.Stream)
 		case StallPaused:
 			p.Description = fmt.Sprintf("compaction of %s waits for a backup or a move", s.StreamName)
-			p.Advice = "Let the copy finish, or stop it. `felix cluster lanes ls` shows the replicas. To list the moves, run:"
+			p.Advice = "Let the copy finish, or stop it. `felix cluster lanes ls` shows the replicas. " +
+				"To list the moves, run:"
 			p.SuggestedCommand = "felix shard moves ls"
 		default:
 			p.Description = fmt.Sprintf("compaction of %s is too slow for its maximum lag", s.StreamName)

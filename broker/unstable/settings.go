@@ -11,7 +11,7 @@ import (
 // of its functions is a *broker.Config, which this package cannot import.
 type NumericSetting struct {
 	Key         string
-	Quota       string // if it is not empty, the setting tenant_quota has replaced Key, and has the limit under this name
+	Quota       string // if not empty, tenant_quota has replaced Key, and has the limit under this name
 	IsRetired   bool   // Key is no longer a setting, but its value still applies
 	Default     string // the default in the setting's syntax, or a description if it is computed
 	Range       string // the valid values

@@ -87,7 +87,8 @@ func (a *app) moveLaneCommand() *cobra.Command {
 	return a.placementCommand("move LANE NODE", short, func(args []string) (placementRequest, error) {
 		lane, err := strconv.ParseUint(args[0], 10, 64)
 		if err != nil {
-			return placementRequest{}, fmt.Errorf("invalid lane %q; use a lane number from `felix cluster lanes ls`", args[0])
+			return placementRequest{}, fmt.Errorf("invalid lane %q; use a lane number from `felix cluster lanes ls`",
+				args[0])
 		}
 		return placementRequest{
 			path: fmt.Sprintf("/v1/cluster/lanes/%d/move", lane), body: api.LaneMoveRequest{Node: args[1]},

@@ -197,7 +197,8 @@ func explainClientError(err error) *userError {
 		}
 	case errors.Is(err, client.ErrOutcomeUnknown) && resourceKind(clientErr) == "cache":
 		p.exitCode = exitUnavailable
-		p.hint = "check whether the change was applied with `felix cache keys ls " + clientErr.Stream + "` or a get of the key"
+		p.hint = "check whether the change was applied with `felix cache keys ls " + clientErr.Stream +
+			"` or a get of the key"
 	case errors.Is(err, client.ErrOutcomeUnknown):
 		p.exitCode = exitUnavailable
 		p.hint = "check whether the record was stored with `felix sub " + clientErr.Stream + " --from earliest`"

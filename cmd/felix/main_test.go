@@ -382,7 +382,8 @@ func TestStreamContents(t *testing.T) {
 	if got := words(f.mustRun("", "stream", "ls", "--no-headers")); !strings.HasPrefix(got, "orders 1 3 ") {
 		t.Errorf("ls: %s", got)
 	}
-	if got := words(f.mustRun("", "stream", "show", "orders")); !strings.Contains(got, " OLDEST NEWEST 0 3 ") || !strings.Contains(got, " B 0 2 20") {
+	if got := words(f.mustRun("", "stream", "show", "orders")); !strings.Contains(got, " OLDEST NEWEST 0 3 ") ||
+		!strings.Contains(got, " B 0 2 20") {
 		t.Errorf("info: %s", got)
 	}
 	for _, step := range [][2]string{{"trim orders --before 1h", "3"}, {"trim orders --before 2 --shard 0", "1"}, {"purge orders --yes", "0"}} {

@@ -161,7 +161,8 @@ func describeCompleteness(r *broker.RestoreResult, start time.Time, isVerificati
 		check = "has checked"
 	}
 	if records := countTieredRecords(&r.BackupManifest); records > 0 {
-		text += fmt.Sprintf("The object store keeps %s, which this command %s.\n", pluralize(records, "tiered record"), check)
+		text += fmt.Sprintf("The object store keeps %s, which this command %s.\n", pluralize(records, "tiered record"),
+			check)
 	}
 	return text
 }

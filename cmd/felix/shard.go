@@ -103,7 +103,8 @@ func (a *app) shardMoveCommand() *cobra.Command {
 			case dryRun:
 				return a.printDataOrText(result, "%s%s", formatMovePlan(result.Move), dryRunNotice)
 			case noWait:
-				return a.printDataOrText(result, "%sto see the progress, run `felix shard moves ls`\n", formatMovePlan(result.Move))
+				return a.printDataOrText(result, "%sto see the progress, run `felix shard moves ls`\n",
+					formatMovePlan(result.Move))
 			}
 			fmt.Fprint(a.stderr, formatMovePlan(result.Move))
 			move, err := a.awaitMove(cmd, *result.Move)

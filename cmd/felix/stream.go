@@ -311,37 +311,38 @@ func (a *app) streamListCommand() *cobra.Command {
 }
 
 func (a *app) streamShowCommand() *cobra.Command {
-	return a.streamSubcommand("show NAME", "Show a stream's settings and the contents of its shards", func(cmd *cobra.Command, name string) error {
-		c := a.newAdminClient(cmd, readAccess)
-		s, err := a.getStream(cmd.Context(), c, name)
-		if err != nil {
-			return err
-		}
-		if a.isStructuredOutput() {
-			return a.printStructured(s)
-		}
-		err = printTable(a.stdout, nil, append([][]string{
-			{"stream", s.Stream},
-			{"broker", c.brokerAddr},
-			{"namespace", a.namespace},
-			{"tenant", a.tenant},
-			{"shards", strconv.Itoa(int(s.Shards))},
-			{"storage", storageKind(s)},
-			{"fsync", cmp.Or(s.FsyncMode, "-")},
-			{"ack", formatAckRule(s)},
-			{"on slow", s.OnSlow},
-			{"routing", formatRouting(s)},
-			{"retention", formatRetention(s)},
-			{"max lag", effectiveMaxLag(s).String()},
-			{"dedup", cmp.Or(health.Seconds(s.DedupWindowSeconds), defaultDedupWindow).String()},
-			{"codec", formatCompression(s)},
-		}, slices.Concat(cleanupRows(s), tieringRows(s), topicSettingRows(s))...))
-		if err != nil || s.Contents == nil {
-			return err
-		}
-		fmt.Fprintln(a.stdout)
-		return a.printShardContents(s)
-	})
+	return a.streamSubcommand("show NAME", "Show a stream's settings and the contents of its shards",
+		func(cmd *cobra.Command, name string) error {
+			c := a.newAdminClient(cmd, readAccess)
+			s, err := a.getStream(cmd.Context(), c, name)
+			if err != nil {
+				return err
+			}
+			if a.isStructuredOutput() {
+				return a.printStructured(s)
+			}
+			err = printTable(a.stdout, nil, append([][]string{
+				{"stream", s.Stream},
+				{"broker", c.brokerAddr},
+				{"namespace", a.namespace},
+				{"tenant", a.tenant},
+				{"shards", strconv.Itoa(int(s.Shards))},
+				{"storage", storageKind(s)},
+				{"fsync", cmp.Or(s.FsyncMode, "-")},
+				{"ack", formatAckRule(s)},
+				{"on slow", s.OnSlow},
+				{"routing", formatRouting(s)},
+				{"retention", formatRetention(s)},
+				{"max lag", effectiveMaxLag(s).String()},
+				{"dedup", cmp.Or(health.Seconds(s.DedupWindowSeconds), defaultDedupWindow).String()},
+				{"codec", formatCompression(s)},
+			}, slices.Concat(cleanupRows(s), tieringRows(s), topicSettingRows(s))...))
+			if err != nil || s.Contents == nil {
+				return err
+			}
+			fmt.Fprintln(a.stdout)
+			return a.printShardContents(s)
+		})
 }
 
 // printShardContents prints a table of the stream's shards, with a total if there are several.

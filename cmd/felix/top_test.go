@@ -182,7 +182,8 @@ func TestTopPicture(t *testing.T) {
 func TestTopKeys(t *testing.T) {
 	term := openTerminal(t, 80, 24, newFakeAdmin(t, incidentStatus(0)).environ, "top")
 	term.press("", lastLine)
-	term.press("\r", "subscriber-lag, act now", "Nothing is lost", "served by fx-1", "felix group show payments billing")
+	term.press("\r", "subscriber-lag, act now", "Nothing is lost", "served by fx-1",
+		"felix group show payments billing")
 	term.press("c", "SUBSCRIBER", "billing")
 	term.press("b", "\n\nBROKER", "fx-3")
 	term.press("f", "BASELINE", "740,000/s")

@@ -35,7 +35,8 @@ func TestVerbsAreUniform(t *testing.T) {
 		}
 		action, _, _ := strings.Cut(cmd.Short, " ")
 		names := namesByAction[action]
-		if names != nil && !cmd.HasSubCommands() && !slices.Contains(names, cmd.Name()) && !slices.Contains(exceptions, path) {
+		if names != nil && !cmd.HasSubCommands() && !slices.Contains(names, cmd.Name()) &&
+			!slices.Contains(exceptions, path) {
 			t.Errorf("%s has the summary %q, so its name must be one of %q", path, cmd.Short, names)
 		}
 		for _, sub := range cmd.Commands() {
@@ -71,7 +72,8 @@ func TestRemovedCommandsFailWithAHint(t *testing.T) {
 		"shard moves":                        "shard moves",
 	} {
 		code, stdout, stderr := runCommand(t.Context(), nil, "", strings.Fields(line)...)
-		if hint := "`felix " + replacement + " --help`"; code != exitUsage || stdout != "" || !strings.Contains(stderr, hint) {
+		if hint := "`felix " + replacement + " --help`"; code != exitUsage || stdout != "" ||
+			!strings.Contains(stderr, hint) {
 			t.Errorf("felix %s exited with %d and printed %q and %q; want a usage error with the hint %s",
 				line, code, stdout, stderr, hint)
 		}

@@ -81,10 +81,12 @@ func TestWalReadsALog(t *testing.T) {
 		t.Errorf("the log of the group is missing in:\n%s", text)
 	}
 	var inspected struct{ Lanes []wal.Inspection }
-	if err := json.Unmarshal([]byte(f.mustRun("", "wal", "show", dir, "-o", "json")), &inspected); err != nil || len(inspected.Lanes) != 2 || inspected.Lanes[1].Lane != 1 {
+	if err := json.Unmarshal([]byte(f.mustRun("", "wal", "show", dir, "-o", "json")), &inspected); err != nil ||
+		len(inspected.Lanes) != 2 || inspected.Lanes[1].Lane != 1 {
 		t.Errorf("%+v, %v", inspected, err)
 	}
-	if text := f.mustRun("", "wal", "show", one); strings.Contains(text, "lane-0") || strings.Count(text, "[0, 20)") != 2 {
+	if text := f.mustRun("", "wal", "show", one); strings.Contains(text, "lane-0") ||
+		strings.Count(text, "[0, 20)") != 2 {
 		t.Errorf("one lane:\n%s", text)
 	}
 	if text := f.mustRun("", "wal", "show", filepath.Join(dir, "lanes")); strings.Count(text, "[0, 20)") != 4 {

@@ -45,7 +45,8 @@ func TestWritesApplyExactlyOnceAcrossKills(t *testing.T) {
 					return
 				}
 				version = now
-				if _, err := c.PublishEvent(ctx, "events", client.Event{Entity: key, Data: fmt.Append(nil, i)}); err != nil {
+				_, err = c.PublishEvent(ctx, "events", client.Event{Entity: key, Data: fmt.Append(nil, i)})
+				if err != nil {
 					t.Errorf("commit %d of writer %d: %v", i, n, err)
 					return
 				}

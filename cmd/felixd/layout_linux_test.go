@@ -20,7 +20,8 @@ func TestPinnedLayoutAndProfiles(t *testing.T) {
 	if err != nil || len(allowed) < 2 {
 		t.Skipf("the test needs two CPUs, and has %v (%v)", allowed, err)
 	}
-	d := startDaemon(t, []string{"GOMAXPROCS="}, "--core-shards", "1", "--profiling=contention", "--segment-bytes", "1MiB")
+	d := startDaemon(t, []string{"GOMAXPROCS="}, "--core-shards", "1", "--profiling=contention", "--segment-bytes",
+		"1MiB")
 	for _, tt := range []struct{ path, pattern string }{
 		{"/v1/machine", fmt.Sprintf("%d of %d without a core", len(allowed)-1, len(allowed))},
 		{"/debug/pprof/mutex?debug=1", "sampling period=100"},

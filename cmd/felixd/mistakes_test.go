@@ -133,7 +133,8 @@ func TestProvokedErrors(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := unstable.Catalog(secured).Access.Change(t.Context(), rbac.Identity{Root: true}, broker.DefaultName, admin); err != nil {
+	_, err = unstable.Catalog(secured).Access.Change(t.Context(), rbac.Identity{Root: true}, broker.DefaultName, admin)
+	if err != nil {
 		t.Fatal(err)
 	}
 	if err := secured.Close(); err != nil {

@@ -123,7 +123,8 @@ func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
 		writeJSON(w, http.StatusOK, s.laneDetail(n.View(), id))
 		return
 	}
-	writeFailure(w, fmt.Errorf("lane %w: %q; `felix cluster lanes ls` lists them", placement.ErrNotFound, r.PathValue("lane")))
+	writeFailure(w,
+		fmt.Errorf("lane %w: %q; `felix cluster lanes ls` lists them", placement.ErrNotFound, r.PathValue("lane")))
 }
 
 func (s *Server) moveLane(w http.ResponseWriter, r *http.Request) {

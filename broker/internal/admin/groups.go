@@ -99,8 +99,9 @@ func (c *groupHandler) fail(err error) {
 	case errors.Is(err, groups.ErrNotFound):
 		writeFailure(c.w, c.newNotFoundError())
 	case errors.Is(err, groups.ErrNotEmpty):
-		writeFailure(c.w, fmt.Errorf("%w: group %q has active members, which would overwrite the new offsets; stop all "+
-			"its consumers, wait until its state is Empty, and try again", rbac.ErrConflict, c.group))
+		writeFailure(c.w,
+			fmt.Errorf("%w: group %q has active members, which would overwrite the new offsets; stop all "+
+				"its consumers, wait until its state is Empty, and try again", rbac.ErrConflict, c.group))
 	case errors.Is(err, groups.ErrMoved):
 		writeFailure(c.w, fmt.Errorf("%w: group %q has moved since the preview; stop its consumers and preview the "+
 			"reset again", rbac.ErrConflict, c.group))
@@ -258,7 +259,8 @@ func (c *groupHandler) create() error {
 	if isKafkaGroup(body.Group) {
 		return kafkaGroupError(c.r, body.Group)
 	}
-	if err := cmp.Or(record.CheckName("group", body.Group), patchGroupConfig(new(queuestate.Config), &body)); err != nil {
+	err := cmp.Or(record.CheckName("group", body.Group), patchGroupConfig(new(queuestate.Config), &body))
+	if err != nil {
 		return invalidf("%v", err)
 	}
 	c.group = body.Group

@@ -188,7 +188,8 @@ func (s *Server) chooseDestination(source *shard.Shard, m *api.MoveRequest, lead
 	case len(targets) == 0 && hasCore:
 		return reject("core %d does not exist or has no lane; cores are numbered from 0", *m.Core)
 	case len(targets) == 0:
-		return reject("no broker named %q leads a lane that accepts shards; see `felix cluster nodes ls`", m.Destination)
+		return reject("no broker named %q leads a lane that accepts shards; see `felix cluster nodes ls`",
+			m.Destination)
 	}
 	preferred := source.LaneID()
 	if running, isMoving := s.runningMove(source); isMoving {

@@ -209,7 +209,9 @@ func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Sha
 // succeeds without any effect.
 func (s *Server) placementCommandHandler(paused bool) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) { return v.SetPaused(paused) })
+		done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
+			return v.SetPaused(paused)
+		})
 		if err == errStandalone {
 			err = nil
 		}

@@ -187,7 +187,8 @@ func TestRecords(t *testing.T) {
 	brokers[0].create("memory", 3, false)
 	awaitNoComplaint(t, func() string {
 		for _, s := range brokers {
-			if _, err := unstable.Catalog(s).Streams.Get("default", "default", "memory"); err != nil || !s.ClusterReport().Stable {
+			if _, err := unstable.Catalog(s).Streams.Get("default", "default", "memory"); err != nil ||
+				!s.ClusterReport().Stable {
 				return "the cluster is not stable"
 			}
 		}

@@ -150,7 +150,8 @@ func TestDeadLettersAreEncodedInParts(t *testing.T) {
 	letters := []storedDeadLetter{{}} // a record that cannot be read
 	want := api.List[api.DeadLetter]{Items: []api.DeadLetter{{}}, NextCursor: "0/4"}
 	for _, payload := range []string{"", "\xff", strings.Repeat("\n€\"", 50_000), strings.Repeat("\x00", 200_000)} {
-		letters = append(letters, storedDeadLetter{record: &queuestate.DeadRecord{Payload: []byte(payload), Key: []byte("k")}})
+		letters = append(letters,
+			storedDeadLetter{record: &queuestate.DeadRecord{Payload: []byte(payload), Key: []byte("k")}})
 		content := api.NewRecordContent([]byte("k"), record.Headers(nil).AllBytes(), []byte(payload))
 		content.Headers = nil
 		want.Items = append(want.Items, api.DeadLetter{Appended: time.UnixMicro(0).UTC(), RecordContent: content})

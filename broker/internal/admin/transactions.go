@@ -46,7 +46,8 @@ func (s *Server) listTransactions(w http.ResponseWriter, r *http.Request) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 	defer cancel()
-	filter := coordinator.Filter{Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), OnlyUnfinished: !all}
+	filter := coordinator.Filter{Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"),
+		OnlyUnfinished: !all}
 	writeList(w, r, func(p catalog.Page) (page []coordinator.Description, next string, err error) {
 		if _, err := s.config.Catalog.Namespace(filter.Tenant, filter.Namespace); err != nil {
 			return nil, "", err

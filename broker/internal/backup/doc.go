@@ -1,5 +1,5 @@
-// Package backup defines the formats of backups. Package full stores them in a directory, package continuous stores them in
-// an object store, and package restore reads both. Package bucket has the overall design.
+// Package backup defines the formats of backups. Package full stores them in a directory, package continuous stores
+// them in an object store, and package restore reads both. Package bucket has the overall design.
 //
 // # Frames
 //

@@ -28,7 +28,8 @@ func (x *ExclusiveCache) write(t *testing.T, w *ExclusiveWrite) model.Outcome {
 }
 
 func exclusivePut(key string, valueBytes int) *ExclusiveWrite {
-	return &ExclusiveWrite{Changes: []cachestate.Change{{Op: cachestate.Put, Key: []byte(key), Value: make([]byte, valueBytes)}}}
+	return &ExclusiveWrite{Changes: []cachestate.Change{{Op: cachestate.Put, Key: []byte(key),
+		Value: make([]byte, valueBytes)}}}
 }
 
 func TestExclusiveCacheScansValuesOnDisk(t *testing.T) {

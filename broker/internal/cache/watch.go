@@ -346,7 +346,8 @@ func (w *Watch) addInitialValue(key []byte, e *cachestate.Entry) {
 		w.err = ErrPossiblyStale
 	case inMemory && w.copiedBytes < maxInitialValueCopyBytes && w.allowsCopy(len(key)+len(value)):
 		w.copyValue(&cachestate.Change{
-			Op: cachestate.Put, Key: key, Value: value, ExpiresMillis: e.ExpiresMillis, Version: e.Version, HasVersion: true,
+			Op: cachestate.Put, Key: key, Value: value, ExpiresMillis: e.ExpiresMillis, Version: e.Version,
+			HasVersion: true,
 		})
 	case !s.Stream().Config.Durable, !w.growValueOffsets():
 		w.err = ErrTooManyKeys
@@ -450,7 +451,8 @@ type EventEncoder interface {
 func newEvent(c *cachestate.Change, base record.Offset, clockOffsetMicros int64) Event {
 	return Event{
 		Key: c.Key, Value: c.Value, HasValue: c.Op == cachestate.Put,
-		Version: base + c.Version, ExpiresAtMillis: uint64(cachestate.UnixExpiry(c.ExpiresMillis, clockOffsetMicros/1000)),
+		Version:         base + c.Version,
+		ExpiresAtMillis: uint64(cachestate.UnixExpiry(c.ExpiresMillis, clockOffsetMicros/1000)),
 	}
 }
 

@@ -50,7 +50,8 @@ func TestStreamsAreCreatedOnce(t *testing.T) {
 	}
 	check(t, "resolved", c.Streams.Resolve([]byte("t1"), []byte("default"), []byte("updates")), s)
 	for _, names := range [][3]string{{"t1", "default", "update"}, {"default", "t1", "updates"}, {"", "", ""}, {"t1default", "", "updates"}} {
-		check(t, "resolved "+fmt.Sprint(names), c.Streams.Resolve([]byte(names[0]), []byte(names[1]), []byte(names[2])), nil)
+		check(t, "resolved "+fmt.Sprint(names), c.Streams.Resolve([]byte(names[0]), []byte(names[1]), []byte(names[2])),
+			nil)
 	}
 
 	// Repeating a create succeeds and does not use a revision.
@@ -186,7 +187,8 @@ func TestEnsureStreamAutoCreates(t *testing.T) {
 		if err := c.Streams.Delete(ctx, "t1", "default", "s"); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.Streams.Ensure(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "deleted") {
+		if _, err := c.Streams.Ensure(ctx, "t1", "default", "s"); !errors.Is(err, ErrNotFound) ||
+			!strings.Contains(err.Error(), "deleted") {
 			t.Fatal(err)
 		}
 		if _, err := c.Streams.Ensure(ctx, "t1", "default", "another"); err != nil {
@@ -290,7 +292,8 @@ func TestCacheAndStreamMayShareAName(t *testing.T) {
 	if err := f.Caches.Delete(ctx, "t", "n", "x"); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := f.Caches.Ensure(ctx, "t", "n", "x"); !errors.Is(err, ErrNotFound) || !strings.Contains(err.Error(), "cache not found") {
+	if _, err := f.Caches.Ensure(ctx, "t", "n", "x"); !errors.Is(err, ErrNotFound) ||
+		!strings.Contains(err.Error(), "cache not found") {
 		t.Fatal(err)
 	}
 	check(t, "the stream", f.Streams.Resolve([]byte("t"), []byte("n"), []byte("x")).ID, stream.ID)
@@ -446,7 +449,8 @@ func TestPatchStreamChangesSettings(t *testing.T) {
 	if _, err := b.Streams.Get("t", "n", "s"); err != nil {
 		t.Fatal(err)
 	}
-	for _, err := range []error{b.Streams.Delete(ctx, "t", "n", "x"), b.DeleteNamespace(ctx, "t", "x"), b.DeleteTenant(ctx, "x")} {
+	for _, err := range []error{b.Streams.Delete(ctx, "t", "n", "x"), b.DeleteNamespace(ctx, "t", "x"),
+		b.DeleteTenant(ctx, "x")} {
 		if !errors.Is(err, ErrNotFound) {
 			t.Fatal(err)
 		}

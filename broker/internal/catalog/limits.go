@@ -246,7 +246,8 @@ func (q *Quotas) checkStreamLimits(cfg *model.StreamConfig) error {
 func (q *Quotas) checkShardLimits(cfg *model.StreamConfig) error {
 	err := q.checkCount(cfg.Tenant, int(cfg.Shards), countLimit{
 		resource: quota.Shards, used: q.catalog.state.shardCount, max: q.catalog.cfg.MaxTotalShards,
-		totalNoun: "shards of all streams", tenantNoun: "shards", hint: "delete a stream or cache, or request fewer shards",
+		totalNoun: "shards of all streams", tenantNoun: "shards",
+		hint: "delete a stream or cache, or request fewer shards",
 	})
 	if err != nil {
 		return err

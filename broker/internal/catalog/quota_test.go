@@ -182,11 +182,13 @@ func TestOneTenantCannotFillTheAuditBuffer(t *testing.T) {
 func TestOthersCannotSuppressATenantsAuditEvents(t *testing.T) {
 	f := startShared(t, Config{AuditEnabled: func() bool { return true }})
 	for i := range 2 * maxAuditRateLimitKeys {
-		f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Principal: fmt.Sprint(i), PrincipalTenant: "a"}, Tenant: "b", Action: "forbidden"})
+		f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Principal: fmt.Sprint(i), PrincipalTenant: "a"}, Tenant: "b",
+			Action: "forbidden"})
 		f.Audit.RecordRateLimited(AuditEvent{Tenant: "b", Action: "forbidden", Object: fmt.Sprint(i)})
 	}
 	before, _ := f.Audit.Backlog()
-	f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Principal: "p", PrincipalTenant: "b"}, Tenant: "b", Action: "forbidden"})
+	f.Audit.RecordRateLimited(AuditEvent{Actor: Actor{Principal: "p", PrincipalTenant: "b"}, Tenant: "b",
+		Action: "forbidden"})
 	after, _ := f.Audit.Backlog()
 	check(t, "events of the attacked tenant", after-before, 1)
 }

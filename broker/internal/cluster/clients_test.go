@@ -231,7 +231,8 @@ func (b *history) verifyPurged() {
 	w.eventually("the stream is deleted", func() bool {
 		p := w.running()[0]
 		p.catalog.Streams.Delete(p.ctx, "t", "n", "doomed")
-		return p.catalog.CatchUp(p.ctx) == nil && p.catalog.Streams.Resolve([]byte("t"), []byte("n"), []byte("doomed")) == nil
+		return p.catalog.CatchUp(p.ctx) == nil &&
+			p.catalog.Streams.Resolve([]byte("t"), []byte("n"), []byte("doomed")) == nil
 	})
 	dead := [][]byte{[]byte(doomedPayload)}
 	start := record.Offset(0)

@@ -209,7 +209,8 @@ func (w *world) moveAll(shards []*shard.Shard, lane uint64) {
 	p := w.machines[0].process
 	for _, s := range shards {
 		if s.Current().LaneID() != lane {
-			_, err := p.catalog.Moves.Start(p.ctx, catalog.MoveRequest{Stream: s.Stream(), Shard: s.Index(), ToLane: lane})
+			_, err := p.catalog.Moves.Start(p.ctx,
+				catalog.MoveRequest{Stream: s.Stream(), Shard: s.Index(), ToLane: lane})
 			w.must(err)
 			w.expectMoveEnd(p.m, "")
 		}

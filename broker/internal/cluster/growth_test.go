@@ -28,7 +28,8 @@ func runGrowthScenario(t *testing.T, scenario func(growthScenario)) {
 		w.create(jobStream, 2)
 		s := growthScenario{w}
 		for index := range 2 {
-			doGroup(s, index, queue.Admin{Op: queue.Configure, Config: queuestate.Config{Ordering: queuestate.OrderingKey}})
+			doGroup(s, index,
+				queue.Admin{Op: queue.Configure, Config: queuestate.Config{Ordering: queuestate.OrderingKey}})
 		}
 		scenario(s)
 	})

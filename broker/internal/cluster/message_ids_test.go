@@ -21,7 +21,8 @@ func TestSimulationStoresNoIDTwice(t *testing.T) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			simulate(t, seed, func(w *world, b *history) {
 				p := w.running()[0]
-				_, err := p.catalog.Streams.Patch(p.ctx, "t", "n", "long", catalog.Patch{DedupWindow: new(12 * time.Hour)})
+				_, err := p.catalog.Streams.Patch(p.ctx, "t", "n", "long",
+					catalog.Patch{DedupWindow: new(12 * time.Hour)})
 				w.must(err)
 				next := new(int)
 				b.idPublisher(0, next)

@@ -252,7 +252,8 @@ func TestAutomaticMoveLosesNoInMemoryRecord(t *testing.T) {
 			lane, _ := w.otherLane(name)
 			result := make(chan error, 1)
 			time.AfterFunc(time.Millisecond, func() {
-				_, err := p.catalog.Moves.Start(p.ctx, catalog.MoveRequest{Stream: p.stream(name), ToLane: lane, Automatic: true})
+				_, err := p.catalog.Moves.Start(p.ctx,
+					catalog.MoveRequest{Stream: p.stream(name), ToLane: lane, Automatic: true})
 				result <- err
 			})
 			sleep(time.Duration(i) * 300 * time.Microsecond)

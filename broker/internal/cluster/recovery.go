@@ -180,7 +180,8 @@ func (r *recoverer) awaitRevisionOnAll(ctx context.Context, revision uint64) err
 			return nil
 		}
 		if !pace.Sleep(ctx, 10*time.Millisecond) {
-			return fmt.Errorf("%w: the catalog of %s did not reach revision %d; stop that node and also name it as lost",
+			return fmt.Errorf("%w: the catalog of %s did not reach revision %d; "+
+				"stop that node and also name it as lost",
 				placement.ErrRejected, v.Nodes[lagging].Name, revision)
 		}
 	}

@@ -65,7 +65,8 @@ func TestRecoveryDuringMoveSkipsOnlyLocalCopiesWithIntactObjects(t *testing.T) {
 		"missing, and an outage": func(w *world, m tieredMove, key string) {
 			w.must(w.store.Delete(w.t.Context(), key))
 			time.AfterFunc(2*time.Second, func() {
-				time.AfterFunc(time.Minute, m.survivor.process.storeView.Inject(storetest.Fault{Effect: storetest.Fail}))
+				time.AfterFunc(time.Minute,
+					m.survivor.process.storeView.Inject(storetest.Fault{Effect: storetest.Fail}))
 			})
 		},
 	}

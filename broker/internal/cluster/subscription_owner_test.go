@@ -83,6 +83,7 @@ func TestFirstRequestToAddedShardKeepsSubscriptionOwner(t *testing.T) {
 			s.expectAs(otherReader, 2+i, first.request, first.want)
 			s.expectOwner(2 + i)
 		}
-		s.expectAs(otherReader, 2, service.OpenPosition("new", queue.MinSubscriberID, openReport.Start), model.Succeeded)
+		s.expectAs(otherReader, 2, service.OpenPosition("new", queue.MinSubscriberID, openReport.Start),
+			model.Succeeded)
 	})
 }

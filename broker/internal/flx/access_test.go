@@ -208,7 +208,8 @@ func testEveryMessageNeedsAToken(t *testing.T) {
 		k.wantError(wire.CodeUnauthenticated)
 		k.mustEnd()
 	}
-	if s := f.stats(); s.Batches+s.Dropped != 0 || f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("orders")) != nil {
+	if s := f.stats(); s.Batches+s.Dropped != 0 ||
+		f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("orders")) != nil {
 		t.Errorf("unauthenticated clients changed the counters: %+v", s)
 	}
 }

@@ -144,7 +144,8 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind
 		key = &wire.CacheKey{CacheScope: m.CacheScope, Key: m.Prefix}
 		req.Op, req.requestID, req.Cursor = cache.ListCounters, m.RequestID, m.Cursor
 	case *wire.StateGet:
-		req.Op, key, req.requestID = cache.GetValue, &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}, m.RequestID
+		req.Op, req.requestID = cache.GetValue, m.RequestID
+		key = &wire.CacheKey{Key: string(stateKey(m.EntityKey, m.Key))}
 	}
 	if m, ok := m.(idempotentMessage); ok && st.features.Has(wire.FeatureIdempotentWrites) {
 		id := m.Idempotency()

@@ -49,9 +49,9 @@ func (h *subscribeHandler) tryWatch(m *wire.CacheWatch, attempt int) error {
 	}
 	sub.ID, sub.QueueFrames = id, watchQueueFrames
 	sub.Memory = st.memory
-	sub.watch = &cache.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset, HasFromVersion: m.HasFromOffset,
-		SendCurrentValues: m.Retained,
-		Encoder:           cacheEventEncoder{useBinaryFrames: st.features.Has(wire.FeatureBinaryCacheEvents)}}
+	sub.watch = &cache.Watch{Queue: &sub.Subscription, Key: m.Key, FromVersion: m.FromOffset,
+		HasFromVersion: m.HasFromOffset, SendCurrentValues: m.Retained,
+		Encoder: cacheEventEncoder{useBinaryFrames: st.features.Has(wire.FeatureBinaryCacheEvents)}}
 	if m.HasPrefix {
 		sub.watch.Key, sub.watch.IsPrefix = m.Prefix, true
 	}

@@ -254,7 +254,10 @@ func testGroupPollWaits(t *testing.T) {
 		t.Helper()
 		waitFor(t, fmt.Sprint(n, " polls to wait"), func() bool {
 			waiting := make(chan int)
-			if err := f.group.Loop(shard.Owner()).PostOffCore(core.Func(func(*core.Loop) { waiting <- queue.WaitingPolls(shard) })); err != nil {
+			err := f.group.Loop(shard.Owner()).PostOffCore(core.Func(func(*core.Loop) {
+				waiting <- queue.WaitingPolls(shard)
+			}))
+			if err != nil {
 				t.Fatal(err)
 			}
 			return <-waiting == n

@@ -30,7 +30,8 @@ func startWithQuota(t *testing.T, q service.Quota, change func(*testConfig)) *fi
 // setQuota sets the quota of tenant t1 in the catalog.
 func (f *fixture) setQuota(q rbac.Quota) {
 	f.t.Helper()
-	if _, err := f.catalog.Access.Change(f.t.Context(), rbac.Identity{Root: true}, "t1", rbac.Change{Quota: &q}); err != nil {
+	_, err := f.catalog.Access.Change(f.t.Context(), rbac.Identity{Root: true}, "t1", rbac.Change{Quota: &q})
+	if err != nil {
 		f.t.Fatal(err)
 	}
 	f.service.ReloadQuota("t1")
@@ -218,7 +219,8 @@ func testQuotaSheds(t *testing.T) {
 	// The reader counts the dropped publishes, and the loop counts the appended one.
 	waitFor(t, "two to be dropped and one to be published", func() bool { s := f.stats(); return s.Shed == 2 && s.Records == 3 })
 	s := f.stats()
-	if frames, records := f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShedTotals(); frames != 2 || records != 6 || s.Records != 3 || s.Tenants[0].QuotaShed != 2 {
+	frames, records := f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShedTotals()
+	if frames != 2 || records != 6 || s.Records != 3 || s.Tenants[0].QuotaShed != 2 {
 		t.Errorf("%d frames with %d records dropped; stats %+v", frames, records, s)
 	}
 }

@@ -384,7 +384,8 @@ func testQueueWaitAtTheShard(t *testing.T) {
 
 // shardOfKey returns the shard of a key in the stream updates.
 func shardOfKey(f *fixture, key string) uint32 {
-	return f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("updates")).ShardFor([]byte(key), true).Index()
+	stream := f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("updates"))
+	return stream.ShardFor([]byte(key), true).Index()
 }
 
 // A publish that waits for memory proceeds as soon as the limit is raised, even though nothing is

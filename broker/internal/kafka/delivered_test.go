@@ -87,7 +87,8 @@ func testDeliveredChartCountsEveryReaderOnce(t *testing.T) {
 	b.wantDelivered("a REST client", browse)
 	b.callREST(http.StatusCreated, "POST streams/orders/groups", api.GroupRequest{Group: "workers"}, nil)
 	b.wantDelivered("a group that skips all records", func() int {
-		b.callREST(http.StatusOK, "POST streams/orders/groups/workers/reset", api.GroupResetRequest{Start: "latest"}, nil)
+		b.callREST(http.StatusOK, "POST streams/orders/groups/workers/reset", api.GroupResetRequest{Start: "latest"},
+			nil)
 		return 0
 	})
 	b.callREST(http.StatusOK, "POST streams/orders/groups/workers/reset", api.GroupResetRequest{Start: "earliest"}, nil)

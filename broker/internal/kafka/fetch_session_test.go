@@ -173,7 +173,8 @@ func TestFetchSessionThroughMoveAndRecreation(t *testing.T) {
 		byID := b.dialRaw().openSession(request)
 
 		poll, source := s.startPoll(1), b.shardOfTopic("orders", 0)
-		_, err := unstable.Catalog(b).Moves.Start(ctx, catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()})
+		_, err := unstable.Catalog(b).Moves.Start(ctx,
+			catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()})
 		must(t, err)
 		wantFetched(t, s.receive(poll), kerr.NotLeaderForPartition.Message)
 		waitFor(t, "the move", func() bool { return source.Current() != source && source.Current().ServedLocally() })

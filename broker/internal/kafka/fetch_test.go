@@ -283,7 +283,8 @@ func testLongPollThroughMoveDeletionAndRecreation(t *testing.T) {
 
 	poll = c.startLongPoll("orders", 1)
 	source := b.shardOfTopic("orders", 0)
-	_, err := unstable.Catalog(b).Moves.Start(ctx, catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()})
+	_, err := unstable.Catalog(b).Moves.Start(ctx,
+		catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()})
 	must(t, err)
 	wantFetched(t, c.receive(poll), kerr.NotLeaderForPartition.Message)
 	waitFor(t, "the move", func() bool { return source.Current() != source && source.Current().ServedLocally() })

@@ -92,7 +92,8 @@ func TestDeletionsOfGroupsAndOffsetsAreAudited(t *testing.T) {
 	must(t, unstable.Catalog(b).Audit.Flush(testContext(t)))
 	var got []string
 	for cursor := "0"; cursor != ""; {
-		events, next, err := unstable.Catalog(b).Audit.Read(context.Background(), "", time.Time{}, catalog.Page{After: cursor})
+		events, next, err := unstable.Catalog(b).Audit.Read(context.Background(), "", time.Time{},
+			catalog.Page{After: cursor})
 		must(t, err)
 		for _, event := range events {
 			if event.Principal == "key:admin" && event.Tenant == "default" {

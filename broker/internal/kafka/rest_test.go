@@ -204,7 +204,8 @@ func testResetOverRESTCountsRecordsAndNeedsPermission(t *testing.T) {
 	const path = "streams/orders/groups/kafka:g"
 	toEnd, _, got := b.previewReset(path, "start=latest&shard=0")
 	wantText(t, "the preview of a compacted topic", got, "0 0 5 3 0\n")
-	b.callREST(http.StatusNotFound, "POST streams/unused/groups/kafka:g/reset", api.GroupResetRequest{Start: "latest"}, nil)
+	b.callREST(http.StatusNotFound, "POST streams/unused/groups/kafka:g/reset", api.GroupResetRequest{Start: "latest"},
+		nil)
 	b.callREST(http.StatusBadRequest, "GET kafka-groups/kafka:%2567", nil, nil) // another spelling of g
 	long := "kafka:" + strings.Repeat("x", 236) + "...0123456789abcdef"
 	wantText(t, "the error", b.callREST(http.StatusBadRequest, "GET kafka-groups/"+long, nil, nil), "too long")

@@ -89,7 +89,8 @@ func Listen(config Config) (*Server, error) {
 	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})
 	security := netio.PortSecurity{UseTLS: config.UseTLS, AllowTLS12: config.AllowTLS12}
 	if !config.AllowTLS12 {
-		security.OldTLSHint = "the Kafka listener requires TLS 1.3; enable it in the client, or set kafka_tls to allow_tls12"
+		security.OldTLSHint = "the Kafka listener requires TLS 1.3; enable it in the client, " +
+			"or set kafka_tls to allow_tls12"
 	}
 	addr, err := config.Listener.AddTCPPort(config.Listen, connHandler{s}, security)
 	if err != nil {

@@ -340,7 +340,8 @@ func (c *tieredTopic) checkMonitoringNeedsNoStore() {
 	if !c.broker.readAdminRoute(ordersRoute+"/groups/plain", &group) || group.Shards[0].OldestUnprocessedTime.IsZero() {
 		c.t.Errorf("the group has no oldest time: %+v", group)
 	}
-	if contents := c.shard().Durable().ContentsOffCore(); contents.FirstTimeMicros == 0 || contents.LastTimeMicros == 0 {
+	if contents := c.shard().Durable().ContentsOffCore(); contents.FirstTimeMicros == 0 ||
+		contents.LastTimeMicros == 0 {
 		c.t.Errorf("the shard has no times: %+v", contents)
 	}
 }

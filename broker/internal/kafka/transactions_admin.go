@@ -242,7 +242,9 @@ func (a *transactionAPI) abortOpenTransaction(admin *adminRequest, s *shard.Shar
 	if err != nil {
 		return describeProducersCode(err)
 	}
-	i := slices.IndexFunc(producers, func(p participant.ProducerState) bool { return p.ID == producer.ID && p.Open != nil })
+	i := slices.IndexFunc(producers, func(p participant.ProducerState) bool {
+		return p.ID == producer.ID && p.Open != nil
+	})
 	if i < 0 {
 		return codeInvalidTxnState
 	}

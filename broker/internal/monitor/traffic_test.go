@@ -14,7 +14,9 @@ func TestLossForecastUsesTheEarlierRetentionLimit(t *testing.T) {
 	for retention, want := range map[wal.Retention]health.Seconds{
 		{}: 0, {MaxBytes: 100_000}: 90, {MaxAge: time.Hour}: 3580, {MaxAge: time.Minute, MaxBytes: 100_000}: 40,
 	} {
-		sample := queue.TrafficSample{TrafficSample: &inspect.TrafficSample{Contents: wal.ShardContents{RecordCount: 500, Bytes: 50_000}, Retention: retention}}
+		sample := queue.TrafficSample{TrafficSample: &inspect.TrafficSample{
+			Contents: wal.ShardContents{RecordCount: 500, Bytes: 50_000}, Retention: retention,
+		}}
 		stuck := health.Subscriber{LagRecords: 100, Lag: 20, PublishedRecordsPerSec: 10}
 		s := subscriberSample{stuck, new(subscriberHistory), &sampledShard{sample: &sample}, nil}
 		if s.forecastRetentionLoss(1); s.TimeToRetentionLoss != want || (s.RequiredRetentionBytes > 0) != (want == 90) {

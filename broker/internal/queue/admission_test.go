@@ -212,7 +212,8 @@ func TestDelayedRecordsWaitOnlyForTheirTime(t *testing.T) {
 }
 
 func TestRetriesDoNotCountAsInFlight(t *testing.T) {
-	a := newAdmissionTest(t, Limits{MaxInFlight: 2}, queuestate.Config{RetryDelays: []time.Duration{time.Minute}, MaxAttempts: 2})
+	a := newAdmissionTest(t, Limits{MaxInFlight: 2},
+		queuestate.Config{RetryDelays: []time.Duration{time.Minute}, MaxAttempts: 2})
 	a.add(0, "", "", "", "", "")
 	a.expect("first", "0 1")
 	a.settle(Nack, 0, 1)
@@ -390,7 +391,8 @@ func TestCorruptionKeepsTheLeasesOfOtherDeliveries(t *testing.T) {
 	poll := must(a.T, a.s, &Poll{MaxRecords: 1})
 	poll.Release()
 	a.expect("another delivery", "1")
-	must(a.T, a.s, &Member{Op: skipLost, DeliveryID: poll.DeliveryID, Claims: []queuestate.RecordRange{{From: 0, To: 2}}})
+	must(a.T, a.s,
+		&Member{Op: skipLost, DeliveryID: poll.DeliveryID, Claims: []queuestate.RecordRange{{From: 0, To: 2}}})
 	a.expect("only the key of the failed read", "2")
 }
 

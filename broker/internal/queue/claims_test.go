@@ -123,7 +123,8 @@ func TestOnlyTheMarkerEndsAPinnedClaim(t *testing.T) {
 		shardtest.Check(t, "another transaction must wait", errors.Is(p.prepare(2, c), txn.ErrStillEnding), true)
 		p.end(2, txn.Abort)
 		for _, op := range []MemberOp{ReturnClaims, skipLost, skipRemoved} {
-			must(t, a.s, &Member{Op: op, DeliveryID: c.DeliveryID, Claims: []queuestate.RecordRange{{To: 1, Attempts: 1}}})
+			must(t, a.s,
+				&Member{Op: op, DeliveryID: c.DeliveryID, Claims: []queuestate.RecordRange{{To: 1, Attempts: 1}}})
 		}
 		must(t, a.s, &Member{Op: Leave, MemberID: claimHolder})
 		reclaim := must(t, a.s, &Poll{MaxRecords: 1, MemberID: claimHolder, ReclaimLeases: true, ConnectionID: 2})

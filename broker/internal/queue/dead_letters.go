@@ -45,7 +45,9 @@ var errRemoved = errors.New("compaction by key has removed the record")
 
 // ReadDeadLetterOffCore reads the record of a dead letter. It blocks on the disk or the shard's leader,
 // and must not be called on an event loop. ctx limits the wait for the leader.
-func ReadDeadLetterOffCore(ctx context.Context, s *shard.Shard, letter queuestate.DeadLetter) (*queuestate.DeadRecord, error) {
+func ReadDeadLetterOffCore(
+	ctx context.Context, s *shard.Shard, letter queuestate.DeadLetter,
+) (*queuestate.DeadRecord, error) {
 	return deadLetterCall.Call(ctx, s.Target(), letter)
 }
 

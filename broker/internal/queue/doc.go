@@ -99,22 +99,23 @@
 // # Tiered shards
 //
 // A record that is only in the object store is offered and leased only once it is cached. The store's latency therefore
-// uses up neither leases nor attempts, and does not delay a consumer's other shards. The group waits for its next record,
-// which preserves the order of deliveries. After logread.MaxTierWait, polls that do not wait fail with TierUnavailable,
-// and local records may overtake a tiered record that is due for delivery. The order of a key is unaffected.
+// uses up neither leases nor attempts, and does not delay a consumer's other shards. The group waits for its next
+// record, which preserves the order of deliveries. After logread.MaxTierWait, polls that do not wait fail with
+// TierUnavailable, and local records may overtake a tiered record that is due for delivery. The order of a key is
+// unaffected.
 //
-// A missing or corrupt object fails the group's polls with TierLost. Unlike local corruption, it is never skipped, because
-// an operator may be able to restore the object. A seek or a trim passes it.
+// A missing or corrupt object fails the group's polls with TierLost. Unlike local corruption, it is never skipped,
+// because an operator may be able to restore the object. A seek or a trim passes it.
 //
 // # Transactions
 //
-// Groups stop at the last stable offset. They scan the log up to its last marker, as they do below Shard.HistoryEnd, and
-// so never admit a hidden offset. No sweep is needed, because a stable record never becomes hidden. A key handover waits
-// for the transactions that are open in the key's former shard.
+// Groups stop at the last stable offset. They scan the log up to its last marker, as they do below Shard.HistoryEnd,
+// and so never admit a hidden offset. No sweep is needed, because a stable record never becomes hidden. A key handover
+// waits for the transactions that are open in the key's former shard.
 //
-// The claims of a shard are a participant of package txn. PrepareOffCore pins claims whose leases have not expired, and the
-// marker acknowledges or releases them. Both changes are synced in every fsync mode. Other events affect a pinned claim
-// as follows:
+// The claims of a shard are a participant of package txn. PrepareOffCore pins claims whose leases have not expired, and
+// the marker acknowledges or releases them. Both changes are synced in every fsync mode. Other events affect a pinned
+// claim as follows:
 //
 //	Extend                          moves the deadline that applies after an abort
 //	Ack, Nack, DeadLetter, release  fail with StaleClaim

@@ -373,7 +373,8 @@ func TestTooManyGroups(t *testing.T) {
 		r.Release()
 	}
 	groups, waiting := len(groupsOf(s).store.Groups()), len(groupsOf(s).waiting.byGroup)
-	if outcomes[model.Succeeded] != limit || outcomes[model.TooManyGroups] != n-limit || groups != limit || waiting > 0 {
+	if outcomes[model.Succeeded] != limit || outcomes[model.TooManyGroups] != n-limit || groups != limit ||
+		waiting > 0 {
 		t.Errorf("%v, %d groups, %d polls wait", outcomes, groups, waiting)
 	}
 }

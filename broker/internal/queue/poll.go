@@ -79,8 +79,8 @@ type PollResult struct {
 	NeedsDiskRead bool
 	MemoryBytes   int
 	// HasRemovedRecords is set by RecordsOffCore if compaction by key has removed claimed records, or if tiered
-	// records have left the cache. An empty result then does not mean that the group has no records, so the caller should
-	// poll again.
+	// records have left the cache. An empty result then does not mean that the group has no records, so the caller
+	// should poll again.
 	HasRemovedRecords bool
 	// GrantedLease is the duration of the leases. IsOrdered reports that later records wait for the claimed records,
 	// because the group is key-ordered or allows one record in flight. Neither field is set for a forwarded poll.

@@ -77,7 +77,8 @@ func (r *Poll) RecordsOffCore(dst []Record, maxBytes, recordBytes int) (records 
 				if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok && run.ChangelogCopyOffset == 0 {
 					to = max(corrupt.To, at+1)
 				}
-				lost = append(lost, queuestate.RecordRange{From: at, To: to, ChangelogCopyOffset: run.ChangelogCopyOffset})
+				lost = append(lost,
+					queuestate.RecordRange{From: at, To: to, ChangelogCopyOffset: run.ChangelogCopyOffset})
 				skipped += uint64(to - at)
 				at, err = to, nil
 			}

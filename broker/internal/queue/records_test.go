@@ -35,7 +35,8 @@ func TestPointReadsReadOnlyTheirBatch(t *testing.T) {
 	claimed.Release()
 	must(b.T, s, &Settle{Op: DeadLetter, Offset: 50})
 	must(b.T, s, &Settle{Op: Nack, Offset: 10})
-	must(b.T, s, &Member{Op: ReturnClaims, Claims: []queuestate.RecordRange{{From: 20, To: 21, Attempts: 1}}, DeliveryID: claimed.DeliveryID})
+	must(b.T, s, &Member{Op: ReturnClaims, Claims: []queuestate.RecordRange{{From: 20, To: 21, Attempts: 1}},
+		DeliveryID: claimed.DeliveryID})
 	b.Close()
 	b = &broker{shardtest.OpenSlow(t, disk, b.Catalog, withLimits(Limits{}).Setup)}
 	s = b.Stream(model.StreamConfig{Name: "jobs"}).Shards()[0]

@@ -88,7 +88,8 @@ func TestRetentionWaitsForRunningRetryWithinLimits(t *testing.T) {
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			a := newAdmissionTest(t, Limits{Visibility: 5 * time.Hour}, queuestate.Config{RetryDelays: []time.Duration{time.Minute}})
+			a := newAdmissionTest(t, Limits{Visibility: 5 * time.Hour},
+				queuestate.Config{RetryDelays: []time.Duration{time.Minute}})
 			a.add(0, "", "")
 			a.expect("first attempts", "0 1")
 			a.settle(Ack, 0)
@@ -105,7 +106,8 @@ func TestRetentionWaitsForRunningRetryWithinLimits(t *testing.T) {
 }
 
 func TestRetentionContinuesIfDeadLettersAreFull(t *testing.T) {
-	a := newAdmissionTest(t, Limits{DeadLetterBytes: 5000}, queuestate.Config{RetryDelays: []time.Duration{3 * time.Hour}})
+	a := newAdmissionTest(t, Limits{DeadLetterBytes: 5000},
+		queuestate.Config{RetryDelays: []time.Duration{3 * time.Hour}})
 	for o := range record.Offset(2) {
 		a.add(0, "")
 		a.expect("first attempt", fmt.Sprint(o))

@@ -51,8 +51,8 @@ type Settle struct {
 	GrantedDelay time.Duration
 
 	// The remaining fields are for DeadLetter.
-	isAutomatic     bool                   // the shard has submitted the request, because the record has no attempts left
-	isExpired       bool                   // like isAutomatic, which is also set, but for a retry that retention will delete
+	isAutomatic     bool                   // submitted by the shard, because the record has no attempts left
+	isExpired       bool                   // set with isAutomatic, for a retry that retention will delete
 	isOversized     bool                   // the record's consumer cannot receive it
 	deadRecord      *queuestate.DeadRecord // the record, once it has been read
 	readErr         error                  // the error of reading deadRecord

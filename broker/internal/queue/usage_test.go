@@ -161,7 +161,8 @@ func TestUndoRecordsDoNotRejectOtherTenants(t *testing.T) {
 func TestKeyQuotaRejectsOnlyNewKeys(t *testing.T) {
 	table := quota.NewTable(0)
 	b := openBroker(t, withTenants(table, 1), shardtest.Durable{Dir: t.TempDir()})
-	keys, stream := b.TenantStream("t", "c", model.KindCache, 1).Shards()[0], b.TenantStream("t", "s", model.KindStream, 1).Shards()[0]
+	keys := b.TenantStream("t", "c", model.KindCache, 1).Shards()[0]
+	stream := b.TenantStream("t", "s", model.KindStream, 1).Shards()[0]
 	table.Tenant("t").SetLimit(quota.Keys, 2)
 	commit := func(changes ...shard.StateChange) model.Outcome {
 		a := shardtest.Payloads("x")
@@ -172,8 +173,10 @@ func TestKeyQuotaRejectsOnlyNewKeys(t *testing.T) {
 	b.put(keys, "k", "v", 0)
 	shardtest.Check(t, "commit beyond the quota", commit(first, second), model.KeyQuotaReached)
 	shardtest.Check(t, "commit within the quota", commit(first), model.Appended)
-	shardtest.Check(t, "new value", b.doCache(keys, &cache.Request{Op: cache.PutValue, Key: []byte("new")}).Outcome, model.KeyQuotaReached)
-	shardtest.Check(t, "new counter", b.doCache(keys, &cache.Request{Op: cache.AddCounter, Key: []byte("k")}).Outcome, model.KeyQuotaReached)
+	shardtest.Check(t, "new value", b.doCache(keys, &cache.Request{Op: cache.PutValue, Key: []byte("new")}).Outcome,
+		model.KeyQuotaReached)
+	shardtest.Check(t, "new counter", b.doCache(keys, &cache.Request{Op: cache.AddCounter, Key: []byte("k")}).Outcome,
+		model.KeyQuotaReached)
 	b.put(keys, "k", "overwritten", 0)
 	shardtest.Check(t, "commit that overwrites", commit(first), model.Appended)
 	b.put(b.TenantStream("other", "other", model.KindCache, 1).Shards()[0], "k", "v", 0)

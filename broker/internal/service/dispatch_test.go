@@ -181,7 +181,8 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 func TestOperationIsReusedOnlyAfterItsCompletion(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 2)
-	g := &GroupOperation{Request: &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe}, Shard: f.shards[0]}
+	g := &GroupOperation{Request: &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe},
+		Shard: f.shards[0]}
 	wantPanic := func(misuse string, use func()) {
 		defer func() {
 			if recover() == nil {
@@ -242,7 +243,8 @@ func TestPollCompletesOnlyAfterItsCancellationHasReturned(t *testing.T) {
 func TestDeferredOperationOnTheSameCoreRunsInALaterTask(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 1)
-	g := &GroupOperation{Request: &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe}, Shard: f.shards[0]}
+	g := &GroupOperation{Request: &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe},
+		Shard: f.shards[0]}
 	f.onOrigin(func(l *core.Loop, d *Dispatcher) {
 		d.SubmitGroupDeferred(l, g, recorder{0, calls})
 		if g.Request.Head().Done != nil {
@@ -276,7 +278,8 @@ func TestDoGroupsReturnsTheResponseOfEachShard(t *testing.T) {
 	f := newFixture(t, Limits{})
 	requests := []*queue.Admin{
 		{Header: queue.Header{Group: "g"}, Op: queue.Describe},
-		{Header: queue.Header{Group: "g"}, Op: queue.Seek, Start: record.Start{Kind: record.StartOffset, Offset: 1 << 60}},
+		{Header: queue.Header{Group: "g"}, Op: queue.Seek,
+			Start: record.Start{Kind: record.StartOffset, Offset: 1 << 60}},
 	}
 	must(t, f.service.DoGroups(t.Context(), f.shards[:], requests))
 	must(t, GroupError(f.shards[0], "g", &requests[0].Status))

@@ -96,7 +96,8 @@ type QuotaConfig struct {
 func (c QuotaConfig) Validate() error {
 	var problems []error
 	if c.Burst < 0 || c.Burst > time.Hour || c.Burst != 0 && c.Burst < time.Millisecond {
-		problems = append(problems, fmt.Errorf("the burst of the publish quotas is %v; it must be from 1 ms to 1 h", c.Burst))
+		problems = append(problems,
+			fmt.Errorf("the burst of the publish quotas is %v; it must be from 1 ms to 1 h", c.Burst))
 	}
 	if err := c.Default.validate(); err != nil {
 		problems = append(problems,

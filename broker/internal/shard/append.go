@@ -123,8 +123,8 @@ type Append struct {
 	// Commit optionally adds a condition or state changes to the batch. It requires a durable
 	// stream.
 	Commit *Commit
-	// Transaction, if not zero, makes the batch part of a transaction that the shard has joined; see package participant.
-	// The batch is then synced in every fsync mode. It excludes HasIDs and Commit.
+	// Transaction, if not zero, makes the batch part of a transaction that the shard has joined; see package
+	// participant. The batch is then synced in every fsync mode. It excludes HasIDs and Commit.
 	Transaction txn.ID
 	Done        AppendCompleter
 	// Deadline is the loop time at which the batch fails with Overloaded if backpressure from a

@@ -20,8 +20,8 @@ func (ignoreResponse) OnCacheResponse(*core.Loop, *cache.Request) {}
 
 func TestForwardedCacheRequestFormat(t *testing.T) {
 	want := cache.Request{
-		Op: cache.AddCounter, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: cache.IfVersion, Version: 21,
-		Delta: -22, Idempotent: true, ProducerID: 23, Sequence: 24, MaxResultBytes: 25,
+		Op: cache.AddCounter, Key: []byte("k"), Value: []byte("v"), TTL: time.Second, Condition: cache.IfVersion,
+		Version: 21, Delta: -22, Idempotent: true, ProducerID: 23, Sequence: 24, MaxResultBytes: 25,
 	}
 	r := want
 	r.Done = ignoreResponse{}

@@ -37,8 +37,9 @@ func tenantQuotaSetting() Setting {
 	}
 	return Setting{
 		Key: "tenant_quota", Default: "as listed under Limits", AllowedValues: "name=limit, ...",
-		Help: "default quota of every tenant, with the names and values of the flags of `felix tenant quota`, such as " +
-			"streams=100, stored-bytes=1TiB, keys=unlimited; only the publish rates also apply to a single tenant",
+		Help: "default quota of every tenant, with the names and values of the flags of `felix tenant quota`, " +
+			"such as streams=100, stored-bytes=1TiB, keys=unlimited; " +
+			"only the publish rates also apply to a single tenant",
 		parseAndSet: func(c *broker.Config, value string) error {
 			isSet := map[string]bool{}
 			for entry := range strings.SplitSeq(value, ",") {

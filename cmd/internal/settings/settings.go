@@ -328,14 +328,19 @@ func formerSettings() []Setting {
 		return s
 	}
 	return []Setting{
-		replaced("auto_create_on_read", "auto_create: on_read", func(c *broker.Config, on bool) { c.AutoCreateOnRead = on }),
-		replaced("auto_create_memory", "auto_create: memory", func(c *broker.Config, on bool) { c.AutoCreateMemory = on }),
+		replaced("auto_create_on_read", "auto_create: on_read", func(c *broker.Config, on bool) {
+			c.AutoCreateOnRead = on
+		}),
+		replaced("auto_create_memory", "auto_create: memory", func(c *broker.Config, on bool) {
+			c.AutoCreateMemory = on
+		}),
 		replaced("contention_profiles", "profiling: contention",
 			func(c *broker.Config, on bool) { c.ContentionProfiles = on }),
 		replaced("flight_recorder", "profiling: trace", func(c *broker.Config, on bool) { c.FlightRecorder = on }),
 		{Key: "tenant_publish_quotas", Default: "none", AllowedValues: "tenant=bytes/records, ...",
-			Help:        "publish quotas for individual tenants, in bytes and records per second",
-			advice:      "set each quota with `felix tenant quota TENANT --publish-bytes N --publish-records N` instead",
+			Help: "publish quotas for individual tenants, in bytes and records per second",
+			advice: "set each quota with `felix tenant quota TENANT " +
+				"--publish-bytes N --publish-records N` instead",
 			parseAndSet: setTenantQuotas},
 	}
 }

@@ -267,7 +267,8 @@ func (c *controller) newestPoint() *backup.Point {
 	return c.point
 }
 
-// load reads the newest point, whose chains the controller continues. If that point is corrupt, all lanes get new bases.
+// load reads the newest point, whose chains the controller continues. If that point is corrupt, all lanes get new
+// bases.
 func (c *controller) load(ctx context.Context) error {
 	var newest, complete backup.PointInfo
 	for info, err := range backup.ListAllPoints(ctx, c.config.Store, c.term.timeline) {

@@ -1,8 +1,10 @@
-// Package continuous runs the continuous backup. Package bucket has the overall design, and package backup has the formats.
+// Package continuous runs the continuous backup. Package bucket has the overall design, and package backup has the
+// formats.
 //
 // Every broker with an object store has an Archiver, which has two roles. The uploader (uploader.go) copies the lanes that
-// the broker leads. The controller (controller.go) runs on the catalog's leader, and decides what is uploaded. Neither role
-// stores anything locally: a new controller reads the newest point, and a new uploader reads the last object of a chain.
+// the broker leads. The controller (controller.go) runs on the catalog's leader, and decides what is uploaded. Neither
+// role stores anything locally: a new controller reads the newest point, and a new uploader reads the last object of a
+// chain.
 //
 // # Steps
 //

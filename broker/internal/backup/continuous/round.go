@@ -18,7 +18,8 @@ import (
 // pinTimeout limits the wait for the pin of a single lane.
 const pinTimeout = 2 * time.Second
 
-var errLayoutChanged = temporaryError{errors.New("shards or lanes keep moving during the backup; check `felix shard moves ls`")}
+var errLayoutChanged = temporaryError{errors.New("shards or lanes keep moving during the backup; " +
+	"check `felix shard moves ls`")}
 
 // A laneStep is the controller's view of a step.
 type laneStep struct {

@@ -393,7 +393,9 @@ func (s *Store) RewriteIfLive(c *Change) (rewrite Change, live bool) {
 // pauses at the end of a hash table once it has found limit keys; a long key counts once per KiB.
 // Pass 0 as the first cursor and next as each following cursor; next is EndCursor when the scan is
 // complete. earliest is a lower bound, in Unix seconds, on the next expiry in the scanned tables.
-func (s *Store) AppendExpiryChanges(dst []byte, cursor uint64, now int64, limit int) (changes []byte, next uint64, earliest int64) {
+func (s *Store) AppendExpiryChanges(
+	dst []byte, cursor uint64, now int64, limit int,
+) (changes []byte, next uint64, earliest int64) {
 	next, earliest = EndCursor, neverExpires
 	var encoded []byte
 	for after, t := range s.tablesFrom(cursor) {
@@ -428,7 +430,9 @@ func (s *Store) AppendExpiryChanges(dst []byte, cursor uint64, now int64, limit 
 // after it has examined about maxKeys keys. cursor is 0 for the first call, and next is the cursor
 // for the following call, or EndCursor at the end. A key that exists throughout the scan is visited
 // exactly once, even if the store changes between calls. visit must not modify the store.
-func (s *Store) Scan(cursor uint64, prefix []byte, now int64, maxKeys int, visit func(key []byte, e Entry)) (next uint64) {
+func (s *Store) Scan(
+	cursor uint64, prefix []byte, now int64, maxKeys int, visit func(key []byte, e Entry),
+) (next uint64) {
 	for next, t := range s.tablesFrom(cursor) {
 		s.prefetch(t)
 		for _, slot := range t.slots {

@@ -416,7 +416,8 @@ func TestChange(t *testing.T) {
 	for _, c := range []Change{
 		{Op: Put, Key: []byte("k"), Value: []byte("v")},
 		{Op: Put, Key: []byte{}, Value: []byte{}, ExpiresMillis: 1 << 41},
-		{Op: Put, Key: []byte("k"), Value: []byte("v"), ExpiresMillis: 5, Version: 7, HasVersion: true, IsRewritten: true, PossiblyStale: true},
+		{Op: Put, Key: []byte("k"), Value: []byte("v"), ExpiresMillis: 5, Version: 7, HasVersion: true,
+			IsRewritten: true, PossiblyStale: true},
 		{Op: Delete, Key: []byte("k")},
 		{Op: SetCounter, Key: []byte("k"), Counter: -1},
 	} {

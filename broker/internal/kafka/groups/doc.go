@@ -1,7 +1,7 @@
 // Package groups keeps the consumer groups of Kafka clients: their members and their committed offsets. It
 // knows nothing of Kafka's messages. These groups assign partitions to members, and share no state with the
-// work queues of package queuestate. It also keeps the members and settings of share groups, which have no offsets here,
-// because they consume from work queues; see package sharequeue.
+// work queues of package queuestate. It also keeps the members and settings of share groups, which have no offsets
+// here, because they consume from work queues; see package sharequeue.
 //
 // # Storage
 //

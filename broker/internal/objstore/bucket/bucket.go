@@ -209,7 +209,8 @@ func (b *Bucket) advanceFirstClaim(ctx context.Context, l *listing) error {
 	case state != StateUnclaimed || !b.records.MayClaim():
 		return nil
 	case !r.Pending:
-		return b.records.Swap(ctx, r, Record{Timeline: Timeline{1, b.cfg.Random()}, Location: b.location, Pending: true})
+		return b.records.Swap(ctx, r,
+			Record{Timeline: Timeline{1, b.cfg.Random()}, Location: b.location, Pending: true})
 	}
 	if err := putClaim(ctx, b.cfg.Store, r.Timeline); err != nil {
 		return err

@@ -54,8 +54,8 @@
 //
 // # Transactions
 //
-// A [Pin] ties leased records to a transaction (pin.go). A pinned record stays leased, and so holds its key, but its lease
-// does not expire and a [Trim] keeps the record. Pinning starts the attempt. [Group.AppendUnpin] settles the
+// A [Pin] ties leased records to a transaction (pin.go). A pinned record stays leased, and so holds its key, but its
+// lease does not expire and a [Trim] keeps the record. Pinning starts the attempt. [Group.AppendUnpin] settles the
 // records or makes their deadlines apply again. A seek drops the pins together with their records. The caller must not
 // settle, release, lose or dead-letter a pinned record in any other way.
 //

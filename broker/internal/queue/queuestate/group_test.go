@@ -237,7 +237,8 @@ func (s *scenario) step() {
 			return
 		}
 		c.due = s.now + rng.Int64N(200)
-		change = g.appendClaim(nil, []RecordRange{{From: o, To: o + 1, Attempts: c.attempts, ChangelogCopyOffset: c.copy}}, c.member, c.due, c.delivery)
+		change = g.appendClaim(nil, []RecordRange{{From: o, To: o + 1, Attempts: c.attempts,
+			ChangelogCopyOffset: c.copy}}, c.member, c.due, c.delivery)
 		m.open[o] = c
 	case 10:
 		if !claimed {
@@ -553,7 +554,8 @@ func TestMemoryInFlight(t *testing.T) {
 	before, f := heap(), New(5)
 	g := f.NewGroup("workers", 0)
 	for at := range record.Offset(inFlight) {
-		f.Apply(at, g.appendClaim(nil, g.SelectRecords(nil, Poll{MaxRecords: 1, EndOffset: math.MaxUint64, MaxInFlight: inFlight}), 0, 1<<40, 1<<20))
+		f.Apply(at, g.appendClaim(nil, g.SelectRecords(nil,
+			Poll{MaxRecords: 1, EndOffset: math.MaxUint64, MaxInFlight: inFlight}), 0, 1<<40, 1<<20))
 		f.Commit(at + 1)
 		g = f.Group("workers")
 	}

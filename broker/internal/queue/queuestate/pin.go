@@ -141,7 +141,8 @@ func (p *Pin) appendTo(dst []byte) []byte { return p.appendRuns(p.Key.AppendTo(p
 
 func (p *Pin) appendRuns(dst []byte) []byte {
 	for _, run := range p.runs {
-		dst = record.AppendUvarints(dst, uint64(run.from), uint64(run.to-run.from), uint64(run.attempts), run.deliveryID)
+		dst = record.AppendUvarints(dst, uint64(run.from), uint64(run.to-run.from), uint64(run.attempts),
+			run.deliveryID)
 	}
 	return dst
 }

@@ -47,8 +47,10 @@ func (f *fixture) restoreFromBucket() {
 func writeTieredStream(s *tenant) {
 	const stream = "tiered"
 	s.create(stream, client.StreamOptions{Tiered: true, LocalMaxAge: time.Second, LocalMaxBytes: 1 << 20})
-	s.must(errorOf(s.client.PublishBatch(s.ctx, stream, client.Records(batchOf(3)...), client.Compression(client.Snappy))))
-	s.must(errorOf(s.client.PublishBatch(s.ctx, stream, client.Records(batchOf(34)...), client.Key("k"), client.Timestamp(producerTime))))
+	s.must(errorOf(s.client.PublishBatch(s.ctx, stream, client.Records(batchOf(3)...),
+		client.Compression(client.Snappy))))
+	s.must(errorOf(s.client.PublishBatch(s.ctx, stream, client.Records(batchOf(34)...), client.Key("k"),
+		client.Timestamp(producerTime))))
 	c := s.kafka(kgo.TransactionalID("tiering"))
 	defer c.Close()
 	for _, decision := range []kgo.TransactionEndTry{kgo.TryAbort, kgo.TryCommit} {

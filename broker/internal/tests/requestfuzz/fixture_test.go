@@ -116,7 +116,8 @@ func (f *fixture) populate() error {
 		{Rule: &rbac.Rule{Subject: "key:guest", Object: "stream:default/default/other", Action: "stream.publish"}},
 	}
 	for _, change := range changes {
-		if _, err := unstable.Catalog(f.broker).Access.Change(context.Background(), root, dataTenant, change); err != nil {
+		_, err := unstable.Catalog(f.broker).Access.Change(context.Background(), root, dataTenant, change)
+		if err != nil {
 			return err
 		}
 	}

@@ -1,5 +1,5 @@
-// Package participant makes the records of a shard a participant of transactions. Package txn describes the protocol, and
-// package txnindex has the state.
+// Package participant makes the records of a shard a participant of transactions. Package txn describes the protocol,
+// and package txnindex has the state.
 //
 // A writer calls Join, unless Joined succeeds, and then appends batches with shard.Append.Transaction. The coordinator
 // ends the transaction through Records. A shard that has stored no batch of a transaction stores no marker either.
