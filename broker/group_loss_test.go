@@ -66,7 +66,7 @@ func (f *lossTest) request(method, path string, body any) {
 	memnet.Advance(3 * time.Second)
 }
 
-func (f *lossTest) purge() { f.request("POST", lossStreamPath+"/trim", map[string]any{"all": true}) }
+func (f *lossTest) clear() { f.request("POST", lossStreamPath+"/trim", map[string]any{"all": true}) }
 
 func (f *lossTest) wantLost(n uint64) {
 	f.t.Helper()
@@ -89,7 +89,7 @@ func TestOperationsInvalidateClaimedRecords(t *testing.T) {
 		remaining          int
 		lost               uint64
 	}{
-		{"purge", "POST", lossStreamPath + "/trim", object{"all": true}, 0, records},
+		{"clear", "POST", lossStreamPath + "/trim", object{"all": true}, 0, records},
 		{"trim", "POST", lossStreamPath + "/trim", object{"shard": 0, "before_offset": 15}, 5, 15},
 		{"retention", "PATCH", lossStreamPath, object{"retention": object{"max_age_seconds": 1}}, 0, records},
 		{"reset", "POST", lossStreamPath + "/groups/workers/reset", object{"start": "latest"}, 0, 0},
@@ -135,7 +135,7 @@ func TestPurgeAfterALeaderChangeSparesRedrivenDeadLetters(t *testing.T) {
 		f.must(g.Redrive(f.ctx, client.DeadLetter{Offset: 0}))
 		f.moveLeadersTo("b")
 		f.moveLeadersTo("c")
-		f.purge()
+		f.clear()
 		f.must(g.Redrive(f.ctx, client.DeadLetter{Offset: 1}))
 		claims := f.take(g, 4)
 		if len(claims) != 2 {
@@ -146,14 +146,14 @@ func TestPurgeAfterALeaderChangeSparesRedrivenDeadLetters(t *testing.T) {
 	})
 }
 
-func TestPurgedRunningRecordHoldsBackItsKey(t *testing.T) {
+func TestTrimmedRunningRecordHoldsBackItsKey(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {
 		f := newLossTest(t, client.GroupSettings{Ordering: client.OrderByKey}, "a")
 		f.publish(2)
 		g := f.consumer()
 		running := f.take(g, 1)[0]
-		f.purge()
+		f.clear()
 		f.publish(2)
 		if claims := f.take(g, 2); len(claims) != 1 || claims[0].Offset != 3 {
 			t.Fatalf("got %d records, want only offset 3", len(claims))
@@ -171,7 +171,7 @@ func TestLossIsReportedOnceToALaterConsumer(t *testing.T) {
 		memnet.Run(t, ordering, func(t *testing.T) {
 			f := newLossTest(t, settings, "a")
 			f.publish(20)
-			f.purge()
+			f.clear()
 			for range 2 {
 				f.stop("a")
 				f.must(f.start("a"))
@@ -185,7 +185,7 @@ func TestLossIsReportedOnceToALaterConsumer(t *testing.T) {
 			}
 
 			f.publish(3)
-			f.purge()
+			f.clear()
 			g, err := f.client.Group("jobs", "workers")
 			f.must(err)
 			ctx, cancel := context.WithTimeout(f.ctx, time.Second)
@@ -211,7 +211,7 @@ func TestSubscriptionReportsDeletedRecordsOfAnAddedShard(t *testing.T) {
 			defer s.Close()
 			f.must(f.client.GrowStream(f.ctx, "jobs", 2))
 			f.must(errorOf(f.client.Publish(f.ctx, "jobs", []byte("purged"), client.ToShard(1))))
-			f.purge()
+			f.clear()
 			f.must(errorOf(f.client.Publish(f.ctx, "jobs", []byte("kept"), client.ToShard(1))))
 			m, err := s.Next(f.ctx)
 			if gap, ok := errors.AsType[*client.GapError](err); !ok || gap.Shard != 1 || gap.From != 0 || gap.To != 1 {

@@ -17,7 +17,7 @@ func TestSubscriptionReportsAGapAtTheEndOfTheShard(t *testing.T) {
 		Next(context.Context) (client.Msg, error)
 		Close() error
 	}
-	for _, name := range []string{"purge", "retention", "in memory", "named", "pattern"} {
+	for _, name := range []string{"clear", "retention", "in memory", "named", "pattern"} {
 		memnet.Run(t, name, func(t *testing.T) {
 			f := &lossTest{testCluster: newTestCluster(t, "a")}
 			durable := name != "in memory"
@@ -45,7 +45,7 @@ func TestSubscriptionReportsAGapAtTheEndOfTheShard(t *testing.T) {
 			if name == "retention" {
 				f.request("PATCH", lossStreamPath, map[string]any{"retention": map[string]any{"max_age_seconds": 1}})
 			} else {
-				f.purge()
+				f.clear()
 			}
 
 			ctx, cancel := context.WithTimeout(f.ctx, 5*time.Second)

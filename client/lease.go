@@ -46,7 +46,7 @@ type lease struct {
 // not overlap with a redelivery should run under it.
 //
 // If the lease is lost, context.Cause returns an error that matches ErrStaleClaim. That happens
-// after a seek, when a trim or a purge deletes the record,
+// after a seek, when a trim deletes the record,
 // when the broker rejects a renewal, or shortly before the lease expires if no renewal is confirmed
 // in time, also if the process was suspended meanwhile. The context also ends when Ack, Nack or
 // DeadLetter returns and when the Group is closed. A lost connection alone does not end it. For a Claim

@@ -10,7 +10,7 @@ import (
 
 // This file handles the records that a stream deletes before a consumer group has finished them.
 
-// A LossError reports that retention, a trim, a purge or corruption has removed records that a consumer group had not
+// A LossError reports that retention, a trim or corruption has removed records that a consumer group had not
 // finished. It is the equivalent of a subscription's [GapError], but has a count instead of a range, because a group
 // finishes records in any order. The consumer continues with the remaining records. See [OnLoss].
 type LossError struct {
@@ -82,7 +82,7 @@ func (g *Group) dropDeletedRecords(h *groupDelivery, loss wire.ConsumerLoss) {
 		case l.passedToApplication && l.offset >= loss.TrimOffset:
 			// A group that lags by the whole retention period would finish nothing if its handlers were canceled.
 		case l.passedToApplication:
-			g.markLeaseLost(l, "a trim or a purge has deleted the record")
+			g.markLeaseLost(l, "a trim has deleted the record")
 		default:
 			prefetched = append(prefetched, l)
 		}

@@ -5,7 +5,7 @@
 //	felix sub orders --from earliest         subscribe to all shards of a stream
 //	felix request prices coffee              send a request and print the reply
 //	felix serve prices -- COMMAND            handle requests with a command
-//	felix stream create orders --shards 8    streams: create, ls, show, set, trim, purge, rm
+//	felix stream create orders --shards 8    streams: create, ls, show, set, trim, clear, rm
 //	felix group ls orders                    consumer groups and their dead letters
 //	felix consume orders --group mail        process records in a consumer group
 //	felix cache put sessions alice x         caches; see also felix counter

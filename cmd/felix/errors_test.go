@@ -83,7 +83,7 @@ var mistakes = []struct {
 		"felix stream create d --shards 50000",
 		"felix stream set prices --fsync none",
 		"felix stream trim orders --before 1 --shard 7",
-		"felix stream purge single",
+		"felix stream clear single",
 		"felix stream rm old",
 		`felix pub orders "$(head -c 100000 /dev/zero | tr '\0' x)"`,
 		// Groups and caches.

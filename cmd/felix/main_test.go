@@ -164,7 +164,7 @@ func TestStreamScenario(t *testing.T) {
 	step("", "stream", "rm", "audit", "--dry-run")
 	step("", "stream", "rm", "audit", "--yes")
 	step("", "stream", "rm", "events", "-y", "-o", "json")
-	step("", "stream", "purge", "orders", "--yes")
+	step("", "stream", "clear", "orders", "--yes")
 	step("", "stream", "ls")
 	golden.Check(t, "testdata/streams.txt", f.maskAddresses(text.String()))
 }
@@ -374,7 +374,7 @@ func TestCompletion(t *testing.T) {
 	}
 }
 
-// TestStreamContents checks the record counts that ls, info, trim and purge print.
+// TestStreamContents checks the record counts that ls, show, trim and clear print.
 func TestStreamContents(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.mustRun("", "pub", "orders", "a", "b", "c")
@@ -386,7 +386,7 @@ func TestStreamContents(t *testing.T) {
 		!strings.Contains(got, " B 0 2 20") {
 		t.Errorf("info: %s", got)
 	}
-	for _, step := range [][2]string{{"trim orders --before 1h", "3"}, {"trim orders --before 2 --shard 0", "1"}, {"purge orders --yes", "0"}} {
+	for _, step := range [][2]string{{"trim orders --before 1h", "3"}, {"trim orders --before 2 --shard 0", "1"}, {"clear orders --yes", "0"}} {
 		if got := f.mustRun("", append([]string{"stream"}, strings.Fields(step[0])...)...); !strings.Contains(got, "; records left: "+step[1]+" (") {
 			t.Errorf("%s: %s", step[0], got)
 		}

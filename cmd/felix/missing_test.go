@@ -34,7 +34,7 @@ func TestCommandsDoNotCreateMissingObjects(t *testing.T) {
 		"stream show typo",
 		"stream set typo --shards 2",
 		"stream trim typo --before 1h",
-		"stream purge typo --yes",
+		"stream clear typo --yes",
 		"stream rm typo --yes",
 		"sub typo --until-end",
 		"shard move typo 0 --core 0",

@@ -175,8 +175,7 @@ expired cache values. It may copy all live data, at the rate of defrag_bytes_per
 It first forces a compaction pass over all compacted streams, or only over STREAM. The pass ignores
 the dirty ratio and the active segment of a Kafka topic, but respects the minimum lag and the
 retention of tombstones. It then rewrites the changelogs and defragments the lanes. These steps
-always cover all streams, because streams share their files. Unlike "felix stream purge", this
-command keeps the live records of STREAM.
+always cover all streams, because streams share their files.
 
 The purge continues if you interrupt the command. Running the command again starts a new
 purge in its place. The command exits with 1 unless every broker has finished.`

@@ -31,7 +31,7 @@ var slowSubscriberPolicies = []string{"catch_up", "drop_new", "drop_old", "block
 func (a *app) streamCommand() *cobra.Command {
 	return parentCommand("stream", "Manage streams",
 		a.streamCreateCommand(), a.streamListCommand(), a.streamShowCommand(), a.streamSetCommand(),
-		a.streamTrimCommand(), a.streamPurgeCommand(), a.removeResourceCommand("stream", "records"))
+		a.streamTrimCommand(), a.streamClearCommand(), a.removeResourceCommand("stream", "records"))
 }
 
 // streamSubcommand returns a command that takes a stream name as its only argument.
@@ -552,7 +552,7 @@ func (a *app) streamTrimCommand() *cobra.Command {
 	return cmd
 }
 
-func (a *app) streamPurgeCommand() *cobra.Command {
+func (a *app) streamClearCommand() *cobra.Command {
 	var yes bool
 	run := func(cmd *cobra.Command, name string) error {
 		c := a.newAdminClient(cmd, writeAccess)
@@ -569,7 +569,7 @@ func (a *app) streamPurgeCommand() *cobra.Command {
 		}
 		return a.trimStream(cmd, c, name, map[string]any{"all": true})
 	}
-	cmd := a.streamSubcommand("purge NAME", "Delete all records of a stream and keep the stream", run)
+	cmd := a.streamSubcommand("clear NAME", "Delete all records of a stream and keep the stream", run)
 	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	return cmd
 }

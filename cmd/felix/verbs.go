@@ -24,6 +24,7 @@ var replacedCommands = map[string]string{
 	"felix cache delete":    "felix cache keys rm",
 	"felix cluster remove":  "felix cluster nodes rm",
 	"felix storage compact": "felix storage purge",
+	"felix stream purge":    "felix stream clear",
 }
 
 // parentCommand returns a command that only groups subcommands. It gives the subcommand ls the alias list.

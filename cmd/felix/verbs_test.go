@@ -19,7 +19,7 @@ func TestVerbsAreUniform(t *testing.T) {
 		// These commands are named after their only subject, or they also change it.
 		"felix audit", "felix top", "felix whoami", "felix cluster ca", "felix cluster upgrade", "felix tenant quota",
 		// These commands delete data or undo another command, and keep the object.
-		"felix stream trim", "felix stream purge", "felix storage purge", "felix bucket release", "felix access undeny",
+		"felix stream trim", "felix stream clear", "felix storage purge", "felix bucket release", "felix access undeny",
 	}
 	var check func(cmd *cobra.Command)
 	check = func(cmd *cobra.Command) {
@@ -65,6 +65,7 @@ func TestRemovedCommandsFailWithAHint(t *testing.T) {
 		"cluster remove c --dry-run":         "cluster nodes rm",
 		"cluster invitations revoke ID":      "cluster invitations",
 		"cache keys sessions --prefix a":     "cache keys",
+		"stream purge orders --yes":          "stream clear",
 		"storage compact":                    "storage purge",
 		"cluster nodes":                      "cluster nodes",
 		"cluster lanes --no-headers":         "cluster lanes",

@@ -233,7 +233,7 @@ type ConsumerLoss struct {
 	StartOffset     record.Offset
 	Records         uint64 // total of the records that were removed before the group settled them
 	ReportedRecords uint64 // the part of Records that was reported earlier, to any consumer
-	// TrimOffset is the offset below which a trim or a purge, as opposed to retention, has deleted the records.
+	// TrimOffset is the offset below which a trim, as opposed to retention, has deleted the records.
 	TrimOffset record.Offset
 }
 

@@ -227,7 +227,7 @@ func checkTrimOffset(ctx context.Context, shards []*shard.Shard, offset record.O
 		}
 		if offset > end {
 			return fmt.Errorf("%w: offset %d is beyond the end of shard %d, whose next offset "+
-				"or oldest open transaction is at %d; give a lower offset, select another shard, or purge the stream",
+				"or oldest open transaction is at %d; give a lower offset, select another shard, or clear the stream",
 				catalog.ErrInvalid, offset, sh.Index(), end)
 		}
 	}

@@ -138,9 +138,9 @@ func recreateTopic(s privateStream) {
 	}
 }
 
-// purgeUnderConsumer purges a stream while a Go consumer processes one record and has prefetched others. The consumer
-// must cancel the running record, report the loss, start no purged record after that report, and receive new records.
-func purgeUnderConsumer(s privateStream) {
+// clearUnderConsumer clears a stream while a Go consumer processes one record and has prefetched others. The consumer
+// must cancel the running record, report the loss, start no deleted record after that report, and receive new records.
+func clearUnderConsumer(s privateStream) {
 	// A consumer that reconnects can miss the report, and a failover can undo a loss that was reported.
 	isReportReliable := !s.has("cluster", "restarts")
 	var hasStarted, hasReported, hasContinued atomic.Bool
@@ -162,7 +162,7 @@ func purgeUnderConsumer(s privateStream) {
 			case job.Data[0] == afterDeletion:
 				hasContinued.Store(true)
 			case hasReported.Load() && isReportReliable:
-				s.failf("record %d of %s was delivered after the report of its purge", job.Offset, s.streamName)
+				s.failf("record %d of %s was delivered after the report of its deletion", job.Offset, s.streamName)
 			default:
 				hasStarted.Store(true)
 				<-job.Context().Done()
@@ -179,7 +179,7 @@ func purgeUnderConsumer(s privateStream) {
 	s.mustRequest(http.MethodPost, s.path+"/trim", api.TrimRequest{All: true}, nil)
 	s.await(func() error { return require(hasReported.Load() || !isReportReliable, "reported the loss") })
 	s.await(func() error {
-		s.fill(afterDeletion, 1) // A purge that has timed out can still delete an earlier record.
+		s.fill(afterDeletion, 1) // A trim that has timed out can still delete an earlier record.
 		return require(hasContinued.Load(), "received a new record")
 	})
 }

@@ -31,7 +31,7 @@
 //  7. No broker crashes or reports a data race.
 //  8. Memory counters, goroutines and descriptors return to their idle values.
 //  9. The scrubber finds no corruption.
-//  10. A consumer skips no record of a recreated topic, and stops processing purged records.
+//  10. A consumer skips no record of a recreated topic, and stops processing trimmed records.
 //  11. A Kafka search by time returns the first matching record that has not been deleted.
 //  12. In a compacted stream, readers may also miss superseded records and expired tombstones, but none that is
 //     younger than the minimum lag, and they are not told about them. table.go has the model.

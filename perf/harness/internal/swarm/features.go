@@ -203,5 +203,5 @@ var backgroundFeatures = []feature{
 	{name: "monitoring", summary: "status, metrics and lists are requested", writer: monitor},
 	{name: "short-lived-streams", summary: "streams are deleted while they are in use", writer: churnStreams},
 	{name: "recreated-topics", summary: "topics are replaced under franz-go", writer: withPrivateStreams(recreateTopic)},
-	{name: "purges", summary: "streams are purged under a Go consumer", writer: withPrivateStreams(purgeUnderConsumer)},
+	{name: "purges", summary: "streams are cleared under a Go consumer", writer: withPrivateStreams(clearUnderConsumer)},
 }
