@@ -91,7 +91,9 @@ func TestBench(t *testing.T) {
 			"counter --keys 3 --rate 1000",
 		} {
 			r := benchJSON(t, f.environ, func(r *load.Report) bool {
-				return r.AckLatency != nil && (r.DeliveredPerSec == nil || r.EndToEndLatency != nil)
+				// On a busy machine, the broker's counters may not arrive in time.
+				isCounted := r.Runs[0].ThroughputCountedBy == "broker"
+				return isCounted && r.AckLatency != nil && (r.DeliveredPerSec == nil || r.EndToEndLatency != nil)
 			}, strings.Fields(line)...)
 			if r.Runs[0].ThroughputCountedBy != "broker" || r.UnfinishedJobs+r.DeadLetters != 0 {
 				t.Errorf("%s: %+v", line, r)
