@@ -67,9 +67,7 @@ type Shares struct {
 func newBudgets(limits *Limits, tenants *quota.Table) *Budgets {
 	memoryBytes := cmp.Or(tenants.BudgetBytes(), unlimitedBudgetBytes)
 	b := &Budgets{contended: make(chan struct{}, 1)}
-	onWait := func() {
-		pace.Wake(b.contended)
-	}
+	onWait := func() { pace.Wake(b.contended) }
 	bytes := func(kind flow.MemoryKind, limit, connLimit int64) *flow.SharedBudget {
 		return flow.NewSharedBudget(flow.SharedBudgetConfig{
 			Limit: limit, ShareLimit: connLimit, HasTenants: tenants.IsShared,

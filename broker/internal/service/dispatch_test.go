@@ -307,6 +307,17 @@ func TestFullStateMemoryRejectsGroupsWithAdvice(t *testing.T) {
 	}
 }
 
+func TestRejectedGroupChangeIsNotPartialIfOtherShardsAreUpToDate(t *testing.T) {
+	f := newFixture(t, Limits{})
+	group := f.service.Group(f.shards[0].Stream(), "g")
+	_, err := group.Seek(t.Context(), Starts{0: {Kind: record.StartEarliest}}, true)
+	must(t, err)
+	tenant := f.shards[0].Tenant()
+	tenant.Memory.Add(flow.MemoryKeys, tenant.StateLimitBytes())
+	_, err = group.Configure(t.Context(), nil, func(*queuestate.Config) {})
+	wantKind(t, err, KindLimitExceeded)
+}
+
 func TestInterruptedGroupChangeReportsItsProgress(t *testing.T) {
 	f := newFixture(t, Limits{})
 	ctx, cancel := context.WithCancel(t.Context())

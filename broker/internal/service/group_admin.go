@@ -129,7 +129,8 @@ func (g GroupAdmin) IsCreated(ctx context.Context) (bool, error) {
 // that have the group. It reports whether it has changed any shard.
 func (g GroupAdmin) Seek(ctx context.Context, starts Starts, onlyIfNew bool) (moved bool, err error) {
 	calls := g.call(ctx, g.shardsOf(starts), queue.Admin{Op: queue.Seek, OnlyIfNewGroup: onlyIfNew}, starts)
-	return summarizeCalls(calls, 0, len(calls), "shards have the new position")
+	change := progress{effect: "shards have the new position", total: len(calls)}
+	return change.add(calls)
 }
 
 // SeekEach is like Seek, but returns an error or nil for each shard.
@@ -155,7 +156,8 @@ func (g GroupAdmin) Delete(ctx context.Context) (existed bool, err error) {
 	if calls[0].err == nil {
 		calls = append(calls, g.call(ctx, shards[1:], request, nil)...)
 	}
-	return summarizeCalls(calls, 0, len(shards), "shards have deleted the group")
+	change := progress{effect: "shards have deleted the group", total: len(shards)}
+	return change.add(calls)
 }
 
 // A DeadLetter is a dead letter together with the index of its shard.
@@ -178,10 +180,10 @@ func (g GroupAdmin) DeadLetters(ctx context.Context, shards ...*shard.Shard) (le
 
 // ClearDeadLetters redrives or discards dead letters in the given order, and returns the number that it has found.
 // op is queue.Redrive or queue.DiscardDeadLetter.
-func (g GroupAdmin) ClearDeadLetters(ctx context.Context, op queue.AdminOp, letters []DeadLetter) (found int, _ error) {
-	effect := "dead letters were discarded"
+func (g GroupAdmin) ClearDeadLetters(ctx context.Context, op queue.AdminOp, letters []DeadLetter) (int, error) {
+	change := progress{effect: "dead letters were discarded", total: len(letters)}
 	if op == queue.Redrive {
-		effect = "dead letters were redriven"
+		change.effect = "dead letters were redriven"
 	}
 	for batch := range slices.Chunk(letters, maxLocalGroupChanges) {
 		shards, requests := make([]*shard.Shard, len(batch)), make([]*queue.Admin, len(batch))
@@ -190,18 +192,18 @@ func (g GroupAdmin) ClearDeadLetters(ctx context.Context, op queue.AdminOp, lett
 			requests[i] = &queue.Admin{Header: queue.Header{Group: g.name}, Op: op, Offset: letter.Offset}
 		}
 		if err := g.service.DoGroups(ctx, shards, requests); err != nil {
-			return found, withProgress(err, found, len(batch), len(letters), effect)
+			change.unknown = len(batch)
+			return change.changed, change.annotate(err)
 		}
 		calls := make([]groupCall, len(batch))
 		for i, r := range requests {
 			calls[i] = groupCall{r, GroupError(shards[i], g.name, &r.Status)}
 		}
-		if _, err := summarizeCalls(calls, found, len(letters), effect); err != nil {
-			return found, err
+		if _, err := change.add(calls); err != nil {
+			return change.changed, err
 		}
-		found += len(slices.DeleteFunc(requests, func(r *queue.Admin) bool { return !r.Applied }))
 	}
-	return found, nil
+	return change.changed, nil
 }
 
 // query sends a read-only operation to each of the shards. The error is an *Error.
@@ -251,32 +253,39 @@ func (g GroupAdmin) call(ctx context.Context, shards []*shard.Shard, request que
 	return calls
 }
 
-// summarizeCalls reports whether any call has set Applied, and returns the first error. The calls continue a change
-// that has total steps, of which done had been completed earlier.
-func summarizeCalls(calls []groupCall, done, total int, effect string) (applied bool, err error) {
-	changed, unknown := 0, 0
+// A progress counts the steps of a change, such as its shards.
+type progress struct {
+	effect   string // follows the counts in an error, as in "2 of 4 shards have the new position"
+	total    int
+	upToDate int // steps that needed no call
+	changed  int
+	unknown  int // steps that may have taken effect
+}
+
+// add counts the results of calls. It reports whether any call has set Applied, and returns the first error.
+func (p *progress) add(calls []groupCall) (applied bool, err error) {
 	for _, c := range calls {
 		switch {
 		case c.err == nil && (c.Applied || c.Op == queue.SetUp):
-			changed++
+			p.changed++
 			applied = applied || c.Applied
 		case c.err == nil:
 		case !errors.As(c.err, new(*Error)), c.Outcome == model.OutcomeUnknown, c.Outcome == model.LeaderLost:
-			unknown++
+			p.unknown++
 		}
 		err = cmp.Or(err, c.err)
 	}
-	return applied, withProgress(err, done+changed, unknown, total, effect)
+	return applied, p.annotate(err)
 }
 
-// withProgress turns the error of a change into a *PartialError, unless the change has certainly had no effect.
-func withProgress(err error, done, unknown, total int, effect string) error {
-	if err == nil || done+unknown == 0 {
+// annotate turns the error of a change into a *PartialError, unless the change has certainly had no effect.
+func (p *progress) annotate(err error) error {
+	if err == nil || p.changed+p.unknown == 0 {
 		return err
 	}
-	progress := fmt.Sprintf("%d of %d %s", done, total, effect)
-	if unknown > 0 {
-		progress += fmt.Sprintf(", and possibly %d more", unknown)
+	text := fmt.Sprintf("%d of %d %s", p.upToDate+p.changed, p.total, p.effect)
+	if p.unknown > 0 {
+		text += fmt.Sprintf(", and possibly %d more", p.unknown)
 	}
-	return &PartialError{Progress: progress, Cause: err}
+	return &PartialError{Progress: text, Cause: err}
 }

@@ -49,8 +49,9 @@ func (g GroupAdmin) Configure(ctx context.Context, starts Starts, update func(*q
 			outdated = append(outdated, sh)
 		}
 	}
-	calls := g.call(ctx, outdated, setUpRequest(config), starts)
-	return summarizeCalls(calls, len(shards)-len(outdated), len(shards), "shards have the new settings")
+	change := progress{effect: "shards have the new settings", total: len(shards)}
+	change.upToDate = len(shards) - len(outdated)
+	return change.add(g.call(ctx, outdated, setUpRequest(config), starts))
 }
 
 func setUpRequest(config queuestate.Config) queue.Admin {
