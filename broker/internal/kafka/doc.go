@@ -34,7 +34,7 @@
 //	epochs.go     checking leader epochs, and OffsetForLeaderEpoch
 //	groups*.go    the APIs of consumer groups, whose state is in package groups
 //	share*.go     the APIs of share groups, which package sharequeue serves from work queues
-//	transactions*.go  the APIs of transactions, whose state is in package coordinator
+//	transactions*.go  the APIs of transactions, whose state is in package transaction/coordinator
 //
 // list_offsets.go and describe_partitions.go implement ListOffsets and DescribeTopicPartitions.
 //

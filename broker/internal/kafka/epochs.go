@@ -67,7 +67,7 @@ func (a *offsetAPI) offsetForLeaderEpoch(
 	var queries []epochQuery
 	var shards []logread.FetchSource // for each element of queries
 	for _, topic := range req.Topics {
-		stream, topicCode := resolver.streamWith(&offsetsRequirement, topic.Topic)
+		stream, topicCode := resolver.streamToRead(&offsetsRequirement, topic.Topic)
 		results := make([]kmsg.OffsetForLeaderEpochResponseTopicPartition, len(topic.Partitions))
 		response.Topics = append(response.Topics,
 			kmsg.OffsetForLeaderEpochResponseTopic{Topic: topic.Topic, Partitions: results})

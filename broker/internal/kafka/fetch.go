@@ -182,13 +182,8 @@ func checkReadPartitions(key kmsg.Key, count int) error {
 	return &protocolError{netio.LogOversizedFrame, message}
 }
 
-// streamToRead authorizes a request to read a topic, and returns its stream or an error code.
-func (r *topicResolver) streamToRead(name string) (*shard.Stream, int16) {
-	return r.streamWith(&consumeRequirement, name)
-}
-
-// streamWith is like streamToRead for another requirement.
-func (r *topicResolver) streamWith(required *rbac.Requirement, name string) (*shard.Stream, int16) {
+// streamToRead authorizes a request to read a topic or its offsets, and returns its stream or an error code.
+func (r *topicResolver) streamToRead(required *rbac.Requirement, name string) (*shard.Stream, int16) {
 	stream, err := r.client.lookupTopic(required, name)
 	if errorCode(err) == codeUnknownTopicOrPartition {
 		if !r.awaitCatalog() {
@@ -202,7 +197,8 @@ func (r *topicResolver) streamWith(required *rbac.Requirement, name string) (*sh
 	return stream, errorCode(err)
 }
 
-// streamToReadByID is like streamToRead for a topic ID. The ID of a topic that the client may not see is unknown.
+// streamToReadByID is like streamToRead for a Fetch by topic ID. The ID of a topic that the client may not see is
+// unknown.
 func (r *topicResolver) streamToReadByID(id [16]byte) (*shard.Stream, int16) {
 	stream, code := r.lookupTopicToRead(id)
 	if code != codeUnknownTopicID {

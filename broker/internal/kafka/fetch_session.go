@@ -255,7 +255,7 @@ func (s *fetchSession) resolve(c *client) (hasErrors bool) {
 		case s.usesTopicIDs:
 			topic.stream, topic.code = resolver.streamToReadByID(topic.key.id)
 		default:
-			topic.stream, topic.code = resolver.streamToRead(topic.key.name)
+			topic.stream, topic.code = resolver.streamToRead(&consumeRequirement, topic.key.name)
 		}
 		topic.isResolved = true
 		var found *shard.Shard

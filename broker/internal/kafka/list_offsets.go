@@ -145,7 +145,7 @@ func (a *offsetAPI) resolveOffsetQueries(
 	}
 	resolver := topicResolver{client: a.client}
 	for _, topic := range req.Topics {
-		stream, topicCode := resolver.streamWith(&offsetsRequirement, topic.Topic)
+		stream, topicCode := resolver.streamToRead(&offsetsRequirement, topic.Topic)
 		results := make([]kmsg.ListOffsetsResponseTopicPartition, len(topic.Partitions))
 		response.Topics = append(response.Topics,
 			kmsg.ListOffsetsResponseTopic{Topic: topic.Topic, Partitions: results})

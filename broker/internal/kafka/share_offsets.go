@@ -58,7 +58,7 @@ func (a *shareGroupAPI) beginShareChange(admin *adminRequest, name string) (*sha
 
 // findShareTopic authorizes the group's use of a topic, and returns its stream.
 func (s *shareAdmin) findShareTopic(name string) (*shard.Stream, error) {
-	a := s.api
+	c := s.client
 	if err := s.beginItem(); err != nil {
 		return nil, err
 	}
@@ -72,12 +72,12 @@ func (s *shareAdmin) findShareTopic(name string) (*shard.Stream, error) {
 	if s.caller.MayUseGroup {
 		required.KafkaAction = groupACLs[s.caller.actions].onTopic
 	}
-	stream, err := a.client.session.Lookup(required, part, a.client.tenantBytes, a.client.namespaceBytes, []byte(name))
+	stream, err := c.session.Lookup(required, part, c.tenantBytes, c.namespaceBytes, []byte(name))
 	switch {
 	case err != nil:
 		return nil, err
 	case stream == nil:
-		return nil, service.NotFound("stream", a.client.session.Tenant, a.client.namespace, name)
+		return nil, service.NotFound("stream", c.session.Tenant, c.namespace, name)
 	}
 	return stream, checkShareTopic(stream)
 }

@@ -125,7 +125,6 @@ type shareSettings struct {
 func (a *shareGroupAPI) loadShareSettings(
 	admin *adminRequest, group string, actions rbac.Action, allowsOtherProtocols bool,
 ) (s shareSettings, err error) {
-	coordinators := a.coordinator
 	s.caller, err = a.shareGroupCaller(group, actions)
 	if err == nil {
 		err = s.caller.ignoreACLs()
@@ -133,13 +132,13 @@ func (a *shareGroupAPI) loadShareSettings(
 	if err != nil {
 		return s, s.convert(err)
 	}
-	store, err := coordinators.Locate(admin.ctx, s.caller.Key)
+	store, err := a.coordinator.Locate(admin.ctx, s.caller.Key)
 	if err != nil {
 		return s, s.convert(err)
 	}
 	s.limits = queue.LimitsOf(store)
-	s.defaults = describeShareDefaults(s.limits, coordinators.Settings())
-	s.ShareSettings, err = coordinators.ShareSettings(admin.ctx, s.caller.Caller)
+	s.defaults = describeShareDefaults(s.limits, a.coordinator.Settings())
+	s.ShareSettings, err = a.coordinator.ShareSettings(admin.ctx, s.caller.Caller)
 	if allowsOtherProtocols && err == groups.ErrNotShareGroup {
 		return s, nil
 	}

@@ -41,10 +41,6 @@ func (m classicMembership) validateCommit(now time.Duration, sender Sender, _ []
 
 func (m classicMembership) validateFetch(Sender) error { return nil }
 
-func (m classicMembership) takeChanges(store func(name string, value []byte)) {
-	m.TakeChanges(store)
-}
-
 func (m classicMembership) abandon(now time.Duration) {
 	var all []classic.Identity
 	for _, member := range m.Describe().Members {

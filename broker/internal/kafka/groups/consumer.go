@@ -51,7 +51,7 @@ func TopicUUID(stream *shard.Stream) (id [16]byte) {
 // A consumerMembership stores each record of its group as an entry.
 type consumerMembership struct {
 	*consumer.Group
-	corruptEntries []string // stored entries that takeChanges must delete
+	corruptEntries []string // stored entries that TakeChanges must delete
 }
 
 func (g *group) consumerConfig() consumer.Config {
@@ -112,12 +112,12 @@ func (m *consumerMembership) validateFetch(sender Sender) error {
 	return m.CheckFetch(sender.MemberID, sender.Generation)
 }
 
-func (m *consumerMembership) takeChanges(store func(name string, value []byte)) {
+func (m *consumerMembership) TakeChanges(store func(name string, value []byte)) {
 	for _, name := range m.corruptEntries {
 		store(name, nil)
 	}
 	m.corruptEntries = nil
-	m.TakeChanges(store)
+	m.Group.TakeChanges(store)
 }
 
 // abandon does nothing, because no request of this protocol waits for other members.

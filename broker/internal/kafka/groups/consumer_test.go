@@ -13,7 +13,7 @@ func TestCorruptConsumerMembershipIsDeleted(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.takeChanges(func(name string, value []byte) {
+	m.TakeChanges(func(name string, value []byte) {
 		if value == nil {
 			delete(entries, name)
 		}

@@ -24,7 +24,7 @@ const (
 // protocols describes each Protocol.
 var protocols = [...]struct {
 	name string
-	// restore returns the membership that the entries of takeChanges describe.
+	// restore returns the membership that the entries of TakeChanges describe.
 	restore func(g *group, entries map[string][]byte) (membership, error)
 }{
 	Classic:  {"classic", restoreClassicMembership},
@@ -40,7 +40,7 @@ const never = classic.Never
 
 // A membership is the state machine of one rebalance protocol for one group. Its methods are called with the
 // table locked, and times are those of Config.Elapsed. Every commit calls MemberCount, MemoryBytes, NextDeadline
-// and takeChanges, so they must take constant time if nothing has changed.
+// and TakeChanges, so they must take constant time if nothing has changed.
 type membership interface {
 	protocol() Protocol
 	// stateName returns Kafka's name of the state, such as "Stable".
@@ -59,9 +59,9 @@ type membership interface {
 	// validateCommit and validateFetch return nil if the sender may commit or read offsets.
 	validateCommit(now time.Duration, sender Sender, commits []Commit) error
 	validateFetch(sender Sender) error
-	// takeChanges calls store for each entry that has changed since the previous call, with a nil value to delete
+	// TakeChanges calls store for each entry that has changed since the previous call, with a nil value to delete
 	// it. The membership chooses the names of its entries. The changes are stored atomically.
-	takeChanges(store func(name string, value []byte))
+	TakeChanges(store func(name string, value []byte))
 	// abandon fails the requests that wait. The membership is not used afterwards.
 	abandon(now time.Duration)
 }
@@ -234,7 +234,7 @@ func (g *group) recordMembership() {
 		t.remove(g.key.membershipKey(name))
 	}
 	g.obsoleteEntries = nil
-	g.members.takeChanges(func(name string, value []byte) {
+	g.members.TakeChanges(func(name string, value []byte) {
 		if value == nil {
 			delete(g.storedEntries, name)
 			t.remove(g.key.membershipKey(name))

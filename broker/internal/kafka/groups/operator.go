@@ -252,7 +252,7 @@ func (b *overviewBuilder) snapshotMembers(members membership) (add func()) {
 			}
 		}
 	}
-	panic(fmt.Sprintf("BUG: coordinator: unknown membership %T", members))
+	panic(fmt.Sprintf("BUG: groups: unknown membership %T", members))
 }
 
 func (c *Coordinator) serveReset(ctx context.Context, q *operatorRequest) (Overview, error) {

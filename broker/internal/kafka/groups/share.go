@@ -71,8 +71,6 @@ func (m shareMembership) validateCommit(time.Duration, Sender, []Commit) error {
 
 func (m shareMembership) validateFetch(Sender) error { return nil }
 
-func (m shareMembership) takeChanges(store func(name string, value []byte)) { m.TakeChanges(store) }
-
 // abandon does nothing, because no request of this protocol waits for other members.
 func (m shareMembership) abandon(time.Duration) {}
 
