@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cache"
@@ -85,17 +84,15 @@ func (h *subscribeHandler) tryWatch(m *wire.CacheWatch, attempt int) error {
 
 // routeWatch validates and authorizes a cache_watch request, and returns its shard.
 func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *rejection) {
-	invalid := func(format string, args ...any) (*shard.Shard, *rejection) {
-		return nil, &rejection{code: wire.CodeInvalidRequest, message: fmt.Sprintf(format, args...)}
-	}
 	switch {
 	case m.HasKey == m.HasPrefix:
-		return invalid("cache_watch needs exactly one of key and prefix; use the prefix \"\" to watch all keys")
+		return nil, invalidRequest(
+			"cache_watch needs exactly one of key and prefix; use the prefix \"\" to watch all keys")
 	case m.Retained && m.HasFromOffset:
-		return invalid("cache_watch cannot combine retained (start with the current values) and from_offset " +
-			"(replay the changes since an offset)")
+		return nil, invalidRequest("cache_watch cannot combine retained (start with the current values) and " +
+			"from_offset (replay the changes since an offset)")
 	case max(len(m.Key), len(m.Prefix)) > shard.MaxKeyBytes:
-		return invalid("the key or prefix has %d bytes; the limit is %d", max(len(m.Key), len(m.Prefix)),
+		return nil, invalidRequest("the key or prefix has %d bytes; the limit is %d", max(len(m.Key), len(m.Prefix)),
 			shard.MaxKeyBytes)
 	}
 	key, isPrefix := m.Key, m.HasPrefix
@@ -110,10 +107,10 @@ func (h *subscribeHandler) routeWatch(m *wire.CacheWatch) (*shard.Shard, *reject
 	case m.HasKey:
 		return s.ShardFor([]byte(m.Key), true), nil
 	case !m.HasShard && len(s.Shards()) > 1:
-		return invalid("cache %s has %d shards, so a prefix watch must name its shard; watch every shard to see all keys",
-			m.Cache, len(s.Shards()))
+		return nil, invalidRequest("cache %s has %d shards, so a prefix watch must name its shard; "+
+			"watch every shard to see all keys", m.Cache, len(s.Shards()))
 	case m.Shard >= uint32(len(s.Shards())):
-		return invalid("shard %d is out of range: cache %s has %d shards", m.Shard, m.Cache, len(s.Shards()))
+		return nil, invalidRequest("shard %d is out of range: cache %s has %d shards", m.Shard, m.Cache, len(s.Shards()))
 	}
 	return s.Shards()[m.Shard], nil
 }
