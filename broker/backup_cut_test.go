@@ -176,6 +176,33 @@ func (c *failingCuts) Fetch(ctx context.Context, part cut.Part, ranges []wal.Mis
 	return c.Cuts.Fetch(ctx, part, ranges)
 }
 
+// skippingCuts responds to every read of pinned data with no data.
+type skippingCuts struct{ full.Cuts }
+
+func (skippingCuts) Fetch(context.Context, cut.Part, []wal.MissingRange) ([]byte, error) {
+	return nil, nil
+}
+
+func TestBackupFailsIfALeaderSkipsRetainedData(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		f := newTestCluster(t)
+		f.addNodes("a")
+		b, c := f.brokers["a"], f.dial("a")
+		f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: 1}))
+		f.must(errorOf(c.Publish(f.ctx, "ledger", []byte("entry"))))
+		source := b.backupSource()
+		source.Cuts = skippingCuts{source.Cuts}
+		source.Snapshot = func(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
+			snapshot, _, err := b.lanes.snapshot(ctx, id)
+			return snapshot, func([]wal.MissingRange) ([]byte, error) { return nil, nil }, err
+		}
+		var sent bytes.Buffer
+		f.wantError(source.Send(f.ctx, &sent, false), "the leader has skipped data")
+		f.wantError(errorOf(SaveBackup(t.TempDir(), &sent)), "the leader has skipped data")
+	})
+}
+
 // A round of writes runs whenever the backup turns to another lane, so a cut has the same number of each kind.
 func TestFullBackupIsAConsistentCut(t *testing.T) {
 	t.Parallel()

@@ -2,7 +2,6 @@ package broker
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -81,9 +80,7 @@ func TestBackupDuringCompactionRestoresEveryKey(t *testing.T) {
 					want = "map[a:2 d:2]"
 				default:
 					r.put("a", "2")
-					if err := r.compact(); !errors.Is(err, shard.ErrHistoryPaused) {
-						r.must(err)
-					}
+					r.must(r.compact())
 				}
 				return sent.Write(b)
 			})))
