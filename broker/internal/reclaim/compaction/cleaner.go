@@ -106,15 +106,12 @@ func New(config Config) *Cleaner {
 	for _, h := range config.Hosts {
 		h.RegisterOffCore(shard.CompactionService, shard.Service{State: c, Maintain: func(l *core.Loop) {
 			if shards := h.HistoryWriters(l); len(shards) > 0 {
-				c.Offer(h, shards)
+				c.worker.Offer(h, shards)
 			}
 		}})
 	}
 	return c
 }
-
-// Offer passes the result of Host.HistoryWriters to Run. It takes ownership of the slice, and does not block.
-func (c *Cleaner) Offer(h *shard.Host, shards []shard.HistoryWriter) { c.worker.Offer(h, shards) }
 
 // RequestPass starts a forced pass, unless the shard has a pass in progress or is failing. It does not wait.
 func (c *Cleaner) RequestPass(w shard.HistoryWriter) {

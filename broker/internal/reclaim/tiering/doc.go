@@ -67,8 +67,8 @@
 // After an outage has filled the disk, a drop needs a commit first, but consumer groups may have used up the lane's last
 // segment. The lanes of leaders and followers therefore need wal.Options.KeepsHeadroom.
 //
-// Uploads and drops pause while a backup, a repair or a move is copying the shard, unless there is pressure. The records
-// within the deduplication window of a shard with message IDs always stay on the disks.
+// Uploads and drops pause while a move, or the backup of an earlier release, is copying the shard, unless there is
+// pressure. The records within the deduplication window of a shard with message IDs always stay on the disks.
 //
 // # Invariants
 //

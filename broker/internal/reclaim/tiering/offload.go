@@ -157,7 +157,7 @@ func New(config Config) *Offloader {
 	for _, h := range config.Hosts {
 		h.RegisterOffCore(shard.TieringService, shard.Service{State: o, Maintain: func(l *core.Loop) {
 			if shards := h.TierWriters(l); len(shards) > 0 {
-				o.Offer(h, shards)
+				o.worker.Offer(h, shards)
 			}
 		}})
 		if cache := h.Config().Tier; cache != nil {
@@ -166,9 +166,6 @@ func New(config Config) *Offloader {
 	}
 	return o
 }
-
-// Offer passes the result of Host.TierWriters to Run. It takes ownership of the slice, and does not block.
-func (o *Offloader) Offer(h *shard.Host, shards []shard.TierWriter) { o.worker.Offer(h, shards) }
 
 // Run offloads shards until ctx ends, and then waits for its goroutines. It must be called once. It uses no timer
 // while the broker serves no tiered shard.
