@@ -35,23 +35,17 @@ func (m *Moves) Targets() (targets []MoveTarget) {
 	return targets
 }
 
-// A ShardLocation is the lane and the generation of a shard's current copy.
-type ShardLocation struct {
-	Lane       uint64
-	Generation uint32
-}
-
-// MovedShards returns the location of each durable shard that has ever moved. The key is the shard's
+// MovedShards returns the current generation of each durable shard that has ever moved. The key is the shard's
 // storage ID for generation 0.
-func (m *Moves) MovedShards() map[uint64]ShardLocation {
+func (m *Moves) MovedShards() map[uint64]uint32 {
 	c := m.catalog
 	c.listingMu.RLock()
 	defer c.listingMu.RUnlock()
-	moved := make(map[uint64]ShardLocation)
+	moved := make(map[uint64]uint32)
 	for id, s := range c.state.streams {
 		for index, p := range s.placements {
 			if p.Generation != 0 && s.Config.Durable {
-				moved[model.StorageID(id, index, 0)] = ShardLocation{s.shardLaneIDs[index], p.Generation}
+				moved[model.StorageID(id, index, 0)] = p.Generation
 			}
 		}
 	}

@@ -85,7 +85,7 @@ func (c *copier) copyRecords(ctx context.Context, id uint64) error {
 		return err
 	}
 	keepCurrentCopies(snapshot, func(stream uint64, index uint32) uint32 {
-		return moved[model.StorageID(stream, index, 0)].Generation
+		return moved[model.StorageID(stream, index, 0)]
 	})
 	f, err := c.openFile(id, snapshot)
 	if err != nil {
