@@ -66,13 +66,13 @@ type Archiver struct {
 	controller atomic.Pointer[controller]          // nil unless this broker leads the catalog
 	calls      cluster.LongCalls[uint64, Response] // the requests of other brokers, by Request.ID
 	status     statusTracker
-	wake       signal
+	wake       chan struct{}
 	isDraining atomic.Bool // true from BeginDrain until the final round has ended
 }
 
 // New returns an Archiver, which does nothing until Run is called. Call it before the lanes accept writes.
 func New(config Config) *Archiver {
-	a := &Archiver{config: config, wake: newSignal()}
+	a := &Archiver{config: config, wake: make(chan struct{}, 1)}
 	a.status.elapsed = config.Elapsed
 	a.calls.Lease = callLease
 	a.uploader = newUploader(&a.config, &a.status)
@@ -183,20 +183,11 @@ func (a *Archiver) requestPoint(ctx context.Context, r pointRequest) error {
 func (a *Archiver) servePoint(ctx context.Context, r pointRequest) (report, error) {
 	c := a.controller.Load()
 	if c == nil || c.term != a.config.localTerm() {
-		a.wake.notify()
+		pace.Wake(a.wake)
 		return report{}, errNotController
 	}
 	err := c.awaitPoint(ctx, r)
 	return a.status.report(), err
-}
-
-// A signal wakes one goroutine. Notifications that it has not received yet are merged.
-type signal chan struct{}
-
-func newSignal() signal { return make(signal, 1) }
-
-func (s signal) notify() {
-	pace.Wake(s)
 }
 
 // forEach calls f concurrently for all items, and waits for all calls. It prefers an error that is not temporary.

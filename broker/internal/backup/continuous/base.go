@@ -151,7 +151,7 @@ func (c *controller) buildBase(ctx context.Context, id uint64, l *laneState) {
 	}
 	l.retryBaseAt = c.config.Elapsed() + l.basePause
 	if l.isBaseRequested {
-		c.wake.notify()
+		pace.Wake(c.wake)
 	}
 }
 

@@ -34,8 +34,8 @@ type controller struct {
 	term     term
 	stopped  <-chan struct{}
 	tasks    sync.WaitGroup
-	wake     signal // starts a round
-	relist   signal // starts a listing of the newest point
+	wake     chan struct{} // starts a round
+	relist   chan struct{} // starts a listing of the newest point
 	// uploads counts the steps of rounds that have stored objects.
 	uploads atomic.Uint64
 
@@ -71,7 +71,8 @@ func newOutcome() *outcome { return &outcome{done: make(chan struct{})} }
 
 func newController(a *Archiver, t term, stopped <-chan struct{}) *controller {
 	return &controller{
-		archiver: a, config: &a.config, term: t, stopped: stopped, wake: newSignal(), relist: newSignal(),
+		archiver: a, config: &a.config, term: t, stopped: stopped,
+		wake: make(chan struct{}, 1), relist: make(chan struct{}, 1),
 		lanes: map[uint64]*laneState{}, next: newOutcome(), findings: findings{open: map[string]string{}},
 		reads: newReadSchedule(a.config.Now(), a.config.Elapsed()),
 	}
@@ -233,7 +234,7 @@ func (c *controller) awaitRound(ctx context.Context, base bool) error {
 	}
 	c.nextIncompleteAt = 0
 	result := c.next
-	c.wake.notify()
+	pace.Wake(c.wake)
 	c.mu.Unlock()
 	for failures := 0; ; result = result.next {
 		select {
@@ -323,7 +324,7 @@ func (c *controller) load(ctx context.Context) error {
 func (c *controller) setPointLocked(point *backup.Point) {
 	for _, lane := range point.Lanes {
 		if c.point == nil || !c.point.Lane(lane.ID).Chain.StartedAt.Equal(lane.Chain.StartedAt) {
-			c.relist.notify()
+			pace.Wake(c.relist)
 		}
 	}
 	c.point = point

@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/backup"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/bucket"
+	"felix/core/pace"
 )
 
 // Every point depends on all earlier objects of its chains, so one lost object would make all later points useless. The
@@ -240,7 +241,7 @@ func (c *controller) addFinding(p part, err error) {
 	defer c.mu.Unlock()
 	if hasPart(c.point, p.prefix) && !c.findings.has(p.prefix) { // The sweeper may have deleted an obsolete part.
 		c.addFindingLocked(p.prefix, err.Error())
-		c.wake.notify()
+		pace.Wake(c.wake)
 	}
 }
 
