@@ -143,13 +143,10 @@ func buildSettings() []Setting {
 			parseAndSet: setCoreCPUs},
 		number("core_spin_us"),
 		slack,
-		{Key: "profiling", Default: "none", AllowedValues: "contention, trace or both",
+		{Key: "profiling", Default: "none", AllowedValues: "none, or a list of contention, trace",
 			Help: "diagnostics that cost some CPU: contention records the mutex and block profiles of pprof, and " +
 				"trace makes a stall report cover the 10 s before the stall instead of the 2 s after it",
-			parseAndSet: optionListSetter(
-				switchOption{"none", func(*broker.Config) {}},
-				switchOption{"contention", func(c *broker.Config) { c.ContentionProfiles = true }},
-				switchOption{"trace", func(c *broker.Config) { c.FlightRecorder = true }})},
+			parseAndSet: setProfiling},
 		stringSetting("admin", "127.0.0.1:8080", "IP:port, or off",
 			"address of the HTTP API, web console, health checks, metrics and pprof; it uses TLS "+
 				"unless it is a loopback address",
@@ -305,7 +302,7 @@ func numericSetting(n unstable.NumericSetting) Setting {
 	}
 	switch {
 	case n.Quota != "":
-		s.advice = fmt.Sprintf("set `tenant_quota: %s=LIMIT` instead, where LIMIT is a number or unlimited", n.Quota)
+		s.advice = fmt.Sprintf("set `tenant_quota: %s=LIMIT` instead, and write unlimited in place of 0", n.Quota)
 	case n.IsRetired:
 		s.advice = "remove it, because a later release will always use the default of " + n.Default
 	}
@@ -424,26 +421,27 @@ type switchOption struct {
 	enable func(*broker.Config)
 }
 
-// optionListSetter returns a function that parses a comma-separated list of options, and enables each of them.
-func optionListSetter(options ...switchOption) func(*broker.Config, string) error {
-	return func(c *broker.Config, value string) error {
-		for word := range strings.SplitSeq(value, ",") {
-			i := slices.IndexFunc(options, func(o switchOption) bool { return o.name == strings.TrimSpace(word) })
-			if i < 0 {
-				return errors.New("give a list of " + optionNames(options))
-			}
-			options[i].enable(c)
+// enableOptions enables each option in a comma-separated list. It returns false if the list has any other word.
+func enableOptions(c *broker.Config, list string, options ...switchOption) bool {
+	for word := range strings.SplitSeq(list, ",") {
+		i := slices.IndexFunc(options, func(o switchOption) bool { return o.name == strings.TrimSpace(word) })
+		if i < 0 {
+			return false
 		}
-		return nil
+		options[i].enable(c)
 	}
+	return true
 }
 
-func optionNames(options []switchOption) string {
-	var names []string
-	for _, o := range options {
-		names = append(names, o.name)
+// setProfiling enables exactly the listed diagnostics, so that it also overrides the former settings.
+func setProfiling(c *broker.Config, value string) error {
+	c.ContentionProfiles, c.FlightRecorder = false, false
+	contention := switchOption{"contention", func(c *broker.Config) { c.ContentionProfiles = true }}
+	trace := switchOption{"trace", func(c *broker.Config) { c.FlightRecorder = true }}
+	if value != "none" && !enableOptions(c, value, contention, trace) {
+		return errors.New("give none, or a list of contention, trace")
 	}
-	return strings.Join(names, ", ")
+	return nil
 }
 
 // switchSetting is like boolSetting, but also accepts a list of options, which implies true.
@@ -451,10 +449,14 @@ func switchSetting(
 	key string, defaultValue bool, help string, apply func(c *broker.Config, on bool), options ...switchOption,
 ) Setting {
 	s := boolSetting(key, defaultValue, help, apply)
-	s.AllowedValues += ", or a list of " + optionNames(options)
+	var names []string
+	for _, o := range options {
+		names = append(names, o.name)
+	}
+	s.AllowedValues += ", or a list of " + strings.Join(names, ", ")
 	s.parseAndSet = func(c *broker.Config, value string) error {
 		on, err := parseBool(value)
-		if err != nil && optionListSetter(options...)(c, value) != nil {
+		if err != nil && !enableOptions(c, value, options...) {
 			return errors.New("give " + s.AllowedValues)
 		}
 		apply(c, on || err != nil)

@@ -524,6 +524,19 @@ func TestFormerSettingsApplyWithAWarning(t *testing.T) {
 	}
 }
 
+func TestProfilingOverridesItsFormerSettings(t *testing.T) {
+	file := writeFile(t, "flight_recorder: true\ncontention_profiles: true\n")
+	for value, wantsTrace := range map[string]bool{"none": false, "trace": true} {
+		result, err := Load(Input{ConfigFile: file, Flags: map[string]string{"profiling": value}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if c := result.Config; c.FlightRecorder != wantsTrace || c.ContentionProfiles {
+			t.Errorf("--profiling=%s: trace %v, contention %v", value, c.FlightRecorder, c.ContentionProfiles)
+		}
+	}
+}
+
 func TestDidYouMean(t *testing.T) {
 	keys := []string{"listen", "listeners", "listener_ports", "data"}
 	for word, want := range map[string]string{
@@ -568,7 +581,8 @@ configuration file.
 | A YAML file without nesting, named by ~--config~ | ~max_frame_bytes: 4MiB~ |
 
 A size is a number of bytes, or a number with the suffix KiB, MiB, GiB or TiB. A duration is a plain
-number in the unit that the table shows. An unknown key in the file is an error, and an unknown
+number in the unit that the table shows. A list is separated by commas. A flag that accepts true and false
+needs ~=~ before its value, as in ~--auto-create=on_read,memory~. An unknown key in the file is an error, and an unknown
 ~FELIX_~ variable causes a warning. These commands help without starting a broker:
 
 - ~felixd config example~ prints a sample file with every setting.
@@ -598,6 +612,7 @@ const formerSettingsPreface = `
 
 These names still have their effect as keys, flags and environment variables, and cause a warning. A later release
 will reject them. Change them after all brokers have been upgraded, because 0.1.0-rc.1 does not know the replacements.
+A limit without a replacement remains a field of broker.Config, which [Limits](limits.md) lists.
 
 | Key | What to do |
 |---|---|
