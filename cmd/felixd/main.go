@@ -114,9 +114,6 @@ func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 	level.Set(loaded.Config.LogLevel)
 	recorder := newStallRecorder()
 	log := newLogger(io.MultiWriter(recorder, p.stderr), p.stderrIsTerminal, &level)
-	for _, warning := range loaded.Warnings {
-		log.Warn(warning)
-	}
 	config := loaded.Config
 	config.Logger = log
 	config.Source = loaded.ConfigSource()
@@ -125,6 +122,10 @@ func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 	config.OnStall = recorder.onStall
 	if err := p.restartWithTimerSlack(config.TimerSlack); err != nil {
 		log.Warn("cannot apply timer_slack_us; continuing with the current timer slack", "error", err)
+	}
+	// The restart would repeat any earlier message.
+	for _, warning := range loaded.Warnings {
+		log.Warn(warning)
 	}
 	if config.CoreShards > 0 {
 		reserveCPUs(config, log)
