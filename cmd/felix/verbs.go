@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"fmt"
 	"strings"
 
@@ -17,14 +18,21 @@ var standardVerbs = map[string]string{
 	"seek": "reset",
 }
 
-// replacedCommands maps the removed commands to their replacements where standardVerbs would give a wrong hint or none.
-// In particular, a user who wants to remove a key must not be sent to the command that removes the whole cache.
+// replacedCommands maps removed commands and likely guesses to the right command where standardVerbs would give a
+// wrong hint or none. In particular, a user who wants to remove a key must not be sent to the command that removes the
+// whole cache.
 var replacedCommands = map[string]string{
 	"felix cache del":       "felix cache keys rm",
 	"felix cache delete":    "felix cache keys rm",
+	"felix cache remove":    "felix cache keys rm",
+	"felix cluster ls":      "felix cluster nodes ls",
+	"felix cluster rm":      "felix cluster nodes rm",
 	"felix cluster remove":  "felix cluster nodes rm",
 	"felix storage compact": "felix storage purge",
+	"felix stream get":      "felix stream show",
 	"felix stream purge":    "felix stream clear",
+	"felix stream truncate": "felix stream clear",
+	"felix topic":           "felix stream",
 }
 
 // parentCommand returns a command that only groups subcommands. It gives the subcommand ls the alias list.
@@ -84,7 +92,11 @@ func suggestCommand(parent *cobra.Command, word string) string {
 	if path, ok := replacedCommands[parent.CommandPath()+" "+word]; ok {
 		return path
 	}
-	if sub := findSubcommand(parent, standardVerbs[word]); sub != nil {
+	verb := cmp.Or(standardVerbs[word], word)
+	if verb == "show" && findSubcommand(parent, verb) == nil {
+		verb = "status" // The subject exists only once, as the cluster does.
+	}
+	if sub := findSubcommand(parent, verb); sub != nil {
 		return sub.CommandPath()
 	}
 	parent.SuggestionsMinimumDistance = 2

@@ -46,7 +46,7 @@ func TestVerbsAreUniform(t *testing.T) {
 	check(new(app).rootCommand())
 }
 
-func TestRemovedCommandsFailWithAHint(t *testing.T) {
+func TestRemovedAndGuessedCommandsFailWithAHint(t *testing.T) {
 	for line, replacement := range map[string]string{
 		"stream info orders":                 "stream show",
 		"cache info sessions -o json":        "cache show",
@@ -70,6 +70,12 @@ func TestRemovedCommandsFailWithAHint(t *testing.T) {
 		"cluster nodes":                      "cluster nodes",
 		"cluster lanes --no-headers":         "cluster lanes",
 		"cluster lanes 0":                    "cluster lanes",
+		"cache remove sessions alice":        "cache keys rm",
+		"cluster rm c":                       "cluster nodes rm",
+		"cluster info":                       "cluster status",
+		"storage show":                       "storage status",
+		"stream get orders":                  "stream show",
+		"topic ls":                           "stream",
 		"shard moves":                        "shard moves",
 	} {
 		code, stdout, stderr := runCommand(t.Context(), nil, "", strings.Fields(line)...)
