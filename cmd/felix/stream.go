@@ -24,10 +24,6 @@ import (
 	"felix/cmd/internal/settings"
 )
 
-// slowSubscriberPolicies lists the values of --on-slow. The admin API, the settings and FLX1 use the
-// same names.
-var slowSubscriberPolicies = []string{"catch_up", "drop_new", "drop_old", "block"}
-
 func (a *app) streamCommand() *cobra.Command {
 	return parentCommand("stream", "Manage streams",
 		a.streamCreateCommand(), a.streamListCommand(), a.streamShowCommand(), a.streamSetCommand(),
@@ -92,18 +88,13 @@ func (p *streamSettingFlags) addFlags(cmd *cobra.Command) {
 func (p *streamSettingFlags) addToRequest(
 	cmd *cobra.Command, body map[string]any, currentRetention func() (*api.Retention, error),
 ) error {
-	if p.slowSubscriberPolicy != "" {
-		if !slices.Contains(slowSubscriberPolicies, p.slowSubscriberPolicy) {
-			return usageError(cmd,
-				fmt.Sprintf("invalid --on-slow %q; use catch_up, drop_new, drop_old or block", p.slowSubscriberPolicy))
-		}
-		body["on_slow"] = p.slowSubscriberPolicy
-	}
-	if p.fsyncMode != "" {
-		if p.fsyncMode != "on_commit" && p.fsyncMode != "periodic" && p.fsyncMode != "none" {
-			return usageError(cmd, fmt.Sprintf("invalid --fsync %q; use on_commit, periodic or none", p.fsyncMode))
-		}
-		body["fsync_mode"] = p.fsyncMode
+	err := cmp.Or(
+		addChoice(cmd, body, "on_slow", "on-slow", "catch_up", "drop_new", "drop_old", "block"),
+		addChoice(cmd, body, "fsync_mode", "fsync", "on_commit", "periodic", "none"),
+		addChoice(cmd, body, "compression", "compression", "zstd", "lz4", "snappy", "gzip", "uncompressed", "producer"),
+	)
+	if err != nil {
+		return err
 	}
 	if lag, ok := parseAge(p.maxLag); ok {
 		body["max_lag_seconds"] = int64(lag.Seconds())
@@ -123,15 +114,6 @@ func (p *streamSettingFlags) addToRequest(
 	} else if p.dedupWindow != "" {
 		return usageError(cmd,
 			fmt.Sprintf("invalid --dedup-window %q; use a duration in whole seconds, such as 30s or 1h", p.dedupWindow))
-	}
-	switch p.compression {
-	case "":
-	case "zstd", "lz4", "snappy", "gzip", "uncompressed", "producer":
-		body["compression"] = p.compression
-	default:
-		return usageError(cmd,
-			fmt.Sprintf("invalid --compression %q; use zstd, lz4, snappy, gzip, uncompressed or producer",
-				p.compression))
 	}
 	unlimitedAge, unlimitedSize := p.retentionAge == "forever", p.retentionBytes == "unlimited"
 	size, err := humanize.ParseBytes(p.retentionBytes)
@@ -178,6 +160,18 @@ func (p *streamSettingFlags) addToRequest(
 	return nil
 }
 
+// addChoice copies the value of a flag to a field of a request body, unless it is empty. It must be one of the choices.
+func addChoice(cmd *cobra.Command, body map[string]any, field, flag string, choices ...string) error {
+	switch value, last := cmd.Flag(flag).Value.String(), len(choices)-1; {
+	case slices.Contains(choices, value):
+		body[field] = value
+	case value != "":
+		return usageError(cmd, fmt.Sprintf("invalid --%s %q; use %s or %s",
+			flag, value, strings.Join(choices[:last], ", "), choices[last]))
+	}
+	return nil
+}
+
 // parseAge parses a non-negative duration in whole seconds. It also accepts days, as in "7d".
 func parseAge(text string) (age time.Duration, ok bool) {
 	if days, isDays := strings.CutSuffix(text, "d"); isDays {
@@ -191,7 +185,6 @@ func parseAge(text string) (age time.Duration, ok bool) {
 func (a *app) streamCreateCommand() *cobra.Command {
 	var shards uint32
 	var memory, durable bool
-	var routing string
 	var p streamSettingFlags
 	cmd := &cobra.Command{
 		Use:   "create NAME",
@@ -225,12 +218,10 @@ replay_ring_max_bytes limits their memory.`,
 				return usageError(cmd, "an in-memory stream has no consumer groups; omit --retention-settled or --memory")
 			case memory && p.fsyncMode != "":
 				return usageError(cmd, "an in-memory stream is never synced to disk; omit --fsync or --memory")
-			case routing != "" && routing != "modulo" && routing != "jump_hash":
-				return usageError(cmd, fmt.Sprintf("invalid --routing %q; use modulo or jump_hash", routing))
 			}
 			body := map[string]any{"stream": args[0], "shards": shards, "durable": !memory}
-			if routing != "" {
-				body["routing"] = routing
+			if err := addChoice(cmd, body, "routing", "routing", "modulo", "jump_hash"); err != nil {
+				return err
 			}
 			if err := p.addToRequest(cmd, body, func() (*api.Retention, error) { return nil, nil }); err != nil {
 				return err
@@ -249,7 +240,7 @@ replay_ring_max_bytes limits their memory.`,
 	flags.Uint32Var(&shards, "shards", 1, "number of shards; stream set can raise it later")
 	flags.BoolVar(&durable, "durable", false, "keep records on disk (default)")
 	flags.BoolVar(&memory, "memory", false, "keep records in memory only; they are lost when the broker stops")
-	flags.StringVar(&routing, "routing", "", "how keys are mapped to shards: modulo or jump_hash (default modulo)")
+	flags.String("routing", "", "how keys are mapped to shards: modulo or jump_hash (default modulo)")
 	p.addFlags(cmd)
 	return cmd
 }
