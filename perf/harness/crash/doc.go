@@ -17,13 +17,15 @@
 //
 // There is one stream per fsync mode, and all three share the same lanes. Each has a subscriber and idempotent,
 // at-least-once and at-most-once publishers, and the first also has the Kafka clients. Random shards move between the
-// lanes during the flood, so the kills also interrupt moves. After each kill:
+// lanes during the flood, so the kills also interrupt moves. A further client lives for one flood, and is closed
+// while the broker is down. During every fifth restart, the publishers send nothing new. After each kill:
 //
 //  1. A record that was acknowledged or delivered reads back unchanged at its offset. This holds in every fsync mode,
 //     because killing a process does not lose the page cache.
 //  2. The offsets of a shard are contiguous from 0, and no offset is used for two records.
 //  3. Every stored record was sent and was not rejected. Only an at-least-once publish is stored twice.
-//  4. Subscriptions and idempotent publishers continue without a gap or an error.
+//  4. Subscriptions and idempotent publishers continue without a gap or an error. Every publish of the closed client
+//     ends.
 //  5. Offline verification of the log finds no corruption, and at most a torn tail.
 //
 // # The jobs scenario

@@ -18,10 +18,12 @@ import (
 
 const (
 	// cyclesPerDataDir is the number of cycles after which the kill scenario starts a new data directory.
-	cyclesPerDataDir    = 20
-	maxAcksBeforeKill   = 2000 // maximum number of acknowledged batches before a kill
-	maxKillDelay        = 3 * time.Millisecond
-	maxStartupKillDelay = 60 * time.Millisecond
+	cyclesPerDataDir = 20
+	// cyclesPerIdleRestart is the number of cycles in which the publishers are idle during one restart.
+	cyclesPerIdleRestart = 5
+	maxAcksBeforeKill    = 2000 // maximum number of acknowledged batches before a kill
+	maxKillDelay         = 3 * time.Millisecond
+	maxStartupKillDelay  = 60 * time.Millisecond
 )
 
 // fsyncModes lists the fsync modes. Each has one stream, named after the mode.
@@ -69,10 +71,16 @@ func runKillCycles(sc *scenario.Run, seed uint64, cycles int) {
 	k.restart()
 	k.applications.StartStreams()
 	k.applications.AwaitProgress()
-	for range cycles {
-		k.loadAndKill()
+	for cycle := range cycles {
+		k.applications.WithShortLivedClient(k.loadAndKill)
+		// A sending client gets a reset from the new broker, whereas an idle client may need its idle timeout.
+		resumePublishers := func() {}
+		if cycle%cyclesPerIdleRestart == 0 {
+			resumePublishers = k.applications.PausePublishers()
+		}
 		k.verifyOffline()
 		k.restart()
+		resumePublishers()
 		k.applications.AwaitProgress()
 		k.applications.ReadBack()
 	}

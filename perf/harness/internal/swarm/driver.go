@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -50,6 +51,9 @@ type Driver struct {
 	endActivity context.CancelFunc
 	kafkaGroups []*kafkaGroup
 	isFlooding  atomic.Bool
+	isPaused    atomic.Bool
+	// shortLivedClients counts the calls of WithShortLivedClient.
+	shortLivedClients int
 }
 
 // NewDriver creates the streams of a trial that lasts at most as long as ctx. The caller must call Close.
@@ -158,7 +162,7 @@ func (a *app) publishSteadily(can abilities, publish func()) {
 		default:
 			count = a.between(1, 8)
 		}
-		for range count {
+		for ; count > 0 && !a.driver.isPaused.Load(); count-- {
 			publish()
 		}
 	})
@@ -173,6 +177,50 @@ func (d *Driver) Flood(acks int) (stop func()) {
 		}
 	})
 	return func() { d.isFlooding.Store(false) }
+}
+
+// PausePublishers keeps the publishers from sending further messages, so that their clients must notice an outage while
+// they are idle. resume first waits for the acks that the idempotent Go publishers still expect.
+func (d *Driver) PausePublishers() (resume func()) {
+	d.isPaused.Store(true)
+	return func() {
+		d.runPhase("wait for idle publishers", func(a *app) {
+			a.await(func() error {
+				if count := a.pendingMessages.Load(); count > 0 {
+					return fmt.Errorf("%d messages are still in flight", count)
+				}
+				return nil
+			})
+		})
+		d.isPaused.Store(false)
+	}
+}
+
+// WithShortLivedClient calls outage while a new client floods one stream with each delivery guarantee. It then closes
+// the client without waiting for the brokers. Every publish in flight must end, although it cannot be sent again.
+func (d *Driver) WithShortLivedClient(outage func()) {
+	const closeTimeout = 100 * time.Millisecond
+	d.shortLivedClients++
+	a := d.trial.newApp(fmt.Sprint("short-lived client ", d.shortLivedClients))
+	var c *client.Client
+	d.runPhase("connect "+a.name, func(*app) { c = a.dial() })
+	defer c.Close()
+	ctx, stop := context.WithCancel(a.ctx)
+	defer stop()
+	s := a.anyStream()
+	var publishers, results sync.WaitGroup
+	for _, mode := range []string{"idempotent", "at least once", "at most once"} {
+		publishers.Go(func() { a.fillWindow(ctx, c, s, mode, &results) })
+	}
+	outage()
+	stop()
+	d.runPhase("close "+a.name, func(*app) {
+		a.wait(&publishers)
+		closing, cancel := context.WithTimeout(a.ctx, closeTimeout)
+		defer cancel()
+		_ = c.Shutdown(closing) // Unsent messages are expected.
+		a.wait(&results)
+	})
 }
 
 // AwaitProgress blocks until every partition of the first stream has acknowledged a new record to a Kafka producer, and

@@ -93,7 +93,7 @@ type skip struct {
 func newHistory() *history {
 	return &history{
 		records:      make(map[position]observation),
-		copies:       map[digest]*copyLimits{endMarkerDigest: {isUnlimited: true}},
+		copies:       map[digest]*copyLimits{endMarkerDigest: {atMost: 1, isUnlimited: true}},
 		skippedBelow: make(map[uint32]skip),
 	}
 }
@@ -214,7 +214,9 @@ func (h *history) checkDuplicates() error {
 		found[record.payload] = append(found[record.payload], at)
 	}
 	for payload, positions := range found {
-		if limits := h.copies[payload]; !limits.isUnlimited && len(positions) > limits.atMost {
+		limits := h.copies[payload]
+		mayRepeat := limits.isUnlimited && limits.atMost > 0 // A rejected payload must not be stored at all.
+		if !mayRepeat && len(positions) > limits.atMost {
 			return fmt.Errorf("the payload %+v may be stored %d times, but is stored %d times, for example at %v",
 				payload, limits.atMost, len(positions), positions[:min(len(positions), 4)])
 		}

@@ -101,12 +101,13 @@ func publishBlocking(a *app) {
 
 func publishAsync(a *app) { publishAsyncTo(a, a.anyStream()) }
 
+type keyedAck struct {
+	key string
+	client.Ack
+}
+
 // publishAsyncTo pipelines publishes, and checks that the records of each key are stored in call order.
 func publishAsyncTo(a *app, s *stream) {
-	type keyedAck struct {
-		key string
-		client.Ack
-	}
 	var mu sync.Mutex
 	var acks []keyedAck // by call; zero unless a keyed message was acknowledged
 	a.withPublisher(s, goAbilities, nil, func(p *client.Publisher, m *message) {
@@ -114,7 +115,9 @@ func publishAsyncTo(a *app, s *stream) {
 		call := len(acks)
 		acks = append(acks, keyedAck{})
 		mu.Unlock()
+		a.pendingMessages.Add(1)
 		p.PublishBatchAsync(a.ctx, client.Records(m.payloads...), func(ack client.Ack, err error) {
+			defer a.pendingMessages.Add(-1)
 			a.requireUnderFaults(a.ctx, "publish to "+s.name, err)
 			if a.report(s, m, ack, err) && m.key != nil {
 				mu.Lock()
@@ -123,9 +126,13 @@ func publishAsyncTo(a *app, s *stream) {
 			}
 		}, m.options()...)
 	})
-	if !s.isDurable {
-		return // The offsets of an in-memory stream can fall after a restart.
+	if s.isDurable { // The offsets of an in-memory stream can fall after a restart.
+		a.checkOrder(s, acks)
 	}
+}
+
+// checkOrder checks the acks of one publisher, which are given in the order of its calls.
+func (a *app) checkOrder(s *stream, acks []keyedAck) {
 	previous := make(map[string]client.Ack)
 	for _, ack := range acks {
 		if a.driver != nil { // The streams do not grow, so all keys of a shard keep their order.
@@ -145,6 +152,14 @@ func publishWeakly(a *app) {
 	publishWeaklyTo(a, a.anyStream(), pick(a.random, "at least once", "at most once", "no ack"))
 }
 
+// modeOptions has the options of a publisher by the name of its delivery guarantee.
+var modeOptions = map[string][]client.PublisherOption{
+	"idempotent":    nil,
+	"at least once": {client.AtLeastOnce()},
+	"at most once":  {client.AtMostOnce()},
+	"no ack":        {client.NoAck()},
+}
+
 func publishWeaklyTo(a *app, s *stream, mode string) {
 	can := goAbilities
 	can.mayStoreRepeatedly = mode == "at least once"
@@ -152,10 +167,7 @@ func publishWeaklyTo(a *app, s *stream, mode string) {
 		can.delays = false
 		can.maxBytes = a.frameBytes / 2 // A rejection would go unnoticed.
 	}
-	option := map[string]client.PublisherOption{
-		"at least once": client.AtLeastOnce(), "at most once": client.AtMostOnce(), "no ack": client.NoAck(),
-	}[mode]
-	a.withPublisher(s, can, []client.PublisherOption{option}, func(p *client.Publisher, m *message) {
+	a.withPublisher(s, can, modeOptions[mode], func(p *client.Publisher, m *message) {
 		ctx := a.ctx
 		if a.driver != nil && a.chance(0.02) { // A publish that is withdrawn in time must not be stored.
 			var cancel context.CancelFunc
@@ -163,13 +175,48 @@ func publishWeaklyTo(a *app, s *stream, mode string) {
 			time.AfterFunc(a.upTo(time.Millisecond), cancel)
 		}
 		p.PublishBatchAsync(ctx, client.Records(m.payloads...), func(ack client.Ack, err error) {
-			if !errors.Is(err, context.Canceled) || errors.Is(err, client.ErrOutcomeUnknown) {
-				a.report(s, m, ack, err)
-			} else {
-				s.history.rejected(m.contents)
-			}
+			a.reportCancellable(s, m, ack, err)
 		}, m.options()...)
 	})
+}
+
+// reportCancellable is like report for a publish whose context may have been cancelled.
+func (a *app) reportCancellable(s *stream, m *message, ack client.Ack, err error) {
+	if errors.Is(err, context.Canceled) && !errors.Is(err, client.ErrOutcomeUnknown) {
+		s.history.rejected(m.contents)
+		return
+	}
+	a.report(s, m, ack, err)
+}
+
+// fillWindow keeps several messages in flight until ctx ends, and does not wait for the last of them. results counts
+// the messages that have no result yet. The caller may close the client afterwards.
+func (a *app) fillWindow(ctx context.Context, c *client.Client, s *stream, mode string, results *sync.WaitGroup) {
+	const windowMessages = 8
+	p, err := c.Publisher(s.name, modeOptions[mode]...)
+	if !a.must("create a publisher", err) {
+		return
+	}
+	window := make(chan struct{}, windowMessages)
+	for {
+		m := a.newMessage(s, goAbilities)
+		select {
+		case window <- struct{}{}:
+		case <-ctx.Done():
+		}
+		if ctx.Err() != nil {
+			return
+		}
+		s.history.sending(m.contents, mode == "at least once")
+		results.Add(1)
+		p.PublishBatchAsync(ctx, client.Records(m.payloads...), func(ack client.Ack, err error) {
+			defer results.Done()
+			<-window
+			if !errors.Is(err, client.ErrClosed) {
+				a.reportCancellable(s, m, ack, err)
+			}
+		}, m.options()...)
+	}
 }
 
 // publishAndRestart imitates a producer that keeps crashing. It closes its client while a message is in flight, and

@@ -5,6 +5,8 @@ import (
 	"maps"
 	"slices"
 	"testing"
+
+	"felix/client"
 )
 
 func records(payloads ...string) (contents []content) {
@@ -47,6 +49,23 @@ func TestChecksDetectViolations(t *testing.T) {
 			}
 		}
 	}
+	acknowledge := func(ack client.Ack) func(*app, *stream) {
+		return func(a *app, s *stream) {
+			a.driver = new(Driver)
+			m := &message{contents: records("d")}
+			s.history.sending(m.contents, false)
+			a.report(s, m, ack, nil)
+		}
+	}
+	publishInOrder := func(offsets ...client.Offset) func(*app, *stream) {
+		return func(a *app, s *stream) {
+			var acks []keyedAck
+			for _, offset := range offsets {
+				acks = append(acks, keyedAck{"key", client.Ack{Offset: offset, HasOffset: true}})
+			}
+			a.checkOrder(s, acks)
+		}
+	}
 	for name, test := range map[string]struct {
 		run     func(*app, *stream)
 		stored  extent
@@ -79,6 +98,35 @@ func TestChecksDetectViolations(t *testing.T) {
 			s.history.rejected(records("d"))
 			a.observe(s, at(3), record("d"))
 		}, extent{0, 4}, false},
+		"stored after the rejection of a repeatable publish": {func(a *app, s *stream) {
+			s.history.sending(records("d"), true)
+			s.history.rejected(records("d"))
+			a.observe(s, at(3), record("d"))
+		}, extent{0, 4}, false},
+		"stored repeatedly with permission": {func(a *app, s *stream) {
+			s.history.sending(records("d"), true)
+			a.observe(s, at(3), record("d"))
+			a.observe(s, at(4), record("d"))
+		}, extent{0, 5}, true},
+		"stored twice after an unknown outcome": {func(a *app, s *stream) {
+			s.history.sending(records("d"), false)
+			a.observe(s, at(3), record("d"))
+			a.observe(s, at(4), record("d"))
+		}, extent{0, 5}, false},
+		"delivered and lost": {func(a *app, s *stream) {
+			s.history.sending(records("d"), false)
+			a.observe(s, at(3), record("d"))
+		}, extent{0, 3}, false},
+		"everything lost":       {func(*app, *stream) {}, extent{0, 0}, false},
+		"ack at the end":        {acknowledge(client.Ack{Offset: 3, HasOffset: true}), extent{0, 4}, true},
+		"ack at a used offset":  {acknowledge(client.Ack{Offset: 2, HasOffset: true}), extent{0, 4}, false},
+		"ack beyond the end":    {acknowledge(client.Ack{Offset: 1 << 60, HasOffset: true}), extent{0, 4}, false},
+		"ack without an offset": {acknowledge(client.Ack{}), extent{0, 3}, false},
+		"acks in order":         {publishInOrder(0, 1, 2), extent{0, 3}, true},
+		"acks out of order":     {publishInOrder(0, 2, 1), extent{0, 3}, false},
+		"gap in the log": {func(a *app, s *stream) {
+			a.must("deletions", a.checkDeletions(s, []extent{{2, 3}}))
+		}, extent{2, 3}, false},
 		"lost record without a position": {func(_ *app, s *stream) {
 			s.history.sending(records("d"), false)
 			s.history.acknowledged(records("d"))

@@ -50,6 +50,7 @@ type trial struct {
 	waitingReaders  []*app         // readers that need no progress before the drain
 	temporaryErrors map[string]int // by kind
 	ackedMessages   atomic.Int64
+	pendingMessages atomic.Int64 // sent by publishAsyncTo, and still without a result
 	receivedRecords atomic.Int64
 	receivedBytes   atomic.Int64
 	// compactedRecords counts the offsets that the audit has found empty.
