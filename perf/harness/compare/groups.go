@@ -47,6 +47,7 @@ func groupScenarios() (all []scenario.Scenario) {
 	add("delayed/memory", "memory of delayed records, and latency of recent records", measureDelayed)
 	add("delayed/disk", "lateness of due records that must be read from the disk", measureDelayedOnDisk)
 	add("ids", "publishing with message IDs against plain publishing", measureIDs)
+	add("regression", "plain publishing and a plain queue against -old", measureRegression)
 	return all
 }
 
@@ -118,14 +119,14 @@ func (n *node) orderedRate(work time.Duration) float64 {
 }
 
 func measureWorkers(r run) {
-	rate := r.startNode().orderedRate(*jobDuration)
+	rate := r.startNode(r.newFelixd()).orderedRate(*jobDuration)
 	ideal := float64(*workerCount) / jobDuration.Seconds()
 	r.ReportTarget(fmt.Sprintf("%d keys, %d workers, %v per job", *keyCount, *workerCount, *jobDuration),
 		fmt.Sprintf("%.0f/s of %.0f/s (%.0f %%)", rate, ideal, 100*rate/ideal), "at least 80 %", rate >= 0.8*ideal)
 }
 
 func measureOrdering(r run) {
-	n := r.startNode()
+	n := r.startNode(r.newFelixd())
 	r.compareRates("key-ordered against unordered", 0.5, func() float64 { return n.orderedRate(0) }, func() float64 {
 		stream := n.newStream()
 		n.publishJobs(stream)
@@ -148,7 +149,7 @@ func (n *node) newStuckStream() (stream string, groupBytes float64) {
 }
 
 func measureStuckKey(r run) {
-	n := r.startNode()
+	n := r.startNode(r.newFelixd())
 	stream, bytes := n.newStuckStream()
 	perRecord := bytes / float64(*waitingCount)
 	r.ReportTarget(fmt.Sprintf("memory of %d waiting records", *waitingCount),
@@ -163,8 +164,21 @@ func measureStuckKey(r run) {
 func (n *node) plainPublishRate() float64 { return n.publish(n.newStream(), *jobCount, nil) }
 
 func measureIDs(r run) {
-	n := r.startNode()
+	n := r.startNode(r.newFelixd())
 	withID := func(i int) client.SendOption { return client.ID(strconv.Itoa(i)) }
 	r.compareRates("publishing with IDs against plain", 0.7,
 		func() float64 { return n.publish(n.newStream(), *jobCount, withID) }, n.plainPublishRate)
+}
+
+func (n *node) plainQueueRate() float64 {
+	stream := n.newStream()
+	n.publish(stream, *jobCount, nil)
+	return n.consumeJobs(stream, 0, false)
+}
+
+func measureRegression(r run) {
+	old, current := r.startNode(r.oldFelixd()), r.startNode(r.newFelixd())
+	r.compareRates("plain publishing against the old broker", minRateRatio,
+		current.plainPublishRate, old.plainPublishRate)
+	r.compareRates("plain queue against the old broker", minRateRatio, current.plainQueueRate, old.plainQueueRate)
 }

@@ -98,7 +98,7 @@ func (n *node) awaitScan(stream string) {
 }
 
 func measureDelayed(r run) {
-	n := r.startNode()
+	n := r.startNode(r.newFelixd())
 	plain := n.newStream()
 	lateness, stop := n.startTimedWorkers(plain)
 	plainP99, plainSummary := n.probe(plain, lateness)
@@ -125,7 +125,7 @@ func measureDelayed(r run) {
 }
 
 func measureDelayedOnDisk(r run) {
-	n := r.startNode()
+	n := r.startNode(r.newFelixd())
 	stream := n.newStream()
 	firstDue := time.Now().Add(*leadTime)
 	_, stop := n.startTimedWorkers(stream)

@@ -31,8 +31,10 @@ type node struct {
 }
 
 // startNode starts a broker with an empty data directory. It is killed when the scenario ends.
-func (r run) startNode() *node {
-	n := r.StartNode(load.ProcessConfig{Args: []string{"--max-requests-per-conn-per-sec", "0"}})
+func (r run) startNode(felixd string) *node {
+	n := r.StartNode(load.ProcessConfig{
+		Command: []string{felixd}, Args: []string{"--max-requests-per-conn-per-sec", "0"},
+	})
 	return &node{run: r, Node: n, client: n.Dial(client.Tuning{})}
 }
 
