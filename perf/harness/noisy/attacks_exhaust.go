@@ -89,13 +89,11 @@ func startShardExhaustion(a *attacker) {
 	shards := 1024
 	a.repeatRequests(1, a.transport, func(s *clientStream) error {
 		serial++
-		if err := s.request(encode(&wire.StreamCreate{Scope: a.streamScope(serial), Shards: uint32(shards)})); err != nil {
+		err := s.request(encode(&wire.StreamCreate{Scope: a.streamScope(serial), Shards: uint32(shards)}))
+		if err != nil {
 			shards = max(shards/2, 1)
-			return err
 		}
-		a.count("shards", shards)
-		a.pause(time.Millisecond)
-		return nil
+		return a.countSuccess(err, "shards", shards, time.Millisecond)
 	})
 }
 

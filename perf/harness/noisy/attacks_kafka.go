@@ -70,7 +70,7 @@ var kafkaAttacks = overKafka([]*attack{
 		name:    "kafka/unread-fetches",
 		summary: "64 connections do not read their Fetch responses of 8 MiB",
 		goal:    counts{"requests": 64},
-		prepare: func(a *attacker) { a.fillTopic(1, 16) },
+		prepare: func(a *attacker) { a.storeBatches(1, 16, newBatch(-1, 1000, 1000, false)) },
 		start:   func(a *attacker) { a.startUnreadKafka(64, 8, a.newFetch(1)) },
 	},
 	{
@@ -229,11 +229,6 @@ func newSequence(prefix string) func() string {
 }
 
 func (a *attacker) createWideTopic() { a.createStream(manyPartitions) }
-
-// fillTopic creates the attack's first stream, and spreads batches of about 1 MiB over its partitions.
-func (a *attacker) fillTopic(partitions, batches int) {
-	a.storeBatches(partitions, batches, newBatch(-1, 1000, 1000, false))
-}
 
 // storeBatches creates the attack's first stream, and spreads count copies of batch over its partitions.
 func (a *attacker) storeBatches(partitions, count int, batch []byte) {

@@ -139,11 +139,8 @@ func startAbandonedRequests(a *attacker) {
 			return err
 		}
 		a.pause(5 * time.Millisecond)
-		if _, err := socket.Write([]byte("G")); err != nil {
-			return err
-		}
-		a.count("requests", 1)
-		return nil
+		_, err = socket.Write([]byte("G"))
+		return a.countSuccess(err, "requests", 1, 0)
 	})
 }
 

@@ -125,11 +125,8 @@ func (a *attacker) connectKafka(ctx context.Context) (kafkaConn, error) {
 		return c, err
 	}
 	credentials := "\x00" + a.tenant.kafkaUser() + "\x00" + a.tenant.key
-	response, err := c.do(&kmsg.SASLAuthenticateRequest{Version: 1, SASLAuthBytes: []byte(credentials)})
-	if err != nil {
-		return c, err
-	}
-	return c, kafkaError(response.(*kmsg.SASLAuthenticateResponse).ErrorCode)
+	request := &kmsg.SASLAuthenticateRequest{Version: 1, SASLAuthBytes: []byte(credentials)}
+	return c, send(c, request, func(r *kmsg.SASLAuthenticateResponse) int16 { return r.ErrorCode })
 }
 
 // repeatKafka is like repeatRequests for Kafka connections. It counts each successful step under name.
@@ -291,24 +288,18 @@ func (c kafkaConn) joinAndSync(group string, payload []byte) error {
 	if err := kafkaError(joined.ErrorCode); err != nil {
 		return err
 	}
-	response, err = c.do(&kmsg.SyncGroupRequest{
+	request := &kmsg.SyncGroupRequest{
 		Version: 3, Group: group, MemberID: joined.MemberID, Generation: joined.Generation,
 		GroupAssignment: []kmsg.SyncGroupRequestGroupAssignment{{MemberID: joined.MemberID, MemberAssignment: payload}},
-	})
-	if err != nil {
-		return err
 	}
-	return kafkaError(response.(*kmsg.SyncGroupResponse).ErrorCode)
+	return send(c, request, func(r *kmsg.SyncGroupResponse) int16 { return r.ErrorCode })
 }
 
 // joinConsumerGroup adds a member with the consumer protocol. names or regex may be nil.
 func (c kafkaConn) joinConsumerGroup(group, member string, names []string, regex *string) error {
-	response, err := c.do(&kmsg.ConsumerGroupHeartbeatRequest{
+	request := &kmsg.ConsumerGroupHeartbeatRequest{
 		Version: 1, Group: group, MemberID: member, RebalanceTimeoutMillis: 600_000,
 		SubscribedTopicNames: names, SubscribedTopicRegex: regex, Topics: []kmsg.ConsumerGroupHeartbeatRequestTopic{},
-	})
-	if err != nil {
-		return err
 	}
-	return kafkaError(response.(*kmsg.ConsumerGroupHeartbeatResponse).ErrorCode)
+	return send(c, request, func(r *kmsg.ConsumerGroupHeartbeatResponse) int16 { return r.ErrorCode })
 }
