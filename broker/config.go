@@ -297,8 +297,8 @@ type Config struct {
 	// RequireALPN rejects clients that do not offer an ALPN protocol [tls_require_alpn].
 	RequireALPN bool
 
-	// MaxPacketBytes limits the size of the QUIC packets that the broker sends, from 1,200 to 1,452
-	// [max_packet_bytes]. The default is 1,452. That size is used immediately on loopback, and
+	// MaxPacketBytes limits the size of the QUIC packets that the broker sends, from 1,200 to 1,452.
+	// The default is 1,452. That size is used immediately on loopback, and
 	// after path MTU discovery elsewhere.
 	MaxPacketBytes int
 	// DrainTimeout limits the duration of Broker.Drain, at most 10 minutes

@@ -358,7 +358,7 @@ func (g *Group) Ack(ctx context.Context, claims ...Claim) error {
 // succeeds even if the record has already been redelivered to another consumer, except in a
 // key-ordered group. There the error is ErrStaleClaim, because later records of the key may have run.
 //
-// The error is ErrInvalid if delay exceeds the broker's setting group_max_visibility_ms, or is not shorter than the
+// The error is ErrInvalid if delay exceeds the broker's limit, which is 12 hours by default, or is not shorter than the
 // stream's retention by age. The record is then redelivered after its lease has expired.
 func (g *Group) Nack(ctx context.Context, m Claim, delay time.Duration) error {
 	err := g.settle(ctx, "group nack", wire.SettleNack, max(delay, 0), []Claim{m})

@@ -101,8 +101,8 @@ type Tuning struct {
 	// MaxPacketBytes limits the UDP payload of the QUIC packets that the client sends, from 1,200
 	// to 1,452 bytes. Set it for a network path with a small MTU; if the path drops the first
 	// packets, the broker appears unresponsive. The default is 1,452 on loopback. Elsewhere it is
-	// 1,280, and path MTU discovery raises it up to 1,452. The broker's max_packet_bytes setting
-	// limits the other direction.
+	// 1,280, and path MTU discovery raises it up to 1,452. The broker discovers the MTU of the
+	// other direction by itself.
 	MaxPacketBytes int
 }
 
