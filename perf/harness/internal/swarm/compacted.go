@@ -110,7 +110,8 @@ func (a *app) replayTable(c *client.Client, s *stream, shards int, required map[
 func (a *app) auditTable(c *client.Client, s *stream) replay {
 	model := s.history.table
 	p := a.replayTable(c, s, s.shardCount(), nil)
-	isPaused := a.has("backups") // A backup pauses compaction for several times the length of a trial.
+	// A backup of the old build pauses compaction for several times the length of a trial.
+	isPaused := a.has("backups") && a.env.hasOldBuild()
 	for left := model.removable(p); len(left) > 0 && !isPaused && a.ctx.Err() == nil; left = model.removable(p) {
 		if a.has("growth") { // The pause between two comparisons of shards can be longer than a trial.
 			a.forcePurge("?tenant_id=default&namespace=default&stream=" + s.name)
