@@ -91,6 +91,8 @@ func (g *kafkaGroup) runMember(ctx context.Context, lifetime time.Duration) {
 		kgo.SessionTimeout(10*time.Second), kgo.RebalanceTimeout(10*time.Second),
 		kgo.HeartbeatInterval(200*time.Millisecond))
 	if g.driver != nil {
+		// The publishers of a Driver have no budget, so a member with the smallest limits would never catch up.
+		options = append(options, kgo.FetchMaxBytes(50<<20), kgo.FetchMaxPartitionBytes(1<<20))
 		options = append(options, kgo.ConsumeResetOffset(kgo.NoResetOffset().AtStart()),
 			kgo.OnPartitionsAssigned(func(_ context.Context, _ *kgo.Client, assigned map[string][]int32) {
 				committed := g.committed.snapshot()
