@@ -319,7 +319,7 @@ var allLimits = []configLimit{
 		AtLimit:     "the response is empty"},
 	{Field: "Groups.Visibility", Key: "group_visibility_timeout_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 86_400_000,
-		Description: "default lease on a delivered record; at most the longest lease, which is 12 hours by default",
+		Description: "default lease on a delivered record; at most the longest lease that a consumer may request",
 		AtLimit:     "the record is redelivered, which counts as another attempt"},
 	{Field: "Groups.MaxVisibility", Key: "group_max_visibility_ms", IsRetired: true, Reloadable: true,
 		Unit: "ms", Min: 1, Max: 7 * 86_400_000,
