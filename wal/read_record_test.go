@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/core/await"
 	"felix/wal/record"
 )
 
@@ -171,9 +172,9 @@ func TestReserve(t *testing.T) {
 			t.Fatal(err)
 		}
 		r.until(func() bool { return r.lane.groupsInFlight == 0 })
-		if err == ErrBusy {
-			r.wait()
-		}
+		// On a fast disk, records could otherwise fill the last segment before the lane has noticed the full disk.
+		await.Poller{Interval: time.Millisecond, Timeout: time.Minute}.Until(t, "an attempt to create a segment",
+			func() bool { return r.lane.nextSegmentFreeBytes.Load() > 0 || r.lane.DiskFullOffCore() })
 	}
 	if err := append(size + MaxBatchOverheadBytes); err != nil {
 		t.Errorf("what was promised: %v", err)

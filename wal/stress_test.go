@@ -41,7 +41,12 @@ func TestConcurrentReaders(t *testing.T) {
 		if os.Getenv("FELIX_TEST_LONG") == "1" && !raceEnabled {
 			rounds = 1500
 		}
-		for i := range rounds {
+		isCovered := func() bool {
+			s := r.lane.StatsOffCore()
+			return s.ReleasedSegments > 0 && s.RecycledSegments > 0 && s.RelocatedBatches > 0
+		}
+		// On a fast disk, the rounds can end before the first defragmentation.
+		for i := 0; i < rounds || i < 100*rounds && !isCovered(); i++ {
 			shard := uint64(i % 3)
 			if shard == 2 && i%30 != 2 {
 				shard = 0 // an idle shard, whose batches have to be moved
@@ -67,8 +72,7 @@ func TestConcurrentReaders(t *testing.T) {
 			t.Fatalf("backend %d: %v", kind, err)
 		default:
 		}
-		s := r.lane.StatsOffCore()
-		if s.ReleasedSegments == 0 || s.RecycledSegments == 0 || s.RelocatedBatches == 0 {
+		if s := r.lane.StatsOffCore(); !isCovered() {
 			t.Errorf("%d segments released, %d recycled, %d batches moved", s.ReleasedSegments,
 				s.RecycledSegments, s.RelocatedBatches)
 		}
