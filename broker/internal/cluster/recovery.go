@@ -65,7 +65,7 @@ type recoverer struct {
 	executeCommand func(ctx context.Context, dryRun bool, command Command) (*placement.Step, error)
 	isNodeOutdated func() bool
 
-	recovering atomic.Bool // this node is coordinating a recovery
+	recovering atomic.Bool // this node is the initiator of a running recovery
 }
 
 // attempt is Node.Recover without its waits and retries.

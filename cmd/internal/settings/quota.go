@@ -39,7 +39,7 @@ func tenantQuotaSetting() Setting {
 		Key: "tenant_quota", Default: "as listed under Limits", AllowedValues: "name=limit, ...",
 		Help: "default quota of every tenant, with the names and values of the flags of `felix tenant quota`, " +
 			"such as streams=100, stored-bytes=1TiB, keys=unlimited; " +
-			"only the publish rates also apply to a single tenant",
+			"a broker with only one tenant applies only the publish rates",
 		parseAndSet: func(c *broker.Config, value string) error {
 			isSet := map[string]bool{}
 			for entry := range strings.SplitSeq(value, ",") {

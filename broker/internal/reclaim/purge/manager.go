@@ -64,7 +64,7 @@ type Manager struct {
 
 	mu           sync.Mutex
 	latest       *api.Purge         // nil before the first call of Purge
-	cancelLatest context.CancelFunc // stops coordinating latest
+	cancelLatest context.CancelFunc // stops the purge latest
 	lastID       int64              // Step.PurgeID of latest
 	lastStreamID uint64             // Step.StreamID of latest
 	latestSteps  map[string]stepID  // the latest step of each initiator
