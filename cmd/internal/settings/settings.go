@@ -129,7 +129,7 @@ func buildSettings() []Setting {
 			"use TLS 1.3 on the Kafka listener; allow_tls12 also accepts TLS 1.2 with ECDHE and AES-GCM or "+
 				"ChaCha20-Poly1305; false is allowed only if kafka_listen is a loopback address",
 			func(c *broker.Config, on bool) { c.Kafka.Plaintext = !on },
-			switchOption{"allow_tls12", func(c *broker.Config) { c.Kafka.AllowTLS12 = true }}),
+			switchOption{"allow_tls12", func(c *broker.Config, on bool) { c.Kafka.AllowTLS12 = on }}),
 		stringSetting("kafka_namespace", "default/default", "tenant/namespace",
 			"namespace of the Kafka clients that do not name one when they authenticate",
 			func(c *broker.Config) *string { return &c.Kafka.Namespace }),
@@ -214,8 +214,8 @@ func buildSettings() []Setting {
 					c.AutoCreate = broker.On
 				}
 			},
-			switchOption{"on_read", func(c *broker.Config) { c.AutoCreateOnRead = true }},
-			switchOption{"memory", func(c *broker.Config) { c.AutoCreateMemory = true }}),
+			switchOption{"on_read", func(c *broker.Config, on bool) { c.AutoCreateOnRead = on }},
+			switchOption{"memory", func(c *broker.Config, on bool) { c.AutoCreateMemory = on }}),
 		number("dev_shards"),
 		boolSetting("balancer", true,
 			"move shards between lanes to even out streams, stored bytes and traffic, and to empty retiring lanes",
@@ -417,18 +417,22 @@ func boolSetting(key string, defaultValue bool, help string, apply func(c *broke
 
 // A switchOption is a word in the value of a setting that turns on one feature.
 type switchOption struct {
-	name   string
-	enable func(*broker.Config)
+	name string
+	set  func(c *broker.Config, on bool)
 }
 
-// enableOptions enables each option in a comma-separated list. It returns false if the list has any other word.
+// enableOptions enables the options in a comma-separated list and disables the others, which a former setting may have
+// enabled. It returns false if the list has an unknown word.
 func enableOptions(c *broker.Config, list string, options ...switchOption) bool {
+	for _, o := range options {
+		o.set(c, false)
+	}
 	for word := range strings.SplitSeq(list, ",") {
 		i := slices.IndexFunc(options, func(o switchOption) bool { return o.name == strings.TrimSpace(word) })
 		if i < 0 {
 			return false
 		}
-		options[i].enable(c)
+		options[i].set(c, true)
 	}
 	return true
 }
@@ -436,8 +440,8 @@ func enableOptions(c *broker.Config, list string, options ...switchOption) bool 
 // setProfiling enables exactly the listed diagnostics, so that it also overrides the former settings.
 func setProfiling(c *broker.Config, value string) error {
 	c.ContentionProfiles, c.FlightRecorder = false, false
-	contention := switchOption{"contention", func(c *broker.Config) { c.ContentionProfiles = true }}
-	trace := switchOption{"trace", func(c *broker.Config) { c.FlightRecorder = true }}
+	contention := switchOption{"contention", func(c *broker.Config, on bool) { c.ContentionProfiles = on }}
+	trace := switchOption{"trace", func(c *broker.Config, on bool) { c.FlightRecorder = on }}
 	if value != "none" && !enableOptions(c, value, contention, trace) {
 		return errors.New("give none, or a list of contention, trace")
 	}

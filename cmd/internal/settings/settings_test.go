@@ -537,6 +537,19 @@ func TestProfilingOverridesItsFormerSettings(t *testing.T) {
 	}
 }
 
+func TestListOfOptionsOverridesFormerSettings(t *testing.T) {
+	file := writeFile(t, "auto_create_memory: true\n")
+	for value, wantsMemory := range map[string]bool{"on_read": false, "on_read,memory": true, "true": true} {
+		result, err := Load(Input{ConfigFile: file, Flags: map[string]string{"auto_create": value}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := result.Config.AutoCreateMemory; got != wantsMemory {
+			t.Errorf("--auto-create=%s: AutoCreateMemory is %v", value, got)
+		}
+	}
+}
+
 func TestDidYouMean(t *testing.T) {
 	keys := []string{"listen", "listeners", "listener_ports", "data"}
 	for word, want := range map[string]string{

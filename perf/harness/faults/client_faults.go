@@ -23,7 +23,7 @@ import (
 func (s *deployment) startForFanout(shards int) {
 	for _, n := range s.nodes {
 		n.settings["event_batch_max_events"], n.settings["max_requests_per_conn_per_sec"] = "1", "0"
-		n.settings["tenant_max_subscriptions"] = "0"
+		n.settings["tenant_quota"] = "subscriptions=unlimited"
 		// keeps loop iterations short
 		n.settings["max_frame_bytes"], n.settings["publish_conn_inflight_bytes"] = "1MiB", "2MiB"
 	}
