@@ -486,12 +486,16 @@ func (a *app) printListedCounter(out io.Writer, c client.CounterEntry) error {
 
 func (a *app) counterRemoveCommand() *cobra.Command {
 	var prefix string
+	var yes bool
 	cmd := a.cacheClientCommand("rm CACHE [KEY]", "Remove a counter, or all counters with a prefix",
 		requireArgCount(1, 2, "a cache and a key"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) (err error) {
 			hasKey := len(args) == 2
 			if hasKey == cmd.Flags().Changed("prefix") {
 				return usageError(cmd, "give either a key or --prefix")
+			}
+			if !hasKey && prefix == "" && !yes {
+				return usageError(cmd, "an empty --prefix removes all counters of the cache; pass --yes to confirm that")
 			}
 			var result struct {
 				Deleted int `json:"deleted"`
@@ -512,6 +516,7 @@ func (a *app) counterRemoveCommand() *cobra.Command {
 		})
 	cmd.Example = "  felix counter rm visits home\n  felix counter rm requests --prefix 2026-11-"
 	cmd.Flags().StringVar(&prefix, "prefix", "", "remove all counters whose keys have this prefix")
+	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "allow an empty --prefix, which removes all counters")
 	return cmd
 }
 

@@ -64,11 +64,13 @@ func TestCountersAreListedAndDeletedByPrefix(t *testing.T) {
 	for _, key := range []string{"old-a", "old-b", "new"} {
 		newUser(t, f.environ...).run(exitOK, "counter add visits %s 7", key)
 	}
+	newUser(t, f.environ...).run(exitUsage, "counter rm visits --prefix=")
 	for _, step := range []struct{ command, want string }{
 		{"counter ls visits --prefix new -o json", `{"key":"new","value":7}`},
 		{"counter rm visits --prefix old-", "deleted 2 counters from cache visits"},
 		{"counter rm visits --prefix old-", "deleted 0 counters from cache visits"},
 		{"counter ls visits", "new = 7"},
+		{"counter rm visits --prefix= --yes", "deleted 1 counter from cache visits"},
 	} {
 		if got := f.mustRun("", strings.Fields(step.command)...); got != step.want+"\n" {
 			t.Errorf("felix %s: got %q, want %q", step.command, got, step.want)

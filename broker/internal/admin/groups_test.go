@@ -148,6 +148,7 @@ func TestGroups(t *testing.T) {
 		{"/g/reset", `{"shard":0,"shards":[{}]}`, "cannot be combined"},
 		{"/g/reset", `{"offset":1}`, "specify the shard"},
 		{"/g/reset", `{"offset":5,"shard":0}`, "offset 5"},
+		{"/g/reset", `{"start":"earliest","time":"2030-01-01T00:00:00Z"}`, "exactly one of"},
 		{"/g/reset", `{"start":"latest","shard":2}`, "from 0 to 1"},
 		{"/g/dead-letters/discard", `{}`, "all: true"},
 		{"/g/dead-letters/discard", `{"all":true,"offset":1}`, "all: true"},

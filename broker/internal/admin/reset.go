@@ -122,16 +122,22 @@ func parseResetTarget(r *http.Request) (*api.GroupRequest, error) {
 		offset, offsetErr := parseOffset(text)
 		target.Offset, err = new(uint64(offset)), cmp.Or(err, offsetErr)
 	}
-	given := 0
-	for _, name := range []string{"start", "offset", "time"} {
-		if r.FormValue(name) != "" {
-			given++
-		}
-	}
-	if given != 1 {
-		return nil, errors.New("specify exactly one of start, offset and time")
+	if err == nil && countPositions(target) != 1 {
+		return nil, errAmbiguousPosition
 	}
 	return target, err
+}
+
+var errAmbiguousPosition = errors.New("specify exactly one of start, offset and time")
+
+// countPositions returns how many of the fields Start, Offset and Time are set.
+func countPositions(target *api.GroupRequest) (count int) {
+	for _, isSet := range []bool{target.Start != "", target.Offset != nil, !target.Time.IsZero()} {
+		if isSet {
+			count++
+		}
+	}
+	return count
 }
 
 // planReset resolves target to an offset in each selected shard. positions is indexed by shard.
@@ -222,6 +228,8 @@ func (c *groupHandler) reset() error {
 	target := api.GroupRequest{Start: body.Start, Offset: body.Offset, Time: body.Time, Shard: body.Shard}
 	var err error
 	switch {
+	case countPositions(&target) > 1:
+		err = invalidf("%v", errAmbiguousPosition)
 	case len(body.Shards) == 0:
 		err = c.resetToTarget(&target)
 	case target != api.GroupRequest{}:
