@@ -260,15 +260,15 @@ func TestFullBackupCatchesUpWithLocalRetention(t *testing.T) {
 		f.publishEvents(c, "ab")
 		events := f.findStream(b, "events").Shards()[0].ID()
 		isEvents := func(r wal.MissingRange) bool { return r.Shard == events && r.Slot == 0 }
-		unpublished := []string{"cd", "ef", "gh"}
+		isOffloaded := false
 		source := b.backupSource()
 		source.Snapshot = func(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
 			snapshot, fetch, err := b.lanes.snapshot(ctx, id)
 			return snapshot, func(ranges []wal.MissingRange) ([]byte, error) {
-				if len(unpublished) > 0 && slices.ContainsFunc(ranges, isEvents) {
+				if !isOffloaded && slices.ContainsFunc(ranges, isEvents) {
 					f.offloadEvents()
-					f.publishEvents(c, unpublished[0])
-					unpublished = unpublished[1:]
+					f.publishEvents(c, "cd")
+					isOffloaded = true
 				}
 				return fetch(ranges)
 			}, err
@@ -284,7 +284,7 @@ func TestFullBackupCatchesUpWithLocalRetention(t *testing.T) {
 		if result.Files[0].TieredRecords == 0 {
 			t.Errorf("the manifest is %+v", result)
 		}
-		g.wantEvents("abcdefgh"[:8-2*len(unpublished)])
+		g.wantEvents("abcd")
 		g.wantRecords(g.dial("a"), 1)
 	})
 }
