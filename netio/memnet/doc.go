@@ -19,7 +19,20 @@
 // has sent to a closed port. The sockets of a shared port receive datagrams by QUIC connection ID, as in
 // package udp.
 //
-// The network loses nothing by itself, and it has no TCP keep-alives. A test injects faults with a proxy.
+// The network loses nothing by itself, and it has no TCP keep-alives. A test injects faults with a proxy
+// or a link.
+//
+// # Links
+//
+// [NewLink] gives the traffic of some server addresses a [Shape]: a delay, a rate, a black hole, and for
+// datagrams an MTU and loss. It also counts their bytes. A UDP port is a server if it receives first.
+//
+//	link := memnet.NewLink(t, memnet.Shape{Delay: 15 * time.Millisecond}, "127.0.0.2")
+//	link.Set(memnet.Shape{BlackHole: true})
+//
+// On a link, a TCP dial takes one round trip, and a write returns when its data is in the send buffer. The
+// end of the stream and a reset cross the link like data. TCP has no slow start, and its acknowledgments
+// take no time. A link queues datagrams for at most 200 ms and drops the rest.
 //
 // # Virtual time
 //

@@ -24,6 +24,9 @@ var loopback = netip.AddrFrom4([4]byte{127, 0, 0, 1})
 type Network struct {
 	listeners portTable[*listener]
 	udpPorts  portTable[*udpPort]
+
+	linksMu sync.RWMutex
+	links   []*Link // oldest first
 }
 
 var _ sockets.Network = (*Network)(nil)

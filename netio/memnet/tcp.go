@@ -80,6 +80,9 @@ func (l *listener) Close() error {
 var errConnectRefused = os.NewSyscallError("connect", syscall.ECONNREFUSED)
 
 func (n *Network) dialTCP(ctx context.Context, remote netip.AddrPort) (net.Conn, error) {
+	if err := n.awaitHandshake(ctx, remote); err != nil {
+		return nil, err
+	}
 	l, ok := n.listeners.find(remote)
 	if !ok {
 		return nil, errConnectRefused
@@ -97,8 +100,9 @@ func (n *Network) dialTCP(ctx context.Context, remote netip.AddrPort) (net.Conn,
 		return nil, errConnectRefused
 	}
 	state := newMonitor()
-	client := newTCPConn(state, netip.AddrPortFrom(remote.Addr(), n.listeners.freePort()))
-	server := newTCPConn(state, remote)
+	client := n.newTCPConn(state, netip.AddrPortFrom(remote.Addr(), n.listeners.freePort()))
+	server := n.newTCPConn(state, remote)
+	server.isServer = true
 	client.peer, server.peer = server, client
 	l.backlog = append(l.backlog, server)
 	l.state.changed.Broadcast()
@@ -107,6 +111,8 @@ func (n *Network) dialTCP(ctx context.Context, remote netip.AddrPort) (net.Conn,
 
 // A tcpConn is one end of a TCP connection.
 type tcpConn struct {
+	network     *Network
+	isServer    bool
 	addr        netip.AddrPort
 	peer        *tcpConn
 	inputEvents chan struct{} // capacity 1
@@ -115,6 +121,7 @@ type tcpConn struct {
 	// input holds the unread data. Its first readBufferBytes count as received, and the rest is still in
 	// the peer's send buffer.
 	input                             bytes.Buffer
+	output                            transit
 	readBufferBytes, writeBufferBytes int
 	readDeadline, writeDeadline       time.Time
 	resetsOnClose                     bool // SetLinger(0) was called
@@ -126,9 +133,9 @@ type tcpConn struct {
 
 var _ sockets.InMemoryTCPConn = (*tcpConn)(nil)
 
-func newTCPConn(state *monitor, addr netip.AddrPort) *tcpConn {
+func (n *Network) newTCPConn(state *monitor, addr netip.AddrPort) *tcpConn {
 	return &tcpConn{
-		addr: addr, state: state, inputEvents: make(chan struct{}, 1),
+		network: n, addr: addr, state: state, inputEvents: make(chan struct{}, 1),
 		readBufferBytes: defaultBufferBytes, writeBufferBytes: defaultBufferBytes,
 	}
 }
@@ -173,8 +180,9 @@ func (c *tcpConn) tryReadLocked(b []byte) (int, error) {
 		return 0, c.opError("read", net.ErrClosed)
 	case c.input.Len() > 0:
 		c.state.changed.Broadcast()
+		defer c.peer.transmit()
 		return c.input.Read(b)
-	case c.peer.writeClosed:
+	case c.hasReceivedEnd():
 		return 0, io.EOF
 	case c.wasReset:
 		return 0, c.opError("read", os.NewSyscallError("read", syscall.ECONNRESET))
@@ -219,6 +227,9 @@ func (c *tcpConn) tryWriteLocked(b []byte) (int, error) {
 	n := min(len(b), c.freeBytes())
 	switch {
 	case n == 0:
+	case c.path() != nil:
+		c.output.unsent.Write(b[:n])
+		c.transmit()
 	case c.peer.closed:
 		c.receiveReset() // as on a real socket, only the next write fails
 	default:
@@ -233,7 +244,7 @@ func (c *tcpConn) writeError() error {
 	switch {
 	case c.closed:
 		return net.ErrClosed
-	case c.wasReset && !c.peer.writeClosed:
+	case c.wasReset && !c.hasReceivedEnd():
 		return os.NewSyscallError("write", syscall.ECONNRESET)
 	case c.wasReset || c.writeClosed:
 		return os.NewSyscallError("write", syscall.EPIPE)
@@ -243,6 +254,11 @@ func (c *tcpConn) writeError() error {
 
 // freeBytes returns how much c can write before it blocks.
 func (c *tcpConn) freeBytes() int {
+	if path := c.path(); path != nil {
+		capacity := c.writeBufferBytes + path.currentShape().extraSendBufferBytes()
+		excess := max(0, c.peer.input.Len()-c.peer.readBufferBytes)
+		return max(0, capacity-c.output.unsent.Len()-c.output.inFlightBytes-excess)
+	}
 	return max(0, c.writeBufferBytes+c.peer.readBufferBytes-c.peer.input.Len())
 }
 
@@ -258,6 +274,7 @@ func (c *tcpConn) AwaitWritable() {
 // so is the end of the stream that follows it.
 func (c *tcpConn) receiveReset() {
 	c.wasReset = true
+	c.discardUnsent()
 	if c.input.Len() > c.readBufferBytes {
 		c.input.Truncate(c.readBufferBytes)
 		c.peer.writeClosed = false
@@ -268,7 +285,7 @@ func (c *tcpConn) receiveReset() {
 func (c *tcpConn) PeerHasClosed() bool {
 	c.state.Lock()
 	defer c.state.Unlock()
-	return c.closed || c.wasReset || c.peer.writeClosed && c.input.Len() <= c.readBufferBytes
+	return c.closed || c.wasReset || c.hasReceivedEnd() && c.input.Len() <= c.readBufferBytes
 }
 
 // change calls f with the mutex held and wakes all blocked calls. It fails if c is closed.
@@ -284,20 +301,16 @@ func (c *tcpConn) change(op string, f func()) (err error) {
 }
 
 func (c *tcpConn) CloseWrite() error {
-	return c.change("close", func() {
-		c.writeClosed = true
-		c.peer.notifyInput()
-	})
+	return c.change("close", c.sendEnd)
 }
 
 func (c *tcpConn) Close() error {
 	return c.change("close", func() {
 		c.closed = true
 		if c.resetsOnClose || c.input.Len() > 0 {
-			c.peer.receiveReset()
+			c.sendReset()
 		} else {
-			c.writeClosed = true
-			c.peer.notifyInput()
+			c.sendEnd()
 		}
 		c.input = bytes.Buffer{}
 		c.notifyInput()

@@ -6,6 +6,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"syscall"
 	"time"
 
@@ -22,8 +23,10 @@ type udpPort struct {
 	addr    netip.AddrPort
 	members []*udpConn
 
-	state       *monitor // guards openMembers and the members
+	state       *monitor // guards the fields below and the members
 	openMembers int
+	hasSent     bool
+	isServer    bool // the port received a datagram before it sent one
 }
 
 // A datagram is a packet in the receive buffer of a socket.
@@ -89,19 +92,25 @@ func (n *Network) bindUDP(local, remote netip.AddrPort, count int, options udp.O
 	})
 }
 
-// deliver appends a copy of payload to the receive buffer of the member that owns it.
-func (p *udpPort) deliver(payload []byte, from netip.AddrPort) {
+// deliver adds a copy of payload to the receive buffer of the member that owns it.
+func (p *udpPort) deliver(payload []byte, from netip.AddrPort, delay time.Duration) {
 	p.state.Lock()
 	defer p.state.Unlock()
+	p.isServer = p.isServer || !p.hasSent
 	c := p.members[udp.MemberFor(payload, len(p.members))]
 	switch {
 	case c.closed || c.remote.IsValid() && c.remote != from:
 	case c.queuedBytes+len(payload) > c.stats.ReadBufferBytes:
 		c.stats.KernelDrops++
 	default:
-		c.queue = append(c.queue, datagram{bytes.Clone(payload), from, time.Now().Add(DatagramDelay)})
+		arrival := time.Now().Add(delay)
+		i := len(c.queue)
+		for i > 0 && c.queue[i-1].arrival.Sub(arrival) > 0 {
+			i--
+		}
+		c.queue = slices.Insert(c.queue, i, datagram{bytes.Clone(payload), from, arrival})
 		c.queuedBytes += len(payload)
-		if len(c.queue) == 1 {
+		if i == 0 {
 			p.state.changed.Broadcast()
 		}
 	}
@@ -133,7 +142,7 @@ func (c *udpConn) ReadFrom(b []byte) (int, net.Addr, error) {
 		case c.wasRefused:
 			c.wasRefused = false
 			return 0, nil, c.opError("read", os.NewSyscallError("read", syscall.ECONNREFUSED))
-		case len(c.queue) == 0:
+		case len(c.queue) == 0, !c.readDeadline.IsZero() && c.queue[0].arrival.Sub(c.readDeadline) > 0:
 			c.state.wait(c.readDeadline)
 		case !hasPassed(c.queue[0].arrival):
 			c.state.wait(c.queue[0].arrival)
@@ -158,18 +167,29 @@ func (c *udpConn) Write(b []byte) (int, error) { return c.WriteTo(b, c.RemoteAdd
 
 // WriteTo sends a datagram to addr, which must be a *net.UDPAddr.
 func (c *udpConn) WriteTo(b []byte, addr net.Addr) (int, error) {
-	port, isBound := c.network.udpPorts.find(addr.(*net.UDPAddr).AddrPort())
-	if err := c.recordSend(len(b), isBound); err != nil {
+	from := netip.AddrPortFrom(specifiedAddr(c.addr.Addr()), c.addr.Port())
+	to := addr.(*net.UDPAddr).AddrPort()
+	port, isBound := c.network.udpPorts.find(to)
+	delay, isLost := c.network.findPath(from, to, c.sendsAsServer()).sendDatagram(len(b))
+	if err := c.recordSend(len(b), !isBound && !isLost); err != nil {
 		return 0, err
 	}
-	if isBound {
-		port.deliver(b, netip.AddrPortFrom(specifiedAddr(c.addr.Addr()), c.addr.Port()))
+	if isBound && !isLost {
+		port.deliver(b, from, DatagramDelay+delay)
 	}
 	return len(b), nil
 }
 
+// sendsAsServer records that the port sends a datagram, and reports whether the port is a server.
+func (p *udpPort) sendsAsServer() bool {
+	p.state.Lock()
+	defer p.state.Unlock()
+	p.hasSent = true
+	return p.isServer
+}
+
 // recordSend counts a datagram of the given size. It fails if the socket is closed.
-func (c *udpConn) recordSend(bytes int, hasReceiver bool) error {
+func (c *udpConn) recordSend(bytes int, reachedClosedPort bool) error {
 	c.state.Lock()
 	defer c.state.Unlock()
 	if c.closed {
@@ -177,7 +197,7 @@ func (c *udpConn) recordSend(bytes int, hasReceiver bool) error {
 	}
 	c.stats.PacketsSent++
 	c.stats.BytesSent += uint64(bytes)
-	if !hasReceiver && c.remote.IsValid() {
+	if reachedClosedPort && c.remote.IsValid() {
 		c.wasRefused = true
 		c.state.changed.Broadcast()
 	}
