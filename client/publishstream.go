@@ -224,7 +224,7 @@ func (f *publishFrame) complete() {
 // ended, its publishStreamHolder replaces it.
 //
 //	open --beginShutdown--> shutting down --all frames acknowledged, both FINs--> ended
-//	open or shutting down --error, or no response for 30 s--> failed -----------> ended
+//	open or shutting down --error, or no progress for 30 s--> failed -----------> ended
 //
 // Invariant: unacknowledged frames return to their shard queues only after both goroutines have
 // exited, so that the stream no longer accesses them.
@@ -253,14 +253,17 @@ type publishStream struct {
 
 	parsedResults []publishResult // results of the current read; owned by the goroutine that reads
 
-	responsesAtLastCheck uint64    // owned by checkResponseTimeout
-	lastProgressAt       time.Time // when the stream was last seen idle or making progress
+	responsesAtLastCheck uint64         // owned by checkResponseTimeout
+	progressAtLastCheck  streamProgress // owned by checkResponseTimeout
+	lastProgressAt       time.Time      // when the stream was last seen idle or making progress
 }
 
 const (
-	// responseTimeout is how long a stream with frames in flight may go without any response before
-	// it fails.
+	// responseTimeout is how long a stream with frames in flight may go without a response and without
+	// delivering data before it fails.
 	responseTimeout = 30 * time.Second
+	// proxyBytesPerSecond adds time for a large frame, which a proxy may have accepted and still be forwarding.
+	proxyBytesPerSecond = 64 << 10
 	// maxWriteBytes limits the bytes that are collected for one write. A frame larger than
 	// zeroCopyThresholdBytes is written from its own buffer, without copying.
 	maxWriteBytes          = 64 << 10
@@ -488,17 +491,26 @@ func (s *publishStream) state() (open bool, failure *Error) {
 	return !s.shuttingDown, s.err
 }
 
-// checkResponseTimeout fails the stream if it has been waiting for the broker for longer than
+// checkResponseTimeout fails the stream if it has made no progress for longer than
 // responseTimeout. Client.maintenanceLoop calls it every few seconds.
 func (s *publishStream) checkResponseTimeout(now time.Time) {
+	progress := s.transport.progress()
 	s.mu.Lock()
+	if progress.hasAdvancedSince(s.progressAtLastCheck) {
+		s.lastProgressAt = now
+	}
+	s.progressAtLastCheck = progress
+	timeout := responseTimeout
+	if oldest := s.inFlightFrames[s.oldestUnackedRequestID%s.maxFramesInFlight]; oldest != nil {
+		timeout += time.Duration(oldest.reservedBytes/proxyBytesPerSecond) * time.Second
+	}
 	if s.oldestUnackedRequestID == s.nextRequestID && !s.shuttingDown || s.responsesAtLastCheck != s.responseCount {
 		s.responsesAtLastCheck, s.lastProgressAt = s.responseCount, now
 	}
-	late := now.Sub(s.lastProgressAt) > responseTimeout
+	late := now.Sub(s.lastProgressAt) > timeout
 	s.mu.Unlock()
 	if late {
-		s.fail(outcomeUnknownError("publish", "", fmt.Errorf("no response for %v", responseTimeout)))
+		s.fail(outcomeUnknownError("publish", "", fmt.Errorf("no response for %v", timeout)))
 	}
 }
 

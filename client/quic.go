@@ -5,11 +5,13 @@ import (
 	"errors"
 	"net"
 	"net/netip"
+	"sync/atomic"
 	"syscall"
 	"time"
 
 	"github.com/quic-go/quic-go"
 
+	"felix/netio/flow"
 	"felix/netio/udp"
 )
 
@@ -40,6 +42,32 @@ type quicStream struct{ *quic.Stream }
 func (s quicStream) abort() {
 	s.CancelRead(0)
 	s.CancelWrite(0)
+}
+
+// A meteredQUICStream is a quicStream that implements sendMeter.
+type meteredQUICStream struct {
+	quicStream
+	writtenBytes atomic.Int64 // passed to Write
+	packedBytes  atomic.Int64 // put into packets
+}
+
+// Write counts the progress of a large write for each packet, and that of any other write at its end.
+func (s *meteredQUICStream) Write(b []byte) (n int, err error) {
+	s.writtenBytes.Add(int64(len(b)))
+	if len(b) <= maxWriteBytes {
+		n, err = s.Stream.Write(b)
+		s.packedBytes.Add(int64(n))
+		return n, err
+	}
+	return s.WriteWithLimit(b, func(packetBytes int) int {
+		s.packedBytes.Add(int64(packetBytes))
+		return packetBytes
+	})
+}
+
+func (s *meteredQUICStream) sendProgress() flow.SendProgress {
+	packed := s.packedBytes.Load()
+	return flow.SendProgress{DeliveredBytes: packed, PendingBytes: s.writtenBytes.Load() - packed}
 }
 
 // dialQUIC performs the QUIC handshake with peer on a new socket and sets c.session.
@@ -126,7 +154,7 @@ func (s *quicSession) openStream(ctx context.Context) (transportStream, error) {
 	if err != nil {
 		return nil, err
 	}
-	return quicStream{st}, nil
+	return &meteredQUICStream{quicStream: quicStream{st}}, nil
 }
 
 const (

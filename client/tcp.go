@@ -11,6 +11,7 @@ import (
 	"syscall"
 	"time"
 
+	"felix/netio/flow"
 	"felix/netio/tcp"
 	"felix/netio/wire"
 )
@@ -136,6 +137,11 @@ func (s *tcpStream) sendHeartbeats() {
 
 func (s *tcpStream) expectHeartbeats() {
 	s.ExpectHeartbeats(s.session.conn.client.config.heartbeatInterval(), wire.MaxMissedHeartbeats)
+}
+
+func (s *tcpStream) sendProgress() flow.SendProgress {
+	acked, unacked := s.Progress()
+	return flow.SendProgress{DeliveredBytes: acked, PendingBytes: unacked}
 }
 
 func (s *tcpStream) Close() error {

@@ -256,10 +256,19 @@ func (c *tcpConn) writeError() error {
 func (c *tcpConn) freeBytes() int {
 	if path := c.path(); path != nil {
 		capacity := c.writeBufferBytes + path.currentShape().extraSendBufferBytes()
-		excess := max(0, c.peer.input.Len()-c.peer.readBufferBytes)
-		return max(0, capacity-c.output.unsent.Len()-c.output.inFlightBytes-excess)
+		return max(0, capacity-c.unackedBytesLocked())
 	}
 	return max(0, c.writeBufferBytes+c.peer.readBufferBytes-c.peer.input.Len())
+}
+
+func (c *tcpConn) UnackedBytes() int {
+	c.state.Lock()
+	defer c.state.Unlock()
+	return c.unackedBytesLocked()
+}
+
+func (c *tcpConn) unackedBytesLocked() int {
+	return c.output.unsent.Len() + c.output.inFlightBytes + max(0, c.peer.input.Len()-c.peer.readBufferBytes)
 }
 
 func (c *tcpConn) AwaitWritable() {

@@ -46,6 +46,8 @@ type InMemoryTCPConn interface {
 	TryWrite(b []byte) (int, error)
 	// AwaitWritable blocks until TryWrite would accept a byte or fail.
 	AwaitWritable()
+	// UnackedBytes returns the amount of data in the send buffer.
+	UnackedBytes() int
 	// InputEvents returns a channel that receives a value after data has arrived or either side has
 	// closed the connection. Several events may result in one value.
 	InputEvents() <-chan struct{}

@@ -330,6 +330,16 @@ func (c lockedConn) Write(b []byte) (n int, err error) {
 // still in progress. It does not block.
 func (c *Conn) WrittenBytes() int64 { return c.writtenBytes.Load() }
 
+// Progress returns the total ciphertext that the peer's kernel has acknowledged, and the amount that is still in the
+// send buffer. That buffer can hold many seconds of a slow link. Progress makes one system call and does not block.
+// Outside of Linux, all data in the buffer counts as acknowledged. The result is undefined after Close.
+func (c *Conn) Progress() (ackedBytes, unackedBytes int64) {
+	if c.socket.inMemory != nil {
+		return c.socket.progressInMemory()
+	}
+	return c.socket.progress()
+}
+
 // TryWriteAll accepts all of b without blocking, or accepts nothing and returns ErrWouldBlock. It
 // returns that error if b exceeds 64 KiB or an earlier write is still in progress.
 func (c *Conn) TryWriteAll(b []byte) error {

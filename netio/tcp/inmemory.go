@@ -28,6 +28,14 @@ func (s *socket) sendInMemory(wait bool) (all bool, err error) {
 	}
 }
 
+// progressInMemory implements Conn.Progress.
+func (s *socket) progressInMemory() (ackedBytes, unackedBytes int64) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	unackedBytes = int64(s.inMemory.UnackedBytes())
+	return s.totalSentBytes.Load() - unackedBytes, unackedBytes
+}
+
 func (s *socket) trySendInMemory() (all bool, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -43,6 +43,8 @@ type socket struct {
 	err       error   // the error of the last system call; guarded by mu
 	sender    sender
 
+	totalSentBytes atomic.Int64 // accepted by the kernel since the handshake; changes only under mu
+
 	onBlocked func(deltaBytes int64) // see Conn.OnBlockedSend; guarded by mu
 	isBlocked bool                   // onBlocked has been called for sendBuf; guarded by mu
 }
@@ -209,6 +211,7 @@ func (s *socket) send(wait bool) (all bool, err error) {
 // the last bytes. The caller must hold mu.
 func (s *socket) recordSent(n int) (all bool) {
 	s.sentBytes += n
+	s.totalSentBytes.Add(int64(n))
 	if s.sentBytes < len(*s.sendBuf) {
 		s.setBlocked(true)
 		return false

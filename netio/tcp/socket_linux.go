@@ -68,6 +68,18 @@ func (s *socket) checkUnackedData() (pending, isLost bool) {
 	return unsent || info.Unacked > 0 || info.Notsent_bytes > 0, peerIsLost(info)
 }
 
+// progress implements Conn.Progress.
+func (s *socket) progress() (ackedBytes, unackedBytes int64) {
+	s.kernel().Control(func(fd uintptr) {
+		s.mu.Lock()
+		defer s.mu.Unlock()
+		queued, _ := unix.IoctlGetUint32(int(fd), unix.SIOCOUTQ) // 0 in a sandbox that lacks the call
+		unackedBytes = int64(queued)
+		ackedBytes = s.totalSentBytes.Load() - unackedBytes
+	})
+	return ackedBytes, unackedBytes
+}
+
 // peerHasClosed reports whether the connection has left the state ESTABLISHED.
 func (s *socket) peerHasClosed() bool {
 	var info *unix.TCPInfo

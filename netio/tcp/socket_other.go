@@ -15,12 +15,22 @@ func (s *socket) sendToKernel(bool) (all bool, err error) {
 	if s.sendBuf == nil {
 		return true, nil
 	}
-	_, err = s.TCPConn.Write(*s.sendBuf)
+	n, err := s.TCPConn.Write(*s.sendBuf)
+	s.totalSentBytes.Add(int64(n))
 	s.releaseBuffer()
 	return true, err
 }
 
 func (s *socket) checkUnackedData() (pending, lost bool) { return false, false }
+
+// progress implements Conn.Progress. A write that holds mu stands for a full send buffer.
+func (s *socket) progress() (ackedBytes, unackedBytes int64) {
+	if !s.mu.TryLock() {
+		return s.totalSentBytes.Load(), maxWriteBytes
+	}
+	defer s.mu.Unlock()
+	return s.totalSentBytes.Load(), 0
+}
 
 func (s *socket) setBuffers(read, write int) error {
 	return errors.Join(s.SetReadBuffer(read), s.SetWriteBuffer(write))
