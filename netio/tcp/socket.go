@@ -11,6 +11,7 @@ import (
 
 	"felix/core/poison"
 	"felix/netio/sockets"
+	"felix/netio/traffic"
 )
 
 // A socket is the net.Conn that crypto/tls uses. It buffers writes and supports non-blocking reads.
@@ -32,6 +33,8 @@ type socket struct {
 	// it has returned. hitOverheadLimit means that it stopped for that reason. The reader owns both.
 	overheadBytes    int
 	hitOverheadLimit bool
+
+	trafficBytes atomic.Uint64 // read and sent after the handshake
 
 	// For ExpectHeartbeats.
 	readCount atomic.Uint64 // reads that returned data
@@ -167,6 +170,7 @@ func (s *socket) Read(b []byte) (n int, err error) {
 	}
 	if n > 0 {
 		s.readCount.Add(1)
+		traffic.Count(&s.trafficBytes, uint64(n))
 	}
 	if err == io.EOF {
 		err = ErrLost // an orderly shutdown is signalled by TLS close_notify
@@ -210,6 +214,7 @@ func (s *socket) send(wait bool) (all bool, err error) {
 // recordSent records that n more bytes of the buffered records were sent, and reports whether they were
 // the last bytes. The caller must hold mu.
 func (s *socket) recordSent(n int) (all bool) {
+	traffic.Count(&s.trafficBytes, uint64(n))
 	s.sentBytes += n
 	s.totalSentBytes.Add(int64(n))
 	if s.sentBytes < len(*s.sendBuf) {

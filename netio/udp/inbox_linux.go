@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"golang.org/x/net/ipv4"
+
+	"felix/netio/traffic"
 )
 
 const (
@@ -116,7 +118,7 @@ func (c *Conn) drainInbox(ms []ipv4.Message) int {
 	}
 	c.receiveCounts.forwardedIn.Add(uint64(n))
 	c.receiveCounts.packets.Add(uint64(n))
-	c.receiveCounts.bytes.Add(uint64(bytes))
+	traffic.Count(&c.receiveCounts.bytes, uint64(bytes))
 	return n
 }
 

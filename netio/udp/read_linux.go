@@ -11,6 +11,8 @@ import (
 
 	"golang.org/x/net/ipv4"
 	"golang.org/x/sys/unix"
+
+	"felix/netio/traffic"
 )
 
 const (
@@ -157,7 +159,7 @@ func (c *Conn) copyBufferedDatagrams(ms []ipv4.Message) int {
 	}
 	if n > 0 {
 		c.receiveCounts.packets.Add(uint64(n))
-		c.receiveCounts.bytes.Add(uint64(bytes))
+		traffic.Count(&c.receiveCounts.bytes, uint64(bytes))
 	}
 	return n
 }

@@ -12,6 +12,8 @@ import (
 	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"felix/netio/traffic"
 )
 
 // ENOBUFS means that a device queue or kernel memory is full, and there is no event to wait for. A
@@ -106,7 +108,7 @@ func (c *Conn) WriteMsgUDP(b, oob []byte, addr *net.UDPAddr) (n, oobn int, err e
 	}
 	c.sendCounts.sendCalls.Add(1)
 	c.sendCounts.packets.Add(uint64(countSegments(len(b), oob)))
-	c.sendCounts.bytes.Add(uint64(s.sentBytes))
+	traffic.Count(&c.sendCounts.bytes, uint64(s.sentBytes))
 	return s.sentBytes, len(oob), nil
 }
 
