@@ -38,15 +38,17 @@ wal:                   affinity/platform core/poison core/intrusive core/pace wa
 wal/faultfs:           wal
 netio/wire:            wal/record
 netio/kafkabatch:      core/poison wal/record
-netio/udp:
+netio/traffic:
+netio/udp:             netio/traffic
 netio/sockets:         netio/udp
 netio/memnet:          core/pace netio/udp netio/sockets
-netio/tcp:             core/poison core/pace netio/sockets
+netio/tcp:             core/poison core/pace netio/traffic netio/sockets
 netio/flow:            core/poison core/intrusive core/pace
 netio:                 affinity/platform core/pace core netio/udp netio/sockets netio/tcp netio/flow
 fanout:                core/poison core/intrusive core wal/record netio/wire netio/flow
 replicate:             core wal/record wal
-replicate/placement:   core/compat wal replicate
+replicate/probe:       wal/record replicate
+replicate/placement:   core/compat wal replicate replicate/probe
 replicate/balance:
 replicate/peer:        core/compat core/poison core/pace netio/sockets netio/tcp netio/flow replicate
 client:                core/poison core/pace wal/record netio/wire netio/udp netio/sockets netio/tcp netio/flow
@@ -116,7 +118,7 @@ broker/api:            broker/rbac broker/health
 ~cluster/mover/movetest:         core ~base/model ~shard ~shard/shardtest ~catalog ~cluster/mover
 ~cluster:                        core/pace core/compat wal/record wal netio/flow replicate replicate/placement
                                  replicate/peer broker/health broker/api ~base/model ~base/clocks ~objstore/tier
-                                 ~shard/route ~shard/history ~shard ~catalog ~cluster/mover
+                                 ~shard/route ~shard/history ~shard ~catalog ~cluster/mover core replicate/probe
 ~cluster/balancer:               wal/record replicate/placement replicate/balance broker/health ~shard ~shard/inspect
                                  ~catalog ~cluster
 ~cluster/upgrade:                core/compat replicate/placement broker/api
@@ -198,7 +200,7 @@ broker:                          affinity/platform affinity affinity/machine cor
                                  ~transaction/coordinator ~backup ~backup/sweeper ~backup/cut ~backup/continuous
                                  ~backup/full ~backup/restore ~reclaim/compaction ~reclaim/tiering ~reclaim/diskguard
                                  ~reclaim/purge ~service/auth ~service/auth/jwks ~service ~flx ~kafka/groups ~kafka
-                                 ~admin ~monitor broker/unstable
+                                 ~admin ~monitor broker/unstable netio/traffic
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

@@ -17,12 +17,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/affinity/platform"
 	"felix/broker/api"
 	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/core/pace"
+	"felix/netio/traffic"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )
@@ -356,6 +358,7 @@ func (m *membership) newNode() *cluster.Node {
 		Log:                b.log,
 		Handlers:           b.peerHandlers(),
 		DiskPressure:       b.disk.newPressureGauge(),
+		Work:               func() (time.Duration, uint64) { return platform.ProcessCPUTime(), traffic.TotalBytes() },
 		LowOnDisk: func() bool { // more than 80 % full
 			disk, err := b.disk.usageForPlacement()
 			return err == nil && disk.UsedBytes > 4*disk.FreeBytes

@@ -91,6 +91,6 @@
 //     could be released before its entry.
 //   - A leader acknowledges an entry only when it is also on the leader's own disk, so that every
 //     acknowledged record can be read there. The leader's write starts before the followers' writes.
-//     A leader whose disk lags transfers leadership; see Status.SlowDisk.
+//     A leader whose disk lags is replaced; see package probe.
 //   - No message is sent just for a new commit index. The next entry or heartbeat carries it.
 package replicate

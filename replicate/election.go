@@ -50,6 +50,33 @@ func (r *Replica) ForgetLeader() []uint64 {
 	return subtractIDs(r.members.Voters, []uint64{r.softState.Lead})
 }
 
+// depositionTicks is how long a follower ignores a leader that it deposes. It is below the election timeout, so that
+// the leader can continue if the election fails.
+const depositionTicks = 3
+
+// A deposition is a follower's latest attempt to replace a living leader.
+type deposition struct {
+	term          uint64
+	cooldownTicks int // until the next attempt may start
+}
+
+// ignores reports whether the messages of the leader of term must be dropped.
+func (d deposition) ignores(term uint64) bool {
+	return term == d.term && d.cooldownTicks > minTicksBetweenTransfers-depositionTicks
+}
+
+// Depose makes a follower drop the messages of its leader for up to 600 ms, in which the caller treats that leader as
+// dead. Unlike a transfer, this needs nothing from the leader. It is as safe as any loss of messages, and the pre-vote
+// keeps the term unchanged unless a quorum does the same. It returns false, and does nothing, within 3 s of the
+// previous attempt.
+func (r *Replica) Depose() bool {
+	if r.deposition.cooldownTicks > 0 || r.isLeader() {
+		return false
+	}
+	r.deposition = deposition{term: r.hardState.Term, cooldownTicks: minTicksBetweenTransfers}
+	return true
+}
+
 // Leader returns the ID of the leader as known to this replica, or 0 if it knows of no leader.
 func (r *Replica) Leader() uint64 { return r.softState.Lead }
 

@@ -64,6 +64,7 @@ func (r *Replica) Work() (workDone int) {
 	}
 	r.pendingWrites = slices.Delete(r.pendingWrites, 0, synced)
 	r.submittedWriteCount -= synced
+	r.syncedWriteCount += uint64(synced)
 	if synced > 0 {
 		r.tryFinishTailRecovery()
 	}

@@ -89,6 +89,7 @@ type Replica struct {
 
 	pendingWrites       []pendingWrite   // writes that are not yet durable, oldest first
 	submittedWriteCount int              // length of the prefix of writes that the lane has accepted
+	syncedWriteCount    uint64           // see DiskProgress
 	pendingSnapshots    int              // number of snapshots in writes
 	reservedBytes       int64            // disk space reserved for entries that are not yet in writes
 	pendingApplies      []raftpb.Message // committed entries that are not yet applied
@@ -105,6 +106,8 @@ type Replica struct {
 
 	lastReadRequest      uint64 // number of the latest StartReadIndex call
 	confirmedReadRequest uint64 // highest such number that a quorum has confirmed
+
+	deposition deposition // see Depose
 
 	electedByFailover     bool   // see Status.ElectedByFailover
 	diskLagScore          int    // see updateDiskLag
@@ -209,6 +212,7 @@ func (r *Replica) Tick() {
 	}
 	r.lane.SetCommitStalled(r.ticksWithoutCommit >= 2*stalledCommitTicks) // the full replicas have had time to respond
 	r.transferCooldownTicks = max(r.transferCooldownTicks-1, 0)
+	r.deposition.cooldownTicks = max(r.deposition.cooldownTicks-1, 0)
 	r.snapshotDeclined = false
 	r.commitAtLastTick = r.hardState.Commit
 }

@@ -18,6 +18,13 @@ func (r *Replica) PollApplied() bool {
 	return r.pendingSnapshots == 0 && r.lane.PollApplied(r.appliedIndex)
 }
 
+// DiskProgress returns the number of writes that have become durable, and whether the replica waits for its disk. A
+// stopped replica or a full disk does not count as waiting.
+func (r *Replica) DiskProgress() (syncedWrites uint64, isWaiting bool) {
+	hasWrites := len(r.pendingWrites) > 0 || len(r.waitingAppends) > 0
+	return r.syncedWriteCount, hasWrites && r.err == nil && !r.lane.DiskFullOffCore()
+}
+
 // A StatusDigest is an opaque, comparable digest of a replica's role and membership that is cheap to
 // compute. When it changes, the caller should read Status again.
 type StatusDigest struct {
@@ -59,6 +66,8 @@ type Status struct {
 	// LagEntries is set on a leader. It maps the ID of each replica that lags by more than a tick to
 	// the number of committed entries that the replica lacks.
 	LagEntries map[uint64]uint64 `json:"lag_entries,omitempty"`
+	// ReadRequests counts the calls of StartReadIndex. It is not sent to peers.
+	ReadRequests uint64 `json:"-"`
 }
 
 // Status returns the replica's Raft state.
@@ -68,6 +77,7 @@ func (r *Replica) Status() Status {
 		Term:          wal.Term(r.hardState.Term),
 		AppliedIndex:  r.appliedIndex,
 		Members:       r.members,
+		ReadRequests:  r.lastReadRequest,
 		TailUncertain: r.tailRecovery != nil,
 	}
 	s.LastEntry, _ = r.log.entryID(r.log.lastIndex())

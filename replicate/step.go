@@ -128,6 +128,8 @@ func (r *Replica) shouldStep(m *Message) bool {
 	case raftpb.MsgVote, raftpb.MsgPreVote, raftpb.MsgTimeoutNow:
 		// An uninitialized replica takes no part in elections.
 		return len(r.members.Voters) > 0
+	case raftpb.MsgApp, raftpb.MsgHeartbeat, raftpb.MsgSnap:
+		return !r.deposition.ignores(m.Term)
 	case raftpb.MsgAppResp:
 		// A follower that acknowledges an entry beyond the leader's log has diverged. It detects
 		// that itself from the leader's next messages.

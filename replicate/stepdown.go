@@ -9,7 +9,7 @@ import (
 // This file is where a leader steps down. That happens in four cases:
 //
 //  1. It has not heard from a quorum for an election timeout (Raft's CheckQuorum).
-//  2. It receives a message with a higher term.
+//  2. It receives a message with a higher term, for example after its followers have called Depose.
 //  3. A membership change removes or demotes it (Raft's StepDownOnRemoval).
 //  4. It transfers leadership to one of DesiredState.Transferees; see tryTransferLeadership.
 //     Package broker/internal/cluster chooses the transferees in its own stepdown.go.

@@ -91,6 +91,9 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		UnderReplicated: {1, 0, "takes 1 min 40 s", func(s *Status, _ *Broker, _ float64) {
 			s.Lanes[0].InSyncReplicas, s.Lanes[0].MissingRecords, s.Metrics["fetched"] = 2, 1000, 10
 		}},
+		NodeDegraded: {1, 0, "loses or delays packets", func(_ *Status, b *Broker, _ float64) {
+			b.DegradedCause = "network"
+		}},
 		LeaderFlapping: {3, 2, "its link", func(_ *Status, b *Broker, x float64) { b.RecentFailoverCount = int(x) }},
 		CertExpiring: {13, 0, "expires in 13 d", func(s *Status, b *Broker, x float64) {
 			b.Certificate.Expires, s.Brokers[0].Certificate.Expires = baseTime.AddDate(0, 0, int(x)), baseTime.AddDate(0, 0, 15)

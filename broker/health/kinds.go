@@ -21,6 +21,7 @@ const (
 	ClockSkew          Code = "clock-skew"
 	PeerRejected       Code = "peer-rejected"
 	NodeDown           Code = "node-down"
+	NodeDegraded       Code = "node-degraded"
 	NoQuorum           Code = "no-quorum"
 	UnderReplicated    Code = "under-replicated"
 	LeaderFlapping     Code = "leader-flapping"
@@ -366,6 +367,20 @@ at most repair_bytes_per_sec. After 5 minutes, the replicas of an unreachable
 broker are recreated elsewhere, provided that another broker has no replica of
 the lane and placement is not paused.`,
 	check: checkUnderReplicated,
+}, {
+	Code:               NodeDegraded,
+	Title:              "A broker is much slower than its peers",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "most of its peers measure delays above 10 ms and 4 times those of other brokers",
+	ClearConditionText: "the delays have been normal for 10 s (up to 160 s after relapses), or the broker is drained",
+	PossibleCauses:     []Code{CPUStarved, CoreStalled, DiskSlow},
+	Remediation:        "fix the disk, CPU or network of the broker; its lanes return automatically",
+	Help: `The brokers measure each other's network, event loops and disk. The others take
+over the lanes of a degraded broker, which keeps its replicas. A lane with
+in-memory streams or caches moves only if the delay reaches 50 ms, because the
+move erases them. If another broker fails meanwhile, writes wait for the
+degraded broker.`,
+	check: checkNodeDegraded,
 }, {
 	Code:               LeaderFlapping,
 	Title:              "Leaders fail over repeatedly",

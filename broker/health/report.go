@@ -202,6 +202,10 @@ type Broker struct {
 	DataLost bool `json:"data_lost,omitempty"`
 	// ClockSkew is the broker's system clock minus the median of all brokers' clocks.
 	ClockSkew Seconds `json:"clock_skew_seconds"`
+	// DegradedCause is set while the broker is much slower than its peers. It is cpu, network, disk or silence.
+	DegradedCause string `json:"degraded_cause,omitempty"`
+	// DegradedDelay is the delay that the peers of a degraded broker have measured.
+	DegradedDelay Seconds `json:"degraded_delay_seconds,omitempty"`
 	// RecentFailoverCount counts the unplanned elections in the last 5 minutes in which the broker lost
 	// leadership.
 	RecentFailoverCount int `json:"failovers,omitempty"`

@@ -1,6 +1,7 @@
 package health
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -43,10 +44,13 @@ func (p *Problem) adviseDrain(b *Broker) {
 	p.SuggestedCommand = "felix cluster drain " + shellQuote(b.Name)
 }
 
+// nodeDownAfter is how long a broker must be unreachable to count as down.
+const nodeDownAfter Seconds = 5
+
 func checkNodeDown(c *ruleEvaluation) {
 	for _, b := range c.Brokers {
 		restarting := b.StoppedCleanly && b.UnreachableFor < minute
-		if b.UnreachableFor < 5 || restarting || b.State == stateJoining || b.State == stateLeaving {
+		if b.UnreachableFor < nodeDownAfter || restarting || b.State == stateJoining || b.State == stateLeaving {
 			continue
 		}
 		start := "Start felixd on " + b.Name + ". If it is already running, it is frozen or partitioned."
@@ -164,6 +168,39 @@ func checkUnderReplicated(c *ruleEvaluation) {
 		p.SuggestedCommand = "felix cluster resume"
 	}
 	c.raise(p)
+}
+
+// degradedCauses describes the values of Broker.DegradedCause.
+var degradedCauses = map[string]string{
+	"cpu":     "it gets too little CPU time, or a core is blocked",
+	"network": "its network loses or delays packets",
+	"disk":    "its disk is slow",
+	"silence": "it was frozen or cut off",
+}
+
+func checkNodeDegraded(c *ruleEvaluation) {
+	for i := range c.Brokers {
+		b := &c.Brokers[i]
+		if b.DegradedCause == "" || b.UnreachableFor >= nodeDownAfter || b.isDrained() {
+			continue
+		}
+		p := Problem{
+			Broker: b.Name,
+			Description: fmt.Sprintf("%s has delays of %v that its peers do not have: %s", b.Name, b.DegradedDelay,
+				cmp.Or(degradedCauses[b.DegradedCause], "the cause is unknown")),
+			Impact: "Other brokers serve its lanes until it has recovered. " +
+				"If one of them fails, writes wait for this broker.",
+			Advice:           "Check that machine. Its lanes return automatically.",
+			SuggestedCommand: "felix cluster nodes ls",
+		}
+		if b.LeaderLaneCount > 0 {
+			p.Impact = "Requests to the lanes that it still leads are slow. A move erases their in-memory data."
+			if c.canDrain(b) {
+				p.adviseDrain(b)
+			}
+		}
+		c.raise(p)
+	}
 }
 
 func checkLeaderFlapping(c *ruleEvaluation) {

@@ -9,6 +9,7 @@ import (
 
 	"felix/core/compat"
 	"felix/replicate"
+	"felix/replicate/probe"
 	"felix/wal"
 )
 
@@ -304,6 +305,10 @@ type NodeStatus struct {
 	// AcceptsKafkaBatches is set if other nodes may forward the batches of Kafka producers to the node. The first builds
 	// of compat.First cannot decode them.
 	AcceptsKafkaBatches bool `json:"accepts_kafka_batches,omitempty"`
+	// AcceptsProbes is set if the node sends probes and responds to them. Earlier builds reject those frames.
+	AcceptsProbes bool `json:"accepts_probes,omitempty"`
+	// Suspects holds the nodes that this node finds much slower than their peers.
+	Suspects map[NodeID]probe.Suspicion `json:"suspects,omitempty"`
 	// CannotLeadReason explains why the node should not lead any lane. It is empty if the node may lead.
 	CannotLeadReason string `json:"no_lead_reason,omitempty"`
 	// NoNewReplicaReason explains why the node accepts no new replica. It is empty if the node does.

@@ -20,6 +20,7 @@
 //	repairer         repair.go            fetches missing records
 //	copyFinder       surviving_copies.go  lists and reads the copies of a shard on all nodes
 //	copySettler      source_copies.go     releases and completes the copies that moves have left
+//	prober           prober.go            finds the nodes that are much slower than their peers
 //	recoverer        recovery.go          restores lanes that have permanently lost their quorum
 //
 // # Threading
@@ -63,6 +64,8 @@
 //	                bytes: gossip; rest: changed peer addresses as JSON, or nothing
 //	4 RPC request   ID; rest: rpcRequest as JSON
 //	5 RPC response  ID; rest: the output of route.EncodeResult
+//	6 probe         the sender's monotonic time in nanoseconds; flags(the sender needs the full rate)
+//	7 its response  the time from the probe; a probe.Report
 //
 // # Invariants
 //

@@ -14,6 +14,7 @@ import (
 	"felix/broker/internal/shard/route"
 	"felix/core/golden"
 	"felix/replicate/placement"
+	"felix/replicate/probe"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -41,6 +42,14 @@ func TestHeartbeatFormat(t *testing.T) {
 		!p.announcedShutdown || n.peers[3].addr != "c:5100" {
 		t.Errorf("the heartbeat decodes to %+v", p)
 	}
+}
+
+func TestProbeFormat(t *testing.T) {
+	golden.Check(t, "testdata/probe.bin", encodeProbe(time.Second, true))
+	golden.Check(t, "testdata/probe_response.bin", encodeProbeResponse(uint64(time.Second), probe.Report{}))
+	golden.JSON(t, "testdata/suspects.json", placement.NodeStatus{
+		AcceptsProbes: true, Suspects: map[NodeID]probe.Suspicion{2: {Cause: probe.Disk, Delay: time.Second}},
+	})
 }
 
 func TestRPCFormat(t *testing.T) {

@@ -70,6 +70,9 @@ func (n *Node) FillHealthStatus(s *health.Status) {
 		b.State = string(node.State)
 		b.LeaderLaneCount = reportNode(v, node).LeaderCount
 		b.UnreachableFor = health.SecondsOf(v.UnreachableFor[node.ID])
+		verdict := n.prober.verdictOn(node.ID)
+		b.DegradedCause = string(verdict.Cause)
+		b.DegradedDelay = health.SecondsOf(verdict.Delay)
 		n.mu.Lock()
 		p := n.peerLocked(node.ID)
 		b.StoppedCleanly = p.announcedShutdown

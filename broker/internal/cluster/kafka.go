@@ -12,7 +12,7 @@ type KafkaEndpoint struct {
 	Node NodeID
 	Addr string // host:port
 	Zone string // may be empty
-	// Responsive is true if the node's heartbeats arrive in time.
+	// Responsive is true if the node's heartbeats arrive in time, unless it is degraded and leads no lane.
 	Responsive bool
 }
 
@@ -41,7 +41,7 @@ func (n *Node) KafkaEndpoints() (all []KafkaEndpoint) {
 		case p != nil && p.status != nil:
 			endpoint.Addr = p.status.KafkaAddr
 			endpoint.Responsive = n.Elapsed()-p.lastHeartbeatAt <= advertiseTimeout &&
-				p.status.CannotLeadReason != reasonIsolated
+				p.status.CannotLeadReason != reasonIsolated && !n.prober.verdictOn(node.ID).isRelieved
 		}
 		if endpoint.Addr != "" && (endpoint.Responsive || isIsolated) {
 			all = append(all, endpoint)

@@ -64,6 +64,9 @@ type Config struct {
 	DiskPressure func() int
 	// RepairBytesPerSec returns the rate limit for fetching missing records. It must be positive.
 	RepairBytesPerSec func() int64
+	// Work returns the CPU time of the process, and the bytes that it has sent and received. It must not block. If
+	// it is nil, the node takes no part in the probes, like an earlier build.
+	Work func() (cpuTime time.Duration, networkBytes uint64)
 	// Rejoin marks all local replicas as lost. It is for a disk that was restored from an old image.
 	Rejoin bool
 
@@ -100,6 +103,7 @@ type Node struct {
 	settler   *copySettler
 	follower  *catalogFollower
 	recoverer *recoverer
+	prober    *prober
 
 	lastHeartbeat heartbeatState // owned by the reconcile worker
 
@@ -194,6 +198,7 @@ func (n *Node) createParts() {
 		// A random first ID keeps responses to a previous process from matching new RPCs.
 		lastID: n.ProcessID >> 1,
 	}
+	n.prober = &prober{environment: env, wake: make(wakeup, 1), wakeReconcile: n.wakeReconcile}
 	n.directory = &shardDirectory{environment: env, rpc: n.rpc}
 	n.table = &replicaTable{mu: &n.mu, byLane: map[uint64]localReplica{}}
 	n.copies = &copyFinder{environment: env, rpc: n.rpc, table: n.table}
@@ -237,6 +242,9 @@ func (n *Node) Start() error {
 	n.mu.Unlock()
 	n.Catalog.Freshness.Start(n.Catalog, n.Elapsed)
 	n.tasks.Go(func() { n.Catalog.Freshness.Run(n.ctx) })
+	if n.Work != nil {
+		n.tasks.Go(n.prober.run)
+	}
 	n.runWorker(n.wakeReconcile, n.reconcile)
 	n.runWorker(n.wakeReplicas, n.replicas.syncReplicas)
 	n.runWorker(n.wakeRepair, n.repairer.repairReplicas)
@@ -329,6 +337,9 @@ func (n *Node) Admit(h peer.Hello, key string) error {
 		return fmt.Errorf("process at %s claims to be node %s, which is already running; stop it if it is "+
 			"a clone, and never start two brokers from the same disk image", h.Addr, layout.NodeName(h.Node))
 	}
+	if p.processID != h.ProcessID {
+		n.prober.forget(h.Node)
+	}
 	p.processID, p.addr = h.ProcessID, h.Addr
 	return nil
 }
@@ -406,6 +417,7 @@ func (n *Node) OnDisconnect(id NodeID, dead bool) {
 		n.mu.Lock()
 		n.peerLocked(id).status = nil
 		n.mu.Unlock()
+		n.prober.forget(id)
 	}
 	for _, h := range n.Hosts {
 		h.PeerLostOffCore(id, dead)

@@ -18,6 +18,7 @@ import (
 	"felix/broker/internal/shard/route"
 	"felix/replicate"
 	"felix/replicate/placement"
+	"felix/replicate/probe"
 	"felix/wal/record"
 )
 
@@ -36,7 +37,8 @@ const (
 	// have dropped it.
 	statusResendInterval = 5 * time.Second
 
-	// slowDiskCooldown is how long a node avoids leadership after its disk was too slow to lead.
+	// slowDiskCooldown is how long a node avoids leadership after its disk was too slow to lead. It applies only
+	// while too few nodes take part in the probes, as during an upgrade.
 	slowDiskCooldown = 10 * time.Minute
 )
 
@@ -86,7 +88,9 @@ func (n *Node) reconcile() {
 	clock := n.checkClock(v)
 	n.Clocks.SetCorrection(clock.correction)
 	n.observePeers(v)
+	suspects := n.prober.update(v)
 	local := n.buildOwnStatus(v, clock)
+	local.Suspects = suspects
 	n.mu.Lock()
 	n.recordFailoversLocked(v)
 	replicas := maps.Clone(n.table.byLane)
@@ -116,6 +120,7 @@ func (n *Node) reconcile() {
 			if lane := n.Catalog.Lane(&v.Lanes[i]); lane.Host() == h {
 				o := n.buildLaneDirective(v, &v.Lanes[i], replicas[v.Lanes[i].ID], local.CannotLeadReason != "", silent)
 				o.MustNotServe = clock.wrong
+				n.prober.avoidDegradedNodes(v, &v.Lanes[i], local, &o)
 				placed = append(placed, &v.Lanes[i])
 				lanes = append(lanes, lane)
 				directives = append(directives, o)
@@ -129,6 +134,7 @@ func (n *Node) reconcile() {
 			}
 		}
 	}
+	n.prober.observeActivity(local)
 	n.observeCatalogLeader(local)
 	n.sendHeartbeat(v, local)
 }
@@ -215,6 +221,7 @@ func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placem
 		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},
 		DiskPressurePercent: int(n.replicas.diskPressure.Load()),
 	}
+	s.AcceptsProbes = n.Work != nil && s.ClientAddrs != nil // The work of a start is no reason for suspicion.
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	switch state := v.Node(n.Self).State; {
@@ -232,6 +239,8 @@ func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placem
 		s.CannotLeadReason = reasonSlowDisk
 	case n.Catalog.Freshness.IsOverdue():
 		s.CannotLeadReason = "it has not caught up with the catalog"
+	case n.IsDegraded(n.Self):
+		s.CannotLeadReason = reasonDegraded
 	}
 	switch {
 	case n.Elapsed() < n.table.diskFailedUntil:
@@ -262,6 +271,9 @@ const (
 	reasonIsolated = "it receives no heartbeats"
 	reasonSlowDisk = "its disk was slower than the quorum's"
 )
+
+// reasonDegraded has the lowest precedence among the values of placement.NodeStatus.CannotLeadReason.
+const reasonDegraded = "it is much slower than its peers"
 
 // buildLaneDirective returns the instructions for a lane's event loop: the route to the leader and,
 // if this node has a replica, the desired Raft state. overdueNodes lists the nodes whose heartbeats
@@ -328,7 +340,7 @@ func (n *Node) buildReplicaStatus(
 	if s.Err != nil {
 		s.InSync, s.ServingAsLeader = false, false
 	}
-	if s.SlowDisk {
+	if s.SlowDisk && len(probingNodes(n.View())) < probe.MinMembers {
 		n.mu.Lock()
 		n.slowDiskUntil = n.Elapsed() + slowDiskCooldown
 		n.mu.Unlock()
@@ -420,6 +432,7 @@ func isSignificantChange(a, b *placement.NodeStatus) bool {
 	}
 	return a == nil || a.CatalogRevision != b.CatalogRevision || a.CannotLeadReason != b.CannotLeadReason ||
 		a.NoNewReplicaReason != b.NoNewReplicaReason || a.ClockTrusted != b.ClockTrusted ||
+		!maps.EqualFunc(a.Suspects, b.Suspects, probe.Suspicion.RequiresSameAction) ||
 		!maps.EqualFunc(a.Replicas, b.Replicas, sameReplica)
 }
 

@@ -259,9 +259,13 @@ func (n *Node) EndpointFor(r route.Leader) Endpoint {
 	return Endpoint{}
 }
 
-// ClientEndpoints returns the endpoints that clients should dial, starting with those of the local node.
+// ClientEndpoints returns the endpoints that clients should dial, starting with those of the local node. It omits a
+// degraded node once that node leads no lane.
 func (n *Node) ClientEndpoints() (all []Endpoint) {
 	for _, node := range n.Catalog.Layout().NodesInState(placement.Joining, placement.Active) {
+		if n.prober.verdictOn(node.ID).isRelieved {
+			continue
+		}
 		at := len(all)
 		if node.ID == n.Self {
 			at = 0

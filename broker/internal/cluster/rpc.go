@@ -27,6 +27,9 @@ const (
 	frameHeartbeat   = 3
 	frameRPCRequest  = 4
 	frameRPCResponse = 5
+
+	frameProbe         = 6
+	frameProbeResponse = 7
 )
 
 // maxConcurrentRPCs limits the inbound RPCs and calls to leaders that run at a time. Further requests are
@@ -212,6 +215,10 @@ func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 		return shard.ReceiveOffCore(n.directory, from, frame, more)
 	case frameHeartbeat:
 		return n.onHeartbeat(from, &f)
+	case frameProbe:
+		return n.prober.onProbe(from, &f)
+	case frameProbeResponse:
+		return n.prober.onResponse(from, &f)
 	case frameRPCRequest:
 		return n.rpc.onRequest(from, f.Uvarint(), f.Rest())
 	case frameRPCResponse:

@@ -316,6 +316,7 @@ func TestReplicasSpanThreeZonesAndAreReplaced(t *testing.T) {
 	})
 }
 
+// During an upgrade, a leader must find its slow disk without the probes of its peers.
 func TestLeaderWithSlowDiskStepsDown(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		leader, followers, _ := w.roles("long")
@@ -325,7 +326,7 @@ func TestLeaderWithSlowDiskStepsDown(t *testing.T) {
 				w.t.Fatal("the slow disk still leads")
 			}
 		}
-	})
+	}, withoutProbes)
 }
 
 // While two of three disks are full, publishes are rejected. A trim frees space on all replicas.

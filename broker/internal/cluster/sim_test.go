@@ -129,6 +129,7 @@ func (w *world) injectFaults(b *history, rounds int) {
 			faults := []func(*machine) func(){
 				w.kill, w.powerCut, w.plannedStop, w.isolate, w.partitionRandomly, w.makeNetworkFlaky,
 				w.slowDisk, w.fillDisk, w.stepClock, w.move, w.changeAllAddrs, w.stallCatalog, w.stallLane,
+				w.starve, w.losePackets,
 			}
 			undos = append(undos, faults[w.rng.IntN(len(faults))](b.pickMachineDuringMove()))
 			w.waitUpTo(4 * time.Second)

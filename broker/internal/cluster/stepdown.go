@@ -6,9 +6,11 @@ import (
 	"slices"
 	"time"
 
+	"felix/broker/internal/shard"
 	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/placement"
+	"felix/replicate/probe"
 )
 
 // This file decides to which replica a leader transfers leadership. A leader steps down in favor of
@@ -48,7 +50,7 @@ func (n *Node) chooseTransferees(v *placement.View, lane *placement.Lane, mustSt
 		case node == n.Self || !c.InSync || status.CannotLeadReason == ReasonStopping ||
 			local.ClockTrusted && !status.ClockTrusted:
 			// Never a target.
-		case status.CannotLeadReason != "" || c.DiskFull:
+		case status.CannotLeadReason != "" || c.DiskFull || n.IsDegraded(node):
 			// A target only if the lane would otherwise be unavailable.
 			cannotServe := !own.ServingAsLeader && (!own.InSync || !local.ClockTrusted && status.ClockTrusted)
 			if mustStepDown && (n.stopping.Load() || cannotServe) {
@@ -61,4 +63,40 @@ func (n *Node) chooseTransferees(v *placement.View, lane *placement.Lane, mustSt
 		}
 	}
 	return append(targets, lastResort...)
+}
+
+// avoidDegradedNodes adds the consequences of the verdicts to the directive of a lane. A degraded leader transfers its
+// leadership. If its delays are severe, it may be unable to do so, and its followers also depose it.
+func (p *prober) avoidDegradedNodes(
+	v *placement.View, lane *placement.Lane, local *placement.NodeStatus, o *shard.LaneDirective,
+) {
+	for id, verdict := range *p.verdicts.Load() {
+		switch {
+		case id == p.Self:
+			o.IsDegraded = verdict.IsSevere()
+			o.ForwardsSlowly = verdict.Cause != probe.Disk
+			isOnlyReason := local.CannotLeadReason == reasonDegraded && lane.PreferredLeader == id && !v.Leader(lane).DiskFull
+			o.KeepsInMemoryShards = isOnlyReason && !verdict.IsSevere()
+		case !verdict.IsSevere():
+		case id != o.Route.Node:
+			o.Unreachable = append(o.Unreachable, id)
+		case p.canElectHealthyLeader(v, lane, o.InSyncReplicas):
+			o.Depose = v.Leader(lane).ID
+		}
+	}
+}
+
+// canElectHealthyLeader reports whether the voters that are fit to lead a lane form a quorum that includes this node.
+func (p *prober) canElectHealthyLeader(v *placement.View, lane *placement.Lane, inSync []uint64) bool {
+	leader := v.Leader(lane)
+	var fit []NodeID
+	for _, id := range leader.Members.Voters {
+		node, replica := replicate.NodeOf(id), v.ReplicaStatus(lane, id)
+		if slices.Contains(inSync, id) && !replica.DiskFull && !replica.TailUncertain &&
+			v.NodeStatuses[node].CannotLeadReason == "" && p.verdictOn(node).Cause == "" {
+			fit = append(fit, node)
+		}
+	}
+	return slices.Contains(fit, p.Self) && 2*len(fit) > len(leader.Members.Voters) &&
+		len(leader.Members.OutgoingVoters) == 0
 }

@@ -64,6 +64,7 @@ type world struct {
 	scrubInterval time.Duration  // see withScrubber
 	clientNetwork *clientNetwork // see withListeners
 	store         *simStore      // see withObjectStore
+	lacksProbes   bool           // see withoutProbes
 	commitDelay   time.Duration  // see lane.Core.SetCommitDelay
 
 	defrags     atomic.Int64 // defragmented segments that the machines have indexed
@@ -96,14 +97,17 @@ type machine struct {
 	repairBytesPerSec atomic.Int64
 	readBytes         atomic.Int64 // bytes read from the disk
 
-	skew         atomic.Int64 // offset of the wall clock, in nanoseconds
-	drift        atomic.Int64 // drift of the wall clock, in parts per thousand
-	syncDelay    atomic.Int64 // added to each sync, in nanoseconds
-	requestDelay atomic.Int64 // added to each frame outside the consensus channel, in nanoseconds
-	cutDelay     atomic.Int64 // added to the handling of each request of a cut, in nanoseconds
-	distance     atomic.Int64 // added to each frame from or to the machine, in nanoseconds
-	syncFails    atomic.Bool  // syncs fail with EIO
-	journalFails atomic.Bool  // the catalog cannot apply entries
+	skew         atomic.Int64  // offset of the wall clock, in nanoseconds
+	drift        atomic.Int64  // drift of the wall clock, in parts per thousand
+	syncDelay    atomic.Int64  // added to each sync, in nanoseconds
+	requestDelay atomic.Int64  // added to each frame outside the consensus channel, in nanoseconds
+	cutDelay     atomic.Int64  // added to the handling of each request of a cut, in nanoseconds
+	distance     atomic.Int64  // added to each frame from or to the machine, in nanoseconds
+	cpuQuota     atomic.Int64  // nanoseconds per cpuPeriod in which the process runs; 0 means no limit
+	lossPercent  atomic.Int64  // of the incoming packets
+	networkBytes atomic.Uint64 // sent and received
+	syncFails    atomic.Bool   // syncs fail with EIO
+	journalFails atomic.Bool   // the catalog cannot apply entries
 }
 
 type process struct {
@@ -239,6 +243,7 @@ func (w *world) boot(m *machine) *process {
 		h.SetCommitDelay(w.commitDelay)
 		cache.Register(h)
 		queue.Register(h, queue.Limits{})
+		loop.AddPoller(cpuThrottle{p})
 		loop.AddPoller(h.LanePoller())
 		p.hosts = append(p.hosts, h)
 	}
@@ -336,6 +341,7 @@ func (p *process) startNode(first func()) {
 		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ model.Access) bool {
 			return string(caller) != "mallory"
 		},
+		Work:     p.workCounters(),
 		Handlers: p.handlers(),
 		Log:      p.logger(),
 	})
@@ -502,6 +508,9 @@ func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]b
 	if channel != replicate.ChannelConsensus {
 		due = due.Add(time.Duration(p.m.requestDelay.Load()))
 	}
+	due = due.Add(w.retransmissionDelay(k.to.m, way))
+	p.m.networkBytes.Add(uint64(len(frame)))
+	k.to.m.networkBytes.Add(uint64(len(frame)))
 	w.trace += uint32(due.UnixNano()) ^ uint32(len(frame))
 	if luck := w.jitter(way+string(head), 100); w.flaky && frame[0] == 0 && luck < 30 {
 		if peer := k.to; luck >= 10 && peer.ctx.Err() == nil {
@@ -579,6 +588,7 @@ func (p *process) connect(k *link, peer *process) {
 }
 
 func (p *process) deliver(peer *process, frame []byte) (ok bool) {
+	peer.awaitCPU()
 	p.w.locked(func() {
 		if ok = p.ctx.Err() == nil && peer.ctx.Err() == nil && !p.w.partitioned[[2]*machine{p.m, peer.m}]; ok {
 			peer.readers.Add(1)

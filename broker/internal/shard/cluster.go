@@ -2,6 +2,7 @@ package shard
 
 import (
 	"context"
+	"time"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard/lane"
@@ -79,8 +80,12 @@ func (ln *Lane) Link() *route.Link { return ln.link }
 type LaneDirective struct {
 	lane.Directive
 	Route route.Leader // the leader, if it is another node
-	// Unreachable lists the nodes that have stopped responding.
+	// Unreachable lists the nodes that have stopped responding, or that respond far too late.
 	Unreachable []NodeID
+	// KeepsInMemoryShards cancels the transfer of leadership if the lane has an in-memory shard, which it would erase.
+	KeepsInMemoryShards bool
+	// ForwardsSlowly reports that clients are better served by a redirect than by this node's forwarding.
+	ForwardsSlowly bool
 }
 
 // ReconcileOffCore applies directives[i] to lanes[i] and returns the status of each lane's replica.
@@ -105,7 +110,30 @@ func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatu
 		ln.link.SetLeader(o.Route)
 	}
 	ln.link.Abandon(l, o.Unreachable...)
+	if o.ForwardsSlowly {
+		ln.link.EndRedirectDelay()
+	}
+	if o.KeepsInMemoryShards && ln.Role() == lane.Leading && ln.hasInMemoryShard() {
+		o.Transferees = nil
+	}
 	return ln.Reconcile(l, &o.Directive)
+}
+
+func (ln *Lane) hasInMemoryShard() bool {
+	for _, s := range ln.shards {
+		if s.log == nil && !s.deleted {
+			return true
+		}
+	}
+	return false
+}
+
+// TakeDiskDelay returns the longest result of lane.Lane.TakeDiskDelay among the host's lanes.
+func (h *Host) TakeDiskDelay() (longest time.Duration) {
+	for _, ln := range h.lanes {
+		longest = max(longest, ln.TakeDiskDelay())
+	}
+	return longest
 }
 
 // PeerLostOffCore reports that a connection to node has closed. If dead is true, the node's process

@@ -47,6 +47,7 @@ func injectSlowDisk(sc *scenario.Run) {
 		return a.fetchStatus("/v1/status").Brokers[1].Disk.BaselineSyncLatency > 0
 	})
 	device = strings.TrimSpace(device)
+	a.allowedProblems[health.NodeDegraded] = "fx-2"
 	b.limitWithCgroup("blkio", "blkio.throttle.write_iops_device "+device+" 20", "io.max "+device+" wiops=20")
 	a.runRemediation(a.expectProblem(health.DiskSlow, "fx-2", 30*time.Second).SuggestedCommand)
 	a.expectResolved(health.DiskSlow, 0)
@@ -197,6 +198,7 @@ func stopBrokersUntilQuorumLoss(sc *scenario.Run) {
 	defer a.startLoad()()
 	// every broker loses its lanes eventually
 	a.allowedProblems[health.NodeDown], a.allowedProblems[health.LeaderFlapping] = "", ""
+	a.allowedProblems[health.NodeDegraded] = "fx-3"
 	c.signal(syscall.SIGSTOP)
 	a.startFaultTimer()
 	a.expectProblem(health.NodeDown, "fx-3", 5*time.Second)
@@ -225,6 +227,7 @@ func injectLeaderFlapping(sc *scenario.Run) {
 	a.startAll()
 	defer a.startLoad()()
 	a.allowedProblems[health.NodeDown], a.allowedProblems[health.LeaderFlapping] = "fx-3", "fx-3"
+	a.allowedProblems[health.NodeDegraded] = "fx-3"
 	for i := range 3 {
 		c.signal(syscall.SIGSTOP)
 		a.startFaultTimer()

@@ -52,9 +52,11 @@ type Lane struct {
 	unrecoverable      atomic.Bool
 	generation         uint64
 	mustNotServe       bool                   // see Directive.MustNotServe
+	isDegraded         bool                   // see Directive.IsDegraded
 	lastReportedStatus replicate.StatusDigest // the replica's state at the last Cluster.NotifyChanged
 	pendingReads       []pendingRead
 	electionTimer      core.Timer
+	diskTimer          diskTimer
 }
 
 // State is the state that is derived from a lane's log. A lane of a cluster calls its methods on the loop.
@@ -127,6 +129,7 @@ func (ln *Lane) RejectsNewData() bool {
 func (ln *Lane) Commit() {
 	l, log := ln.core.loop, ln.Log()
 	if ln.role != Standalone && ln.role != Leading {
+		ln.observeDisk()
 		log.Commit()
 		return
 	}
@@ -134,6 +137,7 @@ func (ln *Lane) Commit() {
 	if ln.role == Leading {
 		proposed := ln.replica.Propose(ln.term, hold > 0)
 		ln.gatherer.onProposed(l.Now(), proposed)
+		ln.observeDisk()
 	}
 	if ln.role == Leading || hold == 0 {
 		log.Commit()

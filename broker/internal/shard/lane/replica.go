@@ -73,6 +73,10 @@ type Directive struct {
 	replicate.DesiredState
 	// MustNotServe keeps the lane from starting to serve requests, even if it wins an election.
 	MustNotServe bool
+	// IsDegraded reports that this node has severe delays that its peers do not have.
+	IsDegraded bool
+	// Depose is the ID of a degraded leader that the other replicas must replace by an election, or 0.
+	Depose uint64
 	// LowOnDisk makes the lane reject new records because a quorum of replicas is low on disk space.
 	LowOnDisk bool
 	// Unrecoverable reports that no other replica has the records that the local replica is
@@ -95,12 +99,16 @@ func (ln *Lane) Reconcile(l *core.Loop, o *Directive) replicate.ReplicaStatus {
 	}
 	log := ln.Log()
 	ln.mustNotServe = o.MustNotServe
+	ln.isDegraded = o.IsDegraded
 	ln.unrecoverable.Store(o.Unrecoverable && o.Generation == ln.generation)
 	if _, isLoading := ln.state.LoadStatus(); (!ln.inSync || log.HasCorruptionOffCore()) && !isLoading {
 		ln.inSync = ln.replica.Initialized() && (len(log.MissingRangesOffCore()) == 0 || ln.unrecoverable.Load())
 	}
 	log.SetQuorumLowOnDisk(o.LowOnDisk)
 	ln.replica.Reconcile(o.DesiredState)
+	if o.Depose != 0 && o.Depose == ln.replica.Leader() && ln.replica.Depose() {
+		ln.OnPeerDied(l, replicate.NodeOf(o.Depose))
+	}
 	return replicate.ReplicaStatus{
 		Status:          ln.replica.Status(),
 		Core:            l.ID(),

@@ -28,6 +28,10 @@ const (
 // requests then fail with LeaderLost or are retried.
 const stepDownTimeout = 2 * time.Second
 
+// degradedStepDownTimeout replaces stepDownTimeout on a degraded node, whose disk may never store the entry that
+// decides the outcome.
+const degradedStepDownTimeout = 100 * time.Millisecond
+
 // Role returns the lane's current role.
 func (ln *Lane) Role() Role { return ln.role }
 
@@ -59,7 +63,11 @@ func (ln *Lane) StepRaft(l *core.Loop) (progress int) {
 	case ln.role == Leading && term != ln.term, ln.role == Bootstrapping && ended:
 		ln.stepDown(l)
 	}
-	if ln.role == SteppingDown && (ended || l.Now()-ln.steppedDownAt > stepDownTimeout) {
+	timeout := stepDownTimeout
+	if ln.isDegraded {
+		timeout = degradedStepDownTimeout
+	}
+	if ln.role == SteppingDown && (ended || l.Now()-ln.steppedDownAt > timeout) {
 		ln.becomeFollower(l, model.LeaderLost)
 	}
 	ln.state.Load()

@@ -155,6 +155,9 @@ func (k *Link) StepDown() {
 	k.leader.Store(&Leader{Term: k.lastEndedTerm})
 }
 
+// EndRedirectDelay makes a former leader redirect clients at once, instead of forwarding their requests.
+func (k *Link) EndRedirectDelay() { k.redirectsFrom = 0 }
+
 // HasEnded reports whether the leader of term is known to have stopped serving.
 func (k *Link) HasEnded(term wal.Term) bool { return term <= k.lastEndedTerm }
 
