@@ -21,22 +21,6 @@ import (
 
 // This file contains the faults of disks, machines and networks.
 
-// limitWithCgroup moves the broker into a new cgroup and sets a resource limit. v1Limit and v2Limit
-// give that limit as "FILE VALUE" for cgroup v1 and v2.
-func (n *node) limitWithCgroup(controller, v1Limit, v2Limit string) {
-	root, limit := "/sys/fs/cgroup/"+controller, v1Limit
-	if _, err := os.Stat(root); err != nil {
-		root, limit = "/sys/fs/cgroup", v2Limit
-		n.runShell("echo +cpu +io > /sys/fs/cgroup/cgroup.subtree_control")
-	}
-	dir := filepath.Join(root, filepath.Base(n.dir))
-	n.Must(os.Mkdir(dir, 0o755))
-	n.Cleanup(func() { n.stop(syscall.SIGKILL); os.Remove(dir) })
-	file, value, _ := strings.Cut(limit, " ")
-	n.runShell(fmt.Sprintf("cd %s && echo %s > %s && echo %d > cgroup.procs", dir, value, file, n.broker.PID))
-	n.startFaultTimer()
-}
-
 func injectSlowDisk(sc *scenario.Run) {
 	a, b, _ := newThreeNodes(sc)
 	device := b.runShell("truncate -s 1G image && mkfs.ext4 -q image && mount -o loop image data && mountpoint -d data")
@@ -46,9 +30,9 @@ func injectSlowDisk(sc *scenario.Run) {
 	a.await("the baseline sync latency is known", 10*time.Second, func() bool {
 		return a.fetchStatus("/v1/status").Brokers[1].Disk.BaselineSyncLatency > 0
 	})
-	device = strings.TrimSpace(device)
 	a.allowedProblems[health.NodeDegraded] = "fx-2"
-	b.limitWithCgroup("blkio", "blkio.throttle.write_iops_device "+device+" 20", "io.max "+device+" wiops=20")
+	sc.ThrottleWrites(b.broker.PID, strings.TrimSpace(device), 20)
+	b.startFaultTimer()
 	a.runRemediation(a.expectProblem(health.DiskSlow, "fx-2", 30*time.Second).SuggestedCommand)
 	a.expectResolved(health.DiskSlow, 0)
 }
@@ -310,7 +294,8 @@ func throttleCPU(sc *scenario.Run) {
 	defer n.startLoad()()
 	n.runShell("felix stream create logs --memory")
 	n.publishAtFixedRate("logs", 4<<20)
-	n.limitWithCgroup("cpu", "cpu.cfs_quota_us 3000", "cpu.max 3000")
+	sc.ThrottleCPU(n.broker.PID, 3)
+	n.startFaultTimer()
 	n.runRemediation(n.expectProblem(health.CPUStarved, "fx-1 is throttled", 0).SuggestedCommand)
 	n.expectResolved(health.CPUStarved, 0)
 }

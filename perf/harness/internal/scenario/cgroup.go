@@ -7,6 +7,8 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"syscall"
+	"time"
 )
 
 // A MemoryCgroup limits the memory of its processes, which includes the pages that they bring into
@@ -54,4 +56,64 @@ func (r *Run) NewMemoryCgroup(limitBytes int64) MemoryCgroup {
 // pages of a program that starts in this way are charged to the cgroup.
 func (g MemoryCgroup) Launcher() []string {
 	return []string{"sh", "-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(g.Dir, "cgroup.procs")}
+}
+
+// ThrottleCPU limits a child process to a percentage of one CPU, in periods of 100 ms. The limit lasts until lift is
+// called or the scenario ends.
+func (r *Run) ThrottleCPU(pid, percent int) (lift func()) {
+	micros := fmt.Sprint(percent * 1000)
+	return r.throttle(pid, "cpu", cgroupLimit{"cpu.cfs_quota_us", micros}, cgroupLimit{"cpu.max", micros})
+}
+
+// ThrottleWrites is like ThrottleCPU for the writes to a block device, which is given as MAJOR:MINOR.
+func (r *Run) ThrottleWrites(pid int, device string, writesPerSec int) (lift func()) {
+	return r.throttle(pid, "blkio",
+		cgroupLimit{"blkio.throttle.write_iops_device", fmt.Sprint(device, " ", writesPerSec)},
+		cgroupLimit{"io.max", fmt.Sprint(device, " wiops=", writesPerSec)})
+}
+
+type cgroupLimit struct{ file, value string }
+
+// throttle moves a process into a new cgroup with the limit for the machine's version of cgroups. lift moves the
+// process to this program's cgroup, and removes the new cgroup.
+func (r *Run) throttle(pid int, v1Controller string, v1, v2 cgroupLimit) (lift func()) {
+	write := func(dir, file string, value any) error {
+		return os.WriteFile(filepath.Join(dir, file), fmt.Append(nil, value), 0)
+	}
+	root, limit := "/sys/fs/cgroup/"+v1Controller, v1
+	membership := `(?m)^\d+:[^:]*\b` + v1Controller + `\b[^:]*:(.*)$`
+	if _, err := os.Stat(root); err != nil {
+		root, limit = "/sys/fs/cgroup", v2
+		membership = `(?m)^0::(.*)$`
+		r.Must(write(root, "cgroup.subtree_control", "+cpu +io"))
+	}
+	memberships, err := os.ReadFile("/proc/self/cgroup")
+	r.Must(err)
+	own := regexp.MustCompile(membership).FindSubmatch(memberships)
+	if own == nil {
+		r.Fatalf("this process has no cgroup in %s", root)
+	}
+	dir, err := os.MkdirTemp(root, "felix-")
+	r.Must(err)
+	isLifted := false
+	lift = func() {
+		if isLifted {
+			return
+		}
+		isLifted = true
+		if err := write(filepath.Join(root, string(own[1])), "cgroup.procs", pid); !errors.Is(err, syscall.ESRCH) {
+			r.Must(err)
+		}
+		// Threads that are exiting cannot move, and keep the cgroup busy.
+		err := os.Remove(dir)
+		for start := time.Now(); errors.Is(err, syscall.EBUSY) && time.Since(start) < time.Minute; {
+			time.Sleep(10 * time.Millisecond)
+			err = os.Remove(dir)
+		}
+		r.Must(err)
+	}
+	r.Cleanup(lift)
+	r.Must(write(dir, limit.file, limit.value))
+	r.Must(write(dir, "cgroup.procs", pid))
+	return lift
 }

@@ -143,14 +143,14 @@ func (r *Run) StartProxy(target string, forward func(to, from net.Conn)) string 
 	return listener.Addr().String()
 }
 
-// NewCertificate returns a self-signed certificate for localhost and 127.0.0.1, and its key, in PEM format.
-func NewCertificate(lifetime time.Duration) (certificatePEM, keyPEM []byte, err error) {
+// NewCertificate returns a self-signed certificate for localhost, 127.0.0.1 and ips, and its key, in PEM format.
+func NewCertificate(lifetime time.Duration, ips ...net.IP) (certificatePEM, keyPEM []byte, err error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, nil, err
 	}
 	template := &x509.Certificate{
-		DNSNames: []string{"localhost"}, IPAddresses: []net.IP{{127, 0, 0, 1}},
+		DNSNames: []string{"localhost"}, IPAddresses: append([]net.IP{{127, 0, 0, 1}}, ips...),
 		NotBefore: time.Now().Add(-365 * 24 * time.Hour), NotAfter: time.Now().Add(lifetime),
 	}
 	template.Subject.CommonName = "localhost"
