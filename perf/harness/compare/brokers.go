@@ -65,24 +65,29 @@ func (r run) startFelixForKafka(felixd string, brokers int, args ...string) depl
 	file, config := r.writeCertificate()
 	listener := []string{"--kafka-listen", "127.0.0.1:0", "--tls-cert", file, "--tls-key", file}
 	d := r.startFelix(felixd, brokers, append(listener, args...)...)
-	d.kafka = kafkaEndpoint{d.felix[0].Kafka, config}
+	d.kafka = kafkaEndpoint{addr: d.felix[0].Kafka, tls: config}
 	r.Logf("felix has the admin listener %s", d.felix[0].Admin)
 	return d
 }
 
 // startNATS starts one NATS server, or a cluster with TLS between its servers.
 func (r run) startNATS(brokers int, syncAlways bool) deployment {
-	config := childConfig("serve-nats", fmt.Sprint("--sync-always=", syncAlways))
-	return r.deploy(config, brokers, func(r run, k *load.Cluster) {
-		for i, n := range k.Nodes {
-			var routes []string
-			for _, peer := range slices.Concat(k.Nodes[i:], k.Nodes[:i]) {
-				routes = append(routes, peer.PeerAddr)
-			}
-			n.Config.Args = append(slices.Clip(config.Args), "--routes="+strings.Join(routes, ","))
+	return r.deploy(natsConfig(syncAlways), brokers, startNATSServers)
+}
+
+func natsConfig(syncAlways bool) load.ProcessConfig {
+	return childConfig("serve-nats", fmt.Sprint("--sync-always=", syncAlways))
+}
+
+func startNATSServers(r run, k *load.Cluster) {
+	for i, n := range k.Nodes {
+		var routes []string
+		for _, peer := range slices.Concat(k.Nodes[i:], k.Nodes[:i]) {
+			routes = append(routes, peer.PeerAddr)
 		}
-		r.Must(k.ForEach(func(n *load.Node) error { return n.Start(r.Context()) }))
-	})
+		n.Config.Args = append(slices.Clip(n.Config.Args), "--routes="+strings.Join(routes, ","))
+	}
+	r.Must(k.ForEach(func(n *load.Node) error { return n.Start(r.Context()) }))
 }
 
 // cpuTime returns the user and system time of all brokers.

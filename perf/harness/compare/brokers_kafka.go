@@ -5,6 +5,8 @@ import (
 	"crypto/x509"
 	"flag"
 	"fmt"
+	"net"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -17,14 +19,15 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/affinity/platform"
+	"felix/netio/sockets"
 	"felix/perf/harness/internal/scenario"
 )
 
-var kafkaLib = flag.String("kafka-lib", "", "kafka, sustained: `directory` with the jars of Apache Kafka")
+var kafkaLib = flag.String("kafka-lib", "", "kafka, network/kafka, sustained: `directory` with the jars of Apache Kafka")
 
 // writeCertificate writes a self-signed certificate and its key to one PEM file.
-func (r run) writeCertificate() (file string, config *tls.Config) {
-	certificatePEM, keyPEM, err := scenario.NewCertificate(365 * 24 * time.Hour)
+func (r run) writeCertificate(ips ...net.IP) (file string, config *tls.Config) {
+	certificatePEM, keyPEM, err := scenario.NewCertificate(365*24*time.Hour, ips...)
 	r.Must(err)
 	file = filepath.Join(r.TempDir(), "broker.pem")
 	r.Must(os.WriteFile(file, slices.Concat(certificatePEM, keyPEM), 0o600))
@@ -71,21 +74,51 @@ const kafkaStartTimeout = 3 * time.Minute
 // startKafka starts Apache Kafka with Java 17 or later, and blocks until all brokers have joined the cluster.
 // Clients and replicas connect with TLS. Without -kafka-lib, it skips the current scope.
 func (r run) startKafka(brokers int) deployment {
-	if *kafkaLib == "" {
-		r.Skipf("name the directory with Kafka's jars in -kafka-lib")
-	}
-	certificate, config := r.writeCertificate()
-	var addrs, voters []string
+	r.requireKafka()
+	var addrs []string
 	for len(addrs) < 2*brokers {
 		if addr := r.FreeAddr(); !slices.Contains(addrs, addr) {
 			addrs = append(addrs, addr)
 		}
 	}
-	d := deployment{dataDir: r.TempDir(), kafka: kafkaEndpoint{addrs[0], config}}
-	controllers := addrs[brokers:]
-	for id, addr := range controllers {
-		voters = append(voters, fmt.Sprintf("%d@%s", id, addr))
+	dataDir := r.TempDir()
+	var nodes []kafkaNode
+	for id := range brokers {
+		nodes = append(nodes, kafkaNode{
+			addr: addrs[id], controllerAddr: addrs[brokers+id], dataDir: filepath.Join(dataDir, fmt.Sprint(id)),
+			java: []string{"java"},
+		})
 	}
+	d := r.startKafkaNodes(nodes, sockets.OS)
+	d.dataDir = dataDir
+	return d
+}
+
+func (r run) requireKafka() {
+	if *kafkaLib == "" {
+		r.Skipf("name the directory with Kafka's jars in -kafka-lib")
+	}
+}
+
+// A kafkaNode describes where a broker of Apache Kafka runs.
+type kafkaNode struct {
+	addr, controllerAddr string
+	dataDir              string
+	java                 []string // the command that starts a JVM there
+}
+
+// startKafkaNodes is like startKafka for the given nodes, which clients reach from clientNetwork.
+func (r run) startKafkaNodes(nodes []kafkaNode, clientNetwork sockets.Network) deployment {
+	brokers := len(nodes)
+	var addrs, voters []string
+	var ips []net.IP
+	for id, n := range nodes {
+		addrs = append(addrs, n.addr)
+		voters = append(voters, fmt.Sprintf("%d@%s", id, n.controllerAddr))
+		ips = append(ips, netip.MustParseAddrPort(n.addr).Addr().AsSlice())
+	}
+	certificate, config := r.writeCertificate(ips...)
+	d := deployment{kafka: kafkaEndpoint{addrs[0], config, clientNetwork}}
 	configDir := r.TempDir()
 	output, err := os.Create(filepath.Join(configDir, "output"))
 	r.Must(err)
@@ -94,32 +127,31 @@ func (r run) startKafka(brokers int) deployment {
 		text, _ := os.ReadFile(output.Name())
 		r.Fatalf("start Kafka from %s: %v\n%s", *kafkaLib, cause, text)
 	}
-	java := func(options []string, args ...string) *exec.Cmd {
+	java := func(n kafkaNode, options []string, args ...string) *exec.Cmd {
 		classPath := []string{"-cp", filepath.Join(*kafkaLib, "*")}
-		cmd := exec.CommandContext(r.Context(), "java", slices.Concat(options, classPath, args)...)
+		cmd := exec.CommandContext(r.Context(), n.java[0], slices.Concat(n.java[1:], options, classPath, args)...)
 		cmd.Stdout, cmd.Stderr = output, output
 		platform.SetParentDeathSignal(cmd, syscall.SIGKILL)
 		return cmd
 	}
-	for id, addr := range addrs[:brokers] {
+	for id, n := range nodes {
 		settings := filepath.Join(configDir, fmt.Sprint(id, ".properties"))
-		text := fmt.Sprintf(kafkaSettingsFormat, id, addr, controllers[id], strings.Join(voters, ","),
-			certificate, filepath.Join(d.dataDir, fmt.Sprint(id)), brokers/2+1, brokers)
+		text := fmt.Sprintf(kafkaSettingsFormat, id, n.addr, n.controllerAddr, strings.Join(voters, ","),
+			certificate, n.dataDir, brokers/2+1, brokers)
 		r.Must(os.WriteFile(settings, []byte(text), 0o600))
-		format := java([]string{"-XX:TieredStopAtLevel=1"}, "kafka.tools.StorageTool", "format",
+		format := java(n, []string{"-XX:TieredStopAtLevel=1"}, "kafka.tools.StorageTool", "format",
 			"--cluster-id", "ZmVsaXgtYmVuY2htYXJrcw", "--config", settings)
 		if err := format.Run(); err != nil {
 			fail(err)
 		}
 	}
-	for id := range brokers {
-		server := java(jvmOptions, "kafka.Kafka", filepath.Join(configDir, fmt.Sprint(id, ".properties")))
+	for id, n := range nodes {
+		server := java(n, jvmOptions, "kafka.Kafka", filepath.Join(configDir, fmt.Sprint(id, ".properties")))
 		r.Must(server.Start())
 		r.Cleanup(func() { server.Wait() }) // the end of the scenario's context has killed it
 		d.pids = append(d.pids, server.Process.Pid)
 	}
-	client, err := kgo.NewClient(kgo.SeedBrokers(addrs[:brokers]...), kgo.DialTLSConfig(config), kgo.RequestRetries(0))
-	r.Must(err)
+	client := d.kafka.newClient(kgo.SeedBrokers(addrs...), kgo.RequestRetries(0))
 	defer client.Close()
 	_, ready := r.Poll(200*time.Millisecond, kafkaStartTimeout, func() bool {
 		response, err := kmsg.NewPtrMetadataRequest().RequestWith(r.Context(), client)

@@ -67,7 +67,7 @@ type serverFlags struct {
 
 func parseServerFlags(args []string) (s serverFlags, err error) {
 	flags := flag.NewFlagSet("server", flag.ContinueOnError)
-	flags.String("listen", "", "ignored; the server uses a free loopback port")
+	flags.String("listen", "", "ignored; the server uses a free port")
 	flags.String("admin", "", "ignored, like -listen")
 	flags.StringVar(&s.dataDir, "data", "", "data directory")
 	flags.StringVar(&s.readyFile, "ready-file", "", "file to write when clients can connect")
@@ -111,7 +111,9 @@ func serveNATS(ctx context.Context, s serverFlags) error {
 		JetStreamLimits: server.JSLimitOpts{MaxBatchInflightPerStream: 1000},
 	}
 	if own, _, _ := strings.Cut(s.clusterRoutes, ","); own != "" {
-		port := int(netip.MustParseAddrPort(own).Port())
+		addr := netip.MustParseAddrPort(own)
+		port := int(addr.Port())
+		options.Host = addr.Addr().String()
 		options.ServerName = fmt.Sprint("peer", port)
 		options.Routes = server.RoutesFromStr("nats://" + strings.ReplaceAll(s.clusterRoutes, ",", ",nats://"))
 		options.Cluster = server.ClusterOpts{

@@ -8,6 +8,7 @@
 //	go run -C perf/harness ./compare groups                       key order, delays and message IDs
 //	go run -C perf/harness ./compare -kafka-lib /opt/kafka/libs kafka
 //	go run -C perf/harness ./compare nats
+//	go run -C perf/harness ./compare -only cpu/ network/degraded  as root: one broker of three lacks CPU time
 //
 // # What the scenarios share
 //
@@ -23,6 +24,14 @@
 // The scenarios sustained, empty, fio, large-batches, queue-scaling, baseline, kafka/apache and kafka/felix append
 // to the file of -results, from which the scenario report writes tables and a chart. perf/results/sustained.md
 // gives their commands and their method.
+//
+// # The scenarios in network/
+//
+// Each case has a testbed (network.go), whose hosts are network namespaces of package links. The brokers are child
+// processes in those namespaces. The clients run in this process, and open their sockets in a namespace.
+// perf/results/networks.md lists the cases and explains the method. A scenario fails if felix loses or duplicates a
+// durable record. A program that is killed during a fault leaves its cgroup or its frozen file system behind, whereas
+// an interrupted program removes them.
 //
 // # The scenario nats
 //

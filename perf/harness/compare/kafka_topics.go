@@ -10,6 +10,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/netio/sockets"
 )
 
 // topicTimeout limits the creation and the deletion of a topic.
@@ -17,8 +19,9 @@ const topicTimeout = 2 * time.Minute
 
 // A kafkaEndpoint is a listener of felix or Kafka that speaks the Kafka protocol.
 type kafkaEndpoint struct {
-	addr string
-	tls  *tls.Config
+	addr    string
+	tls     *tls.Config
+	network sockets.Network // of the clients; nil means that of this machine
 }
 
 // newClient returns a client that the caller must close.
@@ -30,15 +33,17 @@ func (e kafkaEndpoint) newClient(options ...kgo.Opt) *kgo.Client {
 func (e kafkaEndpoint) newCountedClient(dialer *countingDialer, options ...kgo.Opt) *kgo.Client {
 	config := e.tls.Clone()
 	config.ServerName = "localhost"
-	dial := func(_ context.Context, network, addr string) (net.Conn, error) {
-		conn, err := dialer.Dial(network, addr)
+	dial := func(ctx context.Context, network, addr string) (net.Conn, error) {
+		conn, err := dialer.dialFrom(ctx, sockets.OrOS(e.network), network, addr)
 		if err != nil {
 			return nil, err
 		}
 		return tls.Client(conn, config), nil
 	}
-	return must(kgo.NewClient(append(options, kgo.SeedBrokers(e.addr), kgo.Dialer(dial),
-		kgo.MetadataMinAge(50*time.Millisecond), kgo.UnknownTopicRetries(-1))...))
+	defaults := []kgo.Opt{
+		kgo.SeedBrokers(e.addr), kgo.Dialer(dial), kgo.MetadataMinAge(50 * time.Millisecond), kgo.UnknownTopicRetries(-1),
+	}
+	return must(kgo.NewClient(append(defaults, options...)...))
 }
 
 // A topicSpec describes a new topic.

@@ -18,7 +18,8 @@ var (
 	runs      = flag.Uint("runs", 0, "measured runs of each side of a comparison (default: set by the scenario)")
 	duration  = flag.Duration("duration", 0, "measured time of a run (default: set by the scenario)")
 	jvmWarmup = flag.Duration("jvm-warmup", 0,
-		"unmeasured load on new JVMs (default: 1m for kafka/transactions, 30s per broker for sustained)")
+		"unmeasured load on new JVMs (default: 1m for kafka/transactions, 20s for network/kafka,\n"+
+			"30s per broker for sustained)")
 	outDir = flag.String("o", "", "`directory` for the files of workloads (default: perf-out in the source tree),\n"+
 		"and for those of nats and report (default: the source tree)")
 	recorder = results.DefineFlags()
@@ -43,7 +44,7 @@ func main() {
 		define("workloads", "the working tree against -old, with benchstat", 10, 3*time.Second, compareWorkloads),
 		define("baseline", "four metrics against a fixed commit", 10, 3*time.Second, compareWithBaseline),
 		define("cores", "pinned and default mode against -old", 10, 200*time.Millisecond, compareCores),
-	}, groupScenarios(), kafkaScenarios(), []scenario.Scenario{
+	}, groupScenarios(), kafkaScenarios(), networkScenarios(), []scenario.Scenario{
 		define("nats", "felix over TCP and QUIC against NATS; 12 minutes", 6, time.Second, compareWithNATS),
 		define("cells", "queues, caches and tokens against plain streams", 6, time.Second, measureCells),
 		define("access", "cost of token exchange, revocation and forged tokens", 6, time.Second, measureAccessControl),

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/netio/sockets"
 	"felix/perf/load"
 )
 
@@ -118,7 +119,13 @@ func (t *benchTopic) readAll(ctx context.Context) error {
 type countingDialer struct{ receivedBytes atomic.Int64 }
 
 func (d *countingDialer) Dial(network, addr string) (net.Conn, error) {
-	conn, err := net.DialTimeout(network, addr, 10*time.Second)
+	return d.dialFrom(context.Background(), sockets.OS, network, addr)
+}
+
+func (d *countingDialer) dialFrom(ctx context.Context, from sockets.Network, network, addr string) (net.Conn, error) {
+	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
+	defer cancel()
+	conn, err := from.DialContext(ctx, network, addr)
 	if err != nil {
 		return nil, err
 	}
