@@ -317,7 +317,7 @@ func TestPointsAreCutsAndDelayWritesBriefly(t *testing.T) {
 	}, withObjectStore(20*time.Second), func(w *world) {
 		w.store.settings.BackupInterval = 300 * time.Millisecond
 		w.store.settings.BackupRetention = 3 * time.Second
-	}, withoutProbes, withoutProbes)
+	}, withoutProbes)
 }
 
 func TestCutIsNotDelayedByBulkTraffic(t *testing.T) {
