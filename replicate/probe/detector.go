@@ -32,7 +32,7 @@ const (
 
 // windows lists how many of how many samples must be late. The first window finds stalls quickly, and the second finds
 // faults that delay only a few percent of the requests.
-var windows = [...]struct{ minLate, length int }{{10, 40}, {20, historySamples}}
+var windows = [...]struct{ minLate, length int }{{8, 40}, {20, historySamples}}
 
 // A Detector holds one broker's observations of its targets. The zero value has no targets.
 type Detector struct {

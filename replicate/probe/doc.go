@@ -15,10 +15,10 @@
 // A Detector takes a sample of each stage of each target every 50 ms. A response that is still awaited counts with its
 // age, so a stall is noticed while it lasts. A target becomes a suspect if, in one stage,
 //
-//  1. 10 of the last 40 samples, or 20 of the last 400, exceed 10 ms, and
+//  1. 8 of the last 40 samples, or 20 of the last 400, exceed 10 ms, and
 //  2. its mean delay exceeds four times the median of the other brokers' means.
 //
-// A stall therefore takes half a second to detect. A broker is degraded while most of its observers, and at least two,
+// A stall therefore takes 0.4 s to detect. A broker is degraded while most of its observers, and at least two,
 // suspect it.
 //
 // # Invariants

@@ -66,7 +66,7 @@ func (n *Node) chooseTransferees(v *placement.View, lane *placement.Lane, mustSt
 }
 
 // avoidDegradedNodes adds the consequences of the verdicts to the directive of a lane. A degraded leader transfers its
-// leadership. If its delays are severe, it may be unable to do so, and its followers also depose it.
+// leadership. If its delays are severe, it may be unable to do so, and its followers depose it instead.
 func (p *prober) avoidDegradedNodes(
 	v *placement.View, lane *placement.Lane, local *placement.NodeStatus, o *shard.LaneDirective,
 ) {
@@ -75,28 +75,35 @@ func (p *prober) avoidDegradedNodes(
 		case id == p.Self:
 			o.IsDegraded = verdict.IsSevere()
 			o.ForwardsSlowly = verdict.Cause != probe.Disk
-			isOnlyReason := local.CannotLeadReason == reasonDegraded && lane.PreferredLeader == id && !v.Leader(lane).DiskFull
-			o.KeepsInMemoryShards = isOnlyReason && !verdict.IsSevere()
+			own := cmp.Or(v.NodeStatuses[id], local).Replicas[lane.ID]
+			if local.CannotLeadReason != reasonDegraded || !own.ServingAsLeader || own.DiskFull {
+				continue // A transfer has another reason.
+			}
+			o.KeepsInMemoryShards = !verdict.IsSevere() && lane.PreferredLeader == id
+			if verdict.IsSevere() && p.healthyQuorum(v, lane, o.InSyncReplicas) != nil {
+				o.Transferees = nil // A second election would split the votes.
+			}
 		case !verdict.IsSevere():
 		case id != o.Route.Node:
 			o.Unreachable = append(o.Unreachable, id)
-		case p.canElectHealthyLeader(v, lane, o.InSyncReplicas):
+		case slices.Contains(p.healthyQuorum(v, lane, o.InSyncReplicas), p.Self):
 			o.Depose = v.Leader(lane).ID
 		}
 	}
 }
 
-// canElectHealthyLeader reports whether the voters that are fit to lead a lane form a quorum that includes this node.
-func (p *prober) canElectHealthyLeader(v *placement.View, lane *placement.Lane, inSync []uint64) bool {
-	leader := v.Leader(lane)
-	var fit []NodeID
-	for _, id := range leader.Members.Voters {
+// healthyQuorum returns the nodes whose voters are fit to lead a lane, or nil if they cannot elect a leader.
+func (p *prober) healthyQuorum(v *placement.View, lane *placement.Lane, inSync []uint64) (fit []NodeID) {
+	members := v.Leader(lane).Members
+	for _, id := range members.Voters {
 		node, replica := replicate.NodeOf(id), v.ReplicaStatus(lane, id)
 		if slices.Contains(inSync, id) && !replica.DiskFull && !replica.TailUncertain &&
 			v.NodeStatuses[node].CannotLeadReason == "" && p.verdictOn(node).Cause == "" {
 			fit = append(fit, node)
 		}
 	}
-	return slices.Contains(fit, p.Self) && 2*len(fit) > len(leader.Members.Voters) &&
-		len(leader.Members.OutgoingVoters) == 0
+	if 2*len(fit) <= len(members.Voters) || len(members.OutgoingVoters) > 0 {
+		return nil
+	}
+	return fit
 }

@@ -145,14 +145,20 @@ func (ln *Lane) OnPeerDied(l *core.Loop, node replicate.NodeID) {
 	if index < 0 {
 		return
 	}
-	tries := 0
+	tries, lastTerm := 0, ln.replica.Status().Term
 	var try func(*core.Loop)
 	try = func(l *core.Loop) {
 		tries++
-		if ln.replica != nil && ln.replica.Leader() == 0 && tries <= maxCampaignAttempts {
-			ln.replica.Campaign()
-			l.Arm(&ln.electionTimer, time.Duration(len(voters))*campaignStagger, try)
+		if ln.replica == nil || ln.replica.Leader() != 0 || tries > maxCampaignAttempts {
+			return
 		}
+		// A new term means that an election is running. Another attempt would abort it.
+		term := ln.replica.Status().Term
+		if term == lastTerm {
+			ln.replica.Campaign()
+		}
+		lastTerm = term
+		l.Arm(&ln.electionTimer, time.Duration(len(voters))*campaignStagger, try)
 	}
 	rank := (ln.id + uint64(index)) % uint64(len(voters))
 	l.Arm(&ln.electionTimer, time.Millisecond+time.Duration(rank)*campaignStagger, try)
