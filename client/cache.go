@@ -330,7 +330,7 @@ func (k *Cache) lookUp(ctx context.Context) (*wire.CacheShardsView, error) {
 		ctx, cancel := context.WithTimeout(ctx, k.client.config.RetryTimeout)
 		defer cancel()
 		request := &wire.CacheShards{CacheScope: k.wireScope(), NoCreate: true}
-		m, err := k.client.entryBroker.query(ctx, op, k.name, request)
+		m, err := k.client.entry().query(ctx, op, k.name, request)
 		view, ok := m.(*wire.CacheShardsView)
 		if !ok {
 			return &wire.CacheShardsView{}, err

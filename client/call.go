@@ -179,7 +179,7 @@ func (srv *callServer) serveOnce(ctx context.Context, c *Client, t *streamOrCach
 		Kind: wire.CallServe, Limit: uint32(srv.concurrency + maxQueuedRequests),
 		Tenant: t.tenant, Namespace: t.namespace, Stream: t.stream,
 	}
-	finalReply, err := s.startRequest(ctx, newCallEncoder(&f))
+	finalReply, err := s.startRequest(ctx, resendNever, newCallEncoder(&f))
 	if err != nil {
 		return err
 	}
@@ -313,7 +313,7 @@ func (t *streamOrCache) callOnce(ctx context.Context, request Envelope) (Envelop
 		// rather than the broker's timeout.
 		f.Limit = uint32(min(max(time.Until(deadline).Milliseconds(), 0)+50, math.MaxUint32))
 	}
-	response, err := s.startRequest(ctx, newCallEncoder(&f))
+	response, err := s.startRequest(ctx, resendNever, newCallEncoder(&f))
 	if err != nil {
 		return Envelope{}, err
 	}

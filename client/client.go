@@ -36,6 +36,8 @@ type Client struct {
 
 	entryBroker      *remoteBroker // resolves routes, and serves shards whose owner is unreachable
 	streamsAndCaches atomic.Pointer[map[streamOrCacheKey]*streamOrCache]
+	// substituteEntry is a shard owner that does the work of entryBroker while that is avoided; see Client.entry.
+	substituteEntry atomic.Pointer[remoteBroker]
 
 	// retryNoServerUntil is the time on the client clock until which ErrNoServer is retried,
 	// because servers may be reconnecting.
@@ -145,7 +147,7 @@ func (c *Client) maintenanceLoop() {
 		for _, b := range c.brokers() {
 			b.runMaintenance(now)
 		}
-		if conn := c.entryBroker.liveConn(); conn != nil {
+		if conn := c.entry().liveConn(); conn != nil {
 			// Detecting a dead node takes 8 s.
 			ctx, cancel := context.WithTimeout(c.ctx, 2*routeRefreshInterval)
 			m, _ := conn.query(ctx, "topology", "", &wire.Topology{})
@@ -191,8 +193,16 @@ type singleFlightCall[T any] struct {
 
 // A singleFlight lets concurrent callers share one execution of a function.
 type singleFlight[T any] struct {
-	mu      sync.Mutex
-	running *singleFlightCall[T] // guarded by mu
+	mu          sync.Mutex
+	running     *singleFlightCall[T] // guarded by mu
+	failedUntil time.Duration        // on the client clock; see hasJustFailed; guarded by mu
+}
+
+// hasJustFailed reports whether a call has failed within the longest backoff.
+func (f *singleFlight[T]) hasJustFailed(c *Client) bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return c.elapsed() < f.failedUntil
 }
 
 // startOrJoin returns the running call, or starts fn in a new goroutine if no call is running.
@@ -207,6 +217,9 @@ func (f *singleFlight[T]) startOrJoin(c *Client, fn func() (T, error)) *singleFl
 		a.result, a.err = fn()
 		f.mu.Lock()
 		f.running = nil
+		if a.err != nil {
+			f.failedUntil = c.elapsed() + c.config.MaxBackoff
+		}
 		f.mu.Unlock()
 		close(a.done)
 	}) {
@@ -295,11 +308,9 @@ func (c *Client) shutdown(ctx, ackCtx context.Context) error {
 	waitForPublishes(ctx, streamsAndCaches)
 	var streams []*publishStream
 	for _, b := range c.brokers() {
-		for _, s := range b.publishHolders {
-			if p := s.stream.Load(); p != nil {
-				streams = append(streams, p)
-				p.beginShutdown()
-			}
+		for p := range b.publishStreams {
+			streams = append(streams, p)
+			p.beginShutdown()
 		}
 	}
 	err := commitErr

@@ -31,6 +31,7 @@ type consumerStream struct {
 	directAfter           time.Duration   // the stream is not rerouted before this time
 	releasedRecordsAtOpen uint64          // Group.releasedRecords when the stream was opened
 	memberID              uint32          // identifies the leases of this stream at the broker
+	settleFrames          requestCounter  // for the monitor
 
 	// Group.mu guards the following fields.
 	grants               grantBound // unused in direct mode
@@ -81,6 +82,7 @@ func (cs *consumerStream) hasInitialResponses() bool {
 // appendSettles adds a frame with cs.settleScratch to the output buffer. The caller must hold Group.mu.
 func (cs *consumerStream) appendSettles(finishedRecords uint64) {
 	cs.needsFlush = true
+	cs.settleFrames.started.Add(1)
 	cs.mu.Lock()
 	defer cs.mu.Unlock()
 	cs.buf = wire.AppendSettles(cs.buf, finishedRecords, cs.settleScratch)
@@ -361,6 +363,7 @@ func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 		return errUnexpectedResponse
 	}
 	cs.settleResponses += uint64(n)
+	cs.settleFrames.ended.Add(uint64(n))
 	callers := 0
 	for _, s := range done {
 		cs.grants.confirmedSentAt = max(cs.grants.confirmedSentAt, s.sentAt)
@@ -595,10 +598,10 @@ func (g *Group) connectStream(op string, cs *consumerStream, r *route, m *wire.G
 		g.client.config.logger.Debug("client: cannot consume from every leader; using the entry broker",
 			"stream", g.stream, "group", g.name, "err", err)
 	}
-	b := r.holderForShard(g.client, rand.Uint32N(r.shardCount)).broker
+	b := r.holderOrForwarder(g.client, rand.Uint32N(r.shardCount)).broker
 	cs.leaders = leaders
 	if hasSeveralLeaders {
-		b = g.client.entryBroker
+		b = g.client.entry()
 		cs.leaders = nil
 		cs.directAfter = g.directAfter
 	}
@@ -617,7 +620,9 @@ func (g *Group) requestConsume(op string, conn *conn, request *wire.GroupConsume
 	if err != nil {
 		return nil, err
 	}
-	m, err := conn.roundTrip(g.ctx, st, nil)
+	m, err := runMonitored(g.ctx, conn, func(ctx context.Context) (wire.Message, error) {
+		return conn.roundTrip(ctx, st, nil)
+	})
 	m, err = conn.checkResponse(g.ctx, op, g.stream, m, err)
 	_, err = expectResponse[*wire.OK](op, g.stream, m, err)
 	if err != nil {
@@ -666,6 +671,7 @@ func (g *Group) readLoop(cs *consumerStream, op string) (err error) {
 // readFrames processes the frames of the transport of cs until it ends, and returns the reason.
 func (g *Group) readFrames(cs *consumerStream, op string) error {
 	defer cs.transport.releaseBuffer()
+	defer cs.transport.monitorConsumer(&cs.settleFrames)()
 	var brokerErr error
 	var h wire.ConsumerHeader
 	var publisher string
@@ -706,6 +712,7 @@ func (g *Group) readFrames(cs *consumerStream, op string) error {
 			if publisher != string(e.Publisher) {
 				publisher = string(e.Publisher)
 			}
+			cs.transport.recordDelivery()
 			cs.transport.chunk.Retain()
 			g.addDelivery(cmp.Or(cs.parent, cs), &h, &e, publisher)
 		}

@@ -63,9 +63,9 @@ type directShard struct {
 }
 
 // leadersOf returns the node that the consumer should ask for each shard. That is the shard's leader,
-// or the entry broker if the leader is unknown or unreachable. It returns nil for a standalone broker.
+// or the entry broker if the leader is unknown, unreachable or avoided. It returns nil for a standalone broker.
 func (g *Group) leadersOf(r *route) []string {
-	entry := g.client.entryBroker.conn.Load()
+	entry := g.client.entry().conn.Load()
 	if entry == nil || len(r.owners) == 0 || !g.client.inCluster() {
 		return nil
 	}
@@ -73,8 +73,10 @@ func (g *Group) leadersOf(r *route) []string {
 	unreachable := make(map[string]bool)
 	for i, holder := range r.holderByShard {
 		if holder != nil {
-			nodes[i] = *holder.broker.advertisedNode.Load()
-			unreachable[nodes[i]] = unreachable[nodes[i]] || holder.broker.unreachable.Load()
+			nodes[i] = holder.broker.nodeName()
+			if holder.broker.unreachable.Load() || holder.broker.isBypassed() {
+				unreachable[nodes[i]] = true
+			}
 		}
 	}
 	for i, node := range nodes {
@@ -102,8 +104,8 @@ func (g *Group) openLinks(op string, cs *consumerStream, r *route, leaders []str
 			}
 			mask[i] = '1'
 			d.shards[i].link = link
-			b := g.client.entryBroker
-			if holder := r.holderByShard[i]; holder != nil && *holder.broker.advertisedNode.Load() == node {
+			b := g.client.entry()
+			if holder := r.holderByShard[i]; holder != nil && holder.broker.nodeName() == node {
 				b = holder.broker
 			}
 			brokers = append(brokers, b)

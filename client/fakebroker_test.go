@@ -831,7 +831,11 @@ func (b *fakeBroker) dial(opts ...Option) *Client {
 	b.t.Helper()
 	ctx, cancel := context.WithTimeout(memnet.Context(b.t), testTimeout)
 	defer cancel()
-	c, err := Dial(ctx, b.addr(), append([]Option{WithRootCAs(b.pool), WithTransport(b.transport)}, opts...)...)
+	isLocal := optionFunc(func(c *config) error {
+		c.maxLocalRoundTrip = forever // A busy machine must not change the streams that requests use.
+		return nil
+	})
+	c, err := Dial(ctx, b.addr(), append([]Option{WithRootCAs(b.pool), WithTransport(b.transport), isLocal}, opts...)...)
 	check(b.t, err)
 	b.t.Cleanup(func() {
 		if err := c.Close(); err != nil && !errors.Is(err, ErrOutcomeUnknown) {

@@ -138,7 +138,7 @@ func (c *Client) shardCountLoop() {
 func (t *streamOrCache) fetchShardCount() uint32 {
 	ctx, cancel := context.WithTimeout(t.client.ctx, routeRefreshInterval)
 	defer cancel()
-	m, _ := t.client.entryBroker.query(ctx, "route", t.scope.Stream, &wire.StreamShards{Scope: t.scope})
+	m, _ := t.client.entry().query(ctx, "route", t.scope.Stream, &wire.StreamShards{Scope: t.scope})
 	if view, ok := m.(*wire.StreamShardsView); ok {
 		return view.Shards
 	}

@@ -16,6 +16,7 @@ package client
 //	entry broker      the broker that the client reached through a seed address; it resolves routes
 //	                  and serves the shards whose owner is unknown or unreachable
 //	transport stream  a QUIC stream or a TCP connection; unrelated to the user's streams
+//	interim stream    a stream that a request uses until the stream to its owner is open
 //	query             a request on a control stream, which carries one request at a time
 //	client clock      Client.elapsed, the monotonic time since the client was created
 //
@@ -66,8 +67,10 @@ package client
 // The client learns the other nodes from the topology, dials the leader of each shard, and follows
 // leader changes. It verifies the cluster and the node behind each address (pin.go). If an
 // advertised address leads to a different broker, as it can behind a tunnel, the entry broker
-// serves the affected shards. If a node stops responding, the client fails over as soon as another
-// node confirms that it cannot reach that node either (cluster.go).
+// serves the affected shards. If responses are overdue, the client probes that node and compares it
+// with other nodes (monitor.go). It then avoids a node that the others no longer advertise, or to which
+// its own path is broken (avoid.go). While a stream to an owner opens, requests use any open stream
+// (interim.go). docs/design/client-routing.md describes the resulting behaviour.
 //
 // # Consumer groups and caches
 //

@@ -42,7 +42,7 @@ func (c *Client) listStreams(
 		request := &wire.StreamList{StreamPattern: selection}
 		for more := true; more; {
 			page, err := retry(c, ctx, mode, op, pattern, func(ctx context.Context) (*wire.StreamPage, error) {
-				conn, err := c.entryBroker.getConn(ctx)
+				conn, err := c.entry().getConn(ctx)
 				if err != nil {
 					return nil, err
 				}
@@ -76,7 +76,7 @@ func (w *listWaiter) wait(ctx context.Context, c *Client, request *wire.StreamLi
 	const op = "subscribe"
 	ctx, cancel := context.WithTimeout(ctx, wire.MaxStreamListWait+routeRefreshInterval)
 	defer cancel()
-	conn, err := c.entryBroker.getConn(ctx)
+	conn, err := c.entry().getConn(ctx)
 	if err != nil {
 		return err
 	}
@@ -88,6 +88,7 @@ func (w *listWaiter) wait(ctx context.Context, c *Client, request *wire.StreamLi
 			return err
 		}
 	}
+	defer w.stream.abortOnInterrupt()()
 	w.stream.Write(wire.AppendMessage(nil, request)) // the read below reports a failure
 	m, err := conn.roundTrip(ctx, w.stream, nil)
 	_, err = conn.checkResponse(ctx, op, request.Pattern, m, err)

@@ -30,7 +30,7 @@ func (c *Client) NamedSubscriptions(ctx context.Context, stream string) ([]Named
 	request := &wire.NamedList{Scope: c.wireScope(stream)}
 	for {
 		page, err := retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (*wire.NamedPage, error) {
-			conn, err := c.entryBroker.getConn(ctx)
+			conn, err := c.entry().getConn(ctx)
 			if err != nil {
 				return nil, err
 			}

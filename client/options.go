@@ -57,9 +57,10 @@ type config struct {
 	Tuning
 
 	// Tests change these.
-	dialTimeout      time.Duration
-	maxBufferedBytes int64
-	lookupHost       func(ctx context.Context, host string) ([]netip.Addr, error)
+	dialTimeout       time.Duration
+	maxBufferedBytes  int64
+	maxLocalRoundTrip time.Duration
+	lookupHost        func(ctx context.Context, host string) ([]netip.Addr, error)
 }
 
 // Tuning holds advanced settings for [WithTuning]. A zero field keeps its default.
@@ -130,10 +131,11 @@ func defaultConfig(network sockets.Network) config {
 			Backoff: 200 * time.Millisecond, MaxBackoff: 2 * time.Second, Attempts: 5, RetryTimeout: 30 * time.Second,
 			CloseTimeout: 5 * time.Second, PublishStreams: 4, HeartbeatTimeout: 8 * time.Second,
 		},
-		dialTimeout:      dialTimeout,
-		maxBufferedBytes: maxBufferedBytes,
-		network:          network,
-		lookupHost:       network.LookupHost,
+		dialTimeout:       dialTimeout,
+		maxBufferedBytes:  maxBufferedBytes,
+		maxLocalRoundTrip: maxLocalRoundTrip,
+		network:           network,
+		lookupHost:        network.LookupHost,
 	}
 }
 

@@ -506,7 +506,7 @@ func (t *streamOrCache) enqueuePublish(ctx context.Context, m *publishInput, p *
 	if m.guarantee == noAck && !q.isActive() {
 		// Open the stream now, because a NoAck publish cannot report a later failure to connect or
 		// a closed client.
-		if _, err := retry(c, ctx, retryIdempotent, "publish", stream, q.findStream); err != nil {
+		if _, err := retry(c, ctx, retryIdempotent, "publish", stream, q.findNoAckStream); err != nil {
 			t.bufferBudget.Release(reservedBytes)
 			return nil, err
 		}

@@ -232,6 +232,7 @@ type publishStream struct {
 	conn              *conn
 	transport         *frameStream
 	maxFramesInFlight uint64 // maximum number of unacknowledged frames
+	isConverted       bool   // it was a control stream, so it lacks wire.FeatureGracefulPublishClose
 
 	mu                     sync.Mutex
 	writerCond             sync.Cond       // wakes the writer; see unlockAndWake
@@ -244,6 +245,11 @@ type publishStream struct {
 	err                    *Error // not nil if the stream has failed; implies shuttingDown
 	writing                bool   // the writer or an inline caller owns writeBuf
 	readHandoff                   // selects the goroutine that reads
+
+	// Until the request lastUnrepeatableID is acknowledged, some frames could not be resent to another broker. It is
+	// guarded by mu.
+	lastUnrepeatableID uint64
+	waitTimer          waitTimer
 
 	// done is closed when both goroutines have exited and all frames are back in their queues.
 	done chan struct{}
@@ -441,6 +447,9 @@ func (s *publishStream) recordSent(q *shardQueue, f *publishFrame, more bool) {
 	if more {
 		s.readyQueues = append(s.readyQueues, q)
 	}
+	if f.guarantee == atMostOnce || f.precedingNoAckFrames > 0 {
+		s.lastUnrepeatableID = s.nextRequestID
+	}
 	if f.guarantee != noAck {
 		s.inFlightFrames[s.nextRequestID%s.maxFramesInFlight] = f
 		s.nextRequestID++
@@ -551,7 +560,7 @@ func (s *publishStream) readLoop() {
 	case cleanEOF:
 	case errors.As(err, &rejected):
 		s.fail(rejected)
-	case err == io.EOF: // after a clean close, unacknowledged frames were not stored
+	case err == io.EOF && !s.isConverted: // after a clean close, unacknowledged frames were not stored
 		s.fail(unavailableError("publish", "", errStreamClosed))
 	default:
 		s.fail(outcomeUnknownError("publish", "", err))

@@ -72,7 +72,7 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 	if q.shard >= r.shardCount {
 		return nil, invalidf(q.op, t.scope.Stream, "shard %d does not exist; the shard count is %d", q.shard, r.shardCount)
 	}
-	s, err := r.holderForShard(t.client, q.shard).broker.getRequestStream(ctx)
+	s, err := q.selectStream(ctx, r)
 	if err != nil {
 		return nil, err
 	}
@@ -89,10 +89,33 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 	return m, err
 }
 
+// resendScope returns the brokers to which q may be resent.
+func (q *request) resendScope() resendScope {
+	_, isTransaction := q.message.(*wire.Transact)
+	switch {
+	case isTransaction:
+		return resendAnywhere
+	case q.idempotencyKey == nil && q.retryMode == retryIfNotApplied:
+		return resendNever
+	case q.target.isCache:
+		return resendAnywhere
+	}
+	return resendToLeader
+}
+
+// selectStream returns the request stream for the shard of q.
+func (q *request) selectStream(ctx context.Context, r *route) (*requestStream, error) {
+	c := q.target.client
+	if q.resendScope() == resendAnywhere {
+		return r.holderOrForwarder(c, q.shard).broker.getRequestStreamOrInterim(ctx, q.requiredFeatures, 0)
+	}
+	return r.holderForShard(c, q.shard).broker.getRequestStream(ctx)
+}
+
 // roundTrip sends q on s and waits for the response. An error response is returned as an *Error. name is
 // the stream or cache name for errors.
 func (q *request) roundTrip(ctx context.Context, s *requestStream, name string) (wire.Message, error) {
-	response, err := s.startRequest(ctx, func(b []byte, id uint64) ([]byte, error) {
+	response, err := s.startRequest(ctx, q.resendScope(), func(b []byte, id uint64) ([]byte, error) {
 		*q.requestID = id
 		if s.conn.features.Has(wire.FeatureBinaryCacheRequests) {
 			if out, ok := wire.AppendCacheFrame(b, q.message); ok {
@@ -138,7 +161,14 @@ type requestStream struct {
 	lastRequestID        uint64 // guarded by mu
 	// pendingReplies holds the waiting callers by request ID. It is nil once the stream has ended,
 	// and is guarded by mu.
-	pendingReplies map[uint64]chan<- reply
+	pendingReplies map[uint64]pendingReply
+	waitTimer      waitTimer
+}
+
+// A pendingReply is a request that waits for its response.
+type pendingReply struct {
+	response chan<- reply // capacity 1
+	scope    resendScope
 }
 
 // An outbox buffers outgoing frames for a stream. At most one goroutine writes at a time, and it
@@ -175,18 +205,21 @@ func (b *remoteBroker) getRequestStream(ctx context.Context) (*requestStream, er
 	if s := slot.current.Load(); s.isUsable() {
 		return s, nil
 	}
-	return slot.opening.startOrJoin(b.client, func() (*requestStream, error) {
-		if s := slot.current.Load(); s.isUsable() {
-			return s, nil
+	return slot.opening.startOrJoin(b.client, b.ensureRequestStream).wait(ctx, b.client, "connect", "")
+}
+
+// ensureRequestStream replaces the shared request stream unless it is usable. It must run through b.requests.opening.
+func (b *remoteBroker) ensureRequestStream() (*requestStream, error) {
+	if s := b.requests.current.Load(); s.isUsable() {
+		return s, nil
+	}
+	s, err := b.openRequestStream(b.client.callCtx, nil)
+	if err == nil {
+		if old := b.requests.current.Swap(s); old != nil {
+			old.retire()
 		}
-		s, err := b.openRequestStream(b.client.callCtx, nil)
-		if err == nil {
-			if old := slot.current.Swap(s); old != nil {
-				old.retire()
-			}
-		}
-		return s, err
-	}).wait(ctx, b.client, "connect", "")
+	}
+	return s, err
 }
 
 // isUsable reports whether s, which may be nil, accepts new requests.
@@ -205,7 +238,9 @@ func (b *remoteBroker) openRequestStream(ctx context.Context, v *callServer) (*r
 	if err != nil {
 		return nil, err
 	}
-	s := &requestStream{outbox: outbox{transport: st}, conn: conn, server: v, pendingReplies: make(map[uint64]chan<- reply)}
+	s := &requestStream{
+		outbox: outbox{transport: st}, conn: conn, server: v, pendingReplies: make(map[uint64]pendingReply),
+	}
 	s.readHandoff = newReadHandoff(b.client, st, &s.mu,
 		func() bool { return s.pendingReplies != nil && len(s.pendingReplies) == 0 })
 	s.ctx, s.cancel = context.WithCancelCause(context.Background())
@@ -222,7 +257,9 @@ type requestEncoder func(b []byte, id uint64) ([]byte, error)
 // startRequest assigns a request ID, sends the frame that encode appends, and returns the channel
 // for the reply. If the stream's reader is parked, it also reads the reply before returning. After
 // an error, nothing was sent.
-func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder) (<-chan reply, error) {
+func (s *requestStream) startRequest(
+	ctx context.Context, scope resendScope, encode requestEncoder,
+) (<-chan reply, error) {
 	response := make(chan reply, 1)
 	s.mu.Lock()
 	if s.pendingReplies == nil {
@@ -238,7 +275,7 @@ func (s *requestStream) startRequest(ctx context.Context, encode requestEncoder)
 		s.mu.Unlock()
 		return nil, invalidf("request", "", "%v", err)
 	}
-	s.pendingReplies[s.lastRequestID] = response
+	s.pendingReplies[s.lastRequestID] = pendingReply{response, scope}
 	inline := s.tryAcquireRead(ctx)
 	s.unlockAndFlush()
 	if inline {
@@ -382,7 +419,7 @@ func (s *requestStream) dispatchNext() error {
 		}
 		s.responseCount++
 		s.hasConcurrentCallers = s.sequentialResponses < 2
-		response := s.pendingReplies[id]
+		response := s.pendingReplies[id].response
 		delete(s.pendingReplies, id)
 		s.mu.Unlock()
 		if response != nil {
@@ -466,8 +503,8 @@ func (s *requestStream) fail(err error) {
 	s.conn.client.retryNoServerUntil.Store(int64(s.conn.client.elapsed() + noServerRetryPeriod))
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for _, response := range s.pendingReplies {
-		close(response)
+	for _, pending := range s.pendingReplies {
+		close(pending.response)
 	}
 	s.pendingReplies = nil
 }

@@ -45,6 +45,8 @@ type shardQueue struct {
 	scheduled  bool           // the queue is in the stream's ready list
 	connecting bool           // connectLoop is running
 	retryAt    time.Duration  // earliest time for a resend, on the client clock
+	// interimUntil is nil unless stream is an interim stream. It is closed when the regular stream has opened or failed.
+	interimUntil <-chan struct{}
 
 	producerID, nextSequence uint64 // identify the next idempotent frame
 	needsNewProducer         bool   // the sequence has a gap, or the broker lost the producer's state
@@ -165,7 +167,7 @@ func (q *shardQueue) scheduleWrite() {
 		return
 	}
 	c := q.target.client
-	if s, _ := q.currentStream(); s != nil && q.retryAt <= c.elapsed() && q.activate(s) {
+	if s, _ := q.currentStream(); s != nil && q.retryAt <= c.elapsed() && q.activate(s, nil) {
 		return
 	}
 	q.connecting = c.spawn(q.connectLoop)
@@ -174,10 +176,11 @@ func (q *shardQueue) scheduleWrite() {
 	}
 }
 
+// isActive reports whether frames are being sent on the regular stream of the shard.
 func (q *shardQueue) isActive() bool {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	return q.active
+	return q.active && q.interimUntil == nil
 }
 
 func (q *shardQueue) deactivate() { q.active, q.scheduled = false, false }
@@ -189,12 +192,35 @@ func (q *shardQueue) currentStream() (s *publishStream, known bool) {
 	if r == nil {
 		return nil, false
 	}
-	return r.holderForShard(q.target.client, q.shard).stream.Load(), true
+	return q.selectHolder(r, q.noAckFramesQueued > 0).stream.Load(), true
+}
+
+// selectHolder returns the holder of the shard's regular stream. A queue that has had NoAck frames does not bypass an
+// avoided owner, because no response would show when later frames can no longer overtake them.
+func (q *shardQueue) selectHolder(r *route, usesNoAck bool) *publishStreamHolder {
+	if usesNoAck {
+		return r.holderForShard(q.target.client, q.shard)
+	}
+	return r.holderOrForwarder(q.target.client, q.shard)
+}
+
+// mustLeaveStream reports whether the next frame belongs on another stream. The caller must hold q.mu.
+func (q *shardQueue) mustLeaveStream() bool {
+	if q.interimUntil != nil {
+		return isClosed(q.interimUntil) || q.stream.conn.broker.isBypassed() || !q.allowsInterim(q.nextFrameToWrite)
+	}
+	current, known := q.currentStream()
+	return known && current != q.stream
+}
+
+// allowsInterim reports whether the frame at index i, if any, may use an interim stream. The caller must hold q.mu.
+func (q *shardQueue) allowsInterim(i int) bool {
+	return q.noAckFramesQueued == 0 && (i == len(q.frames) || q.frames[i].guarantee == exactlyOnce)
 }
 
 // activate starts sending on s from the oldest frame, with a new producer ID if necessary. It
 // returns false if s no longer accepts frames. The caller must hold q.mu.
-func (q *shardQueue) activate(s *publishStream) bool {
+func (q *shardQueue) activate(s *publishStream, interimUntil <-chan struct{}) bool {
 	if !s.schedule(q) {
 		return false
 	}
@@ -217,6 +243,7 @@ func (q *shardQueue) activate(s *publishStream) bool {
 	}
 	q.nextFrameToWrite = 0
 	q.stream = s
+	q.interimUntil = interimUntil
 	q.active = true
 	q.scheduled = true
 	return true
@@ -243,14 +270,22 @@ func (q *shardQueue) connectLoop() {
 	defer q.unlockAndNotify()
 	for q.connecting {
 		wait := q.retryAt - c.elapsed()
+		usesNoAck, allowsInterim := q.noAckFramesQueued > 0, q.allowsInterim(0)
 		q.unlockAndNotify()
 		var s *publishStream
+		var interimUntil <-chan struct{}
+		var holder *publishStreamHolder
 		err := c.sleep(c.ctx, "publish", stream, wait)
 		if err == nil {
-			s, err = q.findStream(c.ctx)
+			holder, err = q.findHolder(c.ctx, usesNoAck)
+		}
+		if err == nil && allowsInterim {
+			s, interimUntil, err = holder.getStreamOrInterim(c.ctx)
+		} else if err == nil {
+			s, err = holder.getStream(c.ctx)
 		}
 		q.mu.Lock()
-		if err == nil && q.activate(s) {
+		if err == nil && q.activate(s, interimUntil) {
 			q.connecting = false
 			return
 		}
@@ -259,9 +294,17 @@ func (q *shardQueue) connectLoop() {
 	}
 }
 
-// findStream returns the publish stream that serves the shard. It fetches the route and opens the
-// stream if necessary.
-func (q *shardQueue) findStream(ctx context.Context) (*publishStream, error) {
+// findNoAckStream returns the publish stream for the shard's NoAck frames, and opens it if necessary.
+func (q *shardQueue) findNoAckStream(ctx context.Context) (*publishStream, error) {
+	holder, err := q.findHolder(ctx, true)
+	if err != nil {
+		return nil, err
+	}
+	return holder.getStream(ctx)
+}
+
+// findHolder is like selectHolder, and fetches the route if necessary.
+func (q *shardQueue) findHolder(ctx context.Context, usesNoAck bool) (*publishStreamHolder, error) {
 	r, err := q.target.getRoute(ctx, "publish")
 	if err != nil {
 		return nil, err
@@ -272,7 +315,7 @@ func (q *shardQueue) findStream(ctx context.Context) (*publishStream, error) {
 			Message: fmt.Sprintf("the shard count of the stream has changed to %d", r.shardCount),
 		}
 	}
-	return r.holderForShard(q.target.client, q.shard).getStream(ctx)
+	return q.selectHolder(r, usesNoAck), nil
 }
 
 // nextFrame returns the next frame to write on s, or nil if no frame can be written now. It assigns
@@ -284,7 +327,7 @@ func (q *shardQueue) nextFrame(s *publishStream, maxBytes int) (f *publishFrame,
 	if q.stream != s || !q.active {
 		return nil, false
 	}
-	if current, known := q.currentStream(); known && current != s { // the shard has moved
+	if q.mustLeaveStream() {
 		q.deactivate()
 		q.scheduleWrite()
 		return nil, false

@@ -225,7 +225,7 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 	c, name := t.client, t.scope.Stream
 	ctx, cancel := context.WithTimeout(c.ctx, c.config.RetryTimeout)
 	defer cancel()
-	conn, err := c.entryBroker.getConn(ctx)
+	conn, err := c.entry().getConn(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -239,7 +239,8 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 	if t.isCache {
 		kind, shardsRequest = wire.ShardKindCache, &wire.CacheShards{CacheScope: c.Cache(name).wireScope()}
 	}
-	m, err := conn.query(ctx, op, name, shardsRequest)
+	ownersRequest := &wire.ShardOwners{TenantID: t.scope.TenantID, Namespace: t.scope.Namespace, Name: name, Kind: kind}
+	m, owners, err := conn.queryRoute(ctx, op, shardsRequest, ownersRequest)
 	r := &route{maxRecordBytes: conn.brokerFrameBytes - maxPublishHeaderBytes - len(t.concatenatedNames)}
 	switch m := m.(type) {
 	case nil:
@@ -264,11 +265,7 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 			Message: "the " + kind.String() + " does not exist",
 		}
 	}
-	short, cancel := context.WithTimeout(ctx, shardOwnersTimeout)
-	defer cancel()
-	ownersRequest := &wire.ShardOwners{TenantID: t.scope.TenantID, Namespace: t.scope.Namespace, Name: name, Kind: kind}
-	m, _ = conn.query(short, op, name, ownersRequest)
-	if view, ok := m.(*wire.ShardOwnersView); ok && len(view.Owners) == int(r.shardCount) {
+	if view, ok := owners.(*wire.ShardOwnersView); ok && len(view.Owners) == int(r.shardCount) {
 		c.completeOwners(ctx, conn, ownersRequest, view.Owners)
 		r.owners, r.holderByShard = view.Owners, c.assignPublishHolders(conn, view.Owners)
 	}
@@ -283,12 +280,17 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 }
 
 // assignPublishHolders returns the publishStreamHolder for each shard. An element is nil if the
-// owner is the entry broker or has no valid address.
+// owner is the entry broker or has no valid address. A substitute for the entry broker changes no shard's holder.
 func (c *Client) assignPublishHolders(entry *conn, owners []ShardOwner) []*publishStreamHolder {
 	slots := make([]*publishStreamHolder, len(owners))
 	seen := make(map[string]int)
+	isSubstitute, original := entry.broker != c.entryBroker, c.entryBroker.liveConn()
 	for _, o := range owners {
-		if int(o.Shard) >= len(slots) || o.Addr == entry.remoteAddr || !isHostPort(o.Addr) {
+		if int(o.Shard) >= len(slots) || !isSubstitute && o.Addr == entry.remoteAddr || !isHostPort(o.Addr) {
+			continue
+		}
+		if isSubstitute && original != nil && o.Addr == original.remoteAddr {
+			slots[o.Shard] = c.entryBroker.holderForShard(o.Shard)
 			continue
 		}
 		n := seen[o.Addr]
@@ -319,7 +321,20 @@ func (r *route) holderForShard(c *Client, shard uint32) *publishStreamHolder {
 			return s
 		}
 	}
-	return c.entryBroker.publishHolders[int(shard)%len(c.entryBroker.publishHolders)]
+	return c.entry().holderForShard(shard)
+}
+
+// holderOrForwarder is holderForShard for a request that any broker can forward, so it bypasses an avoided owner.
+func (r *route) holderOrForwarder(c *Client, shard uint32) *publishStreamHolder {
+	if s := r.holderForShard(c, shard); !s.broker.isBypassed() {
+		return s
+	}
+	return c.entry().holderForShard(shard)
+}
+
+// holderForShard returns the holder that the entry broker or its substitute b uses for a shard.
+func (b *remoteBroker) holderForShard(shard uint32) *publishStreamHolder {
+	return b.publishHolders[int(shard)%len(b.publishHolders)]
 }
 
 // StreamInfo describes the shards of a stream.
@@ -416,7 +431,7 @@ func (c *Client) DeleteStream(ctx context.Context, stream string) error {
 // must be safe to apply twice.
 func (c *Client) sendStreamChange(ctx context.Context, op, stream string, request wire.Message) error {
 	_, err := retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (*wire.OK, error) {
-		m, err := c.entryBroker.query(ctx, op, stream, request)
+		m, err := c.entry().query(ctx, op, stream, request)
 		return expectResponse[*wire.OK](op, stream, m, err)
 	})
 	return err

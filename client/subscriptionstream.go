@@ -175,7 +175,9 @@ func (f *subscriptionStream) run() {
 		f.unsentMessages = f.unsentMessages[:0]
 		f.mu.Unlock()
 		stop := context.AfterFunc(s.setupDone, f.startDeliveryIfReady)
+		stopAbort := st.abortOnInterrupt()
 		err = f.readLoop()
+		stopAbort()
 		stop()
 		f.abort()
 		f.releaseBuffer()
@@ -254,6 +256,7 @@ func (f *subscriptionStream) readLoop() error {
 	for {
 		end := f.parseBuffered(d)
 		if len(d.frames) > 0 {
+			f.recordDelivery()
 			d.chunk = f.chunk
 			d.chunk.Retain()
 			if !s.pushBatch(d) {

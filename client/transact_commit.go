@@ -84,7 +84,7 @@ func (x *txCommit) run(ctx context.Context) error {
 		return &e
 	}
 	// An earlier attempt may have committed, or may still be in flight. An empty request makes the outcome final.
-	result, err := x.send(ctx, x.client.entryBroker, &wire.Transact{})
+	result, err := x.send(ctx, x.client.entry(), &wire.Transact{})
 	switch {
 	case err != nil && ctx.Err() != nil:
 		return outcomeUnknownError(transactOp, "", context.Cause(ctx))
@@ -195,9 +195,9 @@ func (x *txCommit) routeOf(ctx context.Context, t *streamOrCache) (*txRoute, err
 // selectBroker returns the leader of the first batch, which saves forwarding it. Any broker can serve m.
 func (x *txCommit) selectBroker(m *wire.Transact) *remoteBroker {
 	if len(m.Batches) == 0 {
-		return x.client.entryBroker
+		return x.client.entry()
 	}
-	return x.routes[x.records[0].target].holderForShard(x.client, m.Batches[0].Shard).broker
+	return x.routes[x.records[0].target].holderOrForwarder(x.client, m.Batches[0].Shard).broker
 }
 
 // send sends m with the transaction's producer and sequence number, and waits for the response.
@@ -205,7 +205,7 @@ func (x *txCommit) send(ctx context.Context, b *remoteBroker, m *wire.Transact) 
 	if ctx.Err() != nil || x.client.callCtx.Err() != nil {
 		return nil, x.client.canceledError(ctx, transactOp, "")
 	}
-	s, err := b.getRequestStream(ctx)
+	s, err := b.getRequestStreamOrInterim(ctx, 0, wire.NamedTransactions)
 	if err != nil {
 		return nil, err
 	}

@@ -246,10 +246,15 @@ func (w *watchedShard) watchOnce(ctx context.Context) error {
 		return err
 	}
 	o := &w.options
-	events, m, err := conn.sendControlRequest(ctx, &wire.CacheWatch{
+	request := &wire.CacheWatch{
 		CacheScope: w.cache.wireScope(), Key: o.Key, HasKey: o.Key != "", Prefix: o.Prefix, HasPrefix: o.Key == "",
 		Shard: w.shard, HasShard: o.Key == "",
 		Retained: w.inSnapshot, FromOffset: w.nextOffset, HasFromOffset: w.hasNextOffset && !w.inSnapshot,
+	}
+	var events *frameStream
+	m, err := runMonitored(ctx, conn, func(ctx context.Context) (m wire.Message, err error) {
+		events, m, err = conn.sendControlRequest(ctx, request)
+		return m, err
 	})
 	if err == nil {
 		defer events.releaseBuffer()
@@ -268,6 +273,7 @@ func (w *watchedShard) watchOnce(ctx context.Context) error {
 		}
 		if !m.Resnapshot {
 			defer context.AfterFunc(ctx, events.abort)()
+			defer events.abortOnInterrupt()()
 			events.Write(wire.AppendMessage(nil, &wire.Deliver{}))
 			return w.readChanges(ctx, m, events)
 		}
@@ -323,6 +329,7 @@ func (w *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatch
 		if err != nil {
 			return err
 		}
+		events.recordDelivery()
 		switch m := m.(type) {
 		case *wire.CacheEvent:
 			w.madeProgress = true
