@@ -43,7 +43,7 @@ func (r *Replica) learnPromotion(m *Message) {
 	_ = r.raft.ForgetLeader() // Neither call fails.
 }
 
-// ForgetLeader makes the replica forget a leader whose process is known to be dead, so that it can
+// ForgetLeader makes the replica forget a leader that is dead or deposed, so that it can
 // grant votes before the election timeout. It returns the remaining voters. Call Work afterwards.
 func (r *Replica) ForgetLeader() []uint64 {
 	_ = r.raft.ForgetLeader() // never fails

@@ -229,6 +229,8 @@ func checkLeaderFlapping(c *ruleEvaluation) {
 		cause = fmt.Sprintf("its disk took %v for a sync", worst.Disk.MaxSyncLatency)
 	case worst.Uptime < worst.SinceLastFailover:
 		cause = "its process exited unexpectedly"
+	case degradedCauses[worst.DegradedCause] != "":
+		cause = degradedCauses[worst.DegradedCause]
 	}
 	p := Problem{
 		Subject: "elections",

@@ -19,6 +19,8 @@ const (
 	outlierRatio = 4
 	// silentAfter is the time without a response after which a target's last report no longer counts.
 	silentAfter = 400 * time.Millisecond
+	// frozenAfter is the delay from which a disk is an outlier even if the other disks are idle.
+	frozenAfter = 5 * time.Second
 	// maxAwaited limits the remembered probes of a target. Further probes are sent, but only their responses count.
 	maxAwaited = 64
 	// baselinePeriod is the minimum time for which the shortest round trip is remembered.
@@ -191,7 +193,7 @@ func (d *Detector) applyRule(t *target, now time.Duration) (s Suspicion, isMet b
 				cause = Silence
 			}
 			t.usedSamples = t.count
-			return Suspicion{cause, found.lateMean}, true
+			return Suspicion{Cause: cause, Delay: found.lateMean}, true
 		}
 	}
 	return Suspicion{}, false
@@ -207,14 +209,20 @@ func (d *Detector) isOutlier(t *target, st stage, length int) bool {
 	}
 	means = slices.DeleteFunc(means, func(mean time.Duration) bool { return mean == 0 })
 	slices.Sort(means)
-	return len(means) > 0 && t.summarize(st, length).mean > outlierRatio*means[len(means)/2]
+	mean := t.summarize(st, length).mean
+	if len(means) == 0 {
+		return st == stageDisk && mean > frozenAfter
+	}
+	return mean > outlierRatio*means[len(means)/2]
 }
 
 // suspect begins or extends the probation of a target.
 func (d *Detector) suspect(id replicate.NodeID, s Suspicion, now time.Duration) {
 	p := cmp.Or(d.probations[id], new(probation))
 	d.probations[id] = p
-	if now >= p.end {
+	if now < p.end {
+		p.IsLasting = true
+	} else {
 		p.Suspicion = s
 		p.length *= 2
 	}

@@ -88,8 +88,8 @@ func TestOnlyOutliersBecomeSuspects(t *testing.T) {
 		"frozen":             {constant(time.Hour, Report{}), healthy, Silence, 500 * ms},
 		"10 % are late":      {lateEvery(10 * Interval), healthy, Network, 10 * time.Second},
 		"slow at equal load": {constant(30*ms, Report{NetworkBytesPerSec: 2 << 20}), loaded, Network, 500 * ms},
-		"hot leader with a frozen disk": {
-			constant(2*ms, Report{DiskDelay: 300 * ms, NetworkBytesPerSec: 6 << 20}), loaded, Disk, 500 * ms,
+		"hot leader with a slow disk": {
+			constant(2*ms, Report{DiskDelay: 50 * ms, NetworkBytesPerSec: 6 << 20}), loaded, Disk, 500 * ms,
 		},
 		"1 % are late":        {first: lateEvery(100 * Interval), others: healthy},
 		"all disks are slow":  {first: slowDisk, others: constant(2*ms, Report{DiskDelay: 8 * ms})},
@@ -106,11 +106,15 @@ func TestOnlyOutliersBecomeSuspects(t *testing.T) {
 	}
 }
 
-func TestDiskIsNotComparedWithIdleDisks(t *testing.T) {
+func TestOnlyFrozenDiskIsSuspectAmongIdleDisks(t *testing.T) {
 	o, idle := newObserver(healthy), constant(2*ms, Report{})
 	o.runUntilChange(time.Minute, idle, idle)
 	if took := o.runUntilChange(time.Minute, slowDisk, idle); took != time.Minute {
 		t.Errorf("the suspects are %v", o.Suspects(o.now))
+	}
+	o.runUntilChange(time.Minute, constant(2*ms, Report{DiskDelay: time.Minute}), idle)
+	if got := o.Suspects(o.now); got[1].Cause != Disk {
+		t.Errorf("with a frozen disk, the suspects are %v", got)
 	}
 }
 
@@ -144,7 +148,7 @@ func TestProbationDoublesWithEachRelapse(t *testing.T) {
 }
 
 func TestVerdictNeedsMostObservers(t *testing.T) {
-	severe, mild := Suspicion{Disk, severeDelay}, Suspicion{Network, severeDelay - 1}
+	severe, mild := Suspicion{Disk, severeDelay, false}, Suspicion{Network, severeDelay - 1, false}
 	for _, test := range []struct {
 		members    int
 		suspicions []Suspicion
@@ -198,5 +202,7 @@ func TestFormats(t *testing.T) {
 	if got := DecodeReport(&f); got != want || !f.Done() {
 		t.Errorf("the report decodes to %+v", got)
 	}
-	golden.JSON(t, "testdata/suspicions.json", []Suspicion{{CPU, 1}, {Network, 2}, {Disk, 3}, {Silence, 4}})
+	golden.JSON(t, "testdata/suspicions.json", []Suspicion{
+		{CPU, 1, true}, {Network, 2, false}, {Disk, 3, false}, {Silence, 4, false},
+	})
 }

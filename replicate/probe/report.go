@@ -69,7 +69,7 @@ const (
 	// busyAllowance is the delay that work can explain. It is Raft's shortest election timeout.
 	busyAllowance = time.Second
 	// busyDiskAllowance is shorter, because a leader writes no more than its followers. Only its reads add to the delay.
-	busyDiskAllowance = 250 * time.Millisecond
+	busyDiskAllowance = 40 * time.Millisecond
 )
 
 // allowances returns the longest delay of each stage that is not late. leastBusy has the lowest rates of the other
@@ -85,7 +85,7 @@ func (r Report) allowances(leastBusy Report) sample {
 	hasMoreTraffic := r.NetworkBytesPerSec >= max(minBusyBytesPerSec, leastBusy.NetworkBytesPerSec*3/2)
 	if hasMoreTraffic || usesCPU && r.CPUPerSec >= leastBusy.CPUPerSec*3/2 {
 		allowed[stageNetwork] = busyAllowance
-		allowed[stageDisk] = busyDiskAllowance
+		allowed[stageDisk] = busyDiskAllowance + r.CPUDelay // An event loop measures the disk.
 	}
 	return allowed
 }

@@ -19,7 +19,7 @@ const (
 	Silence Cause = "silence" // the broker has stopped responding, so it has reported no cause
 )
 
-// severeDelay is the delay from which a transfer is worth the loss of in-memory data.
+// severeDelay is the delay from which the peers replace a leader without its help.
 const severeDelay = 50 * time.Millisecond
 
 // A Suspicion is one observer's finding that a broker is much slower than its peers.
@@ -27,6 +27,8 @@ type Suspicion struct {
 	Cause Cause `json:"cause"`
 	// Delay is the highest mean of the late samples since the suspicion began.
 	Delay time.Duration `json:"delay_nanos"`
+	// IsLasting is set once the rule has been met a second time, which a single pause below 0.8 s cannot cause.
+	IsLasting bool `json:"lasting,omitempty"`
 }
 
 // IsSevere reports whether the delay is at least 50 ms.
@@ -34,7 +36,7 @@ func (s Suspicion) IsSevere() bool { return s.Delay >= severeDelay }
 
 // RequiresSameAction reports whether two suspicions differ only in an unimportant change of the delay.
 func (s Suspicion) RequiresSameAction(other Suspicion) bool {
-	return s.Cause == other.Cause && s.IsSevere() == other.IsSevere()
+	return s.Cause == other.Cause && s.IsSevere() == other.IsSevere() && s.IsLasting == other.IsLasting
 }
 
 const (

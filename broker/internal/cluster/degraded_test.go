@@ -172,11 +172,18 @@ func TestLeadersStayWhenAllNodesAreSlow(t *testing.T) {
 	})
 }
 
-func TestOnlySevereDelaysEraseInMemoryShards(t *testing.T) {
+func TestOnlyLastingSevereDelaysEraseInMemoryShards(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {
 		leader, _, _ := w.roles("long")
 		inEveryLane := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "memory", Shards: 12}
 		w.must(leader.process.catalog.CreateStreamWithParents(leader.process.ctx, inEveryLane))
+		w.longestPublish(leader, time.Second)
+		time.AfterFunc(100*time.Millisecond, delaySyncs(600*time.Millisecond)(w, leader))
+		w.longestPublish(leader, 2*time.Second)
+		if now, _, _ := w.roles("long"); now != leader || degradedCauses(leader)[leader.name] != "disk" {
+			w.t.Fatalf("after one pause of %s, %s leads: %v", leader.name, now.name, degradedCauses(leader))
+		}
+		sleep(10 * time.Second)
 		for _, delay := range []time.Duration{20 * time.Millisecond, 200 * time.Millisecond} {
 			leader.syncDelay.Store(int64(delay))
 			w.longestPublish(leader, 3*time.Second)

@@ -12,7 +12,7 @@ type KafkaEndpoint struct {
 	Node NodeID
 	Addr string // host:port
 	Zone string // may be empty
-	// Responsive is true if the node's heartbeats arrive in time, unless it is degraded and leads no lane.
+	// Responsive is true if the node's heartbeats arrive in time, unless it is a degraded peer that leads no lane.
 	Responsive bool
 }
 

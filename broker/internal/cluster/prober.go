@@ -48,8 +48,12 @@ type prober struct {
 // A verdict describes a degraded node.
 type verdict struct {
 	probe.Suspicion
-	isRelieved bool // the node leads no lane, so clients do not need it
+	isRelieved bool          // the node leads no lane, so clients do not need it
+	changedAt  time.Duration // when the verdict last came to require another action
 }
+
+// justifiesErasure reports whether the relief is worth the loss of in-memory shards.
+func (v verdict) justifiesErasure() bool { return v.IsSevere() && v.IsLasting }
 
 // IsDegraded reports whether the peers of a node find it much slower than the other nodes. It does not block, and may
 // be called on an event loop.
@@ -86,10 +90,15 @@ func (p *prober) update(v *placement.View) map[NodeID]probe.Suspicion {
 	verdicts := map[NodeID]verdict{}
 	for _, node := range v.Nodes {
 		s, isDegraded := probe.Verdict(suspicions[node.ID], len(members))
-		wasDegraded := p.verdictOn(node.ID).Cause != ""
+		previous := p.verdictOn(node.ID)
+		wasDegraded := previous.Cause != ""
 		if isDegraded {
 			isLed := func(lane placement.Lane) bool { return replicate.NodeOf(v.Leader(&lane).ID) == node.ID }
-			verdicts[node.ID] = verdict{s, !slices.ContainsFunc(v.Lanes, isLed)}
+			changedAt := previous.changedAt
+			if !s.RequiresSameAction(previous.Suspicion) {
+				changedAt = p.Elapsed()
+			}
+			verdicts[node.ID] = verdict{s, !slices.ContainsFunc(v.Lanes, isLed), changedAt}
 		}
 		if isDegraded && !wasDegraded {
 			p.Log.Warn("cluster: node "+node.Name+" is much slower than its peers, which take over its lanes",

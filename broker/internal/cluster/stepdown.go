@@ -65,6 +65,9 @@ func (n *Node) chooseTransferees(v *placement.View, lane *placement.Lane, mustSt
 	return append(targets, lastResort...)
 }
 
+// depositionTimeout is how long a degraded leader waits for its followers to depose it, before it tries a transfer.
+const depositionTimeout = time.Second
+
 // avoidDegradedNodes adds the consequences of the verdicts to the directive of a lane. A degraded leader transfers its
 // leadership. If its delays are severe, it may be unable to do so, and its followers depose it instead.
 func (p *prober) avoidDegradedNodes(
@@ -79,8 +82,10 @@ func (p *prober) avoidDegradedNodes(
 			if local.CannotLeadReason != reasonDegraded || !own.ServingAsLeader || own.DiskFull {
 				continue // A transfer has another reason.
 			}
-			o.KeepsInMemoryShards = !verdict.IsSevere() && lane.PreferredLeader == id
-			if verdict.IsSevere() && p.healthyQuorum(v, lane, o.InSyncReplicas) != nil {
+			returnsToPreferred := len(o.Transferees) > 0 && replicate.NodeOf(o.Transferees[0]) == lane.PreferredLeader
+			o.KeepsInMemoryShards = !verdict.justifiesErasure() && !returnsToPreferred
+			isRecent := p.Elapsed()-verdict.changedAt < depositionTimeout
+			if verdict.IsSevere() && isRecent && p.healthyQuorum(v, lane, o.InSyncReplicas) != nil {
 				o.Transferees = nil // A second election would split the votes.
 			}
 		case !verdict.IsSevere():
@@ -88,6 +93,7 @@ func (p *prober) avoidDegradedNodes(
 			o.Unreachable = append(o.Unreachable, id)
 		case slices.Contains(p.healthyQuorum(v, lane, o.InSyncReplicas), p.Self):
 			o.Depose = v.Leader(lane).ID
+			o.KeepsInMemoryShards = !verdict.justifiesErasure()
 		}
 	}
 }
@@ -97,8 +103,9 @@ func (p *prober) healthyQuorum(v *placement.View, lane *placement.Lane, inSync [
 	members := v.Leader(lane).Members
 	for _, id := range members.Voters {
 		node, replica := replicate.NodeOf(id), v.ReplicaStatus(lane, id)
+		status := v.NodeStatuses[node] // not nil for a replica that is in sync
 		if slices.Contains(inSync, id) && !replica.DiskFull && !replica.TailUncertain &&
-			v.NodeStatuses[node].CannotLeadReason == "" && p.verdictOn(node).Cause == "" {
+			status.AcceptsProbes && status.CannotLeadReason == "" && p.verdictOn(node).Cause == "" {
 			fit = append(fit, node)
 		}
 	}

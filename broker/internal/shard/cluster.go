@@ -82,7 +82,7 @@ type LaneDirective struct {
 	Route route.Leader // the leader, if it is another node
 	// Unreachable lists the nodes that have stopped responding, or that respond far too late.
 	Unreachable []NodeID
-	// KeepsInMemoryShards cancels the transfer of leadership if the lane has an in-memory shard, which it would erase.
+	// KeepsInMemoryShards cancels the change of leader if the lane has an in-memory shard, which it would erase.
 	KeepsInMemoryShards bool
 	// ForwardsSlowly reports that clients are better served by a redirect than by this node's forwarding.
 	ForwardsSlowly bool
@@ -113,7 +113,8 @@ func (ln *Lane) reconcile(l *core.Loop, o *LaneDirective) replicate.ReplicaStatu
 	if o.ForwardsSlowly {
 		ln.link.EndRedirectDelay()
 	}
-	if o.KeepsInMemoryShards && ln.Role() == lane.Leading && ln.hasInMemoryShard() {
+	if o.KeepsInMemoryShards && ln.hasInMemoryShard() {
+		o.Depose = 0
 		o.Transferees = nil
 	}
 	return ln.Reconcile(l, &o.Directive)
