@@ -37,7 +37,6 @@ const (
 	returnSlack    = 5 * time.Second
 
 	statusInterval = 250 * time.Millisecond
-	nodeDegraded   = health.Code("node-degraded")
 )
 
 func victim() int { return int(*victimFlag % clusterSize) }
@@ -324,7 +323,7 @@ func (t *testbed) reportProblems(f fault, period faultPeriod, problems []sightin
 		}
 		delay := p.first.Sub(period.start)
 		texts = append(texts, fmt.Sprintf("%s after %.1f s (%s)", p.Code, delay.Seconds(), p.Description))
-		if p.Code == nodeDegraded {
+		if p.Code == health.NodeDegraded {
 			degraded = append(degraded, p.Broker)
 		}
 	}

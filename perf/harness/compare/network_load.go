@@ -341,7 +341,15 @@ type natsDialer struct{ host *links.Host }
 func (d natsDialer) Dial(network, addr string) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), nats.DefaultTimeout)
 	defer cancel()
-	return d.host.DialContext(ctx, network, addr)
+	conn, err := d.host.DialContext(ctx, network, addr)
+	if err != nil {
+		return nil, err
+	}
+	// nats.go does not count missed pings while a write blocks on a full buffer.
+	if err := conn.(*net.TCPConn).SetWriteBuffer(4 << 20); err != nil {
+		return nil, errors.Join(err, conn.Close())
+	}
+	return conn, nil
 }
 
 // openJetStream creates a replicated stream for each shard. Like the other clients, the application has a connection
