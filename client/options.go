@@ -100,9 +100,9 @@ type Tuning struct {
 	// delaying small records of other shards.
 	PublishStreams int
 	// MaxPacketBytes limits the UDP payload of the QUIC packets that the client sends, from 1,200
-	// to 1,452 bytes. Set it for a network path with a small MTU; if the path drops the first
-	// packets, the broker appears unresponsive. The default is 1,452 on loopback. Elsewhere it is
-	// 1,280, and path MTU discovery raises it up to 1,452. The broker discovers the MTU of the
+	// to 1,452 bytes. A value below 1,452 disables path MTU discovery; if the path drops packets of
+	// that size, the broker appears unresponsive. The default is 1,452 on loopback. Elsewhere it is
+	// 1,200, and path MTU discovery raises it up to 1,452. The broker discovers the MTU of the
 	// other direction by itself.
 	MaxPacketBytes int
 }
@@ -262,7 +262,7 @@ type Transport uint8
 const (
 	Auto Transport = iota // try TCP first, and QUIC if TCP is slow to connect or fails
 	TCP                   // TLS on TCP: faster on most networks
-	QUIC                  // QUIC on UDP: for lossy paths, and for clients whose address changes
+	QUIC                  // QUIC on UDP: for clients whose address changes
 )
 
 var transportNames = []string{"auto", "tcp", "quic"}

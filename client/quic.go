@@ -106,6 +106,7 @@ func (c *conn) dialQUIC(ctx context.Context, peer netip.AddrPort) error {
 	}
 	s := &quicSession{conn: c, quic: q, closeTransport: free}
 	c.session = s
+	udp.WatchBlackHole(q, c.client.config.network.InMemory(), func() { c.closeAsLost(udp.ErrBlackHole) })
 	if !c.client.spawn(s.monitor) {
 		s.close()
 		return ErrClosed

@@ -65,6 +65,8 @@
 //     when the client's address changes.
 //   - TCP connections to the shared port are assigned to the cores round-robin. SO_REUSEPORT would
 //     allow another process of the same user to bind the port as well.
+//   - A QUIC connection is closed when its large packets stop arriving, because only a new connection
+//     discovers a lower path MTU; see udp.WatchBlackHole.
 //   - At most four TLS handshakes over TCP compute at a time per core. Further connections wait in
 //     the kernel's accept queue.
 package netio

@@ -18,6 +18,7 @@ const (
 	LogHandshakeFailed                 // the TLS handshake of a TCP connection failed
 	LogAuthFailed                      // a stream presented invalid credentials
 	LogAuthTimeout                     // a connection did not authenticate in time
+	LogBlackHole                       // the large packets of a QUIC connection stopped arriving
 	LogMalformedFrame                  // a frame could not be parsed
 	LogUnknownFlags                    // a frame had unsupported flags
 	LogOversizedFrame                  // a frame exceeded the size limit
@@ -37,6 +38,7 @@ var logMessages = [numLogCauses]string{
 	LogHandshakeFailed: "netio: TLS handshake failed",
 	LogAuthFailed:      "netio: client authentication failed",
 	LogAuthTimeout:     "netio: closed a connection that did not authenticate in time",
+	LogBlackHole:       "netio: closed a QUIC connection whose data made no progress",
 	LogMalformedFrame:  "netio: client sent a malformed frame",
 	LogUnknownFlags:    "netio: client sent a frame with unsupported flags",
 	LogOversizedFrame:  "netio: client sent a frame that is too large",

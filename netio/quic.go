@@ -16,6 +16,7 @@ import (
 	"github.com/quic-go/quic-go"
 
 	"felix/core"
+	"felix/netio/flow"
 	"felix/netio/sockets"
 	"felix/netio/udp"
 )
@@ -161,6 +162,10 @@ func (s *Server) serveQUIC(q quicTransport, reservation *connReservation, owner 
 	}
 	reservation.pending.Advance(stageQUICHandshakeDone)
 	s.acceptedPerCore[owner].Add(1)
+	udp.WatchBlackHole(q.Conn, q.inMemory, func() {
+		s.peerLog.Warn(LogBlackHole, q.RemoteAddr(), "%v", udp.ErrBlackHole)
+		q.Close(CloseShutdown, udp.ErrBlackHole.Error())
+	})
 	s.serve(s.config.Handler, q, reservation, owner)
 }
 
@@ -234,6 +239,7 @@ type quicStream struct {
 
 	writeMu      sockets.Mutex // keeps other writes from interrupting the parts of a Write
 	writtenBytes atomic.Int64
+	pendingBytes atomic.Int64 // the rest of the current Write
 }
 
 func (s *quicStream) Peek(b []byte) (int, error) { return peekQUIC(s.Stream, b) }
@@ -260,16 +266,22 @@ type lockedQUICStream struct{ *quicStream }
 
 func (s lockedQUICStream) Write(b []byte) (n int, err error) {
 	for n < len(b) && err == nil {
+		s.pendingBytes.Store(int64(len(b) - n))
 		var written int
 		written, err = s.Stream.Write(b[n:min(len(b), n+quicWritePartBytes)])
 		n += written
 		s.writtenBytes.Add(int64(written))
 	}
+	s.pendingBytes.Store(0)
 	s.queuedBytes.Store(0)
 	return n, err
 }
 
 func (s *quicStream) WrittenBytes() int64 { return s.writtenBytes.Load() }
+
+func (s *quicStream) SendProgress() flow.SendProgress {
+	return flow.SendProgress{DeliveredBytes: s.writtenBytes.Load(), PendingBytes: s.pendingBytes.Load()}
+}
 
 func (s *quicStream) TryWriteAll(b []byte) error {
 	if !s.writeMu.TryLock() {

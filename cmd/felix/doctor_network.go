@@ -20,6 +20,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/cmd/felix/top"
+	"felix/netio/udp"
 )
 
 // This file contains the checks that only a client can run: whether the broker is reachable over
@@ -66,7 +67,8 @@ func (t *portProbe) probeUDP(ctx context.Context, address string, config *tls.Co
 		return err
 	}
 	defer socket.Close()
-	conn, err := quic.Dial(ctx, fixedBufferConn{socket}, to, config, &quic.Config{HandshakeIdleTimeout: timeout})
+	quicConfig := &quic.Config{HandshakeIdleTimeout: timeout, InitialPacketSize: udp.MinPacketBytes}
+	conn, err := quic.Dial(ctx, fixedBufferConn{socket}, to, config, quicConfig)
 	if rejected, ok := errors.AsType[*quic.TransportError](err); ok && rejected.Remote {
 		return nil // a rejection also proves that UDP gets through
 	} else if err != nil {

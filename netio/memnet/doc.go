@@ -34,6 +34,12 @@
 // end of the stream and a reset cross the link like data. TCP has no slow start, and its acknowledgments
 // take no time. A link queues datagrams for at most 200 ms and drops the rest.
 //
+// Outside of loopback, a datagram has up to a microsecond of jitter, because udp.WatchBlackHole needs
+// round-trip times that vary as on a real network.
+//
+// A test that sends much QUIC data over a link must limit MaxPacketBytes to 1,280, or use an address outside of
+// loopback. With larger initial packets, the pacer of quic-go v0.65.0 spins until time has passed.
+//
 // # Virtual time
 //
 // The clock of a bubble advances only when all of its goroutines wait for a channel, a timer, a sync.Cond

@@ -181,3 +181,11 @@ func (p *path) sendDatagram(bytes int) (delay time.Duration, isLost bool) {
 	}
 	return p.sendLocked(bytes) + p.shape.Delay, false
 }
+
+// maxJitter limits the result of jitter.
+const maxJitter = 1 << 10 * time.Nanosecond
+
+// jitter returns a delay that is a Fibonacci hash of the current time.
+func jitter() time.Duration {
+	return time.Duration(uint64(time.Now().UnixNano())*0x9e3779b97f4a7c15>>32) % maxJitter
+}

@@ -105,7 +105,7 @@ func (p *udpPort) deliver(payload []byte, from netip.AddrPort, delay time.Durati
 	default:
 		arrival := time.Now().Add(delay)
 		i := len(c.queue)
-		for i > 0 && c.queue[i-1].arrival.Sub(arrival) > 0 {
+		for i > 0 && c.queue[i-1].arrival.Sub(arrival) > maxJitter { // Jitter does not reorder datagrams.
 			i--
 		}
 		c.queue = slices.Insert(c.queue, i, datagram{bytes.Clone(payload), from, arrival})
@@ -173,6 +173,9 @@ func (c *udpConn) WriteTo(b []byte, addr net.Addr) (int, error) {
 	delay, isLost := c.network.findPath(from, to, c.sendsAsServer()).sendDatagram(len(b))
 	if err := c.recordSend(len(b), !isBound && !isLost); err != nil {
 		return 0, err
+	}
+	if from.Addr().IsGlobalUnicast() || to.Addr().IsGlobalUnicast() {
+		delay += jitter()
 	}
 	if isBound && !isLost {
 		port.deliver(b, from, DatagramDelay+delay)

@@ -12,6 +12,7 @@ import (
 	"math/big"
 	"net"
 	"os"
+	"runtime"
 	"testing"
 	"time"
 
@@ -224,5 +225,26 @@ func TestKeyUpdateFloodIsRejected(t *testing.T) {
 	}
 	if !errors.Is(err, errSendBufferFull) {
 		t.Error(err)
+	}
+}
+
+func TestProgressExcludesTheSendBuffer(t *testing.T) {
+	if runtime.GOOS != "linux" {
+		t.Skip("only Linux reports its send buffer")
+	}
+	const size = 128 << 10
+	server, client := pair(t)
+	check(t, client.SetBuffers(size, 2*size))
+	_, err := client.Write(make([]byte, size))
+	check(t, err)
+	if acked, unacked := client.Progress(); acked >= size || acked+unacked < size {
+		t.Errorf("%d bytes are acknowledged and %d are not, although the peer has not read", acked, unacked)
+	}
+	read(t, server, size)
+	_, err = server.Write([]byte{0}) // carries the last acknowledgment
+	check(t, err)
+	read(t, client, 1)
+	if acked, unacked := client.Progress(); acked < size || unacked != 0 {
+		t.Errorf("%d bytes are acknowledged and %d are not, although the peer has read all", acked, unacked)
 	}
 }

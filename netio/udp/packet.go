@@ -8,15 +8,13 @@ const (
 	// v0.65.0): the Ethernet MTU of 1,500 bytes minus the IPv6 and UDP headers. Every loopback
 	// device supports it.
 	MaxPacketBytes = 1452
-	// initialPacketBytes is the size at which path MTU discovery starts on an unknown path. It
-	// equals quic-go's default.
-	initialPacketBytes = 1280
 )
 
 // PacketSizes returns the values for InitialPacketSize and DisablePathMTUDiscovery in a quic.Config
 // that limit packets to maxBytes, where 0 means MaxPacketBytes. Path MTU discovery cannot be capped
 // below MaxPacketBytes, so a lower limit disables it. It is also disabled on loopback, where
-// MaxPacketBytes always fits.
+// MaxPacketBytes always fits. Elsewhere, discovery starts at MinPacketBytes, because quic-go's default of
+// 1,280 bytes plus the headers exceeds the MTU of some tunnels.
 func PacketSizes(maxBytes int, loopback bool) (initial uint16, fixed bool) {
 	switch {
 	case maxBytes > 0 && maxBytes < MaxPacketBytes:
@@ -24,5 +22,5 @@ func PacketSizes(maxBytes int, loopback bool) (initial uint16, fixed bool) {
 	case loopback:
 		return MaxPacketBytes, true
 	}
-	return initialPacketBytes, false
+	return MinPacketBytes, false
 }
