@@ -198,7 +198,7 @@ var allLimits = []configLimit{
 			"batch or record",
 		AtLimit: "the client stream is closed, after invalid_request if the frame expects a response"},
 	{Field: "Limits.FrameTimeout", Unit: "ms", Min: 1, Max: 600_000,
-		Description: "time to receive a frame once it has begun; a large frame gets extra time",
+		Description: "time for which an incomplete frame may make no progress; a large frame gets extra time",
 		AtLimit:     "the client stream is reset"},
 	{Field: "Limits.InitialStreamWindow", Unit: unitBytes, Min: 1 << 10, Max: 1 << 30,
 		Description: "initial receive window of a client stream",
@@ -261,7 +261,7 @@ var allLimits = []configLimit{
 		Description: "publish frames without an ack that wait for a slot, per client stream",
 		AtLimit:     "the broker stops reading the client stream (backpressure)"},
 	{Field: "Limits.ResponseTimeout", Unit: "ms", Min: 1, Max: 600_000,
-		Description: "how long the broker waits for a client to read its responses",
+		Description: "how long the broker waits for a client that makes no progress in reading its responses",
 		AtLimit:     "the client stream is reset"},
 
 	{section: "Requests and request-reply",

@@ -234,6 +234,9 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 			}
 		}
 	}
+	if kind == wire.SettleNack {
+		g.bypass.await(ctx, g)
+	}
 	err := g.sendAndWait(ctx, op, &settleRequest{op: kind, delay: delay, leases: leases})
 	if kind != wire.SettleExtend {
 		g.mu.Lock()
@@ -410,11 +413,7 @@ func (g *Group) applySettleResponse(s *settleRequest, err error) {
 		for _, l := range s.leases {
 			l.finalSettleConfirmed = l.finalSettleConfirmed || s.finishesRecords()
 			if s.op == wire.SettleExtend && l.open {
-				if l.awaitsRenewal {
-					l.awaitsRenewal, l.expiresAt = false, 0
-					g.wakeReader()
-				}
-				l.expiresAt = max(l.expiresAt, s.sentAt+s.delay)
+				l.confirmUntil(s.sentAt + s.delay)
 				l.memberID = g.activeStream.memberID
 			}
 		}

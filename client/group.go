@@ -79,6 +79,8 @@ type Group struct {
 	streamMissingUntil time.Duration
 	previousMemberID   uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
 
+	bypass renewalBypass
+
 	unreportedOverload error             // see queueOverloadReport
 	unreportedLosses   map[uint32]uint64 // by shard: lost records that onLoss has not received; nil if none
 	// transactedLeases holds the leases that a transaction has settled and whose handlers are still running.

@@ -84,6 +84,7 @@ package client
 // and are renewed over the next stream (lease.go). The consumer reports when it yields a record to
 // the program, and only then does the delivery count as an attempt. A lease is counted from a local
 // event that precedes its grant, and never from the arrival of its delivery (lease_clock.go).
+// A renewal whose response waits behind a large delivery is repeated on another stream (lease_bypass.go).
 //
 // Cache writes, counter updates, commits and conditional publishes carry a producer ID and a
 // sequence number (idempotent.go), so they can be resent until the broker responds.

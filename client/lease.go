@@ -104,6 +104,20 @@ func (l *lease) cancelContext(cause error) {
 	}
 }
 
+// isAging reports whether a third of the lease has passed, or its age is unknown.
+func (l *lease) isAging(now time.Duration) bool {
+	return l.awaitsRenewal || l.expiresAt-now < l.delivery.group.visibilityTimeout*2/3
+}
+
+// confirmUntil records that the broker has renewed an open lease.
+func (l *lease) confirmUntil(expiresAt time.Duration) {
+	if l.awaitsRenewal {
+		l.awaitsRenewal, l.expiresAt = false, 0
+		l.delivery.group.wakeReader()
+	}
+	l.expiresAt = max(l.expiresAt, expiresAt)
+}
+
 // closeLease stops renewing a lease, which then no longer counts towards Prefetch.
 func (g *Group) closeLease(l *lease) {
 	if !l.open {
@@ -194,6 +208,7 @@ func (g *Group) leaseLoop() {
 		case <-ticker.C:
 			g.mu.Lock()
 			g.maintainLeases(g.clock.now())
+			g.bypass.startIfNeeded(g, g.clock.now())
 			g.unlockAndFlush(false)
 		case <-g.ctx.Done():
 			return
@@ -253,8 +268,7 @@ func (g *Group) renewLeases(h *groupDelivery, now time.Duration) {
 	var due []*lease
 	for i := range h.leases {
 		l := &h.leases[i]
-		isAging := l.awaitsRenewal || l.expiresAt-now < g.visibilityTimeout*2/3
-		if l.open && now < l.renewUntil && (isAging || l.memberID != g.activeStream.memberID) {
+		if l.open && now < l.renewUntil && (l.isAging(now) || l.memberID != g.activeStream.memberID) {
 			due = append(due, l)
 		}
 	}

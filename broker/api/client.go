@@ -40,6 +40,9 @@ type Client struct {
 	// Timeout limits each request, including the time to read the response. Zero means no limit.
 	// It does not apply to [Client.Open].
 	Timeout time.Duration
+	// RestartTimeoutOnProgress makes [Client.Do] restart Timeout whenever a part of a successful response
+	// arrives, so that a large response can cross a slow link.
+	RestartTimeoutOnProgress bool
 	// DisableKeepAlives closes the connection after each request, so that no idle connection or
 	// goroutine remains.
 	DisableKeepAlives bool
@@ -79,7 +82,7 @@ func NamespacePath(tenant, namespace string) string {
 // [ErrTLSRequired], [ErrInsecureHTTP], [*UnexpectedResponseError] and the errors of Token and
 // Transport.
 func (c *Client) Do(ctx context.Context, method, path string, body, out any) (status int, err error) {
-	ctx, cancel := c.withTimeout(ctx)
+	ctx, onProgress, cancel := c.withRestartableTimeout(ctx)
 	defer cancel()
 	response, err := c.send(ctx, method, path, body)
 	if err != nil {
@@ -89,6 +92,7 @@ func (c *Client) Do(ctx context.Context, method, path string, body, out any) (st
 	if response.StatusCode >= http.StatusMultipleChoices {
 		return response.StatusCode, readError(response, path)
 	}
+	response.Body = progressReader{response.Body, onProgress}
 	return response.StatusCode, readResponse(response, path, out)
 }
 
@@ -172,6 +176,37 @@ func (c *Client) withTimeout(ctx context.Context) (context.Context, context.Canc
 		return context.WithCancel(ctx)
 	}
 	return context.WithTimeout(ctx, c.Timeout)
+}
+
+// withRestartableTimeout is like withTimeout, and also implements RestartTimeoutOnProgress.
+func (c *Client) withRestartableTimeout(parent context.Context) (ctx context.Context, onProgress, cancel func()) {
+	if c.Timeout == 0 || !c.RestartTimeoutOnProgress {
+		ctx, cancel = c.withTimeout(parent)
+		return ctx, func() {}, cancel
+	}
+	ctx, cancelWith := context.WithCancelCause(parent)
+	timer := time.AfterFunc(c.Timeout, func() { cancelWith(context.DeadlineExceeded) })
+	return ctx, func() { timer.Reset(c.Timeout) }, func() {
+		timer.Stop()
+		cancelWith(nil)
+	}
+}
+
+// A progressReader calls onProgress after each read that returns data.
+type progressReader struct {
+	io.ReadCloser
+	onProgress func()
+}
+
+// maxProgressReadBytes limits a read, because net/http fills the whole buffer from a large chunk of a response.
+const maxProgressReadBytes = 16 << 10
+
+func (r progressReader) Read(b []byte) (int, error) {
+	n, err := r.ReadCloser.Read(b[:min(len(b), maxProgressReadBytes)])
+	if n > 0 {
+		r.onProgress()
+	}
+	return n, err
 }
 
 // send sends one request and returns the response, whatever its status.

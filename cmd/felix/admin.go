@@ -48,7 +48,8 @@ func (a *app) newAdminClient(cmd *cobra.Command, mode accessMode) *adminClient {
 		Transport: &c.transport,
 		Timeout:   adminRequestTimeout,
 
-		AllowInsecureHTTP: a.allowInsecureHTTP,
+		AllowInsecureHTTP:        a.allowInsecureHTTP,
+		RestartTimeoutOnProgress: true,
 	}
 	c.resolveErr = a.resolveAdminEndpoint(cmd, mode, c)
 	return c

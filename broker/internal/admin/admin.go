@@ -40,7 +40,7 @@ const (
 	maxProfileDuration = 60 * time.Second
 	headerTimeout      = 5 * time.Second
 	bodyTimeout        = 10 * time.Second
-	responseTimeout    = 30 * time.Second // does not apply to profiles, backups and event streams
+	responseTimeout    = 30 * time.Second // restarts with progress; see guardedWriter.writeInParts
 	idleTimeout        = 60 * time.Second
 	shutdownTimeout    = 2 * time.Second // how long Close waits for requests in progress
 )

@@ -303,9 +303,7 @@ func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
 type perWriteTimeoutWriter struct{ w http.ResponseWriter }
 
 func (p perWriteTimeoutWriter) Write(b []byte) (int, error) {
-	timeout := time.AfterFunc(responseTimeout, func() { http.NewResponseController(p.w).SetWriteDeadline(time.Unix(1, 0)) })
-	defer timeout.Stop()
-	if err := http.NewResponseController(p.w).SetWriteDeadline(time.Time{}); err != nil {
+	if err := restartResponseTimeout(p.w); err != nil {
 		return 0, err
 	}
 	return p.w.Write(b)

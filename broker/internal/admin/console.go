@@ -208,11 +208,9 @@ func (s *Server) serveEvents(interval time.Duration, next nextEventFunc) http.Ha
 func sendEvent(w http.ResponseWriter, id string, body any) error {
 	control := http.NewResponseController(w)
 	data, err := json.Marshal(body)
-	if err := cmp.Or(err, control.SetReadDeadline(time.Time{}), control.SetWriteDeadline(time.Time{})); err != nil {
+	if err := cmp.Or(err, control.SetReadDeadline(time.Time{}), restartResponseTimeout(w)); err != nil {
 		return err
 	}
-	timeout := time.AfterFunc(responseTimeout, func() { control.SetWriteDeadline(time.Unix(1, 0)) })
-	defer timeout.Stop()
 	fmt.Fprintf(w, "id: %s\ndata: %s\n\n", id, data)
 	return control.Flush()
 }

@@ -115,6 +115,8 @@ type guardedWriter struct {
 	unread *unreadResponses
 	owner  string // see callerInfo.owner; set before the handler runs
 
+	writtenBytes int64
+
 	mu          sync.Mutex
 	releaseSlot func() // releases the request's slot in Server.getSlots; nil if it holds none
 	isWriting   bool
@@ -135,7 +137,36 @@ func (g *guardedWriter) Write(b []byte) (int, error) {
 		release := g.holdUnread(len(b))
 		defer release()
 	}
-	return g.ResponseWriter.Write(b)
+	return g.writeInParts(b)
+}
+
+// writeInParts restarts responseTimeout for each part of a large response, so that a slow client can read a
+// response of any size. That applies only to the GET requests of callers that have a permission.
+func (g *guardedWriter) writeInParts(b []byte) (written int, err error) {
+	if len(b) == 0 || g.owner == anonymousOwner {
+		return g.ResponseWriter.Write(b)
+	}
+	for part := range slices.Chunk(b, flow.MinProgressBytes) {
+		if g.writtenBytes+int64(len(part)) >= flow.MinProgressBytes {
+			_ = restartResponseTimeout(g) // If the connection has failed, the write reports that.
+		}
+		n, err := g.ResponseWriter.Write(part)
+		written += n
+		g.writtenBytes += int64(n)
+		if err != nil {
+			return written, err
+		}
+	}
+	return written, nil
+}
+
+// restartResponseTimeout lets the writes to w fail after responseTimeout from now.
+func restartResponseTimeout(w http.ResponseWriter) error {
+	// A socket's deadline is on the system clock, which may differ from Config.Now.
+	ctx, cancel := context.WithTimeout(context.Background(), responseTimeout)
+	defer cancel()
+	deadline, _ := ctx.Deadline()
+	return http.NewResponseController(w).SetWriteDeadline(deadline)
 }
 
 // holdUnread counts bytes towards maxUnreadResponseBytes until release is called. A handler calls it

@@ -113,14 +113,17 @@ func (s *Server) RecordUnreadResponses() {
 // contended memory. They hold a chunk too if the reader waits for them. A nil argument means that
 // the budget is not contended.
 func (st *clientStream) hasStalledResponses(requests, responses *flow.Contention) bool {
-	written := st.send.WrittenBytes()
-	if responses != nil && responses.MustEnd(st.shares.Responses, &st.writer.transfer, written) {
+	if st.writer.transfer.SizeBytes() == 0 && st.reader.chunkInUse.SizeBytes() <= flow.MaxPooledBytes {
+		return false // saves the system call
+	}
+	delivered := st.send.SendProgress().DeliveredBytes
+	if responses != nil && responses.MustEnd(st.shares.Responses, &st.writer.transfer, delivered) {
 		return true
 	}
 	chunk := &st.reader.chunkInUse
 	waitsForResponses := st.writer.transfer.SizeBytes() > 0 ||
 		chunk.SizeBytes() > flow.MaxPooledBytes && st.shares.Responses.HasWaiters()
-	return requests != nil && waitsForResponses && requests.MustEnd(st.shares.Requests, chunk, written)
+	return requests != nil && waitsForResponses && requests.MustEnd(st.shares.Requests, chunk, delivered)
 }
 
 // TopIngressClient returns the client whose connections hold the most ingress bytes, and that amount.

@@ -79,6 +79,7 @@ type consumer struct {
 	groupWatches        []*consumerShardRequest // the current watch of each shard; nil until the group exists
 
 	pendingSettles []*settleBatch // batches without a response, oldest first
+	inTransit      transitLeases
 }
 
 // A shardWait is a request that completes when a shard has records for a consumer. It claims no
@@ -108,6 +109,7 @@ func (h *groupHandler) handleConsume(m *wire.GroupConsume) error {
 		maxHeldRecords: int(min(m.MaxRecords, maxConsumerRecords+1)), visibilityTimeout: durationFromMillis(m.VisibilityMillis),
 		groupExists: m.MustExist, shardMask: m.Shards,
 	}
+	c.inTransit.consumer = c
 	rejected := c.route(m)
 	if rejected != nil {
 		e := st.toWireError(rejected)
@@ -382,6 +384,9 @@ func (claim *groupClaim) finishClaim(l *core.Loop, n int) {
 		c.leaveIfIdle(l)
 		return
 	}
+	if n > 0 {
+		c.inTransit.add(l, claim)
+	}
 	claim.shardWait.unclaimedRecords -= n
 	switch {
 	case c.isDirect():
@@ -488,6 +493,7 @@ func (c *consumer) onReaderDone() {
 	c.stream.outbox.enqueue(core.Func(func(l *core.Loop) {
 		c.stopped = true
 		c.mustLeaveGroup = true
+		l.Disarm(&c.inTransit.timer)
 		for i, watch := range c.groupWatches {
 			if c.consumes(i) {
 				c.shardWaits[i].cancel(l)
@@ -744,6 +750,7 @@ func (s *settleBatch) Run(l *core.Loop) {
 	c.pendingSettles = append(c.pendingSettles, s)
 	s.pendingShardSettles = len(s.shardSettles)
 	for _, p := range s.shardSettles {
+		c.inTransit.removeReceived(p)
 		c.dispatcher().SubmitGroupDeferred(l, &p.GroupOperation, p)
 	}
 	c.applyControls(l, &s.controls)

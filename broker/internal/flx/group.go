@@ -439,12 +439,14 @@ func (req *groupRequest) fetchRecords() {
 	response := req.buildPollResponse(records)
 	if err == nil && st.writer.tryAcquireSendStream() {
 		stopWatching := st.resetIfWriteStalls()
+		stopRenewing := req.renewWhileWriting()
 		st.writer.transfer.Begin(reservedBytes / 2) // about the size of the response
 		// Inline events and heartbeats do not go through the loop, and must not interrupt the frame.
 		err = st.send.WriteParts(func(w io.Writer) error {
 			return wire.WriteGroupRecords(chargingWriter{st, w}, response)
 		})
 		st.writer.transfer.End()
+		stopRenewing()
 		stopWatching()
 		if err != nil {
 			req.poll.ReturnClaimsOffCore()

@@ -290,21 +290,24 @@ func (fr *frameReader) tryBorrowChunk(size int) *flow.Chunk {
 // A frameTimer ends a stream whose incomplete frame occupies a chunk for too long. The stream's
 // reader owns it, but checkFrameProgress runs concurrently on the timer's goroutine.
 type frameTimer struct {
-	timer            *time.Timer   // nil until it is needed
-	frameBytes       atomic.Int64  // size of the frame being timed; 0 when stopped
-	deadline         atomic.Int64  // for the frame, on the clock of the event loops
-	bytesRead        atomic.Int64  // total bytes read from the stream
-	bytesAtLastCheck atomic.Int64  // bytesRead at the start of the frame or the last check
-	bytesAtLastTick  int64         // owned by unblockStalledFrames
-	transfer         flow.Transfer // active while the incomplete frame occupies a chunk
-	expired          atomic.Bool   // the frame has timed out
+	timer            *time.Timer       // nil until it is needed
+	frameBytes       atomic.Int64      // size of the frame being timed; 0 when stopped
+	deadline         atomic.Int64      // for the frame, on the clock of the event loops
+	bytesRead        atomic.Int64      // total bytes read from the stream
+	bytesAtLastCheck atomic.Int64      // bytesRead at the start of the frame or the last check
+	progress         flow.ProgressMark // of bytesRead
+	bytesAtLastTick  int64             // owned by unblockStalledFrames
+	transfer         flow.Transfer     // active while the incomplete frame occupies a chunk
+	expired          atomic.Bool       // the frame has timed out
 }
 
 const (
-	// minFrameBytesPerSecond is the slowest accepted arrival rate of a frame. A slower frame times
-	// out after Limits.FrameTimeout, or at the next check if other streams of its connection wait for
-	// its memory. Server.endStalledTransfers protects other connections.
+	// minFrameBytesPerSecond gives a large frame extra time, in which it may pause. After that time, it
+	// needs flow.MinProgressBytes in each Limits.FrameTimeout.
 	minFrameBytesPerSecond = 64 << 10
+	// A frame that is slower than minBlockingBytesPerSecond times out at the next check if other streams
+	// of its connection wait for its memory. Server.endStalledTransfers protects other connections.
+	minBlockingBytesPerSecond = 8 << 10
 	// frameCheckInterval is the time between progress checks of an incomplete frame. It is longer
 	// than the pauses that packet loss causes.
 	frameCheckInterval = 5 * time.Second
@@ -321,6 +324,7 @@ func (fr *frameReader) startFrameTimer(frameBytes int) {
 	timeout := limit + time.Duration(frameBytes)*time.Second/minFrameBytesPerSecond
 	p.deadline.Store(int64(fr.stream.conn.server.coreGroup.NowOffCore() + timeout))
 	p.bytesAtLastCheck.Store(p.bytesRead.Load())
+	p.progress.Reset(p.bytesRead.Load())
 	if p.timer == nil {
 		p.timer = time.AfterFunc(min(frameCheckInterval, limit), fr.checkFrameProgress)
 	} else {
@@ -354,11 +358,15 @@ func (fr *frameReader) checkFrameProgress() {
 	if need == 0 {
 		return
 	}
-	pause := min(frameCheckInterval, server.service.Limits().FrameTimeout)
+	now, timeout := server.coreGroup.NowOffCore(), server.service.Limits().FrameTimeout
+	pause := min(frameCheckInterval, timeout)
 	read := p.bytesRead.Load()
-	slow := read-p.bytesAtLastCheck.Swap(read) < int64(minFrameBytesPerSecond*pause/time.Second)
+	if deadline := p.deadline.Load(); p.progress.Advance(read) {
+		p.deadline.CompareAndSwap(deadline, max(deadline, int64(now+timeout))) // unless the next frame has started
+	}
+	slow := read-p.bytesAtLastCheck.Swap(read) < int64(minBlockingBytesPerSecond*pause/time.Second)
 	blocksOthers := p.transfer.SizeBytes() > 0 && st.shares.Requests.HasWaiters()
-	if int64(server.coreGroup.NowOffCore()) < p.deadline.Load() && !(slow && blocksOthers) {
+	if int64(now) < p.deadline.Load() && !(slow && blocksOthers) {
 		p.timer.Reset(pause)
 		return
 	}

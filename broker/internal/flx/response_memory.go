@@ -5,6 +5,7 @@ import (
 
 	"felix/broker/internal/queue"
 	"felix/netio"
+	"felix/netio/flow"
 )
 
 // This file reserves memory for responses that consist of records.
@@ -48,23 +49,51 @@ func (st *clientStream) resizeReservation(reservedBytes int64, actualBytes int) 
 	return int64(actualBytes)
 }
 
-// resetIfWriteStalls ends the sending side of the stream after a period of pageWriteTimeout in which nothing
-// was written, until stop is called. A slow client can thus read a response of any size, unless other clients
+// resetIfWriteStalls ends the sending side of the stream after a period of pageWriteTimeout without
+// progress, until stop is called. A slow client can thus read a response of any size, unless other clients
 // wait for its memory; see Server.endStalledTransfers.
 func (st *clientStream) resetIfWriteStalls() (stop func()) {
+	return st.onWriteStall(pageWriteTimeout, func() {
+		st.conn.warn(netio.LogUnreadResponses, "a large response has made no progress for %v", pageWriteTimeout)
+		st.send.CancelWrite()
+	})
+}
+
+// writeChecksPerTimeout is how often a blocked write is checked within its timeout.
+const writeChecksPerTimeout = 10
+
+// onWriteStall calls onStall if the client does not receive flow.MinProgressBytes within a period of timeout, until
+// stop is called.
+func (st *clientStream) onWriteStall(timeout time.Duration, onStall func()) (stop func()) {
+	silentChecks := 0
+	return st.watchWrite(timeout/writeChecksPerTimeout, func(hasAdvanced bool) {
+		silentChecks++
+		if hasAdvanced {
+			silentChecks = 0
+		}
+		if silentChecks == writeChecksPerTimeout {
+			onStall()
+		}
+	})
+}
+
+// watchWrite calls check once per interval, on one other goroutine, until stop is called. The argument is true
+// whenever the client has received another flow.MinProgressBytes. The count starts at the first check, so that a
+// quick write costs no system call.
+func (st *clientStream) watchWrite(interval time.Duration, check func(hasAdvanced bool)) (stop func()) {
 	stopped := make(chan struct{})
-	written := st.send.WrittenBytes()
-	timer := time.AfterFunc(pageWriteTimeout, func() {
-		for st.send.WrittenBytes() > written {
-			written = st.send.WrittenBytes()
+	timer := time.AfterFunc(interval, func() {
+		var mark flow.ProgressMark
+		mark.Reset(st.send.SendProgress().DeliveredBytes)
+		check(false)
+		for {
 			select {
-			case <-time.After(pageWriteTimeout):
+			case <-time.After(interval):
+				check(mark.Advance(st.send.SendProgress().DeliveredBytes))
 			case <-stopped:
 				return
 			}
 		}
-		st.conn.warn(netio.LogUnreadResponses, "a large response has made no progress for %v", pageWriteTimeout)
-		st.send.CancelWrite()
 	})
 	return func() {
 		timer.Stop()

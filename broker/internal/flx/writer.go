@@ -229,12 +229,12 @@ func (w *responseWriter) onResponseQueued(reservedBytes int64) {
 }
 
 // writeBlocking writes b and blocks until the transport has accepted it. It resets the stream after
-// Limits.ResponseTimeout, because the requests that wait meanwhile hold chunks of the shared
-// ingress budget.
+// Limits.ResponseTimeout without progress, because the requests that wait meanwhile hold chunks of
+// the shared ingress budget.
 func (w *responseWriter) writeBlocking(b []byte) error {
 	st := w.stream
-	timeout := time.AfterFunc(st.conn.server.service.Limits().ResponseTimeout, st.reset)
-	defer timeout.Stop()
+	stopWatching := st.onWriteStall(st.conn.server.service.Limits().ResponseTimeout, st.reset)
+	defer stopWatching()
 	w.transfer.Begin(int64(len(b)))
 	defer w.transfer.End()
 	_, err := st.send.Write(b)

@@ -78,7 +78,8 @@ func (c *client) closeIfStalled(requests, responses *flow.Contention) {
 	switch {
 	case requests != nil && requests.MustEnd(c.shares.Requests, &s.reading.Transfer, s.input.bytesRead.Load()):
 		s.abort(netio.LogSlowFrame, "tenant %q held memory for which other clients waited", c.session.Tenant)
-	case responses != nil && responses.MustEnd(c.shares.Responses, &s.writing.Transfer, s.send.WrittenBytes()):
+	case responses != nil && s.writing.SizeBytes() > 0 &&
+		responses.MustEnd(c.shares.Responses, &s.writing.Transfer, s.deliveredBytes()):
 		s.abort(netio.LogUnreadResponses, "tenant %q held memory for which other clients waited", c.session.Tenant)
 	default:
 		return

@@ -144,6 +144,9 @@ func (s *socket) warn(cause netio.LogCause, format string, args ...any) {
 // checkProgress closes the connection if it has missed a deadline, or if its client has left while the
 // reader waits in a handler and cannot notice that. Server.Run calls it.
 func (s *socket) checkProgress(now time.Duration) {
+	limits := s.config.Service.Limits()
+	s.reading.extendOnProgress(now+limits.FrameTimeout, s.input.bytesRead.Load)
+	s.writing.extendOnProgress(now+limits.ResponseTimeout, s.deliveredBytes)
 	start := time.Duration(s.handlerStart.Load())
 	switch {
 	case s.reading.isOverdue(now):
@@ -154,6 +157,9 @@ func (s *socket) checkProgress(now time.Duration) {
 		s.close()
 	}
 }
+
+// deliveredBytes returns the total that the client has received. It makes a system call.
+func (s *socket) deliveredBytes() int64 { return s.send.SendProgress().DeliveredBytes }
 
 // clientHasClosed reports whether the client has closed the connection, which the reader cannot notice while it runs a
 // handler. It makes a system call, and is safe for concurrent use.
@@ -183,14 +189,22 @@ func (r *countingReader) Read(b []byte) (int, error) {
 type timedTransfer struct {
 	flow.Transfer
 	deadline atomic.Int64 // in the time of the event loops; 0 while idle
+	progress flow.ProgressMark
 }
 
-// transferBytesPerSecond is the lowest rate at which a large request or response meets its deadline.
+// transferBytesPerSecond gives a large request or response extra time, in which it may pause.
 const transferBytesPerSecond = 64 << 10
 
 func (t *timedTransfer) begin(now, timeout time.Duration, sizeBytes int) {
 	t.Begin(int64(sizeBytes))
 	t.deadline.Store(int64(now + timeout + time.Duration(sizeBytes/transferBytesPerSecond)*time.Second))
+}
+
+// extendOnProgress postpones the deadline of a running transfer if its counter has advanced.
+func (t *timedTransfer) extendOnProgress(until time.Duration, totalBytes func() int64) {
+	if deadline := t.deadline.Load(); deadline != 0 && t.progress.Advance(totalBytes()) {
+		t.deadline.CompareAndSwap(deadline, max(deadline, int64(until))) // unless the transfer has ended
+	}
 }
 
 func (t *timedTransfer) end() {

@@ -43,13 +43,13 @@ type Limits struct {
 	LogLinesPerMinute int
 	// SubscriberQueue is the default capacity of a subscriber's queue in frames.
 	SubscriberQueue int
-	// ResponseTimeout is how long the broker waits for a client to accept response data before it
+	// ResponseTimeout is how long the broker waits for a client to accept 64 KiB of responses before it
 	// resets the client stream. The default is long enough that the published Python and Rust
 	// clients reach their own timeouts first.
 	ResponseTimeout time.Duration
 	// FrameTimeout is how long the rest of a partly received frame may take to arrive, plus one
-	// second per 64 KiB of the frame. A slow frame is ended earlier while other client streams
-	// wait for its memory.
+	// second per 64 KiB of the frame. Each 64 KiB that arrive give the frame at least this time again.
+	// A slow frame is ended earlier while other client streams wait for its memory.
 	FrameTimeout time.Duration
 	// QueueWait limits the total time that a publish that requests an ack waits for a slot and for
 	// capacity at its shard.
