@@ -14,7 +14,12 @@ const maxTxProducers = 64
 
 // A txProducer numbers a series of transactions, so that the brokers recognize a resent transaction.
 type txProducer struct {
-	name     string // issued by a broker; empty before the first transaction
+	// names holds, by node, the name that was issued for the transactions that are first sent to that node. A broker
+	// issues names that it coordinates itself, which saves three round trips between brokers in each transaction.
+	names map[string]string
+	// node selects the name from the first attempt until a transaction commits, and is otherwise nil. The next attempt or
+	// transaction thus aborts an attempt that was left open.
+	node     *string
 	sequence uint64 // of the latest transaction
 }
 
@@ -37,7 +42,7 @@ func (p *txProducerPool) acquire(ctx context.Context, c *Client) (*txProducer, e
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if len(p.idle) == 0 {
-		return new(txProducer), nil
+		return &txProducer{names: make(map[string]string)}, nil
 	}
 	producer := p.idle[len(p.idle)-1]
 	p.idle = p.idle[:len(p.idle)-1]
@@ -74,6 +79,7 @@ func (x *txCommit) run(ctx context.Context) error {
 	x.producer.sequence++
 	err := x.sendWithRetry(ctx)
 	if err == nil {
+		x.producer.node = nil
 		return nil
 	}
 	e := *asError(transactOp, "", err)
@@ -140,7 +146,7 @@ func (x *txCommit) attempt(ctx context.Context) error {
 		if x.maybeCommitted {
 			return &Error{Retry: RetryFatal, Err: errProducerStateLost}
 		}
-		x.producer.name = result.NewProducer
+		x.producer.names[*x.producer.node] = result.NewProducer
 		result, err = x.send(ctx, b, m)
 	}
 	if err == nil && !result.IsCommitted {
@@ -212,7 +218,10 @@ func (x *txCommit) send(ctx context.Context, b *remoteBroker, m *wire.Transact) 
 	if !s.transport.namedFeatures.Has(wire.NamedTransactions) {
 		return nil, unsupportedError(transactOp, "", "transactions")
 	}
-	m.Producer, m.Sequence = x.producer.name, x.producer.sequence
+	if x.producer.node == nil {
+		x.producer.node = new(s.conn.node)
+	}
+	m.Producer, m.Sequence = x.producer.names[*x.producer.node], x.producer.sequence
 	q := request{message: m, requestID: &m.RequestID, op: transactOp}
 	response, err := q.roundTrip(ctx, s, "")
 	result, isResult := response.(*wire.TransactResult)

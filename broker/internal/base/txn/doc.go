@@ -31,6 +31,11 @@
 // memory, calls Coordinator.Enlist, and accepts writes only if the guard is still set. The transaction's marker and a change
 // of the leader remove the guard. A write that arrives after the marker thus has to join again, which the coordinator rejects.
 //
+// A transaction of the Go client begins with all its participants, so it needs no Enlist if the guard was set before it
+// began. Each shard therefore has a standing guard, whose token the brokers remember from earlier joins. A change of the
+// leader and every abort marker remove it, and the next transaction then joins as above. A commit marker need not remove
+// it, because such a transaction sends each batch once, and commits only after all of them have arrived.
+//
 // As a second defence, each broker asks Coordinator.Resolve about the transactions that its participants have kept open
 // for a while. By step 5, a transaction that the coordinator does not know has not committed with that participant.
 //

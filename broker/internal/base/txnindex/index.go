@@ -57,6 +57,7 @@ type Index struct {
 	memberBytes int
 	open        intrusive.List[member] // the members that have a batch, by their first offset
 	guards      map[uint64]guard       // by producer ID
+	standing    uint64                 // the token of the standing guard, or 0
 	uncommitted []write                // limited by the lane's buffers
 
 	start, end  record.Offset // see View
@@ -242,6 +243,7 @@ func (x *Index) RollBack(committed record.Offset) {
 func (x *Index) Abandon() {
 	x.uncommitted = nil
 	x.guards = nil
+	x.standing = 0
 	for _, m := range x.members {
 		if m.ending != nil {
 			close(m.ending.Done)

@@ -1,6 +1,7 @@
 package txnindex
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"time"
@@ -51,6 +52,21 @@ func (x *Index) Guard(producerID, newToken uint64, now time.Duration) (token uin
 	return g.token, nil
 }
 
+// StandingGuard returns the token of the guard that all native transactions share; see package txn. That is newToken,
+// which must be unique, unless the guard is already set.
+func (x *Index) StandingGuard(newToken uint64) uint64 {
+	x.standing = cmp.Or(x.standing, newToken)
+	return x.standing
+}
+
+// IsStandingGuard reports whether token belongs to the current standing guard.
+func (x *Index) IsStandingGuard(token uint64) bool {
+	return token != 0 && token == x.standing && x.err == nil
+}
+
+// DropStandingGuard must be called for each abort marker, even if its transaction has not joined.
+func (x *Index) DropStandingGuard() { x.standing = 0 }
+
 // Confirm completes a join after the coordinator has enlisted the shard in t. It may be repeated. The error wraps
 // ErrGuardLost, txn.ErrNotOpen, txn.ErrStillEnding or txn.ErrQuotaReached.
 func (x *Index) Confirm(t txn.Transaction, token uint64, now time.Duration) error {
@@ -64,7 +80,7 @@ func (x *Index) Confirm(t txn.Transaction, token uint64, now time.Duration) erro
 	switch {
 	case x.Accepts(t.ID):
 		return nil
-	case !isGuarded:
+	case !isGuarded && !x.IsStandingGuard(token):
 		return ErrGuardLost
 	case t.ID.Number < g.minNumber || m != nil && t.ID.Number <= m.ID.Number:
 		return txn.ErrNotOpen

@@ -44,7 +44,9 @@ type Result struct {
 func (r *Request) Execute(ctx context.Context) (Result, error) {
 	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
 	defer cancel()
-	t, hasCommitted, err := r.begin(ctx)
+	join := participant.NewNativeJoin(r.batchShards())
+	defer join.Close()
+	t, hasCommitted, err := r.begin(ctx, join)
 	switch {
 	case errors.Is(err, txn.ErrUnknownProducer) && len(r.parts) > 0:
 		return r.issueProducer(ctx)
@@ -56,7 +58,7 @@ func (r *Request) Execute(ctx context.Context) (Result, error) {
 	case hasCommitted || len(r.parts) == 0:
 		return Result{IsCommitted: hasCommitted}, nil
 	}
-	err = r.join(ctx, t)
+	err = join.Finish(ctx, r.Coordinator, t)
 	if err == nil {
 		err = r.writeParts(ctx, t)
 	}
@@ -64,7 +66,9 @@ func (r *Request) Execute(ctx context.Context) (Result, error) {
 	return Result{IsCommitted: err == nil}, err
 }
 
-func (r *Request) begin(ctx context.Context) (t txn.Transaction, hasCommitted bool, err error) {
+func (r *Request) begin(
+	ctx context.Context, join *participant.NativeJoin,
+) (t txn.Transaction, hasCommitted bool, err error) {
 	namespace, name, _ := strings.Cut(r.Producer, "/")
 	if record.CheckName("namespace", namespace) != nil || record.CheckName("producer", name) != nil {
 		return t, false, txn.ErrUnknownProducer
@@ -72,6 +76,7 @@ func (r *Request) begin(ctx context.Context) (t txn.Transaction, hasCommitted bo
 	t.Key = txn.Key{Tenant: r.Session.Tenant, Namespace: namespace, Name: name, IsNative: true}
 	attempt := coordinator.Attempt{
 		Key: t.Key, Principal: r.Session.Principal, Sequence: r.Sequence, Timeout: writeTimeout + decisionTimeout,
+		OnProposed: func(id txn.ID) { join.Start(ctx, txn.Transaction{Key: t.Key, ID: id}) },
 	}
 	for _, p := range r.parts {
 		attempt.Participants = append(attempt.Participants, p.participant)
@@ -89,17 +94,13 @@ func (r *Request) issueProducer(ctx context.Context) (Result, error) {
 	return Result{NewProducer: key.Namespace + "/" + key.Name}, nil
 }
 
-// join makes the shards of all batches accept the writes of t.
-func (r *Request) join(ctx context.Context, t txn.Transaction) error {
-	if len(r.publishes) == 0 {
-		return nil
-	}
+// batchShards returns the shards that receive records.
+func (r *Request) batchShards() []*shard.Shard {
 	shards := make([]*shard.Shard, len(r.publishes))
 	for i, p := range r.publishes {
 		shards[i] = p.Shard
 	}
-	_, errs := participant.Join(ctx, r.Coordinator, txn.Enlistment{Key: t.Key, Producer: t.ID.Producer}, shards)
-	return cmp.Or(errs...)
+	return shards
 }
 
 // writeParts returns nil once every participant has voted for t. After a failure, it starts no further write.

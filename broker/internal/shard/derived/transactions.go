@@ -17,7 +17,10 @@ import (
 // Transactions is the State that holds the txnindex.Index of a durable shard. It allocates the index on first use.
 type Transactions struct {
 	Shard Shard
-	state atomic.Pointer[transactionState]
+	// StandingGuard is the latest token that this broker has received from the shard's leader, or 0; see package txn.
+	// Any goroutine may use it.
+	StandingGuard atomic.Uint64
+	state         atomic.Pointer[transactionState]
 }
 
 type transactionState struct {

@@ -60,6 +60,9 @@ type Attempt struct {
 	Sequence     uint64            `json:"sequence"`
 	Participants []txn.Participant `json:"participants"`
 	Timeout      time.Duration     `json:"timeout"` // lowered to Settings.MaxTimeout
+	// OnProposed, if not nil, receives the attempt's ID before it is stored, but only if this broker is the coordinator.
+	// It runs on the goroutine of Begin, possibly more than once, and must not block. Only the result of Begin is final.
+	OnProposed func(txn.ID) `json:"-"`
 }
 
 type beginResult struct {
@@ -124,6 +127,9 @@ func (e *entry) attempt(a Attempt) (none beginResult, _ error) {
 	e.timeout = min(a.Timeout, e.table.config.MaxTimeout)
 	e.bumpEpoch(false)
 	e.begin(participants)
+	if a.OnProposed != nil {
+		a.OnProposed(e.id)
+	}
 	return beginResult{ID: e.id}, nil
 }
 

@@ -113,8 +113,7 @@ func Join(ctx context.Context, c txn.Coordinator, e txn.Enlistment, shards []*sh
 			errs[i] = err
 		}
 		if errs[i] == nil {
-			q := confirmRequest{txn.Transaction{Key: e.Key, ID: id}, tokens[i]}
-			_, errs[i] = call(ctx, &confirmCall, shards[i], q)
+			errs[i] = confirm(ctx, shards[i], txn.Transaction{Key: e.Key, ID: id}, tokens[i])
 		}
 	})
 	if errors.Join(errs...) == nil {
@@ -123,15 +122,31 @@ func Join(ctx context.Context, c txn.Coordinator, e txn.Enlistment, shards []*sh
 	return id, errs
 }
 
+// confirm completes a join of s, and remembers the standing guard in the response. An older leader sends none.
+func confirm(ctx context.Context, s *shard.Shard, t txn.Transaction, token uint64) error {
+	standing, err := call(ctx, &confirmCall, s, confirmRequest{t, token})
+	if t.Key.IsNative {
+		s.TransactionState().StandingGuard.Store(standing)
+	}
+	return err
+}
+
+// checkJoinMemory returns an error if the tenant lacks the memory for a join of p. It runs on the loop of s.
+func checkJoinMemory(s *shard.Shard, p txn.Producer) error {
+	if x := s.TransactionState().Index(); (x == nil || !x.IsOpen(p.ID)) && !s.Tenant().AllowsState(joinBytes) {
+		return fmt.Errorf("%w: no state memory is left for %s; see `felix doctor`", txn.ErrQuotaReached, s.Target().Name())
+	}
+	return nil
+}
+
 func serveGuard(_ context.Context, s *shard.Shard, p txn.Producer) (joinResponse, error) {
 	var token uint64
 	err := changeIndex(s, func(l *core.Loop) (err error) {
-		state := s.TransactionState()
-		if x := state.Index(); (x == nil || !x.IsOpen(p.ID)) && !s.Tenant().AllowsState(joinBytes) {
-			return fmt.Errorf("%w: no state memory is left for %s; see `felix doctor`", txn.ErrQuotaReached, s.Target().Name())
+		if err := checkJoinMemory(s, p); err != nil {
+			return err
 		}
 		// A random token differs from those of other leaders, lanes and processes. Its value has no other effect.
-		token, err = state.EnsureIndex().Guard(p.ID, rand.Uint64(), l.Now())
+		token, err = s.TransactionState().EnsureIndex().Guard(p.ID, rand.Uint64(), l.Now())
 		return err
 	})
 	return respond(token, err)
@@ -142,13 +157,23 @@ func serveConfirm(_ context.Context, s *shard.Shard, q confirmRequest) (joinResp
 	if q.Transaction.ID.Producer.ID == 0 || max(len(key.Tenant), len(key.Namespace), len(key.Name)) > txn.MaxNameBytes {
 		return joinResponse{}, fmt.Errorf("a transaction needs a producer, and names of at most %d bytes", txn.MaxNameBytes)
 	}
-	return respond(0, changeIndex(s, func(l *core.Loop) error {
+	var standing uint64
+	err := changeIndex(s, func(l *core.Loop) error {
 		x := s.TransactionState().Index()
 		if x == nil {
 			return txnindex.ErrGuardLost
 		}
+		if x.IsStandingGuard(q.Token) {
+			if err := checkJoinMemory(s, q.Transaction.ID.Producer); err != nil {
+				return err
+			}
+		}
+		if key.IsNative {
+			standing = x.StandingGuard(rand.Uint64())
+		}
 		return x.Confirm(q.Transaction, q.Token, l.Now())
-	}))
+	})
+	return respond(standing, err)
 }
 
 // changeIndex runs a step of a join on the loop of s.

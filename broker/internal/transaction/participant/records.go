@@ -123,6 +123,9 @@ func appendMarker(l *core.Loop, s *shard.Shard, m txn.Marker) (*txnindex.Ending,
 		return nil, err
 	}
 	defer state.OnChanged()
+	if m.Decision == txn.Abort {
+		x.DropStandingGuard()
+	}
 	if ending := x.Leave(m.ID); !x.Accepts(m.ID) {
 		return ending, nil
 	}

@@ -144,6 +144,38 @@ func TestLateWritesAndMarkers(t *testing.T) {
 	f.checkState("[0, 4) of 4, aborted [{1 0 1}]")
 }
 
+func TestStandingGuardDetectsAnEarlierAbort(t *testing.T) {
+	f := open(t, shardtest.OnSimulatedDisk())
+	key := testKey
+	key.IsNative = true
+	// join returns whether the coordinator was asked, which responds with verdict.
+	join := func(id txn.ID, verdict error, afterBegin func(*NativeJoin)) (hasEnlisted bool) {
+		j := NewNativeJoin([]*shard.Shard{f.s})
+		defer j.Close()
+		afterBegin(j)
+		c := fakeCoordinator{enlist: func(txn.Enlistment) (txn.ID, error) {
+			hasEnlisted = true
+			return id, verdict
+		}}
+		f.want(j.Finish(t.Context(), c, txn.Transaction{Key: key, ID: id}), verdict)
+		shardtest.Check(t, "write accepted", f.write(id, "x") == model.Appended, verdict == nil)
+		return hasEnlisted
+	}
+	nothing := func(*NativeJoin) {}
+	shardtest.Check(t, "enlisted without a guard", join(idOf(1, 1), nil, nothing), true)
+	f.end(idOf(1, 1), txn.Commit)
+	shardtest.Check(t, "enlisted under the guard", join(idOf(1, 2), nil, nothing), false)
+	join(idOf(2, 1), txn.ErrNotOpen, func(*NativeJoin) {
+		f.end(idOf(2, 1), txn.Abort)
+		join(idOf(3, 1), nil, nothing) // sets the next guard
+	})
+	join(idOf(4, 1), nil, nothing)
+	join(idOf(5, 2), nil, func(j *NativeJoin) { j.Start(t.Context(), txn.Transaction{Key: key, ID: idOf(5, 1)}) })
+	join(idOf(6, 1), txn.ErrNotOpen, func(*NativeJoin) { // Another leader may have received the marker.
+		f.On(f.s, func(*core.Loop) { f.s.TransactionState().RollBack(f.s.HighWatermark()) })
+	})
+}
+
 func TestJoinReportsEachShardAndExpires(t *testing.T) {
 	f := open(t, shardtest.OnSimulatedDisk())
 	shards := slices.Concat(f.Stream(model.StreamConfig{Name: "memory"}).Shards(),
