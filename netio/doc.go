@@ -31,7 +31,7 @@
 //	FIN                   close_notify, after the last response
 //	close with a code     the handler's close message, then close_notify
 //	STOP_SENDING          none; input is discarded for 1 s, then the socket is closed
-//	receive window        socket buffers, which start small and grow to 1 MiB each under load
+//	receive window        socket buffers, which start small and grow to 1 MiB each under load, or more on a long link
 //
 // # Invariants
 //
@@ -67,6 +67,8 @@
 //     allow another process of the same user to bind the port as well.
 //   - A QUIC connection is closed when its large packets stop arriving, because only a new connection
 //     discovers a lower path MTU; see udp.WatchBlackHole.
+//   - The server sizes the socket buffers itself, because the kernel's autotuning would bypass the memory
+//     budget. Like that autotuning, it follows the bytes that are delivered per round trip (tcp_buffers.go).
 //   - At most four TLS handshakes over TCP compute at a time per core. Further connections wait in
 //     the kernel's accept queue.
 package netio

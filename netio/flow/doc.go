@@ -11,6 +11,7 @@
 //	TokenBucket         implements both rates, and paces background work
 //	PendingConns        limits the connections that have not authenticated yet
 //	Turns               orders the shards from which a consumer claims records
+//	BDPEstimator        measures how large a window must be on a long link
 //
 // While capacity is available, acquiring it costs a few atomic operations and takes no lock.
 // Otherwise goroutines block. Except in a SharedBudget, they are admitted in arrival order.

@@ -180,6 +180,12 @@ func (c *Conn) SetBuffers(read, write int) error {
 	return c.socket.setBuffers(read, write)
 }
 
+// PathStats returns the kernel's measurements: the shortest round trip, and the bytes that have arrived and that the
+// peer has acknowledged. It makes one system call. The results are 0 except for an open socket of Linux.
+func (c *Conn) PathStats() (minRoundTrip time.Duration, receivedBytes, ackedBytes int64) {
+	return c.socket.pathStats()
+}
+
 // OnBlockedSend sets a function that is called with the size of the send buffer when that buffer has
 // to wait for the peer, and with the negated size when it has been sent. There is no second call if
 // the connection ends first. The function must not block or call c. Only Linux reports these events.

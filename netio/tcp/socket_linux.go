@@ -87,6 +87,17 @@ func (s *socket) peerHasClosed() bool {
 	return info == nil || info.State != unix.BPF_TCP_ESTABLISHED
 }
 
+func (s *socket) pathStats() (minRoundTrip time.Duration, receivedBytes, ackedBytes int64) {
+	s.kernelMu.Lock() // Detach closes the previous descriptor.
+	defer s.kernelMu.Unlock()
+	var info *unix.TCPInfo
+	s.kernel().Control(func(fd uintptr) { info, _ = unix.GetsockoptTCPInfo(int(fd), unix.IPPROTO_TCP, unix.TCP_INFO) })
+	if info == nil {
+		return 0, 0, 0
+	}
+	return time.Duration(info.Min_rtt) * time.Microsecond, int64(info.Bytes_received), int64(info.Bytes_acked)
+}
+
 // setBuffers sets the sizes of the kernel's buffers. It also raises the receive window clamp. Otherwise
 // the kernel may keep the window of the initial buffer: it stayed at 64 KiB, which delayed 256 KiB
 // frames.

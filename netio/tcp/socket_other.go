@@ -2,7 +2,10 @@
 
 package tcp
 
-import "errors"
+import (
+	"errors"
+	"time"
+)
 
 type sender struct{}
 
@@ -31,6 +34,8 @@ func (s *socket) progress() (ackedBytes, unackedBytes int64) {
 	defer s.mu.Unlock()
 	return s.totalSentBytes.Load(), 0
 }
+
+func (s *socket) pathStats() (time.Duration, int64, int64) { return 0, 0, 0 }
 
 func (s *socket) setBuffers(read, write int) error {
 	return errors.Join(s.SetReadBuffer(read), s.SetWriteBuffer(write))
