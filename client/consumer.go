@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/netio/flow"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -34,10 +35,10 @@ type consumerStream struct {
 	settleFrames          requestCounter  // for the monitor
 
 	// Group.mu guards the following fields.
-	grants               grantBound // unused in direct mode
-	receivedBytes        int64      // total size of the records received
-	windowBytes          int64      // most recent limit sent with wire.SettleSetPrefetchLimit
-	hasWindow            bool
+	grants               grantBound        // unused in direct mode
+	receivedBytes        int64             // total size of the records received
+	windowBytes          int64             // most recent limit sent with wire.SettleSetPrefetchLimit
+	windowRecords        int               // the limit on records that was sent with it; 0 before the first limit
 	needsFlush           bool              // frames were added since the last flush
 	closed               bool              // the sending side is closing, and nothing more may be sent
 	rerouted             bool              // the stream was closed because leaders have changed
@@ -148,9 +149,8 @@ type settleRequest struct {
 	resentUntil time.Duration
 	result      error // the response; in direct mode, the most serious error that a link has reported
 
-	// The remaining fields are for direct mode.
-	shard, recordCount uint32 // arguments of wire.SettleClaim and wire.SettleDecline
-	pendingLinks       int    // links that have not responded to their part of the request
+	shard, recordCount uint32 // further arguments of an operation that has no leases
+	pendingLinks       int    // in direct mode: links that have not responded to their part of the request
 }
 
 // finishesRecords reports whether s finishes its records, that is, whether it is an ack or a
@@ -378,6 +378,7 @@ func (g *Group) completeSettles(cs *consumerStream, n int, err error) error {
 			}
 		}
 		g.applySettleResponse(s, s.result)
+		g.prefetch.onResponse(s)
 		if s.response != nil {
 			callers++
 		}
@@ -544,7 +545,7 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 	g.mu.Unlock()
 	cs.memberID = max(rand.Uint32(), 1)
 	err = g.connectStream(op, cs, r, &wire.GroupConsume{
-		Scope: t.scope, Group: g.name, MaxRecords: uint64(g.prefetchRecords), HeldRecords: held,
+		Scope: t.scope, Group: g.name, MaxRecords: uint64(g.prefetch.minRecords), HeldRecords: held,
 		VisibilityMillis: uint64(g.visibilityTimeout.Milliseconds()), MemberID: cs.memberID, MustExist: existing,
 	})
 	if err != nil {
@@ -553,6 +554,7 @@ func (g *Group) openStream(op string) (*consumerStream, error) {
 	g.mu.Lock()
 	g.activeStream = cs
 	cs.grants = newGrantBound(g.clock.now())
+	g.prefetch.bdp = flow.BDPEstimator{}
 	// Drop automatic renewals and requests without leases, which applied only to the previous
 	// stream. Fail the extensions of leases that were lost in the meantime.
 	g.pendingSettles = slices.DeleteFunc(g.pendingSettles, func(s *settleRequest) bool {
@@ -767,6 +769,7 @@ func (g *Group) addDelivery(cs *consumerStream, h *wire.ConsumerHeader, e *wire.
 	if g.prefetchStopped {
 		g.releasePrefetched()
 	}
+	g.prefetch.releaseSurplus()
 	if awaitsRenewal {
 		g.renewLeases(out, now)
 	}

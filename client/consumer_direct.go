@@ -91,6 +91,7 @@ func (g *Group) leadersOf(r *route) []string {
 // After an error, cs is unchanged and no link is open.
 func (g *Group) openLinks(op string, cs *consumerStream, r *route, leaders []string, m wire.GroupConsume) error {
 	d := &directConsumer{shards: make([]directShard, len(leaders))}
+	m.MaxRecords = uint64(g.prefetch.maxRecords) // claimOffers applies the current limit.
 	var opens []func() error
 	for _, node := range slices.Compact(slices.Sorted(slices.Values(leaders))) {
 		link := &consumerStream{parent: cs}
@@ -291,7 +292,7 @@ func (g *Group) claimOffers(d *directConsumer) {
 		}
 	}
 	for d.readyShards.Len() > 0 && !d.exclusiveClaim {
-		free := g.prefetchRecords - held - d.requestedRecords
+		free := g.prefetch.records - held - d.requestedRecords
 		expectedBytes := g.queuedBytes + int64(d.claimsInFlight)*max(d.lastClaimBytes, claimBytesEstimate)
 		if free <= 0 || expectedBytes >= g.prefetchBytes || d.soloDelivery || g.prefetchPaused {
 			if d.hasReservation && d.claimsInFlight == 0 {
@@ -302,7 +303,7 @@ func (g *Group) claimOffers(d *directConsumer) {
 		}
 		index := d.readyShards.Next(g.client.elapsed())
 		s := &d.shards[index]
-		if d.claimsInFlight > 0 && free < min(s.offeredRecords, g.prefetchRecords/4) {
+		if d.claimsInFlight > 0 && free < min(s.offeredRecords, g.prefetch.records/4) {
 			return // Fewer, larger claims are cheaper. The end of a claim calls claimOffers again.
 		}
 		s.turn = d.readyShards.Take()

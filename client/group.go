@@ -37,7 +37,6 @@ type Group struct {
 	client            *Client
 	stream            string
 	name              string
-	prefetchRecords   int
 	prefetchBytes     int64
 	visibilityTimeout time.Duration    // startLeaseLoop may change it, under mu, before the first delivery
 	hasOwnPrefetch    bool             // the consumer has the option Prefetch
@@ -68,6 +67,7 @@ type Group struct {
 	activeStream         *consumerStream             // nil while disconnected
 	stopped              bool                        // consumeLoop has ended, so settles fail
 
+	prefetch        prefetchLimit
 	queuedBytes     int64 // total size of the deliveries in queue
 	prefetchPaused  bool  // the application has stopped taking records
 	prefetchStopped bool  // Run is shutting down, so prefetchPaused stays set
@@ -121,14 +121,17 @@ const (
 )
 
 // Prefetch sets the maximum number of unsettled records that the consumer holds, including records
-// that are being processed. The range is 1 to 10,000, and the default is 64. With 1, no record
-// waits in this consumer while another consumer is idle.
+// that are being processed. The range is 1 to 10,000. With 1, no record waits in this consumer
+// while another consumer is idle.
+//
+// The default is 64. If the broker is at least 2 ms away, it grows to the number of records that the
+// consumer finishes in four round trips, up to 2,000. If the consumer slows down, it returns the surplus.
 //
 // If a prefetched record waits for longer than [Visibility], all prefetched records return to the
 // group, and no more arrive until the program requests the next record from Messages.
 func Prefetch(n int) GroupOption {
 	return func(g *Group) error {
-		g.prefetchRecords = n
+		g.prefetch.setRange(n, n)
 		g.hasOwnPrefetch = true
 		if n < 1 || n > maxPrefetch {
 			return fmt.Errorf("invalid prefetch %d; use 1 to %d", n, maxPrefetch)
@@ -172,11 +175,13 @@ func Visibility(d time.Duration) GroupOption {
 // close the consumer before closing the client.
 func (c *Client) Group(stream, name string, opts ...GroupOption) (*Group, error) {
 	g := &Group{
-		client: c, stream: stream, name: name, prefetchRecords: defaultPrefetch, visibilityTimeout: defaultVisibilityTimeout,
+		client: c, stream: stream, name: name, visibilityTimeout: defaultVisibilityTimeout,
 		prefetchBytes: defaultPrefetchBytes,
 		recordsReady:  make(chan struct{}, 1), heldDeliveries: make(map[*groupDelivery]struct{}),
 	}
 	g.clock.start = c.createdAt
+	g.prefetch.group = g
+	g.prefetch.setRange(defaultPrefetch, maxTunedPrefetch)
 	problems := []error{record.CheckName("stream", stream), record.CheckName("group", name)}
 	for _, option := range opts {
 		problems = append(problems, option(g))

@@ -348,7 +348,7 @@ func (g *Group) freeQueuedBytes(h *groupDelivery) {
 
 // updatePrefetchWindow sends the broker a new limit on the bytes that it may deliver
 // (wire.SettleSetPrefetchLimit). To save frames, it sends the limit only if it has shrunk, or has
-// grown by at least half of PrefetchBytes.
+// grown by at least half of PrefetchBytes, or if the limit on records has changed.
 func (g *Group) updatePrefetchWindow() {
 	cs := g.activeStream
 	if cs == nil || cs.direct != nil { // In direct mode, claimOffers applies the limit.
@@ -358,10 +358,13 @@ func (g *Group) updatePrefetchWindow() {
 	if g.prefetchPaused {
 		window = 0
 	}
-	if cs.hasWindow && window >= cs.windowBytes && window-cs.windowBytes <= (g.prefetchBytes-1)/2 {
+	isCurrent := window >= cs.windowBytes && window-cs.windowBytes <= (g.prefetchBytes-1)/2
+	if isCurrent && cs.windowRecords == g.prefetch.records {
 		return
 	}
-	cs.hasWindow = true
+	cs.windowRecords = g.prefetch.records
 	cs.windowBytes = window
-	g.enqueueSettle(&settleRequest{op: wire.SettleSetPrefetchLimit, opArgument: uint64(window)})
+	g.enqueueSettle(&settleRequest{
+		op: wire.SettleSetPrefetchLimit, opArgument: uint64(window), recordCount: uint32(cs.windowRecords),
+	})
 }

@@ -146,10 +146,17 @@ func TestRedeliveredRecordIsStartedBeforeItIsYielded(t *testing.T) {
 
 func testRedeliveredRecordIsStartedBeforeItIsYielded(t *testing.T) {
 	f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 3))
-	first := f.group(f.direct)
-	check(t, first.Ack(f.ctx, f.take(first, 0, 1)))
+	crashing := f.group(f.dial(f.link.addr), Visibility(2*time.Second))
+	check(t, crashing.Ack(f.ctx, f.take(crashing, 0, 1)))
 	eventually(t, "the others are prefetched", func() bool { return f.info().InFlight == 2 })
-	check(t, first.Close())
+	f.partition()
+	f.link = newTCPLink(t, f.broker.Addr().String(), "127.0.0.1:0")
+
+	// A consumer that only prefetches and releases the records does not make them new again.
+	idle := f.group(f.direct)
+	idle.startOnce.Do(func() { idle.spawn(idle.consumeLoop) })
+	<-idle.recordsReady
+	check(t, idle.Close())
 
 	g := f.group(f.dial(f.link.addr))
 	f.take(g, 1, 1)

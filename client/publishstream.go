@@ -21,9 +21,11 @@ import (
 
 const (
 	// maxFrameBytes and maxFrameRecords limit how many publishes are batched into one frame. Larger
-	// frames do not improve throughput, and they delay their first record.
+	// frames do not improve throughput on a short link, and they delay their first record.
 	maxFrameBytes   = 32 << 10
 	maxFrameRecords = 1024
+	// maxBulkFrameBytes replaces maxFrameBytes on a long and fast link; see shardQueue.nextFrameBytes.
+	maxBulkFrameBytes = maxBufferedBytes / maxFramesInFlight
 	// maxPooledFrameBytes is the largest buffer capacity with which a frame returns to the pool.
 	maxPooledFrameBytes = 1 << 20
 	// publishOverheadBytes is charged to the stream's budget for each publish, in addition to its
@@ -57,11 +59,13 @@ type publishFrame struct {
 	lastIDHash    uint32          // of the last record, or 0 if it has no message ID; see hashID
 	publishes     []framedPublish // in record order; empty for NoAck frames
 	buf           []byte
+	maxBytes      int   // further publishes may join up to this size of the records
 	recordsPos    int   // index in buf of the first record
 	reservedBytes int64 // bytes reserved in the stream's budget
 
-	producerID, sequence uint64 // as last sent; 0 if unsent or not idempotent
-	inFlight             bool   // written and not yet acknowledged
+	producerID, sequence uint64        // as last sent; 0 if unsent or not idempotent
+	inFlight             bool          // written and not yet acknowledged
+	sentAt               time.Duration // of the latest write, on the client clock
 	// number of NoAck frames that the queue had created up to and including this frame
 	precedingNoAckFrames      uint32
 	isOnlyPublish             bool // the frame holds a single blocking Publish and is the queue's only frame
@@ -92,6 +96,10 @@ type framedPublish struct {
 // records.
 func (c *Client) newFrame(q *shardQueue, m *publishInput, r *route, bytes int) *publishFrame {
 	head := maxPublishHeaderBytes + len(q.target.concatenatedNames)
+	maxBytes := q.nextFrameBytes(bytes)
+	if maxBytes > maxFrameBytes {
+		bytes = maxBytes
+	}
 	pool := &c.framePool
 	if bytes > maxFrameBytes {
 		pool = &c.largeFramePool
@@ -110,6 +118,7 @@ func (c *Client) newFrame(q *shardQueue, m *publishInput, r *route, bytes int) *
 	f.hasKeyed, f.hasKeyless = false, false
 	f.buf = slices.Grow(f.buf[:0], head+bytes)[:head]
 	f.recordsPos = head
+	f.maxBytes = maxBytes
 	f.refs.Store(1)
 	return f
 }
@@ -138,7 +147,7 @@ func (f *publishFrame) canAppend(m *publishInput, r *route, bytes int) bool {
 	if r.requiresKeys && (m.isKeyed() && f.hasKeyless || !m.isKeyed() && f.hasKeyed) {
 		return false // The broker would reject the whole frame.
 	}
-	maxBytes := min(maxFrameBytes, r.maxRecordBytes-len(m.records)) // Each record may need a byte for its attributes.
+	maxBytes := min(f.maxBytes, r.maxRecordBytes-len(m.records)) // Each record may need a byte for its attributes.
 	return f.guarantee == m.guarantee && f.codec == m.codec && (f.hasAttributes || !m.hasAttributes()) &&
 		f.shardCount == r.shardCount && f.routing == r.routing &&
 		(m.idHashes.first == 0 || m.idHashes.first != f.lastIDHash) &&

@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/netio/flow"
 	"felix/netio/wire"
 )
 
@@ -47,6 +48,8 @@ type shardQueue struct {
 	retryAt    time.Duration  // earliest time for a resend, on the client clock
 	// interimUntil is nil unless stream is an interim stream. It is closed when the regular stream has opened or failed.
 	interimUntil <-chan struct{}
+
+	bdp flow.BDPEstimator // of the acknowledged bytes since the queue became active
 
 	producerID, nextSequence uint64 // identify the next idempotent frame
 	needsNewProducer         bool   // the sequence has a gap, or the broker lost the producer's state
@@ -119,6 +122,20 @@ func (q *shardQueue) addPublish(
 	}
 	q.scheduleWrite()
 	return true
+}
+
+// nextFrameBytes returns the size up to which a new frame is filled, given the size of its first publish. The number
+// of frames in flight is fixed, so the window can only grow with their size. A bulk frame needs a backlog that can fill
+// it, and a link that sends it in half a round trip. The caller must hold q.mu.
+func (q *shardQueue) nextFrameBytes(firstBytes int) int {
+	if !q.lastFrameOpen || q.bdp.Estimate() < 2*maxBulkFrameBytes || firstBytes > maxBulkFrameBytes/2 {
+		return maxFrameBytes
+	}
+	last := q.frames[len(q.frames)-1]
+	if len(last.buf)+firstBytes <= last.maxBytes {
+		return maxFrameBytes // The size was not the reason for a new frame.
+	}
+	return maxBulkFrameBytes
 }
 
 // removeFrame removes f from the queue. The caller must hold q.mu.
@@ -242,6 +259,7 @@ func (q *shardQueue) activate(s *publishStream, interimUntil <-chan struct{}) bo
 		q.sentOnlyDuplicates = false
 	}
 	q.nextFrameToWrite = 0
+	q.bdp = flow.BDPEstimator{}
 	q.stream = s
 	q.interimUntil = interimUntil
 	q.active = true
@@ -350,6 +368,7 @@ func (q *shardQueue) nextFrame(s *publishStream, maxBytes int) (f *publishFrame,
 	} else {
 		q.framesInFlight++
 		f.inFlight = true
+		f.sentAt = q.target.client.elapsed()
 		if f.guarantee == exactlyOnce && f.producerID != q.producerID {
 			f.producerID, f.sequence = q.producerID, q.nextSequence
 			q.nextSequence++
@@ -378,6 +397,8 @@ func (q *shardQueue) handleResult(f *publishFrame, a *publishResult) {
 			storedNothing := a.duplicates.RecordCount() == f.recordCount
 			q.sentOnlyDuplicates = storedNothing && (f.sequence == 0 || q.sentOnlyDuplicates)
 		}
+		now := q.target.client.elapsed()
+		q.bdp.Add(now, now-f.sentAt, int64(len(f.buf)))
 		q.storedFrames++
 		q.completeFrame(f)
 		q.scheduleWrite()

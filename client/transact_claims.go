@@ -104,7 +104,7 @@ func (g *Group) dropTransacted(results []handlerResult) []handlerResult {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	return slices.DeleteFunc(results, func(result handlerResult) bool {
-		l := result.claim.lease
+		l := result.lease
 		if l.isTransacted {
 			l.cancelContext(context.Canceled)
 		}

@@ -113,7 +113,7 @@ type workerPool struct {
 
 // A handlerResult is a record whose handler has returned, and the operation that settles it.
 type handlerResult struct {
-	claim Claim
+	lease *lease
 	op    wire.SettleOp
 	delay time.Duration
 }
@@ -121,6 +121,7 @@ type handlerResult struct {
 // Run calls handler for each record of this consumer, on up to [Workers] goroutines, and blocks until
 // ctx ends or the consumer fails. It closes g before it returns. Run can be called once, and not after
 // Messages. Unless g has the option [Prefetch], it holds up to 4 records per handler, and at least 64.
+// That limit grows on a long link, as Prefetch describes.
 //
 // Run settles each record by the handler's result, so the handler must not settle it, except with [Tx.Ack]:
 //
@@ -154,7 +155,8 @@ func (g *Group) Run(ctx context.Context, handler func(context.Context, Claim) er
 	started := false
 	g.startOnce.Do(func() {
 		if !g.hasOwnPrefetch {
-			g.prefetchRecords = min(max(prefetchPerWorker*p.concurrency, defaultPrefetch), maxPrefetch)
+			records := min(max(prefetchPerWorker*p.concurrency, defaultPrefetch), maxPrefetch)
+			g.prefetch.setRange(records, maxTunedPrefetch)
 		}
 		if g.onLoss == nil {
 			g.onLoss = func(loss *LossError) { p.report(loss) }
@@ -170,7 +172,7 @@ func (g *Group) Run(ctx context.Context, handler func(context.Context, Claim) er
 	if !started {
 		return invalidf(op, g.stream, "Run or Messages was called before; create another consumer with Client.Group")
 	}
-	p.results = make(chan handlerResult, g.prefetchRecords)
+	p.results = make(chan handlerResult, g.prefetch.maxRecords)
 	return p.run(ctx)
 }
 
@@ -232,7 +234,7 @@ func (p *workerPool) workLoop(ctx context.Context) {
 		if err != nil {
 			return
 		}
-		result := handlerResult{claim: m, op: wire.SettleAck}
+		result := handlerResult{lease: m.lease, op: wire.SettleAck}
 		if err := p.callHandler(handlerContext{m.Context(), ctx}, m); err != nil {
 			result.op = wire.SettleNack
 			if e, ok := errors.AsType[*settleError](err); ok {
@@ -294,7 +296,7 @@ func (p *workerPool) settleLoop(handlersDone <-chan struct{}) {
 			return
 		}
 		p.settleBatch(p.group.dropTransacted(batch))
-		clear(batch) // The claims keep read buffers in memory.
+		clear(batch) // The leases keep their deliveries in memory.
 		batch = batch[:0]
 	}
 }
@@ -309,7 +311,7 @@ func (p *workerPool) settleBatch(batch []handlerResult) {
 	// Consecutive offsets are encoded as one range.
 	slices.SortFunc(batch, func(a, b handlerResult) int {
 		return cmp.Or(cmp.Compare(a.op, b.op), cmp.Compare(a.delay, b.delay),
-			cmp.Compare(a.claim.Shard, b.claim.Shard), cmp.Compare(a.claim.Offset, b.claim.Offset))
+			cmp.Compare(a.lease.delivery.shard, b.lease.delivery.shard), cmp.Compare(a.lease.offset, b.lease.offset))
 	})
 	var requests []request
 	for i := range batch {
@@ -318,7 +320,8 @@ func (p *workerPool) settleBatch(batch []handlerResult) {
 			requests = append(requests, request{op: result.op, delay: result.delay})
 		}
 		last := &requests[len(requests)-1]
-		last.claims = append(last.claims, result.claim)
+		l := result.lease
+		last.claims = append(last.claims, Claim{Msg: Msg{Shard: l.delivery.shard, Offset: l.offset}, lease: l})
 	}
 	_ = forEachParallel(requests, func(r request) error {
 		err := p.group.settle(p.group.ctx, "group settle", r.op, r.delay, r.claims)

@@ -80,11 +80,12 @@ const (
 	SettleStart      SettleOp = 5 // counts an attempt, because the application has received the records
 	SettleRelease    SettleOp = 6 // returns records that the application never received; counts no attempt
 
-	// The following operations concern the consumer, not records. Their only argument is Settle.From.
+	// The following operations concern the consumer, not records. Their argument is Settle.From.
 
 	// SettleSetPrefetchLimit limits prefetching: the broker starts a delivery only while the event
 	// frames of this stream have carried fewer than From bytes of records (Events.Records). Before
-	// the first window there is no limit.
+	// the first window there is no limit. A RecordCount other than 0 replaces GroupConsume.MaxRecords,
+	// except on an older broker, which ignores it.
 	SettleSetPrefetchLimit SettleOp = 7
 	// SettleLeave returns the unstarted records that are still leased to member From, an earlier
 	// stream of this consumer. The consumer sends it after it has extended every lease that it
@@ -209,7 +210,7 @@ type ConsumerHeader struct {
 	SettledFrames uint32
 	// Redelivered is set if the records were delivered before, whether or not that counted as an
 	// attempt. The consumer waits for the response to SettleStart before it passes such a record to
-	// the application.
+	// the application. A first delivery that its consumer has released need not count.
 	Redelivered bool
 	// Redriven is set if the records are copies of dead letters, to which ConsumerLoss.StartOffset does not apply.
 	Redriven bool

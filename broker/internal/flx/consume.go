@@ -45,7 +45,6 @@ type consumer struct {
 	group             string
 	shardMask         string // wire.GroupConsume.Shards
 	memberID          uint32 // identifies this consumer's leases; random unless the client chose it
-	maxHeldRecords    int    // limit on the records that the client holds at once
 	visibilityTimeout time.Duration
 	groupExists       bool // the client has attached before, so the group is not created
 	// authorizedEpoch is the session's permission epoch at the last permission check.
@@ -58,6 +57,7 @@ type consumer struct {
 	shardWaits       []shardWait            // one for each shard
 	readyShards      flow.Turns[*shardWait] // shards that have records
 	claim            groupClaim             // at most one claim is in flight
+	maxHeldRecords   int                    // limit on the records that the client holds at once
 	deliveredRecords uint64                 // includes records that the client held before it reconnected
 	finishedRecords  uint64                 // delivered records that the client has finished
 	started          bool                   // delivery has started
@@ -588,6 +588,7 @@ var settleOps = [...]queue.SettleOp{
 type settleControls struct {
 	sendLimitBytes       uint64
 	hasSendLimit         bool
+	maxHeldRecords       int    // 0 keeps the current limit
 	previousMemberID     uint32 // the member that wire.SettleLeave names; 0 for none
 	releaseLeasesOnClose bool
 	shardControls        []wire.Settle // all wire.SettleClaim and wire.SettleDecline operations, in order
@@ -602,6 +603,7 @@ func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 		case wire.SettleSetPrefetchLimit:
 			c.sendLimitBytes = uint64(s.From)
 			c.hasSendLimit = true
+			c.maxHeldRecords = cmp.Or(int(min(s.RecordCount, maxConsumerRecords)), c.maxHeldRecords)
 		case wire.SettleLeave:
 			c.previousMemberID = uint32(s.From)
 		case wire.SettleClose:
@@ -621,6 +623,7 @@ func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
 	if s.hasSendLimit {
 		c.sendLimitBytes = s.sendLimitBytes
+		c.maxHeldRecords = cmp.Or(s.maxHeldRecords, c.maxHeldRecords)
 	}
 	if s.previousMemberID != 0 && !c.previousMemberReleased {
 		c.previousMemberReleased = true

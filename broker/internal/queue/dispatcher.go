@@ -116,7 +116,7 @@ func (d *dispatcher) deliver(l *core.Loop, g *queuestate.Group, r *Poll) {
 	due := d.store.nowMicros(l) + leaseTime.Microseconds()
 	r.DeliveryID = deliveryID(s.Stream(), d.store.changelog.NextOffset(), s.LeaderEpoch(s.Term()))
 	r.DeliverySequence = uint64(d.store.changelog.NextOffset())
-	r.FirstNewOffset = g.FirstNewOffset(r.Claims)
+	r.FirstNewOffset = g.Redeliveries().FirstNewOffset(r.Claims)
 	r.GrantedLease = leaseTime
 	r.IsOrdered = d.store.isOrdered(g)
 	lease := queuestate.Claim{MemberID: r.MemberID, DeadlineMicros: due, DeliveryID: r.DeliveryID}

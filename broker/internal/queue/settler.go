@@ -159,6 +159,7 @@ func (se *settler) releasePrefetched(l *core.Loop, g *queuestate.Group, run queu
 	run.Attempts = max(run.Attempts, 1) - 1
 	run.DeliveryID = 0
 	se.store.appendChange(l, g, g.AppendRelease(se.store.changeBuffer(), run, 0))
+	g.Redeliveries().MarkUnseen(run.From, run.To)
 }
 
 // settleAll applies the settlements of r in order. Adjacent acks share one change if none of them is rejected.

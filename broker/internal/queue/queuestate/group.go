@@ -40,6 +40,7 @@ type Group struct {
 
 	state            *State
 	lastChangeOffset record.Offset // changelog offset of the last change
+	redeliveredBelow record.Offset // the highest result of FirstNewOffset; not stored
 	inFlight         entryList     // delivered or admitted records that are unsettled, all below NextOffset
 	deadLetters      entryList     // dead letters
 	totals           groupTotals   // the group's part of State.totals

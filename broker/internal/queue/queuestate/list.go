@@ -20,6 +20,7 @@ type entry struct {
 	mode                LeaseMode // mode of the lease, if the state is stateLeased
 	isAdmitted          bool      // the record is ready for its first delivery
 	isPinned            bool      // the record is leased and belongs to a Pin
+	isUnseen            bool      // see Redeliveries.MarkUnseen; not stored
 }
 
 // A LeaseMode is a set of flags that control the effect of a lease's expiry. The values are stored on

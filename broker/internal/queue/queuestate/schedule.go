@@ -201,23 +201,6 @@ func (g *Group) NextDueMicros(retryOffsetMicros int64) (micros int64, ok bool) {
 // an undo record.
 func (s *State) UncommittedDeferrals() int { return s.uncommittedDeferrals }
 
-// FirstNewOffset returns an offset from which on all records of runs are delivered for the first time. runs
-// is a result of SelectRecords that has not been leased yet.
-func (g *Group) FirstNewOffset(runs []RecordRange) record.Offset {
-	if g.inFlight.admittedCount == 0 {
-		return g.NextOffset
-	}
-	first := record.Offset(0)
-	for _, run := range runs {
-		for o := run.From; o < min(run.To, g.NextOffset); o++ {
-			if !g.inFlight.get(o).isAdmitted {
-				first = max(first, o+1)
-			}
-		}
-	}
-	return first
-}
-
 // RestartLeases makes every lease that has a duration run for that duration from now on. A new leader calls
 // it, because a standalone broker cannot tell downtime from a clock that was set forward, and a lease that
 // ended early would let two consumers work on one key.
