@@ -17,8 +17,8 @@ type txProducer struct {
 	// names holds, by node, the name that was issued for the transactions that are first sent to that node. A broker
 	// issues names that it coordinates itself, which saves three round trips between brokers in each transaction.
 	names map[string]string
-	// node selects the name from the first attempt until a transaction commits, and is otherwise nil. The next attempt or
-	// transaction thus aborts an attempt that was left open.
+	// node selects the name from the first attempt until a transaction commits, and is otherwise nil. The next
+	// attempt or transaction thus aborts an attempt that was left open.
 	node     *string
 	sequence uint64 // of the latest transaction
 }

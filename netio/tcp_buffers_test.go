@@ -50,7 +50,8 @@ func TestSocketBuffersFollowThePath(t *testing.T) {
 		}
 		charged := int(memory.windowBytes) + 2*limits.InitialConnWindowBytes
 		if socket.writeBytes != c.wantMiB<<20 || socket.readBytes != 1<<20 || charged != (c.wantMiB+1)<<20 {
-			t.Errorf("%s: got %+v and a charge of %d bytes, want a send buffer of %d MiB", name, socket, charged, c.wantMiB)
+			t.Errorf("%s: got %+v and a charge of %d bytes, want a send buffer of %d MiB",
+				name, socket, charged, c.wantMiB)
 		}
 	}
 }

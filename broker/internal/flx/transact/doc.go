@@ -16,7 +16,8 @@
 //
 // Steps 1, 3, 4 and 5 each wait for one quorum, so a transaction takes four round trips between brokers. Steps 3 and 5
 // take a further one if another broker leads a shard. Step 5 cannot move after the response, because the records of an
-// acknowledged commit must be readable. The client keeps a producer for each broker, so the coordinator is usually local.
+// acknowledged commit must be readable. The client keeps a producer for each broker, so the coordinator is
+// usually local.
 //
 // # Producers
 //
