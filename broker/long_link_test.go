@@ -18,7 +18,7 @@ const longRoundTrip = 30 * time.Millisecond
 func TestPublisherFillsALongLink(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {
-		const bytesPerSecond, recordBytes, records = 125_000_000, 4 << 10, 6000
+		const bytesPerSecond, recordBytes, records = 125_000_000, 4 << 10, 4000
 		f := newTestCluster(t, "a")
 		memnet.NewLink(t, memnet.Shape{Delay: longRoundTrip / 2, BytesPerSecond: bytesPerSecond})
 		c := f.dial("a", client.WithTransport(client.TCP))
@@ -26,15 +26,19 @@ func TestPublisherFillsALongLink(t *testing.T) {
 		p, err := c.Publisher("bulk")
 		f.must(err)
 		data := make([]byte, recordBytes)
-		var start time.Time
-		for range 2 { // The first pass measures the link.
-			start = time.Now()
-			for range records {
-				p.PublishAsync(f.ctx, data, nil)
-			}
-			f.must(p.Flush(f.ctx))
+		start := make(chan time.Time, 1) // The window grows during the first two thirds.
+		for i := range 3 * records {
+			p.PublishAsync(f.ctx, data, func(_ client.Ack, err error) {
+				if err != nil {
+					t.Error(err)
+				}
+				if i == 2*records {
+					start <- time.Now()
+				}
+			})
 		}
-		share := records * recordBytes / (time.Since(start) - longRoundTrip).Seconds() / bytesPerSecond
+		f.must(p.Flush(f.ctx))
+		share := records * recordBytes / time.Since(<-start).Seconds() / bytesPerSecond
 		t.Logf("the publisher uses %.2f of the link", share)
 		if share < 0.8 {
 			t.Error("want at least 0.8")
