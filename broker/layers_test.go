@@ -31,6 +31,7 @@ core/golden:
 core/await:
 core/intrusive:
 core/pace:
+core/silence:
 core/compat:
 core:                  affinity core/intrusive
 wal/record:
@@ -50,7 +51,7 @@ replicate:             core wal/record wal
 replicate/probe:       wal/record replicate
 replicate/placement:   core/compat wal replicate replicate/probe
 replicate/balance:
-replicate/peer:        core/compat core/poison core/pace netio/sockets netio/tcp netio/flow replicate
+replicate/peer:        core/compat core/poison core/pace netio/sockets netio/tcp netio/flow replicate core/silence
 client:                core/poison core/pace wal/record netio/wire netio/udp netio/sockets netio/tcp netio/flow
                        netio/kafkabatch
 client/interop:
@@ -67,9 +68,9 @@ broker/api:            broker/rbac broker/health
 ~base/quota:                     core/pace netio/flow ~base/fair
 ~base/meter:                     wal/record
 ~base/clocks:                    wal/record
-~objstore:
+~objstore:                       core/silence
 ~objstore/dirstore:              ~objstore
-~objstore/httpstore:             core/pace
+~objstore/httpstore:             core/pace core/silence ~objstore
 ~objstore/s3store:               ~objstore ~objstore/httpstore
 ~objstore/azurestore:            ~objstore ~objstore/httpstore
 ~objstore/backends:              ~objstore ~objstore/dirstore ~objstore/s3store ~objstore/azurestore
@@ -79,9 +80,9 @@ broker/api:            broker/rbac broker/health
                                  ~objstore/bucket
 ~objstore/tiercache:             core/intrusive wal/record ~objstore ~objstore/tier
 ~shard/dedup:                    core/intrusive wal/record wal netio/flow ~base/model ~base/quota
-~shard/lane:                     core wal/record wal replicate ~base/model
+~shard/lane:                     core wal/record wal replicate ~base/model core/silence
 ~shard/route:                    core/poison core/pace core wal/record wal fanout replicate ~base/model ~base/errcode
-                                 ~shard/lane
+                                 ~shard/lane core/silence
 ~shard/history:                  wal/record wal ~base/model
 ~shard/logread:                  core/intrusive core/pace core wal/record wal netio/kafkabatch netio/flow fanout
                                  ~base/model ~base/txn ~base/txnindex ~base/fair ~base/quota ~objstore ~objstore/tier
@@ -93,7 +94,7 @@ broker/api:            broker/rbac broker/health
 ~shard:                          core/poison core wal/record wal netio/kafkabatch netio/flow fanout replicate
                                  ~base/model ~base/txn ~base/txnindex ~base/quota ~base/meter ~base/clocks
                                  ~objstore/tiercache ~shard/dedup ~shard/lane ~shard/route ~shard/history ~shard/logread
-                                 ~shard/changelog ~shard/derived
+                                 ~shard/changelog ~shard/derived core/silence
 ~shard/inspect:                  core wal/record wal fanout ~base/model ~base/meter ~base/parallel ~shard/route
                                  ~shard/logread ~shard
 ~shard/disktest:                 wal/faultfs
@@ -114,11 +115,12 @@ broker/api:            broker/rbac broker/health
                                  ~base/model ~base/meter ~shard/history ~shard ~catalog
 ~catalog/tableset:               ~base/model ~base/fair ~shard ~catalog
 ~cluster/mover:                  core/pace core wal/record wal netio/flow ~base/model ~shard/lane ~shard/route
-                                 ~shard/history ~shard ~catalog
+                                 ~shard/history ~shard ~catalog core/silence
 ~cluster/mover/movetest:         core ~base/model ~shard ~shard/shardtest ~catalog ~cluster/mover
 ~cluster:                        core/pace core/compat wal/record wal netio/flow replicate replicate/placement
                                  replicate/peer broker/health broker/api ~base/model ~base/clocks ~objstore/tier
                                  ~shard/route ~shard/history ~shard ~catalog ~cluster/mover core replicate/probe
+                                 core/silence ~shard/lane
 ~cluster/balancer:               wal/record replicate/placement replicate/balance broker/health ~shard ~shard/inspect
                                  ~catalog ~cluster
 ~cluster/upgrade:                core/compat replicate/placement broker/api
@@ -132,9 +134,9 @@ broker/api:            broker/rbac broker/health
 ~backup/sweeper:                 core/pace wal/record wal ~base/model ~base/parallel ~objstore ~objstore/bucket
                                  ~objstore/tier ~shard/history ~backup
 ~backup/cut:                     core/pace core/compat wal replicate ~base/model ~shard/lane ~shard/route ~shard
-                                 ~catalog ~cluster
+                                 ~catalog ~cluster core/silence
 ~backup/continuous:              core/pace core/compat wal replicate ~base/model ~objstore ~objstore/bucket ~shard/route
-                                 ~shard/history ~catalog ~cluster ~backup ~backup/cut
+                                 ~shard/history ~catalog ~cluster ~backup ~backup/cut core/silence
 ~backup/full:                    core/pace core/compat wal ~base/model ~shard/route ~catalog ~catalog/datadir ~cluster
                                  ~backup ~backup/cut
 ~backup/restore:                 core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
@@ -155,13 +157,13 @@ broker/api:            broker/rbac broker/health
 ~service:                        core/poison core/intrusive core/pace core wal/record wal netio/kafkabatch netio/flow
                                  netio fanout broker/rbac broker/health ~base/model ~base/fair ~base/quota
                                  ~base/parallel ~shard/route ~shard/logread ~shard ~shard/inspect ~cache
-                                 ~queue/queuestate ~queue ~catalog ~transaction/coordinator ~service/auth
+                                 ~queue/queuestate ~queue ~catalog ~transaction/coordinator ~service/auth core/silence
 ~flx/transact:                   core/compat wal/record ~base/txn ~base/txnindex ~base/parallel ~shard ~queue
                                  ~transaction/participant ~transaction/coordinator ~service
 ~flx:                            core/poison core/intrusive core/compat core wal/record wal netio/wire netio/kafkabatch
                                  netio/sockets netio/flow netio fanout broker/rbac ~base/model ~base/quota ~shard/route
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog ~cluster
-                                 ~service ~flx/transact
+                                 ~service ~flx/transact core/silence
 ~kafka/groups/classic:           wal/record
 ~kafka/groups/consumer:          wal/record
 ~kafka/groups/share:             wal/record ~kafka/groups/consumer

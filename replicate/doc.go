@@ -32,6 +32,13 @@
 // follower resumes replication from the snapshot at once, while broker/internal/cluster backfills
 // the records. It therefore catches up no matter how fast the lane grows.
 //
+// # Slow links
+//
+// A large entry can occupy a connection for longer than the election timeout, so the caller may send other messages
+// on a second connection (overtake.go). A heartbeat that overtakes entries cannot violate invariant 3, because its
+// commit index covers only entries that the follower has acknowledged. Its response causes no second copy of large
+// entries, because a leader omits them until it knows where the follower's log ends.
+//
 // # Recovery of a discarded tail
 //
 // A replica that starts with a wal.UncertainTail may have acknowledged entries that it no longer has.

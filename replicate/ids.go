@@ -21,6 +21,7 @@ const (
 	ChannelConsensus = 0 // Raft messages, node heartbeats and small, urgent RPCs
 	ChannelForward   = 1 // forwarded client requests and their responses
 	ChannelBulk      = 2 // other RPCs, including the transfer of missing records
+	ChannelBypass    = 3 // Raft messages that must not wait for the large entries on ChannelConsensus
 	// NumChannels is the number of channels.
-	NumChannels = 3
+	NumChannels = 4
 )

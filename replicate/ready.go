@@ -197,8 +197,11 @@ func (r *Replica) send(m *raftpb.Message) {
 		if m.Term != r.hardState.Term || r.isRedundantAppend(m) {
 			return
 		}
+		if r.isLargeProbe(m) {
+			r.scratchMessage.Entries = nil // Raft sends them again after the follower has accepted the probe.
+		}
 		prev, _ := r.log.entryID(m.Index)
-		last, _ := r.log.entryID(m.Index + uint64(len(m.Entries)))
+		last, _ := r.log.entryID(m.Index + uint64(len(r.scratchMessage.Entries)))
 		r.scratchMessage.baseChecksum, r.scratchMessage.lastEntryChecksum = prev.Checksum, last.Checksum
 	case raftpb.MsgHeartbeat:
 		committed, ok := r.log.entryID(m.Commit)

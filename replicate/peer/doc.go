@@ -16,6 +16,10 @@
 // frames in the meantime, and closes the connection after coreLinkIdleTimeout without use. The acceptor
 // does not know which core has dialled, so brokers may have different numbers of cores.
 //
+// A core has two connections for Raft messages, so that heartbeats and responses can bypass large entries. Priorities
+// within one connection would not suffice, because the kernel's send buffer can hold seconds of data. The acceptor
+// handles the frames of all channels alike, so an earlier release accepts the second connection too.
+//
 // Connections carry frames only from the dialler to the acceptor.
 // Flush writes directly if the socket accepts the data at once, and otherwise leaves it to the
 // connection's goroutine. Each accepted connection has a goroutine that reads it.

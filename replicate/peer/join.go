@@ -1,19 +1,22 @@
 package peer
 
 import (
+	"bytes"
 	"context"
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"strings"
 	"time"
 
+	"felix/core/silence"
 	"felix/netio/tcp"
 )
 
-// joinTimeout limits the time for a join request and its response, which may hold a whole catalog.
+// joinTimeout limits the time without progress of a join request and its response, which may hold a whole catalog.
 const joinTimeout = 30 * time.Second
 
 // The labels that bind a proof of the join secret to the requester or to the responder, so that
@@ -77,8 +80,8 @@ func computeSecretProof(c *tcp.Conn, secret []byte, label string) []byte {
 }
 
 // Join sends request to the JoinHandler of the broker at token.Addr and decodes the result into
-// response. It returns the fingerprint of that broker's key. It blocks for at most handshakeTimeout
-// plus joinTimeout. The error wraps ErrJoinRejected if either side fails to authenticate.
+// response. It returns the fingerprint of that broker's key. It gives up after joinTimeout
+// without progress. The error wraps ErrJoinRejected if either side fails to authenticate.
 func (m *Mesh) Join(ctx context.Context, token JoinToken, request, response any) (key string, err error) {
 	body, err := json.Marshal(request)
 	if err != nil {
@@ -94,7 +97,8 @@ func (m *Mesh) Join(ctx context.Context, token JoinToken, request, response any)
 		return "", err
 	}
 	defer c.Close()
-	defer time.AfterFunc(joinTimeout, func() { c.Close() }).Stop()
+	timeout := time.AfterFunc(joinTimeout, func() { c.Close() })
+	defer timeout.Stop()
 	defer context.AfterFunc(ctx, func() { c.Close() })()
 
 	chain := c.Certificates()
@@ -113,7 +117,7 @@ func (m *Mesh) Join(ctx context.Context, token JoinToken, request, response any)
 		return "", err
 	}
 	var reply joinMessage
-	err = readJSON(c, maxFrameBytes, &reply)
+	err = readJSON(restartOnProgress(timeout, c), maxFrameBytes, &reply)
 	switch {
 	case err != nil:
 		return "", err
@@ -127,7 +131,7 @@ func (m *Mesh) Join(ctx context.Context, token JoinToken, request, response any)
 
 // serveJoin serves one join request. It calls onAuthenticated once the requester has proved that it
 // knows the secret. It returns an error only if it rejected the request.
-func (m *Mesh) serveJoin(c *tcp.Conn, onAuthenticated func()) error {
+func (m *Mesh) serveJoin(c *tcp.Conn, timeout *time.Timer, onAuthenticated func()) error {
 	var request joinMessage
 	if readJSON(c, maxHandshakeBytes, &request) != nil {
 		return nil
@@ -150,6 +154,14 @@ func (m *Mesh) serveJoin(c *tcp.Conn, onAuthenticated func()) error {
 		m.JoinHandler.OnAuthFailure(from, request.Body)
 		reply = joinMessage{RejectionReason: err.Error()}
 	}
-	_ = writeJSON(c, reply) // a requester that misses the response retries
+	var frame bytes.Buffer
+	if writeJSON(&frame, reply) == nil {
+		_, _ = io.Copy(c, restartOnProgress(timeout, &frame)) // a requester that misses the response retries
+	}
 	return err
+}
+
+// restartOnProgress returns a reader for r that restarts the timeout of a join while data is being read.
+func restartOnProgress(timeout *time.Timer, r io.Reader) io.Reader {
+	return &silence.Reader{From: r, OnProgress: func() { timeout.Reset(joinTimeout) }}
 }

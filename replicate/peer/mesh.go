@@ -72,6 +72,9 @@ type Host interface {
 	// Receive handles a frame and may retain it. more is true if further data has already arrived on
 	// the same connection. An error closes the connection.
 	Receive(from replicate.NodeID, frame []byte, more bool) error
+	// OnSlowTransfer reports that data from a node has just arrived on a connection that is limited by its link. It
+	// is called at most once per TransferWindow for each connection, and also in the middle of a frame.
+	OnSlowTransfer(from replicate.NodeID, channel int)
 	// OnRejected reports that either side rejected the handshake of an outbound connection. cause
 	// wraps ErrRemoved or ErrOutdated if an authenticated member reports that about the local node.
 	OnRejected(node replicate.NodeID, cause error)
@@ -247,7 +250,7 @@ func (m *Mesh) serve(raw sockets.TCPConn, pending *flow.PendingConn) error {
 	defer c.Close()
 	pending.Advance(stageHandshakeDone)
 	if c.State().NegotiatedProtocol == alpnJoin {
-		return m.serveJoin(c, func() {
+		return m.serveJoin(c, timeout, func() {
 			pending.Advance(stageJoinAuthenticated)
 			timeout.Reset(joinTimeout)
 		})
@@ -285,7 +288,8 @@ func (m *Mesh) serve(raw sockets.TCPConn, pending *flow.PendingConn) error {
 	pending.Remove()
 	defer m.trackConn(self, c, remote.Node)()
 	m.resetBackoff(remote.Node)
-	closedIdle, err := receiveFrames(self, c, remote.Node)
+	meter := &transferMeter{conn: c, now: m.Now, onSlow: func() { self.OnSlowTransfer(remote.Node, remote.Channel) }}
+	closedIdle, err := receiveFrames(self, meter, remote.Node)
 	if !closedIdle {
 		self.OnDisconnect(remote.Node, false)
 	}
@@ -294,14 +298,19 @@ func (m *Mesh) serve(raw sockets.TCPConn, pending *flow.PendingConn) error {
 
 // receiveFrames passes the frames of a connection to h until the connection ends. closedIdle is true if
 // the dialler has ended it with an empty frame, so that no frame was lost. The error comes from h.
-func receiveFrames(h Host, c *tcp.Conn, from replicate.NodeID) (closedIdle bool, err error) {
-	for r := bufio.NewReaderSize(c, 32<<10); ; {
+func receiveFrames(h Host, meter *transferMeter, from replicate.NodeID) (closedIdle bool, err error) {
+	for r := bufio.NewReaderSize(meter, 32<<10); ; {
+		meter.isInFrame = false
+		if _, err := r.Peek(1); err != nil {
+			return false, nil
+		}
+		meter.isInFrame = true
 		frame, err := readFrame(r, maxFrameBytes)
 		if err != nil {
 			return false, nil
 		}
 		if len(frame) == 0 {
-			_, _ = c.Write([]byte{0}) // without this confirmation, the dialler reports a failure
+			_, _ = meter.conn.Write([]byte{0}) // without this confirmation, the dialler reports a failure
 			return true, nil
 		}
 		if err := h.Receive(from, frame, r.Buffered() > 0); err != nil {

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"felix/core/golden"
+	"felix/netio/memnet"
 	"felix/netio/tcp"
 	"felix/replicate"
 )
@@ -37,6 +38,9 @@ type testHost struct {
 	rejected  chan error
 	frames    chan []byte
 	failures  atomic.Int64 // calls of OnDisconnect
+
+	slowReports [replicate.NumChannels]atomic.Int64 // calls of OnSlowTransfer
+	joinPadding string                              // lengthens the result of HandleJoin
 }
 
 func must[T any](v T, err error) T {
@@ -53,6 +57,7 @@ func newHost(t *testing.T, id replicate.NodeID, ca Authority, admitErr error) *t
 		rejected: make(chan error, 64), frames: make(chan []byte, 64),
 	}
 	config := Config{Key: must(NewKey()), JoinHandler: h, Now: time.Now, Log: slog.New(slog.DiscardHandler)}
+	config.Network = memnet.For(t)
 	h.Mesh = must(Listen(netip.MustParseAddrPort("127.0.0.1:0"), config))
 	t.Cleanup(h.Close)
 	h.hello = Hello{Node: id, ProcessID: rand.Uint64() | 1, MaxVersion: 4, Addr: fmt.Sprint("127.0.0.1:", h.Port())}
@@ -103,13 +108,15 @@ func (h *testHost) OnDisconnect(id replicate.NodeID, dead bool) {
 	}
 }
 
+func (h *testHost) OnSlowTransfer(_ replicate.NodeID, channel int) { h.slowReports[channel].Add(1) }
+
 func (h *testHost) Receive(_ replicate.NodeID, frame []byte, _ bool) error {
 	offer(h.frames, frame)
 	return nil
 }
 
 func (h *testHost) HandleJoin(_ context.Context, ticket, key, _ string, request []byte) any {
-	return ticket + " " + key + " " + string(request)
+	return ticket + " " + key + " " + string(request) + h.joinPadding
 }
 
 // dialPeer makes h start connecting to other.

@@ -22,14 +22,14 @@ const (
 // A Sender sends the Raft messages and forwarded requests of one core, on connections that no other
 // core uses. Its methods never block, and must not be called concurrently.
 type Sender interface {
-	// Send is like Mesh.Send for ChannelConsensus and ChannelForward. If the connection is not open, Send
+	// Send is like Mesh.Send for every channel except ChannelBulk. If the connection is not open, Send
 	// starts dialling it and keeps the frame until then. It returns false and drops the frame if the node
 	// is unreachable, the connection has just failed, or the queue is full.
 	Send(to replicate.NodeID, channel int, head []byte, parts ...[]byte) bool
 	// Flush starts writing the frames that this Sender has queued.
 	Flush()
-	// KeepConnected opens the connection of ChannelConsensus to a node before it is needed. The
-	// connection stays open as long as the call is repeated every few seconds.
+	// KeepConnected opens the connections for Raft messages to a node before they are needed. The
+	// connections stay open as long as the call is repeated every few seconds.
 	KeepConnected(to replicate.NodeID)
 }
 
@@ -89,10 +89,12 @@ func (s *coreSender) Flush() {
 }
 
 func (s *coreSender) KeepConnected(to replicate.NodeID) {
-	k := s.linkTo(to, replicate.ChannelConsensus)
-	k.mu.Lock()
-	defer k.mu.Unlock()
-	k.useLocked()
+	for _, channel := range [...]int{replicate.ChannelConsensus, replicate.ChannelBypass} {
+		k := s.linkTo(to, channel)
+		k.mu.Lock()
+		k.useLocked()
+		k.mu.Unlock()
+	}
 }
 
 // useLocked marks a core's link as used, and requests a connection if it has none. It returns false

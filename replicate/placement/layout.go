@@ -317,6 +317,10 @@ type NodeStatus struct {
 	DiskPressurePercent int `json:"disk_pressure,omitempty"`
 	// ClockTrusted is set if the node's wall clock agrees with the clocks of a majority of the nodes.
 	ClockTrusted bool `json:"clock_trusted,omitempty"`
+	// SlowSenders lists the nodes whose Raft messages or forwarded requests are arriving slowly at this node, and
+	// SlowBulkSenders does the same for RPCs. The deadlines that depend on those links are prolonged.
+	SlowSenders     []NodeID `json:"slow_senders,omitempty"`
+	SlowBulkSenders []NodeID `json:"slow_bulk_senders,omitempty"`
 	// Replicas holds the status of each replica on the node, by lane ID.
 	Replicas map[uint64]ReplicaStatus `json:"replicas"`
 }

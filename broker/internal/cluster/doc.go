@@ -12,6 +12,7 @@
 //
 //	part             file                 responsibility
 //	rpcEndpoint      rpc.go               requests to and from other nodes
+//	transferTracker  transfers.go         shares the progress of slow links, which prolongs deadlines
 //	shardDirectory   node.go              finds the targets of forwarded requests
 //	catalogFollower  catalog.go           keeps the local catalog up to date
 //	replicaManager   replicas.go          runs the local replicas, and records their state in the replicaTable

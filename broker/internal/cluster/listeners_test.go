@@ -69,11 +69,13 @@ func (w *world) clientContext() context.Context {
 }
 
 // dial connects a Go client that retries for longer than any fault lasts.
-func (w *world) dial(m *machine) *client.Client {
+func (w *world) dial(m *machine) *client.Client { return w.dialWithAttempts(m, 1000) }
+
+func (w *world) dialWithAttempts(m *machine, attempts int) *client.Client {
 	c, err := client.Dial(w.clientContext(), m.clientAddr(nativePort).String(),
 		client.WithRootCAs(w.clientNetwork.roots), client.WithServerName(serverName), client.WithTransport(client.TCP),
 		client.WithTenant("t"), client.WithNamespace("n"),
-		client.WithTuning(client.Tuning{RetryTimeout: 2 * time.Minute, Attempts: 1000, PublishStreams: 1}))
+		client.WithTuning(client.Tuning{RetryTimeout: 2 * time.Minute, Attempts: attempts, PublishStreams: 1}))
 	w.must(err)
 	return c
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"felix/broker/internal/shard/route"
+	"felix/core/silence"
 )
 
 const (
@@ -23,6 +24,8 @@ const (
 type LongCalls[K comparable, R any] struct {
 	// Lease is the time without a Start or a Find after which a call is removed. Zero means no limit.
 	Lease time.Duration
+	// Silence, which may be nil, prolongs the leases while a slow link delays the polls.
+	Silence silence.Source
 
 	tasks sync.WaitGroup
 	mu    sync.Mutex
@@ -32,10 +35,10 @@ type LongCalls[K comparable, R any] struct {
 
 // A LongCall is an operation that is running or has ended.
 type LongCall[R any] struct {
-	cancel context.CancelFunc
-	expiry *time.Timer // nil without a lease
-	ended  chan struct{}
-	result R // valid once ended is closed
+	cancel    context.CancelFunc
+	stopLease func()
+	ended     chan struct{}
+	result    R // valid once ended is closed
 }
 
 // Open makes t accept calls, which are canceled when ctx ends.
@@ -70,10 +73,8 @@ func (t *LongCalls[K, R]) Start(key K, run func(context.Context) R) (*LongCall[R
 		return nil, fmt.Errorf("%d long requests of other brokers are running; try again", maxLongCalls)
 	}
 	ctx, cancel := context.WithCancel(t.ctx)
-	c := &LongCall[R]{cancel: cancel, ended: make(chan struct{})}
-	if t.Lease > 0 {
-		c.expiry = time.AfterFunc(t.Lease, func() { t.Remove(key) })
-	}
+	c := &LongCall[R]{cancel: cancel, stopLease: func() {}, ended: make(chan struct{})}
+	t.restartLeaseLocked(key, c)
 	t.calls[key] = c
 	t.tasks.Go(func() {
 		defer close(c.ended)
@@ -93,10 +94,17 @@ func (t *LongCalls[K, R]) Find(key K) *LongCall[R] {
 // findLocked is like Find. It also restarts the call's lease.
 func (t *LongCalls[K, R]) findLocked(key K) *LongCall[R] {
 	c := t.calls[key]
-	if c != nil && c.expiry != nil {
-		c.expiry.Reset(t.Lease)
+	if c != nil {
+		t.restartLeaseLocked(key, c)
 	}
 	return c
+}
+
+func (t *LongCalls[K, R]) restartLeaseLocked(key K, c *LongCall[R]) {
+	if t.Lease > 0 {
+		c.stopLease()
+		c.stopLease = silence.AfterFunc(t.Lease, t.Silence, func() { t.Remove(key) })
+	}
 }
 
 // Remove cancels and forgets the call with the given key, if there is one. It does not wait for the call.
@@ -113,9 +121,7 @@ func (t *LongCalls[K, R]) removeLocked(key K) {
 	}
 	delete(t.calls, key)
 	c.cancel()
-	if c.expiry != nil {
-		c.expiry.Stop()
-	}
+	c.stopLease()
 }
 
 // Poll waits for the result of c, for at most PollWait and until ctx ends.

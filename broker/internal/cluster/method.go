@@ -32,7 +32,7 @@ func (b *Bulk) bulk() *Bulk { return b }
 type hasBulk interface{ bulk() *Bulk }
 
 // Call makes one attempt to execute the method on the node to, which may be n itself. It blocks for at most
-// route.CallTimeout. Package errcode lists the errors that keep their identity.
+// route.CallTimeout without progress. Package errcode lists the errors that keep their identity.
 func (m Method[Q, R]) Call(ctx context.Context, n *Node, to NodeID, q Q) (result R, _ error) {
 	payload, err := n.rpc.call(ctx, to, m.request(q), &result)
 	if r, ok := any(&result).(hasBulk); ok {

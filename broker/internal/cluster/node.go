@@ -95,6 +95,7 @@ type Node struct {
 
 	// The package documentation describes these parts.
 	rpc       *rpcEndpoint
+	transfers *transferTracker
 	directory *shardDirectory
 	table     *replicaTable
 	replicas  *replicaManager
@@ -185,6 +186,7 @@ func New(c Config) *Node {
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	n.createParts()
 	for _, h := range c.Hosts {
+		h.SetTransfersOffCore(n.Transfers())
 		h.JoinOffCore(shardPeersAdapter{n, c.Network.NewSender()})
 	}
 	return n
@@ -193,7 +195,9 @@ func New(c Config) *Node {
 // createParts creates the parts of a new node, each after the parts that it uses.
 func (n *Node) createParts() {
 	env := environment{Config: &n.Config, ctx: n.ctx, view: n.View, setFault: n.SetFault}
+	n.transfers = newTransferTracker(n.Elapsed)
 	n.rpc = &rpcEndpoint{
+		transfers:   n.transfers,
 		environment: env, tasks: &n.tasks, handle: n.handleRPC, pending: map[uint64]pendingRPC{},
 		// A random first ID keeps responses to a previous process from matching new RPCs.
 		lastID: n.ProcessID >> 1,

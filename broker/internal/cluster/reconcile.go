@@ -91,6 +91,7 @@ func (n *Node) reconcile() {
 	suspects := n.prober.update(v)
 	local := n.buildOwnStatus(v, clock)
 	local.Suspects = suspects
+	n.transfers.listSenders(local, n.Elapsed())
 	n.mu.Lock()
 	n.recordFailoversLocked(v)
 	replicas := maps.Clone(n.table.byLane)
@@ -383,6 +384,8 @@ func (n *Node) sendHeartbeat(v *placement.View, local *placement.NodeStatus) {
 		n.logStatusChanges(v, t.status, local)
 		n.wakeAll()
 	}
+	// A sender must learn of its progress before the election timeout, but no worker needs to act on it.
+	changed = changed || !slices.Equal(t.status.SlowSenders, local.SlowSenders)
 	t.status = local
 	urgent := t.mustResendStatus.Swap(false) || changed
 	if !urgent && now-t.sentAt < heartbeatInterval/2 {
@@ -483,6 +486,7 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Decoder) error {
 	}
 	p.status = cmp.Or(status, p.status)
 	p.gossip = gossip
+	n.transfers.onHeartbeat(from, p.status)
 	p.lastHeartbeatAt = n.Elapsed()
 	n.observeCatalogLeader(p.status)
 	if status != nil {

@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/route"
 	"felix/core/pace"
+	"felix/core/silence"
 	"felix/replicate"
 	"felix/replicate/peer"
 	"felix/wal"
@@ -83,8 +84,9 @@ type fetchRequest struct {
 // An rpcEndpoint sends and serves the RPCs of a node, and tracks those in flight.
 type rpcEndpoint struct {
 	environment
-	tasks  *sync.WaitGroup // the node's goroutines
-	handle func(context.Context, *rpcRequest) (result any, payload []byte, err error)
+	transfers *transferTracker
+	tasks     *sync.WaitGroup // the node's goroutines
+	handle    func(context.Context, *rpcRequest) (result any, payload []byte, err error)
 
 	mu           sync.Mutex
 	lastID       uint64
@@ -123,7 +125,7 @@ func (e *rpcEndpoint) failAll(to NodeID) {
 // response. It decodes the JSON result into result, which may be nil, and returns the binary
 // payload.
 func (e *rpcEndpoint) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, route.CallTimeout)
+	ctx, cancel := silence.WithTimeout(ctx, route.CallTimeout, e.callSilence(to))
 	defer cancel()
 	defer context.AfterFunc(e.ctx, cancel)()
 	response := make(chan []byte, 1)
@@ -152,6 +154,10 @@ func (e *rpcEndpoint) call(ctx context.Context, to NodeID, r rpcRequest, result 
 		}
 	}
 	return nil, fmt.Errorf("node %s: %w", e.Catalog.Layout().NodeName(to), err)
+}
+
+func (e *rpcEndpoint) callSilence(node NodeID) silence.Source {
+	return func() time.Duration { return e.transfers.CallSilence(node) }
 }
 
 // send sends one frame and flushes it. It returns false if the frame was dropped.
@@ -190,12 +196,15 @@ func (e *rpcEndpoint) serve(to NodeID, channel int, head []byte, handle func(con
 	}
 	e.tasks.Go(func() {
 		defer e.inboundCount.Add(-1)
-		ctx, cancel := context.WithTimeout(e.ctx, route.CallTimeout)
+		start := e.Elapsed()
+		commitSilence := func() time.Duration { return e.transfers.CommitSilence(e.Self) }
+		ctx, cancel := silence.WithTimeout(e.ctx, route.CallTimeout, commitSilence)
 		defer cancel()
 		response := route.EncodeResult(handle(ctx))
-		// Retry, because the outbound connection may come up a moment after the inbound connection.
+		// Retry, because the outbound connection may be full, or may come up a moment after the inbound connection.
 		for !e.send(to, channel, head, response...) {
-			if !pace.Sleep(ctx, 10*time.Millisecond) {
+			hasExpired := silence.HasExpired(route.CallTimeout, e.Elapsed()-start, e.callSilence(to))
+			if hasExpired || !pace.Sleep(e.ctx, 10*time.Millisecond) {
 				return
 			}
 		}

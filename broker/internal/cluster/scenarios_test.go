@@ -392,8 +392,8 @@ func TestFullLearnerLeavesTheHeadroom(t *testing.T) {
 	runScenario(t, 2, func(w *world, b *history) {
 		leader, followers, _ := w.roles("short")
 		w.fillUntilFull(leader, followers[0], 1<<20)
-		// A defragmentation may free the lane's first segment, which the learner then reuses without any headroom.
-		sleep(simPurgeAfter / 2)
+		// A defragmentation or a purge may free a segment, which the learner then reuses without any headroom.
+		sleep(2 * simPurgeAfter)
 		w.publishUntilFull(leader, followers[0])
 		lane := followers[0].process.shard("short", 0).Log().WAL()
 		before := lane.StatsOffCore().BatchBytes

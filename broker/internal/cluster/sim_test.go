@@ -127,7 +127,7 @@ func (w *world) injectFaults(b *history, rounds int) {
 		var undos []func()
 		for range 1 + w.rng.IntN(3) {
 			faults := []func(*machine) func(){
-				w.kill, w.powerCut, w.plannedStop, w.isolate, w.partitionRandomly, w.makeNetworkFlaky,
+				w.kill, w.powerCut, w.plannedStop, w.isolate, w.partitionRandomly, w.makeNetworkFlaky, w.limitLink,
 				w.slowDisk, w.fillDisk, w.stepClock, w.move, w.changeAllAddrs, w.stallCatalog, w.stallLane,
 				w.starve, w.losePackets,
 			}

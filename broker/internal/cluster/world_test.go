@@ -67,6 +67,8 @@ type world struct {
 	lacksProbes   bool           // see withoutProbes
 	commitDelay   time.Duration  // see lane.Core.SetCommitDelay
 
+	extraDiskBytes int64 // see withLargeDisks
+
 	defrags     atomic.Int64 // defragmented segments that the machines have indexed
 	switches    atomic.Int64 // moves that a mover has completed
 	rollbacks   atomic.Int64 // moves that a mover or a client has rolled back
@@ -96,6 +98,7 @@ type machine struct {
 	rejoin            bool
 	repairBytesPerSec atomic.Int64
 	readBytes         atomic.Int64 // bytes read from the disk
+	port              networkPort
 
 	skew         atomic.Int64  // offset of the wall clock, in nanoseconds
 	drift        atomic.Int64  // drift of the wall clock, in parts per thousand
@@ -132,14 +135,19 @@ type process struct {
 	listeners     *listeners          // see withListeners
 	storeUsers                        // see withObjectStore
 
-	links map[cluster.NodeID]*link // guarded by world.mu
+	links   map[cluster.NodeID]*link // guarded by world.mu
+	senders int                      // calls of NewSender
 }
 
 // A link holds the connections from one process to a node.
 type link struct {
 	to     *process // nil while disconnected
-	queues [replicate.NumChannels]chan packet
+	queues map[connection]chan packet
+	open   func(connection) // adds a queue; the caller holds world.mu
 }
+
+// A connection identifies one connection of a link. Its sender is 0 if the cores share it.
+type connection struct{ sender, channel int }
 
 type packet struct {
 	due   time.Time
@@ -179,7 +187,7 @@ func (w *world) newMachine(name string) *machine {
 	m := &machine{
 		name: name, zone: fmt.Sprint("zone", name[0]%3), addr: w.newAddr(), cores: 1 + w.rng.IntN(5)/4,
 		build: catalog.ThisBuild(),
-		disk:  faultfs.New(diskBytes),
+		disk:  faultfs.New(diskBytes + w.extraDiskBytes),
 	}
 	m.drift.Store(w.rng.Int64N(5) - 2)
 	m.skew.Store(w.randomSkew(m))
@@ -477,13 +485,29 @@ func (w *world) stop(m *machine, power bool) {
 
 func (p *process) Flush() {}
 
-// NewSender implements cluster.Network. The simulated cores share the connections of their process.
-func (p *process) NewSender() peer.Sender { return p }
+// NewSender implements cluster.Network. As in peer.Mesh, each core has its own connections.
+func (p *process) NewSender() peer.Sender {
+	p.senders++
+	return coreSender{p, p.senders}
+}
+
+type coreSender struct {
+	*process
+	number int
+}
+
+func (s coreSender) Send(to cluster.NodeID, channel int, head []byte, parts ...[]byte) bool {
+	return s.sendOn(to, connection{s.number, channel}, head, parts)
+}
 
 func (p *process) KeepConnected(cluster.NodeID) {}
 
 // Send implements cluster.Network.
 func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]byte) bool {
+	return p.sendOn(to, connection{0, channel}, head, parts)
+}
+
+func (p *process) sendOn(to cluster.NodeID, c connection, head []byte, parts [][]byte) bool {
 	w, frame := p.w, slices.Concat(append([][]byte{head}, parts...)...)
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -502,15 +526,13 @@ func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]b
 	if f := record.NewDecoder(frame); w.dropsRaft != nil && f.Uvarint() == 0 && w.dropsRaft(p.m, k.to.m, f.Uvarint()) {
 		return true
 	}
-	way := p.m.name + k.to.m.name + string(rune('0'+channel))
+	way := p.m.name + k.to.m.name + string(rune('0'+c.sender*replicate.NumChannels+c.channel))
 	due := time.Now().Add(20*time.Microsecond + w.jitter(way, 300*time.Microsecond))
 	due = due.Add(time.Duration(p.m.distance.Load() + k.to.m.distance.Load()))
-	if channel != replicate.ChannelConsensus {
+	if c.channel == replicate.ChannelForward || c.channel == replicate.ChannelBulk {
 		due = due.Add(time.Duration(p.m.requestDelay.Load()))
 	}
 	due = due.Add(w.retransmissionDelay(k.to.m, way))
-	p.m.networkBytes.Add(uint64(len(frame)))
-	k.to.m.networkBytes.Add(uint64(len(frame)))
 	w.trace += uint32(due.UnixNano()) ^ uint32(len(frame))
 	if luck := w.jitter(way+string(head), 100); w.flaky && frame[0] == 0 && luck < 30 {
 		if peer := k.to; luck >= 10 && peer.ctx.Err() == nil {
@@ -523,8 +545,11 @@ func (p *process) Send(to cluster.NodeID, channel int, head []byte, parts ...[]b
 			return true
 		}
 	}
+	if k.queues[c] == nil {
+		k.open(c)
+	}
 	select {
-	case k.queues[channel] <- packet{due, frame}:
+	case k.queues[c] <- packet{due, frame}:
 		return true
 	default:
 		return false
@@ -557,16 +582,21 @@ func (p *process) dial(to cluster.NodeID, k *link) {
 func (p *process) connect(k *link, peer *process) {
 	w, broken := p.w, make(chan time.Duration, replicate.NumChannels+1)
 	var over atomic.Bool
+	var opened []chan packet // in a reproducible order
 	w.locked(func() {
 		k.to = peer
-		for i := range k.queues {
+		k.queues = map[connection]chan packet{}
+		k.open = func(c connection) {
 			queue := make(chan packet, 512)
-			k.queues[i] = queue
+			k.queues[c] = queue
+			opened = append(opened, queue)
+			transfer := transfer{from: p, to: peer, channel: c.channel, isBroken: &over}
 			w.tasks.Go(func() {
 				for next := range queue {
 					if wait := time.Until(next.due); wait > 0 {
 						sleep(wait)
 					}
+					transfer.carry(len(next.frame), next.due)
 					if !over.Load() && !p.deliver(peer, next.frame) && !over.Swap(true) {
 						broken <- w.jitter(p.m.name+peer.m.name, 2*time.Second)
 					}
@@ -580,7 +610,7 @@ func (p *process) connect(k *link, peer *process) {
 	stop()
 	w.locked(func() {
 		k.to = nil
-		for _, queue := range k.queues {
+		for _, queue := range opened {
 			close(queue)
 		}
 	})

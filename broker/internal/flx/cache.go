@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/poison"
+	"felix/core/silence"
 	"felix/netio/flow"
 	"felix/netio/wire"
 )
@@ -299,7 +300,7 @@ func (req *cacheRequest) fetchLargeValue() {
 		} else {
 			req.MaxResultBytes = size
 			limit := st.conn.server.service.Limits().AckWait
-			ctx, cancel := context.WithTimeout(st.conn.transport.Context(), limit)
+			ctx, cancel := silence.WithTimeout(st.conn.transport.Context(), limit, req.Shard.Lane().SilenceOffCore)
 			err = req.resubmit(ctx)
 			abandoned := err != nil && err == ctx.Err()
 			cancel()

@@ -7,11 +7,15 @@ import (
 	"iter"
 	"math"
 	"sync"
+	"sync/atomic"
 	"time"
+
+	"felix/core/silence"
 )
 
 const (
 	// A request may take baseTimeout, and one more second for each minBytesPerSec. That includes its wait for a slot.
+	// The time starts again with each ReportProgress. The size counts because a directory reports no progress.
 	baseTimeout    = 20 * time.Second
 	minBytesPerSec = 1 << 20
 	// maxGetTimeout applies because the length of a get is often only an upper limit.
@@ -49,8 +53,9 @@ type Client struct {
 
 // An operation holds the state of one of the four methods. Client.mu guards the fields after slots.
 type operation struct {
-	name  string
-	slots chan struct{} // has an element for each request in flight
+	name    string
+	movedAt atomic.Int64  // the latest progress.movedAt of any request
+	slots   chan struct{} // has an element for each request in flight
 
 	stats                     OpStats
 	err                       error // of the last request
@@ -140,7 +145,7 @@ func (c *Client) Delete(ctx context.Context, key string) error {
 // List implements Store. The caller's loop holds no slot and has no deadline, so it may make other requests.
 func (c *Client) List(ctx context.Context, prefix string) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
-		ctx, cancel := context.WithCancel(ctx)
+		ctx, cancel := context.WithCancel(c.withProgress(ctx, &c.list))
 		defer cancel()
 		pages := make(chan response)
 		start := sync.OnceFunc(func() { go c.sendPages(ctx, prefix, pages) })
@@ -218,7 +223,10 @@ func (c *Client) do(
 	if op != &c.list && !isValidKey(key) {
 		return response{err: c.describe(op, key, errors.New("invalid key"))}
 	}
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	if op != &c.list { // The pages of a listing share the backend's context.
+		ctx = c.withProgress(ctx, op)
+	}
+	ctx, cancel := silence.WithTimeout(ctx, timeout, progressOf(ctx).silence)
 	defer cancel()
 	start := c.elapsed()
 	r := op.run(ctx, request)
@@ -239,6 +247,7 @@ func (op *operation) run(ctx context.Context, request func(context.Context) resp
 	case <-ctx.Done():
 		return response{err: ctx.Err()}
 	}
+	progressOf(ctx).onSlotAcquired()
 	done := make(chan response, 1)
 	go func() {
 		r := request(ctx)

@@ -176,3 +176,20 @@ func TestRejectedUploadIsNotSentAgainUntilPutsWork(t *testing.T) {
 		}
 	})
 }
+
+func TestRequestsWaitForSlotsWhileOtherRequestsMakeProgress(t *testing.T) {
+	inBubble(t, func(t *testing.T, store *storetest.Store, c *objstore.Client) {
+		store.Intercept(func(ctx context.Context, _ storetest.Op, _ string) error {
+			for range 5 {
+				<-time.After(15 * time.Second)
+				objstore.ReportProgress(ctx)
+			}
+			return nil
+		})
+		var callers sync.WaitGroup
+		for range 40 {
+			callers.Go(func() { wantError(t, c.Put(t.Context(), "key", nil), nil) })
+		}
+		callers.Wait()
+	})
+}

@@ -13,7 +13,8 @@
 //
 // # Invariants
 //
-//  1. Every call of a Client returns by its deadline, even if the backend is stuck in a system call.
+//  1. Every call of a Client returns by its deadline, even if the backend is stuck in a system call. The deadline
+//     starts again while the data of the request moves; see ReportProgress.
 //  2. A request holds its slot until the backend returns, so stuck requests cannot accumulate.
 //  3. Gets, puts, listings and deletions have separate slots. Readers therefore never delay a backup.
 //  4. A listing that ends without an error is complete.

@@ -55,7 +55,8 @@ type Limits struct {
 	// capacity at its shard.
 	QueueWait time.Duration
 	// AckWait is how long a request waits for its shard's response. It must be longer than the time
-	// for which a slow subscriber may block a shard.
+	// for which a slow subscriber may block a shard. It starts again if data has moved over a slow link of the
+	// shard's leader in the meantime.
 	AckWait time.Duration
 	// ReadRecords limits the records in a stream_read response.
 	ReadRecords int

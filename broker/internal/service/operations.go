@@ -1,22 +1,26 @@
 package service
 
 import (
+	"time"
+
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/core"
+	"felix/core/silence"
 	"felix/wal/record"
 )
 
 // An operation is the dispatch state of a cache or group request. Unlike a publish, it needs no slot
 // and has a timeout of its own.
 type operation struct {
-	roundTrip roundTrip
-	shard     *shard.Shard // set only if the operation has a timeout, like handler
-	handler   Handler
-	deadline  deadlineLink[*operation]
-	timedOut  bool
+	roundTrip   roundTrip
+	shard       *shard.Shard // set only if the operation has a timeout, like handler
+	handler     Handler
+	deadline    deadlineLink[*operation]
+	submittedAt time.Duration
+	timedOut    bool
 }
 
 // submitWithTimeout dispatches an operation that times out after Limits.AckWait.
@@ -24,6 +28,7 @@ func (d *Dispatcher) submitWithTimeout(l *core.Loop, op *operation, s *shard.Sha
 	op.shard = s
 	op.handler = h
 	op.timedOut = false
+	op.submittedAt = l.Now()
 	d.inFlightOperations.push(l, &op.deadline, op)
 	d.inFlightOperations.armTimer(l, d.service.limits.Load().AckWait)
 	d.dispatch(l, &op.roundTrip, s.Owner(), sendDirect, request, op)
@@ -39,6 +44,10 @@ func (op *operation) OnComplete(l *core.Loop) {
 func (d *Dispatcher) expireOperations(l *core.Loop) {
 	timeout := d.service.limits.Load().AckWait
 	for op := d.inFlightOperations.popExpired(l, timeout); op != nil; op = d.inFlightOperations.popExpired(l, timeout) {
+		if !silence.HasExpired(timeout, l.Now()-op.submittedAt, op.shard.Current().Lane().SilenceOffCore) {
+			d.inFlightOperations.push(l, &op.deadline, op)
+			continue
+		}
 		op.timedOut = true
 		op.handler.OnTimeout(l, TimeoutError(op.shard, timeout))
 	}

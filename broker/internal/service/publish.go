@@ -8,6 +8,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/core/intrusive"
+	"felix/core/silence"
 	"felix/netio/kafkabatch"
 )
 
@@ -233,12 +234,18 @@ func (c *publishCallbacks) OnComplete(l *core.Loop) { (*Publish)(c).complete(l) 
 func (d *Dispatcher) expirePublishes(l *core.Loop) {
 	timeout := d.service.limits.Load().AckWait
 	for b := d.inFlightBatches.popExpired(l, timeout); b != nil; b = d.inFlightBatches.popExpired(l, timeout) {
-		if b.awaitingSlotCount > 0 {
+		isListed := b.awaitingSlotCount > 0
+		if isListed {
 			d.inFlightBatches.push(l, &b.inFlightLink, b) // for the publishes that have no slot yet
 		}
 		for p := b.first; p != nil; p = p.nextInBatch {
-			if p.hasSlot && !p.completed && !p.timedOut {
+			switch {
+			case !p.hasSlot || p.completed || p.timedOut:
+			case silence.HasExpired(timeout, l.Now()-b.arrivedAt, p.Shard.Current().Lane().SilenceOffCore):
 				p.timeOut(l, TimeoutError(p.Shard, timeout))
+			case !isListed:
+				isListed = true
+				d.inFlightBatches.push(l, &b.inFlightLink, b)
 			}
 		}
 	}

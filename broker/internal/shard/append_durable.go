@@ -25,6 +25,9 @@ func (log *DurableLog) markBlocked(l *core.Loop) {
 func (log *DurableLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	s := log.shard
 	ln := log.lane
+	if !ln.Admits(cmp.Or(len(a.Compressed), len(a.Records))) {
+		return false
+	}
 	a.deferredOutcome, a.Duplicates = model.Appended, nil
 	if !log.transactionAllows(a) {
 		log.finishWithoutAppend(l, a, model.NotInTransaction)
@@ -158,6 +161,7 @@ func (log *DurableLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	a.BaseOffset = s.appended
 	log.tail.add(l, records, a.Compressed, count, b.Time, a.Publisher, attributed)
 	a.reportAppendTime(timestamps, b.Time)
+	ln.OnAdmitted(storedBytes)
 	ln.AppendedBytes += uint64(storedBytes) + lane.BatchOverheadBytes
 	s.markDirty(l)
 	if fromProducer {

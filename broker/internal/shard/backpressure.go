@@ -4,7 +4,9 @@ import (
 	"time"
 
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
+	"felix/core/silence"
 )
 
 // This file enforces the deadlines of blocked appends. An append waits in appender.blocked
@@ -29,6 +31,9 @@ func (p *appender) trackDeadline(l *core.Loop, a *Append) {
 // appends.
 const deadlineCheckInterval = 10 * time.Millisecond
 
+// blockedSilenceLimit is how long the progress of a slow link keeps a blocked append waiting beyond its deadline.
+const blockedSilenceLimit = 2 * time.Second
+
 // expireBlockedAppends rejects the blocked appends whose deadline has passed, in all shards, and
 // rearms the timer.
 func (h *Host) expireBlockedAppends(l *core.Loop) {
@@ -37,7 +42,11 @@ func (h *Host) expireBlockedAppends(l *core.Loop) {
 	var next time.Duration
 	for _, p := range appenders {
 		p.hasDeadlines = false
-		earliest := p.blocked.expire(l)
+		var source silence.Source
+		if log := p.shard.log; log != nil && log.blockedByBusyLane {
+			source = log.lane.SilenceOffCore
+		}
+		earliest := p.blocked.expire(l, source)
 		if earliest == 0 {
 			continue
 		}
@@ -55,19 +64,24 @@ func (h *Host) expireBlockedAppends(l *core.Loop) {
 }
 
 // expire rejects, in order, the blocked appends whose deadline has passed. It returns the earliest
-// remaining deadline, or 0 if there is none.
-func (h *appendQueue) expire(l *core.Loop) (earliest time.Duration) {
+// remaining deadline, or 0 if there is none. The deadlines do not apply while source reports progress, because a retry
+// would send the batch over a slow link again.
+func (h *appendQueue) expire(l *core.Loop, source silence.Source) (earliest time.Duration) {
 	var expired appendQueue
 	held := *h
 	*h = appendQueue{}
 	for held.length > 0 {
 		a := held.pop()
-		if a.Deadline != 0 && a.Deadline <= l.Now() {
-			expired.push(a)
-			continue
+		due := a.Deadline
+		if due != 0 && due <= l.Now() {
+			if silence.HasExpired(blockedSilenceLimit, blockedSilenceLimit+l.Now()-due, source) {
+				expired.push(a)
+				continue
+			}
+			due = l.Now() + lane.RetryInterval
 		}
-		if a.Deadline != 0 && (earliest == 0 || a.Deadline < earliest) {
-			earliest = a.Deadline
+		if due != 0 && (earliest == 0 || due < earliest) {
+			earliest = due
 		}
 		h.push(a)
 	}

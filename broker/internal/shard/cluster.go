@@ -8,6 +8,7 @@ import (
 	"felix/broker/internal/shard/lane"
 	"felix/broker/internal/shard/route"
 	"felix/core"
+	"felix/core/silence"
 	"felix/replicate"
 	"felix/wal/record"
 )
@@ -44,6 +45,7 @@ func (h *Host) JoinOffCore(peers Peers) {
 		var timer core.Timer
 		var tick func(*core.Loop)
 		tick = func(l *core.Loop) {
+			h.CheckLinks()
 			for _, ln := range h.lanes {
 				ln.Tick()
 			}
@@ -74,6 +76,14 @@ func (ln *Lane) Host() *Host { return ln.host }
 
 // Link returns the lane's link to its leader. Any goroutine may call it.
 func (ln *Lane) Link() *route.Link { return ln.link }
+
+// SilenceOffCore is the silence.Source for a request to the lane's leader. ln may be nil.
+func (ln *Lane) SilenceOffCore() time.Duration {
+	if ln == nil {
+		return silence.Forever
+	}
+	return ln.link.SilenceOffCore()
+}
 
 // A LaneDirective carries the cluster node's decisions and observations about a lane to the lane's
 // host.

@@ -149,10 +149,11 @@ func (ln *Lane) processPending(l *core.Loop) (progress int) {
 }
 
 // retryBlocked retries the appends that were rejected as busy, in order, until the lane is busy
-// again.
+// again. A shard that has filled the lane goes to the end of the list, so that it cannot starve the other shards.
 func (ln *Lane) retryBlocked(l *core.Loop) (progress int) {
 	list := ln.blockedShards
 	ln.blockedShards, ln.spareBlockedShards = ln.spareBlockedShards[:0], list
+	hasUsedTurn := false
 	for i, s := range list {
 		list[i] = nil
 		if len(ln.blockedShards) > 0 {
@@ -166,6 +167,12 @@ func (ln *Lane) retryBlocked(l *core.Loop) (progress int) {
 		before := s.appender.blocked.length
 		s.appender.retryBlocked(l)
 		progress += max(before-s.appender.blocked.length, 0)
+		hasUsedTurn = s.appender.blocked.length < before
+	}
+	if blocked := ln.blockedShards; hasUsedTurn && len(blocked) > 1 {
+		first := blocked[0]
+		copy(blocked, blocked[1:])
+		blocked[len(blocked)-1] = first
 	}
 	return progress
 }

@@ -75,6 +75,7 @@ func New(config Config) *Archiver {
 	a := &Archiver{config: config, wake: make(chan struct{}, 1)}
 	a.status.elapsed = config.Elapsed
 	a.calls.Lease = callLease
+	a.calls.Silence = a.config.linkSilence
 	a.uploader = newUploader(&a.config, &a.status)
 	return a
 }

@@ -21,6 +21,9 @@ const (
 	noticeTimeout = time.Second
 )
 
+// linkSilence is the silence.Source for callLease, because the requests can wait for bulk data on a slow link.
+func (c *Config) linkSilence() time.Duration { return c.Node().Transfers().ClusterSilence() }
+
 // Method sends a Request to the Archiver of another broker.
 var Method = cluster.Method[Request, Response]{Name: "archiver"}
 

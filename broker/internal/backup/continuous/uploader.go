@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/backup"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard/history"
+	"felix/core/silence"
 	"felix/wal"
 )
 
@@ -240,7 +241,7 @@ func (u *uploader) expire() {
 	defer u.mu.Unlock()
 	now := u.config.Elapsed()
 	for k, s := range u.steps {
-		if now-s.parkedAt > callLease {
+		if silence.HasExpired(callLease, now-s.parkedAt, u.config.linkSilence) {
 			s.discard()
 			delete(u.steps, k)
 		}

@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/lane"
 	"felix/broker/internal/shard/route"
+	"felix/core/silence"
 	"felix/replicate"
 	"felix/wal"
 )
@@ -58,10 +59,10 @@ type Service struct {
 
 // A localPart is a part on the broker that leads its lane. Service.mu guards it.
 type localPart struct {
-	previous *wal.Snapshot
-	hold     *lane.Hold // nil until the part is prepared
-	pin      *wal.Pin   // nil until the hold is released
-	lease    *time.Timer
+	previous  *wal.Snapshot
+	hold      *lane.Hold // nil until the part is prepared
+	pin       *wal.Pin   // nil until the hold is released
+	stopLease func()
 }
 
 // New returns a Service, which needs no goroutine while it is idle.
@@ -89,7 +90,7 @@ func (s *Service) Claim(token uint64) (*wal.Pin, *wal.Lane) {
 	if p == nil || p.pin == nil {
 		return nil, nil
 	}
-	p.lease.Stop()
+	p.stopLease()
 	delete(s.parts, token)
 	return p.pin, p.hold.Log()
 }
@@ -101,10 +102,17 @@ func (s *Service) ensureLocked(token uint64) (*localPart, error) {
 	if len(s.parts) >= maxParts {
 		return nil, fmt.Errorf("backups are reading %d lanes of this broker; try again", maxParts)
 	}
-	p := &localPart{lease: time.AfterFunc(Lease, func() { s.drop([]Part{{Token: token}}) })}
+	p := &localPart{stopLease: s.startLease(token)}
 	s.parts[token] = p
 	return p, nil
 }
+
+func (s *Service) startLease(token uint64) (stop func()) {
+	return silence.AfterFunc(Lease, s.linkSilence, func() { s.drop([]Part{{Token: token}}) })
+}
+
+// linkSilence is the silence.Source for the waits of a cut that delay no write.
+func (s *Service) linkSilence() time.Duration { return s.config.Node().Transfers().ClusterSilence() }
 
 // use renews the lease of a prepared part, and returns a copy of its state.
 func (s *Service) use(part Part) (localPart, error) {
@@ -114,7 +122,8 @@ func (s *Service) use(part Part) (localPart, error) {
 	if p == nil || p.hold == nil {
 		return localPart{}, errUnknownPart
 	}
-	p.lease.Reset(Lease)
+	p.stopLease()
+	p.stopLease = s.startLease(part.Token)
 	return *p, nil
 }
 
@@ -264,7 +273,7 @@ func (s *Service) drop(parts []Part) {
 		var hold *lane.Hold
 		err := s.update(part, func(p *localPart) {
 			hold = p.hold
-			p.lease.Stop()
+			p.stopLease()
 			delete(s.parts, part.Token)
 		})
 		if hold != nil {

@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard/route"
 	"felix/core/pace"
+	"felix/core/silence"
 	"felix/replicate"
 )
 
@@ -202,7 +203,11 @@ func (s *Service) nearestPeer(brokers []*broker) (nearest *broker) {
 
 // callAll sends each broker a request for its parts. The first failure ends the wait for the other brokers.
 func (s *Service) callAll(ctx context.Context, brokers []*broker, r Request, timeout time.Duration) error {
-	limited, cancel := context.WithTimeout(ctx, timeout)
+	var source silence.Source
+	if r.Op == opRelease { // A release waits for the commit of the entries before the cut.
+		source = s.linkSilence
+	}
+	limited, cancel := silence.WithTimeout(ctx, timeout, source)
 	defer cancel()
 	calls, limited := errgroup.WithContext(limited)
 	for _, b := range brokers {

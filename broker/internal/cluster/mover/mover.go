@@ -14,6 +14,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
 	"felix/core/pace"
+	"felix/core/silence"
 	"felix/netio/flow"
 )
 
@@ -164,7 +165,7 @@ func (m *Mover) carryOut(ctx context.Context, a *attempt, target *shard.Lane) {
 			return
 		case errors.Is(err, ErrCannotCopy):
 			m.rollBack(ctx, a.move.Stream, idOf(a.move), err.Error())
-		case m.config.Elapsed()-a.progressAt > stallTimeout:
+		case silence.HasExpired(stallTimeout, m.config.Elapsed()-a.progressAt, target.SilenceOffCore):
 			m.rollBack(ctx, a.move.Stream, idOf(a.move), fmt.Sprintf("no progress for %v: %v", stallTimeout, err))
 		}
 		if !pace.Sleep(ctx, retryPause) {
@@ -251,7 +252,7 @@ func (m *Mover) watchSources(ctx context.Context, moves []catalog.Move) {
 		if latest := source.Move.Progress.Load(); latest != w.latestRequest {
 			w.latestRequest, w.requestedAt = latest, now
 		}
-		if now-w.requestedAt > stallTimeout {
+		if silence.HasExpired(stallTimeout, now-w.requestedAt, source.Host().TransfersOffCore().ClusterSilence) {
 			cause := fmt.Sprintf("lane %d has not continued the copy for %v; see `felix cluster status`",
 				move.ToLane, stallTimeout)
 			m.rollBackInBackground(ctx, w, move.Stream, idOf(move), cause)

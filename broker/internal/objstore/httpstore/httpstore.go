@@ -12,7 +12,9 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/objstore"
 	"felix/core/pace"
+	"felix/core/silence"
 )
 
 const (
@@ -26,10 +28,41 @@ const (
 	maxIdleConns = 128
 )
 
+// A Transport passes the progress of the bodies of requests and responses to objstore.ReportProgress.
+type Transport struct{ *http.Transport }
+
+// RoundTrip implements http.RoundTripper.
+func (t Transport) RoundTrip(original *http.Request) (*http.Response, error) {
+	ctx := original.Context()
+	request := original.WithContext(ctx)
+	request.Body = reportingBody(ctx, original.Body)
+	if original.GetBody != nil {
+		request.GetBody = func() (io.ReadCloser, error) {
+			body, err := original.GetBody()
+			return reportingBody(ctx, body), err
+		}
+	}
+	response, err := t.Transport.RoundTrip(request)
+	if err == nil {
+		response.Body = reportingBody(ctx, response.Body)
+	}
+	return response, err
+}
+
+func reportingBody(ctx context.Context, body io.ReadCloser) io.ReadCloser {
+	if body == nil || body == http.NoBody {
+		return body
+	}
+	return &struct {
+		io.Reader
+		io.Closer
+	}{&silence.Reader{From: body, OnProgress: func() { objstore.ReportProgress(ctx) }}, body}
+}
+
 // NewTransport returns a transport that uses the environment's proxy and the system's certificates. It uses HTTP/1.1,
 // because parallel requests are faster on separate connections.
-func NewTransport() *http.Transport {
-	return &http.Transport{
+func NewTransport() Transport {
+	return Transport{&http.Transport{
 		Proxy:                 http.ProxyFromEnvironment,
 		DialContext:           dial,
 		TLSHandshakeTimeout:   stallTimeout,
@@ -37,7 +70,7 @@ func NewTransport() *http.Transport {
 		IdleConnTimeout:       idleTimeout,
 		MaxIdleConnsPerHost:   maxIdleConns,
 		DisableCompression:    true,
-	}
+	}}
 }
 
 func dial(ctx context.Context, network, addr string) (net.Conn, error) {

@@ -36,7 +36,7 @@ const roleTimeout = 5 * time.Second
 // A Store implements objstore.Store.
 type Store struct {
 	core           *minio.Core
-	transport      *http.Transport
+	transport      httpstore.Transport
 	bucket, prefix string
 }
 

@@ -27,6 +27,10 @@ type Core struct {
 
 	cluster Cluster // nil on a standalone broker
 
+	transfers   atomic.Pointer[Transfers]
+	hasSlowLink bool          // see CheckLinks
+	bypassUntil time.Duration // the loop time of the latest large Raft message, plus bypassPeriod
+
 	mu       sync.Mutex
 	tasks    []func(*core.Loop) // queued by EnqueueOffCore; guarded by mu
 	hasTasks atomic.Bool        // lets the loop check for tasks without locking mu

@@ -38,6 +38,17 @@
 //
 // An operator can also set a minimum time between groups, for standalone lanes too; see Core.SetCommitDelay.
 //
+// # Slow links
+//
+// A core normally sends all Raft messages for a node on one connection, so that they share system calls. After a
+// large message, and while a slow transfer makes progress, heartbeats, votes and responses take
+// replicate.ChannelBypass. During a slow transfer, so do the appends of lanes with little data in flight. Without
+// progress, the heartbeats return to the first connection. A leader that can send only small packets is therefore
+// still replaced.
+//
+// Entries commit in order, so a small batch waits for all earlier batches of its lane. A leader therefore keeps large
+// batches out of the log until its links can carry them; see largeWindow.
+//
 // # Invariants
 //
 //  1. A follower becomes the leader only after its state is loaded and all entries of earlier terms are applied.

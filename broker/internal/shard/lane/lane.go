@@ -39,6 +39,7 @@ type Lane struct {
 	writes              []*Write
 	slotBatch           wal.Batch // reused by Writer.WriteSlot
 
+	largeWindow largeWindow
 	gatherer    gatherer
 	gatherTimer core.Timer // wakes the loop when the open commit group must close
 

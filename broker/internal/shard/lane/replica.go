@@ -16,7 +16,7 @@ type Cluster interface {
 	// Self returns the ID of this node.
 	Self() replicate.NodeID
 	// SendRaft queues a Raft message of a lane. It returns false if the receiver is unreachable.
-	SendRaft(laneID uint64, message *replicate.Message) bool
+	SendRaft(laneID uint64, channel int, message *replicate.Message) bool
 	// KeepConnected keeps the connection for Raft messages to a node open for the next few seconds.
 	KeepConnected(to replicate.NodeID)
 	// NotifyChanged signals that a lane's status has changed or that the catalog lane has a new entry.
@@ -124,6 +124,7 @@ func (ln *Lane) Reconcile(l *core.Loop, o *Directive) replicate.ReplicaStatus {
 func (ln *Lane) Tick() {
 	if ln.replica != nil {
 		ln.replica.Tick()
+		ln.largeWindow.tick()
 	}
 }
 
@@ -190,6 +191,7 @@ func (m *raftStateMachine) OnEntry(term wal.Term, data []byte) {
 	if ln.role == Bootstrapping || ln.role != Following && term == ln.term {
 		if len(data) > 0 {
 			ln.gatherer.onCommitted(l.Now())
+			ln.largeWindow.onCommitted(len(data))
 			ln.Log().CompleteProposal(ln)
 		}
 		return
@@ -209,5 +211,5 @@ func (m *raftStateMachine) Paused() bool {
 
 // Send queues a Raft message for another node. It returns false if the node is unreachable.
 func (m *raftStateMachine) Send(message *replicate.Message) bool {
-	return m.core.cluster.SendRaft(m.id, message)
+	return m.core.cluster.SendRaft(m.id, (*Lane)(m).chooseChannel(message), message)
 }

@@ -114,6 +114,7 @@ func (ln *Lane) becomeFollower(l *core.Loop, outcome model.Outcome) {
 	ln.role, ln.uncommittedOutcome = Following, outcome
 	ln.Log().DiscardUncommitted()
 	ln.gatherer = gatherer{}
+	ln.largeWindow = largeWindow{}
 	ln.state.OnRoleChanged(l)
 	for _, w := range ln.writers {
 		if w != nil {

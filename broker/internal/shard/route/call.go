@@ -10,12 +10,14 @@ import (
 	"felix/broker/internal/base/model"
 	"felix/core"
 	"felix/core/pace"
+	"felix/core/silence"
 	"felix/fanout"
 	"felix/replicate"
 	"felix/wal/record"
 )
 
-// CallTimeout limits how long a caller waits for another node, and how long its handler may run.
+// CallTimeout limits how long a caller waits for another node, and how long its handler may run. The progress of a
+// slow link prolongs both; see package silence.
 const CallTimeout = 10 * time.Second
 
 // A Method is a blocking operation of the leader, with the argument Q and the result R. Between nodes, both
@@ -138,7 +140,7 @@ func (m *Method[Q, R]) callLocal(ctx context.Context, t Target, q Q) (none R, _ 
 
 func (m *Method[Q, R]) callRemote(ctx context.Context, t Target, node replicate.NodeID, q Q) (result R, _ error) {
 	c := &call{target: t, method: m.Name, argument: mustEncodeJSON(q), done: make(chan model.Outcome, 1)}
-	c.flight = flight{to: node, waiter: c}
+	c.flight = flight{to: node, waiter: c, isCall: true}
 	payload, err := c.await(ctx, &result)
 	if raw, isRaw := any(&result).(*[]byte); isRaw {
 		*raw = payload
@@ -162,7 +164,8 @@ type call struct {
 // await passes the call to the loop of its target, and returns the results of ParseResult.
 func (c *call) await(ctx context.Context, value any) (payload []byte, err error) {
 	k := c.target.Link()
-	ctx, cancel := context.WithTimeout(ctx, CallTimeout) // in case the loop is stalled
+	source := func() time.Duration { return k.transfers().CallSilence(c.flight.to) }
+	ctx, cancel := silence.WithTimeout(ctx, CallTimeout, source) // in case the loop is stalled
 	defer cancel()
 	k.lane.Core().EnqueueOffCore(c.send)
 	select {

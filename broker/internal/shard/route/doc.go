@@ -62,5 +62,6 @@
 // # Limits
 //
 // The limits on client requests also limit the outbound requests. A request waits LeaderWaitTimeout for a leader,
-// and forwardTimeout or CallTimeout for its response. inbound.go has the limits of the leader.
+// and forwardTimeout or CallTimeout for its response. These times start again while data moves over a slow link of
+// the leader; see lane.Transfers. inbound.go has the limits of the leader.
 package route

@@ -8,6 +8,7 @@ import (
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard/lane"
 	"felix/core"
+	"felix/core/silence"
 	"felix/replicate"
 	"felix/wal"
 	"felix/wal/record"
@@ -17,7 +18,7 @@ const (
 	// LeaderWaitTimeout is how long a request waits for its lane to have a leader.
 	LeaderWaitTimeout = 2500 * time.Millisecond
 	// forwardTimeout is how long a forwarded request waits for the leader's response, including its
-	// time in the ordered queue.
+	// time in the ordered queue. The progress of a slow link prolongs it; see package silence.
 	forwardTimeout = 5500 * time.Millisecond
 	// RedirectDelay is how long a former leader forwards the requests that have Traits.DelaysRedirect. It covers the 5 s
 	// that franz-go leaves between two Metadata requests, and the time until every node knows the new leader.
@@ -127,6 +128,11 @@ func (k *Link) LeadsOffCore() bool {
 	return k.lane.Log().IsStandaloneOffCore() || k.isSelf(k.Leader().Node)
 }
 
+// SilenceOffCore is the silence.Source for a request to the current leader.
+func (k *Link) SilenceOffCore() time.Duration { return k.transfers().CommitSilence(k.Leader().Node) }
+
+func (k *Link) transfers() *lane.Transfers { return k.lane.Core().TransfersOffCore() }
+
 func (k *Link) isSelf(node replicate.NodeID) bool {
 	peers := k.router.peers.Load()
 	return peers != nil && node == (*peers).Self()
@@ -221,6 +227,7 @@ func (k *Link) OnResponses(l *core.Loop, from replicate.NodeID, responses []byte
 type flight struct {
 	id      uint64 // 0 unless the request is in flight
 	to      replicate.NodeID
+	isCall  bool // it uses the bulk channel
 	timeout core.Timer
 	waiter  responseWaiter
 }
@@ -238,7 +245,22 @@ func (k *Link) startFlight(l *core.Loop, f *flight, timeout time.Duration) {
 	}
 	f.id = k.nextID() | unorderedBit
 	k.flights[f.id] = f
-	l.Arm(&f.timeout, timeout, func(l *core.Loop) { k.endFlight(l, f.id, f.to, model.LeaderLost, nil) })
+	k.checkFlight(l, f, timeout, l.Now())
+}
+
+// checkFlight fails f if it has expired, and otherwise schedules the next check.
+func (k *Link) checkFlight(l *core.Loop, f *flight, timeout, startedAt time.Duration) {
+	remaining := silence.Remaining(timeout, l.Now()-startedAt, func() time.Duration {
+		if f.isCall {
+			return k.transfers().CallSilence(f.to)
+		}
+		return k.transfers().CommitSilence(f.to)
+	})
+	if remaining <= 0 {
+		k.endFlight(l, f.id, f.to, model.LeaderLost, nil)
+		return
+	}
+	l.Arm(&f.timeout, remaining, func(l *core.Loop) { k.checkFlight(l, f, timeout, startedAt) })
 }
 
 // endFlight completes the request with the given ID, if it is in flight to the given node.

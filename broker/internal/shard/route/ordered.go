@@ -7,6 +7,7 @@ import (
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard/lane"
 	"felix/core"
+	"felix/core/silence"
 	"felix/replicate"
 	"felix/wal"
 	"felix/wal/record"
@@ -136,7 +137,8 @@ func (k *Link) Dispatch(l *core.Loop) (progress int) {
 		return 0
 	}
 	inFlight := slices.IndexFunc(k.queue[:k.dispatchedCount], func(e entry) bool { return e.id != 0 })
-	if inFlight >= 0 && l.Now()-k.queue[inFlight].queuedAt > forwardTimeout {
+	source := func() time.Duration { return k.transfers().CommitSilence(k.dispatchedTo.Node) }
+	if inFlight >= 0 && silence.HasExpired(forwardTimeout, l.Now()-k.queue[inFlight].queuedAt, source) {
 		k.abandonOrdered()
 		inFlight = -1
 	}
@@ -197,7 +199,7 @@ func (k *Link) check(l *core.Loop, e *entry) model.Outcome {
 		return model.Moved
 	case traits.IsLocalOnly && k.lane.Role() == lane.Following && !(traits.DelaysRedirect && k.delaysRedirect(l, e)):
 		return model.NotLeader
-	case l.Now()-e.queuedAt > LeaderWaitTimeout:
+	case silence.HasExpired(LeaderWaitTimeout, l.Now()-e.queuedAt, k.SilenceOffCore):
 		return model.NoLeader
 	}
 	return model.Pending

@@ -77,11 +77,11 @@ func (r *Router) send(to replicate.NodeID, channel int, head []byte, parts ...[]
 }
 
 // SendRaft queues a Raft message until Flush. It returns false if the node is unreachable.
-func (r *Router) SendRaft(laneID uint64, message *replicate.Message) bool {
+func (r *Router) SendRaft(laneID uint64, channel int, message *replicate.Message) bool {
 	r.headBuf = record.AppendUvarints(r.headBuf[:0], FrameConsensus, laneID)
 	r.headBuf, r.partsBuf = message.Append(r.headBuf, r.partsBuf[:0])
 	defer clear(r.partsBuf)
-	return r.send(replicate.NodeOf(message.To), replicate.ChannelConsensus, r.headBuf, r.partsBuf...)
+	return r.send(replicate.NodeOf(message.To), channel, r.headBuf, r.partsBuf...)
 }
 
 // Flush transmits the frames of this loop pass. The requests of a frame that cannot be sent fail with
