@@ -53,6 +53,10 @@ type target struct {
 	// usedSamples is the value of count when the rule was last met. Those samples do not count a second time.
 	usedSamples int
 
+	// isHot is set if the target has had more traffic than its peers since it became a slow sender. One such report
+	// suffices, because a socket accepts megabytes at once, and a thin link then needs many seconds for them.
+	isSlowSender, isHot bool
+
 	// shortestTrips has the shortest round trip of the current and of the previous baselinePeriod, or 0.
 	shortestTrips [2]time.Duration
 	periodEnd     time.Duration
@@ -83,6 +87,13 @@ func (d *Detector) SetTargets(ids []replicate.NodeID) {
 		if d.targets[id] == nil {
 			d.targets[id] = new(target)
 		}
+	}
+}
+
+// SetSlowSenders names the brokers whose large frames are arriving slowly but steadily at this broker.
+func (d *Detector) SetSlowSenders(ids []replicate.NodeID) {
+	for id, t := range d.targets {
+		t.isSlowSender = slices.Contains(ids, id)
 	}
 }
 
@@ -147,7 +158,13 @@ func (d *Detector) Sample(now time.Duration, own Report) (needsAttention bool) {
 	}
 	var late []replicate.NodeID
 	for id, t := range d.targets {
-		if t.add(t.next, t.report.allowances(d.leastWork(t, own))) {
+		least := d.leastWork(t, own)
+		allowed := t.report.allowances(least)
+		t.isHot = t.isSlowSender && (t.isHot || t.report.NetworkBytesPerSec > least.NetworkBytesPerSec*3/2)
+		if t.isHot {
+			allowed[stageNetwork] = busyAllowance
+		}
+		if t.add(t.next, allowed) {
 			late = append(late, id)
 		}
 		isSuspect := d.probations[id] != nil && now < d.probations[id].end

@@ -118,6 +118,23 @@ func TestOnlyFrozenDiskIsSuspectAmongIdleDisks(t *testing.T) {
 	}
 }
 
+func TestHotSenderOnThinLinkIsExcusedUntilItsTransferEnds(t *testing.T) {
+	queued := constant(100*ms, Report{})
+	for burstBytes, isExcused := range map[uint64]bool{0: false, 200e3: true} {
+		o := newObserver(healthy)
+		o.SetSlowSenders([]replicate.NodeID{1})
+		o.runUntilChange(time.Second, constant(2*ms, Report{NetworkBytesPerSec: burstBytes}), healthy)
+		if took := o.runUntilChange(time.Minute, queued, healthy); (took == time.Minute) != isExcused {
+			t.Errorf("after a burst of %d bytes, the suspects are %v", burstBytes, o.Suspects(o.now))
+		}
+		o.SetSlowSenders(nil)
+		o.runUntilChange(time.Second, queued, healthy)
+		if got := o.Suspects(o.now); got[1].Cause != Network {
+			t.Errorf("after the transfer, the suspects are %v", got)
+		}
+	}
+}
+
 func TestDistantBrokerIsNoSuspect(t *testing.T) {
 	if o := newObserver(constant(130*ms, Report{})); o.Suspects(o.now) != nil {
 		t.Errorf("the suspects are %v", o.Suspects(o.now))

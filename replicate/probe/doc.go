@@ -27,6 +27,7 @@
 //  2. One observer cannot cause a verdict, so a faulty observer or one faulty link moves nothing.
 //  3. Distance is not a delay. A round trip counts only beyond 1.25 times the shortest of the last 10 to 20 minutes.
 //  4. A broker's own work excuses a delay, because that work would slow any other leader as well; see allowances.
+//     That includes the large entries with which a leader saturates a thin link; see Detector.SetSlowSenders.
 //  5. A suspicion ends 10 s after the rule was last met. That time doubles with each relapse, up to 160 s, which limits
 //     the transfers if a fault shows only while the broker leads.
 //

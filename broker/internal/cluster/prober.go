@@ -124,7 +124,7 @@ func (p *prober) forget(id NodeID) {
 }
 
 // observeActivity selects the full rate if a local replica of a data lane has stored an entry or confirmed a read since
-// the previous call.
+// the previous call. It also passes the slow senders to the detector.
 func (p *prober) observeActivity(local *placement.NodeStatus) {
 	var activity uint64
 	for id, replica := range local.Replicas {
@@ -134,6 +134,7 @@ func (p *prober) observeActivity(local *placement.NodeStatus) {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	p.detector.SetSlowSenders(slices.Concat(local.SlowSenders, local.SlowBulkSenders))
 	if activity != p.activity && len(p.targets) > 0 {
 		p.activity = activity
 		p.activateLocked(&p.activeUntil)
