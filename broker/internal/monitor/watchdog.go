@@ -50,6 +50,9 @@ type progressSnapshot struct {
 	queues      []service.QueueStats // in core order
 	lanes       []datadir.LaneStats
 	corruptions []*wal.CorruptionError // found by reads; unordered
+	// replicatingLanes lists the lanes that this broker leads over a slow link that makes progress. Their new records
+	// wait for the commit of earlier entries, and not for the disk.
+	replicatingLanes []uint64
 }
 
 // A stall describes a stalled component for the log and for /ready.
@@ -74,6 +77,12 @@ func (m *Monitor) snapshotProgress() progressSnapshot {
 	}
 	for _, host := range m.config.Hosts {
 		p.corruptions = append(p.corruptions, host.Reads().Corruptions()...)
+		for _, s := range p.lanes {
+			ln := host.FindLaneOffCore(s.ID)
+			if ln.SilenceOffCore() < watchdogInterval && ln.Link().LeadsOffCore() {
+				p.replicatingLanes = append(p.replicatingLanes, s.ID)
+			}
+		}
 	}
 	return p
 }
@@ -150,7 +159,7 @@ func (w *watchdog) updateStalls(previous, current progressSnapshot) {
 		pendingBytes += s.ReservedBytes
 		prev, _ := findLane(previous.lanes, s.ID) // a replica may have been added since
 		isStalled := s.Failure == nil && s.ReservedBytes > 0 && prev.ReservedBytes > 0 &&
-			s.Batches == prev.Batches && s.Groups == prev.Groups
+			s.Batches == prev.Batches && s.Groups == prev.Groups && !slices.Contains(current.replicatingLanes, s.ID)
 		text := fmt.Sprintf("lane %d has records to write, but its disk is not responding", s.ID)
 		w.updateComponentStall(fmt.Sprintf("lane %d", s.ID), isStalled, &w.laneStalls,
 			stall{code: health.DiskSlow, description: text},
