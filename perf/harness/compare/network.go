@@ -49,6 +49,7 @@ func networkScenarios() []scenario.Scenario {
 		define("network/loss", "QUIC against TCP with CUBIC and BBR", 0, 5*time.Second, measureLossyLink),
 		define("network/round-trips", "round trips of new clients and transactions", 3, 0, measureRoundTrips),
 		define("network/long-link", "throughput of one client at 30 ms", 0, 3*time.Second, measureLongLink),
+		define("network/zones", "reads from the replica in the reader's zone", 0, faultTime, measureZones),
 	}
 }
 
