@@ -25,6 +25,7 @@ func injectSlowDisk(sc *scenario.Run) {
 	a, b, _ := newThreeNodes(sc)
 	device := b.runShell("truncate -s 1G image && mkfs.ext4 -q image && mount -o loop image data && mountpoint -d data")
 	sc.Cleanup(func() { b.runShell("umount -l data") })
+	sc.Cleanup(func() { b.stop(syscall.SIGKILL) })
 	a.startAll()
 	defer a.startLoad()()
 	a.await("the baseline sync latency is known", 10*time.Second, func() bool {
