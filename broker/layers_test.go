@@ -92,7 +92,7 @@ broker/api:            broker/rbac broker/health
                                  ~shard/lane ~shard/logread ~shard/changelog
 ~shard/route/routetest:          core/golden ~shard/route
 ~shard:                          core/poison core wal/record wal netio/kafkabatch netio/flow fanout replicate
-                                 ~base/model ~base/txn ~base/txnindex ~base/quota ~base/meter ~base/clocks
+                                 core/pace ~base/model ~base/txn ~base/txnindex ~base/quota ~base/meter ~base/clocks
                                  ~objstore/tiercache ~shard/dedup ~shard/lane ~shard/route ~shard/history ~shard/logread
                                  ~shard/changelog ~shard/derived core/silence
 ~shard/inspect:                  core wal/record wal fanout ~base/model ~base/meter ~base/parallel ~shard/route
@@ -161,6 +161,7 @@ broker/api:            broker/rbac broker/health
 ~flx/transact:                   core/compat wal/record ~base/txn ~base/txnindex ~base/parallel ~shard ~queue
                                  ~transaction/participant ~transaction/coordinator ~service
 ~flx:                            core/poison core/intrusive core/compat core wal/record wal netio/wire netio/kafkabatch
+                                 core/pace
                                  netio/sockets netio/flow netio fanout broker/rbac ~base/model ~base/quota ~shard/route
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog ~cluster
                                  ~service ~flx/transact core/silence

@@ -43,6 +43,7 @@ func (optionFunc) isIdentityOption()       {}
 type config struct {
 	tenant, namespace string
 	clientName        string
+	zone              string // empty without WithZone
 	getToken          func(context.Context) (string, error)
 	renewsToken       bool // token may return different tokens over time
 	getCertificate    func(*tls.CertificateRequestInfo) (*tls.Certificate, error)

@@ -330,6 +330,11 @@ func (f *subscriptionStream) handleMessage(body []byte) error {
 	case *wire.ShardMoved:
 		// ResumeFrom is ignored, because it can lie beyond deleted records that must be reported as a gap.
 		f.setEndCause(m.SubscriptionID, errShardMoved)
+		if m.IsFollower && isHostPort(m.Addr) {
+			f.setEndCause(m.SubscriptionID, &followerRedirect{NodeID: m.NodeID, Addr: m.Addr})
+		} else if m.NodeID == "" && f.sub.client.config.zone != "" {
+			f.conn.failureSuspected.Store(true) // A follower that is cut off may also be the entry broker.
+		}
 	case *wire.StreamDeleted:
 		deleted := &Error{Op: "subscribe", Stream: f.sub.stream, Retry: RetryFatal, Err: ErrStreamDeleted}
 		f.setEndCause(m.SubscriptionID, deleted)

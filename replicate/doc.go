@@ -39,6 +39,11 @@
 // commit index covers only entries that the follower has acknowledged. Its response causes no second copy of large
 // entries, because a leader omits them until it knows where the follower's log ends.
 //
+// # Followers that serve reads
+//
+// A follower in DesiredState.ReadReplicas learns of a commit only after the leader has applied it. While that follower
+// has readers, the leader announces each commit with an empty append; see read_replicas.go.
+//
 // # Recovery of a discarded tail
 //
 // A replica that starts with a wal.UncertainTail may have acknowledged entries that it no longer has.

@@ -77,6 +77,9 @@ func (r *Replica) Work() (workDone int) {
 		workDone++
 		r.processReady()
 	}
+	if workDone > synced {
+		r.announceApplied()
+	}
 	if workDone > 0 {
 		r.truncateLog()
 	}
@@ -200,11 +203,13 @@ func (r *Replica) send(m *raftpb.Message) {
 		if r.isLargeProbe(m) {
 			r.scratchMessage.Entries = nil // Raft sends them again after the follower has accepted the probe.
 		}
+		r.limitCommit(&r.scratchMessage)
 		prev, _ := r.log.entryID(m.Index)
 		last, _ := r.log.entryID(m.Index + uint64(len(r.scratchMessage.Entries)))
 		r.scratchMessage.baseChecksum, r.scratchMessage.lastEntryChecksum = prev.Checksum, last.Checksum
 	case raftpb.MsgHeartbeat:
-		committed, ok := r.log.entryID(m.Commit)
+		r.limitCommit(&r.scratchMessage)
+		committed, ok := r.log.entryID(r.scratchMessage.Commit)
 		r.scratchMessage.baseChecksum, r.scratchMessage.hasCommitChecksum = committed.Checksum, ok
 		isVoter := !slices.Contains(r.members.Learners, m.To)
 		r.scratchMessage.Reject = isVoter && r.ticksWithoutCommit >= stalledCommitTicks

@@ -19,6 +19,8 @@ type DesiredState struct {
 	InSyncReplicas []uint64
 	// DiskFullReplicas lists the replicas that have no disk space for more entries.
 	DiskFullReplicas []uint64
+	// ReadReplicas lists the other replicas that may serve reads. The replica retains the slice.
+	ReadReplicas []ReadReplica
 	// Transferees lists the targets of a leadership transfer, in order of preference. It is empty
 	// if the current leader should stay.
 	Transferees []uint64
@@ -35,6 +37,7 @@ type DesiredState struct {
 // A replica that is recovering a discarded log tail also uses the desired state, even as a
 // follower, to determine which peers it must hear from.
 func (r *Replica) Reconcile(desired DesiredState) {
+	r.readReplicas = desired.ReadReplicas
 	if r.tailRecovery != nil && r.Err() == nil {
 		retained := desired // keeps desired from escaping to the heap in the common case
 		r.tailRecovery.desired = &retained

@@ -81,6 +81,7 @@ type Replica struct {
 	membersIndex uint64  // index of the latest applied membership entry
 
 	tailRecovery *tailRecovery // nil unless the log may lack acknowledged entries
+	readReplicas []ReadReplica // see DesiredState
 
 	// Invariant: appliedIndex <= storedIndex and appliedIndex <= hardState.Commit.
 	storedIndex  uint64 // last entry that is durable on the local disk

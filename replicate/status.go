@@ -107,6 +107,10 @@ type ReplicaStatus struct {
 	Initialized bool `json:"initialized,omitempty"`
 	// InSyncReplicas is set if the replica has every committed record, and so could serve as the leader.
 	InSync bool `json:"in_sync,omitempty"`
+	// ServesReads is set if the replica accepts the readers in its zone. Older builds never set it.
+	ServesReads bool `json:"serves_reads,omitempty"`
+	// HasReaders is set on a follower that has such readers.
+	HasReaders bool `json:"has_readers,omitempty"`
 	// LogGeneration changes whenever the replica's log is opened or is replaced by a snapshot. It
 	// is not sent to peers.
 	LogGeneration uint64 `json:"-"`

@@ -23,6 +23,12 @@ type Subscribe struct {
 	// to its own limits.
 	QueueCapacity    uint64
 	HasQueueCapacity bool
+	// Zone lets the leader end the subscription with a ShardMoved that names a follower in that zone, but not within
+	// StayMillis. Older brokers ignore both fields.
+	Zone       string
+	StayMillis uint32
+	// AllowsFollower is set in the request to that follower. It requires Zone and a start offset.
+	AllowsFollower bool
 }
 
 func (m *Subscribe) MessageType() string { return TypeSubscribe }
@@ -33,6 +39,9 @@ func (m *Subscribe) encodeOrDecode(f *fieldCodec) {
 	f.startPositionField("start", &m.Start)
 	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
 	optionalUintField(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
+	f.optionalStringField("zone", &m.Zone)
+	omitZeroUintField(f, "stay_ms", &m.StayMillis)
+	f.optionalBoolField("follower", &m.AllowsFollower)
 }
 
 // Subscribed is the success response to Subscribe. It includes offsets only if the client
@@ -149,6 +158,7 @@ type ShardMoved struct {
 	NodeID         string // the new owner; empty if unknown
 	Addr           string // the new owner's host:port; empty if unknown
 	Generation     uint64
+	IsFollower     bool // NodeID and Addr name a follower in Subscribe.Zone
 }
 
 func (m *ShardMoved) MessageType() string { return TypeShardMoved }
@@ -159,6 +169,7 @@ func (m *ShardMoved) encodeOrDecode(f *fieldCodec) {
 	f.optionalStringField("node_id", &m.NodeID)
 	f.optionalStringField("addr", &m.Addr)
 	uintField(f, "generation", &m.Generation)
+	f.optionalBoolField("follower", &m.IsFollower)
 }
 
 // StreamDeleted ends an event stream because the subscribed stream was deleted. It is sent only to

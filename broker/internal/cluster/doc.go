@@ -51,6 +51,12 @@
 // destination lists records that no replica has, the repair fetches them from a source copy. If that log ends
 // before the copy did, its leader appends the rest before it serves the shard. Node.IntactOffsets predicts both.
 //
+// # Read replicas
+//
+// A follower with a zone decides for itself whether it may serve reads, and reports that in its heartbeats
+// (read_replicas.go). It must be an in-sync voter on a node that may lead, and must keep up with the log index and the
+// catalog revision in the heartbeats that it receives. A follower that is cut off therefore stops without being told.
+//
 // # Calls between nodes
 //
 // Another package calls a node by declaring a Method, whose Handler the broker lists in Config.Handlers (method.go).

@@ -69,13 +69,16 @@ func (w *world) clientContext() context.Context {
 }
 
 // dial connects a Go client that retries for longer than any fault lasts.
-func (w *world) dial(m *machine) *client.Client { return w.dialWithAttempts(m, 1000) }
+func (w *world) dial(m *machine, options ...client.Option) *client.Client {
+	return w.dialWithAttempts(m, 1000, options...)
+}
 
-func (w *world) dialWithAttempts(m *machine, attempts int) *client.Client {
-	c, err := client.Dial(w.clientContext(), m.clientAddr(nativePort).String(),
+func (w *world) dialWithAttempts(m *machine, attempts int, options ...client.Option) *client.Client {
+	options = append(options,
 		client.WithRootCAs(w.clientNetwork.roots), client.WithServerName(serverName), client.WithTransport(client.TCP),
 		client.WithTenant("t"), client.WithNamespace("n"),
 		client.WithTuning(client.Tuning{RetryTimeout: 2 * time.Minute, Attempts: attempts, PublishStreams: 1}))
+	c, err := client.Dial(w.clientContext(), m.clientAddr(nativePort).String(), options...)
 	w.must(err)
 	return c
 }

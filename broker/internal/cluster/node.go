@@ -107,6 +107,7 @@ type Node struct {
 	prober    *prober
 
 	lastHeartbeat heartbeatState // owned by the reconcile worker
+	readLags      readLags
 
 	electionsWon    atomic.Uint64            // see EmitMetrics
 	stopping        atomic.Bool              // TransferLeadership was called
@@ -181,6 +182,7 @@ func New(c Config) *Node {
 		peers:         map[NodeID]*peerState{},
 		faults:        map[string]health.Fault{},
 		leaders:       map[uint64]route.Leader{},
+		readLags:      readLags{},
 		startedAt:     c.Elapsed(),
 	}
 	n.ctx, n.cancel = context.WithCancel(context.Background())

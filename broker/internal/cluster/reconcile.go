@@ -110,6 +110,7 @@ func (n *Node) reconcile() {
 		n.rpc.failAll(id)
 	}
 
+	n.readLags.forgetRemoved(replicas)
 	isOutdated := nodeWithNewestCatalog(v, n.Self) != n.Self || n.Catalog.Freshness.IsReturning() ||
 		isCutOffFromCatalog(v)
 	for _, h := range n.Hosts {
@@ -124,6 +125,7 @@ func (n *Node) reconcile() {
 				n.prober.avoidDegradedNodes(v, &v.Lanes[i], local, &o)
 				placed = append(placed, &v.Lanes[i])
 				lanes = append(lanes, lane)
+				n.readLags.direct(n, v, &v.Lanes[i], local, &o)
 				directives = append(directives, o)
 			}
 		}
@@ -429,6 +431,7 @@ func encodeHeartbeat(now clocks.Reading, status, gossip []byte, addrs map[NodeID
 func isSignificantChange(a, b *placement.NodeStatus) bool {
 	sameReplica := func(a, b placement.ReplicaStatus) bool {
 		return a.ID == b.ID && a.Term == b.Term && a.ServingAsLeader == b.ServingAsLeader && a.InSync == b.InSync &&
+			a.ServesReads == b.ServesReads && a.HasReaders == b.HasReaders &&
 			a.DiskFull == b.DiskFull && a.Failure == b.Failure && a.RepairStalled == b.RepairStalled &&
 			a.LogGeneration == b.LogGeneration && a.Err == b.Err && a.Initialized == b.Initialized &&
 			a.Opening == b.Opening && a.TailUncertain == b.TailUncertain && a.Members.Equal(b.Members)

@@ -81,6 +81,7 @@ func TestSimulation(t *testing.T) {
 // injects random faults, and verifies the history.
 func randomFaults(w *world, b *history) {
 	b.startClients()
+	b.zoneFetcher(0)
 	b.locker()
 	jobs := b.startJobs()
 	table := b.startTable()

@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/catalog"
+	"felix/client"
 	"felix/core"
 	"felix/core/compat"
 	"felix/core/pace"
@@ -54,8 +55,8 @@ func transactionsUnderFaults(w *world, b *history) {
 	for _, m := range w.machines {
 		config.KafkaAddrs = append(config.KafkaAddrs, m.clientAddr(kafkaPort).String())
 	}
-	for _, m := range w.machines[:2] {
-		c := w.dial(m)
+	for i, options := range [][]client.Option{nil, {client.WithZone(w.machines[1].zone)}} {
+		c := w.dial(w.machines[i], options...)
 		defer c.Close()
 		config.Clients = append(config.Clients, c)
 	}

@@ -44,6 +44,13 @@ type subscription struct {
 	supportsAttributes bool
 	skips              skipReporter
 
+	// These fields are set before writeLoop starts; see zones.go.
+	zone           string
+	minStay        time.Duration     // on the leader
+	redirect       *followerRedirect // if not nil, the subscription ends before its first record
+	allowsFollower bool
+	isOnFollower   bool
+
 	// authorizedEpoch is the session's permission epoch at the last permission check.
 	// Server.reauthorizeLoop owns it.
 	authorizedEpoch uint64
@@ -91,7 +98,10 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 		rejected = rejectf(wire.CodeInvalidRequest, "a start offset requires a client that has negotiated event offsets")
 	}
 	var sh *shard.Shard
-	if rejected == nil {
+	allowsFollower := m.AllowsFollower && start.Kind == record.StartOffset
+	if rejected == nil && allowsFollower {
+		sh = s.Shards()[m.Shard].Current()
+	} else if rejected == nil {
 		sh, rejected = st.router.requireLeader(s.Shards()[m.Shard])
 	}
 	var id uint64
@@ -129,13 +139,25 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	sub.KeepsCompressed = sub.supportsAttributes && st.features.Has(wire.FeatureCompression)
 	sub.OneBatchPerFrame = sub.frameLayout&exact != 0
 
+	if offsets && st.features.Has(wire.FeatureShardMoved) && len(m.Zone) <= shard.MaxZoneBytes {
+		sub.zone = m.Zone
+		sub.minStay = time.Duration(m.StayMillis) * time.Millisecond
+		sub.allowsFollower = allowsFollower
+	}
+	if sub.allowsFollower {
+		sub.zoneReader().AwaitOffset(st.conn.transport.Context(), start.Offset, shard.MaxOffsetWait)
+	} else if sub.minStay == 0 {
+		sub.redirect = sub.findFollower()
+	}
+
 	from, tail, err := sub.register(start)
+	err = sub.confirmRejection(err)
 	if err == nil {
 		err = sub.open()
 	}
 	if err != nil {
 		h.releaseID(id)
-		if errors.Is(err, model.ErrNotLeader) && attempt < maxRegisterAttempts {
+		if errors.Is(err, model.ErrNotLeader) && attempt < maxRegisterAttempts && !allowsFollower {
 			return h.trySubscribe(m, attempt+1)
 		}
 		server.counters.subscribesRejected.Add(1)
@@ -203,6 +225,8 @@ func (sub *subscription) register(start record.Start) (from, tail record.Offset,
 		err = model.ErrNotLeader
 		if sub.shard.ServedLocally() {
 			from, tail, err = sub.shard.Topic().Subscribe(l, &sub.Subscription, start)
+		} else if sub.allowsFollower {
+			from, tail, err = sub.subscribeOnFollower(l, start)
 		}
 		sub.registeredAt = l.Now()
 		close(done)
@@ -229,7 +253,7 @@ func (sub *subscription) open() error {
 	events, err := sub.clientStream.subscribeHandler.openEventStream(ctx, sub.ID)
 	if err == nil {
 		sub.eventStream = events
-		if sub.watch == nil {
+		if sub.watch == nil && sub.redirect == nil {
 			err = sub.conn.postToCore(sub.shard.Owner(), core.Func(func(l *core.Loop) {
 				sub.shard.Topic().Start(l, &sub.Subscription)
 			}))
@@ -295,6 +319,7 @@ func (sub *subscription) writeLoop() {
 	ctx, stop := context.WithCancelCause(sub.eventStream.Context())
 	defer stop(nil)
 	sub.cancel.Store(&stop)
+	sub.redirectWhenPossible(ctx, stop)
 	finished, err := false, error(nil)
 	sub.writerPhase.Store(writerWaiting)
 	if sub.watch != nil {
@@ -321,6 +346,10 @@ func (sub *subscription) writeLoop() {
 	}
 	if cause, ok := context.Cause(ctx).(*rejection); ok && !finished {
 		sub.close(sub.clientStream.toWireError(cause))
+		finished = true
+	}
+	if redirect, ok := context.Cause(ctx).(*followerRedirect); ok && !finished {
+		sub.close(&redirect.ShardMoved)
 		finished = true
 	}
 	sub.writerPhase.Store(writerClosing)
@@ -399,7 +428,12 @@ func (sub *subscription) countPassthroughFrames(frames []*fanout.Frame) int {
 
 // finish closes the event stream, with a final message for reason if the client supports one.
 func (sub *subscription) finish(reason fanout.EndReason) {
+	if sub.isOnFollower && sub.shard.Stream().Deleted() {
+		reason = fanout.Deleted
+	}
 	switch {
+	case sub.isOnFollower && (reason == fanout.LeaderMoved || reason == fanout.Failed):
+		sub.returnToLeader()
 	case reason == fanout.LeaderMoved:
 		sub.finishAfterLeaderMoved()
 	case sub.watch != nil:

@@ -88,6 +88,15 @@
 // client knows its bounds. It becomes active when a request names it, when its shard commits, is trimmed or stops
 // serving, or when the client's permissions or the tenant's streams change. Requests do no work for idle partitions.
 //
+// # Fetching from followers
+//
+// If a follower in the consumer's rack serves reads, the leader checks the position and then names that follower
+// instead of returning records (KIP-392). A consumer that comes back without progress stays for a growing time.
+//
+// A follower that cannot serve a position responds with NOT_LEADER_OR_FOLLOWER. That error alone does not make franz-go
+// leave a follower, so the response also names the leader as the preferred replica. Every second response omits the
+// name, because franz-go otherwise ignores the error and would never refresh outdated metadata.
+//
 // # Compacted topics
 //
 // The records that have survived compaction by key are merged into batches with gaps in their offset deltas. A fetch

@@ -45,7 +45,7 @@ func (f *apiFamilies) init(c *conn) {
 		socket: socket, client: client, resources: resources, versions: &f.versions,
 		coordinator: config.Transactions, groups: config.Groups, now: config.Now,
 	}
-	f.fetch = fetchAPI{socket: socket, client: client}
+	f.fetch = fetchAPI{socket: socket, client: client, topology: &s.topology}
 	f.offsets = offsetAPI{client: client}
 	f.topics = topicAPI{client: client, resources: resources, configs: &f.configs}
 	f.configs = configAPI{
@@ -75,6 +75,7 @@ func (f *apiFamilies) init(c *conn) {
 func (f *apiFamilies) close() {
 	f.consumerGroups.rememberRegexMatch(regexMatch{})
 	f.fetch.closeFetchSession()
+	f.fetch.forgetRedirects()
 	f.shareFetch.closeShareSession(false)
 }
 

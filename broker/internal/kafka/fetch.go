@@ -49,9 +49,11 @@ var (
 
 // A fetchAPI serves the Fetch requests of a connection.
 type fetchAPI struct {
-	socket *socket
-	client *client
+	socket   *socket
+	client   *client
+	topology *topology
 
+	redirects    redirectTable
 	fetchSession *fetchSession // nil unless the client has opened one
 	// tierMissTime is the time of the last Fetch if that lacked tiered records, and otherwise 0; see socket.now.
 	tierMissTime time.Duration
@@ -70,6 +72,7 @@ type fetchCall struct {
 	shuffled  []*fetchPartition
 	hasErrors bool // a partition was rejected before its shard was read
 
+	brokers      *brokerList // see brokerList
 	shards       *logread.Fetch
 	framingBytes int // upper bound of the response without its record batches
 	limitBytes   int // limit of all record batches together
@@ -106,6 +109,8 @@ type fetchPartition struct {
 	shard       *shard.Shard // nil if the lookup has failed
 	leaderEpoch int32
 	code        int16 // takes precedence over the shard's result
+	followerID  int32 // if not 0, the current response names this broker instead of returning records
+	encodedCode int16 // the error in the current response
 
 	isActive bool            // the partition is in fetchSession.active
 	isServed bool            // the current response has records of the partition
@@ -160,6 +165,9 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	}
 
 	f.hasErrors = f.session.resolve(a.client)
+	if f.chooseReplicas(ctx) {
+		maxWait = 0
+	}
 	f.prepare()
 	defer f.session.endRequest()
 	isSlow := a.tierMissTime != 0 && a.socket.now()-a.tierMissTime >= slowFetchInterval
@@ -370,7 +378,7 @@ func (f *fetchCall) responseTopics() (topics []responseTopic) {
 	positions := make(map[*fetchTopic]int)
 	for _, p := range byPriority {
 		p.isServed = false
-		if p.code == codeNone && p.Err == nil && !p.HasRecords() && p.bounds() == p.reported {
+		if p.code == codeNone && p.Err == nil && !p.HasRecords() && p.bounds() == p.reported && p.followerID == 0 {
 			continue
 		}
 		i, isListed := positions[p.topic]
@@ -418,6 +426,7 @@ func (f *fetchCall) respond(ctx context.Context) error {
 			continue
 		}
 		f.shards.ReleaseFrames()
+		f.recordRedirects(topics)
 		f.session.recordResponse(topics)
 		delay := f.api.client.session.ChargeDelivery(encoder.sentBytes)
 		return f.api.socket.writeResponse(encoder.finish(deliveryThrottleMillis(delay)))

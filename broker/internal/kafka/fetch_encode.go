@@ -112,7 +112,7 @@ func (b *fetchBuffer) release() {
 
 // wantedBytes returns the size that the partition's batch can have within the partition's own limit.
 func (p *fetchPartition) wantedBytes() int {
-	if p.code != codeNone || !p.HasRecords() {
+	if p.code != codeNone || p.followerID != 0 || !p.HasRecords() {
 		return 0
 	}
 	bytes, records := p.SizeBound()
@@ -207,7 +207,7 @@ func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) e
 	}
 	start := len(e.frame)
 	e.appendPartitionHeader(p, code)
-	if code != codeNone || !e.shouldRead(p) {
+	if code != codeNone || p.followerID != 0 || !e.shouldRead(p) {
 		e.appendLength(0)
 		e.appendEmptyTags()
 		return nil
@@ -247,6 +247,7 @@ func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 	if code == codeKafkaStorageError && version < fetchVersionStorageError {
 		code = codeNotLeaderOrFollower
 	}
+	p.encodedCode = code
 	p.encoded = p.bounds()
 	if code != codeNone {
 		p.encoded = unknownBounds
@@ -266,7 +267,7 @@ func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 		e.appendLength(-1)
 	}
 	if version >= fetchVersionReadReplica {
-		e.appendInt32(-1)
+		e.appendInt32(e.call.preferredReplica(p))
 	}
 }
 

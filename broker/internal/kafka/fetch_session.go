@@ -25,6 +25,7 @@ const (
 type fetchSession struct {
 	id, nextEpoch int32
 	usesTopicIDs  bool
+	rack          string // of the full request; may be empty
 
 	topics     map[topicKey]*fetchTopic
 	partitions map[fetchPartitionKey]*fetchPartition
@@ -63,6 +64,9 @@ func (a *fetchAPI) openFetchSession(message *kmsg.FetchRequest) *fetchSession {
 		usesTopicIDs: message.Version >= fetchVersionTopicIDs,
 		topics:       make(map[topicKey]*fetchTopic),
 		partitions:   make(map[fetchPartitionKey]*fetchPartition),
+	}
+	if len(message.Rack) <= shard.MaxZoneBytes {
+		s.rack = strings.Clone(message.Rack)
 	}
 	s.update(message.Topics)
 	if !wantsSession || !a.reserveFetchSession(s) {
@@ -271,7 +275,7 @@ func (s *fetchSession) resolve(c *client) (hasErrors bool) {
 			continue
 		}
 		if p.shard == nil {
-			p.shard, p.Source = found, found.FetchSource()
+			p.shard, p.Source = found, shard.ZoneReader{Shard: found, Zone: s.rack}.FetchSource()
 		}
 		p.From = resolveOffset(topic.stream, p.clientOffset)
 	}

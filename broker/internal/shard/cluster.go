@@ -89,6 +89,8 @@ func (ln *Lane) SilenceOffCore() time.Duration {
 // host.
 type LaneDirective struct {
 	lane.Directive
+	// Zones is nil if this broker has no zone.
+	Zones *Zones
 	Route route.Leader // the leader, if it is another node
 	// Unreachable lists the nodes that have stopped responding, or that respond far too late.
 	Unreachable []NodeID
@@ -107,7 +109,9 @@ func (h *Host) ReconcileOffCore(
 	err = h.RunOffCore(func(l *core.Loop) {
 		h.clockUnreliable.Store(clockUnreliable)
 		for i, ln := range lanes {
-			statuses = append(statuses, ln.reconcile(l, &directives[i]))
+			status := ln.reconcile(l, &directives[i])
+			ln.setZones(l, directives[i].Zones, &status)
+			statuses = append(statuses, status)
 		}
 	})
 	return statuses, err

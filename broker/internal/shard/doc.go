@@ -162,6 +162,15 @@
 // Package lane decides the node's role, and Lane implements lane.State to start, stop and load the shards
 // accordingly. Other nodes forward requests to the leader.
 //
+// # Reads from followers
+//
+// A follower serves the subscriptions and fetches of its own zone while package cluster allows it (zones.go). From the
+// first such reader on, it passes the shard's committed batches through the ring and the topic, as a leader does.
+// Compressed and transactional batches bypass the ring. Shards without such readers only advance their watermarks.
+//
+// A follower either returns records or sends the reader to the leader. It never rejects an offset and never reports an
+// error of its log. Its readers also leave after a Raft snapshot, at the switch of a move, and when it begins to lead.
+//
 // # Moves
 //
 // A Shard stays with one lane and one core for life. A move copies the shard's logs into another lane

@@ -38,6 +38,9 @@ type DurableLog struct {
 
 	retryWait retryWait
 
+	lastFollowerRead   time.Duration // loop time of the last ZoneReader.Admit
+	hasFollowerReaders bool          // the shard is in lane.followerReads
+
 	failed            bool // a write failed; no further record becomes durable before a restart
 	hasCleanedLog     bool
 	isTiered          bool // see history.Bounds

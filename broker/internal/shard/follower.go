@@ -25,6 +25,7 @@ func (ln *Lane) Apply(l *core.Loop, entry []byte) {
 			ln.onCopyComplete(s)
 		}
 	}
+	ln.followerReads.flush(l)
 }
 
 // applyReplicated applies a committed batch that another replica appended.
@@ -33,21 +34,27 @@ func (log *DurableLog) applyReplicated(l *core.Loop, b *wal.Batch) {
 	isChangelog := b.Shard&model.ChangelogIDBit != 0 || s.stream.Config.Kind == model.KindCache
 	switch {
 	case b.IsDelete():
-		s.unload(l) // the catalog's deletion or move will arrive shortly
+		s.unload(l) // the catalog's deletion or move will arrive shortly, and will end any readers
 	case b.IsSetStart() && !isChangelog:
 		log.applyStart(b)
 		s.transactions.Apply(b)
+		s.fetches.NotifyTrimmed()
 	case isChangelog && changelog.AffectsState(b):
 		s.Changelog().ApplyReplicated(l, b)
+	case !isChangelog && log.hasFollowerReaders && b.Kind == wal.KindRecords && b.Base == s.appended:
+		log.lane.followerReads.append(l, s, b)
 	case !isChangelog && (b.Kind == wal.KindRecords || b.Kind == wal.KindSnapshotSlot):
 		if b.Kind == wal.KindRecords {
+			log.endFollowerReads(l) // The offsets have jumped.
 			log.resetWatermarks(b.End())
 		}
 		log.applyStart(b)
 		for _, d := range s.allDerived() {
 			d.Apply(b)
 		}
-		s.delivered = s.VisibleEnd()
+		if !log.hasFollowerReaders {
+			s.delivered = s.VisibleEnd()
+		}
 	}
 }
 
@@ -64,6 +71,7 @@ func (ln *Lane) LoadStatus() (isIncomplete, isRunning bool) {
 
 // Unload implements lane.State.
 func (ln *Lane) Unload(l *core.Loop) {
+	ln.followerReads.endAll(l)
 	ln.unloadedShards = nil
 	ln.loadingShards = false
 	for _, s := range ln.sortedShards() {

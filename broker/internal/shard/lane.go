@@ -32,6 +32,9 @@ type Lane struct {
 
 	laneMoveState
 
+	zones         atomic.Pointer[Zones] // nil unless this broker is in a cluster and has a zone
+	followerReads followerReads
+
 	recoveredShards map[uint64]wal.ShardState // the shards found by wal.Open; cleared by Recover
 
 	blockedShards       []*Shard // shards whose append got wal.ErrBusy, oldest first, without duplicates

@@ -46,6 +46,7 @@ func (ln *Lane) MayLead(term wal.Term) bool {
 
 // serveShards starts serving the shards of a lane that has become the leader.
 func (ln *Lane) serveShards(l *core.Loop) {
+	ln.followerReads.endAll(l)
 	ln.link.SetLeader(route.Leader{Node: ln.host.peers.Self(), Core: l.ID(), Term: ln.Term()})
 	for _, s := range ln.sortedShards() {
 		ln.onCopyComplete(s) // a leader cannot wait for the rest of a copy

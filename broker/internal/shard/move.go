@@ -125,6 +125,9 @@ func (m *Move) retire(l *core.Loop, hosts []*Host) {
 	s := m.shard
 	ln := s.Lane()
 	s.order.IsRetired = true
+	if s.log != nil {
+		s.log.endFollowerReads(l)
+	}
 	// A durable shard is already fenced, unless this broker is a former leader that is about to step down.
 	if s.log == nil && (s.ServedLocally() || m.isSuspended) {
 		s.notServing.Store(true)

@@ -69,6 +69,16 @@ func (s readSource) RemovalErr() error {
 	return nil
 }
 
+// Bounds takes the start from the log on a follower, whose own value may stem from a trim that it proposed as the
+// leader and that was never committed.
+func (s readSource) Bounds() (start, end record.Offset) {
+	start, end = s.Shard.Bounds()
+	if s.log != nil && s.log.hasFollowerReaders {
+		start = min(max(s.Log().HistoryBounds().Start, s.FirstOffset()), end)
+	}
+	return start, end
+}
+
 func (s readSource) Watermarks() (stable, committed, appended record.Offset, err error) {
 	return s.VisibleEnd(), s.committed, s.appended, cmp.Or(s.UnavailableErr(), s.Transactions().Err())
 }
@@ -126,6 +136,15 @@ func (s readSource) ReadArchive(
 	if s.log == nil {
 		panic(fmt.Sprintf("BUG: shard: log read at offset %d of an in-memory shard that starts at %d",
 			from, s.ring.Start()))
+	}
+	if s.log.hasFollowerReaders {
+		finish := done
+		done = func(l *core.Loop, frames []*fanout.Frame, err error) {
+			if err != nil {
+				err = model.ErrNotLeader // The leader may still have the records.
+			}
+			finish(l, frames, err)
+		}
 	}
 	s.log.replays.Read(s.Log(), from, s.delivered, format, maxFrames, maxBytes, done)
 }

@@ -169,14 +169,14 @@ func (p *FetchPart) readLog(maxBytes int, keepCompressed func([]byte) bool, take
 
 // logError returns the result of ReadOffCore for a read of the log that has failed before its first record.
 func (p *FetchPart) logError(err error) error {
+	if errors.Is(err, model.ErrTierUnavailable) {
+		return nil // the next fetch waits for the records
+	}
 	if !p.Source.ServedLocally() && !errors.Is(err, fanout.ErrDeleted) {
 		return model.ErrNotLeader
 	}
 	if _, isTrimmed := errors.AsType[*wal.TrimmedError](err); isTrimmed {
 		return nil // the next fetch gets a CursorError from a confirmed leader
-	}
-	if errors.Is(err, model.ErrTierUnavailable) {
-		return nil // the next fetch waits for the records
 	}
 	return err
 }

@@ -48,6 +48,14 @@ type deployment struct {
 
 func allowedCPUs() int { return runtime.NumCPU() }
 
+// zones has one zone for each broker of a cluster.
+var zones = []string{"zone-a", "zone-b", "zone-c"}
+
+func (t *trial) hasZones() bool { return t.has("cluster") && t.has("zones") }
+
+// zone returns the zone of the application's clients.
+func (a *app) zone() string { return pick(a.plan.random("zone of "+a.name), zones...) }
+
 // newDeployment configures the brokers of the trial without starting them.
 func (t *trial) newDeployment() (d *deployment, err error) {
 	d = &deployment{trial: t, adminKey: rand.Text() + rand.Text(), idle: make(map[*load.Node]resources)}
@@ -59,8 +67,11 @@ func (t *trial) newDeployment() (d *deployment, err error) {
 	if err != nil {
 		return nil, err
 	}
-	for _, n := range d.Nodes {
+	for i, n := range d.Nodes {
 		d.adopt(n)
+		if t.hasZones() {
+			n.Config.Env = append(slices.Clip(n.Config.Env), "FELIX_NODE_ZONE="+zones[i])
+		}
 	}
 	return d, nil
 }
@@ -323,6 +334,9 @@ func (a *app) dialAddresses(addresses []string, caFile string) (c *client.Client
 	options := []client.Option{
 		client.WithCAFile(caFile), client.WithToken(a.brokers.clientKey), client.WithName(a.name),
 		client.WithTransport(transport), client.WithTuning(tuning),
+	}
+	if a.hasZones() {
+		options = append(options, client.WithZone(a.zone()))
 	}
 	isConnected := a.retry("connect", func() (err error) {
 		c, err = client.Dial(a.ctx, strings.Join(addresses, ","), options...)

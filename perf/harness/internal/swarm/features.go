@@ -45,6 +45,7 @@ func init() {
 
 var deploymentFeatures = []feature{
 	{name: "cluster", summary: "three brokers instead of one", chance: 0.27},
+	{name: "zones", summary: "the brokers and clients of a cluster are in three zones", chance: 0.5},
 	{name: "quic", summary: "most Go clients use QUIC instead of TCP"},
 	{name: "api-keys", summary: "clients authenticate with an API key", settings: func(random) settings {
 		return settings{"auth": "tokens"}

@@ -32,6 +32,9 @@ func (a *app) newKafkaClient(options ...kgo.Opt) *kgo.Client {
 	if a.driver != nil { // Only a timeout reveals a frozen broker.
 		options = append(options, kgo.RequestTimeoutOverhead(2*time.Second), kgo.ProduceRequestTimeout(time.Second))
 	}
+	if a.hasZones() {
+		options = append(options, kgo.Rack(a.zone()))
+	}
 	if a.kafkaUsesTLS() {
 		certificates, err := os.ReadFile(a.brokers.caFile)
 		a.must("read the CA file", err)
