@@ -8,6 +8,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kgo"
 
+	"felix/client"
 	"felix/perf/load"
 )
 
@@ -15,6 +16,20 @@ const minLocalShare = 0.95
 
 // A zoneReader starts to read a stream on the client's host of a zone. It calls deliver from one goroutine.
 type zoneReader func(t *testbed, zone int, stream string, deliver func(shard int, offset uint64, data []byte))
+
+func subscribeInZone(t *testbed, zone int, stream string, deliver func(int, uint64, []byte)) {
+	c := must(t.dialFrom(t.clients[zone], client.WithZone(load.NodeName(zone))))
+	subscription := must(c.Subscribe(t.Context(), stream, client.FromEarliest()))
+	t.inBackground(func(ctx context.Context) {
+		for m, err := range subscription.All(ctx) {
+			if err != nil {
+				t.mustUnlessEnded(ctx, err)
+				return
+			}
+			deliver(int(m.Shard), uint64(m.Offset), m.Data)
+		}
+	})
+}
 
 func consumeInRack(t *testbed, zone int, topic string, deliver func(int, uint64, []byte)) {
 	consumer := t.dialKafkaFrom(t.clients[zone], kgo.ConsumeTopics(topic), kgo.Rack(load.NodeName(zone)))
@@ -35,7 +50,7 @@ func measureZones(r run) {
 	for _, reader := range []struct {
 		name  string
 		start zoneReader
-	}{{"franz-go", consumeInRack}} {
+	}{{"go", subscribeInZone}, {"franz-go", consumeInRack}} {
 		r.networkCase("healthy/"+reader.name, clusterSize, clusterSize+1, func(t *testbed) {
 			finish := t.startZoneLoad(reader.start)
 			t.Sleep(t.duration)
