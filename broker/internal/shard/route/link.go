@@ -251,6 +251,9 @@ func (k *Link) startFlight(l *core.Loop, f *flight, timeout time.Duration) {
 // checkFlight fails f if it has expired, and otherwise schedules the next check.
 func (k *Link) checkFlight(l *core.Loop, f *flight, timeout, startedAt time.Duration) {
 	remaining := silence.Remaining(timeout, l.Now()-startedAt, func() time.Duration {
+		if f.to != k.Leader().Node {
+			return silence.Forever
+		}
 		if f.isCall {
 			return k.transfers().CallSilence(f.to)
 		}

@@ -137,7 +137,10 @@ func (k *Link) Dispatch(l *core.Loop) (progress int) {
 		return 0
 	}
 	inFlight := slices.IndexFunc(k.queue[:k.dispatchedCount], func(e entry) bool { return e.id != 0 })
-	source := func() time.Duration { return k.transfers().CommitSilence(k.dispatchedTo.Node) }
+	var source silence.Source // The progress of a former leader does not help its requests.
+	if k.dispatchedTo == k.Leader() {
+		source = k.SilenceOffCore
+	}
 	if inFlight >= 0 && silence.HasExpired(forwardTimeout, l.Now()-k.queue[inFlight].queuedAt, source) {
 		k.abandonOrdered()
 		inFlight = -1
