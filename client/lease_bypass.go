@@ -93,7 +93,7 @@ func sendRenewals(
 	ctx context.Context, g *Group, renewals []*settleRequest, frames []byte,
 ) (confirmed []*settleRequest, err error) {
 	const op = "group extend"
-	conn, err := g.client.entryBroker.getConn(ctx)
+	conn, err := g.client.entry().getConn(ctx)
 	if err != nil {
 		return nil, err
 	}
