@@ -85,6 +85,9 @@ func (lags readLags) isCurrent(n *Node, v *placement.View, lane *placement.Lane,
 	// A leader that does not report ServesReads has no zone or an older build, and does not limit the commit index.
 	// A recovery can lower the index, so a new term always replaces the positions.
 	leader := v.Leader(lane)
+	if leader.ID != 0 && !leader.ServesReads {
+		return false
+	}
 	if (checkReached() || uint64(leader.Term) != lag.term) && leader.ServesReads {
 		lag.index = leader.AppliedIndex
 		lag.term = uint64(leader.Term)

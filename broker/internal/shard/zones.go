@@ -26,6 +26,8 @@ const (
 	// heartbeats, which carry the commit index to a follower without readers.
 	MaxOffsetWait      = 500 * time.Millisecond
 	offsetPollInterval = 5 * time.Millisecond
+	// zonesLifetime ends the reads of a follower whose node has stopped checking its lag and its catalog.
+	zonesLifetime = 1500 * time.Millisecond
 )
 
 // Zones describes the replicas of a lane that may serve the readers in their zones. It is immutable.
@@ -49,7 +51,12 @@ func (ln *Lane) setZones(l *core.Loop, z *Zones, status *replicate.ReplicaStatus
 	ln.zones.Store(z)
 	if z.ServesReads {
 		ln.followerReads.review(l)
+		l.Arm(&ln.followerReads.expiry, zonesLifetime, func(l *core.Loop) {
+			ln.zones.Store(&Zones{Local: z.Local})
+			ln.followerReads.endAll(l)
+		})
 	} else {
+		l.Disarm(&ln.followerReads.expiry)
 		ln.followerReads.endAll(l)
 	}
 	status.ServesReads = z.ServesReads || status.ServingAsLeader
@@ -155,8 +162,9 @@ func (s *zoneSource) ConfirmLeader(l *core.Loop) <-chan bool {
 
 // followerReads tracks the shards of a following lane that have readers. It is owned by the lane's loop.
 type followerReads struct {
-	shards  []*Shard // those with DurableLog.hasFollowerReaders
-	changed []*Shard // those of them that have records in the current entry, possibly repeated
+	shards  []*Shard   // those with DurableLog.hasFollowerReaders
+	changed []*Shard   // those of them that have records in the current entry, possibly repeated
+	expiry  core.Timer // see zonesLifetime
 }
 
 // add starts to deliver the records of s, unless that is already the case.
@@ -185,6 +193,7 @@ func (f *followerReads) end(l *core.Loop, isSelected func(*Shard) bool) {
 			s.fetches.WakeAll()
 			s.ring.Free()
 			s.log.tail.isFilling = false
+			s.log.history.Clear()
 		}
 		return true
 	})
