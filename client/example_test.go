@@ -454,7 +454,7 @@ func ExampleOption() {
 	token := func(context.Context) (string, error) { return "secret", nil }
 	for _, options := range [][]client.Option{
 		{client.WithCAFile(broker.CAFile()), client.WithToken("secret"), client.WithName("till"),
-			client.WithTenant("cafe"), client.WithNamespace("bar")},
+			client.WithTenant("cafe"), client.WithNamespace("bar"), client.WithZone("eu-west-1a")},
 		{client.WithRootCAs(roots), client.WithTokenFunc(token), client.WithServerName("localhost"),
 			client.WithLogger(slog.Default()), client.WithTuning(client.Tuning{RetryTimeout: time.Minute})},
 	} {
