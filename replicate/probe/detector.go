@@ -198,7 +198,8 @@ func (d *Detector) applyRule(t *target, now time.Duration) (s Suspicion, isMet b
 		length := min(w.length, t.count-t.usedSamples)
 		for st, cause := range [stageCount]Cause{stageCPU: CPU, stageNetwork: Network, stageDisk: Disk} {
 			found := t.summarize(stage(st), length)
-			if found.lateCount < w.minLate || !d.isOutlier(t, stage(st), length) {
+			if found.lateCount < w.minLate || !d.isOutlier(t, stage(st), length) ||
+				found.lateMean <= outlierRatio*d.peerStrain(t, stage(st)) {
 				continue
 			}
 			// A starved broker sends too few reports for its CPU to be the first stage that meets the rule.
@@ -231,6 +232,18 @@ func (d *Detector) isOutlier(t *target, st stage, length int) bool {
 		return st == stageDisk && mean > frozenAfter
 	}
 	return mean > outlierRatio*means[len(means)/2]
+}
+
+// peerStrain returns the upper median of the other brokers' strain, in the given stage or in their CPUs.
+func (d *Detector) peerStrain(t *target, st stage) time.Duration {
+	strains := []time.Duration{max(d.own.strain(st), d.own.strain(stageCPU))}
+	for _, other := range d.targets {
+		if other != t {
+			strains = append(strains, max(other.strain(st), other.strain(stageCPU)))
+		}
+	}
+	slices.Sort(strains)
+	return strains[len(strains)/2]
 }
 
 // suspect begins or extends the probation of a target.

@@ -135,6 +135,17 @@ func TestHotSenderOnThinLinkIsExcusedUntilItsTransferEnds(t *testing.T) {
 	}
 }
 
+func TestBrokersThatTakeTurnsAtBeingSlowAreNoSuspects(t *testing.T) {
+	o, strained := newObserver(healthy), constant(2*ms, Report{CPUDelay: 40 * ms, DiskDelay: ms})
+	for range 10 {
+		o.runUntilChange(time.Second, healthy, strained)
+		o.runUntilChange(3*time.Second, constant(2*ms, Report{DiskDelay: 80 * ms}), healthy)
+		if suspects := o.Suspects(o.now); suspects != nil {
+			t.Fatalf("the suspects are %v", suspects)
+		}
+	}
+}
+
 func TestDistantBrokerIsNoSuspect(t *testing.T) {
 	if o := newObserver(constant(130*ms, Report{})); o.Suspects(o.now) != nil {
 		t.Errorf("the suspects are %v", o.Suspects(o.now))

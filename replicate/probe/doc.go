@@ -15,8 +15,10 @@
 // A Detector takes a sample of each stage of each target every 50 ms. A response that is still awaited counts with its
 // age, so a stall is noticed while it lasts. A target becomes a suspect if, in one stage,
 //
-//  1. 8 of the last 40 samples, or 20 of the last 400, exceed 10 ms, and
-//  2. its mean delay exceeds four times the median of the other brokers' means.
+//  1. 8 of the last 40 samples, or 20 of the last 400, exceed 10 ms,
+//  2. its mean delay exceeds four times the median of the other brokers' means, and
+//  3. its late samples are four times as late as theirs, if they too have often been late in the last 10 s. Overloaded
+//     brokers take turns at being the slowest, so the means of a short window differ widely.
 //
 // A stall therefore takes 0.4 s to detect. A broker is degraded while most of its observers, and at least two,
 // suspect it.

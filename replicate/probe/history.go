@@ -67,3 +67,24 @@ func (h *history) summarize(st stage, length int) summary {
 	}
 	return summary{total / time.Duration(max(count, 1)), lateTotal / time.Duration(max(lateCount, 1)), lateCount}
 }
+
+// A broker is under strain if minStrainedSamples of its last strainSamples samples exceed lateAfter. The period equals
+// minProbation, so the delays of a broker that has recovered no longer count.
+const minStrainedSamples, strainSamples = 8, 200
+
+// strain returns the mean of the recent delays above lateAfter, whether or not work excuses them. It returns 0 if they
+// are rare.
+func (h *history) strain(st stage) time.Duration {
+	var total time.Duration
+	count := 0
+	for i := max(h.count-strainSamples, 0); i < h.count; i++ {
+		if delay := h.samples[i%historySamples][st]; delay > lateAfter {
+			total += delay
+			count++
+		}
+	}
+	if count < minStrainedSamples {
+		return 0
+	}
+	return total / time.Duration(count)
+}
