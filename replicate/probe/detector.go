@@ -185,7 +185,7 @@ func (d *Detector) leastWork(t *target, own Report) Report {
 	least := own
 	for _, other := range d.targets {
 		if other != t {
-			least.CPUPerSec = min(least.CPUPerSec, other.report.CPUPerSec)
+			least.CPUUse = min(least.CPUUse, other.report.CPUUse)
 			least.NetworkBytesPerSec = min(least.NetworkBytesPerSec, other.report.NetworkBytesPerSec)
 		}
 	}

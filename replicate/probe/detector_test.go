@@ -76,7 +76,7 @@ func TestOnlyOutliersBecomeSuspects(t *testing.T) {
 			return healthy(now)
 		}
 	}
-	loaded := constant(2*ms, Report{DiskDelay: ms, CPUPerSec: 400 * ms, NetworkBytesPerSec: 2 << 20})
+	loaded := constant(2*ms, Report{DiskDelay: ms, CPUUse: 400 * ms, NetworkBytesPerSec: 2 << 20})
 	for name, test := range map[string]struct {
 		first, others behaviour
 		cause         Cause // empty if there must be no suspect
@@ -84,7 +84,7 @@ func TestOnlyOutliersBecomeSuspects(t *testing.T) {
 	}{
 		"slow disk":          {slowDisk, healthy, Disk, 500 * ms},
 		"slow link":          {constant(30*ms, Report{}), healthy, Network, 500 * ms},
-		"starved":            {constant(45*ms, Report{CPUDelay: 90 * ms, CPUPerSec: 30 * ms}), loaded, CPU, 500 * ms},
+		"starved":            {constant(45*ms, Report{CPUDelay: 90 * ms, CPUUse: 30 * ms}), loaded, CPU, 500 * ms},
 		"frozen":             {constant(time.Hour, Report{}), healthy, Silence, 500 * ms},
 		"10 % are late":      {lateEvery(10 * Interval), healthy, Network, 10 * time.Second},
 		"slow at equal load": {constant(30*ms, Report{NetworkBytesPerSec: 2 << 20}), loaded, Network, 500 * ms},
@@ -95,7 +95,7 @@ func TestOnlyOutliersBecomeSuspects(t *testing.T) {
 		"all disks are slow":  {first: slowDisk, others: constant(2*ms, Report{DiskDelay: 8 * ms})},
 		"slow observer":       {first: constant(300*ms, Report{}), others: constant(300*ms, Report{})},
 		"hot leader's link":   {first: constant(200*ms, Report{NetworkBytesPerSec: 6 << 20}), others: loaded},
-		"hot leader's thread": {first: constant(30*ms, Report{CPUDelay: 30 * ms, CPUPerSec: time.Second}), others: loaded},
+		"hot leader's thread": {first: constant(30*ms, Report{CPUDelay: 30 * ms, CPUUse: time.Second}), others: loaded},
 	} {
 		o := newObserver(healthy)
 		took := o.runUntilChange(time.Minute, test.first, test.others)
@@ -219,13 +219,13 @@ func TestWorkMeterFollowsTheRates(t *testing.T) {
 	for now := Interval; now <= 10*time.Second; now += Interval {
 		r = m.Update(now, now/2, uint64(now/ms))
 	}
-	if r.CPUPerSec.Round(ms) != 500*ms || r.NetworkBytesPerSec < 990 || r.NetworkBytesPerSec > 1000 {
+	if r.CPUUse.Round(ms) != 500*ms || r.NetworkBytesPerSec < 990 || r.NetworkBytesPerSec > 1000 {
 		t.Errorf("the rates are %+v", r)
 	}
 }
 
 func TestFormats(t *testing.T) {
-	want := Report{CPUDelay: ms, DiskDelay: 2 * ms, CPUPerSec: 3 * ms, NetworkBytesPerSec: 4}
+	want := Report{CPUDelay: ms, DiskDelay: 2 * ms, CPUUse: 3 * ms, NetworkBytesPerSec: 4}
 	f := record.NewDecoder(golden.Check(t, "testdata/report.bin", want.Append(nil)))
 	if got := DecodeReport(&f); got != want || !f.Done() {
 		t.Errorf("the report decodes to %+v", got)

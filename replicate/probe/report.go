@@ -12,8 +12,8 @@ type Report struct {
 	CPUDelay time.Duration
 	// DiskDelay is the longest time that a replica has waited for a sync. It is 0 if no replica has written.
 	DiskDelay time.Duration
-	// CPUPerSec is the recent CPU time of the process per second.
-	CPUPerSec time.Duration
+	// CPUUse is the recent CPU time of the process per second.
+	CPUUse time.Duration
 	// NetworkBytesPerSec is the recent traffic of the process, in both directions together.
 	NetworkBytesPerSec uint64
 }
@@ -21,13 +21,13 @@ type Report struct {
 // Append appends the encoding of r to dst.
 func (r Report) Append(dst []byte) []byte {
 	return record.AppendUvarints(dst, uint64(r.CPUDelay.Microseconds()), uint64(r.DiskDelay.Microseconds()),
-		uint64(r.CPUPerSec.Microseconds()), r.NetworkBytesPerSec)
+		uint64(r.CPUUse.Microseconds()), r.NetworkBytesPerSec)
 }
 
 // DecodeReport decodes the output of Report.Append. The caller must check f for a failure.
 func DecodeReport(f *record.Decoder) Report {
 	duration := func() time.Duration { return time.Duration(f.Uvarint()) * time.Microsecond }
-	return Report{CPUDelay: duration(), DiskDelay: duration(), CPUPerSec: duration(), NetworkBytesPerSec: f.Uvarint()}
+	return Report{CPUDelay: duration(), DiskDelay: duration(), CPUUse: duration(), NetworkBytesPerSec: f.Uvarint()}
 }
 
 const (
@@ -58,12 +58,12 @@ func (m *WorkMeter) Update(now, cpuTime time.Duration, networkBytes uint64) Repo
 		m.cpuTime = cpuTime
 		m.networkBytes = networkBytes
 	}
-	return Report{CPUPerSec: time.Duration(m.cpuPerSec), NetworkBytesPerSec: uint64(m.bytesPerSec)}
+	return Report{CPUUse: time.Duration(m.cpuPerSec), NetworkBytesPerSec: uint64(m.bytesPerSec)}
 }
 
 const (
 	// Less work than this saturates no machine that is fit to be a broker.
-	minBusyCPUPerSec   = 250 * time.Millisecond
+	minBusyCPUUse      = 250 * time.Millisecond
 	minBusyBytesPerSec = 1 << 20
 
 	// busyAllowance is the delay that work can explain. It is Raft's shortest election timeout.
@@ -76,14 +76,14 @@ const (
 // brokers.
 func (r Report) allowances(leastBusy Report) sample {
 	allowed := sample{lateAfter, lateAfter, lateAfter}
-	usesCPU := r.CPUPerSec >= minBusyCPUPerSec
+	usesCPU := r.CPUUse >= minBusyCPUUse
 	// A starved broker gets less CPU time than its peers, whereas an overloaded broker gets at least as much.
-	if usesCPU && r.CPUPerSec >= leastBusy.CPUPerSec*4/5 {
+	if usesCPU && r.CPUUse >= leastBusy.CPUUse*4/5 {
 		allowed[stageCPU] = busyAllowance
 	}
 	// The leader of a hot lane has at least three times the traffic of its followers.
 	hasMoreTraffic := r.NetworkBytesPerSec >= max(minBusyBytesPerSec, leastBusy.NetworkBytesPerSec*3/2)
-	if hasMoreTraffic || usesCPU && r.CPUPerSec >= leastBusy.CPUPerSec*3/2 {
+	if hasMoreTraffic || usesCPU && r.CPUUse >= leastBusy.CPUUse*3/2 {
 		allowed[stageNetwork] = busyAllowance
 		allowed[stageDisk] = busyDiskAllowance + r.CPUDelay // An event loop measures the disk.
 	}
