@@ -204,9 +204,15 @@ func TestDeletionsIncludePendingOffsets(t *testing.T) {
 			f.must(err)
 		},
 		func() {
+			var owner *table
+			f.inspect(func(g *group) { owner = g.table })
 			f.must(f.groups.config.Catalog.Streams.Delete(t.Context(), "t", "n", "orders"))
 			f.createTopic()
-			f.inspect(func(g *group) { g.removeObsoleteOffsets(0) })
+			// The periodic sweep may already have removed the group, so the test repeats that sweep.
+			owner.mu.Lock()
+			owner.nextSweep = 0
+			owner.mu.Unlock()
+			owner.sweepIfDue()
 		},
 	} {
 		f.must(f.commit(1, 5))
