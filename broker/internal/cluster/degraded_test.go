@@ -194,3 +194,21 @@ func TestOnlyLastingSevereDelaysEraseInMemoryShards(t *testing.T) {
 		}
 	})
 }
+
+// The watchdog needs this result during an upgrade too, when no probe samples the disk.
+func TestLaneReportsAStalledDiskWhileItLasts(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		leader, _, laneID := w.pinnedRoles()
+		s := leader.process.shard("zoned", 0)
+		lane := leader.process.hosts[s.Owner()].FindLaneOffCore(laneID)
+		leader.syncDelay.Store(int64(2 * time.Second))
+		s.AppendOffCore(singleRecord("late"))
+		for i, want := range []bool{false, true, false} {
+			sleep(800 * time.Millisecond)
+			leader.syncDelay.Store(0)
+			if got := lane.DiskStalledOffCore(); got != want {
+				w.t.Errorf("sample %d: DiskStalledOffCore is %v", i, got)
+			}
+		}
+	}, withoutProbes)
+}

@@ -79,7 +79,7 @@ func (m *Monitor) snapshotProgress() progressSnapshot {
 		p.corruptions = append(p.corruptions, host.Reads().Corruptions()...)
 		for _, s := range p.lanes {
 			ln := host.FindLaneOffCore(s.ID)
-			if ln.SilenceOffCore() < watchdogInterval && ln.Link().LeadsOffCore() {
+			if ln.SilenceOffCore() < watchdogInterval && ln.Link().LeadsOffCore() && !ln.DiskStalledOffCore() {
 				p.replicatingLanes = append(p.replicatingLanes, s.ID)
 			}
 		}
