@@ -25,7 +25,7 @@ func testRoundTripsOfTransactions(t *testing.T) {
 	}
 	f.addNodes(names...)
 	c := f.dial("a")
-	f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: 3}))
+	f.must(c.CreateStream(f.ctx, "payments", client.StreamOptions{Shards: 3}))
 	for _, b := range f.brokers {
 		memnet.NewLink(t, memnet.Shape{Delay: roundTrip / 2}, b.membership.advertisedPeerAddr)
 	}
@@ -37,7 +37,7 @@ func testRoundTripsOfTransactions(t *testing.T) {
 	native := func(shards []int) {
 		f.must(c.Transact(f.ctx, func(tx *client.Tx) error {
 			for _, shard := range shards {
-				f.must(tx.Publish("ledger", nil, client.ToShard(uint32(shard))))
+				f.must(tx.Publish("payments", nil, client.ToShard(uint32(shard))))
 			}
 			return nil
 		}))
@@ -45,7 +45,7 @@ func testRoundTripsOfTransactions(t *testing.T) {
 	kafka := func(shards []int) {
 		var records []*kgo.Record
 		for _, shard := range shards {
-			records = append(records, &kgo.Record{Topic: "ledger", Partition: int32(shard)})
+			records = append(records, &kgo.Record{Topic: "payments", Partition: int32(shard)})
 		}
 		f.must(producer.BeginTransaction())
 		f.must(producer.ProduceSync(f.ctx, records...).FirstErr())

@@ -495,3 +495,32 @@ func TestFollowerDeliversNothingBeforeTheLeader(t *testing.T) {
 		r.expect([]string{"late"}, 2*time.Second)
 	}, withListeners)
 }
+
+func TestFollowerDeliversMixedSizesInOrder(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		leader, home, _ := w.pinnedRoles()
+		c := w.dial(leader)
+		defer c.Close()
+		var want []string
+		publish := func() {
+			for _, size := range []int{1, 70 << 10, 0, 1<<20 + 1, 100, 60 << 10, 1<<20 - 1024, 2} {
+				payload := strings.Repeat(string(rune('a'+len(want))), size)
+				_, err := c.Publish(leader.process.ctx, "zoned", []byte(payload))
+				w.must(err)
+				want = append(want, payload)
+			}
+		}
+		publish()
+		r := w.startZoneReaders("zoned", home)
+		defer r.close()
+		r.expect(want, 2*time.Second)
+		publish()
+		r.expect(want, 2*time.Second)
+		r.expectShares("with a backlog and live records", 0.95, 1)
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		if !slices.Equal(r.fromGo, want) || !slices.Equal(r.fromKafka, want) {
+			w.t.Error("the records are out of order")
+		}
+	}, withListeners)
+}
