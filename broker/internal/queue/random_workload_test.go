@@ -38,7 +38,8 @@ type workload struct {
 
 	mu    sync.Mutex
 	log   []workResult          // guarded by mu
-	acked map[record.Offset]int // the index in log of each record's ack; guarded by mu
+	acked map[record.Offset]int // the index in log of each record's first ack; guarded by mu
+	late  []lateDelivery        // of the current run; guarded by mu
 }
 
 // A workResult is the response to one request of a worker.
@@ -75,12 +76,26 @@ func (m *workload) open(d shardtest.Durable) {
 	m.jobs.Stream().SetSettings(model.Settings{Retention: model.Retention{SettledGroups: "g"}})
 }
 
-// isDeliveredAfterAck reports whether a poll that began after the first n results has delivered an acked record.
-// A worker can stall before it records its poll, while its lease expires and another worker acks a later attempt.
-func (m *workload) isDeliveredAfterAck(o record.Offset, attempts uint16, n int) bool {
-	ack, isAcked := m.acked[o]
-	resetsAttempts := func(e workResult) bool { return e.settled == DeadLetter && e.offset == o }
-	return isAcked && (ack < n || attempts >= m.log[ack].attempts && !slices.ContainsFunc(m.log[n:], resetsAttempts))
+// A lateDelivery is the delivery of a record whose ack was recorded before the result of the poll.
+type lateDelivery struct {
+	offset   record.Offset
+	attempts uint16
+	// The poll began after pollStart results, and has the index pollEnd in workload.log.
+	pollStart, pollEnd int
+}
+
+// mayPrecedeAck reports whether the broker can have made d before the ack, because the worker has stalled before it
+// recorded its poll. Meanwhile, another worker may have acked a later attempt, or made the record a dead letter, which
+// resets the attempts. After a trim of the record, the ack of any attempt succeeds. All workers must have stopped.
+func (m *workload) mayPrecedeAck(d lateDelivery) bool {
+	if m.acked[d.offset] < d.pollStart {
+		return false
+	}
+	concurrent := slices.AppendSeq(slices.Clone(m.log[d.pollStart:d.pollEnd]), maps.Values(m.next(d.pollEnd)))
+	return slices.ContainsFunc(concurrent, func(e workResult) bool {
+		endsAttempt := e.settled == DeadLetter || e.settled == Ack && e.attempts > d.attempts
+		return e.trimmed > d.offset || endsAttempt && e.offset <= d.offset && d.offset < e.to
+	})
 }
 
 func (m *workload) resultCount() int {
@@ -89,20 +104,22 @@ func (m *workload) resultCount() int {
 	return len(m.log)
 }
 
-// recordResult checks and stores the result of a request that began after the first n results.
+// recordResult stores the result of a request that began after the first n results.
 func (m *workload) recordResult(e workResult, n int) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.log = append(m.log, e)
 	for _, run := range e.claims {
 		for o := run.From; o < run.To; o++ {
-			if m.isDeliveredAfterAck(o, run.Attempts, n) {
-				m.t.Errorf("%s: record %d was acked and is delivered as attempt %d", m.name, o, run.Attempts)
+			if _, isAcked := m.acked[o]; isAcked {
+				m.late = append(m.late, lateDelivery{o, run.Attempts, n, len(m.log) - 1})
 			}
 		}
 	}
 	for o := e.offset; o < e.to && e.settled == Ack && !e.unknown && !e.skipped; o++ {
-		m.acked[o] = len(m.log) - 1
+		if _, isAcked := m.acked[o]; !isAcked {
+			m.acked[o] = len(m.log) - 1
+		}
 	}
 }
 
@@ -334,6 +351,10 @@ func (m *workload) run(disk *faultfs.Disk, seed uint64, cuts int) (all []powerCu
 	}
 	wg.Wait()
 	disk.OnOp(nil)
+	for _, d := range slices.DeleteFunc(m.late, m.mayPrecedeAck) {
+		m.t.Errorf("%s: record %d was acked and is delivered as attempt %d", m.name, d.offset, d.attempts)
+	}
+	m.late = nil
 	return all
 }
 
