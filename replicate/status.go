@@ -105,8 +105,10 @@ type ReplicaStatus struct {
 	ServingAsLeader bool `json:"serving,omitempty"`
 	// Initialized is the result of Replica.Initialized.
 	Initialized bool `json:"initialized,omitempty"`
-	// InSyncReplicas is set if the replica has every committed record, and so could serve as the leader.
+	// InSync is set if the replica has every committed record, and so could serve as the leader.
 	InSync bool `json:"in_sync,omitempty"`
+	// IsLogComplete is like InSync, but stays set while the replica loads a shard. Other nodes do not receive it.
+	IsLogComplete bool `json:"-"`
 	// ServesReads is set if the replica accepts the readers in its zone. Older builds never set it.
 	ServesReads bool `json:"serves_reads,omitempty"`
 	// HasReaders is set on a follower that has such readers.

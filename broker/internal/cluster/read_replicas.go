@@ -51,14 +51,16 @@ func (lags readLags) direct(
 	for _, id := range o.Members.Voters {
 		node, status := replicate.NodeOf(id), v.ReplicaStatus(lane, id)
 		if node == n.Self {
-			o.Zones.ServesReads = lags.isCurrent(n, v, lane, id) && status.InSync && local.CannotLeadReason == ""
+			// InSync would also end the reads whenever the replica loads the shard of a new stream.
+			hasUsableLog := status.IsLogComplete && status.Err == nil
+			o.Zones.ServesReads = lags.isCurrent(n, v, lane, id) && hasUsableLog && local.CannotLeadReason == ""
 			continue
 		}
 		if !status.ServesReads {
 			continue
 		}
 		o.ReadReplicas = append(o.ReadReplicas, replicate.ReadReplica{ID: id, HasReaders: status.HasReaders})
-		if slices.Contains(o.InSyncReplicas, id) && !slices.Contains(o.Unreachable, node) {
+		if !slices.Contains(o.Unreachable, node) {
 			o.Zones.Followers = append(o.Zones.Followers, shard.ZoneFollower{
 				Zone: v.NodeStatuses[node].Zone, Route: route.Leader{Node: node, Core: status.Core},
 			})

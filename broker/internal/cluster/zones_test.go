@@ -292,6 +292,22 @@ func TestReadersLeaveAnUnhealthyReplicaAndReturn(t *testing.T) {
 	}, withListeners)
 }
 
+func TestReadersStayOnAFollowerThatLoadsANewShard(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		leader, home, _ := w.pinnedRoles()
+		r := w.startZoneReaders("zoned", home)
+		defer r.close()
+		sleep(2 * time.Second)
+		var want []string
+		for i := range 8 {
+			w.create(fmt.Sprint("new", i), 12)
+			want = w.publishNumbered(leader, "zoned", want, 3)
+			r.expect(want, time.Second)
+		}
+		r.expectShares("while streams are created", 0.95, 1)
+	}, withListeners)
+}
+
 // The slow disk delays the follower by much less than the lag that would end its reads.
 func TestReadersLeaveADegradedReplica(t *testing.T) {
 	runScenario(t, 3, func(w *world, _ *history) {

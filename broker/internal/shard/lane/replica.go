@@ -115,6 +115,7 @@ func (ln *Lane) Reconcile(l *core.Loop, o *Directive) replicate.ReplicaStatus {
 		ServingAsLeader: ln.role == Leading && ln.replica.LeaderTerm() == ln.term,
 		LogGeneration:   ln.generation,
 		InSync:          ln.inSync && (ln.isLoaded() || ln.role == Leading),
+		IsLogComplete:   ln.inSync,
 		Initialized:     ln.replica.Initialized(),
 		Err:             ln.replica.Err(),
 	}
