@@ -350,9 +350,15 @@ func TestCacheIsLinearizable(t *testing.T) {
 		d := shardtest.Durable{Dir: "d", Streams: &shardtest.Catalog{}, WAL: wal.Options{FS: disk, SegmentBytes: 256 << 10, MaxGroupBytes: 16 << 10}}
 		o := shardtest.Options{SkipOwnerChecks: true, Host: shard.HostConfig{Limits: fanout.Limits{BudgetBytes: 1 << 20}}}
 		cfg := model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}
-		var now atomic.Int64
 		var mu sync.Mutex
+		var now int64                             // guarded by mu
 		var histories [keys][]porcupine.Operation // guarded by mu
+		tick := func() int64 {
+			mu.Lock()
+			defer mu.Unlock()
+			now++
+			return now
+		}
 		for run := range 3 {
 			b := Open(t, o, d)
 			shardtest.Check(t, "warnings", fmt.Sprint(b.Warnings), "[]")
@@ -366,8 +372,11 @@ func TestCacheIsLinearizable(t *testing.T) {
 				if left.Add(-1) != 0 {
 					return
 				}
-				// Every write acknowledged before this point must survive.
-				cutAt.Store(now.Add(1))
+				// Every write acknowledged before this point must survive. Other goroutines can still use the disk,
+				// so the lock keeps requests with a later time out of the image.
+				mu.Lock()
+				defer mu.Unlock()
+				cutAt.Store(now)
 				survival := []faultfs.CrashMode{faultfs.DropUnsynced, faultfs.KeepUnsynced, faultfs.TearAt512Bytes, faultfs.TearAt4KiB,
 					faultfs.KeepRandomSectors}[seed%5]
 				cut.Store(disk.Crash(survival, rand.New(rand.NewPCG(seed, 12))))
@@ -393,13 +402,13 @@ func TestCacheIsLinearizable(t *testing.T) {
 						if r.Op == DeleteValue && r.Condition == IfAbsent {
 							r.Condition = IfVersion
 						}
-						op := porcupine.Operation{ClientId: run*clients + client, Input: r, Call: now.Add(1)}
+						op := porcupine.Operation{ClientId: run*clients + client, Input: r, Call: tick()}
 						if b.doCache(s, r); r.Outcome != model.Succeeded {
 							t.Errorf("seed %d: %s", seed, formatResponse(r))
 							return
 						}
 						version = r.CurrentVersion
-						op.Output, op.Return = r, now.Add(1)
+						op.Output, op.Return = r, tick()
 						mu.Lock()
 						histories[key] = append(histories[key], op)
 						mu.Unlock()
