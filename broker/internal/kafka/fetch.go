@@ -165,7 +165,8 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	}
 
 	f.hasErrors = f.session.resolve(a.client)
-	if f.chooseReplicas(ctx) {
+	hasRedirects := f.chooseReplicas(ctx)
+	if hasRedirects {
 		maxWait = 0
 	}
 	f.prepare()
@@ -173,6 +174,9 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	isSlow := a.tierMissTime != 0 && a.socket.now()-a.tierMissTime >= slowFetchInterval
 	if err := f.awaitRecords(ctx, maxWait); err != nil {
 		return err
+	}
+	if hasRedirects {
+		return f.respond(ctx) // A slow object store must not delay the redirect.
 	}
 	if err := f.awaitTier(ctx, maxWait, isSlow); err != nil {
 		return err
