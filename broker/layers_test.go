@@ -61,7 +61,7 @@ broker/health:         wal/record broker/rbac
 broker/api:            broker/rbac broker/health
 ~base/model:                     wal/record wal fanout
 ~base/txn:                       wal/record wal
-~base/txnindex:                  core/intrusive wal/record wal ~base/model ~base/txn
+~base/txnindex:                  core/intrusive wal/record wal ~base/model ~base/txn core/silence
 ~base/errcode:                   fanout ~base/model ~base/txn ~base/txnindex
 ~base/fair:
 ~base/parallel:
@@ -89,7 +89,7 @@ broker/api:            broker/rbac broker/health
                                  ~objstore/tiercache ~shard/history
 ~shard/changelog:                core/poison core wal/record wal ~base/model ~base/clocks ~shard/lane ~shard/logread
 ~shard/derived:                  core/poison core wal/record wal ~base/model ~base/txnindex ~base/quota ~shard/dedup
-                                 ~shard/lane ~shard/logread ~shard/changelog
+                                 ~shard/lane ~shard/logread ~shard/changelog core/silence
 ~shard/route/routetest:          core/golden ~shard/route
 ~shard:                          core/poison core wal/record wal netio/kafkabatch netio/flow fanout replicate
                                  core/pace ~base/model ~base/txn ~base/txnindex ~base/quota ~base/meter ~base/clocks
@@ -103,6 +103,7 @@ broker/api:            broker/rbac broker/health
 ~cache/cachestate:               core/poison wal/record netio/flow
 ~cache:                          core/poison core wal/record wal netio/flow fanout ~base/model ~base/quota ~shard/dedup
                                  ~shard/route ~shard/logread ~shard/changelog ~shard ~shard/inspect ~cache/cachestate
+                                 core/silence
 ~queue/queuestate:               wal/record ~base/model ~base/txn
 ~queue:                          core/poison core wal/record wal netio/flow fanout ~base/model ~base/txn ~base/quota
                                  ~base/meter ~shard/route ~shard/logread ~shard/changelog ~shard/derived ~shard
@@ -128,7 +129,7 @@ broker/api:            broker/rbac broker/health
                                  ~base/parallel ~shard/lane ~shard/route ~shard ~catalog
 ~transaction/coordinator:        core/pace core/compat wal/record wal netio/flow replicate ~base/model ~base/txn
                                  ~base/errcode ~base/quota ~base/parallel ~shard/route ~shard/changelog ~shard
-                                 ~cache/cachestate ~cache ~catalog ~catalog/tableset
+                                 ~cache/cachestate ~cache ~catalog ~catalog/tableset core/silence
 ~backup:                         core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
                                  ~shard/history
 ~backup/sweeper:                 core/pace wal/record wal ~base/model ~base/parallel ~objstore ~objstore/bucket
@@ -159,7 +160,7 @@ broker/api:            broker/rbac broker/health
                                  ~base/parallel ~shard/route ~shard/logread ~shard ~shard/inspect ~cache
                                  ~queue/queuestate ~queue ~catalog ~transaction/coordinator ~service/auth core/silence
 ~flx/transact:                   core/compat wal/record ~base/txn ~base/txnindex ~base/parallel ~shard ~queue
-                                 ~transaction/participant ~transaction/coordinator ~service
+                                 ~transaction/participant ~transaction/coordinator ~service core/silence
 ~flx:                            core/poison core/intrusive core/compat core wal/record wal netio/wire netio/kafkabatch
                                  core/pace
                                  netio/sockets netio/flow netio fanout broker/rbac ~base/model ~base/quota ~shard/route
@@ -171,7 +172,7 @@ broker/api:            broker/rbac broker/health
 ~kafka/groups:                   core/pace core/compat wal/record netio/flow ~base/model ~base/txn ~base/errcode
                                  ~base/quota ~shard/route ~shard ~shard/inspect ~cache/cachestate ~cache ~catalog
                                  ~catalog/tableset ~kafka/groups/classic ~kafka/groups/consumer ~kafka/groups/share
-~kafka/sharequeue:               core/pace core wal/record ~base/model ~base/quota ~shard ~queue ~service
+~kafka/sharequeue:               core/pace core wal/record ~base/model ~base/quota ~shard ~queue ~service core/silence
 ~kafka:                          core/poison core/pace core/compat core wal/record wal netio/kafkabatch netio/flow netio
                                  fanout broker/rbac broker/kafkaacl broker/health ~base/model ~base/txn ~base/txnindex
                                  ~base/fair ~base/quota ~shard/dedup ~shard/route ~shard/logread ~shard ~shard/inspect
@@ -183,7 +184,7 @@ broker/api:            broker/rbac broker/health
                                  broker/api ~base/model ~base/txn ~base/fair ~base/quota ~objstore/bucket ~shard/route
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
                                  ~cluster/mover ~cluster ~transaction/coordinator ~service/auth ~service/auth/jwks
-                                 ~service ~kafka/groups
+                                 ~service ~kafka/groups core/silence
 ~admin/printopenapi:             ~admin
 ~monitor:                        affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                                  fanout replicate/placement broker/health broker/api ~base/txn ~base/quota ~base/meter

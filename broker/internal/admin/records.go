@@ -20,6 +20,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
+	"felix/core/silence"
 	"felix/fanout"
 	"felix/wal/record"
 )
@@ -244,7 +245,7 @@ func (s *Server) publishRecord(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	a.Publisher, a.CallerIdentity = callerOf(r).Principal, callerOf(r).forwardedIdentity
-	ctx, cancel := context.WithTimeout(r.Context(), recordRequestTimeout)
+	ctx, cancel := silence.WithTimeout(r.Context(), recordRequestTimeout, a.Shard.Lane().SilenceOffCore)
 	defer cancel()
 	offset, err := s.config.Service.Publish(ctx, a)
 	if err != nil {

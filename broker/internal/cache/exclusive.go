@@ -8,12 +8,14 @@ import (
 	"fmt"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cache/cachestate"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
 	"felix/core"
+	"felix/core/silence"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -91,6 +93,13 @@ func (w *ExclusiveWrite) Wait(ctx context.Context) model.Outcome {
 	case <-ctx.Done():
 		return model.OutcomeUnknown
 	}
+}
+
+// WaitWithTimeout is like Wait, but also ends after timeout has passed without progress of the lane's replication.
+func (w *ExclusiveWrite) WaitWithTimeout(ctx context.Context, timeout time.Duration) model.Outcome {
+	ctx, cancel := silence.WithTimeout(ctx, timeout, w.owner.shard.Lane().SilenceOffCore)
+	defer cancel()
+	return w.Wait(ctx)
 }
 
 // IsDone reports whether Wait would return at once.

@@ -15,8 +15,10 @@ import (
 	"felix/broker/internal/backup/cut"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/internal/shard/route"
+	"felix/client"
 	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/peer"
@@ -301,6 +303,32 @@ func TestClientsAndCutsWaitForSlowCommits(t *testing.T) {
 		publisher.Wait()
 		w.must(c.Cache("cache").Put(ctx, "key", payload, 0))
 	}, withLargeDisks, withListeners, withObjectStore(time.Hour))
+}
+
+// Forwarding the record takes longer than the lifetime of a join, and replicating it exceeds all other limits.
+func TestTransactionCommitsOnSlowLinks(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		w.create("wide", 12)
+		leader, _, _ := w.roles("wide")
+		c := w.dial(leader)
+		defer c.Close()
+		remote := slices.IndexFunc(leader.process.stream("wide").Shards(), func(s *shard.Shard) bool {
+			return !s.ServedLocally()
+		})
+		transact := func(payload string) error {
+			return c.Transact(w.t.Context(), func(tx *client.Tx) error {
+				w.must(tx.Publish("wide", nil, client.ToShard(0)))
+				return tx.Publish("wide", []byte(payload), client.ToShard(uint32(remote)))
+			})
+		}
+		w.must(transact("first"))
+		defer w.limitAllLinks(megabit / 2)()
+		w.must(transact(incompressible(2_200_000)))
+		end, err := inspect.End(w.t.Context(), leader.process.shard("wide", 0))
+		if err != nil || end != 4 {
+			t.Errorf("the shard ends at %d, want two records and two markers: %v", end, err)
+		}
+	}, withLargeDisks, withListeners)
 }
 
 // A leader probes a follower after every heartbeat response until it knows where the follower's log ends.

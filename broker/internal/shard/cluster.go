@@ -77,6 +77,17 @@ func (ln *Lane) Host() *Host { return ln.host }
 // Link returns the lane's link to its leader. Any goroutine may call it.
 func (ln *Lane) Link() *route.Link { return ln.link }
 
+// SilenceOf returns the silence.Source for requests to the leaders of several shards. It retains the slice.
+func SilenceOf(shards []*Shard) silence.Source {
+	return func() time.Duration {
+		shortest := silence.Forever
+		for _, s := range shards {
+			shortest = min(shortest, s.Current().Lane().SilenceOffCore())
+		}
+		return shortest
+	}
+}
+
 // SilenceOffCore is the silence.Source for a request to the lane's leader. ln may be nil.
 func (ln *Lane) SilenceOffCore() time.Duration {
 	if ln == nil {

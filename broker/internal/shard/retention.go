@@ -123,7 +123,7 @@ func (c *retentionChecker) check(l *core.Loop) {
 		}
 		s.ids.Expire(l)
 		s.growth.Advance(l)
-		s.transactions.Check(l)
+		s.transactions.Check(l, s.Lane().SilenceOffCore)
 		if !c.needsPeriodicCheck(s) {
 			s.retentionTracked = false
 			continue

@@ -67,7 +67,7 @@ func (s *Shard) TrimOffCore(ctx context.Context, below record.Offset, micros int
 				return
 			}
 		}
-		s.transactions.Check(l)
+		s.transactions.Check(l, s.Lane().SilenceOffCore)
 		done <- err
 	}
 	if err := s.host.loop.PostOffCore(core.Func(try)); err != nil {

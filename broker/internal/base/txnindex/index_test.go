@@ -193,10 +193,10 @@ func TestJoinRaces(t *testing.T) {
 		"previous marker": {func(x *leader) { x.Leave(first.ID) }, nil},
 		"parallel join":   {func(x *leader) { _ = x.join(second) }, nil},
 		"leader change":   {func(x *leader) { x.RollBack(0) }, ErrGuardLost},
-		"short wait":      {func(x *leader) { x.Expire(JoinLifetime - 1) }, nil},
+		"short wait":      {func(x *leader) { x.Expire(JoinLifetime-1, nil) }, nil},
 		"forgotten marker": {func(x *leader) {
 			x.Leave(second.ID)
-			x.Expire(JoinLifetime)
+			x.Expire(JoinLifetime, nil)
 			_, _ = x.Guard(1, 8, JoinLifetime)
 		}, ErrGuardLost},
 	} {
@@ -205,7 +205,7 @@ func TestJoinRaces(t *testing.T) {
 		c.during(x)
 		checkErr(t, name, x.Confirm(second, token, 0), c.want)
 		check(t, name, x.Accepts(second.ID), c.want == nil)
-		x.Expire(2 * JoinLifetime)
+		x.Expire(2*JoinLifetime, nil)
 		check(t, name+": memory after the expiry", x.MemoryBytes(), New("s").MemoryBytes())
 	}
 }
@@ -224,7 +224,7 @@ func TestUncommittedMarker(t *testing.T) {
 	x.RollBack(2)
 	<-ending.Done
 	check(t, "committed", ending.IsCommitted, false)
-	x.Expire(JoinLifetime)
+	x.Expire(JoinLifetime, nil)
 	check(t, "open", x.IsOpen(1), true)
 }
 
@@ -238,7 +238,7 @@ func TestLimits(t *testing.T) {
 		_, err := x.Guard(id, 1, 0)
 		check(t, "the guard is rejected", errors.Is(err, txn.ErrQuotaReached), id == MaxOpen)
 	}
-	x.Expire(JoinLifetime)
+	x.Expire(JoinLifetime, nil)
 	for number := uint64(1); number <= MaxAborted+1 && x.join(transaction(1, number)) == nil; number++ {
 		x.log = x.log[:0]
 		x.write(transaction(1, number).ID, 1, txn.Undecided)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"felix/broker/internal/base/txn"
+	"felix/core/silence"
 )
 
 const (
@@ -137,15 +138,16 @@ func (x *Index) Leave(id txn.ID) *Ending {
 // HasJoins reports whether Expire may have work in the future.
 func (x *Index) HasJoins() bool { return len(x.guards) > 0 || len(x.members) > x.open.Len() }
 
-// Expire removes the guards, and the joins without a batch, that have reached JoinLifetime.
-func (x *Index) Expire(now time.Duration) {
+// Expire removes the guards, and the joins without a batch, that have reached JoinLifetime. source reports whether
+// a batch may still be in transit, and may be nil.
+func (x *Index) Expire(now time.Duration, source silence.Source) {
 	for producerID, g := range x.guards {
-		if now-g.since >= JoinLifetime {
+		if silence.HasExpired(JoinLifetime, now-g.since, source) {
 			x.removeGuard(producerID)
 		}
 	}
 	for _, m := range x.members {
-		if m.first == noOffset && now-m.since >= JoinLifetime {
+		if m.first == noOffset && silence.HasExpired(JoinLifetime, now-m.since, source) {
 			x.remove(m)
 		}
 	}

@@ -17,12 +17,13 @@ import (
 	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/internal/transaction/participant"
 	"felix/core/compat"
+	"felix/core/silence"
 	"felix/wal/record"
 )
 
 const (
 	// writeTimeout limits an attempt up to its decision, and decisionTimeout limits the rest. Each exceeds the duration
-	// of an election. The coordinator aborts the transaction after their sum.
+	// of an election. The coordinator aborts the transaction after their sum. All three limits measure silence.
 	writeTimeout    = 10 * time.Second
 	decisionTimeout = 10 * time.Second
 	// maxConcurrentWrites limits the goroutines of one attempt. Further participants wait.
@@ -36,13 +37,13 @@ type Result struct {
 	NewProducer string
 }
 
-// Execute runs the attempt, and blocks for at most writeTimeout and decisionTimeout together. A request without
-// parts only makes the outcome of its sequence number final.
+// Execute runs the attempt, and blocks for at most writeTimeout and decisionTimeout together, unless slow
+// replication prolongs them. A request without parts only makes the outcome of its sequence number final.
 //
 // After an error with service.KindTimeout, the attempt may have committed. After any other error, it never commits.
 // The error is a *compat.FeatureError if the cluster version has no transactions.
 func (r *Request) Execute(ctx context.Context) (Result, error) {
-	ctx, cancel := context.WithTimeout(ctx, writeTimeout)
+	ctx, cancel := silence.WithTimeout(ctx, writeTimeout, r.linkSilence())
 	defer cancel()
 	join := participant.NewNativeJoin(r.batchShards())
 	defer join.Close()
@@ -64,6 +65,15 @@ func (r *Request) Execute(ctx context.Context) (Result, error) {
 	}
 	err = r.decide(ctx, t, err)
 	return Result{IsCommitted: err == nil}, err
+}
+
+// linkSilence returns the source that reports the slow replication of the parts.
+func (r *Request) linkSilence() silence.Source {
+	shards := make([]*shard.Shard, len(r.parts))
+	for i, p := range r.parts {
+		shards[i] = p.shard
+	}
+	return shard.SilenceOf(shards)
 }
 
 func (r *Request) begin(
@@ -134,7 +144,7 @@ func (r *Request) write(ctx context.Context, t txn.Transaction, p *part) error {
 // decide commits t if writeErr is nil, and otherwise aborts it. It continues after the end of ctx, because readers
 // wait for the decision.
 func (r *Request) decide(ctx context.Context, t txn.Transaction, writeErr error) error {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), decisionTimeout)
+	ctx, cancel := silence.WithTimeout(context.WithoutCancel(ctx), decisionTimeout, r.linkSilence())
 	defer cancel()
 	if writeErr != nil {
 		// If this call fails, the next attempt or the timeout aborts t. Only this attempt could have committed it.

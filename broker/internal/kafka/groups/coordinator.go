@@ -173,9 +173,7 @@ func awaitWrite(ctx context.Context, w *cache.ExclusiveWrite) error {
 	if w == nil {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, writeWait)
-	defer cancel()
-	switch o := w.Wait(ctx); o {
+	switch o := w.WaitWithTimeout(ctx, writeWait); o {
 	case model.Succeeded:
 		return nil
 	case model.NotLeader, model.LeaderLost:

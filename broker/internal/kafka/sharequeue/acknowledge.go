@@ -9,6 +9,7 @@ import (
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
+	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/wal/record"
 )
@@ -208,12 +209,16 @@ func (s *Session) execute(operations []*service.GroupOperation) bool {
 			close(done)
 		}
 	})
+	shards := make([]*shard.Shard, len(operations))
+	for i, op := range operations {
+		shards[i] = op.Shard
+	}
 	s.post(tasks{func(l *core.Loop) {
 		for _, op := range operations {
 			s.config.Dispatcher.SubmitGroupDeferred(l, op, onComplete)
 		}
 	}})
-	return s.await(done)
+	return s.await(done, shard.SilenceOf(shards))
 }
 
 // result returns the error of the completed requests of t. An error that the client can retry takes precedence.

@@ -313,7 +313,7 @@ func (f *fetch) claim(p *partition, endedWait *wait) (*claim, error) {
 	c.Shard = p.shard
 	f.pending.add(func(l *core.Loop) { f.config.Dispatcher.SubmitGroupDeferred(l, &c.GroupOperation, c) })
 	f.postPending()
-	if !f.await(c.done) && !c.isDecided.Swap(true) {
+	if !f.await(c.done, p.shard.Lane().SilenceOffCore) && !c.isDecided.Swap(true) {
 		return nil, service.TimeoutError(p.shard, f.config.Timeout())
 	}
 	if c.Outcome == model.GroupNotFound {

@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/core"
+	"felix/core/silence"
 	"felix/wal/record"
 )
 
@@ -284,13 +285,14 @@ func (s *Session) post(all tasks) {
 }
 
 // await blocks until done is closed. It returns false if the request times out or the connection ends first.
-func (s *Session) await(done <-chan struct{}) bool {
-	timer := time.NewTimer(s.config.Timeout())
-	defer timer.Stop()
+func (s *Session) await(done <-chan struct{}, source silence.Source) bool {
+	expired := make(chan struct{})
+	stop := silence.AfterFunc(s.config.Timeout(), source, func() { close(expired) })
+	defer stop()
 	select {
 	case <-done:
 		return true
-	case <-timer.C:
+	case <-expired:
 	case <-s.config.Context.Done():
 	}
 	return false

@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/base/txnindex"
 	"felix/broker/internal/shard/changelog"
 	"felix/core"
+	"felix/core/silence"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -118,8 +119,8 @@ func (d *Transactions) indexedEnd() record.Offset {
 	return d.Shard.Offsets().Appended
 }
 
-// Check expires joins and applies the committed trims on the leader.
-func (d *Transactions) Check(l *core.Loop) {
+// Check expires joins and applies the committed trims on the leader. source is passed to Index.Expire.
+func (d *Transactions) Check(l *core.Loop, source silence.Source) {
 	x := d.Index()
 	if x == nil || !d.Shard.ServedLocally() {
 		return
@@ -127,7 +128,7 @@ func (d *Transactions) Check(l *core.Loop) {
 	w := d.Shard.Writer()
 	start, _, _ := w.Lane.Log().RangeOffCore(w.ID)
 	x.Prune(start)
-	x.Expire(l.Now())
+	x.Expire(l.Now(), source)
 	d.OnChanged()
 }
 

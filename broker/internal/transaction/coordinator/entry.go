@@ -12,6 +12,7 @@ import (
 
 	"felix/broker/internal/base/quota"
 	"felix/broker/internal/base/txn"
+	"felix/core/silence"
 	"felix/netio/flow"
 	"felix/wal/record"
 )
@@ -330,11 +331,25 @@ func (e *entry) abortIfDue() {
 		e.forceAbort(false)
 	case e.hasRecoveredParticipant():
 		e.forceAbort(true)
-	case e.age() >= e.timeout:
+	case silence.HasExpired(e.timeout, e.age(), e.linkSilence):
 		e.table.coordinator.timedOut.Add(1)
 		e.logTimeout()
 		e.forceAbort(true)
 	}
+}
+
+// linkSilence is the silence.Source for the timeout. A Kafka client has chosen its timeout, which therefore stays fixed.
+func (e *entry) linkSilence() time.Duration {
+	shortest := silence.Forever
+	if !e.key.IsNative {
+		return shortest
+	}
+	for p := range e.participants {
+		if s := e.table.coordinator.shardOf(e.key, p); s != nil {
+			shortest = min(shortest, s.Lane().SilenceOffCore())
+		}
+	}
+	return shortest
 }
 
 // logTimeout explains a timeout, which most Kafka clients report as fencing by another instance. Each table logs at most

@@ -231,11 +231,9 @@ func (c *Coordinator) runCreating(ctx context.Context, s *shard.Shard, key txn.K
 	return c.run(ctx, s, key.Tenant, operation)
 }
 
-// awaitWrite waits up to writeWait for w. The error wraps txn.ErrUnavailable.
+// awaitWrite waits for w, with writeWait as the timeout. The error wraps txn.ErrUnavailable.
 func awaitWrite(ctx context.Context, w *cache.ExclusiveWrite) error {
-	ctx, cancel := context.WithTimeout(ctx, writeWait)
-	defer cancel()
-	switch o := w.Wait(ctx); o {
+	switch o := w.WaitWithTimeout(ctx, writeWait); o {
 	case model.Succeeded:
 		return nil
 	case model.NotLeader, model.LeaderLost:
