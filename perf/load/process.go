@@ -149,6 +149,9 @@ func (p *Process) FelixTarget() Felix {
 // or StopWithSignal to remove its temporary files.
 func (p *Process) Exited() <-chan struct{} { return p.exited }
 
+// Signal sends a signal to the process, unless it has exited. It does not block, and any goroutine may call it.
+func (p *Process) Signal(signal syscall.Signal) { _ = p.cmd.Process.Signal(signal) }
+
 // Stop drains the broker with SIGTERM, waits for it to exit and removes its temporary files.
 func (p *Process) Stop() error { return p.StopWithSignal(syscall.SIGTERM) }
 
@@ -163,7 +166,7 @@ func (p *Process) StopWithSignal(signal syscall.Signal) (err error) {
 	case <-p.exited:
 		err = fmt.Errorf("the broker exited unexpectedly: %v", p.exitErr)
 	default:
-		_ = p.cmd.Process.Signal(signal)
+		p.Signal(signal)
 		select {
 		case <-p.exited:
 		case <-time.After(stopTimeout):

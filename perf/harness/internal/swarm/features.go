@@ -195,6 +195,7 @@ var backgroundFeatures = []feature{
 	{name: "growth", summary: "streams get more shards", writer: growStreams},
 	{name: "moves", summary: "shards move between lanes", writer: moveShards},
 	{name: "leader-changes", summary: "lanes of a cluster change their leader", writer: moveLeaders},
+	{name: "degraded-broker", summary: "a broker of a cluster pauses repeatedly", writer: degradeBroker, chance: 0.2},
 	{name: "compaction", summary: "passes over logs, changelogs and keys are forced", writer: purgeStorage},
 	{name: "backups", summary: "a backup is taken, restored and audited", writer: backUp, chance: 0.15},
 	{name: "continuous-backup", summary: "a restore point is restored and audited", writer: restoreFromStore, chance: 0.1},
