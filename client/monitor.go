@@ -387,6 +387,7 @@ func (m *nodeMonitor) applyVerdicts() {
 			if b.verdict != n.verdict {
 				b.verdict = n.verdict
 				b.avoided.Store(n.verdict != nodeUsable)
+				b.hasBrokenPath.Store(n.verdict == pathBroken)
 				changed = append(changed, b)
 			}
 		}

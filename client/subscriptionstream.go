@@ -102,6 +102,8 @@ type subscriptionStream struct {
 type pendingSubscribe struct {
 	shard    *shardSubscription
 	response chan wire.Message // capacity 1; closed if the subscription stream ends first
+
+	isForAnyFollower bool
 }
 
 var (
@@ -133,7 +135,7 @@ func (c *conn) subscribe(ctx context.Context, x *shardSubscription, request *wir
 	if err != nil {
 		return nil, err
 	}
-	waiter := &pendingSubscribe{x, make(chan wire.Message, 1)}
+	waiter := &pendingSubscribe{x, make(chan wire.Message, 1), request.AllowsFollower && request.Zone == wire.AnyZone}
 	f.mu.Lock()
 	if f.err != nil {
 		f.mu.Unlock()
@@ -225,6 +227,7 @@ func (f *subscriptionStream) completeSubscribe(m wire.Message) bool {
 		x := waiter.shard
 		f.shards[m.SubscriptionID] = x
 		x.endCause = nil
+		x.isOnAnyFollower = waiter.isForAnyFollower
 		if !x.subscribed {
 			x.subscribed = true
 			x.nextOffset = m.StartOffset

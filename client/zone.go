@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"regexp"
+	"slices"
+	"time"
 
 	"felix/netio/wire"
 	"felix/wal/record"
@@ -38,7 +40,6 @@ var errFollowerUnreachable = errors.New("the replica in the client's zone is unr
 
 // subscribeOnFollower makes one attempt to resume at a follower. After any error, the leader must decide.
 func (ss *shardSubscription) subscribeOnFollower(ctx context.Context, follower *followerRedirect) error {
-	const op = "subscribe"
 	s := ss.sub
 	ss.redirects.Record(s.client.elapsed(), uint64(ss.nextOffset))
 	b := s.client.brokerAt(follower.Addr)
@@ -46,15 +47,87 @@ func (ss *shardSubscription) subscribeOnFollower(ctx context.Context, follower *
 		return errFollowerUnreachable
 	}
 	b.advertisedNode.Store(new(nodeNameOf(wire.Broker(*follower))))
+	return ss.requestFromFollower(ctx, b, s.client.config.zone)
+}
+
+// requestFromFollower sends one subscribe request that b may serve as a follower.
+func (ss *shardSubscription) requestFromFollower(ctx context.Context, b *remoteBroker, zone string) error {
+	const op = "subscribe"
 	conn, err := b.getConn(ctx)
 	if err != nil {
 		return err
 	}
 	request := ss.newRequest()
-	request.Start = record.Start{Kind: record.StartOffset, Offset: ss.nextOffset}
+	request.Zone = zone
 	request.AllowsFollower = true
+	if ss.subscribed {
+		request.Start = record.Start{Kind: record.StartOffset, Offset: ss.nextOffset}
+	}
 	m, err := conn.subscribe(ctx, ss, request)
-	m, err = conn.checkResponse(ctx, op, s.stream, m, err)
-	_, err = expectResponse[*wire.Subscribed](op, s.stream, m, err)
+	m, err = conn.checkResponse(ctx, op, ss.sub.stream, m, err)
+	_, err = expectResponse[*wire.Subscribed](op, ss.sub.stream, m, err)
 	return err
+}
+
+var errTryLeader = errors.New("no follower serves the subscription")
+
+// failoverTime is how long a cluster may still name a failed broker as a leader.
+const failoverTime = 2 * time.Second
+
+// subscribeOnAnyFollower asks the other nodes to serve the shard, if only this client is unable to reach its leader.
+// waited is the time for which the subscribe has been failing. The result errTryLeader means that no follower serves it.
+func (ss *shardSubscription) subscribeOnAnyFollower(ctx context.Context, waited time.Duration) error {
+	c := ss.sub.client
+	isCutOff := func(b *remoteBroker) bool {
+		return b.hasBrokenPath.Load() || b.unreachable.Load() && (ss.isOnAnyFollower || waited >= failoverTime)
+	}
+	needsTimeLookup := !ss.subscribed && !ss.startTime.IsZero()
+	if needsTimeLookup || !slices.ContainsFunc(c.brokers(), isCutOff) {
+		return errTryLeader
+	}
+	if ss.followed != nil && ss.followed.fetchRoute(ctx) != nil {
+		return errTryLeader
+	}
+	r, err := ss.sub.target.getRoute(ctx, "subscribe")
+	if err != nil || int(ss.shard) >= len(r.holderByShard) {
+		return errTryLeader
+	}
+	leader := c.entryBroker
+	if holder := r.holderByShard[ss.shard]; holder != nil {
+		leader = holder.broker
+	}
+	if !isCutOff(leader) {
+		return errTryLeader
+	}
+	for _, b := range c.otherNodes(leader) {
+		if err := ss.requestFromFollower(ctx, b, wire.AnyZone); err == nil || ctx.Err() != nil {
+			return err
+		}
+	}
+	return errTryLeader
+}
+
+// otherNodes returns a usable broker of each node except that of leader, starting with the connected brokers.
+func (c *Client) otherNodes(leader *remoteBroker) (result []*remoteBroker) {
+	isListed := map[string]bool{leader.nodeName(): true}
+	add := func(b *remoteBroker, node string) {
+		if !isListed[node] && !b.unreachable.Load() && !b.avoided.Load() {
+			result = append(result, b)
+		}
+		isListed[node] = true
+	}
+	for _, b := range c.forwardersFor(leader) {
+		add(b, b.nodeName())
+	}
+	for _, endpoint := range c.topology() {
+		node := nodeNameOf(endpoint)
+		if isListed[node] || !isHostPort(endpoint.Addr) {
+			continue
+		}
+		if b := c.brokerAt(endpoint.Addr); b != nil {
+			b.advertisedNode.Store(&node)
+			add(b, node)
+		}
+	}
+	return result
 }

@@ -27,9 +27,12 @@ type Subscribe struct {
 	// StayMillis. Older brokers ignore both fields.
 	Zone       string
 	StayMillis uint32
-	// AllowsFollower is set in the request to that follower. It requires Zone and a start offset.
+	// AllowsFollower is set in the request to that follower. It requires Zone and a start offset, or AnyZone.
 	AllowsFollower bool
 }
+
+// AnyZone is the Subscribe.Zone of a client that reads from any follower while it cannot reach the leader.
+const AnyZone = "*"
 
 func (m *Subscribe) MessageType() string { return TypeSubscribe }
 

@@ -11,7 +11,7 @@ import (
 	"felix/replicate/placement"
 )
 
-// This file decides which followers may serve the readers in their zones.
+// This file decides which followers may serve reads.
 
 const (
 	// maxReadLag is how long a follower serves reads after it has received the last heartbeat that it has caught up
@@ -44,7 +44,7 @@ func (lags readLags) forgetRemoved(replicas map[uint64]localReplica) {
 func (lags readLags) direct(
 	n *Node, v *placement.View, lane *placement.Lane, local *placement.NodeStatus, o *shard.LaneDirective,
 ) {
-	if n.Zone == "" || lane.ID == CatalogLane {
+	if lane.ID == CatalogLane {
 		return
 	}
 	o.Zones = &shard.Zones{Local: n.Zone}
@@ -84,7 +84,7 @@ func (lags readLags) isCurrent(n *Node, v *placement.View, lane *placement.Lane,
 		}
 		return isReached
 	}
-	// A leader that does not report ServesReads has no zone or an older build, and does not limit the commit index.
+	// A leader that does not report ServesReads has an older build, and does not limit the commit index.
 	// A recovery can lower the index, so a new term always replaces the positions.
 	leader := v.Leader(lane)
 	if leader.ID != 0 && !leader.ServesReads {

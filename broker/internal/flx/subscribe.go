@@ -49,6 +49,7 @@ type subscription struct {
 	minStay        time.Duration     // on the leader
 	redirect       *followerRedirect // if not nil, the subscription ends before its first record
 	allowsFollower bool
+	leaderEnd      record.Offset // a follower must have reached it
 	isOnFollower   bool
 
 	// authorizedEpoch is the session's permission epoch at the last permission check.
@@ -98,7 +99,7 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 		rejected = rejectf(wire.CodeInvalidRequest, "a start offset requires a client that has negotiated event offsets")
 	}
 	var sh *shard.Shard
-	allowsFollower := m.AllowsFollower && start.Kind == record.StartOffset
+	allowsFollower := m.AllowsFollower && (start.Kind == record.StartOffset || m.Zone == wire.AnyZone)
 	if rejected == nil && allowsFollower {
 		sh = s.Shards()[m.Shard].Current()
 	} else if rejected == nil {
@@ -145,7 +146,7 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 		sub.allowsFollower = allowsFollower
 	}
 	if sub.allowsFollower {
-		sub.zoneReader().AwaitOffset(st.conn.transport.Context(), start.Offset, shard.MaxOffsetWait)
+		sub.awaitFollower(start)
 	} else if sub.minStay == 0 {
 		sub.redirect = sub.findFollower()
 	}
@@ -433,7 +434,7 @@ func (sub *subscription) finish(reason fanout.EndReason) {
 	}
 	switch {
 	case sub.isOnFollower && (reason == fanout.LeaderMoved || reason == fanout.Failed):
-		sub.returnToLeader()
+		sub.close(new(sub.movedToLeader()))
 	case reason == fanout.LeaderMoved:
 		sub.finishAfterLeaderMoved()
 	case sub.watch != nil:

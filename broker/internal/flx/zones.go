@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/inspect"
 	"felix/core"
 	"felix/core/pace"
 	"felix/fanout"
@@ -14,23 +15,27 @@ import (
 	"felix/wal/record"
 )
 
-// This file passes subscriptions between a shard's leader and the follower in the client's zone. Every subscription
-// starts on the leader, which alone resolves start positions and rejects offsets.
+// This file passes subscriptions between a shard's leader and the follower in the client's zone. Such a subscription
+// starts on the leader. With wire.AnyZone, it may start on any follower instead. Only the leader rejects offsets.
 
-// followerCheckInterval is how often a leader looks for a follower that can take over a subscription.
-const followerCheckInterval = time.Second
+const (
+	// followerCheckInterval is how often a leader looks for a follower that can take over a subscription.
+	followerCheckInterval = time.Second
+	// anyZoneStay is how long a follower serves a subscription with wire.AnyZone. The client then chooses a broker again.
+	anyZoneStay = 10 * time.Second
+)
 
-// A followerRedirect is the cause with which a leader ends a subscription that a follower should continue.
+// A followerRedirect is the cause with which a broker passes a subscription to or from a follower.
 type followerRedirect struct{ wire.ShardMoved }
 
-func (*followerRedirect) Error() string { return "a follower in the client's zone serves the shard" }
+func (*followerRedirect) Error() string { return "another replica serves the shard" }
 
 // zoneReader omits the zone for the policy Block, because only the leader can apply backpressure to publishers.
 func (sub *subscription) zoneReader() shard.ZoneReader {
 	if sub.Policy == fanout.Block {
 		return shard.ZoneReader{Shard: sub.shard}
 	}
-	return shard.ZoneReader{Shard: sub.shard, Zone: sub.zone}
+	return shard.ZoneReader{Shard: sub.shard, Zone: sub.zone, IgnoresZones: sub.zone == wire.AnyZone}
 }
 
 // findFollower returns nil if the subscription should stay on this broker.
@@ -49,12 +54,16 @@ func (sub *subscription) findFollower() *followerRedirect {
 	}}
 }
 
-// redirectWhenPossible calls stop once a follower can continue the subscription, unless ctx ends first. It does not
-// block.
+// redirectWhenPossible calls stop once another replica should continue the subscription, unless ctx ends first. It does
+// not block.
 func (sub *subscription) redirectWhenPossible(ctx context.Context, stop context.CancelCauseFunc) {
 	if sub.redirect != nil {
 		stop(sub.redirect)
 		return
+	}
+	if sub.isOnFollower && sub.zone == wire.AnyZone {
+		timer := time.AfterFunc(anyZoneStay, func() { stop(&followerRedirect{sub.movedToLeader()}) })
+		context.AfterFunc(ctx, func() { timer.Stop() })
 	}
 	if !sub.zoneReader().CrossesZones() {
 		return
@@ -69,9 +78,27 @@ func (sub *subscription) redirectWhenPossible(ctx context.Context, stop context.
 	})
 }
 
+// awaitFollower blocks until the local replica can serve start, for at most twice shard.MaxOffsetWait. A subscription
+// with wire.AnyZone may be new, so its end offset must include every record that the leader has acknowledged.
+func (sub *subscription) awaitFollower(start record.Start) {
+	ctx, reader := sub.conn.transport.Context(), sub.zoneReader()
+	if !reader.MayUseFollower() {
+		sub.allowsFollower = false
+		return
+	}
+	if reader.IgnoresZones {
+		limited, cancel := context.WithTimeout(ctx, shard.MaxOffsetWait)
+		defer cancel()
+		var err error
+		sub.leaderEnd, err = inspect.End(limited, sub.shard)
+		sub.allowsFollower = err == nil
+	}
+	reader.AwaitOffset(ctx, max(start.Offset, sub.leaderEnd), shard.MaxOffsetWait)
+}
+
 // subscribeOnFollower is like fanout.Topic.Subscribe, but leaves every rejection to the leader.
 func (sub *subscription) subscribeOnFollower(l *core.Loop, start record.Start) (from, tail record.Offset, err error) {
-	if !sub.zoneReader().Admit() {
+	if !sub.zoneReader().Admit() || sub.shard.VisibleEnd() < sub.leaderEnd {
 		return 0, 0, model.ErrNotLeader
 	}
 	from, tail, err = sub.shard.Topic().Subscribe(l, &sub.Subscription, start)
@@ -82,13 +109,11 @@ func (sub *subscription) subscribeOnFollower(l *core.Loop, start record.Start) (
 	return from, tail, nil
 }
 
-// returnToLeader closes the event stream on a follower. It does not wait for a leader, because this broker may be cut
-// off from the cluster.
-func (sub *subscription) returnToLeader() {
+// movedToLeader returns the last message of an event stream on a follower. It does not wait for a leader, because this
+// broker may be cut off from the cluster.
+func (sub *subscription) movedToLeader() wire.ShardMoved {
 	owner, _ := sub.conn.server.leaderOf(sub.shard)
-	sub.close(&wire.ShardMoved{
-		SubscriptionID: sub.ID, NodeID: owner.NodeID, Addr: owner.Addr, Generation: owner.Generation,
-	})
+	return wire.ShardMoved{SubscriptionID: sub.ID, NodeID: owner.NodeID, Addr: owner.Addr, Generation: owner.Generation}
 }
 
 // confirmRejection returns the error of register, unless that error may be caused by a follower that is ahead of this

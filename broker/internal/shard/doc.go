@@ -167,6 +167,7 @@
 // A follower serves the subscriptions and fetches of its own zone while package cluster allows it (zones.go). From the
 // first such reader on, it passes the shard's committed batches through the ring and the topic, as a leader does.
 // Compressed and transactional batches bypass the ring. Shards without such readers only advance their watermarks.
+// A subscriber that cannot reach the leader may use a follower in any zone.
 //
 // A follower either returns records or sends the reader to the leader. It never rejects an offset and never reports an
 // error of its log. Its readers also leave after a Raft snapshot, at the switch of a move, and when it begins to lead.

@@ -32,7 +32,7 @@ const (
 
 // Zones describes the replicas of a lane that may serve the readers in their zones. It is immutable.
 type Zones struct {
-	Local       string // this broker's zone, which is not empty
+	Local       string // this broker's zone, which may be empty
 	ServesReads bool   // the local replica may serve reads as a follower
 	Followers   []ZoneFollower
 }
@@ -68,6 +68,8 @@ func (ln *Lane) setZones(l *core.Loop, z *Zones, status *replicate.ReplicaStatus
 type ZoneReader struct {
 	Shard *Shard
 	Zone  string
+	// IgnoresZones lets a follower in any zone serve the reader, and keeps the leader from redirecting it.
+	IgnoresZones bool
 }
 
 // zones returns nil if only the leader may serve the reader.
@@ -82,15 +84,15 @@ func (r ZoneReader) zones() *Zones {
 // CrossesZones reports whether this broker is in another zone than the reader of a replicated stream.
 func (r ZoneReader) CrossesZones() bool {
 	z := r.zones()
-	return z != nil && z.Local != r.Zone
+	return z != nil && z.Local != "" && z.Local != r.Zone && !r.IgnoresZones
 }
 
 // NearerReplica returns the follower to which this broker, as the leader, should send the reader.
 func (r ZoneReader) NearerReplica() (follower route.Leader, ok bool) {
-	z := r.zones()
-	if z == nil || z.Local == r.Zone || !r.Shard.ServedLocally() {
+	if !r.CrossesZones() || !r.Shard.ServedLocally() {
 		return follower, false
 	}
+	z := r.zones()
 	for i := range z.Followers {
 		if f := z.Followers[(i+int(r.Shard.index))%len(z.Followers)]; f.Zone == r.Zone {
 			return f.Route, true
@@ -99,15 +101,16 @@ func (r ZoneReader) NearerReplica() (follower route.Leader, ok bool) {
 	return follower, false
 }
 
-func (r ZoneReader) mayUseFollower() bool {
+// MayUseFollower reports whether this broker is a follower that may serve the reader. Admit makes the final decision.
+func (r ZoneReader) MayUseFollower() bool {
 	z := r.zones()
-	return z != nil && z.Local == r.Zone && z.ServesReads && !r.Shard.ServedLocally()
+	return z != nil && (z.Local == r.Zone || r.IgnoresZones) && z.ServesReads && !r.Shard.ServedLocally()
 }
 
 // AwaitOffset blocks while this broker may serve the reader as a follower, but has not reached offset. It waits for
 // at most maxWait or until ctx ends, and returns the unused part of maxWait.
 func (r ZoneReader) AwaitOffset(ctx context.Context, offset record.Offset, maxWait time.Duration) time.Duration {
-	for s := r.Shard; maxWait > 0 && r.mayUseFollower(); maxWait -= offsetPollInterval {
+	for s := r.Shard; maxWait > 0 && r.MayUseFollower(); maxWait -= offsetPollInterval {
 		_, end, _ := s.log.lane.Log().RangeOffCore(s.log.id)
 		if offset <= max(end, s.stream.FirstOffset()) || !pace.Sleep(ctx, offsetPollInterval) {
 			break
@@ -120,7 +123,7 @@ func (r ZoneReader) AwaitOffset(ctx context.Context, offset record.Offset, maxWa
 // It runs on the shard's loop.
 func (r ZoneReader) Admit() bool {
 	s := r.Shard
-	if !r.mayUseFollower() || s.log.lane.Role() != lane.Following || !s.loaded || s.deleted ||
+	if !r.MayUseFollower() || s.log.lane.Role() != lane.Following || !s.loaded || s.deleted ||
 		s.Move.successor.Load() != nil || s.Transactions().Err() != nil {
 		return false
 	}
@@ -144,7 +147,7 @@ type zoneSource struct {
 }
 
 func (s *zoneSource) Watermarks() (stable, committed, appended record.Offset, err error) {
-	if (ZoneReader{s.Shard, s.zone}).Admit() {
+	if (ZoneReader{Shard: s.Shard, Zone: s.zone}).Admit() {
 		return s.VisibleEnd(), s.committed, s.committed, nil
 	}
 	return s.readSource.Watermarks()
