@@ -174,6 +174,42 @@ func testClientGoesAroundItsBrokenPath(t *testing.T) {
 	f.runThroughFault(12*time.Second, func() { path.Set(memnet.Shape{BlackHole: true}) })
 }
 
+// Each fault outlasts the connections, so the next fault finds their replacements and the streams that have survived them.
+func TestClientGoesAroundSuccessiveBrokenPaths(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, testClientGoesAroundSuccessiveBrokenPaths)
+}
+
+func testClientGoesAroundSuccessiveBrokenPaths(t *testing.T) {
+	const shards = 6
+	f := newTestCluster(t, "a", "b", "c")
+	paths := []*memnet.Link{f.shapeClientPath("a", memnet.Shape{}), f.shapeClientPath("b", memnet.Shape{})}
+	clients := []*client.Client{f.dial("a"), f.dial("b"), f.dial("c")}
+	f.must(clients[0].CreateStream(f.ctx, "orders", client.StreamOptions{Shards: shards}))
+	publishFor := func(period time.Duration) {
+		var tasks sync.WaitGroup
+		for i, c := range clients {
+			tasks.Go(func() {
+				for n, began := uint32(0), time.Now(); time.Since(began) < period; n++ {
+					start := time.Now()
+					_, err := c.Publish(f.ctx, "orders", nil, client.ToShard(n%shards))
+					if took := time.Since(start); err != nil || took > time.Second {
+						t.Errorf("a publish of client %d at %s took %v: %v", i, start.Format(time.TimeOnly), took, err)
+					}
+					<-time.After(300 * time.Millisecond)
+				}
+			})
+		}
+		tasks.Wait()
+	}
+	for _, path := range paths {
+		publishFor(3 * time.Second)
+		path.Set(memnet.Shape{BlackHole: true})
+		publishFor(11 * time.Second)
+		path.Set(memnet.Shape{})
+	}
+}
+
 func TestClientLeavesASilentLeader(t *testing.T) { memnet.Test(t, testClientLeavesASilentLeader) }
 
 func testClientLeavesASilentLeader(t *testing.T) {

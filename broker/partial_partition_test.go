@@ -86,4 +86,12 @@ func testPartialPartition(t *testing.T, blocked map[string]string) {
 			t.Fatalf("the requests of round %d took %v", round, elapsed)
 		}
 	}
+
+	// A new client on another machine would normally let a forward its first publish.
+	f.shapeClientPath("a", memnet.Shape{Delay: 10 * time.Millisecond})
+	start := time.Now()
+	f.must(errorOf(f.dial("a").Publish(f.ctx, "orders", nil)))
+	if elapsed := memnet.Since(start); elapsed > time.Second {
+		t.Errorf("the first publish of a new client took %v", elapsed)
+	}
 }

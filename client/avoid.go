@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"errors"
+	"net"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -90,6 +91,24 @@ func (st *frameStream) monitorConsumer(settleFrames *requestCounter) (stop func(
 // minRoundTrip returns the shortest latency of a control request on this connection.
 func (c *conn) minRoundTrip() time.Duration { return time.Duration(c.minRoundTripNanos.Load()) }
 
+// recordRoundTrip lowers the result of minRoundTrip to a positive latency.
+func (c *conn) recordRoundTrip(latency time.Duration) {
+	if shortest := c.minRoundTrip(); latency > 0 && (shortest == 0 || latency < shortest) {
+		c.minRoundTripNanos.CompareAndSwap(int64(shortest), int64(latency))
+	}
+}
+
+// shareRoundTrip gives two connections to a node the shorter of their round trips, if they use the same IP address. A
+// connection that only carries publishes has few samples, and all of them may come from a busy moment.
+func shareRoundTrip(a, b *conn) {
+	hostOfA, _, _ := net.SplitHostPort(a.remoteAddr)
+	hostOfB, _, _ := net.SplitHostPort(b.remoteAddr)
+	if hostOfA == hostOfB {
+		a.recordRoundTrip(b.minRoundTrip())
+		b.recordRoundTrip(a.minRoundTrip())
+	}
+}
+
 // overdueAfter returns the wait after which a response is overdue.
 func (c *conn) overdueAfter() time.Duration {
 	return checkInterval/2 + allowedRoundTrips*c.minRoundTrip()
@@ -160,6 +179,27 @@ func (b *remoteBroker) abandonOverdueRequests(now time.Duration) {
 			s.abandon(resendToLeader)
 		} else {
 			s.abandon(resendAnywhere)
+		}
+	}
+}
+
+// endUnprobedStreams ends overdue publish streams whose path no probe covers, if their frames can be resent. A stream of
+// a retired connection may lead to another node than b does, and also ends when it is idle. A converted stream depends on
+// the links between brokers. Only the monitor may call it.
+func (b *remoteBroker) endUnprobedStreams(now time.Duration) {
+	for s := range b.publishStreams {
+		isRetired := s.conn.retired.Load()
+		if !isRetired && !s.isConverted {
+			continue
+		}
+		s.mu.Lock()
+		wait := s.waitTimer.update(now, s.oldestUnackedRequestID, s.nextRequestID)
+		isOverdue := !s.shuttingDown && wait >= s.conn.overdueAfter()+minSuspicion
+		mustEnd := (isRetired && s.isIdle() || isOverdue) && s.oldestUnackedRequestID > s.lastUnrepeatableID
+		s.shuttingDown = s.shuttingDown || mustEnd
+		s.mu.Unlock()
+		if mustEnd {
+			s.fail(outcomeUnknownError("publish", "", errBrokerAvoided))
 		}
 	}
 }

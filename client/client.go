@@ -151,6 +151,7 @@ func (c *Client) maintenanceLoop() {
 			// Detecting a dead node takes 8 s.
 			ctx, cancel := context.WithTimeout(c.ctx, 2*routeRefreshInterval)
 			m, _ := conn.query(ctx, "topology", "", &wire.Topology{})
+			conn.recordPeers(m)
 			c.updateTopology(m)
 			cancel()
 		}

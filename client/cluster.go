@@ -115,7 +115,25 @@ func (c *conn) recordTopology(m wire.Message) {
 	if view, ok := m.(*wire.TopologyView); ok && len(view.Brokers) > 0 {
 		c.node = cmp.Or(c.node, nodeNameOf(view.Brokers[0]))
 	}
+	c.recordPeers(m)
 	c.client.updateTopology(m)
+}
+
+// recordPeers stores a topology response of the connection's broker, and ignores other messages.
+func (c *conn) recordPeers(m wire.Message) {
+	if view, ok := m.(*wire.TopologyView); ok {
+		c.peers.Store(view)
+	}
+}
+
+// reachesNode reports whether c, which may be nil, leads to the given node or to a broker that has last listed it.
+func (c *conn) reachesNode(node string) bool {
+	if c == nil {
+		return false
+	}
+	view := c.peers.Load()
+	isOnNode := func(b wire.Broker) bool { return nodeNameOf(b) == node }
+	return c.node == node || view != nil && slices.ContainsFunc(view.Brokers, isOnNode)
 }
 
 // refreshRouteAfterForward refreshes the route, at a limited rate, after a broker has reported that

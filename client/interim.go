@@ -38,7 +38,7 @@ func (c *Client) forwardersFor(owner *remoteBroker) []*remoteBroker {
 	var near, far []*remoteBroker
 	for _, b := range c.brokers() {
 		switch {
-		case b.liveConn() == nil || b.avoided.Load():
+		case !b.liveConn().reachesNode(owner.nodeName()) || b.avoided.Load():
 		case b.nodeName() == owner.nodeName():
 			near = append(near, b)
 		default:
@@ -83,6 +83,9 @@ func (c *Client) findInterimPublishStream(ctx context.Context, owner *remoteBrok
 				return s
 			}
 		}
+	}
+	if !c.entry().liveConn().reachesNode(owner.nodeName()) {
+		return nil
 	}
 	holder := c.entry().convertedHolder
 	s, _ := holder.opening.startOrJoin(c, holder.convertControlStream).wait(ctx, c, "publish", "")

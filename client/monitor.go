@@ -187,6 +187,9 @@ func (s *nodeSample) add(b *remoteBroker, now time.Duration) {
 	if conn == nil || conn.abortCtx.Err() != nil {
 		return
 	}
+	if s.liveConn != nil {
+		shareRoundTrip(conn, s.liveConn)
+	}
 	wait, isWaiting := b.longestWait(conn, now)
 	isOverdue := wait >= conn.overdueAfter()
 	if !conn.retired.Load() && (s.liveConn == nil || isOverdue) {
@@ -363,6 +366,7 @@ func (n *watchedNode) markUnreachable() {
 		}
 		if b != nil {
 			b.unreachable.Store(true)
+			b.interrupter.interrupt() // A request may already be waiting for a new connection.
 		}
 	}
 }
@@ -384,6 +388,9 @@ func (m *nodeMonitor) applyVerdicts() {
 	var changed []*remoteBroker
 	for _, n := range m.nodes {
 		for _, b := range n.brokers {
+			if conn := b.liveConn(); conn != nil {
+				conn.wasAvoided.Store(n.verdict != nodeUsable)
+			}
 			if b.verdict != n.verdict {
 				b.verdict = n.verdict
 				b.avoided.Store(n.verdict != nodeUsable)
@@ -402,6 +409,7 @@ func (m *nodeMonitor) applyVerdicts() {
 	}
 	for _, n := range m.nodes {
 		for _, b := range n.brokers {
+			b.endUnprobedStreams(m.now)
 			if b.isBypassed() {
 				b.abandonOverdueRequests(m.now)
 			}
@@ -492,6 +500,7 @@ func (c *conn) probe() probeResult {
 	defer cancel()
 	start := c.client.elapsed()
 	m, _ := c.exchange(ctx, "topology", "", &wire.Topology{}) // A failure leaves the result without nodes.
+	c.recordPeers(m)
 	result := probeResult{endedAt: c.client.elapsed()}
 	result.latency = result.endedAt - start
 	if view, ok := m.(*wire.TopologyView); ok {

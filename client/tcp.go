@@ -105,7 +105,7 @@ func (s *tcpStream) Read(b []byte) (int, error) {
 		s.abort()
 	case err != nil && err != io.EOF && !errors.Is(err, os.ErrDeadlineExceeded) && s.closeOnce():
 		if errors.Is(err, tcp.ErrHeartbeatTimeout) {
-			s.session.conn.client.retireSilentConns()
+			s.session.conn.client.retireSilentConns(s.session.conn)
 		}
 		s.session.conn.closeAsLost(err)
 	}
@@ -115,12 +115,16 @@ func (s *tcpStream) Read(b []byte) (int, error) {
 // retireSilentConns is called after a heartbeat timeout and makes new requests use new TCP
 // connections. The client's other connections probably pass through the same failed proxy or
 // network. Because idle streams are not read, each of them would otherwise cause another timeout
-// when it is next used. Streams that are in use continue.
-func (c *Client) retireSilentConns() {
+// when it is next used. Streams that are in use continue. If the client has been avoiding the node
+// of the failed connection, the other nodes are known to work, and keep their connections.
+func (c *Client) retireSilentConns(failed *conn) {
 	silentSince := c.elapsed() - c.config.HeartbeatTimeout
 	for _, b := range c.brokers() {
 		conn := b.conn.Load()
-		if conn != nil && conn.transport == TCP && conn.createdAt < silentSince {
+		if conn == nil || failed.wasAvoided.Load() && conn.node != failed.node {
+			continue
+		}
+		if conn.transport == TCP && conn.createdAt < silentSince {
 			conn.retire()
 		}
 	}
