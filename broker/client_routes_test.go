@@ -174,6 +174,36 @@ func testClientGoesAroundItsBrokenPath(t *testing.T) {
 	f.runThroughFault(12*time.Second, func() { path.Set(memnet.Shape{BlackHole: true}) })
 }
 
+// The leader takes seconds to notice that the worker has left, and has credit for further jobs until then.
+func TestAbandonedConsumerStreamKeepsNoJobs(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, testAbandonedConsumerStreamKeepsNoJobs)
+}
+
+func testAbandonedConsumerStreamKeepsNoJobs(t *testing.T) {
+	f := newTestCluster(t, "a", "b", "c")
+	f.moveLeadersTo("b")
+	path := f.shapeClientPath("b", memnet.Shape{})
+	defer path.Set(memnet.Shape{})
+	c := f.dial("a")
+	f.must(c.CreateStream(f.ctx, "jobs", client.StreamOptions{}))
+	group, err := c.Group("jobs", "workers")
+	f.must(err)
+	for i := range 6 {
+		start := time.Now()
+		f.must(errorOf(c.Publish(f.ctx, "jobs", nil)))
+		for job, err := range group.Messages(f.ctx) {
+			f.must(err)
+			f.must(group.Ack(f.ctx, job))
+			break
+		}
+		if took := memnet.Since(start); took > 1500*time.Millisecond {
+			t.Fatalf("job %d took %v", i, took)
+		}
+		path.Set(memnet.Shape{BlackHole: true})
+	}
+}
+
 // Each fault outlasts the connections, so the next fault finds their replacements and the streams that have survived them.
 func TestClientGoesAroundSuccessiveBrokenPaths(t *testing.T) {
 	t.Parallel()

@@ -36,6 +36,7 @@ type dispatcher struct {
 	// offeredRecordCounts counts, per group, the records that members were told to claim and have
 	// not claimed yet. See PollResult.OfferedRecords.
 	offeredRecordCounts map[string]int
+	fences              memberFences
 }
 
 // A groupMember identifies one member of a consumer group.

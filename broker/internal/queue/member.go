@@ -1,6 +1,9 @@
 package queue
 
 import (
+	"slices"
+	"time"
+
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/queue/queuestate"
 	"felix/core"
@@ -16,7 +19,8 @@ const (
 	// Leave reports that the member has closed. Its prefetched records are released, and the
 	// attempts that it had started fail.
 	Leave MemberOp = 1
-	// ReleaseAllPrefetched gives back all prefetched records of the member without counting attempts.
+	// ReleaseAllPrefetched gives back all prefetched records of the member without counting attempts. The member
+	// has been replaced, so its polls fail with model.Overloaded for memberFenceTime.
 	ReleaseAllPrefetched MemberOp = 2
 	// Disconnect reports that the member has lost its connection but keeps its leases.
 	Disconnect MemberOp = 3
@@ -87,6 +91,9 @@ func (r *Member) serve(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
 		r.finish(l, model.Succeeded)
 		return
 	case Leave, ReleaseAllPrefetched:
+		if r.Op == ReleaseAllPrefetched {
+			gs.dispatcher.fences.add(l.Now(), r.Group, r.MemberID)
+		}
 		gs.settler.endMemberLeases(l, g, r)
 		gs.dispatcher.cancelSoloReservation(r.Group, r.MemberID)
 	case ReturnClaims:
@@ -107,4 +114,37 @@ func (r *Member) onFinished(l *core.Loop, o model.Outcome) {
 		gs.watches.onSeek(l, r.Group, r.revokedBelowSequence)
 	}
 	r.revokedBelowSequence = 0
+}
+
+const (
+	// memberFenceTime exceeds the 8 s after which a broker closes the connection of a silent client.
+	memberFenceTime = 15 * time.Second
+	// maxMemberFences limits the fences of a shard. Without its fence, a member can delay records by one lease.
+	maxMemberFences = 64
+)
+
+// memberFences lists the members whose clients have reconnected, oldest first. If the client has left a slow or
+// unreachable broker, that broker still claims records for the member, and nobody would receive them.
+type memberFences []memberFence
+
+type memberFence struct {
+	groupMember
+	end time.Duration // in loop time
+}
+
+func (f *memberFences) add(now time.Duration, group string, member uint32) {
+	if len(*f) == maxMemberFences {
+		*f = slices.Delete(*f, 0, 1)
+	}
+	*f = append(*f, memberFence{groupMember{record.KeyHash([]byte(group)), member}, now + memberFenceTime})
+}
+
+// blocks reports whether the member of r has a fence. It frees the list once all fences have ended.
+func (f *memberFences) blocks(now time.Duration, r *Poll) bool {
+	if n := len(*f); n > 0 && (*f)[n-1].end <= now {
+		*f = nil
+	}
+	return slices.ContainsFunc(*f, func(fence memberFence) bool {
+		return fence.member == r.MemberID && now < fence.end && fence.groupHash == record.KeyHash([]byte(r.Group))
+	})
 }

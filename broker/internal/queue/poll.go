@@ -108,6 +108,10 @@ func (r *Poll) spaceNeeded() (int, bool) {
 func (r *Poll) serve(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
 	gs.store.shard.OnPull(l, gs.store.nextOffsetOf(g))
 	switch {
+	case gs.dispatcher.fences.blocks(l.Now(), r):
+		gs.dispatcher.releaseOffer(r.Group, r.ClaimedOffer)
+		gs.dispatcher.servePolls(l, r.Group)
+		r.finish(l, model.Overloaded)
 	case g == nil && !r.hasInherited && isAddedShard(r.shard):
 		r.hasInherited = true
 		r.fetchSettings(r.inherit)
