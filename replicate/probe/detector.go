@@ -202,10 +202,13 @@ func (d *Detector) applyRule(t *target, now time.Duration) (s Suspicion, isMet b
 				found.lateMean <= outlierRatio*d.peerStrain(t, stage(st)) {
 				continue
 			}
+			if cause == Network && found.lateCount < w.length/2 && found.lateMean <= d.longestPeerTrip(t) {
+				continue
+			}
 			// A starved broker sends too few reports for its CPU to be the first stage that meets the rule.
 			cpu := t.summarize(stageCPU, length)
 			switch {
-			case cpu.lateCount > 1 && cpu.mean > found.mean/outlierRatio:
+			case cpu.lateCount > 1 && cpu.mean > found.mean/outlierRatio, cause == Network && d.isStarved(t):
 				cause = CPU
 			case t.isSilent(now):
 				cause = Silence
@@ -215,6 +218,14 @@ func (d *Detector) applyRule(t *target, now time.Duration) (s Suspicion, isMet b
 		}
 	}
 	return Suspicion{}, false
+}
+
+// isStarved reports whether t has lacked CPU time in the last two seconds. Probes then queue at t, so that they can be
+// much later than its event loops are.
+func (d *Detector) isStarved(t *target) bool {
+	const length = int(2 * time.Second / Interval)
+	cpu := t.summarize(stageCPU, length)
+	return cpu.lateCount > 1 && cpu.mean > lateAfter && d.isOutlier(t, stageCPU, length)
 }
 
 // isOutlier compares the mean delay of t with the upper median of the other brokers' means.
@@ -244,6 +255,18 @@ func (d *Detector) peerStrain(t *target, st stage) time.Duration {
 	}
 	slices.Sort(strains)
 	return strains[len(strains)/2]
+}
+
+// longestPeerTrip returns the upper median of the other targets' longest recent network delays, or 0.
+func (d *Detector) longestPeerTrip(t *target) time.Duration {
+	delays := []time.Duration{0} // for this broker
+	for _, other := range d.targets {
+		if other != t {
+			delays = append(delays, other.summarize(stageNetwork, strainSamples).longest)
+		}
+	}
+	slices.Sort(delays)
+	return delays[len(delays)/2]
 }
 
 // suspect begins or extends the probation of a target.

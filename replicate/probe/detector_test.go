@@ -106,6 +106,22 @@ func TestOnlyOutliersBecomeSuspects(t *testing.T) {
 	}
 }
 
+func TestBacklogOfAStarvedBrokerIsNoNetworkFault(t *testing.T) {
+	// The broker responds to the probes of a second at once.
+	starved := func(now time.Duration) (time.Duration, Report) {
+		return time.Second - now%time.Second, Report{CPUDelay: 90 * ms}
+	}
+	o := newObserver(healthy)
+	o.runUntilChange(time.Minute, starved, healthy)
+	o.runUntilChange(5*time.Second, starved, healthy)
+	for range 40 {
+		o.runUntilChange(Interval, starved, healthy)
+		if got := o.Suspects(o.now)[1].Cause; got != CPU {
+			t.Fatalf("the cause is %q", got)
+		}
+	}
+}
+
 func TestOnlyFrozenDiskIsSuspectAmongIdleDisks(t *testing.T) {
 	o, idle := newObserver(healthy), constant(2*ms, Report{})
 	o.runUntilChange(time.Minute, idle, idle)
@@ -143,6 +159,22 @@ func TestBrokersThatTakeTurnsAtBeingSlowAreNoSuspects(t *testing.T) {
 		if suspects := o.Suspects(o.now); suspects != nil {
 			t.Fatalf("the suspects are %v", suspects)
 		}
+	}
+}
+
+func TestRetransmissionsOnAllLinksMakeNoSuspect(t *testing.T) {
+	retransmitted := func(now time.Duration) (time.Duration, Report) {
+		return max(260*ms-now%time.Second, 2*ms), Report{}
+	}
+	o := newObserver(healthy)
+	o.runUntilChange(time.Second, healthy, retransmitted)
+	o.runUntilChange(2*time.Second, healthy, healthy)
+	o.runUntilChange(2*time.Second, retransmitted, healthy)
+	if suspects := o.Suspects(o.now); suspects != nil {
+		t.Errorf("the suspects are %v", suspects)
+	}
+	if took := o.runUntilChange(time.Minute, constant(100*ms, Report{}), healthy); took > time.Second {
+		t.Errorf("a lasting delay was found after %v", took)
 	}
 }
 

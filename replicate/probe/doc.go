@@ -20,7 +20,10 @@
 //  3. its late samples are four times as late as theirs, if they too have often been late in the last 10 s. Overloaded
 //     brokers take turns at being the slowest, so the means of a short window differ widely.
 //
-// A stall therefore takes 0.4 s to detect. A broker is degraded while most of its observers, and at least two,
+// Packet loss causes rare and long delays, which can hit one target twice by chance. A network delay that the other
+// targets have also had in the last 10 s therefore counts only if half of the samples are late.
+//
+// A stall normally takes 0.4 s to detect. A broker is degraded while most of its observers, and at least two,
 // suspect it.
 //
 // # Invariants

@@ -48,14 +48,16 @@ type summary struct {
 	mean      time.Duration // 0 if the stage was not measured
 	lateMean  time.Duration
 	lateCount int
+	longest   time.Duration
 }
 
 // summarize returns the summary of up to length of the latest samples. length must not exceed historySamples.
 func (h *history) summarize(st stage, length int) summary {
-	var total, lateTotal time.Duration
+	var total, lateTotal, longest time.Duration
 	var count, lateCount int
 	for i := max(h.count-length, 0); i < h.count; i++ {
 		delay := h.samples[i%historySamples][st]
+		longest = max(longest, delay)
 		if delay > 0 {
 			total += delay
 			count++
@@ -65,7 +67,7 @@ func (h *history) summarize(st stage, length int) summary {
 			lateCount++
 		}
 	}
-	return summary{total / time.Duration(max(count, 1)), lateTotal / time.Duration(max(lateCount, 1)), lateCount}
+	return summary{total / time.Duration(max(count, 1)), lateTotal / time.Duration(max(lateCount, 1)), lateCount, longest}
 }
 
 // A broker is under strain if minStrainedSamples of its last strainSamples samples exceed lateAfter. The period equals
