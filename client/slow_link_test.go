@@ -113,8 +113,6 @@ func TestSlowLinkCarriesLargeRequests(t *testing.T) {
 			_, _, err := f.Cache("c").Get(f.ctx, "k")
 			return err
 		})
-		// The first transaction of a client is sent twice, because it obtains a producer.
-		check(t, f.Transact(f.ctx, func(tx *client.Tx) error { return tx.Publish("s", nil) }))
 		f.slowly("transaction", len(value)*4/3, func() error {
 			return f.Transact(f.ctx, func(tx *client.Tx) error { return tx.Publish("s", value) })
 		})

@@ -206,6 +206,23 @@ func (x *txCommit) selectBroker(m *wire.Transact) *remoteBroker {
 	return x.routes[x.records[0].target].holderOrForwarder(x.client, m.Batches[0].Shard).broker
 }
 
+// withoutLargeBatches shortens a request that has no producer. A broker does not execute such a request, but issues a
+// producer for the namespace of its first batch.
+func withoutLargeBatches(m *wire.Transact) *wire.Transact {
+	const maxBytes = 16 << 10 // A new TCP connection sends about this much in one round trip.
+	bytes := 0
+	for _, batch := range m.Batches {
+		bytes += len(batch.Records)
+	}
+	if bytes <= maxBytes {
+		return m
+	}
+	first := m.Batches[0]
+	first.Records = record.AppendWithAttributes(nil, "", false, nil, nil)
+	first.Count = 1
+	return &wire.Transact{Sequence: m.Sequence, Batches: []wire.TransactBatch{first}}
+}
+
 // send sends m with the transaction's producer and sequence number, and waits for the response.
 func (x *txCommit) send(ctx context.Context, b *remoteBroker, m *wire.Transact) (*wire.TransactResult, error) {
 	if ctx.Err() != nil || x.client.callCtx.Err() != nil {
@@ -222,6 +239,9 @@ func (x *txCommit) send(ctx context.Context, b *remoteBroker, m *wire.Transact) 
 		x.producer.node = new(s.conn.node)
 	}
 	m.Producer, m.Sequence = x.producer.names[*x.producer.node], x.producer.sequence
+	if m.Producer == "" {
+		m = withoutLargeBatches(m)
+	}
 	q := request{message: m, requestID: &m.RequestID, op: transactOp}
 	response, err := q.roundTrip(ctx, s, "")
 	result, isResult := response.(*wire.TransactResult)
