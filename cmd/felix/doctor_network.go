@@ -6,9 +6,12 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"log/slog"
 	"net"
 	"net/http"
+	"net/netip"
 	"net/url"
+	"os"
 	"slices"
 	"strings"
 	"sync"
@@ -62,13 +65,19 @@ func (t *portProbe) probeUDP(ctx context.Context, address string, config *tls.Co
 	if err != nil {
 		return err
 	}
-	socket, err := net.ListenUDP("udp", nil)
+	local := netip.IPv6Unspecified()
+	if to.IP == nil || to.IP.To4() != nil {
+		local = netip.IPv4Unspecified()
+	}
+	// Like a client's socket, this socket does not fragment packets.
+	socket, err := udp.Listen(netip.AddrPortFrom(local, 0), udp.Options{Logger: slog.New(slog.DiscardHandler)})
 	if err != nil {
 		return err
 	}
 	defer socket.Close()
+	os.Setenv("QUIC_GO_DISABLE_RECEIVE_BUFFER_WARNING", "true") // Another check covers the buffer sizes.
 	quicConfig := &quic.Config{HandshakeIdleTimeout: timeout, InitialPacketSize: udp.MinPacketBytes}
-	conn, err := quic.Dial(ctx, fixedBufferConn{socket}, to, config, quicConfig)
+	conn, err := quic.Dial(ctx, socket, to, config, quicConfig)
 	if rejected, ok := errors.AsType[*quic.TransportError](err); ok && rejected.Remote {
 		return nil // a rejection also proves that UDP gets through
 	} else if err != nil {
@@ -77,13 +86,6 @@ func (t *portProbe) probeUDP(ctx context.Context, address string, config *tls.Co
 	t.certChain = conn.ConnectionState().TLS.PeerCertificates
 	return conn.CloseWithError(0, "")
 }
-
-// A fixedBufferConn ignores requests to resize its socket buffers. Otherwise quic-go would request
-// large buffers and print a warning to standard error if it cannot get them.
-type fixedBufferConn struct{ net.PacketConn }
-
-func (fixedBufferConn) SetReadBuffer(int) error  { return nil }
-func (fixedBufferConn) SetWriteBuffer(int) error { return nil }
 
 // udpBlocked reports whether the port is reachable over TCP but not over UDP.
 func (t portProbe) udpBlocked() bool { return t.tcpErr == nil && t.udpErr != nil }

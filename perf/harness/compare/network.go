@@ -45,7 +45,7 @@ func networkScenarios() []scenario.Scenario {
 		define("network/nats", "one degraded server of NATS", 0, faultTime, degradeNATS),
 		define("network/thin-peers", "slow links between brokers", 0, 20*time.Second, measureThinPeers),
 		define("network/thin-client", "records of 5 MB at 1 Mbit/s", 0, 90*time.Second, measureThinClients),
-		define("network/mtu", "QUIC with a small or falling MTU", 0, 20*time.Second, measureMTUs),
+		define("network/mtu", "QUIC with a small or falling MTU", 0, time.Minute, measureMTUs),
 		define("network/loss", "QUIC against TCP with CUBIC and BBR", 0, 5*time.Second, measureLossyLink),
 		define("network/round-trips", "round trips of new clients and transactions", 3, 0, measureRoundTrips),
 		define("network/long-link", "throughput of one client at 30 ms", 0, 3*time.Second, measureLongLink),
