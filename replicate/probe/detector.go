@@ -171,6 +171,7 @@ func (d *Detector) Sample(now time.Duration, own Report) (needsAttention bool) {
 		needsAttention = needsAttention || isSuspect || max(t.next[stageCPU], t.next[stageNetwork]) > lateAfter
 		t.next = sample{}
 	}
+	d.retractChanceSuspicions(now)
 	for _, id := range late {
 		if s, isMet := d.applyRule(d.targets[id], now); isMet {
 			d.suspect(id, s, now)
@@ -202,7 +203,7 @@ func (d *Detector) applyRule(t *target, now time.Duration) (s Suspicion, isMet b
 				found.lateMean <= outlierRatio*d.peerStrain(t, stage(st)) {
 				continue
 			}
-			if cause == Network && found.lateCount < w.length/2 && found.lateMean <= d.longestPeerTrip(t) {
+			if cause == Network && d.isCommonLoss(t, found.lateMean) {
 				continue
 			}
 			// A starved broker sends too few reports for its CPU to be the first stage that meets the rule.
@@ -257,16 +258,32 @@ func (d *Detector) peerStrain(t *target, st stage) time.Duration {
 	return strains[len(strains)/2]
 }
 
-// longestPeerTrip returns the upper median of the other targets' longest recent network delays, or 0.
-func (d *Detector) longestPeerTrip(t *target) time.Duration {
-	delays := []time.Duration{0} // for this broker
+// isCommonLoss reports whether packet loss on all links can explain a network delay of t. That is the case if most probes
+// of t are timely, and most other targets have recently had as long a delay, or a third as many delays.
+func (d *Detector) isCommonLoss(t *target, delay time.Duration) bool {
+	if length := windows[0].length; t.summarize(stageNetwork, length).lateCount >= length/2 {
+		return false
+	}
+	lateCount := max(t.summarize(stageNetwork, strainSamples).lateCount, windows[0].minLate)
+	similar := 0
 	for _, other := range d.targets {
-		if other != t {
-			delays = append(delays, other.summarize(stageNetwork, strainSamples).longest)
+		found := other.summarize(stageNetwork, strainSamples)
+		if other != t && (found.longest >= delay || 3*found.lateCount >= lateCount) {
+			similar++
 		}
 	}
-	slices.Sort(delays)
-	return delays[len(delays)/2]
+	return 2*similar >= len(d.targets)
+}
+
+// retractChanceSuspicions ends the unconfirmed suspicions against targets that packet loss has merely hit first.
+func (d *Detector) retractChanceSuspicions(now time.Duration) {
+	for id, p := range d.probations {
+		isUnconfirmed := now < p.end && !p.IsLasting && p.length == minProbation
+		isNetwork := p.Cause == Network || p.Cause == Silence
+		if t := d.targets[id]; t != nil && isUnconfirmed && isNetwork && d.isCommonLoss(t, p.Delay) {
+			p.end = now
+		}
+	}
 }
 
 // suspect begins or extends the probation of a target.

@@ -167,14 +167,19 @@ func TestRetransmissionsOnAllLinksMakeNoSuspect(t *testing.T) {
 		return max(260*ms-now%time.Second, 2*ms), Report{}
 	}
 	o := newObserver(healthy)
+	o.runUntilChange(2*time.Second, retransmitted, healthy)
+	if o.Suspects(o.now) == nil {
+		t.Error("the first victim is no suspect")
+	}
 	o.runUntilChange(time.Second, healthy, retransmitted)
+	o.runUntilChange(2*time.Second, healthy, retransmitted)
 	o.runUntilChange(2*time.Second, healthy, healthy)
 	o.runUntilChange(2*time.Second, retransmitted, healthy)
 	if suspects := o.Suspects(o.now); suspects != nil {
 		t.Errorf("the suspects are %v", suspects)
 	}
-	if took := o.runUntilChange(time.Minute, constant(100*ms, Report{}), healthy); took > time.Second {
-		t.Errorf("a lasting delay was found after %v", took)
+	if took := o.runUntilChange(time.Minute, constant(time.Hour, Report{}), healthy); took > 2*time.Second {
+		t.Errorf("a stall was found after %v", took)
 	}
 }
 

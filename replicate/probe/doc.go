@@ -20,8 +20,9 @@
 //  3. its late samples are four times as late as theirs, if they too have often been late in the last 10 s. Overloaded
 //     brokers take turns at being the slowest, so the means of a short window differ widely.
 //
-// Packet loss causes rare and long delays, which can hit one target twice by chance. A network delay that the other
-// targets have also had in the last 10 s therefore counts only if half of the samples are late.
+// Packet loss causes rare and long delays, which can hit one target twice by chance. If the other targets have had similar
+// network delays in the last 10 s, half of the samples must therefore be late. If they have such delays soon afterwards,
+// a first suspicion ends early.
 //
 // A stall normally takes 0.4 s to detect. A broker is degraded while most of its observers, and at least two,
 // suspect it.
