@@ -6,6 +6,7 @@ import (
 	"crypto/tls"
 	"encoding/binary"
 	"errors"
+	"flag"
 	"fmt"
 	"net"
 	"net/http"
@@ -276,15 +277,16 @@ func openTransactions(t *testbed) application {
 	})
 }
 
-// franzMetadataMinAge is the default of franz-go, which the other scenarios lower.
-const franzMetadataMinAge = 5 * time.Second
+// franzMetadataMinAge starts with the default of franz-go, which the other scenarios lower.
+var franzMetadataMinAge = flag.Duration("metadata-min-age", 5*time.Second,
+	"network: shortest time between two metadata requests of franz-go")
 
 // dialKafkaFrom returns a franz-go client with default timeouts and no linger. The end of the case closes it.
 func (t *testbed) dialKafkaFrom(host *links.Host, options ...kgo.Opt) *kgo.Client {
 	endpoint := t.kafka
 	endpoint.network = host
 	c := endpoint.newClient(append(options, kgo.SeedBrokers(t.brokerAddrs(load.KafkaPort)...), kgo.ProducerLinger(0),
-		kgo.MetadataMinAge(franzMetadataMinAge), kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
+		kgo.MetadataMinAge(*franzMetadataMinAge), kgo.RecordPartitioner(kgo.ManualPartitioner()))...)
 	t.Cleanup(c.Close)
 	return c
 }
