@@ -124,7 +124,7 @@ const (
 )
 
 // memberFences lists the members whose clients have reconnected, oldest first. If the client has left a slow or
-// unreachable broker, that broker still claims records for the member, and nobody would receive them.
+// unreachable broker, that broker still claims records for the member, and no client would receive them.
 type memberFences []memberFence
 
 type memberFence struct {
