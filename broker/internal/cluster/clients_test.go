@@ -174,7 +174,7 @@ func (b *history) publisher(stream string, shardID int) {
 			count++
 			padding := strings.Repeat(".", rng.IntN(1<<rng.IntN(15)))
 			batches[i] = singleRecord(fmt.Sprintf("%s %d %d%s", stream, shardID, count, padding))
-			if count%4 == 0 {
+			if count%4 == 0 && stream != "memory" { // Only a durable stream accepts a compressed batch.
 				compress(batches[i])
 			}
 		}

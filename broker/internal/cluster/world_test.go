@@ -628,7 +628,11 @@ func (p *process) deliver(peer *process, frame []byte) (ok bool) {
 		return false
 	}
 	defer peer.readers.Done()
-	return peer.node.Receive(p.node.Self, frame, false) == nil
+	err := peer.node.Receive(p.node.Self, frame, false)
+	if err != nil {
+		p.w.logf("%s rejects a frame of %s: %v", peer.m.name, p.m.name, err)
+	}
+	return err == nil
 }
 
 func (w *world) must(err error) {
