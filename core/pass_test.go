@@ -252,3 +252,20 @@ func TestBacklogStopsInbox(t *testing.T) {
 		t.Errorf("the queue keeps memory for %d tasks", kept)
 	}
 }
+
+// While an owner is parking, WakeInlineOffCore can run the loop and park it again. The first task stands for that call.
+func TestOwnerReadsTheInboxAfterAnInlineWake(t *testing.T) {
+	g := newGroup(t, Config{Cores: 2, inboxDepth: 1024, ringDepth: 1024})
+	l := g.Loop(0)
+	hasRun := false
+	post(t, l, func(l *Loop) {
+		l.skipInbox = true
+		l.inbox.put(Func(func(*Loop) { hasRun = true }), false)
+		l.inbox.put(Func(func(l *Loop) { l.WakeOffCore() }), false) // keeps the loop from parking
+	})
+	l.runPasses(2, false)
+	if !hasRun {
+		t.Error("the loop ignores its inbox")
+	}
+	l.skipInbox = false
+}
