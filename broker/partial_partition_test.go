@@ -87,7 +87,7 @@ func testPartialPartition(t *testing.T, blocked map[string]string) {
 		}
 	}
 
-	// A new client on another machine would normally let a forward its first publish.
+	// A new client on another machine would normally send its first publish through the entry broker.
 	f.shapeClientPath("a", memnet.Shape{Delay: 10 * time.Millisecond})
 	start := time.Now()
 	f.must(errorOf(f.dial("a").Publish(f.ctx, "orders", nil)))
