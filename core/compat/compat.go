@@ -49,8 +49,15 @@ var PartialTierRepairs = Feature{Name: "repairs of partly lost tiered objects", 
 // their objects.
 var IncompletePoints = Feature{Name: "incomplete restore points", Since: WithSafeRestores}
 
+// WithLeaderHints is the version that adds LeaderHints.
+const WithLeaderHints Version = 19
+
+// LeaderHints covers the leader epochs for Kafka clients that increase with each leader, and the catalog entries that
+// order them across deletions. An older broker would reject those epochs.
+var LeaderHints = Feature{Name: "leader hints for Kafka clients", Since: WithLeaderHints}
+
 // Supported returns the versions of this build.
-func Supported() Range { return Range{Min: First, Max: WithSafeRestores} }
+func Supported() Range { return Range{Min: First, Max: WithLeaderHints} }
 
 // A Range holds the versions that a build supports. It includes both limits.
 type Range struct{ Min, Max Version }

@@ -53,7 +53,7 @@ func (ls *Lanes) assign(cfg *model.StreamConfig, streamID uint64, first uint32) 
 	} else if cfg.Durable {
 		ids = ls.assignStandalone(streamID, first, cfg.Shards)
 	}
-	if !cfg.Durable {
+	if !cfg.Durable || c.state.countsLeaderEpochs() {
 		for _, id := range ids {
 			terms = append(terms, ls.byID(id).Link().Leader().Term)
 		}

@@ -276,6 +276,7 @@ func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error))
 	if e == nil || err != nil {
 		return nil, err
 	}
+	e.UsedEpochs = c.state.usedEpochs(e)
 	if err := c.checkGates(e); err != nil {
 		return nil, err
 	}

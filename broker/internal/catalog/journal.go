@@ -102,9 +102,11 @@ type entry struct {
 	AutoCreated bool                `json:"auto_created,omitempty"` // create_stream
 	ShardLanes  []uint64            `json:"shard_lanes,omitempty"`  // create_stream: see stream.shardLaneIDs
 	Origin      model.Origin        `json:"origin,omitzero"`        // create_stream
-	// CreationTerms holds the Raft term of each shard's lane. Only a create_stream entry for an
-	// in-memory stream in a cluster uses it.
+	// CreationTerms holds the Raft term of each shard's lane. Only a create_stream entry in a cluster
+	// uses it, and before compat.LeaderHints only for an in-memory stream.
 	CreationTerms []wal.Term `json:"creation_terms,omitempty"`
+	// UsedEpochs is the result of State.usedEpochs, in delete_stream, delete_namespace and delete_tenant.
+	UsedEpochs uint64 `json:"used_epochs,omitempty"`
 	// Placements holds the results of moves by shard index, for create_stream and finish_move.
 	Placements map[uint32]model.Placement `json:"placements,omitempty"`
 	Move       *Move                      `json:"move,omitempty"` // start_move, finish_move

@@ -5,6 +5,7 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
+	"felix/core/compat"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -27,6 +28,9 @@ const (
 	epochZeroUnixSeconds = 1_767_225_600
 	// maxClockEpoch leaves half of the range of Kafka's leader epochs for counting, whatever the clock shows.
 	maxClockEpoch = 1 << 30
+	// restoreEpochGap skips the leader epochs of a cluster, which its backup does not record. The clock normally skips far
+	// more, so the gap matters only for a young stream or with a wrong clock.
+	restoreEpochGap = 1 << 10
 )
 
 // Entropy supplies random numbers and the time, from which the catalog derives values that
@@ -88,6 +92,36 @@ func (st *State) newOrigin(cfg *model.StreamConfig, e Entropy) model.Origin {
 	return o
 }
 
+// countsLeaderEpochs reports whether Kafka clients see the sum of Origin.Epoch and Shard.EpochsSinceCreation.
+func (st *State) countsLeaderEpochs() bool {
+	return st.layout != nil && st.version.Allow(compat.LeaderHints) == nil
+}
+
+// usedEpochs returns the number of leader epochs that the successors of the streams which e deletes must skip. Like a
+// move, it leaves a margin for the elections that this broker has not heard of.
+func (st *State) usedEpochs(e *entry) (used uint64) {
+	if !st.countsLeaderEpochs() {
+		return 0
+	}
+	count := func(s *stream) {
+		for _, sh := range s.Shards() {
+			leader, _ := sh.Route()
+			used = max(used, sh.EpochsSinceCreation(leader.Term)+model.EpochsPerMove)
+		}
+	}
+	switch e.Op {
+	case opDeleteStream:
+		count(st.streams[e.StreamID])
+	case opDeleteNamespace, opDeleteTenant:
+		for _, s := range st.streams {
+			if s.Config.Tenant == e.Tenant && (e.Op == opDeleteTenant || s.Config.Namespace == e.Namespace) {
+				count(s)
+			}
+		}
+	}
+	return used
+}
+
 // successorBaseOffset returns the base offset for a stream or cache that is created under the same
 // name after s has been deleted.
 func (s *stream) successorBaseOffset() record.Offset {
@@ -121,6 +155,9 @@ func (st *State) renewRestoredOrigins(e Entropy) {
 	for _, s := range st.streams {
 		o := model.Origin{Incarnation: e.newIncarnation(), BaseOffset: s.Origin().BaseOffset}
 		o.Epoch = e.epoch(s.Origin().Epoch + 1)
+		if st.countsLeaderEpochs() {
+			o.Epoch += restoreEpochGap
+		}
 		if s.Config.Kind == model.KindCache && s.Config.Durable {
 			o.BaseOffset = e.cacheBaseVersion(o.BaseOffset + recreateOffsetGap)
 		}

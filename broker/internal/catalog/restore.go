@@ -83,16 +83,17 @@ func RestoreStandalone(
 		}
 	}
 	for _, s := range st.streams {
+		s.laneTermsAtCreation = nil
 		if !s.Config.Durable {
-			s.shardLaneIDs, s.laneTermsAtCreation, s.placements = nil, nil, nil
+			s.shardLaneIDs, s.placements = nil, nil
 		}
 	}
+	st.renewRestoredOrigins(entropy)
 	st.layout = nil
 	st.pauseRetention()
 	st.bucket = st.bucket.Restored()
 	// A backup takes the snapshot after its lanes and after a read barrier, so no data is newer than the active version.
 	st.version = compat.Finalized(st.version.Active)
-	st.renewRestoredOrigins(entropy)
 	return st, nil
 }
 

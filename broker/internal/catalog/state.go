@@ -114,7 +114,7 @@ type (
 		*shard.Stream
 		autoCreated         bool
 		shardLaneIDs        []uint64   // lane ID of each shard; nil for a standalone in-memory stream
-		laneTermsAtCreation []wal.Term // term of each lane when an in-memory stream was created
+		laneTermsAtCreation []wal.Term // see entry.CreationTerms
 		grownShardCount     uint32     // the count in the latest entry that added shards, or 0
 		// placements holds the results of moves, by shard index. Like shardLaneIDs, it is never modified.
 		placements map[uint32]model.Placement
@@ -302,7 +302,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		}
 	case opDeleteStream:
 		if s := st.streams[e.StreamID]; s != nil {
-			return nil, st.deleteStream(s, nil), nil
+			return nil, st.deleteStream(s, e.UsedEpochs, nil), nil
 		}
 		// The stream is unknown, as when a snapshot lists a deletion that a lane may not have
 		// completed.
@@ -311,7 +311,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		st.deletedStreams[s.ID] = s
 	case opDeleteNamespace:
 		if t := st.tenants.byName[e.Tenant]; t != nil && t.namespaces.byName[e.Namespace] != nil {
-			deleted = st.deleteNamespace(t, t.namespaces.byName[e.Namespace], nil)
+			deleted = st.deleteNamespace(t, t.namespaces.byName[e.Namespace], e.UsedEpochs, nil)
 		}
 		// Add the tombstone even if the namespace is unknown: an auto-created namespace may not be in
 		// the journal.
@@ -319,7 +319,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	case opDeleteTenant:
 		if t := st.tenants.byName[e.Tenant]; t != nil {
 			for i := len(t.namespaces.names) - 1; i >= 0; i-- {
-				deleted = st.deleteNamespace(t, t.namespaces.byName[t.namespaces.names[i]], deleted)
+				deleted = st.deleteNamespace(t, t.namespaces.byName[t.namespaces.names[i]], e.UsedEpochs, deleted)
 			}
 			st.tenants.remove(t.Name)
 			st.totalTextBytes -= encodedTextBytes(t.DisplayName)
@@ -421,7 +421,7 @@ func (st *State) createStream(e *entry) (created *stream, deleted []*shard.Strea
 		}
 		// An earlier create of this name failed although its entry reached the journal. That stream
 		// was never used, so replace it.
-		deleted = st.deleteStream(existing, nil)
+		deleted = st.deleteStream(existing, 0, nil)
 	}
 	created = &stream{
 		Stream: shard.NewStream(id, *cfg), autoCreated: e.AutoCreated,
@@ -458,13 +458,13 @@ func (st *State) updateCounts(s *stream, delta int) {
 
 // deleteStream removes s from the state and adds its tombstone. It appends s to the given list of
 // deleted streams and returns the list.
-func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Stream {
+func (st *State) deleteStream(s *stream, usedEpochs uint64, deleted []*shard.Stream) []*shard.Stream {
 	cfg := &s.Config
 	st.rollBackMoves("the "+cfg.Kind.Noun()+" was deleted", func(m Move) bool { return m.Stream == s.Stream })
 	st.tenants.byName[cfg.Tenant].namespaces.byName[cfg.Namespace].tableFor(cfg.Kind).remove(cfg.Name)
 	name := tombstoneKey(cfg.Kind, streamPath(cfg))
 	st.tombstones.add(name)
-	st.tombstones.setSuccessor(name, s.successorBaseOffset(), s.Origin().Epoch+1)
+	st.tombstones.setSuccessor(name, s.successorBaseOffset(), s.Origin().Epoch+usedEpochs+1)
 	delete(st.streams, s.ID)
 	st.updateCounts(s, -1)
 	if s.Config.Durable {
@@ -476,10 +476,10 @@ func (st *State) deleteStream(s *stream, deleted []*shard.Stream) []*shard.Strea
 
 // deleteNamespace removes a namespace with all its streams and caches. It appends them to the given
 // list of deleted streams and returns the list.
-func (st *State) deleteNamespace(t *tenant, n *namespace, deleted []*shard.Stream) []*shard.Stream {
+func (st *State) deleteNamespace(t *tenant, n *namespace, usedEpochs uint64, deleted []*shard.Stream) []*shard.Stream {
 	for _, all := range []*sortedMap[*stream]{&n.streams, &n.caches} {
 		for i := len(all.names) - 1; i >= 0; i-- {
-			deleted = st.deleteStream(all.byName[all.names[i]], deleted)
+			deleted = st.deleteStream(all.byName[all.names[i]], usedEpochs, deleted)
 		}
 	}
 	t.namespaces.remove(n.Name)

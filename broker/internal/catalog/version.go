@@ -35,6 +35,7 @@ func ThisBuild() Build {
 		{feature: compat.ObjectStorage, isUsedBy: func(e *entry) bool { return e.Op == opSetBucket }},
 		{feature: compat.KafkaSecurity, isUsedBy: (*entry).changesUserOrACL},
 		{feature: compat.WideStreams, isUsedBy: (*entry).createsWideShards},
+		{feature: compat.LeaderHints, isUsedBy: func(e *entry) bool { return e.UsedEpochs != 0 }},
 	}}
 }
 

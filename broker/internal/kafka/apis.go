@@ -74,7 +74,7 @@ func init() {
 	offerExpensive(kmsg.WriteTxnMarkers, 1, 1, ordinary(transactionsOf, (*transactionAPI).writeTxnMarkers))
 
 	// Consumers
-	offer(kmsg.Fetch, 4, 13, direct(fetchOf, (*fetchAPI).fetch))
+	offer(kmsg.Fetch, 4, 16, direct(fetchOf, (*fetchAPI).fetch))
 	offer(kmsg.ListOffsets, 1, 10, ordinary(offsetsOf, (*offsetAPI).listOffsets))
 	offer(kmsg.OffsetForLeaderEpoch, 2, 4, ordinary(offsetsOf, (*offsetAPI).offsetForLeaderEpoch))
 

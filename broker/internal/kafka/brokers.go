@@ -1,13 +1,16 @@
 package kafka
 
 import (
+	"math"
 	"net"
 	"slices"
 	"strconv"
 	"sync/atomic"
 
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
+	"felix/core/compat"
 )
 
 // A Cluster provides the brokers of a cluster. Its methods must not block.
@@ -22,6 +25,8 @@ type Cluster interface {
 	ReplicaChangesOf(laneID uint64) (adding, removing []shard.NodeID)
 	// CatalogQuorum returns the state of the catalog's Raft group.
 	CatalogQuorum() cluster.Quorum
+	// IsDegraded reports whether a broker is much slower than its peers.
+	IsDegraded(shard.NodeID) bool
 	// MayForwardKafkaBatches reports whether the other brokers accept forwarded batches.
 	MayForwardKafkaBatches() bool
 }
@@ -30,6 +35,7 @@ type Cluster interface {
 type topology struct {
 	standalone atomic.Pointer[brokerList] // this broker, until it joins a cluster
 	cluster    atomic.Pointer[Cluster]    // nil on a standalone broker
+	version    func() compat.State
 }
 
 // SetCluster switches the server from standalone to cluster mode.
@@ -38,6 +44,27 @@ func (s *Server) SetCluster(c Cluster) { s.topology.cluster.Store(&c) }
 func (t *topology) mayForward() bool {
 	c := t.cluster.Load()
 	return c != nil && (*c).MayForwardKafkaBatches()
+}
+
+// isDegraded reports whether this broker is much slower than its peers.
+func (t *topology) isDegraded() bool {
+	c := t.cluster.Load()
+	return c != nil && (*c).IsDegraded((*c).NodeID())
+}
+
+// leaderOf returns the ID of the broker that leads a shard, or 0, and the partition's current leader epoch. It does not
+// block.
+func (t *topology) leaderOf(sh *shard.Shard) (id, epoch int32) {
+	sh = sh.Current()
+	epoch = groups.HistoryEpoch(sh.Stream())
+	leader, isReplicated := sh.Route()
+	if !isReplicated {
+		return standaloneBrokerID, epoch
+	}
+	if t.version().Active >= compat.LeaderHints.Since {
+		epoch = int32(min(uint64(epoch)+sh.EpochsSinceCreation(leader.Term), math.MaxInt32))
+	}
+	return int32(leader.Node), epoch
 }
 
 const (
@@ -53,7 +80,7 @@ const (
 // SetAdvertisedAddr sets the host:port that a standalone broker announces to its clients.
 func (s *Server) SetAdvertisedAddr(addr string) {
 	self := newBroker(cluster.KafkaEndpoint{Node: standaloneBrokerID, Addr: addr, Responsive: true})
-	s.topology.standalone.Store(&brokerList{selfID: self.id, brokers: []broker{self}})
+	s.topology.standalone.Store(&brokerList{topology: &s.topology, selfID: self.id, brokers: []broker{self}})
 }
 
 // A broker is a node as Kafka clients see it.
@@ -78,9 +105,10 @@ func newBroker(endpoint cluster.KafkaEndpoint) broker {
 
 // A brokerList is an immutable snapshot of the brokers.
 type brokerList struct {
-	selfID  int32
-	brokers []broker
-	cluster Cluster // nil on a standalone broker
+	topology *topology
+	selfID   int32
+	brokers  []broker
+	cluster  Cluster // nil on a standalone broker
 }
 
 // brokers returns the current brokers. It does not block.
@@ -89,7 +117,7 @@ func (t *topology) brokers() *brokerList {
 	if c == nil {
 		return t.standalone.Load()
 	}
-	list := &brokerList{selfID: int32((*c).NodeID()), cluster: *c}
+	list := &brokerList{topology: t, selfID: int32((*c).NodeID()), cluster: *c}
 	for _, endpoint := range (*c).KafkaEndpoints() {
 		list.brokers = append(list.brokers, newBroker(endpoint))
 	}
@@ -107,11 +135,15 @@ func (l *brokerList) findResponsive(id int32) (broker, bool) {
 
 // leaderOf returns the broker that leads a shard, or false if the shard has no responsive leader.
 func (l *brokerList) leaderOf(sh *shard.Shard) (broker, bool) {
-	route, isReplicated := sh.Current().Route()
-	if !isReplicated {
-		return l.findResponsive(l.selfID)
-	}
-	return l.findResponsive(int32(route.Node))
+	leader, _, ok := l.leaderAndEpochOf(sh)
+	return leader, ok
+}
+
+// leaderAndEpochOf is like leaderOf, but also returns the epoch of that leader.
+func (l *brokerList) leaderAndEpochOf(sh *shard.Shard) (leader broker, epoch int32, ok bool) {
+	id, epoch := l.topology.leaderOf(sh)
+	leader, ok = l.findResponsive(id)
+	return leader, epoch, ok
 }
 
 // replicasOf returns the IDs of the brokers that store a shard.

@@ -129,14 +129,19 @@
 //
 // # Leader changes
 //
-// After NOT_LEADER_OR_FOLLOWER or a failed dial, franz-go holds a partition's batches until its next Metadata request,
+// NOT_LEADER_OR_FOLLOWER names the new leader (KIP-951). Clients follow such a hint only if the leader epoch has
+// increased. Since compat.LeaderHints, the current epoch of a partition is therefore the epoch of its history plus
+// Shard.EpochsSinceCreation. Records and offsets keep the epoch of the history. The catalog starts a recreated or restored
+// topic above the current epochs of its predecessor. A rollback raises both summands or only the first, so Fetch accepts
+// only the current epoch, and a consumer validates its position whenever that changes.
+//
+// Without a hint, and after a failed dial, franz-go holds a partition's batches until its next Metadata request,
 // which by default comes no sooner than 5 s after the previous request. A rolling restart changes leaders more often
 // than that. A former leader therefore forwards batches for route.RedirectDelay, and stays up for that time if it is
 // draining. A client that still uses it afterwards has metadata of at least that age, and refreshes it at once.
 //
 // Only idempotent batches for durable streams are forwarded. A client that finds the new leader early could otherwise
-// overtake its own batches. The leader hints of KIP-951 are no alternative, because clients follow a hint only if the
-// leader epoch has increased.
+// overtake its own batches.
 //
 // # Transactions
 //
@@ -164,7 +169,7 @@
 // # Decisions
 //
 //   - Other requests are not forwarded. Kafka clients find a shard's leader with Metadata.
-//   - A failover does not change the leader epoch. Consumers see only committed records, so it leaves no
+//   - A failover does not change the epoch of records. Consumers see only committed records, so it leaves no
 //     truncation for them to detect.
 //   - A Kafka client sees each node as one broker, although the node has several cores. Tools assume that
 //     broker IDs are machines.

@@ -16,22 +16,37 @@ import (
 // noLeaderEpoch stands for an unknown leader epoch.
 const noLeaderEpoch = -1
 
-// checkLeaderEpoch returns the leader epoch of a stream, and an error code if the client assumes another epoch.
-func (r *topicResolver) checkLeaderEpoch(stream *shard.Stream, clientEpoch int32) (epoch int32, code int16) {
-	epoch = groups.LeaderEpoch(stream)
+// checkLeaderEpoch returns the epoch of a shard's history, and an error code if the client's current leader epoch cannot
+// belong to that history.
+func (r *topicResolver) checkLeaderEpoch(t *topology, sh *shard.Shard, clientEpoch int32) (history int32, code int16) {
+	stream := sh.Stream()
+	history = groups.HistoryEpoch(stream)
+	_, current := t.leaderOf(sh)
 	switch {
-	case !groups.IsOtherHistory(clientEpoch, epoch):
-		return epoch, codeNone
-	case clientEpoch < epoch:
-		return epoch, codeFencedLeaderEpoch
+	case !groups.IsOtherHistory(clientEpoch, history):
+		return history, codeNone
+	case clientEpoch < history:
+		return history, codeFencedLeaderEpoch
+	case clientEpoch <= current:
+		return history, codeNone
+	case !sh.ServedLocally():
+		return history, codeNotLeaderOrFollower // This broker may have missed an election.
 	}
 	// Clients retry this error without reporting it, which succeeds only if this broker's catalog was outdated.
-	if r.awaitCatalog() && !stream.Deleted() && clientEpoch > groups.LeaderEpoch(stream) {
+	isCatalogCurrent := r.awaitCatalog()
+	if _, current = t.leaderOf(sh); isCatalogCurrent && !stream.Deleted() && clientEpoch > current {
 		r.client.socket.warn(netio.LogLostHistory,
 			"restart the client, because it has leader epoch %d instead of %d for topic %q",
-			clientEpoch, epoch, stream.Config.Name)
+			clientEpoch, current, stream.Config.Name)
 	}
-	return epoch, codeUnknownLeaderEpoch
+	return history, codeUnknownLeaderEpoch
+}
+
+// isOutdatedEpoch reports whether a consumer must learn the current leader epoch before it fetches. That makes it
+// validate its position, which is necessary if the epoch has increased because of a rollback.
+func isOutdatedEpoch(t *topology, sh *shard.Shard, clientEpoch int32) bool {
+	_, current := t.leaderOf(sh)
+	return groups.IsOtherHistory(clientEpoch, current)
 }
 
 // resolveOffset converts a client's position in a stream. In a durable stream, 0 stands for the first offset that the
@@ -78,7 +93,7 @@ func (a *offsetAPI) offsetForLeaderEpoch(
 			if stream == nil {
 				continue
 			}
-			found, epoch, code := resolver.shardToRead(stream, wanted.Partition, wanted.CurrentLeaderEpoch)
+			found, epoch, code := resolver.shardToRead(a.topology, stream, wanted.Partition, wanted.CurrentLeaderEpoch)
 			results[i].ErrorCode = code
 			if found != nil {
 				queries = append(queries, epochQuery{found, wanted.LeaderEpoch, epoch, &results[i]})

@@ -46,7 +46,7 @@ func (f *apiFamilies) init(c *conn) {
 		coordinator: config.Transactions, groups: config.Groups, now: config.Now,
 	}
 	f.fetch = fetchAPI{socket: socket, client: client, topology: &s.topology}
-	f.offsets = offsetAPI{client: client}
+	f.offsets = offsetAPI{client: client, topology: &s.topology}
 	f.topics = topicAPI{client: client, resources: resources, configs: &f.configs}
 	f.configs = configAPI{
 		client: client, resources: resources, shareGroups: &f.shareGroups, transactions: config.Transactions,
@@ -68,7 +68,9 @@ func (f *apiFamilies) init(c *conn) {
 		socket: socket, client: client, resources: resources, versions: &f.versions, service: s.service,
 		coordinator: config.Groups, now: config.Now,
 	}
-	f.shareFetch = shareFetchAPI{socket: socket, client: client, shareGroups: &f.shareGroups, service: s.service}
+	f.shareFetch = shareFetchAPI{
+		socket: socket, client: client, shareGroups: &f.shareGroups, service: s.service, topology: &s.topology,
+	}
 }
 
 // close releases the state that the families keep between requests. The client must have authenticated.

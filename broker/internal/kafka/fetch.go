@@ -118,6 +118,15 @@ type fetchPartition struct {
 	reported partitionBounds // in the last response that included the partition
 }
 
+// namedShard returns the shard that the client has named, even if it may not read at its position. It returns nil if the
+// shard is unknown or the client lacks the permission.
+func (p *fetchPartition) namedShard() *shard.Shard {
+	if p.topic.stream == nil || p.index < 0 || int(p.index) >= len(p.topic.stream.Shards()) {
+		return nil
+	}
+	return p.topic.stream.Shards()[p.index]
+}
+
 // partitionBounds holds the log start offset, the last stable offset and the high watermark of a partition.
 type partitionBounds struct{ start, stableEnd, end int64 }
 
@@ -164,7 +173,7 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 		maxWait = 0
 	}
 
-	f.hasErrors = f.session.resolve(a.client)
+	f.hasErrors = f.session.resolve(a.client, a.topology)
 	hasRedirects := f.chooseReplicas(ctx)
 	if hasRedirects {
 		maxWait = 0
@@ -239,10 +248,10 @@ func (r *topicResolver) lookupTopicToRead(id [16]byte) (*shard.Stream, int16) {
 	}
 }
 
-// shardToRead returns the shard and the leader epoch of a partition, or an error code. clientEpoch is the leader epoch
+// shardToRead returns the shard and the history epoch of a partition, or an error code. clientEpoch is the leader epoch
 // that the client takes to be current.
 func (r *topicResolver) shardToRead(
-	stream *shard.Stream, partition, clientEpoch int32,
+	t *topology, stream *shard.Stream, partition, clientEpoch int32,
 ) (found *shard.Shard, epoch int32, code int16) {
 	if partition >= int32(stream.ShardCount()) && !r.awaitCatalog() {
 		return nil, noLeaderEpoch, codeNotLeaderOrFollower
@@ -251,11 +260,12 @@ func (r *topicResolver) shardToRead(
 	if partition < 0 || int(partition) >= len(shards) {
 		return nil, noLeaderEpoch, codeUnknownTopicOrPartition
 	}
-	epoch, code = r.checkLeaderEpoch(stream, clientEpoch)
+	found = shards[partition].Current()
+	epoch, code = r.checkLeaderEpoch(t, found, clientEpoch)
 	if code != codeNone {
 		return nil, noLeaderEpoch, code
 	}
-	return shards[partition].Current(), epoch, codeNone
+	return found, epoch, codeNone
 }
 
 // prepare chooses the limit of the response and the priority of the partitions, and selects their shards.

@@ -13,7 +13,7 @@ import (
 	"felix/wal/record"
 )
 
-// This file writes Fetch responses of versions 4 to 13 by hand. Each record is copied once, from a frame or a
+// This file writes Fetch responses of versions 4 to 16 by hand. Each record is copied once, from a frame or a
 // read buffer into the response. Package kmsg would copy every batch again.
 
 // Upper bounds of the parts of a Fetch response in any version, without topic names, topic IDs and record batches.
@@ -31,6 +31,7 @@ const (
 	fetchVersionZstd         = 10
 	fetchVersionReadReplica  = 11
 	fetchVersionTopicIDs     = 13
+	fetchVersionLeaderHints  = 16
 )
 
 // readCommitted is the isolation level of a consumer that skips aborted transactions.
@@ -126,7 +127,7 @@ func (p *fetchPartition) wantedBytes() int {
 	return min(kafkabatch.EncodedBytesBound(bytes, records), p.MaxBytes)
 }
 
-// A fetchEncoder encodes one Fetch response. It never outgrows its buffer.
+// A fetchEncoder encodes one Fetch response. Only the addresses of hinted leaders can outgrow its buffer.
 type fetchEncoder struct {
 	call       *fetchCall
 	frame      []byte
@@ -148,6 +149,7 @@ type fetchEncoder struct {
 	// historyCodec is the codec of the current partition's last compressed record that has survived compaction by key.
 	historyCodec kafkabatch.Codec
 	aborted      abortedList // of the current partition
+	hints        leaderHints
 }
 
 func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
@@ -178,7 +180,7 @@ func (e *fetchEncoder) encode(ctx context.Context, topics []responseTopic) error
 		}
 		e.appendEmptyTags()
 	}
-	e.appendEmptyTags()
+	e.frame = e.hints.appendEndpoints(e.frame, r.flexible)
 	return nil
 }
 
@@ -209,7 +211,7 @@ func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) e
 	e.appendPartitionHeader(p, code)
 	if code != codeNone || p.followerID != 0 || !e.shouldRead(p) {
 		e.appendLength(0)
-		e.appendEmptyTags()
+		e.appendPartitionTags(p)
 		return nil
 	}
 	if p.NeedsDiskRead() && ctx.Err() != nil {
@@ -220,8 +222,17 @@ func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) e
 		e.appendPartitionHeader(p, readErrorCode(p.shard, err))
 		e.appendLength(0)
 	}
-	e.appendEmptyTags()
+	e.appendPartitionTags(p)
 	return nil
+}
+
+func (e *fetchEncoder) appendPartitionTags(p *fetchPartition) {
+	if p.encodedCode == codeNone || e.call.request.version < fetchVersionLeaderHints {
+		e.appendEmptyTags()
+		return
+	}
+	hint := e.hints.add(e.call.api.topology, p.namedShard(), p.encodedCode, p.clientEpoch)
+	e.frame = hint.appendTags(e.frame, fetchTagCurrentLeader)
 }
 
 // remainingBytes returns the size that further record batches may have. It can be negative.

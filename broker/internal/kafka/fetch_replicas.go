@@ -124,8 +124,8 @@ func (f *fetchCall) replicaAfterError(p *fetchPartition) int32 {
 	if isFirst := history.rejectedOffset != p.clientOffset || history.rejections%2 == 0; isFirst != isInRack {
 		return noBrokerID
 	}
-	if p.shard != nil {
-		if leader, ok := brokers.leaderOf(p.shard); ok && leader.id == self.id {
+	if sh := p.namedShard(); sh != nil {
+		if leader, ok := brokers.leaderOf(sh); ok && leader.id == self.id {
 			return noBrokerID
 		} else if ok {
 			return leader.id

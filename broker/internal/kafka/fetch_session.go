@@ -246,7 +246,7 @@ func (s *fetchSession) activateChanged(c *client) {
 }
 
 // resolve authorizes and finds the active partitions, and reports whether it has rejected any of them.
-func (s *fetchSession) resolve(c *client) (hasErrors bool) {
+func (s *fetchSession) resolve(c *client, t *topology) (hasErrors bool) {
 	s.activateChanged(c)
 	resolver := topicResolver{client: c}
 	for _, p := range s.active {
@@ -265,7 +265,10 @@ func (s *fetchSession) resolve(c *client) (hasErrors bool) {
 		var found *shard.Shard
 		p.code = topic.code
 		if topic.stream != nil {
-			found, p.leaderEpoch, p.code = resolver.shardToRead(topic.stream, p.index, p.clientEpoch)
+			found, p.leaderEpoch, p.code = resolver.shardToRead(t, topic.stream, p.index, p.clientEpoch)
+		}
+		if found != nil && isOutdatedEpoch(t, found, p.clientEpoch) {
+			found, p.code = nil, codeNotLeaderOrFollower // franz-go follows a hint only with this code.
 		}
 		if found != p.shard {
 			s.detach(p)

@@ -63,7 +63,7 @@ func (r *partitionResolver) resolveCommit(p *kmsg.OffsetCommitRequestTopicPartit
 	if code != codeNone {
 		return partition, code
 	}
-	epoch := groups.LeaderEpoch(partition.Stream)
+	epoch := groups.HistoryEpoch(partition.Stream)
 	if p.LeaderEpoch > epoch && !r.hasAwaitedCatalog {
 		r.awaitCatalog()
 		return r.resolveCommit(p)

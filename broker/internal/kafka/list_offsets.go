@@ -39,7 +39,8 @@ const (
 
 // An offsetAPI serves ListOffsets and OffsetForLeaderEpoch.
 type offsetAPI struct {
-	client *client
+	client   *client
+	topology *topology
 }
 
 // An offsetQuery is a partition of a ListOffsets request that this broker must look up.
@@ -165,7 +166,7 @@ func (a *offsetAPI) resolveOffsetQueries(
 			case stream == nil:
 				result.ErrorCode = topicCode
 			default:
-				found, epoch, result.ErrorCode = resolver.shardToRead(stream, wanted.Partition, wanted.CurrentLeaderEpoch)
+				found, epoch, result.ErrorCode = resolver.shardToRead(a.topology, stream, wanted.Partition, wanted.CurrentLeaderEpoch)
 			}
 			if found != nil {
 				queries = append(queries, offsetQuery{timestamp: wanted.Timestamp, shard: found, leaderEpoch: epoch, result: result})

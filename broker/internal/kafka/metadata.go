@@ -235,10 +235,10 @@ func describePartitions(stream *shard.Stream, brokers *brokerList) []kmsg.Metada
 		p.Default()
 		p.Partition, p.Replicas = int32(i), brokers.replicasOf(sh)
 		p.ErrorCode, p.Leader = codeLeaderNotAvailable, noBrokerID
-		if leader, ok := brokers.leaderOf(sh); ok {
+		if leader, epoch, ok := brokers.leaderAndEpochOf(sh); ok {
 			p.ErrorCode, p.Leader = codeNone, leader.id
 			// librdkafka does not validate its position if it learns a new epoch while there is no leader.
-			p.LeaderEpoch = groups.LeaderEpoch(stream)
+			p.LeaderEpoch = epoch
 			if !slices.Contains(p.Replicas, leader.id) {
 				p.Replicas = append(p.Replicas, leader.id) // the leader's replica is being removed
 			}

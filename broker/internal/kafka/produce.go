@@ -46,6 +46,7 @@ const (
 	produceVersionStartOffset   = 5
 	produceVersionZstd          = 7
 	produceVersionErrorMessage  = 8
+	produceVersionLeaderHints   = 10
 	produceVersionImplicitAdd   = 12 // a batch adds its partition to the transaction (KIP-890)
 )
 
@@ -87,6 +88,7 @@ type produceAPI struct {
 	oldestRun, newestRun *produceRun // the runs whose part of a response has not been encoded; linked by next
 	frame                []byte      // the response that is being encoded
 	chargedFrameBytes    int64       // the part of frame that is charged to client.memory
+	hints                leaderHints // of frame
 	failures             failedBatches
 }
 
@@ -126,7 +128,6 @@ func (a *produceAPI) produce(ctx context.Context, r *request) error {
 	if r.version >= produceVersionThrottle {
 		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(throttle.Milliseconds()))
 	}
-	p.run.template = appendEmptyTags(p.run.template, p.format.flexible)
 	p.format.wantsResponse = p.format.wantsResponse && err == nil
 	p.run.endsRequest = true
 	p.run.submit(p.format)

@@ -220,10 +220,18 @@ func (r *produceRun) encode() {
 		frame = append(frame, r.template[copied:b.templateOffset]...)
 		copied = b.templateOffset
 		frame = r.format.appendPartition(frame, b, failure)
+		// After a timeout, the shard still owns b.Shard.
+		if failure != nil && !b.TimedOut() && r.format.version >= produceVersionLeaderHints {
+			hint := a.hints.add(a.topology, b.Shard, failure.code, noLeaderEpoch)
+			frame = hint.appendTags(frame, produceTagCurrentLeader)
+		} else {
+			frame = appendEmptyTags(frame, r.format.flexible)
+		}
 	}
 	a.frame = append(frame, r.template[copied:]...)
 	if r.endsRequest {
-		frame, a.frame = endFrame(a.frame), nil
+		frame = endFrame(a.hints.appendEndpoints(a.frame, r.format.flexible))
+		a.frame, a.hints = nil, leaderHints{}
 		if !r.format.wantsResponse {
 			frame = nil
 		}
@@ -265,7 +273,7 @@ func (b *produceBatch) result() *produceError {
 	return &produceError{errorCode(err), err}
 }
 
-// appendPartition appends the response for b, whose error is failure.
+// appendPartition appends the response for b, whose error is failure, without its tagged fields.
 func (f produceFormat) appendPartition(dst []byte, b *produceBatch, failure *produceError) []byte {
 	const none = math.MaxUint64 // -1
 	code, baseOffset, startOffset := codeNone, uint64(none), uint64(none)
@@ -294,11 +302,7 @@ func (f produceFormat) appendPartition(dst []byte, b *produceBatch, failure *pro
 	}
 	if f.version >= produceVersionErrorMessage {
 		dst = appendLength(dst, 0, 4, f.flexible) // errors of single records
-		if message == nil {
-			dst = appendLength(dst, -1, 2, f.flexible)
-		} else {
-			dst = append(appendLength(dst, len(*message), 2, f.flexible), *message...)
-		}
+		dst = appendNullableString(dst, message, f.flexible)
 	}
-	return appendEmptyTags(dst, f.flexible)
+	return dst
 }

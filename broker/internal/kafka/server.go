@@ -84,6 +84,7 @@ type Server struct {
 // Listen binds the port. The caller must then call SetAdvertisedAddr, start Config.Listener and call Run.
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
+	s.topology.version = s.config.Version
 	s.conversionOverdraft = fair.NewSemaphore(fair.Limits{Slots: 1})
 	s.expensiveRequests = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests})
 	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})

@@ -48,6 +48,7 @@ type shareFetchAPI struct {
 	client      *client
 	shareGroups *shareGroupAPI
 	service     *service.Service
+	topology    *topology
 
 	// shareSession is nil unless the client has opened one. Other goroutines may only call its method StreamIDs, and
 	// read the fields that identify its member.
@@ -72,6 +73,7 @@ type shareCall struct {
 	session *shareSession
 	// partitions has an element for each partition of the request, also if it has no acknowledgements.
 	partitions []sharequeue.PartitionAcknowledgements
+	hints      leaderHints
 }
 
 // The two requests have acknowledgements with the same fields.
@@ -209,6 +211,18 @@ func (call *shareCall) resolve(key sharequeue.Key) (*shard.Shard, error) {
 	return shareShard(stream, key.Index)
 }
 
+var errDegradedFollower = adminErrorf(codeNotLeaderOrFollower, "this broker is degraded; fetch from the leader")
+
+// resolveForFetch is like resolve, but a degraded broker sends the consumer to the leader. A healthy broker relays the
+// fetch instead, because a consumer that changes its broker cannot acknowledge the records that it holds.
+func (call *shareCall) resolveForFetch(key sharequeue.Key) (*shard.Shard, error) {
+	sh, err := call.resolve(key)
+	if err == nil && !sh.ServedLocally() && call.api.topology.isDegraded() {
+		return nil, errDegradedFollower
+	}
+	return sh, err
+}
+
 // mayDescribeForGroup reports whether the client may learn that a topic exists.
 func (a *shareFetchAPI) mayDescribeForGroup(stream *shard.Stream, group string) bool {
 	return a.client.mayDescribe(stream) ||
@@ -272,7 +286,6 @@ func (a *shareFetchAPI) shareAcknowledge(ctx context.Context, r *request) error 
 	}
 	call.session.Acknowledge(call.resolve, call.partitions, req.IsRenewAck)
 	response.AcquisitionLockTimeoutMillis = call.leaseMillis()
-	call.end(req.ShareSessionEpoch)
 	for i, p := range call.partitions {
 		if i == 0 || p.TopicID != call.partitions[i-1].TopicID {
 			response.Topics = append(response.Topics, kmsg.ShareAcknowledgeResponseTopic{TopicID: p.TopicID})
@@ -280,11 +293,26 @@ func (a *shareFetchAPI) shareAcknowledge(ctx context.Context, r *request) error 
 		result := kmsg.ShareAcknowledgeResponseTopicPartition{
 			Partition: p.Index, ErrorCode: acknowledgementCode(p.Err), ErrorMessage: errorMessage(p.Err),
 		}
-		result.CurrentLeader.LeaderID, result.CurrentLeader.LeaderEpoch = noBrokerID, noLeaderEpoch
+		hint := call.leaderHint(p.Key, result.ErrorCode)
+		result.CurrentLeader.LeaderID, result.CurrentLeader.LeaderEpoch = hint.id, hint.epoch
 		topic := &response.Topics[len(response.Topics)-1]
 		topic.Partitions = append(topic.Partitions, result)
 	}
+	for _, b := range call.hints.leaders {
+		response.NodeEndpoints = append(response.NodeEndpoints,
+			kmsg.ShareAcknowledgeResponseNodeEndpoint{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
+	}
+	call.end(req.ShareSessionEpoch)
 	return r.respond(response)
+}
+
+// leaderHint returns the hint for a partition whose result is code.
+func (call *shareCall) leaderHint(key sharequeue.Key, code int16) leaderHint {
+	if code != codeNotLeaderOrFollower {
+		return noLeaderHint
+	}
+	sh, _ := call.resolve(key) // A partition without a shard gets no hint.
+	return call.hints.add(call.api.topology, sh, code, noLeaderEpoch)
 }
 
 // shareFetch handles a ShareFetch request: it changes the session's partitions, acknowledges, and then fetches.
@@ -386,7 +414,7 @@ func (call *shareCall) fetch(
 		maxBytes = min(maxBytes, quotaBytes)
 	}
 	limits := sharequeue.Limits{MaxRecords: int(req.MaxRecords), MaxBytes: int(maxBytes), MaxWait: maxWait}
-	batch, err := call.session.Fetch(ctx, call.resolve, limits)
+	batch, err := call.session.Fetch(ctx, call.resolveForFetch, limits)
 	if err != nil {
 		return nil, err
 	}
@@ -415,9 +443,15 @@ func (call *shareCall) fetch(
 	for i, d := range batch.Deliveries {
 		result := response.partition(d.Key)
 		result.ErrorCode, result.ErrorMessage = shareFetchCode(d.Err), errorMessage(d.Err)
+		hint := call.leaderHint(d.Key, result.ErrorCode)
+		result.CurrentLeader.LeaderID, result.CurrentLeader.LeaderEpoch = hint.id, hint.epoch
 		result.Records = encoded[i]
 		result.AcquiredRecords = acquiredRanges(d.Records)
 		response.sizeBytes += len(result.AcquiredRecords) * acquiredRangeBytes
+	}
+	for _, b := range call.hints.leaders {
+		response.NodeEndpoints = append(response.NodeEndpoints,
+			kmsg.ShareFetchResponseNodeEndpoint{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
 	}
 	return batch, nil
 }
@@ -476,7 +510,7 @@ func encodeDelivery(d *sharequeue.Delivery) []byte {
 	usesAppendTime := stream.Settings().LogAppendTime
 	var encoder kafkabatch.Encoder
 	buffer := make([]byte, 0, kafkabatch.EncodedBytesBound(payloadBytes, len(d.Records)))
-	encoder.Begin(buffer, int64(d.Records[0].Offset), groups.LeaderEpoch(stream))
+	encoder.Begin(buffer, int64(d.Records[0].Offset), groups.HistoryEpoch(stream))
 	for i := range d.Records {
 		r := &d.Records[i]
 		encoder.SkipTo(int64(r.Offset))

@@ -165,7 +165,7 @@ func (s *shareAdmin) describeTopic(query shareOffsetsQuery) shareOffsetsTopic {
 			p.StartOffset = int64(info.Position)
 			// Kafka's lag includes every record that the group has not settled.
 			p.Lag = int64(info.Lag() + info.InFlight + info.AwaitingRedelivery + info.Delayed)
-			p.LeaderEpoch = groups.LeaderEpoch(stream)
+			p.LeaderEpoch = groups.HistoryEpoch(stream)
 		}
 		result.Partitions = append(result.Partitions, p)
 	}

@@ -120,8 +120,7 @@ func (h *Host) servedChangelogs() (logs []*changelog.Log, err error) {
 func firstInMemoryVersion(s *Shard) record.Offset {
 	micros := s.host.AppendMicros(s.host.loop)
 	if ln := s.Lane(); ln != nil {
-		epoch := s.LeaderEpoch(ln.Term())
-		micros += int64(epoch-min(s.creationTerm, epoch)) * clocks.MaxSkew.Microseconds()
+		micros += int64(s.EpochsSinceCreation(ln.Term())) * clocks.MaxSkew.Microseconds()
 	}
 	return record.Offset(micros)
 }

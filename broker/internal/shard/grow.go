@@ -52,8 +52,8 @@ func (s *Stream) Grow(hosts []*Host, lanes []uint64, count uint32) {
 	s.announceGrowth()
 }
 
-// GrowInCluster is like Grow for a cluster. It adds one shard in each of the given lanes. For an
-// in-memory stream, creationTerms holds the current term of each of these lanes.
+// GrowInCluster is like Grow for a cluster. It adds one shard in each of the given lanes.
+// creationTerms is empty, or holds the current term of each of these lanes.
 func (s *Stream) GrowInCluster(addedLanes []*Lane, creationTerms []wal.Term) {
 	shards := slices.Clone(s.Shards())
 	for i, ln := range addedLanes {

@@ -90,8 +90,7 @@ func (s *Shard) startServing(l *core.Loop) {
 	s.notServing.Store(false)
 	s.VersionBase = s.stream.versionBase()
 	if s.log == nil {
-		term := s.LeaderEpoch(ln.Term())
-		epoch := record.Offset((term - min(s.creationTerm, term)) % InMemoryTermsBeforeWrap)
+		epoch := record.Offset(s.EpochsSinceCreation(ln.Term()) % InMemoryTermsBeforeWrap)
 		first := s.stream.FirstOffset() + epoch*InMemoryOffsetsPerTerm
 		first %= InMemoryTermsBeforeWrap * InMemoryOffsetsPerTerm
 		s.watermarks = watermarks{first, first, first}

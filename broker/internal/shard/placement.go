@@ -37,6 +37,13 @@ func (s *Shard) LeaderEpoch(term wal.Term) wal.Term {
 	return wal.Term(max(int64(term)+s.Placement().TermBase, 0))
 }
 
+// EpochsSinceCreation returns the amount by which LeaderEpoch has increased between the shard's creation and a Raft term
+// of its lane. Any goroutine may call it.
+func (s *Shard) EpochsSinceCreation(term wal.Term) uint64 {
+	epoch := s.LeaderEpoch(term)
+	return uint64(epoch - min(s.creationTerm, epoch))
+}
+
 // hashSeed returns the secret from which the hashes of the shard's changelog are derived.
 func (s *Shard) hashSeed() uint64 {
 	if s.placement != nil {

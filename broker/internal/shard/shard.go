@@ -58,8 +58,8 @@ type Shard struct {
 	notServing atomic.Bool // this broker is not the leader, or is not ready yet
 	// ServingPeriod changes whenever the shard starts to serve or gets a new cache.ExclusiveCache.
 	ServingPeriod atomic.Uint32
-	// creationTerm is, for an in-memory shard, the term of raftLane in which its offsets start at
-	// FirstOffset.
+	// creationTerm is the term of raftLane at the shard's creation, or 0 if the catalog has not recorded it. In that
+	// term, the offsets of an in-memory shard start at FirstOffset.
 	creationTerm wal.Term
 
 	placement *model.Placement // nil if the shard has never moved; immutable

@@ -126,8 +126,8 @@ func (s *Stream) openShard(i int, h *Host, ln *Lane, placement model.Placement) 
 }
 
 // OpenInCluster is like Open for a cluster, where the leader of lanes[i] serves shard i. A stream
-// that is already open keeps its shards, and each lane must then belong to its shard's host. For a
-// new in-memory stream, creationTerms holds the current term of each lane.
+// that is already open keeps its shards, and each lane must then belong to its shard's host.
+// creationTerms holds the term of each lane at the shard's creation, and may be shorter than lanes.
 func (s *Stream) OpenInCluster(lanes []*Lane, creationTerms []wal.Term) {
 	if s.Shards() == nil {
 		shards := make([]*Shard, s.ShardCount())

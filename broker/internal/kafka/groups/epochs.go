@@ -10,9 +10,9 @@ import (
 // about a stream: -1, the 0 of clients that leave the field unset, and those of offsets copied from Apache Kafka.
 const minLeaderEpoch = 1 << 20
 
-// LeaderEpoch returns the leader epoch that Kafka clients see for all partitions and records of a stream. It
+// HistoryEpoch returns the leader epoch that Kafka clients see for all records and offsets of a stream. It
 // increases when the stream is recreated or rolled back, but not when a leader changes.
-func LeaderEpoch(stream *shard.Stream) int32 {
+func HistoryEpoch(stream *shard.Stream) int32 {
 	return int32(min(minLeaderEpoch+stream.Origin().Epoch, math.MaxInt32))
 }
 

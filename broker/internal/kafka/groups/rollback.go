@@ -50,7 +50,7 @@ func (c earlierCommit) limitToSurvivingRecords(ctx context.Context) error {
 	if int(c.Index) >= len(shards) {
 		return ErrLoading // the catalog is about to add the shard
 	}
-	if epoch := LeaderEpoch(c.Stream); IsOtherHistory(c.LeaderEpoch, epoch) {
+	if epoch := HistoryEpoch(c.Stream); IsOtherHistory(c.LeaderEpoch, epoch) {
 		c.LeaderEpoch = epoch // the lowered offset is valid in the current history
 	}
 	end, err := c.survivingEnd(ctx, shards[c.Index].Current())
