@@ -76,9 +76,10 @@
 //
 //   - [Ring] replaces xsync.SPSCQueueOf because it transfers a batch with one index store and at most
 //     two memory copies. In batches of 64, a task costs 1.1 ns instead of 20.6 ns (BenchmarkRing).
-//   - The inbox is a slice under a mutex, and the loop swaps the entire slice. A task costs 41, 38
-//     and 62 ns with 1, 8 and 64 producers. A channel and xsync.MPMCQueueOf cost about the same, and
-//     the latter cannot block when it is full (BenchmarkInbox).
+//   - The inbox takes no lock unless it is full, so a producer that loses its CPU cannot stop the loop. A channel
+//     locks, and xsync.MPMCQueueOf cannot block when it is full (BenchmarkInbox).
+//   - A pinned loop releases its Go processor while it sleeps. Keeping it for 2 ms saved a tenth of the context
+//     switches, but no CPU time (measured on 2027-01-01).
 //   - A connection posts to its own core, which forwards the task to the core that owns the shard.
 //     Each connection thus uses one inbox, and one loop orders its responses. The extra hop is almost
 //     free for batches, but costs a single task two more wake-ups (BenchmarkHop).

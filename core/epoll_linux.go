@@ -104,7 +104,8 @@ func (e *epoll) signal() {
 	e.closeMu.RLock()
 	defer e.closeMu.RUnlock()
 	one := uint64(1)
-	unix.Write(e.eventFD, (*[8]byte)(unsafe.Pointer(&one))[:]) // fails only after close
+	// The call cannot block, and fails only after close.
+	unix.RawSyscall(unix.SYS_WRITE, uintptr(e.eventFD), uintptr(unsafe.Pointer(&one)), unsafe.Sizeof(one))
 }
 
 // waitInKernel blocks the thread of a pinned loop until an event or a signal arrives.

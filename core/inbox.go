@@ -1,27 +1,39 @@
 package core
 
 import (
+	"runtime"
 	"sync"
 	"sync/atomic"
 )
 
-// An inbox is a bounded multi-producer, single-consumer queue through which other goroutines send
-// tasks to a loop. Producers append to a slice under a mutex. The loop swaps that slice for an
-// empty slice, so it takes the mutex only once per batch.
+// An inbox is a bounded multi-producer, single-consumer queue through which other goroutines send tasks to a loop. It
+// follows Dmitry Vyukov's bounded queue: a producer claims a slot with a compare-and-swap, and then publishes its task.
+// Neither side takes a lock unless the queue is full.
 type inbox struct {
-	// length mirrors len(pending) so that the loop can read it without the mutex. It is written
-	// under mu.
-	length atomic.Int64
-	_      cacheLinePad
+	slots []inboxSlot
+	_     cacheLinePad
+	// tail holds the number of claimed slots, and the flags inboxClosed and inboxBlocked.
+	tail atomic.Uint64
+	_    cacheLinePad
+	head atomic.Uint64 // the number of tasks that the loop has taken
+	_    cacheLinePad
 
-	mu       sync.Mutex
-	pending  []Task // Invariant: len(pending) <= capacity
-	capacity int
-	// firstBlocked and lastBlocked delimit the list of producers that are blocked on a full inbox,
-	// in arrival order. Invariant: if the list is not empty, len(pending) == capacity.
+	mu sync.Mutex // guards the list below, and changes to the flags
+	// firstBlocked and lastBlocked delimit the list of producers that are blocked on a full inbox, in arrival order.
 	firstBlocked, lastBlocked *blockedProducer
-	closed                    bool
 	blockedProducerPool       sync.Pool // reusable *blockedProducer values
+}
+
+// While one of these flags is set in inbox.tail, a producer cannot claim a slot itself.
+const (
+	inboxClosed  uint64 = 1 << 63
+	inboxBlocked uint64 = 1 << 62 // producers are waiting, and must not be overtaken
+	inboxFlags          = inboxClosed | inboxBlocked
+)
+
+type inboxSlot struct {
+	published atomic.Uint64 // the position of the slot's latest task, plus 1
+	task      Task
 }
 
 // A blockedProducer is a goroutine that waits for space in an inbox. The loop enqueues the task on
@@ -33,81 +45,122 @@ type blockedProducer struct {
 }
 
 func newInbox(depth int) *inbox {
-	b := &inbox{capacity: depth, pending: make([]Task, 0, depth)}
+	b := &inbox{slots: make([]inboxSlot, depth)}
 	b.blockedProducerPool.New = func() any { return &blockedProducer{done: make(chan error, 1)} }
 	return b
 }
 
+func (b *inbox) slot(position uint64) *inboxSlot { return &b.slots[position%uint64(len(b.slots))] }
+
+func (b *inbox) isPublished(position uint64) bool {
+	return b.slot(position).published.Load() > position
+}
+
+// hasTask reports whether take would return a task.
+func (b *inbox) hasTask() bool { return b.isPublished(b.head.Load()) }
+
+// len returns the approximate number of queued tasks.
+func (b *inbox) len() int {
+	head := b.head.Load()
+	return min(int(b.tail.Load()&^inboxFlags-head), len(b.slots))
+}
+
+// tryPut appends t, unless the inbox is full or its flags differ from the given flags.
+func (b *inbox) tryPut(t Task, flags uint64) bool {
+	for {
+		tail := b.tail.Load()
+		position := tail &^ inboxFlags
+		if tail&inboxFlags != flags || position >= b.head.Load()+uint64(len(b.slots)) {
+			return false
+		}
+		if b.tail.CompareAndSwap(tail, tail+1) {
+			slot := b.slot(position)
+			slot.task = t
+			slot.published.Store(position + 1)
+			return true
+		}
+	}
+}
+
+func (b *inbox) isClosed() bool { return b.tail.Load()&inboxClosed != 0 }
+
 // put appends t to the inbox. When the inbox is full, put waits for space if block is true, and
 // otherwise returns false. Tasks are enqueued in call order, including calls that block.
 func (b *inbox) put(t Task, block bool) (ok bool, err error) {
+	if b.tryPut(t, 0) {
+		return true, nil
+	}
+	if !block && !b.isClosed() {
+		return false, nil
+	}
 	b.mu.Lock()
-	if b.closed {
+	if b.isClosed() {
 		b.mu.Unlock()
 		return false, ErrClosed
 	}
-	if len(b.pending) < b.capacity {
-		b.pending = append(b.pending, t)
-		b.length.Store(int64(len(b.pending)))
-		b.mu.Unlock()
-		return true, nil
-	}
-	if !block {
-		b.mu.Unlock()
-		return false, nil
-	}
 	p := b.blockedProducerPool.Get().(*blockedProducer)
 	p.task = t
-	if b.lastBlocked == nil {
+	if b.firstBlocked == nil {
 		b.firstBlocked = p
 	} else {
 		b.lastBlocked.next = p
 	}
 	b.lastBlocked = p
+	b.tail.Or(inboxBlocked)
+	b.admitBlockedLocked() // The loop may have made space before it could see the flag.
 	b.mu.Unlock()
 	err = <-p.done
 	b.blockedProducerPool.Put(p)
 	return err == nil, err
 }
 
-// swapPending returns all pending tasks and takes the given empty slice as the buffer for new
-// tasks. It then enqueues the tasks of as many blocked producers as fit, and wakes these producers.
-func (b *inbox) swapPending(empty []Task) []Task {
-	b.mu.Lock()
-	full := b.pending
-	b.pending = empty[:0]
-	woken := b.firstBlocked
-	for b.firstBlocked != nil && len(b.pending) < b.capacity {
-		b.pending = append(b.pending, b.firstBlocked.task)
-		b.firstBlocked = b.firstBlocked.next
+// take moves the published tasks to buffer, whose content it discards, and returns them. It then enqueues the tasks of
+// as many blocked producers as fit. Only the loop may call it.
+func (b *inbox) take(buffer []Task) []Task {
+	tasks, head := buffer[:0], b.head.Load()
+	for ; b.isPublished(head); head++ {
+		slot := b.slot(head)
+		tasks = append(tasks, slot.task)
+		slot.task = nil
 	}
-	stillBlocked := b.firstBlocked
-	if stillBlocked == nil {
-		b.lastBlocked = nil
+	b.head.Store(head)
+	if b.tail.Load()&inboxBlocked != 0 {
+		b.mu.Lock()
+		b.admitBlockedLocked()
+		b.mu.Unlock()
 	}
-	b.length.Store(int64(len(b.pending)))
-	b.mu.Unlock()
-	wakeProducers(woken, stillBlocked, nil)
-	return full
+	return tasks
 }
 
-// close makes blocked and future calls to put fail with ErrClosed. Accepted tasks remain queued.
+func (b *inbox) admitBlockedLocked() {
+	for b.firstBlocked != nil && b.tryPut(b.firstBlocked.task, inboxBlocked) {
+		b.wakeFirstLocked(nil)
+	}
+}
+
+// wakeFirstLocked removes the oldest blocked producer, and passes err to it.
+func (b *inbox) wakeFirstLocked(err error) {
+	p := b.firstBlocked
+	b.firstBlocked = p.next
+	if b.firstBlocked == nil {
+		b.tail.And(^inboxBlocked)
+	}
+	p.task, p.next = nil, nil
+	p.done <- err
+}
+
+// close makes blocked and future calls to put fail with ErrClosed. It returns when all accepted tasks are visible to
+// the loop.
 func (b *inbox) close() {
 	b.mu.Lock()
-	b.closed = true
-	woken := b.firstBlocked
-	b.firstBlocked, b.lastBlocked = nil, nil
+	end := b.tail.Or(inboxClosed) &^ inboxFlags
+	for b.firstBlocked != nil {
+		b.wakeFirstLocked(ErrClosed)
+	}
 	b.mu.Unlock()
-	wakeProducers(woken, nil, ErrClosed)
-}
-
-// wakeProducers unblocks the producers in the linked list [first, end) and passes err to each of
-// them. The caller must have removed them from the inbox's list.
-func wakeProducers(first, end *blockedProducer, err error) {
-	for p := first; p != end; {
-		next := p.next
-		p.task, p.next = nil, nil
-		p.done <- err
-		p = next
+	for position := b.head.Load(); position < end; position++ {
+		for !b.isPublished(position) {
+			runtime.Gosched()
+		}
 	}
 }

@@ -16,17 +16,17 @@ type mailbox interface {
 	take(f func(Task)) int
 }
 
-type lockedMailbox struct {
+type inboxMailbox struct {
 	*inbox
 	taken []Task
 }
 
-func (m *lockedMailbox) put(t Task) { m.inbox.put(t, true) }
-func (m *lockedMailbox) take(f func(Task)) int {
-	if m.length.Load() == 0 {
+func (m *inboxMailbox) put(t Task) { m.inbox.put(t, true) }
+func (m *inboxMailbox) take(f func(Task)) int {
+	if m.len() == 0 {
 		return 0
 	}
-	m.taken = m.swapPending(m.taken)
+	m.taken = m.inbox.take(m.taken)
 	for i, t := range m.taken {
 		m.taken[i] = nil
 		f(t)
@@ -74,7 +74,7 @@ func BenchmarkInbox(b *testing.B) {
 		name string
 		make func() mailbox
 	}{
-		{"locked", func() mailbox { return &lockedMailbox{inbox: newInbox(1024), taken: make([]Task, 0, 1024)} }},
+		{"inbox", func() mailbox { return &inboxMailbox{inbox: newInbox(1024), taken: make([]Task, 0, 1024)} }},
 		{"channel", func() mailbox { return make(chanMailbox, 1024) }},
 		{"mpmc", func() mailbox { return mpmcMailbox{xsync.NewMPMCQueueOf[Task](1024)} }},
 	}

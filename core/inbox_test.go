@@ -38,7 +38,7 @@ func TestInboxFullIsFair(t *testing.T) {
 	}
 	spare := make([]Task, 0, 2)
 	for got := 0; got < 7; {
-		taken := b.swapPending(spare)
+		taken := b.take(spare)
 		if got < 4 { // each freed position went to a blocked producer
 			if ok, _ := b.put(num(99), false); ok {
 				t.Fatal("a newcomer overtook those who wait")
@@ -82,7 +82,20 @@ func TestInboxClose(t *testing.T) {
 	if _, err := b.put(Func(nil), true); !errors.Is(err, ErrClosed) {
 		t.Errorf("post after close: %v", err)
 	}
-	if n := len(b.swapPending(nil)); n != 1 {
+	if n := len(b.take(nil)); n != 1 {
 		t.Errorf("%d accepted posts left, want 1", n)
+	}
+}
+
+func TestInboxTakesNoLockUnlessItIsFull(t *testing.T) {
+	b := newInbox(3)
+	b.mu.Lock() // The test hangs if an operation needs the lock.
+	defer b.mu.Unlock()
+	for range 4 {
+		b.put(Func(nil), true)
+		b.put(Func(nil), true)
+		if got := len(b.take(nil)); got != 2 || b.hasTask() {
+			t.Fatalf("took %d tasks, want 2 and an empty inbox", got)
+		}
 	}
 }

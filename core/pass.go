@@ -57,10 +57,10 @@ func (l *Loop) drainInbox() int {
 		return 0
 	}
 	if l.inboxBatchIndex == len(l.inboxBatch) {
-		if l.inbox.length.Load() == 0 {
+		if !l.inbox.hasTask() {
 			return 0
 		}
-		l.inboxBatch, l.inboxBatchIndex = l.inbox.swapPending(l.inboxBatch), 0
+		l.inboxBatch, l.inboxBatchIndex = l.inbox.take(l.inboxBatch), 0
 	}
 	n := min(maxTasksPerPass, len(l.inboxBatch)-l.inboxBatchIndex)
 	for i := range n {

@@ -55,7 +55,7 @@ func (l *Loop) StatsOffCore() LoopStats {
 		Tasks:         l.stats.tasks.Load(),
 		Wakeups:       l.stats.wakeups.Load(),
 		ProgressTicks: l.stats.progressTicks.Load(),
-		InboxTasks:    int(l.inbox.length.Load()),
+		InboxTasks:    l.inbox.len(),
 		Busy:          l.state.Load() != stateParked,
 	}
 	worked := l.stats.busyTime.Load()
