@@ -10,10 +10,11 @@
 //
 // A Ring, a Topic and a [CoreState] belong to one core's loop. A SlabPool is safe for concurrent use, and
 // any goroutine may release a Frame. Each subscription has one writer goroutine, which sends its
-// frames to the client and is the only caller of TakeFrames, NeedsRefill, Wait, Finished and Err. Any goroutine
+// frames to the client and calls TakeFrames, NeedsRefill, Wait, Finished and Err. Any goroutine
 // may call Stats. The loop never blocks on a writer or on an Archive.
 //
-// The loop wakes the writers itself if a frame goes to at most 4 subscriptions. Otherwise the core's
+// If a frame goes to at most 4 subscriptions, the loop passes it to their [DirectWriter], or wakes their writers.
+// Otherwise the core's
 // [Pacer] wakes them in slices and lets the runtime poll the network before each slice. A subscription
 // that has ended, is not live or has a growing queue (see isUrgent) does not wait for its turn.
 //

@@ -95,6 +95,15 @@ func (q *frameQueue) pop() *Frame {
 	}
 }
 
+// appendTo appends the queued frames to dst without removing them. It runs on the loop, while the writer pops nothing.
+func (q *frameQueue) appendTo(dst []*Frame) []*Frame {
+	s := q.buffer.Load()
+	for i := q.head.Load(); i != q.tail.Load(); i++ {
+		dst = append(dst, s.frames[i&s.mask].Load())
+	}
+	return dst
+}
+
 // popAll removes all frames in one step and passes them to take, oldest first. It runs on the loop.
 func (q *frameQueue) popAll(take func(*Frame)) {
 	tail, s := q.tail.Load(), q.buffer.Load()

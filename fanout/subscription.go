@@ -2,6 +2,7 @@ package fanout
 
 import (
 	"fmt"
+	"sync"
 	"sync/atomic"
 
 	"felix/core"
@@ -79,6 +80,9 @@ func (r EndReason) String() string { return record.EnumName(reasonNames, r) }
 // the queue, and one writer goroutine drains it. Set the exported fields before Topic.Subscribe and
 // do not change them afterwards. A Subscription cannot be reused.
 type Subscription struct {
+	// DirectWriter may be nil. It must be set before the subscription is opened.
+	DirectWriter DirectWriter
+
 	// ID is an identifier that the caller chooses.
 	ID uint64
 	// QueueFrames limits the number of queued frames. Zero means DefaultQueueFrames, and larger values
@@ -153,7 +157,9 @@ type Subscription struct {
 	takenBytes       atomic.Uint64
 	takenEndOffset   atomic.Uint64 // offset after the last record taken
 	writingSlabBytes atomic.Int64  // size of the slabs of the frames that were taken last
-	writerParked     atomic.Bool   // the writer is waiting on wakeSignal
+	waitMu           sync.Mutex    // guards isWaiting; the loop never waits for it
+	isWaiting        bool
+	writerParked     atomic.Bool // the writer is waiting on wakeSignal
 	_                [20]byte
 }
 

@@ -21,8 +21,12 @@ import "context"
 const maxUnpacedSubscriptions = minSliceWriters
 
 // Wait blocks until Ready returns true. If ctx is done first, it
-// returns ctx.Err(). Only the writer may call it.
+// returns ctx.Err(). With a DirectWriter, the queue may be empty again when it returns. Only the writer may call it.
 func (s *Subscription) Wait(ctx context.Context) error {
+	if s.DirectWriter != nil {
+		s.setWaiting(true)
+		defer s.setWaiting(false)
+	}
 	for !s.Ready() {
 		// Set the flag before the final check. The loop pushes before it reads the flag, so at
 		// least one side sees the other side's write.
@@ -77,7 +81,8 @@ func (s *Subscription) isUrgent() bool {
 type wakeList struct {
 	pacer    *Pacer // nil if the loop wakes all writers itself
 	parked   []*Subscription
-	audience int // number of calls to add, including those for running writers
+	frames   []*Frame // a buffer for writeDirectly
+	audience int      // number of calls to add, including those for running writers
 }
 
 // add adds s to the list if its writer is parked.
@@ -94,6 +99,7 @@ func (b *wakeList) wake() {
 	paced := b.parked[:0]
 	for _, s := range b.parked {
 		switch {
+		case b.audience <= maxUnpacedSubscriptions && b.writeDirectly(s):
 		case wakeAll || s.isUrgent():
 			s.wakeIfParked()
 		case !s.awaitsTurn.Load():
