@@ -67,6 +67,7 @@ func (c Choice) plan(seed uint64) plan {
 	for _, f := range features {
 		drawn[f.name] = !c.IsFixed && p.random("use "+f.name).chance(cmp.Or(f.chance, share))
 	}
+	drawn["pinned"] = !c.IsFixed && seed%2 == 0 // Both modes get half of any range of seeds.
 	for _, f := range features {
 		isDrawn := drawn[f.name] || drawn[f.drawnWith]
 		if (isDrawn || slices.Contains(c.Required, f.name)) && !slices.Contains(c.Omitted, f.name) {
