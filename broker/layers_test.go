@@ -44,14 +44,16 @@ netio/udp:             netio/traffic
 netio/sockets:         netio/udp
 netio/memnet:          core/pace netio/udp netio/sockets
 netio/tcp:             core/poison core/pace netio/traffic netio/sockets
+netio/loopread:        core/pace core netio/sockets netio/tcp
 netio/flow:            core/poison core/intrusive core/pace
-netio:                 affinity/platform core/pace core netio/udp netio/sockets netio/tcp netio/flow
+netio:                 affinity/platform core/pace core netio/udp netio/sockets netio/tcp netio/flow netio/loopread
 fanout:                core/poison core/intrusive core wal/record netio/wire netio/flow
 replicate:             core wal/record wal
 replicate/probe:       wal/record replicate
 replicate/placement:   core/compat wal replicate replicate/probe
 replicate/balance:
 replicate/peer:        core/compat core/poison core/pace netio/sockets netio/tcp netio/flow replicate core/silence
+                       core netio/loopread
 client:                core/poison core/pace wal/record netio/wire netio/udp netio/sockets netio/tcp netio/flow
                        netio/kafkabatch
 client/interop:
@@ -165,7 +167,7 @@ broker/api:            broker/rbac broker/health
                                  core/pace
                                  netio/sockets netio/flow netio fanout broker/rbac ~base/model ~base/quota ~shard/route
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog ~cluster
-                                 ~service ~flx/transact core/silence
+                                 ~service ~flx/transact core/silence netio/loopread
 ~kafka/groups/classic:           wal/record
 ~kafka/groups/consumer:          wal/record
 ~kafka/groups/share:             wal/record ~kafka/groups/consumer
@@ -177,7 +179,7 @@ broker/api:            broker/rbac broker/health
                                  fanout broker/rbac broker/kafkaacl broker/health ~base/model ~base/txn ~base/txnindex
                                  ~base/fair ~base/quota ~shard/dedup ~shard/route ~shard/logread ~shard ~shard/inspect
                                  ~queue/queuestate ~queue ~catalog ~cluster ~transaction/participant
-                                 ~transaction/coordinator ~service/auth ~service ~kafka/groups/classic
+                                 ~transaction/coordinator ~service/auth ~service ~kafka/groups/classic netio/loopread
                                  ~kafka/groups/consumer ~kafka/groups/share ~kafka/groups ~kafka/sharequeue
 ~admin:                          affinity/platform affinity/machine core/pace core/compat core wal/record wal netio/wire
                                  netio/sockets netio/flow fanout replicate replicate/placement broker/rbac broker/health

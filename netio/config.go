@@ -47,8 +47,8 @@ type Config struct {
 	ALPN string
 	// RequireALPN rejects clients that offer no application protocol.
 	RequireALPN bool
-	// MinConnsForLoopReads is the number of open TCP connections below which LoopReadable.ReadOnLoop
-	// leaves a connection to its goroutine. A connection that a loop has read once stays eligible.
+	// MinConnsForLoopReads is the number of open TCP connections below which LoopReadable.PrefersLoop
+	// returns false. A connection that a loop has read once stays eligible.
 	MinConnsForLoopReads int
 	// MaxPacketBytes limits the size of a QUIC packet; see udp.PacketSizes.
 	MaxPacketBytes int

@@ -64,6 +64,9 @@ func (s *Server) listenQUIC(conn sockets.UDPConn, owner core.ID, label string) e
 	resetKey := s.deriveStatelessResetKey(label, owner)
 	tokenKey := quic.TokenGeneratorKey(s.config.TokenKey)
 	limiter := s.coreLimiters[owner]
+	if pinnable, ok := conn.(interface{ OnFirstRead(func()) }); ok {
+		pinnable.OnFirstRead(s.config.Group.Loop(owner).PinGoroutine)
+	}
 	sock := &quicSocket{core: owner, conn: conn}
 	sock.transport = &quic.Transport{
 		Conn:                  conn,

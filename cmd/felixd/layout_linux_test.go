@@ -54,7 +54,7 @@ func TestPinnedLayoutAndProfiles(t *testing.T) {
 			onCoreCPU = append(onCoreCPU, thread.Name())
 		}
 	}
-	if len(onCoreCPU) != 1 {
-		t.Errorf("threads %v may run on CPU %d, want only the core's thread", onCoreCPU, allowed[0])
+	if len(onCoreCPU) != 2 {
+		t.Errorf("threads %v may run on CPU %d, want the core's loop and the reader of its UDP socket", onCoreCPU, allowed[0])
 	}
 }

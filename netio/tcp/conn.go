@@ -10,6 +10,7 @@ import (
 	"os"
 	"slices"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"felix/netio/sockets"
@@ -103,7 +104,7 @@ func handshake(ctx context.Context, s *socket, t *tls.Conn) (*Conn, error) {
 }
 
 // Plaintext returns a Conn without TLS for an accepted connection. If it fails, the caller must close t.
-// Such a Conn reports every close by its peer as ErrLost. It must not be detached.
+// Such a Conn reports every close by its peer as ErrLost.
 func Plaintext(t sockets.TCPConn) (*Conn, error) {
 	s, err := newSocket(t)
 	if err != nil {
@@ -227,12 +228,27 @@ func (c *Conn) Read(b []byte) (n int, err error) {
 	return c.readAvailable(b, n)
 }
 
+// TryRead is like Read, but returns 0 and no error instead of blocking. Before Detach, it returns only data
+// that TLS has buffered. Afterwards, if it does not fill b, the socket is drained until the next event, unless StoppedEarly
+// reports otherwise.
+func (c *Conn) TryRead(b []byte) (n int, err error) {
+	if c.readCancelled.Load() {
+		return 0, errReadCancelled
+	}
+	n = copy(b, c.peeked)
+	c.peeked = c.peeked[:copy(c.peeked, c.peeked[n:])]
+	return c.readAvailable(b, n)
+}
+
+// IsInMemory reports whether the connection belongs to an in-memory network.
+func (c *Conn) IsInMemory() bool { return c.socket.inMemory != nil }
+
 // readAvailable fills b, which already has filled bytes, as far as that is possible without blocking.
 func (c *Conn) readAvailable(b []byte, filled int) (n int, err error) {
 	n = filled
 	c.socket.nonBlocking = true
 	c.socket.overheadBytes = 0
-	c.socket.hitOverheadLimit = false
+	c.socket.stoppedEarly = false
 	for err == nil && n < len(b) {
 		var more int
 		more, err = c.stream.Read(b[n:])
@@ -241,6 +257,11 @@ func (c *Conn) readAvailable(b []byte, filled int) (n int, err error) {
 	}
 	c.socket.nonBlocking = false
 	if err == errNoData {
+		return n, nil
+	}
+	// The caller must be able to handle the data before the connection's context ends.
+	if n > 0 && (err == ErrLost || errors.Is(err, syscall.ECONNRESET)) {
+		c.socket.stoppedEarly = true
 		return n, nil
 	}
 	return n, c.handleReadError(err)
@@ -395,7 +416,7 @@ func (c *Conn) CloseWrite() {
 		if c.tls != nil {
 			c.tls.CloseWrite()
 		} else {
-			c.socket.CloseWrite() // the kernel has all earlier data, because writeMu is held
+			c.socket.kernel().CloseWrite() // the kernel has all earlier data, because writeMu is held
 		}
 		c.sendAndUnlock()
 	}

@@ -1,14 +1,13 @@
 package tcp
 
 import (
-	"io"
+	"cmp"
 	"net"
 	"os"
 	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
-	"unsafe"
 
 	"golang.org/x/sys/unix"
 
@@ -140,18 +139,20 @@ func (d *Detached) tryRead(b []byte) (int, error) {
 	case d.inMemory != nil:
 		return d.tryReadInMemory(b)
 	}
-	n, _, errno := syscall.RawSyscall(syscall.SYS_READ, uintptr(d.fd), uintptr(unsafe.Pointer(&b[0])), uintptr(len(b)))
-	switch {
-	case errno == syscall.EAGAIN:
-		return 0, errNoData
-	case errno != 0:
-		return 0, os.NewSyscallError("read", errno)
-	case n == 0:
-		return 0, io.EOF
-	case int(n) == len(b):
+	n, err := readSocket(uintptr(d.fd), b)
+	if n == len(b) {
 		d.mayHaveData.Store(true)
 	}
-	return int(n), nil
+	return n, err
+}
+
+// CloseWrite sends a FIN.
+func (d *Detached) CloseWrite() (err error) {
+	if d.inMemory != nil {
+		return d.inMemory.CloseWrite()
+	}
+	closedErr := d.Control(func(fd uintptr) { err = unix.Shutdown(int(fd), unix.SHUT_WR) })
+	return cmp.Or(closedErr, err)
 }
 
 func (d *Detached) tryReadInMemory(b []byte) (int, error) {
@@ -195,21 +196,9 @@ func (d *Detached) Close() error {
 	return err
 }
 
-// TryRead is like Read, but returns 0 and no error instead of blocking. It may be used only after
-// Detach. If it does not fill b, the socket is drained until the next event, unless StoppedEarly
-// reports otherwise.
-func (c *Conn) TryRead(b []byte) (n int, err error) {
-	if c.readCancelled.Load() {
-		return 0, errReadCancelled
-	}
-	n = copy(b, c.peeked)
-	c.peeked = c.peeked[:copy(c.peeked, c.peeked[n:])]
-	return c.readAvailable(b, n)
-}
-
 // StoppedEarly reports whether the last TryRead left input in the socket because it had spent its limit
-// on TLS records with little or no data. No event announces that input. Only the reader may call it.
-func (c *Conn) StoppedEarly() bool { return c.socket.hitOverheadLimit }
+// on TLS records with little or no data, or has postponed an error. No event announces that input. Only the reader may call it.
+func (c *Conn) StoppedEarly() bool { return c.socket.stoppedEarly }
 
 // SetAwaitingInput reports whether the reader is waiting for input without being blocked in Read. That
 // time counts towards the timeout of ExpectHeartbeats.

@@ -50,6 +50,8 @@
 //     nothing. Heartbeats (heartbeat.go) test the whole path and the peer's process. Both sides
 //     send them from a timer instead of replying to pings, because a ping would be queued after the
 //     data of a connection that is under backpressure.
+//   - Reads and writes use RawSyscall on Linux, because they never wait. An ordinary system call wakes the runtime's
+//     monitor thread after every idle period, and that thread took 8 % of a cluster's CPU time at 10 MB/s.
 //   - Read decrypts all complete records that have been received. A read after Peek therefore
 //     returns the available data without blocking for more.
 package tcp

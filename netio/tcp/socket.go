@@ -30,9 +30,9 @@ type socket struct {
 
 	nonBlocking bool // Read returns errNoData instead of blocking; owned by the reader
 	// overheadBytes is the ciphertext that the last Conn.readAvailable has read, minus the plaintext that
-	// it has returned. hitOverheadLimit means that it stopped for that reason. The reader owns both.
-	overheadBytes    int
-	hitOverheadLimit bool
+	// it has returned. For stoppedEarly, see Conn.StoppedEarly. The reader owns both.
+	overheadBytes int
+	stoppedEarly  bool
 
 	trafficBytes atomic.Uint64 // read and sent after the handshake
 
@@ -56,6 +56,7 @@ type socket struct {
 // inMemorySocket until Conn.Detach replaces it.
 type kernelSocket interface {
 	io.Closer
+	CloseWrite() error
 	Control(f func(fd uintptr)) error
 	SetReadDeadline(time.Time) error
 	// read blocks until data arrives, and tryRead returns errNoData instead.
@@ -68,11 +69,11 @@ type kernelSocket interface {
 // A runtimeSocket waits in the Go runtime's network poller.
 type runtimeSocket struct {
 	*net.TCPConn
-	raw syscall.RawConn
+	raw      syscall.RawConn
+	receiver *receiver
 }
 
 func (r runtimeSocket) Control(f func(uintptr)) error      { return r.raw.Control(f) }
-func (r runtimeSocket) read(b []byte) (int, error)         { return r.Read(b) }
 func (r runtimeSocket) tryRead([]byte) (int, error)        { return 0, errNoData }
 func (r runtimeSocket) write(try func(uintptr) bool) error { return r.raw.Write(try) }
 
@@ -136,7 +137,7 @@ func newSocket(conn sockets.TCPConn) (*socket, error) {
 		return nil, err
 	}
 	s := &socket{TCPConn: t}
-	s.setKernel(runtimeSocket{t, raw})
+	s.setKernel(runtimeSocket{t, raw, new(receiver)})
 	s.sender.init(s)
 	return s, t.SetKeepAliveConfig(net.KeepAliveConfig{
 		Enable: true, Idle: keepAliveInterval, Interval: keepAliveInterval, Count: int(deadPeerTimeout/keepAliveInterval) - 1,
@@ -150,7 +151,7 @@ func (s *socket) SetWriteDeadline(time.Time) error { return nil }
 func (s *socket) Read(b []byte) (n int, err error) {
 	switch {
 	case s.nonBlocking && s.overheadBytes > maxOverheadBytes:
-		s.hitOverheadLimit = true
+		s.stoppedEarly = true
 		return 0, errNoData
 	case s.nonBlocking:
 		n, err = s.kernel().tryRead(b)

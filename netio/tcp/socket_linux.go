@@ -2,12 +2,66 @@ package tcp
 
 import (
 	"errors"
+	"io"
 	"os"
 	"syscall"
 	"time"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
+
+// transfer makes a read or write system call on a non-blocking socket. It bypasses the Go scheduler; see "Decisions" in
+// doc.go.
+func transfer(call, fd uintptr, b []byte) (int, syscall.Errno) {
+	for {
+		n, _, errno := syscall.RawSyscall(call, fd, uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)))
+		if errno != syscall.EINTR {
+			return int(n), errno
+		}
+	}
+}
+
+// readSocket returns errNoData if a read would block.
+func readSocket(fd uintptr, b []byte) (int, error) {
+	n, errno := transfer(syscall.SYS_READ, fd, b)
+	switch {
+	case errno == syscall.EAGAIN:
+		return 0, errNoData
+	case errno != 0:
+		return 0, os.NewSyscallError("read", errno)
+	case n == 0 && len(b) > 0:
+		return 0, io.EOF
+	}
+	return n, nil
+}
+
+// A receiver holds the callback for syscall.RawConn with its argument and results, so that reading does not allocate.
+type receiver struct {
+	callback func(fd uintptr) bool
+	buffer   []byte
+	n        int
+	err      error
+}
+
+func (r *receiver) tryRead(fd uintptr) (done bool) {
+	r.n, r.err = readSocket(fd, r.buffer)
+	return r.err != errNoData
+}
+
+func (s runtimeSocket) read(b []byte) (int, error) {
+	r := s.receiver
+	if r.callback == nil {
+		r.callback = r.tryRead
+	}
+	r.buffer = b
+	err := s.raw.Read(r.callback)
+	r.buffer = nil
+	if err != nil {
+		return 0, err
+	}
+	return r.n, r.err
+}
 
 // A sender caches the callbacks for syscall.RawConn, so that sending does not allocate.
 type sender struct{ tryOnce, untilSent func(fd uintptr) bool }
@@ -39,15 +93,12 @@ func (s *socket) trySend(fd uintptr) bool {
 	if s.sendBuf == nil || s.err != nil {
 		return true
 	}
-	n, err := syscall.Write(int(fd), (*s.sendBuf)[s.sentBytes:])
-	for err == syscall.EINTR {
-		n, err = syscall.Write(int(fd), (*s.sendBuf)[s.sentBytes:])
-	}
+	n, err := transfer(syscall.SYS_WRITE, fd, (*s.sendBuf)[s.sentBytes:])
 	if err == syscall.EAGAIN {
 		s.setBlocked(true)
 		return false
 	}
-	if err != nil {
+	if err != 0 {
 		s.err = os.NewSyscallError("write", err)
 		return true
 	}

@@ -7,6 +7,10 @@ import (
 	"time"
 )
 
+type receiver struct{}
+
+func (r runtimeSocket) read(b []byte) (int, error) { return r.Read(b) }
+
 type sender struct{}
 
 func (sender) init(*socket) {}

@@ -44,6 +44,8 @@ const (
 type reader struct {
 	mu sync.Mutex // held during a read; guards all fields below
 
+	onFirstRead func() // see Conn.OnFirstRead
+
 	msgs        []mmsghdr // argument of recvmmsg; points into the slices below
 	iovs        []unix.Iovec
 	senderAddrs []unix.RawSockaddrInet6 // large enough for IPv4 and IPv6
@@ -110,8 +112,16 @@ func (c *Conn) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	}
 	c.reader.mu.Lock()
 	defer c.reader.mu.Unlock()
+	if f := c.reader.onFirstRead; f != nil {
+		c.reader.onFirstRead = nil
+		f()
+	}
 	return c.readBatch(ms)
 }
+
+// OnFirstRead makes the first ReadBatch call f. quic-go reads a socket from a single goroutine, so f can pin that
+// goroutine. OnFirstRead must precede all reads.
+func (c *Conn) OnFirstRead(f func()) { c.reader.onFirstRead = f }
 
 // readBatch implements ReadBatch. The caller holds c.reader.mu.
 func (c *Conn) readBatch(ms []ipv4.Message) (int, error) {

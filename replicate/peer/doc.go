@@ -22,7 +22,8 @@
 //
 // Connections carry frames only from the dialler to the acceptor.
 // Flush writes directly if the socket accepts the data at once, and otherwise leaves it to the
-// connection's goroutine. Each accepted connection has a goroutine that reads it.
+// connection's goroutine. Each accepted connection has a goroutine that reads it. After a Raft message,
+// that goroutine lends the connection to the event loop of the message's lane; see LoopHost.
 //
 // # Formats
 //

@@ -1,7 +1,6 @@
 package peer
 
 import (
-	"bufio"
 	"context"
 	"crypto/tls"
 	"encoding/binary"
@@ -72,6 +71,8 @@ type Host interface {
 	// Receive handles a frame and may retain it. more is true if further data has already arrived on
 	// the same connection. An error closes the connection.
 	Receive(from replicate.NodeID, frame []byte, more bool) error
+	// LoopHost returns nil if only goroutines may read the connections. Otherwise OnSlowTransfer must not block.
+	LoopHost() LoopHost
 	// OnSlowTransfer reports that data from a node has just arrived on a connection that is limited by its link. It
 	// is called at most once per TransferWindow for each connection, and also in the middle of a frame.
 	OnSlowTransfer(from replicate.NodeID, channel int)
@@ -288,35 +289,15 @@ func (m *Mesh) serve(raw sockets.TCPConn, pending *flow.PendingConn) error {
 	pending.Remove()
 	defer m.trackConn(self, c, remote.Node)()
 	m.resetBackoff(remote.Node)
-	meter := &transferMeter{conn: c, now: m.Now, onSlow: func() { self.OnSlowTransfer(remote.Node, remote.Channel) }}
-	closedIdle, err := receiveFrames(self, meter, remote.Node)
+	r := &receiver{host: self.Host, loopHost: self.LoopHost(), from: remote.Node, conn: c}
+	r.meter = transferMeter{now: m.Now, onSlow: func() { self.OnSlowTransfer(remote.Node, remote.Channel) }}
+	defer context.AfterFunc(m.ctx, func() { c.Close() })() // A socket that a loop polls no longer uses raw.
+	closedIdle, err := r.run()
 	if !closedIdle {
 		self.OnDisconnect(remote.Node, false)
 	}
-	return err
-}
-
-// receiveFrames passes the frames of a connection to h until the connection ends. closedIdle is true if
-// the dialler has ended it with an empty frame, so that no frame was lost. The error comes from h.
-func receiveFrames(h Host, meter *transferMeter, from replicate.NodeID) (closedIdle bool, err error) {
-	for r := bufio.NewReaderSize(meter, 32<<10); ; {
-		meter.isInFrame = false
-		if _, err := r.Peek(1); err != nil {
-			return false, nil
-		}
-		meter.isInFrame = true
-		frame, err := readFrame(r, maxFrameBytes)
-		if err != nil {
-			return false, nil
-		}
-		if len(frame) == 0 {
-			_, _ = meter.conn.Write([]byte{0}) // without this confirmation, the dialler reports a failure
-			return true, nil
-		}
-		if err := h.Receive(from, frame, r.Buffered() > 0); err != nil {
-			return false, err
-		}
-	}
+	c.Close()
+	return errors.Join(err, r.socket.Release())
 }
 
 // authenticate verifies the peer's certificate and then asks the Host to admit the peer.

@@ -87,6 +87,7 @@ func receive[T any](t *testing.T, c chan T) (v T) {
 	return v
 }
 
+func (h *testHost) LoopHost() LoopHost                       { return nil }
 func (h *testHost) Hello() Hello                             { return h.hello }
 func (h *testHost) Admit(Hello, string) error                { return h.admitErr }
 func (h *testHost) OnConnect(id replicate.NodeID)            { offer(h.connected, id) }

@@ -14,6 +14,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/route"
+	"felix/core"
 	"felix/core/pace"
 	"felix/core/silence"
 	"felix/replicate"
@@ -236,6 +237,17 @@ func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 	default:
 		return fmt.Errorf("receive from peer: unknown frame kind %d", kind)
 	}
+}
+
+// LoopHost implements peer.Host.
+func (n *Node) LoopHost() peer.LoopHost { return n.directory }
+
+// LoopFor implements peer.LoopHost.
+func (d *shardDirectory) LoopFor(frame []byte) *core.Loop { return shard.LoopForRaftFrame(d, frame) }
+
+// ReceiveOnLoop implements peer.LoopHost.
+func (d *shardDirectory) ReceiveOnLoop(l *core.Loop, from NodeID, frame []byte) bool {
+	return !isRemoved(d.Catalog.Layout().Node(from)) && shard.TryReceiveRaftFrame(l, d, from, frame)
 }
 
 // handleRPC executes a request.

@@ -95,13 +95,13 @@ func (h *cacheHandler) handleFrame(c *flow.Chunk, body []byte) error {
 		return st.messageHandler.rejectMalformed(err)
 	}
 	st.request.requiredPermissions = requestRequirements[m.MessageType()]
-	h.handle(c, m, wire.FrameCache)
+	h.handle(c, m, wire.FrameCache, nil)
 	return nil
 }
 
 // handle validates and routes a cache request that was read into c as a frame of the given kind, and
-// queues it in the outbox.
-func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind) {
+// queues it in the outbox. If authorized is not nil, it is the request's cache, and handle does not block.
+func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind, authorized *shard.Stream) {
 	st := h.stream
 	req, _ := st.conn.server.cacheRequestPool.Get().(*cacheRequest)
 	if req == nil {
@@ -159,7 +159,7 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind
 		req.rejection = invalidRequest("ttl_ms is %d; it must be 1 to %d, or omitted for a value that does not expire",
 			ttl, maxTTLMillis)
 	} else {
-		req.rejection = req.route(key)
+		req.rejection = req.route(key, authorized)
 	}
 	if req.rejection == nil && (len(req.Value) > 0 || len(req.Key) > maxUnchargedKeyBytes) {
 		req.chunk = c
@@ -175,7 +175,7 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind
 }
 
 // route validates and authorizes the request, and sets req.Shard. It returns nil on success.
-func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
+func (req *cacheRequest) route(key *wire.CacheKey, authorized *shard.Stream) *rejection {
 	st := req.stream
 	// A stored value must fit into the response to a later get.
 	names := len(key.TenantID) + len(key.Namespace) + len(key.Cache) + len(key.Key)
@@ -201,8 +201,12 @@ func (req *cacheRequest) route(key *wire.CacheKey) *rejection {
 	}
 	tenant, namespace, name := []byte(key.TenantID), []byte(key.Namespace), []byte(key.Cache)
 	list, isList := req.request.(*wire.CounterList)
-	s, rejected := st.router.resolve(&st.request.requiredPermissions, service.KeySubresource(key.Key, isList),
-		tenant, namespace, name)
+	s := authorized
+	var rejected *rejection
+	if s == nil {
+		s, rejected = st.router.resolve(&st.request.requiredPermissions, service.KeySubresource(key.Key, isList),
+			tenant, namespace, name)
+	}
 	writes := req.Op == cache.PutValue || req.Op == cache.AddCounter
 	if rejected == nil && writes {
 		rejected = rejectionFor(st.session.AdmitCacheWrite(s, len(req.Key)+len(req.Value)))

@@ -55,7 +55,7 @@ func (h *messageHandler) handle(c *flow.Chunk, body []byte) error {
 		return nil
 	case *wire.CacheGet, *wire.CachePut, *wire.CacheDelete, *wire.CachePutIf, *wire.CacheDeleteIf, *wire.CounterGet,
 		*wire.CounterAdd, *wire.CounterDelete, *wire.CounterList, *wire.StateGet:
-		st.cacheHandler.handle(c, m, wire.FrameMessage)
+		st.cacheHandler.handle(c, m, wire.FrameMessage, nil)
 		return nil
 	case *wire.GroupPoll, *wire.GroupSettle, *wire.GroupExtend, *wire.GroupRequest, *wire.GroupSeek:
 		st.groupHandler.handle(m)

@@ -442,7 +442,7 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 			kind == wire.FramePublish && h.Flags.Has(wire.FlagPublishShard) && !st.features.Has(wire.FeatureBinaryPublishShard) {
 			kind = wire.FrameInvalid
 		}
-		fr.suitsLoop = kind == wire.FramePublish
+		fr.suitsLoop = kind == wire.FramePublish || kind == wire.FrameCache || kind == wire.FrameConsumer
 		switch kind {
 		case wire.FramePublish:
 			err = st.publishHandler.handleFrame(c, h.Flags, body)

@@ -62,7 +62,7 @@ type subscription struct {
 	lastSnapshot subscriberSnapshot // owned by CheckSubscribers
 
 	writerPhase        atomic.Uint32 // writerOpening, writerWaiting, ...; set by writeLoop
-	writeCount         atomic.Uint64 // number of writes started; set by writeLoop
+	writeCount         atomic.Uint64 // number of writes started, by writeLoop or TryWrite
 	blockedWriteNumber atomic.Uint64 // value of writeCount when CheckSubscribers found a write blocked
 }
 
@@ -134,6 +134,7 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	sub.skips.supportsCounts = offsets && st.supportedFrameFlags.Has(wire.FlagEventSkipped)
 	sub.skips.supportsEmptyFrames = sub.skips.supportsCounts && st.features.Has(wire.FeatureIncarnations)
 	sub.refill.sub = sub
+	sub.enableDirectWrites()
 	const exact = wire.FlagEventPublisher | wire.FlagEventTimestamps
 	sub.frameLayout = wire.FlagEventBatchShared | st.supportedFrameFlags&(wire.FlagEventOffsets|exact)
 	sub.supportsAttributes = st.features.Has(wire.FeatureRecordAttributes)

@@ -92,6 +92,11 @@ func (c *client) awaitMemory(ctx context.Context) error {
 	return c.service.Tenants().MemoryLimit.Await(ctx, c.session.Account.Usage.Memory)
 }
 
+// exceedsMemory reports whether awaitMemory would block.
+func (c *client) exceedsMemory() bool {
+	return c.service.Tenants().MemoryLimit.IsExceeded(c.session.Account.Usage.Memory)
+}
+
 // chargeConnection charges memory to the connection. If the tenant then exceeds its share, the broker closes the
 // tenant's largest connections.
 func (c *client) chargeConnection(bytes int64) {
@@ -174,6 +179,15 @@ func (c *client) lookupTopic(required *rbac.Requirement, name string) (*shard.St
 		err = service.NotFound("stream", c.session.Tenant, c.namespace, name)
 	}
 	return stream, err
+}
+
+// tryLookupTopic is like lookupTopic, but returns nil instead of blocking or failing.
+func (c *client) tryLookupTopic(required *rbac.Requirement, name []byte) *shard.Stream {
+	stream := c.session.TryLookupStream(required, c.tenantBytes, c.namespaceBytes, name)
+	if stream == nil || checkTopicName(stream.Config.Name) != nil {
+		return nil
+	}
+	return stream
 }
 
 // findTopicByID returns the stream with the given topic ID, or nil if there is no such stream or the client

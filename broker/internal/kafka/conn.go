@@ -19,17 +19,18 @@ const connBytes = 12 << 10
 // A conn is one client connection. It reads requests, dispatches them to their APIs, and writes the responses.
 //
 // Its goroutine, the reader, owns all fields of the conn and of its parts that are not atomic and whose comments name
-// no other owner. No part refers to the conn; see "Parts of a connection" in doc.go.
+// no other owner. Only loopReader refers to the conn; see "Parts of a connection" in doc.go.
 type conn struct {
 	server *Server
 	done   chan struct{} // closed when the connection's last response has been written or dropped
 
-	socket    socket
-	client    client
-	request   request // the request that is being executed
-	resources requestResources
-	responses responseQueue
-	apis      apiFamilies
+	socket     socket
+	client     client
+	request    request // the request that is being executed
+	resources  requestResources
+	responses  responseQueue
+	apis       apiFamilies
+	loopReader loopReader
 }
 
 func newConn(server *Server, transport *netio.Conn, recv netio.ReceiveStream, send netio.SendStream) *conn {
@@ -43,6 +44,8 @@ func newConn(server *Server, transport *netio.Conn, recv netio.ReceiveStream, se
 		chunkPool: &server.chunkPool,
 	}
 	c.apis.init(c)
+	c.loopReader.conn, c.loopReader.onFetched = c, c.loopReader.finishFetch
+	c.loopReader.stream, _ = recv.(netio.LoopReadable)
 	return c
 }
 
@@ -69,8 +72,10 @@ func (c *conn) serve() {
 	c.socket.transport.AddFixedBytes(connBytes)
 	var err error
 	for err == nil {
+		c.loopReader.lend()
 		err = c.serveRequest()
 	}
+	c.socket.input.dropUnread()
 	if invalid, ok := errors.AsType[*protocolError](err); ok {
 		c.server.protocolErrors.Add(1)
 		c.socket.warn(invalid.cause, "%v", invalid)

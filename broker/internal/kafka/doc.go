@@ -10,6 +10,7 @@
 //
 //	server.go     the port, draining, and the periodic checks of all connections
 //	conn.go       the loop that reads and dispatches the requests of a connection
+//	loop_reader.go  serving requests on the event loop, with produce_loop.go and fetch_loop.go
 //	socket.go     transferring bytes within deadlines, and closing the connection
 //	client.go     the session and the budgets of a connection, its permissions, and the lookup of topics
 //	request.go    request headers, and reading a request within the memory budget
@@ -41,7 +42,8 @@
 // # Parts of a connection
 //
 // A conn only reads requests, dispatches them and writes responses. It consists of the following parts, which share one
-// allocation. A part refers only to parts above it, and none refers to the conn.
+// allocation. A part refers only to parts above it, and none refers to the conn. Only loopReader,
+// which stands in for the conn on the event loop, uses all of them.
 //
 //	socket            the transport, its deadlines and the request rate
 //	client            the session, the namespace and the shares of the budgets
@@ -60,7 +62,12 @@
 // Each connection has one goroutine, called its reader. It executes one request at a time, as a Kafka broker does,
 // and blocks while that request waits. Produce is the exception: the reader reads further Produce requests while
 // earlier requests wait for the disk, and the event loop of the connection's core writes their responses.
-// Event loops never parse a request or convert a record.
+//
+// After a Produce or a Fetch, the reader lends the connection to that loop; see package loopread. The loop serves
+// uncompressed Produce requests outside of transactions, and incremental fetches of records in memory, up to
+// maxLoopBytes. It runs the same handlers, once it has made sure that they will not wait. It puts any other request back
+// into the input, so that only the reader reports malformed or forbidden requests,
+// decompresses batches and reads the disk.
 //
 // # Invariants
 //

@@ -57,6 +57,8 @@ type fetchAPI struct {
 	fetchSession *fetchSession // nil unless the client has opened one
 	// tierMissTime is the time of the last Fetch if that lacked tiered records, and otherwise 0; see socket.now.
 	tierMissTime time.Duration
+	// waitedOnLoop is how long the next request has already waited, if the loop has left it to the reader.
+	waitedOnLoop time.Duration
 }
 
 // A fetchCall is the state of one Fetch request.
@@ -161,7 +163,8 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 		f.session = a.openFetchSession(message)
 	}
 
-	maxWait := min(time.Duration(message.MaxWaitMillis)*time.Millisecond, maxFetchWait)
+	maxWait := max(fetchWait(message)-a.waitedOnLoop, 0)
+	a.waitedOnLoop = 0
 	if a.client.session.ChargeDelivery(0) > 0 {
 		delay, err := a.client.awaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
 		if err != nil {
@@ -191,6 +194,10 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 		return err
 	}
 	return f.respond(ctx)
+}
+
+func fetchWait(message *kmsg.FetchRequest) time.Duration {
+	return min(time.Duration(message.MaxWaitMillis)*time.Millisecond, maxFetchWait)
 }
 
 // checkReadPartitions returns an error if a request names too many topics and partitions.
@@ -378,13 +385,16 @@ func (f *fetchCall) reauthorize() {
 	}
 }
 
-// responseTopics returns the collected partitions that have records, an error, or bounds that the client does not
-// know. The partition with the highest priority comes first.
-func (f *fetchCall) responseTopics() (topics []responseTopic) {
+// activateSelected activates the idle partitions that have changed during the collection.
+func (f *fetchCall) activateSelected() {
 	for _, part := range f.shards.Selected() {
 		f.session.activatePart(part)
 	}
-	f.reauthorize()
+}
+
+// responseTopics returns the collected partitions that have records, an error, or bounds that the client does not
+// know. The partition with the highest priority comes first.
+func (f *fetchCall) responseTopics() (topics []responseTopic) {
 	byPriority := f.session.active
 	if f.shuffled != nil && f.wantedBytes() > f.limitBytes {
 		byPriority = f.shuffled
@@ -421,6 +431,8 @@ func (f *fetchCall) respond(ctx context.Context) error {
 				return err
 			}
 		}
+		f.activateSelected()
+		f.reauthorize()
 		topics := f.responseTopics()
 		encoder := newFetchEncoder(f, buffer.bytes())
 		if err := encoder.encode(ctx, topics); err != nil {
@@ -439,12 +451,17 @@ func (f *fetchCall) respond(ctx context.Context) error {
 		if minCapacityBytes > 0 {
 			continue
 		}
-		f.shards.ReleaseFrames()
-		f.recordRedirects(topics)
-		f.session.recordResponse(topics)
-		delay := f.api.client.session.ChargeDelivery(encoder.sentBytes)
-		return f.api.socket.writeResponse(encoder.finish(deliveryThrottleMillis(delay)))
+		return f.api.socket.writeResponse(f.finishResponse(encoder, topics))
 	}
+}
+
+// finishResponse records and charges a response that will be sent, and returns its frame.
+func (f *fetchCall) finishResponse(encoder *fetchEncoder, topics []responseTopic) []byte {
+	f.shards.ReleaseFrames()
+	f.recordRedirects(topics)
+	f.session.recordResponse(topics)
+	delay := f.api.client.session.ChargeDelivery(encoder.sentBytes)
+	return encoder.finish(deliveryThrottleMillis(delay))
 }
 
 // overQuotaPause delays a response whose records exceed the delivery quota, because they have been read without a

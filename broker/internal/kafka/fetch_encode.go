@@ -41,7 +41,7 @@ const readCommitted = 1
 var fetchBufferPools [bits.UintSize]sync.Pool
 
 // A fetchBuffer is the memory of a Fetch response, which is reserved from the response budget. The
-// goroutine of the request owns it, and releases it after the response has been written.
+// request owns it, and releases it after the response has been written.
 type fetchBuffer struct {
 	share  *flow.Share
 	buffer *[]byte // nil while nothing is reserved
@@ -156,7 +156,7 @@ func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
 	return &fetchEncoder{call: f, frame: buffer, capacityBytes: cap(buffer) - f.framingBytes}
 }
 
-// encode reads the records of the topics and encodes the response. It blocks on the disk. The only error is that
+// encode reads the records of the topics and encodes the response. It may block on the disk. The only error is that
 // of ctx.
 func (e *fetchEncoder) encode(ctx context.Context, topics []responseTopic) error {
 	r := e.call.request

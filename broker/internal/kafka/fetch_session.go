@@ -83,15 +83,10 @@ func (a *fetchAPI) openFetchSession(message *kmsg.FetchRequest) *fetchSession {
 // error code. Clients react to each of these codes with a full request.
 func (a *fetchAPI) continueFetchSession(message *kmsg.FetchRequest) (*fetchSession, int16) {
 	s := a.fetchSession
-	switch {
-	case s == nil || s.id != message.SessionID:
-		return nil, codeFetchSessionIDNotFound
-	case s.nextEpoch != message.SessionEpoch:
-		return nil, codeInvalidFetchSessionEpoch
-	case s.usesTopicIDs != (message.Version >= fetchVersionTopicIDs):
-		return nil, codeFetchSessionTopicIDError
+	if code := s.checkContinuation(message); code != codeNone {
+		return nil, code
 	}
-	s.nextEpoch = s.nextEpoch%math.MaxInt32 + 1
+	s.advanceEpoch()
 	s.update(message.Topics)
 	s.forget(message.ForgottenTopics)
 	if !a.reserveFetchSession(s) {
@@ -100,6 +95,21 @@ func (a *fetchAPI) continueFetchSession(message *kmsg.FetchRequest) (*fetchSessi
 	}
 	return s, codeNone
 }
+
+// checkContinuation returns an error code unless message is the next request of s, which may be nil.
+func (s *fetchSession) checkContinuation(message *kmsg.FetchRequest) int16 {
+	switch {
+	case s == nil || s.id != message.SessionID:
+		return codeFetchSessionIDNotFound
+	case s.nextEpoch != message.SessionEpoch:
+		return codeInvalidFetchSessionEpoch
+	case s.usesTopicIDs != (message.Version >= fetchVersionTopicIDs):
+		return codeFetchSessionTopicIDError
+	}
+	return codeNone
+}
+
+func (s *fetchSession) advanceEpoch() { s.nextEpoch = s.nextEpoch%math.MaxInt32 + 1 }
 
 // reserveFetchSession adjusts the resources of s to its size. It returns false if s has outgrown the limits of a full
 // request, or if the budget of waits is exhausted.
@@ -224,16 +234,22 @@ func (s *fetchSession) removeDetached() {
 	}
 }
 
+// areLookupsValid reports whether the streams and the permissions are unchanged since the last activateChanged.
+func (s *fetchSession) areLookupsValid(permissionEpoch uint64) bool {
+	select {
+	case <-s.streamsChanged:
+		return false
+	default:
+		return s.streamsChanged != nil && permissionEpoch == s.permissionEpoch
+	}
+}
+
 // activateChanged activates the partitions whose shards, permissions or topics may have changed.
 func (s *fetchSession) activateChanged(c *client) {
 	s.shards.TakeChanged(s.activatePart)
 	epoch := c.session.PermissionEpoch()
-	select {
-	case <-s.streamsChanged:
-	default:
-		if s.streamsChanged != nil && epoch == s.permissionEpoch {
-			return
-		}
+	if s.areLookupsValid(epoch) {
+		return
 	}
 	s.permissionEpoch = epoch
 	if s.id == 0 {

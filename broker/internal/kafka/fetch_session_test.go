@@ -197,17 +197,21 @@ func TestFetchSessionThroughMoveAndRecreation(t *testing.T) {
 
 func TestFetchSessionChecksPermissionsOfIdlePartitions(t *testing.T) {
 	t.Parallel()
+	checkRevocationDuringPoll(t, 2, "TOPIC_AUTHORIZATION_FAILED") // The reader serves a poll for more than one byte.
+}
+
+func checkRevocationDuringPoll(t *testing.T, minBytes int32, want string) {
 	memnet.Test(t, func(t *testing.T) {
 		b := startBroker(t)
 		b.createTopic("orders", 2)
 		const object = "stream:default/default/orders"
 		c := b.dialRawWithKey(b.createKey("shop", "stream.subscribe "+object, "stream.publish "+object))
 		s := c.openSession(fetchFrom("orders", 0, 0))
-		poll := s.startPoll(1)
+		poll := s.startPoll(minBytes)
 		rule := &rbac.Rule{Subject: "key:shop", Action: "stream.subscribe", Object: object}
 		b.changeAccess(rbac.Change{Rule: rule, Remove: true})
 		b.storeValues("orders", 0, "secret")
-		wantFetched(t, s.receive(poll), "TOPIC_AUTHORIZATION_FAILED")
+		wantFetched(t, s.receive(poll), want)
 		wantFetched(t, s.do(s.next()), "TOPIC_AUTHORIZATION_FAILED TOPIC_AUTHORIZATION_FAILED")
 		b.changeAccess(rbac.Change{Rule: rule})
 		wantFetched(t, s.do(s.next()), "[0=secret] []")

@@ -18,11 +18,12 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/dedup"
 	"felix/broker/rbac"
+	"felix/core"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"
 )
 
-// This file reads Produce requests and validates their batches, on the connection's reader. The other steps are
+// This file reads Produce requests and validates their batches, on the connection's reader or loop. The other steps are
 // in produce_memory.go (conversion), produce_run.go (the event loop) and produce_sequences.go (idempotence).
 
 const (
@@ -100,6 +101,10 @@ type produceReader struct {
 	format  produceFormat
 	input   *flow.Chunk // holds the batch that is being prepared
 
+	// loop is nil except in tryProduce. streams then holds the streams of the remaining topics.
+	loop    *core.Loop
+	streams []*shard.Stream
+
 	transaction produceTransaction
 
 	rejection  *produceError // applies to all batches
@@ -119,18 +124,23 @@ func (a *produceAPI) produce(ctx context.Context, r *request) error {
 	if err != nil {
 		return err
 	}
-	p := produceReader{api: a, request: r}
+	p := produceReader{api: a, request: r, run: newProduceRun(a)}
+	return p.execute(ctx, ticket)
+}
+
+// execute reads the request and submits its batches.
+func (p *produceReader) execute(ctx context.Context, ticket responseTicket) error {
+	a, r := p.api, p.request
 	p.format = produceFormat{ticket: ticket, version: r.version, flexible: r.flexible}
-	p.run = newProduceRun(a)
 	p.run.template = r.beginFrame(p.run.template)
-	err = p.readRequest(ctx)
+	err := p.readRequest(ctx)
 	throttle := a.client.session.ChargeAccepted(flow.Volume{})
 	if r.version >= produceVersionThrottle {
 		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(throttle.Milliseconds()))
 	}
 	p.format.wantsResponse = p.format.wantsResponse && err == nil
 	p.run.endsRequest = true
-	p.run.submit(p.format)
+	p.run.submit(p.loop, p.format)
 	return err
 }
 
@@ -152,13 +162,13 @@ func (a *produceAPI) awaitProduceTurn(ctx context.Context) error {
 
 // submitRun passes the collected batches to the loop and starts another run.
 func (p *produceReader) submitRun() {
-	p.run.submit(p.format)
+	p.run.submit(p.loop, p.format)
 	p.run = newProduceRun(p.api)
 }
 
 func (p *produceReader) readRequest(ctx context.Context) error {
 	r := p.request
-	if r.remaining <= maxBufferedProduceBytes {
+	if r.body == nil && r.remaining <= maxBufferedProduceBytes {
 		chunk, err := r.bufferBody(ctx)
 		if err != nil {
 			return err
@@ -247,7 +257,13 @@ func (p *produceReader) lookupTopic(name string) produceTopic {
 	if p.rejection != nil {
 		return produceTopic{name: name, rejection: p.rejection}
 	}
-	stream, err := p.api.client.lookupTopic(&produceRequirement, name)
+	var stream *shard.Stream
+	var err error
+	if p.loop != nil {
+		stream, p.streams = p.streams[0], p.streams[1:]
+	} else {
+		stream, err = p.api.client.lookupTopic(&produceRequirement, name)
+	}
 	switch {
 	case errors.Is(err, errInvalidTopic):
 		return produceTopic{name: name, rejection: &produceError{codeUnknownTopicOrPartition, err}}
@@ -294,7 +310,7 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 	}
 	b.templateOffset = len(p.run.template)
 	p.run.batches = append(p.run.batches, b)
-	if b.rejection == nil {
+	if b.rejection == nil && p.loop == nil {
 		added := &p.run.batches[len(p.run.batches)-1]
 		p.run.compressedBytes += p.api.client.session.Compress(p.api.client.shares.Requests, &added.Publish)
 	}

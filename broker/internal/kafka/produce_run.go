@@ -100,14 +100,20 @@ func (r *produceRun) isFull() bool {
 	return len(r.batches) >= maxRunBatches || len(r.template) >= maxRunTemplateBytes
 }
 
-// submit posts the run to the connection's loop. The caller must not access it afterwards.
-func (r *produceRun) submit(format produceFormat) {
+// submit posts the run to the connection's loop, or runs it if l, the caller's loop, is not nil. The caller must not
+// access it afterwards.
+func (r *produceRun) submit(l *core.Loop, format produceFormat) {
 	a := r.api
 	r.format = format
 	r.reservedBytes += int64(len(r.batches)*int(unsafe.Sizeof(produceBatch{})) + len(r.template))
 	a.client.shares.Requests.ForceReserve(r.reservedBytes)
+	inFlight := a.runCount.Add(1)
+	if l != nil {
+		r.Run(l)
+		return
+	}
 	post := a.socket.loop.PostOffCore
-	if inFlight := a.runCount.Add(1); inFlight == 1 && r.endsRequest {
+	if inFlight == 1 && r.endsRequest {
 		post = a.socket.loop.RunOffCore // saves a wake-up for a client that waits for each response
 	}
 	if err := post(r); err != nil { // the broker has stopped

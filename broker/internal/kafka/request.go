@@ -59,6 +59,11 @@ func (r *request) readHeader() (err error) {
 	if err != nil {
 		return err
 	}
+	return r.parseHeader()
+}
+
+// parseHeader reads the header that follows the size of a request.
+func (r *request) parseHeader() error {
 	fixed := r.scratch[:fixedHeaderBytes]
 	if err := r.readFull(fixed); err != nil {
 		return err

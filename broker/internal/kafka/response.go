@@ -93,21 +93,29 @@ func (q *responseQueue) reserve(ctx context.Context) (responseTicket, error) {
 	if err := q.await(ctx, maxPendingResponses-1); err != nil {
 		return 0, err
 	}
+	return q.takeTicket(), nil
+}
+
+// takeTicket is like reserve for a queue that is not full.
+func (q *responseQueue) takeTicket() responseTicket {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.next++
-	return q.next - 1, nil
+	return q.next - 1
+}
+
+func (q *responseQueue) length() int {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return int(q.next - q.first)
 }
 
 // awaitIdle blocks until all responses have been written, or until ctx ends. Only the reader may call it.
 func (q *responseQueue) awaitIdle(ctx context.Context) error { return q.await(ctx, 0) }
 
-func (q *responseQueue) await(ctx context.Context, maxLength responseTicket) error {
+func (q *responseQueue) await(ctx context.Context, maxLength int) error {
 	for {
-		q.mu.Lock()
-		length := q.next - q.first
-		q.mu.Unlock()
-		if length <= maxLength {
+		if q.length() <= maxLength {
 			return nil
 		}
 		select {

@@ -77,6 +77,7 @@ type Server struct {
 	draining       bool               // guarded by mu
 
 	requestCounts  [kmsg.MaxKey + 1]atomic.Uint64 // indexed by API key
+	loopRequests   atomic.Uint64                  // the requests that an event loop has served
 	protocolErrors atomic.Uint64                  // connections closed because of an invalid request
 	authFailures   atomic.Uint64
 }
@@ -208,6 +209,7 @@ func (s *Server) EmitMetrics(emit func(name string, value float64)) {
 	open := len(s.conns)
 	s.mu.Unlock()
 	emit("felix_kafka_connections", float64(open))
+	emit("felix_kafka_loop_requests_total", float64(s.loopRequests.Load()))
 	emit("felix_kafka_protocol_errors_total", float64(s.protocolErrors.Load()))
 	emit("felix_kafka_auth_failures_total", float64(s.authFailures.Load()))
 	for _, key := range slices.Sorted(maps.Keys(apisByKey)) {

@@ -3,8 +3,10 @@ package kafka
 import (
 	"bufio"
 	"context"
+	"errors"
 	"io"
 	"net"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -44,6 +46,7 @@ func (s *socket) init(config *Config, transport *netio.Conn, recv netio.ReceiveS
 	s.transport = transport
 	s.loop = config.Group.Loop(transport.Core())
 	s.input.ReceiveStream = recv
+	s.input.transport = transport
 	s.reader = bufio.NewReaderSize(&s.input, readBufferBytes)
 	s.send = send
 	s.ctx, s.cancel = context.WithCancel(transport.Context())
@@ -176,13 +179,50 @@ func (s *socket) clientHost() string {
 // A countingReader counts the bytes that it has read. Any goroutine may load the count.
 type countingReader struct {
 	netio.ReceiveStream
-	bytesRead atomic.Int64
+	bytesRead  atomic.Int64
+	loopStream netio.LoopReadable // if not nil, Read returns errNoInput instead of blocking
+
+	// unread precedes the rest of the stream. Its memory, chargedBytes, is charged to transport.
+	unread       []byte
+	chargedBytes int64
+	transport    *netio.Conn
 }
 
-func (r *countingReader) Read(b []byte) (int, error) {
-	n, err := r.ReceiveStream.Read(b)
+var errNoInput = errors.New("kafka: no input has arrived")
+
+func (r *countingReader) Read(b []byte) (n int, err error) {
+	switch {
+	case len(r.unread) > 0:
+		n = copy(b, r.unread)
+		r.unread = r.unread[n:]
+		if len(r.unread) == 0 {
+			r.dropUnread()
+		}
+		return n, nil
+	case r.loopStream == nil:
+		n, err = r.ReceiveStream.Read(b)
+	default:
+		n, err = r.loopStream.TryRead(b)
+		if n == 0 && err == nil {
+			err = errNoInput
+		}
+	}
 	r.bytesRead.Add(int64(n))
 	return n, err
+}
+
+func (r *countingReader) dropUnread() {
+	r.transport.AddFixedBytes(-r.chargedBytes)
+	r.unread, r.chargedBytes = nil, 0
+}
+
+// unread puts a copy of the bytes that were read last back into the input. s.input.unread must be empty.
+func (s *socket) unread(b []byte) {
+	buffered, _ := s.reader.Peek(s.reader.Buffered())
+	s.input.unread = slices.Concat(b, buffered)
+	s.input.chargedBytes = int64(len(s.input.unread))
+	s.transport.AddFixedBytes(s.input.chargedBytes)
+	s.reader.Reset(&s.input)
 }
 
 // A timedTransfer is a read or a write that holds memory and has a deadline.

@@ -283,6 +283,8 @@ var MetricSections = []MetricSection{
 	{"Kafka listener", []MetricFamily{
 		{"felix_kafka_auth_failures_total", counter, "count", "failed authentications of Kafka clients"},
 		{"felix_kafka_connections", gauge, "count", "open connections of Kafka clients"},
+		{"felix_kafka_loop_requests_total", counter, "count",
+			"requests of Kafka clients that an event loop has served without a goroutine"},
 		{"felix_kafka_protocol_errors_total", counter, "count",
 			"connections closed because a request was malformed, too large or of an unsupported version"},
 		{"felix_kafka_requests_total", counter, "count", "requests of Kafka clients, by API"},

@@ -220,36 +220,28 @@ func (s *Session) Lookup(
 		}
 		last.set(found, isCache, tenant, namespace, name)
 	}
-	// A stream and a cache can have the same name. Keeping only the actions of this kind makes a
-	// request for the other kind miss the fast path above.
-	last.allowedActions, last.permissionEpoch = grants.AllowedActions(whole), epoch
-	if isCache {
-		last.allowedActions &= rbac.AllCacheActions
-	} else {
-		last.allowedActions &^= rbac.AllCacheActions
-	}
+	last.setActions(grants.AllowedActions(whole), epoch)
 	return last.stream, nil
 }
 
-// TryLookupStream is like Lookup for a whole stream, but it never blocks and audits nothing, so an event
+// TryLookupStream is like Lookup for a whole stream or cache, but it never blocks and audits nothing, so an event
 // loop may call it. It returns nil if Lookup would have to do more than return an existing stream.
 func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace, name []byte) *shard.Stream {
 	if s.service.catalog.Freshness.IsReturning() {
 		return nil
 	}
-	last := &s.lookupCache
-	if !last.matches(tenant, namespace, name) || last.isCache || last.permissionEpoch != s.PermissionEpoch() {
+	last, isCache := &s.lookupCache, required.ObjectKind == "cache"
+	if !last.matches(tenant, namespace, name) || last.isCache != isCache || last.permissionEpoch != s.PermissionEpoch() {
 		grants, epoch := s.identity.Load().CachedGrants()
 		if grants == nil || string(tenant) != s.Tenant || checkNameLengths(namespace, name) != nil {
 			return nil
 		}
-		found := s.service.catalog.Streams.Resolve(tenant, namespace, name)
+		found := s.service.directoryOf(isCache).Resolve(tenant, namespace, name)
 		if found == nil {
 			return nil
 		}
-		last.set(found, false, tenant, namespace, name)
-		last.allowedActions = grants.AllowedActions(rbac.ObjectAt(tenant, namespace, name)) &^ rbac.AllCacheActions
-		last.permissionEpoch = epoch
+		last.set(found, isCache, tenant, namespace, name)
+		last.setActions(grants.AllowedActions(rbac.ObjectAt(tenant, namespace, name)), epoch)
 	}
 	if !last.allows(required) {
 		return nil
@@ -257,10 +249,11 @@ func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace,
 	return last.stream
 }
 
-// HasCachedPermissions reports, without blocking, whether the client is known to have any permission.
+// HasCachedPermissions reports, without blocking, whether the client is known to have any permission. It returns
+// false while AwaitReturn would block.
 func (s *Session) HasCachedPermissions() bool {
 	grants, _ := s.identity.Load().CachedGrants()
-	return grants != nil && !grants.IsEmpty()
+	return grants != nil && !grants.IsEmpty() && !s.service.catalog.Freshness.IsReturning()
 }
 
 // Resolve is like Lookup, but it creates a missing stream or cache if the broker is configured to do
@@ -417,4 +410,13 @@ func (s *Service) AuthorizeForwarded(identity []byte, target *shard.Stream, acce
 	}
 	keys := KeySubresource(string(access.Name), op == cache.ListCounters)(PermissionObject(target))
 	return int(op) < len(forwardedCacheActions) && allows(forwardedCacheActions[op], "cache", keys)
+}
+
+// setActions records the actions that are allowed on the whole object. A stream and a cache can have the same name, so
+// it keeps only the actions of the object's kind.
+func (r *lookupCache) setActions(allowed rbac.Action, permissionEpoch uint64) {
+	r.allowedActions, r.permissionEpoch = allowed&^rbac.AllCacheActions, permissionEpoch
+	if r.isCache {
+		r.allowedActions = allowed & rbac.AllCacheActions
+	}
 }

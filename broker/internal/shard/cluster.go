@@ -209,12 +209,7 @@ func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err erro
 	var task core.Task
 	switch kind {
 	case route.FrameConsensus:
-		m := &lane.MessageTask{Lane: ln.Lane}
-		task = m
-		err = replicate.ParseMessage(f.Rest(), &m.Message)
-		if replicate.NodeOf(m.From) != from {
-			err = route.ErrBadFrame
-		}
+		task, err = ln.parseRaftMessage(from, f.Rest())
 	case route.FrameRequests:
 		task, err = ln.ParseRequestsOffCore(d, from, f.Rest())
 	case route.FrameResponses:
@@ -233,6 +228,51 @@ func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err erro
 		return ln.host.loop.PostOffCore(task)
 	}
 	return ln.host.loop.RunOffCore(task)
+}
+
+func (ln *Lane) parseRaftMessage(from NodeID, encoded []byte) (*lane.MessageTask, error) {
+	m := &lane.MessageTask{Lane: ln.Lane}
+	err := replicate.ParseMessage(encoded, &m.Message)
+	if replicate.NodeOf(m.From) != from {
+		err = route.ErrBadFrame
+	}
+	return m, err
+}
+
+// splitRaftFrame returns a nil lane unless frame holds a Raft message for a known lane.
+func splitRaftFrame(d Directory, frame []byte) (ln *Lane, message []byte) {
+	f := record.NewDecoder(frame)
+	if f.Uvarint() != route.FrameConsensus {
+		return nil, nil
+	}
+	ln = d.Lane(f.Uvarint())
+	return ln, f.Rest()
+}
+
+// LoopForRaftFrame returns the loop that handles the Raft message in a frame, or nil for any other frame.
+func LoopForRaftFrame(d Directory, frame []byte) *core.Loop {
+	if ln, _ := splitRaftFrame(d, frame); ln != nil {
+		return ln.host.loop
+	}
+	return nil
+}
+
+// TryReceiveRaftFrame is like ReceiveOffCore on any loop. It returns false, and has had no effect, if the frame is not
+// a valid Raft message, or if its lane belongs to another core whose inbox is full.
+func TryReceiveRaftFrame(l *core.Loop, d Directory, from NodeID, frame []byte) bool {
+	ln, encoded := splitRaftFrame(d, frame)
+	if ln == nil {
+		return false
+	}
+	task, err := ln.parseRaftMessage(from, encoded)
+	switch {
+	case err != nil:
+		return false
+	case ln.host.loop != l:
+		return l.TryPost(ln.host.loop.ID(), task)
+	}
+	task.Run(l)
+	return true
 }
 
 // receiveCall starts the handler of a call frame. It needs no loop, and this node need not know the lane.

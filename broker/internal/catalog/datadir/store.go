@@ -58,7 +58,7 @@ type StoreConfig struct {
 	ScrubInterval     time.Duration
 	ScrubPause        func(bytes int) time.Duration
 
-	// WritesOnLoop lets the event loops write their lanes; see wal.Lane.OpenOwnerRing.
+	// WritesOnLoop lets the event loops write standalone lanes, and not only replicas; see wal.Lane.OpenOwnerRing.
 	WritesOnLoop bool
 
 	// AcceptLostLane is a comma-separated list of lost lanes whose records the operator gives up.
@@ -333,16 +333,17 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 }
 
 // WriteOnLoop makes the loop of host submit the lane's writes to its own io_uring instance as soon as it has
-// started, if StoreConfig.WritesOnLoop is set.
+// started, if the lane is a replica or StoreConfig.WritesOnLoop is set.
 func (s *Store) WriteOnLoop(id uint64, lane *wal.Lane, host *shard.Host) {
 	loop := host.Loop()
-	if !s.config.WritesOnLoop || !loop.CanWatch() {
+	if !s.config.WritesOnLoop && lane.IsStandaloneOffCore() || !loop.CanWatch() {
 		return
 	}
 	// Posting fails only if the loops are closed, and then nothing is written.
 	_ = loop.PostOffCore(core.Func(func(l *core.Loop) {
 		err := lane.OpenOwnerRing(l.WakeOnEvents)
-		if err != nil && !errors.Is(err, wal.ErrNoOwnerRing) {
+		// The lane itself reports a lack of io_uring, which is all that an unpinned broker needs to log.
+		if err != nil && s.config.WritesOnLoop && !errors.Is(err, wal.ErrNoOwnerRing) {
 			s.log.Warn("log: the core cannot submit its own writes, so a goroutine writes for it", "lane", id, "err", err)
 		}
 	}))

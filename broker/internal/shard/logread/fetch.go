@@ -18,7 +18,8 @@ import (
 
 // A Fetch reads from many shards at once, and can wait until they have enough records. Unlike a subscription,
 // it leaves no state in the shards after it is closed. It belongs to one goroutine, which must not be an event
-// loop. That goroutine calls CollectOffCore, reads the parts, and finally calls CloseOffCore.
+// loop. That goroutine calls CollectOffCore, reads the parts, and finally calls CloseOffCore. It may lend a session to a
+// loop; see Collect.
 type Fetch struct {
 	parts   []*FetchPart
 	cores   []*fetchCore
@@ -36,6 +37,8 @@ type Fetch struct {
 	// positive.
 	missingBytes atomic.Int64
 	woken        chan struct{} // capacity 1
+
+	collection loopCollection // see Collect
 
 	miss          *missError // of the last round's first part that waits for the object store, or nil
 	remoteParts   int        // see RemoteParts
@@ -89,6 +92,7 @@ type FetchPart struct {
 
 	// The shard's loop owns the remaining fields.
 	waitingFetch *Fetch        // valid while the part is in Fetches.waiters
+	waitingLoop  *core.Loop    // set with waitingFetch
 	waitingFrom  record.Offset // the loop's copy of From
 	waiterLink   intrusive.Link[FetchPart]
 }
@@ -167,8 +171,8 @@ func (f *Fetch) hasError() bool {
 	return slices.ContainsFunc(f.parts, func(p *FetchPart) bool { return p.Err != nil })
 }
 
-// runRound runs one task on each core that owns a part, and waits for the tasks.
-func (f *Fetch) runRound(minBytes int) (err error) {
+// beginRound discards the results of the previous round, and adds the changed parts of a session.
+func (f *Fetch) beginRound(minBytes int) {
 	f.ReleaseFrames()
 	select {
 	case <-f.woken:
@@ -177,6 +181,11 @@ func (f *Fetch) runRound(minBytes int) (err error) {
 	f.foundBytes.Store(0)
 	f.missingBytes.Store(int64(minBytes))
 	f.TakeChanged(f.selectPart) // after the reset, so that later changes count towards the next round
+}
+
+// runRound runs one task on each core that owns a part, and waits for the tasks.
+func (f *Fetch) runRound(minBytes int) (err error) {
+	f.beginRound(minBytes)
 	f.running.Add(len(f.cores))
 	for i, c := range f.cores {
 		post := c.scheduler.cfg.Loop.PostOffCore
@@ -209,12 +218,16 @@ func (c *fetchCore) Run(l *core.Loop) {
 	c.hasWaiters = f.isSession() || f.mayWait && f.missingBytes.Load() > 0
 	for _, p := range c.parts {
 		if c.hasWaiters {
-			p.startWaiting(f)
+			p.startWaiting(l, f)
 		} else {
 			p.stopWaiting()
 		}
 	}
-	f.running.Done()
+	if f.collection.runningCores.Load() > 0 {
+		f.collection.onCoreFinished(l)
+	} else {
+		f.running.Done()
+	}
 }
 
 // collect sets the part's results and borrows up to about lendBytes of frames. It returns the approximate size
@@ -338,10 +351,10 @@ func (c *fetchCore) stopWaiting(*core.Loop) {
 }
 
 // startWaiting adds p to the waiters of its shard, unless it is already there.
-func (p *FetchPart) startWaiting(f *Fetch) {
+func (p *FetchPart) startWaiting(l *core.Loop, f *Fetch) {
 	p.waitingFrom = p.From
 	if !p.waiterLink.Linked() {
-		p.waitingFetch = f
+		p.waitingFetch, p.waitingLoop = f, l
 		p.Source.Fetches().waiters.PushBack(p, &p.waiterLink)
 	}
 }
@@ -407,6 +420,7 @@ func (fs *Fetches) WakeAll() {
 	for p := fs.waiters.Front(); p != nil; p = fs.waiters.Front() {
 		p.markChanged()
 		p.waitingFetch.wake()
+		p.waitingFetch.resumeIfWoken(p.waitingLoop)
 		p.stopWaiting()
 	}
 }

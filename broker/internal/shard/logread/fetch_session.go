@@ -100,6 +100,7 @@ func (p *FetchPart) notify(bytes int) {
 	f := p.waitingFetch
 	p.markChanged()
 	f.countBytes(bytes)
+	f.resumeIfWoken(p.waitingLoop)
 	if f.isSession() && f.missingBytes.Load() <= 0 {
 		p.stopWaiting() // until the next round, so that an abandoned session costs the shard nothing
 	}

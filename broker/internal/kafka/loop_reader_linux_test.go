@@ -1,0 +1,112 @@
+package kafka_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/netio/memnet"
+)
+
+func (b *testBroker) wantLoopRequests(want int) {
+	b.t.Helper()
+	memnet.Advance(0)
+	var metrics strings.Builder
+	b.WriteMetrics(&metrics)
+	_, rest, _ := strings.Cut(metrics.String(), "\nfelix_kafka_loop_requests_total ")
+	if got, _, _ := strings.Cut(rest, "\n"); got != fmt.Sprint(want) {
+		b.t.Errorf("the loops have served %s requests, want %d", got, want)
+	}
+}
+
+func TestPipelinedBatchesKeepTheirOrderBetweenLoopAndReader(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t)
+		b.createTopic("t", 1)
+		c := b.dialRaw()
+		var values []string
+		var requests []*kmsg.ProduceRequest
+		// The reader serves the first request, the request of 300,000 bytes, and the compressed request.
+		for i, size := range []int{1, 2, 5000, 250_000, 300_000, 3, 1000, 4, 70_000} {
+			spec := batchSpec{producer: 7, sequence: int32(i)}
+			if size == 1000 {
+				spec.attributes = zstdAttribute
+			}
+			values = append(values, strings.Repeat(fmt.Sprint(i), size))
+			requests = append(requests, produceRequestFor("t", spec.encode(values[i])))
+			c.send(requests[i])
+			memnet.Advance(0)
+		}
+		for i, request := range requests {
+			if got := describeProduced(c.receive(request)); got != fmt.Sprint(i) {
+				t.Errorf("request %d has the result %s", i, got)
+			}
+		}
+		b.wantLoopRequests(len(requests) - 3)
+		b.expectStored(values...)
+	})
+}
+
+func TestLoopServesFetchesAtTheTail(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t)
+		b.createTopic("orders", 2) // one partition on each core
+		s := b.dialRaw().openSession(fetchFrom("orders", 0, 0))
+		poll := s.startPoll(1)
+		b.storeValues("orders", 0, "a")
+		wantFetched(t, s.receive(poll), "[0=a]")
+		poll = s.startPoll(1, positionAt("orders", 0, 1))
+		b.storeValues("orders", 1, "b")
+		wantFetched(t, s.receive(poll), "[0=b]")
+		start := time.Now()
+		wantFetched(t, s.receive(s.startPoll(1, positionAt("orders", 1, 1))), "")
+		memnet.CheckElapsed(t, "an empty poll", start, 5*time.Second)
+		b.wantLoopRequests(3)
+
+		// The reader takes over a poll whose response is too large, and the request that has arrived behind it.
+		poll = s.startPoll(1)
+		next := s.next(positionAt("orders", 0, 2))
+		s.send(next)
+		b.storeValues("orders", 0, strings.Repeat("c", 300_000))
+		records := fetchedRecords(t, &s.receive(poll).(*kmsg.FetchResponse).Topics[0].Partitions[0])
+		if len(records) != 1 || len(records[0].Value) != 300_000 {
+			t.Errorf("the poll has returned %d records instead of the large record", len(records))
+		}
+		wantFetched(t, s.receive(next), "")
+		b.wantLoopRequests(3)
+
+		wantFetched(t, s.do(s.next()), "")
+		s.startPoll(1)
+		start = time.Now()
+		must(t, b.Close())
+		if elapsed := time.Since(start); elapsed >= 5*time.Second {
+			t.Errorf("a waiting poll has delayed the shutdown by %v of simulated time", elapsed)
+		}
+	})
+}
+
+func TestRevocationEndsAPollOnTheLoop(t *testing.T) {
+	t.Parallel()
+	checkRevocationDuringPoll(t, 1, "TOPIC_AUTHORIZATION_FAILED TOPIC_AUTHORIZATION_FAILED")
+}
+
+func TestPollThatLeavesTheLoopDoesNotWaitTwice(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t)
+		b.createTopic("orders", 1)
+		const permission = "stream.subscribe stream:default/default/orders"
+		s := b.dialRawWithKey(b.createKey("shop", permission)).openSession(fetchFrom("orders", 0))
+		start := time.Now()
+		poll := s.startPoll(1)
+		b.createKey("other", permission) // The loop cannot check the changed permissions.
+		wantFetched(t, s.receive(poll), "")
+		memnet.CheckElapsed(t, "the poll", start, 5*time.Second)
+		b.wantLoopRequests(0)
+	})
+}

@@ -1,0 +1,81 @@
+package kafka
+
+import (
+	"felix/broker/internal/shard"
+	"felix/core"
+	"felix/netio/flow"
+	"felix/netio/kafkabatch"
+)
+
+// maxLoopTopics limits the topics of a Produce request on the loop, so that their names fit into one run.
+const maxLoopTopics = 32
+
+// hasTurn reports whether a Produce request could start without a wait for the client or for the rate quota.
+func (a *produceAPI) hasTurn() bool {
+	return a.client.shares.Responses.Held() < maxUnreadProduceBytes && a.responses.length() < maxPendingResponses &&
+		a.client.session.ChargeAccepted(flow.Volume{}) == 0
+}
+
+// tryProduce is like produce on the loop, for a request that is buffered in input. It first acquires everything for
+// which produce could wait. It returns false, and has had no effect, if that is not possible. The caller has checked
+// hasTurn.
+func (a *produceAPI) tryProduce(l *core.Loop, r *request, input *flow.Chunk) bool {
+	bodyBytes := r.remaining
+	streams, convertedBytes := a.scanRequest(r)
+	r.remaining = bodyBytes
+	if convertedBytes == 0 {
+		return false
+	}
+	chunk := a.chunkPool.TryBorrow(a.client.shares.Requests, convertedBytes)
+	if chunk == nil {
+		return false
+	}
+	p := produceReader{api: a, request: r, input: input, loop: l, streams: streams, run: newProduceRun(a)}
+	p.run.chunk, p.run.free = chunk, chunk.Buf
+	if p.execute(a.socket.ctx, a.responses.takeTicket()) != nil {
+		a.socket.close()
+	}
+	return true
+}
+
+// scanRequest consumes a buffered request, and returns the authorized stream of each topic and a bound for the converted
+// records. The bound is 0 if the request is invalid, transactional, involves compression or exceeds one run.
+func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, convertedBytes int) {
+	isValid := r.version >= produceVersionRecordBatches
+	length := func(fixedBytes int) int {
+		n, err := r.readLength(fixedBytes)
+		isValid = isValid && err == nil
+		return n
+	}
+	take := func(n int) []byte {
+		field, err := r.takeBuffered(n)
+		isValid = isValid && err == nil
+		return field
+	}
+	hasTransactionalID := length(2) > 0
+	take(2 + 4) // acks and timeout
+	topicCount, batchCount := length(4), 0
+	if hasTransactionalID || topicCount > maxLoopTopics {
+		return nil, 0
+	}
+	for range topicCount {
+		stream := a.client.tryLookupTopic(&produceRequirement, take(length(2)))
+		partitionCount := length(4)
+		if stream == nil || stream.Compression().IsCodec() || partitionCount < 0 || partitionCount >= maxRunBatches-batchCount {
+			return nil, 0
+		}
+		batchCount += partitionCount
+		streams = append(streams, stream)
+		for range partitionCount {
+			take(4) // the partition
+			bound, isUncompressed := kafkabatch.DecodedBytesBound(take(length(4)))
+			isValid = isValid && isUncompressed && r.skipTags() == nil
+			convertedBytes += bound
+		}
+		isValid = isValid && r.skipTags() == nil
+	}
+	if !isValid || r.skipTags() != nil || convertedBytes > flow.MaxPooledBytes {
+		return nil, 0
+	}
+	return streams, convertedBytes
+}
