@@ -6,21 +6,9 @@ import (
 	"os"
 	"syscall"
 	"time"
-	"unsafe"
 
 	"golang.org/x/sys/unix"
 )
-
-// transfer makes a read or write system call on a non-blocking socket. It bypasses the Go scheduler; see "Decisions" in
-// doc.go.
-func transfer(call, fd uintptr, b []byte) (int, syscall.Errno) {
-	for {
-		n, _, errno := syscall.RawSyscall(call, fd, uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)))
-		if errno != syscall.EINTR {
-			return int(n), errno
-		}
-	}
-}
 
 // readSocket returns errNoData if a read would block.
 func readSocket(fd uintptr, b []byte) (int, error) {

@@ -27,7 +27,7 @@
 //
 //  1. ReadBatch returns at least one datagram or an error that is not transient. Otherwise quic-go
 //     would process the messages of the previous read again. Empty datagrams are skipped.
-//  2. ReadBatch fills or replaces Buffers[0] and never retains it. quic-go v0.65 releases its pooled
+//  2. ReadBatch fills or replaces Buffers[0] and never retains it. quic-go v0.67 releases its pooled
 //     buffer through a separate reference, so a replacement is simply garbage collected.
 //  3. A *net.UDPAddr is never modified after it has been returned. A peer keeps the same
 //     *net.UDPAddr for as long as it is cached.
