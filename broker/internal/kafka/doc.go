@@ -139,7 +139,7 @@
 // NOT_LEADER_OR_FOLLOWER names the new leader (KIP-951). Clients follow such a hint only if the leader epoch has
 // increased. Since compat.LeaderHints, the current epoch of a partition is therefore the epoch of its history plus
 // Shard.EpochsSinceCreation. Records and offsets keep the epoch of the history. The catalog starts a recreated or restored
-// topic above the current epochs of its predecessor. A rollback raises both summands or only the first, so Fetch accepts
+// topic above the current epochs of its predecessor. A rollback may raise the epoch by just one, so Fetch accepts
 // only the current epoch, and a consumer validates its position whenever that changes.
 //
 // Without a hint, and after a failed dial, franz-go holds a partition's batches until its next Metadata request,

@@ -85,6 +85,7 @@ var errNeedsGoroutine = errors.New("kafka: the event loop cannot serve this requ
 
 // ReadOnce implements loopread.Reader.
 func (lr *loopReader) ReadOnce(l *core.Loop) loopread.Result {
+	lr.conn.socket.input.hasShortRead = false
 	for requests, bytes := 0, 0; requests < maxLoopRequests && bytes < maxLoopBytes; requests++ {
 		switch {
 		case lr.fetch != nil:

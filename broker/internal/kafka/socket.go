@@ -181,6 +181,9 @@ type countingReader struct {
 	netio.ReceiveStream
 	bytesRead  atomic.Int64
 	loopStream netio.LoopReadable // if not nil, Read returns errNoInput instead of blocking
+	// hasShortRead ends the loop's reads for this pass. Each read has its own limit on TLS overhead, so a client could
+	// otherwise occupy the loop with a flood of key updates between single bytes.
+	hasShortRead bool
 
 	// unread precedes the rest of the stream. Its memory, chargedBytes, is charged to transport.
 	unread       []byte
@@ -201,8 +204,11 @@ func (r *countingReader) Read(b []byte) (n int, err error) {
 		return n, nil
 	case r.loopStream == nil:
 		n, err = r.ReceiveStream.Read(b)
+	case r.hasShortRead:
+		return 0, errNoInput
 	default:
 		n, err = r.loopStream.TryRead(b)
+		r.hasShortRead = n < len(b) && err == nil
 		if n == 0 && err == nil {
 			err = errNoInput
 		}
