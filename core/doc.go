@@ -76,8 +76,8 @@
 //
 //   - [Ring] replaces xsync.SPSCQueueOf because it transfers a batch with one index store and at most
 //     two memory copies. In batches of 64, a task costs 1.1 ns instead of 20.6 ns (BenchmarkRing).
-//   - The inbox takes no lock unless it is full, so a producer that loses its CPU cannot stop the loop. A channel
-//     locks, and xsync.MPMCQueueOf cannot block when it is full (BenchmarkInbox).
+//   - The inbox takes no lock unless it is full, so a producer that loses its CPU delays only the later tasks of the
+//     inbox. A channel locks, and xsync.MPMCQueueOf cannot block when it is full (BenchmarkInbox).
 //   - A pinned loop releases its Go processor while it sleeps. Keeping it for 2 ms saved a tenth of the context
 //     switches, but no CPU time (measured on 2027-01-01).
 //   - A connection posts to its own core, which forwards the task to the core that owns the shard.

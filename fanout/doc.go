@@ -14,9 +14,8 @@
 // may call Stats. The loop never blocks on a writer or on an Archive.
 //
 // If a frame goes to at most 4 subscriptions, the loop passes it to their [DirectWriter], or wakes their writers.
-// Otherwise the core's
-// [Pacer] wakes them in slices and lets the runtime poll the network before each slice. A subscription
-// that has ended, is not live or has a growing queue (see isUrgent) does not wait for its turn.
+// Otherwise the core's [Pacer] wakes them in slices and lets the runtime poll the network before each slice. A
+// subscription that has ended, is not live or has a growing queue (see isUrgent) does not wait for its turn.
 //
 // # Frames
 //

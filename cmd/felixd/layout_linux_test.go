@@ -55,6 +55,7 @@ func TestPinnedLayoutAndProfiles(t *testing.T) {
 		}
 	}
 	if len(onCoreCPU) != 2 {
-		t.Errorf("threads %v may run on CPU %d, want the core's loop and the reader of its UDP socket", onCoreCPU, allowed[0])
+		t.Errorf("threads %v may run on CPU %d, want the core's loop and the reader of its UDP socket",
+			onCoreCPU, allowed[0])
 	}
 }

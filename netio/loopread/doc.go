@@ -1,11 +1,11 @@
 // Package loopread lets an event loop read a TCP connection in place of the connection's goroutine. The loop then
-// decrypts, handles and answers a request without a hand-off. Native clients, Kafka clients and peers all use it.
+// decrypts, handles and responds to a request without a hand-off. Native clients, Kafka clients and peers all use it.
 //
 // # Threading
 //
 // The goroutine and the loop share the state of the protocol's reader, and use it in turns. The goroutine lends the
-// connection with [Socket.Lend], and blocks there. The loop calls the [Reader] whenever data may have arrived. Before any
-// step that could block or take long, the Reader returns the connection, and the goroutine continues at that step.
+// connection with [Socket.Lend], and blocks there. The loop calls the [Reader] whenever data may have arrived. Before
+// any step that could block or take long, the Reader returns the connection, and the goroutine continues at that step.
 //
 // # Invariants
 //

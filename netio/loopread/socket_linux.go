@@ -63,7 +63,8 @@ func (ls *Socket) Lend(conn *tcp.Conn, loop *core.Loop, reader Reader) bool {
 	return true
 }
 
-// Resume makes the loop call the Reader in its next pass, if the connection is still lent. It must be called on that loop.
+// Resume makes the loop call the Reader in its next pass, if the connection is still lent. It must be called on that
+// loop.
 func (ls *Socket) Resume() {
 	if ls.reader != nil {
 		ls.watch.CallAgain()
@@ -146,8 +147,8 @@ func (ls *Socket) OnReady(l *core.Loop, events core.Events) {
 	}
 }
 
-// Release removes the socket from the loop. The connection must be closed. It returns an error if the loop has closed the
-// connection because it could not poll it.
+// Release removes the socket from the loop. The connection must be closed. It returns an error if the loop has closed
+// the connection because it could not poll it.
 func (ls *Socket) Release() error {
 	if !ls.IsPolledByLoop() {
 		return nil

@@ -229,8 +229,8 @@ func (c *Conn) Read(b []byte) (n int, err error) {
 }
 
 // TryRead is like Read, but returns 0 and no error instead of blocking. Before Detach, it returns only data
-// that TLS has buffered. Afterwards, if it does not fill b, the socket is drained until the next event, unless StoppedEarly
-// reports otherwise.
+// that TLS has buffered. Afterwards, if it does not fill b, the socket is drained until the next event, unless
+// StoppedEarly reports otherwise.
 func (c *Conn) TryRead(b []byte) (n int, err error) {
 	if c.readCancelled.Load() {
 		return 0, errReadCancelled

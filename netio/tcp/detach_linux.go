@@ -197,7 +197,8 @@ func (d *Detached) Close() error {
 }
 
 // StoppedEarly reports whether the last TryRead left input in the socket because it had spent its limit
-// on TLS records with little or no data, or has postponed an error. No event announces that input. Only the reader may call it.
+// on TLS records with little or no data, or has postponed an error. No event announces that input. Only the reader may
+// call it.
 func (c *Conn) StoppedEarly() bool { return c.socket.stoppedEarly }
 
 // SetAwaitingInput reports whether the reader is waiting for input without being blocked in Read. That

@@ -21,13 +21,13 @@ const (
 type LoopHost interface {
 	// LoopFor returns the loop that handles a frame, or nil if ReceiveOnLoop does not accept frames of its kind.
 	LoopFor(frame []byte) *core.Loop
-	// ReceiveOnLoop is like Receive, but never blocks. If it returns false, it has had no effect, and the frame is passed
-	// to Receive.
+	// ReceiveOnLoop is like Receive, but never blocks. If it returns false, it has had no effect, and the frame is
+	// passed to Receive.
 	ReceiveOnLoop(l *core.Loop, from replicate.NodeID, frame []byte) bool
 }
 
-// A receiver reads the frames of an inbound connection, on its goroutine or on an event loop; see package loopread. Each
-// frame is decrypted into its own memory, which the Host may keep.
+// A receiver reads the frames of an inbound connection, on its goroutine or on an event loop; see package loopread.
+// Each frame is decrypted into its own memory, which the Host may keep.
 type receiver struct {
 	host     Host
 	loopHost LoopHost // nil if only the goroutine reads

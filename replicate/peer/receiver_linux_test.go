@@ -32,7 +32,8 @@ func (h *loopHost) ReceiveOnLoop(_ *core.Loop, _ replicate.NodeID, frame []byte)
 func TestFramesKeepTheirOrderBetweenLoopAndGoroutine(t *testing.T) {
 	start := time.Now()
 	group := must(core.NewGroup(core.Config{
-		Cores: 1, WatchesDescriptors: true, CheckLoopOwnership: true, Now: func() time.Duration { return time.Since(start) },
+		Cores: 1, WatchesDescriptors: true, CheckLoopOwnership: true,
+		Now: func() time.Duration { return time.Since(start) },
 	}))
 	group.Start()
 	t.Cleanup(group.Close)

@@ -28,8 +28,8 @@ const (
 	epochZeroUnixSeconds = 1_767_225_600
 	// maxClockEpoch leaves half of the range of Kafka's leader epochs for counting, whatever the clock shows.
 	maxClockEpoch = 1 << 30
-	// restoreEpochGap skips the leader epochs of a cluster, which its backup does not record. The clock normally skips far
-	// more, so the gap matters only for a young stream or with a wrong clock.
+	// restoreEpochGap skips the leader epochs of a cluster, which its backup does not record. The clock normally skips
+	// far more, so the gap matters only for a young stream or with a wrong clock.
 	restoreEpochGap = 1 << 10
 )
 

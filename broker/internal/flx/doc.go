@@ -44,12 +44,12 @@
 // A connection belongs to the core whose socket accepted it. It has one goroutine per stream that
 // reads and one per subscription that writes, and they post only to that core's inbox. The reader owns
 // a publish until it posts the run. The byte budgets are atomic counters, which take a mutex only
-// while goroutines wait for them. A publish takes
-// the transport's locks when its response is written. Subscriptions that share a client stream
-// serialize their writes with eventMux.writeMu.
+// while goroutines wait for them. A publish takes the transport's locks when its response is written. Subscriptions
+// that share a client stream serialize their writes with eventMux.writeMu.
 //
-// A loop that can watch descriptors also reads the TCP streams that carry publishes, cache requests or settles, in place
-// of their goroutines (reader_loop.go). A shard's loop writes new records to a few TCP subscribers (subscribe_loop.go).
+// A loop that can watch descriptors also reads the TCP streams that carry publishes, cache requests or settles, in
+// place of their goroutines (reader_loop.go). A shard's loop writes new records to a few TCP subscribers
+// (subscribe_loop.go).
 //
 // The loop writes responses itself with TryWriteAll, which never blocks. If the stream cannot accept
 // them, a goroutine performs a blocking write in the loop's place.

@@ -16,8 +16,8 @@ import (
 // noLeaderEpoch stands for an unknown leader epoch.
 const noLeaderEpoch = -1
 
-// checkLeaderEpoch returns the epoch of a shard's history, and an error code if the client's current leader epoch cannot
-// belong to that history.
+// checkLeaderEpoch returns the epoch of a shard's history, and an error code if the client's current leader epoch
+// cannot belong to that history.
 func (r *topicResolver) checkLeaderEpoch(t *topology, sh *shard.Shard, clientEpoch int32) (history int32, code int16) {
 	stream := sh.Stream()
 	history = groups.HistoryEpoch(stream)

@@ -120,8 +120,8 @@ type fetchPartition struct {
 	reported partitionBounds // in the last response that included the partition
 }
 
-// namedShard returns the shard that the client has named, even if it may not read at its position. It returns nil if the
-// shard is unknown or the client lacks the permission.
+// namedShard returns the shard that the client has named, even if it may not read at its position. It returns nil if
+// the shard is unknown or the client lacks the permission.
 func (p *fetchPartition) namedShard() *shard.Shard {
 	if p.topic.stream == nil || p.index < 0 || int(p.index) >= len(p.topic.stream.Shards()) {
 		return nil

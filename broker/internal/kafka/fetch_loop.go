@@ -88,7 +88,8 @@ func (f *fetchCall) tryRespond() bool {
 	a := f.api
 	defer f.session.endRequest()
 	f.activateSelected()
-	if !f.shards.IsInMemory() || a.client.session.PermissionEpoch() != f.session.permissionEpoch || a.socket.ctx.Err() != nil {
+	if !f.shards.IsInMemory() || a.client.session.PermissionEpoch() != f.session.permissionEpoch ||
+		a.socket.ctx.Err() != nil {
 		return false
 	}
 	buffer := fetchBuffer{share: a.client.shares.Responses}
@@ -100,7 +101,8 @@ func (f *fetchCall) tryRespond() bool {
 	topics := f.responseTopics()
 	encoder := newFetchEncoder(f, buffer.bytes())
 	err := encoder.encode(a.socket.ctx, topics)
-	if err != nil || encoder.oversizedBytes > 0 || int64(encoder.sentBytes) > a.client.session.DeliveryAllowanceBytes() {
+	if err != nil || encoder.oversizedBytes > 0 ||
+		int64(encoder.sentBytes) > a.client.session.DeliveryAllowanceBytes() {
 		return false
 	}
 	f.session.advanceEpoch()

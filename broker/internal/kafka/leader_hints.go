@@ -28,8 +28,8 @@ type leaderHints struct {
 	leaders []broker    // the brokers that the hints name
 }
 
-// add returns the hint for a shard that has rejected a request with code, or noLeaderHint. sh may be nil. clientEpoch is
-// the epoch of the request, or noLeaderEpoch. It does not block.
+// add returns the hint for a shard that has rejected a request with code, or noLeaderHint. sh may be nil. clientEpoch
+// is the epoch of the request, or noLeaderEpoch. It does not block.
 func (h *leaderHints) add(t *topology, sh *shard.Shard, code int16, clientEpoch int32) leaderHint {
 	if sh == nil || code != codeNotLeaderOrFollower {
 		return noLeaderHint

@@ -166,7 +166,8 @@ func (a *offsetAPI) resolveOffsetQueries(
 			case stream == nil:
 				result.ErrorCode = topicCode
 			default:
-				found, epoch, result.ErrorCode = resolver.shardToRead(a.topology, stream, wanted.Partition, wanted.CurrentLeaderEpoch)
+				found, epoch, result.ErrorCode = resolver.shardToRead(a.topology, stream,
+					wanted.Partition, wanted.CurrentLeaderEpoch)
 			}
 			if found != nil {
 				queries = append(queries, offsetQuery{timestamp: wanted.Timestamp, shard: found, leaderEpoch: epoch, result: result})

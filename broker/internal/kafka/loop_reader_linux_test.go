@@ -22,7 +22,7 @@ func (b *testBroker) wantLoopRequests(want int) {
 	}
 }
 
-func TestPipelinedBatchesKeepTheirOrderBetweenLoopAndReader(t *testing.T) {
+func TestLoopAndReaderTakeTurnsWithBatches(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {
 		b := startBroker(t)

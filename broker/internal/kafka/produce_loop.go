@@ -38,8 +38,8 @@ func (a *produceAPI) tryProduce(l *core.Loop, r *request, input *flow.Chunk) boo
 	return true
 }
 
-// scanRequest consumes a buffered request, and returns the authorized stream of each topic and a bound for the converted
-// records. The bound is 0 if the request is invalid, transactional, involves compression or exceeds one run.
+// scanRequest consumes a buffered request, and returns the authorized stream of each topic and a bound for the
+// converted records. The bound is 0 if the request is invalid, transactional, involves compression or exceeds one run.
 func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, convertedBytes int) {
 	isValid := r.version >= produceVersionRecordBatches
 	length := func(fixedBytes int) int {
@@ -61,7 +61,8 @@ func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, converted
 	for range topicCount {
 		stream := a.client.tryLookupTopic(&produceRequirement, take(length(2)))
 		partitionCount := length(4)
-		if stream == nil || stream.Compression().IsCodec() || partitionCount < 0 || partitionCount >= maxRunBatches-batchCount {
+		if stream == nil || stream.Compression().IsCodec() ||
+			partitionCount < 0 || partitionCount >= maxRunBatches-batchCount {
 			return nil, 0
 		}
 		batchCount += partitionCount

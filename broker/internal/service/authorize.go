@@ -231,7 +231,8 @@ func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace,
 		return nil
 	}
 	last, isCache := &s.lookupCache, required.ObjectKind == "cache"
-	if !last.matches(tenant, namespace, name) || last.isCache != isCache || last.permissionEpoch != s.PermissionEpoch() {
+	if !last.matches(tenant, namespace, name) || last.isCache != isCache ||
+		last.permissionEpoch != s.PermissionEpoch() {
 		grants, epoch := s.identity.Load().CachedGrants()
 		if grants == nil || string(tenant) != s.Tenant || checkNameLengths(namespace, name) != nil {
 			return nil

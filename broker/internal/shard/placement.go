@@ -37,8 +37,8 @@ func (s *Shard) LeaderEpoch(term wal.Term) wal.Term {
 	return wal.Term(max(int64(term)+s.Placement().TermBase, 0))
 }
 
-// EpochsSinceCreation returns the amount by which LeaderEpoch has increased between the shard's creation and a Raft term
-// of its lane. Any goroutine may call it.
+// EpochsSinceCreation returns the amount by which LeaderEpoch has increased between the shard's creation and a Raft
+// term of its lane. Any goroutine may call it.
 func (s *Shard) EpochsSinceCreation(term wal.Term) uint64 {
 	epoch := s.LeaderEpoch(term)
 	return uint64(epoch - min(s.creationTerm, epoch))

@@ -19,7 +19,7 @@ type loopCollection struct {
 	nextRound, onRound core.Func
 
 	runningCores atomic.Int32 // the tasks of the current round
-	isWaiting    atomic.Bool  // whoever clears it must start the next round
+	isWaiting    atomic.Bool  // the loop that clears it must start the next round
 }
 
 // Collect is like CollectOffCore with a minimum of one byte, for a session that the caller has lent to the loop l. It
@@ -45,8 +45,9 @@ func (f *Fetch) EndWait(l *core.Loop) {
 	}
 }
 
-// IsInMemory reports whether Collect has found no error and no record on disk. Otherwise its results are incomplete, and
-// the caller must use CollectOffCore. If it returns true, FetchPart.ReadOffCore does not block, and the loop may call it.
+// IsInMemory reports whether Collect has found no error and no record on disk. Otherwise its results are incomplete,
+// and the caller must use CollectOffCore. If it returns true, FetchPart.ReadOffCore does not block, and the loop may
+// call it.
 func (f *Fetch) IsInMemory() bool {
 	return !f.hasError() && !slices.ContainsFunc(f.parts, (*FetchPart).NeedsDiskRead)
 }
