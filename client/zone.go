@@ -43,10 +43,15 @@ func (ss *shardSubscription) subscribeOnFollower(ctx context.Context, follower *
 	s := ss.sub
 	ss.redirects.Record(s.client.elapsed(), uint64(ss.nextOffset))
 	b := s.client.brokerAt(follower.Addr)
-	if b == nil || b.unreachable.Load() || b.avoided.Load() {
+	if b == nil || b.avoided.Load() {
 		return errFollowerUnreachable
 	}
 	b.advertisedNode.Store(new(nodeNameOf(wire.Broker(*follower))))
+	if b.unreachable.Load() {
+		// The follower may have restarted. Until the periodic dial, each redirect would increase the backoff.
+		b.dialing.startOrJoin(s.client, b.dial)
+		return errFollowerUnreachable
+	}
 	return ss.requestFromFollower(ctx, b, s.client.config.zone)
 }
 
