@@ -1,7 +1,6 @@
 package lane
 
 import (
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -31,9 +30,12 @@ type Core struct {
 	hasSlowLink bool          // see CheckLinks
 	bypassUntil time.Duration // the loop time of the latest large Raft message, plus bypassPeriod
 
-	mu       sync.Mutex
-	tasks    []func(*core.Loop) // queued by EnqueueOffCore; guarded by mu
-	hasTasks atomic.Bool        // lets the loop check for tasks without locking mu
+	newestTask atomic.Pointer[queuedTask] // the top of a lock-free stack; see EnqueueOffCore
+}
+
+type queuedTask struct {
+	run  func(*core.Loop)
+	next *queuedTask
 }
 
 // NewCore returns the state for the core of l. nowMicros returns the Unix time in microseconds. If it is nil, the
@@ -82,25 +84,27 @@ func (c *Core) AppendMicros(l *core.Loop) int64 {
 // EnqueueOffCore queues f to run on the loop, which need not have started. It never blocks, so callers must
 // limit the number of tasks that they queue.
 func (c *Core) EnqueueOffCore(f func(*core.Loop)) {
-	c.mu.Lock()
-	c.tasks = append(c.tasks, f)
-	c.mu.Unlock()
-	c.hasTasks.Store(true)
+	t := &queuedTask{run: f, next: c.newestTask.Load()}
+	for !c.newestTask.CompareAndSwap(t.next, t) {
+		t.next = c.newestTask.Load()
+	}
 	c.loop.WakeOffCore()
 }
 
-// RunTasks runs the functions that EnqueueOffCore has queued.
+// RunTasks runs the functions that EnqueueOffCore has queued, oldest first.
 func (c *Core) RunTasks(l *core.Loop) {
-	if !c.hasTasks.Load() {
+	if c.newestTask.Load() == nil {
 		return
 	}
-	c.hasTasks.Store(false)
-	c.mu.Lock()
-	tasks := c.tasks
-	c.tasks = nil
-	c.mu.Unlock()
-	for _, f := range tasks {
-		f(l)
+	var oldest *queuedTask
+	for t := c.newestTask.Swap(nil); t != nil; {
+		older := t.next
+		t.next = oldest
+		oldest = t
+		t = older
+	}
+	for t := oldest; t != nil; t = t.next {
+		t.run(l)
 	}
 }
 
