@@ -187,6 +187,10 @@
 // purge therefore causes hardly any growth. After a restart, only the remaining segments count. The RESERVE
 // file is as large as the largest segment with data.
 //
+// Under a light load, most of each block is padding, which only defragmentation removes. After a segment with at least
+// three quarters of padding, the full size is therefore 8 MiB. Such segments are sealed, defragmented and reused sooner,
+// so the lane occupies less space and soon stops writing zeros.
+//
 // A batch that fits into neither the active nor the next segment gets ErrBusy, while the segment manager
 // replaces the next segment with a larger file.
 //

@@ -256,7 +256,7 @@ func (l *Lane) initSegments(r *recovery) error {
 	}
 	for _, s := range slices.Concat(k.defragmentedSegments, live) {
 		if s.sealed {
-			k.usedBytes.Add(s.writePos)
+			k.countSealed(s)
 		}
 	}
 	if r.lastSegment != nil && !r.lastGroupIsFooter {

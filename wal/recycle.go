@@ -50,17 +50,18 @@ type spareFile struct {
 // isSpareUsable reports whether a spare file may still be reused. After the clock was set back, its
 // age is unknown.
 func (k *segmentManager) isSpareUsable(f spareFile, nowMicros int64) bool {
-	return f.createdMicros <= nowMicros && nowMicros < f.expiresMicros && k.lane.defragmenter.requests.Load() == 0
+	return f.createdMicros <= nowMicros && nowMicros < f.expiresMicros && f.bytes == k.fullSegmentBytes() &&
+		k.lane.defragmenter.requests.Load() == 0
 }
 
 // openSpare opens a spare segment file of size h.size for reuse, sets h.recycled, and returns the
 // file and its path. It returns a nil File if there is no such file.
 func (k *segmentManager) openSpare(h *segmentHeader) (File, string) {
 	k.removeExpiredSpares()
-	if len(k.spareFiles) == 0 || h.size != k.lane.opts.SegmentBytes {
+	last := len(k.spareFiles) - 1
+	if last < 0 || h.size != k.spareFiles[last].bytes {
 		return nil, ""
 	}
-	last := len(k.spareFiles) - 1
 	path := k.lane.dir + "/" + k.spareFiles[last].name
 	f, err := k.lane.fs.Open(path, false)
 	if err != nil {
@@ -179,7 +180,7 @@ func (k *segmentManager) recycleSegment(s *segment) (deferred bool, err error) {
 		createdMicros: now,
 		expiresMicros: min(now+maxSpareAge.Microseconds(), oldest+l.maxReuseDelayMicros()),
 	}
-	isReusable := !s.defragmented && s.size == l.opts.SegmentBytes && !k.cannotPreallocate && s.fullyWritten()
+	isReusable := !s.defragmented && !k.cannotPreallocate && s.fullyWritten()
 	// Purging a recycled file seals segments without data. If they were recycled in turn, an idle lane
 	// would roll forever.
 	isReusable = isReusable && s.dataBytes.Load() > 0 && !s.purgeRequested.Load()

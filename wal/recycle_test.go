@@ -72,3 +72,27 @@ func TestSparesAreRemoved(t *testing.T) {
 		})
 	}
 }
+
+func TestLightLoadReusesSmallSegments(t *testing.T) {
+	opts := wal.Options{SegmentBytes: 16 << 20, ZeroAheadBytes: 1 << 20, DefragDelay: 15 * time.Second}
+	runScenario(t, 1<<40, opts, func(t *testing.T, s *scenario) {
+		publishFor := func(seconds int) wal.Stats {
+			for range seconds {
+				s.addGroups(100, 256)
+				advance(time.Second)
+			}
+			return s.lane.StatsOffCore()
+		}
+		before, after := publishFor(100), publishFor(40)
+		written := int64(after.LogBytes - before.LogBytes)
+		s.atMost("bytes zeroed", int64(after.ZeroedBytes-before.ZeroedBytes), written/10)
+		s.atMost("disk bytes", after.DiskBytes, 48<<20)
+		s.restart()
+		s.addGroups(400, 50_000)
+		advance(time.Second)
+		if sizes := segmentSizes(s.disk); sizes[len(sizes)-1] != 16<<20 {
+			t.Errorf("after a heavy load, the segments have %v bytes", sizes)
+		}
+		s.check()
+	})
+}

@@ -39,6 +39,8 @@ type segmentManager struct {
 	// usedBytes determines the size of new segments. It counts the bytes written to sealed segments,
 	// including those that Open has found, and the batches that have needed a larger segment.
 	usedBytes atomic.Int64
+	// isLoadLight is set if the segment that was sealed last holds mostly padding.
+	isLoadLight atomic.Bool
 	// spareBudgetBytes is the space for spares beyond Options.SpareSegments. The defragmenter sets it.
 	spareBudgetBytes atomic.Int64
 	zeroSavings      zeroSavings
@@ -375,7 +377,27 @@ func (k *segmentManager) grownSegmentBytes() int64 {
 		// The additional half lets the second segment hold a full commit group, with the default options.
 		size += size/2 + segmentGrowthFactor*k.usedBytes.Load()
 	}
-	return min(alignToBlock(size), opts.SegmentBytes)
+	return min(alignToBlock(size), k.fullSegmentBytes())
+}
+
+// lightSegmentBytes limits new segments under a light load. It holds 2,000 groups of one block, so fewer than one
+// group in a thousand waits for a roll.
+const lightSegmentBytes = 8 << 20
+
+// fullSegmentBytes returns the size at which segments stop growing. Only files of this size are reused.
+func (k *segmentManager) fullSegmentBytes() int64 {
+	if k.isLoadLight.Load() {
+		return min(lightSegmentBytes, k.lane.opts.SegmentBytes)
+	}
+	return k.lane.opts.SegmentBytes
+}
+
+// countSealed adjusts the size of later segments to the use of s.
+func (k *segmentManager) countSealed(s *segment) {
+	k.usedBytes.Add(s.writePos)
+	if !s.defragmented {
+		k.isLoadLight.Store(s.dataBytes.Load()*100 < s.writePos*(100-sparseGainPercent))
+	}
 }
 
 // createSegment creates the next segment and makes its header and name durable. It reuses a spare

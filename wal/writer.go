@@ -288,7 +288,7 @@ func (w *writer) rollSegment() error {
 		l.manager.setNextSegment(next) // so that Close closes its file
 		return err
 	}
-	l.manager.usedBytes.Add(w.activeSegment.writePos)
+	l.manager.countSealed(w.activeSegment)
 	w.activeSegment = next
 	l.manager.addActiveSegment(next)
 	w.publishFreeBytes()
