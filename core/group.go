@@ -91,6 +91,7 @@ type Group struct {
 	// and leave CPUs to the rest of the process. Without such CPUs, a hand-off to the pinned thread
 	// would cost a context switch and isolate nothing.
 	runsInline bool
+	hasOneCPU  bool // the loops are pinned, and the process may use only one CPU
 
 	mu                   sync.Mutex
 	started              bool
@@ -194,6 +195,7 @@ func (g *Group) chooseCPUs() error {
 				cpu, allowed)
 		}
 	}
+	g.hasOneCPU = len(allowed) == 1
 	used := g.cfg.CPUs[:min(g.cfg.Cores, len(g.cfg.CPUs))]
 	g.runsInline = !slices.ContainsFunc(allowed, func(cpu int) bool { return !slices.Contains(used, cpu) })
 	if len(g.cfg.CPUs) < g.cfg.Cores {

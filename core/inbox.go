@@ -84,19 +84,16 @@ func (b *inbox) tryPut(t Task, flags uint64) bool {
 
 func (b *inbox) isClosed() bool { return b.tail.Load()&inboxClosed != 0 }
 
-// put appends t to the inbox. When the inbox is full, put waits for space if block is true, and
-// otherwise returns false. Tasks are enqueued in call order, including calls that block.
-func (b *inbox) put(t Task, block bool) (ok bool, err error) {
+// put appends t to the inbox, and blocks while that is full. Tasks are enqueued in call order. The only error is
+// ErrClosed.
+func (b *inbox) put(t Task) error {
 	if b.tryPut(t, 0) {
-		return true, nil
-	}
-	if !block && !b.isClosed() {
-		return false, nil
+		return nil
 	}
 	b.mu.Lock()
 	if b.isClosed() {
 		b.mu.Unlock()
-		return false, ErrClosed
+		return ErrClosed
 	}
 	p := b.blockedProducerPool.Get().(*blockedProducer)
 	p.task = t
@@ -109,9 +106,9 @@ func (b *inbox) put(t Task, block bool) (ok bool, err error) {
 	b.tail.Or(inboxBlocked)
 	b.admitBlockedLocked() // The loop may have made space before it could see the flag.
 	b.mu.Unlock()
-	err = <-p.done
+	err := <-p.done
 	b.blockedProducerPool.Put(p)
-	return err == nil, err
+	return err
 }
 
 // take moves the published tasks to buffer, whose content it discards, and returns them. It then enqueues the tasks of

@@ -21,7 +21,7 @@ type inboxMailbox struct {
 	taken []Task
 }
 
-func (m *inboxMailbox) put(t Task) { m.inbox.put(t, true) }
+func (m *inboxMailbox) put(t Task) { m.inbox.put(t) }
 func (m *inboxMailbox) take(f func(Task)) int {
 	if m.len() == 0 {
 		return 0

@@ -24,23 +24,23 @@ func TestInboxFullIsFair(t *testing.T) {
 	order := make(chan int, 16)
 	num := func(i int) Task { return Func(func(*Loop) { order <- i }) }
 	for i := range 2 {
-		if ok, err := b.put(num(i), false); !ok || err != nil {
-			t.Fatalf("put %d: %v %v", i, ok, err)
+		if !b.tryPut(num(i), 0) {
+			t.Fatalf("put %d has failed", i)
 		}
 	}
-	if ok, err := b.put(num(99), false); ok || err != nil {
-		t.Fatalf("put into a full inbox: %v %v", ok, err)
+	if b.tryPut(num(99), 0) {
+		t.Fatal("a full inbox has accepted a task")
 	}
 	done := make(chan error, 5)
 	for i := 2; i < 7; i++ {
-		go func() { _, err := b.put(num(i), true); done <- err }()
+		go func() { done <- b.put(num(i)) }()
 		eventually(t, "a waiting poster", hasBlockedProducers(b, i-1))
 	}
 	spare := make([]Task, 0, 2)
 	for got := 0; got < 7; {
 		taken := b.take(spare)
 		if got < 4 { // each freed position went to a blocked producer
-			if ok, _ := b.put(num(99), false); ok {
+			if b.tryPut(num(99), 0) {
 				t.Fatal("a newcomer overtook those who wait")
 			}
 		}
@@ -62,10 +62,10 @@ func TestInboxFullIsFair(t *testing.T) {
 
 func TestInboxClose(t *testing.T) {
 	b := newInbox(1)
-	b.put(Func(nil), true)
+	b.put(Func(nil))
 	failed := make(chan error, 3)
 	for i := range 3 {
-		go func() { _, err := b.put(Func(nil), true); failed <- err }()
+		go func() { failed <- b.put(Func(nil)) }()
 		eventually(t, "a waiting poster", hasBlockedProducers(b, i+1))
 	}
 	b.close()
@@ -79,7 +79,7 @@ func TestInboxClose(t *testing.T) {
 			t.Fatal("a waiting post was not sent away")
 		}
 	}
-	if _, err := b.put(Func(nil), true); !errors.Is(err, ErrClosed) {
+	if err := b.put(Func(nil)); !errors.Is(err, ErrClosed) {
 		t.Errorf("post after close: %v", err)
 	}
 	if n := len(b.take(nil)); n != 1 {
@@ -92,8 +92,8 @@ func TestInboxTakesNoLockUnlessItIsFull(t *testing.T) {
 	b.mu.Lock() // The test hangs if an operation needs the lock.
 	defer b.mu.Unlock()
 	for range 4 {
-		b.put(Func(nil), true)
-		b.put(Func(nil), true)
+		b.put(Func(nil))
+		b.put(Func(nil))
 		if got := len(b.take(nil)); got != 2 || b.hasTask() {
 			t.Fatalf("took %d tasks, want 2 and an empty inbox", got)
 		}

@@ -260,8 +260,8 @@ func TestOwnerReadsTheInboxAfterAnInlineWake(t *testing.T) {
 	hasRun := false
 	post(t, l, func(l *Loop) {
 		l.skipInbox = true
-		l.inbox.put(Func(func(*Loop) { hasRun = true }), false)
-		l.inbox.put(Func(func(l *Loop) { l.WakeOffCore() }), false) // keeps the loop from parking
+		l.inbox.put(Func(func(*Loop) { hasRun = true }))
+		l.inbox.put(Func(func(l *Loop) { l.WakeOffCore() })) // keeps the loop from parking
 	})
 	l.runPasses(2, false)
 	if !hasRun {
