@@ -64,7 +64,7 @@
 // earlier requests wait for the disk, and the event loop of the connection's core writes their responses.
 //
 // After a Produce or a Fetch, the reader lends the connection to that loop; see package loopread. The loop serves
-// uncompressed Produce requests outside of transactions, and incremental fetches of records in memory, up to
+// uncompressed Produce requests that need no transaction coordinator, and fetches of records in memory, up to
 // maxLoopBytes. It runs the same handlers, once it has made sure that they will not wait. It puts any other request
 // back into the input, so that only the reader reports malformed or forbidden requests, decompresses batches and reads
 // the disk.

@@ -59,6 +59,8 @@ type fetchAPI struct {
 	tierMissTime time.Duration
 	// waitedOnLoop is how long the next request has already waited, if the loop has left it to the reader.
 	waitedOnLoop time.Duration
+	// recentStreams spares the loop the catalog's lock. The loop confirms and authorizes each stream before its use.
+	recentStreams map[topicKey]*shard.Stream
 }
 
 // A fetchCall is the state of one Fetch request.
@@ -177,6 +179,7 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	}
 
 	f.hasErrors = f.session.resolve(a.client, a.topology)
+	a.rememberStreams(f.session)
 	hasRedirects := f.chooseReplicas(ctx)
 	if hasRedirects {
 		maxWait = 0
@@ -320,10 +323,12 @@ func shuffled[T any](list []T) []T {
 	return list
 }
 
+func (f *fetchCall) minBytes() int { return min(int(f.message.MinBytes), f.limitBytes) }
+
 // awaitRecords collects the partitions, and waits for up to maxWait while they have less than the request's
 // minimum. As in Kafka, it does not wait if a partition has an error.
 func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) error {
-	minBytes := min(int(f.message.MinBytes), f.limitBytes)
+	minBytes := f.minBytes()
 	partitionCount := int64(len(f.session.partitions))
 	if f.hasErrors || partitionCount == 0 || minBytes <= 0 || maxWait <= 0 {
 		return f.collect(ctx)

@@ -7,10 +7,12 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/shard"
+	"felix/core"
 	"felix/netio"
 )
 
-// This file serves the incremental fetches of a consumer at the tail on the loop. The session's epoch advances only
+// This file serves the fetches of a consumer at the tail on the loop. A session's epoch advances only
 // with the response, so the reader can repeat a request that the loop has given up.
 
 const (
@@ -21,11 +23,9 @@ const (
 )
 
 // tryPrepare decodes and authorizes a buffered request, and selects its shards. It returns nil if that could block, or
-// if the request does more than move the positions of its session.
+// if the request opens or closes a session, or changes its partitions.
 func (a *fetchAPI) tryPrepare(r *request) *fetchCall {
-	s := a.fetchSession
-	if s == nil || s.rack != "" || len(s.partitions) > maxLoopPartitions || a.tierMissTime != 0 ||
-		r.responses.length() > 0 || a.client.session.ChargeDelivery(0) > 0 {
+	if a.tierMissTime != 0 || r.responses.length() > 0 || a.client.session.ChargeDelivery(0) > 0 {
 		return nil
 	}
 	frameBytes := len(r.body) // The caller keeps a copy during the wait.
@@ -33,17 +33,74 @@ func (a *fetchAPI) tryPrepare(r *request) *fetchCall {
 	message := kmsg.NewPtrFetchRequest()
 	message.SetVersion(r.version)
 	entryCount, err := r.countEntries(body, maxLoopFetchEntries)
-	if err != nil || message.ReadFrom(body) != nil || message.MinBytes != 1 || !s.keepsPartitions(message) {
+	if err != nil || message.ReadFrom(body) != nil || message.MinBytes > maxLoopBytes {
 		return nil
 	}
-	s.update(message.Topics)
-	if !s.tryResolve(a.client, a.topology) {
+	s := a.fetchSession
+	if s == nil {
+		s = a.tryOpenWithoutSession(message)
+	} else if !s.tryContinue(a, message) {
+		return nil
+	}
+	if s == nil {
 		return nil
 	}
 	r.resources.chargeMemory(frameBytes + len(body) + entryCount*entryBytes)
 	f := &fetchCall{api: a, request: r, message: message, session: s}
 	f.prepare()
 	return f
+}
+
+// rememberStreams lets the loop find the streams of a request without a session, which the reader has resolved.
+func (a *fetchAPI) rememberStreams(s *fetchSession) {
+	if s.id != 0 || len(s.topics) > maxLoopTopics {
+		return
+	}
+	a.recentStreams = make(map[topicKey]*shard.Stream, len(s.topics))
+	for key, topic := range s.topics {
+		if topic.stream != nil {
+			a.recentStreams[key] = topic.stream
+		}
+	}
+}
+
+// tryOpenWithoutSession resolves a request that uses no session, as librdkafka sends it, and reserves its waits.
+func (a *fetchAPI) tryOpenWithoutSession(message *kmsg.FetchRequest) *fetchSession {
+	if message.SessionEpoch != fetchEpochNoSession {
+		return nil
+	}
+	s, c := a.openFetchSession(message), a.client
+	s.permissionEpoch = c.session.PermissionEpoch()
+	for key, topic := range s.topics {
+		topic.stream = a.recentStreams[key]
+		if topic.stream == nil || s.usesTopicIDs && topicID(topic.stream) != key.id {
+			return nil
+		}
+	}
+	for _, p := range s.active {
+		named := p.namedShard()
+		if named == nil {
+			return nil
+		}
+		s.attach(p, named.Current())
+		p.leaderEpoch = groups.HistoryEpoch(p.topic.stream)
+	}
+	s.reservedWaits = int64(len(s.active))
+	if len(s.active) == 0 || !s.tryResolve(c, a.topology) || !c.shares.ShardWaits.TryReserve(s.reservedWaits) {
+		return nil
+	}
+	return s
+}
+
+// tryContinue applies and resolves an incremental request. If it returns false, the request can be applied again.
+func (s *fetchSession) tryContinue(a *fetchAPI, message *kmsg.FetchRequest) bool {
+	if len(s.partitions) > maxLoopPartitions || !s.keepsPartitions(message) {
+		return false
+	}
+	s.update(message.Topics)
+	s.shards.TakeChanged(s.activatePart)
+	return s.areLookupsValid(a.client.session.PermissionEpoch()) && len(s.active) <= maxLoopFetchEntries &&
+		s.tryResolve(a.client, a.topology)
 }
 
 // keepsPartitions reports whether message is the session's next request, and neither adds nor removes a partition.
@@ -62,12 +119,9 @@ func (s *fetchSession) keepsPartitions(message *kmsg.FetchRequest) bool {
 	return true
 }
 
-// tryResolve is like resolve, but only confirms the previous results. It returns false if one of them may have changed.
+// tryResolve is like resolve, but only authorizes and confirms the shards that the active partitions already have. It
+// returns false if one of them may have changed, or if its consumer may have to go to a follower.
 func (s *fetchSession) tryResolve(c *client, t *topology) bool {
-	s.shards.TakeChanged(s.activatePart)
-	if !s.areLookupsValid(c.session.PermissionEpoch()) || len(s.active) > maxLoopFetchEntries {
-		return false
-	}
 	for _, p := range s.active {
 		if p.code != codeNone || p.shard == nil || p.shard != p.shard.Current() {
 			return false
@@ -78,15 +132,28 @@ func (s *fetchSession) tryResolve(c *client, t *topology) bool {
 			p.leaderEpoch != groups.HistoryEpoch(stream) || isOutdatedEpoch(t, p.shard, p.clientEpoch) {
 			return false
 		}
+		if _, isNearer := (shard.ZoneReader{Shard: p.shard, Zone: s.rack}).NearerReplica(); isNearer {
+			return false
+		}
+		p.followerID = 0
 		p.From = resolveOffset(stream, p.clientOffset)
 	}
 	return true
 }
 
+// endOnLoop is like fetchSession.endRequest for the result of tryPrepare.
+func (f *fetchCall) endOnLoop(l *core.Loop) {
+	if f.session.id != 0 {
+		f.session.endRequest()
+		return
+	}
+	f.shards.Close(l)
+	f.api.client.shares.ShardWaits.Release(f.session.reservedWaits)
+}
+
 // tryRespond is like respond after logread.Fetch.Collect. It returns false instead of blocking.
 func (f *fetchCall) tryRespond() bool {
 	a := f.api
-	defer f.session.endRequest()
 	f.activateSelected()
 	if !f.shards.IsInMemory() || a.client.session.PermissionEpoch() != f.session.permissionEpoch ||
 		a.socket.ctx.Err() != nil {

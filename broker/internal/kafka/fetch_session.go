@@ -218,6 +218,11 @@ func (s *fetchSession) activatePart(part *logread.FetchPart) {
 	s.activate(part.Owner.(*fetchPartition))
 }
 
+func (s *fetchSession) attach(p *fetchPartition, to *shard.Shard) {
+	p.shard = to
+	p.Source = shard.ZoneReader{Shard: to, Zone: s.rack}.FetchSource()
+}
+
 // detach separates p from its shard. p gets a new part, because the shard's loop may still use the old part.
 func (s *fetchSession) detach(p *fetchPartition) {
 	if p.shard != nil {
@@ -294,7 +299,7 @@ func (s *fetchSession) resolve(c *client, t *topology) (hasErrors bool) {
 			continue
 		}
 		if p.shard == nil {
-			p.shard, p.Source = found, shard.ZoneReader{Shard: found, Zone: s.rack}.FetchSource()
+			s.attach(p, found)
 		}
 		p.From = resolveOffset(topic.stream, p.clientOffset)
 	}

@@ -197,7 +197,7 @@ func TestFetchSessionThroughMoveAndRecreation(t *testing.T) {
 
 func TestFetchSessionChecksPermissionsOfIdlePartitions(t *testing.T) {
 	t.Parallel()
-	checkRevocationDuringPoll(t, 2, "TOPIC_AUTHORIZATION_FAILED") // The reader serves a poll for more than one byte.
+	checkRevocationDuringPoll(t, 1<<20, "TOPIC_AUTHORIZATION_FAILED") // The reader serves a poll for so many bytes.
 }
 
 func checkRevocationDuringPoll(t *testing.T, minBytes int32, want string) {

@@ -160,7 +160,7 @@ func (lr *loopReader) tryServe(l *core.Loop) bool {
 	lr.fetchFrame = bytes.Clone(lr.frame) // A waiting request must not hold a part of the request budget.
 	lr.fetching.Add(1)
 	c.socket.handlerStart.Store(int64(l.Now()))
-	lr.fetch.shards.Collect(l, lr.fetch.limitBytes, fetchWait(lr.fetch.message), lr.onFetched)
+	lr.fetch.shards.Collect(l, lr.fetch.minBytes(), lr.fetch.limitBytes, fetchWait(lr.fetch.message), lr.onFetched)
 	return true
 }
 
@@ -182,6 +182,7 @@ func (lr *loopReader) endFetchWait(l *core.Loop) {
 func (lr *loopReader) finishFetch(l *core.Loop) {
 	c := lr.conn
 	isServed := lr.fetch.tryRespond()
+	lr.fetch.endOnLoop(l)
 	lr.countRequest(isServed)
 	if !isServed {
 		c.socket.unread(lr.fetchFrame)

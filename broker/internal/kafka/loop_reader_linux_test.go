@@ -8,6 +8,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/base/txn"
+	"felix/broker/rbac"
 	"felix/netio/memnet"
 )
 
@@ -68,7 +70,7 @@ func TestLoopServesFetchesAtTheTail(t *testing.T) {
 		memnet.CheckElapsed(t, "an empty poll", start, 5*time.Second)
 		b.wantLoopRequests(3)
 
-		// The reader takes over a poll whose response is too large, and the request that has arrived behind it.
+		// The reader takes over a poll whose response is too large. The loop serves the request behind it.
 		poll = s.startPoll(1)
 		next := s.next(positionAt("orders", 0, 2))
 		s.send(next)
@@ -78,7 +80,7 @@ func TestLoopServesFetchesAtTheTail(t *testing.T) {
 			t.Errorf("the poll has returned %d records instead of the large record", len(records))
 		}
 		wantFetched(t, s.receive(next), "")
-		b.wantLoopRequests(3)
+		b.wantLoopRequests(4)
 
 		wantFetched(t, s.do(s.next()), "")
 		s.startPoll(1)
@@ -108,5 +110,62 @@ func TestPollThatLeavesTheLoopDoesNotWaitTwice(t *testing.T) {
 		wantFetched(t, s.receive(poll), "")
 		memnet.CheckElapsed(t, "the poll", start, 5*time.Second)
 		b.wantLoopRequests(0)
+	})
+}
+
+func TestLoopServesFetchesWithoutASession(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t)
+		b.createTopic("orders", 2)
+		const object = "stream:default/default/orders"
+		c := b.dialRawWithKey(b.createKey("shop", "stream.subscribe "+object, "stream.publish "+object))
+		startPoll := func(minBytes int32, offsets ...int64) *kmsg.FetchRequest {
+			request := fetchFrom("orders", offsets...)
+			request.MinBytes, request.MaxWaitMillis, request.Rack = minBytes, 5000, "west"
+			c.send(request)
+			memnet.Advance(0)
+			return request
+		}
+		wantFetched(t, c.receive(startPoll(0, 0, 0)), "[] []")
+		poll := startPoll(1, 0, 0)
+		b.storeValues("orders", 1, "a")
+		wantFetched(t, c.receive(poll), "[] [0=a]")
+
+		poll = startPoll(500, 0, 1)
+		b.storeValues("orders", 1, "b")
+		b.wantLoopRequests(1)
+		long := strings.Repeat("c", 600)
+		b.storeValues("orders", 0, long)
+		b.wantLoopRequests(2)
+		c.receive(poll)
+
+		rule := &rbac.Rule{Subject: "key:shop", Action: "stream.subscribe", Object: object}
+		b.changeAccess(rbac.Change{Rule: rule, Remove: true})
+		wantFetched(t, c.receive(startPoll(1, 1)), "TOPIC_AUTHORIZATION_FAILED")
+	})
+}
+
+func TestLoopServesBatchesOfAJoinedTransaction(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t)
+		b.createTopic("t", 3)
+		const object, topic = "transaction:default/default/app", " stream:default/default/t"
+		key := b.createKey("shop", "transaction.write "+object, "stream.publish"+topic, "stream.subscribe"+topic)
+		p := newTransactor(b.dialRawWithKey(key), kip890Dialect, "app")
+		p.begin(0)
+		p.expectProduced("0", p.produce(0, "a"))
+		p.expectProduced("1", p.produce(1, "b"))
+		b.wantLoopRequests(1)
+
+		rule := &rbac.Rule{Subject: "key:shop", Action: "transaction.write", Object: object}
+		b.changeAccess(rbac.Change{Rule: rule, Remove: true})
+		for range 5 { // The later requests find the new permissions in the cache.
+			p.expectProduced("TRANSACTIONAL_ID_AUTHORIZATION_FAILED", p.produce(2, "forbidden"))
+		}
+		b.changeAccess(rbac.Change{Rule: rule})
+		p.finish(txn.Commit)
+		p.wantSettled("[[a b] [] []]")
 	})
 }

@@ -1,13 +1,19 @@
 package kafka
 
 import (
+	"encoding/binary"
+
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/transaction/participant"
+	"felix/broker/rbac"
 	"felix/core"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"
 )
 
-// maxLoopTopics limits the topics of a Produce request on the loop, so that their names fit into one run.
+// maxLoopTopics limits the topics of a Produce request, or of a Fetch without a session, on the loop. That many names
+// fit into one produceRun.
 const maxLoopTopics = 32
 
 // hasTurn reports whether a Produce request could start without a wait for the client or for the rate quota.
@@ -39,7 +45,8 @@ func (a *produceAPI) tryProduce(l *core.Loop, r *request, input *flow.Chunk) boo
 }
 
 // scanRequest consumes a buffered request, and returns the authorized stream of each topic and a bound for the
-// converted records. The bound is 0 if the request is invalid, transactional, involves compression or exceeds one run.
+// converted records. The bound is 0 if the request is invalid, involves compression, exceeds one run, or needs a
+// transaction coordinator.
 func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, convertedBytes int) {
 	isValid := r.version >= produceVersionRecordBatches
 	length := func(fixedBytes int) int {
@@ -52,10 +59,10 @@ func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, converted
 		isValid = isValid && err == nil
 		return field
 	}
-	hasTransactionalID := length(2) > 0
+	transaction := a.transactions.keyOf(string(take(max(length(2), 0))))
 	take(2 + 4) // acks and timeout
 	topicCount, batchCount := length(4), 0
-	if hasTransactionalID || topicCount > maxLoopTopics {
+	if transaction.Name != "" && !a.isKnownWriter(transaction) || topicCount > maxLoopTopics {
 		return nil, 0
 	}
 	for range topicCount {
@@ -68,9 +75,13 @@ func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, converted
 		batchCount += partitionCount
 		streams = append(streams, stream)
 		for range partitionCount {
-			take(4) // the partition
-			bound, isUncompressed := kafkabatch.DecodedBytesBound(take(length(4)))
+			index := take(4)
+			batch := take(length(4))
+			bound, isUncompressed := kafkabatch.DecodedBytesBound(batch)
 			isValid = isValid && isUncompressed && r.skipTags() == nil
+			if isValid && transaction.Name != "" {
+				isValid = hasJoined(stream, binary.BigEndian.Uint32(index), transaction, batch)
+			}
 			convertedBytes += bound
 		}
 		isValid = isValid && r.skipTags() == nil
@@ -79,4 +90,22 @@ func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, converted
 		return nil, 0
 	}
 	return streams, convertedBytes
+}
+
+// isKnownWriter reports, without blocking, whether the client is known to be allowed to use a transactional ID.
+func (a *produceAPI) isKnownWriter(key txn.Key) bool {
+	required := transactionRequirement(rbac.TransactionWrite, rbac.KafkaTransactionWrite)
+	return len(key.Name) <= txn.MaxNameBytes &&
+		a.client.session.TryAuthorize(required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name))
+}
+
+// hasJoined reports whether a shard of stream takes part in the transaction of a batch's producer.
+func hasJoined(stream *shard.Stream, index uint32, key txn.Key, batch []byte) bool {
+	header, err := kafkabatch.ParseHeader(batch)
+	shards := stream.Shards()
+	if err != nil || index >= uint32(len(shards)) {
+		return false
+	}
+	_, ok := participant.Joined(shards[index], key, producerOf(header.ProducerID, header.ProducerEpoch))
+	return ok
 }

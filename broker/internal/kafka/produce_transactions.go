@@ -64,6 +64,11 @@ func (p *produceReader) readTransactionalID() error {
 	if err := r.readFull(id); err != nil {
 		return err
 	}
+	if p.loop != nil {
+		p.transaction.key = p.api.transactions.keyOf(string(id)) // scanRequest has authorized it.
+		p.transaction.transientFailure = errJoinLost             // A shard can leave the transaction after scanRequest.
+		return nil
+	}
 	p.transaction.key, err = p.api.transactions.transactionKey(string(id), rbac.TransactionWrite)
 	if err != nil {
 		p.rejection = p.transactionError(err)

@@ -74,6 +74,27 @@ type shareCall struct {
 	// partitions has an element for each partition of the request, also if it has no acknowledgements.
 	partitions []sharequeue.PartitionAcknowledgements
 	hints      leaderHints
+	chunkPool  *flow.ChunkPool
+	chunks     []*flow.Chunk // see borrow
+}
+
+// borrow returns an empty buffer with a capacity of size bytes, which is valid until releaseBuffers. The caller
+// accounts for its memory.
+func (call *shareCall) borrow(size int) []byte {
+	const minPooledBytes = 16 << 10 // A smaller buffer could leave most of its chunk unused.
+	if size < minPooledBytes {
+		return make([]byte, 0, size)
+	}
+	chunk := call.chunkPool.TryBorrow(nil, size)
+	call.chunks = append(call.chunks, chunk)
+	return chunk.Buf[:0:size]
+}
+
+func (call *shareCall) releaseBuffers() {
+	for _, chunk := range call.chunks {
+		chunk.Release()
+	}
+	call.chunks = nil
 }
 
 // The two requests have acknowledgements with the same fields.
@@ -334,6 +355,8 @@ func (a *shareFetchAPI) shareFetch(ctx context.Context, r *request) error {
 	if err != nil {
 		return r.respond(&kmsg.ShareFetchResponse{ErrorCode: code, ErrorMessage: errorMessage(err)})
 	}
+	call.chunkPool = r.chunkPool
+	defer call.releaseBuffers()
 	response := newShareFetchResponse()
 	call.acknowledge(response, req.IsRenewAck)
 	var fetched *sharequeue.Batch
@@ -346,6 +369,7 @@ func (a *shareFetchAPI) shareFetch(ctx context.Context, r *request) error {
 	response.AcquisitionLockTimeoutMillis = call.leaseMillis()
 	response.SetVersion(r.version)
 	frame, err := r.encodeFrame(response.ShareFetchResponse, response.sizeBytes)
+	call.releaseBuffers()
 	if fetched != nil {
 		fetched.Release()
 	}
@@ -425,7 +449,7 @@ func (call *shareCall) fetch(
 	}
 	encoded, recordBytes := make([][]byte, len(batch.Deliveries)), 0
 	for i := range batch.Deliveries {
-		encoded[i] = encodeDelivery(&batch.Deliveries[i])
+		encoded[i] = call.encodeDelivery(&batch.Deliveries[i])
 		recordBytes += len(encoded[i])
 	}
 	if int64(recordBytes) > a.client.session.DeliveryAllowanceBytes() {
@@ -498,7 +522,7 @@ func (call *shareCall) createMissingGroups(ctx context.Context, deliveries []sha
 }
 
 // encodeDelivery returns the records of d as uncompressed record batches. The result is not nil.
-func encodeDelivery(d *sharequeue.Delivery) []byte {
+func (call *shareCall) encodeDelivery(d *sharequeue.Delivery) []byte {
 	if len(d.Records) == 0 {
 		return []byte{}
 	}
@@ -509,7 +533,7 @@ func encodeDelivery(d *sharequeue.Delivery) []byte {
 	stream := d.Shard.Stream()
 	usesAppendTime := stream.Settings().LogAppendTime
 	var encoder kafkabatch.Encoder
-	buffer := make([]byte, 0, kafkabatch.EncodedBytesBound(payloadBytes, len(d.Records)))
+	buffer := call.borrow(kafkabatch.EncodedBytesBound(payloadBytes, len(d.Records)))
 	encoder.Begin(buffer, int64(d.Records[0].Offset), groups.HistoryEpoch(stream))
 	for i := range d.Records {
 		r := &d.Records[i]

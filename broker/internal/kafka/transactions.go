@@ -48,10 +48,18 @@ type transactionAPI struct {
 	now         func() time.Time
 }
 
+func (a *transactionAPI) keyOf(id string) txn.Key {
+	return txn.Key{Tenant: a.client.session.Tenant, Namespace: a.client.namespace, Name: id}
+}
+
+func transactionRequirement(actions, acl rbac.Action) rbac.Requirement {
+	return rbac.Requirement{Actions: actions, ObjectKind: "transaction", AnyActionSuffices: true, KafkaAction: acl}
+}
+
 // transactionKey returns the key of a transactional ID for which the client has any of actions. It checks the cluster
 // version first, because the permission cannot be granted earlier. transactionCode converts its errors.
 func (a *transactionAPI) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
-	key := txn.Key{Tenant: a.client.session.Tenant, Namespace: a.client.namespace, Name: id}
+	key := a.keyOf(id)
 	if id == "" || len(id) > txn.MaxNameBytes || !utf8.ValidString(id) {
 		return key, coordinator.ErrInvalidName
 	}
@@ -71,7 +79,7 @@ func (a *transactionAPI) authorizeTransaction(key txn.Key, actions, acl rbac.Act
 		required := rbac.Requirement{Actions: actions, ObjectKind: "namespace"}
 		return a.client.session.Authorize(&required, rbac.ObjectAt(key.Tenant, key.Namespace))
 	}
-	required := rbac.Requirement{Actions: actions, ObjectKind: "transaction", AnyActionSuffices: true, KafkaAction: acl}
+	required := transactionRequirement(actions, acl)
 	return a.client.session.Authorize(&required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name))
 }
 

@@ -250,6 +250,12 @@ func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace,
 	return last.stream
 }
 
+// TryAuthorize is like Authorize, but returns false instead of blocking or failing, and audits nothing.
+func (s *Session) TryAuthorize(required rbac.Requirement, object rbac.Object) bool {
+	grants, _ := s.identity.Load().CachedGrants()
+	return grants != nil && !s.service.catalog.Freshness.IsReturning() && grants.Authorize(required, object) == nil
+}
+
 // HasCachedPermissions reports, without blocking, whether the client is known to have any permission. It returns
 // false while AwaitReturn would block.
 func (s *Session) HasCachedPermissions() bool {

@@ -409,6 +409,7 @@ func (b *Batch) readRecords(maxBytes int) (bytes int) {
 	var all []queue.Record
 	for d := range b.claimed {
 		first := len(all)
+		all = slices.Grow(all, d.claim.recordCount())
 		var err error
 		all, err = d.claim.RecordsOffCore(all, maxBytes-bytes, recordOverheadBytes)
 		d.Records = all[first:]

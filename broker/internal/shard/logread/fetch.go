@@ -18,8 +18,8 @@ import (
 
 // A Fetch reads from many shards at once, and can wait until they have enough records. Unlike a subscription,
 // it leaves no state in the shards after it is closed. It belongs to one goroutine, which must not be an event
-// loop. That goroutine calls CollectOffCore, reads the parts, and finally calls CloseOffCore. It may lend a session to
-// a loop; see Collect.
+// loop. That goroutine calls CollectOffCore, reads the parts, and finally calls CloseOffCore. A loop uses Collect
+// and Close instead.
 type Fetch struct {
 	parts   []*FetchPart
 	cores   []*fetchCore

@@ -14,6 +14,7 @@ type loopCollection struct {
 	home               core.ID
 	onDone             core.Func // nil unless a collection is running
 	timer              core.Timer
+	minBytes           int
 	isWaitOver         bool
 	endWait            func(*core.Loop)
 	nextRound, onRound core.Func
@@ -22,17 +23,17 @@ type loopCollection struct {
 	isWaiting    atomic.Bool  // the loop that clears it must start the next round
 }
 
-// Collect is like CollectOffCore with a minimum of one byte, for a session that the caller has lent to the loop l. It
-// does not block, and calls onDone on l later. It ends early if a part needs a goroutine; see IsInMemory. All calls for
-// one fetch must use the same loop.
-func (f *Fetch) Collect(l *core.Loop, maxBytes int, maxWait time.Duration, onDone core.Func) {
+// Collect is like CollectOffCore for a fetch that belongs or is lent to the loop l. It does not block, and calls onDone
+// on l later. It ends early if a part needs a goroutine; see IsInMemory. All calls for one fetch must use the same loop.
+func (f *Fetch) Collect(l *core.Loop, minBytes, maxBytes int, maxWait time.Duration, onDone core.Func) {
 	c := &f.collection
 	if c.endWait == nil {
 		c.home = l.ID()
 		c.endWait, c.nextRound, c.onRound = f.EndWait, f.startRound, f.onRoundFinished
 	}
 	f.lendBytes = maxBytes
-	c.onDone, c.isWaitOver = onDone, maxWait <= 0
+	f.mayWait = minBytes > 0 && maxWait > 0
+	c.minBytes, c.onDone, c.isWaitOver = minBytes, onDone, !f.mayWait
 	l.Arm(&c.timer, maxWait, c.endWait)
 	f.startRound(l)
 }
@@ -52,8 +53,18 @@ func (f *Fetch) IsInMemory() bool {
 	return !f.hasError() && !slices.ContainsFunc(f.parts, (*FetchPart).NeedsDiskRead)
 }
 
+// Close is like CloseOffCore on the loop l.
+func (f *Fetch) Close(l *core.Loop) {
+	f.ReleaseFrames()
+	for _, c := range f.cores {
+		if c.hasWaiters {
+			l.Send(c.scheduler.cfg.Loop.ID(), core.Func(c.stopWaiting))
+		}
+	}
+}
+
 func (f *Fetch) startRound(l *core.Loop) {
-	f.beginRound(1)
+	f.beginRound(f.collection.minBytes)
 	f.collection.runningCores.Store(int32(len(f.cores)) + 1)
 	for _, c := range f.cores {
 		l.Send(c.scheduler.cfg.Loop.ID(), c)
@@ -69,7 +80,7 @@ func (c *loopCollection) onCoreFinished(l *core.Loop) {
 
 func (f *Fetch) onRoundFinished(l *core.Loop) {
 	c := &f.collection
-	if !c.isWaitOver && !f.FoundRecords() && f.IsInMemory() {
+	if !c.isWaitOver && f.foundBytes.Load() < int64(c.minBytes) && f.IsInMemory() {
 		f.ReleaseFrames()
 		c.isWaiting.Store(true)
 		f.resumeIfWoken(l) // A commit during the round has not seen the flag.
