@@ -63,11 +63,14 @@ func (r run) startFelix(felixd string, brokers int, args ...string) deployment {
 // startFelixForKafka is like startFelix, and adds a Kafka listener with TLS.
 func (r run) startFelixForKafka(felixd string, brokers int, args ...string) deployment {
 	file, config := r.writeCertificate()
-	listener := []string{"--kafka-listen", "127.0.0.1:0", "--tls-cert", file, "--tls-key", file}
-	d := r.startFelix(felixd, brokers, append(listener, args...)...)
+	d := r.startFelix(felixd, brokers, append(kafkaListenerArgs(file), args...)...)
 	d.kafka = kafkaEndpoint{addr: d.felix[0].Kafka, tls: config}
 	r.Logf("felix has the admin listener %s", d.felix[0].Admin)
 	return d
+}
+
+func kafkaListenerArgs(certificateFile string) []string {
+	return []string{"--kafka-listen", "127.0.0.1:0", "--tls-cert", certificateFile, "--tls-key", certificateFile}
 }
 
 // startNATS starts one NATS server, or a cluster with TLS between its servers.

@@ -44,6 +44,7 @@ func main() {
 		define("workloads", "the working tree against -old, with benchstat", 10, 3*time.Second, compareWorkloads),
 		define("baseline", "four metrics against a fixed commit", 10, 3*time.Second, compareWithBaseline),
 		define("cores", "pinned and default mode against -old", 10, 200*time.Millisecond, compareCores),
+		define("everyday", "CPU time at moderate rates, in both modes against -old", 3, 2*time.Second, compareEveryday),
 	}, groupScenarios(), kafkaScenarios(), networkScenarios(), []scenario.Scenario{
 		define("nats", "felix over TCP and QUIC against NATS; 12 minutes", 6, time.Second, compareWithNATS),
 		define("cells", "queues, caches and tokens against plain streams", 6, time.Second, measureCells),

@@ -87,7 +87,7 @@ func (p *kafkaPublisher) Publish(ctx context.Context, batchID, _ int, records []
 	}
 	for i, record := range records {
 		copy(values[i][:], record)
-		p.producer.Produce(ctx, &kgo.Record{Topic: p.name, Value: values[i][:]}, onAck)
+		p.producer.Produce(ctx, &kgo.Record{Topic: p.name, Value: values[i][:len(record)]}, onAck)
 	}
 }
 
