@@ -222,7 +222,7 @@ func (req *cacheRequest) route(key *wire.CacheKey, authorized *shard.Stream) *re
 		return nil
 	}
 	req.Shard = s.ShardFor(req.Key, true)
-	if req.Op == cache.DeleteValue {
+	if _, returnsOldValue := req.request.(*wire.CacheDelete); returnsOldValue {
 		req.omitValueFromResponse = !st.session.Allows(cacheReadRequirement, service.PermissionObject(s).CacheKey(key.Key))
 	}
 	return nil

@@ -119,8 +119,7 @@ func (h *groupHandler) tryHandleSettle(body []byte) bool {
 	return err == nil && h.handleSettle(body) == nil
 }
 
-// tryHandleFrame is like handleFrame if the client is known to have its permission for the whole cache. It declines
-// deletions, which need a second authorization.
+// tryHandleFrame is like handleFrame if the client is known to have its permission for the whole cache.
 func (h *cacheHandler) tryHandleFrame(c *flow.Chunk, body []byte) bool {
 	st := h.stream
 	m, id, _ := wire.ParseCacheRequest(body) // m is nil after an error.
@@ -131,6 +130,8 @@ func (h *cacheHandler) tryHandleFrame(c *flow.Chunk, body []byte) bool {
 	case *wire.CachePut:
 		key = &m.CacheKey
 	case *wire.CachePutIf:
+		key = &m.CacheKey
+	case *wire.CacheDeleteIf:
 		key = &m.CacheKey
 	case *wire.CounterGet:
 		key = &m.CacheKey

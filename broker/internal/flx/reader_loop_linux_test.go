@@ -313,3 +313,47 @@ func TestServerStopsWhileTheLoopReads(t *testing.T) {
 		clients.Wait()
 	}
 }
+
+func TestLoopAuthorizesEachCacheRequest(t *testing.T) {
+	const object = " cache:t1/default/people"
+	tenant := tenantWithRules("ann cache.write"+object, "ann cache.read"+object, "bob cache.write"+object)
+	f := startServer(t, fixtureOptions{
+		cores: 1, pinned: true, log: true, change: func(c *testConfig) { c.Sessions = tenant.Sessions },
+	})
+	f.tcp = true
+	f.createPeopleCache(1)
+	key := wire.CacheKey{CacheScope: people, Key: "k"}
+	for i, principal := range []string{"ann", "bob"} {
+		f.token = issueToken(t, principal, time.Now(), time.Hour)
+		k := f.connect().openWithFeatures(wire.FeatureBinaryCacheRequests | wire.FeatureMultiplexedRequests)
+		roundTrip := func(m wire.Message) wire.Message {
+			frame, _ := wire.AppendCacheFrame(nil, m)
+			k.writeRaw(frame)
+			h, body, err := readFrame(k.s)
+			if err == nil && h.Flags != wire.FlagCache {
+				return nil // Errors are JSON.
+			}
+			if err == nil {
+				m, _, err = wire.ParseCacheResponse(body)
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			return m
+		}
+		waitFor(t, "the loop to read the stream", func() bool {
+			roundTrip(&wire.CachePut{CacheKey: key, Value: []byte("secret"), RequestID: 1, HasRequestID: true})
+			return f.countStreamsReadByLoop() > i
+		})
+		got, isAllowed := roundTrip(&wire.CacheGet{CacheKey: key, RequestID: 2, HasRequestID: true}).(*wire.CacheValue)
+		if isAllowed != (principal == "ann") {
+			t.Fatalf("%s gets %+v", principal, got)
+		}
+		if isAllowed {
+			deletion := &wire.CacheDeleteIf{CacheKey: key, RequestID: 3, Version: got.Version}
+			if !roundTrip(deletion).(*wire.CacheConditionResult).Applied {
+				t.Error("the current version was not deleted")
+			}
+		}
+	}
+}
