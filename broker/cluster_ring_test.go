@@ -2,13 +2,16 @@ package broker
 
 import "testing"
 
-func TestPinnedCoresWriteTheirReplicas(t *testing.T) {
+func TestPinnedCoresWriteTheirReplicas(t *testing.T)   { checkCoresWriteTheirReplicas(t, 1) }
+func TestUnpinnedCoresWriteTheirReplicas(t *testing.T) { checkCoresWriteTheirReplicas(t, 0) }
+
+func checkCoresWriteTheirReplicas(t *testing.T, pinnedCores int) {
 	t.Parallel()
 	f := newTestCluster(t)
 	names := []string{"a", "b", "c"}
 	for _, name := range names {
-		f.config(name).Cores = 0
-		f.config(name).CoreShards = 1
+		f.config(name).Cores = 1 - pinnedCores
+		f.config(name).CoreShards = pinnedCores
 	}
 	f.addNodes(names...)
 	c := f.dial("a")

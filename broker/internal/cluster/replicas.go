@@ -243,7 +243,11 @@ func (m *replicaManager) dropReplica(v *placement.View, lane *placement.Lane) {
 func (m *replicaManager) openReplica(v *placement.View, lane *placement.Lane, want placement.Replica) error {
 	hostLane := m.Catalog.Lane(lane)
 	if hostLane.Log().IsStandaloneOffCore() {
-		return hostLane.BootstrapRaftOffCore(lane.Members())
+		err := hostLane.BootstrapRaftOffCore(lane.Members())
+		if err == nil && m.OnLogAttached != nil {
+			m.OnLogAttached(lane.ID, hostLane.Log(), hostLane.Host())
+		}
+		return err
 	}
 	if lane.MinTerm > 0 && !lane.BootstrapEmpty { // Only a recovery sets MinTerm.
 		hostLane.RecoveryRevision.Store(lane.BootstrapRevision)
