@@ -80,7 +80,7 @@ func (fr *frameReader) parseFramesOnLoop(c *flow.Chunk, b []byte) (rest []byte, 
 		switch {
 		case err != nil:
 			return b, 0, errNeedsGoroutine
-		case !isComplete && int64(h.Length) > service.MaxPreauthBytes && !st.session.HasCachedPermissions():
+		case !isComplete && int64(h.Length) > service.MaxPreauthBytes && st.session.TryGrants() == nil:
 			return b, 0, errNeedsGoroutine // see checkFrameSize
 		case !isComplete:
 			return b, wire.HeaderBytes + int(h.Length), nil

@@ -145,7 +145,7 @@ func (lr *loopReader) tryServe(l *core.Loop) bool {
 	c, r := lr.conn, &lr.conn.request
 	r.body, r.remaining = lr.frame, len(lr.frame)-sizePrefixBytes
 	defer func() { r.body, r.remaining = nil, 0 }()
-	if r.parseHeader() != nil || !c.client.session.HasCachedPermissions() {
+	if r.parseHeader() != nil || c.client.session.TryGrants() == nil {
 		return false
 	}
 	if r.api.key == kmsg.Produce {

@@ -95,8 +95,9 @@ func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, converted
 // isKnownWriter reports, without blocking, whether the client is known to be allowed to use a transactional ID.
 func (a *produceAPI) isKnownWriter(key txn.Key) bool {
 	required := transactionRequirement(rbac.TransactionWrite, rbac.KafkaTransactionWrite)
-	return len(key.Name) <= txn.MaxNameBytes &&
-		a.client.session.TryAuthorize(required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name))
+	grants := a.client.session.TryGrants()
+	return grants != nil && len(key.Name) <= txn.MaxNameBytes &&
+		grants.Authorize(required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name)) == nil
 }
 
 // hasJoined reports whether a shard of stream takes part in the transaction of a batch's producer.

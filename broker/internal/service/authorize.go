@@ -250,17 +250,14 @@ func (s *Session) TryLookupStream(required *rbac.Requirement, tenant, namespace,
 	return last.stream
 }
 
-// TryAuthorize is like Authorize, but returns false instead of blocking or failing, and audits nothing.
-func (s *Session) TryAuthorize(required rbac.Requirement, object rbac.Object) bool {
+// TryGrants returns the client's permissions without blocking. It returns nil if the client has none, or if their use
+// would need a wait for the catalog or a new evaluation of the rules.
+func (s *Session) TryGrants() *rbac.Grants {
 	grants, _ := s.identity.Load().CachedGrants()
-	return grants != nil && !s.service.catalog.Freshness.IsReturning() && grants.Authorize(required, object) == nil
-}
-
-// HasCachedPermissions reports, without blocking, whether the client is known to have any permission. It returns
-// false while AwaitReturn would block.
-func (s *Session) HasCachedPermissions() bool {
-	grants, _ := s.identity.Load().CachedGrants()
-	return grants != nil && !grants.IsEmpty() && !s.service.catalog.Freshness.IsReturning()
+	if grants == nil || grants.IsEmpty() || s.service.catalog.Freshness.IsReturning() {
+		return nil
+	}
+	return grants
 }
 
 // Resolve is like Lookup, but it creates a missing stream or cache if the broker is configured to do

@@ -24,7 +24,7 @@ type loopCollection struct {
 }
 
 // Collect is like CollectOffCore for a fetch that belongs or is lent to the loop l. It does not block, and calls onDone
-// on l later. It ends early if a part needs a goroutine; see IsInMemory. All calls for one fetch must use the same loop.
+// on l later. It ends early if a part needs a goroutine; see IsInMemory. A fetch must always use the same loop.
 func (f *Fetch) Collect(l *core.Loop, minBytes, maxBytes int, maxWait time.Duration, onDone core.Func) {
 	c := &f.collection
 	if c.endWait == nil {
