@@ -188,8 +188,8 @@
 // file is as large as the largest segment with data.
 //
 // Under a light load, most of each block is padding, which only defragmentation removes. After a segment with at least
-// three quarters of padding, the full size is therefore 8 MiB. Such segments are sealed, defragmented and reused sooner,
-// so the lane occupies less space and soon stops writing zeros.
+// three quarters of padding, the full size is therefore 8 MiB. Such segments are sealed, defragmented and reused
+// sooner, so the lane occupies less space and soon stops writing zeros.
 //
 // A batch that fits into neither the active nor the next segment gets ErrBusy, while the segment manager
 // replaces the next segment with a larger file.
@@ -438,7 +438,7 @@
 //   - The random salt prevents a payload from being mistaken for a group when a scan searches for
 //     the next header after corruption. A publisher could guess the epoch alone.
 //   - Writes are buffered and synced with fdatasync, because readers share the page cache.
-//     O_DIRECT was no faster.
+//     O_DIRECT was no faster, and saved at most 14 % of a cluster's CPU time (perf/results/pinning.md).
 //   - The writer starts the writeback of unsynced groups every 2 MiB, so that the device works while the lane
 //     does, and a periodic sync or a segment roll stops the lane only briefly. Throughput with periodic syncs and
 //     4 KiB records rose by 15 and 35 % in two pairs of runs (2 busy vCPUs, 2026-12-29).

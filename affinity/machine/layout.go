@@ -80,7 +80,10 @@ func (e *Inspector) checkCPULayout(l CPULayout) []Check {
 	settings := e.recommendPinning(l.AllowedCPUs)
 	cores, allowed := len(l.CoreCPUs), len(l.AllowedCPUs)
 	if cores == 0 {
-		c := Check{Name: "pinning", Observed: fmt.Sprintf("off; CPUs: %d", allowed), Recommended: "off, or " + settings}
+		c := Check{Name: "pinning", Observed: fmt.Sprintf("off; CPUs: %d", allowed), Recommended: settings}
+		if allowed > 1 {
+			c.Recommended = "for TCP on dedicated CPUs: " + settings
+		}
 		return []Check{c.Evaluate(true, "")}
 	}
 	physical := map[int]bool{}

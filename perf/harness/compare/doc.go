@@ -5,6 +5,7 @@
 //	go run -C perf/harness ./compare -old HEAD~1 -only Lone -runs 20
 //	go run -C perf/harness ./compare baseline                     four metrics against a fixed commit
 //	go run -C perf/harness ./compare -old HEAD~1 cores            pinned and default mode
+//	go run -C perf/harness ./compare -old HEAD~1 everyday         their CPU time at moderate rates
 //	go run -C perf/harness ./compare groups                       key order, delays and message IDs
 //	go run -C perf/harness ./compare -kafka-lib /opt/kafka/libs kafka
 //	go run -C perf/harness ./compare nats
