@@ -92,7 +92,7 @@ var ErrNoOwnerRing = errors.New("wal: the lane's options require a writer gorout
 // descriptor becomes readable. Close closes the descriptor. The kernel does the writes on the CPUs of
 // the calling thread, if it supports that.
 //
-// A call after a successful call does nothing. It returns ErrNoOwnerRing, ErrClosed, ErrPoisoned, the error of
+// OpenOwnerRing keeps a ring that is already open. It returns ErrNoOwnerRing, ErrClosed, ErrPoisoned, the error of
 // watch, or the reason why io_uring is unavailable. The lane then keeps using its writer goroutine.
 func (l *Lane) OpenOwnerRing(watch func(fd int) error) error {
 	if err := l.checkUsable(); err != nil || l.ownerWriter != nil {

@@ -17,9 +17,8 @@ import (
 )
 
 // A Fetch reads from many shards at once, and can wait until they have enough records. Unlike a subscription,
-// it leaves no state in the shards after it is closed. It belongs to one goroutine, which must not be an event
-// loop. That goroutine calls CollectOffCore, reads the parts, and finally calls CloseOffCore. A loop uses Collect
-// and Close instead.
+// it leaves no state in the shards after it is closed. It has one user at a time. A goroutine calls CollectOffCore,
+// reads the parts, and finally calls CloseOffCore. An event loop calls Collect and Close instead.
 type Fetch struct {
 	parts   []*FetchPart
 	cores   []*fetchCore
