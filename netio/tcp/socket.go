@@ -98,7 +98,7 @@ type ciphertextReader struct{ *socket }
 
 func (r ciphertextReader) Read(b []byte) (int, error) { return r.kernel().read(b) }
 
-// sendBufferBytes is the size of the send buffer. It fits the records of one write and the control
+// sendBufferBytes is the full size of the send buffer. It fits the records of one write and the control
 // messages of crypto/tls.
 const sendBufferBytes = maxWriteBytes + 4<<10
 
@@ -108,8 +108,9 @@ const sendBufferBytes = maxWriteBytes + 4<<10
 const maxOverheadBytes = 32 << 10
 
 // sendBufferPool holds the buffers that a socket borrows from a write until the kernel has taken the data.
+// A buffer starts with space for acks and heartbeats, and is replaced with one of sendBufferBytes when it is too small.
 var sendBufferPool = sync.Pool{New: func() any {
-	b := make([]byte, 0, sendBufferBytes)
+	b := make([]byte, 0, 2<<10)
 	return &b
 }}
 
@@ -196,8 +197,11 @@ func (s *socket) Write(b []byte) (int, error) {
 	if s.sendBuf == nil {
 		s.sendBuf, s.sentBytes = sendBufferPool.Get().(*[]byte), 0
 	}
-	if len(*s.sendBuf)+len(b) > cap(*s.sendBuf) {
+	switch size := len(*s.sendBuf) + len(b); {
+	case size > sendBufferBytes:
 		return 0, errSendBufferFull
+	case size > cap(*s.sendBuf):
+		*s.sendBuf = append(make([]byte, 0, sendBufferBytes), *s.sendBuf...)
 	}
 	*s.sendBuf = append(*s.sendBuf, b...)
 	return len(b), nil
