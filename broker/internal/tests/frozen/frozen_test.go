@@ -187,7 +187,7 @@ func (f *fixture) checkRound() {
 	}
 }
 
-var indexRebuilds = regexp.MustCompile(`(?m)^felix_storage_index_rebuilds_total\S* (\S+)$`)
+var indexRebuilds = regexp.MustCompile(`\nfelix_storage_index_rebuilds_total\S* (\S+)`)
 
 // verifyLanes reads all lanes offline, and returns the number of lanes that end in a torn write.
 func (f *fixture) verifyLanes() (torn int) {
