@@ -9,6 +9,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"time"
+	"weak"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -60,7 +61,8 @@ type fetchAPI struct {
 	// waitedOnLoop is how long the next request has already waited, if the loop has left it to the reader.
 	waitedOnLoop time.Duration
 	// recentStreams spares the loop the catalog's lock. The loop confirms and authorizes each stream before its use.
-	recentStreams map[topicKey]*shard.Stream
+	// The pointers are weak, so that an idle connection keeps no deleted stream in memory.
+	recentStreams map[topicKey]weak.Pointer[shard.Stream]
 }
 
 // A fetchCall is the state of one Fetch request.

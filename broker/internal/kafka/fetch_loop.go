@@ -3,6 +3,7 @@ package kafka
 import (
 	"bytes"
 	"errors"
+	"weak"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -56,10 +57,10 @@ func (a *fetchAPI) rememberStreams(s *fetchSession) {
 	if s.id != 0 || len(s.topics) > maxLoopTopics {
 		return
 	}
-	a.recentStreams = make(map[topicKey]*shard.Stream, len(s.topics))
+	a.recentStreams = make(map[topicKey]weak.Pointer[shard.Stream], len(s.topics))
 	for key, topic := range s.topics {
 		if topic.stream != nil {
-			a.recentStreams[key] = topic.stream
+			a.recentStreams[key] = weak.Make(topic.stream)
 		}
 	}
 }
@@ -72,7 +73,7 @@ func (a *fetchAPI) tryOpenWithoutSession(message *kmsg.FetchRequest) *fetchSessi
 	s, c := a.openFetchSession(message), a.client
 	s.permissionEpoch = c.session.PermissionEpoch()
 	for key, topic := range s.topics {
-		topic.stream = a.recentStreams[key]
+		topic.stream = a.recentStreams[key].Value()
 		if topic.stream == nil || s.usesTopicIDs && topicID(topic.stream) != key.id {
 			return nil
 		}

@@ -142,6 +142,10 @@ func TestLoopServesFetchesWithoutASession(t *testing.T) {
 
 		rule := &rbac.Rule{Subject: "key:shop", Action: "stream.subscribe", Object: object}
 		b.changeAccess(rbac.Change{Rule: rule, Remove: true})
+		for range 3 { // The loop serves the later requests, so it has the new permissions in its cache.
+			c.do(produceRequestFor("orders", batchSpec{producer: -1}.encode("secret")))
+		}
+		b.wantLoopRequests(4)
 		wantFetched(t, c.receive(startPoll(1, 1)), "TOPIC_AUTHORIZATION_FAILED")
 	})
 }
