@@ -74,6 +74,26 @@ func TestPinning(t *testing.T) {
 	}
 }
 
+func TestGoroutineIsPinnedUnlessTheProcessHasOneCPU(t *testing.T) {
+	for wantPins, allowed := range [][]int{{3}, {3, 6}} {
+		pins := make(chan int, 1)
+		g := startGroup(t, Config{
+			Cores: 1, Pinned: true,
+			allowedCPUs: func() ([]int, error) { return allowed, nil },
+			pinThread:   func(cpu int) error { pins <- cpu; return nil },
+		})
+		loopCPU := <-pins
+		var wg sync.WaitGroup
+		wg.Go(g.Loop(0).PinGoroutine)
+		wg.Wait()
+		if len(pins) != wantPins {
+			t.Errorf("CPUs %v: the goroutine was pinned %d times, want %d", allowed, len(pins), wantPins)
+		} else if wantPins > 0 && <-pins != loopCPU {
+			t.Errorf("CPUs %v: the goroutine is not on the loop's CPU", allowed)
+		}
+	}
+}
+
 // If pinning fails after Start, the failure is logged and the core runs unpinned.
 func TestPinFails(t *testing.T) {
 	logged := make(chan string, 1)
