@@ -1,10 +1,12 @@
 package wal_test
 
 import (
+	"math/rand/v2"
 	"testing"
 	"time"
 
 	"felix/wal"
+	"felix/wal/faultfs"
 )
 
 // A slow lane with padded groups, whose retention frees three segments at a time, needs neither zeros nor
@@ -87,6 +89,14 @@ func TestLightLoadReusesSmallSegments(t *testing.T) {
 		written := int64(after.LogBytes - before.LogBytes)
 		s.atMost("bytes zeroed", int64(after.ZeroedBytes-before.ZeroedBytes), written/10)
 		s.atMost("disk bytes", after.DiskBytes, 48<<20)
+
+		// The power fails while a reused segment still holds old groups behind the end of the log.
+		crashed := s.disk.Crash(faultfs.KeepRandomSectors, rand.New(rand.NewPCG(1, 1)))
+		s.stop()
+		s.open(crashed)
+		if len(s.rec.Corruption) > 0 {
+			t.Fatalf("corruption after a power failure: %v", s.rec.Corruption)
+		}
 		s.restart()
 		s.addGroups(400, 50_000)
 		advance(time.Second)
