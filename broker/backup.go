@@ -40,6 +40,8 @@ func (b *Broker) Backup(ctx context.Context, w io.Writer, options ...BackupOptio
 }
 
 func (b *Broker) writeBackup(ctx context.Context, w io.Writer, withCA bool) error {
+	resume := b.balancer.Pause(ctx)
+	defer resume()
 	return b.backupSource().Send(ctx, w, withCA)
 }
 

@@ -124,8 +124,8 @@ broker/api:            broker/rbac broker/health
                                  replicate/peer broker/health broker/api ~base/model ~base/clocks ~objstore/tier
                                  ~shard/route ~shard/history ~shard ~catalog ~cluster/mover core replicate/probe
                                  core/silence ~shard/lane
-~cluster/balancer:               wal/record replicate/placement replicate/balance broker/health ~shard ~shard/inspect
-                                 ~catalog ~cluster
+~cluster/balancer:               core/pace wal/record replicate/placement replicate/balance broker/health ~shard
+                                 ~shard/inspect ~catalog ~cluster
 ~cluster/upgrade:                core/compat replicate/placement broker/api
 ~transaction/participant:        core wal/record fanout ~base/model ~base/txn ~base/txnindex ~base/errcode
                                  ~base/parallel ~shard/lane ~shard/route ~shard ~catalog

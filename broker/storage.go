@@ -19,7 +19,9 @@ func (b *Broker) newStorageManager() *purge.Manager {
 		Cleaner: b.cleaner,
 		Node:    b.membership.Node,
 	}
-	return purge.New(purge.Config{Name: b.identity.Name, Broker: local, Now: b.config.Now, Logger: b.log})
+	return purge.New(purge.Config{
+		Name: b.identity.Name, Broker: local, Now: b.config.Now, Logger: b.log, PauseBalancer: b.balancer.Pause,
+	})
 }
 
 // peerHandlers returns the handlers of all methods that other brokers call. Their components must exist.

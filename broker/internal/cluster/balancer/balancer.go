@@ -4,12 +4,14 @@ import (
 	"context"
 	"log/slog"
 	"reflect"
+	"slices"
 	"sync/atomic"
 	"time"
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 	"felix/replicate/balance"
 )
 
@@ -31,6 +33,9 @@ const (
 	manualMoveHold = 10 * time.Minute
 	// failureBackoff is how long no move starts after an automatic move has failed.
 	failureBackoff = 10 * time.Second
+	// Pause waits up to maxPauseWait for running moves, and checks them every pausePollInterval.
+	maxPauseWait      = 20 * time.Second
+	pausePollInterval = 50 * time.Millisecond
 )
 
 // Config configures a Balancer. All fields are required, and the functions must be safe for concurrent use.
@@ -52,7 +57,9 @@ type Balancer struct {
 	config       Config
 	status       atomic.Pointer[Status]
 	startedMoves atomic.Uint64
-	memory       // belongs to Run
+	pauseCount   atomic.Int32
+	isStarting   atomic.Bool // set from the check of pauseCount until a round has started its moves
+	memory                   // belongs to Run
 }
 
 // memory holds the observations of an active balancer. Points in time are values of Config.Elapsed.
@@ -121,6 +128,8 @@ func (b *Balancer) round(ctx context.Context) {
 		return
 	}
 	result := balance.Plan(in)
+	b.isStarting.Store(true)
+	defer b.isStarting.Store(false)
 	obstacle := b.obstacle()
 	b.isBusy = len(running) > 0
 	if obstacle == "" {
@@ -129,11 +138,31 @@ func (b *Balancer) round(ctx context.Context) {
 	b.publishStatus(streams, &result, obstacle, isFresh)
 }
 
+// Pause keeps this broker's balancer from starting moves until the caller calls resume. It is for operations that fail
+// if a shard moves. It blocks until the running automatic moves have ended, ctx ends, or 20 s have passed.
+func (b *Balancer) Pause(ctx context.Context) (resume func()) {
+	b.pauseCount.Add(1)
+	ctx, cancel := context.WithTimeout(ctx, maxPauseWait)
+	defer cancel()
+	for ctx.Err() == nil && b.isMoving() {
+		pace.Sleep(ctx, pausePollInterval)
+	}
+	return func() { b.pauseCount.Add(-1) }
+}
+
+// isMoving reports whether an automatic move is running or may be about to start.
+func (b *Balancer) isMoving() bool {
+	return b.isStarting.Load() ||
+		slices.ContainsFunc(b.config.Catalog.Moves.Running(), func(m catalog.Move) bool { return m.Automatic })
+}
+
 // obstacle returns the reason why no move may start, or "".
 func (b *Balancer) obstacle() string {
 	switch {
 	case !b.config.Enabled():
 		return "the setting balancer is false"
+	case b.pauseCount.Load() > 0:
+		return "a purge or a backup is running"
 	case b.config.Elapsed() < b.backoffUntil:
 		return "a move has just failed"
 	}

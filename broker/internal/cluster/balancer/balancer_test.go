@@ -1,6 +1,7 @@
 package balancer
 
 import (
+	"context"
 	"fmt"
 	"log/slog"
 	"math"
@@ -143,6 +144,22 @@ func TestImbalanceIsReportedWhileTheBalancerIsOff(t *testing.T) {
 	}
 	f.isOff = false
 	f.wantMovesAfter(time.Minute, 2)
+}
+
+func TestPauseStopsNewMovesAndWaitsForRunningMoves(t *testing.T) {
+	f := newFixture(t)
+	f.createUnevenStream()
+	resume := f.Pause(t.Context())
+	f.wantMovesAfter(time.Minute, 0)
+	resume()
+	f.wantMovesAfter(time.Minute, 2)
+
+	ctx, cancel := context.WithTimeout(t.Context(), 2*pausePollInterval)
+	defer cancel()
+	f.Pause(ctx)
+	if ctx.Err() == nil {
+		t.Error("Pause has returned while two moves were running")
+	}
 }
 
 func TestFailedMovesAreRetriedLater(t *testing.T) {

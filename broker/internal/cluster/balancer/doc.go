@@ -17,8 +17,8 @@
 //
 // # Invariants
 //
-//  1. No move starts while the balancer is off, placement is paused, a node is unreachable, replicas are
-//     being placed, or the lanes have changed since the previous round.
+//  1. No move starts while the balancer is off or paused, placement is paused, a node is unreachable, replicas
+//     are being placed, or the lanes have changed since the previous round.
 //  2. Only retiring lanes are emptied while a node is draining or leaving, because the shards would
 //     have to move back after the maintenance.
 //  3. An in-memory shard loses its data when it moves. It moves only out of a retiring lane, or if the

@@ -23,6 +23,8 @@ type Config struct {
 	Broker Broker
 	Now    func() time.Time
 	Logger *slog.Logger
+	// PauseBalancer is balancer.Balancer.Pause. A purge fails if a shard moves meanwhile.
+	PauseBalancer func(context.Context) (resume func())
 }
 
 // A Broker gives a Manager access to the local disk and to the cluster. [Local] implements it.
@@ -163,6 +165,8 @@ func (m *Manager) Purge(streamID uint64) error {
 
 // coordinate runs all steps on all brokers of c, and records the outcome in c.
 func (m *Manager) coordinate(ctx context.Context, c *api.Purge, id int64, streamID uint64) {
+	resume := m.config.PauseBalancer(ctx)
+	defer resume()
 	for _, isSecondRound := range []bool{false, true} {
 		keys := m.runEverywhere(ctx, c, Step{
 			Initiator: m.config.Name, PurgeID: id, Name: api.PurgeKeys, IsSecondRound: isSecondRound,

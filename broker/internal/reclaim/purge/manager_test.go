@@ -37,7 +37,10 @@ func newCluster(t *testing.T) (a, b, c *fakeBroker) {
 	cluster := map[string]*fakeBroker{}
 	for _, name := range []string{"a", "b", "c"} {
 		f := &fakeBroker{cluster: cluster}
-		f.Manager = New(Config{Name: name, Broker: f, Now: time.Now, Logger: slog.New(slog.DiscardHandler)})
+		f.Manager = New(Config{
+			Name: name, Broker: f, Now: time.Now, Logger: slog.New(slog.DiscardHandler),
+			PauseBalancer: func(context.Context) func() { return func() {} },
+		})
 		t.Cleanup(f.Close)
 		cluster[name] = f
 	}
