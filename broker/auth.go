@@ -71,6 +71,7 @@ func (a *authenticator) open(state *catalog.State) error {
 		IsAuthDisabled:         a.isDisabled.Load,
 		CheckCredentialLocally: a.broker.membership.checkCredential,
 		SigningSecrets:         a.keyring.Secrets,
+		DecoySecret:            a.keyring.DecoySecret,
 		AdminKeyHash:           func() []byte { return *cmp.Or(a.broker.credentials.adminKeyHash.Load(), new([]byte)) },
 		ClientCAs:              a.broker.credentials.clientCAs.Load,
 		ProviderKeys:           a.oidcKeys.Keys,
@@ -195,7 +196,7 @@ func (a *authenticator) summary() string {
 	case a.isDisabled.Load():
 		return "any token is accepted"
 	case !a.broker.catalog.Access.IsConfigured():
-		return "needed; for the first administrator: felix key create NAME --role admin"
+		return "needed; for the first administrator: felix key create NAME --role admin,operator"
 	}
 	return "needed"
 }

@@ -177,7 +177,7 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 		return text
 	}
 	good := func(text string) bool {
-		s, err := b.auth.sessions.Open(auth.Request{Tenant: DefaultName, Token: text, Audience: auth.AudienceBroker},
+		s, err := b.auth.sessions.Open(t.Context(), auth.Request{Tenant: DefaultName, Token: text, Audience: auth.AudienceBroker},
 			b.config.Now())
 		if err == nil {
 			b.auth.sessions.Close(s)
@@ -246,7 +246,7 @@ func TestCredentialFilesAreRefreshed(t *testing.T) {
 		return string(chainPEM(tls.Certificate{Certificate: [][]byte{c.ConnectionState().PeerCertificates[0].Raw}}))
 	}
 	admin := func(key string) bool {
-		_, err := b.auth.sessions.Open(auth.Request{Token: strings.Repeat(key, 32)}, now)
+		_, err := b.auth.sessions.Open(t.Context(), auth.Request{Token: strings.Repeat(key, 32)}, now)
 		return err == nil
 	}
 	if served() != string(pairs[0][0]) || !admin("a") || admin("b") || len(faultTexts(b)) != 0 {

@@ -28,6 +28,7 @@ type backupOptions struct{ withCA bool }
 // that was acknowledged or readable before that write began. Clients are served throughout. The cut delays their writes
 // by at most 250 ms, or by 1 s in the lanes of a broker that is more than 100 ms from the others. A backup contains no
 // token signing secrets and no records of in-memory streams. It contains the certificate authority only with [WithCA].
+// It contains passwords only with Config.BackupKeyFile, and then encrypted.
 // Of a tiered stream, it contains only the records on the brokers' disks.
 //
 // During an upgrade, Backup fails while a broker of release 0.1.0-rc.1 leads a lane. Take the backup on that broker.

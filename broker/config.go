@@ -239,6 +239,9 @@ type Config struct {
 	// AdminKeyFile is the path of a file with a key that has full access, for administrators who
 	// cannot use the socket [admin_key_file].
 	AdminKeyFile string
+	// BackupKeyFile is the path of a file with a key that encrypts the passwords of users in backups
+	// [backup_key_file]. Without it, backups have no passwords. All brokers of a cluster need the same key.
+	BackupKeyFile string
 
 	// DataDir is the directory for the log, the catalog and the broker's identity [data]. It is
 	// created if necessary, and only one broker can use it at a time. The default is a temporary

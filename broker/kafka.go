@@ -8,6 +8,7 @@ import (
 	"net"
 	"net/netip"
 	"os"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -33,10 +34,13 @@ type KafkaConfig struct {
 	Plaintext bool
 	// AllowTLS12 also accepts TLS 1.2 with an ECDHE key exchange and an AEAD cipher [kafka_tls: allow_tls12].
 	AllowTLS12 bool
+	// SASLMechanisms lists the enabled mechanisms, separated by commas [kafka_sasl_mechanisms]. The default is all of
+	// OAUTHBEARER, PLAIN, SCRAM-SHA-256 and SCRAM-SHA-512.
+	SASLMechanisms string
 	// Namespace is the "tenant/namespace" of clients that do not name one [kafka_namespace]. The default
 	// is "default/default".
 	Namespace string
-	// Groups configures Kafka's consumer groups [kafka_group_*].
+	// Groups configures Kafka's consumer groups [kafka_groups].
 	Groups KafkaGroupSettings
 }
 
@@ -63,6 +67,7 @@ func (b *Broker) newKafkaCoordinator() *groups.Coordinator {
 type checkedKafkaConfig struct {
 	listenAddr        netip.AddrPort // the zero value if the listener is disabled
 	tenant, namespace string
+	mechanisms        []string
 }
 
 func (c KafkaConfig) check() (checked checkedKafkaConfig, err error) {
@@ -81,6 +86,13 @@ func (c KafkaConfig) check() (checked checkedKafkaConfig, err error) {
 	if c.Advertise != "" && !isValidAdvertiseAddr(c.Advertise) {
 		addProblem("kafka_advertise is %q; give the host or host:port that Kafka clients should connect to",
 			c.Advertise)
+	}
+	if c.SASLMechanisms != "" {
+		checked.mechanisms = strings.Split(strings.ReplaceAll(strings.ToUpper(c.SASLMechanisms), " ", ""), ",")
+	}
+	if slices.ContainsFunc(checked.mechanisms, func(m string) bool { return !slices.Contains(kafka.SASLMechanisms, m) }) {
+		addProblem("kafka_sasl_mechanisms is %q; give one or more of %s",
+			c.SASLMechanisms, strings.Join(kafka.SASLMechanisms, ", "))
 	}
 	checked.tenant, checked.namespace, _ = strings.Cut(cmp.Or(c.Namespace, DefaultName+"/"+DefaultName), "/")
 	err = cmp.Or(record.CheckName("tenant", checked.tenant), record.CheckName("namespace", checked.namespace))
@@ -117,6 +129,7 @@ func (l *listeners) openKafka(b *Broker) error {
 		Listen:           c.kafka.listenAddr,
 		UseTLS:           !c.Kafka.Plaintext,
 		AllowTLS12:       c.Kafka.AllowTLS12,
+		SASLMechanisms:   c.kafka.mechanisms,
 		ClusterID:        cmp.Or(b.membership.identity.ClusterID, l.identity.ClusterID),
 		DefaultTenant:    c.kafka.tenant,
 		DefaultNamespace: c.kafka.namespace,

@@ -155,7 +155,7 @@ broker/api:            broker/rbac broker/health
                                  ~reclaim/compaction
 ~reclaim/purge:                  affinity/platform core/pace wal broker/api ~base/model ~shard ~catalog ~catalog/datadir
                                  ~cluster ~reclaim/compaction
-~service/auth:                   core/intrusive netio/flow broker/rbac broker/api ~base/fair ~base/quota
+~service/auth:                   core/intrusive core/pace netio/flow broker/rbac broker/api ~base/fair ~base/quota
 ~service/auth/jwks:              broker/rbac ~base/fair
 ~service:                        core/poison core/intrusive core/pace core wal/record wal netio/kafkabatch netio/flow
                                  netio fanout broker/rbac broker/health ~base/model ~base/fair ~base/quota

@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"cmp"
 	"fmt"
 	"reflect"
 	"strconv"
@@ -34,6 +35,8 @@ type configLimit struct {
 	// Quota is the name of the limit in the setting tenant_quota, which has replaced Key. It is also the flag of
 	// `felix tenant quota`.
 	Quota string
+	// MergedInto is "SETTING: NAME" if that setting has replaced Key, and has the limit under that name.
+	MergedInto string
 	// IsRetired means that Key is no longer a setting. felixd still applies its value, and logs a warning.
 	IsRetired bool
 
@@ -363,18 +366,22 @@ var allLimits = []configLimit{
 			"uses",
 		AtLimit: "limit_exceeded for a group that is new to a shard; recovery and replication are not limited"},
 	{Field: "Kafka.Groups.InitialRebalanceDelay", Key: "kafka_group_initial_delay_ms", Unit: "ms", Min: 1, Max: 300_000,
+		MergedInto:  "kafka_groups: initial_delay_ms",
 		CanDisable:  true,
 		Description: "how long the first rebalance of an empty Kafka group waits for further members"},
 	{Field: "Kafka.Groups.MinSessionTimeout", Key: "kafka_group_min_session_ms",
-		Unit: "ms", Min: 1, Max: 1_800_000,
+		MergedInto: "kafka_groups: min_session_ms",
+		Unit:       "ms", Min: 1, Max: 1_800_000,
 		Description: "shortest session timeout that a member of a classic Kafka group may request; the longest is " +
 			fmt.Sprintf("%g minutes", groups.MaxSessionTimeout.Minutes()),
 		AtLimit: "INVALID_SESSION_TIMEOUT"},
 	{Field: "Kafka.Groups.ConsumerSessionTimeout", Key: "kafka_group_session_ms", Unit: "ms", Min: 100,
+		MergedInto:  "kafka_groups: session_ms",
 		Max:         1_800_000,
 		Description: "session timeout of the members of Kafka groups that use the consumer protocol (KIP-848)",
 		AtLimit:     "the member is removed, and its partitions are reassigned"},
 	{Field: "Kafka.Groups.OffsetRetention", Key: "kafka_group_retention_seconds", Unit: "s", Min: 1,
+		MergedInto:  "kafka_groups: retention_seconds",
 		Max:         100 * 365 * 24 * 3600,
 		Description: "how long a Kafka group keeps an offset after its commit and after the group's last member has left",
 		AtLimit:     "the offset is deleted"},
@@ -403,10 +410,12 @@ var allLimits = []configLimit{
 		Description: "time between searches for objects that can be deleted",
 		AtLimit:     "the next search starts"},
 	{Field: "ObjectStore.TierObjectBytes", Key: "tier_object_bytes",
-		Unit: unitBytes, Min: 4 << 10, Max: 256 << 20, HasSoftMin: true,
+		MergedInto: "tier_upload: bytes",
+		Unit:       unitBytes, Min: 4 << 10, Max: 256 << 20, HasSoftMin: true,
 		Description: "size at which the new records of a tiered shard are uploaded",
 		AtLimit:     "the records become one object"},
 	{Field: "ObjectStore.TierUploadAfter", Key: "tier_upload_after", Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
+		MergedInto:  "tier_upload: after",
 		Description: "age at which the new records of a tiered shard are uploaded, whatever their size",
 		AtLimit:     "the records become one object"},
 	{Field: "ObjectStore.CacheBytes", Key: "tier_cache_bytes", Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
@@ -483,6 +492,7 @@ func init() {
 		unstable.NumericSettings = append(unstable.NumericSettings, unstable.NumericSetting{
 			Key:         l.Key,
 			Quota:       l.Quota,
+			MergedInto:  l.MergedInto,
 			IsRetired:   l.IsRetired,
 			Default:     l.DefaultText(),
 			Range:       l.RangeText(),
@@ -547,7 +557,7 @@ func (l configLimit) settingName() string {
 	case l.IsRetired:
 		return ""
 	}
-	return l.Key
+	return cmp.Or(l.MergedInto, l.Key)
 }
 
 // configField returns the field of c that l describes.

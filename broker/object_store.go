@@ -44,7 +44,7 @@ type ObjectStoreConfig struct {
 	// is 32 MiB.
 	TierObjectBytes int64
 	// TierUploadAfter is the age at which a tiered shard's new records are uploaded, whatever their size
-	// [tier_upload_after]. The default is 1 h.
+	// [tier_upload: after]. The default is 1 h.
 	TierUploadAfter time.Duration
 	// CacheBytes limits the memory for reads of tiered records [tier_cache_bytes]. It is not part of
 	// Config.MemoryBudget. The default is a sixteenth of that budget, from 32 MiB to 512 MiB.

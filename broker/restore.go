@@ -61,6 +61,14 @@ type restoreOptions struct {
 	age             time.Duration
 	takeOver, force bool
 	allowIncomplete bool
+	backupKeyFile   string
+}
+
+// WithBackupKeyFile makes [Restore] decrypt the passwords of users with the key of Config.BackupKeyFile. Restore then
+// fails unless the backup was taken with that key and its catalog is unchanged. Without this option, users keep their
+// permissions, and need new passwords.
+func WithBackupKeyFile(path string) RestoreOption {
+	return func(o *restoreOptions) { o.backupKeyFile = path }
 }
 
 // WithIncomplete lets [Restore] select an incomplete point in an object store, if that is later than the complete point
@@ -169,7 +177,7 @@ func restoreBackup(
 	if err != nil {
 		return nil, err
 	}
-	return verifyOrRestore(ctx, opened, target)
+	return verifyOrRestore(ctx, opened, target, o)
 }
 
 func restorePoint(
@@ -223,7 +231,7 @@ func restorePoint(
 			return err
 		}
 	}
-	result, err := verifyOrRestore(ctx, opened, target)
+	result, err := verifyOrRestore(ctx, opened, target, o)
 	if err != nil {
 		return nil, err
 	}
@@ -258,7 +266,16 @@ func openPoint(
 	return opened, err
 }
 
-func verifyOrRestore(ctx context.Context, opened *restore.Backup, target restore.Target) (_ *RestoreResult, err error) {
+func verifyOrRestore(
+	ctx context.Context, opened *restore.Backup, target restore.Target, o restoreOptions,
+) (*RestoreResult, error) {
+	key, err := readBackupKey(o.backupKeyFile)
+	if err != nil {
+		return nil, err
+	}
+	if err := opened.LoadPasswords(key); err != nil {
+		return nil, err
+	}
 	if target.Path == "" {
 		err = opened.Verify(ctx)
 	} else {

@@ -139,9 +139,14 @@ func (b *Broker) restoreAccessControl(state *catalog.State) error {
 // between the catalog and the write-ahead log. It fails if the recovery of the shards is interrupted.
 func (b *Broker) openCatalog(state *catalog.State) error {
 	c := b.config
+	backupKey, err := readBackupKey(c.BackupKeyFile)
+	if err != nil {
+		return err
+	}
 	b.catalog = catalog.New(catalog.Config{
 		OnAccessChange:         b.auth.onAccessChanged,
 		AuditEnabled:           func() bool { return !b.auth.isDisabled.Load() },
+		BackupKey:              backupKey,
 		Hosts:                  b.cores.hosts,
 		Tenants:                b.tenants,
 		Entropy:                catalogEntropy(b.clusterNow),

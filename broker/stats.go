@@ -180,6 +180,7 @@ func (r *reporter) monitorState() monitor.BrokerState {
 		Serving:                current == stateServing,
 		Stopping:               current > stateServing,
 		AuthDisabled:           b.auth.isDisabled.Load(),
+		PasswordFailures:       b.auth.sessions.PasswordFailures(),
 		DrainDurationMillis:    b.lifecycle.drainDurationMillis.Load(),
 		SettingsPendingRestart: b.reloader.unappliedChanges.Load().pendingRestart,
 		Certificate: health.Certificate{

@@ -158,6 +158,10 @@ type AccessCheck struct {
 	KeyExpiredAt time.Time `json:"key_expired_at,omitzero"`
 	// UnknownKey is set if the principal names an API key that does not exist.
 	UnknownKey bool `json:"unknown_key,omitempty"`
+	// NoPassword is set if the principal names a user that does not exist or has no password.
+	NoPassword bool `json:"no_password,omitempty"`
+	// KafkaOnly is set if the rule is an ACL, which allows the action only on the Kafka listener.
+	KafkaOnly bool `json:"kafka_only,omitempty"`
 }
 
 // An IssuerTestRequest makes the broker fetch an identity provider's public keys

@@ -194,7 +194,7 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 		return false, fmt.Errorf("key %w: %q; check the name; a removed key and its tokens are already revoked",
 			ErrNotFound, strings.TrimPrefix(c.DenySubject, keySubjectPrefix))
 	case (c.Remove || c.DenySubject != "") && actionsAllowedBy(affected, tenantObject)&adminActions != 0 &&
-		t.hasAdmin(nowUnix) && !t.WithChange(c, t.Revision+1).hasAdmin(nowUnix):
+		t.hasAdmin(nowUnix) && !t.WithChange(new(t.CompleteChange(*c)), t.Revision+1).hasAdmin(nowUnix):
 		return false, fmt.Errorf("%w: tenant %q would lose its last administrator (%s); add another administrator first",
 			ErrConflict, t.Name, description)
 	case c.Remove:
@@ -439,8 +439,7 @@ func (t *Tenant) hasAdmin(nowUnix int64) bool {
 }
 
 // canAuthenticate reports whether a client could authenticate as the subject: it is not on the
-// denylist, and its identity provider or unexpired API key exists. Certificates are assumed to exist.
-// A User does not count, because it cannot use the REST API.
+// denylist, and its identity provider, password or unexpired API key exists. Certificates are assumed to exist.
 func (t *Tenant) canAuthenticate(subject string, nowUnix int64) bool {
 	if _, denied := t.Denylist[subject]; denied {
 		return false
@@ -452,6 +451,8 @@ func (t *Tenant) canAuthenticate(subject string, nowUnix int64) bool {
 	case kind == "group":
 		issuer, _, _ := strings.Cut(name, "#")
 		return t.Issuers[issuer].URL != ""
+	case kind == "user":
+		return len(t.Users[name].Mechanisms()) > 0
 	case kind == "key":
 		expiry := t.KeyExpiry(subject)
 		return t.APIKeys[name].Name != "" && (expiry == 0 || nowUnix < expiry)

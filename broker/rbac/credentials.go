@@ -53,10 +53,36 @@ func keyChecksum(text string) string {
 	return fmt.Sprintf("%08x", crc32.ChecksumIEEE([]byte(text)))
 }
 
-// TenantOf returns the tenant named in an API key or a felix token, or "" for any other text. It does
-// not verify the credential, so the result must not be used to grant access.
+// PasswordPrefix begins a token that carries a user's name and password. The rest is USER:PASSWORD in base64, as in
+// HTTP's Basic scheme (RFC 7617).
+const PasswordPrefix = "fxu_"
+
+// FormatPassword returns the token for a password. The user is NAME or TENANT/NAME.
+func FormatPassword(user, password string) string {
+	return PasswordPrefix + base64.StdEncoding.EncodeToString([]byte(user+":"+password))
+}
+
+// ParsePassword reverses [FormatPassword]. The tenant is empty if the token names none.
+func ParsePassword(token string) (tenant, name, password string, ok bool) {
+	encoded, ok := strings.CutPrefix(token, PasswordPrefix)
+	if !ok || len(token) > MaxTokenBytes {
+		return "", "", "", false
+	}
+	text, err := base64.StdEncoding.DecodeString(encoded)
+	name, password, ok = strings.Cut(string(text), ":")
+	if before, after, hasTenant := strings.Cut(name, "/"); hasTenant {
+		tenant, name = before, after
+	}
+	return tenant, name, password, ok && err == nil
+}
+
+// TenantOf returns the tenant named in an API key, a password's token or a felix token, or "" for any other text. It
+// does not verify the credential, so the result must not be used to grant access.
 func TenantOf(token string) string {
 	if tenant, _, _, err := ParseKey(token); err == nil {
+		return tenant
+	}
+	if tenant, _, _, ok := ParsePassword(token); ok {
 		return tenant
 	}
 	parts := strings.SplitN(token, ".", 4)

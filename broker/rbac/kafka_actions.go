@@ -1,6 +1,9 @@
 package rbac
 
-import "strings"
+import (
+	"cmp"
+	"strings"
+)
 
 // This file has the actions and objects that stand for Kafka's ACLs; see "Kafka's ACLs" in the package comment.
 
@@ -67,6 +70,38 @@ var kafkaActionsByName = map[string]actionDefinition{
 	"kafka.cluster.describe":         {KafkaClusterDescribe, KafkaClusterDescribe, "namespace"},
 	"kafka.cluster.describe_configs": {KafkaClusterDescribeConfigs, KafkaClusterDescribeConfigs, "namespace"},
 	"kafka.cluster.idempotent_write": {KafkaClusterIdempotentWrite, KafkaClusterIdempotentWrite, "namespace"},
+}
+
+// The requirements of the Kafka requests that correspond to one native action.
+var (
+	KafkaProduce     = Requirement{Actions: StreamPublish, ObjectKind: "stream", KafkaAction: KafkaTopicWrite}
+	KafkaFetch       = Requirement{Actions: StreamSubscribe, ObjectKind: "stream", KafkaAction: KafkaTopicRead}
+	KafkaManageTopic = Requirement{Actions: StreamManage, ObjectKind: "stream", KafkaAction: KafkaTopicAll}
+	KafkaTransact    = Requirement{
+		Actions: TransactionWrite, ObjectKind: "transaction", AnyActionSuffices: true,
+		KafkaAction: KafkaTransactionWrite,
+	}
+)
+
+// Explain reports whether the identity may perform an action on an object, by the same checks as a request, and returns
+// a rule that allows it. isKafkaOnly is set if only the Kafka listener allows the action.
+func (t *Tenant) Explain(id Identity, action Action, object Object) (rule Rule, isAllowed, isKafkaOnly bool) {
+	required := Requirement{Actions: action}
+	for _, r := range []Requirement{KafkaProduce, KafkaFetch, KafkaManageTopic, KafkaTransact} {
+		if action == r.Actions || action == r.KafkaAction {
+			required = r
+		}
+	}
+	required.AnyActionSuffices = false // The question is about the whole object, which may be a namespace.
+	if t.Grants(id).Authorize(required, object) != nil {
+		return Rule{}, false, false
+	}
+	if rule, ok := t.FindAllowingRule(id, required.Actions, object); ok {
+		return rule, true, false
+	}
+	// Without a KafkaAction, withGroupConsume has allowed the action.
+	rule, _ = t.FindAllowingRule(id, cmp.Or(required.KafkaAction, KafkaTopicRead), object)
+	return rule, true, required.KafkaAction != 0
 }
 
 // withKafkaActions adds the Kafka actions that allow nothing beyond the given native actions on the same object.

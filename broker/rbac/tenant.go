@@ -365,14 +365,7 @@ func cloneWithout[V comparable](list []V, v V) []V {
 // WithChange is like Apply, but returns the result as a new tenant and leaves t unchanged. The two
 // tenants share the tables that c does not affect, so Apply must not be called on either of them.
 func (t *Tenant) WithChange(c *Change, revision uint64) *Tenant {
-	next := &Tenant{
-		Name: t.Name, CreatedRevision: t.CreatedRevision, Quota: t.Quota, Users: t.Users,
-		Rules: t.Rules, RolesBySubject: t.RolesBySubject, APIKeys: t.APIKeys, Issuers: t.Issuers,
-		Denylist: t.Denylist, MinTokenRevisions: t.MinTokenRevisions, RevokedRefreshChains: t.RevokedRefreshChains,
-		SigningKeyGenerations:      slices.Clone(t.SigningKeyGenerations),
-		ActiveSigningKeyGeneration: t.ActiveSigningKeyGeneration,
-	}
-	next.index.Store(t.index.Load())
+	next := t.shallowCopy()
 	switch {
 	case c.Rule != nil:
 		next.Rules = cloneLists(t.Rules, c.Rule.Subject)
@@ -395,6 +388,33 @@ func (t *Tenant) WithChange(c *Change, revision uint64) *Tenant {
 		next.RevokedRefreshChains = maps.Clone(t.RevokedRefreshChains)
 	}
 	next.Apply(c, revision)
+	return next
+}
+
+// WithoutPasswords returns a tenant in which the credentials of all users are disabled. It shares its other tables with
+// t.
+func (t *Tenant) WithoutPasswords() *Tenant {
+	next := t.shallowCopy()
+	next.Users = nil
+	for name, user := range t.Users {
+		user.Credentials = maps.Clone(user.Credentials)
+		for mechanism, c := range user.Credentials {
+			user.Credentials[mechanism] = c.Disabled(mechanism)
+		}
+		setEntry(&next.Users, name, user)
+	}
+	return next
+}
+
+func (t *Tenant) shallowCopy() *Tenant {
+	next := &Tenant{
+		Name: t.Name, CreatedRevision: t.CreatedRevision, Revision: t.Revision, Quota: t.Quota, Users: t.Users,
+		Rules: t.Rules, RolesBySubject: t.RolesBySubject, APIKeys: t.APIKeys, Issuers: t.Issuers,
+		Denylist: t.Denylist, MinTokenRevisions: t.MinTokenRevisions, RevokedRefreshChains: t.RevokedRefreshChains,
+		SigningKeyGenerations:      slices.Clone(t.SigningKeyGenerations),
+		ActiveSigningKeyGeneration: t.ActiveSigningKeyGeneration,
+	}
+	next.index.Store(t.index.Load())
 	return next
 }
 

@@ -29,11 +29,11 @@ const (
 // scramKeyBytes is the size of the keys of each mechanism.
 var scramKeyBytes = map[string]int{SCRAMSHA256: sha256.Size, SCRAMSHA512: sha512.Size}
 
-// A User logs in to the Kafka listener with a name and a password. Its principal is user:NAME.
+// A User logs in with a name and a password. Its principal is user:NAME.
 //
 // A Change adds or replaces the credentials that it lists, and keeps the others. With Remove, it removes the
 // credentials of the listed mechanisms, or all credentials if it lists none. A user exists while it has a credential.
-// As in Kafka, its rules are independent of that.
+// As in Kafka, its rules are independent of that. See also Tenant.CompleteChange.
 type User struct {
 	Name        string                     `json:"name"`
 	Credentials map[string]SCRAMCredential `json:"credentials,omitempty"` // by mechanism
@@ -60,8 +60,54 @@ func CheckUserName(name string) error {
 	return nil
 }
 
-// Mechanisms returns the sorted mechanisms of the user's credentials.
-func (u User) Mechanisms() []string { return slices.Sorted(maps.Keys(u.Credentials)) }
+// Mechanisms returns the sorted mechanisms of the user's credentials, except those that are disabled.
+func (u User) Mechanisms() []string {
+	return slices.DeleteFunc(slices.Sorted(maps.Keys(u.Credentials)), func(mechanism string) bool {
+		c := u.Credentials[mechanism]
+		return c.equal(c.Disabled(mechanism))
+	})
+}
+
+// HasOnePassword reports whether the user has credentials for both mechanisms that were made together from one
+// password, as their common salt shows.
+func (u User) HasOnePassword() bool {
+	return len(u.Credentials) > 1 && slices.Equal(u.Credentials[SCRAMSHA256].Salt, u.Credentials[SCRAMSHA512].Salt)
+}
+
+// Disabled returns the credential with keys of zeros, which no password matches. Every build can store it.
+func (c SCRAMCredential) Disabled(mechanism string) SCRAMCredential {
+	c.StoredKey = make([]byte, scramKeyBytes[mechanism])
+	c.ServerKey = c.StoredKey
+	return c
+}
+
+// CompleteChange extends a change of a user, so that an old password does not stay valid through another mechanism.
+// Replacing a credential disables the user's other credential. Removing one removes the user, unless the other is
+// enabled and was set separately. The result is stored in place of c, so all builds apply it in the same way.
+func (t *Tenant) CompleteChange(c Change) Change {
+	if c.User == nil || len(c.User.Credentials) != 1 {
+		return c
+	}
+	listed, other := SCRAMSHA256, SCRAMSHA512
+	if _, ok := c.User.Credentials[other]; ok {
+		listed, other = other, listed
+	}
+	existing := t.Users[c.User.Name]
+	enabled := existing.Mechanisms()
+	if !slices.Contains(enabled, listed) {
+		return c
+	}
+	hasOther := slices.Contains(enabled, other)
+	switch {
+	case c.Remove && (!hasOther || existing.HasOnePassword()):
+		c.User = &User{Name: existing.Name}
+	case !c.Remove && hasOther:
+		c.User = &User{Name: existing.Name, Credentials: map[string]SCRAMCredential{
+			listed: c.User.Credentials[listed], other: existing.Credentials[other].Disabled(other),
+		}}
+	}
+	return c
+}
 
 // check validates the user of a Change.
 func (u *User) check(remove bool) error {
@@ -77,7 +123,7 @@ func (u *User) check(remove bool) error {
 	if len(u.Credentials) == 0 && !remove {
 		return bad("it is missing; give a password or a salted credential")
 	}
-	for _, mechanism := range u.Mechanisms() {
+	for _, mechanism := range slices.Sorted(maps.Keys(u.Credentials)) {
 		c, keyBytes := u.Credentials[mechanism], scramKeyBytes[mechanism]
 		switch {
 		case keyBytes == 0:
@@ -138,8 +184,8 @@ func (u User) withChange(change *User, remove bool, revision uint64) User {
 // iterations returns the iteration count of each mechanism. The audit trail shows nothing else of a credential.
 func (u User) iterations() map[string]int {
 	counts := make(map[string]int)
-	for mechanism, c := range u.Credentials {
-		counts[mechanism] = c.Iterations
+	for _, mechanism := range u.Mechanisms() {
+		counts[mechanism] = u.Credentials[mechanism].Iterations
 	}
 	return counts
 }

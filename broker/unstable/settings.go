@@ -12,6 +12,7 @@ import (
 type NumericSetting struct {
 	Key         string
 	Quota       string // if not empty, tenant_quota has replaced Key, and has the limit under this name
+	MergedInto  string // "SETTING: NAME" if that setting has replaced Key, and has the limit under that name
 	IsRetired   bool   // Key is no longer a setting, but its value still applies
 	Default     string // the default in the setting's syntax, or a description if it is computed
 	Range       string // the valid values

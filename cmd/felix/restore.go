@@ -17,7 +17,7 @@ import (
 const pointTimeLayout = "2006-01-02T15:04:05.000000Z07:00"
 
 type restoreFlags struct {
-	at                            string
+	at, backupKeyFile             string
 	list, keepCA, takeOver, force bool
 	incomplete                    bool
 }
@@ -43,6 +43,8 @@ func (a *app) restoreCommand() *cobra.Command {
 	flags := cmd.Flags()
 	flags.BoolVar(&f.keepCA, "keep-ca", false,
 		"keep the certificate authority, so that clients need no new CA file; needs backup --include-ca")
+	flags.StringVar(&f.backupKeyFile, "backup-key-file", "",
+		"restore the passwords of users with the key in this `FILE`, which was the brokers' backup_key_file")
 	flags.BoolVar(&f.list, "list", false, "list the restore points in the object store")
 	flags.StringVar(&f.at, "at", "",
 		"use the latest restore point up to this `TIME`, such as 02:50 (UTC), -20m or a time from --list (default: the newest)")
@@ -79,6 +81,7 @@ func (a *app) listRestorePoints(cmd *cobra.Command, url string) error {
 }
 
 func (f restoreFlags) options(now time.Time) (options []broker.RestoreOption, err error) {
+	options = append(options, broker.WithBackupKeyFile(f.backupKeyFile))
 	if f.keepCA {
 		options = append(options, broker.WithRestoreCA())
 	}

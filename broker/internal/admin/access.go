@@ -2,6 +2,7 @@ package admin
 
 import (
 	"net/http"
+	"strings"
 	"time"
 
 	"felix/broker/api"
@@ -119,13 +120,16 @@ func (s *Server) explainAccess(w http.ResponseWriter, r *http.Request) {
 	tenant := r.PathValue("tenant")
 	t := s.config.Catalog.Access.Tenant(tenant)
 	identity := rbac.Identity{Principal: subjects[0], Groups: subjects[1:]}
-	v.Rule, v.Allowed = t.FindAllowingRule(identity, parsedAction, parsedObject)
+	v.Rule, v.Allowed, v.KafkaOnly = t.Explain(identity, parsedAction, parsedObject)
 	for _, subject := range subjects {
 		if _, denied := t.Denylist[subject]; denied {
 			v.DeniedSubject, v.Allowed = subject, false
 		}
 	}
 	v.UnknownKey = t.IsUnknownKey(subjects[0])
+	if name, isUser := strings.CutPrefix(subjects[0], rbac.UserSubjectPrefix); isUser {
+		v.NoPassword = len(t.Users[name].Mechanisms()) == 0
+	}
 	expiry := t.KeyExpiry(subjects[0])
 	if expiry != 0 && expiry <= s.config.Now().Unix() {
 		v.KeyExpiredAt = unixTimeOrZero(expiry)
@@ -135,7 +139,7 @@ func (s *Server) explainAccess(w http.ResponseWriter, r *http.Request) {
 			v.LocallyDeniedSubject = subject
 		}
 	}
-	if v.UnknownKey || !v.KeyExpiredAt.IsZero() || v.LocallyDeniedSubject != "" {
+	if v.UnknownKey || v.NoPassword || !v.KeyExpiredAt.IsZero() || v.LocallyDeniedSubject != "" {
 		v.Allowed = false
 	}
 	if !v.Allowed {

@@ -84,9 +84,14 @@ func (s *Server) withAudit(action string, handle http.HandlerFunc) http.HandlerF
 // auditRejection does nothing unless the request failed authentication or authorization. In that
 // case, it records the request in the audit log and reports it to Config.OnAuthRejected.
 func (s *Server) auditRejection(o *auditWriter, r *http.Request, route string) {
-	if o.errorStatus == http.StatusUnauthorized || o.errorStatus == http.StatusForbidden {
+	isRejected := o.errorStatus == http.StatusUnauthorized || o.errorStatus == http.StatusForbidden
+	if isRejected || callerOf(r).claimedUser != "" {
 		v := s.newAuditEvent(r, o.errorBody.Code)
 		v.Reason = o.errorBody.Message
+		if user := callerOf(r).claimedUser; user != "" {
+			v.Tenant = presentedCredentials(r).Tenant
+			v.Object = user
+		}
 		s.config.Catalog.Audit.RecordRateLimited(v)
 		if s.config.OnAuthRejected != nil {
 			host, _, _ := net.SplitHostPort(r.RemoteAddr)

@@ -31,6 +31,8 @@ type callerInfo struct {
 	// session is the caller's credential, for auth.Sessions.Recheck. It may already be closed, and it
 	// is nil for callers on the Unix socket.
 	session *auth.Session
+	// claimedUser is the result of auth.ClaimedUserOf after a wrong password.
+	claimedUser string
 }
 
 // owner returns the name under which the caller shares the listener with other callers: its tenant,
@@ -123,7 +125,11 @@ func (s *Server) authorize(r *http.Request, need rbac.Requirement) error {
 	return caller.grants.Authorize(need, need.ResolveObject(r.PathValue))
 }
 
+// bearerToken returns the token in the header Authorization. It converts the scheme Basic to a password's token.
 func bearerToken(r *http.Request) string {
+	if user, password, ok := r.BasicAuth(); ok {
+		return rbac.FormatPassword(user, password)
+	}
 	if scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " "); strings.EqualFold(scheme, "Bearer") {
 		return token
 	}
@@ -158,12 +164,19 @@ func (s *Server) identify(r *http.Request, caller *callerInfo) error {
 	if bearerToken(r) == "" && r.Header.Get(sessionSecretHeader) != "" {
 		return s.authenticateSession(r, caller)
 	}
-	session, err := s.config.Sessions.Open(presentedCredentials(r), s.config.Now())
+	session, err := s.openCredentials(r, presentedCredentials(r))
 	if err != nil {
 		return err
 	}
 	defer s.config.Sessions.Close(session)
 	return s.setCaller(r, caller, session)
+}
+
+// openCredentials calls auth.Sessions.Open for a request.
+func (s *Server) openCredentials(r *http.Request, credentials auth.Request) (*auth.Session, error) {
+	session, err := s.config.Sessions.Open(r.Context(), credentials, s.config.Now())
+	callerOf(r).claimedUser = auth.ClaimedUserOf(err)
+	return session, err
 }
 
 // presentedCredentials returns the bearer token and client certificates of a request, and the

@@ -60,7 +60,7 @@
 //	/rbac/policies, /rbac/groupings   GET, POST, DELETE; the body contains the rule or role binding
 //	/rbac/why                         GET; explains whether an action is allowed
 //	/keys[/K]                         GET, POST, DELETE; only the POST returns the key's secret
-//	/users[/U]                        GET, POST, DELETE; the users of the Kafka listener
+//	/users[/U]                        GET, POST, DELETE; users with a password
 //	/denylist                         GET, DELETE; entries are added by POST /refresh-tokens/revoke
 //	/idp-issuers[/URL]                GET, POST, DELETE; identity providers
 //	/signing-keys[/KID]               GET, POST, DELETE; /.well-known/jwks.json has the public keys

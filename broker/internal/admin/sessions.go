@@ -245,7 +245,7 @@ func (s *Server) signInWithAPIKey(w http.ResponseWriter, r *http.Request) {
 // signIn starts a new console session and ends the request's previous session, if any. It sets the
 // cookie and returns a response body that contains the session's header secret.
 func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth.Request) (any, error) {
-	session, err := s.config.Sessions.Open(credentials, s.config.Now())
+	session, err := s.openCredentials(r, credentials)
 	if err != nil {
 		return nil, err
 	}

@@ -53,7 +53,7 @@ func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, 
 	}
 }
 
-// exchangeToken issues a felix token in exchange for the request's API key or identity provider
+// exchangeToken issues a felix token in exchange for the request's API key, password or identity provider
 // token. A provider token also starts a refresh token chain.
 func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api.Tokens, error) {
 	credentials, err := s.verifyToken(r, bearerToken(r))
@@ -62,9 +62,9 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 	}
 	id, now := credentials.Identity, s.config.Now()
 	callerOf(r).Identity = id
-	if credentials.Kind != auth.KindProviderToken && credentials.Kind != auth.KindAPIKey {
-		return nil, fmt.Errorf("%w: only an identity provider's token or an API key can be exchanged; send it in "+
-			"the header Authorization: Bearer", auth.ErrUnauthenticated)
+	if credentials.Kind == 0 {
+		return nil, fmt.Errorf("%w: only an identity provider's token, an API key or a password can be exchanged; "+
+			"send it in the header Authorization", auth.ErrUnauthenticated)
 	}
 	id.Scope, err = rbac.BuildScope(id.Tenant, body.Actions, body.Resources, body.Permissions)
 	if err != nil {
@@ -90,7 +90,7 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 		case err != nil:
 		case !mayHaveToken(t, id, body.Audience):
 			err = noPermissionsError(credentials, id.Scope != nil)
-		case credentials.Kind == auth.KindAPIKey:
+		case credentials.Kind != auth.KindProviderToken:
 			tokens, err = s.issueToken(t, id, body.Audience, now, credentials.ExpiresAt(t))
 		default:
 			var random [64]byte
@@ -147,14 +147,14 @@ func noPermissionsError(caller *auth.Credential, restricted bool) error {
 func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, error) {
 	credentials := auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane}
 	credentials.RemoteAddr = r.RemoteAddr
-	session, err := s.config.Sessions.Open(credentials, s.config.Now())
+	session, err := s.openCredentials(r, credentials)
 	if unknown, ok := errors.AsType[*auth.UnknownSigningKeyError](err); ok {
 		// only administrators may see the cause
 		if s.config.ProviderKeys.AwaitFetch(r.Context(), &unknown.Issuer) != nil {
 			return nil, fmt.Errorf("cannot fetch the keys of issuer %q (felix issuer test shows the cause): %w",
 				unknown.Issuer.URL, errBusy)
 		}
-		session, err = s.config.Sessions.Open(credentials, s.config.Now())
+		session, err = s.openCredentials(r, credentials)
 	}
 	if err != nil {
 		return nil, err

@@ -10,7 +10,7 @@ import (
 	"felix/broker/rbac"
 )
 
-// setUser creates a user of the Kafka listener, or replaces its credentials.
+// setUser creates a user, or replaces its credentials.
 func (s *Server) setUser(w http.ResponseWriter, r *http.Request) {
 	var body api.UserRequest
 	if !readBody(w, r, &body) {

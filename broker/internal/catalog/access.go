@@ -96,7 +96,7 @@ func (a *Access) change(
 			if check.alreadyApplied || check.err != nil {
 				return nil, check.err
 			}
-			return &entry{Op: opChangeAccess, Tenant: tenant, AccessChange: &change}, nil
+			return &entry{Op: opChangeAccess, Tenant: tenant, AccessChange: new(target.CompleteChange(change))}, nil
 		}, nil)
 		if err != errCheckOutdated {
 			return revision, err

@@ -66,6 +66,8 @@ type Config struct {
 	// AuditEnabled reports whether events are recorded in the audit trail. The broker disables
 	// auditing while it runs without access control. Nil disables auditing.
 	AuditEnabled func() bool
+	// BackupKey encrypts the passwords in backups. If it is nil, backups have no passwords.
+	BackupKey []byte
 	// MaxAutoCreatedStreams limits the number of auto-created streams that have not been created
 	// explicitly since. At the limit, Directory.Ensure returns a *LimitError. Zero means 1,024.
 	MaxAutoCreatedStreams int

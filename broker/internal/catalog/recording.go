@@ -69,6 +69,7 @@ func (r *Recording) Revision() uint64 { return r.latest.Load() }
 
 // Snapshot returns the catalog as of a revision since the start, in the format of Catalog.Snapshot. It returns nil for
 // the known revision. In a cluster, it blocks until this node has applied the revision, but at most for commandTimeout.
+// The result has no secrets; see passwords.go.
 func (r *Recording) Snapshot(ctx context.Context, revision uint64) ([]byte, error) {
 	c := r.catalog
 	if revision > r.Revision() {
@@ -84,18 +85,18 @@ func (r *Recording) Snapshot(ctx context.Context, revision uint64) ([]byte, erro
 	c.mu.Lock()
 	base, entries := r.base, r.entries
 	c.mu.Unlock()
-	journal := [][]byte{base.encode()}
+	var journal [][]byte
 	for _, e := range entries {
 		if e.revision <= revision {
 			journal = append(journal, e.encoded)
 		}
 	}
-	if len(journal) == 1 {
-		return journal[0], nil
+	if len(journal) == 0 {
+		return base.encodeForBackup(c.cfg.BackupKey), nil
 	}
-	state, err := Replay(journal)
+	state, err := Replay(slices.Insert(journal, 0, base.encode()))
 	if err != nil {
 		return nil, err
 	}
-	return state.snapshot().encode(), nil
+	return state.snapshot().encodeForBackup(c.cfg.BackupKey), nil
 }

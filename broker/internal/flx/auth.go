@@ -164,7 +164,7 @@ func (a *authenticator) verifyCredentials(auth *wire.Auth) *rejection {
 	credentials.IsRepeated = tokenHash == c.acceptedTokenHash
 	var err error
 	if st.session == nil {
-		st.session, err = c.server.service.Authenticate(sessionConn{c.transport, c}, credentials)
+		st.session, err = c.server.service.Authenticate(sessionConn{c.transport.Transport, c}, credentials)
 	} else {
 		err = st.session.Renew(credentials)
 	}
@@ -198,6 +198,12 @@ type sessionConn struct {
 
 // OnSessionExpired closes the connection soon, so that the client reconnects with new credentials.
 func (c sessionConn) OnSessionExpired() { c.conn.scheduleReconnect() }
+
+// PeerHasClosed implements netio.CloseDetector. It is false for QUIC, whose context ends instead.
+func (c sessionConn) PeerHasClosed() bool {
+	detector, ok := c.Transport.(netio.CloseDetector)
+	return ok && detector.PeerHasClosed()
+}
 
 // renewSession handles an auth message on an authenticated stream. The stream continues with the
 // new token, and its running operations are authorized again. The client gets no response. If the

@@ -20,7 +20,7 @@ const aclBytes = 256
 // errSecurityDisabled is Kafka's error for a broker without an authorizer. The first rule or user would turn
 // authentication on for good, and lock out the client that has created it.
 var errSecurityDisabled = adminErrorf(codeSecurityDisabled,
-	"authentication is off; create an administrator first (felix user set NAME --role admin)")
+	"authentication is off; create an administrator first (felix user set NAME --role admin,operator)")
 
 // The permissions for which the ACL APIs are available. Each ACL is then authorized by itself.
 var (

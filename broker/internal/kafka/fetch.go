@@ -44,7 +44,7 @@ const (
 
 // The permissions for Fetch, and for ListOffsets and OffsetForLeaderEpoch.
 var (
-	consumeRequirement = topicRequirement(rbac.StreamSubscribe, rbac.KafkaTopicRead)
+	consumeRequirement = rbac.KafkaFetch
 	offsetsRequirement = topicRequirement(rbac.StreamSubscribe, rbac.KafkaTopicDescribe)
 )
 

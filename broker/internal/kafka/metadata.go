@@ -239,9 +239,9 @@ func describePartitions(stream *shard.Stream, brokers *brokerList) []kmsg.Metada
 			p.ErrorCode, p.Leader = codeNone, leader.id
 			// librdkafka does not validate its position if it learns a new epoch while there is no leader.
 			p.LeaderEpoch = epoch
-			if !slices.Contains(p.Replicas, leader.id) {
-				p.Replicas = append(p.Replicas, leader.id) // the leader's replica is being removed
-			}
+			// Tools take the first replica for the preferred leader, and felix balances the leaders by itself.
+			followers := slices.DeleteFunc(p.Replicas, func(id int32) bool { return id == leader.id })
+			p.Replicas = slices.Insert(followers, 0, leader.id)
 		}
 		for _, id := range p.Replicas {
 			if _, ok := brokers.findResponsive(id); ok {

@@ -51,7 +51,7 @@ const (
 	produceVersionImplicitAdd   = 12 // a batch adds its partition to the transaction (KIP-890)
 )
 
-var produceRequirement = topicRequirement(rbac.StreamPublish, rbac.KafkaTopicWrite)
+var produceRequirement = rbac.KafkaProduce
 
 // A produceError is the reason why a batch was not appended, together with its Kafka error code.
 type produceError struct {

@@ -94,7 +94,7 @@ func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, converted
 
 // isKnownWriter reports, without blocking, whether the client is known to be allowed to use a transactional ID.
 func (a *produceAPI) isKnownWriter(key txn.Key) bool {
-	required := transactionRequirement(rbac.TransactionWrite, rbac.KafkaTransactionWrite)
+	required := rbac.KafkaTransact
 	grants := a.client.session.TryGrants()
 	return grants != nil && len(key.Name) <= txn.MaxNameBytes &&
 		grants.Authorize(required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name)) == nil

@@ -28,7 +28,8 @@ const (
 	mechanismOAuthBearer = "OAUTHBEARER"
 )
 
-var mechanisms = []string{mechanismOAuthBearer, mechanismPlain, rbac.SCRAMSHA256, rbac.SCRAMSHA512}
+// SASLMechanisms lists the mechanisms that the listener can offer. It must not be modified.
+var SASLMechanisms = []string{mechanismOAuthBearer, mechanismPlain, rbac.SCRAMSHA256, rbac.SCRAMSHA512}
 
 // An authenticator serves the SASL APIs, and opens and renews the session of a client.
 type authenticator struct {
@@ -74,6 +75,10 @@ func (a *authenticator) saslHandshake(
 	_ context.Context, req *kmsg.SASLHandshakeRequest,
 ) (*kmsg.SASLHandshakeResponse, error) {
 	response := kmsg.NewPtrSASLHandshakeResponse()
+	mechanisms := a.config.SASLMechanisms
+	if len(mechanisms) == 0 {
+		mechanisms = SASLMechanisms
+	}
 	response.SupportedMechanisms = mechanisms
 	switch {
 	case a.isExchanging():
@@ -81,7 +86,7 @@ func (a *authenticator) saslHandshake(
 		a.closeReason = malformedf("the client sent a second SaslHandshake instead of its credentials")
 	case !slices.Contains(mechanisms, req.Mechanism):
 		response.ErrorCode = codeUnsupportedSASLMechanism
-		a.closeReason = a.rejectLogin(fmt.Errorf("the SASL mechanism %.32q is not supported; use one of %s",
+		a.closeReason = a.rejectLogin(fmt.Errorf("the SASL mechanism %.32q is not enabled; use one of %s",
 			req.Mechanism, strings.Join(mechanisms, ", ")))
 	default:
 		a.sasl = &saslState{mechanism: req.Mechanism, expectsRawToken: req.Version == 0}
@@ -293,6 +298,10 @@ func (a *authenticator) authenticate(presented login) error {
 		return fmt.Errorf("the tenant or the namespace is not a valid name; use 1 to %d letters, digits, dashes, "+
 			"underscores or dots for each, and begin with a letter or digit", record.MaxNameBytes)
 	}
+	if strings.HasPrefix(strings.TrimSpace(presented.token), rbac.PasswordPrefix) {
+		// Otherwise OAUTHBEARER would accept plain passwords while PLAIN is switched off.
+		return errors.New("the token carries a password; send the password with SCRAM or PLAIN")
+	}
 	// The clones keep the session from retaining the whole message.
 	credentials := service.Credentials{
 		Tenant: strings.Clone(presented.tenant), Token: presented.token, User: presented.user, ClientName: a.client.id,
@@ -361,3 +370,6 @@ type sessionConn struct {
 
 // OnSessionExpired ends the connection, so that the client reconnects with new credentials.
 func (c sessionConn) OnSessionExpired() { c.socket.drain() }
+
+// PeerHasClosed implements netio.CloseDetector.
+func (c sessionConn) PeerHasClosed() bool { return c.socket.clientHasClosed() }

@@ -50,6 +50,8 @@ type Config struct {
 	UseTLS bool
 	// AllowTLS12 also accepts TLS 1.2; see netio.PortSecurity.
 	AllowTLS12 bool
+	// SASLMechanisms is the part of the variable SASLMechanisms that is enabled. Empty enables all.
+	SASLMechanisms []string
 	// ClusterID identifies the cluster to clients.
 	ClusterID string
 	// DefaultTenant and DefaultNamespace apply to clients whose credentials name no namespace.

@@ -22,7 +22,7 @@ import (
 
 // The permissions to administer a topic. deleteRequirement also covers trimming.
 var (
-	manageRequirement       = topicRequirement(rbac.StreamManage, rbac.KafkaTopicAll)
+	manageRequirement       = rbac.KafkaManageTopic
 	createRequirement       = topicRequirement(rbac.StreamManage, rbac.KafkaTopicCreate)
 	deleteRequirement       = topicRequirement(rbac.StreamManage, rbac.KafkaTopicDelete)
 	growRequirement         = topicRequirement(rbac.StreamManage, rbac.KafkaTopicAlter)

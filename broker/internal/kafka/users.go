@@ -72,7 +72,8 @@ func (a *userAPI) describeUserSCRAMCredentials(
 			err = errNoCredential
 		}
 		for _, number := range numbers {
-			if credential, ok := user.Credentials[scramMechanisms[number]]; ok {
+			if slices.Contains(user.Mechanisms(), scramMechanisms[number]) {
+				credential := user.Credentials[scramMechanisms[number]]
 				result.CredentialInfos = append(result.CredentialInfos,
 					kmsg.DescribeUserSCRAMCredentialsResponseResultCredentialInfo{
 						Mechanism: number, Iterations: int32(credential.Iterations),

@@ -11,6 +11,7 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash"
+	"math/big"
 	"strings"
 	"testing"
 	"time"
@@ -22,20 +23,22 @@ import (
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
 	felixbroker "felix/broker"
+	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/netio/memnet"
 )
 
-const testSalt = "1x8kq0f3m9z7c5v2b6n4l1j0hg"
+const testSalt = "1x8kq0f3m9z7c5v2b6n4l1j0h"
 
 func upsertion(name, password string, mechanism int8) kmsg.AlterUserSCRAMCredentialsRequestUpsertion {
 	newHash := []func() hash.Hash{1: sha256.New, 2: sha512.New}[mechanism]
-	salted, err := pbkdf2.Key(newHash, password, []byte(testSalt), 4096, newHash().Size())
+	salt := fmt.Append([]byte(testSalt), mechanism)
+	salted, err := pbkdf2.Key(newHash, password, salt, 4096, newHash().Size())
 	if err != nil {
 		panic(err)
 	}
 	return kmsg.AlterUserSCRAMCredentialsRequestUpsertion{
-		Name: name, Mechanism: mechanism, Iterations: 4096, Salt: []byte(testSalt), SaltedPassword: salted,
+		Name: name, Mechanism: mechanism, Iterations: 4096, Salt: salt, SaltedPassword: salted,
 	}
 }
 
@@ -131,7 +134,9 @@ func testUsersLogInWithTheirPasswords(t *testing.T) {
 		return text
 	}
 	decoy := challenge("unknown")
-	if decoy != challenge("unknown") || decoy == challenge("unknown2") || len(decoy) != len(challenge("alice")) {
+	salt, _ := base64.StdEncoding.DecodeString(strings.TrimSuffix(decoy[len("s="):], ",i=4096"))
+	number, isNumber := new(big.Int).SetString(string(salt), 36)
+	if decoy != challenge("unknown") || decoy == challenge("unknown2") || !isNumber || number.BitLen() > 130 {
 		t.Errorf("the challenge of an unknown user is %q, and that of a user %q", decoy, challenge("alice"))
 	}
 	for _, message := range []string{"", "n,a=bob,n=alice,r=x", "n,,n=alice,r=" + strings.Repeat("x", 3000)} {
@@ -159,6 +164,13 @@ func testUsersLogInWithTheirPasswords(t *testing.T) {
 	if b.dialRaw().logIn(scram256("bob", "other"), 1) != wrong || c.logIn(scram256("bob", "new"), 1) != "" {
 		t.Error("the password has not changed")
 	}
+	if b.dialRaw().logIn(scram.Auth{User: "bob", Pass: "other"}.AsSha512Mechanism(), 1) != wrong ||
+		b.dialRaw().logIn(plain.Auth{User: "bob", Pass: "other"}.AsMechanism(), 1) != wrong {
+		t.Error("the old password is still valid with another mechanism")
+	}
+	admin.setPassword("bob", "new", 2)
+	c = b.dialRaw()
+	c.logIn(scram256("bob", "new"), 1)
 	wantCode(t, "deletion", admin.deleteCredential("bob", 1), nil)
 	c.awaitClose()
 	wantCode(t, "repeated deletion", admin.deleteCredential("bob", 1), kerr.ResourceNotFound)
@@ -266,5 +278,50 @@ func testChangedPasswordAppliesToEveryBroker(t *testing.T) {
 		wantText(t, "the new password", b.dialRaw().logIn(scram256("alice", "new"), 1), "")
 		wantText(t, "the old password", b.dialRaw().logIn(scram256("alice", "old"), 1),
 			"unauthenticated: the user name or the password is wrong")
+	}
+}
+
+func TestLoginsEndWithTheirClients(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, testLoginsEndWithTheirClients)
+}
+
+func testLoginsEndWithTheirClients(t *testing.T) {
+	b := startBroker(t)
+	b.createAdministrator().setPassword("alice", "right", 1)
+	b.changeAccess(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "user:alice", Role: "role:publisher"}})
+	for range 40 {
+		c := b.dialRaw()
+		c.do(&kmsg.SASLHandshakeRequest{Mechanism: "PLAIN"})
+		c.Write([]byte("\x00\x00\x00\x0c\x00alice\x00wrong"))
+		c.Close()
+	}
+	memnet.Advance(200 * time.Millisecond)
+	start := time.Now()
+	if failure := b.dialRaw().logIn(scram256("alice", "right"), 1); failure != "" || time.Since(start) > 0 {
+		t.Errorf("the login took %v, with the error %q", time.Since(start), failure)
+	}
+}
+
+func TestMechanismsCanBeSwitchedOff(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t, func(c *felixbroker.Config) { c.Kafka.SASLMechanisms = "oauthbearer, SCRAM-SHA-256" })
+	credentials, err := auth.SaltPassword("right")
+	must(t, err)
+	b.changeAccess(rbac.Change{User: &rbac.User{Name: "alice", Credentials: credentials}},
+		rbac.Change{RoleBinding: &rbac.RoleBinding{User: "user:alice", Role: "role:publisher"}})
+	handshake := b.dialRaw().do(&kmsg.SASLHandshakeRequest{Version: 1, Mechanism: "PLAIN"})
+	wantCode(t, "PLAIN", handshake.(*kmsg.SASLHandshakeResponse).ErrorCode, kerr.UnsupportedSaslMechanism)
+	bearer := "n,,\x01auth=Bearer " + rbac.FormatPassword("alice", "right") + "\x01\x01"
+	wantCode(t, "a password as a token", b.dialRaw().authenticate("OAUTHBEARER", bearer).ErrorCode,
+		kerr.SaslAuthenticationFailed)
+	if failure := b.dialRaw().logIn(scram256("alice", "right"), 1); failure != "" {
+		t.Error(failure)
+	}
+
+	other := map[string]rbac.SCRAMCredential{rbac.SCRAMSHA512: {}}
+	b.changeAccess(rbac.Change{User: &rbac.User{Name: "alice", Credentials: other}, Remove: true})
+	if b.dialRaw().logIn(scram256("alice", "right"), 1) == "" {
+		t.Error("a removed password is still valid with the other mechanism")
 	}
 }

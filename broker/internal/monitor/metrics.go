@@ -166,6 +166,7 @@ func (m *Monitor) emitBrokerMetrics(emit emitFunc) {
 	state := m.config.State()
 	emit("felix_ready_state", boolToFloat(state.Serving))
 	emit("felix_auth_disabled", boolToFloat(state.AuthDisabled))
+	emit("felix_auth_password_failures_total", float64(state.PasswordFailures))
 	pending, lost := m.config.Catalog.Audit.Backlog()
 	emit("felix_audit_pending", float64(pending))
 	emit("felix_audit_lost_total", float64(lost))

@@ -252,6 +252,8 @@ var MetricSections = []MetricSection{
 			"completed rewrites of a shard of a cache, or of a shard's groups and state"},
 	}},
 	{"Connections and requests", []MetricFamily{
+		{"felix_auth_password_failures_total", counter, "count",
+			"logins with a password, on any listener, that were rejected or abandoned"},
 		{"felix_auth_rejected_total", counter, "count", "client streams whose token or tenant was rejected"},
 		{"felix_frames_rejected_total", counter, "count",
 			"frames that caused their client stream to be closed; slow = the frame did not arrive in time"},

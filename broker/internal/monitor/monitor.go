@@ -88,10 +88,11 @@ type Config struct {
 // BrokerState describes the broker's lifecycle and configuration, which the monitor cannot read
 // from any single component.
 type BrokerState struct {
-	Serving             bool  // startup has finished, and shutdown has not begun
-	Stopping            bool  // draining or closed
-	AuthDisabled        bool  // any token is accepted
-	DrainDurationMillis int64 // duration of the drain, or 0 if no drain has finished
+	Serving             bool   // startup has finished, and shutdown has not begun
+	Stopping            bool   // draining or closed
+	AuthDisabled        bool   // any token is accepted
+	PasswordFailures    uint64 // see auth.Sessions.PasswordFailures
+	DrainDurationMillis int64  // duration of the drain, or 0 if no drain has finished
 	// Certificate describes the certificate that the broker presents to clients.
 	Certificate health.Certificate
 	// SettingsPendingRestart describes the changed settings that take effect only after a restart.

@@ -15,6 +15,8 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
+	"felix/core/pace"
+	"felix/netio"
 	"felix/netio/flow"
 	"felix/wal/record"
 )
@@ -141,8 +143,12 @@ func (s *Session) verifyCredentials(credentials Credentials) (*auth.Session, err
 	if catalogErr == catalog.ErrCatchingUp {
 		return nil, errorf(KindOverloaded, "%v", catalogErr)
 	}
-	identity, err := config.Sessions.Open(request, config.Now())
+	ctx, cancel := untilClientLeaves(s.conn)
+	defer cancel()
+	identity, err := config.Sessions.Open(ctx, request, config.Now())
 	switch {
+	case errors.Is(err, auth.ErrBusy) && auth.ClaimedUserOf(err) != "":
+		return nil, errorf(KindOverloaded, "%v", s.recordAuthFailure(credentials.Tenant, err))
 	case errors.Is(err, auth.ErrBusy):
 		return nil, errorf(KindOverloaded, "%v", err)
 	case err != nil && catalogErr != nil:
@@ -157,6 +163,22 @@ func (s *Session) verifyCredentials(credentials Credentials) (*auth.Session, err
 	return identity, nil
 }
 
+// untilClientLeaves returns a context that also ends if the client closes conn while nobody reads it.
+func untilClientLeaves(conn Conn) (context.Context, context.CancelFunc) {
+	const pollInterval = 100 * time.Millisecond
+	ctx, cancel := context.WithCancel(conn.Context())
+	if detector, ok := conn.(netio.CloseDetector); ok {
+		go func() {
+			for pace.Sleep(ctx, pollInterval) {
+				if detector.PeerHasClosed() {
+					cancel()
+				}
+			}
+		}()
+	}
+	return ctx, cancel
+}
+
 // recordAuthFailure audits and counts rejected credentials, and returns the error for the client.
 func (s *Session) recordAuthFailure(tenant string, cause error) error {
 	kind, action := KindUnauthenticated, auditUnauthenticated
@@ -165,6 +187,10 @@ func (s *Session) recordAuthFailure(tenant string, cause error) error {
 	}
 	event := catalog.AuditEvent{Actor: s.auditActor(), Tenant: tenant, Action: action, Reason: cause.Error()}
 	event.Principal = auth.PrincipalOf(cause)
+	event.Object = auth.ClaimedUserOf(cause)
+	if event.Principal == "" {
+		event.PrincipalTenant = ""
+	}
 	s.service.catalog.Audit.RecordRateLimited(event)
 
 	// An unauthenticated client must not choose the name that operators see, or blame a tenant.

@@ -40,21 +40,54 @@ func tenantQuotaSetting() Setting {
 		Help: "default quota of every tenant, with the names and values of the flags of `felix tenant quota`, " +
 			"such as streams=100, stored-bytes=1TiB, keys=unlimited; " +
 			"a broker with only one tenant applies only the publish rates",
-		parseAndSet: func(c *broker.Config, value string) error {
-			isSet := map[string]bool{}
-			for entry := range strings.SplitSeq(value, ",") {
-				name, text, _ := strings.Cut(strings.TrimSpace(entry), "=")
-				i := slices.Index(names, name)
-				if i < 0 || isSet[name] {
-					return fmt.Errorf("give name=limit at most once for each of %s", strings.Join(names, ", "))
-				}
-				isSet[name] = true
-				if err := setQuotaLimit(c, limits[i], text); err != nil {
-					return err
-				}
+		parseAndSet: listParser(names, func(c *broker.Config, i int, text string) error {
+			return setQuotaLimit(c, limits[i], text)
+		}),
+	}
+}
+
+// mergedSetting returns the setting that holds the numeric settings whose MergedInto names it.
+func mergedSetting(key string) Setting {
+	var limits []unstable.NumericSetting
+	var names, defaults, help []string
+	for _, l := range unstable.NumericSettings {
+		if name, ok := strings.CutPrefix(l.MergedInto, key+": "); ok {
+			limits = append(limits, l)
+			names = append(names, name)
+			defaults = append(defaults, name+"="+l.Default)
+			help = append(help, fmt.Sprintf("%s (%s): %s", name, l.Range, l.Description))
+		}
+	}
+	return Setting{
+		Key: key, Default: strings.Join(defaults, ", "), AllowedValues: "name=limit, ...",
+		Help: strings.Join(help, "; "),
+		parseAndSet: listParser(names, func(c *broker.Config, i int, text string) error {
+			if err := limits[i].Set(c, text); err != nil {
+				return fmt.Errorf("for %s, %w", names[i], err)
 			}
 			return nil
-		},
+		}),
+	}
+}
+
+// listParser returns a parser for comma-separated name=limit pairs. It calls set with the index of each name.
+func listParser(
+	names []string, set func(c *broker.Config, i int, text string) error,
+) func(*broker.Config, string) error {
+	return func(c *broker.Config, value string) error {
+		isSet := map[string]bool{}
+		for entry := range strings.SplitSeq(value, ",") {
+			name, text, _ := strings.Cut(strings.TrimSpace(entry), "=")
+			i := slices.Index(names, name)
+			if i < 0 || isSet[name] {
+				return fmt.Errorf("give name=limit at most once for each of %s", strings.Join(names, ", "))
+			}
+			isSet[name] = true
+			if err := set(c, i, text); err != nil {
+				return err
+			}
+		}
+		return nil
 	}
 }
 

@@ -133,10 +133,18 @@ func buildSettings() []Setting {
 		stringSetting("kafka_namespace", "default/default", "tenant/namespace",
 			"namespace of the Kafka clients that do not name one when they authenticate",
 			func(c *broker.Config) *string { return &c.Kafka.Namespace }),
+		stringSetting("kafka_sasl_mechanisms", "OAUTHBEARER, PLAIN, SCRAM-SHA-256, SCRAM-SHA-512", "list",
+			"SASL mechanisms that the Kafka listener accepts",
+			func(c *broker.Config) *string { return &c.Kafka.SASLMechanisms }),
+		mergedSetting("kafka_groups"),
 		stringSetting("object_store", "", "URL or off",
 			"bucket for the continuous backup and tiered streams: s3://BUCKET/PREFIX, "+
 				"azblob://CONTAINER/PREFIX?account=NAME or file:///DIRECTORY; credentials come from the environment",
 			func(c *broker.Config) *string { return &c.ObjectStore.URL }),
+		mergedSetting("tier_upload"),
+		stringSetting("backup_key_file", "", "file",
+			"file with a key that encrypts the passwords of users in backups; if unset, backups have no passwords",
+			func(c *broker.Config) *string { return &c.BackupKeyFile }),
 		number("core_shards"),
 		{Key: "core_cpus", Default: "all allowed CPUs", AllowedValues: "0 to 4095 each",
 			Help:        "CPUs to which the cores are pinned, in order, such as 0-3,8",
@@ -303,6 +311,8 @@ func numericSetting(n unstable.NumericSetting) Setting {
 	switch {
 	case n.Quota != "":
 		s.advice = fmt.Sprintf("set `tenant_quota: %s=LIMIT` instead, and write unlimited in place of 0", n.Quota)
+	case n.MergedInto != "":
+		s.advice = fmt.Sprintf("set `%s=VALUE` instead", n.MergedInto)
 	case n.IsRetired:
 		s.advice = "remove it, because a later release will always use the default of " + n.Default
 	}

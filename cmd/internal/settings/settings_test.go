@@ -166,6 +166,14 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"fsync_interval_ms": {"9", func(c broker.Config) bool {
 			return c.Log.SyncInterval == 9*time.Millisecond && c.Log.FsyncMode == broker.OnCommit
 		}},
+		"kafka_groups": {"session_ms=900, retention_seconds=9", func(c broker.Config) bool {
+			g := c.Kafka.Groups
+			return g.ConsumerSessionTimeout == 900*time.Millisecond && g.OffsetRetention == 9*time.Second
+		}},
+		"tier_upload":           {"bytes=9MiB", func(c broker.Config) bool { return c.ObjectStore.TierObjectBytes == 9<<20 }},
+		"backup_key_file":       {"k", func(c broker.Config) bool { return c.BackupKeyFile == "k" }},
+		"kafka_sasl_mechanisms": {"PLAIN", func(c broker.Config) bool { return c.Kafka.SASLMechanisms == "PLAIN" }},
+
 		"commit_delay_ms":               {"9", func(c broker.Config) bool { return c.Log.CommitDelay == 9*time.Millisecond }},
 		"segment_bytes":                 {"16 MiB", func(c broker.Config) bool { return c.Log.SegmentBytes == 16<<20 }},
 		"purge_after":                   {"9", func(c broker.Config) bool { return c.Log.PurgeAfter == 9*time.Second }},
@@ -311,7 +319,7 @@ func isCrossSettingError(err error) bool {
 func TestInvalidValuesAreRejected(t *testing.T) {
 	for _, s := range acceptedSettings {
 		if slices.Contains([]string{"data", "tls_cert", "tls_key", "tls_cert_export", "tls_client_ca", "admin_socket",
-			"admin_key_file", "join", "cluster_secret_file"}, s.Key) {
+			"admin_key_file", "backup_key_file", "join", "cluster_secret_file"}, s.Key) {
 			continue // any text is a path
 		}
 		_, err := load([]string{s.EnvVars[0] + "=no such value!"}, nil)

@@ -42,6 +42,7 @@ type Backup struct {
 	catalog   []byte           // a snapshot
 	original  *catalog.State   // the state in that snapshot
 	lanes     map[string]*Lane // by file name
+	passwords catalog.Passwords
 
 	missingKeys []string // of the objects that MissingObjects counts
 }
@@ -117,6 +118,25 @@ func (b *Backup) dropUnusedLogs() {
 	}
 }
 
+// LoadPasswords decrypts the passwords of users for CreateDataDir, and thereby authenticates the catalog. If key is
+// nil, it only adds a note on the passwords.
+func (b *Backup) LoadPasswords(key []byte) (err error) {
+	switch exposed, omitted := b.original.CountUsers(); {
+	case key != nil:
+		b.passwords, err = catalog.DecryptPasswords(b.catalog, key)
+	case exposed > 0:
+		b.addNote("The backup has salted passwords (%d) in the clear; change them if others could read it.", exposed)
+	case omitted > 0:
+		b.addNote("Users (%d) are restored without passwords; give --backup-key-file if the brokers had that "+
+			"setting, or set new passwords with `felix user set`.", omitted)
+	}
+	if err != nil {
+		return fmt.Errorf("decrypt the passwords of %s: %w; if you trust the backup, omit --backup-key-file to "+
+			"restore everything else", b.name, err)
+	}
+	return nil
+}
+
 // Verify reads all data that CreateDataDir would read, and the tiered objects. It writes nothing.
 func (b *Backup) Verify(ctx context.Context) error {
 	for _, name := range slices.Sorted(maps.Keys(b.lanes)) {
@@ -178,6 +198,7 @@ func (b *Backup) fill(ctx context.Context, a *attempt, t Target) error {
 			return err
 		}
 	}
+	state.SetPasswords(b.passwords)
 	if t.EditCatalog != nil {
 		if err := t.EditCatalog(state); err != nil {
 			return err

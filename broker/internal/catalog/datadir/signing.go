@@ -5,6 +5,7 @@ import (
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/rand"
+	"crypto/sha256"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -44,6 +45,8 @@ type secretSet struct {
 	Secrets map[uint32][]byte `json:"secrets"`
 	// RetireAt holds the retirement time of each superseded secret, in Unix seconds.
 	RetireAt map[uint32]int64 `json:"retire_at,omitempty"`
+	// DecoySecret keeps the result of Keyring.DecoySecret from the first rotation on. An older build may lose it.
+	DecoySecret []byte `json:"decoy_secret,omitempty"`
 }
 
 // OpenKeyring reads meta/signing. The keyring is empty if that file does not exist. tokenTTL is the
@@ -101,9 +104,20 @@ func (k *Keyring) EncryptRotatedSecrets(clusterSecret []byte, now time.Time, lea
 	return k.withNewSecret(now, leaked).encrypt(clusterSecret)
 }
 
+// DecoySecret implements auth.Config.DecoySecret. It returns nil while the keyring is empty.
+func (k *Keyring) DecoySecret() []byte {
+	set := k.current.Load()
+	if set.DecoySecret != nil || len(set.Secrets) == 0 {
+		return set.DecoySecret
+	}
+	secret := sha256.Sum256(append([]byte("felix decoy secret"), set.Secrets[set.newestKeyNumber()]...))
+	return secret[:]
+}
+
 // withNewSecret returns the current secrets with a new random secret that supersedes them.
 func (k *Keyring) withNewSecret(now time.Time, leaked bool) *secretSet {
 	next := k.current.Load().clone()
+	next.DecoySecret = k.DecoySecret()
 	number := next.newestKeyNumber() + 1
 	for old := range next.Secrets {
 		if _, superseded := next.RetireAt[old]; !superseded {
@@ -215,6 +229,7 @@ func (s *secretSet) newestKeyNumber() uint32 {
 // clone returns a set with its own, non-nil maps. The secrets' bytes are shared.
 func (s *secretSet) clone() *secretSet {
 	c := &secretSet{Format: FormatVersion, Secrets: map[uint32][]byte{}, RetireAt: map[uint32]int64{}}
+	c.DecoySecret = s.DecoySecret
 	maps.Copy(c.Secrets, s.Secrets)
 	maps.Copy(c.RetireAt, s.RetireAt)
 	return c

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"cmp"
+	"context"
 	"crypto/sha256"
 	"crypto/subtle"
 	"crypto/x509"
@@ -62,6 +63,9 @@ type Config struct {
 	// secret has been retired: it verifies no further tokens, but sessions that are already open
 	// continue until its version is removed from the map.
 	SigningSecrets func() map[uint32][]byte
+	// DecoySecret returns the secret from which the salts of unknown users are derived. It must be the same on all
+	// brokers, and must not change with the signing secrets.
+	DecoySecret func() []byte
 	// AdminKeyHash returns the SHA-256 hash of the root key, or nil if none is configured.
 	AdminKeyHash func() []byte
 	// ClientCAs returns the CAs that sign client certificates, or nil if none are configured.
@@ -83,9 +87,9 @@ type Config struct {
 	Tenants *quota.Table
 	// AcquireVerifySlot limits the CPU time spent on uncached credentials, so that forged tokens
 	// cannot exhaust it. It blocks until a verification may start, and returns a function to call
-	// with the result. It returns nil if too many callers are waiting. A nil AcquireVerifySlot
+	// with the result. It returns nil if too many callers are waiting or ctx ends. A nil AcquireVerifySlot
 	// imposes no limit. Callers with different queue names should take turns.
-	AcquireVerifySlot func(queue string) (done func(error))
+	AcquireVerifySlot func(ctx context.Context, queue string) (done func(error))
 }
 
 // A Request holds the unverified credentials that a client presents for a tenant.
@@ -107,9 +111,10 @@ type Kind uint8
 const (
 	KindAPIKey        Kind = 1
 	KindProviderToken Kind = 2
+	KindPassword      Kind = 3
 )
 
-// A Credential is a verified API key, token or certificate.
+// A Credential is a verified API key, password, token or certificate.
 type Credential struct {
 	rbac.Identity
 	Kind    Kind
@@ -131,11 +136,12 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 	case c.IsAuthDisabled != nil && c.IsAuthDisabled():
 		cred = &Credential{Identity: rbac.Identity{Root: true}, stillValid: func(*rbac.Tenant) bool { return c.IsAuthDisabled() }}
 	case p.User != nil:
-		cred, err = c.verifyUser(t, p.User)
+		cred, err = verifyUser(t, p.User)
 	case token == "" && len(p.Certificates) > 0:
 		cred, err = c.verifyCertificate(p.Certificates, now)
 	case token == "":
-		err = unauthenticatedf("no token; provide an API key (felix key create) or a token from an identity provider")
+		err = unauthenticatedf("no token; provide an API key (felix key create), a user's password (felix user set) " +
+			"or a token from an identity provider")
 	case len(token) > maxTokenBytes:
 		err = unauthenticatedf("the token has %d bytes; the limit is %d", len(token), maxTokenBytes)
 	case c.isAdminKey(sha256.Sum256([]byte(token))):

@@ -388,12 +388,12 @@ func TestCertificates(t *testing.T) {
 	wantRejected("of a server", client(x509.Certificate{ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth}, DNSNames: []string{"x"}}), start)
 
 	sessions := NewSessions(b.Config, func(_ string, read func(*rbac.Tenant)) { read(b.Tenant) })
-	if _, err := sessions.Open(p, start); !errors.Is(err, rbac.ErrForbidden) {
+	if _, err := sessions.Open(t.Context(), p, start); !errors.Is(err, rbac.ErrForbidden) {
 		t.Errorf("without a rule in the tenant: %v", err)
 	}
 	b.change(t, rbac.Change{RoleBinding: &rbac.RoleBinding{User: "cert:spiffe://x/payments", Role: "role:viewer"}})
 	sessions.Invalidate("")
-	s, err := sessions.Open(p, start)
+	s, err := sessions.Open(t.Context(), p, start)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -497,7 +497,7 @@ func BenchmarkVerify(b *testing.B) {
 	b.Run("seen", func(b *testing.B) {
 		all := NewSessions(x.Config, func(_ string, read func(*rbac.Tenant)) { read(x.Tenant) })
 		for b.Loop() {
-			s, err := all.Open(Request{Tenant: "t", Token: token, Audience: AudienceBroker}, start)
+			s, err := all.Open(t.Context(), Request{Tenant: "t", Token: token, Audience: AudienceBroker}, start)
 			if err != nil {
 				b.Fatal(err)
 			}

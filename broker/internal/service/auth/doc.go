@@ -1,7 +1,7 @@
 // Package auth authenticates clients. It turns a credential into a [Session] with a principal,
 // groups, an expiry time and a scope, and it issues felix tokens and refresh tokens.
 //
-// The package does no I/O and reads no clock. The caller supplies provider keys, secrets and the
+// The package does no I/O and reads no wall clock. The caller supplies provider keys, secrets and the
 // time, and rules and API keys are read from an rbac.Tenant.
 //
 //	Credential                             Principal            Verification
@@ -31,10 +31,13 @@
 //
 // # Users
 //
-// Only the Kafka listener accepts users. With SCRAM the client does the expensive hashing. A plain password costs the
-// broker one PBKDF2, so it waits for a slot like a signature, and a failure is penalized in the same way. An unknown
-// user gets a decoy credential, and then the same error as a wrong password. The decoy's salt changes with the signing
-// secret, and it imitates one user, so a user with an unusual iteration count or salt length can be told apart.
+// A user logs in with SCRAM, or with a plain password, which rbac.FormatPassword wraps as a token. Each attempt first
+// waits for the turn of its name and address, even if the cache could answer it (passwordlimiter.go). A wrong password
+// keeps that turn for 25 ms. No other name or address waits for it, and no wait outlasts the client or 4 s.
+//
+// With SCRAM the client does the expensive hashing, and an unknown user gets a decoy credential (decoy.go). A plain
+// password costs the broker one PBKDF2, but only if the user exists, so that invented names delay nobody. To hide that
+// difference, every rejection waits until a nominal queue, in which all names cost the same, would have served it.
 //
 // # Formats
 //

@@ -2,6 +2,7 @@ package auth
 
 import (
 	"cmp"
+	"context"
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
@@ -22,6 +23,7 @@ import (
 type Sessions struct {
 	config     Config
 	viewTenant func(tenant string, look func(*rbac.Tenant))
+	passwords  *passwordLimiter
 
 	// forwarded maps credential hashes to the registered sessions of forwarded identities, so that the
 	// connections from other brokers can find them without mu.
@@ -43,7 +45,7 @@ func NewSessions(c Config, view func(tenant string, read func(*rbac.Tenant))) *S
 		c.Tenants = quota.NewTable(0)
 	}
 	return &Sessions{
-		config: c, viewTenant: view,
+		config: c, viewTenant: view, passwords: newPasswordLimiter(),
 		byCredentialHash: make(map[[sha256.Size]byte]*Session), byTenant: make(map[string]*tenantSessions),
 	}
 }
@@ -171,26 +173,33 @@ func (a *Sessions) Recheck(s *Session, now time.Time) (*rbac.Grants, error) {
 }
 
 // Open authenticates a request and returns its session, from the cache if possible. It may block in
-// Config.AcquireVerifySlot. The caller must call Close exactly once for each successful Open.
+// Config.AcquireVerifySlot, or up to 4 s for a password. If ctx ends meanwhile, the error wraps ErrBusy. The caller
+// must call Close exactly once for each successful Open.
 //
 // A credential without permissions is rejected with rbac.ErrForbidden, unless it is a connection-only
 // token or a token for AudienceControlPlane, whose holder may ask for its own principal. Nothing of
 // a rejected credential stays in the cache.
-func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
+func (a *Sessions) Open(ctx context.Context, p Request, now time.Time) (*Session, error) {
 	p.Token = strings.TrimSpace(p.Token) // a token that was read from a file often ends with a newline
+	if tenant, name, password, ok := rbac.ParsePassword(p.Token); ok {
+		if tenant != "" && tenant != p.Tenant {
+			return nil, fmt.Errorf("%w: the user name begins with a tenant other than %q", rbac.ErrForbidden, p.Tenant)
+		}
+		p.User = &UserLogin{Name: name, Password: password}
+	}
+	if p.User != nil {
+		return a.openUser(ctx, p, now)
+	}
 	key := sha256.Sum256(fmt.Appendf(nil, "%s\x00%s\x00%s", p.Tenant, p.Audience, p.Token))
 	if p.Token == "" && len(p.Certificates) > 0 {
 		key = sha256.Sum256(append(key[:], p.Certificates[0].Raw...))
-	}
-	if p.User != nil {
-		key = a.userCacheKey(key, p)
 	}
 	if s := a.acquire(key, nil); s != nil {
 		return a.admit(s, p, now)
 	}
 	done := func(error) {}
 	if a.config.AcquireVerifySlot != nil && a.needsSignatureCheck(p) {
-		done = a.config.AcquireVerifySlot(a.verifyQueueOf(p))
+		done = a.config.AcquireVerifySlot(ctx, a.verifyQueueOf(p))
 		if done == nil {
 			return nil, fmt.Errorf("too many tokens are waiting for verification; %w", ErrBusy)
 		}
@@ -207,7 +216,7 @@ func (a *Sessions) Open(p Request, now time.Time) (*Session, error) {
 // key need only a hash, so they never wait behind forged tokens.
 func (a *Sessions) needsSignatureCheck(p Request) bool {
 	if p.Token == "" {
-		return p.User != nil || len(p.Certificates) > 0
+		return len(p.Certificates) > 0
 	}
 	return !strings.HasPrefix(p.Token, rbac.KeyPrefix) && !a.config.isAdminKey(sha256.Sum256([]byte(p.Token)))
 }

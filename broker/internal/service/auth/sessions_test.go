@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"context"
 	"crypto/ed25519"
 	"crypto/rand"
 	"errors"
@@ -53,7 +54,7 @@ func (g *lockedFixture) allowViewing(t testing.TB, subjects ...string) {
 }
 
 func (g *lockedFixture) open(token string, now time.Time) (*Session, error) {
-	return g.Open(Request{Tenant: "t", Token: token, Audience: AudienceBroker}, now)
+	return g.Open(context.Background(), Request{Tenant: "t", Token: token, Audience: AudienceBroker}, now)
 }
 
 func TestSessions(t *testing.T) {
@@ -261,7 +262,7 @@ func openSessions() *Sessions {
 func TestIdleSessionsOfTheLargestTenantAreEvicted(t *testing.T) {
 	a := openSessions()
 	use := func(tenant string, token int) *Session {
-		s, err := a.Open(Request{Tenant: tenant, Token: fmt.Sprint(token)}, start)
+		s, err := a.Open(t.Context(), Request{Tenant: tenant, Token: fmt.Sprint(token)}, start)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -281,7 +282,7 @@ func TestOneTenantCannotTakeAllSessionMemory(t *testing.T) {
 	a := openSessions()
 	fill := func(tenant string) (count int) {
 		for ; count < 100; count++ {
-			if _, err := a.Open(Request{Tenant: tenant, Token: fmt.Sprint(count)}, start); errors.Is(err, ErrBusy) {
+			if _, err := a.Open(t.Context(), Request{Tenant: tenant, Token: fmt.Sprint(count)}, start); errors.Is(err, ErrBusy) {
 				break
 			}
 		}
@@ -374,7 +375,7 @@ func TestTokenEndsWithTheSecretThatObtainedIt(t *testing.T) {
 func TestIdleSessionsCountTowardsTheBudget(t *testing.T) {
 	a := openSessions()
 	for i := range 100 {
-		s, err := a.Open(Request{Tenant: "t", Token: fmt.Sprint(i)}, start)
+		s, err := a.Open(t.Context(), Request{Tenant: "t", Token: fmt.Sprint(i)}, start)
 		if err != nil {
 			t.Fatal(err)
 		}

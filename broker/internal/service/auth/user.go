@@ -1,15 +1,12 @@
 package auth
 
 import (
-	"crypto/hkdf"
 	"crypto/hmac"
 	"crypto/rand"
-	"crypto/sha256"
 	"crypto/subtle"
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 
@@ -25,7 +22,6 @@ const (
 	maxSCRAMMessageBytes = 2 << 10
 	// maxPasswordBytes limits a password that the broker salts.
 	maxPasswordBytes = 1 << 10
-	saltBytes        = 24
 )
 
 var scramHashes = map[string]scram.HashGeneratorFcn{rbac.SCRAMSHA256: scram.SHA256, rbac.SCRAMSHA512: scram.SHA512}
@@ -42,16 +38,18 @@ type UserLogin struct {
 // errWrongPassword omits the name, because it could be a secret in the wrong field.
 var errWrongPassword = unauthenticatedf("the user name or the password is wrong")
 
-// SaltPassword returns a credential with a random salt for each mechanism. The error wraps rbac.ErrInvalid.
+// SaltPassword returns a credential for each mechanism. They share a random salt; see rbac.User.HasOnePassword. The
+// error wraps rbac.ErrInvalid.
 func SaltPassword(password string) (map[string]rbac.SCRAMCredential, error) {
 	if password == "" || len(password) > maxPasswordBytes {
 		return nil, fmt.Errorf("%w password: it has %d bytes; use 1 to %d",
 			rbac.ErrInvalid, len(password), maxPasswordBytes)
 	}
 	credentials := make(map[string]rbac.SCRAMCredential)
+	var random [32]byte
+	rand.Read(random[:])
 	for mechanism := range scramHashes {
-		c := rbac.SCRAMCredential{Iterations: rbac.MinSCRAMIterations, Salt: make([]byte, saltBytes)}
-		rand.Read(c.Salt)
+		c := rbac.SCRAMCredential{Iterations: rbac.MinSCRAMIterations, Salt: javaSalt(random[:])}
 		keys, err := deriveKeys(mechanism, password, c)
 		if err != nil {
 			return nil, err
@@ -100,77 +98,27 @@ func hashOf(newHash scram.HashGeneratorFcn, data []byte) []byte {
 	return h.Sum(nil)
 }
 
-// verifyUser checks a login against the user's current credentials.
-func (c *Config) verifyUser(t *rbac.Tenant, login *UserLogin) (*Credential, error) {
-	key := login.provenKey
-	if !login.usedSCRAM && len(login.Password) <= maxPasswordBytes {
-		mechanism := passwordMechanism(t, login.Name)
-		keys, err := deriveKeys(mechanism, login.Password, c.credentialOrDecoy(t, login.Name, mechanism))
+// verifyUser checks a login against the user's current credentials. It is faster for an unknown user, which the
+// passwordLimiter hides.
+func verifyUser(t *rbac.Tenant, login *UserLogin) (*Credential, error) {
+	user, key := t.Users[login.Name], login.provenKey
+	mechanisms := user.Mechanisms()
+	if !login.usedSCRAM && len(mechanisms) > 0 && len(login.Password) <= maxPasswordBytes {
+		strongest := slices.Max(mechanisms)
+		keys, err := deriveKeys(strongest, login.Password, user.Credentials[strongest])
 		if err != nil {
-			return nil, err
+			return nil, errWrongPassword
 		}
 		key = keys.StoredKey
 	}
-	for _, stored := range t.Users[login.Name].Credentials {
-		if hmac.Equal(stored.StoredKey, key) {
+	for _, mechanism := range mechanisms {
+		if hmac.Equal(user.Credentials[mechanism].StoredKey, key) {
 			principal := rbac.UserSubjectPrefix + login.Name
-			return &Credential{Identity: rbac.Identity{Principal: principal, AuthenticatedBy: principal}}, nil
+			identity := rbac.Identity{Principal: principal, AuthenticatedBy: principal}
+			return &Credential{Kind: KindPassword, Identity: identity}, nil
 		}
 	}
 	return nil, errWrongPassword
-}
-
-// passwordMechanism returns the mechanism whose credential verifies a plain password.
-func passwordMechanism(t *rbac.Tenant, name string) string {
-	model := firstUser(t, func(rbac.User) bool { return true })
-	user, exists := t.Users[name]
-	if !exists {
-		user = model
-	}
-	if _, ok := user.Credentials[rbac.SCRAMSHA512]; ok || len(user.Credentials) == 0 {
-		return rbac.SCRAMSHA512
-	}
-	return rbac.SCRAMSHA256
-}
-
-// firstUser returns the matching user with the lowest name, or the zero User.
-func firstUser(t *rbac.Tenant, matches func(rbac.User) bool) (first rbac.User) {
-	for name, user := range t.Users {
-		if (first.Name == "" || name < first.Name) && matches(user) {
-			first = user
-		}
-	}
-	return first
-}
-
-// javaSaltDigits are the characters of the salts that Kafka's Java tools generate.
-const javaSaltDigits = "0123456789abcdefghijklmnopqrstuvwxyz"
-
-// credentialOrDecoy returns a user's credential. If there is none, it returns a credential that no password matches.
-// That decoy has the form of another user's credential, and the same salt on every broker and at every attempt. It is
-// computed in both cases, so that they take the same time.
-func (c *Config) credentialOrDecoy(t *rbac.Tenant, name, mechanism string) rbac.SCRAMCredential {
-	hasMechanism := func(u rbac.User) bool { return u.Credentials[mechanism].Iterations > 0 }
-	model, hasModel := firstUser(t, hasMechanism).Credentials[mechanism]
-	if !hasModel {
-		model = rbac.SCRAMCredential{Iterations: rbac.MinSCRAMIterations, Salt: make([]byte, saltBytes)}
-	}
-	var secret []byte
-	if secrets := c.SigningSecrets(); len(secrets) > 0 {
-		secret = secrets[slices.Max(slices.Collect(maps.Keys(secrets)))]
-	}
-	label := fmt.Sprintf("felix decoy salt %q %q %s", t.Name, name, mechanism)
-	salt, _ := hkdf.Key(sha256.New, secret, nil, label, len(model.Salt)) // cannot fail for the length of a salt
-	if strings.Trim(string(model.Salt), javaSaltDigits) == "" {
-		for i, b := range salt {
-			salt[i] = javaSaltDigits[int(b)%len(javaSaltDigits)]
-		}
-	}
-	noKey := make([]byte, scramHashes[mechanism]().Size())
-	if stored, ok := t.Users[name].Credentials[mechanism]; ok {
-		return stored
-	}
-	return rbac.SCRAMCredential{Iterations: model.Iterations, Salt: salt, StoredKey: noKey, ServerKey: noKey}
 }
 
 // A SCRAMExchange is the server's side of an exchange of RFC 5802 after the client's first message. It is not safe
@@ -255,13 +203,4 @@ func (x *SCRAMExchange) finishWithRepeatedNonce(message string) (response string
 		return "", false
 	}
 	return "v=" + base64.StdEncoding.EncodeToString(hmacOf(x.newHash, x.credential.ServerKey, signed)), true
-}
-
-// userCacheKey extends the cache key of a request by its login. It includes the user's revision, so that a login
-// never finds a session that a change of the credentials has revoked.
-func (a *Sessions) userCacheKey(key [sha256.Size]byte, p Request) [sha256.Size]byte {
-	var revision uint64
-	a.viewTenant(p.Tenant, func(t *rbac.Tenant) { revision = t.Users[p.User.Name].Revision })
-	u := p.User
-	return sha256.Sum256(fmt.Appendf(key[:], "%d %q %q %t %x", revision, u.Name, u.Password, u.usedSCRAM, u.provenKey))
 }

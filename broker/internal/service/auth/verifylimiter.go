@@ -26,6 +26,7 @@ const (
 type VerifyLimiter struct {
 	slots, suspectSlots *fair.Semaphore
 	now                 func() time.Duration
+	maxPenalty          time.Duration
 
 	mu                         sync.Mutex
 	suspects, previousSuspects map[string]bool
@@ -37,23 +38,23 @@ func NewVerifyLimiter(slotCount int, now func() time.Duration) *VerifyLimiter {
 	limits := fair.Limits{Slots: slotCount, SlotsPerOwner: (slotCount + 1) / 2, Waiters: maxWaitingVerifications}
 	return &VerifyLimiter{
 		slots: fair.NewSemaphore(limits), suspectSlots: fair.NewSemaphore(limits), now: now,
-		suspects: make(map[string]bool),
+		maxPenalty: maxPenalty, suspects: make(map[string]bool),
 	}
 }
 
-// Acquire implements Config.AcquireVerifySlot. It blocks until a slot is free, and returns nil if too
-// many callers are waiting and the queue has its share of them.
-func (v *VerifyLimiter) Acquire(queue string) (done func(error)) {
+// Acquire implements Config.AcquireVerifySlot. It blocks until a slot is free, and returns nil if ctx ends,
+// or if too many callers are waiting and the queue has its share of them.
+func (v *VerifyLimiter) Acquire(ctx context.Context, queue string) (done func(error)) {
 	if v.isSuspect(queue) {
-		return v.acquireAsSuspect(queue)
+		return v.acquireAsSuspect(ctx, queue)
 	}
-	release, err := v.slots.Acquire(context.Background(), fair.Owner{Name: queue})
+	release, err := v.slots.Acquire(ctx, fair.Owner{Name: queue})
 	if err != nil {
 		return nil
 	}
 	if v.isSuspect(queue) { // an earlier caller in the queue has failed meanwhile
 		release()
-		return v.acquireAsSuspect(queue)
+		return v.acquireAsSuspect(ctx, queue)
 	}
 	return func(err error) {
 		if err != nil {
@@ -63,8 +64,8 @@ func (v *VerifyLimiter) Acquire(queue string) (done func(error)) {
 	}
 }
 
-func (v *VerifyLimiter) acquireAsSuspect(queue string) (done func(error)) {
-	release, err := v.suspectSlots.Acquire(context.Background(), fair.Owner{Name: queue})
+func (v *VerifyLimiter) acquireAsSuspect(ctx context.Context, queue string) (done func(error)) {
+	release, err := v.suspectSlots.Acquire(ctx, fair.Owner{Name: queue})
 	if err != nil {
 		return nil
 	}
@@ -75,7 +76,7 @@ func (v *VerifyLimiter) acquireAsSuspect(queue string) (done func(error)) {
 			return
 		}
 		v.addSuspect(queue)
-		time.AfterFunc(min(penaltyFactor*(v.now()-start), maxPenalty), release)
+		time.AfterFunc(min(penaltyFactor*(v.now()-start), v.maxPenalty), release)
 	}
 }
 

@@ -15,7 +15,7 @@ func TestOnlyQueuesWithFailuresWaitForPenalties(t *testing.T) {
 		start := time.Now()
 		v := NewVerifyLimiter(2, func() time.Duration { return time.Since(start) })
 		verify := func(queue string, result error) {
-			done := v.Acquire(queue)
+			done := v.Acquire(t.Context(), queue)
 			<-time.After(cost)
 			done(result)
 		}

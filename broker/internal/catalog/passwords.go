@@ -1,0 +1,101 @@
+package catalog
+
+import (
+	"bytes"
+	"cmp"
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/hkdf"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"slices"
+	"strings"
+
+	"felix/broker/rbac"
+)
+
+// This file keeps the means to log in out of backups. A weak password can be found from its SCRAM keys, so a backup's
+// snapshot has only disabled credentials. If the operator has a backup key, the real credentials are encrypted under
+// entry.Optional, which every build can ignore. The encryption also authenticates the rest of the snapshot.
+
+// These texts enclose the encrypted passwords at the end of a snapshot. They are not parsed as JSON, because every byte
+// before them is authenticated, and nothing may follow them.
+const (
+	passwordsPrefix = `,"optional":{"passwords":"`
+	passwordsSuffix = `"}}`
+)
+
+// Passwords holds users with their credentials, by tenant and name.
+type Passwords map[string]map[string]rbac.User
+
+// encodeForBackup encodes a snapshot without its secrets, and does not modify it. The key may be nil.
+func (e entry) encodeForBackup(key []byte) []byte {
+	passwords := Passwords{}
+	e.Entries = slices.Clone(e.Entries)
+	for i := range e.Entries {
+		part := &e.Entries[i]
+		if part.LayoutStep != nil {
+			part.LayoutStep = new(*part.LayoutStep)
+			part.LayoutStep.TokenSecrets = nil
+		}
+		if access := part.AccessState; access != nil && len(access.Users) > 0 {
+			passwords[part.Tenant] = access.Users
+			part.AccessState = access.WithoutPasswords()
+		}
+	}
+	snapshot := e.encode()
+	if key == nil {
+		return snapshot
+	}
+	body := bytes.TrimSuffix(snapshot, []byte("}"))
+	encrypted := newBackupCipher(key).Seal(nil, nil, mustMarshalJSON(passwords), body)
+	return append(body, passwordsPrefix+base64.StdEncoding.EncodeToString(encrypted)+passwordsSuffix...)
+}
+
+// DecryptPasswords returns the passwords in the snapshot of a backup. It fails unless the snapshot was taken with the
+// key and is unchanged.
+func DecryptPasswords(snapshot, key []byte) (Passwords, error) {
+	start := bytes.LastIndex(snapshot, []byte(passwordsPrefix))
+	if start < 0 {
+		return nil, errors.New("the backup was taken without backup_key_file, or its catalog was replaced")
+	}
+	encoded := strings.TrimSuffix(string(snapshot[start+len(passwordsPrefix):]), passwordsSuffix)
+	encrypted, decodeErr := base64.StdEncoding.DecodeString(encoded)
+	text, err := newBackupCipher(key).Open(nil, nil, encrypted, snapshot[:start])
+	var passwords Passwords
+	if cmp.Or(decodeErr, err, json.Unmarshal(text, &passwords)) != nil {
+		return nil, errors.New("the backup was taken with another key, or its catalog was changed")
+	}
+	return passwords, nil
+}
+
+// newBackupCipher returns AES-256-GCM with random nonces. None of its calls can fail for a key of 32 bytes.
+func newBackupCipher(key []byte) cipher.AEAD {
+	derived, _ := hkdf.Key(sha256.New, key, nil, "felix backup passwords", 32)
+	block, _ := aes.NewCipher(derived)
+	aead, _ := cipher.NewGCMWithRandomNonce(block)
+	return aead
+}
+
+// SetPasswords puts the result of DecryptPasswords into a state that was restored from the same snapshot.
+func (st *State) SetPasswords(passwords Passwords) {
+	for tenant, users := range passwords {
+		st.tenantAccess(tenant).Users = users
+	}
+}
+
+// CountUsers returns the number of users who have a password, and the number of the others.
+func (st *State) CountUsers() (withPassword, withoutPassword int) {
+	for _, t := range st.tenants.byName {
+		for _, user := range t.accessOrEmpty().Users {
+			if len(user.Mechanisms()) > 0 {
+				withPassword++
+			} else {
+				withoutPassword++
+			}
+		}
+	}
+	return withPassword, withoutPassword
+}
