@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"maps"
@@ -26,6 +27,13 @@ func WithToken(token string) IdentityOption {
 		c.getToken, c.renewsToken = func(context.Context) (string, error) { return token, nil }, false
 		return nil
 	})
+}
+
+// WithPassword authenticates as a user of the client's tenant, which `felix user set` or Kafka's tools have created.
+// The password is sent to the broker inside TLS.
+func WithPassword(user, password string) IdentityOption {
+	// This is the format of rbac.FormatPassword, which this package cannot import.
+	return WithToken("fxu_" + base64.StdEncoding.EncodeToString([]byte(user+":"+password)))
 }
 
 // WithTokenFunc authenticates with tokens from a function, which must always return tokens for the

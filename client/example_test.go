@@ -455,6 +455,7 @@ func ExampleOption() {
 	for _, options := range [][]client.Option{
 		{client.WithCAFile(broker.CAFile()), client.WithToken("secret"), client.WithName("till"),
 			client.WithTenant("cafe"), client.WithNamespace("bar"), client.WithZone("eu-west-1a")},
+		{client.WithRootCAs(roots), client.WithPassword("ann", "secret")},
 		{client.WithRootCAs(roots), client.WithTokenFunc(token), client.WithServerName("localhost"),
 			client.WithLogger(slog.Default()), client.WithTuning(client.Tuning{RetryTimeout: time.Minute})},
 	} {
@@ -465,6 +466,7 @@ func ExampleOption() {
 		fmt.Println(c.Close())
 	}
 	// Output:
+	// <nil>
 	// <nil>
 	// <nil>
 }

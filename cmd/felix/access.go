@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -29,7 +30,7 @@ func (a *app) accessCommand() *cobra.Command {
 			http.MethodPost, "/refresh-tokens/revoke"),
 		a.denylistCommand("undeny", "Remove a principal or group from the denylist", http.MethodDelete, "/denylist"))
 	cmd.Long = "Manage the permissions of a tenant.\n\n" +
-		"SUBJECT is the name of an API key, a principal as shown by felix whoami, group:ISSUER#NAME,\n" +
+		"SUBJECT is the name of an API key or user, a principal as shown by felix whoami, group:ISSUER#NAME,\n" +
 		"user:NAME, cert:SAN or role:NAME.\n\n" +
 		"PERMISSION is a standard role (" + standardRoleList + "),\n" +
 		"a custom role (role:NAME), or an action such as stream.publish, cache.write, group.consume or\n" +
@@ -40,13 +41,39 @@ func (a *app) accessCommand() *cobra.Command {
 // idpPrincipalPattern matches the principal ID of a user from an identity provider.
 var idpPrincipalPattern = regexp.MustCompile(`^[0-9a-f]{64}$`)
 
-// parseSubject converts a command-line argument to an RBAC subject. A bare name refers to an API
-// key.
-func parseSubject(arg string) string {
+// resolveSubject converts a command-line argument to an RBAC subject. A bare name refers to the API key or the user
+// that has it, and is an error if both have it. If the caller may not list them, it refers to a key. If there is
+// neither, isUnknown is set.
+func (a *app) resolveSubject(cmd *cobra.Command, arg string) (subject string, isUnknown bool, err error) {
 	if arg == "*" || strings.Contains(arg, ":") || idpPrincipalPattern.MatchString(arg) {
-		return arg
+		return arg, false, nil
 	}
-	return "key:" + arg
+	key, user := "key:"+arg, rbac.UserSubjectPrefix+arg
+	keys, keysErr := fetchTenantList[api.Key](a, cmd, "/keys")
+	users, usersErr := fetchTenantList[api.User](a, cmd, "/users") // An older broker has no such route.
+	for _, err := range []error{keysErr, usersErr} {
+		rejection, ok := errors.AsType[*api.Error](err)
+		if err != nil && (!ok || rejection.Status != http.StatusForbidden && rejection.Status != http.StatusNotFound) {
+			return "", false, err
+		}
+	}
+	isKey := slices.ContainsFunc(keys, func(k api.Key) bool { return k.Principal == key })
+	isUser := slices.ContainsFunc(users, func(u api.User) bool { return u.Principal == user })
+	switch {
+	case isKey && isUser:
+		return "", false, usageError(cmd, fmt.Sprintf("%q is both a key and a user; write %s or %s", arg, key, user))
+	case isUser:
+		return user, false, nil
+	}
+	return key, !isKey && keysErr == nil, nil
+}
+
+// unknownSubjectError returns the error for a bare name that resolveSubject has not found.
+func (a *app) unknownSubjectError(summary, name string) error {
+	return &userError{
+		exitNotFound, summary, fmt.Sprintf("tenant %s has no key:%s and no user:%[2]s", a.tenant, name),
+		"`felix key ls` or `felix user ls`",
+	}
 }
 
 // permissionScopeFlags holds the flags that restrict a permission to a single object.
@@ -133,19 +160,19 @@ func (a *app) applyGrants(cmd *cobra.Command, method string, list []grant) error
 func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *cobra.Command {
 	var on permissionScopeFlags
 	cmd := simpleCommand(name+" SUBJECT PERMISSION", short, 2, func(cmd *cobra.Command, args []string) error {
-		list, err := a.resolveGrants(cmd, parseSubject(args[0]), args[1], &on)
+		who, isUnknown, err := a.resolveSubject(cmd, args[0])
+		if err != nil {
+			return err
+		}
+		list, err := a.resolveGrants(cmd, who, args[1], &on)
 		if err == nil {
 			err = a.checkCallerNotLockedOut(cmd)
 		}
 		if err != nil {
 			return err
 		}
-		if who := parseSubject(args[0]); who != args[0] && method == http.MethodPost {
-			// The check is skipped if the caller may not list keys.
-			keys, err := fetchTenantList[api.Key](a, cmd, "/keys")
-			if err == nil && !slices.ContainsFunc(keys, func(k api.Key) bool { return k.Principal == who }) {
-				return &userError{exitNotFound, "nothing was granted", "tenant " + a.tenant + " has no " + who, "`felix key ls`"}
-			}
+		if isUnknown && method == http.MethodPost {
+			return a.unknownSubjectError("nothing was granted", args[0])
 		}
 		var texts []string
 		var bodies []any
@@ -154,7 +181,7 @@ func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *c
 			bodies = append(bodies, r.requestBody)
 		}
 		err = a.applyGrants(cmd, method, list)
-		return a.printUnlessError(err, bodies, successFormat, parseSubject(args[0]), strings.Join(texts, " and "))
+		return a.printUnlessError(err, bodies, successFormat, who, strings.Join(texts, " and "))
 	})
 	cmd.Example = strings.ReplaceAll("  felix access % shop publisher --stream orders\n"+
 		"  felix access % 'group:https://id.example.org#payments' developer --namespace payments\n"+
@@ -167,7 +194,11 @@ func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *c
 // denylistCommand returns the deny or the undeny command.
 func (a *app) denylistCommand(name, short, method, path string) *cobra.Command {
 	return simpleCommand(name+" SUBJECT", short, 1, func(cmd *cobra.Command, args []string) error {
-		body := api.DenylistEntry{PrincipalID: parseSubject(args[0])}
+		who, _, err := a.resolveSubject(cmd, args[0])
+		if err != nil {
+			return err
+		}
+		body := api.DenylistEntry{PrincipalID: who}
 		return a.printUnlessError(a.callAdmin(cmd, method, a.tenantPath(path), body, nil), body,
 			"%sied %s in tenant %s\n", strings.TrimSuffix(name, "y"), body.PrincipalID, a.tenant)
 	})
@@ -215,26 +246,38 @@ func (a *app) accessWhyCommand() *cobra.Command {
 	var groups []string
 	cmd := simpleCommand("why SUBJECT ACTION NAME", "Explain why an action is allowed or denied", 3,
 		func(cmd *cobra.Command, args []string) error {
-			who, action, object := parseSubject(args[0]), cmp.Or(actionAliases[args[1]], args[1]), args[2]
-			switch kind, _, _ := strings.Cut(action, "."); {
+			who, _, err := a.resolveSubject(cmd, args[0])
+			if err != nil {
+				return err
+			}
+			action, object := cmp.Or(actionAliases[args[1]], args[1]), args[2]
+			switch kind, _, _ := strings.Cut(strings.TrimPrefix(action, rbac.KafkaActionPrefix), "."); {
 			case kind == "transaction" && !transactionObjectPattern.MatchString(object):
 				object = a.rbacObjectName(kind, object)
 			case strings.Contains(strings.Split(object, "/")[0], ":"):
-			case kind == "cache" || kind == "group" && strings.Contains(object, "/"):
+			case strings.HasPrefix(action, "kafka.group."):
+				object = a.rbacObjectName("kafka-group", object)
+			case kind == "cache" || kind == "topic" || kind == "group" && strings.Contains(object, "/"):
 				object = a.rbacObjectName(kind, object)
 			default:
 				object = a.rbacObjectName("stream", object)
 			}
 			var v api.AccessCheck
 			query := url.Values{"subject": append([]string{who}, groups...), "action": {action}, "object": {object}}
-			err := a.callAdmin(cmd, http.MethodGet, a.tenantPath("/rbac/why?"+query.Encode()), nil, &v)
+			err = a.callAdmin(cmd, http.MethodGet, a.tenantPath("/rbac/why?"+query.Encode()), nil, &v)
 			text := fmt.Sprintf("no: no rule grants %s %s on %s\nto grant it: `felix access grant %s %[2]s --object %[5]s`",
 				who, action, object, shellQuote(who), shellQuote(object))
 			switch {
+			case v.Allowed && v.KafkaOnly:
+				text = fmt.Sprintf("yes, with Kafka clients only: %s has %s on %s",
+					v.Rule.Subject, v.Rule.Action, v.Rule.Object)
 			case v.Allowed:
 				text = fmt.Sprintf("yes: %s has %s on %s", v.Rule.Subject, v.Rule.Action, v.Rule.Object)
 			case v.UnknownKey:
 				text = fmt.Sprintf("no: tenant %s has no %s\nto list its keys: `felix key ls`", a.tenant, who)
+			case v.NoPassword:
+				text = fmt.Sprintf("no: %s has no password in tenant %s\nto set one: `felix user set %s`",
+					who, a.tenant, shellQuote(strings.TrimPrefix(who, rbac.UserSubjectPrefix)))
 			case v.DeniedSubject != "":
 				text = fmt.Sprintf("no: %s is denied\nto undo: `felix access undeny %s`",
 					v.DeniedSubject, shellQuote(v.DeniedSubject))
@@ -248,7 +291,7 @@ func (a *app) accessWhyCommand() *cobra.Command {
 			return a.printUnlessError(err, v, "%s\n", a.addGlobalFlagsToHint(cmd, text))
 		})
 	cmd.Example = "  felix access why shop publish orders\n  felix access why web write sessions/eu-7\n" +
-		"  felix access why ann node.view 'cluster:*'"
+		"  felix access why shop consume orders/billing\n  felix access why ann node.view 'cluster:*'"
 	cmd.Flags().StringArrayVar(&groups, "group", nil, "identity provider group that SUBJECT belongs to, as group:ISSUER#NAME")
 	return cmd
 }

@@ -29,6 +29,9 @@ type savedContext struct {
 	KeyFile    string      `json:"key_file,omitempty"`
 	Login      *savedLogin `json:"login,omitempty"`
 
+	User         string `json:"user,omitempty"`
+	PasswordFile string `json:"password_file,omitempty"`
+
 	AllowInsecureHTTP bool `json:"insecure_http,omitempty"` // applies only to AdminAddr
 }
 
@@ -156,7 +159,9 @@ func (a *app) applySavedContext() error {
 	a.caFile = cmp.Or(a.caFile, c.CAFile)
 	a.tenant = cmp.Or(a.tenant, c.Tenant)
 	a.namespace = cmp.Or(a.namespace, c.Namespace)
-	if a.token == "" && a.keyFile == "" {
+	if a.token == "" && a.keyFile == "" && a.user == "" {
+		a.user = c.User
+		a.passwordFile = cmp.Or(a.passwordFile, c.PasswordFile)
 		a.keyFile = c.KeyFile
 		a.login.Store(c.Login)
 	}
@@ -164,7 +169,7 @@ func (a *app) applySavedContext() error {
 }
 
 func (a *app) contextCommand() *cobra.Command {
-	add := simpleCommand("add NAME", "Save the given broker, tenant and key file as a context, and switch to it", 1, a.addContext)
+	add := simpleCommand("add NAME", "Save the given broker, tenant and credential as a context, and switch to it", 1, a.addContext)
 	add.Example = "  felix context add prod --server felix.example.org:5000 --admin felix.example.org:8080 --ca ca.pem"
 	return parentCommand("context", "Manage saved broker addresses and credentials", add,
 		simpleCommand("use NAME", "Switch to a context; \"local\" selects the broker on this machine", 1, a.useContext),
@@ -189,8 +194,9 @@ func (a *app) addContext(cmd *cobra.Command, args []string) (err error) {
 	c := &savedContext{
 		ServerAddr: a.serverAddrList, AdminAddr: a.adminAddr, CAFile: a.caFile,
 		Tenant: a.tenant, Namespace: a.namespace, KeyFile: a.keyFile, AllowInsecureHTTP: a.allowInsecureHTTP,
+		User: a.user, PasswordFile: a.passwordFile,
 	}
-	for _, file := range []*string{&c.CAFile, &c.KeyFile, &c.AdminAddr} {
+	for _, file := range []*string{&c.CAFile, &c.KeyFile, &c.PasswordFile, &c.AdminAddr} {
 		if *file == "" || file == &c.AdminAddr && !strings.HasSuffix(c.AdminAddr, ".sock") {
 			continue
 		}
@@ -246,7 +252,7 @@ func (a *app) listContexts(cmd *cobra.Command, _ []string) error {
 	rows := []row{}
 	for _, name := range slices.Sorted(maps.Keys(saved.ByName)) {
 		c := saved.ByName[name]
-		r := row{name, name == saved.CurrentName, cmp.Or(c.ServerAddr, c.AdminAddr), c.Tenant, c.KeyFile}
+		r := row{name, name == saved.CurrentName, cmp.Or(c.ServerAddr, c.AdminAddr), c.Tenant, cmp.Or(c.User, c.KeyFile)}
 		if c.Login != nil {
 			r.Credential = "login at " + c.Login.Issuer
 		}

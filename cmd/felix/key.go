@@ -95,7 +95,7 @@ func (a *app) keyCreateCommand() *cobra.Command {
 			})
 		})
 	cmd.Example = "  felix key create shop --role publisher --stream orders --out shop.key\n" +
-		"  felix key create ann --role admin --out ann.key"
+		"  felix key create ann --role admin,operator --out ann.key"
 	cmd.Flags().StringSliceVar(&roles, "role", nil, "roles or actions to grant, as in felix access grant: "+standardRoleList)
 	o.addFlags(cmd)
 	on.addFlags(cmd)

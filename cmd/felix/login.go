@@ -53,13 +53,17 @@ func (l *savedLogin) hasFreshToken(audience string) bool {
 	return time.Now().Before(l.TokensByAudience[audience].RenewAt)
 }
 
-func (a *app) hasCredential() bool { return a.token != "" || a.keyFile != "" || a.login.Load() != nil }
+func (a *app) hasCredential() bool {
+	return a.token != "" || a.keyFile != "" || a.user != "" || a.login.Load() != nil
+}
 
 // tokenFor returns the user's token for audience, or "" if the user has no credential. It refreshes
 // a saved login if necessary, and is safe for concurrent use.
 func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 	l := a.login.Load()
 	switch {
+	case a.user != "":
+		return a.passwordToken()
 	case a.keyFile != "":
 		content, err := os.ReadFile(a.keyFile)
 		return strings.TrimSpace(string(content)), err
@@ -107,7 +111,7 @@ func (a *app) requestTokens(ctx context.Context, tenant, operation, bearer strin
 
 func (a *app) loginCommand() *cobra.Command {
 	var requested savedLogin
-	cmd := simpleCommand("login", "Log in to the current context with an identity provider or a key file", 0,
+	cmd := simpleCommand("login", "Log in to the current context with an identity provider, --key-file or --user", 0,
 		func(cmd *cobra.Command, _ []string) (err error) {
 			if a.contextName == "" {
 				return &userError{
@@ -117,13 +121,15 @@ func (a *app) loginCommand() *cobra.Command {
 			}
 			if cmd.Flags().Changed("key-file") {
 				a.keyFile, err = filepath.Abs(a.keyFile)
+			} else if cmd.Flags().Changed("user") {
+				err = a.usePasswordInContext()
 			} else {
 				err = a.logIn(cmd, &requested)
 			}
 			if err != nil {
 				return err
 			}
-			if a.keyFile != "" {
+			if a.keyFile != "" || a.user != "" {
 				c, err := a.dial(cmd.Context())
 				if err != nil {
 					return err
@@ -134,6 +140,7 @@ func (a *app) loginCommand() *cobra.Command {
 				c, err := s.find(a.contextName)
 				if err == nil {
 					c.Tenant, c.KeyFile, c.Login = a.tenant, a.keyFile, a.login.Load()
+					c.User, c.PasswordFile = a.user, a.passwordFile
 				}
 				return err
 			})
@@ -180,7 +187,7 @@ func (a *app) logIn(cmd *cobra.Command, l *savedLogin) error {
 		return p
 	}
 	l.storeTokens(api.AudienceBroker, tokens)
-	a.token, a.keyFile = "", ""
+	a.token, a.keyFile, a.user = "", "", ""
 	a.login.Store(l)
 	return err
 }

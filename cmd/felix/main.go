@@ -55,6 +55,8 @@ type app struct {
 	processEnv
 	contextName, serverAddrList, adminAddr, caFile, transportName, tenant, namespace, token, keyFile, outputFormat string
 
+	user, passwordFile string
+
 	allowInsecureHTTP bool // --insecure-http
 
 	rootCmd                *cobra.Command
@@ -115,6 +117,8 @@ func (a *app) globalFlags() []globalFlag {
 		{"token", "", "API key or token; visible to other users in the process list",
 			[]string{"FELIX_AUTH_TOKEN"}, &a.token},
 		{"key-file", "", "file with an API key or token", []string{"FELIX_AUTH_TOKEN_FILE"}, &a.keyFile},
+		{"user", "", "log in as this user, with --password-file or FELIX_PASSWORD", []string{"FELIX_USER"}, &a.user},
+		{"password-file", "", "file with the password of --user", []string{"FELIX_PASSWORD_FILE"}, &a.passwordFile},
 		{"output", "o", "output format: table, json or yaml; also wide or csv for lists; raw or json for felix sub",
 			[]string{"FELIX_OUTPUT"}, &a.outputFormat},
 	}
@@ -182,6 +186,12 @@ func (a *app) resolveConnectionSettings(cmd *cobra.Command) error {
 	if cmd.Flags().Changed("token") {
 		a.keyFile = ""
 	}
+	switch hasKeyFlag := cmd.Flags().Changed("token") || cmd.Flags().Changed("key-file"); {
+	case hasKeyFlag && cmd.Flags().Changed("user"):
+		return usageError(cmd, "--user cannot be combined with --token or --key-file")
+	case hasKeyFlag:
+		a.user = ""
+	}
 	token, err := a.tokenFor(cmd.Context(), api.AudienceBroker)
 	if err != nil {
 		return err
@@ -198,6 +208,12 @@ func (a *app) resolveConnectionSettings(cmd *cobra.Command) error {
 		err = a.applySavedContext()
 	}
 	a.tenant, a.namespace = cmp.Or(a.tenant, broker.DefaultName), cmp.Or(a.namespace, broker.DefaultName)
+	if a.user != "" {
+		a.user = a.qualifiedUser() // Some commands take another tenant as their argument.
+	}
+	if err == nil && a.user == "" && cmd.Flags().Changed("password-file") {
+		return usageError(cmd, "--password-file needs --user")
+	}
 	return err
 }
 

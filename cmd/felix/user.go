@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/url"
 	"os"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"strconv"
@@ -28,7 +29,7 @@ const maxUserInputBytes = 16 << 10
 func (a *app) userCommand() *cobra.Command {
 	set := a.userWriteCommand("set NAME", "Create a user or set its password, which is read from standard input",
 		a.readPassword)
-	set.Example = "  felix user set alice --role admin\n  felix user set shop < shop.password"
+	set.Example = "  felix user set alice --role admin,operator\n  felix user set shop < shop.password"
 	imported := a.userWriteCommand("import NAME", "Create a user from Kafka's salted credentials on standard input",
 		readSaltedCredentials)
 	imported.Long = "Create a user from salted credentials, without knowing its password.\n\n" +
@@ -36,7 +37,7 @@ func (a *app) userCommand() *cobra.Command {
 		"salt=...,stored_key=...,server_key=...,iterations=... from ZooKeeper, or the user's\n" +
 		"USER_SCRAM_CREDENTIAL_RECORD from kafka-dump-log.sh. The last credential of a mechanism counts."
 	imported.Example = "  felix user import alice < alice.scram"
-	return parentCommand("user", "Manage the users that log in to the Kafka listener with a password", set, imported,
+	return parentCommand("user", "Manage the users that log in with a password", set, imported,
 		listCommand("List the users of the tenant", a.listUsers),
 		simpleCommand("rm NAME", "Remove a user and close its connections; its permissions remain", 1, a.removeUser))
 }
@@ -88,6 +89,42 @@ func (a *app) readPassword(cmd *cobra.Command, request *api.UserRequest) (err er
 		return errors.New("the password on standard input is empty")
 	}
 	return err
+}
+
+// passwordToken returns the token for the password of --user.
+func (a *app) passwordToken() (string, error) {
+	password := a.lookupEnv([]string{"FELIX_PASSWORD"})
+	if a.passwordFile != "" {
+		content, err := os.ReadFile(a.passwordFile)
+		if err != nil {
+			return "", err
+		}
+		password = strings.TrimRight(string(content), "\r\n")
+	}
+	if password == "" {
+		return "", &userError{
+			exitUsage, "cannot log in", "the password of " + a.user + " is missing or empty",
+			"add `--password-file FILE`, or set FELIX_PASSWORD",
+		}
+	}
+	return rbac.FormatPassword(a.qualifiedUser(), password), nil
+}
+
+// usePasswordInContext prepares --user and --password-file for being saved.
+func (a *app) usePasswordInContext() (err error) {
+	a.keyFile = ""
+	if a.passwordFile != "" {
+		a.passwordFile, err = filepath.Abs(a.passwordFile)
+	}
+	return err
+}
+
+// qualifiedUser returns --user as TENANT/NAME.
+func (a *app) qualifiedUser() string {
+	if strings.Contains(a.user, "/") {
+		return a.user
+	}
+	return a.tenant + "/" + a.user
 }
 
 func readUserInput(cmd *cobra.Command) ([]byte, error) {
