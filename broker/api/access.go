@@ -205,3 +205,12 @@ type AuditEvent struct {
 	// recent audited change.
 	Revision uint64 `json:"revision"`
 }
+
+// An IdentityQuota limits the bytes per second of one principal on all brokers together, within its tenant's quota. A
+// rate is a limit, -1 for no limit, or 0 for the default. A request leaves an omitted rate unchanged.
+type IdentityQuota struct {
+	// Principal is a principal such as user:shop, or * for the default of each principal.
+	Principal          string `json:"principal"`
+	PublishBytesPerSec *int64 `json:"bytes_per_sec,omitempty"`           // publishes and cache writes
+	DeliverBytesPerSec *int64 `json:"delivered_bytes_per_sec,omitempty"` // deliveries and reads
+}

@@ -169,6 +169,9 @@ func (a ACL) checkName() error {
 	return nil
 }
 
+// SubjectOfUser returns the subject for the name of a Kafka user, which may also be key:NAME or cert:SAN.
+func SubjectOfUser(name string) (string, error) { return subjectOf(principalPrefix + name) }
+
 // subjectOf returns the subject for a Kafka principal. User:key:NAME and User:cert:SAN name an API key and a
 // certificate.
 func subjectOf(principal string) (string, error) {

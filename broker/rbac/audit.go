@@ -38,6 +38,9 @@ func (t *Tenant) DescribeForAudit(c *Change) (action, object string, before, aft
 		verbs, action, object = [2]string{"activate_", "retire_"}, "signing_key", fmt.Sprint(*c.SigningKeyGeneration)
 	case c.Quota != nil:
 		return "set_quota", t.Name, t.Quota, c.Quota
+	case c.IdentityQuota != nil:
+		principal := c.IdentityQuota.Principal
+		return "set_identity_quota", principal, t.IdentityQuotas[principal], c.IdentityQuota.resultIn(t)
 	case c.TokenReplay != nil:
 		return "end_replayed_login", c.TokenReplay.ChainID, nil, nil
 	}

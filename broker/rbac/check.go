@@ -165,6 +165,15 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 		}
 		required, requiredOn = TenantManage, ClusterObject
 		exists = c.Remove || *q == t.Quota
+	case c.IdentityQuota != nil:
+		if err := c.IdentityQuota.check(t); err != nil {
+			return false, err
+		}
+		required = TenantManage
+		if caller.AllowedActions(ClusterObject)&TenantManage != 0 {
+			requiredOn = ClusterObject
+		}
+		exists = c.IdentityQuota.resultIn(t) == t.IdentityQuotas[c.IdentityQuota.Principal]
 	case c.TokenReplay != nil:
 		required, requiredOn = ClusterManage, ClusterObject
 		exists = t.RevokedRefreshChains[c.TokenReplay.ChainID] > 0
@@ -473,6 +482,8 @@ func (t *Tenant) checkLimits(c *Change) error {
 		resource, used, limit = "keys", len(t.APIKeys), MaxKeys
 	case c.User != nil && t.Users[c.User.Name].Name == "":
 		resource, used, limit = "users", len(t.Users), MaxUsers
+	case c.IdentityQuota != nil && t.IdentityQuotas[c.IdentityQuota.Principal] == IdentityQuota{}:
+		resource, used, limit = "quotas of identities", len(t.IdentityQuotas), MaxIdentityQuotas
 	case c.Issuer != nil && t.Issuers[c.Issuer.URL].URL == "":
 		resource, used, limit = "issuers", len(t.Issuers), MaxIssuers
 	case c.DenySubject != "" && c.DenySubject != "*":

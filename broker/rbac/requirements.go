@@ -74,6 +74,9 @@ var RouteRequirements = map[string]Requirement{
 	"PUT" + tenantPath + "/quota":    {Actions: TenantManage, ObjectKind: "cluster"},
 	"DELETE" + tenantPath + "/quota": {Actions: TenantManage, ObjectKind: "cluster"},
 
+	"GET" + tenantPath + "/identity-quotas":  {Actions: RBACView, ObjectKind: "tenant", AllowOperator: true},
+	"POST" + tenantPath + "/identity-quotas": {Actions: TenantManage, ObjectKind: "tenant", AllowOperator: true},
+
 	"GET" + namespacesPath:                   {Actions: NamespaceView, ObjectKind: "tenant"},
 	"POST" + namespacesPath:                  {Actions: NamespaceManage, ObjectKind: "tenant"},
 	"GET" + namespacePath:                    {Actions: NamespaceView, ObjectKind: "namespace"},

@@ -41,6 +41,8 @@ type Tenant struct {
 	ActiveSigningKeyGeneration uint64   `json:"active_generation"`
 	Quota                      Quota    `json:"quota,omitzero"`
 
+	IdentityQuotas map[string]IdentityQuota `json:"identity_quotas,omitempty"` // by principal
+
 	index atomic.Pointer[ruleIndex] // derived from Rules; nil until it is first needed
 }
 
@@ -186,10 +188,11 @@ type Change struct {
 	DenySubject string       `json:"deny,omitempty"` // principal or group; "*" revokes all existing felix tokens
 	// SigningKeyGeneration activates the given signing key, or retires it if Remove is set. The value
 	// 0 stages a new key, which is published but does not sign yet.
-	SigningKeyGeneration *uint64             `json:"signing_generation,omitempty"`
-	Quota                *Quota              `json:"quota,omitempty"`
-	TokenReplay          *RefreshTokenReplay `json:"replay,omitempty"`
-	Remove               bool                `json:"remove,omitempty"`
+	SigningKeyGeneration *uint64              `json:"signing_generation,omitempty"`
+	Quota                *Quota               `json:"quota,omitempty"`
+	IdentityQuota        *IdentityQuotaChange `json:"identity_quota,omitempty"`
+	TokenReplay          *RefreshTokenReplay  `json:"replay,omitempty"`
+	Remove               bool                 `json:"remove,omitempty"`
 	// CreateOnly makes the change fail if an API key with the same name exists. Otherwise such a
 	// change rotates that key's secret.
 	CreateOnly bool `json:"create_only,omitempty"`
@@ -270,6 +273,10 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		t.ActiveSigningKeyGeneration = *c.SigningKeyGeneration
 	case c.Quota != nil:
 		t.Quota = *c.Quota
+	case c.IdentityQuota != nil && c.IdentityQuota.resultIn(t) == IdentityQuota{}:
+		delete(t.IdentityQuotas, c.IdentityQuota.Principal)
+	case c.IdentityQuota != nil:
+		setEntry(&t.IdentityQuotas, c.IdentityQuota.Principal, c.IdentityQuota.resultIn(t))
 	case c.TokenReplay != nil:
 		maps.DeleteFunc(t.RevokedRefreshChains, func(_ string, until int64) bool { return until < c.TokenReplay.DetectedUnix })
 		setEntry(&t.RevokedRefreshChains, c.TokenReplay.ChainID, c.TokenReplay.RevokedUntilUnix)
@@ -379,6 +386,8 @@ func (t *Tenant) WithChange(c *Change, revision uint64) *Tenant {
 		}
 	case c.User != nil:
 		next.Users = maps.Clone(t.Users)
+	case c.IdentityQuota != nil:
+		next.IdentityQuotas = maps.Clone(t.IdentityQuotas)
 	case c.Issuer != nil:
 		next.Issuers = maps.Clone(t.Issuers)
 	case c.DenySubject != "":
@@ -413,6 +422,7 @@ func (t *Tenant) shallowCopy() *Tenant {
 		Denylist: t.Denylist, MinTokenRevisions: t.MinTokenRevisions, RevokedRefreshChains: t.RevokedRefreshChains,
 		SigningKeyGenerations:      slices.Clone(t.SigningKeyGenerations),
 		ActiveSigningKeyGeneration: t.ActiveSigningKeyGeneration,
+		IdentityQuotas:             t.IdentityQuotas,
 	}
 	next.index.Store(t.index.Load())
 	return next

@@ -56,8 +56,17 @@ const WithLeaderHints Version = 19
 // order them across deletions. An older broker would reject those epochs.
 var LeaderHints = Feature{Name: "leader hints for Kafka clients", Since: WithLeaderHints}
 
+// WithClientControl is the version that lets operators see and limit single clients.
+const WithClientControl Version = 20
+
+// IdentityQuotas covers the stored quotas of principals.
+var IdentityQuotas = Feature{Name: "quotas of identities", Since: WithClientControl}
+
+// RemoteConnections covers the peer messages that list and close the connections of another broker.
+var RemoteConnections = Feature{Name: "connections of other brokers", Since: WithClientControl}
+
 // Supported returns the versions of this build.
-func Supported() Range { return Range{Min: First, Max: WithLeaderHints} }
+func Supported() Range { return Range{Min: First, Max: WithClientControl} }
 
 // A Range holds the versions that a build supports. It includes both limits.
 type Range struct{ Min, Max Version }

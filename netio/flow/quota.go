@@ -259,10 +259,24 @@ func (q *Quota) Charge(ctx context.Context, stop <-chan struct{}, v Volume) {
 }
 
 // ForceCharge charges v even if the quota is exhausted. It never blocks.
-func (q *Quota) ForceCharge(v Volume) {
+func (q *Quota) ForceCharge(v Volume) { q.forceCharge(Core{}, v) }
+
+func (q *Quota) forceCharge(core Core, v Volume) {
 	now := q.now()
-	q.bytes.take(Core{}, now, q.burst, v.Bytes, true)
-	q.records.take(Core{}, now, q.burst, v.Records, true)
+	q.bytes.take(core, now, q.burst, v.Bytes, true)
+	q.records.take(core, now, q.burst, v.Records, true)
+}
+
+// delayAt returns the time until the quota is available, or 0.
+func (q *Quota) delayAt(now time.Duration) time.Duration {
+	return max(q.bytes.timeUntilAvailable(now, q.burst), q.records.timeUntilAvailable(now, q.burst), 0)
+}
+
+// IsIdle reports whether the quota was not used in the last second and has no debt, so that a new quota could replace it.
+func (q *Quota) IsIdle() bool {
+	now := q.now()
+	return q.UsedLastSecond() == Volume{} &&
+		max(q.bytes.bucket.Deficit(now), q.records.bucket.Deficit(now), q.LargeBatchDelay()) <= 0
 }
 
 // IsLarge reports whether a batch exceeds the burst plus 5 s of the rate.
@@ -294,7 +308,7 @@ func (q *Quota) ChargeInFull(core Core, v Volume) (delay time.Duration) {
 	now := q.now()
 	q.bytes.takeInFull(core, now, q.burst, v.Bytes)
 	q.records.takeInFull(core, now, q.burst, v.Records)
-	return max(q.bytes.timeUntilAvailable(now, q.burst), q.records.timeUntilAvailable(now, q.burst), 0)
+	return q.delayAt(now)
 }
 
 // tryAcquire charges w's volume, or arms the timer for the moment when the quota is available

@@ -27,6 +27,9 @@ func (s *Server) registerAccessRoutes(tenant string) {
 	s.registerRoute("GET"+tenant+"/users", rbacListHandler(s, func(u api.User) string { return u.Name }, usersOf))
 	s.registerRoute("POST"+tenant+"/users", s.setUser)
 	s.registerRoute("DELETE"+tenant+"/users/{user}", s.deleteUser)
+	s.registerRoute("GET"+tenant+"/identity-quotas",
+		rbacListHandler(s, func(q api.IdentityQuota) string { return q.Principal }, identityQuotasOf))
+	s.registerRoute("POST"+tenant+"/identity-quotas", s.setIdentityQuota)
 	s.registerRoute("GET"+tenant+"/denylist",
 		rbacListHandler(s, func(e api.DenylistEntry) string { return e.PrincipalID }, denylistOf))
 	s.registerRoute("DELETE"+tenant+"/denylist", s.changeDenylist)

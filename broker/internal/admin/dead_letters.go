@@ -85,7 +85,7 @@ func (c *groupHandler) requestedDeadLetters(body *api.DeadLetterRequest) ([]serv
 
 // listDeadLetters lists the dead letters of a group, sorted by shard and offset.
 func (c *groupHandler) listDeadLetters() error {
-	if err := c.service.AdmitRead(c.stream.Config.Tenant); err != nil {
+	if err := c.service.AdmitRead(c.stream.Config.Tenant, c.principal); err != nil {
 		return err
 	}
 	all, err := c.admin().DeadLetters(c.r.Context(), c.stream.Shards()...)
@@ -158,7 +158,7 @@ func (c *groupHandler) readDeadLetters(ctx context.Context, letters []storedDead
 			size = len(d.Payload) + len(d.Key)
 		}
 		pageBytes += size
-		hasQuota := c.service.ChargeRead(c.stream.Config.Tenant, size)
+		hasQuota := c.service.ChargeRead(c.stream.Config.Tenant, c.principal, size)
 		if !hasQuota || pageBytes >= maxDeadLetterPageBytes || ctx.Err() != nil {
 			return i + 1, pageBytes
 		}

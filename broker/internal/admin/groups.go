@@ -38,6 +38,7 @@ type groupHandler struct {
 	r           *http.Request // its context expires after shardRequestTimeout
 	stream      *shard.Stream
 	group       string // name of the group; empty if the request names none
+	principal   string // of the caller
 }
 
 // withGroupHandler returns a handler that looks up the stream in the path and calls serve. It rejects
@@ -84,7 +85,7 @@ func (s *Server) withAnyGroupHandler(serve func(c *groupHandler) error) http.Han
 		c := &groupHandler{
 			catalog: s.config.Catalog, kafkaGroups: s.config.KafkaGroups,
 			service: s.config.Service, health: s.config.Health, readLimiter: s.scanLimiter, w: w, r: r.WithContext(ctx),
-			stream: stream, group: r.PathValue("group"),
+			stream: stream, group: r.PathValue("group"), principal: callerOf(r).Principal,
 		}
 		if err := serve(c); err != nil {
 			c.fail(err)

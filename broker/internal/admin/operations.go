@@ -298,7 +298,7 @@ var operationGroups = []operationGroup{{
 			the record was deleted or has not been written yet.`,
 		response: binaryBody{},
 	}},
-}, {
+}, clientOperations, {
 	title: "Transactions",
 	introduction: `Any broker responds for the whole cluster. An ID of the Go client needs the permission on the
 		whole namespace.`,

@@ -1,7 +1,9 @@
 package admin
 
 import (
+	"maps"
 	"net/http"
+	"slices"
 
 	"felix/broker/api"
 	"felix/broker/rbac"
@@ -49,4 +51,27 @@ func (s *Server) putQuota(w http.ResponseWriter, r *http.Request) {
 	default:
 		s.getQuota(w, r)
 	}
+}
+
+func (s *Server) setIdentityQuota(w http.ResponseWriter, r *http.Request) {
+	var body api.IdentityQuota
+	if !readBody(w, r, &body) {
+		return
+	}
+	_, err := s.applyRBACChange(r, rbac.Change{IdentityQuota: new(rbac.IdentityQuotaChange(body))})
+	writeResult(w, identityQuotaJSON(s.config.Catalog.Access.Tenant(r.PathValue("tenant")), body.Principal), err)
+}
+
+func identityQuotaJSON(t *rbac.Tenant, principal string) api.IdentityQuota {
+	q := t.IdentityQuotas[principal]
+	return api.IdentityQuota{
+		Principal: principal, PublishBytesPerSec: &q.PublishBytesPerSec, DeliverBytesPerSec: &q.DeliverBytesPerSec,
+	}
+}
+
+func identityQuotasOf(t *rbac.Tenant, _ *rbac.Grants) (quotas []api.IdentityQuota) {
+	for _, principal := range slices.Sorted(maps.Keys(t.IdentityQuotas)) {
+		quotas = append(quotas, identityQuotaJSON(t, principal))
+	}
+	return quotas
 }

@@ -106,10 +106,10 @@ func (s *Server) listRecords(r *http.Request, lastID string) (any, string, error
 		return nil, "", fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
 	tenant := stream.Config.Tenant
-	c.chargeRead = func(bytes int) bool { return s.config.Service.ChargeRead(tenant, bytes) }
+	c.chargeRead = func(bytes int) bool { return s.config.Service.ChargeRead(tenant, callerOf(r).Principal, bytes) }
 	err = s.scanLimiter.run(r, func(ctx context.Context) error {
 		// The quota is checked after the wait for a slot, because other scans may have used it up.
-		if err := s.config.Service.AdmitRead(tenant); err != nil {
+		if err := s.config.Service.AdmitRead(tenant, callerOf(r).Principal); err != nil {
 			return err
 		}
 		return c.run(ctx)
@@ -203,7 +203,7 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 		if err != nil {
 			return fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 		}
-		if err := s.config.Service.AdmitRead(stream.Config.Tenant); err != nil {
+		if err := s.config.Service.AdmitRead(stream.Config.Tenant, callerOf(r).Principal); err != nil {
 			return err
 		}
 		page, _, err := inspect.Read(ctx, stream.Shards()[shard], offset, offset+1, 1, 1)
@@ -216,7 +216,7 @@ func (s *Server) getPayload(w http.ResponseWriter, r *http.Request) {
 		}
 		_, _, payload = page[0].Split()
 		stream.Shards()[shard].CountDeliveriesOffCore(1)
-		s.config.Service.ChargeRead(stream.Config.Tenant, len(page[0].Payload)+len(page[0].Key))
+		s.config.Service.ChargeRead(stream.Config.Tenant, callerOf(r).Principal, len(page[0].Payload)+len(page[0].Key))
 		return nil
 	})
 	if err != nil {

@@ -289,7 +289,7 @@ func (c *Catalog) prepareEntry(ctx context.Context, plan func() (*entry, error))
 	// Access changes other than quotas are always audited. This covers the change that enables
 	// access control, which is made while auditing is still disabled.
 	actor, hasActor := ctx.Value(actorContextKey{}).(Actor)
-	if hasActor && (c.Audit.isEnabled() || e.Op == opChangeAccess && e.AccessChange.Quota == nil) {
+	if hasActor && (c.Audit.isEnabled() || e.Op == opChangeAccess && !e.AccessChange.IsQuota()) {
 		e.Audit = c.state.newAuditEvent(e, actor)
 	}
 	return e, nil

@@ -338,7 +338,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		}
 		t.accessStateSize.bytes += estimateAccessChangeBytes(e.AccessChange)
 		t.accessStateSize.isExact = false
-		st.hasAccessControl = st.hasAccessControl || e.AccessChange.Quota == nil
+		st.hasAccessControl = st.hasAccessControl || !e.AccessChange.IsQuota()
 	case opAccessState:
 		t := st.ensureTenant(e.Tenant, e.Revision)
 		t.access = e.AccessState

@@ -36,7 +36,12 @@ func ThisBuild() Build {
 		{feature: compat.KafkaSecurity, isUsedBy: (*entry).changesUserOrACL},
 		{feature: compat.WideStreams, isUsedBy: (*entry).createsWideShards},
 		{feature: compat.LeaderHints, isUsedBy: func(e *entry) bool { return e.UsedEpochs != 0 }},
+		{feature: compat.IdentityQuotas, isUsedBy: (*entry).limitsIdentity},
 	}}
+}
+
+func (e *entry) limitsIdentity() bool {
+	return e.AccessChange != nil && e.AccessChange.IdentityQuota != nil
 }
 
 // createsWideShards reports whether e gives a stream or cache shards whose storage IDs an older broker would misread.

@@ -235,7 +235,7 @@ func (h *callHandler) routeRequest(f *callFrame) *rejection {
 	if rejected != nil {
 		return rejected
 	}
-	return rejectionFor(st.session.Account.ChargePublish(st.session.Core, f.ContentBytes(), 1))
+	return rejectionFor(st.session.Rates.ChargePublish(st.session.Core, f.ContentBytes(), 1))
 }
 
 // handleServe registers the client stream as a responder. A second serve frame with the same ID and

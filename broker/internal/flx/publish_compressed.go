@@ -53,7 +53,7 @@ func (h *publishHandler) handleCompressed(c *flow.Chunk, f *wire.Publish, body [
 	to.keepsEarlierLayout = !f.Acked() || f.Idempotent()
 	target, rejected := st.router.route(&publishRequirement, nil, to)
 	if rejected == nil && f.Acked() {
-		rejected = rejectionFor(st.session.Account.ChargePublish(st.session.Core, chargedBytes, f.Count))
+		rejected = rejectionFor(st.session.Rates.ChargePublish(st.session.Core, chargedBytes, f.Count))
 	}
 	var expansion *flow.Chunk
 	if rejected == nil {

@@ -92,6 +92,7 @@ func init() {
 	offerExpensive(kmsg.ListPartitionReassignments, 0, 0, ordinary(operatorOf, (*operatorAPI).listReassignments))
 	offerExpensive(kmsg.ListConfigResources, 0, 1, ordinary(configsOf, (*configAPI).listConfigResources))
 	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary(operatorOf, (*operatorAPI).describeClientQuotas))
+	offer(kmsg.AlterClientQuotas, 0, 1, ordinary(operatorOf, (*operatorAPI).alterClientQuotas))
 	offerExpensive(kmsg.DescribeQuorum, 0, 2, ordinary(operatorOf, (*operatorAPI).describeQuorum))
 
 	// Classic groups and offsets

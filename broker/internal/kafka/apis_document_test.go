@@ -27,7 +27,6 @@ var unsupportedAPIs = map[kmsg.Key]string{
 	kmsg.AlterReplicaLogDirs:       "A broker has one data directory. | Use `felix shard move` to change a shard's lane.",
 	kmsg.ElectLeaders:              "All shards of a lane have the same leader. | felix restores preferred leaders itself.",
 	kmsg.AlterPartitionAssignments: "All shards of a lane have the same replicas. | Use `felix shard move`.",
-	kmsg.AlterClientQuotas:         "Quotas belong to tenants, not to users or client IDs. | Use `felix tenant`.",
 	kmsg.UpdateFeatures:            "Features follow the cluster version. | Use `felix cluster upgrade --finalize`.",
 	kmsg.UnregisterBroker:          "A removal has to move the broker's replicas. | Use `felix cluster nodes rm`.",
 	kmsg.UnregisterController:      "felix has no separate controllers. | Use `felix cluster nodes rm`.",

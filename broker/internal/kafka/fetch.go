@@ -477,7 +477,7 @@ const overQuotaPause = time.Second
 
 // respondOverQuota pauses, and sends a response without records.
 func (f *fetchCall) respondOverQuota(ctx context.Context) error {
-	f.api.client.session.Account.Usage.RecordHit(quota.DeliveryRate)
+	f.api.client.session.Rates.RecordHit(quota.DeliveryRate)
 	if !pace.Sleep(ctx, overQuotaPause) {
 		return ctx.Err()
 	}

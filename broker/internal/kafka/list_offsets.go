@@ -237,7 +237,7 @@ func (s *timeSearcher) find(ctx context.Context, q offsetQuery) (*logread.Timest
 // charge counts bytes against the request's limit and the tenant's delivery quota. ChargeRead limits the debt, so
 // that one request cannot stop all of the tenant's consumers for long.
 func (s *timeSearcher) charge(bytes int) error {
-	s.client.service.ChargeRead(s.client.session.Tenant, bytes)
+	s.client.service.ChargeRead(s.client.session.Tenant, s.client.session.Principal, bytes)
 	s.scannedBytes += bytes
 	if s.isExhausted() {
 		return errScanLimit

@@ -1,10 +1,17 @@
 package kafka
 
 import (
+	"cmp"
 	"context"
+	"maps"
+	"math"
+	"slices"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/service"
+	"felix/broker/kafkaacl"
 	"felix/broker/rbac"
 )
 
@@ -15,37 +22,127 @@ const (
 	quotaEntityIP       = "ip"
 )
 
-// describeClientQuotas reports the tenant's byte rates as the quota of the default user, because they apply to every
-// client of the tenant. The other limits of a tenant have no counterpart among Kafka's quotas.
+// The keys of the quotas that felix has.
+const (
+	producerByteRate = "producer_byte_rate"
+	consumerByteRate = "consumer_byte_rate"
+)
+
+var alterQuotasRequirement = rbac.Requirement{Actions: rbac.TenantManage, ObjectKind: "tenant", AllowOperator: true}
+
+// describeClientQuotas reports the quotas of identities as those of users. Where rbac.DefaultIdentity has no rate, the
+// default user has the tenant's rate, because that applies to every client of the tenant.
 func (a *operatorAPI) describeClientQuotas(
-	_ context.Context, req *kmsg.DescribeClientQuotasRequest,
+	ctx context.Context, req *kmsg.DescribeClientQuotasRequest,
 ) (*kmsg.DescribeClientQuotasResponse, error) {
 	response := kmsg.NewPtrDescribeClientQuotasResponse()
 	err := a.client.authorizeView(rbac.KafkaClusterDescribeConfigs)
 	if err == nil {
 		err = checkQuotaFilter(req.Components)
 	}
+	if err == nil {
+		err = a.client.session.AwaitCatalog()
+	}
 	if err != nil {
 		response.ErrorCode, response.ErrorMessage = adminErrorCode(err), errorMessage(err)
 		return response, nil
 	}
-	entry := kmsg.DescribeClientQuotasResponseEntry{
-		Entity: []kmsg.DescribeClientQuotasResponseEntryEntity{{Type: quotaEntityUser}},
+	quotas := map[string]rbac.IdentityQuota{}
+	maps.Copy(quotas, a.client.session.Access().IdentityQuotas)
+	publishBytesPerSec, deliverBytesPerSec := a.service.ByteRates(a.client.session.Tenant)
+	quotas[rbac.DefaultIdentity] = rbac.IdentityQuota{
+		PublishBytesPerSec: cmp.Or(quotas[rbac.DefaultIdentity].PublishBytesPerSec, publishBytesPerSec),
+		DeliverBytesPerSec: cmp.Or(quotas[rbac.DefaultIdentity].DeliverBytesPerSec, deliverBytesPerSec),
 	}
+	response.Entries = []kmsg.DescribeClientQuotasResponseEntry{} // null would indicate an error
+	sizeBytes := 0
+	for _, principal := range slices.Sorted(maps.Keys(quotas)) {
+		entry := newQuotaEntry(principal, quotas[principal])
+		if len(entry.Values) > 0 && matchesUser(req, entry.Entity[0].Name) {
+			response.Entries = append(response.Entries, entry)
+			sizeBytes += describedUserBytes + len(principal)
+		}
+	}
+	return response, a.resources.awaitResponseBudget(ctx, sizeBytes)
+}
+
+func newQuotaEntry(principal string, quota rbac.IdentityQuota) kmsg.DescribeClientQuotasResponseEntry {
+	user := kmsg.DescribeClientQuotasResponseEntryEntity{Type: quotaEntityUser}
+	if principal != rbac.DefaultIdentity {
+		user.Name = new(strings.TrimPrefix(principal, rbac.UserSubjectPrefix))
+	}
+	entry := kmsg.DescribeClientQuotasResponseEntry{Entity: []kmsg.DescribeClientQuotasResponseEntryEntity{user}}
 	add := func(key string, bytesPerSec int64) {
+		if bytesPerSec == rbac.Unlimited {
+			bytesPerSec = math.MaxInt64 // Kafka's default
+		}
 		if bytesPerSec > 0 {
 			value := kmsg.DescribeClientQuotasResponseEntryValue{Key: key, Value: float64(bytesPerSec)}
 			entry.Values = append(entry.Values, value)
 		}
 	}
-	publishBytesPerSec, deliverBytesPerSec := a.service.ByteRates(a.client.session.Tenant)
-	add("consumer_byte_rate", deliverBytesPerSec)
-	add("producer_byte_rate", publishBytesPerSec)
-	response.Entries = []kmsg.DescribeClientQuotasResponseEntry{} // null would indicate an error
-	if len(entry.Values) > 0 && matchesDefaultUser(req) {
-		response.Entries = append(response.Entries, entry)
+	add(consumerByteRate, quota.DeliverBytesPerSec)
+	add(producerByteRate, quota.PublishBytesPerSec)
+	return entry
+}
+
+func (a *operatorAPI) alterClientQuotas(
+	ctx context.Context, req *kmsg.AlterClientQuotasRequest,
+) (*kmsg.AlterClientQuotasResponse, error) {
+	session, admin := a.client.session, newAdminRequest(ctx, a.client)
+	requestErr := session.Authorize(&alterQuotasRequirement, rbac.ObjectAt(session.Tenant))
+	response := kmsg.NewPtrAlterClientQuotasResponse()
+	for _, entry := range req.Entries {
+		var change *rbac.IdentityQuotaChange
+		err := cmp.Or(requestErr, admin.beginItem())
+		if err == nil {
+			change, err = parseQuotaChange(entry)
+		}
+		if err == nil && !req.ValidateOnly {
+			err = session.ChangeAccess(rbac.Change{IdentityQuota: change})
+		}
+		result := kmsg.AlterClientQuotasResponseEntry{ErrorCode: accessErrorCode(err), ErrorMessage: errorMessage(err)}
+		for _, e := range entry.Entity {
+			result.Entity = append(result.Entity, kmsg.AlterClientQuotasResponseEntryEntity{Type: e.Type, Name: e.Name})
+		}
+		response.Entries = append(response.Entries, result)
 	}
 	return response, nil
+}
+
+func parseQuotaChange(entry kmsg.AlterClientQuotasRequestEntry) (_ *rbac.IdentityQuotaChange, err error) {
+	if len(entry.Entity) != 1 || entry.Entity[0].Type != quotaEntityUser {
+		return nil, adminErrorf(codeInvalidRequest, "felix has no quotas for client IDs or addresses; name only a user")
+	}
+	change := &rbac.IdentityQuotaChange{Principal: rbac.DefaultIdentity}
+	if name := entry.Entity[0].Name; name != nil {
+		change.Principal, err = kafkaacl.SubjectOfUser(*name)
+		if err != nil {
+			return nil, adminErrorf(codeInvalidRequest, "%v", err)
+		}
+	}
+	for _, op := range entry.Ops {
+		rate := new(int64)
+		switch {
+		case op.Key == producerByteRate && change.PublishBytesPerSec == nil:
+			change.PublishBytesPerSec = rate
+		case op.Key == consumerByteRate && change.DeliverBytesPerSec == nil:
+			change.DeliverBytesPerSec = rate
+		default:
+			return nil, adminErrorf(codeInvalidRequest, "the quota %.40q is repeated or not supported; use %s and %s",
+				op.Key, producerByteRate, consumerByteRate)
+		}
+		switch {
+		case op.Remove:
+		case op.Value > service.MaxQuotaRate:
+			*rate = rbac.Unlimited
+		case op.Value >= 1:
+			*rate = int64(op.Value)
+		default:
+			return nil, adminErrorf(codeInvalidRequest, "%s is %v; give at least 1 byte per second", op.Key, op.Value)
+		}
+	}
+	return change, nil
 }
 
 // checkQuotaFilter rejects the filters that Kafka rejects, with the same codes.
@@ -71,11 +168,17 @@ func checkQuotaFilter(components []kmsg.DescribeClientQuotasRequestComponent) er
 	return nil
 }
 
-// matchesDefaultUser reports whether a valid filter selects the entity that consists of the default user.
-func matchesDefaultUser(req *kmsg.DescribeClientQuotasRequest) bool {
+// matchesUser reports whether a valid filter selects the entity that consists of one user. Nil is the default user.
+func matchesUser(req *kmsg.DescribeClientQuotasRequest, name *string) bool {
 	if len(req.Components) == 0 {
 		return !req.Strict
 	}
-	first := req.Components[0]
-	return len(req.Components) == 1 && first.EntityType == quotaEntityUser && first.MatchType != kmsg.QuotasMatchTypeExact
+	switch first := req.Components[0]; {
+	case len(req.Components) > 1 || first.EntityType != quotaEntityUser:
+		return false
+	case first.MatchType == kmsg.QuotasMatchTypeExact:
+		return name != nil && *name == *first.Match
+	default:
+		return first.MatchType == kmsg.QuotasMatchTypeAny || name == nil
+	}
 }

@@ -24,7 +24,7 @@ const (
 	replicaReportBytes = 256
 )
 
-// An operatorAPI serves the read-only requests for replicas, the quorum and quotas; see "Operator tools" in doc.go.
+// An operatorAPI serves the requests for replicas, the quorum and quotas; see "Operator tools" in doc.go.
 type operatorAPI struct {
 	client    *client
 	resources *requestResources

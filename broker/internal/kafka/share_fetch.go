@@ -455,7 +455,7 @@ func (call *shareCall) fetch(
 	if int64(recordBytes) > a.client.session.DeliveryAllowanceBytes() {
 		batch.Return()
 		batch.Release()
-		a.client.session.Account.Usage.RecordHit(quota.DeliveryRate)
+		a.client.session.Rates.RecordHit(quota.DeliveryRate)
 		pace.Sleep(ctx, overQuotaPause)
 		response.ThrottleMillis = deliveryThrottleMillis(overQuotaPause)
 		return nil, nil

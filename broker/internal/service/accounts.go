@@ -32,12 +32,11 @@ type Account struct {
 	// Usage counts the resources of the tenant. It never changes.
 	Usage *quota.Tenant
 
-	tenant              string
-	publishLimiter      atomic.Pointer[flow.Quota] // nil if unlimited
-	deliveryLimiter     atomic.Pointer[flow.Quota] // nil if unlimited
-	storageQuotaReached atomic.Bool                // the tenant had reached its storage quota at the last check
-	diskShareReached    atomic.Bool                // the tenant had reached its fair share of the disk at the last check
-	initialStorageCheck sync.Once                  // runs the first check of the storage quota
+	tenant string
+	limiters
+	storageQuotaReached atomic.Bool // the tenant had reached its storage quota at the last check
+	diskShareReached    atomic.Bool // the tenant had reached its fair share of the disk at the last check
+	initialStorageCheck sync.Once   // runs the first check of the storage quota
 	counters            tenantCounters
 
 	// bytesUntilStorageCheck is the size of the writes that start a check of the storage quota ahead of the periodic
@@ -52,8 +51,9 @@ type Account struct {
 	slotShares       []slotShare // by core; see slotShare
 
 	// The following fields are guarded by accountTable.mu.
-	refs            int  // sessions and blocking requests that use the account
-	hasMetricsLabel bool // Stats reports the tenant by name
+	refs             int  // sessions and blocking requests that use the account
+	hasMetricsLabel  bool // Stats reports the tenant by name
+	ratesByPrincipal map[string]*Rates
 }
 
 // tenantCounters are the live counters behind TenantStats.
@@ -219,6 +219,9 @@ func (t *accountTable) applyQuota(a *Account) {
 	t.setRateLimit(&a.publishLimiter, publish)
 	a.Usage.SetLimit(quota.PublishRate, publish.Bytes)
 	t.setRateLimit(&a.deliveryLimiter, deliver)
+	for _, r := range a.ratesByPrincipal {
+		t.applyIdentityQuota(r)
+	}
 	if !a.hasStorageQuota() {
 		a.storageQuotaReached.Store(false)
 	}

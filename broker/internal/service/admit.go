@@ -16,7 +16,7 @@ import (
 // the caller must use ChargeUnacked. AdmitPublish never blocks. The error is an *Error.
 func (s *Session) AdmitPublish(p *Publish, requestBytes int) error {
 	p.Publisher, p.CallerIdentity = s.Principal, s.EncodedIdentity()
-	if err := s.service.admitPublish(s.Core, s.Account, p, requestBytes); err != nil {
+	if err := s.service.admitPublish(s.Core, s.Rates, p, requestBytes); err != nil {
 		return err
 	}
 	if !p.WantsAck {
@@ -26,11 +26,11 @@ func (s *Session) AdmitPublish(p *Publish, requestBytes int) error {
 	return nil
 }
 
-func (s *Service) admitPublish(core flow.Core, account *Account, p *Publish, requestBytes int) error {
-	if err := s.checkPublish(account, p); err != nil || !p.WantsAck {
+func (s *Service) admitPublish(core flow.Core, rates *Rates, p *Publish, requestBytes int) error {
+	if err := s.checkPublish(rates.account, p); err != nil || !p.WantsAck {
 		return err
 	}
-	return account.ChargePublish(core, requestBytes+int(p.KeyExpansionBytes()), p.RecordCount)
+	return rates.ChargePublish(core, requestBytes+int(p.KeyExpansionBytes()), p.RecordCount)
 }
 
 // checkPublish validates a publish and checks the tenant's storage quota.
@@ -118,7 +118,7 @@ func (s *Session) AdmitCacheWrite(cache *shard.Stream, keyAndValueBytes int) err
 	if err := s.service.admitStorage(s.Account, cache, keyAndValueBytes); err != nil {
 		return err
 	}
-	return s.Account.ChargePublish(s.Core, keyAndValueBytes, 1)
+	return s.Rates.ChargePublish(s.Core, keyAndValueBytes, 1)
 }
 
 // ChargeUnacked records a fire-and-forget publish against the tenant's quota. Normally it returns
@@ -129,8 +129,7 @@ func (s *Session) AdmitCacheWrite(cache *shard.Stream, keyAndValueBytes int) err
 func (s *Session) ChargeUnacked(bytes int, records uint32) (accepted bool) {
 	volume := flow.Volume{Bytes: int64(bytes), Records: int64(records)}
 	if s.service.limits.Load().ShedUnacked {
-		rate := s.Account.publishLimiter.Load()
-		return rate == nil || rate.TryCharge(s.Core, volume)
+		return s.Rates.publish().TryCharge(s.Core, volume)
 	}
 	s.unchargedPublishes.Bytes += volume.Bytes
 	s.unchargedPublishes.Records += volume.Records
@@ -141,7 +140,7 @@ func (s *Session) ChargeUnacked(bytes int, records uint32) (accepted bool) {
 // returned false. target is nil if the stream is unknown.
 func (s *Session) CountShedForQuota(target *shard.Stream, records uint32) {
 	s.Account.counters.quotaShed.Add(1)
-	s.Account.Usage.RecordHit(quota.PublishRate)
+	s.Rates.RecordHit(quota.PublishRate)
 	s.countShed(target, records)
 }
 
@@ -163,7 +162,7 @@ func (s *Session) countShed(target *shard.Stream, records uint32) {
 // waits until the tenant's delivery quota covers them. ChargeResponse is safe for concurrent use
 // and never blocks.
 func (s *Session) ChargeResponse(bytes int) {
-	if s.Account.deliveryLimiter.Load() != nil {
+	if s.Rates.delivery().IsLimited() {
 		s.unchargedResponseBytes.Add(int64(bytes))
 	}
 }
@@ -180,7 +179,7 @@ func (s *Session) tryChargePendingPublishes() bool {
 	if s.unchargedPublishes == (flow.Volume{}) {
 		return true
 	}
-	if rate := s.Account.publishLimiter.Load(); rate != nil && !rate.TryCharge(s.Core, s.unchargedPublishes) {
+	if !s.Rates.publish().TryCharge(s.Core, s.unchargedPublishes) {
 		return false
 	}
 	s.unchargedPublishes = flow.Volume{}
@@ -198,30 +197,12 @@ func (s *Session) Throttle(stop <-chan struct{}) {
 	if s.tryChargePendingPublishes() {
 		return
 	}
-	if rate := s.Account.publishLimiter.Load(); rate != nil {
+	if rate := s.Rates.publish(); rate.IsLimited() {
 		s.Account.counters.quotaWaits.Add(1)
-		s.Account.Usage.RecordHit(quota.PublishRate)
+		s.Rates.RecordHit(quota.PublishRate)
 		rate.Charge(s.conn.Context(), stop, s.unchargedPublishes)
 	}
 	s.unchargedPublishes = flow.Volume{}
-}
-
-// ChargePublish charges a request to the tenant's publish rate. If the quota is exhausted, it
-// charges nothing and returns an error with KindQuotaExceeded and the time to wait.
-func (a *Account) ChargePublish(core flow.Core, bytes int, records uint32) error {
-	rate := a.publishLimiter.Load()
-	if rate == nil {
-		return nil
-	}
-	wait := rate.ChargeOrDelay(core, flow.Volume{Bytes: int64(bytes), Records: int64(records)})
-	if wait <= 0 {
-		return nil
-	}
-	a.counters.quotaRejected.Add(1)
-	a.Usage.RecordHit(quota.PublishRate)
-	limit := rate.PerSecond()
-	return errorf(KindQuotaExceeded, "tenant quota of %d bytes and %d records per second (0 means "+
-		"unlimited) exceeded; nothing was stored, try again later", limit.Bytes, limit.Records).retryAfter(wait)
 }
 
 // admitStorage is like checkStorageQuota, but also measures the tenant's usage in the background as soon as its
@@ -276,9 +257,9 @@ func (s *Session) AwaitDeliveryQuota(ctx context.Context, bytes int) {
 }
 
 func (s *Session) waitForDeliveryQuota(ctx context.Context, stop <-chan struct{}, bytes int64) {
-	rate, volume := s.Account.deliveryLimiter.Load(), flow.Volume{Bytes: bytes}
-	if rate != nil && !rate.TryCharge(s.Core, volume) {
-		s.Account.Usage.RecordHit(quota.DeliveryRate)
+	rate, volume := s.Rates.delivery(), flow.Volume{Bytes: bytes}
+	if !rate.TryCharge(s.Core, volume) {
+		s.Rates.RecordHit(quota.DeliveryRate)
 		rate.Charge(ctx, stop, volume)
 	}
 }

@@ -3,7 +3,6 @@ package service
 import (
 	"context"
 
-	"felix/broker/internal/base/quota"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
@@ -66,13 +65,13 @@ func (s *Service) Publish(ctx context.Context, a *shard.Append) (record.Offset, 
 			TruncateName(a.Publisher), record.MaxPublisherBytes)
 	}
 	tenant := a.Shard.Stream().Config.Tenant
-	account := s.acquireAccount(tenant)
-	defer s.accounts.release(account)
+	rates := s.acquireRates(tenant, a.Publisher)
+	defer s.releaseRates(rates)
 	p := &blockingPublish{Publish: Publish{Append: *a, WantsAck: true}, done: make(completionChan, 1)}
-	if err := s.admitPublish(flow.Core{}, account, &p.Publish, len(p.Records)); err != nil {
+	if err := s.admitPublish(flow.Core{}, rates, &p.Publish, len(p.Records)); err != nil {
 		return 0, err
 	}
-	if err := s.publishAndWait(ctx, account, p); err != nil {
+	if err := s.publishAndWait(ctx, rates.account, p); err != nil {
 		return 0, err
 	}
 	a.Duplicates = p.Duplicates
@@ -103,32 +102,23 @@ func (s *Service) publishAndWait(ctx context.Context, account *Account, p *block
 	return p.err
 }
 
-// ChargeRead charges bytes that a request has read to the tenant's delivery rate, whether or not
-// they are sent to the client. It does not block. It returns false if the quota is now exhausted,
-// and the request should then read no more.
-func (s *Service) ChargeRead(tenant string, bytes int) (mayContinue bool) {
-	account := s.acquireAccount(tenant)
-	defer s.accounts.release(account)
-	rate := account.deliveryLimiter.Load()
-	if rate == nil {
-		return true
-	}
-	rate.ForceCharge(flow.Volume{Bytes: int64(bytes)})
-	return rate.ChargeOrDelay(flow.Core{}, flow.Volume{}) <= 0
+// ChargeRead charges bytes that a request has read to the delivery rates of a principal and its tenant, whether or not
+// they are sent to the client. It does not block. It returns false if a quota is now exhausted, and the request should
+// then read no more.
+func (s *Service) ChargeRead(tenant, principal string, bytes int) (mayContinue bool) {
+	rates := s.acquireRates(tenant, principal)
+	defer s.releaseRates(rates)
+	rates.delivery().ForceCharge(flow.Volume{Bytes: int64(bytes)})
+	exhausted, _ := rates.delivery().ChargeOrDelay(flow.Core{}, flow.Volume{})
+	return exhausted == nil
 }
 
-// AdmitRead returns an error with KindQuotaExceeded if the tenant's delivery quota is exhausted. It
+// AdmitRead returns an error with KindQuotaExceeded if the delivery quota of a principal or its tenant is exhausted. It
 // does not block. The caller passes the bytes that it then reads to ChargeRead.
-func (s *Service) AdmitRead(tenant string) error {
-	account := s.acquireAccount(tenant)
-	defer s.accounts.release(account)
-	rate := account.deliveryLimiter.Load()
-	if rate == nil || rate.ChargeOrDelay(flow.Core{}, flow.Volume{}) <= 0 {
-		return nil
-	}
-	account.Usage.RecordHit(quota.DeliveryRate)
-	return errorf(KindQuotaExceeded, "tenant %q has exceeded its delivery quota of %d bytes per second; "+
-		"try again later", tenant, rate.PerSecond().Bytes)
+func (s *Service) AdmitRead(tenant, principal string) error {
+	rates := s.acquireRates(tenant, principal)
+	defer s.releaseRates(rates)
+	return rates.admitRead()
 }
 
 // DoCache executes a cache request on r.Shard and blocks until r has its Outcome or ctx ends.

@@ -269,7 +269,7 @@ func TestBlockingPublishIsValidatedAndChargedToTheQuota(t *testing.T) {
 	}
 
 	f.service.SetQuotas(QuotaConfig{Default: Quota{MsgsPerSec: 1}, Burst: time.Millisecond})
-	must(t, f.session.Account.ChargePublish(f.session.Core, 1, 1000))
+	must(t, f.session.Rates.ChargePublish(f.session.Core, 1, 1000))
 	_, err = f.service.Publish(t.Context(), new(oneRecord(f.shards[1])))
 	wantKind(t, err, KindQuotaExceeded)
 }

@@ -76,6 +76,8 @@
 // they write. Stored bytes are compared with their quota once per second. In a cluster, the brokers
 // exchange their usage once per second, so that a quota applies to the cluster as a whole.
 //
+// A principal can have byte rates of its own (rates.go). They apply wherever the rates of its tenant do.
+//
 // # Limits
 //
 // The service owns the [Limits] and the [Budgets] of all protocols. A protocol takes [Shares] for each

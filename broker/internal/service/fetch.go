@@ -2,7 +2,6 @@ package service
 
 import (
 	"errors"
-	"math"
 	"time"
 
 	"felix/broker/internal/base/model"
@@ -38,30 +37,20 @@ func FetchError(s *shard.Shard, err error) error {
 // exhausted. It returns the time until the quota allows the next read, or 0. With 0 bytes it only returns that
 // time. It is safe for concurrent use and never blocks.
 func (s *Session) ChargeDelivery(bytes int) (delay time.Duration) {
-	rate := s.Account.deliveryLimiter.Load()
-	if rate == nil {
-		return 0
-	}
-	delay = rate.ChargeInFull(s.Core, flow.Volume{Bytes: int64(bytes)})
+	delay = s.Rates.delivery().ChargeInFull(s.Core, flow.Volume{Bytes: int64(bytes)})
 	if delay > 0 {
-		s.Account.Usage.RecordHit(quota.DeliveryRate)
+		s.Rates.RecordHit(quota.DeliveryRate)
 	}
 	return delay
 }
 
-// DeliveryBytesPerSec returns the tenant's delivery quota, or 0 if it has none. It is safe for concurrent use.
+// DeliveryBytesPerSec returns the lower delivery quota, or 0 if there is none. It is safe for concurrent use.
 func (s *Session) DeliveryBytesPerSec() int64 {
-	if rate := s.Account.deliveryLimiter.Load(); rate != nil {
-		return rate.PerSecond().Bytes
-	}
-	return 0
+	return s.Rates.delivery().BytesPerSec()
 }
 
 // DeliveryAllowanceBytes returns the size of the largest response that the handler may send now; see
 // flow.Quota.Allowance. It is safe for concurrent use.
 func (s *Session) DeliveryAllowanceBytes() int64 {
-	if rate := s.Account.deliveryLimiter.Load(); rate != nil {
-		return rate.Allowance().Bytes
-	}
-	return math.MaxInt64
+	return s.Rates.delivery().Allowance().Bytes
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"strings"
 	"time"
 
 	"felix/broker/internal/base/quota"
@@ -13,7 +14,6 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
-	"felix/netio/flow"
 	"felix/wal/record"
 )
 
@@ -145,13 +145,9 @@ func (u Usage) plus(other Usage) Usage {
 
 // localUsage returns the tenant's rates, connections and subscriptions on this broker.
 func (a *Account) localUsage() Usage {
-	used := Usage{Connections: a.Usage.Used(quota.Connections), Subscriptions: a.Usage.Used(quota.Subscriptions)}
-	if rate := a.publishLimiter.Load(); rate != nil {
-		used.PublishBytesPerSec, used.PublishRecordsPerSec = rate.UsedLastSecond().Bytes, rate.UsedLastSecond().Records
-	}
-	if rate := a.deliveryLimiter.Load(); rate != nil {
-		used.DeliverBytesPerSec = rate.UsedLastSecond().Bytes
-	}
+	used := a.usedRates()
+	used.Connections = a.Usage.Used(quota.Connections)
+	used.Subscriptions = a.Usage.Used(quota.Subscriptions)
 	return used
 }
 
@@ -275,11 +271,8 @@ func (s *Service) MeasureUsage() {
 	var limited []*Account
 	t.mu.Lock()
 	for _, a := range t.byTenant {
-		for _, rate := range []*flow.Quota{a.publishLimiter.Load(), a.deliveryLimiter.Load()} {
-			if rate != nil {
-				rate.SampleUsage()
-			}
-		}
+		a.sample()
+		a.sampleIdentities()
 		wasLimited := a.storageQuotaReached.Load() || a.diskShareReached.Load() ||
 			a.Usage.Limit(quota.DeadLetterBytes) > 0
 		if a.hasStorageQuota() || a.hasDiskShare() || wasLimited {
@@ -371,6 +364,9 @@ func (s *Service) ExchangeUsageWithPeers(exchange func(report []byte) [][]byte) 
 	var ownReport []byte
 	if len(local) > 0 {
 		s.addStorageUsage(local)
+	}
+	t.addIdentityUsage(local)
+	if len(local) > 0 {
 		ownReport, _ = json.Marshal(local) // cannot fail for a map of integer fields
 	}
 
@@ -381,7 +377,7 @@ func (s *Service) ExchangeUsageWithPeers(exchange func(report []byte) [][]byte) 
 		_ = json.Unmarshal(report, &byTenant) // an empty report has no tenants
 		for tenant, used := range byTenant {
 			remote[tenant] = remote[tenant].plus(used)
-			if local[tenant] == nil {
+			if isIdentity := strings.Contains(tenant, "/"); !isIdentity && local[tenant] == nil {
 				// Create the account, so that future reports include the tenant's storage on this
 				// broker.
 				t.release(t.acquire(tenant))
@@ -394,11 +390,9 @@ func (s *Service) ExchangeUsageWithPeers(exchange func(report []byte) [][]byte) 
 	for tenant, a := range t.byTenant {
 		used := remote[tenant]
 		a.peerUsage.Store(&used)
-		if rate := a.publishLimiter.Load(); rate != nil {
-			rate.UpdateLocalShare(flow.Volume{Bytes: used.PublishBytesPerSec, Records: used.PublishRecordsPerSec}, brokers)
-		}
-		if rate := a.deliveryLimiter.Load(); rate != nil {
-			rate.UpdateLocalShare(flow.Volume{Bytes: used.DeliverBytesPerSec}, brokers)
+		a.updateShares(used, brokers)
+		for _, r := range a.ratesByPrincipal {
+			r.updateShares(remote[r.reportKey()], brokers)
 		}
 	}
 }

@@ -62,6 +62,8 @@ type Session struct {
 	ClientName string
 	// Account holds the quotas of Tenant. It never changes.
 	Account *Account
+	// Rates holds the rate quotas of Principal and Tenant. It never changes.
+	Rates *Rates
 	// Core is the core whose credit the session uses for the tenant's rate quotas. The owner may set
 	// it before the session's first request.
 	Core flow.Core
@@ -91,7 +93,8 @@ func (s *Service) Authenticate(conn Conn, credentials Credentials) (*Session, er
 	session.Tenant = credentials.Tenant
 	session.Principal = identity.Principal
 	session.ClientName = clientName(conn, credentials.ClientName, identity.Principal)
-	session.Account = s.acquireAccount(credentials.Tenant)
+	session.Rates = s.acquireRates(credentials.Tenant, identity.Principal)
+	session.Account = session.Rates.account
 	session.tenantHash = record.KeyHash([]byte(credentials.Tenant))
 	session.encodedIdentity.Store(new(identity.EncodedIdentity()))
 	session.identity.Store(identity)
@@ -227,7 +230,7 @@ func (s *Session) Retain() { s.refs.Add(1) }
 // Release drops a reference and closes the session with the last one. It is safe for concurrent use.
 func (s *Session) Release() {
 	if s.refs.Add(-1) == 0 {
-		s.service.accounts.release(s.Account)
+		s.service.releaseRates(s.Rates)
 		s.service.config.Sessions.Close(s.identity.Load())
 	}
 }

@@ -26,9 +26,11 @@ func TestQuotaChecksDoNotAllocate(t *testing.T) {
 	s := &Session{service: new(Service), Account: new(Account)}
 	s.service.limits.Store(new(Limits))
 	rate := flow.Volume{Bytes: MaxQuotaRate, Records: MaxQuotaRate}
+	s.Rates = &Rates{account: s.Account}
+	s.Rates.publishLimiter.Store(flow.NewQuota(rate, time.Second, func() time.Duration { return time.Hour }))
 	s.Account.publishLimiter.Store(flow.NewQuota(rate, time.Second, func() time.Duration { return time.Hour }))
 	allocations := testing.AllocsPerRun(1000, func() {
-		s.Account.ChargePublish(s.Core, 100, 1)
+		s.Rates.ChargePublish(s.Core, 100, 1)
 		s.ChargeUnacked(100, 1)
 		s.Throttle(nil)
 	})

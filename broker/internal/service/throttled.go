@@ -2,7 +2,6 @@ package service
 
 import (
 	"context"
-	"math"
 	"time"
 
 	"felix/broker/internal/base/quota"
@@ -20,18 +19,15 @@ func (s *Session) AdmitUncharged(p *Publish) error {
 
 // PublishAllowance returns the largest batch that the handler may accept now; see flow.Quota.Allowance.
 func (s *Session) PublishAllowance() flow.Volume {
-	if rate := s.Account.publishLimiter.Load(); rate != nil {
-		return rate.Allowance()
-	}
-	return flow.Volume{Bytes: math.MaxInt64, Records: math.MaxInt64}
+	return s.Rates.publish().Allowance()
 }
 
 // RejectForAllowance records that the handler has rejected a batch of at least the given volume, because it
 // exceeds PublishAllowance. AwaitPublishQuota then waits until a retry can succeed.
 func (s *Session) RejectForAllowance(volume flow.Volume) {
 	s.Account.counters.quotaRejected.Add(1)
-	s.Account.Usage.RecordHit(quota.PublishRate)
-	if rate := s.Account.publishLimiter.Load(); rate != nil && rate.IsLarge(volume) {
+	s.Rates.RecordHit(quota.PublishRate)
+	if s.Rates.publish().IsLarge(volume) {
 		s.awaitsLargeBatches = true
 	}
 }
@@ -39,10 +35,7 @@ func (s *Session) RejectForAllowance(volume flow.Volume) {
 // ChargeAccepted charges a batch that the handler has accepted, even if the tenant's rate quota is exhausted. It
 // returns the time until this session may publish again, or 0. It never blocks.
 func (s *Session) ChargeAccepted(volume flow.Volume) time.Duration {
-	rate := s.Account.publishLimiter.Load()
-	if rate == nil {
-		return 0
-	}
+	rate := s.Rates.publish()
 	delay := rate.ChargeInFull(s.Core, volume)
 	s.awaitsLargeBatches = s.awaitsLargeBatches || rate.IsLarge(volume)
 	return max(delay, s.largeBatchDelay())
@@ -50,8 +43,8 @@ func (s *Session) ChargeAccepted(volume flow.Volume) time.Duration {
 
 // largeBatchDelay returns how much longer the session must wait because it has sent a large batch.
 func (s *Session) largeBatchDelay() (delay time.Duration) {
-	if rate := s.Account.publishLimiter.Load(); rate != nil && s.awaitsLargeBatches {
-		delay = rate.LargeBatchDelay()
+	if s.awaitsLargeBatches {
+		delay = s.Rates.publish().LargeBatchDelay()
 	}
 	s.awaitsLargeBatches = delay > 0
 	return delay
@@ -61,13 +54,11 @@ func (s *Session) largeBatchDelay() (delay time.Duration) {
 // must not hold memory that other clients may be waiting for.
 func (s *Session) AwaitPublishQuota(ctx context.Context) {
 	s.Account.counters.quotaWaits.Add(1)
-	s.Account.Usage.RecordHit(quota.PublishRate)
+	s.Rates.RecordHit(quota.PublishRate)
 	for delay := s.largeBatchDelay(); delay > 0; delay = s.largeBatchDelay() {
 		if !pace.Sleep(ctx, min(delay, time.Second)) { // The operator may change the quota meanwhile.
 			return
 		}
 	}
-	if rate := s.Account.publishLimiter.Load(); rate != nil {
-		rate.Charge(ctx, nil, flow.Volume{})
-	}
+	s.Rates.publish().Charge(ctx, nil, flow.Volume{})
 }

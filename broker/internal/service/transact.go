@@ -25,7 +25,7 @@ func (s *Session) AdmitTransaction(publishes []*Publish) error {
 		bytes += len(p.Records)
 		records += p.RecordCount
 	}
-	return s.Account.ChargePublish(s.Core, bytes, records)
+	return s.Rates.ChargePublish(s.Core, bytes, records)
 }
 
 // PublishAdmitted executes a publish that AdmitTransaction has accepted. It blocks and fails like Service.Publish,

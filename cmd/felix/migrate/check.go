@@ -34,6 +34,9 @@ const (
 	KindACL      = "ACL"
 	KindUser     = "user"
 	KindGroup    = "group"
+	KindQuota    = "quota"
+
+	KindBrokerSetting = "broker setting"
 )
 
 // A Finding is one difference of one object. Its texts can contain any characters that the cluster has sent.
@@ -50,6 +53,8 @@ const (
 	maxBatchBytes = 16 << 20
 	// quorum is the number of replicas that acknowledge a write, out of three.
 	quorum = 2
+	// offsetRetentionMinutes is the default of retention_seconds in the setting kafka_groups.
+	offsetRetentionMinutes = 7 * 24 * 60
 )
 
 type report struct{ findings []Finding }
@@ -85,6 +90,15 @@ func Check(s *Snapshot) []Finding {
 	for _, group := range s.Groups {
 		r.checkGroup(group)
 	}
+	for _, quota := range s.Quotas {
+		r.checkQuota(quota)
+	}
+	if minutes := s.OffsetRetentionMinutes; minutes > offsetRetentionMinutes {
+		r.add(Differs, KindBrokerSetting, offsetRetention,
+			fmt.Sprintf("Kafka keeps the offsets of an empty group for %d minutes, and felix by default for %d.",
+				minutes, offsetRetentionMinutes),
+			fmt.Sprintf("Set `kafka_groups: retention_seconds=%d` on every felix broker.", 60*minutes))
+	}
 	slices.SortFunc(r.findings, func(a, b Finding) int {
 		return cmp.Or(slices.Index(resultOrder, a.Result)-slices.Index(resultOrder, b.Result),
 			cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Difference, b.Difference), cmp.Compare(a.Next, b.Next),
@@ -103,6 +117,8 @@ func (r *report) addGap(gap Gap) {
 	switch gap.Kind {
 	case KindTopic:
 		permission = "DESCRIBE on the topic *"
+	case KindQuota, KindBrokerSetting:
+		permission = "DESCRIBE_CONFIGS on the cluster"
 	case KindSettings:
 		permission = "DESCRIBE_CONFIGS on the topic"
 	}
@@ -241,5 +257,21 @@ func (r *report) checkGroup(group Group) {
 	case group.ProtocolType == "connect":
 		add(Differs, "A Connect cluster keeps its connectors and source offsets in its own topics.",
 			"Stop all its workers, wait until MirrorMaker has copied those topics, and start the workers on felix.")
+	}
+}
+
+func (r *report) checkQuota(quota Quota) {
+	name := fmt.Sprintf("%s %s=%s", quota.Entity, quota.Key, strconv.FormatFloat(quota.Value, 'f', -1, 64))
+	switch {
+	case quota.Key != "producer_byte_rate" && quota.Key != "consumer_byte_rate":
+		r.add(Rejected, KindQuota, name, "felix limits only the byte rates of a single client.",
+			"Omit the quota, or limit the whole tenant with `felix tenant quota`.")
+	case !quota.IsUserOnly:
+		r.add(Rejected, KindQuota, name, "felix has no quotas for client IDs.",
+			"Give the client a user of its own, and set the quota on that user.")
+	default:
+		r.add(Differs, KindQuota, name, "MirrorMaker does not copy quotas. Kafka applies a quota to each broker, "+
+			"and felix applies it to all brokers together.",
+			"Multiply it by the number of Kafka brokers, and set it with kafka-configs.sh or `felix quota set`.")
 	}
 }

@@ -69,6 +69,12 @@ func TestCheck(t *testing.T) {
 		{"group ACL", acl(func(a *kafkaacl.ACL) { a.ResourceType = kmsg.ACLResourceTypeGroup }), "differs:GROUP"},
 		{"prefix", acl(func(a *kafkaacl.ACL) { a.PatternType = kmsg.ACLResourcePatternTypePrefixed }), "differs:PREFIXED"},
 		{"DENY", acl(func(a *kafkaacl.ACL) { a.Permission = kmsg.ACLPermissionTypeDeny }), "rejected:narrow the ALLOW"},
+		{"quotas", Snapshot{Quotas: []Quota{
+			{"user=bob", true, "producer_byte_rate", 1e6}, {"client-id=a", false, "consumer_byte_rate", 1},
+			{"user=bob", true, "request_percentage", 5},
+		}}, "rejected:client IDs|rejected:only the byte rates|differs:user=bob producer_byte_rate=1000000"},
+		{"default offset retention", Snapshot{OffsetRetentionMinutes: 10080}, ""},
+		{"longer offset retention", Snapshot{OffsetRetentionMinutes: 10081}, "differs:retention_seconds=604860"},
 		{"no authorizer", Snapshot{LacksAuthorizer: true}, "differs:no authorizer"},
 		{"users", Snapshot{Users: []string{"bob", "a b"}}, "rejected:a b|differs:felix user set"},
 		{"consumer groups", Snapshot{Groups: []Group{{"a b", "classic", "consumer"}, {"c", "consumer", "consumer"}}}, ""},

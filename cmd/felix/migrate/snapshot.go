@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strconv"
+	"strings"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -20,6 +22,9 @@ type Snapshot struct {
 	Groups []Group
 	ACLs   []kafkaacl.ACL
 	Users  []string // the users with SCRAM credentials
+	Quotas []Quota
+	// OffsetRetentionMinutes is the setting offsets.retention.minutes of one broker, or 0 if it is unknown.
+	OffsetRetentionMinutes int64
 	// LacksAuthorizer is true if the cluster does not use ACLs.
 	LacksAuthorizer bool
 	Gaps            []Gap
@@ -35,6 +40,14 @@ type Topic struct {
 
 // A Group is a group as ListGroups reports it. Type is empty before Kafka 3.8.
 type Group struct{ Name, Type, ProtocolType string }
+
+// A Quota is one limit of a client.
+type Quota struct {
+	Entity     string // such as "user=bob" or "user=<default>, client-id=app"
+	IsUserOnly bool   // the entity consists of a user
+	Key        string
+	Value      float64
+}
 
 // A Gap is a part of the cluster that could not be read. Name is empty unless it is one object.
 type Gap struct {
@@ -84,6 +97,10 @@ func Read(ctx context.Context, client kmsg.Requestor) (*Snapshot, error) {
 		s.addGap(KindGroup, "", kerr.ClusterAuthorizationFailed)
 	}
 	s.addGap(KindGroup, "", s.readGroups(ctx, client))
+	s.addGap(KindQuota, "", s.readQuotas(ctx, client))
+	if len(metadata.Brokers) > 0 {
+		s.addGap(KindBrokerSetting, offsetRetention, s.readOffsetRetention(ctx, client, metadata.Brokers[0].NodeID))
+	}
 	return s, ctx.Err()
 }
 
@@ -195,4 +212,45 @@ func (s *Snapshot) readGroups(ctx context.Context, client kmsg.Requestor) error 
 		s.Groups = append(s.Groups, Group{group.Group, group.GroupType, group.ProtocolType})
 	}
 	return kerr.ErrorForCode(response.ErrorCode)
+}
+
+func (s *Snapshot) readQuotas(ctx context.Context, client kmsg.Requestor) error {
+	response, err := kmsg.NewPtrDescribeClientQuotasRequest().RequestWith(ctx, client)
+	if err != nil {
+		return err
+	}
+	for _, entry := range response.Entries {
+		var parts []string
+		for _, e := range entry.Entity {
+			parts = append(parts, e.Type+"="+*cmp.Or(e.Name, new("<default>")))
+		}
+		isUserOnly := len(entry.Entity) == 1 && entry.Entity[0].Type == "user"
+		for _, v := range entry.Values {
+			s.Quotas = append(s.Quotas, Quota{strings.Join(parts, ", "), isUserOnly, v.Key, v.Value})
+		}
+	}
+	return kerr.ErrorForCode(response.ErrorCode)
+}
+
+const offsetRetention = "offsets.retention.minutes"
+
+func (s *Snapshot) readOffsetRetention(ctx context.Context, client kmsg.Requestor, brokerID int32) error {
+	request := kmsg.NewPtrDescribeConfigsRequest()
+	request.Resources = []kmsg.DescribeConfigsRequestResource{{
+		ResourceType: kmsg.ConfigResourceTypeBroker, ResourceName: fmt.Sprint(brokerID),
+		ConfigNames: []string{offsetRetention},
+	}}
+	response, err := request.RequestWith(ctx, client)
+	if err != nil {
+		return err
+	}
+	for _, resource := range response.Resources {
+		err = kerr.ErrorForCode(resource.ErrorCode)
+		for _, config := range resource.Configs {
+			if config.Name == offsetRetention && config.Value != nil {
+				s.OffsetRetentionMinutes, err = strconv.ParseInt(*config.Value, 10, 32)
+			}
+		}
+	}
+	return err
 }

@@ -39,7 +39,8 @@ func (f *fixture) loadBucket() {
 func (f *fixture) backUpToBucket() { f.request("POST /v1/bucket/backup", "{}") }
 
 func (f *fixture) restoreFromBucket() {
-	f.must(errorOf(broker.Restore(f.ctx, f.store.URL(), filepath.Join(f.root, "a"), broker.WithTakeOver(true))))
+	f.must(errorOf(broker.Restore(f.ctx, f.store.URL(), filepath.Join(f.root, "a"),
+		broker.WithTakeOver(true), f.backupKeyOption())))
 	f.notes.CA = "" // the bucket has no certificate authority
 }
 

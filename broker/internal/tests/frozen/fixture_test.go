@@ -79,7 +79,7 @@ func (f *fixture) config(name string) broker.Config {
 	c := broker.Config{
 		DataDir: filepath.Join(f.root, name), Cores: f.cores, MemoryBudget: 1 << 30,
 		Listen: host + ":5000", Advertise: host, Admin: host + ":8080",
-		Auth: broker.AuthTokens, AdminKeyFile: f.secretFile(adminKey),
+		Auth: broker.AuthTokens, AdminKeyFile: f.secretFile(adminKey), BackupKeyFile: f.secretFile(backupKey),
 		Kafka:   broker.KafkaConfig{Listen: host + ":9092", Plaintext: true},
 		Log:     broker.LogConfig{SegmentBytes: 1 << 20, MoveBytesPerSec: 4 << 20},
 		Cluster: broker.ClusterConfig{Name: name, Zone: "zone-" + name},

@@ -57,6 +57,7 @@ var features = []feature{
 	{15, writeNativeTransaction, checkNativeTransaction},
 	{15, writeKafkaTransactions, checkKafkaTransactions},
 	{17, writeUsersAndACLs, checkUsersAndACLs},
+	{20, writeIdentityQuotas, nil},
 	{17, writeShareGroup, checkShareGroup},
 	{14, writeKeys, checkKeys},
 	{14, writeTokens, checkTokens},
@@ -100,7 +101,7 @@ func TestFrozenData(t *testing.T) {
 
 func (f *fixture) restoreFromDirectory() {
 	source, data := filepath.Join(f.root, backup), filepath.Join(f.root, "a")
-	f.must(errorOf(broker.Restore(f.ctx, source, data, broker.WithRestoreCA())))
+	f.must(errorOf(broker.Restore(f.ctx, source, data, broker.WithRestoreCA(), f.backupKeyOption())))
 }
 
 // checkArchive runs both rounds. It calls restore if the archive is a backup.

@@ -6,7 +6,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
+	"felix/broker"
 	"felix/client"
+	"felix/core/compat"
 	"felix/netio/memnet"
 )
 
@@ -31,4 +33,21 @@ func checkUsersAndACLs(s *tenant) {
 	response, err := request.RequestWith(s.ctx, c)
 	s.must(err)
 	s.must(kerr.ErrorForCode(response.Topics[0].ErrorCode))
+}
+
+func writeIdentityQuotas(s *tenant) {
+	path := s.path + "/identity-quotas"
+	s.request("POST "+path, `{"principal": "*", "bytes_per_sec": 800000001}`)
+	s.request("POST "+path, `{"principal": "user:alice", "bytes_per_sec": -1, "delivered_bytes_per_sec": 800002}`)
+	s.noteResponse(path)
+}
+
+// backupKey encrypts the passwords in backups since compat.WithClientControl.
+const backupKey = "the key of the frozen backups, which is not secret"
+
+func (f *fixture) backupKeyOption() broker.RestoreOption {
+	if f.notes.Version < compat.WithClientControl {
+		return broker.WithBackupKeyFile("")
+	}
+	return broker.WithBackupKeyFile(f.secretFile(backupKey))
 }
