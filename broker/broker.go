@@ -98,9 +98,7 @@ func Start(ctx context.Context, config Config) (*Broker, error) {
 	}
 	b.lifecycle.advance(stateServing)
 	b.logUnfinalizedUpgrade()
-	if b.listeners.admin != nil {
-		b.listeners.admin.Activate(b.adminConfig())
-	}
+	b.serveHTTP()
 	return b, nil
 }
 

@@ -18,6 +18,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/service/auth"
 	"felix/fanout"
+	"felix/netio/proxied"
 	"felix/wal"
 )
 
@@ -229,8 +230,15 @@ type Config struct {
 	// --bundle`.
 	RecentLog func() []byte
 
+	// HTTPListen is the IP:port of an HTTP listener that serves records, work queues and caches, but no administration
+	// [http_listen]. Empty disables it. It uses TLS unless the address is a loopback address.
+	HTTPListen string
+	// ProxyProtocolFrom lists the IP addresses and CIDR networks of load balancers, separated by commas
+	// [proxy_protocol_from]. Their TCP connections to Listen, Kafka.Listen and HTTPListen must use the PROXY protocol.
+	ProxyProtocolFrom string
+
 	// Admin is the IP:port of the HTTP listener for health checks, metrics, pprof and the REST API
-	// [adminAddr]. Empty disables it. It uses TLS unless the address is a loopback address.
+	// [admin]. Empty disables it. It uses TLS unless the address is a loopback address.
 	Admin string
 	// AdminSocket is the path of a Unix socket that serves the same API and gives the owner of the
 	// process full access [admin_socket]. The default is admin.sock in DataDir, or no socket if
@@ -362,6 +370,8 @@ type checkedConfig struct {
 	Config
 	listenAddr        netip.AddrPort
 	adminAddr         netip.AddrPort // the zero value if the admin listener is disabled
+	httpAddr          netip.AddrPort // the zero value without HTTPListen
+	trustedProxies    []netip.Prefix
 	kafka             checkedKafkaConfig
 	autoCreate        bool
 	oidcAlgorithms    []jose.SignatureAlgorithm
@@ -426,6 +436,20 @@ func (c Config) check() (checkedConfig, error) {
 	if kafka := checked.kafka.listenAddr; !checked.reachableRemotely && kafka.IsValid() {
 		checked.reachableRemotely = !kafka.Addr().IsLoopback()
 		publicAddr = c.Kafka.Listen
+	}
+	if c.HTTPListen != "" {
+		checked.httpAddr, err = parseAddr(c.HTTPListen)
+		if err != nil {
+			addProblem("http_listen is %q, %w; give IP:port, for example 0.0.0.0:8443", c.HTTPListen, err)
+		} else if !checked.reachableRemotely {
+			checked.reachableRemotely = !checked.httpAddr.Addr().IsLoopback()
+			publicAddr = c.HTTPListen
+		}
+	}
+	checked.trustedProxies, err = proxied.ParseTrusted(c.ProxyProtocolFrom)
+	if err != nil {
+		addProblem("proxy_protocol_from is %q; give IP addresses or networks, for example 10.0.1.5, 10.0.2.0/24",
+			c.ProxyProtocolFrom)
 	}
 	switch {
 	case c.Auth != "" && c.Auth != AuthAny && c.Auth != AuthTokens:

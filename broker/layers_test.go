@@ -42,6 +42,7 @@ netio/kafkabatch:      core/poison wal/record
 netio/traffic:
 netio/udp:             netio/traffic
 netio/sockets:         netio/udp
+netio/proxied:         netio/sockets
 netio/memnet:          core/pace netio/udp netio/sockets
 netio/tcp:             core/poison core/pace netio/traffic netio/sockets
 netio/loopread:        core/pace core netio/sockets netio/tcp
@@ -181,12 +182,13 @@ broker/api:            broker/rbac broker/health
                                  ~queue/queuestate ~queue ~catalog ~cluster ~transaction/participant
                                  ~transaction/coordinator ~service/auth ~service ~kafka/groups/classic netio/loopread
                                  ~kafka/groups/consumer ~kafka/groups/share ~kafka/groups ~kafka/sharequeue
+~admin/connections:              core/compat broker/rbac broker/api ~catalog ~cluster
 ~admin:                          affinity/platform affinity/machine core/pace core/compat core wal/record wal netio/wire
                                  netio/sockets netio/flow fanout replicate replicate/placement broker/rbac broker/health
                                  broker/api ~base/model ~base/txn ~base/fair ~base/quota ~objstore/bucket ~shard/route
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
                                  ~cluster/mover ~cluster ~transaction/coordinator ~service/auth ~service/auth/jwks
-                                 ~service ~kafka/groups core/silence
+                                 ~service ~kafka/groups core/silence ~admin/connections
 ~admin/printopenapi:             ~admin
 ~monitor:                        affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                                  fanout replicate/placement broker/health broker/api ~base/txn ~base/quota ~base/meter
@@ -206,7 +208,7 @@ broker:                          affinity/platform affinity affinity/machine cor
                                  ~transaction/coordinator ~backup ~backup/sweeper ~backup/cut ~backup/continuous
                                  ~backup/full ~backup/restore ~reclaim/compaction ~reclaim/tiering ~reclaim/diskguard
                                  ~reclaim/purge ~service/auth ~service/auth/jwks ~service ~flx ~kafka/groups ~kafka
-                                 ~admin ~monitor broker/unstable netio/traffic
+                                 ~admin ~monitor broker/unstable netio/traffic netio/proxied ~admin/connections
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

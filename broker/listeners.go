@@ -26,6 +26,7 @@ type listeners struct {
 	flx     *flx.Server
 	kafka   *kafka.Server // nil if the Kafka listener is disabled
 	admin   *admin.Server // nil if there is neither an admin address nor a socket
+	http    *admin.Server // nil without Config.HTTPListen
 }
 
 // openClients binds the ports of all client protocols, and connects them to the services of b. Clients are accepted
@@ -49,6 +50,9 @@ func (l *listeners) openClients(b *Broker) (err error) {
 		return err
 	}
 	l.flx.SetListener(l.clients)
+	if err := l.openHTTP(b.startup); err != nil {
+		return err
+	}
 	return l.openKafka(b)
 }
 
@@ -65,6 +69,9 @@ func (l *listeners) start(tasks *taskGroup) {
 func (l *listeners) close() (err error) {
 	if l.admin != nil {
 		err = l.admin.Close()
+	}
+	if l.http != nil {
+		err = errors.Join(err, l.http.Close())
 	}
 	if l.clients != nil {
 		l.flx.Stop()
@@ -101,7 +108,7 @@ func (l *listeners) clientConfig(requests *service.Service) netio.Config {
 	return netio.Config{
 		Group:                l.cores.group,
 		Handler:              l.flx,
-		Network:              l.network,
+		Network:              l.clientNetwork(),
 		Listen:               c.listenAddr,
 		Listeners:            c.Listeners,
 		ListenerPorts:        c.ListenerPorts,

@@ -14,6 +14,8 @@ type ReadyInfo struct {
 	Ports  []uint16 `json:"ports"`  // dedicated ports of the listening cores; may be empty
 	// Kafka is the host:port of the Kafka listener, or "" if it is disabled.
 	Kafka string `json:"kafka,omitempty"`
+	// HTTP is the host:port of the HTTP listener for applications, or "" if it is disabled.
+	HTTP string `json:"http,omitempty"`
 	// Admin is the host:port of the admin listener, or "" if it is disabled. The listener uses TLS
 	// unless it is on a loopback address.
 	Admin string `json:"admin"`
@@ -48,6 +50,9 @@ func (b *Broker) ReadyInfo() ReadyInfo {
 	}
 	if addr := b.KafkaAddr(); addr.IsValid() {
 		r.Kafka = addr.String()
+	}
+	if addr := b.HTTPAddr(); addr.IsValid() {
+		r.HTTP = addr.String()
 	}
 	r.AdminSocket, _ = b.listeners.adminSocketPath()
 	return r

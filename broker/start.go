@@ -327,6 +327,7 @@ func (b *Broker) adminConfig() admin.Config {
 		Cluster:             &b.membership,
 		Configuration:       b,
 		Storage:             b.storage,
+		Connections:         b.connectionDirectory(),
 		Bucket:              b.objects,
 		WriteBackup:         b.writeBackup,
 		StandaloneNode:      b.reporter.describeNode,

@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"felix/broker/internal/admin/connections"
 	"felix/broker/internal/backup/continuous"
 	"felix/broker/internal/backup/cut"
 	"felix/broker/internal/cluster"
@@ -30,6 +31,7 @@ func (b *Broker) peerHandlers() []cluster.Handler {
 		invitationsMethod.Handler(b.membership.serveInvitations),
 		balancer.Method.Handler(b.balancer.Handle),
 		continuous.Method.Handler(b.objects.handleArchiverQuery),
+		connections.Method.Handler(b.connectionDirectory().Handle),
 		cut.Method.Handler(b.cuts.Handle),
 		purge.Method.Handler(b.storage.Handle),
 	)

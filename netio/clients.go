@@ -77,7 +77,7 @@ func (c *connLimiter) releaseQuota(q ClientQuota, ip netip.Addr) {
 
 // An Identity describes a client whose credentials the handler has verified.
 type Identity struct {
-	Tenant, Principal string
+	Tenant, Principal, ClientName string
 	// Secret is the client secret that the connection presented, or empty.
 	Secret string
 	// Quota counts the client for as long as it is connected.
@@ -108,7 +108,11 @@ func (c *Conn) Authenticate(id Identity, newSecret func() string) (secret string
 	limiter.mu.Lock()
 	defer limiter.mu.Unlock()
 	if reservation.isQUIC {
-		return "", reservation.authenticateQUIC(id.Quota)
+		err := reservation.authenticateQUIC(id.Quota)
+		if err == nil {
+			c.addLabel(id)
+		}
+		return "", err
 	}
 	// Unauthenticated connections count as free, because they are evicted at the limit.
 	share := flow.LimitUse{Free: MaxTCPConnections() - limiter.authenticatedTCP}
@@ -133,6 +137,7 @@ func (c *Conn) Authenticate(id Identity, newSecret func() string) (secret string
 		client = &tcpClient{Identity: id, ip: reservation.ip}
 		limiter.tcpClients[client.Secret] = client
 	}
+	c.addLabel(id)
 	client.conns++
 	limiter.authenticatedTCP++
 	limiter.usageByQuota[client.Quota].tcpConns++

@@ -131,7 +131,7 @@ func (s *Server) measureHolders() (holders map[*flow.Meter]*holder, releasedByte
 	}
 	holders = map[*flow.Meter]*holder{}
 	sharedBytes := map[*flow.Meter]int64{} // deliveries that are charged to no connection
-	for _, c := range s.connections() {
+	for _, c := range s.Connections() {
 		c.reservation.memory.eachMeter(func(tenant, meter *flow.Meter) {
 			if holders[tenant] == nil {
 				holders[tenant] = &holder{tenant: tenant}

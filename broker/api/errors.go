@@ -33,6 +33,8 @@ const (
 	CodeNotMoving = "not_moving"
 	// CodeNotStranded (409) means that a shard cannot be abandoned because it still has a leader.
 	CodeNotStranded = "not_stranded"
+	// CodePreconditionFailed (412) means that the condition in If-Match or If-None-Match does not hold.
+	CodePreconditionFailed = "precondition_failed"
 	// CodeTooLarge (413) means that the request body exceeds 64 KiB.
 	CodeTooLarge = "too_large"
 	// CodeQuotaReached (429) means that the tenant has used up a quota.
@@ -60,6 +62,8 @@ const (
 	ReasonTenantNotFound = "tenant_not_found"
 	// ReasonNamespaceNotFound means that the namespace in the request path does not exist.
 	ReasonNamespaceNotFound = "namespace_not_found"
+	// ReasonKeyNotFound means that the cache exists, but has no such value or counter.
+	ReasonKeyNotFound = "key_not_found"
 )
 
 // ReasonUnsupported is the [Error.Reason] for a route, method, query parameter or body field that the broker does

@@ -77,6 +77,25 @@ var RouteRequirements = map[string]Requirement{
 	"GET" + tenantPath + "/identity-quotas":  {Actions: RBACView, ObjectKind: "tenant", AllowOperator: true},
 	"POST" + tenantPath + "/identity-quotas": {Actions: TenantManage, ObjectKind: "tenant", AllowOperator: true},
 
+	"GET /v1/connections":                 {Actions: NodeView, ObjectKind: "cluster"},
+	"DELETE /v1/connections/{connection}": {Actions: NodeManage, ObjectKind: "cluster"},
+	"GET" + tenantPath + "/connections":   {Actions: RBACView, ObjectKind: "tenant", AllowOperator: true},
+	"DELETE" + tenantPath + "/connections/{connection}": {
+		Actions: TenantManage, ObjectKind: "tenant", AllowOperator: true,
+	},
+
+	"POST" + groupPath + "/claim":  {Actions: GroupConsume, ObjectKind: "group"},
+	"POST" + groupPath + "/ack":    {Actions: GroupConsume, ObjectKind: "group"},
+	"POST" + groupPath + "/nack":   {Actions: GroupConsume, ObjectKind: "group"},
+	"POST" + groupPath + "/extend": {Actions: GroupConsume, ObjectKind: "group"},
+
+	"GET" + cachePath + "/values/{cache_key}":      {Actions: CacheRead, ObjectKind: "cache"},
+	"PUT" + cachePath + "/values/{cache_key}":      {Actions: CacheWrite, ObjectKind: "cache"},
+	"DELETE" + cachePath + "/values/{cache_key}":   {Actions: CacheWrite, ObjectKind: "cache"},
+	"GET" + cachePath + "/counters/{cache_key}":    {Actions: CacheRead, ObjectKind: "cache"},
+	"POST" + cachePath + "/counters/{cache_key}":   {Actions: CacheRead | CacheWrite, ObjectKind: "cache"},
+	"DELETE" + cachePath + "/counters/{cache_key}": {Actions: CacheRead | CacheWrite, ObjectKind: "cache"},
+
 	"GET" + namespacesPath:                   {Actions: NamespaceView, ObjectKind: "tenant"},
 	"POST" + namespacesPath:                  {Actions: NamespaceManage, ObjectKind: "tenant"},
 	"GET" + namespacePath:                    {Actions: NamespaceView, ObjectKind: "namespace"},
@@ -254,7 +273,11 @@ func (n Requirement) ResolveObject(pathValue func(string) string) Object {
 	if n.ObjectKind == "group" {
 		return GroupObject(names[0], names[1], names[2], names[3])
 	}
-	return ObjectAt(names...)
+	object := ObjectAt(names...)
+	if key := pathValue("cache_key"); n.ObjectKind == "cache" && key != "" && object != rootObject {
+		return object.CacheKey(key)
+	}
+	return object
 }
 
 // Authorize returns nil if the grants satisfy the requirement on the given object. Otherwise it

@@ -173,7 +173,7 @@ func (a *app) rootCommand() *cobra.Command {
 		a.loginCommand(), a.whoamiCommand(), a.keyCommand(), a.userCommand(), a.accessCommand(), a.tenantCommand(),
 		a.issuerCommand(), a.auditCommand(), a.clusterCommand(), a.backupCommand(), a.restoreCommand(),
 		a.shardCommand(), a.storageCommand(), a.bucketCommand(), a.topCommand(), a.doctorCommand(), a.explainCommand(),
-		a.transactionCommand(), a.migrateCommand(), a.quotaCommand(),
+		a.transactionCommand(), a.migrateCommand(), a.quotaCommand(), a.connectionCommand(),
 	)
 	version.AddFlag(root)
 	a.rootCmd = root

@@ -28,6 +28,7 @@ var replacedCommands = map[string]string{
 	"felix cluster ls":      "felix cluster nodes ls",
 	"felix cluster rm":      "felix cluster nodes rm",
 	"felix cluster remove":  "felix cluster nodes rm",
+	"felix connection rm":   "felix connection close",
 	"felix storage compact": "felix storage purge",
 	"felix stream get":      "felix stream show",
 	"felix stream purge":    "felix stream clear",

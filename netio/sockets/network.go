@@ -27,7 +27,7 @@ type Network interface {
 	InMemory() bool
 }
 
-// A TCPConn is a *net.TCPConn or an InMemoryTCPConn.
+// A TCPConn is a *net.TCPConn, an InMemoryTCPConn or a ProxiedConn.
 type TCPConn interface {
 	net.Conn
 	CloseWrite() error
@@ -35,6 +35,15 @@ type TCPConn interface {
 	SetReadBuffer(bytes int) error
 	SetWriteBuffer(bytes int) error
 }
+
+// A ProxiedConn is a connection from a load balancer that has named its client.
+type ProxiedConn struct {
+	TCPConn
+	Client *net.TCPAddr
+}
+
+// RemoteAddr returns the address of the client.
+func (c ProxiedConn) RemoteAddr() net.Addr { return c.Client }
 
 // An InMemoryTCPConn is a TCPConn without a descriptor. Its additional methods replace the system calls
 // that package tcp makes on a descriptor.

@@ -147,6 +147,13 @@ func (c *Conn) closeIfPeerDead() {
 // reason.
 func (c *Conn) Context() context.Context { return c.ctx }
 
+// Traffic returns the bytes that were received and sent since the handshake, including the overhead of TLS. It is safe
+// for concurrent use.
+func (c *Conn) Traffic() (receivedBytes, sentBytes uint64) {
+	sentBytes = uint64(c.socket.totalSentBytes.Load())
+	return c.socket.trafficBytes.Load() - sentBytes, sentBytes
+}
+
 // RemoteAddr returns the peer's address, a *net.TCPAddr.
 func (c *Conn) RemoteAddr() net.Addr { return c.socket.RemoteAddr() }
 

@@ -127,17 +127,21 @@ func (noDataError) Timeout() bool   { return true }
 func (noDataError) Temporary() bool { return true }
 
 func newSocket(conn sockets.TCPConn) (*socket, error) {
-	if inMemory, ok := conn.(sockets.InMemoryTCPConn); ok {
+	direct := conn
+	if proxied, ok := conn.(sockets.ProxiedConn); ok {
+		direct = proxied.TCPConn
+	}
+	if inMemory, ok := direct.(sockets.InMemoryTCPConn); ok {
 		s := &socket{TCPConn: conn, inMemory: inMemory}
 		s.setKernel(inMemorySocket{inMemory})
 		return s, nil
 	}
-	t := conn.(*net.TCPConn)
+	t := direct.(*net.TCPConn)
 	raw, err := t.SyscallConn()
 	if err != nil {
 		return nil, err
 	}
-	s := &socket{TCPConn: t}
+	s := &socket{TCPConn: conn}
 	s.setKernel(runtimeSocket{t, raw, new(receiver)})
 	s.sender.init(s)
 	return s, t.SetKeepAliveConfig(net.KeepAliveConfig{

@@ -22,6 +22,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/connections"
 	"felix/broker/internal/base/fair"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
@@ -43,6 +44,8 @@ const (
 	responseTimeout    = 30 * time.Second // restarts with progress; see guardedWriter.writeInParts
 	idleTimeout        = 60 * time.Second
 	shutdownTimeout    = 2 * time.Second // how long Close waits for requests in progress
+
+	maxApplicationConnections = 1024 // replaces maxConnections; see Config.IsForApplications
 )
 
 // Config contains the addresses and dependencies of a Server.
@@ -53,6 +56,8 @@ type Config struct {
 	// TCP.
 	ListenAddr netip.AddrPort
 	TLS        *tls.Config // for ListenAddr; nil means plain HTTP
+	// IsForApplications restricts the server to the routes of isApplicationRoute, and allows more connections.
+	IsForApplications bool
 	// SocketPath is the path of a Unix socket that grants every permission to root and to the user
 	// who runs the broker. An empty path disables the socket.
 	SocketPath string
@@ -102,6 +107,7 @@ type Config struct {
 	Diagnostics    Diagnostics
 	Configuration  Configuration
 	Storage        Storage
+	Connections    *connections.Directory
 	Bucket         Bucket
 	// WriteBackup writes a backup to the writer. If the backup fails, it also writes the error
 	// there.
@@ -124,6 +130,8 @@ type Server struct {
 	routes          map[string]methodHandlers // handlers by path pattern
 	conns           connTable
 	serveGoroutines sync.WaitGroup
+
+	isForApplications bool // see Config
 
 	// shutdownCtx is canceled on shutdown. It ends the open event streams, which would otherwise
 	// block http.Server.Shutdown.
@@ -163,13 +171,21 @@ func Listen(config Config) (*Server, error) {
 			Slots: maxIdentityProviderCalls, SlotsPerOwner: maxIdentityProviderCallsPerTenant,
 		}),
 	}
+	if config.IsForApplications {
+		s.isForApplications = true
+		s.conns.limit = maxApplicationConnections
+	}
 	if config.ListenAddr.IsValid() {
 		listener, err := sockets.OrOS(config.Network).Listen("tcp", config.ListenAddr)
+		if err != nil && config.IsForApplications {
+			return nil, fmt.Errorf("bind http_listen: %w; choose another address", err)
+		}
 		if err != nil {
 			return nil, bindError(config.ListenAddr, err)
 		}
 		addr := listener.Addr().(*net.TCPAddr).AddrPort()
 		s.addr = netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port())
+		listener = countingListener{listener}
 		if config.TLS != nil {
 			listener = tls.NewListener(listener, config.TLS)
 		}
@@ -297,11 +313,28 @@ func (s *Server) Close() error {
 	return err
 }
 
+// isApplicationRoute reports whether a route is served with Config.IsForApplications.
+func isApplicationRoute(pattern string) bool {
+	_, path, _ := strings.Cut(pattern, " ")
+	switch path {
+	case "/live", "/ready", "/v1/openapi.json", "/v1/whoami",
+		tenantPath + "/token/exchange", tenantPath + "/token/refresh",
+		streamPath + "/records", streamPath + "/records/{shard}/{offset}/payload",
+		groupPath + "/claim", groupPath + "/ack", groupPath + "/nack", groupPath + "/extend":
+		return true
+	}
+	return isCacheEntryRoute(pattern)
+}
+
 // registerRoutes registers all routes of the server.
 func (s *Server) registerRoutes() {
 	s.mux.HandleFunc("/", func(w http.ResponseWriter, r *http.Request) {
+		advice := "GET / lists the main routes"
+		if s.isForApplications {
+			advice = "this listener serves only records, queues and caches, so use the admin address for other requests"
+		}
 		writeUnsupported(w, http.StatusNotFound, api.CodeNotFound,
-			fmt.Sprintf("no route matches %s; GET / lists the main routes", r.URL.Path))
+			fmt.Sprintf("no route matches %s; %s", r.URL.Path, advice))
 	})
 	s.registerRoute("GET /{$}", s.getIndex)
 	s.registerRoute("GET /live", s.getLive)
@@ -319,6 +352,9 @@ func (s *Server) registerRoutes() {
 	s.registerStatusRoutes()
 	s.registerConsoleRoutes()
 	s.registerRecordRoutes()
+	s.registerJobRoutes()
+	s.registerCacheEntryRoutes()
+	s.registerConnectionRoutes()
 	s.registerRoute("GET /v1/openapi.json", s.getOpenAPI)
 	s.registerRoute("GET /v1/whoami", s.whoami)
 	s.registerRoute("GET /v1/tenants", s.listTenants)
@@ -433,6 +469,9 @@ func limitBody(next http.Handler) http.Handler {
 		limited.Form = r.URL.Query()
 		// The extra byte lets readBody tell a body that is too large from one that is cut short.
 		limited.Body = http.MaxBytesReader(w, r.Body, maxBodyBytes+1)
+		if r.Method == http.MethodPut && r.ContentLength > maxBodyBytes {
+			limited.Body = r.Body // putValue checks the length, and registerRoute limits the other PUT requests.
+		}
 		next.ServeHTTP(w, &limited)
 	})
 }
@@ -569,7 +608,7 @@ func writeError(w http.ResponseWriter, status int, code, message string) {
 // writeErrorBody is like writeError, but takes the whole body.
 func writeErrorBody(w http.ResponseWriter, status int, body api.Error) {
 	if o, ok := w.(*auditWriter); ok {
-		if body.Code == api.CodeNotFound && o.notFoundReason != nil {
+		if body.Code == api.CodeNotFound && o.notFoundReason != nil && body.Reason == "" {
 			body.Reason = o.notFoundReason()
 		}
 		o.errorStatus, o.errorBody = status, body

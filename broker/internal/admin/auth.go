@@ -65,9 +65,12 @@ func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 	if !ok {
 		panic(fmt.Sprintf("BUG: admin: %q has no entry in rbac.RouteRequirements", pattern))
 	}
+	if s.isForApplications && !isApplicationRoute(pattern) {
+		return
+	}
 	handle = withKnownParameters(pattern, s.withCurrentCatalog(pattern, need, handle))
 	method, path, _ := strings.Cut(pattern, " ")
-	if method == http.MethodGet && !need.Public {
+	if method == http.MethodGet && !need.Public && !isCacheEntryRoute(pattern) {
 		handle = s.withResponseGuard(need, handle)
 	}
 	if s.routes[path] == nil {
@@ -89,7 +92,7 @@ func (s *Server) registerRoute(pattern string, handle http.HandlerFunc) {
 		r = r.WithContext(context.WithValue(r.Context(), catalogCheckContextKey{}, check))
 		if !need.Public {
 			err := s.authorize(r, need)
-			if err == nil && r.ContentLength != 0 {
+			if err == nil && r.ContentLength != 0 && pattern != putValueRoute {
 				// Authorize again after reading the body. Otherwise a client could delay the body
 				// until after its permission has been revoked.
 				// readBody rejects a truncated or oversized body
@@ -209,7 +212,7 @@ func (s *Server) setCaller(r *http.Request, caller *callerInfo, session *auth.Se
 	caller.forwardedIdentity = session.EncodedIdentity()
 	caller.Revalidate = session.CheckNotRevoked
 	caller.grants, _, err = session.Grants()
-	s.conns.setOwner(connOf(r), caller.owner())
+	s.conns.setCaller(connOf(r), caller, r.UserAgent())
 	return err
 }
 

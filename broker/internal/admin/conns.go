@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"math/rand/v2"
 	"net"
 	"net/http"
 	"net/netip"
@@ -31,6 +32,7 @@ type connTable struct {
 	// silent holds the connections before their first request. Its OnEvict, which must be set, is also
 	// called for the other unauthenticated connections that are evicted.
 	silent flow.PendingConns
+	limit  int // replaces maxConnections unless it is 0
 
 	mu            sync.Mutex
 	byConn        map[net.Conn]*connInfo
@@ -38,10 +40,11 @@ type connTable struct {
 	acceptedCount uint64 // total number of connections accepted
 }
 
-// A connInfo is the state of one connection. connTable.mu guards silent, state and owner. The other fields
+// A connInfo is the state of one connection. connTable.mu guards the fields from silent on. The other fields
 // are immutable.
 type connInfo struct {
 	conn net.Conn
+	id   uint64 // random
 	// cancel ends the connection's request. Closing conn is not enough, because net/http stops
 	// watching a connection once the client has sent the start of its next request.
 	cancel context.CancelFunc
@@ -53,6 +56,14 @@ type connInfo struct {
 	silent *flow.PendingConn // nil once the connection has sent a request
 	state  http.ConnState
 	owner  string // see callerInfo.owner; anonymousOwner until the connection authenticates
+
+	tenant, principal, userAgent string // of the latest authenticated request
+}
+
+// abort closes the connection and ends its request.
+func (c *connInfo) abort() {
+	abortConn(c.conn)
+	c.cancel()
 }
 
 // The owners of connections and responses that are not tenants. Neither is a valid tenant name.
@@ -76,7 +87,7 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 	defer p.mu.Unlock()
 	p.acceptedCount++
 	ctx, cancel := context.WithCancel(ctx)
-	added := &connInfo{conn: c, cancel: cancel, acceptOrder: p.acceptedCount}
+	added := &connInfo{conn: c, id: rand.Uint64(), cancel: cancel, acceptOrder: p.acceptedCount}
 	added.source = sourceOf(c.RemoteAddr().String())
 	if socket, ok := c.(*net.UnixConn); ok {
 		added.viaUnixSocket = isOwnerOrRoot(socket)
@@ -109,7 +120,7 @@ func (p *connTable) admit(c *connInfo) {
 		return
 	}
 	var victim *connInfo
-	if p.admittedCount >= maxConnections {
+	if p.admittedCount >= cmp.Or(p.limit, maxConnections) {
 		victim = cmp.Or(p.chooseVictim(), c)
 	}
 	c.silent.Remove()
@@ -118,8 +129,7 @@ func (p *connTable) admit(c *connInfo) {
 	if victim == nil {
 		return
 	}
-	abortConn(victim.conn)
-	victim.cancel()
+	victim.abort()
 	p.removeLocked(victim)
 	if victim.owner == anonymousOwner {
 		p.silent.OnEvict(victim.source)
@@ -203,6 +213,17 @@ func (p *connTable) setOwner(info *connInfo, owner string) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	info.owner = owner
+}
+
+// setCaller is like setOwner, and also records the caller for Server.Connections.
+func (p *connTable) setCaller(info *connInfo, caller *callerInfo, userAgent string) {
+	owner := caller.owner()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	info.owner = owner
+	if owner != anonymousOwner {
+		info.tenant, info.principal, info.userAgent = caller.Tenant, caller.Principal, userAgent
+	}
 }
 
 // closeUnused closes the connections that have not started a request. In Go 1.26, Shutdown would

@@ -61,6 +61,8 @@
 //	/rbac/why                         GET; explains whether an action is allowed
 //	/keys[/K]                         GET, POST, DELETE; only the POST returns the key's secret
 //	/users[/U]                        GET, POST, DELETE; users with a password
+//	/identity-quotas                  GET, POST; the byte rates of principals
+//	/connections[/ID]                 GET, DELETE; /v1/connections covers all tenants
 //	/denylist                         GET, DELETE; entries are added by POST /refresh-tokens/revoke
 //	/idp-issuers[/URL]                GET, POST, DELETE; identity providers
 //	/signing-keys[/KID]               GET, POST, DELETE; /.well-known/jwks.json has the public keys
@@ -77,10 +79,14 @@
 //	/streams/S/records/SHARD/OFFSET/payload   GET; the complete payload, which a page may truncate
 //	/streams/S/groups[/G]                     GET, POST, DELETE; consumer groups
 //	/streams/S/groups/G/reset                 GET previews a reset; POST moves the group
+//	/streams/S/groups/G/claim                 POST; likewise /ack, /nack and /extend
+//	/caches/C/values/K, /caches/C/counters/K  GET, DELETE; PUT for a value, and POST for a counter
 //	/kafka-groups/G                           GET; a Kafka group on all its topics, with the owners of the partitions
 //	/streams/S/groups/G/dead-letters          GET; POST to /redrive or /discard below it
 //
 // With "Accept: text/event-stream", /v1/status and the record list continue as server-sent events.
+//
+// A broker can have a second Server for applications, which registers only the routes of isApplicationRoute.
 //
 // # Threading
 //
@@ -107,12 +113,12 @@
 //
 //   - 64 connections. A further connection evicts an unauthenticated connection if there are more than
 //     16, and otherwise a connection of the tenant that has the most. Operators count as one separate
-//     tenant. Idle connections close after 60 s.
+//     tenant. Idle connections close after 60 s. A server for applications has 1,024 connections.
 //   - Four GET responses per tenant are built at a time. Unread responses are charged to their tenant
 //     and may take 40 MiB or a quarter of the memory budget, whichever is less. Beyond that,
 //     the tenant with the most unread bytes loses a connection.
 //   - 16 KiB of headers and 64 KiB of body on every route, read within 10 s. Parameters come from the
-//     URL only, and multipart bodies are rejected unread.
+//     URL only, and multipart bodies are rejected unread. Only the value of a cache can be larger.
 //   - 1,000 items per page by default, and at most 10,000.
 //   - 60 s for a profile or an execution trace.
 //   - 16 open event streams, 3 per client host, and per tenant fewer than are still free.

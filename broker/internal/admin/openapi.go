@@ -57,12 +57,15 @@ func OpenAPI() map[string]any {
 	return jsonObject{
 		"openapi": "3.1.0",
 		"info": jsonObject{
-			"title": "felix", "version": "1", "description": "The administration API of a felix broker.",
+			"title": "felix", "version": "1", "description": "The HTTP API of a felix broker.",
 		},
-		"tags":       tags,
-		"paths":      paths,
-		"security":   []jsonObject{{"token": []string{}}},
-		"components": jsonObject{"securitySchemes": jsonObject{"token": jsonObject{"type": "http", "scheme": "bearer"}}},
+		"tags":     tags,
+		"paths":    paths,
+		"security": []jsonObject{{"token": []string{}}, {"password": []string{}}},
+		"components": jsonObject{"securitySchemes": jsonObject{
+			"token":    jsonObject{"type": "http", "scheme": "bearer"},
+			"password": jsonObject{"type": "http", "scheme": "basic"},
+		}},
 	}
 }
 
@@ -124,6 +127,11 @@ func (o *operation) openAPI(tag string) jsonObject {
 			"name": p.name, "in": "query", "description": markdown(p.description), "schema": jsonObject{"type": p.kind},
 		})
 	}
+	for _, p := range o.headers {
+		parameters = append(parameters, jsonObject{
+			"name": p.name, "in": "header", "description": markdown(p.description), "schema": jsonObject{"type": p.kind},
+		})
+	}
 	object := jsonObject{
 		"tags": []string{tag}, "summary": o.summary, "description": o.fullDescription(),
 		"parameters": parameters, "responses": responses,
@@ -132,7 +140,11 @@ func (o *operation) openAPI(tag string) jsonObject {
 	if rbac.RouteRequirements[o.route].Public && !strings.HasSuffix(o.route, "/token/exchange") {
 		object["security"] = []jsonObject{}
 	}
-	if o.request != nil {
+	switch o.request.(type) {
+	case nil:
+	case binaryBody:
+		object["requestBody"] = jsonObject{"content": jsonObject{"application/octet-stream": jsonObject{}}}
+	default:
 		object["requestBody"] = describeBody("", schemaOf(reflect.TypeOf(o.request)))
 	}
 	return object

@@ -23,6 +23,7 @@ type operation struct {
 	description string // the effect and the notable errors
 	idempotence string // the effect of repeating the request; empty for GET
 	query       []parameter
+	headers     []parameter // of the request
 	// request and response are zero values of the body types, or nil if there is no body.
 	request, response any
 	// statuses lists the statuses of success. Nil means 200, or 204 if there is no response body.
@@ -32,7 +33,7 @@ type operation struct {
 // A parameter documents a query parameter. Its kind is a JSON Schema type.
 type parameter struct{ name, kind, description string }
 
-// binaryBody is the response type of an operation that returns application/octet-stream.
+// binaryBody is the type of a body in application/octet-stream.
 type binaryBody struct{}
 
 const (
@@ -67,6 +68,8 @@ var pathParameters = map[string]string{
 	"lane":       "The ID of the lane.",
 	"invitation": "The ID of the invitation.",
 
+	"cache_key":   "The key, percent-encoded as one path segment.",
+	"connection":  "The ID of the connection.",
 	"transaction": "The transactional ID, percent-encoded as one path segment.",
 }
 
@@ -298,7 +301,7 @@ var operationGroups = []operationGroup{{
 			the record was deleted or has not been written yet.`,
 		response: binaryBody{},
 	}},
-}, clientOperations, {
+}, jobOperations, cacheEntryOperations, clientOperations, {
 	title: "Transactions",
 	introduction: `Any broker responds for the whole cluster. An ID of the Go client needs the permission on the
 		whole namespace.`,

@@ -16,6 +16,8 @@ import (
 var routesWithoutQuorum = map[string]bool{
 	"POST /debug/pprof/":                                               true,
 	"POST /console/session":                                            true,
+	"DELETE /v1/connections/{connection}":                              true,
+	"DELETE /v1/tenants/{tenant}/connections/{connection}":             true,
 	"POST /v1/reload":                                                  true,
 	"POST /v1/bucket/check":                                            true,
 	"POST /v1/udp-probes":                                              true,
@@ -33,7 +35,7 @@ var routesWithoutQuorum = map[string]bool{
 // consumer groups, which need the quorum of the stream's lanes.
 func changesCatalog(pattern string) bool {
 	return !strings.HasPrefix(pattern, "GET ") &&
-		!strings.Contains(pattern, "/streams/{stream}/") &&
+		!strings.Contains(pattern, "/streams/{stream}/") && !isCacheEntryRoute(pattern) &&
 		!routesWithoutQuorum[pattern]
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"net/http"
 	"slices"
 	"strconv"
@@ -348,6 +349,13 @@ func writeServiceError(w http.ResponseWriter, rejection *service.Error) {
 		status, code = http.StatusForbidden, api.CodeForbidden
 	case service.KindNotFound:
 		status, code = http.StatusNotFound, api.CodeNotFound
+	case service.KindStaleDelivery, service.KindNotDelivered:
+		status, code = http.StatusConflict, api.CodeConflict
+	case service.KindLimitExceeded:
+		status, code = http.StatusConflict, api.CodeLimitExceeded
+	}
+	if wait := rejection.RetryAfter; wait > 0 {
+		w.Header().Set("Retry-After", strconv.Itoa(int(math.Ceil(wait.Seconds()))))
 	}
 	writeError(w, status, code, rejection.Message)
 }

@@ -162,11 +162,15 @@ func (g *guardedWriter) writeInParts(b []byte) (written int, err error) {
 
 // restartResponseTimeout lets the writes to w fail after responseTimeout from now.
 func restartResponseTimeout(w http.ResponseWriter) error {
-	// A socket's deadline is on the system clock, which may differ from Config.Now.
-	ctx, cancel := context.WithTimeout(context.Background(), responseTimeout)
+	return http.NewResponseController(w).SetWriteDeadline(socketDeadline(responseTimeout))
+}
+
+// socketDeadline returns the time after timeout on the system clock, which may differ from Config.Now.
+func socketDeadline(timeout time.Duration) time.Time {
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	deadline, _ := ctx.Deadline()
-	return http.NewResponseController(w).SetWriteDeadline(deadline)
+	return deadline
 }
 
 // holdUnread counts bytes towards maxUnreadResponseBytes until release is called. A handler calls it

@@ -93,7 +93,8 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 		return errEndStream
 	}
 	secret, err := st.conn.transport.Authenticate(netio.Identity{
-		Tenant: st.session.Tenant, Principal: st.session.Principal, Secret: auth.SessionSecret, Quota: st.session.Account,
+		Tenant: st.session.Tenant, Principal: st.session.Principal, ClientName: st.session.ClientName,
+		Secret: auth.SessionSecret, Quota: st.session.Account,
 	}, server.newClientSecret)
 	if err != nil {
 		st.outbox.reject(wire.CodeOverloaded, err.Error())

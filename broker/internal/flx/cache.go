@@ -31,7 +31,7 @@ import (
 // connection.
 
 // maxOnLoopValueBytes is the largest value that an event loop copies and encodes itself.
-const maxOnLoopValueBytes = 4 << 10
+const maxOnLoopValueBytes = service.MaxOnLoopValueBytes
 
 // maxUnchargedKeyBytes is the longest key whose memory is not charged to the ingress budget.
 // Limits.PendingRequests bounds the total size of such keys. A request with a longer key retains
@@ -177,17 +177,12 @@ func (h *cacheHandler) handle(c *flow.Chunk, m wire.Message, kind wire.FrameKind
 // route validates and authorizes the request, and sets req.Shard. It returns nil on success.
 func (req *cacheRequest) route(key *wire.CacheKey, authorized *shard.Stream) *rejection {
 	st := req.stream
-	// A stored value must fit into the response to a later get.
-	names := len(key.TenantID) + len(key.Namespace) + len(key.Cache) + len(key.Key)
-	availableBytes := st.conn.server.service.Limits().FrameBytes - responseOverheadBytes - maxJSONBytesPerByte*names
-	maxValueBytes := base64.StdEncoding.DecodedLen(max(availableBytes, 0))
-	switch {
-	case st.draining.Load():
+	if st.draining.Load() {
 		return errDraining
-	case len(req.Key) > shard.MaxKeyBytes:
-		return invalidRequest("the key has %d bytes; the limit is %d", len(req.Key), shard.MaxKeyBytes)
-	case len(req.Value) > maxValueBytes:
-		return invalidRequest("the value has %d bytes; the limit for this key is %d", len(req.Value), maxValueBytes)
+	}
+	namesBytes := len(key.TenantID) + len(key.Namespace) + len(key.Cache)
+	if err := st.conn.server.service.CheckCacheSizes(namesBytes, len(req.Key), len(req.Value)); err != nil {
+		return rejectionFor(err)
 	}
 	if m, ok := req.request.(*wire.StateGet); ok {
 		to := newRouteTarget(m.Scope, m.EntityKey, true, m.Shard, m.HasShard)
@@ -227,10 +222,6 @@ func (req *cacheRequest) route(key *wire.CacheKey, authorized *shard.Stream) *re
 	}
 	return nil
 }
-
-// responseOverheadBytes is an upper limit on the size of a cache response without its names, key
-// and value.
-const responseOverheadBytes = 256
 
 // Run implements core.Task. It submits req and the requests that are linked to it, on the
 // connection's loop.
@@ -293,9 +284,9 @@ func (req *cacheRequest) fetchLargeValue() {
 		memory.Release(reservedBytes)
 		size = req.ValueBytes
 		frameBytes = base64.StdEncoding.EncodedLen(size) + len(req.Key) + 2*wire.MaxNameBytes +
-			wire.MaxStreamNameBytes + responseOverheadBytes
+			wire.MaxStreamNameBytes + service.CacheResponseOverheadBytes
 		if req.isBinary {
-			frameBytes = size + responseOverheadBytes
+			frameBytes = size + service.CacheResponseOverheadBytes
 		}
 		reservedBytes = int64(size + frameBytes)
 		err := memory.Reserve(st.send.Context(), reservedBytes)

@@ -157,7 +157,7 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	if !s.Config.Durable {
 		return nonDurableGroupRejection(m.Stream)
 	}
-	if rejected := checkVisibilityDelay(s.Shards()[0], c.group, c.visibilityTimeout, 1); rejected != nil {
+	if rejected := rejectionFor(service.CheckGroupDelay(s.Shards()[0], c.group, c.visibilityTimeout, 1)); rejected != nil {
 		return rejected
 	}
 	shards := s.Shards()
@@ -176,25 +176,6 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	c.authorizedEpoch = st.session.LastAuthorizedEpoch()
 	for i, shard := range shards {
 		c.shardWaits[i].consumer, c.shardWaits[i].Shard = c, shard
-	}
-	return nil
-}
-
-// checkVisibilityDelay rejects a visibility timeout or redelivery delay that is below minDelay or above the
-// shard's maximum.
-func checkVisibilityDelay(s *shard.Shard, group string, d, minDelay time.Duration) *rejection {
-	if maxDelay := queue.LimitsOf(s).MaxVisibility; d < minDelay || d > maxDelay {
-		return invalidRequest("group %s: a visibility timeout or delay must be from %v up to %v, got %v",
-			group, minDelay, maxDelay, d)
-	}
-	return nil
-}
-
-// checkNackDelay rejects a redelivery delay that no record of the shard would outlast.
-func checkNackDelay(s *shard.Shard, group string, d time.Duration) *rejection {
-	if maxAge := s.Retention().MaxAge; maxAge > 0 && d >= maxAge {
-		return invalidRequest("group %s: the retry delay is %v, but stream %s deletes records after %v; "+
-			"shorten the delay or raise the stream's retention", group, d, s.Stream().Config.Name, maxAge)
 	}
 	return nil
 }
@@ -455,7 +436,7 @@ func (claim *groupClaim) fetchRecords() {
 	}
 	clear(claim.records)
 	claim.records = claim.records[:0]
-	records, reservedBytes, err := st.fetchClaimedRecords(&claim.Poll,
+	records, reservedBytes, err := st.shares.ReadClaims(st.send.Context(), &claim.Poll,
 		targetClaimBytes, record.LengthPrefixBytes, memoryFor)
 	frames := claim.appendFrames(nil, records)
 	recordCount := len(records)
@@ -699,11 +680,11 @@ func (c *consumer) validateSettles(settles []wire.Settle) *rejection {
 			minDelay = time.Millisecond
 		}
 		delay := durationFromMillis(uint64(s.DelayMillis))
-		if rejected := checkVisibilityDelay(c.shards[0], c.group, delay, minDelay); rejected != nil {
+		if rejected := rejectionFor(service.CheckGroupDelay(c.shards[0], c.group, delay, minDelay)); rejected != nil {
 			return rejected
 		}
 		if s.Op == wire.SettleNack {
-			if rejected := checkNackDelay(c.shards[0], c.group, delay); rejected != nil {
+			if rejected := rejectionFor(service.CheckNackDelay(c.shards[0], c.group, delay)); rejected != nil {
 				return rejected
 			}
 		}

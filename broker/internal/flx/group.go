@@ -183,10 +183,10 @@ func (req *groupRequest) route(g *wire.GroupScope, delay time.Duration) *rejecti
 	}
 	sh, rejected := st.groupHandler.resolveShard(*g, service.GroupSubresource(g.Group))
 	if rejected == nil {
-		rejected = checkVisibilityDelay(sh, g.Group, delay, 0)
+		rejected = rejectionFor(service.CheckGroupDelay(sh, g.Group, delay, 0))
 	}
 	if settle, ok := req.Request.(*queue.Settle); ok && rejected == nil && settle.Op == queue.Nack {
-		rejected = checkNackDelay(sh, g.Group, delay)
+		rejected = rejectionFor(service.CheckNackDelay(sh, g.Group, delay))
 	}
 	if rejected == nil {
 		sh, rejected = st.router.requireLeader(sh)
@@ -415,7 +415,7 @@ func (req *groupRequest) fetchRecords() {
 		}
 		return bytes
 	}
-	records, reservedBytes, err := st.fetchClaimedRecords(req.poll,
+	records, reservedBytes, err := st.shares.ReadClaims(st.send.Context(), req.poll,
 		min(logread.MaxPageBytes, maxFrameBytes/4*3), recordOverheadBytes, memoryFor)
 	if len(records) == 0 && err == nil && req.poll.HasRemovedRecords {
 		req.poll.Release()

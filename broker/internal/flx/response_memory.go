@@ -3,40 +3,11 @@ package flx
 import (
 	"time"
 
-	"felix/broker/internal/queue"
 	"felix/netio"
 	"felix/netio/flow"
 )
 
 // This file reserves memory for responses that consist of records.
-
-// fetchClaimedRecords returns the records that a poll has claimed, like
-// queue.Poll.RecordsOffCore. It blocks until it has reserved the bytes that memoryFor
-// returns for them, and the caller must release those bytes. If the stream ends first, it returns
-// the records to their group, and its result is empty.
-func (st *clientStream) fetchClaimedRecords(
-	poll *queue.Poll, maxBytes, recordBytes int, memoryFor func([]queue.Record) int64,
-) (records []queue.Record, reservedBytes int64, readErr error) {
-	read := func() int64 {
-		records, readErr = poll.RecordsOffCore(nil, maxBytes, recordBytes)
-		poll.KeepClaims(records)
-		return memoryFor(records)
-	}
-	var err error
-	if poll.NeedsDiskRead {
-		discard := func() { records = nil }
-		reservedBytes, err = st.shares.ReadWithinBudget(st.send.Context(), st.shares.GroupReads, read, discard)
-	} else { // the records refer to the shard's memory
-		reservedBytes = read()
-		err = st.shares.Responses.Reserve(st.send.Context(), reservedBytes)
-	}
-	if err != nil {
-		poll.ReturnClaimsOffCore()
-		poll.KeepClaims(nil)
-		return nil, 0, nil
-	}
-	return records, reservedBytes, readErr
-}
 
 // resizeReservation replaces a reservation in the response budget with the actual size of the
 // response, and returns that size.

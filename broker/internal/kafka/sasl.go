@@ -339,7 +339,9 @@ func (a *authenticator) openSession(credentials service.Credentials, namespace s
 			"close some of them or raise memory_budget", session.Tenant)
 	} else {
 		// Each connection counts as one client, because the protocol has no way to group connections.
-		identity := netio.Identity{Tenant: session.Tenant, Principal: session.Principal, Quota: session.Account}
+		identity := netio.Identity{
+			Tenant: session.Tenant, Principal: session.Principal, ClientName: session.ClientName, Quota: session.Account,
+		}
 		_, err = a.socket.transport.Authenticate(identity, rand.Text)
 	}
 	if err != nil {

@@ -115,10 +115,14 @@ func checkMessageIDs(a *shard.Append) (err error) {
 // AdmitCacheWrite checks the tenant's storage quota for a write to a cache, and charges the write
 // to the publish quota as one record. It never blocks. The error has KindQuotaExceeded.
 func (s *Session) AdmitCacheWrite(cache *shard.Stream, keyAndValueBytes int) error {
-	if err := s.service.admitStorage(s.Account, cache, keyAndValueBytes); err != nil {
+	return s.service.admitCacheWrite(s.Core, s.Rates, cache, keyAndValueBytes)
+}
+
+func (s *Service) admitCacheWrite(core flow.Core, rates *Rates, cache *shard.Stream, keyAndValueBytes int) error {
+	if err := s.admitStorage(rates.account, cache, keyAndValueBytes); err != nil {
 		return err
 	}
-	return s.Rates.ChargePublish(s.Core, keyAndValueBytes, 1)
+	return rates.ChargePublish(core, keyAndValueBytes, 1)
 }
 
 // ChargeUnacked records a fire-and-forget publish against the tenant's quota. Normally it returns

@@ -2,11 +2,14 @@ package service
 
 import (
 	"context"
+	"encoding/base64"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/core"
+	"felix/core/silence"
 	"felix/netio/flow"
 	"felix/wal/record"
 )
@@ -134,6 +137,73 @@ func (s *Service) DoCache(ctx context.Context, r *cache.Request) error {
 	}
 	*r = c.Request
 	return nil
+}
+
+// NewRequestShares returns shares of the budgets for one blocking request to a stream or cache.
+func (s *Service) NewRequestShares(target *shard.Stream) *Shares {
+	memory := target.Shards()[0].Tenant().Memory
+	return s.budgets.NewShares(flow.Core{}, memory, memory)
+}
+
+// MaxOnLoopValueBytes is the largest value of a cache that is copied without a reservation of memory.
+const MaxOnLoopValueBytes = 4 << 10
+
+// CacheResponseOverheadBytes is an upper limit on the size of a cache response in FLX1 without its names, key and value.
+const CacheResponseOverheadBytes = 256
+
+// CheckCacheSizes rejects a key that is too long, and a value that would not fit into the JSON response to a get in
+// FLX1. namesBytes is the total length of the names of the tenant, the namespace and the cache.
+func (s *Service) CheckCacheSizes(namesBytes, keyBytes, valueBytes int) error {
+	const maxJSONBytesPerByte = len(`\u0000`)
+	availableBytes := s.Limits().FrameBytes - CacheResponseOverheadBytes - maxJSONBytesPerByte*(namesBytes+keyBytes)
+	switch limit := base64.StdEncoding.DecodedLen(max(availableBytes, 0)); {
+	case keyBytes > shard.MaxKeyBytes:
+		return errorf(KindInvalid, "the key has %d bytes; the limit is %d", keyBytes, shard.MaxKeyBytes)
+	case valueBytes > limit:
+		return errorf(KindInvalid, "the value has %d bytes; the limit for this key is %d", valueBytes, limit)
+	}
+	return nil
+}
+
+// ServeCache is like DoCache for a client's request. It applies the quotas of the principal and its tenant, and
+// Limits.AckWait. The error is an *Error or core.ErrClosed, also for a failed Outcome. The caller must account for the
+// memory of r.Result.
+func (s *Service) ServeCache(ctx context.Context, principal string, r *cache.Request) error {
+	target := r.Shard.Stream()
+	rates := s.acquireRates(target.Config.Tenant, principal)
+	defer s.releaseRates(rates)
+	var err error
+	if r.Op == cache.PutValue || r.Op == cache.AddCounter {
+		err = s.admitCacheWrite(flow.Core{}, rates, target, len(r.Key)+len(r.Value))
+	} else if r.Op.IsRead() {
+		err = rates.admitRead()
+	}
+	if err != nil {
+		return err
+	}
+	timeout := s.Limits().AckWait
+	ctx, cancel := silence.WithTimeout(ctx, timeout, r.Shard.Lane().SilenceOffCore)
+	defer cancel()
+	r.MaxResultBytes = MaxOnLoopValueBytes
+	err = s.DoCache(ctx, r)
+	for err == nil && r.Outcome == model.TooLarge && r.ValueBytes > r.MaxResultBytes {
+		r.MaxResultBytes = r.ValueBytes
+		memory, sizeBytes := s.NewRequestShares(target).Responses, int64(r.ValueBytes)
+		if memory.Reserve(ctx, sizeBytes) != nil {
+			return errorf(KindOverloaded, "there is no memory for a value of %d bytes; try again", sizeBytes)
+		}
+		err = s.DoCache(ctx, r)
+		memory.Release(sizeBytes)
+	}
+	switch {
+	case err != nil && ctx.Err() != nil:
+		return TimeoutError(r.Shard, timeout)
+	case err != nil:
+		return err
+	case r.Op.IsRead():
+		rates.delivery().ForceCharge(flow.Volume{Bytes: int64(len(r.Key) + len(r.Result))})
+	}
+	return CacheError(r)
 }
 
 // DoGroups executes requests[i] on shards[i] and blocks until all have completed or ctx ends.

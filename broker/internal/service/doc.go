@@ -20,7 +20,7 @@
 // way, which the type roundTrip implements. Only publishes need a slot.
 //
 // A handler that has a goroutine per request and no core of its own, as REST does, calls the
-// blocking methods in blocking.go. They validate, reserve and dispatch with the same code. Such a
+// blocking methods in blocking.go and worker.go. They validate, reserve and dispatch with the same code. Such a
 // handler authenticates and authorizes each request by itself, against the same auth.Sessions.
 //
 // Every protocol administers consumer groups and named subscriptions through a [GroupAdmin], which covers all shards

@@ -137,6 +137,13 @@ func buildSettings() []Setting {
 			"SASL mechanisms that the Kafka listener accepts",
 			func(c *broker.Config) *string { return &c.Kafka.SASLMechanisms }),
 		mergedSetting("kafka_groups"),
+		stringSetting("http_listen", "", "IP:port",
+			"address that serves records, work queues and caches over HTTP, without administration; it uses TLS "+
+				"unless it is a loopback address",
+			func(c *broker.Config) *string { return &c.HTTPListen }),
+		stringSetting("proxy_protocol_from", "", "IP or CIDR, ...",
+			"load balancers whose TCP connections to listen, kafka_listen and http_listen must use the PROXY protocol",
+			func(c *broker.Config) *string { return &c.ProxyProtocolFrom }),
 		stringSetting("object_store", "", "URL or off",
 			"bucket for the continuous backup and tiered streams: s3://BUCKET/PREFIX, "+
 				"azblob://CONTAINER/PREFIX?account=NAME or file:///DIRECTORY; credentials come from the environment",

@@ -1,0 +1,98 @@
+package admin
+
+import (
+	"crypto/tls"
+	"fmt"
+	"net"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"felix/broker/api"
+	"felix/broker/health"
+	"felix/broker/internal/admin/connections"
+	"felix/netio/sockets"
+)
+
+// This file lists and closes the connections of clients, and describes the server's own connections for that list.
+
+// maxUserAgentRunes limits the name of an HTTP client, like that of other clients.
+const maxUserAgentRunes = 128
+
+func (s *Server) registerConnectionRoutes() {
+	for _, path := range []string{"/v1/connections", tenantPath + "/connections"} {
+		s.registerRoute("GET "+path, s.listConnections)
+		s.registerRoute("DELETE "+path+"/{connection}", s.withAudit("close_connection", s.closeConnection))
+	}
+}
+
+func (s *Server) listConnections(w http.ResponseWriter, r *http.Request) {
+	q := connections.Query{
+		Tenant: r.PathValue("tenant"), Principal: r.FormValue("principal"), Cursor: r.FormValue("cursor"),
+		Limit: connections.MaxPageSize,
+	}
+	if err := parseIntParam(r, "limit", 1, connections.MaxPageSize, &q.Limit); err != nil {
+		writeInvalid(w, "%v", err)
+		return
+	}
+	writeJSON(w, http.StatusOK, s.config.Connections.List(r.Context(), q))
+}
+
+func (s *Server) closeConnection(w http.ResponseWriter, r *http.Request) {
+	closed, err := s.config.Connections.Close(r.Context(), r.PathValue("tenant"), r.PathValue("connection"))
+	w.(*auditWriter).auditBody = closed
+	writeResult(w, closed, err)
+}
+
+// Connections returns a snapshot of the server's TCP connections.
+func (s *Server) Connections() (entries []connections.Entry) {
+	s.conns.mu.Lock()
+	defer s.conns.mu.Unlock()
+	for conn, c := range s.conns.byConn {
+		if secure, ok := conn.(*tls.Conn); ok {
+			conn = secure.NetConn()
+		}
+		counted, ok := conn.(*countingConn)
+		if !ok {
+			continue
+		}
+		entries = append(entries, connections.Entry{Close: c.abort, Connection: api.Connection{
+			ID: connections.FormatID(c.id), Protocol: "http", Address: conn.RemoteAddr().String(),
+			TenantID: c.tenant, Principal: c.principal,
+			ClientName:    health.Sanitize(fmt.Sprintf("%.*s", maxUserAgentRunes, c.userAgent)),
+			AgeSeconds:    int64(time.Since(counted.openedAt).Seconds()),
+			ReceivedBytes: counted.receivedBytes.Load(), SentBytes: counted.sentBytes.Load(),
+		}})
+	}
+	return entries
+}
+
+// A countingListener accepts countingConns.
+type countingListener struct{ net.Listener }
+
+func (l countingListener) Accept() (net.Conn, error) {
+	conn, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	return &countingConn{TCPConn: conn.(sockets.TCPConn), openedAt: time.Now()}, nil
+}
+
+// A countingConn counts its traffic.
+type countingConn struct {
+	sockets.TCPConn
+	openedAt                 time.Time
+	receivedBytes, sentBytes atomic.Uint64
+}
+
+func (c *countingConn) Read(b []byte) (int, error) {
+	n, err := c.TCPConn.Read(b)
+	c.receivedBytes.Add(uint64(n))
+	return n, err
+}
+
+func (c *countingConn) Write(b []byte) (int, error) {
+	n, err := c.TCPConn.Write(b)
+	c.sentBytes.Add(uint64(n))
+	return n, err
+}
