@@ -190,7 +190,8 @@ broker/api:            broker/rbac broker/health
                                  ~cluster/mover ~cluster ~transaction/coordinator ~service/auth ~service/auth/jwks
                                  ~service ~kafka/groups core/silence ~admin/connections
 ~admin/printopenapi:             ~admin
-~monitor:                        affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
+~monitor:                        core/compat
+                                 affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                                  fanout replicate/placement broker/health broker/api ~base/txn ~base/quota ~base/meter
                                  ~objstore ~objstore/bucket ~objstore/tiercache ~shard ~shard/inspect ~cache ~queue
                                  ~catalog ~catalog/datadir ~cluster/mover ~cluster ~cluster/balancer ~cluster/upgrade

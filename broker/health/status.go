@@ -163,7 +163,7 @@ func (s *Status) VisibleTo(g *rbac.Grants) *Status {
 	seen.Streams = make([]Stream, 0, len(s.Streams))
 	var total Traffic
 	for _, stream := range s.Streams {
-		if !all && g.AllowedActionsWithin(stream.rbacObject())&(rbac.AllStreamActions|rbac.NamespaceView) == 0 {
+		if !all && !canView(g, stream.StreamName) {
 			continue
 		}
 		keyed := slices.ContainsFunc(stream.Shards, func(s Shard) bool { return s.HotKeys != nil })
@@ -194,6 +194,10 @@ func (s *Status) VisibleTo(g *rbac.Grants) *Status {
 		}
 	}
 	return &seen
+}
+
+func canView(g *rbac.Grants, n StreamName) bool {
+	return g.AllowedActionsWithin(n.rbacObject())&(rbac.AllStreamActions|rbac.NamespaceView) != 0
 }
 
 func canRead(g *rbac.Grants, n StreamName) bool {

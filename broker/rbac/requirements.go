@@ -62,6 +62,8 @@ var RouteRequirements = map[string]Requirement{
 	"POST /console/authorize/{tenant}": {Public: true},
 	"POST /console/redeem/{tenant}":    {Public: true}, // carries an authorization code
 
+	"GET /console/trend": {}, // filtered by health.TrendQuery.VisibleTo
+
 	"GET" + streamPath + "/records":                          {Actions: StreamSubscribe, ObjectKind: "stream"},
 	"GET" + streamPath + "/records/{shard}/{offset}/payload": {Actions: StreamSubscribe, ObjectKind: "stream"},
 	"POST" + streamPath + "/records":                         {Actions: StreamPublish, ObjectKind: "stream"},

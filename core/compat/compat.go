@@ -65,6 +65,9 @@ var IdentityQuotas = Feature{Name: "quotas of identities", Since: WithClientCont
 // RemoteConnections covers the peer messages that list and close the connections of another broker.
 var RemoteConnections = Feature{Name: "connections of other brokers", Since: WithClientControl}
 
+// RemoteTrends covers the peer message for the console's charts of a stream or group.
+var RemoteTrends = Feature{Name: "charts of streams and groups in a cluster", Since: WithClientControl}
+
 // Supported returns the versions of this build.
 func Supported() Range { return Range{Min: First, Max: WithClientControl} }
 

@@ -170,9 +170,13 @@ func (b *tab) checkLayout(name string) {
 	if got := b.eval(`document.body.innerHTML.match(/.{0,60}(undefined|NaN|\[object|<img src="|\u202e)/)`); got != "null" {
 		b.t.Errorf("%s has %s", name, got)
 	}
-	b.screenshot(name+"-narrow", 320, "light")
-	b.screenshot(name+"-dark", 1280, "dark")
-	b.screenshot(name+"-light", 1280, "light")
+	b.resize(1360)
+	if b.eval("document.querySelector('header').offsetHeight < 80") != "true" {
+		b.t.Errorf("the header of %s wraps at 1360 px", name)
+	}
+	b.screenshot(name+"-narrow", 390, "light")
+	b.screenshot(name+"-dark", 1360, "dark")
+	b.screenshot(name+"-light", 1360, "light")
 }
 
 func (b *tab) screenshot(name string, px int64, scheme string) {
@@ -294,4 +298,8 @@ func incidentStatus(at time.Duration) *health.Status {
 		"in": total.InRecordsPerSec, "out": total.OutRecordsPerSec, "ack_p99": float64(total.AckP99), "lag": float64(total.Lag),
 	}
 	return s
+}
+
+func (s *fakeCluster) Trend(context.Context, health.TrendQuery) ([]health.TrendPoint, error) {
+	return nil, nil
 }

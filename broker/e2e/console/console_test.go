@@ -31,7 +31,7 @@ func TestConsoleShowsIncident(t *testing.T) {
 	s := newFakeCluster(t, time.Hour, func(*health.Status) {})
 	b := newBrowser(t)
 	b.open(s.url)
-	b.waitUntil("document.title == '3 problems · prod-eu · felix' && !!document.querySelector('.yesterday[d]')")
+	b.waitUntil("document.title == '3 problems · 127.0.0.1 · felix' && !!document.querySelector('.yesterday[d]')")
 	for i, p := range s.status.Problems {
 		item := fmt.Sprintf("li:nth-child(%d)[data-code=%s] ", i+1, p.Code)
 		b.waitForText(item, p.Description+" "+p.Impact)

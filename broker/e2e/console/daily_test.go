@@ -212,6 +212,7 @@ func TestConsoleResetsGroups(t *testing.T) {
 		b.visit("group?stream=refunds&group=kafka:billing", "dd", "Stable|"+protocol+"|1|120 records")
 		b.waitUntil("document.querySelector('#partitions').innerText.split(/%s-app\\s.*\\s+127.0.0.1/).length == 4",
 			protocol)
+		b.waitForText("figure[data-key=lag_records] b", "120")
 		b.checkLayout("kafka-group-" + protocol)
 		b.click(".reset")
 		b.click("#preview")

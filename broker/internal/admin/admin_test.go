@@ -454,3 +454,7 @@ func TestPanicOfHandlerIsLoggedAsError(t *testing.T) {
 	}()
 	s.dispatch(httptest.NewRecorder(), httptest.NewRequest(http.MethodGet, "/broken", nil))
 }
+
+func (stubHealth) Trend(context.Context, health.TrendQuery) ([]health.TrendPoint, error) {
+	return nil, nil
+}

@@ -174,6 +174,11 @@ var routeByConsoleFeature = map[string]string{
 	"reset":     "POST " + groupPath + "/reset",
 	"list_keys": "GET " + tenantPath + "/keys", "create_key": "POST " + tenantPath + "/keys",
 	"revoke_key": "DELETE " + tenantPath + "/keys/{key}",
+
+	"grant": "POST " + tenantPath + "/rbac/groupings", "revoke_rule": "DELETE " + tenantPath + "/rbac/policies",
+	"list_connections": "GET " + tenantPath + "/connections", "list_all_connections": "GET /v1/connections",
+	"close_connection":     "DELETE " + tenantPath + "/connections/{connection}",
+	"close_any_connection": "DELETE /v1/connections/{connection}",
 }
 
 // A sessionInfo describes the console's current user. It is the response of GET /console/session.

@@ -36,6 +36,8 @@ type Health interface {
 	KafkaGroups(context.Context, *shard.Stream, queue.Selection) ([]health.KafkaGroup, error)
 	// History returns the recorded metrics and problems.
 	History() *health.History
+	// Trend returns health.Trends.Query for all reachable brokers together. It waits at most 1 s for them.
+	Trend(context.Context, health.TrendQuery) ([]health.TrendPoint, error)
 	// RecordUDPProbe records a client's report on whether it can reach this broker over UDP.
 	RecordUDPProbe(from string, reachable bool)
 }
@@ -57,6 +59,25 @@ func (s *Server) registerStatusRoutes() {
 		writeResult(w, span, err)
 	})
 	s.registerRoute("POST /v1/udp-probes", s.postUDPProbe)
+	s.registerRoute("GET /console/trend", s.getTrend)
+}
+
+// maxTrendStreams limits the streams of a trend, so that their names fit into the URL.
+const maxTrendStreams = 50
+
+// getTrend serves the console's charts of the streams in the query, or of a group on them.
+func (s *Server) getTrend(w http.ResponseWriter, r *http.Request) {
+	q := health.TrendQuery{Group: r.FormValue("group")}
+	for _, stream := range r.Form["stream"] {
+		name := health.StreamName{Tenant: r.FormValue("tenant_id"), Namespace: r.FormValue("namespace"), Stream: stream}
+		q.Streams = append(q.Streams, name)
+	}
+	if len(q.Streams) > maxTrendStreams {
+		writeInvalid(w, "the request names %d streams; give at most %d", len(q.Streams), maxTrendStreams)
+		return
+	}
+	points, err := s.config.Health.Trend(r.Context(), q.VisibleTo(callerOf(r).grants))
+	writeResult(w, jsonObject{"step_seconds": health.HistoryStep.Seconds(), "points": points}, err)
 }
 
 // queryStatus returns the part of the cluster status that the caller may see. The result is

@@ -107,6 +107,7 @@ type Monitor struct {
 	quit               chan struct{}
 	goroutines         sync.WaitGroup
 
+	trends         health.Trends
 	history        *health.History
 	historyFile    *os.File // nil if it could not be opened
 	historyOpenErr error
@@ -220,6 +221,7 @@ func (m *Monitor) evaluateHealth() *health.Status {
 		local.Broker.UDP.BlockedClientHost = blocked.clientAddr
 	}
 	m.localReport.Store(local)
+	m.trends.Record(local, m.config.Elapsed())
 
 	s := m.mergeReports(local)
 	s.ReportingBroker = local.Broker.Name

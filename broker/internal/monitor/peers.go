@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/service"
+	"felix/core/compat"
 	"felix/netio/sockets"
 	"felix/replicate/placement"
 )
@@ -32,6 +33,7 @@ var (
 	subscriptionsMethod = cluster.Method[service.SubscriptionQuery, subscriptionPage]{Name: "subscriptions"}
 	membersMethod       = cluster.Method[health.StreamName, []health.GroupMembers]{Name: "members_of"}
 	kafkaGroupsMethod   = cluster.Method[kafkaGroupQuery, kafkaGroupList]{Name: "kafka_groups"}
+	trendMethod         = cluster.Method[health.TrendQuery, []health.TrendPoint]{Name: "trend"}
 )
 
 // A peerReport is a broker's response to a query for its measurements.
@@ -65,6 +67,9 @@ func (m *Monitor) Handlers() []cluster.Handler {
 		}),
 		membersMethod.Handler(func(_ context.Context, stream health.StreamName) ([]health.GroupMembers, error) {
 			return m.localMembersOf(stream), nil
+		}),
+		trendMethod.Handler(func(_ context.Context, q health.TrendQuery) ([]health.TrendPoint, error) {
+			return m.trends.Query(q), nil
 		}),
 		kafkaGroupsMethod.Handler(func(_ context.Context, q kafkaGroupQuery) (kafkaGroupList, error) {
 			return selectLocalKafkaGroups(m.config, &q), nil
@@ -112,6 +117,26 @@ func queryPeers[Q, R any](
 	}
 	wg.Wait()
 	return err
+}
+
+// Trend implements admin.Health. It aligns the points of the brokers by their age, so their clocks do not matter.
+func (m *Monitor) Trend(ctx context.Context, q health.TrendQuery) ([]health.TrendPoint, error) {
+	points, n := m.trends.Query(q), m.config.Node()
+	if n == nil {
+		return points, nil
+	}
+	if err := m.config.Catalog.Version().Allow(compat.RemoteTrends); err != nil {
+		return nil, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
+	defer cancel()
+	err := queryPeers(ctx, n, trendMethod, q, func(_ string, remote []health.TrendPoint) {
+		points = points[:min(len(points), len(remote))] // A restarted broker has lost its part of the older points.
+		for i := range points {
+			points[i].Add(remote[i])
+		}
+	})
+	return points, err
 }
 
 // pollPeers fetches the peers' report summaries, and checks whether unreachable members have

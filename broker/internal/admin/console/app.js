@@ -1,15 +1,16 @@
 // The console's entry point and router. The URL, #/NAME?PARAMETERS, fully determines a page, so every page
 // can be linked to. No URL changes anything by itself, because any site can link to the console.
 //
-// A page kind has up to four functions, each of which receives the Page:
+// A page kind has up to three functions, each of which receives the Page:
 //
 //   select   returns the query parameters for the status. Every page streams a status for its header.
 //   load     fetches additional data after the first status has arrived.
-//   observe  also receives each status, before the page shows it.
 //   view     returns the page's elements. It runs after every response, and patch applies the differences.
 
+import {access} from './access.js'
 import {isTransient, queryString, sleep, streamEvents} from './api.js'
 import {caches} from './caches.js'
+import {connections} from './connections.js'
 import {group, groups} from './groups.js'
 import {keys} from './keys.js'
 import {messages, record} from './messages.js'
@@ -19,6 +20,7 @@ import {reset} from './reset.js'
 import {finishSignIn, loadUser, signInForm, signOut} from './signin.js'
 import {stream} from './stream.js'
 import {editStream, newStream} from './stream_forms.js'
+import {transactions} from './transactions.js'
 import {
   emptyMessage,
   formatClock,
@@ -44,6 +46,9 @@ const pageKinds = new Map(
     group,
     reset,
     keys,
+    access,
+    connections,
+    transactions,
     subscribers,
     caches,
     brokers,
@@ -63,10 +68,13 @@ const tabs = {
   r: 'Groups',
   u: 'Subscribers',
   a: 'Caches',
-  b: 'Brokers',
   m: 'Messages',
-  h: 'History',
+  t: 'Transactions',
+  n: 'Connections',
+  i: 'Access',
   k: 'Keys',
+  b: 'Brokers',
+  h: 'History',
   c: 'Settings',
 }
 const parentTabs = {
@@ -117,7 +125,6 @@ class Page {
         // A future time means now. Remove it from the URL, or the page would freeze once that time has passed.
         if (at && !status.historical) location.replace(href(this.name, {...this.params, at: ''}))
         if (!before) queueMicrotask(() => this.kind.load?.(this))
-        this.kind.observe?.(this, status)
         return status
       },
     )
@@ -213,19 +220,16 @@ function header({status, user}) {
       title,
     )
   }
-  const day = status && new Date(status.time).toUTCString().slice(0, 11).replace(',', '')
   return [
-    h('b', nameElement(status?.cluster || status?.self || 'felix', 'clip')),
+    h('b', 'felix'),
     h('nav', Object.values(tabs).map(tab)),
     status?.problems.length > 0 &&
       page.kind !== overview &&
       h(
-        'a',
+        'a.end',
         {href: href('overview', {at: page.params.at}), class: worstSeverity(status.problems)},
         problemSummary(status.problems),
       ),
-    status &&
-      h('time.end', {datetime: status.time}, h('span.medium', day, ', '), formatClock(status.time), ' UTC'),
   ]
 }
 
@@ -247,7 +251,7 @@ function notices({status, errors, paused}) {
   ]
 }
 
-const footer = ({user, paused}) =>
+const footer = ({status, user, paused}) =>
   user?.signed_in && [
     h('span.hint', h('kbd', '/'), ' search'),
     h('span.hint', h('kbd', 'g s'), ' streams'),
@@ -255,9 +259,10 @@ const footer = ({user, paused}) =>
     h('button', {onclick: shortcuts.p}, h('kbd', 'p'), paused ? ' resume' : ' pause'),
     h('button.hint', {popovertarget: 'keys'}, h('kbd', '?'), ' shortcuts'),
     link('help', {}, 'help'),
+    status && h('time.end', {datetime: status.time}, isoTime(status.time).slice(0, 19).replace('T', ' '), ' UTC'),
     localStorage.proof &&
       h(
-        'button.end',
+        'button',
         {id: 'sign-out', onclick: () => page.runAction('signedOut', () => signOut(page))},
         'sign out ',
         nameElement(user.principal ?? '', 'clip'),
@@ -281,7 +286,7 @@ function render() {
         : problemSummary(status.problems)
   const title = [
     status?.historical ? `At ${formatClock(status.time)}` : state,
-    status?.cluster || status?.self,
+    location.hostname,
     'felix',
   ]
   document.title = sanitize(title.filter(Boolean).join(' · '))

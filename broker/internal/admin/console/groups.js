@@ -181,7 +181,7 @@ function groupSummary(g) {
   return definitionList([
     ['Members', formatNumber(g.members ?? 0)],
     ['Ordering', (g.ordering ?? 'none') + blocks],
-    ['Lag', records(g.lag)],
+    ['Record lag', records(g.lag)],
     ['In flight', records(g.in_flight)],
     ['Delayed', records(g.delayed)],
     ['Blocked by key', g.ordering && records(g.key_blocked)],
@@ -215,7 +215,7 @@ function groupShardTable(page) {
     'shards',
     [
       ['Shard', 'left', s => s.shard],
-      ['Lag', '', count('lag')],
+      ['Record lag', 'wrap', count('lag')],
       ['In flight', '', count('in_flight')],
       ['Delayed', 'medium', count('delayed')],
       ['Blocked', 'medium', count('key_blocked')],

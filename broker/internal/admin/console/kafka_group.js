@@ -5,7 +5,9 @@ import {fetchJSON, queryString} from './api.js'
 import {groupPath, namespacePath} from './messages.js'
 import {emptyCell, oldestAge} from './metrics.js'
 import {problemGroups} from './problems.js'
+import {loadTrend, maxTrendStreams, trendCharts} from './trend.js'
 import {
+  addressElement,
   definitionList,
   emptyMessage,
   formatCount,
@@ -48,8 +50,28 @@ export function loadKafkaGroup(page) {
     fetchJSON(path).catch(error =>
       error.status === 400 || error.status === 409 ? fetchOneTopic(page, error.message) : Promise.reject(error),
     )
-  page.poll('state', get, () => refreshMillisFor(page.state?.partition_count))
+  let topics
+  const rememberTopics = state => {
+    const isFirst = !topics
+    topics = chartedTopics(state).map(t => t.topic)
+    if (isFirst) loadTrend(page, () => topics, page.params.group)
+    return state
+  }
+  page.poll('state', () => get().then(rememberTopics), () => refreshMillisFor(page.state?.partition_count))
 }
+
+const chartedTopics = state => state.topics.toSorted((a, b) => b.lag - a.lag).slice(0, maxTrendStreams)
+
+const charts = [
+  {name: 'lag_records', title: 'Record lag', field: 'lag_records'},
+  {name: 'lag', title: 'Time lag', unit: 'seconds', field: 'lag_seconds'},
+]
+
+const lagCharts = (page, problems) => [
+  trendCharts(page, charts, {lag_records: chartedTopics(page.state).reduce((sum, t) => sum + t.lag, 0)}, problems),
+  page.state.topics.length > maxTrendStreams &&
+    h('p.row.soft', `The charts cover the ${maxTrendStreams} topics with the most lag.`),
+]
 
 const streamOf = (page, topic) => streamName({...parseName(page.params.stream), stream: topic})
 
@@ -58,7 +80,7 @@ const topicTable = page =>
     'topics',
     [
       ['Topic', 'text half', t => link('stream', {stream: streamOf(page, t.topic)}, nameElement(t.topic))],
-      ['Lag', '', t => formatNumber(t.lag)],
+      ['Record lag', 'wrap', t => formatNumber(t.lag)],
       ['Lost', 'medium', t => formatNumber(t.lost)],
       [
         '',
@@ -90,10 +112,10 @@ const partitionTable = page =>
       ['Partition', 'offset', p => p.partition],
       ['Committed offset', 'medium offset', p => p.committed_offset ?? emptyCell()],
       ['End offset', 'wide', p => p.end_offset],
-      ['Lag', '', p => (p.committed_offset === undefined ? emptyCell() : formatNumber(p.lag)), 'lag'],
+      ['Record lag', 'wrap', p => (p.committed_offset === undefined ? emptyCell() : formatNumber(p.lag)), 'lag'],
       ['Oldest uncommitted', 'wide wrap', oldestAge(page.status)],
       ['Client ID and member', 'text wrap owner', ownerCell],
-      ['Host', 'text medium', p => (p.owner ? nameElement(p.owner.host) : emptyCell())],
+      ['Host', 'text medium', p => (p.owner ? addressElement(p.owner.host) : emptyCell())],
     ],
     page.state.partitions,
     p => [p.topic, p.partition],
@@ -112,9 +134,10 @@ export function kafkaGroupView(page) {
         ['State', state.state],
         ['Protocol', state.protocol],
         ['Members', formatNumber(state.members)],
-        ['Total lag', formatCount(state.lag, 'record')],
+        ['Record lag', formatCount(state.lag, 'record')],
       ]),
       state.reason && h('p.soft', `This page shows only one topic, and no owners: ${state.reason}.`),
+      lagCharts(page, page.status.problems.filter(concernsGroup)),
       heading('h2', 'Topics', formatNumber(state.topics.length)),
       topicTable(page),
       pager(page, state.topics.length, 'topics'),

@@ -22,7 +22,7 @@ import {
   visibleRows,
 } from './ui.js'
 
-const tenantPath = page => `/v1/tenants/${encodeURIComponent(page.user.tenant)}`
+export const tenantPath = page => `/v1/tenants/${encodeURIComponent(page.user.tenant)}`
 
 const lifetimes = [
   ['1', '1 day'],
@@ -31,9 +31,9 @@ const lifetimes = [
   ['365', '1 year'],
   ['0', 'never'],
 ]
-const roles = ['none', 'viewer', 'publisher', 'subscriber', 'developer', 'admin', 'operator'].map(role => [role])
+export const roles = ['none', 'viewer', 'publisher', 'subscriber', 'developer', 'admin', 'operator'].map(role => [role])
 
-async function fetchAll(path) {
+export async function fetchAll(path) {
   const all = []
   for (let cursor = ''; cursor !== undefined; ) {
     const {items, next_cursor} = await fetchJSON(path + queryString({limit: 10_000, cursor}))

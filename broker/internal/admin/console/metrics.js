@@ -2,6 +2,7 @@
 
 import {hotKeyList, severityOf} from './problems.js'
 import {
+  addressElement,
   emptyMessage,
   formatBytes,
   formatClock,
@@ -124,12 +125,26 @@ export function plot({status, span, yesterday}, {name, title, unit, values}) {
   )
 }
 
-export const plots = page =>
-  page.span?.series.length > 0 &&
-  h(
+// plots shows the history of the page's span. It omits the time before the first value, so that the lines of a new broker
+// fill their charts.
+export function plots({status, span, yesterday}) {
+  if (!span?.series.length) return
+  const count = span.series[0].values.length,
+    first = span.series[0].values.findIndex((_, i) => span.series.some(s => s.values[i] !== null))
+  const start = status.historical ? 0 : Math.max(0, Math.min(first < 0 ? count : first, count - 2))
+  const crop = range =>
+    range && {
+      ...range,
+      from: isoTime(Date.parse(range.from) + start * range.step_seconds * 1000),
+      series: range.series.map(s => ({...s, values: s.values.slice(start)})),
+    }
+  const cropped = {status, span: crop(span), yesterday: crop(yesterday)}
+  const withLatest = s => s.values.map((value, i) => value ?? (i >= s.values.length - 2 ? status.metrics[s.name] : null) ?? null)
+  return h(
     'section.plots',
-    page.span.series.map(s => plot(page, s)),
+    cropped.span.series.map(s => plot(cropped, {...s, title: s.name === 'lag' ? 'Maximum time lag' : s.title, values: withLatest(s)})),
   )
+}
 
 const maxBars = 32
 
@@ -188,8 +203,8 @@ export function streamTable(status, target, page) {
       ['Out/s', 'medium', s => formatNumber(s.out), 'out'],
       ['Ack p99', 'medium', s => durationCell(s.ack_p99_seconds), 'ack'],
       [
-        'Lag',
-        '',
+        'Time lag',
+        'wrap',
         s => {
           const severity = severityOf(status, lagCodes, scope(s))
           return [
@@ -286,8 +301,8 @@ export const shardTable = (status, stream, rows) =>
       ['Out/s', 'medium', s => formatNumber(s.out)],
       ['Ack p99', 'wide', s => durationCell(s.ack_p99_seconds)],
       [
-        'Lag',
-        '',
+        'Time lag',
+        'wrap',
         s => durationCell(s.lag_seconds, severityOf(status, lagCodes, {...scope(stream), shard: s.shard})),
       ],
       ['Stored', 'medium', s => withUnit(storedSize(status, s))],
@@ -331,10 +346,10 @@ export function groupTable(status, page) {
       ['Ordering', 'left wide', s => s.ordering ?? h('span.unit', 'none')],
       ['Members', '', count('members')],
       ['Out/s', 'medium', s => formatNumber(s.read_rate), 'out'],
-      ['Unread', 'medium', count('lag_records'), 'stored'],
+      ['Record lag', 'medium wrap', count('lag_records'), 'stored'],
       [
-        'Lag',
-        '',
+        'Time lag',
+        'wrap',
         s => durationCell(s.lag_seconds, subscriberSeverity(status, s, lagCodes)),
         'lag',
       ],
@@ -368,7 +383,7 @@ export function subscriberTable(status, page) {
         s =>
           s.group && !isNamed(s)
             ? [groupLink(s), h('small', isKafkaGroup(s.name) ? 'Kafka consumer group' : 'consumer group')]
-            : [nameElement(s.name), h('small', isNamed(s) ? 'named subscription' : s.peer)],
+            : [nameElement(s.name), h('small', isNamed(s) ? 'named subscription' : addressElement(s.peer))],
         'name',
       ],
       [
@@ -382,10 +397,10 @@ export function subscriberTable(status, page) {
       ['Broker', 'left wide', s => [s.group ? emptyCell() : nameElement(s.broker, 'clip'), h('small', s.state)]],
       ['In/s', 'medium', s => formatNumber(s.arrival_rate), 'in'],
       ['Out/s', 'medium', s => formatNumber(s.read_rate), 'out'],
-      ['Unread', 'medium', s => formatNumber(s.lag_records), 'stored'],
+      ['Record lag', 'medium wrap', s => formatNumber(s.lag_records), 'stored'],
       [
-        'Lag',
-        '',
+        'Time lag',
+        'wrap',
         s => [
           durationCell(s.lag_seconds, severityFor(s, lagCodes)),
           s.catching_up && h('small', 'catching up'),

@@ -66,6 +66,10 @@ export function searchBox(page) {
   )
 }
 
+// matching returns the rows whose texts contain the text of the searchBox.
+export const matching = (page, rows, textsOf) =>
+  rows.filter(row => textsOf(row).join(' ').toLowerCase().includes((page.params.find ?? '').toLowerCase()))
+
 export const listParams = page => ({
   find: page.params.find,
   sort: page.params.sort,
@@ -176,6 +180,7 @@ export const brokers = {
     if (!status.brokers.length) return [h('h1', 'Brokers'), operatorRequired('brokers')]
     return [
       heading('h1', 'Brokers', status.brokers.length),
+      status.cluster && h('p.soft', 'Cluster ID: ', nameElement(status.cluster, '')),
       brokerTable(status),
       status.brokers.map(b =>
         h(

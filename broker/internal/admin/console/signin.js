@@ -1,4 +1,4 @@
-// Sign-in and sign-out. Package admin implements the broker's side. An API key is sent once and never stored.
+// Sign-in and sign-out. Package admin implements the broker's side. An API key or password is sent once and never stored.
 
 import {fetchJSON, queryString, request} from './api.js'
 import {emptyMessage, field, form, h} from './ui.js'
@@ -19,7 +19,14 @@ export async function loadUser({tenant_id, namespace, stream, group}) {
 
 async function signInWithKey(page, key) {
   if (/[^!-~]/.test(key)) throw new Error('Invalid API key. A key begins with fxk_ and contains no spaces')
-  const headers = {Authorization: `Bearer ${key}`},
+  await signIn(page, `Bearer ${key}`)
+}
+
+const signInWithPassword = (page, {user, password}) =>
+  signIn(page, `Basic ${btoa(String.fromCharCode(...new TextEncoder().encode(`${user.trim()}:${password}`)))}`)
+
+async function signIn(page, Authorization) {
+  const headers = {Authorization},
     {tenant} = page.user
   localStorage.proof = (
     await fetchJSON('/console/session' + queryString({tenant}), {method: 'POST', headers})
@@ -86,6 +93,13 @@ export function signInForm(page) {
       'p.soft',
       'To create a key, run on the broker’s machine: ',
       h('code', 'felix key create NAME --role operator'),
+    ),
+    h('h2', 'With a password'),
+    form(
+      values => page.runAction('signedIn', () => signInWithPassword(page, values)),
+      field(`User of tenant ${tenant}`, {name: 'user', required: true, autocomplete: 'username'}),
+      field('Password', {name: 'password', type: 'password', required: true, autocomplete: 'current-password'}),
+      h('button', 'Sign in'),
     ),
     h('h2', 'With an identity provider'),
     issuers?.map(issuer =>

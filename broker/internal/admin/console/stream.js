@@ -5,7 +5,6 @@ import {streamPath} from './messages.js'
 import {
   compactionFacts,
   compressionLabel,
-  plot,
   retentionLabel,
   shardTable,
   storedSize,
@@ -13,6 +12,7 @@ import {
   tieringFacts,
 } from './metrics.js'
 import {problemGroups} from './problems.js'
+import {loadTrend, trendCharts} from './trend.js'
 import {
   confirmAction,
   definitionList,
@@ -23,7 +23,6 @@ import {
   h,
   heading,
   href,
-  isoTime,
   link,
   pager,
   parseName,
@@ -41,52 +40,12 @@ export async function fetchStream(page) {
   return {...parseJSON(await response.text()), incarnation: response.headers.get('Felix-Incarnation')}
 }
 
-// The broker's history has only cluster-wide metrics, so the charts show the statuses that this tab has received
-// for the stream. They span from minPoints to maxPoints statuses.
-const stepSeconds = 2,
-  minPoints = 31,
-  maxPoints = 451
-
 const charts = [
   {name: 'in', title: 'Published', unit: '/s', field: 'in'},
   {name: 'out', title: 'Delivered', unit: '/s', field: 'out'},
   {name: 'ack_p99', title: 'Ack latency, p99', unit: 'seconds', field: 'ack_p99_seconds'},
-  {name: 'lag', title: 'Maximum lag', unit: 'seconds', field: 'lag_seconds'},
+  {name: 'lag', title: 'Maximum time lag', unit: 'seconds', field: 'lag_seconds'},
 ]
-
-// recorded outlives a Page, so that paging through the shards keeps the charts.
-let recorded = {stream: '', points: []}
-
-function recordPoint(page, status) {
-  const [s] = status.streams,
-    millis = Date.parse(status.time)
-  if (recorded.stream !== page.params.stream || !s) recorded = {stream: page.params.stream, points: []}
-  if (!s) return
-  const isEarlier = point => point.millis < millis && millis - point.millis < maxPoints * stepSeconds * 1000
-  recorded.points = [...recorded.points.filter(isEarlier), {millis, values: charts.map(c => s[c.field] ?? 0)}]
-}
-
-function streamCharts({status}, s) {
-  const now = Date.parse(status.time),
-    age = point => Math.round((now - point.millis) / (stepSeconds * 1000))
-  const count = Math.max(minPoints, age(recorded.points[0]) + 1)
-  const byAge = new Map(recorded.points.map(point => [age(point), point.values]))
-  const span = {from: isoTime(now - (count - 1) * stepSeconds * 1000), step_seconds: stepSeconds, live: true}
-  const own = {
-    metrics: Object.fromEntries(charts.map(c => [c.name, s[c.field] ?? 0])),
-    problems: status.problems.filter(p => streamName(p) === streamName(s)),
-  }
-  return [
-    h(
-      'section.plots',
-      charts.map((chart, column) => {
-        const values = Array.from({length: count}, (_, i) => byAge.get(count - 1 - i)?.[column] ?? null)
-        return plot({status: own, span}, {...chart, values})
-      }),
-    ),
-    h('p.row.soft', 'The charts cover the time since you opened this stream, for up to 15 minutes.'),
-  ]
-}
 
 async function deleteStream(page) {
   const {stream: name, incarnation, contents} = page.details
@@ -125,10 +84,10 @@ const loadDetails = page =>
 
 export const stream = {
   select: page => ({...parseName(page.params.stream), limit: rowsPerPage}),
-  observe: recordPoint,
-  load: page =>
-    page.may.describe &&
-    page.poll('details', () => loadDetails(page), () => refreshMillisFor(page.details?.shards)),
+  load(page) {
+    loadTrend(page, () => [parseName(page.params.stream).stream])
+    if (page.may.describe) page.poll('details', () => loadDetails(page), () => refreshMillisFor(page.details?.shards))
+  },
   view(page) {
     const {status, details} = page,
       [s] = status.streams
@@ -139,17 +98,15 @@ export const stream = {
         emptyMessage(isMissing ? 'The stream does not exist, or you lack permission to view it.' : 'Waiting for metrics.'),
       ]
     }
-    const stream = streamName(s)
+    const stream = streamName(s),
+      problems = status.problems.filter(p => streamName(p) === stream)
     const rows = visibleRows(page, s.shards, 'shards').map((row, i) => {
       const shard = rowOffset(page, 'shards') + i
       return {...row, shard, contents: details?.shard_contents?.[shard]}
     })
     return [
       h('h1', stream),
-      problemGroups(
-        page,
-        status.problems.filter(p => streamName(p) === stream),
-      ),
+      problemGroups(page, problems),
       definitionList([
         ['Published', `${formatNumber(s.in)} records/s, ${formatBytes(s.in_bytes)}/s`],
         ['Delivered', `${formatNumber(s.out)} records/s`],
@@ -160,7 +117,7 @@ export const stream = {
         ...tieringFacts(s),
       ]),
       actions(page),
-      streamCharts(page, s),
+      trendCharts(page, charts, s, problems),
       heading('h2', 'Subscribers', formatNumber(status.subscriber_count)),
       subscriberTable(status),
       status.subscriber_count > rowsPerPage &&

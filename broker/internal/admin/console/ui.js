@@ -86,6 +86,9 @@ export function parseName(text = '') {
 // part of one line with the style 'clip'.
 export const nameElement = (text, style = 'clamp') => h('bdi', {class: style, title: text}, text)
 
+// addressElement shows a network address, which may break only after a colon.
+export const addressElement = (text = '') => h('span.address', text.split(/(?<=:)/).map(part => [part, h('wbr')]))
+
 export const heading = (tag, text, note) => h(tag, text, isPresent(note) && h('small', note))
 export const emptyMessage = (...text) => h('p.empty', text)
 export const field = (label, attributes) =>
