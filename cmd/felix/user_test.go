@@ -22,6 +22,21 @@ func TestUserCommands(t *testing.T) {
 	}
 	run("secret\n", "user set alice --role publisher", 0, "SCRAM-SHA-256 and SCRAM-SHA-512")
 	run("", "access why user:alice publish orders", 0, "yes:")
+	run("", "access grant alice admin", 0, "user:alice has role:admin")
+	run("", "quota set alice --publish-bytes 2MiB", 0, "2.0 MiB/s for publishes and default for deliveries")
+	run("", "quota set alice --deliver-bytes unlimited", 0, "2.0 MiB/s for publishes and unlimited for deliveries")
+	run("", "quota ls", 0, "user:alice")
+	run("", "quota rm alice", 0, "default for publishes")
+	run("", "quota rm nobody", exitNotFound, "no key:nobody and no user:nobody")
+	alice := user{t: t, environ: append(f.environ, "FELIX_USER=alice", "FELIX_PASSWORD=secret")}
+	alice.run(exitOK, "pub orders hello")
+	if list := alice.run(exitOK, "connection ls --identity alice"); !strings.Contains(list, "user:alice") {
+		t.Errorf("the connections are:\n%s", list)
+	}
+	alice.run(exitDenied, "connection ls --all-tenants")
+	run("", "connection close 12", exitNotFound, "connection not found")
+	run("", "key create alice", 0, "")
+	run("", "access deny alice", exitUsage, "both a key and a user")
 	run("\n", "user set alice", exitUsage, "is empty")
 
 	key := func(text string, size int) string {

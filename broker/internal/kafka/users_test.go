@@ -325,3 +325,33 @@ func TestMechanismsCanBeSwitchedOff(t *testing.T) {
 		t.Error("a removed password is still valid with the other mechanism")
 	}
 }
+
+func TestQuotasOfUsers(t *testing.T) {
+	t.Parallel()
+	b := startBroker(t)
+	admin := b.createAdministrator()
+	type op = kmsg.AlterClientQuotasRequestEntryOp
+	alter := func(c *rawConn, kind string, name *string, ops ...op) int16 {
+		entity := []kmsg.AlterClientQuotasRequestEntryEntity{{Type: kind, Name: name}}
+		request := &kmsg.AlterClientQuotasRequest{Entries: []kmsg.AlterClientQuotasRequestEntry{{Entity: entity, Ops: ops}}}
+		return c.do(request).(*kmsg.AlterClientQuotasResponse).Entries[0].ErrorCode
+	}
+	produce, consume := op{Key: "producer_byte_rate", Value: 1000}, op{Key: "consumer_byte_rate", Value: 2000}
+	wantCode(t, "a user", alter(admin, "user", new("bob"), produce, consume), nil)
+	wantCode(t, "a removal", alter(admin, "user", new("bob"), op{Key: produce.Key, Remove: true}), nil)
+	wantCode(t, "the default", alter(admin, "user", nil, produce), nil)
+	wantCode(t, "a client ID", alter(admin, "client-id", new("app"), produce), kerr.InvalidRequest)
+	wantCode(t, "another key", alter(admin, "user", nil, op{Key: "request_percentage", Value: 5}), kerr.InvalidRequest)
+	wantCode(t, "a rate of 0", alter(admin, "user", nil, op{Key: produce.Key}), kerr.InvalidRequest)
+	key := b.createKey("app")
+	b.changeAccess(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:app", Role: "role:developer"}})
+	wantCode(t, "a developer", alter(b.dialRawWithKey(key), "user", nil, consume), kerr.ClusterAuthorizationFailed)
+
+	defaultUser := quotaFilter{EntityType: "user", MatchType: kmsg.QuotasMatchTypeDefault}
+	wantReport(t, "the default quota", admin.clientQuotas(true, defaultUser), "producer_byte_rate=1000")
+	request := &kmsg.DescribeClientQuotasRequest{Components: []quotaFilter{{EntityType: "user", Match: new("bob")}}}
+	entries := admin.do(request).(*kmsg.DescribeClientQuotasResponse).Entries
+	if len(entries) != 1 || len(entries[0].Values) != 1 || entries[0].Values[0].Value != consume.Value {
+		t.Errorf("the quotas of bob are %+v", entries)
+	}
+}
