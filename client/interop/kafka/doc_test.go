@@ -20,6 +20,7 @@
 //	debezium_test.go    Debezium's PostgreSQL connector in a Connect worker
 //	spark_test.go       Spark's Kafka source, in a batch query and a streaming query
 //	schema_registry*    the schema registry Karapace
+//	schema_guide*       the registry and the web UI of docs/guides/kafka/schemas.md
 //	exactly_once*       Kafka Streams, Flink, Connect and Quix Streams while brokers and workers are killed
 //	quickstart_test.go  the programs of docs/guides/kafka/quick-start.md, as they are printed
 //	differential*       the same raw requests to felixd and to Apache Kafka's broker
@@ -42,4 +43,5 @@
 // Maven, Node.js with npm, kcat and a PostgreSQL server. A test is skipped if a program is missing, or
 // fails if the variable CI is "true". The flag -programs names a directory with a felixd that is already
 // built. The test of Karapace runs only if the flag -karapace names that program, so .ci/nightly skips it.
+// The test of the schema guide likewise needs -compose, -kafdrop and -karapace-python.
 package kafka
