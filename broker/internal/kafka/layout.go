@@ -73,6 +73,8 @@ func changeValue(value reflect.Value) {
 		value.SetBool(!value.Bool())
 	case reflect.Int8, reflect.Int16, reflect.Int32, reflect.Int64:
 		value.SetInt(value.Int() ^ 1)
+	case reflect.Float64:
+		value.SetFloat(value.Float() + 1)
 	case reflect.String:
 		value.SetString("x")
 	case reflect.Pointer:

@@ -340,7 +340,8 @@ func (a *authenticator) openSession(credentials service.Credentials, namespace s
 	} else {
 		// Each connection counts as one client, because the protocol has no way to group connections.
 		identity := netio.Identity{
-			Tenant: session.Tenant, Principal: session.Principal, ClientName: session.ClientName, Quota: session.Account,
+			Tenant: session.Tenant, Principal: session.Principal, ClientName: session.ClientName,
+			Quota: session.Account,
 		}
 		_, err = a.socket.transport.Authenticate(identity, rand.Text)
 	}

@@ -333,7 +333,9 @@ func TestQuotasOfUsers(t *testing.T) {
 	type op = kmsg.AlterClientQuotasRequestEntryOp
 	alter := func(c *rawConn, kind string, name *string, ops ...op) int16 {
 		entity := []kmsg.AlterClientQuotasRequestEntryEntity{{Type: kind, Name: name}}
-		request := &kmsg.AlterClientQuotasRequest{Entries: []kmsg.AlterClientQuotasRequestEntry{{Entity: entity, Ops: ops}}}
+		request := &kmsg.AlterClientQuotasRequest{
+			Entries: []kmsg.AlterClientQuotasRequestEntry{{Entity: entity, Ops: ops}},
+		}
 		return c.do(request).(*kmsg.AlterClientQuotasResponse).Entries[0].ErrorCode
 	}
 	produce, consume := op{Key: "producer_byte_rate", Value: 1000}, op{Key: "consumer_byte_rate", Value: 2000}
