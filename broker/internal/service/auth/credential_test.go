@@ -1,6 +1,7 @@
 package auth
 
 import (
+	"context"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
@@ -497,7 +498,8 @@ func BenchmarkVerify(b *testing.B) {
 	b.Run("seen", func(b *testing.B) {
 		all := NewSessions(x.Config, func(_ string, read func(*rbac.Tenant)) { read(x.Tenant) })
 		for b.Loop() {
-			s, err := all.Open(t.Context(), Request{Tenant: "t", Token: token, Audience: AudienceBroker}, start)
+			s, err := all.Open(context.Background(),
+				Request{Tenant: "t", Token: token, Audience: AudienceBroker}, start)
 			if err != nil {
 				b.Fatal(err)
 			}

@@ -32,11 +32,11 @@
 // # Users
 //
 // A user logs in with SCRAM, or with a plain password, which rbac.FormatPassword wraps as a token. Each attempt first
-// waits for the turn of its name and address, even if the cache could answer it (passwordlimiter.go). A wrong password
+// waits for the turn of its name and address, even if the cache has its result (passwordlimiter.go). A wrong password
 // keeps that turn for 25 ms. No other name or address waits for it, and no wait outlasts the client or 4 s.
 //
 // With SCRAM the client does the expensive hashing, and an unknown user gets a decoy credential (decoy.go). A plain
-// password costs the broker one PBKDF2, but only if the user exists, so that invented names delay nobody. To hide that
+// password costs the broker one PBKDF2, but only if the user exists, so that invented names delay no user. To hide that
 // difference, every rejection waits until a nominal queue, in which all names cost the same, would have served it.
 //
 // # Formats

@@ -57,7 +57,7 @@ func newPasswordLimiter() *passwordLimiter {
 
 func (l *passwordLimiter) elapsed() time.Duration { return time.Since(l.start) }
 
-// scheduleRejection returns when a login that starts now is answered if it fails, as a value of elapsed. That time does
+// scheduleRejection returns when a login that starts now is rejected if it fails, as a value of elapsed. That time does
 // not depend on whether the user exists, although only the passwords of existing users are hashed.
 func (l *passwordLimiter) scheduleRejection(login *UserLogin) time.Duration {
 	now := l.elapsed()
@@ -68,6 +68,13 @@ func (l *passwordLimiter) scheduleRejection(login *UserLogin) time.Duration {
 	defer l.mu.Unlock()
 	l.nominalIdleAt = min(max(l.nominalIdleAt, now)+nominalHashTime, now+maxLoginWait)
 	return l.nominalIdleAt + rejectionDelay
+}
+
+// acquireHashSlot is like VerifyLimiter.Acquire. Users take turns, so guesses from many addresses delay another user by
+// one hash. Addresses without a recent failure are preferred, so guesses at many users do not delay other addresses.
+func (l *passwordLimiter) acquireHashSlot(ctx context.Context, queue string, p Request) (done func(error)) {
+	owner := fair.Owner{Name: p.Tenant + "/" + p.User.Name, Urgent: !l.hashes.isSuspect(sourceOf(p.RemoteAddr))}
+	return l.hashes.acquire(ctx, queue, owner)
 }
 
 // PasswordFailures returns the number of logins with a password that were rejected or abandoned.
@@ -108,7 +115,7 @@ func (a *Sessions) acquireUser(ctx context.Context, p Request, now time.Time) (*
 	rejectAt := l.scheduleRejection(p.User)
 	done := func(error) {}
 	if exists && !p.User.usedSCRAM {
-		done = l.hashes.Acquire(ctx, queue)
+		done = l.acquireHashSlot(ctx, queue, p)
 	}
 	if done == nil {
 		<-ctx.Done() // The nominal queue is full too, so an unknown user also waits this long.
@@ -120,6 +127,7 @@ func (a *Sessions) acquireUser(ctx context.Context, p Request, now time.Time) (*
 		defer endTurn()
 		return a.acquire(key, s), nil
 	}
+	l.hashes.addSuspect(sourceOf(p.RemoteAddr))
 	if !pace.Sleep(ctx, rejectAt-l.elapsed()) {
 		return nil, errTooManyLogins
 	}

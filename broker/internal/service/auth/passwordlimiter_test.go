@@ -113,3 +113,26 @@ func TestRejectionsDoNotRevealNames(t *testing.T) {
 		}
 	}
 }
+
+func TestGuessesFromManyAddressesShareOneTurn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const cost = 10 * time.Millisecond
+		l := newPasswordLimiter()
+		hash := func(name string, host int) {
+			p := Request{Tenant: "t", User: &UserLogin{Name: name}, RemoteAddr: fmt.Sprintf("10.0.0.%d:1", host)}
+			done := l.acquireHashSlot(t.Context(), name+p.RemoteAddr, p)
+			<-time.After(cost)
+			done(errWrongPassword)
+		}
+		var guesses sync.WaitGroup
+		defer guesses.Wait()
+		for host := range 200 {
+			guesses.Go(func() { hash("alice", host) })
+		}
+		synctest.Wait()
+		hash("bob", 255)
+		if took := l.elapsed(); took > 2*cost {
+			t.Errorf("another user needed %v", took)
+		}
+	})
+}

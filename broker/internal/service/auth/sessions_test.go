@@ -282,7 +282,8 @@ func TestOneTenantCannotTakeAllSessionMemory(t *testing.T) {
 	a := openSessions()
 	fill := func(tenant string) (count int) {
 		for ; count < 100; count++ {
-			if _, err := a.Open(t.Context(), Request{Tenant: tenant, Token: fmt.Sprint(count)}, start); errors.Is(err, ErrBusy) {
+			_, err := a.Open(t.Context(), Request{Tenant: tenant, Token: fmt.Sprint(count)}, start)
+			if errors.Is(err, ErrBusy) {
 				break
 			}
 		}

@@ -45,16 +45,21 @@ func NewVerifyLimiter(slotCount int, now func() time.Duration) *VerifyLimiter {
 // Acquire implements Config.AcquireVerifySlot. It blocks until a slot is free, and returns nil if ctx ends,
 // or if too many callers are waiting and the queue has its share of them.
 func (v *VerifyLimiter) Acquire(ctx context.Context, queue string) (done func(error)) {
+	return v.acquire(ctx, queue, fair.Owner{Name: queue})
+}
+
+// acquire is like Acquire for queues that share the turns of one owner.
+func (v *VerifyLimiter) acquire(ctx context.Context, queue string, owner fair.Owner) (done func(error)) {
 	if v.isSuspect(queue) {
-		return v.acquireAsSuspect(ctx, queue)
+		return v.acquireAsSuspect(ctx, queue, owner)
 	}
-	release, err := v.slots.Acquire(ctx, fair.Owner{Name: queue})
+	release, err := v.slots.Acquire(ctx, owner)
 	if err != nil {
 		return nil
 	}
 	if v.isSuspect(queue) { // an earlier caller in the queue has failed meanwhile
 		release()
-		return v.acquireAsSuspect(ctx, queue)
+		return v.acquireAsSuspect(ctx, queue, owner)
 	}
 	return func(err error) {
 		if err != nil {
@@ -64,8 +69,8 @@ func (v *VerifyLimiter) Acquire(ctx context.Context, queue string) (done func(er
 	}
 }
 
-func (v *VerifyLimiter) acquireAsSuspect(ctx context.Context, queue string) (done func(error)) {
-	release, err := v.suspectSlots.Acquire(ctx, fair.Owner{Name: queue})
+func (v *VerifyLimiter) acquireAsSuspect(ctx context.Context, queue string, owner fair.Owner) (done func(error)) {
+	release, err := v.suspectSlots.Acquire(ctx, owner)
 	if err != nil {
 		return nil
 	}
