@@ -177,8 +177,8 @@ func TestFirstIdentityEnablesAuthentication(t *testing.T) {
 		return text
 	}
 	good := func(text string) bool {
-		s, err := b.auth.sessions.Open(t.Context(), auth.Request{Tenant: DefaultName, Token: text, Audience: auth.AudienceBroker},
-			b.config.Now())
+		s, err := b.auth.sessions.Open(t.Context(),
+			auth.Request{Tenant: DefaultName, Token: text, Audience: auth.AudienceBroker}, b.config.Now())
 		if err == nil {
 			b.auth.sessions.Close(s)
 		}

@@ -32,7 +32,8 @@ type httpFixture struct {
 }
 
 func newHTTPFixture(t *testing.T) *httpFixture {
-	f := &httpFixture{testCluster: newTestCluster(t), transport: &http.Transport{DialContext: memnet.For(t).DialContext}}
+	f := &httpFixture{testCluster: newTestCluster(t)}
+	f.transport = &http.Transport{DialContext: memnet.For(t).DialContext}
 	t.Cleanup(f.transport.CloseIdleConnections)
 	for _, name := range []string{"a", "b"} {
 		f.config(name).HTTPListen = "127.0.0.1:0"

@@ -90,7 +90,8 @@ func (c KafkaConfig) check() (checked checkedKafkaConfig, err error) {
 	if c.SASLMechanisms != "" {
 		checked.mechanisms = strings.Split(strings.ReplaceAll(strings.ToUpper(c.SASLMechanisms), " ", ""), ",")
 	}
-	if slices.ContainsFunc(checked.mechanisms, func(m string) bool { return !slices.Contains(kafka.SASLMechanisms, m) }) {
+	isUnknown := func(m string) bool { return !slices.Contains(kafka.SASLMechanisms, m) }
+	if slices.ContainsFunc(checked.mechanisms, isUnknown) {
 		addProblem("kafka_sasl_mechanisms is %q; give one or more of %s",
 			c.SASLMechanisms, strings.Join(kafka.SASLMechanisms, ", "))
 	}

@@ -1,7 +1,6 @@
 package health
 
 import (
-	"cmp"
 	"hash/maphash"
 	"slices"
 	"sync"
@@ -64,9 +63,22 @@ type Trends struct {
 	step    int64         // the time of samples[0], in multiples of HistoryStep
 }
 
+// A trendSample combines the reports of one HistoryStep.
 type trendSample struct {
-	points                      map[uint64]TrendPoint // by trendKey; omits zeros
-	hasAllStreams, hasAllGroups bool
+	streams, groups trendTable
+	reportCount     float32
+}
+
+// A trendTable holds the points that are not zero, by trendKey. Once it is full, a missing point is unknown.
+type trendTable map[uint64]TrendPoint
+
+func (t trendTable) isFull() bool { return len(t) >= maxTrendSubjects }
+
+func (t trendTable) add(key uint64, p TrendPoint) {
+	if sum, exists := t[key]; exists || !t.isFull() {
+		sum.Add(p)
+		t[key] = sum
+	}
 }
 
 var trendSeed = maphash.MakeSeed()
@@ -75,7 +87,7 @@ func trendKey(n StreamName, group string) uint64 {
 	return maphash.Comparable(trendSeed, [...]string{n.Tenant, n.Namespace, n.Stream, group})
 }
 
-// Record samples the first report of each HistoryStep on the monotonic clock. r.Streams must be sorted with
+// Record adds a report, with its time on the monotonic clock. r.Streams must be sorted with
 // CompareByTraffic.
 func (t *Trends) Record(r *Report, elapsed time.Duration) {
 	t.mu.Lock()
@@ -88,38 +100,45 @@ func (t *Trends) Record(r *Report, elapsed time.Duration) {
 	if count > 0 {
 		t.step = step
 		t.samples = append(make([]trendSample, count), t.samples[:min(len(t.samples), maxTrendPoints-count)]...)
-		t.samples[0] = newTrendSample(r)
+		t.samples[0] = trendSample{streams: trendTable{}, groups: trendTable{}}
 	}
+	t.samples[0].add(r)
 }
 
-func newTrendSample(r *Report) trendSample {
-	sample := trendSample{points: map[uint64]TrendPoint{}}
+func (sample *trendSample) add(r *Report) {
+	sample.reportCount++
 	for i := range r.Streams {
 		s := &r.Streams[i]
 		p := TrendPoint{
 			InRecordsPerSec: float32(s.InRecordsPerSec), OutRecordsPerSec: float32(s.OutRecordsPerSec),
 			AckP99Seconds: float32(s.AckP99), LagSeconds: float32(s.Lag),
 		}
-		if p != (TrendPoint{}) && len(sample.points) < maxTrendSubjects {
-			sample.points[trendKey(s.StreamName, "")] = p
+		if p != (TrendPoint{}) {
+			sample.streams.add(trendKey(s.StreamName, ""), p)
 		}
 	}
-	sample.hasAllStreams = len(sample.points) < maxTrendSubjects
-	var groups []*Subscriber
 	for i := range r.Subscribers {
 		if s := &r.Subscribers[i]; s.IsGroup && s.LagRecords > 0 {
-			groups = append(groups, s)
+			p := TrendPoint{LagSeconds: float32(s.Lag), LagRecords: float32(s.LagRecords)}
+			sample.groups.add(trendKey(s.StreamName, s.DisplayName), p)
 		}
 	}
-	slices.SortFunc(groups, func(a, b *Subscriber) int { return cmp.Compare(b.LagRecords, a.LagRecords) })
-	sample.hasAllGroups = len(groups) <= maxTrendSubjects
-	for _, s := range groups[:min(len(groups), maxTrendSubjects)] {
-		key := trendKey(s.StreamName, s.DisplayName)
-		p := sample.points[key]
-		p.Add(TrendPoint{LagSeconds: float32(s.Lag), LagRecords: float32(s.LagRecords)})
-		sample.points[key] = p
+}
+
+// point returns the mean of the rates and records, and the maximum of the durations.
+func (sample *trendSample) point(key uint64, isGroup bool) TrendPoint {
+	table := sample.streams
+	if isGroup {
+		table = sample.groups
 	}
-	return sample
+	p, exists := table[key]
+	if !exists {
+		return TrendPoint{IsIncomplete: sample.reportCount == 0 || table.isFull()}
+	}
+	p.InRecordsPerSec /= sample.reportCount
+	p.OutRecordsPerSec /= sample.reportCount
+	p.LagRecords /= sample.reportCount
+	return p
 }
 
 // Query returns one point per HistoryStep, newest first.
@@ -129,11 +148,8 @@ func (t *Trends) Query(q TrendQuery) []TrendPoint {
 	points := make([]TrendPoint, len(t.samples))
 	for _, stream := range q.Streams {
 		key := trendKey(stream, q.Group)
-		for i, sample := range t.samples {
-			p, isRecorded := sample.points[key]
-			isZero := q.Group == "" && sample.hasAllStreams || q.Group != "" && sample.hasAllGroups
-			p.IsIncomplete = !isRecorded && !isZero
-			points[i].Add(p)
+		for i := range points {
+			points[i].Add(t.samples[i].point(key, q.Group != ""))
 		}
 	}
 	return points

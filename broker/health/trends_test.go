@@ -20,7 +20,7 @@ func TestTrendsSumStreamsAndShowGaps(t *testing.T) {
 	trends.Record(lagging, time.Hour+time.Second)
 	trends.Record(lagging, time.Hour+2*HistoryStep)
 	q := TrendQuery{Streams: []StreamName{a, b}, Group: "g"}
-	want := []TrendPoint{{LagRecords: 5, LagSeconds: 7}, {IsIncomplete: true}, {}}
+	want := []TrendPoint{{LagRecords: 5, LagSeconds: 7}, {IsIncomplete: true}, {LagRecords: 2.5, LagSeconds: 7}}
 	if got := trends.Query(q); !slices.Equal(got, want) {
 		t.Errorf("got %+v, want %+v", got, want)
 	}

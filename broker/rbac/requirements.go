@@ -20,6 +20,8 @@ type Requirement struct {
 	// AllowOperator also admits cluster operators, that is, callers with tenant.manage on
 	// cluster:*.
 	AllowOperator bool
+	// HasCacheKey narrows the object of a route to the key in its path.
+	HasCacheKey bool
 	// Public requests need no token.
 	Public bool
 }
@@ -91,12 +93,16 @@ var RouteRequirements = map[string]Requirement{
 	"POST" + groupPath + "/nack":   {Actions: GroupConsume, ObjectKind: "group"},
 	"POST" + groupPath + "/extend": {Actions: GroupConsume, ObjectKind: "group"},
 
-	"GET" + cachePath + "/values/{cache_key}":      {Actions: CacheRead, ObjectKind: "cache"},
-	"PUT" + cachePath + "/values/{cache_key}":      {Actions: CacheWrite, ObjectKind: "cache"},
-	"DELETE" + cachePath + "/values/{cache_key}":   {Actions: CacheWrite, ObjectKind: "cache"},
-	"GET" + cachePath + "/counters/{cache_key}":    {Actions: CacheRead, ObjectKind: "cache"},
-	"POST" + cachePath + "/counters/{cache_key}":   {Actions: CacheRead | CacheWrite, ObjectKind: "cache"},
-	"DELETE" + cachePath + "/counters/{cache_key}": {Actions: CacheRead | CacheWrite, ObjectKind: "cache"},
+	"GET" + cachePath + "/values/{cache_key}":    {Actions: CacheRead, ObjectKind: "cache", HasCacheKey: true},
+	"PUT" + cachePath + "/values/{cache_key}":    {Actions: CacheWrite, ObjectKind: "cache", HasCacheKey: true},
+	"DELETE" + cachePath + "/values/{cache_key}": {Actions: CacheWrite, ObjectKind: "cache", HasCacheKey: true},
+	"GET" + cachePath + "/counters/{cache_key}":  {Actions: CacheRead, ObjectKind: "cache", HasCacheKey: true},
+	"POST" + cachePath + "/counters/{cache_key}": {
+		Actions: CacheRead | CacheWrite, ObjectKind: "cache", HasCacheKey: true,
+	},
+	"DELETE" + cachePath + "/counters/{cache_key}": {
+		Actions: CacheRead | CacheWrite, ObjectKind: "cache", HasCacheKey: true,
+	},
 
 	"GET" + namespacesPath:                   {Actions: NamespaceView, ObjectKind: "tenant"},
 	"POST" + namespacesPath:                  {Actions: NamespaceManage, ObjectKind: "tenant"},
@@ -276,8 +282,8 @@ func (n Requirement) ResolveObject(pathValue func(string) string) Object {
 		return GroupObject(names[0], names[1], names[2], names[3])
 	}
 	object := ObjectAt(names...)
-	if key := pathValue("cache_key"); n.ObjectKind == "cache" && key != "" && object != rootObject {
-		return object.CacheKey(key)
+	if n.HasCacheKey && object != rootObject {
+		return object.CacheKey(pathValue("cache_key"))
 	}
 	return object
 }

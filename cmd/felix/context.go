@@ -169,7 +169,8 @@ func (a *app) applySavedContext() error {
 }
 
 func (a *app) contextCommand() *cobra.Command {
-	add := simpleCommand("add NAME", "Save the given broker, tenant and credential as a context, and switch to it", 1, a.addContext)
+	add := simpleCommand("add NAME", "Save the given broker, tenant and credential as a context, and switch to it",
+		1, a.addContext)
 	add.Example = "  felix context add prod --server felix.example.org:5000 --admin felix.example.org:8080 --ca ca.pem"
 	return parentCommand("context", "Manage saved broker addresses and credentials", add,
 		simpleCommand("use NAME", "Switch to a context; \"local\" selects the broker on this machine", 1, a.useContext),
@@ -252,7 +253,8 @@ func (a *app) listContexts(cmd *cobra.Command, _ []string) error {
 	rows := []row{}
 	for _, name := range slices.Sorted(maps.Keys(saved.ByName)) {
 		c := saved.ByName[name]
-		r := row{name, name == saved.CurrentName, cmp.Or(c.ServerAddr, c.AdminAddr), c.Tenant, cmp.Or(c.User, c.KeyFile)}
+		credential := cmp.Or(c.User, c.KeyFile)
+		r := row{name, name == saved.CurrentName, cmp.Or(c.ServerAddr, c.AdminAddr), c.Tenant, credential}
 		if c.Login != nil {
 			r.Credential = "login at " + c.Login.Issuer
 		}

@@ -22,6 +22,13 @@ func TestUserCommands(t *testing.T) {
 	}
 	run("secret\n", "user set alice --role publisher", 0, "SCRAM-SHA-256 and SCRAM-SHA-512")
 	run("", "access why user:alice publish orders", 0, "yes:")
+	run("", "access why alice subscribe orders", 0, "no:")
+	run("", "access grant alice kafka.topic.read --object topic:default/default/ord*", 0, "")
+	run("", "access grant alice kafka.group.read --object kafka-group:default/default/g", 0, "")
+	run("", "access why alice subscribe orders", 0, "yes, with Kafka clients only: user:alice has kafka.topic.read")
+	run("", "access why alice kafka.topic.write orders", 0, "yes: role:publisher has stream.publish")
+	run("", "access why alice consume orders/g", 0, "yes: user:alice has kafka.topic.read")
+	run("", "access why alice consume orders/other", 0, "no:")
 	run("", "access grant alice admin", 0, "user:alice has role:admin")
 	run("", "quota set alice --publish-bytes 2MiB", 0, "2.0 MiB/s for publishes and default for deliveries")
 	run("", "quota set alice --deliver-bytes unlimited", 0, "2.0 MiB/s for publishes and unlimited for deliveries")

@@ -272,7 +272,7 @@ func (q *Quota) delayAt(now time.Duration) time.Duration {
 	return max(q.bytes.timeUntilAvailable(now, q.burst), q.records.timeUntilAvailable(now, q.burst), 0)
 }
 
-// IsIdle reports whether the quota was not used in the last second and has no debt, so that a new quota could replace it.
+// IsIdle reports whether the quota was unused in the last second and has no debt, so a new quota could replace it.
 func (q *Quota) IsIdle() bool {
 	now := q.now()
 	return q.UsedLastSecond() == Volume{} &&

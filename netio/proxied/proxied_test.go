@@ -17,9 +17,9 @@ func TestOnlyTrustedHeadersReplaceTheAddress(t *testing.T) {
 		addresses = "\xc0\x00\x02\x07\x0a\x00\x00\x01\x0f\xa0\x13\x88"
 	)
 	for name, test := range map[string]struct{ trusted, header, want string }{
-		"version 1":    {"127.0.0.1", text, "192.0.2.7 data"},
+		"version 1":    {"::1, 127.0.0.1", text, "192.0.2.7 data"},
 		"IPv6":         {"127.0.0.0/8", "PROXY TCP6 2001:db8::7 ::1 1 2\r\n", "2001:db8::7 data"},
-		"version 2":    {"::1, 127.0.0.1", signature + "\x21\x11\x00\x0f" + addresses + "\x04\x00\x00", "192.0.2.7 data"},
+		"version 2":    {"127.0.0.1", signature + "\x21\x11\x00\x0f" + addresses + "\x04\x00\x00", "192.0.2.7 data"},
 		"local":        {"127.0.0.1", signature + "\x20\x11\x00\x0c" + addresses, "127.0.0.1 data"},
 		"unknown":      {"127.0.0.1", "PROXY UNKNOWN\r\n", "127.0.0.1 data"},
 		"two headers":  {"127.0.0.1", text + text, "192.0.2.7 " + text + "data"},

@@ -213,6 +213,7 @@ func TestConsoleResetsGroups(t *testing.T) {
 		b.waitUntil("document.querySelector('#partitions').innerText.split(/%s-app\\s.*\\s+127.0.0.1/).length == 4",
 			protocol)
 		b.waitForText("figure[data-key=lag_records] b", "120")
+		b.waitUntil("parseFloat(document.querySelector('figure[data-key=lag] b').innerText) > 0")
 		b.checkLayout("kafka-group-" + protocol)
 		b.click(".reset")
 		b.click("#preview")

@@ -23,7 +23,7 @@ const namespace = "/v1/tenants/default/namespaces/default"
 type fixture struct {
 	t      *testing.T
 	ctx    context.Context
-	broker *broker.Broker
+	broker *clienttest.Broker
 }
 
 func newFixture(t *testing.T) fixture {

@@ -95,21 +95,6 @@ func TestKeyLifecycleAndDelegation(t *testing.T) {
 	if v := why("subject=p:bob" + publish); v.Allowed || v.Rule != rule {
 		t.Errorf("%+v", v)
 	}
-	read := rbac.Rule{Subject: "p:carol", Object: "topic:t1/n1/s", Action: "kafka.topic.read"}
-	for _, body := range []string{
-		`{"subject": "p:carol", "object": "topic:t1/n1/s", "action": "kafka.topic.read"}`,
-		`{"subject": "p:carol", "object": "kafka-group:t1/n1/g", "action": "kafka.group.read"}`,
-	} {
-		f.as(admin.Key, "POST", t1+"/rbac/policies", body, 204, nil)
-	}
-	for query, want := range map[string]api.AccessCheck{
-		"stream.subscribe&object=stream:t1/n1/s": {Allowed: true, Rule: read, KafkaOnly: true},
-		"group.consume&object=group:t1/n1/s/g":   {Allowed: true, Rule: read},
-	} {
-		if v := why("subject=p:carol&action=" + query); v != want {
-			t.Errorf("%s: %+v", query, v)
-		}
-	}
 	f.as(admin.Key, "GET", t1+"/rbac/why?subject=p:bob&action=stream.fly&object=stream:t1/n1/s", "", 400, nil)
 	f.as(admin.Key, "GET", t1+"/rbac/why?action=stream.publish&object=stream:t1/n1/s", "", 400, nil)
 

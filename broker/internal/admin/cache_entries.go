@@ -24,7 +24,7 @@ const (
 	valuePath     = namespacePath + "/caches/{cache}/values/{cache_key}"
 	counterPath   = namespacePath + "/caches/{cache}/counters/{cache_key}"
 	putValueRoute = "PUT " + valuePath
-	// entityTagFormat has the cache's incarnation and the value's version, so a tag does not match in a recreated cache.
+	// entityTagFormat has the cache's incarnation and the value's version, so no tag matches in a recreated cache.
 	entityTagFormat = `"%x-%d"`
 	// unusedVersion is a version that no value has.
 	unusedVersion = math.MaxInt64
@@ -35,7 +35,8 @@ func isCacheEntryRoute(pattern string) bool { return strings.HasSuffix(pattern, 
 func (s *Server) registerCacheEntryRoutes() {
 	register := func(pattern string, op cache.Op, handle func(*entryHandler) error) {
 		s.registerRoute(pattern, func(w http.ResponseWriter, r *http.Request) {
-			h := &entryHandler{server: s, w: w, r: r}
+			h := &entryHandler{server: s, w: w, r: r, value: dataResponse{w: w, r: r}}
+			defer h.value.release()
 			err := h.parse(op)
 			if err == nil {
 				err = handle(h)
@@ -59,6 +60,7 @@ type entryHandler struct {
 	w       http.ResponseWriter
 	r       *http.Request
 	request cache.Request
+	value   dataResponse
 }
 
 // parse fills in h.request from the URL and the headers.
@@ -116,7 +118,7 @@ func (h *entryHandler) entityTag(version record.Offset) string {
 }
 
 func (h *entryHandler) execute() error {
-	return h.server.config.Service.ServeCache(h.r.Context(), callerOf(h.r).Principal, &h.request)
+	return h.server.config.Service.ServeCache(h.r.Context(), callerOf(h.r).Principal, &h.request, h.value.hold)
 }
 
 func (h *entryHandler) writeKeyNotFound() {
@@ -140,7 +142,7 @@ func (h *entryHandler) getValue() error {
 		h.w.WriteHeader(http.StatusNotModified)
 		return nil
 	}
-	_ = writeData(h.w, h.r, "application/octet-stream", h.request.Result) // fails only if the client has left
+	_ = h.value.write("application/octet-stream") // fails only if the client has left
 	return nil
 }
 

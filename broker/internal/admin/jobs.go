@@ -70,11 +70,13 @@ func (s *Server) claimJobs(w http.ResponseWriter, r *http.Request) {
 	defer cancel()
 	stop := context.AfterFunc(s.shutdownCtx, cancel)
 	defer stop()
-	var response []byte
+	response := dataResponse{w: w, r: r}
+	defer response.release()
 	undo, err := worker.Claim(ctx, service.Claim{
-		MaxRecords: max(int(body.MaxRecords), 1), Lease: fromMillis(body.LeaseMillis), Wait: fromMillis(body.WaitMillis),
+		MaxRecords: max(int(body.MaxRecords), 1),
+		Lease:      fromMillis(body.LeaseMillis), Wait: fromMillis(body.WaitMillis),
 		Encode: func(shard uint32, deliveryID uint64, records []queue.Record) {
-			response = encodeJobs(shard, deliveryID, records)
+			response.hold(encodeJobs(shard, deliveryID, records))
 		},
 	})
 	_ = restartResponseTimeout(w) // If the connection has failed, the write reports that.
@@ -92,8 +94,8 @@ func (s *Server) claimJobs(w http.ResponseWriter, r *http.Request) {
 		writeFailure(w, err)
 		return
 	}
-	s.config.Service.ChargeRead(tenant, principal, len(response))
-	if writeData(w, r, "application/json", response) != nil {
+	s.config.Service.ChargeRead(tenant, principal, len(response.data))
+	if response.write("application/json") != nil {
 		undo()
 	}
 }
@@ -113,15 +115,6 @@ func encodeJobs(shard uint32, deliveryID uint64, records []queue.Record) []byte 
 	encoder.SetEscapeHTML(false)
 	encoder.Encode(response) // cannot fail for this type
 	return text.Bytes()
-}
-
-// writeData sends a successful response, whose memory is charged to the caller until the client has read it.
-func writeData(w http.ResponseWriter, r *http.Request, contentType string, data []byte) error {
-	guardOf(w).owner = callerOf(r).owner()
-	w.Header().Set("Content-Type", contentType)
-	w.Header().Set("Content-Length", fmt.Sprint(len(data)))
-	_, err := w.Write(data)
-	return err
 }
 
 // settleHandler returns the handler of a request whose body parse converts to a receipt and an operation.

@@ -129,7 +129,8 @@ func (o *operation) openAPI(tag string) jsonObject {
 	}
 	for _, p := range o.headers {
 		parameters = append(parameters, jsonObject{
-			"name": p.name, "in": "header", "description": markdown(p.description), "schema": jsonObject{"type": p.kind},
+			"name": p.name, "in": "header", "description": markdown(p.description),
+			"schema": jsonObject{"type": p.kind},
 		})
 	}
 	object := jsonObject{

@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/base/fair"
 	"felix/broker/internal/base/quota"
 	"felix/broker/rbac"
+	"felix/core/pace"
 	"felix/netio/flow"
 )
 
@@ -36,6 +37,8 @@ const (
 	// minTrackedWriteBytes is the size from which a write counts towards maxUnreadResponseBytes.
 	// Smaller writes are limited by maxConnections.
 	minTrackedWriteBytes = 64 << 10
+	// maxUnreadWait is how long a dataResponse waits for other responses to be read.
+	maxUnreadWait = 2 * time.Second
 	// reauthorizeInterval is the time between the permission checks of a running response.
 	reauthorizeInterval = 500 * time.Millisecond
 )
@@ -73,6 +76,25 @@ func (u *unreadResponses) limitBytes() int {
 func (u *unreadResponses) add(added *unreadWrite) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+	u.addLocked(added)
+}
+
+// tryAdd is like add, but does nothing and returns false if a connection would have to be closed.
+func (u *unreadResponses) tryAdd(added *unreadWrite) bool {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	totalBytes := added.bytes
+	for _, w := range u.writes {
+		totalBytes += w.bytes
+	}
+	if len(u.writes) > 0 && totalBytes > u.limitBytes() {
+		return false
+	}
+	u.addLocked(added)
+	return true
+}
+
+func (u *unreadResponses) addLocked(added *unreadWrite) {
 	u.writes = append(u.writes, added)
 	added.meter = u.tenants.Memory
 	if added.owner != operatorOwner && added.owner != anonymousOwner {
@@ -179,6 +201,49 @@ func (g *guardedWriter) holdUnread(bytes int) (release func()) {
 	write := &unreadWrite{conn: g.conn, owner: g.owner, bytes: bytes}
 	g.unread.add(write)
 	return func() { g.unread.remove(write) }
+}
+
+// A dataResponse is a response with the data of a queue or a cache.
+type dataResponse struct {
+	w    http.ResponseWriter
+	r    *http.Request
+	data []byte
+	held *unreadWrite // nil for a small response
+}
+
+// hold sets the data, and counts it towards maxUnreadResponseBytes until release. At that limit, it first waits up to
+// maxUnreadWait, so that clients that read quickly do not evict each other.
+func (d *dataResponse) hold(data []byte) {
+	const pollInterval = 5 * time.Millisecond
+	g := guardOf(d.w)
+	g.owner = callerOf(d.r).owner()
+	d.data = data
+	if len(data) < minTrackedWriteBytes {
+		return
+	}
+	d.held = &unreadWrite{conn: g.conn, owner: g.owner, bytes: len(data)}
+	ctx, cancel := context.WithTimeout(context.Background(), maxUnreadWait)
+	defer cancel()
+	for !g.unread.tryAdd(d.held) {
+		if !pace.Sleep(ctx, pollInterval) {
+			g.unread.add(d.held)
+			return
+		}
+	}
+}
+
+func (d *dataResponse) release() {
+	if d.held != nil {
+		guardOf(d.w).unread.remove(d.held)
+	}
+}
+
+// write sends the data with status 200. It fails only if the client has left.
+func (d *dataResponse) write(contentType string) error {
+	d.w.Header().Set("Content-Type", contentType)
+	d.w.Header().Set("Content-Length", fmt.Sprint(len(d.data)))
+	_, err := guardOf(d.w).writeInParts(d.data)
+	return err
 }
 
 // guardOf returns the guardedWriter of a response that a handler of registerRoute has received.

@@ -157,8 +157,8 @@ func (c *consumer) route(m *wire.GroupConsume) *rejection {
 	if !s.Config.Durable {
 		return nonDurableGroupRejection(m.Stream)
 	}
-	if rejected := rejectionFor(service.CheckGroupDelay(s.Shards()[0], c.group, c.visibilityTimeout, 1)); rejected != nil {
-		return rejected
+	if err := service.CheckGroupDelay(s.Shards()[0], c.group, c.visibilityTimeout, 1); err != nil {
+		return rejectionFor(err)
 	}
 	shards := s.Shards()
 	// The command that added shards may not have reached this group yet, or may have been interrupted.

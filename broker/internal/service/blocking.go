@@ -148,7 +148,7 @@ func (s *Service) NewRequestShares(target *shard.Stream) *Shares {
 // MaxOnLoopValueBytes is the largest value of a cache that is copied without a reservation of memory.
 const MaxOnLoopValueBytes = 4 << 10
 
-// CacheResponseOverheadBytes is an upper limit on the size of a cache response in FLX1 without its names, key and value.
+// CacheResponseOverheadBytes limits the size of a cache response in FLX1 without its names, key and value.
 const CacheResponseOverheadBytes = 256
 
 // CheckCacheSizes rejects a key that is too long, and a value that would not fit into the JSON response to a get in
@@ -166,9 +166,9 @@ func (s *Service) CheckCacheSizes(namesBytes, keyBytes, valueBytes int) error {
 }
 
 // ServeCache is like DoCache for a client's request. It applies the quotas of the principal and its tenant, and
-// Limits.AckWait. The error is an *Error or core.ErrClosed, also for a failed Outcome. The caller must account for the
-// memory of r.Result.
-func (s *Service) ServeCache(ctx context.Context, principal string, r *cache.Request) error {
+// Limits.AckWait. The error is an *Error or core.ErrClosed, also for a failed Outcome. It passes the value of a get to
+// keep, which takes over the accounting of its memory.
+func (s *Service) ServeCache(ctx context.Context, principal string, r *cache.Request, keep func([]byte)) error {
 	target := r.Shard.Stream()
 	rates := s.acquireRates(target.Config.Tenant, principal)
 	defer s.releaseRates(rates)
@@ -186,15 +186,17 @@ func (s *Service) ServeCache(ctx context.Context, principal string, r *cache.Req
 	defer cancel()
 	r.MaxResultBytes = MaxOnLoopValueBytes
 	err = s.DoCache(ctx, r)
+	memory, reservedBytes := s.NewRequestShares(target).Responses, int64(0)
 	for err == nil && r.Outcome == model.TooLarge && r.ValueBytes > r.MaxResultBytes {
+		memory.Release(reservedBytes)
 		r.MaxResultBytes = r.ValueBytes
-		memory, sizeBytes := s.NewRequestShares(target).Responses, int64(r.ValueBytes)
-		if memory.Reserve(ctx, sizeBytes) != nil {
-			return errorf(KindOverloaded, "there is no memory for a value of %d bytes; try again", sizeBytes)
+		reservedBytes = int64(r.ValueBytes)
+		if memory.Reserve(ctx, reservedBytes) != nil {
+			return errorf(KindOverloaded, "there is no memory for a value of %d bytes; try again", r.ValueBytes)
 		}
 		err = s.DoCache(ctx, r)
-		memory.Release(sizeBytes)
 	}
+	defer memory.Release(reservedBytes)
 	switch {
 	case err != nil && ctx.Err() != nil:
 		return TimeoutError(r.Shard, timeout)
@@ -202,6 +204,7 @@ func (s *Service) ServeCache(ctx context.Context, principal string, r *cache.Req
 		return err
 	case r.Op.IsRead():
 		rates.delivery().ForceCharge(flow.Volume{Bytes: int64(len(r.Key) + len(r.Result))})
+		keep(r.Result)
 	}
 	return CacheError(r)
 }

@@ -166,7 +166,7 @@ func (s *Session) verifyCredentials(credentials Credentials) (*auth.Session, err
 	return identity, nil
 }
 
-// untilClientLeaves returns a context that also ends if the client closes conn while nobody reads it.
+// untilClientLeaves returns a context that also ends if the client closes conn while no goroutine reads it.
 func untilClientLeaves(conn Conn) (context.Context, context.CancelFunc) {
 	const pollInterval = 100 * time.Millisecond
 	ctx, cancel := context.WithCancel(conn.Context())

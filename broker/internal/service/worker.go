@@ -131,7 +131,7 @@ func (w *Worker) Settle(ctx context.Context, index uint32, r queue.Settle) error
 type Claim struct {
 	MaxRecords  int // at least 1
 	Lease, Wait time.Duration
-	// Encode is called once if there are records, which are valid only during the call. It must not block.
+	// Encode is called once if there are records, which are valid only during the call.
 	Encode func(shard uint32, deliveryID uint64, records []queue.Record)
 }
 

@@ -170,7 +170,9 @@ func TestSettingsTakeEffect(t *testing.T) {
 			g := c.Kafka.Groups
 			return g.ConsumerSessionTimeout == 900*time.Millisecond && g.OffsetRetention == 9*time.Second
 		}},
-		"tier_upload":           {"bytes=9MiB", func(c broker.Config) bool { return c.ObjectStore.TierObjectBytes == 9<<20 }},
+		"tier_upload": {"bytes=9MiB", func(c broker.Config) bool {
+			return c.ObjectStore.TierObjectBytes == 9<<20
+		}},
 		"http_listen":           {"127.0.0.1:9", func(c broker.Config) bool { return c.HTTPListen == "127.0.0.1:9" }},
 		"proxy_protocol_from":   {"::1", func(c broker.Config) bool { return c.ProxyProtocolFrom == "::1" }},
 		"backup_key_file":       {"k", func(c broker.Config) bool { return c.BackupKeyFile == "k" }},

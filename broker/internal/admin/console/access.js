@@ -98,8 +98,8 @@ function permissionTable(page, rows) {
   return table(
     'permissions',
     [
-      ['Subject', 'text owner', p => nameElement(p.subject)],
-      ['Permission', 'text', p => [nameElement(p.name), p.object && h('small', nameElement(p.object))]],
+      ['Subject', 'text', p => nameElement(p.subject)],
+      ['Permission', 'text half', p => [nameElement(p.name), p.object && h('small', nameElement(p.object))]],
       ['', '', p => mayRevoke(p) && h('button.revoke', {onclick: () => revoke(page, p)}, 'Revoke')],
     ],
     visibleRows(page, rows, 'permissions'),

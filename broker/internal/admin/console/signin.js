@@ -1,7 +1,7 @@
 // Sign-in and sign-out. Package admin implements the broker's side. An API key or password is sent once and never stored.
 
 import {fetchJSON, queryString, request} from './api.js'
-import {emptyMessage, field, form, h} from './ui.js'
+import {emptyMessage, field, form, h, heading} from './ui.js'
 
 const returnPath = '/console/return/'
 const savedTenant = () => localStorage.tenant || 'default'
@@ -94,10 +94,10 @@ export function signInForm(page) {
       'To create a key, run on the broker’s machine: ',
       h('code', 'felix key create NAME --role operator'),
     ),
-    h('h2', 'With a password'),
+    heading('h2', 'With a password', `in tenant ${tenant}`),
     form(
       values => page.runAction('signedIn', () => signInWithPassword(page, values)),
-      field(`User of tenant ${tenant}`, {name: 'user', required: true, autocomplete: 'username'}),
+      field('User', {name: 'user', required: true, autocomplete: 'username'}),
       field('Password', {name: 'password', type: 'password', required: true, autocomplete: 'current-password'}),
       h('button', 'Sign in'),
     ),

@@ -175,7 +175,7 @@ export function table(id, columns, rows, keyOf, page) {
     return h(
       'th',
       {class: style},
-      page && sort ? paramLink(page, {sort, skip: ''}, [title, sorted && ' ↓'], sorted) : title,
+      page && sort ? paramLink(page, {sort, skip: ''}, [title, sorted && '\u00a0↓'], sorted) : title,
     )
   }
   return h(
