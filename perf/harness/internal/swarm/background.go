@@ -337,7 +337,8 @@ func (a *app) auditRestored(restored *load.Node, keepsCA bool, known knownRecord
 	if keepsCA {
 		caFile = a.brokers.caFile
 	}
-	c := a.dialAddresses([]string{restored.Addr(load.ClientPort)}, caFile)
+	key := client.WithToken(a.brokers.clientKey) // The backup has no passwords.
+	c := a.dialAddresses([]string{restored.Addr(load.ClientPort)}, caFile, key)
 	defer c.Close()
 	pipeline.audit(restored, c)
 	a.awaitTransactions(restored)

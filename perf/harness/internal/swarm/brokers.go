@@ -41,9 +41,9 @@ type deployment struct {
 	adminKey string // has all permissions
 	// caFile and clientKey are set by start. clientKey is empty unless clients must authenticate.
 	caFile, clientKey string
-	// kafkaUser has clientKey as its password. It is empty if the brokers start with an older release.
-	kafkaUser string
-	idle      map[*load.Node]resources // measured before any application has used the brokers
+	// user has clientKey as its password. It is empty if the brokers start with an older release.
+	user string
+	idle map[*load.Node]resources // measured before any application has used the brokers
 }
 
 func allowedCPUs() int { return runtime.NumCPU() }
@@ -52,6 +52,11 @@ func allowedCPUs() int { return runtime.NumCPU() }
 var zones = []string{"zone-a", "zone-b", "zone-c"}
 
 func (t *trial) hasZones() bool { return t.has("cluster") && t.has("zones") }
+
+// usesPassword reports whether Go and HTTP clients log in as the user, as Kafka clients do.
+func (t *trial) usesPassword() bool { return t.has("api-keys") && t.has("passwords") }
+
+func (t *trial) limitsHTTPClients() bool { return t.usesPassword() && t.has("identity-quota") }
 
 // zone returns the zone of the application's clients.
 func (a *app) zone() string { return pick(a.plan.random("zone of "+a.name), zones...) }
@@ -69,6 +74,9 @@ func (t *trial) newDeployment() (d *deployment, err error) {
 	}
 	for i, n := range d.Nodes {
 		d.adopt(n)
+		if t.has("http-worker", "http-cache") {
+			n.Config.Args = append(slices.Clip(n.Config.Args), "--http-listen", n.Addr(httpPort))
+		}
 		if t.hasZones() {
 			n.Config.Env = append(slices.Clip(n.Config.Env), "FELIX_NODE_ZONE="+zones[i])
 		}
@@ -201,7 +209,14 @@ func (d *deployment) createClientKey(a *app) {
 		a.must("create a user", a.request(http.MethodPost, tenant+"/users", request, &user))
 		binding := rbac.RoleBinding{User: user.Principal, Role: "role:admin"}
 		a.must("grant the role admin", a.request(http.MethodPost, tenant+"/rbac/groupings", binding, nil))
-		d.kafkaUser = user.Name
+		d.user = user.Name
+		if r := a.plan.random("identity-quota"); a.has("identity-quota") {
+			a.mustRequest(http.MethodPost, tenant+"/identity-quotas", api.IdentityQuota{
+				Principal:          user.Principal,
+				PublishBytesPerSec: new(pick[int64](r, 8<<20, 32<<20)),
+				DeliverBytesPerSec: new(pick[int64](r, 16<<20, 64<<20)),
+			}, nil)
+		}
 	}
 	binding := rbac.RoleBinding{User: key.Principal, Role: "role:admin"}
 	a.must("grant the role admin", a.request(http.MethodPost, tenant+"/rbac/groupings", binding, nil))
@@ -304,7 +319,11 @@ func (a *app) dial() *client.Client {
 	if a.sharedClient != nil {
 		return a.sharedClient
 	}
-	return a.dialAddresses(a.shuffledAddresses(load.ClientPort), a.brokers.caFile)
+	credential := client.WithToken(a.brokers.clientKey)
+	if a.usesPassword() {
+		credential = client.WithPassword(a.brokers.user, a.brokers.clientKey)
+	}
+	return a.dialAddresses(a.shuffledAddresses(load.ClientPort), a.brokers.caFile, credential)
 }
 
 // release closes a client that dial has returned, unless other applications share it.
@@ -320,7 +339,7 @@ func (t *trial) closeSharedClient() {
 	}
 }
 
-func (a *app) dialAddresses(addresses []string, caFile string) (c *client.Client) {
+func (a *app) dialAddresses(addresses []string, caFile string, credential client.Option) (c *client.Client) {
 	transport := client.TCP
 	if a.has("quic") && a.chance(0.75) {
 		transport = client.QUIC
@@ -332,7 +351,7 @@ func (a *app) dialAddresses(addresses []string, caFile string) (c *client.Client
 		tuning.Attempts = 1000
 	}
 	options := []client.Option{
-		client.WithCAFile(caFile), client.WithToken(a.brokers.clientKey), client.WithName(a.name),
+		client.WithCAFile(caFile), credential, client.WithName(a.name),
 		client.WithTransport(transport), client.WithTuning(tuning),
 	}
 	if a.hasZones() {

@@ -103,6 +103,9 @@ func (u *cacheUser) step(maxBytes int) error {
 		u.writtenBytes += len(value)
 		return u.cache.Put(u.ctx, key, value, pick(u.random, 0, time.Hour))
 	case 2:
+		if u.cacheUsesHTTP(key) {
+			return u.swapOverHTTP(key, value)
+		}
 		return u.swap(key, value)
 	case 3:
 		old, err := u.cache.Delete(u.ctx, key)
@@ -112,7 +115,7 @@ func (u *cacheUser) step(maxBytes int) error {
 	case 4:
 		delta := int64(u.between(-100, 100))
 		u.counters[key] += delta
-		sum, err := u.cache.Add(u.ctx, key, delta, 0)
+		sum, err := u.add(key, delta)
 		if err == nil && sum != u.counters[key] {
 			u.failf("the counter %.20s is %d instead of %d", key, sum, u.counters[key])
 		}

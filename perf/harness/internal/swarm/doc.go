@@ -44,6 +44,7 @@
 //  16. A backup and a restore point are consistent cuts. They have a prefix of the publishes, acknowledgements and
 //     Kafka offset commits that a worker makes one after another; see causality.go.
 //  17. The history of a contended cache is linearizable, and the records of a Kafka producer are stored in order.
+//  18. An HTTP worker gets no lease on a job after its ack, and the condition of an HTTP put holds only once.
 //
 // Swarm does not notice a stall or a leak that ends within -stall, nor a needless temporary error. It checks key
 // order only within a shard. After a backup, it does not wait for superseded records to disappear. It kills at most
@@ -78,7 +79,8 @@
 // differ. Finalization must fail until every broker has the last build, and the gated feature until finalization.
 // Afterwards the previous build must reject the data directory without changing it. Use -without for features that the
 // old brokers do not have. Transactions begin after the first finalization, and old-brokers omits them.
-// None of these scenarios has an object store or share consumers, or checks that a backup is a cut.
+// None of these scenarios has an object store or share consumers, or checks that a backup is a cut. They also omit
+// queues and caches over HTTP, passwords, quotas of identities and lists of connections.
 //
 // # Failures
 //

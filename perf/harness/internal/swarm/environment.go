@@ -54,7 +54,9 @@ func (env *Environment) hasOldBuild() bool { return env.upgrade != nil || env.ha
 // plan returns the plan for a seed, without the features that the brokers do not support.
 func (env *Environment) plan(c Choice, seed uint64) plan {
 	if env.hasOldBuild() {
-		c.Omitted = slices.Concat(c.Omitted, storeFeatures, []string{shareFeature})
+		c.Omitted = slices.Concat(c.Omitted, storeFeatures, []string{
+			shareFeature, "http-worker", "http-cache", "passwords", "identity-quota", "connection-lists",
+		})
 	}
 	if env.hasOldBrokers {
 		c.Omitted = slices.Concat(c.Omitted, transactionFeatures)

@@ -36,7 +36,7 @@ func (t *trial) temporaryKind(err error) string {
 	case t.has("store-faults") && strings.Contains(err.Error(), storeOutageText):
 		return "store unavailable"
 	case isREST && slices.Contains(temporaryRESTCodes, rest.Code),
-		isREST && rest.Code == api.CodeQuotaReached && t.has("quotas"),
+		isREST && rest.Code == api.CodeQuotaReached && (t.has("quotas") || t.limitsHTTPClients()),
 		isREST && rest.Code == api.CodeStarting && t.has("restarts"):
 		return rest.Code
 	case isKafka && kafka.Retriable:

@@ -50,6 +50,8 @@ var deploymentFeatures = []feature{
 	{name: "api-keys", summary: "clients authenticate with an API key", settings: func(random) settings {
 		return settings{"auth": "tokens"}
 	}},
+	{name: "passwords", summary: "with api-keys, Go and HTTP clients log in as a user", chance: 0.6},
+	{name: "identity-quota", summary: "with api-keys, the byte rates of that user are limited", chance: 0.5},
 	{name: "pinned", summary: "cores are pinned to CPUs", settings: func(r random) settings {
 		return settings{"core_shards": min(pick(r, 1, 2, 2), allowedCPUs()), "core_spin_us": pick(r, 0, 0, 20)}
 	}},
@@ -160,6 +162,7 @@ var applicationFeatures = []feature{
 	{name: shareFeature, summary: "franz-go in a share group, beside Go", reader: runShareConsumers, chance: 0.3},
 	{name: "time-searches", summary: "franz-go: ListOffsets by timestamp", reader: searchByTime},
 	{name: "rest-reader", summary: "pages of records over HTTP", reader: readWithREST, chance: 0.2},
+	{name: "http-worker", summary: "HTTP: claims of a group, beside Go", reader: runHTTPWorkers, chance: 0.2},
 	{name: "cli-subscriber", summary: "felix sub", reader: subscribeWithCLI, chance: 0.1},
 	{name: "python-subscriber", summary: "the published Python client", reader: subscribeWithPython, chance: 0.2},
 	{name: "python-worker", summary: "Python: polls of a group", reader: workWithPython, chance: 0.25},
@@ -168,6 +171,7 @@ var applicationFeatures = []feature{
 	{name: "cache-watch", summary: "the cache's application also watches its keys"},
 	{name: "long-cache-keys", summary: "the cache's keys have up to 32 KiB", chance: 0.6},
 	{name: "contended-cache", summary: "Go: clients put and get the same keys", writer: contendForKeys, chance: 0.15},
+	{name: "http-cache", summary: "the applications of both caches also use HTTP", chance: 0.5},
 	{name: "request-reply", summary: "Go: Request and Serve", writer: requestAndServe},
 
 	{name: "shared-client", summary: "all Go applications use one client"},
@@ -203,6 +207,7 @@ var backgroundFeatures = []feature{
 	{name: "restarts", summary: "a broker is drained and started again", writer: restartBroker, chance: 0.2},
 	{name: "kills", summary: "a restart kills the broker instead of draining it"},
 	{name: "monitoring", summary: "status, metrics and lists are requested", writer: monitor},
+	{name: "connection-lists", summary: "the connections of all brokers are listed", writer: listConnections},
 	{name: "short-lived-streams", summary: "streams are deleted while they are in use", writer: churnStreams},
 	{name: "recreated-topics", summary: "topics are replaced under franz-go", writer: withPrivateStreams(recreateTopic)},
 	{name: "purges", summary: "streams are cleared under a Go consumer", writer: withPrivateStreams(clearUnderConsumer)},

@@ -42,8 +42,8 @@ func (a *app) newKafkaClient(options ...kgo.Opt) *kgo.Client {
 		roots.AppendCertsFromPEM(certificates)
 		options = append(options, kgo.DialTLSConfig(&tls.Config{RootCAs: roots}))
 	}
-	if key := a.brokers.clientKey; a.brokers.kafkaUser != "" {
-		options = append(options, kgo.SASL(scram.Auth{User: a.brokers.kafkaUser, Pass: key}.AsSha512Mechanism()))
+	if key := a.brokers.clientKey; a.brokers.user != "" {
+		options = append(options, kgo.SASL(scram.Auth{User: a.brokers.user, Pass: key}.AsSha512Mechanism()))
 	} else if key != "" {
 		options = append(options, kgo.SASL(plain.Auth{User: "default/default", Pass: key}.AsMechanism()))
 	}

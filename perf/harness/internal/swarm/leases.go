@@ -102,10 +102,7 @@ func (q *workQueue) processUnderFaults(ctx context.Context, g *client.Group, cla
 		at: position{claim.Shard, uint64(claim.Offset)}, key: shardKey{claim.Shard, string(claim.Key)},
 		isLeased: func() bool { return g.Extend(ctx, *claim, extension) == nil },
 	}
-	q.mu.Lock()
-	isAcknowledged := q.acknowledged[job.at]
-	q.mu.Unlock()
-	if isAcknowledged && job.isLeased() {
+	if q.isAcknowledged(job.at) && job.isLeased() {
 		q.failf("%v is leased again after its ack had been confirmed", job.at)
 	}
 	if !q.isOrdered || len(claim.Key) == 0 {

@@ -19,6 +19,9 @@ import (
 // keys is checked only within each shard.
 const handoverWindow = 500 * time.Millisecond
 
+// shortestLease is the lowest result of workQueue.lease.
+const shortestLease = 2 * time.Second
+
 var errJobFailed = errors.New("the job has failed on purpose")
 
 // A verdict is what a worker does with a job.
@@ -65,6 +68,8 @@ func (a *app) newWorkQueue(s *stream) *workQueue {
 	}
 }
 
+func (q *workQueue) path() string { return q.stream.path() + "/groups/" + q.group }
+
 // decide returns the result of an attempt. A fifth of the jobs fail at first, and a few never succeed.
 func (q *workQueue) decide(at position, attempt int) verdict {
 	if !q.has("failing-jobs") || q.isRedriving.Load() {
@@ -90,35 +95,41 @@ func (q *workQueue) process(ctx context.Context, g *client.Group, job *client.Cl
 	if q.leases != nil {
 		return q.processUnderFaults(ctx, g, job)
 	}
-	q.checkExclusiveDelivery(at, job)
+	q.checkExclusiveDelivery(job.Context(), at, job.Key)
 	q.lag()
 	return q.decide(at, job.Attempts)
 }
 
 // checkExclusiveDelivery checks the guarantees that hold while the consumer has the lease on a job.
-func (q *workQueue) checkExclusiveDelivery(at position, job *client.Claim) {
+func (q *workQueue) checkExclusiveDelivery(leaseCtx context.Context, at position, jobKey []byte) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	// An unordered group may lose its newest leases in a failover, and deliver their records twice.
 	mayRepeat := q.has("seeks") || q.isRedriving.Load() || !q.isOrdered && q.has("cluster", "restarts")
-	if mayRepeat || job.Context().Err() != nil {
+	if mayRepeat || leaseCtx.Err() != nil {
 		return
 	}
 	if q.acknowledged[at] {
 		q.failf("%v was delivered after its ack had been confirmed", at)
 	}
-	if key := (shardKey{at.shard, string(job.Key)}); q.isOrdered && job.Key != nil {
+	if key := (shardKey{at.shard, string(jobKey)}); q.isOrdered && jobKey != nil {
 		if newest := q.newestOfKey[key]; newest > at.offset {
-			q.failf("%v of key %.20q was delivered after offset %d", at, job.Key, newest)
+			q.failf("%v of key %.20q was delivered after offset %d", at, jobKey, newest)
 		}
 		q.newestOfKey[key] = at.offset
 	}
 }
 
-func (q *workQueue) confirmAck(job client.Claim) {
+func (q *workQueue) confirmAck(at position) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.acknowledged[position{job.Shard, uint64(job.Offset)}] = true
+	q.acknowledged[at] = true
+}
+
+func (q *workQueue) isAcknowledged(at position) bool {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	return q.acknowledged[at]
 }
 
 // runWorkerPools processes a stream with Group.Run.
@@ -194,7 +205,7 @@ func (q *workQueue) settle(ctx context.Context, c *client.Client, g *client.Grou
 	}
 	err := g.Ack(ctx, job)
 	if err == nil {
-		q.confirmAck(job)
+		q.confirmAck(position{job.Shard, uint64(job.Offset)})
 	} else if q.leases != nil && !errors.Is(err, client.ErrStaleClaim) {
 		_ = g.Nack(ctx, job, 0) // The client would otherwise keep extending the lease.
 	}
@@ -256,7 +267,7 @@ func (q *workQueue) lease() time.Duration {
 	if q.stream.sizes.hasLargeRecords {
 		return 20 * time.Second
 	}
-	return pick(q.random, 2*time.Second, 4*time.Second)
+	return pick(q.random, shortestLease, 2*shortestLease)
 }
 
 // runConsumer runs one session. Some interrupted sessions that have their own client close it without
@@ -294,7 +305,7 @@ func (q *workQueue) awaitSettled(g *client.Group) {
 	}
 	q.await(func() error {
 		var group api.Group
-		if err := q.request(http.MethodGet, q.stream.path()+"/groups/"+q.group, nil, &group); err != nil {
+		if err := q.request(http.MethodGet, q.path(), nil, &group); err != nil {
 			q.check(q.ctx, "describe the group", err)
 			return err
 		}

@@ -46,14 +46,16 @@ func publishWithREST(a *app) {
 	})
 }
 
+// jsonBytes returns a field that JSON has either as text or in Base64.
+func jsonBytes(text *string, binary []byte) []byte {
+	if text != nil {
+		return []byte(*text)
+	}
+	return binary
+}
+
 // jsonContent returns the content of a record in its JSON form.
 func jsonContent(r *api.RecordContent) content {
-	decode := func(text *string, binary []byte) []byte {
-		if text != nil {
-			return []byte(*text)
-		}
-		return binary
-	}
 	headers := make(map[string][]byte)
 	maps.Copy(headers, r.HeadersBase64)
 	for name, value := range r.Headers {
@@ -62,7 +64,8 @@ func jsonContent(r *api.RecordContent) content {
 	for _, name := range r.NullHeaders {
 		headers[name] = nil
 	}
-	return contentOf(decode(r.Payload, r.PayloadBase64), r.NullPayload, decode(r.Key, r.KeyBase64), maps.All(headers))
+	payload := jsonBytes(r.Payload, r.PayloadBase64)
+	return contentOf(payload, r.NullPayload, jsonBytes(r.Key, r.KeyBase64), maps.All(headers))
 }
 
 // readWithREST reads the shards of a stream in pages, and downloads the payloads that a page truncates.

@@ -51,12 +51,18 @@ func (q *workQueue) consumeShared(ctx context.Context) {
 // checkSharedDelay fails the trial if a delayed record has reached a share consumer before its time.
 func (q *workQueue) checkSharedDelay(at position, r *kgo.Record) {
 	for _, h := range r.Headers {
-		if h.Key != "felix-deliver-at" {
-			continue
+		if h.Key == deliverAtHeader {
+			q.checkDelay(at, string(h.Value))
 		}
-		dueMillis, err := strconv.ParseInt(string(h.Value), 10, 64)
-		if early := time.Until(time.UnixMilli(dueMillis)); q.must("parse a delivery time", err) && early > 0 {
-			q.failf("%v was delivered %v before its time", at, early)
-		}
+	}
+}
+
+const deliverAtHeader = "felix-deliver-at"
+
+// checkDelay fails the trial if due, which is a value of deliverAtHeader, is in the future.
+func (q *workQueue) checkDelay(at position, due string) {
+	dueMillis, err := strconv.ParseInt(due, 10, 64)
+	if early := time.Until(time.UnixMilli(dueMillis)); q.must("parse a delivery time", err) && early > 0 {
+		q.failf("%v was delivered %v before its time", at, early)
 	}
 }

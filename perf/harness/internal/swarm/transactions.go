@@ -154,7 +154,7 @@ func (q *workQueue) ackInTransaction(ctx context.Context, c *client.Client, job 
 	if _, isRepeated := q.transacted.LoadOrStore(at, true); isRepeated && !q.has("seeks") {
 		q.failf("two transactions have acknowledged %v", at)
 	}
-	q.confirmAck(job)
+	q.confirmAck(position{job.Shard, uint64(job.Offset)})
 	return nil
 }
 
