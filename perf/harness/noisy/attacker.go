@@ -51,6 +51,8 @@ type attack struct {
 	// connections, so the other attacks would otherwise be unable to connect.
 	startsLate bool
 	runsAlone  bool // the attack is not part of the combined cases
+	// hasIdentityQuota puts the attack into the well-behaved tenant. It must reach its goal at the rate of its quota.
+	hasIdentityQuota bool
 }
 
 // counts holds the amount of each kind of work or error, by a name for the report.
@@ -270,13 +272,17 @@ func (a *attacker) hasAttacked() bool {
 	switch {
 	case a.counted(countDenied) > 0 && begun == 0:
 		return true // The broker gave the credential no session.
+	case a.attack.hasIdentityQuota:
+		return reached == len(a.attack.goal)
 	case a.isCombined:
 		return begun > 0 || a.wasResisted()
 	}
 	return reached == len(a.attack.goal) || begun == len(a.attack.goal) && a.wasResisted()
 }
 
-func (a *attacker) requiresProblem() bool { return !a.attack.mayBeHarmless || a.wasResisted() }
+func (a *attacker) requiresProblem() bool {
+	return !a.attack.hasIdentityQuota && (!a.attack.mayBeHarmless || a.wasResisted())
+}
 
 // verify returns an error if the attack did not take place as intended. Its workers must have ended.
 func (a *attacker) verify() error {

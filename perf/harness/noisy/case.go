@@ -82,10 +82,12 @@ func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Trans
 	b := startBroker(r)
 	attackCtx, stopAttacks := context.WithCancel(r.Context())
 	defer stopAttacks()
-	attackers := c.prepareAttackers(attackCtx, b, attacks, transport)
-	good := newWorkload(b, attackers)
+	victim := b.createTenant("alice")
+	attackers := c.prepareAttackers(attackCtx, b, victim, attacks, transport)
+	good := newWorkload(b, victim, attackers)
 
 	good.start()
+	start := time.Now()
 	startAttackers(b, attackers)
 	b.wait(*attackDuration)
 	b.await(goalTimeout, func() bool {
@@ -101,6 +103,7 @@ func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Trans
 	isUp := b.isRunning()
 	peakBytes := b.stopWatchingMemory()
 	stopAttacks()
+	elapsed := time.Since(start)
 
 	var failedChecks []string
 	fail := func(check, format string, args ...any) {
@@ -137,6 +140,11 @@ func (c testCase) run(r *scenario.Run, attacks []*attack, transport client.Trans
 		if err := a.verify(); err != nil {
 			fail("attack", "%s: %v", a.attack.name, err)
 		}
+		if a.attack.hasIdentityQuota {
+			if err := a.checkRates(elapsed); err != nil {
+				fail("quota", "%v", err)
+			}
+		}
 	}
 	work := fmt.Sprintf("%d attacks; see the log", len(attackers))
 	if len(attackers) == 1 {
@@ -167,13 +175,16 @@ func startAttackers(b *testBroker, attackers []*attacker) {
 
 // prepareAttackers creates the hostile tenants and the objects that the attacks need.
 func (c testCase) prepareAttackers(
-	ctx context.Context, b *testBroker, attacks []*attack, transport client.Transport,
+	ctx context.Context, b *testBroker, victim tenant, attacks []*attack, transport client.Transport,
 ) (attackers []*attacker) {
 	network := newHostileNetwork(b)
 	owner := b.createTenant(hostileTenant)
 	for i, attack := range attacks {
 		if c.separateTenants && i > 0 {
 			owner = b.createTenant(fmt.Sprintf("%s-%d", hostileTenant, i))
+		}
+		if attack.hasIdentityQuota {
+			owner = victim
 		}
 		a := newAttacker(ctx, attack, network, owner, transport)
 		a.isCombined = len(attacks) > 1

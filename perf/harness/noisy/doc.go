@@ -4,6 +4,7 @@
 //	go run -C perf/harness ./noisy                                 every case, and then all at once
 //	go run -C perf/harness ./noisy -transport quic -duration 30s memory budget/partial-frames
 //	go run -C perf/harness ./noisy kafka                           the attacks on the Kafka listener
+//	go run -C perf/harness ./noisy quota                           a client over the quota of its identity
 //
 // Each case starts a new felixd with default settings and authentication, in a cgroup of 512 MiB.
 // A well-behaved tenant uses every service of the broker over TCP, QUIC and the Kafka protocol, and
@@ -22,6 +23,9 @@
 //     an attack that has no credentials.
 //  5. The attack took place. It reached the counts in its goal unless the broker resisted, and the
 //     broker did not reject any of its requests as malformed.
+//  6. In the cases "quota", the attacker is an identity of the well-behaved tenant. It publishes and
+//     receives at least half of its quota, and at most its quota plus quotaAllowance. This replaces
+//     check 4, because the broker does not report an identity at its own quota as a problem.
 //
 // The case "all" is known to miss maxLatency on two CPUs, where its slowest request takes 0.9 to 1.8 s.
 // The program prints that figure without failing. A request that exceeds requestTimeout is still an

@@ -32,7 +32,7 @@ var baseline = &attack{
 
 func main() {
 	attacks := slices.Concat([]*attack{baseline}, memoryAttacks, budgetAttacks, exhaustionAttacks, restAttacks,
-		silentAttacks, kafkaAttacks)
+		silentAttacks, kafkaAttacks, quotaAttacks)
 	var scenarios []scenario.Scenario
 	var combined []*attack
 	for _, a := range attacks {

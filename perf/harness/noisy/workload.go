@@ -66,8 +66,8 @@ type workload struct {
 }
 
 // newWorkload connects the clients and runs each activity once, without measuring it.
-func newWorkload(b *testBroker, attackers []*attacker) *workload {
-	w := &workload{broker: b, tenant: b.createTenant("alice"), firstErrors: map[string]error{}}
+func newWorkload(b *testBroker, t tenant, attackers []*attacker) *workload {
+	w := &workload{broker: b, tenant: t, firstErrors: map[string]error{}}
 	w.createLargeStreams()
 	for _, transport := range []client.Transport{client.TCP, client.QUIC} {
 		w.addStreamActivities(transport)
