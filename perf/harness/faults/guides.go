@@ -47,6 +47,10 @@ func runClusterGuide(sc *scenario.Run) {
 	)
 }
 
+func runSecuredClusterGuide(sc *scenario.Run) {
+	newTestbed(sc).runGuide("docs/operations/cluster/secured.md")
+}
+
 func runSecurityGuide(sc *scenario.Run) {
 	newTestbed(sc).runGuide("docs/operations/security/secure-a-broker.md")
 }

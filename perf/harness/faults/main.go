@@ -26,10 +26,12 @@ func main() {
 		Description: "Faults injects real faults into running brokers. It checks that each fault is reported as a\n" +
 			"problem and that the suggested command resolves it. The fault/ scenarios need root, chromium,\n" +
 			"e2fsprogs, iproute2, nftables and procps, and briefly change net.core.rmem_max on this machine.\n" +
-			"The operations/ scenarios run the guides in network namespaces, and need root, iproute2 and curl.",
+			"The operations/ scenarios run the guides in network namespaces, and need root, iproute2, curl,\n" +
+			"kcat and openssl.",
 		ScenarioTimeout: 2 * time.Hour, // each wait has its own, shorter limit
 		Scenarios: []scenario.Scenario{
 			{Name: "operations/cluster", Summary: "follow docs/operations/cluster", Run: runClusterGuide},
+			{Name: "operations/secured", Summary: "set up a secured cluster for kcat", Run: runSecuredClusterGuide},
 			{Name: "operations/security", Summary: "follow docs/operations/security", Run: runSecurityGuide},
 			{Name: "operations/routine", Summary: "follow docs/operations/routine", Run: runOperationsGuide},
 			{Name: "operations/backup", Summary: "follow docs/operations/backup", Run: runBackupGuide},
