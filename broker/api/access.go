@@ -38,7 +38,7 @@ type KeyRequest struct {
 	OldSecretExpiresInSeconds *int64 `json:"old_expires_in_seconds,omitempty"`
 }
 
-// A User logs in to the Kafka listener with a name and a password. It is the response of /v1/tenants/{tenant}/users.
+// A User logs in with a name and a password. It is the response of /v1/tenants/{tenant}/users.
 type User struct {
 	Name string `json:"name"`
 	// Principal is the name by which rules and role bindings refer to the user: "user:" and Name.

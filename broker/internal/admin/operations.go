@@ -648,7 +648,7 @@ var operationGroups = []operationGroup{{
 	}, {
 		route:   "GET " + tenantPath + "/users",
 		summary: "List users",
-		description: `Returns the users that can log in to the Kafka listener with a password, without
+		description: `Returns the users that can log in with a password, without
 			their credentials.`,
 		query:    pageParameters,
 		response: api.List[api.User]{},
