@@ -244,6 +244,15 @@ func TestCopyOfTheBucketNeedsAForcedTakeOver(t *testing.T) {
 	b.takeOver(true, "")
 }
 
+func TestTimelineNumberDoesNotWrapAround(t *testing.T) {
+	store := storetest.Dir(t)
+	b := newBroker(t, store, &fakeCatalog{record: newOwner(t, store).Record()})
+	if err := store.Put(t.Context(), Timeline{Number: 1<<32 - 1, Random: 1}.ClaimKey(), nil); err != nil {
+		t.Fatal(err)
+	}
+	b.takeOver(true, "probably forged")
+}
+
 func TestRestoredClusterTakesOverAndReleases(t *testing.T) {
 	inBubble(t, func(t *testing.T, store *storetest.Store) {
 		original := newOwner(t, store)

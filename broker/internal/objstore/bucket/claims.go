@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -231,6 +232,10 @@ func planTakeOver(ctx context.Context, store *objstore.Client, r Record, options
 	}
 	// The number also exceeds those of lost claims, because tiered shards may still refer to their timelines.
 	last := max(ownerOf(claims).Number, r.Timeline.Number, r.RestoredFrom.Number)
+	if last == math.MaxUint32 {
+		return Record{}, nil, fmt.Errorf("take over %s: %w: no timeline can follow number %x, which is probably "+
+			"forged; delete its claim, or use another prefix", store.Location(), ErrRejected, last)
+	}
 	next := Record{Timeline: Timeline{last + 1, Random()}, Location: store.Location().String(), RestoredFrom: r.RestoredFrom}
 	if slices.Contains(claims, r.Released) {
 		next.Released = r.Released // in any other prefix, the earlier timelines belong to other clusters

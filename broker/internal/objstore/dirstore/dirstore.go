@@ -3,6 +3,9 @@
 // A put writes and syncs a file in the subdirectory .tmp, renames it, and syncs its directories. A deletion also removes
 // the directories that it has emptied. The root is never created, because its absence may mean a missing mount.
 //
+// No request follows a symbolic link out of the root. Whoever can write there could otherwise make the broker read,
+// replace or delete its own files.
+//
 // System calls cannot be cancelled; objstore.Client abandons them at its deadline. A listing holds the names of one
 // directory of each level in memory.
 package dirstore
@@ -14,6 +17,7 @@ import (
 	"fmt"
 	"io/fs"
 	"iter"
+	"math/rand/v2"
 	"os"
 	"path"
 	"path/filepath"
@@ -43,63 +47,77 @@ type Store struct {
 // New returns the store in the directory root. It does not access the directory.
 func New(root string) *Store { return &Store{root: root} }
 
-func (s *Store) path(key string) string { return filepath.Join(s.root, filepath.FromSlash(key)) }
+// openRoot is called for each request, because the directory may have been mounted again.
+func (s *Store) openRoot() (*os.Root, error) {
+	root, err := os.OpenRoot(s.root)
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, objstore.ErrNoBucket
+	}
+	return root, err
+}
 
 // Put implements objstore.Store.
 func (s *Store) Put(ctx context.Context, key string, data []byte) error {
-	if err := s.makeDirs(tempDir); err != nil {
+	root, err := s.openRoot()
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	if err := makeDirs(root, tempDir); err != nil {
 		return cmp.Or(s.checkRoot(), err)
 	}
-	file, err := os.CreateTemp(s.path(tempDir), path.Base(objstore.UnfinishedPrefix))
+	tempFile := fmt.Sprint(objstore.UnfinishedPrefix, rand.Uint64())
+	file, err := root.OpenFile(tempFile, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}
 	_, err = file.Write(data)
 	err = errors.Join(err, file.Sync(), file.Close(), ctx.Err())
 	if s.puts.Add(1)%cleanupPuts == 1 {
-		s.removeOldTempFiles(file.Name())
+		removeOldTempFiles(root, tempFile)
 	}
 	if err == nil {
-		err = s.rename(file.Name(), key)
+		err = rename(root, tempFile, key)
 	}
 	if err != nil {
-		_ = os.Remove(file.Name()) // removeOldTempFiles tries again
+		_ = root.Remove(tempFile) // removeOldTempFiles tries again
 		return err
 	}
-	return s.syncParents(key)
+	// The open directory may have been moved or unmounted in the meantime.
+	return cmp.Or(syncParents(root, key), s.checkRoot())
 }
 
-// makeDirs creates a directory and its parents, but not the root.
-func (s *Store) makeDirs(dir string) error {
+// makeDirs creates a directory and its parents.
+func makeDirs(root *os.Root, dir string) error {
 	if dir == "." {
 		return nil
 	}
-	if err := s.makeDirs(path.Dir(dir)); err != nil {
+	if err := makeDirs(root, path.Dir(dir)); err != nil {
 		return err
 	}
-	if err := os.Mkdir(s.path(dir), 0o700); !errors.Is(err, fs.ErrExist) {
+	if err := root.Mkdir(dir, 0o700); !errors.Is(err, fs.ErrExist) {
 		return err
 	}
 	return nil
 }
 
-func (s *Store) rename(tempFile, key string) error {
+func rename(root *os.Root, tempFile, key string) error {
 	for attempt := 1; ; attempt++ {
-		err := os.Rename(tempFile, s.path(key))
+		err := root.Rename(tempFile, key)
 		if !errors.Is(err, fs.ErrNotExist) || attempt == renameAttempts {
 			return err
 		}
-		if err := s.makeDirs(path.Dir(key)); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		if err := makeDirs(root, path.Dir(key)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
 	}
 }
 
 // syncParents syncs all directories up to the root, because a concurrent put may have created any of them.
-func (s *Store) syncParents(key string) error {
+func syncParents(root *os.Root, key string) error {
 	for key != "." {
 		key = path.Dir(key)
-		dir, err := os.Open(s.path(key))
+		dir, err := root.Open(key)
 		if err != nil {
 			return err
 		}
@@ -111,22 +129,27 @@ func (s *Store) syncParents(key string) error {
 }
 
 // removeOldTempFiles takes the file system's time from newFile. It ignores errors, because it runs again.
-func (s *Store) removeOldTempFiles(newFile string) {
-	newest, err := os.Stat(newFile)
+func removeOldTempFiles(root *os.Root, newFile string) {
+	newest, err := root.Stat(newFile)
 	if err != nil {
 		return
 	}
-	entries, _ := os.ReadDir(s.path(tempDir))
+	entries, _ := fs.ReadDir(root.FS(), tempDir)
 	for _, entry := range entries {
 		if info, err := entry.Info(); err == nil && newest.ModTime().Sub(info.ModTime()) > maxTempAge {
-			_ = os.Remove(s.path(path.Join(tempDir, entry.Name())))
+			_ = root.Remove(path.Join(tempDir, entry.Name()))
 		}
 	}
 }
 
 // Get implements objstore.Store.
 func (s *Store) Get(_ context.Context, key string, offset, length int64) ([]byte, error) {
-	file, err := os.Open(s.path(key))
+	root, err := s.openRoot()
+	if err != nil {
+		return nil, err
+	}
+	defer root.Close()
+	file, err := root.Open(key)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, cmp.Or(s.checkRoot(), objstore.ErrNotFound)
 	}
@@ -148,8 +171,14 @@ func (s *Store) Get(_ context.Context, key string, offset, length int64) ([]byte
 // List implements objstore.Store.
 func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[objstore.Object, error] {
 	return func(yield func(objstore.Object, error) bool) {
+		root, err := s.openRoot()
+		if err != nil {
+			yield(objstore.Object{}, err)
+			return
+		}
+		defer root.Close()
 		dir, _ := path.Split(prefix)
-		err := s.walk(ctx, dir, prefix, yield)
+		err = walk(ctx, root, dir, prefix, yield)
 		if err == nil {
 			err = s.checkRoot() // walk has treated a missing root as empty
 		}
@@ -160,8 +189,8 @@ func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[objstore.Obje
 }
 
 // walk yields the objects below dir, which is empty or ends with a slash. It returns fs.SkipAll if yield ends the walk.
-func (s *Store) walk(ctx context.Context, dir, prefix string, yield func(objstore.Object, error) bool) error {
-	keys, err := s.children(dir, prefix)
+func walk(ctx context.Context, root *os.Root, dir, prefix string, yield func(objstore.Object, error) bool) error {
+	keys, err := children(root, dir, prefix)
 	if err != nil {
 		return ignoreMissing(err)
 	}
@@ -170,9 +199,9 @@ func (s *Store) walk(ctx context.Context, dir, prefix string, yield func(objstor
 		case ctx.Err() != nil:
 			err = ctx.Err()
 		case strings.HasSuffix(key, "/"):
-			err = s.walk(ctx, key, prefix, yield)
+			err = walk(ctx, root, key, prefix, yield)
 		default:
-			err = s.yieldFile(key, yield)
+			err = yieldFile(root, key, yield)
 		}
 		if err != nil {
 			return err
@@ -182,8 +211,8 @@ func (s *Store) walk(ctx context.Context, dir, prefix string, yield func(objstor
 }
 
 // children returns the sorted keys in dir that start with prefix. The key of a directory ends with a slash.
-func (s *Store) children(dir, prefix string) (keys []string, err error) {
-	entries, err := os.ReadDir(s.path(dir))
+func children(root *os.Root, dir, prefix string) (keys []string, err error) {
+	entries, err := fs.ReadDir(root.FS(), path.Clean(dir))
 	for _, entry := range entries {
 		key := dir + entry.Name()
 		if key == tempDir || !strings.HasPrefix(key, prefix) {
@@ -198,13 +227,13 @@ func (s *Store) children(dir, prefix string) (keys []string, err error) {
 	return keys, err
 }
 
-func (s *Store) yieldFile(key string, yield func(objstore.Object, error) bool) error {
-	info, err := os.Stat(s.path(key))
+func yieldFile(root *os.Root, key string, yield func(objstore.Object, error) bool) error {
+	info, err := root.Stat(key)
 	switch {
 	case err != nil:
 		return ignoreMissing(err)
 	case info.IsDir():
-		return fmt.Errorf("%s is a link to a directory; replace it with a mount", s.path(key))
+		return fmt.Errorf("%s is a link to a directory; replace it with a mount", filepath.Join(root.Name(), key))
 	case !yield(objstore.Object{Key: key, Bytes: info.Size(), Modified: info.ModTime()}, nil):
 		return fs.SkipAll
 	}
@@ -213,12 +242,17 @@ func (s *Store) yieldFile(key string, yield func(objstore.Object, error) bool) e
 
 // Delete implements objstore.Store. It does not sync, so the object may return after a power failure.
 func (s *Store) Delete(_ context.Context, key string) error {
-	if err := os.Remove(s.path(key)); err != nil {
+	root, err := s.openRoot()
+	if err != nil {
+		return err
+	}
+	defer root.Close()
+	if err := root.Remove(key); err != nil {
 		return cmp.Or(ignoreMissing(err), s.checkRoot())
 	}
 	// The trailing slash protects a link to a directory. Concurrent puts need tempDir.
 	for dir := path.Dir(key); dir != "." && dir != tempDir; dir = path.Dir(dir) {
-		if err := os.Remove(s.path(dir) + "/"); err != nil {
+		if err := root.Remove(dir + "/"); err != nil {
 			break // the directory is not empty
 		}
 	}
