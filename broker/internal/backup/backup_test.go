@@ -115,6 +115,23 @@ func TestEveryChangeOfAnObjectIsCorruption(t *testing.T) {
 	}
 }
 
+func TestForgedLanesAreCorruption(t *testing.T) {
+	for _, lane := range []Lane{
+		testPoint(1).Lanes[0],
+		{Chain: Chain{Runs: []Run{{Objects: -1}}}},
+		{Pending: Chain{Runs: []Run{{Objects: maxRunObjects + 1}}}},
+	} {
+		point := testPoint(1)
+		point.Lanes = append(point.Lanes, lane)
+		store := storetest.Memory(t)
+		key, err := PutPoint(t.Context(), store, point, 1)
+		must(t, err)
+		if _, err := GetPoint(t.Context(), store, key); !errors.Is(err, ErrCorrupt) {
+			t.Errorf("with %+v, got %v", lane, err)
+		}
+	}
+}
+
 func TestLaterFormatsAreNotCorruption(t *testing.T) {
 	_, objectErr := Decode("key", withChecksum("key", []byte("FXB\x02")))
 	_, pointErr := ParsePoint("key", []byte(`{"format":10,"lanes":"changed"}`))

@@ -163,14 +163,15 @@ func Get(ctx context.Context, store objstore.Store, key string) (content []byte,
 
 // GetAll passes the contents of objects to handle, in the order of keys and on the caller's goroutine. At most parallel
 // objects are in flight or in memory. It stops at the first error, and returns after all its requests have ended.
+// It decompresses one object at a time, because a forged object of 26 kB can expand to MaxContentBytes.
 func GetAll(
 	ctx context.Context, store objstore.Store, keys iter.Seq[string], parallel int,
 	handle func(key string, content []byte) error,
 ) error {
 	type download struct {
-		key     string
-		content []byte
-		err     error
+		key    string
+		object []byte
+		err    error
 	}
 	var requests sync.WaitGroup
 	defer requests.Wait()
@@ -182,9 +183,13 @@ func GetAll(
 		for ; len(window) > size; window = window[1:] {
 			d := <-window[0]
 			if d.err != nil {
-				return d.err
+				return &ReadError{d.key, d.err}
 			}
-			if err := handle(d.key, d.content); err != nil {
+			content, err := Decode(d.key, d.object)
+			if err != nil {
+				return &ReadError{d.key, err}
+			}
+			if err := handle(d.key, content); err != nil {
 				return err
 			}
 		}
@@ -194,8 +199,8 @@ func GetAll(
 		done := make(chan download, 1)
 		window = append(window, done)
 		requests.Go(func() {
-			content, err := Get(ctx, store, key)
-			done <- download{key, content, err}
+			object, err := store.Get(ctx, key, 0, maxObjectBytes)
+			done <- download{key, object, err}
 		})
 		if err := shrinkWindowTo(parallel - 1); err != nil {
 			return err

@@ -83,6 +83,9 @@ type Chain struct {
 	IsMinimal bool `json:"minimal,omitzero"`
 }
 
+// maxRunObjects limits Run.Objects in a stored point. One upload per second would need two years to reach it.
+const maxRunObjects = 1 << 26
+
 // A Run is the part of a chain that one writer has uploaded.
 type Run struct {
 	ID      uint64 `json:"id"`      // random
@@ -193,7 +196,27 @@ func ParsePoint(key string, text []byte) (*Point, error) {
 		return nil, fmt.Errorf("read %s: %w: its key and its lanes disagree about whether it is complete",
 			key, ErrCorrupt)
 	}
+	if err := stored.checkLanes(); err != nil {
+		return nil, fmt.Errorf("read %s: %w: %w", key, ErrCorrupt, err)
+	}
 	return &stored.Point, nil
+}
+
+// checkLanes rejects lanes that no writer can have produced.
+func (p *Point) checkLanes() error {
+	isListed := map[uint64]bool{}
+	for _, lane := range p.Lanes {
+		if isListed[lane.ID] {
+			return fmt.Errorf("it lists lane %d twice", lane.ID)
+		}
+		isListed[lane.ID] = true
+		for _, run := range slices.Concat(lane.Chain.Runs, lane.Pending.Runs) {
+			if run.Objects < 0 || run.Objects > maxRunObjects {
+				return fmt.Errorf("a run of lane %d has %d objects", lane.ID, run.Objects)
+			}
+		}
+	}
+	return nil
 }
 
 // A PointInfo describes a point as far as a listing does.

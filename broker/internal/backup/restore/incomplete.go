@@ -46,7 +46,8 @@ func DescribeIncomplete(ctx context.Context, store objstore.Store, key string) (
 }
 
 // previewCatalog returns the state that a restore of a stored catalog would have.
-func previewCatalog(ctx context.Context, store objstore.Store, key string) (*catalog.State, error) {
+func previewCatalog(ctx context.Context, store objstore.Store, key string) (_ *catalog.State, err error) {
+	defer reportMalformedCatalog(&err)
 	snapshot, err := backup.GetCatalog(ctx, store, key)
 	if err != nil {
 		return nil, err

@@ -184,8 +184,7 @@ func (b *Backup) loadPoint(ctx context.Context, key string, point *backup.Point)
 			return err
 		}
 		objects := func(ctx context.Context, first int, handle backup.FrameHandler, endPart func() error) error {
-			keys := slices.Collect(lane.Chain.Keys(point.Timeline, lane.ID))
-			return b.readObjects(ctx, slices.Values(keys[min(first, len(keys)):]), handle, endPart)
+			return b.readObjects(ctx, skipKeys(lane.Chain.Keys(point.Timeline, lane.ID), first), handle, endPart)
 		}
 		b.lanes[datadir.LaneName(lane.ID)] = &Lane{Snapshot: snapshot, Lost: lane.Chain.Lost, objects: objects}
 	}
@@ -206,6 +205,19 @@ func (b *Backup) loadPoint(ctx context.Context, key string, point *backup.Point)
 		}
 	}
 	return nil
+}
+
+// skipKeys yields all keys except the first count.
+func skipKeys(keys iter.Seq[string], count int) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		index := 0
+		for key := range keys {
+			if index >= count && !yield(key) {
+				return
+			}
+			index++
+		}
+	}
 }
 
 func (b *Backup) readObjects(

@@ -58,9 +58,18 @@ func (b *Backup) checkVersion(v compat.Version) error {
 	return nil
 }
 
+// reportMalformedCatalog must be deferred, and turns a panic into *err. The catalog applies entries without checking
+// them, because brokers write only valid entries. Anyone who can write a backup can forge others.
+func reportMalformedCatalog(err *error) {
+	if cause := recover(); cause != nil {
+		*err = fmt.Errorf("read the catalog: %w: no broker can have written it (%v)", backup.ErrCorrupt, cause)
+	}
+}
+
 // loadCatalog checks that the catalog is readable and has a supported version, and that the backup has every lane
 // to which the catalog assigns shards.
-func (b *Backup) loadCatalog() error {
+func (b *Backup) loadCatalog() (err error) {
+	defer reportMalformedCatalog(&err)
 	version, err := catalog.SnapshotVersion(b.catalog)
 	if err := cmp.Or(err, b.checkVersion(version)); err != nil {
 		return err

@@ -241,6 +241,9 @@ func (w *sweep) checkMarkedObjects(ctx context.Context, point *backup.Point) err
 		return nil
 	}
 	for object := range point.Keys() {
+		if err := ctx.Err(); err != nil {
+			return err
+		}
 		key, _ := bucket.ParseKey(object)
 		mark := key.Mark(w.timeline)
 		if _, isMarked := w.backupMarks[mark]; !isMarked {

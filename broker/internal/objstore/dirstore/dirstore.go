@@ -3,8 +3,8 @@
 // A put writes and syncs a file in the subdirectory .tmp, renames it, and syncs its directories. A deletion also removes
 // the directories that it has emptied. The root is never created, because its absence may mean a missing mount.
 //
-// No request follows a symbolic link out of the root. Whoever can write there could otherwise make the broker read,
-// replace or delete its own files.
+// No request follows a symbolic link out of the root. A user who can write there could otherwise make the broker
+// read, replace or delete its own files.
 //
 // System calls cannot be cancelled; objstore.Client abandons them at its deadline. A listing holds the names of one
 // directory of each level in memory.
