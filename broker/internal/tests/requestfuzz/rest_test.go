@@ -83,7 +83,7 @@ const undocumentedOperation = `{
 // requiredFields lists the fields and parameters that a valid request has. All others are omitted
 // unless a choice selects an extreme for them.
 var requiredFields = strings.Fields(`tenant_id namespace stream cache group name payload subject object action
-	user role issuer audiences principal_id start all refresh_token series core version password`)
+	user role issuer audiences principal_id start all refresh_token series core version password receipt`)
 
 func (g *generator) restRequest(method, path string, o *operation) restRequest {
 	tenant := scratchTenant
@@ -96,6 +96,10 @@ func (g *generator) restRequest(method, path string, o *operation) restRequest {
 		g.overrides["stream"] = tableName
 	case strings.HasSuffix(path, "/users/{user}"):
 		g.overrides["user"] = "alice"
+	case strings.HasSuffix(path, "/identity-quotas"):
+		g.alsoRequired = "principal"
+	case strings.HasSuffix(path, "/extend"):
+		g.alsoRequired = "lease_ms"
 	case strings.HasSuffix(path, "/kafka-groups/{group}"):
 		g.overrides["group"] = "kafka:" + groupName
 	case strings.HasSuffix(path, "/{group}/reset") && method == "POST":

@@ -190,7 +190,7 @@ var validValues = map[string]any{
 	"SessionSecret": "", "HasHeartbeatMillis": false, "Tiered": false, "LocalMaxAgeNanos": 0, "LocalMaxBytes": 0,
 
 	"namespace": namespace, "stream": streamName, "cache": cacheName, "group": groupName, "shard": 0, "offset": 0,
-	"core": 0, "policy": "delete", "version": int(compat.First),
+	"core": 0, "policy": "delete", "version": int(compat.First), "principal": "key:x", "receipt": "0-0-1",
 	"start": "earliest", "retry_delays": "1s", "kind": "Stream", "action": "stream.publish",
 	"object": "stream:" + scratchTenant + "/*/*", "subject": "role:x", "role": "role:x", "user": "key:x",
 	"issuer": "https://idp.invalid", "time": "2020-01-01T00:00:00Z", "since": "2020-01-01T00:00:00Z",
