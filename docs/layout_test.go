@@ -59,7 +59,7 @@ func TestPagesAreShort(t *testing.T) {
 // mentionedPath matches a page with an optional anchor, or a folder, in the source tree or in an
 // installed package.
 var mentionedPath = regexp.MustCompile(`(?:docs|share/doc/felix)/` +
-	`([\w/-]+\.md|(?:getting-started|guides|operations|reference|design)[\w/-]*)(?:#([\w-]+))?`)
+	`([\w/-]+\.(?:md|compose\.yaml)|(?:getting-started|guides|operations|reference|design)[\w/-]*)(?:#([\w-]+))?`)
 
 // TestMentionedPagesExist checks the paths in comments, messages, scripts and alert rules.
 func TestMentionedPagesExist(t *testing.T) {
