@@ -76,15 +76,15 @@ func TestAuthModeAtStartup(t *testing.T) {
 		rejected string
 	}{
 		"on loopback":                  {Config{}, false, "any token is accepted", ""},
-		"on loopback, with tokens":     {Config{Auth: AuthTokens}, true, "felix key create NAME --role admin", ""},
-		"elsewhere":                    {Config{Listen: anywhere}, true, "felix key create NAME --role admin", ""},
-		"admin listener elsewhere":     {Config{Admin: anywhere}, true, "felix key create NAME --role admin", ""},
+		"on loopback, with tokens":     {Config{Auth: AuthTokens}, true, "felix key create NAME --role admin,operator", ""},
+		"elsewhere":                    {Config{Listen: anywhere}, true, "felix key create NAME --role admin,operator", ""},
+		"admin listener elsewhere":     {Config{Admin: anywhere}, true, "felix key create NAME --role admin,operator", ""},
 		"elsewhere, any":               {Config{Listen: anywhere, Auth: AuthAny}, false, "", "other machines can reach 0.0.0.0:0"},
 		"elsewhere, insecure":          {Config{Listen: anywhere, InsecureOpen: true}, false, "any token is accepted", ""},
 		"identities":                   {Config{DataDir: identified}, true, "needed", ""},
 		"identities, any":              {Config{DataDir: identified, Auth: AuthAny}, false, "", "has identities"},
 		"identities, insecure":         {Config{DataDir: identified, InsecureOpen: true}, false, "", "has identities"},
-		"identities in a lost catalog": {Config{DataDir: rebuilt}, true, "felix key create NAME --role admin", ""},
+		"identities in a lost catalog": {Config{DataDir: rebuilt}, true, "felix key create NAME --role admin,operator", ""},
 		"and any":                      {Config{DataDir: rebuilt, Auth: AuthAny}, false, "", "has identities"},
 	} {
 		tt.config.Cores = 1
