@@ -41,6 +41,7 @@ func (l *listeners) openAdmin(startup *startupTracker) (err error) {
 		TLS:             secure,
 		SocketPath:      socket,
 		StartupProgress: startup.progress,
+		LocalNow:        c.Now,
 		Logger:          c.Logger,
 	})
 	if err != nil {

@@ -80,6 +80,7 @@ func (a *authenticator) open(state *catalog.State) error {
 		MaxSessionBytes:        a.memoryBudget / sessionBudgetDivisor,
 		Tenants:                a.tenants,
 		AcquireVerifySlot:      auth.NewVerifyLimiter(runtime.GOMAXPROCS(0), a.uptime).Acquire,
+		Elapsed:                a.uptime,
 	}, func(tenant string, view func(*rbac.Tenant)) { view(a.broker.catalog.Access.Tenant(tenant)) })
 	return nil
 }

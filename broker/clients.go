@@ -33,7 +33,7 @@ func (l *listeners) openHTTP(startup *startupTracker) (err error) {
 	}
 	config := admin.Config{
 		Network: l.clientNetwork(), ListenAddr: addr, IsForApplications: true,
-		StartupProgress: startup.progress, Logger: l.config.Logger,
+		StartupProgress: startup.progress, LocalNow: l.config.Now, Logger: l.config.Logger,
 	}
 	if !addr.Addr().IsLoopback() {
 		config.TLS = l.credentials.tlsConfig()

@@ -71,6 +71,7 @@ type Config struct {
 	// Now returns the cluster's time, for the expiry of credentials. It may jump.
 	Now func() time.Time
 	// LocalNow returns this broker's time, for audit events, rate limits and the health history. Nil means Now.
+	// Both Listen and Activate need it, because connections arrive during the start.
 	LocalNow func() time.Time
 	// ProviderKeys caches the public keys of identity providers.
 	ProviderKeys *jwks.Cache
@@ -147,12 +148,12 @@ type Server struct {
 	unreadResponses       unreadResponses
 }
 
-// localNow returns the time of Config.LocalNow.
-func (s *Server) localNow() time.Time {
-	if s.config.LocalNow == nil {
-		return s.config.Now()
+// localNow returns the time of LocalNow.
+func (c *Config) localNow() time.Time {
+	if c.LocalNow == nil {
+		return c.Now()
 	}
-	return s.config.LocalNow()
+	return c.LocalNow()
 }
 
 // Listen binds the configured TCP address and Unix socket. If that fails, the error includes a
@@ -185,7 +186,7 @@ func Listen(config Config) (*Server, error) {
 		}
 		addr := listener.Addr().(*net.TCPAddr).AddrPort()
 		s.addr = netip.AddrPortFrom(addr.Addr().Unmap(), addr.Port())
-		listener = countingListener{listener}
+		listener = countingListener{listener, config.localNow}
 		if config.TLS != nil {
 			listener = tls.NewListener(listener, config.TLS)
 		}

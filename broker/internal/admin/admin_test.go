@@ -88,7 +88,9 @@ func startFixture(t *testing.T, durable bool) *fixture {
 		hosts = append(hosts, host)
 	}
 	f := &fixture{t: t, group: group, ready: api.Readiness{Ready: true}}
+	createdAt := time.Now()
 	sessions := auth.NewSessions(auth.Config{
+		Elapsed:        func() time.Duration { return time.Since(createdAt) },
 		IsAuthDisabled: f.allowAll.Load, SigningSecrets: func() map[uint32][]byte { return map[uint32][]byte{1: []byte("secret")} },
 		CheckCredentialLocally: func(*auth.Credential) error {
 			if f.isStale.Load() {

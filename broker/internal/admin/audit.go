@@ -20,7 +20,7 @@ import (
 func (s *Server) auditActor(r *http.Request) catalog.Actor {
 	caller := callerOf(r)
 	return catalog.Actor{
-		Time: s.localNow().UTC(), Principal: caller.Principal, PrincipalTenant: caller.Tenant,
+		Time: s.config.localNow().UTC(), Principal: caller.Principal, PrincipalTenant: caller.Tenant,
 		RemoteAddr: cmp.Or(strings.TrimPrefix(r.RemoteAddr, "@"), "admin socket"),
 	}
 }

@@ -60,7 +60,7 @@ func (s *Server) Connections() (entries []connections.Entry) {
 			ID: connections.FormatID(c.id), Protocol: "http", Address: conn.RemoteAddr().String(),
 			TenantID: c.tenant, Principal: c.principal,
 			ClientName:    health.Sanitize(fmt.Sprintf("%.*s", maxUserAgentRunes, c.userAgent)),
-			AgeSeconds:    int64(time.Since(counted.openedAt).Seconds()),
+			AgeSeconds:    int64(s.config.localNow().Sub(counted.openedAt).Seconds()),
 			ReceivedBytes: counted.receivedBytes.Load(), SentBytes: counted.sentBytes.Load(),
 		}})
 	}
@@ -68,14 +68,17 @@ func (s *Server) Connections() (entries []connections.Entry) {
 }
 
 // A countingListener accepts countingConns.
-type countingListener struct{ net.Listener }
+type countingListener struct {
+	net.Listener
+	now func() time.Time
+}
 
 func (l countingListener) Accept() (net.Conn, error) {
 	conn, err := l.Listener.Accept()
 	if err != nil {
 		return nil, err
 	}
-	return &countingConn{TCPConn: conn.(sockets.TCPConn), openedAt: time.Now()}, nil
+	return &countingConn{TCPConn: conn.(sockets.TCPConn), openedAt: l.now()}, nil
 }
 
 // A countingConn counts its traffic.

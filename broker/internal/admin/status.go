@@ -136,7 +136,7 @@ func (c *statusPageCache) get(status *health.Status, q health.Query) *health.Sta
 // queryHistory returns the part of the health history that the caller may see. The result is
 // filtered by the query parameters "from", "to", "points" and "series".
 func (s *Server) queryHistory(r *http.Request) (*health.HistoryRange, error) {
-	to := s.localNow()
+	to := s.config.localNow()
 	points := int(defaultHistorySpan/health.HistoryStep) + 1
 	err := parseTimeParam(r, "to", &to)
 	from := to.Add(-defaultHistorySpan)

@@ -90,6 +90,8 @@ type Config struct {
 	// with the result. It returns nil if too many callers are waiting or ctx ends. A nil AcquireVerifySlot
 	// imposes no limit. Callers with different queue names should take turns.
 	AcquireVerifySlot func(ctx context.Context, queue string) (done func(error))
+	// Elapsed is a monotonic clock. Logins with a password require it.
+	Elapsed func() time.Duration
 }
 
 // A Request holds the unverified credentials that a client presents for a tenant.

@@ -42,7 +42,9 @@ const provider = "https://idp.example/realm"
 
 func newFixture(t testing.TB) *fixture {
 	b := &fixture{Tenant: rbac.NewTenant("t"), secrets: map[uint32][]byte{1: []byte("one"), 2: []byte("two")}}
+	createdAt := time.Now()
 	b.Config = Config{
+		Elapsed:        func() time.Duration { return time.Since(createdAt) },
 		IsAuthDisabled: func() bool { return b.any }, SigningSecrets: func() map[uint32][]byte { return b.secrets },
 		ProviderKeys: func(*rbac.Issuer, string) []jose.JSONWebKey { return b.keys }, ExpiryGrace: time.Hour,
 	}

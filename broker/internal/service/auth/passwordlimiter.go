@@ -37,7 +37,7 @@ var errTooManyLogins = fmt.Errorf("too many wrong passwords are being tried; che
 type passwordLimiter struct {
 	turns    *fair.Semaphore // one slot for each name and address
 	hashes   *VerifyLimiter
-	start    time.Time
+	elapsed  func() time.Duration
 	failures atomic.Uint64
 
 	mu sync.Mutex
@@ -45,17 +45,15 @@ type passwordLimiter struct {
 	nominalIdleAt time.Duration
 }
 
-func newPasswordLimiter() *passwordLimiter {
+func newPasswordLimiter(elapsed func() time.Duration) *passwordLimiter {
 	l := &passwordLimiter{
-		turns: fair.NewSemaphore(fair.Limits{SlotsPerOwner: 1, Waiters: maxWaitingVerifications}),
-		start: time.Now(),
+		turns:   fair.NewSemaphore(fair.Limits{SlotsPerOwner: 1, Waiters: maxWaitingVerifications}),
+		elapsed: elapsed,
 	}
-	l.hashes = NewVerifyLimiter(max(runtime.GOMAXPROCS(0)/2, 1), l.elapsed)
+	l.hashes = NewVerifyLimiter(max(runtime.GOMAXPROCS(0)/2, 1), elapsed)
 	l.hashes.maxPenalty = maxHashPenalty
 	return l
 }
-
-func (l *passwordLimiter) elapsed() time.Duration { return time.Since(l.start) }
 
 // scheduleRejection returns when a login that starts now is rejected if it fails, as a value of elapsed. That time does
 // not depend on whether the user exists, although only the passwords of existing users are hashed.

@@ -117,7 +117,7 @@ func TestRejectionsDoNotRevealNames(t *testing.T) {
 func TestGuessesFromManyAddressesShareOneTurn(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const cost = 10 * time.Millisecond
-		l := newPasswordLimiter()
+		l := newPasswordLimiter(newFixture(t).Elapsed)
 		hash := func(name string, host int) {
 			p := Request{Tenant: "t", User: &UserLogin{Name: name}, RemoteAddr: fmt.Sprintf("10.0.0.%d:1", host)}
 			done := l.acquireHashSlot(t.Context(), name+p.RemoteAddr, p)

@@ -45,7 +45,7 @@ func NewSessions(c Config, view func(tenant string, read func(*rbac.Tenant))) *S
 		c.Tenants = quota.NewTable(0)
 	}
 	return &Sessions{
-		config: c, viewTenant: view, passwords: newPasswordLimiter(),
+		config: c, viewTenant: view, passwords: newPasswordLimiter(c.Elapsed),
 		byCredentialHash: make(map[[sha256.Size]byte]*Session), byTenant: make(map[string]*tenantSessions),
 	}
 }
