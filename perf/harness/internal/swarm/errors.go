@@ -19,6 +19,10 @@ import (
 // temporaryRESTCodes lists the codes after which docs/reference/http-api.md recommends a retry.
 var temporaryRESTCodes = []string{api.CodeBusy, api.CodeUnavailable, api.CodeNoQuorum, api.CodeIncomplete}
 
+// idleConnectionClosedText is the unexported error that net/http returns in place of io.EOF if the server closes a
+// connection just before a request is written to it.
+const idleConnectionClosedText = "http: server closed idle connection"
+
 // temporaryKind returns the name of a documented, temporary error, or "" for any other error. Overload and timeouts
 // can occur in every trial, because the machine may be busy. The watch for stalls ensures that they end.
 func (t *trial) temporaryKind(err error) string {
@@ -43,7 +47,8 @@ func (t *trial) temporaryKind(err error) string {
 		return kafka.Message
 	case isExternal:
 		return external.temporaryKind
-	case t.has("restarts") && (isNetwork || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)):
+	case t.has("restarts") && (isNetwork || errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)),
+		t.has("restarts") && strings.Contains(err.Error(), idleConnectionClosedText):
 		return "connection lost"
 	}
 	return ""
