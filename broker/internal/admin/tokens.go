@@ -27,7 +27,7 @@ import (
 // present the same token concurrently, one of them loses and reads the chain again.
 
 // refreshTokenCache is the internal cache that stores the refresh token chains.
-var refreshTokenCache = model.StreamConfig{Name: "refresh-tokens", Kind: model.KindCache}
+var refreshTokenCache = model.StreamConfig{Name: catalog.RefreshTokenCache, Kind: model.KindCache}
 
 // maxGroupsInError limits the groups that an error message lists.
 const maxGroupsInError = 32

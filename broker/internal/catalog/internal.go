@@ -12,6 +12,9 @@ import (
 // by name, so no request can reach them, regardless of its permissions.
 const internalTenant = "_felix"
 
+// RefreshTokenCache is the name of the internal cache that has the refresh tokens of logins.
+const RefreshTokenCache = "refresh-tokens"
+
 func isInternal(cfg *model.StreamConfig) bool { return cfg.Tenant == internalTenant }
 
 // InternalShard is like EnsureInternalStream for a stream or cache with one shard, which it returns.

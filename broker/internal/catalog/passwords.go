@@ -86,6 +86,20 @@ func (st *State) SetPasswords(passwords Passwords) {
 	}
 }
 
+// EndLogins deletes RefreshTokenCache from a restored state, and reports whether it existed. The next login creates it
+// with another ID.
+func (st *State) EndLogins() bool {
+	s := st.internalStreams[RefreshTokenCache]
+	if s == nil {
+		return false
+	}
+	delete(st.internalStreams, RefreshTokenCache)
+	delete(st.streams, s.ID)
+	s.MarkDeleted()
+	st.deletedStreams[s.ID] = s.Stream
+	return true
+}
+
 // CountUsers returns the number of users who have a password, and the number of the others.
 func (st *State) CountUsers() (withPassword, withoutPassword int) {
 	for _, t := range st.tenants.byName {

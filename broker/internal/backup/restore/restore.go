@@ -38,11 +38,11 @@ type Backup struct {
 	name      string // for errors
 	pointKey  string // empty for a directory
 	supported compat.Range
-	store     objstore.Store   // nil for a directory
-	catalog   []byte           // a snapshot
-	original  *catalog.State   // the state in that snapshot
-	lanes     map[string]*Lane // by file name
-	passwords catalog.Passwords
+	store     objstore.Store    // nil for a directory
+	catalog   []byte            // a snapshot
+	original  *catalog.State    // the state in that snapshot
+	lanes     map[string]*Lane  // by file name
+	passwords catalog.Passwords // nil unless a key has authenticated the catalog
 
 	missingKeys []string // of the objects that MissingObjects counts
 }
@@ -208,6 +208,9 @@ func (b *Backup) fill(ctx context.Context, a *attempt, t Target) error {
 		}
 	}
 	state.SetPasswords(b.passwords)
+	if b.passwords != nil && state.EndLogins() {
+		b.addNote("Refresh tokens are not restored, because the key cannot authenticate them; run `felix login` again.")
+	}
 	if t.EditCatalog != nil {
 		if err := t.EditCatalog(state); err != nil {
 			return err

@@ -11,6 +11,8 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
+
+	"felix/core/compat"
 )
 
 // statusOf returns the HTTP status of a GET request.
@@ -133,6 +135,13 @@ func checkTokens(s *tenant) {
 	s.exchange("provider", "new login")
 	s.wantAccess("new login", true)
 	next, err := s.refresh(s.Secrets["login refresh"])
+	if s.archive == backup && s.notes.Version >= compat.WithClientControl {
+		// The restore had a key, which cannot authenticate refresh tokens.
+		s.equal("acceptance of a restored refresh token", err == nil, false)
+		_, err = s.refresh(s.Secrets["new login refresh"])
+		s.equal("error of a new login's refresh", err, nil)
+		return
+	}
 	s.equal("error of a refresh", err, nil)
 	s.Secrets["login refresh"] = next
 }
