@@ -100,25 +100,46 @@ func Decode(key string, object []byte) ([]byte, error) {
 	if version := object[headerBytes-1]; version != objectVersion {
 		return nil, fmt.Errorf("the object has version %d: %w", version, record.ErrUnknownFormat)
 	}
-	content := make([]byte, 0, end)
-	for rest := object[headerBytes:end]; len(rest) > 0; {
-		length, n := binary.Uvarint(rest)
-		if n <= 0 || length > uint64(len(rest)-n) {
-			return nil, fmt.Errorf("%w: a block is incomplete", ErrCorrupt)
-		}
-		block := rest[n : n+int(length)]
-		rest = rest[n+len(block):]
+	// The sizes come first, so that the content needs only one allocation.
+	blocks, totalBytes := object[headerBytes:end], 0
+	err := forEachBlock(blocks, func(block []byte) error {
 		size, err := s2.DecodedLen(block)
-		if err != nil || size > min(blockBytes, MaxContentBytes-len(content)) {
-			return nil, fmt.Errorf("%w: a block has the invalid size %d", ErrCorrupt, size)
+		if err != nil || size > min(blockBytes, MaxContentBytes-totalBytes) {
+			return fmt.Errorf("a block has the invalid size %d", size)
 		}
-		start := len(content)
-		content = slices.Grow(content, size)[:start+size]
-		if _, err := s2.Decode(content[start:], block); err != nil {
-			return nil, fmt.Errorf("%w: %w", ErrCorrupt, err)
-		}
+		totalBytes += size
+		return nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	content := make([]byte, totalBytes)
+	rest := content
+	err = forEachBlock(blocks, func(block []byte) error {
+		plain, err := s2.Decode(rest, block)
+		rest = rest[len(plain):]
+		return err
+	})
+	if err != nil {
+		return nil, err
 	}
 	return content, nil
+}
+
+// forEachBlock passes each compressed block to visit. Its error wraps ErrCorrupt.
+func forEachBlock(blocks []byte, visit func(block []byte) error) error {
+	for len(blocks) > 0 {
+		length, n := binary.Uvarint(blocks)
+		if n <= 0 || length > uint64(len(blocks)-n) {
+			return fmt.Errorf("%w: a block is incomplete", ErrCorrupt)
+		}
+		end := n + int(length)
+		if err := visit(blocks[n:end]); err != nil {
+			return fmt.Errorf("%w: %w", ErrCorrupt, err)
+		}
+		blocks = blocks[end:]
+	}
+	return nil
 }
 
 // Put encodes and uploads content, and returns the size of the object. The caller may reuse content even after an error.
