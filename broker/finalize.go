@@ -36,15 +36,15 @@ func (b *Broker) UpgradeStatus(ctx context.Context) api.UpgradeStatus {
 // TargetVersion of [Broker.UpgradeStatus]. The call does nothing if that version has been reached.
 //
 // It fails without a change unless every broker is reachable and supports the version. Otherwise it blocks
-// until the version is active on this broker, ctx ends, or a minute has passed. A finalization that has begun
-// continues in the background, and the call can be repeated.
+// until the version is active on every reachable broker, ctx ends, or a minute has passed. A finalization that has
+// begun continues in the background, and the call can be repeated.
 func (b *Broker) FinalizeUpgrade(ctx context.Context, version int) error {
 	ctx, cancel := context.WithTimeout(ctx, finalizeTimeout)
 	defer cancel()
 	if err := b.beginFinalization(ctx, version); err != nil {
 		return fmt.Errorf("finalize upgrade: %w", err)
 	}
-	for b.catalog.Version().Active < compat.Version(version) {
+	for b.monitor.ActiveVersion() < version {
 		if !pace.Sleep(ctx, finalizePollInterval) {
 			awaited := append(b.UpgradeStatus(ctx).WaitingFor, "the leader of the catalog")
 			return fmt.Errorf("finalize upgrade: cluster version %d still waits for %s: %w",

@@ -294,6 +294,8 @@ type NodeStatus struct {
 	MaxVersion compat.Version `json:"version"`
 	// RequiredVersion is the Layout.RequiredVersion that the node has stored.
 	RequiredVersion compat.Version `json:"required_version,omitempty"`
+	// ActiveVersion is the Layout.ActiveVersion that the node has applied. Release 0.1.0-rc.1 does not report it.
+	ActiveVersion compat.Version `json:"active_version,omitempty"`
 
 	Addr  string `json:"addr"` // host:port of the peer port
 	Zone  string `json:"zone,omitempty"`

@@ -217,7 +217,8 @@ func (n *Node) checkClock(v *placement.View) (clock clockCheckResult) {
 func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placement.NodeStatus {
 	supported := n.Catalog.SupportedVersions()
 	s := &placement.NodeStatus{
-		MinVersion: supported.Min, MaxVersion: supported.Max, RequiredVersion: v.RequiredVersion,
+		MinVersion: supported.Min, MaxVersion: supported.Max,
+		RequiredVersion: v.RequiredVersion, ActiveVersion: v.ActiveVersion,
 		CatalogRevision: v.NextRevision - 1, Addr: n.Addr,
 		Zone: n.Zone, Cores: len(n.Hosts), ClockTrusted: clock.trusted, AcceptsKafkaBatches: true,
 		KafkaAddr:   *cmp.Or(n.kafkaAddr.Load(), new("")),

@@ -25,6 +25,9 @@ func (m *Monitor) UpgradeStatus(ctx context.Context) api.UpgradeStatus {
 	return m.describeUpgrade(releases)
 }
 
+// ActiveVersion returns that field of UpgradeStatus, and does not block.
+func (m *Monitor) ActiveVersion() int { return m.describeUpgrade(nil).ActiveVersion }
+
 // describeUpgrade is like UpgradeStatus, but takes the releases by broker name, and does not block.
 func (m *Monitor) describeUpgrade(releases map[string]string) api.UpgradeStatus {
 	c := m.config

@@ -16,20 +16,30 @@ func StandaloneStatus(name, release string, supported compat.Range, version comp
 }
 
 // ClusterStatus returns the status of a cluster. releases holds the known releases by broker name, and may be nil.
+// A version counts as active only when no reachable broker would still reject its features.
 func ClusterStatus(v *placement.View, releases map[string]string) api.UpgradeStatus {
 	version := v.Version()
 	var brokers []api.BrokerVersion
+	var lagging []string
 	for _, node := range v.CurrentNodes() {
 		b := api.BrokerVersion{Name: node.Name}
 		if status := v.NodeStatuses[node.ID]; status != nil {
-			recorded := max(status.RequiredVersion, version.Active)
+			recorded := max(status.RequiredVersion, v.ActiveVersion)
 			b = reachableBroker(node.Name, releases[node.Name], status.Versions(), recorded)
 			version.Required = max(version.Required, recorded) // the local catalog may lag
+			if status.ActiveVersion != 0 && status.ActiveVersion < v.ActiveVersion {
+				version.Active = min(version.Active, status.ActiveVersion)
+				lagging = append(lagging, node.Name)
+			}
 		}
 		brokers = append(brokers, b)
 	}
 	slices.SortStableFunc(brokers, func(a, b api.BrokerVersion) int { return strings.Compare(a.Name, b.Name) })
-	return describe(version, brokers)
+	status := describe(version, brokers)
+	if len(lagging) > 0 {
+		status.WaitingFor = slices.Sorted(slices.Values(lagging))
+	}
+	return status
 }
 
 func reachableBroker(name, release string, supported compat.Range, recorded compat.Version) api.BrokerVersion {

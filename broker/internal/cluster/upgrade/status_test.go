@@ -48,3 +48,23 @@ func TestClusterStatus(t *testing.T) {
 		}
 	}
 }
+
+func TestVersionIsActiveOnlyWhenEveryBrokerHasAppliedIt(t *testing.T) {
+	v := &placement.View{
+		Layout: &placement.Layout{ActiveVersion: 15, RequiredVersion: 15, Nodes: []placement.Node{
+			{ID: 1, Name: "a", State: placement.Active}, {ID: 2, Name: "b", State: placement.Active},
+		}},
+		NodeStatuses: map[replicate.NodeID]*placement.NodeStatus{
+			1: {MaxVersion: 15, RequiredVersion: 15, ActiveVersion: 15},
+			2: {MaxVersion: 15, RequiredVersion: 15, ActiveVersion: 14},
+		},
+	}
+	s := ClusterStatus(v, nil)
+	if s.Phase != api.UpgradeFinalizing || s.ActiveVersion != 14 || strings.Join(s.WaitingFor, " ") != "b" {
+		t.Errorf("while b lags: got %+v", s)
+	}
+	v.NodeStatuses[2].ActiveVersion = 15
+	if s := ClusterStatus(v, nil); s.Phase != api.UpgradeFinalized || s.ActiveVersion != 15 {
+		t.Errorf("after b has caught up: got %+v", s)
+	}
+}
