@@ -61,7 +61,8 @@ func runSeeds(r *scenario.Run) {
 
 func runUpgrades(r *scenario.Run) {
 	env := swarm.NewEnvironment(r, releases.Next(r, "cmd/felixd"), releases.Next(r, "cmd/felix"))
-	env.UpgradeFrom(releases.Old(r, "cmd/felixd"), r.Executable("felixd"))
+	// A broker with the race detector cannot keep up with a quorum without it.
+	env.UpgradeFrom(releases.Old(r, "cmd/felixd", "-race"), r.Executable("felixd"))
 	runTrials(r, env)
 }
 

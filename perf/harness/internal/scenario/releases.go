@@ -50,12 +50,13 @@ func ReleaseFlags() Releases {
 }
 
 // Old returns a program of the previous release. pkg is its directory in the repository, such as "cmd/felixd".
-func (s Releases) Old(r *Run, pkg string) string {
+// The flags are passed to go build.
+func (s Releases) Old(r *Run, pkg string, flags ...string) string {
 	if *s.oldDir != "" {
 		return r.prebuilt(*s.oldDir, filepath.Base(pkg))
 	}
 	// With -trimpath, the build cache serves all checkouts of the revision.
-	return r.BuildRevision(*s.revision, pkg, "-trimpath")
+	return r.BuildRevision(*s.revision, pkg, append(flags, "-trimpath")...)
 }
 
 // Next is like Old for the working tree with the build tag nextversion, which imitates the next release.

@@ -128,7 +128,11 @@ func (a *app) auditTable(c *client.Client, s *stream) replay {
 	for _, stored := range p.shards {
 		a.compactedRecords.Add(int64(stored.end - stored.first))
 	}
-	a.compactedRecords.Add(-int64(len(p.found)))
+	for at := range p.found {
+		if at.offset >= p.shards[at.shard].first { // Retention may have deleted a record after it was read.
+			a.compactedRecords.Add(-1)
+		}
+	}
 	return p
 }
 
