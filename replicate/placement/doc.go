@@ -1,7 +1,7 @@
 // Package placement decides which nodes hold the replicas of each lane and which node leads it.
 //
 // It defines the Layout, which the catalog stores, and the rules that change it. The leader of the
-// catalog's lane calls NextStep and commits the resulting Step. The leader of each lane then changes its
+// catalog's lane calls NextBatch and commits the resulting Step. The leader of each lane then changes its
 // Raft group to match the layout. Start reading at NextStep; the operator commands are in commands.go.
 // rotation.go has the phases in which a cluster replaces its certificate authority.
 //
@@ -49,8 +49,9 @@
 //  1. The desired configuration of a lane has one, three or five voters. In a cluster of two nodes, the
 //     second replica is a learner.
 //  2. A replica stays in the layout until it has left the lane's Raft configuration. Its ID is never
-//     reused.
-//  3. A node backfills one new replica at a time, and gets none while its disk is over 80 % full.
+//     reused in that lane.
+//  3. A node backfills one new replica at a time, and gets none while its disk is over 80 % full. The replicas of
+//     lanes without shards do not count, because they have no records to copy.
 //  4. The replicas of an unreachable node are rebuilt elsewhere after ReplaceUnreachableAfter, and only while no
 //     more nodes are unreachable than a lane tolerates.
 //  5. NextStep converges: every balancing step strictly improves the distribution of zones, replicas or

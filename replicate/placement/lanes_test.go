@@ -102,3 +102,43 @@ func TestLostLaneRestartsAboveRemovedLanes(t *testing.T) {
 		t.Errorf("the lost lane has generation %d, want 8", got)
 	}
 }
+
+func TestManyLanesNeedFewSteps(t *testing.T) {
+	const cores = 32
+	m := newModel(t, "xyz")
+	for _, n := range m.layout.CurrentNodes() {
+		n.Cores = cores
+		m.apply(nodeStep(n, "has more cores"), nil)
+	}
+	before := m.revision
+	m.converge()
+	if steps := m.revision - before; steps > cores {
+		t.Errorf("the new lanes needed %d steps, want at most %d", steps, cores)
+	}
+	if leaders, _ := m.view().leaderCounts(); leaders[1] != cores || leaders[2] != cores || leaders[3] != cores {
+		t.Errorf("lanes by leader: %v, want %d each", leaders, cores)
+	}
+}
+
+func TestNodeCopiesRecordsForOneLaneAtATime(t *testing.T) {
+	m := newModel(t, "xyz")
+	m.apply(m.view().AdmitNode(Node{Name: "d", KeyFingerprint: "key d", Cores: 1}))
+	m.apply(NextStep(m.view()), nil)                                   // d joins
+	step := NextStep(m.view())                                         // d gets a replica
+	for step.Lanes[0].ID == m.layout.Lanes[len(m.layout.Lanes)-1].ID { // The catalog's lane comes first.
+		m.apply(step, nil)
+		step = NextStep(m.view())
+	}
+	m.apply(step, nil)
+	copied := step.Lanes[0].ID
+	v := m.view()
+	delete(v.NodeStatuses[4].Replicas, copied) // The learner is not in sync.
+	other := v.Lane((copied + 1) % 3)
+	if node := v.chooseNode(other, 0); node != 4 {
+		t.Errorf("beside an empty lane: got node %d, want 4", node)
+	}
+	v.ShardCounts = map[uint64]int{copied: 1}
+	if node := v.chooseNode(other, 0); node != 0 {
+		t.Errorf("beside a lane with a shard: got node %d, want none", node)
+	}
+}

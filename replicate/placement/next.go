@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"felix/replicate"
@@ -50,8 +51,41 @@ func NextStep(v *View) *Step {
 	if v.IsPaused() {
 		return nil
 	}
-	return cmp.Or(v.resumeLane(), v.addLane(), v.retireLanes(), v.removeEmptyLane(),
+	return cmp.Or(v.resumeLane(), v.addLanes(), v.retireLanes(), v.removeEmptyLane(),
 		v.balanceLeaders(), v.shiftLeaders())
+}
+
+// NextBatch is like NextStep, but merges consecutive steps that each change another empty lane. Every step makes all nodes
+// report on all lanes, so the cost of single steps would grow with the square of the number of lanes.
+func NextBatch(v *View) *Step {
+	batch := NextStep(v)
+	if !v.changesOneEmptyLane(batch) {
+		return batch
+	}
+	after := *v
+	for len(batch.Lanes) < maxBatchLanes {
+		after.Layout = v.Apply(batch)
+		next := NextStep(&after)
+		isRepeated := func(l Lane) bool { return l.ID == next.Lanes[0].ID }
+		if !v.changesOneEmptyLane(next) || slices.ContainsFunc(batch.Lanes, isRepeated) {
+			break
+		}
+		batch.Lanes = append(batch.Lanes, next.Lanes[0])
+		batch.Reason += "; " + next.Reason
+	}
+	return batch
+}
+
+// maxBatchLanes limits the lanes that one batch changes, and the lanes that are created together.
+const maxBatchLanes = 32
+
+func (v *View) changesOneEmptyLane(s *Step) bool {
+	return s != nil && len(s.Lanes) == 1 && !s.Lanes[0].Removed && v.isEmpty(&s.Lanes[0])
+}
+
+// isEmpty reports whether a lane is a data lane without shards.
+func (v *View) isEmpty(lane *Lane) bool {
+	return lane.ID != replicate.CatalogLane && v.ShardCounts[lane.ID] == 0
 }
 
 // laneStep returns a step that updates one lane. reason is prefixed with the lane's name.
@@ -322,6 +356,9 @@ func (v *View) chooseNode(lane *Lane, replacedID uint64) NodeID {
 	}).ID
 	for i := range v.Lanes {
 		other := &v.Lanes[i]
+		if v.isEmpty(other) {
+			continue
+		}
 		c := other.ReplicaOn(best)
 		if c != nil && c.Role == RoleLearner && !v.ReplicaStatus(other, c.ID).InSync && v.Leader(other).ID != 0 {
 			return 0
@@ -422,9 +459,9 @@ func (v *View) balanceLeaders() (best *Step) {
 	return best
 }
 
-// addLane returns a step that creates a lane, if the cluster has fewer data lanes than cores. It
+// addLanes returns a step that creates lanes, if the cluster has fewer data lanes than cores. It
 // first recreates any new lane whose only replica got stuck before the lane became ready.
-func (v *View) addLane() *Step {
+func (v *View) addLanes() *Step {
 	all := v.DataLanes()
 	soleVoter := v.soleVoterNode()
 	nodes := slices.DeleteFunc(v.NodesInState(Active), func(n Node) bool {
@@ -448,9 +485,16 @@ func (v *View) addLane() *Step {
 	if !canAdd || len(all) >= v.wantedLanes() {
 		return nil
 	}
-	lane := v.newLane()
-	v.bootstrapLane(&lane, replicate.ReplicaID(v.NextRevision, firstNode.ID), true)
-	return laneStep(lane, "created on "+firstNode.Name)
+	step := new(Step)
+	var names []string
+	for range min(v.wantedLanes()-len(all), maxBatchLanes) {
+		lane := v.Apply(step).newLane()
+		v.bootstrapLane(&lane, replicate.ReplicaID(v.NextRevision, firstNode.ID), true)
+		step.Lanes = append(step.Lanes, lane)
+		names = append(names, lane.Name())
+	}
+	step.Reason = strings.Join(names, ", ") + ": created on " + firstNode.Name
+	return step
 }
 
 // bootstrapTermGap is added to the highest known Raft term when a recovery forces a lane to a

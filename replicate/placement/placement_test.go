@@ -79,7 +79,7 @@ func (m *model) apply(step *Step, err error) {
 func (m *model) converge() {
 	m.t.Helper()
 	for range 1000 {
-		step := NextStep(m.view())
+		step := NextBatch(m.view())
 		if step == nil {
 			return
 		}

@@ -16,7 +16,7 @@ const retainedCatalogEntries = 10_000
 // does nothing unless this node leads that lane.
 func (n *Node) runPlacement() {
 	catalogShard := n.Catalog.StreamByID(0).Shards()[0]
-	next := func(v *placement.View) (*placement.Step, error) { return placement.NextStep(v), nil }
+	next := func(v *placement.View) (*placement.Step, error) { return placement.NextBatch(v), nil }
 	for catalogShard.ServedLocally() && placement.NextStep(n.View()) != nil {
 		step, err := n.ExecuteCommand(n.ctx, false, next)
 		if step == nil || err != nil {
