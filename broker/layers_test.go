@@ -188,7 +188,7 @@ broker/api:            broker/rbac broker/health
                                  broker/api ~base/model ~base/txn ~base/fair ~base/quota ~objstore/bucket ~shard/route
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
                                  ~cluster/mover ~cluster ~transaction/coordinator ~service/auth ~service/auth/jwks
-                                 ~service ~kafka/groups core/silence ~admin/connections
+                                 ~service ~kafka/groups core/silence ~admin/connections ~base/parallel
 ~admin/printopenapi:             ~admin
 ~monitor:                        core/compat
                                  affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio

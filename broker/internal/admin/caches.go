@@ -7,7 +7,6 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cache"
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
 )
 
@@ -19,11 +18,7 @@ func toStreamRequest(b *api.CacheRequest) *api.StreamRequest {
 }
 
 func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
-	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
-	defer cancel()
-	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
-		return s.config.Catalog.Caches.List(r.PathValue("tenant"), r.PathValue("namespace"), p)
-	}, func(cache *shard.Stream) api.Cache { return s.cacheWithStatsJSON(ctx, cache) })
+	writeListWithStats(w, r, s.config.Catalog.Caches.List, s.cacheWithStatsJSON)
 }
 
 func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {

@@ -12,6 +12,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -23,15 +24,27 @@ import (
 )
 
 func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
-	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
-	defer cancel()
-	writeList(w, r, func(p catalog.Page) ([]*shard.Stream, string, error) {
-		return s.config.Catalog.Streams.List(r.PathValue("tenant"), r.PathValue("namespace"), p)
-	}, func(stream *shard.Stream) api.Stream {
+	writeListWithStats(w, r, s.config.Catalog.Streams.List, func(ctx context.Context, stream *shard.Stream) api.Stream {
 		response := s.streamWithStatsJSON(ctx, stream)
 		response.ShardContents = nil
 		return response
 	})
+}
+
+// writeListWithStats is writeList for streams or caches, whose descriptions need requests to their leaders.
+func writeListWithStats[J any](
+	w http.ResponseWriter, r *http.Request,
+	list func(tenant, namespace string, p catalog.Page) ([]*shard.Stream, string, error),
+	describe func(context.Context, *shard.Stream) J,
+) {
+	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
+	defer cancel()
+	writeList(w, r, func(p catalog.Page) ([]J, string, error) {
+		streams, next, err := list(r.PathValue("tenant"), r.PathValue("namespace"), p)
+		items := make([]J, len(streams))
+		parallel.ForEach(len(streams), maxConcurrentDescriptions, func(i int) { items[i] = describe(ctx, streams[i]) })
+		return items, next, err
+	}, func(item J) J { return item })
 }
 
 func (s *Server) createStream(w http.ResponseWriter, r *http.Request) {
@@ -518,6 +531,9 @@ func (s *Server) streamJSON(stream *shard.Stream) api.Stream {
 	}
 	return response
 }
+
+// maxConcurrentDescriptions limits the streams of a list whose leaders are queried at a time.
+const maxConcurrentDescriptions = 16
 
 // storageStatsTimeout limits how long a request waits for the event loops to report the contents of
 // streams and caches.

@@ -11,10 +11,23 @@ import (
 	"felix/wal/record"
 )
 
+// A contentsRequest can also ask for the shards of a durable stream that follow its target, up to the index Below.
+// Release 0.1.0-rc.1 ignores that.
+type contentsRequest struct {
+	Below int `json:"below,omitzero"`
+}
+
+type contentsResult struct {
+	wal.ShardContents
+	// Following has those of the requested shards that the same node serves, by index.
+	Following map[int]wal.ShardContents `json:"following,omitempty"`
+}
+
 // Contents returns the offset range, size and timestamps of the shard's records, as seen by
 // its leader.
 func Contents(ctx context.Context, s *shard.Shard) (wal.ShardContents, error) {
-	return contentsCall.Call(ctx, s.Target(), struct{}{})
+	result, err := contentsCall.Call(ctx, s.Target(), contentsRequest{})
+	return result.ShardContents, err
 }
 
 // StreamContents returns the offset range, size and timestamps of each shard, in shard order. It may
@@ -22,36 +35,64 @@ func Contents(ctx context.Context, s *shard.Shard) (wal.ShardContents, error) {
 // ctx.Err() if ctx ends first.
 func StreamContents(ctx context.Context, s *shard.Stream) ([]wal.ShardContents, error) {
 	current := s.Shards()
+	all := make([]wal.ShardContents, len(current))
 	if !s.Config.Durable {
-		all, err := Shards(ctx, current, &contentsCall, ringContentsOf, struct{}{})
-		if all == nil {
-			all = make([]wal.ShardContents, len(current))
+		results, err := Shards(ctx, current, &contentsCall, ringResultOf, contentsRequest{})
+		for i, r := range results {
+			all[i] = r.ShardContents
 		}
 		return all, err
 	}
-	all := make([]wal.ShardContents, len(current))
-	err := forEachShard(len(current), func(i int) (err error) {
-		shard := current[i]
-		wasServed := shard.ServedLocally()
-		all[i] = shard.Durable().ContentsOffCore()
-		if !wasServed || !shard.ServedLocally() {
-			all[i], err = inspectAtLeader(ctx, shard, &contentsCall, struct{}{})
+	isKnown := make([]bool, len(current))
+	err := forEachShard(len(current), func(i int) error {
+		if !isKnown[i] {
+			all[i], isKnown[i] = servedContentsOf(current[i])
+		}
+		if isKnown[i] {
+			return nil
+		}
+		endOfSequence := min((i/shardsPerSequence+1)*shardsPerSequence, len(current))
+		result, err := inspectAtLeader(ctx, current[i], &contentsCall, contentsRequest{Below: endOfSequence})
+		all[i] = result.ShardContents
+		for j, contents := range result.Following {
+			if i < j && j < endOfSequence {
+				all[j], isKnown[j] = contents, true
+			}
 		}
 		return err
 	})
 	return all, err
 }
 
-func serveContents(ctx context.Context, s *shard.Shard, q struct{}) (wal.ShardContents, error) {
-	contents, err := OnLoop(ringContentsOf)(ctx, s, q)
-	if !s.Stream().Config.Durable || err != nil {
-		return contents, err
+// servedContentsOf returns the contents of a durable shard, and reports whether they are those of its leader.
+func servedContentsOf(s *shard.Shard) (contents wal.ShardContents, isServed bool) {
+	if !s.ServedLocally() {
+		return contents, false
 	}
 	contents = s.Durable().ContentsOffCore()
-	if !s.ServedLocally() { // A move may have deleted the log meanwhile.
-		return wal.ShardContents{}, model.ErrNotLeader
+	return contents, s.ServedLocally() // A move may have deleted the log meanwhile.
+}
+
+func ringResultOf(s *shard.Shard, _ contentsRequest) contentsResult {
+	return contentsResult{ShardContents: ringContents(s)}
+}
+
+func serveContents(ctx context.Context, s *shard.Shard, q contentsRequest) (contentsResult, error) {
+	if !s.Stream().Config.Durable {
+		return OnLoop(ringResultOf)(ctx, s, q)
 	}
-	return contents, nil
+	contents, isServed := servedContentsOf(s)
+	if !isServed {
+		return contentsResult{}, model.ErrNotLeader
+	}
+	result := contentsResult{contents, map[int]wal.ShardContents{}}
+	shards := s.Stream().Shards()
+	for i := int(s.Index()) + 1; i < min(q.Below, len(shards)); i++ {
+		if contents, isServed := servedContentsOf(shards[i]); isServed {
+			result.Following[i] = contents
+		}
+	}
+	return result, nil
 }
 
 // ringContents summarizes the records in the shard's ring.
@@ -61,8 +102,6 @@ func ringContents(s *shard.Shard) (c wal.ShardContents) {
 	c.RecordCount = uint64(c.End - c.Start)
 	return c
 }
-
-func ringContentsOf(s *shard.Shard, _ struct{}) wal.ShardContents { return ringContents(s) }
 
 // StoredBytes returns the approximate size of the shard on disk. It returns 0 for an
 // in-memory shard and for a shard that another node serves. It does not block.

@@ -11,7 +11,6 @@ import (
 	"felix/broker/internal/shard/logread"
 	"felix/broker/internal/shard/route"
 	"felix/fanout"
-	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -22,7 +21,7 @@ var (
 	newestRangeCall   = route.Method[readRequest, offsetRange]{Name: "newest_range"}
 	countCall         = route.Method[countRequest, []uint64]{Name: "count"}
 	countLostCall     = route.Method[countRequest, []uint64]{Name: "count_lost"}
-	contentsCall      = route.Method[struct{}, wal.ShardContents]{Name: "contents"}
+	contentsCall      = route.Method[contentsRequest, contentsResult]{Name: "contents"}
 )
 
 func init() {
