@@ -1,7 +1,6 @@
 package main
 
 import (
-	"encoding/json"
 	"flag"
 	"fmt"
 	"os"
@@ -81,24 +80,7 @@ func addBugs(root string) (map[string]string, error) {
 func buildWithBugs(sc *scenario.Run, pkg string, command ...string) string {
 	sources, err := addBugs(sc.RepoRoot())
 	sc.Must(err)
-	dir := sc.TempDir()
-	replacements := map[string]string{}
-	for path, source := range sources {
-		replacement := filepath.Join(dir, fmt.Sprint(len(replacements), ".go"))
-		sc.Must(os.WriteFile(replacement, []byte(source), 0o600))
-		replacements[path] = replacement
-	}
-	overlay, err := json.Marshal(map[string]any{"Replace": replacements})
-	sc.Must(err)
-	overlayPath := filepath.Join(dir, "overlay.json")
-	sc.Must(os.WriteFile(overlayPath, overlay, 0o600))
-	executable := filepath.Join(dir, filepath.Base(pkg))
-	build := exec.CommandContext(sc.Context(), "go", append(command, "-overlay", overlayPath, "-o", executable, pkg)...)
-	build.Dir = sc.RepoRoot()
-	if output, err := build.CombinedOutput(); err != nil {
-		sc.Fatalf("build %s with bugs: %v\n%s", pkg, err, output)
-	}
-	return executable
+	return sc.BuildEdited(pkg, sources, command...)
 }
 
 // expectAnomalies calls run with each bug until the returned report has the bug's anomaly. Some bugs need luck, so each

@@ -13,6 +13,7 @@ var (
 	slowScenarioMinRecords   = flag.Int("records", 1, "slow: minimum number of records to publish")
 	churnClients             = flag.Int("clients", 50, "churn: number of clients")
 	overloadSeconds          = flag.Int("seconds", 1, "overload: duration of each phase; throughput is checked from 10 on")
+	sizeScale                = flag.Float64("scale", 1, "size/cluster: factor for the numbers of shards, groups and connections")
 	transport                = scenario.TransportFlag("joins, slow: client transport: auto (default), tcp or quic")
 )
 
@@ -23,6 +24,7 @@ func main() {
 			"The defaults take seconds; raise them for a real soak test.",
 		ScenarioTimeout:     10 * time.Minute,
 		CheckGoroutineLeaks: true,
+		TableHeader:         []string{"Case", "Measured"},
 		Scenarios: []scenario.Scenario{
 			{Name: "churn",
 				Summary: "clients connect and disappear; no resource may leak",
@@ -36,6 +38,12 @@ func main() {
 			{Name: "overload",
 				Summary: "ten times the publishers that saturate the broker",
 				Run:     runOverload},
+			{Name: "size/cluster",
+				Summary: "measure three brokers with 50,000 shards, 10,000 connections and 2,000 groups",
+				Run:     measureLargeCluster, OnlyIfNamed: true},
+			{Name: "size/cores",
+				Summary: "measure the formation of clusters with up to 32 cores per broker",
+				Run:     measureFormation, OnlyIfNamed: true},
 		},
 	}.Main())
 }

@@ -11,17 +11,18 @@ import (
 	"felix/broker/api"
 	"felix/client"
 	"felix/perf/harness/internal/scenario"
+	"felix/perf/harness/internal/stores"
 )
 
 // use configures the broker and the command line for a store, from the broker's next start on.
-func (n *node) use(store *objectStore) {
-	n.Config.Args = append(n.Config.Args, "--object-store", store.url)
-	n.Config.Env = append(n.Config.Env, store.env...)
+func (n *node) use(store *stores.Store) {
+	n.Config.Args = append(n.Config.Args, "--object-store", store.URL)
+	n.Config.Env = append(n.Config.Env, store.Env...)
 	n.store = store
 }
 
 // startNodeWith is like startNode for a broker with an object store, which may be nil.
-func (r *run) startNodeWith(store *objectStore, args ...string) *node {
+func (r *run) startNodeWith(store *stores.Store, args ...string) *node {
 	n := r.newNode(r.TempDir(), scaledSegmentBytes(defaultSegmentBytes))
 	n.Config.Args = append(n.Config.Args, args...)
 	if store != nil {
@@ -32,11 +33,11 @@ func (r *run) startNodeWith(store *objectStore, args ...string) *node {
 }
 
 // restoreFrom starts a new broker with the newest restore point of a store.
-func (r *run) restoreFrom(store *objectStore) (*node, broker.RestoreResult) {
+func (r *run) restoreFrom(store *stores.Store) (*node, broker.RestoreResult) {
 	n := r.newNode(r.TempDir(), scaledSegmentBytes(defaultSegmentBytes))
 	n.use(store)
 	var result broker.RestoreResult
-	r.Must(json.Unmarshal(n.cli("restore", store.url, n.Config.DataDir, "-o", "json"), &result))
+	r.Must(json.Unmarshal(n.cli("restore", store.URL, n.Config.DataDir, "-o", "json"), &result))
 	n.start()
 	return n, result
 }
@@ -98,7 +99,7 @@ func runSmallDisk(r *run) {
 	diskBytes := scaled(giB)
 	dir := r.TempDir()
 	r.MountTmpfs(dir, diskBytes)
-	store := r.startObjectStore(seaweedFS)
+	store := r.startObjectStore(stores.SeaweedFS)
 	n := r.newNode(dir, scaledSegmentBytes(defaultSegmentBytes))
 	n.use(store)
 	n.start()
@@ -120,26 +121,26 @@ func runSmallDisk(r *run) {
 	n.Stop(syscall.SIGKILL)
 	n.start()
 	n.verify(streams...)
-	r.report(fmt.Sprintf("%s through a disk of %s, with %s", formatBytes(payloadBytes(streams...)), formatBytes(diskBytes), store.kind),
+	r.report(fmt.Sprintf("%s through a disk of %s, with %s", formatBytes(payloadBytes(streams...)), formatBytes(diskBytes), store.Kind),
 		fmt.Sprintf("verified after kill -9; written at %.0f MB/s, with %d rejected publishes", rate/1e6, rejected),
 		"all of it is read back", true)
 }
 
 func runRemoteRead(r *run) {
-	store := r.startObjectStore(inMemory)
+	store := r.startObjectStore(stores.InMemory)
 	n := r.startNodeWith(store, "--tier-upload-after", "2")
 	s := n.createTieredStream("history", 1, defaultRecordBytes, 1)
 	n.fill(s, scaled(1e9))
 	n.awaitTiered(s, 0.99)
 	n.cli("bucket", "backup")
 	n.restartCold()
-	store.delayNanos.Store(int64(50 * time.Millisecond))
-	store.fetchedTieredBytes.Store(0)
+	store.DelayNanos.Store(int64(50 * time.Millisecond))
+	store.FetchedTieredBytes.Store(0)
 	start := time.Now()
 	n.verify(s)
 	rate := float64(payloadBytes(s)) / time.Since(start).Seconds()
-	amplification := ratio(store.fetchedTieredBytes.Load(), payloadBytes(s))
-	r.report(fmt.Sprintf("One reader of %s in %s, with 50 ms per request", formatBytes(payloadBytes(s)), store.kind),
+	amplification := ratio(store.FetchedTieredBytes.Load(), payloadBytes(s))
+	r.report(fmt.Sprintf("One reader of %s in %s, with 50 ms per request", formatBytes(payloadBytes(s)), store.Kind),
 		fmt.Sprintf("%.0f MB/s; %.2f bytes fetched per byte", rate/1e6, amplification),
 		"at least 100 MB/s; at most 1.5", rate >= 100e6 && amplification <= 1.5)
 }
@@ -147,7 +148,7 @@ func runRemoteRead(r *run) {
 // runUploadCount counts all uploads, including the manifests. More lanes would share these, and lower the result.
 func runUploadCount(r *run) {
 	const lanes, streamCount = 2, 10
-	store := r.startObjectStore(seaweedFS)
+	store := r.startObjectStore(stores.SeaweedFS)
 	n := r.startNodeWith(store, "--core-shards", fmt.Sprint(lanes))
 	shards := int(scaled(1000))
 	var streams []*stream
@@ -155,10 +156,10 @@ func runUploadCount(r *run) {
 		streams = append(streams, n.createStream(fmt.Sprint("wide-", i), shards, 100))
 	}
 	n.cli("bucket", "backup")
-	store.uploads.Store(0)
+	store.Uploads.Store(0)
 	start := time.Now()
 	n.publishAtRate(streamCount*shards, 64*time.Second, streams...)
-	rate := float64(store.uploads.Load()) / lanes / time.Since(start).Minutes()
+	rate := float64(store.Uploads.Load()) / lanes / time.Since(start).Minutes()
 	age := time.Since(n.bucketStatus().Backup.Time)
 
 	n.Stop(syscall.SIGTERM) // A planned shutdown uploads the rest.
@@ -175,7 +176,7 @@ func runUploadCount(r *run) {
 func runUploadLatency(r *run) {
 	const rounds = 3
 	// The store's goroutines must not keep the probe from a processor.
-	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(runtime.NumCPU() + idleThreadCount))
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(runtime.NumCPU() + stores.IdleThreadCount))
 	sides := []string{"without a store", "while uploading", "while the store hangs"}
 	p99s := make([][]time.Duration, len(sides))
 	for round := range rounds {
@@ -201,10 +202,10 @@ func runUploadLatency(r *run) {
 
 func (r *run) measurePublishP99(hasStore, hangs bool) time.Duration {
 	const duration = 17 * time.Second // includes two rounds of the backup
-	var store *objectStore
+	var store *stores.Store
 	options := client.StreamOptions{MaxBytes: 64 * miB}
 	if hasStore {
-		store = r.startObjectStore(inMemory)
+		store = r.startObjectStore(stores.InMemory)
 		options = client.StreamOptions{Tiered: true, LocalMaxBytes: options.MaxBytes}
 	}
 	n := r.startNodeWith(store)
@@ -212,16 +213,16 @@ func (r *run) measurePublishP99(hasStore, hangs bool) time.Duration {
 	r.Must(n.client.CreateStream(r.Context(), s.name, options))
 	if hasStore {
 		n.cli("bucket", "backup")
-		store.requests.Store(0)
+		store.Requests.Store(0)
 	}
 	if hangs {
-		store.delayNanos.Store(int64(time.Hour))
+		store.DelayNanos.Store(int64(time.Hour))
 	}
 	probe := n.startProbe()
 	n.publishAtRate(10*miB/defaultRecordBytes, duration, s)
 	r.Must(probe.finish())
 	latencies := probe.latencies(period{end: time.Now()})
-	if hasStore && store.requests.Load() == 0 {
+	if hasStore && store.Requests.Load() == 0 {
 		r.Fatalf("the broker sent no request to the store")
 	}
 	p99 := scenario.Percentile(latencies, 99).Round(10 * time.Microsecond)
@@ -230,7 +231,7 @@ func (r *run) measurePublishP99(hasStore, hangs bool) time.Duration {
 }
 
 // startClusterWith returns three brokers. The first has a client that knows the whole cluster.
-func (r *run) startClusterWith(store *objectStore) []*node {
+func (r *run) startClusterWith(store *stores.Store) []*node {
 	first := r.startNodeWith(store, r.memberArgs("a")...)
 	nodes := []*node{first, first.addMember("b"), first.addMember("c")}
 	first.cli("cluster", "status", "--brokers", "3", "--wait", "2m")
@@ -240,7 +241,7 @@ func (r *run) startClusterWith(store *objectStore) []*node {
 
 func runReplaceTiered(r *run) {
 	totalBytes := scaled(800e6)
-	nodes := r.startClusterWith(r.startObjectStore(seaweedFS))
+	nodes := r.startClusterWith(r.startObjectStore(stores.SeaweedFS))
 	n := nodes[0]
 	s := n.createTieredStream("history", 1, defaultRecordBytes, totalBytes/20)
 	n.fill(s, totalBytes)

@@ -13,6 +13,7 @@ import (
 
 	"felix/client"
 	"felix/core/pace"
+	"felix/perf/harness/internal/stores"
 )
 
 // maxLostTime is the target for the writes that the loss of all disks takes with it.
@@ -38,7 +39,7 @@ func (w *timedWriter) run(ctx context.Context) error {
 }
 
 // eraseAllDisks returns a scenario that kills a loaded cluster just before a round of its backup, and restores it.
-func eraseAllDisks(kind storeKind) func(*run) {
+func eraseAllDisks(kind stores.Kind) func(*run) {
 	return func(r *run) {
 		store := r.startObjectStore(kind)
 		nodes := r.startClusterWith(store)
@@ -66,9 +67,9 @@ func eraseAllDisks(kind storeKind) func(*run) {
 		}
 		r.Must(running.Wait())
 
-		store.fetchedTieredBytes.Store(0)
+		store.FetchedTieredBytes.Store(0)
 		restored, result := r.restoreFrom(store)
-		if fetched := store.fetchedTieredBytes.Load(); fetched > miB {
+		if fetched := store.FetchedTieredBytes.Load(); fetched > miB {
 			r.Errorf("the restore downloaded %s of tiered records", formatBytes(fetched))
 		}
 		var lost time.Duration
@@ -80,7 +81,7 @@ func eraseAllDisks(kind storeKind) func(*run) {
 			}
 		}
 		reported := erasedAt.Sub(result.CreatedAt)
-		r.report(fmt.Sprintf("All disks of three loaded brokers are erased, with %s", store.kind),
+		r.report(fmt.Sprintf("All disks of three loaded brokers are erased, with %s", store.Kind),
 			fmt.Sprintf("%.2f s of writes lost; the restore reports %.2f s", lost.Seconds(), reported.Seconds()),
 			"at most 15 s, and at most the reported time", lost <= reported && reported <= maxLostTime)
 	}

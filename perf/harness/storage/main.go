@@ -1,11 +1,13 @@
 package main
 
 import (
+	"cmp"
 	"flag"
 	"os"
 	"time"
 
 	"felix/perf/harness/internal/scenario"
+	"felix/perf/harness/internal/stores"
 )
 
 const (
@@ -18,7 +20,13 @@ var (
 	scale         = flag.Float64("scale", 1, "factor for the amount of data, except in full-disk and large")
 	largeLogGB    = flag.Float64("large-gb", 20, "large: size of the log in GB")
 	largeMemoryGB = flag.Float64("large-memory-gb", 2, "large: limit of the broker's memory and page cache in GB")
+	storeOverride = flag.String("store", "", "bucket/: use seaweedfs, azurite or memory instead of the scenario's server")
 )
+
+// startObjectStore starts a server of the given kind, unless -store names another kind.
+func (r *run) startObjectStore(kind stores.Kind) *stores.Store {
+	return stores.Start(r.Run, cmp.Or(stores.Kind(*storeOverride), kind))
+}
 
 // scaled returns n multiplied by -scale, and at least 1.
 func scaled(n int64) int64 { return max(int64(float64(n)**scale), 1) }
@@ -60,8 +68,8 @@ func main() {
 			row("keys/distinct", "compaction of 20 million distinct keys with 64 MiB", runDistinctKeys),
 			row("keys/writes", "bytes that compaction by key writes on each of three replicas", runKeyWrites),
 			row("keys/latency", "effect of compaction by key on another stream", runKeyLatency),
-			row("bucket/erase-s3", "restore of a loaded cluster from S3 after the loss of all disks", eraseAllDisks(seaweedFS)),
-			row("bucket/erase-azure", "the same with Azure Blob Storage", eraseAllDisks(azurite)),
+			row("bucket/erase-s3", "restore of a loaded cluster from S3 after the loss of all disks", eraseAllDisks(stores.SeaweedFS)),
+			row("bucket/erase-azure", "the same with Azure Blob Storage", eraseAllDisks(stores.Azurite)),
 			row("bucket/small-disk", "5 GB through a disk of 1 GiB", runSmallDisk),
 			uploadLatency,
 			row("bucket/read", "one reader of tiered records, with 50 ms per request", runRemoteRead),

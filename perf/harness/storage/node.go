@@ -13,6 +13,7 @@ import (
 	"felix/broker/api"
 	"felix/client"
 	"felix/perf/harness/internal/scenario"
+	"felix/perf/harness/internal/stores"
 	"felix/perf/load"
 )
 
@@ -27,7 +28,7 @@ type node struct {
 	*scenario.Node
 	segmentBytes int64
 	client       *client.Client // connected to the current process
-	store        *objectStore   // may be nil
+	store        *stores.Store  // may be nil
 }
 
 // newNode returns a node that is not running yet. Its broker is killed when the scenario ends.

@@ -30,6 +30,7 @@ var (
 	keepGoing      = flag.Bool("keep-going", false, "continue with the next seed after a failure")
 	parallelTrials = flag.Int("parallel", 2, "number of seeds that run at a time")
 	verbose        = flag.Bool("v", false, "log the phases and the temporary errors of each trial")
+	reportDir      = flag.String("o", "", "long: `directory` that receives the samples and the charts")
 	releases       = scenario.ReleaseFlags()
 )
 
@@ -46,6 +47,8 @@ func main() {
 			{Name: "old-brokers", Summary: "the brokers are those of -old", Run: runOldBrokers, OnlyIfNamed: true},
 			{Name: "old-clients", Summary: "the Go client and the CLI are those of -old",
 				Run: runOldClients, OnlyIfNamed: true},
+			{Name: "long", Summary: "one cluster is upgraded from -old, and serves trials for the time of -for",
+				Run: runLong, OnlyIfNamed: true},
 		},
 		BuildFlags: []string{"-race"},
 	}.Main())
@@ -64,6 +67,25 @@ func runUpgrades(r *scenario.Run) {
 	// A broker with the race detector cannot keep up with a quorum without it.
 	env.UpgradeFrom(releases.Old(r, "cmd/felixd", "-race"), r.Executable("felixd"))
 	runTrials(r, env)
+}
+
+func runLong(r *scenario.Run) {
+	choice, err := parseChoice()
+	r.Must(err)
+	if *timeLimit <= 0 || *reportDir == "" {
+		r.Fatalf("the scenario needs a length and a directory; add flags such as -for 2h -duration 20s -o /tmp/long")
+	}
+	env := swarm.NewEnvironment(r, swarm.BuildWithShortGrace(r), r.Executable("felix"))
+	applyFlags(env)
+	env.RunLong(swarm.LongRunConfig{
+		Choice: choice, Seed: *firstSeed, Length: *timeLimit, OldFelixd: releases.Old(r, "cmd/felixd"), ReportDir: *reportDir,
+	})
+}
+
+func applyFlags(env *swarm.Environment) {
+	env.Activity = *activityTime
+	env.Stall = *stallTimeout
+	env.IsVerbose = *verbose
 }
 
 func runOldBrokers(r *scenario.Run) {
@@ -100,9 +122,7 @@ func runOldClients(r *scenario.Run) {
 func runTrials(r *scenario.Run, env *swarm.Environment) {
 	choice, err := parseChoice()
 	r.Must(err)
-	env.Activity = *activityTime
-	env.Stall = *stallTimeout
-	env.IsVerbose = *verbose
+	applyFlags(env)
 	start := time.Now()
 	var (
 		trials            sync.WaitGroup

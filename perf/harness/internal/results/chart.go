@@ -24,6 +24,20 @@ var lineColours = map[string]string{
 	"nats": "#56b4e9", "nats-fsync": "#0072b2",
 }
 
+// An svg is the text of an image.
+type svg struct{ strings.Builder }
+
+func (s *svg) begin(width, height int) {
+	s.add(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="13">`, width, height)
+	s.add(`<rect width="100%%" height="100%%" fill="#fff"/>`)
+}
+
+func (s *svg) add(format string, args ...any) { fmt.Fprintf(s, format+"\n", args...) }
+
+func (s *svg) text(x, y float64, anchor, content string) {
+	s.add(`<text x="%.0f" y="%.0f" text-anchor="%s">%s</text>`, x, y, anchor, content)
+}
+
 // Chart returns an SVG image of delivery latency against offered load.
 func (s Set) Chart() string {
 	lines := map[string]Set{}
@@ -34,18 +48,13 @@ func (s Set) Chart() string {
 			maxRate = max(maxRate, r.Values[OfferedPerSec])
 		}
 	}
-	var b strings.Builder
-	add := func(format string, args ...any) { fmt.Fprintf(&b, format+"\n", args...) }
-	text := func(x, y float64, anchor, content string) {
-		add(`<text x="%.0f" y="%.0f" text-anchor="%s">%s</text>`, x, y, anchor, content)
-	}
+	var b svg
+	add, text := b.add, b.text
 	x := func(rate float64) float64 { return plotLeft + plotWidth*rate/maxRate }
 	y := func(micros float64) float64 {
 		return plotBottom - plotHeight*min(max(math.Log10(micros/100)/float64(len(latencyTicks)-1), 0), 1)
 	}
-	add(`<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 %d %d" font-family="sans-serif" font-size="13">`,
-		2*panelWidth, chartHeight)
-	add(`<rect width="100%%" height="100%%" fill="#fff"/>`)
+	b.begin(2*panelWidth, chartHeight)
 	text(10, 22, "start", "Time from when a record was due until its delivery. "+
 		"A hollow point marks a run that did not reach its rate or is void.")
 	systems := slices.Sorted(maps.Keys(lines))

@@ -1,5 +1,5 @@
 // Package results saves the measurements of the program compare, and renders them
-// as Markdown tables and a chart.
+// as Markdown tables and a chart. A [Timeline] does the same for a long run of the program swarm.
 //
 // A results file has one JSON object per line. A program appends each [Result] as soon as it is known,
 // so an interruption loses only the current row. The last line of a row and system replaces earlier

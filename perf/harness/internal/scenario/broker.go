@@ -1,8 +1,12 @@
 package scenario
 
 import (
+	"fmt"
+	"net/http"
 	"io"
+	"slices"
 	"syscall"
+	"time"
 
 	"felix/broker/api"
 	"felix/client"
@@ -77,3 +81,28 @@ func (n *Node) Metrics() map[string]int64 {
 
 // EvictPageCache removes the broker's files from the page cache.
 func (n *Node) EvictPageCache() { n.run.EvictPageCache(n.Config.DataDir) }
+
+// ReportIdleBroker measures the CPU time and the memory of a broker for 10 s, and then the requests of Prometheus and
+// the console. It passes each result to report.
+func (r *Run) ReportIdleBroker(n *load.Node, report func(subject, measured string)) {
+	const period = 10 * time.Second
+	before := r.CPUTime(n.PID)
+	r.Sleep(period)
+	share := float64(r.CPUTime(n.PID)-before) / float64(period)
+	metrics, err := load.SumMetrics(r.ctx, n.REST)
+	r.Must(err)
+	report("One idle broker", fmt.Sprintf("%.1f %% of a CPU, %d MiB resident, %d goroutines, %d descriptors",
+		100*share, metrics["process_resident_memory_bytes"]>>20, metrics["go_goroutines"], metrics["process_open_fds"]))
+	for _, path := range []string{"/metrics", "/v1/status?limit=50", "/v1/storage"} {
+		var durations []time.Duration
+		var response []byte
+		for range 3 {
+			start := time.Now()
+			_, err := n.REST.Do(r.ctx, http.MethodGet, path, nil, &response)
+			r.Must(err)
+			durations = append(durations, time.Since(start))
+		}
+		report("Slowest of three `GET "+path+"`",
+			fmt.Sprintf("%d ms for %d kB", slices.Max(durations).Milliseconds(), len(response)/1000))
+	}
+}

@@ -2,6 +2,7 @@ package scenario
 
 import (
 	"context"
+	"encoding/json"
 	"fmt"
 	"os"
 	"os/exec"
@@ -87,6 +88,29 @@ func BuildProgram(ctx context.Context, dir, outputPath, pkg string, flags ...str
 		return fmt.Errorf("go build %s in %q: %w\n%s", pkg, dir, err, text)
 	}
 	return nil
+}
+
+// BuildEdited runs a go command that compiles pkg, and returns the path of the executable. sources replaces the contents
+// of files, by absolute path, and leaves the working tree unchanged.
+func (r *Run) BuildEdited(pkg string, sources map[string]string, command ...string) string {
+	dir := r.TempDir()
+	replacements := map[string]string{}
+	for path, source := range sources {
+		replacement := filepath.Join(dir, fmt.Sprint(len(replacements), ".go"))
+		r.Must(os.WriteFile(replacement, []byte(source), 0o600))
+		replacements[path] = replacement
+	}
+	overlay, err := json.Marshal(map[string]any{"Replace": replacements})
+	r.Must(err)
+	overlayPath := filepath.Join(dir, "overlay.json")
+	r.Must(os.WriteFile(overlayPath, overlay, 0o600))
+	executable := filepath.Join(dir, filepath.Base(pkg))
+	build := exec.CommandContext(r.Context(), "go", append(command, "-overlay", overlayPath, "-o", executable, pkg)...)
+	build.Dir = r.RepoRoot()
+	if output, err := build.CombinedOutput(); err != nil {
+		r.Fatalf("build %s with edits: %v\n%s", pkg, err, output)
+	}
+	return executable
 }
 
 // BuildRevision builds a program of a git revision, and returns the path of the executable. pkg is its directory in the

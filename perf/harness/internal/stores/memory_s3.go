@@ -1,4 +1,4 @@
-package main
+package stores
 
 import (
 	"bytes"
@@ -55,7 +55,7 @@ func (s *memoryS3) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 // thread stops the brokers that it has started.
 var idleThreads = sync.OnceValue(func() chan<- func() {
 	jobs := make(chan func())
-	for range idleThreadCount {
+	for range IdleThreadCount {
 		go func() {
 			runtime.LockOSThread()
 			if err := unix.SchedSetAttr(0, &unix.SchedAttr{Policy: unix.SCHED_IDLE}, 0); err != nil {
@@ -69,7 +69,8 @@ var idleThreads = sync.OnceValue(func() chan<- func() {
 	return jobs
 })
 
-const idleThreadCount = 8
+// IdleThreadCount is the number of threads on which an InMemory store copies data.
+const IdleThreadCount = 8
 
 // whenIdle calls f on one of the idleThreads, and waits for it.
 func whenIdle(f func()) {

@@ -1,11 +1,12 @@
-package main
+// Package stores runs servers for S3 and Azure Blob Storage on loopback. It installs them in the user's cache directory,
+// with micromamba or conda, and with npm.
+package stores
 
 import (
-	"cmp"
 	"context"
 	"encoding/base64"
-	"flag"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -23,18 +24,18 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
 	"felix/core/pace"
+	"felix/perf/harness/internal/scenario"
 )
 
-// A storeKind names a server for objects.
-type storeKind string
+// A Kind names a server for objects.
+type Kind string
 
+// These are the available servers.
 const (
-	seaweedFS storeKind = "seaweedfs"
-	azurite   storeKind = "azurite"
-	inMemory  storeKind = "memory" // see memoryS3
+	SeaweedFS Kind = "seaweedfs"
+	Azurite   Kind = "azurite"
+	InMemory  Kind = "memory" // see memoryS3
 )
-
-var storeOverride = flag.String("store", "", "bucket/: use seaweedfs, azurite or memory instead of the scenario's server")
 
 const (
 	seaweedFSPackage = "seaweedfs=4.18"
@@ -45,54 +46,76 @@ const (
 	storeSecret  = "only-for-loopback"
 )
 
-// An objectStore is an empty bucket behind a proxy, which counts and delays the brokers' requests.
-type objectStore struct {
-	kind   storeKind
-	url    string   // for --object-store
-	env    []string // has the credentials
+// A Store is an empty bucket behind a proxy, which counts and delays the brokers' requests.
+type Store struct {
+	Kind   Kind
+	URL    string   // for --object-store
+	Env    []string // has the credentials
 	server http.Handler
+	addr   string          // of the proxy
 	ctx    context.Context // ends all delays
 
-	delayNanos         atomic.Int64
-	requests, uploads  atomic.Int64
-	fetchedTieredBytes atomic.Int64
+	DelayNanos         atomic.Int64
+	Requests, Uploads  atomic.Int64
+	FetchedTieredBytes atomic.Int64
 }
 
-// startObjectStore installs a server if necessary, and runs it until the scenario ends.
-func (r *run) startObjectStore(kind storeKind) *objectStore {
-	s := &objectStore{kind: cmp.Or(storeKind(*storeOverride), kind), ctx: r.Context()}
+// Start installs a server if necessary, and runs it until the scenario ends.
+func Start(r *scenario.Run, kind Kind) *Store {
+	s := &Store{Kind: kind, ctx: r.Context()}
 	proxy := httptest.NewUnstartedServer(s)
-	endpoint := "http://" + proxy.Listener.Addr().String()
-	s.url = fmt.Sprintf("s3://%s/cluster?region=us-east-1&endpoint=%s", bucketName, endpoint)
-	s.env = []string{"AWS_ACCESS_KEY_ID=" + storeAccount, "AWS_SECRET_ACCESS_KEY=" + storeSecret}
-	switch s.kind {
-	case seaweedFS:
-		s.server = r.forwardTo(r.startSeaweedFS())
-	case azurite:
+	s.addr = proxy.Listener.Addr().String()
+	endpoint := "http://" + s.addr
+	s.URL = fmt.Sprintf("s3://%s/cluster?region=us-east-1&endpoint=%s", bucketName, endpoint)
+	s.Env = []string{"AWS_ACCESS_KEY_ID=" + storeAccount, "AWS_SECRET_ACCESS_KEY=" + storeSecret}
+	switch s.Kind {
+	case SeaweedFS:
+		s.server = forwardTo(r, startSeaweedFS(r))
+	case Azurite:
 		key := base64.StdEncoding.EncodeToString([]byte(storeSecret))
-		s.server = r.forwardTo(r.startAzurite(key))
-		s.url = fmt.Sprintf("azblob://%s/cluster?account=%s&endpoint=%s/%[2]s", bucketName, storeAccount, endpoint)
-		s.env = []string{"AZURE_STORAGE_KEY=" + key}
-	case inMemory:
+		s.server = forwardTo(r, startAzurite(r, key))
+		s.URL = fmt.Sprintf("azblob://%s/cluster?account=%s&endpoint=%s/%[2]s", bucketName, storeAccount, endpoint)
+		s.Env = []string{"AZURE_STORAGE_KEY=" + key}
+	case InMemory:
 		s.server = new(memoryS3)
 	default:
-		r.Fatalf("-store is %q; use seaweedfs, azurite or memory", s.kind)
+		r.Fatalf("the kind of store is %q; use seaweedfs, azurite or memory", s.Kind)
 	}
 	proxy.Start()
 	r.Cleanup(proxy.Close)
 	return s
 }
 
-func (s *objectStore) ServeHTTP(w http.ResponseWriter, request *http.Request) {
-	s.requests.Add(1)
-	if !pace.Sleep(s.ctx, time.Duration(s.delayNanos.Load())) {
+func newS3Client(addr string) (*minio.Client, error) {
+	return minio.New(addr, &minio.Options{Creds: credentials.NewStaticV4(storeAccount, storeSecret, ""), MaxRetries: 1})
+}
+
+// Count lists the bucket of a SeaweedFS store, and returns the number and the total size of its objects.
+func (s *Store) Count(ctx context.Context) (objects, bytes int64, err error) {
+	c, err := newS3Client(s.addr)
+	if err != nil {
+		return 0, 0, err
+	}
+	for object := range c.ListObjectsIter(ctx, bucketName, minio.ListObjectsOptions{Recursive: true}) {
+		if object.Err != nil {
+			return 0, 0, object.Err
+		}
+		objects++
+		bytes += object.Size
+	}
+	return objects, bytes, nil
+}
+
+func (s *Store) ServeHTTP(w http.ResponseWriter, request *http.Request) {
+	s.Requests.Add(1)
+	if !pace.Sleep(s.ctx, time.Duration(s.DelayNanos.Load())) {
 		panic(http.ErrAbortHandler)
 	}
 	if request.Method == http.MethodPut {
-		s.uploads.Add(1)
+		s.Uploads.Add(1)
 	}
 	if request.Method == http.MethodGet && strings.Contains(request.URL.Path, "/tier/") {
-		w = countingResponse{w, &s.fetchedTieredBytes}
+		w = countingResponse{w, &s.FetchedTieredBytes}
 	}
 	s.server.ServeHTTP(w, request)
 }
@@ -108,20 +131,21 @@ func (w countingResponse) Write(p []byte) (int, error) {
 }
 
 // forwardTo returns a proxy that keeps the Host header, which the signature of a request covers.
-func (r *run) forwardTo(addr string) http.Handler {
+func forwardTo(r *scenario.Run, addr string) http.Handler {
 	transport := &http.Transport{MaxIdleConnsPerHost: 64, DisableCompression: true}
 	r.Cleanup(transport.CloseIdleConnections)
 	proxy := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: addr})
 	proxy.Transport = transport
+	proxy.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError) // A killed broker abandons its requests.
 	return proxy
 }
 
-func (r *run) startSeaweedFS() (addr string) {
+func startSeaweedFS(r *scenario.Run) (addr string) {
 	conda := "micromamba"
 	if _, err := exec.LookPath(conda); err != nil {
 		conda = "conda"
 	}
-	weed := r.install(seaweedFSPackage, "bin/weed", conda, "create", "-q", "-y", "--override-channels", "-c", "conda-forge", "--prefix")
+	weed := install(r, seaweedFSPackage, "bin/weed", conda, "create", "-q", "-y", "--override-channels", "-c", "conda-forge", "--prefix")
 	dir := r.TempDir()
 	config := filepath.Join(dir, "s3.json")
 	const identities = `{"identities": [{"name": "felix", "actions": ["Admin"], "credentials": [{"accessKey": %q, "secretKey": %q}]}]}`
@@ -133,14 +157,14 @@ func (r *run) startSeaweedFS() (addr string) {
 	for _, service := range []string{"master", "volume", "filer"} {
 		server.Args = append(server.Args, "-"+service+".port", portOf(r.FreeAddr()))
 	}
-	c, err := minio.New(addr, &minio.Options{Creds: credentials.NewStaticV4(storeAccount, storeSecret, ""), MaxRetries: 1})
+	c, err := newS3Client(addr)
 	r.Must(err)
-	r.startServer(server, func() error { return c.MakeBucket(r.Context(), bucketName, minio.MakeBucketOptions{}) })
+	startServer(r, server, func() error { return c.MakeBucket(r.Context(), bucketName, minio.MakeBucketOptions{}) })
 	return addr
 }
 
-func (r *run) startAzurite(key string) (addr string) {
-	program := r.install(azuritePackage, "node_modules/.bin/azurite-blob", "npm", "install", "--no-audit", "--no-fund", "--prefix")
+func startAzurite(r *scenario.Run, key string) (addr string) {
+	program := install(r, azuritePackage, "node_modules/.bin/azurite-blob", "npm", "install", "--no-audit", "--no-fund", "--prefix")
 	addr = r.FreeAddr()
 	server := exec.Command(program, "--silent", "--disableTelemetry", "--skipApiVersionCheck",
 		"--location", r.TempDir(), "--blobPort", portOf(addr))
@@ -149,7 +173,7 @@ func (r *run) startAzurite(key string) (addr string) {
 	r.Must(err)
 	c, err := azblob.NewClientWithSharedKeyCredential("http://"+addr+"/"+storeAccount, credential, nil)
 	r.Must(err)
-	r.startServer(server, func() error {
+	startServer(r, server, func() error {
 		_, err := c.CreateContainer(r.Context(), bucketName, nil)
 		return err
 	})
@@ -160,7 +184,7 @@ func portOf(addr string) string { return addr[strings.LastIndexByte(addr, ':')+1
 
 // install returns the path of a package's program in the user's cache. If the program is missing, it runs the installer
 // with a directory and the package as further arguments.
-func (r *run) install(pkg, program string, installer ...string) string {
+func install(r *scenario.Run, pkg, program string, installer ...string) string {
 	cache, err := os.UserCacheDir()
 	r.Must(err)
 	dir := filepath.Join(cache, "felix-ci", strings.NewReplacer("=", "-", "@", "-").Replace(pkg))
@@ -176,7 +200,7 @@ func (r *run) install(pkg, program string, installer ...string) string {
 }
 
 // startServer starts a process, and calls createBucket until it succeeds.
-func (r *run) startServer(server *exec.Cmd, createBucket func() error) {
+func startServer(r *scenario.Run, server *exec.Cmd, createBucket func() error) {
 	server.Dir = r.TempDir()
 	log, err := os.Create(filepath.Join(server.Dir, "log"))
 	r.Must(err)
@@ -194,6 +218,7 @@ func (r *run) startServer(server *exec.Cmd, createBucket func() error) {
 		return err == nil
 	})
 	if !isReady {
-		r.Fatalf("create a bucket in %s: %v\n%s", server.Path, err, r.readFile(log.Name()))
+		output, _ := os.ReadFile(log.Name()) // It only explains the failure.
+		r.Fatalf("create a bucket in %s: %v\n%s", server.Path, err, output)
 	}
 }

@@ -265,6 +265,9 @@ func restartBroker(a *app) {
 		return
 	}
 	n := a.anyNode()
+	if a.env.long != nil {
+		n = pick(a.random, a.brokers.Nodes[1:]...) // The first broker must grow old.
+	}
 	pace.Sleep(a.activity, a.upTo(a.env.Activity*3/4))
 	signal := syscall.SIGTERM
 	if a.has("kills") {

@@ -75,7 +75,7 @@ func (t *trial) newDeployment() (d *deployment, err error) {
 	for i, n := range d.Nodes {
 		d.adopt(n)
 		if t.has("http-worker", "http-cache") {
-			n.Config.Args = append(slices.Clip(n.Config.Args), "--http-listen", n.Addr(httpPort))
+			n.Config.Args = append(slices.Clip(n.Config.Args), "--http-listen="+n.Addr(httpPort))
 		}
 		if t.hasZones() {
 			n.Config.Env = append(slices.Clip(n.Config.Env), "FELIX_NODE_ZONE="+zones[i])
@@ -111,10 +111,16 @@ func (t *trial) brokerConfig() load.ProcessConfig {
 			maps.Copy(values, f.settings(t.plan.random(f.name)))
 		}
 	}
+	if t.env.long != nil {
+		maps.Copy(values, longRunSettings)
+	}
 	config := load.ProcessConfig{
 		Command: []string{t.env.felixd},
 		// A race report can be longer than the part of the log that load.Process keeps.
 		Env: []string{raceOptions + " log_path=" + filepath.Join(t.dir, raceFilePrefix)},
+	}
+	if l := t.env.long; l != nil {
+		config.Env = append(config.Env, l.store.Env...)
 	}
 	cores := pick(t.plan.random("cores"), 1, 2, 2, 3)
 	if t.has("cluster") {
@@ -204,19 +210,7 @@ func (d *deployment) createClientKey(a *app) {
 	a.must("create an API key", a.request(http.MethodPost, tenant+"/keys", api.KeyRequest{Name: "swarm"}, &key))
 	if !a.hasUpgrade() && !a.env.hasOldBrokers {
 		// The key's role is granted last, so a broker that accepts the key also knows the user.
-		var user api.User
-		request := api.UserRequest{Name: "swarm", Password: key.Key}
-		a.must("create a user", a.request(http.MethodPost, tenant+"/users", request, &user))
-		binding := rbac.RoleBinding{User: user.Principal, Role: "role:admin"}
-		a.must("grant the role admin", a.request(http.MethodPost, tenant+"/rbac/groupings", binding, nil))
-		d.user = user.Name
-		if r := a.plan.random("identity-quota"); a.has("identity-quota") {
-			a.mustRequest(http.MethodPost, tenant+"/identity-quotas", api.IdentityQuota{
-				Principal:          user.Principal,
-				PublishBytesPerSec: new(pick[int64](r, 8<<20, 32<<20)),
-				DeliverBytesPerSec: new(pick[int64](r, 16<<20, 64<<20)),
-			}, nil)
-		}
+		d.createUser(a, key.Key)
 	}
 	binding := rbac.RoleBinding{User: key.Principal, Role: "role:admin"}
 	a.must("grant the role admin", a.request(http.MethodPost, tenant+"/rbac/groupings", binding, nil))
@@ -228,6 +222,24 @@ func (d *deployment) createClientKey(a *app) {
 			_, err := asClient.Do(a.ctx, http.MethodGet, namespacePath+"/streams", nil, nil)
 			return err
 		})
+	}
+}
+
+// createUser creates a user who may use everything in the tenant.
+func (d *deployment) createUser(a *app, password string) {
+	tenant := api.TenantPath("default")
+	var user api.User
+	request := api.UserRequest{Name: "swarm", Password: password}
+	a.must("create a user", a.request(http.MethodPost, tenant+"/users", request, &user))
+	binding := rbac.RoleBinding{User: user.Principal, Role: "role:admin"}
+	a.must("grant the role admin", a.request(http.MethodPost, tenant+"/rbac/groupings", binding, nil))
+	d.user = user.Name
+	if r := a.plan.random("identity-quota"); a.has("identity-quota") {
+		a.mustRequest(http.MethodPost, tenant+"/identity-quotas", api.IdentityQuota{
+			Principal:          user.Principal,
+			PublishBytesPerSec: new(pick[int64](r, 8<<20, 32<<20)),
+			DeliverBytesPerSec: new(pick[int64](r, 16<<20, 64<<20)),
+		}, nil)
 	}
 }
 
@@ -384,6 +396,9 @@ func (a *app) cliCommand(ctx context.Context, args ...string) *exec.Cmd {
 		"FELIX_SERVER="+strings.Join(a.shuffledAddresses(load.ClientPort), ","), "FELIX_CA_FILE="+d.caFile,
 		"FELIX_ADMIN="+a.anyNode().Addr(load.AdminPort),
 		"FELIX_AUTH_TOKEN="+cmp.Or(d.clientKey, "anonymous"))
+	if l := a.env.long; l != nil {
+		command.Env = append(command.Env, l.store.Env...)
+	}
 	return command
 }
 

@@ -82,6 +82,17 @@
 // None of these scenarios has an object store or share consumers, or checks that a backup is a cut. They also omit
 // queues and caches over HTTP, passwords, quotas of identities and lists of connections.
 //
+// # Long runs
+//
+// The scenario long keeps one cluster for hours, with TLS, credentials, an S3 server and short periods for all
+// background work (long.go). Its trials are called rounds. Each round has new clients and a new random subset of the
+// features, is audited as usual, and then deletes its data. The first round upgrades the brokers from the old build, and
+// broker a is never restarted afterwards. Later rounds may also slow or cut the links to a broker, and two of them
+// replace the CA and the signing secret. After a failed round, the run continues, and fails at its end.
+//
+// Three streams and their clients outlast the rounds (ledger.go), so the brokers are never idle. Check 8 is therefore
+// replaced by charts of the brokers' resources after each round, which a person must judge.
+//
 // # Failures
 //
 // A seed determines the features, the settings and the random choices of each application, but not the

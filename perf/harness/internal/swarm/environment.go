@@ -23,6 +23,7 @@ type Environment struct {
 	felixd, felix string       // paths of the programs
 	upgrade       *upgradePath // nil unless the trials upgrade their brokers to felixd
 	hasOldBrokers bool         // the brokers run the pinned old build throughout
+	long          *longRun     // nil unless the trials are the rounds of a long run
 	thresholds    []int        // see findThresholds
 	// python returns the path of an interpreter that has the published client. The first call installs it.
 	python func() (string, error)

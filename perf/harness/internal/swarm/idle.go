@@ -50,13 +50,18 @@ const (
 func (a *app) checkIdle() {
 	a.closeSharedClient()
 	a.awaitIdle(func(name string) bool { return name != userState })
-	a.deleteKafkaGroups()
-	a.deleteAll("streams", "stream")
-	a.deleteAll("caches", "cache")
+	a.deleteData()
 	if a.has(transactionFeatures...) {
 		a.deleteResource(namespacePath) // Transactional IDs stay until they expire or their namespace is deleted.
 	}
 	a.awaitIdle(func(string) bool { return true })
+}
+
+// deleteData deletes the Kafka groups, streams and caches of the applications.
+func (a *app) deleteData() {
+	a.deleteKafkaGroups()
+	a.deleteAll("streams", "stream")
+	a.deleteAll("caches", "cache")
 }
 
 // awaitIdle waits until the selected resources of every broker are at their idle values.

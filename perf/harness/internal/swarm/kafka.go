@@ -21,7 +21,9 @@ import (
 
 // This file has the applications that use the Kafka listener.
 
-func (t *trial) kafkaUsesTLS() bool { return t.driver == nil && t.plan.random("kafka TLS").chance(0.5) }
+func (t *trial) kafkaUsesTLS() bool {
+	return t.env.long != nil || t.driver == nil && t.plan.random("kafka TLS").chance(0.5)
+}
 
 // newKafkaClient returns a client that notices changes sooner than by default.
 func (a *app) newKafkaClient(options ...kgo.Opt) *kgo.Client {

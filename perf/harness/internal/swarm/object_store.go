@@ -26,7 +26,12 @@ const (
 // storeOutageText identifies the documented error of a read that has waited for the store in vain.
 const storeOutageText = "the object store has not delivered the tiered records"
 
-func (t *trial) storeURL() string { return "file://" + filepath.Join(t.dir, storeLink) }
+func (t *trial) storeURL() string {
+	if l := t.env.long; l != nil {
+		return l.store.URL
+	}
+	return "file://" + filepath.Join(t.dir, storeLink)
+}
 
 // storeSettings returns settings that cause uploads, restore points and sweeps within a trial.
 func (t *trial) storeSettings() settings {
@@ -60,7 +65,8 @@ func (t *trial) newTiering(stream string) *api.Tiering {
 // tieringDelay is about the time after which the first records of the activity have left the disks.
 const tieringDelay = 2 * time.Second
 
-// disturbStore repeatedly makes all requests fail, or the reads of tiered records hang.
+// disturbStore repeatedly makes all requests fail, or the reads of tiered records hang. In a long run, it delays
+// the requests instead.
 func disturbStore(a *app) {
 	if !a.has(storeFeatures...) {
 		return
@@ -68,9 +74,14 @@ func disturbStore(a *app) {
 	a.repeat(tieringDelay, func() {
 		duration := a.upTo(time.Second)
 		objects, _ := filepath.Glob(filepath.Join(a.dir, storeDir, "data/*/tier/*/*/*")) // the pattern is valid
-		if len(objects) > 0 && a.chance(0.5) {
+		switch {
+		case a.env.long != nil:
+			a.env.long.store.DelayNanos.Store(int64(duration))
+			pace.Sleep(a.activity, duration)
+			a.env.long.store.DelayNanos.Store(0)
+		case len(objects) > 0 && a.chance(0.5):
 			a.blockFiles(objects, duration)
-		} else {
+		default:
 			a.breakStore(duration)
 		}
 	})

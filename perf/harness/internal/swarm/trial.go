@@ -158,8 +158,13 @@ func (a *app) setUp() {
 		a.must("create the object store", a.createStore())
 	}
 	if a.must("start the brokers", a.brokers.start(a)) {
-		a.createStreams()
+		a.prepareApplications()
 	}
+}
+
+// prepareApplications creates what the applications share.
+func (a *app) prepareApplications() {
+	a.createStreams()
 	if a.has("shared-client") && a.ctx.Err() == nil {
 		a.trial.sharedClient = a.dial()
 	}

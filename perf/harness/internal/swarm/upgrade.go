@@ -41,6 +41,10 @@ func (t *trial) budgetPeriod() time.Duration {
 // upgradeBrokers takes the brokers from the old build to the finalized next version.
 func upgradeBrokers(a *app) {
 	defer close(a.upgraded)
+	if l := a.env.long; l != nil {
+		l.upgrade(a)
+		return
+	}
 	old, current, next := a.env.upgrade.old, a.env.upgrade.current, a.env.felixd
 	nodes := slices.Clone(a.brokers.Nodes)
 	a.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })

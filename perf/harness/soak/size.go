@@ -1,0 +1,222 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"os/exec"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"felix/broker/api"
+	"felix/client"
+	"felix/perf/harness/internal/scenario"
+	"felix/perf/load"
+)
+
+// These are the sizes of the scenario size/cluster, which -scale multiplies.
+const (
+	sizedStreams     = 2000 // each has one group
+	shardsPerStream  = 25
+	sizedConnections = 10_000
+)
+
+// startCluster starts three brokers with the given number of cores each, and returns when they are stable.
+func startCluster(r *scenario.Run, cores int) *load.Cluster {
+	k, err := load.NewCluster(load.ClusterConfig{Size: 3, OwnHosts: true, Process: load.ProcessConfig{
+		Command: []string{r.Executable("felixd")}, Env: []string{fmt.Sprint("GOMAXPROCS=", cores)},
+	}})
+	r.Must(err)
+	r.Cleanup(func() { r.Must(k.Close()) })
+	r.Must(k.Start(r.Context()))
+	return k
+}
+
+// measureFormation reports how the time to form a cluster grows with its cores.
+func measureFormation(r *scenario.Run) {
+	for _, cores := range []int{2, 8, 32} {
+		r.RunInSubscope(func(r *scenario.Run) {
+			start := time.Now()
+			k := startCluster(r, cores)
+			elapsed := time.Since(start)
+			var cpu time.Duration
+			for _, n := range k.Nodes {
+				cpu += r.CPUTime(n.PID)
+			}
+			report, err := k.Nodes[0].REST.Cluster(r.Context())
+			r.Must(err)
+			r.AddRow(fmt.Sprintf("Three brokers with %d cores each form a cluster", cores),
+				fmt.Sprintf("%.1f s, %.1f CPU s, %d lanes, %d catalog entries",
+					elapsed.Seconds(), cpu.Seconds(), len(report.Lanes), report.Revision))
+		})
+	}
+}
+
+// A largeCluster is the state of the scenario size/cluster.
+type largeCluster struct {
+	*scenario.Run
+	brokers *load.Cluster
+	client  *client.Client
+	streams int
+}
+
+func measureLargeCluster(r *scenario.Run) {
+	k := &largeCluster{Run: r, brokers: startCluster(r, 2), streams: max(int(sizedStreams**sizeScale), 1)}
+	r.Logf("profiles are at http://%s/debug/pprof/", k.brokers.Nodes[0].Admin)
+	var err error
+	k.client, err = k.dial(0)
+	r.Must(err)
+	k.measure(fmt.Sprintf("Create %d streams with %d shards", k.streams, k.streams*shardsPerStream), func() {
+		k.forEachStream(func(ctx context.Context, stream string) error {
+			return k.client.CreateStream(ctx, stream, client.StreamOptions{Shards: shardsPerStream})
+		})
+	})
+	k.measure("Publish a record to each shard", func() { k.publishToEachShard(0) })
+	k.measure(fmt.Sprintf("Process all records in %d groups", k.streams), func() { k.processEachShard(0) })
+	k.measure("Connect the subscribers", func() { k.connectSubscribers(int(sizedConnections * *sizeScale)) })
+	r.Sleep(5 * time.Second)
+	r.ReportIdleBroker(k.brokers.Nodes[0], func(subject, measured string) { r.AddRow(subject, measured) })
+	for _, command := range []string{"stream ls", "connection ls", "cluster status"} {
+		k.measure("`felix "+command+"`", func() { k.runCLI(command) })
+	}
+	k.measureCrash()
+	k.publishToEachShard(1)
+	k.processEachShard(1)
+}
+
+func (k *largeCluster) measure(subject string, operation func()) {
+	start := time.Now()
+	operation()
+	measured := fmt.Sprintf("%.2f s", time.Since(start).Seconds())
+	k.Logf("%s: %s", subject, measured)
+	k.AddRow(subject, measured)
+}
+
+// dial connects a client, which is closed when the scenario ends.
+func (k *largeCluster) dial(number int) (*client.Client, error) {
+	n := k.brokers.Nodes[number%len(k.brokers.Nodes)]
+	c, err := client.Dial(k.Context(), n.Listen, client.WithCAFile(n.CAFile), client.WithTransport(client.TCP))
+	if err == nil {
+		k.Cleanup(func() { c.Close() })
+	}
+	return c, err
+}
+
+// forEach calls f concurrently for the numbers below count, and ends the scenario after an error.
+func (k *largeCluster) forEach(count int, f func(context.Context, int) error) {
+	calls, ctx := errgroup.WithContext(k.Context())
+	calls.SetLimit(16)
+	for i := range count {
+		calls.Go(func() error { return f(ctx, i) })
+	}
+	k.Must(calls.Wait())
+}
+
+func streamName(number int) string { return fmt.Sprint("stream-", number) }
+
+func (k *largeCluster) forEachStream(f func(ctx context.Context, stream string) error) {
+	k.forEach(k.streams, func(ctx context.Context, i int) error { return f(ctx, streamName(i)) })
+}
+
+func (k *largeCluster) publishToEachShard(offset uint64) {
+	k.forEachStream(func(ctx context.Context, stream string) error {
+		var publishes errgroup.Group
+		for shard := range uint32(shardsPerStream) {
+			publishes.Go(func() error {
+				ack, err := k.client.Publish(ctx, stream, newRecord(offset, 100), client.ToShard(shard))
+				if err == nil && uint64(ack.Offset) != offset {
+					err = fmt.Errorf("shard %d of %s has stored record %d at offset %d", shard, stream, offset, ack.Offset)
+				}
+				return err
+			})
+		}
+		return publishes.Wait()
+	})
+}
+
+// processEachShard receives and acknowledges the job at an offset of each shard.
+func (k *largeCluster) processEachShard(offset client.Offset) {
+	k.forEachStream(func(ctx context.Context, stream string) error {
+		g, err := k.client.Group(stream, "workers")
+		if err != nil {
+			return err
+		}
+		defer g.Close()
+		jobs := map[uint32]client.Claim{} // by shard
+		for job, err := range g.Messages(ctx) {
+			if err != nil {
+				return err
+			}
+			if job.Offset == offset {
+				jobs[job.Shard] = job
+			}
+			if len(jobs) < shardsPerStream {
+				continue
+			}
+			// A lease ends early if the balancer moves its shard.
+			if err := g.Ack(ctx, slices.Collect(maps.Values(jobs))...); !errors.Is(err, client.ErrStaleClaim) {
+				return err
+			}
+			return nil
+		}
+		return ctx.Err()
+	})
+}
+
+// connectSubscribers adds clients that each subscribe to a shard, until the brokers have that many TCP connections.
+func (k *largeCluster) connectSubscribers(connections int) {
+	const batchSize = 250
+	var brokers []*api.Client
+	for _, n := range k.brokers.Nodes {
+		brokers = append(brokers, n.REST)
+	}
+	for clients := 0; ; clients += batchSize {
+		metrics, err := load.SumMetrics(k.Context(), brokers...)
+		k.Must(err)
+		if open := metrics["felix_tcp_connections"]; open >= int64(connections) {
+			k.AddRow("Subscribers", fmt.Sprintf("%d clients with %d connections", clients, open))
+			return
+		}
+		k.forEach(batchSize, func(_ context.Context, i int) error {
+			c, err := k.dial(i)
+			if err == nil {
+				_, err = c.Subscribe(k.Context(), streamName((clients+i)%k.streams), client.Shard(uint32(i%shardsPerStream)))
+			}
+			return err
+		})
+	}
+}
+
+func (k *largeCluster) runCLI(command string) {
+	cmd := exec.CommandContext(k.Context(), k.Executable("felix"), strings.Fields(command)...)
+	cmd.Env = scenario.MinimalEnviron("HOME="+k.TempDir(), "FELIX_ADMIN="+k.brokers.Nodes[0].Admin)
+	if output, err := cmd.CombinedOutput(); err != nil {
+		k.Errorf("felix %s: %v: %.1000s", command, err, output)
+	}
+}
+
+// measureCrash kills a broker while a client publishes to every lane, and starts it again.
+func (k *largeCluster) measureCrash() {
+	ctx, victim := k.Context(), k.brokers.Nodes[2]
+	verifier, err := load.StartDeliveryVerifier(ctx, k.client, "probe", 12)
+	k.Must(err)
+	reportPause := func(subject string) {
+		pause, err := verifier.MeasureMaxAckWait(ctx, 20)
+		k.Must(err)
+		k.AddRow(subject, fmt.Sprintf("%.2f s", pause.Seconds()))
+	}
+	reportPause("Longest publish without a fault")
+	k.Must(victim.Stop(syscall.SIGKILL))
+	reportPause("Longest publish during the failover after kill -9")
+	k.EvictPageCache(victim.Config.DataDir)
+	k.measure("Start of the killed broker, until it accepts clients", func() { k.Must(victim.Start(ctx)) })
+	k.measure("Further time until the cluster is stable", func() { k.Must(k.brokers.Start(ctx)) })
+	reportPause("Longest publish during the broker's return")
+	_, err = verifier.Finish(ctx)
+	k.Must(err)
+}
