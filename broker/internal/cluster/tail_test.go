@@ -147,7 +147,7 @@ func (w *world) corruptTail(_ *history, victim *machine) {
 		if zeroed := fault >= bitFlips; zeroed && victim.process.isRecovering() {
 			// Until recovery has run, only the END file shows that the zeroed groups existed. If the
 			// power cut reverted it, the disk would equal one that never received them. That is the
-			// limit "Three faults together" in docs/reference/guarantees/known-limits.md.
+			// limit "Three faults together" in docs/reference/guarantees/exceptions.md.
 			writeBack(victim, cluster.LaneDir("lanes", lane)+"/END")
 		}
 		w.powerCut(victim)()
