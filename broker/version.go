@@ -10,7 +10,7 @@ import (
 )
 
 // release is the felix version. cmd/release overrides it with a linker flag.
-var release = "0.1.0-rc.1"
+var release = "0.1.0-rc.2"
 
 // thisBuild holds the cluster versions of this program.
 var thisBuild = unstable.Build()
