@@ -89,7 +89,7 @@ func (r *release) buildLinuxPackage(format, arch string, usr, sources fileTree) 
 	defer os.RemoveAll(dir)
 	info := &nfpm.Info{
 		Name: "felix", Version: r.version, Arch: arch, MTime: r.commitTime, Section: "net", Priority: "optional",
-		Maintainer: "felix <felix@localhost>",
+		Maintainer: packageMaintainer, License: projectLicense,
 		Description: "message broker with streams, queues and caches\n" +
 			"The broker felixd, its systemd unit, and the command line tool felix.",
 	}
@@ -144,6 +144,10 @@ func (r *release) buildImage(arch string, program, notices []byte) ([]byte, erro
 	if err != nil {
 		return nil, err
 	}
+	labels := map[string]string{"org.opencontainers.image.version": r.version}
+	if projectLicense != "" {
+		labels["org.opencontainers.image.licenses"] = projectLicense
+	}
 	image, err := mutate.ConfigFile(empty.Image, &v1.ConfigFile{
 		OS: "linux", Architecture: arch, Created: v1.Time{Time: r.commitTime}, RootFS: v1.RootFS{Type: "layers"},
 		Config: v1.Config{
@@ -154,7 +158,7 @@ func (r *release) buildImage(arch string, program, notices []byte) ([]byte, erro
 			Env:          []string{"PATH=/usr/bin", "HOME=/var/lib/felix", "FELIX_BROKER_CONFIG=/" + configFilePath},
 			Volumes:      map[string]struct{}{"/var/lib/felix": {}},
 			ExposedPorts: map[string]struct{}{"5000/tcp": {}, "5000/udp": {}, "8080/tcp": {}, "9092/tcp": {}},
-			Labels:       map[string]string{"org.opencontainers.image.version": r.version},
+			Labels:       labels,
 		},
 	})
 	if err != nil {

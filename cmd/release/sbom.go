@@ -54,6 +54,9 @@ func (r *release) buildSBOM(programs fileTree) ([]byte, error) {
 		Timestamp: r.commitTime.Format(time.RFC3339),
 		Component: &cdx.Component{Type: cdx.ComponentTypeApplication, Name: "felix", Version: r.version},
 	}
+	if projectLicense != "" {
+		bom.Metadata.Component.Licenses = &cdx.Licenses{{Expression: projectLicense}}
+	}
 	var text bytes.Buffer
 	err := cdx.NewBOMEncoder(&text, cdx.BOMFileFormatJSON).SetPretty(true).EncodeVersion(bom, cdx.SpecVersion1_6)
 	return text.Bytes(), err
