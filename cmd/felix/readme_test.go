@@ -88,6 +88,11 @@ func TestReadme(t *testing.T) {
 		t.Fatal(err)
 	}
 	commands, want := r.block("sh"), r.block("")
+	if !strings.Contains(string(goPage), "not published yet") {
+		// After .ci/rename, the page downloads the module, but the test must use this source tree.
+		const useClone = `m=$(go list -C ../felix -m); go mod edit -require "$m@v0.0.0" -replace "$m=../felix"`
+		commands = strings.Replace(commands, "go get ", useClone+"\ngo get ", 1)
+	}
 	sh := exec.CommandContext(t.Context(), "sh", "-ec", commands)
 	sh.Dir = hello
 	// The modules that built this test are all it needs, so nothing is downloaded.
