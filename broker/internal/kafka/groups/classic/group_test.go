@@ -3,6 +3,7 @@ package classic
 import (
 	"encoding/binary"
 	"fmt"
+	"math"
 	"slices"
 	"testing"
 	"time"
@@ -251,4 +252,13 @@ func TestDescriptionKeepsAssignmentsDuringARebalance(t *testing.T) {
 		assignedBytes += len(m.Assignment)
 	}
 	check(t, "bytes of the assignments", assignedBytes, 2)
+}
+
+// A negative generation would mean that the sender of a request is not a member.
+func TestGenerationWrapsToOne(t *testing.T) {
+	f := newFixture(t)
+	f.generation = math.MaxInt32 - 1
+	leader, _ := f.formPair("", "")
+	check(t, "generation", leader.Generation, 1)
+	check(t, "heartbeat", f.heartbeat(leader), nil)
 }

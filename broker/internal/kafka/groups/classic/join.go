@@ -3,6 +3,7 @@ package classic
 import (
 	"bytes"
 	"cmp"
+	"math"
 	"slices"
 	"time"
 )
@@ -257,7 +258,7 @@ func (g *Group) completeJoin(now time.Duration) {
 		g.phaseDeadline = g.deadlineAt(now + max(g.rebalanceTimeout(), time.Second))
 		return
 	}
-	g.generation++
+	g.generation = g.generation%math.MaxInt32 + 1 // a negative generation means "not a member"
 	g.needsSnapshot = true
 	if len(g.members) == 0 {
 		g.state, g.protocol = Empty, ""

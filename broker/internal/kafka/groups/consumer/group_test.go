@@ -3,6 +3,7 @@ package consumer
 import (
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 	"testing"
@@ -384,4 +385,17 @@ func TestShrinkPreservesARebalanceAndUncommittedChanges(t *testing.T) {
 	f.expect(beat("y", 3, nil), "3")
 	f.expect(beat("x", 2, f.partitions("a0 a1")), "3")
 	f.expect(beat("y", 3, nil), "3: a2 a3")
+}
+
+func TestEpochWrapsToOne(t *testing.T) {
+	f := newFixture(t)
+	f.group.epoch = math.MaxInt32 - 1
+	f.createTopic("a", 2)
+	f.expect(join("x", "a"), "2147483647: a0 a1")
+	f.expect(join("y", "a"), "1:")
+	f.expect(beat("x", math.MaxInt32, nil), "2147483647: a0")
+	f.expect(beat("x", math.MaxInt32, f.partitions("a0")), "1")
+	f.expect(beat("y", 1, nil), "1: a1")
+	f.failOver()
+	expectCode(t, f.group.CheckCommit("x", 1, slices.Values(f.partitions("a0"))), 0)
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"math"
 	"reflect"
 	"slices"
 	"strings"
@@ -187,4 +188,14 @@ func TestRecordsKeepTheirFormat(t *testing.T) {
 			t.Errorf("record %q was accepted without its last byte", key)
 		}
 	}
+}
+
+func TestEpochWrapsToOne(t *testing.T) {
+	f := newFixture(t)
+	f.epoch = math.MaxInt32 - 1
+	f.setStream("jobs", 1, 2)
+	f.beat("a", 0, []string{"jobs"}, "2147483647 assigned jobs#1*2")
+	f.beat("b", 0, []string{"jobs"}, "1 assigned jobs#1*2")
+	f.store()
+	f.beat("a", math.MaxInt32, nil, "2147483647")
 }
