@@ -471,3 +471,18 @@ func TestRewriterForgetsDeletedStreamsAtOnce(t *testing.T) {
 		shardtest.Check(t, "tracked afterwards", s.Changelog().Stats().IsTracked, false)
 	})
 }
+
+// From 2056 on, the longest TTL ends after the last second that the store can represent.
+func TestLongestTTLDoesNotWrapAround(t *testing.T) {
+	t.Parallel()
+	now := time.Date(2060, 1, 1, 0, 0, 0, 0, time.UTC)
+	d := shardtest.Durable{Dir: t.TempDir(), Streams: &shardtest.Catalog{}, WAL: wal.Options{
+		SyncMarkerDelay: time.Hour, Now: func() time.Time { return now },
+	}}
+	b := Open(t, shardtest.Options{Host: shard.HostConfig{NowMicros: now.UnixMicro}}, d)
+	s := b.Stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Durable: true}).Shards()[0]
+	b.Put(s, "k", "v", MaxTTL)
+	b.doCache(s, &Request{Op: AddCounter, Key: []byte("k"), Delta: 1, TTL: MaxTTL})
+	shardtest.Check(t, "value found", b.Get(s, "k").Found, true)
+	shardtest.Check(t, "counter found", b.doCache(s, &Request{Op: GetCounter, Key: []byte("k")}).Found, true)
+}

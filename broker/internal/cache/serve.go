@@ -117,7 +117,7 @@ func (r *call) Serve(l *core.Loop, o model.Outcome) {
 	case r.Op == PutValue:
 		change.Op, change.Value = cachestate.Put, r.Value
 		if r.TTL > 0 {
-			change.ExpiresMillis = now + r.TTL.Milliseconds()
+			change.ExpiresMillis = cachestate.LimitExpiry(now + r.TTL.Milliseconds())
 			c.scheduleExpiry(l, r.TTL)
 		}
 	case r.Op == DeleteValue:
@@ -137,7 +137,7 @@ func (r *call) Serve(l *core.Loop, o model.Outcome) {
 		change.Op, change.Counter = cachestate.SetCounter, e.Counter+r.Delta
 		change.ExpiresMillis = e.ExpiresMillis
 		if r.TTL > 0 && e.ExpiresMillis == 0 {
-			change.ExpiresMillis = now + r.TTL.Milliseconds()
+			change.ExpiresMillis = cachestate.LimitExpiry(now + r.TTL.Milliseconds())
 			c.scheduleExpiry(l, r.TTL)
 		}
 		if (change.Counter > e.Counter) != (r.Delta > 0) && r.Delta != 0 {

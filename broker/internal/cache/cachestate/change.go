@@ -56,6 +56,9 @@ func UnixExpiry(expiresMillis, clockOffsetMillis int64) int64 {
 	return expiresMillis - clockOffsetMillis
 }
 
+// LimitExpiry limits an expiry to February 2106, because a Store keeps its seconds in 32 bits.
+func LimitExpiry(expiresMillis int64) int64 { return min(expiresMillis, (neverExpires-1)*1000) }
+
 // MaxKeyBytes is the largest length of a key.
 const MaxKeyBytes = 1<<16 - 1
 
