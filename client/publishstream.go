@@ -67,7 +67,7 @@ type publishFrame struct {
 	inFlight             bool          // written and not yet acknowledged
 	sentAt               time.Duration // of the latest write, on the client clock
 	// number of NoAck frames that the queue had created up to and including this frame
-	precedingNoAckFrames      uint32
+	precedingNoAckFrames      uint64
 	isOnlyPublish             bool // the frame holds a single blocking Publish and is the queue's only frame
 	retries                   retryState
 	storedFramesAtLastFailure uint32 // shardQueue.storedFrames at the last failure

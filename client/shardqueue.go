@@ -60,7 +60,7 @@ type shardQueue struct {
 
 	// NoAck frames get no response, but a response to a later frame proves that the broker has read
 	// them. These counters track that for Flush.
-	noAckFramesQueued, noAckFramesWritten, noAckFramesConfirmed uint32 // frames created, written, and known to be read
+	noAckFramesQueued, noAckFramesWritten, noAckFramesConfirmed uint64 // frames created, written, and known to be read
 	noAckErr                                                    error  // reason why NoAck frames may have been lost
 }
 

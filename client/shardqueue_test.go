@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strings"
 	"sync"
@@ -513,5 +514,28 @@ func TestPublishAfterShardCountChange(t *testing.T) {
 				t.Errorf("width %d: %s went to shard %d, want %d", i, key, ack.Shard, want)
 			}
 		}
+	}
+}
+
+// A queue that has sent NoAck frames must stay on its stream, or later frames could overtake them.
+func TestNoAckFrameCountDoesNotWrapAround(t *testing.T) {
+	b := newFakeBroker(t)
+	b.stream("orders", 1)
+	ctx := within(t)
+	p := newPublisher(t, b.dial())
+	q := p.target.shardQueues(1)[0]
+	q.mu.Lock()
+	q.noAckFramesQueued = math.MaxUint32
+	q.noAckFramesWritten = math.MaxUint32
+	q.noAckFramesConfirmed = math.MaxUint32
+	q.mu.Unlock()
+	_, err := p.Publish(ctx, []byte("0"), NoAck())
+	check(t, err)
+	check(t, p.Flush(ctx))
+	checkOrder(t, b, 1, 1)
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	if q.allowsInterim(len(q.frames)) {
+		t.Error("the queue may change its stream after 2^32 NoAck frames")
 	}
 }
