@@ -98,6 +98,9 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		CertExpiring: {13, 0, "expires in 13 d", func(s *Status, b *Broker, x float64) {
 			b.Certificate.Expires, s.Brokers[0].Certificate.Expires = baseTime.AddDate(0, 0, int(x)), baseTime.AddDate(0, 0, 15)
 		}},
+		KeyExpiring: {13, 0, "key shop of tenant a expires in 13 d", func(s *Status, _ *Broker, x float64) {
+			s.NextKeyExpiries = []KeyExpiry{{"a", "shop", Seconds(x) * day}, {"b", "shop", 15 * day}}
+		}},
 		UDPBlocked: {1, 0, "dport '{1,2}'", func(_ *Status, b *Broker, _ float64) {
 			b.UDP = UDP{BlockedClientHost: "x", Ports: "1,2"}
 		}},

@@ -26,6 +26,7 @@ const (
 	UnderReplicated    Code = "under-replicated"
 	LeaderFlapping     Code = "leader-flapping"
 	CertExpiring       Code = "cert-expiring"
+	KeyExpiring        Code = "key-expiring"
 	IssuerDown         Code = "issuer-down"
 	UDPBlocked         Code = "udp-blocked"
 	UDPDrops           Code = "udp-drops"
@@ -407,6 +408,19 @@ continue. The broker rereads tls_cert and tls_key every 30 s and on a reload. A
 self-signed certificate that the broker generated is renewed by a restart. The
 cluster's CA is renewed by felix cluster rotate-ca.`,
 	check: perBrokerRule(checkCertExpiring),
+}, {
+	Code:               KeyExpiring,
+	Title:              "An API key is about to expire",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "an API key expires within 14 days",
+	ClearConditionText: "the key is rotated or removed, or has expired",
+	PossibleCauses:     []Code{ClockSkew},
+	Remediation:        "`felix key rotate NAME --out FILE`",
+	Help: `A key expires after 90 days by default, and the broker then closes its
+connections. Rotate the key and deploy the new secret, or remove the key if no
+client needs it. The problem names the key of each tenant that expires first.
+It never becomes urgent, because any tenant can create a short-lived key.`,
+	check: checkKeyExpiring,
 }, {
 	Code:               IssuerDown,
 	Title:              "An identity provider is unreachable",

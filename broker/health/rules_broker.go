@@ -145,6 +145,23 @@ func checkCertExpiring(c *ruleEvaluation, b *Broker) {
 	c.raise(p)
 }
 
+func checkKeyExpiring(c *ruleEvaluation) {
+	for _, key := range c.NextKeyExpiries {
+		if key.Remaining > 14*day {
+			continue
+		}
+		tenant := StreamName{Tenant: key.Tenant}
+		c.raise(Problem{
+			Subject:          key.Tenant,
+			StreamName:       tenant,
+			Description:      fmt.Sprintf("key %s of tenant %s expires in %v", key.Name, key.Tenant, key.Remaining),
+			Impact:           "Its clients are rejected after " + formatTime(c.Time, key.Remaining) + ".",
+			Advice:           "Rotate the key with `felix key rotate`, or remove it. The command lists the keys and their expiry.",
+			SuggestedCommand: tenant.formatCLICommand("key ls", ""),
+		})
+	}
+}
+
 func checkUDPBlocked(c *ruleEvaluation, b *Broker) {
 	u := &b.UDP
 	if u.BlockedClientHost == "" {

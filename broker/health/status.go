@@ -33,6 +33,15 @@ type Status struct {
 	Upgrade         Upgrade `json:"-"`
 	Lanes           []Lane  `json:"-"`
 	PlacementPaused bool    `json:"-"` // replicas and leaders are not being moved
+
+	// NextKeyExpiries has the API key of each tenant that expires next.
+	NextKeyExpiries []KeyExpiry `json:"-"`
+}
+
+// A KeyExpiry is the remaining lifetime of an API key.
+type KeyExpiry struct {
+	Tenant, Name string
+	Remaining    Seconds
 }
 
 // MaxBusiestStreams is the number of streams whose traffic is listed individually in a report

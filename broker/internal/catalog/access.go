@@ -152,6 +152,19 @@ func (a *Access) Issuers() (all []rbac.Issuer) {
 	return all
 }
 
+// Tenants returns immutable snapshots of the tenants that have access state, in no particular order.
+func (a *Access) Tenants() (all []*rbac.Tenant) {
+	c := a.catalog
+	c.stateMu.RLock()
+	defer c.stateMu.RUnlock()
+	for _, t := range c.state.tenants.byName {
+		if t.access != nil {
+			all = append(all, t.access)
+		}
+	}
+	return all
+}
+
 // IsConfigured reports whether access control was ever configured; see State.HasAccessControl.
 func (a *Access) IsConfigured() bool {
 	c := a.catalog

@@ -207,6 +207,25 @@ func (m *Monitor) evaluateLoop(sampleRequests chan<- chan struct{}, statuses cha
 	}
 }
 
+// nextKeyExpiries returns the API key of each tenant that expires next. It ignores keys that have expired.
+func (m *Monitor) nextKeyExpiries(nowUnix int64) (expiries []health.KeyExpiry) {
+	for _, tenant := range m.config.Catalog.Access.Tenants() {
+		next := health.KeyExpiry{Tenant: tenant.Name}
+		for name, key := range tenant.APIKeys {
+			remaining := health.Seconds(key.ExpiresUnix - nowUnix)
+			isEarlier := next.Name == "" || remaining < next.Remaining || remaining == next.Remaining && name < next.Name
+			if remaining > 0 && isEarlier {
+				next.Name = name
+				next.Remaining = remaining
+			}
+		}
+		if next.Name != "" {
+			expiries = append(expiries, next)
+		}
+	}
+	return expiries
+}
+
 // evaluateHealth publishes this broker's report and the cluster's status, and logs the problems
 // that have begun or ended.
 func (m *Monitor) evaluateHealth() *health.Status {
@@ -226,6 +245,7 @@ func (m *Monitor) evaluateHealth() *health.Status {
 	s := m.mergeReports(local)
 	s.ReportingBroker = local.Broker.Name
 	s.Time = m.config.Now().UTC()
+	s.NextKeyExpiries = m.nextKeyExpiries(s.Time.Unix())
 	begun, ended := m.evaluator.Evaluate(s, m.config.Elapsed())
 	m.history.RestoreStartTimes(s.Problems)
 	s.Metrics["problems"] = float64(len(s.Problems))
