@@ -181,11 +181,19 @@ func loadConfiguredCertificate(certFile, keyFile string, now time.Time) (*certif
 	if err != nil {
 		return nil, fmt.Errorf("tls_cert is %q: %w; give an absolute path", certFile, datadir.UnwrapPathError(err))
 	}
+	var issuersExpire []time.Time
+	for _, der := range pair.Certificate[1:] {
+		// Some public chains end with an expired certificate that clients do not need.
+		if issuer, err := x509.ParseCertificate(der); err == nil && now.Before(issuer.NotAfter) {
+			issuersExpire = append(issuersExpire, issuer.NotAfter)
+		}
+	}
 	return &certificate{
-		keyPair:  pair,
-		trustPEM: chainPEM(pair),
-		file:     absolute,
-		summary:  absolute + ", valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
+		keyPair:       pair,
+		issuersExpire: issuersExpire,
+		trustPEM:      chainPEM(pair),
+		file:          absolute,
+		summary:       absolute + ", valid until " + pair.Leaf.NotAfter.Format(time.DateOnly),
 	}, nil
 }
 

@@ -39,9 +39,23 @@ type certificate struct {
 	summary  string // see unstable.Summary
 	// caExpires is the expiry of the cluster's CA. It is zero unless that CA has issued keyPair.
 	caExpires time.Time
+	// issuersExpire holds the expiry of each issuer in tls_cert that was valid when the file was read.
+	issuersExpire []time.Time
 	// preClusterCert is the certificate that the cluster's first node used while it was
 	// standalone, or nil.
 	preClusterCert *tls.Certificate
+}
+
+// firstExpiry returns the earliest expiry of the certificates that clients need for a handshake.
+func (c *certificate) firstExpiry() time.Time {
+	expiries := append([]time.Time{c.keyPair.Leaf.NotAfter}, c.issuersExpire...)
+	if !c.caExpires.IsZero() {
+		expiries = append(expiries, c.caExpires)
+	}
+	if c.preClusterCert != nil {
+		expiries = append(expiries, c.preClusterCert.Leaf.NotAfter)
+	}
+	return slices.MinFunc(expiries, time.Time.Compare)
 }
 
 // selectForHandshake returns the certificate to present in a handshake. That is the certificate

@@ -186,7 +186,7 @@ func (r *reporter) monitorState() monitor.BrokerState {
 		Certificate: health.Certificate{
 			File:       cert.file,
 			Name:       append(slices.Clip(leaf.DNSNames), leaf.Subject.CommonName)[0],
-			Expires:    leaf.NotAfter,
+			Expires:    cert.firstExpiry(),
 			CAExpires:  cert.caExpires,
 			SelfSigned: r.config.TLSCert == "",
 		},

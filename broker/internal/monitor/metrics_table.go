@@ -34,7 +34,7 @@ var MetricSections = []MetricSection{
 		{"felix_auth_disabled", gauge, "flag", "1 while authentication is disabled and any token is accepted"},
 		{"felix_build_info", gauge, "flag", "always 1; the label holds the felix version"},
 		{"felix_certificate_expires_timestamp_seconds", gauge, "Unix time",
-			"expiry time of the certificate presented to clients"},
+			"expiry time of the certificate presented to clients, or of its issuer if that is earlier"},
 		{"felix_disk_free_bytes", gauge, "bytes", "free space on the file system of the data directory"},
 		{"felix_disk_full_in_seconds", gauge, "seconds",
 			"estimated time until the disk is full; +Inf if more than a week"},
