@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"felix/affinity/platform"
@@ -23,6 +24,8 @@ type environment struct {
 	startTime time.Time
 	systemNow func() time.Time // the system's wall clock; config.Now is the brokerClock
 	clocks    *clocks.Table
+	// skippedNanos is added to the uptime. It is zero except in tests; see unstable.AdvanceUptime.
+	skippedNanos atomic.Int64
 
 	memoryBudget int64 // in bytes
 	tenants      *quota.Table
@@ -82,7 +85,9 @@ func (e *environment) awaitKilledPredecessor(ctx context.Context) error {
 }
 
 // uptime returns the monotonic time since the broker started. It is the clock of the event loops.
-func (e *environment) uptime() time.Duration { return time.Since(e.startTime) }
+func (e *environment) uptime() time.Duration {
+	return time.Since(e.startTime) + time.Duration(e.skippedNanos.Load())
+}
 
 // clusterNow returns the time for credentials and delivery times, which other brokers also evaluate. It differs
 // from config.Now only while a majority of the cluster contradicts this broker's clock.

@@ -199,6 +199,7 @@ broker/api:            broker/rbac broker/health
                                  ~reclaim/compaction ~reclaim/tiering ~service ~flx ~kafka/groups ~kafka
 ~tests/requestfuzz:
 ~tests/frozen:
+~tests/age:
 broker/unstable:                 affinity/platform netio ~base/model ~catalog ~catalog/datadir ~service ~kafka
 broker:                          affinity/platform affinity affinity/machine core/pace core/compat core wal/record wal
                                  netio/udp netio/sockets netio/flow netio fanout replicate/placement replicate/peer

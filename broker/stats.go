@@ -36,6 +36,7 @@ func (r *reporter) newUnstableHandle() unstable.Handle {
 		Catalog:            func() *catalog.Catalog { return b.catalog },
 		Stats:              r.stats,
 		SubscriptionStates: func() map[string]int64 { return b.listeners.flx.SubscriptionStates() },
+		AdvanceUptime:      func(d time.Duration) { b.skippedNanos.Add(int64(d)) },
 		Summary: func() unstable.Summary {
 			return unstable.Summary{
 				Auth:        b.auth.summary(),

@@ -1,6 +1,8 @@
 package unstable
 
 import (
+	"time"
+
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 )
@@ -8,12 +10,13 @@ import (
 // A Broker is a *broker.Broker, or a type that embeds one.
 type Broker interface{ internals() Internals }
 
-// Internals holds the functions through which this package reads a running broker.
+// Internals holds the functions through which this package accesses a running broker.
 type Internals struct {
 	Catalog            func() *catalog.Catalog
 	Stats              func() Stats
 	SubscriptionStates func() map[string]int64
 	Summary            func() Summary
+	AdvanceUptime      func(time.Duration)
 }
 
 // A Handle implements Broker.
@@ -42,6 +45,10 @@ func ReadStats(b Broker) Stats { return b.internals().Stats() }
 // SubscriptionStates returns the number of open subscriptions in each of the states joining, live,
 // catching_up, blocked, blocked_by_peer and ended.
 func SubscriptionStates(b Broker) map[string]int64 { return b.internals().SubscriptionStates() }
+
+// AdvanceUptime moves the broker's monotonic clock forward by d, for tests. The caller must move Config.Now by the
+// same amount. The timers of the event loops follow that clock, but the timers of package time do not.
+func AdvanceUptime(b Broker, d time.Duration) { b.internals().AdvanceUptime(d) }
 
 // A Summary holds the short descriptions that felixd prints when it has started.
 type Summary struct {
