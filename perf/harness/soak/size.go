@@ -168,9 +168,9 @@ func (k *largeCluster) processEachShard(offset client.Offset) {
 	})
 }
 
-// connectSubscribers adds clients that each subscribe to a shard, until the brokers have that many TCP connections.
+// connectSubscribers adds clients that subscribe to single shards, until the brokers have that many TCP connections.
 func (k *largeCluster) connectSubscribers(connections int) {
-	const batchSize = 250
+	const batchSize, subscriptionsPerClient = 25, 20
 	var brokers []*api.Client
 	for _, n := range k.brokers.Nodes {
 		brokers = append(brokers, n.REST)
@@ -184,8 +184,8 @@ func (k *largeCluster) connectSubscribers(connections int) {
 		}
 		k.forEach(batchSize, func(_ context.Context, i int) error {
 			c, err := k.dial(i)
-			if err == nil {
-				_, err = c.Subscribe(k.Context(), streamName((clients+i)%k.streams), client.Shard(uint32(i%shardsPerStream)))
+			for shard := uint32(0); shard < subscriptionsPerClient && err == nil; shard++ {
+				_, err = c.Subscribe(k.Context(), streamName((clients+i)%k.streams), client.Shard(shard))
 			}
 			return err
 		})

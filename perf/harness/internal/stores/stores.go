@@ -38,7 +38,8 @@ const (
 )
 
 const (
-	seaweedFSPackage = "seaweedfs=4.18"
+	// Versions 4.12 to 4.20 can keep a CPU busy; see https://github.com/seaweedfs/seaweedfs/issues/9045.
+	seaweedFSPackage = "seaweedfs=4.09"
 	azuritePackage   = "azurite@3.37.0"
 
 	bucketName   = "felix"

@@ -51,7 +51,7 @@ func growStreams(a *app) {
 	a.repeat(a.env.Activity, func() {
 		s := a.anyStream()
 		shards := uint32(pick(a.random, s.shardCount()+1, 2*s.shardCount()))
-		if s.name == entityStream || shards > maxShards {
+		if s.name == a.unusedName(entityStream) || shards > maxShards {
 			return
 		}
 		if s.history.table != nil {

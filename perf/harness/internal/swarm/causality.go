@@ -62,15 +62,17 @@ func (a *app) awaitBackupTime() *pipeline {
 	return p
 }
 
+func (p *pipeline) streamName() string { return p.unusedName(p.name) }
+
 // start creates the stream and the groups, and starts the worker. It returns after the first job, because a backup
 // that precedes all writes would prove nothing.
 func (p *pipeline) start() {
-	request := api.StreamRequest{Stream: p.name, Shards: new(uint32(pipelineShards)), Durable: new(true)}
-	p.createResource("streams", p.name, request)
+	request := api.StreamRequest{Stream: p.streamName(), Shards: new(uint32(pipelineShards)), Durable: new(true)}
+	p.createResource("streams", p.streamName(), request)
 	versions := kversion.Stable()
 	versions.SetMaxKeyVersion(kmsg.OffsetCommit.Int16(), 9) // Later versions need the topic's ID.
 	c, kafka := p.dial(), p.newKafkaClient(kgo.MaxVersions(versions))
-	g, err := c.Group(p.name, p.name)
+	g, err := c.Group(p.streamName(), p.name)
 	if !p.must("create a consumer", err) {
 		return
 	}
@@ -105,7 +107,7 @@ func (p *pipeline) work(ctx context.Context, c *client.Client, g *client.Group, 
 		newest = position{uint32(published % pipelineShards), published / pipelineShards}
 		published++
 		p.writes = append(p.writes, pipelineWrite{publishWrite, newest})
-		_, err := c.Publish(ctx, p.name, []byte("job"), client.ToShard(newest.shard))
+		_, err := c.Publish(ctx, p.streamName(), []byte("job"), client.ToShard(newest.shard))
 		return err
 	}
 	if err := publish(); err != nil {
@@ -145,7 +147,7 @@ func (p *pipeline) commit(ctx context.Context, kafka *kgo.Client, next position)
 	request := kmsg.NewOffsetCommitRequest()
 	request.Group = p.name
 	request.Topics = []kmsg.OffsetCommitRequestTopic{
-		{Topic: p.name, Partitions: []kmsg.OffsetCommitRequestTopicPartition{partition}},
+		{Topic: p.streamName(), Partitions: []kmsg.OffsetCommitRequestTopicPartition{partition}},
 	}
 	response, err := request.RequestWith(ctx, kafka)
 	if err != nil {
@@ -159,7 +161,7 @@ func (p *pipeline) audit(restored *load.Node, c *client.Client) {
 	if len(p.writes) == 0 {
 		return
 	}
-	g, err := c.Group(p.name, p.name)
+	g, err := c.Group(p.streamName(), p.name)
 	if !p.must("create a consumer", err) {
 		return
 	}

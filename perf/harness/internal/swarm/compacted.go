@@ -24,7 +24,8 @@ const (
 
 // isCompacted reports whether the named stream is compacted by key.
 func (t *trial) isCompacted(stream string) bool {
-	return t.has("compacted-streams") && (stream == streamPrefix+"a" || stream == streamPrefix+"b")
+	return t.has("compacted-streams") &&
+		(stream == t.unusedName(streamPrefix+"a") || stream == t.unusedName(streamPrefix+"b"))
 }
 
 // compactionPolicy returns the policy of the compacted streams.

@@ -40,7 +40,7 @@ func withPrivateStreams(use func(privateStream)) func(*app) {
 		round := 0
 		a.repeat(200*time.Millisecond, func() {
 			round++
-			name := fmt.Sprint(a.name, "-", round)
+			name := a.unusedName(fmt.Sprint(a.name, "-", round))
 			s := privateStream{a, c, name, namespacePath + "/streams/" + name}
 			s.create()
 			use(s)

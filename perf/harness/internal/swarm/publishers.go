@@ -308,7 +308,7 @@ func publishConditionally(a *app) {
 
 // commitEvents commits events with changes of keyed state, and reads the state back.
 func commitEvents(a *app) {
-	s, c := a.stream(entityStream), a.connect()
+	s, c := a.stream(a.unusedName(entityStream)), a.connect()
 	a.publish(s, abilities{maxBytes: a.frameBytes / 8}, func(m *message) {
 		entity := fmt.Sprint("entity-", a.IntN(20))
 		m.contents[0].attributes = contentOf(nil, false, []byte(entity), noHeaders).attributes

@@ -61,6 +61,15 @@ func (s *stream) addAudit(check func([]extent) error) {
 	s.audits = append(s.audits, check)
 }
 
+// unusedName returns a name that no earlier round of a long run has used. The checks expect a stream to start at
+// offset 0, which a recreated stream does not.
+func (t *trial) unusedName(name string) string {
+	if t.env.long == nil {
+		return name
+	}
+	return fmt.Sprint(name, "-", t.seed)
+}
+
 // createStreams creates the streams of the plan, and waits until every broker knows them.
 func (a *app) createStreams() {
 	names := []string{streamPrefix + "a"}
@@ -82,6 +91,7 @@ func (a *app) createStreams() {
 }
 
 func (a *app) createStream(name string, isDurable bool) {
+	name = a.unusedName(name)
 	r := a.plan.random("stream " + name)
 	shards := uint32(r.between(1, 2))
 	if many := pick[uint32](r, 3, 4, 8, 16); a.has("many-shards") {
