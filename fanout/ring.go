@@ -104,6 +104,14 @@ func (r *Ring) SizeAndTimeRange() (bytes, first, last int64) {
 	return r.encodedBytes, r.slabs[0].frames[r.firstFrameIndex].AppendMicros, s.frames[s.frameCount-1].AppendMicros
 }
 
+// SealIfOlder seals the open frame unless it was begun in the millisecond of nowMicros. A frame has one append time,
+// and Kafka clients must get the same timestamps from the ring as from the log.
+func (r *Ring) SealIfOlder(nowMicros int64) {
+	if f := r.openFrame; f != nil && f.AppendMicros/1000 != nowMicros/1000 {
+		r.Seal()
+	}
+}
+
 // NeedsNewSlab reports whether appending the batch would start a new slab. If so, the caller should
 // first offer the sealed frames to the subscriptions, so that Trim can evict them.
 func (r *Ring) NeedsNewSlab(records []byte, count uint32, publisher string, attributed bool) bool {
@@ -144,7 +152,7 @@ const maxFrameRecords = 1 << 16
 // Append copies a batch of count records, at least one, into one frame per maxFrameRecords and returns the offset
 // of its first record. It does not retain the records slice. publisher may be empty and has at most
 // wire.MaxPublisherBytes bytes. attributed means that every record starts with its attributes.
-// Batches share a frame only if they agree in publisher and attributed.
+// Batches share a frame only if they agree in publisher, attributed and the millisecond of nowMicros.
 func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher string, attributed bool) record.Offset {
 	base := r.tail
 	for ; count > maxFrameRecords; count -= maxFrameRecords {
@@ -152,8 +160,9 @@ func (r *Ring) Append(records []byte, count uint32, nowMicros int64, publisher s
 		r.Append(records[:size], maxFrameRecords, nowMicros, publisher, attributed)
 		records = records[size:]
 	}
+	r.SealIfOlder(nowMicros)
 	f := r.extendableFrame(len(records), count, publisher, attributed)
-	if f == nil || r.isLogAppendTime && f.AppendMicros != nowMicros {
+	if f == nil {
 		f = r.beginFrame(frameSize(len(records), publisher), nowMicros, publisher, attributed)
 	}
 	f.slab.extendFrame(f, records, count)

@@ -43,6 +43,19 @@ func TestRingMergesThePassIntoOneFrame(t *testing.T) {
 	g.close()
 }
 
+func TestRingKeepsTheMillisecondOfEachBatch(t *testing.T) {
+	g := newTestLog(t, Limits{})
+	defer g.close()
+	for _, micros := range []int64{1000, 1999, 2000} {
+		g.Append(batch(g.Tail(), 1), 1, micros, "", false)
+	}
+	g.Seal()
+	frames := g.Ring.ReadFrames(nil, 0, 1<<30, 1<<30)
+	defer ReleaseAll(frames)
+	check(t, "frames", len(frames), 2)
+	check(t, "append time of the last record", frames[len(frames)-1].AppendMicros, 2000)
+}
+
 func TestRingSlabsGrowAndLargeBatchesGetTheirOwn(t *testing.T) {
 	g := newTestLog(t, Limits{})
 	var sizes []int

@@ -48,6 +48,7 @@ func (t *logTail) add(
 		return
 	}
 	t.isFilling = t.isFilling || s.topic.HasLiveSubscriptions()
+	s.ring.SealIfOlder(micros)
 	if t.isFilling && s.ring.NeedsNewSlabForCompressed(records, compressed, count, publisher, attributed) {
 		s.flush(l)
 		// Exchanging one slab for another keeps the pool from overflowing. trim frees any others.
