@@ -48,6 +48,45 @@ type peerReport struct {
 	clockOffset time.Duration
 }
 
+// A sparseReport has the JSON form of a peerReport, but with null for each shard about which the broker knows nothing.
+// Otherwise the reports of a cluster would grow with the number of shards times the number of brokers.
+type sparseReport struct {
+	peerReport
+	Report struct {
+		*health.Report
+		Streams []sparseStream `json:"streams"`
+	} `json:"report"`
+}
+
+type sparseStream struct {
+	*health.Stream
+	Shards []*health.Shard `json:"shards"`
+}
+
+func newSparseReport(r peerReport) sparseReport {
+	sparse := sparseReport{peerReport: r}
+	sparse.Report.Report = r.Report
+	for i := range r.Report.Streams {
+		stream := &r.Report.Streams[i]
+		shards := make([]*health.Shard, len(stream.Shards))
+		for j := range shards {
+			if s := &stream.Shards[j]; s.Broker != "" || s.Traffic != (health.Traffic{}) {
+				shards[j] = s
+			}
+		}
+		sparse.Report.Streams = append(sparse.Report.Streams, sparseStream{stream, shards})
+	}
+	return sparse
+}
+
+func (m *Monitor) serveSparseReport(ctx context.Context, isFull bool) (sparseReport, error) {
+	r, err := m.serveReport(ctx, isFull)
+	if err != nil {
+		return sparseReport{}, err
+	}
+	return newSparseReport(r), nil
+}
+
 // A subscriptionPage is a broker's response to a query for its subscriptions.
 type subscriptionPage struct {
 	Subscriptions []service.SubscriptionInfo `json:"subscriptions"`
@@ -60,7 +99,7 @@ func (m *Monitor) Handlers() []cluster.Handler {
 		summaryMethod.Handler(func(ctx context.Context, _ struct{}) (peerReport, error) {
 			return m.serveReport(ctx, false)
 		}),
-		fullReportMethod.Handler(m.serveReport),
+		cluster.Method[bool, sparseReport]{Name: fullReportMethod.Name}.Handler(m.serveSparseReport),
 		subscriptionsMethod.Handler(func(ctx context.Context, q service.SubscriptionQuery) (subscriptionPage, error) {
 			page, more, err := m.config.FLX.Subscriptions(ctx, q)
 			return subscriptionPage{page, more}, err
