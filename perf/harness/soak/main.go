@@ -13,7 +13,8 @@ var (
 	slowScenarioMinRecords   = flag.Int("records", 1, "slow: minimum number of records to publish")
 	churnClients             = flag.Int("clients", 50, "churn: number of clients")
 	overloadSeconds          = flag.Int("seconds", 1, "overload: duration of each phase; throughput is checked from 10 on")
-	sizeScale                = flag.Float64("scale", 1, "size/cluster: factor for the numbers of shards, groups and connections")
+	sizedStreams             = flag.Int("streams", 2000, "size/cluster: number of streams, each with 25 shards and a group")
+	sizedConnections         = flag.Int("connections", 10_000, "size/cluster: number of connections")
 	transport                = scenario.TransportFlag("joins, slow: client transport: auto (default), tcp or quic")
 )
 

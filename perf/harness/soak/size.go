@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"slices"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -19,12 +20,7 @@ import (
 	"felix/perf/load"
 )
 
-// These are the sizes of the scenario size/cluster, which -scale multiplies.
-const (
-	sizedStreams     = 2000 // each has one group
-	shardsPerStream  = 25
-	sizedConnections = 10_000
-)
+const shardsPerStream = 25
 
 // startCluster starts three brokers with the given number of cores each, and returns when they are stable.
 func startCluster(r *scenario.Run, cores int) *load.Cluster {
@@ -60,14 +56,16 @@ func measureFormation(r *scenario.Run) {
 // A largeCluster is the state of the scenario size/cluster.
 type largeCluster struct {
 	*scenario.Run
-	brokers *load.Cluster
-	client  *client.Client
-	streams int
+	brokers                *load.Cluster
+	client                 *client.Client
+	streams, subscriptions int
+	closing                sync.WaitGroup // counts the open clients
 }
 
 func measureLargeCluster(r *scenario.Run) {
-	k := &largeCluster{Run: r, brokers: startCluster(r, 2), streams: max(int(sizedStreams**sizeScale), 1)}
+	k := &largeCluster{Run: r, brokers: startCluster(r, 2), streams: max(*sizedStreams, 1)}
 	r.Logf("profiles are at http://%s/debug/pprof/", k.brokers.Nodes[0].Admin)
+	r.Cleanup(k.closing.Wait)
 	var err error
 	k.client, err = k.dial(0)
 	r.Must(err)
@@ -78,31 +76,70 @@ func measureLargeCluster(r *scenario.Run) {
 	})
 	k.measure("Publish a record to each shard", func() { k.publishToEachShard(0) })
 	k.measure(fmt.Sprintf("Process all records in %d groups", k.streams), func() { k.processEachShard(0) })
-	k.measure("Connect the subscribers", func() { k.connectSubscribers(int(sizedConnections * *sizeScale)) })
-	r.Sleep(5 * time.Second)
-	r.ReportIdleBroker(k.brokers.Nodes[0], func(subject, measured string) { r.AddRow(subject, measured) })
-	for _, command := range []string{"stream ls", "connection ls", "cluster status"} {
-		k.measure("`felix "+command+"`", func() { k.runCLI(command) })
-	}
-	k.measureCrash()
+	k.measureRequests()
+	k.measureCrash("first-probe")
+	k.measure("Connect the subscribers", func() { k.connectSubscribers(*sizedConnections) })
+	k.measureRequests()
+	k.measureCrash("second-probe")
 	k.publishToEachShard(1)
 	k.processEachShard(1)
+}
+
+func (k *largeCluster) measureRequests() {
+	k.Sleep(5 * time.Second)
+	for _, command := range []string{"stream ls", "connection ls"} {
+		k.measure("`felix "+command+"`", func() { k.runCLI(command) })
+	}
+	k.ReportIdleBroker(k.brokers.Nodes[0], k.report)
+}
+
+func (k *largeCluster) report(subject, measured string) {
+	k.Logf("%s: %s", subject, measured)
+	k.AddRow(subject, measured)
+}
+
+// metric returns the sum of a metric over the running brokers.
+func (k *largeCluster) metric(name string) (sum int64, err error) {
+	var brokers []*api.Client
+	for _, n := range k.brokers.Nodes {
+		if n.Process() != nil {
+			brokers = append(brokers, n.REST)
+		}
+	}
+	metrics, err := load.SumMetrics(k.Context(), brokers...)
+	return metrics[name], err
+}
+
+// awaitSubscriptions waits until the running brokers have all subscriptions again.
+func (k *largeCluster) awaitSubscriptions() {
+	for k.subscriptions > 0 {
+		count, err := k.metric("felix_subscriptions")
+		if count >= int64(k.subscriptions) {
+			return
+		}
+		if err != nil {
+			k.Logf("read the metrics: %v", err)
+		}
+		k.Sleep(2 * time.Second)
+	}
 }
 
 func (k *largeCluster) measure(subject string, operation func()) {
 	start := time.Now()
 	operation()
-	measured := fmt.Sprintf("%.2f s", time.Since(start).Seconds())
-	k.Logf("%s: %s", subject, measured)
-	k.AddRow(subject, measured)
+	k.report(subject, fmt.Sprintf("%.2f s", time.Since(start).Seconds()))
 }
 
 // dial connects a client, which is closed when the scenario ends.
 func (k *largeCluster) dial(number int) (*client.Client, error) {
 	n := k.brokers.Nodes[number%len(k.brokers.Nodes)]
-	c, err := client.Dial(k.Context(), n.Listen, client.WithCAFile(n.CAFile), client.WithTransport(client.TCP))
+	c, err := client.Dial(k.Context(), n.Listen, client.WithCAFile(n.CAFile), client.WithTransport(client.TCP),
+		client.WithTuning(client.Tuning{RetryTimeout: 5 * time.Minute, Attempts: 1000}))
 	if err == nil {
-		k.Cleanup(func() { c.Close() })
+		k.closing.Go(func() {
+			<-k.Context().Done()
+			c.Close()
+		})
 	}
 	return c, err
 }
@@ -171,15 +208,12 @@ func (k *largeCluster) processEachShard(offset client.Offset) {
 // connectSubscribers adds clients that subscribe to single shards, until the brokers have that many TCP connections.
 func (k *largeCluster) connectSubscribers(connections int) {
 	const batchSize, subscriptionsPerClient = 25, 20
-	var brokers []*api.Client
-	for _, n := range k.brokers.Nodes {
-		brokers = append(brokers, n.REST)
-	}
 	for clients := 0; ; clients += batchSize {
-		metrics, err := load.SumMetrics(k.Context(), brokers...)
+		open, err := k.metric("felix_tcp_connections")
 		k.Must(err)
-		if open := metrics["felix_tcp_connections"]; open >= int64(connections) {
-			k.AddRow("Subscribers", fmt.Sprintf("%d clients with %d connections", clients, open))
+		if open >= int64(connections) {
+			k.subscriptions = clients * subscriptionsPerClient
+			k.report("Subscribers", fmt.Sprintf("%d clients with %d connections", clients, open))
 			return
 		}
 		k.forEach(batchSize, func(_ context.Context, i int) error {
@@ -201,21 +235,27 @@ func (k *largeCluster) runCLI(command string) {
 }
 
 // measureCrash kills a broker while a client publishes to every lane, and starts it again.
-func (k *largeCluster) measureCrash() {
+func (k *largeCluster) measureCrash(stream string) {
 	ctx, victim := k.Context(), k.brokers.Nodes[2]
-	verifier, err := load.StartDeliveryVerifier(ctx, k.client, "probe", 12)
+	verifier, err := load.StartDeliveryVerifier(ctx, k.client, stream, 12)
 	k.Must(err)
 	reportPause := func(subject string) {
 		pause, err := verifier.MeasureMaxAckWait(ctx, 20)
 		k.Must(err)
-		k.AddRow(subject, fmt.Sprintf("%.2f s", pause.Seconds()))
+		k.report(subject, fmt.Sprintf("%.2f s", pause.Seconds()))
 	}
 	reportPause("Longest publish without a fault")
 	k.Must(victim.Stop(syscall.SIGKILL))
+	if k.subscriptions > 0 {
+		k.measure("All subscriptions have resumed after kill -9", k.awaitSubscriptions)
+	}
 	reportPause("Longest publish during the failover after kill -9")
 	k.EvictPageCache(victim.Config.DataDir)
 	k.measure("Start of the killed broker, until it accepts clients", func() { k.Must(victim.Start(ctx)) })
-	k.measure("Further time until the cluster is stable", func() { k.Must(k.brokers.Start(ctx)) })
+	k.measure("Further time until the cluster is stable", func() {
+		k.Must(k.brokers.Start(ctx))
+		k.awaitSubscriptions()
+	})
 	reportPause("Longest publish during the broker's return")
 	_, err = verifier.Finish(ctx)
 	k.Must(err)
