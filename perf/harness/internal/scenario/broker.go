@@ -2,8 +2,8 @@ package scenario
 
 import (
 	"fmt"
-	"net/http"
 	"io"
+	"net/http"
 	"slices"
 	"syscall"
 	"time"

@@ -166,7 +166,8 @@ func (a *app) awaitRemoval(c *client.Client, s *stream, records []position) {
 				return nil
 			}
 			if a.check(a.ctx, "read a page", err) && len(page.Records) > 0 && page.Records[0].Offset == offset {
-				return fmt.Errorf("compaction has not removed offset %d from shard %d of %s", offset, shard, s.name)
+				return fmt.Errorf("compaction of %s has not removed %s",
+					s.name, s.history.table.explainRemovable(position{shard, uint64(offset)}))
 			}
 			return err
 		})

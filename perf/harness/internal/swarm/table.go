@@ -20,7 +20,8 @@ type table struct {
 	hasRetention            bool // retention or trims delete records too
 
 	mu          sync.Mutex
-	shardCounts []uint32 // the initial count, and the count after each growth
+	shardCounts []uint32    // the initial count, and the count after each growth
+	grownAt     []time.Time // precedes each growth
 	rows        map[position]*row
 	rowsByKey   map[recordKey][]*row
 	unlocated   map[recordKey]int // number of records that may be stored at unknown positions
@@ -99,6 +100,7 @@ func (t *table) growing(shards uint32) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.shardCounts = append(t.shardCounts, shards)
+	t.grownAt = append(t.grownAt, time.Now())
 }
 
 // addUnlocated changes the number of copies of each record that may be stored at unknown positions.
@@ -168,9 +170,35 @@ func (t *table) maySupersede(r, old *row) bool {
 	return !r.hasTimestamp && !old.hasTimestamp && !old.follows(r) && t.hasMoved(old, r)
 }
 
+// maxClockSkew is clocks.MaxSkew of the brokers.
+const maxClockSkew = 20 * time.Second
+
 // mustSupersede reports whether compaction must remove old because of r, which has the same key.
 func (t *table) mustSupersede(r, old *row) bool {
+	if r.shard != old.shard && t.mayFollowGrowth(old) && r.sentAt.Sub(old.ackedAt) < maxClockSkew {
+		return false // Only the clocks of two leaders could order the records.
+	}
 	return r.follows(old) && t.maySupersede(r, old) && t.lastEpoch(r) >= t.lastEpoch(old)
+}
+
+// explainRemovable describes a record and those that supersede it.
+func (t *table) explainRemovable(at position) string {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	old := t.rows[at]
+	text := fmt.Sprint(at)
+	for _, r := range t.rowsByKey[old.key] {
+		if t.mustSupersede(r, old) {
+			text += fmt.Sprintf("; %v was sent %v later", r.position, r.sentAt.Sub(old.ackedAt))
+		}
+	}
+	return text
+}
+
+// mayFollowGrowth reports whether r may have been appended after a growth had moved its key to another shard.
+func (t *table) mayFollowGrowth(r *row) bool {
+	epoch := t.lastEpoch(r)
+	return epoch >= 0 && epoch < len(t.grownAt) && r.ackedAt.After(t.grownAt[epoch])
 }
 
 // checkRemoval returns an error unless compaction may have removed r by the given time from the given shards.
