@@ -161,7 +161,7 @@ func TestGoldenReplicaState(t *testing.T) {
 		}},
 	}}
 	seg := &segment{}
-	want.shards[8] = &shardIndex{id: 8, start: 2, end: 9}
+	want.shards[8] = &shardIndex{id: 8, start: 2, end: 9, maxPendingIndex: 4}
 	want.shards[8].putClippedExtent(ratedExtent{extent: extent{from: 2, count: 7, bytes: 70, seg: seg}}, 5, 9)
 
 	// The decoder must remove the hole [2, 5) from an extent that covers the whole shard.

@@ -54,6 +54,7 @@ type shardIndex struct {
 	slots             []slotLocation
 	lastListedInGroup uint64 // sequence of the last group whose shard ends list this shard
 	lastPendingGroup  uint64 // sequence of the last group whose pendingEntry lists this shard
+	maxPendingIndex   uint64 // no pendingEntry with a higher Raft index lists this shard
 	lastCapture       uint64 // number of the last capture that has copied this shard, or that preceded it
 
 	// estimatedAt has an offset of each extent whose size is an estimate, in ascending order.
@@ -76,6 +77,9 @@ func (x *index) ensureShard(id uint64) *shardIndex {
 	s := x.shards[id]
 	if s == nil {
 		s = &shardIndex{id: id, lastCapture: x.captureCount}
+		if n := len(x.pendingEntries); n > 0 { // They may list a deleted shard with this ID.
+			s.maxPendingIndex = x.pendingEntries[n-1].Index
+		}
 		x.shards[id] = s
 	}
 	x.beforeChange(s)

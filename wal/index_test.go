@@ -16,3 +16,22 @@ func TestBackfillAcrossTheStart(t *testing.T) {
 		t.Fatalf("extents are %+v, and the old segment has %d live bytes", s.extents, from.liveBytes.Load())
 	}
 }
+
+func TestRestoredPendingEntriesHideTheirRecords(t *testing.T) {
+	saved := newIndex()
+	for index, shard := range []uint64{1, 2, 3} {
+		saved.pendingEntries = append(saved.pendingEntries,
+			&pendingEntry{EntryID: EntryID{Index: uint64(index + 1)}, prevShardEnds: []shardEnd{{shard, 5}}})
+	}
+	r := &recovery{idx: newIndex()}
+	r.idx.ensureShard(2) // The other shards are indexed after the entries.
+	r.restoreReplicaState(saved.appendReplicaState(nil))
+	r.idx.commitIndex.Store(1)
+	for shard, want := range map[uint64]int{1: 9, 2: 5, 3: 5, 4: 9} {
+		s := r.idx.ensureShard(shard)
+		s.end = 9
+		if got := r.idx.visibleEnd(s); int(got) != want {
+			t.Errorf("shard %d is visible up to offset %d, want %d", shard, got, want)
+		}
+	}
+}

@@ -70,6 +70,7 @@ func (x *index) beginGroup(h *groupHeader, seg *segment, pos int64) *pendingEntr
 		}
 		if s := x.ensureShard(e.shard); s.lastPendingGroup != h.sequence {
 			s.lastPendingGroup = h.sequence
+			s.maxPendingIndex = p.Index
 			p.prevShardEnds = append(p.prevShardEnds, prev)
 		}
 	}
@@ -169,7 +170,7 @@ func (x *index) checksumBefore(index uint64) uint32 {
 // shardEndAtIndex returns the end offset of shard s as of the given Raft index. Committed entries
 // are always included, even if they are above that index.
 func (x *index) shardEndAtIndex(s *shardIndex, index uint64) record.Offset {
-	if end, ok := x.endBeforePending(s.id, index); ok {
+	if end, ok := x.endBeforePending(s, index); ok {
 		return max(s.start, end)
 	}
 	return s.end
@@ -177,13 +178,16 @@ func (x *index) shardEndAtIndex(s *shardIndex, index uint64) record.Offset {
 
 // endBeforePending returns the end of a shard before the first pending entry above index that changes it.
 // ok is false if there is no such entry.
-func (x *index) endBeforePending(shard, index uint64) (end record.Offset, ok bool) {
+func (x *index) endBeforePending(s *shardIndex, index uint64) (end record.Offset, ok bool) {
 	for _, p := range x.pendingEntries {
+		if p.Index > s.maxPendingIndex {
+			break // A replica that loads its shards can have thousands of pending entries, which few shards are part of.
+		}
 		if p.Index <= index {
 			continue
 		}
 		for _, prev := range p.prevShardEnds {
-			if prev.shard == shard {
+			if prev.shard == s.id {
 				return prev.end, true
 			}
 		}
@@ -214,7 +218,7 @@ func (x *index) becomeReplica(self uint64, term Term, members []byte) {
 func (x *index) snapshot() *Snapshot {
 	all := &Snapshot{TermEnds: slices.Clone(x.termEnds), Members: x.members}
 	for _, id := range slices.Sorted(maps.Keys(x.shards)) {
-		if t, ok := x.shards[id].committedSnapshot(x.endBeforePending(id, 0)); ok {
+		if t, ok := x.shards[id].committedSnapshot(x.endBeforePending(x.shards[id], 0)); ok {
 			all.Shards = append(all.Shards, t)
 		}
 	}
@@ -327,7 +331,11 @@ func (r *recovery) restoreReplicaState(b []byte) {
 			segmentEpoch: f.Uvarint()}
 		p.seg, p.groupPos = r.segmentsByEpoch[p.segmentEpoch], int64(f.Uvarint())
 		for range f.ListLen() {
-			p.prevShardEnds = append(p.prevShardEnds, shardEnd{f.Uvarint(), f.Offset()})
+			prev := shardEnd{f.Uvarint(), f.Offset()}
+			p.prevShardEnds = append(p.prevShardEnds, prev)
+			if s := x.shards[prev.shard]; s != nil {
+				s.maxPendingIndex = p.Index
+			}
 		}
 		for range f.ListLen() {
 			b := Batch{Kind: Kind(f.Uvarint()), Slot: uint8(f.Uvarint()), Shard: f.Uvarint(),
