@@ -19,8 +19,8 @@ import (
 
 var debian = flag.String("debian", "", "Debian root file system to install -dist in; created with mmdebstrap if missing")
 
-// maxImageBytes limits the size of the container image.
-const maxImageBytes = 15_000_000
+// maxImageBytes limits the size of the container image. perf/results/operations.md explains its growth.
+const maxImageBytes = 17_000_000
 
 type object = map[string]any
 
