@@ -15,6 +15,7 @@ var (
 	overloadSeconds          = flag.Int("seconds", 1, "overload: duration of each phase; throughput is checked from 10 on")
 	sizedStreams             = flag.Int("streams", 2000, "size/cluster: number of streams, each with 25 shards and a group")
 	sizedConnections         = flag.Int("connections", 10_000, "size/cluster: number of connections")
+	heartbeatTimeout         = flag.Duration("heartbeat-timeout", 0, "size/cluster: the clients' HeartbeatTimeout; 0 is their default")
 	transport                = scenario.TransportFlag("joins, slow: client transport: auto (default), tcp or quic")
 )
 

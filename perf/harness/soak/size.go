@@ -2,11 +2,8 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"maps"
 	"os/exec"
-	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -81,8 +78,8 @@ func measureLargeCluster(r *scenario.Run) {
 	k.measure("Connect the subscribers", func() { k.connectSubscribers(*sizedConnections) })
 	k.measureRequests()
 	k.measureCrash("second-probe")
-	k.publishToEachShard(1)
-	k.processEachShard(1)
+	k.measure("Publish another record to each shard", func() { k.publishToEachShard(1) })
+	k.measure("Process those records", func() { k.processEachShard(1) })
 }
 
 func (k *largeCluster) measureRequests() {
@@ -134,7 +131,7 @@ func (k *largeCluster) measure(subject string, operation func()) {
 func (k *largeCluster) dial(number int) (*client.Client, error) {
 	n := k.brokers.Nodes[number%len(k.brokers.Nodes)]
 	c, err := client.Dial(k.Context(), n.Listen, client.WithCAFile(n.CAFile), client.WithTransport(client.TCP),
-		client.WithTuning(client.Tuning{RetryTimeout: 5 * time.Minute, Attempts: 1000}))
+		client.WithTuning(client.Tuning{RetryTimeout: 5 * time.Minute, Attempts: 1000, HeartbeatTimeout: *heartbeatTimeout}))
 	if err == nil {
 		k.closing.Go(func() {
 			<-k.Context().Done()
@@ -184,24 +181,26 @@ func (k *largeCluster) processEachShard(offset client.Offset) {
 			return err
 		}
 		defer g.Close()
-		jobs := map[uint32]client.Claim{} // by shard
-		for job, err := range g.Messages(ctx) {
-			if err != nil {
-				return err
-			}
+		ctx, cancel := context.WithTimeout(ctx, time.Minute)
+		defer cancel()
+		var mu sync.Mutex
+		processed := map[uint32]bool{} // by shard
+		err = g.Run(ctx, func(_ context.Context, job client.Claim) error {
+			mu.Lock()
+			defer mu.Unlock()
 			if job.Offset == offset {
-				jobs[job.Shard] = job
+				processed[job.Shard] = true
 			}
-			if len(jobs) < shardsPerStream {
-				continue
-			}
-			// A lease ends early if the balancer moves its shard.
-			if err := g.Ack(ctx, slices.Collect(maps.Values(jobs))...); !errors.Is(err, client.ErrStaleClaim) {
-				return err
+			if len(processed) == shardsPerStream {
+				cancel()
 			}
 			return nil
+		}, client.Workers(shardsPerStream), client.OnError(func(error) {})) // A change of leaders ends leases.
+		if len(processed) < shardsPerStream {
+			return fmt.Errorf("only %d shards of %s have delivered offset %d; the workers have ended with %v",
+				len(processed), stream, offset, err)
 		}
-		return ctx.Err()
+		return nil
 	})
 }
 
