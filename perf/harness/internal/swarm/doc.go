@@ -90,7 +90,7 @@
 // broker a is never restarted afterwards. Later rounds may also slow or cut the links to a broker, and two of them
 // replace the CA and the signing secret. After a failed round, the run continues, and fails at its end.
 //
-// Three streams and their clients outlast the rounds (ledger.go), so the brokers are never idle. Check 8 is therefore
+// Three streams and their clients outlast the rounds (canary.go), so the brokers are never idle. Check 8 is therefore
 // replaced by charts of the brokers' resources after each round, which a person must judge.
 //
 // # Failures

@@ -65,12 +65,12 @@ type LongRunConfig struct {
 // A longRun is a cluster that serves one trial after another.
 type longRun struct {
 	LongRunConfig
-	base      *trial // owns the brokers and the ledgers, and its failure ends the run
+	base      *trial // owns the brokers and the canaries, and its failure ends the run
 	store     *stores.Store
 	start     time.Time
 	newArgs   map[*load.Node][]string // the arguments after the upgrade
 	rotations int
-	ledgers   ledgers
+	canaries  canaries
 	timeline  results.Timeline
 	// The connections that peers have opened to slowNode are slow, and those to cutNode carry nothing.
 	slowNode, cutNode atomic.Pointer[load.Node]
@@ -93,31 +93,31 @@ func (env *Environment) RunLong(c LongRunConfig) {
 	t.brokers, err = t.newDeployment()
 	r.Must(err)
 	defer t.brokers.Close()
-	var endLedgers context.CancelFunc
-	t.activity, endLedgers = context.WithCancel(t.ctx)
-	defer endLedgers()
+	var endCanaries context.CancelFunc
+	t.activity, endCanaries = context.WithCancel(t.ctx)
+	defer endCanaries()
 	close(t.started)
 	l.startProxies()
 	t.runPhase("start", l.startOldBrokers)
-	t.runPhase("start the first ledgers", l.ledgers.startBeforeUpgrade)
+	t.runPhase("start the first canaries", l.canaries.startBeforeUpgrade)
 
 	l.start = time.Now()
 	l.runRound(&beforeUpgrade, 1)
 	t.runPhase("use the new features", func(a *app) {
 		a.brokers.createUser(a, a.brokers.clientKey)
-		l.ledgers.startTiered(a)
+		l.canaries.startTiered(a)
 	})
 	for round := 2; time.Since(l.start) < c.Length && t.ctx.Err() == nil; round++ {
 		l.runRound(env, round)
 	}
-	endLedgers()
+	endCanaries()
 	t.wait(&t.writers)
 	t.runPhase("stop", (*app).stopBrokers)
 	if err := context.Cause(t.ctx); err != nil {
 		dir, err := t.brokers.collectEvidence(err)
 		r.Fatalf("%v\nevidence: %s", err, dir)
 	}
-	r.Logf("%d records of the ledgers were acknowledged and verified, and the rounds have checked %d deliveries with %d MiB",
+	r.Logf("%d records of the canaries were acknowledged and verified, and the rounds have checked %d deliveries with %d MiB",
 		t.ackedMessages.Load(), t.receivedRecords.Load(), t.receivedBytes.Load()>>20)
 }
 
@@ -306,7 +306,7 @@ func (l *longRun) measure(a *app) {
 	a.must("list the objects", err)
 	add("Objects", "all", float64(objects))
 	add("Size of the objects (MiB)", "all", float64(objectBytes)/miB)
-	if latencies := l.ledgers.takeLatencies(); len(latencies) > 0 {
+	if latencies := l.canaries.takeLatencies(); len(latencies) > 0 {
 		add("Median publish in a round (ms)", "all", 1e3*scenario.Median(latencies).Seconds())
 		add("p99 of the publishes in a round (ms)", "all", 1e3*scenario.Percentile(latencies, 99).Seconds())
 		add("Longest publish in a round (ms)", "all", 1e3*slices.Max(latencies).Seconds())
