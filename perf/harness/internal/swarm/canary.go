@@ -3,6 +3,7 @@ package swarm
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"math/rand/v2"
 	"net/http"
@@ -72,6 +73,9 @@ func (all *canaries) start(a *app, name string, transport client.Transport, maxB
 		switch end := k.ackedRecords.Load(); {
 		case options.Compact:
 			k.reread(end-min(end, canaryKeys), end)
+			if end >= 2*canaryKeys {
+				k.expectCompaction()
+			}
 		case options.MaxAge == 0:
 			k.reread(0, end)
 		}
@@ -123,17 +127,31 @@ func (k *canary) run() {
 		var from, to uint64
 		for pace.Sleep(ctx, canaryRereadInterval) {
 			k.reread(from, to)
+			k.runPhase("readers of "+k.name, func(a *app) { a.await(func() error { return k.checkReaders(to) }) })
 			from, to = to, k.ackedRecords.Load()
 		}
 		k.reread(from, k.ackedRecords.Load())
 	})
 	k.repeat(canaryPause, k.publishNext)
-	k.await(func() error {
-		acked, delivered, processed := k.ackedRecords.Load(), k.deliveredRecords.Load(), k.processedRecords.Load()
-		if min(delivered, processed) < acked {
-			return fmt.Errorf("of %d records, the subscriber has %d and the workers have %d", acked, delivered, processed)
+	k.await(func() error { return k.checkReaders(k.ackedRecords.Load()) })
+}
+
+// checkReaders returns an error unless the subscriber and the workers have received a number of records.
+func (k *canary) checkReaders(want uint64) error {
+	if delivered, processed := k.deliveredRecords.Load(), k.processedRecords.Load(); min(delivered, processed) < want {
+		return fmt.Errorf("of %d records, the subscriber has %d and the workers have %d", want, delivered, processed)
+	}
+	return nil
+}
+
+// expectCompaction fails the run if the first record still exists.
+func (k *canary) expectCompaction() {
+	k.retry("read the first record", func() error {
+		page, err := k.client.ReadPage(k.ctx, k.stream, 0, 0, client.ReadOptions{MaxRecords: 1})
+		if len(page.Records) > 0 && page.Records[0].Offset == 0 {
+			return errors.New("compaction has not removed it")
 		}
-		return nil
+		return err
 	})
 }
 
@@ -186,18 +204,22 @@ func (k *canary) work(ctx context.Context) error {
 	return g.Run(ctx, process, client.Workers(2), client.OnError(func(err error) { k.logVerbosely("%s: %v", k.name, err) }))
 }
 
-// reread verifies the stored records from one offset up to another, which is excluded.
+// reread verifies the stored records from one offset up to another, which is excluded. It is a phase of its own, so
+// that the publisher's progress hides no stall.
 func (k *canary) reread(from, to uint64) {
-	for from < to && k.ctx.Err() == nil {
-		options := client.ReadOptions{MaxRecords: int(min(to-from, 1000))}
-		page, err := k.client.ReadPage(k.ctx, k.stream, 0, client.Offset(from), options)
-		if !k.check(k.ctx, "read a page", err) || len(page.Records) == 0 {
-			k.setState("offset %d cannot be read: %v", from, err)
-			pace.Sleep(k.ctx, retryPause)
+	k.runPhase("reread "+k.name, func(a *app) {
+		for from < to && a.ctx.Err() == nil {
+			options := client.ReadOptions{MaxRecords: int(min(to-from, 1000))}
+			page, err := k.client.ReadPage(a.ctx, k.stream, 0, client.Offset(from), options)
+			if !a.check(a.ctx, "read a page", err) || len(page.Records) == 0 {
+				a.setState("offset %d cannot be read: %v", from, err)
+				pace.Sleep(a.ctx, retryPause)
+			}
+			for _, r := range page.Records {
+				k.expect(from, r.Offset, r.Key, r.Data)
+				from++
+				a.madeProgress()
+			}
 		}
-		for _, r := range page.Records {
-			k.expect(from, r.Offset, r.Key, r.Data)
-			from++
-		}
-	}
+	})
 }

@@ -293,11 +293,17 @@ func (l *longRun) measure(a *app) {
 		if !a.must("read the metrics", err) {
 			return
 		}
+		metric := func(name string) float64 {
+			if metrics[name] == 0 {
+				a.failf("broker %s does not export the metric %s", n.Name, name)
+			}
+			return float64(metrics[name])
+		}
 		catalogDir := filepath.Join(n.Config.DataDir, "lanes", "catalog")
-		add("Resident memory (MiB)", n.Name, float64(metrics["process_resident_memory_bytes"])/miB)
-		add("Heap goal of the garbage collector (MiB)", n.Name, float64(metrics["go_memstats_next_gc_bytes"])/miB)
-		add("Goroutines", n.Name, float64(metrics["go_goroutines"]))
-		add("Descriptors", n.Name, float64(metrics["process_open_fds"]))
+		add("Resident memory (MiB)", n.Name, metric("process_resident_memory_bytes")/miB)
+		add("Heap goal of the garbage collector (MiB)", n.Name, metric("go_memstats_next_gc_bytes")/miB)
+		add("Goroutines", n.Name, metric("go_goroutines"))
+		add("Descriptors", n.Name, metric("process_open_fds"))
 		add("Data directory (MiB)", n.Name, float64(a.env.run.DiskBytes(n.Config.DataDir))/miB)
 		add("Log of the catalog (MiB)", n.Name, float64(a.env.run.DiskBytes(catalogDir))/miB)
 		add("Metadata files (MiB)", n.Name, float64(a.env.run.DiskBytes(filepath.Join(n.Config.DataDir, "meta")))/miB)
