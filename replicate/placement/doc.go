@@ -51,7 +51,7 @@
 //  2. A replica stays in the layout until it has left the lane's Raft configuration. Its ID is never
 //     reused in that lane.
 //  3. A node backfills one new replica at a time, and gets none while its disk is over 80 % full. The replicas of
-//     lanes without shards do not count, because they have no records to copy.
+//     lanes without shards of users do not count, because they usually have little to copy.
 //  4. The replicas of an unreachable node are rebuilt elsewhere after ReplaceUnreachableAfter, and only while no
 //     more nodes are unreachable than a lane tolerates.
 //  5. NextStep converges: every balancing step strictly improves the distribution of zones, replicas or

@@ -9,7 +9,7 @@ import (
 	"felix/replicate"
 )
 
-// This file adjusts the number of lanes to the number of cores. View.addLane creates the lanes.
+// This file adjusts the number of lanes to the number of cores. View.addLanes creates the lanes.
 
 // RemoveEmptyLaneAfter is how long a retiring lane must be empty before it is removed. Nodes drop the
 // frames of a removed lane, so the requests that were forwarded to its last shard must finish first.

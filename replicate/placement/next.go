@@ -83,7 +83,8 @@ func (v *View) changesOneEmptyLane(s *Step) bool {
 	return s != nil && len(s.Lanes) == 1 && !s.Lanes[0].Removed && v.isEmpty(&s.Lanes[0])
 }
 
-// isEmpty reports whether a lane is a data lane without shards.
+// isEmpty reports whether a lane is a data lane without shards of users. It may have internal shards, or be the
+// destination of a move.
 func (v *View) isEmpty(lane *Lane) bool {
 	return lane.ID != replicate.CatalogLane && v.ShardCounts[lane.ID] == 0
 }
