@@ -181,7 +181,7 @@ func (x *index) shardEndAtIndex(s *shardIndex, index uint64) record.Offset {
 func (x *index) endBeforePending(s *shardIndex, index uint64) (end record.Offset, ok bool) {
 	for _, p := range x.pendingEntries {
 		if p.Index > s.maxPendingIndex {
-			break // A replica that loads its shards can have thousands of pending entries, which few shards are part of.
+			break // No later entry lists s. A replica that is loading its shards can have thousands of them.
 		}
 		if p.Index <= index {
 			continue

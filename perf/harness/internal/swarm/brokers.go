@@ -124,7 +124,7 @@ func (t *trial) brokerConfig() load.ProcessConfig {
 	}
 	cores := pick(t.plan.random("cores"), 1, 2, 2, 3)
 	if t.has("cluster") {
-		cores = min(cores, 2) // Each core adds three lanes, and a new cluster needs seconds for each lane.
+		cores = min(cores, 2) // Each core adds three lanes, which make a trial slower.
 	}
 	if !t.has("pinned") { // An unpinned broker has one core for each of Go's processors.
 		config.Env = append(config.Env, fmt.Sprint("GOMAXPROCS=", cores))
