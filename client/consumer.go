@@ -45,6 +45,7 @@ type consumerStream struct {
 	inFlight             []*settleRequest  // for a link: the requests of the frames without a response
 	settleResponses      uint64            // settle frames that have a response
 	initialSettleFrames  uint64            // frames that were sent when the stream was opened
+	hasSentLeaves        bool              // see releasePreviousMemberLeases
 	settleScratch        []wire.Settle     // for encoding
 	revokedBelowSequence map[uint32]uint64 // by shard: a seek revoked deliveries with lower sequences
 
@@ -406,6 +407,9 @@ func (g *Group) applySettleResponse(s *settleRequest, err error) {
 	if s.isAttemptReport {
 		g.attemptReportsInFlight--
 	}
+	if s.op == wire.SettleLeave && err == nil {
+		g.previousMemberIDs = slices.DeleteFunc(g.previousMemberIDs, func(id uint32) bool { return uint64(id) == s.opArgument })
+	}
 	if s.op == wire.SettleExtend && s.response == nil {
 		s.leases[0].delivery.renewalInFlight = false
 	}
@@ -665,7 +669,10 @@ func (g *Group) readLoop(cs *consumerStream, op string) (err error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.activeStream = nil
-	g.previousMemberID = cmp.Or(g.previousMemberID, cs.memberID)
+	g.previousMemberIDs = append(g.previousMemberIDs, cs.memberID)
+	if len(g.previousMemberIDs) > wire.MaxLeavesPerStream {
+		g.previousMemberIDs = g.previousMemberIDs[1:] // The leases of the oldest stream expire first.
+	}
 	return err
 }
 

@@ -77,7 +77,7 @@ type Group struct {
 	groupExists            bool // the broker has confirmed that the group exists, so a reconnection does not create it
 	// streamMissingUntil is the time, on the scale of Client.elapsed, until which the stream counts as deleted.
 	streamMissingUntil time.Duration
-	previousMemberID   uint32 // member ID of an earlier stream until wire.SettleLeave is sent; 0 if none
+	previousMemberIDs  []uint32 // of earlier streams, until their wire.SettleLeave has a response
 
 	bypass renewalBypass
 

@@ -279,23 +279,26 @@ func (g *Group) renewLeases(h *groupDelivery, now time.Duration) {
 }
 
 // releasePreviousMemberLeases asks the broker to release the records that were lost in transit when
-// the previous stream ended. The broker cannot distinguish them from the records that arrived.
+// earlier streams ended. The broker cannot distinguish them from the records that arrived.
 // Therefore this method does nothing until all resent settles have a response and all known leases
 // have moved to the current stream.
 func (g *Group) releasePreviousMemberLeases() {
-	if g.previousMemberID == 0 || g.activeStream == nil || g.activeStream.closed || !g.activeStream.hasInitialResponses() {
+	cs := g.activeStream
+	if len(g.previousMemberIDs) == 0 || cs == nil || cs.closed || cs.hasSentLeaves || !cs.hasInitialResponses() {
 		return
 	}
 	for h := range g.heldDeliveries {
 		for i := range h.leases {
 			l := &h.leases[i]
-			if l.open && l.memberID != g.activeStream.memberID {
+			if l.open && l.memberID != cs.memberID {
 				return
 			}
 		}
 	}
-	g.enqueueSettle(&settleRequest{op: wire.SettleLeave, opArgument: uint64(g.previousMemberID)})
-	g.previousMemberID = 0
+	cs.hasSentLeaves = true
+	for _, id := range g.previousMemberIDs {
+		g.enqueueSettle(&settleRequest{op: wire.SettleLeave, opArgument: uint64(id)})
+	}
 }
 
 // releaseLeases returns records that the application has not received to the group. Their

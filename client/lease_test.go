@@ -221,6 +221,31 @@ func testReconnectRecoversADeliveryThatNeverArrived(t *testing.T) {
 	}
 }
 
+// The second cut hits each step of the reconnection in turn.
+func TestRepeatedReconnectsRecoverDeliveriesThatNeverArrived(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		f := newLeaseFixture(t, broker.GroupLimits{}, make([][]byte, 1))
+		g := f.group(f.dial(f.link.addr), Visibility(time.Hour))
+		check(t, g.Ack(f.ctx, f.take(g, 0, 1)))
+		f.link.delayed.Store(true)
+		for step := range 20 {
+			memnet.Advance(3 * time.Second) // ends the backoff
+			ctx, cancel := context.WithTimeout(memnet.Context(t), 2*time.Second)
+			defer cancel()
+			f.ctx = ctx
+			f.link.muted.Store(true)
+			f.publish(nil)
+			eventually(t, "the record is sent", func() bool { return f.info().InFlight == 1 })
+			f.link.cut()
+			f.link.muted.Store(false)
+			memnet.Advance(time.Duration(step)*memnet.DatagramDelay + memnet.DatagramDelay/2)
+			f.link.cut()
+			check(t, g.Ack(f.ctx, f.take(g, Offset(step+1), 1)))
+		}
+	})
+}
+
 func TestLostLeaseEndsTheContextAndFailsTheAck(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, testLostLeaseEndsTheContextAndFailsTheAck)

@@ -89,7 +89,7 @@ const (
 	SettleSetPrefetchLimit SettleOp = 7
 	// SettleLeave returns the unstarted records that are still leased to member From, an earlier
 	// stream of this consumer. The consumer sends it after it has extended every lease that it
-	// knows of, at most once per stream.
+	// knows of, at most MaxLeavesPerStream times per stream.
 	SettleLeave SettleOp = 8
 	// SettleClose makes the broker release all leases of this stream when the stream ends.
 	SettleClose SettleOp = 9
@@ -341,3 +341,7 @@ func (h *ConsumerHeader) Parse(body []byte) error {
 	}
 	return r.err()
 }
+
+// MaxLeavesPerStream is the number of SettleLeave operations that take effect on one stream. A broker of version
+// 0.1.0-rc.1 applies only one.
+const MaxLeavesPerStream = 8

@@ -68,7 +68,7 @@ type consumer struct {
 	mustLeaveGroup         bool // the reader has stopped, and the shards have not been notified yet
 	pendingShardLeaves     int  // shards that have not released the consumer's leases yet
 	releaseLeasesOnClose   bool // the client has sent wire.SettleClose
-	previousMemberReleased bool // the client has sent wire.SettleLeave
+	appliedLeaves          int  // see wire.MaxLeavesPerStream
 
 	sentBytes uint64 // total size of the records in event frames
 	// flow control limit from the client; no claim starts once sentBytes has reached it
@@ -565,12 +565,12 @@ var settleOps = [...]queue.SettleOp{
 
 // settleControls holds the operations of a settleBatch that configure the consumer instead of
 // settling records: wire.SettleSetPrefetchLimit, wire.SettleLeave and wire.SettleClose. The latest
-// of each kind wins.
+// limit wins.
 type settleControls struct {
 	sendLimitBytes       uint64
 	hasSendLimit         bool
-	maxHeldRecords       int    // 0 keeps the current limit
-	previousMemberID     uint32 // the member that wire.SettleLeave names; 0 for none
+	maxHeldRecords       int      // 0 keeps the current limit
+	previousMemberIDs    []uint32 // the members that wire.SettleLeave names
 	releaseLeasesOnClose bool
 	shardControls        []wire.Settle // all wire.SettleClaim and wire.SettleDecline operations, in order
 }
@@ -586,7 +586,9 @@ func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 			c.hasSendLimit = true
 			c.maxHeldRecords = cmp.Or(int(min(s.RecordCount, maxConsumerRecords)), c.maxHeldRecords)
 		case wire.SettleLeave:
-			c.previousMemberID = uint32(s.From)
+			if id := uint32(s.From); id != 0 && len(c.previousMemberIDs) < wire.MaxLeavesPerStream {
+				c.previousMemberIDs = append(c.previousMemberIDs, id)
+			}
 		case wire.SettleClose:
 			c.releaseLeasesOnClose = true
 		case wire.SettleClaim, wire.SettleDecline:
@@ -598,17 +600,18 @@ func (c *settleControls) extract(settles []wire.Settle) []wire.Settle {
 	return rest
 }
 
-// applyControls applies the control operations of a settleBatch. Only the first wire.SettleLeave on
-// a stream has an effect: a reconnected client has just one previous member ID, and each leave
-// costs a request to every shard.
+// applyControls applies the control operations of a settleBatch. It limits the leaves, because each
+// leave costs a request to every shard.
 func (c *consumer) applyControls(l *core.Loop, s *settleControls) {
 	if s.hasSendLimit {
 		c.sendLimitBytes = s.sendLimitBytes
 		c.maxHeldRecords = cmp.Or(s.maxHeldRecords, c.maxHeldRecords)
 	}
-	if s.previousMemberID != 0 && !c.previousMemberReleased {
-		c.previousMemberReleased = true
-		c.sendToAllShards(l, queue.ReleaseAllPrefetched, s.previousMemberID, nil)
+	for _, id := range s.previousMemberIDs {
+		if c.appliedLeaves < wire.MaxLeavesPerStream {
+			c.appliedLeaves++
+			c.sendToAllShards(l, queue.ReleaseAllPrefetched, id, nil)
+		}
 	}
 	c.releaseLeasesOnClose = c.releaseLeasesOnClose || s.releaseLeasesOnClose
 	c.applyShardControls(l, s.shardControls)
