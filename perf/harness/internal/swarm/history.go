@@ -69,7 +69,8 @@ type observation struct {
 // Payloads need not be unique, since they can be empty. The history therefore counts how often each payload may be
 // stored and how often it must be stored.
 type history struct {
-	table *table // nil unless the stream is compacted by key
+	isInMemory bool
+	table      *table // nil unless the stream is compacted by key
 	// hasTransactions means that some offsets hold transaction markers or aborted records.
 	hasTransactions bool
 
@@ -205,15 +206,27 @@ func (h *history) ends() map[uint32]uint64 {
 // An extent is the range of offsets [first, end) that a shard stores.
 type extent struct{ first, end uint64 }
 
+// inMemoryOffsetsPerTerm is the size of the range of offsets that each leader of an in-memory shard uses.
+const inMemoryOffsetsPerTerm = 1 << 40
+
 // checkDuplicates returns an error if a payload was found more often than it was published.
 func (h *history) checkDuplicates() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	found := make(map[digest][]position)
-	for at, record := range h.records {
-		found[record.payload] = append(found[record.payload], at)
+	type scope struct {
+		payload digest
+		term    uint64
 	}
-	for payload, positions := range found {
+	found := make(map[scope][]position)
+	for at, record := range h.records {
+		key := scope{payload: record.payload}
+		if h.isInMemory { // A new leader knows neither the earlier records nor their producers.
+			key.term = at.offset / inMemoryOffsetsPerTerm
+		}
+		found[key] = append(found[key], at)
+	}
+	for key, positions := range found {
+		payload := key.payload
 		limits := h.copies[payload]
 		mayRepeat := limits.isUnlimited && limits.atMost > 0 // A rejected payload must not be stored at all.
 		if !mayRepeat && len(positions) > limits.atMost {

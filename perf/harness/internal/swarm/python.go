@@ -126,7 +126,8 @@ func (p *pythonClient) call(function string, args arguments, result any) error {
 	failure := &externalError{message: fmt.Sprintf("%s (%s): %s", response.Class, response.Code, response.Error)}
 	isDrained := p.plan.has("restarts") && drainedStreamPattern.MatchString(response.Error)
 	hasGrown := p.plan.has("growth") && response.Code == "stale_width" // See docs/guides/streams/add-shards.md.
-	if temporaryPythonErrors[response.Class] || isDrained || hasGrown {
+	isUnsettled := p.plan.has("cluster") && strings.Contains(response.Error, "the cluster has not settled on an owner")
+	if temporaryPythonErrors[response.Class] || isDrained || hasGrown || isUnsettled {
 		failure.temporaryKind = response.Class
 	}
 	return failure

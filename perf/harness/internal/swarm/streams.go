@@ -45,9 +45,9 @@ type stream struct {
 }
 
 func newStream(name string, isDurable bool, sizes sizeMix) *stream {
-	return &stream{
-		name: name, isDurable: isDurable, sizes: sizes, history: newHistory(), trimmedBelow: make(map[uint32]uint64),
-	}
+	h := newHistory()
+	h.isInMemory = !isDurable
+	return &stream{name: name, isDurable: isDurable, sizes: sizes, history: h, trimmedBelow: make(map[uint32]uint64)}
 }
 
 func (s *stream) shardCount() int { return int(s.shards.Load()) }
