@@ -35,6 +35,8 @@ type authenticator struct {
 	isDisabled atomic.Bool // any token is accepted until the first identity is created
 	sessions   *auth.Sessions
 	oidcKeys   *jwks.Cache
+
+	clientExpiries auth.CertificateExpiries
 }
 
 // openKeyring loads the signing secrets. It must be called before open.
@@ -74,6 +76,7 @@ func (a *authenticator) open(state *catalog.State) error {
 		DecoySecret:            a.keyring.DecoySecret,
 		AdminKeyHash:           func() []byte { return *cmp.Or(a.broker.credentials.adminKeyHash.Load(), new([]byte)) },
 		ClientCAs:              a.broker.credentials.clientCAs.Load,
+		OnCertificateVerified:  a.clientExpiries.Record,
 		ProviderKeys:           a.oidcKeys.Keys,
 		Algorithms:             c.oidcAlgorithms,
 		ExpiryGrace:            max(c.SessionMaxAge, 0),

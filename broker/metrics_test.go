@@ -174,7 +174,7 @@ broker, and use one Prometheus job for each cluster. Once authentication is on, 
 bearer token with the permission node.view on the cluster, which the tenant role ~admin~ does not include.
 
 [alerts.yaml](../../cmd/release/monitoring/alerts.yaml) has an alert for each [problem](problems.md) that
-can have the severity "act now", and an alert for a cluster that does not respond.
+can have the severity "act now", an alert for a cluster that does not respond, and a warning for expiring keys and certificates.
 [dashboard.json](../../cmd/release/monitoring/dashboard.json) is a Grafana dashboard.
 
 ## Number of series

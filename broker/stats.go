@@ -205,6 +205,7 @@ func (r *reporter) currentFaults() (faults []health.Fault) {
 		}
 	}
 	add(health.IssuerDown, b.auth.oidcKeys.DescribeFailedFetches(b.catalog.Access.Issuers())...)
+	add(health.CertExpiring, b.auth.clientExpiries.Warnings(r.config.Now())...)
 	if text := b.audit.lastError.Load(); text != nil {
 		add(health.AuditBacklog, *text)
 	}

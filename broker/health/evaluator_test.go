@@ -108,7 +108,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 			b.UDP = UDP{DroppedFraction: x, RequestedBufferBytes: 7}
 		}},
 		NearLimit: {81, 79, "`most: 200`", func(_ *Status, b *Broker, x float64) {
-			b.Limits = []ResourceLimit{{"clients", "most", int64(x), 100}, {"unbounded", "off", 5, -1}}
+			b.Limits = []ResourceLimit{{"clients", "most", int64(x), 100, false}, {"unbounded", "off", 5, -1, false}}
 		}},
 		ShardHot: {5000, 4900, "shard 1 of orders", func(s *Status, b *Broker, x float64) {
 			s.Streams[0].Shards[1].InRecordsPerSec, b.CoreLoads[0] = x, 0.71

@@ -406,7 +406,12 @@ and the likely cause. Planned stops and moves are not counted.`,
 	Help: `No client can connect after the certificate expires, but open connections
 continue. The broker rereads tls_cert and tls_key every 30 s and on a reload. A
 self-signed certificate that the broker generated is renewed by a restart. The
-cluster's CA is renewed by felix cluster rotate-ca.`,
+cluster's CA is renewed by felix cluster rotate-ca.
+
+The problem also names the certificates and CAs with which clients have logged
+in since the broker started, unless they are valid for less than 28 days. Such a
+warning never becomes urgent. It ends when that client presents a newer chain to
+the same broker, or when the old chain has expired.`,
 	check: perBrokerRule(checkCertExpiring),
 }, {
 	Code:               KeyExpiring,

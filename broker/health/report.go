@@ -334,6 +334,8 @@ type ResourceLimit struct {
 	Setting string `json:"setting,omitempty"`
 	Used    int64  `json:"used"`
 	Max     int64  `json:"max"`
+	// IsNeverFreed is set for IDs that are not reused.
+	IsNeverFreed bool `json:"never_freed,omitempty"`
 }
 
 // OpenFilesSetting is the ResourceLimit.Setting for the limit on open files (RLIMIT_NOFILE). The

@@ -113,7 +113,23 @@ func checkCAExpiring(c *ruleEvaluation, b *Broker) bool {
 	return true
 }
 
+// checkClientCertsExpiring never escalates, because a client may have renewed its certificate and left this broker.
+func checkClientCertsExpiring(c *ruleEvaluation, b *Broker) {
+	if texts, _ := c.matchingFaults(b); texts != nil {
+		c.raise(Problem{
+			Subject:          b.Name + " clients",
+			Broker:           b.Name,
+			Description:      b.Name + ": " + texts[0],
+			Evidence:         texts[1:],
+			Impact:           "That client is then rejected.",
+			Advice:           "Renew the certificate and reconnect the client. A new CA must be in tls_client_ca first.",
+			SuggestedCommand: "felix connection ls",
+		})
+	}
+}
+
 func checkCertExpiring(c *ruleEvaluation, b *Broker) {
+	checkClientCertsExpiring(c, b)
 	if checkCAExpiring(c, b) {
 		return
 	}
@@ -225,6 +241,9 @@ func checkNearLimit(c *ruleEvaluation, b *Broker) {
 		switch l.Setting {
 		case "":
 			p.Advice = "This limit is fixed. Delete the " + l.Resource + " that are not needed."
+			if l.IsNeverFreed {
+				p.Advice = "This limit is fixed, and deletions do not help. Plan to copy the streams to a new cluster."
+			}
 			p.SuggestedCommand = "felix stream ls"
 		case MemoryBudgetSetting:
 			p.Advice = "Delete the streams, groups and keys that are not needed, or raise " + MemoryBudgetSetting + " on " +

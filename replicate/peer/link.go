@@ -338,6 +338,10 @@ func (m *Mesh) connect(self *localIdentity, k *link, lastProcessID *uint64) *tcp
 func (m *Mesh) dial(self *localIdentity, k *link, addr string) (c *tcp.Conn, remote handshake, err error) {
 	ctx, cancel := context.WithTimeout(m.ctx, handshakeTimeout)
 	defer cancel()
+	self, err = m.withFreshCert(self)
+	if err != nil {
+		return nil, remote, err
+	}
 	c, err = tcp.Dial(ctx, m.Network, addr, self.tlsConfig(alpnPeer))
 	if err != nil {
 		return nil, remote, err

@@ -122,6 +122,25 @@ type localIdentity struct {
 	Host
 	trusted [][]byte // DER-encoded CA certificates; the first is the issuer of cert
 	cert    *tls.Certificate
+	issuer  Authority
+}
+
+// certRenewalMargin is how long before its expiry a peer certificate is replaced.
+const certRenewalMargin = 365 * 24 * time.Hour
+
+// withFreshCert returns self, or a copy with a new certificate if the certificate is close to its expiry. The copy serves
+// only one handshake, so a clock that was wrong leaves no certificate with a wrong date behind.
+func (m *Mesh) withFreshCert(self *localIdentity) (*localIdentity, error) {
+	if self.cert.Leaf.NotAfter.Sub(m.Now()) > certRenewalMargin {
+		return self, nil
+	}
+	cert, err := self.issuer.issuePeerCert(m.Key, m.Now())
+	if err != nil {
+		return nil, fmt.Errorf("renew the peer certificate: %w", err)
+	}
+	renewed := *self
+	renewed.cert = cert
+	return &renewed, nil
 }
 
 // Listen binds the peer port and starts accepting connections. Until SetHost is called, the mesh
@@ -153,7 +172,7 @@ func (m *Mesh) SetHost(h Host, a Authority, alsoTrusted ...[]byte) error {
 		return err
 	}
 	trusted := slices.DeleteFunc(append([][]byte{a.Cert}, alsoTrusted...), func(der []byte) bool { return der == nil })
-	m.identity.Store(&localIdentity{h, trusted, cert})
+	m.identity.Store(&localIdentity{h, trusted, cert, a})
 	return nil
 }
 
@@ -234,7 +253,10 @@ func (m *Mesh) logRejection(from net.Addr, err error) {
 func (m *Mesh) serve(raw sockets.TCPConn, pending *flow.PendingConn) error {
 	timeout := time.AfterFunc(handshakeTimeout, func() { raw.Close() })
 	defer timeout.Stop()
-	self := m.identity.Load()
+	self, err := m.withFreshCert(m.identity.Load())
+	if err != nil {
+		return err
+	}
 	config := self.tlsConfig(alpnPeer, alpnJoin)
 	config.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
 		pending.Advance(stageHelloReceived)

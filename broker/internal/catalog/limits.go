@@ -255,6 +255,16 @@ func (q *Quotas) checkShardLimits(cfg *model.StreamConfig) error {
 	return q.checkShardMemory(cfg)
 }
 
+// streamIDLimit returns the next limit of checkStorageIDs. The ID of a stream is the revision that has created it.
+func streamIDLimit(revision uint64) health.ResourceLimit {
+	limit := health.ResourceLimit{Resource: "stream IDs", Used: int64(revision), Max: model.MaxStreamID, IsNeverFreed: true}
+	if revision < model.MaxWideStreamID {
+		limit.Resource = fmt.Sprintf("IDs for streams with over %d shards", model.MaxNarrowShards)
+		limit.Max = model.MaxWideStreamID
+	}
+	return limit
+}
+
 // Limits returns the current usage and the maximum of the broker-wide limits on the catalog and on
 // the memory for state, for health reports.
 func (q *Quotas) Limits() []health.ResourceLimit {
@@ -262,8 +272,10 @@ func (q *Quotas) Limits() []health.ResourceLimit {
 	n := c.Counts()
 	c.stateMu.RLock()
 	textBytes, accessBytes := c.state.totalTextBytes, c.state.measuredAccessStateBytes()
+	revision := c.state.revision
 	c.stateMu.RUnlock()
 	return []health.ResourceLimit{
+		streamIDLimit(revision),
 		{Resource: "tenants", Used: int64(n.Tenants), Max: int64(c.cfg.MaxTenants)},
 		{Resource: "namespaces", Used: int64(n.Namespaces), Max: int64(c.cfg.MaxNamespaces)},
 		{Resource: "streams and caches", Used: int64(n.Streams + n.Caches), Max: int64(c.cfg.MaxStreams)},

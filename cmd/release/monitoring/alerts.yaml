@@ -165,6 +165,15 @@ groups:
             description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: run `felix bucket backup`, and fix the error that it reports. For details, run `felix explain backup-stale`.'
             runbook_url: docs/reference/problems.md#backup-stale
             summary: 'The continuous backup is behind: it is 15 min behind'
+        - alert: FelixCredentialExpiresSoon
+          expr: max by (job, namespace, code) (felix_problem{code=~"cert-expiring|key-expiring", severity="soon"}) > 0
+          for: 3m
+          labels:
+            severity: warning
+          annotations:
+            description: '`felix doctor` names the key or the certificate, its expiry and the command to run.'
+            runbook_url: docs/reference/problems.md#cert-expiring
+            summary: An API key or a certificate is about to expire
         - alert: FelixSilent
           expr: |-
             group by (job, namespace) (up{job=~".*felix.*"} or last_over_time(felix_ready_state[1h]))

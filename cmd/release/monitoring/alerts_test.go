@@ -9,7 +9,7 @@ import (
 	"felix/broker/health"
 )
 
-// A alertRule is a Prometheus alerting rule.
+// An alertRule is a Prometheus alerting rule.
 type alertRule struct {
 	Alert       string
 	Expr        string
@@ -32,6 +32,19 @@ unless group by (job, namespace) (felix_ready_state)`,
 		"description": "No other alert of this cluster can fire. If `felix doctor` gets no response either, start the " +
 			"brokers. Otherwise check the address, certificate and key on Prometheus' targets page.",
 		"runbook_url": "docs/operations/routine/diagnose.md",
+	},
+}
+
+// expiryRule covers the expiries that never have the severity "act now", because they stop only one client.
+var expiryRule = alertRule{
+	Alert:  "FelixCredentialExpiresSoon",
+	Expr:   `max by (job, namespace, code) (felix_problem{code=~"cert-expiring|key-expiring", severity="soon"}) > 0`,
+	For:    "3m",
+	Labels: map[string]string{"severity": "warning"},
+	Annotations: map[string]string{
+		"summary":     "An API key or a certificate is about to expire",
+		"description": "`felix doctor` names the key or the certificate, its expiry and the command to run.",
+		"runbook_url": "docs/reference/problems.md#cert-expiring",
 	},
 }
 
@@ -66,7 +79,7 @@ func problemAlertRules() (rules []alertRule) {
 // generateAlerts returns the content of alerts.yaml.
 func generateAlerts() ([]byte, error) {
 	text, err := yaml.Marshal(map[string][]map[string]any{
-		"groups": {{"name": "felix", "interval": "5s", "rules": append(problemAlertRules(), noBrokerScrapedRule)}},
+		"groups": {{"name": "felix", "interval": "5s", "rules": append(problemAlertRules(), expiryRule, noBrokerScrapedRule)}},
 	})
 	return append([]byte("# Generated from felix's problem table by cmd/release/monitoring.\n"), text...), err
 }

@@ -88,6 +88,7 @@ func ruleTest(r alertRule, job, firing string, series map[string]string) object 
 func TestAlertsFire(t *testing.T) {
 	promtool(t, nil, "check", "rules", "--lint-fatal", "alerts.yaml")
 	tests := []object{
+		ruleTest(expiryRule, "bus", "...x.", map[string]string{`felix_problem{job="bus", code="key-expiring", severity="soon"}`: "1 1 1 1 0"}),
 		ruleTest(noBrokerScrapedRule, "felix", "..xx", map[string]string{`up{job="felix"}`: "0 0 0 0", `up{job="other"}`: "0 0 0 0"}),
 		ruleTest(noBrokerScrapedRule, "bus", "...x.", map[string]string{`felix_ready_state{job="bus"}`: "1 stale _ _ 1"}),
 		ruleTest(noBrokerScrapedRule, "bus", ".....", map[string]string{ // one broker is down, and the other restarts

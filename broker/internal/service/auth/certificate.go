@@ -35,7 +35,7 @@ func (c *Config) verifyCertificate(chain []*x509.Certificate, now time.Time) (*C
 		}
 	}
 	var verifiedRoots atomic.Pointer[x509.CertPool] // the CA pool that last verified the chain
-	verify := func() (err error) {
+	verify := func() error {
 		options := options
 		if c.ClientCAs != nil {
 			options.Roots = c.ClientCAs()
@@ -46,11 +46,15 @@ func (c *Config) verifyCertificate(chain []*x509.Certificate, now time.Time) (*C
 		case verifiedRoots.Load():
 			return nil
 		}
-		_, err = leaf.Verify(options)
-		if err == nil {
-			verifiedRoots.Store(options.Roots)
+		chains, err := leaf.Verify(options)
+		if err != nil {
+			return err
 		}
-		return err
+		verifiedRoots.Store(options.Roots)
+		if c.OnCertificateVerified != nil {
+			c.OnCertificateVerified(cred.Principal, chains)
+		}
+		return nil
 	}
 	if err := verify(); err != nil {
 		return nil, unauthenticatedf("verify certificate of %s: %v", cred.Principal, err)

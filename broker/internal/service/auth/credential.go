@@ -70,6 +70,8 @@ type Config struct {
 	AdminKeyHash func() []byte
 	// ClientCAs returns the CAs that sign client certificates, or nil if none are configured.
 	ClientCAs func() *x509.CertPool
+	// OnCertificateVerified, if not nil, receives the chains of each valid client certificate. It must not block.
+	OnCertificateVerified func(principal string, chains [][]*x509.Certificate)
 	// ProviderKeys returns the cached keys of an issuer, or nil before the first fetch. If they do
 	// not include the key ID kid, it starts a fetch in the background; an empty kid does not. The
 	// cached keys stay valid while the provider is unreachable.
