@@ -98,11 +98,13 @@ func (k *cluster) moveShard(stream string, shard uint32) {
 
 func nodeIndex(name string) int { return int(name[0] - load.NodeName(0)[0]) }
 
-// awaitStep returns as soon as the destination has logged a step of the planned move.
+// awaitStep returns as soon as the destination has logged a step of the planned move. Its leader may have changed
+// since the plan.
 func (k *cluster) awaitStep(planned api.ShardMove, step string) {
 	message := fmt.Sprintf(`%s shard %d of %s default/default/%s from lane %d to lane %d","attempt":%d`,
 		step, planned.Shard, planned.Kind, planned.Stream, planned.FromLane, planned.ToLane, planned.Attempt)
-	for !strings.Contains(k.Nodes[nodeIndex(planned.ToNode)].Process().LogTail(), message) {
+	hasLogged := func(n *load.Node) bool { return strings.Contains(n.Process().LogTail(), message) }
+	for !slices.ContainsFunc(k.Nodes, hasLogged) {
 		k.must(k.ctx.Err())
 		<-time.After(50 * time.Microsecond)
 	}
