@@ -99,6 +99,9 @@ func (a *userAPI) alterUserSCRAMCredentials(
 	if !a.isAuthDisabled() {
 		requestErr = a.client.session.Authorize(&changeUsersRequirement, rbac.ObjectAt(a.client.session.Tenant))
 	}
+	if requestErr == nil {
+		requestErr = a.client.session.AwaitCatalog()
+	}
 	alterations := make([]userAlteration, 0, len(req.Deletions)+len(req.Upsertions))
 	for _, d := range req.Deletions {
 		named := kmsg.AlterUserSCRAMCredentialsRequestUpsertion{Name: d.Name, Mechanism: d.Mechanism}
@@ -152,6 +155,10 @@ func (a *userAPI) alterUser(admin *adminRequest, alterations []userAlteration) e
 			return adminErrorf(codeUnacceptableCredential, "%v", err)
 		}
 		user.Credentials[mechanism] = credential
+	}
+	// This saves a quorum read and a copy of the tenant's state. Kafka reports an empty name as unacceptable.
+	if _, exists := a.client.session.Access().Users[user.Name]; change.Remove && !exists && user.Name != "" {
+		return errNoCredential
 	}
 	err := a.client.session.ChangeAccess(change)
 	switch {
