@@ -2,6 +2,7 @@ package main
 
 import (
 	"flag"
+	"log"
 	"os"
 	"time"
 
@@ -15,11 +16,16 @@ var (
 	overloadSeconds          = flag.Int("seconds", 1, "overload: duration of each phase; throughput is checked from 10 on")
 	sizedStreams             = flag.Int("streams", 2000, "size/cluster: number of streams, each with 25 shards and a group")
 	sizedConnections         = flag.Int("connections", 10_000, "size/cluster: number of connections")
-	heartbeatTimeout         = flag.Duration("heartbeat-timeout", 0, "size/cluster: the clients' HeartbeatTimeout; 0 is their default")
 	transport                = scenario.TransportFlag("joins, slow: client transport: auto (default), tcp or quic")
 )
 
 func main() {
+	if len(os.Args) == 2 && os.Args[1] == subscribersCommand {
+		if err := runSubscribers(); err != nil {
+			log.Fatal("subscribers: ", err)
+		}
+		return
+	}
 	os.Exit(scenario.Program{
 		Name: "soak",
 		Description: "Soak puts a broker under sustained load and checks ordering, backpressure and resource usage.\n" +

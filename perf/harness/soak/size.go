@@ -56,16 +56,15 @@ type largeCluster struct {
 	brokers                *load.Cluster
 	client                 *client.Client
 	streams, subscriptions int
-	closing                sync.WaitGroup // counts the open clients
 }
 
 func measureLargeCluster(r *scenario.Run) {
 	k := &largeCluster{Run: r, brokers: startCluster(r, 2), streams: max(*sizedStreams, 1)}
 	r.Logf("profiles are at http://%s/debug/pprof/", k.brokers.Nodes[0].Admin)
-	r.Cleanup(k.closing.Wait)
 	var err error
-	k.client, err = k.dial(0)
+	k.client, err = dialPatiently(r.Context(), k.brokers.Nodes[0].Listen, k.brokers.Nodes[0].CAFile)
 	r.Must(err)
+	defer k.client.Close()
 	k.measure(fmt.Sprintf("Create %d streams with %d shards", k.streams, k.streams*shardsPerStream), func() {
 		k.forEachStream(func(ctx context.Context, stream string) error {
 			return k.client.CreateStream(ctx, stream, client.StreamOptions{Shards: shardsPerStream})
@@ -80,6 +79,11 @@ func measureLargeCluster(r *scenario.Run) {
 	k.measureCrash("second-probe")
 	k.measure("Publish another record to each shard", func() { k.publishToEachShard(1) })
 	k.measure("Process those records", func() { k.processEachShard(1) })
+	for _, name := range []string{"felix_cluster_elections_won_total", "felix_unauthenticated_connections_evicted_total"} {
+		count, err := k.metric(name)
+		k.Must(err)
+		k.report("`"+name+"`", fmt.Sprint(count))
+	}
 }
 
 func (k *largeCluster) measureRequests() {
@@ -127,35 +131,17 @@ func (k *largeCluster) measure(subject string, operation func()) {
 	k.report(subject, fmt.Sprintf("%.2f s", time.Since(start).Seconds()))
 }
 
-// dial connects a client, which is closed when the scenario ends.
-func (k *largeCluster) dial(number int) (*client.Client, error) {
-	n := k.brokers.Nodes[number%len(k.brokers.Nodes)]
-	c, err := client.Dial(k.Context(), n.Listen, client.WithCAFile(n.CAFile), client.WithTransport(client.TCP),
-		client.WithTuning(client.Tuning{RetryTimeout: 5 * time.Minute, Attempts: 1000, HeartbeatTimeout: *heartbeatTimeout}))
-	if err == nil {
-		k.closing.Go(func() {
-			<-k.Context().Done()
-			c.Close()
-		})
-	}
-	return c, err
-}
-
-// forEach calls f concurrently for the numbers below count, and ends the scenario after an error.
-func (k *largeCluster) forEach(count int, f func(context.Context, int) error) {
+// forEachStream calls f concurrently, and ends the scenario after an error.
+func (k *largeCluster) forEachStream(f func(ctx context.Context, stream string) error) {
 	calls, ctx := errgroup.WithContext(k.Context())
 	calls.SetLimit(16)
-	for i := range count {
-		calls.Go(func() error { return f(ctx, i) })
+	for i := range k.streams {
+		calls.Go(func() error { return f(ctx, streamName(i)) })
 	}
 	k.Must(calls.Wait())
 }
 
 func streamName(number int) string { return fmt.Sprint("stream-", number) }
-
-func (k *largeCluster) forEachStream(f func(ctx context.Context, stream string) error) {
-	k.forEach(k.streams, func(ctx context.Context, i int) error { return f(ctx, streamName(i)) })
-}
 
 func (k *largeCluster) publishToEachShard(offset uint64) {
 	k.forEachStream(func(ctx context.Context, stream string) error {
@@ -202,27 +188,6 @@ func (k *largeCluster) processEachShard(offset client.Offset) {
 		}
 		return nil
 	})
-}
-
-// connectSubscribers adds clients that subscribe to single shards, until the brokers have that many TCP connections.
-func (k *largeCluster) connectSubscribers(connections int) {
-	const batchSize, subscriptionsPerClient = 25, 20
-	for clients := 0; ; clients += batchSize {
-		open, err := k.metric("felix_tcp_connections")
-		k.Must(err)
-		if open >= int64(connections) {
-			k.subscriptions = clients * subscriptionsPerClient
-			k.report("Subscribers", fmt.Sprintf("%d clients with %d connections", clients, open))
-			return
-		}
-		k.forEach(batchSize, func(_ context.Context, i int) error {
-			c, err := k.dial(i)
-			for shard := uint32(0); shard < subscriptionsPerClient && err == nil; shard++ {
-				_, err = c.Subscribe(k.Context(), streamName((clients+i)%k.streams), client.Shard(shard))
-			}
-			return err
-		})
-	}
 }
 
 func (k *largeCluster) runCLI(command string) {
