@@ -20,7 +20,7 @@ import (
 func TestKeycloak(t *testing.T) {
 	base := os.Getenv("FELIX_KEYCLOAK")
 	if base == "" {
-		t.Skip(".ci/keycloak runs it")
+		t.Skip("needs a Keycloak server; .ci/keycloak runs it")
 	}
 	var admin string
 	send := func(method, path, body string, out any) {

@@ -465,7 +465,7 @@ func TestLiveTail(t *testing.T) {
 
 func TestEventsOutlastTheTimeouts(t *testing.T) {
 	if !*heavy {
-		t.Skip("slow test; run it with -heavy")
+		t.Skip("slow test; run it with -heavy, as the nightly step system does at its end")
 	}
 	t.Parallel()
 	next := newTestBroker(t).follow("/v1/status")

@@ -3,6 +3,7 @@ package main
 import (
 	"encoding/json"
 	"fmt"
+	"os/exec"
 	"runtime"
 	"syscall"
 	"time"
@@ -91,6 +92,18 @@ func (n *node) awaitTiered(s *stream, minimum float64) (share float64) {
 		n.Fatalf("only %.1f %% of stream %s is tiered after %v: %s", 100*share, s.name, limit, n.Get("/v1/bucket"))
 	}
 	return share
+}
+
+func runContractTest(r *run) {
+	for _, kind := range []stores.Kind{stores.SeaweedFS, stores.Azurite} {
+		store := r.startObjectStore(kind)
+		test := exec.CommandContext(r.Context(), "go", "test", "-C", r.RepoRoot(), "-count=1", "-tags=system",
+			"./broker/internal/objstore/backends", "-run=TestServerKeepsTheContract", "-store="+store.URL)
+		test.Env = append(test.Environ(), store.Env...)
+		if output, err := test.CombinedOutput(); err != nil {
+			r.Errorf("%s: %v\n%s", kind, err, output)
+		}
+	}
 }
 
 // runSmallDisk sets no local retention, so only the filling disk removes local records.

@@ -68,6 +68,7 @@ func main() {
 			row("keys/distinct", "compaction of 20 million distinct keys with 64 MiB", runDistinctKeys),
 			row("keys/writes", "bytes that compaction by key writes on each of three replicas", runKeyWrites),
 			row("keys/latency", "effect of compaction by key on another stream", runKeyLatency),
+			row("bucket/contract", "the test of the storage backends, against S3 and Azure Blob Storage", runContractTest),
 			row("bucket/erase-s3", "restore of a loaded cluster from S3 after the loss of all disks", eraseAllDisks(stores.SeaweedFS)),
 			row("bucket/erase-azure", "the same with Azure Blob Storage", eraseAllDisks(stores.Azurite)),
 			row("bucket/small-disk", "5 GB through a disk of 1 GiB", runSmallDisk),

@@ -13,7 +13,7 @@ var serverURL = flag.String("store", "", "URL of an empty prefix on a real serve
 
 func TestServerKeepsTheContract(t *testing.T) {
 	if *serverURL == "" {
-		t.Skip("needs -store")
+		t.Skip("needs -store; the nightly step storage passes it")
 	}
 	store := open(t, *serverURL)
 	checkContract(t, store, 33<<20)
