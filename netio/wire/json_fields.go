@@ -27,6 +27,8 @@ type fieldCodec struct {
 
 	input     *jsonObjectIndex // the object being decoded; nil when encoding
 	errorText string           // description of the first error; decoding stops once it is set
+	// elements decodes the objects in arrays. It is reused, because an index is far larger than a short nested array.
+	elements *fieldCodec
 }
 
 // rawValue returns the JSON text of the named field, or nil if the field is absent or decoding has
@@ -374,13 +376,16 @@ func objectArrayField[T any](f *fieldCodec, name string, v *[]T, minElemBytes in
 	// If the array has more elements than this capacity, at least one is too short to be valid, and
 	// decoding stops there.
 	items := make([]T, 0, min(n, len(value)/minElemBytes+1))
-	sub := fieldCodec{input: new(jsonObjectIndex)}
+	if f.elements == nil {
+		f.elements = &fieldCodec{input: new(jsonObjectIndex)}
+	}
+	sub := f.elements
 	forEachElement(value, func(i int, raw []byte) bool {
 		var empty T
 		items = append(items, empty)
 		sub.errorText = sub.input.parse(raw)
 		if sub.errorText == "" {
-			elem(&items[i], &sub)
+			elem(&items[i], sub)
 		}
 		if sub.errorText != "" {
 			f.fail(name, "element "+itoa(uint64(i))+": "+sub.errorText)
