@@ -197,12 +197,12 @@ func (r *runner) check(t *testing.T, target target, choices []byte, fillsFrame b
 			t.Fatalf("%s: %v", req, err)
 		}
 		t.Logf("%s: request %d, response %d, allocated %d of %d bytes: %.200q", req,
-			m.requestBytes, m.responseBytes, m.allocatedBytes, allocationLimit(target.name, m), m.responseStart)
-		if isRaceBuild || m.allocatedBytes <= allocationLimit(target.name, m) {
+			m.requestBytes, m.responseBytes, m.allocatedBytes, allocationLimit(req, m), m.responseStart)
+		if isRaceBuild || m.allocatedBytes <= allocationLimit(req, m) {
 			break
 		}
 	}
-	if limit := allocationLimit(target.name, m); !isRaceBuild && m.allocatedBytes > limit {
+	if limit := allocationLimit(req, m); !isRaceBuild && m.allocatedBytes > limit {
 		t.Errorf("%s: allocated %d bytes, want at most %d", req, m.allocatedBytes, limit)
 	}
 	mustBeAccepted := !slices.ContainsFunc(req.fields, field.isExtreme) && !slices.Contains(alwaysInvalid, target.name)
