@@ -1,6 +1,8 @@
 package perf
 
 import (
+	"bytes"
+	"encoding/json"
 	"fmt"
 	"os"
 	"strings"
@@ -30,30 +32,48 @@ func TestDocumentsMatchRecordedSession(t *testing.T) {
 	}
 }
 
-// headlineWorkloads names the rows of the recorded report that README.md shows.
-var headlineWorkloads = []string{
-	"Publish to disk, synced before the ack, single 256 B records",
-	"Three brokers: publish, synced by a quorum, single 256 B records",
-	"Publish to disk, synced later, batches of 64 × 4 KiB",
+// A sustainedResult is a line of results/sustained.jsonl.
+type sustainedResult struct {
+	Row, System, Problem string
+	Values               map[string]float64
+	AckMicros            map[string]float64 `json:"ack_us"`
 }
 
-// TestReadmeMatchesRecordedSession checks the small table in README.md, which has the results over TCP
-// without the CPU times.
-func TestReadmeMatchesRecordedSession(t *testing.T) {
-	report, err := os.ReadFile("results/session.md")
+// latestResult returns the last result of a row and a system, which must be valid.
+func latestResult(t *testing.T, row, system string) (latest sustainedResult) {
+	lines, err := os.ReadFile("results/sustained.jsonl")
 	if err != nil {
 		t.Fatal(err)
 	}
-	table := "| Workload | felix over TCP | NATS | felix against NATS |\n| --- | --- | --- | --- |\n"
-	for _, workload := range headlineWorkloads {
-		_, rest, found := strings.Cut(string(report), "\n| "+workload+" | ")
-		if !found {
-			t.Fatalf("the recorded report has no row %q", workload)
+	for line := range bytes.Lines(lines) {
+		var r sustainedResult
+		if err := json.Unmarshal(line, &r); err != nil {
+			t.Fatal(err)
 		}
-		cells := strings.SplitN(rest, " | ", 5) // TCP, QUIC, NATS, TCP against NATS, and the rest
-		felixRate, _, _ := strings.Cut(cells[0], " (")
-		natsRate, _, _ := strings.Cut(cells[2], " (")
-		table += fmt.Sprintf("| %s | %s | %s | %s |\n", workload, felixRate, natsRate, cells[3])
+		if r.Row == row && r.System == system {
+			latest = r
+		}
+	}
+	if latest.Row == "" || latest.Problem != "" {
+		t.Fatalf("%s has no valid result for %s: %+v", system, row, latest)
+	}
+	return latest
+}
+
+func TestReadmeMatchesSustainedResults(t *testing.T) {
+	table := "| Load | Broker | Median ack | p99 ack | CPU per record | Memory |\n|---|---|--:|--:|--:|--:|\n"
+	for _, line := range []struct{ load, row, system, broker string }{
+		{"One broker, 20 MB/s", "steady/1/random", "felix", "**felix, with fsync**"},
+		{"", "steady/1/random", "kafka-fsync", "Kafka, with fsync"},
+		{"", "steady/1/random", "kafka", "Kafka, without fsync"},
+		{"", "steady/1/random", "nats", "NATS, without fsync"},
+		{"Three brokers, 10 MB/s", "steady/3/random", "felix", "**felix, with fsync**"},
+		{"", "steady/3/random", "kafka", "Kafka, without fsync"},
+		{"", "steady/3/random", "nats", "NATS, without fsync"},
+	} {
+		r := latestResult(t, line.row, line.system)
+		table += fmt.Sprintf("| %s | %s | %.1f ms | %.0f ms | %.0f µs | %.0f MiB |\n", line.load, line.broker,
+			r.AckMicros["p50"]/1e3, r.AckMicros["p99"]/1e3, r.Values["cpu_us_per_record"], r.Values["peak_rss_mib"])
 	}
 	const file = "../README.md"
 	text, err := os.ReadFile(file)
