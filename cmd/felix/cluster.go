@@ -70,6 +70,10 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 		}
 		err := a.retryDuringOutage(cmd.Context(), retryUntil, fetch)
 		isHealthy := func() bool { return r.Stable && len(r.Nodes) >= brokers }
+		if err == nil && !isHealthy() && wait > 0 && a.interactive {
+			fmt.Fprintf(a.stderr, "felix: waiting up to %v for a stable cluster with %s; the current status is:\n%s",
+				wait, pluralize(max(brokers, len(r.Nodes)), "broker"), formatClusterStatus(&r))
+		}
 		for err == nil && !isHealthy() && time.Now().Before(end) {
 			err = a.pollAgain(cmd.Context(), retryUntil, fetch)
 		}

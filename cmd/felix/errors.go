@@ -34,7 +34,7 @@ const (
 const (
 	hintCheckNamespace    = "check --tenant and --namespace; creating a stream also creates its tenant and namespace"
 	hintReportBug         = "retry; if the error persists, report it with this output and the output of `felix version`"
-	hintSetCA             = "retry with `--ca FILE`, where FILE is the certificate that the broker exports (tls_cert_export)"
+	hintSetCA             = "retry with `--ca FILE`, where FILE is the broker's CA, by default tls/cert.pem in its data directory"
 	hintSpecifyDataDir    = "specify a broker's data directory, which felixd prints at startup"
 	hintProvideCredential = "retry with `--key-file FILE`, where FILE holds an API key for this tenant, or run felix login first"
 	hintCheckPermissions  = "check your permissions with `felix whoami`"

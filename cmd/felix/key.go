@@ -106,7 +106,8 @@ func (a *app) keyCreateCommand() *cobra.Command {
 // turns on authentication, which would lock such a caller out of the next request.
 func (a *app) checkCallerNotLockedOut(cmd *cobra.Command) error {
 	var who api.Caller
-	err := a.callAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
+	admin := a.newAdminClient(cmd, writeAccess) // The change must go to the same broker.
+	_, err := admin.do(cmd.Context(), http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
 	if err != nil || who.Principal != "" {
 		return err
 	}
