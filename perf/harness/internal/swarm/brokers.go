@@ -274,6 +274,7 @@ func (d *deployment) collectEvidence(failure error) (dir string, report error) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
 	defer cancel()
+	save("failure", []byte(failure.Error()+"\n"))
 	var stacks strings.Builder
 	errs = append(errs, pprof.Lookup("goroutine").WriteTo(&stacks, 1))
 	save("swarm.goroutines", []byte(stacks.String()))

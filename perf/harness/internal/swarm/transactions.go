@@ -230,6 +230,7 @@ func (a *app) produceWrites(c *kgo.Client, writes []*write) error {
 		w.hasTimestamp = true
 		records[i] = w.kafkaRecord(w.stream)
 	}
+	defer context.AfterFunc(a.ctx, c.Close)() // franz-go ignores the context of records that it has already sent.
 	if err := c.ProduceSync(a.ctx, records...).FirstErr(); err != nil {
 		return err
 	}
