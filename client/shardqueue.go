@@ -464,6 +464,10 @@ func (q *shardQueue) retryOrFail(f *publishFrame, e *Error) {
 	}
 	f.lastErr = e
 	wait, again := c.shouldRetry(&f.retries, e, retryModeByGuarantee[f.guarantee])
+	if !again && e.Code == 0 && e.Retry == RetryAfter {
+		// The application cannot act on a rejected sequence number, but it can publish again.
+		e = unavailableError("publish", "", fmt.Errorf("the retry timeout has passed; last attempt: %s", e.Message))
+	}
 	if !again || e.Code == wire.CodeStaleWidth {
 		q.failFrame(f, e)
 		return

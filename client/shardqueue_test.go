@@ -378,6 +378,20 @@ func testLostProducerState(t *testing.T) {
 	checkOrder(t, b, 1, 8)
 }
 
+func TestRetryTimeoutAtARejectedSequenceNumberIsUnavailability(t *testing.T) {
+	memnet.Test(t, func(t *testing.T) {
+		b := newFakeBroker(t)
+		b.stream("orders", 1)
+		c := b.dial(WithTuning(Tuning{RetryTimeout: time.Second}))
+		for _, reason := range []wire.RefusalReason{{Kind: wire.RefusalUnknownProducer}, {Kind: wire.RefusalSequenceGap}} {
+			b.setPublishHook(func(*fakePublish) fakeVerdict { return fakeVerdict{refused: &reason} })
+			if _, err := c.Publish(within(t), "orders", nil); !errors.Is(err, ErrUnavailable) {
+				t.Errorf("%v: got %v, want ErrUnavailable", reason.Kind, err)
+			}
+		}
+	})
+}
+
 // A publish whose context ends before it is sent is canceled, and the other publishes in its frame
 // continue.
 func TestUnsentPublishIsCanceled(t *testing.T) {
