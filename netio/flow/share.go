@@ -157,7 +157,12 @@ func (b *SharedBudget) NewShareOnCore(core Core, tenant, meter *Meter) *Share {
 		t = new(tenantShare)
 		b.tenants[key] = t
 		if tenant != nil {
-			runtime.AddCleanup(tenant, b.forgetTenant, key)
+			// The budget can reach the tenant through its callbacks, so a strong reference would keep both in memory.
+			runtime.AddCleanup(tenant, func(budget weak.Pointer[SharedBudget]) {
+				if b := budget.Value(); b != nil {
+					b.forgetTenant(key)
+				}
+			}, weak.Make(b))
 		}
 	}
 	return &Share{budget: b, tenant: t, meter: meter, core: core}

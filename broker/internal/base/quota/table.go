@@ -97,7 +97,13 @@ func (t *Table) Tenant(name string) *Tenant {
 	}
 	tenant := &Tenant{Name: name, Memory: t.Memory.NewChild(), table: t}
 	t.tenants[name] = weak.Make(tenant)
-	runtime.AddCleanup(tenant, t.forget, name)
+	// The table can reach the whole broker, so a strong reference would keep a closed broker in memory.
+	table := weak.Make(t)
+	runtime.AddCleanup(tenant, func(name string) {
+		if t := table.Value(); t != nil {
+			t.forget(name)
+		}
+	}, name)
 	return tenant
 }
 
