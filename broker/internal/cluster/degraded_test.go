@@ -30,19 +30,20 @@ func (p *process) workCounters() func() (time.Duration, uint64) {
 // cpuPeriod is the period of a CPU quota, as in Linux.
 const cpuPeriod = 100 * time.Millisecond
 
-// awaitCPU blocks while the process has used up its CPU quota.
-func (p *process) awaitCPU() {
+// awaitCPU blocks while the process has used up its CPU quota. Each waiter resumes at a time of its own, because
+// synctest fires simultaneous timers in random order.
+func (p *process) awaitCPU(waiter any) {
 	quota := time.Duration(p.m.cpuQuota.Load())
 	if phase := time.Since(p.w.startedAt) % cpuPeriod; quota > 0 && phase >= quota && p.ctx.Err() == nil {
-		sleep(cpuPeriod - phase)
+		sleep(cpuPeriod - phase + p.w.jitter(fmt.Sprint(waiter), quota/10))
 	}
 }
 
 // A cpuThrottle applies the CPU quota to an event loop.
 type cpuThrottle struct{ *process }
 
-func (c cpuThrottle) Poll(*core.Loop) int {
-	c.awaitCPU()
+func (c cpuThrottle) Poll(l *core.Loop) int {
+	c.awaitCPU(l.ID())
 	return 0
 }
 

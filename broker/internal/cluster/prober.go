@@ -20,6 +20,8 @@ const (
 	// idleProbeInterval is the time between two probes in an idle cluster. It is a multiple of heartbeatInterval, so
 	// the probes rarely wake a process by themselves.
 	idleProbeInterval = 5 * heartbeatInterval
+	// probeOffset gives probes and heartbeats a fixed order in the simulator. A real process still wakes only once.
+	probeOffset = 100 * time.Nanosecond
 	// activePeriod is how long probes continue at the full rate after their last reason.
 	activePeriod = 2 * time.Second
 )
@@ -160,7 +162,7 @@ func (p *prober) run() {
 	for dueAt := p.Elapsed(); ; {
 		interval := p.sendProbes(p.measure(dueAt))
 		now := p.Elapsed()
-		dueAt = now + interval - now%interval
+		dueAt = now + interval - now%interval + probeOffset
 		timer.Reset(dueAt - now)
 		select {
 		case <-timer.C:

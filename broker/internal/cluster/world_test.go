@@ -618,7 +618,7 @@ func (p *process) connect(k *link, peer *process) {
 }
 
 func (p *process) deliver(peer *process, frame []byte) (ok bool) {
-	peer.awaitCPU()
+	peer.awaitCPU(p.m.name)
 	p.w.locked(func() {
 		if ok = p.ctx.Err() == nil && peer.ctx.Err() == nil && !p.w.partitioned[[2]*machine{p.m, peer.m}]; ok {
 			peer.readers.Add(1)
