@@ -56,6 +56,7 @@ type largeCluster struct {
 	brokers                *load.Cluster
 	client                 *client.Client
 	streams, subscriptions int
+	stopSubscribers        func() error
 }
 
 func measureLargeCluster(r *scenario.Run) {
@@ -77,6 +78,7 @@ func measureLargeCluster(r *scenario.Run) {
 	k.measure("Connect the subscribers", func() { k.connectSubscribers(*sizedConnections) })
 	k.measureRequests()
 	k.measureCrash("second-probe")
+	k.Must(k.stopSubscribers())
 	k.measure("Publish another record to each shard", func() { k.publishToEachShard(1) })
 	k.measure("Process those records", func() { k.processEachShard(1) })
 	for _, name := range []string{"felix_cluster_elections_won_total", "felix_unauthenticated_connections_evicted_total"} {

@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"os/exec"
+	"sync"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -49,10 +50,11 @@ func (k *largeCluster) connectSubscribers(connections int) {
 	input, err := child.StdinPipe()
 	k.Must(err)
 	k.Must(child.Start())
-	k.Cleanup(func() {
+	k.stopSubscribers = sync.OnceValue(func() error {
 		input.Close()
-		k.Must(child.Wait())
+		return child.Wait()
 	})
+	k.Cleanup(func() { k.Must(k.stopSubscribers()) })
 	k.Must(json.NewEncoder(input).Encode(plan))
 	k.subscriptions = plan.Clients * subscriptionsPerClient
 	k.awaitSubscriptions()

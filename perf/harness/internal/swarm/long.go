@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -36,6 +37,8 @@ const (
 	slowLinkBytesPerSec = 1 << 20
 	// rotationsPerRun is below the four rotations of the CA that a client outlasts without a new CA file.
 	rotationsPerRun = 2
+	// A run keeps one heap profile for each heapProfileInterval.
+	heapProfileInterval = 20 * time.Minute
 )
 
 // BuildWithShortGrace builds a felixd whose sweeper may delete objects after two minutes, and returns its path. The
@@ -59,7 +62,7 @@ type LongRunConfig struct {
 	Seed      uint64
 	Length    time.Duration // no round starts after this time
 	OldFelixd string        // path of the build with which the cluster starts
-	ReportDir string        // receives seed-N.csv and seed-N.svg after each round
+	ReportDir string        // receives seed-N.csv, seed-N.svg and a heap profile after each round
 }
 
 // A longRun is a cluster that serves one trial after another.
@@ -317,5 +320,16 @@ func (l *longRun) measure(a *app) {
 		add("p99 of the publishes in a round (ms)", "all", 1e3*scenario.Percentile(latencies, 99).Seconds())
 		add("Longest publish in a round (ms)", "all", 1e3*slices.Max(latencies).Seconds())
 	}
-	a.must("save the timeline", l.timeline.Save(filepath.Join(l.ReportDir, fmt.Sprint("seed-", l.Seed))))
+	path := filepath.Join(l.ReportDir, fmt.Sprint("seed-", l.Seed))
+	a.must("save the timeline", l.timeline.Save(path))
+	a.saveHeapProfile(fmt.Sprintf("%s-%.0fmin.heap", path, elapsed.Round(heapProfileInterval).Minutes()))
+}
+
+// saveHeapProfile saves the profile of the broker that is never restarted.
+func (a *app) saveHeapProfile(path string) {
+	var profile []byte
+	_, err := a.brokers.Nodes[0].REST.Do(a.ctx, http.MethodGet, "/debug/pprof/heap", nil, &profile)
+	if a.must("read the heap profile", err) {
+		a.must("save the heap profile", os.WriteFile(path, profile, 0o644))
+	}
 }
