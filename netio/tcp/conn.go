@@ -70,6 +70,10 @@ func Server(ctx context.Context, t sockets.TCPConn, config *tls.Config, handshak
 	if err != nil {
 		return nil, err
 	}
+	// Clients give up while they wait in a long accept queue. Their handshakes would keep that queue long.
+	if s.inMemory == nil && s.peerHasClosed() {
+		return nil, io.EOF
+	}
 	s.handshakeSlots = handshakeSlots
 	return handshake(ctx, s, tls.Server(s, config))
 }

@@ -3,12 +3,17 @@ package tcp
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"errors"
 	"io"
+	"net"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
+
+	"felix/core/await"
 )
 
 func TestTryWriteAllNeverWaits(t *testing.T) {
@@ -105,5 +110,30 @@ func TestBlockedSendBufferIsReported(t *testing.T) {
 	check(t, err)
 	if callsWhileBlocked == 0 || held.Load() != 0 {
 		t.Errorf("%d calls while blocked, and %d bytes held afterwards", callsWhileBlocked, held.Load())
+	}
+}
+
+func TestNoHandshakeIsComputedForAClientThatHasLeft(t *testing.T) {
+	l := listen(t)
+	forServer, forClient := configs(t)
+	forServer.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) {
+		t.Error("the server has started the handshake")
+		return nil, nil
+	}
+	client, err := net.Dial("tcp", l.Addr().String())
+	check(t, err)
+	check(t, client.SetReadDeadline(time.Now()))
+	_ = tls.Client(client, forClient).Handshake() // It times out after it has sent its first message.
+	check(t, client.Close())
+	raw, err := l.AcceptTCP()
+	check(t, err)
+	defer raw.Close()
+	s, err := newSocket(raw)
+	check(t, err)
+	if !(await.Poller{Interval: time.Millisecond, Timeout: time.Minute}).Poll(s.peerHasClosed) {
+		t.Fatal("the close has not arrived")
+	}
+	if _, err := Server(t.Context(), raw, forServer, nil); err != io.EOF {
+		t.Errorf("got %v, want io.EOF", err)
 	}
 }
