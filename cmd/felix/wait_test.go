@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -40,5 +41,23 @@ func TestWaitsOutlastARestartOfTheBroker(t *testing.T) {
 		}))
 		user{t: t}.run(exitOK, "%s --admin %s", line, admin.URL)
 		admin.Close()
+	}
+}
+
+func TestStatusExplainsItsWaitOnlyOnATerminal(t *testing.T) {
+	t.Parallel()
+	var polls atomic.Int32
+	admin := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		json.NewEncoder(w).Encode(api.ClusterReport{Stable: polls.Add(1)%2 == 0})
+	}))
+	defer admin.Close()
+	for _, isTerminal := range []bool{false, true} {
+		var output strings.Builder
+		args := []string{"cluster", "status", "--wait", "1m", "--admin", admin.URL}
+		code := run(t.Context(), processEnv{args: args, stdout: &output, stderr: &output, interactive: isTerminal})
+		if code != exitOK || strings.Contains(output.String(), "waiting up to 1m") != isTerminal {
+			t.Errorf("terminal %t: exit code %d with the output:\n%s", isTerminal, code, &output)
+		}
 	}
 }
