@@ -191,12 +191,16 @@ func (a *app) awaitStability() {
 
 // await waits until condition returns nil. Its last error explains the stall if that never happens.
 func (a *app) await(condition func() error) {
-	lastLog := time.Now()
+	start := time.Now()
+	lastLog := start
 	for err := condition(); err != nil && a.ctx.Err() == nil; err = condition() {
 		a.setState("%v", err)
 		if time.Since(lastLog) > 3*time.Second {
 			lastLog = time.Now()
 			a.logVerbosely("%s is waiting: %v", a.name, err)
+			if a.env.long != nil && time.Since(start) < maxProbationWait && a.hasDegradedBroker() {
+				a.madeProgress()
+			}
 		}
 		pace.Sleep(a.ctx, retryPause)
 	}

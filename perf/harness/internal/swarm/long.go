@@ -39,6 +39,9 @@ const (
 	rotationsPerRun = 2
 	// A run keeps one heap profile for each heapProfileInterval.
 	heapProfileInterval = 20 * time.Minute
+	// maxProbationWait extends a wait while a broker is degraded. After repeated faults, a broker gets no lanes for 160 s,
+	// and each further delay restarts that time; see package probe.
+	maxProbationWait = 3 * 160 * time.Second
 )
 
 // BuildWithShortGrace builds a felixd whose sweeper may delete objects after two minutes, and returns its path. The
@@ -260,6 +263,20 @@ func (l *longRun) chooseEvent(p plan, rotates bool) (string, func(*app)) {
 		return "a cut link", disturb(&l.cutNode)
 	}
 	return "intact links", func(*app) {}
+}
+
+// hasDegradedBroker asks the broker that is never restarted. It returns false if that request fails.
+func (a *app) hasDegradedBroker() bool {
+	report, err := a.brokers.Nodes[0].REST.Cluster(a.ctx)
+	if err != nil {
+		return false
+	}
+	for _, n := range report.Nodes {
+		if strings.Contains(n.IneligibleReason, "slower than its peers") {
+			return true
+		}
+	}
+	return false
 }
 
 func rotateSecrets(a *app) {
