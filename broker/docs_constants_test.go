@@ -9,6 +9,7 @@ import (
 	"go/token"
 	"go/types"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -47,7 +48,8 @@ func (s *sourceConstants) Import(path string) (*types.Package, error) {
 	if p := s.packages[path]; p != nil {
 		return p, nil
 	}
-	if dir, ok := strings.CutPrefix(path, "felix/"); ok {
+	modulePrefix := strings.TrimSuffix(reflect.TypeFor[Config]().PkgPath(), "broker")
+	if dir, ok := strings.CutPrefix(path, modulePrefix); ok {
 		return s.load(path, filepath.Join("..", dir))
 	}
 	if path == "math" || path == "time" {
