@@ -320,6 +320,7 @@ func backUp(a *app) {
 		a.logVerbosely("%v", err) // A backup may fail if a shard moves or a broker stops.
 		return
 	}
+	a.madeProgress()
 	restored := a.brokers.newRestored("restored")
 	if !a.check(a.ctx, "back up", err) ||
 		!a.must("restore", a.runCLI("restore", backup, restored.Config.DataDir, fmt.Sprint("--keep-ca=", keepsCA))) {
