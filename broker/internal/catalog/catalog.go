@@ -397,8 +397,16 @@ func (c *Catalog) openStream(s *stream) {
 func (c *Catalog) unregisterStream(s *shard.Stream) {
 	if !s.Config.Durable {
 		c.streamsByID.Delete(s.ID)
+	} else if c.state.layout != nil {
+		// A cluster remembers thousands of deleted streams, which must not keep their shards in memory.
+		c.stateMu.Lock()
+		placeholder := c.state.addDeletedStream(s.ID)
+		c.stateMu.Unlock()
+		placeholder.SetOrigin(s.Origin())
+		c.streamsByID.Store(s.ID, placeholder)
 	}
 	c.names.remove(s)
+	c.deletedStreamsPruneThreshold -= len(s.Shards()) - 1 // Each shard holds memory until its stream is pruned.
 	if len(c.state.deletedStreams) > c.deletedStreamsPruneThreshold {
 		c.pruneDeletedStreams()
 		c.deletedStreamsPruneThreshold = 2*len(c.state.deletedStreams) + 64

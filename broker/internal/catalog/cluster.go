@@ -96,8 +96,8 @@ func (c *Catalog) WaitForRevision(ctx context.Context, revision uint64) error {
 }
 
 // StreamByID returns the stream with the given ID, or nil if it is unknown or the broker is
-// standalone. It also returns recently deleted durable streams. ID 0 is the stream that replicates
-// the catalog itself. StreamByID may be called on an event loop.
+// standalone. It also returns recently deleted durable streams, which may lack their configuration and shards.
+// ID 0 is the stream that replicates the catalog itself. StreamByID may be called on an event loop.
 func (c *Catalog) StreamByID(id uint64) *shard.Stream {
 	s, _ := c.streamsByID.Load(id)
 	return s

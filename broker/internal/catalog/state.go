@@ -306,9 +306,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		}
 		// The stream is unknown, as when a snapshot lists a deletion that a lane may not have
 		// completed.
-		s := shard.NewStream(e.StreamID, model.StreamConfig{})
-		s.MarkDeleted()
-		st.deletedStreams[s.ID] = s
+		st.addDeletedStream(e.StreamID)
 	case opDeleteNamespace:
 		if t := st.tenants.byName[e.Tenant]; t != nil && t.namespaces.byName[e.Namespace] != nil {
 			deleted = st.deleteNamespace(t, t.namespaces.byName[e.Namespace], e.UsedEpochs, nil)
@@ -472,6 +470,14 @@ func (st *State) deleteStream(s *stream, usedEpochs uint64, deleted []*shard.Str
 	}
 	s.MarkDeleted()
 	return append(deleted, s.Stream)
+}
+
+// addDeletedStream stores and returns a deleted stream that has neither a configuration nor shards.
+func (st *State) addDeletedStream(id uint64) *shard.Stream {
+	s := shard.NewStream(id, model.StreamConfig{})
+	s.MarkDeleted()
+	st.deletedStreams[id] = s
+	return s
 }
 
 // deleteNamespace removes a namespace with all its streams and caches. It appends them to the given
