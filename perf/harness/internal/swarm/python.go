@@ -217,9 +217,13 @@ func workWithPython(a *app) {
 
 // pollWithPython processes the jobs of one poll.
 func (q *workQueue) pollWithPython(p *pythonClient, shard uint32) {
+	maxRecords := pick(q.random, 1, 32, 200)
+	if q.isRedriving.Load() {
+		maxRecords = 1 // End markers can arrive faster than the worker settles them, and would delay the other shards.
+	}
 	var jobs []pythonRecord
 	err := p.call("poll", arguments{
-		"shard": shard, "max_records": pick(q.random, 1, 32, 200), "wait": pick(q.random, 0, 0.01, 0.05),
+		"shard": shard, "max_records": maxRecords, "wait": pick(q.random, 0, 0.01, 0.05),
 		"consumer": pick[any](q.random, nil, "worker"),
 	}, &jobs)
 	if !q.check(q.ctx, "poll", err) {
