@@ -30,6 +30,8 @@ const (
 	// Each record is read again between one and two canaryRereadIntervals after its ack. That is after a tiered record
 	// has left the disks, and before retention or compaction may remove it.
 	canaryRereadInterval = 30 * time.Second
+	// slowPublishAfter is the wait after which the state of the brokers is saved, so that the wait can be explained.
+	slowPublishAfter = 8 * time.Second
 )
 
 // canaries holds what the canaries share. Its methods are safe for concurrent use.
@@ -159,7 +161,12 @@ func (k *canary) publishNext() {
 	offset := k.ackedRecords.Load()
 	key, payload := k.record(offset)
 	start := time.Now()
+	watchdog := time.AfterFunc(slowPublishAfter, func() {
+		dir, err := k.brokers.collectEvidence(fmt.Errorf("a publish of %s has waited for %v", k.name, slowPublishAfter))
+		k.env.run.Logf("WARNING: %v; evidence: %s", err, dir)
+	})
 	ack, err := k.client.Publish(k.ctx, k.stream, payload, client.Key(key))
+	watchdog.Stop()
 	if !k.must("publish", err) {
 		return
 	}
