@@ -8,25 +8,31 @@ import (
 	"time"
 	"weak"
 
+	"felix/broker"
 	"felix/broker/internal/shard"
+	"felix/client"
 	"felix/netio/memnet"
 )
 
 func TestDeletedStreamsAreGarbageCollected(t *testing.T) {
-	memnet.Run(t, "standalone", func(t *testing.T) { newFixture(t).checkDeletedStreamsAreCollected(100) })
+	memnet.Run(t, "standalone", func(t *testing.T) {
+		// A continuous backup would also prune the deleted streams.
+		f := newFixture(t, func(_ *fixture, config *broker.Config) { config.ObjectStore.URL = "" })
+		f.checkDeletedStreamsAreCollected(client.StreamOptions{}, 100)
+	})
 	memnet.Run(t, "cluster", func(t *testing.T) {
 		f := newFixture(t)
 		f.formCluster()
-		f.checkDeletedStreamsAreCollected(3)
+		f.checkDeletedStreamsAreCollected(client.StreamOptions{Tiered: true, LocalMaxAge: day}, 3)
 	})
 }
 
-func (f *fixture) checkDeletedStreamsAreCollected(shards int) {
+func (f *fixture) checkDeletedStreamsAreCollected(options client.StreamOptions, shards int) {
 	const streams = 6
 	var deleted []weak.Pointer[shard.Stream]
 	for i := range streams {
 		name := fmt.Sprint("orders-", i)
-		f.createTieredStream(name)
+		f.must(f.dial(client.TCP).CreateStream(f.ctx, name, options))
 		path := tenantPath + "/namespaces/default/streams/" + name
 		w := newWorkload(f, name)
 		w.runRound()
