@@ -58,3 +58,30 @@ func operatorScenario(s *session) {
 	quorum("unknown partition of the quorum", "__cluster_metadata", 1)
 	quorum("unknown topic of the quorum", s.name("t"), 0)
 }
+
+// quotasScenario changes the quotas of a user and of the default user, and removes them again.
+func quotasScenario(s *session) {
+	type entity = kmsg.AlterClientQuotasRequestEntryEntity
+	type op = kmsg.AlterClientQuotasRequestEntryOp
+	alter := func(e entity, ops ...op) *kmsg.AlterClientQuotasRequest {
+		entries := []kmsg.AlterClientQuotasRequestEntry{{Entity: []entity{e}, Ops: ops}}
+		return versioned(s, &kmsg.AlterClientQuotasRequest{Entries: entries})
+	}
+	changeAndDescribe := func(step string, request *kmsg.AlterClientQuotasRequest) {
+		s.change(step, request)
+		s.step("after "+step, versioned(s, &kmsg.DescribeClientQuotasRequest{}))
+	}
+	validateOnly := func(r *kmsg.AlterClientQuotasRequest) { r.ValidateOnly = true }
+	user := entity{Type: "user", Name: new("alice")}
+	producerRate := op{Key: "producer_byte_rate", Value: 1e9}
+	consumerRate := op{Key: "consumer_byte_rate", Value: 2e9}
+	for _, e := range []entity{user, {Type: "user"}} {
+		changeAndDescribe("validation", with(alter(e, producerRate), validateOnly))
+		changeAndDescribe("creation", alter(e, producerRate))
+		changeAndDescribe("replacement", alter(e, op{Key: producerRate.Key, Remove: true}, consumerRate))
+		changeAndDescribe("removal", alter(e, op{Key: consumerRate.Key, Remove: true}))
+	}
+	s.step("unknown key", alter(user, op{Key: "unknown", Value: 1}))
+	s.step("negative rate", alter(user, op{Key: producerRate.Key, Value: -1}))
+	s.step("unknown entity type", alter(entity{Type: "tenant"}, producerRate))
+}
