@@ -63,5 +63,6 @@
 //
 // The limits on client requests also limit the outbound requests. A request waits LeaderWaitTimeout for a leader,
 // and forwardTimeout or CallTimeout for its response. These times start again while data moves over a slow link of
-// the leader; see lane.Transfers. inbound.go has the limits of the leader.
+// the leader; see lane.Transfers. inbound.go has the limits of the leader. A response waits up to forwardTimeout
+// for a connection to the request's sender.
 package route

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"go.uber.org/goleak"
@@ -26,6 +27,7 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 type follower struct {
 	Peers
 	Target
+	group    *core.Group
 	loop     *core.Loop
 	link     *Link
 	order    Order
@@ -36,12 +38,13 @@ type follower struct {
 }
 
 func newFollower(t testing.TB) *follower {
-	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return 0 }})
+	start := time.Now()
+	group, err := core.NewGroup(core.Config{Cores: 1, Now: func() time.Duration { return time.Since(start) }})
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(group.Close)
-	n := &follower{loop: group.Loop(0)}
+	n := &follower{group: group, loop: group.Loop(0)}
 	router := new(Router)
 	router.JoinOffCore(n)
 	n.link = router.NewLink(lane.NewFollower(lane.NewCore(n.loop, nil), nil, 7, 0), 0)
@@ -258,6 +261,42 @@ func TestFlushSendsWhatAFailedRequestAdds(t *testing.T) {
 	n.link.router.Flush(n.loop)
 	if len(n.sent) != 2 {
 		t.Errorf("sent %d frames, want 2", len(n.sent))
+	}
+}
+
+func TestResponsesWaitForTheirConnection(t *testing.T) {
+	for _, tt := range []struct {
+		responseBytes int
+		outage        time.Duration
+		wantFrames    int
+	}{
+		{1, time.Second, 3},
+		{1, forwardTimeout + time.Second, 0},
+		{maxUnsentBytes / 2, time.Second, 2},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			n := newFollower(t)
+			n.downNode = 2
+			n.group.Start()
+			runAndSleep := func(d time.Duration, task core.Func) {
+				if err := n.loop.PostOffCore(task); err != nil {
+					t.Fatal(err)
+				}
+				time.Sleep(d)
+			}
+			runAndSleep(tt.outage, func(l *core.Loop) {
+				for range 3 {
+					r := Reply{request: &echo{text: strings.Repeat("x", tt.responseBytes)}, link: n.link, key: inboundKey{from: 2}}
+					r.Respond(l, model.Succeeded)
+					n.link.router.Flush(l)
+				}
+			})
+			runAndSleep(2*resendInterval, func(*core.Loop) { n.downNode = 0 })
+			synctest.Wait()
+			if len(n.sent) != tt.wantFrames {
+				t.Errorf("%+v: sent %d frames", tt, len(n.sent))
+			}
+		})
 	}
 }
 

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"slices"
 	"sync/atomic"
+	"time"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard/lane"
@@ -28,6 +29,9 @@ const (
 	frameBytes = 256 << 10
 	// MaxFrameEntries limits the requests or responses of one frame.
 	MaxFrameEntries = 1024
+	// A core keeps about maxUnsentBytes of responses that it could not send, and tries them again after resendInterval.
+	maxUnsentBytes = 4 << 20
+	resendInterval = 10 * time.Millisecond
 )
 
 // ErrBadFrame reports a frame that no correct peer sends.
@@ -57,6 +61,10 @@ type Router struct {
 	hasUnflushed bool     // frames were sent since the last Peers.Flush
 	headBuf      []byte   // reused to encode ordered requests and Raft messages
 	partsBuf     [][]byte // reused for the payload slices of Raft messages
+
+	unsent      []frame // see resendLater
+	unsentBytes int
+	resendTimer core.Timer
 }
 
 // JoinOffCore connects the router to a cluster. It must be called before any link has a leader.
@@ -85,7 +93,7 @@ func (r *Router) SendRaft(laneID uint64, channel int, message *replicate.Message
 }
 
 // Flush transmits the frames of this loop pass. The requests of a frame that cannot be sent fail with
-// NotLeader. If a response cannot be sent, the other node times out.
+// NotLeader. Responses that cannot be sent are tried again later.
 func (r *Router) Flush(l *core.Loop) {
 	// A failed request may add entries. They must go to a frame that this loop has yet to send.
 	for i := 0; i < len(r.frames); i++ {
@@ -93,6 +101,9 @@ func (r *Router) Flush(l *core.Loop) {
 		r.frames[i] = frame{}
 		if r.send(f.to, replicate.ChannelForward, nil, f.bytes) {
 			continue
+		}
+		if f.kind == FrameResponses {
+			r.resendLater(l, f)
 		}
 		for _, id := range f.ids {
 			f.link.endFlight(l, id, f.to, model.NotLeader, nil)
@@ -110,6 +121,29 @@ func (r *Router) Flush(l *core.Loop) {
 	}
 }
 
+// resendLater keeps a frame of responses for up to forwardTimeout. Each direction has its own connection, so requests
+// can arrive while the way back is still being dialled. Their sender would notice a dropped response only by its timeout.
+func (r *Router) resendLater(l *core.Loop, f frame) {
+	if f.expiresAt == 0 {
+		f.expiresAt = l.Now() + forwardTimeout
+	}
+	if l.Now() >= f.expiresAt || r.unsentBytes >= maxUnsentBytes {
+		return
+	}
+	r.unsent = append(r.unsent, f)
+	r.unsentBytes += cap(f.bytes)
+	if !r.resendTimer.Armed() {
+		l.Arm(&r.resendTimer, resendInterval, r.resend)
+	}
+}
+
+func (r *Router) resend(l *core.Loop) {
+	r.frames = append(r.frames, r.unsent...)
+	r.unsent = nil
+	r.unsentBytes = 0
+	r.Flush(l)
+}
+
 // A frame collects the requests or the responses of one loop pass for one node and lane.
 type frame struct {
 	kind    uint64
@@ -119,6 +153,8 @@ type frame struct {
 	entries int
 	caller  []byte   // the caller of the frame's last request
 	ids     []uint64 // the IDs of the frame's unordered requests
+
+	expiresAt time.Duration // loop time; 0 until Router.resendLater has kept the frame
 }
 
 func (f *frame) isFull() bool { return len(f.bytes) >= frameBytes || f.entries >= MaxFrameEntries }
