@@ -76,15 +76,25 @@ func disturbStore(a *app) {
 		objects, _ := filepath.Glob(filepath.Join(a.dir, storeDir, "data/*/tier/*/*/*")) // the pattern is valid
 		switch {
 		case a.env.long != nil:
-			a.env.long.store.DelayNanos.Store(int64(duration))
-			pace.Sleep(a.activity, duration)
-			a.env.long.store.DelayNanos.Store(0)
+			a.delayStore(duration)
 		case len(objects) > 0 && a.chance(0.5):
 			a.blockFiles(objects, duration)
 		default:
 			a.breakStore(duration)
 		}
 	})
+}
+
+// delayStore delays every request of a long run, unless an operation needs the store. The final backup of a broker has
+// a deadline.
+func (a *app) delayStore(duration time.Duration) {
+	if !a.storeUsers.TryLock() {
+		return
+	}
+	defer a.storeUsers.Unlock()
+	a.env.long.store.DelayNanos.Store(int64(duration))
+	pace.Sleep(a.activity, duration)
+	a.env.long.store.DelayNanos.Store(0)
 }
 
 // breakStore makes every request fail with ELOOP, unless an operation needs the store.
