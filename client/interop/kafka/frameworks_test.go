@@ -156,7 +156,7 @@ plugin.discovery=service_load
 }
 
 // A Streams application counts words. After a restart without its state directory, it must restore
-// the counts from its compacted changelog, which ends with a gap, and continue at its committed offsets.
+// the counts from its compacted changelog, which has gaps, and continue at its committed offsets.
 func TestStreamsRestoresItsState(t *testing.T) {
 	skipIfShort(t)
 	t.Parallel()
@@ -176,6 +176,7 @@ func TestStreamsRestoresItsState(t *testing.T) {
 				table.putTombstones(changelog, partition, 10)
 			}
 			table.compact(changelog)
+			changelogRecords += partitions // A partition keeps its last record, even if that is a tombstone.
 		}
 		var records []drivers.Record
 		for i, word := range strings.Fields(text) {
