@@ -93,10 +93,21 @@ var shortKgoTests = []string{
 	"TestSCRAMAuth", "TestSCRAMAuthBadCredentials",
 }
 
+// isolatedKgoTest contacts no broker. It counts the load errors of a client whose own connection attempts must have
+// failed within 100 ms, so it cannot share a process with the busy tests.
+const isolatedKgoTest = "TestReadersWaitForFirstPartitions"
+
 func TestKgoSuite(t *testing.T) {
 	t.Parallel()
 	all := strings.Fields(output(t, waitTimeout, exec.Command(kgoTests(t), "-test.list", "^Test")))
 	selected := selectTests(t, all, "kgo.txt", shortKgoTests)
+	if i := slices.Index(selected, isolatedKgoTest); i >= 0 {
+		selected = slices.Delete(selected, i, i+1)
+		t.Run("isolated", func(t *testing.T) {
+			cmd := exec.Command(kgoTests(t), "-test.v", "-test.run", "^"+isolatedKgoTest+"$")
+			runSuite(t, cmd, []string{isolatedKgoTest}, goResultLine)
+		})
+	}
 	sourceDir := strings.TrimSpace(output(t, waitTimeout, exec.Command("go", "list", "-f", "{{.Dir}}", kgoPackage)))
 	run := func(t *testing.T, endpoint drivers.Endpoint, replicas int) {
 		cmd := exec.Command(kgoTests(t), "-test.v", "-test.timeout", (suiteTimeout - time.Minute).String(),
