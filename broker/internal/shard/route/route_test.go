@@ -17,6 +17,7 @@ import (
 	"felix/core"
 	"felix/core/golden"
 	"felix/fanout"
+	"felix/netio/memnet"
 	"felix/replicate"
 	"felix/wal/record"
 )
@@ -282,7 +283,7 @@ func TestResponsesWaitForTheirConnection(t *testing.T) {
 				if err := n.loop.PostOffCore(task); err != nil {
 					t.Fatal(err)
 				}
-				time.Sleep(d)
+				memnet.Advance(d)
 			}
 			runAndSleep(tt.outage, func(l *core.Loop) {
 				for range 3 {
@@ -292,7 +293,6 @@ func TestResponsesWaitForTheirConnection(t *testing.T) {
 				}
 			})
 			runAndSleep(2*resendInterval, func(*core.Loop) { n.downNode = 0 })
-			synctest.Wait()
 			if len(n.sent) != tt.wantFrames {
 				t.Errorf("%+v: sent %d frames", tt, len(n.sent))
 			}
