@@ -159,6 +159,39 @@ func TestCloudErrorsAreClassifiedAndHaveNoSecrets(t *testing.T) {
 	}
 }
 
+// The server's continuation tokens lead to an empty page, like those of SeaweedFS 4.09.
+func TestListingContinuesAfterTheLastKeyOfAFullPage(t *testing.T) {
+	for _, count := range []int{999, 1000, 1001, 2500} {
+		var want []string
+		for i := range count {
+			want = append(want, fmt.Sprintf("points/%04d=0", i))
+		}
+		s3 := openClouds(t, func(w http.ResponseWriter, r *http.Request) {
+			io.WriteString(w, "<ListBucketResult>")
+			defer io.WriteString(w, "</ListBucketResult>")
+			if r.FormValue("continuation-token") != "" {
+				return
+			}
+			listed := 0
+			for i := range count {
+				key := fmt.Sprintf("prefix/points/%04d", i)
+				if key <= r.FormValue("start-after") {
+					continue
+				}
+				if listed == 1000 {
+					io.WriteString(w, "<IsTruncated>true</IsTruncated><NextContinuationToken>x</NextContinuationToken>")
+					return
+				}
+				fmt.Fprintf(w, "<Contents><Key>%s</Key><LastModified>%s</LastModified></Contents>", key, time.Now().Format(time.RFC3339))
+				listed++
+			}
+		})[0]
+		if got, err := list(t, s3, "points/"); err != nil || !slices.Equal(got, want) {
+			t.Errorf("got %d objects, %v; want %d", len(got), err, count)
+		}
+	}
+}
+
 func TestOnlyTheRequestedRangeIsAccepted(t *testing.T) {
 	for _, response := range []struct {
 		contentRange, length, body string

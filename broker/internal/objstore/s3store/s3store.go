@@ -33,6 +33,9 @@ import (
 // roleTimeout limits a request for a role's credentials. Outside a cloud, nothing responds to that request.
 const roleTimeout = 5 * time.Second
 
+// pageObjects is the default and the maximum number of objects in a response to ListObjectsV2.
+const pageObjects = 1000
+
 // A Store implements objstore.Store.
 type Store struct {
 	core           *minio.Core
@@ -93,14 +96,27 @@ func (s *Store) Get(ctx context.Context, key string, offset, length int64) ([]by
 	return httpstore.ReadRange(body, info.Size, header.Get("Content-Range"), offset, length)
 }
 
-// List implements objstore.Store.
+// List implements objstore.Store. After a full page, it continues from the last key instead of the continuation token.
+// Some servers return tokens that end the listing early without an error, which would hide the newest restore points.
+// See https://github.com/seaweedfs/seaweedfs/issues/8287.
 func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[objstore.Object, error] {
 	return func(yield func(objstore.Object, error) bool) {
 		options := minio.ListObjectsOptions{Prefix: s.prefix + prefix, Recursive: true, FetchOwner: new(false)}
-		for info := range s.core.ListObjectsIter(ctx, s.bucket, options) {
-			object := objstore.Object{Key: strings.TrimPrefix(info.Key, s.prefix), Bytes: info.Size, Modified: info.LastModified}
-			if !yield(object, convertError(info.Err)) || info.Err != nil {
-				return
+		for {
+			listed := 0
+			for info := range s.core.ListObjectsIter(ctx, s.bucket, options) {
+				object := objstore.Object{Key: strings.TrimPrefix(info.Key, s.prefix), Bytes: info.Size, Modified: info.LastModified}
+				if !yield(object, convertError(info.Err)) || info.Err != nil {
+					return
+				}
+				listed++
+				if listed == pageObjects {
+					options.StartAfter = info.Key
+					break
+				}
+			}
+			if listed < pageObjects {
+				break
 			}
 		}
 		if ctx.Err() != nil {

@@ -37,7 +37,7 @@ func (s *memoryS3) ServeHTTP(w http.ResponseWriter, request *http.Request) {
 	w.Header().Set("ETag", `"immutable"`)
 	switch {
 	case key == "":
-		s.list(w, request.URL.Query().Get("prefix"))
+		s.list(w, request.FormValue("prefix"), request.FormValue("start-after"))
 	case request.Method == http.MethodPut:
 		whenIdle(func() { s.put(w, request, key) })
 	case request.Method == http.MethodDelete:
@@ -95,13 +95,13 @@ func (s *memoryS3) put(w http.ResponseWriter, request *http.Request, key string)
 	s.objects.Store(key, memoryObject{Key: key, Size: size, LastModified: time.Now().UTC(), data: data})
 }
 
-func (s *memoryS3) list(w io.Writer, prefix string) {
+func (s *memoryS3) list(w io.Writer, prefix, startAfter string) {
 	var result struct {
 		XMLName  xml.Name `xml:"ListBucketResult"`
 		Contents []memoryObject
 	}
 	for key, object := range s.objects.Range {
-		if strings.HasPrefix(key.(string), prefix) {
+		if strings.HasPrefix(key.(string), prefix) && key.(string) > startAfter {
 			result.Contents = append(result.Contents, object.(memoryObject))
 		}
 	}
