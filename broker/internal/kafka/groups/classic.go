@@ -52,12 +52,12 @@ func (m classicMembership) abandon(now time.Duration) {
 // withClassicGroup is like withGroup for a request of a member. A missing group, or a group of another protocol,
 // has no such member.
 func (c *Coordinator) withClassicGroup(
-	ctx context.Context, caller Caller, operation func(*group, classicMembership) error,
+	ctx context.Context, caller Caller, a access, operation func(*group, classicMembership) error,
 ) error {
 	if caller.Name == "" {
 		return ErrInvalidName
 	}
-	err := c.withGroup(ctx, caller, existing, func(g *group) error {
+	err := c.withGroup(ctx, caller, a, func(g *group) error {
 		m, isClassic := g.members.(classicMembership)
 		if !isClassic {
 			return classic.ErrUnknownMember
@@ -142,7 +142,7 @@ func authorizeSubscription(caller Caller, r *classic.JoinRequest) error {
 func (c *Coordinator) Sync(ctx context.Context, caller Caller, r *classic.SyncRequest) classic.SyncResult {
 	var synced *group
 	results := make(chan classic.SyncResult, 1)
-	err := c.withClassicGroup(ctx, caller, func(g *group, m classicMembership) error {
+	err := c.withClassicGroup(ctx, caller, existing, func(g *group, m classicMembership) error {
 		synced = g
 		m.Sync(g.now(), r, func(result classic.SyncResult) { results <- result })
 		return nil
@@ -159,14 +159,14 @@ func (c *Coordinator) Sync(ctx context.Context, caller Caller, r *classic.SyncRe
 
 // Heartbeat renews the session of a member of a classic group.
 func (c *Coordinator) Heartbeat(ctx context.Context, caller Caller, who classic.Identity, generation int32) error {
-	return c.withClassicGroup(ctx, caller, func(g *group, m classicMembership) error {
+	return c.withClassicGroup(ctx, caller, existing, func(g *group, m classicMembership) error {
 		return m.Heartbeat(g.now(), who, generation)
 	})
 }
 
 // Leave removes members from a classic group, and returns an error or nil for each.
 func (c *Coordinator) Leave(ctx context.Context, caller Caller, leaving []classic.Identity) (errs []error, err error) {
-	err = c.withClassicGroup(ctx, caller, func(g *group, m classicMembership) error {
+	err = c.withClassicGroup(ctx, caller, confirmed, func(g *group, m classicMembership) error {
 		errs = m.Leave(g.now(), leaving)
 		return nil
 	})

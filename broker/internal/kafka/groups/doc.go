@@ -47,7 +47,8 @@
 //     and loaded again.
 //  2. A commit is validated and submitted under the lock, so no commit of an older generation follows a commit of
 //     a newer generation in the log.
-//  3. Offsets are returned only after all earlier writes are committed and a quorum has confirmed the leader.
+//  3. Offsets are returned only after all earlier writes are committed and a quorum has confirmed the leader. So are
+//     errors, because a deposed leader would otherwise reject the members that have joined at its successor.
 //  4. A response that depends on the membership waits until that membership is committed. Session deadlines are
 //     not stored and start again with each load, so a failover causes no rebalance.
 //  5. An offset belongs to one stream ID, so a recreated stream has no offsets. Likewise, the members belong to

@@ -87,14 +87,14 @@ const (
 )
 
 // withGroup authorizes the caller, runs operation with the table locked, and stores the changes. It returns the
-// operation's error after the changes and the group's membership are committed.
+// operation's error after the changes and the group's membership are committed. An error also waits for a quorum.
 func (c *Coordinator) withGroup(ctx context.Context, caller Caller, a access, operation func(*group) error) error {
 	t, err := c.lockWithinWriteRate(ctx, caller.Key, a)
 	if err != nil {
 		return err
 	}
 	w, err := t.apply(caller, a, operation)
-	if a == confirmed && w == nil {
+	if w == nil && (a == confirmed || err != nil) {
 		w = t.submit(nil, false)
 	}
 	t.mu.Unlock()
@@ -179,14 +179,14 @@ func (t *table) apply(caller Caller, a access, operation func(*group) error) (*c
 	}
 	err := operation(g)
 	w := t.flush(g)
-	if w == nil && a != confirmed {
+	if w == nil && a != confirmed && err == nil {
 		w = g.membershipWrite
 	}
 	return w, err
 }
 
 // awaitResult waits for a result that another request or a timer sends with the lock held, and then for the
-// commit of the group's membership. The caller does not hold the lock.
+// commit of the group's membership and for a quorum. The caller does not hold the lock.
 func awaitResult[R any](ctx context.Context, caller Caller, g *group, results <-chan R) (result R, err error) {
 	t := g.table
 	select {
@@ -197,7 +197,7 @@ func awaitResult[R any](ctx context.Context, caller Caller, g *group, results <-
 		return result, ErrNotCoordinator
 	}
 	t.mu.Lock() // the sender has then submitted its changes
-	w := g.membershipWrite
+	w := t.submit(nil, false)
 	err = g.authorize(caller) // other members may have added topics
 	t.mu.Unlock()
 	if err != nil {
