@@ -27,7 +27,7 @@
 //     receives at least half of its quota, and at most its quota plus quotaAllowance. This replaces
 //     check 4, because the broker does not report an identity at its own quota as a problem.
 //
-// The case "all" is known to miss maxLatency on two CPUs, where its slowest request takes 0.9 to 1.8 s.
+// The case "all" is known to miss maxLatency on two CPUs, where its slowest request takes 0.9 to 1.9 s.
 // The program prints that figure without failing. A request that exceeds requestTimeout is still an
 // error.
 //
