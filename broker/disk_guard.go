@@ -45,14 +45,14 @@ func (b *Broker) newCleaner() *compaction.Cleaner {
 	})
 }
 
-// peerHoldLimit implements diskguard.Config.PeerLimitBytes. status and layout may be nil.
+// peerHoldLimit implements diskguard.Config.PeerLimitBytes. layout may be nil.
 //
 // The guard's limit for the leader's own disk also protects a replica with nearly as much free space. A replica with
 // less gets half of its free space as the limit, because its report is seconds old. The limit is at least a sixteenth
 // of its disk, so that a replica that is full for another reason does not stop the transactions of the whole cluster.
 func peerHoldLimit(status *health.Status, layout *placement.Layout, laneID uint64) int64 {
 	limit := int64(math.MaxInt64)
-	if status == nil || layout == nil || layout.Lane(laneID) == nil {
+	if layout == nil || layout.Lane(laneID) == nil {
 		return limit
 	}
 	diskOf := func(name string) health.Disk {
@@ -71,14 +71,11 @@ func peerHoldLimit(status *health.Status, layout *placement.Layout, laneID uint6
 	return limit
 }
 
-// activeSegmentLimit implements compaction.Config.MaxSegmentBytes for a lane with a disk that is filling up. status and
+// activeSegmentLimit implements compaction.Config.MaxSegmentBytes for a lane with a disk that is filling up.
 // layout may be nil. The limit falls with the free space, so the segments of many topics cannot fill a disk either.
 func activeSegmentLimit(status *health.Status, layout *placement.Layout, laneID uint64) int64 {
 	const freeSpaceDivisor, minFreePercent = 16, 5
 	limit := int64(math.MaxInt64)
-	if status == nil {
-		return limit
-	}
 	names := []string{status.ReportingBroker}
 	if layout != nil && layout.Lane(laneID) != nil {
 		for _, replica := range layout.Lane(laneID).Replicas {

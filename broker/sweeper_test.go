@@ -1,14 +1,28 @@
 package broker
 
 import (
+	"math"
 	"slices"
 	"testing"
 	"time"
 
 	"felix/broker/internal/backup/sweeper"
+	"felix/broker/internal/monitor"
 	"felix/broker/internal/objstore/storetest"
 	"felix/netio/memnet"
 )
+
+// The sweeper and the cleaner start before the monitor, whose first evaluation can wait for a slow disk.
+func TestWorkersCanRunBeforeTheFirstStatus(t *testing.T) {
+	t.Parallel()
+	objects := objectStorage{monitor: monitor.New(monitor.Config{})}
+	if keys := objects.unreadableObjects(); len(keys) > 0 {
+		t.Errorf("the unreadable objects are %v, want none", keys)
+	}
+	if limit := activeSegmentLimit(objects.monitor.LatestStatus(), nil, 0); limit != math.MaxInt64 {
+		t.Errorf("active segments are limited to %d bytes, want no limit", limit)
+	}
+}
 
 func TestDeletionReachesTheBucket(t *testing.T) {
 	t.Parallel()

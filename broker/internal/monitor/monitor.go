@@ -133,15 +133,17 @@ type Monitor struct {
 }
 
 // New returns a monitor that is not running yet. Before Start, only Handlers and its results,
-// MarkDataLost and Close may be used.
+// LatestStatus, MarkDataLost and Close may be used.
 func New(config Config) *Monitor {
-	return &Monitor{
+	m := &Monitor{
 		config:             &config,
 		subscriberWatchdog: subscriberWatchdog{server: config.FLX, log: config.Logger},
 		quit:               make(chan struct{}),
 		peerReports:        map[string]peerReport{},
 		logReadSemaphore:   make(chan struct{}, maxLogReadingScrapes),
 	}
+	m.latestStatus.Store(new(health.Status))
+	return m
 }
 
 // Start computes a first status and starts the monitor's goroutines.
@@ -268,7 +270,8 @@ func (m *Monitor) evaluateHealth() *health.Status {
 }
 
 // LatestStatus returns the most recent cluster status without blocking. Unlike Status, it omits the
-// less active streams and subscribers of other brokers. The caller must not modify the result.
+// less active streams and subscribers of other brokers. The status is empty until Start has computed the first one.
+// The caller must not modify the result.
 func (m *Monitor) LatestStatus() *health.Status { return m.latestStatus.Load() }
 
 // LocalReport returns this broker's most recent measurements, with the streams sorted by
