@@ -252,7 +252,7 @@ func (g *Group) settle(ctx context.Context, op string, kind wire.SettleOp, delay
 	return err
 }
 
-// markOutcomeUnknown returns a copy of err that matches ErrOutcomeUnknown. It is used when a settle
+// markOutcomeUnknown returns a form of err that matches ErrOutcomeUnknown. It is used when a settle
 // that spans several shards fails, because some of the shards may have applied it. ErrClosed is
 // returned unchanged, and so is ErrStaleClaim, which implies that the other records were settled.
 func markOutcomeUnknown(err error) error {
@@ -260,9 +260,7 @@ func markOutcomeUnknown(err error) error {
 	if !ok || errors.Is(e, ErrStaleClaim) || errors.Is(e, ErrClosed) {
 		return err
 	}
-	unknown := *e
-	unknown.Retry = RetryOutcomeUnknown
-	return &unknown
+	return e.withUnknownOutcome()
 }
 
 // sendAndWait sends s and waits for the response, retrying according to the retry policy. The

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"felix/netio/wire"
@@ -35,7 +36,8 @@ var (
 	// ErrNoServer means that Request failed because no client is running Serve for the stream.
 	ErrNoServer = errors.New("client: no server")
 	// ErrOutcomeUnknown means that the request may or may not have been applied. Either the
-	// response was lost, or the broker itself could not determine the outcome.
+	// response was lost, or the broker itself could not determine the outcome. Such an error never
+	// matches a sentinel that means that nothing was applied, even if a broker rejected a later attempt.
 	ErrOutcomeUnknown = errors.New("client: outcome unknown")
 	// ErrPartial means that a change to several shards or records succeeded for some of them and
 	// failed for the rest. Such an error also matches ErrOutcomeUnknown.
@@ -50,8 +52,8 @@ var (
 	// ErrClosed means that the client, publisher, subscription or consumer was closed.
 	ErrClosed = errors.New("client: closed")
 	// ErrGroupDeleted means that the consumer's group was deleted. The error also matches
-	// ErrNotFound. A new Group with the same name recreates the group, starting at the oldest
-	// record.
+	// ErrNotFound, unless its outcome is unknown. A new Group with the same name recreates the group,
+	// starting at the oldest record.
 	ErrGroupDeleted = errors.New("client: group deleted")
 	// ErrStreamDeleted means that the subscribed or consumed stream or the watched cache was deleted.
 	ErrStreamDeleted = errors.New("client: stream deleted")
@@ -117,8 +119,24 @@ func (e *Error) Error() string {
 	return text
 }
 
-// Unwrap returns the underlying cause, which may be nil.
-func (e *Error) Unwrap() error { return e.Err }
+// Unwrap returns the underlying cause, which may be nil. If the outcome of e is unknown, so is that of its cause.
+func (e *Error) Unwrap() error {
+	if e.Retry != RetryOutcomeUnknown {
+		return e.Err
+	}
+	if cause, ok := e.Err.(*Error); ok {
+		return cause.withUnknownOutcome()
+	}
+	if slices.Contains(notAppliedSentinels, e.Err) {
+		return nil
+	}
+	return e.Err
+}
+
+// notAppliedSentinels lists the sentinel errors that mean that nothing was applied.
+var notAppliedSentinels = []error{
+	ErrNotFound, ErrOverloaded, ErrInvalid, ErrUnsupported, ErrUnavailable, ErrIncarnationChanged,
+}
 
 // sentinelByCode maps broker error codes to the sentinel errors that they match.
 var sentinelByCode = map[Code]error{
@@ -129,6 +147,9 @@ var sentinelByCode = map[Code]error{
 
 // Is reports whether e matches target, a sentinel error of this package.
 func (e *Error) Is(target error) bool {
+	if e.Retry == RetryOutcomeUnknown && slices.Contains(notAppliedSentinels, target) {
+		return false
+	}
 	switch target {
 	case ErrOutcomeUnknown:
 		return e.Retry == RetryOutcomeUnknown
@@ -147,7 +168,7 @@ func (e *Error) Is(target error) bool {
 		case 0:
 			return e.Retry == RetryRetry
 		case wire.CodeShardUnavailable, wire.CodeNotLeader, wire.CodeDraining:
-			return e.Retry != RetryOutcomeUnknown
+			return true
 		}
 		return false
 	}
@@ -310,6 +331,16 @@ func (e *Error) withOp(op, stream string) *Error {
 	named := *e
 	named.Op, named.Stream = op, stream
 	return &named
+}
+
+// withUnknownOutcome returns e with the retry class RetryOutcomeUnknown. It copies e if its class differs.
+func (e *Error) withUnknownOutcome() *Error {
+	if e.Retry == RetryOutcomeUnknown {
+		return e
+	}
+	unknown := *e
+	unknown.Retry = RetryOutcomeUnknown
+	return &unknown
 }
 
 // asError converts err to an *Error for the given operation. An error that does not wrap an *Error

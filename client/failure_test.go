@@ -42,6 +42,47 @@ func testLostConnection(t *testing.T, b *fakeBroker) {
 	}
 }
 
+// The rejection of a resent publish says nothing about the first attempt, which the broker has stored here.
+func TestRejectedResendHasOnlyAnUnknownOutcome(t *testing.T) {
+	for code, sentinel := range map[Code]error{
+		wire.CodeInvalidRequest: ErrInvalid, wire.CodeNotFound: ErrNotFound, wire.CodeOverloaded: ErrOverloaded,
+	} {
+		b := newFakeBroker(t)
+		b.stream("orders", 1)
+		var isResent atomic.Bool
+		b.setPublishHook(func(*fakePublish) fakeVerdict {
+			if isResent.Swap(true) {
+				return fakeVerdict{code: code, retry: wire.RetryFatal}
+			}
+			return fakeVerdict{dropConn: true}
+		})
+		_, err := b.dial().Publish(within(t), "orders", []byte("a"))
+		if e, ok := errors.AsType[*Error](err); !ok || e.Code != code {
+			t.Errorf("got %v, want the code %v", err, code)
+		}
+		if !errors.Is(err, ErrOutcomeUnknown) || errors.Is(err, sentinel) {
+			t.Errorf("%q must match ErrOutcomeUnknown, but not %q", err, sentinel)
+		}
+	}
+}
+
+// Cache writes and conditional publishes wrap the error of their last attempt.
+func TestCauseOfAnUnknownOutcomeDoesNotDenyTheWrite(t *testing.T) {
+	for sentinel, cause := range map[error]*Error{
+		ErrInvalid:            invalidf("put", "prices", "too large"),
+		ErrUnavailable:        unavailableError("put", "prices", unavailableError("connect", "", net.ErrClosed)),
+		ErrUnsupported:        unsupportedError("put", "prices", "caches"),
+		ErrIncarnationChanged: recreatedError("put", "prices", "recreated"),
+	} {
+		if errors.Is(outcomeUnknownError("put", "prices", cause), sentinel) || !errors.Is(cause, sentinel) {
+			t.Errorf("%q must match %q, unless it is the cause of an unknown outcome", cause, sentinel)
+		}
+	}
+	if err := outcomeUnknownError("put", "prices", closedError("put", "prices")); !errors.Is(err, ErrClosed) {
+		t.Errorf("%q does not match ErrClosed", err)
+	}
+}
+
 // A query opens a new control stream if the idle stream has ended.
 func TestQueryReplacesEndedIdleStream(t *testing.T) {
 	forEachTransportInBubble(t, testQueryReplacesEndedIdleStream)

@@ -485,10 +485,8 @@ var retryModeByGuarantee = [...]retryMode{
 // new producer ID. The caller must hold q.mu.
 func (q *shardQueue) failFrame(f *publishFrame, e *Error) {
 	e = e.withOp("publish", q.target.scope.Stream)
-	if f.retries.maybeApplied && e.Retry != RetryOutcomeUnknown {
-		unknown := *e
-		unknown.Retry = RetryOutcomeUnknown // an earlier attempt may have been applied
-		e = &unknown
+	if f.retries.maybeApplied {
+		e = e.withUnknownOutcome()
 	}
 	f.err = e
 	if f.guarantee == noAck {
