@@ -216,6 +216,27 @@ func TestFollowerKeepsAppendsUntilItsSegmentIsReady(t *testing.T) {
 	})
 }
 
+// The first entry of a leader reserves its disk space after the entries that follow it in the same append. Those are
+// trims here, which also take the control reserve.
+func TestFollowerStoresEmptyEntryBeforeEntriesThatFillItsSegment(t *testing.T) {
+	withThreeVoters(t, func(t *testing.T, a, b, c *testNode) {
+		c.isolated = true
+		a.Reconcile(DesiredState{Members: a.members, InSyncReplicas: allIDs, Transferees: []uint64{b.id}})
+		a.group.run()
+		b.proposedTerm = b.LeaderTerm()
+		for start := range record.Offset(100) {
+			b.group.must(b.lane.SetStart(1, start+1, wal.OnCommit, 0))
+			b.Propose(b.proposedTerm, false)
+			b.group.run()
+		}
+		c.isolated = false
+		b.tick(5)
+		if last := b.log.lastIndex(); last < 100 || c.storedIndex != last {
+			t.Errorf("the follower has stored %d of %d entries, with error %v", c.storedIndex, last, c.Err())
+		}
+	})
+}
+
 func TestCommitNeedsQuorum(t *testing.T) {
 	withThreeVoters(t, func(t *testing.T, a, b, c *testNode) {
 		b.isolated, c.isolated = true, true
