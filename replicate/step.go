@@ -168,11 +168,19 @@ func (r *Replica) checkLostEntries(m *Message) error {
 
 // reserveEntries reserves disk space for as many leading entries as possible and returns their
 // number, with the lane's error for the next entry. The leader resends entries that the caller drops.
+//
+// A write without batches reserves its space only when the lane accepts it. Later entries must wait for that. They could
+// otherwise take all space, and would never release it, because they are written after that write.
 func (r *Replica) reserveEntries(entries []raftpb.Entry) (int, error) {
+	mustWait := slices.ContainsFunc(r.pendingWrites[r.submittedWriteCount:], pendingWrite.isUnreserved)
 	for i := range entries {
 		e := &entries[i]
 		if !hasBatches(e) {
+			mustWait = true
 			continue
+		}
+		if mustWait {
+			return i, wal.ErrBusy
 		}
 		if r.log.dataBytes > maxUnappliedBytes && r.stateMachine.Paused() {
 			return i, nil

@@ -390,8 +390,7 @@
 //     write or sync, no batch succeeds and the visible ends revert to the last sync.
 //  3. The index is derived by replaying the log. Recovery and the writer both use index.apply.
 //  4. An accepted append always has disk space: the reserved bytes fit into the active segment or
-//     into the next segment. The same holds for a later append that uses space from Reserve. On a replica,
-//     the next segment may be replaced while the reservations wait for an earlier write; see Lane.isStoreBlocked.
+//     into the next segment. The same holds for a later append that uses space from Reserve.
 //  5. A segment is freed only if it has no live data, if a later segment starts with a checkpoint,
 //     and after the log has been synced, so that the trims and deletions that emptied it are
 //     durable. A file is renamed durably before a new header is written to its blocks.

@@ -67,9 +67,6 @@ type Lane struct {
 	minRejectedBytes       atomic.Int64                  // smallest size for which no segment could be allocated, or 0
 	rejectedWrite          atomic.Pointer[rejectedWrite] // see requestHeadroom
 	isHeadroomUsedUp       atomic.Bool                   // the last request for headroom has failed
-	// isStoreBlocked is set while all reservations wait for a RaftWrite that needs a larger next segment. That write
-	// checks their space again, so the segment manager may replace the segment on which they depend.
-	isStoreBlocked atomic.Bool
 
 	// checkpointEpoch is the newest segment that starts with a checkpoint. checkpointBytes is the space
 	// that the next segment keeps for its checkpoint.

@@ -54,7 +54,7 @@ func NewPlaceholder() *Lane {
 // OpenOwnerRing, the write starts with the next Commit or Drain, so that several writes share a sync.
 //
 // Store returns ErrBusy or ErrDiskFull if the caller should retry later, and ErrClosed or
-// ErrPoisoned if the lane has stopped. On a replica, that retry must succeed before any later write is stored.
+// ErrPoisoned if the lane has stopped.
 func (l *Lane) Store(w *RaftWrite) error {
 	if err := l.checkUsable(); err != nil {
 		return err
@@ -71,7 +71,7 @@ func (l *Lane) Store(w *RaftWrite) error {
 			Records: w.Members})
 	}
 	if w.Entry.IsConfChange || len(w.Entry.Data) == 0 {
-		if err := l.reserveBeforeLaterEntries(EntryDiskBytes(data)); err != nil {
+		if err := l.reserveSpace(EntryDiskBytes(data), priorityControl); err != nil {
 			return err
 		}
 	}
@@ -86,26 +86,6 @@ func (l *Lane) Store(w *RaftWrite) error {
 		l.toWriter <- g
 	}
 	return nil
-}
-
-// reserveBeforeLaterEntries reserves cost bytes for a RaftWrite without batches. The entries that follow that write have
-// made their reservations earlier, and cannot release them before it is stored. If they leave too little space, the lane
-// therefore requests a next segment for all of these writes. It has the errors of reserveSpace.
-func (l *Lane) reserveBeforeLaterEntries(cost int64) error {
-	l.isStoreBlocked.Store(false)
-	err := l.reserveSpace(cost, priorityControl)
-	if err == nil || l.groupsInFlight > 0 || !l.replicated.Load() {
-		return err
-	}
-	total := cost + l.reservedBytes.Load()
-	minRejected := l.minRejectedBytes.Load()
-	lacksDiskSpace := l.diskFull.Load() || minRejected > 0 && total >= minRejected
-	if total > cost && !lacksDiskSpace {
-		l.isStoreBlocked.Store(true)
-		l.neededSegmentBytes.Store(total)
-		l.manager.wakeUp()
-	}
-	return err
 }
 
 // newRaftGroup returns the group that stores w. data holds the group's batches as Entry.Data does.
@@ -193,9 +173,6 @@ func (l *Lane) ReserveEntry(data []byte) error {
 	}
 	if priority == priorityMaintenance && l.replicationSuspended() {
 		return ErrDiskFull
-	}
-	if l.isStoreBlocked.Load() {
-		return ErrBusy // New space belongs to the earlier write.
 	}
 	return l.reserveSpace(EntryDiskBytes(data), priority)
 }

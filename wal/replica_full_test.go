@@ -1,7 +1,6 @@
 package wal_test
 
 import (
-	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -56,61 +55,6 @@ func TestReplicaFreesSpaceAfterControlReserveIsUsedUp(t *testing.T) {
 				<-time.After(time.Minute)
 				if slices.Contains(d.FileNames(), first) || l.Err() != nil {
 					t.Errorf("%s was not freed; the lane's error is %v", first, l.Err())
-				}
-			})
-		})
-	}
-}
-
-// Only Store reserves space for these writes, so the entries that follow them may already hold all space.
-func TestStoreIsNotBlockedByLaterEntries(t *testing.T) {
-	snapshot := wal.Snapshot{TermEnds: []wal.EntryID{{Index: 1, Term: 1}}}
-	for id := range uint64(5000) {
-		snapshot.Shards = append(snapshot.Shards, wal.SnapshotShard{ID: id + 2})
-	}
-	for name, first := range map[string]wal.RaftWrite{
-		"empty entry":   {Term: 1, Entry: wal.Entry{Index: 1, Term: 1}},
-		"configuration": {Term: 1, Entry: wal.Entry{Index: 1, Term: 1, IsConfChange: true, Data: []byte("members")}},
-		"snapshot":      {Term: 1, Snapshot: snapshot.Append(nil)},
-	} {
-		t.Run(name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) {
-				opts := diskOptions(faultfs.New(16 << 20))
-				opts.SegmentBytes = 256 << 10
-				l, _, err := wal.Open(replicaDir, opts)
-				if err != nil {
-					t.Fatal(err)
-				}
-				defer l.Close()
-				storeSynced(t, l, wal.RaftWrite{ReplicaID: 7})
-				var later []wal.Entry
-				reserveAllSpace := func() {
-					for {
-						index := uint64(len(later) + 2)
-						data := wal.EntryData(wal.Batch{Kind: wal.KindSetStart, Shard: 1, Base: record.Offset(index)})
-						if l.ReserveEntry(data) != nil {
-							return
-						}
-						later = append(later, wal.Entry{Index: index, Term: 1, Data: data})
-					}
-				}
-				<-time.After(time.Second) // The lane creates its next segment.
-				reserveAllSpace()
-				if err := l.Store(&first); !errors.Is(err, wal.ErrBusy) {
-					t.Fatalf("the first attempt has returned %v, want ErrBusy", err)
-				}
-				<-time.After(time.Second)
-				reserveAllSpace() // Further entries must not take the new space.
-				if err := l.Store(&first); err != nil {
-					t.Fatalf("the second attempt has returned %v", err)
-				}
-				synctest.Wait()
-				l.Drain(nil)
-				if stored := l.TakeStoredWriteCount(); stored != 1 {
-					t.Fatalf("%d writes are stored, want 1", stored)
-				}
-				for _, entry := range later {
-					storeSynced(t, l, wal.RaftWrite{Term: 1, Entry: entry})
 				}
 			})
 		})

@@ -306,7 +306,7 @@ func (k *segmentManager) logFailureOnce(task string, err error) {
 }
 
 // needsNextSegment reports whether a next segment must be created. If the existing next segment is
-// too small for a waiting batch and no write can need it meanwhile, that segment is queued for
+// too small for a waiting batch and no reservation depends on it, that segment is queued for
 // recycling and the result is true.
 func (k *segmentManager) needsNextSegment() bool {
 	l := k.lane
@@ -327,8 +327,7 @@ func (k *segmentManager) needsNextSegment() bool {
 		l.nextSegmentFreeBytes.Store(0)
 		// activeSegmentFreeBytes is negative if control batches have used the reserve. The next
 		// segment is still unneeded then, provided that nothing is reserved.
-		// Store clears isStoreBlocked before it calls reserveSpace, so the same argument holds for that flag.
-		if l.isStoreBlocked.Load() || l.reservedBytes.Load() <= max(0, l.activeSegmentFreeBytes.Load()) {
+		if reserved := l.reservedBytes.Load(); reserved <= max(0, l.activeSegmentFreeBytes.Load()) {
 			k.recycleQueue = append(k.recycleQueue, k.nextSegment)
 			k.nextSegment = nil
 			k.usedBytes.Add(want) // more batches of this size are likely
