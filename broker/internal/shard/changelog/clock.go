@@ -1,12 +1,14 @@
 package changelog
 
 import (
+	"encoding/binary"
 	"errors"
 	"slices"
 	"time"
 
 	"felix/broker/internal/base/clocks"
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/wal"
 	"felix/wal/record"
@@ -15,6 +17,9 @@ import (
 // clockSaveInterval is the age at which a write to a changelog also renews SlotClock. After a restart of all
 // brokers, the clock resumes at most this long before the last write.
 const clockSaveInterval = 5 * time.Second
+
+// clockSlotBytes is the most space that a write of SlotClock needs. A clockAnchor has four varints.
+const clockSlotBytes = wal.MaxBatchOverheadBytes + 4*binary.MaxVarintLen64
 
 // A deadlineClock is the clock of a changelog's TTLs, leases and retry delays. See "Time" in the package comment.
 type deadlineClock struct {
@@ -103,8 +108,14 @@ func (cl *Log) saveClockIfDue(l *core.Loop) error {
 		stored, _ := cl.lane.StoredSlotOffset(cl.id, model.SlotClock)
 		c.version = max(c.version, stored)
 	}
-	err := cl.writer.WriteSlot(cl.id, model.SlotClock, record.Offset(c.version+1), anchor.encode(), wal.None)
+	slot := wal.Batch{
+		Kind: wal.KindSnapshotSlot, Slot: model.SlotClock, Shard: cl.id, Base: record.Offset(c.version + 1),
+		Records: anchor.encode(), ReservedBytes: min(cl.clockShareBytes, cl.reservedBytes),
+	}
+	_, err := cl.lane.Log().Append(&slot, wal.None, cl.writer.Token(lane.TokenNoWaiter))
 	if err == nil {
+		cl.reservedBytes -= slot.ReservedBytes
+		cl.clockShareBytes = 0
 		c.anchor = anchor
 		c.isSaved = true
 		c.version++

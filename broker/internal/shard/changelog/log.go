@@ -50,6 +50,7 @@ type Log struct {
 	buffer          []byte        // appended changes that have not been passed to the lane
 	bufferedChanges uint32        // number of changes in buffer
 	reservedBytes   int64         // space reserved in the lane for buffer
+	clockShareBytes int64         // the part of reservedBytes that is for SlotClock; invalid if reservedBytes is 0
 	needsSync       bool          // buffer contains a change that requires a sync
 	needsFsync      bool          // see RequireFsync
 	batchesInFlight int           // batches passed to the lane and not yet completed
@@ -209,15 +210,29 @@ func (cl *Log) Reserve(l *core.Loop, bytes int, mayUseReserve bool) (o model.Out
 	if len(cl.buffer) >= batchBytes && !cl.Flush(l) && len(cl.buffer) >= maxBufferedBytes {
 		return model.Overloaded, true
 	}
-	if cl.reservedBytes == 0 {
-		bytes += wal.MaxBatchOverheadBytes
-	}
-	if err := cl.lane.Log().Reserve(bytes, mayUseReserve); err != nil {
+	if err := cl.reserveInLane(bytes, mayUseReserve); err != nil {
 		return model.OutcomeOfLogError(err), errors.Is(err, wal.ErrBusy)
 	}
-	cl.reservedBytes += int64(bytes)
 	cl.schedule(l)
 	return model.Pending, false
+}
+
+// reserveInLane adds to reservedBytes, and has the errors of wal.Lane.Reserve. The first reservation of a batch includes
+// SlotClock, which may have to precede that batch. Otherwise the batches of many changelogs could hold all space while each
+// of them waits for its slot.
+func (cl *Log) reserveInLane(bytes int, mayUseReserve bool) error {
+	startsBatch := cl.reservedBytes == 0
+	if startsBatch {
+		bytes += wal.MaxBatchOverheadBytes + clockSlotBytes
+	}
+	if err := cl.lane.Log().Reserve(bytes, mayUseReserve); err != nil {
+		return err
+	}
+	cl.reservedBytes += int64(bytes)
+	if startsBatch {
+		cl.clockShareBytes = clockSlotBytes
+	}
+	return nil
 }
 
 // Append applies a change, buffers it for the write at the end of the loop pass, and returns its
@@ -402,10 +417,9 @@ func (cl *Log) Flush(l *core.Loop) bool {
 		if cl.bufferedChanges == 0 {
 			// A waiter needs changes that were already written without a sync. Sync a no-op to
 			// commit them.
-			if err := cl.lane.Log().Reserve(wal.MaxBatchOverheadBytes+HeaderBytes, true); err != nil {
+			if err := cl.reserveInLane(HeaderBytes, true); err != nil {
 				return cl.handleWriteError(l, err)
 			}
-			cl.reservedBytes += wal.MaxBatchOverheadBytes + HeaderBytes
 			cl.bufferChange(model.SlotNoOp, nil)
 		}
 		cl.needsSync = true

@@ -40,6 +40,8 @@ type tally struct {
 	undo      []tallyUndo
 	committed record.Offset
 	lost      map[int]record.Offset
+
+	hasDeadlines bool
 }
 
 type tallyEntry struct {
@@ -138,7 +140,7 @@ func (f *tally) OldestNeededOffset() record.Offset {
 func (*tally) OldestLiveOffset() record.Offset            { return math.MaxUint64 }
 func (*tally) RewriteIfLive(record.Offset, []byte) []byte { return nil }
 func (*tally) CheckChange([]byte) error                   { return nil }
-func (*tally) HasDeadlines() bool                         { return false }
+func (f *tally) HasDeadlines() bool                       { return f.hasDeadlines }
 func (*tally) Shrink()                                    {}
 func (*tally) LiveSize() (int64, int)                     { return 0, 0 }
 
@@ -310,6 +312,45 @@ func (s *changelogScenario) check(when string) {
 		change, err := s.changelog().ReadOffCore(e.at)
 		if err != nil || !bytes.Equal(change, s.log[e.at]) {
 			s.t.Fatalf("%s: key %d at %d of [%d, %d): %v", when, key, e.at, start, end, err)
+		}
+	}
+}
+
+// A deadlineWrite is a request that appends a change with a deadline, and waits for its commit.
+type deadlineWrite struct {
+	commitChan
+	log *changelog.Log
+}
+
+func (deadlineWrite) SpaceNeeded() (int, bool) { return 9 + changelog.HeaderBytes, false }
+
+func (w deadlineWrite) Serve(l *core.Loop, o model.Outcome) {
+	if o != model.Pending {
+		w.OnCommitted(l, false)
+		return
+	}
+	w.log.Machine(changelog.KindCache).(*tally).hasDeadlines = true
+	w.log.Append(l, changelog.KindCache, tallyPart(0), make([]byte, 9))
+	w.log.WaitForCommit(l, w.log.NextOffset(), w)
+}
+
+// Each changelog must store its clock before its first deadline. The reservations for the changes alone would fill the
+// lane's segments here.
+func TestFirstDeadlinesOfManyShardsInOnePass(t *testing.T) {
+	const shards = 600
+	b := shardtest.Open(t, shardtest.Options{Setup: useTally}, shardtest.OnSimulatedDisk())
+	cache := b.Stream(model.StreamConfig{Name: "c", Durable: true, Kind: model.KindCache, Shards: shards})
+	commits := make(commitChan, shards)
+	b.On(cache.Shards()[0], func(l *core.Loop) {
+		for i := range shards {
+			log := cache.Shards()[i].Changelog()
+			log.Submit(l, deadlineWrite{commits, log})
+		}
+	})
+	b.Eventually(cache.Shards()[0], "all changes are committed", func(*core.Loop) bool { return len(commits) == shards })
+	for range shards {
+		if !<-commits {
+			t.Fatal("a change has failed")
 		}
 	}
 }
