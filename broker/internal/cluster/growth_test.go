@@ -243,3 +243,29 @@ func TestLeaderLearnsOfGrowthBeforeItStoresForwardedKey(t *testing.T) {
 		s.store(0, key)
 	})
 }
+
+// A consumer calls ExtendGroups before it attaches, and afterwards treats a missing group as deleted.
+func TestExtendGroupsWaitsForTheCommitOfAnEarlierCall(t *testing.T) {
+	runGrowthScenario(t, func(s growthScenario) {
+		s.grow(s.machines[0], 3)
+		i := slices.IndexFunc(s.running(), func(p *process) bool { return p.shard(jobStream, 2).ServedLocally() })
+		leader := s.running()[i]
+		operations := s.newService(leader)
+		extend := func(limit time.Duration) error {
+			ctx, cancel := context.WithTimeout(leader.ctx, limit)
+			defer cancel()
+			return operations.ExtendGroups(ctx, leader.stream(jobStream), "ordered")
+		}
+		reconnect := s.dropRaft(leader.shard(jobStream, 2).LaneID(), leader.m)
+		for attempt := range 2 {
+			if extend(100*time.Millisecond) == nil {
+				t.Errorf("attempt %d has succeeded, although the added shard cannot commit", attempt)
+			}
+		}
+		reconnect()
+		s.eventually("the group reaches the added shard", func() bool { return extend(5*time.Second) == nil })
+		if !doGroup(s, 2, queue.Admin{Op: queue.Describe}).Info.Exists {
+			t.Error("the added shard lacks the group")
+		}
+	})
+}

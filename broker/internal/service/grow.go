@@ -2,7 +2,10 @@ package service
 
 import (
 	"context"
+	"fmt"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
@@ -18,6 +21,8 @@ const (
 	groupCopyTimeout = 20 * time.Second
 	// groupCopyPageSize is the number of consumer groups that are copied together.
 	groupCopyPageSize = 64
+	// maxConcurrentConfirmations limits the requests that confirmGroup has in flight.
+	maxConcurrentConfirmations = 16
 )
 
 // GrowStream authorizes and raises the shard count of a stream. It blocks like Service.ExtendGroups.
@@ -52,7 +57,7 @@ func (s *Session) ExtendGroup(stream *shard.Stream, group string) error {
 // ExtendGroups creates the existing consumer groups of a stream in the shards that were added to it.
 // There, a group starts at the first record and has the settings of its first shard. If group is not
 // empty, only that group is extended. Positions and settings that exist are kept, so the call may be
-// repeated. It blocks until the changes are committed.
+// repeated. It blocks until its changes are committed. For a single group, that includes the changes of concurrent calls.
 func (s *Service) ExtendGroups(ctx context.Context, stream *shard.Stream, group string) error {
 	if !stream.Config.Durable || stream.ShardCount() == stream.InitialShardCount() {
 		return nil
@@ -81,7 +86,7 @@ func (s *Service) extendGroupPage(
 	if err != nil {
 		return "", err
 	}
-	var shards []*shard.Shard
+	var shards, unconfirmed []*shard.Shard
 	var requests []*queue.Admin
 	var source *queue.View // the first shard in which the current group exists
 	for i := range views {
@@ -100,6 +105,9 @@ func (s *Service) extendGroupPage(
 		case !v.Exists:
 			r.Op, r.OnlyIfNewGroup, r.Start = queue.Seek, true, record.Start{Kind: record.StartEarliest}
 		default:
+			if selection.Name != "" {
+				unconfirmed = append(unconfirmed, stream.Shards()[v.Shard])
+			}
 			continue
 		}
 		shards = append(shards, stream.Shards()[v.Shard])
@@ -113,5 +121,25 @@ func (s *Service) extendGroupPage(
 			return "", err
 		}
 	}
-	return next, nil
+	return next, confirmGroup(ctx, unconfirmed, selection.Name)
+}
+
+// confirmGroup blocks until the creation of a group in the shards is committed, and fails if a failover has undone it.
+// queue.List also shows uncommitted groups, and a consumer would mistake the loss of such a group for its deletion.
+func confirmGroup(ctx context.Context, shards []*shard.Shard, group string) error {
+	calls, ctx := errgroup.WithContext(ctx)
+	calls.SetLimit(maxConcurrentConfirmations)
+	for _, s := range shards {
+		calls.Go(func() error {
+			r := &queue.Admin{Header: queue.Header{Group: group}, Op: queue.Describe}
+			if err := r.CallLeaderOffCore(ctx, s); err != nil {
+				return err
+			}
+			if r.Outcome == model.Succeeded && !r.Info.Exists {
+				return fmt.Errorf("shard %d no longer has group %s", s.Index(), group)
+			}
+			return GroupError(s, group, &r.Status)
+		})
+	}
+	return calls.Wait()
 }
