@@ -110,12 +110,11 @@ func (cl *Log) saveClockIfDue(l *core.Loop) error {
 	}
 	slot := wal.Batch{
 		Kind: wal.KindSnapshotSlot, Slot: model.SlotClock, Shard: cl.id, Base: record.Offset(c.version + 1),
-		Records: anchor.encode(), ReservedBytes: min(cl.clockShareBytes, cl.reservedBytes),
+		Records: anchor.encode(), ReservedBytes: cl.reserved.clockBytes,
 	}
 	_, err := cl.lane.Log().Append(&slot, wal.None, cl.writer.Token(lane.TokenNoWaiter))
 	if err == nil {
-		cl.reservedBytes -= slot.ReservedBytes
-		cl.clockShareBytes = 0
+		cl.reserved.consumeClockShare()
 		c.anchor = anchor
 		c.isSaved = true
 		c.version++

@@ -49,8 +49,7 @@ type Log struct {
 
 	buffer          []byte        // appended changes that have not been passed to the lane
 	bufferedChanges uint32        // number of changes in buffer
-	reservedBytes   int64         // space reserved in the lane for buffer
-	clockShareBytes int64         // the part of reservedBytes that is for SlotClock; invalid if reservedBytes is 0
+	reserved        reservation   // space reserved in the lane for buffer
 	needsSync       bool          // buffer contains a change that requires a sync
 	needsFsync      bool          // see RequireFsync
 	batchesInFlight int           // batches passed to the lane and not yet completed
@@ -210,29 +209,11 @@ func (cl *Log) Reserve(l *core.Loop, bytes int, mayUseReserve bool) (o model.Out
 	if len(cl.buffer) >= batchBytes && !cl.Flush(l) && len(cl.buffer) >= maxBufferedBytes {
 		return model.Overloaded, true
 	}
-	if err := cl.reserveInLane(bytes, mayUseReserve); err != nil {
+	if err := cl.reserved.add(cl.lane.Log(), bytes, mayUseReserve); err != nil {
 		return model.OutcomeOfLogError(err), errors.Is(err, wal.ErrBusy)
 	}
 	cl.schedule(l)
 	return model.Pending, false
-}
-
-// reserveInLane adds to reservedBytes, and has the errors of wal.Lane.Reserve. The first reservation of a batch includes
-// SlotClock, which may have to precede that batch. Otherwise the batches of many changelogs could hold all space while each
-// of them waits for its slot.
-func (cl *Log) reserveInLane(bytes int, mayUseReserve bool) error {
-	startsBatch := cl.reservedBytes == 0
-	if startsBatch {
-		bytes += wal.MaxBatchOverheadBytes + clockSlotBytes
-	}
-	if err := cl.lane.Log().Reserve(bytes, mayUseReserve); err != nil {
-		return err
-	}
-	cl.reservedBytes += int64(bytes)
-	if startsBatch {
-		cl.clockShareBytes = clockSlotBytes
-	}
-	return nil
 }
 
 // Append applies a change, buffers it for the write at the end of the loop pass, and returns its
@@ -417,7 +398,7 @@ func (cl *Log) Flush(l *core.Loop) bool {
 		if cl.bufferedChanges == 0 {
 			// A waiter needs changes that were already written without a sync. Sync a no-op to
 			// commit them.
-			if err := cl.reserveInLane(HeaderBytes, true); err != nil {
+			if err := cl.reserved.add(cl.lane.Log(), HeaderBytes, true); err != nil {
 				return cl.handleWriteError(l, err)
 			}
 			cl.bufferChange(model.SlotNoOp, nil)
@@ -425,9 +406,9 @@ func (cl *Log) Flush(l *core.Loop) bool {
 		cl.needsSync = true
 	}
 	if cl.bufferedChanges == 0 {
-		if cl.reservedBytes > 0 {
-			cl.lane.Log().Unreserve(cl.reservedBytes)
-			cl.reservedBytes = 0
+		if cl.reserved.totalBytes > 0 {
+			cl.lane.Log().Unreserve(cl.reserved.totalBytes)
+			cl.reserved = reservation{}
 		}
 		return true
 	}
@@ -475,7 +456,7 @@ func (cl *Log) buildBatch(l *core.Loop) (*wal.Batch, error) {
 	}
 	cl.scheduler.batch = wal.Batch{
 		Kind: wal.KindRecords, Shard: cl.id, Base: base, Count: cl.bufferedChanges,
-		Time: cl.scheduler.core.AppendMicros(l), Records: cl.buffer, ReservedBytes: cl.reservedBytes,
+		Time: cl.scheduler.core.AppendMicros(l), Records: cl.buffer, ReservedBytes: cl.reserved.totalBytes,
 	}
 	return &cl.scheduler.batch, nil
 }
@@ -491,7 +472,7 @@ func (cl *Log) onBatchWritten(commits bool) {
 	cl.batchesInFlight++
 	cl.scheduler.buffers.put(cl.buffer)
 	cl.buffer, cl.scheduler.batch.Records = nil, nil
-	cl.bufferedChanges, cl.reservedBytes = 0, 0
+	cl.bufferedChanges, cl.reserved = 0, reservation{}
 	cl.needsSync, cl.needsFsync = false, false
 }
 
@@ -561,7 +542,7 @@ func (cl *Log) Close(l *core.Loop) {
 	// The changelog's memory is no longer charged, so it must not stay reachable until the next scan.
 	cl.scheduler.rewriter.untrack(cl)
 	if cl.lane != nil {
-		cl.lane.Log().Unreserve(cl.reservedBytes)
+		cl.lane.Log().Unreserve(cl.reserved.totalBytes)
 	}
 	cl.abortPending(l, model.StreamDeleted)
 }
@@ -569,7 +550,7 @@ func (cl *Log) Close(l *core.Loop) {
 // abortPending discards the buffered changes, fails all commit waiters, and rejects the blocked
 // requests with o.
 func (cl *Log) abortPending(l *core.Loop, o model.Outcome) {
-	cl.buffer, cl.bufferedChanges, cl.reservedBytes = nil, 0, 0
+	cl.buffer, cl.bufferedChanges, cl.reserved = nil, 0, reservation{}
 	for cl.firstWaiter < len(cl.waiters) {
 		cl.popWaiter().OnCommitted(l, false)
 	}

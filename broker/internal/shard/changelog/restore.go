@@ -274,7 +274,7 @@ func (cl *Log) DiscardUncommitted(l *core.Loop) {
 	if cl.completedOffset > cl.committedOffset {
 		cl.commit(l, cl.completedOffset)
 	}
-	cl.lane.Log().Unreserve(cl.reservedBytes)
+	cl.lane.Log().Unreserve(cl.reserved.totalBytes)
 	cl.rollback()
 	cl.durableOffset = cl.committedOffset
 	cl.batchesInFlight = 0
