@@ -169,11 +169,18 @@ func (f *testCluster) awaitStable() {
 	f.t.Helper()
 	f.await("the cluster is at rest", func() bool {
 		for _, b := range f.brokers {
-			if r := b.ClusterReport(); r != nil && (!r.Stable || len(r.Nodes) != len(f.brokers)) {
+			if r := b.ClusterReport(); r != nil && (!r.Stable || len(r.Nodes) != len(f.brokers) || !routesToAllLeaders(b)) {
 				return false
 			}
 		}
 		return true
+	})
+}
+
+// routesToAllLeaders reports whether the event loops know a leader for each lane. They learn of it after ClusterReport does.
+func routesToAllLeaders(b *Broker) bool {
+	return !slices.ContainsFunc(b.catalog.Layout().DataLanes(), func(lane placement.Lane) bool {
+		return b.catalog.Lane(&lane).Link().Leader().Node == 0
 	})
 }
 
