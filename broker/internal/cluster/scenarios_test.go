@@ -23,6 +23,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/internal/shard/route"
+	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/faultfs"
 	"felix/wal/record"
@@ -313,6 +314,27 @@ func TestReplicasSpanThreeZonesAndAreReplaced(t *testing.T) {
 		w.eventually("its replicas are elsewhere", func() bool { return !w.hasReplicas(gone) })
 		start()
 		b.stopClientsAndVerify()
+	})
+}
+
+func TestLeaderWithOutdatedCatalogDoesNotReturnItsLane(t *testing.T) {
+	runScenario(t, 3, func(w *world, _ *history) {
+		lane := w.layout().DataLanes()[0]
+		target := w.machines[2]
+		w.pinLane(lane.ID, w.machines[1])
+		w.awaitStable()
+		link := target.process.catalog.Lane(&lane).Link()
+		want := link.Leader().Term + 1
+		undo := w.dropRaft(replicate.CatalogLane, target)
+		target.journalFails.Store(true) // the target cannot fetch the change from a peer either
+		w.command(func(v *placement.View) (*placement.Step, error) { return v.PinLeader(lane.ID, target.name) })
+		sleep(500 * time.Millisecond)
+		target.journalFails.Store(false)
+		undo()
+		w.awaitStable()
+		if got := link.Leader().Term; got != want {
+			t.Errorf("the lane is in term %d, want %d", got, want)
+		}
 	})
 }
 

@@ -57,7 +57,11 @@ func (n *Node) chooseTransferees(v *placement.View, lane *placement.Lane, mustSt
 				lastResort = append(lastResort, id)
 			}
 		case node == lane.PreferredLeader && lane.ID != replicate.CatalogLane:
-			targets = slices.Insert(targets, 0, id)
+			// The preferred leader may just have passed the lane to this node, because of a change that v still lacks.
+			mayHaveTransferred := c.ServingAsLeader || status.CatalogRevision >= v.NextRevision
+			if mustStepDown || !mayHaveTransferred {
+				targets = slices.Insert(targets, 0, id)
+			}
 		case mustStepDown:
 			targets = append(targets, id)
 		}
