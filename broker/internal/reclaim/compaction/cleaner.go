@@ -12,6 +12,7 @@ import (
 
 	"github.com/puzpuzpuz/xsync/v3"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/reclaim/worker"
 	"felix/broker/internal/shard"
 	"felix/core"
@@ -217,9 +218,7 @@ func (c *Cleaner) finish(ctx context.Context, t *task, err error) {
 	defer close(t.done)
 	t.err = err
 	s := t.writer.Shard
-	_, isTrimmed := errors.AsType[*wal.TrimmedError](err)
-	isInterrupted := isTrimmed || errors.Is(err, errOutdated) || errors.Is(err, shard.ErrHistoryTrimmed)
-	if err == nil || isInterrupted || ctx.Err() != nil || !s.ServedLocally() || s.Stream().Deleted() {
+	if err == nil || isInterruption(err) || ctx.Err() != nil || !s.ServedLocally() || s.Stream().Deleted() {
 		c.mu.Lock()
 		delete(c.tasks, s)
 		c.mu.Unlock()
@@ -228,6 +227,14 @@ func (c *Cleaner) finish(ctx context.Context, t *task, err error) {
 	if mustLog := c.scheduleRetry(t); mustLog {
 		c.logFailure(s, err)
 	}
+}
+
+// isInterruption reports whether a task has ended for an ordinary reason, after which the next offer repeats it. That
+// includes a loss of leadership, even if the broker leads again by the time that the task notices it.
+func isInterruption(err error) bool {
+	_, isTrimmed := errors.AsType[*wal.TrimmedError](err)
+	return isTrimmed || errors.Is(err, errOutdated) || errors.Is(err, shard.ErrHistoryTrimmed) ||
+		errors.Is(err, model.ErrNotLeader)
 }
 
 // scheduleRetry ends a task that has failed or was paused. Each series of failures is logged once.

@@ -149,6 +149,21 @@ func TestPersistentFailureIsLoggedOnceAndStalls(t *testing.T) {
 	shardtest.Check(t, "status", b.Status(s), compaction.Status{})
 }
 
+// A repeated failure would pause the shard for many times the duration of its pass.
+func TestLossAndReturnOfLeadershipIsNoFailure(t *testing.T) {
+	b := newPacedBroker(t)
+	s := b.newShard("a", "table", 10)
+	b.onSleep = func() { s.ServingPeriod.Add(1) }
+	for range 2 {
+		if err := b.Compact(t.Context(), s); !errors.Is(err, model.ErrNotLeader) {
+			t.Fatal(err)
+		}
+		shardtest.Check(t, "status", b.Status(s), compaction.Status{})
+	}
+	shardtest.Check(t, "failures", b.Counters.Failures.Load(), 0)
+	shardtest.Check(t, "log", b.log.String(), "")
+}
+
 func TestOnlyALongPauseStalls(t *testing.T) {
 	b := newPacedBroker(t)
 	s := b.newShard("a", "table", 10)
