@@ -21,9 +21,6 @@ type pendingWrite struct {
 	responses []raftpb.Message
 }
 
-// isUnreserved reports whether wal.Lane.Store has to reserve the disk space for w.
-func (w pendingWrite) isUnreserved() bool { return w.Entry.IsConfChange || len(w.Entry.Data) == 0 }
-
 // Propose proposes the commit groups that were appended to the lane, each as one Raft entry. It
 // does nothing unless this replica is the leader of the given non-zero term and no leadership
 // transfer is in progress. A group that is not full stays open while the disk is busy or onlyFull

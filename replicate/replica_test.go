@@ -63,6 +63,11 @@ func (n *testNode) propose(payload string) {
 	b := &wal.Batch{Kind: wal.KindRecords, Shard: shard, Count: 1, Records: record.Append(nil, []byte(payload))}
 	_, err := n.lane.Append(b, wal.OnCommit, 0)
 	n.group.must(err)
+	n.proposeAppended()
+}
+
+// proposeAppended proposes the batches in a leader's lane and runs the group until it is idle.
+func (n *testNode) proposeAppended() {
 	n.proposedTerm = n.LeaderTerm()
 	n.Propose(n.proposedTerm, false)
 	n.group.run()
@@ -216,25 +221,59 @@ func TestFollowerKeepsAppendsUntilItsSegmentIsReady(t *testing.T) {
 	})
 }
 
-// The first entry of a leader reserves its disk space after the entries that follow it in the same append. Those are
-// trims here, which also take the control reserve.
-func TestFollowerStoresEmptyEntryBeforeEntriesThatFillItsSegment(t *testing.T) {
-	withThreeVoters(t, func(t *testing.T, a, b, c *testNode) {
-		c.isolated = true
-		a.Reconcile(DesiredState{Members: a.members, InSyncReplicas: allIDs, Transferees: []uint64{b.id}})
-		a.group.run()
-		b.proposedTerm = b.LeaderTerm()
+// An empty entry, a change of the members and a snapshot reserve their disk space only when the lane accepts them. The
+// entries that follow them here are trims, which would also take the control reserve.
+func TestLaterEntriesDoNotTakeTheSpaceOfAnEarlierWrite(t *testing.T) {
+	proposeTrims := func(leader *testNode) {
+		leader.group.run()
 		for start := range record.Offset(100) {
-			b.group.must(b.lane.SetStart(1, start+1, wal.OnCommit, 0))
-			b.Propose(b.proposedTerm, false)
-			b.group.run()
+			leader.group.must(leader.lane.SetStart(1, start+1, wal.OnCommit, 0))
+			leader.proposeAppended()
 		}
-		c.isolated = false
-		b.tick(5)
-		if last := b.log.lastIndex(); last < 100 || c.storedIndex != last {
-			t.Errorf("the follower has stored %d of %d entries, with error %v", c.storedIndex, last, c.Err())
-		}
-	})
+	}
+	for name, proposeWrites := range map[string]func(a, b, c *testNode) (leader *testNode){
+		"empty entry": func(a, b, _ *testNode) *testNode {
+			a.Reconcile(DesiredState{Members: a.members, InSyncReplicas: allIDs, Transferees: []uint64{b.id}})
+			proposeTrims(b)
+			return b
+		},
+		"members": func(a, _, _ *testNode) *testNode {
+			learners := []uint64{a.group.addNode().id}
+			a.Reconcile(DesiredState{Members: Members{Revision: 3, Voters: a.members.Voters, Learners: learners}})
+			proposeTrims(a)
+			return a
+		},
+		"snapshot": func(a, _, c *testNode) *testNode {
+			// The snapshot needs a larger segment, which the follower creates only after the trims have arrived.
+			for shard := range uint64(15_000) {
+				for errors.Is(a.lane.SetStart(1<<60+shard, 1<<60, wal.OnCommit, 0), wal.ErrBusy) {
+					a.proposeAppended()
+				}
+			}
+			a.proposeAppended()
+			a.log.truncate(a.appliedIndex, 0, 0)
+			release := make(chan struct{})
+			defer close(release)
+			c.disk.InjectFaults(func(faultfs.Op) error { <-release; return nil })
+			c.isolated = false
+			a.tick(1)
+			proposeTrims(a)
+			a.tick(1)
+			return a
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withThreeVoters(t, func(t *testing.T, a, b, c *testNode) {
+				c.isolated = true
+				leader := proposeWrites(a, b, c)
+				c.isolated = false
+				leader.tick(5)
+				if last := leader.log.lastIndex(); last < 100 || c.storedIndex != last {
+					t.Errorf("the follower has stored %d of %d entries, with error %v", c.storedIndex, last, c.Err())
+				}
+			})
+		})
+	}
 }
 
 func TestCommitNeedsQuorum(t *testing.T) {

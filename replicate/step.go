@@ -172,7 +172,7 @@ func (r *Replica) checkLostEntries(m *Message) error {
 // A write without batches reserves its space only when the lane accepts it. Later entries must wait for that. They could
 // otherwise take all space, and would never release it, because they are written after that write.
 func (r *Replica) reserveEntries(entries []raftpb.Entry) (int, error) {
-	mustWait := slices.ContainsFunc(r.pendingWrites[r.submittedWriteCount:], pendingWrite.isUnreserved)
+	mustWait := slices.ContainsFunc(r.pendingWrites[r.submittedWriteCount:], pendingWrite.IsUnreserved)
 	for i := range entries {
 		e := &entries[i]
 		if !hasBatches(e) {

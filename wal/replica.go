@@ -41,6 +41,9 @@ type RaftWrite struct {
 	Members   []byte
 }
 
+// IsUnreserved reports whether Store has to reserve the disk space for w, because w has no entry with batches.
+func (w *RaftWrite) IsUnreserved() bool { return w.Entry.IsConfChange || len(w.Entry.Data) == 0 }
+
 // NewPlaceholder returns an empty, closed Lane. It represents a lane that has no replica on this
 // node.
 func NewPlaceholder() *Lane {
@@ -70,7 +73,7 @@ func (l *Lane) Store(w *RaftWrite) error {
 		data = packSingleBatch(&Batch{Kind: kindBecomeReplica, Shard: w.ReplicaID, Base: record.Offset(w.Term),
 			Records: w.Members})
 	}
-	if w.Entry.IsConfChange || len(w.Entry.Data) == 0 {
+	if w.IsUnreserved() {
 		if err := l.reserveSpace(EntryDiskBytes(data), priorityControl); err != nil {
 			return err
 		}
