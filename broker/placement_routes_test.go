@@ -7,10 +7,16 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/netio/memnet"
 )
 
+// A rejection is final only if the catalog's quorum confirms it within a second, so the test needs the virtual clock.
 func TestPermissionOnOneNodeOnlyDrainsIt(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testPermissionOnOneNodeOnlyDrainsIt)
+}
+
+func testPermissionOnOneNodeOnlyDrainsIt(t *testing.T) {
 	f := newTestCluster(t, "a", "b", "c")
 	rootKey := strings.Repeat("0123456789abcdef", 4)
 	f.config("a").AdminKeyFile = f.writeTempFile(rootKey)
