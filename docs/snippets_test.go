@@ -11,6 +11,7 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
+	"runtime/debug"
 	"strings"
 	"testing"
 )
@@ -79,6 +80,7 @@ type snippetChecker struct {
 
 func newSnippetChecker(t *testing.T) *snippetChecker {
 	list := exec.Command("go", "list", "-export", "-f", "{{.ImportPath}} {{.Export}}")
+	list.Args = append(list.Args, ownBuildFlags()...)
 	list.Args = append(list.Args, snippetImports...)
 	list.Stderr = t.Output()
 	out, err := list.Output()
@@ -98,6 +100,18 @@ func newSnippetChecker(t *testing.T) *snippetChecker {
 	}
 	fset := token.NewFileSet()
 	return &snippetChecker{fset, importer.ForCompiler(fset, "gc", open)}
+}
+
+// ownBuildFlags returns the flags -race and -trimpath if this test was built with them. The build cache then already has
+// the packages, which take minutes to compile.
+func ownBuildFlags() (flags []string) {
+	info, _ := debug.ReadBuildInfo()
+	for _, setting := range info.Settings {
+		if setting.Key == "-race" || setting.Key == "-trimpath" {
+			flags = append(flags, setting.Key+"="+setting.Value)
+		}
+	}
+	return flags
 }
 
 // checkPage returns the errors in the snippets of a page, with their line numbers in the page.
