@@ -92,9 +92,13 @@ func (l latencyHistograms) add(o latencyHistograms) {
 	l.uncorrected.Merge(o.uncorrected)
 }
 
+// reset skips empty histograms, because clearing their buckets is most of the cost of a sample.
 func (l latencyHistograms) reset() {
-	l.corrected.Reset()
-	l.uncorrected.Reset()
+	for _, h := range []*hdrhistogram.Histogram{l.corrected, l.uncorrected} {
+		if h.TotalCount() > 0 {
+			h.Reset()
+		}
+	}
 }
 
 // correctedHistogram returns the histogram of corrected latencies in l. In a closed loop, this is
