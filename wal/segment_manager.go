@@ -320,25 +320,34 @@ func (k *segmentManager) needsNextSegment() bool {
 	}
 	capacity := k.nextSegment.capacityBytes
 	want := l.neededSegmentBytes.Load()
-	if want > capacity {
-		// reserveSpace adds to reservedBytes and then reads nextSegmentFreeBytes. This code clears
-		// nextSegmentFreeBytes and then reads reservedBytes. Either the append sees that the capacity is
-		// gone, or this code sees the reservation.
-		l.nextSegmentFreeBytes.Store(0)
-		// activeSegmentFreeBytes is negative if control batches have used the reserve. The next
-		// segment is still unneeded then, provided that nothing is reserved.
-		if reserved := l.reservedBytes.Load(); reserved <= max(0, l.activeSegmentFreeBytes.Load()) {
-			k.recycleQueue = append(k.recycleQueue, k.nextSegment)
-			k.nextSegment = nil
-			k.usedBytes.Add(want) // more batches of this size are likely
-			return true
-		}
+	if want <= capacity {
+		l.neededSegmentBytes.CompareAndSwap(want, 0) // keeps a request that has just arrived
+		return false
+	}
+	// The notification below makes the owner repeat its request. Without this first check, both goroutines
+	// would spin until the disk has written the reserved bytes.
+	if l.hasReservedNextSegment() {
+		return false
+	}
+	// reserveSpace adds to reservedBytes and then reads nextSegmentFreeBytes. This code clears
+	// nextSegmentFreeBytes and then reads reservedBytes. Either the append sees that the capacity is
+	// gone, or this code sees the reservation.
+	l.nextSegmentFreeBytes.Store(0)
+	if l.hasReservedNextSegment() {
 		l.nextSegmentFreeBytes.Store(capacity)
 		l.opts.Notify()
 		return false
 	}
-	l.neededSegmentBytes.CompareAndSwap(want, 0) // keeps a request that has just arrived
-	return false
+	k.recycleQueue = append(k.recycleQueue, k.nextSegment)
+	k.nextSegment = nil
+	k.usedBytes.Add(want) // more batches of this size are likely
+	return true
+}
+
+// hasReservedNextSegment reports whether the reserved bytes may need the next segment. activeSegmentFreeBytes is
+// negative if control batches have used the reserve. The next segment is still unneeded then, provided that nothing is reserved.
+func (l *Lane) hasReservedNextSegment() bool {
+	return l.reservedBytes.Load() > max(0, l.activeSegmentFreeBytes.Load())
 }
 
 // IsOutOfSpace reports whether err was caused by a full disk or an exceeded quota.

@@ -204,6 +204,42 @@ func TestOversizeBatchGetsItsSegment(t *testing.T) {
 	}
 }
 
+// An owner repeats a rejected request after each notification, so a notification without progress would make it spin.
+func TestWaitForLargerSegmentDoesNotWakeTheOwner(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		opts := testOptions()
+		opts.SegmentBytes = 64 << 10
+		r := openTestOwner(t, t.TempDir(), opts)
+		defer r.close()
+		r.publish(1, 1, 10, OnCommit)
+		synctest.Wait()
+		reserved := r.lane.activeSegmentFreeBytes.Load() + 1
+		if err := r.lane.Reserve(int(reserved), false); err != nil {
+			t.Fatal(err)
+		}
+		select {
+		case <-r.notify:
+		default:
+		}
+
+		const oversize = 1 << 20
+		if err := r.lane.Reserve(oversize, false); !errors.Is(err, ErrBusy) {
+			t.Fatalf("got %v while a reservation needs the next segment, want ErrBusy", err)
+		}
+		time.Sleep(10 * replaceRetryInterval)
+		synctest.Wait()
+		if len(r.notify) > 0 {
+			t.Fatal("the owner was notified, although its request cannot succeed yet")
+		}
+
+		r.lane.Unreserve(reserved)
+		r.wait()
+		if err := r.lane.Reserve(oversize, false); err != nil {
+			t.Errorf("got %v after the notification", err)
+		}
+	})
+}
+
 func TestControlRecordsSurvive(t *testing.T) {
 	dir := t.TempDir()
 	r := openTestOwner(t, dir, testOptions())
