@@ -2,6 +2,7 @@ package wal_test
 
 import (
 	"errors"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -193,6 +194,43 @@ func TestBackfillLeavesTheHeadroom(t *testing.T) {
 		}
 		if after, _ := disk.FreeBytes(replicaDir); after < before {
 			t.Errorf("the backfills have taken %d bytes of the headroom", before-after)
+		}
+	})
+}
+
+// With a disk quota, the file system reports free space that the lane cannot allocate.
+func TestBatchBeyondDiskQuotaIsRejectedUntilTheQuotaGrows(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const batchBytes = 1 << 20
+		disk := faultfs.New(1 << 30)
+		disk.InjectFaults(func(op faultfs.Op) error {
+			if op.Kind == faultfs.OpAllocate && op.Off > batchBytes {
+				return syscall.EDQUOT
+			}
+			return nil
+		})
+		opts := diskOptions(disk)
+		opts.SegmentBytes = 256 << 10
+		l := openWithHeadroom(t, opts)
+		defer l.Close()
+		reserve := func() error {
+			err := l.Reserve(batchBytes, false)
+			if errors.Is(err, wal.ErrBusy) {
+				synctest.Wait()
+				err = l.Reserve(batchBytes, false)
+			}
+			return err
+		}
+		synctest.Wait()
+		for range 3 {
+			if err := reserve(); !errors.Is(err, wal.ErrDiskFull) {
+				t.Fatalf("a batch beyond the quota has the error %v, want ErrDiskFull", err)
+			}
+			<-time.After(time.Second)
+		}
+		disk.InjectFaults(nil)
+		if err := reserve(); err != nil {
+			t.Errorf("a batch within the quota has the error %v", err)
 		}
 	})
 }

@@ -53,10 +53,11 @@ type segmentManager struct {
 	logID             uint64 // see segmentHeader
 	minFreeDiskBytes  int64
 	cannotPreallocate bool
-	diskErrors        int             // see countDiskError
-	failingTasks      map[string]bool // tasks whose ongoing failure has been logged
-	headroomLoggedAt  time.Time       // see setHeadroomError
-	lastGroupCount    uint64          // groups written at the last check, to detect idleness
+	diskErrors        int              // see countDiskError
+	failingTasks      map[string]bool  // tasks whose ongoing failure has been logged
+	headroomLoggedAt  time.Time        // see setHeadroomError
+	recheckPause      <-chan time.Time // not nil while recheckFreeSpace has to wait
+	lastGroupCount    uint64           // groups written at the last check, to detect idleness
 }
 
 // wakeUp wakes the manager goroutine. It does not block.
@@ -249,6 +250,7 @@ func (k *segmentManager) maintainSegments() time.Duration {
 			changed := l.diskFull.Swap(diskFull) != diskFull
 			if minBytes := l.minRejectedBytes.Load(); full && want > 0 && (minBytes == 0 || want < minBytes) {
 				l.minRejectedBytes.Store(want)
+				k.recheckPause = time.After(managerRetryInterval)
 				changed = true
 			}
 			if changed {
@@ -503,6 +505,16 @@ func (k *segmentManager) segmentSizeFor(cost int64) int64 {
 // be allocated earlier. If so, it makes the lane accept large batches again and calls
 // Options.Notify.
 func (k *segmentManager) recheckFreeSpace() bool {
+	// A disk quota can leave space that is free but cannot be allocated. Without this pause, a waiting
+	// batch would request one segment after another and never get ErrDiskFull.
+	if k.recheckPause != nil {
+		select {
+		case <-k.recheckPause:
+			k.recheckPause = nil
+		default:
+			return false
+		}
+	}
 	l := k.lane
 	free, err := l.fs.FreeBytes(l.dir)
 	k.mu.Lock()
