@@ -328,14 +328,14 @@ func (k *segmentManager) needsNextSegment() bool {
 	}
 	// The notification below makes the owner repeat its request. Without this first check, both goroutines
 	// would spin until the disk has written the reserved bytes.
-	if l.hasReservedNextSegment() {
+	if k.isNextSegmentReserved() {
 		return false
 	}
 	// reserveSpace adds to reservedBytes and then reads nextSegmentFreeBytes. This code clears
 	// nextSegmentFreeBytes and then reads reservedBytes. Either the append sees that the capacity is
 	// gone, or this code sees the reservation.
 	l.nextSegmentFreeBytes.Store(0)
-	if l.hasReservedNextSegment() {
+	if k.isNextSegmentReserved() {
 		l.nextSegmentFreeBytes.Store(capacity)
 		l.opts.Notify()
 		return false
@@ -346,10 +346,10 @@ func (k *segmentManager) needsNextSegment() bool {
 	return true
 }
 
-// hasReservedNextSegment reports whether the reserved bytes may need the next segment. activeSegmentFreeBytes is
+// isNextSegmentReserved reports whether the reserved bytes may need the next segment. activeSegmentFreeBytes is
 // negative if control batches have used the reserve. The next segment is still unneeded then, provided that nothing is reserved.
-func (l *Lane) hasReservedNextSegment() bool {
-	return l.reservedBytes.Load() > max(0, l.activeSegmentFreeBytes.Load())
+func (k *segmentManager) isNextSegmentReserved() bool {
+	return k.lane.reservedBytes.Load() > max(0, k.lane.activeSegmentFreeBytes.Load())
 }
 
 // IsOutOfSpace reports whether err was caused by a full disk or an exceeded quota.

@@ -226,7 +226,7 @@ func TestWaitForLargerSegmentDoesNotWakeTheOwner(t *testing.T) {
 		if err := r.lane.Reserve(oversize, false); !errors.Is(err, ErrBusy) {
 			t.Fatalf("got %v while a reservation needs the next segment, want ErrBusy", err)
 		}
-		time.Sleep(10 * replaceRetryInterval)
+		<-time.After(10 * replaceRetryInterval)
 		synctest.Wait()
 		if len(r.notify) > 0 {
 			t.Fatal("the owner was notified, although its request cannot succeed yet")
