@@ -326,8 +326,8 @@ func (k *segmentManager) needsNextSegment() bool {
 		l.neededSegmentBytes.CompareAndSwap(want, 0) // keeps a request that has just arrived
 		return false
 	}
-	// The notification below makes the owner repeat its request. Without this first check, both goroutines
-	// would spin until the disk has written the reserved bytes.
+	// The second check below notifies the owner, whose retry wakes this goroutine again. This first check
+	// avoids that cycle while a reservation is held. maintainSegments tries again after replaceRetryInterval.
 	if k.isNextSegmentReserved() {
 		return false
 	}
