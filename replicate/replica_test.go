@@ -276,6 +276,25 @@ func TestLaterEntriesDoNotTakeTheSpaceOfAnEarlierWrite(t *testing.T) {
 	}
 }
 
+// Batches have their disk space before they are proposed, so a change of the members can precede them in the log.
+func TestUnproposedTrimsLeaveSpaceForChangeOfMembers(t *testing.T) {
+	withThreeVoters(t, func(t *testing.T, a, _, _ *testNode) {
+		want := Members{Revision: 3, Voters: a.members.Voters, Learners: []uint64{a.group.addNode().id}}
+		trims := record.Offset(0)
+		for a.lane.SetStart(1, trims+1, wal.OnCommit, 0) == nil {
+			trims++
+		}
+		a.reconcile(DesiredState{Members: want})
+		for range 10 {
+			a.proposeAppended()
+		}
+		if trims == 0 || !a.lane.AllCompleted() || !a.members.Equal(want) {
+			t.Errorf("after %d trims, the leader has stored %d of %d entries and has members %+v",
+				trims, a.storedIndex, a.log.lastIndex(), a.members)
+		}
+	})
+}
+
 func TestCommitNeedsQuorum(t *testing.T) {
 	withThreeVoters(t, func(t *testing.T, a, b, c *testNode) {
 		b.isolated, c.isolated = true, true

@@ -415,8 +415,8 @@
 // batches that are too large for any available segment. Once no next segment can be created, the
 // rest of the active segment is kept for snapshot slots and for batches that free space. Each
 // segment also has a reserve for SetStart and Delete, of which a replica keeps one block to record
-// that they are committed. On a file system without
-// preallocation, a full disk can still fail a write, which stops the lane.
+// that they are committed. Unless its disk is full, a leader keeps half of the remainder for Raft's own writes.
+// On a file system without preallocation, a full disk can still fail a write, which stops the lane.
 //
 // # Headroom
 //

@@ -35,7 +35,7 @@ func (l *Lane) requestHeadroom(bytes int64, priority spacePriority) (mayWait boo
 func (k *segmentManager) marginBytes(priority spacePriority) int64 {
 	margin := k.minFreeDiskBytes
 	switch {
-	case priority == priorityControl:
+	case priority >= priorityControl:
 		return margin / 2 // remains for the catalog
 	case priority == priorityMaintenance:
 		return margin / 4 * 3 // a lagging replica must still be able to store a snapshot

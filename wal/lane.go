@@ -390,6 +390,8 @@ const (
 	// priorityControl is for SetStart and Delete. They may also use the space that is
 	// kept free at the end of each segment.
 	priorityControl spacePriority = 2
+	// priorityRaft is like priorityControl, for writes whose position in the Raft log is already fixed.
+	priorityRaft spacePriority = 3
 )
 
 func priorityOf(b *Batch) spacePriority {
@@ -407,12 +409,17 @@ func (l *Lane) reserveSpace(cost int64, priority spacePriority) error {
 		return ErrDiskFull
 	}
 	total := l.reservedBytes.Add(cost)
-	extra := int64(0)
-	if priority == priorityControl {
-		extra = l.controlBatchBytes()
-	}
 	// If there is no next segment, its control reserve does not exist either.
 	next, full := l.nextSegmentFreeBytes.Load(), l.diskFull.Load()
+	extra := int64(0)
+	if priority >= priorityControl {
+		extra = l.controlBatchBytes()
+	}
+	if priority == priorityControl && !full && l.replicated.Load() {
+		// A change of the members can be written before batches that have not been proposed. If they held
+		// all space, it would wait for them forever. A full lane requests headroom for it instead.
+		extra /= 2
+	}
 	isAllowed := priority != priorityRecords || !full
 	if cost <= 0 || isAllowed && (total <= l.activeSegmentFreeBytes.Load()+extra || next > 0 && total <= next+extra) {
 		return nil

@@ -74,7 +74,7 @@ func (l *Lane) Store(w *RaftWrite) error {
 			Records: w.Members})
 	}
 	if w.IsUnreserved() {
-		if err := l.reserveSpace(EntryDiskBytes(data), priorityControl); err != nil {
+		if err := l.reserveSpace(EntryDiskBytes(data), priorityRaft); err != nil {
 			return err
 		}
 	}
@@ -168,8 +168,8 @@ func (w *writer) returnRaftWrite(g *groupBuffer, isSynced bool) {
 // If the entry is not stored, the caller must release the space with Unreserve. It returns ErrBusy
 // or ErrDiskFull if there is no space.
 func (l *Lane) ReserveEntry(data []byte) error {
-	priority := priorityControl
-	for dir, _ := splitBatches(data); len(dir) > 0 && priority == priorityControl; dir = dir[dirEntrySize:] {
+	priority := priorityRaft
+	for dir, _ := splitBatches(data); len(dir) > 0 && priority == priorityRaft; dir = dir[dirEntrySize:] {
 		if Kind(dir[28]) < kindSetStart {
 			priority = priorityMaintenance
 		}
