@@ -90,7 +90,21 @@ func (o *outbox) reply(m wire.Message) error {
 	}
 	o.stream.memory.Add(flow.MemoryResponses, int64(len(frame)))
 	defer o.stream.memory.Add(flow.MemoryResponses, -int64(len(frame)))
+	if !isRoutingResponse(m) {
+		o.stream.chargeResponse(len(frame))
+	}
 	return o.stream.writer.writeBlocking(frame)
+}
+
+// isRoutingResponse reports whether a client needs m to connect, to find a shard or to probe a broker. Such a
+// response does not count towards the delivery quota when the reader writes it. The next request would otherwise
+// wait behind all subscribers of the tenant, and the client would take the broker for unreachable.
+func isRoutingResponse(m wire.Message) bool {
+	switch m.(type) {
+	case *wire.AuthOK, *wire.TopologyView, *wire.StreamShardsView, *wire.CacheShardsView, *wire.ShardOwnersView:
+		return true
+	}
+	return false
 }
 
 // awaitWindowCredit blocks until window has credit. Before it blocks, it flushes the outbox so that

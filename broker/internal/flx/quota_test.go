@@ -291,6 +291,48 @@ func testDeliveryQuota(t *testing.T) {
 	}
 }
 
+// A client can connect, find its shards and probe the broker while its delivery quota is exhausted. If
+// those requests waited, the client would take the broker for unreachable.
+func TestDeliveryQuotaDoesNotDelayRouting(t *testing.T) {
+	memnet.Test(t, testDeliveryQuotaDoesNotDelayRouting)
+}
+
+func testDeliveryQuotaDoesNotDelayRouting(t *testing.T) {
+	const perSec = 1 << 10
+	f := startWithQuota(t, service.Quota{}, nil)
+	f.setQuota(rbac.Quota{DeliverBytesPerSec: perSec})
+	p := f.connect()
+	k := p.openAuthenticated()
+	k.send(subscribeTo("updates", 0, record.Start{Kind: record.StartLatest}))
+	k.readMessage()
+	e := p.acceptEvents()
+	k.publish(batch(0, "updates", "", strings.Repeat("x", 3*perSec)))
+	e.next()
+
+	began := time.Now()
+	k = f.connect().openAuthenticated()
+	for _, request := range []wire.Message{
+		&wire.Topology{},
+		&wire.StreamShards{Scope: scopeOf("updates")},
+		&wire.ShardOwners{TenantID: "t1", Namespace: "default", Name: "updates"},
+		&wire.CacheShards{CacheScope: wire.CacheScope{TenantID: "t1", Namespace: "default", Cache: "prices"}},
+		&wire.Topology{},
+	} {
+		k.send(request)
+		k.readMessage()
+		if took := time.Since(began); took > 100*time.Millisecond {
+			t.Fatalf("the response to %s came after %v, want no wait for the quota", request.MessageType(), took)
+		}
+	}
+	for range 2 {
+		k.send(&wire.OffsetForTime{Scope: scopeOf("updates")})
+		k.readMessage()
+	}
+	if took := time.Since(began); took < 2*time.Second {
+		t.Errorf("other responses came after %v, want a wait for the quota of at least 2s", took)
+	}
+}
+
 // A poll response counts towards the delivery quota, whether the event loop writes it or, because
 // it is large, a goroutine does.
 func TestPollResponsesAreChargedToDeliveryQuota(t *testing.T) {

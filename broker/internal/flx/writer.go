@@ -150,6 +150,7 @@ func (w *responseWriter) flushInBackground() {
 	w.writeBlocked = true
 	st.conn.goroutines.Go(func() {
 		err := w.writeBlocking(buf)
+		st.chargeResponse(len(buf))
 		// The loop outlives every connection; an error means that the broker is gone without Close.
 		_ = st.conn.loop.PostOffCore(core.Func(func(l *core.Loop) {
 			w.writeBlocked = false
@@ -238,7 +239,6 @@ func (w *responseWriter) writeBlocking(b []byte) error {
 	w.transfer.Begin(int64(len(b)))
 	defer w.transfer.End()
 	_, err := st.send.Write(b)
-	st.chargeResponse(len(b))
 	return err
 }
 
