@@ -140,6 +140,22 @@ func (b *SharedBudget) lockForCall() {
 // WaiterCount returns the number of goroutines that are blocked in Share.Reserve.
 func (b *SharedBudget) WaiterCount() int { return int(b.waiterCount.Load()) }
 
+// CountWaitersWithinShareLimit is like WaiterCount, but omits the shares that have reached ShareLimit, which a
+// larger Limit would not help. It takes the budget's lock and visits every waiting share.
+func (b *SharedBudget) CountWaitersWithinShareLimit() int {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	count := 0
+	for _, t := range b.waitingTenants {
+		for _, s := range t.waitingShares {
+			if !s.exceedsShareLimit(s.waiters[0].amount) {
+				count += len(s.waiters)
+			}
+		}
+	}
+	return count
+}
+
 // NewShare returns a share for a connection. tenant is the tenant's meter, which serves only as
 // its identity. The share's reservations are charged to meter, which may be nil.
 func (b *SharedBudget) NewShare(tenant, meter *Meter) *Share {

@@ -87,6 +87,29 @@ func TestWaiterOverItsShareBlocksNoOtherWaiter(t *testing.T) {
 	})
 }
 
+func TestCountWaitersWithinShareLimit(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const shareLimit = 1 << 20
+		b, tenant := newTestBudget(false), new(Meter)
+		b.SetLimits(testLimit, shareLimit)
+		atLimit := b.NewShare(tenant, nil)
+		atLimit.ForceReserve(shareLimit)
+		reserveInBackground(t.Context(), atLimit, 1)
+		if got := b.CountWaitersWithinShareLimit(); got != 0 || b.WaiterCount() != 1 {
+			t.Errorf("with a nearly empty budget, %d of %d waiters count, want 0 of 1", got, b.WaiterCount())
+		}
+		b.NewShare(tenant, nil).ForceReserve(2 * testLimit)
+		withinLimit := b.NewShare(tenant, nil)
+		withinLimit.ForceReserve(1)
+		for b.NewShare(tenant, nil).TryReserve(shareLimit) { // takes the overdraft
+		}
+		reserveInBackground(t.Context(), withinLimit, shareLimit/2)
+		if got := b.CountWaitersWithinShareLimit(); got != 1 || b.WaiterCount() != 2 {
+			t.Errorf("with a full budget, %d of %d waiters count, want 1 of 2", got, b.WaiterCount())
+		}
+	})
+}
+
 func TestSlowTransfersEnd(t *testing.T) {
 	const size = testLimit
 	for _, tt := range []struct {

@@ -103,7 +103,7 @@ func (h *hostSampler) sampleMemory() health.Memory {
 	service, stats := h.config.Service, h.config.Listener.Memory().Stats()
 	m := health.Memory{
 		UsedBytes: stats.Held(), BudgetBytes: stats.Budget, PublishInFlightLimitBytes: service.Limits().IngressBytes,
-		WaitingPublishers: service.Budgets().Requests.WaiterCount(),
+		WaitingPublishers: service.Budgets().Requests.CountWaitersWithinShareLimit(),
 	}
 	if tenants := service.MemoryByTenant(); len(tenants) > 0 {
 		m.TopTenant, m.TopTenantBytes = tenants[0].Name, tenants[0].Bytes
