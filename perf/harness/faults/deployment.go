@@ -185,8 +185,14 @@ func (n *node) createJoinToken() string {
 	return n.homePath("felix.join")
 }
 
+// startMu lets parallel scenarios start their brokers in turn. Clusters that form at the same time take all
+// CPUs of a small machine, and then correctly report their busiest broker as degraded.
+var startMu sync.Mutex
+
 // startAll starts the first broker and joins the others to it.
 func (s *deployment) startAll() {
+	startMu.Lock()
+	defer startMu.Unlock()
 	s.nodes[0].start()
 	if len(s.nodes) == 1 {
 		return
