@@ -291,8 +291,8 @@ func (d *Driver) Finish() {
 func (d *Driver) Close() (evidenceDir string) {
 	t, r := d.trial, d.trial.env.run
 	if err := context.Cause(t.ctx); err != nil || r.Failed() {
-		evidenceDir, err = t.brokers.collectEvidence(err)
-		r.Errorf("seed %d failed: %v\nevidence: %s", t.seed, cmp.Or(err, errors.New("see above")), evidenceDir)
+		evidenceDir, err = t.brokers.collectEvidence(cmp.Or(err, errors.New("see the scenario's earlier errors")))
+		r.Errorf("seed %d failed: %v\nevidence: %s", t.seed, err, evidenceDir)
 	}
 	t.fail(nil)
 	t.writers.Wait()
