@@ -397,8 +397,7 @@ func (k *cluster) forward(back, clientConn net.Conn, targetBroker int) {
 		read, readErr := clientConn.Read(b)
 		if c := k.activePartition.Load(); c != checked && c != nil {
 			checked = c
-			if c.blockInbound && c.brokerIndex == targetBroker ||
-				c.blockOutbound && processOwnsPort(c.pid, clientConn.RemoteAddr().(*net.TCPAddr).Port) {
+			if c.blockInbound && c.brokerIndex == targetBroker || c.blockOutbound && isDialledBy(c.pid, clientConn) {
 				select {
 				case <-c.ended:
 				case <-k.scenarioRun.Context().Done():
@@ -410,15 +409,23 @@ func (k *cluster) forward(back, clientConn net.Conn, targetBroker int) {
 	}
 }
 
-// processOwnsPort reports whether the process owns a TCP socket with the given local port.
-func processOwnsPort(pid, port int) bool {
-	table, _ := os.ReadFile("/proc/net/tcp")
-	sockets := regexp.MustCompile(fmt.Sprintf(`: \w+:%04X(?: +\S+){7} +(\d+)`, port)).FindAllSubmatch(table, -1)
-	files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
-	return slices.ContainsFunc(files, func(file string) bool {
-		target, _ := os.Readlink(file)
-		return slices.ContainsFunc(sockets, func(s [][]byte) bool { return target == "socket:["+string(s[1])+"]" })
-	})
+// isDialledBy reports whether a process owns the other end of an accepted connection. It compares both ports, because
+// connections to different addresses can share a local port.
+func isDialledBy(pid int, accepted net.Conn) bool {
+	from, to := accepted.RemoteAddr().(*net.TCPAddr).Port, accepted.LocalAddr().(*net.TCPAddr).Port
+	pattern := regexp.MustCompile(fmt.Sprintf(`: \w+:%04X \w+:%04X(?: +\S+){6} +(\d+)`, from, to))
+	// The table can omit a socket if it changes while it is read. A socket that is always missing has been closed.
+	for range 3 {
+		table, _ := os.ReadFile("/proc/net/tcp")
+		if socket := pattern.FindSubmatch(table); socket != nil {
+			files, _ := filepath.Glob(fmt.Sprintf("/proc/%d/fd/*", pid))
+			return slices.ContainsFunc(files, func(file string) bool {
+				target, _ := os.Readlink(file)
+				return target == "socket:["+string(socket[1])+"]"
+			})
+		}
+	}
+	return false
 }
 
 // partitionEachBroker isolates each broker from its peers, in one or both directions, while clients
