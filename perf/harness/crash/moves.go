@@ -57,8 +57,7 @@ func (k *cluster) planMove(kind, name string, shard uint32) (api.MoveRequest, ap
 		lane := report.Lanes[mathrand.N(len(report.Lanes)-1)] // the catalog's lane is last
 		request := newMoveRequest(kind, name, shard, lane.ID)
 		request.DryRun = true
-		var result api.MoveResult
-		_, err := k.Nodes[0].REST.Do(k.ctx, http.MethodPost, movesPath, request, &result)
+		result, err := k.requestMove(0, request)
 		k.must(err)
 		if move := result.Move; move != nil && move.FromNode != move.ToNode {
 			request.DryRun = false
@@ -67,8 +66,24 @@ func (k *cluster) planMove(kind, name string, shard uint32) (api.MoveRequest, ap
 	}
 }
 
+// requestMove repeats a request for up to electionWait while the broker rejects it for lack of a leader. That can happen
+// at any time, because brokers transfer lanes when one of them is slow.
+func (k *cluster) requestMove(broker int, request api.MoveRequest) (api.MoveResult, error) {
+	deadline := time.Now().Add(electionWait)
+	for {
+		var result api.MoveResult
+		status, err := k.Nodes[broker].REST.Do(k.ctx, http.MethodPost, movesPath, request, &result)
+		lacksLeader := status == http.StatusConflict && strings.Contains(err.Error(), "leader")
+		if !lacksLeader || time.Now().After(deadline) {
+			return result, err
+		}
+		k.scenarioRun.Logf("the request for a move is repeated: %v", err)
+		<-time.After(pollInterval)
+	}
+}
+
 func (k *cluster) startMove(broker int, request api.MoveRequest) error {
-	_, err := k.Nodes[broker].REST.Do(k.ctx, http.MethodPost, movesPath, request, nil)
+	_, err := k.requestMove(broker, request)
 	return err
 }
 
@@ -127,7 +142,10 @@ func killAtEachStep(k *cluster) {
 			started := make(chan struct{})
 			go func() {
 				defer close(started)
-				_ = k.startMove(bystander, request) // the log shows the start, and the kill may cut the response off
+				// An error is not a failure, because the kill may cut the response off.
+				if err := k.startMove(bystander, request); err != nil {
+					k.scenarioRun.Logf("the request for a move has failed: %v", err)
+				}
 			}()
 			k.awaitStep(planned, moveSteps[i/2])
 			k.kill(victim)
