@@ -17,7 +17,11 @@ import (
 	"felix/perf/load"
 )
 
-const shardsPerStream = 25
+const (
+	shardsPerStream = 25
+	// subscribersTimeout limits the wait for all subscriptions to start or resume.
+	subscribersTimeout = 3 * time.Minute
+)
 
 // startCluster starts three brokers with the given number of cores each, and returns when they are stable.
 func startCluster(r *scenario.Run, cores int) *load.Cluster {
@@ -113,8 +117,10 @@ func (k *largeCluster) metric(name string) (sum int64, err error) {
 	return metrics[name], err
 }
 
-// awaitSubscriptions waits until the running brokers have all subscriptions again.
+// awaitSubscriptions waits until the running brokers have all subscriptions again. After subscribersTimeout, it
+// reports an error and stops the subscribers, so that the scenario can still verify the shards.
 func (k *largeCluster) awaitSubscriptions() {
+	start := time.Now()
 	for k.subscriptions > 0 {
 		count, err := k.metric("felix_subscriptions")
 		if count >= int64(k.subscriptions) {
@@ -122,6 +128,12 @@ func (k *largeCluster) awaitSubscriptions() {
 		}
 		if err != nil {
 			k.Logf("read the metrics: %v", err)
+		}
+		if time.Since(start) > subscribersTimeout {
+			k.Errorf("the brokers have only %d of %d subscriptions after %v; the scenario continues without subscribers",
+				count, k.subscriptions, subscribersTimeout)
+			k.Must(k.stopSubscribers())
+			k.subscriptions = 0
 		}
 		k.Sleep(2 * time.Second)
 	}
