@@ -144,6 +144,7 @@ func (a *app) moveLeader(lane uint64, n *load.Node) {
 }
 
 // degradeBroker suspends one broker of a cluster for most of the time, so that its peers take over its lanes.
+// Such a broker may never catch up under load, so it runs without pauses while it blocks an upgrade.
 func degradeBroker(a *app) {
 	if !a.has("cluster") {
 		return
@@ -152,7 +153,7 @@ func degradeBroker(a *app) {
 	pause := pick(a.random, 30*time.Millisecond, 200*time.Millisecond, 700*time.Millisecond)
 	pace.Sleep(a.activity, a.upTo(a.env.Activity/2))
 	a.repeat(pause/2, func() {
-		if p := n.Process(); p != nil {
+		if p := n.Process(); p != nil && !a.isUpgradeBlocked() {
 			p.Signal(syscall.SIGSTOP)
 			pace.Sleep(a.activity, pause)
 			p.Signal(syscall.SIGCONT)
@@ -315,8 +316,8 @@ func backUp(a *app) {
 	// The certificate of a standalone broker does not cover the host of the restored broker.
 	keepsCA := !a.env.hasOldBuild() && a.has("cluster")
 	err := a.runCLI("backup", backup, fmt.Sprint("--include-ca=", keepsCA), "--token", a.brokers.adminKey)
-	isDegraded := a.has("cluster") && a.has("degraded-broker")
-	if err != nil && (isDegraded || a.has("moves", "restarts", "leader-changes")) {
+	mayBeDegraded := a.has("cluster") && a.has("degraded-broker")
+	if err != nil && (mayBeDegraded || a.has("moves", "restarts", "leader-changes")) {
 		a.logVerbosely("%v", err) // A backup may fail if a shard moves or a broker stops.
 		return
 	}

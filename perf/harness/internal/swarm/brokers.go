@@ -178,10 +178,12 @@ func (a *app) awaitStability() {
 	if len(a.brokers.Nodes) == 1 {
 		return
 	}
+	a.unstableSince.Store(new(time.Now()))
+	defer a.unstableSince.Store(nil)
 	for _, n := range a.brokers.Nodes {
 		a.await(func() error {
 			report, err := n.REST.Cluster(a.ctx)
-			if err == nil && !report.Stable {
+			if err == nil && !report.Stable && !(a.hasUpgrade() && onlyAwaitsProbation(report)) {
 				err = fmt.Errorf("broker %s does not report the cluster as stable: %+v", n.Name, report)
 			}
 			return err

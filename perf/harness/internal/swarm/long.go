@@ -14,6 +14,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/api"
 	"felix/core/pace"
 	"felix/perf/harness/internal/results"
 	"felix/perf/harness/internal/scenario"
@@ -268,15 +269,11 @@ func (l *longRun) chooseEvent(p plan, rotates bool) (string, func(*app)) {
 // hasDegradedBroker asks the broker that is never restarted. It returns false if that request fails.
 func (a *app) hasDegradedBroker() bool {
 	report, err := a.brokers.Nodes[0].REST.Cluster(a.ctx)
-	if err != nil {
-		return false
-	}
-	for _, n := range report.Nodes {
-		if strings.Contains(n.IneligibleReason, "slower than its peers") {
-			return true
-		}
-	}
-	return false
+	return err == nil && slices.ContainsFunc(report.Nodes, isDegraded)
+}
+
+func isDegraded(n api.NodeReport) bool {
+	return strings.Contains(n.IneligibleReason, "slower than its peers")
 }
 
 func rotateSecrets(a *app) {

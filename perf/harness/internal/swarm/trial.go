@@ -58,7 +58,9 @@ type trial struct {
 
 	transactions transactionLog
 	isFinalized  atomic.Bool // an upgrade has activated the cluster version of the working tree
-	restored     []snapshot  // of the restored brokers; guarded by mu until the writers have finished
+	// unstableSince is the start of the current wait for a stable cluster, or nil if no application waits.
+	unstableSince atomic.Pointer[time.Time]
+	restored      []snapshot // of the restored brokers; guarded by mu until the writers have finished
 
 	storeUsers      sync.RWMutex // see withStore
 	tieredReadBytes int64        // set by the audit

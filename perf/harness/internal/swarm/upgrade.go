@@ -29,6 +29,29 @@ type upgradePath struct{ old, current string }
 // hasUpgrade reports whether the brokers change their build. That needs the feature restarts, which allows its errors.
 func (t *trial) hasUpgrade() bool { return t.env.upgrade != nil && t.has("restarts") }
 
+// isUpgradeBlocked reports whether an upgrade has waited unusually long for a stable cluster. The activity lasts as long
+// as the upgrade, so a fault that prevents stability would otherwise never end.
+func (t *trial) isUpgradeBlocked() bool {
+	const usualWait = 10 * time.Second
+	since := t.unstableSince.Load()
+	return t.hasUpgrade() && since != nil && time.Since(*since) > usualWait
+}
+
+// onlyAwaitsProbation reports whether a healthy cluster has yet to return lanes to a degraded broker. An upgrade
+// continues in that state, because the broker's probation can last for minutes after each restart; see package probe.
+func onlyAwaitsProbation(report *api.ClusterReport) bool {
+	i := slices.IndexFunc(report.Nodes, isDegraded)
+	if i < 0 || len(report.Faults) > 0 || report.NextPlacementChange != "" {
+		return false
+	}
+	for _, lane := range report.Lanes {
+		if lane.Health != api.LaneHealthy || lane.PreferredLeader != "" && lane.PreferredLeader != report.Nodes[i].Name {
+			return false
+		}
+	}
+	return true
+}
+
 // budgetPeriod returns the time in which the publishers use up their budget. They keep that rate if the activity lasts
 // longer, so the long upgrade of a cluster gets a lower rate.
 func (t *trial) budgetPeriod() time.Duration {
