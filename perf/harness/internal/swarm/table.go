@@ -142,23 +142,31 @@ func (r *row) follows(other *row) bool {
 	return r.isRouted && other.isRouted && r.sentAt.After(other.ackedAt)
 }
 
-// lastEpoch returns the index of the last shard count that routes the key of r to the shard of r, or -1.
-func (t *table) lastEpoch(r *row) int {
-	for epoch, count := range slices.Backward(t.shardCounts) {
-		if record.ShardOfHash(t.routing, r.key.routingHash, count) == r.shard {
-			return epoch
+// homes returns the shard of the key of r for each shard count. An index into that list is an epoch.
+func (t *table) homes(r *row) (shards []uint32) {
+	for _, count := range t.shardCounts {
+		shards = append(shards, record.ShardOfHash(t.routing, r.key.routingHash, count))
+	}
+	return shards
+}
+
+// epochs returns the first and the last epoch that route the key of r to the shard of r, or -1. With modulo routing,
+// the key may have been in other shards in between, and the model does not know in which of its stays r was appended.
+func (t *table) epochs(r *row) (first, last int) {
+	homes := t.homes(r)
+	for epoch, home := range slices.Backward(homes) {
+		if home == r.shard {
+			return slices.Index(homes, home), epoch
 		}
 	}
-	return -1
+	return -1, -1
 }
 
 // hasMoved reports whether a growth has moved the key of two records from the shard of one to that of the other.
 func (t *table) hasMoved(from, to *row) bool {
-	isHome := func(count uint32) bool {
-		return record.ShardOfHash(t.routing, from.key.routingHash, count) == from.shard
-	}
-	first := slices.IndexFunc(t.shardCounts, isHome)
-	return first >= 0 && first < t.lastEpoch(to)
+	first, _ := t.epochs(from)
+	_, last := t.epochs(to)
+	return first >= 0 && first < last
 }
 
 // maySupersede reports whether compaction may remove old because of r, which has the same key. Records with a
@@ -175,10 +183,15 @@ const maxClockSkew = 20 * time.Second
 
 // mustSupersede reports whether compaction must remove old because of r, which has the same key.
 func (t *table) mustSupersede(r, old *row) bool {
-	if r.shard != old.shard && t.mayFollowGrowth(old) && r.sentAt.Sub(old.ackedAt) < maxClockSkew {
+	if r.shard == old.shard {
+		return r.follows(old)
+	}
+	if t.mayFollowGrowth(old) && r.sentAt.Sub(old.ackedAt) < maxClockSkew {
 		return false // Only the clocks of two leaders could order the records.
 	}
-	return r.follows(old) && t.maySupersede(r, old) && t.lastEpoch(r) >= t.lastEpoch(old)
+	first, _ := t.epochs(r)
+	_, last := t.epochs(old)
+	return r.follows(old) && t.maySupersede(r, old) && first > last
 }
 
 // explainRemovable describes a record and those that supersede it.
@@ -186,7 +199,7 @@ func (t *table) explainRemovable(at position) string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	old := t.rows[at]
-	text := fmt.Sprint(at)
+	text := fmt.Sprintf("%v, whose key was in the shards %v", at, t.homes(old))
 	for _, r := range t.rowsByKey[old.key] {
 		if t.mustSupersede(r, old) {
 			text += fmt.Sprintf("; %v was sent %v later", r.position, r.sentAt.Sub(old.ackedAt))
@@ -197,8 +210,13 @@ func (t *table) explainRemovable(at position) string {
 
 // mayFollowGrowth reports whether r may have been appended after a growth had moved its key to another shard.
 func (t *table) mayFollowGrowth(r *row) bool {
-	epoch := t.lastEpoch(r)
-	return epoch >= 0 && epoch < len(t.grownAt) && r.ackedAt.After(t.grownAt[epoch])
+	homes := t.homes(r)
+	for epoch, grownAt := range t.grownAt {
+		if homes[epoch] == r.shard && homes[epoch+1] != r.shard && r.ackedAt.After(grownAt) {
+			return true
+		}
+	}
+	return false
 }
 
 // checkRemoval returns an error unless compaction may have removed r by the given time from the given shards.

@@ -113,3 +113,25 @@ func TestTablePrefersTheLaterHomeOfAKey(t *testing.T) {
 		})
 	}
 }
+
+// The key leaves shard 3 at the first growth, returns at the second, and leaves again at the third.
+func TestTableAllowsALateUpdateOfAKeyThatReturns(t *testing.T) {
+	at := func(second int64) time.Time { return time.Unix(second, 0) }
+	model := newTable(record.RoutingModulo, 8)
+	model.shardCounts = []uint32{8, 16, 17, 18}
+	model.grownAt = []time.Time{at(10), at(12), at(14)}
+	newRow := func(shard uint32, second int64) *row {
+		return &row{
+			position: position{shard: shard}, key: recordKey{routingHash: 139, isPresent: true},
+			publication: publication{sentAt: at(second), ackedAt: at(second), isRouted: true},
+		}
+	}
+	for _, test := range []struct {
+		oldSecond, newSecond int64
+		want                 bool
+	}{{9, 15, true}, {11, 15, false}, {11, 32, true}} {
+		if got := model.mustSupersede(newRow(13, test.newSecond), newRow(3, test.oldSecond)); got != test.want {
+			t.Errorf("mustSupersede returns %t for %+v", got, test)
+		}
+	}
+}
