@@ -164,15 +164,15 @@ func (l *listeners) advertisedKafkaAddr(fallbackHost string) string {
 }
 
 // forwardKafkaBatches keeps a draining broker up until its Kafka producers can find the new leaders without a pause,
-// but no longer than limit. It returns early if the producers have left or all other brokers are stopping.
+// but no longer than limit. It returns early if there are no such producers or all other brokers are stopping.
 func (l *listeners) forwardKafkaBatches(ctx context.Context, node *cluster.Node, limit time.Duration) {
 	const pollInterval = 50 * time.Millisecond
-	if l.kafka == nil || node == nil {
+	if l.kafka == nil || node == nil || !l.kafka.DisconnectProducers() {
 		return
 	}
 	ctx, cancel := context.WithTimeout(ctx, min(limit, kafka.ForwardingPeriod-drainForwardingPeriod))
 	defer cancel()
-	for ctx.Err() == nil && l.kafka.NeedsForwarding() && len(node.ClientEndpoints()) > 0 {
+	for ctx.Err() == nil && len(node.ClientEndpoints()) > 0 {
 		pace.Sleep(ctx, pollInterval)
 	}
 }

@@ -147,6 +147,10 @@
 // than that. A former leader therefore forwards batches for route.RedirectDelay, and stays up for that time if it is
 // draining. A client that still uses it afterwards has metadata of at least that age, and refreshes it at once.
 //
+// franz-go also follows no hint while it repeats a Metadata request. After earlier restarts, that request can fail on
+// several closed connections, and take 2 s or more. A draining broker therefore disconnects those producers as soon as it
+// has transferred its leadership. They refresh their metadata in the background, while it still forwards their batches.
+//
 // Only idempotent batches for durable streams are forwarded. A client that finds the new leader early could otherwise
 // overtake its own batches.
 //

@@ -21,7 +21,7 @@ func TestRollingRestartDoesNotPauseDefaultProducers(t *testing.T) {
 }
 
 func testRollingRestartDoesNotPauseDefaultProducers(t *testing.T) {
-	const partitions = 3
+	const partitions, rounds = 9, 2
 	brokers := startCluster(t)
 	brokers[0].createTopic("t", partitions)
 	ctx := testContext(t)
@@ -35,6 +35,8 @@ func testRollingRestartDoesNotPauseDefaultProducers(t *testing.T) {
 	defer stop()
 	for partition := range int32(partitions) {
 		producers.Go(func() {
+			// Each partition gets its leader hint in a response of its own.
+			pace.Sleep(restarting, time.Duration(partition)*11*time.Millisecond)
 			for offset := int64(0); pace.Sleep(restarting, 100*time.Millisecond); offset++ {
 				size := []int{1, 1000, 100_000}[offset%3] // The client compresses the larger values.
 				r := &kgo.Record{Topic: "t", Partition: partition, Value: bytes.Repeat([]byte("v"), size)}
@@ -49,7 +51,7 @@ func testRollingRestartDoesNotPauseDefaultProducers(t *testing.T) {
 		})
 	}
 	pace.Sleep(ctx, time.Second)
-	for _, b := range brokers {
+	for _, b := range slices.Repeat(brokers, rounds) { // Each restart leaves stale connections in the client.
 		must(t, b.Drain(ctx))
 		b.restart()
 		waitFor(t, "a stable cluster", func() bool {
@@ -84,11 +86,13 @@ func testFormerLeaderForwardsOnlyIdempotentBatchesForALimitedTime(t *testing.T) 
 	go func() { drained <- leader.Drain(ctx) }()
 	waitFor(t, "the step-down", func() bool { return !isLeader(leader) })
 
+	pace.Sleep(ctx, time.Second)
+	c = leader.dialRaw() // The broker has disconnected its producers.
 	c.expectBatches("0", first)
 	c.expectBatches("1", batchSpec{producer: 7, sequence: 1}.encode("second"))
 	c.expectBatches("OUT_OF_ORDER_SEQUENCE_NUMBER", batchSpec{producer: 7, sequence: 3}.encode("gap"))
 	c.expectBatches("NOT_LEADER_FOR_PARTITION", batchSpec{}.encode("not idempotent"))
-	pace.Sleep(ctx, route.RedirectDelay)
+	pace.Sleep(ctx, route.RedirectDelay-time.Second)
 	c.expectBatches("NOT_LEADER_FOR_PARTITION", batchSpec{producer: 7, sequence: 2}.encode("late"))
 	must(t, <-drained)
 	brokers[slices.IndexFunc(brokers, isLeader)].expectStored("first", "second")

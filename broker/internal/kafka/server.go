@@ -133,13 +133,20 @@ func (s *Server) connections() []*conn {
 	return slices.Collect(maps.Keys(s.conns))
 }
 
-// ForwardingPeriod is how long a broker should keep serving after it has transferred its leadership, while
-// NeedsForwarding is true. In the time beyond route.RedirectDelay, producers are sent to the new leaders.
+// ForwardingPeriod is how long a broker should keep serving after it has transferred its leadership, if
+// DisconnectProducers has found any. In the time beyond route.RedirectDelay, producers are sent to the new leaders.
 const ForwardingPeriod = route.RedirectDelay + 500*time.Millisecond
 
-// NeedsForwarding reports whether a producer is connected whose batches a former leader forwards.
-func (s *Server) NeedsForwarding() bool {
-	return slices.ContainsFunc(s.connections(), func(c *conn) bool { return c.apis.produce.needsForwarding.Load() })
+// DisconnectProducers makes the producers whose batches a former leader forwards refresh their metadata, and reports
+// whether there were any. Their connections close after the responses to the accepted requests. It does not block.
+func (s *Server) DisconnectProducers() (hasProducers bool) {
+	for _, c := range s.connections() {
+		if c.apis.produce.needsForwarding.Load() {
+			c.socket.drain()
+			hasProducers = true
+		}
+	}
+	return hasProducers
 }
 
 // Drain stops reading requests, ends all waits, and closes each connection once it has written the
