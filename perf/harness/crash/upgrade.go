@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/client"
 	"felix/core/pace"
@@ -34,7 +35,13 @@ const (
 	// These are the names of the probes, of their streams and of their speed targets.
 	nativeProbe = "go-client"
 	kafkaProbe  = "franz-go"
+	// staleMetadataTarget replaces kafkaProbe as the target of a pause that the client's own backoff explains.
+	staleMetadataTarget = "franz-go with stale connections"
 )
+
+var oldReleaseMisses = map[string]string{
+	staleMetadataTarget: "the old release does not make franz-go refresh its metadata before it sends leader hints",
+}
 
 func upgradeToNextVersion(sc *scenario.Run) {
 	measureUpgrade(sc, sc.Executable("felixd"), releases.Next(sc, "cmd/felixd"))
@@ -133,6 +140,24 @@ type probe struct {
 
 	mu           sync.Mutex
 	longestPause time.Duration // since the latest reportPause
+	// metadataFailures counts the Metadata requests of a Kafka client that have failed since the latest reportPause.
+	metadataFailures int
+}
+
+// OnBrokerE2E implements kgo.HookBrokerE2E.
+func (p *probe) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, request kgo.BrokerE2E) {
+	if key == kmsg.Metadata.Int16() && request.Err() != nil {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.metadataFailures++
+	}
+}
+
+// maxMetadataBackoff returns the longest time for which franz-go waits after a number of failed Metadata requests. Its
+// default backoff begins at 250 ms and doubles, with a jitter of 20 %. It adds MetadataMinAge after the fourth failure.
+func maxMetadataBackoff(failures int) time.Duration {
+	backoffs := []time.Duration{0, 300, 900, 2100, 7400}
+	return backoffs[min(failures, len(backoffs)-1)] * time.Millisecond
 }
 
 func (k *cluster) startNativeProbe() *probe {
@@ -140,14 +165,17 @@ func (k *cluster) startNativeProbe() *probe {
 		client.WithCAFile(k.Nodes[0].CAFile), client.WithTransport(*transport))
 	k.must(err)
 	k.scenarioRun.Cleanup(func() { c.Close() })
-	return k.startProbe(nativeProbe, func(key, value []byte) error {
+	p := &probe{cluster: k, name: nativeProbe}
+	p.start(func(key, value []byte) error {
 		_, err := c.Publish(k.ctx, nativeProbe, value, client.Key(key))
 		return err
 	})
+	return p
 }
 
 func (k *cluster) startKafkaProbe() *probe {
-	options := []kgo.Opt{kgo.SeedBrokers(k.kafkaAddrs()...)}
+	p := &probe{cluster: k, name: kafkaProbe}
+	options := []kgo.Opt{kgo.SeedBrokers(k.kafkaAddrs()...), kgo.WithHooks(p)}
 	if *logKafkaClients {
 		prefix := func() string { return time.Now().Format("15:04:05.000 ") }
 		options = append(options, kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelInfo, prefix)))
@@ -155,22 +183,24 @@ func (k *cluster) startKafkaProbe() *probe {
 	c, err := kgo.NewClient(options...)
 	k.must(err)
 	context.AfterFunc(k.ctx, c.Close)
-	return k.startProbe(kafkaProbe, func(key, value []byte) error {
+	p.start(func(key, value []byte) error {
 		return c.ProduceSync(k.ctx, &kgo.Record{Topic: kafkaProbe, Key: key, Value: value}).FirstErr()
 	})
+	return p
 }
 
-func (k *cluster) startProbe(name string, publish func(key, value []byte) error) *probe {
-	k.must(k.dial(0).CreateStream(k.ctx, name, client.StreamOptions{Shards: probeShards}))
+func (p *probe) start(publish func(key, value []byte) error) {
+	k := p.cluster
+	k.must(k.dial(0).CreateStream(k.ctx, p.name, client.StreamOptions{Shards: probeShards}))
 	ctx, stop := context.WithCancel(k.ctx)
-	p := &probe{cluster: k, name: name, stop: stop}
+	p.stop = stop
 	for key := range probeKeys {
 		p.publishers.Go(func() {
 			for pace.Sleep(ctx, rand.N(100*time.Millisecond)) {
 				value := probeValue(key, p.acked[key].Load())
 				start := time.Now()
 				if err := publish([]byte(strconv.Itoa(key)), value); err != nil && k.ctx.Err() == nil {
-					k.scenarioRun.Errorf("%s: publish: %v", name, err)
+					k.scenarioRun.Errorf("%s: publish: %v", p.name, err)
 				}
 				p.mu.Lock()
 				p.longestPause = max(p.longestPause, time.Since(start))
@@ -179,7 +209,6 @@ func (k *cluster) startProbe(name string, publish func(key, value []byte) error)
 			}
 		})
 	}
-	return p
 }
 
 // reportPause waits for the publishes in flight, and reports the longest publish since its previous call.
@@ -197,11 +226,18 @@ func (p *probe) reportPause(step string) {
 	p.mu.Lock()
 	pause := p.longestPause.Round(time.Millisecond)
 	p.longestPause = 0
+	failures := p.metadataFailures
+	p.metadataFailures = 0
 	p.mu.Unlock()
 	sc.ReportTarget(p.name+", "+step, pause.String(), "at most "+maxUpgradePause.String(), pause <= maxUpgradePause)
-	if pause > maxUpgradePause {
-		sc.MissTarget(p.name, "%s, %s: a publish took %v", p.name, step, pause)
+	if pause <= maxUpgradePause {
+		return
 	}
+	target := p.name
+	if pause-maxMetadataBackoff(failures) <= maxUpgradePause/2 { // A reconnect to the new leader takes about 300 ms.
+		target = staleMetadataTarget
+	}
+	sc.MissTarget(target, "%s, %s: a publish took %v, with %d failed Metadata requests", p.name, step, pause, failures)
 }
 
 // finish stops the publishers, and checks that the stream has the records of each key once and in order.
