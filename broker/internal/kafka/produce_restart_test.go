@@ -82,17 +82,20 @@ func testFormerLeaderForwardsOnlyIdempotentBatchesForALimitedTime(t *testing.T) 
 			b.dialRaw().expectBatches("NOT_LEADER_FOR_PARTITION", first)
 		}
 	}
+	reader := leader.dialRaw()
+	reader.metadata(false, "t")
 	drained := make(chan error, 1)
 	go func() { drained <- leader.Drain(ctx) }()
 	waitFor(t, "the step-down", func() bool { return !isLeader(leader) })
 
-	pace.Sleep(ctx, time.Second)
-	c = leader.dialRaw() // The broker has disconnected its producers.
+	c.awaitClose()
+	reader.metadata(false, "t") // Other clients stay connected.
+	c = leader.dialRaw()
 	c.expectBatches("0", first)
 	c.expectBatches("1", batchSpec{producer: 7, sequence: 1}.encode("second"))
 	c.expectBatches("OUT_OF_ORDER_SEQUENCE_NUMBER", batchSpec{producer: 7, sequence: 3}.encode("gap"))
 	c.expectBatches("NOT_LEADER_FOR_PARTITION", batchSpec{}.encode("not idempotent"))
-	pace.Sleep(ctx, route.RedirectDelay-time.Second)
+	pace.Sleep(ctx, route.RedirectDelay)
 	c.expectBatches("NOT_LEADER_FOR_PARTITION", batchSpec{producer: 7, sequence: 2}.encode("late"))
 	must(t, <-drained)
 	brokers[slices.IndexFunc(brokers, isLeader)].expectStored("first", "second")
