@@ -35,13 +35,7 @@ const (
 	// These are the names of the probes, of their streams and of their speed targets.
 	nativeProbe = "go-client"
 	kafkaProbe  = "franz-go"
-	// staleMetadataTarget replaces kafkaProbe as the target of a pause that the client's own backoff explains.
-	staleMetadataTarget = "franz-go with stale connections"
 )
-
-var oldReleaseMisses = map[string]string{
-	staleMetadataTarget: "the old release does not make franz-go refresh its metadata before it sends leader hints",
-}
 
 func upgradeToNextVersion(sc *scenario.Run) {
 	measureUpgrade(sc, sc.Executable("felixd"), releases.Next(sc, "cmd/felixd"))
@@ -153,13 +147,6 @@ func (p *probe) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, request kgo.BrokerE
 	}
 }
 
-// maxMetadataBackoff returns the longest time for which franz-go waits after a number of failed Metadata requests. Its
-// default backoff begins at 250 ms and doubles, with a jitter of 20 %. It adds MetadataMinAge after the fourth failure.
-func maxMetadataBackoff(failures int) time.Duration {
-	backoffs := []time.Duration{0, 300, 900, 2100, 7400}
-	return backoffs[min(failures, len(backoffs)-1)] * time.Millisecond
-}
-
 func (k *cluster) startNativeProbe() *probe {
 	c, err := client.Dial(k.ctx, k.Nodes[0].Listen,
 		client.WithCAFile(k.Nodes[0].CAFile), client.WithTransport(*transport))
@@ -230,14 +217,9 @@ func (p *probe) reportPause(step string) {
 	p.metadataFailures = 0
 	p.mu.Unlock()
 	sc.ReportTarget(p.name+", "+step, pause.String(), "at most "+maxUpgradePause.String(), pause <= maxUpgradePause)
-	if pause <= maxUpgradePause {
-		return
+	if pause > maxUpgradePause {
+		sc.MissTarget(p.name, "%s, %s: a publish took %v, with %d failed Metadata requests", p.name, step, pause, failures)
 	}
-	target := p.name
-	if pause-maxMetadataBackoff(failures) <= maxUpgradePause/2 { // A reconnect to the new leader takes about 300 ms.
-		target = staleMetadataTarget
-	}
-	sc.MissTarget(target, "%s, %s: a publish took %v, with %d failed Metadata requests", p.name, step, pause, failures)
 }
 
 // finish stops the publishers, and checks that the stream has the records of each key once and in order.
