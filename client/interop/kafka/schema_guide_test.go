@@ -29,7 +29,7 @@ var (
 func TestSchemaGuideDecodesAvro(t *testing.T) {
 	skipIfShort(t)
 	if *composeProgram == "" || *kafdropJar == "" || *karapacePython == "" {
-		t.Skip("the test needs the flags -compose, -kafdrop and -karapace-python")
+		t.Skip("Karapace is not on PyPI; build it and Kafdrop from source, and set -compose, -kafdrop and -karapace-python")
 	}
 	t.Parallel()
 	dir := t.TempDir()

@@ -24,7 +24,7 @@ var karapaceProgram = flag.String("karapace", "", "path of an installed karapace
 func TestKarapaceStoresSchemas(t *testing.T) {
 	skipIfShort(t)
 	if *karapaceProgram == "" {
-		t.Skip("the flag -karapace is not set")
+		t.Skip("Karapace is not on PyPI; build it from source and set the flag -karapace")
 	}
 	t.Parallel()
 	const id = `{"name": "id", "type": "long"}`
