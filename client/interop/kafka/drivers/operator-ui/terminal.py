@@ -4,6 +4,7 @@ import fcntl
 import os
 import pty
 import re
+import signal
 import struct
 import sys
 import termios
@@ -14,6 +15,7 @@ CONTROL = re.compile(rb"\x1b\[[\d;?<>=$]*[A-Za-z]")
 
 pid, terminal = pty.fork()
 if pid == 0:
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)  # The program must end with its terminal, even under nohup.
     fcntl.ioctl(0, termios.TIOCSWINSZ, struct.pack("HHHH", ROWS, COLUMNS, 0, 0))
     os.execv(sys.argv[1], sys.argv[1:])
 
