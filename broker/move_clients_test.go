@@ -8,14 +8,18 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"felix/broker/api"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog/datadir"
 	"felix/broker/unstable"
 	"felix/client"
+	"felix/core/pace"
 	"felix/netio/memnet"
 )
 
@@ -97,6 +101,46 @@ func testMoveToBrokerMovesOnlyThatShard(t *testing.T) {
 	for i, after := range assignments()[1:] {
 		if *after.Lane != *before[i+1].Lane || after.Leader != before[i+1].Leader {
 			t.Errorf("shard %d has changed from %+v to %+v", i+1, before[i+1], after)
+		}
+	}
+}
+
+func TestMoveRequestsOutlastChangesOfLanesAndLeaders(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, testMoveRequestsOutlastChangesOfLanesAndLeaders)
+}
+
+func testMoveRequestsOutlastChangesOfLanesAndLeaders(t *testing.T) {
+	link := memnet.NewLink(t, memnet.Shape{})
+	names := []string{"a", "b", "c"}
+	f := newTestCluster(t, names...)
+	slowLink := memnet.NewLink(t, memnet.Shape{}, f.brokers["c"].membership.advertisedPeerAddr)
+	f.must(f.dial("a").CreateStream(f.ctx, "orders", client.StreamOptions{}))
+	link.Set(memnet.Shape{Delay: time.Millisecond})
+	// Broker c learns of each change after the others, but is not slow enough to count as degraded.
+	slowLink.Set(memnet.Shape{Delay: 5 * time.Millisecond})
+
+	changing, stop := context.WithCancel(f.ctx)
+	var operators sync.WaitGroup
+	defer operators.Wait()
+	defer stop()
+	for i, name := range slices.Repeat(names, 4) {
+		request := api.MoveRequest{TenantID: "default", Namespace: "default", Stream: "orders", DryRun: true}
+		request.Lane = new(uint64(i % 2))
+		operators.Go(func() {
+			for pace.Sleep(changing, time.Duration(i+1)*time.Millisecond) {
+				err := f.call(name, "", http.MethodPost, "/v1/shard-moves", request, new(api.MoveResult))
+				if err != nil && !strings.Contains(err.Error(), "it is already moving") {
+					t.Errorf("broker %s: %v", name, err)
+				}
+			}
+		})
+	}
+	for _, name := range names {
+		f.moveLeadersTo(name)
+		for range 4 {
+			f.moveToNextLane(f.brokers["a"], "orders", 3)
+			pace.Sleep(f.ctx, 50*time.Millisecond)
 		}
 	}
 }

@@ -3,6 +3,7 @@ package admin
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net/http"
 	"slices"
@@ -13,12 +14,20 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 )
 
 // This file starts, lists and cancels the moves of shards. The catalog writes their audit events.
 
-// moveProgressTimeout limits the wait for the size and progress that a shard's leader reports.
-const moveProgressTimeout = 2 * time.Second
+const (
+	// moveProgressTimeout limits the wait for the size and progress that a shard's leader reports.
+	moveProgressTimeout = 2 * time.Second
+	// moveRetryPeriod is how long a request for a move is repeated while the brokers learn of a change.
+	moveRetryPeriod   = 2 * time.Second
+	moveRetryInterval = 20 * time.Millisecond
+)
+
+var errSizeUnknown = errors.New("its size is unknown")
 
 // laneLeaders maps a lane's ID to the name of its leader, or to "" if it has none.
 type laneLeaders func(lane uint64) string
@@ -91,10 +100,25 @@ func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	if source := s.findShard(w, &m); source != nil {
-		result, err := s.startMove(r.Context(), source, &m)
+		result, err := s.startMoveWithRetries(r.Context(), source, &m)
 		result.Assignment = s.newAssignmentLookup()(source.Current())
 		result.DryRun = m.DryRun
 		writeResult(w, result, err)
+	}
+}
+
+// startMoveWithRetries repeats startMove if a change of leaders or the end of an earlier move has interrupted it.
+func (s *Server) startMoveWithRetries(ctx context.Context, source *shard.Shard, m *api.MoveRequest) (api.MoveResult, error) {
+	retries, cancel := context.WithTimeout(ctx, moveRetryPeriod)
+	defer cancel()
+	for {
+		source = source.Current()
+		result, err := s.startMove(ctx, source, m)
+		isOutdated := errors.Is(err, catalog.ErrCannotMove) && source != source.Current()
+		isTemporary := isOutdated || errors.Is(err, errSizeUnknown) || errors.Is(err, catalog.ErrLaneHasNoLeader)
+		if !isTemporary || !pace.Sleep(retries, moveRetryInterval) {
+			return result, err
+		}
 	}
 }
 
@@ -120,7 +144,7 @@ func (s *Server) startMove(ctx context.Context, source *shard.Shard, m *api.Move
 	defer cancel()
 	progress, err := mover.Progress(progressCtx, source, running.Generation)
 	if err != nil && !isMoving {
-		return result, fmt.Errorf("%w %s: its size is unknown: %v", catalog.ErrCannotMove, shardName(source), err)
+		return result, fmt.Errorf("%w %s: %w: %v", catalog.ErrCannotMove, shardName(source), errSizeUnknown, err)
 	}
 	if !isMoving {
 		if err := s.checkFreeSpace(ctx, source, lane, progress.TotalBytes); err != nil {

@@ -32,6 +32,9 @@ const (
 // ErrCannotMove is wrapped by the error of a move that conflicts with the current state.
 var ErrCannotMove = errors.New("cannot move")
 
+// ErrLaneHasNoLeader accompanies ErrCannotMove if the source or the destination lane has no leader at the moment.
+var ErrLaneHasNoLeader = errors.New("has no leader")
+
 // A Move is one attempt to move a shard to another lane.
 type Move struct {
 	// Stream is the stream or cache, which may have been deleted since.
@@ -168,7 +171,7 @@ func (m *Moves) plan(r MoveRequest) (Move, error) {
 	}
 	for _, id := range []uint64{move.FromLane, move.ToLane} {
 		if c.state.layout != nil && c.Lanes.byID(id).Link().Leader().Node == 0 {
-			return reject("lane %d has no leader; see `felix cluster status`", id)
+			return Move{}, fmt.Errorf("%w %s: lane %d %w; see `felix cluster status`", ErrCannotMove, name, id, ErrLaneHasNoLeader)
 		}
 	}
 	return move, nil
