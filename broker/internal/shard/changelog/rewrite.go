@@ -275,7 +275,7 @@ func (cl *Log) copyIfLive(l *core.Loop, at record.Offset, stored []byte, mayUseR
 	switch {
 	case busy:
 		if full := cl.rewrite.running; full != nil {
-			full.blockedBytes = bytes + wal.MaxBatchOverheadBytes
+			full.blockedBytes = bytes
 		}
 		return errRewriteBlocked
 	case outcome == model.DiskFull:
@@ -367,7 +367,7 @@ func (f *fullRewrite) advance(l *core.Loop) (done bool, err error) {
 		return false, err
 	case f.trimmed || cl.rewrite.copying || cl.committedOffset < f.upTo:
 		return false, nil // a completion wakes the loop
-	case cl.lane.Log().RewritesPaused() || f.isStillBlocked():
+	case cl.lane.Log().RewritesPaused() || f.isStillBlocked(l):
 		return false, errRewriteBlocked
 	case cl.checkpoint.completeUpTo < f.upTo:
 		return false, f.writePartitions(l)
@@ -391,20 +391,16 @@ func (f *fullRewrite) advance(l *core.Loop) (done bool, err error) {
 
 // isStillBlocked reports whether the lane is still too busy for the last copy. Repeating the step to find that out would
 // wake the loop, so that two blocked rewrites would keep restarting each other.
-func (f *fullRewrite) isStillBlocked() bool {
+func (f *fullRewrite) isStillBlocked(l *core.Loop) bool {
 	if f.blockedBytes == 0 {
 		return false
 	}
-	log := f.changelog.lane.Log()
-	err := log.Reserve(f.blockedBytes, f.mayUseReserve)
-	if errors.Is(err, wal.ErrBusy) {
-		return true
+	// The next flush releases this reservation, and the next step reports any other outcome.
+	_, busy := f.changelog.Reserve(l, f.blockedBytes, f.mayUseReserve)
+	if !busy {
+		f.blockedBytes = 0
 	}
-	if err == nil {
-		log.Unreserve(int64(f.blockedBytes))
-	}
-	f.blockedBytes = 0 // The next step reports any other error.
-	return false
+	return busy
 }
 
 // writePartitions continues the checkpoint, which recovery needs in place of the trimmed changes. It
