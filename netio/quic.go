@@ -133,12 +133,12 @@ func (s *Server) quicConfig() *quic.Config {
 	return config
 }
 
-// acceptQUIC accepts connections from sock until the server closes.
+// acceptQUIC accepts connections from sock until its listener is closed and has no queued connection.
 func (s *Server) acceptQUIC(sock *quicSocket) {
 	for {
-		q, err := sock.listener.Accept(s.ctx)
+		q, err := sock.listener.Accept(context.Background())
 		if err != nil {
-			if s.ctx.Err() == nil && !errors.Is(err, quic.ErrServerClosed) {
+			if !errors.Is(err, quic.ErrServerClosed) {
 				s.log.Error("netio: QUIC listener failed; its core accepts no more connections on this port",
 					"core", sock.core, "address", sock.conn.AddrPort(), "err", err)
 			}
@@ -162,6 +162,9 @@ func (s *Server) serveQUIC(q quicTransport, reservation *connReservation, owner 
 	case <-q.HandshakeComplete():
 	case <-q.Context().Done():
 		return
+	case <-s.ctx.Done():
+		q.Close(CloseShutdown, shutdownReason)
+		return
 	}
 	reservation.pending.Advance(stageQUICHandshakeDone)
 	s.acceptedPerCore[owner].Add(1)
@@ -170,13 +173,6 @@ func (s *Server) serveQUIC(q quicTransport, reservation *connReservation, owner 
 		q.Close(CloseShutdown, udp.ErrBlackHole.Error())
 	})
 	s.serve(s.config.Handler, q, reservation, owner)
-}
-
-func (sock *quicSocket) close() error {
-	if sock.listener != nil {
-		sock.listener.Close()
-	}
-	return errors.Join(sock.transport.Close(), sock.conn.Close())
 }
 
 // isQUICIdleTimeout reports whether cause ended a QUIC connection because its peer had stopped responding.

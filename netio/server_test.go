@@ -1,10 +1,12 @@
 package netio
 
 import (
+	"context"
 	"crypto/ed25519"
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
+	"errors"
 	"fmt"
 	"io"
 	"net"
@@ -14,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/quic-go/quic-go"
 	"go.uber.org/goleak"
 
 	"felix/core"
@@ -90,6 +93,25 @@ func TestTCPConnectionEndsWithTheHandlersCloseMessage(t *testing.T) {
 	got, err := io.ReadAll(conn)
 	if want := "hello 2 bye"; err != nil || string(got) != want {
 		t.Errorf("read %q, %v; want %q", got, err, want)
+	}
+}
+
+// A client whose handshake is unfinished learns that the server has closed, and need not wait for a timeout.
+func TestCloseEndsUnfinishedQUICHandshakes(t *testing.T) {
+	s := startServer(t)
+	config := &tls.Config{
+		InsecureSkipVerify: true, NextProtos: []string{"test/1"},
+		VerifyConnection: func(tls.ConnectionState) error { return s.Close() },
+	}
+	conn, err := quic.DialAddr(t.Context(), s.Addr().String(), config, &quic.Config{MaxIdleTimeout: 5 * time.Second})
+	if err == nil {
+		<-conn.Context().Done()
+		err = context.Cause(conn.Context())
+	}
+	transport, isTransportError := errors.AsType[*quic.TransportError](err)
+	application, isApplicationError := errors.AsType[*quic.ApplicationError](err)
+	if isRemote := isTransportError && transport.Remote || isApplicationError && application.Remote; !isRemote {
+		t.Errorf("the connection ended with %q, want a close by the server", err)
 	}
 }
 
