@@ -149,22 +149,27 @@ func (s *Server) acceptQUIC(sock *quicSocket) {
 			panic("BUG: netio: accepted a QUIC connection that has no limiter slot")
 		}
 		transport := quicTransport{Conn: q, inMemory: s.config.network().InMemory()}
-		s.goroutines.Go(func() { s.serveQUIC(transport, reservation, sock.core) })
+		s.handshakes.Go(func() {
+			if c := s.awaitQUICHandshake(transport, reservation, sock.core); c != nil {
+				s.goroutines.Go(func() { s.serve(c) })
+			}
+		})
 	}
 }
 
-// serveQUIC waits for the end of the handshake and serves the connection.
-func (s *Server) serveQUIC(q quicTransport, reservation *connReservation, owner core.ID) {
+// awaitQUICHandshake waits for the end of the handshake and registers the connection. It returns nil if the connection
+// or the server has closed.
+func (s *Server) awaitQUICHandshake(q quicTransport, reservation *connReservation, owner core.ID) *Conn {
 	reservation.pending.Advance(stageQUICHelloReceived)
 	// Close waits for the connection's goroutine, which must not delay the listener.
 	reservation.pending.SetCloser(func() { go q.Close(CloseOverloaded, errTooManyUnauthenticated.Error()) })
 	select {
 	case <-q.HandshakeComplete():
 	case <-q.Context().Done():
-		return
+		return nil
 	case <-s.ctx.Done():
 		q.Close(CloseShutdown, shutdownReason)
-		return
+		return nil
 	}
 	reservation.pending.Advance(stageQUICHandshakeDone)
 	s.acceptedPerCore[owner].Add(1)
@@ -172,7 +177,7 @@ func (s *Server) serveQUIC(q quicTransport, reservation *connReservation, owner 
 		s.peerLog.Warn(LogBlackHole, q.RemoteAddr(), "%v", udp.ErrBlackHole)
 		q.Close(CloseShutdown, udp.ErrBlackHole.Error())
 	})
-	s.serve(s.config.Handler, q, reservation, owner)
+	return s.register(s.config.Handler, q, reservation, owner)
 }
 
 // isQUICIdleTimeout reports whether cause ended a QUIC connection because its peer had stopped responding.
