@@ -206,6 +206,13 @@ func (f *singleFlight[T]) hasJustFailed(c *Client) bool {
 	return c.elapsed() < f.failedUntil
 }
 
+// runningCall returns the running call, or nil.
+func (f *singleFlight[T]) runningCall() *singleFlightCall[T] {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.running
+}
+
 // startOrJoin returns the running call, or starts fn in a new goroutine if no call is running.
 func (f *singleFlight[T]) startOrJoin(c *Client, fn func() (T, error)) *singleFlightCall[T] {
 	f.mu.Lock()

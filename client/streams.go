@@ -52,7 +52,6 @@ type streamOrCache struct {
 	bufferBudget      *flow.Budget                  // limits the bytes of unacknowledged publishes
 	recentlyUsed      atomic.Bool                   // set if the stream or cache was used since the last refresh
 	createIfMissing   atomic.Bool                   // set once the client publishes to the stream or serves it
-	fetchedForWrite   atomic.Bool                   // the value of createIfMissing when the latest route fetch began
 
 	// knownShardCount is the latest shard count that the client has seen. Route fetches send it, so that
 	// a broker that has not applied a growth of the stream yet does not report an earlier count.
@@ -162,13 +161,30 @@ func (t *streamOrCache) getRoute(ctx context.Context, op string) (*route, error)
 	if r := t.route.Load(); r != nil {
 		return r, nil
 	}
-	// The first write may join a reader's fetch, which does not create the stream. The next fetch does.
-	isFirstWrite := t.createIfMissing.Load() && !t.fetchedForWrite.Load()
-	r, err := t.routeFetch.startOrJoin(t.client, t.fetchRoute).wait(ctx, t.client, op, t.scope.Stream)
-	if isFirstWrite && errors.Is(err, ErrNotFound) {
-		return t.routeFetch.startOrJoin(t.client, t.fetchRoute).wait(ctx, t.client, op, t.scope.Stream)
+	r, hasJoined, err := t.awaitRouteFetch(ctx, op)
+	// The stream may have been created since that fetch began. A reader's fetch also does not create it for a writer.
+	if hasJoined && errors.Is(err, ErrNotFound) {
+		r, _, err = t.awaitRouteFetch(ctx, op)
 	}
 	return r, err
+}
+
+// getFreshRoute makes one attempt to fetch a route that reflects all changes which were complete before the call.
+func (t *streamOrCache) getFreshRoute(ctx context.Context, op string) (*route, error) {
+	r, hasJoined, err := t.awaitRouteFetch(ctx, op)
+	if hasJoined && (err == nil || errors.Is(err, ErrNotFound)) {
+		r, _, err = t.awaitRouteFetch(ctx, op)
+	}
+	return r, err
+}
+
+// awaitRouteFetch waits for the running fetch of the route, or for a new fetch if none is running. hasJoined reports
+// that the fetch began before the call.
+func (t *streamOrCache) awaitRouteFetch(ctx context.Context, op string) (r *route, hasJoined bool, err error) {
+	earlier := t.routeFetch.runningCall()
+	call := t.routeFetch.startOrJoin(t.client, t.fetchRoute)
+	r, err = call.wait(ctx, t.client, op, t.scope.Stream)
+	return r, call == earlier, err
 }
 
 // connForShard returns a connection to the broker that serves the shard.
@@ -202,7 +218,7 @@ func (c *Client) routeWithRetry(ctx context.Context, t *streamOrCache, op string
 func (c *Client) freshRoute(ctx context.Context, t *streamOrCache, op string) (*route, error) {
 	t.markUsed()
 	return retry(c, ctx, retryIdempotent, op, t.scope.Stream, func(ctx context.Context) (*route, error) {
-		return t.routeFetch.startOrJoin(c, t.fetchRoute).wait(ctx, c, op, t.scope.Stream)
+		return t.getFreshRoute(ctx, op)
 	})
 }
 
@@ -230,11 +246,9 @@ func (t *streamOrCache) fetchRoute() (*route, error) {
 		return nil, err
 	}
 	invalidations := t.routeInvalidations.Load()
-	forWrite := t.createIfMissing.Load()
-	t.fetchedForWrite.Store(forWrite)
 	knownShards := t.knownShardCount.Load()
 	kind, shardsRequest := wire.ShardKindStream, wire.Message(&wire.StreamShards{
-		Scope: t.scope, Create: forWrite, KnownShards: knownShards,
+		Scope: t.scope, Create: t.createIfMissing.Load(), KnownShards: knownShards,
 	})
 	if t.isCache {
 		kind, shardsRequest = wire.ShardKindCache, &wire.CacheShards{CacheScope: c.Cache(name).wireScope()}
@@ -356,7 +370,7 @@ func (c *Client) StreamInfo(ctx context.Context, stream string) (StreamInfo, err
 	const op = "stream info"
 	t := c.getStreamState(c.config.namespace, stream)
 	return retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (StreamInfo, error) {
-		r, err := t.routeFetch.startOrJoin(c, t.fetchRoute).wait(ctx, c, op, stream)
+		r, err := t.getFreshRoute(ctx, op)
 		if err != nil {
 			return StreamInfo{}, err
 		}
