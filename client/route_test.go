@@ -2,6 +2,7 @@ package client
 
 import (
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"felix/netio/wire"
@@ -35,7 +36,7 @@ func TestCallsDoNotUseOutdatedRouteFetch(t *testing.T) {
 		target := c.getStreamState("default", "orders")
 		startOutdatedFetch := func(r *route, err error) {
 			target.routeFetch.startOrJoin(c, func() (*route, error) {
-				time.Sleep(time.Millisecond)
+				<-time.After(time.Millisecond)
 				return r, err
 			})
 		}
@@ -44,7 +45,7 @@ func TestCallsDoNotUseOutdatedRouteFetch(t *testing.T) {
 		sub, err := c.Subscribe(within(t), "orders")
 		check(t, err)
 		check(t, sub.Close())
-		time.Sleep(time.Millisecond) // lets a fetch end that the closing subscription may have started
+		synctest.Wait() // lets a fetch end that the closing subscription may have started
 
 		startOutdatedFetch(&route{shardCount: 1}, nil)
 		info, err := c.StreamInfo(within(t), "orders")
