@@ -210,7 +210,13 @@ func BenchmarkReadRecord(b *testing.B) {
 		for range 50000 / group {
 			for range group {
 				base, _ := r.lane.End(1)
-				if _, err := r.lane.Append(testBatch(1, base, 1, 256), None, 0); err != nil {
+				batch := testBatch(1, base, 1, 256)
+				_, err := r.lane.Append(batch, None, 0)
+				for err == ErrBusy { // the next segment is still being created
+					r.waitForCapacity()
+					_, err = r.lane.Append(batch, None, 0)
+				}
+				if err != nil {
 					b.Fatal(err)
 				}
 			}
