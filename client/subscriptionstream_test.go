@@ -9,6 +9,7 @@ import (
 	"testing/iotest"
 	"time"
 
+	"felix/netio/kafkabatch"
 	"felix/netio/wire"
 	"felix/wal/record"
 )
@@ -152,6 +153,15 @@ func TestEventGaps(t *testing.T) {
 func FuzzEventReader(f *testing.F) {
 	e := wire.Events{Flags: wire.FlagEventBatchShared | wire.FlagEventOffsets, BaseOffset: 3, Count: 1, Records: record.Append(nil, []byte("hello"))}
 	f.Add(wire.AppendEvents(nil, &e))
+	records := record.Append(nil, make([]byte, 1000))
+	batch, ok := kafkabatch.Compress(nil, kafkabatch.CodecLZ4, records, false)
+	if !ok {
+		f.Fatal("the seed was not compressed")
+	}
+	e.Flags |= wire.FlagEventCompressed
+	e.Records = wire.AppendCompressed(nil, len(records), batch)
+	f.Add(wire.AppendEvents(nil, &e))
+	f.Add([]byte("FLX1\x00\x01!$\x00\x00\x00\x1500000000\x00\x00\x0000\x000000000"))
 	f.Add(wire.AppendMessage(nil, &wire.SubscriptionLagged{SubscriptionID: 1, ResumeFrom: 9}))
 	f.Add(wire.AppendMessage(nil, &wire.Event{Payload: []byte("x"), Offset: 4, HasOffset: true}))
 	f.Add(wire.AppendMessage(nil, &wire.EventBatch{Count: 1, Records: record.Append(nil, []byte("x"))}))
@@ -173,6 +183,10 @@ func FuzzEventReader(f *testing.F) {
 			t.Fatal("no error at the end")
 		}
 		for _, f := range frames {
+			// A subscription ends with an error at a frame that it cannot decompress.
+			if f.isCompressed && f.decompress() != nil {
+				return
+			}
 			n := uint32(0)
 			for range record.All(f.records) {
 				n++

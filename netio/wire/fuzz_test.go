@@ -63,6 +63,9 @@ func FuzzParsePublish(f *testing.F) {
 	addSeedBodies(f, FramePublish)
 	p := Publish{Flags: FlagPublishBatch | FlagPublishShard, HasAttributes: true, Count: 2, Records: recordsWithAttributes()}
 	f.Add(uint16(p.Flags), AppendPublish(nil, &p)[HeaderBytes:])
+	p.IsCompressed = true
+	p.Records = AppendCompressed(nil, 100, []byte("batch"))
+	f.Add(uint16(p.Flags), AppendPublish(nil, &p)[HeaderBytes:])
 	f.Add(uint16(65), []byte("\x00\x0200\x00\x0200\x00\a\xff000000\x00\x0400000000"))
 	f.Add(uint16(255), []byte("0"))
 	f.Add(uint16(86), []byte("0"))
@@ -86,6 +89,13 @@ func FuzzParsePublish(f *testing.F) {
 			return
 		}
 		checkReencoded(t, flags, body, AppendPublish(nil, &p))
+		if id, ok := PublishRequestID(body); p.Acked() && (!ok || id != p.RequestID) {
+			t.Fatalf("PublishRequestID %d, %v, want %d", id, ok, p.RequestID)
+		}
+		if p.IsCompressed {
+			checkCompressedSection(t, p.Records, p.Count)
+			return
+		}
 		n := uint32(0)
 		for range record.All(p.Records) {
 			n++
@@ -93,10 +103,17 @@ func FuzzParsePublish(f *testing.F) {
 		if n != p.Count {
 			t.Fatalf("%d records, count %d", n, p.Count)
 		}
-		if id, ok := PublishRequestID(body); p.Acked() && (!ok || id != p.RequestID) {
-			t.Fatalf("PublishRequestID %d, %v, want %d", id, ok, p.RequestID)
-		}
 	})
+}
+
+// checkCompressedSection checks that a parsed section has a batch, and declares a size that can hold count records
+// and that the receiver may allocate.
+func checkCompressedSection(t *testing.T, section []byte, count uint32) {
+	t.Helper()
+	size, batch := SplitCompressed(section)
+	if len(batch) == 0 || count == 0 || size < int(count)*record.LengthPrefixBytes || size > MaxFrameBytes {
+		t.Fatalf("a batch of %d bytes declares %d records in %d bytes", len(batch), count, size)
+	}
 }
 
 func FuzzParseAck(f *testing.F) {
@@ -136,6 +153,9 @@ func FuzzParseAck(f *testing.F) {
 func FuzzParseEvents(f *testing.F) {
 	addSeedBodies(f, FrameEvents)
 	f.Add(uint16(eventsWithAttributes().Flags), AppendEvents(nil, eventsWithAttributes())[HeaderBytes:])
+	compressed := Events{Flags: FlagEventBatchShared | FlagEventOffsets | FlagEventTimestamps | FlagEventCompressed,
+		Count: 2, Records: AppendCompressed(make([]byte, timestampBytes), 100, []byte("batch"))}
+	f.Add(uint16(compressed.Flags), AppendEvents(nil, &compressed)[HeaderBytes:])
 	f.Add(uint16(2082), []byte("0000000000000000"))
 	f.Add(uint16(26660), []byte("0000000000000000\b00000\xd3\xd3\xd30000"))
 	f.Add(uint16(26679), []byte("0"))
@@ -159,15 +179,10 @@ func FuzzParseEvents(f *testing.F) {
 			}
 			return
 		}
-		n := uint32(0)
-		for event := range e.All() {
-			if event.Offset != e.BaseOffset+record.Offset(n) {
-				t.Fatalf("event %d of base %d has offset %d", n, e.BaseOffset, event.Offset)
-			}
-			n++
-		}
-		if n != e.Count {
-			t.Fatalf("%d events, count %d", n, e.Count)
+		if e.Flags.Has(FlagEventCompressed) {
+			checkCompressedSection(t, e.Records[e.recordPrefixBytes():], e.Count)
+		} else {
+			checkEventOffsets(t, &e)
 		}
 		if e.Flags.Has(FlagEventBatch) {
 			// The legacy layout cannot be encoded. After the subscription ID, it equals the shared
@@ -183,6 +198,21 @@ func FuzzParseEvents(f *testing.F) {
 		}
 		checkReencoded(t, flags, body, AppendEvents(nil, &e))
 	})
+}
+
+// checkEventOffsets checks that e has e.Count events with consecutive offsets.
+func checkEventOffsets(t *testing.T, e *Events) {
+	t.Helper()
+	n := uint32(0)
+	for event := range e.All() {
+		if event.Offset != e.BaseOffset+record.Offset(n) {
+			t.Fatalf("event %d of base %d has offset %d", n, e.BaseOffset, event.Offset)
+		}
+		n++
+	}
+	if n != e.Count {
+		t.Fatalf("%d events, count %d", n, e.Count)
+	}
 }
 
 // checkReencoded checks that frame is a header followed by a prefix of body. The parser ignored the
