@@ -43,7 +43,12 @@ func (t *tcpSession) dial(ctx context.Context) (*tcp.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	return tcp.Dial(ctx, client.config.network, t.conn.remoteAddr, config)
+	c, err := tcp.Dial(ctx, client.config.network, t.conn.remoteAddr, config)
+	if err != nil {
+		return nil, err
+	}
+	c.UseOrdinarySystemCalls()
+	return c, nil
 }
 
 // isFatalTLS reports whether a TLS handshake failed for a reason that a retry cannot fix, such as

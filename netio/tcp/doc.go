@@ -52,6 +52,9 @@
 //     data of a connection that is under backpressure.
 //   - Reads and writes use RawSyscall on Linux, because they never wait. An ordinary system call wakes the runtime's
 //     monitor thread after every idle period, and that thread took 8 % of a cluster's CPU time at 10 MB/s.
+//   - The Go client makes ordinary system calls, because the other calls of an application wake that thread anyway. With
+//     raw calls, felix bench used up to 10 % less CPU time in the client. However, if it shared two virtual CPUs with
+//     the broker, the kernel moved the two apart, and a lone publish in memory took 51 µs instead of 20 µs.
 //   - Read decrypts all complete records that have been received. A read after Peek therefore
 //     returns the available data without blocking for more.
 package tcp

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-type receiver struct{}
+type receiver struct{ socket *socket }
 
 func (r runtimeSocket) read(b []byte) (int, error) { return r.Read(b) }
 
