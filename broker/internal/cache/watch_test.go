@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/shard/changelog"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
+	"felix/core/await"
 	"felix/fanout"
 	"felix/netio/flow"
 	"felix/netio/wire"
@@ -157,6 +158,7 @@ func TestWatchInitialValuesAreASnapshot(t *testing.T) {
 func TestEndedWatchesLeaveNoBuffersInTheirShards(t *testing.T) {
 	const shards, valueBytes = 128, 150 << 10
 	smallValueCache := shardtest.Options{Host: shard.HostConfig{Limits: fanout.Limits{BudgetBytes: 8 << 20}}}
+	await.Garbage(t)
 	b := Open(t, smallValueCache, shardtest.Durable{Dir: t.TempDir()})
 	cache := b.Stream(model.StreamConfig{Name: "c", Kind: model.KindCache, Shards: shards})
 	liveBytes := func() int64 {

@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
+	"felix/core/await"
 	"felix/netio/flow"
 	"felix/wal/record"
 )
@@ -93,6 +94,7 @@ func liveHeapBytes() int64 {
 }
 
 func TestChargedMemoryMatchesHeap(t *testing.T) {
+	await.Garbage(t)
 	table := quota.NewTable(0)
 	b := openBroker(t, withTenants(table, 1), shardtest.Durable{Dir: t.TempDir()})
 	s := b.TenantStream("t", "queue", model.KindQueue, 1).Shards()[0]

@@ -2,18 +2,16 @@ package shard
 
 import (
 	"encoding/binary"
-	"runtime"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
-	"weak"
 
 	"go.uber.org/goleak"
 
 	"felix/broker/internal/base/model"
 	"felix/core"
+	"felix/core/await"
 	"felix/fanout"
 	"felix/netio/flow"
 	"felix/wal/record"
@@ -77,26 +75,9 @@ func newBroker(t testing.TB, o options) *broker {
 	group.Start()
 	t.Cleanup(func() {
 		group.Close()
-		closedGroups.Store(weak.Make(group), true)
+		await.Discard(group)
 	})
 	return b
-}
-
-// closedGroups has a weak.Pointer[core.Group] as a key for each broker that has been closed.
-var closedGroups sync.Map
-
-// collectClosedBrokers frees the brokers of earlier tests. The last goroutines of such a broker can outlast its test, and
-// its memory would then be freed during a later measurement.
-func collectClosedBrokers(t *testing.T) {
-	deadline := time.Now().Add(time.Minute)
-	for key := range closedGroups.Range {
-		for key.(weak.Pointer[core.Group]).Value() != nil {
-			if time.Now().After(deadline) {
-				t.Fatal("a closed broker is still reachable")
-			}
-			runtime.GC()
-		}
-	}
 }
 
 // stream returns the stream named in cfg, creating it if necessary.

@@ -9,6 +9,7 @@ import (
 	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard/dedup"
 	"felix/core"
+	"felix/core/await"
 	"felix/wal/record"
 )
 
@@ -115,7 +116,7 @@ func liveHeapBytes() int64 {
 }
 
 func TestChargedProducerMemoryMatchesHeap(t *testing.T) {
-	collectClosedBrokers(t)
+	await.Garbage(t)
 	table := quota.NewTable(0)
 	b := newBroker(t, options{skipOwnerChecks: true, host: HostConfig{Tenants: table}})
 	s := b.stream(model.StreamConfig{Tenant: "t", Name: "s"}).Shards()[0]

@@ -7,6 +7,7 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/core"
+	"felix/core/await"
 	"felix/fanout"
 	"felix/wal/record"
 )
@@ -292,6 +293,7 @@ func TestRetentionBySize(t *testing.T) {
 
 // The test measures 1,000 streams that are created and never used.
 func TestIdleStreamsAreSmall(t *testing.T) {
+	await.Garbage(t)
 	b := newBroker(t, options{})
 	b.stream(model.StreamConfig{Name: "first"})
 	const streams = 1000

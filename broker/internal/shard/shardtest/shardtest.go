@@ -142,7 +142,10 @@ func Open(t testing.TB, o Options, d Durable) *Broker {
 	}
 	b.Orphans, b.Warnings, _ = shard.Recover(b.Hosts, func(id uint64) *shard.Stream { return b.Streams[id] }, nil)
 	group.Start()
-	t.Cleanup(func() { b.Close() })
+	t.Cleanup(func() {
+		b.Close()
+		await.Discard(group)
+	})
 	return b
 }
 
