@@ -2,9 +2,11 @@ package await
 
 import (
 	"fmt"
+	"runtime"
 	"testing"
 	"testing/synctest"
 	"time"
+	"weak"
 )
 
 // A recorder keeps the message of Fatalf instead of ending the test.
@@ -36,4 +38,17 @@ func TestUntilEndsWithTheConditionOrTheTimeout(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestGarbageWaitsForTheLastReference(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		object := new([1024]byte)
+		pointer := weak.Make(object)
+		Discard(object)
+		time.AfterFunc(5*time.Millisecond, func() { runtime.KeepAlive(object) })
+		Garbage(t)
+		if pointer.Value() != nil {
+			t.Error("the object is still reachable")
+		}
+	})
 }
