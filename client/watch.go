@@ -303,12 +303,12 @@ func (w *watchedShard) readChanges(ctx context.Context, started *wire.CacheWatch
 			return context.Cause(ctx)
 		}
 	}
-	// A key that an interrupted attempt delivered may have been deleted since.
-	if w.gapPending || w.snapshotPartial && started.ResumeOffset != w.nextOffset {
+	// A key that an interrupted attempt delivered is delivered again, unless it has been deleted since.
+	if w.gapPending || w.snapshotPartial {
 		gap := &GapError{
 			op: watchOp, Stream: w.cache.name, Shard: w.shard, From: w.nextOffset, To: started.ResumeOffset,
 		}
-		if gap.From >= gap.To { // the shard's offsets have restarted
+		if gap.From >= gap.To { // the shard is unchanged, or its offsets have restarted
 			gap.From = 0
 		}
 		w.gapPending = false

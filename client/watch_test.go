@@ -108,3 +108,42 @@ func TestRetainedWatchReportsInterruptedInitialValues(t *testing.T) {
 		}
 	})
 }
+
+// The second attempt repeats the values of the first. A gap must precede them even if the shard has
+// not changed, because the reader would otherwise receive the same change twice.
+func TestRetainedWatchReportsGapBeforeRepeatedValues(t *testing.T) {
+	forEachTransport(t, func(t *testing.T, b *fakeBroker) {
+		serveRequests(b)
+		started := &wire.CacheWatchStarted{ResumeOffset: 10, RetainedCount: 2, HasRetainedCount: true}
+		first := &wire.CacheEvent{Key: "first", Value: []byte{}, HasValue: true, Offset: 1}
+		second := &wire.CacheEvent{Key: "second", Value: []byte{}, HasValue: true, Offset: 2}
+		attempts := 0
+		b.set(func() {
+			b.onWatch = func(*wire.CacheWatch) (wire.Message, []wire.Message) {
+				attempts++
+				if attempts == 1 {
+					return started, []wire.Message{first, &wire.SubscriptionEnded{}}
+				}
+				return started, []wire.Message{first, second}
+			}
+		})
+		values := b.dial(WithTuning(Tuning{Backoff: 1e6})).Cache("values")
+		var seen []string
+		for change, err := range values.Watch(within(t), WatchOptions{Retained: true}) {
+			if errors.As(err, new(*GapError)) {
+				seen = append(seen, "gap")
+				continue
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+			if change.Synced {
+				break
+			}
+			seen = append(seen, change.Key)
+		}
+		if want := []string{"first", "gap", "first", "second"}; !slices.Equal(seen, want) {
+			t.Errorf("the watch delivered %q, want %q", seen, want)
+		}
+	})
+}
