@@ -173,11 +173,24 @@ func (m *nodeMonitor) sample() {
 	for _, endpoint := range m.client.topology() {
 		n := m.node(nodeNameOf(endpoint))
 		n.addr = cmp.Or(n.addr, endpoint.Addr)
+		m.client.addOwnerAtEntryAddr(endpoint)
 	}
 	for _, b := range m.client.brokers() {
 		m.node(b.nodeName()).add(b, m.now)
 	}
 	maps.DeleteFunc(m.nodes, func(_ string, n *watchedNode) bool { return n.addr == "" && len(n.brokers) == 0 })
+}
+
+// addOwnerAtEntryAddr creates the shard owner for endpoint if the entry broker is connected to it. Routes name that owner
+// once the entry broker has reconnected to another node, so it must already have the verdict on its own node by then.
+func (c *Client) addOwnerAtEntryAddr(endpoint wire.Broker) {
+	entry := c.entryBroker.liveConn()
+	if entry == nil || entry.remoteAddr != endpoint.Addr || entry.node != nodeNameOf(endpoint) {
+		return
+	}
+	if b := c.brokerAt(endpoint.Addr); b != nil && b.nodeName() != entry.node {
+		b.advertisedNode.Store(new(entry.node))
+	}
 }
 
 // add includes one of the node's addresses in the sample.
@@ -361,25 +374,11 @@ func (n *watchedNode) markUnreachable() {
 	n.overdueChecks = 0
 	n.liveConn = nil
 	for _, b := range n.brokers {
-		if b.addr == "" {
-			b = b.client.ownerAtEntryAddr(n.name)
-		}
-		if b != nil {
+		if b.addr != "" {
 			b.unreachable.Store(true)
 			b.interrupter.interrupt() // A request may already be waiting for a new connection.
 		}
 	}
-}
-
-// ownerAtEntryAddr returns the shard owner that routes will name for the entry broker's shards once the entry broker
-// has left the given node. It returns nil if that node does not advertise the entry broker's address.
-func (c *Client) ownerAtEntryAddr(node string) *remoteBroker {
-	for _, endpoint := range c.topology() {
-		if nodeNameOf(endpoint) == node && endpoint.Addr == c.entryBroker.conn.Load().remoteAddr {
-			return c.brokerAt(endpoint.Addr)
-		}
-	}
-	return nil
 }
 
 // applyVerdicts moves requests away from the nodes that have a verdict.

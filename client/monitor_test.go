@@ -22,6 +22,7 @@ type fakeCluster struct {
 
 	omittedNode, frozenNode atomic.Int64 // -1 for none; a frozen node serves everything except publishes
 	lastNode                atomic.Int64 // has received the latest publish
+	firstNode               atomic.Int64 // is listed first, so a new connection of the entry broker gets its name
 	frames, probes          atomic.Int64
 }
 
@@ -69,6 +70,8 @@ func (f *fakeCluster) describe(m wire.Message) wire.Message {
 	switch m.(type) {
 	case *wire.Topology:
 		f.probes.Add(1)
+		first := f.firstNode.Load()
+		topology.Brokers = slices.Concat(topology.Brokers[first:], topology.Brokers[:first])
 		return topology
 	case *wire.ShardOwners:
 		return owners
@@ -168,6 +171,27 @@ func TestPublishBypassesAMuchSlowerPathAndReturns(t *testing.T) {
 		if node := f.publishFor(sick, 6*time.Second); node != sick {
 			t.Errorf("node %d still gets the publishes of node %d", node, sick)
 		}
+	})
+}
+
+// The entry broker reconnects to another node before the monitor has noticed that its connection is lost.
+func TestFormerEntryBrokerRemainsAvoided(t *testing.T) {
+	forEachTransportInBubble(t, func(t *testing.T, b *fakeBroker) {
+		f := newFakeCluster(t, b)
+		f.links[0].Set(memnet.Shape{BlackHole: true})
+		defer f.links[0].Set(fastPath)
+		f.publishFor(0, time.Second)
+		f.firstNode.Store(1)
+		f.client.entryBroker.liveConn().closeAsLost(errNodeUnreachable)
+		_, err := f.client.entryBroker.getConn(t.Context())
+		check(t, err)
+		start := time.Now()
+		check(t, <-f.publish(0, "before the next check"))
+		checkWithin(t, start, checkInterval/2)
+		memnet.Advance(checkInterval)
+		start = time.Now()
+		check(t, <-f.publish(0, "after the next check"))
+		checkWithin(t, start, checkInterval/2)
 	})
 }
 
