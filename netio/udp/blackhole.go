@@ -68,8 +68,8 @@ type blackHoleDetector struct {
 	// unacked has the samples with large packets since the last acknowledgment. It detects a congestion window that
 	// is full of large packets.
 	unacked failureStreak
-	// undelivered has the samples with failed packets since the last sign of delivery. It detects large packets that
-	// are lost again and again, while small packets are acknowledged.
+	// undelivered has the samples with failed packets since the congestion window last grew. It detects large packets
+	// that are lost again and again, while small packets are acknowledged.
 	undelivered failureStreak
 }
 
@@ -86,6 +86,15 @@ func (s *failureStreak) add(elapsed time.Duration, hasFailed bool) {
 	}
 	if hasFailed {
 		s.samples++
+	}
+}
+
+// halve discards half of the evidence.
+func (s *failureStreak) halve() {
+	s.samples /= 2
+	s.duration /= 2
+	if s.samples < 2 {
+		s.duration = 0
 	}
 }
 
@@ -110,9 +119,15 @@ func (d *blackHoleDetector) observe(stats quic.ConnectionStats) bool {
 	if wasAcked {
 		d.unacked = failureStreak{}
 	}
-	d.undelivered.add(elapsed, sentLarge && !wasAcked || lostLarge && stats.CongestionWindow <= minWindowBytes)
-	if wasAcked && !lostLarge || stats.CongestionWindow > last.CongestionWindow {
+	// A full queue on the path explains a loss, until the window is at its minimum.
+	mayBeCongested := stats.LatestRTT >= 2*stats.MinRTT && stats.CongestionWindow > minWindowBytes
+	d.undelivered.add(elapsed, sentLarge && !wasAcked || lostLarge && !mayBeCongested)
+	switch {
+	case stats.CongestionWindow > last.CongestionWindow:
 		d.undelivered = failureStreak{}
+	case wasAcked && !lostLarge:
+		// This does not prove a delivery, because quic-go counts no loss for a packet that a probe has retransmitted.
+		d.undelivered.halve()
 	}
 
 	timeout := max(blackHoleTimeout, blackHoleRoundTrips*stats.SmoothedRTT)
