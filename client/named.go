@@ -332,10 +332,13 @@ func (s *Subscription) commitAtClose(ctx context.Context) error {
 			return // the positions were deleted with the stream
 		}
 		timeout := s.client.config.CloseTimeout
-		ctx, cancel := context.WithTimeoutCause(ctx, timeout,
-			fmt.Errorf("the broker did not store the position within %v", timeout))
+		errTimeout := fmt.Errorf("the broker did not store the position within %v", timeout)
+		ctx, cancel := context.WithTimeoutCause(ctx, timeout, errTimeout)
 		defer cancel()
 		cm.closeErr = cm.commit(ctx, false)
+		if e, ok := errors.AsType[*Error](cm.closeErr); ok && e.Retry == RetryFatal && e.Err == errTimeout {
+			e.Retry = RetryRetry // The caller has not canceled anything, so this is ErrUnavailable.
+		}
 	})
 	return cm.closeErr
 }

@@ -2,6 +2,7 @@ package client_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"sync"
 	"testing"
@@ -195,4 +196,21 @@ func TestQUICPathWithAFallenMTUIsReplaced(t *testing.T) {
 			check(t, err)
 		})
 	}
+}
+
+func TestNamedSubscriptionIsClosedDuringAnOutage(t *testing.T) {
+	onEachTransport(t, func(t *testing.T, f *linkFixture) {
+		sub, err := f.Subscribe(f.ctx, "s", client.Named("reader"), client.FromEarliest())
+		check(t, err)
+		for range 2 { // The second call of Next finishes the first record.
+			f.publish(1)
+			_, err = sub.Next(f.ctx)
+			check(t, err)
+		}
+		f.link.Set(memnet.Shape{BlackHole: true})
+		memnet.Advance(15 * time.Second) // The client notices that its connections are lost.
+		if err := sub.Close(); !errors.Is(err, client.ErrUnavailable) {
+			t.Errorf("got %v, want ErrUnavailable", err)
+		}
+	})
 }
