@@ -181,8 +181,9 @@ func (m *nodeMonitor) sample() {
 	maps.DeleteFunc(m.nodes, func(_ string, n *watchedNode) bool { return n.addr == "" && len(n.brokers) == 0 })
 }
 
-// addOwnerAtEntryAddr creates the shard owner for endpoint if the entry broker is connected to it. Routes name that owner
-// once the entry broker has reconnected to another node, so it must already have the verdict on its own node by then.
+// addOwnerAtEntryAddr creates the shard owner for endpoint if the entry broker is connected to that address. Routes
+// use this owner only after the entry broker has reconnected to another node. Creating it in advance lets the monitor
+// apply verdicts to it, so that those routes do not lead to a node that the client is avoiding.
 func (c *Client) addOwnerAtEntryAddr(endpoint wire.Broker) {
 	entry := c.entryBroker.liveConn()
 	if entry == nil || entry.remoteAddr != endpoint.Addr || entry.node != nodeNameOf(endpoint) {

@@ -22,7 +22,7 @@ type fakeCluster struct {
 
 	omittedNode, frozenNode atomic.Int64 // -1 for none; a frozen node serves everything except publishes
 	lastNode                atomic.Int64 // has received the latest publish
-	firstNode               atomic.Int64 // is listed first, so a new connection of the entry broker gets its name
+	firstNode               atomic.Int64 // is first in the topology, so the client assumes that a new connection reaches it
 	frames, probes          atomic.Int64
 }
 

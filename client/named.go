@@ -337,7 +337,8 @@ func (s *Subscription) commitAtClose(ctx context.Context) error {
 		defer cancel()
 		cm.closeErr = cm.commit(ctx, false)
 		if e, ok := errors.AsType[*Error](cm.closeErr); ok && e.Retry == RetryFatal && e.Err == errTimeout {
-			e.Retry = RetryRetry // The caller has not canceled anything, so this is ErrUnavailable.
+			// The timeout expired while the commit waited to be sent. With this class, the error matches ErrUnavailable.
+			e.Retry = RetryRetry
 		}
 	})
 	return cm.closeErr

@@ -126,7 +126,8 @@ func (d *blackHoleDetector) observe(stats quic.ConnectionStats) bool {
 	case stats.CongestionWindow > last.CongestionWindow:
 		d.undelivered = failureStreak{}
 	case wasAcked && !lostLarge:
-		// This does not prove a delivery, because quic-go counts no loss for a packet that a probe has retransmitted.
+		// Large packets may still be failing, because quic-go counts no loss for a packet that it retransmits after a
+		// probe timeout (RFC 9002, section 6.2).
 		d.undelivered.halve()
 	}
 
