@@ -213,6 +213,7 @@ func (f *absenceTest) sendREST(token, method, path string, body any) verdict {
 	case failure.Code == api.CodeBusy, failure.Code == api.CodeNoQuorum:
 		return deferred
 	}
+	f.t.Logf("%s %s: %s: %v", method, path, failure.Code, err)
 	return rejected
 }
 
