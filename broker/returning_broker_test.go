@@ -93,9 +93,8 @@ func (f *absenceTest) bindExternalRoles(name string, remove bool) {
 	}
 }
 
-// addExternalIdentity admits a certificate and a user of the provider, and gets a refresh token for that user.
-func (f *absenceTest) addExternalIdentity(name string) {
-	f.bindExternalRoles(name, false)
+// providerToken returns the identity provider's token for a user.
+func (f *absenceTest) providerToken(name string) string {
 	key := jose.SigningKey{Algorithm: jose.ES256, Key: jose.JSONWebKey{Key: f.key, KeyID: "k"}}
 	signer, err := jose.NewSigner(key, nil)
 	f.must(err)
@@ -104,8 +103,14 @@ func (f *absenceTest) addExternalIdentity(name string) {
 		Expiry: jwt.NewNumericDate(time.Now().Add(time.Hour)),
 	}).Serialize()
 	f.must(err)
+	return token
+}
+
+// addExternalIdentity admits a certificate and a user of the provider, and gets a refresh token for that user.
+func (f *absenceTest) addExternalIdentity(name string) {
+	f.bindExternalRoles(name, false)
 	var tokens api.Tokens
-	f.must(f.call("a", token, http.MethodPost, exchangePath, nil, &tokens))
+	f.must(f.call("a", f.providerToken(name), http.MethodPost, exchangePath, nil, &tokens))
 	f.refreshTokens[name] = tokens.RefreshToken
 }
 

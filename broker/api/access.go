@@ -111,7 +111,8 @@ type ExchangeRequest struct {
 }
 
 // A RefreshRequest exchanges a refresh token for new [Tokens] (POST /v1/tenants/{tenant}/token/refresh).
-// A refresh token can be used once. Reusing it revokes the tokens that came from the same login.
+// A refresh token can be used once, and the request may be repeated once within 30 seconds.
+// Any other reuse revokes the tokens that came from the same login.
 type RefreshRequest struct {
 	RefreshToken string `json:"refresh_token"`
 	Audience     string `json:"audience,omitempty"` // the default is the audience of the exchange

@@ -683,8 +683,8 @@ var operationGroups = []operationGroup{{
 		summary: "Refresh a felix token",
 		description: `Exchanges the refresh token in the body for a new felix token and a new
 			refresh token.`,
-		idempotence: `Do not repeat the request: a refresh token is valid once, and using it
-			again revokes all tokens of the same login.`,
+		idempotence: `If the response is lost or has the status 503, you may repeat the request
+			once within 30 seconds. Any other reuse of a refresh token revokes all tokens of the same login.`,
 		request:  api.RefreshRequest{},
 		response: api.Tokens{},
 	}, {

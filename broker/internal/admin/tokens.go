@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	mathrand "math/rand/v2"
 	"net/http"
 	"time"
 
@@ -278,7 +279,13 @@ func (s *Server) revokeRefreshChain(r *http.Request, c *auth.RefreshChain, token
 }
 
 // doRefreshCacheRequest runs a request on refreshTokenCache and converts its outcome to an error.
+// A write is idempotent, so that it is repeated after the loss of the leader or of the connection to it.
+// Each write has a producer ID of its own, because a producer may have only one write in flight.
 func (s *Server) doRefreshCacheRequest(ctx context.Context, q *cache.Request) error {
+	if !q.Op.IsRead() {
+		q.Idempotent = true
+		q.ProducerID = mathrand.Uint64()
+	}
 	sh, err := s.config.Catalog.InternalShard(ctx, refreshTokenCache)
 	if err == nil {
 		q.Shard = sh
