@@ -193,13 +193,19 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 	if err != nil || !s.config.Catalog.Access.IsConfigured() {
 		return nil, auth.ErrInvalidRefreshToken
 	}
-	// Retry until the request times out. A retry means that a concurrent request has used the token.
+	var tokens *api.Tokens
+	writeID := rand.Text()
+	// Retry until the request times out. A retry usually means that a concurrent request has used the token.
 	for {
 		chain, version, err := s.readRefreshChain(r, token)
 		if err != nil {
 			return nil, err
 		}
-		var tokens *api.Tokens
+		if chain.WriteID == writeID {
+			// The write was repeated after the cache had forgotten its producer, and lost against its own first copy.
+			return tokens, nil
+		}
+		chain.WriteID = writeID
 		var next auth.RefreshToken
 		now, audience := s.config.Now(), cmp.Or(body.Audience, chain.Audience)
 		t := s.config.Catalog.Access.Tenant(r.PathValue("tenant"))

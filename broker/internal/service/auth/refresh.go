@@ -93,6 +93,10 @@ type RefreshChain struct {
 	SecretHash              []byte    `json:"hash"`        // SHA-256 of the current secret
 	Salt                    []byte    `json:"salt"`        // salt with which the current secret was derived
 	PreviousTokenValidUntil time.Time `json:"retry_until"` // zero once the previous token has been retried
+
+	// WriteID identifies the request that stored this state, so that the request can recognize its own write.
+	// It is empty in a new chain, and in a chain that a broker of 0.1.0-rc.1 has stored.
+	WriteID string `json:"write_id,omitempty"`
 }
 
 // RefreshChainSlots returns the number of chains that a tenant may store. The chains of all tenants
