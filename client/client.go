@@ -365,7 +365,8 @@ type retryMode uint8
 const (
 	retryIfNotApplied retryMode = iota // not idempotent: retry only if nothing was applied
 	retryAtLeastOnce                   // duplicates are acceptable; Tuning.Attempts does not apply
-	retryIdempotent                    // a read or an idempotent write
+	retryIdempotent                    // a read, or a write whose caller tracks its outcome
+	retryRepeatable                    // a write that has the same effect if it is applied twice
 	retryResume                        // an interrupted subscription, watch, consumer or server
 )
 
@@ -454,16 +455,26 @@ func (c *Client) waitForRetry(ctx context.Context, state *retryState, mode retry
 	}
 	e := asError(op, stream, failure)
 	wait, ok := c.shouldRetry(state, e, mode)
-	if !ok {
-		return e
-	}
-	if err := c.sleep(ctx, op, stream, wait); err != nil {
-		if last := asError(op, stream, err); ctx.Err() != nil {
-			last.Message += "; last attempt: " + e.Error()
+	if ok {
+		if c.sleep(ctx, op, stream, wait) == nil {
+			return nil
 		}
-		return err
+		last := e
+		e = c.canceledError(ctx, op, stream)
+		if ctx.Err() != nil {
+			e.Message += "; last attempt: " + last.Error()
+		}
 	}
-	return nil
+	// The failure of the last attempt says nothing about an earlier attempt that may have been applied.
+	isWrite := mode == retryAtLeastOnce || mode == retryRepeatable
+	switch {
+	case !isWrite || !state.maybeApplied:
+	case ctx.Err() != nil:
+		return outcomeUnknownError(op, stream, context.Cause(ctx))
+	case e.Is(ErrUnavailable), e.Is(ErrOverloaded):
+		return e.withUnknownOutcome()
+	}
+	return e
 }
 
 // retry calls attempt until it succeeds or the retry policy gives up. The context passed to attempt

@@ -266,7 +266,7 @@ func (cm *committer) commit(ctx context.Context, verify bool) error {
 		_, err := cm.send(ctx, "commit", &wire.NamedRequest{
 			Type: wire.TypeNamedCommit, Shard: p.shard, Subscriber: cm.subscriber,
 			Offset: Offset(finished), Create: !p.isStored.Load(),
-		}, retryIdempotent)
+		}, retryRepeatable)
 		if err == nil {
 			p.committed.Store(finished)
 			p.isStored.Store(true)
@@ -332,13 +332,13 @@ func (s *Subscription) commitAtClose(ctx context.Context) error {
 			return // the positions were deleted with the stream
 		}
 		timeout := s.client.config.CloseTimeout
-		errTimeout := fmt.Errorf("the broker did not store the position within %v", timeout)
-		ctx, cancel := context.WithTimeoutCause(ctx, timeout, errTimeout)
+		ctx, cancel := context.WithTimeoutCause(ctx, timeout,
+			fmt.Errorf("the broker did not store the position within %v", timeout))
 		defer cancel()
 		cm.closeErr = cm.commit(ctx, false)
-		if e, ok := errors.AsType[*Error](cm.closeErr); ok && e.Retry == RetryFatal && e.Err == errTimeout {
-			// The timeout expired while the commit waited to be sent. With this class, the error matches ErrUnavailable.
-			e.Retry = RetryRetry
+		if cm.closeErr != nil && ctx.Err() != nil {
+			// Another shard or a periodic commit may have stored its position.
+			cm.closeErr = outcomeUnknownError("commit", s.stream, context.Cause(ctx))
 		}
 	})
 	return cm.closeErr

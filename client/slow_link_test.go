@@ -199,18 +199,70 @@ func TestQUICPathWithAFallenMTUIsReplaced(t *testing.T) {
 }
 
 func TestNamedSubscriptionIsClosedDuringAnOutage(t *testing.T) {
-	onEachTransport(t, func(t *testing.T, f *linkFixture) {
-		sub, err := f.Subscribe(f.ctx, "s", client.Named("reader"), client.FromEarliest())
-		check(t, err)
-		for range 2 { // The second call of Next finishes the first record.
+	for _, object := range []string{"subscription", "client"} {
+		t.Run(object, func(t *testing.T) {
+			onEachTransport(t, func(t *testing.T, f *linkFixture) {
+				sub := f.subscribeAndFinishRecord()
+				f.link.Set(memnet.Shape{BlackHole: true})
+				memnet.Advance(15 * time.Second) // The client notices that its connections are lost.
+				if object == "client" {
+					checkOutcomeUnknown(t, f.Close())
+				}
+				checkOutcomeUnknown(t, sub.Close())
+			})
+		})
+	}
+}
+
+// The link fails while the request is in flight, so only the response is lost. The link does not recover.
+func TestWriteWithALostResponseHasAnUnknownOutcome(t *testing.T) {
+	type write func(context.Context) error
+	for name, prepare := range map[string]func(*linkFixture) write{
+		"commit": func(f *linkFixture) write { return f.subscribeAndFinishRecord().Commit },
+		"delete": func(f *linkFixture) write {
+			return func(ctx context.Context) error { return f.DeleteStream(ctx, "s") }
+		},
+		"ack": func(f *linkFixture) write {
 			f.publish(1)
-			_, err = sub.Next(f.ctx)
-			check(t, err)
+			g, err := f.Group("s", "workers")
+			check(f.t, err)
+			for job, err := range g.Messages(f.ctx) {
+				check(f.t, err)
+				return func(ctx context.Context) error { return g.Ack(ctx, job) }
+			}
+			return nil
+		},
+	} {
+		// The first timeout ends the first attempt, the second a retry, and the third outlasts the retries.
+		for _, timeout := range []time.Duration{time.Second, 20 * time.Second, 4 * time.Minute} {
+			t.Run(fmt.Sprint(name, " within ", timeout), func(t *testing.T) {
+				onEachTransport(t, func(t *testing.T, f *linkFixture) {
+					send := prepare(f)
+					ctx, cancel := context.WithTimeout(f.ctx, timeout)
+					defer cancel()
+					time.AfterFunc(slowLink.Delay/2, func() { f.link.Set(memnet.Shape{BlackHole: true}) })
+					checkOutcomeUnknown(t, send(ctx))
+				})
+			})
 		}
-		f.link.Set(memnet.Shape{BlackHole: true})
-		memnet.Advance(15 * time.Second) // The client notices that its connections are lost.
-		if err := sub.Close(); !errors.Is(err, client.ErrUnavailable) {
-			t.Errorf("got %v, want ErrUnavailable", err)
-		}
-	})
+	}
+}
+
+// subscribeAndFinishRecord returns a named subscription that has an uncommitted position.
+func (f *linkFixture) subscribeAndFinishRecord() *client.Subscription {
+	sub, err := f.Subscribe(f.ctx, "s", client.Named("reader"), client.FromEarliest())
+	check(f.t, err)
+	for range 2 { // The second call of Next finishes the first record.
+		f.publish(1)
+		_, err = sub.Next(f.ctx)
+		check(f.t, err)
+	}
+	return sub
+}
+
+func checkOutcomeUnknown(t *testing.T, err error) {
+	t.Helper()
+	if !errors.Is(err, client.ErrOutcomeUnknown) || errors.Is(err, client.ErrUnavailable) {
+		t.Errorf("got %v, want ErrOutcomeUnknown", err)
+	}
 }

@@ -420,7 +420,7 @@ type StreamOptions struct {
 // ErrInvalid if the options differ. If the stream has grown, Shards may be any count from its initial to
 // its current count. The error is ErrForbidden if the broker does not let clients
 // create streams (it then does not auto-create them either), and ErrUnsupported if the
-// broker does not support the request.
+// broker does not support the request. After ErrOutcomeUnknown, it is safe to repeat the call.
 func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOptions) error {
 	return c.sendStreamChange(ctx, "create", stream, &wire.StreamCreate{
 		Scope: c.wireScope(stream), Shards: o.Shards, InMemory: o.InMemory, LogAppendTime: o.LogAppendTime,
@@ -444,8 +444,19 @@ func (c *Client) DeleteStream(ctx context.Context, stream string) error {
 // sendStreamChange sends a create, grow or delete request to the entry broker, with retries. The request
 // must be safe to apply twice.
 func (c *Client) sendStreamChange(ctx context.Context, op, stream string, request wire.Message) error {
-	_, err := retry(c, ctx, retryIdempotent, op, stream, func(ctx context.Context) (*wire.OK, error) {
-		m, err := c.entry().query(ctx, op, stream, request)
+	_, err := retry(c, ctx, retryRepeatable, op, stream, func(ctx context.Context) (*wire.OK, error) {
+		if ctx.Err() != nil {
+			return nil, contextError(op, stream, ctx)
+		}
+		conn, err := c.entry().getConn(ctx)
+		if err != nil {
+			return nil, err
+		}
+		m, err := conn.query(ctx, op, stream, request)
+		// query reports a lost response as it would for a read.
+		if e, ok := errors.AsType[*Error](err); ok && e.Code == 0 && (e.Retry == RetryRetry || ctx.Err() != nil) {
+			return nil, outcomeUnknownError(op, stream, e.Err)
+		}
 		return expectResponse[*wire.OK](op, stream, m, err)
 	})
 	return err
