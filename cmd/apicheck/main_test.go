@@ -10,7 +10,7 @@ import (
 
 // sampleModule has the stable package pub and the unstable package inner.
 var sampleModule = map[string]string{
-	"go.mod": "module sample\ngo 1.26\n",
+	"go.mod": "module sample\ngo 1.27\n",
 	"pub/pub.go": `package pub
 		import "sample/inner"
 		const Max = 10

@@ -13,9 +13,9 @@ import (
 	"testing"
 	"time"
 
+	"charm.land/cvt"
 	uv "github.com/charmbracelet/ultraviolet"
 	"github.com/charmbracelet/x/ansi"
-	"github.com/charmbracelet/x/vt"
 )
 
 // felixArgv0 is the program name that makes the test binary act as the felix command.
@@ -26,7 +26,7 @@ type terminal struct {
 	t       testing.TB
 	cmd     *exec.Cmd
 	master  *os.File
-	screen  *vt.SafeEmulator
+	screen  *cvt.SafeEmulator
 	raw     syncBuffer    // all output of the process
 	changed chan struct{} // closed at the end of its output
 
@@ -45,7 +45,7 @@ func openTerminal(t testing.TB, width, height int, environ []string, args ...str
 	t.Helper()
 	master, slave := openPTY(t)
 	defer slave.Close()
-	term := &terminal{t: t, master: master, screen: vt.NewSafeEmulator(width, height), changed: make(chan struct{}, 1)}
+	term := &terminal{t: t, master: master, screen: cvt.NewSafeEmulator(width, height), changed: make(chan struct{}, 1)}
 	term.resize(width, height)
 	if dir := os.Getenv("GOCOVERDIR"); dir != "" { // An instrumented program prints a warning without it.
 		environ = append(environ, "GOCOVERDIR="+dir)

@@ -226,7 +226,7 @@ func (p *connTable) setCaller(info *connInfo, caller *callerInfo, userAgent stri
 	}
 }
 
-// closeUnused closes the connections that have not started a request. In Go 1.26, Shutdown would
+// closeUnused closes the connections that have not started a request. In Go 1.27, Shutdown would
 // wait 5 s for them.
 func (p *connTable) closeUnused() {
 	p.mu.Lock()

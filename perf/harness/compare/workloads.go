@@ -15,7 +15,7 @@ import (
 
 // benchstatPackage is the pinned version of the comparison tool. The go command downloads it on
 // first use.
-const benchstatPackage = "golang.org/x/perf/cmd/benchstat@v0.0.0-20260908200009-22c9c6c9d4da"
+const benchstatPackage = "golang.org/x/perf/cmd/benchstat@v0.0.0-20260929162123-406019bb8b68"
 
 // A workload is a named benchmark: the defaults of a scenario, modified by configure.
 type workload struct {
