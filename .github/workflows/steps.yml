@@ -53,9 +53,19 @@ jobs:
           fetch-depth: 0 # several steps build an old commit
       - uses: actions/setup-go@v6
         with:
-          go-version: "1.26"
+          go-version: "1.27"
           check-latest: true
           cache-dependency-path: "**/go.sum"
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-node@v6
+        with:
+          node-version: "26"
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: "25"
       # Steps need root to install packages, mount file systems and create cgroups. The step "tree" checks
       # what another step left behind, so it runs in every job.
       - name: Run the step

@@ -69,7 +69,7 @@ func (f fixture) command(page, language, line string) *exec.Cmd {
 
 func TestWorkersFinishTheirJobs(t *testing.T) {
 	for language, line := range map[string]string{
-		"bash": "bash worker.sh", "python": "python3 worker.py", "typescript": "npx --yes tsx@4 worker.mts",
+		"bash": "bash worker.sh", "python": "python3 worker.py", "typescript": "node worker.mts",
 	} {
 		t.Run(language, func(t *testing.T) {
 			f := newFixture(t)

@@ -39,8 +39,8 @@
 //	go test -C client/interop/kafka -timeout 70m .    all tests; .ci/nightly runs this
 //	go test -C client/interop/kafka -short .          a selection without a JVM; .ci/run runs this
 //
-// The selection needs python3 with its venv module. The other tests also need a JDK 17 or later,
-// Maven, Node.js with npm, kcat and a PostgreSQL server. A test is skipped if a program is missing, or
+// The selection needs python3.14 with its venv module. The other tests also need JDK 25,
+// Maven, Node.js 26 with npm, kcat and a PostgreSQL server. A test is skipped if a program is missing, or
 // fails if the variable CI is "true". The flag -programs names a directory with a felixd that is already
 // built. The test of Karapace runs only if the flag -karapace names that program, so .ci/nightly skips it.
 // The test of the schema guide likewise needs -compose, -kafdrop and -karapace-python.

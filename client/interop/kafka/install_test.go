@@ -155,9 +155,13 @@ var kgoTests = installOnce(func() (string, error) {
 	return path, runStep(".", "go", "test", "-c", "-vet=off", "-o", path, kgoPackage)
 })
 
+// pythonProgram is the interpreter of the version in .python-version. The packages lz4 and kaskade, and the
+// confluent-kafka that Quix Streams needs, have no build for Python 3.15.
+const pythonProgram = "python3.14"
+
 // createVirtualEnv creates the virtual environment "venv" in dir, with the packages of its requirements.txt.
 func createVirtualEnv(dir string) error {
-	if err := runStep(dir, "python3", "-m", "venv", "venv"); err != nil {
+	if err := runStep(dir, pythonProgram, "-m", "venv", "venv"); err != nil {
 		return err
 	}
 	pip := filepath.Join(dir, "venv/bin/pip")
@@ -168,7 +172,7 @@ func createVirtualEnv(dir string) error {
 var quixPython = installOnce(func() (string, error) {
 	dir, err := cached(quixRequirements, createVirtualEnv)
 	return filepath.Join(dir, "venv/bin/python"), err
-}, "python3")
+}, pythonProgram)
 
 // pythonDir returns a directory with the virtual environment "venv" and with kafka-python's source
 // distribution.
@@ -181,7 +185,7 @@ var pythonDir = installOnce(func() (string, error) {
 		return runStep(dir, pip, "download", "--no-deps", "--no-binary", ":all:", "--no-build-isolation",
 			"--constraint", "requirements.txt", "kafka-python")
 	})
-}, "python3")
+}, pythonProgram)
 
 // python returns the interpreter that has the Python clients.
 func python(t *testing.T) string {

@@ -20,7 +20,7 @@ func pythonTools(requirements string) func(*testing.T) string {
 	return installOnce(func() (string, error) {
 		dir, err := cached(requirements, createVirtualEnv)
 		return filepath.Join(dir, "venv/bin"), err
-	}, "python3")
+	}, pythonProgram)
 }
 
 var (

@@ -39,7 +39,7 @@ func pageSection(t *testing.T, heading string) string {
 // a shell script. The script's output must end with the text block that follows it.
 func TestQuickStart(t *testing.T) {
 	skipIfShort(t)
-	requirePrograms(t, "kcat", "java", "mvn", "python3", "node", "npm")
+	requirePrograms(t, "kcat", "java", "mvn", pythonProgram, "node", "npm")
 	subsections := strings.Split(readFile(t, quickStartPage), "\n## ")[1:]
 	if len(subsections) != 5 {
 		t.Fatalf("the quick start has %d subsections, want kcat, Java, Python, Node.js and Go", len(subsections))

@@ -71,7 +71,7 @@ var jvmOptions = []string{
 // kafkaStartTimeout is how long the brokers may take to register with their controller.
 const kafkaStartTimeout = 3 * time.Minute
 
-// startKafka starts Apache Kafka with Java 17 or later, and blocks until all brokers have joined the cluster.
+// startKafka starts Apache Kafka with the installed Java, and blocks until all brokers have joined the cluster.
 // Clients and replicas connect with TLS. Without -kafka-lib, it skips the current scope.
 func (r run) startKafka(brokers int) deployment {
 	r.requireKafka()
