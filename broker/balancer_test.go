@@ -30,7 +30,7 @@ func growUnderLoad(t *testing.T, cores int) {
 	const shards = 48
 	f := newTestCluster(t)
 	f.ctx = t.Context() // the test may outlast the usual timeout
-	for _, name := range strings.Split("abcdef", "") {
+	for name := range strings.SplitSeq("abcdef", "") {
 		f.config(name).Cores = cores
 	}
 	f.addNodes("a")

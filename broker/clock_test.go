@@ -100,8 +100,7 @@ func TestClockSteps(t *testing.T) {
 	start := func(stream string) client.Offset {
 		t.Helper()
 		_, err := c.ReadPage(ctx, stream, 0, 0, client.ReadOptions{MaxRecords: 1})
-		var gone *client.CursorError
-		if errors.As(err, &gone) {
+		if gone, ok := errors.AsType[*client.CursorError](err); ok {
 			return gone.Available
 		}
 		if err != nil {

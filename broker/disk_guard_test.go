@@ -247,7 +247,7 @@ func TestWorkersReportAFullDiskAndResume(t *testing.T) {
 func (f *testCluster) useUpLastSegment(stream string) {
 	s := f.findStream(f.brokers["a"], stream).Shards()[0]
 	for {
-		seek := &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Seek}
+		seek := &queue.Admin{Group: "g", Op: queue.Seek}
 		f.must(queuetest.Do(f.ctx, s, seek))
 		if seek.Outcome == model.DiskFull {
 			return

@@ -181,8 +181,8 @@ func TestPollOfAnAddedShardInheritsKeyOrder(t *testing.T) {
 	stream := s.growCatalog(4)
 	s.publish(s.dial("a"))
 
-	poll := &queue.Poll{Header: queue.Header{Group: "g"}, MaxRecords: 100}
-	describe := &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe}
+	poll := &queue.Poll{Group: "g", MaxRecords: 100}
+	describe := &queue.Admin{Group: "g", Op: queue.Describe}
 	for _, r := range []queue.Request{poll, describe} {
 		s.must(queuetest.Do(s.ctx, stream.Shards()[3], r))
 	}

@@ -52,8 +52,8 @@ func startWithStreams(t testing.TB, streams int) *Broker {
 		s, err := b.catalog.Streams.Get(DefaultName, DefaultName, name)
 		must(err)
 		must(b.service.DoGroups(ctx, s.Shards(), []*queue.Admin{
-			{Header: queue.Header{Group: "mail"}, Op: queue.Seek},
-			{Header: queue.Header{Group: "mail"}, Op: queue.Seek},
+			{Group: "mail", Op: queue.Seek},
+			{Group: "mail", Op: queue.Seek},
 		}))
 	}
 	eventually(t, "a measurement", func() bool { return len(b.monitor.LocalReport().Streams) >= streams })

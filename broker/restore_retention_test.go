@@ -229,7 +229,7 @@ func TestKeysLeasesAndTransactionsExpireDuringThePause(t *testing.T) {
 		useKey := func() error { return g.call("a", key, http.MethodGet, restStreams, nil, nil) }
 		g.must(useKey())
 		claim := func() int {
-			poll := &queue.Poll{Header: queue.Header{Group: "workers"}, MaxRecords: 1, Lease: pausedLimit}
+			poll := &queue.Poll{Group: "workers", MaxRecords: 1, Lease: pausedLimit}
 			g.must(queuetest.Do(g.ctx, shards[0], poll))
 			return len(poll.Claims)
 		}

@@ -51,7 +51,7 @@ func testLaggedSubscriptionMissesNothing(t *testing.T, transport client.Option) 
 	b := clienttest.Run(t)
 	sub, n := lag(t, b, transport)
 	ctx := within(t)
-	for next := client.Offset(0); next < n; next++ {
+	for next := range n {
 		m, err := sub.Next(ctx)
 		check(t, err)
 		if m.Offset != next {

@@ -141,9 +141,7 @@ func TestCloseDrains(t *testing.T) {
 		var wg sync.WaitGroup
 		for _, l := range g.Loops() {
 			for range 3 {
-				wg.Add(1)
-				go func() {
-					defer wg.Done()
+				wg.Go(func() {
 					for {
 						err := l.PostOffCore(hop(trip))
 						if err != nil {
@@ -154,7 +152,7 @@ func TestCloseDrains(t *testing.T) {
 						}
 						accepted.Add(1)
 					}
-				}()
+				})
 			}
 		}
 		eventually(t, "posts", func() bool { return accepted.Load() > 100 })

@@ -100,13 +100,11 @@ func BenchmarkInbox(b *testing.B) {
 				left.Store(int64(b.N))
 				var wg sync.WaitGroup
 				for range posters {
-					wg.Add(1)
-					go func() {
-						defer wg.Done()
+					wg.Go(func() {
 						for left.Add(-1) >= 0 {
 							box.put(task)
 						}
-					}()
+					})
 				}
 				for n := 0; n < b.N; {
 					k := box.take(func(Task) {})

@@ -83,9 +83,7 @@ func BenchmarkHop(b *testing.B) {
 						for range load.flight {
 							done <- &trip{hop: hop, done: done}
 						}
-						wg.Add(1)
-						go func() {
-							defer wg.Done()
+						wg.Go(func() {
 							for range share {
 								if err := target.PostOffCore(<-done); err != nil {
 									b.Error(err)
@@ -94,7 +92,7 @@ func BenchmarkHop(b *testing.B) {
 							for range load.flight {
 								<-done
 							}
-						}()
+						})
 					}
 					wg.Wait()
 				})

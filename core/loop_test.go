@@ -16,9 +16,7 @@ func TestPostOrder(t *testing.T) {
 		next := make([][posters]int, cfg.Cores) // owned by the loops
 		var wg sync.WaitGroup
 		for p := range posters {
-			wg.Add(1)
-			go func() {
-				defer wg.Done()
+			wg.Go(func() {
 				for i := range each {
 					for _, l := range g.Loops() {
 						post := post
@@ -34,7 +32,7 @@ func TestPostOrder(t *testing.T) {
 						})
 					}
 				}
-			}()
+			})
 		}
 		wg.Wait()
 		for _, l := range g.Loops() {

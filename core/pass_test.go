@@ -64,9 +64,7 @@ func TestAllToAllThroughFullRings(t *testing.T) {
 		book := newMessageChecker(t, cfg.Cores, cfg.Cores*cfg.Cores*posts*burst*(hops+1))
 		var wg sync.WaitGroup
 		for _, l := range g.Loops() {
-			wg.Add(1)
-			go func() {
-				defer wg.Done()
+			wg.Go(func() {
 				for range posts {
 					post(t, l, func(l *Loop) {
 						for range burst {
@@ -76,7 +74,7 @@ func TestAllToAllThroughFullRings(t *testing.T) {
 						}
 					})
 				}
-			}()
+			})
 		}
 		wg.Wait()
 		wait(t, book.done, "the last letter")

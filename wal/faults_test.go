@@ -329,8 +329,7 @@ func TestMissingAndTruncatedSegments(t *testing.T) {
 			if len(errs) == 0 || len(good) == 0 || len(good) >= int(end) {
 				t.Errorf("%s: shard %d: %d of %d read, errors %v", what, shard, len(good), end, errs)
 			}
-			var d *wal.CorruptionError
-			if !errors.As(errs[0], &d) {
+			if _, ok := errors.AsType[*wal.CorruptionError](errs[0]); !ok {
 				t.Errorf("%s: %v is not a CorruptionError", what, errs[0])
 			}
 			o.mustPublish(shard, 1, size)

@@ -137,8 +137,7 @@ func followAtRandom(l *wal.Lane, shard uint64, rng *rand.Rand, given *atomic.Int
 			lim.To = r.Offset() + 1 + record.Offset(rng.Int64N(int64(end-r.Offset())))
 		}
 		batches, err := r.Read(lim)
-		var trimmed *wal.TrimmedError
-		if errors.As(err, &trimmed) {
+		if trimmed, ok := errors.AsType[*wal.TrimmedError](err); ok {
 			r.Seek(trimmed.Start)
 			continue
 		}

@@ -29,13 +29,11 @@ func TestConcurrentReaders(t *testing.T) {
 		errs := make(chan error, 8)
 		var readers sync.WaitGroup
 		for i := range 4 {
-			readers.Add(1)
-			go func() {
-				defer readers.Done()
+			readers.Go(func() {
 				if err := follow(r.lane, uint64(i%3), ReadLimits{Bytes: 3000 * (i + 1)}, turn); err != nil {
 					errs <- err
 				}
-			}()
+			})
 		}
 		rounds := 500
 		if os.Getenv("FELIX_TEST_LONG") == "1" && !raceEnabled {
@@ -86,8 +84,7 @@ func follow(l *Lane, shard uint64, lim ReadLimits, turn chan struct{}) error {
 	defer reader.Close()
 	for {
 		batches, err := reader.Read(lim)
-		var trimmed *TrimmedError
-		if errors.As(err, &trimmed) {
+		if trimmed, ok := errors.AsType[*TrimmedError](err); ok {
 			reader.Seek(trimmed.Start)
 			continue
 		}

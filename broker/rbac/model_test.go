@@ -107,7 +107,7 @@ func possibleRequests(texts ...Permission) (all []request) {
 	slices.Sort(keys)
 	names, keys = slices.Compact(names), slices.Compact(keys)
 	for action, kinds := range actionObjectKinds {
-		for _, kind := range strings.Fields(kinds) {
+		for kind := range strings.FieldsSeq(kinds) {
 			depth := map[string]int{"cluster": 0, "node": 1, "tenant": 1, "namespace": 2, "stream": 3, "cache": 3, "group": 4, "key": 3,
 				"transaction": 2}
 			paths := [][]string{nil}
@@ -141,7 +141,7 @@ func actionBit(action string) Action { return actionsByName[action].action }
 // cluster.
 func samplePermissions() (all []Permission) {
 	for action, a := range actionsByName {
-		for _, object := range strings.Fields("cluster:* node:a tenant:t namespace:t/a namespace:t/* stream:t/a/a stream:t/a/b " +
+		for object := range strings.FieldsSeq("cluster:* node:a tenant:t namespace:t/a namespace:t/* stream:t/a/a stream:t/a/b " +
 			"transaction:t/a/a transaction:t/a/a* transaction:t/a/a/b transaction:t/a/* " +
 			"stream:t/a/* stream:t/*/* cache:t/a/a cache:t/a/* cache:t/a/a/a cache:t/a/a/a* cache:t/a/a/ab* group:t/a/a/a group:t/a/a/* group:t/*/*/*") {
 			p := Permission(fmt.Sprintf("%s:%s", action, object))

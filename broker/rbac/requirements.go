@@ -254,8 +254,8 @@ func (n Requirement) String() string {
 // formatAlternatives lists actions in the form "a, b or c".
 func formatAlternatives(actions Action) string {
 	text := actions.String()
-	if i := strings.LastIndex(text, ", "); i >= 0 {
-		return text[:i] + " or " + text[i+len(", "):]
+	if others, last, ok := strings.CutLast(text, ", "); ok {
+		return others + " or " + last
 	}
 	return text
 }

@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -229,9 +230,7 @@ func (d *driver) start(do string, c command) <-chan response {
 	d.t.Helper()
 	d.lastID++
 	line := command{"id": d.lastID, "do": do}
-	for name, value := range c {
-		line[name] = value
-	}
+	maps.Copy(line, c)
 	text, err := json.Marshal(line)
 	if err != nil {
 		d.t.Fatal(err)

@@ -217,7 +217,7 @@ func TestStartOnCorruptDataDirectory(t *testing.T) {
 			eventually(t, fmt.Sprintf("the log to have %q", want), func() bool { return strings.Contains(log(), want) })
 		}
 		lost := 0
-		for at := client.Offset(0); at < records; at++ {
+		for at := range client.Offset(records) {
 			page, err := f.c.ReadPage(f.ctx, "orders", 0, at, client.ReadOptions{MaxRecords: 1})
 			switch {
 			case err != nil:

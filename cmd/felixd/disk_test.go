@@ -134,8 +134,7 @@ func (f *filler) verify(stream string, from client.Offset) {
 func (f *filler) firstOffset(stream string) client.Offset {
 	f.t.Helper()
 	_, err := f.c.ReadPage(f.ctx, stream, 0, 0, client.ReadOptions{MaxRecords: 1})
-	var gone *client.CursorError
-	if errors.As(err, &gone) {
+	if gone, ok := errors.AsType[*client.CursorError](err); ok {
 		return gone.Available
 	}
 	if err != nil {

@@ -6,7 +6,7 @@ import (
 	"context"
 	"io"
 	"net"
-	"sort"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -168,7 +168,7 @@ func BenchmarkEcho(b *testing.B) {
 				took = append(took, time.Since(start))
 			}
 			b.StopTimer()
-			sort.Slice(took, func(i, j int) bool { return took[i] < took[j] })
+			slices.Sort(took)
 			b.ReportMetric(float64(took[len(took)/2].Nanoseconds())/1e3, "p50-us")
 			b.ReportMetric(float64(took[len(took)*99/100].Nanoseconds())/1e3, "p99-us")
 			c.CloseWithError(0, "")

@@ -252,8 +252,7 @@ func FuzzParseMessage(f *testing.F) {
 		var err error
 		checkAllocated(t, "ParseMessage", len(body), func() { m, err = ParseMessage(body) })
 		if err != nil {
-			var e *MessageError
-			if !errors.As(err, &e) {
+			if _, ok := errors.AsType[*MessageError](err); !ok {
 				t.Fatalf("untyped error %v", err)
 			}
 			return

@@ -141,13 +141,13 @@ type Sample struct {
 func Samples(text []byte) iter.Seq[Sample] {
 	return func(yield func(Sample) bool) {
 		for line := range strings.SplitSeq(string(text), "\n") {
-			space := strings.LastIndexByte(line, ' ')
-			if space < 0 || line[0] == '#' {
+			series, number, ok := strings.CutLast(line, " ")
+			if !ok || line[0] == '#' {
 				continue
 			}
-			name, _, _ := strings.Cut(line[:space], "{")
-			value, err := strconv.ParseFloat(line[space+1:], 64)
-			if err == nil && !yield(Sample{name, line[:space], value}) {
+			name, _, _ := strings.Cut(series, "{")
+			value, err := strconv.ParseFloat(number, 64)
+			if err == nil && !yield(Sample{name, series, value}) {
 				return
 			}
 		}

@@ -19,8 +19,8 @@ func TestCheckPattern(t *testing.T) {
 
 // Names have no slashes, so path.Match implements the same rule.
 func FuzzMatchPattern(f *testing.F) {
-	for _, pattern := range strings.Fields("* orders orders* orders.* *.eu orders.*.paid a*a *a*a* a**b") {
-		for _, name := range strings.Fields("orders orders. orders.eu orders.eu.paid orders.paid a aa ab aba") {
+	for pattern := range strings.FieldsSeq("* orders orders* orders.* *.eu orders.*.paid a*a *a*a* a**b") {
+		for name := range strings.FieldsSeq("orders orders. orders.eu orders.eu.paid orders.paid a aa ab aba") {
 			f.Add(pattern, name)
 		}
 	}

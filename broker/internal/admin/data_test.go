@@ -82,7 +82,7 @@ func TestPartlyAppliedSeekReportsProgress(t *testing.T) {
 	sh := f.publish("s", "a")
 	// Shard 0 has no capacity for another group.
 	for i := range queue.LimitsOf(sh).MaxPerShard {
-		r := &queue.Admin{Header: queue.Header{Group: "full" + strconv.Itoa(i)}, Op: queue.Seek}
+		r := &queue.Admin{Group: "full" + strconv.Itoa(i), Op: queue.Seek}
 		err := queuetest.Do(t.Context(), sh, r)
 		if err != nil {
 			t.Fatal(err)

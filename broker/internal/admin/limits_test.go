@@ -62,7 +62,7 @@ func TestParametersAreNotReadFromTheBody(t *testing.T) {
 // claim delivers up to n records of a shard to group g.
 func (f *fixture) claim(sh *shard.Shard, n int) *queue.Poll {
 	f.t.Helper()
-	poll := &queue.Poll{Header: queue.Header{Group: "g"}, MaxRecords: n}
+	poll := &queue.Poll{Group: "g", MaxRecords: n}
 	err := queuetest.Do(f.t.Context(), sh, poll)
 	if err != nil || poll.Outcome != model.Succeeded {
 		f.t.Fatal(poll.Outcome, err)

@@ -256,7 +256,7 @@ func TestCacheAndStreamMayShareAName(t *testing.T) {
 		t.Fatal(err)
 	}
 	check(t, "kind", used.Config.Kind, model.KindCache)
-	if _, err := f.Caches.Patch(ctx, "t", "n", "x", Patch{DisplayName: ptr("Y")}); err != nil {
+	if _, err := f.Caches.Patch(ctx, "t", "n", "x", Patch{DisplayName: new("Y")}); err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := f.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Kind: model.KindCache,

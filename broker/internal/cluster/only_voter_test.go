@@ -131,7 +131,7 @@ func TestCachesAndGroupsWorkAfterOnlyVoterSkippedOffsets(t *testing.T) {
 			return r.CurrentVersion
 		}
 		poll := func() *queue.Poll {
-			r := &queue.Poll{Header: queue.Header{Group: "workers"}, MaxRecords: 1}
+			r := &queue.Poll{Group: "workers", MaxRecords: 1}
 			w.must(queuetest.Do(m.process.ctx, m.process.shard("long", 0), r))
 			return r
 		}

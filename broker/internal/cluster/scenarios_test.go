@@ -444,7 +444,7 @@ func TestWorkersAreRejectedWhileTheQuorumHasNoHeadroom(t *testing.T) {
 		join := func() model.Outcome {
 			ctx, cancel := context.WithTimeout(p.ctx, time.Second)
 			defer cancel()
-			r := &queue.Admin{Header: queue.Header{Group: "workers"}, Op: queue.Seek}
+			r := &queue.Admin{Group: "workers", Op: queue.Seek}
 			if queuetest.Do(ctx, p.shard("short", 0), r) != nil {
 				return model.Pending
 			}

@@ -190,7 +190,7 @@ func TestRecoveryPreviewReportsLostGroupState(t *testing.T) {
 		b.fill(3)
 		p := w.machines[0].process
 		s := p.shard("long", 0)
-		create := &queue.Admin{Header: queue.Header{Group: "old-group"}, Op: queue.Configure,
+		create := &queue.Admin{Group: "old-group", Op: queue.Configure,
 			Config: queuestate.Config{MaxInFlight: 1}}
 		w.must(queuetest.Do(p.ctx, s, create))
 		sleep(5 * time.Second)

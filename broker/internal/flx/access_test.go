@@ -53,13 +53,13 @@ func requestsByType(tenant string) map[string]wire.Message {
 	} {
 		all[m.MessageType()] = m
 	}
-	for _, name := range strings.Fields("named_open named_commit named_reset named_delete") {
+	for name := range strings.FieldsSeq("named_open named_commit named_reset named_delete") {
 		all[name] = &wire.NamedRequest{Type: name, Scope: scope, Name: "n", Subscriber: wire.MinSubscriberID, Start: latest}
 	}
-	for _, name := range strings.Fields("group_ack group_nack group_dead_letter group_discard group_redrive") {
+	for name := range strings.FieldsSeq("group_ack group_nack group_dead_letter group_discard group_redrive") {
 		all[name] = &wire.GroupSettle{Type: name, GroupScope: group}
 	}
-	for _, name := range strings.Fields("group_dead_letters group_describe group_delete") {
+	for name := range strings.FieldsSeq("group_dead_letters group_describe group_delete") {
 		all[name] = &wire.GroupRequest{Type: name, GroupScope: group}
 	}
 	return all

@@ -93,7 +93,7 @@ func (w watcher) next() wire.Message {
 // want reads and checks events, written as key=value, or as key for a deletion.
 func (w watcher) want(events string) (last *wire.CacheEvent) {
 	w.t.Helper()
-	for _, want := range strings.Fields(events) {
+	for want := range strings.FieldsSeq(events) {
 		m := w.next()
 		e, ok := m.(*wire.CacheEvent)
 		if !ok {

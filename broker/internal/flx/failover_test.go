@@ -14,7 +14,7 @@ import (
 type threeBrokers struct{ Cluster }
 
 func (threeBrokers) ClientEndpoints() (all []cluster.Endpoint) {
-	for _, id := range strings.Fields("a.0 a.1 b.0 b.1 b.2 c.0") {
+	for id := range strings.FieldsSeq("a.0 a.1 b.0 b.1 b.2 c.0") {
 		all = append(all, cluster.Endpoint{NodeID: id, Addr: id + ":5000"})
 	}
 	return all

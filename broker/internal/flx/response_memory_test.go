@@ -50,7 +50,7 @@ func TestLongDeadLetterListNeedsMemory(t *testing.T) {
 	const letters = maxUnchargedDeadLetters + 1
 	p.publish(make([]string, letters)...)
 	sh := f.catalog.Streams.Resolve([]byte("t1"), []byte("default"), []byte("updates")).Shards()[0]
-	poll := &queue.Poll{Header: queue.Header{Group: "g"}, MaxRecords: letters}
+	poll := &queue.Poll{Group: "g", MaxRecords: letters}
 	err := queuetest.Do(t.Context(), sh, poll)
 	if err != nil {
 		t.Fatal(err)

@@ -157,7 +157,7 @@ func wantJobs(t testing.TB, g *client.Group, values ...string) {
 // wantPoll checks the outcome of a poll that does not wait for new records.
 func wantPoll(t testing.TB, s *shard.Shard, group string, want model.Outcome) {
 	t.Helper()
-	poll := &queue.Poll{Header: queue.Header{Group: group}, MaxRecords: 10}
+	poll := &queue.Poll{Group: group, MaxRecords: 10}
 	must(t, queuetest.Do(testContext(t), s, poll))
 	if poll.Outcome != want || (len(poll.Claims) > 0) != (want == model.Succeeded) {
 		t.Errorf("group %s: the poll ends as %v with %v, want %v", group, poll.Outcome, poll.Claims, want)

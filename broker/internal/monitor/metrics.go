@@ -251,11 +251,11 @@ func (m *Monitor) emitHistogramAndProcessMetrics(emit emitFunc) {
 	metrics.WriteProcessMetrics(&text)
 	metrics.WriteFDMetrics(&text)
 	for line := range strings.SplitSeq(text.String(), "\n") {
-		space := strings.LastIndexByte(line, ' ')
-		value, err := strconv.ParseFloat(line[space+1:], 64)
-		if space <= 0 || err != nil {
+		series, number, _ := strings.CutLast(line, " ")
+		value, err := strconv.ParseFloat(number, 64)
+		if series == "" || err != nil {
 			continue
 		}
-		emit(line[:space], value)
+		emit(series, value)
 	}
 }

@@ -142,7 +142,7 @@ func TestOperationsTimeOutAndThenComplete(t *testing.T) {
 			d.SubmitCache(l, &CacheOperation{Request: request}, h)
 		},
 		"group": func(l *core.Loop, d *Dispatcher, s *shard.Shard, h Handler) {
-			request := queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe}
+			request := queue.Admin{Group: "g", Op: queue.Describe}
 			d.SubmitGroup(l, &GroupOperation{Request: &request, Shard: s}, h)
 		},
 	} {
@@ -162,7 +162,7 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 	f := newFixture(t, Limits{})
 	for _, s := range f.shards {
 		calls := make(chan callback, 2)
-		request := queue.Poll{Header: queue.Header{Group: "g"}, MaxRecords: 1, Wait: true}
+		request := queue.Poll{Group: "g", MaxRecords: 1, Wait: true}
 		poll := &GroupOperation{Request: &request, Shard: s}
 		f.onOrigin(func(l *core.Loop, d *Dispatcher) {
 			d.SubmitGroup(l, poll, recorder{0, calls})
@@ -181,7 +181,7 @@ func TestCancelPollCompletesAWaitingPoll(t *testing.T) {
 func TestOperationIsReusedOnlyAfterItsCompletion(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 2)
-	g := &GroupOperation{Request: &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe},
+	g := &GroupOperation{Request: &queue.Admin{Group: "g", Op: queue.Describe},
 		Shard: f.shards[0]}
 	wantPanic := func(misuse string, use func()) {
 		defer func() {
@@ -209,7 +209,7 @@ func TestPollCompletesOnlyAfterItsCancellationHasReturned(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 2)
 	// The watch fails at once, because its group does not exist.
-	request := queue.Watch{Header: queue.Header{Group: "g", MustExist: true}, Wait: true}
+	request := queue.Watch{Group: "g", MustExist: true, Wait: true}
 	watch := &GroupOperation{Request: &request, Shard: f.shards[1]}
 	responded, stalled := make(chan struct{}), make(chan struct{})
 	resume := sync.OnceFunc(func() { close(stalled) })
@@ -243,7 +243,7 @@ func TestPollCompletesOnlyAfterItsCancellationHasReturned(t *testing.T) {
 func TestDeferredOperationOnTheSameCoreRunsInALaterTask(t *testing.T) {
 	f := newFixture(t, Limits{})
 	calls := make(chan callback, 1)
-	g := &GroupOperation{Request: &queue.Admin{Header: queue.Header{Group: "g"}, Op: queue.Describe},
+	g := &GroupOperation{Request: &queue.Admin{Group: "g", Op: queue.Describe},
 		Shard: f.shards[0]}
 	f.onOrigin(func(l *core.Loop, d *Dispatcher) {
 		d.SubmitGroupDeferred(l, g, recorder{0, calls})
@@ -277,8 +277,8 @@ func TestBlockingPublishIsValidatedAndChargedToTheQuota(t *testing.T) {
 func TestDoGroupsReturnsTheResponseOfEachShard(t *testing.T) {
 	f := newFixture(t, Limits{})
 	requests := []*queue.Admin{
-		{Header: queue.Header{Group: "g"}, Op: queue.Describe},
-		{Header: queue.Header{Group: "g"}, Op: queue.Seek,
+		{Group: "g", Op: queue.Describe},
+		{Group: "g", Op: queue.Seek,
 			Start: record.Start{Kind: record.StartOffset, Offset: 1 << 60}},
 	}
 	must(t, f.service.DoGroups(t.Context(), f.shards[:], requests))

@@ -189,7 +189,7 @@ func (g GroupAdmin) ClearDeadLetters(ctx context.Context, op queue.AdminOp, lett
 		shards, requests := make([]*shard.Shard, len(batch)), make([]*queue.Admin, len(batch))
 		for i, letter := range batch {
 			shards[i] = g.stream.Shards()[letter.Shard]
-			requests[i] = &queue.Admin{Header: queue.Header{Group: g.name}, Op: op, Offset: letter.Offset}
+			requests[i] = &queue.Admin{Group: g.name, Op: op, Offset: letter.Offset}
 		}
 		if err := g.service.DoGroups(ctx, shards, requests); err != nil {
 			change.unknown = len(batch)
@@ -210,7 +210,7 @@ func (g GroupAdmin) ClearDeadLetters(ctx context.Context, op queue.AdminOp, lett
 func (g GroupAdmin) query(ctx context.Context, shards []*shard.Shard, op queue.AdminOp) ([]*queue.Admin, error) {
 	requests := make([]*queue.Admin, len(shards))
 	for i := range requests {
-		requests[i] = &queue.Admin{Header: queue.Header{Group: g.name}, Op: op}
+		requests[i] = &queue.Admin{Group: g.name, Op: op}
 	}
 	if err := g.service.DoGroups(ctx, shards, requests); err != nil {
 		return nil, errorf(KindNoLeader, "group %s: a shard did not respond; try again: %v", g.name, err)

@@ -97,7 +97,7 @@ func (s *Service) extendGroupPage(
 		if v.Shard < stream.InitialShardCount() || source == nil || source.Name != v.Name {
 			continue
 		}
-		r := &queue.Admin{Header: queue.Header{Group: v.Name}}
+		r := &queue.Admin{Group: v.Name}
 		switch {
 		case !source.Config.IsDefault() && v.Config.IsDefault():
 			// This request also creates a missing group, at the first record.
@@ -131,7 +131,7 @@ func confirmGroup(ctx context.Context, shards []*shard.Shard, group string) erro
 	calls.SetLimit(maxConcurrentConfirmations)
 	for _, s := range shards {
 		calls.Go(func() error {
-			r := &queue.Admin{Header: queue.Header{Group: group}, Op: queue.Describe}
+			r := &queue.Admin{Group: group, Op: queue.Describe}
 			if err := r.CallLeaderOffCore(ctx, s); err != nil {
 				return err
 			}

@@ -41,8 +41,8 @@ func checkStoresPositions(stream *shard.Stream) error {
 // and Applied is set. The response's Position may precede the oldest retained record.
 func OpenPosition(name string, subscriber uint32, start record.Start) queue.Admin {
 	return queue.Admin{
-		Header: queue.Header{Group: record.SubscriptionPrefix + name},
-		Op:     queue.SubscriptionOpen, SubscriberID: subscriber, Start: start,
+		Group: record.SubscriptionPrefix + name,
+		Op:    queue.SubscriptionOpen, SubscriberID: subscriber, Start: start,
 	}
 }
 
@@ -52,8 +52,8 @@ func OpenPosition(name string, subscriber uint32, start record.Start) queue.Admi
 // if the shard has no position and create is false.
 func CommitPosition(name string, subscriber uint32, next record.Offset, create bool) queue.Admin {
 	return queue.Admin{
-		Header: queue.Header{Group: record.SubscriptionPrefix + name, MustExist: !create},
-		Op:     queue.SubscriptionCommit, SubscriberID: subscriber,
+		Group: record.SubscriptionPrefix + name, MustExist: !create,
+		Op: queue.SubscriptionCommit, SubscriberID: subscriber,
 		Start: record.Start{Kind: record.StartOffset, Offset: next},
 	}
 }
@@ -71,12 +71,12 @@ func (s *Session) IdentifySubscriber(r *queue.Admin, stream *shard.Stream) {
 // ResetPosition returns a request that creates the position or moves it in either direction, and that
 // fences its subscriber.
 func ResetPosition(name string, start record.Start) queue.Admin {
-	return queue.Admin{Header: queue.Header{Group: record.SubscriptionPrefix + name}, Op: queue.Seek, Start: start}
+	return queue.Admin{Group: record.SubscriptionPrefix + name, Op: queue.Seek, Start: start}
 }
 
 // DeletePosition returns a request that deletes the position. Applied reports whether it existed.
 func DeletePosition(name string) queue.Admin {
-	return queue.Admin{Header: queue.Header{Group: record.SubscriptionPrefix + name}, Op: queue.Delete}
+	return queue.Admin{Group: record.SubscriptionPrefix + name, Op: queue.Delete}
 }
 
 // A NamedSubscription describes the stored positions of one name.

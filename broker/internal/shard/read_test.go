@@ -319,7 +319,7 @@ func TestCorruptionEndsTheSubscription(t *testing.T) {
 	b := openBroker(t, options{}, d)
 	stream := b.stream(model.StreamConfig{Name: "s", Durable: true, Shards: 2})
 	s, other := stream.Shards()[0], stream.Shards()[1]
-	for n := record.Offset(0); n < 200; n++ {
+	for n := range record.Offset(200) {
 		b.publish(s, &Append{Records: record.Append(nil, append(binary.BigEndian.AppendUint64(nil, uint64(n)), make([]byte, 10<<10)...)), RecordCount: 1})
 	}
 	b.publish(other, &Append{Records: records(0, 5), RecordCount: 5})

@@ -20,7 +20,7 @@ func TestOrderOfService(t *testing.T) {
 			s := NewSemaphore(Limits{Slots: 1})
 			release, _ := s.Acquire(t.Context(), Owner{Name: "a"})
 			var served []string
-			for _, name := range strings.Fields(arrivals) {
+			for name := range strings.FieldsSeq(arrivals) {
 				go func() {
 					release, _ := s.Acquire(t.Context(), Owner{name[:1], strings.HasSuffix(name, "!")})
 					served = append(served, name)

@@ -301,7 +301,7 @@ func (f *fetch) visit(p *partition) {
 func (f *fetch) claim(p *partition, endedWait *wait) (*claim, error) {
 	c := &claim{submittedAt: f.config.Now(), done: make(chan struct{})}
 	c.Poll = queue.Poll{
-		Header: queue.Header{Group: f.config.Group, MustExist: true}, MemberID: f.config.MemberID, Prefetch: true,
+		Group: f.config.Group, MustExist: true, MemberID: f.config.MemberID, Prefetch: true,
 		MaxRecords: min(f.remaining.MaxRecords, queue.MaxPollRecords), MaxBytes: f.remaining.MaxBytes,
 		HoldsOtherRecords: f.hasRecords || f.holdsRecords(),
 	}
@@ -357,7 +357,7 @@ func (f *fetch) startWait(p *partition, skipsSolo bool) {
 	p.hasWaitReservation = true
 	w := &wait{session: f.Session, partition: p}
 	w.Poll = queue.Poll{
-		Header: queue.Header{Group: f.config.Group}, MemberID: f.config.MemberID, Wait: true,
+		Group: f.config.Group, MemberID: f.config.MemberID, Wait: true,
 		HoldsOtherRecords: skipsSolo,
 	}
 	w.Request = &w.Poll

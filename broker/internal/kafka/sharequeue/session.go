@@ -178,7 +178,7 @@ func (s *Session) unsubscribe(p *partition, cleanup *tasks) {
 	}
 	if p.hasSoloReservation {
 		p.hasSoloReservation = false
-		disconnect := &queue.Member{Header: queue.Header{Group: s.config.Group}, Op: queue.Disconnect}
+		disconnect := &queue.Member{Group: s.config.Group, Op: queue.Disconnect}
 		disconnect.MemberID = s.config.MemberID
 		cleanup.add(s.submitTask(p.shard, disconnect))
 	}

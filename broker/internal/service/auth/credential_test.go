@@ -121,7 +121,7 @@ func TestFelixTokens(t *testing.T) {
 	// Each case invalidates the token. Its name is part of the expected error.
 	for name, invalidate := range map[string]func(b *fixture){
 		"signing key is retired": func(b *fixture) { delete(b.secrets, 2) },
-		"signing key 2.1":        func(b *fixture) { b.change(t, rbac.Change{SigningKeyGeneration: ptr(uint64(0))}); b.retire(t) },
+		"signing key 2.1":        func(b *fixture) { b.change(t, rbac.Change{SigningKeyGeneration: new(uint64(0))}); b.retire(t) },
 		"the credential of p":    func(b *fixture) { b.change(t, rbac.Change{DenySubject: "*"}) },
 		"p is denied":            func(b *fixture) { b.change(t, rbac.Change{DenySubject: "p"}) },
 		"g is denied":            func(b *fixture) { b.change(t, rbac.Change{DenySubject: "g"}) },
@@ -147,11 +147,9 @@ func TestFelixTokens(t *testing.T) {
 
 func (b *fixture) retire(t testing.TB) {
 	first := b.ActiveSigningKeyGeneration
-	b.change(t, rbac.Change{SigningKeyGeneration: ptr(b.revision)})
+	b.change(t, rbac.Change{SigningKeyGeneration: new(b.revision)})
 	b.change(t, rbac.Change{SigningKeyGeneration: &first, Remove: true})
 }
-
-func ptr[T any](v T) *T { return &v }
 
 // encodePart encodes one part of a JWT.
 func encodePart(text string) string { return base64.RawURLEncoding.EncodeToString([]byte(text)) }

@@ -79,7 +79,7 @@ func (f *fixture) growTopic(name string, added int32) {
 // partitions parses a list such as "a0 b2".
 func (f *fixture) partitions(list string) []Partition {
 	partitions := []Partition{}
-	for _, p := range strings.Fields(list) {
+	for p := range strings.FieldsSeq(list) {
 		partitions = append(partitions, Partition{f.topics[p[:1]].ID, int32(p[1] - '0')})
 	}
 	return partitions
