@@ -64,10 +64,10 @@ func (e *Envelope) AddHeader(name, value string) error {
 //
 // If the stream does not exist, because no server has ever registered, the error is ErrNotFound.
 // If the stream has no server, Request fails immediately with ErrNoServer, except that it retries
-// for 5 s after a lost connection or a leader change, while servers reconnect. If the handler
-// fails, the error is a [*HandlerError], which has no headers. If the connection is lost or the context ends
-// after the request was sent, the error is ErrOutcomeUnknown, because a server may have received it.
-// Requests that certainly reached no server are retried.
+// for 5 s after a lost connection or a leader change, and for 8 s after a shard move, while servers
+// reconnect. If the handler fails, the error is a [*HandlerError], which has no headers. If the
+// connection is lost or the context ends after the request was sent, the error is ErrOutcomeUnknown,
+// because a server may have received it. Requests that certainly reached no server are retried.
 func (c *Client) Request(ctx context.Context, stream string, request Envelope) (Envelope, error) {
 	const op = "request"
 	if n := len(request.Data); n > wire.MaxCallBytes {

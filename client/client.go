@@ -381,8 +381,8 @@ const (
 // Retries stop when Tuning.RetryTimeout has passed since the first failure. The limit is
 // ResumeTimeout in mode retryResume, and NotFoundRetryTimeout for an unknown stream.
 // Tuning.Attempts also limits the number of rejections, and the backoff doubles with each
-// rejection. A lost connection, a draining broker, a leader change and an exceeded connection limit
-// do not count as rejections, and are retried at a constant rate.
+// rejection. A lost connection, a draining broker, a leader change, a moving shard and an exceeded
+// connection limit do not count as rejections, and are retried at a constant rate.
 func (c *Client) shouldRetry(state *retryState, e *Error, mode retryMode) (wait time.Duration, ok bool) {
 	now := c.elapsed()
 	if state.failures == 0 {
@@ -392,7 +392,9 @@ func (c *Client) shouldRetry(state *retryState, e *Error, mode retryMode) (wait 
 	switch e.Code {
 	case 0, wire.CodeNotLeader, wire.CodeDraining, wire.CodeLimitExceeded:
 	default:
-		state.rejections++
+		if e.Reason != wire.ReasonMoving {
+			state.rejections++
+		}
 	}
 	state.maybeApplied = state.maybeApplied || e.Retry == RetryOutcomeUnknown
 	policy := &c.config.Tuning

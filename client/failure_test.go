@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"felix/netio/memnet"
+	"felix/netio/sockets"
 	"felix/netio/wire"
 )
 
@@ -562,4 +563,21 @@ func TestDialClearsUnreachableMark(t *testing.T) {
 	owner.unreachable.Store(true)
 	owner.runMaintenance(time.Now())
 	eventually(t, "the owner is used", func() bool { return !owner.unreachable.Load() })
+}
+
+// The broker reports for up to 8 s that the responders of a stream are moving. Five attempts can take as little as 1.5 s.
+func TestMovingRespondersDoNotUseUpAttempts(t *testing.T) {
+	c := newClient(defaultConfig(sockets.OS))
+	defer c.Close()
+	for reason, wantRetry := range map[string]bool{wire.ReasonMoving: true, wire.ReasonNotReady: false} {
+		failure := &Error{Code: wire.CodeShardUnavailable, Reason: reason, Retry: RetryAfter}
+		var state retryState
+		var isRetried bool
+		for range 2 * c.config.Attempts {
+			_, isRetried = c.shouldRetry(&state, failure, retryIfNotApplied)
+		}
+		if isRetried != wantRetry {
+			t.Errorf("after %d failures with the reason %s, retry is %t", state.failures, reason, isRetried)
+		}
+	}
 }

@@ -72,8 +72,8 @@ type Tuning struct {
 	Backoff, MaxBackoff time.Duration
 	// Attempts is the number of rejections by the broker after which a request fails (default 5).
 	// It does not apply to publishes with AtLeastOnce, and the count restarts while other publishes
-	// to the same shard succeed. Lost connections and broker shutdowns do not count; only
-	// RetryTimeout limits them.
+	// to the same shard succeed. Lost connections, broker shutdowns and shard moves do not count;
+	// only RetryTimeout limits them.
 	Attempts int
 	// RetryTimeout limits the time from a request's first failure to its last retry (default 30 s).
 	// The request's context can end it earlier. If the broker recovers within this time, no request
