@@ -104,6 +104,9 @@ func (l *lister) visit(t *types.Named) string {
 	if !hasAlias {
 		name = l.name(object)
 	}
+	if name == "encoding/json/jsontext.Value" {
+		return "encoding/json.RawMessage" // an alias since Go 1.27, and the name in the baseline
+	}
 	if l.seen[object] || l.isStandard(object.Pkg()) {
 		return name
 	}
