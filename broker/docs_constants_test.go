@@ -8,6 +8,7 @@ import (
 	"go/parser"
 	"go/token"
 	"go/types"
+	"os/exec"
 	"path/filepath"
 	"reflect"
 	"slices"
@@ -53,7 +54,11 @@ func (s *sourceConstants) Import(path string) (*types.Package, error) {
 		return s.load(path, filepath.Join("..", dir))
 	}
 	if path == "math" || path == "time" {
-		return s.load(path, filepath.Join(build.Default.GOROOT, "src", path))
+		root, err := exec.Command("go", "env", "GOROOT").Output() // build.Default lacks it with -trimpath
+		if err != nil {
+			return nil, err
+		}
+		return s.load(path, filepath.Join(strings.TrimSpace(string(root)), "src", path))
 	}
 	return nil, fmt.Errorf("package %s is not loaded", path)
 }
