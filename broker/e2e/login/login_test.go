@@ -80,7 +80,7 @@ func (z *zitadel) GetClientByClientID(_ context.Context, id string) (op.Client, 
 	return publicClient{example.DeviceClient(id, "")}, nil
 }
 
-func (z *zitadel) StoreDeviceAuthorization(context.Context, string, string, string, time.Time, []string) error {
+func (z *zitadel) StoreDeviceAuthorizationWithResources(context.Context, string, string, string, time.Time, []string, []string) error {
 	return nil
 }
 
