@@ -16,6 +16,11 @@ in_pod() { kubectl exec felix-0 -- felix "$@"; }
 client() { bin/felix --server felix-0.felix.default.svc:5000 --ca cert.pem --key-file ann.key "$@"; }
 secret() { kubectl get secret felix -o 'jsonpath={.data}'; }
 pod_ids() { kubectl get pods "$@" -o 'jsonpath={.items[*].metadata.uid}'; }
+# are_gone IDS succeeds if no pod has an ID in a list from pod_ids.
+are_gone() {
+  local current
+  current=$(pod_ids) && [[ ! $current =~ ${1// /|} ]]
+}
 # prints TEXT COMMAND... checks the output of a command, which may fail.
 prints() {
   local output
@@ -135,7 +140,10 @@ kill $watcher
 [[ $(secret) == "$first_secret" ]]
 
 stage "all pods restart at once"
-kubectl delete pods --all --grace-period 1
+# The wait of kubectl never ends if a pod is replaced just before kubectl starts to watch it.
+deleted_ids=$(pod_ids)
+kubectl delete pods --all --grace-period 1 --wait=false
+await are_gone "$deleted_ids"
 await kubectl wait --for condition=Ready pod/felix-{0,1,2}
 await_release "$new"
 has_all_records
