@@ -43,12 +43,7 @@ func (t *tcpSession) dial(ctx context.Context) (*tcp.Conn, error) {
 	if err != nil {
 		return nil, err
 	}
-	c, err := tcp.Dial(ctx, client.config.network, t.conn.remoteAddr, config)
-	if err != nil {
-		return nil, err
-	}
-	c.UseOrdinarySystemCalls()
-	return c, nil
+	return tcp.Dial(ctx, client.config.network, t.conn.remoteAddr, config)
 }
 
 // isFatalTLS reports whether a TLS handshake failed for a reason that a retry cannot fix, such as

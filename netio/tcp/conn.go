@@ -96,10 +96,6 @@ func Dial(ctx context.Context, network sockets.Network, addr string, config *tls
 	return c, err
 }
 
-// UseOrdinarySystemCalls makes reads and writes notify the Go scheduler, as those of package net do. It is for
-// connections in an application's process. It must be called before c is shared, and c must not be detached.
-func (c *Conn) UseOrdinarySystemCalls() { c.socket.usesOrdinaryCalls = true }
-
 func handshake(ctx context.Context, s *socket, t *tls.Conn) (*Conn, error) {
 	err := t.HandshakeContext(ctx)
 	s.releaseHandshakeSlot()

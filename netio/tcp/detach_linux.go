@@ -139,7 +139,7 @@ func (d *Detached) tryRead(b []byte) (int, error) {
 	case d.inMemory != nil:
 		return d.tryReadInMemory(b)
 	}
-	n, err := readSocket(uintptr(d.fd), b, false)
+	n, err := readSocket(uintptr(d.fd), b)
 	if n == len(b) {
 		d.mayHaveData.Store(true)
 	}

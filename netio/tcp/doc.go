@@ -52,9 +52,10 @@
 //     data of a connection that is under backpressure.
 //   - Reads and writes use RawSyscall on Linux, because they never wait. An ordinary system call wakes the runtime's
 //     monitor thread after every idle period, and that thread took 8 % of a cluster's CPU time at 10 MB/s.
-//   - The Go client makes ordinary system calls, because the other calls of an application wake that thread anyway. With
-//     raw calls, felix bench used up to 10 % less CPU time in the client. However, if it shared two virtual CPUs with
-//     the broker, the kernel moved the two apart, and a lone publish in memory took 51 µs instead of 20 µs.
+//   - The Go client also makes raw calls. They save up to 10 % of its CPU time, and shorten a lone publish if the client
+//     has a CPU of its own. If it shares two virtual CPUs with the broker, the effect depends on the host. A lone publish
+//     without fsync took 117 µs instead of 142 µs on one host (2027-01-08), and 51 µs instead of 38 µs on another
+//     (2027-01-05), whose kernel then ran the two processes on different CPUs.
 //   - Read decrypts all complete records that have been received. A read after Peek therefore
 //     returns the available data without blocking for more.
 package tcp

@@ -20,8 +20,6 @@ type socket struct {
 	inMemory      sockets.InMemoryTCPConn // the same connection, or nil if it has a descriptor
 	handshakeDone bool                    // set once, before the socket is shared
 
-	usesOrdinaryCalls bool // see Conn.UseOrdinarySystemCalls; set before the socket is shared
-
 	currentKernel atomic.Pointer[kernelSocket] // see kernel
 	kernelMu      sync.Mutex                   // orders Conn.Detach with Close and SetReadDeadline
 	readDeadline  time.Time                    // guarded by kernelMu
@@ -144,7 +142,7 @@ func newSocket(conn sockets.TCPConn) (*socket, error) {
 		return nil, err
 	}
 	s := &socket{TCPConn: conn}
-	s.setKernel(runtimeSocket{t, raw, &receiver{socket: s}})
+	s.setKernel(runtimeSocket{t, raw, new(receiver)})
 	s.sender.init(s)
 	return s, t.SetKeepAliveConfig(net.KeepAliveConfig{
 		Enable: true, Idle: keepAliveInterval, Interval: keepAliveInterval, Count: int(deadPeerTimeout/keepAliveInterval) - 1,

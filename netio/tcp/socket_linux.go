@@ -10,34 +10,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// transfer makes a read or write system call on a non-blocking socket. See "Decisions" in doc.go for the two kinds of call.
-func transfer(call, fd uintptr, b []byte, isOrdinary bool) (int, syscall.Errno) {
-	systemCall := rawTransfer
-	if isOrdinary {
-		systemCall = ordinaryTransfer
-	}
-	for {
-		n, errno := systemCall(call, fd, b)
-		if errno != syscall.EINTR {
-			return n, errno
-		}
-	}
-}
-
-// ordinaryTransfer makes one read or write system call, and notifies the Go scheduler.
-func ordinaryTransfer(call, fd uintptr, b []byte) (int, syscall.Errno) {
-	wrapper := syscall.Write
-	if call == syscall.SYS_READ {
-		wrapper = syscall.Read
-	}
-	n, err := wrapper(int(fd), b)
-	errno, _ := err.(syscall.Errno)
-	return n, errno
-}
-
 // readSocket returns errNoData if a read would block.
-func readSocket(fd uintptr, b []byte, isOrdinary bool) (int, error) {
-	n, errno := transfer(syscall.SYS_READ, fd, b, isOrdinary)
+func readSocket(fd uintptr, b []byte) (int, error) {
+	n, errno := transfer(syscall.SYS_READ, fd, b)
 	switch {
 	case errno == syscall.EAGAIN:
 		return 0, errNoData
@@ -51,7 +26,6 @@ func readSocket(fd uintptr, b []byte, isOrdinary bool) (int, error) {
 
 // A receiver holds the callback for syscall.RawConn with its argument and results, so that reading does not allocate.
 type receiver struct {
-	socket   *socket
 	callback func(fd uintptr) bool
 	buffer   []byte
 	n        int
@@ -59,7 +33,7 @@ type receiver struct {
 }
 
 func (r *receiver) tryRead(fd uintptr) (done bool) {
-	r.n, r.err = readSocket(fd, r.buffer, r.socket.usesOrdinaryCalls)
+	r.n, r.err = readSocket(fd, r.buffer)
 	return r.err != errNoData
 }
 
@@ -107,7 +81,7 @@ func (s *socket) trySend(fd uintptr) bool {
 	if s.sendBuf == nil || s.err != nil {
 		return true
 	}
-	n, err := transfer(syscall.SYS_WRITE, fd, (*s.sendBuf)[s.sentBytes:], s.usesOrdinaryCalls)
+	n, err := transfer(syscall.SYS_WRITE, fd, (*s.sendBuf)[s.sentBytes:])
 	if err == syscall.EAGAIN {
 		s.setBlocked(true)
 		return false

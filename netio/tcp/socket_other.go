@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-type receiver struct{ socket *socket }
+type receiver struct{}
 
 func (r runtimeSocket) read(b []byte) (int, error) { return r.Read(b) }
 

@@ -7,8 +7,13 @@ import (
 	"unsafe"
 )
 
-// rawTransfer makes one read or write system call, and bypasses the Go scheduler.
-func rawTransfer(call, fd uintptr, b []byte) (int, syscall.Errno) {
-	n, _, errno := syscall.RawSyscall(call, fd, uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)))
-	return int(n), errno
+// transfer makes a read or write system call on a non-blocking socket. It bypasses the Go scheduler; see "Decisions" in
+// doc.go.
+func transfer(call, fd uintptr, b []byte) (int, syscall.Errno) {
+	for {
+		n, _, errno := syscall.RawSyscall(call, fd, uintptr(unsafe.Pointer(unsafe.SliceData(b))), uintptr(len(b)))
+		if errno != syscall.EINTR {
+			return int(n), errno
+		}
+	}
 }
