@@ -512,6 +512,10 @@ func TestEveryRouteSurvivesMalformedInput(t *testing.T) {
 	for body := range strings.FieldsSeq(`{} {"payload":"","shard":2} {"payload":"","payload_base64":""} {"paylod":""}`) {
 		s.want(400, "POST"+records, body)
 	}
+	body := string(s.want(400, "POST"+records, `{"payload_base64":"!"}`))
+	if !strings.Contains(body, "payload_base64 has illegal base64 data") {
+		t.Errorf("bad base64: got %s", body)
+	}
 	s.want(413, "POST"+records, `{"payload":"`+strings.Repeat("x", 70_000)+`"}`)
 	s.want(404, "GET /console/..%2fconsole.go", "")
 }

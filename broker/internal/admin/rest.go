@@ -3,6 +3,7 @@ package admin
 import (
 	"bytes"
 	"cmp"
+	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -75,6 +76,8 @@ func describeBodyError(err error) string {
 		return fmt.Sprintf("JSON syntax error at byte %d", syntax.Offset)
 	case errors.As(err, &kind) && kind.Field == "":
 		return fmt.Sprintf("it is a JSON %s; send an object", kind.Value)
+	case errors.As(err, &kind) && errors.As(kind.Err, new(base64.CorruptInputError)):
+		return fmt.Sprintf("%s has %v; send standard base64 with padding", kind.Field, kind.Err)
 	case errors.As(err, &kind):
 		return fmt.Sprintf("%s is a JSON %s, which is not valid for this field", kind.Field, kind.Value)
 	}
