@@ -473,7 +473,7 @@ func (c *Client) waitForRetry(ctx context.Context, state *retryState, mode retry
 	case !isWrite || !state.maybeApplied:
 	case ctx.Err() != nil:
 		return outcomeUnknownError(op, stream, context.Cause(ctx))
-	case e.Is(ErrUnavailable), e.Is(ErrOverloaded):
+	case e.Is(ErrUnavailable), e.Is(ErrOverloaded), errors.Is(e, ErrClosed):
 		return e.withUnknownOutcome()
 	}
 	return e

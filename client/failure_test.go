@@ -581,3 +581,13 @@ func TestMovingRespondersDoNotUseUpAttempts(t *testing.T) {
 		}
 	}
 }
+
+func TestDeleteStreamIsNotRepeatedIfTheCatalogMayApplyIt(t *testing.T) {
+	for _, code := range []wire.Code{wire.CodeShardUnavailable, wire.CodeStorage, wire.CodeInternal} {
+		b := newFakeBroker(t)
+		respondTo(b, wire.TypeStreamDelete, &wire.Error{HasCode: true, Code: code, Retry: wire.RetryRetry})
+		if err := b.dial().DeleteStream(within(t), "orders"); !errors.Is(err, ErrOutcomeUnknown) {
+			t.Errorf("%v: got %v, want ErrOutcomeUnknown", code, err)
+		}
+	}
+}

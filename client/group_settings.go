@@ -98,7 +98,7 @@ func (g *Group) Configure(ctx context.Context, settings GroupSettings, from ...S
 			m.Starts = append(m.Starts, wire.GroupStart{Shard: seek.Shard, Start: seek.Start})
 		}
 	}
-	return g.client.sendStreamChange(ctx, op, g.stream, m)
+	return g.client.sendStreamChange(ctx, retryRepeatable, op, g.stream, m)
 }
 
 // Settings returns the settings of the group, as stored in its first shard. A field is zero if the group

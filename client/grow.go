@@ -27,7 +27,8 @@ const layoutCheckInterval = 2 * time.Millisecond
 // The error is ErrInvalid if the stream has more shards, or has keyed state from [Client.PublishEvent].
 // Other errors are as for CreateStream.
 func (c *Client) GrowStream(ctx context.Context, stream string, shards uint32) error {
-	err := c.sendStreamChange(ctx, "grow", stream, &wire.StreamGrow{Scope: c.wireScope(stream), Shards: shards})
+	request := &wire.StreamGrow{Scope: c.wireScope(stream), Shards: shards}
+	err := c.sendStreamChange(ctx, retryRepeatable, "grow", stream, request)
 	if err == nil {
 		c.getStreamState(c.config.namespace, stream).observeShardCount(shards)
 	}

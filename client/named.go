@@ -38,7 +38,8 @@ var ErrFenced = errors.New("client: subscriber fenced")
 // the stored position, the subscription starts with a [*GapError].
 //
 // A name has one subscriber per shard at a time. A newer subscriber, a reset or a deletion ends the
-// subscription with [ErrFenced] at its next commit, and that commit has no effect.
+// subscription with [ErrFenced] at its next commit. That commit has no effect, unless the broker applied it before
+// the takeover and the response was lost. A Subscribe that fails may still have taken over the name.
 //
 // A name belongs to the principal that first subscribes with it. For other principals, Subscribe fails with
 // ErrForbidden, unless they have the permission group.manage on the stream.
@@ -205,12 +206,19 @@ func (cm *committer) open(ctx context.Context, o *subscribeOptions) (map[uint32]
 		m := &wire.NamedRequest{Type: wire.TypeNamedOpen, Shard: shard, Subscriber: cm.subscriber, Start: start}
 		return cm.send(ctx, op, m, retryIdempotent)
 	}
+	// If an open is repeated after a lost response, it finds the name that its first attempt has created.
+	isNew := false
+	if len(shards) > 1 && (o.hasStart || !o.startTime.IsZero() || len(o.offsets) > 0) {
+		if isNew, err = cm.isMissing(ctx, op, shards[0]); err != nil {
+			return nil, err
+		}
+	}
 	first, err := openShard(shards[0], o)
 	if err != nil {
 		return nil, err
 	}
 	cm.incarnation = first.Incarnation
-	if !first.Changed {
+	if !first.Changed && !isNew {
 		// The name exists. A shard without a position was added later, and none of its records may be skipped.
 		o = &subscribeOptions{}
 	}
@@ -231,6 +239,17 @@ func (cm *committer) open(ctx context.Context, o *subscribeOptions) (map[uint32]
 		stored[p.shard] = Offset(p.committed.Load())
 	}
 	return stored, nil
+}
+
+// isMissing reports whether the name has no position in the shard. It must be called before the name is
+// opened, when the broker rejects a commit in either case: as fenced if there is a position, and otherwise as not found.
+func (cm *committer) isMissing(ctx context.Context, op string, shard uint32) (bool, error) {
+	m := &wire.NamedRequest{Type: wire.TypeNamedCommit, Shard: shard, Subscriber: cm.subscriber}
+	_, err := cm.send(ctx, op, m, retryIdempotent)
+	if errors.Is(err, ErrFenced) {
+		return errors.Is(err, ErrNotFound), nil
+	}
+	return false, err
 }
 
 // addShard starts to track a shard that was added to the stream. Only the reader calls it.

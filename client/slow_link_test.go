@@ -25,6 +25,9 @@ type linkFixture struct {
 	t    *testing.T
 	ctx  context.Context
 	link *memnet.Link
+
+	broker *clienttest.Broker
+	outage sync.WaitGroup // see atEachOutage
 }
 
 // newLinkFixture uses an address outside of loopback, so that QUIC behaves as on a real network. memnet has no path
@@ -38,7 +41,7 @@ func newLinkFixture(t *testing.T, transport client.Transport, shape memnet.Shape
 	})
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
 	t.Cleanup(cancel)
-	f := &linkFixture{t: t, ctx: ctx, link: memnet.NewLink(t, shape)}
+	f := &linkFixture{t: t, ctx: ctx, link: memnet.NewLink(t, shape), broker: b}
 	f.Client = b.Client(client.WithTransport(transport), client.WithTuning(client.Tuning{MaxPacketBytes: packetBytes}))
 	check(t, b.CreateStream(ctx, broker.StreamConfig{Name: "s", Durable: true}))
 	t.Cleanup(func() { f.link.Set(memnet.Shape{}) })
@@ -220,6 +223,7 @@ func TestWriteWithALostResponseHasAnUnknownOutcome(t *testing.T) {
 	for name, prepare := range map[string]func(*linkFixture) write{
 		"commit": func(f *linkFixture) write { return f.subscribeAndFinishRecord().Commit },
 		"delete": func(f *linkFixture) write {
+			check(f.t, f.CreateStream(f.ctx, "other", client.StreamOptions{})) // leaves an idle control stream
 			return func(ctx context.Context) error { return f.DeleteStream(ctx, "s") }
 		},
 		"ack": func(f *linkFixture) write {
@@ -240,12 +244,75 @@ func TestWriteWithALostResponseHasAnUnknownOutcome(t *testing.T) {
 					send := prepare(f)
 					ctx, cancel := context.WithTimeout(f.ctx, timeout)
 					defer cancel()
-					time.AfterFunc(slowLink.Delay/2, func() { f.link.Set(memnet.Shape{BlackHole: true}) })
+					failure := slowLink.Delay / 2
+					if name == "delete" {
+						failure += 2 * slowLink.Delay // A read precedes the request.
+					}
+					time.AfterFunc(failure, func() { f.link.Set(memnet.Shape{BlackHole: true}) })
 					checkOutcomeUnknown(t, send(ctx))
 				})
 			})
 		}
 	}
+}
+
+// atEachOutage runs test once for each of the first round trips of an operation, on each transport. The test calls
+// scheduleOutage just before the operation. The link then fails while the request of that round trip is in flight, and
+// recovers when the client has lost its connections. duringOutage runs before the recovery.
+func atEachOutage(t *testing.T, test func(t *testing.T, f *linkFixture, scheduleOutage func(duringOutage func()))) {
+	for roundTrip := range 10 {
+		t.Run(fmt.Sprint("round trip ", roundTrip), func(t *testing.T) {
+			onEachTransport(t, func(t *testing.T, f *linkFixture) {
+				test(t, f, func(duringOutage func()) {
+					f.outage.Go(func() {
+						memnet.Advance(time.Duration(4*roundTrip+1) * slowLink.Delay / 2)
+						f.link.Set(memnet.Shape{BlackHole: true})
+						memnet.Advance(time.Second)
+						duringOutage()
+						memnet.Advance(14 * time.Second)
+						f.link.Set(memnet.Shape{Delay: slowLink.Delay})
+					})
+				})
+			})
+		})
+	}
+}
+
+func TestDeleteStreamSparesARecreatedStream(t *testing.T) {
+	atEachOutage(t, func(t *testing.T, f *linkFixture, scheduleOutage func(func())) {
+		isRecreated := false
+		scheduleOutage(func() { // The creation fails if the first stream still exists, because the settings differ.
+			isRecreated = f.broker.CreateStream(f.ctx, broker.StreamConfig{Name: "s", Shards: 3}) == nil
+		})
+		err := f.DeleteStream(f.ctx, "s")
+		f.outage.Wait()
+		if err != nil && !errors.Is(err, client.ErrOutcomeUnknown) {
+			t.Fatal(err)
+		}
+		if isRecreated {
+			f.publish(1)
+		}
+	})
+}
+
+func TestNewNamedSubscriptionKeepsItsStartAfterALostResponse(t *testing.T) {
+	atEachOutage(t, func(t *testing.T, f *linkFixture, scheduleOutage func(func())) {
+		check(t, f.CreateStream(f.ctx, "old", client.StreamOptions{Shards: 2}))
+		for i := range 8 {
+			_, err := f.Publish(f.ctx, "old", nil, client.Key(fmt.Sprint(i)))
+			check(t, err)
+		}
+		scheduleOutage(func() {})
+		sub, err := f.Subscribe(f.ctx, "old", client.Named("reader"), client.FromLatest())
+		f.outage.Wait()
+		check(t, err)
+		defer sub.Close()
+		ctx, cancel := context.WithTimeout(f.ctx, 10*time.Second)
+		defer cancel()
+		if m, err := sub.Next(ctx); !errors.Is(err, context.DeadlineExceeded) {
+			t.Errorf("got the record %v and the error %v, want no old record", m, err)
+		}
+	})
 }
 
 // subscribeAndFinishRecord returns a named subscription that has an uncommitted position.

@@ -422,7 +422,7 @@ type StreamOptions struct {
 // create streams (it then does not auto-create them either), and ErrUnsupported if the
 // broker does not support the request. After ErrOutcomeUnknown, it is safe to repeat the call.
 func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOptions) error {
-	return c.sendStreamChange(ctx, "create", stream, &wire.StreamCreate{
+	return c.sendStreamChange(ctx, retryRepeatable, "create", stream, &wire.StreamCreate{
 		Scope: c.wireScope(stream), Shards: o.Shards, InMemory: o.InMemory, LogAppendTime: o.LogAppendTime,
 		MaxAgeNanos: uint64(o.MaxAge), MaxBytes: uint64(o.MaxBytes), DedupWindowNanos: uint64(o.DedupWindow),
 		Compression: o.Compression, Compact: o.Compact, DeleteRetentionNanos: uint64(o.DeleteRetention),
@@ -435,16 +435,16 @@ func (c *Client) CreateStream(ctx context.Context, stream string, o StreamOption
 // subscriptions with ErrStreamDeleted. The stream is not recreated by a later publish, only by
 // CreateStream.
 //
-// The error is ErrNotFound if the stream does not exist, which can also happen if this call deleted
-// it and was retried after a lost connection. Other errors and blocking are as for CreateStream.
+// The error is ErrNotFound if the stream does not exist. It is ErrOutcomeUnknown if the response is lost, or if the
+// broker could not store the deletion in time. DeleteStream does not repeat the request then, because that could delete
+// a new stream with the same name. Other errors and blocking are as for CreateStream.
 func (c *Client) DeleteStream(ctx context.Context, stream string) error {
-	return c.sendStreamChange(ctx, "delete", stream, &wire.StreamDelete{Scope: c.wireScope(stream)})
+	return c.sendStreamChange(ctx, retryIfNotApplied, "delete", stream, &wire.StreamDelete{Scope: c.wireScope(stream)})
 }
 
-// sendStreamChange sends a create, grow or delete request to the entry broker, with retries. The request
-// must be safe to apply twice.
-func (c *Client) sendStreamChange(ctx context.Context, op, stream string, request wire.Message) error {
-	_, err := retry(c, ctx, retryRepeatable, op, stream, func(ctx context.Context) (*wire.OK, error) {
+// sendStreamChange sends a change of a stream or of a group's settings to the entry broker, with retries.
+func (c *Client) sendStreamChange(ctx context.Context, mode retryMode, op, stream string, request wire.Message) error {
+	_, err := retry(c, ctx, mode, op, stream, func(ctx context.Context) (*wire.OK, error) {
 		if ctx.Err() != nil {
 			return nil, contextError(op, stream, ctx)
 		}
@@ -452,12 +452,12 @@ func (c *Client) sendStreamChange(ctx context.Context, op, stream string, reques
 		if err != nil {
 			return nil, err
 		}
-		m, err := conn.query(ctx, op, stream, request)
-		// query reports a lost response as it would for a read.
-		if e, ok := errors.AsType[*Error](err); ok && e.Code == 0 && (e.Retry == RetryRetry || ctx.Err() != nil) {
-			return nil, outcomeUnknownError(op, stream, e.Err)
+		if mode == retryIfNotApplied {
+			m, err := conn.queryOnce(ctx, op, stream, request)
+			return expectResponse[*wire.OK](op, stream, m, err)
 		}
-		return expectResponse[*wire.OK](op, stream, m, err)
+		m, err := conn.query(ctx, op, stream, request)
+		return expectResponse[*wire.OK](op, stream, m, lostResponseToUnknown(ctx, op, stream, err))
 	})
 	return err
 }
