@@ -206,7 +206,8 @@ func (cm *committer) open(ctx context.Context, o *subscribeOptions) (map[uint32]
 		m := &wire.NamedRequest{Type: wire.TypeNamedOpen, Shard: shard, Subscriber: cm.subscriber, Start: start}
 		return cm.send(ctx, op, m, retryIdempotent)
 	}
-	// If an open is repeated after a lost response, it finds the name that its first attempt has created.
+	// The start options apply only to a new name. The response to the open cannot be relied on to show that, because an
+	// open that is repeated after a lost response finds the name that its first attempt has created.
 	isNew := false
 	if len(shards) > 1 && (o.hasStart || !o.startTime.IsZero() || len(o.offsets) > 0) {
 		if isNew, err = cm.isMissing(ctx, op, shards[0]); err != nil {
@@ -241,8 +242,8 @@ func (cm *committer) open(ctx context.Context, o *subscribeOptions) (map[uint32]
 	return stored, nil
 }
 
-// isMissing reports whether the name has no position in the shard. It must be called before the name is
-// opened, when the broker rejects a commit in either case: as fenced if there is a position, and otherwise as not found.
+// isMissing reports whether the name has no position in the shard. It must be called before the name is opened.
+// It sends a commit, which the broker rejects with ErrFenced. That error also matches ErrNotFound if there is no position.
 func (cm *committer) isMissing(ctx context.Context, op string, shard uint32) (bool, error) {
 	m := &wire.NamedRequest{Type: wire.TypeNamedCommit, Shard: shard, Subscriber: cm.subscriber}
 	_, err := cm.send(ctx, op, m, retryIdempotent)

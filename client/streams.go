@@ -442,7 +442,8 @@ func (c *Client) DeleteStream(ctx context.Context, stream string) error {
 	return c.sendStreamChange(ctx, retryIfNotApplied, "delete", stream, &wire.StreamDelete{Scope: c.wireScope(stream)})
 }
 
-// sendStreamChange sends a change of a stream or of a group's settings to the entry broker, with retries.
+// sendStreamChange sends a change of a stream or of a group's settings to the entry broker, with retries. mode is
+// retryRepeatable if the request is safe to apply twice, and otherwise retryIfNotApplied.
 func (c *Client) sendStreamChange(ctx context.Context, mode retryMode, op, stream string, request wire.Message) error {
 	_, err := retry(c, ctx, mode, op, stream, func(ctx context.Context) (*wire.OK, error) {
 		if ctx.Err() != nil {
