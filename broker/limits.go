@@ -199,7 +199,8 @@ var allLimits = []configLimit{
 	{Field: "Limits.FrameBytes", Key: "max_frame_bytes", Unit: unitBytes, Min: 1 << 10, Max: 16 << 20,
 		Description: "maximum size of a frame's payload in either direction, which also limits the size of a " +
 			"batch or record",
-		AtLimit: "the client stream is closed, after invalid_request if the frame expects a response"},
+		AtLimit: "invalid_request if the frame expects a response; the client stream is then closed, " +
+			"unless the frame is a binary publish with an ack"},
 	{Field: "Limits.FrameTimeout", Unit: "ms", Min: 1, Max: 600_000,
 		Description: "time for which an incomplete frame may make no progress; a large frame gets extra time",
 		AtLimit:     "the client stream is reset"},

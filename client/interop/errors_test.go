@@ -26,6 +26,24 @@ func TestRejectionsRaiseTypedErrors(t *testing.T) {
 	})
 }
 
+// The published client does not know the broker's limit on frames, and remains usable after it has exceeded it.
+func TestClientRemainsUsableAfterAnOversizedRecord(t *testing.T) {
+	forEachAPI(t, func(t *testing.T, apiStyle string) {
+		b := startBroker(t, "--max-frame-bytes=1MiB")
+		b.createStream(streamConfig{Stream: "sizes", Shards: 1, Durable: true})
+		d := startDriver(t, apiStyle).connect(b, b.Listen)
+		// The second size exceeds the client's limit on the bytes in flight.
+		for i, size := range []int{1 << 20, 5 << 20} {
+			f := d.expectError("FelixError", "publish", command{"stream": "sizes", "records": [][]byte{make([]byte, size)}})
+			if f.Code != "invalid_request" {
+				t.Errorf("a record of %d bytes: %v", size, f)
+			}
+			offsets := d.do("publish", command{"stream": "sizes", "records": labeledRecords("r", 1)}).Offsets
+			assertOffsets(t, "sizes", offsets, uint64(i), 1)
+		}
+	})
+}
+
 func sum(values map[string]float64) (total float64) {
 	for _, v := range values {
 		total += v

@@ -6,8 +6,10 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/quic-go/quic-go"
@@ -130,6 +132,11 @@ func TestBadInput(t *testing.T) {
 			if a := k.readAck(); a.RequestID != 6 || !a.Failed || a.Code != wire.CodeInvalidRequest || a.Retry != wire.RetryFatal {
 				t.Errorf("ack %+v", a)
 			}
+			k.writeRaw(make([]byte, 16<<20+1-8)) // the rest of the frame
+		}, false},
+		{"unacked publish too large", func(k *testStream) {
+			k.login()
+			k.writeRaw(wire.AppendHeader(nil, wire.Header{Flags: wire.FlagPublishBatch, Length: 16<<20 + 1}))
 		}, true},
 		{"unknown flag", func(k *testStream) {
 			k.login()
@@ -730,4 +737,53 @@ func TestStaleShardCountIsRejected(t *testing.T) {
 	if a := publish(5); a.Failed {
 		t.Fatalf("right width: %+v", a)
 	}
+}
+
+// Oversized publishes end inside a chunk, at its end or far beyond it, and valid publishes follow without a pause.
+func TestPublishesAroundAnOversizedPublishAreStored(t *testing.T) {
+	const limitBytes = 1 << 10
+	f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameBytes = limitBytes }})
+	f.createStream("updates", 1, fanout.DropNew)
+	k := f.connect().openAuthenticated()
+	sizes := []int{1, limitBytes, 2, 4000, 4 << 10, 900, 64 << 10, 3, 3 << 20, limitBytes, 4}
+	var frames []byte
+	for i, size := range sizes {
+		frames = wire.AppendPublish(frames, batch(uint64(i+1), "updates", "", strings.Repeat("x", size)))
+	}
+	// Writes of a prime number of bytes split the frames at many positions.
+	for part := range slices.Chunk(frames, 1021) {
+		k.writeRaw(part)
+	}
+	var stored uint64
+	for i, size := range sizes {
+		ack := k.readAck()
+		isOversized := size >= limitBytes
+		if ack.RequestID != uint64(i+1) || ack.Failed != isOversized {
+			t.Fatalf("publish %d of %d bytes: ack %+v", i+1, size, ack)
+		}
+		if !isOversized {
+			stored++
+		}
+	}
+	if got := f.stats().Batches; got != stored {
+		t.Errorf("%d batches were appended, want %d", got, stored)
+	}
+}
+
+// A packet boundary can separate the header of an oversized publish from its request ID.
+func TestOversizedPublishIsRejectedAfterItsRequestIDHasArrived(t *testing.T) {
+	memnet.Test(t, func(t *testing.T) {
+		f := startServer(t, fixtureOptions{change: func(c *testConfig) { c.Limits.FrameBytes = 1 << 10 }})
+		f.createStream("updates", 1, fanout.DropNew)
+		k := f.connect().openAuthenticated()
+		frame := wire.AppendPublish(nil, batch(7, "updates", "", strings.Repeat("x", 2000)))
+		for split := wire.HeaderBytes - 1; split <= wire.HeaderBytes+8; split++ {
+			k.writeRaw(frame[:split])
+			synctest.Sleep(time.Second)
+			k.writeRaw(frame[split:])
+			if ack := k.readAck(); ack.RequestID != 7 || ack.Code != wire.CodeInvalidRequest {
+				t.Fatalf("split after %d bytes: ack %+v", split, ack)
+			}
+		}
+	})
 }

@@ -33,6 +33,7 @@ type frameReader struct {
 	readErr    error              // if hasInput, the error of the last read
 	loopStream netio.LoopReadable // the stream's recv; set by lendToLoop
 	suitsLoop  bool               // the last frame was of a kind that the loop can handle
+	skipBytes  int64              // the unread part of an oversized publish, which precedes the next frame
 	peekBuffer [1]byte            // for awaitData, in which a local array would escape to the heap
 
 	partialFrame             []byte // start of an incomplete frame, kept while the reader holds no chunk
@@ -62,6 +63,12 @@ func (fr *frameReader) readFrames() error {
 			if err := fr.handleInput(); err != nil {
 				return err
 			}
+		}
+		if fr.skipBytes > 0 {
+			if _, err := io.CopyN(io.Discard, fr.stream.recv, fr.skipBytes); err != nil {
+				return fr.translateReadError(err, wire.HeaderBytes)
+			}
+			fr.skipBytes = 0
 		}
 	}
 }
@@ -422,6 +429,16 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 	st := fr.stream
 	for {
 		h, body, rest, ok, err := wire.SplitFrame(b, uint32(st.conn.server.service.Limits().FrameBytes))
+		if errors.Is(err, wire.ErrFrameTooLarge) && h.Flags.Has(wire.FlagPublishBatch|wire.FlagPublishAcked) {
+			if _, hasID := wire.PublishRequestID(b[wire.HeaderBytes:]); !hasID {
+				return b, len(b) + 1, nil
+			}
+			b, err = fr.skipOversizedPublish(h, b, err)
+			if err != nil {
+				return nil, 0, err
+			}
+			continue
+		}
 		if err != nil {
 			return nil, 0, fr.rejectInvalidHeader(h, b, err)
 		}
@@ -463,23 +480,40 @@ func (fr *frameReader) parseFrames(c *flow.Chunk, b []byte) (rest []byte, need i
 	}
 }
 
-// rejectInvalidHeader ends a stream after an invalid or oversized frame header h, because the next
-// frame boundary cannot be found. b starts with that frame.
+// skipOversizedPublish rejects an oversized publish that requests an ack, and keeps the stream open, because
+// the published clients do not know the size limit and never replace a closed publish stream. b starts
+// with that frame. It returns the bytes that follow the frame, and sets skipBytes if the frame is incomplete.
+func (fr *frameReader) skipOversizedPublish(h wire.Header, b []byte, cause error) (rest []byte, err error) {
+	if err := fr.stream.authenticator.checkFrameSize(h); err != nil {
+		return nil, err
+	}
+	if err := fr.rejectOversized(h, b, cause); err != nil {
+		return nil, err
+	}
+	frameBytes := wire.HeaderBytes + int64(h.Length)
+	bufferedBytes := min(frameBytes, int64(len(b)))
+	fr.skipBytes = frameBytes - bufferedBytes
+	return b[bufferedBytes:], nil
+}
+
+// rejectInvalidHeader ends a stream after an invalid or oversized frame header h. b starts with that frame.
 func (fr *frameReader) rejectInvalidHeader(h wire.Header, b []byte, err error) error {
 	if errors.Is(err, wire.ErrFrameTooLarge) {
-		fr.reportOversized(h)
-		// The body is never read. A publish is still rejected by its request ID, which arrives with
-		// the header unless a packet boundary separates them.
-		reason := strings.TrimPrefix(err.Error(), "wire: ")
-		if h.Flags.Has(wire.FlagPublishBatch) {
-			fr.stream.publishHandler.rejectFrame(h.Flags, b[wire.HeaderBytes:], reason)
-		} else {
-			fr.stream.outbox.reject(wire.CodeInvalidRequest, reason)
-		}
-		return errEndStream
+		fr.rejectOversized(h, b, err)
+	} else {
+		fr.reportMalformed(err)
 	}
-	fr.reportMalformed(err)
 	return errEndStream
+}
+
+// rejectOversized responds to the oversized frame at the start of b. A publish is rejected by its request ID.
+func (fr *frameReader) rejectOversized(h wire.Header, b []byte, cause error) error {
+	fr.reportOversized(h)
+	reason := strings.TrimPrefix(cause.Error(), "wire: ")
+	if h.Flags.Has(wire.FlagPublishBatch) {
+		return fr.stream.publishHandler.rejectFrame(h.Flags, b[wire.HeaderBytes:], reason)
+	}
+	return fr.stream.outbox.reject(wire.CodeInvalidRequest, reason)
 }
 
 // reportMalformed counts a malformed frame and writes a rate-limited log line.

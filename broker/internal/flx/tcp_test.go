@@ -28,6 +28,7 @@ func TestOverTCP(t *testing.T) {
 		"PublishAndSubscribe":                     TestPublishAndSubscribe,
 		"StreamCompressesPipelinedRecords":        TestStreamCompressesPipelinedRecords,
 		"LargeFrames":                             TestLargeFrames,
+		"PublishesAroundAnOversizedPublish":       TestPublishesAroundAnOversizedPublishAreStored,
 		"PartialFrames":                           TestPartialFrames,
 		"IncompleteFrameTimesOut":                 TestIncompleteFrameTimesOut,
 		"PartialLargeFramesDoNotBlockSmallFrames": TestPartialLargeFramesDoNotBlockSmallFrames,

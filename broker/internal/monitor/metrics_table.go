@@ -256,7 +256,7 @@ var MetricSections = []MetricSection{
 			"logins with a password, on any listener, that were rejected or abandoned"},
 		{"felix_auth_rejected_total", counter, "count", "client streams whose token or tenant was rejected"},
 		{"felix_frames_rejected_total", counter, "count",
-			"frames that caused their client stream to be closed; slow = the frame did not arrive in time"},
+			"frames that were rejected as invalid; slow = the frame did not arrive in time"},
 		{"felix_quic_auth_timeout_total", counter, "count",
 			"connections closed because they did not authenticate in time"},
 		{"felix_quic_connections", gauge, "count",
