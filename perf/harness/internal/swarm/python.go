@@ -97,11 +97,16 @@ func (a *app) startPython(s *stream) *pythonClient {
 		cancel()
 		return nil
 	}
-	if !a.retry("connect", func() error { return p.call("connect", nil, nil) }) {
+	if !a.connectPython(p) {
 		p.close()
 		return nil
 	}
 	return p
+}
+
+// connectPython gives the process a new client. It returns false if the trial has failed.
+func (a *app) connectPython(p *pythonClient) bool {
+	return a.retry("connect", func() error { return p.call("connect", nil, nil) })
 }
 
 // call calls a function of the script, and decodes its result into result unless that is nil.
@@ -133,7 +138,16 @@ func (p *pythonClient) call(function string, args arguments, result any) error {
 	return failure
 }
 
+// pythonInFlightBytes is the limit of felix-client 0.6.2 on its publishes in flight. That client never releases
+// the bytes of a publish whose write has failed. No broker can prevent that, because a crash also makes writes fail.
+const pythonInFlightBytes = 4 << 20
+
+// failedWritePattern matches the errors for a publish whose write has failed.
+var failedWritePattern = regexp.MustCompile(`write (binary batch frame|publish width)`)
+
 // publishWithPython publishes single records. The client returns an offset, but not the shard of a key.
+// It replaces the client as docs/guides/python-rust/pitfalls.md advises, but only if the next publish could
+// block, so that the client's own recovery is tested otherwise.
 func publishWithPython(a *app) {
 	s := a.anyStream()
 	p := a.startPython(s)
@@ -141,9 +155,18 @@ func publishWithPython(a *app) {
 		return
 	}
 	defer p.close()
+	unreleasedBytes := 0
 	a.publish(s, abilities{keys: true, maxBytes: a.frameBytes / 2}, func(m *message) {
+		frameBytes := len(m.payloads[0]) + len(m.key) + maxFramingBytes
+		if unreleasedBytes > 0 && unreleasedBytes+frameBytes > pythonInFlightBytes {
+			a.connectPython(p)
+			unreleasedBytes = 0
+		}
 		var offset uint64
 		err := p.call("publish", arguments{"payload": m.payloads[0], "key": m.key}, &offset)
+		if err != nil && failedWritePattern.MatchString(err.Error()) {
+			unreleasedBytes += frameBytes
+		}
 		switch {
 		case !a.check(a.ctx, "publish", err):
 		case m.key == nil:
