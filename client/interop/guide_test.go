@@ -172,7 +172,7 @@ func TestRustGuide(t *testing.T) {
 	// Compile the dependencies first, because that can take longer than a test broker may run.
 	dir := t.TempDir()
 	writeFiles(t, dir, readGuide(t).files)
-	if printed, err := rustGuide.execute(dir, "cargo build"); err != nil {
+	if printed, err := rustGuide.execute(dir, "cargo build --all-targets"); err != nil {
 		t.Fatalf("cargo build: %v\n%s", err, printed)
 	}
 	testGuide(t, rustGuide)
