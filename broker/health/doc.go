@@ -24,9 +24,10 @@
 // # Invariants
 //
 //  1. A problem begins when its condition has held for RaiseAfter, and ends when a weaker
-//     condition has been false for ClearAfter. Both use the monotonic clock. A subscriber's
-//     problem stays open while any lane has no leader. The lag problem of a subscription that the broker
-//     has disconnected stays open until the client subscribes again, for at most 5 minutes.
+//     condition has been false for ClearAfter. Both use the monotonic clock, from which the monitor
+//     subtracts the pauses of its process. A subscriber's problem stays open while any lane has no leader.
+//     The lag problem of a subscription that the broker has disconnected stays open until the client
+//     subscribes again, for at most 5 minutes.
 //  2. A cause is listed before its effects.
 //  3. Record keys appear only in fields named HotKeys, never in text. VisibleTo removes them for callers
 //     that cannot read the stream, and the history never stores them.

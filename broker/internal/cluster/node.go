@@ -106,8 +106,9 @@ type Node struct {
 	recoverer *recoverer
 	prober    *prober
 
-	lastHeartbeat heartbeatState // owned by the reconcile worker
-	readLags      readLags
+	lastHeartbeat     heartbeatState // owned by the reconcile worker
+	clockDiffersSince time.Duration  // owned by the reconcile worker; 0 while checkClock finds no fault
+	readLags          readLags
 
 	electionsWon    atomic.Uint64            // see EmitMetrics
 	stopping        atomic.Bool              // TransferLeadership was called

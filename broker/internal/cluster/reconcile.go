@@ -179,7 +179,8 @@ type clockCheckResult struct {
 }
 
 // checkClock compares the local wall clock with the peers' clocks. It raises a fault if some peer's
-// clock differs and the local clock does not agree with a majority of the nodes.
+// clock differs and the local clock does not agree with a majority of the nodes. The result applies at once, but the fault
+// is raised only after heartbeatOverdueAfter. A process that was paused first reads old heartbeats, which look like a wrong clock.
 func (n *Node) checkClock(v *placement.View) (clock clockCheckResult) {
 	nodes := v.NodesInState(placement.Active, placement.Draining, placement.Leaving)
 	agree, disagree := 0, 0
@@ -209,7 +210,14 @@ func (n *Node) checkClock(v *placement.View) (clock clockCheckResult) {
 		fault = nil
 	}
 	clock.suspect = !clock.trusted && (disagree > 0 || justStarted)
-	n.SetFault(health.ClockSkew, "the clock", fault)
+	if fault == nil {
+		n.clockDiffersSince = 0
+	} else if n.clockDiffersSince == 0 {
+		n.clockDiffersSince = n.Elapsed()
+	}
+	if fault == nil || n.Elapsed()-n.clockDiffersSince >= heartbeatOverdueAfter {
+		n.SetFault(health.ClockSkew, "the clock", fault)
+	}
 	return clock
 }
 

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -15,6 +16,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/brokertest"
+	"felix/broker/health"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/shard"
 	"felix/broker/unstable"
@@ -64,6 +66,22 @@ func TestScrapeReportsProblemsWhileLogReadsHang(t *testing.T) {
 	m.ExhaustLogReadSlots()
 	if samples := m.Collect(); samples[fromLog] != nil || samples["felix_problem"] == nil {
 		t.Error("the scrape read the log, or omitted the problems")
+	}
+}
+
+func TestPauseOfTheProcessCountsAsOneInterval(t *testing.T) {
+	t.Parallel()
+	_, m := startBroker(t, broker.Config{})
+	evaluate := m.NewEvaluationWithFault(health.Fault{Code: health.ScrubFailing, Text: "sample fault"})
+	isRaised := func(p health.Problem) bool { return p.Code == health.ScrubFailing }
+	evaluate(health.EvaluationInterval)
+	for range health.KindOf(health.ScrubFailing).RaiseAfter/health.EvaluationInterval - 1 {
+		if slices.ContainsFunc(evaluate(time.Hour), isRaised) {
+			t.Fatal("the problem began before its condition had been observed for long enough")
+		}
+	}
+	if !slices.ContainsFunc(evaluate(time.Hour), isRaised) {
+		t.Error("the problem did not begin in a process that is paused repeatedly")
 	}
 }
 

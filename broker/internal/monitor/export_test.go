@@ -95,3 +95,21 @@ func (m *Monitor) StreamProblemsAfter(t *testing.T, wait time.Duration) []health
 	}
 	return status.Problems
 }
+
+// NewEvaluationWithFault returns a function that evaluates the health of the broker as if it had the fault. The function
+// first advances the uptime by gap, and returns the open problems.
+func (m *Monitor) NewEvaluationWithFault(fault health.Fault) func(gap time.Duration) []health.Problem {
+	config := *m.config
+	var elapsed time.Duration
+	config.Elapsed = func() time.Duration { return elapsed }
+	config.Faults = func() []health.Fault { return []health.Fault{fault} }
+	other := New(config)
+	other.watchdog = m.watchdog
+	other.history = health.OpenHistory(nil, nil)
+	other.hostSampler.init(other, 0)
+	other.latestTraffic.Store(new(trafficSnapshot))
+	return func(gap time.Duration) []health.Problem {
+		elapsed += gap
+		return other.evaluateHealth().Problems
+	}
+}

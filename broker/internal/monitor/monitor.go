@@ -37,6 +37,9 @@ const (
 	trafficSampleTimeout = 500 * time.Millisecond
 	peerQueryTimeout     = time.Second
 
+	// maxEvaluationGap is the longest time between two evaluations of a process that runs normally.
+	maxEvaluationGap = 2*health.EvaluationInterval + trafficSampleTimeout + peerQueryTimeout
+
 	// maxFaultsPerCode limits the faults with the same code that a broker describes individually.
 	maxFaultsPerCode = 20
 )
@@ -118,6 +121,8 @@ type Monitor struct {
 
 	// These fields belong to evaluateLoop.
 	evaluator       health.Evaluator
+	lastEvaluatedAt time.Duration // on the clock Config.Elapsed
+	observedFor     time.Duration // see advanceObservedTime
 	hostSampler     hostSampler
 	peerReports     map[string]peerReport // by broker name
 	replicaLagTrend trend                 // records that replicas still have to fetch
@@ -248,7 +253,7 @@ func (m *Monitor) evaluateHealth() *health.Status {
 	s.ReportingBroker = local.Broker.Name
 	s.Time = m.config.Now().UTC()
 	s.NextKeyExpiries = m.nextKeyExpiries(s.Time.Unix())
-	begun, ended := m.evaluator.Evaluate(s, m.config.Elapsed())
+	begun, ended := m.evaluator.Evaluate(s, m.advanceObservedTime())
 	m.history.RestoreStartTimes(s.Problems)
 	s.Metrics["problems"] = float64(len(s.Problems))
 	s.Metrics["baseline_sync"] = float64(local.Broker.Disk.BaselineSyncLatency)
@@ -267,6 +272,19 @@ func (m *Monitor) evaluateHealth() *health.Status {
 	}
 	m.latestStatus.Store(s)
 	return s
+}
+
+// advanceObservedTime returns the time for which the monitor has observed the cluster. A pause of this process counts
+// as one interval, because a condition that holds before and after the pause need not have held in between.
+func (m *Monitor) advanceObservedTime() time.Duration {
+	now := m.config.Elapsed()
+	gap := now - m.lastEvaluatedAt
+	if gap > maxEvaluationGap {
+		gap = health.EvaluationInterval
+	}
+	m.lastEvaluatedAt = now
+	m.observedFor += gap
+	return m.observedFor
 }
 
 // LatestStatus returns the most recent cluster status without blocking. Unlike Status, it omits the
