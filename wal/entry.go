@@ -35,9 +35,14 @@ var errBadEntry = errors.New("wal: entry contains a malformed batch or a batch w
 
 // packBatches encodes a directory and a body as Entry.Data. It fills in the checksums in dir.
 func packBatches(dir []dirEntry, body []byte) []byte {
+	return appendPackedBatches(make([]byte, 0, 4+len(dir)*dirEntrySize), dir, body)
+}
+
+// appendPackedBatches appends the result of packBatches to dst.
+func appendPackedBatches(dst []byte, dir []dirEntry, body []byte) []byte {
 	setChecksums(dir, body)
-	head := le.AppendUint32(make([]byte, 0, 4+len(dir)*dirEntrySize), uint32(len(dir)))
-	return append(appendDirectory(head, dir), body...)
+	dst = le.AppendUint32(dst, uint32(len(dir)))
+	return append(appendDirectory(dst, dir), body...)
 }
 
 // splitBatches splits valid Entry.Data into the encoded directory and the body.

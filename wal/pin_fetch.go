@@ -20,7 +20,10 @@ type locatedRange struct {
 //
 // Unlike Lane.FetchOffCore, it skips nothing. It returns the errors of Renew, ErrPinRevoked, a *CorruptionError, an
 // I/O error, or an error for a range that is not pinned.
-func (p *Pin) Fetch(ranges []MissingRange) ([]byte, error) {
+func (p *Pin) Fetch(ranges []MissingRange) ([]byte, error) { return p.FetchInto(nil, ranges) }
+
+// FetchInto is like Fetch, but overwrites buffer and returns it if its capacity suffices.
+func (p *Pin) FetchInto(buffer []byte, ranges []MissingRange) ([]byte, error) {
 	located, err := p.locateAll(ranges)
 	defer func() {
 		for _, r := range located {
@@ -44,7 +47,7 @@ func (p *Pin) Fetch(ranges []MissingRange) ([]byte, error) {
 		}
 		rest = rest[n:]
 	}
-	return packBatches(f.result.directory, f.result.body), nil
+	return appendPackedBatches(buffer[:0], f.result.directory, f.result.body), nil
 }
 
 // locateAll locates the beginning of each range. The caller must release the segments, even after an error.

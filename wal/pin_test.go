@@ -46,12 +46,13 @@ func (s *scenario) pin(previous *wal.Snapshot) scenarioPin {
 	return scenarioPin{p, model, ranges}
 }
 
-// verify fetches all pinned data and compares it with the model. It returns the first error of Fetch.
+// verify fetches all pinned data and compares it with the model. It returns the first error of FetchInto.
 func (p scenarioPin) verify() error {
 	t := p.model.t
 	t.Helper()
+	buffer := append(make([]byte, 0, 1<<10), "an earlier result"...)
 	for remaining := slices.Clone(p.ranges); len(remaining) > 0; {
-		data, err := p.Fetch(remaining)
+		data, err := p.FetchInto(buffer, remaining)
 		if err != nil {
 			return err
 		}

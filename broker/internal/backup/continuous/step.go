@@ -39,6 +39,8 @@ type step struct {
 	pin      *wal.Pin
 	snapshot *wal.Snapshot
 	missing  []wal.MissingRange // the data of snapshot that has not been read yet
+	// frame is the buffer of copyFrame. The page faults of a new buffer would block a processor for milliseconds.
+	frame []byte
 }
 
 func (s *step) abandonChain() {
@@ -47,6 +49,7 @@ func (s *step) abandonChain() {
 }
 
 func (s *step) release() {
+	s.frame = nil
 	if s.pin != nil {
 		s.pin.Release()
 		s.pin = nil
@@ -198,13 +201,14 @@ func (s *step) copyFrame(ctx context.Context, to *backup.Encoder) error {
 	defer u.workers.release()
 	start := u.config.Elapsed()
 	ranges := s.missing[:min(len(s.missing), cluster.MaxRangesPerFetch)]
-	data, err := s.pin.Fetch(ranges)
+	data, err := s.pin.FetchInto(s.frame, ranges)
 	if corrupt, ok := errors.AsType[*wal.CorruptionError](err); ok {
 		return s.skipLost(corrupt)
 	}
 	if err != nil {
 		return temporaryError{err} // Another replica takes over from a closed or failed log.
 	}
+	s.frame = data
 	remaining, gaps := cluster.RemainingRanges(ranges, data)
 	if len(gaps) > 0 || slices.Equal(remaining, ranges) {
 		return fmt.Errorf("the log has skipped pinned data near %+v; run `felix doctor`", ranges[0])
