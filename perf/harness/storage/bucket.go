@@ -187,7 +187,7 @@ func runUploadCount(r *run) {
 
 // runUploadLatency probes one stream while another gets 10 MB/s, which the broker both backs up and tiers.
 func runUploadLatency(r *run) {
-	const rounds = 3
+	const rounds = 7 // The p99 of one side varies by a factor of two between rounds.
 	// The store's goroutines must not keep the probe from a processor.
 	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(runtime.NumCPU() + stores.IdleThreadCount))
 	sides := []string{"without a store", "while uploading", "while the store hangs"}
@@ -231,6 +231,7 @@ func (r *run) measurePublishP99(hasStore, hangs bool) time.Duration {
 	if hangs {
 		store.DelayNanos.Store(int64(time.Hour))
 	}
+	syscall.Sync() // Otherwise the kernel writes the files of earlier work during the measurement.
 	probe := n.startProbe()
 	n.publishAtRate(10*miB/defaultRecordBytes, duration, s)
 	r.Must(probe.finish())
