@@ -32,3 +32,5 @@ func RestartWithTimerSlack(d time.Duration) error {
 	}
 	return platform.Unsupported("timer slack")
 }
+
+func awaitChildExit(int) {}

@@ -5,7 +5,7 @@
 //	Pin                    pins the calling OS thread      sched_setaffinity
 //	ReserveCPUs            moves all threads off the cores sched_setaffinity, GOMAXPROCS
 //	RestrictProcess        moves all threads to given CPUs sched_setaffinity, GOMAXPROCS
-//	StartCommand           starts a child on given CPUs    sched_setaffinity
+//	StartCommand           starts a child on given CPUs    sched_setaffinity, waitid
 //	RestartWithTimerSlack  sets the slack of all threads   prctl, execve
 //
 // Package core decides how many cores run and which CPUs they use.

@@ -89,3 +89,10 @@ func setMask(thread int, cpus []int) error {
 	}
 	return unix.SchedSetaffinityDynamic(thread, set)
 }
+
+// awaitChildExit blocks until a child process has exited. It leaves the exit status for exec.Cmd.Wait.
+func awaitChildExit(pid int) {
+	var info unix.Siginfo
+	for errors.Is(unix.Waitid(unix.P_PID, pid, &info, unix.WEXITED|unix.WNOWAIT, nil), unix.EINTR) {
+	}
+}

@@ -45,17 +45,34 @@ func RestrictProcess(cpus []int) error {
 
 // StartCommand starts cmd on the given CPUs, which must be ascending and pass CheckCPUs. If cpus is
 // empty, the command inherits the CPUs of this process. After an error, the command is not running.
+//
+// Linux sends a parent-death signal when the thread that started the child exits, and a pinned core
+// ends any thread that it has used. StartCommand therefore reserves a thread until the child exits.
 func StartCommand(cmd *exec.Cmd, cpus []int) error {
+	started := make(chan error)
+	go func() {
+		runtime.LockOSThread()
+		defer runtime.UnlockOSThread()
+		if err := startOnCPUs(cmd, cpus); err != nil {
+			started <- err
+			return
+		}
+		pid := cmd.Process.Pid
+		started <- nil
+		awaitChildExit(pid)
+	}()
+	return <-started
+}
+
+// startOnCPUs starts cmd from the calling thread, whose mask the child inherits. The caller holds
+// runtime.LockOSThread.
+func startOnCPUs(cmd *exec.Cmd, cpus []int) error {
 	if len(cpus) == 0 {
 		return cmd.Start()
 	}
 	if err := CheckCPUs(cpus); err != nil {
 		return err
 	}
-	// A child inherits the mask of the thread that starts it. That thread must live on afterwards,
-	// because its exit would send the child's parent-death signal.
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
 	previous := currentMask()
 	if previous.err != nil {
 		return fmt.Errorf("affinity: read the CPU mask: %w", previous.err)

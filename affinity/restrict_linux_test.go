@@ -10,6 +10,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"felix/core/await"
 )
 
 func TestStartCommandRestrictsOnlyTheChild(t *testing.T) {
@@ -34,6 +36,43 @@ func TestStartCommandRestrictsOnlyTheChild(t *testing.T) {
 	}
 	if err := StartCommand(exec.Command("cat"), []int{maxCPUs}); err == nil {
 		t.Error("the command started on a CPU that does not exist")
+	}
+}
+
+func TestChildOutlivesTheThreadThatCalledStartCommand(t *testing.T) {
+	cmd := exec.CommandContext(t.Context(), "cat")
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	stdin, err := cmd.StdinPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	threadID := make(chan int)
+	var start func()
+	start = func() {
+		runtime.LockOSThread() // The thread ends with this goroutine, like that of a pinned core.
+		if syscall.Gettid() == os.Getpid() {
+			// The main thread never ends, so this goroutine keeps the next one away from it.
+			defer runtime.UnlockOSThread()
+			go start()
+			<-t.Context().Done()
+			return
+		}
+		err = StartCommand(cmd, nil)
+		threadID <- syscall.Gettid()
+	}
+	go start()
+	thread := fmt.Sprint("/proc/self/task/", <-threadID)
+	if err != nil {
+		t.Fatal(err)
+	}
+	poller := await.Poller{Interval: time.Millisecond, Timeout: time.Minute}
+	poller.Until(t, "the thread ends", func() bool {
+		_, err := os.Stat(thread)
+		return err != nil
+	})
+	stdin.Close()
+	if err := cmd.Wait(); err != nil {
+		t.Errorf("the child has ended with %v", err)
 	}
 }
 

@@ -97,7 +97,7 @@ func WaitForHangup(f *os.File, timeout time.Duration) (bool, error) {
 }
 
 // SetParentDeathSignal makes the kernel send signal to cmd if this process dies first. Call it
-// before cmd starts.
+// before cmd starts. A process that pins threads must start cmd with affinity.StartCommand.
 func SetParentDeathSignal(cmd *exec.Cmd, signal syscall.Signal) { sysProcAttr(cmd).Pdeathsig = signal }
 
 // IsProcessExiting reports whether a process has been killed or has begun to exit, but may still hold

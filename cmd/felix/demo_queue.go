@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/cobra"
 	"golang.org/x/sync/errgroup"
 
+	"felix/affinity"
 	"felix/affinity/platform"
 	"felix/broker"
 	"felix/client"
@@ -162,7 +163,7 @@ func (d *demoRun) startAndKillWorker(ctx context.Context, acksPerJob []int) erro
 	if err != nil {
 		return err
 	}
-	if err := worker.Start(); err != nil {
+	if err := affinity.StartCommand(worker, nil); err != nil {
 		return err
 	}
 	busy := false
