@@ -210,7 +210,8 @@ func (a *app) runBench(cmd *cobra.Command, o *benchOptions) (err error) {
 		return err
 	}
 	defer func() {
-		if stopErr := broker.stop(); err == nil && stopErr != nil {
+		// The failure of the temporary broker is the likely cause of any other error.
+		if stopErr := broker.stop(); stopErr != nil {
 			err = brokerExitError(stopErr)
 		}
 	}()

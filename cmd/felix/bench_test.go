@@ -307,11 +307,17 @@ func untilAcknowledged(bench func(args []string) (output string)) string {
 	}
 }
 
-func TestBenchReportsABrokerThatDiesAfterTheRun(t *testing.T) {
+func TestBenchReportsTheDeathOfItsBroker(t *testing.T) {
 	t.Parallel()
+	t.Run("before the run", func(t *testing.T) { killBenchBrokerAt(t, "closed loop") })
+	t.Run("after the run", func(t *testing.T) { killBenchBrokerAt(t, "offered") })
+}
+
+// killBenchBrokerAt kills the temporary broker when a benchmark prints the trigger, and checks the error.
+func killBenchBrokerAt(t *testing.T, trigger string) {
 	var code int
 	output := untilAcknowledged(func(args []string) string {
-		out := &watchedBuffer{trigger: "offered"}
+		out := &watchedBuffer{trigger: trigger}
 		out.onMatch = func() {
 			_, rest, _ := strings.Cut(out.String(), "temporary, process ")
 			var pid int
