@@ -56,6 +56,8 @@ type controller struct {
 	reads    readSchedule
 	// nextIncompleteAt is the reading of Config.Elapsed before which no further incomplete point is stored.
 	nextIncompleteAt time.Duration
+	// attemptedPoint is the last point whose upload has begun, or nil. It is immutable.
+	attemptedPoint *backup.Point
 }
 
 // An outcome is the result of a round. Its other fields are valid once done is closed.
@@ -267,6 +269,10 @@ func (c *controller) newestPoint() *backup.Point {
 	defer c.mu.Unlock()
 	return c.point
 }
+
+// protectedPointLocked returns a point whose objects the sweeper keeps. An upload that has failed may still have stored
+// its manifest, so the last point that is known to be stored may have expired.
+func (c *controller) protectedPointLocked() *backup.Point { return cmp.Or(c.attemptedPoint, c.point) }
 
 // load reads the newest point, whose chains the controller continues. If that point is corrupt, all lanes get new
 // bases.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
@@ -237,6 +238,35 @@ func TestLaneWithoutALeaderMakesPointsIncomplete(t *testing.T) {
 		point = f.backUp(false)
 		f.wantRecords(point, "a", "xy")
 		shardtest.Check(f.t, "the last point is incomplete", point.IsIncomplete(), false)
+	})
+}
+
+// The sweeper keeps the objects of the newest point in the store, although the controller has seen its upload fail.
+func TestPointsWithLostResponsesReplaceTheEarlierPoint(t *testing.T) {
+	withFixture(t, func(f *fixture) {
+		f.publish(1, "x")
+		old := f.backUp(false)
+		f.store.Inject(storetest.Fault{Ops: storetest.Put, Key: "/points/", Effect: storetest.LateSuccess})
+		f.publish(1, "y")
+		f.must(f.names.CreateStreamWithParents(f.ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "later"}))
+		f.advance(2 * testInterval)
+		if f.newestPoint().Catalog == old.Catalog {
+			f.t.Fatal("the newest point has the old catalog")
+		}
+		f.must(f.store.Delete(f.ctx, old.Catalog)) // The sweeper does this when the old point expires.
+		f.advance(2 * listingRounds * testInterval)
+		shardtest.Check(f.t, "corrupt objects", f.Status().CorruptObjects, 0)
+
+		f.lacksLeader[1].Store(true)
+		f.store.Clear()
+		f.wantBackupError("lane 1 has no leader")
+		point := f.newestPoint()
+		shardtest.Check(f.t, "the last point is incomplete", point.IsIncomplete(), true)
+		f.wantRecords(point, "", "xy")
+		for _, key := range point.Catalogs() {
+			_, err := backup.GetCatalog(f.ctx, f.store.Backend(), key)
+			f.must(err)
+		}
 	})
 }
 

@@ -29,7 +29,8 @@
 // If rounds keep failing, they continue without the lanes that have no leader or whose steps fail (incomplete.go). Such
 // a round cuts only the other lanes and the catalog, and stores an incomplete point, in which each omitted lane has its
 // state from the previous point. The round still counts as failed, so the age of the backup grows, and requests get the
-// lane's error. No base starts meanwhile. A new controller continues the chains of the newest point of either kind.
+// lane's error. The previous point is the last one whose upload has begun, even if that upload seemed to fail. No base
+// starts meanwhile. A new controller continues the chains of the newest point of either kind.
 //
 // # Bases
 //

@@ -243,12 +243,13 @@ func (c *controller) storePoint(ctx context.Context, state pinnedState, steps []
 	for _, s := range steps {
 		lane := backup.Lane{ID: s.Lane, Chain: s.result.Chain}
 		if s.err != nil {
-			lane = omittedLane(c.point, s.Lane)
+			lane = omittedLane(c.protectedPointLocked(), s.Lane)
 		}
 		lane.Pending = c.lanes[s.Lane].pending
 		point.Lanes = append(point.Lanes, lane)
 		indexes[s.Lane] = s.result.Index
 	}
+	c.attemptedPoint = point
 	c.mu.Unlock()
 	random := c.pointRandom
 	if !point.HasSameObjects(c.newestPoint()) { // The first point of a controller always has a new catalog.

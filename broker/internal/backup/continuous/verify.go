@@ -239,7 +239,8 @@ func (c *controller) verify(p part, check func() error) error {
 func (c *controller) addFinding(p part, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if hasPart(c.point, p.prefix) && !c.findings.has(p.prefix) { // The sweeper may have deleted an obsolete part.
+	// The sweeper may have deleted an obsolete part.
+	if hasPart(c.protectedPointLocked(), p.prefix) && !c.findings.has(p.prefix) {
 		c.addFindingLocked(p.prefix, err.Error())
 		pace.Wake(c.wake)
 	}
