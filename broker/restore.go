@@ -222,11 +222,16 @@ func restorePoint(
 	if o.takeOver {
 		// The claim comes last, so that a failed restore deposes no owner. The early check saves a futile download.
 		options := bucket.TakeOverOptions{Force: o.force}
-		if err := bucket.CheckTakeOver(ctx, store, opened.State.Bucket(), options); err != nil {
+		check := func() error { return bucket.CheckTakeOver(ctx, store, opened.State.Bucket(), options) }
+		if err := restore.RetryPastProxy(ctx, check); err != nil {
 			return nil, err
 		}
 		target.EditCatalog = func(state *catalog.State) error {
-			claimed, err := bucket.TakeOver(ctx, store, state.Bucket(), options)
+			var claimed bucket.Record
+			err := restore.RetryPastProxy(ctx, func() (err error) {
+				claimed, err = bucket.TakeOver(ctx, store, state.Bucket(), options)
+				return err
+			})
 			state.SetBucket(claimed)
 			return err
 		}

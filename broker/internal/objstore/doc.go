@@ -19,6 +19,8 @@
 //  3. Gets, puts, listings and deletions have separate slots. Readers therefore never delay a backup.
 //  4. A listing that ends without an error is complete.
 //  5. Credentials come from the environment. A URL that contains any is rejected, and is not quoted in the error.
+//  6. Only the store's own response counts as a success, as a missing object or bucket, or as the end of an object. A
+//     response of a proxy is an outage, whatever its status is; see httpstore.StoreTransport.
 //
 // # Tests
 //

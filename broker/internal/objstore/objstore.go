@@ -8,9 +8,12 @@ import (
 	"time"
 )
 
-// ErrNotFound reports that the store has responded, and that the bucket lacks an object. Every other error
+// ErrNotFound reports that the store itself has stated that the bucket lacks an object. Every other error
 // leaves open whether the object exists.
 var ErrNotFound = errors.New("the object does not exist")
+
+// ErrForeignResponse reports a response that the store has not made, such as the error page of a proxy.
+var ErrForeignResponse = errors.New("the response is not from the object store")
 
 // UnfinishedPrefix starts the keys of the puts that are in progress or that a crash has interrupted, if a backend keeps
 // them. Listings of the whole store omit them. Deleting such a key makes its put fail.

@@ -56,7 +56,11 @@ func ListAllPoints(
 
 // listTimelines returns all timelines in their order. The last one owns the prefix.
 func listTimelines(ctx context.Context, store objstore.Store) ([]bucket.Timeline, error) {
-	timelines, err := bucket.Claims(ctx, store) // not retried, so that a wrong URL or credential is reported at once
+	var timelines []bucket.Timeline
+	err := RetryPastProxy(ctx, func() (err error) {
+		timelines, err = bucket.Claims(ctx, store)
+		return err
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -53,9 +53,21 @@ func (s retryingStore) List(ctx context.Context, prefix string) iter.Seq2[objsto
 }
 
 func retry(ctx context.Context, request func() error) error {
+	return retryIf(ctx, request, func(err error) bool {
+		return !errors.Is(err, objstore.ErrNotFound) && !errors.Is(err, objstore.ErrNoBucket)
+	})
+}
+
+// RetryPastProxy repeats requests for about 13 s while something other than the store responds to them. It returns
+// other errors at once, such as those of a wrong URL or credential.
+func RetryPastProxy(ctx context.Context, requests func() error) error {
+	return retryIf(ctx, requests, func(err error) bool { return errors.Is(err, objstore.ErrForeignResponse) })
+}
+
+func retryIf(ctx context.Context, request func() error, isTransient func(error) bool) error {
 	for attempt := 1; ; attempt++ {
 		err := request()
-		if err == nil || errors.Is(err, objstore.ErrNotFound) || errors.Is(err, objstore.ErrNoBucket) || attempt == maxAttempts {
+		if err == nil || !isTransient(err) || attempt == maxAttempts {
 			return err
 		}
 		if !pace.Sleep(ctx, firstRetryPause<<(attempt-1)) {

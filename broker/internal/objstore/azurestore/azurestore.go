@@ -47,8 +47,9 @@ type Store struct {
 
 // New returns the store at l. It makes no request.
 func New(l objstore.Location) (*Store, error) {
-	httpClient := &http.Client{Transport: httpstore.NewTransport()}
-	client, err := newClient(l, &container.ClientOptions{ClientOptions: policy.ClientOptions{
+	transport := httpstore.NewTransport()
+	httpClient := &http.Client{Transport: httpstore.StoreTransport{Transport: transport}}
+	client, err := newClient(l, transport, &container.ClientOptions{ClientOptions: policy.ClientOptions{
 		Transport: httpClient,
 		Retry:     policy.RetryOptions{MaxRetries: httpstore.Attempts - 1, RetryDelay: retryDelay},
 	}})
@@ -58,7 +59,9 @@ func New(l objstore.Location) (*Store, error) {
 	return &Store{container: client, http: httpClient, prefix: l.Prefix}, nil
 }
 
-func newClient(l objstore.Location, options *container.ClientOptions) (*container.Client, error) {
+func newClient(
+	l objstore.Location, identityTransport http.RoundTripper, options *container.ClientOptions,
+) (*container.Client, error) {
 	account := cmp.Or(l.Account, os.Getenv("AZURE_STORAGE_ACCOUNT"))
 	key := os.Getenv("AZURE_STORAGE_KEY")
 	token := os.Getenv("AZURE_STORAGE_SAS_TOKEN")
@@ -87,7 +90,7 @@ func newClient(l objstore.Location, options *container.ClientOptions) (*containe
 		return container.NewClientWithNoCredential(address+"?"+strings.TrimPrefix(token, "?"), options)
 	}
 	credential, err := azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{
-		ClientOptions: policy.ClientOptions{Transport: options.Transport},
+		ClientOptions: policy.ClientOptions{Transport: &http.Client{Transport: identityTransport}},
 	})
 	if err != nil {
 		return nil, err

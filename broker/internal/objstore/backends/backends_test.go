@@ -200,6 +200,7 @@ func TestOnlyTheRequestedRangeIsAccepted(t *testing.T) {
 		{"bytes 2-4/9", "3", "cde", true},
 		{"bytes 2-3/4", "2", "cd", true},
 		{"bytes 2-4/9", "3", "cd", false},
+		{"bytes 2-3/9", "2", "cd", false},
 		{"bytes 2-5/9", "4", "cdef", false},
 		{"bytes 0-2/9", "3", "abc", false},
 		{"", "3", "abc", false},

@@ -49,14 +49,16 @@ func (t Transport) RoundTrip(original *http.Request) (*http.Response, error) {
 	return response, err
 }
 
+type readCloser struct {
+	io.Reader
+	io.Closer
+}
+
 func reportingBody(ctx context.Context, body io.ReadCloser) io.ReadCloser {
 	if body == nil || body == http.NoBody {
 		return body
 	}
-	return &struct {
-		io.Reader
-		io.Closer
-	}{&silence.Reader{From: body, OnProgress: func() { objstore.ReportProgress(ctx) }}, body}
+	return readCloser{&silence.Reader{From: body, OnProgress: func() { objstore.ReportProgress(ctx) }}, body}
 }
 
 // NewTransport returns a transport that uses the environment's proxy and the system's certificates. It uses HTTP/1.1,
@@ -119,7 +121,9 @@ func ContentMD5(data []byte) []byte {
 func ReadRange(body io.ReadCloser, contentLength int64, contentRange string, offset, length int64) ([]byte, error) {
 	defer body.Close()
 	startsAtOffset := contentRange == "" && offset == 0 || strings.HasPrefix(contentRange, fmt.Sprintf("bytes %d-", offset))
-	if !startsAtOffset || contentLength < 0 || contentLength > length {
+	endsEarly := contentLength < length && contentRange != "" &&
+		!strings.HasSuffix(contentRange, fmt.Sprintf("/%d", offset+contentLength))
+	if !startsAtOffset || endsEarly || contentLength < 0 || contentLength > length {
 		return nil, fmt.Errorf("requested %d bytes at offset %d, but the response has length %d and range %q; "+
 			"use an endpoint that supports ranges", length, offset, contentLength, contentRange)
 	}

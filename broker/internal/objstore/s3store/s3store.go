@@ -58,7 +58,7 @@ func New(l objstore.Location) (*Store, error) {
 			&credentials.IAM{Client: &http.Client{Transport: transport, Timeout: roleTimeout}, Region: region},
 		}),
 		Secure:     !strings.EqualFold(scheme, "http"),
-		Transport:  transport,
+		Transport:  httpstore.StoreTransport{Transport: transport},
 		Region:     region,
 		MaxRetries: httpstore.Attempts,
 	})

@@ -21,6 +21,7 @@ const slowObjectBytes = 2e6
 // serveLargeBodies responds to listings, gets and puts. The response for the key "stalled" stops in the middle.
 func serveLargeBodies(w http.ResponseWriter, r *http.Request) {
 	body := strings.Repeat(" ", slowObjectBytes)
+	w.Header().Set("ETag", `"tag"`)
 	switch {
 	case r.Method == http.MethodPut:
 		io.Copy(io.Discard, r.Body)
