@@ -127,6 +127,9 @@ func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 	for _, warning := range loaded.Warnings {
 		log.Warn(warning)
 	}
+	if err := contexts.CheckDataDir(config.Listen, config.DataDir); err != nil {
+		return nonUsageError{err}
+	}
 	if config.CoreShards > 0 {
 		reserveCPUs(config, log)
 	}
@@ -175,6 +178,10 @@ func serve(p processEnv, loaded *settings.LoadResult, readyFile string) error {
 	if err != nil {
 		systemd.notifyFailed(err)
 		return nonUsageError{err}
+	}
+	if err := contexts.RememberDataDir(config.Listen, config.DataDir); err != nil {
+		log.Warn("cannot record the relative data directory, so a start from another directory would create "+
+			"a new broker; set data to an absolute path", "error", err)
 	}
 	stopRecorder := recorder.start(filepath.Join(server.DataDir(), health.StallDumpDir), config.FlightRecorder, log)
 	defer stopRecorder()

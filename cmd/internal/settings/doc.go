@@ -7,10 +7,13 @@
 // Flags override the environment, the environment overrides the file, and the file overrides the
 // defaults. Load reports all errors together, each with the key, value, origin and remedy.
 //
+// A mistaken path can start a new, empty broker in place of the configured one. A path in the file therefore does not
+// depend on the working directory, and paths.go rejects the spellings that only a shell would understand.
+//
 // # Adding a setting
 //
 // For a numeric setting, add a row with a Key to the table in broker/limits.go; this package needs
-// no change. For any other setting, add a row to buildSettings in settings.go. Then regenerate
+// no change. For any other setting, add a row to buildSettings in settings.go, and to listKeys if it is a list. Then regenerate
 // docs/reference/settings.md:
 //
 //	go test ./cmd/internal/settings -update

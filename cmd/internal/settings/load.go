@@ -48,6 +48,9 @@ type ResolvedSetting struct {
 	precedence int // of the origin, from 0 for the default to 3 for a flag
 }
 
+// filePrecedence is the precedence of a value from the configuration file.
+const filePrecedence = 1
+
 // A LoadResult is the configuration that Load produced, with the origin of each value.
 type LoadResult struct {
 	Config     broker.Config
@@ -157,7 +160,7 @@ func Load(in Input) (*LoadResult, error) {
 	for _, s := range acceptedSettings {
 		value := ResolvedSetting{Setting: s, Text: s.Default, Origin: OriginDefault}
 		if given, ok := fromFile[s.Key]; ok {
-			value.Text, value.Origin, value.precedence = given.text, given.origin, 1
+			value.Text, value.Origin, value.precedence = given.text, given.origin, filePrecedence
 		}
 		name, fromEnv := "", ""
 		for _, candidate := range s.EnvVars {
@@ -203,7 +206,7 @@ func Load(in Input) (*LoadResult, error) {
 	// A former setting and its replacement set the same field. The replacement wins if they come from the same source.
 	slices.SortStableFunc(assignments, func(a, b ResolvedSetting) int { return a.precedence - b.precedence })
 	for _, v := range assignments {
-		if err := v.parseAndSet(&result.Config, v.Text); err != nil {
+		if err := result.assign(v); err != nil {
 			errs = append(errs, fmt.Errorf("%s is %q (%s); %w", v.Key, v.Text, v.Origin, err))
 		}
 	}
@@ -216,6 +219,22 @@ func Load(in Input) (*LoadResult, error) {
 	result.Warnings = append(result.Warnings, unusedEnvWarnings(environ)...)
 	errs = append(errs, result.Config.Validate())
 	return result, errors.Join(errs...)
+}
+
+// assign stores a value in s.Config.
+func (s *LoadResult) assign(v ResolvedSetting) error {
+	if !v.isPath() {
+		return v.parseAndSet(&s.Config, v.Text)
+	}
+	baseDir := ""
+	if v.precedence == filePrecedence {
+		baseDir = filepath.Dir(s.ConfigFile)
+	}
+	path, err := resolvePath(v.Text, baseDir)
+	if err == nil && v.Key == "data" {
+		err = checkDataDir(path, v.Text)
+	}
+	return cmp.Or(err, v.parseAndSet(&s.Config, cmp.Or(path, v.Text)))
 }
 
 func isValidObjectStore(url string) bool {
@@ -262,6 +281,13 @@ func unusedEnvWarnings(environ map[string]string) []string {
 	}
 	slices.Sort(warnings)
 	return warnings
+}
+
+// listKeys lists the settings that take several values.
+var listKeys = []string{
+	"accept_lost_lane", "auto_create", "cluster_peers", "core_cpus", "kafka_groups", "kafka_sasl_mechanisms", "kafka_tls",
+	"listener_ports", "oidc_algorithms", "profiling", "proxy_protocol_from", "tenant_publish_quotas", "tenant_quota",
+	"tier_upload",
 }
 
 // A fileValue is a value from the configuration file. Its origin has the form "file:line".
@@ -335,6 +361,10 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 		text, ok := yamlScalarText(node)
 		if !ok {
 			reject(node, "%s must be a scalar or a list of scalars; write \"%s: value\"", key.Value, key.Value)
+			continue
+		}
+		if len(node.Content) > 1 && !slices.Contains(listKeys, key.Value) {
+			reject(node, "%s takes one value, not a list; write \"%[1]s: value\"", key.Value)
 			continue
 		}
 		values[key.Value] = fileValue{text, file + ":" + strconv.Itoa(node.Line)}

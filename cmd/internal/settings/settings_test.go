@@ -382,7 +382,7 @@ func TestLoadReportsAllErrors(t *testing.T) {
 		`dev_shards is "0" (` + file + `:1)`,
 		`core_shards is "many" (environment FELIX_CORE_SHARDS)`,
 		"auth is any, and other machines can reach 0.0.0.0:5000",
-		`tls_cert is "a.pem", but tls_key is not set`,
+		`tls_cert is "` + filepath.Join(filepath.Dir(file), "a.pem") + `", but tls_key is not set`,
 	} {
 		if !strings.Contains(err.Error(), want) {
 			t.Errorf("%q is missing in:\n%v", want, err)
@@ -608,7 +608,13 @@ configuration file.
 A size is a number of bytes, or a number with the suffix KiB, MiB, GiB or TiB. A duration is a plain
 number in the unit that the table shows. A list is separated by commas. A flag that accepts true and false
 needs ~=~ before its value, as in ~--auto-create=on_read,memory~. An unknown key in the file is an error, and an unknown
-~FELIX_~ variable causes a warning. These commands help without starting a broker:
+~FELIX_~ variable causes a warning.
+
+A path may begin with the tilde for the home directory. A relative path in the file starts at the file's directory, and
+any other at the working directory. If a relative ~data~, including the default, does not exist, but led your last broker on the same
+address to another directory, ~felixd~ names that directory and exits. Create the directory to get a new broker.
+
+These commands help without starting a broker:
 
 - ~felixd config example~ prints a sample file with every setting.
 - ~felixd config show --effective~ prints every value and its source.
