@@ -81,7 +81,7 @@ func TestClientWaitsForItsQuota(t *testing.T) {
 	const perSec = 25
 	b := mustStart(t, Config{Admin: "127.0.0.1:0", Quotas: QuotaConfig{Default: Quota{MsgsPerSec: perSec}, Burst: time.Millisecond}})
 	ctx := testContext(t)
-	if err := b.CreateStream(ctx, StreamConfig{Name: "orders"}); err != nil {
+	if err := b.CreateStream(ctx, StreamConfig{Name: "orders", InMemory: true}); err != nil {
 		t.Fatal(err)
 	}
 	c := mustDial(t, b, client.WithTuning(client.Tuning{Backoff: time.Millisecond, MaxBackoff: time.Millisecond}))
@@ -122,7 +122,7 @@ func TestIdempotentPublisherKeepsItsOrderUnderAQuota(t *testing.T) {
 func testIdempotentPublisherKeepsItsOrderUnderAQuota(t *testing.T) {
 	b := mustStart(t, Config{Quotas: QuotaConfig{Tenants: map[string]Quota{DefaultName: {MsgsPerSec: 500}}, Burst: time.Millisecond}})
 	ctx := testContext(t)
-	if err := b.CreateStream(ctx, StreamConfig{Name: "orders"}); err != nil {
+	if err := b.CreateStream(ctx, StreamConfig{Name: "orders", InMemory: true}); err != nil {
 		t.Fatal(err)
 	}
 	c := mustDial(t, b, client.WithTuning(client.Tuning{Backoff: time.Millisecond, MaxBackoff: time.Millisecond}))
@@ -148,7 +148,7 @@ func TestClientWaitsForItsRequests(t *testing.T) {
 	for len(names) < 15 || b.reporter.stats().RequestsRejected == 0 {
 		name := fmt.Sprintf("orders-%d", len(names))
 		names = append(names, name)
-		if err := b.CreateStream(ctx, StreamConfig{Name: name}); err != nil {
+		if err := b.CreateStream(ctx, StreamConfig{Name: name, InMemory: true}); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := c.Publish(ctx, name, []byte("record 0")); err != nil {

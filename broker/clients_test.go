@@ -153,7 +153,7 @@ func (f *httpFixture) checkCache() {
 	f.want(204, "DELETE "+value, "", "If-Match", replaced.Get("ETag"))
 	f.want(404, "GET "+value, "")
 
-	f.administer("DELETE "+httpCache, "{}", nil)
+	f.administer("DELETE "+httpCache, `{"cache": "c"}`, nil)
 	f.administer("POST "+httpNamespace+"/caches", `{"cache": "c"}`, nil)
 	f.want(204, "PUT "+value+"?ttl_ms=100", "new")
 	f.want(412, "PUT "+value, "", "If-Match", created.Get("ETag"))

@@ -67,7 +67,7 @@ func TestClockSteps(t *testing.T) {
 	streams := []StreamConfig{
 		{Name: "kept", Durable: true, Retention: Retention{MaxAge: time.Hour}},
 		{Name: "periodic", Durable: true, FsyncMode: Periodic, HasFsyncMode: true},
-		{Name: "memory", Retention: Retention{MaxAge: time.Hour}},
+		{Name: "memory", Retention: Retention{MaxAge: time.Hour}, InMemory: true},
 		// These records expire in real time during the test. Each round waits until they have
 		// expired.
 		{Name: "short", Durable: true, Retention: Retention{MaxAge: time.Second}},

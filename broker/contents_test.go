@@ -29,7 +29,7 @@ func TestContents(t *testing.T) {
 	ctx, c := testContext(t), mustDial(t, b)
 	for _, durable := range []bool{true, false} {
 		name := fmt.Sprintf("durable-%v", durable)
-		if err := b.CreateStream(ctx, StreamConfig{Name: name, Shards: 2, Durable: durable}); err != nil {
+		if err := b.CreateStream(ctx, StreamConfig{Name: name, Shards: 2, InMemory: !durable}); err != nil {
 			t.Fatal(err)
 		}
 		start := time.Now().Truncate(time.Microsecond)
@@ -84,7 +84,7 @@ func TestTrimRejectsAnOffsetBeyondTheEnd(t *testing.T) {
 	for name, durable := range map[string]bool{"durable": true, "in memory": false} {
 		memnet.Run(t, name, func(t *testing.T) {
 			f := newTestCluster(t, "a")
-			f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "jobs", Shards: 2, Durable: durable}))
+			f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "jobs", Shards: 2, InMemory: !durable}))
 			c := f.dial("a")
 			for _, shard := range []uint32{0, 0, 1} {
 				f.must(errorOf(c.Publish(f.ctx, "jobs", []byte("x"), client.ToShard(shard))))

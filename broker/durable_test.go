@@ -34,7 +34,7 @@ func TestRestart(t *testing.T) {
 			for _, config := range []StreamConfig{
 				{Name: "orders", Shards: shards, Durable: true, FsyncMode: Periodic, OnSlow: DropOld, Retention: Retention{MaxAge: time.Hour}},
 				{Name: "deleted", Durable: true},
-				{Name: "memory"},
+				{Name: "memory", InMemory: true},
 			} {
 				if err := b.CreateStream(ctx, config); err != nil {
 					t.Fatal(err)

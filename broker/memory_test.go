@@ -24,7 +24,7 @@ func TestMemoryBudget(t *testing.T) {
 func TestSmallestBudgetLeavesRoomForWindows(t *testing.T) {
 	b := mustStart(t, Config{MemoryBudget: minMemoryBudget})
 	ctx := testContext(t)
-	if err := b.CreateStream(ctx, StreamConfig{Name: "orders"}); err != nil {
+	if err := b.CreateStream(ctx, StreamConfig{Name: "orders", InMemory: true}); err != nil {
 		t.Fatal(err)
 	}
 	c := mustDial(t, b)

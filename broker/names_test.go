@@ -137,7 +137,7 @@ func TestSizes(t *testing.T) {
 	ctx := longContext(t) // four of the records have the maximum size
 	for _, durable := range []bool{false, true} {
 		name := fmt.Sprintf("sizes-%v", durable)
-		if err := b.CreateStream(ctx, StreamConfig{Name: name, Durable: durable}); err != nil {
+		if err := b.CreateStream(ctx, StreamConfig{Name: name, InMemory: !durable}); err != nil {
 			t.Fatal(err)
 		}
 		c := mustDial(t, b)

@@ -239,7 +239,7 @@ func TestPatternThatMatches10000Streams(t *testing.T) {
 	names := make([]string, count)
 	for i := range names {
 		names[i] = fmt.Sprintf("orders.%05d", i)
-		p.must(b.CreateStream(p.ctx, StreamConfig{Name: names[i]}))
+		p.must(b.CreateStream(p.ctx, StreamConfig{Name: names[i], InMemory: true}))
 	}
 	if got := p.list(p.writer, "orders.*"); !slices.Equal(got, names) {
 		t.Errorf("listed %d streams, want %d", len(got), count)

@@ -89,7 +89,7 @@ func (f *testCluster) deletionCases(c *client.Client) []deletionCase {
 		}},
 		{"<deleted cache>", func(marker string) func() {
 			f.must(c.Cache("deleted").Put(ctx, marker, []byte(marker), 0))
-			return func() { rest("DELETE", "default/namespaces/default/caches/deleted", "") }
+			return func() { rest("DELETE", "default/namespaces/default/caches/deleted", `{"cache": "deleted"}`) }
 		}},
 		{"<deleted tenant>", func(marker string) func() {
 			create(model.StreamConfig{Tenant: "other", Name: "s"})

@@ -3,6 +3,7 @@ package broker
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"time"
 
 	"felix/broker/internal/base/model"
@@ -41,7 +42,11 @@ type StreamConfig struct {
 	Kind    StreamKind
 	Shards  uint32 // 1 to 10,000; 0 means 1; more than 1,024 require cluster version 17
 	Routing Routing
-	Durable bool // store records on disk, not only in memory
+
+	// InMemory keeps the records in memory only, so that a restart or a change of leader loses them.
+	InMemory bool
+	// Durable states that the records must be stored on disk, which is the default. It excludes InMemory.
+	Durable bool
 
 	// OnSlow is the policy for a subscriber whose queue is full. Unless HasOnSlow is set, the zero
 	// value means CatchUp for a durable stream and Config.SubQueuePolicy for an in-memory stream.
@@ -111,6 +116,9 @@ type Tiering struct {
 // CreateStream creates a stream, and its tenant and namespace if they do not exist. It succeeds if the
 // stream already exists with the same configuration.
 func (b *Broker) CreateStream(ctx context.Context, config StreamConfig) error {
+	if config.Durable && config.InMemory {
+		return fmt.Errorf("create stream %q: it cannot be both durable and in memory; set only one of the two", config.Name)
+	}
 	return b.catalog.CreateStreamWithParents(ctx, config.toModel())
 }
 
@@ -124,7 +132,7 @@ func (c StreamConfig) toModel() model.StreamConfig {
 		Kind:            model.Kind(c.Kind),
 		Shards:          c.Shards,
 		Routing:         c.Routing,
-		Durable:         c.Durable,
+		Durable:         !c.InMemory,
 		OnSlow:          c.OnSlow,
 		HasOnSlow:       c.HasOnSlow,
 		FsyncMode:       c.FsyncMode,

@@ -19,12 +19,16 @@ func TestConversionsKeepEveryField(t *testing.T) {
 				tiering := got.Interface().(model.Tiering)
 				got = reflect.ValueOf(Tiering{tiering.IsEnabled, tiering.LocalMaxAge, tiering.LocalMaxBytes})
 			}
+			if field.Name == "InMemory" {
+				got = reflect.ValueOf(!internal.(model.StreamConfig).Durable)
+			}
 			if !want.IsZero() && fmt.Sprint(got) != fmt.Sprint(want) {
 				t.Errorf("%T.%s: got %v, want %v", public, field.Name, got, want)
 			}
 		}
 	}
 	err := quick.Check(func(stream StreamConfig, delivery DeliveryLimits) bool {
+		stream.Durable = !stream.InMemory
 		check(stream, stream.toModel())
 		check(delivery, delivery.withBudget(1))
 		return !t.Failed()

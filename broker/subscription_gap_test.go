@@ -21,7 +21,7 @@ func TestSubscriptionReportsAGapAtTheEndOfTheShard(t *testing.T) {
 		memnet.Run(t, name, func(t *testing.T) {
 			f := &lossTest{testCluster: newTestCluster(t, "a")}
 			durable := name != "in memory"
-			f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "jobs", Shards: 1, Durable: durable}))
+			f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "jobs", Shards: 1, InMemory: !durable}))
 			c := f.dial("a")
 			data := make([]byte, 64<<10)
 			for range records {

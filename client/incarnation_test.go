@@ -35,7 +35,7 @@ func newTestDeployment(t *testing.T, durable bool) *testDeployment {
 	s.config.Cores = 1
 	s.config.Log.SegmentBytes = 1 << 20
 	s.stream = broker.StreamConfig{
-		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", Durable: durable,
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", InMemory: !durable,
 	}
 	s.cache = s.stream
 	s.cache.Name = "locks"

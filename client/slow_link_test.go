@@ -282,7 +282,7 @@ func TestDeleteStreamSparesARecreatedStream(t *testing.T) {
 	atEachOutage(t, func(t *testing.T, f *linkFixture, scheduleOutage func(func())) {
 		isRecreated := false
 		scheduleOutage(func() { // The creation fails if the first stream still exists, because the settings differ.
-			isRecreated = f.broker.CreateStream(f.ctx, broker.StreamConfig{Name: "s", Shards: 3}) == nil
+			isRecreated = f.broker.CreateStream(f.ctx, broker.StreamConfig{Name: "s", Shards: 3, InMemory: true}) == nil
 		})
 		err := f.DeleteStream(f.ctx, "s")
 		f.outage.Wait()

@@ -315,7 +315,7 @@ func TestRequestOutlivesOtherConnections(t *testing.T) {
 	check(t, err)
 	defer embedded.Close()
 	check(t, embedded.CreateStream(within(t), broker.StreamConfig{
-		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "prices", Shards: 1,
+		Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "prices", Shards: 1, InMemory: true,
 	}))
 	dial := func() *Client {
 		c, err := Dial(within(t), embedded.Addr().String(), WithCAFile(embedded.CAFile()), WithTransport(TCP))

@@ -25,7 +25,7 @@ type CacheContents struct {
 }
 
 // A CacheRequest creates a cache (POST) or changes its settings (PATCH). The fields have the same
-// meaning as in [StreamRequest], except that a new cache is durable by default.
+// meaning as in [StreamRequest].
 type CacheRequest struct {
 	Cache       string  `json:"cache,omitempty"`
 	DisplayName *string `json:"display_name,omitempty"`
@@ -36,4 +36,11 @@ type CacheRequest struct {
 	Consistency       *string `json:"consistency,omitempty"`
 	Durable           *bool   `json:"durable,omitempty"`
 	FsyncMode         *string `json:"fsync_mode,omitempty"`
+}
+
+// A CacheDeletion confirms the deletion of a whole cache. The path alone does not suffice, because some HTTP
+// libraries reduce the path of the key ".." to the path of its cache.
+type CacheDeletion struct {
+	// Cache repeats the name of the cache.
+	Cache string `json:"cache,omitzero"`
 }

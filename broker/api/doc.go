@@ -4,7 +4,7 @@
 //
 //	c := &api.Client{BaseURL: "http://" + adminAddr, Token: api.StaticToken(key)}
 //	path := api.NamespacePath("default", "default") + "/streams"
-//	request := api.StreamRequest{Stream: "orders", Durable: new(true)}
+//	request := api.StreamRequest{Stream: "orders"}
 //	if _, err := c.Do(ctx, http.MethodPost, path, request, nil); err != nil {
 //		return err
 //	}

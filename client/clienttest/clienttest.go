@@ -98,6 +98,7 @@ func (b *Broker) Stream(name string, shards int) {
 		Namespace: broker.DefaultName,
 		Name:      name,
 		Shards:    uint32(shards),
+		InMemory:  true,
 		OnSlow:    broker.Block,
 	})
 	if err != nil {

@@ -140,7 +140,7 @@ func (a *app) runDemo(ctx context.Context, perPublisher int, memory bool) error 
 		Name: demoStreamName, Shards: demoShardCount, Durable: true, FsyncMode: broker.OnCommit, HasFsyncMode: true,
 	}
 	if memory {
-		config = broker.StreamConfig{Name: demoStreamName, Shards: demoShardCount, OnSlow: broker.Block}
+		config = broker.StreamConfig{Name: demoStreamName, Shards: demoShardCount, OnSlow: broker.Block, InMemory: true}
 	}
 	if err := server.CreateStream(ctx, config); err != nil {
 		return &userError{exitFailure, "cannot create the demo stream", err.Error(), "retry the command"}

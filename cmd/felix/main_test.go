@@ -186,7 +186,7 @@ func TestListReadsEveryPage(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	const streams = 1005 // more than a page
 	for i := range streams {
-		if err := f.broker.CreateStream(t.Context(), broker.StreamConfig{Name: "s" + string(rune('a'+i%26)) + strings.Repeat("x", i/26)}); err != nil {
+		if err := f.broker.CreateStream(t.Context(), broker.StreamConfig{Name: "s" + string(rune('a'+i%26)) + strings.Repeat("x", i/26), InMemory: true}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -498,7 +498,11 @@ func (a *app) removeResourceCommand(kind, contents string) *cobra.Command {
 				return err
 			}
 		}
-		if _, err := c.do(cmd.Context(), http.MethodDelete, a.resourcePath(kind, name), nil, nil); err != nil {
+		var body any
+		if kind == "cache" {
+			body = api.CacheDeletion{Cache: name}
+		}
+		if _, err := c.do(cmd.Context(), http.MethodDelete, a.resourcePath(kind, name), body, nil); err != nil {
 			return explainRejection(err, fmt.Sprintf("%s %q was not removed", kind, name), kind, name)
 		}
 		return a.printDataOrText(removalResult{name, c.brokerAddr}, "removed %s %s at %s\n", kind, name, c.brokerAddr)

@@ -95,7 +95,11 @@ func (f Felix) CreateStream(ctx context.Context, name string, c Config) error {
 }
 
 func (f Felix) deleteResource(ctx context.Context, kind, name string) error {
-	_, err := f.AdminRequest(ctx, http.MethodDelete, f.collectionPath(kind)+"/"+url.PathEscape(name), nil)
+	var body any
+	if kind == "cache" {
+		body = api.CacheDeletion{Cache: name}
+	}
+	_, err := f.AdminRequest(ctx, http.MethodDelete, f.collectionPath(kind)+"/"+url.PathEscape(name), body)
 	return err
 }
 

@@ -119,7 +119,7 @@ func (s *testBroker) grant(user, role string) {
 }
 
 func (s *testBroker) create(name string, shards uint32, durable bool) {
-	check(s.t, s.CreateStream(s.t.Context(), broker.StreamConfig{Name: name, Shards: shards, Durable: durable}))
+	check(s.t, s.CreateStream(s.t.Context(), broker.StreamConfig{Name: name, Shards: shards, InMemory: !durable}))
 }
 
 // fill appends one batch of n equal records to the first shard.

@@ -36,7 +36,7 @@ import (
 // Limits of the admin listener.
 const (
 	maxConnections     = 64
-	maxHeaderBytes     = 16 << 10 // net/http allows 4 KiB more, so the largest token fits
+	maxHeaderBytes     = 112 << 10 // the longest cache key with every byte escaped, and the largest token
 	maxBodyBytes       = 64 << 10
 	maxProfileDuration = 60 * time.Second
 	headerTimeout      = 5 * time.Second
@@ -261,9 +261,13 @@ func (s *Server) logPanic(r *http.Request) {
 
 func (s *Server) dispatch(w http.ResponseWriter, r *http.Request) {
 	defer s.logPanic(r)
-	if s.active.Load() {
+	switch {
+	case !isCleanPath(r.URL.EscapedPath()):
+		writeInvalid(w, `the path %.200q has an empty segment, "." or ".."; remove it, `+
+			"and give such a cache key in the query parameter key", r.URL.EscapedPath())
+	case s.active.Load():
 		s.mux.ServeHTTP(w, r)
-	} else {
+	default:
 		s.serveStartup(w, r)
 	}
 }
@@ -335,7 +339,7 @@ func (s *Server) registerRoutes() {
 			advice = "this listener serves only records, queues and caches, so use the admin address for other requests"
 		}
 		writeUnsupported(w, http.StatusNotFound, api.CodeNotFound,
-			fmt.Sprintf("no route matches %s; %s", r.URL.Path, advice))
+			fmt.Sprintf("no route matches %.1000s; %s", r.URL.Path, advice))
 	})
 	s.registerRoute("GET /{$}", s.getIndex)
 	s.registerRoute("GET /live", s.getLive)
@@ -508,7 +512,7 @@ func (m methodHandlers) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set("Allow", strings.Join(allowed, ", "))
 	writeUnsupported(w, http.StatusMethodNotAllowed, api.CodeMethodNotAllowed,
-		fmt.Sprintf("%s accepts %s, not %s", r.URL.Path, strings.Join(allowed, ", "), r.Method))
+		fmt.Sprintf("%.1000s accepts %s, not %s", r.URL.Path, strings.Join(allowed, ", "), r.Method))
 }
 
 func (s *Server) getIndex(w http.ResponseWriter, r *http.Request) {

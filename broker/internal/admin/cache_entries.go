@@ -52,6 +52,9 @@ func (s *Server) registerCacheEntryRoutes() {
 	register("GET "+counterPath, cache.GetCounter, (*entryHandler).serveCounter)
 	register("POST "+counterPath, cache.AddCounter, (*entryHandler).addToCounter)
 	register("DELETE "+counterPath, cache.DeleteCounter, (*entryHandler).change)
+	for _, path := range []string{valuePath, counterPath} {
+		s.mux.Handle(strings.TrimSuffix(path, "/{cache_key}"), withKeyFromQuery(s.routes[path]))
+	}
 }
 
 // An entryHandler serves one request for a value or a counter. Its methods either write a response or return an error.

@@ -13,7 +13,7 @@ import (
 // toStreamRequest returns the settings that a cache has in common with a stream, so that the same
 // code can validate both.
 func toStreamRequest(b *api.CacheRequest) *api.StreamRequest {
-	return &api.StreamRequest{Stream: b.Cache, Shards: b.Shards,
+	return &api.StreamRequest{Stream: b.Cache, Shards: b.Shards, ReplicationFactor: b.ReplicationFactor,
 		Consistency: b.Consistency, Durable: b.Durable, FsyncMode: b.FsyncMode}
 }
 
@@ -22,17 +22,17 @@ func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
-	body := api.CacheRequest{Durable: new(true)}
+	var body api.CacheRequest
 	if !readBody(w, r, &body) {
-		return
-	}
-	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
-		writeFailure(w, err)
 		return
 	}
 	config, err := parseStreamConfig(toStreamRequest(&body))
 	if err != nil {
 		writeInvalid(w, "%v", err)
+		return
+	}
+	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
+		writeFailure(w, err)
 		return
 	}
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
@@ -92,6 +92,15 @@ func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
 	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache")
+	var body api.CacheDeletion
+	if r.ContentLength != 0 && !readBody(w, r, &body) {
+		return
+	}
+	if body.Cache != name && !isPublishedCLI(r) {
+		writeInvalid(w, `nothing was deleted; to delete the cache with all its keys, send the body {"cache": %.100q}; `+
+			`to delete a key such as "..", use the query parameter key`, name)
+		return
+	}
 	writeNoContent(w, s.config.Catalog.Caches.Delete(r.Context(), tenant, namespace, name))
 }
 

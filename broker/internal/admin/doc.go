@@ -88,6 +88,16 @@
 //
 // A broker can have a second Server for applications, which registers only the routes of isApplicationRoute.
 //
+// # Paths
+//
+// A cache key is arbitrary text, and may come from an application's users. Three rules keep it from changing the
+// target of a request:
+//
+//   - A path with an empty segment, "." or ".." is rejected instead of redirected.
+//   - The query parameter key can replace the last segment, because no client or proxy rewrites a query.
+//   - Some clients clean a path themselves, and send /caches/C for the key "..". The deletion of a cache
+//     therefore needs a body that repeats its name. No other object that can be deleted may be called "..".
+//
 // # Threading
 //
 // net/http runs one goroutine per connection. Handlers call the catalog and the shards, which post the
@@ -136,10 +146,9 @@
 //   - A reset sends the previewed offsets back, so the broker stores no preview. "latest" or a time could
 //     resolve differently a second time. The query parameters incarnation and revision likewise tie a change
 //     to the stream or API key that the user has seen.
-//   - Unknown fields in a body are rejected. Ignoring a misspelled "durable" would lose records.
-//   - A stream is kept in memory unless the request sets durable, which the felix command does. Only
-//     durable streams have an fsync_mode, and their on_slow defaults to catch_up. A cache is durable by
-//     default, because the published tools cannot set that field for a cache.
+//   - Unknown fields in a body are rejected. Ignoring a misspelled "retention" could lose records.
+//   - A stream or cache is durable unless the request sets durable to false. Such a request may ask for no
+//     fsync_mode, no quorum and no replicas. The on_slow of a durable stream defaults to catch_up.
 //   - The fields kind, consistency, delivery and region are stored and returned, but have no effect.
 //   - The replication factor belongs to the cluster. In a request, replication_factor may have any value up
 //     to the cluster's factor, because the published tools send 1 by default. A response has the real number.

@@ -44,7 +44,7 @@ func TestGroups(t *testing.T) {
 	f := startFixture(t, true)
 	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
-	f.do("POST", streams, `{"stream":"m"}`)
+	f.do("POST", streams, `{"stream":"m","durable":false}`)
 	const path = streams + "/s/groups"
 	f.wantError("GET", streams+"/m/groups", "", 400, "invalid_request", "in memory")
 	f.wantError("GET", streams+"/x/groups", "", 404, "not_found", "stream not found")

@@ -34,7 +34,7 @@ func TestKafkaGroupsArePagedWithNativeGroups(t *testing.T) {
 	f.server.config.Health = kafkaHealth{f.server.config.Health}
 	f.createNamespace()
 	f.do("POST", streams, `{"stream":"s","durable":true,"shards":2}`)
-	f.do("POST", streams, `{"stream":"m"}`)
+	f.do("POST", streams, `{"stream":"m","durable":false}`)
 	for _, name := range []string{"a", "b", "x", "y"} {
 		f.as("", "POST", streams+"/s/groups", `{"group":"`+name+`"}`, 201, nil)
 	}

@@ -191,8 +191,8 @@ var operationGroups = []operationGroup{{
 	}, {
 		route:   "POST " + namespacePath + "/streams",
 		summary: "Create a stream",
-		description: `Creates a stream in an existing namespace. Unlike ~felix stream create~,
-			this operation creates an in-memory stream unless ~durable~ is true. It fails with
+		description: `Creates a stream in an existing namespace. The stream is durable unless
+			~durable~ is false, which excludes ~Quorum~ and further replicas. It fails with
 			~conflict~ if the stream exists with different settings, and with ~limit_exceeded~
 			if the tenant's quota or the catalog allows no further streams or shards.`,
 		idempotence: idempotentCreate,
@@ -466,8 +466,8 @@ var operationGroups = []operationGroup{{
 	}},
 }, {
 	title: "Caches",
-	introduction: `These operations manage caches. Values and counters are not available over
-		HTTP; use a client library or ~felix cache~.`,
+	introduction: `These operations manage caches. [Values and counters](#values-and-counters) have their own
+		operations.`,
 	operations: []operation{{
 		route:   "GET " + namespacePath + "/caches",
 		summary: "List caches",
@@ -500,9 +500,11 @@ var operationGroups = []operationGroup{{
 		request:     api.CacheRequest{},
 		response:    api.Cache{},
 	}, {
-		route:       "DELETE " + namespacePath + "/caches/{cache}",
-		summary:     "Delete a cache",
-		description: "Deletes the cache with all its values and counters.",
+		route:   "DELETE " + namespacePath + "/caches/{cache}",
+		summary: "Delete a cache",
+		description: `Deletes the cache with all its values and counters. Without a body that repeats the
+			name, it fails with ~invalid_request~, unless it comes from ~felixctl~.`,
+		request:     api.CacheDeletion{},
 		idempotence: idempotentDelete,
 	}},
 }, {

@@ -91,7 +91,9 @@ var ifMatchHeader = parameter{"If-Match", "string", "The ~ETag~ that the value m
 var cacheEntryOperations = operationGroup{
 	title: "Values and counters",
 	introduction: `These operations use an existing cache through any broker. A permission on the key or on a prefix
-		suffices. Reading a missing key fails with ~not_found~ and the reason ~key_not_found~.`,
+		suffices. Reading a missing key fails with ~not_found~ and the reason ~key_not_found~.
+		Each operation also takes the key from the query, as in ~.../values?key=KEY~ and ~.../counters?key=KEY~. Use that
+		form for arbitrary keys, because a path cannot carry the keys ~.~, ~..~ and ~/~, or the empty key.`,
 	operations: []operation{{
 		route:       "GET " + valuePath,
 		summary:     "Get a value",

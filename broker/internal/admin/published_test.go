@@ -113,7 +113,7 @@ func TestPublishedCommands(t *testing.T) {
 				t.Errorf("%s: %d %s, want %d", p.command, status, text, want)
 			}
 		}
-		status, text := f.do(p.method, p.path, p.body, "Authorization", root)
+		status, text := f.do(p.method, p.path, p.body, "Authorization", root, "User-Agent", "", "Accept", "*/*")
 		var got, want any
 		json.Unmarshal([]byte(text), &got)
 		json.Unmarshal([]byte(p.responseBody), &want)
@@ -132,7 +132,7 @@ func TestShardAssignmentsArePaginated(t *testing.T) {
 	var want []string
 	// a cursor with "/" as its separator would sort these differently
 	for _, name := range []string{"a", "a-b", "a.b", "aa"} {
-		f.do("POST", streams, fmt.Sprintf(`{"stream":%q,"shards":2}`, name))
+		f.do("POST", streams, fmt.Sprintf(`{"stream":%q,"shards":2,"durable":false}`, name))
 		want = append(want, name+"0", name+"1")
 	}
 	var got []string

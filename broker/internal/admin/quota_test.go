@@ -46,9 +46,9 @@ func TestQuota(t *testing.T) {
 	f.wantError("PUT", path, `{"bytes_per_sec":-2}`, 400, "invalid_request", "-1 for unlimited")
 	f.wantError("PUT", path, `{"bytes":1}`, 400, "invalid_request", `"bytes"`)
 	f.wantError("POST", path, `{}`, 405, "method_not_allowed", "GET, PUT, DELETE")
-	f.do("POST", streams, `{"stream":"a"}`)
-	f.do("POST", streams, `{"stream":"b"}`)
-	f.wantError("POST", streams, `{"stream":"c"}`, 409, "limit_exceeded", "2 streams")
+	f.do("POST", streams, `{"stream":"a","durable":false}`)
+	f.do("POST", streams, `{"stream":"b","durable":false}`)
+	f.wantError("POST", streams, `{"stream":"c","durable":false}`, 409, "limit_exceeded", "2 streams")
 	f.want("DELETE", path, "", 204, "")
 	f.want("GET", path, "", 200, quota(none))
 }

@@ -56,15 +56,15 @@ func TestNamespaces(t *testing.T) {
 
 func TestStreams(t *testing.T) {
 	f := newFixture(t)
-	f.wantError("POST", streams, `{"stream":"s"}`, 404, "not_found", "t1")
+	f.wantError("POST", streams, `{"stream":"s","durable":false}`, 404, "not_found", "t1")
 	f.createNamespace()
 	const plain = `{"stream":"s","kind":"Stream","shards":1,"replication_factor":1,"consistency":"Leader","delivery":"AtLeastOnce","durable":false,"on_slow":"drop_new"}`
-	f.want("POST", streams, `{"stream":"s"}`, 201, plain)
-	f.want("POST", streams, `{"stream":"s"}`, 200, plain)
+	f.want("POST", streams, `{"stream":"s","durable":false}`, 201, plain)
+	f.want("POST", streams, `{"stream":"s","durable":false}`, 200, plain)
 	f.want("GET", streams+"/s", "", 200, withEmptyContents(plain, 1))
-	f.wantError("POST", streams, `{"stream":"s","shards":2}`, 409, "conflict", "shards", "1", "2")
+	f.wantError("POST", streams, `{"stream":"s","shards":2,"durable":false}`, 409, "conflict", "shards", "1", "2")
 
-	const full = `{"stream":"q","kind":"Queue","shards":8,"replication_factor":1,"retention":{"max_age_seconds":60,"max_size_bytes":1048576},"consistency":"Quorum","delivery":"AtMostOnce","durable":false,"region":"eu","routing":"jump_hash","on_slow":"block"}`
+	const full = `{"stream":"q","kind":"Queue","shards":8,"replication_factor":1,"retention":{"max_age_seconds":60,"max_size_bytes":1048576},"consistency":"Leader","delivery":"AtMostOnce","durable":false,"region":"eu","routing":"jump_hash","on_slow":"block"}`
 	f.want("POST", streams, full, 201, full)
 	f.want("GET", streams, "", 200, `{"items":[`+withEmptyContents(full, 0)+`,`+withEmptyContents(plain, 0)+`]}`)
 
@@ -80,18 +80,18 @@ func TestStreams(t *testing.T) {
 	f.want("DELETE", streams+"/s", "", 204, "")
 	f.wantError("GET", streams+"/s", "", 404, "not_found", "s")
 	f.wantError("DELETE", streams+"/s", "", 404, "not_found", "s")
-	f.want("POST", streams, `{"stream":"s"}`, 201, plain)
+	f.want("POST", streams, `{"stream":"s","durable":false}`, 201, plain)
 }
 
 func TestDurableStreams(t *testing.T) {
 	f := startFixture(t, true)
 	f.createNamespace()
 	const plain = `{"stream":"s","kind":"Stream","shards":1,"replication_factor":1,"consistency":"Leader","delivery":"AtLeastOnce","durable":true,"on_slow":"catch_up","fsync_mode":"on_commit"}`
-	f.want("POST", streams, `{"stream":"s","durable":true}`, 201, plain)
+	f.want("POST", streams, `{"stream":"s"}`, 201, plain)
 	f.want("POST", streams, `{"stream":"s","durable":true}`, 200, plain)
 	f.want("POST", streams, plain, 200, plain)
 	f.want("GET", streams+"/s", "", 200, withEmptyContents(plain, 1))
-	f.wantError("POST", streams, `{"stream":"s"}`, 409, "conflict", "durable", "true")
+	f.wantError("POST", streams, `{"stream":"s","durable":false}`, 409, "conflict", "durable", "true")
 	f.wantError("POST", streams, `{"stream":"s","durable":true,"fsync_mode":"none"}`, 409, "conflict", "fsync mode", "on_commit", "none")
 
 	const full = `{"stream":"q","kind":"Stream","shards":2,"replication_factor":1,"retention":{"max_age_seconds":60,"max_size_bytes":1048576},"consistency":"Leader","delivery":"AtLeastOnce","durable":true,"on_slow":"drop_new","fsync_mode":"periodic"}`
@@ -107,7 +107,7 @@ func TestDurableStreams(t *testing.T) {
 	f.wantError("PATCH", streams+"/s", `{"on_slow":"x"}`, 400, "invalid_request", "catch_up, drop_new, drop_old or block")
 	f.wantError("PATCH", streams+"/s", `{"durable":false}`, 409, "conflict", "durable")
 
-	f.do("POST", streams, `{"stream":"m"}`)
+	f.do("POST", streams, `{"stream":"m","durable":false}`)
 	f.wantError("PATCH", streams+"/m", `{"fsync_mode":"none"}`, 400, "invalid_request", "in memory")
 	f.want("DELETE", streams+"/s", "", 204, "")
 }
@@ -135,8 +135,8 @@ func TestCaches(t *testing.T) {
 	f.want("GET", streams, "", 200, `{"items":[]}`)
 	f.want("POST", caches, `{"cache":"m","durable":false}`, 201,
 		`{"cache":"m","display_name":"","shards":1,"replication_factor":1,"consistency":"Leader","durable":false}`)
-	f.want("DELETE", caches+"/c", "", 204, "")
-	f.wantError("DELETE", caches+"/c", "", 404, "not_found", "cache not found")
+	f.want("DELETE", caches+"/c", `{"cache":"c"}`, 204, "")
+	f.wantError("DELETE", caches+"/c", `{"cache":"c"}`, 404, "not_found", "cache not found")
 }
 
 func TestInvalidStreamsAreRejected(t *testing.T) {
@@ -155,7 +155,7 @@ func TestInvalidStreamsAreRejected(t *testing.T) {
 		`{"stream":"s","shards":-1}`:                                            {"shards is a JSON number"},
 		`{"stream":"s","shards":1.5}`:                                           {"shards is a JSON number"},
 		`{"stream":"s","durable":true}`:                                         {"durable is true, but this broker has no write-ahead log"},
-		`{"stream":"s","fsync_mode":"none"}`:                                    {`fsync_mode is "none", but the stream is in memory`},
+		`{"stream":"s","durable":false,"fsync_mode":"none"}`:                    {`fsync_mode is "none", but the data is in memory`},
 		`{"stream":"s","durable":true,"fsync_mode":"often"}`:                    {"on_commit, periodic or none"},
 		`{"stream":"s","durable":true,"on_slow":"x"}`:                           {"catch_up, drop_new, drop_old or block"},
 		`{"stream":"s","replication_factor":3}`:                                 {"replication_factor is 3, but this broker is standalone"},
@@ -164,11 +164,11 @@ func TestInvalidStreamsAreRejected(t *testing.T) {
 		`{"stream":"s","consistency":"x"}`:                                      {"Leader or Quorum"},
 		`{"stream":"s","delivery":"x"}`:                                         {"AtLeastOnce or AtMostOnce"},
 		`{"stream":"s","routing":"x"}`:                                          {"modulo or jump_hash"},
-		`{"stream":"s","on_slow":"catch_up"}`:                                   {`on_slow is "catch_up"; give drop_new, drop_old or block`},
+		`{"stream":"s","durable":false,"on_slow":"catch_up"}`:                   {`on_slow is "catch_up"; give drop_new, drop_old or block`},
 		`{"stream":"s","retention":{"max_age_seconds":0}}`:                      {"max_age_seconds is 0"},
 		`{"stream":"s","retention":{"max_size_bytes":18446744073709551615}}`:    {"max_size_bytes is 18446744073709551615"},
 		`{"stream":"s","retention":{"max_age":1}}`:                              {`"max_age"`},
-		`{"stream":"s","shards":0,"fsync_mode":"none","kind":"x"}`:              {"shards is 0", "fsync_mode is", "kind is"},
+		`{"stream":"s","shards":0,"fsync_mode":"x","kind":"x"}`:                 {"shards is 0", "fsync_mode is", "kind is"},
 	} {
 		f.wantError("POST", streams, body, 400, "invalid_request", words...)
 	}
@@ -179,7 +179,7 @@ func TestStreamListIsPaginated(t *testing.T) {
 	f := newFixture(t)
 	f.createNamespace()
 	for i := range 7 {
-		f.do("POST", streams, fmt.Sprintf(`{"stream":"s%d"}`, i))
+		f.do("POST", streams, fmt.Sprintf(`{"stream":"s%d","durable":false}`, i))
 	}
 	item := func(i int) string {
 		return withEmptyContents(fmt.Sprintf(`{"stream":"s%d","kind":"Stream","shards":1,"replication_factor":1,"consistency":"Leader","delivery":"AtLeastOnce","durable":false,"on_slow":"drop_new"}`, i), 0)

@@ -52,13 +52,13 @@ func (s *Server) createStream(w http.ResponseWriter, r *http.Request) {
 	if !readBody(w, r, &body) {
 		return
 	}
-	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
-		writeFailure(w, err)
-		return
-	}
 	config, err := parseStreamConfig(&body)
 	if err != nil {
 		writeInvalid(w, "%v", err)
+		return
+	}
+	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
+		writeFailure(w, err)
 		return
 	}
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
@@ -271,7 +271,8 @@ func parseStreamConfig(b *api.StreamRequest) (model.StreamConfig, error) {
 			reject("shards is %d; give a number from 1 to %d", c.Shards, model.MaxShards)
 		}
 	}
-	c.Durable = b.Durable != nil && *b.Durable
+	c.Durable = b.Durable == nil || *b.Durable
+	checkPromises(b, reject, c.Durable)
 	c.HasFsyncMode = b.FsyncMode != nil
 	parseFsyncMode(b, reject, c.Durable, &c.FsyncMode)
 	if b.MaxLagSeconds != nil {
@@ -333,6 +334,7 @@ func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patc
 	if err != nil {
 		return patch, err
 	}
+	checkPromises(b, reject, existing.Durable)
 	patch.Shards = b.Shards
 	patch.LogAppendTime = b.LogAppendTime
 	if b.MaxLagSeconds != nil {
@@ -432,12 +434,27 @@ func parseSlowSubscriberPolicy(b *api.StreamRequest, reject func(string, ...any)
 	}
 }
 
+const inMemoryRemedy = "leave it out, or create a durable stream or cache"
+
+// checkPromises rejects the settings that promise replication for data that is kept in one broker's memory.
+func checkPromises(b *api.StreamRequest, reject func(string, ...any), durable bool) {
+	if durable {
+		return
+	}
+	if b.Consistency != nil && *b.Consistency == model.ConsistencyQuorum.String() {
+		reject("consistency is %q, but the data is in memory and has no replicas; %s", *b.Consistency, inMemoryRemedy)
+	}
+	if b.ReplicationFactor != nil && *b.ReplicationFactor > 1 {
+		reject("replication_factor is %d, but the data is in memory and has no replicas; %s",
+			*b.ReplicationFactor, inMemoryRemedy)
+	}
+}
+
 // parseFsyncMode parses the request's fsync mode into field. Only a durable stream may have an
 // fsync mode.
 func parseFsyncMode(b *api.StreamRequest, reject func(string, ...any), durable bool, field *wal.Mode) {
 	if b.FsyncMode != nil && !durable {
-		reject("fsync_mode is %q, but the stream is in memory; leave it out, or create the stream with durable true",
-			*b.FsyncMode)
+		reject("fsync_mode is %q, but the data is in memory; %s", *b.FsyncMode, inMemoryRemedy)
 		return
 	}
 	parseEnum(reject, "fsync_mode", b.FsyncMode, wal.ParseMode, field, "on_commit, periodic or none")

@@ -24,7 +24,7 @@ func TestSubscriptions(t *testing.T) {
 	f.wantError("GET", all, "", 404, "not_found", "t1")
 	f.createNamespace()
 	f.wantError("GET", streams+"/none/subscriptions", "", 404, "not_found", "none")
-	f.do("POST", streams, `{"stream":"s"}`)
+	f.do("POST", streams, `{"stream":"s","durable":false}`)
 	f.want("GET", all, "", 200, `{"items":[]}`)
 	want := func(q service.SubscriptionQuery) {
 		t.Helper()

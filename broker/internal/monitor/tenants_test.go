@@ -25,7 +25,7 @@ func TestLateTenantAfterAnotherHasFilledTheMemory(t *testing.T) {
 	t.Parallel()
 	ctx := t.Context()
 	b, _ := startBroker(t, broker.Config{Cores: 1, MemoryBudget: 128 << 20})
-	mustSucceed(t, b.CreateStream(ctx, broker.StreamConfig{Name: "first"}))
+	mustSucceed(t, b.CreateStream(ctx, broker.StreamConfig{Name: "first", InMemory: true}))
 	first := unstable.Catalog(b).Quotas.Table().Tenant(broker.DefaultName)
 	first.Memory.Add(flow.MemoryKeys, first.StateLimitBytes())
 	_, _, err := unstable.Catalog(b).CreateTenant(ctx, "late", "")

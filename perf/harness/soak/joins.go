@@ -30,7 +30,7 @@ const (
 // full rate, and checks that each catches up to the live records. Half of the subscriptions use an
 // in-memory stream, and half use a durable stream.
 func runCatchUpSubscriptions(sc *scenario.Run) {
-	withBroker(sc, broker.StreamConfig{Name: "memory", OnSlow: broker.Block}, runCatchUpOnStream)
+	withBroker(sc, broker.StreamConfig{Name: "memory", OnSlow: broker.Block, InMemory: true}, runCatchUpOnStream)
 	withBroker(sc, broker.StreamConfig{Name: "durable", Durable: true, OnSlow: broker.CatchUp}, runCatchUpOnStream)
 }
 

@@ -32,7 +32,7 @@ const (
 // lets them resume. On a durable stream they must receive every record. On an in-memory stream they
 // must receive every record that is not covered by a reported gap.
 func runStalledSubscribers(sc *scenario.Run) {
-	withBroker(sc, broker.StreamConfig{Name: "memory", OnSlow: broker.DropNew}, stallSubscribers)
+	withBroker(sc, broker.StreamConfig{Name: "memory", OnSlow: broker.DropNew, InMemory: true}, stallSubscribers)
 	withBroker(sc, broker.StreamConfig{Name: durableStream, Durable: true, OnSlow: broker.CatchUp}, stallSubscribers)
 }
 

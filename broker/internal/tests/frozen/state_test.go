@@ -32,7 +32,7 @@ func writeCache(s *tenant) {
 	s.request("POST "+caches, `{"cache": "memory", "durable": false}`)
 	// A recreated cache has a base for its versions.
 	s.request("POST "+caches, `{"cache": "values"}`)
-	s.request("DELETE "+caches+"/values", "")
+	s.request("DELETE "+caches+"/values", `{"cache": "values"}`)
 	s.request("POST "+caches, `{"cache": "values", "shards": 2, "display_name": "A cache"}`)
 	s.request("PATCH "+caches+"/values", `{"display_name": "A renamed cache"}`)
 	cache := s.client.Cache("values")

@@ -72,7 +72,7 @@ func writeStreamSettings(s *tenant) {
 		"dedup_window_seconds": 66, "retention": {"unlimited_age": true, "unlimited_size": true},
 		"compaction": {"policy": "compact,delete", "min_lag_ms": 1000, "max_lag_ms": 9000,
 			"delete_retention_ms": 7000, "min_dirty_ratio": 0.25}}`)
-	s.request("POST "+s.streams, `{"stream": "memory", "shards": 2, "on_slow": "drop_old"}`)
+	s.request("POST "+s.streams, `{"stream": "memory", "durable": false, "shards": 2, "on_slow": "drop_old"}`)
 }
 
 func writeRetention(s *tenant) {

@@ -143,7 +143,7 @@ func (f *fixture) createObjects(tenant string) error {
 	for _, config := range []broker.StreamConfig{
 		{Name: streamName, Durable: true},
 		{Name: writeStreamName, Durable: true},
-		{Name: memoryStreamName},
+		{Name: memoryStreamName, InMemory: true},
 		{Name: tableName, Durable: true, Compaction: broker.Compaction{Policy: "compact"}},
 		{Name: cacheName, Durable: true, Kind: broker.KindCache},
 	} {

@@ -103,7 +103,7 @@ func (u *cacheUser) step(maxBytes int) error {
 		u.writtenBytes += len(value)
 		return u.cache.Put(u.ctx, key, value, pick(u.random, 0, time.Hour))
 	case 2:
-		if u.cacheUsesHTTP(key) {
+		if u.cacheUsesHTTP() {
 			return u.swapOverHTTP(key, value)
 		}
 		return u.swap(key, value)

@@ -27,8 +27,6 @@ const (
 	// maxDrainedHTTPJobs limits the jobs that HTTP workers process after the activity, because a request for each job
 	// is expensive under the race detector. Go consumers process the remaining jobs.
 	maxDrainedHTTPJobs = 100
-	// maxHTTPKeyBytes is the broker's limit for the headers of a request, which include the path with the cache key.
-	maxHTTPKeyBytes = 16 << 10
 )
 
 // sendHTTP sends a request with the clients' credential to either HTTP listener of a random broker. It returns the
@@ -162,18 +160,21 @@ func (q *workQueue) useReceipt(operation string, request any) (isValid bool) {
 	return isValid
 }
 
-// cacheUsesHTTP reports whether the next operation on a key of a cache uses HTTP.
-func (a *app) cacheUsesHTTP(key string) bool {
-	return a.has("http-cache") && len(key) <= maxHTTPKeyBytes && a.chance(0.25)
-}
+// cacheUsesHTTP reports whether the next operation on a cache uses HTTP.
+func (a *app) cacheUsesHTTP() bool { return a.has("http-cache") && a.chance(0.25) }
 
-func entryPath(cache, collection, key string) string {
-	return namespacePath + "/caches/" + cache + "/" + collection + "/" + url.PathEscape(key)
+// entryPath returns the URL of a value or counter, with the key in the path or in the query.
+func (a *app) entryPath(cache, collection, key string) string {
+	path := namespacePath + "/caches/" + cache + "/" + collection
+	if a.chance(0.5) {
+		return path + "?key=" + url.QueryEscape(key)
+	}
+	return path + "/" + url.PathEscape(key)
 }
 
 // getOverHTTP returns the value of a key and its ETag. The value is nil if the key is absent.
 func (a *app) getOverHTTP(cache, key string) (value []byte, tag string, err error) {
-	value, tag, err = a.sendHTTP(a.ctx, http.MethodGet, entryPath(cache, "values", key), nil, nil)
+	value, tag, err = a.sendHTTP(a.ctx, http.MethodGet, a.entryPath(cache, "values", key), nil, nil)
 	if rejection, ok := err.(*api.Error); ok && rejection.Reason == api.ReasonKeyNotFound {
 		return nil, "", nil
 	}
@@ -193,7 +194,7 @@ func (u *cacheUser) swapOverHTTP(key string, value []byte) error {
 	}
 	u.values[key] = value
 	u.writtenBytes += len(value)
-	path := entryPath(cacheName, "values", key)
+	path := u.entryPath(cacheName, "values", key)
 	if _, _, err := u.sendHTTP(u.ctx, http.MethodPut, path, condition, value); err != nil {
 		return err
 	}
@@ -208,11 +209,11 @@ func (u *cacheUser) swapOverHTTP(key string, value []byte) error {
 
 // add adds to a counter over either protocol, and returns the sum.
 func (u *cacheUser) add(key string, delta int64) (int64, error) {
-	if !u.cacheUsesHTTP(key) {
+	if !u.cacheUsesHTTP() {
 		return u.cache.Add(u.ctx, key, delta, 0)
 	}
 	var sum api.Counter
-	err := u.postJSON(u.ctx, entryPath(cacheName, "counters", key), api.CounterRequest{Delta: delta}, &sum)
+	err := u.postJSON(u.ctx, u.entryPath(cacheName, "counters", key), api.CounterRequest{Delta: delta}, &sum)
 	return sum.Value, err
 }
 

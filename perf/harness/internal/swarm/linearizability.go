@@ -61,7 +61,7 @@ func (a *app) callCache(cache *client.Cache, start time.Time) (operation porcupi
 	if a.IntN(3) == 0 {
 		call.value = fmt.Sprint(lastPayloadID.Add(1))
 		err = cache.Put(a.ctx, call.key, []byte(call.value), 0)
-	} else if a.cacheUsesHTTP(call.key) {
+	} else if a.cacheUsesHTTP() {
 		// Only gets use HTTP. Puts would fail at once in an outage, and each failed put slows the check down.
 		value, _, err = a.getOverHTTP(ContendedCache, call.key)
 	} else {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -151,8 +152,12 @@ func (a *app) awaitResource(path string) {
 
 // deleteResource deletes the resource at a path of the REST API, if it exists.
 func (a *app) deleteResource(path string) {
+	var body any
+	if _, name, isCache := strings.Cut(path, "/caches/"); isCache {
+		body = api.CacheDeletion{Cache: name}
+	}
 	a.retry("delete "+path, func() error {
-		if err := a.request(http.MethodDelete, path, nil, nil); !hasCode(err, api.CodeNotFound) {
+		if err := a.request(http.MethodDelete, path, body, nil); !hasCode(err, api.CodeNotFound) {
 			return err
 		}
 		return nil
