@@ -21,15 +21,20 @@ type BackupFile = backup.File
 // A BackupOption changes the behaviour of [Broker.Backup].
 type BackupOption func(*backupOptions)
 
-type backupOptions struct{ withCA bool }
+type backupOptions struct{ backup.Options }
+
+// WithoutTiered makes [Broker.Backup] omit the records that only the object store has. The restored broker then needs
+// their objects, which the backup does not protect from deletion.
+func WithoutTiered() BackupOption { return func(o *backupOptions) { o.WithoutTiered = true } }
 
 // Backup streams a backup of the broker, or of its whole cluster, to w. Pass the stream to
 // SaveBackup to store it. The backup is a consistent cut: if it has a durable write, it also has every durable write
 // that was acknowledged or readable before that write began. Clients are served throughout. The cut delays their writes
 // by at most 250 ms, or by 1 s in the lanes of a broker that is more than 100 ms from the others. A backup contains no
 // token signing secrets and no records of in-memory streams. It contains the certificate authority only with [WithCA].
-// It contains passwords only with Config.BackupKeyFile, and then encrypted.
-// Of a tiered stream, it contains only the records on the brokers' disks.
+// It contains the records of tiered streams, and fails if it cannot read them; see [WithoutTiered].
+// It contains the passwords of users, encrypted with Config.BackupKeyFile, and fails if there are passwords but that
+// field is empty; see [WithoutPasswords].
 //
 // During an upgrade, Backup fails while a broker of release 0.1.0-rc.1 leads a lane. Take the backup on that broker.
 func (b *Broker) Backup(ctx context.Context, w io.Writer, options ...BackupOption) error {
@@ -37,23 +42,28 @@ func (b *Broker) Backup(ctx context.Context, w io.Writer, options ...BackupOptio
 	for _, option := range options {
 		option(&o)
 	}
-	return b.writeBackup(ctx, w, o.withCA)
+	return b.writeBackup(ctx, w, o.Options)
 }
 
-func (b *Broker) writeBackup(ctx context.Context, w io.Writer, withCA bool) error {
+func (b *Broker) writeBackup(ctx context.Context, w io.Writer, o backup.Options) error {
 	resume := b.balancer.Pause(ctx)
 	defer resume()
-	return b.backupSource().Send(ctx, w, withCA)
+	return b.backupSource().Send(ctx, w, o)
 }
 
 func (b *Broker) backupSource() *full.Source {
-	return &full.Source{
-		Catalog:  b.catalog,
-		Cuts:     b.cuts,
-		LaneIDs:  b.lanes.ids,
-		Snapshot: b.lanes.snapshot,
-		ExportCA: b.membership.exportCA,
+	source := &full.Source{
+		Catalog:        b.catalog,
+		Cuts:           b.cuts,
+		LaneIDs:        b.lanes.ids,
+		Snapshot:       b.lanes.snapshot,
+		ExportCA:       b.membership.exportCA,
+		CheckPasswords: b.checkPasswordsAreKept,
 	}
+	if b.objects.bucket != nil {
+		source.Store = b.objects.bucket.Store()
+	}
+	return source
 }
 
 // SaveBackup reads the output of Broker.Backup from r, stores it durably in dir, and returns its

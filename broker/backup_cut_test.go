@@ -198,7 +198,7 @@ func TestBackupFailsIfALeaderSkipsRetainedData(t *testing.T) {
 			return snapshot, func([]wal.MissingRange) ([]byte, error) { return nil, nil }, err
 		}
 		var sent bytes.Buffer
-		f.wantError(source.Send(f.ctx, &sent, false), "the leader has skipped data")
+		f.wantError(source.Send(f.ctx, &sent, backup.Options{}), "the leader has skipped data")
 		f.wantError(errorOf(SaveBackup(t.TempDir(), &sent)), "the leader has skipped data")
 	})
 }
@@ -256,7 +256,7 @@ func TestFullBackupIsAConsistentCut(t *testing.T) {
 					rounds++
 				}
 				return sent.Write(frame)
-			}), false))
+			}), backup.Options{}))
 			dir := t.TempDir()
 			f.must(errorOf(SaveBackup(dir, &sent)))
 			restored, _ := f.startRestored(dir)

@@ -248,7 +248,9 @@ type Config struct {
 	// cannot use the socket [admin_key_file].
 	AdminKeyFile string
 	// BackupKeyFile is the path of a file with a key that encrypts the passwords of users in backups
-	// [backup_key_file]. Without it, backups have no passwords. All brokers of a cluster need the same key.
+	// [backup_key_file]. All brokers of a cluster need the same key. With the value "off", backups have no passwords.
+	// If it is empty and users have passwords, [Broker.Backup] fails, and a broker with an object store does not start.
+	// Such a broker also rejects new users.
 	BackupKeyFile string
 
 	// DataDir is the directory for the log, the catalog and the broker's identity [data]. It is

@@ -136,14 +136,6 @@ func readSecretFile(key, file string) ([]byte, error) {
 	return secret, checkFileIsPrivate(key, file)
 }
 
-// readBackupKey returns the key in the file of the setting backup_key_file, or nil if no file is given.
-func readBackupKey(file string) ([]byte, error) {
-	if file == "" {
-		return nil, nil
-	}
-	return readSecretFile("backup_key_file", file)
-}
-
 // checkFileIsPrivate returns an error if users other than the file's owner and group can access it.
 func checkFileIsPrivate(key, file string) error {
 	if info, err := os.Stat(file); err == nil && info.Mode()&0o007 != 0 {

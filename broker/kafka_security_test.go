@@ -74,7 +74,11 @@ func TestBackupsHavePasswordsOnlyUnderTheirKey(t *testing.T) {
 	f.wantError(errorOf(Restore(f.ctx, dir, "", WithBackupKeyFile(otherKeyFile))), "another key")
 
 	for name, file := range map[string]string{"b": keyFile, "c": ""} {
-		result, err := Restore(f.ctx, dir, f.config(name).DataDir, WithBackupKeyFile(file))
+		option := WithBackupKeyFile(file)
+		if file == "" {
+			option = WithoutRestoredPasswords()
+		}
+		result, err := Restore(f.ctx, dir, f.config(name).DataDir, option)
 		f.must(err)
 		f.restart(name)
 		restored := f.brokers[name]

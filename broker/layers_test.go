@@ -142,7 +142,7 @@ broker/api:            broker/rbac broker/health
 ~backup/continuous:              core/pace core/compat wal replicate ~base/model ~objstore ~objstore/bucket ~shard/route
                                  ~shard/history ~catalog ~cluster ~backup ~backup/cut core/silence
 ~backup/full:                    core/pace core/compat wal ~base/model ~shard/route ~catalog ~catalog/datadir ~cluster
-                                 ~backup ~backup/cut
+                                 ~backup ~backup/cut wal/record ~base/parallel ~objstore ~objstore/tier ~shard/history
 ~backup/restore:                 core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
                                  ~objstore/tier ~shard/history ~catalog ~catalog/datadir ~backup
 ~reclaim/worker:                 core/pace core ~base/fair ~shard
@@ -188,7 +188,7 @@ broker/api:            broker/rbac broker/health
                                  broker/api ~base/model ~base/txn ~base/fair ~base/quota ~objstore/bucket ~shard/route
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
                                  ~cluster/mover ~cluster ~transaction/coordinator ~service/auth ~service/auth/jwks
-                                 ~service ~kafka/groups core/silence ~admin/connections ~base/parallel
+                                 ~service ~kafka/groups core/silence ~admin/connections ~base/parallel ~backup
 ~admin/printopenapi:             ~admin
 ~monitor:                        core/compat
                                  affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio

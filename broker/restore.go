@@ -30,6 +30,11 @@ type RestoreResult struct {
 	// MissingObjects is the number of objects of tiered streams that were found missing or corrupt. Reads of their records
 	// will fail, and Notes names the shards. Only a restore from an object store looks for them.
 	MissingObjects int `json:"missing_objects,omitempty"`
+	// MissingRecords is the number of retained records that the backup lacks: those that the brokers had lost, those that
+	// only MissingObjects had, and the tiered records that a full backup has omitted.
+	MissingRecords uint64 `json:"missing_records,omitempty"`
+	// MissingPasswords is the number of users in a backup that was taken without passwords.
+	MissingPasswords int `json:"missing_passwords,omitempty"`
 	// RetentionPaused is true if a data directory was created. Its broker applies neither retention nor compaction by
 	// key until an operator runs `felix storage resume-retention`.
 	RetentionPaused bool `json:"retention_paused,omitempty"`
@@ -62,13 +67,20 @@ type restoreOptions struct {
 	takeOver, force bool
 	allowIncomplete bool
 	backupKeyFile   string
+	dropsPasswords  bool
 }
 
 // WithBackupKeyFile makes [Restore] decrypt the passwords of users with the key of Config.BackupKeyFile. Restore then
-// fails unless the backup was taken with that key and its catalog is unchanged. Without this option, users keep their
-// permissions, and need new passwords.
+// fails unless the backup was taken with that key and its catalog is unchanged. The restore of a backup with encrypted
+// passwords needs this option or [WithoutRestoredPasswords].
 func WithBackupKeyFile(path string) RestoreOption {
 	return func(o *restoreOptions) { o.backupKeyFile = path }
+}
+
+// WithoutRestoredPasswords lets [Restore] proceed without the key of a backup that has encrypted passwords. Users keep
+// their permissions, and need new passwords.
+func WithoutRestoredPasswords() RestoreOption {
+	return func(o *restoreOptions) { o.dropsPasswords = true }
 }
 
 // WithIncomplete lets [Restore] select an incomplete point in an object store, if that is later than the complete point
@@ -134,7 +146,8 @@ func openBackupStore(url string) (*objstore.Client, error) {
 // [SaveBackup] has written, or the URL of an object store, whose newest complete point is the default. If dataDir is
 // "", Restore only verifies the backup. It leaves no files if this build does not support the backup's cluster version.
 // Only a verification downloads the objects of tiered streams; a restore checks their names and sizes. Both report
-// missing and corrupt objects only in [RestoreResult.MissingObjects]. A verification also stores a small mark in the
+// missing data only in [RestoreResult.MissingRecords] and [RestoreResult.MissingObjects], so a backup is intact only
+// if both are zero. A verification also stores a small mark in the
 // object store for each corrupt object, so that the running cluster repairs it or keeps the points that have its
 // records. Without write access, it reports that failure in [RestoreResult.Notes] or in its error.
 //
@@ -278,6 +291,10 @@ func verifyOrRestore(
 	if err != nil {
 		return nil, err
 	}
+	if key == nil && target.Path != "" && !o.dropsPasswords && opened.NeedsKey() {
+		return nil, errors.New("the backup has encrypted passwords; add --backup-key-file with the brokers' " +
+			"backup_key_file, or --without-passwords to set new passwords afterwards")
+	}
 	if err := opened.LoadPasswords(key); err != nil {
 		return nil, err
 	}
@@ -291,6 +308,7 @@ func verifyOrRestore(
 	}
 	return &RestoreResult{
 		BackupManifest: opened.Manifest, Notes: opened.Notes, MissingObjects: opened.MissingObjects,
+		MissingRecords: opened.MissingRecords, MissingPasswords: opened.MissingPasswords,
 		RetentionPaused: target.Path != "",
 	}, nil
 }

@@ -243,8 +243,8 @@ func TestRestoredTieredStreamReusesOffsets(t *testing.T) {
 		for _, data := range []string{"", t.TempDir()} {
 			result, err := Restore(t.Context(), url, data)
 			f.must(err)
-			f.wantError(fmt.Errorf("%d missing: %s", result.MissingObjects, result.Notes),
-				"1 missing", oldest, "events", "--shard 0 --before 4`")
+			f.wantError(fmt.Errorf("%d missing with %d records: %s", result.MissingObjects, result.MissingRecords, result.Notes),
+				"1 missing with 4 records", oldest, "events", "--shard 0 --before 4`")
 		}
 	})
 }
@@ -274,14 +274,14 @@ func TestFullBackupCatchesUpWithLocalRetention(t *testing.T) {
 			}, err
 		}
 		var sent bytes.Buffer
-		f.must(source.Send(f.ctx, &sent, false))
+		f.must(source.Send(f.ctx, &sent, backup.Options{WithoutTiered: true}))
 		if copies := bytes.Count(sent.Bytes(), []byte("order 0")); copies != 1 {
 			t.Errorf("the backup has sent %d copies of another stream", copies)
 		}
 		dir := t.TempDir()
 		f.must(errorOf(SaveBackup(dir, &sent)))
 		g, result := f.restore(dir)
-		if result.Files[0].TieredRecords == 0 {
+		if tiered := result.Files[0].TieredRecords; tiered == 0 || result.MissingRecords != tiered {
 			t.Errorf("the manifest is %+v", result)
 		}
 		g.wantEvents("abcd")

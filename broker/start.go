@@ -29,6 +29,9 @@ func (b *Broker) start(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if err := b.config.checkBackupKey(state); err != nil {
+		return err
+	}
 	if err := b.restoreAccessControl(state); err != nil {
 		return err
 	}
@@ -147,6 +150,7 @@ func (b *Broker) openCatalog(state *catalog.State) error {
 		OnAccessChange:         b.auth.onAccessChanged,
 		AuditEnabled:           func() bool { return !b.auth.isDisabled.Load() },
 		BackupKey:              backupKey,
+		NeedsBackupKey:         c.needsBackupKey(),
 		Hosts:                  b.cores.hosts,
 		Tenants:                b.tenants,
 		Entropy:                catalogEntropy(b.clusterNow),

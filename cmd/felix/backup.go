@@ -12,7 +12,7 @@ import (
 )
 
 func (a *app) backupCommand() *cobra.Command {
-	var includeCA bool
+	var includeCA, withoutTiered, withoutPasswords bool
 	cmd := simpleCommand("backup DIR",
 		"Back up durable streams, caches, groups and permissions of a running broker", 1,
 		func(cmd *cobra.Command, args []string) error {
@@ -20,9 +20,10 @@ func (a *app) backupCommand() *cobra.Command {
 			if c.resolveErr != nil {
 				return c.resolveErr
 			}
-			path, warning := "/v1/backup", ""
+			path := fmt.Sprintf("/v1/backup?include_ca=%t&without_tiered=%t&without_passwords=%t",
+				includeCA, withoutTiered, withoutPasswords)
+			warning := ""
 			if includeCA {
-				path += "?include_ca=true"
 				warning = "It includes the private key of the CA, so keep it as secret as a data directory.\n"
 			}
 			body, err := c.client.Open(cmd.Context(), path)
@@ -38,6 +39,10 @@ func (a *app) backupCommand() *cobra.Command {
 				return &userError{exitFailure, args[0] + " has all data, but not the CA",
 					"the broker does not support --include-ca", "upgrade the broker, and take another backup"}
 			}
+			if records := countTieredRecords(m); records > 0 && !withoutTiered {
+				return &userError{exitFailure, args[0] + " lacks " + pluralize(records, "tiered record"),
+					"the broker does not back them up", "upgrade the broker, or accept that with --without-tiered"}
+			}
 			if since := int(compat.ConsistentCuts.Since); m.ClusterVersion < since {
 				warning += fmt.Sprintf("It is a consistent cut across lanes only if the broker supports "+
 					"cluster version %d; see `felix cluster upgrade`.\n", since)
@@ -46,6 +51,10 @@ func (a *app) backupCommand() *cobra.Command {
 		})
 	cmd.Flags().BoolVar(&includeCA, "include-ca", false,
 		"include the certificate authority and its private key, for restore --keep-ca")
+	cmd.Flags().BoolVar(&withoutTiered, "without-tiered", false,
+		"omit the records that only the object store has; a restore then depends on their objects")
+	cmd.Flags().BoolVar(&withoutPasswords, "without-passwords", false,
+		"accept a backup without the passwords of users, if the broker has no backup_key_file")
 	return cmd
 }
 

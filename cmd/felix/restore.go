@@ -19,7 +19,7 @@ const pointTimeLayout = "2006-01-02T15:04:05.000000Z07:00"
 type restoreFlags struct {
 	at, backupKeyFile             string
 	list, keepCA, takeOver, force bool
-	incomplete                    bool
+	incomplete, withoutPasswords  bool
 }
 
 func (a *app) restoreCommand() *cobra.Command {
@@ -31,6 +31,8 @@ func (a *app) restoreCommand() *cobra.Command {
 			switch {
 			case f.list && (data != "" || f != restoreFlags{list: true}):
 				return usageError(cmd, "--list takes only the URL of an object store")
+			case f.withoutPasswords && f.backupKeyFile != "":
+				return usageError(cmd, "--without-passwords excludes --backup-key-file")
 			case f.force && !f.takeOver:
 				return usageError(cmd, "--force needs --take-over")
 			case f.at == "" && cmd.Flags().Changed("at"): // such as an unset variable in a script
@@ -45,6 +47,8 @@ func (a *app) restoreCommand() *cobra.Command {
 		"keep the certificate authority, so that clients need no new CA file; needs backup --include-ca")
 	flags.StringVar(&f.backupKeyFile, "backup-key-file", "",
 		"restore the passwords of users with the key in this `FILE`, which was the brokers' backup_key_file")
+	flags.BoolVar(&f.withoutPasswords, "without-passwords", false,
+		"restore a backup with encrypted passwords without its key; users then need new passwords")
 	flags.BoolVar(&f.list, "list", false, "list the restore points in the object store")
 	flags.StringVar(&f.at, "at", "",
 		"use the latest restore point up to this `TIME`, such as 02:50 (UTC), -20m or a time from --list (default: the newest)")
@@ -82,6 +86,9 @@ func (a *app) listRestorePoints(cmd *cobra.Command, url string) error {
 
 func (f restoreFlags) options(now time.Time) (options []broker.RestoreOption, err error) {
 	options = append(options, broker.WithBackupKeyFile(f.backupKeyFile))
+	if f.withoutPasswords {
+		options = append(options, broker.WithoutRestoredPasswords())
+	}
 	if f.keepCA {
 		options = append(options, broker.WithRestoreCA())
 	}
@@ -120,24 +127,50 @@ func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) e
 	contents := formatBackupManifest(&r.BackupManifest)
 	notes := describeCompleteness(r, start, data == "") +
 		strings.Join(append(r.Notes, describeRestoredCA(r.HasCA, f.keepCA)), "\n")
-	switch {
-	case data != "":
-		return a.printDataOrText(r, "%s contains %s\n%s\n%s\n"+
+	if data == "" {
+		err = a.printDataOrText(r, "%s %s %s\n%s\nTo restore it, also specify a data directory.\n",
+			source, describeVerdict(r), contents, notes)
+	} else {
+		err = a.printDataOrText(r, "%s contains %s\n%s\n%s\n"+
 			"API keys remain valid, but tokens do not.\n"+
 			"Restart all clients, because their offsets may be beyond the restored data.\n%s",
-			data, contents, describeFirstStart(r, data, f.takeOver), notes, describeRetentionPause(r))
-	case r.MissingObjects == 0 && r.Incomplete:
-		return a.printDataOrText(r, "%s has an incomplete point that can be restored: %s\n%s\n"+
-			"To restore it, also specify a data directory.\n", source, contents, notes)
-	case r.MissingObjects == 0:
-		return a.printDataOrText(r, "%s is intact: %s\n%s\nTo restore it, also specify a data directory.\n",
-			source, contents, notes)
+			data, contents, describeFirstStart(r, data, f), notes, describeRetentionPause(r))
 	}
-	if err := a.printDataOrText(r, "%s contains %s\n%s\n", source, contents, notes); err != nil {
+	missing := describeMissingData(r)
+	switch {
+	case err != nil || missing == "":
 		return err
+	case data == "":
+		return &userError{exitFailure, "the backup is incomplete", "it lacks " + missing,
+			"follow the notes above, or specify a data directory to restore all other data"}
 	}
-	return &userError{exitFailure, "the backup is incomplete", "it lacks " + pluralize(r.MissingObjects, "tiered object"),
-		"recover the objects, or specify a data directory to restore all other data"}
+	return &userError{exitFailure, data + " can be started, but is incomplete", "the backup lacks " + missing,
+		"follow the notes above, or restore another backup"}
+}
+
+// describeVerdict returns the words between the name and the contents of a verified backup.
+func describeVerdict(r *broker.RestoreResult) string {
+	switch {
+	case describeMissingData(r) != "":
+		return "contains"
+	case r.Incomplete:
+		return "has an incomplete point that can be restored:"
+	case r.MissingPasswords > 0:
+		return "has all records, but no passwords:"
+	}
+	return "is intact:"
+}
+
+// describeMissingData returns the numbers of the records and objects that a backup lacks, or "".
+func describeMissingData(r *broker.RestoreResult) string {
+	var parts []string
+	if r.MissingRecords > 0 {
+		parts = append(parts, pluralize(int(r.MissingRecords), "record"))
+	}
+	if r.MissingObjects > 0 {
+		parts = append(parts, pluralize(r.MissingObjects, "tiered object"))
+	}
+	return strings.Join(parts, " and ")
 }
 
 // describeCompleteness returns lines about the data that a restore lacks.
@@ -150,8 +183,8 @@ func describeCompleteness(r *broker.RestoreResult, start time.Time, isVerificati
 		age = "which is ahead of this machine's clock"
 	}
 	subject := "The data"
-	if r.MissingObjects > 0 {
-		subject = "Apart from the missing objects, the data"
+	if describeMissingData(r) != "" {
+		subject = "Apart from the missing records and objects, the data"
 	}
 	text := fmt.Sprintf("%s is complete up to %s, %s. A restore loses later writes, and reuses their offsets.\n",
 		subject, r.CreatedAt.Format(pointTimeLayout), age)
@@ -170,13 +203,16 @@ func describeCompleteness(r *broker.RestoreResult, start time.Time, isVerificati
 	return text
 }
 
-func describeFirstStart(r *broker.RestoreResult, data string, hasTakenOver bool) string {
+func describeFirstStart(r *broker.RestoreResult, data string, f restoreFlags) string {
 	const start = "Start a standalone broker with `felixd --data %s`; other brokers can then join it."
+	if f.backupKeyFile != "" {
+		data += " --backup-key-file " + shellQuote(f.backupKeyFile)
+	}
 	if r.ObjectStore == "" && countTieredRecords(&r.BackupManifest) == 0 {
 		return fmt.Sprintf(start, data)
 	}
 	text := fmt.Sprintf(start, data+" --object-store "+shellQuote(cmp.Or(r.ObjectStore, "URL")))
-	if hasTakenOver {
+	if f.takeOver {
 		return text + "\nIt owns the prefix. When you no longer need the earlier restore points, run `felix bucket release`."
 	}
 	return text + "\nIt only reads the object store, and has no continuous backup until you run `felix bucket take-over`."

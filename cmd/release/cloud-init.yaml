@@ -34,6 +34,8 @@ write_files:
 {% endif %}
 {% if object_store %}
       object_store: "{{ object_store }}"
+      # Users with passwords need a key for the backup, which must be the same on all VMs.
+      #backup_key_file: /etc/felix/backup.key
 {% endif %}
 {% if peers %}
       cluster_peers: {{ peers }}

@@ -23,6 +23,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/admin/connections"
+	"felix/broker/internal/backup"
 	"felix/broker/internal/base/fair"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
@@ -112,7 +113,7 @@ type Config struct {
 	Bucket         Bucket
 	// WriteBackup writes a backup to the writer. If the backup fails, it also writes the error
 	// there.
-	WriteBackup func(ctx context.Context, w io.Writer, withCA bool) error
+	WriteBackup func(ctx context.Context, w io.Writer, o backup.Options) error
 	// Logger receives the errors of net/http. Nil discards them.
 	Logger *slog.Logger
 }

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/backup"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
 	"felix/broker/rbac"
@@ -284,19 +285,25 @@ func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err
 }
 
 func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
-	withCA, err := parseBoolParam(r, "include_ca")
-	if err != nil {
-		writeFailure(w, err)
-		return
+	var o backup.Options
+	for name, option := range map[string]*bool{
+		"include_ca": &o.WithCA, "without_tiered": &o.WithoutTiered, "without_passwords": &o.WithoutPasswords,
+	} {
+		value, err := parseBoolParam(r, name)
+		if err != nil {
+			writeFailure(w, err)
+			return
+		}
+		*option = value
 	}
-	if withCA { // recorded before the key leaves the broker
+	if o.WithCA { // recorded before the key leaves the broker
 		s.config.Catalog.Audit.Record(s.newAuditEvent(r, "request_ca_key"))
 	}
 	w.Header().Set("Content-Type", "application/octet-stream")
 	// Clear the read deadline, because its expiry would cancel the request and truncate the backup.
 	_ = http.NewResponseController(w).SetReadDeadline(time.Time{})
 	// WriteBackup reports any error in the response stream.
-	_ = s.config.WriteBackup(r.Context(), perWriteTimeoutWriter{w}, withCA)
+	_ = s.config.WriteBackup(r.Context(), perWriteTimeoutWriter{w}, o)
 }
 
 // A perWriteTimeoutWriter applies responseTimeout to each write instead of the whole response.

@@ -878,6 +878,8 @@ var operationGroups = []operationGroup{{
 			sent, so use that command instead of saving the response.`,
 		query: []parameter{
 			{"include_ca", "boolean", "If true, includes the certificate authority with its private key."},
+			{"without_tiered", "boolean", "If true, omits the records that only the object store has."},
+			{"without_passwords", "boolean", "If true, succeeds although users have passwords and the broker has no backup key."},
 		},
 		response: binaryBody{},
 	}, {

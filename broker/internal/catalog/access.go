@@ -120,6 +120,9 @@ func (a *Access) check(
 		nowUnix = now() / 1e6
 	}
 	check.alreadyApplied, check.err = target.CheckChange(callerTenant.Grants(caller), change, nowUnix)
+	if check.err == nil && a.catalog.cfg.NeedsBackupKey {
+		check.err = rejectFirstPassword(target, change)
+	}
 	return check
 }
 

@@ -68,6 +68,8 @@ type Config struct {
 	AuditEnabled func() bool
 	// BackupKey encrypts the passwords in backups. If it is nil, backups have no passwords.
 	BackupKey []byte
+	// NeedsBackupKey rejects the first password of a user, because the continuous backup could not keep it.
+	NeedsBackupKey bool
 	// MaxAutoCreatedStreams limits the number of auto-created streams that have not been created
 	// explicitly since. At the limit, Directory.Ensure returns a *LimitError. Zero means 1,024.
 	MaxAutoCreatedStreams int

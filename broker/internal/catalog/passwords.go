@@ -10,6 +10,7 @@ import (
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 
@@ -26,6 +27,33 @@ const (
 	passwordsPrefix = `,"optional":{"passwords":"`
 	passwordsSuffix = `"}}`
 )
+
+// BackupKeyAdvice ends the errors that ask the operator to set backup_key_file.
+const BackupKeyAdvice = "create a key with `(umask 077; openssl rand -hex 32 > backup.key)`, keep a copy outside the " +
+	"cluster and its backups, and start every broker with `--backup-key-file backup.key`, or with " +
+	"`--backup-key-file off` if backups need no passwords"
+
+// rejectFirstPassword returns an error if change gives a password to a user who has none. It allows a replacement, which
+// may be urgent.
+func rejectFirstPassword(t *rbac.Tenant, change *rbac.Change) error {
+	if change.User == nil || change.Remove || len(t.Users[change.User.Name].Mechanisms()) > 0 {
+		return nil
+	}
+	return fmt.Errorf("%w: the continuous backup cannot keep the password of user %q without backup_key_file; %s",
+		rbac.ErrConflict, change.User.Name, BackupKeyAdvice)
+}
+
+// HasPasswords reports whether any user of any tenant has a password.
+func (a *Access) HasPasswords() bool {
+	for _, t := range a.Tenants() {
+		for _, user := range t.Users {
+			if len(user.Mechanisms()) > 0 {
+				return true
+			}
+		}
+	}
+	return false
+}
 
 // Passwords holds users with their credentials, by tenant and name.
 type Passwords map[string]map[string]rbac.User
@@ -52,6 +80,11 @@ func (e entry) encodeForBackup(key []byte) []byte {
 	body := bytes.TrimSuffix(snapshot, []byte("}"))
 	encrypted := newBackupCipher(key).Seal(nil, nil, mustMarshalJSON(passwords), body)
 	return append(body, passwordsPrefix+base64.StdEncoding.EncodeToString(encrypted)+passwordsSuffix...)
+}
+
+// HasEncryptedPasswords reports whether the snapshot of a backup was taken with a key.
+func HasEncryptedPasswords(snapshot []byte) bool {
+	return bytes.Contains(snapshot, []byte(passwordsPrefix))
 }
 
 // DecryptPasswords returns the passwords in the snapshot of a backup. It fails unless the snapshot was taken with the

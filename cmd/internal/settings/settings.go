@@ -149,8 +149,9 @@ func buildSettings() []Setting {
 				"azblob://CONTAINER/PREFIX?account=NAME or file:///DIRECTORY; credentials come from the environment",
 			func(c *broker.Config) *string { return &c.ObjectStore.URL }),
 		mergedSetting("tier_upload"),
-		stringSetting("backup_key_file", "", "file",
-			"file with a key that encrypts the passwords of users in backups; if unset, backups have no passwords",
+		stringSetting("backup_key_file", "", "file, or off",
+			"file with a key that encrypts the passwords of users in backups, or off to omit them; "+
+				"required once users and backups exist",
 			func(c *broker.Config) *string { return &c.BackupKeyFile }),
 		number("core_shards"),
 		{Key: "core_cpus", Default: "all allowed CPUs", AllowedValues: "0 to 4095 each",

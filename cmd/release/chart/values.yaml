@@ -25,6 +25,8 @@ kafka:
   enabled: false
 
 # The bucket for the continuous backup and tiered streams. It must exist, and no other cluster may use the prefix.
+# If users log in with passwords, copy backup-key from the chart's Secret to a place outside the cluster, and set
+# settings.backup_key_file to /run/secrets/felix/backup-key.
 objectStore:
   url: "" # s3://BUCKET/PREFIX or azblob://CONTAINER/PREFIX?account=NAME
   # A Secret whose keys become environment variables: AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or AZURE_STORAGE_KEY.
@@ -34,7 +36,7 @@ objectStore:
 # An existing ServiceAccount. On AKS, its identity also needs azure.workload.identity/use: "true" in podLabels.
 serviceAccountName: ""
 
-# A Secret with cluster-secret and admin-key. Empty: the chart creates and keeps one.
+# A Secret with cluster-secret, admin-key and optionally backup-key. Empty: the chart creates and keeps one.
 # Argo CD and "helm template" cannot read the generated Secret back, so they need your own.
 existingSecret: ""
 

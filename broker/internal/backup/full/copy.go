@@ -36,17 +36,19 @@ type copier struct {
 	w         io.Writer
 	files     map[uint64]*laneFile // by lane ID
 	sentBytes int64
+	state     *catalog.State // at the cut
 }
 
 // A laneFile describes the records that have been sent for a lane. They are those of snapshot, except for missing.
 type laneFile struct {
 	snapshot *wal.Snapshot
 	missing  []wal.MissingRange
+	// tierDirectories has the values of model.SlotTierDirectory at the cut, by storage ID.
+	tierDirectories map[uint64][]byte
 }
 
 // copyToCut writes every data lane up to a cut, and returns the snapshot of the catalog at that cut.
-func (src *Source) copyToCut(ctx context.Context, w io.Writer) ([]byte, error) {
-	c := &copier{source: src, w: w, files: map[uint64]*laneFile{}}
+func (c *copier) copyToCut(ctx context.Context) ([]byte, error) {
 	for attempt := 1; ; attempt++ {
 		if err := c.catchUp(ctx); err != nil {
 			return nil, err
@@ -122,12 +124,12 @@ func (c *copier) finishAtCut(ctx context.Context) ([]byte, error) {
 	if !slices.Equal(ids, c.source.LaneIDs()) {
 		return nil, errLanesChanged
 	}
-	state, err := catalog.Replay([][]byte{atCut.Snapshot})
+	c.state, err = catalog.Replay([][]byte{atCut.Snapshot})
 	if err != nil {
 		return nil, err
 	}
 	for _, part := range parts {
-		if err := c.finishLane(ctx, part, state); err != nil {
+		if err := c.finishLane(ctx, part); err != nil {
 			return nil, err
 		}
 	}
@@ -157,8 +159,8 @@ func (c *copier) keepPins(ctx context.Context, parts []cut.Part) (release func()
 	}
 }
 
-// finishLane sends the pinned data that a lane's file lacks, and then the snapshot. state is the catalog at the cut.
-func (c *copier) finishLane(ctx context.Context, part cut.Part, state *catalog.State) error {
+// finishLane sends the pinned data that a lane's file lacks, and then the snapshot.
+func (c *copier) finishLane(ctx context.Context, part cut.Part) error {
 	failed := func(err error) error { return temporaryError{fmt.Errorf("back up lane %d: %w", part.Lane, err)} }
 	snapshot, err := c.source.Cuts.Snapshot(ctx, part)
 	if err != nil {
@@ -166,16 +168,20 @@ func (c *copier) finishLane(ctx context.Context, part cut.Part, state *catalog.S
 	}
 	snapshot.Members = nil
 	keepCurrentCopies(snapshot, func(stream uint64, index uint32) uint32 {
-		return state.PlacementOf(stream, index).Generation
+		return c.state.PlacementOf(stream, index).Generation
 	})
 	f, err := c.openFile(part.Lane, snapshot)
 	if err != nil {
 		return err
 	}
+	f.tierDirectories = map[uint64][]byte{}
 	fetch := func(ranges []wal.MissingRange) ([]byte, error) {
 		data, err := c.source.Cuts.Fetch(ctx, part, ranges)
 		if err != nil {
 			return nil, failed(err)
+		}
+		if ranges[0].Slot != 0 && len(data) > 0 && wal.CheckBatches(data) == nil { // copyRanges reports that error
+			f.keepDirectories(data)
 		}
 		return data, nil
 	}
@@ -188,7 +194,7 @@ func (c *copier) finishLane(ctx context.Context, part cut.Part, state *catalog.S
 		return err
 	}
 	if skipped := append(slots, f.missing...); len(skipped) > 0 {
-		name := state.LogShardName(skipped[0].Shard)
+		name := c.state.LogShardName(skipped[0].Shard)
 		return failed(fmt.Errorf("the leader has skipped data of %s; run `felix doctor`", name))
 	}
 	return backup.WriteFrame(c.w, backup.FrameSnapshot, snapshot.Append(nil))

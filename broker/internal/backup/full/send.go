@@ -10,6 +10,7 @@ import (
 	"felix/broker/internal/backup/cut"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/objstore"
 	"felix/broker/internal/shard/route"
 	"felix/core/pace"
 	"felix/wal"
@@ -32,6 +33,10 @@ type Source struct {
 	Snapshot func(ctx context.Context, lane uint64) (*wal.Snapshot, cluster.RangeFetcher, error)
 	// ExportCA returns the body of a backup.FrameCA.
 	ExportCA func() ([]byte, error)
+	// CheckPasswords fails if the catalog's snapshot would omit passwords against the operator's will.
+	CheckPasswords func() error
+	// Store has the tiered records. It is nil if the broker has no object store.
+	Store objstore.Store
 }
 
 // Cuts has the methods of cut.Service that a backup needs.
@@ -46,7 +51,7 @@ type Cuts interface {
 }
 
 // Send writes a backup to w as frames, and blocks until it is complete. It also sends any error that it returns.
-func (src *Source) Send(ctx context.Context, w io.Writer, withCA bool) (err error) {
+func (src *Source) Send(ctx context.Context, w io.Writer, o backup.Options) (err error) {
 	defer func() {
 		if err != nil { // if this write fails too, the backup is rejected because it has no catalog
 			_ = backup.WriteFrame(w, backup.FrameFailure, []byte(err.Error()))
@@ -56,16 +61,28 @@ func (src *Source) Send(ctx context.Context, w io.Writer, withCA bool) (err erro
 	if err := src.Cuts.CheckLeaders(ctx, src.LaneIDs()); err != nil {
 		return err
 	}
-	if withCA {
+	if err := src.checkPasswords(o); err != nil {
+		return err
+	}
+	if o.WithCA {
 		if _, err := src.ExportCA(); err != nil {
 			return err
 		}
 	}
-	snapshot, err := src.copyToCut(ctx, w)
+	c := &copier{source: src, w: w, files: map[uint64]*laneFile{}}
+	snapshot, err := c.copyToCut(ctx)
 	if err != nil {
 		return err
 	}
-	if withCA {
+	if err := src.checkPasswords(o); err != nil { // the first user may have been created meanwhile
+		return err
+	}
+	if !o.WithoutTiered {
+		if err := c.addTieredRecords(ctx); err != nil {
+			return err
+		}
+	}
+	if o.WithCA {
 		ca, err := src.ExportCA() // the CA may have been rotated meanwhile
 		if err != nil {
 			return err
@@ -75,6 +92,13 @@ func (src *Source) Send(ctx context.Context, w io.Writer, withCA bool) (err erro
 		}
 	}
 	return backup.WriteSingleFrameFile(w, backup.CatalogFile, backup.FrameCatalog, snapshot)
+}
+
+func (src *Source) checkPasswords(o backup.Options) error {
+	if o.WithoutPasswords {
+		return nil
+	}
+	return src.CheckPasswords()
 }
 
 // retry calls step until its error is not temporary, at most maxAttempts times.

@@ -25,6 +25,7 @@
 //  4. An unreadable point is an error. Only the operator selects an older point, or an incomplete point.
 //  5. A verification downloads the tiered objects and compares their checksums. A restore only compares them with
 //     listings. A missing object does not prevent a restore, because all other data is still useful.
+//     Backup.MissingRecords counts every retained record that the backup lacks, for whatever reason.
 //  6. Only the functions in report.go write to the object store. They store marks, with which a verification tells the
 //     running cluster about corrupt objects.
 //

@@ -30,6 +30,10 @@ type Backup struct {
 	State *catalog.State
 	// MissingObjects counts the tiered objects that Verify or CreateDataDir has found missing or corrupt.
 	MissingObjects int
+	// MissingRecords counts the retained records that Verify or CreateDataDir has not found in the backup.
+	MissingRecords uint64
+	// MissingPasswords counts the users of a backup that was taken without passwords. LoadPasswords sets it.
+	MissingPasswords int
 	// IsSuperseded is set if the object store has a later point.
 	IsSuperseded bool
 	// IsIncomplete is set if some lanes are older than the point, or absent. Notes names them.
@@ -127,6 +131,12 @@ func (b *Backup) dropUnusedLogs() {
 	}
 }
 
+// NeedsKey reports whether the backup has passwords that only the backup key can restore.
+func (b *Backup) NeedsKey() bool {
+	_, omitted := b.original.CountUsers()
+	return omitted > 0 && catalog.HasEncryptedPasswords(b.catalog)
+}
+
 // LoadPasswords decrypts the passwords of users for CreateDataDir, and thereby authenticates the catalog. If key is
 // nil, it only adds a note on the passwords.
 func (b *Backup) LoadPasswords(key []byte) (err error) {
@@ -135,9 +145,13 @@ func (b *Backup) LoadPasswords(key []byte) (err error) {
 		b.passwords, err = catalog.DecryptPasswords(b.catalog, key)
 	case exposed > 0:
 		b.addNote("The backup has salted passwords (%d) in the clear; change them if others could read it.", exposed)
+	case b.NeedsKey():
+		b.addNote("The passwords are encrypted. Without --backup-key-file, they are not checked, and users (%d) are "+
+			"restored without passwords.", omitted)
 	case omitted > 0:
-		b.addNote("Users (%d) are restored without passwords; give --backup-key-file if the brokers had that "+
-			"setting, or set new passwords with `felix user set`.", omitted)
+		b.MissingPasswords = omitted
+		b.addNote("The backup was taken without a backup key, so users (%d) are restored without passwords; "+
+			"set new passwords with `felix user set`.", omitted)
 	}
 	if err != nil {
 		return fmt.Errorf("decrypt the passwords of %s: %w; if you trust the backup, omit --backup-key-file to "+

@@ -24,13 +24,15 @@ type tieredShard struct {
 	log       wal.SnapshotShard
 	directory []byte
 
-	missing []tier.Entry // the missing or corrupt objects, ordered by offset
+	missing []tier.Entry  // the missing or corrupt objects, ordered by offset
+	lost    record.Offset // the number of records that were lost before their upload
 }
 
-// checkTieredObjects sets b.MissingObjects, and adds notes about them. The lanes must have been read. It fails if the store
-// does not respond, and does nothing for a directory. It downloads the objects only if readsContent is set.
+// checkTieredObjects sets b.MissingObjects and b.MissingRecords, and adds notes about them. The lanes must have been read.
+// It fails if the store does not respond. It downloads the objects only if readsContent is set.
 func (b *Backup) checkTieredObjects(ctx context.Context, readsContent bool) error {
 	if b.store == nil {
+		b.countMissingRecords(nil)
 		return nil
 	}
 	shards := b.tieredShards()
@@ -49,6 +51,7 @@ func (b *Backup) checkTieredObjects(ctx context.Context, readsContent bool) erro
 		return err
 	}
 
+	b.countMissingRecords(shards)
 	affected := slices.DeleteFunc(shards, func(s *tieredShard) bool { return len(s.missing) == 0 })
 	for i, s := range affected {
 		b.MissingObjects += len(s.missing)
@@ -90,7 +93,12 @@ func (s *tieredShard) check(ctx context.Context, store objstore.Store, readsCont
 	if readsContent {
 		find = directory.FindCorrupt
 	}
-	s.missing, err = find(ctx, store, history.BoundsOf(s.log).Start)
+	start := history.BoundsOf(s.log).Start
+	s.missing, err = find(ctx, store, start)
+	if err != nil {
+		return err
+	}
+	s.lost, err = countLost(ctx, store, directory, start)
 	return err
 }
 

@@ -50,7 +50,7 @@ metadata:
   labels: {{ $labels }}
   annotations: {helm.sh/resource-policy: keep} # because the volumes are kept too
 data:
-  {{- range list "cluster-secret" "admin-key" }}
+  {{- range list "cluster-secret" "admin-key" "backup-key" }}
   {{ . }}: {{ dig "data" . (randAlphaNum 64 | b64enc) $kept | quote }}
   {{- end }}
 {{- end }}

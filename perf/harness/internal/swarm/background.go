@@ -323,11 +323,14 @@ func backUp(a *app) {
 	}
 	a.madeProgress()
 	restored := a.brokers.newRestored("restored")
-	if !a.check(a.ctx, "back up", err) ||
-		!a.must("restore", a.runCLI("restore", backup, restored.Config.DataDir, fmt.Sprint("--keep-ca=", keepsCA))) {
+	if !a.check(a.ctx, "back up", err) {
 		return
 	}
-	a.auditRestored(restored, keepsCA, known, pipeline)
+	err = a.runCLI("restore", backup, restored.Config.DataDir,
+		fmt.Sprint("--keep-ca=", keepsCA), "--backup-key-file="+a.backupKeyFile())
+	if a.must("restore", err) {
+		a.auditRestored(restored, keepsCA, known, pipeline)
+	}
 }
 
 // auditRestored starts a restored broker, checks its streams and the pipeline, and stops it.
@@ -342,8 +345,7 @@ func (a *app) auditRestored(restored *load.Node, keepsCA bool, known knownRecord
 	if keepsCA {
 		caFile = a.brokers.caFile
 	}
-	key := client.WithToken(a.brokers.clientKey) // The backup has no passwords.
-	c := a.dialAddresses([]string{restored.Addr(load.ClientPort)}, caFile, key)
+	c := a.dialAddresses([]string{restored.Addr(load.ClientPort)}, caFile, a.credential())
 	defer c.Close()
 	pipeline.audit(restored, c)
 	a.awaitTransactions(restored)

@@ -96,12 +96,23 @@ func (d *deployment) adopt(n *load.Node) *load.Node {
 
 func (t *trial) adminKeyFile() string { return filepath.Join(t.dir, "admin.key") }
 
+// backupKeyFile returns "" if a broker may lack the setting. Any secret serves as the key.
+func (t *trial) backupKeyFile() string {
+	if t.env.hasOldBuild() {
+		return ""
+	}
+	return t.adminKeyFile()
+}
+
 // brokerConfig returns the configuration that the plan gives every broker.
 func (t *trial) brokerConfig() load.ProcessConfig {
 	values := settings{
 		"admin_key_file": t.adminKeyFile(), "kafka_tls": t.kafkaUsesTLS(), "max_frame_bytes": t.frameBytes,
 		// These waits are shortened to fit into a trial.
 		"kafka_group_session_ms": 10_000, "group_handover_window_ms": handoverWindow.Milliseconds(),
+	}
+	if file := t.backupKeyFile(); file != "" {
+		values["backup_key_file"] = file
 	}
 	if t.has(storeFeatures...) {
 		maps.Copy(values, t.storeSettings())
@@ -338,11 +349,15 @@ func (a *app) dial() *client.Client {
 	if a.sharedClient != nil {
 		return a.sharedClient
 	}
-	credential := client.WithToken(a.brokers.clientKey)
+	return a.dialAddresses(a.shuffledAddresses(load.ClientPort), a.brokers.caFile, a.credential())
+}
+
+// credential returns the password or the API key of the applications.
+func (a *app) credential() client.Option {
 	if a.usesPassword() {
-		credential = client.WithPassword(a.brokers.user, a.brokers.clientKey)
+		return client.WithPassword(a.brokers.user, a.brokers.clientKey)
 	}
-	return a.dialAddresses(a.shuffledAddresses(load.ClientPort), a.brokers.caFile, credential)
+	return client.WithToken(a.brokers.clientKey)
 }
 
 // release closes a client that dial has returned, unless other applications share it.

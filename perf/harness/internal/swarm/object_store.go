@@ -134,7 +134,9 @@ func restoreFromStore(a *app) {
 	a.mustRequest(http.MethodPost, "/v1/bucket/backup", api.BucketBackupRequest{Base: a.chance(0.25)}, nil)
 	a.madeProgress()
 	restored := a.brokers.newRestored("restored-from-store")
-	err := a.withStore(func() error { return a.runCLI("restore", a.storeURL(), restored.Config.DataDir) })
+	err := a.withStore(func() error {
+		return a.runCLI("restore", a.storeURL(), restored.Config.DataDir, "--backup-key-file="+a.backupKeyFile())
+	})
 	if a.must("restore", err) {
 		a.auditRestored(restored, false, known, pipeline)
 	}
