@@ -122,6 +122,7 @@ func (o *objectStorage) start(tasks *taskGroup) {
 	}
 	tasks.start(o.bucket.Run)
 	tasks.start(o.sweeper.Run)
+	tasks.start(o.sweeper.NewScrubber(o.config.Log.ScrubInterval, o.config.Log.ScrubBytesPerSec).Run)
 	tasks.start(o.offloader.Run)
 	tasks.start(o.archiver.Run)
 }

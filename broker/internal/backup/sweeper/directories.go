@@ -126,8 +126,8 @@ func (s *directoryScan) scanLane(ctx context.Context, lane uint64, ids []uint64)
 			continue
 		}
 		log, hasLog := findLog(snapshot, id)
-		if revision, ok := model.FindSlot(log, model.SlotTierDirectory); ok {
-			slots = append(slots, wal.MissingRange{Shard: id, Slot: model.SlotTierDirectory, From: record.Offset(revision)})
+		if slot, ok := directorySlot(log); ok {
+			slots = append(slots, slot)
 			continue
 		}
 		delete(s.isPending, shardID(id))
@@ -153,6 +153,12 @@ func (s *directoryScan) scanLane(ctx context.Context, lane uint64, ids []uint64)
 		}
 	}
 	return nil
+}
+
+// directorySlot returns the argument with which a Fetch obtains the directory of a log, if the log has one.
+func directorySlot(log wal.SnapshotShard) (wal.MissingRange, bool) {
+	revision, ok := model.FindSlot(log, model.SlotTierDirectory)
+	return wal.MissingRange{Shard: log.ID, Slot: model.SlotTierDirectory, From: record.Offset(revision)}, ok
 }
 
 func findLog(snapshot *wal.Snapshot, id uint64) (wal.SnapshotShard, bool) {

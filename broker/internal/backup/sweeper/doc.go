@@ -1,5 +1,5 @@
 // Package sweeper deletes the objects in the bucket that nothing refers to, and reports the referenced objects that are
-// missing. Package bucket gives the overall design.
+// missing or corrupt. Package bucket gives the overall design.
 //
 // # Steps of a sweep
 //
@@ -19,8 +19,10 @@
 // # Corruption
 //
 // Steps 2 and 3 look for missing and corrupt objects before anything is deleted (corruption.go). They use listings, the
-// findings of the archiver, and the marks in the bucket. A broker or a verification stores a mark as soon as it finds a
-// corrupt object. Each sweep downloads the marked objects, and deletes the marks of those that are intact or no longer
+// findings of the archiver, and the marks in the bucket. A broker, the scrubber or a verification stores a mark as soon
+// as it finds a corrupt object.
+//
+// Each sweep downloads the marked objects, and deletes the marks of those that are intact or no longer
 // needed. The marks are also listed once a minute, and a new mark causes an early sweep.
 //
 //   - If a corrupt tiered object has local copies, the sweeper asks the shard's leader to replace it.
@@ -31,6 +33,15 @@
 //   - If the newest point is corrupt, no point expires, and released timelines stay. The archiver replaces the object.
 //
 // The sweep then fails with an error that names the reason, and the bucket grows until the corruption is gone.
+//
+// # Scrubbing
+//
+// Listings do not find a changed byte. The catalog's leader therefore also downloads all tiered objects in passes
+// (scrubber.go), and only stores marks, so the sweeps confirm, report and repair what it finds. Its bytes and requests
+// per day have a fixed limit, and a pass over a large bucket takes as long as that limit requires.
+//
+// A pass consists of steps. Each step but the last stores its position as the key of an empty object, and deletes the
+// previous position. The next leader continues there, or starts a pass if there is none. No stored time is involved.
 //
 // # Incomplete points
 //

@@ -8,7 +8,7 @@
 //	backup/full         sends and saves the output of `felix backup`
 //	backup/continuous   runs the continuous backup
 //	backup/restore      creates a data directory from a directory or from the bucket
-//	backup/sweeper      deletes the objects that nothing refers to
+//	backup/sweeper      deletes the objects that nothing refers to, and scrubs the tiered objects
 //	reclaim/tiering     uploads tiered shards, and applies their local retention
 //
 // The continuous backup and tiering are independent. A tiered record is uploaded twice, but no object is ever rewritten.
@@ -24,6 +24,7 @@
 //	data/TIMELINE/corrupt/STREAM/SHARD/RANDOM   reports a tiered object as corrupt; older builds ignore the mark
 //	data/TIMELINE/corrupt/lanes/LANE/RUN-NUMBER the same for backup frames
 //	data/TIMELINE/corrupt/catalogs/RANDOM       the same for a snapshot of the catalog
+//	data/TIMELINE/scrub/STREAM-SHARD-FROM-TO    the position of the scrubber of tiered objects
 //	probes/RANDOM                               tests access, and reads the store's clock
 //
 // # Timelines

@@ -137,6 +137,9 @@ func (t Timeline) GarbageKey(random uint64) string {
 // CorruptPrefix returns the prefix of the marks of objects that may be corrupt.
 func (t Timeline) CorruptPrefix() string { return t.Prefix() + "corrupt/" }
 
+// ScrubPrefix returns the prefix of the position of the scrubber's pass.
+func (t Timeline) ScrubPrefix() string { return t.Prefix() + "scrub/" }
+
 // A Kind is the purpose of an object.
 type Kind uint8
 
@@ -153,6 +156,7 @@ const (
 	KindCorruptMark                     // Timeline, Stream, Shard, Random
 	KindLaneMark                        // Timeline, Lane, Run, Number
 	KindCatalogMark                     // Timeline, Random
+	KindScrubPosition                   // Timeline, Stream, Shard, From, To
 )
 
 // A Key is the parsed key of an object.
@@ -164,6 +168,7 @@ type Key struct {
 	Lane, Run, Number uint64
 	Stream            uint64
 	Shard             uint32
+	From, To          uint64 // the offsets of the shard that the scrubber has yet to read
 	Random            uint64
 }
 
@@ -190,6 +195,8 @@ func (k Key) String() string {
 		return fmt.Sprintf("%scatalogs/%016x", k.Timeline.CorruptPrefix(), k.Random)
 	case KindGarbage:
 		return k.Timeline.GarbageKey(k.Random)
+	case KindScrubPosition:
+		return fmt.Sprintf("%s%020d-%010d-%020d-%020d", k.Timeline.ScrubPrefix(), k.Stream, k.Shard, k.From, k.To)
 	case KindProbe:
 		return fmt.Sprintf("%s%016x", ProbesPrefix, k.Random)
 	}
@@ -242,6 +249,14 @@ func ParseKey(key string) (k Key, ok bool) {
 	case parts[2] == "garbage":
 		k.Kind = KindGarbage
 		k.Random = parseNumber(parts[3], 16)
+	case parts[2] == "scrub":
+		var numbers [4]string
+		copy(numbers[:], strings.SplitN(parts[3], "-", len(numbers)))
+		k.Kind = KindScrubPosition
+		k.Stream = parseNumber(numbers[0], 10)
+		k.Shard = uint32(parseNumber(numbers[1], 10))
+		k.From = parseNumber(numbers[2], 10)
+		k.To = parseNumber(numbers[3], 10)
 	case parts[2] == "lanes":
 		k.Kind = KindLane
 		k.Lane = parseNumber(parts[3], 10)

@@ -18,6 +18,7 @@ func exampleKeys() []Key {
 		{Kind: KindLane, Timeline: t, Lane: 10, Run: 11, Number: math.MaxUint64},
 		{Kind: KindTier, Timeline: t, Stream: 10, Shard: math.MaxUint32, Random: 12},
 		{Kind: KindProbe, Random: 10},
+		{Kind: KindScrubPosition, Timeline: t, Stream: 10, Shard: 11, From: 12, To: math.MaxUint64},
 	}
 }
 
