@@ -151,7 +151,7 @@ type LogConfig struct {
 	// stored records, from 1 s to a year [scrub_interval]. The default is 24 h.
 	ScrubInterval time.Duration
 	// ScrubBytesPerSec limits the rate at which the scrubber reads all lanes of the broker together
-	// [scrub_bytes_per_sec]. The default is 16 MiB.
+	// [scrub_bytes_per_sec]. The default is 16 MiB. Tiered objects are read at a 64th of this rate.
 	ScrubBytesPerSec int64
 	// MoveBytesPerSec limits the rate at which the broker copies the shards that move to its lanes
 	// [move_bytes_per_sec]. The default is 64 MiB.
