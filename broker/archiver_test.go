@@ -588,6 +588,9 @@ func TestArchiverContinuesAfterLocalDataIsLost(t *testing.T) {
 			if strings.Contains(notes, "corrupt or lost") != hasHole {
 				t.Errorf("the notes are %q", notes)
 			}
+			if result, err := Restore(f.ctx, f.store.URL(), ""); err != nil || (result.MissingRecords > 0) != hasHole {
+				t.Errorf("the verification has the result %+v and the error %v", result, err)
+			}
 			reader := g.dial("a")
 			for text, offset := range offsets {
 				page, err := reader.ReadPage(f.ctx, "periodic", 0, offset, client.ReadOptions{MaxRecords: 1})

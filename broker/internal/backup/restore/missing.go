@@ -47,7 +47,7 @@ func (b *Backup) countMissingRecords(checked []*tieredShard) {
 }
 
 // countLost returns the number of offsets from start on that d lists as lost before their upload. It skips the pages
-// that are missing or corrupt.
+// that have a record for every offset, and those that are missing or corrupt.
 func countLost(
 	ctx context.Context, store objstore.Store, d *tier.Directory, start record.Offset,
 ) (lost record.Offset, _ error) {
@@ -59,7 +59,10 @@ func countLost(
 		return entries, err
 	}
 	err := d.Walk(load, start, func(e tier.Entry) error {
-		if e.Level == tier.LevelObject && e.StoredBytes == 0 {
+		switch {
+		case e.Records == int64(e.To-e.From):
+			return tier.SkipPage
+		case e.Level == tier.LevelObject && e.StoredBytes == 0:
 			lost += e.To - max(e.From, start)
 		}
 		return nil

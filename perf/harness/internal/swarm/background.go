@@ -315,7 +315,9 @@ func backUp(a *app) {
 	backup := filepath.Join(a.dir, "backup")
 	// The certificate of a standalone broker does not cover the host of the restored broker.
 	keepsCA := !a.env.hasOldBuild() && a.has("cluster")
-	err := a.runCLI("backup", backup, fmt.Sprint("--include-ca=", keepsCA), "--token", a.brokers.adminKey)
+	err := a.withStore(func() error {
+		return a.runCLI("backup", backup, fmt.Sprint("--include-ca=", keepsCA), "--token", a.brokers.adminKey)
+	})
 	mayBeDegraded := a.has("cluster") && a.has("degraded-broker")
 	if err != nil && (mayBeDegraded || a.has("moves", "restarts", "leader-changes")) {
 		a.logVerbosely("%v", err) // A backup may fail if a shard moves or a broker stops.
