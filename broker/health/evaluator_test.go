@@ -91,6 +91,10 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		UnderReplicated: {1, 0, "takes 1 min 40 s", func(s *Status, _ *Broker, _ float64) {
 			s.Lanes[0].InSyncReplicas, s.Lanes[0].MissingRecords, s.Metrics["fetched"] = 2, 1000, 10
 		}},
+		LowRedundancy: {1, 0, "on one disk instead of 2", func(s *Status, _ *Broker, _ float64) {
+			s.ReplicationFactor, s.Lanes[0].Voters = 3, 1
+		}},
+		MonitoringGap: {1, 0, "b is reachable, but", func(_ *Status, b *Broker, _ float64) { b.Version = "" }},
 		NodeDegraded: {1, 0, "loses or delays packets", func(_ *Status, b *Broker, _ float64) {
 			b.DegradedCause = "network"
 		}},

@@ -18,10 +18,6 @@ type GroupMembers struct {
 	IDs []uint32 `json:"ids"`
 }
 
-// maxSummarizedGroups limits the groups whose members a report summary lists. Other brokers evaluate the
-// rules for further groups as if these members did not exist.
-const maxSummarizedGroups = 1000
-
 // A GroupName is the fully qualified name of a consumer group.
 type GroupName struct {
 	StreamName

@@ -24,6 +24,8 @@ const (
 	NodeDegraded       Code = "node-degraded"
 	NoQuorum           Code = "no-quorum"
 	UnderReplicated    Code = "under-replicated"
+	LowRedundancy      Code = "low-redundancy"
+	MonitoringGap      Code = "monitoring-gap"
 	LeaderFlapping     Code = "leader-flapping"
 	CertExpiring       Code = "cert-expiring"
 	KeyExpiring        Code = "key-expiring"
@@ -368,6 +370,41 @@ at most repair_bytes_per_sec. After 5 minutes, the replicas of an unreachable
 broker are recreated elsewhere, provided that another broker has no replica of
 the lane and placement is not paused.`,
 	check: checkUnderReplicated,
+}, {
+	Code:     LowRedundancy,
+	Title:    "Writes are acknowledged on too few disks or zones",
+	Severity: SeveritySoon,
+	RaiseConditionText: "a lane has fewer voters than the replication factor, or a quorum in one of several zones, " +
+		"for 30 s",
+	ClearConditionText: "every lane has all its voters, and no zone has a quorum of them",
+	RaiseAfter:         30 * time.Second,
+	PossibleCauses:     []Code{UnderReplicated},
+	Remediation:        "add brokers with `felix cluster invite`, or wait until new replicas have caught up",
+	Help: `A write is acknowledged when a quorum of its lane's voters has stored it. With
+fewer than three brokers, each lane has one voter, so an acknowledgement means one
+disk. The second broker keeps a replica, which may lack the newest records. This
+lasts until a third broker has joined and the new replicas have caught up.
+
+With replication factor 5, lanes have three voters until the cluster has five
+brokers. With brokers in only two zones, one zone always has a quorum.
+
+A standalone broker, and a cluster that has never had a second broker, do not
+report this problem.`,
+	check: checkLowRedundancy,
+}, {
+	Code:               MonitoringGap,
+	Title:              "Some measurements of a running broker are missing",
+	Severity:           SeveritySoon,
+	RaiseConditionText: "a reachable broker has not answered the queries for its measurements or Kafka groups for 1 min",
+	ClearConditionText: "it answers again",
+	RaiseAfter:         time.Minute,
+	PossibleCauses:     []Code{CPUStarved, CoreStalled},
+	Remediation:        "run `felix doctor` on the broker that does not answer",
+	Help: `Each broker queries the others every 2 s, and waits 1 s for their responses.
+Without a response, it cannot report the problems of that broker's disk, shards and
+subscribers, or the lag of the Kafka groups that the broker coordinates. The broker
+may still be starting, or it or its network may be overloaded.`,
+	check: checkMonitoringGap,
 }, {
 	Code:               NodeDegraded,
 	Title:              "A broker is much slower than its peers",

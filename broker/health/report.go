@@ -402,6 +402,8 @@ type Lane struct {
 	Leader          string // empty if there is no leader
 	DesiredReplicas int
 	InSyncReplicas  int
+	Voters          int      // replicas of which a quorum must store a write
+	QuorumZone      string   // the zone that has a quorum of the voters, if there is one
 	OutOfSyncNodes  []string // brokers whose replica is not in sync; without a leader, only the unreachable ones
 	MissingRecords  uint64   // records that these replicas still have to fetch
 }

@@ -9,10 +9,6 @@ const (
 	StallSlow    = "slow"    // a pass is running or queued, but has missed the maximum lag
 )
 
-// maxSummarizedStalls limits the streams that a broker adds to its summary because their compaction has stalled.
-// It applies separately to the streams with an old transaction.
-const maxSummarizedStalls = 100
-
 // A CompactionStall describes the shards of a stream whose compaction by key has stalled. All fields except
 // ShardCount describe the shard that has waited longest.
 type CompactionStall struct {

@@ -33,6 +33,9 @@ type Status struct {
 	Upgrade         Upgrade `json:"-"`
 	Lanes           []Lane  `json:"-"`
 	PlacementPaused bool    `json:"-"` // replicas and leaders are not being moved
+	// ReplicationFactor is the number of voters that each lane should have. It is 0 for a standalone broker,
+	// and for a cluster that has never had a second broker.
+	ReplicationFactor int `json:"-"`
 
 	// NextKeyExpiries has the API key of each tenant that expires next.
 	NextKeyExpiries []KeyExpiry `json:"-"`
@@ -50,9 +53,10 @@ const MaxBusiestStreams = 100
 
 // Summary returns the part of r that other brokers need to evaluate the rules: the subscribers that
 // are close to a threshold, their streams, the streams with stalled compaction, old transactions or pinned
-// retention, and the busiest streams. r.Streams must be sorted with CompareByTraffic.
+// retention, and the busiest streams. It omits nothing that could raise a problem, so it is at most as large as r.
+// r.Streams must be sorted with CompareByTraffic.
 func (r *Report) Summary() *Report {
-	summary := &Report{Broker: r.Broker, GroupMembers: r.GroupMembers[:min(len(r.GroupMembers), maxSummarizedGroups)]}
+	summary := &Report{Broker: r.Broker, GroupMembers: r.GroupMembers}
 	needed := map[StreamName]bool{}
 	for _, sub := range r.Subscribers {
 		if sub.mayHaveProblem() {
@@ -60,17 +64,9 @@ func (r *Report) Summary() *Report {
 			needed[sub.StreamName] = true
 		}
 	}
-	stalls, transactions := 0, 0
 	for i, s := range r.Streams {
 		isPinned := s.RetentionPin.Bytes > minSummarizedPinnedBytes || s.Overrun.Bytes > 0
-		isStalled := s.CompactionStall.ShardCount > 0 && stalls < maxSummarizedStalls
-		if isStalled {
-			stalls++
-		}
-		if s.OpenTransaction.Age > 0 && transactions < maxSummarizedStalls {
-			transactions++
-			isStalled = true
-		}
+		isStalled := s.CompactionStall.ShardCount > 0 || s.OpenTransaction.Age > 0
 		if i < MaxBusiestStreams && s.InRecordsPerSec > 0 || needed[s.StreamName] || isStalled || isPinned {
 			summary.Streams = append(summary.Streams, s)
 		}

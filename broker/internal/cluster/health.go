@@ -57,6 +57,9 @@ func (n *Node) FillHealthStatus(s *health.Status) {
 	v, reported := n.View(), s.Brokers
 	s.Cluster = v.ClusterID
 	s.PlacementPaused = v.IsPaused()
+	if len(v.Nodes) > 1 { // This includes removed nodes.
+		s.ReplicationFactor = v.ReplicationFactor()
+	}
 	s.Brokers = nil
 	for _, node := range v.CurrentNodes() {
 		b := health.Broker{Name: node.Name, CoreLoads: []float64{}, Metrics: health.Metrics{}}
@@ -91,6 +94,7 @@ func (n *Node) FillHealthStatus(s *health.Status) {
 		}
 		r := ReportLane(v, &lane)
 		l := health.Lane{Name: r.Name, Leader: r.Leader, DesiredReplicas: wanted}
+		l.Voters, l.QuorumZone = describeQuorum(v, &lane)
 		for i, c := range r.Replicas {
 			if c.State == api.ReplicaInSync {
 				l.InSyncReplicas++
@@ -106,6 +110,25 @@ func (n *Node) FillHealthStatus(s *health.Status) {
 		}
 		s.Lanes = append(s.Lanes, l)
 	}
+}
+
+// describeQuorum returns the number of a lane's voters, and the zone that has a quorum of them, if there is one. It
+// prefers the leader's configuration, because the layout has new voters before acknowledgements wait for them.
+func describeQuorum(v *placement.View, lane *placement.Lane) (voterCount int, zone string) {
+	voters := v.Leader(lane).Members.Voters
+	if voters == nil {
+		voters = lane.Members().Voters
+	}
+	countsByZone := map[string]int{}
+	for _, id := range voters {
+		if node := v.Node(replicate.NodeOf(id)); node != nil {
+			countsByZone[node.Zone]++
+			if 2*countsByZone[node.Zone] > len(voters) {
+				zone = node.Zone
+			}
+		}
+	}
+	return len(voters), zone
 }
 
 // Faults returns this node's current faults, sorted by subject, followed by a notice of any recent

@@ -53,6 +53,7 @@ func main() {
 			// The slowest scenarios come first, to shorten a parallel run.
 			fault("full-replica", "fill the disk of one of three brokers", fillReplicaDisk),
 			fault("brokers-down", "lose one broker, then the quorum", stopBrokersUntilQuorumLoss),
+			fault("two-brokers", "run a cluster without its third broker", omitThirdBroker),
 			fault("slow-subscriber", "freeze a subscriber", injectSlowSubscriber),
 			fault("rejected-client", "publish without permission", publishWithoutPermission),
 			fault("slow-disk", "throttle a broker's disk", injectSlowDisk),

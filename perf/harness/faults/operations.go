@@ -105,3 +105,17 @@ func checkNoFalseAlarms(sc *scenario.Run) {
 	<-ticker.C
 	sc.Logf("%d records published, %d read", sent.Load(), read.Load())
 }
+
+// omitThirdBroker runs a cluster of two brokers, which acknowledges writes on one disk.
+func omitThirdBroker(sc *scenario.Run) {
+	a, b, c := newThreeNodes(sc)
+	a.start()
+	b.start("--join", b.createJoinToken())
+	a.startFaultTimer()
+	defer a.startLoad()()
+	a.expectProblem(health.LowRedundancy, "on one disk", 30*time.Second)
+	a.startFaultTimer()
+	c.start("--join", c.createJoinToken())
+	a.awaitStable()
+	a.expectResolved(health.LowRedundancy, 0)
+}
