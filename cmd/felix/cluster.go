@@ -84,8 +84,16 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 				"`felix cluster lanes ls`",
 			}
 		}
+		if err == nil && wait == 0 && len(r.Faults) > 0 {
+			return &userError{
+				exitFailure, "the cluster has " + pluralize(len(r.Faults), "fault"), replaceControlChars(r.Faults[0]),
+				"run `felix doctor`",
+			}
+		}
 		return err
 	})
+	cmd.Long = "Show the health of all brokers and replicas. Exits with 1 if it lists a fault. With --wait, it exits\n" +
+		"with 0 as soon as the cluster is stable. `felix doctor` also checks disks, subscribers and redundancy."
 	cmd.Flags().IntVar(&brokers, "brokers", 0, "fail unless the cluster has at least this many brokers")
 	cmd.Flags().DurationVar(&wait, "wait", 0,
 		"wait until the cluster is healthy and nothing is moving, as needed between restarts; fail after this time")

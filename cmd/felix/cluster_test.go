@@ -7,10 +7,12 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"felix/broker"
 	"felix/broker/api"
 	"felix/broker/brokertest"
+	"felix/core/await"
 )
 
 func TestClusterCommands(t *testing.T) {
@@ -81,6 +83,10 @@ func TestClusterCommands(t *testing.T) {
 		other.broker.Close()
 	}
 	expect(0, "storage status", "b is not included", "c is not included")
+	await.Poller{Interval: 100 * time.Millisecond, Timeout: testTimeout}.Until(t, "cluster status fails", func() bool {
+		code, stdout, _ := runCommand(t.Context(), a.environ, "", "cluster", "status")
+		return code == exitFailure && strings.Contains(stdout, "unreachable")
+	})
 	expect(0, "cluster recover --lost b,c --dry-run", "from offset 1 on may be missing")
 	expect(0, "cluster recover --lost b,c --yes", "denylisted", "felix storage resume-retention")
 	expect(0, waitStable, "1 of 1 broker up")

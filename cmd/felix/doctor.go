@@ -91,8 +91,9 @@ func (a *app) doctorCommand() *cobra.Command {
 	cmd := simpleCommand("doctor", "Diagnose problems and suggest how to fix them", 0, d.run)
 	cmd.SuggestFor = []string{"status", "health"}
 	cmd.Long = "List the cluster's problems, test TCP and UDP connectivity from this machine, and check the\n" +
-		"broker's host and its access to the object store. Exits with 1 if a problem has severity \"act now\"\n" +
-		"or that access fails, and with 5 if the broker does not respond or is still starting."
+		"broker's host and its access to the object store. Exits with 1 if there is a problem of any severity,\n" +
+		"if a connection or that access fails, or if something could not be checked, and with 5 if the broker\n" +
+		"does not respond or is still starting. Warnings about the host do not affect the exit code."
 	cmd.Example = "  felix doctor\n  felix doctor --only subscriber-lag -o json\n  felix doctor --bundle felix-bundle.tar.gz"
 	cmd.Annotations[outputFormatsAnnotation] = "table wide json yaml"
 	flags := cmd.Flags()
@@ -180,6 +181,7 @@ func (d *doctor) runChecks(ctx context.Context) {
 	case len(d.problemCodeFilter) > 0:
 	case d.statusErr == nil:
 		d.Storage = diskUsages(d.status)
+		d.recordUnreachableBrokers()
 		_, err := d.brokerAdmin.do(ctx, http.MethodGet, "/v1/machine", nil, &d.BrokerMachine)
 		d.recordSkippedCheck("the broker's machine", err)
 		d.checkBucket(ctx)
@@ -190,6 +192,17 @@ func (d *doctor) runChecks(ctx context.Context) {
 			d.PastProblems = problems[:min(len(problems), maxPastProblemsShown)]
 		} else {
 			d.recordSkippedCheck("earlier problems", err)
+		}
+	}
+}
+
+// recordUnreachableBrokers records the brokers that do not respond, unless a problem names them. The problem
+// node-down begins only after a delay.
+func (d *doctor) recordUnreachableBrokers() {
+	for _, b := range d.status.Brokers {
+		isReported := func(p health.Problem) bool { return p.Code == health.NodeDown && p.Broker == b.Name }
+		if b.UnreachableFor > 0 && !slices.ContainsFunc(d.Problems, isReported) {
+			d.SkippedChecks = append(d.SkippedChecks, fmt.Sprintf("broker %s: unreachable for %v", b.Name, b.UnreachableFor))
 		}
 	}
 }
@@ -239,14 +252,11 @@ func (d *doctor) exitError() error {
 	urgent := slices.DeleteFunc(slices.Clone(d.Problems), func(p health.Problem) bool {
 		return p.Severity != health.SeverityActNow
 	})
+	failed := slices.IndexFunc(d.NetworkChecks, func(c machine.Check) bool { return c.Status == machine.Warn })
 	switch {
 	case len(urgent) > 0:
-		return &userError{
-			exitFailure, "act now: " + pluralizeIrregular(len(urgent), "problem affects", "problems affect") + " users",
-			health.Sanitize(urgent[0].Description),
-			"follow the advice for the first problem above; for details, run `felix explain " +
-				string(d.Problems[0].Code) + "`",
-		}
+		count := pluralizeIrregular(len(urgent), "problem affects", "problems affect")
+		return d.problemError("act now: "+count+" users", &urgent[0])
 	case len(d.BucketChecks) > 0 && d.BucketChecks[0].Status == machine.Warn:
 		return &userError{
 			exitFailure, "the broker cannot use the object store", health.Sanitize(d.BucketChecks[0].Remedy),
@@ -258,8 +268,33 @@ func (d *doctor) exitError() error {
 			"start a broker with `felixd`, check `journalctl -u felixd` for why it stopped, or add " +
 				"`--admin HOST:PORT` with the address of any broker in the cluster",
 		}
+	case d.statusErr != nil:
+		return d.statusErr
+	case len(d.Problems) > 0:
+		count := pluralizeIrregular(len(d.Problems), "problem needs", "problems need")
+		return d.problemError(count+" attention soon", &d.Problems[0])
+	case failed >= 0:
+		check := &d.NetworkChecks[failed]
+		return &userError{
+			exitFailure, "clients on this machine cannot connect properly", health.Sanitize(check.Name + ": " + check.Observed),
+			"follow the remedy above, then run `felix doctor` again",
+		}
+	case len(d.SkippedChecks) > 0:
+		return &userError{
+			exitFailure, "the diagnosis is incomplete", health.Sanitize("not checked: " + d.SkippedChecks[0]),
+			"fix the cause, then run `felix doctor` again",
+		}
 	}
-	return d.statusErr
+	return nil
+}
+
+// problemError returns the error for a diagnosis whose most urgent problem is p.
+func (d *doctor) problemError(summary string, p *health.Problem) error {
+	return &userError{
+		exitFailure, summary, health.Sanitize(p.Description),
+		"follow the advice for the first problem above; for details, run `felix explain " +
+			health.Sanitize(string(d.Problems[0].Code)) + "`",
+	}
 }
 
 // formatDiagnosis formats the diagnosis as text.

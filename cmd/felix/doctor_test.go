@@ -69,17 +69,32 @@ func TestDoctorReportsProblems(t *testing.T) {
 	wantAll(t, text, "prod-eu: 3 problems", hotKey, "command above: --context prod-eu", "Not checked: the broker's machine")
 	wantNone(t, text, "\x1b", "open files")
 	wantNone(t, u.run(exitFailure, "doctor --only subscriber-lag,shard-hot"), "fx-2")
-	wantAll(t, u.run(exitOK, "doctor --only disk-slow -o json"), `"problems":[{"code":"disk-slow"`)
+	wantAll(t, u.run(exitFailure, "doctor --only disk-slow -o json"), `"problems":[{"code":"disk-slow"`)
 	wantAll(t, u.run(exitUsage, "doctor --only subscriber-lg"), "did you mean subscriber-lag?")
 	if text := u.run(exitOK, "doctor --only disk-full"); text != "" {
 		t.Errorf("without such a problem: %q", text)
 	}
 
 	s.status.Store(floodedStatus())
-	if text := u.run(exitOK, "doctor"); strings.Count(text, "failure") != 1000 || strings.Contains(text, "\x1b") {
+	if text := u.run(exitFailure, "doctor"); strings.Count(text, "▲ failure") != 1000 || strings.Contains(text, "\x1b") {
 		t.Errorf("a file gets:\n%.2000s", text)
 	}
 	openTerminal(t, 80, 24, s.environ, "doctor").press("", "more problems like these: felix doctor --only config-not-applied")
+}
+
+func TestDoctorFailsIfACheckFailsOrCannotRun(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, broker.Config{})
+	u := newUser(t, "FELIX_ADMIN="+f.broker.AdminAddr().String(), "FELIX_CA_FILE="+f.broker.CAFile())
+	closed := httptest.NewServer(nil)
+	closed.Close()
+	wantAll(t, u.run(exitFailure, "doctor --server %s", closed.Listener.Addr()), "WARN  TCP")
+
+	status := incidentStatus(0)
+	status.Problems = []health.Problem{}
+	status.Brokers[1].UnreachableFor = 2 // too short for node-down
+	u = user{t, newFakeAdmin(t, status).environ}
+	wantAll(t, u.run(exitFailure, "doctor"), "Not checked: the broker's machine", "Not checked: broker fx-2")
 }
 
 func TestExplain(t *testing.T) {
@@ -112,7 +127,7 @@ func TestDoctorFindsBlockedUDP(t *testing.T) {
 	t.Parallel()
 	f := newFixture(t, broker.Config{})
 	u := newUser(t, "FELIX_ADMIN="+f.broker.AdminAddr().String(), "FELIX_CA_FILE="+f.broker.CAFile())
-	wantAll(t, u.run(exitOK, "doctor --server %s", forwardTCP(t, f.broker.Addr().String())),
+	wantAll(t, u.run(exitFailure, "doctor --server %s", forwardTCP(t, f.broker.Addr().String())),
 		"udp-blocked", "ok    TCP", "WARN  UDP")
 	wantAll(t, u.run(exitOK, "top --once"), "udp-blocked")
 	openTerminal(t, 80, 24, u.environ, "doctor", "--server", "127.0.0.1:1").

@@ -77,15 +77,14 @@ func (n *node) expectProblem(code health.Code, wantText string, limit time.Durat
 	n.Logf("%s reported after %.1f s, limit %v: %s\n%s\n%s\n$ %s", code, began.Sub(n.faultTimerStart).Seconds(),
 		limit, p.Description,
 		p.Impact, p.Advice, p.SuggestedCommand)
-	// exits with 1 if urgent
-	doctor, _ := n.shellCommand("felix doctor --only " + string(code)).CombinedOutput()
+	doctor, doctorErr := n.shellCommand("felix doctor --only " + string(code)).CombinedOutput()
 	live, _ := n.adminGet("/live")
 	for source, ok := range map[string]bool{
 		"/ready":  strings.Contains(p.Description, wantText),
 		"/live":   live == http.StatusOK,
 		"metrics": n.metricsReportProblem(code),
 		"log":     slices.ContainsFunc(n.logLines("problem begins"), func(l logLine) bool { return l.Code == code }),
-		"doctor":  strings.Contains(string(doctor), string(code)) && strings.Contains(string(doctor), wantText),
+		"doctor":  doctorErr != nil && strings.Contains(string(doctor), string(code)) && strings.Contains(string(doctor), wantText),
 		"top":     regexp.MustCompile(`(?m)^[●▲].*` + regexp.QuoteMeta(wantText)).MatchString(n.runShell("felix top --once")),
 		"console": strings.Contains(n.consoleProblemText(code), wantText),
 	} {

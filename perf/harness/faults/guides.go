@@ -249,16 +249,16 @@ func (t *testbed) runCommands(name, page string) {
 	}
 	for _, c := range commands {
 		output, err := t.runGuideCommand(c)
+		mustFail := strings.Contains(c.line, "# fails")
 		deadline := time.Now().Add(statusRetryTime)
 		for statusCommand.MatchString(c.line) && time.Now().Before(deadline) {
-			if err == nil && c.checkOutput(output) == nil {
+			if mustFail == (err != nil) && c.checkOutput(output) == nil {
 				break
 			}
 			time.Sleep(200 * time.Millisecond)
 			output, err = t.runGuideCommand(c)
 		}
 		transcript := fmt.Sprintf("%s: %s$ %s\n%s", c.position, c.machine, c.line, output)
-		mustFail := strings.Contains(c.line, "# fails")
 		if mustFail != (err != nil) {
 			t.Fatalf("%sunexpected exit status: %v", transcript, err)
 		}

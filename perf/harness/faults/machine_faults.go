@@ -344,7 +344,7 @@ func blockUDP(sc *scenario.Run) {
 	defer n.startLoad()()
 	n.runShell("nft 'table inet filter { chain input { type filter hook input priority 0; " +
 		"ip protocol udp udp sport != " + fmt.Sprint(n.basePort) + " drop; }; }'")
-	n.runRemediation("felix doctor")
+	n.runRemediation("! felix doctor")
 	p := n.expectProblem(health.UDPBlocked, "fx-1", 0)
 	n.runRemediation(p.SuggestedCommand)
 	n.runShell(lastBackquotedText(p.Advice))
