@@ -70,11 +70,11 @@ func TestMetricsOf10000Streams(t *testing.T) {
 		return strings.Contains(text, `stream="s09999",shard="0"`) && strings.Contains(text, `cache="of-s00099"`)
 	})
 	series := strings.Count(text, "\n") - 2*strings.Count(text, "# HELP ")
-	if t.Log(series, "series"); series > 5000 {
-		t.Error("want at most 5,000")
+	if t.Log(series, "series"); series > 5000+200*9 {
+		t.Error("want at most 5,000, and 9 for each group")
 	}
 	for name, want := range map[string]int{
-		"stream_lag_seconds": 101, "stream_records": 127, "group_depth": 128, "cache_bytes": 100,
+		"stream_lag_seconds": 101, "stream_records": 127, "group_depth": 200 + 128/2, "cache_bytes": 100,
 	} {
 		if got := strings.Count(text, "\nfelix_"+name+"{"); got != want {
 			t.Errorf("%s has %d series, want %d", name, got, want)
@@ -123,7 +123,7 @@ func collectAllSamples(t *testing.T) (set monitor.SampleSet) {
 // test for a row that is never emitted, and for a felix metric that has no row.
 func metricsDocument(t *testing.T) string {
 	set, text := collectAllSamples(t), fmt.Sprintf(metricsPreface, health.MaxBusiestStreams, monitor.MaxLabeledShards,
-		monitor.MaxLabeledGroupShards, monitor.MaxLabeledCaches)
+		monitor.MaxLabeledCaches, monitor.MaxLabeledGroupShards)
 	for _, section := range monitor.MetricSections {
 		text += "\n## " + section.Title + "\n\n| Metric | Labels | Type | Unit | Description |\n|---|---|---|---|---|\n"
 		for _, f := range section.Families {
@@ -173,29 +173,37 @@ text format. It assumes the terms in [Concepts](../getting-started/concepts.md) 
 broker, and use one Prometheus job for each cluster. Once authentication is on, the scraper needs a
 bearer token with the permission node.view on the cluster, which the tenant role ~admin~ does not include.
 
-[alerts.yaml](../../cmd/release/monitoring/alerts.yaml) has an alert for each [problem](problems.md) that
-can have the severity "act now", an alert for a cluster that does not respond, and a warning for expiring keys and certificates.
+[alerts.yaml](../../cmd/release/monitoring/alerts.yaml) has an alert for every [problem](problems.md), which is
+critical for the severity "act now" and a warning for "soon", and an alert for a cluster that does not respond.
 [dashboard.json](../../cmd/release/monitoring/dashboard.json) is a Grafana dashboard.
 
 ## Number of series
 
-The number of series is limited, however many streams exist. In a cluster with up to 50 cores in
-total, a broker exports at most 5,000 series, and each further core adds up to 40. To stay within
-that limit, a broker exports separate series only for:
+In a cluster with up to 50 cores in total, a broker exports at most 5,000 series, however many streams and shards
+exist. Each further core adds up to 40, each native group up to 9, each Kafka group 5, and each named subscription 4.
+A broker exports separate series only for:
 
 - its %d busiest streams. All other streams are combined under the stream name ~_overflow~, which has
   the sum of their rates and sizes and the maximum of their latencies and lags.
-- %d shards of those streams, and %d pairs of a consumer group and a shard. A stream or group is left
-  out of these series unless all its shards fit. Two shards of a Kafka group count as one pair.
+- %d shards of those streams. A stream is left out of these series unless all its shards fit.
 - its %d oldest caches.
 
-The broker still checks every stream for problems, and ~felix top~ lists every stream. Rates per stream
+~felix_unlabeled~ counts the others. The broker still checks every stream for problems, and ~felix top~ lists every stream. Rates per stream
 are gauges over the last few seconds instead of counters, because a counter for ~_overflow~ would jump
 whenever a stream enters or leaves that set.
 
-A [Kafka consumer group](../guides/kafka/monitoring.md) has the label ~group="kafka:ID"~ and only three series for
-each shard: ~felix_group_lag~ and ~felix_group_depth~ both count the records after its committed offset,
-and ~felix_group_oldest_timestamp_seconds~ is the append time of the first of these records.
+## Groups
+
+Every consumer group and named subscription has its lag, completions and failures. Each broker reports the shards that
+it leads, so add the series up, as in ~sum by (tenant, namespace, stream, group) (felix_group_lag)~. The gauges have
+the label ~shard~ for the first %d pairs of a group and a shard. Each further group has one series per gauge without
+that label, which combines its shards. The counters never have it. They start at 0 with the broker, so use ~rate~.
+
+A share group appears as its native group. A [Kafka consumer group](../guides/kafka/monitoring.md) has the label
+~group="kafka:ID"~. ~felix_group_lag~ and ~felix_group_depth~ both count the records after its committed offset,
+and ~felix_group_oldest_timestamp_seconds~ is the append time of the first of these records. Its completions are the
+records that its offsets have passed since their first commit. Kafka consumers report no failed attempts, so its
+failures are the records that were deleted before it committed them.
 
 In the tables, the possible values of a label follow it in parentheses. An *event frame* is a message
 that carries records to a subscriber. A *commit group* is the set of batches that a lane writes to

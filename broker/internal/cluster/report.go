@@ -191,7 +191,7 @@ func describeLaneProblem(lane *placement.Lane, r *api.LaneReport) string {
 }
 
 // maxStreamMetrics limits the number of streams that get their own metric labels. Further streams
-// are omitted.
+// are combined under the name _overflow.
 const maxStreamMetrics = 100
 
 // EmitMetrics calls emit for each cluster metric, with its Prometheus name and labels. The caller must
@@ -230,11 +230,13 @@ func (n *Node) EmitMetrics(emit func(name string, value float64)) {
 			continue
 		}
 		for _, shard := range n.Catalog.Lanes.ShardsIn(lane.ID) {
+			tenant, namespace, name := "_overflow", "_overflow", "_overflow"
 			if s := shard.Stream(); named[s.ID] || len(named) < maxStreamMetrics {
 				named[s.ID] = true
-				emit(fmt.Sprintf("felix_cluster_stream_unhealthy_shards{tenant=%q,namespace=%q,stream=%q,health=%q}",
-					s.Config.Tenant, s.Config.Namespace, s.Config.Name, lane.Health), 1)
+				tenant, namespace, name = s.Config.Tenant, s.Config.Namespace, s.Config.Name
 			}
+			emit(fmt.Sprintf("felix_cluster_stream_unhealthy_shards{tenant=%q,namespace=%q,stream=%q,health=%q}",
+				tenant, namespace, name, lane.Health), 1)
 		}
 	}
 }

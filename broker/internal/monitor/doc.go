@@ -22,7 +22,13 @@
 //
 //  1. LatestStatus, LocalReport and the stall queries never wait for an event loop, a disk or a peer.
 //  2. A scrape waits for event loops and disks only for a limited time, and then omits the series
-//     that depend on them.
+//     that depend on them. The series of groups are never omitted, and then have their previous values.
 //  3. A series is written only if MetricSections has a row for its name.
-//  4. The number of series does not grow with the number of streams.
+//  4. The number of series grows with the number of groups, but not with the number of streams or shards.
+//  5. A limit on samples or series combines shards, or counts what it omits. It never hides a group or a problem.
+//
+// # Counters of groups
+//
+// A shard's leader counts the completions and failures of each group in the shard. Each sample moves these counts into
+// one total per group (metrics_groups.go), which therefore does not fall when a shard gets another leader.
 package monitor

@@ -3,7 +3,6 @@ package monitor
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"maps"
 	"slices"
 
@@ -11,17 +10,11 @@ import (
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
-	"felix/wal/record"
 )
 
 // This file measures Kafka consumer groups. Their offsets are stored by their coordinators, and the records by
 // the leaders of the shards. For each sample, a broker therefore sends one query to each peer, which returns the
-// committed offsets in the shards that this broker leads. From then on a Kafka group is measured and reported
-// like a native group.
-
-// maxSampledKafkaOffsets limits the offsets of one tenant that a coordinator returns for one sample. The groups
-// whose names sort last are left out of the status and the metrics.
-const maxSampledKafkaOffsets = 16384
+// committed offsets in the shards that this broker leads. kafka_sample.go then measures them.
 
 // A kafkaGroupQuery selects the Kafka groups of one stream, or the offsets in the shards of one leader.
 type kafkaGroupQuery struct {
@@ -97,7 +90,6 @@ func selectLocalKafkaGroups(config *Config, q *kafkaGroupQuery) (list kafkaGroup
 // keepOffsetsOfLeader removes the offsets in the shards of other leaders, and the groups of which none remains.
 // The leader of a stream's first shard also gets the groups that have not committed an offset yet.
 func keepOffsetsOfLeader(groups []localKafkaGroup, leader shard.NodeID) (kept []health.KafkaGroup) {
-	countsByTenant := map[string]int{}
 	for _, g := range groups {
 		shards := g.stream.Shards()
 		leads := func(index uint32) bool {
@@ -109,12 +101,7 @@ func keepOffsetsOfLeader(groups []localKafkaGroup, leader shard.NodeID) (kept []
 		}
 		reportsNewGroup := len(g.Offsets) == 0 && leads(0)
 		maps.DeleteFunc(g.Offsets, func(index uint32, _ uint64) bool { return !leads(index) })
-		if len(g.Offsets) == 0 && !reportsNewGroup {
-			continue
-		}
-		tenant := g.stream.Config.Tenant
-		countsByTenant[tenant] += max(len(g.Offsets), 1)
-		if countsByTenant[tenant] <= maxSampledKafkaOffsets {
+		if len(g.Offsets) > 0 || reportsNewGroup {
 			kept = append(kept, g.KafkaGroup)
 		}
 	}
@@ -154,104 +141,4 @@ func (m *Monitor) KafkaGroups(
 		return nil, err
 	}
 	return groups[:min(len(groups), selection.Limit)], nil
-}
-
-// fetchKafkaGroups returns the Kafka groups with their offsets in the shards that this broker leads, by stream
-// ID and shard index. A group without any offset is listed under the first shard.
-func (s *trafficSampler) fetchKafkaGroups() map[kafkaPartition][]*health.KafkaGroup {
-	var q kafkaGroupQuery
-	if n := s.config.Node(); n != nil {
-		q.Leader = n.Self
-	}
-	// The error is ignored, because the health rules report brokers that do not respond.
-	groups, _ := queryKafkaGroups(context.Background(), s.config, &q)
-	byPartition := map[kafkaPartition][]*health.KafkaGroup{}
-	for i := range groups {
-		g := &groups[i]
-		indexes := slices.Collect(maps.Keys(g.Offsets))
-		if len(indexes) == 0 {
-			indexes = []uint32{0}
-		}
-		for _, index := range indexes {
-			partition := kafkaPartition{g.StreamID, index}
-			byPartition[partition] = append(byPartition[partition], g)
-		}
-	}
-	return byPartition
-}
-
-// A kafkaPartition identifies a shard independently of its moves.
-type kafkaPartition struct {
-	streamID uint64
-	index    uint32
-}
-
-// sampleKafkaGroup measures a Kafka group in a shard. It reports no lost records, because consumers may have
-// read the records between the committed offset and the start of the shard.
-func (s *trafficSampler) sampleKafkaGroup(sampled *sampledShard, g *health.KafkaGroup) subscriberSample {
-	contents := &sampled.sample.Contents
-	committed, hasOffset := g.Offsets[sampled.Index()]
-	position := min(max(record.Offset(committed), contents.Start), contents.End)
-	if !hasOffset {
-		position = contents.End
-	}
-	key := subscriberKey{sampled.Shard, g.Name, 0}
-	sample := s.recordProgress(key, sampled, subscriberProgress{
-		deliveredRecords: min(committed, uint64(contents.End)), countsOffsets: true,
-		lagRecords:        sampled.Log().RecordsBetween(position, contents.End),
-		firstUnsentOffset: position, tailOffset: contents.End,
-	})
-	if !hasOffset {
-		delete(s.subscriberHistories, key) // or the first commit would count as a burst of reads
-	}
-	sample.DisplayName = g.Name
-	sample.IsGroup = true
-	sample.State = g.State
-	sample.Members = g.Members
-	sample.Ordering = "partition"
-	return sample
-}
-
-// A kafkaLag is the lag of a Kafka group in a shard.
-type kafkaLag struct {
-	shard        *shard.Shard
-	records      uint64
-	oldestMicros int64 // append time of the first uncommitted record; 0 if there is none, or if it is unknown
-}
-
-// kafkaLags holds the lags of Kafka groups by stream ID and group name.
-type kafkaLags map[uint64]map[string][]kafkaLag
-
-func (lags kafkaLags) add(sample *subscriberSample) {
-	id := sample.shard.Stream().ID
-	if lags[id] == nil {
-		lags[id] = map[string][]kafkaLag{}
-	}
-	lag := kafkaLag{shard: sample.shard.Shard, records: sample.LagRecords}
-	if lag.records > 0 {
-		lag.oldestMicros = sample.firstUnsentAppendMicros
-	}
-	lags[id][sample.DisplayName] = append(lags[id][sample.DisplayName], lag)
-}
-
-// emitKafkaGroupMetrics is like emitGroupMetrics for the Kafka groups of a stream. Such a group has fewer than
-// half of the series of a native group, so two of its shards count as one pair.
-func emitKafkaGroupMetrics(groups map[string][]kafkaLag, streamLabels string, limit int, emit emitFunc) (emitted int) {
-	for _, name := range slices.Sorted(maps.Keys(groups)) {
-		pairs := (len(groups[name]) + 1) / 2
-		if emitted+pairs > limit {
-			continue
-		}
-		emitted += pairs
-		for _, lag := range groups[name] {
-			if !lag.shard.ServedLocally() { // another broker has become its leader since the sample
-				continue
-			}
-			labels := fmt.Sprintf(`{%s,group=%q,shard="%d"}`, streamLabels, name, lag.shard.Index())
-			emit("felix_group_depth"+labels, float64(lag.records))
-			emit("felix_group_lag"+labels, float64(lag.records))
-			emit("felix_group_oldest_timestamp_seconds"+labels, float64(lag.oldestMicros)/1e6)
-		}
-	}
-	return emitted
 }

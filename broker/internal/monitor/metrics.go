@@ -94,6 +94,8 @@ func (m *Monitor) Collect() SampleSet {
 	m.emitHistogramAndProcessMetrics(emit)
 	m.emitHealthMetrics(emit)
 	m.emitBrokerMetrics(emit)
+	m.emitGroupMetrics(emit)
+	m.emitUnlabeledCounts(set, emit)
 	m.watchdog.emitMetrics(emit)
 	if n := config.Node(); n != nil {
 		n.EmitMetrics(emit)
@@ -182,7 +184,10 @@ func (m *Monitor) emitBrokerMetrics(emit emitFunc) {
 	if records, err := m.config.FLX.MaxLag(ctx); err == nil {
 		emit("felix_sub_lag_records_max", float64(records))
 	}
-	collectWithTimeout(m.logReadSemaphore, func(emit emitFunc) { m.emitStoredDataMetrics(inspect.LocalOnly(ctx), emit) }, emit)
+	collectWithTimeout(m.logReadSemaphore, func(emit emitFunc) {
+		m.refreshNativeGroups() // After a timeout, emitGroupMetrics uses the previous sample.
+		m.emitStoredDataMetrics(inspect.LocalOnly(ctx), emit)
+	}, emit)
 }
 
 // collectWithTimeout runs collect in a goroutine and passes its samples to emit. If collect takes

@@ -4,29 +4,24 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 
 	"felix/broker/health"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
-	"felix/wal/record"
 )
 
-// This file emits the series whose labels contain names that clients choose. There are at most
-// 2,800 such series.
+// This file emits the series of streams, shards and caches. Their number is limited, because clients choose the names.
 
-// These constants limit the shards, consumer groups and caches that have their own series. A stream
-// or a group is included with all of its local shards or not at all, so sums over shards are correct.
+// These constants limit the shards and caches that have their own series. A stream is included with all of its
+// local shards or not at all, so sums over shards are correct.
 const (
-	MaxLabeledShards      = 128
-	MaxLabeledGroupShards = 128 // a group or named subscription counts once for each shard
-	MaxLabeledCaches      = 100
+	MaxLabeledShards = 128
+	MaxLabeledCaches = 100
 )
 
 func streamLabels(tenant, namespace, stream string) string {
@@ -80,19 +75,16 @@ func emitCompactionMetrics(streams []health.Stream, emit emitFunc) {
 	}
 }
 
-// emitStoredDataMetrics emits the sizes and positions of shards, consumer groups and caches. It omits
+// emitStoredDataMetrics emits the sizes and positions of shards and caches. It omits
 // the series that the event loops do not provide before ctx ends.
 func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
-	shardsLeft, groupShardsLeft := MaxLabeledShards, MaxLabeledGroupShards
-	kafkaLags := m.latestTraffic.Load().kafkaLags
+	shardsLeft := MaxLabeledShards
 	for _, s := range m.labeledStreams() {
 		if ctx.Err() != nil {
 			return
 		}
 		labels := streamLabels(s.Config.Tenant, s.Config.Namespace, s.Config.Name)
 		shardsLeft -= emitShardMetrics(ctx, s, labels, shardsLeft, emit)
-		groupShardsLeft -= emitGroupMetrics(ctx, s, labels, groupShardsLeft, emit)
-		groupShardsLeft -= emitKafkaGroupMetrics(kafkaLags[s.ID], labels, groupShardsLeft, emit)
 	}
 	for _, s := range oldestStreams(&m.config.Catalog.Caches, MaxLabeledCaches) {
 		c, err := cache.CountsOffCore(ctx, s)
@@ -105,6 +97,26 @@ func (m *Monitor) emitStoredDataMetrics(ctx context.Context, emit emitFunc) {
 		emit("felix_cache_counters"+labels, float64(c.Counters))
 		emit("felix_cache_bytes"+labels, float64(c.Bytes))
 	}
+}
+
+// emitUnlabeledCounts emits the numbers of the streams, shards and caches that have no series of their own in set,
+// because of a limit or a timeout.
+func (m *Monitor) emitUnlabeledCounts(set SampleSet, emit emitFunc) {
+	streams, shards, caches := 0, 0, 0
+	for stream := range m.config.Catalog.Streams.Each {
+		streams++
+		for _, s := range stream.Shards() {
+			if s.ServedLocally() {
+				shards++
+			}
+		}
+	}
+	for range m.config.Catalog.Caches.Each {
+		caches++
+	}
+	emit(`felix_unlabeled{kind="stream"}`, float64(max(streams-health.MaxBusiestStreams, 0)))
+	emit(`felix_unlabeled{kind="shard"}`, float64(max(shards-len(set["felix_stream_records"]), 0)))
+	emit(`felix_unlabeled{kind="cache"}`, float64(max(caches-len(set["felix_cache_bytes"]), 0)))
 }
 
 // labeledStreams returns the streams that get their own metric series. If there are too many
@@ -152,44 +164,4 @@ func emitShardMetrics(ctx context.Context, s *shard.Stream, streamLabels string,
 		emit("felix_stream_last_timestamp_seconds"+labels, float64(c.LastTimeMicros)/1e6)
 	}
 	return len(local)
-}
-
-// emitGroupMetrics emits the series of the consumer groups of s, for at most limit pairs of group
-// and shard. It returns the number of pairs emitted.
-func emitGroupMetrics(
-	ctx context.Context, s *shard.Stream, streamLabels string, limit int, emit emitFunc,
-) (emitted int) {
-	if limit == 0 {
-		return 0
-	}
-	views, _, _ := queue.List(ctx, s, queue.Selection{Limit: limit}) // empty after a timeout
-	byName := map[string][]queue.View{}
-	for _, g := range views {
-		byName[g.Name] = append(byName[g.Name], g)
-	}
-	for _, name := range slices.Sorted(maps.Keys(byName)) {
-		if emitted+len(byName[name]) > limit {
-			continue
-		}
-		for _, g := range byName[name] {
-			emitted++
-			if subscription, ok := strings.CutPrefix(name, record.SubscriptionPrefix); ok {
-				labels := fmt.Sprintf(`{%s,subscription=%q,shard="%d"}`, streamLabels, subscription, g.Shard)
-				oldestMicros := inspect.AppendMicros(s.Shards()[g.Shard], g.Position)
-				emit("felix_named_subscription_lag_records"+labels, float64(g.Lag()))
-				emit("felix_named_subscription_oldest_timestamp_seconds"+labels, float64(oldestMicros)/1e6)
-				continue
-			}
-			labels := fmt.Sprintf(`{%s,group=%q,shard="%d"}`, streamLabels, name, g.Shard)
-			oldestMicros := inspect.AppendMicros(s.Shards()[g.Shard], g.Position)
-			emit("felix_group_depth"+labels, float64(g.Lag()+g.InFlight+g.AwaitingRedelivery+g.Delayed))
-			emit("felix_group_lag"+labels, float64(g.Lag()))
-			emit("felix_group_delayed"+labels, float64(g.Delayed))
-			emit("felix_group_key_blocked"+labels, float64(g.KeyBlocked))
-			emit("felix_group_in_flight"+labels, float64(g.InFlight))
-			emit("felix_group_dead_letters"+labels, float64(g.DeadLetters))
-			emit("felix_group_oldest_timestamp_seconds"+labels, float64(oldestMicros)/1e6)
-		}
-	}
-	return emitted
 }

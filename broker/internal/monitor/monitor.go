@@ -115,6 +115,7 @@ type Monitor struct {
 	historyFile    *os.File // nil if it could not be opened
 	historyOpenErr error
 
+	nativeGroups  nativeGroups
 	latestTraffic atomic.Pointer[trafficSnapshot]
 	localReport   atomic.Pointer[health.Report]
 	latestStatus  atomic.Pointer[health.Status] // includes only the summaries of other brokers
@@ -148,6 +149,7 @@ func New(config Config) *Monitor {
 		logReadSemaphore:   make(chan struct{}, maxLogReadingScrapes),
 	}
 	m.latestStatus.Store(new(health.Status))
+	m.latestTraffic.Store(new(trafficSnapshot))
 	return m
 }
 
@@ -159,7 +161,6 @@ func (m *Monitor) Start() {
 	})
 	m.openHistory()
 	m.hostSampler.init(m, health.Seconds(m.history.Baseline(m.config.Now())["baseline_sync"]))
-	m.latestTraffic.Store(new(trafficSnapshot))
 	m.evaluateHealth()
 	sampleRequests := make(chan chan struct{})
 	statuses := make(chan *health.Status, 1)
@@ -374,6 +375,10 @@ func (m *Monitor) Faults() []health.Fault {
 	}
 	for _, text := range store.ScrubFailures() {
 		faults = append(faults, health.Fault{Code: health.ScrubFailing, Text: text})
+	}
+	if err := m.latestTraffic.Load().kafkaErr; err != nil {
+		text := "cannot fetch the offsets of all Kafka groups: " + err.Error()
+		faults = append(faults, health.Fault{Code: health.MonitoringGap, Text: text})
 	}
 	faults = append(faults, m.config.Balancer.Status().Faults...)
 	return health.TruncateFaults(faults, maxFaultsPerCode)

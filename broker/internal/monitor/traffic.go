@@ -38,7 +38,8 @@ type trafficSnapshot struct {
 	streams        []health.Stream
 	subscribers    []health.Subscriber
 	groupMembers   []health.GroupMembers
-	kafkaLags      kafkaLags
+	kafkaGroups    groupTable
+	kafkaErr       error // set if a reachable coordinator has not responded
 	totalTraffic   health.Traffic
 	ackLatencies   meter.LatencyHistogram
 	growingStreams []health.StreamUsage // durable streams that will take more disk space
@@ -47,6 +48,8 @@ type trafficSnapshot struct {
 	catalogLimits  []health.ResourceLimit
 
 	oldestTransactionAge time.Duration // among the open transactions of the local shards
+	// oldestMicros has the append time of the oldest unsettled record of each group in each shard, if it is known.
+	oldestMicros map[subscriberKey]int64
 }
 
 // A trafficSampler produces trafficSnapshots. It keeps the earlier samples that rates need.
@@ -56,6 +59,8 @@ type trafficSampler struct {
 	streamSizeTrends    map[uint64]*sizeHistory // of non-empty durable streams, by stream ID
 	subscriberHistories map[subscriberKey]*subscriberHistory
 	disconnections      disconnectionTracker
+	nativeGroups        *nativeGroups
+	kafka               kafkaSampler
 }
 
 // A subscriberKey identifies a consumer group or a subscription on a shard.
@@ -90,6 +95,9 @@ type subscriberHistory struct {
 	keyBlockedRecords      trend
 	position               record.Offset // the oldest unsettled record
 	positionSince          time.Duration // when that record was first sampled
+	// positionAppendMicros is the append time of that record, or of an earlier position until the time has been read.
+	positionAppendMicros int64
+	isPositionTimeStale  bool
 	// examinedTo is the end of the records from firstUnsentOffset on whose delivery times have been read.
 	examinedTo record.Offset
 	readyWait  readyWait
@@ -102,6 +110,9 @@ type subscriberSample struct {
 	*subscriberHistory
 	shard *sampledShard
 	conn  flx.SubscriberConn // nil for a group
+
+	group          string // as in subscriberKey
+	otherShardsLag uint64 // records in the shards of a group that have no sample of their own
 }
 
 // A sampledShard is a shard with its current sample and its stream's entry in the snapshot.
@@ -111,7 +122,24 @@ type sampledShard struct {
 	stream *health.Stream
 
 	tieredBytes int64 // see health.Traffic
-	kafkaGroups []*health.KafkaGroup
+}
+
+// sampledShards holds the shards of each stream, by stream ID and shard index.
+type sampledShards map[uint64][]sampledShard
+
+// find returns the entry of a shard, or nil if its stream has not been sampled. A subscription can outlast a move of
+// its shard, and then gets the sample of the moved shard.
+func (all sampledShards) find(s *shard.Shard) *sampledShard {
+	shards := all[s.Stream().ID]
+	if int(s.Index()) >= len(shards) {
+		return nil
+	}
+	sampled := &shards[s.Index()]
+	if sampled.Shard != s {
+		sampled = new(*sampled)
+		sampled.Shard = s
+	}
+	return sampled
 }
 
 // A subscriberProgress is the position of a subscription or a consumer group in a shard.
@@ -127,6 +155,7 @@ type subscriberProgress struct {
 // channel.
 func (m *Monitor) trafficLoop(requests <-chan chan struct{}) {
 	s := newTrafficSampler(m.config)
+	s.nativeGroups = &m.nativeGroups
 	for done := range requests {
 		items := time.Duration(m.config.Catalog.Counts().Shards + len(s.subscriberHistories))
 		interval := min(items*health.EvaluationInterval/maxSamplesPerInterval, maxSampleInterval)
@@ -140,13 +169,15 @@ func (m *Monitor) trafficLoop(requests <-chan chan struct{}) {
 }
 
 func newTrafficSampler(config *Config) *trafficSampler {
-	return &trafficSampler{config: config, subscriberHistories: map[subscriberKey]*subscriberHistory{}}
+	return &trafficSampler{
+		config: config, subscriberHistories: map[subscriberKey]*subscriberHistory{}, nativeGroups: new(nativeGroups),
+	}
 }
 
 // sample measures all streams and subscribers. It waits for every event loop, and at most peerQueryTimeout for
 // the coordinators of Kafka groups.
 func (s *trafficSampler) sample() (*trafficSnapshot, error) {
-	kafkaGroups := s.fetchKafkaGroups()
+	kafkaGroups, kafkaErr := s.fetchKafkaGroups()
 	var streams []*shard.Stream
 	var shards []*shard.Shard
 	var shardsByStream [][]*shard.Shard // A stream may gain shards while it is sampled.
@@ -159,10 +190,13 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 	t := &trafficSnapshot{
 		streams:       make([]health.Stream, len(streams)),
 		groupMembers:  localGroupMembers(s.config),
-		kafkaLags:     kafkaLags{},
+		kafkaErr:      kafkaErr,
+		oldestMicros:  map[subscriberKey]int64{},
 		catalogLimits: s.config.Catalog.Quotas.Limits(),
 	}
-	remaining, err := queue.SampleTrafficOffCore(shards, &t.ackLatencies)
+	remaining, err := s.nativeGroups.update(shards, func(shards []*shard.Shard) ([]queue.TrafficSample, error) {
+		return queue.SampleTrafficOffCore(shards, &t.ackLatencies)
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -170,7 +204,7 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 	intervalSeconds := (now - s.sampleTime).Seconds()
 	s.sampleTime = now
 
-	subscribed := map[*shard.Shard]*sampledShard{}
+	sampled := make(sampledShards, len(streams))
 	prevStoredBytes := s.streamSizeTrends
 	s.streamSizeTrends = map[uint64]*sizeHistory{}
 	for i, stream := range streams {
@@ -178,22 +212,16 @@ func (s *trafficSampler) sample() (*trafficSnapshot, error) {
 		remaining = remaining[len(samples):]
 		t.streams[i] = s.describeStream(stream, samples, intervalSeconds)
 		s.addDiskUsage(t, stream, samples, prevStoredBytes[stream.ID])
+		ofStream := make([]sampledShard, len(samples))
 		for j, shard := range shardsByStream[i] {
-			sampled := sampledShard{Shard: shard, sample: &samples[j], stream: &t.streams[i]}
-			sampled.tieredBytes = t.streams[i].Shards[j].TieredBytes
-			if shard.ServedLocally() {
-				sampled.kafkaGroups = kafkaGroups[kafkaPartition{stream.ID, shard.Index()}]
-			}
-			if samples[j].HasSubscribers || samples[j].Groups != nil || sampled.kafkaGroups != nil {
-				subscribed[shard] = new(sampled)
-			}
+			ofStream[j] = sampledShard{shard, &samples[j], &t.streams[i], t.streams[i].Shards[j].TieredBytes}
 		}
+		sampled[stream.ID] = ofStream
 	}
 	if err := s.addOpenTransactions(t, streams); err != nil {
 		return nil, err
 	}
-	t.subscribers, err = s.sampleSubscribers(subscribed, t.kafkaLags)
-	if err != nil {
+	if err := s.sampleSubscribers(t, sampled, kafkaGroups); err != nil {
 		return nil, err
 	}
 	for i := range t.streams {
@@ -329,13 +357,12 @@ func (s *trafficSampler) ageOf(micros int64) health.Seconds {
 }
 
 // sampleSubscribers measures the subscriptions and consumer groups of shards, and adds their
-// lag to the shards' streams. It adds the lag of Kafka groups to lags.
-func (s *trafficSampler) sampleSubscribers(
-	shards map[*shard.Shard]*sampledShard, lags kafkaLags,
-) ([]health.Subscriber, error) {
+// lag to the shards' streams. That includes a subscription whose shard has a new leader, as long as its client has
+// not read the end of the subscription.
+func (s *trafficSampler) sampleSubscribers(t *trafficSnapshot, shards sampledShards, kafkaGroups []health.KafkaGroup) error {
 	samples := make([]subscriberSample, 0, len(s.subscriberHistories))
 	addSubscription := func(shard *shard.Shard, sub service.SubscriptionInfo, conn flx.SubscriberConn) {
-		sampled := shards[shard]
+		sampled := shards.find(shard)
 		if sampled == nil {
 			return
 		}
@@ -351,34 +378,44 @@ func (s *trafficSampler) sampleSubscribers(
 		samples = append(samples, sample)
 	}
 	err := s.config.FLX.EachSubscription(context.Background(), addSubscription)
-	for shard, sampled := range shards {
-		for _, g := range sampled.sample.Groups {
-			sample := s.recordProgress(subscriberKey{shard, g.Name, 0}, sampled, subscriberProgress{
-				deliveredRecords: deliveredRecords(&g), lostRecords: g.LostRecords, countsOffsets: true,
-				lagRecords:        g.Lag() + g.AwaitingRedelivery,
-				firstUnsentOffset: g.NextOffset, tailOffset: g.Tail, firstUnsentAppendMicros: g.NextAppendMicros,
-			})
-			s.addGroupDetails(&sample, &g)
-			samples = append(samples, sample)
-		}
-		for _, g := range sampled.kafkaGroups {
-			samples = append(samples, s.sampleKafkaGroup(sampled, g))
+	for _, ofStream := range shards {
+		for i := range ofStream {
+			for j := range ofStream[i].sample.Groups {
+				samples = append(samples, s.sampleGroup(&ofStream[i], &ofStream[i].sample.Groups[j]))
+			}
 		}
 	}
+	samples = append(samples, s.sampleKafkaGroups(kafkaGroups, shards)...)
+	t.kafkaGroups = s.kafka.table
 	maps.DeleteFunc(s.subscriberHistories, func(_ subscriberKey, history *subscriberHistory) bool {
 		return history.lastSeen != s.sampleTime
 	})
 	s.readMissingTimestamps(samples)
 	subscribers := make([]health.Subscriber, len(samples))
 	for i := range samples {
-		s.addLag(&samples[i])
-		subscribers[i] = samples[i].Subscriber
-		if samples[i].IsKafkaGroup() {
-			lags.add(&samples[i])
+		sample := &samples[i]
+		s.addLag(sample)
+		subscribers[i] = sample.Subscriber
+		subscribers[i].LagRecords += sample.otherShardsLag
+		if micros := sample.oldestAppendMicros(); sample.IsGroup && micros != 0 {
+			t.oldestMicros[subscriberKey{sample.shard.Shard, sample.group, 0}] = micros
 		}
 	}
 	subscribers = append(subscribers, s.disconnections.update(s.sampleTime, samples)...)
-	return health.CombineGroups(subscribers), err
+	t.subscribers = health.CombineGroups(subscribers)
+	return err
+}
+
+// sampleGroup measures a native group or a named subscription in a shard.
+func (s *trafficSampler) sampleGroup(sampled *sampledShard, g *queue.Sample) subscriberSample {
+	sample := s.recordProgress(subscriberKey{sampled.Shard, g.Name, 0}, sampled, subscriberProgress{
+		deliveredRecords: deliveredRecords(g), lostRecords: g.LostRecords, countsOffsets: true,
+		lagRecords:        g.Lag() + g.AwaitingRedelivery,
+		firstUnsentOffset: g.NextOffset, tailOffset: g.Tail, firstUnsentAppendMicros: g.NextAppendMicros,
+	})
+	sample.otherShardsLag = g.OtherShardsLag
+	s.addGroupDetails(&sample, g)
+	return sample
 }
 
 // recordProgress adds a subscriber's position to its history, and returns a sample with its rates.
@@ -400,7 +437,7 @@ func (s *trafficSampler) recordProgress(
 	}
 	h.sampledTail = p.tailOffset
 	h.deliveredRecords.add(s.sampleTime, float64(p.deliveredRecords))
-	return subscriberSample{subscriberHistory: h, shard: shard, Subscriber: health.Subscriber{
+	return subscriberSample{subscriberHistory: h, shard: shard, group: key.group, Subscriber: health.Subscriber{
 		StreamName:             shard.stream.StreamName,
 		Shard:                  shard.Index(),
 		Broker:                 s.config.NodeName,
@@ -427,6 +464,7 @@ func (s *trafficSampler) addGroupDetails(sample *subscriberSample, g *queue.Samp
 	if sample.readyWait.add(s.config.Now().UnixMicro(), g) {
 		sample.LagRecords = max(sample.LagRecords, 1) // queue.Info counts a due record as delayed until a poll
 	}
+	sample.recordPositionTime(g)
 	sample.recordPosition(s.sampleTime, g)
 	sample.InFlight = g.InFlight
 	sample.Delayed = g.Delayed
@@ -464,12 +502,12 @@ func (s *trafficSampler) needsTimestamp(sample *subscriberSample) bool {
 }
 
 // readMissingTimestamps finds the lagging subscribers for which the append time of the first unsent
-// record is unknown, and reads that time from the log. It stops after timestampReadBudget, and
+// record, or of the oldest unsettled record, is unknown, and reads that time from the log. It stops after timestampReadBudget, and
 // starts with the subscribers that have waited longest for such a read.
 func (s *trafficSampler) readMissingTimestamps(samples []subscriberSample) {
 	var missing []*subscriberSample
 	for i := range samples {
-		if sample := &samples[i]; s.needsTimestamp(sample) {
+		if sample := &samples[i]; s.needsTimestamp(sample) || sample.isPositionTimeStale {
 			missing = append(missing, sample)
 		}
 	}
@@ -478,9 +516,15 @@ func (s *trafficSampler) readMissingTimestamps(samples []subscriberSample) {
 	})
 	start := s.config.Elapsed()
 	for _, sample := range missing {
-		if sample.mayHaveDelayedRecords() {
+		if sample.isPositionTimeStale {
+			sample.positionAppendMicros = inspect.AppendMicros(sample.shard.Shard, sample.position)
+			sample.isPositionTimeStale = false
+		}
+		switch {
+		case !s.needsTimestamp(sample):
+		case sample.mayHaveDelayedRecords():
 			sample.examineNextPage()
-		} else {
+		default:
 			sample.firstUnsentAppendMicros = inspect.AppendMicros(sample.shard.Shard, sample.firstUnsentOffset)
 		}
 		sample.timestampReadAt = s.sampleTime

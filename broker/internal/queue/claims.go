@@ -105,7 +105,7 @@ func (r *marker) serve(l *core.Loop, gs *consumerGroups, _ *queuestate.Group) {
 		pin := g.Pin(r.ID)
 		gs.store.appendChange(l, g, g.AppendUnpin(gs.store.changeBuffer(), pin, r.Decision))
 		if r.Decision == txn.Commit {
-			gs.store.counters().Settled.Add(uint64(pin.Records()))
+			gs.store.countSettled(g, uint64(pin.Records()))
 		}
 	}
 	gs.store.changelog.RequireFsync()

@@ -275,7 +275,7 @@ func (dl *deadLetterer) changeFor(l *core.Loop, g *queuestate.Group, r *Settle, 
 	case errors.Is(r.readErr, errRemoved):
 		return g.AppendSettle(buf, r.Offset, r.Offset+1)
 	case d == nil && isRecordLost(r.readErr):
-		dl.store.counters().Lost.Add(1)
+		dl.store.countLost(g, 1)
 		if r.DeliveryID != 0 {
 			r.Outcome = model.StaleClaim // The consumer must not assume that a dead letter exists.
 		}
@@ -304,6 +304,9 @@ func (dl *deadLetterer) changeFor(l *core.Loop, g *queuestate.Group, r *Settle, 
 		return g.AppendReleaseWithoutAttempt(buf, r.Offset, due) // repeat the last attempt later
 	}
 	dl.store.counters().DeadLettered.Add(1)
+	if !r.isAutomatic { // Otherwise the end of the last attempt has been counted.
+		g.Outcomes.Failed++
+	}
 	return g.AppendDeadLetter(buf, d)
 }
 

@@ -124,6 +124,7 @@ func (r *Admin) changePosition(l *core.Loop, st *store, g *queuestate.Group) mod
 		if outcome != model.Pending {
 			return outcome
 		}
+		g.Outcomes.Completed += st.shard.Log().RecordsBetween(g.NextOffset, offset)
 		r.storePosition(l, st, g, offset)
 	case Seek:
 		if r.OnlyIfNewGroup {

@@ -60,7 +60,7 @@ func (rt *retention) skipTrimmedOf(l *core.Loop, g *queuestate.Group) (isComplet
 		rt.store.scheduleExpiryIn(l, groupRetryInterval)
 		return false
 	}
-	rt.store.counters().Lost.Add(trim.LostRecords)
+	rt.store.countLost(g, trim.LostRecords)
 	g.WriteTrim(trim, rt.store.changeWriter(l))
 	rt.store.scheduleExpiryIn(l, 0) // The lost records may have held back others.
 	return !trim.HasKeptLeases
@@ -69,7 +69,7 @@ func (rt *retention) skipTrimmedOf(l *core.Loop, g *queuestate.Group) (isComplet
 // skipLost settles the unsettled records of g in [from, to) and counts them as lost. Records that
 // have a copy in the changelog are included only if copied is true.
 func (rt *retention) skipLost(l *core.Loop, g *queuestate.Group, from, to record.Offset, copied bool) {
-	rt.store.counters().Lost.Add(g.CountLost(from, to, copied))
+	rt.store.countLost(g, g.CountLost(from, to, copied))
 	rt.store.appendChange(l, g, g.AppendMarkLost(rt.store.changeBuffer(), from, to, copied))
 	g.DropDeferred(from, to, rt.store.changeWriter(l))
 	rt.watches.notifyLoss(l, g)

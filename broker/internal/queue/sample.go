@@ -2,11 +2,10 @@ package queue
 
 import (
 	"cmp"
-	"maps"
 	"time"
 
 	"felix/broker/internal/base/meter"
-	"felix/broker/internal/base/quota"
+	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/core"
@@ -17,8 +16,16 @@ import (
 type TrafficSample struct {
 	*inspect.TrafficSample
 	Groups []Sample
+	// Outcomes has an entry for each group that exists in the local replica, also if another broker leads the shard.
+	Outcomes []GroupOutcomes
 
 	newGroupInfo *Info // nil unless this broker served the durable shard
+}
+
+// GroupOutcomes counts the outcomes of a group in a shard since the previous sample.
+type GroupOutcomes struct {
+	Name string
+	queuestate.Outcomes
 }
 
 // HasGroupState reports whether Groups is valid, which requires that this broker served the durable shard.
@@ -31,6 +38,10 @@ type Sample struct {
 	// NextAppendMicros is the append time of the record at NextOffset. It is 0 if the record is not in
 	// memory, or may be a delayed record.
 	NextAppendMicros int64
+	// PositionAppendMicros is the append time of the record at Position, or 0 if the record is not in memory.
+	PositionAppendMicros int64
+	// OtherShardsLag is the lag in further shards that have no Sample of the group; see maxAddedGroupSamples.
+	OtherShardsLag uint64
 	// DueMicros is the delivery time of the first record in Delayed, or 0 if it is unknown. It is in the past
 	// while no consumer takes the record.
 	DueMicros int64
@@ -40,7 +51,8 @@ type Sample struct {
 	DeliveryID     uint64
 }
 
-// SampleTrafficOffCore is like inspect.SampleTraffic, but also samples the consumer groups.
+// SampleTrafficOffCore is like inspect.SampleTraffic, but also samples the consumer groups. The shards of a stream
+// must be adjacent.
 func SampleTrafficOffCore(shards []*shard.Shard, acks *meter.LatencyHistogram) ([]TrafficSample, error) {
 	all := make([]TrafficSample, len(shards))
 	traffic, err := inspect.SampleTraffic(shards, acks, func(l *core.Loop, i int) { all[i].addGroups(l, shards[i]) })
@@ -50,21 +62,38 @@ func SampleTrafficOffCore(shards []*shard.Shard, acks *meter.LatencyHistogram) (
 	for i := range all {
 		all[i].TrafficSample = &traffic[i]
 	}
-	addGroupsOfOtherShards(shards, all)
+	addUnpolledShards(shards, all)
 	return all, nil
 }
 
-// addGroups adds the groups of s to t.
+// SampleGroupsOffCore is like SampleTrafficOffCore, but leaves the traffic out.
+func SampleGroupsOffCore(shards []*shard.Shard) ([]TrafficSample, error) {
+	all := make([]TrafficSample, len(shards))
+	if err := inspect.VisitOnLoops(shards, func(l *core.Loop, i int) { all[i].addGroups(l, shards[i]) }); err != nil {
+		return nil, err
+	}
+	addUnpolledShards(shards, all)
+	return all, nil
+}
+
+// addGroups adds the groups of s to t, and resets their outcomes.
 func (t *TrafficSample) addGroups(l *core.Loop, s *shard.Shard) {
-	if s.Closed() || !s.ServedLocally() {
+	if s.Closed() {
 		return
 	}
-	t.newGroupInfo = newGroupInfo(s)
+	if s.ServedLocally() {
+		t.newGroupInfo = newGroupInfo(s)
+	}
 	gs := groupsOf(s)
 	if gs == nil {
 		return
 	}
 	for name, g := range gs.store.Groups() {
+		t.Outcomes = append(t.Outcomes, GroupOutcomes{name, g.Outcomes})
+		g.Outcomes = queuestate.Outcomes{}
+		if !t.HasGroupState() {
+			continue
+		}
 		sample := Sample{Name: name, Info: gs.info(g)}
 		if due, ok := g.NextDueMicros(gs.store.nowMicros(l) - s.Host().AppendMicros(l)); ok && sample.Delayed > 0 {
 			sample.DueMicros = due
@@ -76,42 +105,23 @@ func (t *TrafficSample) addGroups(l *core.Loop, s *shard.Shard) {
 		if !s.HasDelays() {
 			sample.NextAppendMicros = inspect.RingAppendMicros(s, g.NextOffset)
 		}
+		if sample.Position < sample.Tail {
+			sample.PositionAppendMicros = inspect.RingAppendMicros(s, sample.Position)
+		}
 		t.Groups = append(t.Groups, sample)
 	}
 }
 
-// maxAddedGroupSamples limits the samples, of about 200 bytes each, that addGroupsOfOtherShards adds for one
-// tenant. Beyond the limit, the lag of a group omits the shards that the group has never polled.
-const maxAddedGroupSamples = 16384
+// countSettled adds records that g has acknowledged to the metrics.
+func (st *store) countSettled(g *queuestate.Group, records uint64) {
+	st.counters().Settled.Add(records)
+	g.Outcomes.Completed += records
+}
 
-// addGroupsOfOtherShards adds to each sample the groups that exist only in other shards of its stream, so
-// that a group's lag includes the shards that it has never polled.
-func addGroupsOfOtherShards(shards []*shard.Shard, readings []TrafficSample) {
-	names := make(map[*shard.Stream]map[string]bool)
-	for i, s := range shards {
-		for _, g := range readings[i].Groups {
-			if names[s.Stream()] == nil {
-				names[s.Stream()] = make(map[string]bool)
-			}
-			names[s.Stream()][g.Name] = true
-		}
-	}
-	added := make(map[*quota.Tenant]int)
-	for i, s := range shards {
-		r := &readings[i]
-		count := len(names[s.Stream()]) - len(r.Groups)
-		if r.newGroupInfo == nil || count == 0 || added[s.Tenant()]+count > maxAddedGroupSamples {
-			continue
-		}
-		added[s.Tenant()] += count
-		missing := maps.Clone(names[s.Stream()])
-		for _, g := range r.Groups {
-			delete(missing, g.Name)
-		}
-		for name := range missing {
-			r.Groups = append(r.Groups, Sample{Name: name, Info: *r.newGroupInfo})
-		}
-	}
+// countLost adds records that g has lost to the metrics.
+func (st *store) countLost(g *queuestate.Group, records uint64) {
+	st.counters().Lost.Add(records)
+	g.Outcomes.Failed += records
 }
 
 // ReadyMicrosOffCore reads one page of the records in [from, to) from the local log. It returns the earliest

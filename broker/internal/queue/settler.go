@@ -111,7 +111,7 @@ func (se *settler) settleRun(
 	}
 	switch r.Op {
 	case Ack:
-		se.store.counters().Settled.Add(uint64(run.To - run.From))
+		se.store.countSettled(g, uint64(run.To-run.From))
 		se.store.appendChange(l, g, g.AppendSettle(buf, run.From, run.To))
 	case Nack:
 		r.grantedDelay = se.failAttempt(l, g, run, cmp.Or(r.grantedDelay, g.RetryDelay(run.Attempts, c.Mode)))
@@ -140,6 +140,7 @@ func (se *settler) settleRun(
 func (se *settler) failAttempt(
 	l *core.Loop, g *queuestate.Group, run queuestate.RecordRange, delay time.Duration,
 ) time.Duration {
+	g.Outcomes.Failed += uint64(run.To - run.From)
 	due := int64(0)
 	switch {
 	case run.Attempts >= g.MaxAttempts():

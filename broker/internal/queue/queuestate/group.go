@@ -37,6 +37,8 @@ type Group struct {
 	LostRecords, LostBeforeNext uint64
 	ReportedLostRecords         uint64  // the part of LostRecords that has been reported to a consumer
 	Config                      *Config // never nil; replaced instead of modified
+	// Outcomes counts since the last sample of the group, which resets it.
+	Outcomes Outcomes
 
 	state            *State
 	lastChangeOffset record.Offset // changelog offset of the last change
@@ -214,6 +216,7 @@ func (g *Group) expireEntry(e *entry, now int64) {
 		e.attempts--
 		e.deliveryID = 0 // a late start or extension would otherwise revive the lease with too few attempts
 	default:
+		g.Outcomes.Failed++
 		e.deadlineMicros += g.RetryDelay(e.attempts, e.mode).Microseconds()
 	}
 	e.mode, e.leaseMillis = 0, 0

@@ -16,10 +16,9 @@ type TrafficSample struct {
 	meter.Sample
 	DeliveredRecords uint64 // see shard.Shard.TakeTraffic
 
-	Contents       wal.ShardContents // of the local replica; FirstTimeMicros may be 0
-	Retention      wal.Retention     // the effective limits, or zero while retention is paused
-	HasSubscribers bool
-	HasDelays      bool // the shard has stored a record with a delivery time
+	Contents  wal.ShardContents // of the local replica; FirstTimeMicros may be 0
+	Retention wal.Retention     // the effective limits, or zero while retention is paused
+	HasDelays bool              // the shard has stored a record with a delivery time
 }
 
 // shardsPerSampleTask is the number of shards that a loop samples in one task, so that publishes
@@ -33,32 +32,45 @@ const shardsPerSampleTask = 2048
 func SampleTraffic(
 	shards []*shard.Shard, acks *meter.LatencyHistogram, visit func(l *core.Loop, i int),
 ) ([]TrafficSample, error) {
-	all, byHost := make([]TrafficSample, len(shards)), map[*shard.Host][]int{}
+	all := make([]TrafficSample, len(shards))
 	for i, s := range shards {
-		byHost[s.Host()] = append(byHost[s.Host()], i)
 		if s.Stream().Config.Durable {
 			all[i].Contents = s.Log().Contents()
 		}
+	}
+	if err := VisitOnLoops(shards, func(l *core.Loop, i int) {
+		sampleShard(shards[i], &all[i], acks)
+		visit(l, i)
+	}); err != nil {
+		return nil, err
+	}
+	return all, nil
+}
+
+// VisitOnLoops calls visit for each index of shards on the loop of that shard. The calls do not overlap, and the loops
+// do other work between them. It waits for the loops, and the only error is core.ErrClosed.
+func VisitOnLoops(shards []*shard.Shard, visit func(l *core.Loop, i int)) error {
+	byHost := map[*shard.Host][]int{}
+	for i, s := range shards {
+		byHost[s.Host()] = append(byHost[s.Host()], i)
 	}
 	for h, indexes := range byHost {
 		for chunk := range slices.Chunk(indexes, shardsPerSampleTask) {
 			if err := h.RunOffCore(func(l *core.Loop) {
 				for _, i := range chunk {
-					sampleShard(shards[i], &all[i], acks)
 					visit(l, i)
 				}
 			}); err != nil {
-				return nil, err
+				return err
 			}
 		}
 	}
-	return all, nil
+	return nil
 }
 
 // sampleShard fills in r and resets the shard's meter.
 func sampleShard(s *shard.Shard, r *TrafficSample, acks *meter.LatencyHistogram) {
 	r.Sample, r.DeliveredRecords = s.TakeTraffic(acks)
-	r.HasSubscribers = len(s.Topic().Subscriptions()) > 0
 	if !s.IsRetentionPaused() {
 		r.Retention = s.Retention()
 	}
