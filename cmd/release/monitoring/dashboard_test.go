@@ -54,6 +54,8 @@ var dashboardRows = []struct {
 	}},
 	{"Consumer groups: top ten", []panel{
 		{"Lag in records", units.Short, groupLegend, topGroupsQuery("felix_group_lag")},
+		{"Completions", units.CountsPerSecond, groupLegend, topGroupRatesQuery("felix_group_completed_total")},
+		{"Failures", units.CountsPerSecond, groupLegend, topGroupRatesQuery("felix_group_failed_total")},
 		{"Delayed records", units.Short, groupLegend, topGroupsQuery("felix_group_delayed")},
 		{"Records blocked by key", units.Short, groupLegend, topGroupsQuery("felix_group_key_blocked")},
 	}},
@@ -123,6 +125,12 @@ func topStreamsQuery(aggregation, metric string) string {
 // topGroupsQuery is like topStreamsQuery for the sum of a metric over the shards of each consumer group.
 func topGroupsQuery(metric string) string {
 	return strings.Replace(topStreamsQuery("sum", metric), "stream)", "stream, group)", 1)
+}
+
+// topGroupRatesQuery is like topGroupsQuery for the rate of a counter.
+func topGroupRatesQuery(counter string) string {
+	selector := metricSelector(counter)
+	return strings.Replace(topGroupsQuery(counter), selector, "rate("+selector+"[$__rate_interval])", 1)
 }
 
 // activeProblemsQuery returns a query with one series per active problem code, or a single series

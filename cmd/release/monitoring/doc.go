@@ -8,7 +8,8 @@
 // # Decisions
 //
 //   - Alerts have no thresholds or delays of their own. The brokers evaluate the problems, and an
-//     alert forwards those with the severity "act now".
+//     alert forwards each of them: "act now" as critical, and "soon" as a warning. One rule for each
+//     severity matches the codes that have no rule of their own.
 //   - Every broker reports the problems of the whole cluster, so an alert takes the maximum over
 //     the brokers and fires once.
 //   - One rule relies on Prometheus alone, because no broker can report that all brokers are down.

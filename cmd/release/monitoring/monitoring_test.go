@@ -2,6 +2,7 @@ package monitoring
 
 import (
 	"bytes"
+	"cmp"
 	"flag"
 	"fmt"
 	"io"
@@ -96,13 +97,15 @@ func TestAlertsFire(t *testing.T) {
 			`felix_ready_state{job="bus", instance="b"}`: "1 stale 1 1 1",
 		}),
 	}
-	for _, r := range problemAlertRules() {
-		problem := fmt.Sprintf(`felix_problem{job="bus", code=%q, `, r.Labels["code"])
-		tests = append(tests, ruleTest(r, "bus", "..xx.", map[string]string{
-			problem + `instance="a", severity="soon"}`:    "0 1 0 0 1",
-			problem + `instance="a", severity="act-now"}`: "0 0 1 2 0",
-			problem + `instance="b", severity="act-now"}`: "0 0 0 2 0",
-		}))
+	for severity := range alertSeverities {
+		for _, r := range problemRules(severity) {
+			code := cmp.Or(r.Labels["code"], "code-of-a-later-release")
+			problem := fmt.Sprintf(`felix_problem{job="bus", code=%q, severity=%q, `, code, severity)
+			tests = append(tests, ruleTest(r, "bus", "..xx.", map[string]string{
+				problem + `instance="a"}`: "0 0 1 2 0",
+				problem + `instance="b"}`: "0 0 0 2 0",
+			}))
+		}
 	}
 	promtool(t, nil, "test", "rules", withRules(t, object{"tests": tests}))
 }

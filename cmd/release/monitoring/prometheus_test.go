@@ -124,10 +124,10 @@ func TestPrometheusScrapesACluster(t *testing.T) {
 	}
 
 	// A real problem of one broker is reported by all three, but fires only one alert.
-	await("absent(ALERTS)")
+	await(`absent(ALERTS{severity="critical"})`)
 	for range maxClients {
 		dial() // the last connections are rejected
 	}
 	await(`count(felix_problem{code="near-limit", severity="act-now"} > 0) == 3`)
-	await(`count(ALERTS{alertname="FelixNearLimit", alertstate="firing"}) == 1`)
+	await(`count(ALERTS{alertname="FelixNearLimit", severity="critical", alertstate="firing"}) == 1`)
 }
