@@ -154,6 +154,7 @@ func timedKafkaFeatures() []timedFeature {
 	commit := func(p timedClient) bool {
 		commits := make([]groups.Commit, 1)
 		commits[0].Stream = p.stream("short")
+		commits[0].Offset = groups.NoOffset // An offset with a record does not expire.
 		return p.kafkaGroups().Commit(p.ctx, p.caller(), outsider, commits) == nil
 	}
 	return []timedFeature{

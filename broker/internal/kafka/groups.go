@@ -94,7 +94,8 @@ func callerWith(c *client, grants *rbac.Grants, name string, actions rbac.Action
 		onTopic |= acl.onTopic
 	}
 	return groups.Caller{
-		Key: groups.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name},
+		Key:       groups.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name},
+		Principal: c.session.Principal,
 		MayUse: func(topic string) bool {
 			return grants.AllowedActions(c.groupObject(name, topic))&onTopic != 0
 		},

@@ -283,11 +283,11 @@ func TestConsumerProtocolChecksPermissions(t *testing.T) {
 	}
 
 	other := b.dialRawWithKey(b.createKey("other", "group.consume"+prefix+"group-only"))
-	other.expectHeartbeat(consumerJoin("g", "y", "group-only"), kerr.GroupAuthorizationFailed)
 	other.expectHeartbeat(consumerBeat("g", "x", -1), kerr.GroupAuthorizationFailed)
 	describe := &kmsg.ConsumerGroupDescribeRequest{Groups: []string{"g"}}
 	described := other.do(describe).(*kmsg.ConsumerGroupDescribeResponse)
 	expectKafkaError(t, described.Groups[0].ErrorCode, kerr.GroupAuthorizationFailed)
+	other.expectHeartbeat(consumerJoin("g", "y", "group-only"), nil) // in a subgroup of its own
 
 	b.changeAccess(rbac.Change{Rule: &rbac.Rule{
 		Subject: "key:app", Action: "stream.subscribe", Object: "stream:default/default/visible",

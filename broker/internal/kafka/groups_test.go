@@ -247,7 +247,7 @@ func testGroupsSurviveRestartsMovesAndBackups(t *testing.T) {
 	b := startBroker(t, withoutInitialDelay, func(c *felixbroker.Config) { c.DisableBalancer = true })
 	b.createTopic("orders", 1)
 	b.storeValues("orders", 0, slices.Repeat([]string{"r"}, 10)...) // a restore limits offsets to the records
-	must(t, b.CreateStream(ctx, felixbroker.StreamConfig{Name: "volatile"}))
+	must(t, b.CreateStream(ctx, felixbroker.StreamConfig{Name: "volatile", InMemory: true}))
 	m := newRawMember(b.dialRaw(), "any \xff/ name")
 	wantGroupError(t, "join", m.join("consumer", "orders"), nil)
 	wantGroupError(t, "commit", m.commit("volatile", 3, ""), nil)
@@ -404,6 +404,8 @@ func testObsoleteOffsetsAreRemoved(t *testing.T) {
 	})
 	b.createTopic("orders", 1)
 	b.createTopic("recreated", 1)
+	b.storeValues("orders", 0, "a", "b")
+	wantGroupError(t, "trim", topicAdmin{rawConn: b.dialRaw()}.trim("orders", 0, 2).ErrorCode, nil)
 	active, simple := newRawMember(b.dialRaw(), "active"), newRawMember(b.dialRaw(), "simple")
 	wantGroupError(t, "join", active.join("consumer", "orders"), nil)
 	wantGroupError(t, "commit", active.commit("orders", 1, ""), nil)
@@ -433,6 +435,8 @@ func TestRestorePausesTheExpiryOfOffsets(t *testing.T) {
 		b := startBroker(t, withoutInitialDelay)
 		b.createTopic("orders", 1)
 		wantGroupError(t, "commit", newRawMember(b.dialRaw(), "billing").commit("orders", 0, ""), nil)
+		b.storeValues("orders", 0, "a", "b")
+		wantGroupError(t, "trim", topicAdmin{rawConn: b.dialRaw()}.trim("orders", 0, 1).ErrorCode, nil)
 		var backup bytes.Buffer
 		must(t, b.Backup(testContext(t), &backup))
 		backupDir, dataDir := t.TempDir(), t.TempDir()
@@ -481,9 +485,11 @@ func TestGroupsRequirePermissionForAllTheirTopics(t *testing.T) {
 	wantGroupError(t, "delete without group.manage", m.deleteGroup(), denied)
 
 	wantGroupError(t, "commit", newRawMember(wide, "billing").commit("secret", 1, ""), nil)
-	m.wantOffsets(denied.Message)
+	m.wantOffsets("orders/0=1")
+	wantGroupError(t, "join", newRawMember(wide, "billing").join("consumer", "orders", "secret"), nil)
 	m.wantListed("")
 	wantGroupError(t, "describe", m.describe().ErrorCode, denied)
+	wantGroupError(t, "join", newRawMember(narrow, "billing").join("consumer", "orders"), denied)
 }
 
 func TestGroupsCountAgainstTheQuota(t *testing.T) {
@@ -492,9 +498,11 @@ func TestGroupsCountAgainstTheQuota(t *testing.T) {
 	b.createTopic("orders", 1)
 	b.changeAccess(rbac.Change{Quota: &rbac.Quota{Groups: 1}})
 	first, second := newRawMember(b.dialRaw(), "first"), newRawMember(b.dialRaw(), "second")
+	wantGroupError(t, "join", first.join("consumer", "orders"), nil)
 	wantGroupError(t, "commit", first.commit("orders", 1, ""), nil)
 	wantGroupError(t, "commit beyond the quota", second.commit("orders", 1, ""), kerr.InvalidCommitOffsetSize)
 	wantGroupError(t, "join beyond the quota", second.join("consumer", "orders"), kerr.GroupMaxSizeReached)
+	wantGroupError(t, "leave", first.leave(), nil)
 	wantGroupError(t, "delete", first.deleteGroup(), nil)
 	wantGroupError(t, "join", second.join("consumer", "orders"), nil)
 }

@@ -3,7 +3,6 @@ package kafka
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -312,16 +311,11 @@ func (s *shareAdmin) removeTopic(stream *shard.Stream) error {
 // deleteShareTopics removes all topics of a share group that is about to be deleted. It does nothing for other groups.
 func (a *shareGroupAPI) deleteShareTopics(admin *adminRequest, caller groupCaller) error {
 	s := &shareAdmin{adminRequest: admin, api: a, caller: caller}
-	group, err := a.coordinator.DescribeShare(admin.ctx, caller.Caller)
-	switch {
-	case errors.Is(err, groups.ErrNotShareGroup), errors.Is(err, groups.ErrNotFound):
-		return nil
-	case err != nil:
+	topics, err := a.coordinator.PrepareDeletion(admin.ctx, caller.Caller)
+	if err != nil {
 		return err
-	case len(group.Members) > 0:
-		return groups.ErrNotEmpty
 	}
-	for _, topic := range group.Topics {
+	for _, topic := range topics {
 		stream := a.streamOf(topic)
 		if stream == nil {
 			continue

@@ -222,7 +222,7 @@ func (a *shareGroupAPI) alterGroupSettings(
 			return adminErrorf(shardCallCode(err), "change group %s of topic %s: %v", group, topic, err)
 		}
 	}
-	return s.convert(a.coordinator.ChangeShareSettings(admin.ctx, s.caller.Key, values))
+	return s.convert(a.coordinator.ChangeShareSettings(admin.ctx, s.caller.Caller, values))
 }
 
 // configureNativeGroup applies changed settings to the native group of a topic, if that exists.

@@ -35,8 +35,6 @@ const (
 	KindUser     = "user"
 	KindGroup    = "group"
 	KindQuota    = "quota"
-
-	KindBrokerSetting = "broker setting"
 )
 
 // A Finding is one difference of one object. Its texts can contain any characters that the cluster has sent.
@@ -53,8 +51,6 @@ const (
 	maxBatchBytes = 16 << 20
 	// quorum is the number of replicas that acknowledge a write, out of three.
 	quorum = 2
-	// offsetRetentionMinutes is the default of retention_seconds in the setting kafka_groups.
-	offsetRetentionMinutes = 7 * 24 * 60
 )
 
 type report struct{ findings []Finding }
@@ -93,12 +89,6 @@ func Check(s *Snapshot) []Finding {
 	for _, quota := range s.Quotas {
 		r.checkQuota(quota)
 	}
-	if minutes := s.OffsetRetentionMinutes; minutes > offsetRetentionMinutes {
-		r.add(Differs, KindBrokerSetting, offsetRetention,
-			fmt.Sprintf("Kafka keeps the offsets of an empty group for %d minutes, and felix by default for %d.",
-				minutes, offsetRetentionMinutes),
-			fmt.Sprintf("Set `kafka_groups: retention_seconds=%d` on every felix broker.", 60*minutes))
-	}
 	slices.SortFunc(r.findings, func(a, b Finding) int {
 		return cmp.Or(slices.Index(resultOrder, a.Result)-slices.Index(resultOrder, b.Result),
 			cmp.Compare(a.Kind, b.Kind), cmp.Compare(a.Difference, b.Difference), cmp.Compare(a.Next, b.Next),
@@ -117,7 +107,7 @@ func (r *report) addGap(gap Gap) {
 	switch gap.Kind {
 	case KindTopic:
 		permission = "DESCRIBE on the topic *"
-	case KindQuota, KindBrokerSetting:
+	case KindQuota:
 		permission = "DESCRIBE_CONFIGS on the cluster"
 	case KindSettings:
 		permission = "DESCRIBE_CONFIGS on the topic"
@@ -208,6 +198,7 @@ func checkSetting(name, value string, isOwn bool, review unstable.SettingReview)
 			return Ignored, "felix stores " + setting + ", but it has no effect.", "No change is needed for the copy."
 		}
 	case isOwn:
+	case name == "message.timestamp.after.max.ms": // Kafka 4 has a default, which guards a retention by timestamp
 	case strings.HasPrefix(name, "retention."):
 		if number >= 0 {
 			onFelix := fmt.Sprintf("retention_bytes to %d", max(number, 1))

@@ -73,8 +73,6 @@ func TestCheck(t *testing.T) {
 			{"user=bob", true, "producer_byte_rate", 1e6}, {"client-id=a", false, "consumer_byte_rate", 1},
 			{"user=bob", true, "request_percentage", 5},
 		}}, "rejected:client IDs|rejected:only the byte rates|differs:user=bob producer_byte_rate=1000000"},
-		{"default offset retention", Snapshot{OffsetRetentionMinutes: 10080}, ""},
-		{"longer offset retention", Snapshot{OffsetRetentionMinutes: 10081}, "differs:retention_seconds=604860"},
 		{"no authorizer", Snapshot{LacksAuthorizer: true}, "differs:no authorizer"},
 		{"users", Snapshot{Users: []string{"bob", "a b"}}, "rejected:a b|differs:felix user set"},
 		{"consumer groups", Snapshot{Groups: []Group{{"a b", "classic", "consumer"}, {"c", "consumer", "consumer"}}}, ""},

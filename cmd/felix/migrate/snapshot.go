@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -23,8 +22,6 @@ type Snapshot struct {
 	ACLs   []kafkaacl.ACL
 	Users  []string // the users with SCRAM credentials
 	Quotas []Quota
-	// OffsetRetentionMinutes is the setting offsets.retention.minutes of one broker, or 0 if it is unknown.
-	OffsetRetentionMinutes int64
 	// LacksAuthorizer is true if the cluster does not use ACLs.
 	LacksAuthorizer bool
 	Gaps            []Gap
@@ -98,9 +95,6 @@ func Read(ctx context.Context, client kmsg.Requestor) (*Snapshot, error) {
 	}
 	s.addGap(KindGroup, "", s.readGroups(ctx, client))
 	s.addGap(KindQuota, "", s.readQuotas(ctx, client))
-	if len(metadata.Brokers) > 0 {
-		s.addGap(KindBrokerSetting, offsetRetention, s.readOffsetRetention(ctx, client, metadata.Brokers[0].NodeID))
-	}
 	return s, ctx.Err()
 }
 
@@ -230,27 +224,4 @@ func (s *Snapshot) readQuotas(ctx context.Context, client kmsg.Requestor) error 
 		}
 	}
 	return kerr.ErrorForCode(response.ErrorCode)
-}
-
-const offsetRetention = "offsets.retention.minutes"
-
-func (s *Snapshot) readOffsetRetention(ctx context.Context, client kmsg.Requestor, brokerID int32) error {
-	request := kmsg.NewPtrDescribeConfigsRequest()
-	request.Resources = []kmsg.DescribeConfigsRequestResource{{
-		ResourceType: kmsg.ConfigResourceTypeBroker, ResourceName: fmt.Sprint(brokerID),
-		ConfigNames: []string{offsetRetention},
-	}}
-	response, err := request.RequestWith(ctx, client)
-	if err != nil {
-		return err
-	}
-	for _, resource := range response.Resources {
-		err = kerr.ErrorForCode(resource.ErrorCode)
-		for _, config := range resource.Configs {
-			if config.Name == offsetRetention && config.Value != nil {
-				s.OffsetRetentionMinutes, err = strconv.ParseInt(*config.Value, 10, 32)
-			}
-		}
-	}
-	return err
 }

@@ -33,12 +33,12 @@ func (t *Tenant) AddGroupShards(streamID uint64, group string, delta int) {
 	}
 }
 
-// AllowsGroup reports whether a stream's consumer group already counts or fits into the quota of Groups.
+// AllowsGroup reports whether a stream's consumer group already counts, and otherwise calls AdmitGroup.
 func (t *Tenant) AllowsGroup(streamID uint64, group string) bool {
 	if t.Limit(Groups) == 0 {
 		return true
 	}
 	t.groupNames.mu.Lock()
 	defer t.groupNames.mu.Unlock()
-	return t.groupNames.shards[streamID][group] > 0 || t.Allows(Groups, 1)
+	return t.groupNames.shards[streamID][group] > 0 || t.AdmitGroup()
 }

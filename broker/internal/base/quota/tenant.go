@@ -19,6 +19,7 @@ type Tenant struct {
 	resources   [ResourceCount]resourceState
 	groupWrites flow.TokenBucket // see GroupWriteDelay
 	groupNames  groupNames
+	idleGroups  idleGroups
 }
 
 type resourceState struct {

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"felix/broker/internal/kafka/groups/share"
 )
 
 // DisplayName returns the group's name with Go's escape sequences for quotes, backslashes, invalid UTF-8 and
@@ -28,18 +30,20 @@ type Summary struct {
 	Offsets []PartitionOffset
 }
 
-func (g *group) summary() Summary {
-	m := g.members
-	return Summary{
-		Key: g.key, Protocol: m.protocol(), ProtocolType: m.ProtocolType(),
-		State: m.stateName(), Members: m.MemberCount(),
+// summarize describes memberships as one group, which has the protocol and the state of the first.
+func summarize(key Key, memberships ...membership) Summary {
+	first := memberships[0]
+	s := Summary{Key: key, Protocol: first.protocol(), ProtocolType: first.ProtocolType(), State: first.stateName()}
+	for _, m := range memberships {
+		s.Members += m.MemberCount()
 	}
+	return s
 }
 
 func sortSummaries(list []Summary) {
 	slices.SortFunc(list, func(a, b Summary) int {
 		return cmp.Or(strings.Compare(a.Tenant, b.Tenant), strings.Compare(a.Namespace, b.Namespace),
-			strings.Compare(a.Name, b.Name))
+			strings.Compare(a.Name, b.Name), cmp.Compare(a.Protocol, b.Protocol), cmp.Compare(b.Members, a.Members))
 	})
 }
 
@@ -59,10 +63,13 @@ func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
 			if matches != nil && !matches(key) {
 				continue
 			}
-			if g := t.findGroup(key); g != nil && g.members.protocol() != Share {
-				s := g.summary()
-				topics, _ := g.members.Topics()
-				s.Topics, s.Offsets = slices.Collect(topics), g.offsets(nil)
+			g := t.findGroup(key)
+			if g == nil {
+				continue
+			}
+			if memberships := g.consumerMemberships(); len(memberships) > 0 {
+				s := summarize(key, memberships...)
+				s.Topics, s.Offsets = topicsOf(memberships), g.offsets(nil)
 				list = append(list, s)
 			}
 		}
@@ -77,7 +84,7 @@ func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
 }
 
 // List returns the groups of a namespace that this broker coordinates and that the client may use, sorted by
-// name. callerFor returns the client's permissions for the named group. The only error is ErrLoading.
+// name. A name occurs at most once for each protocol. callerFor returns the client's permissions for the named group. The only error is ErrLoading.
 func (c *Coordinator) List(
 	ctx context.Context, tenant, namespace string, callerFor func(group string) Caller,
 ) (list []Summary, err error) {
@@ -97,29 +104,66 @@ func (c *Coordinator) List(
 			if key.Tenant != tenant || key.Namespace != namespace {
 				continue
 			}
-			if g := t.findGroup(key); g != nil && g.authorize(callerFor(key.Name)) == nil {
-				list = append(list, g.summary())
+			root := t.findGroup(key)
+			if root == nil {
+				continue
+			}
+			for g := range root.all() {
+				if g.hasState() && g.authorizeView(callerFor(key.Name)) == nil {
+					list = append(list, summarize(key, g.members))
+				}
 			}
 		}
 		t.mu.Unlock()
 	}
 	sortSummaries(list)
-	return list, nil
+	return slices.CompactFunc(list, func(a, b Summary) bool { return a.Name == b.Name && a.Protocol == b.Protocol }), nil
 }
 
-// Delete deletes a group with its committed and pending offsets. It fails with ErrNotEmpty if the group has members.
+// checkDeletion returns an error unless the caller may delete the root g with all its subgroups. It also returns the
+// topics of the name's share group.
+func (g *group) checkDeletion(caller Caller) (shareTopics []share.Topic, _ error) {
+	if err := caller.authorizeTopics(g.offsetTopics); err != nil {
+		return nil, err
+	}
+	members := 0
+	for subgroup := range g.all() {
+		if err := subgroup.authorizeMembers(caller); err != nil {
+			return nil, err
+		}
+		members += subgroup.members.MemberCount()
+		if m, isShare := subgroup.members.(shareMembership); isShare {
+			shareTopics = m.AddedTopics()
+		}
+	}
+	// A request does not say whether it means the consumer group or the share group of that name.
+	if members > 0 || len(shareTopics) > 0 && g.hasOffsets() {
+		return nil, ErrNotEmpty
+	}
+	return shareTopics, nil
+}
+
+// PrepareDeletion returns the error of Delete, or else the topics whose native groups the caller must delete first.
+func (c *Coordinator) PrepareDeletion(ctx context.Context, caller Caller) (shareTopics []share.Topic, err error) {
+	err = c.withGroup(ctx, caller, confirmed, func(g *group) (err error) {
+		shareTopics, err = g.checkDeletion(caller)
+		return err
+	})
+	return shareTopics, err
+}
+
+// Delete deletes a group with its committed and pending offsets. It fails with ErrNotEmpty if the group has members, or
+// if its name has both offsets and the topics of a share group.
 func (c *Coordinator) Delete(ctx context.Context, caller Caller) error {
 	return c.withGroup(ctx, caller, confirmed, func(g *group) error {
-		if g.members.MemberCount() > 0 {
-			return ErrNotEmpty
+		if _, err := g.checkDeletion(caller); err != nil {
+			return err
 		}
-		for _, topic := range g.topics {
-			g.removeTopic(topic)
+		for _, subgroup := range slices.Clone(g.subgroups) {
+			subgroup.clear()
+			g.table.flush(subgroup)
 		}
-		for topic := range g.pending.byTopic {
-			g.removePendingOfTopic(topic)
-		}
-		g.setMembership(g.newClassicMembership())
+		g.clear()
 		return nil
 	})
 }

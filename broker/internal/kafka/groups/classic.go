@@ -2,6 +2,7 @@ package groups
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"felix/broker/internal/kafka/groups/classic"
@@ -52,12 +53,12 @@ func (m classicMembership) abandon(now time.Duration) {
 // withClassicGroup is like withGroup for a request of a member. A missing group, or a group of another protocol,
 // has no such member.
 func (c *Coordinator) withClassicGroup(
-	ctx context.Context, caller Caller, a access, operation func(*group, classicMembership) error,
+	ctx context.Context, caller Caller, memberID string, a access, operation func(*group, classicMembership) error,
 ) error {
 	if caller.Name == "" {
 		return ErrInvalidName
 	}
-	err := c.withGroup(ctx, caller, a, func(g *group) error {
+	err := c.withSubgroup(ctx, caller, selector{protocol: Classic, memberID: memberID}, a, func(g *group) error {
 		m, isClassic := g.members.(classicMembership)
 		if !isClassic {
 			return classic.ErrUnknownMember
@@ -92,7 +93,11 @@ func (c *Coordinator) join(
 	case r.SessionTimeout < c.config.MinSessionTimeout, r.SessionTimeout > MaxSessionTimeout:
 		return result, ErrSessionTimeout
 	}
-	if err := authorizeSubscription(caller, r); err != nil {
+	topics, isComplete := classic.SubscribedTopics(r.ProtocolType, r.Protocols)
+	if !isComplete && !caller.mayUseAllTopics() {
+		return result, &ForbiddenError{}
+	}
+	if err := caller.authorizeTopics(slices.Values(topics)); err != nil {
 		return result, err
 	}
 	a := existing
@@ -101,7 +106,8 @@ func (c *Coordinator) join(
 	}
 	var joined *group
 	results := make(chan classic.JoinResult, 1)
-	err = c.withGroup(ctx, caller, a|paced, func(g *group) error {
+	s := selector{protocol: Classic, memberID: r.MemberID, topics: topics, isOpaque: !isComplete}
+	err = c.withSubgroup(ctx, caller, s, a|paced, func(g *group) error {
 		m, isClassic := g.members.(classicMembership)
 		if !isClassic {
 			if g.members.MemberCount() > 0 || g.isShareGroupInUse() {
@@ -120,29 +126,12 @@ func (c *Coordinator) join(
 	return awaitResult(ctx, caller, joined, results)
 }
 
-// authorizeSubscription returns a *ForbiddenError unless the caller may use the topics that it subscribes to.
-func authorizeSubscription(caller Caller, r *classic.JoinRequest) error {
-	if caller.MayUseGroup || caller.MayUse("") {
-		return nil
-	}
-	topics, isComplete := classic.SubscribedTopics(r.ProtocolType, r.Protocols)
-	if !isComplete {
-		return &ForbiddenError{}
-	}
-	for _, topic := range topics {
-		if !caller.MayUse(topic) {
-			return &ForbiddenError{topic}
-		}
-	}
-	return nil
-}
-
 // Sync returns a member's assignment. It blocks like Join until the leader has provided the assignments and they
 // are committed. All errors are in the result.
 func (c *Coordinator) Sync(ctx context.Context, caller Caller, r *classic.SyncRequest) classic.SyncResult {
 	var synced *group
 	results := make(chan classic.SyncResult, 1)
-	err := c.withClassicGroup(ctx, caller, existing, func(g *group, m classicMembership) error {
+	err := c.withClassicGroup(ctx, caller, r.MemberID, existing, func(g *group, m classicMembership) error {
 		synced = g
 		m.Sync(g.now(), r, func(result classic.SyncResult) { results <- result })
 		return nil
@@ -159,14 +148,18 @@ func (c *Coordinator) Sync(ctx context.Context, caller Caller, r *classic.SyncRe
 
 // Heartbeat renews the session of a member of a classic group.
 func (c *Coordinator) Heartbeat(ctx context.Context, caller Caller, who classic.Identity, generation int32) error {
-	return c.withClassicGroup(ctx, caller, existing, func(g *group, m classicMembership) error {
+	return c.withClassicGroup(ctx, caller, who.MemberID, existing, func(g *group, m classicMembership) error {
 		return m.Heartbeat(g.now(), who, generation)
 	})
 }
 
 // Leave removes members from a classic group, and returns an error or nil for each.
 func (c *Coordinator) Leave(ctx context.Context, caller Caller, leaving []classic.Identity) (errs []error, err error) {
-	err = c.withClassicGroup(ctx, caller, confirmed, func(g *group, m classicMembership) error {
+	memberID := ""
+	if len(leaving) > 0 {
+		memberID = leaving[0].MemberID
+	}
+	err = c.withClassicGroup(ctx, caller, memberID, confirmed, func(g *group, m classicMembership) error {
 		errs = m.Leave(g.now(), leaving)
 		return nil
 	})
@@ -181,9 +174,12 @@ func (c *Coordinator) Leave(ctx context.Context, caller Caller, leaving []classi
 
 // DescribeClassic describes a classic group. It returns ErrNotFound for a group of another protocol.
 func (c *Coordinator) DescribeClassic(ctx context.Context, caller Caller) (d classic.Description, err error) {
-	err = c.withGroup(ctx, caller, confirmed, func(g *group) error {
+	err = c.withSubgroup(ctx, caller, selector{protocol: Classic}, confirmed, func(g *group) error {
+		if err := g.authorizeView(caller); err != nil {
+			return err
+		}
 		m, isClassic := g.members.(classicMembership)
-		if !isClassic {
+		if !isClassic || !g.hasState() {
 			return ErrNotFound
 		}
 		d = m.Describe()

@@ -148,7 +148,8 @@ func (c *Coordinator) ConsumerHeartbeat(
 	if h.MemberEpoch == consumer.JoinEpoch {
 		a = creating | paced
 	}
-	err = c.withGroup(ctx, caller, a, func(g *group) (err error) {
+	s := selector{protocol: Consumer, memberID: h.MemberID, topics: slices.Concat(h.Names, h.Matches)}
+	err = c.withSubgroup(ctx, caller, s, a, func(g *group) (err error) {
 		m, isConsumer := g.members.(*consumerMembership)
 		if g.isShareGroupInUse() {
 			return ErrShareGroup
@@ -181,7 +182,7 @@ func (c *Coordinator) regexOf(ctx context.Context, caller Caller, h *consumer.He
 	case h.MemberEpoch <= consumer.JoinEpoch:
 		return "", nil
 	}
-	err = c.withGroup(ctx, caller, existing, func(g *group) error {
+	err = c.withSubgroup(ctx, caller, selector{protocol: Consumer, memberID: h.MemberID}, existing, func(g *group) error {
 		if m, isConsumer := g.members.(*consumerMembership); isConsumer {
 			regex = m.Regex(h.MemberID)
 		}
@@ -196,7 +197,10 @@ func (c *Coordinator) DescribeConsumer(ctx context.Context, caller Caller) (d co
 	if caller.Name == "" {
 		return d, ErrInvalidName
 	}
-	err = c.withGroup(ctx, caller, confirmed, func(g *group) error {
+	err = c.withSubgroup(ctx, caller, selector{protocol: Consumer}, confirmed, func(g *group) error {
+		if err := g.authorizeView(caller); err != nil {
+			return err
+		}
 		m, isConsumer := g.members.(*consumerMembership)
 		if g.members.protocol() == Share {
 			return ErrShareGroup

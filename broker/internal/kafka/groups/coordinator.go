@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"hash/crc32"
 	"log/slog"
+	"sync"
 	"time"
 
 	"felix/broker/internal/base/errcode"
@@ -17,6 +18,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/catalog/tableset"
 	"felix/broker/internal/shard"
+	"felix/core/pace"
 )
 
 // The errors of requests, in addition to those of the rebalance protocols.
@@ -55,7 +57,7 @@ const (
 
 	// shardCount is part of the stored format, because it determines the shard of each group.
 	shardCount = 8
-	// sweepInterval is how often expired offsets and the state of deleted streams are removed.
+	// sweepInterval is how often idle groups and the state of deleted streams are removed.
 	sweepInterval = 5 * time.Second
 	// writeRateWait is how long a request waits for its tenant's rate of group writes.
 	writeRateWait = 2 * time.Second
@@ -73,8 +75,8 @@ type Settings struct {
 	MinSessionTimeout time.Duration
 	// ConsumerSessionTimeout is the session timeout of all members that use the consumer protocol or a share group.
 	ConsumerSessionTimeout time.Duration
-	// OffsetRetention is how long an offset is kept after both its commit and the departure of the group's last
-	// member.
+	// OffsetRetention is how long an offset whose record has been deleted is kept, after both its commit and the
+	// departure of the group's last member. Other offsets do not expire.
 	OffsetRetention time.Duration
 }
 
@@ -104,6 +106,8 @@ type Config struct {
 type Coordinator struct {
 	config Config
 	tables *tableset.Set[*table]
+	// evictionMu serializes evictIdleGroups. It is locked before any table.
+	evictionMu sync.Mutex
 }
 
 // New returns a Coordinator. It serves no group until Run is called.
@@ -124,7 +128,38 @@ func (c *Coordinator) Settings() Settings { return c.config.Settings }
 
 // Run loads the groups of each shard that this broker starts to serve, and drops them when it stops. It returns
 // when ctx ends.
-func (c *Coordinator) Run(ctx context.Context) { c.tables.Run(ctx) }
+func (c *Coordinator) Run(ctx context.Context) {
+	c.tables.AwaitStore(ctx)
+	retention := c.config.OffsetRetention
+	var wg sync.WaitGroup
+	wg.Go(func() {
+		for pace.Sleep(ctx, max(min(retention/8, maxExpiryInterval), minExpiryInterval)) {
+			c.expireOffsets(ctx)
+		}
+	})
+	wg.Go(func() {
+		for pace.Sleep(ctx, max(min(retention, sweepInterval), minExpiryInterval)) {
+			c.evictIdleGroups(Key{})
+		}
+	})
+	c.tables.Run(ctx)
+	wg.Wait()
+}
+
+// forEachGroup calls visit for each loaded subgroup, with its table locked.
+func (c *Coordinator) forEachGroup(visit func(*group)) {
+	for t := range c.tables.Loaded() {
+		if !t.LockIfValid() {
+			continue
+		}
+		for _, root := range t.groups {
+			for g := range root.all() {
+				visit(g)
+			}
+		}
+		t.mu.Unlock()
+	}
+}
 
 // A Key identifies a group. Name may contain any bytes.
 type Key struct{ Tenant, Namespace, Name string }
@@ -132,17 +167,19 @@ type Key struct{ Tenant, Namespace, Name string }
 // shardIndex is part of the stored format.
 func (k Key) shardIndex() int { return int(crc32.ChecksumIEEE(k.appendPrefix(nil)) % shardCount) }
 
-// A Caller is a client that acts on a group.
+// A Caller is a client that acts on a group. The user of the Coordinator must apply MayUse to the offsets that the
+// client commits, reads and deletes.
 type Caller struct {
 	Key
+	// Principal selects the client's subgroup. It is empty for an anonymous client, which never starts a subgroup.
+	Principal string
 	// MayUse reports whether the client may act on the group for a topic, or for all topics of the namespace if
 	// topic is empty. It is called with a lock held and must not block.
 	MayUse func(topic string) bool
 	// MayUseAnyTopic reports whether MayUse is true for at least one topic, which need not exist. It is called
-	// like MayUse, but only for a group without topics, and may take longer.
+	// like MayUse, but only if the client may use none of the group's topics, and may take longer.
 	MayUseAnyTopic func() bool
-	// MayUseGroup lets the client act on the group whatever its topics are, as one of Kafka's ACLs does. The user of
-	// the Coordinator must then apply MayUse to the offsets that the client commits, reads and deletes.
+	// MayUseGroup lets the client act on the group whatever its topics are, as one of Kafka's ACLs does.
 	MayUseGroup bool
 }
 

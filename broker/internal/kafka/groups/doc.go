@@ -13,6 +13,18 @@
 // A group has offsets and a membership, which is the state machine of one rebalance protocol. An empty group may
 // change its protocol. Each offset is a separate cache entry, so a commit writes only the offsets that it names.
 //
+// # Subgroups
+//
+// A name is shared by a whole namespace, but native permissions apply to single topics. If a name had one membership, a
+// reader of any topic could occupy it and lock out the consumers of another topic. A name therefore has several
+// subgroups, each with its own membership, protocol and generation (subgroups.go). Normally, only the first exists. It is
+// the root, and holds the offsets of all subgroups, which are authorized topic by topic.
+//
+// A request goes to the subgroup that uses one of its topics, or else to the subgroup of its member. A new member with
+// other topics joins the subgroup that its principal has started, or else a vacant or new subgroup. The clients of one
+// principal, and anonymous clients, thus see a single group as in Kafka. Principals are not stored, and are learned
+// again from heartbeats. A name has at most one share subgroup, whose members are independent of each other.
+//
 // # Transactions
 //
 // The offsets of a group are a participant of package txn. A transaction's offsets are stored as pending entries
@@ -23,6 +35,17 @@
 // A marker for more than 1 MiB of offsets takes several writes. After an interruption, the remaining partitions stay
 // unstable until the marker is repeated. Deleting a group, an offset or a topic also deletes the pending offsets, as if the
 // deletion had followed the marker. Pending offsets count like committed ones for permissions and quotas, and never expire.
+//
+// # Retention
+//
+// A group without an offset follows its reset policy, and by default skips all unread records. An offset therefore
+// expires only when it is older than Settings.OffsetRetention and also precedes the start of its partition, where it has
+// the same effect as no offset (retention.go). The offset of a group that has read everything thus stays.
+//
+// Tools leave groups with random names behind. At the tenant's quota of groups, a new Kafka group or native group
+// therefore replaces the group that has been idle longest on the same broker (eviction.go). Near the limits on memory
+// and stored bytes, groups that have been idle for idleGroupLifetime are evicted in the same order, until they hold a
+// quarter of that limit. Groups with members or pending offsets, and share groups in use, are never evicted.
 //
 // # Requests of operators
 //
@@ -53,13 +76,14 @@
 //     not stored and start again with each load, so a failover causes no rebalance.
 //  5. An offset belongs to one stream ID, so a recreated stream has no offsets. Likewise, the members belong to
 //     one revision of their namespace.
-//  6. A client may use a group only if it may use every topic that the group subscribes to or has offsets for,
-//     and at least one topic.
+//  6. A client may use a name only if it may do so for at least one topic. It may use a membership only if it may use
+//     every topic of that membership, or in a share group every topic of its own member. See authorize.go.
 //  7. After a restore or a recovery, a group neither skips new records nor repeats surviving records; see rollback.go.
+//  8. No two subgroups of a name subscribe to the same topic.
 //
 // # Limits
 //
-// A group counts against its tenant's quota of groups, and its memory against the tenant's share of the memory
+// Each subgroup counts against its tenant's quota of groups, and its memory against the tenant's share of the memory
 // for state, both on its coordinator. Only growth is rejected, and loading never fails because of a quota. The
 // keys of the cache are also charged to the broker's internal tenant, on every replica.
 //

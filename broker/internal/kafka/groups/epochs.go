@@ -4,6 +4,7 @@ import (
 	"math"
 
 	"felix/broker/internal/shard"
+	"felix/wal/record"
 )
 
 // minLeaderEpoch is the lowest leader epoch that the broker assigns. It exceeds the epochs that carry no information
@@ -20,4 +21,13 @@ func HistoryEpoch(stream *shard.Stream) int32 {
 // the current epoch.
 func IsOtherHistory(clientEpoch, currentEpoch int32) bool {
 	return clientEpoch >= minLeaderEpoch && clientEpoch != currentEpoch
+}
+
+// ResolveOffset converts a client's position in a stream. In a durable stream, 0 stands for the first offset that the
+// stream has ever had. A negative offset becomes one that is beyond every shard's end.
+func ResolveOffset(stream *shard.Stream, offset int64) record.Offset {
+	if offset == 0 && stream.Config.Durable {
+		return stream.FirstOffset()
+	}
+	return record.Offset(offset)
 }

@@ -48,6 +48,8 @@ type membership interface {
 	// ProtocolType returns the kind of the members, such as "consumer". It is empty if there never were any.
 	ProtocolType() string
 	MemberCount() int
+	// HasMember reports whether the ID belongs to a member, or to a client that is about to join.
+	HasMember(id string) bool
 	MemoryBytes() int64
 	// Topics returns the topics to which members subscribe. isComplete is false if they may use any topic.
 	Topics() (topics iter.Seq[string], isComplete bool)
@@ -74,7 +76,8 @@ type Sender struct {
 	PredatesEpochs       bool  // the request's version is older than the consumer protocol
 }
 
-// A group holds the offsets and the membership of one group. The lock of its table guards it.
+// A group holds the membership of one subgroup. The first subgroup of a name is its root, and also holds the offsets.
+// The lock of its table guards it.
 type group struct {
 	table  *table
 	key    Key
@@ -82,12 +85,18 @@ type group struct {
 	// namespaceRevision identifies the namespace to which the members belong. It is 0 while there is none.
 	namespaceRevision uint64
 
+	parent      *group   // the root, or nil for the root itself
+	number      int      // of the subgroup; 0 for the root
+	subgroups   []*group // of the root, without itself
+	principal   string   // of the first member, or of the first that was heard of since the load
+	isForgotten bool
+
 	members         membership
 	storedEntries   map[string]struct{}   // names of the membership's stored entries
 	obsoleteEntries map[string]struct{}   // stored entries of a replaced membership
 	storedHeader    *header               // nil unless the membership has stored entries
-	membershipWrite *cache.ExclusiveWrite // the latest write of the membership, or nil
-	largeWrite      *cache.ExclusiveWrite // the latest large write of the membership or of offsets, or nil
+	membershipWrite *cache.ExclusiveWrite // the latest write of any subgroup's membership; only in the root
+	largeWrite      *cache.ExclusiveWrite // the latest large write of a membership or of offsets; only in the root
 	// emptySinceMillis is the Unix time at which the last member left. It is 0 if the group has members or never
 	// had any.
 	emptySinceMillis int64
@@ -98,6 +107,8 @@ type group struct {
 	offsetBytes int64 // the memory of topics and pending
 	// oldestCommitMillis is a lower bound of the commit times, which spares most sweeps a look at the offsets.
 	oldestCommitMillis int64
+	newestCommitMillis int64
+	countsAsIdle       bool // see quota.Tenant.AddIdleGroups
 
 	chargedBytes  int64
 	peakBytes     int64 // the largest chargedBytes since the maps were rebuilt
@@ -112,12 +123,18 @@ func (k Key) fixedBytes() int64 { return groupOverheadBytes + 3*k.prefixBytes() 
 
 // newGroup adds an empty group, regardless of quotas.
 func (t *table) newGroup(key Key) *group {
+	g := t.emptyGroup(key)
+	t.groups[key] = g
+	return g
+}
+
+// emptyGroup returns a group that counts against its tenant's quota.
+func (t *table) emptyGroup(key Key) *group {
 	g := &group{table: t, key: key, tenant: t.config.Tenants.Tenant(key.Tenant), timerDeadline: never}
 	g.members = g.newClassicMembership()
 	g.topics = make(map[string]*topicOffsets)
 	g.storedEntries = make(map[string]struct{})
 	g.tenant.Add(quota.Groups, 1)
-	t.groups[key] = g
 	return g
 }
 
@@ -159,6 +176,11 @@ func hasCapacity(tenant *quota.Tenant, bytes int64) bool {
 	return tenant.AllowsState(bytes) && tenant.AllowsGroupStorage(quota.StoredBytes, bytes)
 }
 
+// admitsGroup reports whether the tenant's quotas allow a further group with the given key.
+func admitsGroup(tenant *quota.Tenant, key Key) bool {
+	return hasCapacity(tenant, key.fixedBytes()) && tenant.AdmitGroup()
+}
+
 // allowsGrowth reports whether the tenant has memory for the given bytes and the current operation's growth. If so,
 // it charges them until the next flush, because the operations on other shards would otherwise get the same memory.
 func (g *group) allowsGrowth(bytes int64) bool {
@@ -172,51 +194,15 @@ func (g *group) allowsGrowth(bytes int64) bool {
 
 // isIdle reports whether the group has no members and expects none.
 func (g *group) isIdle() bool {
-	return g.members.MemberCount() == 0 && g.members.NextDeadline() == never
+	m, isClassic := g.members.(classicMembership)
+	return g.members.MemberCount() == 0 && !(isClassic && m.HasPendingIDs())
 }
 
 // hasOffsets reports whether the group has committed or pending offsets.
 func (g *group) hasOffsets() bool { return len(g.topics) > 0 || !g.pending.isEmpty() }
 
-// isUnused reports whether the group has no state at all.
-func (g *group) isUnused() bool { return !g.hasOffsets() && len(g.storedEntries) == 0 && g.isIdle() }
-
-// authorize returns a *ForbiddenError unless the caller may use every topic of the group. For a group without
-// topics, the caller needs the permission for any topic. It could otherwise occupy a group of any name.
-func (g *group) authorize(caller Caller) error {
-	if caller.MayUseGroup || caller.MayUse("") {
-		return nil
-	}
-	subscribed, isComplete := g.members.Topics()
-	if !isComplete {
-		return &ForbiddenError{}
-	}
-	hasAllowedTopic := false
-	for topic := range subscribed {
-		if !caller.MayUse(topic) {
-			return &ForbiddenError{topic}
-		}
-		hasAllowedTopic = true
-	}
-	for name, topic := range g.topics {
-		if caller.MayUse(name) {
-			hasAllowedTopic = true
-		} else if g.streamOf(topic.id) != nil {
-			return &ForbiddenError{name}
-		}
-	}
-	for topic := range g.pending.byTopic {
-		if caller.MayUse(topic.name) {
-			hasAllowedTopic = true
-		} else if g.streamOf(topic) != nil {
-			return &ForbiddenError{topic.name}
-		}
-	}
-	if !hasAllowedTopic && !caller.MayUseAnyTopic() {
-		return &ForbiddenError{}
-	}
-	return nil
-}
+// hasState reports whether the group has any state apart from other subgroups.
+func (g *group) hasState() bool { return g.hasOffsets() || len(g.storedEntries) > 0 || !g.isIdle() }
 
 // setMembership replaces the membership. The next flush deletes the stored entries of the previous membership.
 func (g *group) setMembership(m membership) {
@@ -227,20 +213,31 @@ func (g *group) setMembership(m membership) {
 	}
 }
 
+// clear deletes the offsets and the membership.
+func (g *group) clear() {
+	for _, topic := range g.topics {
+		g.removeTopic(topic)
+	}
+	for topic := range g.pending.byTopic {
+		g.removePendingOfTopic(topic)
+	}
+	g.setMembership(g.newClassicMembership())
+}
+
 // recordMembership records the changes of the membership and of the header in the table.
 func (g *group) recordMembership() {
 	t := g.table
 	for name := range g.obsoleteEntries {
-		t.remove(g.key.membershipKey(name))
+		t.remove(g.storedKey().membershipKey(name))
 	}
 	g.obsoleteEntries = nil
 	g.members.TakeChanges(func(name string, value []byte) {
 		if value == nil {
 			delete(g.storedEntries, name)
-			t.remove(g.key.membershipKey(name))
+			t.remove(g.storedKey().membershipKey(name))
 		} else {
 			g.storedEntries[name] = struct{}{}
-			t.put(g.key.membershipKey(name), value)
+			t.put(g.storedKey().membershipKey(name), value)
 		}
 	})
 	hasMembers := g.members.MemberCount() > 0
@@ -256,10 +253,10 @@ func (g *group) recordMembership() {
 	h := header{g.members.protocol(), g.emptySinceMillis, g.namespaceRevision}
 	if len(g.storedEntries) == 0 {
 		g.storedHeader = nil
-		t.remove(g.key.headerKey())
+		t.remove(g.storedKey().headerKey())
 	} else if g.storedHeader == nil || *g.storedHeader != h {
 		g.storedHeader = &h
-		t.put(g.key.headerKey(), h.encode())
+		t.put(g.storedKey().headerKey(), h.encode())
 	}
 }
 
@@ -288,7 +285,7 @@ func (g *group) onTimer() {
 		return
 	}
 	defer t.mu.Unlock()
-	if t.groups[g.key] == g {
+	if !g.isForgotten {
 		g.timerDeadline = never
 		g.members.Expire(g.now())
 		t.flush(g)

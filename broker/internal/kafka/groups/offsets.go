@@ -105,6 +105,7 @@ func (g *group) setOffset(id topicID, partition int32, o storedOffset) {
 	}
 	g.topics[id.name].partitions[partition] = o
 	g.oldestCommitMillis = min(g.oldestCommitMillis, o.commitMillis)
+	g.newestCommitMillis = max(g.newestCommitMillis, o.commitMillis)
 }
 
 // removeOffset deletes an offset, if it exists.
@@ -128,9 +129,8 @@ func (g *group) removeTopic(topic *topicOffsets) {
 	}
 }
 
-// removeObsoleteOffsets deletes the offsets of deleted streams, and the offsets that have expired. An offset does not
-// expire while its partition has a pending offset, or while retention is paused.
-func (g *group) removeObsoleteOffsets(nowMillis int64) {
+// removeObsoleteOffsets deletes the offsets of deleted streams.
+func (g *group) removeObsoleteOffsets() {
 	for _, topic := range g.topics {
 		if g.streamOf(topic.id) == nil {
 			g.removeTopic(topic)
@@ -139,23 +139,6 @@ func (g *group) removeObsoleteOffsets(nowMillis int64) {
 	for topic := range g.pending.byTopic {
 		if g.streamOf(topic) == nil {
 			g.removePendingOfTopic(topic)
-		}
-	}
-	if g.table.store.Shard().IsRetentionPaused() {
-		return
-	}
-	cutoff := g.table.cutoffMillis(nowMillis, g.table.config.OffsetRetention)
-	if !g.isIdle() || g.emptySinceMillis > cutoff || g.oldestCommitMillis > cutoff {
-		return
-	}
-	g.oldestCommitMillis = math.MaxInt64
-	for _, topic := range g.topics {
-		for partition, o := range topic.partitions {
-			if o.commitMillis <= cutoff && g.pending.byTopic[topic.id][partition] == nil {
-				g.removeOffset(topic, partition)
-			} else {
-				g.oldestCommitMillis = min(g.oldestCommitMillis, o.commitMillis)
-			}
 		}
 	}
 }
@@ -168,7 +151,7 @@ func (c *Coordinator) Commit(ctx context.Context, caller Caller, sender Sender, 
 		return err
 	}
 	return c.withGroup(ctx, caller, sender.commitAccess(), func(g *group) error {
-		if err := g.members.validateCommit(g.now(), sender, commits); err != nil {
+		if err := g.validateCommit(caller, sender, commits); err != nil {
 			return err
 		}
 		nowMillis := c.config.Now().UnixMilli()
@@ -268,10 +251,15 @@ func (c *Coordinator) FetchStable(
 ) (offsets []PartitionOffset, unstable []Partition, err error) {
 	var earlier []earlierCommit
 	err = c.withGroup(ctx, caller, confirmed, func(g *group) error {
+		if topics == nil {
+			if err := g.authorizeOffsetList(caller); err != nil {
+				return err
+			}
+		}
 		offsets = g.offsets(topics)
 		unstable = g.unstablePartitions(topics)
 		earlier = g.findEarlierCommits(offsets)
-		return g.members.validateFetch(sender)
+		return g.validateFetch(caller, sender)
 	})
 	if err != nil && err != ErrNotFound {
 		return nil, nil, err
@@ -311,13 +299,15 @@ func sortOffsets(offsets []PartitionOffset) {
 func (c *Coordinator) DeleteOffsets(ctx context.Context, caller Caller, partitions []Partition) ([]error, error) {
 	errs := make([]error, len(partitions))
 	return errs, c.withGroup(ctx, caller, confirmed, func(g *group) error {
-		topics, isComplete := g.members.Topics()
-		if !isComplete {
-			return ErrNotEmpty
-		}
 		subscribed := make(map[string]bool)
-		for name := range topics {
-			subscribed[name] = true
+		for subgroup := range g.all() {
+			topics, isComplete := subgroup.members.Topics()
+			if !isComplete {
+				return ErrNotEmpty
+			}
+			for name := range topics {
+				subscribed[name] = true
+			}
 		}
 		for i, p := range partitions {
 			name := p.Stream.Config.Name

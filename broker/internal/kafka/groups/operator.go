@@ -167,15 +167,17 @@ func (c *Coordinator) serveInspect(ctx context.Context, q *operatorRequest) (Ove
 	b := overviewBuilder{config: &c.config, request: q, topics: map[string]*TopicOverview{}}
 	var subscribed []string
 	var offsets []PartitionOffset
-	var addMembers func() // runs without the lock, because a group may have MaxMembershipBytes of assignments
+	var addMembers []func() // runs without the lock, because a group may have MaxMembershipBytes of assignments
 	err := c.withGroup(ctx, q.caller(), confirmed, func(g *group) error {
-		if g.members.protocol() == Share {
-			return ErrNotFound // It has no offsets here, and operators see it as a native group.
+		memberships := g.consumerMemberships()
+		if len(memberships) == 0 {
+			return ErrNotFound // A share group has no offsets here, and operators see it as a native group.
 		}
-		b.Protocol, b.State = g.members.protocol().String(), g.members.stateName()
-		topics, _ := g.members.Topics()
-		subscribed, offsets = slices.Collect(topics), g.offsets(nil)
-		addMembers = b.snapshotMembers(g.members)
+		b.Protocol, b.State = memberships[0].protocol().String(), memberships[0].stateName()
+		subscribed, offsets = topicsOf(memberships), g.offsets(nil)
+		for _, m := range memberships {
+			addMembers = append(addMembers, b.snapshotMembers(m))
+		}
 		return nil
 	})
 	if err != nil {
@@ -190,7 +192,9 @@ func (c *Coordinator) serveInspect(ctx context.Context, q *operatorRequest) (Ove
 			t.Offsets[uint32(o.Index)] = uint64(o.Offset)
 		}
 	}
-	addMembers()
+	for _, add := range addMembers {
+		add()
+	}
 	for _, name := range slices.Sorted(maps.Keys(b.topics)) {
 		b.Topics = append(b.Topics, *b.topics[name])
 	}
@@ -270,7 +274,7 @@ func (c *Coordinator) serveReset(ctx context.Context, q *operatorRequest) (Overv
 
 // reset applies all resets of q, or none.
 func (g *group) reset(q *operatorRequest) error {
-	if g.members.MemberCount() > 0 {
+	if slices.ContainsFunc(g.consumerMemberships(), func(m membership) bool { return m.MemberCount() > 0 }) {
 		return ErrNotEmpty
 	}
 	topic := g.topics[q.Topic]

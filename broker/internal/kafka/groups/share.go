@@ -18,7 +18,7 @@ import (
 
 // This file connects package share to the coordinator. Callers must check compat.ShareGroups first.
 
-// A name belongs either to a share group or to a group of the other protocols.
+// A subgroup is either a share group or a group of the other protocols.
 var (
 	ErrShareGroup    = errors.New("the group is a share group; use another group ID, or delete that group")
 	ErrNotShareGroup = errcode.ErrNotShareGroup
@@ -80,12 +80,13 @@ func (g *group) isShareGroupInUse() bool {
 	return isShare && (m.MemberCount() > 0 || m.HasLastingState())
 }
 
-// withShareGroup is like withGroup for a share group. A group of another protocol that has neither members nor offsets
+// withShareGroup is like withSubgroup for a share group. A group of another protocol that has neither members nor offsets
 // counts as missing, and is replaced if a is creating.
 func (c *Coordinator) withShareGroup(
-	ctx context.Context, caller Caller, a access, operation func(*group, *share.Group) error,
+	ctx context.Context, caller Caller, s selector, a access, operation func(*group, *share.Group) error,
 ) error {
-	return c.withGroup(ctx, caller, a, func(g *group) error {
+	s.protocol = Share
+	return c.withSubgroup(ctx, caller, s, a, func(g *group) error {
 		m, isShare := g.members.(shareMembership)
 		switch {
 		case isShare:
@@ -122,7 +123,17 @@ func (c *Coordinator) ShareHeartbeat(
 	}
 	var pending []share.PendingTopic
 	var settings map[string]string
-	err = c.withShareGroup(ctx, caller, a, func(_ *group, m *share.Group) (err error) {
+	// The members of a share group do not affect each other, so the caller needs only the topics of its own member.
+	s := selector{memberID: h.MemberID, topics: h.Names, checksOwnTopics: true}
+	withMember := func(operation func(*group, *share.Group) error) error {
+		return c.withShareGroup(ctx, caller, s, a, func(g *group, m *share.Group) error {
+			if err := caller.authorizeTopics(slices.Values(m.SubscriptionOf(h.MemberID))); err != nil {
+				return err
+			}
+			return operation(g, m)
+		})
+	}
+	err = withMember(func(_ *group, m *share.Group) (err error) {
 		settings = m.Settings()
 		pending, err = m.PendingTopics(h)
 		return err
@@ -134,7 +145,7 @@ func (c *Coordinator) ShareHeartbeat(
 	if err != nil {
 		return response, err
 	}
-	err = c.withShareGroup(ctx, caller, a, func(g *group, m *share.Group) (err error) {
+	err = withMember(func(g *group, m *share.Group) (err error) {
 		// Other heartbeats must not wait for the write rate, because they keep the session alive.
 		if a == existing && g.tenant.GroupWriteDelay(g.now()) > 0 && m.ChangesProfile(h) {
 			g.tenant.RecordHit(quota.GroupWriteRate)
@@ -160,7 +171,7 @@ func addTopics(m *share.Group, topics []share.Topic) error {
 
 // DescribeShare describes a share group. It returns ErrNotShareGroup for a group of another protocol.
 func (c *Coordinator) DescribeShare(ctx context.Context, caller Caller) (d share.Description, err error) {
-	err = c.withShareGroup(ctx, caller, confirmed, func(_ *group, m *share.Group) error {
+	err = c.withShareGroup(ctx, caller, selector{}, confirmed, func(_ *group, m *share.Group) error {
 		d = m.Describe()
 		return nil
 	})
@@ -170,14 +181,18 @@ func (c *Coordinator) DescribeShare(ctx context.Context, caller Caller) (d share
 // AddShareTopics adds topics whose native groups exist to a share group, and creates that group if it is missing. The
 // caller must already be authorized for the topics.
 func (c *Coordinator) AddShareTopics(ctx context.Context, caller Caller, topics []share.Topic) error {
-	return c.withShareGroup(ctx, caller, creating|paced, func(_ *group, m *share.Group) error {
+	var s selector
+	for _, topic := range topics {
+		s.topics = append(s.topics, topic.Name)
+	}
+	return c.withShareGroup(ctx, caller, s, creating|paced, func(_ *group, m *share.Group) error {
 		return addTopics(m, topics)
 	})
 }
 
 // RemoveShareTopic removes a topic whose native group has been deleted from a share group.
 func (c *Coordinator) RemoveShareTopic(ctx context.Context, caller Caller, topic string) error {
-	return c.withShareGroup(ctx, caller, existing, func(_ *group, m *share.Group) error {
+	return c.withShareGroup(ctx, caller, selector{}, existing, func(_ *group, m *share.Group) error {
 		m.RemoveTopic(topic)
 		return nil
 	})
@@ -195,6 +210,7 @@ type settingsRequest struct {
 	Tenant    string            `json:"tenant"`
 	Namespace string            `json:"namespace"`
 	Group     string            `json:"group"`
+	Principal string            `json:"principal,omitzero"`
 	Changes   map[string]string `json:"changes,omitempty"`
 }
 
@@ -220,11 +236,12 @@ func init() {
 // serveSettings executes a request that another broker or this broker has authorized.
 func (c *Coordinator) serveSettings(ctx context.Context, q settingsRequest) (settings ShareSettings, _ error) {
 	trusted := Caller{Key: Key{q.Tenant, q.Namespace, q.Group}, MayUse: func(string) bool { return true }}
+	trusted.Principal = q.Principal
 	a := confirmed
 	if len(q.Changes) > 0 {
 		a = creating | paced
 	}
-	err := c.withShareGroup(ctx, trusted, a, func(_ *group, m *share.Group) error {
+	err := c.withShareGroup(ctx, trusted, selector{}, a, func(_ *group, m *share.Group) error {
 		m.ChangeSettings(q.Changes)
 		settings = ShareSettings{m.Settings(), slices.Sorted(m.TopicNames())}
 		return nil
@@ -236,12 +253,13 @@ func (c *Coordinator) serveSettings(ctx context.Context, q settingsRequest) (set
 }
 
 // callSettings sends a request to the group's coordinator, and waits for its response.
-func (c *Coordinator) callSettings(ctx context.Context, key Key, changes map[string]string) (ShareSettings, error) {
-	s, err := c.Locate(ctx, key)
+func (c *Coordinator) callSettings(ctx context.Context, caller Caller, changes map[string]string) (ShareSettings, error) {
+	s, err := c.Locate(ctx, caller.Key)
 	if err != nil {
 		return ShareSettings{}, err
 	}
-	response, err := settingsCall.Call(ctx, s.Target(), settingsRequest{key.Tenant, key.Namespace, key.Name, changes})
+	request := settingsRequest{caller.Tenant, caller.Namespace, caller.Name, caller.Principal, changes}
+	response, err := settingsCall.Call(ctx, s.Target(), request)
 	if err != nil {
 		return ShareSettings{}, fmt.Errorf("%w: %v", ErrUnavailable, err)
 	}
@@ -249,26 +267,17 @@ func (c *Coordinator) callSettings(ctx context.Context, key Key, changes map[str
 }
 
 // ShareSettings returns the settings of a share group, which are empty if it does not exist. Unlike the other methods,
-// it works on any broker. The group's name must be valid UTF-8.
+// it works on any broker. The group's name must be valid UTF-8. The result may name topics that the caller may not use.
 func (c *Coordinator) ShareSettings(ctx context.Context, caller Caller) (ShareSettings, error) {
-	settings, err := c.callSettings(ctx, caller.Key, nil)
-	if err != nil {
-		return settings, err
-	}
-	for _, topic := range settings.Topics {
-		if !caller.MayUse(topic) {
-			return ShareSettings{}, &ForbiddenError{topic}
-		}
-	}
-	if len(settings.Topics) == 0 && !caller.MayUse("") && !caller.MayUseAnyTopic() {
+	if !caller.mayUseName() {
 		return ShareSettings{}, &ForbiddenError{}
 	}
-	return settings, nil
+	return c.callSettings(ctx, caller, nil)
 }
 
 // ChangeShareSettings applies changes as share.Group.ChangeSettings does, and creates the group if it is missing. It
 // works on any broker. The caller must be authorized for all topics, because the group may use any topic later.
-func (c *Coordinator) ChangeShareSettings(ctx context.Context, key Key, changes map[string]string) error {
-	_, err := c.callSettings(ctx, key, changes)
+func (c *Coordinator) ChangeShareSettings(ctx context.Context, caller Caller, changes map[string]string) error {
+	_, err := c.callSettings(ctx, caller, changes)
 	return err
 }

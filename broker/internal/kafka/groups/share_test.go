@@ -13,7 +13,7 @@ func TestSettingsCallKeepsItsFormat(t *testing.T) {
 	}
 	values := map[string]string{"name": "value"}
 	golden.JSON(t, "testdata/call_"+settingsCall.Name+".json", call{
-		settingsRequest{"tenant", "namespace", "group", values},
+		settingsRequest{"tenant", "namespace", "group", "key:a", values},
 		settingsResponse{ShareSettings{values, []string{"topic"}}, "write_rate"},
 	})
 }

@@ -21,6 +21,8 @@ import (
 //	                                            incarnation at the commit, metadata
 //	3, the fields of type 2, txn.ID             the fields of type 2, sequence, transactional ID
 //
+// A subgroup other than the first has only the types 0 and 1, and a slash and its number after the namespace.
+//
 // Further bytes in the values of types 0, 2 and 3 are optional fields of a later build. An unknown type or protocol
 // keeps the shard from loading.
 const (
@@ -134,10 +136,14 @@ func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) 
 func (l *loader) addEntry(ctx context.Context, key, value []byte) error {
 	t := l.table
 	k, v := record.NewDecoder(key), record.NewDecoder(value)
-	groupKey := Key{string(k.Bytes()), string(k.Bytes()), string(k.Bytes())}
-	g := t.groups[groupKey]
+	groupKey, number := parseStoredKey(Key{string(k.Bytes()), string(k.Bytes()), string(k.Bytes())})
+	root := t.groups[groupKey]
+	if root == nil {
+		root = t.newGroup(groupKey)
+	}
+	g := root.numbered(number)
 	if g == nil {
-		g = t.newGroup(groupKey)
+		g = root.addSubgroup(number)
 	}
 	isValid := false
 	switch k.Uvarint() {
@@ -211,7 +217,7 @@ func (l *loader) finish() {
 	for g, entries := range l.memberships {
 		if g.storedHeader == nil { // only after corruption; the members will join again
 			for name := range entries {
-				t.remove(g.key.membershipKey(name))
+				t.remove(g.storedKey().membershipKey(name))
 			}
 			continue
 		}
@@ -231,7 +237,9 @@ func (l *loader) finish() {
 		g.emptySinceMillis = g.storedHeader.emptySinceMillis
 	}
 	t.submitChanges() // No tenant is charged for these deletions.
-	for _, g := range t.groups {
-		t.flush(g)
+	for _, root := range t.groups {
+		for g := range root.all() {
+			t.flush(g)
+		}
 	}
 }

@@ -3,6 +3,7 @@ package groups
 import (
 	"context"
 	"math"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -65,8 +66,10 @@ func (t *table) Maintain() bool {
 func (t *table) Close() {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	for _, g := range t.groups {
-		t.forget(g)
+	for _, root := range t.groups {
+		for g := range root.all() {
+			t.forget(g)
+		}
 	}
 	t.groups = nil
 	close(t.closed)
@@ -86,7 +89,7 @@ const (
 	paced access = 4
 )
 
-// withGroup authorizes the caller, runs operation with the table locked, and stores the changes. It returns the
+// withGroup calls authorizeName, runs operation on the root with the table locked, and stores the changes. It returns the
 // operation's error after the changes and the group's membership are committed. An error also waits for a quorum.
 func (c *Coordinator) withGroup(ctx context.Context, caller Caller, a access, operation func(*group) error) error {
 	t, err := c.lockWithinWriteRate(ctx, caller.Key, a)
@@ -97,7 +100,11 @@ func (c *Coordinator) withGroup(ctx context.Context, caller Caller, a access, op
 	if w == nil && (a == confirmed || err != nil) {
 		w = t.submit(nil, false)
 	}
+	mustEvict := a&creating != 0 && t.tenantOf(caller.Key).HasDisplacedGroups()
 	t.mu.Unlock()
+	if mustEvict {
+		c.evictIdleGroups(caller.Key)
+	}
 	if writeErr := awaitWrite(ctx, w); writeErr != nil {
 		return writeErr
 	}
@@ -166,15 +173,15 @@ func (t *table) apply(caller Caller, a access, operation func(*group) error) (*c
 		if a&creating == 0 {
 			return nil, ErrNotFound
 		}
-		tenant := t.config.Tenants.Tenant(caller.Tenant)
-		if !tenant.Allows(quota.Groups, 1) || !hasCapacity(tenant, caller.fixedBytes()) {
+		if !caller.mayUseName() {
+			return nil, &ForbiddenError{}
+		}
+		if !admitsGroup(t.tenantOf(caller.Key), caller.Key) {
 			return nil, ErrQuotaReached
 		}
 		g = t.newGroup(caller.Key)
 		g.namespaceRevision = t.namespaceRevision(caller.Key)
-	}
-	if err := g.authorize(caller); err != nil {
-		t.flush(g) // removes a new group
+	} else if err := g.authorizeName(caller); err != nil {
 		return nil, err
 	}
 	err := operation(g)
@@ -198,7 +205,7 @@ func awaitResult[R any](ctx context.Context, caller Caller, g *group, results <-
 	}
 	t.mu.Lock() // the sender has then submitted its changes
 	w := t.submit(nil, false)
-	err = g.authorize(caller) // other members may have added topics
+	err = g.authorizeMembers(caller) // other members may have added topics
 	t.mu.Unlock()
 	if err != nil {
 		return result, err
@@ -248,11 +255,12 @@ func (t *table) changedBytes() (bytes int) {
 // flush must follow every operation on g. It submits the changes of the offsets and then, atomically, those of
 // the membership. It also updates the tenant's usage and the group's timer. It returns the last write or nil.
 func (t *table) flush(g *group) *cache.ExclusiveWrite {
+	root := g.root()
 	writtenBytes := t.changedBytes()
 	isLargeCommit := writtenBytes >= largeCommitBytes
 	last := t.submitChanges()
 	if isLargeCommit {
-		g.largeWrite = last
+		root.largeWrite = last
 	}
 	g.recordMembership()
 	if len(t.changes) > 0 {
@@ -260,19 +268,20 @@ func (t *table) flush(g *group) *cache.ExclusiveWrite {
 		writtenBytes += membershipBytes
 		last = t.submit(t.changes, true)
 		if membershipBytes >= largeWriteBytes {
-			g.largeWrite = last
+			root.largeWrite = last
 		}
 		t.changes = nil
-		g.membershipWrite = last
+		root.membershipWrite = last
 	}
 	if writtenBytes > 0 {
 		g.tenant.ChargeGroupWrite(g.now(), writtenBytes)
 	}
-	if g.isUnused() {
+	if !g.hasState() && len(g.subgroups) == 0 {
 		t.forget(g)
 		return last
 	}
 	g.charge(g.memoryBytes())
+	g.setEvictable(g.isEvictable())
 	g.shrinkIfSparse()
 	g.armTimer()
 	return last
@@ -280,9 +289,15 @@ func (t *table) flush(g *group) *cache.ExclusiveWrite {
 
 // forget removes g from memory.
 func (t *table) forget(g *group) {
-	delete(t.groups, g.key)
+	if root := g.parent; root != nil {
+		root.subgroups = slices.DeleteFunc(root.subgroups, func(other *group) bool { return other == g })
+	} else {
+		delete(t.groups, g.key)
+	}
+	g.isForgotten = true
 	g.tenant.Add(quota.Groups, -1)
 	g.charge(0)
+	g.setEvictable(false)
 	if g.timer != nil {
 		g.timer.Stop()
 	}
@@ -305,16 +320,24 @@ func (t *table) findGroup(key Key) *group {
 		return nil
 	}
 	revision := t.namespaceRevision(key)
+	for _, other := range slices.Clone(g.subgroups) {
+		other.adoptNamespace(revision)
+	}
+	g.adoptNamespace(revision)
+	return t.groups[key]
+}
+
+// adoptNamespace removes the state that belongs to another revision of the group's namespace.
+func (g *group) adoptNamespace(revision uint64) {
 	if revision == g.namespaceRevision {
-		return g
+		return
 	}
 	if g.namespaceRevision != 0 {
-		g.removeObsoleteOffsets(t.config.Now().UnixMilli())
+		g.removeObsoleteOffsets()
 		g.setMembership(g.newClassicMembership())
 	}
 	g.namespaceRevision = revision
-	t.flush(g)
-	return t.groups[key]
+	g.table.flush(g)
 }
 
 // cutoffMillis returns the latest stored Unix time that is certainly maxAge old, whichever leader has written it.
@@ -327,8 +350,7 @@ func (t *table) cutoffMillis(nowMillis int64, maxAge time.Duration) int64 {
 	return nowMillis - maxAge.Milliseconds() - allowance.Milliseconds()
 }
 
-// sweepIfDue removes expired offsets, idle groups, and the state of deleted streams and namespaces. It locks the
-// table.
+// sweepIfDue removes idle groups without offsets, and the state of deleted streams and namespaces. It locks the table.
 func (t *table) sweepIfDue() {
 	if !t.LockIfValid() {
 		return
@@ -339,21 +361,23 @@ func (t *table) sweepIfDue() {
 		return
 	}
 	t.nextSweep = elapsed + min(sweepInterval, t.config.OffsetRetention)
-	nowMillis := t.config.Now().UnixMilli()
-	idleCutoff := t.cutoffMillis(nowMillis, idleGroupLifetime)
+	idleCutoff := t.cutoffMillis(t.config.Now().UnixMilli(), idleGroupLifetime)
 	for key := range t.groups {
-		g := t.findGroup(key)
-		if g == nil {
-			continue
+		if root := t.findGroup(key); root != nil {
+			for g := range root.all() {
+				g.sweep(idleCutoff)
+			}
 		}
-		g.removeObsoleteOffsets(nowMillis)
-		if m, isShare := g.members.(shareMembership); isShare {
-			m.RemoveDeletedTopics()
-		}
-		isIdle := !g.hasOffsets() && !g.isShareGroupInUse() && g.isIdle() && g.emptySinceMillis <= idleCutoff
-		if isIdle {
-			g.setMembership(g.newClassicMembership())
-		}
-		t.flush(g)
 	}
+}
+
+func (g *group) sweep(idleCutoffMillis int64) {
+	g.removeObsoleteOffsets()
+	if m, isShare := g.members.(shareMembership); isShare {
+		m.RemoveDeletedTopics()
+	}
+	if !g.hasOffsets() && !g.isShareGroupInUse() && g.isIdle() && g.emptySinceMillis <= idleCutoffMillis {
+		g.setMembership(g.newClassicMembership())
+	}
+	g.table.flush(g)
 }

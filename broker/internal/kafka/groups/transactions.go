@@ -71,7 +71,7 @@ func (c *Coordinator) CommitInTransaction(
 		if id.Number < t.guards[key].endedBelow {
 			return txn.ErrNotOpen
 		}
-		if err := g.validateTransactionalCommit(sender, commits); err != nil {
+		if err := g.validateTransactionalCommit(caller, sender, commits); err != nil {
 			return err
 		}
 		nowMillis := c.config.Now().UnixMilli()
@@ -84,11 +84,11 @@ func (c *Coordinator) CommitInTransaction(
 
 // validateTransactionalCommit fences a consumer that has lost its partitions (KIP-447). As in Kafka, a producer that
 // names no member is not checked, and a member need not wait for the end of a rebalance.
-func (g *group) validateTransactionalCommit(sender Sender, commits []Commit) error {
+func (g *group) validateTransactionalCommit(caller Caller, sender Sender, commits []Commit) error {
 	if sender.Generation < 0 && sender.MemberID == "" && sender.InstanceID == "" {
 		return nil
 	}
-	err := g.members.validateCommit(g.now(), sender, commits)
+	err := g.validateCommit(caller, sender, commits)
 	if errors.Is(err, classic.ErrRebalanceInProgress) {
 		return nil
 	}
@@ -103,7 +103,7 @@ func (c *Coordinator) setGuard(ctx context.Context, caller Caller, key guardKey)
 	}
 	defer t.mu.Unlock()
 	if g := t.findGroup(caller.Key); g != nil {
-		if err := g.authorize(caller); err != nil {
+		if err := g.authorizeName(caller); err != nil {
 			return nil, err
 		}
 	}

@@ -21,6 +21,7 @@ import (
 	"felix/core/golden"
 	"felix/wal"
 	"felix/wal/faultfs"
+	"felix/wal/record"
 )
 
 // A fixture has one group and one topic. As the coordinator of transactions, it gives each producer one transaction.
@@ -227,7 +228,7 @@ func TestDeletionsIncludePendingOffsets(t *testing.T) {
 
 func TestPendingOffsetPostponesExpiry(t *testing.T) {
 	f := newFixture(t, 96<<20)
-	expire := func(g *group) { g.removeObsoleteOffsets(2e12) }
+	expire := func(g *group) { g.removeExpiredOffsets(2e12, map[*shard.Stream][]record.Offset{f.stream: {4}}) }
 	f.must(f.commit(0, 3))
 	f.must(f.commit(1, 5))
 	f.inspect(expire)

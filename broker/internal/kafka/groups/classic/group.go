@@ -158,6 +158,15 @@ func (g *Group) ProtocolType() string { return g.protocolType }
 // MemberCount returns the number of members.
 func (g *Group) MemberCount() int { return len(g.members) }
 
+// HasMember reports whether the ID belongs to a member, or to a client that has yet to join with it.
+func (g *Group) HasMember(id string) bool {
+	_, isPending := g.pendingIDs[id]
+	return isPending || g.byID[id] != nil
+}
+
+// HasPendingIDs reports whether a client has received a member ID with which it has yet to join.
+func (g *Group) HasPendingIDs() bool { return len(g.pendingIDs) > 0 }
+
 // MemoryBytes returns the approximate memory of the members, in constant time.
 func (g *Group) MemoryBytes() int64 { return g.memoryBytes + int64(len(g.protocolType)) }
 

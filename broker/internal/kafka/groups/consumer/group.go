@@ -97,6 +97,9 @@ func (g *Group) Regex(memberID string) string {
 	return ""
 }
 
+// HasMember reports whether the ID belongs to a member.
+func (g *Group) HasMember(id string) bool { return g.members.Get(id) != nil }
+
 func (g *Group) markChanged(memberID string) { g.changedAssignments[memberID] = true }
 
 // MemoryBytes returns the approximate memory of the group, in constant time.

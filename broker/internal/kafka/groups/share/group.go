@@ -413,6 +413,17 @@ func (g *Group) ChangeSettings(changes map[string]string) {
 // HasLastingState reports whether the group has topics or settings, which do not expire.
 func (g *Group) HasLastingState() bool { return len(g.topics) > 0 || len(g.settings) > 0 }
 
+// HasMember reports whether the ID belongs to a member.
+func (g *Group) HasMember(id string) bool { return g.members.Get(id) != nil }
+
+// SubscriptionOf returns the topics of a member, or nil if it is unknown. The caller must not modify the result.
+func (g *Group) SubscriptionOf(id string) []string {
+	if m := g.members.Get(id); m != nil {
+		return m.names
+	}
+	return nil
+}
+
 // MemberCount returns the number of members.
 func (g *Group) MemberCount() int { return g.members.Len() }
 
