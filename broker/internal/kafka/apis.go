@@ -66,7 +66,7 @@ func init() {
 	// Only brokers send later versions of AddPartitionsToTxn.
 	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary(transactionsOf, (*transactionAPI).addPartitionsToTxn))
 	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary(transactionsOf, (*transactionAPI).addOffsetsToTxn))
-	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary(transactionsOf, (*transactionAPI).txnOffsetCommit))
+	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary(groupsOf, (*groupAPI).txnOffsetCommit))
 	offer(kmsg.EndTxn, 0, 5, ordinary(transactionsOf, (*transactionAPI).endTxn))
 	offerExpensive(kmsg.ListTransactions, 0, 1, ordinary(transactionsOf, (*transactionAPI).listTransactions))
 	offerExpensive(kmsg.DescribeTransactions, 0, 0, ordinary(transactionsOf, (*transactionAPI).describeTransactions))

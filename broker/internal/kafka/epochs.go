@@ -10,31 +10,38 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
 	"felix/netio"
-	"felix/wal/record"
 )
 
 // noLeaderEpoch stands for an unknown leader epoch.
 const noLeaderEpoch = -1
+
+// isForeignEpoch reports whether a client's leader epoch is neither that of the partition's records nor that of any of
+// its leaders, as far as this broker knows them. It does not block.
+func (t *topology) isForeignEpoch(sh *shard.Shard, clientEpoch int32) bool {
+	history := groups.HistoryEpoch(sh.Stream())
+	if !groups.IsOtherHistory(clientEpoch, history) {
+		return false
+	}
+	_, current := t.leaderOf(sh)
+	return clientEpoch < history || clientEpoch > current
+}
 
 // checkLeaderEpoch returns the epoch of a shard's history, and an error code if the client's current leader epoch
 // cannot belong to that history.
 func (r *topicResolver) checkLeaderEpoch(t *topology, sh *shard.Shard, clientEpoch int32) (history int32, code int16) {
 	stream := sh.Stream()
 	history = groups.HistoryEpoch(stream)
-	_, current := t.leaderOf(sh)
 	switch {
-	case !groups.IsOtherHistory(clientEpoch, history):
+	case !t.isForeignEpoch(sh, clientEpoch):
 		return history, codeNone
 	case clientEpoch < history:
 		return history, codeFencedLeaderEpoch
-	case clientEpoch <= current:
-		return history, codeNone
 	case !sh.ServedLocally():
 		return history, codeNotLeaderOrFollower // This broker may have missed an election.
 	}
 	// Clients retry this error without reporting it, which succeeds only if this broker's catalog was outdated.
 	isCatalogCurrent := r.awaitCatalog()
-	if _, current = t.leaderOf(sh); isCatalogCurrent && !stream.Deleted() && clientEpoch > current {
+	if _, current := t.leaderOf(sh); isCatalogCurrent && !stream.Deleted() && clientEpoch > current {
 		r.client.socket.warn(netio.LogLostHistory,
 			"restart the client, because it has leader epoch %d instead of %d for topic %q",
 			clientEpoch, current, stream.Config.Name)
@@ -42,26 +49,10 @@ func (r *topicResolver) checkLeaderEpoch(t *topology, sh *shard.Shard, clientEpo
 	return history, codeUnknownLeaderEpoch
 }
 
-// isOutdatedEpoch reports whether a consumer must learn the current leader epoch before it fetches. That makes it
-// validate its position, which is necessary if the epoch has increased because of a rollback.
-func isOutdatedEpoch(t *topology, sh *shard.Shard, clientEpoch int32) bool {
-	_, current := t.leaderOf(sh)
-	return groups.IsOtherHistory(clientEpoch, current)
-}
-
-// resolveOffset converts a client's position in a stream. In a durable stream, 0 stands for the first offset that the
-// stream has ever had. A negative offset becomes one that is beyond every shard's end.
-func resolveOffset(stream *shard.Stream, offset int64) record.Offset {
-	if offset == 0 && stream.Config.Durable {
-		return stream.FirstOffset()
-	}
-	return record.Offset(offset)
-}
-
 // An epochQuery is a partition of an OffsetForLeaderEpoch request that this broker must look up.
 type epochQuery struct {
 	shard                        *shard.Shard
-	requestedEpoch, currentEpoch int32
+	requestedEpoch, historyEpoch int32
 	result                       *kmsg.OffsetForLeaderEpochResponseTopicPartition
 }
 
@@ -106,22 +97,22 @@ func (a *offsetAPI) offsetForLeaderEpoch(
 		return nil, err
 	}
 	for i, q := range queries {
-		q.setResult(bounds[i])
+		q.setResult(a.topology, bounds[i])
 	}
 	return response, nil
 }
 
 // setResult sets q.result from the confirmed bounds of the partition.
-func (q epochQuery) setResult(bounds *logread.FetchPart) {
+func (q epochQuery) setResult(t *topology, bounds *logread.FetchPart) {
 	switch {
 	case bounds.Err != nil:
 		q.result.ErrorCode = readErrorCode(q.shard, bounds.Err)
 		return
 	case q.requestedEpoch < 0:
 		return
-	case groups.IsOtherHistory(q.requestedEpoch, q.currentEpoch):
+	case t.isForeignEpoch(q.shard, q.requestedEpoch):
 		q.result.EndOffset = int64(bounds.Start)
-		if bounds.Start == resolveOffset(q.shard.Stream(), 0) {
+		if bounds.Start == groups.ResolveOffset(q.shard.Stream(), 0) {
 			q.result.EndOffset = 0 // Clients ignore an end above their position, and would use their reset policy.
 		}
 	case q.shard.Stream().Config.Durable:
@@ -131,5 +122,5 @@ func (q epochQuery) setResult(bounds *logread.FetchPart) {
 		// range would skip its records. Fetch reports the jump instead.
 		q.result.EndOffset = math.MaxInt64
 	}
-	q.result.LeaderEpoch = q.currentEpoch
+	q.result.LeaderEpoch = q.historyEpoch
 }

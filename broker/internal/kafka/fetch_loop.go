@@ -130,14 +130,14 @@ func (s *fetchSession) tryResolve(c *client, t *topology) bool {
 		stream := p.shard.Stream()
 		c.topicScratch = append(c.topicScratch[:0], stream.Config.Name...)
 		if c.tryLookupTopic(&consumeRequirement, c.topicScratch) != stream ||
-			p.leaderEpoch != groups.HistoryEpoch(stream) || isOutdatedEpoch(t, p.shard, p.clientEpoch) {
+			p.leaderEpoch != groups.HistoryEpoch(stream) || t.isForeignEpoch(p.shard, p.clientEpoch) {
 			return false
 		}
 		if _, isNearer := (shard.ZoneReader{Shard: p.shard, Zone: s.rack}).NearerReplica(); isNearer {
 			return false
 		}
 		p.followerID = 0
-		p.From = resolveOffset(stream, p.clientOffset)
+		p.From = groups.ResolveOffset(stream, p.clientOffset)
 	}
 	return true
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/base/quota"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
 	"felix/netio/flow"
@@ -288,9 +289,6 @@ func (s *fetchSession) resolve(c *client, t *topology) (hasErrors bool) {
 		if topic.stream != nil {
 			found, p.leaderEpoch, p.code = resolver.shardToRead(t, topic.stream, p.index, p.clientEpoch)
 		}
-		if found != nil && isOutdatedEpoch(t, found, p.clientEpoch) {
-			found, p.code = nil, codeNotLeaderOrFollower // franz-go follows a hint only with this code.
-		}
 		if found != p.shard {
 			s.detach(p)
 		}
@@ -301,7 +299,7 @@ func (s *fetchSession) resolve(c *client, t *topology) (hasErrors bool) {
 		if p.shard == nil {
 			s.attach(p, found)
 		}
-		p.From = resolveOffset(topic.stream, p.clientOffset)
+		p.From = groups.ResolveOffset(topic.stream, p.clientOffset)
 	}
 	s.removeDetached()
 	return hasErrors

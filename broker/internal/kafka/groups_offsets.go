@@ -58,21 +58,44 @@ func (r *partitionResolver) awaitCatalog() {
 
 // resolveCommit is like resolve, but rejects an offset from another history of the topic, with which the group would
 // skip records. The code is the same as for a deleted topic. The first offset is valid in every history.
-func (r *partitionResolver) resolveCommit(p *kmsg.OffsetCommitRequestTopicPartition) (groups.Partition, int16) {
-	partition, code := r.resolve(p.Partition)
+//
+// The result has the epoch of the topic's records in place of a leader's epoch. Consumers compare the committed epoch
+// with that of their position, and would otherwise take every later position for outdated.
+func (r *partitionResolver) resolveCommit(
+	t *topology, p *kmsg.OffsetCommitRequestTopicPartition,
+) (commit groups.Commit, code int16) {
+	commit.Position = groups.Position{Offset: p.Offset, LeaderEpoch: p.LeaderEpoch, Metadata: emptyIfNull(p.Metadata)}
+	commit.Partition, code = r.resolve(p.Partition)
 	if code != codeNone {
-		return partition, code
+		return commit, code
 	}
-	epoch := groups.HistoryEpoch(partition.Stream)
-	if p.LeaderEpoch > epoch && !r.hasAwaitedCatalog {
+	stream := commit.Stream
+	history := groups.HistoryEpoch(stream)
+	if !groups.IsOtherHistory(p.LeaderEpoch, history) {
+		return commit, codeNone
+	}
+	shards := stream.Shards()
+	if int(p.Partition) >= len(shards) {
+		return commit, codeUnknownTopicOrPartition // The catalog is about to add the shard.
+	}
+	sh := shards[p.Partition].Current()
+	isValid := false
+	switch {
+	case !t.isForeignEpoch(sh, p.LeaderEpoch):
+		isValid = true
+	case p.LeaderEpoch < history:
+		isValid = groups.ResolveOffset(stream, p.Offset) == stream.FirstOffset()
+	case !r.hasAwaitedCatalog:
 		r.awaitCatalog()
-		return r.resolveCommit(p)
+		return r.resolveCommit(t, p)
+	default:
+		isValid = !sh.ServedLocally() // This broker may have missed an election.
 	}
-	skipsNothing := p.LeaderEpoch < epoch && resolveOffset(partition.Stream, p.Offset) == partition.Stream.FirstOffset()
-	if groups.IsOtherHistory(p.LeaderEpoch, epoch) && !skipsNothing {
-		return groups.Partition{}, codeUnknownTopicOrPartition
+	if !isValid {
+		return commit, codeUnknownTopicOrPartition
 	}
-	return partition, codeNone
+	commit.LeaderEpoch = history
+	return commit, codeNone
 }
 
 func (a *groupAPI) offsetCommit(
@@ -88,14 +111,14 @@ func (a *groupAPI) offsetCommit(
 	}
 	codeOf := func(err error) int16 { return caller.commitCode(err, req.Version) }
 	response := kmsg.NewPtrOffsetCommitResponse()
-	response.Topics = caller.commitOffsets(req.Topics, caller.code(err), store, codeOf)
+	response.Topics = caller.commitOffsets(a.topology, req.Topics, caller.code(err), store, codeOf)
 	return response, nil
 }
 
 // commitOffsets passes the offsets of the valid partitions to store, and returns a result for each partition. codeOf
 // converts the errors of store. Unless groupCode is codeNone, it stores nothing and rejects all partitions with that code.
 func (g *groupCaller) commitOffsets(
-	requested []kmsg.OffsetCommitRequestTopic, groupCode int16,
+	t *topology, requested []kmsg.OffsetCommitRequestTopic, groupCode int16,
 	store func([]groups.Commit) error, codeOf func(error) int16,
 ) (topics []kmsg.OffsetCommitResponseTopic) {
 	resolver := partitionResolver{caller: g}
@@ -112,9 +135,8 @@ func (g *groupCaller) commitOffsets(
 				continue
 			}
 			var commit groups.Commit
-			commit.Partition, results[i].ErrorCode = resolver.resolveCommit(&p)
+			commit, results[i].ErrorCode = resolver.resolveCommit(t, &p)
 			if results[i].ErrorCode == codeNone {
-				commit.Offset, commit.LeaderEpoch, commit.Metadata = p.Offset, p.LeaderEpoch, emptyIfNull(p.Metadata)
 				commits = append(commits, commit)
 				codes = append(codes, &results[i].ErrorCode)
 			}

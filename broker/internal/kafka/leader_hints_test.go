@@ -59,14 +59,13 @@ func testRejectionsNameTheNewLeader(t *testing.T) {
 	fetch := fetchFrom("", 1)
 	fetch.Version, fetch.Topics[0].TopicID = 16, id
 	fetch.Topics[0].Partitions[0].CurrentLeaderEpoch = oldEpoch
-	for _, c := range []*rawConn{follower, leader} {
-		r := c.do(fetch).(*kmsg.FetchResponse)
-		if len(r.Brokers) != 1 {
-			t.Fatalf("Fetch returned %+v", r)
-		}
-		p, b := r.Topics[0].Partitions[0], r.Brokers[0]
-		wantHint("Fetch", p.ErrorCode, p.CurrentLeader.LeaderID, p.CurrentLeader.LeaderEpoch, b.Host, b.Port)
+	r := follower.do(fetch).(*kmsg.FetchResponse)
+	if len(r.Brokers) != 1 {
+		t.Fatalf("Fetch returned %+v", r)
 	}
+	p, b := r.Topics[0].Partitions[0], r.Brokers[0]
+	wantHint("Fetch", p.ErrorCode, p.CurrentLeader.LeaderID, p.CurrentLeader.LeaderEpoch, b.Host, b.Port)
+	wantFetched(t, leader.do(fetch), "[1=b]")
 	fetch.Topics[0].Partitions[0].CurrentLeaderEpoch = current.LeaderEpoch
 	wantFetched(t, leader.do(fetch), "[1=b]")
 	if r := follower.do(fetch).(*kmsg.FetchResponse); len(r.Brokers) > 0 {

@@ -14,10 +14,10 @@ import (
 // txnOffsetCommitVersionAddsGroup is the first version of TxnOffsetCommit that needs no AddOffsetsToTxn (KIP-890).
 const txnOffsetCommitVersionAddsGroup = 5
 
-func (a *transactionAPI) txnOffsetCommit(
+func (a *groupAPI) txnOffsetCommit(
 	ctx context.Context, req *kmsg.TxnOffsetCommitRequest,
 ) (*kmsg.TxnOffsetCommitResponse, error) {
-	key, keyErr := a.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	key, keyErr := a.transactions.transactionKey(req.TransactionalID, rbac.TransactionWrite)
 	caller, groupErr := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
 	groupCode := transactionCode(keyErr, req)
 	if groupCode == codeNone {
@@ -32,11 +32,11 @@ func (a *transactionAPI) txnOffsetCommit(
 		MayAdd: req.Version >= txnOffsetCommitVersionAddsGroup,
 	}
 	store := func(commits []groups.Commit) error {
-		return a.groups.CommitInTransaction(ctx, caller.Caller, sender, producer, commits)
+		return a.coordinator.CommitInTransaction(ctx, caller.Caller, sender, producer, commits)
 	}
 	codeOf := func(err error) int16 { return caller.transactionalCommitCode(err, req) }
 	response := kmsg.NewPtrTxnOffsetCommitResponse()
-	for _, topic := range caller.commitOffsets(toCommitTopics(req.Topics), groupCode, store, codeOf) {
+	for _, topic := range caller.commitOffsets(a.topology, toCommitTopics(req.Topics), groupCode, store, codeOf) {
 		results := make([]kmsg.TxnOffsetCommitResponseTopicPartition, len(topic.Partitions))
 		for i, p := range topic.Partitions {
 			results[i] = kmsg.TxnOffsetCommitResponseTopicPartition(p)
