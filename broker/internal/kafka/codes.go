@@ -38,6 +38,7 @@ const (
 	codeTopicAuthorizationFailed           int16 = 29
 	codeGroupAuthorizationFailed           int16 = 30
 	codeClusterAuthorizationFailed         int16 = 31
+	codeInvalidTimestamp                   int16 = 32
 	codeUnsupportedSASLMechanism           int16 = 33
 	codeIllegalSASLState                   int16 = 34
 	codeUnsupportedVersion                 int16 = 35

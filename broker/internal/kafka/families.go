@@ -37,13 +37,13 @@ func (f *apiFamilies) init(c *conn) {
 	f.users = userAPI{client: client, resources: resources, isAuthDisabled: config.IsAuthDisabled}
 	f.produce = produceAPI{
 		socket: socket, client: client, responses: &c.responses, transactions: &f.transactions,
-		service: s.service, topology: &s.topology, chunkPool: &s.chunkPool,
+		service: s.service, topology: &s.topology, chunkPool: &s.chunkPool, now: config.Now,
 		conversionOverdraft: s.conversionOverdraft, runFinished: make(chan struct{}, 1),
 		lastExpansion: initialExpansion,
 	}
 	f.transactions = transactionAPI{
 		socket: socket, client: client, resources: resources, versions: &f.versions,
-		coordinator: config.Transactions, groups: config.Groups, now: config.Now,
+		coordinator: config.Transactions, now: config.Now,
 	}
 	f.fetch = fetchAPI{socket: socket, client: client, topology: &s.topology}
 	f.offsets = offsetAPI{client: client, topology: &s.topology}

@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/base/fair"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/dedup"
@@ -21,6 +22,7 @@ import (
 	"felix/core"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"
+	"felix/wal/record"
 )
 
 // This file reads Produce requests and validates their batches, on the connection's reader or loop. The other steps are
@@ -73,6 +75,7 @@ type produceAPI struct {
 	topology            *topology
 	chunkPool           *flow.ChunkPool
 	conversionOverdraft *fair.Semaphore
+	now                 func() time.Time
 
 	// runCount is the number of runs that have been submitted and still hold memory. runFinished is signaled
 	// when it has decreased, and only the reader receives from it.
@@ -383,6 +386,10 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 	if err := p.convert(ctx, b, batch); err != nil || b.rejection != nil {
 		return err
 	}
+	b.rejection = p.checkTimestamps(b)
+	if b.rejection != nil {
+		return nil
+	}
 	if err := p.api.client.session.AdmitUncharged(&b.Publish); err != nil {
 		b.rejection = &produceError{errorCode(err), err}
 		if rejected, ok := errors.AsType[*service.Error](err); ok && rejected.Kind == service.KindInvalid {
@@ -409,6 +416,23 @@ func (p *produceReader) checkHeader(header kafkabatch.Header) *produceError {
 		return produceErrorf(codeUnsupportedCompressionType, "zstd requires version %d of Produce", produceVersionZstd)
 	}
 	return nil
+}
+
+// checkTimestamps applies the topic's limit on future timestamps to a converted batch. It reads the records, because
+// some clients leave the maximum timestamp of the header unset.
+func (p *produceReader) checkTimestamps(b *produceBatch) *produceError {
+	settings := b.Shard.Stream().Settings()
+	limit := settings.TopicConfig.MaxAheadMillis()
+	if limit == math.MaxInt64 || settings.LogAppendTime {
+		return nil
+	}
+	now := p.api.now()
+	latest := record.TimestampsOf(b.Records).MaxMillis(now.UnixMicro())
+	if latest <= now.UnixMilli() || latest-now.UnixMilli() <= limit {
+		return nil
+	}
+	return produceErrorf(codeInvalidTimestamp, "the timestamp %d is more than %d ms ahead of the broker's clock; "+
+		"correct the producer's clock, or raise %s", latest, limit, model.SettingMaxAheadMillis)
 }
 
 // conversionError returns the rejection for an error of package kafkabatch.

@@ -109,9 +109,9 @@ var topicSettings = []topicSetting{
 	longSetting(catalog.SettingMaxCompactionLag, maxLongText, 1),
 	intSetting("max.decompressed.message.bytes", "2147483639", 1, 2147483639),
 	intSetting(settingMaxMessageBytes, "", 0, math.MaxInt32),
-	longSetting("message.timestamp.after.max.ms", maxLongText, 0),
+	longSetting(model.SettingMaxAheadMillis, maxLongText, 0),
 	longSetting("message.timestamp.before.max.ms", maxLongText, 0).
-		fixedBecause("felix does not reject records because of their timestamps"),
+		fixedBecause("felix does not reject records because of old timestamps"),
 	textSetting(settingTimestampType, kmsg.ConfigTypeString, "CreateTime", "CreateTime|LogAppendTime"),
 	{name: catalog.SettingMinDirtyRatio, kind: kmsg.ConfigTypeDouble, defaultValue: "0.5", max: 1},
 	longSetting(catalog.SettingMinCompactionLag, "0", 0),

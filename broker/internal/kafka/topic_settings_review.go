@@ -22,7 +22,7 @@ var effectiveSettings = []string{
 	settingCleanupPolicy, settingCompressionType, settingLocalBytes, settingLocalMillis, settingMaxMessageBytes,
 	settingRemoteStorage, settingRetentionBytes, settingRetentionMillis, settingTimestampType,
 	catalog.SettingDeleteRetention, catalog.SettingMaxCompactionLag, catalog.SettingMinCompactionLag,
-	catalog.SettingMinDirtyRatio, model.SettingSegmentBytes, model.SettingSegmentMillis,
+	catalog.SettingMinDirtyRatio, model.SettingSegmentBytes, model.SettingSegmentMillis, model.SettingMaxAheadMillis,
 }
 
 // ReviewTopicSettings reviews each of a topic's settings, given by name. The error reports valid values that felix

@@ -2,6 +2,7 @@ package model
 
 import (
 	"maps"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
@@ -14,7 +15,7 @@ import (
 const MaxTopicConfigBytes = 2048
 
 // A TopicConfig holds Kafka topic settings as lines of the form name=value, sorted by name. It is a string
-// so that Settings stays comparable and immutable. Only the cleaner interprets it, through ActiveSegment.
+// so that Settings stays comparable and immutable. Only ActiveSegment and MaxAheadMillis interpret it.
 type TopicConfig string
 
 // WrittenTextPrefix begins the names in a TopicConfig that are not settings. Such a line keeps the text that a Kafka
@@ -30,6 +31,18 @@ const (
 	SettingSegmentMillis, DefaultSegmentMillis = "segment.ms", 7 * 24 * 60 * 60 * 1000
 	SettingSegmentBytes, DefaultSegmentBytes   = "segment.bytes", 1 << 30
 )
+
+// SettingMaxAheadMillis is the name of the setting that limits the timestamps of Kafka producers.
+const SettingMaxAheadMillis = "message.timestamp.after.max.ms"
+
+// MaxAheadMillis returns how far the timestamp of a Kafka record may be ahead of the broker's clock, or math.MaxInt64
+// without a limit. It does not allocate.
+func (c TopicConfig) MaxAheadMillis() int64 {
+	if !strings.Contains(string(c), SettingMaxAheadMillis) {
+		return math.MaxInt64 // This search is much faster than positiveInteger.
+	}
+	return c.positiveInteger(SettingMaxAheadMillis, math.MaxInt64)
+}
 
 // IsTopic reports whether a Kafka client has created the stream with CreateTopics or has changed its settings.
 // Earlier releases did not store WrittenByKafka, but gave a topic with the policy "compact" explicitly unlimited
