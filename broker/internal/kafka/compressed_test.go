@@ -91,7 +91,7 @@ func TestBatchesWithDelaysAndInMemoryAreStoredPlain(t *testing.T) {
 	delay := kmsg.Header{Key: record.DeliverAtHeader, Value: []byte(record.FormatDeliveryTime(time.Now()))}
 	for isDurable, headers := range map[bool][]kmsg.Header{true: {delay}, false: nil} {
 		b := startBroker(t)
-		must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t", Shards: 1, Durable: isDurable}))
+		must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t", Shards: 1, InMemory: !isDurable}))
 		c := b.dialRaw()
 		c.expectBatches("0", batchSpec{attributes: zstdAttribute, headers: headers}.encode(compressibleValues(0, 5)...))
 		c.expectFetchedBatches(12, 1<<20, 0, 5, "none")

@@ -179,7 +179,7 @@ func TestEpochStaysWhileNoOffsetIsReused(t *testing.T) {
 	} {
 		memnet.Run(t, test.name, func(t *testing.T) {
 			b := startBroker(t)
-			must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "orders", Durable: test.isDurable}))
+			must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "orders", InMemory: !test.isDurable}))
 			b.storeValues("orders", 0, "a", "b")
 			_, epoch := b.dialRaw().topicIDAndEpoch()
 			test.event(b)

@@ -233,7 +233,7 @@ func TestKafkaConsumerReadsNativeRecords(t *testing.T) {
 	t.Parallel()
 	b, ctx := startBroker(t), testContext(t)
 	b.createTopic("durable", 1)
-	must(t, b.CreateStream(ctx, felixbroker.StreamConfig{Name: "memory"}))
+	must(t, b.CreateStream(ctx, felixbroker.StreamConfig{Name: "memory", InMemory: true}))
 	consumer := b.newClient(kgo.ConsumeTopics("durable", "memory"), kgo.FetchIsolationLevel(kgo.ReadCommitted()))
 	native := b.dialNative()
 	for _, topic := range []string{"durable", "memory"} {

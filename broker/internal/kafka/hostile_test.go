@@ -242,7 +242,7 @@ func startHostileBroker(t testing.TB) *testBroker {
 // restoreSampleTopic creates the topic "t" if a request has deleted it.
 func (b *testBroker) restoreSampleTopic() {
 	if unstable.Catalog(b).Streams.Resolve([]byte("default"), []byte("default"), []byte("t")) == nil {
-		must(b.t, b.CreateStream(testContext(b.t), felixbroker.StreamConfig{Name: "t", Shards: 2}))
+		must(b.t, b.CreateStream(testContext(b.t), felixbroker.StreamConfig{Name: "t", InMemory: true, Shards: 2}))
 	}
 }
 

@@ -56,7 +56,7 @@ func TestListOffsetsIsExactInSmallPartitions(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t)
 	b.createTopic("durable", 1)
-	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory"}))
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory", InMemory: true}))
 	c := b.dialRaw()
 	future := time.Now().Add(time.Hour).UnixMilli()
 	for _, topic := range []string{"durable", "memory"} {
@@ -123,7 +123,7 @@ func TestListOffsetsReadsLittleOfALargePartitionWithOldTimestamps(t *testing.T) 
 	t.Parallel()
 	b := startBroker(t)
 	b.createTopic("durable", 1)
-	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory"}))
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory", InMemory: true}))
 	c := b.dialRaw()
 	yesterday := time.Now().Add(-24 * time.Hour).UnixMilli()
 	for topic, count := range map[string]int64{"durable": 40_000, "memory": 8000} {
@@ -157,7 +157,7 @@ func TestListOffsetsIsExactForUnorderedTimestamps(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t)
 	b.createTopic("t", 1)
-	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory"}))
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory", InMemory: true}))
 	c := b.dialRaw()
 	var all []int64
 	produce := func(attributes int16, valueBytes int, timestamps ...int64) {

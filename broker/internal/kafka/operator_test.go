@@ -119,7 +119,7 @@ func TestOperatorAPIsOnOneBroker(t *testing.T) {
 		b, ctx := startBroker(t, withSlowMoves), testContext(t)
 		b.createTopic("orders", 3)
 		b.createTopic("secret", 1)
-		must(t, b.CreateStream(ctx, felixbroker.StreamConfig{Name: "memory"}))
+		must(t, b.CreateStream(ctx, felixbroker.StreamConfig{Name: "memory", InMemory: true}))
 		must(t, b.CreateStream(ctx, felixbroker.StreamConfig{Namespace: "other", Name: "foreign", Durable: true}))
 		b.storeValues("orders", 1, strings.Repeat("x", 100))
 		b.storeValues("orders", 2, strings.Repeat("x", 50_000))

@@ -16,7 +16,7 @@ func BenchmarkProduce(b *testing.B) {
 	for _, size := range []struct{ partitions, records int }{{1, 1}, {48, 1}, {48, 60}, {48, 200}, {8, 3750}} {
 		b.Run(fmt.Sprintf("%dx%d", size.partitions, size.records), func(b *testing.B) {
 			broker := startBroker(b)
-			config := felixbroker.StreamConfig{Name: "t", Shards: uint32(size.partitions)}
+			config := felixbroker.StreamConfig{Name: "t", InMemory: true, Shards: uint32(size.partitions)}
 			must(b, broker.CreateStream(testContext(b), config))
 			batch := batchSpec{}.encode(slices.Repeat([]string{strings.Repeat("x", 256)}, size.records)...)
 			request := produceRequestFor("t", slices.Repeat([][]byte{batch}, size.partitions)...)

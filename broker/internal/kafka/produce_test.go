@@ -216,7 +216,7 @@ func TestProduceRejectsARecordThatPollsCannotReturn(t *testing.T) {
 func TestTruncatedProduceClosesTheConnection(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t)
-	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t"}))
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t", InMemory: true}))
 	for _, valueBytes := range []int{1, 600 << 10} { // a buffered request, and a request that is read in parts
 		batch := batchSpec{}.encode(strings.Repeat("x", valueBytes))
 		whole := kmsg.NewRequestFormatter().AppendRequest(nil, produceRequestFor("t", batch, batch), 1)
@@ -415,7 +415,7 @@ func testProduceIsThrottledAtItsRateQuota(t *testing.T) {
 func TestLargeProduceStopsAtItsRateQuota(t *testing.T) {
 	t.Parallel()
 	b := startBroker(t, func(c *felixbroker.Config) { c.Quotas.Default.BytesPerSec = 1 << 20 })
-	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t"}))
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t", InMemory: true}))
 	bomb := batchSpec{attributes: zstdAttribute}.encode(strings.Repeat("x", 8<<20))
 	b.dialRaw().expectProduced("0 NOT_ENOUGH_REPLICAS NOT_ENOUGH_REPLICAS NOT_ENOUGH_REPLICAS",
 		produceRequestFor("t", bomb, bomb, bomb, bomb))
@@ -428,7 +428,7 @@ func TestProduceMakesProgressWithLittleMemory(t *testing.T) {
 	b := startBroker(t, func(c *felixbroker.Config) {
 		c.Limits.FrameBytes, c.Limits.ConnectionBytes, c.Limits.IngressBytes = 512<<10, 512<<10, 1<<20
 	})
-	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t"}))
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "t", InMemory: true}))
 	value := strings.Repeat("x", 400<<10)
 	plain, compressed := batchSpec{}.encode(value), batchSpec{attributes: zstdAttribute}.encode(value)
 	requests := []*kmsg.ProduceRequest{

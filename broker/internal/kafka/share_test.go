@@ -561,7 +561,7 @@ func testShareInvalidRequests(t *testing.T) {
 	}
 	m.wantFetch("SHARE_SESSION_LIMIT_REACHED")
 
-	must(t, q.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "volatile"}))
+	must(t, q.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "volatile", InMemory: true}))
 	for _, test := range []struct {
 		group, topic string
 		want         error

@@ -274,7 +274,7 @@ func TestTopicSettings(t *testing.T) {
 	if want := map[string]string{"retention.ms": "3600000", "log.retention.bytes": "1073741824"}; !maps.Equal(got, want) {
 		t.Errorf("defaults = %v, want %v", got, want)
 	}
-	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "in-memory"}))
+	must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "in-memory", InMemory: true}))
 	a.want("compact in memory", a.alter("in-memory", set, "cleanup.policy=compact"), kerr.InvalidConfig)
 	listeners := a.describe(kmsg.ConfigResourceTypeBroker, "1", "advertised.listeners").Configs
 	if len(listeners) != 1 || *listeners[0].Value != "KAFKA://"+b.addr() {

@@ -256,7 +256,7 @@ func TestTransactionContinuesAfterRestartUntilItsTimeout(t *testing.T) {
 
 func TestInvalidTransactionalRequests(t *testing.T) {
 	forEachDialect(t, func(t *testing.T, b *testBroker, p *transactor) {
-		must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory", Shards: 1}))
+		must(t, b.CreateStream(testContext(t), felixbroker.StreamConfig{Name: "memory", InMemory: true, Shards: 1}))
 		add, produce := p.add(0), p.produce(0, "x")
 		add.Topics[0].Topic, produce.Topics[0].Topic = "memory", "memory"
 		p.wantCodes("POLICY_VIOLATION", add)
