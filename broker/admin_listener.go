@@ -39,6 +39,7 @@ func (l *listeners) openAdmin(startup *startupTracker) (err error) {
 		Network:         l.network,
 		ListenAddr:      c.adminAddr,
 		TLS:             secure,
+		LocalGuard:      &l.auth.localGuard,
 		SocketPath:      socket,
 		StartupProgress: startup.progress,
 		LocalNow:        c.Now,

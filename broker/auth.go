@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/service/auth"
 	"felix/broker/internal/service/auth/jwks"
 	"felix/broker/rbac"
+	"felix/netio/localpeer"
 	"felix/replicate/placement"
 )
 
@@ -32,7 +33,8 @@ type authenticator struct {
 	broker *Broker
 
 	keyring    *datadir.Keyring
-	isDisabled atomic.Bool // any token is accepted until the first identity is created
+	isDisabled atomic.Bool     // any token is accepted until the first identity is created
+	localGuard localpeer.Guard // see admitsOnlyOwner
 	sessions   *auth.Sessions
 	oidcKeys   *jwks.Cache
 

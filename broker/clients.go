@@ -32,7 +32,7 @@ func (l *listeners) openHTTP(startup *startupTracker) (err error) {
 		return nil
 	}
 	config := admin.Config{
-		Network: l.clientNetwork(), ListenAddr: addr, IsForApplications: true,
+		Network: l.clientNetwork(), ListenAddr: addr, IsForApplications: true, LocalGuard: &l.auth.localGuard,
 		StartupProgress: startup.progress, LocalNow: l.config.Now, Logger: l.config.Logger,
 	}
 	if !addr.Addr().IsLoopback() {

@@ -43,11 +43,13 @@ netio/traffic:
 netio/udp:             netio/traffic
 netio/sockets:         netio/udp
 netio/proxied:         netio/sockets
+netio/localpeer:       netio/sockets
 netio/memnet:          core/pace netio/udp netio/sockets
 netio/tcp:             core/poison core/pace netio/traffic netio/sockets
 netio/loopread:        core/pace core netio/sockets netio/tcp
 netio/flow:            core/poison core/intrusive core/pace
 netio:                 affinity/platform core/pace core netio/udp netio/sockets netio/tcp netio/flow netio/loopread
+                       netio/localpeer
 fanout:                core/poison core/intrusive core wal/record netio/wire netio/flow
 replicate:             core wal/record wal
 replicate/probe:       wal/record replicate
@@ -189,6 +191,7 @@ broker/api:            broker/rbac broker/health
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
                                  ~cluster/mover ~cluster ~transaction/coordinator ~service/auth ~service/auth/jwks
                                  ~service ~kafka/groups core/silence ~admin/connections ~base/parallel ~backup
+                                 netio/localpeer
 ~admin/printopenapi:             ~admin
 ~monitor:                        core/compat
                                  affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
@@ -211,6 +214,7 @@ broker:                          affinity/platform affinity affinity/machine cor
                                  ~backup/full ~backup/restore ~reclaim/compaction ~reclaim/tiering ~reclaim/diskguard
                                  ~reclaim/purge ~service/auth ~service/auth/jwks ~service ~flx ~kafka/groups ~kafka
                                  ~admin ~monitor broker/unstable netio/traffic netio/proxied ~admin/connections
+                                 netio/localpeer
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

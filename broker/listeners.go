@@ -109,6 +109,7 @@ func (l *listeners) clientConfig(requests *service.Service) netio.Config {
 		Group:                l.cores.group,
 		Handler:              l.flx,
 		Network:              l.clientNetwork(),
+		LocalGuard:           &l.auth.localGuard,
 		Listen:               c.listenAddr,
 		Listeners:            c.Listeners,
 		ListenerPorts:        c.ListenerPorts,

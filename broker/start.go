@@ -310,6 +310,8 @@ func (b *Broker) maintenanceLoop(ctx context.Context) {
 func (b *Broker) adminConfig() admin.Config {
 	c := &b.config
 	return admin.Config{
+		FirstIdentityEnablesAuth: true,
+
 		Catalog:             b.catalog,
 		Sessions:            b.auth.sessions,
 		Now:                 b.clusterNow,

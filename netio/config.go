@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"felix/core"
+	"felix/netio/localpeer"
 	"felix/netio/sockets"
 )
 
@@ -33,6 +34,8 @@ type Config struct {
 
 	// Network opens the sockets. Nil selects sockets.OS.
 	Network sockets.Network
+	// LocalGuard, if not nil, stores its verdict in the context of each connection.
+	LocalGuard *localpeer.Guard
 	// Listen is the address of the shared port. Port 0 selects a free port.
 	Listen netip.AddrPort
 	// Listeners is the number of cores that accept connections. Zero means all cores.

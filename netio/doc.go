@@ -4,7 +4,7 @@
 //
 // The subpackages hold the layers below and beside it: udp and tcp wrap the sockets, which
 // package sockets opens, flow has budgets and rate limiters, and wire is the FLX1 codec. Package memnet
-// is an in-memory network for tests.
+// is an in-memory network for tests, and localpeer finds the account of a client on loopback.
 //
 // # Ports
 //

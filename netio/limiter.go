@@ -68,6 +68,8 @@ type connReservation struct {
 	quotas    []ClientQuota // the quotas that count a QUIC connection as a client; guarded by limiter.mu
 	released  bool          // guarded by limiter.mu
 
+	finishAccountCheck func() // of a QUIC connection; see localpeer.Guard.CheckQUIC
+
 	handshakeTime time.Duration // the part of Limits.AuthTimeout that the handshake has used
 	authenticated atomic.Bool
 	memory        connMemory

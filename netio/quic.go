@@ -79,6 +79,7 @@ func (s *Server) listenQUIC(conn sockets.UDPConn, owner core.ID, label string) e
 				return nil, err // the client receives CONNECTION_REFUSED
 			}
 			context.AfterFunc(ctx, reservation.release)
+			ctx, reservation.finishAccountCheck = s.config.LocalGuard.CheckQUIC(ctx, conn.AddrPort(), info.RemoteAddr)
 			return context.WithValue(ctx, reservationKey{}, reservation), nil
 		},
 		// quic-go calls this function for Initial packets that carry no token.
@@ -171,6 +172,7 @@ func (s *Server) awaitQUICHandshake(q quicTransport, reservation *connReservatio
 		q.Close(CloseShutdown, shutdownReason)
 		return nil
 	}
+	reservation.finishAccountCheck()
 	reservation.pending.Advance(stageQUICHandshakeDone)
 	s.acceptedPerCore[owner].Add(1)
 	udp.WatchBlackHole(q.Conn, q.inMemory, func() {

@@ -31,6 +31,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/service/auth"
 	"felix/broker/internal/service/auth/jwks"
+	"felix/netio/localpeer"
 	"felix/netio/sockets"
 )
 
@@ -57,6 +58,8 @@ type Config struct {
 	// TCP.
 	ListenAddr netip.AddrPort
 	TLS        *tls.Config // for ListenAddr; nil means plain HTTP
+	// LocalGuard, if not nil, stores its verdict in the context of each connection to ListenAddr.
+	LocalGuard *localpeer.Guard
 	// IsForApplications restricts the server to the routes of isApplicationRoute, and allows more connections.
 	IsForApplications bool
 	// SocketPath is the path of a Unix socket that grants every permission to root and to the user
@@ -69,6 +72,8 @@ type Config struct {
 	Catalog *catalog.Catalog
 	// Sessions authenticates requests.
 	Sessions *auth.Sessions
+	// FirstIdentityEnablesAuth means that the first change to access control ends the access of anonymous callers.
+	FirstIdentityEnablesAuth bool
 	// Now returns the cluster's time, for the expiry of credentials. It may jump.
 	Now func() time.Time
 	// LocalNow returns this broker's time, for audit events, rate limits and the health history. Nil means Now.
@@ -164,7 +169,7 @@ func Listen(config Config) (*Server, error) {
 		startupProgress: config.StartupProgress,
 		log:             config.Logger,
 		routes:          map[string]methodHandlers{},
-		conns:           connTable{byConn: map[net.Conn]*connInfo{}},
+		conns:           connTable{byConn: map[net.Conn]*connInfo{}, guard: config.LocalGuard},
 		consoleSessions: sessionTable{byID: map[sessionID]*consoleSession{}},
 		scanLimiter:     newReadLimiter(),
 		getSlots:        fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxConcurrentGetsPerTenant}),

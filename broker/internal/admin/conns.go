@@ -18,6 +18,7 @@ import (
 
 	"felix/affinity/platform"
 	"felix/netio/flow"
+	"felix/netio/localpeer"
 )
 
 // maxSilentConns limits the connections that have not sent the headers of a request yet. They are
@@ -32,7 +33,8 @@ type connTable struct {
 	// silent holds the connections before their first request. Its OnEvict, which must be set, is also
 	// called for the other unauthenticated connections that are evicted.
 	silent flow.PendingConns
-	limit  int // replaces maxConnections unless it is 0
+	limit  int              // replaces maxConnections unless it is 0
+	guard  *localpeer.Guard // see Config.LocalGuard
 
 	mu            sync.Mutex
 	byConn        map[net.Conn]*connInfo
@@ -83,6 +85,9 @@ type connInfoContextKey struct{}
 // socket connection from any user other than root and the broker's own. It is the http.Server's
 // ConnContext hook.
 func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
+	if counted, ok := c.(*countingConn); ok { // A listener on loopback has no TLS.
+		ctx = p.guard.CheckTCP(ctx, counted.TCPConn)
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.acceptedCount++
