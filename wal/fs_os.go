@@ -17,7 +17,7 @@ import (
 type OSFS struct{}
 
 func (OSFS) Create(name string) (File, error) {
-	f, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o640)
+	f, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600)
 	if err != nil {
 		return nil, err
 	}
@@ -38,7 +38,7 @@ func (OSFS) Open(name string, readOnly bool) (File, error) {
 
 func (OSFS) Rename(from, to string) error { return os.Rename(from, to) }
 func (OSFS) Remove(name string) error     { return os.Remove(name) }
-func (OSFS) MkdirAll(dir string) error    { return os.MkdirAll(dir, 0o750) }
+func (OSFS) MkdirAll(dir string) error    { return os.MkdirAll(dir, 0o700) }
 func (OSFS) SyncDir(dir string) error     { return platform.SyncDir(dir) }
 
 func (OSFS) ReadDir(dir string) ([]string, error) {
@@ -61,7 +61,7 @@ func (OSFS) FreeBytes(dir string) (int64, error) {
 }
 
 func (OSFS) Lock(name string) (io.Closer, error) {
-	f, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE, 0o640)
+	f, err := os.OpenFile(name, os.O_RDWR|os.O_CREATE, 0o600)
 	if err != nil {
 		return nil, err
 	}
