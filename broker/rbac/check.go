@@ -183,6 +183,9 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 	if err := caller.authorizeDelegation(required, requiredOn, affected); err != nil {
 		return false, err
 	}
+	if err := t.checkIdentityExists(c); err != nil {
+		return false, err
+	}
 	switch {
 	case nameTaken:
 		return false, fmt.Errorf("%w: %s already exists; rotate its secret or choose another name",
@@ -192,7 +195,7 @@ func (t *Tenant) CheckChange(caller *Grants, c *Change, nowUnix int64) (alreadyA
 	case c.Key != nil && c.IfKeyRevision != 0 && c.IfKeyRevision != t.APIKeys[c.Key.Name].Revision:
 		return false, fmt.Errorf("%w: %s was recreated or rotated after revision %d; list the keys again",
 			ErrConflict, description, c.IfKeyRevision)
-	case !c.Remove && exists:
+	case !c.Remove && exists && len(t.identitiesToReset(c)) == 0:
 		return true, nil
 	case !c.Remove && caller.Tenant == t.Name && c.DenySubject != "" && slices.Contains(caller.groups, c.DenySubject):
 		// The group may include every administrator, which hasAdmin cannot detect.
@@ -392,7 +395,7 @@ func (t *Tenant) grantsRevokedByDenying(subject string) []grant {
 	case isGroup:
 		issuer, _, _ := strings.Cut(group, "#")
 		revoked = t.grantsOfIssuerUsers(issuer)
-	case len(subject) == 2*sha256.Size && !strings.Contains(subject, ":"):
+	case isProviderUser(subject):
 		revoked = t.grantsWhere(func(s string) bool { return strings.HasPrefix(s, "group:") })
 	case strings.HasPrefix(subject, "cert:"):
 		// A certificate is rejected if any of its names is denied, and its other names are unknown.
@@ -456,7 +459,7 @@ func (t *Tenant) canAuthenticate(subject string, nowUnix int64) bool {
 	kind, name, named := strings.Cut(subject, ":")
 	switch {
 	case !named: // a user of an identity provider
-		return len(subject) == 2*sha256.Size && len(t.Issuers) > 0
+		return isProviderUser(subject) && len(t.Issuers) > 0
 	case kind == "group":
 		issuer, _, _ := strings.Cut(name, "#")
 		return t.Issuers[issuer].URL != ""

@@ -15,6 +15,7 @@ func TestDenylistCannotLockOutMorePrivilegedUsers(t *testing.T) {
 		{"cert:spiffe://example/admin", "cert:host.example"}, // one certificate may have both names
 	} {
 		w := newTestTenant(t)
+		w.mustChange(t, Change{Issuer: &Issuer{URL: "https://idp.example", Audiences: []string{"felix"}}})
 		w.mustChange(t, Change{RoleBinding: &RoleBinding{tt.privileged, "role:admin"}})
 		w.mustChange(t, Change{RoleBinding: &RoleBinding{"key:a", "role:admin"}})
 		w.mustChange(t, Change{Rule: &Rule{Subject: "key:b", Object: "tenant:t", Action: "rbac.assignment.manage"}})

@@ -71,6 +71,17 @@
 // The JSON forms of [Change] and [Tenant] are part of the catalog journal format. The files in
 // testdata pin them.
 //
+// # Identities
+//
+// An identity is an API key, a user or an issuer. Its rules, roles and quotas end in the change that removes it
+// (lifecycle.go). An issuer has those of its groups. The principals of its users do not reveal their issuer, so
+// their grants end with the tenant's last issuer. A denylist entry grants nothing, and stays.
+//
+// A grant needs an existing identity, and a new identity starts without grants, whatever is stored under its name.
+// The exception is Change.MayPrecedeIdentity, for Kafka's tools. Such a grant begins the identity's incarnation,
+// which its creation continues. State outside this package refers to Tenant.Incarnations or calls
+// [Tenant.HasEnded], so that it does not pass to a later identity of the same name.
+//
 // # Invariants
 //
 //  1. Access is denied by default, and rules only add permissions. Grants are the intersection of

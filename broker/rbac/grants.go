@@ -21,6 +21,9 @@ type Identity struct {
 	AuthenticatedBy string `json:"via"`
 	// RefreshChainID identifies the refresh token chain that issued the caller's token, if any.
 	RefreshChainID string `json:"chain_id"`
+	// VouchedUntilUnix is when the provider's token behind the caller's credential expires, in Unix seconds. It is 0
+	// for other credentials and for forwarded requests.
+	VouchedUntilUnix int64 `json:"vouched_until,omitempty"`
 	// KeySecretID identifies the secret of the API key with which the caller authenticated or
 	// obtained its token. It is empty for other credentials and for forwarded requests.
 	KeySecretID string `json:"-"`

@@ -2,7 +2,6 @@ package rbac
 
 import (
 	"cmp"
-	"crypto/sha256"
 	"fmt"
 	"slices"
 	"strings"
@@ -48,8 +47,7 @@ func (c *IdentityQuotaChange) resultIn(t *Tenant) IdentityQuota {
 
 func (c *IdentityQuotaChange) check(t *Tenant) error {
 	kind, _, hasKind := strings.Cut(c.Principal, ":")
-	isProviderUser := !hasKind && len(c.Principal) == 2*sha256.Size
-	if !isProviderUser && c.Principal != DefaultIdentity && c.Principal != "root" &&
+	if !isProviderUser(c.Principal) && c.Principal != DefaultIdentity && c.Principal != "root" &&
 		!(hasKind && slices.Contains([]string{"user", "key", "cert"}, kind)) {
 		return fmt.Errorf("%w principal %.80q: give it as felix whoami shows it, such as user:NAME or key:NAME, "+
 			"or give * for the default", ErrInvalid, c.Principal)

@@ -111,6 +111,7 @@ func newTestTenant(t *testing.T) *testTenant {
 func (w *testTenant) tryChange(by Identity, c Change) error {
 	done, err := w.CheckChange(w.Grants(by), &c, testNowUnix)
 	if err == nil && !done {
+		c = w.CompleteChange(c)
 		w.revision++
 		w.Tenant = w.WithChange(&c, w.revision)
 		w.history = append(w.history, c)

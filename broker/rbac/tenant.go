@@ -43,6 +43,11 @@ type Tenant struct {
 
 	IdentityQuotas map[string]IdentityQuota `json:"identity_quotas,omitempty"` // by principal
 
+	// Incarnations tells an identity from earlier ones of the same name. It maps key:NAME, user:NAME or an issuer's URL
+	// to the revision that created it or, if that was earlier, that stored a grant for it in advance. An identity
+	// without an entry has the incarnation 0.
+	Incarnations map[string]uint64 `json:"incarnations,omitempty"`
+
 	index atomic.Pointer[ruleIndex] // derived from Rules; nil until it is first needed
 }
 
@@ -198,6 +203,11 @@ type Change struct {
 	CreateOnly bool `json:"create_only,omitempty"`
 	// IfKeyRevision, unless it is 0, makes the change fail if the API key has another revision. It is not stored.
 	IfKeyRevision uint64 `json:"-"`
+	// MayPrecedeIdentity allows a rule or quota for an identity that does not exist yet. It is not stored.
+	MayPrecedeIdentity bool `json:"-"`
+	// Resets lists the identities that lose their rules, roles and quotas before the change takes effect.
+	// Tenant.CompleteChange sets it.
+	Resets []string `json:"resets,omitempty"`
 }
 
 // Apply applies a change that CheckChange has accepted. The revision must be greater than all
@@ -209,6 +219,7 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		t.SigningKeyGenerations = []uint64{revision}
 	}
 	t.Revision = revision
+	t.resetIdentities(c)
 	switch {
 	case c.Rule != nil:
 		addOrRemoveListItem(&t.Rules, c.Rule.Subject, c.Rule.permission(), c.Remove)
@@ -281,6 +292,7 @@ func (t *Tenant) Apply(c *Change, revision uint64) {
 		maps.DeleteFunc(t.RevokedRefreshChains, func(_ string, until int64) bool { return until < c.TokenReplay.DetectedUnix })
 		setEntry(&t.RevokedRefreshChains, c.TokenReplay.ChainID, c.TokenReplay.RevokedUntilUnix)
 	}
+	t.forgetIncarnations(c)
 	t.updateIndex(c)
 }
 
@@ -423,6 +435,7 @@ func (t *Tenant) shallowCopy() *Tenant {
 		SigningKeyGenerations:      slices.Clone(t.SigningKeyGenerations),
 		ActiveSigningKeyGeneration: t.ActiveSigningKeyGeneration,
 		IdentityQuotas:             t.IdentityQuotas,
+		Incarnations:               t.Incarnations,
 	}
 	next.index.Store(t.index.Load())
 	return next

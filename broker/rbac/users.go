@@ -33,7 +33,7 @@ var scramKeyBytes = map[string]int{SCRAMSHA256: sha256.Size, SCRAMSHA512: sha512
 //
 // A Change adds or replaces the credentials that it lists, and keeps the others. With Remove, it removes the
 // credentials of the listed mechanisms, or all credentials if it lists none. A user exists while it has a credential.
-// As in Kafka, its rules are independent of that. See also Tenant.CompleteChange.
+// See also Tenant.withOtherMechanism.
 type User struct {
 	Name        string                     `json:"name"`
 	Credentials map[string]SCRAMCredential `json:"credentials,omitempty"` // by mechanism
@@ -81,10 +81,10 @@ func (c SCRAMCredential) Disabled(mechanism string) SCRAMCredential {
 	return c
 }
 
-// CompleteChange extends a change of a user, so that an old password does not stay valid through another mechanism.
+// withOtherMechanism extends a change of a user, so that an old password does not stay valid through another mechanism.
 // Replacing a credential disables the user's other credential. Removing one removes the user, unless the other is
-// enabled and was set separately. The result is stored in place of c, so all builds apply it in the same way.
-func (t *Tenant) CompleteChange(c Change) Change {
+// enabled and was set separately.
+func (t *Tenant) withOtherMechanism(c Change) Change {
 	if c.User == nil || len(c.User.Credentials) != 1 {
 		return c
 	}
@@ -94,14 +94,11 @@ func (t *Tenant) CompleteChange(c Change) Change {
 	}
 	existing := t.Users[c.User.Name]
 	enabled := existing.Mechanisms()
-	if !slices.Contains(enabled, listed) {
-		return c
-	}
-	hasOther := slices.Contains(enabled, other)
+	hasListed, hasOther := slices.Contains(enabled, listed), slices.Contains(enabled, other)
 	switch {
-	case c.Remove && (!hasOther || existing.HasOnePassword()):
+	case c.Remove && (!hasOther || hasListed && existing.HasOnePassword()):
 		c.User = &User{Name: existing.Name}
-	case !c.Remove && hasOther:
+	case !c.Remove && hasListed && hasOther:
 		c.User = &User{Name: existing.Name, Credentials: map[string]SCRAMCredential{
 			listed: c.User.Credentials[listed], other: existing.Credentials[other].Disabled(other),
 		}}

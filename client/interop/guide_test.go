@@ -294,8 +294,8 @@ func (b *brokerProcess) createGuideKey() string {
 	tenantPath := api.TenantPath("default")
 	var created struct{ Key string }
 	b.postToSocket("/v1/tenants", command{"tenant_id": "default"}, nil)
-	b.postToSocket(tenantPath+"/rbac/groupings", command{"user": "key:shop", "role": "role:developer"}, nil)
 	b.postToSocket(tenantPath+"/keys", command{"name": "shop"}, &created)
+	b.postToSocket(tenantPath+"/rbac/groupings", command{"user": "key:shop", "role": "role:developer"}, nil)
 	return created.Key
 }
 

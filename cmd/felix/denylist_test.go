@@ -84,7 +84,8 @@ func TestWhyReportsExpiredAndUnknownKeys(t *testing.T) {
 	f.putKey("fourth secret", rbac.APIKey{Name: "shop", ExpiresUnix: 60})
 	f.expect(0, why, "no: key:shop expired at 1970-01-01T00:01:00Z", "key rotate shop")
 
-	f.changeAccess(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:new", Role: "role:publisher"}})
+	f.expect(exitNotFound, "access grant key:new publisher", "create the key first")
+	f.changeAccess(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:new", Role: "role:publisher"}, MayPrecedeIdentity: true})
 	f.expect(0, "access why new publish orders", "no: tenant default has no key:new")
 }
 

@@ -11,8 +11,8 @@ func TestConsoleManagesClients(t *testing.T) {
 	s.create("orders", 1, true)
 	s.want(200, "POST "+tenant+"/users", `{"name": "ann", "password": "pässword"}`)
 	s.grant("user:ann", "admin")
-	s.want(200, "POST "+tenant+"/identity-quotas", `{"principal": "key:shop", "bytes_per_sec": 1048576}`)
 	producer := s.kafkaClient(s.key("shop", "developer"), kgo.TransactionalID("checkout"), kgo.ClientID("till"))
+	s.want(200, "POST "+tenant+"/identity-quotas", `{"principal": "key:shop", "bytes_per_sec": 1048576}`)
 	check(t, producer.BeginTransaction())
 	check(t, producer.ProduceSync(t.Context(), &kgo.Record{Topic: "orders"}).FirstErr())
 

@@ -57,6 +57,7 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	must(change(root, "t", key("a")))
 	check(t, "secured", f.state.HasAccessControl(), true)
 	must(change(root, "t", rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:a", Role: "role:admin"}}))
+	must(change(root, "t", key("b")))
 	rule := rbac.Change{Rule: &rbac.Rule{Subject: "key:b", Object: "stream:t/n/s", Action: "stream.publish"}}
 	must(change(admin, "t", rule))
 	before := len(f.journal.entries)

@@ -168,7 +168,7 @@ func (a *aclAPI) createACL(admin *adminRequest, acl kafkaacl.ACL) error {
 	if err != nil {
 		return adminErrorf(codeInvalidRequest, "%v", err)
 	}
-	return a.client.session.ChangeAccess(rbac.Change{Rule: &rule})
+	return a.client.session.ChangeAccess(rbac.Change{Rule: &rule, MayPrecedeIdentity: true})
 }
 
 func (a *aclAPI) deleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*kmsg.DeleteACLsResponse, error) {

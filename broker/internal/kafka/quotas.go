@@ -99,7 +99,7 @@ func (a *operatorAPI) alterClientQuotas(
 			change, err = parseQuotaChange(entry)
 		}
 		if err == nil && !req.ValidateOnly {
-			err = session.ChangeAccess(rbac.Change{IdentityQuota: change})
+			err = session.ChangeAccess(rbac.Change{IdentityQuota: change, MayPrecedeIdentity: true})
 		}
 		result := kmsg.AlterClientQuotasResponseEntry{ErrorCode: accessErrorCode(err), ErrorMessage: errorMessage(err)}
 		for _, e := range entry.Entity {

@@ -26,6 +26,12 @@ func (s *Service) BeginSCRAM(
 // authorize what it reveals.
 func (s *Session) Access() *rbac.Tenant { return s.service.catalog.Access.Tenant(s.Tenant) }
 
+// Origin returns the arguments besides the principal with which rbac.Tenant.HasEnded recognizes the client.
+func (s *Session) Origin() (via string, revision uint64) {
+	identity := s.identity.Load()
+	return identity.AuthenticatedBy, identity.TenantRevision()
+}
+
 // ChangeAccess authorizes a change to the session's tenant, and blocks until it is stored and audited. A missing
 // permission is audited and has KindForbidden. The other errors are those of catalog.Access.Change.
 func (s *Session) ChangeAccess(change rbac.Change) error {

@@ -62,7 +62,12 @@ func CommitPosition(name string, subscriber uint32, next record.Offset, create b
 // subscription's owner, and principals with group.manage on the stream, may open or commit it.
 func (s *Session) IdentifySubscriber(r *queue.Admin, stream *shard.Stream) {
 	if s.Principal != "" {
-		hash := sha256.Sum256([]byte(s.Principal))
+		owner := []byte(s.Principal)
+		// A later identity of the same name is another owner.
+		if incarnation := s.Access().Incarnations[s.identity.Load().AuthenticatedBy]; incarnation != 0 {
+			owner = binary.BigEndian.AppendUint64(append(owner, 0), incarnation)
+		}
+		hash := sha256.Sum256(owner)
 		r.PrincipalID = max(binary.BigEndian.Uint64(hash[:]), 1)
 	}
 	r.IgnoreOwner = s.Allows(rbac.Requirement{Actions: rbac.GroupManage}, PermissionObject(stream))

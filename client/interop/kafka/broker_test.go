@@ -203,10 +203,10 @@ func startSecuredCluster(t *testing.T) drivers.Endpoint {
 	var created struct{ Key string }
 	post("", map[string]string{"tenant_id": "shop"}, nil)
 	post("/shop/namespaces", map[string]string{"namespace": "sales"}, nil)
-	post("/shop/rbac/groupings", map[string]string{"user": "key:app", "role": "role:developer"}, nil)
 	post("/shop/keys", map[string]string{"name": "app"}, &created)
-	post("/shop/rbac/groupings", map[string]string{"user": "user:alice", "role": "role:admin"}, nil)
+	post("/shop/rbac/groupings", map[string]string{"user": "key:app", "role": "role:developer"}, nil)
 	post("/shop/users", map[string]string{"name": "alice", "password": alicePassword}, nil)
+	post("/shop/rbac/groupings", map[string]string{"user": "user:alice", "role": "role:admin"}, nil)
 
 	var certificates string
 	for _, b := range brokers {

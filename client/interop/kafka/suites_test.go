@@ -115,10 +115,10 @@ func TestKgoSuite(t *testing.T) {
 		cmd.Dir = sourceDir
 		secured := startBroker(t, "--kafka-tls=false")
 		const tenant = "/v1/tenants/default"
-		check(t, secured.admin(http.MethodPost, tenant+"/rbac/groupings",
-			map[string]string{"user": "user:alice", "role": "role:viewer"}, nil))
 		check(t, secured.admin(http.MethodPost, tenant+"/users",
 			map[string]string{"name": "alice", "password": alicePassword}, nil))
+		check(t, secured.admin(http.MethodPost, tenant+"/rbac/groupings",
+			map[string]string{"user": "user:alice", "role": "role:viewer"}, nil))
 		cmd.Env = environ("KGO_SEEDS="+endpoint.Brokers, fmt.Sprint("KGO_TEST_RF=", replicas), "KGO_TEST_RECORDS=50000",
 			"KGO_TEST_SCRAM_SEEDS="+secured.Kafka, "KGO_TEST_SCRAM=alice:"+alicePassword)
 		runSuite(t, cmd, selected, goResultLine)

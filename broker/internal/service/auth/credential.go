@@ -80,7 +80,7 @@ type Config struct {
 	// ES256.
 	Algorithms []jose.SignatureAlgorithm
 	// ExpiryGrace is how long open client streams continue after their token has expired. It does not
-	// extend the life of an API key, of the tokens obtained with that key, or of a certificate.
+	// extend the life of an API key, a provider's token or a certificate, nor of the tokens obtained with them.
 	ExpiryGrace time.Duration
 	// MaxSessionBytes limits the memory of the sessions that are in use. Idle sessions may take a
 	// further quarter of it. Zero means 16 MiB.
@@ -106,6 +106,8 @@ type Request struct {
 	Certificates []*x509.Certificate
 	// User, if not nil, is presented in place of Token and Certificates.
 	User *UserLogin
+	// IsForStatus marks a request that only reads the status or the metrics. Its session serves no other request.
+	IsForStatus bool
 }
 
 // A Kind is the type of a credential.
@@ -126,6 +128,7 @@ type Credential struct {
 	// GroupsOmittedByProvider reports that the provider left the groups out of the token because there are
 	// too many.
 	GroupsOmittedByProvider bool
+	IsForStatus             bool // see Request
 
 	isCertificate  bool
 	tenantRevision uint64                    // tenant revision when the token was issued or first verified
@@ -161,6 +164,7 @@ func (c *Config) Verify(t *rbac.Tenant, p Request, now time.Time) (cred *Credent
 		return nil, err
 	}
 	cred.Tenant = t.Name
+	cred.IsForStatus = p.IsForStatus
 	cred.tenantRevision = cmp.Or(cred.tenantRevision, t.Revision)
 	if err := cmp.Or(cred.CheckNotRevoked(t), checkExpiry(cred.Expires, now)); err != nil {
 		return nil, principalError{err, cred.Principal}
@@ -243,13 +247,16 @@ func (c *Credential) ExpiresAt(t *rbac.Tenant) time.Time {
 	return c.Expires
 }
 
-// keyExpiresAt returns when the API key secret or certificate behind the credential expires, or the
-// zero time if there is none or it never expires.
+// TenantRevision returns the revision of the tenant at which the credential was issued or first verified.
+func (c *Credential) TenantRevision() uint64 { return c.tenantRevision }
+
+// keyExpiresAt returns when the API key secret, certificate or provider's token behind the credential expires,
+// or the zero time if there is none or it never expires.
 func (c *Credential) keyExpiresAt(t *rbac.Tenant) time.Time {
 	if c.isCertificate {
 		return c.Expires
 	}
-	expiry := t.KeyExpiry(c.AuthenticatedBy)
+	expiry := cmp.Or(c.VouchedUntilUnix, t.KeyExpiry(c.AuthenticatedBy))
 	if c.KeySecretID != "" {
 		expiry, _ = c.keySecretExpiry(t) // CheckNotRevoked rejects a secret that no longer exists
 	}
@@ -275,6 +282,8 @@ type claims struct {
 	KeySecretID     string            `json:"ksid,omitempty"`
 	RefreshChainID  string            `json:"sid,omitempty"`
 	TenantRevision  uint64            `json:"rev"` // tenant revision when the token was issued
+
+	VouchedUntilUnix int64 `json:"vex,omitempty"`
 }
 
 // verifyJWT verifies a felix token or a provider token, depending on its issuer claim.

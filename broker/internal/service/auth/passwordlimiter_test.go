@@ -28,9 +28,9 @@ func newPasswordFixture(t *testing.T) passwordFixture {
 	}
 	c.StoredKey = keys.StoredKey
 	for _, name := range []string{"alice", "bob"} {
-		f.allowViewing(t, "user:"+name)
 		user := rbac.User{Name: name, Credentials: map[string]rbac.SCRAMCredential{rbac.SCRAMSHA256: c}}
 		f.Apply(&rbac.Change{User: &user}, f.revision)
+		f.allowViewing(t, "user:"+name)
 	}
 	return f
 }

@@ -71,7 +71,7 @@ func TestStreamsWorkAfterTheWarningAboutTheLastStreamID(t *testing.T) {
 		w := newWorkload(f, "orders")
 		w.runRound()
 		for i := 0; f.brokers[0].ClusterReport().Revision <= model.MaxStreamID+1; i++ {
-			f.grantAdmin(fmt.Sprint("key:", i))
+			f.grantAdmin(fmt.Sprint("cert:", i))
 		}
 		f.moveLeader("orders")
 		w.runRound()

@@ -31,6 +31,8 @@
 //  4. Whenever the coordinator aborts a transaction by itself, it also replaces the producer. The client therefore
 //     cannot continue in a new transaction, which would commit only the later writes.
 //  5. An ID belongs to one revision of its namespace. A native key is issued once and never created again.
+//  6. A transaction is aborted once the identity that has initialized its ID is removed or denied. A new password or
+//     secret does not abort it, because Flink could not commit its checkpoint.
 //
 // # Time
 //

@@ -73,6 +73,9 @@ type header struct {
 	wasForced bool   // the coordinator has aborted that transaction by itself
 	principal string
 
+	authenticatedBy string // see InitRequest
+	accessRevision  uint64
+
 	timeout     time.Duration
 	savedAge    time.Duration // the transaction's age when the header was written
 	startMillis int64         // Unix time of the transaction's start
@@ -323,13 +326,20 @@ func (e *entry) isObsolete() bool {
 	return !exists || revision != e.namespaceRevision || e.key.IsNative && e.isRolledBack()
 }
 
+// hasLostOwner reports whether the Kafka client that has initialized the ID was removed or denied. A native transaction
+// needs no such check, because the broker ends it without the client.
+func (e *entry) hasLostOwner() bool {
+	return !e.key.IsNative && e.principal != "" &&
+		e.table.config.Catalog.Access.Tenant(e.key.Tenant).HasEnded(e.principal, e.authenticatedBy, e.accessRevision)
+}
+
 // abortIfDue aborts an open transaction that has timed out or must not continue.
 func (e *entry) abortIfDue() {
 	switch {
 	case e.state != Ongoing:
 	case e.isRolledBack() || e.isObsolete():
 		e.forceAbort(false)
-	case e.hasRecoveredParticipant():
+	case e.hasRecoveredParticipant(), e.hasLostOwner():
 		e.forceAbort(true)
 	case silence.HasExpired(e.timeout, e.age(), e.linkSilence):
 		e.table.coordinator.timedOut.Add(1)

@@ -15,10 +15,13 @@ import (
 // An InitRequest corresponds to Kafka's InitProducerId.
 type InitRequest struct {
 	Key       txn.Key
-	Principal string        // the client's identity, for operators
+	Principal string        // the client, whose removal aborts its transaction
 	Timeout   time.Duration // of each transaction
 	// Current is the producer of a client that recovers from an error (KIP-360). It is zero for a new client.
 	Current txn.Producer
+	// AuthenticatedBy and AccessRevision are the further arguments of rbac.Tenant.HasEnded.
+	AuthenticatedBy string
+	AccessRevision  uint64
 }
 
 // Init fences the earlier producers of a key and returns a new producer. It first aborts the open transaction, and waits
@@ -46,6 +49,8 @@ func (c *Coordinator) Init(ctx context.Context, r InitRequest) (producer txn.Pro
 		e.wasForced = false
 		e.previous = r.Current
 		e.principal = r.Principal
+		e.authenticatedBy = r.AuthenticatedBy
+		e.accessRevision = r.AccessRevision
 		e.timeout = r.Timeout
 		e.saveAdmitted()
 		producer = e.producer

@@ -30,8 +30,11 @@ const (
 	typeChunk  = 1
 )
 
-// fieldStartRevision precedes the optional field header.startRevision. An older build ignores and drops that field.
-const fieldStartRevision = 1
+// These numbers precede the optional fields of a header, in ascending order. An older build ignores and drops them.
+const (
+	fieldStartRevision = 1
+	fieldOwner         = 2 // accessRevision and authenticatedBy
+)
 
 type changes = []cachestate.Change
 
@@ -51,6 +54,9 @@ func (h *header) encode() []byte {
 	b = record.AppendBytes(b, h.principal)
 	if h.startRevision != 0 {
 		b = record.AppendUvarints(b, fieldStartRevision, h.startRevision)
+	}
+	if h.accessRevision != 0 {
+		b = record.AppendBytes(record.AppendUvarints(b, fieldOwner, h.accessRevision), h.authenticatedBy)
 	}
 	return b
 }
@@ -72,8 +78,14 @@ func decodeHeader(value []byte) (h header, ok bool) {
 	h.sequence = d.Uvarint()
 	h.principal = string(d.Bytes())
 	ok = !d.Failed() && state <= uint64(CompleteAbort)
-	if d.Uvarint() == fieldStartRevision {
+	field := d.Uvarint()
+	if field == fieldStartRevision {
 		h.startRevision = d.Uvarint()
+		field = d.Uvarint()
+	}
+	if field == fieldOwner {
+		h.accessRevision = d.Uvarint()
+		h.authenticatedBy = string(d.Bytes())
 	}
 	return h, ok
 }
