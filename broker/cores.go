@@ -32,6 +32,13 @@ type coreSet struct {
 	hosts     []*shard.Host
 }
 
+// endLeasesOfRemoved ends the leases of the identities for which hasEnded returns true.
+func (s *coreSet) endLeasesOfRemoved(hasEnded func(identity []byte) bool) {
+	for _, h := range s.hosts {
+		queue.EndLeasesOfRemovedOffCore(h, s.group.NowOffCore(), hasEnded)
+	}
+}
+
 // create creates the event loops, and a shard host for each loop. It does not start them.
 func (s *coreSet) create(tierCache *tiercache.Cache) (err error) {
 	c := s.config

@@ -175,8 +175,9 @@ var allLimits = []configLimit{
 			"broker sends keep-alives; a change applies to new connections",
 		AtLimit: "the connection is closed, and the client of a crashed broker moves to another broker"},
 	{Field: "SessionMaxAge", Key: "session_max_age_seconds", Unit: "s", Min: 1, Max: 7 * 24 * 3600, CanDisable: true,
-		Description: "how long open client streams keep working after their token has expired",
-		AtLimit:     "requests fail with the error draining, and the client reconnects with a new token"},
+		Description: "how long open client streams keep working after a token that was obtained with an API key or " +
+			"a password has expired",
+		AtLimit: "requests fail with the error draining, and the client reconnects with a new token"},
 	{Field: "Cluster.MaxStaleness", Key: "access_stale_max", Reloadable: true,
 		Unit: "s", Min: 5, Max: 365 * 24 * 3600, CanDisable: true,
 		Description: "how long a broker that cannot reach its cluster's quorum keeps serving clients with " +
@@ -510,7 +511,7 @@ func formatSize(n int64) string { return unstable.FormatSize(n) }
 // defaultConfig holds the default values of the numeric Config fields.
 var defaultConfig = Config{
 	DevShards:     1,
-	Cluster:       ClusterConfig{MaxStaleness: 12 * time.Hour, RepairBytesPerSec: 256 << 20},
+	Cluster:       ClusterConfig{MaxStaleness: 5 * time.Minute, RepairBytesPerSec: 256 << 20},
 	DrainTimeout:  25 * time.Second,
 	SessionMaxAge: 12 * time.Hour,
 	TokenLifetime: auth.TokenLifetime,

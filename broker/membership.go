@@ -70,7 +70,7 @@ type ClusterConfig struct {
 	// or corrupt replicas [repair_bytes_per_sec]. The default is 256 MiB per second.
 	RepairBytesPerSec int64
 	// MaxStaleness is how long the broker keeps admitting clients while it cannot reach a quorum
-	// and may therefore miss revocations [access_stale_max]. The default is 12 h, and -1 means no
+	// and may therefore miss revocations [access_stale_max]. The default is 5 min, and -1 means no
 	// limit.
 	MaxStaleness time.Duration
 }
@@ -448,13 +448,28 @@ func (m *membership) catalogStaleness(n *cluster.Node) time.Duration {
 }
 
 const staleCatalogMessage = "this broker has not reached its cluster's quorum for longer than " +
-	"access_stale_max, so it rejects clients whose permissions may have been revoked"
+	"access_stale_max, so it rejects clients whose permissions may have been revoked; " +
+	"use another broker, or the socket admin.sock on this broker's machine"
 
-// checkCredential rejects a credential that is on this broker's denylist. While the catalog is
-// stale, it also rejects every credential except root credentials. It implements
-// auth.Config.CheckCredentialLocally.
+// isTooStaleFor reports whether the catalog is too old to admit a credential. Root credentials do not depend on it. An
+// operator may still read the status and the metrics, because alerts depend on them during a loss of quorum.
+func (m *membership) isTooStaleFor(c *auth.Credential) bool {
+	if !m.catalogIsStale.Load() || c.Root {
+		return false
+	}
+	// After a long stop, clients must not wait for the next runMaintenance.
+	staleness, confirmedSinceStart := m.Node().CatalogStaleness()
+	if confirmedSinceStart && staleness < maintenanceInterval {
+		return false
+	}
+	grants := m.broker.catalog.Access.Tenant(c.Tenant).Grants(c.Identity)
+	return !c.IsForStatus || grants.AllowedActions(rbac.ClusterObject) == 0
+}
+
+// checkCredential rejects a credential that is on this broker's denylist, or for which the catalog is too
+// stale. It implements auth.Config.CheckCredentialLocally.
 func (m *membership) checkCredential(c *auth.Credential) error {
-	if m.catalogIsStale.Load() && !c.Root {
+	if m.isTooStaleFor(c) {
 		return fmt.Errorf("%w: %s; %w", auth.ErrSessionExpired, staleCatalogMessage, auth.ErrBusy)
 	}
 	for _, subject := range append([]string{c.Principal}, c.Groups...) {

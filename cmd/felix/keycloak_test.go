@@ -56,7 +56,11 @@ func TestRecordedKeycloak(t *testing.T) {
 // with a context for it.
 func withIssuer(t *testing.T, config broker.Config, issuer string) (host, ann user) {
 	config.Auth = broker.AuthTokens
-	b := newFixture(t, config).broker
+	return trustIssuer(t, newFixture(t, config).broker, issuer)
+}
+
+// trustIssuer is like withIssuer for a running broker.
+func trustIssuer(t *testing.T, b *broker.Broker, issuer string) (host, ann user) {
 	host, ann = newUser(t, "FELIX_ADMIN="+b.ReadyInfo().AdminSocket), newUser(t)
 	host.run(exitOK, "issuer add %s --groups-claim groups", issuer)
 	ann.run(exitOK, "context add prod --server %s --admin %s --ca %s", b.Addr(), b.AdminAddr(), b.CAFile())

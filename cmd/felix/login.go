@@ -11,6 +11,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -32,6 +33,9 @@ type savedLogin struct {
 	Scopes           string                `json:"scopes"`
 	RefreshToken     string                `json:"refresh_token"` // issued by felix, not by the provider
 	TokensByAudience map[string]savedToken `json:"tokens"`        // by audience
+
+	// ProviderRefreshToken obtains new tokens from the provider. Without it, the login ends with the provider's token.
+	ProviderRefreshToken string `json:"provider_refresh_token,omitempty"`
 }
 
 type savedToken struct {
@@ -72,33 +76,60 @@ func (a *app) tokenFor(ctx context.Context, audience string) (string, error) {
 	case l.hasFreshToken(audience):
 		return l.TokensByAudience[audience].AccessToken, nil
 	}
+	var renewErr error
 	err := a.updateContexts(func(s *savedContexts) error {
-		ended := &userError{
-			exitDenied, "you are not logged in", "the login of context " + a.contextName + " has expired or was revoked",
-			"`felix login`",
-		}
 		c := s.ByName[a.contextName]
 		if c == nil || c.Login == nil {
-			return ended
+			return a.loginEndedError()
 		}
 		l = c.Login
-		if l.hasFreshToken(audience) { // another process has already refreshed it
-			return nil
-		}
-		// Wait for the response even if ctx ends, because the refresh token can be used only once.
-		tokens, err := a.requestTokens(context.WithoutCancel(ctx), c.Tenant, "refresh", "",
-			map[string]string{"refresh_token": l.RefreshToken, "audience": audience})
-		if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusForbidden {
-			return ended
-		}
-		l.storeTokens(audience, tokens)
-		return err
+		// Refresh tokens can be used only once, so their successors are saved even if ctx ends or a later step fails.
+		renewErr = a.renewLogin(context.WithoutCancel(ctx), c.Tenant, l, audience)
+		return nil
 	})
-	if err != nil {
+	if err := cmp.Or(err, renewErr); err != nil {
 		return "", err
 	}
 	a.login.Store(l)
 	return l.TokensByAudience[audience].AccessToken, nil
+}
+
+func (a *app) loginEndedError() error {
+	return &userError{
+		exitDenied, "you are not logged in", "the login of context " + a.contextName + " has expired or was revoked",
+		"`felix login`",
+	}
+}
+
+// renewLogin gives l a fresh token for audience, unless another process has done that. It returns to the provider
+// whenever the token for the brokers is due. Without the provider, felix's refresh token serves until the provider's
+// last token expires.
+func (a *app) renewLogin(ctx context.Context, tenant string, l *savedLogin, audience string) error {
+	if l.hasFreshToken(audience) {
+		return nil
+	}
+	failure := a.loginEndedError()
+	if l.ProviderRefreshToken != "" && !l.hasFreshToken(api.AudienceBroker) {
+		given, err := l.refreshAtProvider(ctx)
+		if r, ok := errors.AsType[*oauth2.RetrieveError](err); ok && r.Response.StatusCode <= http.StatusForbidden {
+			*l = savedLogin{Issuer: l.Issuer, ClientID: l.ClientID, Scopes: l.Scopes}
+			return failure
+		}
+		if err != nil {
+			failure = &userError{exitUnavailable, "the identity provider did not renew the login", err.Error(), "retry later"}
+		} else if err := a.exchangeProviderToken(ctx, tenant, l, given); err != nil || audience == api.AudienceBroker {
+			return err
+		}
+	}
+	tokens, err := a.requestTokens(ctx, tenant, "refresh", "",
+		map[string]string{"refresh_token": l.RefreshToken, "audience": audience})
+	if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusForbidden {
+		return failure
+	}
+	if err == nil {
+		l.storeTokens(audience, tokens)
+	}
+	return err
 }
 
 // requestTokens calls the tenant's token endpoint. operation is "exchange" or "refresh".
@@ -173,12 +204,26 @@ func (a *app) logIn(cmd *cobra.Command, l *savedLogin) error {
 			"check that --issuer and --client-id name a public client that allows the device flow",
 		}
 	}
+	if err := a.exchangeProviderToken(cmd.Context(), a.tenant, l, given); err != nil {
+		return err
+	}
+	if l.ProviderRefreshToken == "" {
+		fmt.Fprintln(a.stderr, "felix: the provider issued no refresh token, so the login ends when its token expires")
+	}
+	a.token, a.keyFile, a.user = "", "", ""
+	a.login.Store(l)
+	return nil
+}
+
+// exchangeProviderToken saves the provider's refresh token in l, and the felix tokens for its other tokens.
+func (a *app) exchangeProviderToken(ctx context.Context, tenant string, l *savedLogin, given *oauth2.Token) error {
+	l.ProviderRefreshToken = given.RefreshToken
 	// Depending on the provider, the broker accepts either the access token or the ID token, so try
 	// both.
-	tokens, err := a.requestTokens(cmd.Context(), a.tenant, "exchange", given.AccessToken, nil)
+	tokens, err := a.requestTokens(ctx, tenant, "exchange", given.AccessToken, nil)
 	if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusUnauthorized {
 		if id, _ := given.Extra("id_token").(string); id != "" {
-			tokens, err = a.requestTokens(cmd.Context(), a.tenant, "exchange", id, nil)
+			tokens, err = a.requestTokens(ctx, tenant, "exchange", id, nil)
 		}
 	}
 	if r, ok := errors.AsType[*api.Error](err); ok {
@@ -186,26 +231,26 @@ func (a *app) logIn(cmd *cobra.Command, l *savedLogin) error {
 		p.hint = "send the line above to an administrator, then retry"
 		return p
 	}
-	l.storeTokens(api.AudienceBroker, tokens)
-	a.token, a.keyFile, a.user = "", "", ""
-	a.login.Store(l)
+	if err == nil {
+		l.storeTokens(api.AudienceBroker, tokens)
+	}
 	return err
 }
 
-// runOAuthDeviceFlow obtains a token through the OAuth device authorization grant (RFC 8628). It
-// blocks until the user approves the request or the provider's code expires.
-func (a *app) runOAuthDeviceFlow(ctx context.Context, l *savedLogin) (*oauth2.Token, error) {
-	web := &http.Client{
-		Timeout:   adminRequestTimeout,
-		Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true},
-	}
-	ctx = context.WithValue(ctx, oauth2.HTTPClient, web)
+// providerClient sends the requests to identity providers.
+var providerClient = &http.Client{
+	Timeout:   adminRequestTimeout,
+	Transport: &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true},
+}
+
+// discoverProvider returns the OAuth client of the login, with the endpoints from the provider's discovery document.
+func (l *savedLogin) discoverProvider(ctx context.Context) (*oauth2.Config, error) {
 	discoveryURL := strings.TrimSuffix(l.Issuer, "/") + "/.well-known/openid-configuration"
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, discoveryURL, nil)
 	if err := cmp.Or(rbac.CheckProviderURL(l.Issuer), err); err != nil {
 		return nil, err
 	}
-	response, err := web.Do(request)
+	response, err := providerClient.Do(request)
 	if err != nil {
 		return nil, err
 	}
@@ -220,9 +265,41 @@ func (a *app) runOAuthDeviceFlow(ctx context.Context, l *savedLogin) (*oauth2.To
 	if err := cmp.Or(rbac.CheckProviderURL(document.Device), rbac.CheckProviderURL(document.Token)); err != nil {
 		return nil, err
 	}
-	flow := oauth2.Config{ClientID: l.ClientID, Scopes: strings.Fields(l.Scopes), Endpoint: oauth2.Endpoint{
+	return &oauth2.Config{ClientID: l.ClientID, Scopes: strings.Fields(l.Scopes), Endpoint: oauth2.Endpoint{
 		DeviceAuthURL: document.Device, TokenURL: document.Token, AuthStyle: oauth2.AuthStyleInParams,
-	}}
+	}}, nil
+}
+
+func (l *savedLogin) refreshAtProvider(ctx context.Context) (*oauth2.Token, error) {
+	flow, err := l.discoverProvider(ctx)
+	if err != nil {
+		return nil, err
+	}
+	ctx = context.WithValue(ctx, oauth2.HTTPClient, providerClient)
+	return flow.TokenSource(ctx, &oauth2.Token{RefreshToken: l.ProviderRefreshToken}).Token()
+}
+
+// runOAuthDeviceFlow obtains a token through the OAuth device authorization grant (RFC 8628). It
+// blocks until the user approves the request or the provider's code expires.
+func (a *app) runOAuthDeviceFlow(ctx context.Context, l *savedLogin) (*oauth2.Token, error) {
+	flow, err := l.discoverProvider(ctx)
+	if err != nil {
+		return nil, err
+	}
+	ctx = context.WithValue(ctx, oauth2.HTTPClient, providerClient)
+	// Most providers issue a refresh token only for this scope. Others do not know it, or do not allow it to every user.
+	offline := *flow
+	if !slices.Contains(flow.Scopes, "offline_access") {
+		offline.Scopes = append(offline.Scopes, "offline_access")
+	}
+	token, err := a.authorizeDevice(ctx, &offline)
+	if r, ok := errors.AsType[*oauth2.RetrieveError](err); ok && r.ErrorCode != "access_denied" && r.ErrorCode != "expired_token" {
+		return a.authorizeDevice(ctx, flow)
+	}
+	return token, err
+}
+
+func (a *app) authorizeDevice(ctx context.Context, flow *oauth2.Config) (*oauth2.Token, error) {
 	code, err := flow.DeviceAuth(ctx)
 	if err != nil {
 		return nil, err

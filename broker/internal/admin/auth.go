@@ -192,6 +192,7 @@ func presentedCredentials(r *http.Request) auth.Request {
 		Audience:   auth.AudienceControlPlane,
 		RemoteAddr: r.RemoteAddr,
 	}
+	credentials.IsForStatus = statusRoutes[r.Method+" "+r.Pattern]
 	if len(credentials.Tenant) > wire.MaxNameBytes {
 		// no tenant has such a long name, and a session would keep it in memory
 		credentials.Tenant = ""

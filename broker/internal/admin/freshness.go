@@ -17,7 +17,7 @@ var routesWithoutCredentials = map[string]bool{
 }
 
 // statusRoutes are the routes that an operator needs to examine a cluster without a quorum. Even a broker that has not
-// caught up serves them to callers with a permission on the cluster.
+// caught up, or whose catalog is stale, serves them to callers with a permission on the cluster.
 var statusRoutes = map[string]bool{
 	"GET /v1/status": true, "GET /v1/history": true, "GET /v1/problem-kinds": true, "GET /console/session": true,
 	"GET /metrics": true, "GET /v1/machine": true, "GET /v1/settings": true, "GET /v1/storage": true,

@@ -35,10 +35,7 @@ func (s *Server) invitationCreator(r *http.Request) InvitationCreator {
 	credential := *caller.credential
 	t := s.config.Catalog.Access.Tenant(credential.Tenant)
 	keyAtCreation := apiKeyOf(t, &credential)
-	// A console session can outlast the provider's token with which it was opened.
-	if expires := credential.ExpiresAt(t); expires.After(s.config.Now()) {
-		creator.Expires = expires
-	}
+	creator.Expires = credential.ExpiresAt(t)
 	creator.Recheck = func() error {
 		for _, subject := range append([]string{credential.Principal}, credential.Groups...) {
 			if s.config.Cluster.IsDenied(credential.Tenant, subject) {

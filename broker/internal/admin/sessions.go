@@ -55,8 +55,11 @@ func newSessionID(cookie, headerSecret string) sessionID {
 // A consoleSession is the session of a browser that has signed in to the console. Its auth.Session
 // stays open, so that revoking the credential also ends the console session.
 type consoleSession struct {
-	*auth.Session
-	lastUsed time.Time
+	*auth.Session // replaced only by a request that holds both turn and sessionTable.mu
+	lastUsed      time.Time
+
+	turn                 chan struct{} // capacity 1; guards providerRefreshToken
+	providerRefreshToken string        // empty if the session ends with its credential
 }
 
 // A sessionTable holds the console sessions of this broker. It is safe for concurrent use.
@@ -68,7 +71,7 @@ type sessionTable struct {
 
 // add stores an open session and takes ownership of it. It also removes idle sessions, and evicts a
 // session if the table is full.
-func (l *sessionTable) add(id sessionID, session *auth.Session, now time.Time) {
+func (l *sessionTable) add(id sessionID, session *auth.Session, providerRefreshToken string, now time.Time) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	tenants, principals := map[string]int{}, map[string]int{}
@@ -87,12 +90,27 @@ func (l *sessionTable) add(id sessionID, session *auth.Session, now time.Time) {
 				b.lastUsed.Compare(a.lastUsed))
 		}))
 	}
-	l.byID[id] = &consoleSession{session, now}
+	l.byID[id] = &consoleSession{session, now, make(chan struct{}, 1), providerRefreshToken}
+}
+
+// replace takes ownership of renewed, and makes it the credential of a session. It returns false if the session has
+// ended or belongs to another principal.
+func (l *sessionTable) replace(id sessionID, renewed *auth.Session) bool {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	found := l.byID[id]
+	if found == nil || found.Principal != renewed.Principal {
+		l.authSessions.Close(renewed)
+		return false
+	}
+	l.authSessions.Close(found.Session)
+	found.Session = renewed
+	return true
 }
 
 // getAndTouch returns a session and resets its idle timer. It returns nil if the session does not exist or
 // has been idle for too long.
-func (l *sessionTable) getAndTouch(id sessionID, now time.Time) *auth.Session {
+func (l *sessionTable) getAndTouch(id sessionID, now time.Time) *consoleSession {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	found := l.byID[id]
@@ -100,7 +118,7 @@ func (l *sessionTable) getAndTouch(id sessionID, now time.Time) *auth.Session {
 		return nil
 	}
 	found.lastUsed = now
-	return found.Session
+	return found
 }
 
 func (l *sessionTable) remove(id sessionID) {
@@ -137,21 +155,15 @@ func sessionIDOf(r *http.Request) sessionID {
 	return newSessionID(cookie.Value, r.Header.Get(sessionSecretHeader))
 }
 
-// authenticateSession identifies the caller by the request's console session. A session normally
-// expires with its credential. Because an identity provider's token is valid for only minutes, a
-// session from such a token continues for auth.Config.ExpiryGrace after the token expires.
+// authenticateSession identifies the caller by the request's console session.
 func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error {
 	id, now := sessionIDOf(r), s.config.Now()
-	session := s.consoleSessions.getAndTouch(id, now)
-	if session == nil {
+	found := s.consoleSessions.getAndTouch(id, now)
+	if found == nil {
 		return errSignedOut
 	}
-	var until time.Time
-	if session.Kind != auth.KindProviderToken {
-		until = session.ExpiresAt(s.config.Catalog.Access.Tenant(session.Tenant))
-	}
-	err := errSignedOut
-	if until.IsZero() || now.Before(until) {
+	session, err := s.currentSession(r, found, now)
+	if err == nil {
 		err = s.setCaller(r, caller, session)
 	}
 	if errors.Is(err, auth.ErrBusy) {
@@ -243,13 +255,15 @@ func (s *Server) creatableNamespaces(grants *rbac.Grants, tenant string) (names 
 }
 
 func (s *Server) signInWithAPIKey(w http.ResponseWriter, r *http.Request) {
-	response, err := s.signIn(w, r, presentedCredentials(r))
+	response, err := s.signIn(w, r, presentedCredentials(r), "")
 	writeResult(w, response, err)
 }
 
 // signIn starts a new console session and ends the request's previous session, if any. It sets the
 // cookie and returns a response body that contains the session's header secret.
-func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth.Request) (any, error) {
+func (s *Server) signIn(
+	w http.ResponseWriter, r *http.Request, credentials auth.Request, providerRefreshToken string,
+) (any, error) {
 	session, err := s.openCredentials(r, credentials)
 	if err != nil {
 		return nil, err
@@ -266,7 +280,7 @@ func (s *Server) signIn(w http.ResponseWriter, r *http.Request, credentials auth
 	cookie, proof := sessionCookie(r), rand.Text()
 	cookie.Value = rand.Text()
 	s.consoleSessions.remove(sessionIDOf(r))
-	s.consoleSessions.add(newSessionID(cookie.Value, proof), session, s.config.Now())
+	s.consoleSessions.add(newSessionID(cookie.Value, proof), session, providerRefreshToken, s.config.Now())
 	http.SetCookie(w, cookie)
 	event := s.newAuditEvent(r, "sign_in")
 	event.Tenant = session.Tenant
@@ -351,18 +365,13 @@ func (s *Server) beginCodeFlow(_ http.ResponseWriter, r *http.Request, flow *jwk
 // signInWithAuthCode redeems an authorization code at the provider and starts a session with the
 // resulting token.
 func (s *Server) signInWithAuthCode(w http.ResponseWriter, r *http.Request, flow *jwks.AuthCodeFlow) (any, error) {
-	token, idToken, err := s.config.ProviderKeys.RedeemCode(r.Context(), flow)
+	tokens, err := s.config.ProviderKeys.RedeemCode(r.Context(), flow)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", auth.ErrUnauthenticated, err)
 	}
-	// Depending on the provider, either the access token or the ID token is a JWT meant for the broker.
-	_, err = s.verifyToken(r, token)
-	if err != nil && idToken != "" {
-		token = idToken
-		_, err = s.verifyToken(r, token)
-	}
+	credentials, err := s.acceptedToken(r, tokens)
 	if err != nil {
 		return nil, err
 	}
-	return s.signIn(w, r, auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane})
+	return s.signIn(w, r, credentials, tokens.Refresh)
 }

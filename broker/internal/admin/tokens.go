@@ -96,7 +96,7 @@ func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api
 		default:
 			var random [64]byte
 			rand.Read(random[:])
-			chain, first = auth.NewRefreshChain(t, id, body.Audience, slots, random, now)
+			chain, first = auth.NewRefreshChain(t, id, body.Audience, slots, random)
 			tokens, err = s.issueToken(t, chain.Identity, body.Audience, now, chain.Expires)
 		}
 		if err != nil || chain == nil {

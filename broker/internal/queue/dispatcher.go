@@ -120,7 +120,8 @@ func (d *dispatcher) deliver(l *core.Loop, g *queuestate.Group, r *Poll) {
 	r.FirstNewOffset = g.Redeliveries().FirstNewOffset(r.Claims)
 	r.GrantedLease = leaseTime
 	r.IsOrdered = d.store.isOrdered(g)
-	lease := queuestate.Claim{MemberID: r.MemberID, DeadlineMicros: due, DeliveryID: r.DeliveryID}
+	member := d.store.service.leaseHolders.track(l, &r.Header, r.MemberID, leaseTime)
+	lease := queuestate.Claim{MemberID: member, DeadlineMicros: due, DeliveryID: r.DeliveryID}
 	lease.LeaseMillis = d.store.restartableLeaseMillis(g, leaseTime)
 	if r.Prefetch {
 		lease.Mode = queuestate.LeaseUnstarted | queuestate.LeaseDefaultBackoff

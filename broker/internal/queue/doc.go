@@ -14,6 +14,7 @@
 //	reports for a key handover      handover_source.go
 //	the state of a core, a shard    service.go, groups.go
 //	the end of leases and delays    lease_expiry.go
+//	leases of removed identities    lease_holders.go
 //	checkpoints of the changelog    state_machine.go
 //	limits and quotas               limits.go, quota.go
 //	listings and monitoring         inspect.go, sample.go

@@ -1,6 +1,7 @@
 package queue
 
 import (
+	"bytes"
 	"math"
 	"slices"
 	"time"
@@ -58,6 +59,9 @@ func (in *inbound) decode(f *shard.Forwarded) error {
 	}
 	f.UnpackFlags(&h.MustExist)
 	in.request.parseArguments(&f.Decoder)
+	if mayLeaseLong(in.request) {
+		h.CallerIdentity = bytes.Clone(f.Caller)
+	}
 	var wait *core.Timer
 	if waits(in.request) {
 		wait = &in.waitTimer

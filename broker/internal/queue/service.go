@@ -24,6 +24,8 @@ type service struct {
 	guards      map[*shard.Shard][]*prepare // one for each running call of servePrepare
 	pinTrackers map[*pinTracker]struct{}    // of the shards that have transactions with pins
 
+	leaseHolders leaseHolders
+
 	plan      queuestate.Plan // reused by the admissions of all groups
 	changeBuf []byte          // reused to encode a change, which is valid until it has been appended
 }
@@ -35,6 +37,7 @@ func Register(h *shard.Host, limits Limits) {
 		forwardedPolls:   flow.NewSharedBudget(budget),
 		deadLetterQueues: make(map[*quota.Tenant]*deadLetterQueue),
 		guards:           make(map[*shard.Shard][]*prepare),
+		leaseHolders:     leaseHolders{holdings: make(map[leaseHolder]holding)},
 		pinTrackers:      make(map[*pinTracker]struct{}),
 	}
 	h.RegisterOffCore(shard.GroupService, shard.Service{State: sv, Attach: sv.attach})

@@ -114,6 +114,7 @@ func (r *Settle) serve(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
 		return
 	}
 	s := r.settlement()
+	gs.store.service.leaseHolders.trackExtension(l, &r.Header, g, s)
 	gs.settler.settle(l, g, s)
 	r.GrantedDelay = s.grantedDelay
 	if s.Rejected != nil {
@@ -132,7 +133,11 @@ func (r *SettleBatch) spaceNeeded() (int, bool) {
 }
 
 func (r *SettleBatch) serve(l *core.Loop, gs *consumerGroups, g *queuestate.Group) {
-	gs.settler.settleAll(l, gs.store.orNew(g, r.Group), r)
+	g = gs.store.orNew(g, r.Group)
+	for i := range r.Settlements {
+		gs.store.service.leaseHolders.trackExtension(l, &r.Header, g, &r.Settlements[i])
+	}
+	gs.settler.settleAll(l, g, r)
 	gs.dispatcher.servePolls(l, r.Group)
 	if slices.ContainsFunc(r.Settlements, func(s Settlement) bool { return s.Op != StartAttempt }) {
 		gs.finishOnCommit(l, &r.Header, false)

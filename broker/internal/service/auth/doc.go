@@ -12,7 +12,8 @@
 //	password of a user (user.go)           user:NAME            SCRAM credential in the tenant
 //	root key                               root                 Config.AdminKeyHash
 //
-// A chain of single-use refresh tokens keeps a login with a provider alive (refresh.go).
+// A provider vouches for its user until its token expires. Nothing that was obtained with that token lasts longer: no
+// felix token, no chain of single-use refresh tokens (refresh.go) and no session.
 //
 // # Sessions and epochs
 //
@@ -52,7 +53,7 @@
 //     revocation.
 //  3. A token must be valid when a client stream opens. After it expires, open streams continue
 //     with the current permissions for Config.ExpiryGrace and then fail with ErrSessionExpired.
-//     An API key, the tokens obtained with it, and a certificate get no such grace period.
+//     That period never outlasts the API key, provider's token or certificate behind the session.
 //     Streams fail at once with ErrRevoked if the API key, user, issuer, signing key or tenant is removed,
 //     or if the principal is denied.
 //  4. Verification never waits for the network. A token whose provider key is not cached is

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"felix/broker/rbac"
 	"felix/core/golden"
@@ -39,7 +40,8 @@ func TestAPIKeyFormat(t *testing.T) {
 
 func TestRefreshTokenAndChainFormat(t *testing.T) {
 	f := newFixture(t)
-	chain, first := NewRefreshChain(f.Tenant, sampleIdentity(), AudienceBroker, maxChainSlots, [64]byte{1}, start)
+	chain, first := NewRefreshChain(f.Tenant, sampleIdentity(), AudienceBroker, maxChainSlots, [64]byte{1})
+	chain.Expires = start.Add(24 * time.Hour)
 	token, err := ParseRefreshToken(string(golden.Check(t, "testdata/refresh_token.txt", []byte(first.Text()))))
 	if err != nil {
 		t.Fatal(err)
@@ -48,6 +50,8 @@ func TestRefreshTokenAndChainFormat(t *testing.T) {
 		t.Fatal(err)
 	}
 	golden.JSON(t, "testdata/chain.json", chain)
+	chain.VouchedUntilUnix = chain.Expires.Unix()
+	golden.JSON(t, "testdata/vouched_chain.json", chain)
 }
 
 func TestForwardedIdentityFormat(t *testing.T) {

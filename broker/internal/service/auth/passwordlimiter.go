@@ -141,8 +141,8 @@ func (a *Sessions) findUser(p Request) (user rbac.User, exists bool) {
 // finds a session that a change of the credentials has revoked.
 func userCacheKey(p Request, revision uint64) [sha256.Size]byte {
 	u := p.User
-	return sha256.Sum256(fmt.Appendf(nil, "%d %q %q %q %t %x",
-		revision, p.Tenant, u.Name, u.Password, u.usedSCRAM, u.provenKey))
+	return sha256.Sum256(fmt.Appendf(nil, "%d %q %q %q %t %t %x",
+		revision, p.Tenant, u.Name, u.Password, p.IsForStatus, u.usedSCRAM, u.provenKey))
 }
 
 // A claimedUserError is the error of a failed login with the name of an existing user.

@@ -139,6 +139,7 @@ func credentialFromClaims(i *rbac.Issuer, standard *jwt.Claims, all map[string]a
 	cred := &Credential{Kind: KindProviderToken, Expires: expires.Add(maxClockSkew)}
 	cred.Principal = hex.EncodeToString(sum[:])
 	cred.AuthenticatedBy = i.URL
+	cred.VouchedUntilUnix = cred.Expires.Unix()
 	if i.Claims.Groups != "" {
 		switch groups := lookupClaim(all, i.Claims.Groups).(type) {
 		case string:

@@ -39,10 +39,7 @@ const (
 	principalSlotsDivisor = 8
 	maxChainsPerPrincipal = 4096
 
-	chainLifetime = 30 * 24 * time.Hour
-	// chainLifetimeWithGroups is shorter because a chain keeps the groups from the time of the
-	// login, even if the provider later removes the user from a group.
-	chainLifetimeWithGroups = 24 * time.Hour
+	chainLifetime, chainLifetimeWithGroups = maxProviderTokenLifetime, maxProviderTokenLifetime
 
 	// refreshRetryWindow is how long a used token may be presented one more time, so that a retry
 	// after a lost response is not mistaken for theft.
@@ -111,10 +108,10 @@ func (c *Config) RefreshChainSlots() int {
 }
 
 // NewRefreshChain starts a chain for a user whom an identity provider has authenticated, and
-// returns it with its first token. The random bytes must come from a cryptographically secure
-// generator. slots is the result of Config.RefreshChainSlots.
+// returns it with its first token. The chain ends at id.VouchedUntilUnix. The random bytes must come
+// from a cryptographically secure generator. slots is the result of Config.RefreshChainSlots.
 func NewRefreshChain(
-	t *rbac.Tenant, id rbac.Identity, audience string, slots int, random [64]byte, now time.Time,
+	t *rbac.Tenant, id rbac.Identity, audience string, slots int, random [64]byte,
 ) (*RefreshChain, RefreshToken) {
 	principalSlot := int(binary.BigEndian.Uint16(random[62:])) % min(slots/principalSlotsDivisor, maxChainsPerPrincipal)
 	slot := binary.BigEndian.Uint32(sha256Sum(fmt.Append(nil, id.Principal, "/", principalSlot))) % uint32(slots)
@@ -123,11 +120,9 @@ func NewRefreshChain(
 		chainSecret: random[:chainSecretBytes], oneTimeSecret: random[chainSecretBytes:][:oneTimeSecretBytes],
 	}
 	id.RefreshChainID = token.chainID()
-	c := &RefreshChain{Identity: id, Audience: audience, TenantRevision: t.Revision, Expires: now.Add(chainLifetime)}
+	c := &RefreshChain{Identity: id, Audience: audience, TenantRevision: t.Revision}
+	c.Expires = time.Unix(id.VouchedUntilUnix, 0).UTC()
 	c.SecretHash = sha256Sum(token.oneTimeSecret)
-	if len(id.Groups) > 0 {
-		c.Expires = now.Add(chainLifetimeWithGroups)
-	}
 	return c, token
 }
 
@@ -156,6 +151,10 @@ func (c *RefreshChain) Rotate(t *rbac.Tenant, token RefreshToken, salt []byte, n
 
 // isValid reports whether the chain belongs to the tenant and has not been revoked.
 func (c *RefreshChain) isValid(t *rbac.Tenant) bool {
+	// Stored chains without VouchedUntilUnix last 30 days, or with groups no longer than a provider's token can.
+	if c.VouchedUntilUnix == 0 && len(c.Groups) == 0 {
+		return false
+	}
 	as := Credential{Identity: c.Identity, tenantRevision: c.TenantRevision}
 	return c.Tenant == t.Name && c.TenantRevision >= minTokenRevision(t, &c.Identity) && as.CheckNotRevoked(t) == nil
 }

@@ -15,16 +15,15 @@ func TestRefreshTokenRotation(t *testing.T) {
 		after time.Duration
 		want  error
 	}
-	const day = 24 * time.Hour
 	provider := &rbac.Issuer{URL: "https://id.invalid"}
 	for name, tt := range map[string]struct {
 		groups  []string
 		changes []rbac.Change
 		uses    []use
 	}{
-		"in turn":          {uses: []use{{0, 0, nil}, {1, day, nil}, {2, 29 * day, nil}, {3, 30 * day, ErrInvalidRefreshToken}}},
-		"with groups":      {groups: []string{"g"}, uses: []use{{0, day - 1, nil}, {1, day, ErrInvalidRefreshToken}}},
-		"one retry":        {uses: []use{{0, 0, nil}, {0, 29 * time.Second, nil}, {1, day, nil}}},
+		"in turn":          {uses: []use{{0, 0, nil}, {1, time.Minute, nil}, {2, time.Hour - 1, nil}, {3, time.Hour, ErrInvalidRefreshToken}}},
+		"with groups":      {groups: []string{"g"}, uses: []use{{0, time.Hour - 1, nil}, {1, time.Hour, ErrInvalidRefreshToken}}},
+		"one retry":        {uses: []use{{0, 0, nil}, {0, 29 * time.Second, nil}, {1, time.Minute, nil}}},
 		"two retries":      {uses: []use{{0, 0, nil}, {0, 0, nil}, {0, 0, ErrRefreshTokenReplayed}}},
 		"a late retry":     {uses: []use{{0, 0, nil}, {0, 30 * time.Second, ErrRefreshTokenReplayed}}},
 		"an older token":   {uses: []use{{0, 0, nil}, {1, 0, nil}, {0, 0, ErrRefreshTokenReplayed}}},
@@ -37,8 +36,9 @@ func TestRefreshTokenRotation(t *testing.T) {
 		tenant := rbac.NewTenant("t")
 		tenant.Apply(&rbac.Change{Issuer: provider}, 1)
 		id := rbac.Identity{Tenant: "t", Principal: "ann", Groups: tt.groups, AuthenticatedBy: provider.URL}
-		chain, first := NewRefreshChain(tenant, id, "", maxChainSlots, [64]byte{1}, start)
-		_, otherChainToken := NewRefreshChain(tenant, id, "", maxChainSlots, [64]byte{2}, start)
+		id.VouchedUntilUnix = start.Add(time.Hour).Unix()
+		chain, first := NewRefreshChain(tenant, id, "", maxChainSlots, [64]byte{1})
+		_, otherChainToken := NewRefreshChain(tenant, id, "", maxChainSlots, [64]byte{2})
 		if _, err := chain.Rotate(tenant, otherChainToken, nil, start); err != ErrInvalidRefreshToken {
 			t.Errorf("%s: a token of another chain in the same slot: %v", name, err)
 		}
@@ -61,12 +61,21 @@ func TestRefreshTokenRotation(t *testing.T) {
 	}
 }
 
+func TestStoredChainOfThirtyDaysIsRejected(t *testing.T) {
+	tenant := rbac.NewTenant("t")
+	chain, token := NewRefreshChain(tenant, rbac.Identity{Tenant: "t", Principal: "ann"}, "", maxChainSlots, [64]byte{1})
+	chain.Expires = start.Add(time.Hour)
+	if _, err := chain.Rotate(tenant, token, nil, start); err != ErrInvalidRefreshToken {
+		t.Errorf("got %v on the chain's last day", err)
+	}
+}
+
 func TestRefreshChainsOfATenantAreLimitedByTheBudget(t *testing.T) {
 	config := Config{Tenants: quota.NewTable(minChainSlots * budgetBytesPerChainSlot)}
 	config.Tenants.SetShared(true)
 	tenant, keys := rbac.NewTenant("t"), make(map[string]bool)
 	for range 2 * minChainSlots {
-		_, token := NewRefreshChain(tenant, rbac.Identity{Principal: rand.Text()}, "", config.RefreshChainSlots(), [64]byte{}, start)
+		_, token := NewRefreshChain(tenant, rbac.Identity{Principal: rand.Text()}, "", config.RefreshChainSlots(), [64]byte{})
 		keys[string(token.StorageKey)] = true
 	}
 	if len(keys) > minChainSlots {

@@ -79,8 +79,8 @@ type Session struct {
 type cachedGrants struct {
 	permissionEpoch uint64
 	expires         time.Time // zero means never
-	// keyExpires is when the API key or certificate behind the session expires. No grace period
-	// applies to it. Zero means never.
+	// keyExpires is when the API key, certificate or provider's token behind the session expires. No grace
+	// period applies to it. Zero means never.
 	keyExpires       time.Time
 	grants           *rbac.Grants
 	lacksPermissions bool // grants allow nothing, and the token is not a connection-only token
@@ -152,7 +152,7 @@ func (s *Session) compileGrants() *cachedGrants {
 	return entry
 }
 
-var errCredentialExpired = fmt.Errorf("%w: its key has expired, or its token is past the grace period; "+
+var errCredentialExpired = fmt.Errorf("%w: its key or login has expired, or its token is past the grace period; "+
 	"reconnect with a new credential", ErrSessionExpired)
 
 // hasEnded reports whether the session's key has expired, or its token more than grace ago.
@@ -190,7 +190,7 @@ func (a *Sessions) Open(ctx context.Context, p Request, now time.Time) (*Session
 	if p.User != nil {
 		return a.openUser(ctx, p, now)
 	}
-	key := sha256.Sum256(fmt.Appendf(nil, "%s\x00%s\x00%s", p.Tenant, p.Audience, p.Token))
+	key := sha256.Sum256(fmt.Appendf(nil, "%s\x00%s\x00%t\x00%s", p.Tenant, p.Audience, p.IsForStatus, p.Token))
 	if p.Token == "" && len(p.Certificates) > 0 {
 		key = sha256.Sum256(append(key[:], p.Certificates[0].Raw...))
 	}
@@ -256,8 +256,10 @@ func (a *Sessions) newSession(p Request, key [sha256.Size]byte, now time.Time) (
 	}
 	s := &Session{Credential: *cred, credentialHash: key, viewTenant: a.viewTenant,
 		checkCredentialLocally: a.config.CheckCredentialLocally}
-	s.Tenant = strings.Clone(s.Tenant)                                                           // an unknown tenant's name is a part of the request
-	s.encodedIdentity, _ = json.Marshal(forwardedIdentity{s.Identity, s.Root, s.tenantRevision}) // cannot fail
+	s.Tenant = strings.Clone(s.Tenant) // an unknown tenant's name is a part of the request
+	forwarded := forwardedIdentity{s.Identity, s.Root, s.tenantRevision}
+	forwarded.VouchedUntilUnix = 0                 // only this broker's clock ends the session
+	s.encodedIdentity, _ = json.Marshal(forwarded) // cannot fail
 	s.sizeBytes = s.estimateBytes(p)
 	if !s.Expires.IsZero() {
 		// use now's monotonic clock, which never steps
@@ -326,6 +328,15 @@ func (a *Sessions) GrantsOfForwardedIdentity(encoded []byte) (*rbac.Grants, erro
 	a.forwarded.Store(key, s) // the reference keeps s from being evicted before this call
 	grants, _, err := s.Grants()
 	return grants, err
+}
+
+// HasEnded reports whether the identity from Session.EncodedIdentity was removed or denied; see rbac.Tenant.HasEnded.
+func (a *Sessions) HasEnded(encoded []byte) (hasEnded bool) {
+	var c forwardedIdentity
+	if json.Unmarshal(encoded, &c) == nil && !c.IsRoot {
+		a.viewTenant(c.Tenant, func(t *rbac.Tenant) { hasEnded = t.HasEnded(c.Principal, c.AuthenticatedBy, c.TenantRevision) })
+	}
+	return hasEnded
 }
 
 // advancePermissionEpoch invalidates the session's cached permissions. The caller must hold mu.

@@ -115,6 +115,7 @@ func (c *Config) MintToken(t *rbac.Tenant, id rbac.Identity, audience []string, 
 			Expiry: jwt.NewNumericDate(expires)},
 		Tenant: t.Name, Permissions: id.Scope, Groups: id.Groups, AuthenticatedBy: id.AuthenticatedBy,
 		KeySecretID: id.KeySecretID, RefreshChainID: id.RefreshChainID, TenantRevision: t.Revision,
+		VouchedUntilUnix: id.VouchedUntilUnix,
 	})
 	if err != nil {
 		return "", err
@@ -168,6 +169,7 @@ func (c *Config) verifyFelixToken(t *rbac.Tenant, p Request, parts []string, tok
 		Expires:        tokenClaims.Expiry.Time(),
 		tenantRevision: tokenClaims.TenantRevision,
 	}
+	cred.VouchedUntilUnix = tokenClaims.VouchedUntilUnix
 	cred.stillValid = func(t *rbac.Tenant) bool {
 		_, known := c.SigningSecrets()[k.secretVersion]
 		return known && tokenClaims.TenantRevision >= minTokenRevision(t, &cred.Identity) &&

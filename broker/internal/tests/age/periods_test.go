@@ -30,7 +30,7 @@ var periods = []struct {
 	{"message ID", 2 * time.Minute, time.Minute, startMessageID},
 	{"token", 15 * time.Minute, 2 * time.Minute, startToken},
 	{"invitation", time.Hour, 2 * time.Minute, startInvitation},
-	{"refresh chain with groups", day, time.Hour, startRefreshChain},
+	{"refresh chain", time.Hour, 3 * time.Minute, startRefreshChain},
 	{"Kafka group offset", 7 * day, time.Hour, startGroupOffset},
 	{"transactional ID", 7 * day, time.Hour, startTransactionalID},
 	{"audit event", 30 * day, time.Hour, startAuditEvent},
@@ -74,7 +74,7 @@ func startInvitation(w *workload, _ time.Duration) probe {
 	}
 }
 
-func startRefreshChain(w *workload, _ time.Duration) probe {
+func startRefreshChain(w *workload, length time.Duration) probe {
 	const issuer = "https://login.example.org"
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	w.must(err)
@@ -88,7 +88,7 @@ func startRefreshChain(w *workload, _ time.Duration) probe {
 	w.must(err)
 	login, err := jwt.Signed(signer).Claims(object{
 		"iss": issuer, "aud": "felix", "sub": "ann", "teams": []string{"staff"},
-		"iat": w.now().Unix(), "exp": w.now().Add(time.Hour).Unix(),
+		"iat": w.now().Unix(), "exp": w.now().Add(length).Unix(),
 	}).Serialize()
 	w.must(err)
 	tokens := w.exchange(login)

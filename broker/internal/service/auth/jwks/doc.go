@@ -7,8 +7,8 @@
 // # Threading
 //
 // A [Cache] is safe for concurrent use. Keys never blocks: it returns cached keys and may start a
-// fetch on another goroutine. AwaitFetch, FetchNow, AuthorizeURL and RedeemCode wait for the
-// network.
+// fetch on another goroutine. AwaitFetch, FetchNow, AuthorizeURL, RedeemCode and RefreshTokens
+// wait for the network.
 //
 // # Invariants
 //
