@@ -52,6 +52,9 @@ func (s *Server) registerAccessRoutes(tenant string) {
 // applyRBACChange applies c to the tenant in the request path, with the caller's permissions. It
 // returns the new revision, or 0 if the change had no effect.
 func (s *Server) applyRBACChange(r *http.Request, c rbac.Change) (revision uint64, err error) {
+	if s.endsAnonymousAccess(r, &c) {
+		return s.createFirstIdentity(r, c)
+	}
 	return s.config.Catalog.Access.Change(r.Context(), callerOf(r).Identity, r.PathValue("tenant"), c)
 }
 

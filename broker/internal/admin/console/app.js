@@ -12,7 +12,7 @@ import {isTransient, queryString, sleep, streamEvents} from './api.js'
 import {caches} from './caches.js'
 import {connections} from './connections.js'
 import {group, groups} from './groups.js'
-import {keys} from './keys.js'
+import {firstKeyPanel, forgetFirstKey, keys} from './keys.js'
 import {messages, record} from './messages.js'
 import {brokers, history, overview, settings, streams, subscribers} from './pages.js'
 import {help, problemSummary, worstSeverity} from './problems.js'
@@ -263,7 +263,7 @@ const footer = ({status, user, paused}) =>
     localStorage.proof &&
       h(
         'button',
-        {id: 'sign-out', onclick: () => page.runAction('signedOut', () => signOut(page))},
+        {id: 'sign-out', onclick: () => page.runAction('signedOut', () => signOut(page).finally(forgetFirstKey))},
         'sign out ',
         nameElement(user.principal ?? '', 'clip'),
       ),
@@ -293,7 +293,8 @@ function render() {
   const key = needsSignIn ? 'sign-in' : [page.name, page.params.stream, page.params.group, page.params.code].join('')
   const scrollKey = key + (page.params.skip ?? '') + (page.params.cursor ?? ''),
     focused = document.activeElement
-  const main = h('div', {'data-key': key}, needsSignIn ? signInForm(page) : status && page.kind.view(page))
+  const view = needsSignIn ? signInForm(page) : status && page.kind.view(page),
+    main = h('div', {'data-key': key}, firstKeyPanel(page), view)
   const parts = {header: header(page), '#notice': notices(page), main, footer: footer(page)}
   for (const [selector, content] of Object.entries(parts)) patch($(selector), h('div', content))
   $('main').classList.toggle('stale', stale)

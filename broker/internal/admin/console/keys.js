@@ -1,10 +1,11 @@
 // The page that lists, creates and revokes the API keys of the user's tenant. A new secret exists only in the
-// memory of this page.
+// memory of this tab.
 
 import {fetchJSON, queryString, request} from './api.js'
 import {emptyCell} from './metrics.js'
 import {searchBox} from './pages.js'
 import {copyCommand} from './problems.js'
+import {signInWithKey} from './signin.js'
 import {
   choice,
   confirmAction,
@@ -53,11 +54,31 @@ const loadKeys = page =>
     return keys.map(key => ({...key, roles: byUser.get(key.principal)?.map(b => b.role.replace(/^role:/, ''))}))
   })
 
+// firstKey is the key with which this tab has turned authentication on, until the user dismisses it. It outlives the
+// page, which is replaced as soon as one of its requests is rejected.
+let firstKey
+
+/** @returns {void} */
+export function forgetFirstKey() {
+  firstKey = undefined
+}
+
+/**
+ * firstKeyPanel shows the first key's secret. It belongs above every page, including the sign-in form.
+ * @param {object} page
+ * @returns {Element | undefined}
+ */
+export const firstKeyPanel = page => firstKey && secretPanel(page, firstKey, forgetFirstKey)
+
 const createKey = (page, {name, days, role}) =>
   page.runAction('created', async () => {
     const key = await fetchJSON(`${tenantPath(page)}/keys`, {
       body: {name: name.trim(), expires_in_seconds: days * 86400},
     })
+    if (!page.user.principal) {
+      firstKey = key // the broker has granted its roles
+      return signInWithKey(page, key.key)
+    }
     page.secret = key // it must be shown even if the role is rejected
     try {
       if (role !== 'none')
@@ -86,13 +107,13 @@ async function revokeKey(page, {name, revision}) {
 }
 
 // The form is hidden while a secret is shown, so that another key cannot replace a secret that was not copied.
-const secretPanel = page =>
+const secretPanel = (page, {name, key}, forget) =>
   h(
     'section',
-    {id: 'secret'},
-    h('p', h('b', `This is the secret of ${page.secret.name}.`), ' Copy it now. It cannot be shown again.'),
-    h('button.command', {title: 'Copy', onclick: copyCommand}, h('code', page.secret.key)),
-    h('p', h('button', {id: 'dismiss', onclick: () => page.update('secret', undefined)}, 'I have stored it')),
+    {id: 'secret', 'data-key': 'secret'},
+    h('p', h('b', `This is the secret of ${name}.`), ' Copy it now. It cannot be shown again.'),
+    h('button.command', {title: 'Copy', onclick: copyCommand}, h('code', key)),
+    h('p', h('button', {id: 'dismiss', onclick: () => page.update('secret', forget?.())}, 'I have stored it')),
   )
 
 const createForm = page =>
@@ -102,10 +123,15 @@ const createForm = page =>
     form(
       values => createKey(page, values),
       field('Name of a new key', {name: 'name', required: true}),
-      choice('Role', 'role', roles, 'none'),
+      page.user.principal && choice('Role', 'role', roles, 'none'),
       choice('Expires after', 'days', lifetimes, '90'),
       h('button', 'Create the key'),
     ),
+    !page.user.principal &&
+      h(
+        'p.soft',
+        'The first key turns authentication on for all clients. It gets the roles admin and operator, and signs you in.',
+      ),
   )
 
 function expiryCell(page, {expires_at: time}) {
@@ -145,7 +171,7 @@ export const keys = {
   load: loadKeys,
   view: page => [
     heading('h1', 'API keys', `of tenant ${page.user.tenant}`),
-    page.secret ? secretPanel(page) : page.may.create_key && createForm(page),
+    page.secret ? secretPanel(page, page.secret) : page.may.create_key && !firstKey && createForm(page),
     h('p', {role: 'status'}, page.revoked),
     !page.may.list_keys && permissionRequired('Listing keys', 'rbac.view'),
     page.keys && keyList(page),

@@ -17,7 +17,7 @@ export async function loadUser({tenant_id, namespace, stream, group}) {
   return {...(await loadUser({tenant_id, namespace, stream, group})), ended: session.error}
 }
 
-async function signInWithKey(page, key) {
+export async function signInWithKey(page, key) {
   if (/[^!-~]/.test(key)) throw new Error('Invalid API key. A key begins with fxk_ and contains no spaces')
   await signIn(page, `Bearer ${key}`)
 }
@@ -75,7 +75,8 @@ export async function signOut(page) {
 }
 
 export function signInForm(page) {
-  const {tenant, issuers, ended} = page.user
+  const {tenant, issuers, ended, error, account_rejected} = page.user
+  if (account_rejected) return h('div.prose', h('h1', 'No access'), h('p', `${error.replace(/^(.*?: ){2}t/, 'T')}.`))
   const changeTenant = values => {
     localStorage.tenant = values.tenant.trim()
     page.navigate({})

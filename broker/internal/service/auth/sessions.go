@@ -172,14 +172,8 @@ func (a *Sessions) Recheck(s *Session, now time.Time) (*rbac.Grants, error) {
 	return entry.grants, entry.err
 }
 
-// Open authenticates a request and returns its session, from the cache if possible. It may block in
-// Config.AcquireVerifySlot, or up to 4 s for a password. If ctx ends meanwhile, the error wraps ErrBusy. The caller
-// must call Close exactly once for each successful Open.
-//
-// A credential without permissions is rejected with rbac.ErrForbidden, unless it is a connection-only
-// token or a token for AudienceControlPlane, whose holder may ask for its own principal. Nothing of
-// a rejected credential stays in the cache.
-func (a *Sessions) Open(ctx context.Context, p Request, now time.Time) (*Session, error) {
+// open implements Open without Config.CheckAnonymous.
+func (a *Sessions) open(ctx context.Context, p Request, now time.Time) (*Session, error) {
 	p.Token = strings.TrimSpace(p.Token) // a token that was read from a file often ends with a newline
 	if tenant, name, password, ok := rbac.ParsePassword(p.Token); ok {
 		if tenant != "" && tenant != p.Tenant {
