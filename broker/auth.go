@@ -65,6 +65,9 @@ func (a *authenticator) open(state *catalog.State) error {
 	default:
 		a.isDisabled.Store(c.Auth == AuthAny || c.InsecureOpen || c.Auth == "" && !c.reachableRemotely)
 	}
+	if !a.isDisabled.Load() {
+		a.localGuard.Retire()
+	}
 	a.oidcKeys = jwks.New(jwks.Config{
 		Now:           c.Now,
 		OnKeysChanged: func(tenant string) { a.sessions.Invalidate(tenant) },
@@ -73,6 +76,7 @@ func (a *authenticator) open(state *catalog.State) error {
 	})
 	a.sessions = auth.NewSessions(auth.Config{
 		IsAuthDisabled:         a.isDisabled.Load,
+		CheckAnonymous:         a.checkAnonymous,
 		CheckCredentialLocally: a.broker.membership.checkCredential,
 		SigningSecrets:         a.keyring.Secrets,
 		DecoySecret:            a.keyring.DecoySecret,
@@ -113,6 +117,7 @@ func (a *authenticator) onAccessChanged(tenant string) {
 			a.log.Error("cannot issue tokens without a signing secret; API keys still work", "error", err)
 		}
 		if a.isDisabled.Swap(false) {
+			a.localGuard.Retire()
 			tenant = "" // invalidate every session that was admitted without authentication
 			a.log.Warn("the first identity was created; every client now needs a token")
 			a.logWarnings()
@@ -199,13 +204,15 @@ func (a *authenticator) logWarnings() {
 // summary returns a short, human-readable statement of whether clients need a token.
 func (a *authenticator) summary() string {
 	switch {
+	case a.isDisabled.Load() && a.admitsOnlyOwner():
+		return "none needed for this user and root; other accounts are rejected"
 	case a.isDisabled.Load():
-		return "any token is accepted"
+		return "from every account, any token is accepted"
 	case !a.broker.catalog.Access.IsConfigured():
 		return "needed; for the first administrator: felix key create NAME --role admin,operator"
 	}
 	return "needed"
 }
 
-// RequiresAuth reports whether clients must authenticate.
+// RequiresAuth reports whether all clients must authenticate, including those of the broker's own user.
 func (b *Broker) RequiresAuth() bool { return !b.auth.isDisabled.Load() }

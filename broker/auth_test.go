@@ -75,7 +75,8 @@ func TestAuthModeAtStartup(t *testing.T) {
 		tokens   string // expected authSummary
 		rejected string
 	}{
-		"on loopback":                  {Config{}, false, "any token is accepted", ""},
+		"on loopback":                  {Config{}, false, "other accounts are rejected", ""},
+		"on loopback, any":             {Config{Auth: AuthAny}, false, "any token is accepted", ""},
 		"on loopback, with tokens":     {Config{Auth: AuthTokens}, true, "felix key create NAME --role admin,operator", ""},
 		"elsewhere":                    {Config{Listen: anywhere}, true, "felix key create NAME --role admin,operator", ""},
 		"admin listener elsewhere":     {Config{Admin: anywhere}, true, "felix key create NAME --role admin,operator", ""},

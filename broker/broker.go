@@ -108,6 +108,7 @@ func newBroker(env *environment) *Broker {
 	b.cores = &coreSet{environment: env}
 	b.credentials = &credentials{environment: env}
 	b.auth = &authenticator{environment: env, broker: b}
+	b.auth.guardListeners()
 	b.listeners = &listeners{environment: env, cores: b.cores, credentials: b.credentials, auth: b.auth}
 	b.objects = &objectStorage{environment: env}
 	b.reloader = newReloader(b)

@@ -30,7 +30,7 @@ const (
 	// in the catalog.
 	AuthTokens AuthMode = "tokens"
 	// AuthAny disables authentication until the first identity is created. Any token, even an empty
-	// token, has full access.
+	// token, has full access, whichever account of the machine sends it.
 	AuthAny AuthMode = "any"
 )
 
@@ -264,7 +264,8 @@ type Config struct {
 	MemoryBudget int64
 
 	// Auth selects how clients are authenticated [auth]. The default is AuthTokens if other
-	// machines can connect or DataDir has identities, and AuthAny otherwise.
+	// machines can connect or DataDir has identities, and AuthAny otherwise, except that on Linux
+	// the default admits only the broker's own user and root.
 	Auth AuthMode
 	// InsecureOpen selects AuthAny even if other machines can connect. felixd offers it only as the
 	// flag --insecure-open.

@@ -13,9 +13,9 @@
 //
 // # Configuration
 //
-// The zero [Config] is valid. The broker then listens on free loopback ports, accepts any token,
-// creates a stream on its first publish, and stores its data in a temporary directory that
-// [Broker.Close] removes. These fields matter most:
+// The zero [Config] is valid. The broker then listens on free loopback ports, admits its own user
+// and root without credentials, creates a stream on its first publish, and stores its data in a temporary
+// directory that [Broker.Close] removes. These fields matter most:
 //
 //   - DataDir keeps streams and the broker's identity across restarts.
 //   - Listen accepts clients from other machines, which then have to authenticate.
@@ -60,8 +60,9 @@
 //  3. A broker reads no flags, environment settings or configuration files. It does not change
 //     process-wide state such as GOMEMLIMIT, signal handlers or the working directory.
 //  4. Close returns only after all of the broker's goroutines have ended.
-//  5. Clients on other machines must authenticate, unless InsecureOpen is set. Once a data directory
-//     has had an identity, such as an API key, all clients must authenticate permanently.
+//  5. Clients on other machines must authenticate, unless InsecureOpen is set. On Linux, so must other
+//     accounts of this machine, unless Auth is AuthAny. Once a data directory has had an identity, such as
+//     an API key, all clients must authenticate permanently.
 //  6. A data directory in an incompatible format is rejected and left unchanged.
 //
 // # Terms

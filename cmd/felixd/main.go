@@ -314,7 +314,7 @@ func rootCommand(p processEnv) *cobra.Command {
 		Use:   "felixd",
 		Short: "Run a felix broker",
 		Long: "Felixd runs a felix broker. Without configuration, it listens on loopback with a development\n" +
-			"certificate, and needs no authentication until the first API key or other identity is created.\n" +
+			"certificate, and admits only its own user and root until the first identity is created.\n" +
 			"--help-all lists every setting.",
 		Args:          cobra.NoArgs,
 		SilenceErrors: true,

@@ -201,6 +201,9 @@ type sessionInfo struct {
 	Error           string          `json:"error,omitempty"`   // why authentication failed
 	Issuers         []string        `json:"issuers,omitempty"` // identity providers at which the user can sign in
 
+	// IsAccountRejected means that the broker has no identities, and does not admit the account that runs the browser.
+	IsAccountRejected bool `json:"account_rejected,omitzero"`
+
 	Tenant string `json:"tenant,omitempty"` // the tenant to which the permissions apply
 	// CreatableNamespaces lists the tenant's namespaces in which the user may create a stream.
 	CreatableNamespaces []string `json:"creatable_namespaces,omitempty"`
@@ -218,6 +221,7 @@ func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
 	}
 	if err != nil {
 		response.Error = err.Error()
+		response.IsAccountRejected = errors.Is(err, auth.ErrAccountRejected)
 		for _, issuer := range issuersOf(s.config.Catalog.Access.Tenant(name("tenant")), nil) {
 			if issuer.ConsoleOAuthClient.ClientID != "" {
 				response.Issuers = append(response.Issuers, issuer.URL)

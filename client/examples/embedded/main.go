@@ -45,7 +45,7 @@ func run(ctx context.Context) error {
 // runBroker starts a broker, uses it, and shuts it down.
 func runBroker(ctx context.Context, dataDir, name string) error {
 	// By default the broker listens on a free loopback port with a self-signed certificate, has no
-	// HTTP listener, and logs nothing. Any local process can connect without credentials.
+	// HTTP listener, and logs nothing. Only this user and root can connect without credentials.
 	b, err := broker.Start(ctx, broker.Config{
 		DataDir:      dataDir,
 		Cores:        1,         // event loops; the default is one per CPU, at most 64

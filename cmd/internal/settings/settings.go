@@ -206,9 +206,9 @@ func buildSettings() []Setting {
 		stringSetting("peer_advertise", "", "host or host:port",
 			"address advertised to other brokers; taken from peer_listen, advertise or the host name if unset",
 			func(c *broker.Config) *string { return &c.Cluster.Advertise }),
-		enumSetting("auth", "tokens, or any on loopback until an identity exists",
+		enumSetting("auth", "tokens, but on loopback the broker's user and root need none until an identity exists",
 			"tokens authenticates clients by API key, token or certificate and enforces their "+
-				"permissions; any gives every client all permissions",
+				"permissions; any gives every client of every account all permissions until an identity exists",
 			func(c *broker.Config) *broker.AuthMode { return &c.Auth },
 			newEnumOption("tokens", broker.AuthTokens), newEnumOption("any", broker.AuthAny)),
 		number("session_max_age_seconds"),

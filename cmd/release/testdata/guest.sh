@@ -30,8 +30,12 @@ survives() {
 package() {
   local pid TIMEFORMAT='from dpkg --install to the first acknowledged record: %R s'
   time { dpkg --install /opt/*.deb && felix pub orders 1; }
-  runuser -u nobody felix pub orders 2
-  runuser -u nobody felix stream ls | grep orders
+  runuser -u felix felix pub orders 2
+  felix stream ls | grep orders
+  for command in 'pub orders 3 --transport tcp' 'pub orders 3 --transport quic' 'stream ls'; do
+    # shellcheck disable=SC2086 # the command has several words
+    { runuser -u nobody -- felix $command 2>&1 || true; } | grep 'runs as user 65534'
+  done
   felix top --once
   felixd reload
   systemd-analyze security --threshold 20 felixd >/tmp/exposure
