@@ -57,14 +57,13 @@ func TestAccessStateSurvivesRestart(t *testing.T) {
 	must(change(root, "t", key("a")))
 	check(t, "secured", f.state.HasAccessControl(), true)
 	must(change(root, "t", rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:a", Role: "role:admin"}}))
-	must(change(root, "t", key("b")))
-	rule := rbac.Change{Rule: &rbac.Rule{Subject: "key:b", Object: "stream:t/n/s", Action: "stream.publish"}}
+	rule := rbac.Change{Rule: &rbac.Rule{Subject: "cert:b", Object: "stream:t/n/s", Action: "stream.publish"}}
 	must(change(admin, "t", rule))
 	before := len(f.journal.entries)
 	must(change(admin, "t", rule))
 	check(t, "entries after a repeated change", len(f.journal.entries), before)
 	for _, tenant := range []string{"t", "u"} { // also as a principal of another tenant
-		other := rbac.Identity{Tenant: tenant, Principal: "key:b"}
+		other := rbac.Identity{Tenant: tenant, Principal: "cert:b"}
 		if err := change(other, "t", rule); !errors.Is(err, rbac.ErrForbidden) {
 			t.Errorf("%v: %v", other, err)
 		}
