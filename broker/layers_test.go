@@ -185,12 +185,15 @@ broker/api:            broker/rbac broker/health
                                  ~transaction/coordinator ~service/auth ~service ~kafka/groups/classic netio/loopread
                                  ~kafka/groups/consumer ~kafka/groups/share ~kafka/groups ~kafka/sharequeue
 ~admin/connections:              core/compat broker/rbac broker/api ~catalog ~cluster
+~admin/impact:                   core wal/record wal broker/health broker/api ~base/model ~shard/route ~shard
+                                 ~shard/inspect ~cache ~queue ~catalog
 ~admin:                          affinity/platform affinity/machine core/pace core/compat core wal/record wal netio/wire
                                  netio/sockets netio/flow fanout replicate replicate/placement broker/rbac broker/health
                                  broker/api ~base/model ~base/txn ~base/fair ~base/quota ~objstore/bucket ~shard/route
                                  ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
                                  ~cluster/mover ~cluster ~transaction/coordinator ~service/auth ~service/auth/jwks
                                  ~service ~kafka/groups core/silence ~admin/connections ~base/parallel ~backup
+                                 ~admin/impact
                                  netio/localpeer
 ~admin/printopenapi:             ~admin
 ~monitor:                        core/compat
@@ -214,6 +217,7 @@ broker:                          affinity/platform affinity affinity/machine cor
                                  ~backup/full ~backup/restore ~reclaim/compaction ~reclaim/tiering ~reclaim/diskguard
                                  ~reclaim/purge ~service/auth ~service/auth/jwks ~service ~flx ~kafka/groups ~kafka
                                  ~admin ~monitor broker/unstable netio/traffic netio/proxied ~admin/connections
+                                 ~admin/impact
                                  netio/localpeer
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest

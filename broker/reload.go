@@ -71,10 +71,12 @@ type reloader struct {
 	mu               sync.Mutex             // held while the configuration or the credential files are read
 	current          atomic.Pointer[Config] // validated, with defaults filled in
 	unappliedChanges atomic.Pointer[unappliedConfig]
+	defaultRetention defaultRetention
 }
 
 func newReloader(b *Broker) *reloader {
 	r := &reloader{environment: b.environment, broker: b}
+	r.defaultRetention.broker, r.defaultRetention.reloads = b, make(chan chan struct{})
 	r.current.Store(new(b.config.Config))
 	r.unappliedChanges.Store(new(unappliedConfig))
 	return r
@@ -89,7 +91,8 @@ func (r *reloader) currentConfig() *Config { return r.current.Load() }
 
 // Reload rereads the configuration (see ConfigSource), the certificates and the keys, and applies
 // all changes that do not need a restart. If anything is invalid, nothing changes and the error
-// lists every problem on its own line.
+// lists every problem on its own line. A lower default retention that would delete records waits for an operator's
+// confirmation, and the result has a note about it.
 func (b *Broker) Reload() (ReloadResult, error) { return b.reloader.reload() }
 
 func (r *reloader) reload() (ReloadResult, error) {
@@ -104,7 +107,15 @@ func (r *reloader) reload() (ReloadResult, error) {
 		r.log.Error("configuration rejected; nothing has changed", "error", err)
 		u.reloadErrors = strings.Split("a reload has failed: "+err.Error(), "\n")
 	} else {
+		changesRetention := plan.config.Log.Retention != r.currentConfig().Log.Retention
 		r.apply(&plan)
+		notice := r.defaultRetention.notice
+		if changesRetention {
+			notice = r.defaultRetention.afterReload
+		}
+		if text := notice(); text != "" {
+			plan.Notes = append(slices.Clone(plan.Notes), text)
+		}
 		r.log.Info("the configuration is reloaded", "changed", plan.Changed,
 			"pending_restart", plan.PendingRestart, "notes", plan.Notes)
 	}

@@ -12,6 +12,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
@@ -72,7 +73,7 @@ func TestReloadQuotas(t *testing.T) {
 	}
 }
 
-// A reloaded retention also applies to idle shards, whether they were created before or after a
+// A confirmed default retention also applies to idle shards, whether they were created before or after a
 // restart.
 func TestReloadRetention(t *testing.T) {
 	t.Parallel()
@@ -85,6 +86,10 @@ func TestReloadRetention(t *testing.T) {
 	config.Log.Retention.MaxAge, config.Groups.MaxInFlight = time.Second, 7
 	mustReload(t, b, "retention_seconds", "group_max_in_flight")
 	ctx := testContext(t)
+	confirm := func(model.Retention) model.Retention { return b.catalog.ConfiguredRetention() }
+	if err := b.catalog.UpdateAcceptedRetention(ctx, confirm); err != nil {
+		t.Fatal(err)
+	}
 	b.catalog.Streams.Each(func(s *shard.Stream) bool {
 		if n := queue.LimitsOf(s.Shards()[0]).MaxInFlight; n != 7 {
 			t.Errorf("%s lets groups have %d records", s.Config.Name, n)

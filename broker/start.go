@@ -245,6 +245,9 @@ func (b *Broker) startCores(ctx context.Context, state *catalog.State, outcome j
 	if err := b.createDefaultNamespace(ctx); err != nil {
 		return err
 	}
+	if err := b.reloader.defaultRetention.acceptAtFirstStart(ctx); err != nil {
+		return err
+	}
 	return b.membership.start(ctx, node, outcome)
 }
 
@@ -277,6 +280,7 @@ func (b *Broker) startServing() {
 	b.tasks.start(b.service.Budgets().Run)
 	b.listeners.start(b.tasks)
 	b.tasks.start(b.balancer.Run)
+	b.tasks.start(b.reloader.defaultRetention.run)
 }
 
 // maintenanceLoop runs the broker's periodic tasks until Close: it expires sessions, measures quota

@@ -213,6 +213,7 @@ func (r *reporter) currentFaults() (faults []health.Fault) {
 		add(health.ConfigNotApplied, *text+"; the previous version is still in use")
 	}
 	add(health.ConfigNotApplied, b.reloader.unappliedChanges.Load().reloadErrors...)
+	add(health.ConfigNotApplied, b.reloader.defaultRetention.notice())
 	if b.catalog.IsRetentionPaused() {
 		add(health.RetentionPaused, "retention is paused after a restore or a recovery")
 	}

@@ -131,7 +131,8 @@ type ResetPreview struct {
 }
 
 // A ShardResetPreview describes the effect of a reset in one shard. A native group can process records out of order, so
-// its counts are upper limits while it has unsettled records. Both are zero for a shard without a current offset.
+// RepeatedRecords is an upper limit while it has unsettled records. In a shard without a current offset, every record
+// counts as unprocessed.
 type ShardResetPreview struct {
 	ShardReset
 	SkippedRecords  uint64 `json:"skipped"`  // number of unprocessed records that the group will not receive

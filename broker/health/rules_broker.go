@@ -29,6 +29,11 @@ func checkConfigNotApplied(c *ruleEvaluation, b *Broker) {
 	}
 	texts, _ := c.matchingFaults(b)
 	switch {
+	case len(texts) == 1 && strings.HasPrefix(texts[0], heldRetentionPrefix):
+		p.Impact = "The previous default still applies, so the disks may fill sooner than planned."
+		p.Advice = "Give the streams that must keep their records a retention of their own, then run the command on " +
+			b.Name + ". Or revert the setting."
+		p.SuggestedCommand = resumeRetentionCommand
 	case texts != nil:
 		p.Advice = "Fix the error on that machine, then run `felixd reload`."
 		p.SuggestedCommand = "felixd config check"

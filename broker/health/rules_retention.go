@@ -78,6 +78,13 @@ func checkRetentionPinned(c *ruleEvaluation) {
 
 const resumeRetentionCommand = "felix storage resume-retention"
 
+const heldRetentionPrefix = "the lower default retention is not in effect until `" + resumeRetentionCommand +
+	"` confirms it. "
+
+// DescribeHeldRetention returns the text of a ConfigNotApplied fault for a default retention that would cause the
+// given losses.
+func DescribeHeldRetention(losses string) string { return heldRetentionPrefix + losses }
+
 func (b *Broker) isRetentionPaused() bool {
 	return slices.ContainsFunc(b.Faults, func(f Fault) bool { return f.Code == RetentionPaused })
 }

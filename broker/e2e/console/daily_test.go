@@ -120,16 +120,23 @@ func TestConsoleManagesStreams(t *testing.T) {
 	b.enter("[name=age]", "30 d\r") // a longer retention needs no confirmation
 	b.waitForText("dd", "30 d")
 	b.click("#change")
-	b.enter("[name=age]", "1 h\r")
-	b.waitForText("dialog", "from 30 d to 1 h")
+	b.enter("[name=age]", "1 h\r") // neither does a limit that deletes nothing
+	b.waitForText("dd", "|1 h")
+	b.click("#change")
+	b.enter("[name=age]", "30 d\r")
+	b.waitForText("dd", "30 d")
+	b.click("#change")
+	b.enter("[name=age]", "59 s\r")
+	b.waitForText("dialog", "deletes 501 records")
 	b.checkLayout("confirm-retention")
-	b.agree("deleted immediately", "\r") // Cancel has the focus
+	b.agree("cannot be undone", "\r") // Cancel has the focus
 	if got := settings().Retention.MaxAgeSeconds; got != 30*86400 {
 		t.Errorf("the retention is %d s after a cancellation", got)
 	}
 	b.click("#save")
-	b.agree("deleted immediately", "\t\r")
-	b.waitForText("dd", "|1 h")
+	b.agree("cannot be undone", "\t\r")
+	b.waitForText("dd", "|59 s")
+	s.want(200, "PATCH "+streams+"orders", `{"retention":{}}`)
 
 	recreate := func() {
 		s.want(204, "DELETE "+streams+"orders", "")
@@ -149,7 +156,7 @@ func TestConsoleManagesStreams(t *testing.T) {
 	b.waitForText("#notice", "was recreated")
 	b.visit("stream?stream=orders", "h2", "Shards1")
 	b.click("#delete")
-	b.agree("0 records", "orders\r")
+	b.agree("cannot be undone", "orders\r")
 	b.waitForText("main", "No streams are visible")
 	s.wantAudited("key:ann", "create_stream", "patch_stream", "patch_stream", "delete_stream")
 
@@ -226,7 +233,7 @@ func TestConsoleResetsGroups(t *testing.T) {
 	yesterday := time.Now().UTC().AddDate(0, 0, -1).Format("2006-01-02T15:04")
 	b.waitUntil("!!(document.querySelector('[name=time]').value = %q)", yesterday)
 	b.click("#preview")
-	b.waitForText("#changes td", "0|5|0|0|5|1|–|0|–|–")
+	b.waitForText("#changes td", "0|5|0|0|5|1|–|0|0|0")
 	b.click("#apply")
 	b.agree("receives 5 records again", "\t\r")
 	b.click("[role=status] a")

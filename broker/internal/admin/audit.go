@@ -37,6 +37,8 @@ func (s *Server) newAuditEvent(r *http.Request, action string) catalog.AuditEven
 type auditWriter struct {
 	http.ResponseWriter
 	isRead bool // the request changes nothing
+	// wasOnlyReviewed is set if review has answered the request, which withAudit then does not record.
+	wasOnlyReviewed bool
 	// errorStatus is the HTTP status of the error response, or 0 if there was no error.
 	errorStatus int
 	errorBody   api.Error
@@ -69,7 +71,7 @@ func (s *Server) withAudit(action string, handle http.HandlerFunc) http.HandlerF
 		handle(w, r)
 		o := w.(*auditWriter)
 		// A request that failed with a server error may have been applied in part.
-		if o.errorStatus != 0 && o.errorStatus < http.StatusInternalServerError {
+		if o.wasOnlyReviewed || o.errorStatus != 0 && o.errorStatus < http.StatusInternalServerError {
 			return
 		}
 		event := s.newAuditEvent(r, action)

@@ -101,7 +101,12 @@ func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
 			`to delete a key such as "..", use the query parameter key`, name)
 		return
 	}
-	writeNoContent(w, s.config.Catalog.Caches.Delete(r.Context(), tenant, namespace, name))
+	cache, err := s.findCache(r)
+	if err != nil {
+		writeFailure(w, err)
+	} else if s.reviewRemoval(w, r, cache) {
+		writeNoContent(w, s.config.Catalog.Caches.Delete(r.Context(), tenant, namespace, name))
+	}
 }
 
 // cacheWithStatsJSON describes a cache, including its entry counts if they can be collected

@@ -14,6 +14,7 @@ import (
 	"unicode/utf8"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/impact"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/queue"
@@ -54,6 +55,16 @@ func clearDeadLettersHandler(op queue.AdminOp) func(c *groupHandler) error {
 		}
 		if err != nil {
 			return err
+		}
+		count := func(_ context.Context, t *impact.Tally) error {
+			for _, letter := range letters {
+				t.AddDeadLetter(letter.Shard, letter.Offset)
+			}
+			t.RedrivesDeadLetters = op == queue.Redrive
+			return nil
+		}
+		if !c.review(count) {
+			return nil
 		}
 		found, err := c.admin().ClearDeadLetters(c.r.Context(), op, letters)
 		switch {

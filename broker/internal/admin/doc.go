@@ -146,6 +146,7 @@
 //   - A reset sends the previewed offsets back, so the broker stores no preview. "latest" or a time could
 //     resolve differently a second time. The query parameters incarnation and revision likewise tie a change
 //     to the stream or API key that the user has seen.
+//   - A request that deletes or skips data has a dry run, whose token limits the real request (package impact).
 //   - Unknown fields in a body are rejected. Ignoring a misspelled "retention" could lose records.
 //   - A stream or cache is durable unless the request sets durable to false. Such a request may ask for no
 //     fsync_mode, no quorum and no replicas. The on_slow of a durable stream defaults to catch_up.

@@ -11,6 +11,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/impact"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/queue"
@@ -328,6 +329,14 @@ func (c *groupHandler) resolveStarts(body *api.GroupRequest) (service.Starts, er
 
 // remove deletes the native group or the subscription.
 func (c *groupHandler) remove() error {
+	if isReviewed(c.r) {
+		if err := c.checkExists(); err != nil {
+			return err
+		}
+		if !c.review(func(ctx context.Context, t *impact.Tally) error { return t.AddGroup(ctx, c.stream, c.group) }) {
+			return nil
+		}
+	}
 	existed, err := c.admin().Delete(c.r.Context())
 	if err != nil || !existed {
 		return cmp.Or(err, c.newNotFoundError())

@@ -2,9 +2,12 @@ package admin
 
 import (
 	"cmp"
+	"context"
+	"errors"
 	"net/http"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/impact"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
@@ -82,13 +85,15 @@ func (c *namedHandler) resetSubscription() error {
 	if !readBody(c.w, c.r, &body) {
 		return nil
 	}
-	if !body.Create {
-		if err := c.checkExists(); err != nil {
-			return err
-		}
-	}
 	position := api.GroupRequest{Start: body.Start, Offset: body.Offset, Time: body.Time, Shard: body.Shard}
-	if err := c.seek(&position); err != nil {
+	isDone, err := c.resetToTarget(&position)
+	if body.Create && errors.Is(err, catalog.ErrNotFound) {
+		if !c.review(func(context.Context, *impact.Tally) error { return nil }) { // a new subscription skips nothing
+			return nil
+		}
+		isDone, err = true, c.seek(&position)
+	}
+	if err != nil || !isDone {
 		return err
 	}
 	return c.describeSubscription()

@@ -121,6 +121,9 @@ func (o *operation) openAPI(tag string) jsonObject {
 		}
 		responses[strconv.Itoa(status)] = response
 	}
+	if o.hasImpact() {
+		responses["202"] = describeBody("The result of a dry run", schemaOf(reflect.TypeFor[api.Impact]()))
+	}
 	parameters := []jsonObject{}
 	for _, p := range o.query {
 		parameters = append(parameters, jsonObject{

@@ -159,6 +159,9 @@ func (p *apiPage) writeOperations() {
 				fmt.Fprintf(p, "- Request body: %s\n", p.typeText(reflect.TypeOf(o.request)))
 			}
 			fmt.Fprintf(p, "- Response: %s\n", p.responseText(&o))
+			if o.hasImpact() {
+				fmt.Fprintf(p, "- Response to a dry run: 202, %s\n", p.typeText(reflect.TypeFor[api.Impact]()))
+			}
 		}
 	}
 }

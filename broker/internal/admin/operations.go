@@ -130,6 +130,7 @@ var operationGroups = []operationGroup{{
 		description: `Deletes the tenant with its namespaces, records, keys and permissions. If
 			the tenant's principals have permissions outside the tenant, the caller must have
 			those permissions too.`,
+		query:       impactParameters,
 		idempotence: idempotentDelete,
 	}, {
 		route:   "GET " + tenantPath + "/quota",
@@ -176,6 +177,7 @@ var operationGroups = []operationGroup{{
 		summary: "Delete a namespace",
 		description: `Deletes the namespace with all its streams and caches, even if they contain
 			data.`,
+		query:       impactParameters,
 		idempotence: idempotentDelete,
 	}},
 }, {
@@ -214,7 +216,7 @@ var operationGroups = []operationGroup{{
 			across that change. A smaller ~shards~, or a larger ~shards~ for a stream with keyed
 			state, fails with ~invalid_request~. An attempt to change ~stream~, ~kind~,
 			~durable~, ~region~ or ~routing~ fails with ~conflict~.`,
-		query:       []parameter{incarnationParameter},
+		query:       streamImpactParameters,
 		idempotence: idempotent,
 		request:     api.StreamRequest{},
 		response:    api.Stream{},
@@ -223,7 +225,7 @@ var operationGroups = []operationGroup{{
 		summary: "Delete a stream",
 		description: `Deletes the stream with its records and consumer groups, and ends its
 			subscriptions.`,
-		query:       []parameter{incarnationParameter},
+		query:       streamImpactParameters,
 		idempotence: idempotentDelete,
 	}, {
 		route:   "POST " + streamPath + "/trim",
@@ -232,6 +234,7 @@ var operationGroups = []operationGroup{{
 			shard or in every shard. Offsets are not reused. The shards are trimmed one after
 			another, and the error ~incomplete~ reports how many were done. An offset beyond the
 			end of any selected shard is rejected, and nothing is deleted.`,
+		query: streamImpactParameters,
 		idempotence: `Repeating the request is safe, except that ~all~ also deletes the records
 			that were published in the meantime.`,
 		request:  api.TrimRequest{},
@@ -350,12 +353,14 @@ var operationGroups = []operationGroup{{
 		route:       "DELETE " + streamPath + "/named-subscriptions/{name}",
 		summary:     "Delete a named subscription",
 		description: "Deletes the subscription's positions, and ends its subscriber.",
+		query:       streamImpactParameters,
 		idempotence: idempotentDelete,
 	}, {
 		route:   "POST " + streamPath + "/named-subscriptions/{name}/reset",
 		summary: "Reset a named subscription",
 		description: `Moves the subscription to the position in ~start~, ~offset~ or ~time~, and ends
 			its subscriber. It fails with ~not_found~ for a missing subscription, unless ~create~ is true.`,
+		query: streamImpactParameters,
 		idempotence: `Repeating the request moves the subscription again, which can repeat or skip
 			further records.`,
 		request:  api.ResetRequest{},
@@ -395,6 +400,7 @@ var operationGroups = []operationGroup{{
 		summary: "Delete a consumer group",
 		description: `Deletes the group's position and dead letters. The stream's records are
 			kept.`,
+		query:       streamImpactParameters,
 		idempotence: idempotentDelete,
 	}, {
 		route:   "GET " + groupPath + "/reset",
@@ -421,7 +427,7 @@ var operationGroups = []operationGroup{{
 		idempotence: `Repeating a request with ~shards~ is safe, unless it has ~ignore_current_offsets~: it fails
 			with ~conflict~ once the group has advanced from the new offsets. Repeating any other request moves the
 			group again, which can redeliver or skip further records.`,
-		query:    []parameter{incarnationParameter},
+		query:    streamImpactParameters,
 		request:  api.GroupResetRequest{},
 		response: api.Group{},
 	}, {
@@ -449,6 +455,7 @@ var operationGroups = []operationGroup{{
 		route:       "POST " + groupPath + "/dead-letters/redrive",
 		summary:     "Redrive dead letters",
 		description: `Returns one dead letter, or all of them, to the group for another delivery.`,
+		query:       streamImpactParameters,
 		idempotence: `Repeating a request for one offset fails with ~invalid_request~ once that
 			dead letter is gone. Repeating ~all~ acts on the dead letters that exist at that
 			time.`,
@@ -458,6 +465,7 @@ var operationGroups = []operationGroup{{
 		route:       "POST " + groupPath + "/dead-letters/discard",
 		summary:     "Discard dead letters",
 		description: "Deletes one dead letter, or all of them, without another delivery.",
+		query:       streamImpactParameters,
 		idempotence: `Repeating a request for one offset fails with ~invalid_request~ once that
 			dead letter is gone. Repeating ~all~ acts on the dead letters that exist at that
 			time.`,
@@ -505,6 +513,7 @@ var operationGroups = []operationGroup{{
 		description: `Deletes the cache with all its values and counters. Without a body that repeats the
 			name, it fails with ~invalid_request~, unless it comes from ~felixctl~.`,
 		request:     api.CacheDeletion{},
+		query:       impactParameters,
 		idempotence: idempotentDelete,
 	}},
 }, {
@@ -867,7 +876,9 @@ var operationGroups = []operationGroup{{
 		route:   "POST /v1/storage/resume-retention",
 		summary: "Resume retention after a restore",
 		description: `Ends the pause of retention, of compaction by key and of the expiry of Kafka offsets on
-			all brokers. The records beyond the limits of their streams are then deleted. It cannot be undone.`,
+			all brokers, and confirms a lower default retention in this broker's configuration. The records beyond the
+			limits of their streams are then deleted. It cannot be undone.`,
+		query:       impactParameters,
 		idempotence: idempotent,
 		response:    api.StorageReport{},
 	}, {

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/impact"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
@@ -57,11 +58,16 @@ func newGroupPosition(stream *shard.Stream, contents *wal.ShardContents) groupPo
 	}
 }
 
+// checkAnyGroup is like checkNativeGroup, but accepts Kafka groups.
+func (c *groupHandler) checkAnyGroup() error {
+	if isKafkaGroup(c.group) {
+		return nil
+	}
+	return c.checkNativeGroup()
+}
+
 // readPositions returns the group's position in each shard. It counts the members only for a Kafka group.
 func (c *groupHandler) readPositions() (positions []groupPosition, kafkaMembers int, err error) {
-	if err := c.checkNativeGroup(); err != nil && !isKafkaGroup(c.group) {
-		return nil, 0, err
-	}
 	contents, err := inspect.StreamContents(c.r.Context(), c.stream)
 	if err != nil {
 		return nil, 0, err
@@ -185,31 +191,43 @@ func (p *groupPosition) countRecords(ctx context.Context, s *shard.Shard, from, 
 	return inspect.CountRecords(ctx, s, from, to)
 }
 
+// countReset returns the number of records that the group skips and repeats in each shard of plan.
+func (c *groupHandler) countReset(plan []api.ShardReset, positions []groupPosition) ([]api.ShardResetPreview, error) {
+	ctx, shards := c.r.Context(), make([]api.ShardResetPreview, len(plan))
+	return shards, forEachConcurrently(ctx, len(plan), func(i int) (err error) {
+		entry, p, s := &shards[i], &positions[plan[i].Shard], c.stream.Shards()[plan[i].Shard]
+		entry.ShardReset = plan[i]
+		// Without a committed offset, a Kafka consumer may start at the oldest record.
+		from, to := p.start, record.Offset(entry.NewOffset)
+		if p.current != nil {
+			from = record.Offset(*p.current)
+		}
+		if from < min(to, p.reached) { // only a native group, which may have settled some of these records
+			entry.SkippedRecords, err = impact.CountSkipped(ctx, s, c.group, to)
+		} else {
+			entry.SkippedRecords, err = p.countRecords(ctx, s, from, to)
+		}
+		if err == nil {
+			entry.RepeatedRecords, err = p.countRecords(ctx, s, to, p.reached)
+		}
+		return err
+	})
+}
+
 func (c *groupHandler) previewReset() error {
 	target, err := parseResetTarget(c.r)
 	if err != nil {
 		return invalidf("%v", err)
 	}
+	if err := c.checkAnyGroup(); err != nil {
+		return err
+	}
 	plan, positions, members, err := c.planReset(target)
 	if err != nil {
 		return err
 	}
-	ctx := c.r.Context()
-	preview := api.ResetPreview{
-		Incarnation: uint64(c.stream.Incarnation()), Members: members, Shards: make([]api.ShardResetPreview, len(plan)),
-	}
-	err = forEachConcurrently(ctx, len(plan), func(i int) (err error) {
-		entry, p, s := &preview.Shards[i], &positions[plan[i].Shard], c.stream.Shards()[plan[i].Shard]
-		entry.ShardReset = plan[i]
-		if p.current == nil {
-			return nil
-		}
-		entry.SkippedRecords, err = p.countRecords(ctx, s, record.Offset(*p.current), record.Offset(entry.NewOffset))
-		if err == nil {
-			entry.RepeatedRecords, err = p.countRecords(ctx, s, record.Offset(entry.NewOffset), p.reached)
-		}
-		return err
-	})
+	preview := api.ResetPreview{Incarnation: uint64(c.stream.Incarnation()), Members: members}
+	preview.Shards, err = c.countReset(plan, positions)
 	if !isKafkaGroup(c.group) {
 		counted := []api.Group{{Group: c.group}}
 		c.countMembers(counted)
@@ -226,54 +244,69 @@ func (c *groupHandler) reset() error {
 		return nil
 	}
 	target := api.GroupRequest{Start: body.Start, Offset: body.Offset, Time: body.Time, Shard: body.Shard}
-	var err error
 	switch {
 	case countPositions(&target) > 1:
-		err = invalidf("%v", errAmbiguousPosition)
-	case len(body.Shards) == 0:
-		err = c.resetToTarget(&target)
-	case target != api.GroupRequest{}:
-		err = invalidf("shards cannot be combined with start, offset, time or shard; give only one kind of position")
-	default:
-		err = c.applyPreview(&body)
+		return invalidf("%v", errAmbiguousPosition)
+	case len(body.Shards) > 0 && target != api.GroupRequest{}:
+		return invalidf("shards cannot be combined with start, offset, time or shard; give only one kind of position")
 	}
-	if err != nil {
+	var isDone bool
+	err := c.checkAnyGroup()
+	switch {
+	case err != nil:
+	case len(body.Shards) == 0:
+		isDone, err = c.resetToTarget(&target)
+	default:
+		isDone, err = c.applyPreview(&body)
+	}
+	if err != nil || !isDone {
 		return err
 	}
 	return c.describe()
 }
 
-// resetToTarget moves the group regardless of its current position.
-func (c *groupHandler) resetToTarget(target *api.GroupRequest) error {
-	if isKafkaGroup(c.group) {
-		plan, positions, _, err := c.planReset(target)
-		if err != nil {
-			return err
+// resetToTarget moves an existing group or subscription regardless of its current position. If it returns false
+// without an error, review has responded.
+func (c *groupHandler) resetToTarget(target *api.GroupRequest) (isDone bool, _ error) {
+	if !isKafkaGroup(c.group) && !isReviewed(c.r) {
+		if err := c.checkExists(); err != nil {
+			return false, err
 		}
-		return c.resetKafkaGroup(&api.GroupResetRequest{Shards: plan, IgnoreCurrentOffsets: true}, positions)
+		return true, c.seek(target)
 	}
-	if err := c.checkNativeGroup(); err != nil {
-		return err
+	plan, positions, _, err := c.planReset(target)
+	if err != nil {
+		return false, err
 	}
-	if err := c.checkExists(); err != nil {
-		return err
-	}
-	return c.seek(target)
+	return c.applyPlan(&api.GroupResetRequest{Shards: plan, IgnoreCurrentOffsets: true}, positions)
 }
 
-// applyPreview moves the group to the offsets in body.Shards.
-func (c *groupHandler) applyPreview(body *api.GroupResetRequest) error {
+// applyPreview moves the group to the offsets in body.Shards. Its results are those of resetToTarget.
+func (c *groupHandler) applyPreview(body *api.GroupResetRequest) (isDone bool, _ error) {
 	positions, _, err := c.readPositions()
 	if err == nil {
 		err = checkResets(body.Shards, positions)
 	}
-	switch {
-	case err != nil:
-		return err
-	case isKafkaGroup(c.group):
-		return c.resetKafkaGroup(body, positions)
+	if err != nil {
+		return false, err
 	}
-	return c.resetNativeGroup(body, positions)
+	return c.applyPlan(body, positions)
+}
+
+// applyPlan is the part of applyPreview that follows the validation.
+func (c *groupHandler) applyPlan(body *api.GroupResetRequest, positions []groupPosition) (isDone bool, _ error) {
+	count := func(_ context.Context, t *impact.Tally) error {
+		shards, err := c.countReset(body.Shards, positions)
+		t.AddReset(shards)
+		return err
+	}
+	switch {
+	case !c.review(count):
+		return false, nil
+	case isKafkaGroup(c.group):
+		return true, c.resetKafkaGroup(body, positions)
+	}
+	return true, c.resetNativeGroup(body, positions)
 }
 
 func checkResets(resets []api.ShardReset, positions []groupPosition) error {

@@ -6,6 +6,8 @@ import (
 	"net/http"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/impact"
+	"felix/broker/internal/base/model"
 )
 
 // Storage reports and purges the storage of all brokers. The methods are those of purge.Manager.
@@ -21,13 +23,25 @@ func (s *Server) registerStorageRoutes() {
 		writeJSON(w, http.StatusOK, s.storageReport(r.Context()))
 	})
 	s.registerRoute("POST /v1/storage/purge", s.withAudit("compact_storage", s.purgeStorage))
-	s.registerRoute("POST /v1/storage/resume-retention", func(w http.ResponseWriter, r *http.Request) {
-		if err := s.config.Catalog.ResumeRetention(r.Context()); err != nil {
-			writeFailure(w, err)
-			return
-		}
-		writeJSON(w, http.StatusOK, s.storageReport(r.Context()))
-	})
+	s.registerRoute("POST /v1/storage/resume-retention", s.resumeRetention)
+}
+
+func (s *Server) resumeRetention(w http.ResponseWriter, r *http.Request) {
+	c := s.config.Catalog
+	configured := c.ConfiguredRetention()
+	count := func(ctx context.Context, t *impact.Tally) error { return t.AddPendingRetention(ctx, c, configured) }
+	if !review(w, r, s.config.Health, count) {
+		return
+	}
+	err := c.UpdateAcceptedRetention(r.Context(), func(model.Retention) model.Retention { return configured })
+	if err == nil {
+		err = c.ResumeRetention(r.Context())
+	}
+	if err != nil {
+		writeFailure(w, err)
+		return
+	}
+	writeJSON(w, http.StatusOK, s.storageReport(r.Context()))
 }
 
 func (s *Server) storageReport(ctx context.Context) api.StorageReport {

@@ -7,10 +7,12 @@ import (
 	"fmt"
 	"math"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/impact"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/catalog"
@@ -103,6 +105,9 @@ func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	patch.Target = current
+	if !s.reviewPatch(w, r, patch) {
+		return
+	}
 	stream, err := s.config.Catalog.Streams.Patch(r.Context(), tenant, namespace, name, patch)
 	if err == nil && patch.Shards != nil {
 		err = s.config.Service.ExtendGroups(r.Context(), stream, "")
@@ -116,10 +121,11 @@ func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) deleteStream(w http.ResponseWriter, r *http.Request) {
 	stream, err := s.findStream(r)
-	if err == nil {
-		err = s.config.Catalog.DeleteTopic(r.Context(), stream)
+	if err != nil {
+		writeFailure(w, err)
+	} else if s.reviewRemoval(w, r, stream) {
+		writeNoContent(w, s.config.Catalog.DeleteTopic(r.Context(), stream))
 	}
-	writeNoContent(w, err)
 }
 
 func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
@@ -173,8 +179,17 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 			return
 		}
 	}
+	ends := slices.Repeat([]record.Offset{below}, len(shards))
+	count := func(ctx context.Context, t *impact.Tally) (err error) {
+		t.Identify(stream.ID, stream.Incarnation())
+		ends, err = t.AddTrim(ctx, shards, below, micros)
+		return err
+	}
+	if !review(w, r, s.config.Health, count) {
+		return
+	}
 	for i, shard := range shards {
-		if err := trimShard(ctx, shard, below, micros); err != nil {
+		if err := trimShard(ctx, shard, ends[i], micros); err != nil {
 			// A trim that timed out or lost its leader may still take effect.
 			progress := fmt.Sprintf("%d of %d shards were trimmed, and shard %d may have been",
 				i, len(shards), shard.Index())

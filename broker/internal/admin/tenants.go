@@ -27,10 +27,11 @@ func (s *Server) getTenant(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) deleteTenant(w http.ResponseWriter, r *http.Request) {
 	err := s.config.Catalog.Access.Tenant(r.PathValue("tenant")).AuthorizeDeletion(callerOf(r).grants)
-	if err == nil {
-		err = s.config.Catalog.DeleteTenant(r.Context(), r.PathValue("tenant"))
+	if err != nil {
+		writeFailure(w, err)
+	} else if s.reviewContainerRemoval(w, r) {
+		writeNoContent(w, s.config.Catalog.DeleteTenant(r.Context(), r.PathValue("tenant")))
 	}
-	writeNoContent(w, err)
 }
 
 func (s *Server) listNamespaces(w http.ResponseWriter, r *http.Request) {
@@ -54,7 +55,9 @@ func (s *Server) getNamespace(w http.ResponseWriter, r *http.Request) {
 }
 
 func (s *Server) deleteNamespace(w http.ResponseWriter, r *http.Request) {
-	writeNoContent(w, s.config.Catalog.DeleteNamespace(r.Context(), r.PathValue("tenant"), r.PathValue("namespace")))
+	if s.reviewContainerRemoval(w, r) {
+		writeNoContent(w, s.config.Catalog.DeleteNamespace(r.Context(), r.PathValue("tenant"), r.PathValue("namespace")))
+	}
 }
 
 func tenantJSON(t catalog.Tenant) api.Tenant {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 
+	"felix/broker/internal/base/model"
 	"felix/core/compat"
 )
 
@@ -13,10 +14,15 @@ import (
 // A restore keeps the cluster version of its backup, so the pause must exist in every version. It is therefore stored
 // under entry.Optional, in entries whose ops all builds know. A build without compat.WithSafeRestores ignores the pause,
 // and omits it from its snapshots. Once that version is finalized, no such build can be a member.
+//
+// The same place stores the accepted default retention, which is the lowest default that may take effect. It is
+// unlimited at first, so a catalog that has lost the value deletes nothing. A broker raises it to its configured
+// default without asking, and lowers it only if that deletes no records or an operator resumes retention.
 
 // optionalFields is the part of entry.Optional that this build knows.
 type optionalFields struct {
-	IsRetentionPaused *bool `json:"retention_paused,omitempty"`
+	IsRetentionPaused *bool            `json:"retention_paused,omitempty"`
+	AcceptedRetention *model.Retention `json:"default_retention,omitempty"`
 }
 
 func encodeRetentionPause(isPaused bool) json.RawMessage {
@@ -31,18 +37,31 @@ func (st *State) pauseRetention() {
 // applyOptional applies the known keys of an entry.Optional. It ignores any other content, as older builds do.
 func (st *State) applyOptional(encoded json.RawMessage) {
 	var fields optionalFields
-	if len(encoded) > 0 && json.Unmarshal(encoded, &fields) == nil && fields.IsRetentionPaused != nil {
+	if len(encoded) == 0 || json.Unmarshal(encoded, &fields) != nil {
+		return
+	}
+	if fields.IsRetentionPaused != nil {
 		st.isRetentionPaused = *fields.IsRetentionPaused
 		st.wasRestored = true
 	}
+	if fields.AcceptedRetention != nil {
+		st.acceptedRetention = *fields.AcceptedRetention
+	}
 }
 
-// storedOptional returns the entry.Optional that recreates the pause, or the fact that it has ended, in a snapshot.
+// storedOptional returns the entry.Optional that recreates the fields of this file in a snapshot.
 func (st *State) storedOptional() json.RawMessage {
-	if !st.isRetentionPaused && !st.wasRestored {
+	var fields optionalFields
+	if st.isRetentionPaused || st.wasRestored {
+		fields.IsRetentionPaused = &st.isRetentionPaused
+	}
+	if st.acceptedRetention != (model.Retention{}) {
+		fields.AcceptedRetention = &st.acceptedRetention
+	}
+	if fields == (optionalFields{}) {
 		return nil
 	}
-	return encodeRetentionPause(st.isRetentionPaused)
+	return mustMarshalJSON(fields)
 }
 
 // publishRetentionPause runs before the hosts have any shard, and after each change of the state.
@@ -50,11 +69,16 @@ func (c *Catalog) publishRetentionPause() {
 	for _, host := range c.cfg.Hosts {
 		host.IsRetentionPaused.Store(c.state.isRetentionPaused)
 		host.WasRestored.Store(c.state.wasRestored)
+		host.AcceptedRetention.Store(new(c.state.acceptedRetention))
 	}
 }
 
 // IsRetentionPaused reports whether retention and compaction by key are paused on this broker. It does not block.
 func (c *Catalog) IsRetentionPaused() bool { return c.cfg.Hosts[0].IsRetentionPaused.Load() }
+
+// ConfiguredRetention returns the default retention in this broker's configuration. StreamDefaults has the default that
+// is in effect. It does not block.
+func (c *Catalog) ConfiguredRetention() model.Retention { return c.cfg.Hosts[0].ConfiguredRetention() }
 
 // ResumeRetention ends the pause on all brokers. It blocks on the disk, and in a cluster on the quorum.
 func (c *Catalog) ResumeRetention(ctx context.Context) error {
@@ -65,6 +89,19 @@ func (c *Catalog) ResumeRetention(ctx context.Context) error {
 			return nil, nil
 		}
 		return &entry{Op: opAudit, Optional: encodeRetentionPause(false)}, nil
+	}, nil)
+	return err
+}
+
+// UpdateAcceptedRetention replaces the accepted default retention with the result of update, which runs under the
+// catalog's mutex. It blocks like ResumeRetention.
+func (c *Catalog) UpdateAcceptedRetention(ctx context.Context, update func(model.Retention) model.Retention) error {
+	_, err := c.execute(ctx, func() (*entry, error) {
+		next := update(c.state.acceptedRetention)
+		if next == c.state.acceptedRetention {
+			return nil, nil
+		}
+		return &entry{Op: opAudit, Optional: mustMarshalJSON(optionalFields{AcceptedRetention: &next})}, nil
 	}, nil)
 	return err
 }

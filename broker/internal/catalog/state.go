@@ -75,6 +75,8 @@ type State struct {
 	isRetentionPaused bool // see retention.go
 	wasRestored       bool // retention has been paused or resumed at some time
 
+	acceptedRetention model.Retention // see retention.go
+
 	// hasAccessControl is set by the first access change other than a quota, and is never cleared.
 	hasAccessControl bool
 	// accessIsShared is set once other goroutines may hold the tenants' access states. A change then

@@ -90,6 +90,8 @@ type Host struct {
 	// WasRestored is set if the data comes from a backup, and so may have times from other machines. The catalog
 	// sets it.
 	WasRestored atomic.Bool
+	// AcceptedRetention is the lowest default retention that may take effect. The catalog sets it. Nil allows any.
+	AcceptedRetention atomic.Pointer[model.Retention]
 	// HasOutdatedSettings is set while this broker's catalog may have missed a change. Retention and compaction by key
 	// then wait, because that change may protect the records. Package cluster sets it.
 	HasOutdatedSettings atomic.Bool

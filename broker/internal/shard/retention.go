@@ -18,19 +18,31 @@ const retentionInterval = time.Second
 // default lease. A record can expire during the wait for earlier records, so it is deleted at most two waits late.
 const minRetryWait, maxRetryWait = time.Minute, 5 * time.Minute
 
-// DefaultRetention returns the broker's current default limits for durable shards. Any goroutine may call it.
-func (h *Host) DefaultRetention() model.Retention { return h.limits.Load().retention }
+// ConfiguredRetention returns the default limits in the broker's configuration. Any goroutine may call it.
+func (h *Host) ConfiguredRetention() model.Retention { return h.limits.Load().retention }
 
-// Retention returns the shard's effective limits. The host's defaults apply only to a durable shard. Any goroutine
-// may call it.
+// DefaultRetention returns the default limits that are in effect for durable shards. They are never below
+// Host.AcceptedRetention. Any goroutine may call it.
+func (h *Host) DefaultRetention() model.Retention {
+	if accepted := h.AcceptedRetention.Load(); accepted != nil {
+		return h.ConfiguredRetention().Longest(*accepted)
+	}
+	return h.ConfiguredRetention()
+}
+
+// Retention returns the shard's effective limits. Any goroutine may call it.
 func (s *Shard) Retention() wal.Retention {
-	settings := s.stream.settings.Load()
+	return s.stream.RetentionWith(s.stream.settings.Load(), s.host.DefaultRetention())
+}
+
+// RetentionWith returns the limits that the stream has with the given settings. The defaults apply only to a durable
+// stream.
+func (s *Stream) RetentionWith(settings *model.Settings, defaults model.Retention) wal.Retention {
 	if settings.Compaction.Policy == model.CleanupCompact {
 		return wal.Retention{}
 	}
-	var defaults model.Retention
-	if s.log != nil {
-		defaults = s.host.DefaultRetention()
+	if !s.Config.Durable {
+		defaults = model.Retention{}
 	}
 	return settings.Retention.Effective(defaults)
 }
@@ -69,8 +81,11 @@ func (c *retentionChecker) needsRetentionCheck(s *Shard) bool {
 	}
 	// false for a cache, whose start and appended stay 0; compaction trims it
 	if s.log != nil {
+		// The configured default counts, so that retention starts as soon as that default is accepted.
+		settings := s.stream.settings.Load()
 		return !s.deleted && s.ServedLocally() && s.log.startOffset < s.appended &&
-			(s.Retention() != (wal.Retention{}) || s.stream.settings.Load().Retention.SettledGroups != "")
+			(s.stream.RetentionWith(settings, s.host.ConfiguredRetention()) != (wal.Retention{}) ||
+				settings.Retention.SettledGroups != "")
 	}
 	return s.Retention().MaxAge > 0 && s.ring.MemoryBytes() > 0
 }

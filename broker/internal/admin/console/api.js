@@ -11,7 +11,7 @@ export function queryString(params) {
 let loadedVersion
 
 // request sends a request and returns the response if it is successful. Otherwise it throws an error, which
-// has a status field if the broker responded.
+// has the fields status and reason if the broker responded.
 export async function request(path, {body, headers, method = body ? 'POST' : 'GET', signal} = {}) {
   const response = await fetch(path, {
     method,
@@ -25,9 +25,10 @@ export async function request(path, {body, headers, method = body ? 'POST' : 'GE
   const served = response.headers.get('Felix-Console')
   if (served && served !== (loadedVersion ??= served)) location.reload()
   if (response.ok) return response
-  const {message} = await response.json().catch(() => ({}))
+  const {message, reason} = await response.json().catch(() => ({}))
   throw Object.assign(new Error(message ?? `The broker returned status ${response.status}`), {
     status: response.status,
+    reason,
   })
 }
 

@@ -1,13 +1,13 @@
 // Pages for consumer groups: a list with one row per group, and a single group with its dead letters.
 
-import {fetchJSON, queryString, rawOffset} from './api.js'
+import {fetchJSON, queryString, rawOffset, request} from './api.js'
+import {sendConfirmed} from './impact.js'
 import {kafkaGroupView, loadKafkaGroup} from './kafka_group.js'
 import {formatPayload, groupPath, headerPairs, keyOf, payloadPreview} from './messages.js'
 import {groupTable, isKafkaGroup, oldestAge} from './metrics.js'
 import {listParams, searchBox} from './pages.js'
 import {problemGroups} from './problems.js'
 import {
-  confirmAction,
   definitionList,
   emptyMessage,
   formatCount,
@@ -68,21 +68,28 @@ const loadDeadLetters = page =>
     return {...list, items: list.items.map(shorten)}
   })
 
-// changeDeadLetters redrives or discards a dead letter, or all dead letters if letter is omitted.
-async function changeDeadLetters(page, verb, letter) {
+// changeDeadLetters redrives or discards a dead letter, or all dead letters if letter is omitted. The group can have
+// more dead letters than the page lists, so the broker counts them.
+function changeDeadLetters(page, verb, letter) {
   const subject = letter ? `the dead letter at offset ${letter.offset} of shard ${letter.shard}` : 'all dead letters'
-  const question =
-    verb === 'discard'
-      ? {title: `Discard ${subject}?`, consequences: ['This cannot be undone.'], verb: 'Discard'}
-      : !letter && {title: `Redrive ${subject}?`, consequences: ['The group receives them again.'], verb: 'Redrive'}
-  if (question && !(await confirmAction(question))) return
+  const isDiscard = verb === 'discard',
+    title = isDiscard ? 'Discard' : 'Redrive'
+  const question = {
+    title: `${title} ${subject}?`,
+    withLosses: [!letter && 'That includes those that this page does not list.', isDiscard && 'This cannot be undone.'],
+    verb: title,
+  }
   page.runAction('changed', async () => {
-    const body = letter ? {shard: letter.shard, offset: rawOffset(letter.offset)} : {all: true}
-    const {changed} = await fetchJSON(`${groupPath(page)}/dead-letters/${verb}`, {body}).finally(() => {
+    const path = `${groupPath(page)}/dead-letters/${verb}`,
+      body = letter ? {shard: letter.shard, offset: rawOffset(letter.offset)} : {all: true}
+    const sent = letter && !isDiscard ? request(path, {body}) : sendConfirmed(path, {body}, question)
+    const response = await sent.finally(() => {
       page.inspected = undefined
       loadDeadLetters(page)
     })
-    return `${verb === 'discard' ? 'Discarded' : 'Redrove'} ${formatCount(changed, 'dead letter')}.`
+    if (!response) return undefined
+    const {changed} = await response.json()
+    return `${isDiscard ? 'Discarded' : 'Redrove'} ${formatCount(changed, 'dead letter')}.`
   })
 }
 

@@ -77,6 +77,8 @@ async function apply(page, ignoresMoves) {
     title: `Reset ${group} on ${stream}?`,
     consequences: [
       `The group skips ${total(shards, 'skipped')} and receives ${total(shards, 'repeated')} again.`,
+      shards.some(s => s.current_offset === undefined) &&
+        'In a partition without a committed offset, every record counts as unread.',
       ignoresMoves && 'These numbers change if the group has moved since the preview.',
       !isKafkaGroup(group) && 'Its consumers lose their leases. Its dead letters are kept.',
     ],
@@ -119,7 +121,6 @@ function previewPager(page, count) {
 function previewView(page) {
   const {members, shards} = page.preview,
     isKafka = isKafkaGroup(page.params.group)
-  const counted = field => s => (s.current_offset === undefined ? emptyCell() : formatNumber(s[field]))
   return [
     h('h2', 'Preview'),
     definitionList([
@@ -127,7 +128,7 @@ function previewView(page) {
       ['Repeated', total(shards, 'repeated')],
       ['Members', formatNumber(members)],
     ]),
-    !isKafka && h('p.soft', 'While the group has unsettled records, these numbers are upper limits.'),
+    !isKafka && h('p.soft', 'While the group has unsettled records, the number of repeated records is an upper limit.'),
     isKafka && members > 0
       ? h(
           'p.soon',
@@ -147,8 +148,8 @@ function previewView(page) {
         [shardNoun(page), 'left', s => s.shard],
         ['Current offset', 'offset', s => s.current_offset ?? emptyCell()],
         ['New offset', 'offset', s => s.new_offset],
-        ['Skipped', 'offset', counted('skipped')],
-        ['Repeated', 'offset', counted('repeated')],
+        ['Skipped', 'offset', s => formatNumber(s.skipped)],
+        ['Repeated', 'offset', s => formatNumber(s.repeated)],
       ],
       shards.slice(page.previewSkip, page.previewSkip + rowsPerPage),
       s => s.shard,

@@ -1,6 +1,7 @@
 // The page of one stream, with its charts and the offsets of its shards.
 
-import {parseJSON, queryString, request} from './api.js'
+import {parseJSON, request} from './api.js'
+import {sendConfirmed} from './impact.js'
 import {streamPath} from './messages.js'
 import {
   compactionFacts,
@@ -14,7 +15,6 @@ import {
 import {problemGroups} from './problems.js'
 import {loadTrend, trendCharts} from './trend.js'
 import {
-  confirmAction,
   definitionList,
   emptyMessage,
   formatBytes,
@@ -47,19 +47,17 @@ const charts = [
   {name: 'lag', title: 'Maximum time lag', unit: 'seconds', field: 'lag_seconds'},
 ]
 
-async function deleteStream(page) {
-  const {stream: name, incarnation, contents} = page.details
-  const records = contents ? formatCount(contents.records, 'record') : 'records'
-  const agreed = await confirmAction({
+function deleteStream(page) {
+  const {stream: name, incarnation} = page.details
+  const question = {
     title: `Delete the stream ${page.params.stream}?`,
-    consequences: [`This deletes its ${records} and the positions of its consumer groups. It cannot be undone.`],
+    consequences: ['The stream and the positions of its consumer groups are deleted. This cannot be undone.'],
     verb: 'Delete',
     typed: name,
-  })
-  if (!agreed) return
+  }
   page.runAction('deleted', async () => {
-    await request(streamPath(page) + queryString({incarnation}), {method: 'DELETE'})
-    location.hash = href('streams')
+    if (await sendConfirmed(streamPath(page), {method: 'DELETE', params: {incarnation}}, question))
+      location.hash = href('streams')
   })
 }
 

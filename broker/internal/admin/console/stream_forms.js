@@ -1,11 +1,11 @@
 // The forms that create a stream and change its settings. The broker validates the values.
 
-import {queryString, request} from './api.js'
+import {request} from './api.js'
+import {sendConfirmed} from './impact.js'
 import {namespacePath, streamPath} from './messages.js'
 import {fetchStream} from './stream.js'
 import {
   choice,
-  confirmAction,
   field,
   form,
   h,
@@ -76,30 +76,20 @@ function changesOf(stream, values) {
   return body
 }
 
-// risksOf describes the changes that delete records or cannot be undone.
-function risksOf(stream, values) {
-  const before = valuesOf(stream)
-  const lowered = (name, units, subject) => {
-    if (!(name in values)) return false
-    const from = parseLimit(before[name], units),
-      to = parseLimit(values[name], units)
-    // The broker's default may be any value, so a change from or to it can lower the limit.
-    if (from === to || to === Infinity || to > from) return false
-    const describe = text => text.trim() || 'the broker’s default'
-    const change = `${subject} changes from ${describe(before[name])} to ${describe(values[name])}.`
-    return `${change} Records beyond the new limit are deleted immediately.`
-  }
-  const gains = part => values.policy?.includes(part) && !before.policy.includes(part)
-  return [
-    lowered('age', ageUnits, 'The maximum age'),
-    lowered('size', sizeUnits, 'The maximum size per shard'),
-    gains('compact') && 'Compaction deletes every record that has a later record with the same key.',
-    gains('delete') && 'Retention starts to delete old records, even the latest record of a key.',
-    +values.shards > stream.shards &&
-      `The stream grows from ${stream.shards} to ${values.shards} shards and can never shrink. ` +
-        'The records of a key are not ordered across this change.',
-  ].filter(Boolean)
-}
+/**
+ * growthWarnings describes the addition of shards, which cannot be undone.
+ *
+ * @param {{shards: number}} stream
+ * @param {{shards?: number}} body
+ * @returns {string[]}
+ */
+const growthWarnings = (stream, body) =>
+  body.shards > stream.shards
+    ? [
+        `The stream grows from ${stream.shards} to ${body.shards} shards and can never shrink. ` +
+          'The records of a key are not ordered across this change.',
+      ]
+    : []
 
 function settingFields(stream) {
   const values = valuesOf(stream)
@@ -185,19 +175,22 @@ export const newStream = {
 
 async function saveSettings(page, values) {
   const {details, params} = page
-  const body = changesOf(details, values),
-    consequences = risksOf(details, values)
-  const question = {title: `Change the stream ${params.stream}?`, consequences, verb: 'Change'}
-  if (consequences.length && !(await confirmAction(question))) return
+  const body = changesOf(details, values)
   if (body.retention || body.compaction) {
-    // The request and its confirmation are based on the limits that the form has loaded.
+    // The request is based on the limits that the form has loaded.
     const limitsOf = s => JSON.stringify([s.retention, s.compaction?.policy])
     const current = await fetchStream(page)
     if (current.incarnation === details.incarnation && limitsOf(current) !== limitsOf(details))
       throw new Error('The retention was changed after this form was loaded. Reload the page')
   }
-  await request(streamPath(page) + queryString({incarnation: details.incarnation}), {method: 'PATCH', body})
-  location.hash = href('stream', {stream: params.stream})
+  const question = {
+    title: `Change the stream ${params.stream}?`,
+    consequences: growthWarnings(details, body),
+    withLosses: ['The new settings also apply to all later records. This cannot be undone.'],
+    verb: 'Change',
+  }
+  const options = {method: 'PATCH', body, params: {incarnation: details.incarnation}}
+  if (await sendConfirmed(streamPath(page), options, question)) location.hash = href('stream', {stream: params.stream})
 }
 
 export const editStream = {
