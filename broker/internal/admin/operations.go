@@ -538,7 +538,7 @@ var operationGroups = []operationGroup{{
 		route:   "POST " + tenantPath + "/rbac/policies",
 		summary: "Add a rule",
 		description: `Allows a subject an action on an object. The standard roles cannot be
-			changed.`,
+			changed. The subject's key, user or issuer must exist.`,
 		idempotence: idempotentCreate,
 		request:     rbac.Rule{},
 		response:    rbac.Rule{},
@@ -561,7 +561,8 @@ var operationGroups = []operationGroup{{
 		route:   "POST " + tenantPath + "/rbac/groupings",
 		summary: "Add a role binding",
 		description: `Gives the subject in ~user~ a role, such as ~role:publisher~. A binding
-			that would create a cycle of roles fails with ~invalid_request~.`,
+			that would create a cycle of roles fails with ~invalid_request~. The subject's key, user or
+			issuer must exist.`,
 		idempotence: idempotentCreate,
 		request:     rbac.RoleBinding{},
 		response:    rbac.RoleBinding{},
@@ -675,8 +676,8 @@ var operationGroups = []operationGroup{{
 	}, {
 		route:   "DELETE " + tenantPath + "/users/{user}",
 		summary: "Delete a user",
-		description: `Deletes the user's credentials and closes its connections. As in Kafka, its
-			permissions remain.`,
+		description: `Deletes the user with its roles, rules and quota, closes its connections, and ends
+			its transactions and leases.`,
 		idempotence: idempotentDelete,
 	}, {
 		route:   "POST " + tenantPath + "/token/exchange",
@@ -693,7 +694,7 @@ var operationGroups = []operationGroup{{
 		route:   "POST " + tenantPath + "/token/refresh",
 		summary: "Refresh a felix token",
 		description: `Exchanges the refresh token in the body for a new felix token and a new
-			refresh token.`,
+			refresh token. Both expire at the latest with the provider's token that began the login.`,
 		idempotence: `If the response is lost or has the status 503, you may repeat the request
 			once within 30 seconds. Any other reuse of a refresh token revokes all tokens of the same login.`,
 		request:  api.RefreshRequest{},
@@ -717,7 +718,7 @@ var operationGroups = []operationGroup{{
 	}, {
 		route:       "DELETE " + tenantPath + "/idp-issuers/{issuer}",
 		summary:     "Remove an identity provider",
-		description: "Stops trusting the provider. Its users lose access immediately.",
+		description: "Stops trusting the provider, and deletes the permissions of its groups. Its users lose access immediately.",
 		idempotence: idempotentDelete,
 	}, {
 		route:   "POST " + tenantPath + "/idp-issuers/{issuer}/test",
