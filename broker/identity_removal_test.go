@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http"
 	"net/url"
 	"strings"
 	"testing"
@@ -171,6 +172,46 @@ func TestRemovalAbortsTheTransactionOfAnIdentity(t *testing.T) {
 			f.must(f.administer("GET "+removalNamespace+"/transactions/app", "", &shown))
 			if shown.State != test.want {
 				t.Errorf("the transaction is in the state %s, want %s", shown.State, test.want)
+			}
+		})
+	}
+}
+
+func TestRemovalEndsTheLeasesOfAnIdentity(t *testing.T) {
+	const group = removalNamespace + "/streams/kept/groups/g"
+	claim := func(f *absenceTest, broker, name string, leaseMillis uint32) []api.Job {
+		var response api.ClaimResponse
+		request := api.ClaimRequest{LeaseMillis: leaseMillis, WaitMillis: 5000}
+		f.must(f.call(broker, keyOf(name), http.MethodPost, group+"/claim", request, &response))
+		return response.Jobs
+	}
+	for name, hold := range map[string]func(f *absenceTest, name string){
+		"HTTP":      func(f *absenceTest, name string) { claim(f, "a", name, 3_600_000) },
+		"forwarded": func(f *absenceTest, name string) { claim(f, "c", name, 3_600_000) },
+		"extended": func(f *absenceTest, name string) {
+			request := api.ExtendRequest{Receipt: claim(f, "c", name, 1000)[0].Receipt, LeaseMillis: 3_600_000}
+			f.must(f.call("c", keyOf(name), http.MethodPost, group+"/extend", request, nil))
+		},
+		"Go client": func(f *absenceTest, name string) {
+			c := f.dial("a", client.WithToken(keyOf(name)))
+			g, err := c.Group("kept", "g", client.Visibility(time.Hour), client.Prefetch(1))
+			f.must(err)
+			for _, err := range g.Messages(f.ctx) {
+				f.must(err)
+				break
+			}
+		},
+	} {
+		memnet.Run(t, name, func(t *testing.T) {
+			f := newAbsenceTest(t)
+			for _, holder := range []string{"revoked", "removed"} {
+				f.must(f.administer("POST "+removalNamespace+"/streams/kept/records", `{"payload": "`+holder+`"}`, nil))
+				hold(f, holder)
+			}
+			f.must(f.administer("DELETE "+removalTenant+"/keys/removed", "", nil))
+			jobs := append(claim(f, "a", "operator", 0), claim(f, "a", "operator", 0)...)
+			if len(jobs) != 1 || *jobs[0].Payload != "removed" {
+				t.Errorf("got %+v, want only the job of the removed key", jobs)
 			}
 		})
 	}

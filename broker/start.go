@@ -296,6 +296,7 @@ func (b *Broker) maintenanceLoop(ctx context.Context) {
 		case <-ticker.C:
 		}
 		b.auth.sessions.SweepExpired(b.clusterNow())
+		b.cores.endLeasesOfRemoved(b.auth.sessions.HasEnded)
 		b.service.MeasureUsage()
 		b.membership.runMaintenance()
 		b.auth.oidcKeys.Refresh(b.catalog.Access.Issuers())
