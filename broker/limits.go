@@ -383,10 +383,11 @@ var allLimits = []configLimit{
 		Description: "session timeout of the members of Kafka groups that use the consumer protocol (KIP-848)",
 		AtLimit:     "the member is removed, and its partitions are reassigned"},
 	{Field: "Kafka.Groups.OffsetRetention", Key: "kafka_group_retention_seconds", Unit: "s", Min: 1,
-		MergedInto:  "kafka_groups: retention_seconds",
-		Max:         100 * 365 * 24 * 3600,
-		Description: "how long a Kafka group keeps an offset after its commit and after the group's last member has left",
-		AtLimit:     "the offset is deleted"},
+		MergedInto: "kafka_groups: retention_seconds",
+		Max:        100 * 365 * 24 * 3600,
+		Description: "how long a Kafka group keeps an offset whose record was deleted, after its commit and after the " +
+			"group's last member has left; other offsets do not expire",
+		AtLimit: "the offset is deleted"},
 
 	{section: "Transactions",
 		Field: "Transactions.MaxTimeout", Key: "transaction_max_timeout_ms", Unit: "ms", Min: 1000, Max: 1<<31 - 1,
@@ -455,7 +456,7 @@ var allLimits = []configLimit{
 		Reloadable: true, Unit: "groups", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: consumer groups of a tenant on one broker; a group counts once, however many " +
 			"shards it uses",
-		AtLimit: "no further group is created"},
+		AtLimit: "a new group replaces the Kafka group that has been idle longest; without one, it is not created"},
 	{Field: "Quotas.Shared.Keys", Key: "tenant_max_keys", Quota: "keys",
 		Reloadable: true, Unit: "keys", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: keys of the caches, counters and keyed state of a tenant on one broker",

@@ -44,7 +44,6 @@ type transactionAPI struct {
 	resources   *requestResources
 	versions    *versionAPI
 	coordinator *coordinator.Coordinator
-	groups      *groups.Coordinator
 	now         func() time.Time
 }
 
