@@ -49,3 +49,11 @@ func (b *Broker) checkPasswordsAreKept() error {
 	}
 	return nil
 }
+
+// describeMissingBackupKey returns the text of a fault, or "". It arises if another broker has accepted the passwords.
+func (b *Broker) describeMissingBackupKey() string {
+	if b.config.needsBackupKey() && b.catalog.Access.HasPasswords() {
+		return "users have passwords, but backup_key_file is not set"
+	}
+	return ""
+}

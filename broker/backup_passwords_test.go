@@ -89,3 +89,14 @@ func TestBucketWithUsersNeedsADecision(t *testing.T) {
 		})
 	}
 }
+
+func TestBrokerWithoutTheBackupKeyOfItsClusterIsReported(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		f := newRestoreFixture(t, storetest.Memory(t))
+		f.config("a").BackupKeyFile = f.newBackupKeyFile()
+		f.addNodes("a", "b")
+		f.must(f.setPassword("secret"))
+		f.awaitLog("code=backup-key-missing")
+	})
+}

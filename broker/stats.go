@@ -217,6 +217,7 @@ func (r *reporter) currentFaults() (faults []health.Fault) {
 	if b.catalog.IsRetentionPaused() {
 		add(health.RetentionPaused, "retention is paused after a restore or a recovery")
 	}
+	add(health.BackupKeyMissing, b.describeMissingBackupKey())
 	if b.objects.bucket != nil {
 		add(health.DataKept, health.DescribeEndedTimelines(b.objects.bucket.Status().EndedTimelines()))
 	}

@@ -177,6 +177,7 @@ func TestProblemsBeginPersistAndEnd(t *testing.T) {
 		DiskCorrupt:      {1, 0, "repairs", fault(DiskCorrupt)},
 		PeerRejected:     {1, 0, "b: sample fault", fault(PeerRejected)},
 		DataKept:         {1, 0, "b: sample fault", fault(DataKept)},
+		BackupKeyMissing: {1, 0, "b: sample fault", fault(BackupKeyMissing)},
 		IssuerDown:       {1, 0, "b: sample fault", fault(IssuerDown)},
 		Imbalance:        {1, 0, "b: sample fault", fault(Imbalance)},
 		ScrubFailing:     {1, 0, "b: sample fault", fault(ScrubFailing)},

@@ -52,6 +52,7 @@ const (
 	BucketNotOwned     Code = "bucket-not-owned"
 	ObjectCorrupt      Code = "object-corrupt"
 	BackupStale        Code = "backup-stale"
+	BackupKeyMissing   Code = "backup-key-missing"
 	TieringStalled     Code = "tiering-stalled"
 	SweepFailing       Code = "sweep-failing"
 	ScrubFailing       Code = "scrub-failing"
@@ -845,6 +846,19 @@ point also needs an upload of all local data, which can take hours on a large
 cluster. The backup also falls behind if clients publish faster than the brokers
 can upload. In the meantime, "felix backup" can write a backup to a directory.`,
 	check: checkBackupStale,
+}, {
+	Code:               BackupKeyMissing,
+	Title:              "A broker cannot back up the passwords of users",
+	Severity:           SeverityActNow,
+	RaiseConditionText: "users have passwords, and a broker has object_store but no backup_key_file",
+	ClearConditionText: "the broker restarts with that setting",
+	Remediation:        "give every broker the same `backup_key_file`, and restart those that lacked it",
+	Help: `The broker has joined a cluster with users, or another broker has created them.
+Any broker may take over the continuous backup, so all of them need the key.`,
+	check: faultRule(
+		"The restore points that this broker takes have no passwords, and the broker cannot restart without the setting.",
+		"Give it the backup_key_file of the other brokers, and restart it.",
+		"felix explain "+string(BackupKeyMissing)),
 }, {
 	Code:               TieringStalled,
 	Title:              "Uploads of tiered streams fail",

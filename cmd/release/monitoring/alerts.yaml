@@ -165,8 +165,17 @@ groups:
             description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: run `felix bucket backup`, and fix the error that it reports. For details, run `felix explain backup-stale`.'
             runbook_url: docs/reference/problems.md#backup-stale
             summary: 'The continuous backup is behind: it is 15 min behind'
+        - alert: FelixBackupKeyMissing
+          expr: max by (job, namespace) (felix_problem{code="backup-key-missing", severity="act-now"}) > 0
+          labels:
+            code: backup-key-missing
+            severity: critical
+          annotations:
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: give every broker the same `backup_key_file`, and restart those that lacked it. For details, run `felix explain backup-key-missing`.'
+            runbook_url: docs/reference/problems.md#backup-key-missing
+            summary: A broker cannot back up the passwords of users
         - alert: FelixOtherProblem
-          expr: max by (job, namespace, code) (felix_problem{code!~"core-stalled|disk-corrupt|bucket-failing|bucket-not-owned|disk-full|disk-slow|no-quorum|cert-expiring|near-limit|memory-full|transaction-open|key-blocked|backlog-full|subscriber-lag|retention-overrun|retention-pinned|object-corrupt|backup-stale", severity="act-now"}) > 0
+          expr: max by (job, namespace, code) (felix_problem{code!~"core-stalled|disk-corrupt|bucket-failing|bucket-not-owned|disk-full|disk-slow|no-quorum|cert-expiring|near-limit|memory-full|transaction-open|key-blocked|backlog-full|subscriber-lag|retention-overrun|retention-pinned|object-corrupt|backup-stale|backup-key-missing", severity="act-now"}) > 0
           labels:
             severity: critical
           annotations:
