@@ -213,10 +213,21 @@ func (f *testCluster) publishRange(c *client.Client, from, to int) {
 	}
 	for i := 3 * from; i < 3*to; i++ {
 		ack, err := c.Publish(f.ctx, "orders", fmt.Append(nil, "order ", i), client.ToShard(uint32(i%3)))
-		if f.must(err); int(ack.Offset) != i/3 {
+		if f.must(err); int(ack.Offset) != i/3 && f.recordsBefore("orders", ack) != i/3 {
 			f.t.Fatalf("record %d is at offset %d", i, ack.Offset)
 		}
 	}
+}
+
+// recordsBefore returns the offset that an acknowledged record would have if no restore or recovery had skipped any.
+func (f *testCluster) recordsBefore(stream string, ack client.Ack) int {
+	var skipped uint64
+	for _, b := range f.brokers {
+		if s := f.findStream(b, stream).Shards()[ack.Shard]; s.Stream().Origin().MinOffset > 0 {
+			skipped = max(skipped, s.Transactions().CountHidden(0, ack.Offset))
+		}
+	}
+	return int(uint64(ack.Offset) - skipped)
 }
 
 // wantRecords checks the records before offset end that publishRange has published.

@@ -89,19 +89,6 @@ var derivedCases = map[string]derivedCase{
 			}
 		}
 	},
-	"rollbacks": func(f *derivedFixture, n int) (*shard.Append, func()) {
-		s, ended := f.shard(), record.Incarnation(1000+n)
-		f.onLoop(s, func() { _ = s.Rollbacks().MarkRecovery(s.Host().Loop(), ended+1) })
-		first := batchWithHeaders(nil)
-		return first, func() {
-			s := f.shard()
-			f.onLoop(s, func() {
-				if since := s.Rollbacks().List().Since(ended); len(since) == 0 || since[0].End != first.BaseOffset {
-					f.t.Errorf("rollback %d: got the marks %+v, want offset %d", n, since, first.BaseOffset)
-				}
-			})
-		}
-	},
 	"delays": func(f *derivedFixture, _ int) (*shard.Append, func()) {
 		due := record.FormatDeliveryTime(time.Now().Add(time.Hour))
 		headers, err := record.AddHeader(nil, record.DeliverAtHeader, due)

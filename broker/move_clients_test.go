@@ -169,8 +169,8 @@ func TestBackupIncludesShardThatMovesMeanwhile(t *testing.T) {
 	f.must(errorOf(Restore(f.ctx, dir, f.config("restored").DataDir)))
 	f.must(f.start("restored"))
 	ack, err := f.dial("restored").Publish(f.ctx, "numbers", []byte("record"))
-	if f.must(err); ack.Offset != 3 {
-		t.Errorf("the restored stream continues at offset %d, want 3", ack.Offset)
+	if f.must(err); f.recordsBefore("numbers", ack) != 3 {
+		t.Errorf("the restored stream continues after %d records, want 3", f.recordsBefore("numbers", ack))
 	}
 }
 

@@ -83,8 +83,8 @@ func (f restoreFixture) wantEvents(letters string) {
 	for i, letter := range []byte(letters) {
 		m, err := sub.Next(f.ctx)
 		f.must(err)
-		if int(m.Offset) != i || !bytes.Equal(m.Data, eventOf(letter)) {
-			f.t.Fatalf("offset %d has %.5q, want %c at offset %d", m.Offset, m.Data, letter, i)
+		if f.recordsBefore("events", client.Ack{Offset: m.Offset}) != i || !bytes.Equal(m.Data, eventOf(letter)) {
+			f.t.Fatalf("offset %d has %.5q, want %c as record %d", m.Offset, m.Data, letter, i)
 		}
 	}
 }
@@ -206,7 +206,7 @@ func TestRestoreNeverFallsBackToAnOlderPoint(t *testing.T) {
 	})
 }
 
-func TestRestoredTieredStreamReusesOffsets(t *testing.T) {
+func TestRestoredTieredStreamReplacesLostUploads(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {
 		f := newRestoreFixture(t, storetest.Memory(t))

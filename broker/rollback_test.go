@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"felix/broker/internal/kafka/groups"
+	"felix/client"
 	"felix/netio/memnet"
 )
 
@@ -55,7 +56,7 @@ func (f *testCluster) wantKafkaOffsets(when string, want map[string]int64) {
 }
 
 // Broker b appends the records, and broker a coordinates the groups. The group "ahead" has committed records that the
-// rollback loses.
+// rollback loses, so its offset is among those that the stream skips.
 func TestKafkaOffsetsAfterRollbackIgnoreClocks(t *testing.T) {
 	t.Parallel()
 	restore := func(skew time.Duration) func(*testCluster) {
@@ -86,19 +87,20 @@ func TestKafkaOffsetsAfterRollbackIgnoreClocks(t *testing.T) {
 			f.commitKafkaOffset("ahead", 25)
 
 			tt.rollBack(f)
-			want := map[string]int64{"slow": 4, "done": 10, "ahead": 10}
+			want := map[string]int64{"slow": 4, "done": 10, "ahead": 25}
 			f.wantKafkaOffsets("after the rollback", want)
 			f.publishRange(f.dial("a"), 10, 20)
 			f.wantKafkaOffsets("after new records", want)
 
-			// A second rollback limits only the offsets that precede it.
-			f.commitKafkaOffset("later", 25)
-			want["later"] = 20
 			f.restoreInPlace(0, "a")
 			f.publishRange(f.dial("a"), 20, 30)
 			f.stop("a")
 			f.addNodes("a")
 			f.wantKafkaOffsets("after a second rollback and a restart", want)
+			page, err := f.dial("a").ReadPage(f.ctx, "orders", 0, 25, client.ReadOptions{})
+			if f.must(err); len(page.Records) != 20 {
+				t.Errorf("%d records follow the offset of the group that is ahead, want 20", len(page.Records))
+			}
 		})
 	}
 }

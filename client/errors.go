@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"time"
 
@@ -196,6 +197,10 @@ func (e *GapError) Error() string {
 	if e.LostLog() {
 		return fmt.Sprintf("client: %s %q: shard %d: the broker lost the shard's log, including all records from offset %d; "+
 			"the shard resumes at offset %d", cmp.Or(e.op, "subscribe"), e.Stream, e.Shard, e.From, e.To)
+	}
+	if e.To-e.From > math.MaxUint32 { // The range probably includes offsets that the broker has skipped.
+		return fmt.Sprintf("client: %s %q: shard %d: records missed between offsets %d and %d",
+			cmp.Or(e.op, "subscribe"), e.Stream, e.Shard, e.From, e.To-1)
 	}
 	return fmt.Sprintf("client: %s %q: shard %d: %d records missed, offsets %d to %d",
 		cmp.Or(e.op, "subscribe"), e.Stream, e.Shard, e.To-e.From, e.From, e.To-1)

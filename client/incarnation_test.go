@@ -123,7 +123,7 @@ var resets = []reset{
 		check(s.t, unstable.Catalog(s.broker).DeleteTenant(within(s.t), broker.DefaultName))
 	}},
 	{name: "restart in memory", inMemory: true},
-	{name: "restore", reusesOffsets: true, offline: func(s *testDeployment) {
+	{name: "restore", offline: func(s *testDeployment) {
 		s.replaceDataDir(func(dir string) {
 			_, err := broker.Restore(within(s.t), s.backup, dir)
 			check(s.t, err)

@@ -39,8 +39,9 @@ const (
 	flagOpaque        = 4  // see Batch.IsOpaque; Batch.Skip is present
 	flagTransactional = 8  // see Batch.IsTransactional
 	flagMarker        = 16 // see Batch.IsMarker
+	flagGap           = 32 // Batch.Gap is present
 
-	knownBatchFlags = flagHasProducer | flagBackfilled | flagOpaque | flagTransactional | flagMarker
+	knownBatchFlags = flagHasProducer | flagBackfilled | flagOpaque | flagTransactional | flagMarker | flagGap
 )
 
 // checkBatchFormat returns an error that wraps record.ErrUnknownFormat unless this build knows a batch's kind and flags.
@@ -60,6 +61,7 @@ const (
 	batchHeaderSize    = 32
 	producerFieldsSize = 16
 	skipFieldSize      = 4
+	gapFieldSize       = 8
 )
 
 // A Batch is the unit of appending: the records of one publish to one shard, or a snapshot slot
@@ -76,11 +78,13 @@ type Batch struct {
 	// addition that it ends that transaction. The lane only stores both flags.
 	IsTransactional, IsMarker bool
 	Shard                     uint64
-	// Base is the offset of the first record. On append it must equal the shard's end. For a
+	// Base is the batch's first offset. On append it must equal the shard's end. For a
 	// snapshot slot, it is SnapshotSlot.Offset.
 	Base  record.Offset
 	Count uint32 // number of records; 0 unless Kind is KindRecords
 	Skip  uint32 // number of records in an opaque body that precede Base
+	// Gap is the number of offsets that a marker occupies before its one record, at most MaxGap.
+	Gap record.Offset
 	// Time is the append time in Unix microseconds. Append raises it to the time of the shard's
 	// previous batch, so that time never decreases within a shard.
 	Time     int64
@@ -98,7 +102,7 @@ type Batch struct {
 }
 
 // End returns the offset after the batch's last record.
-func (b *Batch) End() record.Offset { return b.Base + record.Offset(b.Count) }
+func (b *Batch) End() record.Offset { return b.Base + b.Gap + record.Offset(b.Count) }
 
 // IsSetStart reports whether b was written by Lane.SetStart, and so makes Base the first offset of
 // its shard.
@@ -211,6 +215,9 @@ func (b *Batch) encodedSize() int {
 	if b.IsOpaque {
 		n += skipFieldSize
 	}
+	if b.Gap > 0 {
+		n += gapFieldSize
+	}
 	return n
 }
 
@@ -229,6 +236,9 @@ func (b *Batch) diskFlags() (f uint8) {
 	}
 	if b.IsMarker {
 		f |= flagMarker
+	}
+	if b.Gap > 0 {
+		f |= flagGap
 	}
 	return f
 }
@@ -252,6 +262,9 @@ func appendBatch(dst []byte, b *Batch) []byte {
 	}
 	if b.IsOpaque {
 		dst = le.AppendUint32(dst, b.Skip)
+	}
+	if b.Gap > 0 {
+		dst = le.AppendUint64(dst, uint64(b.Gap))
 	}
 	dst = append(dst, b.Extensions...)
 	return append(dst, b.Records...)
@@ -299,6 +312,16 @@ func parseBatch(p []byte, b *Batch) error {
 		b.Skip = le.Uint32(p)
 		p = p[skipFieldSize:]
 	}
+	if f&flagGap != 0 {
+		if len(p) < gapFieldSize {
+			return errBadBatch
+		}
+		b.Gap = record.Offset(le.Uint64(p))
+		p = p[gapFieldSize:]
+		if b.Gap == 0 || !b.HasValidGap() || b.End() < b.Base {
+			return errBadBatch
+		}
+	}
 	if len(p) < ext || !validExtensions(p[:ext]) {
 		return errBadBatch
 	}
@@ -308,6 +331,10 @@ func parseBatch(p []byte, b *Batch) error {
 
 // clipToOffsets reduces b to the records with offsets in [from, to). The range must overlap b.
 func (b *Batch) clipToOffsets(from, to record.Offset) error {
+	if b.Gap > 0 {
+		b.ClipGap(from, to)
+		return nil
+	}
 	if b.IsOpaque {
 		from, to = max(from, b.Base), min(to, b.End())
 		b.Skip += uint32(from - b.Base)

@@ -31,22 +31,39 @@ type batchRef struct {
 	timeMicros int64 // append time of the batch
 	// maxTimestampMillis is an upper bound of the records' timestamps; see record.Timestamps.
 	maxTimestampMillis int64
-	count              uint32
+	count              uint32 // 0 for a gap; see indexedOffsets
 	batchLocation
 }
 
 // newBatchRef returns the reference to all records of b.
 func newBatchRef(b *Batch, at batchLocation) batchRef {
-	return batchRef{b.Shard, b.Base, b.Time, b.maxTimestampMillis(), b.Count, at}
+	return batchRef{b.Shard, b.Base, b.Time, b.maxTimestampMillis(), b.Count, at}.withGap(b.Gap)
 }
 
-func (r *batchRef) to() record.Offset { return r.from + record.Offset(r.count) }
+// withGap returns the reference to a whole batch, given the reference to its records and its Batch.Gap.
+func (r batchRef) withGap(gap record.Offset) batchRef {
+	if gap > 0 {
+		r.count, r.maxTimestampMillis = 0, int64(gap+1)
+	}
+	return r
+}
+
+// extent returns the extent of r in seg.
+func (r *batchRef) extent(seg *segment) extent {
+	return extent{r.from, r.count, r.size, seg, r.maxTimestampMillis}
+}
+
+func (r *batchRef) to() record.Offset { return r.from + indexedOffsets(r.count, r.maxTimestampMillis) }
 
 // clip returns the part of r within [from, to), which must overlap r.
 func (r batchRef) clip(from, to record.Offset) batchRef {
 	to = min(to, r.to())
 	r.from = max(from, r.from)
-	r.count = uint32(to - r.from)
+	if r.count == 0 {
+		r.maxTimestampMillis = int64(to - r.from)
+	} else {
+		r.count = uint32(to - r.from)
+	}
 	return r
 }
 
@@ -278,7 +295,7 @@ func scanBatches(seg *segment) (*scannedBatches, error) {
 			if !e.kind.hasOffsets() || e.recordCount == 0 {
 				return
 			}
-			ref := batchRef{e.shard, e.baseOffset, timeMicros, maxTimestampMillis, e.recordCount, at}
+			ref := batchRef{e.shard, e.baseOffset, timeMicros, maxTimestampMillis, e.recordCount, at}.withGap(e.gap)
 			out.refs.add(ref)
 			if g.replicated && !g.localOnly {
 				uncommitted = append(uncommitted, uncommittedRef{g.entryIndex, ref})

@@ -194,7 +194,7 @@ func parseFooter(p []byte) (*footer, error) {
 		r := offsetRun{le.Uint64(b), record.Offset(le.Uint64(b[8:])), le.Uint32(b[16:]), le.Uint32(b[20:]),
 			int64(le.Uint64(b[24:])), savingRate(math.Float32frombits(le.Uint32(b[32:])))}
 		isRateValid := r.saving >= 0 && r.saving <= math.MaxUint32 // false for NaN
-		if r.from+record.Offset(r.count) <= r.from || r.bytes == 0 || !isRateValid {
+		if !hasValidOffsets(r.from, r.count, r.maxTimestampMillis) || r.bytes == 0 || !isRateValid {
 			return nil, errBadMetadata
 		}
 		f.runs = append(f.runs, r)

@@ -254,7 +254,7 @@ func (w *defragmentedWriter) indexBatch(b *Batch, at batchLocation) {
 func (f *footer) addToRuns(ref batchRef, saving savingRate) {
 	if n := len(f.runs); n > 0 {
 		last := &f.runs[n-1]
-		if e := last.extent(nil); last.shard == ref.shard && e.to() == ref.from {
+		if e := last.extent(nil); last.shard == ref.shard && e.canAbsorb(new(ref.extent(nil))) {
 			last.saving = last.saving.mixedWith(last.bytes, saving, ref.size)
 			last.count += ref.count
 			last.bytes += ref.size

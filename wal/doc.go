@@ -108,12 +108,13 @@
 //	  88 entry index  96 entry term  104 u32 previous sum  108 u32 flags (1 local, 2 replicated)
 //	  112 directory, 32 bytes per batch:
 //	        shard, base, u32 count, u32 bytes, u32 crc of the batch, u8 kind, u8 flags, u16 0
+//	        (with a gap, the count and the u16 hold the low 32 and the high 16 bits of the gap)
 //	      previous ends, 16 bytes per shard of the previous group: shard, its end after that group
 //	      body: the batches, followed by zeros up to the next multiple of 4,096
 //	batch
 //	  0 u8 kind  1 u8 flags  2 u16 extension bytes
 //	  4 u32 count (for a snapshot slot: slot << 24)  8 shard  16 base  24 i64 append time in us
-//	  [producer, sequence]  [u32 skipped records, if opaque]
+//	  [producer, sequence]  [u32 skipped records, if opaque]  [gap]
 //	  extensions: (u8 type, u16 bytes, value)*
 //	  records:    count x (u32 big-endian bytes, payload), or an opaque body
 //	seal
@@ -126,7 +127,7 @@
 //	  24 i64 end of the last complete pass in us  32 last epoch of the current pass, or 0
 //	  40 last checked segment  48 up to 58 suspect segments, followed by zeros (see segment.logOrder)
 //
-//	batch flags  1 has producer fields  2 backfilled  4 opaque  8 transactional  16 marker
+//	batch flags  1 has producer fields  2 backfilled  4 opaque  8 transactional  16 marker  32 has a gap
 //	batch kinds  1 records  64 snapshot slot  128 set start  130 delete
 //	             131 release segment  132 checkpoint  133 footer
 //	             replicas only: 135 members  136 become replica  137 install snapshot
@@ -157,6 +158,13 @@
 // a defragmentation or a backfill would cut a plain batch, it keeps the whole body, and changes only the base, the
 // count and the number of skipped records. The offsets in a batch's header are therefore always exact, and no code that
 // indexes or copies batches has to tell the two kinds apart.
+//
+// # Gaps
+//
+// A marker can occupy many offsets, which lets a shard skip ahead without leaving a hole (gap.go). Its one record is at
+// the last of them. A read, a trim, a defragmentation or a backfill that cuts such a batch only narrows its gap. Code
+// that copies batches therefore copies gaps too, as long as it uses Batch.End. In footers and index files, a gap has
+// 0 records, and its number of offsets takes the place of the largest timestamp.
 //
 // # The index
 //

@@ -78,7 +78,7 @@ func CheckBatches(data []byte) error {
 		}
 		if err != nil || dirErr != nil ||
 			b.Kind > kindDelete || b.Kind != e.kind || b.Shard != e.shard || b.Base != e.baseOffset ||
-			b.Count != e.recordCount {
+			b.Count != e.recordCount || b.Gap != e.gap {
 			return errBadEntry
 		}
 		body = body[e.size:]

@@ -15,7 +15,7 @@ import (
 // busy shards has four million extents, so the size of this struct matters.
 type extent struct {
 	from  record.Offset
-	count uint32 // number of records; never 0
+	count uint32 // number of records; 0 for a gap, see indexedOffsets
 	bytes uint32 // encoded size of the batches; never 0; see shardIndex.isEstimated
 	seg   *segment
 	// maxTimestampMillis is an upper bound of the records' timestamps. Removing records does not lower it.
@@ -23,12 +23,20 @@ type extent struct {
 }
 
 // to returns the offset after the extent's last record.
-func (e *extent) to() record.Offset { return e.from + record.Offset(e.count) }
+func (e *extent) to() record.Offset { return e.from + indexedOffsets(e.count, e.maxTimestampMillis) }
+
+// canAbsorb reports whether next can become a part of e. A gap is always an extent of its own.
+func (e *extent) canAbsorb(next *extent) bool {
+	return e.seg == next.seg && e.count > 0 && next.count > 0 && e.to() == next.from
+}
 
 // clip returns the part of e within [from, to), which must overlap e. The size is reduced in
 // proportion to the number of records.
 func (e extent) clip(from, to record.Offset) extent {
 	from = max(from, e.from)
+	if e.count == 0 {
+		return extent{from: from, bytes: e.bytes, seg: e.seg, maxTimestampMillis: int64(min(to, e.to()) - from)}
+	}
 	count := uint32(min(to, e.to()) - from)
 	bytes := uint32(uint64(e.bytes) * uint64(count) / uint64(e.count))
 	return extent{from: from, count: count, bytes: max(bytes, 1), seg: e.seg, maxTimestampMillis: e.maxTimestampMillis}
@@ -65,6 +73,9 @@ func (s *shardIndex) account(i int, sign int64) {
 // accountStored is like account, but omits the saved bytes.
 func (s *shardIndex) accountStored(e *extent, sign int64) {
 	s.storedRecords += sign * int64(e.count)
+	if e.count == 0 {
+		s.gapOffsets += sign * int64(e.to()-e.from)
+	}
 	s.storedBytes += sign * int64(e.bytes)
 	e.seg.liveBytes.Add(sign * int64(e.bytes))
 }
@@ -77,7 +88,7 @@ func (s *shardIndex) putExtent(e ratedExtent) {
 		i = s.searchExtents(e.from)
 	}
 	if i > 0 {
-		if prev := &s.extents[i-1]; prev.seg == e.seg && prev.to() == e.from {
+		if prev := &s.extents[i-1]; prev.canAbsorb(&e.extent) {
 			s.accountStored(&e.extent, 1)
 			if old := s.savings.at(i - 1); old != 0 || e.saving != 0 {
 				mixed := old.mixedWith(prev.bytes, e.saving, e.bytes)
@@ -207,7 +218,7 @@ func (s *shardIndex) putDefragmentedExtent(e ratedExtent) {
 }
 
 // hasHoles reports whether any offset between the shard's start and end is in no segment.
-func (s *shardIndex) hasHoles() bool { return s.storedRecords != int64(s.end-s.start) }
+func (s *shardIndex) hasHoles() bool { return s.storedRecords+s.gapOffsets != int64(s.end-s.start) }
 
 // holes returns the ranges between the shard's start and end that no segment holds.
 func (s *shardIndex) holes() []ShardRange {

@@ -108,6 +108,7 @@ func (h *groupHeader) resetsLastEntry() bool {
 type dirEntry struct {
 	shard       uint64
 	baseOffset  record.Offset
+	gap         record.Offset // see Batch.Gap
 	recordCount uint32
 	size        uint32 // encoded size of the batch in the body
 	crc         uint32 // CRC-32C of the encoded batch
@@ -117,7 +118,7 @@ type dirEntry struct {
 
 // end returns the offset after the batch's last record. For a batch without records, it returns
 // baseOffset.
-func (e *dirEntry) end() record.Offset { return e.baseOffset + record.Offset(e.recordCount) }
+func (e *dirEntry) end() record.Offset { return e.baseOffset + e.gap + record.Offset(e.recordCount) }
 
 // A shardEnd is a shard's next offset at some position in the log.
 type shardEnd struct {
@@ -205,10 +206,15 @@ func appendDirectory(dst []byte, dir []dirEntry) []byte {
 		e := &dir[i]
 		dst = le.AppendUint64(dst, e.shard)
 		dst = le.AppendUint64(dst, uint64(e.baseOffset))
-		dst = le.AppendUint32(dst, e.recordCount)
+		count := uint64(e.recordCount)
+		if e.flags&flagGap != 0 {
+			count = uint64(e.gap)
+		}
+		dst = le.AppendUint32(dst, uint32(count))
 		dst = le.AppendUint32(dst, e.size)
 		dst = le.AppendUint32(dst, e.crc)
-		dst = append(dst, byte(e.kind), e.flags, 0, 0)
+		dst = append(dst, byte(e.kind), e.flags)
+		dst = le.AppendUint16(dst, uint16(count>>32))
 	}
 	return dst
 }
@@ -218,8 +224,11 @@ func parseDirEntry(b []byte) (e dirEntry, err error) {
 		shard: le.Uint64(b), baseOffset: record.Offset(le.Uint64(b[8:])), recordCount: le.Uint32(b[16:]),
 		size: le.Uint32(b[20:]), crc: le.Uint32(b[24:]), kind: Kind(b[28]), flags: b[29],
 	}
-	if reserved := le.Uint16(b[30:]); reserved != 0 {
-		return e, unknownFormatf("a batch has %#x in its reserved field", reserved)
+	if high := le.Uint16(b[30:]); e.flags&flagGap != 0 {
+		e.gap = record.Offset(high)<<32 | record.Offset(e.recordCount)
+		e.recordCount = 1
+	} else if high != 0 {
+		return e, unknownFormatf("a batch has %#x in its reserved field", high)
 	}
 	err = checkBatchFormat(e.kind, e.flags)
 	if err == nil && e.end() < e.baseOffset {

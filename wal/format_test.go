@@ -12,7 +12,7 @@ import (
 func sampleHeader() *groupHeader {
 	return &groupHeader{lane: 1, segmentEpoch: 2, salt: 3, sequence: 4, durableSequence: 3, writtenMicros: 5, bodyLen: 30,
 		term: 6, vote: 7, commitIndex: 8, entryIndex: 9, entryTerm: 5, prevEntryChecksum: 10, localOnly: true,
-		directory:     []dirEntry{{1, 10, 2, 20, 7, KindRecords, 0}, {2, 0, 0, 10, 8, KindSnapshotSlot, flagBackfilled}},
+		directory:     []dirEntry{{1, 10, 0, 2, 20, 7, KindRecords, 0}, {2, 0, 0, 0, 10, 8, KindSnapshotSlot, flagBackfilled}},
 		prevShardEnds: []shardEnd{{1, 10}}}
 }
 
@@ -241,7 +241,7 @@ func FuzzScan(f *testing.F) {
 	h := segmentHeader{version: formatVersion, lane: 1, epoch: 2, salt: 3, size: 16 * blockSize}
 	body := appendBatch(nil, testBatch(5, 0, 2, 30))
 	g := groupHeader{lane: 1, segmentEpoch: 2, salt: 3, sequence: 1, bodyLen: uint32(len(body)),
-		directory: []dirEntry{{5, 0, 2, uint32(len(body)), checksum(body), KindRecords, 0}}}
+		directory: []dirEntry{{5, 0, 0, 2, uint32(len(body)), checksum(body), KindRecords, 0}}}
 	f.Add(append(appendGroupHeader(nil, &g), body...), uint16(0), byte(0))
 	f.Add([]byte("FXG100000000000000000000000000000000000000000000000000000000"), uint16(129), byte('\x00'))
 	f.Add([]byte("FXG10000000000000000000000000000000000000000000000000000000"), uint16(125), byte('\x00'))

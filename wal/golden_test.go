@@ -82,6 +82,17 @@ func TestGoldenOpaqueBatch(t *testing.T) {
 	}
 }
 
+func TestGoldenGap(t *testing.T) {
+	want := Batch{Kind: KindRecords, IsTransactional: true, Shard: 1, Base: 2, Time: 5, Extensions: []byte{}}
+	want.SetGap(3<<40 + 4)
+	data := checkFormat(t, "entry_gap", EntryData(want))
+	var got []Batch
+	for b := range Batches(data) {
+		got = append(got, *b)
+	}
+	checkDecoded(t, got, []Batch{want}, CheckBatches(data))
+}
+
 func assembleGroup(batches []Batch) *groupBuffer {
 	g := &groupBuffer{}
 	for i := range batches {

@@ -48,6 +48,7 @@ type shardIndex struct {
 	lastAppendMicros  int64
 	extents           []extent
 	storedRecords     int64 // sum over the extents
+	gapOffsets        int64 // sum over the extents that are gaps
 	storedBytes       int64 // sum over the extents
 	savedBytes        int64 // sum over the extents
 	savings           savingRates
@@ -128,9 +129,7 @@ func (x *index) apply(b *Batch, seg *segment, at batchLocation) {
 func (s *shardIndex) applyRecords(b *Batch, seg *segment, at batchLocation) {
 	ref := newBatchRef(b, at)
 	seg.addBatchRef(ref)
-	e := ratedExtent{saving: savingRateOf(b, at.size)}
-	e.extent = extent{from: b.Base, count: b.Count, bytes: at.size, seg: seg,
-		maxTimestampMillis: ref.maxTimestampMillis}
+	e := ratedExtent{ref.extent(seg), savingRateOf(b, at.size)}
 	if b.backfilled {
 		if max(b.Base, s.start) < min(b.End(), s.end) {
 			s.putClippedExtent(e, s.start, s.end)

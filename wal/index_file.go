@@ -187,13 +187,16 @@ func parseLeafEntries(b []byte, count int) ([]batchRef, error) {
 			from += prev.to()
 		}
 		pos := prev.end() + unzigzag(fields[4])
-		if len(b) < 4 || records == 0 || records > math.MaxUint32 || size > maxGroupBodyBytes ||
+		if len(b) < 4 || records > math.MaxUint32 || size > maxGroupBodyBytes ||
 			pos < 0 || pos > math.MaxUint32 {
 			return nil, errBadIndexPage
 		}
 		prev = batchRef{prev.shard + shardStep, from, prev.timeMicros + unzigzag(fields[3]),
 			prev.maxTimestampMillis + unzigzag(fields[6]), uint32(records),
 			batchLocation{uint32(pos), uint32(size), le.Uint32(b)}}
+		if !hasValidOffsets(prev.from, prev.count, prev.maxTimestampMillis) {
+			return nil, errBadIndexPage
+		}
 		refs[i] = prev
 		b = b[4:]
 	}

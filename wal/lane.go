@@ -252,8 +252,8 @@ func (l *Lane) validateBatch(b *Batch) (*shardTail, int, error) {
 	if b.Kind != KindRecords && b.Kind != KindSnapshotSlot {
 		panic(fmt.Sprintf("BUG: wal: append of kind %d", b.Kind))
 	}
-	if b.Kind.hasOffsets() != (b.Count > 0) || b.Count == 0 && b.IsOpaque {
-		panic(fmt.Sprintf("BUG: wal: append of kind %d with %d records", b.Kind, b.Count))
+	if b.Kind.hasOffsets() != (b.Count > 0) || b.Count == 0 && b.IsOpaque || !b.HasValidGap() {
+		panic(fmt.Sprintf("BUG: wal: append of kind %d with %d records and a gap of %d", b.Kind, b.Count, b.Gap))
 	}
 	t := l.ensureTail(b.Shard)
 	if t.endUnknown && b.Kind.hasOffsets() {

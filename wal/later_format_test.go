@@ -100,7 +100,7 @@ func TestLaterFormatWithAnotherSaltDoesNotStopRecovery(t *testing.T) {
 func TestLaterFormatInSealedSegmentIsNeitherSkippedNorDropped(t *testing.T) {
 	dir := newClosedLane(t, 40)
 	editLaneFiles(t, dir, func(files map[string][]byte) {
-		setFlag := func(_, batch []byte) { batch[1] |= 32 }
+		setFlag := func(_, batch []byte) { batch[1] |= 64 }
 		files[firstSegmentName+".index"] = wal.EditLastRecords(files[firstSegmentName], setFlag)
 	})
 	o := openOwner(t, dir, smallSegments)

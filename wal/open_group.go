@@ -46,7 +46,7 @@ func (g *groupBuffer) add(b *Batch, mode Mode, token uint64) {
 	}
 	g.body = appendBatch(g.body, b)
 	g.directory = append(g.directory, dirEntry{shard: b.Shard, baseOffset: b.Base, recordCount: b.Count,
-		size: uint32(len(g.body) - from),
+		gap: b.Gap, size: uint32(len(g.body) - from),
 		kind: b.Kind, flags: b.diskFlags()})
 	g.completionTokens = append(g.completionTokens, token)
 	g.endOffsets = append(g.endOffsets, upTo)

@@ -95,7 +95,8 @@ func (l *Lane) RangeOffCore(shard uint64) (start, visible record.Offset, ok bool
 type ShardContents struct {
 	Start record.Offset `json:"start"`
 	End   record.Offset `json:"end"`
-	// RecordCount is the number of records in [Start, End), excluding lost records.
+	// RecordCount is the number of records in [Start, End), excluding lost records. Like a marker, each
+	// offset of a gap counts as a record.
 	RecordCount uint64 `json:"records"`
 	// Bytes is the approximate encoded size of the records, including batch headers.
 	Bytes int64 `json:"bytes"`
@@ -121,7 +122,7 @@ func (l *Lane) ContentsOffCore(shard uint64) (c ShardContents) {
 		return c
 	}
 	c.LastTimeMicros = s.lastAppendMicros
-	c.RecordCount = uint64(s.storedRecords) - uint64(s.end-c.End)
+	c.RecordCount = uint64(s.storedRecords+s.gapOffsets) - uint64(s.end-c.End)
 	c.Bytes = s.storedBytes
 	c.SavedBytes = s.savedBytes
 	c.FirstTimeMicros, _ = s.firstTimeInMemory()
@@ -189,7 +190,7 @@ func (r *Reader) fillBuffer(end record.Offset, lim ReadLimits) error {
 		for ; counted < len(r.buf.batches); counted++ {
 			b := &r.buf.batches[counted]
 			wantBytes -= b.sizeFrom(at)
-			wantRecords -= int(b.to() - at)
+			wantRecords -= int(min(b.to()-at, record.Offset(b.count)))
 			at = b.to()
 		}
 		if at >= end || wantBytes <= 0 || wantRecords <= 0 || r.maxBatches > 0 && counted > 0 {
@@ -204,7 +205,7 @@ func (r *Reader) fillBuffer(end record.Offset, lim ReadLimits) error {
 
 // sizeFrom estimates the bytes of the batch's records at and after the given offset.
 func (r *batchRef) sizeFrom(offset record.Offset) int {
-	return int(uint64(r.size-min(r.size, batchHeaderSize)) * uint64(r.to()-offset) / uint64(r.count))
+	return int(uint64(r.size-min(r.size, batchHeaderSize)) * uint64(r.to()-offset) / uint64(r.to()-r.from))
 }
 
 // keepUnfinishedBatch empties the buffer, except for the batches from r.nextOffset on. Otherwise a

@@ -39,7 +39,7 @@ func (l *Lane) searchTime(shard uint64, t int64, from, to record.Offset) (record
 			return 0, err
 		case ok && ref.timeMicros < t:
 			from = ref.to()
-			distance = min(2*distance+record.Offset(ref.count), end)
+			distance = min(2*distance+ref.to()-ref.from, end)
 		default:
 			to = probe
 		}

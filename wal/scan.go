@@ -168,7 +168,8 @@ func (g *scannedGroup) forEachBatch(
 		off += int(e.size)
 		if g.corruptBatchCount > 0 && !g.isBatchValid(i, from) || off > len(g.body) ||
 			parseBatch(g.body[from:off], &b) != nil ||
-			b.Shard != e.shard || b.Base != e.baseOffset || b.Count != e.recordCount || b.Kind != e.kind {
+			b.Shard != e.shard || b.Base != e.baseOffset || b.Count != e.recordCount || b.Gap != e.gap ||
+			b.Kind != e.kind {
 			if err := onCorrupt(i); err != nil {
 				return err
 			}

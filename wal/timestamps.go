@@ -79,7 +79,7 @@ func (l *Lane) ProbeTimestampsOffCore(shard uint64, p *record.TimestampProbe) er
 			unknownTo = ref.from
 			return false
 		}
-		wantsMore = p.Visit(ref.to(), ref.maxTimestampMillis)
+		wantsMore = p.Visit(ref.to(), indexedTimestamp(ref.count, ref.maxTimestampMillis))
 		return wantsMore
 	})
 	if wantsMore && p.From < unknownTo {
@@ -101,7 +101,7 @@ func (x *index) probeExtents(shard uint64, p *record.TimestampProbe) *segment {
 			p.VisitUnknown(e.from)
 			return nil
 		}
-		if p.Visit(e.to(), e.maxTimestampMillis) {
+		if p.Visit(e.to(), indexedTimestamp(e.count, e.maxTimestampMillis)) {
 			continue
 		}
 		if p.From == p.To {

@@ -186,11 +186,11 @@ func describeCompleteness(r *broker.RestoreResult, start time.Time, isVerificati
 	if describeMissingData(r) != "" {
 		subject = "Apart from the missing records and objects, the data"
 	}
-	text := fmt.Sprintf("%s is complete up to %s, %s. A restore loses later writes, and reuses their offsets.\n",
+	text := fmt.Sprintf("%s is complete up to %s, %s. A restore loses later writes, and skips their offsets.\n",
 		subject, r.CreatedAt.Format(pointTimeLayout), age)
 	if r.Incomplete {
 		text = fmt.Sprintf("The restore point is INCOMPLETE: only some lanes have the writes up to %s, %s. "+
-			"A restore loses all other writes, and reuses their offsets.\n", r.CreatedAt.Format(pointTimeLayout), age)
+			"A restore loses all other writes, and skips their offsets.\n", r.CreatedAt.Format(pointTimeLayout), age)
 	}
 	check := "did not download"
 	if isVerification {

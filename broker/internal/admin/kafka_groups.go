@@ -13,7 +13,6 @@ import (
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
-	"felix/core/compat"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -114,12 +113,9 @@ func (c *groupHandler) excludeRemovedOffsets(items []api.Group, contents []wal.S
 	return nil
 }
 
-// excludeHiddenLosses lowers the losses of Kafka groups by the markers and aborted records among the trimmed offsets.
+// excludeHiddenLosses lowers the losses of Kafka groups by the markers, gaps and aborted records among the trimmed offsets.
 // It sends at most one request for each shard that has losses.
 func (c *groupHandler) excludeHiddenLosses(items []api.Group, contents []wal.ShardContents) error {
-	if c.catalog.Version().Allow(compat.Transactions) != nil {
-		return nil // no offset is hidden, and a peer may not know the request
-	}
 	losing := make(map[uint32][]*api.GroupShard)
 	positions := make(map[uint32][]record.Offset)
 	for _, g := range items {

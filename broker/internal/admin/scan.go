@@ -2,6 +2,7 @@ package admin
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -223,17 +224,21 @@ func (c *recordScan) resolveRange(ctx context.Context, p *shardScan) error {
 	}
 	p.endOffset = contents.End
 	p.unreadEnd = min(p.unreadEnd, contents.End)
-	c.skipTrimmed(p, contents.Start)
-	return err
+	return cmp.Or(err, c.skipTrimmed(ctx, p, contents.Start))
 }
 
 // skipTrimmed advances the shard's scan to start, which is the oldest offset that the shard still
 // stores. If the client had requested the skipped records, they are counted in the page.
-func (c *recordScan) skipTrimmed(p *shardScan, start record.Offset) {
+func (c *recordScan) skipTrimmed(ctx context.Context, p *shardScan, start record.Offset) error {
 	if p.clientChoseStart && p.unreadStart < start && !record.CrossesGeneration(p.unreadStart, start) {
-		c.page.TrimmedRecords += uint64(start - p.unreadStart)
+		lost, err := inspect.CountLostFrom(ctx, p.Shard, []record.Offset{p.unreadStart}, start)
+		if err != nil {
+			return err
+		}
+		c.page.TrimmedRecords += lost[0]
 	}
 	p.unreadStart = min(max(p.unreadStart, start), p.unreadEnd)
+	return nil
 }
 
 // countUnread returns the number of unread records in all shards. It is an estimate for a compacted shard.
@@ -301,8 +306,7 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 	}
 	page, next, err := inspect.Read(ctx, p.Shard, from, p.unreadEnd, p.recordsPerRead, 0)
 	if trimmed, ok := errors.AsType[*fanout.CursorError](err); ok && trimmed.Available > from {
-		c.skipTrimmed(p, trimmed.Available)
-		return nil
+		return c.skipTrimmed(ctx, p, trimmed.Available)
 	} else if err != nil {
 		return err
 	} else if next == from {

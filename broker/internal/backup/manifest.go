@@ -44,7 +44,8 @@ type File struct {
 	TieredRecords uint64 `json:"tiered_records,omitempty"`
 }
 
-// SetCounts sets the commit index and the numbers of records in f from a lane's snapshot.
+// SetCounts sets the commit index and the numbers of records in f from a lane's snapshot. The numbers include the
+// offsets of Gaps.
 func SetCounts(f *File, snapshot *wal.Snapshot) {
 	f.CommitIndex = snapshot.LastEntry().Index
 	f.Records, f.TieredRecords = 0, 0

@@ -55,7 +55,7 @@ func SnapshotVersion(snapshot []byte) (compat.Version, error) {
 // broker. The backup may come from a standalone broker or a cluster. It calls restoreLog for each
 // lane to create the lane's log and obtain its log ID; used is true if any shard is assigned to the
 // lane. Every stream and cache gets a new shard.Origin, so that clients can detect the restore.
-// Retention is paused; see retention.go.
+// Retention is paused; see retention.go. Before it stores the result, the caller must call State.SkipLostOffsets.
 func RestoreStandalone(
 	snapshot []byte, entropy Entropy, restoreLog func(lane uint64, used bool) (uint64, error),
 ) (*State, error) {

@@ -6,6 +6,7 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/core/compat"
+	"felix/wal/record"
 )
 
 // This file stores the pause of retention and of compaction by key that follows a restore, or a loss of
@@ -22,6 +23,7 @@ import (
 // optionalFields is the part of entry.Optional that this build knows.
 type optionalFields struct {
 	IsRetentionPaused *bool            `json:"retention_paused,omitempty"`
+	MinOffset         record.Offset    `json:"min_offset,omitzero"` // see min_offset.go
 	AcceptedRetention *model.Retention `json:"default_retention,omitempty"`
 }
 
@@ -44,6 +46,7 @@ func (st *State) applyOptional(encoded json.RawMessage) {
 		st.isRetentionPaused = *fields.IsRetentionPaused
 		st.wasRestored = true
 	}
+	st.minOffset = max(st.minOffset, fields.MinOffset)
 	if fields.AcceptedRetention != nil {
 		st.acceptedRetention = *fields.AcceptedRetention
 	}
@@ -51,7 +54,7 @@ func (st *State) applyOptional(encoded json.RawMessage) {
 
 // storedOptional returns the entry.Optional that recreates the fields of this file in a snapshot.
 func (st *State) storedOptional() json.RawMessage {
-	var fields optionalFields
+	fields := optionalFields{MinOffset: st.minOffset}
 	if st.isRetentionPaused || st.wasRestored {
 		fields.IsRetentionPaused = &st.isRetentionPaused
 	}

@@ -75,6 +75,8 @@ type State struct {
 	isRetentionPaused bool // see retention.go
 	wasRestored       bool // retention has been paused or resumed at some time
 
+	minOffset record.Offset // the Origin.MinOffset of new streams; see min_offset.go
+
 	acceptedRetention model.Retention // see retention.go
 
 	// hasAccessControl is set by the first access change other than a quota, and is never cleared.
@@ -190,12 +192,6 @@ func (st *State) ShardsIn(lane uint64) iter.Seq2[uint64, uint32] {
 // FirstOffset returns the offset at which the shards of a stream began. The stream must exist.
 func (st *State) FirstOffset(stream uint64) record.Offset { return st.streams[stream].FirstOffset() }
 
-// StreamIncarnation returns the incarnation of a stream, which must exist. isStream is false for a cache.
-func (st *State) StreamIncarnation(stream uint64) (_ record.Incarnation, isStream bool) {
-	s := st.streams[stream]
-	return s.Incarnation(), s.Config.Kind != model.KindCache
-}
-
 // Revision returns the revision of the last applied entry.
 func (st *State) Revision() uint64 { return st.revision }
 
@@ -261,6 +257,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 		st.bucket = e.Bucket
 	case opChangeLayout:
 		st.renewRolledBackOrigins(e.LayoutStep)
+		st.skipRolledBackOffsets(e.LayoutStep)
 		st.rollBackMovesOfRecoveredLanes(e.LayoutStep)
 		st.layout = st.layout.Apply(e.LayoutStep)
 		st.clusterSettings = clusterSettings{}

@@ -385,6 +385,9 @@ func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []stri
 			return 0, nil, false
 		}
 		for _, b := range batches {
+			if _, isGap := b.GapStart(); isGap {
+				continue
+			}
 			if b.IsOpaque { // with a single record, so it is never read in part
 				b.Records, err = kafkabatch.Expand(nil, b.Records, b.DecodedBytes())
 				if err != nil {
@@ -401,7 +404,7 @@ func (p *process) contents(s *shard.Shard) (start record.Offset, payloads []stri
 
 // verifyShard checks that all replicas of a shard are identical and agree with the history.
 func (b *history) verifyShard(stream string, shard int) {
-	var start record.Offset
+	var start, gapEnd, gapOffsets record.Offset // a recovery leaves a gap
 	var payloads []string
 	b.w.eventually(fmt.Sprintf("shard %d of %s is identical on all replicas", shard, stream), func() bool {
 		replicas := 0
@@ -413,6 +416,10 @@ func (b *history) verifyShard(stream string, shard int) {
 					return false
 				}
 				start, payloads = from, have
+				gapEnd = s.Stream().Origin().MinOffset
+				if gapEnd > 0 {
+					gapOffsets = s.Log().Contents().End - start - record.Offset(len(payloads))
+				}
 			}
 		}
 		return replicas == min(3, len(b.w.running()))
@@ -428,8 +435,11 @@ func (b *history) verifyShard(stream string, shard int) {
 		seen[payload] = true
 	}
 	for at, payload := range b.records {
-		if i := int(at.offset - start); at.stream == stream && at.shard == shard && i >= 0 &&
-			(i >= len(payloads) || payloads[i] != payload) {
+		i := int(at.offset - start)
+		if at.offset >= gapEnd {
+			i -= int(gapOffsets)
+		}
+		if at.stream == stream && at.shard == shard && i >= 0 && (i >= len(payloads) || payloads[i] != payload) {
 			t.Errorf("%.20q is not at %v", payload, at)
 		}
 	}

@@ -215,7 +215,7 @@ func (g *deletionGuard) isRedundantCopy(earlier, current storedCopy) (bool, erro
 		case now.End < old.End, slices.ContainsFunc(current.Missing, isMissing):
 			return false, nil
 		}
-		// A recovery reuses offsets. A move preserves the append time, so it identifies the record at an offset.
+		// A recovery can put a gap at this offset. A move preserves the append time, so it identifies the record.
 		last := []wal.MissingRange{{Shard: now.ID, From: old.End - 1, To: old.End}}
 		chunk, err := g.copies.fetchFromCopy(current, now.ID&^model.LogIDBits, last)
 		if len(chunk) == 0 {

@@ -139,8 +139,12 @@ func TestRecoveryPreviewStopsAtFirstMissingRecord(t *testing.T) {
 		start()
 		sleep(5 * time.Second)
 		intact := w.recoverAlone(survivor)
+		sleep(time.Second) // for the gap
 		s := survivor.process.shard("long", 0)
 		stored := survivor.process.laneLog(s.LaneID()).ContentsOffCore(s.ID())
+		skipped := s.Transactions().CountHidden(0, stored.End)
+		stored.RecordCount -= skipped
+		stored.End -= record.Offset(skipped)
 		if uint64(intact) != stored.RecordCount || intact >= stored.End {
 			w.t.Errorf("the preview promises %d records, and the survivor has %+v", intact, stored)
 		}

@@ -249,9 +249,6 @@ func (m *replicaManager) openReplica(v *placement.View, lane *placement.Lane, wa
 		}
 		return err
 	}
-	if lane.MinTerm > 0 && !lane.BootstrapEmpty { // Only a recovery sets MinTerm.
-		hostLane.RecoveryRevision.Store(lane.BootstrapRevision)
-	}
 	dir, opts := m.files.dirAndOptions(lane)
 	bootstrapping := lane.AppliedRevision < lane.BootstrapRevision && want.Role == placement.RoleVoter
 	names, _ := opts.FS.ReadDir(dir)

@@ -487,8 +487,8 @@ func TestFullFollowerCompletesQuorum(t *testing.T) {
 	})
 }
 
-// After three of five nodes are lost, each lane continues from a surviving log, or at offsets that
-// were never used.
+// After three of five nodes are lost, each lane continues from a surviving log or restarts empty, in both cases at
+// offsets that were never used.
 func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 	runScenario(t, 5, func(w *world, b *history) {
 		w.create("wide", 5)
@@ -499,7 +499,7 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 			if lane := w.layout().Lane(s.LaneID()); lane.ReplicaOn(others[0].id) == nil && lane.ReplicaOn(others[1].id) == nil {
 				next[i] = record.OffsetsPerGeneration
 			} else {
-				next[i] = 1
+				next[i] = 0
 			}
 		}
 		sleep(10 * time.Millisecond)
@@ -518,7 +518,12 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 		w.kill(followers[0])
 		w.join(w.newMachine("f"))
 		w.awaitStable()
+		skipped := p.shard("wide", 0).Stream().Origin().MinOffset
+		if skipped <= 1 {
+			w.t.Errorf("the shards continue at offset %d, which a lost record may have had", skipped)
+		}
 		for i := range len(next) {
+			next[i] += skipped
 			if a := singleRecord("after"); p.publish(p.shard("wide", i), a)[0] != model.Appended || a.BaseOffset != next[i] {
 				w.t.Errorf("shard %d goes on at %d with %v, want %d", i, a.BaseOffset, a.Outcome, next[i])
 			}

@@ -90,7 +90,11 @@ func (l *SurvivingLogs) ReadBackward(
 				break
 			}
 			for b := range wal.Batches(chunk) {
-				visit(b)
+				if start, isGap := b.GapStart(); isGap {
+					from = min(from, start)
+				} else {
+					visit(b)
+				}
 			}
 			bytes += len(chunk)
 			ranges, _ = RemainingRanges(ranges, chunk)

@@ -65,6 +65,11 @@ func (tb *table) addRandom(rng *rand.Rand, count int) {
 	}
 }
 
+// updateIndex converts an offset of the table, which a recovery may have raised, to an index of table.updates.
+func updateIndex(s *shard.Shard, offset record.Offset) int {
+	return int(uint64(offset) - s.Transactions().CountHidden(0, offset))
+}
+
 // send makes one attempt to publish the queued updates.
 func (tb *table) send(p *process) bool {
 	var pairs []string
@@ -78,7 +83,7 @@ func (tb *table) send(p *process) bool {
 	}
 	switch outcome := p.publish(p.shard(tableStream, 0), a)[0]; outcome {
 	case model.Appended, model.Duplicate:
-		if a.BaseOffset != record.Offset(tb.acked) {
+		if updateIndex(p.shard(tableStream, 0), a.BaseOffset) != tb.acked {
 			tb.w.t.Errorf("an update of the table has offset %d, want %d", a.BaseOffset, tb.acked)
 		}
 		tb.acked = len(tb.updates)
@@ -168,12 +173,12 @@ func (tb *table) check(p *process) (count, end int) {
 		return 0, 0
 	}
 	var published, stored []tableUpdate
-	tb.locked(func() { published = tb.updates[:live.End] })
+	tb.locked(func() { published = tb.updates[:updateIndex(s, live.End)] })
 	for _, r := range records {
 		key, _, value := r.Split()
 		u := tableUpdate{string(key), string(value)}
-		if u != published[r.Offset] {
-			tb.w.t.Errorf("%s has %.20v at offset %d, want %.20v", p.m.name, u, r.Offset, published[r.Offset])
+		if want := published[updateIndex(s, r.Offset)]; u != want {
+			tb.w.t.Errorf("%s has %.20v at offset %d, want %.20v", p.m.name, u, r.Offset, want)
 		}
 		stored = append(stored, u)
 	}

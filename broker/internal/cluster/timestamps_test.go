@@ -19,7 +19,7 @@ func (w *world) verifyLargestTimestamp(s *shard.Shard) bool {
 	var want *logread.TimestampMatch
 	for from := stored.Start; from < stored.End; {
 		page, next, err := log.Read(from, stored.End, 0, 0)
-		if err != nil || len(page) == 0 {
+		if err != nil || next == from {
 			return false
 		}
 		for _, r := range page {

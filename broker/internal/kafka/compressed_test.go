@@ -110,11 +110,17 @@ func TestTrimInsideCompressedBatchSurvivesMoveAndBackup(t *testing.T) {
 			catalog.MoveRequest{Stream: source.Stream(), ToLane: 1 - source.LaneID()}))
 		waitFor(t, "the move", func() bool { return source.Current() != source && source.Current().ServedLocally() })
 	}
-	for _, step := range []func(){trim, move, b.restart, b.restartFromBackup} {
+	batches := "none zstd"
+	restore := func() {
+		b.restartFromBackup()
+		waitFor(t, "the gap", func() bool { return b.shardOfTopic("t", 0).Transactions().HiddenEnd() > 0 })
+		batches += " none" // the marker that skips offsets
+	}
+	for _, step := range []func(){trim, move, b.restart, restore} {
 		step()
 		c := b.dialRaw()
 		wantFetched(t, c.do(fetchFrom("t", 3)), "OFFSET_OUT_OF_RANGE")
-		c.expectFetchedBatches(12, 1<<20, 4, 20, "none zstd")
+		c.expectFetchedBatches(12, 1<<20, 4, 20, batches)
 		b.expectStored(compressibleValues(4, 20)...)
 	}
 }

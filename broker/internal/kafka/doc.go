@@ -126,13 +126,14 @@
 // arrival ends a long poll. An outage of the store causes no error, because an error would end the long poll of the
 // client's other partitions. A missing or corrupt object causes KAFKA_STORAGE_ERROR, like local corruption.
 //
-// # Reused offsets
+// # Histories
 //
-// A topic that is recreated, restored or recovered from one replica starts a new history, which may reuse offsets.
-// It gets a new topic ID and a higher leader epoch, and all its records carry that epoch. Both are needed, because
+// A topic that is recreated, restored or recovered from one replica starts a new history. A recreated topic may reuse
+// offsets, whereas the others skip the offsets of their lost records, which a fetch passes as one commit marker.
+// Each gets a new topic ID and a higher leader epoch, and all its records carry that epoch. Both are needed, because
 // franz-go relies on the ID, whereas librdkafka adopts a new ID and keeps its position. Requests with the ID or the
 // epoch of another history are rejected. OffsetForLeaderEpoch reports that such an epoch ended at the start of the
-// partition. After a rollback, that repeats the surviving records, because the broker does not store their end.
+// partition. After a rollback, that repeats the surviving records.
 //
 // # Leader changes
 //

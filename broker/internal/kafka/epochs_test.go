@@ -150,8 +150,9 @@ func checkNewHistory(t *testing.T, b *testBroker, oldID [16]byte, oldEpoch int32
 	wantGroupError(t, "a commit that skips nothing", c.commitInEpoch(start, oldEpoch), nil)
 	// A client goes back only to an offset below its position, and otherwise ends up at its reset policy.
 	divergence := c.endOfEpoch(epoch, oldEpoch).EndOffset
-	if first := fetchedRecords(t, c.fetchByID(id, divergence))[0].Offset; divergence != 0 || first != start {
-		t.Errorf("the old epoch ends at %d, where Fetch returns offset %d; want 0 and %d", divergence, first, start)
+	oldest := fetchedRecords(t, c.fetchByID(id, start))[0].Offset // follows a gap if the topic was created after a restore
+	if first := fetchedRecords(t, c.fetchByID(id, divergence))[0].Offset; divergence != 0 || first != oldest {
+		t.Errorf("the old epoch ends at %d, where Fetch returns offset %d; want 0 and %d", divergence, first, oldest)
 	}
 	wantGroupError(t, "a commit at the end of the old epoch", c.commitInEpoch(divergence, oldEpoch), nil)
 	for requested, want := range map[int32]int64{oldEpoch: 0, epoch: end.Offset, 0: end.Offset, -1: -1} {

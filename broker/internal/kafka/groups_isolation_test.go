@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
@@ -145,14 +146,19 @@ func testRestoredOffsetsDoNotSkipNewRecords(t *testing.T) {
 	for range 2 {
 		forEachGroup(c, func(m *rawMember) {
 			m.reconnect(restored)
-			m.wantOffsets("orders/0=2")
+			m.wantOffsets("orders/0=4")
 		})
 		newRawMember(c, "slow").wantOffsets("orders/0=1")
 		restored.storeValues("orders", 0, "new", "new", "new")
 	}
+	id, _ := c.topicIDAndEpoch()
+	records := fetchedRecords(t, c.fetchByID(id, 4))
+	if got := slices.DeleteFunc(records, func(r *kgo.Record) bool { return string(r.Value) != "new" }); len(got) != 6 {
+		t.Errorf("%d new records follow the committed offset, want 6", len(got))
+	}
 	forEachGroup(c, func(m *rawMember) {
-		wantGroupError(t, "commit", m.commit("orders", 4, ""), nil)
-		m.wantOffsets("orders/0=4")
+		wantGroupError(t, "commit", m.commit("orders", 5, ""), nil)
+		m.wantOffsets("orders/0=5")
 	})
 }
 

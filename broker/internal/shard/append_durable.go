@@ -36,11 +36,14 @@ func (log *DurableLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if err := log.writeFirstOffset(); err != nil {
 		return a.reject(l, err)
 	}
-	if err := log.markRecovery(l); err != nil {
+	if err := log.writeGap(l); err != nil {
 		return a.reject(l, err)
 	}
 	if err := s.growth.Save(l); err != nil {
 		return a.reject(l, err)
+	}
+	if c := a.Commit; c != nil && c.HasExpectedOffset {
+		c.expectsGap = log.endsWithGapFrom(c.ExpectedOffset)
 	}
 	records, attributed := s.host.recordsToStore(a)
 	// Sequence numbers of plain batches are tracked in the producer table. Sequence numbers of

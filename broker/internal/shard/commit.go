@@ -16,6 +16,7 @@ type Commit struct {
 	// Append fails with OffsetMismatch, and its BaseOffset has the actual next offset.
 	ExpectedOffset    record.Offset
 	HasExpectedOffset bool
+	expectsGap        bool // the shard has only skipped offsets from ExpectedOffset on, which meets the condition
 	// Changes are applied together with the records, and are visible to every reader that has seen
 	// the records. Their version is the offset of the first record. cache.Submit reads them.
 	// If Changes is non-nil, even if it is empty, the Append waits for an fsync regardless of the
@@ -35,7 +36,7 @@ type StateChange struct {
 // OffsetMismatch reports whether c expects an offset other than next, the shard's next offset. c
 // may be nil.
 func (c *Commit) OffsetMismatch(next record.Offset) bool {
-	return c != nil && c.HasExpectedOffset && c.ExpectedOffset != next
+	return c != nil && c.HasExpectedOffset && c.ExpectedOffset != next && !c.expectsGap
 }
 
 // A CommitStore holds the keys that commits change, and the results of idempotent commits. The Attachment of

@@ -18,7 +18,6 @@ type derivedStates struct {
 	ids          idState
 	growth       derived.GrowthMarks
 	delays       delayMarker
-	rollbacks    derived.RollbackMarks
 }
 
 func newDerivedStates(s *Shard) derivedStates {
@@ -27,13 +26,12 @@ func newDerivedStates(s *Shard) derivedStates {
 		producers:    producerState{shard: s, Producers: s.host.Producers.NewProducers(s.tenant)},
 		ids:          idState{shard: s, IDs: derived.IDs{Shard: derivedOwner{s}}},
 		growth:       derived.GrowthMarks{Shard: derivedOwner{s}},
-		rollbacks:    derived.RollbackMarks{Shard: derivedOwner{s}},
 	}
 }
 
 // allDerived lists the fields of d. It returns an array, so that it does not allocate.
-func (d *derivedStates) allDerived() [6]derived.State {
-	return [...]derived.State{&d.transactions, &d.producers, &d.ids, &d.growth, &d.delays, &d.rollbacks}
+func (d *derivedStates) allDerived() [5]derived.State {
+	return [...]derived.State{&d.transactions, &d.producers, &d.ids, &d.growth, &d.delays}
 }
 
 // snapshotters holds one field for each derived.State of a durable shard that must outlive its records.
@@ -84,18 +82,6 @@ func (log *DurableLog) load(stored wal.ShardState, r changelog.Restorer) (isChan
 
 // Growth returns the shard's growth marks.
 func (s *Shard) Growth() *derived.GrowthMarks { return &s.growth }
-
-// Rollbacks returns the shard's rollback marks.
-func (s *Shard) Rollbacks() *derived.RollbackMarks { return &s.rollbacks }
-
-// markRecovery calls RollbackMarks.MarkRecovery if the lane was recovered after the stream had been created.
-func (log *DurableLog) markRecovery(l *core.Loop) error {
-	s := log.shard
-	if s.stream.ID >= log.lane.RecoveryRevision.Load() || s.stream.Config.Kind == model.KindCache {
-		return nil
-	}
-	return s.rollbacks.MarkRecovery(l, s.stream.Incarnation())
-}
 
 // derivedOwner adapts a Shard to derived.Shard.
 type derivedOwner struct{ *Shard }

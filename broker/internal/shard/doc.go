@@ -15,6 +15,7 @@
 //	idempotence                   producer_state.go
 //	state derived from the log    derived.go
 //	transactions                  transactions.go; see packages txnindex and participant
+//	offsets after a restore       gap.go
 //	message IDs                   message_ids.go
 //	reads and retention           read.go (see package logread), retention.go, trim.go
 //	suspended limits              holds.go; see package diskguard
@@ -94,6 +95,16 @@
 // VisibleEnd is the last stable offset. Delivery, trims and compaction stop there. Acknowledgements, conditions on the
 // next offset, keyed state and growth marks do not wait for it. While a transaction is open, all batches bypass the ring.
 //
+// # Gaps
+//
+// After a restore or a recovery, clients may have seen offsets that the log lacks. The catalog then raises the stream's
+// Origin.MinOffset, and every shard that ends below it skips there with one marker (gap.go). The rule needs no other
+// state, so it also covers empty shards, added shards and a leader that fails halfway. The leader writes the marker as
+// soon as it serves the shard, and before any record. Readers pass and count its offsets like those of other markers.
+//
+// A condition on the next offset is also met by the first offset of a gap at the end of the log, because no record has
+// followed that offset. Any offset inside the gap fails it, because the writer has seen lost records.
+//
 // # Changelogs
 //
 // A changelog is a log of changes together with the state machines derived from it. A cache shard is
@@ -115,8 +126,8 @@
 //
 // # Derived state
 //
-// Every replica derives six kinds of state from a shard's records and snapshot slots: idempotent producers, message
-// IDs, growth marks, rollback marks, the delay marker and transactions. Package dedup has the tables and the rules
+// Every replica derives five kinds of state from a shard's records and snapshot slots: idempotent producers, message
+// IDs, growth marks, the delay marker and transactions. Package dedup has the tables and the rules
 // of the first two. Each kind implements derived.State, and each event is one loop over allDerived:
 //
 //	startup, restored backup, new replica, move    Load
@@ -199,7 +210,7 @@
 //
 // # Invariants
 //
-//  1. The offsets of a shard start at 0, and only compaction by key leaves gaps or splits a batch.
+//  1. The offsets of a shard start at 0, and only compaction by key leaves offsets without a batch or splits a batch.
 //     A shard whose log was lost continues at the next multiple of record.OffsetsPerGeneration. A stream that replaces
 //     a deleted stream adds Origin.BaseOffset to its first offset and to these multiples.
 //  2. delivered <= committed <= appended, and a leader's ring ends at appended. For an in-memory shard, all three

@@ -19,10 +19,6 @@ type Lane struct {
 	host *Host
 	link *route.Link
 
-	// RecoveryRevision is the catalog revision that has recovered the lane from one replica, or 0. The cluster node
-	// sets it before it attaches a replica.
-	RecoveryRevision atomic.Uint64
-
 	shards map[uint64]*Shard // by storage ID; on a standalone broker, only the shards that have moved here
 
 	unloadedShards []*Shard // durable shards whose state has yet to be loaded from the log
@@ -40,6 +36,7 @@ type Lane struct {
 	blockedShards       []*Shard // shards whose append got wal.ErrBusy, oldest first, without duplicates
 	spareBlockedShards  []*Shard // the previous blockedShards, kept for reuse
 	pendingDeletes      []*Shard // shards whose deletion has not been written yet
+	pendingGaps         []*Shard // shards that must skip offsets
 	pendingDescriptions []pendingDescription
 	shardsWithChangelog map[*Shard]struct{} // the durable shards whose changelog is open
 	batch               wal.Batch           // reused for record batches
@@ -137,6 +134,9 @@ func (ln *Lane) processPending(l *core.Loop) (progress int) {
 	}
 	if len(ln.pendingDeletes) > 0 {
 		progress += ln.deleteShards(l)
+	}
+	if len(ln.pendingGaps) > 0 {
+		progress += ln.writeGaps(l)
 	}
 	if len(ln.pendingDescriptions) > 0 {
 		progress += ln.writeDescriptions(l)

@@ -104,7 +104,7 @@ func (s *Shard) startServing(l *core.Loop) {
 		for _, d := range s.allDerived() {
 			d.Resume()
 		}
-		_ = s.log.markRecovery(l) // the next append retries
+		s.requestGap(l)
 	}
 	if s.changelog != nil {
 		s.changelog.ResumeAsLeader(l)
@@ -131,7 +131,7 @@ func (ln *Lane) rollBackShards(l *core.Loop) {
 	})
 	ln.obsoleteCopies, ln.retainedCopies, ln.incompleteShards = nil, nil, nil
 	ln.loadIsStale = ln.loadingShards
-	ln.blockedShards, ln.pendingDeletes, ln.pendingDescriptions = nil, nil, nil
+	ln.blockedShards, ln.pendingDeletes, ln.pendingDescriptions, ln.pendingGaps = nil, nil, nil, nil
 }
 
 // stopServing disconnects the shard's clients, discards its uncommitted state, and queues its

@@ -13,6 +13,7 @@ func (s *Stream) Origin() model.Origin {
 		Incarnation: record.Incarnation(s.incarnation.Load()),
 		BaseOffset:  record.Offset(s.baseOffset.Load()),
 		Epoch:       s.epoch.Load(),
+		MinOffset:   record.Offset(s.minOffset.Load()),
 	}
 }
 
@@ -22,6 +23,7 @@ func (s *Stream) SetOrigin(o model.Origin) {
 	s.incarnation.Store(uint64(o.Incarnation))
 	s.baseOffset.Store(uint64(o.BaseOffset))
 	s.epoch.Store(o.Epoch)
+	s.minOffset.Store(uint64(o.MinOffset))
 }
 
 // Incarnation returns the current incarnation, which is never 0 for a stream that clients can

@@ -52,6 +52,11 @@ func (s readSource) FirstOffset() record.Offset { return s.stream.FirstOffset() 
 func (s readSource) RequestRepair() bool        { return s.log.lane.RequestRepair() }
 func (s readSource) Fetches() *logread.Fetches  { return &s.fetches }
 
+func (s readSource) NextOffset(end record.Offset) record.Offset { return s.stream.nextOffset(end) }
+
+// HighWatermark implements fanout.TransactionalArchive. It includes a gap that the shard has yet to commit.
+func (s readSource) HighWatermark() record.Offset { return s.NextOffset(s.committed) }
+
 func (s readSource) WAL() *wal.Lane {
 	if s.log == nil {
 		return nil
@@ -80,7 +85,7 @@ func (s readSource) Bounds() (start, end record.Offset) {
 }
 
 func (s readSource) Watermarks() (stable, committed, appended record.Offset, err error) {
-	return s.VisibleEnd(), s.committed, s.appended, cmp.Or(s.UnavailableErr(), s.Transactions().Err())
+	return s.VisibleEnd(), s.committed, s.NextOffset(s.appended), cmp.Or(s.UnavailableErr(), s.Transactions().Err())
 }
 
 // notifyUnstable reports the records from the previous high watermark on to the fetches, if an open transaction
@@ -88,7 +93,7 @@ func (s readSource) Watermarks() (stable, committed, appended record.Offset, err
 func (log *DurableLog) notifyUnstable(previous record.Offset) {
 	s := log.shard
 	if s.fetches.HasWaiters() && max(previous, s.VisibleEnd()) < s.committed {
-		s.fetches.NotifyUnstable(int(s.committed-previous) * int(max(s.MeanRecordBytes(), 1)))
+		s.fetches.NotifyUnstable(s.estimateBytes(previous, s.committed))
 	}
 }
 

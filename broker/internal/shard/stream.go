@@ -31,7 +31,7 @@ type Stream struct {
 
 	shedFrames, shedRecords atomic.Uint64
 	incarnation, baseOffset atomic.Uint64 // see Origin
-	epoch                   atomic.Uint64 // see Origin
+	epoch, minOffset        atomic.Uint64 // see Origin
 
 	placementsAtOpen map[uint32]model.Placement // see SetPlacements
 }
@@ -88,6 +88,7 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 			shards[i] = s.openShard(i, hosts[AssignRoundRobin(s.ID, i, len(hosts))], nil, model.Placement{})
 		}
 		shards[i].loaded = true
+		shards[i].requestGapOffCore()
 	}
 	s.placementsAtOpen = nil
 	s.shards.Store(&shards)

@@ -91,7 +91,7 @@ func (t *logTail) deliverBypassed(l *core.Loop) {
 	}
 	s.delivered = to
 	if s.fetches.HasWaiters() {
-		s.fetches.Notify(int(to-from) * int(max(s.MeanRecordBytes(), 1)))
+		s.fetches.Notify(s.estimateBytes(from, to))
 	}
 	s.topic.OfferArchived(l)
 }
@@ -152,6 +152,11 @@ func (s *Shard) MeanRecordBytes() int64 {
 		return s.ring.MeanRecordBytes()
 	}
 	return s.log.tail.recentBytes / max(s.log.tail.recentRecords, 1)
+}
+
+// estimateBytes returns the approximate size of the recent offsets [from, to), which may include a gap.
+func (s *Shard) estimateBytes(from, to record.Offset) int {
+	return int(min(to-from, math.MaxInt32)) * int(max(s.MeanRecordBytes(), 1))
 }
 
 // recentPulls summarizes the offsets that readers without a subscription have requested. Its size does not depend

@@ -62,30 +62,43 @@ func (log *DurableLog) appendTransactional(b *wal.Batch, id txn.ID, d txn.Decisi
 // markerRecords holds the one empty record of a marker.
 var markerRecords [record.LengthPrefixBytes]byte
 
-// markerReserveBytes covers a marker with its extension, which has at most five uvarints.
+// markerReserveBytes covers a marker with its extension, which has at most five uvarints. The two offsets of a gap take
+// the place of the producer fields.
 const markerReserveBytes = wal.MaxBatchOverheadBytes + 64
 
 // AppendMarker appends the marker of an open transaction that the index accepts. It runs on the leader's loop, and
 // returns the errors of wal.Lane.Append. The marker overtakes blocked appends, and may use the space that a full disk
 // keeps for maintenance, because readers and retention cannot advance without it.
-func (log *DurableLog) AppendMarker(l *core.Loop, m txn.Marker) (*txnindex.Ending, error) {
+func (log *DurableLog) AppendMarker(l *core.Loop, m txn.Marker) (ending *txnindex.Ending, err error) {
+	if err := log.writeGap(l); err != nil {
+		return nil, err
+	}
+	err = log.writeMarker(l, func(b *wal.Batch) (err error) {
+		ending, err = log.appendTransactional(b, m.ID, m.Decision)
+		return err
+	})
+	return ending, err
+}
+
+// writeMarker reserves space for a marker, lets write mark and append the batch, and advances the shard past it.
+func (log *DurableLog) writeMarker(l *core.Loop, write func(*wal.Batch) error) error {
 	s := log.shard
 	ln := log.lane
 	if err := ln.Log().Reserve(markerReserveBytes, true); err != nil {
-		return nil, err
+		return err
 	}
 	b := &ln.batch
 	*b = wal.Batch{
 		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: 1, Time: s.host.AppendMicros(l),
 		Records: markerRecords[:], Extensions: ln.extensionsBuf[:0], ReservedBytes: markerReserveBytes,
 	}
-	ending, err := log.appendTransactional(b, m.ID, m.Decision)
-	if err != nil {
+	if err := write(b); err != nil {
 		ln.Log().Unreserve(markerReserveBytes)
-		return nil, err
+		return err
 	}
+	s.appended += b.Gap
 	log.tail.bypass(1, int(s.MeanRecordBytes())) // leaves the mean unchanged
 	ln.AppendedBytes += uint64(len(b.Extensions)) + lane.BatchOverheadBytes
 	s.markDirty(l)
-	return ending, nil
+	return nil
 }

@@ -225,6 +225,7 @@ func (f *followerReads) review(l *core.Loop) {
 // append advances s past a committed batch of records, which flush then delivers.
 func (f *followerReads) append(l *core.Loop, s *Shard, b *wal.Batch) {
 	if b.IsTransactional || b.IsOpaque { // A loop must not decompress.
+		s.appended += b.Gap
 		s.log.tail.bypass(b.Count, b.DecodedBytes())
 	} else {
 		publisher, _ := b.Extension(wal.ExtPublisher)

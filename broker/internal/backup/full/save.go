@@ -30,6 +30,7 @@ func Save(dir string, r io.Reader, now time.Time) (_ *backup.Manifest, err error
 	}
 	m := &backup.Manifest{Format: backup.FormatVersion, CreatedAt: now.UTC()}
 	sums := map[string]hash.Hash{} // by file name
+	var gaps backup.Gaps           // of all files
 	var file *os.File              // the file that is being written
 	var f *backup.File             // its entry in m
 	defer func() {
@@ -69,8 +70,11 @@ func Save(dir string, r io.Reader, now time.Time) (_ *backup.Manifest, err error
 		}
 		sum := sums[f.Name]
 		f.Bytes += int64(backup.FrameHeaderBytes + len(body))
-		if err := backup.WriteFrame(io.MultiWriter(file, sum), kind, body); err != nil || kind == backup.FrameData {
+		if err := backup.WriteFrame(io.MultiWriter(file, sum), kind, body); err != nil {
 			return err
+		}
+		if kind == backup.FrameData {
+			return addGaps(&gaps, body)
 		}
 		f.SHA256 = hex.EncodeToString(sum.Sum(nil))
 		switch kind {
@@ -80,6 +84,7 @@ func Save(dir string, r io.Reader, now time.Time) (_ *backup.Manifest, err error
 				return err
 			}
 			backup.SetCounts(f, snapshot)
+			f.Records -= gaps.Count(snapshot)
 		case backup.FrameCA:
 			m.HasCA = true
 		case backup.FrameCatalog:
@@ -96,4 +101,15 @@ func Save(dir string, r io.Reader, now time.Time) (_ *backup.Manifest, err error
 	}
 	text, _ := json.MarshalIndent(m, "", "  ") // strings and numbers always encode
 	return m, datadir.WriteFileAtomic(filepath.Join(dir, backup.ManifestFile), append(text, '\n'), 0o600)
+}
+
+// addGaps adds the batches of a data frame to gaps.
+func addGaps(gaps *backup.Gaps, data []byte) error {
+	if err := wal.CheckBatches(data); err != nil {
+		return fmt.Errorf("invalid backup stream: %w", err)
+	}
+	for b := range wal.Batches(data) {
+		gaps.Add(b)
+	}
+	return nil
 }

@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/backup"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog/datadir"
+	"felix/broker/internal/objstore/tier"
 	"felix/core/pace"
 	"felix/wal"
 	"felix/wal/record"
@@ -48,6 +49,7 @@ type Lane struct {
 	// objects replaces Frames for a chain. It has the contract of readParts.
 	objects         func(ctx context.Context, first int, handle backup.FrameHandler, endPart func() error) error
 	tierDirectories map[uint64][]byte // by storage ID; set by readLiveBatches
+	gaps            backup.Gaps       // likewise
 }
 
 // readParts calls handle for the frames of each part from the index first on, and endPart after each of these parts.
@@ -178,6 +180,7 @@ func (l *Lane) readLiveBatches(
 			if log := logs[b.Shard]; log == nil || !log.accept(b) {
 				continue
 			}
+			l.gaps.Add(b)
 			if b.Slot == model.SlotTierDirectory {
 				l.tierDirectories[b.Shard] = slices.Clone(b.Records)
 			}
@@ -205,6 +208,19 @@ func (l *Lane) readLiveBatches(
 		}
 	}
 	return nil
+}
+
+// countTiered returns backup.File.TieredRecords for a lane that has been read. It omits large gaps.
+func (l *Lane) countTiered() (records uint64) {
+	for _, log := range l.Snapshot.Shards {
+		var f backup.File
+		backup.SetCounts(&f, &wal.Snapshot{Shards: []wal.SnapshotShard{log}})
+		if d, err := tier.ParseDirectory(l.tierDirectories[log.ID]); err == nil {
+			f.TieredRecords = min(f.TieredRecords, uint64(d.SizeFrom(0).Records))
+		}
+		records += f.TieredRecords
+	}
+	return records
 }
 
 // isLost reports whether the lost ranges cover a hole in a log.

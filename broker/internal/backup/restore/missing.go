@@ -26,9 +26,7 @@ func (b *Backup) countMissingRecords(checked []*tieredShard) {
 			}
 		}
 		if b.store == nil {
-			var f backup.File
-			backup.SetCounts(&f, lane.Snapshot)
-			missing += record.Offset(f.TieredRecords)
+			missing += record.Offset(lane.countTiered())
 		}
 	}
 	var neverUploaded record.Offset
@@ -36,7 +34,8 @@ func (b *Backup) countMissingRecords(checked []*tieredShard) {
 		neverUploaded += s.lost
 		start := history.BoundsOf(s.log).Start
 		for _, e := range s.missing {
-			missing += max(min(e.To, s.log.Start), e.From, start) - max(e.From, start)
+			offsets := max(min(e.To, s.log.Start), e.From, start) - max(e.From, start)
+			missing += min(offsets, record.Offset(e.Records))
 		}
 	}
 	if neverUploaded > 0 {
@@ -44,6 +43,15 @@ func (b *Backup) countMissingRecords(checked []*tieredShard) {
 			"An earlier point may have them.", neverUploaded)
 	}
 	b.MissingRecords = uint64(missing + neverUploaded)
+}
+
+// excludeGaps corrects the numbers of records in the manifest of a point, whose lanes must have been read.
+func (b *Backup) excludeGaps() {
+	for i := range b.Manifest.Files {
+		f := &b.Manifest.Files[i]
+		f.Records -= min(f.Records, b.lanes[f.Name].gaps.Count(b.lanes[f.Name].Snapshot))
+		f.TieredRecords = b.lanes[f.Name].countTiered()
+	}
 }
 
 // countLost returns the number of offsets from start on that d lists as lost before their upload. It skips the pages

@@ -204,15 +204,16 @@ func (b *Backup) CreateDataDir(ctx context.Context, t Target) (err error) {
 func (b *Backup) fill(ctx context.Context, a *attempt, t Target) error {
 	dir := a.dir
 	state, err := catalog.RestoreStandalone(b.catalog, t.Entropy, func(id uint64, _ bool) (uint64, error) {
-		logID, err := a.restoreLane(ctx, cmp.Or(b.lanes[datadir.LaneName(id)], &Lane{ID: id}), t.Now)
-		if err != nil {
-			return 0, err
-		}
-		return logID, b.markRollbacks(ctx, id, datadir.LanePath(dir.LanesPath(), id), t.Now)
+		return a.restoreLane(ctx, cmp.Or(b.lanes[datadir.LaneName(id)], &Lane{ID: id}), t.Now)
 	})
 	if err != nil {
 		return err
 	}
+	var logs []wal.SnapshotShard
+	for _, lane := range b.lanes {
+		logs = append(logs, lane.Snapshot.Shards...)
+	}
+	state.SkipLostOffsets(t.Entropy, logs)
 	if err := b.checkTieredObjects(ctx, false); err != nil {
 		return err
 	}

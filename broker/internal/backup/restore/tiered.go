@@ -35,6 +35,7 @@ func (b *Backup) checkTieredObjects(ctx context.Context, readsContent bool) erro
 		b.countMissingRecords(nil)
 		return nil
 	}
+	b.excludeGaps()
 	shards := b.tieredShards()
 	checks, checkCtx := errgroup.WithContext(ctx)
 	checks.SetLimit(parallelRequests)

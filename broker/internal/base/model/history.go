@@ -6,10 +6,13 @@ import (
 	"felix/wal/record"
 )
 
+// IncarnationMask limits an incarnation to 53 bits, so that JSON readers that use float64 can represent it exactly.
+const IncarnationMask = 1<<53 - 1
+
 // An Origin distinguishes a stream or cache from deleted predecessors with the same name. The
 // catalog chooses and stores it.
 type Origin struct {
-	// Incarnation is a random number that changes whenever offsets may be used for a second time.
+	// Incarnation is a random number that changes whenever records that clients have seen may be gone.
 	// Clients send it with a position, and the broker rejects the request if it differs.
 	Incarnation record.Incarnation `json:"incarnation,omitempty"`
 	// BaseOffset keeps the offsets of a recreated stream apart from those of its predecessors, for
@@ -20,6 +23,9 @@ type Origin struct {
 	// Epoch orders the histories of a stream's name, for Kafka clients. It increases when the stream is recreated
 	// or rolled back. Caches do not use it.
 	Epoch uint64 `json:"epoch,omitempty"`
+	// MinOffset is where the shards of a durable stream continue after a restore or a recovery, or 0. It counts from
+	// BaseOffset in each generation of offsets, and is below record.OffsetsPerGeneration.
+	MinOffset record.Offset `json:"min_offset,omitzero"`
 }
 
 // MaxGrowths is the number of growths that a stream remembers. It limits the work per record of a

@@ -28,8 +28,8 @@ const (
 	SlotMessageIDs = 9
 	// SlotTransactions holds a snapshot of the open and the aborted transactions. Slot 11 holds its replay offset.
 	SlotTransactions = 10
-	// SlotRollbacks holds the Rollbacks of a shard that was restored or recovered. Its offset is a version number.
-	SlotRollbacks = 250
+	// Slot 250 is reserved. Logs can have a value in it, which nothing reads.
+
 	// SlotTierDirectory locates the records in the object store; see package tier. Its offset is a revision number.
 	SlotTierDirectory = 251
 	// These slots describe the records that were compacted by key; see package history.

@@ -34,7 +34,8 @@ func DecodeKey(d *record.Decoder) (k Key) {
 	return k
 }
 
-// A BatchInfo is the value of wal.ExtTransaction. A marker is a batch with one empty record and no producer fields.
+// A BatchInfo is the value of wal.ExtTransaction. The marker of a transaction is a batch with one empty record and no
+// producer fields.
 type BatchInfo struct {
 	ID       ID
 	Decision Decision // Undecided unless the batch is a marker
@@ -50,6 +51,13 @@ func (info BatchInfo) Mark(b *wal.Batch) {
 	b.Extensions = wal.AppendExtension(b.Extensions, wal.ExtTransaction, value)
 	b.IsTransactional = true
 	b.IsMarker = info.Decision != Undecided
+}
+
+// MarkGap makes b the marker that skips the offsets from b.Base up to end. It is a commit marker of the producer 0, which
+// no transaction has.
+func MarkGap(b *wal.Batch, end record.Offset) {
+	b.SetGap(end)
+	BatchInfo{Decision: Commit}.Mark(b)
 }
 
 // InfoOf decodes the extension of a batch that has IsTransactional. The result points into b.Extensions. Further bytes of

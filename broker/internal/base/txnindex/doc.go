@@ -12,6 +12,11 @@
 //	ending    Add       its marker is in the log; rejects batches
 //	ended     Commit    its marker is committed; the last stable offset advances
 //
+// # Gaps
+//
+// The offsets that a shard skips after a restore are those of one marker, which belongs to no transaction (txn.MarkGap).
+// They are hidden like those of any marker, and hold readers back until that marker is committed.
+//
 // # Invariants
 //
 //  1. A producer ID has at most one transaction that is joined, open or ending.

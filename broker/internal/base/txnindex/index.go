@@ -1,6 +1,7 @@
 package txnindex
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"sync"
@@ -47,6 +48,9 @@ type write struct {
 	decision   txn.Decision
 }
 
+// isGap reports whether w is the marker of txn.MarkGap.
+func (w write) isGap() bool { return w.producerID == 0 && w.decision == txn.Commit }
+
 // An Index holds the transactions of a shard. Only View and JoinedOffCore may be called off the shard's loop.
 type Index struct {
 	name string // of the shard
@@ -59,6 +63,7 @@ type Index struct {
 	guards      map[uint64]guard       // by producer ID
 	standing    uint64                 // the token of the standing guard, or 0
 	uncommitted []write                // limited by the lane's buffers
+	pendingGap  *write                 // the oldest gap among uncommitted, or nil
 
 	start, end  record.Offset // see View
 	aborted     []abortedEntry
@@ -83,6 +88,9 @@ func (x *Index) publish() {
 	v := &View{start: x.start, firstOpen: noOffset, end: x.end, aborted: x.aborted, hidden: x.hidden, err: x.err}
 	if m := x.open.Front(); m != nil {
 		v.firstOpen = max(m.first, x.start) // a restored backup may start inside an open transaction
+	}
+	if x.pendingGap != nil {
+		v.firstOpen = min(v.firstOpen, x.pendingGap.from) // its offsets must not count as records meanwhile
 	}
 	x.view.Store(v)
 }
@@ -169,6 +177,26 @@ func (x *Index) Add(b *wal.Batch, id txn.ID, d txn.Decision) *Ending {
 	return m.ending
 }
 
+// AddGap records that the leader has appended b, which txn.MarkGap has marked.
+func (x *Index) AddGap(b *wal.Batch) {
+	w := write{from: b.Base, to: b.End(), decision: txn.Commit}
+	x.uncommitted = append(x.uncommitted, w)
+	x.pendingGap = cmp.Or(x.pendingGap, &w)
+	x.publish()
+}
+
+// IsEmptyFrom reports whether a gap or other hidden offsets begin exactly at from, and no record follows up to end.
+func (x *Index) IsEmptyFrom(from, end record.Offset) bool {
+	if gap := x.pendingGap; gap != nil && gap.to == end {
+		if from == gap.from {
+			return true
+		}
+		end = gap.from
+	}
+	i := x.hidden.search(from)
+	return i < len(x.hidden) && x.hidden[i].from == from && x.View().SkipHidden(from) >= end
+}
+
 // Commit applies the added batches below the high watermark, and reports whether there were any.
 func (x *Index) Commit(committed record.Offset) bool {
 	n := 0
@@ -179,7 +207,8 @@ func (x *Index) Commit(committed record.Offset) bool {
 	return n > 0
 }
 
-// apply applies a committed write. Only a marker may lack its member, if its records were trimmed before a replay.
+// apply applies a committed write. Only a marker may lack its member: that of a gap, or one whose records
+// were trimmed before a replay.
 func (x *Index) apply(w write) {
 	x.end = w.to
 	m := x.members[w.producerID]
@@ -188,6 +217,9 @@ func (x *Index) apply(w write) {
 		m.records = m.records.extend(w.from, w.to, uint64(w.to-w.from)).limit()
 		x.memberBytes += m.memoryBytes()
 		return
+	}
+	if w.isGap() {
+		x.pendingGap = nil
 	}
 	if m != nil {
 		if w.decision == txn.Abort {
@@ -241,7 +273,7 @@ func (x *Index) RollBack(committed record.Offset) {
 
 // Abandon releases the goroutines that wait for markers, before the index is discarded. It does not change the view.
 func (x *Index) Abandon() {
-	x.uncommitted = nil
+	x.uncommitted, x.pendingGap = nil, nil
 	x.guards = nil
 	x.standing = 0
 	for _, m := range x.members {

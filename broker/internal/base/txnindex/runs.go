@@ -12,6 +12,8 @@ const (
 	maxRuns = 1024
 	// exactRuns is the number of the newest runs that coarsening keeps, and coarseRuns limits the others.
 	exactRuns, coarseRuns = maxRuns / 2, maxRuns / 4
+	// wideRun is the width from which coarsening avoids merging an exact run, such as a gap, with its neighbours.
+	wideRun = 1 << 16
 )
 
 // A run counts the members of a set among the offsets [from, to). It is exact if all of them are members.
@@ -33,6 +35,7 @@ func (rs runList) totalBefore(n int) uint64 {
 
 func (rs runList) count(i int) uint64 { return rs[i].total - rs.totalBefore(i) }
 func (rs runList) isExact(i int) bool { return rs.count(i) == uint64(rs[i].to-rs[i].from) }
+func (rs runList) isWide(i int) bool  { return rs.isExact(i) && rs.count(i) >= wideRun }
 
 func (rs runList) end() record.Offset {
 	if len(rs) == 0 {
@@ -129,7 +132,8 @@ func (rs runList) limit() runList {
 	for divisor := record.Offset(coarseRuns); len(coarse) == 0 || len(coarse) > coarseRuns; divisor /= 2 {
 		coarse = append(coarse[:0], rs[0])
 		for i := 1; i < old && len(coarse) <= coarseRuns; i++ {
-			if r := rs[i]; r.to-coarse[len(coarse)-1].from <= (rs.end()-r.to)/divisor {
+			staysExact := divisor > 1 && (rs.isWide(i) || rs.isWide(i-1))
+			if r := rs[i]; !staysExact && r.to-coarse[len(coarse)-1].from <= (rs.end()-r.to)/divisor {
 				coarse.absorb(r.to, rs.count(i))
 			} else {
 				coarse = append(coarse, r)

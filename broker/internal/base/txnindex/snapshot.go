@@ -121,7 +121,7 @@ func (x *Index) decode(d *decoder) (ok bool) {
 		w := write{producerID: d.Uvarint(), from: d.Offset()}
 		w.to = w.from + d.Offset()
 		w.decision = txn.Decision(d.upTo(record.Offset(txn.Abort)))
-		if d.Failed() || w.from < x.end || w.to <= w.from || x.members[w.producerID] == nil {
+		if d.Failed() || w.from < x.end || w.to <= w.from || x.members[w.producerID] == nil && !w.isGap() {
 			return false
 		}
 		x.apply(w)

@@ -15,6 +15,7 @@ import (
 	"slices"
 	"strconv"
 	"syscall"
+	"time"
 
 	"felix/affinity/platform"
 	"felix/broker/internal/catalog"
@@ -294,14 +295,19 @@ func (j *Journal) checkNotTruncated(lastRevision uint64) error {
 
 // markRollback handles a standalone catalog without catalog.end, which an operator removes to accept a truncated
 // journal. It stores the result of catalog.State.MarkRolledBack, and must run before that file is created again.
-func (j *Journal) markRollback(state *catalog.State) error {
+func (j *Journal) markRollback(state *catalog.State, now func() time.Time) error {
 	if _, err := os.Stat(j.revisionFilePath()); state.Revision() == 0 || !errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	j.log.Warn("catalog: the last changes may be lost, so retention is paused until `felix storage resume-retention`",
 		"missing", j.revisionFilePath())
 	state.MarkRolledBack(rand.Uint64())
+	state.SkipForgottenOffsets(entropyOf(now))
 	return j.replaceEntries(state.SnapshotEntries())
+}
+
+func entropyOf(now func() time.Time) catalog.Entropy {
+	return catalog.Entropy{Random: rand.Uint64, NowMicros: func() int64 { return now().UnixMicro() }}
 }
 
 // readRevisionFile returns the revision in catalog.end, or 0 if that file does not exist.

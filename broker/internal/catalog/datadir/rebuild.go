@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
@@ -125,6 +126,7 @@ func RebuildCatalog(path string, supported compat.Range, dryRun bool) (*RebuildR
 	if err != nil {
 		return nil, fmt.Errorf("the lanes in %s are not complete: %w", root, err)
 	}
+	state.SkipForgottenOffsets(entropyOf(time.Now))
 	state.StartAt(max(dir.markedVersion(), supported.Min))
 	for _, s := range streams {
 		c := &s.Config

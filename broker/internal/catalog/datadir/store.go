@@ -174,7 +174,7 @@ func (s *Store) Open() (state *catalog.State, err error) {
 		err = s.journal.checkNotTruncated(state.Revision())
 	}
 	if err == nil {
-		err = s.journal.markRollback(state)
+		err = s.journal.markRollback(state, s.config.Now)
 	}
 	if err != nil {
 		return nil, err

@@ -235,8 +235,7 @@ func (g *group) storeOffset(id topicID, partition int32, o storedOffset) {
 }
 
 // Fetch returns the committed offsets for the named topics, or for all topics if topics is nil, sorted by topic
-// and partition. A missing group has no offsets. Fetch waits for earlier commits and for a quorum. It lowers the
-// offsets of records that a restore has removed, for which it waits for the leaders of their partitions.
+// and partition. A missing group has no offsets. Fetch waits for earlier commits and for a quorum.
 func (c *Coordinator) Fetch(
 	ctx context.Context, caller Caller, sender Sender, topics map[string]bool,
 ) ([]PartitionOffset, error) {
@@ -249,7 +248,6 @@ func (c *Coordinator) Fetch(
 func (c *Coordinator) FetchStable(
 	ctx context.Context, caller Caller, sender Sender, topics map[string]bool,
 ) (offsets []PartitionOffset, unstable []Partition, err error) {
-	var earlier []earlierCommit
 	err = c.withGroup(ctx, caller, confirmed, func(g *group) error {
 		if topics == nil {
 			if err := g.authorizeOffsetList(caller); err != nil {
@@ -258,16 +256,11 @@ func (c *Coordinator) FetchStable(
 		}
 		offsets = g.offsets(topics)
 		unstable = g.unstablePartitions(topics)
-		earlier = g.findEarlierCommits(offsets)
+		g.renewEpochs(offsets)
 		return g.validateFetch(caller, sender)
 	})
 	if err != nil && err != ErrNotFound {
 		return nil, nil, err
-	}
-	for _, commit := range earlier {
-		if err := commit.limitToSurvivingRecords(ctx); err != nil {
-			return nil, nil, err
-		}
 	}
 	sortOffsets(offsets)
 	return offsets, unstable, nil

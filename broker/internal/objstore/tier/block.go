@@ -48,7 +48,7 @@ type storedBatch struct {
 // append appends the encoding of b to dst. previousMicros is the time of the block's previous batch, or 0.
 func (b *storedBatch) append(dst []byte, previousMicros int64) []byte {
 	hasProducer := b.Producer != 0 || b.Sequence != 0
-	flags := record.PackFlags(b.IsOpaque, b.IsTransactional, b.IsMarker, hasProducer, b.isAborted)
+	flags := record.PackFlags(b.IsOpaque, b.IsTransactional, b.IsMarker, hasProducer, b.isAborted, b.Gap > 0)
 	dst = record.AppendUvarints(dst, flags, uint64(b.Count), uint64(b.Time-previousMicros))
 	if b.IsOpaque {
 		dst = record.AppendUvarints(dst, uint64(b.Skip))
@@ -59,6 +59,9 @@ func (b *storedBatch) append(dst []byte, previousMicros int64) []byte {
 	if b.isAborted {
 		dst = record.AppendUvarints(dst, uint64(b.Base-b.abortedFrom))
 	}
+	if b.Gap > 0 {
+		dst = record.AppendUvarints(dst, uint64(b.Gap))
+	}
 	dst = record.AppendBytes(dst, b.Extensions)
 	return record.AppendBytes(dst, b.Records)
 }
@@ -66,8 +69,8 @@ func (b *storedBatch) append(dst []byte, previousMicros int64) []byte {
 // next decodes the batch at a mark, and advances the mark. It returns false at the block's end or if a field is malformed.
 func (k *Block) next(at *mark) (b storedBatch, ok bool) {
 	f := record.NewDecoder(k.data[at.position:])
-	var hasProducer bool
-	f.UnpackFlags(&b.IsOpaque, &b.IsTransactional, &b.IsMarker, &hasProducer, &b.isAborted)
+	var hasProducer, hasGap bool
+	f.UnpackFlags(&b.IsOpaque, &b.IsTransactional, &b.IsMarker, &hasProducer, &b.isAborted, &hasGap)
 	b.Kind = wal.KindRecords
 	b.Base = at.base
 	b.Count = uint32(f.Uvarint())
@@ -80,6 +83,9 @@ func (k *Block) next(at *mark) (b storedBatch, ok bool) {
 	}
 	if b.isAborted {
 		b.abortedFrom = b.Base - f.Offset()
+	}
+	if hasGap {
+		b.Gap = f.Offset()
 	}
 	b.Extensions, b.Records = f.Bytes(), f.Bytes()
 	*at = mark{len(k.data) - len(f.Rest()), b.End(), b.Time}
@@ -110,9 +116,9 @@ func parseBlock(e Entry, data []byte) (*Block, error) {
 	return k, nil
 }
 
-// isWellFormed reports whether b has offsets and, unless it is opaque, exactly one record for each of them.
+// isWellFormed reports whether b has offsets and, unless it is opaque, exactly Count records.
 func isWellFormed(b *wal.Batch) bool {
-	if b.End() <= b.Base {
+	if b.End() <= b.Base || !b.HasValidGap() {
 		return false
 	}
 	if b.IsOpaque {
@@ -153,6 +159,7 @@ func (k *Block) Read(dst []wal.Batch, from record.Offset, limits wal.ReadLimits)
 	isFirst := true
 	for stored, at, ok := k.seek(from); ok && max(stored.Base, from) < to; stored, ok = k.next(&at) {
 		b := stored.Batch
+		b.ClipGap(from, to)
 		cutFront(&b, from)
 		if !isFirst && len(b.Records) > bytesLeft && (b.IsOpaque || limits.WholeBatches) {
 			break
@@ -160,7 +167,7 @@ func (k *Block) Read(dst []wal.Batch, from record.Offset, limits wal.ReadLimits)
 		if isFirst && b.IsOpaque && limits.WholeOpaque {
 			recordsLeft = max(recordsLeft, int(b.Count))
 		}
-		count := min(b.End()-b.Base, to-b.Base, record.Offset(recordsLeft))
+		count := min(record.Offset(b.Count), to-b.Base, record.Offset(recordsLeft))
 		cutBack(&b, uint32(count), bytesLeft, isFirst)
 		if b.Count > 0 {
 			dst = append(dst, b)

@@ -139,8 +139,33 @@ func TestBatchesAndOutcomesSurviveEverySplit(t *testing.T) {
 }
 
 func TestBlocksConsiderEveryFieldOfABatch(t *testing.T) {
-	if count := reflect.TypeFor[wal.Batch]().NumField(); count != 16 {
+	if count := reflect.TypeFor[wal.Batch]().NumField(); count != 17 {
 		t.Errorf("wal.Batch has %d fields; store a new field in blocks if readers need it, and update this test", count)
+	}
+}
+
+func TestBlocksStoreGaps(t *testing.T) {
+	const end = 1 << 45
+	gap := wal.Batch{Kind: wal.KindRecords, Base: 1}
+	txn.MarkGap(&gap, end)
+	index := txnindex.New("s")
+	index.Apply(&gap)
+	w := newWriter(storetest.Memory(t))
+	d := upload(t, w, &Directory{}, 0, index.View(), plainBatch(0, 6), gap, plainBatch(end, 600, 1))
+	check(t, "records", d.SizeFrom(0).Records, 3)
+	block, err := blockAt(t, w.Store, d, 50)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for to, want := range map[record.Offset][]record.Offset{51: {51}, 60: {60}, end + 2: {end, end + 2}} {
+		var ends []record.Offset
+		batches := block.Read(nil, 50, wal.ReadLimits{To: to})
+		for _, b := range batches {
+			ends = append(ends, b.End())
+		}
+		if !slices.Equal(ends, want) || batches[0].Base != 50 || !block.IsHidden(&batches[0]) {
+			t.Errorf("a read up to %d has returned %+v", to, batches)
+		}
 	}
 }
 

@@ -56,9 +56,9 @@
 //	object  block+, list
 //	block   version, batch*
 //	batch   flags, count, append time in us since the previous batch, [skip], [producer, sequence],
-//	        [offsets since the start of the aborted transaction], length and bytes of the extensions,
+//	        [offsets since the start of the aborted transaction], [gap], length and bytes of the extensions,
 //	        length and bytes of the records
-//	flags   1 opaque, 2 transactional, 4 marker, 8 has a producer, 16 aborted
+//	flags   1 opaque, 2 transactional, 4 marker, 8 has a producer, 16 aborted, 32 has a gap
 //	list    version, first offset, number of entries, entry*; this is a directory, a page or an index
 //	entry   level, offsets, the fields of Size, first append time since the previous entry's last append time,
 //	        last append time since the first, largest timestamp, position, length, checksum,

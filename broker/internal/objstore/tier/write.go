@@ -88,8 +88,9 @@ func (b *Builder) AddFrom(k *Block, from, to record.Offset) error {
 			from, k.From, k.To, b.End())
 	}
 	for stored, at, ok := k.seek(from); ok && stored.Base < to; stored, ok = k.next(&at) {
+		stored.ClipGap(from, to)
 		cutFront(&stored.Batch, from)
-		cutBack(&stored.Batch, uint32(min(stored.End(), to)-stored.Base), math.MaxInt, true)
+		cutBack(&stored.Batch, uint32(min(record.Offset(stored.Count), to-stored.Base)), math.MaxInt, true)
 		b.add(&stored)
 	}
 	return nil

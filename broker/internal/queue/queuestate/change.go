@@ -183,15 +183,6 @@ func (g *Group) AppendReportLoss(dst []byte, lostRecords uint64) []byte {
 	return g.appendChange(dst, opReportLoss, lostRecords)
 }
 
-// recordsBetween returns the number of records in [from, to). It returns 0 if the range spans an
-// offset jump after data loss, because the real number is then unknown.
-func recordsBetween(from, to record.Offset) uint64 {
-	if to <= from || to-from >= offsetGapAfterDataLoss {
-		return 0
-	}
-	return uint64(to - from)
-}
-
 // offsetGapAfterDataLoss is the distance by which a shard's offsets skip ahead after it has lost the end of its
 // log.
 const offsetGapAfterDataLoss = 1 << 40

@@ -56,21 +56,30 @@ func (g *Group) AppendSkipRemoved(dst []byte, next record.Offset) []byte {
 	return g.appendChange(dst, opMarkLost, 0, 0, 0, uint64(next), g.LostRecords, g.LostBeforeNext)
 }
 
-// countUnreached returns the number of records in [NextOffset, to), for a report of their loss.
+// countUnreached returns the number of records in [NextOffset, to), for a report of their loss. It returns 0 if
+// the range spans an offset jump after data loss, because the real number is then unknown.
 func (g *Group) countUnreached(to record.Offset) uint64 {
-	offsets := recordsBetween(g.NextOffset, to)
-	if offsets == 0 || g.state.CountRecords == nil {
-		return offsets
+	if to <= g.NextOffset {
+		return 0
 	}
-	return g.state.CountRecords(g.NextOffset, to)
+	count := uint64(to - g.NextOffset)
+	if g.state.CountRecords != nil {
+		count = g.state.CountRecords(g.NextOffset, to)
+	}
+	if count >= offsetGapAfterDataLoss {
+		return 0
+	}
+	return count
 }
 
 // lostBefore returns LostBeforeNext after the loss of the records in [NextOffset, next). A named subscription derives
 // its subscriber's position from the result, so its loss includes the removed offsets.
 func (g *Group) lostBefore(next record.Offset) uint64 {
-	lost := g.LostBeforeNext + g.countUnreached(next)
-	if lost > 0 && record.IsSubscription(g.Name) {
-		return g.LostBeforeNext + recordsBetween(g.NextOffset, next)
+	unreached := g.countUnreached(next)
+	lost := g.LostBeforeNext + unreached
+	isJump := unreached == 0 && next-g.NextOffset >= offsetGapAfterDataLoss
+	if lost > 0 && record.IsSubscription(g.Name) && next > g.NextOffset && !isJump {
+		return g.LostBeforeNext + uint64(next-g.NextOffset)
 	}
 	return lost
 }

@@ -1,5 +1,5 @@
 // Package derived keeps state consistent with the shard's log from which it is derived. It declares the interface
-// State and implements it for message IDs, growth marks, rollback marks and transactions. A Snapshotter persists state
+// State and implements it for message IDs, growth marks and transactions. A Snapshotter persists state
 // that must outlive its records, such as the table of idempotent producers. "Derived state" in package shard
 // explains how to add a kind of state.
 //
@@ -17,12 +17,4 @@
 // phase on its monotonic clock and writes its end to the slot. A new leader starts the current phase again.
 // A leader change can therefore lengthen a phase, but can never shorten it. The wait after a seek works
 // in the same way.
-//
-// # Rollbacks
-//
-// After a restore, or the recovery of a lane from one replica, a shard assigns the offsets of its lost records again.
-// SlotRollbacks stores the offset at which it has continued, together with the incarnation that has ended. Package
-// restore writes that mark before a broker starts. After a recovery, the leader writes it before it appends a record.
-// A needless mark is harmless, because it lies at the end of all earlier records. Older builds preserve the slot, so it
-// needs no cluster version.
 package derived

@@ -57,8 +57,10 @@ func durableLoad(s *shard.Shard) Load {
 	records := s.Log().Contents()
 	changes := s.Lane().Log().ContentsOffCore(s.ID() | model.ChangelogIDBit)
 	bytes := records.Bytes + changes.Bytes
+	writes := uint64(records.End + changes.End)
+	writes -= min(uint64(s.Stream().Origin().MinOffset), uint64(records.End)) // a gap is no load
 	return Load{
-		Stream: s.Stream().ID, Shard: s.Index(), DiskBytes: bytes, Writes: uint64(records.End + changes.End),
+		Stream: s.Stream().ID, Shard: s.Index(), DiskBytes: bytes, Writes: writes,
 		MeanWriteBytes: (bytes + RemoteBytes(s)) / int64(max(records.RecordCount+changes.RecordCount, 1)),
 	}
 }

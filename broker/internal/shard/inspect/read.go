@@ -144,7 +144,7 @@ func CountRecordsFrom(ctx context.Context, s *shard.Shard, starts []record.Offse
 	return count(ctx, &countCall, s, starts, end)
 }
 
-// CountLostFrom is like CountRecordsFrom for logread.Log.LostRecordsBetween. It requires compat.Transactions.
+// CountLostFrom is like CountRecordsFrom for logread.Log.LostRecordsBetween.
 func CountLostFrom(ctx context.Context, s *shard.Shard, starts []record.Offset, end record.Offset) ([]uint64, error) {
 	return count(ctx, &countLostCall, s, starts, end)
 }

@@ -232,8 +232,8 @@ func (c *Cursor) Batches(yield func(Batch) bool) {
 	for i := range c.loaded {
 		stored := &c.loaded[i]
 		b := Batch{
-			Base: stored.Base, Count: stored.Count, Records: stored.Records, AppendMicros: stored.Time, stored: stored,
-			view: c.view, block: c.block,
+			Base: stored.Base + stored.Gap, Count: stored.Count, Records: stored.Records, AppendMicros: stored.Time,
+			stored: stored, view: c.view, block: c.block,
 		}
 		_, b.HasAttributes = stored.Extension(wal.ExtAttributes)
 		b.Codec = cmp.Or(c.chunkCodec, codecOf(stored))

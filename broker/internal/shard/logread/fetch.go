@@ -244,6 +244,9 @@ func (p *FetchPart) collect(l *core.Loop, lendBytes int, readsUncommitted bool) 
 	if readsUncommitted && stable < committed {
 		readableEnd = committed
 	}
+	if p.From < start && p.Source.Log().transactions().SkipHidden(p.From) >= start {
+		p.From = start // the reader has missed no record
+	}
 	switch {
 	case p.From < start:
 		p.rejectOffset(l, record.CursorTooOld, start)

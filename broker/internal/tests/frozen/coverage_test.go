@@ -38,7 +38,6 @@ var absentConstants = map[string]string{
 	"extension ExtTrace":          "no broker writes it",
 	"extension ExtExpiry":         "no broker writes it",
 	"extension ExtOffsetsPresent": "no broker writes it",
-	"slot SlotRollbacks":          "only a restore or a recovery writes it; package model has a golden file",
 	"slot SlotNoOp":               "it marks a change, and is never written as a slot",
 }
 

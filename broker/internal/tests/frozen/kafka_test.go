@@ -110,8 +110,10 @@ func checkKafkaProducer(s *tenant) {
 	}
 }
 
-// produce sends one record as the noted idempotent producer. Its offset must be sequence + 1.
+// produce sends one record as the noted idempotent producer. Its offset must be sequence + 1, plus the offsets that
+// a restore has skipped.
 func (s *tenant) produce(c *kgo.Client, sequence int32) {
+	const restoredEnd = 3
 	record := kmsg.Record{Value: []byte("idempotent")}
 	record.Length = int32(len(record.AppendTo(nil)) - 1)
 	batch := kmsg.RecordBatch{
@@ -135,7 +137,15 @@ func (s *tenant) produce(c *kgo.Client, sequence int32) {
 		return !kerr.IsRetriable(kerr.ErrorForCode(result.ErrorCode))
 	})
 	s.must(kerr.ErrorForCode(result.ErrorCode))
-	s.equal("offset of an idempotent batch", result.BaseOffset, int64(sequence+1))
+	want := int64(sequence + 1)
+	if s.archive == backup && want >= restoredEnd {
+		if want == restoredEnd && s.round == 0 {
+			s.equal("the restore skips offsets", result.BaseOffset > minRestoreGap, true)
+			s.Numbers["skipped offsets"] = result.BaseOffset - want
+		}
+		want += s.Numbers["skipped offsets"]
+	}
+	s.equal("offset of an idempotent batch", result.BaseOffset, want)
 }
 
 // writeKafkaGroups leaves a group of each rebalance protocol with a member and an offset.

@@ -133,12 +133,21 @@ func (s *tenant) noteRecords(stream string, wantCount int) {
 	s.Streams[stream] = shards
 }
 
+// minRestoreGap is below the number of offsets that a restore skips, and above all offsets of records in a new stream.
+const minRestoreGap = 1 << 31
+
 func (s *tenant) checkNotes() {
 	for path, want := range s.Responses {
 		s.compareJSON(path, s.request("GET "+path, ""), want)
 	}
 	for stream, want := range s.Streams {
 		got, count := s.readStream(stream)
+		if s.archive == backup && s.round == 0 {
+			for i := range min(len(got), len(want)) {
+				s.equal("the restore skips offsets of "+stream, got[i].End > want[i].End+minRestoreGap, true)
+				want[i].End = got[i].End
+			}
+		}
 		s.equal("records of "+stream, got, want)
 		for i, shard := range want {
 			ack := s.publish(stream, "more", client.ToShard(uint32(i)), client.Key("more"))

@@ -97,6 +97,10 @@ func checkKafkaTransactions(s *tenant) {
 		s.must(kerr.ErrorForCode(response.ErrorCode))
 		p := response.Topics[0].Partitions[0]
 		shards, count := s.readStream("undecided")
-		return p.ErrorCode == 0 && p.Offset == wantOffset && shards[0].End == 2 && count == wantRecords
+		hasMarker := shards[0].End == 2
+		if s.archive == backup {
+			hasMarker = shards[0].End > minRestoreGap
+		}
+		return p.ErrorCode == 0 && p.Offset == wantOffset && hasMarker && count == wantRecords
 	})
 }

@@ -365,6 +365,12 @@ func (a *app) auditRestored(restored *load.Node, keepsCA bool, known knownRecord
 			state.replays[s] = a.readStream(c, s, int(current.Shards))
 			a.must("restored stream "+s.name, state.replays[s].checkContains(known.required[s]))
 		}
+		for shard := range current.Shards {
+			_, err := c.ReadPage(a.ctx, s.name, uint32(shard), minRestoreGap, client.ReadOptions{MaxRecords: 1})
+			if !a.env.hasOldBrokers {
+				a.must("resume at a lost offset of the restored stream "+s.name, err)
+			}
+		}
 		extents := maps.Collect(slices.All(state.replays[s].shards))
 		for shard, end := range shards {
 			stored := extents[int(shard)]

@@ -176,10 +176,16 @@ func (p *pipeline) audit(restored *load.Node, c *client.Client) {
 		_, err := restored.REST.Do(p.ctx, http.MethodGet, namespacePath+"/kafka-groups/kafka:"+p.name, nil, &kafka)
 		return err
 	})
+	var stream api.Stream
+	p.retry("describe the restored stream", func() error {
+		_, err := restored.REST.Do(p.ctx, http.MethodGet, namespacePath+"/streams/"+p.streamName(), nil, &stream)
+		return err
+	})
 	var tails, settled, offsets [pipelineShards]uint64
 	for _, shard := range shards {
-		tails[shard.Shard] = uint64(shard.Tail)
-		settled[shard.Shard] = uint64(shard.Committed)
+		stored := stream.ShardContents[shard.Shard]
+		tails[shard.Shard] = stored.FirstOffset + stored.Records // The restored broker skips the later offsets.
+		settled[shard.Shard] = min(uint64(shard.Committed), tails[shard.Shard])
 	}
 	for _, partition := range kafka.Partitions {
 		if partition.CommittedOffset != nil {

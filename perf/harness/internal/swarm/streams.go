@@ -299,6 +299,9 @@ func (a *app) readStream(c *client.Client, s *stream, shards int) replay {
 	return p
 }
 
+// minRestoreGap is below the number of offsets that the first restore of a stream skips, and above the records of a trial.
+const minRestoreGap = 1 << 31
+
 // readShard observes all records of a durable shard, adds them to p, and returns their extent.
 func (a *app) readShard(c *client.Client, s *stream, shard uint32, p *replay) (stored extent) {
 	isDense := s.history.isDense()
@@ -328,6 +331,9 @@ func (a *app) readShard(c *client.Client, s *stream, shard uint32, p *replay) (s
 			p.found[at] = true
 			p.payloads[found.payload] = true
 			a.observe(s, at, found)
+		}
+		if isDense && uint64(page.Next) >= stored.end+minRestoreGap {
+			break // A restored stream skips ahead after its last record.
 		}
 		if isDense && uint64(page.Next) != stored.end {
 			stored.first = uint64(page.Next)
