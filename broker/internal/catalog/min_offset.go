@@ -71,27 +71,27 @@ func (st *State) SkipLostOffsets(e Entropy, logs []wal.SnapshotShard) {
 	}
 }
 
-// rolledBackLanes returns the IDs of the lanes that a layout step forces to continue from a single replica. It omits a
-// lane that restarts empty, whose offsets jump to a new generation.
-func (st *State) rolledBackLanes(step *placement.Step) (ids []uint64) {
+// rolledBackLanes returns the lanes that a layout step forces to continue from a single replica. It omits a lane
+// that restarts empty, whose offsets jump to a new generation.
+func (st *State) rolledBackLanes(step *placement.Step) (lanes []placement.Lane) {
 	if st.layout == nil {
 		return nil
 	}
 	for _, lane := range step.Lanes {
 		before := st.layout.Lane(lane.ID)
 		if before != nil && before.BootstrapRevision != lane.BootstrapRevision && !lane.BootstrapEmpty {
-			ids = append(ids, lane.ID)
+			lanes = append(lanes, lane)
 		}
 	}
-	return ids
+	return lanes
 }
 
 // skipRolledBackOffsets raises the MinOffset of the streams in the rolledBackLanes of a step, before it is applied. If
 // the catalog's lane is among them, that concerns all streams, because any of them may have lost added shards.
 func (st *State) skipRolledBackOffsets(step *placement.Step) {
-	for _, id := range st.rolledBackLanes(step) {
+	for _, lane := range st.rolledBackLanes(step) {
 		for _, s := range st.streams {
-			if id == replicate.CatalogLane || slices.Contains(s.shardLaneIDs, id) {
+			if lane.ID == replicate.CatalogLane || slices.Contains(s.shardLaneIDs, lane.ID) {
 				st.raiseMinOffset(s)
 			}
 		}

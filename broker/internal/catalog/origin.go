@@ -16,6 +16,8 @@ import (
 //	multiples of 2^48   a lane was lost (record.OffsetsPerGeneration)
 //	multiples of 2^40   an in-memory stream lost its records (shard.InMemoryOffsetsPerTerm)
 //	multiples of 2^32   a stream was deleted and created again (recreateOffsetGap)
+//
+// After a restore or a recovery, they skip to a value that follows the clock; see min_offset.go.
 
 const (
 	// recreateOffsetGap is the distance between the base offsets of successive streams or caches with
@@ -84,6 +86,9 @@ func (st *State) newOrigin(cfg *model.StreamConfig, e Entropy) model.Origin {
 	switch {
 	case cfg.Kind != model.KindCache:
 		o.BaseOffset = next
+		if cfg.Durable {
+			o.MinOffset = st.minOffset
+		}
 		o.Epoch = e.epoch(st.tombstones.nextEpochs[key])
 	// An in-memory cache derives its versions from the clock and needs no base.
 	case cfg.Durable:
@@ -154,12 +159,13 @@ func (st *State) renewInMemoryOrigins(e Entropy) {
 func (st *State) renewRestoredOrigins(e Entropy) {
 	for _, s := range st.streams {
 		o := model.Origin{Incarnation: e.newIncarnation(), BaseOffset: s.Origin().BaseOffset}
+		o.MinOffset = s.Origin().MinOffset
 		o.Epoch = e.epoch(s.Origin().Epoch + 1)
 		if st.countsLeaderEpochs() {
 			o.Epoch += restoreEpochGap
 		}
 		if s.Config.Kind == model.KindCache && s.Config.Durable {
-			o.BaseOffset = e.cacheBaseVersion(o.BaseOffset + recreateOffsetGap)
+			o.BaseOffset = e.after(o.BaseOffset, e.cacheBaseVersion(0))
 		}
 		s.SetOrigin(o)
 	}
@@ -169,16 +175,8 @@ func (st *State) renewRestoredOrigins(e Entropy) {
 // That replica may lack committed entries, so the streams and caches in those lanes get a new
 // origin, which lets clients detect the rollback. A lane that restarts empty needs no new origins,
 // because its offsets jump. No randomness is used, because every node must compute the same result.
-// model.LeadsTo relies on the way in which the incarnation advances.
 func (st *State) renewRolledBackOrigins(step *placement.Step) {
-	if st.layout == nil {
-		return
-	}
-	for _, lane := range step.Lanes {
-		before := st.layout.Lane(lane.ID)
-		if before == nil || before.BootstrapRevision == lane.BootstrapRevision || lane.BootstrapEmpty {
-			continue
-		}
+	for _, lane := range st.rolledBackLanes(step) {
 		for _, s := range st.streams {
 			if !s.Config.Durable || !slices.Contains(s.shardLaneIDs, lane.ID) {
 				continue

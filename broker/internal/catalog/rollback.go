@@ -19,8 +19,9 @@ func (st *State) MarkRolledBack(random uint64) {
 }
 
 // newLayoutEntry returns the entry for a layout step. The entry of a recovery also ends the timeline, because the lost
-// entries of any lane can refer to objects. If the catalog's lane is recovered, the entry pauses retention too. No
-// broker can thus apply the recovery without its protection. The caller holds c.mu.
+// entries of any lane can refer to objects. If the catalog's lane is recovered, the entry pauses retention too. If a
+// lane continues from one replica, it has the offset to which streams skip. No broker can thus apply the recovery without
+// its protection. The caller holds c.mu.
 func (c *Catalog) newLayoutEntry(step *placement.Step) *entry {
 	e := &entry{Op: opChangeLayout, LayoutStep: step}
 	isRecovered := func(lane placement.Lane) bool { return lane.WasRecoveredAfter(c.state.revision) }
@@ -31,8 +32,12 @@ func (c *Catalog) newLayoutEntry(step *placement.Step) *entry {
 	losesShards := slices.ContainsFunc(step.Lanes, func(lane placement.Lane) bool {
 		return lane.AcceptsShards && isRecovered(lane)
 	})
-	if losesCatalog {
-		e.Optional = encodeRetentionPause(true)
+	if losesCatalog || len(c.state.rolledBackLanes(step)) > 0 {
+		fields := optionalFields{MinOffset: c.state.nextMinOffset(c.cfg.Entropy, c.localLogs())}
+		if losesCatalog {
+			fields.IsRetentionPaused = new(true)
+		}
+		e.Optional = mustMarshalJSON(fields)
 	}
 	if (losesCatalog || losesShards) && !c.state.bucket.Timeline.IsZero() {
 		e.Entries = []entry{{Op: opSetBucket, Bucket: c.state.bucket.WithNextTimeline(c.cfg.Entropy.random())}}
