@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 
 	"felix/broker/internal/queue"
-	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/shard"
 	"felix/wal/record"
 )
@@ -38,7 +37,7 @@ type groupSeries struct {
 	// isFolded is set if an element of shards includes the lag of other shards.
 	isFolded bool
 	// outcomes only grows, also when the broker stops leading a shard. Prometheus takes a decrease for a restart.
-	outcomes queuestate.Outcomes
+	outcomes queue.Outcomes
 }
 
 // groupGauges is the state of a group in one shard, or in several shards together.

@@ -22,10 +22,13 @@ type TrafficSample struct {
 	newGroupInfo *Info // nil unless this broker served the durable shard
 }
 
+// Outcomes counts the completions and failures of a group.
+type Outcomes = queuestate.Outcomes
+
 // GroupOutcomes counts the outcomes of a group in a shard since the previous sample.
 type GroupOutcomes struct {
 	Name string
-	queuestate.Outcomes
+	Outcomes
 }
 
 // HasGroupState reports whether Groups is valid, which requires that this broker served the durable shard.
@@ -90,7 +93,7 @@ func (t *TrafficSample) addGroups(l *core.Loop, s *shard.Shard) {
 	}
 	for name, g := range gs.store.Groups() {
 		t.Outcomes = append(t.Outcomes, GroupOutcomes{name, g.Outcomes})
-		g.Outcomes = queuestate.Outcomes{}
+		g.Outcomes = Outcomes{}
 		if !t.HasGroupState() {
 			continue
 		}
