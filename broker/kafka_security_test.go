@@ -28,7 +28,10 @@ func TestUsersAndACLsNeedTheirClusterVersion(t *testing.T) {
 	f.must(err)
 	changes := []rbac.Change{
 		{User: &rbac.User{Name: "alice", Credentials: credentials}},
-		{Rule: &rbac.Rule{Subject: "user:alice", Action: "kafka.topic.read", Object: "topic:default/default/a*"}},
+		{
+			Rule:               &rbac.Rule{Subject: "user:alice", Action: "kafka.topic.read", Object: "topic:default/default/a*"},
+			MayPrecedeIdentity: true,
+		},
 	}
 	apply := func(change rbac.Change) error {
 		return errorOf(b.catalog.Access.Change(f.ctx, rbac.Identity{Root: true}, DefaultName, change))

@@ -39,8 +39,6 @@ const (
 	principalSlotsDivisor = 8
 	maxChainsPerPrincipal = 4096
 
-	chainLifetime, chainLifetimeWithGroups = maxProviderTokenLifetime, maxProviderTokenLifetime
-
 	// refreshRetryWindow is how long a used token may be presented one more time, so that a retry
 	// after a lost response is not mistaken for theft.
 	refreshRetryWindow = 30 * time.Second
