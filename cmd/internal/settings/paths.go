@@ -10,9 +10,10 @@ import (
 	"strings"
 )
 
-// isPath reports whether the value of a setting is the path of a file or a directory.
-func (s Setting) isPath() bool {
-	return slices.Contains([]string{"path", "file", "PEM file", "directory"}, s.AllowedValues)
+// isPath reports whether a value is the path of a file or a directory.
+func (v ResolvedSetting) isPath() bool {
+	kind, mayBeOff := strings.CutSuffix(v.AllowedValues, ", or off")
+	return slices.Contains([]string{"path", "file", "PEM file", "directory"}, kind) && !(mayBeOff && v.Text == "off")
 }
 
 // resolvePath returns the path that a user means by text. A leading ~ is the home directory, and a relative path
