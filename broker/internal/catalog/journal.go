@@ -105,7 +105,7 @@ type entry struct {
 	// CreationTerms holds the Raft term of each shard's lane. Only a create_stream entry in a cluster
 	// uses it, and before compat.LeaderHints only for an in-memory stream.
 	CreationTerms []wal.Term `json:"creation_terms,omitempty"`
-	// UsedEpochs is the result of State.usedEpochs, in delete_stream, delete_namespace and delete_tenant.
+	// UsedEpochs is the result of State.usedEpochs, in delete_stream, delete_namespace, delete_tenant and layout.
 	UsedEpochs uint64 `json:"used_epochs,omitempty"`
 	// Placements holds the results of moves by shard index, for create_stream and finish_move.
 	Placements map[uint32]model.Placement `json:"placements,omitempty"`

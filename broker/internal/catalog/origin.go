@@ -102,8 +102,8 @@ func (st *State) countsLeaderEpochs() bool {
 	return st.layout != nil && st.version.Allow(compat.LeaderHints) == nil
 }
 
-// usedEpochs returns the number of leader epochs that the successors of the streams which e deletes must skip. Like a
-// move, it leaves a margin for the elections that this broker has not heard of.
+// usedEpochs returns the number of leader epochs that must be skipped after the streams which e deletes or rolls back.
+// Like a move, it leaves a margin for the elections that this broker has not heard of.
 func (st *State) usedEpochs(e *entry) (used uint64) {
 	if !st.countsLeaderEpochs() {
 		return 0
@@ -122,6 +122,17 @@ func (st *State) usedEpochs(e *entry) (used uint64) {
 			if s.Config.Tenant == e.Tenant && (e.Op == opDeleteTenant || s.Config.Namespace == e.Namespace) {
 				count(s)
 			}
+		}
+	case opChangeLayout:
+		for _, lane := range st.rolledBackLanes(e.LayoutStep) {
+			for _, s := range st.streams {
+				if slices.Contains(s.shardLaneIDs, lane.ID) {
+					count(s)
+				}
+			}
+		}
+		if used > 0 {
+			used += restoreEpochGap // The lost replicas may have held many elections without this broker.
 		}
 	}
 	return used
@@ -175,14 +186,14 @@ func (st *State) renewRestoredOrigins(e Entropy) {
 // That replica may lack committed entries, so the streams and caches in those lanes get a new
 // origin, which lets clients detect the rollback. A lane that restarts empty needs no new origins,
 // because its offsets jump. No randomness is used, because every node must compute the same result.
-func (st *State) renewRolledBackOrigins(step *placement.Step) {
+func (st *State) renewRolledBackOrigins(step *placement.Step, usedEpochs uint64) {
 	for _, lane := range st.rolledBackLanes(step) {
 		for _, s := range st.streams {
 			if !s.Config.Durable || !slices.Contains(s.shardLaneIDs, lane.ID) {
 				continue
 			}
 			o := s.Origin()
-			o.Epoch++
+			o.Epoch += usedEpochs + 1
 			o.Incarnation = (s.Incarnation() + record.Incarnation(lane.BootstrapRevision)) & model.IncarnationMask
 			if s.Config.Kind == model.KindCache {
 				o.BaseOffset += rollbackVersionGap

@@ -24,6 +24,7 @@ func (st *State) MarkRolledBack(random uint64) {
 // its protection. The caller holds c.mu.
 func (c *Catalog) newLayoutEntry(step *placement.Step) *entry {
 	e := &entry{Op: opChangeLayout, LayoutStep: step}
+	e.UsedEpochs = c.state.usedEpochs(e) // A forced recovery bypasses prepareEntry.
 	isRecovered := func(lane placement.Lane) bool { return lane.WasRecoveredAfter(c.state.revision) }
 	losesCatalog := slices.ContainsFunc(step.Lanes, func(lane placement.Lane) bool {
 		return lane.ID == replicate.CatalogLane && isRecovered(lane)

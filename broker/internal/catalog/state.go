@@ -256,7 +256,7 @@ func (st *State) applyOp(e *entry) (created *stream, deleted []*shard.Stream, er
 	case opSetBucket:
 		st.bucket = e.Bucket
 	case opChangeLayout:
-		st.renewRolledBackOrigins(e.LayoutStep)
+		st.renewRolledBackOrigins(e.LayoutStep, e.UsedEpochs)
 		st.skipRolledBackOffsets(e.LayoutStep)
 		st.rollBackMovesOfRecoveredLanes(e.LayoutStep)
 		st.layout = st.layout.Apply(e.LayoutStep)

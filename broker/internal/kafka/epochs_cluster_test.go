@@ -1,13 +1,16 @@
 package kafka_test
 
 import (
+	"net/http"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
+	"felix/broker/api"
 	"felix/netio/memnet"
 )
 
@@ -68,6 +71,33 @@ func TestEpochsOfAllLeadersAreAccepted(t *testing.T) {
 				t.Errorf("the commit of %d with epoch %d of %d has stored %+v", i, epoch, epochs, p)
 			}
 			if end := leader.endOfEpoch(current, epoch); end.EndOffset != 2 || end.LeaderEpoch != history {
+				t.Errorf("epoch %d of %d ends at %+v", epoch, epochs, end)
+			}
+		}
+	})
+}
+
+func TestRecoveryInvalidatesTheEpochsOfAllLeaders(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		brokers, epochs := startClusterWithLeaderChanges(t)
+		survivor := brokers[0]
+		must(t, brokers[1].Close())
+		must(t, brokers[2].Close())
+		memnet.Advance(5 * time.Second)
+		admin := api.Client{BaseURL: "http://" + survivor.AdminAddr().String(), Transport: survivor.httpTransport()}
+		request := api.RecoverRequest{LostNodes: []string{"node2", "node3"}}
+		_, err := admin.Do(testContext(t), http.MethodPost, "/v1/cluster/recover", request, nil)
+		must(t, err)
+		m := newRawMember(survivor.dialRaw(), "g")
+		m.reconnect(survivor)
+		waitFor(t, "the recovered partition", func() bool { return m.offsetAt("orders", -1).ErrorCode == 0 })
+		_, current := m.topicIDAndEpoch()
+		for _, epoch := range epochs {
+			for _, request := range requestsWithEpoch {
+				wantGroupError(t, request.name, request.send(m.rawConn, 2, epoch), request.older)
+			}
+			if end := m.endOfEpoch(current, epoch); end.EndOffset != 0 {
 				t.Errorf("epoch %d of %d ends at %+v", epoch, epochs, end)
 			}
 		}
