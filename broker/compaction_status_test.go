@@ -1,7 +1,6 @@
 package broker
 
 import (
-	"crypto/rand"
 	"fmt"
 	"net/http"
 	"slices"
@@ -11,12 +10,8 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
-	"felix/broker/internal/base/model"
-	"felix/broker/internal/catalog"
 	"felix/client"
 	"felix/netio/memnet"
-	"felix/replicate/placement"
-	"felix/wal/record"
 )
 
 // createOverwrittenTable creates a compacted stream in which every key has the values "old-NAME" and "new-NAME".
@@ -105,57 +100,5 @@ func testLongBackupStallsCompaction(t *testing.T) {
 	memnet.Advance(30 * time.Second)
 	if isStalled() {
 		t.Error("the problem has outlasted the pause")
-	}
-}
-
-func TestRetentionRequestsAPassFromAnotherBroker(t *testing.T) {
-	memnet.Test(t, testRetentionRequestsAPassFromAnotherBroker)
-}
-
-func testRetentionRequestsAPassFromAnotherBroker(t *testing.T) {
-	f := newTestCluster(t, "a", "b", "c")
-	f.awaitStable()
-	// With these settings, only retention can start a second pass.
-	settings := Compaction{Policy: "compact,delete", MinDirtyRatio: 1}
-	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "users", Durable: true, Shards: 1, Compaction: settings}))
-	c := f.dial("a")
-	const keyCount = 40
-	for key := range keyCount {
-		f.must(errorOf(c.Publish(f.ctx, "users", []byte("old"), client.Key(fmt.Sprint(key)))))
-	}
-	patch := catalog.Patch{Shards: new(uint32(2)), Retention: &model.Retention{MaxSizeBytes: 16 << 10}}
-	f.must(errorOf(f.brokers["a"].catalog.Streams.Patch(f.ctx, DefaultName, DefaultName, "users", patch)))
-	stream := f.findStream(f.brokers["a"], "users")
-	for i, s := range stream.Shards() {
-		pin := func(v *placement.View, to string) (*placement.Step, error) { return v.PinLeader(s.LaneID(), to) }
-		f.must(f.runCommand(pin, []string{"a", "b"}[i]))
-	}
-	f.awaitStable()
-	if !stream.Shards()[0].ServedLocally() || stream.Shards()[1].ServedLocally() {
-		t.Fatal("the shards do not have different leaders")
-	}
-
-	c = f.dial("b")
-	var moved []string
-	for i := range keyCount {
-		if key := fmt.Sprint(i); stream.KeyHistory().Home(record.KeyHash([]byte(key)), 1) == 1 {
-			value := make([]byte, 70_000)
-			rand.Read(value)
-			f.must(errorOf(c.Publish(f.ctx, "users", value, client.Key(key))))
-			moved = append(moved, key)
-		}
-	}
-	f.await("retention has run", func() bool {
-		return f.findStream(f.brokers["b"], "users").Shards()[1].Log().Contents().Start > 0
-	})
-	page, err := c.ReadPage(f.ctx, "users", 0, 0, client.ReadOptions{})
-	f.must(err)
-	for _, r := range page.Records {
-		if string(r.Key) == moved[0] {
-			t.Errorf("retention has uncovered the old value of key %s", r.Key)
-		}
-	}
-	if len(page.Records) < keyCount-len(moved) {
-		t.Errorf("the first shard has %d records, want at least %d", len(page.Records), keyCount-len(moved))
 	}
 }

@@ -24,8 +24,8 @@ const layoutCheckInterval = 2 * time.Millisecond
 // key-ordered consumer group keeps the order of such a key across the change. Running publishers,
 // subscriptions and consumers start to use the added shards without an error.
 //
-// The error is ErrInvalid if the stream has more shards, or has keyed state from [Client.PublishEvent].
-// Other errors are as for CreateStream.
+// The error is ErrInvalid if the stream has more shards, is compacted, or has keyed state from
+// [Client.PublishEvent]. A stream that has grown cannot be compacted later. Other errors are as for CreateStream.
 func (c *Client) GrowStream(ctx context.Context, stream string, shards uint32) error {
 	request := &wire.StreamGrow{Scope: c.wireScope(stream), Shards: shards}
 	err := c.sendStreamChange(ctx, retryRepeatable, "grow", stream, request)

@@ -36,7 +36,7 @@ var holdTexts = map[string]string{
 	holdMessageIDs:  "its deduplication window needs the records",
 	holdUnsettled:   "an unsettled record or a missing group keeps its finished records",
 	holdMove:        "its compaction waits for a move",
-	holdCompaction:  "its retention waits for the compaction of all its shards",
+	holdCompaction:  "only an age limit applies to a compacted stream that has gained shards",
 }
 
 // DescribeHold returns a clause that explains a value of Overrun.Cause.
@@ -74,6 +74,6 @@ func (p *Problem) adviseEndOfHold(s *Stream) {
 	case holdMove:
 		p.Advice = fmt.Sprintf("Wait for the move of %s to end, or enlarge the disk.", s.StreamName)
 	default:
-		p.Advice = fmt.Sprintf("Make sure that every shard of %s has a leader and can be compacted.", s.StreamName)
+		p.Advice = fmt.Sprintf("Lower the age limit of %s, or copy its table into a new stream.", s.StreamName)
 	}
 }

@@ -237,7 +237,7 @@ replay_ring_max_bytes limits their memory.`,
 		},
 	}
 	flags := cmd.Flags()
-	flags.Uint32Var(&shards, "shards", 1, "number of shards; stream set can raise it later")
+	flags.Uint32Var(&shards, "shards", 1, "number of shards; stream set can raise it later, except with --compact")
 	flags.BoolVar(&durable, "durable", false, "keep records on disk (default)")
 	flags.BoolVar(&memory, "memory", false, "keep records in memory only; they are lost when the broker stops")
 	flags.String("routing", "", "how keys are mapped to shards: modulo or jump_hash (default modulo)")
@@ -462,7 +462,8 @@ func (a *app) streamSetCommand() *cobra.Command {
 		"Retention applies immediately: records beyond the new limits are deleted.\n" +
 		"--compact=false ends compaction by key. The stream's retention, or the broker's, then applies.\n" +
 		"--shards adds shards. Keys then map to other shards, so the records of a key are not ordered\n" +
-		"across the change. The shard count cannot shrink."
+		"across the change. The shard count cannot shrink. A compacted stream cannot gain shards, and a\n" +
+		"stream that has gained shards cannot be compacted."
 	cmd.Example = "  felix stream set orders --retention 7d --retention-bytes 10GiB\n  felix stream set orders --fsync periodic\n" +
 		"  felix stream set orders --shards 16"
 	cmd.Flags().Uint32Var(&shards, "shards", 0, "new number of shards; can only grow")

@@ -237,7 +237,7 @@ func (d *Directory) planAutoCreate(tenant, namespace, name string, mayRecreate b
 // A Patch lists changes to the settings of a stream or cache. A nil field leaves its setting
 // unchanged.
 type Patch struct {
-	Shards      *uint32 // may only grow, and only for a stream without keyed state
+	Shards      *uint32 // may only grow, and only for a stream without compaction or keyed state
 	OnSlow      *fanout.Policy
 	FsyncMode   *wal.Mode // only for durable streams
 	Retention   *model.Retention
@@ -333,7 +333,8 @@ func (d *Directory) Patch(ctx context.Context, tenant, namespace, name string, p
 				return nil, err
 			}
 		}
-		if err := checkSettings(&s.Config, settings); err != nil {
+		err = cmp.Or(checkGrownTable(s.Stream, settings, changesShards), checkSettings(&s.Config, settings))
+		if err != nil {
 			return nil, err
 		}
 		if settings.Tiering.IsEnabled && !s.Tiering().IsEnabled && s.Stream != admitted {

@@ -116,7 +116,7 @@
 // A patch can add shards to a stream (grow.go). The catalog remembers the initial count, so that a
 // repeated create and publishes that were routed by an earlier count stay valid. It also
 // remembers the counts and times of the latest growths, from which key-ordered groups derive the former
-// shards of a key.
+// shards of a key. No patch makes a stream both grown and compacted by key, but a replay accepts such a stream.
 //
 // After a restore, retention and compaction by key are paused (retention.go). The hosts learn of the pause before they
 // get their first shard, so nothing is deleted during a start. The same pause follows Rebuild, and any other event in

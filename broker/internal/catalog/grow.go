@@ -66,6 +66,28 @@ func checkShardCountChange(s *shard.Stream, count uint32) error {
 	return checkStorageIDs(cfg, s.ID, count)
 }
 
+// checkGrownTable returns an error that wraps ErrInvalid if a patch would make s both compacted and grown. A key could
+// then have records in two shards, and no reader could tell which is the latest. The caller holds Catalog.mu, so two
+// patches cannot race. A stream that already is both accepts all other changes that have an effect.
+func checkGrownTable(s *shard.Stream, settings model.Settings, addsShards bool) error {
+	before, after := s.Settings().Retention, settings.Retention
+	switch {
+	case !settings.Compaction.IsEnabled():
+	case addsShards:
+		return invalidConfigError(&s.Config, "shards cannot be added to a compacted stream, because the old values of "+
+			"its keys would stay in the wrong shards; copy the table into a new stream with more shards")
+	case !s.HasGrown():
+	case !s.Compaction().IsEnabled():
+		return invalidConfigError(&s.Config, "a stream that has gained shards cannot be compacted, because a key can "+
+			"have records in several of them; create a new compacted stream")
+	case after.MaxSizeBytes > 0 && after.MaxSizeBytes != before.MaxSizeBytes,
+		after.SettledGroups != "" && after.SettledGroups != before.SettledGroups:
+		return invalidConfigError(&s.Config, "only an age limit applies to a compacted stream that has gained shards, "+
+			"because other limits could uncover old values; copy the table into a new stream")
+	}
+	return nil
+}
+
 // checkStorageIDs returns an error that wraps ErrInvalid if storage IDs cannot hold count shards of a stream.
 func checkStorageIDs(cfg *model.StreamConfig, streamID uint64, count uint32) error {
 	if streamID > model.MaxStreamID {

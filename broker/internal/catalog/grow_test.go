@@ -85,3 +85,58 @@ func TestStreamRemembersOnlyItsLatestGrowths(t *testing.T) {
 	check(t, "growths", len(s.Growths()), model.MaxGrowths)
 	check(t, "oldest shard count", s.Growths()[0].FromShards, 2)
 }
+
+func (f *fixture) setPolicy(name string, policy model.CleanupPolicy, p Patch) error {
+	p.Update = func(s *model.Settings) error {
+		s.Compaction.Policy = policy
+		return nil
+	}
+	_, err := f.Streams.Patch(f.t.Context(), "t", "n", name, p)
+	return err
+}
+
+func TestStreamIsNeverBothCompactedAndGrown(t *testing.T) {
+	for _, policy := range []model.CleanupPolicy{model.CleanupCompact, model.CleanupCompactDelete} {
+		f, _ := startAuditedFixture(t)
+		f.createStream(model.StreamConfig{Name: "s", Shards: 2, Durable: true})
+		check(t, "both at once", errors.Is(f.setPolicy("s", policy, Patch{Shards: new(uint32(3))}), ErrInvalid), true)
+		check(t, "compact", f.setPolicy("s", policy, Patch{}), nil)
+		check(t, "grow", errors.Is(f.grow("s", 3), ErrInvalid), true)
+		check(t, "same count", f.grow("s", 2), nil)
+		check(t, "grow without compaction", f.setPolicy("s", model.CleanupDelete, Patch{Shards: new(uint32(3))}), nil)
+		check(t, "compact again", errors.Is(f.setPolicy("s", policy, Patch{}), ErrInvalid), true)
+
+		f.createStream(model.StreamConfig{Name: "race", Shards: 1, Durable: true})
+		grown := make(chan error)
+		go func() { grown <- f.grow("race", 2) }()
+		compactErr := f.setPolicy("race", policy, Patch{})
+		check(t, "exactly one change succeeds", (compactErr == nil) != (<-grown == nil), true)
+	}
+}
+
+func TestStoredGrowthOfACompactedStreamIsReplayed(t *testing.T) {
+	f, cfg := startAuditedFixture(t)
+	compacted := model.Compaction{Policy: model.CleanupCompact}
+	s := f.createStream(model.StreamConfig{Name: "s", Shards: 1, Durable: true, Compaction: compacted})
+	_, err := f.execute(t.Context(), func() (*entry, error) {
+		e := &entry{Op: opPatchStream, StreamID: s.ID, Settings: new(s.Settings())}
+		return e, f.Streams.planGrowth(e, f.state.streams[s.ID], 2)
+	}, nil)
+	check(t, "store the growth", err, nil)
+	for _, snapshotted := range []bool{false, true} {
+		if snapshotted {
+			f.journal.entries = [][]byte{f.Snapshot()}
+		}
+		f.stop()
+		f.start(cfg)
+		opened := f.state.streams[s.ID]
+		check(t, "stream", fmt.Sprint(opened.ShardCount(), opened.Compaction()), fmt.Sprint(2, compacted))
+	}
+	check(t, "grow again", errors.Is(f.grow("s", 3), ErrInvalid), true)
+	setRetention := func(r model.Retention) error {
+		return f.setPolicy("s", model.CleanupCompactDelete, Patch{Retention: &r})
+	}
+	check(t, "limit the age", setRetention(model.Retention{MaxAge: time.Hour}), nil)
+	check(t, "limit the size", errors.Is(setRetention(model.Retention{MaxSizeBytes: 1}), ErrInvalid), true)
+	check(t, "settled groups", errors.Is(setRetention(model.Retention{SettledGroups: "g"}), ErrInvalid), true)
+}

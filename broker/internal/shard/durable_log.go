@@ -26,7 +26,6 @@ type DurableLog struct {
 	startOffset   record.Offset // oldest retained offset
 	historyEnd    record.Offset // the latest value of model.SlotHistoryEnd, or 0
 	liveStart     record.Offset // the offset to which the live log has been trimmed
-	comparedEnd   record.Offset // see HistoryWriter.AllowRetentionOffCore
 	expiredEnd    record.Offset // where the last retention check would have trimmed to without any hold
 	requestedTrim record.Offset // see ShardStats.RequestedTrim
 	durableOffset record.Offset // end of the records that the lane has reported as durable
@@ -44,7 +43,6 @@ type DurableLog struct {
 	failed            bool // a write failed; no further record becomes durable before a restart
 	hasCleanedLog     bool
 	isTiered          bool // see history.Bounds
-	isRetentionHeld   bool // the last retention check stopped at comparedEnd
 	blockedByBusyLane bool // the shard is in lane.blockedShards
 
 	snapshotters
@@ -86,7 +84,7 @@ func (log *DurableLog) writeFirstOffset() error {
 func (log *DurableLog) setBounds(start, end record.Offset) {
 	stored := log.lane.Log()
 	_, _, log.hasCleanedLog = stored.RangeOffCore(log.id | model.CleanedLogIDBit)
-	log.historyEnd, log.comparedEnd = 0, 0
+	log.historyEnd = 0
 	log.liveStart = start
 	bounds := history.ReadBounds(stored, log.id)
 	log.isTiered = bounds.IsTiered

@@ -13,6 +13,11 @@ import (
 // this index or a higher index were added later. Any goroutine may call it.
 func (s *Stream) InitialShardCount() uint32 { return cmp.Or(s.Config.InitialShards, s.Config.Shards) }
 
+// HasGrown reports whether shards were added to the stream. Any goroutine may call it.
+func (s *Stream) HasGrown() bool {
+	return len(s.Growths()) > 0 || s.ShardCount() != s.InitialShardCount()
+}
+
 // Growths returns the latest MaxGrowths growths of the stream, oldest first. Any goroutine may call it.
 // The caller must not modify the slice.
 func (s *Stream) Growths() []model.Growth {

@@ -37,8 +37,6 @@ type HistoryWriter struct {
 	Start, Limit record.Offset
 	NowMicros    int64
 	ServedFor    time.Duration
-	// IsRetentionHeld reports that retention is waiting for AllowRetentionOffCore.
-	IsRetentionHeld bool
 
 	period uint32 // see Shard.ServingPeriod
 }
@@ -49,7 +47,6 @@ func (log *DurableLog) HistoryWriter(l *core.Loop) HistoryWriter {
 	return HistoryWriter{
 		Shard: s, Start: log.startOffset, Limit: min(s.delivered, s.ids.Table.Floor()),
 		NowMicros: s.host.AppendMicros(l), ServedFor: l.Now() - log.servedSince, period: s.ServingPeriod.Load(),
-		IsRetentionHeld: log.isRetentionHeld && s.host.retention.needsRetentionCheck(s),
 	}
 }
 
@@ -215,33 +212,21 @@ func (w *HistoryWriter) EndPassOffCore() error {
 	})
 }
 
-// AllowRetentionOffCore lets retention delete the records below end, in a compacted stream that has gained shards.
-// None of them may supersede a value that another shard still has. The permission is not stored.
-func (w *HistoryWriter) AllowRetentionOffCore(ctx context.Context, end record.Offset) error {
-	log := w.Shard.log
-	return w.write(ctx, func(*core.Loop, *lane.Write) error {
-		log.comparedEnd = end
-		log.isRetentionHeld = false
-		return nil
-	})
-}
-
 // limitRetention returns how far the stream's cleanup policy lets retention advance towards start.
 func (log *DurableLog) limitRetention(start record.Offset) record.Offset {
-	log.isRetentionHeld = false
 	switch {
 	case log.shard.stream.Compaction().Policy == model.CleanupCompact:
 		return 0
-	case log.retentionAwaitsCleaner():
-		log.isRetentionHeld = start > max(log.comparedEnd, log.startOffset)
-		return min(start, log.comparedEnd)
+	case log.expiresOnlyByAge():
+		return min(start, log.expiredEnd)
 	}
 	return start
 }
 
-// retentionAwaitsCleaner reports whether the shard's retention needs AllowRetentionOffCore.
-func (log *DurableLog) retentionAwaitsCleaner() bool {
-	return log.shard.stream.Compaction().Policy == model.CleanupCompactDelete && len(log.shard.stream.Growths()) > 0
+// expiresOnlyByAge reports whether the shard ignores its size limit and its settled groups. In a compacted stream that
+// has gained shards, they could delete a key's latest record and leave an older value in another shard.
+func (log *DurableLog) expiresOnlyByAge() bool {
+	return log.shard.stream.Compaction().Policy == model.CleanupCompactDelete && log.shard.stream.HasGrown()
 }
 
 // ReleaseOffCore frees the data that a trim or an interrupted commit has left behind. d is the current directory.

@@ -20,7 +20,7 @@ const (
 	HeldByMessageIDs  HoldCause = "message_ids" // the message IDs of the deduplication window are restored from them
 	HeldByGroups      HoldCause = "unsettled"   // a group has finished the records, but an earlier record is unsettled
 	HeldByMove        HoldCause = "move"        // compaction by key waits for a move of the shard
-	HeldByCompaction  HoldCause = "compaction"  // retention waits for HistoryWriter.AllowRetentionOffCore
+	HeldByCompaction  HoldCause = "compaction"  // see DurableLog.expiresOnlyByAge
 )
 
 // A Hold describes records that would leave the disk without its cause. The holds of a shard do not overlap.
@@ -92,7 +92,7 @@ func (log *DurableLog) mayHaveHolds() bool {
 	if s.IsRetentionPaused() && !s.stream.Tiering().IsEnabled {
 		return false // Only uploads continue during the pause, so the end of any other hold would free nothing.
 	}
-	return s.Transactions().HasOpen() || s.ids.Table != nil || log.retentionAwaitsCleaner() || s.Move.isRunning() ||
+	return s.Transactions().HasOpen() || s.ids.Table != nil || log.expiresOnlyByAge() || s.Move.isRunning() ||
 		log.finishedBytes() > 0
 }
 
@@ -152,8 +152,8 @@ func (log *DurableLog) appendHolds(l *core.Loop, holds []Hold) []Hold {
 	}
 
 	switch {
-	case log.retentionAwaitsCleaner():
-		freed := max(log.expiredBytes(log.comparedEnd)-expiredUnstableBytes, 0)
+	case log.expiresOnlyByAge():
+		freed := max(log.expiredBytes(log.startOffset)-expiredUnstableBytes, 0)
 		add(HeldByCompaction, freed, freed)
 	case isCompacted && s.Move.isRunning():
 		freed := log.bytesBetween(log.historyEnd, floor) / uncertainGainDivisor

@@ -151,6 +151,9 @@ func (c *retentionChecker) check(l *core.Loop) {
 		// A paused shard stays tracked, so its retention continues as soon as the pause ends.
 		if s.log != nil && !c.isTrimming && c.needsRetentionCheck(s) && !s.IsRetentionPaused() {
 			retention := s.Retention()
+			if s.log.expiresOnlyByAge() {
+				retention.MaxBytes = 0
+			}
 			if retention.MaxAge > 0 && s.ids.Table != nil {
 				retention.MaxAge = max(retention.MaxAge, s.ids.Lifetime()) // the IDs are restored from the records
 			}

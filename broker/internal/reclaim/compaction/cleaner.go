@@ -10,8 +10,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/puzpuzpuz/xsync/v3"
-
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/reclaim/worker"
 	"felix/broker/internal/shard"
@@ -67,7 +65,6 @@ type Cleaner struct {
 	shrinkLogRate        flow.TokenBucket
 	worker               *worker.Worker[shard.HistoryWriter]
 	smallPool, largePool *worker.Pool
-	comparisons          *xsync.MapOf[*shard.Shard, comparisonResult]
 
 	mu    sync.Mutex
 	tasks map[*shard.Shard]*task // waiting, running or failed
@@ -97,10 +94,7 @@ func New(config Config) *Cleaner {
 	if config.Sleep == nil {
 		config.Sleep = pace.Sleep
 	}
-	c := &Cleaner{
-		config: config, tasks: make(map[*shard.Shard]*task),
-		comparisons: xsync.NewMapOf[*shard.Shard, comparisonResult](),
-	}
+	c := &Cleaner{config: config, tasks: make(map[*shard.Shard]*task)}
 	c.worker = worker.New(config.Hosts, c.scheduleDueShards)
 	c.smallPool = c.worker.NewPool(1)
 	c.largePool = c.worker.NewPool(1)
@@ -114,13 +108,6 @@ func New(config Config) *Cleaner {
 	return c
 }
 
-// RequestPass starts a forced pass, unless the shard has a pass in progress or is failing. It does not wait.
-func (c *Cleaner) RequestPass(w shard.HistoryWriter) {
-	if c.Status(w.Shard).Err == nil {
-		c.schedule(w, true)
-	}
-}
-
 // Run compacts shards until ctx ends, and then waits for its goroutines. It must be called once.
 func (c *Cleaner) Run(ctx context.Context) { c.worker.Run(ctx) }
 
@@ -130,11 +117,10 @@ func (c *Cleaner) scheduleDueShards(offered []shard.HistoryWriter) {
 		return t.hasEnded() && (!s.ServedLocally() || s.Stream().Deleted())
 	})
 	c.mu.Unlock()
-	c.forgetComparisons()
 	for _, w := range offered {
 		// A task examines the shard again, and records or clears the error.
 		p, err := c.newPlan(w)
-		if err != nil || p.dueJob(false) != jobNone || c.isComparisonDue(&p, false) || c.Status(w.Shard).Err != nil {
+		if err != nil || p.dueJob(false) != jobNone || c.Status(w.Shard).Err != nil {
 			t, _ := c.schedule(w, false)
 			c.updateOverdue(t, &p)
 		}
@@ -177,10 +163,7 @@ func (c *Cleaner) runTask(ctx context.Context, t *task) error {
 	if !t.isSmall {
 		memoryBytes *= 3
 	}
-	if err := c.runJobs(ctx, t, memoryBytes); err != nil {
-		return err
-	}
-	return c.compareIfDue(ctx, t.writer, t.isForced, memoryBytes)
+	return c.runJobs(ctx, t, memoryBytes)
 }
 
 // runJobs runs the job that is due. A forced task continues until it has covered the records that preceded it.

@@ -258,7 +258,7 @@ func TestCachedAppendTimeFollowsCompaction(t *testing.T) {
 	var previous int64
 	for round := range 3 {
 		tb.Advance(time.Minute)
-		tb.route(1, record.Meta{}, "key", "value")
+		tb.route(1, "key", "value")
 		tb.compact()
 		micros := tb.shard.Log().AppendMicros(0)
 		if micros <= previous {

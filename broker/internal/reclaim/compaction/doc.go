@@ -32,8 +32,8 @@
 // Kafka never compacts a partition's active segment, and its applications depend on that. A stream for which
 // model.Settings.IsTopic is true therefore spares every record that could be in that segment (segment.go): those that
 // are within both segment.ms and segment.bytes of the last record. These limits give way to a forced pass, to the
-// maximum lag, to retention that waits for a comparison, and to a lack of space. Native streams have no active segment,
-// so that they stay within about twice the size of their table.
+// maximum lag, and to a lack of space. Native streams have no active segment, so that they stay within about twice the
+// size of their table.
 //
 // The last record of a topic's partition is never removed as an expired tombstone, because some applications wait for
 // the record before the end offset.
@@ -46,26 +46,14 @@
 // and buffers are charged to the process, because a pass must not make its tenant lose connections.
 //
 // While retention is paused after a restore, a pass removes only trimmed records, even if it is forced. No dirty records
-// enter the history, no tombstone expires, and no shards are compared.
+// enter the history, and no tombstone expires.
 //
 // # Added shards
 //
-// After a stream has gained shards, a key can have records in several of them. If its tombstone expired in one shard,
-// its value in another would make it reappear. Each shard of such a stream therefore compares its history with the
-// keys of the other shards from time to time (comparison.go), and then removes two kinds of records:
-//
-//   - A record whose key has moved, if the key's later shard has a record of it that is not older. Routing and append
-//     times must agree, so neither a wrong clock nor a publisher with the old shard count loses an update. A record
-//     that follows its shard's growth mark must be older by more than the clocks of two leaders can differ. Records of
-//     Kafka producers are exempt, because a Kafka application may use one key in several partitions.
-//   - An expired tombstone, if no other shard has a value of its key.
-//
-// Retention could also uncover an old value. With the policy "compact,delete" it therefore passes only records that a
-// comparison has examined. If one of them supersedes a value in another shard, that shard is asked to remove it first.
-//
-// A comparison stores nothing, and reads each shard to which its keys were ever routed. That is one shard after a
-// doubling, but can be all shards, so the pause between comparisons grows with their duration. A comparison is
-// skipped if none of those shards has been compacted or trimmed since the last one (growth.go).
+// The catalog lets no stream be both compacted and grown, because nothing orders the records that a key has in two
+// shards. Stored data can still have such a stream. Each of its shards is compacted by itself, and keeps its tombstones
+// without a limit, since any of them may be all that hides a value in another shard. For the same reason, package shard
+// applies only the age limit to it.
 //
 // # Failures
 //

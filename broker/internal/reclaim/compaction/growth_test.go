@@ -11,7 +11,6 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
-	"felix/core/await"
 	"felix/wal/record"
 )
 
@@ -22,10 +21,9 @@ func (tb *table) grow(count uint32) {
 }
 
 // route publishes a record to the shard that its key has in a stream of shardCount shards.
-func (tb *table) route(shardCount uint32, meta record.Meta, key, value string) {
-	meta.IsNull = value == ""
+func (tb *table) route(shardCount uint32, key, value string) {
 	s := tb.shard.Stream().Shards()[record.ShardOf(record.RoutingModulo, []byte(key), true, shardCount)]
-	records := record.AppendWithMeta(nil, meta, key, true, nil, []byte(value))
+	records := record.AppendWithMeta(nil, record.Meta{IsNull: value == ""}, key, true, nil, []byte(value))
 	tb.Advance(time.Millisecond)
 	tb.Publish(s, &shard.Append{HasAttributes: true, RecordCount: 1, Records: records})
 	tb.On(s, func(*core.Loop) {})
@@ -54,53 +52,21 @@ func (tb *table) allRecords() (records []string) {
 	return records
 }
 
-func TestGrowthLeavesOneRecordPerKey(t *testing.T) {
-	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<13)
-	var want []string
-	for i := range 60 {
-		tb.route(1, record.Meta{}, fmt.Sprint(i), "old")
-	}
-	tb.grow(2)
-	for i := range 30 {
-		tb.route(2, record.Meta{}, fmt.Sprint(i), "old")
-	}
-	tb.grow(3)
-	for i := range 60 {
-		value := []string{"", "new", "old"}[i%3]
-		if value != "old" || i < 30 {
-			tb.route(3, record.Meta{}, fmt.Sprint(i), value)
-		}
-		if value != "" {
-			want = append(want, fmt.Sprint(i, "=", value))
-		}
-	}
-	slices.Sort(want)
-	got := tb.compactAll()
-	shardtest.Check(t, "records", fmt.Sprint(got), fmt.Sprint(want))
-}
-
-func TestTombstoneStaysWhileAnotherShardHasAValue(t *testing.T) {
-	moved := movedKeys(3)
-	fromKafka := record.Meta{HasTimestamp: true}
+// No clock can tell which of a key's records in two shards is the latest, and a tombstone may be all that hides a value.
+func TestGrownStreamKeepsTheLastRecordOfAKeyInEachShard(t *testing.T) {
+	keys := movedKeys(3)
 	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
-	tb.route(1, fromKafka, moved[0], "old")
+	tb.route(1, keys[0], strings.Repeat("superseded", 1000))
+	tb.route(1, keys[0], "old")
+	tb.route(1, keys[1], "old")
 	tb.grow(2)
-	tb.route(2, fromKafka, moved[0], "")
-	tb.route(2, record.Meta{}, moved[1], "old")
-	tb.route(1, record.Meta{}, moved[1], "") // from a publisher that still uses the old count
-	tb.route(2, fromKafka, moved[2], "")     // no shard needs this tombstone
-	want := []string{moved[0] + "=", moved[0] + "=old", moved[1] + "=", moved[1] + "=old"}
-	shardtest.Check(t, "records", fmt.Sprint(tb.compactAll()), fmt.Sprint(want))
-}
-
-// A standalone broker may have been restored from a cluster, in which the two shards had different leaders.
-func TestStandaloneBrokerKeepsALateUpdateWithinTheSkew(t *testing.T) {
-	key := movedKeys(1)[0]
-	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
-	tb.grow(2)
-	tb.route(1, record.Meta{}, key, "late")
-	tb.route(2, record.Meta{}, key, "moved")
-	shardtest.Check(t, "records", fmt.Sprint(tb.compactAll()), fmt.Sprint([]string{key + "=late", key + "=moved"}))
+	tb.route(2, keys[0], "new")
+	tb.route(2, keys[1], "")
+	tb.route(1, keys[2], "") // from a publisher that still uses the old count
+	tb.Advance(time.Minute)  // like a clock that is ahead
+	tb.route(2, keys[2], "old")
+	want := fmt.Sprintf("[%s=new %[1]s=old %s= %[2]s=old %s= %[3]s=old]", keys[0], keys[1], keys[2])
+	shardtest.Check(t, "records", fmt.Sprint(tb.compactAll()), want)
 }
 
 // movedKeys returns keys that a growth from one shard to two moves.
@@ -113,70 +79,21 @@ func movedKeys(count int) (moved []string) {
 	return moved
 }
 
-func TestDeletedKeyIsErasedAfterItReturnsToItsFirstShard(t *testing.T) {
-	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
-	for i, key := range movedKeys(20) {
-		tb.route(1, record.Meta{}, key, strings.Repeat("x", 1<<i))
-	}
-	tb.grow(2)
-	for _, key := range movedKeys(20) {
-		tb.route(2, record.Meta{}, key, "")
-	}
-	tb.grow(3)
-	shardtest.Check(t, "records", len(tb.compactAll()), 0)
-}
-
 func TestRetentionUncoversNoValueOfAnEarlierShard(t *testing.T) {
 	keys := movedKeys(40)
-	// With these settings, only retention can start a pass.
-	tb := newTable(t, model.Compaction{Policy: model.CleanupCompactDelete, MinDirtyRatio: 1}, 1<<20)
-	tb.route(1, record.Meta{}, keys[0], "untouched")
-	tb.compact()
-	tb.route(1, record.Meta{}, keys[1], "old")
-	tb.route(1, record.Meta{}, keys[2], "old")
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompactDelete}, 1<<20)
+	tb.route(1, "expired", "old")
+	tb.Advance(12 * time.Hour)
+	tb.route(1, keys[0], "old")
 	tb.grow(2)
-	tb.route(2, record.Meta{}, keys[1], "")
-	tb.route(2, record.Meta{}, keys[2], "new")
-	for _, key := range keys[3:] {
-		tb.route(2, record.Meta{}, key, strings.Repeat("x", 8<<10))
+	tb.route(2, keys[0], "")
+	for i, key := range keys[1:] {
+		tb.route(2, key, strings.Repeat("x", 1+i<<8))
 	}
 	stream := tb.shard.Stream()
-	stream.SetSettings(model.Settings{Compaction: tb.settings, Retention: model.Retention{MaxSizeBytes: 16 << 10}})
-	await.Poller{Timeout: 20 * time.Second, Interval: time.Millisecond}.Until(t, "retention has run", func() bool {
-		tb.Advance(time.Second)
-		return stream.Shards()[1].Log().Contents().Start > 0
-	})
-	shardtest.Check(t, "offsets of the first shard", tb.offsets(), "[0]")
-}
-
-func TestUnchangedShardsAreNotReadAgain(t *testing.T) {
-	key := movedKeys(1)[0]
-	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
-	tb.route(1, record.Meta{}, key, "old")
-	tb.grow(2)
-	tb.compactAll()
-	before := tb.cleaner.Counters.ReadBytes.Load()
-	for range 200 {
-		tb.Advance(24 * time.Hour)
-		tb.On(tb.shard, func(*core.Loop) {})
-	}
-	shardtest.Check(t, "bytes read", tb.cleaner.Counters.ReadBytes.Load(), before)
-	tb.route(2, record.Meta{}, key, "")
-	await.Poller{Timeout: 20 * time.Second, Interval: time.Millisecond}.Until(t, "the key is erased", func() bool {
-		tb.Advance(time.Hour)
-		return len(tb.allRecords()) == 0
-	})
-}
-
-func TestPauseKeepsTheValuesOfEarlierShards(t *testing.T) {
-	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
-	key := movedKeys(1)[0]
-	tb.route(1, record.Meta{}, key, "old")
-	tb.compactAll()
-	tb.grow(2)
-	tb.route(2, record.Meta{}, key, "new")
-	tb.Hosts[0].IsRetentionPaused.Store(true)
-	shardtest.Check(t, "records during the pause", fmt.Sprint(tb.compactAll()), fmt.Sprintf("[%s=new %[1]s=old]", key))
-	tb.Hosts[0].IsRetentionPaused.Store(false)
-	shardtest.Check(t, "records after the pause", fmt.Sprint(tb.compactAll()), fmt.Sprintf("[%s=new]", key))
+	tb.Advance(14 * time.Hour)
+	stream.SetSettings(model.Settings{Compaction: tb.settings, Retention: model.Retention{MaxAge: day, MaxSizeBytes: 16 << 10}})
+	shardtest.Check(t, "error", stream.ApplyRetention(t.Context()), nil)
+	tb.awaitOffsets("[1]")
+	shardtest.Check(t, "has the tombstone", slices.Contains(tb.allRecords(), keys[0]+"="), true)
 }

@@ -84,16 +84,8 @@ func (t *keyTable) supersedes(key []byte, offset record.Offset) bool {
 	if t == nil || key == nil {
 		return false
 	}
-	latest, ok := t.get(key)
-	return ok && latest > offset
-}
-
-func (t *keyTable) get(key []byte) (offset record.Offset, ok bool) {
 	slot, _ := t.find(key)
-	if slot.tag == 0 {
-		return 0, false
-	}
-	return record.Offset(binary.LittleEndian.Uint64(t.entries[slot.position:])), true
+	return slot.tag != 0 && record.Offset(binary.LittleEndian.Uint64(t.entries[slot.position:])) > offset
 }
 
 func (t *keyTable) clear() {

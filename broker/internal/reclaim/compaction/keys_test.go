@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"testing"
 
-	"felix/broker/internal/shard/route/routetest"
 	"felix/wal/record"
 )
 
@@ -25,10 +24,4 @@ func TestKeysWithTheSameHashStayApart(t *testing.T) {
 			t.Errorf("key %s has the offset of another key", key)
 		}
 	}
-}
-
-func TestCallFormat(t *testing.T) {
-	routetest.CheckCall(t, &listKeysCall)
-	routetest.CheckCall(t, &versionCall)
-	routetest.CheckCall(t, &requestPassCall)
 }

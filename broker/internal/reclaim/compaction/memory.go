@@ -18,7 +18,7 @@ func (t *keyTable) memoryBytes() int {
 // chargeMemory updates the charge for the tables and buffers of the pass, whose current block is b. The cursor
 // accounts for the records of b.
 func (p *pass) chargeMemory(b *block) {
-	tables := p.keys.memoryBytes() + 8*(cap(p.superseded)+cap(p.obsolete)) + p.comparisonBytes
+	tables := p.keys.memoryBytes() + 8*cap(p.superseded)
 	// The builder's buffer is as large as p.plain.
 	buffers := 2*max(cap(p.plain), p.builder.Len()) + cap(p.compressed) + p.compressor.MemoryBytes()
 	lists := cap(b.runs)*int(unsafe.Sizeof(history.Run{})) + cap(p.output)*int(unsafe.Sizeof(history.Chunk{}))

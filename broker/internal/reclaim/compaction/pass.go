@@ -39,9 +39,8 @@ type pass struct {
 	plan
 	cleaner *Cleaner
 
-	keys       *keyTable       // of the last round; nil for jobCopy
-	superseded []uint64        // a bit for each entry.index that an earlier round has superseded
-	obsolete   []record.Offset // the sorted result of a comparison with other shards
+	keys       *keyTable // of the last round; nil for jobCopy
+	superseded []uint64  // a bit for each entry.index that an earlier round has superseded
 
 	builder    history.Builder
 	codec      kafkabatch.Codec // for the chunk in builder
@@ -52,7 +51,7 @@ type pass struct {
 
 	stepReadBytes, stepWrittenBytes, stepRemovedRecords int
 
-	chargedBytes, comparisonBytes int // see chargeMemory
+	chargedBytes int // see chargeMemory
 }
 
 // run performs a job with about memoryBytes for keys.
@@ -122,8 +121,7 @@ func (p *pass) markSuperseded(b *block) error {
 
 func (p *pass) isRemovable(e *entry) bool {
 	isMarked := e.index/64 < uint64(len(p.superseded)) && p.superseded[e.index/64]&(1<<(e.index%64)) != 0
-	_, isObsolete := slices.BinarySearch(p.obsolete, e.offset)
-	return isMarked || isObsolete || e.offset < p.Start || p.keys.supersedes(e.key, e.offset) ||
+	return isMarked || e.offset < p.Start || p.keys.supersedes(e.key, e.offset) ||
 		e.isTombstone && p.isExpired(e.run.KeptMicros) && !p.isLastOfTopic(e)
 }
 

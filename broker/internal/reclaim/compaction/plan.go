@@ -131,9 +131,6 @@ func (p *plan) isInterrupted() bool {
 }
 
 func (p *plan) isDirtyEnough() bool {
-	if p.IsRetentionHeld && p.cleanSize().Records == 0 {
-		return true // only the records of the history are compared with other shards
-	}
 	if p.hasReachedMaxLag() {
 		return true
 	}
@@ -173,14 +170,10 @@ func (p *plan) isClockBehind() bool {
 	return p.live.LastTimeMicros-p.NowMicros > time.Minute.Microseconds()
 }
 
-// isExpired reports whether a tombstone with the given history.Run.KeptMicros may be removed. In a stream that has
-// gained shards, only a comparison with the other shards can tell.
+// isExpired reports whether a tombstone with the given history.Run.KeptMicros may be removed. That is never so in a
+// stream that has gained shards; see "Added shards" in the package documentation.
 func (p *plan) isExpired(keptMicros int64) bool {
-	return len(p.Shard.Stream().Growths()) == 0 && p.isPastRetention(keptMicros)
-}
-
-func (p *plan) isPastRetention(keptMicros int64) bool {
-	return keptMicros != 0 && p.removesByKey &&
+	return keptMicros != 0 && p.removesByKey && !p.Shard.Stream().HasGrown() &&
 		keptMicros <= p.cutoffMicros(p.settings.EffectiveDeleteRetention())
 }
 

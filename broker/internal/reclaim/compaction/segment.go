@@ -35,12 +35,8 @@ func (c *Cleaner) activeSegmentStart(p *plan, limits wal.Retention) (record.Offs
 	if err != nil {
 		return 0, err
 	}
-	neededEnd, err := p.endForRetention()
-	if err != nil {
-		return 0, err
-	}
 	dueEnd, err := p.endForMaxLag()
-	return max(start, neededEnd, dueEnd), err
+	return max(start, dueEnd), err
 }
 
 // affordableSegmentBytes returns the size above which an active segment could cause writes to be rejected.
@@ -64,20 +60,6 @@ func (c *Cleaner) logShrunkSegment(p *plan) {
 		"changes; free disk space, raise the tenant's storage limit, or abort fewer transactions",
 		"shard", p.Shard.Target().Name(), "kept_bytes", p.shrunkSegmentBytes,
 		"at_storage_limit", p.isAtStorageLimit, "aborted_transactions", p.Shard.Transactions().AbortedCount())
-}
-
-// endForRetention returns the end of the records that waiting retention needs in the history, or 0. It includes the
-// records in the last quarter of their retention, so that the next pass is not due at once.
-func (p *plan) endForRetention() (record.Offset, error) {
-	if !p.IsRetentionHeld {
-		return 0, nil
-	}
-	if p.Shard.Stream().Settings().Retention.SettledGroups != "" {
-		return p.Limit, nil
-	}
-	r := p.Shard.Retention()
-	earlier := wal.Retention{MaxAge: r.MaxAge - r.MaxAge/4, MaxBytes: r.MaxBytes - r.MaxBytes/4}
-	return p.log.WAL().RetentionStartOffCore(p.log.ID, earlier, time.UnixMicro(p.NowMicros))
 }
 
 // endForMaxLag returns the end of the records that the maximum lag requires a pass to cover, or 0. It includes the

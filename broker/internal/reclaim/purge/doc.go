@@ -9,8 +9,6 @@
 //  1. Keys. A broker waits until it has the initiator's catalog revision, so that it knows every
 //     stream and its policy. It then forces a pass of package compaction over the shards that it serves,
 //     and reports their lanes. The initiator thereby notices a lane that was between two leaders.
-//     A second round covers the streams that have gained shards, because a key's earlier shard can
-//     discard it only after its later shard has been compacted.
 //  2. Changelogs. The broker's shards rewrite their changelogs. Once its lanes have also deleted the
 //     shards of deleted streams, it returns the commit index of each lane.
 //  3. Lanes. A broker waits until each lane has applied the highest commit index from step 2, and

@@ -34,9 +34,6 @@ func (l *Local) CompactKeys(ctx context.Context, step Step) (LaneCoverage, error
 		if !stream.Config.Durable || step.StreamID != AllStreams && stream.ID != step.StreamID {
 			continue
 		}
-		if step.IsSecondRound && len(stream.KeyHistory().Growths) == 0 {
-			continue
-		}
 		isEnabled := stream.Compaction().IsEnabled()
 		for _, s := range stream.Shards() {
 			isServed := s.ServedLocally()

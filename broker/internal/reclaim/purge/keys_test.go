@@ -66,7 +66,7 @@ func TestReplacementCoversTheStreamsOfTheRunningPurge(t *testing.T) {
 		close(b.gate)
 		a.wantState(t, api.PurgeDone)
 		a.purgeStream(t, 9)
-		if want := []uint64{7, 7, 7, 7, AllStreams, AllStreams, 9, 9}; !slices.Equal(b.keyCalls, want) {
+		if want := []uint64{7, 7, AllStreams, 9}; !slices.Equal(b.keyCalls, want) {
 			t.Errorf("compacted the streams %v, want %v", b.keyCalls, want)
 		}
 	})

@@ -167,13 +167,11 @@ func (m *Manager) Purge(streamID uint64) error {
 func (m *Manager) coordinate(ctx context.Context, c *api.Purge, id int64, streamID uint64) {
 	resume := m.config.PauseBalancer(ctx)
 	defer resume()
-	for _, isSecondRound := range []bool{false, true} {
-		keys := m.runEverywhere(ctx, c, Step{
-			Initiator: m.config.Name, PurgeID: id, Name: api.PurgeKeys, IsSecondRound: isSecondRound,
-			CatalogRevision: m.config.Broker.CatalogRevision(), StreamID: streamID,
-		})
-		m.checkCoverage(c, keys.Coverage)
-	}
+	keys := m.runEverywhere(ctx, c, Step{
+		Initiator: m.config.Name, PurgeID: id, Name: api.PurgeKeys,
+		CatalogRevision: m.config.Broker.CatalogRevision(), StreamID: streamID,
+	})
+	m.checkCoverage(c, keys.Coverage)
 	changelogs := m.runEverywhere(ctx, c, Step{
 		Initiator: m.config.Name, PurgeID: id, Name: api.PurgeChangelogs,
 		CatalogRevision: m.config.Broker.CatalogRevision(),

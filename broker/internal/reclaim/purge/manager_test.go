@@ -187,9 +187,8 @@ func TestStoppingBrokerFailsItsStep(t *testing.T) {
 func TestPeerMessageFormat(t *testing.T) {
 	step := Step{Initiator: "a", PurgeID: 1, Name: "lanes", CatalogRevision: 2, Committed: LaneIndexes{3: 4}}
 	step.StreamID = 7
-	step.IsSecondRound = true
 	result := StepResult{Ended: true, Error: "e", Committed: LaneIndexes{5: 6}, Coverage: LaneCoverage{8: true}}
-	const want = `[{"storage":{"step":{"coordinator":"a","compaction_id":1,"name":"lanes","second_round":true,` +
+	const want = `[{"storage":{"step":{"coordinator":"a","compaction_id":1,"name":"lanes",` +
 		`"catalog_revision":2,"stream_id":7,"committed":{"3":4}}}},` +
 		`{"step":{"ended":true,"error":"e","committed":{"5":6},"coverage":{"8":true}}}]`
 	got, err := json.Marshal([]any{map[string]Request{Method.Name: {&step}}, Response{Step: &result}})

@@ -23,10 +23,9 @@ type Request struct {
 
 // A Step is one of the three steps of a purge. Its first four fields identify it.
 type Step struct {
-	Initiator     string `json:"coordinator"`
-	PurgeID       int64  `json:"compaction_id"`
-	Name          string `json:"name"`                   // api.PurgeKeys, PurgeChangelogs or PurgeLanes
-	IsSecondRound bool   `json:"second_round,omitempty"` // restricts step 1 to streams that have gained shards
+	Initiator string `json:"coordinator"`
+	PurgeID   int64  `json:"compaction_id"`
+	Name      string `json:"name"` // api.PurgeKeys, PurgeChangelogs or PurgeLanes
 
 	CatalogRevision uint64      `json:"catalog_revision,omitempty"` // the input of steps 1 and 2
 	StreamID        uint64      `json:"stream_id,omitempty"`        // restricts step 1, unless it is AllStreams
@@ -49,10 +48,9 @@ type StepResult struct {
 
 // A stepID identifies a Step.
 type stepID struct {
-	initiator     string
-	purgeID       int64
-	name          string
-	isSecondRound bool
+	initiator string
+	purgeID   int64
+	name      string
 }
 
 // Handle is the handler of Method. It starts the requested step unless it has already done so, and
@@ -77,7 +75,7 @@ func (m *Manager) startStep(step Step) (*cluster.LongCall[StepResult], error) {
 	if m.ctx.Err() != nil {
 		return nil, errStopping
 	}
-	id := stepID{step.Initiator, step.PurgeID, step.Name, step.IsSecondRound}
+	id := stepID{step.Initiator, step.PurgeID, step.Name}
 	if previous := m.latestSteps[step.Initiator]; previous != id {
 		m.steps.Remove(previous)
 		m.latestSteps[step.Initiator] = id

@@ -386,7 +386,7 @@ func (log Log) RetentionStart(r wal.Retention, now time.Time) (record.Offset, er
 		return start, nil
 	}
 	cutoff := now.Add(-r.MaxAge)
-	// Retention can wait for the cleaner for minutes, and must not decode a chunk in each check meanwhile.
+	// Retention can wait for retries for minutes, and must not decode a chunk in each check meanwhile.
 	last := log.History.lastExpiry.Load()
 	if last != nil && last.revision == bounds.Revision && last.end > start && !cutoff.Before(last.cutoff) {
 		return last.end, nil
