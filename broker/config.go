@@ -167,7 +167,8 @@ type LogConfig struct {
 	IndexCacheBytes int64
 	// Retention applies to each shard of a durable stream that does not set its own retention
 	// [retention_seconds, retention_bytes]. A zero field means no limit. SettledGroups can be set
-	// only on individual streams.
+	// only on individual streams. A lower limit that would delete existing records takes effect only
+	// after `felix storage resume-retention`.
 	Retention Retention
 	// Backend selects how the log is written [storage_backend]. The default is StorageAuto.
 	Backend StorageBackend

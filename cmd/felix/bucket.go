@@ -195,5 +195,5 @@ func (a *app) confirmRelease(cmd *cobra.Command) error {
 		return err
 	}
 	location := health.Sanitize(report.Location)
-	return a.confirmRemoval(cmd, location, "all backups of the earlier timelines in "+location)
+	return a.confirmEffect(cmd, location, "This removes all backups of the earlier timelines in "+location+".")
 }

@@ -486,16 +486,12 @@ func (a *app) printListedCounter(out io.Writer, c client.CounterEntry) error {
 
 func (a *app) counterRemoveCommand() *cobra.Command {
 	var prefix string
-	var yes bool
 	cmd := a.cacheClientCommand("rm CACHE [KEY]", "Remove a counter, or all counters with a prefix",
 		requireArgCount(1, 2, "a cache and a key"), "table json yaml",
 		func(cmd *cobra.Command, c *client.Cache, args []string) (err error) {
 			hasKey := len(args) == 2
 			if hasKey == cmd.Flags().Changed("prefix") {
 				return usageError(cmd, "give either a key or --prefix")
-			}
-			if !hasKey && prefix == "" && !yes {
-				return usageError(cmd, "an empty --prefix removes all counters of the cache; pass --yes to confirm that")
 			}
 			var result struct {
 				Deleted int `json:"deleted"`
@@ -507,7 +503,7 @@ func (a *app) counterRemoveCommand() *cobra.Command {
 					result.Deleted = 1
 				}
 			} else {
-				result.Deleted, err = deleteCountersWithPrefix(cmd.Context(), c, prefix)
+				result.Deleted, err = a.deleteCountersWithPrefix(cmd, c, args[0], prefix)
 			}
 			if err != nil {
 				return err
@@ -516,25 +512,38 @@ func (a *app) counterRemoveCommand() *cobra.Command {
 		})
 	cmd.Example = "  felix counter rm visits home\n  felix counter rm requests --prefix 2026-11-"
 	cmd.Flags().StringVar(&prefix, "prefix", "", "remove all counters whose keys have this prefix")
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "allow an empty --prefix, which removes all counters")
-	return cmd
+	return addYesFlag(cmd)
 }
 
 // concurrentCounterDeletes is the number of deletes in flight, which lets them share disk syncs.
 const concurrentCounterDeletes = 128
 
-// deleteCountersWithPrefix deletes the counters whose keys start with prefix, and returns their number.
-func deleteCountersWithPrefix(ctx context.Context, c *client.Cache, prefix string) (int, error) {
+// deleteCountersWithPrefix deletes the counters whose keys start with prefix, and returns their number. It deletes only
+// the counters that it has counted for the confirmation.
+func (a *app) deleteCountersWithPrefix(cmd *cobra.Command, c *client.Cache, cache, prefix string) (int, error) {
+	ctx := cmd.Context()
+	var keys []string
+	for counter, err := range c.Counters(ctx, prefix) {
+		if err != nil {
+			return 0, err
+		}
+		keys = append(keys, counter.Key)
+	}
+	if len(keys) > 0 && !skipsConfirmation(cmd) {
+		effect := fmt.Sprintf("This deletes %s of cache %s.", pluralize(len(keys), "counter"), cache)
+		if err := a.confirmEffect(cmd, cache, effect); err != nil {
+			return 0, err
+		}
+	}
 	var deleted atomic.Int64
 	deletes, deleteCtx := errgroup.WithContext(ctx)
 	deletes.SetLimit(concurrentCounterDeletes)
-	for counter, err := range c.Counters(deleteCtx, prefix) {
-		if err != nil {
-			deletes.Go(func() error { return err })
+	for _, key := range keys {
+		if deleteCtx.Err() != nil {
 			break
 		}
 		deletes.Go(func() error {
-			_, existed, err := c.DeleteCounter(deleteCtx, counter.Key)
+			_, existed, err := c.DeleteCounter(deleteCtx, key)
 			if err == nil && existed {
 				deleted.Add(1)
 			}

@@ -67,7 +67,7 @@ func TestCountersAreListedAndDeletedByPrefix(t *testing.T) {
 	newUser(t, f.environ...).run(exitUsage, "counter rm visits --prefix=")
 	for _, step := range []struct{ command, want string }{
 		{"counter ls visits --prefix new -o json", `{"key":"new","value":7}`},
-		{"counter rm visits --prefix old-", "deleted 2 counters from cache visits"},
+		{"counter rm visits --prefix old- --yes", "deleted 2 counters from cache visits"},
 		{"counter rm visits --prefix old-", "deleted 0 counters from cache visits"},
 		{"counter ls visits", "new = 7"},
 		{"counter rm visits --prefix= --yes", "deleted 1 counter from cache visits"},

@@ -32,7 +32,7 @@ func TestConsumeKillsTheHandlerOfALostLease(t *testing.T) {
 	lines := bufio.NewReader(fifo)
 	readLine(t, lines)
 
-	f.mustRun("", "group", "reset", "jobs", "g", "--to", "latest")
+	f.mustRun("", "group", "reset", "jobs", "g", "--to", "latest", "--yes")
 	readLine(t, lines)
 	for deadline := time.Now().Add(testTimeout); !strings.Contains(s.stderr.String(), "lost the lease"); {
 		if time.Now().After(deadline) {

@@ -14,7 +14,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
-	"felix/broker/rbac"
 )
 
 // A deadLetter is a dead-lettered record as listed by the admin API.
@@ -288,7 +287,10 @@ func (a *app) groupResetCommand() *cobra.Command {
 			body["shard"] = shard
 		}
 		var g api.Group
-		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/reset", body, &g); err != nil {
+		d := deletion{
+			method: http.MethodPost, path: path + "/reset", body: body, name: name, subject: formatGroup(stream, name),
+		}
+		if err := a.sendConfirmed(cmd, c, d, &g); err != nil {
 			return explainGroupRejection(err, "was not moved", stream, name)
 		}
 		return a.printDataOrText(g, "moved group %s of stream %s to %s; lag: %s\n",
@@ -296,31 +298,27 @@ func (a *app) groupResetCommand() *cobra.Command {
 	}
 	cmd := a.groupSubcommand("reset", "Move a consumer group to another position", writeAccess, run)
 	cmd.Long = "Move a consumer group to another position. Its consumers lose their leases; dead letters are kept.\n" +
-		"A Kafka group, which is named kafka:ID, can be moved only while it has no members."
+		"A Kafka group, which is named kafka:ID, can be moved only while it has no members.\n" +
+		"A reset that skips unfinished records needs a confirmation."
 	cmd.Example = "  felix group reset orders mail --to latest\n  felix group reset orders mail --to -2h"
 	cmd.Flags().StringVar(&to, "to", "", "new position: "+streamPositionHelp)
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "apply to this shard only (default: all shards)")
-	return cmd
+	return addYesFlag(cmd)
 }
 
+func formatGroup(stream, name string) string { return "group " + name + " of stream " + stream }
+
 func (a *app) groupRemoveCommand() *cobra.Command {
-	var yes bool
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		if !yes && !strings.HasPrefix(name, rbac.KafkaGroupPrefix) { // the broker rejects a Kafka group
-			target := fmt.Sprintf("group %s of stream %s at %s with its dead letters", name, stream, c.brokerAddr)
-			if err := a.confirmRemoval(cmd, name, target); err != nil {
-				return err
-			}
-		}
-		if _, err := c.do(cmd.Context(), http.MethodDelete, path, nil, nil); err != nil {
+		d := deletion{method: http.MethodDelete, path: path, name: name, subject: formatGroup(stream, name), isRemoval: true}
+		if err := a.sendConfirmed(cmd, c, d, nil); err != nil {
 			return explainGroupRejection(err, "was not removed", stream, name)
 		}
 		return a.printDataOrText(removalResult{name, c.brokerAddr},
 			"removed group %s of stream %s at %s\n", name, stream, c.brokerAddr)
 	}
 	cmd := a.groupSubcommand("rm", "Remove a consumer group and its dead letters", writeAccess, run)
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
-	return cmd
+	return addYesFlag(cmd)
 }
 
 func (a *app) deadLettersCommand() *cobra.Command {
@@ -342,7 +340,7 @@ func (a *app) deadLettersCommand() *cobra.Command {
 	ls.Annotations[outputFormatsAnnotation] = listOutputFormats
 	return collectionCommand("dead-letters", "List, redrive or discard a consumer group's dead letters", ls,
 		a.redriveOrDiscardCommand("redrive", "Redeliver dead letters to the group", "redrove"),
-		a.redriveOrDiscardCommand("discard", "Discard dead letters", "discarded"))
+		addYesFlag(a.redriveOrDiscardCommand("discard", "Discard dead letters", "discarded")))
 }
 
 // payloadPreview returns the payload, truncated to fit a table cell.
@@ -382,7 +380,17 @@ func (a *app) redriveOrDiscardCommand(verb, short, pastTense string) *cobra.Comm
 		var changed struct {
 			Changed int `json:"changed"`
 		}
-		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/dead-letters/"+verb, body, &changed); err != nil {
+		d := deletion{
+			method: http.MethodPost, path: path + "/dead-letters/" + verb, body: body,
+			name: name, subject: formatGroup(stream, name),
+		}
+		var err error
+		if all && verb == "discard" {
+			err = a.sendConfirmed(cmd, c, d, &changed)
+		} else {
+			_, err = c.do(cmd.Context(), d.method, d.path, body, &changed)
+		}
+		if err != nil {
 			return explainGroupRejection(err, "was not changed", stream, name)
 		}
 		return a.printDataOrText(changed, "%s %s of group %s\n", pastTense, pluralize(changed.Changed, "dead letter"), name)

@@ -43,6 +43,7 @@ func TestKafkaGroupScenario(t *testing.T) {
 	step("", "group", "reset", "jobs", name, "--to", "4")
 	step("", "group", "reset", "jobs", "kafka:none", "--to", "latest")
 	step("", "group", "reset", "jobs", name, "--to", "latest")
+	step("", "group", "reset", "jobs", name, "--to", "latest", "--yes")
 	step("", "group", "rm", "jobs", name)
 	step("", "group", "create", "jobs", name)
 	step("", "group", "dead-letters", "ls", "jobs", name)

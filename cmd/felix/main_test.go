@@ -386,7 +386,7 @@ func TestStreamContents(t *testing.T) {
 		!strings.Contains(got, " B 0 2 20") {
 		t.Errorf("info: %s", got)
 	}
-	for _, step := range [][2]string{{"trim orders --before 1h", "3"}, {"trim orders --before 2 --shard 0", "1"}, {"clear orders --yes", "0"}} {
+	for _, step := range [][2]string{{"trim orders --before 1h", "3"}, {"trim orders --before 2 --shard 0 --yes", "1"}, {"clear orders --yes", "0"}} {
 		if got := f.mustRun("", append([]string{"stream"}, strings.Fields(step[0])...)...); !strings.Contains(got, "; records left: "+step[1]+" (") {
 			t.Errorf("%s: %s", step[0], got)
 		}

@@ -93,6 +93,11 @@ func (a *app) shardMoveCommand() *cobra.Command {
 			case hasCore:
 				request.Core = &core
 			}
+			if !dryRun && !skipsConfirmation(cmd) {
+				if err := a.confirmMove(cmd, request); err != nil {
+					return err
+				}
+			}
 			var result api.MoveResult
 			if err := a.callAdmin(cmd, http.MethodPost, shardMovesPath, request, &result); err != nil {
 				return err
@@ -117,7 +122,7 @@ With --to or --core, felix chooses the lane there that has the fewest shards of 
 The command shows the progress and waits for the result. It fails if the move is rolled back. If you
 interrupt the command, the move continues; felix shard cancel stops it.
 
-An in-memory shard of a cluster loses its records when it moves.`
+An in-memory shard of a cluster loses its contents when it moves, so that needs a confirmation.`
 	cmd.Example = "  felix shard move orders 3 --to fx-2 --dry-run\n  felix shard move sessions 0 --cache --core 1"
 	cmd.Flags().StringVar(&node, "to", "", "name of the broker that will lead the shard")
 	cmd.Flags().Uint32Var(&core, "core", 0, "number of the destination core, on a standalone broker")
@@ -125,7 +130,32 @@ An in-memory shard of a cluster loses its records when it moves.`
 	cmd.Flags().BoolVar(&isCache, "cache", false, "NAME is a cache")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, dryRunFlagHelp)
 	cmd.Flags().BoolVar(&noWait, "no-wait", false, "return as soon as the move has started")
-	return cmd
+	return addYesFlag(cmd)
+}
+
+// confirmMove asks for a confirmation if the move discards the contents of an in-memory shard.
+func (a *app) confirmMove(cmd *cobra.Command, request api.MoveRequest) error {
+	var plan api.MoveResult
+	request.DryRun = true
+	err := a.callAdmin(cmd, http.MethodPost, shardMovesPath, request, &plan)
+	if err != nil || plan.Move == nil || !plan.Move.LosesRecords {
+		return err
+	}
+	contents := "all its contents"
+	if request.Kind == "stream" {
+		// The permission to move a shard does not include that to see its stream.
+		s, err := a.getStream(cmd.Context(), a.newAdminClient(cmd, readAccess), request.Stream)
+		if err == nil && int(request.Shard) < len(s.ShardContents) {
+			records := s.ShardContents[request.Shard].Records
+			if records == 0 {
+				return nil
+			}
+			contents = "its " + pluralize(int(records), "record")
+		}
+	}
+	return a.confirmEffect(cmd, request.Stream, fmt.Sprintf(
+		"The move of %s, which is in memory, deletes %s and whatever arrives until it ends.",
+		formatMovedShard(plan.Move), contents))
 }
 
 func formatMovedShard(m *api.ShardMove) string {

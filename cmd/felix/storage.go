@@ -34,20 +34,25 @@ const retentionPausedNote = "retention and compaction by key are paused after a 
 const checkRetentionAdvice = "check the settings of the streams, and then run `felix storage resume-retention`"
 
 func (a *app) storageResumeRetentionCommand() *cobra.Command {
-	cmd := simpleCommand("resume-retention", "Resume retention and compaction by key after a restore or a recovery", 0,
+	cmd := simpleCommand("resume-retention", "Resume retention after a restore, or confirm a lower default retention", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var report api.StorageReport
-			if err := a.callAdmin(cmd, http.MethodPost, "/v1/storage/resume-retention", nil, &report); err != nil {
+			d := deletion{
+				method: http.MethodPost, path: "/v1/storage/resume-retention", name: "resume",
+				subject: "the retention of all streams",
+			}
+			if err := a.sendConfirmed(cmd, a.newAdminClient(cmd, writeAccess), d, &report); err != nil {
 				return err
 			}
 			return a.printDataOrText(report, "retention and compaction by key are running\n")
 		})
 	cmd.Long = `Resume retention, compaction by key and the expiry of Kafka offsets, which a restore pauses. So does
-a recovery or a rebuild of the catalog.
+a recovery or a rebuild of the catalog. The command also applies the broker's retention_seconds and
+retention_bytes, which wait for it after a change that would delete records.
 
 Within seconds, all brokers delete the records that exceed the limits of their streams. This cannot
-be undone, so first read the old records that you need, or raise the limits of their streams.`
-	return cmd
+be undone, so the command counts those records and asks for a confirmation.`
+	return addYesFlag(cmd)
 }
 
 func (a *app) storageStatusCommand() *cobra.Command {

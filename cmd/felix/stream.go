@@ -449,7 +449,13 @@ func (a *app) streamSetCommand() *cobra.Command {
 			return err
 		}
 		var changed api.Stream
-		if _, err := c.do(cmd.Context(), http.MethodPatch, a.streamsPath(name), body, &changed); err != nil {
+		d := deletion{method: http.MethodPatch, path: a.streamsPath(name), body: body, name: name, subject: "stream " + name}
+		if body["retention"] != nil || body["compaction"] != nil {
+			err = a.sendConfirmed(cmd, c, d, &changed)
+		} else {
+			_, err = c.do(cmd.Context(), d.method, d.path, body, &changed)
+		}
+		if err != nil {
 			return explainRejection(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
 		}
 		return a.printDataOrText(changed,
@@ -459,7 +465,7 @@ func (a *app) streamSetCommand() *cobra.Command {
 			effectiveMaxLag(changed), formatRetention(changed))
 	})
 	cmd.Long = "Change a stream's settings. --fsync applies to new records and --on-slow to new subscriptions.\n" +
-		"Retention applies immediately: records beyond the new limits are deleted.\n" +
+		"Retention applies immediately, so a change that deletes records needs a confirmation.\n" +
 		"--compact=false ends compaction by key. The stream's retention, or the broker's, then applies.\n" +
 		"--shards adds shards. Keys then map to other shards, so the records of a key are not ordered\n" +
 		"across the change. The shard count cannot shrink. A compacted stream cannot gain shards, and a\n" +
@@ -468,7 +474,7 @@ func (a *app) streamSetCommand() *cobra.Command {
 		"  felix stream set orders --shards 16"
 	cmd.Flags().Uint32Var(&shards, "shards", 0, "new number of shards; can only grow")
 	p.addFlags(cmd)
-	return cmd
+	return addYesFlag(cmd)
 }
 
 // A removalResult is the JSON output after the removal of a stream, a cache, a group or a subscription.
@@ -480,37 +486,31 @@ type removalResult struct {
 // removeResourceCommand returns the rm command for streams or caches. contents names the data that
 // is deleted with the resource.
 func (a *app) removeResourceCommand(kind, contents string) *cobra.Command {
-	var yes, dryRun bool
+	var dryRun bool
 	short := "Remove a " + kind + " and its " + contents
 	cmd := a.resourceSubcommand(kind, "rm NAME", short, func(cmd *cobra.Command, name string) error {
 		c := a.newAdminClient(cmd, writeAccess)
-		if dryRun || !yes {
-			var s api.Stream // a cache also has the fields that are shown
-			if err := a.getResource(cmd.Context(), c, kind, name, &s); err != nil {
-				return err
-			}
-			target := fmt.Sprintf("%s %s at %s (%s, %s) with its %s",
-				kind, name, c.brokerAddr, pluralize(int(s.Shards), "shard"), storageKind(s), contents)
-			if dryRun {
-				_, err := fmt.Fprintf(a.stdout, "would remove %s\n", target)
-				return err
-			}
-			if err := a.confirmRemoval(cmd, name, target); err != nil {
-				return err
-			}
+		d := deletion{
+			method: http.MethodDelete, path: a.resourcePath(kind, name), name: name, subject: kind + " " + name,
+			isRemoval: true,
 		}
-		var body any
 		if kind == "cache" {
-			body = api.CacheDeletion{Cache: name}
+			d.body = api.CacheDeletion{Cache: name}
 		}
-		if _, err := c.do(cmd.Context(), http.MethodDelete, a.resourcePath(kind, name), body, nil); err != nil {
+		if dryRun {
+			impact, err := d.preview(cmd, c)
+			if err != nil {
+				return explainRejection(err, fmt.Sprintf("%s %q was not examined", kind, name), kind, name)
+			}
+			return a.printDataOrText(impact, "%s\n%s", d.describe(c, &impact), dryRunNotice)
+		}
+		if err := a.sendConfirmed(cmd, c, d, nil); err != nil {
 			return explainRejection(err, fmt.Sprintf("%s %q was not removed", kind, name), kind, name)
 		}
 		return a.printDataOrText(removalResult{name, c.brokerAddr}, "removed %s %s at %s\n", kind, name, c.brokerAddr)
 	})
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show what would be removed, without removing it")
-	return cmd
+	return addYesFlag(cmd)
 }
 
 func (a *app) streamTrimCommand() *cobra.Command {
@@ -545,60 +545,27 @@ func (a *app) streamTrimCommand() *cobra.Command {
 	cmd.Flags().StringVar(&before, "before", "",
 		"delete records before this age (such as 12h or 7d), time (RFC 3339) or offset")
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "apply to this shard only (default: all shards)")
-	return cmd
+	return addYesFlag(cmd)
 }
 
 func (a *app) streamClearCommand() *cobra.Command {
-	var yes bool
 	run := func(cmd *cobra.Command, name string) error {
-		c := a.newAdminClient(cmd, writeAccess)
-		if !yes {
-			s, err := a.getStream(cmd.Context(), c, name)
-			if err == nil {
-				target := fmt.Sprintf("all records (%s) of stream %s at %s",
-					streamContentsCells(s.Contents)[0], name, c.brokerAddr)
-				err = a.confirmRemoval(cmd, name, target)
-			}
-			if err != nil {
-				return err
-			}
-		}
-		return a.trimStream(cmd, c, name, map[string]any{"all": true})
+		return a.trimStream(cmd, a.newAdminClient(cmd, writeAccess), name, map[string]any{"all": true})
 	}
-	cmd := a.streamSubcommand("clear NAME", "Delete all records of a stream and keep the stream", run)
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
-	return cmd
+	return addYesFlag(a.streamSubcommand("clear NAME", "Delete all records of a stream and keep the stream", run))
 }
 
 // trimStream sends a trim request and prints how many records remain.
 func (a *app) trimStream(cmd *cobra.Command, c *adminClient, name string, body map[string]any) error {
 	var s api.Stream
-	if _, err := c.do(cmd.Context(), http.MethodPost, a.streamsPath(name)+"/trim", body, &s); err != nil {
+	d := deletion{
+		method: http.MethodPost, path: a.streamsPath(name) + "/trim", body: body, name: name, subject: "stream " + name,
+	}
+	if err := a.sendConfirmed(cmd, c, d, &s); err != nil {
 		return explainRejection(err, fmt.Sprintf("stream %q was not trimmed", name), "stream", name)
 	}
 	left := streamContentsCells(s.Contents)
 	return a.printDataOrText(s, "trimmed stream %s at %s; records left: %s (%s)\n", name, c.brokerAddr, left[0], left[1])
-}
-
-// confirmRemoval asks the user to confirm a removal by typing the object's name. target describes
-// the object in the prompt. Without a terminal, it returns an error that suggests --yes.
-func (a *app) confirmRemoval(cmd *cobra.Command, name, target string) error {
-	if !a.interactive {
-		p := usageError(cmd, "this command deletes data and needs confirmation, but standard input is not a terminal")
-		p.hint = fmt.Sprintf("`%s --yes`", strings.Join(append([]string{cmd.CommandPath()}, cmd.Flags().Args()...), " "))
-		return p
-	}
-	typed := a.prompt(fmt.Sprintf("This removes %s. Type its name to confirm: ", target))
-	switch {
-	case typed == name:
-		return nil
-	case cmd.Context().Err() != nil:
-		return cmd.Context().Err()
-	}
-	return &userError{
-		exitFailure, "nothing was removed", fmt.Sprintf("you typed %q instead of %q", typed, name),
-		"run the command again",
-	}
 }
 
 // prompt prints a question to standard error and returns the next line of standard input, without

@@ -90,7 +90,10 @@ func (a *app) subscriptionResetCommand() *cobra.Command {
 			body["shard"] = shard
 		}
 		var s api.NamedSubscription
-		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/reset", body, &s); err != nil {
+		d := deletion{
+			method: http.MethodPost, path: path + "/reset", body: body, name: name, subject: formatSubscription(stream, name),
+		}
+		if err := a.sendConfirmed(cmd, c, d, &s); err != nil {
 			return explainNamedRejection(err, "was not reset", stream, name)
 		}
 		return a.printDataOrText(s, "reset subscription %s of stream %s to %s; lag: %s\n",
@@ -98,31 +101,31 @@ func (a *app) subscriptionResetCommand() *cobra.Command {
 	}
 	cmd := a.namedSubcommand("reset", "Move a named subscription to another position", writeAccess, run)
 	cmd.Long = "Move a named subscription to another position. A running subscriber ends\n" +
-		"with an error, and continues at the new position when it is started again."
+		"with an error, and continues at the new position when it is started again.\n" +
+		"A reset that skips unread records needs a confirmation."
 	cmd.Example = "  felix subscription reset orders report --to earliest\n" +
 		"  felix subscription reset orders report --to -2h"
 	cmd.Flags().BoolVar(&create, "create", false, "create the subscription if it does not exist")
 	cmd.Flags().StringVar(&to, "to", "", "new position: "+streamPositionHelp)
 	cmd.Flags().Uint32Var(&shard, "shard", 0, "apply to this shard only (default: all shards)")
-	return cmd
+	return addYesFlag(cmd)
+}
+
+func formatSubscription(stream, name string) string {
+	return "subscription " + name + " of stream " + stream
 }
 
 func (a *app) subscriptionRemoveCommand() *cobra.Command {
-	var yes bool
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		if !yes {
-			target := fmt.Sprintf("subscription %s of stream %s at %s", name, stream, c.brokerAddr)
-			if err := a.confirmRemoval(cmd, name, target); err != nil {
-				return err
-			}
+		d := deletion{
+			method: http.MethodDelete, path: path, name: name, subject: formatSubscription(stream, name), isRemoval: true,
 		}
-		if _, err := c.do(cmd.Context(), http.MethodDelete, path, nil, nil); err != nil {
+		if err := a.sendConfirmed(cmd, c, d, nil); err != nil {
 			return explainNamedRejection(err, "was not removed", stream, name)
 		}
 		return a.printDataOrText(removalResult{name, c.brokerAddr},
 			"removed subscription %s of stream %s at %s\n", name, stream, c.brokerAddr)
 	}
 	cmd := a.namedSubcommand("rm", "Remove a named subscription and its positions", writeAccess, run)
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
-	return cmd
+	return addYesFlag(cmd)
 }

@@ -47,25 +47,17 @@ func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
 
 func (a *app) tenantRemoveCommand() *cobra.Command {
 	const contents = "namespaces, streams, caches, keys and permissions"
-	var yes bool
 	cmd := simpleCommand("rm NAME", "Remove a tenant and its "+contents, 1,
 		func(cmd *cobra.Command, args []string) error {
 			c, name := a.newAdminClient(cmd, writeAccess), args[0]
-			if !yes {
-				if _, err := c.do(cmd.Context(), http.MethodGet, api.TenantPath(name), nil, nil); err != nil {
-					return err
-				}
-				target := fmt.Sprintf("tenant %s at %s with all its %s", name, c.brokerAddr, contents)
-				if err := a.confirmRemoval(cmd, name, target); err != nil {
-					return err
-				}
-			}
-			_, err := c.do(cmd.Context(), http.MethodDelete, api.TenantPath(name), nil, nil)
+			err := a.sendConfirmed(cmd, c, deletion{
+				method: http.MethodDelete, path: api.TenantPath(name), name: name, isRemoval: true,
+				subject: fmt.Sprintf("tenant %s with all its %s", name, contents),
+			}, nil)
 			return a.printUnlessError(err, removalResult{name, c.brokerAddr}, "removed tenant %s at %s\n", name,
 				c.brokerAddr)
 		})
-	cmd.Flags().BoolVarP(&yes, "yes", "y", false, "skip the confirmation prompt")
-	return cmd
+	return addYesFlag(cmd)
 }
 
 // A quotaRow describes one limit of a tenant's quota and its current usage.

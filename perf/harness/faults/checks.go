@@ -96,8 +96,11 @@ func (n *node) expectProblem(code health.Code, wantText string, limit time.Durat
 }
 
 // runRemediation starts the fault timer, runs a shell command that a problem report suggested, and
-// returns the command's output.
+// returns the command's output. It confirms the deletion of records, as the operator would.
 func (n *node) runRemediation(line string) string {
+	for _, command := range []string{"felix stream trim", "felix stream set", "felix storage resume-retention"} {
+		line = strings.Replace(line, command, command+" --yes", 1)
+	}
 	n.startFaultTimer()
 	return n.runShell(line)
 }

@@ -63,7 +63,7 @@ func runDistinctKeys(r *run) {
 	n.Stop(syscall.SIGTERM) // The peak memory must not be that of the publishes.
 	n.start()
 	memoryBefore, before := n.peakResidentBytes(), n.usage()
-	n.cli("stream", "set", s.name, "--compact", "--max-compaction-lag", "1s")
+	n.cli("stream", "set", s.name, "--compact", "--max-compaction-lag", "1s", "--yes")
 	took, isComplete := n.Poll(250*time.Millisecond, passTimeLimit, func() bool {
 		return n.contents(s.stream).UncompactedBytes == 0
 	})

@@ -97,7 +97,7 @@ func runRetention(r *run) {
 	n := r.startNode()
 	kept := n.createStream("kept", 1, defaultRecordBytes)
 	short := n.createStream("short", 1, defaultRecordBytes)
-	n.cli("stream", "set", short.name, "--retention", "2s")
+	n.cli("stream", "set", short.name, "--retention", "2s", "--yes")
 
 	before := n.usage()
 	w := n.newWriter()
