@@ -33,9 +33,15 @@ func trimStreams(a *app) {
 		s.trimmedBelow[shard] = max(s.trimmedBelow[shard], below)
 		s.mu.Unlock()
 		request := api.TrimRequest{Shard: &shard, BeforeOffset: &below}
+		path := s.path() + "/trim"
+		var impact api.Impact
+		if a.IntN(2) == 0 && !a.env.hasOldBrokers &&
+			a.request(http.MethodPost, path+"?dry_run=true", request, &impact) == nil {
+			path += "?confirm=" + impact.ConfirmAny
+		}
 		// An acknowledged record can follow an open transaction, and can be trimmed only once that has ended.
 		a.await(func() error {
-			err := a.request(http.MethodPost, s.path()+"/trim", request, nil)
+			err := a.request(http.MethodPost, path, request, nil)
 			if err != nil && s.history.hasTransactions && strings.Contains(err.Error(), "oldest open transaction") {
 				return err
 			}
