@@ -107,7 +107,8 @@
 // # Invariants
 //
 //  1. Every route has an entry in rbac.RouteRequirements. Unless the route is public, Server.registerRoute
-//     checks the requirement before the handler runs. With "auth: any", every caller passes.
+//     checks the requirement before the handler runs. While authentication is off, every caller passes
+//     whose account the broker admits. Such a caller can turn it on only by creating an administrator.
 //  2. Root and the user who runs the broker always have every permission on the Unix socket. This is
 //     how the first administrator is created, and how access is restored after the last is lost.
 //  3. A request that a browser marks as cross-site is rejected, whatever its method, unless it is a

@@ -642,7 +642,8 @@ var operationGroups = []operationGroup{{
 		description: `Creates a key, or replaces the secret of an existing key if
 			~old_expires_in_seconds~ is set. Only this response contains the secret, because the
 			broker stores only a hash. A new key has no permissions; grant them to the subject
-			~key:NAME~.`,
+			~key:NAME~. Only a key that turns authentication on, and is requested without a credential
+			or the admin socket, gets the roles ~admin~ and ~operator~.`,
 		idempotence: `It is not idempotent: repeating a creation fails with ~conflict~, and
 			repeating a rotation generates another secret.`,
 		request:  api.KeyRequest{},
@@ -669,7 +670,7 @@ var operationGroups = []operationGroup{{
 		summary: "Create a user or set its password",
 		description: `Stores a salted password, or imports salted credentials. Replacing a credential
 			closes the user's connections. The caller must hold all permissions of the subject
-			~user:NAME~. The operation needs cluster version 17.`,
+			~user:NAME~. A user that turns authentication on gets roles as such a key does. The operation needs cluster version 17.`,
 		idempotence: `Repeating it with a password chooses a new salt, and so closes the user's connections.`,
 		request:     api.UserRequest{},
 		response:    api.User{},
