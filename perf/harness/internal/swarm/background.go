@@ -57,11 +57,8 @@ func growStreams(a *app) {
 	a.repeat(a.env.Activity, func() {
 		s := a.anyStream()
 		shards := uint32(pick(a.random, s.shardCount()+1, 2*s.shardCount()))
-		if s.name == a.unusedName(entityStream) || shards > maxShards {
+		if s.name == a.unusedName(entityStream) || a.isCompacted(s.name) || shards > maxShards {
 			return
-		}
-		if s.history.table != nil {
-			s.history.table.growing(shards)
 		}
 		a.mustRequest(http.MethodPatch, s.path(), api.StreamRequest{Shards: &shards}, nil)
 		for _, n := range a.brokers.Nodes {
@@ -169,15 +166,15 @@ func degradeBroker(a *app) {
 
 // purgeStorage forces purges, one after the other.
 func purgeStorage(a *app) {
-	a.repeat(time.Second, func() { a.forcePurge("") })
+	a.repeat(time.Second, func() { a.forcePurge() })
 }
 
-// forcePurge starts a purge with the given query string, and waits for its end.
-func (a *app) forcePurge(query string) {
+// forcePurge starts a purge, and waits for its end.
+func (a *app) forcePurge() {
 	n := a.anyNode()
-	status, err := n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/purge"+query, nil, nil)
+	status, err := n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/purge", nil, nil)
 	if status == http.StatusNotFound || status == http.StatusMethodNotAllowed { // a broker of release 0.1.0-rc.1
-		_, err = n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/compact"+query, nil, nil)
+		_, err = n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/compact", nil, nil)
 	}
 	ctx, stop := context.WithCancel(a.ctx)
 	defer stop()

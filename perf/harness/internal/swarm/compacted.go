@@ -40,8 +40,7 @@ func (t *trial) compactionPolicy() string {
 func (t *trial) enableCompaction(request *api.StreamRequest) *table {
 	r := t.plan.random("compaction of " + request.Stream)
 	routing, _ := record.ParseRouting(*request.Routing) // The broker rejects an unknown name.
-	model := newTable(routing, *request.Shards)
-	model.hasRetention = t.deletesRecords()
+	model := newTable(routing)
 	model.minLag = pick(r, 0, 0, 300*time.Millisecond)
 	model.deleteRetention = pick(r, 0, 500*time.Millisecond, time.Hour)
 	minLagMillis := uint64(model.minLag.Milliseconds())
@@ -114,9 +113,6 @@ func (a *app) auditTable(c *client.Client, s *stream) replay {
 	// A backup of the old build pauses compaction for several times the length of a trial.
 	isPaused := a.has("backups") && a.env.hasOldBuild()
 	for left := model.removable(p); len(left) > 0 && !isPaused && a.ctx.Err() == nil; left = model.removable(p) {
-		if a.has("growth") { // The pause between two comparisons of shards can be longer than a trial.
-			a.forcePurge("?tenant_id=default&namespace=default&stream=" + s.name)
-		}
 		a.awaitRemoval(c, s, left)
 		p = a.replayTableAgain(c, s, p)
 	}

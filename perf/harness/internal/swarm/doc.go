@@ -36,7 +36,7 @@
 //  12. In a compacted stream, readers may also miss superseded records and expired tombstones, but none that is
 //     younger than the minimum lag, and they are not told about them. table.go has the model.
 //  13. A replay of a compacted stream loses no key and resurrects no value, on any replica or after a restore.
-//     Superseded records disappear, also from the shard that a key has left in a growth.
+//     Superseded records disappear, and the stream cannot gain shards.
 //  14. No reader receives an aborted record, or passes a committed record as if it were a transaction marker. The final
 //     state and a restored backup have all or none of each transaction, as far as its streams have deleted no records.
 //  15. Tiering changes none of these results. A broker that is restored from the object store has every record that was

@@ -115,8 +115,6 @@ func produceWithKafkaTo(a *app, s *stream, replaceChance float64) {
 	var ends offsets
 	a.publish(s, abilities{keys: true, headers: true, largeAttributes: true, maxBytes: a.frameBytes/2 - 64<<10},
 		func(m *message) {
-			m.choosesShard = hasher == nil
-			m.hasTimestamp = true
 			c.Produce(a.ctx, m.kafkaRecord(s), func(r *kgo.Record, err error) {
 				a.requireUnderFaults(a.ctx, "produce to "+s.name, err)
 				if err != nil {

@@ -110,9 +110,6 @@ type message struct {
 	contents  []content
 	createdAt time.Time
 	isBase64  bool // the records and the routing key travel as Base64 in a JSON request
-
-	choosesShard bool // the publisher does not use the stream's routing
-	hasTimestamp bool // also set if the client library adds the timestamp
 }
 
 // abilities describes what a kind of publisher can send.
@@ -190,7 +187,6 @@ func (a *app) newKey() []byte {
 // addHeaders gives m a timestamp and headers, and returns the size of the headers.
 func (a *app) addHeaders(m *message) (bytes int) {
 	m.timestamp = time.Now().Add(time.Second - a.upTo(pick(a.random, 2*time.Second, 24*time.Hour)))
-	m.hasTimestamp = true
 	count, valueBytes := a.between(1, 4), 40
 	if a.chance(0.03) {
 		count = pick(a.random, 1, 62)
@@ -274,7 +270,7 @@ func (a *app) stored(s *stream, m *message, first position) {
 	for i, c := range m.contents {
 		at := position{first.shard, first.offset + uint64(i)}
 		a.observe(s, at, c)
-		s.history.located(at, c, &publication{m.createdAt, time.Now(), !m.choosesShard, m.hasTimestamp})
+		s.history.located(at, c, &publication{m.createdAt, time.Now()})
 		if !m.timestamp.IsZero() {
 			s.producerMillis.Store(at, m.timestamp.UnixMilli())
 		}

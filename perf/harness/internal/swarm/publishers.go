@@ -284,7 +284,6 @@ func publishConditionally(a *app) {
 	next := make(map[uint32]client.Offset)
 	a.publish(s, abilities{batches: true, keys: true, headers: true}, func(m *message) {
 		m.isBase64 = true
-		m.choosesShard = true
 		shard := uint32(a.IntN(s.shardCount()))
 		options := []client.PublishIfOption{client.ToShard(shard)}
 		for _, option := range m.recordOptions() {

@@ -17,29 +17,25 @@ import (
 type table struct {
 	routing                 record.Routing
 	minLag, deleteRetention time.Duration
-	hasRetention            bool // retention or trims delete records too
 
-	mu          sync.Mutex
-	shardCounts []uint32    // the initial count, and the count after each growth
-	grownAt     []time.Time // precedes each growth
-	rows        map[position]*row
-	rowsByKey   map[recordKey][]*row
-	unlocated   map[recordKey]int // number of records that may be stored at unknown positions
-	gaps        []gap
+	mu        sync.Mutex
+	rows      map[position]*row
+	rowsByKey map[recordKey][]*row
+	unlocated map[recordKey]int // number of records that may be stored at unknown positions
+	gaps      []gap
 }
 
 // A recordKey stands for the key of a record. It is zero if the record has no key, or if the client cannot see it.
 type recordKey struct {
 	digest
-	routingHash uint64
-	isPresent   bool
+	isPresent bool
 }
 
 func keyOf(key []byte) recordKey {
 	if key == nil {
 		return recordKey{}
 	}
-	return recordKey{digestOf(key), record.KeyHash(key), true}
+	return recordKey{digestOf(key), true}
 }
 
 // A row is a record whose position and key are known.
@@ -53,8 +49,6 @@ type row struct {
 // A publication is the knowledge that only a record's publisher has.
 type publication struct {
 	sentAt, ackedAt time.Time // the append lies between these times
-	isRouted        bool      // the stream's routing has chosen the shard
-	hasTimestamp    bool
 }
 
 // A gap is a range of offsets that a reader has passed without a record and without a report of loss.
@@ -88,19 +82,11 @@ func isBeforeEnd(at position, shards []extent) bool {
 	return int(at.shard) < len(shards) && at.offset < shards[at.shard].end
 }
 
-func newTable(routing record.Routing, shards uint32) *table {
+func newTable(routing record.Routing) *table {
 	return &table{
-		routing: routing, shardCounts: []uint32{shards},
-		rows: make(map[position]*row), rowsByKey: make(map[recordKey][]*row), unlocated: make(map[recordKey]int),
+		routing: routing,
+		rows:    make(map[position]*row), rowsByKey: make(map[recordKey][]*row), unlocated: make(map[recordKey]int),
 	}
-}
-
-// growing must be called before the stream gets a new shard count.
-func (t *table) growing(shards uint32) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	t.shardCounts = append(t.shardCounts, shards)
-	t.grownAt = append(t.grownAt, time.Now())
 }
 
 // addUnlocated changes the number of copies of each record that may be stored at unknown positions.
@@ -133,90 +119,21 @@ func (t *table) addGap(g gap) {
 	t.gaps = append(t.gaps, g)
 }
 
-// follows reports whether r is certainly newer than other, which has the same key. Records in different shards are
-// related only if the stream's routing has put them there, before and after a growth.
-func (r *row) follows(other *row) bool {
-	if r.shard == other.shard {
-		return r.offset > other.offset
-	}
-	return r.isRouted && other.isRouted && r.sentAt.After(other.ackedAt)
-}
-
-// homes returns the shard of the key of r for each shard count. An index into that list is an epoch.
-func (t *table) homes(r *row) (shards []uint32) {
-	for _, count := range t.shardCounts {
-		shards = append(shards, record.ShardOfHash(t.routing, r.key.routingHash, count))
-	}
-	return shards
-}
-
-// epochs returns the first and the last epoch that route the key of r to the shard of r, or -1. With modulo routing,
-// the key may have been in other shards in between, and the model does not know in which of its stays r was appended.
-func (t *table) epochs(r *row) (first, last int) {
-	homes := t.homes(r)
-	for epoch, home := range slices.Backward(homes) {
-		if home == r.shard {
-			return slices.Index(homes, home), epoch
-		}
-	}
-	return -1, -1
-}
-
-// hasMoved reports whether a growth has moved the key of two records from the shard of one to that of the other.
-func (t *table) hasMoved(from, to *row) bool {
-	first, _ := t.epochs(from)
-	_, last := t.epochs(to)
-	return first >= 0 && first < last
-}
-
-// maySupersede reports whether compaction may remove old because of r, which has the same key. Records with a
-// producer timestamp, such as those of Kafka clients, are compacted only within their shard.
-func (t *table) maySupersede(r, old *row) bool {
-	if r.shard == old.shard {
-		return r.follows(old)
-	}
-	return !r.hasTimestamp && !old.hasTimestamp && !old.follows(r) && t.hasMoved(old, r)
-}
-
-// maxClockSkew is clocks.MaxSkew of the brokers.
-const maxClockSkew = 20 * time.Second
-
-// mustSupersede reports whether compaction must remove old because of r, which has the same key.
-func (t *table) mustSupersede(r, old *row) bool {
-	if r.shard == old.shard {
-		return r.follows(old)
-	}
-	if t.mayFollowGrowth(old) && r.sentAt.Sub(old.ackedAt) < maxClockSkew {
-		return false // Only the clocks of two leaders could order the records.
-	}
-	first, _ := t.epochs(r)
-	_, last := t.epochs(old)
-	return r.follows(old) && t.maySupersede(r, old) && first > last
-}
+// follows reports whether r supersedes other, which has the same key. Records in different shards are unrelated.
+func (r *row) follows(other *row) bool { return r.shard == other.shard && r.offset > other.offset }
 
 // explainRemovable describes a record and those that supersede it.
 func (t *table) explainRemovable(at position) string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	old := t.rows[at]
-	text := fmt.Sprintf("%v, whose key was in the shards %v", at, t.homes(old))
+	text := fmt.Sprint(at)
 	for _, r := range t.rowsByKey[old.key] {
-		if t.mustSupersede(r, old) {
+		if r.follows(old) {
 			text += fmt.Sprintf("; %v was sent %v later", r.position, r.sentAt.Sub(old.ackedAt))
 		}
 	}
 	return text
-}
-
-// mayFollowGrowth reports whether r may have been appended after a growth had moved its key to another shard.
-func (t *table) mayFollowGrowth(r *row) bool {
-	homes := t.homes(r)
-	for epoch, grownAt := range t.grownAt {
-		if homes[epoch] == r.shard && homes[epoch+1] != r.shard && r.ackedAt.After(grownAt) {
-			return true
-		}
-	}
-	return false
 }
 
 // checkRemoval returns an error unless compaction may have removed r by the given time from the given shards.
@@ -231,7 +148,7 @@ func (t *table) checkRemoval(r *row, by time.Time, shards []extent) error {
 		return nil
 	}
 	for _, other := range slices.Backward(t.rowsByKey[r.key]) {
-		if isBeforeEnd(other.position, shards) && t.maySupersede(other, r) {
+		if isBeforeEnd(other.position, shards) && other.follows(r) {
 			return nil
 		}
 	}
@@ -314,17 +231,14 @@ func (t *table) checkResurrectedKeys(first, second replay) error {
 }
 
 // removable returns the records of a replay that the next passes must remove: the superseded records, and the
-// tombstones of a stream that does not retain them and has never grown.
+// tombstones of a stream that does not retain them.
 func (t *table) removable(p replay) (positions []position) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	dropsTombstones := t.deleteRetention == 0 && len(t.shardCounts) == 1
+	dropsTombstones := t.deleteRetention == 0
 	for at := range p.found {
 		r := t.rows[at]
-		isNewer := func(other *row) bool {
-			willStay := p.found[other.position] && !t.hasRetention
-			return (other.shard == r.shard || willStay) && t.mustSupersede(other, r)
-		}
+		isNewer := func(other *row) bool { return other.follows(r) }
 		if r.isTombstone && dropsTombstones || r.key.isPresent && slices.ContainsFunc(t.rowsByKey[r.key], isNewer) {
 			positions = append(positions, at)
 		}

@@ -14,7 +14,7 @@ import (
 // newTestTable returns the model of a shard with these records: two values of key a, a value and a tombstone of
 // key b, and a record without a key.
 func newTestTable(sentAt time.Time) *table {
-	model := newTable(record.RoutingModulo, 1)
+	model := newTable(record.RoutingModulo)
 	model.minLag = time.Second
 	model.deleteRetention = time.Hour
 	for offset, key := range [][]byte{[]byte("a"), []byte("a"), []byte("b"), []byte("b"), nil} {
@@ -85,53 +85,4 @@ func TestTableAllowsForUnknownOutcomes(t *testing.T) {
 	checkReplay(t, h.table, withoutKeyA, "")
 	h.rejected(tombstone)
 	checkReplay(t, h.table, withoutKeyA, "latest record")
-}
-
-func TestTablePrefersTheLaterHomeOfAKey(t *testing.T) {
-	key := recordKey{routingHash: 1, isPresent: true}
-	publishedAt := func(second int64) *publication {
-		return &publication{sentAt: time.Unix(second, 0), ackedAt: time.Unix(second, 1), isRouted: true}
-	}
-	older, newer := position{0, 0}, position{1, 0}
-	for name, test := range map[string]struct {
-		isDeleted bool
-		found     map[position]bool
-		wantError string
-	}{
-		"both values":           {false, map[position]bool{older: true, newer: true}, ""},
-		"newer value":           {false, map[position]bool{newer: true}, ""},
-		"older value":           {false, map[position]bool{older: true}, "latest record"},
-		"deleted":               {true, nil, ""},
-		"value after tombstone": {true, map[position]bool{older: true}, "outlived"},
-	} {
-		t.Run(name, func(t *testing.T) {
-			model := newTable(record.RoutingModulo, 1)
-			model.growing(2)
-			model.observe(older, content{key: key}, publishedAt(1))
-			model.observe(newer, content{key: key, isNull: test.isDeleted}, publishedAt(2))
-			checkReplay(t, model, replay{shards: []extent{{0, 1}, {0, 1}}, found: test.found, endedAt: time.Unix(1000, 0)}, test.wantError)
-		})
-	}
-}
-
-// The key leaves shard 3 at the first growth, returns at the second, and leaves again at the third.
-func TestTableAllowsALateUpdateOfAKeyThatReturns(t *testing.T) {
-	at := func(second int64) time.Time { return time.Unix(second, 0) }
-	model := newTable(record.RoutingModulo, 8)
-	model.shardCounts = []uint32{8, 16, 17, 18}
-	model.grownAt = []time.Time{at(10), at(12), at(14)}
-	newRow := func(shard uint32, second int64) *row {
-		return &row{
-			position: position{shard: shard}, key: recordKey{routingHash: 139, isPresent: true},
-			publication: publication{sentAt: at(second), ackedAt: at(second), isRouted: true},
-		}
-	}
-	for _, test := range []struct {
-		oldSecond, newSecond int64
-		want                 bool
-	}{{9, 15, true}, {11, 15, false}, {11, 32, true}} {
-		if got := model.mustSupersede(newRow(13, test.newSecond), newRow(3, test.oldSecond)); got != test.want {
-			t.Errorf("mustSupersede returns %t for %+v", got, test)
-		}
-	}
 }

@@ -226,8 +226,6 @@ func (a *app) runKafkaTransaction(c *kgo.Client) bool {
 func (a *app) produceWrites(c *kgo.Client, writes []*write) error {
 	records := make([]*kgo.Record, len(writes))
 	for i, w := range writes {
-		w.choosesShard = true
-		w.hasTimestamp = true
 		records[i] = w.kafkaRecord(w.stream)
 	}
 	defer context.AfterFunc(a.ctx, c.Close)() // franz-go ignores the context of records that it has already sent.
