@@ -129,9 +129,10 @@ func (d *dispatcher) deliver(l *core.Loop, g *queuestate.Group, r *Poll) {
 	at := d.store.appendWithoutSync(l, g, g.AppendLease(d.store.changeBuffer(), r.Claims, lease))
 	d.store.scheduleExpiry(l, due)
 	s.UpdateUsage() // the next poll may be for another shard
-	if r.IsOrdered {
+	if _, isReplicated := s.Route(); r.IsOrdered || isReplicated {
 		// Ordering requires a committed delivery. After a crash, the group could otherwise
 		// deliver a record while the consumer is still processing the previous delivery.
+		// In a cluster, a deposed leader could deliver a record that its successor has already settled.
 		r.Outcome = model.Succeeded
 		d.store.changelog.WaitForCommit(l, at+1, (*call)(&r.Header))
 		return

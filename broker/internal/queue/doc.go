@@ -69,9 +69,10 @@
 // Every delivery has a unique ID, derived from the stream's incarnation, the lane's term and the
 // offset of its change. A settlement with that ID is valid until the record is redelivered.
 //
-// A poll does not wait for its delivery to be committed, unless the group is key-ordered or allows only one
-// record in flight. After a crash, the latest deliveries are therefore repeated. A settlement is acknowledged
-// only after its commit.
+// In a cluster, a poll waits for its delivery to be committed. A deposed leader therefore delivers nothing, and a new
+// leader knows the lease of every record that is still in transit or in a consumer's buffer. A ReadIndex would ensure
+// only the first. On a standalone broker, a poll waits only if the group is key-ordered or allows only one record in
+// flight, so the latest deliveries are repeated after a crash. A settlement is acknowledged only after its commit.
 //
 // A key-ordered group, and every group of a shard that has stored a delayed record, examines the records before
 // it delivers them (admission.go, scan.go). The scan advances only while consumers poll. A snapshot
