@@ -178,7 +178,8 @@ func (e *Error) Is(target error) bool {
 
 // A GapError reports that a subscription missed the records [From, To) of a shard. The broker
 // either dropped them because the subscriber was too slow, or had deleted them by the time the
-// subscriber reconnected. The error is not fatal: the subscription continues at To. [Cache.Watch]
+// subscriber reconnected. In a compacted stream, it can also mean that tombstones have expired, so
+// a table must be loaded again. The error is not fatal: the subscription continues at To. [Cache.Watch]
 // uses the same type to report missed changes.
 type GapError struct {
 	Stream   string

@@ -402,8 +402,8 @@ type StreamOptions struct {
 	// MaxCompactionLag is the age by which a record is compacted. With 0, a shard is compacted only when half
 	// of its bytes are uncompacted.
 	MaxCompactionLag time.Duration
-	// DeleteRetention is how long a tombstone stays after it was first compacted. A reader that lags by more can
-	// miss the deletion. 0 means 24 h.
+	// DeleteRetention is how long a tombstone stays after it was first compacted. A subscriber that lags by more
+	// misses the deletion, and gets a GapError. 0 means 24 h.
 	DeleteRetention time.Duration
 
 	// Tiered uploads the records of a durable stream to the cluster's object store, from which they stay readable

@@ -227,6 +227,7 @@ func (f *subscriptionStream) completeSubscribe(m wire.Message) bool {
 		x := waiter.shard
 		f.shards[m.SubscriptionID] = x
 		x.endCause = nil
+		x.compactedBefore = m.CompactedBefore
 		x.isOnAnyFollower = waiter.isForAnyFollower
 		if !x.subscribed {
 			x.subscribed = true

@@ -23,6 +23,9 @@ type Format struct {
 	OneBatchPerFrame bool
 	// KeepsCompressed allows frames for which IsCompressedOnly is true.
 	KeepsCompressed bool
+	// CompactedBefore is the Archive's HistoryEnd when the reader began at the start of the log, or 0. The reader has
+	// no value that a tombstone below this offset deletes. Topic.Subscribe sets it for a reader that begins now.
+	CompactedBefore record.Offset
 }
 
 // hasCompressedCopy is set in Frame.publisherPos if a compressed section follows the frame. A separate field

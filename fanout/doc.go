@@ -61,7 +61,8 @@
 //
 // Below Archive.HistoryEnd, compaction by key may have removed records. A frame from the Archive counts the
 // removed offsets before its first record in its head (removed.go), so they cost 8 bytes however many they are. If
-// no record follows them, a frame without records reports them. Offsets that no frame accounts for are lost.
+// no record follows them, a frame without records reports them. Offsets that no frame accounts for are lost,
+// which is also how the Archive reports a tombstone that has expired before the subscriber read it.
 //
 // A history often needs a frame for each record. A read there is therefore limited by the frame table of one
 // slab, which has up to 1,024 entries, instead of by the free slots of the queue. The subscription neither reads on

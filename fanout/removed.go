@@ -17,8 +17,7 @@ const (
 	removedCountBytes = 8
 )
 
-// RemovedBefore returns the number of offsets just below BaseOffset that compaction by key has removed. Only a frame
-// for which it is positive can have no records.
+// RemovedBefore returns the number of offsets just below BaseOffset that compaction by key has removed.
 func (f *Frame) RemovedBefore() uint64 {
 	if f.publisherPos&hasRemovedCount == 0 {
 		return 0
@@ -58,6 +57,10 @@ func (f *Frame) sealWithRemovedCount() {
 func (p *FrameBuilder) AddRemoved(from, to record.Offset) {
 	p.removedFrom, p.removedTo = from, to
 }
+
+// AddGap adds a frame that accounts for no offset, and so tells the subscriber that the offsets before to are lost.
+// It must be the first frame.
+func (p *FrameBuilder) AddGap(to record.Offset) { p.beginFrame(to, 0, 0, "", false, 0) }
 
 // SlabBytesForFrames returns the hintBytes with which a FrameBuilder fits count small frames into one slab.
 func SlabBytesForFrames(count int) int { return count * slabBytesPerFrame }

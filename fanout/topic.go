@@ -166,6 +166,9 @@ func (t *Topic) Subscribe(l *core.Loop, s *Subscription, start record.Start) (fr
 	default:
 		from = tail
 	}
+	if t.archive != nil && from <= first {
+		s.CompactedBefore = t.archive.HistoryEnd()
+	}
 	s.open(from)
 	s.topic, s.indexInTopic = t, len(t.subs)
 	t.subs = append(t.subs, s)
@@ -300,6 +303,10 @@ func (t *Topic) onArchiveRead(l *core.Loop, s *Subscription, frames []*Frame, er
 	t.coreState.Counters.FramesEncoded.Add(uint64(len(frames)))
 	if len(frames) > 0 && frames[0].Start() > s.loadNextOffset() {
 		t.dropUpTo(s, frames[0].Start())
+		if frames[0].Start() == frames[0].End() { // see FrameBuilder.AddGap
+			t.push(s, frames[0])
+			frames = frames[1:]
+		}
 	}
 	size := t.pushFrames(s, frames)
 	if cursorErr := (*CursorError)(nil); errors.As(err, &cursorErr) {

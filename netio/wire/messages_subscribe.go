@@ -29,6 +29,8 @@ type Subscribe struct {
 	StayMillis uint32
 	// AllowsFollower is set in the request to that follower. It requires Zone and a start offset, or AnyZone.
 	AllowsFollower bool
+	// CompactedBefore repeats the last such value of Subscribed when a subscription resumes.
+	CompactedBefore record.Offset
 }
 
 // AnyZone is the Subscribe.Zone of a client that reads from any follower while it cannot reach the leader.
@@ -45,6 +47,7 @@ func (m *Subscribe) encodeOrDecode(f *fieldCodec) {
 	f.optionalStringField("zone", &m.Zone)
 	omitZeroUintField(f, "stay_ms", &m.StayMillis)
 	f.optionalBoolField("follower", &m.AllowsFollower)
+	omitZeroUintField(f, "compacted_before", &m.CompactedBefore)
 }
 
 // Subscribed is the success response to Subscribe. It includes offsets only if the client
@@ -65,6 +68,9 @@ type Subscribed struct {
 	// FeatureIncarnations.
 	Incarnation record.Incarnation
 	Shards      uint32
+	// CompactedBefore is the offset below which an expired tombstone is no loss to this subscriber. It is 0 without
+	// FeatureIncarnations.
+	CompactedBefore record.Offset
 }
 
 func (m *Subscribed) MessageType() string { return TypeSubscribed }
@@ -76,6 +82,7 @@ func (m *Subscribed) encodeOrDecode(f *fieldCodec) {
 	optionalUintField(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
 	omitZeroUintField(f, "incarnation", &m.Incarnation)
 	omitZeroUintField(f, "shards", &m.Shards)
+	omitZeroUintField(f, "compacted_before", &m.CompactedBefore)
 }
 
 // SubscribeCursorError rejects a start offset that is no longer retained or is beyond the tail.

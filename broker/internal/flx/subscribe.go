@@ -140,6 +140,7 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	sub.supportsAttributes = st.features.Has(wire.FeatureRecordAttributes)
 	sub.KeepsCompressed = sub.supportsAttributes && st.features.Has(wire.FeatureCompression)
 	sub.OneBatchPerFrame = sub.frameLayout&exact != 0
+	sub.CompactedBefore = m.CompactedBefore
 
 	if offsets && st.features.Has(wire.FeatureShardMoved) && len(m.Zone) <= shard.MaxZoneBytes {
 		sub.zone = m.Zone
@@ -174,6 +175,7 @@ func (h *subscribeHandler) trySubscribe(m *wire.Subscribe, attempt int) error {
 	if st.features.Has(wire.FeatureIncarnations) {
 		response.Incarnation = s.Incarnation()
 		response.Shards = s.ShardCount()
+		response.CompactedBefore = sub.CompactedBefore
 	}
 	if m.HasQueueCapacity {
 		response.QueueCapacity, response.HasQueueCapacity = uint64(sub.QueueFrames), true

@@ -48,6 +48,7 @@ type pass struct {
 	plain      []byte          // reused by writeChunk
 	compressed []byte          // likewise
 	output     []history.Chunk // the start of the next directory
+	expiredEnd record.Offset   // after the last tombstone that this pass has removed as expired
 
 	stepReadBytes, stepWrittenBytes, stepRemovedRecords int
 
@@ -120,9 +121,13 @@ func (p *pass) markSuperseded(b *block) error {
 }
 
 func (p *pass) isRemovable(e *entry) bool {
+	return p.isObsolete(e) || e.isTombstone && p.isExpired(e.run.KeptMicros) && !p.isLastOfTopic(e)
+}
+
+// isObsolete reports whether e has been superseded or trimmed.
+func (p *pass) isObsolete(e *entry) bool {
 	isMarked := e.index/64 < uint64(len(p.superseded)) && p.superseded[e.index/64]&(1<<(e.index%64)) != 0
-	return isMarked || e.offset < p.Start || p.keys.supersedes(e.key, e.offset) ||
-		e.isTombstone && p.isExpired(e.run.KeptMicros) && !p.isLastOfTopic(e)
+	return isMarked || e.offset < p.Start || p.keys.supersedes(e.key, e.offset)
 }
 
 // rewrite replaces the records below end with their survivors.
@@ -184,6 +189,9 @@ func (p *pass) copySurvivors(ctx context.Context, b *block) error {
 		if p.isRemovable(e) {
 			addRun()
 			p.stepRemovedRecords++
+			if e.isTombstone && !p.isObsolete(e) {
+				p.expiredEnd = e.offset + 1
+			}
 			continue
 		}
 		if p.builder.Len()+len(run.Records)+e.to-e.from > chunkBytes {
@@ -243,6 +251,7 @@ func (p *pass) commit(ctx context.Context, end record.Offset, passMicros int64) 
 	}
 	old := p.directory
 	next := history.NewDirectory(slices.Concat(p.output, old.Chunks[old.Find(end):]), max(end, old.End), passMicros)
+	next.ExpiredEnd = max(old.ExpiredEnd, p.expiredEnd)
 	bytes, err := awaitSpace(ctx, func() (int, error) { return p.CommitOffCore(ctx, next) })
 	if err != nil {
 		return err

@@ -24,11 +24,12 @@ func (c *Cleaner) repairDirectory(ctx context.Context, w shard.HistoryWriter, me
 	bounds, d, err := log.Directory()
 	switch {
 	case isCorruption(err):
-		chunks, cause := c.listChunks(ctx, log, bounds.End, memoryBytes)
+		chunks, removedEnd, cause := c.listChunks(ctx, log, bounds.End, memoryBytes)
 		if cause != nil {
 			return fmt.Errorf("%w (it cannot be rebuilt: %v)", err, cause)
 		}
 		d = history.NewDirectory(chunks, bounds.End, 0)
+		d.ExpiredEnd = removedEnd // Any removed record may have been a tombstone.
 	case err != nil || !bounds.Exists:
 		return err
 	default: // the directory may be intact only in memory
@@ -43,10 +44,11 @@ func (c *Cleaner) repairDirectory(ctx context.Context, w shard.HistoryWriter, me
 
 // listChunks reads the whole cleaned log, and describes its chunks. It fails unless they form a valid history: their
 // offsets ascend up to end, and no tombstone has an earlier value, which would return once the tombstone expires.
-// After a complete pass, that is the case.
+// After a complete pass, that is the case. removedEnd is the offset after the last offset that no chunk has.
 func (c *Cleaner) listChunks(
 	ctx context.Context, log logread.Log, end record.Offset, memoryBytes int64,
-) (chunks []history.Chunk, _ error) {
+) (chunks []history.Chunk, removedEnd record.Offset, _ error) {
+	removedEnd = end
 	stored := log.WAL().ContentsOffCore(log.CleanedID())
 	decodedBytes := max(stored.Bytes+stored.SavedBytes, 1)
 	tombstones := newKeyTable(memoryBytes, decodedBytes, decodedBytes)
@@ -60,16 +62,21 @@ func (c *Cleaner) listChunks(
 		cursor.ReleaseBudget()
 		release()
 		if isCorruption(err) {
-			return nil, errors.New("a chunk is corrupt too") // err has positions instead of offsets
+			return nil, 0, errors.New("a chunk is corrupt too") // err has positions instead of offsets
 		} else if err != nil {
-			return nil, err
+			return nil, 0, err
 		}
 		for e := range (&block{runs: runs}).entries {
 			if e.offset >= end || tombstones.supersedes(e.key, e.offset) {
-				return nil, errMixedChunks
+				return nil, 0, errMixedChunks
 			}
 			if e.isTombstone && !tombstones.put(e.key, e.offset) {
-				return nil, errors.New("the tombstones do not fit into memory; raise cleaner_memory_bytes")
+				return nil, 0, errors.New("the tombstones do not fit into memory; raise cleaner_memory_bytes")
+			}
+		}
+		for _, r := range slices.Backward(runs) {
+			if r.End() == removedEnd {
+				removedEnd = r.Base
 			}
 		}
 		for _, r := range runs {
@@ -81,9 +88,9 @@ func (c *Cleaner) listChunks(
 		chunks = append(chunks, chunk)
 		end = chunk.From
 		if err := c.pace(ctx, began, len(data)); err != nil {
-			return nil, err
+			return nil, 0, err
 		}
 	}
 	slices.Reverse(chunks)
-	return chunks, nil
+	return chunks, removedEnd, nil
 }

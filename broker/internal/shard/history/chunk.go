@@ -86,7 +86,7 @@ func (b *Builder) Finish() ([]byte, Chunk) {
 // ParseChunk appends the runs of a chunk to dst. They point into data. It accepts untrusted input.
 func ParseChunk(dst []Run, data []byte) ([]Run, error) {
 	f := record.NewDecoder(data)
-	if err := readVersion(&f); err != nil {
+	if _, err := readVersion(&f, formatVersion); err != nil {
 		return nil, err
 	}
 	var previous Run

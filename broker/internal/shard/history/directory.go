@@ -10,22 +10,27 @@ import (
 	"felix/wal/record"
 )
 
-// formatVersion is the first byte of a chunk and of a directory.
-const formatVersion = 1
+// The first byte of a chunk and of a directory is its version.
+const (
+	formatVersion = 1
+	// expiryVersion is the version of a directory whose ExpiredEnd is set.
+	expiryVersion = 2
+)
 
 var errMalformed = errors.New("the compacted data is malformed")
 
-// readVersion reads the first field of a chunk or directory. The error for a later version wraps
+// readVersion reads the first field of a chunk or directory. The error for a version above latest wraps
 // record.ErrUnknownFormat.
-func readVersion(f *record.Decoder) error {
-	switch version := f.Uvarint(); {
-	case version > formatVersion:
-		return fmt.Errorf("%w of compacted records: version %d; start the version of felix that wrote them",
+func readVersion(f *record.Decoder, latest uint64) (uint64, error) {
+	version := f.Uvarint()
+	switch {
+	case version > latest:
+		return 0, fmt.Errorf("%w of compacted records: version %d; start the version of felix that wrote them",
 			record.ErrUnknownFormat, version)
 	case version < formatVersion || f.Done():
-		return errMalformed
+		return 0, errMalformed
 	}
-	return nil
+	return version, nil
 }
 
 // A Chunk describes one chunk. Times are Unix times.
@@ -47,6 +52,8 @@ type Directory struct {
 	Chunks     []Chunk       // sorted by offset
 	End        record.Offset // at least Bounds.End
 	PassMicros int64         // Unix time at which the last complete pass ended, or 0
+	// ExpiredEnd is the offset after the last tombstone that has expired, or 0. No record is at ExpiredEnd-1.
+	ExpiredEnd record.Offset
 	// OldestKeptMicros is the lowest such value of all chunks.
 	OldestKeptMicros int64
 	// FirstWritten is the index of the chunk with the lowest position. It is 0 unless a pass is incomplete.
@@ -104,7 +111,12 @@ func (d *Directory) FirstPosition(start record.Offset) record.Offset {
 
 // Append appends the encoding of d to dst.
 func (d *Directory) Append(dst []byte) []byte {
-	dst = record.AppendUvarints(dst, formatVersion, uint64(d.End), uint64(d.PassMicros), uint64(len(d.Chunks)))
+	if d.ExpiredEnd == 0 {
+		dst = record.AppendUvarints(dst, formatVersion)
+	} else {
+		dst = record.AppendUvarints(dst, expiryVersion, uint64(d.ExpiredEnd))
+	}
+	dst = record.AppendUvarints(dst, uint64(d.End), uint64(d.PassMicros), uint64(len(d.Chunks)))
 	var previous record.Offset
 	for _, c := range d.Chunks {
 		dst = record.AppendUvarints(dst, uint64(c.From-previous), uint64(c.To-c.From), uint64(c.Position),
@@ -119,8 +131,13 @@ func (d *Directory) Append(dst []byte) []byte {
 func ParseDirectory(data []byte) (*Directory, error) {
 	f := record.NewDecoder(data)
 	number := func() int64 { return int64(f.Uvarint()) }
-	if err := readVersion(&f); err != nil {
+	version, err := readVersion(&f, expiryVersion)
+	if err != nil {
 		return nil, err
+	}
+	var expiredEnd record.Offset
+	if version == expiryVersion {
+		expiredEnd = f.Offset()
 	}
 	end, passMicros := f.Offset(), number()
 	var chunks []Chunk
@@ -137,8 +154,10 @@ func ParseDirectory(data []byte) (*Directory, error) {
 		chunks = append(chunks, c)
 		previous = c.To
 	}
-	if !f.Done() {
+	if !f.Done() || expiredEnd > end {
 		return nil, errMalformed
 	}
-	return NewDirectory(chunks, end, passMicros), nil
+	d := NewDirectory(chunks, end, passMicros)
+	d.ExpiredEnd = expiredEnd
+	return d, nil
 }

@@ -22,6 +22,13 @@
 // The first and the last have no value, so an event loop can read them, and a trim does not rewrite the directory.
 // The lane is the only authority. A follower keeps no directory in memory, and a Cache merely saves disk reads.
 //
+// # Expired tombstones
+//
+// A reader that has received a key's value and misses its tombstone would keep the key for ever. The directory
+// therefore has the offset of the last tombstone that has expired, and a subscription reports that offset as lost. It
+// does not if the tombstone was already in the history when the reader began at the shard's start, because by
+// invariant 3 that reader has seen no value of the key.
+//
 // # Tiered shards
 //
 // The history of a tiered shard is in the object store (package tier), and has no gaps. It has the same bounds, but
@@ -43,7 +50,7 @@
 //	chunk      version, run*
 //	run        offsets since the previous run, count, append time in us since the previous run, Run.KeptMicros,
 //	           length and bytes of the batch's extensions, length and bytes of the records
-//	directory  version, end, time of the last pass in us, number of entries, entry*
+//	directory  version, Directory.ExpiredEnd (only in version 2), end, time of the last pass in us, number of entries, entry*
 //	entry      the fields of Chunk in their order; From is relative to the previous To, and To is relative to From
 //
 // A chunk is compressed like any other record, as an opaque batch.

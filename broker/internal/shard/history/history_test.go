@@ -56,7 +56,7 @@ func FuzzParse(f *testing.F) {
 }
 
 func TestLaterVersionIsNotCorruption(t *testing.T) {
-	for data, isLater := range map[string]bool{"": false, "\x01": false, "\x02later": true} {
+	for data, isLater := range map[string]bool{"": false, "\x01": false, "\x03later": true} {
 		_, chunkErr := ParseChunk(nil, []byte(data))
 		_, directoryErr := ParseDirectory([]byte(data))
 		for _, err := range []error{chunkErr, directoryErr} {

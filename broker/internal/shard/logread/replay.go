@@ -74,7 +74,8 @@ func (rs *Replays) finish(l *core.Loop, r *replay, frames []*fanout.Frame, err e
 
 // EncodeFrames reads records in [from, to) from a durable log, and encodes them as at least one frame. The frames
 // report hidden offsets and those that compaction by key has removed. If the read ends with such offsets, the last frame
-// has no records. The caller must have a turn. It blocks on the disk, and has the errors of TryRead.
+// has no records. An expired tombstone that the reader may need is reported as lost, and there are no frames if compaction
+// has interfered with the read. The caller must have a turn. It blocks on the disk, and has the errors of TryRead.
 func (log Log) EncodeFrames(
 	from, to record.Offset, format fanout.Format, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {
@@ -87,6 +88,15 @@ func (log Log) EncodeFrames(
 	isHistory := log.History != nil && !bounds.IsTiered && from < bounds.End
 	if isHistory {
 		readLimits.Records = maxFrames // each record may need its own frame
+		switch end := log.expiredEnd(); {
+		case end <= max(from, format.CompactedBefore):
+		case end == from+1:
+			p := fanout.NewFrameBuilder(state.SlabPool(), log.Tenant.Memory, limits)
+			p.AddGap(end)
+			return p.TakeFrames(), nil
+		default:
+			readLimits.To = min(to, end-1)
+		}
 	}
 	if format.KeepsCompressed {
 		c.KeepCompressed = fanout.FitsFrame
@@ -94,6 +104,9 @@ func (log Log) EncodeFrames(
 	}
 	if err := c.Load(readLimits); err != nil {
 		return nil, trimmedToCursorError(from, err)
+	}
+	if isHistory && log.HistoryBounds().Revision != bounds.Revision { // Further tombstones may have expired.
+		return nil, nil
 	}
 	left := 0
 	for i := range c.loaded {
@@ -135,4 +148,13 @@ func (log Log) EncodeFrames(
 	}
 	c.Suspend()
 	return p.TakeFrames(), nil
+}
+
+// expiredEnd returns history.Directory.ExpiredEnd. It returns 0 if the directory is unreadable, which a Cursor reports.
+func (log Log) expiredEnd() record.Offset {
+	_, d, err := log.History.Load(log.WAL(), log.ID)
+	if err != nil {
+		return 0
+	}
+	return d.ExpiredEnd
 }

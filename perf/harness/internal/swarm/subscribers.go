@@ -111,7 +111,12 @@ func (q *sequence) acceptGap(gap *client.GapError) {
 	if next, hasStarted := q.next[gap.Shard]; hasStarted && uint64(gap.From) > next {
 		q.app.failf("stream %s: %v, but the next offset was %d", q.stream.name, gap, next)
 	}
-	q.skipTo(position{gap.Shard, uint64(gap.To)})
+	end := position{gap.Shard, uint64(gap.To)}
+	if model := q.stream.history.table; model != nil && model.deleteRetention < time.Hour && gap.To == gap.From+1 {
+		q.passTo(end) // A tombstone may have expired. The audit checks that the record is gone.
+		return
+	}
+	q.skipTo(end)
 }
 
 // subscribeByName reads a stream with a named subscription, which may repeat records after an interruption.
