@@ -187,7 +187,7 @@ func (a *transactionAPI) initTransactions(ctx context.Context, req *kmsg.InitPro
 		Principal: a.client.session.Principal,
 		Timeout:   time.Duration(req.TransactionTimeoutMillis) * time.Millisecond,
 	}
-	request.AuthenticatedBy, request.AccessRevision = a.client.session.Origin()
+	request.AuthenticatedBy, request.AccessRevision = service.OriginOf(a.client.session)
 	if req.Version >= initVersionCurrentProducer && req.ProducerID != -1 {
 		request.Current = producerOf(req.ProducerID, req.ProducerEpoch)
 	}

@@ -26,8 +26,8 @@ func (s *Service) BeginSCRAM(
 // authorize what it reveals.
 func (s *Session) Access() *rbac.Tenant { return s.service.catalog.Access.Tenant(s.Tenant) }
 
-// Origin returns the arguments besides the principal with which rbac.Tenant.HasEnded recognizes the client.
-func (s *Session) Origin() (via string, revision uint64) {
+// OriginOf returns the arguments besides the principal with which rbac.Tenant.HasEnded recognizes a session's client.
+func OriginOf(s *Session) (via string, revision uint64) {
 	identity := s.identity.Load()
 	return identity.AuthenticatedBy, identity.TenantRevision()
 }
