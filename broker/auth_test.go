@@ -65,7 +65,7 @@ func TestAuthModeAtStartup(t *testing.T) {
 	if err := os.Remove(filepath.Join(rebuilt, "meta", "catalog.journal")); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := unstable.RebuildCatalog(rebuilt, false); err != nil {
+	if _, err := unstable.RebuildCatalog(rebuilt, false, time.Now); err != nil {
 		t.Fatal(err)
 	}
 	const anywhere = "0.0.0.0:0"

@@ -20,7 +20,7 @@ const costWindow = 384 * time.Second
 // A storeCost holds the use of the object store during costWindow, by task.
 type storeCost struct {
 	confirmations, manifests, manifestReads, catalogs, uploads, listings, readBacks, sweepListings, probes int
-	markListings, marks                                                                                    int
+	markListings, marks, scrubListings                                                                     int
 
 	uploadedBytes, downloadedBytes int64
 }
@@ -42,6 +42,8 @@ func (f *archivedCluster) measureCost(during func()) storeCost {
 			cost.listings++
 		case op == storetest.List && strings.Contains(key, "/corrupt/"):
 			cost.markListings++
+		case op == storetest.List && strings.Contains(key, "/scrub/"):
+			cost.scrubListings++
 		case op == storetest.List:
 			cost.sweepListings++
 		case op == storetest.Get && isPoint:
@@ -123,7 +125,8 @@ func TestBackgroundTasksUseTheStoreInProportion(t *testing.T) {
 			limit: with(func(c *storeCost) { // The new process reads the end of the chain, and each distinct manifest.
 				c.confirmations, c.catalogs, c.uploads, c.sweepListings, c.manifestReads = 24, 1, 1, 6, 24
 				c.markListings++
-				c.listings += 3 // The sweep checks the catalog and both runs of the newest point.
+				c.scrubListings = 1 // The scrubber looks for its position.
+				c.listings += 3     // The sweep checks the catalog and both runs of the newest point.
 				c.readBacks += 3
 				c.downloadedBytes += 32 * kib
 			})},
@@ -193,6 +196,6 @@ func (c storeCost) exceeds(limit storeCost) bool {
 	return c.confirmations > limit.confirmations || c.manifests > limit.manifests || c.catalogs > limit.catalogs ||
 		c.manifestReads > limit.manifestReads || c.uploads > limit.uploads || c.listings > limit.listings ||
 		c.readBacks > limit.readBacks || c.sweepListings > limit.sweepListings || c.probes > limit.probes ||
-		c.markListings > limit.markListings || c.marks > limit.marks ||
+		c.markListings > limit.markListings || c.marks > limit.marks || c.scrubListings > limit.scrubListings ||
 		c.uploadedBytes > limit.uploadedBytes || c.downloadedBytes > limit.downloadedBytes
 }

@@ -137,7 +137,7 @@ func TestRebuiltCatalogKeepsCompactedRecords(t *testing.T) {
 	r.must(r.compact())
 	r.must(r.Close())
 	r.must(os.Remove(r.dir.MetaPath("catalog.journal")))
-	result, err := unstable.RebuildCatalog(r.next.DataDir, false)
+	result, err := unstable.RebuildCatalog(r.next.DataDir, false, time.Now)
 	r.must(err)
 	r.restart(1)
 	if s := result.Streams[0]; s.ShardCount != 1 || r.replay() != "map[a:2 b:1]" {

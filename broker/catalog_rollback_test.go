@@ -24,7 +24,7 @@ func TestLostCatalogChangesDeleteNothing(t *testing.T) {
 			f.must(os.RemoveAll(filepath.Join(data, "lanes")))
 			f.must(os.Rename(filepath.Join(before, "lanes"), filepath.Join(data, "lanes")))
 			f.must(os.Remove(filepath.Join(data, "meta", "catalog.journal")))
-			f.must(errorOf(unstable.RebuildCatalog(data, false)))
+			f.must(errorOf(unstable.RebuildCatalog(data, false, time.Now)))
 			f.restart("a")
 			f.must(errorOf(f.brokers["a"].objects.bucket.TakeOver(f.ctx, true)))
 		},

@@ -61,7 +61,7 @@ func TestDataDirectoryInAnotherFormatIsRejectedAndLeftUntouched(t *testing.T) {
 			if startErr == nil {
 				b.Close()
 			}
-			_, rebuildErr := unstable.RebuildCatalog(dir, false)
+			_, rebuildErr := unstable.RebuildCatalog(dir, false, time.Now)
 			for _, err := range []error{startErr, rebuildErr} {
 				for _, want := range []string{dir, found, "reads only format 12", "nothing was changed"} {
 					if err == nil || !strings.Contains(err.Error(), want) {

@@ -103,8 +103,8 @@ var allLimits = []configLimit{
 		AtLimit:     "the next pass starts"},
 	{Field: "Log.ScrubBytesPerSec", Key: "scrub_bytes_per_sec", Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
 		Description: "bytes per second that the scrubber reads from all lanes of a broker together; " +
-			"tiered objects are read at 1/64 of this rate",
-		AtLimit:     "a pass takes longer, and may delay the next pass"},
+			"it also scales the rate for tiered objects",
+		AtLimit: "a pass takes longer, and may delay the next pass"},
 	{Field: "Log.MoveBytesPerSec", Key: "move_bytes_per_sec", Reloadable: true,
 		Unit: unitBytes, Min: 4 << 20, Max: 1 << 40,
 		Description: "bytes per second that a broker copies for the shards that move to its lanes; catching up " +

@@ -8,6 +8,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	"felix/broker/internal/catalog/datadir"
 	"felix/broker/unstable"
@@ -217,7 +218,7 @@ func TestLostLane(t *testing.T) {
 
 	// A rebuilt catalog still knows how often a lane was lost.
 	remove(journal)
-	if _, err := unstable.RebuildCatalog(config.DataDir, false); err != nil {
+	if _, err := unstable.RebuildCatalog(config.DataDir, false, time.Now); err != nil {
 		t.Fatal(err)
 	}
 	b = start("")

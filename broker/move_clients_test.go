@@ -189,7 +189,7 @@ func TestRebuildPrefersTheCurrentCopyOfMovedShard(t *testing.T) {
 	f.stop("a")
 	dataDir := f.config("a").DataDir
 	f.must(os.Remove(filepath.Join(dataDir, "meta", datadir.JournalFile)))
-	result, err := unstable.RebuildCatalog(dataDir, false)
+	result, err := unstable.RebuildCatalog(dataDir, false, time.Now)
 	f.must(err)
 	if len(result.Streams) != 1 || result.Streams[0].RecordCount != 2 {
 		t.Errorf("rebuilt %+v, want one stream with 2 records", result)

@@ -71,7 +71,7 @@ func TestRebuildFindsMovesThatTheDescriptionLacks(t *testing.T) {
 
 			dataDir := f.config("a").DataDir
 			f.must(os.Remove(filepath.Join(dataDir, "meta", datadir.JournalFile)))
-			f.must(errorOf(unstable.RebuildCatalog(dataDir, false)))
+			f.must(errorOf(unstable.RebuildCatalog(dataDir, false, time.Now)))
 			f.restart("a")
 			ack, err := f.dial("a").Publish(f.ctx, "numbers", []byte("rebuilt"))
 			f.must(err)

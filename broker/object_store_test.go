@@ -108,7 +108,7 @@ func TestOwnershipAfterUpgradeRestoreAndRebuild(t *testing.T) {
 
 	// A rebuilt catalog lacks permissions, so its points must not replace those of the intact catalog.
 	f.must(os.Truncate(filepath.Join(config.DataDir, "meta", "catalog.journal"), 0))
-	f.must(errorOf(unstable.RebuildCatalog(config.DataDir, false)))
+	f.must(errorOf(unstable.RebuildCatalog(config.DataDir, false, time.Now)))
 	f.restart("a")
 	f.awaitOwnership(bucket.StateForeign, "a")
 	f.must(errorOf(f.brokers["a"].objects.bucket.TakeOver(f.ctx, true)))

@@ -70,13 +70,13 @@ func TestRebuildCatalog(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Close()
-	if _, err := unstable.RebuildCatalog(dir, true); err == nil || !strings.Contains(err.Error(), "in use by another broker") {
+	if _, err := unstable.RebuildCatalog(dir, true, time.Now); err == nil || !strings.Contains(err.Error(), "in use by another broker") {
 		t.Errorf("beside a broker: %v", err)
 	}
 	if err := b.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := unstable.RebuildCatalog(dir, false); err == nil || !strings.Contains(err.Error(), "is intact") {
+	if _, err := unstable.RebuildCatalog(dir, false, time.Now); err == nil || !strings.Contains(err.Error(), "is intact") {
 		t.Errorf("a whole catalog: %v", err)
 	}
 
@@ -102,7 +102,7 @@ func TestRebuildCatalog(t *testing.T) {
 			t.Errorf("round %d: %q lacks %q", round, err, want)
 		}
 		for _, dryRun := range []bool{true, false} {
-			r, err := unstable.RebuildCatalog(dir, dryRun)
+			r, err := unstable.RebuildCatalog(dir, dryRun, time.Now)
 			if err != nil {
 				t.Fatalf("round %d: %v", round, err)
 			}

@@ -306,7 +306,7 @@ func TestLostCatalogReusesNoOffsetOfAForgottenStream(t *testing.T) {
 		f.publishRange(f.dial("a"), 0, 1)
 		f.stop("a")
 		f.must(os.Remove(f.metaFile("a", "catalog.journal")))
-		f.must(errorOf(unstable.RebuildCatalog(f.config("a").DataDir, false)))
+		f.must(errorOf(unstable.RebuildCatalog(f.config("a").DataDir, false, time.Now)))
 		f.restart("a")
 		f.createEvents()
 		f.wantFrom(3, f.publish(5))

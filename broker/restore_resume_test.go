@@ -163,7 +163,7 @@ func TestIncompleteRestoreIsNeitherUsedNorMixed(t *testing.T) {
 
 		lanes := describeTree(t, filepath.Join(data, "lanes"))
 		f.wantError(errorOf(startInTestMode(f.ctx, Config{DataDir: data})), "incomplete restore", "felix restore")
-		f.wantError(errorOf(unstable.RebuildCatalog(data, false)), "incomplete restore")
+		f.wantError(errorOf(unstable.RebuildCatalog(data, false, time.Now)), "incomplete restore")
 		f.wantError(errorOf(Restore(f.ctx, url, data, WithRestoreTime(later))), "another backup")
 		f.wantError(errorOf(Restore(f.ctx, saved, data)), "another backup")
 		f.wantError(errorOf(Restore(f.ctx, url, data, WithTakeOver(false))), "no longer the newest", "--force")

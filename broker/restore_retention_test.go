@@ -271,7 +271,7 @@ func TestPauseSurvivesARebuildAndItsEndIsAudited(t *testing.T) {
 	g.publishRange(g.dial("a"), 1, 2)
 	g.stop("a")
 	g.must(os.Remove(filepath.Join(g.config("a").DataDir, "meta", "catalog.journal")))
-	g.must(errorOf(unstable.RebuildCatalog(g.config("a").DataDir, false)))
+	g.must(errorOf(unstable.RebuildCatalog(g.config("a").DataDir, false, time.Now)))
 	g.config("a").AdminSocket = filepath.Join(g.config("a").DataDir, "admin.sock")
 	g.addNodes("a")
 	if !g.brokers["a"].catalog.IsRetentionPaused() {

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/catalog/datadir"
@@ -78,7 +79,7 @@ func testStandaloneBrokerCanRollBackUntilFinalization(t *testing.T) {
 	f.stop("a")
 	f.must(os.Remove(filepath.Join(dir, "meta", datadir.JournalFile)))
 	f.wantUntouchedBy(old, "a", "install a newer release")
-	f.must(errorOf(datadir.RebuildCatalog(dir, next.Versions, false)))
+	f.must(errorOf(datadir.RebuildCatalog(dir, next.Versions, false, time.Now)))
 	f.must(f.start("a"))
 	if got := f.brokers["a"].catalog.Version(); got != compat.Finalized(next.Versions.Max) {
 		t.Errorf("the rebuilt catalog has the version %+v", got)

@@ -3,6 +3,7 @@ package unstable
 import (
 	"os"
 	"path/filepath"
+	"time"
 
 	"felix/affinity/platform"
 	"felix/broker/internal/base/model"
@@ -17,11 +18,11 @@ type RebuildResult = datadir.RebuildResult
 // RebuildCatalog reconstructs the catalog of a standalone broker from the log in dataDir, and keeps
 // the previous catalog file under another name. It fails if a broker is using the directory or if
 // the catalog is intact. If dryRun is true, it only reports the result.
-func RebuildCatalog(dataDir string, dryRun bool) (*RebuildResult, error) {
+func RebuildCatalog(dataDir string, dryRun bool, now func() time.Time) (*RebuildResult, error) {
 	if err := platform.CheckBrokerSupport(); err != nil {
 		return nil, err
 	}
-	return datadir.RebuildCatalog(dataDir, thisBuild.Versions, dryRun)
+	return datadir.RebuildCatalog(dataDir, thisBuild.Versions, dryRun, now)
 }
 
 // CheckDataVersion returns an error if path belongs to a data directory that this build must not use. path may be the

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -37,7 +38,7 @@ therefore paused until you run "felix storage resume-retention".`,
 			if holder != "" {
 				return dataDirInUseError("the catalog was not rebuilt", holder, args[0])
 			}
-			r, err := unstable.RebuildCatalog(args[0], dryRun)
+			r, err := unstable.RebuildCatalog(args[0], dryRun, time.Now)
 			if err != nil {
 				return &userError{exitFailure, "the catalog was not rebuilt", err.Error(), "fix the cause and retry"}
 			}

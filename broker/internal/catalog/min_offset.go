@@ -36,7 +36,7 @@ func (e Entropy) after(known, clock record.Offset) record.Offset {
 }
 
 // nextMinOffset returns a MinOffset above the earlier values in st, and above the ends of the given logs.
-func (st *State) nextMinOffset(e Entropy, logs []wal.SnapshotShard) record.Offset {
+func (e Entropy) nextMinOffset(st *State, logs []wal.SnapshotShard) record.Offset {
 	known := st.minOffset
 	for _, s := range st.streams {
 		known = max(known, s.Origin().MinOffset)
@@ -60,25 +60,25 @@ func (s *stream) hasDurableRecords() bool {
 
 // SkipForgottenOffsets makes future streams skip the offsets of the streams that st may have forgotten. The caller must
 // store a snapshot of st.
-func (st *State) SkipForgottenOffsets(e Entropy) { st.minOffset = st.nextMinOffset(e, nil) }
+func (st *State) SkipForgottenOffsets(e Entropy) { st.minOffset = e.nextMinOffset(st, nil) }
 
 // SkipLostOffsets makes all present and future streams of a restored catalog skip the offsets that were used after the
 // backup. logs lists the restored logs of all lanes.
 func (st *State) SkipLostOffsets(e Entropy, logs []wal.SnapshotShard) {
-	st.minOffset = st.nextMinOffset(e, logs)
+	st.minOffset = e.nextMinOffset(st, logs)
 	for _, s := range st.streams {
-		st.raiseMinOffset(s)
+		s.raiseMinOffset(st.minOffset)
 	}
 }
 
 // rolledBackLanes returns the lanes that a layout step forces to continue from a single replica. It omits a lane
 // that restarts empty, whose offsets jump to a new generation.
-func (st *State) rolledBackLanes(step *placement.Step) (lanes []placement.Lane) {
-	if st.layout == nil {
+func rolledBackLanes(layout *placement.Layout, step *placement.Step) (lanes []placement.Lane) {
+	if layout == nil {
 		return nil
 	}
 	for _, lane := range step.Lanes {
-		before := st.layout.Lane(lane.ID)
+		before := layout.Lane(lane.ID)
 		if before != nil && before.BootstrapRevision != lane.BootstrapRevision && !lane.BootstrapEmpty {
 			lanes = append(lanes, lane)
 		}
@@ -89,19 +89,19 @@ func (st *State) rolledBackLanes(step *placement.Step) (lanes []placement.Lane) 
 // skipRolledBackOffsets raises the MinOffset of the streams in the rolledBackLanes of a step, before it is applied. If
 // the catalog's lane is among them, that concerns all streams, because any of them may have lost added shards.
 func (st *State) skipRolledBackOffsets(step *placement.Step) {
-	for _, lane := range st.rolledBackLanes(step) {
+	for _, lane := range rolledBackLanes(st.layout, step) {
 		for _, s := range st.streams {
 			if lane.ID == replicate.CatalogLane || slices.Contains(s.shardLaneIDs, lane.ID) {
-				st.raiseMinOffset(s)
+				s.raiseMinOffset(st.minOffset)
 			}
 		}
 	}
 }
 
-// raiseMinOffset applies the catalog's latest MinOffset to s.
-func (st *State) raiseMinOffset(s *stream) {
+// raiseMinOffset makes a durable stream skip the offsets below minOffset.
+func (s *stream) raiseMinOffset(minOffset record.Offset) {
 	if o := s.Origin(); s.hasDurableRecords() {
-		o.MinOffset = max(o.MinOffset, st.minOffset)
+		o.MinOffset = max(o.MinOffset, minOffset)
 		s.SetOrigin(o)
 	}
 }

@@ -124,7 +124,7 @@ func (st *State) usedEpochs(e *entry) (used uint64) {
 			}
 		}
 	case opChangeLayout:
-		for _, lane := range st.rolledBackLanes(e.LayoutStep) {
+		for _, lane := range rolledBackLanes(st.layout, e.LayoutStep) {
 			for _, s := range st.streams {
 				if slices.Contains(s.shardLaneIDs, lane.ID) {
 					count(s)
@@ -187,7 +187,7 @@ func (st *State) renewRestoredOrigins(e Entropy) {
 // origin, which lets clients detect the rollback. A lane that restarts empty needs no new origins,
 // because its offsets jump. No randomness is used, because every node must compute the same result.
 func (st *State) renewRolledBackOrigins(step *placement.Step, usedEpochs uint64) {
-	for _, lane := range st.rolledBackLanes(step) {
+	for _, lane := range rolledBackLanes(st.layout, step) {
 		for _, s := range st.streams {
 			if !s.Config.Durable || !slices.Contains(s.shardLaneIDs, lane.ID) {
 				continue

@@ -33,8 +33,8 @@ func (c *Catalog) newLayoutEntry(step *placement.Step) *entry {
 	losesShards := slices.ContainsFunc(step.Lanes, func(lane placement.Lane) bool {
 		return lane.AcceptsShards && isRecovered(lane)
 	})
-	if losesCatalog || len(c.state.rolledBackLanes(step)) > 0 {
-		fields := optionalFields{MinOffset: c.state.nextMinOffset(c.cfg.Entropy, c.localLogs())}
+	if losesCatalog || len(rolledBackLanes(c.state.layout, step)) > 0 {
+		fields := optionalFields{MinOffset: c.cfg.Entropy.nextMinOffset(c.state, c.localLogs())}
 		if losesCatalog {
 			fields.IsRetentionPaused = new(true)
 		}

@@ -27,9 +27,9 @@ func (s *Stream) nextOffset(end record.Offset) record.Offset {
 }
 
 // requestGapOffCore calls requestGap for a new shard of a standalone broker, once its loop runs.
-func (s *Shard) requestGapOffCore() {
-	if s.stream.minOffset.Load() > 0 {
-		s.host.EnqueueOffCore(s.requestGap)
+func (s *Stream) requestGapOffCore(added *Shard) {
+	if s.minOffset.Load() > 0 {
+		added.host.EnqueueOffCore(added.requestGap)
 	}
 }
 

@@ -52,7 +52,7 @@ func (s *Stream) Grow(hosts []*Host, lanes []uint64, count uint32) {
 			shards = append(shards, s.openShard(i, h, nil, model.Placement{}))
 		}
 		shards[i].loaded = true
-		shards[i].requestGapOffCore()
+		s.requestGapOffCore(shards[i])
 	}
 	s.shards.Store(&shards)
 	s.announceGrowth()

@@ -88,7 +88,7 @@ func (s *Stream) Open(hosts []*Host, lanes []uint64) {
 			shards[i] = s.openShard(i, hosts[AssignRoundRobin(s.ID, i, len(hosts))], nil, model.Placement{})
 		}
 		shards[i].loaded = true
-		shards[i].requestGapOffCore()
+		s.requestGapOffCore(shards[i])
 	}
 	s.placementsAtOpen = nil
 	s.shards.Store(&shards)

@@ -44,7 +44,7 @@ type RebuiltStream struct {
 // RebuildCatalog reconstructs the catalog of a standalone broker from the lanes in the data
 // directory at path, and keeps the previous journal under another name. It fails if a broker is
 // using the directory or if the catalog is intact. If dryRun is true, the catalog is not changed.
-func RebuildCatalog(path string, supported compat.Range, dryRun bool) (*RebuildResult, error) {
+func RebuildCatalog(path string, supported compat.Range, dryRun bool, now func() time.Time) (*RebuildResult, error) {
 	root := filepath.Join(path, "lanes")
 	ids, err := listLaneIDs(root)
 	if err != nil {
@@ -126,7 +126,7 @@ func RebuildCatalog(path string, supported compat.Range, dryRun bool) (*RebuildR
 	if err != nil {
 		return nil, fmt.Errorf("the lanes in %s are not complete: %w", root, err)
 	}
-	state.SkipForgottenOffsets(entropyOf(time.Now))
+	state.SkipForgottenOffsets(entropyOf(now))
 	state.StartAt(max(dir.markedVersion(), supported.Min))
 	for _, s := range streams {
 		c := &s.Config

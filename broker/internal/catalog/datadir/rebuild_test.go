@@ -5,6 +5,7 @@ import (
 	"os"
 	"slices"
 	"testing"
+	"time"
 
 	"felix/core/compat"
 	"felix/wal/record"
@@ -19,14 +20,14 @@ func TestRebuildRejectsNewerCatalogWithoutVersionMarker(t *testing.T) {
 	if _, err := writeJournal(d.MetaPath(JournalFile), slices.Values(entries)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := RebuildCatalog(d.path, compat.Supported(), false); !errors.As(err, new(*compat.IncompatibleError)) {
+	if _, err := RebuildCatalog(d.path, compat.Supported(), false, time.Now); !errors.As(err, new(*compat.IncompatibleError)) {
 		t.Errorf("got %v, want an error about the version", err)
 	}
 	entries = append(entries, []byte(`{"revision":2,"op":"later"}`))
 	if _, err := writeJournal(d.MetaPath(JournalFile), slices.Values(entries)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := RebuildCatalog(d.path, compat.Supported(), false); !errors.Is(err, record.ErrUnknownFormat) {
+	if _, err := RebuildCatalog(d.path, compat.Supported(), false, time.Now); !errors.Is(err, record.ErrUnknownFormat) {
 		t.Errorf("got %v, want an error about the format", err)
 	}
 }
