@@ -87,7 +87,7 @@ func FuzzRoundTrip(f *testing.F) {
 		}
 		tenant := rbac.NewTenant(long)
 		root := tenant.Grants(rbac.Identity{Root: true})
-		if _, err := tenant.CheckChange(root, &rbac.Change{Rule: &rule}, 0); err != nil {
+		if _, err := tenant.CheckChange(root, &rbac.Change{Rule: &rule, MayPrecedeIdentity: true}, 0); err != nil {
 			t.Fatal(err)
 		}
 		if back, ok := FromRule(rule, long, long); !ok || back != acl {

@@ -90,7 +90,8 @@ func TestClusterCommands(t *testing.T) {
 	expect(0, "cluster recover --lost b,c --dry-run", "from offset 1 on may be missing")
 	expect(0, "cluster recover --lost b,c --yes", "denylisted", "felix storage resume-retention")
 	expect(0, waitStable, "1 of 1 broker up")
-	expect(0, "pub orders again", "offset 1")
+	expect(0, "pub orders again", "published 1 record")
+	expect(0, "sub orders --from 1 --until-end", "again")
 }
 
 func TestInviteAdmitsABrokerOnlyAfterConfirmation(t *testing.T) {

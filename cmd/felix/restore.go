@@ -133,7 +133,7 @@ func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) e
 	} else {
 		err = a.printDataOrText(r, "%s contains %s\n%s\n%s\n"+
 			"API keys remain valid, but tokens do not.\n"+
-			"Restart all clients, because their offsets may be beyond the restored data.\n%s",
+			"Restart all clients, because they may have seen records that the backup lacks.\n%s",
 			data, contents, describeFirstStart(r, data, f), notes, describeRetentionPause(r))
 	}
 	missing := describeMissingData(r)

@@ -30,8 +30,13 @@ func TestSubReadsACompactedStream(t *testing.T) {
 		"--last=1": "d\n", "--last=2": "c\nd\n", "--last=3": "b\nc\nd\n", "--last=9": "a\nb\nc\nd\n",
 		"--from=1": "b\nc\nd\n", "--from=3000": "", "--name=report": "a\nb\nc\nd\n",
 	} {
-		if got := f.mustRun("", "sub", "users", "--until-end", flag); got != want {
-			t.Errorf("%s printed %q, want %q", flag, got, want)
+		wantNotice := "felix: missed 1 record of shard 0, offsets 3004 to 3004\n" // the tombstone
+		if strings.HasPrefix(want, "a") {
+			wantNotice = "" // The reader has the whole table.
+		}
+		code, got, notice := runCommand(t.Context(), f.environ, "", "sub", "users", "--until-end", flag)
+		if code != exitOK || got != want || notice != wantNotice {
+			t.Errorf("%s exited with %d and printed %q and %q, want %q and %q", flag, code, got, notice, want, wantNotice)
 		}
 	}
 }

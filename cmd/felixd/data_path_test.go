@@ -82,12 +82,13 @@ func TestTildeMeansTheHomeDirectory(t *testing.T) {
 
 func TestDataMustBeOnePath(t *testing.T) {
 	f := newDataPathFixture(t)
-	f.start("a", "data takes one value", f.configure("data: [disk1, disk2]"))
+	f.start("a", `data takes one value, not a list; write "data: value"`, f.configure("data: [disk1, disk2]"))
 	f.start("a", "zone takes one value", f.configure("zone: [east, west]"))
 	f.start("a", "give one directory", f.configure("data: disk1, disk2"))
 	f.start("a", "give one directory", "--data=disk1,disk2")
 	f.start("a", "give one directory", f.configure(`data: ""`))
 	f.start("a", "give one directory", "--data=")
+	f.start("a", "give one directory", "--data=file:///felix")
 	f.start("a", "does not expand", f.configure("data: $HOME/felix"))
 	f.start("a", "does not expand", f.configure("data: disks/${NAME}"))
 	f.start("a", "does not expand", f.configure("data: ~ann/felix"))

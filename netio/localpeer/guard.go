@@ -29,7 +29,10 @@ type Guard struct {
 }
 
 // Admit makes the Guard check new connections, and admit those of the given user IDs.
-func (g *Guard) Admit(uids ...int) { g.admitted.Store(&uids) }
+func (g *Guard) Admit(uids ...int) {
+	prepare()
+	g.admitted.Store(&uids)
+}
 
 // Retire ends the checks, once their verdicts are not needed.
 func (g *Guard) Retire() { g.admitted.Store(nil) }

@@ -120,13 +120,28 @@ func query(protocol uint8, source, destination netip.AddrPort) (*diagResponse, e
 	return response, nil
 }
 
-// exchange sends a netlink request and returns the payload of the response.
+// diagSocket returns the process's netlink socket, which stays open. diagMu guards its use.
+var diagSocket = sync.OnceValues(func() (int, error) {
+	return unix.Socket(unix.AF_NETLINK, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_SOCK_DIAG)
+})
+
+var diagMu sync.Mutex
+
+// prepare obtains everything that needs a descriptor, so that lookups work while clients hold all descriptors.
+func prepare() {
+	_, _ = diagSocket() // Each lookup reports the error.
+	unmappedUID()
+}
+
+// exchange sends a netlink request and returns the payload of the response. The kernel queues exactly one response
+// before the send returns, so the read gets no response of another request.
 func exchange(request []byte) ([]byte, error) {
-	fd, err := unix.Socket(unix.AF_NETLINK, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC|unix.SOCK_NONBLOCK, unix.NETLINK_SOCK_DIAG)
+	fd, err := diagSocket()
 	if err != nil {
 		return nil, err
 	}
-	defer unix.Close(fd)
+	diagMu.Lock()
+	defer diagMu.Unlock()
 	// Only processes with CAP_NET_ADMIN could send a forged response to this socket.
 	if err := unix.Sendto(fd, request, 0, &unix.SockaddrNetlink{Family: unix.AF_NETLINK}); err != nil {
 		return nil, err

@@ -118,7 +118,7 @@ func testEveryBrokerDescribesAndResetsGroups(t *testing.T) {
 		api.GroupResetRequest{Offset: new(uint64(1)), Shard: new(uint32)}, nil)
 
 	for _, b := range brokers {
-		for group, second := range map[string]string{name: "1 - 4 0 0\n", "native": "1 0 4 4 0\n"} {
+		for group, second := range map[string]string{name: "1 - 4 4 0\n", "native": "1 0 4 4 0\n"} {
 			for query, want := range map[string]string{
 				"start=latest": "0 1 5 4 0\n" + second, "start=earliest&shard=0": "0 1 0 0 1\n",
 				"time=" + middle + "&shard=0": "0 1 3 2 0\n", "offset=2&shard=0": "0 1 2 1 0\n",

@@ -172,6 +172,10 @@ func Load(in Input) (*LoadResult, error) {
 		if fromEnv != "" {
 			value.Text, value.Origin, value.precedence = fromEnv, "environment "+name, 2
 		}
+		// An empty variable usually stands for a missing value, and the default directory would hold another broker.
+		if s.Key == "data" && value.Origin == OriginDefault && slices.Contains(in.Environ, s.EnvVars[0]+"=") {
+			value.Text, value.Origin, value.precedence = "", "environment "+s.EnvVars[0], 2
+		}
 		if given, ok := in.Flags[s.Key]; ok {
 			value.Text, value.Origin, value.precedence = given, "flag --"+s.FlagName(), 3
 		}
@@ -364,7 +368,7 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 			continue
 		}
 		if len(node.Content) > 1 && !slices.Contains(listKeys, key.Value) {
-			reject(node, "%s takes one value, not a list; write \"%[1]s: value\"", key.Value)
+			reject(node, "%s takes one value, not a list; write \"%s: value\"", key.Value, key.Value)
 			continue
 		}
 		values[key.Value] = fileValue{text, file + ":" + strconv.Itoa(node.Line)}

@@ -27,3 +27,13 @@ func TestEveryPathIsResolved(t *testing.T) {
 		t.Errorf("off became %q, %v", loaded.Config.BackupKeyFile, err)
 	}
 }
+
+func TestEmptyVariableDoesNotSelectTheDefaultDataDirectory(t *testing.T) {
+	environ := []string{"FELIX_DURABLE_STORAGE_DIR="}
+	if _, err := load(environ, nil); err == nil {
+		t.Error("the empty variable was accepted")
+	}
+	if _, err := load(environ, map[string]string{"data": "/data"}); err != nil {
+		t.Errorf("with a flag: %v", err)
+	}
+}

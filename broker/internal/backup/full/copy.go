@@ -41,10 +41,9 @@ type copier struct {
 
 // A laneFile describes the records that have been sent for a lane. They are those of snapshot, except for missing.
 type laneFile struct {
-	snapshot *wal.Snapshot
-	missing  []wal.MissingRange
-	// tierDirectories has the values of model.SlotTierDirectory at the cut, by storage ID.
-	tierDirectories map[uint64][]byte
+	snapshot        *wal.Snapshot
+	missing         []wal.MissingRange
+	tierDirectories tierDirectories // at the cut
 }
 
 // copyToCut writes every data lane up to a cut, and returns the snapshot of the catalog at that cut.
@@ -174,14 +173,14 @@ func (c *copier) finishLane(ctx context.Context, part cut.Part) error {
 	if err != nil {
 		return err
 	}
-	f.tierDirectories = map[uint64][]byte{}
+	f.tierDirectories = tierDirectories{}
 	fetch := func(ranges []wal.MissingRange) ([]byte, error) {
 		data, err := c.source.Cuts.Fetch(ctx, part, ranges)
 		if err != nil {
 			return nil, failed(err)
 		}
 		if ranges[0].Slot != 0 && len(data) > 0 && wal.CheckBatches(data) == nil { // copyRanges reports that error
-			f.keepDirectories(data)
+			f.tierDirectories.add(data)
 		}
 		return data, nil
 	}

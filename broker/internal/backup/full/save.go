@@ -31,8 +31,9 @@ func Save(dir string, r io.Reader, now time.Time) (_ *backup.Manifest, err error
 	m := &backup.Manifest{Format: backup.FormatVersion, CreatedAt: now.UTC()}
 	sums := map[string]hash.Hash{} // by file name
 	var gaps backup.Gaps           // of all files
-	var file *os.File              // the file that is being written
-	var f *backup.File             // its entry in m
+	directories := tierDirectories{}
+	var file *os.File  // the file that is being written
+	var f *backup.File // its entry in m
 	defer func() {
 		file.Close()
 		if err != nil {
@@ -74,7 +75,7 @@ func Save(dir string, r io.Reader, now time.Time) (_ *backup.Manifest, err error
 			return err
 		}
 		if kind == backup.FrameData {
-			return addGaps(&gaps, body)
+			return addBatches(&gaps, directories, body)
 		}
 		f.SHA256 = hex.EncodeToString(sum.Sum(nil))
 		switch kind {
@@ -85,6 +86,7 @@ func Save(dir string, r io.Reader, now time.Time) (_ *backup.Manifest, err error
 			}
 			backup.SetCounts(f, snapshot)
 			f.Records -= gaps.Count(snapshot)
+			f.TieredRecords = min(f.TieredRecords, directories.countRecords(snapshot))
 		case backup.FrameCA:
 			m.HasCA = true
 		case backup.FrameCatalog:
@@ -103,13 +105,14 @@ func Save(dir string, r io.Reader, now time.Time) (_ *backup.Manifest, err error
 	return m, datadir.WriteFileAtomic(filepath.Join(dir, backup.ManifestFile), append(text, '\n'), 0o600)
 }
 
-// addGaps adds the batches of a data frame to gaps.
-func addGaps(gaps *backup.Gaps, data []byte) error {
+// addBatches adds the batches of a data frame to gaps and directories.
+func addBatches(gaps *backup.Gaps, directories tierDirectories, data []byte) error {
 	if err := wal.CheckBatches(data); err != nil {
 		return fmt.Errorf("invalid backup stream: %w", err)
 	}
 	for b := range wal.Batches(data) {
 		gaps.Add(b)
 	}
+	directories.add(data)
 	return nil
 }

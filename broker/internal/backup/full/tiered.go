@@ -33,13 +33,32 @@ const (
 
 var errNoStore = errors.New("this broker has no object_store")
 
-// keepDirectories copies the tier directories in the result of a fetch.
-func (f *laneFile) keepDirectories(data []byte) {
+// tierDirectories has values of model.SlotTierDirectory, by storage ID.
+type tierDirectories map[uint64][]byte
+
+// add copies the directories among valid batches.
+func (t tierDirectories) add(data []byte) {
 	for b := range wal.Batches(data) {
 		if b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotTierDirectory {
-			f.tierDirectories[b.Shard] = slices.Clone(b.Records)
+			t[b.Shard] = slices.Clone(b.Records)
 		}
 	}
+}
+
+// countRecords returns the number of records that the logs of a snapshot have uploaded. Unlike a difference of
+// offsets, it omits gaps. It returns math.MaxUint64 if a directory is unreadable.
+func (t tierDirectories) countRecords(snapshot *wal.Snapshot) (records uint64) {
+	for _, log := range snapshot.Shards {
+		if !history.BoundsOf(log).IsTiered {
+			continue
+		}
+		d, err := tier.ParseDirectory(t[log.ID])
+		if err != nil {
+			return math.MaxUint64
+		}
+		records += uint64(d.SizeFrom(0).Records)
+	}
+	return records
 }
 
 // addTieredRecords extends the completed file of each lane that has tiered shards.

@@ -146,16 +146,16 @@ func (b *Backup) LoadPasswords(key []byte) (err error) {
 	case exposed > 0:
 		b.addNote("The backup has salted passwords (%d) in the clear; change them if others could read it.", exposed)
 	case b.NeedsKey():
-		b.addNote("The passwords are encrypted. Without --backup-key-file, they are not checked, and users (%d) are "+
-			"restored without passwords.", omitted)
+		b.addNote("The passwords are encrypted. Without --backup-key-file, they are not checked, and a restore needs "+
+			"--without-passwords, which leaves users (%d) without passwords.", omitted)
 	case omitted > 0:
 		b.MissingPasswords = omitted
 		b.addNote("The backup was taken without a backup key, so users (%d) are restored without passwords; "+
 			"set new passwords with `felix user set`.", omitted)
 	}
 	if err != nil {
-		return fmt.Errorf("decrypt the passwords of %s: %w; if you trust the backup, omit --backup-key-file to "+
-			"restore everything else", b.name, err)
+		return fmt.Errorf("decrypt the passwords of %s: %w; if you trust the backup, replace --backup-key-file with "+
+			"--without-passwords to restore everything else", b.name, err)
 	}
 	return nil
 }

@@ -277,8 +277,8 @@ func takeOverRisk(
 		// An interrupted take-over has left this claim, so the previous claim decides.
 	}
 	if !r.RestoredFrom.IsZero() {
-		return fmt.Sprintf("the prefix lacks timeline %s, so the records that were tiered to %s would stay unreadable; "+
-			"correct object_store", r.RestoredFrom, r.Location), nil
+		return fmt.Sprintf("the prefix lacks timeline %s, so any records that the backup has left in %s would stay "+
+			"unreadable (a full backup leaves none by default); correct object_store", r.RestoredFrom, r.Location), nil
 	}
 	return "", nil
 }

@@ -75,7 +75,8 @@ func TestReplayOfAHistoryWithOneRecordRuns(t *testing.T) {
 
 	// A compressed batch of the live log reports the removed offsets before it.
 	publish(updates[:200]...)
-	live, err := s.Log().EncodeFrames(2*keys, 0, fanout.Format{KeepsCompressed: true}, 1000, 1<<20)
+	format := fanout.Format{KeepsCompressed: true, CompactedBefore: sub.CompactedBefore}
+	live, err := s.Log().EncodeFrames(2*keys, 0, format, 1000, 1<<20)
 	defer fanout.ReleaseAll(live)
 	shardtest.Check(t, "error", err, nil)
 	_, compressed := wire.SplitCompressed(live[0].Compressed())

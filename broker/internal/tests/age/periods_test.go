@@ -99,9 +99,12 @@ func startRefreshChain(w *workload, length time.Duration) probe {
 	}
 }
 
+// startGroupOffset commits the offset of a record that retention deletes, because other offsets never expire.
 func startGroupOffset(w *workload, _ time.Duration) probe {
+	w.must(w.writer.CreateStream(w.ctx, "brief", client.StreamOptions{MaxAge: day}))
+	w.must(errorOf(w.writer.PublishBatch(w.ctx, "brief", client.Records([]byte("read"), []byte("unread")))))
 	commit := kmsg.OffsetCommitRequest{Group: "idle", Generation: -1, Topics: []kmsg.OffsetCommitRequestTopic{{
-		Topic: w.stream, Partitions: []kmsg.OffsetCommitRequestTopicPartition{{Offset: 1, LeaderEpoch: -1}},
+		Topic: "brief", Partitions: []kmsg.OffsetCommitRequestTopicPartition{{Offset: 1, LeaderEpoch: -1}},
 	}}}
 	w.must(errorOf(commit.RequestWith(w.ctx, w.kafka)))
 	return func() bool {
