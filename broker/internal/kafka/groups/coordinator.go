@@ -129,19 +129,19 @@ func (c *Coordinator) Settings() Settings { return c.config.Settings }
 // Run loads the groups of each shard that this broker starts to serve, and drops them when it stops. It returns
 // when ctx ends.
 func (c *Coordinator) Run(ctx context.Context) {
-	c.tables.AwaitStore(ctx)
-	retention := c.config.OffsetRetention
 	var wg sync.WaitGroup
-	wg.Go(func() {
-		for pace.Sleep(ctx, max(min(retention/8, maxExpiryInterval), minExpiryInterval)) {
-			c.expireOffsets(ctx)
-		}
-	})
-	wg.Go(func() {
-		for pace.Sleep(ctx, max(min(retention, sweepInterval), minExpiryInterval)) {
-			c.evictIdleGroups(Key{})
-		}
-	})
+	awaitStore := sync.OnceFunc(func() { c.tables.AwaitStore(ctx) })
+	repeat := func(interval time.Duration, task func()) {
+		wg.Go(func() {
+			awaitStore()
+			for pace.Sleep(ctx, max(interval, minExpiryInterval)) {
+				task()
+			}
+		})
+	}
+	retention := c.config.OffsetRetention
+	repeat(min(retention/8, maxExpiryInterval), func() { c.expireOffsets(ctx) })
+	repeat(min(retention, sweepInterval), func() { c.evictIdleGroups(Key{}) })
 	c.tables.Run(ctx)
 	wg.Wait()
 }
