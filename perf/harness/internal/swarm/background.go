@@ -294,7 +294,7 @@ func (a *app) restart(n *load.Node, signal syscall.Signal) {
 type knownRecords struct {
 	at       time.Time
 	ends     map[*stream]map[uint32]uint64
-	required map[*stream]map[position]bool // only for streams with transactions
+	required map[*stream]map[position]bool // only for streams with transactions or compaction
 }
 
 func (t *trial) knownRecords() knownRecords {
@@ -303,7 +303,7 @@ func (t *trial) knownRecords() knownRecords {
 		if s.isDurable {
 			known.ends[s] = s.history.ends()
 		}
-		if s.history.hasTransactions {
+		if !s.history.isDense() {
 			known.required[s] = s.history.positions()
 		}
 	}

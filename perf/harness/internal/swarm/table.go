@@ -66,7 +66,7 @@ type replay struct {
 	endedAt  time.Time
 	payloads map[digest]bool // of the records that were found
 	// required limits the records that the replay can lack, unless it is nil. A restore aborts transactions that the
-	// original brokers commit, and its markers take the offsets of their later records.
+	// original brokers commit, and it skips the offsets of the records after the backup.
 	required map[position]bool
 }
 
