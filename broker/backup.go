@@ -21,11 +21,11 @@ type BackupFile = backup.File
 // A BackupOption changes the behaviour of [Broker.Backup].
 type BackupOption func(*backupOptions)
 
-type backupOptions struct{ backup.Options }
+type backupOptions struct{ contents backup.Options }
 
 // WithoutTiered makes [Broker.Backup] omit the records that only the object store has. The restored broker then needs
 // their objects, which the backup does not protect from deletion.
-func WithoutTiered() BackupOption { return func(o *backupOptions) { o.WithoutTiered = true } }
+func WithoutTiered() BackupOption { return func(o *backupOptions) { o.contents.WithoutTiered = true } }
 
 // Backup streams a backup of the broker, or of its whole cluster, to w. Pass the stream to
 // SaveBackup to store it. The backup is a consistent cut: if it has a durable write, it also has every durable write
@@ -42,7 +42,7 @@ func (b *Broker) Backup(ctx context.Context, w io.Writer, options ...BackupOptio
 	for _, option := range options {
 		option(&o)
 	}
-	return b.writeBackup(ctx, w, o.Options)
+	return b.writeBackup(ctx, w, o.contents)
 }
 
 func (b *Broker) writeBackup(ctx context.Context, w io.Writer, o backup.Options) error {

@@ -20,7 +20,7 @@ import (
 // brokers to their clients.
 //
 // Backup fails during a rotation of the CA, and on a standalone broker that has only [Config.TLSCert].
-func WithCA() BackupOption { return func(o *backupOptions) { o.WithCA = true } }
+func WithCA() BackupOption { return func(o *backupOptions) { o.contents.WithCA = true } }
 
 // WithRestoreCA makes [Restore] keep the certificate authority of a backup that was taken with [WithCA], so that
 // clients need no new CA file. Restore fails if the backup has no CA, or if the CA has expired.

@@ -16,7 +16,9 @@ const backupKeyOff = "off"
 
 // WithoutPasswords lets [Broker.Backup] succeed without Config.BackupKeyFile although users have passwords. The restored
 // users keep their permissions, and need new passwords.
-func WithoutPasswords() BackupOption { return func(o *backupOptions) { o.WithoutPasswords = true } }
+func WithoutPasswords() BackupOption {
+	return func(o *backupOptions) { o.contents.WithoutPasswords = true }
+}
 
 // readBackupKey returns the key in the file of the setting backup_key_file, or nil if no file is given.
 func readBackupKey(file string) ([]byte, error) {
