@@ -148,6 +148,10 @@ func TestGoClientAndHTTPPassCompactedOffsets(t *testing.T) {
 		t.Errorf("the stored position is %d", position)
 	}
 	following := subscribe(t, c, "table", client.FromOffset(tableEnd-5), client.UntilEnd())
+	_, err := following.Next(stepContext(t))
+	if gap, ok := errors.AsType[*client.GapError](err); !ok || gap.From != tableEnd-1 || gap.To != tableEnd {
+		t.Fatalf("before the expired tombstone, Next returned %v", err)
+	}
 	readUntilEnd("inside the last gap", following, nil)
 
 	pattern, err := c.SubscribePattern(stepContext(t), "tab*", client.FromEarliest())
