@@ -130,10 +130,10 @@ func (c *Coordinator) Settings() Settings { return c.config.Settings }
 // when ctx ends.
 func (c *Coordinator) Run(ctx context.Context) {
 	var wg sync.WaitGroup
-	awaitStore := sync.OnceFunc(func() { c.tables.AwaitStore(ctx) })
+	mayStart := make(chan struct{})
 	repeat := func(interval time.Duration, task func()) {
 		wg.Go(func() {
-			awaitStore()
+			<-mayStart
 			for pace.Sleep(ctx, max(interval, minExpiryInterval)) {
 				task()
 			}
@@ -142,6 +142,8 @@ func (c *Coordinator) Run(ctx context.Context) {
 	retention := c.config.OffsetRetention
 	repeat(min(retention/8, maxExpiryInterval), func() { c.expireOffsets(ctx) })
 	repeat(min(retention, sweepInterval), func() { c.evictIdleGroups(Key{}) })
+	c.tables.AwaitStore(ctx)
+	close(mayStart)
 	c.tables.Run(ctx)
 	wg.Wait()
 }
