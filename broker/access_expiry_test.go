@@ -43,7 +43,8 @@ func TestLoginEndsWithTheProvidersToken(t *testing.T) {
 		}
 		for _, isVouchedFor := range []bool{true, false} {
 			memnet.Advance(31 * time.Minute)
-			err := f.call("a", "", http.MethodPost, refreshPath, api.RefreshRequest{RefreshToken: tokens.RefreshToken}, &tokens)
+			err := f.call("a", "", http.MethodPost, refreshPath, api.RefreshRequest{RefreshToken: tokens.RefreshToken},
+				&tokens)
 			if (err == nil) != isVouchedFor {
 				t.Errorf("the provider's token is valid: %v; the refresh has the error %v", isVouchedFor, err)
 			}
@@ -92,7 +93,8 @@ func TestIsolatedBrokerHonoursARemovedKeyForMinutes(t *testing.T) {
 		}
 		// The broker cannot tell its isolation from a loss of quorum, during which its alerts must keep working.
 		for request, want := range map[string]verdict{
-			"operator GET /metrics": accepted, "operator GET /v1/status": accepted, "operator GET /v1/cluster": accepted,
+			"operator GET /metrics":   accepted,
+			"operator GET /v1/status": accepted, "operator GET /v1/cluster": accepted,
 			"operator POST /v1/cluster/recover": deferred, "removed GET /v1/status": deferred,
 		} {
 			words := strings.Fields(request)

@@ -14,8 +14,8 @@ import (
 // backupKeyOff is the value of Config.BackupKeyFile that leaves passwords out of backups.
 const backupKeyOff = "off"
 
-// WithoutPasswords lets [Broker.Backup] succeed without Config.BackupKeyFile although users have passwords. The restored
-// users keep their permissions, and need new passwords.
+// WithoutPasswords lets [Broker.Backup] succeed without Config.BackupKeyFile although users have passwords. The
+// restored users keep their permissions, and need new passwords.
 func WithoutPasswords() BackupOption {
 	return func(o *backupOptions) { o.contents.WithoutPasswords = true }
 }

@@ -13,7 +13,8 @@ import (
 	"felix/netio/memnet"
 )
 
-// publishMixedEvents publishes about 3,000 records in plain and compressed batches, and transactions with both outcomes.
+// publishMixedEvents publishes about 3,000 records in plain and compressed batches, and transactions with both
+// outcomes.
 func (f restoreFixture) publishMixedEvents(c *client.Client) {
 	f.t.Helper()
 	for round := range 40 {
@@ -22,7 +23,8 @@ func (f restoreFixture) publishMixedEvents(c *client.Client) {
 			batch = append(batch, fmt.Appendf(nil, "%*d", 1<<(i%11), round))
 		}
 		if round%2 == 0 {
-			f.must(errorOf(c.PublishBatch(f.ctx, "events", client.Records(batch...), client.Compression(client.Snappy))))
+			f.must(errorOf(c.PublishBatch(f.ctx, "events", client.Records(batch...),
+				client.Compression(client.Snappy))))
 		} else {
 			f.must(errorOf(c.PublishBatch(f.ctx, "events", client.Records(batch...), client.Key("k"))))
 		}
@@ -30,7 +32,8 @@ func (f restoreFixture) publishMixedEvents(c *client.Client) {
 			continue
 		}
 		id := f.abandonTransaction("shop", "events")
-		f.must(f.brokers["a"].transactions.Abort(f.ctx, txn.Key{Tenant: DefaultName, Namespace: DefaultName, Name: "shop"}, id))
+		f.must(f.brokers["a"].transactions.Abort(f.ctx,
+			txn.Key{Tenant: DefaultName, Namespace: DefaultName, Name: "shop"}, id))
 		f.must(c.Transact(f.ctx, func(tx *client.Tx) error { return tx.Publish("events", []byte("committed")) }))
 	}
 }
@@ -79,7 +82,9 @@ func TestFullBackupHasTieredRecords(t *testing.T) {
 			f.stop(names...)
 			f.emptyBucket()
 
-			for kind, url := range map[string]string{"emptied": f.store.URL(), "other": storetest.Memory(t).URL(), "no": ""} {
+			for kind, url := range map[string]string{
+				"emptied": f.store.URL(), "other": storetest.Memory(t).URL(), "no": "",
+			} {
 				g := restoreFixture{testCluster: newTestCluster(t)}
 				g.config("a").ObjectStore.URL = url
 				g.must(errorOf(Restore(g.ctx, saved, g.config("a").DataDir)))

@@ -156,7 +156,8 @@ func TestCores(t *testing.T) {
 	for _, config := range []Config{{Cores: 1}, {Cores: 2}, {Cores: 4}, {CoreShards: 1}, {CoreShards: 2}, {Cores: 4, Listeners: 2}, {Cores: 2, Listeners: 1}} {
 		t.Run(fmt.Sprintf("%d cores, %d pinned, %d listeners", config.Cores, config.CoreShards, config.Listeners), func(t *testing.T) {
 			b := mustStart(t, config)
-			if err := b.CreateStream(testContext(t), StreamConfig{Name: "orders", Shards: 8, InMemory: true}); err != nil {
+			if err := b.CreateStream(testContext(t),
+				StreamConfig{Name: "orders", Shards: 8, InMemory: true}); err != nil {
 				t.Fatal(err)
 			}
 			roundTrip(t, b, "orders", "hello")
@@ -408,7 +409,8 @@ func TestAutoCreate(t *testing.T) {
 	if info, err := c.StreamInfo(ctx, "fresh"); err == nil {
 		t.Errorf("a deleted stream came back: %+v", info)
 	}
-	if err := on.CreateStream(ctx, StreamConfig{Tenant: "t1", Namespace: "n1", Name: "fresh", Shards: 2, InMemory: true}); err != nil {
+	if err := on.CreateStream(ctx,
+		StreamConfig{Tenant: "t1", Namespace: "n1", Name: "fresh", Shards: 2, InMemory: true}); err != nil {
 		t.Fatal(err)
 	}
 	if info, err := c.StreamInfo(ctx, "fresh"); err != nil || info.Shards != 2 {

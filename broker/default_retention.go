@@ -10,9 +10,9 @@ import (
 	"felix/broker/internal/base/model"
 )
 
-// Nobody can be asked during a reload or a start, so a lower default retention takes effect only if it deletes no
-// records. Otherwise the broker keeps the default that the catalog has accepted, and reports a problem until an operator
-// confirms the deletion with `felix storage resume-retention`.
+// A reload or a start cannot ask the operator, so a lower default retention takes effect only if it deletes no
+// records. Otherwise the broker keeps the default that the catalog has accepted, and reports a problem until an
+// operator confirms the deletion with `felix storage resume-retention`.
 
 const (
 	// defaultRetentionInterval is how often the records that hold back a default are counted again. After a failure,

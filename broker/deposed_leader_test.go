@@ -10,7 +10,8 @@ import (
 	"felix/netio/memnet"
 )
 
-// A leader that is cut off cannot know whether its successor has given a job to another worker, who may have finished it.
+// A leader that is cut off cannot know whether its successor has given a job to another worker, who may have finished
+// it.
 func TestLeaderWithoutAQuorumDeliversNoJob(t *testing.T) {
 	t.Parallel()
 	memnet.Test(t, func(t *testing.T) {

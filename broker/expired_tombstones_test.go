@@ -110,7 +110,8 @@ func TestReaderThatMissesATombstoneGetsAGap(t *testing.T) {
 				rest := map[string]int{}
 				gaps := f.readInto(rest, f.subscribe(options...))
 				if gaps != want || rest["before"] != 1 || rest["after"] != f.want["after"] {
-					t.Errorf("resuming by %s: the gaps are %q instead of %s, and the records are %v", name, gaps, want, rest)
+					t.Errorf("resuming by %s: the gaps are %q instead of %s, and the records are %v", name, gaps, want,
+						rest)
 				}
 			}
 			if gaps := f.readInto(table, f.subscribe(client.Named("copy"))); gaps != "" {

@@ -14,7 +14,9 @@ import (
 )
 
 func restOverTCP(b *Broker, token string) *api.Client {
-	return &api.Client{BaseURL: "http://" + b.AdminAddr().String(), Token: api.StaticToken(token), DisableKeepAlives: true}
+	return &api.Client{
+		BaseURL: "http://" + b.AdminAddr().String(), Token: api.StaticToken(token), DisableKeepAlives: true,
+	}
 }
 
 // createOverTCP posts body to a path below the default tenant. The result has the secret if it is a key.
@@ -27,7 +29,9 @@ func createOverTCP(t *testing.T, b *Broker, token, path, body string) (created a
 const issuerWithoutKeys = `{"issuer":"https://id.example.org","audiences":["a"],"jwks":{"keys":[]}}`
 
 func TestFirstIdentityOfAnAnonymousCallerIsAnAdministrator(t *testing.T) {
-	for path, body := range map[string]string{"/keys": `{"name":"ann"}`, "/users": `{"name":"ann","password":"secret"}`} {
+	for path, body := range map[string]string{
+		"/keys": `{"name":"ann"}`, "/users": `{"name":"ann","password":"secret"}`,
+	} {
 		b := mustStart(t, Config{Cores: 1, Admin: "127.0.0.1:0"})
 		first, err := createOverTCP(t, b, "", path, body)
 		if err != nil {
@@ -61,7 +65,8 @@ func TestAnonymousCallerCannotLockItselfOut(t *testing.T) {
 	} {
 		_, err := createOverTCP(t, b, "", path, body)
 		rejection, _ := errors.AsType[*api.Error](err)
-		if rejection == nil || rejection.Code != api.CodeConflict || !strings.Contains(err.Error(), "felix key create") ||
+		if rejection == nil || rejection.Code != api.CodeConflict ||
+			!strings.Contains(err.Error(), "felix key create") ||
 			b.RequiresAuth() {
 			t.Fatalf("%s: %v; authentication is required: %v", path, err, b.RequiresAuth())
 		}
@@ -82,7 +87,8 @@ func TestFirstIdentityOfRootHasNoRole(t *testing.T) {
 		} else {
 			_, err = createOverTCP(t, b, adminKey, "/keys", `{"name":"shop"}`)
 		}
-		if roles := b.catalog.Access.Tenant(DefaultName).RolesBySubject; err != nil || len(roles) > 0 || !b.RequiresAuth() {
+		if roles := b.catalog.Access.Tenant(DefaultName).RolesBySubject; err != nil || len(roles) > 0 ||
+			!b.RequiresAuth() {
 			t.Errorf("socket %v: roles %v, error %v", usesSocket, roles, err)
 		}
 	}

@@ -39,7 +39,8 @@ func (f *testCluster) wantSum(metric, label string, want float64) {
 // createGroupInFirstShard creates a group as a consumer of a single shard does.
 func (f *testCluster) createGroupInFirstShard(stream, group string) {
 	b := f.brokers["a"]
-	f.must(b.service.DoGroups(f.ctx, f.findStream(b, stream).Shards()[:1], []*queue.Admin{{Group: group, Op: queue.Seek}}))
+	f.must(b.service.DoGroups(f.ctx, f.findStream(b, stream).Shards()[:1],
+		[]*queue.Admin{{Group: group, Op: queue.Seek}}))
 }
 
 func TestEveryGroupHasItsLag(t *testing.T) {
@@ -133,7 +134,8 @@ func TestHungSubscriberIsReportedAfterALeaderChange(t *testing.T) {
 	memnet.Test(t, func(t *testing.T) {
 		f := newTestCluster(t, "a", "b", "c")
 		f.ctx = memnet.Context(t)
-		f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "orders", Durable: true, Shards: 1, MaxLag: time.Second}))
+		f.must(f.brokers["a"].CreateStream(f.ctx,
+			StreamConfig{Name: "orders", Durable: true, Shards: 1, MaxLag: time.Second}))
 		f.moveLeadersTo("b")
 		c := f.dial("a")
 		sub, err := f.dial("b").Subscribe(f.ctx, "orders", client.QueueCapacity(1))
@@ -146,7 +148,9 @@ func TestHungSubscriberIsReportedAfterALeaderChange(t *testing.T) {
 		wantLagging := func(when string, want bool) {
 			t.Helper()
 			memnet.Advance(20 * time.Second)
-			isLag := func(p Problem) bool { return p.Code == health.SubscriberLag && strings.Contains(p.Subject, "orders") }
+			isLag := func(p Problem) bool {
+				return p.Code == health.SubscriberLag && strings.Contains(p.Subject, "orders")
+			}
 			if problems := f.brokers["a"].Problems(); slices.ContainsFunc(problems, isLag) != want {
 				t.Errorf("%s, the problems are %v", when, problems)
 			}

@@ -79,7 +79,9 @@ func TestNoKeyDeletesItsCache(t *testing.T) {
 	for _, key := range awkwardKeys {
 		for _, collection := range []string{"/values/", "/counters/"} {
 			escaped := httpCache + collection + url.PathEscape(key)
-			for _, spelling := range []string{escaped, path.Clean(escaped), httpCache + collection + key[:min(len(key), 5)]} {
+			for _, spelling := range []string{
+				escaped, path.Clean(escaped), httpCache + collection + key[:min(len(key), 5)],
+			} {
 				if _, err := url.Parse(spelling); err != nil {
 					continue
 				}

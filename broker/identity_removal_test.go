@@ -155,7 +155,8 @@ func TestRemovalAbortsTheTransactionOfAnIdentity(t *testing.T) {
 		"recreated":    {[]string{removeUser, setPassword}, "CompleteAbort"},
 		"new password": {[]string{setPassword}, "Ongoing"},
 		"denied": {
-			[]string{"POST " + removalTenant + `/refresh-tokens/revoke|{"principal_id": "user:removed"}`}, "CompleteAbort",
+			[]string{"POST " + removalTenant + `/refresh-tokens/revoke|{"principal_id": "user:removed"}`},
+			"CompleteAbort",
 		},
 	} {
 		memnet.Run(t, name, func(t *testing.T) {
@@ -223,7 +224,8 @@ func TestLaterIdentityDoesNotOwnANamedSubscription(t *testing.T) {
 		subscribe := func(request string) error {
 			var key api.Key
 			f.must(f.administer("POST "+removalTenant+"/keys", request, &key))
-			f.must(f.administer("POST "+removalTenant+"/rbac/groupings", `{"user": "key:shop", "role": "role:subscriber"}`, nil))
+			f.must(f.administer("POST "+removalTenant+"/rbac/groupings",
+				`{"user": "key:shop", "role": "role:subscriber"}`, nil))
 			c := f.dial("a", client.WithToken(key.Key))
 			defer c.Close()
 			return errorOf(c.Subscribe(f.ctx, "kept", client.Named("mine")))

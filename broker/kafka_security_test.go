@@ -29,7 +29,9 @@ func TestUsersAndACLsNeedTheirClusterVersion(t *testing.T) {
 	changes := []rbac.Change{
 		{User: &rbac.User{Name: "alice", Credentials: credentials}},
 		{
-			Rule:               &rbac.Rule{Subject: "user:alice", Action: "kafka.topic.read", Object: "topic:default/default/a*"},
+			Rule: &rbac.Rule{
+				Subject: "user:alice", Action: "kafka.topic.read", Object: "topic:default/default/a*",
+			},
 			MayPrecedeIdentity: true,
 		},
 	}

@@ -11,6 +11,7 @@ import (
 	"os"
 	"path/filepath"
 	"strings"
+	"syscall"
 	"testing"
 
 	"github.com/twmb/franz-go/pkg/kgo"
@@ -26,8 +27,11 @@ import (
 func withAllListeners(t *testing.T, host string) Config {
 	address := host + ":0"
 	probe, err := net.Listen("tcp", address)
+	if host == "[::1]" && (errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, syscall.EAFNOSUPPORT)) {
+		t.Skip("this machine has no IPv6 loopback address:", err)
+	}
 	if err != nil {
-		t.Skip(err)
+		t.Fatal(err)
 	}
 	probe.Close()
 	return Config{Cores: 1, Listen: address, Admin: address, HTTPListen: address, Kafka: KafkaConfig{Listen: address}}
@@ -94,7 +98,8 @@ func wantOnlyProbesAdmitted(t *testing.T, results map[string]error, uid int) {
 	t.Helper()
 	for name, err := range results {
 		text := fmt.Sprint(err)
-		isExplained := strings.Contains(text, fmt.Sprint("runs as user ", uid)) && strings.Contains(text, "felix key create")
+		isExplained := strings.Contains(text, fmt.Sprint("runs as user ", uid)) &&
+			strings.Contains(text, "felix key create")
 		switch {
 		case strings.HasPrefix(name, "probe") != (err == nil):
 			t.Errorf("%s: the error is %v", name, err)
@@ -115,7 +120,8 @@ func TestDefaultBrokerAdmitsOnlyItsOwner(t *testing.T) {
 			if _, err := createOverTCP(t, b, "", "/keys", `{"name":"eve"}`); err == nil || b.RequiresAuth() {
 				t.Errorf("another account has created the first key: %v", err)
 			}
-			if _, err := mustDial(t, b, client.WithToken(newKey(t, b))).Publish(t.Context(), "orders", nil); err != nil {
+			if _, err := mustDial(t, b, client.WithToken(newKey(t, b))).Publish(t.Context(), "orders",
+				nil); err != nil {
 				t.Errorf("another account with a key: %v", err)
 			}
 		})

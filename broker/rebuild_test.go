@@ -70,13 +70,15 @@ func TestRebuildCatalog(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.Close()
-	if _, err := unstable.RebuildCatalog(dir, true, time.Now); err == nil || !strings.Contains(err.Error(), "in use by another broker") {
+	if _, err := unstable.RebuildCatalog(dir, true, time.Now); err == nil ||
+		!strings.Contains(err.Error(), "in use by another broker") {
 		t.Errorf("beside a broker: %v", err)
 	}
 	if err := b.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := unstable.RebuildCatalog(dir, false, time.Now); err == nil || !strings.Contains(err.Error(), "is intact") {
+	if _, err := unstable.RebuildCatalog(dir, false, time.Now); err == nil ||
+		!strings.Contains(err.Error(), "is intact") {
 		t.Errorf("a whole catalog: %v", err)
 	}
 

@@ -30,8 +30,8 @@ type RestoreResult struct {
 	// MissingObjects is the number of objects of tiered streams that were found missing or corrupt. Reads of their records
 	// will fail, and Notes names the shards. Only a restore from an object store looks for them.
 	MissingObjects int `json:"missing_objects,omitempty"`
-	// MissingRecords is the number of retained records that the backup lacks: those that the brokers had lost, those that
-	// only MissingObjects had, and the tiered records that a full backup has omitted.
+	// MissingRecords is the number of retained records that the backup lacks: those that the brokers had lost, those
+	// that only MissingObjects had, and the tiered records that a full backup has omitted.
 	MissingRecords uint64 `json:"missing_records,omitempty"`
 	// MissingPasswords is the number of users in a backup that was taken without passwords.
 	MissingPasswords int `json:"missing_passwords,omitempty"`

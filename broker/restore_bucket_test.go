@@ -243,7 +243,8 @@ func TestRestoredTieredStreamReplacesLostUploads(t *testing.T) {
 		for _, data := range []string{"", t.TempDir()} {
 			result, err := Restore(t.Context(), url, data)
 			f.must(err)
-			f.wantError(fmt.Errorf("%d missing with %d records: %s", result.MissingObjects, result.MissingRecords, result.Notes),
+			f.wantError(fmt.Errorf("%d missing with %d records: %s", result.MissingObjects, result.MissingRecords,
+				result.Notes),
 				"1 missing with 4 records", oldest, "events", "--shard 0 --before 4`")
 		}
 	})

@@ -27,7 +27,8 @@ type offsetsFixture struct {
 	used  map[client.Offset]bool // the offsets of all records, including those that were lost
 }
 
-// newOffsetsFixture starts broker a. With hasClock, the bubble's clock first advances from the year 2000 to the present.
+// newOffsetsFixture starts broker a. With hasClock, the bubble's clock first advances from the year 2000 to the
+// present.
 func newOffsetsFixture(t *testing.T, hasClock bool) *offsetsFixture {
 	if hasClock {
 		memnet.Advance(time.Until(time.Date(2027, time.January, 1, 0, 0, 0, 0, time.UTC)))
@@ -135,7 +136,8 @@ func (f *offsetsFixture) consume(from client.Offset, count int, level kgo.Isolat
 	f.t.Helper()
 	position := map[string]map[int32]kgo.Offset{"events": {int32(f.shard): kgo.NoResetOffset().At(int64(from))}}
 	c, err := kgo.NewClient(kgo.SeedBrokers(f.brokers["a"].KafkaAddr().String()), kgo.FetchIsolationLevel(level),
-		kgo.Dialer(memnet.For(f.t).DialContext), kgo.ConsumePartitions(position), kgo.ConsumeResetOffset(kgo.NoResetOffset()))
+		kgo.Dialer(memnet.For(f.t).DialContext), kgo.ConsumePartitions(position),
+		kgo.ConsumeResetOffset(kgo.NoResetOffset()))
 	f.must(err)
 	defer c.Close()
 	for len(offsets) < count {

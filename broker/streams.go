@@ -117,7 +117,8 @@ type Tiering struct {
 // stream already exists with the same configuration.
 func (b *Broker) CreateStream(ctx context.Context, config StreamConfig) error {
 	if config.Durable && config.InMemory {
-		return fmt.Errorf("create stream %q: it cannot be both durable and in memory; set only one of the two", config.Name)
+		return fmt.Errorf("create stream %q: it cannot be both durable and in memory; set only one of the two",
+			config.Name)
 	}
 	return b.catalog.CreateStreamWithParents(ctx, config.toModel())
 }

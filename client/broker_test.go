@@ -389,7 +389,8 @@ func TestBrokerGap(t *testing.T) { forEachTransport(t, testBrokerGap) }
 
 func testBrokerGap(t *testing.T, transport client.Option) {
 	b := clienttest.Run(t)
-	check(t, b.CreateStream(within(t), broker.StreamConfig{Tenant: broker.DefaultName, Namespace: broker.DefaultName, Name: "orders", OnSlow: broker.DropNew, InMemory: true}))
+	check(t, b.CreateStream(within(t), broker.StreamConfig{Tenant: broker.DefaultName, Namespace: broker.DefaultName,
+		Name: "orders", OnSlow: broker.DropNew, InMemory: true}))
 	c := b.Client(transport)
 	ctx := within(t)
 	sub, err := c.Subscribe(ctx, "orders", client.QueueCapacity(1))

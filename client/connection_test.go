@@ -369,7 +369,8 @@ func testBackpressureIsNotSilence(t *testing.T) {
 	var config broker.Config
 	config.Delivery.MaxBlock = 20 * time.Second // so that no record is dropped while the test waits
 	b := startBroker(t, config)
-	check(t, b.CreateStream(within(t), broker.StreamConfig{Name: "orders", Shards: 1, OnSlow: broker.Block, InMemory: true}))
+	check(t,
+		b.CreateStream(within(t), broker.StreamConfig{Name: "orders", Shards: 1, OnSlow: broker.Block, InMemory: true}))
 	const timeout = 2 * time.Second
 	c := dialTCP(t, b.Addr().String(), b.CAFile(), WithTuning(Tuning{HeartbeatTimeout: timeout, Attempts: 1000}))
 	_, err := c.Subscribe(within(t), "idle")

@@ -107,7 +107,8 @@ func TestLostWrite(t *testing.T) {
 	h := groups[lost]
 	older := testBatch(9, 0, 2, 100)
 	body := appendBatch(nil, older)
-	h.bodyLen, h.directory = uint32(len(body)), []dirEntry{{9, 0, 0, 2, uint32(len(body)), checksum(body), KindRecords, 0}}
+	h.bodyLen = uint32(len(body))
+	h.directory = []dirEntry{{9, 0, 0, 2, uint32(len(body)), checksum(body), KindRecords, 0}}
 	f, err := os.OpenFile(filepath.Join(dir, names[lost]), os.O_RDWR, 0)
 	if err != nil {
 		t.Fatal(err)

@@ -12,7 +12,9 @@ import (
 func sampleHeader() *groupHeader {
 	return &groupHeader{lane: 1, segmentEpoch: 2, salt: 3, sequence: 4, durableSequence: 3, writtenMicros: 5, bodyLen: 30,
 		term: 6, vote: 7, commitIndex: 8, entryIndex: 9, entryTerm: 5, prevEntryChecksum: 10, localOnly: true,
-		directory:     []dirEntry{{1, 10, 0, 2, 20, 7, KindRecords, 0}, {2, 0, 0, 0, 10, 8, KindSnapshotSlot, flagBackfilled}},
+		directory: []dirEntry{
+			{1, 10, 0, 2, 20, 7, KindRecords, 0}, {2, 0, 0, 0, 10, 8, KindSnapshotSlot, flagBackfilled},
+		},
 		prevShardEnds: []shardEnd{{1, 10}}}
 }
 

@@ -15,8 +15,8 @@ const MaxGap = 1<<48 - 1
 // gapStartBytes is the size of the payload that SetGap writes. Other markers have an empty payload.
 const gapStartBytes = 8
 
-// SetGap makes b a marker that occupies the offsets from b.Base up to end. Its record holds b.Base, which therefore stays
-// known when the batch is cut.
+// SetGap makes b a marker that occupies the offsets from b.Base up to end. Its record holds b.Base, which therefore
+// stays known when the batch is cut.
 func (b *Batch) SetGap(end record.Offset) {
 	b.IsMarker = true
 	b.Gap, b.Count = end-b.Base-1, 1

@@ -22,7 +22,8 @@ type Impact struct {
 	IsUpperLimit bool `json:"upper_limit,omitzero"`
 	// Compacts is set if Records includes records of which compaction by key keeps the latest of each key.
 	Compacts bool `json:"compacts,omitzero"`
-	// Confirm is a value for the query parameter confirm. The request then fails unless it loses only what is counted here.
+	// Confirm is a value for the query parameter confirm. The request then fails unless it loses only what is counted
+	// here.
 	Confirm string `json:"confirm"`
 	// ConfirmAny is like Confirm, but also covers whatever arrives in the same objects after the preview.
 	ConfirmAny string `json:"confirm_any"`

@@ -107,7 +107,8 @@ type StreamRequest struct {
 	Consistency *string `json:"consistency,omitempty"`
 	// Delivery is "AtLeastOnce" or "AtMostOnce". The broker stores it but does not act on it.
 	Delivery *string `json:"delivery,omitempty"`
-	// Durable stores the records on disk, and is true by default. With false, a restart or a change of leader loses them.
+	// Durable stores the records on disk, and is true by default. With false, a restart or a change of leader loses
+	// them.
 	Durable *bool `json:"durable,omitempty"`
 	// Region is a free-form label. The broker stores it but does not act on it.
 	Region *string `json:"region,omitempty"`

@@ -396,11 +396,11 @@ report this problem.`,
 	Code:               MonitoringGap,
 	Title:              "Some measurements of a running broker are missing",
 	Severity:           SeveritySoon,
-	RaiseConditionText: "a reachable broker has not answered the queries for its measurements or Kafka groups for 1 min",
-	ClearConditionText: "it answers again",
+	RaiseConditionText: "a reachable broker has not responded to queries for its measurements or Kafka groups for 1 min",
+	ClearConditionText: "it responds again",
 	RaiseAfter:         time.Minute,
 	PossibleCauses:     []Code{CPUStarved, CoreStalled},
-	Remediation:        "run `felix doctor` on the broker that does not answer",
+	Remediation:        "run `felix doctor` on the broker that does not respond",
 	Help: `Each broker queries the others every 2 s, and waits 1 s for their responses.
 Without a response, it cannot report the problems of that broker's disk, shards and
 subscribers, or the lag of the Kafka groups that the broker coordinates. The broker

@@ -2,7 +2,7 @@ package health
 
 const (
 	monitoringGapImpact = "Some problems and lags are not reported in the meantime."
-	monitoringGapAdvice = "Run this command on the broker that does not answer:"
+	monitoringGapAdvice = "Run this command on the broker that does not respond:"
 )
 
 func checkMonitoringGap(c *ruleEvaluation) {

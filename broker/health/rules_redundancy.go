@@ -66,7 +66,8 @@ func (c *ruleEvaluation) checkQuorumZones() {
 	lanes, _, _ := c.selectLanes(hasQuorumInOneZone)
 	c.raise(Problem{
 		Subject: "zones",
-		Description: fmt.Sprintf("%d of %d lanes can acknowledge writes within one zone, such as lane %s within zone %s",
+		Description: fmt.Sprintf(
+			"%d of %d lanes can acknowledge writes within one zone, such as lane %s within zone %s",
 			len(lanes), len(c.Lanes), c.Lanes[first].Name, c.Lanes[first].QuorumZone),
 		Impact: "An outage of that zone stops these lanes, and the loss of its disks can lose acknowledged records.",
 		Advice: "Spread the brokers evenly over at least three zones. felix then moves the replicas, " +

@@ -74,7 +74,8 @@ func (c *Change) subject() string {
 // missingIdentity returns the identity to which the change grants something, if that identity does not exist.
 func (t *Tenant) missingIdentity(c *Change) string {
 	identity := identityOf(c.subject())
-	if c.Remove || t.hasIdentity(identity) || c.IdentityQuota != nil && c.IdentityQuota.resultIn(t) == (IdentityQuota{}) {
+	if c.Remove || t.hasIdentity(identity) ||
+		c.IdentityQuota != nil && c.IdentityQuota.resultIn(t) == (IdentityQuota{}) {
 		return ""
 	}
 	return identity
@@ -92,7 +93,8 @@ func (t *Tenant) checkIdentityExists(c *Change) error {
 	case strings.HasPrefix(identity, UserSubjectPrefix):
 		remedy = "create the user first (felix user set)"
 	}
-	return fmt.Errorf("subject %w: tenant %q has no %s; check the name, or %s", ErrNotFound, t.Name, c.subject(), remedy)
+	return fmt.Errorf("subject %w: tenant %q has no %s; check the name, or %s", ErrNotFound, t.Name, c.subject(),
+		remedy)
 }
 
 // CompleteChange returns the form of a checked change that is stored. That form states all effects, so that its result

@@ -43,7 +43,8 @@ func TestNewIdentityDropsTheGrantsThatAJournalHasLeft(t *testing.T) {
 		for _, c := range test.changes {
 			w.mustChange(t, c)
 		}
-		if before, after := replayed.EffectiveRules(id), w.EffectiveRules(id); len(before) != 2 || len(after) != test.wantRules {
+		if before, after := replayed.EffectiveRules(id), w.EffectiveRules(id); len(before) != 2 ||
+			len(after) != test.wantRules {
 			t.Errorf("%s: the journal has the rules %v, and the new identity has %v", name, before, after)
 		}
 		if w.Grants(id).IsEmpty() != (test.wantRules == 0) {

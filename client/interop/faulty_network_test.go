@@ -49,7 +49,9 @@ func (p *faultyPath) dial(opts ...client.Option) *client.Client {
 // streams creates one stream of each kind and returns their names. Neither stream drops records.
 func (p *faultyPath) streams() []string {
 	p.t.Helper()
-	for _, s := range []broker.StreamConfig{{Name: "memory", InMemory: true, OnSlow: broker.Block}, {Name: "durable", Durable: true}} {
+	for _, s := range []broker.StreamConfig{
+		{Name: "memory", InMemory: true, OnSlow: broker.Block}, {Name: "durable", Durable: true},
+	} {
 		s.Tenant, s.Namespace = broker.DefaultName, broker.DefaultName
 		check(p.t, p.broker.CreateStream(stepContext(p.t), s))
 	}

@@ -33,7 +33,8 @@ func TestClientSurvivesTenTokenExpiries(t *testing.T) {
 	if err := json.Unmarshal(b.rest(http.MethodPost, "/v1/tenants/t1/keys", command{"name": "shop"}, http.StatusCreated), &made); err != nil {
 		t.Fatal(err)
 	}
-	b.rest(http.MethodPost, "/v1/tenants/t1/rbac/groupings", command{"user": "key:shop", "role": "role:developer"}, http.StatusCreated)
+	b.rest(http.MethodPost, "/v1/tenants/t1/rbac/groupings", command{"user": "key:shop", "role": "role:developer"},
+		http.StatusCreated)
 	printed, err := run(2*waitTimeout, cleanEnviron(os.Environ()), tools.python, filepath.Join(tools.scripts, "token_expiry.py"),
 		b.Listen, b.CAFile, b.Admin, made.Key, "10", fmt.Sprint(strict))
 	var got struct{ Records, Tokens int }

@@ -92,7 +92,8 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 		}
 		return err
 	})
-	cmd.Long = "Show the health of all brokers and replicas. Exits with 1 if it lists a fault. With --wait, it exits\n" +
+	cmd.Long = "Show the health of all brokers and replicas. Exits with 1 if it lists a fault. " +
+		"With --wait, it exits\n" +
 		"with 0 as soon as the cluster is stable. `felix doctor` also checks disks, subscribers and redundancy."
 	cmd.Flags().IntVar(&brokers, "brokers", 0, "fail unless the cluster has at least this many brokers")
 	cmd.Flags().DurationVar(&wait, "wait", 0,

@@ -52,7 +52,8 @@ func (d *deletion) preview(cmd *cobra.Command, c *adminClient) (impact api.Impac
 	return impact, err
 }
 
-// maxPreviews limits the attempts of sendConfirmed. The second prompt is the last, and a preview without losses has none.
+// maxPreviews limits the attempts of sendConfirmed. The second prompt is the last, and a preview without losses has
+// none.
 const maxPreviews = 3
 
 // sendConfirmed sends d and decodes the response into out. Without --yes, it first shows what d would delete, asks for

@@ -108,7 +108,8 @@ func TestHarmlessChangesNeedNoConfirmation(t *testing.T) {
 	u := newUser(t, newQueueFixture(t).environ...)
 	for _, command := range []string{
 		"stream set jobs --retention 7d --retention-bytes 1GiB", "stream set jobs --retention 1h",
-		"stream set jobs --retention-settled mail", "stream set jobs --retention forever", "stream set jobs --fsync none",
+		"stream set jobs --retention-settled mail", "stream set jobs --retention forever",
+		"stream set jobs --fsync none",
 		"stream trim jobs --before 1h", "stream trim jobs --before 0", "group reset jobs mail --to earliest",
 		"group dead-letters discard jobs mail --all", "subscription reset jobs new --create --to latest",
 		"stream create empty", "stream set empty --retention 1s", "stream clear empty",

@@ -85,7 +85,9 @@ func TestWhyReportsExpiredAndUnknownKeys(t *testing.T) {
 	f.expect(0, why, "no: key:shop expired at 1970-01-01T00:01:00Z", "key rotate shop")
 
 	f.expect(exitNotFound, "access grant key:new publisher", "create the key first")
-	f.changeAccess(rbac.Change{RoleBinding: &rbac.RoleBinding{User: "key:new", Role: "role:publisher"}, MayPrecedeIdentity: true})
+	f.changeAccess(rbac.Change{
+		RoleBinding: &rbac.RoleBinding{User: "key:new", Role: "role:publisher"}, MayPrecedeIdentity: true,
+	})
 	f.expect(0, "access why new publish orders", "no: tenant default has no key:new")
 }
 

@@ -202,7 +202,8 @@ func (d *doctor) recordUnreachableBrokers() {
 	for _, b := range d.status.Brokers {
 		isReported := func(p health.Problem) bool { return p.Code == health.NodeDown && p.Broker == b.Name }
 		if b.UnreachableFor > 0 && !slices.ContainsFunc(d.Problems, isReported) {
-			d.SkippedChecks = append(d.SkippedChecks, fmt.Sprintf("broker %s: unreachable for %v", b.Name, b.UnreachableFor))
+			d.SkippedChecks = append(d.SkippedChecks,
+				fmt.Sprintf("broker %s: unreachable for %v", b.Name, b.UnreachableFor))
 		}
 	}
 }
@@ -276,7 +277,8 @@ func (d *doctor) exitError() error {
 	case failed >= 0:
 		check := &d.NetworkChecks[failed]
 		return &userError{
-			exitFailure, "clients on this machine cannot connect properly", health.Sanitize(check.Name + ": " + check.Observed),
+			exitFailure, "clients on this machine cannot connect properly",
+			health.Sanitize(check.Name + ": " + check.Observed),
 			"follow the remedy above, then run `felix doctor` again",
 		}
 	case len(d.SkippedChecks) > 0:

@@ -76,7 +76,8 @@ func TestDoctorReportsProblems(t *testing.T) {
 	}
 
 	s.status.Store(floodedStatus())
-	if text := u.run(exitFailure, "doctor"); strings.Count(text, "▲ failure") != 1000 || strings.Contains(text, "\x1b") {
+	if text := u.run(exitFailure, "doctor"); strings.Count(text, "▲ failure") != 1000 ||
+		strings.Contains(text, "\x1b") {
 		t.Errorf("a file gets:\n%.2000s", text)
 	}
 	openTerminal(t, 80, 24, s.environ, "doctor").press("", "more problems like these: felix doctor --only config-not-applied")

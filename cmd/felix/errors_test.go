@@ -173,7 +173,8 @@ func TestErrorMessagesAndHints(t *testing.T) {
 	other := newFixture(t, broker.Config{})
 	for _, command := range []string{
 		"stream create orders --shards 2", "pub orders a b c", "stream create single", "pub single x", "stream create prices --memory", "stream create old",
-		"stream create unused", "stream create removed", "stream rm removed --yes", "stream create trimmed", "pub trimmed a b", "stream trim trimmed --before 1 --yes",
+		"stream create unused", "stream create removed", "stream rm removed --yes", "stream create trimmed",
+		"pub trimmed a b", "stream trim trimmed --before 1 --yes",
 		"cache create sessions", "group create orders mail",
 	} {
 		f.mustRun("", strings.Fields(command)...)

@@ -310,7 +310,9 @@ func formatGroup(stream, name string) string { return "group " + name + " of str
 
 func (a *app) groupRemoveCommand() *cobra.Command {
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		d := deletion{method: http.MethodDelete, path: path, name: name, subject: formatGroup(stream, name), isRemoval: true}
+		d := deletion{
+			method: http.MethodDelete, path: path, name: name, subject: formatGroup(stream, name), isRemoval: true,
+		}
 		if err := a.sendConfirmed(cmd, c, d, nil); err != nil {
 			return explainGroupRejection(err, "was not removed", stream, name)
 		}

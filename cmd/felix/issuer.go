@@ -20,7 +20,8 @@ func (a *app) issuerCommand() *cobra.Command {
 		simpleCommand("test URL [TOKEN-FILE]", "Fetch a provider's keys, and show the identity in one of its tokens",
 			1, a.testIssuer),
 		listCommand("List the issuers of the tenant", a.listIssuers),
-		simpleCommand("rm URL", "Remove a provider and its permissions; its users lose access immediately", 1, a.removeIssuer))
+		simpleCommand("rm URL", "Remove a provider and its permissions; its users lose access immediately", 1,
+			a.removeIssuer))
 }
 
 func (a *app) issuerPath(issuer string) string {

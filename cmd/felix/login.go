@@ -116,7 +116,9 @@ func (a *app) renewLogin(ctx context.Context, tenant string, l *savedLogin, audi
 			return failure
 		}
 		if err != nil {
-			failure = &userError{exitUnavailable, "the identity provider did not renew the login", err.Error(), "retry later"}
+			failure = &userError{
+				exitUnavailable, "the identity provider did not renew the login", err.Error(), "retry later",
+			}
 		} else if err := a.exchangeProviderToken(ctx, tenant, l, given); err != nil || audience == api.AudienceBroker {
 			return err
 		}
@@ -287,13 +289,15 @@ func (a *app) runOAuthDeviceFlow(ctx context.Context, l *savedLogin) (*oauth2.To
 		return nil, err
 	}
 	ctx = context.WithValue(ctx, oauth2.HTTPClient, providerClient)
-	// Most providers issue a refresh token only for this scope. Others do not know it, or do not allow it to every user.
+	// Most providers issue a refresh token only for this scope. Others do not know it, or do not allow it to every
+	// user.
 	offline := *flow
 	if !slices.Contains(flow.Scopes, "offline_access") {
 		offline.Scopes = append(offline.Scopes, "offline_access")
 	}
 	token, err := a.authorizeDevice(ctx, &offline)
-	if r, ok := errors.AsType[*oauth2.RetrieveError](err); ok && r.ErrorCode != "access_denied" && r.ErrorCode != "expired_token" {
+	if r, ok := errors.AsType[*oauth2.RetrieveError](err); ok && r.ErrorCode != "access_denied" &&
+		r.ErrorCode != "expired_token" {
 		return a.authorizeDevice(ctx, flow)
 	}
 	return token, err

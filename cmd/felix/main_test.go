@@ -186,7 +186,8 @@ func TestListReadsEveryPage(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	const streams = 1005 // more than a page
 	for i := range streams {
-		if err := f.broker.CreateStream(t.Context(), broker.StreamConfig{Name: "s" + string(rune('a'+i%26)) + strings.Repeat("x", i/26), InMemory: true}); err != nil {
+		name := "s" + string(rune('a'+i%26)) + strings.Repeat("x", i/26)
+		if err := f.broker.CreateStream(t.Context(), broker.StreamConfig{Name: name, InMemory: true}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -386,7 +387,9 @@ func TestStreamContents(t *testing.T) {
 		!strings.Contains(got, " B 0 2 20") {
 		t.Errorf("info: %s", got)
 	}
-	for _, step := range [][2]string{{"trim orders --before 1h", "3"}, {"trim orders --before 2 --shard 0 --yes", "1"}, {"clear orders --yes", "0"}} {
+	for _, step := range [][2]string{
+		{"trim orders --before 1h", "3"}, {"trim orders --before 2 --shard 0 --yes", "1"}, {"clear orders --yes", "0"},
+	} {
 		if got := f.mustRun("", append([]string{"stream"}, strings.Fields(step[0])...)...); !strings.Contains(got, "; records left: "+step[1]+" (") {
 			t.Errorf("%s: %s", step[0], got)
 		}

@@ -34,7 +34,8 @@ const retentionPausedNote = "retention and compaction by key are paused after a 
 const checkRetentionAdvice = "check the settings of the streams, and then run `felix storage resume-retention`"
 
 func (a *app) storageResumeRetentionCommand() *cobra.Command {
-	cmd := simpleCommand("resume-retention", "Resume retention after a restore, or confirm a lower default retention", 0,
+	cmd := simpleCommand("resume-retention",
+		"Resume retention after a restore, or confirm a lower default retention", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var report api.StorageReport
 			d := deletion{

@@ -449,7 +449,9 @@ func (a *app) streamSetCommand() *cobra.Command {
 			return err
 		}
 		var changed api.Stream
-		d := deletion{method: http.MethodPatch, path: a.streamsPath(name), body: body, name: name, subject: "stream " + name}
+		d := deletion{
+			method: http.MethodPatch, path: a.streamsPath(name), body: body, name: name, subject: "stream " + name,
+		}
 		if body["retention"] != nil || body["compaction"] != nil {
 			err = a.sendConfirmed(cmd, c, d, &changed)
 		} else {

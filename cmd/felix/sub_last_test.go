@@ -36,7 +36,8 @@ func TestSubReadsACompactedStream(t *testing.T) {
 		}
 		code, got, notice := runCommand(t.Context(), f.environ, "", "sub", "users", "--until-end", flag)
 		if code != exitOK || got != want || notice != wantNotice {
-			t.Errorf("%s exited with %d and printed %q and %q, want %q and %q", flag, code, got, notice, want, wantNotice)
+			t.Errorf("%s exited with %d and printed %q and %q, want %q and %q", flag, code, got, notice, want,
+				wantNotice)
 		}
 	}
 }

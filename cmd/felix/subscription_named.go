@@ -91,7 +91,8 @@ func (a *app) subscriptionResetCommand() *cobra.Command {
 		}
 		var s api.NamedSubscription
 		d := deletion{
-			method: http.MethodPost, path: path + "/reset", body: body, name: name, subject: formatSubscription(stream, name),
+			method: http.MethodPost, path: path + "/reset", body: body, name: name,
+			subject: formatSubscription(stream, name),
 		}
 		if err := a.sendConfirmed(cmd, c, d, &s); err != nil {
 			return explainNamedRejection(err, "was not reset", stream, name)
@@ -118,7 +119,8 @@ func formatSubscription(stream, name string) string {
 func (a *app) subscriptionRemoveCommand() *cobra.Command {
 	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
 		d := deletion{
-			method: http.MethodDelete, path: path, name: name, subject: formatSubscription(stream, name), isRemoval: true,
+			method: http.MethodDelete, path: path, name: name, subject: formatSubscription(stream, name),
+			isRemoval: true,
 		}
 		if err := a.sendConfirmed(cmd, c, d, nil); err != nil {
 			return explainNamedRejection(err, "was not removed", stream, name)

@@ -320,7 +320,8 @@ func BenchmarkTopFirstScreen(b *testing.B) {
 	must(b, err)
 	defer server.Close()
 	for i := range 100 {
-		must(b, server.CreateStream(b.Context(), broker.StreamConfig{Name: fmt.Sprint("s", i), Shards: 16, InMemory: true}))
+		must(b,
+			server.CreateStream(b.Context(), broker.StreamConfig{Name: fmt.Sprint("s", i), Shards: 16, InMemory: true}))
 	}
 	args := []string{"top", "--admin", server.AdminAddr().String()}
 	openTerminal(b, 80, 24, nil, args...).press("", "more: s") // the broker has measured them

@@ -39,7 +39,8 @@ func (a *app) userCommand() *cobra.Command {
 	imported.Example = "  felix user import alice < alice.scram"
 	return parentCommand("user", "Manage the users that log in with a password", set, imported,
 		listCommand("List the users of the tenant", a.listUsers),
-		simpleCommand("rm NAME", "Remove a user and its permissions; its clients lose access immediately", 1, a.removeUser))
+		simpleCommand("rm NAME", "Remove a user and its permissions; its clients lose access immediately", 1,
+			a.removeUser))
 }
 
 // userWriteCommand returns a command that stores the password or the credentials that read adds to a request.

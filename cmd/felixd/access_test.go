@@ -481,7 +481,8 @@ func TestRevokedAccessCannotBeRegained(t *testing.T) {
 	// A caller cannot revoke permissions that exceed its own.
 	s.expectStatus(201, s.rootKey, "POST", defaultTenantPath+"/rbac/policies", rbac.Rule{Subject: "role:clerk", Action: "rbac.assignment.manage", Object: "tenant:default"})
 	s.expectStatus(403, s.createKey("default", "clerk", "clerk"), "POST", defaultTenantPath+"/refresh-tokens/revoke", object{"principal_id": strings.Repeat("a", 64)})
-	s.expectStatus(201, s.rootKey, "POST", defaultTenantPath+"/rbac/policies", rbac.Rule{Subject: "cert:ann", Action: "cluster.manage", Object: "cluster:*"})
+	s.expectStatus(201, s.rootKey, "POST", defaultTenantPath+"/rbac/policies",
+		rbac.Rule{Subject: "cert:ann", Action: "cluster.manage", Object: "cluster:*"})
 	s.expectStatus(403, s.createKey("default", "ops", "operator"), "DELETE", defaultTenantPath, nil)
 }
 

@@ -54,7 +54,8 @@ func (f *dataPathFixture) start(workDir, wantError string, args ...string) {
 		restartWithTimerSlack: func(time.Duration) error { return nil },
 	})
 	if (code == exitOK) != (wantError == "") || !strings.Contains(stderr.String(), wantError) {
-		f.t.Errorf("felixd %q in %s: exit code %d, want the error %q\n%s", args, workDir, code, wantError, stderr.String())
+		f.t.Errorf("felixd %q in %s: exit code %d, want the error %q\n%s", args, workDir, code, wantError,
+			stderr.String())
 	}
 }
 

@@ -8,7 +8,7 @@
 // # The lookup
 //
 // TCP and UDP have no SO_PEERCRED. Linux instead reports the owner of a socket through sock_diag(7). A request for
-// one exact pair of addresses is a lookup in the kernel's hash table, needs no capability, and is answered before
+// one exact pair of addresses is a lookup in the kernel's hash table, needs no capability, and completes before
 // the send returns. Other systems have no such request; see [IsSupported].
 //
 // # Invariants
@@ -23,7 +23,7 @@
 //     because it needs these datagrams to finish the handshake.
 //  4. The port of a QUIC client must be ephemeral. Fixed ports, such as that of mDNS, are shared with SO_REUSEADDR,
 //     which lets one account receive the datagrams for the socket of another.
-//  5. In a user namespace, the overflow user stands for every unmapped account, and is therefore nobody's ID.
+//  5. In a user namespace, the overflow user stands for every unmapped account, and therefore identifies none.
 //
 // A proxy or a tunnel counts as the account that runs it. The address in a PROXY header is ignored.
 //

@@ -23,7 +23,7 @@ type socket struct {
 	cookie uint64 // the kernel never reuses it
 }
 
-// A Guard decides which accounts may use a listener. A nil or zero Guard checks nothing, and so admits nobody.
+// A Guard decides which accounts may use a listener. A nil or zero Guard checks nothing, and so admits no account.
 type Guard struct {
 	admitted atomic.Pointer[[]int]
 }
@@ -66,7 +66,9 @@ func (g *Guard) CheckTCP(ctx context.Context, conn net.Conn) context.Context {
 
 // CheckQUIC must be called before the listener at local responds to the first datagram from remote. It returns a
 // context for the connection, which has the verdict after the handshake has completed and finish was called.
-func (g *Guard) CheckQUIC(ctx context.Context, local netip.AddrPort, remote net.Addr) (_ context.Context, finish func()) {
+func (g *Guard) CheckQUIC(
+	ctx context.Context, local netip.AddrPort, remote net.Addr,
+) (_ context.Context, finish func()) {
 	if !g.isActive() {
 		return ctx, func() {}
 	}

@@ -2,10 +2,12 @@ package localpeer
 
 import (
 	"context"
+	"errors"
 	"net"
 	"net/netip"
 	"os"
 	"strings"
+	"syscall"
 	"testing"
 
 	"felix/netio/sockets"
@@ -35,11 +37,20 @@ func wantVerdict(t *testing.T, ctx context.Context, reason string) {
 	}
 }
 
+// checkListen skips the test if host is an IPv6 address that this machine lacks, and fails it on any other error.
+func checkListen(t *testing.T, host string, err error) {
+	t.Helper()
+	if strings.Contains(host, ":") && (errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, syscall.EAFNOSUPPORT)) {
+		t.Skip("this machine has no IPv6 loopback address:", err)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
 func connectTCP(t *testing.T, host string) (client *net.TCPConn, accepted net.Conn) {
 	listener, err := net.Listen("tcp", host+":0")
-	if err != nil {
-		t.Skip(err)
-	}
+	checkListen(t, host, err)
 	defer listener.Close()
 	client = must(net.DialTCP("tcp", nil, listener.Addr().(*net.TCPAddr)))
 	accepted = must(listener.Accept())
@@ -82,7 +93,9 @@ func TestClosedTCPClientHasNoOwner(t *testing.T) {
 func TestAddressInPROXYHeaderIsIgnored(t *testing.T) {
 	own, _ := guards()
 	_, accepted := connectTCP(t, "127.0.0.1")
-	proxied := sockets.ProxiedConn{TCPConn: accepted.(sockets.TCPConn), Client: &net.TCPAddr{IP: net.IPv6loopback, Port: 1}}
+	proxied := sockets.ProxiedConn{
+		TCPConn: accepted.(sockets.TCPConn), Client: &net.TCPAddr{IP: net.IPv6loopback, Port: 1},
+	}
 	wantVerdict(t, own.CheckTCP(t.Context(), proxied), "")
 }
 
@@ -99,9 +112,7 @@ func TestQUICClientHasTheOwnerOfItsSocket(t *testing.T) {
 		t.Run(tt.bound+" to "+tt.host, func(t *testing.T) {
 			host := netip.MustParseAddr(tt.host)
 			listener, err := net.ListenUDP("udp", &net.UDPAddr{IP: host.AsSlice()})
-			if err != nil {
-				t.Skip(err)
-			}
+			checkListen(t, tt.host, err)
 			defer listener.Close()
 			client := must(net.ListenPacket(tt.network, tt.bound))
 			defer client.Close()

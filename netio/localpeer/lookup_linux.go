@@ -14,7 +14,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// IsSupported reports whether this system can name the owner of a socket. If not, a Guard admits nobody.
+// IsSupported reports whether this system can name the owner of a socket. If not, a Guard admits no account.
 const IsSupported = true
 
 // loopbackIndex is the index of the loopback interface in every network namespace.
@@ -70,7 +70,8 @@ func findUDPPeer(local, peer netip.AddrPort) (socket, error) {
 		return socket{}, fmt.Errorf("%s is not a loopback address", peer.Addr())
 	}
 	if first := firstEphemeralPort(); int(peer.Port()) < first {
-		return socket{}, fmt.Errorf("its UDP port %d is below the ephemeral ports, which begin at %d", peer.Port(), first)
+		return socket{},
+			fmt.Errorf("its UDP port %d is below the ephemeral ports, which begin at %d", peer.Port(), first)
 	}
 	// For UDP, the kernel takes the source and the destination of a datagram, not those of the socket.
 	found, err := query(unix.IPPROTO_UDP, local, peer)

@@ -8,7 +8,7 @@ import (
 	"net/netip"
 )
 
-// IsSupported reports whether this system can name the owner of a socket. If not, a Guard admits nobody.
+// IsSupported reports whether this system can name the owner of a socket. If not, a Guard admits no account.
 const IsSupported = false
 
 func prepare() {}

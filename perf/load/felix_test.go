@@ -130,7 +130,8 @@ func TestScenariosAgainstRealBroker(t *testing.T) {
 		t.Errorf("%d streams and %d caches were left", n.Streams, n.Caches)
 	}
 	t.Run("existing stream", func(t *testing.T) {
-		if err := server.CreateStream(t.Context(), broker.StreamConfig{Name: "orders", Shards: 4, OnSlow: broker.Block, InMemory: true}); err != nil {
+		if err := server.CreateStream(t.Context(),
+			broker.StreamConfig{Name: "orders", Shards: 4, OnSlow: broker.Block, InMemory: true}); err != nil {
 			t.Fatal(err)
 		}
 		target := target

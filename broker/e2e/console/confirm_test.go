@@ -9,8 +9,8 @@ import (
 	"felix/client"
 )
 
-// bury publishes count records to the stream orders, and dead-letters them in the group billing.
-func (s *testBroker) bury(count int) {
+// addDeadLetters publishes count records to the stream orders, and dead-letters them in the group billing.
+func (s *testBroker) addDeadLetters(count int) {
 	s.fill("orders", count, "an order")
 	g, err := s.Client(client.WithTransport(client.TCP)).Group("orders", "billing")
 	check(s.t, err)
@@ -29,13 +29,13 @@ func TestConsoleDiscardsOnlyTheDeadLettersThatItHasCounted(t *testing.T) {
 	b, s := newBrowser(t), newTestBroker(t)
 	b.allowFailedRequests.Store(true) // the first confirmation is rejected
 	s.create("orders", 2, true)
-	s.bury(3)
+	s.addDeadLetters(3)
 	b.open(s.url + "/console/#/group?stream=orders&group=billing")
 	b.waitUntil("document.querySelectorAll('.inspect').length == 3")
-	s.bury(60)
+	s.addDeadLetters(60)
 	b.click(".discard")
 	b.waitForText("dialog", "63 dead letters")
-	s.bury(2)
+	s.addDeadLetters(2)
 	b.press("\t\r")
 	b.agree("65 dead letters", "\r") // Cancel has the focus
 	if got := decode[api.Group](t, s.want(200, "GET "+streams+"orders/groups/billing", "")).DeadLetters; got != 65 {

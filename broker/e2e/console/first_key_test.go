@@ -18,6 +18,7 @@ func TestFirstKeyInTheConsoleIsAnAdministrator(t *testing.T) {
 	s.want(200, "GET /v1/tenants", "", as(secret)...)
 	s.want(201, "POST "+tenant+"/keys", `{"name":"app"}`, as(secret)...)
 	b.click("#dismiss")
-	b.waitUntil("!(document.body.innerHTML + JSON.stringify([localStorage, sessionStorage, location.href])).includes(%q)",
+	b.waitUntil(
+		"!(document.body.innerHTML + JSON.stringify([localStorage, sessionStorage, location.href])).includes(%q)",
 		secret)
 }

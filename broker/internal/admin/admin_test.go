@@ -422,8 +422,10 @@ func FuzzStreamBody(f *testing.F) {
 			return
 		}
 		config, err := parseStreamConfig(&request)
-		if err == nil && (config.Shards < 1 || config.Shards > model.MaxShards || config.Retention.MaxAge < 0 || config.Retention.MaxSizeBytes < 0 ||
-			config.OnSlow == fanout.CatchUp && !config.Durable || config.Durable != (request.Durable == nil || *request.Durable)) {
+		if err == nil && (config.Shards < 1 || config.Shards > model.MaxShards || config.Retention.MaxAge < 0 ||
+			config.Retention.MaxSizeBytes < 0 ||
+			config.OnSlow == fanout.CatchUp && !config.Durable ||
+			config.Durable != (request.Durable == nil || *request.Durable)) {
 			t.Errorf("%s became %+v", body, config)
 		}
 	})

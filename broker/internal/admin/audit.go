@@ -37,7 +37,7 @@ func (s *Server) newAuditEvent(r *http.Request, action string) catalog.AuditEven
 type auditWriter struct {
 	http.ResponseWriter
 	isRead bool // the request changes nothing
-	// wasOnlyReviewed is set if review has answered the request, which withAudit then does not record.
+	// wasOnlyReviewed is set if review has sent the response, which withAudit then does not record.
 	wasOnlyReviewed bool
 	// errorStatus is the HTTP status of the error response, or 0 if there was no error.
 	errorStatus int

@@ -20,7 +20,8 @@ const firstAdministratorCommand = "felix key create NAME --role admin,operator"
 // endsAnonymousAccess reports whether c would turn authentication on for a caller that has no credential.
 func (s *Server) endsAnonymousAccess(r *http.Request, c *rbac.Change) bool {
 	credential := callerOf(r).credential
-	return s.config.FirstIdentityEnablesAuth && credential != nil && credential.IsAnonymous() && !c.IsQuota() && !c.Remove
+	return s.config.FirstIdentityEnablesAuth && credential != nil && credential.IsAnonymous() && !c.IsQuota() &&
+		!c.Remove
 }
 
 // createFirstIdentity is like applyRBACChange, but accepts only a key or a user, and grants it firstIdentityRoles.
@@ -33,7 +34,8 @@ func (s *Server) createFirstIdentity(r *http.Request, c rbac.Change) (revision u
 		principal = rbac.UserSubjectPrefix + c.User.Name
 	default:
 		return 0, fmt.Errorf("%w: this change would turn authentication on and lock you out; first create a key or "+
-			"a user and authenticate with it, or run on the broker's machine: %s", rbac.ErrConflict, firstAdministratorCommand)
+			"a user and authenticate with it, or run on the broker's machine: %s", rbac.ErrConflict,
+			firstAdministratorCommand)
 	}
 	access, tenant := &s.config.Catalog.Access, r.PathValue("tenant")
 	// A user must get its roles even if the caller disconnects.

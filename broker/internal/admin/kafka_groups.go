@@ -113,8 +113,8 @@ func (c *groupHandler) excludeRemovedOffsets(items []api.Group, contents []wal.S
 	return nil
 }
 
-// excludeHiddenLosses lowers the losses of Kafka groups by the markers, gaps and aborted records among the trimmed offsets.
-// It sends at most one request for each shard that has losses.
+// excludeHiddenLosses lowers the losses of Kafka groups by the markers, gaps and aborted records among the trimmed
+// offsets. It sends at most one request for each shard that has losses.
 func (c *groupHandler) excludeHiddenLosses(items []api.Group, contents []wal.ShardContents) error {
 	losing := make(map[uint32][]*api.GroupShard)
 	positions := make(map[uint32][]record.Offset)

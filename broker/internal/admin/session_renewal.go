@@ -50,7 +50,8 @@ func (s *Server) currentSession(r *http.Request, c *consoleSession, now time.Tim
 		return nil, fmt.Errorf("%v: %w", err, auth.ErrBusy)
 	}
 	defer release()
-	tokens, err := s.config.ProviderKeys.RefreshTokens(r.Context(), t.Issuers[c.AuthenticatedBy], c.providerRefreshToken)
+	tokens, err := s.config.ProviderKeys.RefreshTokens(r.Context(), t.Issuers[c.AuthenticatedBy],
+		c.providerRefreshToken)
 	var credentials auth.Request
 	var renewed *auth.Session
 	if err == nil {

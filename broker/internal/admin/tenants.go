@@ -56,7 +56,8 @@ func (s *Server) getNamespace(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) deleteNamespace(w http.ResponseWriter, r *http.Request) {
 	if s.reviewContainerRemoval(w, r) {
-		writeNoContent(w, s.config.Catalog.DeleteNamespace(r.Context(), r.PathValue("tenant"), r.PathValue("namespace")))
+		writeNoContent(w,
+			s.config.Catalog.DeleteNamespace(r.Context(), r.PathValue("tenant"), r.PathValue("namespace")))
 	}
 }
 

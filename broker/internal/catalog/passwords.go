@@ -33,8 +33,8 @@ const BackupKeyAdvice = "create a key with `(umask 077; openssl rand -hex 32 > b
 	"cluster and its backups, and start every broker with `--backup-key-file backup.key`, or with " +
 	"`--backup-key-file off` if backups need no passwords"
 
-// rejectFirstPassword returns an error if change gives a password to a user who has none. It allows a replacement, which
-// may be urgent.
+// rejectFirstPassword returns an error if change gives a password to a user who has none. It allows a replacement,
+// which may be urgent.
 func rejectFirstPassword(t *rbac.Tenant, change *rbac.Change) error {
 	if change.User == nil || change.Remove || len(t.Users[change.User.Name].Mechanisms()) > 0 {
 		return nil

@@ -20,8 +20,8 @@ func (st *State) MarkRolledBack(random uint64) {
 
 // newLayoutEntry returns the entry for a layout step. The entry of a recovery also ends the timeline, because the lost
 // entries of any lane can refer to objects. If the catalog's lane is recovered, the entry pauses retention too. If a
-// lane continues from one replica, it has the offset to which streams skip. No broker can thus apply the recovery without
-// its protection. The caller holds c.mu.
+// lane continues from one replica, it has the offset to which streams skip. No broker can thus apply the recovery
+// without its protection. The caller holds c.mu.
 func (c *Catalog) newLayoutEntry(step *placement.Step) *entry {
 	e := &entry{Op: opChangeLayout, LayoutStep: step}
 	e.UsedEpochs = c.state.usedEpochs(e) // A forced recovery bypasses prepareEntry.

@@ -126,7 +126,8 @@ func TestPublisherThatDoesNotReadDoesNotBlockTheCore(t *testing.T) {
 		waitFor(t, "the acks to fill the socket and the window", func() (isBlocked bool) {
 			f.onLoop(0, func(*core.Loop) {
 				// A reader that has filled the window waits until half of it is free, so it may never be full again.
-				isReaderHeld := serverStream.outbox.ackedPublishWindow.InFlight() > f.server.service.Limits().PublishWindow/2
+				inFlight := serverStream.outbox.ackedPublishWindow.InFlight()
+				isReaderHeld := inFlight > f.server.service.Limits().PublishWindow/2
 				isBlocked = serverStream.writer.writeBlocked && isReaderHeld
 			})
 			return isBlocked && isFull()

@@ -150,7 +150,8 @@ func checkNewHistory(t *testing.T, b *testBroker, oldID [16]byte, oldEpoch int32
 	wantGroupError(t, "a commit that skips nothing", c.commitInEpoch(start, oldEpoch), nil)
 	// A client goes back only to an offset below its position, and otherwise ends up at its reset policy.
 	divergence := c.endOfEpoch(epoch, oldEpoch).EndOffset
-	oldest := fetchedRecords(t, c.fetchByID(id, start))[0].Offset // follows a gap if the topic was created after a restore
+	// follows a gap if the topic was created after a restore
+	oldest := fetchedRecords(t, c.fetchByID(id, start))[0].Offset
 	if first := fetchedRecords(t, c.fetchByID(id, divergence))[0].Offset; divergence != 0 || first != oldest {
 		t.Errorf("the old epoch ends at %d, where Fetch returns offset %d; want 0 and %d", divergence, first, oldest)
 	}

@@ -55,7 +55,8 @@ func TestEveryGroupHasItsLagAndCompletions(t *testing.T) {
 		b.WriteMetrics(&text)
 		const labels = `{tenant="default",namespace="default",stream="orders",group="kafka:g65"} `
 		for metric, want := range map[string]int{"lag": 5, "completed_total": 3, "failed_total": 2} {
-			if line := fmt.Sprintln("felix_group_" + metric + labels + fmt.Sprint(want)); !strings.Contains(text.String(), line) {
+			line := fmt.Sprintln("felix_group_" + metric + labels + fmt.Sprint(want))
+			if !strings.Contains(text.String(), line) {
 				t.Errorf("the metrics lack the line %s", line)
 			}
 		}

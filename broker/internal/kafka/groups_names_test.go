@@ -121,7 +121,9 @@ func TestUsersOfOneGroupNameCannotReachEachOther(t *testing.T) {
 			}
 			// The worker's member ID is the name of its topic.
 			reader.do(consumerBeat("workers", "jobs", -1))
-			reader.do(&kmsg.ShareGroupHeartbeatRequest{Version: 1, GroupID: "workers", MemberID: "jobs", MemberEpoch: -1})
+			reader.do(&kmsg.ShareGroupHeartbeatRequest{
+				Version: 1, GroupID: "workers", MemberID: "jobs", MemberEpoch: -1,
+			})
 			manager := b.dialRawWithKey(b.createKey("manager", "group.manage stream:default/default/public"))
 			wantGroupError(t, "leave", reader.leave(), nil)
 			wantGroupError(t, "delete", newRawMember(manager, "workers").deleteGroup(), kerr.GroupAuthorizationFailed)
@@ -143,7 +145,8 @@ func TestTopicOfAGroupNameHasOneSetOfMembers(t *testing.T) {
 		t.Errorf("the consumers of the topic are %+v", members)
 	}
 	worker.expectHeartbeat(consumerJoin("workers", "both", "jobs", "public"), kerr.InconsistentGroupProtocol)
-	wantGroupError(t, "commit of an outsider", newRawMember(second, "workers").commit("jobs", 1, ""), kerr.UnknownMemberID)
+	wantGroupError(t, "commit of an outsider", newRawMember(second, "workers").commit("jobs", 1, ""),
+		kerr.UnknownMemberID)
 }
 
 func TestAmbiguousGroupNameIsNotDeleted(t *testing.T) {

@@ -20,7 +20,8 @@ func TestTopicRejectsTimestampsBeyondItsLimit(t *testing.T) {
 			produce := func(wantErrors, topic string, ahead time.Duration) {
 				t.Helper()
 				timestamps := []int64{1, time.Now().Add(ahead).UnixMilli(), -1}
-				batch := batchSpec{attributes: attributes, timestamps: timestamps}.encode("a", strings.Repeat("b", 9000), "")
+				batch := batchSpec{attributes: attributes, timestamps: timestamps}.encode("a",
+					strings.Repeat("b", 9000), "")
 				a.wantCodes(wantErrors, produceRequestFor(topic, batch))
 			}
 			produce("", "limited", time.Minute)

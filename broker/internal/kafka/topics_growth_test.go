@@ -21,7 +21,8 @@ func TestTopicIsNeverBothCompactedAndGrown(t *testing.T) {
 		a.want("grow the log", a.grow("log", 2), nil)
 		for _, a.validateOnly = range []bool{true, false} {
 			a.want("grow the table", a.grow("table", 2), kerr.InvalidRequest)
-			a.want("compact the log", a.alter("log", kmsg.IncrementalAlterConfigOpSet, "cleanup.policy=compact"), kerr.InvalidRequest)
+			a.want("compact the log", a.alter("log", kmsg.IncrementalAlterConfigOpSet, "cleanup.policy=compact"),
+				kerr.InvalidRequest)
 		}
 		if err := b.dialNative().GrowStream(t.Context(), "table", 2); !errors.Is(err, client.ErrInvalid) {
 			t.Errorf("GrowStream returned %v", err)

@@ -61,7 +61,8 @@ func testWorkQueueOnCompactedTopicSurvivesGrowthAndFailover(t *testing.T) {
 	memnet.Advance(10 * time.Second)
 	waitFor(t, "the lag of the survivors", hasExactLag)
 	// Only a topic whose compaction has ended can grow. Its removed offsets stay.
-	admin.want("end the compaction", admin.alter("orders", kmsg.IncrementalAlterConfigOpSet, "cleanup.policy=delete"), nil)
+	admin.want("end the compaction", admin.alter("orders", kmsg.IncrementalAlterConfigOpSet, "cleanup.policy=delete"),
+		nil)
 	must(t, native.GrowStream(ctx, "orders", 2))
 	must(t, brokers[leader].Close())
 	waitFor(t, "the same lag on the next leader", hasExactLag)

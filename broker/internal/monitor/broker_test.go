@@ -88,7 +88,8 @@ func TestPauseOfTheProcessCountsAsOneInterval(t *testing.T) {
 func BenchmarkSample10000Streams(b *testing.B) {
 	running, m := startBroker(b, broker.Config{})
 	for i := range 10_000 {
-		if err := running.CreateStream(b.Context(), broker.StreamConfig{Name: fmt.Sprint("s", i), InMemory: true}); err != nil {
+		if err := running.CreateStream(b.Context(),
+			broker.StreamConfig{Name: fmt.Sprint("s", i), InMemory: true}); err != nil {
 			b.Fatal(err)
 		}
 	}

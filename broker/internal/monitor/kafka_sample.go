@@ -37,7 +37,9 @@ func (s *trafficSampler) fetchKafkaGroups() ([]health.KafkaGroup, error) {
 }
 
 // sampleKafkaGroups returns the samples of the groups for the health rules, and puts their metrics into s.kafka.table.
-func (s *trafficSampler) sampleKafkaGroups(groups []health.KafkaGroup, shards sampledShards) (samples []subscriberSample) {
+func (s *trafficSampler) sampleKafkaGroups(
+	groups []health.KafkaGroup, shards sampledShards,
+) (samples []subscriberSample) {
 	previous := s.kafka
 	s.kafka = kafkaSampler{groupTable{}, map[groupID]*health.KafkaGroup{}, map[*shard.Shard]shardBounds{}}
 	countsByTenant := map[string]int{}
@@ -66,7 +68,9 @@ func (s *trafficSampler) sampleKafkaGroups(groups []health.KafkaGroup, shards sa
 
 // measure adds a group to k, with its lag in each shard and its progress since the previous sample. A group without
 // any offset is listed under the first shard. measure returns nil if this broker leads none of the group's shards.
-func (k *kafkaSampler) measure(g *health.KafkaGroup, shards []sampledShard, previous *kafkaSampler) (series *groupSeries) {
+func (k *kafkaSampler) measure(
+	g *health.KafkaGroup, shards []sampledShard, previous *kafkaSampler,
+) (series *groupSeries) {
 	id := groupID{g.StreamID, g.Name}
 	indexes := slices.Sorted(maps.Keys(g.Offsets))
 	if len(indexes) == 0 {

@@ -106,7 +106,8 @@ func (n *nativeGroups) update(
 			series.isFolded = series.isFolded || g.OtherShardsLag > 0
 			series.shards = append(series.shards, groupGauges{
 				shard: s, depth: lag + g.InFlight + g.AwaitingRedelivery + g.Delayed, lag: lag, delayed: g.Delayed,
-				keyBlocked: g.KeyBlocked, inFlight: g.InFlight, deadLetters: g.DeadLetters, oldestMicros: g.PositionAppendMicros,
+				keyBlocked: g.KeyBlocked, inFlight: g.InFlight, deadLetters: g.DeadLetters,
+				oldestMicros: g.PositionAppendMicros,
 			})
 		}
 	}

@@ -359,7 +359,9 @@ func (s *trafficSampler) ageOf(micros int64) health.Seconds {
 // sampleSubscribers measures the subscriptions and consumer groups of shards, and adds their
 // lag to the shards' streams. That includes a subscription whose shard has a new leader, as long as its client has
 // not read the end of the subscription.
-func (s *trafficSampler) sampleSubscribers(t *trafficSnapshot, shards sampledShards, kafkaGroups []health.KafkaGroup) error {
+func (s *trafficSampler) sampleSubscribers(
+	t *trafficSnapshot, shards sampledShards, kafkaGroups []health.KafkaGroup,
+) error {
 	samples := make([]subscriberSample, 0, len(s.subscriberHistories))
 	addSubscription := func(shard *shard.Shard, sub service.SubscriptionInfo, conn flx.SubscriberConn) {
 		sampled := shards.find(shard)
@@ -502,8 +504,8 @@ func (s *trafficSampler) needsTimestamp(sample *subscriberSample) bool {
 }
 
 // readMissingTimestamps finds the lagging subscribers for which the append time of the first unsent
-// record, or of the oldest unsettled record, is unknown, and reads that time from the log. It stops after timestampReadBudget, and
-// starts with the subscribers that have waited longest for such a read.
+// record, or of the oldest unsettled record, is unknown, and reads that time from the log. It stops after
+// timestampReadBudget, and starts with the subscribers that have waited longest for such a read.
 func (s *trafficSampler) readMissingTimestamps(samples []subscriberSample) {
 	var missing []*subscriberSample
 	for i := range samples {

@@ -18,7 +18,9 @@ func TestLossForecastUsesTheEarlierRetentionLimit(t *testing.T) {
 			Contents: wal.ShardContents{RecordCount: 500, Bytes: 50_000}, Retention: retention,
 		}}
 		stuck := health.Subscriber{LagRecords: 100, Lag: 20, PublishedRecordsPerSec: 10}
-		s := subscriberSample{Subscriber: stuck, subscriberHistory: new(subscriberHistory), shard: &sampledShard{sample: &sample}}
+		s := subscriberSample{
+			Subscriber: stuck, subscriberHistory: new(subscriberHistory), shard: &sampledShard{sample: &sample},
+		}
 		if s.forecastRetentionLoss(1); s.TimeToRetentionLoss != want || (s.RequiredRetentionBytes > 0) != (want == 90) {
 			t.Errorf("%+v: loses in %v, and needs %d bytes", retention, s.TimeToRetentionLoss, s.RequiredRetentionBytes)
 		}

@@ -119,7 +119,9 @@ func (t *leaseHolders) forget(holder leaseHolder, h holding) bool {
 // for the shards.
 func EndLeasesOfRemovedOffCore(h *shard.Host, now time.Duration, hasEnded func(identity []byte) bool) {
 	for _, holder := range serviceOf(h).leaseHolders.takeEnded(now, hasEnded) {
-		leave := &Member{Group: holder.group, MustExist: true, ForwardToLeader: true, Op: Leave, MemberID: holder.member}
+		leave := &Member{
+			Group: holder.group, MustExist: true, ForwardToLeader: true, Op: Leave, MemberID: holder.member,
+		}
 		_ = submitOffCore(holder.shard, leave) // fails only if the broker is stopping
 	}
 }
@@ -132,7 +134,9 @@ func mayLeaseLong(r Request) bool {
 	case *Settle:
 		return r.Op == Extend && r.Delay > maxUntrackedLease
 	case *SettleBatch:
-		return slices.ContainsFunc(r.Settlements, func(s Settlement) bool { return s.Op == Extend && s.Delay > maxUntrackedLease })
+		return slices.ContainsFunc(r.Settlements, func(s Settlement) bool {
+			return s.Op == Extend && s.Delay > maxUntrackedLease
+		})
 	}
 	return false
 }

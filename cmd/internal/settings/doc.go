@@ -13,8 +13,8 @@
 // # Adding a setting
 //
 // For a numeric setting, add a row with a Key to the table in broker/limits.go; this package needs
-// no change. For any other setting, add a row to buildSettings in settings.go, and to listKeys if it is a list. Then regenerate
-// docs/reference/settings.md:
+// no change. For any other setting, add a row to buildSettings in settings.go, and to listKeys if it is a list. Then
+// regenerate docs/reference/settings.md:
 //
 //	go test ./cmd/internal/settings -update
 //

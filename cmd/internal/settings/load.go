@@ -289,7 +289,8 @@ func unusedEnvWarnings(environ map[string]string) []string {
 
 // listKeys lists the settings that take several values.
 var listKeys = []string{
-	"accept_lost_lane", "auto_create", "cluster_peers", "core_cpus", "kafka_groups", "kafka_sasl_mechanisms", "kafka_tls",
+	"accept_lost_lane", "auto_create", "cluster_peers", "core_cpus", "kafka_groups", "kafka_sasl_mechanisms",
+	"kafka_tls",
 	"listener_ports", "oidc_algorithms", "profiling", "proxy_protocol_from", "tenant_publish_quotas", "tenant_quota",
 	"tier_upload",
 }

@@ -45,7 +45,8 @@ func resolvePath(text, baseDir string) (string, error) {
 
 // checkDataDir rejects an empty path, which would select a temporary directory, a list of directories and a URL.
 func checkDataDir(path, text string) error {
-	if strings.TrimSpace(text) == "" || (strings.Contains(text, ",") || strings.Contains(text, "://")) && isMissing(path) {
+	if strings.TrimSpace(text) == "" ||
+		(strings.Contains(text, ",") || strings.Contains(text, "://")) && isMissing(path) {
 		return errors.New("give one directory as a path; to use several disks, combine them into one volume")
 	}
 	return nil

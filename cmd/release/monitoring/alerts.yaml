@@ -305,7 +305,7 @@ groups:
             code: monitoring-gap
             severity: warning
           annotations:
-            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: run `felix doctor` on the broker that does not answer. For details, run `felix explain monitoring-gap`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: run `felix doctor` on the broker that does not respond. For details, run `felix explain monitoring-gap`.'
             runbook_url: docs/reference/problems.md#monitoring-gap
             summary: Some measurements of a running broker are missing
         - alert: FelixNodeDegraded

@@ -84,7 +84,8 @@ func (n *node) expectProblem(code health.Code, wantText string, limit time.Durat
 		"/live":   live == http.StatusOK,
 		"metrics": n.metricsReportProblem(code),
 		"log":     slices.ContainsFunc(n.logLines("problem begins"), func(l logLine) bool { return l.Code == code }),
-		"doctor":  doctorErr != nil && strings.Contains(string(doctor), string(code)) && strings.Contains(string(doctor), wantText),
+		"doctor": doctorErr != nil && strings.Contains(string(doctor), string(code)) &&
+			strings.Contains(string(doctor), wantText),
 		"top":     regexp.MustCompile(`(?m)^[●▲].*` + regexp.QuoteMeta(wantText)).MatchString(n.runShell("felix top --once")),
 		"console": strings.Contains(n.consoleProblemText(code), wantText),
 	} {

@@ -12,10 +12,10 @@
 // # Confirmation tokens
 //
 // A token has three parts. The identity is a hash of the affected objects and of the settings that the request
-// replaces. The extent is a hash of the offsets below which the request deletes, or of the dead letters that it selects.
-// The counts are those of the summary. A request passes if its identity and extent are unchanged and no count has grown,
-// so the progress of a consumer does not invalidate a token. A stream with a busy publisher would never pass, so a token
-// with only the identity confirms any amount. A client uses it after it has told its user so.
+// replaces. The extent is a hash of the offsets below which the request deletes, or of the dead letters that it
+// selects. The counts are those of the summary. A request passes if its identity and extent are unchanged and no count
+// has grown, so the progress of a consumer does not invalidate a token. A stream with a busy publisher would never
+// pass, so a token with only the identity confirms any amount. A client uses it after it has told its user so.
 //
 // A trim, a reset and a discard then act on exactly the offsets that were checked. The deletion of a whole object and a
 // new limit also cover the records that arrive between the check and the change of the catalog.
@@ -23,8 +23,8 @@
 // # Decisions
 //
 //   - A lower age limit counts the records that it deletes within a minute. Otherwise a limit of one second would look
-//     harmless for the jobs that were published just before. It also counts the delayed records that would expire before
-//     they are due, which a publish would have rejected under that limit.
+//     harmless for the jobs that were published just before. It also counts the delayed records that would expire
+//     before they are due, which a publish would have rejected under that limit.
 //   - The records that compaction by key would delete are not counted, because that needs all keys of the shard. The
 //     summary gives an upper limit.
 //   - A request without a token is executed. Programs state their intent with the request itself, and the published

@@ -172,7 +172,9 @@ func (t *Tally) AddCleanup(ctx context.Context, s *shard.Stream, current, next C
 func (t *Tally) AddPendingRetention(ctx context.Context, c *catalog.Catalog, configured model.Retention) error {
 	effective, isPaused := c.StreamDefaults().Retention, c.IsRetentionPaused()
 	t.Identify(configured)
-	streams := slices.DeleteFunc(slices.Collect(c.Streams.Each), func(s *shard.Stream) bool { return !s.Config.Durable })
+	streams := slices.DeleteFunc(slices.Collect(c.Streams.Each), func(s *shard.Stream) bool {
+		return !s.Config.Durable
+	})
 	return forEach(ctx, streams, func(ctx context.Context, _ int, s *shard.Stream) error {
 		var current Cleanup
 		if !isPaused {

@@ -74,7 +74,8 @@ func (c *copier) addTieredRecords(ctx context.Context) error {
 		for i := range f.snapshot.Shards {
 			log := &f.snapshot.Shards[i]
 			if err := c.makeLocal(ctx, log, f.tierDirectories[log.ID]); err != nil {
-				return fmt.Errorf("back up the tiered records of %s: %w; to back up all other data, add --without-tiered",
+				return fmt.Errorf(
+					"back up the tiered records of %s: %w; to back up all other data, add --without-tiered",
 					c.state.LogShardName(log.ID), err)
 			}
 		}

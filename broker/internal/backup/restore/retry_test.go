@@ -12,7 +12,9 @@ import (
 )
 
 func TestFirstRequestWaitsOnlyForAProxy(t *testing.T) {
-	for cause, want := range map[error]error{objstore.ErrForeignResponse: nil, storetest.ErrInjected: storetest.ErrInjected} {
+	for cause, want := range map[error]error{
+		objstore.ErrForeignResponse: nil, storetest.ErrInjected: storetest.ErrInjected,
+	} {
 		synctest.Test(t, func(t *testing.T) {
 			store, start := storetest.Wrap(storetest.NewMemory(time.Now)), time.Now()
 			store.Intercept(func(context.Context, storetest.Op, string) error {

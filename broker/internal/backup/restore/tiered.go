@@ -28,8 +28,8 @@ type tieredShard struct {
 	lost    record.Offset // the number of records that were lost before their upload
 }
 
-// checkTieredObjects sets b.MissingObjects and b.MissingRecords, and adds notes about them. The lanes must have been read.
-// It fails if the store does not respond. It downloads the objects only if readsContent is set.
+// checkTieredObjects sets b.MissingObjects and b.MissingRecords, and adds notes about them. The lanes must have been
+// read. It fails if the store does not respond. It downloads the objects only if readsContent is set.
 func (b *Backup) checkTieredObjects(ctx context.Context, readsContent bool) error {
 	if b.store == nil {
 		b.countMissingRecords(nil)

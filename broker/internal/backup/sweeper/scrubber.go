@@ -156,7 +156,8 @@ func (s *scrubStep) scrubShards(ctx context.Context) error {
 			continue
 		}
 		if order > 0 {
-			// The end is fixed, because a shard that grows faster than the scrubber reads would otherwise keep it forever.
+			// The end is fixed, because a shard that grows faster than the scrubber reads would otherwise keep it
+			// forever.
 			s.position.Stream, s.position.Shard, _ = model.ParseStorageID(id)
 			s.position.From, s.position.To = uint64(start), uint64(directory.End())
 		}

@@ -53,8 +53,8 @@ func (info BatchInfo) Mark(b *wal.Batch) {
 	b.IsMarker = info.Decision != Undecided
 }
 
-// MarkGap makes b the marker that skips the offsets from b.Base up to end. It is a commit marker of the producer 0, which
-// no transaction has.
+// MarkGap makes b the marker that skips the offsets from b.Base up to end. It is a commit marker of the producer 0,
+// which no transaction has.
 func MarkGap(b *wal.Batch, end record.Offset) {
 	b.SetGap(end)
 	BatchInfo{Decision: Commit}.Mark(b)

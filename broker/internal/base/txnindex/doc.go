@@ -14,8 +14,8 @@
 //
 // # Gaps
 //
-// The offsets that a shard skips after a restore are those of one marker, which belongs to no transaction (txn.MarkGap).
-// They are hidden like those of any marker, and hold readers back until that marker is committed.
+// The offsets that a shard skips after a restore are those of one marker, which belongs to no transaction
+// (txn.MarkGap). They are hidden like those of any marker, and hold readers back until that marker is committed.
 //
 // # Invariants
 //

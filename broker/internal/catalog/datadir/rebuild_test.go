@@ -20,7 +20,8 @@ func TestRebuildRejectsNewerCatalogWithoutVersionMarker(t *testing.T) {
 	if _, err := writeJournal(d.MetaPath(JournalFile), slices.Values(entries)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := RebuildCatalog(d.path, compat.Supported(), false, time.Now); !errors.As(err, new(*compat.IncompatibleError)) {
+	_, err := RebuildCatalog(d.path, compat.Supported(), false, time.Now)
+	if !errors.As(err, new(*compat.IncompatibleError)) {
 		t.Errorf("got %v, want an error about the version", err)
 	}
 	entries = append(entries, []byte(`{"revision":2,"op":"later"}`))

@@ -84,7 +84,8 @@ func (c *Coordinator) Groups(matches func(Key) bool) (list []Summary) {
 }
 
 // List returns the groups of a namespace that this broker coordinates and that the client may use, sorted by
-// name. A name occurs at most once for each protocol. callerFor returns the client's permissions for the named group. The only error is ErrLoading.
+// name. A name occurs at most once for each protocol. callerFor returns the client's permissions for the named group.
+// The only error is ErrLoading.
 func (c *Coordinator) List(
 	ctx context.Context, tenant, namespace string, callerFor func(group string) Caller,
 ) (list []Summary, err error) {
@@ -117,7 +118,8 @@ func (c *Coordinator) List(
 		t.mu.Unlock()
 	}
 	sortSummaries(list)
-	return slices.CompactFunc(list, func(a, b Summary) bool { return a.Name == b.Name && a.Protocol == b.Protocol }), nil
+	return slices.CompactFunc(list,
+		func(a, b Summary) bool { return a.Name == b.Name && a.Protocol == b.Protocol }), nil
 }
 
 // checkDeletion returns an error unless the caller may delete the root g with all its subgroups. It also returns the

@@ -182,7 +182,8 @@ func (c *Coordinator) regexOf(ctx context.Context, caller Caller, h *consumer.He
 	case h.MemberEpoch <= consumer.JoinEpoch:
 		return "", nil
 	}
-	err = c.withSubgroup(ctx, caller, selector{protocol: Consumer, memberID: h.MemberID}, existing, func(g *group) error {
+	member := selector{protocol: Consumer, memberID: h.MemberID}
+	err = c.withSubgroup(ctx, caller, member, existing, func(g *group) error {
 		if m, isConsumer := g.members.(*consumerMembership); isConsumer {
 			regex = m.Regex(h.MemberID)
 		}

@@ -17,8 +17,8 @@
 //
 // A name is shared by a whole namespace, but native permissions apply to single topics. If a name had one membership, a
 // reader of any topic could occupy it and lock out the consumers of another topic. A name therefore has several
-// subgroups, each with its own membership, protocol and generation (subgroups.go). Normally, only the first exists. It is
-// the root, and holds the offsets of all subgroups, which are authorized topic by topic.
+// subgroups, each with its own membership, protocol and generation (subgroups.go). Normally, only the first exists. It
+// is the root, and holds the offsets of all subgroups, which are authorized topic by topic.
 //
 // A request goes to the subgroup that uses one of its topics, or else to the subgroup of its member. A new member with
 // other topics joins the subgroup that its principal has started, or else a vacant or new subgroup. The clients of one
@@ -39,8 +39,8 @@
 // # Retention
 //
 // A group without an offset follows its reset policy, and by default skips all unread records. An offset therefore
-// expires only when it is older than Settings.OffsetRetention and also precedes the start of its partition, where it has
-// the same effect as no offset (retention.go). The offset of a group that has read everything thus stays.
+// expires only when it is older than Settings.OffsetRetention and also precedes the start of its partition, where it
+// has the same effect as no offset (retention.go). The offset of a group that has read everything thus stays.
 //
 // Tools leave groups with random names behind. At the tenant's quota of groups, a new Kafka group or native group
 // therefore replaces the group that has been idle longest on the same broker (eviction.go). Near the limits on memory

@@ -80,8 +80,8 @@ func (g *group) isShareGroupInUse() bool {
 	return isShare && (m.MemberCount() > 0 || m.HasLastingState())
 }
 
-// withShareGroup is like withSubgroup for a share group. A group of another protocol that has neither members nor offsets
-// counts as missing, and is replaced if a is creating.
+// withShareGroup is like withSubgroup for a share group. A group of another protocol that has neither members nor
+// offsets counts as missing, and is replaced if a is creating.
 func (c *Coordinator) withShareGroup(
 	ctx context.Context, caller Caller, s selector, a access, operation func(*group, *share.Group) error,
 ) error {
@@ -253,7 +253,9 @@ func (c *Coordinator) serveSettings(ctx context.Context, q settingsRequest) (set
 }
 
 // callSettings sends a request to the group's coordinator, and waits for its response.
-func (c *Coordinator) callSettings(ctx context.Context, caller Caller, changes map[string]string) (ShareSettings, error) {
+func (c *Coordinator) callSettings(
+	ctx context.Context, caller Caller, changes map[string]string,
+) (ShareSettings, error) {
 	s, err := c.Locate(ctx, caller.Key)
 	if err != nil {
 		return ShareSettings{}, err

@@ -27,7 +27,8 @@ type selector struct {
 	memberID string
 	topics   []string // that the request subscribes to or commits
 	isOpaque bool     // the request is a join with unknown topics, such as that of a Connect worker
-	// checksOwnTopics spares the caller the permission for the topics of other members. The operation must authorize it.
+	// checksOwnTopics spares the caller the permission for the topics of other members. The operation must authorize
+	// it.
 	checksOwnTopics bool
 }
 
@@ -231,7 +232,8 @@ func (g *group) validateCommit(caller Caller, sender Sender, commits []Commit) e
 	return selected.members.validateCommit(g.now(), sender, commits)
 }
 
-// validateFetch returns nil if the sender may read the offsets of the root g. Only the consumer protocol names a member.
+// validateFetch returns nil if the sender may read the offsets of the root g. Only the consumer protocol names a
+// member.
 func (g *group) validateFetch(caller Caller, sender Sender) error {
 	if sender.MemberID == "" && sender.Generation < 0 {
 		return nil

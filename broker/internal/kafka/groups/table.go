@@ -89,8 +89,8 @@ const (
 	paced access = 4
 )
 
-// withGroup calls authorizeName, runs operation on the root with the table locked, and stores the changes. It returns the
-// operation's error after the changes and the group's membership are committed. An error also waits for a quorum.
+// withGroup calls authorizeName, runs operation on the root with the table locked, and stores the changes. It returns
+// the operation's error after the changes and the group's membership are committed. An error also waits for a quorum.
 func (c *Coordinator) withGroup(ctx context.Context, caller Caller, a access, operation func(*group) error) error {
 	t, err := c.lockWithinWriteRate(ctx, caller.Key, a)
 	if err != nil {

@@ -72,7 +72,8 @@ func TestResponseOfAProxyProvesNothing(t *testing.T) {
 func TestStoreStatesThatAnObjectEndsBeforeTheRange(t *testing.T) {
 	for _, store := range openClouds(t, func(w http.ResponseWriter, r *http.Request) {
 		w.Header().Set("X-Ms-Error-Code", "InvalidRange")
-		respond(http.StatusRequestedRangeNotSatisfiable, "application/xml", "<Error><Code>InvalidRange</Code></Error>")(w, r)
+		respond(http.StatusRequestedRangeNotSatisfiable, "application/xml",
+			"<Error><Code>InvalidRange</Code></Error>")(w, r)
 	}) {
 		if got, err := store.Get(t.Context(), "key", 5, 1); len(got) > 0 || err != nil {
 			t.Errorf("%s: got %q, %v", store.Location(), got, err)

@@ -40,8 +40,8 @@ func (t StoreTransport) RoundTrip(request *http.Request) (*http.Response, error)
 	return response, nil
 }
 
-// isForeign reports whether a response lacks what both S3 and Azure Blob Storage send. It does not rely on their request
-// IDs, which some compatible servers omit.
+// isForeign reports whether a response lacks what both S3 and Azure Blob Storage send. It does not rely on their
+// request IDs, which some compatible servers omit.
 func isForeign(request *http.Request, response *http.Response, body *xml.Decoder) bool {
 	status, header := response.StatusCode, response.Header
 	switch {

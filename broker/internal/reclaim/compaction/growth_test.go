@@ -52,7 +52,8 @@ func (tb *table) allRecords() (records []string) {
 	return records
 }
 
-// No clock can tell which of a key's records in two shards is the latest, and a tombstone may be all that hides a value.
+// No clock can tell which of a key's records in two shards is the latest, and a tombstone may be all that hides a
+// value.
 func TestGrownStreamKeepsTheLastRecordOfAKeyInEachShard(t *testing.T) {
 	keys := movedKeys(3)
 	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
@@ -92,8 +93,36 @@ func TestRetentionUncoversNoValueOfAnEarlierShard(t *testing.T) {
 	}
 	stream := tb.shard.Stream()
 	tb.Advance(14 * time.Hour)
-	stream.SetSettings(model.Settings{Compaction: tb.settings, Retention: model.Retention{MaxAge: day, MaxSizeBytes: 16 << 10}})
+	stream.SetSettings(model.Settings{
+		Compaction: tb.settings, Retention: model.Retention{MaxAge: day, MaxSizeBytes: 16 << 10},
+	})
 	shardtest.Check(t, "error", stream.ApplyRetention(t.Context()), nil)
 	tb.awaitOffsets("[1]")
 	shardtest.Check(t, "has the tombstone", slices.Contains(tb.allRecords(), keys[0]+"="), true)
+}
+
+// The tombstones of a grown stream never expire, so their age must not start a pass.
+func TestUnchangedShardsAreNotReadAgain(t *testing.T) {
+	keys := movedKeys(2)
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
+	tb.route(1, keys[0], "old")
+	tb.grow(2)
+	tb.route(2, keys[1], "")
+	tb.compactAll()
+	before := tb.cleaner.Counters.ReadBytes.Load()
+	for range 200 {
+		tb.Advance(24 * time.Hour)
+		tb.On(tb.shard, func(*core.Loop) {})
+	}
+	shardtest.Check(t, "bytes read", tb.cleaner.Counters.ReadBytes.Load(), before)
+}
+
+func TestPauseKeepsSupersededValues(t *testing.T) {
+	tb := newTable(t, model.Compaction{Policy: model.CleanupCompact}, 1<<20)
+	tb.Hosts[0].IsRetentionPaused.Store(true)
+	tb.route(1, "key", "old")
+	tb.route(1, "key", "new")
+	shardtest.Check(t, "records during the pause", fmt.Sprint(tb.compactAll()), "[key=new key=old]")
+	tb.Hosts[0].IsRetentionPaused.Store(false)
+	shardtest.Check(t, "records after the pause", fmt.Sprint(tb.compactAll()), "[key=new]")
 }

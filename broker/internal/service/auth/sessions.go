@@ -328,7 +328,9 @@ func (a *Sessions) GrantsOfForwardedIdentity(encoded []byte) (*rbac.Grants, erro
 func (a *Sessions) HasEnded(encoded []byte) (hasEnded bool) {
 	var c forwardedIdentity
 	if json.Unmarshal(encoded, &c) == nil && !c.IsRoot {
-		a.viewTenant(c.Tenant, func(t *rbac.Tenant) { hasEnded = t.HasEnded(c.Principal, c.AuthenticatedBy, c.TenantRevision) })
+		a.viewTenant(c.Tenant, func(t *rbac.Tenant) {
+			hasEnded = t.HasEnded(c.Principal, c.AuthenticatedBy, c.TenantRevision)
+		})
 	}
 	return hasEnded
 }

@@ -23,8 +23,8 @@ type Source interface {
 	WAL() *wal.Lane
 	// FirstOffset returns the offset at which the shard's records began.
 	FirstOffset() record.Offset
-	// NextOffset returns the offset of the next record of a log that ends at end. It exceeds end while the shard has yet
-	// to write a gap, in which readers may already wait.
+	// NextOffset returns the offset of the next record of a log that ends at end. It exceeds end while the shard has
+	// yet to write a gap, in which readers may already wait.
 	NextOffset(end record.Offset) record.Offset
 	// RemovalErr returns fanout.ErrDeleted if the stream was deleted, model.ErrNotLeader if the shard has moved,
 	// and otherwise nil. In the first two cases the lane may delete the log at any time, which then looks empty.

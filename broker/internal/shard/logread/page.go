@@ -69,7 +69,8 @@ func (log Log) ReadPage(
 	if from < stored.Start && view.SkipHidden(from) >= stored.Start {
 		stored.Start = from // the reader has missed no record
 	}
-	if err := cmp.Or(log.RemovalErr(), view.Err(), checkOffset(from, stored.Start, log.NextOffset(stored.End))); err != nil {
+	if err := cmp.Or(log.RemovalErr(), view.Err(),
+		checkOffset(from, stored.Start, log.NextOffset(stored.End))); err != nil {
 		return nil, from, err
 	}
 	end = min(cmp.Or(end, stored.End), view.StableEnd(stored.End))

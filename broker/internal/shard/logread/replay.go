@@ -74,8 +74,9 @@ func (rs *Replays) finish(l *core.Loop, r *replay, frames []*fanout.Frame, err e
 
 // EncodeFrames reads records in [from, to) from a durable log, and encodes them as at least one frame. The frames
 // report hidden offsets and those that compaction by key has removed. If the read ends with such offsets, the last frame
-// has no records. An expired tombstone that the reader may need is reported as lost, and there are no frames if compaction
-// has interfered with the read. The caller must have a turn. It blocks on the disk, and has the errors of TryRead.
+// has no records. An expired tombstone that the reader may need is reported as lost, and there are no frames if
+// compaction has interfered with the read. The caller must have a turn. It blocks on the disk, and has the errors of
+// TryRead.
 func (log Log) EncodeFrames(
 	from, to record.Offset, format fanout.Format, maxFrames, maxBytes int,
 ) ([]*fanout.Frame, error) {

@@ -299,7 +299,8 @@ func (a *app) readStream(c *client.Client, s *stream, shards int) replay {
 	return p
 }
 
-// minRestoreGap is below the number of offsets that the first restore of a stream skips, and above the records of a trial.
+// minRestoreGap is below the number of offsets that the first restore of a stream skips, and above the records of a
+// trial.
 const minRestoreGap = 1 << 31
 
 // readShard observes all records of a durable shard, adds them to p, and returns their extent.

@@ -65,8 +65,10 @@ func (c *Cache) requestTokens(
 		return none, err
 	}
 	token, err := request(ctx, client)
-	if rejection, ok := errors.AsType[*oauth2.RetrieveError](err); ok && rejection.Response.StatusCode <= http.StatusForbidden {
-		return none, fmt.Errorf("issuer %q rejected the code (%.40q); sign in again, or check that %q is a public client",
+	rejection, ok := errors.AsType[*oauth2.RetrieveError](err)
+	if ok && rejection.Response.StatusCode <= http.StatusForbidden {
+		return none, fmt.Errorf(
+			"issuer %q rejected the code (%.40q); sign in again, or check that %q is a public client",
 			f.Issuer.URL, rejection.ErrorCode, client.ClientID)
 	} else if err != nil || len(token.RefreshToken) > rbac.MaxTokenBytes {
 		return none, fmt.Errorf("issuer %q %w and did not return a token; try again, or use an API key",
