@@ -32,8 +32,8 @@ func (f *fixture) publishJobs(count int) {
 	f.mustRun(lines.String(), "pub", "jobs")
 }
 
-// buryJobs turns records of the group mail into dead letters.
-func (f *fixture) buryJobs(count int) {
+// deadLetterJobs turns records of the group mail into dead letters.
+func (f *fixture) deadLetterJobs(count int) {
 	c, err := client.Dial(f.t.Context(), f.broker.Addr().String(), client.WithCAFile(f.broker.CAFile()))
 	must(f.t, err)
 	defer c.Close()
@@ -125,7 +125,7 @@ func TestConfirmationCountsOnlyWhatIsLost(t *testing.T) {
 	u := newUser(t, f.environ...)
 	f.publishJobs(10)
 	u.run(exitOK, "group create jobs mail")
-	f.buryJobs(4)
+	f.deadLetterJobs(4)
 	u.run(exitOK, "group create jobs late --from latest")
 	wantAll(t, u.run(exitUsage, "stream trim jobs --before 7"), "7 records; 3 are unread or unfinished (group mail: 3)")
 	wantAll(t, u.run(exitUsage, "stream set jobs --retention-settled late"), "10 records; 6 are unread or unfinished")
@@ -171,10 +171,10 @@ func TestConfirmationAppliesOnlyToWhatItHasShown(t *testing.T) {
 	})
 	t.Run("dead letters", func(t *testing.T) {
 		f := newQueueFixture(t)
-		f.buryJobs(3)
+		f.deadLetterJobs(3)
 		const command = "group dead-letters discard jobs mail --all"
 		out := f.answer(exitFailure, command, func() string {
-			f.buryJobs(60)
+			f.deadLetterJobs(60)
 			return "mail"
 		})
 		wantAll(t, out, " 3 dead letters", " 63 dead letters")
