@@ -205,6 +205,17 @@ broker/api:            broker/rbac broker/health
                                  ~reclaim/compaction ~reclaim/tiering ~service ~flx ~kafka/groups ~kafka
 ~tests/requestfuzz:
 ~tests/frozen:
+~tests/sim:                      ~backup/continuous ~backup/cut ~backup/sweeper ~base/clocks ~base/model ~base/quota
+                                 ~base/txn ~cache ~catalog ~cluster ~cluster/balancer ~cluster/mover ~flx ~kafka
+                                 ~kafka/groups ~objstore/bucket ~objstore/storetest ~objstore/tier ~objstore/tiercache
+                                 ~queue ~queue/queuestate ~queue/queuetest ~reclaim/compaction ~reclaim/tiering ~service
+                                 ~service/auth ~shard ~shard/logread ~transaction/coordinator ~transaction/participant
+                                 client core core/pace fanout netio netio/kafkabatch netio/memnet netio/sockets
+                                 replicate replicate/peer replicate/placement wal wal/faultfs wal/record
+~tests/sim/clocks:
+~tests/sim/moves:
+~tests/sim/replication:
+~tests/sim/workloads:
 ~tests/age:
 broker/unstable:                 affinity/platform netio ~base/model ~catalog ~catalog/datadir ~service ~kafka
 broker:                          affinity/platform affinity affinity/machine core/pace core/compat core wal/record wal
@@ -254,7 +265,7 @@ docs:
 // clockAllowed lists the packages that may read the clock. Other packages receive a clock as an
 // argument. A name that ends in "/..." includes all packages below it.
 const clockAllowed = "core/await broker/internal/shard/shardtest netio/memnet broker client/... perf/... cmd/... " +
-	"broker/internal/objstore/storetest"
+	"broker/internal/objstore/storetest broker/internal/tests/sim"
 
 // repositoryRoot is the root of the module, relative to this package.
 const repositoryRoot = ".."

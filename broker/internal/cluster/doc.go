@@ -3,7 +3,7 @@
 //
 // Consensus is in package replicate, placement decisions are in replicate/placement, and serving is in
 // broker/internal/shard. The caller supplies the network, the clocks and the file system, so the
-// simulation in this package's tests runs the production code. Start reading at Node.reconcile.
+// simulator in broker/internal/tests/sim runs the production code. Start reading at Node.reconcile.
 // stepdown.go decides when a leader transfers leadership.
 //
 // # Parts

@@ -110,7 +110,7 @@ func expectAnomalies(sc *scenario.Run, run func(environmentEntry string, attempt
 }
 
 func findBugsInSimulator(sc *scenario.Run) {
-	simulator := buildWithBugs(sc, "./broker/internal/cluster", "test", "-c", "-vet=off")
+	simulator := buildWithBugs(sc, "./broker/internal/tests/sim/workloads", "test", "-c", "-vet=off")
 	expectAnomalies(sc, func(environmentEntry string, attempt int) string {
 		cmd := exec.CommandContext(sc.Context(), simulator,
 			"-test.run=TransactionsUnderRandomFaults", "-seeds=1", fmt.Sprint("-seed=", attempt))

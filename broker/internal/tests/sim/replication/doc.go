@@ -1,0 +1,3 @@
+// Package replication has the simulator's scenarios for elections, repair, recovery, slow nodes and links, and
+// upgrades.
+package replication
