@@ -11,27 +11,6 @@ import (
 	"felix/core/golden"
 )
 
-// TestDocumentsMatchRecordedSession checks that the text between the markers in each page
-// equals the same part of the recorded benchmark report.
-func TestDocumentsMatchRecordedSession(t *testing.T) {
-	page, err := os.ReadFile("results/session.md")
-	if err != nil {
-		t.Fatalf("%v; go run -C perf/harness ./compare nats records a session", err)
-	}
-	for file, marker := range map[string]string{
-		"../docs/getting-started/performance.md": "peers",
-		"results/nats.md":                        "pairs",
-	} {
-		text, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		before, _, after := cut(t, file, string(text), marker)
-		_, want, _ := cut(t, "the page", string(page), marker)
-		golden.Check(t, file, before+want+after)
-	}
-}
-
 // A sustainedResult is a line of results/sustained.jsonl.
 type sustainedResult struct {
 	Row, System, Problem string

@@ -446,7 +446,7 @@
 //   - The random salt prevents a payload from being mistaken for a group when a scan searches for
 //     the next header after corruption. A publisher could guess the epoch alone.
 //   - Writes are buffered and synced with fdatasync, because readers share the page cache.
-//     O_DIRECT was no faster, and saved at most 14 % of a cluster's CPU time (perf/results/pinning.md).
+//     O_DIRECT was no faster, and saved at most 14 % of a cluster's CPU time. RWF_DSYNC saved nothing.
 //   - The writer starts the writeback of unsynced groups every 2 MiB, so that the device works while the lane
 //     does, and a periodic sync or a segment roll stops the lane only briefly. Throughput with periodic syncs and
 //     4 KiB records rose by 15 and 35 % in two pairs of runs (2 busy vCPUs, 2026-12-29).

@@ -19,7 +19,7 @@ import (
 
 var debian = flag.String("debian", "", "Debian root file system to install -dist in; created with mmdebstrap if missing")
 
-// maxImageBytes limits the size of the container image. perf/results/operations.md explains its growth.
+// maxImageBytes limits the size of the container image. It has 16.6 MB, of which the clients for S3 and Azure take 1.15.
 const maxImageBytes = 17_000_000
 
 type object = map[string]any

@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"strings"
 
-	"felix/perf/harness/internal/results"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
@@ -65,19 +64,14 @@ func (f baselineMetric) compare(r run, current, old string) {
 	r.Logf("%s: all rounds: %.3g", f.name, sides)
 	got, base := scenario.Median(sides[0]), scenario.Median(sides[1])
 	r.report(f.label, "%s", against(fmt.Sprintf("%.4g", got), fmt.Sprintf("%.4g", base), got/base))
-	result := results.Result{Row: "baseline/" + f.name, Label: f.label, System: "felix",
-		Values: results.Values{results.Current: got, results.Baseline: base}}
 	slowdown := got / base
 	if f.higherIsBetter {
 		slowdown = base / got
 	}
-	if !scenario.Differ(sides[0], sides[1]) {
-		result.Note = "no clear difference"
-	} else if slowdown > maxSlowdown {
+	if scenario.Differ(sides[0], sides[1]) && slowdown > maxSlowdown {
 		r.MissTarget(f.name, "%s: %.4g, against %.4g at %s", f.label, got, base, baselineRevision)
 	}
-	recorder.Append(r.Run, result)
-	if dir := recorder.ProfilePath(result.Row); dir != "" {
+	if dir := recorder.ProfilePath("baseline/" + f.name); dir != "" {
 		f.measure(r, current, "--profile", dir)
 	}
 }

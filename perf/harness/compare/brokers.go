@@ -7,8 +7,6 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
@@ -99,19 +97,6 @@ func (d deployment) cpuTime(r run) (total time.Duration) {
 		total += r.CPUTime(pid)
 	}
 	return total
-}
-
-// awaitIdle flushes the page cache, and waits for up to 2 s until the brokers use less than 10 % of a CPU.
-func (d deployment) awaitIdle(r run) {
-	const interval = 100 * time.Millisecond
-	for range 20 {
-		before := d.cpuTime(r)
-		unix.Sync()
-		<-time.After(interval)
-		if d.cpuTime(r)-before < interval/10 {
-			return
-		}
-	}
 }
 
 // measureOnNewBroker runs config on a new felix process. It repeats a void run, and ends the scenario after the third.

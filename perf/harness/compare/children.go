@@ -28,11 +28,7 @@ import (
 // children maps the first command-line argument to a server. The program runs itself with one of these
 // arguments to get a server in a separate process.
 var children = map[string]func(ctx context.Context, s serverFlags) error{
-	"serve-limits": serveMinimalBroker,
-	"serve-nats":   serveNATS,
-	"serve-subscribers": func(ctx context.Context, _ serverFlags) error {
-		return load.ServeSubscribers(ctx, os.Stdin, os.Stdout)
-	},
+	"serve-nats": serveNATS,
 }
 
 // runChildIfRequested runs this process as a server and exits, if the first argument names a server.

@@ -1,78 +1,67 @@
-// Compare measures the speed of felix against other commits, against Kafka and NATS, and against the limits
-// of the machine. It needs an idle Linux machine. -h lists all scenarios and their flags.
+// Compare measures the speed of felix against other commits, Kafka and NATS. It needs an idle Linux machine. -h lists
+// all scenarios and their flags, and perf/results/README.md has the current figures.
 //
 //	go run -C perf/harness ./compare -old HEAD~1                  the scenario workloads; 15 minutes
 //	go run -C perf/harness ./compare -old HEAD~1 -only Lone -runs 20
 //	go run -C perf/harness ./compare baseline                     four metrics against a fixed commit
-//	go run -C perf/harness ./compare -old HEAD~1 cores            pinned and default mode
-//	go run -C perf/harness ./compare -old HEAD~1 everyday         their CPU time at moderate rates
-//	go run -C perf/harness ./compare groups                       key order, delays and message IDs
-//	go run -C perf/harness ./compare -kafka-lib /opt/kafka/libs kafka
-//	go run -C perf/harness ./compare nats
+//	go run -C perf/harness ./compare -kafka-lib DIR sustained     felix, Kafka and NATS at fixed rates
 //	go run -C perf/harness ./compare -only cpu/ network/degraded  as root: one broker of three lacks CPU time
 //
 // # What the scenarios share
 //
-// brokers.go starts felix, NATS and Apache Kafka, and run.go selects cases, compares and reports. The other
-// files are named after their scenarios. The sides of a comparison take turns in an order that rotates between
-// rounds, so that changes in the machine's speed affect all sides alike. A warm-up round is discarded, and the
-// results are medians.
+// brokers.go starts felix, NATS and Apache Kafka, and run.go selects cases and reports. The sides of a comparison take
+// turns in an order that rotates between rounds, so that changes in the machine's speed affect all sides alike. A
+// warm-up round is discarded, and the results are medians.
 //
-// The program ends with one table of results and their targets. A missed target fails only the scenario
-// baseline. Any scenario fails if a measurement cannot be made. workloads and cluster produce Go's benchmark
-// format instead of table rows.
+// The program ends with one table of results and their targets. A missed target fails only the scenario baseline. Any
+// scenario fails if a measurement cannot be made. The scenario sustained appends to the file of -results, from which
+// the scenario report writes tables and a chart.
 //
-// The scenarios sustained, empty, fio, large-batches, queue-scaling, baseline, kafka/apache and kafka/felix append
-// to the file of -results, from which the scenario report writes tables and a chart. perf/results/sustained.md
-// gives their commands and their method.
+// Kafka needs Java 25 and the jars of a broker, which this command downloads:
+//
+//	mvn -f client/interop/kafka/drivers/java/pom.xml dependency:copy-dependencies -DoutputDirectory=DIR
 //
 // # The scenarios in network/
 //
-// Each case has a testbed (network.go), whose hosts are network namespaces of package links. The brokers are child
-// processes in those namespaces. The clients run in this process, and open their sockets in a namespace.
-// perf/results/networks.md lists the cases and explains the method. A scenario fails if felix loses or duplicates a
-// durable record. A program that is killed during a fault leaves its cgroup or its frozen file system behind, whereas
-// an interrupted program removes them.
+// They need root, TUN and loop devices, iproute2, util-linux and e2fsprogs. Each case has a testbed (network.go), whose
+// hosts are network namespaces of package links, so the kernel's TCP reacts to delay and loss as on a real path. A round
+// trip takes 2 ms unless the case changes it, and a rate limit has a queue of 100 ms. The brokers are child processes
+// in those namespaces. The clients run in this process, and open their sockets in a namespace.
 //
-// # The scenario nats
+// A scenario fails if felix loses or duplicates a durable record. A program that is killed during a fault leaves its
+// cgroup or its frozen file system behind, whereas an interrupted program removes them.
 //
-// perf/results/nats.md explains the method and the differences between the guarantees of the two brokers.
-// The scenario rewrites three files after each round, so an interrupted session still leaves results:
+// With a degraded broker, the load is 200 operations of 256 bytes per second on 12 shards. They start on schedule, even
+// if earlier operations are still waiting. The fault affects the broker that Go clients dial first, and lasts for 8 s:
 //
-//	perf/results/session.txt   every run, in Go's benchmark format, for "benchstat -col /broker"
-//	perf/results/session.md    the medians, and the tables that other pages copy
-//	docs/nats.svg              a chart of the ratios
+//	frozen-disk   fsfreeze blocks all writes
+//	slow-disk     a cgroup allows 20 writes per second
+//	cpu           a cgroup allows 3 ms of CPU time in every 100 ms
+//	loss          25 % of the incoming packets are lost
+//	delay         round trips take 200 ms
+//	unreachable   all packets between the broker and the clients are lost
 //
-// It runs these processes:
+// A wait of about 8 s therefore means that only the end of the fault helped. Kafka's broker sessions expire after 9 s,
+// and it removes a replica from the in-sync set after 30 to 45 s, so use -duration 60s to see its own recovery.
 //
-//	felixd                 (TLS on loopback, log in a temporary directory) <- client  <- perf/load
-//	compare serve-nats     (embedded nats-server, configured likewise)     <- nats.go <- perf/load
+// A count of round trips is the median time with a round trip of 50 ms, less the median time without delay, divided by
+// 50 ms. Its noise is about 0.25. The bytes of a zone are counted on the links, and include handshakes and headers.
 //
-// Each single-broker run starts and kills its own broker. The three-broker runs of a round share one
-// cluster per product. In a round, every pair runs once on each side. Package load
-// provides the windows, schedules, clocks, counts and validity rules for all sides. A run is
-// attempted at most three times; after that the report gives the reason, and the pair runs again in
-// the next round.
+// # The driver for NATS
 //
-// # How NATS is used
+// The program runs itself as a NATS server with TLS (children.go). These choices let NATS run at its best:
 //
-//   - A warm-up round tries the publish methods and stream counts that keep a pair's guarantee
-//     (nats_variants.go). The measured rounds use the fastest, and the report names it.
-//   - Acknowledgements arrive through a handler, without a future per record. A single publish in
-//     flight is a blocking call. Both are the cheapest ways that nats.go offers.
-//   - In-memory streams keep 65,536 records and 64 MiB each and evict the oldest first.
-//   - Publishers use as many connections as the felix client over TCP: four per listening core.
-//   - Requests go to a second client, which echoes them. nats.go handles them sequentially. felix is
-//     measured both with one handler and with its default number of handlers.
-//   - Each work queue consumer has explicit acks, its own connection and its own JetStream stream,
-//     so that consumers do not contend for a lock.
-//   - A cache becomes key-value buckets, either in memory or in files with an fsync per write.
-//   - A single server counts the records, from the streams' last sequence numbers or, for core NATS,
-//     from in_msgs. In a cluster, the generator counts acknowledgements, as it does for felix.
+//   - The publish method and the number of streams come from short trials, and the report names them. With
+//     sync_interval always, one server syncs each message, except in an atomic batch. A replicated stream syncs its
+//     Raft log instead.
+//   - Acknowledgements arrive through a handler, without a future per record. A single publish in flight is a blocking
+//     call. Both are the cheapest ways that nats.go offers.
+//   - Publishers use as many connections as the felix client over TCP, and connect to the leader of their streams.
+//   - Each work queue consumer has explicit acks, its own connection and its own JetStream stream, so that consumers do
+//     not contend for a lock. It does not wait for the confirmation of an ack.
+//   - The server's limits on buffered messages and open batches are raised, so that it rejects nothing.
 //
-// # Statistics
-//
-// A row shows the median of each side, and one ratio to NATS for each of felix's transports. If the
-// Mann-Whitney U test, which benchstat also uses, finds no difference at the 5 % level, the ratio
-// reads "no clear difference".
+// The driver does not use persist_mode async, which loses acknowledged messages if the server's process crashes.
+// In-memory streams keep 65,536 records and 64 MiB each. A cache becomes key-value buckets. A single server counts the
+// records from the streams' last sequence numbers or, for core NATS, from in_msgs.
 package main

@@ -43,7 +43,7 @@ func (d deployment) overNATS(variant natsVariant) sustainedSystem {
 		mode = modeReplicatedStream
 	}
 	target := natsTarget{d.cluster.Nodes[0].Process(), mode, variant}
-	return sustainedSystem{d, comparison{mode: mode}.describeNATS(variant), target.createTopic}
+	return sustainedSystem{d, variant.describe(mode), target.createTopic}
 }
 
 // chooseSustainedVariant tries each publish method with one stream, and the best method with four

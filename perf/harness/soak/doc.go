@@ -8,7 +8,7 @@
 //	joins     Subscribers move from history to live records at full rate, without gaps or duplicates.
 //	slow      Some subscribers stall. They catch up or get exact gaps, and the others are unaffected.
 //	overload  Ten times too many publishers. Record counts, memory and throughput must hold.
-//	size/     Large clusters are measured; see perf/results/size.md. These scenarios run only if named.
+//	size/     Large clusters are measured; see perf/results/README.md. These scenarios run only if named.
 //
 // Each record starts with its sequence number in the stream (8 bytes, big-endian). A stream has a
 // single publisher, so that number equals the record's offset. A subscriber can therefore detect a

@@ -15,5 +15,6 @@
 // clock stays near the date of the CA's rotation, so the clients accept both CAs. Separate TLS handshakes verify the
 // certificates at the brokers' date. Work that a leap skips is not done, so a slow leak stays invisible.
 //
-// perf/results/age.md lists the periods and counters, and what is not covered.
+// The test injects no faults, and neither restarts nor restores the aged cluster. docs/reference/lifetimes.md lists the
+// periods and counters.
 package age

@@ -118,25 +118,23 @@ func (s Set) Markdown() string {
 	system := column{"Broker", func(r Result) string { return systemLabels[r.System] }}
 	ack := column{"Ack: p50 / p99 / p99.9 / max, ms", func(r Result) string { return formatLatency(r.Ack) }}
 	delivery := column{"Delivery, ms", func(r Result) string { return formatLatency(r.Delivery) }}
-	seconds := quantityColumn("Seconds", Seconds)
 	cpu := quantityColumn("CPU per record, µs", CPUMicros)
 
-	text := s.targetTable()
-	text += s.group("steady/").table("Latency at a steady rate", system, seconds, ack, delivery)
-	text += s.group("steady/").table("Resources at a steady rate", system, cpu,
+	resources := []column{system, cpu,
 		quantityColumn("Peak RSS, MiB", PeakRSSMiB), quantityColumn("Disk, MiB", DiskMiB),
 		quantityColumn("Device bytes", DevicePerByte), quantityColumn("Stored bytes", StoredPerByte),
-		quantityColumn("Sent bytes", SentPerByte))
-	if curve := s.group("curve/"); len(curve) > 0 {
-		text += curve.table("Latency against offered load", system, seconds, ack, delivery, cpu)
-		text += "![Delivery latency against offered load](/docs/latency.svg)\n\n"
+		quantityColumn("Sent bytes", SentPerByte)}
+
+	text := s.group("steady/").table("Latency at a steady rate", system, ack, delivery)
+	text += s.group("steady/").table("Resources at a steady rate", resources...)
+	others := slices.Concat(s.group("zstd"), s.group("growing"), s.group("partitions"), s.group("no-consumer"))
+	text += others.table("Resources without retention", resources...)
+	if len(s.group("curve/")) > 0 {
+		text += "### Latency against offered load\n\n![Delivery latency against offered load](/docs/latency.svg)\n\n"
 	}
-	text += s.group("cold").table("A cold reader beside live traffic", system, seconds,
+	text += s.group("cold").table("A cold reader beside live traffic", system,
 		quantityColumn("Cold reader, MB/s", MBPerSec), quantityColumn("Device reads per byte", ColdReadPerByte),
 		ack, delivery)
-	text += s.group("baseline/").table("Against the fixed baseline",
-		quantityColumn("felix", Current), quantityColumn("Baseline", Baseline),
-		column{"Ratio", func(r Result) string { return formatValue(r.value(Current) / r.value(Baseline)) }})
 
 	origins := map[string]bool{}
 	for _, r := range s {

@@ -94,17 +94,3 @@ func (rec *Recorder) StartProfiles(r *scenario.Run, row string, brokers []*load.
 	}()
 	return done
 }
-
-// ProfileRepeated profiles the brokers for three seconds, and calls work repeatedly in the meantime.
-// It does nothing without -profiles.
-func (rec *Recorder) ProfileRepeated(r *scenario.Run, row string, brokers []*load.Process, work func()) {
-	done := rec.StartProfiles(r, row, brokers, 3*time.Second)
-	for {
-		select {
-		case <-done:
-			return
-		default:
-			work()
-		}
-	}
-}

@@ -13,7 +13,6 @@ import (
 	"slices"
 	"strings"
 
-	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -28,9 +27,6 @@ const (
 	RecordsPerSec     Quantity = "records_per_sec"
 	MBPerSec          Quantity = "mb_per_sec"
 	CPUMicros         Quantity = "cpu_us_per_record"
-	P50Micros         Quantity = "p50_us"         // of an ack or a commit
-	P99Micros         Quantity = "p99_us"         // likewise
-	TransactionMicros Quantity = "transaction_us" // median time from the start to the end of the commit
 	PeakRSSMiB        Quantity = "peak_rss_mib"
 	DiskMiB           Quantity = "disk_mib" // allocated at the end of the run
 	DevicePerByte     Quantity = "device_per_byte"
@@ -40,25 +36,10 @@ const (
 	RecycledSegments  Quantity = "recycled_segments" // felix; 0 if retention has not yet freed a segment for reuse
 	SentPerByte       Quantity = "sent_per_byte"
 	ColdReadPerByte   Quantity = "cold_read_per_byte" // read from the device, per byte of the backlog
-	Current           Quantity = "current"            // in the unit that the label gives
-	Baseline          Quantity = "baseline"           // likewise
 )
 
 // Values holds the quantities that a run has measured.
 type Values map[Quantity]float64
-
-// Medians returns the median of each quantity of the first run. runs must not be empty.
-func Medians(runs []Values) Values {
-	medians := Values{}
-	for q := range runs[0] {
-		var values []float64
-		for _, run := range runs {
-			values = append(values, run[q])
-		}
-		medians[q] = scenario.Median(values)
-	}
-	return medians
-}
 
 // A Result is the outcome of one workload on one system.
 type Result struct {

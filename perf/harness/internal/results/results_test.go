@@ -21,8 +21,6 @@ func TestReportUsesLatestResultsAndShowsProblems(t *testing.T) {
 {"row":"zstd","system":"kafka","values":{"stored_per_byte":0.2,"sent_per_byte":0.2}}
 {"row":"zstd","system":"felix","values":{"stored_per_byte":0.22,"sent_per_byte":0.3}}
 {"row":"growing","system":"felix","problem":"too slow","values":{"device_per_byte":1.2}}
-{"row":"queue/1","system":"felix","values":{"records_per_sec":1000}}
-{"row":"queue/3","system":"felix","values":{"records_per_sec":400}}
 {"row":"curve/1","system":"nats","values":{"offered_per_sec":1000},"delivery_us":{"p50":1000,"p99":2000}}
 {"row":"curve/2","system":"nats","problem":"behind","values":{"offered_per_sec":2000},"delivery_us":{"p50":1e9}}
 {"row":"curve/3","system":"nats","problem":"failed"}
@@ -35,13 +33,9 @@ func TestReportUsesLatestResultsAndShowsProblems(t *testing.T) {
 	}
 	output := set.Markdown() + set.Chart()
 	for _, want := range []string{
-		"| 0.22 | Kafka: 0.2 | at most 1.15× | 1.10×, met |",
-		"| 1.50×, **missed** |",
-		"| at least 0.45× | 0.40×, **missed** |",
-		"| 1.2 (**too slow**) |  | at most 1.7 | **no valid result** |",
-		"| – |  | at most 100 | **no valid result** |",
-		"| **behind** |",
-		"| **failed** |",
+		"| felix, fsync | – | – | – | – | 0.22 | 0.3 |",
+		"| Kafka, no fsync | – | – | – | – | 0.2 | 0.2 |",
+		"| 1.2 | – | – | **too slow** |",
 		`<circle cx="260" cy="294" r="4" fill="#56b4e9"/><circle cx="450" cy="70" r="4" fill="#fff"/></g>`,
 	} {
 		if !strings.Contains(output, want) {

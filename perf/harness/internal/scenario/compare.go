@@ -80,8 +80,8 @@ func RunLoad(ctx context.Context, target load.Target, c load.Config) (load.RunRe
 }
 
 // RunIsolated calls RunLoad for a new broker process, and then drains the process.
-func RunIsolated(
-	ctx context.Context, broker load.ProcessConfig, newTarget func(*load.Process) load.Felix, c load.Config,
+func RunIsolated[T load.Target](
+	ctx context.Context, broker load.ProcessConfig, newTarget func(*load.Process) T, c load.Config,
 ) (load.Metrics, error) {
 	p, err := load.StartProcess(ctx, broker)
 	if err != nil {
