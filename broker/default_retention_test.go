@@ -43,7 +43,8 @@ func TestLowerDefaultRetentionNeedsConfirmationAfterRestart(t *testing.T) {
 			isReported := func() bool {
 				return slices.ContainsFunc(f.brokers["a"].Problems(), func(p Problem) bool {
 					return p.Code == health.ConfigNotApplied &&
-						strings.Contains(p.Description, "20 records; 20 are unread or unfinished")
+						strings.Contains(p.Description, "20 records; 20 are unread or unfinished") &&
+						strings.Contains(p.Description, "(default/default/jobs: 20)")
 				})
 			}
 			f.publish(20)

@@ -15,8 +15,8 @@ import (
 	"felix/wal/record"
 )
 
-// maxNamedConsumers limits the groups that a summary lists.
-const maxNamedConsumers = 5
+// maxNames limits the groups and the streams that a summary lists.
+const maxNames = 5
 
 // The errors of Tally.Check.
 var (
@@ -105,6 +105,9 @@ func (t *Tally) summarize() string {
 	add(c.DeadLetters > 0 && !t.RedrivesDeadLetters, "deletes", format(c.DeadLetters, "dead letter"))
 	add(c.DeadLetters > 0 && t.RedrivesDeadLetters, "returns", format(c.DeadLetters, "dead letter")+" to the group")
 	add(c.Keys > 0, "deletes", format(c.Keys, "key"))
+	if streams := listLargest(t.streams, health.Sanitize); streams != "" {
+		sentences = append(sentences, "Check the streams that lose most ("+streams+").")
+	}
 	return strings.Join(sentences, " ")
 }
 
@@ -123,20 +126,28 @@ func (t *Tally) describeUnfinished() string {
 	if !t.NamesConsumers {
 		return text
 	}
-	names := slices.SortedFunc(maps.Keys(t.consumers), func(a, b string) int {
-		return cmp.Or(cmp.Compare(t.consumers[b], t.consumers[a]), cmp.Compare(a, b))
+	return text + " (" + listLargest(t.consumers, labelConsumer) + ")"
+}
+
+func labelConsumer(name string) string {
+	if subscription, isSubscription := strings.CutPrefix(name, record.SubscriptionPrefix); isSubscription {
+		return "subscription " + health.Sanitize(subscription)
+	}
+	return "group " + health.Sanitize(name)
+}
+
+// listLargest lists the labels of the names with the largest counts. It returns "" if all counts are zero.
+func listLargest(counts map[string]uint64, label func(name string) string) string {
+	names := slices.SortedFunc(maps.Keys(counts), func(a, b string) int {
+		return cmp.Or(cmp.Compare(counts[b], counts[a]), cmp.Compare(a, b))
 	})
-	names = slices.DeleteFunc(names, func(name string) bool { return t.consumers[name] == 0 })
+	names = slices.DeleteFunc(names, func(name string) bool { return counts[name] == 0 })
 	var items []string
-	for _, name := range names[:min(len(names), maxNamedConsumers)] {
-		label := "group " + name
-		if subscription, isSubscription := strings.CutPrefix(name, record.SubscriptionPrefix); isSubscription {
-			label = "subscription " + subscription
-		}
-		items = append(items, health.Sanitize(label)+": "+humanize.Comma(int64(t.consumers[name])))
+	for _, name := range names[:min(len(names), maxNames)] {
+		items = append(items, label(name)+": "+humanize.Comma(int64(counts[name])))
 	}
 	if more := len(names) - len(items); more > 0 {
 		items = append(items, fmt.Sprintf("and %d more", more))
 	}
-	return text + " (" + strings.Join(items, ", ") + ")"
+	return strings.Join(items, ", ")
 }

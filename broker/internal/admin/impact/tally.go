@@ -40,6 +40,7 @@ type Tally struct {
 	mu               sync.Mutex
 	counts           api.Impact
 	consumers        map[string]uint64 // unfinished records by the name of the group
+	streams          map[string]uint64 // lost records by the stream's full name; nil unless the summary lists them
 	identity, extent uint64            // sums of hashes, which do not depend on the order of the calls
 }
 
@@ -168,10 +169,12 @@ func (t *Tally) AddCleanup(ctx context.Context, s *shard.Stream, current, next C
 }
 
 // AddPendingRetention adds the records that only an operator may release: those beyond a configured default that is not
-// in effect, and during a pause of retention those beyond any limit.
+// in effect, and during a pause of retention those beyond any limit. The summary names the streams that lose most, so no
+// other Add method may run at the same time.
 func (t *Tally) AddPendingRetention(ctx context.Context, c *catalog.Catalog, configured model.Retention) error {
 	effective, isPaused := c.StreamDefaults().Retention, c.IsRetentionPaused()
 	t.Identify(configured)
+	t.streams = map[string]uint64{}
 	streams := slices.DeleteFunc(slices.Collect(c.Streams.Each), func(s *shard.Stream) bool {
 		return !s.Config.Durable
 	})
@@ -215,6 +218,10 @@ func (t *Tally) addRecords(ctx context.Context, shards []*shard.Shard, c cut) ([
 			if c.DropsGroupState {
 				t.counts.DeadLetters += loss.Groups[name].DeadLetters
 			}
+		}
+		if t.streams != nil {
+			s := &shards[i].Stream().Config
+			t.streams[s.Tenant+"/"+s.Namespace+"/"+s.Name] += loss.Records + loss.Delayed
 		}
 		t.counts.Records += loss.Records
 		t.counts.Unfinished += most
