@@ -104,3 +104,29 @@ func TestNoKeyDeletesItsCache(t *testing.T) {
 		t.Errorf("confirmed deletion: %v", err)
 	}
 }
+
+// A client that follows RFC 3986, such as a browser or curl, keeps the slash before the segment ".." that it removes.
+func TestPathWithFinalSlashDeletesNoParent(t *testing.T) {
+	t.Parallel()
+	b, ctx := mustStart(t, Config{Admin: "127.0.0.1:0"}), testContext(t)
+	if err := b.CreateStream(ctx, StreamConfig{Name: "jobs"}); err != nil {
+		t.Fatal(err)
+	}
+	admin := &api.Client{BaseURL: fmt.Sprint("http://", b.AdminAddr()), DisableKeepAlives: true}
+	stream := httpNamespace + "/streams/jobs"
+	for _, parent := range []string{stream, httpNamespace, httpTenant} {
+		request, err := http.NewRequestWithContext(ctx, "DELETE", admin.BaseURL+parent+"/", nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		request.Close = true
+		response, err := http.DefaultClient.Do(request)
+		if err != nil {
+			t.Fatal(err)
+		}
+		response.Body.Close()
+		if _, err := admin.Do(ctx, "GET", stream, nil, nil); err != nil || response.StatusCode != http.StatusNotFound {
+			t.Fatalf("DELETE %s/: status %d; the stream: %v", parent, response.StatusCode, err)
+		}
+	}
+}

@@ -12,6 +12,7 @@ import (
 	"net/http"
 	"net/url"
 	"reflect"
+	"slices"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -79,8 +80,8 @@ func NamespacePath(tenant, namespace string) string {
 // the raw response body. Otherwise a non-nil out receives the decoded JSON.
 //
 // If the broker rejects the request, the error is an [*Error]. Other errors are [ErrInvalidUTF8],
-// [ErrTLSRequired], [ErrInsecureHTTP], [*UnexpectedResponseError] and the errors of Token and
-// Transport.
+// [ErrInvalidName], [ErrTLSRequired], [ErrInsecureHTTP], [*UnexpectedResponseError] and the errors of
+// Token and Transport.
 func (c *Client) Do(ctx context.Context, method, path string, body, out any) (status int, err error) {
 	ctx, onProgress, cancel := c.withRestartableTimeout(ctx)
 	defer cancel()
@@ -211,6 +212,9 @@ func (r progressReader) Read(b []byte) (int, error) {
 
 // send sends one request and returns the response, whatever its status.
 func (c *Client) send(ctx context.Context, method, path string, body any) (*http.Response, error) {
+	if hasInvalidName(path) {
+		return nil, ErrInvalidName
+	}
 	var content io.Reader
 	if body != nil {
 		encoded, err := json.Marshal(body)
@@ -250,6 +254,15 @@ func (c *Client) send(ctx context.Context, method, path string, body any) (*http
 func IsInsecureURL(u *url.URL) bool {
 	host := u.Hostname()
 	return u.Scheme == "http" && host != "localhost" && !net.ParseIP(host).IsLoopback()
+}
+
+// hasInvalidName reports whether an escaped path of the REST API has a segment that is empty, "." or "..".
+func hasInvalidName(path string) bool {
+	path, _, _ = strings.Cut(path, "?")
+	names, isAPI := strings.CutPrefix(path, "/v1/")
+	return isAPI && slices.ContainsFunc(strings.Split(names, "/"), func(name string) bool {
+		return name == "" || name == "." || name == ".."
+	})
 }
 
 // hasInvalidUTF8 reports whether v contains a string that json.Marshal would change without an error. Since

@@ -124,3 +124,25 @@ func TestForeignResponseErrorNamesPathAndStatus(t *testing.T) {
 		t.Errorf("got %v, want %s", err, want)
 	}
 }
+
+func TestDoSendsNoNameThatChangesThePath(t *testing.T) {
+	c := newClient(t, respond(http.StatusNoContent, ""))
+	namespace := api.NamespacePath("t", "n")
+	for _, name := range []string{"", ".", ".."} {
+		for _, path := range []string{
+			api.TenantPath(name), api.NamespacePath(name, "n"), namespace + "/streams/s/groups/" + name + "?confirm=1",
+		} {
+			if status, err := c.Do(t.Context(), http.MethodDelete, path, nil, nil); status != 0 || err != api.ErrInvalidName {
+				t.Errorf("DELETE %s: got %d, %v", path, status, err)
+			}
+		}
+	}
+	for _, path := range []string{
+		"/", "/debug/pprof/", namespace + "/streams/...", namespace + "/caches/c/values?key=a//../",
+		namespace + "/transactions/%2E%2E", api.TenantPath("a/../b"),
+	} {
+		if _, err := c.Do(t.Context(), http.MethodGet, path, nil, nil); err != nil {
+			t.Errorf("GET %s: %v", path, err)
+		}
+	}
+}

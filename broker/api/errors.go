@@ -89,6 +89,10 @@ func (e *Error) Error() string { return e.Message }
 // request is not sent, because JSON encoding would silently change the string.
 var ErrInvalidUTF8 = errors.New("api: encode request: string is not valid UTF-8")
 
+// ErrInvalidName is returned for a path in which a name is empty, "." or "..". Such a request is not sent,
+// because a proxy that cleans the path would apply it to the parent of the object.
+var ErrInvalidName = errors.New(`api: a name in the path is empty, "." or ".."`)
+
 // ErrTLSRequired is returned if the client used plain HTTP and the admin listener expects HTTPS.
 var ErrTLSRequired = errors.New("api: the admin listener requires TLS; use an https URL")
 

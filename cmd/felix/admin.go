@@ -189,6 +189,11 @@ func (c *adminClient) explainRequestError(ctx context.Context, err error) error 
 			exitUsage, "an argument is not valid UTF-8", "names and descriptions must be UTF-8 text",
 			"check the encoding of the arguments",
 		}
+	case errors.Is(err, api.ErrInvalidName):
+		return &userError{
+			exitUsage, "invalid name", `a name must not be empty, "." or ".."`,
+			"check the arguments, --tenant and --namespace",
+		}
 	case errors.Is(err, api.ErrTLSRequired):
 		return &userError{
 			exitUsage, "the admin listener requires TLS", c.endpoint + " is reachable from other machines",

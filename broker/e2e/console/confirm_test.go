@@ -84,3 +84,10 @@ func TestConsoleCountsPartitionsWithoutCommittedOffset(t *testing.T) {
 	b.click("#apply")
 	b.agree("skips 500 records", "\r")
 }
+
+func TestConsoleSendsNoNameThatChangesThePath(t *testing.T) {
+	b, s := newBrowser(t), newTestBroker(t)
+	s.create("orders", 1, true)
+	b.open(s.url + "/console/#/group?stream=orders&group=..")
+	b.waitForText("body", "A name must not be empty")
+}

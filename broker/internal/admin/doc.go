@@ -98,6 +98,10 @@
 //   - Some clients clean a path themselves, and send /caches/C for the key "..". The deletion of a cache
 //     therefore needs a body that repeats its name. No other object that can be deleted may be called "..".
 //
+// If such a client is given the invalid name "..", it can still send the deletion of the stream, namespace or tenant
+// above that name. The broker cannot tell this from an intended deletion, unless the final slash remains, as RFC 3986
+// requires. api.Client and the console therefore send no path in which a name is empty, "." or "..".
+//
 // # Threading
 //
 // net/http runs one goroutine per connection. Handlers call the catalog and the shards, which post the

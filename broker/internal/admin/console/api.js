@@ -13,6 +13,10 @@ let loadedVersion
 // request sends a request and returns the response if it is successful. Otherwise it throws an error, which
 // has the fields status and reason if the broker responded.
 export async function request(path, {body, headers, method = body ? 'POST' : 'GET', signal} = {}) {
+  // The browser would resolve a dot segment, and send the request to another object.
+  if (/\/\.{0,2}(\/|$)/.test(path.split('?')[0])) {
+    throw Object.assign(new Error('A name must not be empty, "." or ".."'), {status: 400})
+  }
   const response = await fetch(path, {
     method,
     body: JSON.stringify(body),
