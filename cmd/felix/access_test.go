@@ -113,3 +113,13 @@ func TestPlainHTTPToAnotherMachineIsRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestKeyWithoutRolesIsToldSo(t *testing.T) {
+	f := newFixture(t, broker.Config{})
+	u, socket := newUser(t, f.environ...), f.broker.ReadyInfo().AdminSocket
+	file := filepath.Join(t.TempDir(), "shop.key")
+	u.run(exitOK, "key create ann --role admin,operator --admin %s", socket)
+	u.run(exitOK, "key create shop --out %s --admin %s", file, socket)
+	wantAll(t, u.run(exitDenied, "pub orders x --key-file %s", file),
+		"felix: the broker denied access\n", "key:shop has no permissions", "felix access grant")
+}

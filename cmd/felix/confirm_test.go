@@ -210,3 +210,32 @@ func TestMoveOfInMemoryShardNeedsConfirmation(t *testing.T) {
 	wantAll(t, u.run(exitUsage, command), "deletes its 3 records")
 	u.run(exitOK, command+" --yes")
 }
+
+func TestDefaultRetentionUndoesForever(t *testing.T) {
+	t.Parallel()
+	u := newUser(t, newFixture(t, broker.Config{}).environ...)
+	want := u.run(exitOK, "stream create audit -o json")
+	u.run(exitOK, "stream set audit --retention forever")
+	if got := u.run(exitOK, "stream set audit --retention 0 -o json"); got != want {
+		t.Errorf("the stream is %s, want %s", got, want)
+	}
+	u.run(exitOK, "stream set audit --retention 1h --retention-bytes unlimited")
+	if got := u.run(exitOK, "stream set audit --retention 0 -o json"); got == want {
+		t.Errorf("the stream has lost the exemption of --retention-bytes unlimited: %s", got)
+	}
+}
+
+func TestNamesThatChangeAPathAreNotSent(t *testing.T) {
+	t.Parallel()
+	f := newFixture(t, broker.Config{})
+	for _, command := range []string{
+		"group rm jobs --yes", "subscription rm jobs --yes", "stream rm --yes", "tenant rm --yes", "key rm", "user rm",
+	} {
+		for _, name := range []string{"", ".", ".."} {
+			code, _, stderr := runCommand(t.Context(), f.environ, "", append(strings.Fields(command), name)...)
+			if code != exitUsage || !strings.Contains(stderr, "felix: invalid name\n") {
+				t.Errorf("felix %s %q: exit code %d: %s", command, name, code, stderr)
+			}
+		}
+	}
+}

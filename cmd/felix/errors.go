@@ -234,6 +234,9 @@ func clientErrorSummary(e *client.Error) string {
 	case "subscribe":
 		return "the subscription to " + quoteStreamName(e.Stream) + " failed"
 	case "dial", "connect":
+		if errors.Is(e, client.ErrForbidden) {
+			return "the broker denied access"
+		}
 		return "the broker cannot be reached"
 	}
 	if resourceKind(e) == "cache" {

@@ -146,6 +146,8 @@ func (p *streamSettingFlags) addToRequest(
 		retention.MaxSizeBytes, retention.UnlimitedSize = size, unlimitedSize
 	} else if unlimitedAge && retention.MaxSizeBytes == 0 {
 		retention.UnlimitedSize = true // otherwise the broker's size limit would still delete records
+	} else if ok && age == 0 && retention.UnlimitedAge {
+		retention.UnlimitedSize = false // 0 undoes both parts of forever
 	}
 	if p.retentionAge != "" {
 		retention.MaxAgeSeconds, retention.UnlimitedAge = uint64(age/time.Second), unlimitedAge
