@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
 
 	felixbroker "felix/broker"
 	"felix/broker/rbac"
@@ -108,6 +109,43 @@ func TestIdleGroupsMakeWayAtTheStorageQuota(t *testing.T) {
 		tool(0).wantOffsets("")
 		if tool(count-100).offsets() == "" {
 			t.Error("a recent group was deleted")
+		}
+	})
+}
+
+func TestIdleGroupsMakeWayAtTheMemoryLimit(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		b := startBroker(t, withShortOffsetRetention, func(c *felixbroker.Config) { c.MemoryBudget = 128 << 20 })
+		// The groups need 60 MiB in all, and state may use 48 MiB of the budget.
+		const count, partitions = 240, 64
+		b.createTopic("orders", partitions)
+		topic := kmsg.OffsetCommitRequestTopic{Topic: "orders"}
+		for i := range int32(partitions) {
+			topic.Partitions = append(topic.Partitions, kmsg.OffsetCommitRequestTopicPartition{
+				Partition: i, LeaderEpoch: -1, Metadata: new(strings.Repeat("m", 4096)),
+			})
+		}
+		c := b.dialRaw()
+		tool := func(i int) *rawMember { return newRawMember(c, fmt.Sprint("tool", i)) }
+		for i := range count {
+			response := c.do(&kmsg.OffsetCommitRequest{
+				Version: 8, Group: tool(i).group, Generation: -1, Topics: []kmsg.OffsetCommitRequestTopic{topic},
+			}).(*kmsg.OffsetCommitResponse)
+			for _, p := range response.Topics[0].Partitions {
+				if err := kerr.ErrorForCode(p.ErrorCode); err != nil {
+					t.Fatalf("commit of group %d: %v", i, err)
+				}
+			}
+			if i%4 == 0 {
+				memnet.Advance(time.Second)
+				c = b.dialRaw() // The test outlasts the deadline of one connection.
+			}
+		}
+		for i, wantKept := range map[int]bool{0: false, 20: false, count - 40: true, count - 1: true} {
+			if isKept := strings.HasPrefix(tool(i).offsets(), "orders/"); isKept != wantKept {
+				t.Errorf("group %d has its offsets: %t, want %t", i, isKept, wantKept)
+			}
 		}
 	})
 }
