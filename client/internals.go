@@ -49,9 +49,12 @@ package client
 //	Client -> remoteBroker     the entry broker, or the address of a shard owner (broker.go)
 //	       -> conn             the current connection to that broker, replaced when lost (conn.go)
 //	       -> session          one TCP connection per stream (tcp.go) or one QUIC connection (quic.go)
-//	       -> transportStream  carries publishes (publishstream.go), one query at a time (conn.go),
+//	       -> transportStream  carries publishes (publishstream.go), one query at a time (query.go),
 //	                           multiplexed requests (requests.go), the events of a subscription
 //	                           (subscriptionstream.go) or the records of a consumer (consumer.go)
+//
+// dial.go establishes a connection, handshake.go authenticates each of its streams, and framereader.go parses
+// their frames. route.go caches the owners of the shards.
 //
 // A subscription stream is the transport stream for all shards of a subscription that one broker
 // serves. Subscriptions never share a subscription stream, because backpressure from a slow
