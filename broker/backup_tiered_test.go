@@ -96,7 +96,7 @@ func TestFullBackupHasTieredRecords(t *testing.T) {
 				}
 				check("after the restore")
 				if url != "" {
-					g.must(g.brokers["a"].objects.TakeOver(g.ctx, true))
+					g.must(g.brokers["a"].objects.TakeOver(g.ctx, false))
 					g.offloadEvents()
 					check("after the upload")
 				}
@@ -140,5 +140,23 @@ func TestFullBackupFailsIfATieredObjectIsUnreadable(t *testing.T) {
 		f.wantError(f.brokers["a"].Backup(f.ctx, new(bytes.Buffer)), "events", key, "--without-tiered")
 		f.restartWithURL("a", "off")
 		f.wantError(f.brokers["a"].Backup(f.ctx, new(bytes.Buffer)), "events", "object_store", "--without-tiered")
+	})
+}
+
+func TestTakeOverOfAnEmptyBucketNeedsForceIfTheBackupRefersToObjects(t *testing.T) {
+	t.Parallel()
+	memnet.Test(t, func(t *testing.T) {
+		f := newOffsetsFixture(t, true)
+		c := f.dial("a")
+		f.must(c.CreateStream(f.ctx, "events", client.StreamOptions{Shards: 1, Tiered: true}))
+		f.publishEvents(c, "abcd")
+		f.offloadEvents()
+		var sent bytes.Buffer
+		f.must(f.brokers["a"].Backup(f.ctx, &sent, WithoutTiered()))
+		saved := t.TempDir()
+		f.must(errorOf(SaveBackup(saved, &sent)))
+		f.config("a").ObjectStore.URL = storetest.Memory(t).URL()
+		f.replace(saved)
+		f.wantError(f.brokers["a"].objects.TakeOver(f.ctx, false), "would stay unreadable", "--force")
 	})
 }

@@ -102,3 +102,33 @@ func testLongBackupStallsCompaction(t *testing.T) {
 		t.Error("the problem has outlasted the pause")
 	}
 }
+
+func TestGrownTableIsAProblem(t *testing.T) {
+	memnet.Test(t, func(t *testing.T) {
+		f := newTestCluster(t, "a")
+		b, c := f.brokers["a"], f.dial("a")
+		f.createOverwrittenTable("users", time.Second)
+		for _, name := range []string{"log", "table"} {
+			f.must(c.CreateStream(f.ctx, name, client.StreamOptions{Shards: 1}))
+			f.must(c.GrowStream(f.ctx, name, 2))
+		}
+		// Only an earlier release can store this combination.
+		f.findStream(b, "table").SetSettings(f.findStream(b, "users").Settings())
+		problems := func() (text string) {
+			memnet.Advance(time.Minute)
+			for _, p := range b.monitor.LatestStatus().Problems {
+				if p.Code == health.CompactionStalled {
+					text += p.Stream + ": " + p.Advice
+				}
+			}
+			return text
+		}
+		if got := problems(); !strings.HasPrefix(got, "table: Copy") || strings.Count(got, "Copy") != 1 {
+			t.Errorf("the problems are %q", got)
+		}
+		f.must(c.DeleteStream(f.ctx, "table"))
+		if got := problems(); got != "" {
+			t.Errorf("after the deletion, the problems are %q", got)
+		}
+	})
+}

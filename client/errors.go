@@ -199,7 +199,7 @@ func (e *GapError) Error() string {
 		return fmt.Sprintf("client: %s %q: shard %d: the broker lost the shard's log, including all records from offset %d; "+
 			"the shard resumes at offset %d", cmp.Or(e.op, "subscribe"), e.Stream, e.Shard, e.From, e.To)
 	}
-	if e.To-e.From > math.MaxUint32 { // The range probably includes offsets that the broker has skipped.
+	if e.To > math.MaxUint32 { // Every skip of offsets ends above this value, so the range may include one.
 		return fmt.Sprintf("client: %s %q: shard %d: records missed between offsets %d and %d",
 			cmp.Or(e.op, "subscribe"), e.Stream, e.Shard, e.From, e.To-1)
 	}

@@ -386,8 +386,8 @@
 //
 // A standalone lane records its last synced entry in the END file, from a separate goroutine and at
 // most every 100 ms. An unreadable group up to that entry is reported as Corruption. If groups are
-// missing altogether, every known shard skips LostOffsets offsets, so that no acknowledged offset
-// is reused. The file does not cover the last 100 ms before a process crash, or the last second
+// missing altogether, every shard in the log or in Options.MinEnds skips LostOffsets offsets, so that no acknowledged
+// offset is reused. The file does not cover the last 100 ms before a process crash, or the last second
 // before a power failure.
 //
 // # Invariants

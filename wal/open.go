@@ -11,7 +11,7 @@ import (
 // recovery can be repeated with the same result, because it only erases group headers that the next
 // run would also discard.
 func (l *Lane) recover() (*Recovered, error) {
-	r := recovery{fs: l.fs, dir: l.dir, lane: l.opts.Lane, progress: l.opts.Progress}
+	r := recovery{fs: l.fs, dir: l.dir, lane: l.opts.Lane, progress: l.opts.Progress, minEnds: l.opts.MinEnds}
 	err := r.load()
 	l.idx, l.manager.pool = r.idx, r.pool
 	l.manager.segments = r.segments // so that closeFiles closes them after an error

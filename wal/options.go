@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"iter"
 	"time"
 
 	"felix/core/pace"
@@ -150,6 +151,10 @@ type Options struct {
 	// towards total. If it returns an error, Open stops without modifying the log and returns that
 	// error, wrapped.
 	Progress func(done, total int) error
+	// MinEnds, if set, yields the shards that the owner has assigned to the lane, each with the lowest offset that its
+	// next record could have. Open uses it only if the end of the log is lost. These shards then skip LostOffsets
+	// offsets from at least there, even if nothing of them remains in the log.
+	MinEnds iter.Seq2[uint64, record.Offset]
 }
 
 // withDefaults returns o with defaults for its zero fields, and an error that lists every invalid

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 
@@ -112,7 +113,8 @@ type recovery struct {
 	endRecord         *endFileRecord // nil if the END file is missing, corrupt or from another log
 	corruptTailHeader *groupSummary  // position of an unreadable group header after all readable groups
 
-	offsetsSkipped bool // skipLostOffsets has advanced the shards by lostOffsets
+	minEnds        iter.Seq2[uint64, record.Offset] // Options.MinEnds
+	offsetsSkipped bool                             // skipLostOffsets has advanced the shards by lostOffsets
 
 	lastSegment       *segment // segment of the last accepted group, or nil
 	lastGroupIsFooter bool     // that group is a footer, so the segment is sealed
@@ -155,7 +157,7 @@ func (r *recovery) load() error {
 		}
 		r.closeFiles()
 		*r = recovery{fs: r.fs, dir: r.dir, lane: r.lane, acceptAnyLaneID: r.acceptAnyLaneID, readOnly: r.readOnly,
-			progress: r.progress}
+			progress: r.progress, minEnds: r.minEnds}
 	}
 }
 

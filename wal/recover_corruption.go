@@ -100,16 +100,18 @@ const LostOffsets = lostOffsets
 
 // skipLostOffsets checks whether synced groups are missing at the end of the log. If so, the last
 // offsets of the shards are unknown, and it advances every shard by LostOffsets so that no offset
-// is reused.
+// is reused. That includes the shards of Options.MinEnds.
 func (r *recovery) skipLostOffsets() {
 	last := r.lastSegment
 	if last == nil {
 		return
 	}
-	if !r.isLastSegmentLost() {
-		if r.syncedEntrySequence() <= r.lastSequence {
-			return
-		}
+	isSegmentLost := r.isLastSegmentLost()
+	if !isSegmentLost && r.syncedEntrySequence() <= r.lastSequence {
+		return
+	}
+	added := r.applyMinEnds()
+	if !isSegmentLost {
 		d := Corruption{Lane: r.lane, Segment: last.name, Position: last.writePos, Bytes: last.size - last.writePos}
 		d.Reason = fmt.Sprintf("the log ends at commit group %d, but group %d had been synced; "+
 			"acknowledged writes are lost, and new records skip their offsets", r.lastSequence, r.syncedEntrySequence())
@@ -124,6 +126,25 @@ func (r *recovery) skipLostOffsets() {
 	for _, s := range r.idx.shards {
 		s.end += lostOffsets
 	}
+	for _, id := range added {
+		s := r.idx.shards[id]
+		s.start = s.end
+	}
+}
+
+// applyMinEnds raises the ends of the shards to Options.MinEnds, and returns the shards that the log did not have.
+func (r *recovery) applyMinEnds() (added []uint64) {
+	if r.minEnds == nil {
+		return nil
+	}
+	for id, end := range r.minEnds {
+		if r.idx.shards[id] == nil {
+			added = append(added, id)
+		}
+		s := r.idx.ensureShard(id)
+		s.end = max(s.end, end)
+	}
+	return added
 }
 
 // isLastSegmentLost reports whether the segment in which the log ended is missing or truncated.

@@ -65,9 +65,11 @@ type StreamContents struct {
 	// FirstOffset is the offset of the oldest record. For a whole stream, it is the minimum over the
 	// non-empty shards.
 	FirstOffset uint64 `json:"first_offset"`
-	// NextOffset is one past the offset of the newest record. For a whole stream, it is the maximum
-	// over the non-empty shards.
+	// NextOffset is the offset of the next record. For a whole stream, it is the maximum over the non-empty shards.
 	NextOffset uint64 `json:"next_offset"`
+	// LastOffset is the offset of the newest record. It is omitted unless a restore or a recovery has skipped the
+	// offsets after that record.
+	LastOffset *uint64 `json:"last_offset,omitempty"`
 	// LastStableOffset is the offset at which an open transaction holds readers back. It is omitted if there is no
 	// such transaction, and for a whole stream.
 	LastStableOffset *uint64 `json:"last_stable_offset,omitempty"`

@@ -791,14 +791,15 @@ full, and the problem names the cause.`,
 	Title:    "Compaction by key has stalled",
 	Severity: SeveritySoon,
 	RaiseConditionText: "a shard's passes fail for 30 s or are paused for 1 h, or a pass has been due for 1 min " +
-		"and the maximum compaction lag is exceeded",
-	ClearConditionText: "a pass completes",
+		"and the maximum compaction lag is exceeded; or a compacted stream has gained shards",
+	ClearConditionText: "a pass completes, or the stream that has gained shards is deleted",
 	RaiseAfter:         debouncePeriod,
 	ClearAfter:         debouncePeriod,
 	PossibleCauses:     []Code{DiskCorrupt, DiskFull, ClockSkew, NoQuorum},
-	Remediation:        "fix the reported error, let a backup or move finish, or raise cleaner_bytes_per_sec",
+	Remediation: "fix the reported error, let a backup or move finish, raise cleaner_bytes_per_sec, " +
+		"or copy the table",
 	Help: `A shard's leader compacts it in passes. Until a pass completes, superseded and
-deleted values stay on disk and can be read. The problem names one of three causes.
+deleted values stay on disk and can be read. The problem names one of four causes.
 
 A pass fails if it meets corrupt records, if the disk has no space at all, or if
 the broker's clock is wrong. It is retried at least once a minute, and the other
@@ -810,7 +811,11 @@ A pass is too slow if it misses the stream's maximum compaction lag. It rewrites
 the whole shard and takes turns with other shards. Raise cleaner_bytes_per_sec,
 or cleaner_memory_bytes for a shard with millions of keys, or allow a longer lag.
 
-The times start again when the shard gets a new leader.`,
+The times start again when the shard gets a new leader.
+
+Earlier releases could add shards to a compacted stream. No pass removes the value
+that a moved key has left in its earlier shard, so readers can get a wrong table.
+Copy the table into a new compacted stream, and delete the old stream.`,
 	check: checkCompactionStalled,
 }, {
 	Code:                    ObjectCorrupt,

@@ -94,6 +94,8 @@ type Stream struct {
 	Compression string `json:"compression,omitempty"`
 	// CleanupPolicy is "compact" or "compact,delete" for a stream that is compacted by key, and otherwise empty.
 	CleanupPolicy string `json:"cleanup_policy,omitempty"`
+	// IsGrownTable is set if the stream is compacted by key and has gained shards, as earlier releases allowed.
+	IsGrownTable bool `json:"grown_table,omitempty"`
 	// IsTiered is set if the stream uploads its records to the object store.
 	IsTiered            bool    `json:"tiered,omitempty"`
 	LocalRetention      Seconds `json:"local_retention_seconds,omitempty"` // 0 means unlimited

@@ -35,6 +35,9 @@ func checkCompactionStalled(c *ruleEvaluation) {
 		s := &c.Streams[i]
 		stall := &s.CompactionStall
 		if stall.ShardCount == 0 {
+			if s.IsGrownTable {
+				c.raise(grownTableProblem(s))
+			}
 			continue
 		}
 		p := Problem{
@@ -66,6 +69,18 @@ func checkCompactionStalled(c *ruleEvaluation) {
 			p.SuggestedCommand = s.formatCLICommand("stream show", "", s.Stream)
 		}
 		c.raise(p)
+	}
+}
+
+func grownTableProblem(s *Stream) Problem {
+	return Problem{
+		Subject: s.StreamName.String(), StreamName: s.StreamName,
+		Description: fmt.Sprintf("compaction of %s cannot remove the old values of moved keys", s.StreamName),
+		Impact:      "A reader of the table can end with stale values and deleted keys. Tombstones do not expire.",
+		Evidence:    []string{"the stream has gained shards, so a key can have records in several of them"},
+		Advice: "Copy the table into a new compacted stream, as docs/guides/compaction/add-shards.md describes, " +
+			"and delete this stream.",
+		SuggestedCommand: s.formatCLICommand("stream show", "", s.Stream),
 	}
 }
 

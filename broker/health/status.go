@@ -66,7 +66,7 @@ func (r *Report) Summary() *Report {
 	}
 	for i, s := range r.Streams {
 		isPinned := s.RetentionPin.Bytes > minSummarizedPinnedBytes || s.Overrun.Bytes > 0
-		isStalled := s.CompactionStall.ShardCount > 0 || s.OpenTransaction.Age > 0
+		isStalled := s.CompactionStall.ShardCount > 0 || s.IsGrownTable || s.OpenTransaction.Age > 0
 		if i < MaxBusiestStreams && s.InRecordsPerSec > 0 || needed[s.StreamName] || isStalled || isPinned {
 			summary.Streams = append(summary.Streams, s)
 		}

@@ -401,11 +401,12 @@ func streamContentsCells(h *api.StreamContents) []string {
 	switch {
 	case h == nil:
 		return []string{"-", "-", "-", "-", "-", "-"}
-	case h.Records == 0 && h.Bytes == 0:
-		return []string{"0", "0 B", "-", "-", "-", "-"}
+	case h.Records == 0 && (h.Bytes == 0 || h.FirstOffset == h.NextOffset):
+		return []string{"0", formatBytes(h.Bytes), "-", "-", "-", "-"}
 	}
+	last := *cmp.Or(h.LastOffset, new(h.NextOffset-1))
 	return []string{humanize.Comma(int64(h.Records)), formatBytes(h.Bytes + h.TieredBytes), strconv.FormatUint(h.FirstOffset, 10),
-		strconv.FormatUint(h.NextOffset-1, 10), formatAppendTime(h.FirstTime), formatAppendTime(h.LastTime)}
+		strconv.FormatUint(last, 10), formatAppendTime(h.FirstTime), formatAppendTime(h.LastTime)}
 }
 
 // formatAppendTime formats the append time of a record for a table.

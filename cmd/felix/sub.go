@@ -281,7 +281,7 @@ func (o subOptions) describeGap(gap *client.GapError) string {
 	case gap.LostLog():
 		return fmt.Sprintf("the broker has lost the log of shard %d from offset %d on; continuing at %d",
 			gap.Shard, gap.From, gap.To)
-	case gap.To-gap.From > math.MaxUint32: // The range probably includes offsets that the broker has skipped.
+	case gap.To > math.MaxUint32: // The range may include skipped offsets; see GapError.Error.
 		return fmt.Sprintf("missed records of shard %d between offsets %d and %d", gap.Shard, gap.From, gap.To-1)
 	}
 	return fmt.Sprintf("missed %s of shard %d, offsets %d to %d",

@@ -583,7 +583,7 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 	if err != nil {
 		return response
 	}
-	for _, c := range contents {
+	for i, c := range contents {
 		h := api.StreamContents{Records: c.RecordCount, Bytes: c.Bytes, FirstOffset: uint64(c.Start), NextOffset: uint64(c.End)}
 		h.SavedBytes = c.SavedBytes
 		if c.FirstTimeMicros != 0 {
@@ -592,28 +592,12 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 		if c.LastTimeMicros != 0 {
 			h.LastTime = time.UnixMicro(c.LastTimeMicros).UTC()
 		}
+		if err := excludeFinalGap(ctx, stream.Shards()[i], &h); err != nil {
+			return s.streamJSON(stream)
+		}
 		response.ShardContents = append(response.ShardContents, h)
-		all := response.Contents
-		if all == nil || all.Records == 0 && all.Bytes == 0 {
-			first := h
-			response.Contents = &first
-			continue
-		}
-		if h.Records == 0 && h.Bytes == 0 { // Open and aborted transactions have only bytes.
-			continue
-		}
-		all.Records += h.Records
-		all.Bytes += h.Bytes
-		all.SavedBytes += h.SavedBytes
-		all.FirstOffset = min(all.FirstOffset, h.FirstOffset)
-		all.NextOffset = max(all.NextOffset, h.NextOffset)
-		if h.FirstTime.Before(all.FirstTime) {
-			all.FirstTime = h.FirstTime
-		}
-		if h.LastTime.After(all.LastTime) {
-			all.LastTime = h.LastTime
-		}
 	}
+	response.Contents = sumContents(response.ShardContents)
 	if err := s.addLastStableOffsets(ctx, stream, response.ShardContents); err != nil {
 		return s.streamJSON(stream)
 	}
@@ -628,6 +612,57 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 		}
 	}
 	return response
+}
+
+// excludeFinalGap makes the contents of a shard that ends with skipped offsets describe the records before them.
+func excludeFinalGap(ctx context.Context, s *shard.Shard, c *api.StreamContents) error {
+	start, end := record.Offset(c.FirstOffset), record.Offset(c.NextOffset)
+	if start == end || !s.Stream().IsEndOfGap(end) {
+		return nil
+	}
+	last, stop, err := inspect.NewestRange(ctx, s, start, end, 1)
+	if err != nil {
+		return err
+	}
+	if last == stop {
+		c.FirstOffset, c.FirstTime, c.LastTime = c.NextOffset, time.Time{}, time.Time{}
+		return nil
+	}
+	c.LastOffset, c.LastTime = new(uint64(last)), inspect.FirstAppendTime(ctx, s, last, stop)
+	return nil
+}
+
+// sumContents returns the contents of a stream with the given shards.
+func sumContents(shards []api.StreamContents) *api.StreamContents {
+	var all api.StreamContents
+	var records, lastOffset uint64
+	var bytes, savedBytes int64
+	isEmpty := true
+	for _, c := range shards {
+		records, bytes, savedBytes = records+c.Records, bytes+c.Bytes, savedBytes+c.SavedBytes
+		if isEmpty {
+			all = c
+		}
+		// Open and aborted transactions have only bytes.
+		if c.Records == 0 && (c.Bytes == 0 || c.FirstOffset == c.NextOffset) {
+			continue
+		}
+		isEmpty = false
+		all.FirstOffset = min(all.FirstOffset, c.FirstOffset)
+		all.NextOffset = max(all.NextOffset, c.NextOffset)
+		lastOffset = max(lastOffset, *cmp.Or(c.LastOffset, new(c.NextOffset-1)))
+		if c.FirstTime.Before(all.FirstTime) {
+			all.FirstTime = c.FirstTime
+		}
+		if c.LastTime.After(all.LastTime) {
+			all.LastTime = c.LastTime
+		}
+	}
+	all.Records, all.Bytes, all.SavedBytes, all.LastOffset = records, bytes, savedBytes, nil
+	if !isEmpty && lastOffset != all.NextOffset-1 {
+		all.LastOffset = &lastOffset
+	}
+	return &all
 }
 
 // hasTransactions reports whether the cluster has ever used transactions.

@@ -28,7 +28,7 @@ type bucketView struct {
 // Bucket returns the record of the object store.
 func (st *State) Bucket() bucket.Record { return st.bucket }
 
-// SetBucket stores the result of bucket.TakeOver in a restored catalog, whose version must allow compat.ObjectStorage.
+// SetBucket replaces the record of a restored catalog, whose version must allow compat.ObjectStorage.
 func (st *State) SetBucket(r bucket.Record) { st.bucket = r }
 
 // Record returns the record of the object store that this broker has applied. It may be called on an event loop.

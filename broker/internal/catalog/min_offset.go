@@ -1,6 +1,7 @@
 package catalog
 
 import (
+	"iter"
 	"slices"
 
 	"felix/broker/internal/base/model"
@@ -68,6 +69,19 @@ func (st *State) SkipLostOffsets(e Entropy, logs []wal.SnapshotShard) {
 	st.minOffset = e.nextMinOffset(st, logs)
 	for _, s := range st.streams {
 		s.raiseMinOffset(st.minOffset)
+	}
+}
+
+// MinEnds returns the wal.Options.MinEnds of a standalone broker's lane. They include Origin.MinOffset, because a lost
+// tail may have held the gap that skips to it.
+func MinEnds(st *State, lane uint64) iter.Seq2[uint64, record.Offset] {
+	return func(yield func(uint64, record.Offset) bool) {
+		for stream, index := range st.ShardsIn(lane) {
+			id := model.StorageID(stream, index, st.PlacementOf(stream, index).Generation)
+			if !yield(id, st.FirstOffset(stream)+st.streams[stream].Origin().MinOffset) {
+				return
+			}
+		}
 	}
 }
 

@@ -247,6 +247,7 @@ func (s *trafficSampler) describeStream(
 	}
 	if c := stream.Compaction(); c.IsEnabled() {
 		result.CleanupPolicy = string(c.Policy)
+		result.IsGrownTable = stream.HasGrown()
 	}
 	tiering := stream.Tiering()
 	if tiering.IsEnabled {

@@ -17,6 +17,13 @@ func (s *Stream) OffsetInGeneration(offset record.Offset) record.Offset {
 	return (offset - min(s.FirstOffset(), offset)) % record.OffsetsPerGeneration
 }
 
+// IsEndOfGap reports whether a shard that ends at end has skipped to Origin.MinOffset, and has no record since. Any
+// goroutine may call it.
+func (s *Stream) IsEndOfGap(end record.Offset) bool {
+	minOffset := record.Offset(s.minOffset.Load())
+	return minOffset > 0 && s.OffsetInGeneration(end) == minOffset
+}
+
 // nextOffset returns the offset of the next record of a shard that ends at end. Any goroutine may call it.
 func (s *Stream) nextOffset(end record.Offset) record.Offset {
 	minOffset := record.Offset(s.minOffset.Load())
@@ -90,6 +97,5 @@ func (log *DurableLog) writeGap(l *core.Loop) error {
 func (log *DurableLog) endsWithGapFrom(from record.Offset) bool {
 	s := log.shard
 	index := s.transactions.Index()
-	isAtMinOffset := s.stream.OffsetInGeneration(s.appended) == record.Offset(s.stream.minOffset.Load())
-	return index != nil && isAtMinOffset && index.IsEmptyFrom(from, s.appended)
+	return index != nil && s.stream.IsEndOfGap(s.appended) && index.IsEmptyFrom(from, s.appended)
 }

@@ -476,7 +476,7 @@ groups:
             code: compaction-stalled
             severity: warning
           annotations:
-            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: fix the reported error, let a backup or move finish, or raise cleaner_bytes_per_sec. For details, run `felix explain compaction-stalled`.'
+            description: '`felix doctor` shows the affected objects, the impact and the command to run. Remediation: fix the reported error, let a backup or move finish, raise cleaner_bytes_per_sec, or copy the table. For details, run `felix explain compaction-stalled`.'
             runbook_url: docs/reference/problems.md#compaction-stalled
             summary: Compaction by key has stalled
         - alert: FelixObjectCorrupt

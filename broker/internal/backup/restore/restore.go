@@ -217,6 +217,10 @@ func (b *Backup) fill(ctx context.Context, a *attempt, t Target) error {
 	if err := b.checkTieredObjects(ctx, false); err != nil {
 		return err
 	}
+	if r := state.Bucket(); !r.RestoredFrom.IsZero() {
+		r.NeedsNoObjects = len(b.tieredShards()) == 0
+		state.SetBucket(r)
+	}
 	if t.CA != nil {
 		if err := dir.WriteRestoredCA(t.CA); err != nil {
 			return err

@@ -296,6 +296,7 @@ func (s *Store) openLanes(root string, lanes []catalog.Lane, state *catalog.Stat
 			l.unsyncedBytes = new(atomic.Int64)
 			options := s.laneOptions(lane, loop.WakeOffCore, loop.WakeInlineOffCore)
 			options.OnDiskWrite = s.meters[loop.ID()].observer(l.unsyncedBytes)
+			options.MinEnds = catalog.MinEnds(state, lane.ID)
 			options.Progress = func(done, total int) error { return s.config.RecoveryProgress(lane.ID, done, total) }
 			start := s.config.Elapsed()
 			l.Lane, recovered[i], errs[i] = wal.Open(LanePath(root, lane.ID), options)

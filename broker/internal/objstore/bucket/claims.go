@@ -191,7 +191,8 @@ func CheckTakeOver(ctx context.Context, store *objstore.Client, r Record, option
 // TakeOver claims the prefix with a new timeline, and returns the record that must replace r in the catalog.
 // The previous owner stops writing within a minute.
 //
-// Without Force, the owner must be the timeline from which the cluster was restored, and must have stopped.
+// Without Force, the owner must be the timeline from which the cluster was restored, and must have stopped. A
+// prefix without an owner is accepted if the cluster refers to no objects.
 func TakeOver(ctx context.Context, store *objstore.Client, r Record, options TakeOverOptions) (Record, error) {
 	next, unclaimed, err := planTakeOver(ctx, store, r, options)
 	if err != nil {
@@ -251,6 +252,7 @@ func takeOverRisk(
 		return fmt.Sprintf("the cluster uses %s, and would lose the objects that have not been copied from there; "+
 			"correct object_store", r.Location), nil
 	}
+	needsObjects := !r.NeedsNoObjects
 	r = r.Restored()
 	for _, t := range slices.Backward(claims) {
 		lastWrite, gap, err := pointRhythm(ctx, store, t)
@@ -276,9 +278,9 @@ func takeOverRisk(
 		}
 		// An interrupted take-over has left this claim, so the previous claim decides.
 	}
-	if !r.RestoredFrom.IsZero() {
-		return fmt.Sprintf("the prefix lacks timeline %s, so any records that the backup has left in %s would stay "+
-			"unreadable (a full backup leaves none by default); correct object_store", r.RestoredFrom, r.Location), nil
+	if needsObjects && !r.RestoredFrom.IsZero() {
+		return fmt.Sprintf("the prefix lacks timeline %s, so the records that were tiered to %s would stay unreadable; "+
+			"correct object_store", r.RestoredFrom, r.Location), nil
 	}
 	return "", nil
 }

@@ -13,6 +13,8 @@ type Record struct {
 	Pending bool `json:"pending,omitzero"`
 	// RestoredFrom is the timeline of the cluster from whose backup this cluster was restored.
 	RestoredFrom Timeline `json:"restored_from,omitzero"`
+	// NeedsNoObjects is set between a restore and the take-over, if the restore has put all records on the disks.
+	NeedsNoObjects bool `json:"needs_no_objects,omitzero"`
 	// Released is the timeline in which an operator last gave up all earlier timelines.
 	Released Timeline `json:"released,omitzero"`
 }
