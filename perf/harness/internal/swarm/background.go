@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/rbac"
 	"felix/client"
 	"felix/core/pace"
 	"felix/perf/harness/internal/scenario"
@@ -408,7 +409,7 @@ func monitor(a *app) {
 }
 
 // churnStreams repeatedly creates a stream, and deletes it while a publisher, a subscriber and a worker pool use
-// it. All three must end with an error that says so.
+// it. All three must end with an error that says so. With API keys, it also replaces identities.
 func churnStreams(a *app) {
 	c := a.connect()
 	round := 0
@@ -431,7 +432,35 @@ func churnStreams(a *app) {
 		pace.Sleep(a.activity, a.upTo(500*time.Millisecond))
 		a.deleteResource(namespacePath + "/streams/" + name)
 		users.Wait()
+		if a.has("api-keys") && !a.env.hasOldBuild() {
+			a.recreateIdentity(name)
+		}
 	})
+}
+
+// recreateIdentity replaces a key or a user that has a role. Its successor must have none. All requests go to one
+// broker, because another broker may lag. A temporary error ends the attempt.
+func (a *app) recreateIdentity(name string) {
+	rest, tenant := a.anyNode().REST, api.TenantPath("default")
+	send := func(method, path string, body any) bool {
+		_, err := rest.Do(a.ctx, method, tenant+path, body, nil)
+		return a.check(a.ctx, method+" "+path, err)
+	}
+	kind, request := "key", any(api.KeyRequest{Name: name})
+	if a.chance(0.5) {
+		kind, request = "user", api.UserRequest{Name: name, Password: a.brokers.clientKey}
+	}
+	create := func() bool { return send(http.MethodPost, "/"+kind+"s", request) }
+	remove := func() bool { return send(http.MethodDelete, "/"+kind+"s/"+name, nil) }
+	binding := rbac.RoleBinding{User: kind + ":" + name, Role: "role:viewer"}
+	if !create() || !send(http.MethodPost, "/rbac/groupings", binding) || !remove() || !create() {
+		return
+	}
+	bindings, err := api.ListAll[rbac.RoleBinding](a.ctx, rest, tenant+"/rbac/groupings", nil)
+	if a.check(a.ctx, "list the role bindings", err) && slices.Contains(bindings, binding) {
+		a.failf("the recreated %s has the role of its predecessor", binding.User)
+	}
+	remove()
 }
 
 func (a *app) publishUntilError(c *client.Client, stream string) error {

@@ -45,6 +45,8 @@
 //     Kafka offset commits that a worker makes one after another; see causality.go.
 //  17. The history of a contended cache is linearizable, and the records of a Kafka producer are stored in order.
 //  18. An HTTP worker gets no lease on a job after its ack, and the condition of an HTTP put holds only once.
+//  19. An idle Kafka group keeps an offset whose record exists, and can commit with a leader epoch from Metadata.
+//  20. A recreated key or user has no role of its predecessor.
 //
 // Swarm does not notice a stall or a leak that ends within -stall, nor a needless temporary error. It checks key
 // order only within a shard. After a backup, it does not wait for superseded records to disappear. It kills at most

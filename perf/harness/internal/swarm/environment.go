@@ -57,6 +57,7 @@ func (env *Environment) plan(c Choice, seed uint64) plan {
 	if env.hasOldBuild() {
 		c.Omitted = slices.Concat(c.Omitted, storeFeatures, []string{
 			shareFeature, "http-worker", "http-cache", "passwords", "identity-quota", "connection-lists",
+			"short-offset-retention",
 		})
 	}
 	if env.hasOldBrokers {

@@ -189,6 +189,9 @@ var backgroundFeatures = []feature{
 	{name: "long-retention", summary: "retention is checked, but deletes nothing", settings: func(random) settings {
 		return settings{"retention_seconds": 7 * 24 * 3600, "retention_bytes": "10GiB"}
 	}},
+	{name: "short-offset-retention", summary: "Kafka offsets are old after 1 s", settings: func(random) settings {
+		return settings{"kafka_group_retention_seconds": 1}
+	}},
 	{name: "retention-by-size", summary: "shards keep about 1 MiB", chance: 0.15},
 	{name: "retention-by-age", summary: "shards keep 1 or 2 seconds", chance: 0.1},
 	{name: "retention-by-group", summary: "shards keep what the worker pool has not settled", chance: 0.15},

@@ -11,6 +11,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
 	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
 
 	"felix/core/pace"
 )
@@ -188,11 +189,67 @@ func (g *kafkaGroup) checkFetched(floors, fetched map[int32]int64) error {
 	return nil
 }
 
+// checkIdleOffset commits an offset whose record exists, for a group without members. The offset must outlast its
+// retention, and the coordinator must still accept the leader epoch that Metadata has returned before that pause.
+func (s privateStream) checkIdleOffset() {
+	const offset = 1
+	versions := kversion.Stable() // Later versions need topic IDs.
+	versions.SetMaxKeyVersion(kmsg.OffsetCommit.Int16(), 8)
+	versions.SetMaxKeyVersion(kmsg.OffsetFetch.Int16(), 7)
+	c := s.newKafkaClient(kgo.MaxVersions(versions))
+	defer c.Close()
+	var epoch int32
+	s.retry("get the leader epoch", func() error {
+		request := kmsg.MetadataRequest{Topics: []kmsg.MetadataRequestTopic{{Topic: &s.streamName}}}
+		response, err := request.RequestWith(s.ctx, c)
+		if err != nil {
+			return err
+		}
+		for _, p := range response.Topics[0].Partitions {
+			epoch = p.LeaderEpoch
+		}
+		return kerr.ErrorForCode(response.Topics[0].ErrorCode)
+	})
+	// A rejected epoch looks like a temporary error, and so shows as a stall.
+	commit := func() error {
+		request := kmsg.OffsetCommitRequest{Group: s.name, Generation: -1, Topics: []kmsg.OffsetCommitRequestTopic{{
+			Topic:      s.streamName,
+			Partitions: []kmsg.OffsetCommitRequestTopicPartition{{Offset: offset, LeaderEpoch: epoch}},
+		}}}
+		response, err := request.RequestWith(s.ctx, c)
+		if err != nil {
+			return err
+		}
+		return kerr.ErrorForCode(response.Topics[0].Partitions[0].ErrorCode)
+	}
+	s.retry("commit with the epoch from Metadata", commit)
+	if s.has("short-offset-retention") {
+		pace.Sleep(s.ctx, 2500*time.Millisecond) // the retention, and the interval of the expiry
+	}
+	s.retry("fetch the offset", func() error {
+		request := kmsg.OffsetFetchRequest{
+			Group: s.name, Topics: []kmsg.OffsetFetchRequestTopic{{Topic: s.streamName, Partitions: []int32{0}}},
+		}
+		response, err := request.RequestWith(s.ctx, c)
+		if err != nil || response.ErrorCode != 0 {
+			return cmp.Or(err, kerr.ErrorForCode(response.ErrorCode))
+		}
+		p := response.Topics[0].Partitions[0]
+		if p.ErrorCode == 0 && p.Offset != offset {
+			s.failf("the idle group has the offset %d in %s, want %d", p.Offset, s.streamName, offset)
+		}
+		return kerr.ErrorForCode(p.ErrorCode)
+	})
+	s.retry("commit with an earlier epoch from Metadata", commit)
+}
+
 // deleteKafkaGroups deletes the groups of the Kafka clients. It waits for members that have not left to expire.
 func (a *app) deleteKafkaGroups() {
 	c := a.newKafkaClient()
 	defer c.Close()
-	groups := []string{"kafka-classic-group", "kafka-848-group", shareFeature, "backups", "continuous-backup"}
+	groups := []string{
+		"kafka-classic-group", "kafka-848-group", shareFeature, "backups", "continuous-backup", "recreated-topics",
+	}
 	for _, group := range groups {
 		if !a.has(group) {
 			continue
