@@ -55,8 +55,8 @@ func (b *Broker) backupSource() *full.Source {
 	source := &full.Source{
 		Catalog:        b.catalog,
 		Cuts:           b.cuts,
-		LaneIDs:        b.lanes.ids,
-		Snapshot:       b.lanes.snapshot,
+		LaneIDs:        b.node.LaneIDs,
+		Snapshot:       b.node.FetchSnapshot,
 		ExportCA:       b.membership.exportCA,
 		CheckPasswords: b.checkPasswordsAreKept,
 	}

@@ -43,7 +43,7 @@ func TestRestoreShowsOnlyWholeTransactions(t *testing.T) {
 			f.config("a").Cores = 2
 			f.addNodes(names...)
 			b, c := f.brokers["a"], f.dial("a")
-			lanes := len(b.lanes.ids())
+			lanes := len(b.node.LaneIDs())
 			f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: transactShards}))
 			f.must(c.CreateStream(f.ctx, "open", client.StreamOptions{Shards: 1}))
 			early := strings.Repeat("early record ", 6000)
@@ -194,7 +194,7 @@ func TestBackupFailsIfALeaderSkipsRetainedData(t *testing.T) {
 		source := b.backupSource()
 		source.Cuts = skippingCuts{source.Cuts}
 		source.Snapshot = func(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
-			snapshot, _, err := b.lanes.snapshot(ctx, id)
+			snapshot, _, err := b.node.FetchSnapshot(ctx, id)
 			return snapshot, func([]wal.MissingRange) ([]byte, error) { return nil, nil }, err
 		}
 		var sent bytes.Buffer
@@ -261,7 +261,7 @@ func TestFullBackupIsAConsistentCut(t *testing.T) {
 			f.must(errorOf(SaveBackup(dir, &sent)))
 			restored, _ := f.startRestored(dir)
 			reader := restored.dial("a")
-			want := rounds - len(b.lanes.ids())
+			want := rounds - len(b.node.LaneIDs())
 			for _, step := range steps {
 				if got, err := step.count(reader); got != want || err != nil {
 					t.Errorf("%s: got %d of %d rounds, want %d (error: %v)", step.name, got, rounds, want, err)

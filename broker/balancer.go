@@ -9,7 +9,7 @@ func (b *Broker) newBalancer() *balancer.Balancer {
 	return balancer.New(balancer.Config{
 		Catalog: b.catalog,
 		Hosts:   b.cores.hosts,
-		Node:    b.membership.Node,
+		Node:    b.node,
 		Disk: func() (freeBytes, totalBytes int64, err error) {
 			disk, err := b.disk.usageForPlacement()
 			return disk.FreeBytes, disk.TotalBytes(), err

@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/backup/cut"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/catalog/datadir"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/cluster/balancer"
 	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/kafka/groups"
@@ -54,7 +55,7 @@ type Broker struct {
 	// The phases of start create these components. After a failed start, the later ones are nil.
 	store        *datadir.Store
 	catalog      *catalog.Catalog
-	lanes        *laneSet
+	node         *cluster.LocalNode
 	disk         *diskMeter
 	audit        *auditWriter
 	service      *service.Service

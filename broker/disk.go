@@ -20,7 +20,7 @@ type diskMeter struct {
 	*environment
 	store   *datadir.Store
 	catalog *catalog.Catalog
-	node    func() *cluster.Node // returns nil on a standalone broker
+	node    *cluster.LocalNode
 
 	forTest atomic.Pointer[tiering.Disk] // replaces the measurement of the disk's pressure
 }
@@ -46,10 +46,8 @@ func (d *diskMeter) freeBytesPerReplica() (int64, bool) {
 		return 0, false // the lanes report a failed disk
 	}
 	replicas := 1
-	if layout := d.catalog.Layout(); layout != nil {
-		for _, lane := range layout.DataLanes() {
-			replicas = max(replicas, len(lane.Replicas))
-		}
+	for _, lane := range d.node.Layout().DataLanes() {
+		replicas = max(replicas, len(lane.Replicas))
 	}
 	return disk.FreeBytes / int64(replicas), true
 }
@@ -57,12 +55,7 @@ func (d *diskMeter) freeBytesPerReplica() (int64, bool) {
 // newLanePressureGauge is like newPressureGauge for the highest pressure among the replicas of a lane.
 func (d *diskMeter) newLanePressureGauge() func(lane uint64) int {
 	ownPressure := d.newPressureGauge()
-	return func(lane uint64) int {
-		if node := d.node(); node != nil {
-			return max(ownPressure(), node.PeerDiskPressure(lane))
-		}
-		return ownPressure()
-	}
+	return func(lane uint64) int { return max(ownPressure(), d.node.PeerDiskPressure(lane)) }
 }
 
 // newPressureGauge returns a function that gives a recent tiering.Disk.Pressure of this broker, and is safe for

@@ -215,15 +215,14 @@ func (m *membership) handleInvitationQuery(q invitationQuery) (found []api.Invit
 // invitation. It blocks until all members have responded or timed out.
 func (m *membership) queryInvitations(ctx context.Context, q invitationQuery) api.InvitationList {
 	list := api.InvitationList{Items: append([]api.Invitation{}, m.handleInvitationQuery(q)...)}
-	n := m.Node()
-	if n == nil || q.ID != "" && len(list.Items) > 0 {
+	if q.ID != "" && len(list.Items) > 0 {
 		return list
 	}
 	var mu sync.Mutex // guards list
 	var queries sync.WaitGroup
-	layout := m.broker.catalog.Layout()
+	n, layout := m.broker.node, m.broker.node.Layout()
 	for _, node := range layout.CurrentNodes() {
-		if node.ID == n.Self || !layout.IsMember(node.ID) {
+		if node.ID == n.ID() || !layout.IsMember(node.ID) {
 			continue
 		}
 		queries.Go(func() {

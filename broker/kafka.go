@@ -122,6 +122,7 @@ func (l *listeners) openKafka(b *Broker) error {
 		Service:          b.service,
 		Groups:           b.kafkaGroups,
 		Transactions:     b.transactions,
+		Node:             b.node,
 		Catalog:          b.catalog,
 		Disk:             b.disk.space,
 		Version:          b.catalog.Version,
@@ -144,7 +145,7 @@ func (l *listeners) openKafka(b *Broker) error {
 	if err != nil {
 		hostName = "localhost" // loadDevCertificate reports the error
 	}
-	server.SetAdvertisedAddr(l.advertisedKafkaAddr(hostName))
+	b.node.SetKafkaAddr(l.advertisedKafkaAddr(hostName))
 	return nil
 }
 

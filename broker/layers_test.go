@@ -126,8 +126,8 @@ broker/api:            broker/rbac broker/health
 ~cluster:                        core/pace core/compat wal/record wal netio/flow replicate replicate/placement
                                  replicate/peer broker/health broker/api ~base/model ~base/clocks ~objstore/tier
                                  ~shard/route ~shard/history ~shard ~catalog ~cluster/mover core replicate/probe
-                                 core/silence ~shard/lane
-~cluster/balancer:               core/pace wal/record replicate/placement replicate/balance broker/health ~shard
+                                 core/silence ~shard/lane replicate/balance
+~cluster/balancer:               core/pace wal/record replicate/balance broker/health ~shard
                                  ~shard/inspect ~catalog ~cluster
 ~cluster/upgrade:                core/compat replicate/placement broker/api
 ~transaction/participant:        core wal/record fanout ~base/model ~base/txn ~base/txnindex ~base/errcode

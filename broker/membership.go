@@ -336,7 +336,7 @@ func (m *membership) bootstrap() (err error) {
 // newNode creates this broker's cluster node without starting it.
 func (m *membership) newNode() *cluster.Node {
 	b, c := m.broker, &m.broker.config
-	return cluster.New(cluster.Config{
+	n := cluster.New(cluster.Config{
 		Self:               m.identity.NodeID,
 		ProcessID:          randomUint64(),
 		Clocks:             b.clocks,
@@ -364,6 +364,8 @@ func (m *membership) newNode() *cluster.Node {
 			return err == nil && disk.UsedBytes > 4*disk.FreeBytes
 		},
 	})
+	b.node.Attach(n)
+	return n
 }
 
 // startNode opens the node's replicas and connects it to the client server and to its peers. The
@@ -378,8 +380,7 @@ func (m *membership) startNode(n *cluster.Node) error {
 	}
 	m.broker.listeners.flx.SetCluster(n)
 	m.node.Store(n)
-	if kafka := m.broker.listeners.kafka; kafka != nil {
-		kafka.SetCluster(n)
+	if m.broker.listeners.kafka != nil {
 		n.SetKafkaAddr(m.broker.listeners.advertisedKafkaAddr(stripPort(m.advertisedPeerAddr)))
 	}
 	n.SetClientAddrs(m.broker.listeners.flx.Addrs(stripPort(m.advertisedPeerAddr)))

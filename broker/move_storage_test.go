@@ -11,7 +11,6 @@ import (
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/catalog/datadir"
-	"felix/broker/internal/cluster"
 	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/reclaim/purge"
 	"felix/broker/internal/shard"
@@ -111,7 +110,7 @@ func TestPurgeReportsMovingShard(t *testing.T) {
 			}
 			move(f, b, f.findStream(b, "keys"))
 			local := purge.Local{
-				Store: b.store, Hosts: b.cores.hosts, Catalog: b.catalog, Node: func() *cluster.Node { return nil },
+				Store: b.store, Hosts: b.cores.hosts, Catalog: b.catalog, Node: b.node,
 			}
 			_, err := local.RewriteChangelogs(f.ctx, 0)
 			if err == nil || !strings.Contains(err.Error(), "the shard has moved") {

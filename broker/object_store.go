@@ -111,8 +111,8 @@ func (o *objectStorage) createWorkers(b *Broker) {
 		return
 	}
 	o.archiver = continuous.New(b.archiverConfig())
-	o.sweeper = o.newSweeper(b.lanes)
-	o.offloader = o.newOffloader(b.cores.hosts, b.disk, b.membership.Node)
+	o.sweeper = o.newSweeper(b.node)
+	o.offloader = o.newOffloader(b.cores.hosts, b.disk, b.node)
 }
 
 // start runs the bucket and the workers.

@@ -107,7 +107,7 @@ func TestClusterIsRestoredFromTheBucketAlone(t *testing.T) {
 		f.takePoint()
 
 		keepObsoleteCopies(b)
-		f.moveToNextLane(b, "orders", uint64(len(b.lanes.ids())))
+		f.moveToNextLane(b, "orders", uint64(len(b.node.LaneIDs())))
 		f.publishRange(c, 3, 6)
 		f.must(f.transactOnEveryShard(c))
 		f.abandonTransaction("a", "ledger")
@@ -264,7 +264,7 @@ func TestFullBackupCatchesUpWithLocalRetention(t *testing.T) {
 		isOffloaded := false
 		source := b.backupSource()
 		source.Snapshot = func(ctx context.Context, id uint64) (*wal.Snapshot, cluster.RangeFetcher, error) {
-			snapshot, fetch, err := b.lanes.snapshot(ctx, id)
+			snapshot, fetch, err := b.node.FetchSnapshot(ctx, id)
 			return snapshot, func(ranges []wal.MissingRange) ([]byte, error) {
 				if !isOffloaded && slices.ContainsFunc(ranges, isEvents) {
 					f.offloadEvents()

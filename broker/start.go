@@ -191,8 +191,8 @@ func catalogEntropy(now func() time.Time) catalog.Entropy {
 // createServices creates the components that execute requests, independently of their protocol.
 func (b *Broker) createServices() (err error) {
 	c := &b.config
-	b.lanes = &laneSet{store: b.store, catalog: b.catalog, node: b.membership.Node}
-	b.disk = &diskMeter{environment: b.environment, store: b.store, catalog: b.catalog, node: b.membership.Node}
+	b.node = cluster.NewLocalNode(cluster.LocalConfig{Name: b.identity.Name, Catalog: b.catalog, Hosts: b.cores.hosts})
+	b.disk = &diskMeter{environment: b.environment, store: b.store, catalog: b.catalog, node: b.node}
 	b.audit = &auditWriter{catalog: b.catalog, now: c.Now}
 	b.service, err = service.New(service.Config{
 		AutoCreateOnRead: b.config.AutoCreateOnRead,
@@ -213,7 +213,7 @@ func (b *Broker) createServices() (err error) {
 	b.service.Transactions = b.transactions
 	b.kafkaGroups = b.newKafkaCoordinator()
 	b.cuts = cut.New(cut.Config{
-		Catalog: b.catalog, Hosts: b.cores.hosts, Node: b.membership.Node, Random: bucket.Random, Elapsed: b.uptime,
+		Catalog: b.catalog, Hosts: b.cores.hosts, Node: b.node, Random: bucket.Random, Elapsed: b.uptime,
 	})
 	return nil
 }
@@ -233,6 +233,7 @@ func (b *Broker) createWorkers() {
 	b.monitor = b.newMonitor()
 	b.objects.monitor = b.monitor
 	b.storage = b.newStorageManager()
+	b.node.SetHandlers(b.peerHandlers()...)
 }
 
 // startCores starts the event loops, and then the broker's part in its cluster.
@@ -268,7 +269,7 @@ func (b *Broker) startServing() {
 	b.auth.oidcKeys.Refresh(b.catalog.Access.Issuers())
 	b.tasks.start(b.maintenanceLoop)
 	b.tasks.start(b.audit.run)
-	b.tasks.start(func(ctx context.Context) { b.lanes.removeRetiring(ctx, len(b.cores.hosts), b.log) })
+	b.tasks.start(b.removeRetiringLanes)
 	b.tasks.start(b.store.ScrubMetaFiles)
 	b.tasks.start(b.mover.Run)
 	b.tasks.start(b.cleaner.Run)

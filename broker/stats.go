@@ -49,8 +49,7 @@ func (r *reporter) newUnstableHandle() unstable.Handle {
 
 // isReplicated reports whether the broker belongs to a cluster that is large enough to replicate its lanes.
 func (r *reporter) isReplicated() bool {
-	b := r.broker
-	return b.membership.Node() != nil && len(b.catalog.Layout().CurrentNodes()) >= placement.MinReplicationFactor
+	return len(r.broker.node.Layout().CurrentNodes()) >= placement.MinReplicationFactor
 }
 
 // durabilitySummary returns a short, human-readable statement of what an acknowledgement guarantees
@@ -159,7 +158,7 @@ func (b *Broker) newMonitor() *monitor.Monitor {
 		Balancer:          b.balancer,
 		Coordinator:       b.kafkaGroups,
 		Logger:            b.log,
-		Node:              b.membership.Node,
+		Node:              b.node,
 		State:             b.reporter.monitorState,
 		Bucket:            b.objects.monitorStatus,
 		Faults:            b.reporter.currentFaults,

@@ -18,7 +18,7 @@ func (b *Broker) newStorageManager() *purge.Manager {
 		Hosts:   b.cores.hosts,
 		Catalog: b.catalog,
 		Cleaner: b.cleaner,
-		Node:    b.membership.Node,
+		Node:    b.node,
 	}
 	return purge.New(purge.Config{
 		Name: b.identity.Name, Broker: local, Now: b.config.Now, Logger: b.log, PauseBalancer: b.balancer.Pause,

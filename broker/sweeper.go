@@ -6,6 +6,8 @@ import (
 
 	"felix/broker/internal/backup/sweeper"
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/tier"
 	"felix/broker/internal/reclaim/tiering"
@@ -14,19 +16,18 @@ import (
 )
 
 // newSweeper returns the broker's sweeper.
-func (o *objectStorage) newSweeper(lanes *laneSet) *sweeper.Sweeper {
+func (o *objectStorage) newSweeper(node *cluster.LocalNode) *sweeper.Sweeper {
 	return sweeper.New(sweeper.Config{
 		Store:    o.bucket.Store(),
 		Settings: o.bucket.Settings(),
 		IsResponsible: func() bool {
-			if _, err := o.bucket.Writable(); err != nil {
-				return false
-			}
-			return o.catalog.Layout() == nil || o.catalog.StreamByID(0).Shards()[0].Lane().Link().LeadsOffCore()
+			_, err := o.bucket.Writable()
+			_, leads := node.LeadsCatalog()
+			return err == nil && leads
 		},
 		Confirm:           o.bucket.Confirm,
 		Record:            o.bucket.Record,
-		Lanes:             sweptLanes{lanes},
+		Lanes:             sweptLanes{o.catalog, node},
 		BackupCorruption:  func() string { return o.archiver.Status().Corruption },
 		RepairBackup:      func(key string, cause error) { o.archiver.ReportCorruption(key, cause) },
 		UnreadableObjects: o.unreadableObjects,
@@ -64,7 +65,10 @@ func (o *objectStorage) auditTieredShards(ctx context.Context) error {
 }
 
 // sweptLanes implements sweeper.Lanes.
-type sweptLanes struct{ *laneSet }
+type sweptLanes struct {
+	catalog *catalog.Catalog
+	node    *cluster.LocalNode
+}
 
 func (l sweptLanes) Locations(ctx context.Context) (map[uint64]uint64, error) {
 	if err := l.catalog.CatchUp(ctx); err != nil {
@@ -74,7 +78,7 @@ func (l sweptLanes) Locations(ctx context.Context) (map[uint64]uint64, error) {
 }
 
 func (l sweptLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, sweeper.Fetch, error) {
-	return l.snapshot(ctx, lane)
+	return l.node.FetchSnapshot(ctx, lane)
 }
 
 func (l sweptLanes) ShardName(id uint64) string { return l.catalog.LogShardName(id) }

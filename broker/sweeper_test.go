@@ -52,7 +52,7 @@ func testDeletionReachesTheBucket(t *testing.T, names ...string) {
 	f.must(f.store.Put(f.ctx, orphan, []byte("upload of a deposed leader")))
 	if len(names) > 1 {
 		f.addNodes(names[1:]...)
-		f.moveToNextLane(b, "events", uint64(len(b.lanes.ids())))
+		f.moveToNextLane(b, "events", uint64(len(b.node.LaneIDs())))
 	}
 	const baseTime = 3 * time.Second // the rounds that start and adopt a base
 	deletionTime := sweeper.DeletionTime(b.objects.bucket.Settings()) + baseTime

@@ -6,7 +6,6 @@ import (
 	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/reclaim/tiering"
 	"felix/broker/internal/shard"
-	"felix/wal"
 )
 
 // uploadMemoryDivisor gives the share of the memory budget for the tiered objects that are being uploaded.
@@ -14,23 +13,20 @@ const uploadMemoryDivisor = 16
 
 // newOffloader returns the uploader of tiered streams.
 func (o *objectStorage) newOffloader(
-	hosts []*shard.Host, disk *diskMeter, clusterNode func() *cluster.Node,
+	hosts []*shard.Host, disk *diskMeter, node *cluster.LocalNode,
 ) *tiering.Offloader {
 	return tiering.New(tiering.Config{
-		Hosts:       hosts,
-		Bucket:      o.bucket,
-		Store:       o.bucket.Store(),
-		Settings:    o.bucket.Settings(),
-		Version:     o.catalog.Version,
-		MemoryBytes: o.memoryBudget / uploadMemoryDivisor,
-		Pressure:    disk.newLanePressureGauge(),
-		IsUnrecoverable: func(lane uint64, r wal.MissingRange) bool {
-			node := clusterNode()
-			return node == nil || node.IsUnrecoverable(lane, r)
-		},
-		Elapsed: o.uptime,
-		Random:  bucket.Random,
-		Log:     o.log,
+		Hosts:           hosts,
+		Bucket:          o.bucket,
+		Store:           o.bucket.Store(),
+		Settings:        o.bucket.Settings(),
+		Version:         o.catalog.Version,
+		MemoryBytes:     o.memoryBudget / uploadMemoryDivisor,
+		Pressure:        disk.newLanePressureGauge(),
+		IsUnrecoverable: node.IsUnrecoverable,
+		Elapsed:         o.uptime,
+		Random:          bucket.Random,
+		Log:             o.log,
 	})
 }
 

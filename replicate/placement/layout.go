@@ -244,7 +244,7 @@ func (l *Layout) Lane(id uint64) *Lane {
 }
 
 // DataLanes returns all lanes except the catalog's lane. The caller must not modify the result.
-func (l *Layout) DataLanes() []Lane { return l.Lanes[:len(l.Lanes)-1] }
+func (l *Layout) DataLanes() []Lane { return l.Lanes[:max(len(l.Lanes)-1, 0)] }
 
 // NodesInState returns a new slice of the nodes that are in any of the given states, in ID order.
 func (l *Layout) NodesInState(states ...NodeState) []Node {

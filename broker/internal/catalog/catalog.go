@@ -172,6 +172,7 @@ func New(cfg Config) *Catalog {
 		c.cfg.Build = ThisBuild()
 	}
 	c.version.Store(new(c.state.version))
+	c.setAppliedRevision(0)
 	c.Bucket.publish()
 	c.publishRetentionPause()
 	c.state.accessIsShared = true

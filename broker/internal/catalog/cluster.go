@@ -63,8 +63,8 @@ func (c *Catalog) LogShardName(shardID uint64) string {
 // caller must not modify the layout.
 func (c *Catalog) Layout() *placement.Layout { return c.layout.Load() }
 
-// Revision returns the revision of the last entry that this node has applied. It never blocks, and
-// may be called only in a cluster.
+// Revision returns the revision of the last entry that this node has applied. It never blocks. It is 0 on
+// a standalone broker, which has no other node to wait for.
 func (c *Catalog) Revision() uint64 { return c.appliedRevision.Load().revision }
 
 // An appliedRevision is the latest revision that this node has applied. superseded is closed when a
@@ -83,7 +83,7 @@ func (c *Catalog) setAppliedRevision(revision uint64) {
 }
 
 // WaitForRevision blocks until this node has applied the entry with the given revision, or returns
-// the error of ctx. It may be called only in a cluster.
+// the error of ctx.
 func (c *Catalog) WaitForRevision(ctx context.Context, revision uint64) error {
 	for applied := c.appliedRevision.Load(); applied.revision < revision; applied = c.appliedRevision.Load() {
 		select {

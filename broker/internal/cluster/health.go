@@ -149,9 +149,9 @@ func (n *Node) Faults() (faults []health.Fault) {
 
 // PeerDiskPressure returns the highest placement.NodeStatus.DiskPressurePercent of the other reachable nodes that have
 // a replica of a lane.
-func (n *Node) PeerDiskPressure(laneID uint64) (percent int) {
-	lane := n.Catalog.Layout().Lane(laneID)
-	if lane == nil {
+func (l *LocalNode) PeerDiskPressure(laneID uint64) (percent int) {
+	lane, n := l.Layout().Lane(laneID), l.member()
+	if lane == nil || n == nil {
 		return 0
 	}
 	n.mu.Lock()
@@ -166,7 +166,11 @@ func (n *Node) PeerDiskPressure(laneID uint64) (percent int) {
 
 // ClientAddr returns the client address from a node's latest heartbeat, or "" if the node has sent
 // none.
-func (n *Node) ClientAddr(id NodeID) string {
+func (l *LocalNode) ClientAddr(id NodeID) string {
+	n := l.member()
+	if n == nil {
+		return ""
+	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.peerLocked(id).clientAddr

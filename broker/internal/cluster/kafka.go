@@ -3,6 +3,7 @@ package cluster
 import (
 	"time"
 
+	"felix/broker/internal/shard"
 	"felix/replicate"
 	"felix/replicate/placement"
 )
@@ -20,12 +21,17 @@ type KafkaEndpoint struct {
 // SetClientAddrs.
 func (n *Node) SetKafkaAddr(addr string) { n.kafkaAddr.Store(&addr) }
 
-// NodeID returns the ID of this node.
-func (n *Node) NodeID() NodeID { return n.Self }
+// SetKafkaAddr sets the Kafka address that applies until Node.SetKafkaAddr is called. It must precede Attach.
+func (l *LocalNode) SetKafkaAddr(addr string) { l.kafkaAddr.Store(&addr) }
 
 // KafkaEndpoints returns the Kafka listeners of the responsive nodes, including this node. A node that
 // hears from no peer also returns the last known addresses of the others, so that its clients can leave it.
-func (n *Node) KafkaEndpoints() (all []KafkaEndpoint) {
+// It does not block.
+func (l *LocalNode) KafkaEndpoints() (all []KafkaEndpoint) {
+	n := l.member()
+	if n == nil {
+		return []KafkaEndpoint{{Node: shard.FirstNode, Addr: *l.kafkaAddr.Load(), Responsive: true}}
+	}
 	nodes := n.Catalog.Layout().CurrentNodes()
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -50,22 +56,10 @@ func (n *Node) KafkaEndpoints() (all []KafkaEndpoint) {
 	return all
 }
 
-// VotersOf returns the nodes that have a voting replica of a lane.
-func (n *Node) VotersOf(laneID uint64) (nodes []NodeID) {
-	lane := n.Catalog.Layout().Lane(laneID)
-	if lane == nil {
-		return nil
-	}
-	for _, id := range lane.Members().Voters {
-		nodes = append(nodes, replicate.NodeOf(id))
-	}
-	return nodes
-}
-
 // ReplicaChangesOf returns the nodes that are receiving a replica of a data lane, and the nodes whose replicas are being
 // replaced or removed.
-func (n *Node) ReplicaChangesOf(laneID uint64) (adding, removing []NodeID) {
-	return replicaChanges(n.Catalog.Layout().Lane(laneID))
+func (l *LocalNode) ReplicaChangesOf(laneID uint64) (adding, removing []NodeID) {
+	return replicaChanges(l.Layout().Lane(laneID))
 }
 
 func replicaChanges(lane *placement.Lane) (adding, removing []NodeID) {
@@ -104,7 +98,13 @@ type QuorumMember struct {
 }
 
 // CatalogQuorum returns the state of the catalog's Raft group according to the latest heartbeats. It sends no requests.
-func (n *Node) CatalogQuorum() Quorum {
+// A standalone broker has a journal instead, which it describes as a quorum with one voter.
+func (l *LocalNode) CatalogQuorum() Quorum {
+	n := l.member()
+	if n == nil {
+		self := QuorumMember{Node: shard.FirstNode, IsVoter: true, LastIndex: l.config.Catalog.StandaloneRevision()}
+		return Quorum{Leader: self.Node, CommitIndex: self.LastIndex, Members: []QuorumMember{self}}
+	}
 	v := n.View()
 	lane := v.Lane(CatalogLane)
 	leader := v.Leader(lane)
@@ -122,7 +122,10 @@ func (n *Node) CatalogQuorum() Quorum {
 
 // MayForwardKafkaBatches reports whether every reachable node accepts forwarded batches of Kafka producers. It does not
 // block.
-func (n *Node) MayForwardKafkaBatches() bool { return n.mayForwardKafka.Load() }
+func (l *LocalNode) MayForwardKafkaBatches() bool {
+	n := l.member()
+	return n != nil && n.mayForwardKafka.Load()
+}
 
 func (n *Node) updateKafkaForwardingLocked() {
 	isAccepted := true

@@ -31,9 +31,19 @@ func (b *Bulk) bulk() *Bulk { return b }
 
 type hasBulk interface{ bulk() *Bulk }
 
-// Call makes one attempt to execute the method on the node to, which may be n itself. It blocks for at most
-// route.CallTimeout without progress. Package errcode lists the errors that keep their identity.
-func (m Method[Q, R]) Call(ctx context.Context, n *Node, to NodeID, q Q) (result R, _ error) {
+// Call makes one attempt to execute the method on the node to. A call to another node blocks for at most
+// route.CallTimeout without progress. Package errcode lists the errors that keep their identity. A call to l itself
+// runs the handler directly, without an encoding and with ctx.
+func (m Method[Q, R]) Call(ctx context.Context, l *LocalNode, to NodeID, q Q) (result R, _ error) {
+	for _, h := range l.handlers {
+		if handle, ok := h.handle.(func(context.Context, Q) (R, error)); ok && h.name == m.Name && to == l.ID() {
+			return handle(ctx, q)
+		}
+	}
+	n := l.member()
+	if n == nil {
+		return result, fmt.Errorf("node %d: %w %q", to, route.ErrUnknownMethod, m.Name)
+	}
 	payload, err := n.rpc.call(ctx, to, m.request(q), &result)
 	if r, ok := any(&result).(hasBulk); ok {
 		r.bulk().Payload = payload
@@ -51,14 +61,15 @@ func (m Method[Q, R]) request(q Q) rpcRequest {
 
 // A Handler executes the calls of one Method.
 type Handler struct {
-	name  string
-	serve func(ctx context.Context, argument []byte) (result any, payload []byte, err error)
+	name   string
+	handle any // the argument of Method.Handler
+	serve  func(ctx context.Context, argument []byte) (result any, payload []byte, err error)
 }
 
 // Handler returns an element of Config.Handlers. handle must validate its argument, and be safe for concurrent use.
 // Its context ends after route.CallTimeout; see LongCalls for operations that take longer.
 func (m Method[Q, R]) Handler(handle func(context.Context, Q) (R, error)) Handler {
-	return Handler{m.Name, func(ctx context.Context, argument []byte) (_ any, payload []byte, _ error) {
+	return Handler{m.Name, handle, func(ctx context.Context, argument []byte) (_ any, payload []byte, _ error) {
 		var q Q
 		if err := json.Unmarshal(argument, &q); err != nil {
 			return nil, nil, fmt.Errorf("invalid argument of method %q: %w", m.Name, err)

@@ -318,14 +318,6 @@ func (r *repairer) markUnrecoverable(lane *placement.Lane, generation, localInde
 	}
 }
 
-// IsUnrecoverable reports whether the local replica of a lane has given up on repairing the first record of a range.
-func (n *Node) IsUnrecoverable(lane uint64, r wal.MissingRange) bool {
-	c, _ := n.table.lookup(lane)
-	return c.unrecoverable && slices.ContainsFunc(c.missingRanges, func(k wal.MissingRange) bool {
-		return k.Shard == r.Shard && k.From <= r.From && r.From < k.To
-	})
-}
-
 // FetchSnapshot requests the snapshot of a lane from the lane's leader. It also returns a function
 // that fetches the records listed in the snapshot from that leader. A lane that was removed has an
 // empty snapshot and no such function. With confirmLeader, the snapshot includes every write that was acknowledged

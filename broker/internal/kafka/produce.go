@@ -372,7 +372,7 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 	if header.ProducerID >= 0 {
 		b.Idempotent, b.ProducerID = true, uint64(header.ProducerID)
 		b.RecordSequence = dedup.NewRecordSequence(header.ProducerEpoch, header.BaseSequence, b.RecordCount)
-		b.DelaysRedirect = b.Shard.Stream().Config.Durable && p.api.topology.mayForward()
+		b.DelaysRedirect = b.Shard.Stream().Config.Durable && p.api.topology.node.MayForwardKafkaBatches()
 	}
 	if header.IsTransactional {
 		b.rejection = p.assignTransaction(ctx, b, header)

@@ -6,7 +6,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/cluster"
 	"felix/broker/rbac"
 )
 
@@ -36,9 +35,8 @@ func (a *operatorAPI) describeQuorum(
 		len(req.Topics[0].Partitions) != 1 || req.Topics[0].Partitions[0].Partition != 0 {
 		return response, nil
 	}
-	brokers := a.topology.brokers()
-	response.Topics[0].Partitions[0] = a.describeCatalogQuorum(brokers)
-	for _, b := range brokers.brokers {
+	response.Topics[0].Partitions[0] = a.describeCatalogQuorum()
+	for _, b := range a.topology.brokers().brokers {
 		listener := kmsg.DescribeQuorumResponseNodeListener{Name: listenerName, Host: b.host, Port: uint16(b.port)}
 		response.Nodes = append(response.Nodes, kmsg.DescribeQuorumResponseNode{
 			NodeID: b.id, Listeners: []kmsg.DescribeQuorumResponseNodeListener{listener},
@@ -47,20 +45,9 @@ func (a *operatorAPI) describeQuorum(
 	return response, nil
 }
 
-// catalogQuorum returns the state of the catalog's Raft group. A standalone broker has a journal instead, which it
-// describes as a quorum with one voter.
-func (a *operatorAPI) catalogQuorum(brokers *brokerList) cluster.Quorum {
-	if brokers.cluster != nil {
-		return brokers.cluster.CatalogQuorum()
-	}
-	revision := a.catalog.StandaloneRevision()
-	self := cluster.QuorumMember{Node: standaloneBrokerID, IsVoter: true, LastIndex: revision}
-	return cluster.Quorum{Leader: self.Node, CommitIndex: revision, Members: []cluster.QuorumMember{self}}
-}
-
-func (a *operatorAPI) describeCatalogQuorum(brokers *brokerList) (p kmsg.DescribeQuorumResponseTopicPartition) {
+func (a *operatorAPI) describeCatalogQuorum() (p kmsg.DescribeQuorumResponseTopicPartition) {
 	const unknown = -1
-	quorum, now := a.catalogQuorum(brokers), a.now()
+	quorum, now := a.topology.node.CatalogQuorum(), a.now()
 	if quorum.Leader == 0 {
 		p.ErrorCode, p.LeaderID = codeNotLeaderOrFollower, noBrokerID
 		p.ErrorMessage = new("this broker knows no leader of the catalog; retry, or run `felix cluster`")

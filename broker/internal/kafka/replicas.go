@@ -175,12 +175,10 @@ type movingShard struct {
 
 func newReassignments(brokers *brokerList, moves []catalog.Move) *reassignments {
 	r := &reassignments{brokers: brokers, byShard: map[movingShard]reassignment{}, byLane: map[uint64]reassignment{}}
+	node := brokers.topology.node
 	for _, move := range moves {
-		change := reassignment{Replicas: []int32{brokers.selfID}}
-		if c := brokers.cluster; c != nil {
-			from, to := brokerIDs(c.VotersOf(move.FromLane)), brokerIDs(c.VotersOf(move.ToLane))
-			change = newReassignment(from, withoutBrokers(to, from), withoutBrokers(from, to))
-		}
+		from, to := brokerIDs(node.VotersOf(move.FromLane)), brokerIDs(node.VotersOf(move.ToLane))
+		change := newReassignment(from, withoutBrokers(to, from), withoutBrokers(from, to))
 		r.byShard[movingShard{move.Stream, move.Shard}] = change
 	}
 	return r
@@ -190,13 +188,13 @@ func newReassignments(brokers *brokerList, moves []catalog.Move) *reassignments 
 func (r *reassignments) find(sh *shard.Shard) reassignment {
 	change, isMoving := r.byShard[movingShard{sh.Stream(), sh.Index()}]
 	sh = sh.Current()
-	if _, isReplicated := sh.Route(); isMoving || !isReplicated || r.brokers.cluster == nil {
+	if isMoving || sh.Lane() == nil {
 		return change
 	}
 	lane := sh.LaneID()
 	change, isKnown := r.byLane[lane]
 	if !isKnown {
-		if adding, removing := r.brokers.cluster.ReplicaChangesOf(lane); len(adding)+len(removing) > 0 {
+		if adding, removing := r.brokers.topology.node.ReplicaChangesOf(lane); len(adding)+len(removing) > 0 {
 			change = newReassignment(r.brokers.replicasOf(sh), brokerIDs(adding), brokerIDs(removing))
 		}
 		r.byLane[lane] = change

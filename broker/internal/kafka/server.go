@@ -14,6 +14,7 @@ import (
 
 	"felix/broker/internal/base/fair"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard/route"
@@ -34,7 +35,9 @@ type Config struct {
 	Groups *groups.Coordinator
 	// Transactions coordinates the transactions.
 	Transactions *coordinator.Coordinator
-	// Catalog provides the running moves and the revision of the metadata.
+	// Node provides the brokers and their replicas.
+	Node *cluster.LocalNode
+	// Catalog provides the running moves.
 	Catalog *catalog.Catalog
 	// Disk returns the free space and the size of the file system that holds the data directory. It may block.
 	Disk func() (freeBytes, totalBytes int64, err error)
@@ -84,10 +87,10 @@ type Server struct {
 	authFailures   atomic.Uint64
 }
 
-// Listen binds the port. The caller must then call SetAdvertisedAddr, start Config.Listener and call Run.
+// Listen binds the port. The caller must then call Config.Node.SetKafkaAddr, start Config.Listener and call Run.
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
-	s.topology.version = s.config.Version
+	s.topology = topology{node: config.Node, version: config.Version}
 	s.conversionOverdraft = fair.NewSemaphore(fair.Limits{Slots: 1})
 	s.expensiveRequests = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests})
 	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})

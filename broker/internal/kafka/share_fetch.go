@@ -238,7 +238,7 @@ var errDegradedFollower = adminErrorf(codeNotLeaderOrFollower, "this broker is d
 // fetch instead, because a consumer that changes its broker cannot acknowledge the records that it holds.
 func (call *shareCall) resolveForFetch(key sharequeue.Key) (*shard.Shard, error) {
 	sh, err := call.resolve(key)
-	if err == nil && !sh.ServedLocally() && call.api.topology.isDegraded() {
+	if err == nil && !sh.ServedLocally() && call.api.topology.node.IsDegraded() {
 		return nil, errDegradedFollower
 	}
 	return sh, err

@@ -56,14 +56,12 @@ func (m *Monitor) localMembersOf(stream health.StreamName) []health.GroupMembers
 // within peerQueryTimeout. It implements admin.Health.
 func (m *Monitor) GroupMembers(ctx context.Context, stream health.StreamName) map[health.GroupName]int {
 	lists := m.localMembersOf(stream)
-	if n := m.config.Node(); n != nil {
-		ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
-		defer cancel()
-		// The error is ignored, because a broker that does not respond serves no members either.
-		_ = queryPeers(ctx, n, membersMethod, stream, func(_ string, remote []health.GroupMembers) {
-			lists = append(lists, remote...)
-		})
-	}
+	ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
+	defer cancel()
+	// The error is ignored, because a broker that does not respond serves no members either.
+	_ = queryPeers(ctx, m.config.Node, membersMethod, stream, func(_ string, remote []health.GroupMembers) {
+		lists = append(lists, remote...)
+	})
 	return health.CountMembers(lists)
 }
 

@@ -24,7 +24,7 @@ type kafkaGroupQuery struct {
 	StreamID  uint64          `json:"stream_id,omitzero"`
 	Selection queue.Selection `json:"selection,omitzero"`
 
-	// Leader is used if StreamID is 0. It is 0 on a standalone broker.
+	// Leader is used if StreamID is 0.
 	Leader shard.NodeID `json:"leader,omitzero"`
 }
 
@@ -117,13 +117,11 @@ func queryKafkaGroups(
 		return nil, nil
 	}
 	groups = selectLocalKafkaGroups(config, q).Groups
-	if n := config.Node(); n != nil {
-		ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
-		defer cancel()
-		err = queryPeers(ctx, n, kafkaGroupsMethod, *q, func(_ string, remote kafkaGroupList) {
-			groups = append(groups, remote.Groups...)
-		})
-	}
+	ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
+	defer cancel()
+	err = queryPeers(ctx, config.Node, kafkaGroupsMethod, *q, func(_ string, remote kafkaGroupList) {
+		groups = append(groups, remote.Groups...)
+	})
 	// During a change of the coordinator, two brokers may report a group.
 	slices.SortFunc(groups, compareKafkaGroups)
 	return slices.CompactFunc(groups, func(a, b health.KafkaGroup) bool { return compareKafkaGroups(a, b) == 0 }), err

@@ -29,11 +29,7 @@ type shardBounds struct{ start, end record.Offset }
 // fetchKafkaGroups returns the Kafka groups with their offsets in the shards that this broker leads. With an error, it
 // still returns the groups of the coordinators that have responded.
 func (s *trafficSampler) fetchKafkaGroups() ([]health.KafkaGroup, error) {
-	var q kafkaGroupQuery
-	if n := s.config.Node(); n != nil {
-		q.Leader = n.Self
-	}
-	return queryKafkaGroups(context.Background(), s.config, &q)
+	return queryKafkaGroups(context.Background(), s.config, &kafkaGroupQuery{Leader: s.config.Node.ID()})
 }
 
 // sampleKafkaGroups returns the samples of the groups for the health rules, and puts their metrics into s.kafka.table.

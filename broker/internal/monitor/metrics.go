@@ -97,9 +97,7 @@ func (m *Monitor) Collect() SampleSet {
 	m.emitGroupMetrics(emit)
 	m.emitUnlabeledCounts(set, emit)
 	m.watchdog.emitMetrics(emit)
-	if n := config.Node(); n != nil {
-		n.EmitMetrics(emit)
-	}
+	config.Node.EmitMetrics(emit)
 	config.Listener.EmitMetrics(emit)
 	config.Service.EmitMetrics(emit)
 	config.FLX.EmitMetrics(emit)

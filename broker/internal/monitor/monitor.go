@@ -57,6 +57,7 @@ type Config struct {
 	Hosts    []*shard.Host
 	Slabs    *fanout.SlabPool
 	Catalog  *catalog.Catalog
+	Node     *cluster.LocalNode
 	Service  *service.Service
 	Mover    *mover.Mover // optional
 	Listener *netio.Server
@@ -72,8 +73,6 @@ type Config struct {
 	// Uploads returns the current state of the uploads of tiered streams. It does not block.
 	Uploads func() Uploads
 
-	// Node returns the broker's cluster node, or nil while the broker is standalone.
-	Node func() *cluster.Node
 	// State returns the broker's current state. It must not block.
 	State func() BrokerState
 	// Bucket returns the state of the object store. It must not block.
@@ -358,7 +357,7 @@ func (m *Monitor) RecordUDPProbe(clientAddr string, reachable bool) {
 
 // Faults returns the current faults of all components of this broker.
 func (m *Monitor) Faults() []health.Fault {
-	store, node := m.config.Store, m.config.Node()
+	store := m.config.Store
 	faults := slices.Concat(m.watchdog.faults(), store.LostLaneFaults())
 	for _, text := range m.subscriberWatchdog.warnings() {
 		faults = append(faults, health.Fault{Code: health.CoreStalled, Text: text})
@@ -366,13 +365,7 @@ func (m *Monitor) Faults() []health.Fault {
 	for _, text := range slices.Concat(store.LaneErrors(), store.Corruptions()) {
 		faults = append(faults, health.Fault{Code: health.DiskCorrupt, Text: text})
 	}
-	faults = append(faults, m.config.Faults()...)
-	for i := range faults {
-		faults[i].Critical = node == nil // a standalone broker has no replica to fail over to
-	}
-	if node != nil {
-		faults = append(faults, node.Faults()...)
-	}
+	faults = m.config.Node.AddFaults(append(faults, m.config.Faults()...))
 	for _, text := range store.ScrubFailures() {
 		faults = append(faults, health.Fault{Code: health.ScrubFailing, Text: text})
 	}

@@ -135,22 +135,19 @@ func (m *Monitor) serveReport(_ context.Context, isFull bool) (peerReport, error
 // queryPeers calls a method on all reachable peers in parallel, and calls handle with each response.
 // The calls of handle do not overlap. It returns the errors of the peers that did not respond.
 func queryPeers[Q, R any](
-	ctx context.Context, n *cluster.Node, method cluster.Method[Q, R], q Q, handle func(nodeName string, response R),
+	ctx context.Context, n *cluster.LocalNode, method cluster.Method[Q, R], q Q,
+	handle func(nodeName string, response R),
 ) (err error) {
 	var mu sync.Mutex
 	var wg sync.WaitGroup
-	view := n.View()
-	for id := range view.NodeStatuses {
-		if id == n.Self {
-			continue
-		}
+	for _, id := range n.Peers() {
 		wg.Go(func() {
 			response, queryErr := method.Call(ctx, n, id, q)
 			mu.Lock()
 			defer mu.Unlock()
 			err = errors.Join(err, queryErr)
 			if queryErr == nil {
-				handle(view.NodeName(id), response)
+				handle(n.Layout().NodeName(id), response)
 			}
 		})
 	}
@@ -160,8 +157,8 @@ func queryPeers[Q, R any](
 
 // Trend implements admin.Health. It aligns the points of the brokers by their age, so their clocks do not matter.
 func (m *Monitor) Trend(ctx context.Context, q health.TrendQuery) ([]health.TrendPoint, error) {
-	points, n := m.trends.Query(q), m.config.Node()
-	if n == nil {
+	points, n := m.trends.Query(q), m.config.Node
+	if len(n.Layout().Nodes) == 1 {
 		return points, nil
 	}
 	if err := m.config.Catalog.Version().Allow(compat.RemoteTrends); err != nil {
@@ -181,10 +178,7 @@ func (m *Monitor) Trend(ctx context.Context, q health.TrendQuery) ([]health.Tren
 // pollPeers fetches the peers' report summaries, and checks whether unreachable members have
 // restarted without their data.
 func (m *Monitor) pollPeers() {
-	n := m.config.Node()
-	if n == nil {
-		return
-	}
+	n := m.config.Node
 	ctx, cancel := context.WithTimeout(context.Background(), peerQueryTimeout)
 	defer cancel()
 	sentAt := m.config.SystemNow()
@@ -261,9 +255,7 @@ func (m *Monitor) mergeReports(local *health.Report) *health.Status {
 	for i := range s.Brokers {
 		s.Brokers[i].ClockSkew = health.SecondsOf(m.peerReports[s.Brokers[i].Name].clockOffset - medianOffset)
 	}
-	if n := m.config.Node(); n != nil {
-		n.FillHealthStatus(s)
-	}
+	m.config.Node.FillHealthStatus(s)
 	s.Upgrade = m.sampleUpgrade()
 	var reachable, leaderless, missingRecords float64
 	for i, b := range s.Brokers {
@@ -288,8 +280,8 @@ func (m *Monitor) mergeReports(local *health.Report) *health.Status {
 // reports on demand, at most once per evaluation, which can take up to peerQueryTimeout. The caller
 // must not modify the result. It implements admin.Health.
 func (m *Monitor) Status(ctx context.Context) *health.Status {
-	n := m.config.Node()
-	if n == nil {
+	n := m.config.Node
+	if len(n.Layout().Nodes) == 1 {
 		return m.LatestStatus()
 	}
 	m.fullStatusMu.Lock()
@@ -317,11 +309,10 @@ func (m *Monitor) Subscriptions(
 	ctx context.Context, query service.SubscriptionQuery,
 ) (page []service.SubscriptionInfo, more bool, err error) {
 	page, more, err = m.config.FLX.Subscriptions(ctx, query)
-	n := m.config.Node()
-	if n == nil || err != nil {
+	if err != nil {
 		return page, more, err
 	}
-	err = queryPeers(ctx, n, subscriptionsMethod, query, func(_ string, p subscriptionPage) {
+	err = queryPeers(ctx, m.config.Node, subscriptionsMethod, query, func(_ string, p subscriptionPage) {
 		page = append(page, p.Subscriptions...)
 		more = more || p.HasMore
 	})

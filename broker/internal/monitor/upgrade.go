@@ -12,16 +12,14 @@ import (
 // other brokers, because the latest evaluation may predate a restart.
 func (m *Monitor) UpgradeStatus(ctx context.Context) api.UpgradeStatus {
 	releases := map[string]string{m.config.NodeName: m.config.Version}
-	if n := m.config.Node(); n != nil {
-		ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
-		defer cancel()
-		// The status shows no release for a peer that does not respond.
-		_ = queryPeers(ctx, n, summaryMethod, struct{}{}, func(nodeName string, r peerReport) {
-			if r.Report != nil {
-				releases[nodeName] = r.Report.Broker.Version
-			}
-		})
-	}
+	ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
+	defer cancel()
+	// The status shows no release for a peer that does not respond.
+	_ = queryPeers(ctx, m.config.Node, summaryMethod, struct{}{}, func(nodeName string, r peerReport) {
+		if r.Report != nil {
+			releases[nodeName] = r.Report.Broker.Version
+		}
+	})
 	return m.describeUpgrade(releases)
 }
 
@@ -30,15 +28,12 @@ func (m *Monitor) ActiveVersion() int { return m.describeUpgrade(nil).ActiveVers
 
 // describeUpgrade is like UpgradeStatus, but takes the releases by broker name, and does not block.
 func (m *Monitor) describeUpgrade(releases map[string]string) api.UpgradeStatus {
-	c := m.config
-	if n := c.Node(); n != nil {
-		status := upgrade.ClusterStatus(n.View(), releases)
-		if n.IsOutdated() {
-			status.NextStep = "install a newer release on " + c.NodeName + ", because the other brokers require a later cluster version"
-		}
-		return status
+	status := upgrade.ClusterStatus(m.config.Node.View(), releases)
+	if m.config.Node.IsOutdated() {
+		status.NextStep = "install a newer release on " + m.config.NodeName +
+			", because the other brokers require a later cluster version"
 	}
-	return upgrade.StandaloneStatus(c.NodeName, c.Version, c.Catalog.SupportedVersions(), c.Catalog.Version())
+	return status
 }
 
 // sampleUpgrade returns the input of the health rules about upgrades.

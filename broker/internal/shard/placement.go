@@ -38,8 +38,11 @@ func (s *Shard) LeaderEpoch(term wal.Term) wal.Term {
 }
 
 // EpochsSinceCreation returns the amount by which LeaderEpoch has increased between the shard's creation and a Raft
-// term of its lane. Any goroutine may call it.
+// term of its lane. It is 0 on a standalone broker. Any goroutine may call it.
 func (s *Shard) EpochsSinceCreation(term wal.Term) uint64 {
+	if s.raftLane.Load() == nil {
+		return 0
+	}
 	epoch := s.LeaderEpoch(term)
 	return uint64(epoch - min(s.creationTerm, epoch))
 }

@@ -44,13 +44,16 @@ func Handle[Q, R any](m *route.Method[Q, R], handle func(context.Context, *Shard
 // ServedLocally reports whether this broker currently serves the shard. Any goroutine may call it.
 func (s *Shard) ServedLocally() bool { return !s.notServing.Load() }
 
-// Route returns the shard's current leader. ok is false on a standalone broker. Any goroutine may
-// call it.
+// FirstNode is the ID of a standalone broker, which it keeps if it bootstraps a cluster.
+const FirstNode NodeID = 1
+
+// Route returns the shard's current leader. On a standalone broker, that is FirstNode in term 0, and ok is false. Any
+// goroutine may call it.
 func (s *Shard) Route() (r route.Leader, ok bool) {
 	if ln := s.raftLane.Load(); ln != nil {
 		return ln.link.Leader(), true
 	}
-	return r, false
+	return route.Leader{Node: FirstNode}, false
 }
 
 // LaneID returns the ID of the shard's lane. It must not be called for an in-memory shard of a standalone

@@ -68,7 +68,7 @@ func FormatID(id uint64) string { return fmt.Sprintf("%016x", id) }
 type Directory struct {
 	Name    string // of this broker
 	Catalog *catalog.Catalog
-	Node    func() *cluster.Node // returns nil on a standalone broker
+	Node    *cluster.LocalNode
 	Local   func() []Entry
 }
 
@@ -108,23 +108,22 @@ func (d *Directory) Handle(_ context.Context, q Query) (result Result, _ error) 
 // queryAll runs a query on all brokers. It returns the sorted matches, and describes the brokers that have failed.
 func (d *Directory) queryAll(ctx context.Context, q Query) (all Result, missing []string) {
 	all, _ = d.Handle(ctx, q)
-	self := d.Node()
-	if self == nil || q.CloseID != "" && len(all.Items) > 0 {
+	if q.CloseID != "" && len(all.Items) > 0 {
 		return all, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
 	var mu sync.Mutex
 	var calls sync.WaitGroup
-	for _, node := range d.Catalog.Layout().CurrentNodes() {
-		if node.ID == self.Self {
+	for _, node := range d.Node.Layout().CurrentNodes() {
+		if node.ID == d.Node.ID() {
 			continue
 		}
 		calls.Go(func() {
 			var result Result
 			err := d.Catalog.Version().Allow(compat.RemoteConnections)
 			if err == nil {
-				result, err = Method.Call(ctx, self, node.ID, q)
+				result, err = Method.Call(ctx, d.Node, node.ID, q)
 			}
 			mu.Lock()
 			defer mu.Unlock()

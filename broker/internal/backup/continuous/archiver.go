@@ -14,7 +14,6 @@ import (
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/bucket"
 	"felix/core/pace"
-	"felix/wal"
 )
 
 const (
@@ -35,22 +34,14 @@ type Ownership interface {
 	Changed() <-chan struct{}
 }
 
-// StandaloneLanes is the part of datadir.Store that provides the lanes of a broker without a cluster.
-type StandaloneLanes interface {
-	StandaloneLaneIDs() []uint64
-	StandaloneLane(id uint64) *wal.Lane
-}
-
 // Config holds the dependencies of an Archiver. Its functions must be safe for concurrent use.
 type Config struct {
 	Settings  bucket.Settings // with defaults
 	Store     objstore.Store
 	Ownership Ownership
 	Catalog   *catalog.Catalog
-	// Node returns nil unless the broker is a member of a cluster. Standalone may be nil if it always is.
-	Node       func() *cluster.Node
-	Standalone StandaloneLanes
-	Cuts       *cut.Service
+	Node      *cluster.LocalNode
+	Cuts      *cut.Service
 	// ObjectBytes is the uncompressed size at which an object is full. At most four objects are uploaded at a time.
 	ObjectBytes int
 	Random      func() uint64
@@ -75,7 +66,7 @@ func New(config Config) *Archiver {
 	a := &Archiver{config: config, wake: make(chan struct{}, 1)}
 	a.status.elapsed = config.Elapsed
 	a.calls.Lease = callLease
-	a.calls.Silence = a.config.linkSilence
+	a.calls.Silence = config.Node.LinkSilence // The requests can wait for bulk data on a slow link.
 	a.uploader = newUploader(&a.config, &a.status)
 	return a
 }
@@ -160,8 +151,8 @@ func (a *Archiver) requestPoint(ctx context.Context, r pointRequest) error {
 	var pause time.Duration
 	for attempt := 1; ; attempt++ {
 		var response Response
-		node, err := a.config.catalogLeader()
-		if err == nil {
+		var err error = errNotController
+		if node := a.config.Node.LeaderOf(cluster.CatalogLane); node != 0 {
 			response, err = a.call(ctx, node, Request{Point: &r})
 		}
 		if err == nil {
@@ -170,7 +161,7 @@ func (a *Archiver) requestPoint(ctx context.Context, r pointRequest) error {
 		if !isTemporary(err) || attempt == maxAttempts {
 			return err
 		}
-		if !a.config.reachesQuorum() {
+		if !a.config.Node.ReachesQuorum() {
 			return errNoQuorum
 		}
 		pause = retryBackoff.Next(pause)

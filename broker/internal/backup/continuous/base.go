@@ -119,7 +119,7 @@ func (c *controller) startBasesLocked(ctx context.Context) {
 		l := c.lanes[id]
 		if !l.needsBase(c.config.Settings, c.config.Now()) {
 			l.baseErr = nil
-		} else if !isBusy[l.leader] && !l.hasCaughtUp && c.config.Elapsed() >= l.retryBaseAt {
+		} else if l.leader != 0 && !isBusy[l.leader] && !l.hasCaughtUp && c.config.Elapsed() >= l.retryBaseAt {
 			isBusy[l.leader] = true
 			l.isBuilding = true
 			c.tasks.Go(func() { c.buildBase(ctx, id, l) })

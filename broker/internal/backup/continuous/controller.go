@@ -96,7 +96,7 @@ func (c *controller) run(ctx context.Context) {
 		}
 		c.endRound(ctx, result, err)
 
-		interval := roundInterval(c.config.Settings, len(c.config.laneIDs()))
+		interval := roundInterval(c.config.Settings, len(c.config.Node.LaneIDs()))
 		switch {
 		case err == nil:
 			pause = 0
@@ -180,7 +180,7 @@ func (c *controller) endRound(ctx context.Context, result *outcome, err error) {
 	c.mu.Unlock()
 
 	r := status.report()
-	_ = forEach(c.config.peers(), func(node cluster.NodeID) error {
+	_ = forEach(c.config.Node.Peers(), func(node cluster.NodeID) error {
 		c.archiver.notify(ctx, node, Request{Report: &r})
 		return nil
 	})
@@ -251,7 +251,7 @@ func (c *controller) awaitRound(ctx context.Context, base bool) error {
 			return result.err
 		case isTemporary(result.err):
 			failures++
-			if failures == maxAttempts || !c.config.reachesQuorum() {
+			if failures == maxAttempts || !c.config.Node.ReachesQuorum() {
 				return errors.New(result.err.Error())
 			}
 		case base && result.baseErr != nil:

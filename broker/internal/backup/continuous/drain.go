@@ -20,12 +20,12 @@ func (a *Archiver) BeginDrain() { a.isDraining.Store(true) }
 func (a *Archiver) FinishDrain(ctx context.Context) error {
 	err := a.requestPoint(ctx, pointRequest{})
 	a.isDraining.Store(false)
-	for _, node := range a.config.peers() {
+	for _, node := range a.config.Node.Peers() {
 		query := func(ctx context.Context) (Response, error) { return a.call(ctx, node, Request{IsDraining: true}) }
-		awaitDrain(ctx, query, func() bool { return slices.Contains(a.config.peers(), node) })
+		awaitDrain(ctx, query, func() bool { return slices.Contains(a.config.Node.Peers(), node) })
 	}
 	point := a.status.report().Point
-	if err == nil || a.config.timeline().IsZero() || !a.config.reachesQuorum() && a.hasNothingAfter(point) {
+	if err == nil || a.config.timeline().IsZero() || !a.config.Node.ReachesQuorum() && a.hasNothingAfter(point) {
 		return nil
 	}
 	missing := "recent writes"
@@ -54,7 +54,7 @@ func awaitDrain(ctx context.Context, query func(context.Context) (Response, erro
 // If the brokers stop one after another, the last ones have no quorum for a round, but usually need none.
 func (a *Archiver) hasNothingAfter(point pointSummary) bool {
 	c := a.config.Catalog
-	for _, lane := range c.Layout().DataLanes() {
+	for _, lane := range a.config.Node.Layout().DataLanes() {
 		if c.Lane(&lane).Log().CommitIndexOffCore() > point.Indexes[lane.ID] {
 			return false
 		}

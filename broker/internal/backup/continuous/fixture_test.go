@@ -34,7 +34,7 @@ import (
 const testInterval = 10 * time.Second
 
 // A fixture runs the Archiver of a standalone broker on the virtual clock. The broker has two lanes on a simulated
-// disk, each with one shard of a stream. The fixture implements Ownership and StandaloneLanes.
+// disk, each with one shard of a stream. The fixture implements Ownership.
 type fixture struct {
 	*Archiver
 	t      *testing.T
@@ -112,15 +112,22 @@ func (f *fixture) openBroker() {
 // start runs a new Archiver, and waits until its first round has ended or is blocked.
 func (f *fixture) start() {
 	elapsed := newMonotonicClock()
-	noNode := func() *cluster.Node { return nil }
+	node := cluster.NewLocalNode(cluster.LocalConfig{Catalog: f.names, Hosts: f.hosts})
 	cuts := cut.New(cut.Config{
-		Catalog: f.names, Hosts: f.hosts, Node: noNode, Random: rand.Uint64, Elapsed: elapsed,
+		Catalog: f.names, Hosts: f.hosts, Node: node, Random: rand.Uint64, Elapsed: elapsed,
 	})
+	node.SetHandlers(cut.Method.Handler(cuts.Handle))
 	a := New(Config{
 		Settings: bucket.Settings{BackupInterval: testInterval, BackupRetention: time.Hour}.WithDefaults(),
-		Store:    f.store, Ownership: f, Catalog: f.names, Node: noNode, Standalone: f, Cuts: cuts,
+		Store:    f.store, Ownership: f, Catalog: f.names, Node: node, Cuts: cuts,
 		ObjectBytes: 1 << 10, Random: rand.Uint64, Now: time.Now, Elapsed: elapsed, Log: slog.New(slog.DiscardHandler),
 	})
+	a.uploader.findLeaderLog = func(ctx context.Context, lane uint64) *wal.Lane {
+		if f.lacksLeader[lane].Load() {
+			return nil
+		}
+		return node.LeaderLog(ctx, lane)
+	}
 	ctx, cancel := context.WithCancel(f.ctx)
 	var running sync.WaitGroup
 	running.Go(func() { a.Run(ctx) })
@@ -130,15 +137,6 @@ func (f *fixture) start() {
 		running.Wait()
 	}
 	f.advance(time.Second)
-}
-
-func (f *fixture) StandaloneLaneIDs() []uint64 { return []uint64{0, 1} }
-
-func (f *fixture) StandaloneLane(id uint64) *wal.Lane {
-	if f.lacksLeader[id].Load() {
-		return wal.NewPlaceholder()
-	}
-	return f.hosts[id].FindLaneOffCore(id).Log()
 }
 
 func (f *fixture) Record() bucket.Record {

@@ -30,7 +30,7 @@ func (s *step) skipLost(corrupt *wal.CorruptionError) error {
 	before, lost, after := s.missing[i], s.missing[i], s.missing[i]
 	lost.From = max(lost.From, corrupt.From)
 	lost.To = min(lost.To, corrupt.To)
-	if n := config.Node(); n != nil && !n.IsUnrecoverable(s.Lane, lost) {
+	if !config.Node.IsUnrecoverable(s.Lane, lost) {
 		return temporaryError{fmt.Errorf("wait for the repair of %s: %w", name, corrupt)}
 	}
 	if s.IsBase {

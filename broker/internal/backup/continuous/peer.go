@@ -21,9 +21,6 @@ const (
 	noticeTimeout = time.Second
 )
 
-// linkSilence is the silence.Source for callLease, because the requests can wait for bulk data on a slow link.
-func (c *Config) linkSilence() time.Duration { return c.Node().Transfers().ClusterSilence() }
-
 // Method sends a Request to the Archiver of another broker.
 var Method = cluster.Method[Request, Response]{Name: "archiver"}
 
@@ -109,17 +106,17 @@ func isTemporary(err error) bool { return errors.As(err, new(temporaryError)) }
 
 // call executes a request on a node, and blocks until it has ended.
 func (a *Archiver) call(ctx context.Context, node cluster.NodeID, r Request) (Response, error) {
-	if node == localNode {
+	if node == a.config.Node.ID() {
 		return a.execute(ctx, r)
 	}
 	r.ID = a.config.Random()
 	for ; ; r = (Request{ID: r.ID, Poll: true}) {
-		response, err := Method.Call(ctx, a.config.Node(), node, r)
+		response, err := Method.Call(ctx, a.config.Node, node, r)
 		if err != nil {
 			return Response{}, temporaryError{err}
 		}
 		if response.Error != "" {
-			err := fmt.Errorf("node %s: %s", a.config.Catalog.Layout().NodeName(node), response.Error)
+			err := fmt.Errorf("node %s: %s", a.config.Node.Layout().NodeName(node), response.Error)
 			if response.IsTemporary {
 				err = temporaryError{err}
 			}

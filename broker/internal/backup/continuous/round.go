@@ -103,10 +103,10 @@ func (c *controller) prepareSteps(ctx context.Context, r *round) error {
 // planSteps selects the chain and the leader of each lane. It adopts finished bases, and abandons corrupt objects.
 // The step of a lane without a leader has already failed.
 func (c *controller) planSteps() (steps []*laneStep) {
-	ids := c.config.laneIDs()
-	nodes, errs := make([]cluster.NodeID, len(ids)), make([]error, len(ids))
+	ids := c.config.Node.LaneIDs()
+	nodes := make([]cluster.NodeID, len(ids))
 	for i, id := range ids {
-		nodes[i], errs[i] = c.config.leader(id)
+		nodes[i] = c.config.Node.LeaderOf(id)
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -117,8 +117,8 @@ func (c *controller) planSteps() (steps []*laneStep) {
 	for i, id := range ids {
 		l := cmp.Or(c.lanes[id], new(laneState))
 		c.lanes[id] = l
-		if errs[i] != nil {
-			failed := &laneStep{err: errs[i]}
+		if nodes[i] == 0 {
+			failed := &laneStep{err: noLeaderError(id)}
 			failed.Lane = id
 			steps = append(steps, failed)
 			continue
@@ -178,7 +178,7 @@ func (c *controller) takeCut(ctx context.Context, r *round) (pinnedState, error)
 	state.version = c.config.Catalog.Version().Active
 	state.endTime = c.config.Now().UTC()
 	hasLane := func(s *laneStep, id uint64) bool { return s.Lane == id }
-	if !slices.EqualFunc(r.steps, c.config.laneIDs(), hasLane) {
+	if !slices.EqualFunc(r.steps, c.config.Node.LaneIDs(), hasLane) {
 		return pinnedState{}, errLayoutChanged
 	}
 	return state, nil

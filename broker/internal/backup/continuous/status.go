@@ -43,7 +43,7 @@ func (a *Archiver) Status() Status {
 	r := t.report()
 	return Status{
 		IsActive: !r.Timeline.IsZero(), IsController: a.controller.Load() != nil,
-		Interval: roundInterval(a.config.Settings, len(a.config.laneIDs())),
+		Interval: roundInterval(a.config.Settings, len(a.config.Node.LaneIDs())),
 		PointKey: r.Point.Key, PointTime: r.Point.Time, Age: r.Age, ChainBytes: r.Point.ChainBytes,
 		BasesInProgress: r.Bases, LastError: r.Error, Corruption: r.Corruption, RepairedCorruption: r.Repaired,
 		Rounds: t.rounds.Load(), FailedRounds: t.failedRounds.Load(), Bases: t.bases.Load(),

@@ -59,7 +59,7 @@ func (s *step) release() {
 // discard releases a step that will not be uploaded, together with its part of a cut.
 func (s *step) discard() {
 	s.release()
-	s.uploader.config.Cuts.Drop(context.Background(), []cut.Part{{Token: s.Token}})
+	s.uploader.config.Cuts.Drop(context.Background(), []cut.Part{{Node: s.uploader.config.Node.ID(), Token: s.Token}})
 }
 
 // pinLog pins the data that the chain lacks, without a cut.

@@ -32,10 +32,13 @@ type uploader struct {
 	objects semaphore // is held from the first frame of an object until the end of its upload
 	workers semaphore // is held while one frame is read and compressed
 
+	findLeaderLog func(context.Context, uint64) *wal.Lane // tests replace it
+
 	mu    sync.Mutex
 	steps map[track]*step // the steps that wait for their next request
 	tips  map[track]tip
-	// atStartup holds the terms with which a standalone lane was opened, until this process has finished a step of the track.
+	// atStartup holds the terms with which an unreplicated lane was opened, until this process has finished a step of
+	// the track.
 	atStartup map[track][]wal.EntryID
 }
 
@@ -54,9 +57,10 @@ func newUploader(config *Config, status *statusTracker) *uploader {
 		workers:   make(semaphore, max(1, runtime.GOMAXPROCS(0)/processorsPerWorker)),
 		atStartup: map[track][]wal.EntryID{},
 	}
-	if config.Standalone != nil {
-		for _, id := range config.Standalone.StandaloneLaneIDs() {
-			terms := config.Standalone.StandaloneLane(id).SnapshotOffCore().TermEnds
+	u.findLeaderLog = config.Node.LeaderLog
+	for _, id := range config.Node.LaneIDs() {
+		if log := config.Node.UnreplicatedLog(id); log != nil {
+			terms := log.SnapshotOffCore().TermEnds
 			u.atStartup[track{Lane: id}] = terms
 			u.atStartup[track{Lane: id, IsBase: true}] = terms
 		}
@@ -64,13 +68,24 @@ func newUploader(config *Config, status *statusTracker) *uploader {
 	return u
 }
 
-// wasRolledBack reports whether a standalone lane lacked the last entry of its chain when it was opened. A lane from
+// wasRolledBack reports whether an unreplicated lane lacked the last entry of its chain when it was opened. A lane from
 // an older copy of the data directory repeats terms, so its later snapshots can appear to continue that chain.
 func (u *uploader) wasRolledBack(k track, last *wal.Snapshot) bool {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	terms, ok := u.atStartup[k]
-	return ok && u.config.Catalog.Layout() == nil && !backup.ContinuesLog(&wal.Snapshot{TermEnds: terms}, last)
+	return ok && u.config.Node.UnreplicatedLog(k.Lane) != nil &&
+		!backup.ContinuesLog(&wal.Snapshot{TermEnds: terms}, last)
+}
+
+// leaderLog is like cluster.LocalNode.LeaderLog, but waits at most pinTimeout.
+func (u *uploader) leaderLog(ctx context.Context, lane uint64) (*wal.Lane, error) {
+	ctx, cancel := context.WithTimeout(ctx, pinTimeout)
+	defer cancel()
+	if log := u.findLeaderLog(ctx, lane); log != nil {
+		return log, nil
+	}
+	return nil, noLeaderError(lane)
 }
 
 // prepare creates a step, and does the work that could delay its pin. It replaces a waiting step of the same track.
@@ -78,7 +93,7 @@ func (u *uploader) prepare(ctx context.Context, r stepRequest) (corruption strin
 	if err := u.config.checkWritable(ctx, r.Timeline); err != nil {
 		return "", err
 	}
-	if _, err := u.config.leaderLog(ctx, r.Lane); err != nil {
+	if _, err := u.leaderLog(ctx, r.Lane); err != nil {
 		return "", err
 	}
 	s := &step{uploader: u, stepRequest: r}
@@ -180,7 +195,7 @@ func (u *uploader) pin(ctx context.Context, id stepID) error {
 		return err
 	}
 	defer u.park(s)
-	log, err := u.config.leaderLog(ctx, id.Lane)
+	log, err := u.leaderLog(ctx, id.Lane)
 	if err != nil {
 		return err
 	}
@@ -219,7 +234,7 @@ func (u *uploader) release(id stepID) {
 }
 
 func (u *uploader) sumRevisions(ctx context.Context, r historyRequest) (sum uint64, err error) {
-	log, err := u.config.leaderLog(ctx, r.Lane)
+	log, err := u.leaderLog(ctx, r.Lane)
 	if err != nil {
 		return 0, err
 	}
@@ -241,7 +256,7 @@ func (u *uploader) expire() {
 	defer u.mu.Unlock()
 	now := u.config.Elapsed()
 	for k, s := range u.steps {
-		if silence.HasExpired(callLease, now-s.parkedAt, u.config.linkSilence) {
+		if silence.HasExpired(callLease, now-s.parkedAt, u.config.Node.LinkSilence) {
 			s.discard()
 			delete(u.steps, k)
 		}

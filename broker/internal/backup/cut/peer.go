@@ -79,26 +79,11 @@ func (s *Service) Handle(ctx context.Context, r Request) (response Response, err
 	return response, err
 }
 
-// self returns the ID of this broker, which is 0 without a cluster.
-func (s *Service) self() cluster.NodeID {
-	if n := s.config.Node(); n != nil {
-		return n.Self
-	}
-	return 0
-}
-
-// call executes a request on a node. Node 0 is this broker.
+// call executes a request on a node.
 func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (Response, error) {
-	if node == 0 || node == s.self() {
-		return s.Handle(ctx, r)
-	}
-	n := s.config.Node()
-	if n == nil {
-		return Response{}, errors.New("the broker is starting or stopping; try again")
-	}
-	response, err := Method.Call(ctx, n, node, r)
+	response, err := Method.Call(ctx, s.config.Node, node, r)
 	if err == nil && !response.IsExecuted && s.mayHaveOldBrokers() {
-		return Response{}, &oldReleaseError{[]string{s.config.Catalog.Layout().NodeName(node)}}
+		return Response{}, &oldReleaseError{[]string{s.config.Node.Layout().NodeName(node)}}
 	}
 	return response, err
 }

@@ -39,7 +39,7 @@ var (
 type Config struct {
 	Catalog *catalog.Catalog
 	Hosts   []*shard.Host
-	Node    func() *cluster.Node // returns nil unless the broker is a member of a cluster
+	Node    *cluster.LocalNode // must serve Method
 	Random  func() uint64
 	Elapsed func() time.Duration // a monotonic clock
 }
@@ -108,11 +108,8 @@ func (s *Service) ensureLocked(token uint64) (*localPart, error) {
 }
 
 func (s *Service) startLease(token uint64) (stop func()) {
-	return silence.AfterFunc(Lease, s.linkSilence, func() { s.drop([]Part{{Token: token}}) })
+	return silence.AfterFunc(Lease, s.config.Node.LinkSilence, func() { s.drop([]Part{{Token: token}}) })
 }
-
-// linkSilence is the silence.Source for the waits of a cut that delay no write.
-func (s *Service) linkSilence() time.Duration { return s.config.Node().Transfers().ClusterSilence() }
 
 // use renews the lease of a prepared part, and returns a copy of its state.
 func (s *Service) use(part Part) (localPart, error) {

@@ -1,7 +1,6 @@
 package cut
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -41,7 +40,7 @@ var rings = []ring{{distantRoundTrip, MaxDistantHold}, {nearRoundTrip, MaxHold},
 // A Part is the share of one lane in one attempt at a cut.
 type Part struct {
 	Lane  uint64         `json:"lane"`
-	Node  cluster.NodeID `json:"node"`  // the lane's leader, or 0 for the broker that calls Take
+	Node  cluster.NodeID `json:"node"`  // the lane's leader
 	Token uint64         `json:"token"` // random
 }
 
@@ -66,15 +65,7 @@ func (e *SlowNodeError) Error() string {
 
 // NewPart returns a part for the current leader of a lane. The error wraps route.ErrNoLeader.
 func (s *Service) NewPart(lane uint64) (Part, error) {
-	part := Part{Lane: lane, Token: s.config.Random()}
-	if s.config.Catalog.Layout() == nil {
-		return part, nil
-	}
-	if n := s.config.Node(); n != nil {
-		if view := n.View(); view.Lane(lane) != nil {
-			part.Node = replicate.NodeOf(view.Leader(view.Lane(lane)).ID)
-		}
-	}
+	part := Part{Lane: lane, Node: s.config.Node.LeaderOf(lane), Token: s.config.Random()}
 	if part.Node == 0 {
 		return Part{}, fmt.Errorf("lane %d: %w; check `felix cluster status`", lane, route.ErrNoLeader)
 	}
@@ -101,7 +92,7 @@ func (s *Service) take(ctx context.Context, parts []Part, knownRevision uint64) 
 	defer recording.Stop()
 	revision := recording.Revision()
 	whileHeld := func() { revision = recording.Revision() }
-	if s.config.Catalog.Layout() != nil {
+	if s.config.Node.Layout().Lane(replicate.CatalogLane) != nil {
 		catalogPart, err := s.NewPart(replicate.CatalogLane)
 		if err != nil {
 			return Catalog{}, err
@@ -131,7 +122,6 @@ type broker struct {
 
 func (s *Service) brokersOf(parts []Part) (brokers []*broker) {
 	for _, part := range parts {
-		part.Node = cmp.Or(part.Node, s.self())
 		i := slices.IndexFunc(brokers, func(b *broker) bool { return b.node == part.Node })
 		if i < 0 {
 			i = len(brokers)
@@ -194,7 +184,7 @@ func (s *Service) holdAll(
 // nearestPeer returns the other broker with the shortest round trip, or nil.
 func (s *Service) nearestPeer(brokers []*broker) (nearest *broker) {
 	for _, b := range brokers {
-		if b.node != s.self() && (nearest == nil || b.roundTrip < nearest.roundTrip) {
+		if b.node != s.config.Node.ID() && (nearest == nil || b.roundTrip < nearest.roundTrip) {
 			nearest = b
 		}
 	}
@@ -205,7 +195,7 @@ func (s *Service) nearestPeer(brokers []*broker) (nearest *broker) {
 func (s *Service) callAll(ctx context.Context, brokers []*broker, r Request, timeout time.Duration) error {
 	var source silence.Source
 	if r.Op == opRelease { // A release waits for the commit of the entries before the cut.
-		source = s.linkSilence
+		source = s.config.Node.LinkSilence
 	}
 	limited, cancel := silence.WithTimeout(ctx, timeout, source)
 	defer cancel()
@@ -217,14 +207,15 @@ func (s *Service) callAll(ctx context.Context, brokers []*broker, r Request, tim
 			start := s.config.Elapsed()
 			response, err := s.call(limited, b.node, own)
 			b.response = response
-			if b.node == s.self() {
+			if b.node == s.config.Node.ID() {
 				return err
 			}
 			b.roundTrip = s.config.Elapsed() - start
 			if err != nil && ctx.Err() == nil && errors.Is(limited.Err(), context.DeadlineExceeded) {
-				layout := s.config.Catalog.Layout()
+				layout := s.config.Node.Layout()
 				return &SlowNodeError{
-					Node: b.node, name: layout.NodeName(b.node), caller: layout.NodeName(s.self()), timeout: timeout,
+					Node: b.node, name: layout.NodeName(b.node), caller: layout.NodeName(s.config.Node.ID()),
+					timeout: timeout,
 				}
 			}
 			return err

@@ -42,8 +42,7 @@ const (
 type Config struct {
 	Catalog *catalog.Catalog
 	Hosts   []*shard.Host
-	// Node returns the broker's cluster node, or nil while the broker is standalone. It must serve Method.
-	Node func() *cluster.Node
+	Node    *cluster.LocalNode // must serve Method
 	// Disk returns the free and the total space of this broker's disk.
 	Disk func() (freeBytes, totalBytes int64, err error)
 	// Enabled reports whether moves may start. An imbalance is reported in either case.
@@ -64,7 +63,7 @@ type Balancer struct {
 
 // memory holds the observations of an active balancer. Points in time are values of Config.Elapsed.
 type memory struct {
-	topology      *topology // of the previous round
+	topology      *cluster.Topology // of the previous round
 	disks         []balance.Disk
 	streams       map[uint64]*streamHistory // by stream ID
 	nextMeasureAt time.Duration
@@ -95,7 +94,7 @@ func (b *Balancer) Run(ctx context.Context) {
 
 // round measures the shards if that is due, and starts the next moves.
 func (b *Balancer) round(ctx context.Context) {
-	t := b.readTopology()
+	t := b.config.Node.Topology()
 	if t == nil {
 		b.memory = memory{}
 		b.status.Store(new(Status))
@@ -108,7 +107,7 @@ func (b *Balancer) round(ctx context.Context) {
 		b.status.Store(new(Status))
 		return
 	}
-	if t.hasUnreachableNode {
+	if t.HasUnreachableNode {
 		return
 	}
 	isFresh := b.config.Elapsed() >= b.nextMeasureAt
@@ -166,7 +165,7 @@ func (b *Balancer) obstacle() string {
 	case b.config.Elapsed() < b.backoffUntil:
 		return "a move has just failed"
 	}
-	return b.topology.obstacle
+	return b.topology.Obstacle
 }
 
 // observeMoves starts the cool-downs, holds and backoff that running and newly finished moves call for.
@@ -201,8 +200,8 @@ func (b *Balancer) observeMoves(running []catalog.Move) {
 func (b *Balancer) buildInput(streams []catalog.StreamLanes, running []catalog.Move, isFresh bool) *balance.Input {
 	t, now := b.topology, b.config.Elapsed()
 	in := &balance.Input{
-		Leaders: len(t.leaderNames), Disks: b.disks, Lanes: t.lanes, Streams: make([]balance.Stream, len(streams)),
-		MaxMoves: min(max(movesPerLeader*len(t.leaderNames), minRunningMoves), maxRunningMoves) - len(running),
+		Leaders: len(t.LeaderNames), Disks: b.disks, Lanes: t.Lanes, Streams: make([]balance.Stream, len(streams)),
+		MaxMoves: min(max(movesPerLeader*len(t.LeaderNames), minRunningMoves), maxRunningMoves) - len(running),
 	}
 	movesByStream := map[*shard.Stream][]catalog.Move{}
 	for _, move := range running {
@@ -212,7 +211,7 @@ func (b *Balancer) buildInput(streams []catalog.StreamLanes, running []catalog.M
 		history := b.historyOf(stream.Stream)
 		shards := make([]balance.Shard, len(stream.LaneIDs))
 		for j, id := range stream.LaneIDs {
-			lane, isKnown := t.laneIndexes[id]
+			lane, isKnown := t.LaneIndexes[id]
 			if !isKnown {
 				return nil
 			}
@@ -222,14 +221,14 @@ func (b *Balancer) buildInput(streams []catalog.StreamLanes, running []catalog.M
 			switch {
 			case s.measuredAt == 0:
 				shards[j].Mobility = balance.Fixed
-			case mayLoseData || t.isInMaintenance || now < history.heldUntil:
+			case mayLoseData || t.IsInMaintenance || now < history.heldUntil:
 				shards[j].Mobility = balance.Held
 			case now < s.coolUntil:
 				shards[j].Mobility = balance.CoolingDown
 			}
 		}
 		for _, move := range movesByStream[stream.Stream] {
-			lane, isKnown := t.laneIndexes[move.ToLane]
+			lane, isKnown := t.LaneIndexes[move.ToLane]
 			if !isKnown {
 				return nil
 			}
@@ -246,7 +245,7 @@ func (b *Balancer) buildInput(streams []catalog.StreamLanes, running []catalog.M
 func (b *Balancer) startMoves(ctx context.Context, streams []catalog.StreamLanes, in *balance.Input, moves []balance.Move) {
 	for _, m := range moves {
 		_, err := b.config.Catalog.Moves.Start(ctx, catalog.MoveRequest{
-			Stream: streams[m.Stream].Stream, Shard: uint32(m.Shard), ToLane: b.topology.laneIDs[m.ToLane],
+			Stream: streams[m.Stream].Stream, Shard: uint32(m.Shard), ToLane: b.topology.LaneIDs[m.ToLane],
 			Reason: string(m.Reason), Automatic: true,
 		})
 		if err != nil {

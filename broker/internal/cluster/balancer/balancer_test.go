@@ -19,7 +19,6 @@ import (
 	"felix/core"
 	"felix/fanout"
 	"felix/replicate/balance"
-	"felix/replicate/placement"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -71,13 +70,15 @@ func newFixture(t *testing.T) *fixture {
 		group.Close()
 	})
 	f.setRetiring(false)
+	node := cluster.NewLocalNode(cluster.LocalConfig{Catalog: f.catalog, Hosts: hosts})
 	f.Balancer = New(Config{
 		Catalog: f.catalog, Hosts: hosts, Log: slog.New(slog.DiscardHandler),
-		Node:    func() *cluster.Node { return nil },
+		Node:    node,
 		Disk:    func() (int64, int64, error) { return 1 << 39, 1 << 40, nil },
 		Enabled: func() bool { return !f.isOff },
 		Elapsed: func() time.Duration { return f.now },
 	})
+	node.SetHandlers(Method.Handler(f.Handle))
 	return f
 }
 
@@ -217,18 +218,5 @@ func TestTrafficIsSmoothedAndIgnoresOffsetJumps(t *testing.T) {
 	}
 	if math.Abs(s.traffic-rate) > rate/100 {
 		t.Errorf("traffic is %.0f, want %d", s.traffic, rate)
-	}
-}
-
-func TestClusterStateStopsMoves(t *testing.T) {
-	first := placement.Node{Name: "a", KeyFingerprint: "a", Cores: 1}
-	layout := new(placement.Layout).Apply(placement.Bootstrap("cluster", 1, 1, first, []placement.Lane{{}}))
-	v := &placement.View{Layout: layout, UnreachableFor: map[cluster.NodeID]time.Duration{1: time.Second}}
-	if got := clusterTopology(v); !got.hasUnreachableNode || got.obstacle == "" {
-		t.Errorf("without a leader, the topology is %+v", got)
-	}
-	layout.Paused = new(true)
-	if got := clusterTopology(v); got.obstacle != "placement is paused" {
-		t.Errorf("while paused, the topology is %+v", got)
 	}
 }

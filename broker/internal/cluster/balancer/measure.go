@@ -130,15 +130,11 @@ func (b *Balancer) measureAll(ctx context.Context) error {
 
 // fetchMeasurements returns one measurement for each disk of the topology.
 func (b *Balancer) fetchMeasurements(ctx context.Context) ([]Measurement, error) {
-	nodes := b.topology.nodes
-	if nodes == nil {
-		m, err := b.Handle(ctx, true)
-		return []Measurement{m}, err
-	}
+	nodes := b.topology.Nodes
 	measurements, errs := make([]Measurement, len(nodes)), make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, id := range nodes {
-		wg.Go(func() { measurements[i], errs[i] = Method.Call(ctx, b.config.Node(), id, true) })
+		wg.Go(func() { measurements[i], errs[i] = Method.Call(ctx, b.config.Node, id, true) })
 	}
 	wg.Wait()
 	return measurements, errors.Join(errs...)

@@ -50,7 +50,7 @@ func (b *Balancer) EmitMetrics(emit func(name string, value float64)) {
 func (b *Balancer) publishStatus(streams []catalog.StreamLanes, r *balance.Result, obstacle string, isFresh bool) {
 	hasWork := b.isBusy || len(r.Moves) > 0
 	s := &Status{
-		AtRest:        isFresh && !hasWork && b.topology.obstacle == "",
+		AtRest:        isFresh && !hasWork && b.topology.Obstacle == "",
 		UnevenStreams: r.UnevenStreams, BytesDeviation: r.BytesDeviation, TrafficDeviation: r.TrafficDeviation,
 	}
 	defer b.status.Store(s)
@@ -83,15 +83,15 @@ func (b *Balancer) publishStatus(streams []catalog.StreamLanes, r *balance.Resul
 // if hasWork is true, because no placement can even out a single large shard.
 func (b *Balancer) describeImbalances(streams []catalog.StreamLanes, r *balance.Result, hasWork bool) (texts []string) {
 	t := b.topology
-	if t.nodesWithoutLane != nil {
-		texts = append(texts, "no shard is led by "+strings.Join(t.nodesWithoutLane, " or "))
+	if t.NodesWithoutLane != nil {
+		texts = append(texts, "no shard is led by "+strings.Join(t.NodesWithoutLane, " or "))
 	}
 	if r.UnevenStreams > 0 {
 		w := r.Worst
 		c := &streams[w.Stream].Stream.Config
 		text := fmt.Sprintf("%s leads %d shards of %s %q, and %s leads %d",
-			t.leaderNames[w.MostLeader], w.MostShards, c.Kind.Noun(), c.Tenant+"/"+c.Namespace+"/"+c.Name,
-			t.leaderNames[w.FewestLeader], w.FewestShards)
+			t.LeaderNames[w.MostLeader], w.MostShards, c.Kind.Noun(), c.Tenant+"/"+c.Namespace+"/"+c.Name,
+			t.LeaderNames[w.FewestLeader], w.FewestShards)
 		if r.UnevenStreams > 1 {
 			text += fmt.Sprintf(" (%d streams and caches are uneven)", r.UnevenStreams)
 		}

@@ -10,11 +10,6 @@ import (
 	"felix/replicate/placement"
 )
 
-// StandaloneStatus returns the status of a standalone broker.
-func StandaloneStatus(name, release string, supported compat.Range, version compat.State) api.UpgradeStatus {
-	return describe(version, []api.BrokerVersion{reachableBroker(name, release, supported, version.Required)})
-}
-
 // ClusterStatus returns the status of a cluster. releases holds the known releases by broker name, and may be nil.
 // A version counts as active only when no reachable broker would still reject its features.
 func ClusterStatus(v *placement.View, releases map[string]string) api.UpgradeStatus {

@@ -186,7 +186,7 @@ func (l *loader) addEntry(ctx context.Context, key, value []byte) error {
 // had a newer catalog.
 func (l *loader) awaitRevision(ctx context.Context, revision uint64) error {
 	names := l.table.config.Catalog
-	if !l.hasCaughtUp && names.Layout() != nil && names.Revision() < revision {
+	if !l.hasCaughtUp && names.Revision() < revision {
 		if err := names.CatchUp(ctx); err != nil {
 			return fmt.Errorf("update the catalog: %w", err)
 		}

@@ -38,17 +38,14 @@ type Local struct {
 	Hosts   []*shard.Host
 	Catalog *catalog.Catalog
 	Cleaner *compaction.Cleaner
-	// Node returns the broker's cluster node, or nil while the broker is standalone.
-	Node func() *cluster.Node
+	Node    *cluster.LocalNode
 }
 
 // Members implements [Broker].
 func (l *Local) Members() []string {
 	names := []string{l.Name}
-	if layout := l.Catalog.Layout(); layout != nil {
-		for _, node := range layout.CurrentNodes() {
-			names = append(names, node.Name)
-		}
+	for _, node := range l.Node.Layout().CurrentNodes() {
+		names = append(names, node.Name)
 	}
 	slices.Sort(names)
 	return slices.Compact(names)
@@ -56,24 +53,15 @@ func (l *Local) Members() []string {
 
 // Send implements [Broker].
 func (l *Local) Send(ctx context.Context, member string, request Request) (response Response, err error) {
-	n := l.Node()
-	if n == nil {
-		return response, errors.New("this broker is not connected to its cluster")
-	}
-	node, err := l.Catalog.Layout().NodeByName(member)
+	node, err := l.Node.Layout().NodeByName(member)
 	if err != nil {
 		return response, err
 	}
-	return Method.Call(ctx, n, node.ID, request)
+	return Method.Call(ctx, l.Node, node.ID, request)
 }
 
 // CatalogRevision implements [Broker].
-func (l *Local) CatalogRevision() uint64 {
-	if l.Node() == nil {
-		return 0
-	}
-	return l.Catalog.Revision()
-}
+func (l *Local) CatalogRevision() uint64 { return l.Catalog.Revision() }
 
 // Usage implements [Broker].
 func (l *Local) Usage() (api.BrokerStorage, error) {
@@ -118,9 +106,7 @@ func (l *Local) RewriteChangelogs(ctx context.Context, catalogRevision uint64) (
 	if err := l.waitForCatalog(ctx, catalogRevision); err != nil {
 		return nil, err
 	}
-	if l.Node() == nil {
-		catalogRevision = l.Catalog.Moves.LatestSwitch()
-	}
+	catalogRevision = cmp.Or(catalogRevision, l.Catalog.Moves.LatestSwitch())
 	errs := make([]error, len(l.Hosts))
 	var wg sync.WaitGroup
 	for i, host := range l.Hosts {
@@ -144,11 +130,8 @@ func (l *Local) RewriteChangelogs(ctx context.Context, catalogRevision uint64) (
 	return committed, err
 }
 
-// waitForCatalog waits up to catchUpTimeout until a member of a cluster has the given catalog revision.
+// waitForCatalog waits up to catchUpTimeout until this broker has the given catalog revision.
 func (l *Local) waitForCatalog(ctx context.Context, revision uint64) error {
-	if l.Node() == nil {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, catchUpTimeout)
 	defer cancel()
 	if err := l.Catalog.WaitForRevision(ctx, revision); err != nil {
@@ -199,11 +182,7 @@ func (l *Local) waitForDeletions(ctx context.Context, logs map[uint64]*wal.Lane)
 // checkLeaders returns an error if one of the lanes has no leader. Only a leader trims changelogs,
 // so no broker can have done so for that lane.
 func (l *Local) checkLeaders(logs map[uint64]*wal.Lane) error {
-	n := l.Node()
-	if n == nil {
-		return nil
-	}
-	view := n.View()
+	view := l.Node.View()
 	for _, lane := range view.DataLanes() {
 		if logs[lane.ID] != nil && view.Leader(&lane).ID == 0 {
 			return fmt.Errorf("lane %d has no leader", lane.ID)

@@ -33,7 +33,7 @@ type Broker interface {
 	Members() []string
 	// Send passes a request to the Manager.Handle of another member.
 	Send(ctx context.Context, member string, request Request) (Response, error)
-	// CatalogRevision returns the revision of the local catalog, or 0 on a standalone broker.
+	// CatalogRevision is catalog.Catalog.Revision.
 	CatalogRevision() uint64
 	// Usage returns the local disk use. It leaves Name empty.
 	Usage() (api.BrokerStorage, error)

@@ -16,7 +16,7 @@ func (p *Process) newBalancer(disk *faultfs.Disk) *balancer.Balancer {
 	return balancer.New(balancer.Config{
 		Catalog: p.Catalog,
 		Hosts:   p.Hosts,
-		Node:    p.startedNode,
+		Node:    p.local,
 		Disk: func() (freeBytes, totalBytes int64, err error) {
 			freeBytes, err = disk.FreeBytes("")
 			return freeBytes, DiskBytes, err

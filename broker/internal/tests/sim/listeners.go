@@ -145,10 +145,10 @@ func (p *Process) listen(tenants *quota.Table) {
 	l.kafka, err = kafka.Listen(kafka.Config{
 		Group: p.Group, Service: l.service, Groups: p.Coordinator, Listener: l.ports, Listen: p.Machine.ClientAddr(KafkaPort),
 		ClusterID: "sim", DefaultTenant: "t", DefaultNamespace: "n", IsAuthDisabled: isAuthDisabled,
-		Transactions: l.transactions, Version: p.Catalog.Version, Now: p.Now, Catalog: p.Catalog,
+		Transactions: l.transactions, Version: p.Catalog.Version, Now: p.Now, Catalog: p.Catalog, Node: p.local,
 	})
 	w.Must(err)
-	l.kafka.SetAdvertisedAddr(l.kafka.Addr().String())
+	p.local.SetKafkaAddr(l.kafka.Addr().String())
 	for _, loop := range p.Group.Loops() {
 		loop.AddPoller(l.service.Dispatcher(loop.ID()))
 		loop.AddPoller(l.FLX.Poller(loop.ID()))
@@ -159,7 +159,6 @@ func (p *Process) listen(tenants *quota.Table) {
 // announce connects the listeners to the node, and publishes their addresses.
 func (l *listeners) announce(node *cluster.Node) {
 	l.FLX.SetCluster(node)
-	l.kafka.SetCluster(node)
 	node.SetKafkaAddr(l.kafka.Addr().String())
 	node.SetClientAddrs(l.FLX.Addrs(l.ports.Addr().Addr().String()))
 }

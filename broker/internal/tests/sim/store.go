@@ -53,8 +53,6 @@ type storeUsers struct {
 	tierCache *tiercache.Cache
 	Cuts      *cut.Service
 	Archiver  *continuous.Archiver
-
-	standaloneLogs []*wal.Lane // by lane ID
 }
 
 // newRandom returns a source of keys that depends on the seed, and that is safe for concurrent use.
@@ -97,19 +95,16 @@ func (p *Process) newStoreUsers() []func(context.Context) {
 	store, settings, elapsed, log := p.Bucket.Store(), p.Bucket.Settings(), p.Group.NowOffCore, p.logger()
 	offloader := tiering.New(tiering.Config{
 		Hosts: p.Hosts, Bucket: p.Bucket, Store: store, Settings: settings, Version: p.Catalog.Version,
-		IsUnrecoverable: func(lane uint64, r wal.MissingRange) bool {
-			node := p.startedNode()
-			return node == nil || node.IsUnrecoverable(lane, r)
-		},
-		Pressure: func(uint64) int { return int(p.World.Store.DiskPressure.Load()) },
-		Random:   p.newRandom("offload"), Elapsed: elapsed, Log: log,
+		IsUnrecoverable: p.local.IsUnrecoverable,
+		Pressure:        func(uint64) int { return int(p.World.Store.DiskPressure.Load()) },
+		Random:          p.newRandom("offload"), Elapsed: elapsed, Log: log,
 	})
 	p.Cuts = cut.New(cut.Config{
-		Catalog: p.Catalog, Hosts: p.Hosts, Node: p.startedNode, Random: p.newRandom("cut"), Elapsed: elapsed,
+		Catalog: p.Catalog, Hosts: p.Hosts, Node: p.local, Random: p.newRandom("cut"), Elapsed: elapsed,
 	})
 	p.Archiver = continuous.New(continuous.Config{
 		Store: store, Settings: settings, Ownership: p.Bucket, Catalog: p.Catalog, ObjectBytes: 64 << 10,
-		Node: p.startedNode, Standalone: storedLanes{p}, Cuts: p.Cuts,
+		Node: p.local, Cuts: p.Cuts,
 		Now:    time.Now, // without the machine's skew, so that a point can be compared with the acknowledgements
 		Random: p.newRandom("archiver"), Elapsed: elapsed, Log: log,
 	})
@@ -117,7 +112,8 @@ func (p *Process) newStoreUsers() []func(context.Context) {
 		Store: store, Settings: settings, Confirm: p.Bucket.Confirm, Record: p.Bucket.Record, Lanes: storedLanes{p},
 		IsResponsible: func() bool {
 			_, err := p.Bucket.Writable()
-			return err == nil && (p.Catalog.Layout() == nil || p.Catalog.StreamByID(0).Shards()[0].Lane().Link().LeadsOffCore())
+			_, leads := p.local.LeadsCatalog()
+			return err == nil && leads
 		},
 		BackupCorruption:  func() string { return p.Archiver.Status().Corruption },
 		RepairBackup:      p.Archiver.ReportCorruption,
@@ -132,17 +128,8 @@ func (p *Process) newStoreUsers() []func(context.Context) {
 	return []func(context.Context){p.Bucket.Run, offloader.Run, p.Archiver.Run, sweeps.Run, closeStore}
 }
 
-// storedLanes implements continuous.StandaloneLanes and sweeper.Lanes.
+// storedLanes implements sweeper.Lanes.
 type storedLanes struct{ *Process }
-
-func (p storedLanes) StandaloneLaneIDs() (ids []uint64) {
-	for id := range p.standaloneLogs {
-		ids = append(ids, uint64(id))
-	}
-	return ids
-}
-
-func (p storedLanes) StandaloneLane(id uint64) *wal.Lane { return p.standaloneLogs[id] }
 
 func (p storedLanes) ShardName(id uint64) string { return p.Catalog.LogShardName(id) }
 
@@ -160,11 +147,7 @@ func (p storedLanes) Locations(ctx context.Context) (map[uint64]uint64, error) {
 }
 
 func (p storedLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, sweeper.Fetch, error) {
-	node := p.startedNode()
-	if node == nil {
-		return p.StandaloneLane(lane).SnapshotOffCore(), p.StandaloneLane(lane).FetchOffCore, nil
-	}
-	return node.FetchSnapshot(ctx, lane, true)
+	return p.local.FetchSnapshot(ctx, lane)
 }
 
 // CreateTiered creates a tiered stream and returns its ID.

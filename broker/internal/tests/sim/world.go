@@ -122,6 +122,7 @@ type Process struct {
 	Hosts    []*shard.Host
 	clocks   *clocks.Table
 	Catalog  *catalog.Catalog
+	local    *cluster.LocalNode
 	Node     *cluster.Node
 	balancer *balancer.Balancer
 	Cleaner  *compaction.Cleaner
@@ -264,12 +265,12 @@ func (w *World) Boot(m *Machine) *Process {
 		log, recovered, err := wal.Open(cluster.LaneDir("lanes", uint64(i)), p.options(m.Disk)(uint64(i), p.Hosts[i]))
 		w.Must(err)
 		p.Hosts[i].AddLane(uint64(i), log, recovered)
-		p.standaloneLogs = append(p.standaloneLogs, log)
 		lanes = append(lanes, catalog.Lane{ID: uint64(i), LogID: recovered.LogID})
 	}
 	p.Catalog = catalog.New(catalog.Config{
 		Hosts: p.Hosts, State: state, Journal: p, Build: m.Build, Tenants: tenants, AutoCreate: w.ClientNetwork != nil,
 	})
+	p.local = cluster.NewLocalNode(cluster.LocalConfig{Name: m.Name, Catalog: p.Catalog, Hosts: p.Hosts})
 	if w.ClientNetwork != nil {
 		p.listen(tenants)
 	}
@@ -279,6 +280,8 @@ func (w *World) Boot(m *Machine) *Process {
 	p.balancer = p.newBalancer(m.Disk)
 	w.Locked(func() { w.balancers = append(w.balancers, p.balancer) })
 	storeTasks := p.newStoreUsers()
+	// Machine.CutDelay applies only to the requests of other nodes.
+	p.local.SetHandlers(cut.Method.Handler(p.Cuts.Handle), balancer.Method.Handler(p.balancer.Handle))
 	p.Group.Start()
 	if lanes != nil {
 		w.Must(p.Catalog.Lanes.Set(p.Ctx, lanes))
@@ -352,6 +355,7 @@ func (p *Process) startNode(first func()) {
 		Handlers: p.handlers(),
 		Log:      p.logger(),
 	})
+	p.local.Attach(node)
 	first()
 	w.Locked(func() { p.Node, m.Rejoin = node, false })
 	w.Tasks.Go(func() {
@@ -373,16 +377,6 @@ func (p *Process) logger() *slog.Logger {
 		return a
 	}
 	return slog.New(slog.NewTextHandler(p.World, &slog.HandlerOptions{ReplaceAttr: withoutTime}))
-}
-
-// startedNode returns the cluster node, or nil before it has started.
-func (p *Process) startedNode() *cluster.Node {
-	select {
-	case <-p.Started:
-		return p.Node
-	default:
-		return nil
-	}
 }
 
 // handlers looks up each component only when it is called, because the node may be created first.
