@@ -137,6 +137,7 @@ func printList[T any](
 // appendedCSVColumns come last, in this order, so that older columns keep their positions for scripts.
 var appendedCSVColumns = []string{
 	"tiering_enabled", "tiering_local_max_age_seconds", "tiering_local_max_size_bytes", "contents_tiered_bytes",
+	"contents_last_offset",
 }
 
 // orderCSVColumns returns the cells of the named columns with those of appendedCSVColumns at the end.
