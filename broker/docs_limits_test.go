@@ -111,7 +111,7 @@ func settingRowsBySection() map[string]string {
 			value += " " + l.Unit
 		}
 		rows[section] += fmt.Sprintf("| %s | %s | %s | %s | `%s` |\n",
-			l.Description, value, l.RangeText(), l.AtLimit, cmp.Or(l.settingName(), "Config."+l.Field))
+			l.Description, value, l.RangeText(), l.AtLimit, cmp.Or(l.Key, "Config."+l.Field))
 	}
 	return rows
 }

@@ -1,7 +1,6 @@
 package broker
 
 import (
-	"cmp"
 	"fmt"
 	"reflect"
 	"strconv"
@@ -29,16 +28,11 @@ import (
 // allLimits. docs/reference/limits.md also lists the fixed limits.
 type configLimit struct {
 	// Field is the path of the Config field, such as "Limits.QueueWait".
-	Field      string
-	Key        string // name of felixd's setting; empty if only Config can set the limit
-	Reloadable bool   // Broker.Reload applies a change without a restart
-	// Quota is the name of the limit in the setting tenant_quota, which has replaced Key. It is also the flag of
-	// `felix tenant quota`.
-	Quota string
-	// MergedInto is "SETTING: NAME" if that setting has replaced Key, and has the limit under that name.
-	MergedInto string
-	// IsRetired means that Key is no longer a setting. felixd still applies its value, and logs a warning.
-	IsRetired bool
+	Field string
+	// Key is the name of felixd's setting, or "SETTING: NAME" for an entry of a setting that is a mapping. It is empty
+	// if only Config can set the limit. The names in tenant_quota are also the flags of `felix tenant quota`.
+	Key        string
+	Reloadable bool // Broker.Reload applies a change without a restart
 
 	Unit       string // unit of Min, Max and the setting; "us", "ms" or "s" for a time.Duration
 	Min, Max   int64  // valid range; a zero field always selects the default
@@ -132,7 +126,7 @@ var allLimits = []configLimit{
 		Unit: unitBytes, Min: 1, Max: 1 << 50, Default: "none",
 		Description: "maximum size of a shard in durable streams that set no retention",
 		AtLimit:     "the oldest records are deleted"},
-	{Field: "MaxPacketBytes", Key: "max_packet_bytes", IsRetired: true,
+	{Field: "MaxPacketBytes", Key: "max_packet_bytes",
 		Min: udp.MinPacketBytes, Max: udp.MaxPacketBytes, Default: strconv.Itoa(udp.MaxPacketBytes),
 		Description: "maximum size of a QUIC packet in bytes; except on loopback, a connection starts with " +
 			"small packets, which grow by path MTU discovery"},
@@ -164,7 +158,7 @@ var allLimits = []configLimit{
 	{Field: "Limits.HandshakesPerSecond", Unit: "handshakes/s", Min: 1, Max: 1 << 20, CanDisable: true,
 		Description: "rate of new QUIC handshakes per listening core",
 		AtLimit:     "clients must first prove their address with a QUIC Retry packet"},
-	{Field: "Limits.AuthTimeout", Key: "auth_timeout_ms", IsRetired: true, Reloadable: true,
+	{Field: "Limits.AuthTimeout", Key: "auth_timeout_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 3_600_000, CanDisable: true,
 		Description: "time that a new connection has to authenticate",
 		AtLimit:     "the connection is closed"},
@@ -235,16 +229,16 @@ var allLimits = []configLimit{
 			"memory_budget",
 		AtLimit: "the same as for the limit per connection; each tenant and connection gets a fair share, " +
 			"and one frame that is too large for a share may exceed the limit"},
-	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_publish_bytes_per_sec", Quota: "publish-bytes",
+	{Field: "Quotas.Default.BytesPerSec", Key: "tenant_quota: publish-bytes",
 		Reloadable: true, Unit: unitBytes, Max: service.MaxQuotaRate,
 		Description: "bytes per second that each tenant may publish; 0 = unlimited",
 		AtLimit: "a publish with an ack fails with overloaded (reason tenant_quota) and a retry delay; a " +
 			"publish without an ack waits, or is dropped if pub_ingress_wait is false"},
-	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_publish_msgs_per_sec", Quota: "publish-records",
+	{Field: "Quotas.Default.MsgsPerSec", Key: "tenant_quota: publish-records",
 		Reloadable: true, Unit: "records", Max: service.MaxQuotaRate,
 		Description: "records per second that each tenant may publish; 0 = unlimited",
 		AtLimit:     "the same as for the bytes per second"},
-	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", IsRetired: true, Reloadable: true,
+	{Field: "Quotas.Burst", Key: "tenant_publish_burst_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 3_600_000,
 		Description: "size of the burst that a tenant's quota allows, as the time that the quota's rate needs " +
 			"for it",
@@ -294,7 +288,7 @@ var allLimits = []configLimit{
 		Description: "default capacity of a subscriber's queue, in batches",
 		AtLimit: "the stream's overflow policy applies: catch_up reads the log, drop_new and drop_old drop and " +
 			"count records, and block applies backpressure to the shard's publishers"},
-	{Field: "Delivery.MaxBlock", Key: "max_block_ms", IsRetired: true,
+	{Field: "Delivery.MaxBlock", Key: "max_block_ms",
 		Unit: "ms", Min: 1, Max: 60_000,
 		Description: "how long a stalled subscriber with policy block may delay publishes",
 		AtLimit:     "the subscriber is then treated as drop_new"},
@@ -327,7 +321,7 @@ var allLimits = []configLimit{
 		Unit: "ms", Min: 1, Max: 86_400_000,
 		Description: "default lease on a delivered record; at most the longest lease that a consumer may request",
 		AtLimit:     "the record is redelivered, which counts as another attempt"},
-	{Field: "Groups.MaxVisibility", Key: "group_max_visibility_ms", IsRetired: true, Reloadable: true,
+	{Field: "Groups.MaxVisibility", Key: "group_max_visibility_ms", Reloadable: true,
 		Unit: "ms", Min: 1, Max: 7 * 86_400_000,
 		Description: "longest lease, extension or redelivery delay that a consumer may request",
 		AtLimit:     "invalid_request; a longer lease extension is instead shortened to this value"},
@@ -358,34 +352,30 @@ var allLimits = []configLimit{
 	{Field: "Groups.MaxPerShard", Unit: "groups", Min: 1, Max: 1 << 16,
 		Description: "consumer groups per shard",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Groups.HandoverWindow", Key: "group_handover_window_ms", IsRetired: true,
+	{Field: "Groups.HandoverWindow", Key: "group_handover_window_ms",
 		Unit: "ms", Min: 1, Max: 600_000,
 		Description: "time for which a key-ordered group holds back the keys that have moved to another shard, " +
 			"after shards were added and after a seek",
 		AtLimit: "a moved key continues once its records in its former shards are settled"},
-	{Field: "Groups.MaxPerCore", Key: "group_max_per_core", IsRetired: true, Reloadable: true,
+	{Field: "Groups.MaxPerCore", Key: "group_max_per_core", Reloadable: true,
 		Unit: "groups", Min: 1, Max: 1 << 24,
 		Description: "maximum number of consumer groups per core; a group counts once for each shard that it " +
 			"uses",
 		AtLimit: "limit_exceeded for a group that is new to a shard; recovery and replication are not limited"},
-	{Field: "Kafka.Groups.InitialRebalanceDelay", Key: "kafka_group_initial_delay_ms", Unit: "ms", Min: 1, Max: 300_000,
-		MergedInto:  "kafka_groups: initial_delay_ms",
+	{Field: "Kafka.Groups.InitialRebalanceDelay", Key: "kafka_groups: initial_delay_ms", Unit: "ms", Min: 1, Max: 300_000,
 		CanDisable:  true,
 		Description: "how long the first rebalance of an empty Kafka group waits for further members"},
-	{Field: "Kafka.Groups.MinSessionTimeout", Key: "kafka_group_min_session_ms",
-		MergedInto: "kafka_groups: min_session_ms",
-		Unit:       "ms", Min: 1, Max: 1_800_000,
+	{Field: "Kafka.Groups.MinSessionTimeout", Key: "kafka_groups: min_session_ms",
+		Unit: "ms", Min: 1, Max: 1_800_000,
 		Description: "shortest session timeout that a member of a classic Kafka group may request; the longest is " +
 			fmt.Sprintf("%g minutes", groups.MaxSessionTimeout.Minutes()),
 		AtLimit: "INVALID_SESSION_TIMEOUT"},
-	{Field: "Kafka.Groups.ConsumerSessionTimeout", Key: "kafka_group_session_ms", Unit: "ms", Min: 100,
-		MergedInto:  "kafka_groups: session_ms",
+	{Field: "Kafka.Groups.ConsumerSessionTimeout", Key: "kafka_groups: session_ms", Unit: "ms", Min: 100,
 		Max:         1_800_000,
 		Description: "session timeout of the members of Kafka groups that use the consumer protocol (KIP-848)",
 		AtLimit:     "the member is removed, and its partitions are reassigned"},
-	{Field: "Kafka.Groups.OffsetRetention", Key: "kafka_group_retention_seconds", Unit: "s", Min: 1,
-		MergedInto: "kafka_groups: retention_seconds",
-		Max:        100 * 365 * 24 * 3600,
+	{Field: "Kafka.Groups.OffsetRetention", Key: "kafka_groups: retention_seconds", Unit: "s", Min: 1,
+		Max: 100 * 365 * 24 * 3600,
 		Description: "how long a Kafka group keeps an offset whose record was deleted, after its commit and after the " +
 			"group's last member has left; other offsets do not expire",
 		AtLimit: "the offset is deleted"},
@@ -413,13 +403,11 @@ var allLimits = []configLimit{
 		Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
 		Description: "time between searches for objects that can be deleted",
 		AtLimit:     "the next search starts"},
-	{Field: "ObjectStore.TierObjectBytes", Key: "tier_object_bytes",
-		MergedInto: "tier_upload: bytes",
-		Unit:       unitBytes, Min: 4 << 10, Max: 256 << 20, HasSoftMin: true,
+	{Field: "ObjectStore.TierObjectBytes", Key: "tier_upload: bytes",
+		Unit: unitBytes, Min: 4 << 10, Max: 256 << 20, HasSoftMin: true,
 		Description: "size at which the new records of a tiered shard are uploaded",
 		AtLimit:     "the records become one object"},
-	{Field: "ObjectStore.TierUploadAfter", Key: "tier_upload_after", Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
-		MergedInto:  "tier_upload: after",
+	{Field: "ObjectStore.TierUploadAfter", Key: "tier_upload: after", Unit: "s", Min: 1, Max: 30 * 24 * 3600, HasSoftMin: true,
 		Description: "age at which the new records of a tiered shard are uploaded, whatever their size",
 		AtLimit:     "the records become one object"},
 	{Field: "ObjectStore.CacheBytes", Key: "tier_cache_bytes", Unit: unitBytes, Min: 1 << 20, Max: 1 << 40,
@@ -429,53 +417,53 @@ var allLimits = []configLimit{
 		AtLimit:     "cached records are evicted, and reads wait"},
 
 	{section: "Default quotas with more than one tenant",
-		Field: "Quotas.Shared.Connections", Key: "tenant_max_connections", Quota: "connections",
+		Field: "Quotas.Shared.Connections", Key: "tenant_quota: connections",
 		Reloadable: true, Unit: "connections", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: clients of a tenant on all brokers",
 		AtLimit:     "further connections of the tenant are rejected as overloaded"},
-	{Field: "Quotas.Shared.Subscriptions", Key: "tenant_max_subscriptions", Quota: "subscriptions",
+	{Field: "Quotas.Shared.Subscriptions", Key: "tenant_quota: subscriptions",
 		Reloadable: true, Unit: "subscriptions", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: subscriptions and cache watches of a tenant on all brokers",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Quotas.Shared.Namespaces", Key: "tenant_max_namespaces", Quota: "namespaces",
+	{Field: "Quotas.Shared.Namespaces", Key: "tenant_quota: namespaces",
 		Reloadable: true, Unit: "namespaces", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: namespaces of a tenant",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Quotas.Shared.Streams", Key: "tenant_max_streams", Quota: "streams",
+	{Field: "Quotas.Shared.Streams", Key: "tenant_quota: streams",
 		Reloadable: true, Unit: "streams", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: streams and caches of a tenant",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Quotas.Shared.Shards", Key: "tenant_max_shards", Quota: "shards",
+	{Field: "Quotas.Shared.Shards", Key: "tenant_quota: shards",
 		Reloadable: true, Unit: "shards", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: shards of a tenant",
 		AtLimit:     "limit_exceeded"},
-	{Field: "Quotas.Shared.AutoCreatedStreams", Key: "tenant_max_auto_created_streams", Quota: "auto-created-streams",
+	{Field: "Quotas.Shared.AutoCreatedStreams", Key: "tenant_quota: auto-created-streams",
 		Reloadable: true, Unit: "streams", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: auto-created streams and caches of a tenant",
 		AtLimit:     "limit_exceeded; streams can still be created explicitly"},
-	{Field: "Quotas.Shared.Groups", Key: "tenant_max_groups", Quota: "groups",
+	{Field: "Quotas.Shared.Groups", Key: "tenant_quota: groups",
 		Reloadable: true, Unit: "groups", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: consumer groups of a tenant on one broker; a group counts once, however many " +
 			"shards it uses",
 		AtLimit: "a new group replaces the Kafka group that has been idle longest; without one, it is not created"},
-	{Field: "Quotas.Shared.Keys", Key: "tenant_max_keys", Quota: "keys",
+	{Field: "Quotas.Shared.Keys", Key: "tenant_quota: keys",
 		Reloadable: true, Unit: "keys", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: keys of the caches, counters and keyed state of a tenant on one broker",
 		AtLimit:     "writes of new keys are rejected"},
-	{Field: "Quotas.Shared.RecordsInFlight", Key: "tenant_max_records_in_flight", Quota: "records-in-flight",
+	{Field: "Quotas.Shared.RecordsInFlight", Key: "tenant_quota: records-in-flight",
 		Reloadable: true, Unit: "records", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: claimed and unsettled records of a tenant on one broker",
 		AtLimit:     "consumers get no new records until some are settled"},
-	{Field: "Quotas.Shared.TransactionalIDs", Key: "tenant_max_transactional_ids", Quota: "transactional-ids",
+	{Field: "Quotas.Shared.TransactionalIDs", Key: "tenant_quota: transactional-ids",
 		Reloadable: true, Unit: "IDs", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: transactional IDs, and thus open transactions, of a tenant on one broker",
 		AtLimit:     "no further ID is created"},
-	{Field: "Quotas.Shared.CatalogChangesPerSec", Key: "tenant_catalog_changes_per_sec", Quota: "catalog-changes",
+	{Field: "Quotas.Shared.CatalogChangesPerSec", Key: "tenant_quota: catalog-changes",
 		Reloadable: true, Unit: "changes/s", Min: 1, Max: 1 << 30, CanDisable: true,
 		Description: "default quota: requests of a tenant to change the catalog, per second on one broker; " +
 			"a burst is allowed",
 		AtLimit: "a request waits briefly, and then fails with quota_reached; revocations and deletions never fail"},
-	{Field: "Quotas.Shared.StoredBytes", Key: "tenant_max_stored_bytes", Quota: "stored-bytes",
+	{Field: "Quotas.Shared.StoredBytes", Key: "tenant_quota: stored-bytes",
 		Reloadable: true, Unit: unitBytes, Max: 1 << 60,
 		Description: "default quota: bytes that a tenant stores on all brokers; 0 = as much disk space as is still free",
 		AtLimit:     "writes fail with overloaded (reason tenant_quota), and nothing is stored"},
@@ -495,9 +483,6 @@ func init() {
 		}
 		unstable.NumericSettings = append(unstable.NumericSettings, unstable.NumericSetting{
 			Key:         l.Key,
-			Quota:       l.Quota,
-			MergedInto:  l.MergedInto,
-			IsRetired:   l.IsRetired,
 			Default:     l.DefaultText(),
 			Range:       l.RangeText(),
 			Description: l.Description,
@@ -553,17 +538,6 @@ var defaultConfig = Config{
 // durationUnits maps the Unit of a time.Duration field to its length.
 var durationUnits = map[string]time.Duration{"us": time.Microsecond, "ms": time.Millisecond, "s": time.Second}
 
-// settingName returns the current setting of felixd for the limit, or "" if there is none.
-func (l configLimit) settingName() string {
-	switch {
-	case l.Quota != "":
-		return "tenant_quota: " + l.Quota
-	case l.IsRetired:
-		return ""
-	}
-	return cmp.Or(l.MergedInto, l.Key)
-}
-
 // configField returns the field of c that l describes.
 func (l configLimit) configField(c *Config) reflect.Value { return c.fieldByPath(l.Field) }
 
@@ -592,8 +566,8 @@ func (l configLimit) validateOrSetDefault(c *Config) error {
 	case l.HasSoftMin && n > 0 && n < l.Min*l.unitMultiplier():
 	case n < l.Min*l.unitMultiplier() || n > l.Max*l.unitMultiplier():
 		name, given := l.Field, fmt.Sprint(v) // prints a time.Duration with its unit
-		if setting := l.settingName(); setting != "" {
-			name += " [" + setting + "]"
+		if l.Key != "" {
+			name += " [" + l.Key + "]"
 		}
 		if l.Unit == unitBytes {
 			given = formatSize(n)

@@ -49,7 +49,7 @@ type ConfigSource struct {
 // been announced to connected clients.
 var reloadableFields = func() map[string]string {
 	fields := map[string]string{
-		"log_level": "LogLevel", "pub_ingress_wait": "Limits.ShedUnacked", "tenant_publish_quotas": "Quotas.Tenants",
+		"log_level": "LogLevel", "pub_ingress_wait": "Limits.ShedUnacked",
 		"balancer": "DisableBalancer", "tenant_quota": "Quotas",
 	}
 	for _, l := range allLimits {

@@ -55,7 +55,7 @@ func TestReloadQuotas(t *testing.T) {
 		t.Fatal(err)
 	}
 	config.Quotas.Default.BytesPerSec = 1
-	mustReload(t, b, "tenant_publish_bytes_per_sec")
+	mustReload(t, b, "tenant_quota: publish-bytes")
 	for ctx.Err() == nil && len(b.reporter.stats().Tenants) == 0 {
 		brief, cancel := context.WithTimeout(ctx, 100*time.Millisecond)
 		c.Publish(brief, "orders", nil)
@@ -65,7 +65,7 @@ func TestReloadQuotas(t *testing.T) {
 		t.Fatal("the open client is not held back")
 	}
 	config.Quotas.Default.BytesPerSec = 0
-	mustReload(t, b, "tenant_publish_bytes_per_sec")
+	mustReload(t, b, "tenant_quota: publish-bytes")
 	for range 20 {
 		if _, err := c.Publish(ctx, "orders", nil); err != nil {
 			t.Fatal(err)

@@ -20,7 +20,7 @@ type Quota struct {
 	TenantID string `json:"tenant_id"`
 	QuotaLimits
 	// Sources holds the origin of each limit, keyed by the limit's name: "default", "configured" (the
-	// setting tenant_publish_quotas), "set" (a PUT request), or "fair_share" (the free disk space).
+	// Config of an embedded broker), "set" (a PUT request), or "fair_share" (the free disk space).
 	Sources map[string]string `json:"sources"`
 	// Set is the quota of the last PUT request. To change one limit, change it here and PUT the result.
 	Set  QuotaLimits `json:"set"`

@@ -10,10 +10,7 @@ import (
 // A NumericSetting is a setting of felixd that corresponds to a numeric field of broker.Config. The argument config
 // of its functions is a *broker.Config, which this package cannot import.
 type NumericSetting struct {
-	Key         string
-	Quota       string // if not empty, tenant_quota has replaced Key, and has the limit under this name
-	MergedInto  string // "SETTING: NAME" if that setting has replaced Key, and has the limit under that name
-	IsRetired   bool   // Key is no longer a setting, but its value still applies
+	Key         string // "SETTING: NAME" for an entry of a setting that is a mapping
 	Default     string // the default in the setting's syntax, or a description if it is computed
 	Range       string // the valid values
 	Description string

@@ -73,7 +73,7 @@ func printExampleConfig(p processEnv) {
 	fmt.Fprintln(p.stdout, "# felixd settings with their defaults. Uncomment a setting to change it.")
 	for _, s := range settings.All() {
 		fmt.Fprintf(p.stdout, "\n# %s (%s; default %s)\n", s.Help, s.AllowedValues, s.Default)
-		fmt.Fprintln(p.stdout, strings.TrimRight("#"+s.Key+": "+s.DefaultValue(), " "))
+		fmt.Fprintln(p.stdout, strings.TrimRight("#"+s.Key+": "+s.DefaultYAML(), " "))
 	}
 }
 

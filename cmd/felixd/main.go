@@ -323,9 +323,6 @@ func rootCommand(p processEnv) *cobra.Command {
 	root.CompletionOptions.HiddenDefaultCmd = true
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error {
 		if flag, ok := strings.CutPrefix(err.Error(), "unknown flag: --"); ok {
-			if removed := settings.CheckRemoved(flag); removed != nil {
-				return removed
-			}
 			if near := settings.MostSimilarFlag(flag); near != "" {
 				return fmt.Errorf("%w; did you mean --%s?", err, near)
 			}
@@ -387,7 +384,7 @@ func addSettingFlags(cmd *cobra.Command) (explicit func() map[string]string) {
 	flags := cmd.PersistentFlags()
 	flags.SortFlags = false // the table's order groups related settings
 	cmd.Flags().SortFlags = false
-	for _, s := range settings.Accepted() {
+	for _, s := range settings.All() {
 		help := fmt.Sprintf("%s (%s; default %s; %s)", s.Help, s.AllowedValues, s.Default, s.EnvVars[0])
 		// pflag would print a backquoted phrase as the name of the flag's value.
 		flags.String(s.FlagName(), "", strings.ReplaceAll(help, "`", `"`))
@@ -398,7 +395,7 @@ func addSettingFlags(cmd *cobra.Command) (explicit func() map[string]string) {
 	}
 	return func() map[string]string {
 		values := map[string]string{}
-		for _, s := range settings.Accepted() {
+		for _, s := range settings.All() {
 			if f := flags.Lookup(s.FlagName()); f.Changed {
 				values[s.Key] = f.Value.String()
 			}

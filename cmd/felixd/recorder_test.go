@@ -45,7 +45,7 @@ func TestStallDiagnosticsAreSaved(t *testing.T) {
 		}
 
 		d := startDaemon(t, []string{"FELIX_NO_SUCH=1"}, "--data", data, "--segment-bytes", "1MiB",
-			fmt.Sprint("--flight-recorder=", always))
+			"--profiling", map[bool]string{false: "none", true: "trace"}[always])
 		has := func(path, text string) bool {
 			response, err := (&http.Client{Timeout: testTimeout}).Get("http://" + d.Admin + path)
 			if err != nil {
@@ -63,7 +63,7 @@ func TestStallDiagnosticsAreSaved(t *testing.T) {
 		}
 		before := has("/debug/stall?file=trace", "before the stall")
 		if traces := has("/debug/pprof/goroutine?debug=1", "runtime/trace."); before != always || traces != always {
-			t.Errorf("flight_recorder %v: the time before the stall is kept: %v, felixd traces: %v", always, before, traces)
+			t.Errorf("trace %v: the time before the stall is kept: %v, felixd traces: %v", always, before, traces)
 		}
 		if !has("/debug/log", "FELIX_NO_SUCH") {
 			t.Error("the log does not contain the startup warning")

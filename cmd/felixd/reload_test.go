@@ -88,21 +88,14 @@ func TestReload(t *testing.T) {
 	}
 }
 
-func TestReloadOfFormerSettings(t *testing.T) {
+func TestReloadOfNestedQuota(t *testing.T) {
 	t.Parallel()
-	d := startWithConfig(t, "tenant_publish_bytes_per_sec: 1000")
-	d.waitForLog("is deprecated")
-	for _, step := range []struct{ content, change, limit string }{
-		{"tenant_publish_msgs_per_sec: 7", "tenant_publish_bytes_per_sec changed: 1000 -> 0", `"msgs_per_sec":7`},
-		{"tenant_quota: publish-records=9", "tenant_quota changed", `"msgs_per_sec":9`},
-		{"tenant_publish_quotas: default=0/5", "tenant_publish_quotas changed: none ->", `"msgs_per_sec":5`},
-	} {
-		writeFile(t, d.ConfigFile, step.content)
-		d.expectCommand("reload", exitOK, step.change)
-		_, quota := d.adminRequest("GET", "/v1/tenants/default/quota", "")
-		if !strings.Contains(quota, step.limit) || strings.Contains(quota, ":1000") {
-			t.Errorf("after %q, the quota is %s", step.content, quota)
-		}
+	d := startWithConfig(t, "tenant_quota:\n  publish-bytes: 1000")
+	writeFile(t, d.ConfigFile, "tenant_quota:\n  publish-records: 9")
+	d.expectCommand("reload", exitOK, "tenant_quota changed")
+	_, quota := d.adminRequest("GET", "/v1/tenants/default/quota", "")
+	if !strings.Contains(quota, `"msgs_per_sec":9`) || strings.Contains(quota, ":1000") {
+		t.Errorf("the quota is %s", quota)
 	}
 }
 
@@ -117,7 +110,7 @@ func TestReloadOfBrokenFiles(t *testing.T) {
 		good + "dev_shards: 0": "dev_shards is",
 
 		good + "publish_conn_inflight_bytes: 1MiB":                   "exceeds publish_conn_inflight_bytes",
-		good + "tenant_publish_quotas: a=2TiB/1":                     "tenant_publish_quotas gives",
+		good + "tenant_quota: {publish-bytes: 2TiB}":                 "give publish-bytes as",
 		good + "max_conn_window: 1KiB":                               "max_conn_window is 1 KiB",
 		good + "tls_client_ca: /nowhere":                             "tls_client_ca is",
 		good + "memory_budget: 1GiB\npublish_inflight_bytes: 256MiB": "memory_budget stays 128 MiB until a restart",

@@ -104,16 +104,16 @@ func (c QuotaConfig) Validate() error {
 			fmt.Errorf("the publish rates of tenant_quota are %w", err))
 	}
 	if len(c.Tenants) > maxConfiguredQuotas {
-		problems = append(problems, fmt.Errorf("tenant_publish_quotas names %d tenants; the limit is %d",
+		problems = append(problems, fmt.Errorf("Quotas.Tenants names %d tenants; the limit is %d",
 			len(c.Tenants), maxConfiguredQuotas))
 	}
 	for name, q := range c.Tenants {
 		if err := q.validate(); err != nil {
-			problems = append(problems, fmt.Errorf("tenant_publish_quotas gives tenant %q %w", name, err))
+			problems = append(problems, fmt.Errorf("Quotas.Tenants gives tenant %q %w", name, err))
 		}
 		if record.CheckName("tenant", name) != nil {
 			problems = append(problems,
-				fmt.Errorf("tenant_publish_quotas names %q, which is not a valid tenant name", name))
+				fmt.Errorf("Quotas.Tenants names %q, which is not a valid tenant name", name))
 		}
 	}
 	return errors.Join(problems...)

@@ -140,7 +140,7 @@ type apiVersion struct {
 
 func TestResponsesMatchApacheKafka(t *testing.T) {
 	skipIfShort(t)
-	addr := startBroker(t, "--kafka-tls=false", "--kafka-group-initial-delay-ms", "0").Kafka
+	addr := startBroker(t, "--kafka-tls=false", "--kafka-groups", "initial_delay_ms=0").Kafka
 	targets := []target{startApacheKafka(t), {addr: addr, saslAddr: addr, saslUser: "default/default"}}
 	offered := offeredVersions(t, addr)
 	startTime := time.Now()

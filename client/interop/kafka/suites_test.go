@@ -157,7 +157,7 @@ func TestKafkaPythonSuite(t *testing.T) {
 	writeFile(t, root, "test/service.py", readFile(t, "drivers/python/service.py"))
 
 	// The suite's own brokers also accept short sessions, and create topics with four partitions.
-	endpoint := endpointOf(startBroker(t, "--kafka-tls=false", "--kafka-group-min-session-ms", "1000", "--dev-shards", "4"))
+	endpoint := endpointOf(startBroker(t, "--kafka-tls=false", "--kafka-groups=min_session_ms=1000", "--dev-shards", "4"))
 	pytest := func(args ...string) *exec.Cmd {
 		cmd := exec.Command(python(t), "-m", "pytest", "-p", "no:cacheprovider", "--timeout=120", "--tb=short")
 		cmd.Args = append(cmd.Args, args...)

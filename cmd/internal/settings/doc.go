@@ -18,15 +18,7 @@
 //
 //	go test ./cmd/internal/settings -update
 //
-// There are fewer than 100 settings, and a test keeps it so. A limit that only tests or embedding programs change needs
-// no Key.
-//
-// # Removing a setting
-//
-// A release accepts the settings of the previous minor release. A setting that was merged into another setting or
-// retired therefore becomes a former setting: it keeps its effect, causes a warning, and is listed only while it is
-// set. Mark a numeric setting with IsRetired in broker/limits.go, and move any other setting to formerSettings. A
-// release later, move its key to removedKeys.
+// A limit that only tests or embedding programs change needs no Key.
 //
 // # Threading
 //

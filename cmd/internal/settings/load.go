@@ -45,17 +45,14 @@ type ResolvedSetting struct {
 	// FELIX_AUTH" or "flag --auth".
 	Origin string
 
-	precedence int // of the origin, from 0 for the default to 3 for a flag
+	isFromFile bool
 }
-
-// filePrecedence is the precedence of a value from the configuration file.
-const filePrecedence = 1
 
 // A LoadResult is the configuration that Load produced, with the origin of each value.
 type LoadResult struct {
 	Config     broker.Config
-	Values     []ResolvedSetting // the former settings that are set, followed by All
-	Warnings   []string          // about former settings, and FELIX_ environment variables that have no effect
+	Values     []ResolvedSetting // in the order of All
+	Warnings   []string          // about FELIX_ environment variables that have no effect
 	ConfigFile string            // absolute path of the configuration file, or "" if there is none
 
 	input             Input    // for reloading; its ConfigFile includes a path from ConfigFileEnvVar
@@ -97,13 +94,6 @@ func (in Input) reload(current []broker.Setting) (broker.Config, error) {
 			in.ConfigFile, current[i].Key)
 	}
 	next.Config.Source = next.ConfigSource()
-	// A former setting that is no longer set must stay in the list, so that the broker notices the change.
-	for _, s := range current {
-		if !slices.ContainsFunc(next.Values, func(v ResolvedSetting) bool { return v.Key == s.Key }) {
-			s.Value, s.Origin, s.PendingValue = s.Default, OriginDefault, ""
-			next.Config.Source.Settings = append(next.Config.Source.Settings, s)
-		}
-	}
 	return next.Config, err
 }
 
@@ -119,20 +109,6 @@ var clientEnvNames = []string{
 // ackOnCommitEnvVar is the variable with which other FLX1 brokers choose whether to acknowledge a
 // publish only after writing it. felix always does, so an attempt to disable this causes a warning.
 const ackOnCommitEnvVar = "FELIX_ACK_ON_COMMIT"
-
-// removedKeys lists the settings that have become fixed limits, and are no longer accepted.
-var removedKeys = []string{
-	"group_max_wait_ms", "max_streams_per_conn", "preauth_max_frame_bytes", "preauth_max_streams_per_conn",
-	"subscriber_queue_capacity_max",
-}
-
-// CheckRemoved returns an error if name is the key or the flag name of a removed setting.
-func CheckRemoved(name string) error {
-	if !slices.Contains(removedKeys, strings.ReplaceAll(name, "-", "_")) {
-		return nil
-	}
-	return fmt.Errorf("%s is no longer a setting, and its former default always applies; remove it", name)
-}
 
 // These patterns detect a secret that was supplied in place of a file path.
 var (
@@ -156,11 +132,10 @@ func Load(in Input) (*LoadResult, error) {
 	fromFile, err := result.readFile(in.ConfigFile)
 	errs = append(errs, err)
 
-	var assignments []ResolvedSetting
-	for _, s := range acceptedSettings {
+	for _, s := range allSettings {
 		value := ResolvedSetting{Setting: s, Text: s.Default, Origin: OriginDefault}
 		if given, ok := fromFile[s.Key]; ok {
-			value.Text, value.Origin, value.precedence = given.text, given.origin, filePrecedence
+			value.Text, value.Origin, value.isFromFile = given.text, given.origin, true
 		}
 		name, fromEnv := "", ""
 		for _, candidate := range s.EnvVars {
@@ -170,21 +145,14 @@ func Load(in Input) (*LoadResult, error) {
 			}
 		}
 		if fromEnv != "" {
-			value.Text, value.Origin, value.precedence = fromEnv, "environment "+name, 2
+			value.Text, value.Origin, value.isFromFile = fromEnv, "environment "+name, false
 		}
 		// An empty variable usually stands for a missing value, and the default directory would hold another broker.
 		if s.Key == "data" && value.Origin == OriginDefault && slices.Contains(in.Environ, s.EnvVars[0]+"=") {
-			value.Text, value.Origin, value.precedence = "", "environment "+s.EnvVars[0], 2
+			value.Text, value.Origin, value.isFromFile = "", "environment "+s.EnvVars[0], false
 		}
 		if given, ok := in.Flags[s.Key]; ok {
-			value.Text, value.Origin, value.precedence = given, "flag --"+s.FlagName(), 3
-		}
-		if s.isFormer() && value.Origin == OriginDefault {
-			continue
-		}
-		if s.isFormer() {
-			result.Warnings = append(result.Warnings,
-				fmt.Sprintf("%s (%s) is deprecated, but still applies; %s", s.Key, value.Origin, s.advice))
+			value.Text, value.Origin, value.isFromFile = given, "flag --"+s.FlagName(), false
 		}
 		if given, ok := fromFile[s.Key]; ok && given.text != value.Text {
 			result.configSourceNotes = append(result.configSourceNotes,
@@ -203,24 +171,14 @@ func Load(in Input) (*LoadResult, error) {
 			shown.Text = "(not shown)" // an invalid URL may contain credentials
 		}
 		result.Values = append(result.Values, shown)
-		if value.Origin != OriginDefault || s.setsDefaultExplicitly {
-			assignments = append(assignments, value)
+		if value.Origin == OriginDefault && !s.setsDefaultExplicitly {
+			continue
+		}
+		if err := result.assign(value); err != nil {
+			errs = append(errs, fmt.Errorf("%s is %q (%s); %w", s.Key, value.Text, value.Origin, err))
 		}
 	}
-	// A former setting and its replacement set the same field. The replacement wins if they come from the same source.
-	slices.SortStableFunc(assignments, func(a, b ResolvedSetting) int { return a.precedence - b.precedence })
-	for _, v := range assignments {
-		if err := result.assign(v); err != nil {
-			errs = append(errs, fmt.Errorf("%s is %q (%s); %w", v.Key, v.Text, v.Origin, err))
-		}
-	}
-	for _, key := range removedKeys {
-		if name := "FELIX_" + strings.ToUpper(key); environ[name] != "" {
-			errs = append(errs, fmt.Errorf("environment variable %s: %w", name, CheckRemoved(key)))
-			delete(environ, name)
-		}
-	}
-	result.Warnings = append(result.Warnings, unusedEnvWarnings(environ)...)
+	result.Warnings = unusedEnvWarnings(environ)
 	errs = append(errs, result.Config.Validate())
 	return result, errors.Join(errs...)
 }
@@ -231,7 +189,7 @@ func (s *LoadResult) assign(v ResolvedSetting) error {
 		return v.parseAndSet(&s.Config, v.Text)
 	}
 	baseDir := ""
-	if v.precedence == filePrecedence {
+	if v.isFromFile {
 		baseDir = filepath.Dir(s.ConfigFile)
 	}
 	path, err := resolvePath(v.Text, baseDir)
@@ -262,7 +220,7 @@ func felixEnvVars(environ []string) map[string]string {
 // setting has used.
 func unusedEnvWarnings(environ map[string]string) []string {
 	var known []string
-	for _, s := range acceptedSettings {
+	for _, s := range allSettings {
 		known = append(known, s.EnvVars...)
 	}
 	var warnings []string
@@ -290,9 +248,7 @@ func unusedEnvWarnings(environ map[string]string) []string {
 // listKeys lists the settings that take several values.
 var listKeys = []string{
 	"accept_lost_lane", "auto_create", "cluster_peers", "core_cpus", "kafka_groups", "kafka_sasl_mechanisms",
-	"kafka_tls",
-	"listener_ports", "oidc_algorithms", "profiling", "proxy_protocol_from", "tenant_publish_quotas", "tenant_quota",
-	"tier_upload",
+	"kafka_tls", "listener_ports", "oidc_algorithms", "profiling", "proxy_protocol_from", "tenant_quota", "tier_upload",
 }
 
 // A fileValue is a value from the configuration file. Its origin has the form "file:line".
@@ -319,7 +275,7 @@ func (s *LoadResult) readFile(file string) (map[string]fileValue, error) {
 	return parseSettingsFile(file, content)
 }
 
-// parseSettingsFile parses a YAML mapping from setting keys to scalars or lists of scalars. It
+// parseSettingsFile parses a YAML mapping from setting keys to scalars, lists or mappings. It
 // returns the valid entries even if other entries cause an error. file is used only in origins and
 // errors.
 func parseSettingsFile(file string, content []byte) (map[string]fileValue, error) {
@@ -341,7 +297,7 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 			file, root.Line, root.Column)
 	}
 	var keys []string
-	for _, s := range acceptedSettings {
+	for _, s := range allSettings {
 		keys = append(keys, s.Key)
 	}
 	values := map[string]fileValue{}
@@ -351,11 +307,8 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 		reject := func(n *yaml.Node, format string, args ...any) {
 			errs = append(errs, fmt.Errorf("%s:%d:%d: "+format, append([]any{file, n.Line, n.Column}, args...)...))
 		}
-		if err := CheckRemoved(key.Value); err != nil {
-			reject(key, "%v", err)
-			continue
-		}
-		if !slices.Contains(keys, key.Value) {
+		index := slices.Index(keys, key.Value)
+		if index < 0 {
 			reject(key, "unknown setting %q%s", key.Value, didYouMean(key.Value, keys))
 			continue
 		}
@@ -364,6 +317,13 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 			continue
 		}
 		text, ok := yamlScalarText(node)
+		if allSettings[index].isMapping && node.Kind == yaml.MappingNode {
+			text, ok = yamlMappingText(node)
+			if !ok {
+				reject(node, "%s must map names to single values; write \"name: value\" on each line", key.Value)
+				continue
+			}
+		}
 		if !ok {
 			reject(node, "%s must be a scalar or a list of scalars; write \"%s: value\"", key.Value, key.Value)
 			continue
@@ -394,6 +354,19 @@ func yamlScalarText(node *yaml.Node) (text string, ok bool) {
 		return strings.Join(words, ","), true
 	}
 	return "", false
+}
+
+// yamlMappingText returns a non-empty mapping of scalars in the form "name=value, ...".
+func yamlMappingText(node *yaml.Node) (text string, ok bool) {
+	var entries []string
+	for pair := range slices.Chunk(node.Content, 2) {
+		value, ok := yamlScalarText(pair[1])
+		if !ok || strings.Contains(value, ",") {
+			return "", false
+		}
+		entries = append(entries, pair[0].Value+"="+value)
+	}
+	return strings.Join(entries, ", "), len(entries) > 0
 }
 
 // MostSimilarFlag returns the setting flag that is most similar to a misspelled flag name, or "" if

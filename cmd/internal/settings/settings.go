@@ -23,8 +23,8 @@ type Setting struct {
 	Help          string   // one-line description
 	IsBool        bool     // the flag may be used without a value
 
-	// advice is set for a former setting, and tells the operator how to do without it.
-	advice string
+	// isMapping means that the value has the form "name=value, ...", or is a mapping in the file.
+	isMapping bool
 	// setsDefaultExplicitly makes Load set Default explicitly, because the zero value of the Config
 	// field has a different meaning.
 	setsDefaultExplicitly bool
@@ -45,6 +45,14 @@ func (s Setting) DefaultValue() string {
 		return ""
 	}
 	return s.Default
+}
+
+// DefaultYAML is like DefaultValue for the configuration file.
+func (s Setting) DefaultYAML() string {
+	if text := s.DefaultValue(); text != "" && s.isMapping {
+		return "{" + strings.ReplaceAll(text, "=", ": ") + "}"
+	}
+	return s.DefaultValue()
 }
 
 // customEnvVarsByKey lists, by setting key, the environment variable names that differ from the
@@ -75,22 +83,18 @@ var customEnvVarsByKey = map[string][]string{
 }
 
 // All returns the settings, in the order in which they are documented.
-func All() []Setting { return slices.DeleteFunc(Accepted(), Setting.isFormer) }
+func All() []Setting { return slices.Clone(allSettings) }
 
-// Accepted returns the former settings, followed by All. A former setting keeps its effect, so that a broker can be
-// upgraded with an unchanged configuration, and causes a warning.
-func Accepted() []Setting { return slices.Clone(acceptedSettings) }
+var allSettings = buildSettings()
 
-func (s Setting) isFormer() bool { return s.advice != "" }
-
-var acceptedSettings = buildSettings()
-
-// buildSettings returns the table of the former and the current settings. The numeric settings come from
-// broker/limits.go. Those that the table does not list at a specific position are appended at its end.
+// buildSettings returns the table of settings. The numeric settings come from broker/limits.go. Those that the table
+// does not list at a specific position are appended at its end.
 func buildSettings() []Setting {
 	numbers := map[string]Setting{}
 	for _, s := range unstable.NumericSettings {
-		numbers[s.Key] = numericSetting(s)
+		if !strings.Contains(s.Key, ": ") {
+			numbers[s.Key] = numericSetting(s)
+		}
 	}
 	number := func(key string) Setting {
 		s := numbers[key]
@@ -103,7 +107,6 @@ func buildSettings() []Setting {
 	segment := number("segment_bytes")
 	// otherwise a broker without a data directory would use smaller segments
 	segment.setsDefaultExplicitly = true
-	defragRate := number("defrag_bytes_per_sec")
 
 	rows := []Setting{
 		stringSetting("listen", "127.0.0.1:5000", "IP:port",
@@ -129,14 +132,14 @@ func buildSettings() []Setting {
 			"use TLS 1.3 on the Kafka listener; allow_tls12 also accepts TLS 1.2 with ECDHE and AES-GCM or "+
 				"ChaCha20-Poly1305; false is allowed only if kafka_listen is a loopback address",
 			func(c *broker.Config, on bool) { c.Kafka.Plaintext = !on },
-			switchOption{"allow_tls12", func(c *broker.Config, on bool) { c.Kafka.AllowTLS12 = on }}),
+			switchOption{"allow_tls12", func(c *broker.Config) { c.Kafka.AllowTLS12 = true }}),
 		stringSetting("kafka_namespace", "default/default", "tenant/namespace",
 			"namespace of the Kafka clients that do not name one when they authenticate",
 			func(c *broker.Config) *string { return &c.Kafka.Namespace }),
 		stringSetting("kafka_sasl_mechanisms", "OAUTHBEARER, PLAIN, SCRAM-SHA-256, SCRAM-SHA-512", "list",
 			"SASL mechanisms that the Kafka listener accepts",
 			func(c *broker.Config) *string { return &c.Kafka.SASLMechanisms }),
-		mergedSetting("kafka_groups"),
+		mappingSetting("kafka_groups"),
 		stringSetting("http_listen", "", "IP:port",
 			"address that serves records, work queues and caches over HTTP, without administration; it uses TLS "+
 				"unless it is a loopback address",
@@ -148,7 +151,7 @@ func buildSettings() []Setting {
 			"bucket for the continuous backup and tiered streams: s3://BUCKET/PREFIX, "+
 				"azblob://CONTAINER/PREFIX?account=NAME or file:///DIRECTORY; credentials come from the environment",
 			func(c *broker.Config) *string { return &c.ObjectStore.URL }),
-		mergedSetting("tier_upload"),
+		mappingSetting("tier_upload"),
 		stringSetting("backup_key_file", "", "file, or off",
 			"file with a key that encrypts the passwords of users in backups, or off to omit them; "+
 				"required once users and backups exist",
@@ -230,8 +233,8 @@ func buildSettings() []Setting {
 					c.AutoCreate = broker.On
 				}
 			},
-			switchOption{"on_read", func(c *broker.Config, on bool) { c.AutoCreateOnRead = on }},
-			switchOption{"memory", func(c *broker.Config, on bool) { c.AutoCreateMemory = on }}),
+			switchOption{"on_read", func(c *broker.Config) { c.AutoCreateOnRead = true }},
+			switchOption{"memory", func(c *broker.Config) { c.AutoCreateMemory = true }}),
 		number("dev_shards"),
 		boolSetting("balancer", true,
 			"move shards between lanes to even out streams, stored bytes and traffic, and to empty retiring lanes",
@@ -247,7 +250,7 @@ func buildSettings() []Setting {
 		number("commit_delay_ms"),
 		segment,
 		number("purge_after"),
-		defragRate,
+		number("defrag_bytes_per_sec"),
 		number("scrub_interval"),
 		number("scrub_bytes_per_sec"),
 		number("index_cache_bytes"),
@@ -290,15 +293,11 @@ func buildSettings() []Setting {
 			func(c *broker.Config, on bool) { c.Limits.ShedUnacked = !on }),
 		tenantQuotaSetting(),
 	}
-	former := append(formerSettings(), formerName("compaction_bytes_per_sec", defragRate))
 	for _, n := range unstable.NumericSettings {
-		if s, isLeft := numbers[n.Key]; s.isFormer() {
-			former = append(former, s)
-		} else if isLeft {
+		if s, isLeft := numbers[n.Key]; isLeft {
 			rows = append(rows, s)
 		}
 	}
-	rows = append(former, rows...)
 	for i := range rows {
 		s := &rows[i]
 		s.EnvVars = customEnvVarsByKey[s.Key]
@@ -311,52 +310,10 @@ func buildSettings() []Setting {
 
 // numericSetting converts a row of broker/limits.go.
 func numericSetting(n unstable.NumericSetting) Setting {
-	s := Setting{
+	return Setting{
 		Key: n.Key, Default: n.Default, AllowedValues: n.Range, Help: n.Description,
 		parseAndSet: func(c *broker.Config, text string) error { return n.Set(c, text) },
 		formatValue: func(c *broker.Config) string { return n.Format(c) },
-	}
-	switch {
-	case n.Quota != "":
-		s.advice = fmt.Sprintf("set `tenant_quota: %s=LIMIT` instead, and write unlimited in place of 0", n.Quota)
-	case n.MergedInto != "":
-		s.advice = fmt.Sprintf("set `%s=VALUE` instead", n.MergedInto)
-	case n.IsRetired:
-		s.advice = "remove it, because a later release will always use the default of " + n.Default
-	}
-	return s
-}
-
-// formerName returns a former setting with the given key and the effect of s.
-func formerName(key string, s Setting) Setting {
-	s.advice = "rename it to `" + s.Key + "`"
-	s.Help = "the same as " + s.Key
-	s.Key = key
-	return s
-}
-
-// formerSettings returns the former settings that are not numeric.
-func formerSettings() []Setting {
-	replaced := func(key, replacement string, apply func(c *broker.Config, on bool)) Setting {
-		s := boolSetting(key, false, "the same as "+replacement, apply)
-		s.advice = "remove it, and set `" + replacement + "` if it was true"
-		return s
-	}
-	return []Setting{
-		replaced("auto_create_on_read", "auto_create: on_read", func(c *broker.Config, on bool) {
-			c.AutoCreateOnRead = on
-		}),
-		replaced("auto_create_memory", "auto_create: memory", func(c *broker.Config, on bool) {
-			c.AutoCreateMemory = on
-		}),
-		replaced("contention_profiles", "profiling: contention",
-			func(c *broker.Config, on bool) { c.ContentionProfiles = on }),
-		replaced("flight_recorder", "profiling: trace", func(c *broker.Config, on bool) { c.FlightRecorder = on }),
-		{Key: "tenant_publish_quotas", Default: "none", AllowedValues: "tenant=bytes/records, ...",
-			Help: "publish quotas for individual tenants, in bytes and records per second",
-			advice: "set each quota with `felix tenant quota TENANT " +
-				"--publish-bytes N --publish-records N` instead",
-			parseAndSet: setTenantQuotas},
 	}
 }
 
@@ -436,30 +393,24 @@ func boolSetting(key string, defaultValue bool, help string, apply func(c *broke
 // A switchOption is a word in the value of a setting that turns on one feature.
 type switchOption struct {
 	name string
-	set  func(c *broker.Config, on bool)
+	set  func(c *broker.Config)
 }
 
-// enableOptions enables the options in a comma-separated list and disables the others, which a former setting may have
-// enabled. It returns false if the list has an unknown word.
+// enableOptions enables the options in a comma-separated list. It returns false if the list has an unknown word.
 func enableOptions(c *broker.Config, list string, options ...switchOption) bool {
-	for _, o := range options {
-		o.set(c, false)
-	}
 	for word := range strings.SplitSeq(list, ",") {
 		i := slices.IndexFunc(options, func(o switchOption) bool { return o.name == strings.TrimSpace(word) })
 		if i < 0 {
 			return false
 		}
-		options[i].set(c, true)
+		options[i].set(c)
 	}
 	return true
 }
 
-// setProfiling enables exactly the listed diagnostics, so that it also overrides the former settings.
 func setProfiling(c *broker.Config, value string) error {
-	c.ContentionProfiles, c.FlightRecorder = false, false
-	contention := switchOption{"contention", func(c *broker.Config, on bool) { c.ContentionProfiles = on }}
-	trace := switchOption{"trace", func(c *broker.Config, on bool) { c.FlightRecorder = on }}
+	contention := switchOption{"contention", func(c *broker.Config) { c.ContentionProfiles = true }}
+	trace := switchOption{"trace", func(c *broker.Config) { c.FlightRecorder = true }}
 	if value != "none" && !enableOptions(c, value, contention, trace) {
 		return errors.New("give none, or a list of contention, trace")
 	}

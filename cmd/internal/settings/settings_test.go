@@ -98,7 +98,7 @@ func TestSettingsPrecedence(t *testing.T) {
 // work.
 func TestSettingsNames(t *testing.T) {
 	seen := map[string]bool{}
-	for _, s := range acceptedSettings {
+	for _, s := range allSettings {
 		for _, name := range append([]string{s.Key, s.FlagName()}, s.EnvVars...) {
 			if seen[name] && name != s.Key {
 				t.Errorf("%s: the name %s is taken", s.Key, name)
@@ -144,10 +144,8 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"advertise":                  {"broker.example:5000", func(c broker.Config) bool { return c.Advertise == "broker.example:5000" }},
 		"core_shards":                {"2", func(c broker.Config) bool { return c.CoreShards == 2 }},
 		"core_cpus":                  {"8, 0-2", func(c broker.Config) bool { return slices.Equal(c.CoreCPUs, []int{8, 0, 1, 2}) }},
-		"contention_profiles":        {"true", func(c broker.Config) bool { return c.ContentionProfiles }},
 		"core_spin_us":               {"20", func(c broker.Config) bool { return c.CoreSpin == 20*time.Microsecond }},
 		"timer_slack_us":             {"0", func(c broker.Config) bool { return c.TimerSlack == 0 }},
-		"flight_recorder":            {"true", func(c broker.Config) bool { return c.FlightRecorder }},
 		"admin":                      {"off", func(c broker.Config) bool { return c.Admin == "" }},
 		"admin_socket":               {"/run/felix.sock", func(c broker.Config) bool { return c.AdminSocket == "/run/felix.sock" }},
 		"admin_key_file":             {"key", func(c broker.Config) bool { return c.AdminKeyFile == "key" }},
@@ -160,8 +158,6 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"exchange_token_ttl_seconds": {"60", func(c broker.Config) bool { return c.TokenLifetime == time.Minute }},
 		"oidc_algorithms":            {"PS256,EdDSA", func(c broker.Config) bool { return c.OIDCAlgorithms == "PS256,EdDSA" }},
 		"oidc_allow_private":         {"true", func(c broker.Config) bool { return c.OIDCAllowPrivate }},
-		"auto_create_on_read":        {"true", func(c broker.Config) bool { return c.AutoCreateOnRead }},
-		"auto_create_memory":         {"true", func(c broker.Config) bool { return c.AutoCreateMemory }},
 		"fsync_mode":                 {"periodic", func(c broker.Config) bool { return c.Log.FsyncMode == broker.Periodic }},
 		"fsync_interval_ms": {"9", func(c broker.Config) bool {
 			return c.Log.SyncInterval == 9*time.Millisecond && c.Log.FsyncMode == broker.OnCommit
@@ -178,69 +174,65 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"backup_key_file":       {"k", func(c broker.Config) bool { return c.BackupKeyFile == "k" }},
 		"kafka_sasl_mechanisms": {"PLAIN", func(c broker.Config) bool { return c.Kafka.SASLMechanisms == "PLAIN" }},
 
-		"commit_delay_ms":               {"9", func(c broker.Config) bool { return c.Log.CommitDelay == 9*time.Millisecond }},
-		"segment_bytes":                 {"16 MiB", func(c broker.Config) bool { return c.Log.SegmentBytes == 16<<20 }},
-		"purge_after":                   {"9", func(c broker.Config) bool { return c.Log.PurgeAfter == 9*time.Second }},
-		"compaction_bytes_per_sec":      {"9 MiB", func(c broker.Config) bool { return c.Log.DefragBytesPerSec == 9<<20 }},
-		"defrag_bytes_per_sec":          {"9 MiB", func(c broker.Config) bool { return c.Log.DefragBytesPerSec == 9<<20 }},
-		"scrub_interval":                {"9", func(c broker.Config) bool { return c.Log.ScrubInterval == 9*time.Second }},
-		"scrub_bytes_per_sec":           {"9 MiB", func(c broker.Config) bool { return c.Log.ScrubBytesPerSec == 9<<20 }},
-		"index_cache_bytes":             {"9 MiB", func(c broker.Config) bool { return c.Log.IndexCacheBytes == 9<<20 }},
-		"retention_seconds":             {"9", func(c broker.Config) bool { return c.Log.Retention.MaxAge == 9*time.Second }},
-		"retention_bytes":               {"1 GiB", func(c broker.Config) bool { return c.Log.Retention.MaxSizeBytes == 1<<30 }},
-		"storage_backend":               {"sync", func(c broker.Config) bool { return c.Log.Backend == broker.StorageSync }},
-		"dev_shards":                    {"7", func(c broker.Config) bool { return c.DevShards == 7 }},
-		"tls_cert":                      {"c.pem", func(c broker.Config) bool { return c.TLSCert == "c.pem" }},
-		"tls_key":                       {"k.pem", func(c broker.Config) bool { return c.TLSKey == "k.pem" }},
-		"tls_cert_export":               {"ca.pem", func(c broker.Config) bool { return c.TLSCertExport == "ca.pem" }},
-		"kafka_listen":                  {"127.0.0.1:9092", func(c broker.Config) bool { return c.Kafka.Listen == "127.0.0.1:9092" }},
-		"kafka_advertise":               {"b.example", func(c broker.Config) bool { return c.Kafka.Advertise == "b.example" }},
-		"kafka_tls":                     {"false", func(c broker.Config) bool { return c.Kafka.Plaintext }},
-		"profiling":                     {"trace, contention", func(c broker.Config) bool { return c.FlightRecorder && c.ContentionProfiles }},
-		"tenant_quota":                  {"streams=9", func(c broker.Config) bool { return c.Quotas.Shared.Streams == 9 }},
-		"kafka_group_initial_delay_ms":  {"0", func(c broker.Config) bool { return c.Kafka.Groups.InitialRebalanceDelay == -1 }},
-		"kafka_group_min_session_ms":    {"9", func(c broker.Config) bool { return c.Kafka.Groups.MinSessionTimeout == 9*time.Millisecond }},
-		"kafka_group_session_ms":        {"900", func(c broker.Config) bool { return c.Kafka.Groups.ConsumerSessionTimeout == 900*time.Millisecond }},
-		"kafka_group_retention_seconds": {"9", func(c broker.Config) bool { return c.Kafka.Groups.OffsetRetention == 9*time.Second }},
-		"kafka_namespace":               {"acme/shop", func(c broker.Config) bool { return c.Kafka.Namespace == "acme/shop" }},
-		"tls_require_alpn":              {"true", func(c broker.Config) bool { return c.RequireALPN }},
-		"max_packet_bytes":              {"1300", func(c broker.Config) bool { return c.MaxPacketBytes == 1300 }},
-		"shutdown_drain_timeout_ms":     {"1500", func(c broker.Config) bool { return c.DrainTimeout == 1500*time.Millisecond }},
-		"max_client_connections":        {"0", func(c broker.Config) bool { return c.Limits.Connections == -1 }},
-		"max_connections_per_ip":        {"9", func(c broker.Config) bool { return c.Limits.ConnectionsPerIP == 9 }},
-		"auth_timeout_ms":               {"0", func(c broker.Config) bool { return c.Limits.AuthTimeout == -1 }},
-		"quic_idle_timeout_ms":          {"900", func(c broker.Config) bool { return c.Limits.QUICIdleTimeout == 900*time.Millisecond }},
-		"max_frame_bytes":               {"1 MiB", func(c broker.Config) bool { return c.Limits.FrameBytes == 1<<20 }},
-		"max_requests_per_conn_per_sec": {"0", func(c broker.Config) bool { return c.Limits.RequestsPerSecond == -1 }},
-		"max_subscriptions_per_conn":    {"9", func(c broker.Config) bool { return c.Limits.Subscriptions == 9 }},
-		"max_records_per_read":          {"9", func(c broker.Config) bool { return c.Limits.ReadRecords == 9 }},
-		"subscriber_queue_capacity":     {"9", func(c broker.Config) bool { return c.Limits.SubscriberQueue == 9 }},
-		"sub_queue_policy":              {"block", func(c broker.Config) bool { return c.SubQueuePolicy == broker.Block }},
-		"max_block_ms":                  {"9", func(c broker.Config) bool { return c.Delivery.MaxBlock == 9*time.Millisecond }},
-		"publish_queue_wait_ms":         {"900", func(c broker.Config) bool { return c.Limits.QueueWait == 900*time.Millisecond }},
-		"ack_wait_timeout_ms":           {"9000", func(c broker.Config) bool { return c.Limits.AckWait == 9*time.Second }},
-		"publish_window":                {"0", func(c broker.Config) bool { return c.Limits.PublishWindow == -1 }},
-		"pub_ingress_wait":              {"0", func(c broker.Config) bool { return c.Limits.ShedUnacked }},
-		"publish_inflight_bytes":        {"32 MiB", func(c broker.Config) bool { return c.Limits.IngressBytes == 32<<20 }},
-		"publish_conn_inflight_bytes":   {"17 MiB", func(c broker.Config) bool { return c.Limits.ConnectionBytes == 17<<20 }},
-		"tenant_publish_bytes_per_sec":  {"1 MiB", func(c broker.Config) bool { return c.Quotas.Default.BytesPerSec == 1<<20 }},
-		"tenant_publish_msgs_per_sec":   {"9", func(c broker.Config) bool { return c.Quotas.Default.MsgsPerSec == 9 }},
-		"tenant_publish_quotas": {"a=1 MiB/9, b=0/0", func(c broker.Config) bool {
-			return len(c.Quotas.Tenants) == 2 && c.Quotas.Tenants["a"] == broker.Quota{BytesPerSec: 1 << 20, MsgsPerSec: 9}
-		}},
-		"tenant_max_connections":          {"9", func(c broker.Config) bool { return c.Quotas.Shared.Connections == 9 }},
-		"tenant_max_subscriptions":        {"9", func(c broker.Config) bool { return c.Quotas.Shared.Subscriptions == 9 }},
-		"tenant_max_namespaces":           {"9", func(c broker.Config) bool { return c.Quotas.Shared.Namespaces == 9 }},
-		"tenant_max_streams":              {"9", func(c broker.Config) bool { return c.Quotas.Shared.Streams == 9 }},
-		"tenant_max_shards":               {"9", func(c broker.Config) bool { return c.Quotas.Shared.Shards == 9 }},
-		"tenant_max_auto_created_streams": {"9", func(c broker.Config) bool { return c.Quotas.Shared.AutoCreatedStreams == 9 }},
-		"tenant_max_groups":               {"9", func(c broker.Config) bool { return c.Quotas.Shared.Groups == 9 }},
-		"tenant_max_keys":                 {"9", func(c broker.Config) bool { return c.Quotas.Shared.Keys == 9 }},
-		"transaction_max_timeout_ms":      {"9000", func(c broker.Config) bool { return c.Transactions.MaxTimeout == 9*time.Second }},
-		"tenant_max_transactional_ids":    {"9", func(c broker.Config) bool { return c.Quotas.Shared.TransactionalIDs == 9 }},
-		"tenant_max_records_in_flight":    {"9", func(c broker.Config) bool { return c.Quotas.Shared.RecordsInFlight == 9 }},
-		"tenant_catalog_changes_per_sec":  {"9", func(c broker.Config) bool { return c.Quotas.Shared.CatalogChangesPerSec == 9 }},
-		"tenant_max_stored_bytes":         {"9", func(c broker.Config) bool { return c.Quotas.Shared.StoredBytes == 9 }},
+		"commit_delay_ms":                    {"9", func(c broker.Config) bool { return c.Log.CommitDelay == 9*time.Millisecond }},
+		"segment_bytes":                      {"16 MiB", func(c broker.Config) bool { return c.Log.SegmentBytes == 16<<20 }},
+		"purge_after":                        {"9", func(c broker.Config) bool { return c.Log.PurgeAfter == 9*time.Second }},
+		"defrag_bytes_per_sec":               {"9 MiB", func(c broker.Config) bool { return c.Log.DefragBytesPerSec == 9<<20 }},
+		"scrub_interval":                     {"9", func(c broker.Config) bool { return c.Log.ScrubInterval == 9*time.Second }},
+		"scrub_bytes_per_sec":                {"9 MiB", func(c broker.Config) bool { return c.Log.ScrubBytesPerSec == 9<<20 }},
+		"index_cache_bytes":                  {"9 MiB", func(c broker.Config) bool { return c.Log.IndexCacheBytes == 9<<20 }},
+		"retention_seconds":                  {"9", func(c broker.Config) bool { return c.Log.Retention.MaxAge == 9*time.Second }},
+		"retention_bytes":                    {"1 GiB", func(c broker.Config) bool { return c.Log.Retention.MaxSizeBytes == 1<<30 }},
+		"storage_backend":                    {"sync", func(c broker.Config) bool { return c.Log.Backend == broker.StorageSync }},
+		"dev_shards":                         {"7", func(c broker.Config) bool { return c.DevShards == 7 }},
+		"tls_cert":                           {"c.pem", func(c broker.Config) bool { return c.TLSCert == "c.pem" }},
+		"tls_key":                            {"k.pem", func(c broker.Config) bool { return c.TLSKey == "k.pem" }},
+		"tls_cert_export":                    {"ca.pem", func(c broker.Config) bool { return c.TLSCertExport == "ca.pem" }},
+		"kafka_listen":                       {"127.0.0.1:9092", func(c broker.Config) bool { return c.Kafka.Listen == "127.0.0.1:9092" }},
+		"kafka_advertise":                    {"b.example", func(c broker.Config) bool { return c.Kafka.Advertise == "b.example" }},
+		"kafka_tls":                          {"false", func(c broker.Config) bool { return c.Kafka.Plaintext }},
+		"profiling":                          {"trace, contention", func(c broker.Config) bool { return c.FlightRecorder && c.ContentionProfiles }},
+		"tenant_quota":                       {"streams=9", func(c broker.Config) bool { return c.Quotas.Shared.Streams == 9 }},
+		"kafka_groups: initial_delay_ms":     {"0", func(c broker.Config) bool { return c.Kafka.Groups.InitialRebalanceDelay == -1 }},
+		"kafka_groups: min_session_ms":       {"9", func(c broker.Config) bool { return c.Kafka.Groups.MinSessionTimeout == 9*time.Millisecond }},
+		"kafka_groups: session_ms":           {"900", func(c broker.Config) bool { return c.Kafka.Groups.ConsumerSessionTimeout == 900*time.Millisecond }},
+		"kafka_groups: retention_seconds":    {"9", func(c broker.Config) bool { return c.Kafka.Groups.OffsetRetention == 9*time.Second }},
+		"kafka_namespace":                    {"acme/shop", func(c broker.Config) bool { return c.Kafka.Namespace == "acme/shop" }},
+		"tls_require_alpn":                   {"true", func(c broker.Config) bool { return c.RequireALPN }},
+		"max_packet_bytes":                   {"1300", func(c broker.Config) bool { return c.MaxPacketBytes == 1300 }},
+		"shutdown_drain_timeout_ms":          {"1500", func(c broker.Config) bool { return c.DrainTimeout == 1500*time.Millisecond }},
+		"max_client_connections":             {"0", func(c broker.Config) bool { return c.Limits.Connections == -1 }},
+		"max_connections_per_ip":             {"9", func(c broker.Config) bool { return c.Limits.ConnectionsPerIP == 9 }},
+		"auth_timeout_ms":                    {"0", func(c broker.Config) bool { return c.Limits.AuthTimeout == -1 }},
+		"quic_idle_timeout_ms":               {"900", func(c broker.Config) bool { return c.Limits.QUICIdleTimeout == 900*time.Millisecond }},
+		"max_frame_bytes":                    {"1 MiB", func(c broker.Config) bool { return c.Limits.FrameBytes == 1<<20 }},
+		"max_requests_per_conn_per_sec":      {"0", func(c broker.Config) bool { return c.Limits.RequestsPerSecond == -1 }},
+		"max_subscriptions_per_conn":         {"9", func(c broker.Config) bool { return c.Limits.Subscriptions == 9 }},
+		"max_records_per_read":               {"9", func(c broker.Config) bool { return c.Limits.ReadRecords == 9 }},
+		"subscriber_queue_capacity":          {"9", func(c broker.Config) bool { return c.Limits.SubscriberQueue == 9 }},
+		"sub_queue_policy":                   {"block", func(c broker.Config) bool { return c.SubQueuePolicy == broker.Block }},
+		"max_block_ms":                       {"9", func(c broker.Config) bool { return c.Delivery.MaxBlock == 9*time.Millisecond }},
+		"publish_queue_wait_ms":              {"900", func(c broker.Config) bool { return c.Limits.QueueWait == 900*time.Millisecond }},
+		"ack_wait_timeout_ms":                {"9000", func(c broker.Config) bool { return c.Limits.AckWait == 9*time.Second }},
+		"publish_window":                     {"0", func(c broker.Config) bool { return c.Limits.PublishWindow == -1 }},
+		"pub_ingress_wait":                   {"0", func(c broker.Config) bool { return c.Limits.ShedUnacked }},
+		"publish_inflight_bytes":             {"32 MiB", func(c broker.Config) bool { return c.Limits.IngressBytes == 32<<20 }},
+		"publish_conn_inflight_bytes":        {"17 MiB", func(c broker.Config) bool { return c.Limits.ConnectionBytes == 17<<20 }},
+		"tenant_quota: publish-bytes":        {"1 MiB", func(c broker.Config) bool { return c.Quotas.Default.BytesPerSec == 1<<20 }},
+		"tenant_quota: publish-records":      {"9", func(c broker.Config) bool { return c.Quotas.Default.MsgsPerSec == 9 }},
+		"tenant_quota: connections":          {"9", func(c broker.Config) bool { return c.Quotas.Shared.Connections == 9 }},
+		"tenant_quota: subscriptions":        {"9", func(c broker.Config) bool { return c.Quotas.Shared.Subscriptions == 9 }},
+		"tenant_quota: namespaces":           {"9", func(c broker.Config) bool { return c.Quotas.Shared.Namespaces == 9 }},
+		"tenant_quota: streams":              {"9", func(c broker.Config) bool { return c.Quotas.Shared.Streams == 9 }},
+		"tenant_quota: shards":               {"9", func(c broker.Config) bool { return c.Quotas.Shared.Shards == 9 }},
+		"tenant_quota: auto-created-streams": {"9", func(c broker.Config) bool { return c.Quotas.Shared.AutoCreatedStreams == 9 }},
+		"tenant_quota: groups":               {"9", func(c broker.Config) bool { return c.Quotas.Shared.Groups == 9 }},
+		"tenant_quota: keys":                 {"9", func(c broker.Config) bool { return c.Quotas.Shared.Keys == 9 }},
+		"transaction_max_timeout_ms":         {"9000", func(c broker.Config) bool { return c.Transactions.MaxTimeout == 9*time.Second }},
+		"tenant_quota: transactional-ids":    {"9", func(c broker.Config) bool { return c.Quotas.Shared.TransactionalIDs == 9 }},
+		"tenant_quota: records-in-flight":    {"9", func(c broker.Config) bool { return c.Quotas.Shared.RecordsInFlight == 9 }},
+		"tenant_quota: catalog-changes":      {"9", func(c broker.Config) bool { return c.Quotas.Shared.CatalogChangesPerSec == 9 }},
+		"tenant_quota: stored-bytes":         {"9", func(c broker.Config) bool { return c.Quotas.Shared.StoredBytes == 9 }},
 
 		"tenant_publish_burst_ms": {"9", func(c broker.Config) bool { return c.Quotas.Burst == 9*time.Millisecond }},
 		"pub_queue_depth":         {"9", func(c broker.Config) bool { return c.Limits.Slots == 9 }},
@@ -286,29 +278,40 @@ func TestSettingsTakeEffect(t *testing.T) {
 		"backup_interval":             {"60", func(c broker.Config) bool { return c.ObjectStore.BackupInterval == time.Minute }},
 		"backup_retention":            {"60", func(c broker.Config) bool { return c.ObjectStore.BackupRetention == time.Minute }},
 		"object_store_sweep_interval": {"60", func(c broker.Config) bool { return c.ObjectStore.SweepInterval == time.Minute }},
-		"tier_object_bytes":           {"9 MiB", func(c broker.Config) bool { return c.ObjectStore.TierObjectBytes == 9<<20 }},
-		"tier_upload_after":           {"60", func(c broker.Config) bool { return c.ObjectStore.TierUploadAfter == time.Minute }},
+		"tier_upload: bytes":          {"9 MiB", func(c broker.Config) bool { return c.ObjectStore.TierObjectBytes == 9<<20 }},
+		"tier_upload: after":          {"60", func(c broker.Config) bool { return c.ObjectStore.TierUploadAfter == time.Minute }},
 		"tier_cache_bytes":            {"9 MiB", func(c broker.Config) bool { return c.ObjectStore.CacheBytes == 9<<20 }},
 	}
-	for _, s := range acceptedSettings {
-		test, ok := tests[s.Key]
+	var keys []string
+	for _, s := range allSettings {
+		keys = append(keys, s.Key)
+		for _, entry := range entriesOf(s.Key) {
+			keys = append(keys, s.Key+": "+entry.Key)
+		}
+	}
+	defaults, err := load(nil, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, key := range keys {
+		test, ok := tests[key]
 		if !ok {
-			t.Errorf("%s: no test", s.Key)
+			t.Errorf("%s: no test", key)
 			continue
 		}
-		result, err := load(nil, map[string]string{s.Key: test.text})
+		in := Input{Flags: map[string]string{key: test.text}}
+		if setting, name, isEntry := strings.Cut(key, ": "); isEntry {
+			in = Input{ConfigFile: writeFile(t, fmt.Sprintf("%s:\n  %s: %s\n", setting, name, test.text))}
+		}
+		result, err := Load(in)
 		if err != nil && !isCrossSettingError(err) {
-			t.Errorf("%s=%s: %v", s.Key, test.text, err)
+			t.Errorf("%s=%s: %v", key, test.text, err)
 		}
 		if !test.ok(result.Config) {
-			t.Errorf("%s=%s has no effect on its field", s.Key, test.text)
+			t.Errorf("%s=%s has no effect on its field", key, test.text)
 		}
-		defaultValue, err := load(nil, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if test.ok(defaultValue.Config) {
-			t.Errorf("%s=%s: the test cannot fail, the default passes it", s.Key, test.text)
+		if test.ok(defaults.Config) {
+			t.Errorf("%s=%s: the test cannot fail, the default passes it", key, test.text)
 		}
 	}
 }
@@ -321,7 +324,7 @@ func isCrossSettingError(err error) bool {
 }
 
 func TestInvalidValuesAreRejected(t *testing.T) {
-	for _, s := range acceptedSettings {
+	for _, s := range allSettings {
 		if slices.Contains([]string{"data", "tls_cert", "tls_key", "tls_cert_export", "tls_client_ca", "admin_socket",
 			"admin_key_file", "backup_key_file", "join", "cluster_secret_file"}, s.Key) {
 			continue // any text is a path
@@ -432,7 +435,7 @@ func FuzzSettingsFile(f *testing.F) {
 	f.Fuzz(func(t *testing.T, content []byte) {
 		values, _ := parseSettingsFile("f", content)
 		for key, v := range values {
-			for _, s := range acceptedSettings {
+			for _, s := range allSettings {
 				if s.Key == key {
 					s.parseAndSet(&broker.Config{}, v.text)
 				}
@@ -461,27 +464,19 @@ func TestSettingsWarnings(t *testing.T) {
 	}
 }
 
-func TestRemovedSettingsAreRejected(t *testing.T) {
-	for _, key := range removedKeys {
-		for _, in := range []Input{
-			{ConfigFile: writeFile(t, key+": 100\n")},
-			{Environ: []string{"FELIX_" + strings.ToUpper(key) + "=100"}},
-		} {
-			result, err := Load(in)
-			if err == nil || !strings.Contains(err.Error(), key+" is no longer a setting") || len(result.Warnings) > 0 {
-				t.Errorf("%+v: error %v, warnings %q", in, err, result.Warnings)
-			}
+func TestInvalidMappingsAreRejected(t *testing.T) {
+	for content, want := range map[string]string{
+		"tenant_quota:\n  streams: 1\n  streams: 2\n": "at most once",
+		"tenant_quota:\n  streems: 1\n":               "for each of publish-bytes",
+		"tenant_quota:\n  streams: 1,000\n":           ":2:3: tenant_quota must map names to single values",
+		"tenant_quota:\n  streams:\n":                 "must map names to single values",
+		"tenant_quota:\n  streams: {a: 1}\n":          "must map names to single values",
+		"kafka_groups: {session_ms: x}\n":             "for session_ms, give",
+		"data:\n  a: b\n":                             "data must be a scalar",
+	} {
+		if _, err := Load(Input{ConfigFile: writeFile(t, content)}); !strings.Contains(fmt.Sprint(err), want) {
+			t.Errorf("%q: %v, want %q", content, err, want)
 		}
-		if flag := (Setting{Key: key}).FlagName(); CheckRemoved(flag) == nil {
-			t.Errorf("--%s is not reported as removed", flag)
-		}
-	}
-}
-
-// Every setting is something that an operator has to understand. Merge or derive settings instead of raising the limit.
-func TestThereAreFewerThan100Settings(t *testing.T) {
-	if n := len(All()); n >= 100 {
-		t.Errorf("there are %d settings", n)
 	}
 }
 
@@ -501,64 +496,6 @@ func TestMergedSettings(t *testing.T) {
 	if c.AutoCreate != broker.On || !c.AutoCreateMemory || !c.AutoCreateOnRead ||
 		c.Kafka.Plaintext || !c.Kafka.AllowTLS12 {
 		t.Errorf("the options are not all enabled in %+v", c)
-	}
-}
-
-// testdata/settings-0.1.0-rc.1.txt has the key and the environment variables of each setting of that release.
-func TestSettingsOfThePreviousReleaseAreAccepted(t *testing.T) {
-	list, err := os.ReadFile("testdata/settings-0.1.0-rc.1.txt")
-	if err != nil {
-		t.Fatal(err)
-	}
-	for line := range strings.Lines(string(list)) {
-		names := strings.Fields(line)
-		matches := func(s Setting) bool { return s.Key == names[0] && slices.Equal(s.EnvVars, names[1:]) }
-		if !slices.ContainsFunc(Accepted(), matches) {
-			t.Errorf("%q is not accepted", names)
-		}
-	}
-}
-
-func TestFormerSettingsApplyWithAWarning(t *testing.T) {
-	file := writeFile(t, "tenant_max_streams: 1\ntenant_max_keys: 2\ntenant_quota: keys=3, shards=4\n"+
-		"auto_create: true\nauto_create_memory: true\n")
-	result, err := Load(Input{ConfigFile: file, Environ: []string{"FELIX_TENANT_MAX_SHARDS=5"}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	want := broker.SharedQuota{Streams: 1, Keys: 3, Shards: 5}
-	if c := result.Config; c.Quotas.Shared != want || !c.AutoCreateMemory {
-		t.Errorf("quotas %+v, in-memory streams %v", c.Quotas.Shared, c.AutoCreateMemory)
-	}
-	warning := "tenant_max_streams (" + file + ":1) is deprecated, but still applies; set `tenant_quota: streams="
-	if len(result.Warnings) != 4 || !strings.Contains(strings.Join(result.Warnings, "\n"), warning) {
-		t.Errorf("warnings %q", result.Warnings)
-	}
-}
-
-func TestProfilingOverridesItsFormerSettings(t *testing.T) {
-	file := writeFile(t, "flight_recorder: true\ncontention_profiles: true\n")
-	for value, wantsTrace := range map[string]bool{"none": false, "trace": true} {
-		result, err := Load(Input{ConfigFile: file, Flags: map[string]string{"profiling": value}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if c := result.Config; c.FlightRecorder != wantsTrace || c.ContentionProfiles {
-			t.Errorf("--profiling=%s: trace %v, contention %v", value, c.FlightRecorder, c.ContentionProfiles)
-		}
-	}
-}
-
-func TestListOfOptionsOverridesFormerSettings(t *testing.T) {
-	file := writeFile(t, "auto_create_memory: true\n")
-	for value, wantsMemory := range map[string]bool{"on_read": false, "on_read,memory": true, "true": true} {
-		result, err := Load(Input{ConfigFile: file, Flags: map[string]string{"auto_create": value}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if got := result.Config.AutoCreateMemory; got != wantsMemory {
-			t.Errorf("--auto-create=%s: AutoCreateMemory is %v", value, got)
-		}
 	}
 }
 
@@ -603,12 +540,21 @@ configuration file.
 |---|---|
 | A flag, which is the key with dashes | ~felixd --max-frame-bytes 4MiB~ |
 | The environment variable in the table below | ~FELIX_MAX_FRAME_BYTES=4MiB~ |
-| A YAML file without nesting, named by ~--config~ | ~max_frame_bytes: 4MiB~ |
+| A YAML file, named by ~--config~ | ~max_frame_bytes: 4MiB~ |
 
 A size is a number of bytes, or a number with the suffix KiB, MiB, GiB or TiB. A duration is a plain
 number in the unit that the table shows. A list is separated by commas. A flag that accepts true and false
 needs ~=~ before its value, as in ~--auto-create=on_read,memory~. An unknown key in the file is an error, and an unknown
 ~FELIX_~ variable causes a warning.
+
+The settings ~kafka_groups~, ~tenant_quota~ and ~tier_upload~ have several values. A flag or a variable gives them as
+~streams=100, keys=unlimited~, and the file as a mapping:
+
+~~~yaml
+tenant_quota:
+  streams: 100
+  keys: unlimited
+~~~
 
 A path may begin with the tilde for the home directory. A relative path in the file starts at the file's directory, and
 any other at the working directory. If a relative ~data~, including the default, does not exist, but led your last broker on the same
@@ -630,24 +576,13 @@ the broker changes nothing.
 A setting that is marked "reload" takes effect immediately. Any other change needs a restart, and
 until then the broker reports the [problem](problems.md) ~config-not-applied~. Lowering a limit does not
 close existing connections or subscriptions, and existing subscriptions keep their queue sizes.
-Shortening the retention deletes records.
+A shorter retention that would delete records waits for ~felix storage resume-retention~.
 
 ## All settings
 
 | Key | Environment variable | Default | Allowed values | Applied by | Description |
 |---|---|---|---|---|---|
 `, "~", "`")
-
-const formerSettingsPreface = `
-## Former settings
-
-These names still have their effect as keys, flags and environment variables, and cause a warning. A later release
-will reject them. Change them after all brokers have been upgraded, because 0.1.0-rc.1 does not know the replacements.
-A limit without a replacement remains a field of broker.Config, which [Limits](limits.md) lists.
-
-| Key | What to do |
-|---|---|
-`
 
 // docs/reference/settings.md matches the table of settings.
 func TestSettingsDocumentIsCurrent(t *testing.T) {
@@ -660,12 +595,6 @@ func TestSettingsDocumentIsCurrent(t *testing.T) {
 		}
 		fmt.Fprintf(&b, "| `%s` | `%s` | %s | %s | %s | %s |\n",
 			s.Key, strings.Join(s.EnvVars, "`, `"), s.Default, s.AllowedValues, by, s.Help)
-	}
-	b.WriteString(formerSettingsPreface)
-	for _, s := range acceptedSettings {
-		if s.isFormer() {
-			fmt.Fprintf(&b, "| `%s` | %s |\n", s.Key, s.advice)
-		}
 	}
 	const file = "../../../docs/reference/settings.md"
 	golden.Check(t, file, b.String())

@@ -61,7 +61,7 @@ func newCluster(sc *scenario.Run, felixd string, size int, env ...string) *clust
 	brokers, err := load.NewCluster(load.ClusterConfig{Size: size, OwnHosts: true, Process: load.ProcessConfig{
 		Command: []string{felixd}, Env: append(brokertest.DaemonEnv(), env...),
 		// A member that cannot leave its group during an outage keeps its partitions until its session ends.
-		Args: []string{"--kafka-tls=false", "--kafka-group-session-ms=10000"},
+		Args: []string{"--kafka-tls=false", "--kafka-groups=session_ms=10000"},
 	}})
 	sc.Must(err)
 	sc.Cleanup(func() { sc.Must(brokers.Close()) })

@@ -98,7 +98,7 @@ func runBucketRestoreGuide(sc *scenario.Run) {
 	for _, m := range brokers {
 		m.mustRun("mount --bind " + shared + " /mnt && install -d -m 777 /mnt/felix")
 	}
-	t.installCluster("object_store: file:///mnt/felix", "tier_upload: after=1")
+	t.installCluster("object_store: file:///mnt/felix", "tier_upload: {after: 1}")
 	first := brokers[0]
 	first.mustRun("felix stream create events --shards 1 --tiered --local-max-age 1s")
 	first.mustRun("seq 100000 | felix pub events --key-file ann.key")

@@ -141,7 +141,7 @@ func runSmallDisk(r *run) {
 
 func runRemoteRead(r *run) {
 	store := r.startObjectStore(stores.InMemory)
-	n := r.startNodeWith(store, "--tier-upload-after", "2")
+	n := r.startNodeWith(store, "--tier-upload", "after=2")
 	s := n.createTieredStream("history", 1, defaultRecordBytes, 1)
 	n.fill(s, scaled(1e9))
 	n.awaitTiered(s, 0.99)

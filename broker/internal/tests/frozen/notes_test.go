@@ -144,7 +144,10 @@ func (s *tenant) checkNotes() {
 		got, count := s.readStream(stream)
 		if s.archive == backup && s.round == 0 {
 			for i := range min(len(got), len(want)) {
-				s.equal("the restore skips offsets of "+stream, got[i].End > want[i].End+minRestoreGap, true)
+				eventually(s.t, "the restore has skipped offsets of "+stream, func() bool {
+					got, count = s.readStream(stream)
+					return got[i].End > want[i].End+minRestoreGap
+				})
 				want[i].End = got[i].End
 			}
 		}

@@ -109,7 +109,7 @@ func (t *trial) brokerConfig() load.ProcessConfig {
 	values := settings{
 		"admin_key_file": t.adminKeyFile(), "kafka_tls": t.kafkaUsesTLS(), "max_frame_bytes": t.frameBytes,
 		// These waits are shortened to fit into a trial.
-		"kafka_group_session_ms": 10_000, "group_handover_window_ms": handoverWindow.Milliseconds(),
+		"kafka_groups: session_ms": 10_000, "group_handover_window_ms": handoverWindow.Milliseconds(),
 	}
 	if file := t.backupKeyFile(); file != "" {
 		values["backup_key_file"] = file
@@ -140,9 +140,7 @@ func (t *trial) brokerConfig() load.ProcessConfig {
 	if !t.has("pinned") { // An unpinned broker has one core for each of Go's processors.
 		config.Env = append(config.Env, fmt.Sprint("GOMAXPROCS=", cores))
 	}
-	for _, key := range slices.Sorted(maps.Keys(values)) {
-		config.Args = append(config.Args, fmt.Sprintf("--%s=%v", strings.ReplaceAll(key, "_", "-"), values[key]))
-	}
+	config.Args = append(config.Args, values.flags()...)
 	return config
 }
 

@@ -3,7 +3,9 @@ package swarm
 import (
 	"fmt"
 	"io"
+	"maps"
 	"slices"
+	"strings"
 )
 
 // A feature is something that a trial either uses or omits. A feature without settings and without an
@@ -24,6 +26,25 @@ type feature struct {
 }
 
 type settings map[string]any
+
+// flags returns the arguments of felixd. It combines the keys "SETTING: NAME" of each mapping.
+func (s settings) flags() (flags []string) {
+	previous := ""
+	for _, key := range slices.Sorted(maps.Keys(s)) {
+		setting, name, isEntry := strings.Cut(key, ": ")
+		value := fmt.Sprint(s[key])
+		if isEntry {
+			value = name + "=" + value
+		}
+		if setting == previous {
+			flags[len(flags)-1] += "," + value
+		} else {
+			flags = append(flags, "--"+strings.ReplaceAll(setting, "_", "-")+"="+value)
+		}
+		previous = setting
+	}
+	return flags
+}
 
 func isFeature(name string) bool {
 	return slices.ContainsFunc(features, func(f feature) bool { return f.name == name })
@@ -107,8 +128,8 @@ var deploymentFeatures = []feature{
 	}},
 	{name: "quotas", summary: "the tenant's publish rate is limited", chance: 0.15, settings: func(r random) settings {
 		return settings{
-			"tenant_publish_bytes_per_sec": pick(r, "8MiB", "32MiB"), "tenant_publish_burst_ms": pick(r, 50, 1000),
-			"tenant_publish_msgs_per_sec": pick(r, 2000, 20_000),
+			"tenant_quota: publish-bytes": pick(r, "8MiB", "32MiB"), "tenant_publish_burst_ms": pick(r, 50, 1000),
+			"tenant_quota: publish-records": pick(r, 2000, 20_000),
 		}
 	}},
 }

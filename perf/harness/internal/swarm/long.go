@@ -25,7 +25,7 @@ import (
 // longRunSettings makes all background work happen many times in a run. The periods are in seconds.
 var longRunSettings = settings{
 	"memory_budget": "512MiB", "segment_bytes": "8MiB", "purge_after": 120, "scrub_interval": 120,
-	"kafka_group_retention_seconds": 600, "tier_upload_after": 3, "tier_cache_bytes": "32MiB",
+	"kafka_groups: retention_seconds": 600, "tier_upload: after": 3, "tier_cache_bytes": "32MiB",
 	"backup_interval": 8, "backup_retention": 180, "object_store_sweep_interval": 30,
 }
 

@@ -37,8 +37,8 @@ func (t *trial) storeURL() string {
 func (t *trial) storeSettings() settings {
 	r := t.plan.random("object store")
 	values := settings{
-		"object_store": t.storeURL(), "object_store_sweep_interval": 2, "tier_upload_after": 1,
-		"tier_object_bytes": pick(r, "256KiB", "4MiB"), "tier_cache_bytes": pick(r, "4MiB", "32MiB"),
+		"object_store": t.storeURL(), "object_store_sweep_interval": 2, "tier_upload: after": 1,
+		"tier_upload: bytes": pick(r, "256KiB", "4MiB"), "tier_cache_bytes": pick(r, "4MiB", "32MiB"),
 	}
 	if t.has("continuous-backup") {
 		values["backup_interval"] = 1
