@@ -100,7 +100,8 @@ func (d *Disk) CrashProcess() *Disk {
 			return c
 		}
 		c := &inode{size: ino.size, blocks: slices.Clone(ino.blocks), durableSize: ino.durableSize,
-			durableBlocks: slices.Clone(ino.durableBlocks), unsyncedWrites: slices.Clone(ino.unsyncedWrites)}
+			durableBlocks: slices.Clone(ino.durableBlocks), unsyncedWrites: slices.Clone(ino.unsyncedWrites),
+			hasDiverged: ino.hasDiverged}
 		copies[ino] = c
 		return c
 	}

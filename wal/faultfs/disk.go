@@ -78,6 +78,8 @@ type inode struct {
 	durableSize    int64
 	durableBlocks  []*block // content as of the last successful sync
 	unsyncedWrites []unsyncedWrite
+	// hasDiverged is set once blocks may differ from durableBlocks by more than unsyncedWrites.
+	hasDiverged bool
 }
 
 type unsyncedWrite struct {
@@ -324,6 +326,9 @@ func (d *Disk) FlipBit(name string, at int64, bit uint) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	ino := d.visibleFiles[name]
+	if len(ino.unsyncedWrites) > 0 {
+		ino.hasDiverged = true
+	}
 	for _, blocks := range []*[]*block{&ino.blocks, &ino.durableBlocks} {
 		i := int(at / blockSize)
 		if i >= len(*blocks) {

@@ -91,6 +91,13 @@ func TestFailedSyncLosesItsWrites(t *testing.T) {
 	if got := d.Crash(KeepUnsynced, rand.New(rand.NewPCG(1, 1))).ReadFile("x/a"); bytes.Contains(got, []byte("lost")) {
 		t.Error("a write whose sync failed is on disk")
 	}
+
+	if err := errors.Join(f.Writev([][]byte{[]byte("kept")}, 4), f.Datasync()); err != nil {
+		t.Fatal(err)
+	}
+	if got := d.Crash(DropUnsynced, rand.New(rand.NewPCG(1, 1))).ReadFile("x/a"); string(got) != "\x00\x00\x00\x00kept" {
+		t.Errorf("after a later write to the same block, the disk has %q", got)
+	}
 }
 
 func TestSpace(t *testing.T) {

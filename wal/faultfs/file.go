@@ -1,6 +1,7 @@
 package faultfs
 
 import (
+	"bytes"
 	"io"
 	"os"
 
@@ -32,10 +33,7 @@ func (f *file) ReadAt(p []byte, off int64) (int, error) {
 }
 
 func (f *file) Writev(bufs [][]byte, off int64) error {
-	var data []byte
-	for _, b := range bufs {
-		data = append(data, b...)
-	}
+	data := bytes.Join(bufs, nil)
 	op := Op{OpWrite, f.name, off, len(data)}
 	if f.readOnly {
 		return &os.PathError{Op: "write", Path: f.name, Err: os.ErrPermission}
@@ -64,10 +62,9 @@ func (f *file) Datasync() error {
 	err := f.d.injectedError(op)
 	f.d.mu.Lock()
 	if err == nil {
-		for _, w := range f.ino.unsyncedWrites {
-			writeBlocks(&f.ino.durableBlocks, w.off, w.data)
-		}
-		f.ino.durableSize = f.ino.size
+		f.ino.persistWrites()
+	} else {
+		f.ino.hasDiverged = true
 	}
 	// After a failed sync, Linux marks the pages clean. They are never written, and the next sync
 	// succeeds.
@@ -77,6 +74,23 @@ func (f *file) Datasync() error {
 		f.d.recordOp(op)
 	}
 	return err
+}
+
+// persistWrites makes the unsynced writes durable. Usually the durable content then equals the visible content,
+// and shares its blocks.
+func (ino *inode) persistWrites() {
+	ino.durableSize = ino.size
+	for _, w := range ino.unsyncedWrites {
+		if ino.hasDiverged || len(w.data) == 0 {
+			writeBlocks(&ino.durableBlocks, w.off, w.data)
+			continue
+		}
+		first, end := int(w.off/blockSize), int((w.off+int64(len(w.data))-1)/blockSize)+1
+		for len(ino.durableBlocks) < end {
+			ino.durableBlocks = append(ino.durableBlocks, nil)
+		}
+		copy(ino.durableBlocks[first:end], ino.blocks[first:end])
+	}
 }
 
 func (f *file) Allocate(size int64) error {
