@@ -1,4 +1,4 @@
-package logread_test
+package compaction_test
 
 import (
 	"fmt"
