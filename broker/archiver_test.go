@@ -19,13 +19,11 @@ import (
 	"felix/broker/internal/backup"
 	"felix/broker/internal/backup/continuous"
 	"felix/broker/internal/base/model"
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/reclaim/compaction/compactiontest"
 	"felix/broker/internal/shard"
 	"felix/client"
-	"felix/core/compat"
 	"felix/netio/memnet"
 	"felix/wal"
 )
@@ -56,32 +54,16 @@ func (s *writeOnceStore) Put(ctx context.Context, key string, data []byte) error
 	return s.Store.Put(ctx, key, data)
 }
 
-// buildUpTo returns a build whose new clusters start at the given version.
-func buildUpTo(version compat.Version) *catalog.Build {
-	build := catalog.ThisBuild()
-	build.Versions.Max = version
-	return &build
-}
-
 func newArchivedCluster(t *testing.T, interval time.Duration, cores int, names ...string) *archivedCluster {
-	return newArchivedClusterAt(t, compat.Supported().Max, interval, cores, names...)
+	return newArchivedClusterWith(t, ObjectStoreConfig{BackupInterval: interval}, cores, names...)
 }
 
-func newArchivedClusterAt(
-	t *testing.T, version compat.Version, interval time.Duration, cores int, names ...string,
-) *archivedCluster {
-	return newArchivedClusterWith(t, version, ObjectStoreConfig{BackupInterval: interval}, cores, names...)
-}
-
-func newArchivedClusterWith(
-	t *testing.T, version compat.Version, config ObjectStoreConfig, cores int, names ...string,
-) *archivedCluster {
+func newArchivedClusterWith(t *testing.T, config ObjectStoreConfig, cores int, names ...string) *archivedCluster {
 	objects := &writeOnceStore{Store: storetest.NewMemory(time.Now), t: t}
 	store := storetest.Named(t, "archive", objects)
 	f := &archivedCluster{testCluster: newTestCluster(t), store: store, objects: objects}
 	config.URL = store.URL()
 	for _, name := range names {
-		f.config(name).build = buildUpTo(version)
 		f.config(name).Cores = cores
 		f.config(name).ObjectStore = config
 	}

@@ -10,7 +10,6 @@ import (
 
 	"felix/broker/internal/objstore/storetest"
 	"felix/client"
-	"felix/core/compat"
 	"felix/netio/memnet"
 )
 
@@ -169,7 +168,7 @@ func TestBackgroundTasksUseTheStoreInProportion(t *testing.T) {
 	} {
 		memnet.Run(t, test.name, func(t *testing.T) {
 			config := ObjectStoreConfig{BackupRetention: test.retention, Grace: test.retention}
-			f := newArchivedClusterWith(t, compat.Supported().Max, config, test.lanes, "a")
+			f := newArchivedClusterWith(t, config, test.lanes, "a")
 			f.ctx = memnet.Context(t) // has no deadline
 			c := f.dial("a")
 			for range test.bytes / objectBytes {

@@ -35,8 +35,6 @@ func WithoutTiered() BackupOption { return func(o *backupOptions) { o.contents.W
 // It contains the records of tiered streams, and fails if it cannot read them; see [WithoutTiered].
 // It contains the passwords of users, encrypted with Config.BackupKeyFile, and fails if there are passwords but that
 // field is empty; see [WithoutPasswords].
-//
-// During an upgrade, Backup fails while a broker of release 0.1.0-rc.1 leads a lane. Take the backup on that broker.
 func (b *Broker) Backup(ctx context.Context, w io.Writer, options ...BackupOption) error {
 	var o backupOptions
 	for _, option := range options {

@@ -20,7 +20,6 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/transaction/participant"
 	"felix/client"
-	"felix/core/compat"
 	"felix/netio/memnet"
 	"felix/wal"
 )
@@ -28,18 +27,9 @@ import (
 // A transaction commits whenever the backup turns to another lane. The first of them is the cluster's first transaction.
 func TestRestoreShowsOnlyWholeTransactions(t *testing.T) {
 	t.Parallel()
-	for _, test := range []struct {
-		names   []string
-		version compat.Version
-	}{
-		{[]string{"a"}, compat.ConsistentCuts.Since - 1},
-		{[]string{"a", "b", "c"}, compat.ConsistentCuts.Since - 1},
-		{[]string{"a", "b", "c"}, compat.ConsistentCuts.Since},
-	} {
-		names := test.names
-		memnet.Run(t, fmt.Sprint(len(names), " brokers at version ", test.version), func(t *testing.T) {
+	for _, names := range [][]string{{"a"}, {"a", "b", "c"}} {
+		memnet.Run(t, fmt.Sprint(len(names), " brokers"), func(t *testing.T) {
 			f := newTestCluster(t)
-			f.config("a").build = buildUpTo(test.version)
 			f.config("a").Cores = 2
 			f.addNodes(names...)
 			b, c := f.brokers["a"], f.dial("a")
@@ -70,7 +60,7 @@ func TestRestoreShowsOnlyWholeTransactions(t *testing.T) {
 			dir := t.TempDir()
 			f.must(errorOf(SaveBackup(dir, &sent)))
 			restored, notes := f.startRestored(dir)
-			if strings.Contains(notes, "not a consistent cut") != (test.version < compat.ConsistentCuts.Since) {
+			if strings.Contains(notes, "not a consistent cut") {
 				t.Errorf("the notes are %q", notes)
 			}
 			reader := restored.dial("a")
@@ -209,13 +199,11 @@ func TestFullBackupIsAConsistentCut(t *testing.T) {
 	for _, test := range []struct {
 		name     string
 		brokers  []string
-		version  compat.Version // 0 means the newest
 		failures int
 		event    func(f *testCluster, round int)
 	}{
 		{name: "a standalone broker", brokers: []string{"a"}},
 		{name: "a cluster", brokers: []string{"a", "b", "c"}},
-		{name: "a cluster that is not finalized", brokers: []string{"a", "b", "c"}, version: compat.First},
 		{name: "lost pins", brokers: []string{"a"}, failures: 9},
 		{name: "a shard that keeps moving", brokers: []string{"a"}, event: func(f *testCluster, _ int) {
 			f.moveToNextLane(f.brokers["a"], "results", 2)
@@ -235,9 +223,6 @@ func TestFullBackupIsAConsistentCut(t *testing.T) {
 		memnet.Run(t, test.name, func(t *testing.T) {
 			f := newTestCluster(t)
 			f.config("a").Cores = 2
-			if test.version != 0 {
-				f.config("a").build = buildUpTo(test.version)
-			}
 			f.addNodes(test.brokers...)
 			b := f.brokers["a"]
 			steps := f.chainSteps(f.dial("a"))
@@ -350,37 +335,6 @@ func TestBackupNeedsNoFilterInTheRestore(t *testing.T) {
 	if len(missing) > 0 || !reflect.DeepEqual(got.Shards, want.Shards) {
 		t.Errorf("the lane has %+v and lacks %v, want %+v", got.Shards, missing, want.Shards)
 	}
-}
-
-func TestBackupNamesTheLeadersOfAnEarlierRelease(t *testing.T) {
-	t.Parallel()
-	memnet.Test(t, func(t *testing.T) {
-		f := newTestCluster(t)
-		f.config("a").build = buildUpTo(compat.First)
-		f.addNodes("a", "b", "c")
-		f.publishRange(f.dial("a"), 0, 1)
-		f.moveLeadersTo("b")
-		// Release 0.1.0-rc.1 responds to an unknown method with its health report.
-		report := cluster.Method[struct{}, map[string]any]{Name: cut.Method.Name}.Handler(
-			func(context.Context, struct{}) (map[string]any, error) { return map[string]any{"report": nil}, nil })
-		rollBack := sync.OnceFunc(func() {
-			memnet.Advance(0)
-			node := f.brokers["b"].membership.Node()
-			node.Handlers = append([]cluster.Handler{report}, node.Handlers...)
-		})
-		for _, wantsCopy := range []bool{true, false} { // The first backup has begun before the rollback.
-			hasCopied := false
-			err := f.brokers["a"].Backup(f.ctx, writerFunc(func(frame []byte) (int, error) {
-				hasCopied = hasCopied || bytes.HasPrefix(frame, []byte("lane-"))
-				rollBack()
-				return len(frame), nil
-			}))
-			f.wantError(err, "cannot take part in a cut: b;", "take the backup on one of these brokers")
-			if hasCopied != wantsCopy {
-				t.Errorf("the backup has copied a lane: %v, want %v", hasCopied, wantsCopy)
-			}
-		}
-	})
 }
 
 func TestOnlyTheLeaderConfirmsASnapshot(t *testing.T) {

@@ -7,7 +7,6 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/objstore/bucket"
-	"felix/core/compat"
 	"felix/wal/record"
 )
 
@@ -58,12 +57,7 @@ func (o *objectStorage) BackUp(ctx context.Context, base bool) error {
 	if err != nil || !base {
 		return err
 	}
-	err = o.auditTieredShards(ctx)
-	if err != nil && o.catalog.Version().Allow(compat.PartialTierRepairs) != nil { // a leader may be too old
-		o.log.Warn("the base is complete, but not all tiered objects are checked during an upgrade", "error", err)
-		return nil
-	}
-	return err
+	return o.auditTieredShards(ctx)
 }
 
 func (o *objectStorage) TakeOver(ctx context.Context, force bool) error {

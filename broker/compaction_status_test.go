@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/base/model"
 	"felix/client"
 	"felix/netio/memnet"
 )
@@ -77,26 +78,30 @@ func testForcedPassIsVisibleOnAllBrokers(t *testing.T) {
 	}
 }
 
-func TestLongBackupStallsCompaction(t *testing.T) { memnet.Test(t, testLongBackupStallsCompaction) }
+func TestLongMoveStallsCompaction(t *testing.T) { memnet.Test(t, testLongMoveStallsCompaction) }
 
-func testLongBackupStallsCompaction(t *testing.T) {
+func testLongMoveStallsCompaction(t *testing.T) {
 	f := newTestCluster(t, "a")
 	b := f.brokers["a"]
 	f.createOverwrittenTable("users", 10*time.Second)
 	isStalled := func() bool {
 		return slices.ContainsFunc(b.monitor.LatestStatus().Problems, func(p health.Problem) bool {
-			return p.Code == health.CompactionStalled && strings.Contains(p.Description, "users waits for a backup")
+			return p.Code == health.CompactionStalled && strings.Contains(p.Description, "users waits for a move")
 		})
 	}
-	for i, want := range []bool{false, false, false, true} {
-		for _, log := range b.store.Logs() {
-			log.PauseRewritesOffCore()
+	setProgress := func(progress *model.MoveProgress) {
+		for _, s := range f.findStream(b, "users").Shards() {
+			s.Move.Progress.Store(progress)
 		}
+	}
+	setProgress(&model.MoveProgress{Generation: 1})
+	for i, want := range []bool{false, false, false, true} {
 		memnet.Advance(20 * time.Second)
 		if isStalled() != want {
 			t.Fatalf("after step %d, the problems are %v", i, b.monitor.LatestStatus().Problems)
 		}
 	}
+	setProgress(nil)
 	memnet.Advance(30 * time.Second)
 	if isStalled() {
 		t.Error("the problem has outlasted the pause")

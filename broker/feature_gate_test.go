@@ -13,7 +13,6 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/kafka/groups"
 	"felix/client"
 )
 
@@ -111,28 +110,4 @@ func TestGatedFeatureIsRejectedInEveryProtocol(t *testing.T) {
 	}
 	f.must(post())
 	f.must(produce())
-}
-
-func TestKafkaGroupRoutesWaitForTheFinalization(t *testing.T) {
-	t.Parallel()
-	f := newTestCluster(t)
-	config := f.config("a")
-	config.build = new(catalog.ThisBuild())
-	config.build.Versions.Max = groups.OperatorCalls.Since - 1
-	f.restart("a")
-	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "orders", Durable: true}))
-	f.stop("a")
-	config.build = nil
-	f.restart("a")
-	wantErrors := func(code, text string) {
-		path := api.NamespacePath(DefaultName, DefaultName)
-		f.wantRESTError(f.call("a", "", http.MethodGet, path+"/kafka-groups/kafka:g", nil, nil), code, text)
-		reset := api.GroupResetRequest{Start: "latest"}
-		f.wantRESTError(f.call("a", "", http.MethodPost, path+"/streams/orders/groups/kafka:g/reset", reset, nil), code,
-			text)
-	}
-	wantErrors(api.CodeUpgradeRequired, "--finalize")
-	finalize := api.FinalizeRequest{Version: int(groups.OperatorCalls.Since)}
-	f.must(f.call("a", "", http.MethodPost, upgradeRoute, finalize, nil))
-	wantErrors(api.CodeNotFound, "kafka:g")
 }

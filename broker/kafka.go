@@ -125,7 +125,6 @@ func (l *listeners) openKafka(b *Broker) error {
 		Node:             b.node,
 		Catalog:          b.catalog,
 		Disk:             b.disk.space,
-		Version:          b.catalog.Version,
 		Now:              c.Now,
 		Listener:         l.clients,
 		Listen:           c.kafka.listenAddr,

@@ -179,9 +179,7 @@ func TestRebuildPrefersTheCurrentCopyOfMovedShard(t *testing.T) {
 	f := newTwoCoreBroker(t)
 	b, c := f.brokers["a"], f.dial("a")
 	f.must(c.CreateStream(f.ctx, "numbers", client.StreamOptions{}))
-	for id := range uint64(2) { // keeps the obsolete copies
-		b.store.StandaloneLane(id).PauseRewritesOffCore()
-	}
+	keepObsoleteCopies(b)
 	for range 2 {
 		f.moveToNextLane(b, "numbers", 2)
 		f.must(errorOf(c.Publish(f.ctx, "numbers", []byte("record"))))

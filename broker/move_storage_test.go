@@ -26,8 +26,8 @@ func (f *testCluster) copyWithoutSwitch(b *Broker, s *shard.Stream) {
 }
 
 func keepObsoleteCopies(b *Broker) {
-	for _, log := range b.store.Logs() {
-		log.PauseRewritesOffCore()
+	for _, host := range b.cores.hosts {
+		host.KeepsObsoleteCopies.Store(true)
 	}
 }
 
@@ -91,11 +91,9 @@ func TestPurgeReportsMovingShard(t *testing.T) {
 		},
 		"fenced": (*testCluster).copyWithoutSwitch,
 		"obsolete copy": func(f *testCluster, b *Broker, s *shard.Stream) {
-			target := b.store.Logs()[1-s.Shards()[0].LaneID()]
-			target.PauseRewritesOffCore()
+			keepObsoleteCopies(b)
 			f.copyWithoutSwitch(b, s)
 			f.must(errorOf(b.catalog.Moves.Cancel(f.ctx, s, 0, 1, "")))
-			time.AfterFunc(10*time.Second, target.PauseRewritesOffCore) // as a long backup does
 			synctest.Wait()
 		},
 	} {

@@ -19,7 +19,7 @@ import (
 )
 
 // ObjectStoreConfig configures the object store that holds the continuous backup and the history of tiered streams. It
-// requires cluster version 16, and should be the same on all brokers. See docs/operations/object-storage.
+// should be the same on all brokers. See docs/operations/object-storage.
 type ObjectStoreConfig struct {
 	// URL names an existing bucket or directory, and a prefix that no other cluster uses [object_store]:
 	//

@@ -6,11 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/unstable"
-	"felix/core/compat"
 	"felix/netio/memnet"
 )
 
@@ -73,25 +71,16 @@ func testClusterHasOneClaim(t *testing.T) {
 	}
 }
 
-func TestOwnershipAfterUpgradeRestoreAndRebuild(t *testing.T) {
+func TestOwnershipAfterRestoreAndRebuild(t *testing.T) {
 	t.Parallel()
 	store := storetest.Dir(t)
 	f := newTestCluster(t)
 	config := f.config("a")
-	config.build = new(catalog.ThisBuild())
-	config.build.Versions.Max = compat.ObjectStorage.Since - 1
 	f.restart("a")
 	f.must(f.brokers["a"].CreateStream(f.ctx, StreamConfig{Name: "orders", Durable: true}))
-	config.build = nil
 	f.restartWithURL("a", store.URL())
 	a := f.brokers["a"]
 	f.must(a.objects.bucket.Check(f.ctx))
-	f.wantError(errorOf(a.objects.bucket.TakeOver(f.ctx, true)), "--finalize")
-	f.wantError(a.catalog.Bucket.Swap(f.ctx, bucket.Record{}, bucket.Record{Pending: true}), "--finalize")
-	if keys := store.Keys(""); keys != nil {
-		t.Errorf("the store has %v before the finalization", keys)
-	}
-	f.must(a.FinalizeUpgrade(f.ctx, int(compat.ObjectStorage.Since)))
 	f.awaitOwnership(bucket.StateOwner, "a")
 	f.wantError(a.catalog.Bucket.Swap(f.ctx, bucket.Record{}, bucket.Record{Pending: true}), "has just changed")
 

@@ -12,7 +12,6 @@ import (
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/shard"
 	"felix/client"
-	"felix/core/compat"
 	"felix/netio/memnet"
 )
 
@@ -112,32 +111,23 @@ func TestIncompletePointIsRestoredOnlyOnRequest(t *testing.T) {
 
 func TestIncompletePointsBeforeTheFirstCompletePoint(t *testing.T) {
 	t.Parallel()
-	for name, version := range map[string]compat.Version{
-		"finalized": compat.IncompletePoints.Since, "not finalized": compat.IncompletePoints.Since - 1,
-	} {
-		memnet.Run(t, name, func(t *testing.T) {
-			f := newRestoreFixture(t, storetest.Memory(t))
-			f.config("a").Cores = 2
-			f.config("a").build = buildUpTo(version)
-			f.stopUploadsOf(1)
-			f.addNodes("a")
-			f.publishRange(f.dial("a"), 0, 1)
-			memnet.Advance(30 * time.Second)
-			if version < compat.IncompletePoints.Since {
-				f.wantError(errorOf(Restore(f.ctx, f.store.URL(), "", WithIncomplete())), "has no restore point")
-				return
+	memnet.Test(t, func(t *testing.T) {
+		f := newRestoreFixture(t, storetest.Memory(t))
+		f.config("a").Cores = 2
+		f.stopUploadsOf(1)
+		f.addNodes("a")
+		f.publishRange(f.dial("a"), 0, 1)
+		memnet.Advance(30 * time.Second)
+		f.wantError(errorOf(Restore(f.ctx, f.store.URL(), "")), "--incomplete")
+		g, result := f.restore(f.store.URL(), WithIncomplete())
+		if !strings.Contains(result.Notes[0], "Lane 1 has no backup yet") {
+			t.Errorf("the notes are %q", result.Notes)
+		}
+		counts := g.countRecords(g.dial("a"), "orders")
+		for i, s := range f.findStream(f.brokers["a"], "orders").Shards() {
+			if counts[i] != 1-int(s.LaneID()) {
+				t.Errorf("%s in lane %d has %d records", s.Log().Name(), s.LaneID(), counts[i])
 			}
-			f.wantError(errorOf(Restore(f.ctx, f.store.URL(), "")), "--incomplete")
-			g, result := f.restore(f.store.URL(), WithIncomplete())
-			if !strings.Contains(result.Notes[0], "Lane 1 has no backup yet") {
-				t.Errorf("the notes are %q", result.Notes)
-			}
-			counts := g.countRecords(g.dial("a"), "orders")
-			for i, s := range f.findStream(f.brokers["a"], "orders").Shards() {
-				if counts[i] != 1-int(s.LaneID()) {
-					t.Errorf("%s in lane %d has %d records", s.Log().Name(), s.LaneID(), counts[i])
-				}
-			}
-		})
-	}
+		}
+	})
 }

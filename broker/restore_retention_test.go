@@ -15,7 +15,6 @@ import (
 	"felix/broker/health"
 	"felix/broker/internal/base/clocks"
 	"felix/broker/internal/base/txn"
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/queue/queuetest"
@@ -25,7 +24,6 @@ import (
 	"felix/broker/rbac"
 	"felix/broker/unstable"
 	"felix/client"
-	"felix/core/compat"
 	"felix/netio/memnet"
 )
 
@@ -119,10 +117,6 @@ func testRestorePausesDeletions(t *testing.T, isDirectory bool) {
 	f, cases := newRestoreFixture(t, storetest.Memory(t)), automaticDeletions()
 	ctx := memnet.Context(t)
 	f.ctx = ctx
-	if isDirectory {
-		f.config("a").build = new(catalog.ThisBuild())
-		f.config("a").build.Versions.Max = compat.WithSafeRestores - 1
-	}
 	f.addNodes("a")
 	c := f.dial("a")
 	cases["extended-age"] = automaticDeletion{config: cases["age"].config, isPaused: true}

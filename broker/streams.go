@@ -40,7 +40,7 @@ type StreamConfig struct {
 	Name      string
 
 	Kind    StreamKind
-	Shards  uint32 // 1 to 10,000; 0 means 1; more than 1,024 require cluster version 17
+	Shards  uint32 // 1 to 10,000; 0 means 1
 	Routing Routing
 
 	// InMemory keeps the records in memory only, so that a restart or a change of leader loses them.

@@ -20,7 +20,6 @@ func (o *objectStorage) newOffloader(
 		Bucket:          o.bucket,
 		Store:           o.bucket.Store(),
 		Settings:        o.bucket.Settings(),
-		Version:         o.catalog.Version,
 		MemoryBytes:     o.memoryBudget / uploadMemoryDivisor,
 		Pressure:        disk.newLanePressureGauge(),
 		IsUnrecoverable: node.IsUnrecoverable,

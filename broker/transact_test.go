@@ -5,9 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/catalog"
 	"felix/client"
-	"felix/core/compat"
 	"felix/netio/memnet"
 )
 
@@ -32,28 +30,6 @@ func (f *testCluster) wantLedgerEntries(c *client.Client, want int) {
 			f.t.Fatalf("shard %d has %d records, want %d (error: %v)", shard, len(page.Records), want, err)
 		}
 	}
-}
-
-func TestTransactNeedsFinalizedUpgrade(t *testing.T) {
-	t.Parallel()
-	memnet.Test(t, func(t *testing.T) {
-		f := newTestCluster(t)
-		old := catalog.ThisBuild()
-		old.Versions.Max = compat.Transactions.Since - 1
-		f.config("a").build = &old
-		f.must(f.start("a"))
-		f.restartAs(catalog.ThisBuild(), "a")
-		c := f.dial("a")
-		f.must(c.CreateStream(f.ctx, "ledger", client.StreamOptions{Shards: transactShards}))
-		err := f.transactOnEveryShard(c)
-		if !errors.Is(err, client.ErrUnsupported) {
-			t.Errorf("got %v, want ErrUnsupported", err)
-		}
-		f.wantError(err, "felix cluster upgrade --finalize")
-		f.must(f.brokers["a"].catalog.FinalizeStandalone(f.ctx, compat.Transactions.Since))
-		f.must(f.transactOnEveryShard(c))
-		f.wantLedgerEntries(c, 1)
-	})
 }
 
 func TestTransactChargesThePublishQuotaAsOneRequest(t *testing.T) {

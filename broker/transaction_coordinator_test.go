@@ -17,7 +17,6 @@ import (
 	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
 	"felix/client"
-	"felix/core/compat"
 	"felix/netio/memnet"
 )
 
@@ -203,24 +202,17 @@ func TestCoordinatorAbortsAfterRollback(t *testing.T) {
 	}
 }
 
-func TestCoordinatorIsGated(t *testing.T) { memnet.Test(t, testCoordinatorIsGated) }
+func TestQuotaLimitsNativeKeys(t *testing.T) { memnet.Test(t, testQuotaLimitsNativeKeys) }
 
-func testCoordinatorIsGated(t *testing.T) {
+func testQuotaLimitsNativeKeys(t *testing.T) {
 	f := newTestCluster(t)
-	old := catalog.ThisBuild()
-	old.Versions.Max = compat.Transactions.Since - 1
-	f.config("a").build = &old
 	f.addNodes("a")
-	f.restartAs(catalog.ThisBuild(), "a")
 	b := f.brokers["a"]
 	newKey := func() error { return errorOf(b.transactions.NewNativeKey(f.ctx, DefaultName, DefaultName, "")) }
 	setQuota := func() error {
 		return f.call("a", "", http.MethodPut, api.TenantPath(DefaultName)+"/quota", rbac.Quota{TransactionalIDs: 1}, nil)
 	}
-	f.wantError(newKey(), "--finalize")
-	f.wantError(setQuota(), "--finalize")
 	shardtest.Check(t, "the storage exists", b.transactions.IsInUse(), false)
-	f.must(b.catalog.FinalizeStandalone(f.ctx, compat.Transactions.Since))
 	f.must(setQuota())
 	f.must(newKey())
 	f.wantError(newKey(), "--transactional-ids")

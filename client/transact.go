@@ -45,7 +45,6 @@ type txRecord struct {
 // all or none of the transaction takes effect. After any other error, none of it does:
 //
 //   - ErrStaleClaim means that a claim was already settled or has lost its lease.
-//   - ErrUnsupported means that the broker is too old, or that cluster version 15 is not active yet.
 //   - ErrInvalid includes an in-memory stream and a transaction that is too large.
 //
 // A transaction holds at most 8 MiB of records, including their keys and headers, and 10,000 claims. It involves

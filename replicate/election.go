@@ -24,8 +24,8 @@ func (r *Replica) Campaign() {
 // learnPromotion lets a learner without a leader commit its promotion when it receives the vote request m. Otherwise,
 // learners with longer logs could reject the only candidate forever, and would never campaign themselves.
 //
-// m.Commit is the last entry that the candidate has applied, or 0 if it has an earlier release. If the learner has the
-// candidate's last entry, both logs are equal up to there, so the learner's entries up to m.Commit are committed.
+// m.Commit is the last entry that the candidate has applied. If the learner has the candidate's last entry, both
+// logs are equal up to there, so the learner's entries up to m.Commit are committed.
 func (r *Replica) learnPromotion(m *Message) {
 	status := r.raft.BasicStatus()
 	if !slices.Contains(r.members.Learners, r.id) || slices.Contains(r.members.OutgoingVoters, r.id) ||

@@ -109,7 +109,7 @@ type ReplicaStatus struct {
 	InSync bool `json:"in_sync,omitempty"`
 	// IsLogComplete is like InSync, but stays set while the replica loads a shard. Other nodes do not receive it.
 	IsLogComplete bool `json:"-"`
-	// ServesReads is set if the replica accepts the readers in its zone. Older builds never set it.
+	// ServesReads is set if the replica accepts the readers in its zone.
 	ServesReads bool `json:"serves_reads,omitempty"`
 	// HasReaders is set on a follower that has such readers.
 	HasReaders bool `json:"has_readers,omitempty"`

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"errors"
 	"slices"
-	"time"
 
 	"felix/wal/record"
 )
@@ -282,36 +281,4 @@ func (x *index) markRepaired(b *Batch) {
 		rest := slices.DeleteFunc([]corruptRange{before, after}, isEmpty)
 		x.corruptRanges = slices.Replace(x.corruptRanges, i, i+1, rest...)
 	}
-}
-
-// rewritePauseDuration is how long rewrites stay paused after a call of
-// PauseRewritesOffCore.
-const rewritePauseDuration = 30 * time.Second
-
-// PauseRewritesOffCore asks the lane's event loop to postpone the rewrites of changelogs, and compaction by key, for 30
-// seconds, so that a backup or another replica can finish reading the data listed in a Snapshot.
-// Another call extends the pause. So that a slow reader cannot fill the disk, the pause has no effect while less
-// than half of the free disk space at its start is left. The call may block on the file system.
-func (l *Lane) PauseRewritesOffCore() {
-	if l.IsPlaceholderOffCore() {
-		return
-	}
-	now := l.opts.Now()
-	if free, err := l.fs.FreeBytes(l.dir); err == nil {
-		l.lastFreeBytes.Store(free)
-	}
-	if now.UnixNano() > l.rewritesPausedUntil.Load() {
-		l.pauseMinFreeBytes.Store(l.lastFreeBytes.Load() / 2)
-	}
-	l.rewritesPausedUntil.Store(now.Add(rewritePauseDuration).UnixNano())
-}
-
-// RewritesPaused reports whether a pause requested by PauseRewritesOffCore is in effect. A full
-// disk ends the pause early.
-func (l *Lane) RewritesPaused() bool {
-	until := l.rewritesPausedUntil.Load()
-	if until != 0 && (l.diskFull.Load() || l.quorumLowOnDisk || l.opts.Now().UnixNano() > until) {
-		return !l.rewritesPausedUntil.CompareAndSwap(until, 0)
-	}
-	return until != 0 && l.lastFreeBytes.Load() >= l.pauseMinFreeBytes.Load()
 }

@@ -33,17 +33,14 @@ type Lane struct {
 	ownerWriter     *ownerWriter // nil unless OpenOwnerRing has succeeded
 
 	// Fields that belong to the owner of a replicated lane.
-	entryArena          entryArena
-	uncommittedGroups   []*groupBuffer // closed groups awaiting CompleteProposal, oldest first
-	proposedGroupCount  int            // leading uncommittedGroups that TakeProposal has returned
-	storedWriteCount    int            // see TakeStoredWriteCount
-	quorumLowOnDisk     bool           // see SetQuorumLowOnDisk
-	neededForQuorum     bool           // see SetNeededForQuorum
-	isLearner           bool           // see SetLearner
-	isCommitStalled     bool           // see SetCommitStalled
-	rewritesPausedUntil atomic.Int64   // Unix nanoseconds; see PauseRewritesOffCore
-	pauseMinFreeBytes   atomic.Int64   // the free disk space below which that pause has no effect
-	lastFreeBytes       atomic.Int64   // the free disk space at the last pause or new segment
+	entryArena         entryArena
+	uncommittedGroups  []*groupBuffer // closed groups awaiting CompleteProposal, oldest first
+	proposedGroupCount int            // leading uncommittedGroups that TakeProposal has returned
+	storedWriteCount   int            // see TakeStoredWriteCount
+	quorumLowOnDisk    bool           // see SetQuorumLowOnDisk
+	neededForQuorum    bool           // see SetNeededForQuorum
+	isLearner          bool           // see SetLearner
+	isCommitStalled    bool           // see SetCommitStalled
 
 	replicated   atomic.Bool   // the lane is a Raft replica
 	appliedIndex atomic.Uint64 // see PollApplied

@@ -438,7 +438,6 @@ func (k *segmentManager) createSegmentWithin(minBytes, maxBytes, marginBytes int
 		if err != nil {
 			return nil, fmt.Errorf("get free space of %s: %w", l.dir, err)
 		}
-		l.lastFreeBytes.Store(free)
 		h.size = max(min(maxBytes, free/8&^(blockSize-1)), minBytes)
 		if free < h.size+marginBytes {
 			return nil, fmt.Errorf("%w: %s has %d bytes free, but needs %d for a segment and %d in reserve; "+

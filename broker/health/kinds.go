@@ -805,7 +805,7 @@ A pass fails if it meets corrupt records, if the disk has no space at all, or if
 the broker's clock is wrong. It is retried at least once a minute, and the other
 shards are still compacted.
 
-A pass is paused while a backup or a move copies the shard.
+A pass is paused while a move copies the shard.
 
 A pass is too slow if it misses the stream's maximum compaction lag. It rewrites
 the whole shard and takes turns with other shards. Raise cleaner_bytes_per_sec,

@@ -5,7 +5,7 @@ import "fmt"
 // The values of CompactionStall.Cause.
 const (
 	StallFailing = "failing" // the passes end with an error
-	StallPaused  = "paused"  // a backup or a move is copying the shard
+	StallPaused  = "paused"  // a move is copying the shard
 	StallSlow    = "slow"    // a pass is running or queued, but has missed the maximum lag
 )
 
@@ -58,7 +58,7 @@ func checkCompactionStalled(c *ruleEvaluation) {
 			p.Advice = "Fix the cause of the error in the details. The broker retries every minute. To retry now, run:"
 			p.SuggestedCommand = s.formatCLICommand("storage purge", "", s.Stream)
 		case StallPaused:
-			p.Description = fmt.Sprintf("compaction of %s waits for a backup or a move", s.StreamName)
+			p.Description = fmt.Sprintf("compaction of %s waits for a move", s.StreamName)
 			p.Advice = "Let the copy finish, or stop it. `felix cluster lanes ls` shows the replicas. " +
 				"To list the moves, run:"
 			p.SuggestedCommand = "felix shard moves ls"

@@ -50,7 +50,7 @@ func (a *app) resolveSubject(cmd *cobra.Command, arg string) (subject string, is
 	}
 	key, user := "key:"+arg, rbac.UserSubjectPrefix+arg
 	keys, keysErr := fetchTenantList[api.Key](a, cmd, "/keys")
-	users, usersErr := fetchTenantList[api.User](a, cmd, "/users") // An older broker has no such route.
+	users, usersErr := fetchTenantList[api.User](a, cmd, "/users")
 	for _, err := range []error{keysErr, usersErr} {
 		rejection, ok := errors.AsType[*api.Error](err)
 		if err != nil && (!ok || rejection.Status != http.StatusForbidden && rejection.Status != http.StatusNotFound) {

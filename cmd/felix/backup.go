@@ -8,7 +8,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker"
-	"felix/core/compat"
 )
 
 func (a *app) backupCommand() *cobra.Command {
@@ -34,18 +33,6 @@ func (a *app) backupCommand() *cobra.Command {
 			m, err := broker.SaveBackup(args[0], body)
 			if err != nil {
 				return errorWithHint("the backup failed", err)
-			}
-			if includeCA && !m.HasCA {
-				return &userError{exitFailure, args[0] + " has all data, but not the CA",
-					"the broker does not support --include-ca", "upgrade the broker, and take another backup"}
-			}
-			if records := countTieredRecords(m); records > 0 && !withoutTiered {
-				return &userError{exitFailure, args[0] + " lacks " + pluralize(records, "tiered record"),
-					"the broker does not back them up", "upgrade the broker, or accept that with --without-tiered"}
-			}
-			if since := int(compat.ConsistentCuts.Since); m.ClusterVersion < since {
-				warning += fmt.Sprintf("It is a consistent cut across lanes only if the broker supports "+
-					"cluster version %d; see `felix cluster upgrade`.\n", since)
 			}
 			return a.printDataOrText(m, "%s contains %s\n%s%s", args[0], formatBackupManifest(m), describeExcludedRecords(m), warning)
 		})

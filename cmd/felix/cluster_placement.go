@@ -2,7 +2,6 @@ package main
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -18,20 +17,6 @@ import (
 type placementRequest struct {
 	path string
 	body any
-	// formerBody is the same request for POST /v1/cluster/commands, the only route for it in 0.1.0-rc.1.
-	formerBody map[string]any
-}
-
-// sendPlacementRequest sends r to a broker of this release or of 0.1.0-rc.1. That release rejects the query parameter
-// dry_run as unsupported before it changes anything.
-func (a *app) sendPlacementRequest(cmd *cobra.Command, r placementRequest, dryRun bool) (api.CommandResult, error) {
-	var done api.CommandResult
-	err := a.callAdmin(cmd, http.MethodPost, r.path+"?dry_run="+strconv.FormatBool(dryRun), r.body, &done)
-	if rejection, ok := errors.AsType[*api.Error](err); ok && rejection.Reason == api.ReasonUnsupported {
-		r.formerBody["dry_run"] = dryRun
-		err = a.callAdmin(cmd, http.MethodPost, "/v1/cluster/commands", r.formerBody, &done)
-	}
-	return done, err
 }
 
 // placementCommand returns a command that sends the request that parse makes of its arguments. use is the command's
@@ -43,7 +28,8 @@ func (a *app) placementCommand(use, short string, parse func(args []string) (pla
 		if err != nil {
 			return usageError(cmd, err.Error())
 		}
-		done, err := a.sendPlacementRequest(cmd, request, dryRun)
+		var done api.CommandResult
+		err = a.callAdmin(cmd, http.MethodPost, request.path+"?dry_run="+strconv.FormatBool(dryRun), request.body, &done)
 		text := cmp.Or(done.Description, "no change is needed") + "\n"
 		switch {
 		case len(done.Lanes) == 0:
@@ -65,20 +51,20 @@ func (a *app) placementCommand(use, short string, parse func(args []string) (pla
 
 // nodeCommand returns the command drain, undrain or rm.
 func (a *app) nodeCommand(name, short string) *cobra.Command {
-	action, formerVerb := name, name
+	action := name
 	if name == "rm" {
-		action, formerVerb = "deregister", "remove"
+		action = "deregister"
 	}
 	return a.placementCommand(name+" NODE", short, func(args []string) (placementRequest, error) {
 		path := "/v1/nodes/" + url.PathEscape(args[0]) + "/" + action
-		return placementRequest{path: path, formerBody: map[string]any{"verb": formerVerb, "node": args[0]}}, nil
+		return placementRequest{path: path}, nil
 	})
 }
 
 // pauseCommand returns the command pause or resume.
 func (a *app) pauseCommand(name, short string) *cobra.Command {
 	return a.placementCommand(name, short, func([]string) (placementRequest, error) {
-		return placementRequest{path: "/v1/placement/" + name, formerBody: map[string]any{"verb": name}}, nil
+		return placementRequest{path: "/v1/placement/" + name}, nil
 	})
 }
 
@@ -92,7 +78,6 @@ func (a *app) moveLaneCommand() *cobra.Command {
 		}
 		return placementRequest{
 			path: fmt.Sprintf("/v1/cluster/lanes/%d/move", lane), body: api.LaneMoveRequest{Node: args[1]},
-			formerBody: map[string]any{"verb": "move", "lane": lane, "node": args[1]},
 		}, nil
 	})
 }
@@ -106,7 +91,6 @@ func (a *app) replicationFactorCommand() *cobra.Command {
 		}
 		return placementRequest{
 			path: "/v1/cluster/replication-factor", body: api.ReplicationFactorRequest{ReplicationFactor: factor},
-			formerBody: map[string]any{"verb": "replication-factor", "replication_factor": factor},
 		}, nil
 	})
 }

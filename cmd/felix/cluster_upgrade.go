@@ -2,7 +2,6 @@ package main
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"net/http"
 	"strings"
@@ -57,12 +56,6 @@ func (a *app) clusterUpgradeCommand() *cobra.Command {
 
 func (a *app) fetchUpgradeStatus(cmd *cobra.Command) (status api.UpgradeStatus, err error) {
 	err = a.callAdmin(cmd, http.MethodGet, upgradePath, nil, &status)
-	if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusNotFound {
-		return status, &userError{
-			exitFailure, "the broker is older than this command", "it does not serve " + upgradePath,
-			"restart it with the new release, or run the command on a broker that has been upgraded",
-		}
-	}
 	return status, err
 }
 

@@ -29,7 +29,6 @@ func TestUpgradeCommand(t *testing.T) {
 	rolling, ready := status(api.UpgradeRolling, 14, "b", "c"), status(api.UpgradeReady, 14)
 	stalled, done := status(api.UpgradeFinalizing, 14, "c"), status(api.UpgradeFinalized, 15)
 	starting := api.Error{Status: http.StatusServiceUnavailable, Code: api.CodeStarting, Message: "starting"}
-	noRoute := api.Error{Status: http.StatusNotFound, Code: api.CodeNotFound, Message: "no route"}
 	for _, test := range []struct {
 		flags     string
 		typed     string // empty without a terminal
@@ -39,7 +38,6 @@ func TestUpgradeCommand(t *testing.T) {
 		want      string
 	}{
 		{"", "", []any{ready}, exitOK, 0, "version 15 can be finalized"},
-		{"", "", []any{noRoute}, exitFailure, 0, "older than this command"},
 		{"--wait 1m", "", []any{ready}, exitUsage, 0, "felix cluster status --wait"},
 		{"--finalize --yes", "", []any{rolling}, exitConflict, 0, "unreachable: b, c"},
 		{"--finalize --yes", "", []any{status(api.UpgradeUnknown, 15, "b")}, exitConflict, 0, "b cannot be reached"},

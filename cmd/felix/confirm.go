@@ -46,7 +46,7 @@ func (d *deletion) describe(c *adminClient, impact *api.Impact) string {
 
 func (d *deletion) preview(cmd *cobra.Command, c *adminClient) (impact api.Impact, err error) {
 	_, err = c.do(cmd.Context(), d.method, d.path+"?dry_run=true", d.body, &impact)
-	if r, ok := errors.AsType[*api.Error](err); ok && (r.Status >= 500 || r.Reason == api.ReasonUnsupported) {
+	if r, ok := errors.AsType[*api.Error](err); ok && r.Status >= 500 {
 		r.Message += "; to proceed without counting the losses, pass --yes"
 	}
 	return impact, err

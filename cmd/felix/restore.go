@@ -10,7 +10,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker"
-	"felix/core/compat"
 )
 
 // pointTimeLayout has the full precision of a restore point, so that --at selects the point whose time was printed.
@@ -134,7 +133,7 @@ func (a *app) restore(cmd *cobra.Command, source, data string, f restoreFlags) e
 		err = a.printDataOrText(r, "%s contains %s\n%s\n%s\n"+
 			"API keys remain valid, but tokens do not.\n"+
 			"Restart all clients, because they may have seen records that the backup lacks.\n%s",
-			data, contents, describeFirstStart(r, data, f), notes, describeRetentionPause(r))
+			data, contents, describeFirstStart(r, data, f), notes, retentionPauseNotice)
 	}
 	missing := describeMissingData(r)
 	switch {
@@ -218,15 +217,8 @@ func describeFirstStart(r *broker.RestoreResult, data string, f restoreFlags) st
 	return text + "\nIt only reads the object store, and has no continuous backup until you run `felix bucket take-over`."
 }
 
-func describeRetentionPause(r *broker.RestoreResult) string {
-	text := "Retention and compaction by key are paused, so that they cannot delete the restored records. " +
-		"Check the limits of the streams, and then run `felix storage resume-retention`.\n"
-	if compat.Version(r.ClusterVersion) < compat.WithSafeRestores {
-		text += fmt.Sprintf("Cluster version %d also admits brokers of earlier releases, which ignore that pause. "+
-			"Start only brokers of this release until you have resumed.\n", r.ClusterVersion)
-	}
-	return text
-}
+const retentionPauseNotice = "Retention and compaction by key are paused, so that they cannot delete the restored " +
+	"records. Check the limits of the streams, and then run `felix storage resume-retention`.\n"
 
 func describeRestoredCA(isIncluded, isKept bool) string {
 	switch {

@@ -57,12 +57,3 @@ func TestFullBackupReportsExcludedRecords(t *testing.T) {
 	m := &broker.BackupManifest{Files: []broker.BackupFile{{TieredRecords: 3}, {TieredRecords: 4}}}
 	wantAll(t, describeExcludedRecords(m), "excludes 7 tiered records")
 }
-
-func TestRestoreWarnsOfReleasesThatIgnoreThePause(t *testing.T) {
-	for version, want := range map[int]bool{17: true, 18: false} {
-		text := describeRetentionPause(&broker.RestoreResult{BackupManifest: broker.BackupManifest{ClusterVersion: version}})
-		if strings.Contains(text, "earlier releases") != want {
-			t.Errorf("version %d: %s", version, text)
-		}
-	}
-}

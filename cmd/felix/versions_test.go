@@ -13,7 +13,6 @@ import (
 	"testing"
 
 	"felix/broker"
-	"felix/broker/api"
 )
 
 // interceptAdmin sends the admin requests of later commands to handle, which can pass them on to the broker.
@@ -98,36 +97,6 @@ func TestQuotaChangeKeepsLimitsOfNewerBroker(t *testing.T) {
 	close(sent)
 	if got, want := string(<-sent), `{"later":9007199254740993,"shards":7,"streams":5}`; got != want {
 		t.Errorf("sent %s, want %s", got, want)
-	}
-}
-
-// A broker of 0.1.0-rc.1 has one route for all placement commands. It rejects the other routes or their parameter.
-func TestPlacementCommandsWorkWithPreviousRelease(t *testing.T) {
-	t.Parallel()
-	f := newFixture(t, broker.Config{})
-	f.interceptAdmin(func(w http.ResponseWriter, r *http.Request, _ http.Handler) {
-		if r.URL.Path == "/v1/cluster/commands" {
-			body, _ := io.ReadAll(r.Body)
-			json.NewEncoder(w).Encode(api.CommandResult{Description: string(body)})
-			return
-		}
-		if !r.URL.Query().Has("dry_run") {
-			t.Errorf("that release might execute %s", r.URL)
-		}
-		w.WriteHeader(http.StatusBadRequest)
-		json.NewEncoder(w).Encode(api.Error{Code: api.CodeInvalidRequest, Message: "m", Reason: api.ReasonUnsupported})
-	})
-	for command, want := range map[string]string{
-		"drain b --dry-run":    `{"dry_run":true,"node":"b","verb":"drain"}`,
-		"nodes rm b":           `{"dry_run":false,"node":"b","verb":"remove"}`,
-		"pause":                `{"dry_run":false,"verb":"pause"}`,
-		"move 2 b":             `{"dry_run":false,"lane":2,"node":"b","verb":"move"}`,
-		"replication-factor 5": `{"dry_run":false,"replication_factor":5,"verb":"replication-factor"}`,
-	} {
-		code, stdout, stderr := runCommand(t.Context(), f.environ, "", strings.Fields("cluster "+command)...)
-		if code != 0 || !strings.HasPrefix(stdout, want) {
-			t.Errorf("%s exited with %d, want the request %s:\n%s%s", command, code, want, stdout, stderr)
-		}
 	}
 }
 

@@ -11,65 +11,11 @@ type Version int
 // First is the version of felix 0.1.0-rc.1. No release has used a lower number. Data that names no version has this one.
 const First Version = 14
 
-// WithTransactions is the version that adds Transactions.
-const WithTransactions Version = 15
-
-// Transactions covers transactional batches, markers, the state of their coordinator, and the related peer messages.
-var Transactions = Feature{Name: "transactions", Since: WithTransactions}
-
-// WithObjectStorage is the version that adds ObjectStorage.
-const WithObjectStorage Version = 16
-
-// ObjectStorage covers the continuous backup, tiered streams, their objects, and the related peer messages.
-var ObjectStorage = Feature{Name: "object storage", Since: WithObjectStorage}
-
-// WithKafkaMigration is the version that adds the features that a team needs to move from Kafka.
-const WithKafkaMigration Version = 17
-
-// KafkaSecurity covers users with SCRAM credentials, and the rules that stand for Kafka's ACLs.
-var KafkaSecurity = Feature{Name: "Kafka users and ACLs", Since: WithKafkaMigration}
-
-// WideStreams covers streams and caches with more than 1,024 shards, whose storage IDs have another layout.
-var WideStreams = Feature{Name: "more than 1,024 shards in a stream", Since: WithKafkaMigration}
-
-// ShareGroups covers the stored members and settings of Kafka's share groups, and the related peer messages.
-var ShareGroups = Feature{Name: "share groups", Since: WithKafkaMigration}
-
-// WithSafeRestores is the version that adds the formats which keep the last good copy of data, and make restores consistent.
-const WithSafeRestores Version = 18
-
-// ConsistentCuts means that every broker can pin its lanes at a cut, so every backup since this version is such a cut.
-// At earlier versions, that depends on the release that has taken the backup.
-var ConsistentCuts = Feature{Name: "consistent cuts for backups", Since: WithSafeRestores}
-
-// PartialTierRepairs covers the entries of a tiered shard's directory that stand for a part of an object or a page.
-var PartialTierRepairs = Feature{Name: "repairs of partly lost tiered objects", Since: WithSafeRestores}
-
-// IncompletePoints covers the restore points that lack the recent writes of some lanes. An older sweeper would delete
-// their objects.
-var IncompletePoints = Feature{Name: "incomplete restore points", Since: WithSafeRestores}
-
-// WithLeaderHints is the version that adds LeaderHints.
-const WithLeaderHints Version = 19
-
-// LeaderHints covers the leader epochs for Kafka clients that increase with each leader, and the catalog entries that
-// order them across deletions. An older broker would reject those epochs.
-var LeaderHints = Feature{Name: "leader hints for Kafka clients", Since: WithLeaderHints}
-
-// WithClientControl is the version that lets operators see and limit single clients.
-const WithClientControl Version = 20
-
-// IdentityQuotas covers the stored quotas of principals.
-var IdentityQuotas = Feature{Name: "quotas of identities", Since: WithClientControl}
-
-// RemoteConnections covers the peer messages that list and close the connections of another broker.
-var RemoteConnections = Feature{Name: "connections of other brokers", Since: WithClientControl}
-
-// RemoteTrends covers the peer message for the console's charts of a stream or group.
-var RemoteTrends = Feature{Name: "charts of streams and groups in a cluster", Since: WithClientControl}
+// newest is the version that this build writes.
+const newest Version = 20
 
 // Supported returns the versions of this build.
-func Supported() Range { return Range{Min: First, Max: WithClientControl} }
+func Supported() Range { return Range{Min: First, Max: newest} }
 
 // A Range holds the versions that a build supports. It includes both limits.
 type Range struct{ Min, Max Version }

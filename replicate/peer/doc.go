@@ -18,7 +18,7 @@
 //
 // A core has two connections for Raft messages, so that heartbeats and responses can bypass large entries. Priorities
 // within one connection would not suffice, because the kernel's send buffer can hold seconds of data. The acceptor
-// handles the frames of all channels alike, so an earlier release accepts the second connection too.
+// handles the frames of all channels alike.
 //
 // Connections carry frames only from the dialler to the acceptor.
 // Flush writes directly if the socket accepts the data at once, and otherwise leaves it to the

@@ -294,7 +294,7 @@ type NodeStatus struct {
 	MaxVersion compat.Version `json:"version"`
 	// RequiredVersion is the Layout.RequiredVersion that the node has stored.
 	RequiredVersion compat.Version `json:"required_version,omitempty"`
-	// ActiveVersion is the Layout.ActiveVersion that the node has applied. Release 0.1.0-rc.1 does not report it.
+	// ActiveVersion is the Layout.ActiveVersion that the node has applied.
 	ActiveVersion compat.Version `json:"active_version,omitempty"`
 
 	Addr  string `json:"addr"` // host:port of the peer port
@@ -304,10 +304,7 @@ type NodeStatus struct {
 	ClientAddrs []string `json:"client_addrs,omitempty"`
 	// KafkaAddr is the host:port of the Kafka listener, or empty if the node has no such listener.
 	KafkaAddr string `json:"kafka_addr,omitempty"`
-	// AcceptsKafkaBatches is set if other nodes may forward the batches of Kafka producers to the node. The first builds
-	// of compat.First cannot decode them.
-	AcceptsKafkaBatches bool `json:"accepts_kafka_batches,omitempty"`
-	// AcceptsProbes is set if the node sends probes and responds to them. Earlier builds reject those frames.
+	// AcceptsProbes is set if the node sends probes and responds to them. It is not set during a start.
 	AcceptsProbes bool `json:"accepts_probes,omitempty"`
 	// Suspects holds the nodes that this node finds much slower than their peers.
 	Suspects map[NodeID]probe.Suspicion `json:"suspects,omitempty"`

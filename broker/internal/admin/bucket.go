@@ -9,7 +9,6 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/objstore/bucket"
-	"felix/core/compat"
 )
 
 const (
@@ -97,8 +96,6 @@ func (s *Server) runBucketOperation(
 	switch {
 	case err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded):
 		writeFailure(w, fmt.Errorf("no result within %v: %w", timeout, err))
-	case errors.As(err, new(*compat.FeatureError)):
-		writeFailure(w, err)
 	case errors.Is(err, bucket.ErrUnconfirmed):
 		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable, err.Error())
 	case errors.Is(err, bucket.ErrRejected), errors.Is(err, bucket.ErrNotOwner):

@@ -406,7 +406,7 @@ var operationGroups = []operationGroup{{
 		route:   "GET " + groupPath + "/reset",
 		summary: "Preview a reset of a consumer group",
 		description: `Returns the group's current and new position in each shard, and the number of records
-			that it would skip or repeat. It changes nothing. A Kafka group needs cluster version 17.`,
+			that it would skip or repeat. It changes nothing.`,
 		query: []parameter{
 			{"start", "string", "~earliest~ or ~latest~. Give exactly one of ~start~, ~offset~ and ~time~."},
 			{"offset", "integer", "The new position. It requires ~shard~ if the stream has several shards."},
@@ -419,7 +419,7 @@ var operationGroups = []operationGroup{{
 		summary: "Reset a consumer group",
 		description: `Moves the group to the position in ~start~, ~offset~ or ~time~, or to the offsets of a
 			preview in ~shards~. Its consumers lose their leases, and its dead letters are kept. It fails with
-			~not_found~ if the group does not exist. A Kafka group needs cluster version 17 and a committed offset
+			~not_found~ if the group does not exist. A Kafka group needs a committed offset
 			for the stream, and the request fails with ~conflict~ while that group has members. With ~shards~, it
 			also fails with ~conflict~, and changes nothing, if the group is no longer at the previewed offsets.
 			The offsets of a Kafka group are checked and written in one step. A native group is checked first and
@@ -435,7 +435,7 @@ var operationGroups = []operationGroup{{
 		summary: "Get a Kafka consumer group on all its topics",
 		description: `Returns the total lag of the group ~kafka:ID~, and the offset, lag and owner of its
 			partitions. It omits the topics on which the caller has neither ~group.consume~ nor ~group.manage~
-			for the group, and fails with ~not_found~ if no topic remains. It needs cluster version 17.`,
+			for the group, and fails with ~not_found~ if no topic remains.`,
 		query: []parameter{
 			{"sort", "string", "~name~, the default, sorts by topic and partition, and ~lag~ puts the largest lag first."},
 			{"offset", "integer", "The number of partitions to skip."},
@@ -670,7 +670,7 @@ var operationGroups = []operationGroup{{
 		summary: "Create a user or set its password",
 		description: `Stores a salted password, or imports salted credentials. Replacing a credential
 			closes the user's connections. The caller must hold all permissions of the subject
-			~user:NAME~. A user that turns authentication on gets roles as such a key does. The operation needs cluster version 17.`,
+			~user:NAME~. A user that turns authentication on gets roles as such a key does.`,
 		idempotence: `Repeating it with a password chooses a new salt, and so closes the user's connections.`,
 		request:     api.UserRequest{},
 		response:    api.User{},

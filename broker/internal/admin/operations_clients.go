@@ -6,12 +6,11 @@ var clientOperations = operationGroup{
 	title:        "Clients",
 	introduction: "These operations show and limit single clients.",
 	operations: []operation{{
-		route:   "GET /v1/connections",
-		summary: "List all connections",
-		description: `Returns the connections of all brokers and protocols. Below cluster version 20, it has only those
-			of the responding broker.`,
-		query:    connectionParameters,
-		response: api.ConnectionList{},
+		route:       "GET /v1/connections",
+		summary:     "List all connections",
+		description: `Returns the connections of all brokers and protocols.`,
+		query:       connectionParameters,
+		response:    api.ConnectionList{},
 	}, {
 		route:       "DELETE /v1/connections/{connection}",
 		summary:     "Close any connection",
@@ -37,10 +36,9 @@ var clientOperations = operationGroup{
 		query:       pageParameters,
 		response:    api.List[api.IdentityQuota]{},
 	}, {
-		route:   "POST " + tenantPath + "/identity-quotas",
-		summary: "Set the quota of an identity",
-		description: `Changes the given rates, also for open connections. Setting both to 0 removes the quota. It
-			needs cluster version 20.`,
+		route:       "POST " + tenantPath + "/identity-quotas",
+		summary:     "Set the quota of an identity",
+		description: `Changes the given rates, also for open connections. Setting both to 0 removes the quota.`,
 		idempotence: idempotent,
 		request:     api.IdentityQuota{},
 		response:    api.IdentityQuota{},

@@ -19,7 +19,7 @@ const (
 	FrameSnapshot   = 3 // the lane's wal.Snapshot at a committed entry; ends the lane's file
 	FrameCatalog    = 4 // a snapshot of the catalog; ends the backup
 	FrameFailure    = 5 // an error message; aborts the backup
-	FrameFileResume = 6 // continues the named file; the `felix` command of 0.1.0-rc.1 rejects it
+	FrameFileResume = 6 // continues the named file
 
 	firstOptionalFrame = 128
 	FrameCA            = 128 // a datadir.PortableCA as JSON

@@ -44,8 +44,8 @@ func (ls *Lanes) Standalone() (lanes []Lane, cores []int) {
 	return slices.Clone(c.state.lanes), cores
 }
 
-// assign chooses the lanes for cfg.Shards new shards of a stream, from index first. For an in-memory stream of a
-// cluster it also returns the current term of each lane. The caller holds Catalog.mu.
+// assign chooses the lanes for cfg.Shards new shards of a stream, from index first. For an in-memory stream and
+// in a cluster, it also returns the current term of each lane. The caller holds Catalog.mu.
 func (ls *Lanes) assign(cfg *model.StreamConfig, streamID uint64, first uint32) (ids []uint64, terms []wal.Term) {
 	c := ls.catalog
 	if layout := c.state.layout; layout != nil {
@@ -53,7 +53,7 @@ func (ls *Lanes) assign(cfg *model.StreamConfig, streamID uint64, first uint32) 
 	} else if cfg.Durable {
 		ids = ls.assignStandalone(streamID, first, cfg.Shards)
 	}
-	if !cfg.Durable || c.state.countsLeaderEpochs() {
+	if !cfg.Durable || c.state.layout != nil {
 		for _, id := range ids {
 			terms = append(terms, ls.byID(id).Link().Leader().Term)
 		}

@@ -5,7 +5,6 @@ import (
 	"sync/atomic"
 
 	"felix/broker/internal/objstore/bucket"
-	"felix/core/compat"
 	"felix/core/pace"
 	"felix/replicate"
 )
@@ -19,8 +18,7 @@ type BucketOwnership struct {
 
 // A bucketView is the part of the State on which the ownership of a prefix depends.
 type bucketView struct {
-	record  bucket.Record
-	version compat.Version
+	record bucket.Record
 	// isEstablished is false for an empty standalone broker, which may still discard its catalog to join a cluster.
 	isEstablished bool
 }
@@ -28,14 +26,14 @@ type bucketView struct {
 // Bucket returns the record of the object store.
 func (st *State) Bucket() bucket.Record { return st.bucket }
 
-// SetBucket replaces the record of a restored catalog, whose version must allow compat.ObjectStorage.
+// SetBucket replaces the record of a restored catalog.
 func (st *State) SetBucket(r bucket.Record) { st.bucket = r }
 
 // Record returns the record of the object store that this broker has applied. It may be called on an event loop.
 func (b *BucketOwnership) Record() bucket.Record { return b.view.Load().record }
 
-// Changed returns a channel for a single receiver. It gets a value when the record or the cluster version has
-// changed, and when an empty standalone broker gets data or starts a cluster.
+// Changed returns a channel for a single receiver. It gets a value when the record has changed, and when
+// an empty standalone broker gets data or starts a cluster.
 func (b *BucketOwnership) Changed() <-chan struct{} { return b.changed }
 
 // MayClaim reports whether this broker should claim a free prefix. In a cluster only the catalog's leader does, so
@@ -64,7 +62,7 @@ func (b *BucketOwnership) Swap(ctx context.Context, old, next bucket.Record) err
 // publish runs after each change of the state.
 func (b *BucketOwnership) publish() {
 	st := b.catalog.state
-	view := bucketView{record: st.bucket, version: st.version.Active, isEstablished: st.layout != nil || st.HasUserData()}
+	view := bucketView{record: st.bucket, isEstablished: st.layout != nil || st.HasUserData()}
 	if old := b.view.Swap(&view); old == nil || *old == view {
 		return
 	}

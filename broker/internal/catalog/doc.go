@@ -67,7 +67,7 @@
 // # Invariants
 //
 //  1. A failed command does not change the running catalog. A command that finds the requested
-//     state already in place writes no entry, except for ResumeRetention while older builds may be members.
+//     state already in place writes no entry.
 //  2. Every entry has a higher revision than all earlier entries, and applying an entry again has
 //     no effect. An entry whose write failed may still be replayed after a restart, so its revision
 //     is never reused.

@@ -103,7 +103,7 @@ type entry struct {
 	ShardLanes  []uint64            `json:"shard_lanes,omitempty"`  // create_stream: see stream.shardLaneIDs
 	Origin      model.Origin        `json:"origin,omitzero"`        // create_stream
 	// CreationTerms holds the Raft term of each shard's lane. Only a create_stream entry in a cluster
-	// uses it, and before compat.LeaderHints only for an in-memory stream.
+	// uses it. A durable stream from before cluster version 19 has none, and counts its leader epochs from term 0.
 	CreationTerms []wal.Term `json:"creation_terms,omitempty"`
 	// UsedEpochs is the result of State.usedEpochs, in delete_stream, delete_namespace, delete_tenant and layout.
 	UsedEpochs uint64 `json:"used_epochs,omitempty"`

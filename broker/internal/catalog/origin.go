@@ -5,7 +5,6 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
-	"felix/core/compat"
 	"felix/replicate/placement"
 	"felix/wal/record"
 )
@@ -97,15 +96,10 @@ func (st *State) newOrigin(cfg *model.StreamConfig, e Entropy) model.Origin {
 	return o
 }
 
-// countsLeaderEpochs reports whether Kafka clients see the sum of Origin.Epoch and Shard.EpochsSinceCreation.
-func (st *State) countsLeaderEpochs() bool {
-	return st.layout != nil && st.version.Allow(compat.LeaderHints) == nil
-}
-
 // usedEpochs returns the number of leader epochs that must be skipped after the streams which e deletes or rolls back.
 // Like a move, it leaves a margin for the elections that this broker has not heard of.
 func (st *State) usedEpochs(e *entry) (used uint64) {
-	if !st.countsLeaderEpochs() {
+	if st.layout == nil {
 		return 0
 	}
 	count := func(s *stream) {
@@ -172,7 +166,7 @@ func (st *State) renewRestoredOrigins(e Entropy) {
 		o := model.Origin{Incarnation: e.newIncarnation(), BaseOffset: s.Origin().BaseOffset}
 		o.MinOffset = s.Origin().MinOffset
 		o.Epoch = e.epoch(s.Origin().Epoch + 1)
-		if st.countsLeaderEpochs() {
+		if st.layout != nil {
 			o.Epoch += restoreEpochGap
 		}
 		if s.Config.Kind == model.KindCache && s.Config.Durable {

@@ -8,6 +8,9 @@ import (
 	"felix/replicate/placement"
 )
 
+// firstVersionWithCuts is the cluster version from which on every backup is a consistent cut.
+const firstVersionWithCuts compat.Version = 18
+
 // clusterSettings holds the settings of a layout that do not refer to its nodes. A standalone broker that was restored
 // from a cluster's backup stores them until it bootstraps a cluster. The zero value means the defaults.
 type clusterSettings struct {
@@ -116,10 +119,10 @@ func (st *State) RestoreNotes() (notes []string) {
 		add("The finalization of cluster version %d was incomplete and is not kept; "+
 			"repeat `felix cluster upgrade --finalize`.", v.Required)
 	}
-	if st.version.Active < compat.ConsistentCuts.Since {
+	if st.version.Active < firstVersionWithCuts {
 		add("The backup has a cluster version below %d. If a release without that version has taken it, it is not a "+
 			"consistent cut, and can have a write to one lane without an earlier write to another.",
-			compat.ConsistentCuts.Since)
+			firstVersionWithCuts)
 	}
 	if moves := len(st.runningMoves()); moves > 0 {
 		add("Running shard moves (%d) are rolled back.", moves)

@@ -5,16 +5,13 @@ import (
 	"encoding/json"
 
 	"felix/broker/internal/base/model"
-	"felix/core/compat"
 	"felix/wal/record"
 )
 
 // This file stores the pause of retention and of compaction by key that follows a restore, or a loss of
 // changes of the catalog (rollback.go).
 //
-// A restore keeps the cluster version of its backup, so the pause must exist in every version. It is therefore stored
-// under entry.Optional, in entries whose ops all builds know. A build without compat.WithSafeRestores ignores the pause,
-// and omits it from its snapshots. Once that version is finalized, no such build can be a member.
+// The pause is stored under entry.Optional.
 //
 // The same place stores the accepted default retention, which is the lowest default that may take effect. It is
 // unlimited at first, so a catalog that has lost the value deletes nothing. A broker raises it to its configured
@@ -36,7 +33,7 @@ func (st *State) pauseRetention() {
 	st.wasRestored = true
 }
 
-// applyOptional applies the known keys of an entry.Optional. It ignores any other content, as older builds do.
+// applyOptional applies the known keys of an entry.Optional. It ignores any other content.
 func (st *State) applyOptional(encoded json.RawMessage) {
 	var fields optionalFields
 	if len(encoded) == 0 || json.Unmarshal(encoded, &fields) != nil {
@@ -86,9 +83,7 @@ func (c *Catalog) ConfiguredRetention() model.Retention { return c.cfg.Hosts[0].
 // ResumeRetention ends the pause on all brokers. It blocks on the disk, and in a cluster on the quorum.
 func (c *Catalog) ResumeRetention(ctx context.Context) error {
 	_, err := c.execute(ctx, func() (*entry, error) {
-		// This broker may have its catalog from an older build, while other brokers still know the pause.
-		mayDiffer := c.state.layout != nil && c.state.version.Active < compat.WithSafeRestores
-		if !c.state.isRetentionPaused && !mayDiffer {
+		if !c.state.isRetentionPaused {
 			return nil, nil
 		}
 		return &entry{Op: opAudit, Optional: encodeRetentionPause(false)}, nil

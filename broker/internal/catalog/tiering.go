@@ -24,12 +24,6 @@ func invalidTieringError(cfg *model.StreamConfig, format string, args ...any) er
 	return fmt.Errorf("%w %s %q: %s", ErrInvalidTiering, cfg.Kind.Noun(), cfg.Name, fmt.Sprintf(format, args...))
 }
 
-// setsTiering reports whether e stores a setting of tiering.
-func (e *entry) setsTiering() bool {
-	var unset model.Tiering
-	return e.Config != nil && e.Config.Tiering != unset || e.Settings != nil && e.Settings.Tiering != unset
-}
-
 // checkTiering returns an error for each problem with the tiering settings of a stream.
 func checkTiering(cfg *model.StreamConfig, settings model.Settings) (errs []error) {
 	reject := func(format string, args ...any) { errs = append(errs, invalidTieringError(cfg, format, args...)) }

@@ -1,14 +1,12 @@
 package catalog
 
 import (
-	"errors"
 	"fmt"
 	"strings"
 	"testing"
 	"time"
 
 	"felix/broker/internal/base/model"
-	"felix/core/compat"
 )
 
 func TestTieringIsValidated(t *testing.T) {
@@ -33,10 +31,6 @@ func TestTieringIsValidated(t *testing.T) {
 			t.Errorf("got the error %v, want %q", err, text)
 		}
 	}
-	for _, err := range []error{create("new", true, enabled), patch(enabled, model.Compaction{})} {
-		check(t, "the gate rejects tiering", errors.As(err, new(*compat.FeatureError)), true)
-	}
-	check(t, "finalize", f.FinalizeStandalone(t.Context(), compat.ObjectStorage.Since), nil)
 
 	want(create("new", false, enabled), "only durable streams")
 	want(create("new", true, model.Tiering{LocalMaxBytes: 1}), "only to a tiered stream")

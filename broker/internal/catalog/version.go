@@ -6,8 +6,6 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/base/model"
-	"felix/broker/rbac"
 	"felix/core/compat"
 	"felix/replicate/placement"
 )
@@ -26,48 +24,8 @@ type gate struct {
 	isUsedBy func(*entry) bool
 }
 
-// ThisBuild describes this program. It needs a gate for every op, key and value that was added after compat.First.
-func ThisBuild() Build {
-	return Build{Versions: compat.Supported(), gates: []gate{
-		{feature: compat.ObjectStorage, isUsedBy: (*entry).setsTiering},
-		{feature: compat.Transactions, isUsedBy: (*entry).grantsTransactions},
-		{feature: compat.Transactions, isUsedBy: (*entry).limitsTransactions},
-		{feature: compat.ObjectStorage, isUsedBy: func(e *entry) bool { return e.Op == opSetBucket }},
-		{feature: compat.KafkaSecurity, isUsedBy: (*entry).changesUserOrACL},
-		{feature: compat.WideStreams, isUsedBy: (*entry).createsWideShards},
-		{feature: compat.LeaderHints, isUsedBy: func(e *entry) bool { return e.UsedEpochs != 0 }},
-		{feature: compat.IdentityQuotas, isUsedBy: (*entry).limitsIdentity},
-	}}
-}
-
-func (e *entry) limitsIdentity() bool {
-	return e.AccessChange != nil && e.AccessChange.IdentityQuota != nil
-}
-
-// createsWideShards reports whether e gives a stream or cache shards whose storage IDs an older broker would misread.
-func (e *entry) createsWideShards() bool {
-	return e.ShardCount > model.MaxNarrowShards || e.Config != nil && e.Config.Shards > model.MaxNarrowShards
-}
-
-// changesUserOrACL reports whether e changes a user, or a rule with one of the actions of Kafka's ACLs.
-func (e *entry) changesUserOrACL() bool {
-	change := e.AccessChange
-	return change != nil &&
-		(change.User != nil || change.Rule != nil && strings.HasPrefix(change.Rule.Action, rbac.KafkaActionPrefix))
-}
-
-// limitsTransactions reports whether e sets a quota of transactional IDs.
-func (e *entry) limitsTransactions() bool {
-	change := e.AccessChange
-	return change != nil && change.Quota != nil && change.Quota.TransactionalIDs != 0
-}
-
-// grantsTransactions reports whether e changes a rule with the action transaction.write. An older broker would ignore
-// such a rule when it checks that a caller holds all permissions of a role or key that the caller passes on.
-func (e *entry) grantsTransactions() bool {
-	change := e.AccessChange
-	return change != nil && change.Rule != nil && change.Rule.Action == rbac.TransactionWrite.String()
-}
+// ThisBuild describes this program. It needs a gate for every op, key and value that its oldest version lacks.
+func ThisBuild() Build { return Build{Versions: compat.Supported()} }
 
 // TestFeaturePrefix begins the names of the streams that only the newest version of NextBuild allows.
 const TestFeaturePrefix = "next-version-"

@@ -54,7 +54,7 @@ func TestProbeFormat(t *testing.T) {
 
 func TestRPCFormat(t *testing.T) {
 	request := rpcRequest{
-		FetchRecords:         &fetchRequest{1, []wal.MissingRange{{Shard: 2, From: 3, To: 4, Slot: 5}}, true},
+		FetchRecords:         &fetchRequest{1, []wal.MissingRange{{Shard: 2, From: 3, To: 4, Slot: 5}}},
 		SnapshotOfLane:       new(uint64(6)),
 		CatalogAfterRevision: new(uint64(7)),
 		RecoverLostNodes:     &[]string{"b"},

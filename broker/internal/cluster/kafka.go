@@ -120,19 +120,5 @@ func (l *LocalNode) CatalogQuorum() Quorum {
 	return q
 }
 
-// MayForwardKafkaBatches reports whether every reachable node accepts forwarded batches of Kafka producers. It does not
-// block.
-func (l *LocalNode) MayForwardKafkaBatches() bool {
-	n := l.member()
-	return n != nil && n.mayForwardKafka.Load()
-}
-
-func (n *Node) updateKafkaForwardingLocked() {
-	isAccepted := true
-	for _, p := range n.peers {
-		if n.isReachable(p) && !p.status.AcceptsKafkaBatches {
-			isAccepted = false
-		}
-	}
-	n.mayForwardKafka.Store(isAccepted)
-}
+// MayForwardKafkaBatches reports whether another node can become the leader of a shard. It does not block.
+func (l *LocalNode) MayForwardKafkaBatches() bool { return l.member() != nil }

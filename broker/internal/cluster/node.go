@@ -65,7 +65,7 @@ type Config struct {
 	// RepairBytesPerSec returns the rate limit for fetching missing records. It must be positive.
 	RepairBytesPerSec func() int64
 	// Work returns the CPU time of the process, and the bytes that it has sent and received. It must not block. If
-	// it is nil, the node takes no part in the probes, like an earlier build.
+	// it is nil, the node takes no part in the probes.
 	Work func() (cpuTime time.Duration, networkBytes uint64)
 	// Rejoin marks all local replicas as lost. It is for a disk that was restored from an old image.
 	Rejoin bool
@@ -110,14 +110,13 @@ type Node struct {
 	clockDiffersSince time.Duration  // owned by the reconcile worker; 0 while checkClock finds no fault
 	readLags          readLags
 
-	electionsWon    atomic.Uint64            // see EmitMetrics
-	stopping        atomic.Bool              // TransferLeadership was called
-	removed         atomic.Bool              // a peer has reported that this node was removed
-	outdated        atomic.Bool              // see IsOutdated
-	clientAddrs     atomic.Pointer[[]string] // see SetClientAddrs
-	kafkaAddr       atomic.Pointer[string]   // see SetKafkaAddr
-	mayForwardKafka atomic.Bool              // see MayForwardKafkaBatches
-	gossip          atomic.Pointer[[]byte]   // see ExchangeGossip
+	electionsWon atomic.Uint64            // see EmitMetrics
+	stopping     atomic.Bool              // TransferLeadership was called
+	removed      atomic.Bool              // a peer has reported that this node was removed
+	outdated     atomic.Bool              // see IsOutdated
+	clientAddrs  atomic.Pointer[[]string] // see SetClientAddrs
+	kafkaAddr    atomic.Pointer[string]   // see SetKafkaAddr
+	gossip       atomic.Pointer[[]byte]   // see ExchangeGossip
 
 	mu                sync.Mutex               // also guards the contents of table
 	peers             map[NodeID]*peerState    // includes the local node

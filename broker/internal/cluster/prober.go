@@ -69,7 +69,7 @@ func (p *prober) verdictOn(id NodeID) verdict {
 	return verdict{}
 }
 
-// probingNodes returns the sorted IDs of the reachable nodes whose builds take part in the probes.
+// probingNodes returns the sorted IDs of the reachable nodes that take part in the probes.
 func probingNodes(v *placement.View) (ids []NodeID) {
 	for id, status := range v.NodeStatuses {
 		if status.AcceptsProbes {

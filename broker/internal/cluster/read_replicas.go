@@ -84,7 +84,6 @@ func (lags readLags) isCurrent(n *Node, v *placement.View, lane *placement.Lane,
 		}
 		return isReached
 	}
-	// A leader that does not report ServesReads has an older build, and does not limit the commit index.
 	// A recovery can lower the index, so a new term always replaces the positions.
 	leader := v.Leader(lane)
 	if leader.ID != 0 && !leader.ServesReads {

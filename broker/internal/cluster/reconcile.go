@@ -228,7 +228,7 @@ func (n *Node) buildOwnStatus(v *placement.View, clock clockCheckResult) *placem
 		MinVersion: supported.Min, MaxVersion: supported.Max,
 		RequiredVersion: v.RequiredVersion, ActiveVersion: v.ActiveVersion,
 		CatalogRevision: v.NextRevision - 1, Addr: n.Addr,
-		Zone: n.Zone, Cores: len(n.Hosts), ClockTrusted: clock.trusted, AcceptsKafkaBatches: true,
+		Zone: n.Zone, Cores: len(n.Hosts), ClockTrusted: clock.trusted,
 		KafkaAddr:   *cmp.Or(n.kafkaAddr.Load(), new("")),
 		ClientAddrs: *cmp.Or(n.clientAddrs.Load(), new([]string)), Replicas: map[uint64]placement.ReplicaStatus{},
 		DiskPressurePercent: int(n.replicas.diskPressure.Load()),
@@ -502,7 +502,6 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Decoder) error {
 	p.lastHeartbeatAt = n.Elapsed()
 	n.observeCatalogLeader(p.status)
 	if status != nil {
-		n.updateKafkaForwardingLocked()
 	}
 	p.announcedShutdown = p.status.CannotLeadReason == ReasonStopping
 	if len(p.status.ClientAddrs) > 0 {

@@ -321,7 +321,7 @@ func (r *repairer) markUnrecoverable(lane *placement.Lane, generation, localInde
 // FetchSnapshot requests the snapshot of a lane from the lane's leader. It also returns a function
 // that fetches the records listed in the snapshot from that leader. A lane that was removed has an
 // empty snapshot and no such function. With confirmLeader, the snapshot includes every write that was acknowledged
-// before the call, unless the leader runs a release without compat.Transactions.
+// before the call.
 func (n *Node) FetchSnapshot(ctx context.Context, id uint64, confirmLeader bool) (*wal.Snapshot, RangeFetcher, error) {
 	v := n.View()
 	if v.Lane(id) == nil {

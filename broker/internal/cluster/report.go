@@ -262,7 +262,7 @@ func (n *Node) EndpointFor(r route.Leader) Endpoint {
 }
 
 // ClientEndpoints returns the endpoints that clients should dial, starting with those of the local node. It omits a
-// degraded peer that leads no lane. The local node stays, because earlier clients learn its name from the first entry.
+// degraded peer that leads no lane. The local node stays, because clients can learn its name from the first entry.
 func (n *Node) ClientEndpoints() (all []Endpoint) {
 	for _, node := range n.Catalog.Layout().NodesInState(placement.Joining, placement.Active) {
 		if node.ID != n.Self && n.prober.verdictOn(node.ID).isRelieved {

@@ -77,9 +77,6 @@ func (r *rpcRequest) channel() int {
 type fetchRequest struct {
 	Lane   uint64             `json:"lane"`
 	Ranges []wal.MissingRange `json:"ranges"`
-	// PauseRewrites keeps the peer from rewriting the lane's changelogs while the backup of an earlier release reads
-	// it.
-	PauseRewrites bool `json:"pause_compaction,omitempty"`
 }
 
 // An rpcEndpoint sends and serves the RPCs of a node, and tracks those in flight.
@@ -255,9 +252,6 @@ func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) (result any, payloa
 	switch {
 	case r.FetchRecords != nil:
 		log := laneLog(n.Catalog, r.FetchRecords.Lane)
-		if r.FetchRecords.PauseRewrites {
-			log.PauseRewritesOffCore()
-		}
 		from := log.AppliedIndexOffCore()
 		payload, err = log.FetchOffCore(r.FetchRecords.Ranges)
 		result = [2]uint64{from, log.AppliedIndexOffCore()}

@@ -8,9 +8,6 @@ import (
 	"sync"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
-
-	"felix/core/compat"
-	"felix/netio"
 )
 
 // A handler executes a request whose header has been read. It runs on the connection's reader, and may block
@@ -62,8 +59,7 @@ func init() {
 	offer(kmsg.Produce, 0, 12, direct(produceOf, (*produceAPI).produce))
 	offer(kmsg.InitProducerID, 0, 5, ordinary(produceOf, (*produceAPI).initProducerID))
 
-	// Transactions. They are also offered before their cluster version, because clients cache this table.
-	// Only brokers send later versions of AddPartitionsToTxn.
+	// Transactions. Only brokers send later versions of AddPartitionsToTxn.
 	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary(transactionsOf, (*transactionAPI).addPartitionsToTxn))
 	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary(transactionsOf, (*transactionAPI).addOffsetsToTxn))
 	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary(groupsOf, (*groupAPI).txnOffsetCommit))
@@ -112,7 +108,7 @@ func init() {
 	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).heartbeat))
 	offerExpensive(kmsg.ConsumerGroupDescribe, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).describe))
 
-	// Share groups. Like transactions, they are also offered before their cluster version.
+	// Share groups
 	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).heartbeat))
 	offerExpensive(kmsg.ShareGroupDescribe, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).describe))
 	offer(kmsg.ShareFetch, 1, 2, direct(shareFetchOf, (*shareFetchAPI).shareFetch))
@@ -173,28 +169,15 @@ func direct[Family any](familyOf func(*conn) *Family, execute func(*Family, cont
 	return func(c *conn, ctx context.Context, r *request) error { return execute(familyOf(c), ctx, r) }
 }
 
-// A versionAPI serves ApiVersions, and checks whether the cluster version allows a feature.
-type versionAPI struct {
-	client  *client
-	version func() compat.State
+// A versionAPI serves ApiVersions.
+type versionAPI struct{}
 
-	// A request waits for the current cluster version at most once, with the result versionErr.
-	hasAwaitedVersion bool
-	versionErr        error
-}
-
-func (a *versionAPI) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.ApiVersionsResponse, error) {
+func (*versionAPI) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.ApiVersionsResponse, error) {
 	response := kmsg.NewPtrApiVersionsResponse()
 	response.ApiKeys = offeredAPIs()
-	announceFeature(response, "group.version", 1) // enables the consumer protocol
-	// This feature enables KIP-890. A client that has read the response before the finalization uses the older
-	// protocol, which stays available.
-	if a.version().Allow(compat.Transactions) == nil {
-		announceFeature(response, "transaction.version", 2)
-	}
-	if a.version().Allow(compat.ShareGroups) == nil {
-		announceFeature(response, "share.version", 1)
-	}
+	announceFeature(response, "group.version", 1)       // enables the consumer protocol
+	announceFeature(response, "transaction.version", 2) // enables KIP-890
+	announceFeature(response, "share.version", 1)
 	return response, nil
 }
 
@@ -216,29 +199,6 @@ func announceFeature(response *kmsg.ApiVersionsResponse, name string, level int1
 	response.FinalizedFeatures = append(response.FinalizedFeatures,
 		kmsg.ApiVersionsResponseFinalizedFeature{Name: name, MinVersionLevel: level, MaxVersionLevel: level})
 }
-
-// checkFeatureActive returns a *compat.FeatureError until the cluster version allows a feature. Clients do not retry
-// that error, so it first waits for the catalog. If that fails, it returns errUnavailable.
-func (a *versionAPI) checkFeatureActive(feature compat.Feature, errUnavailable error) error {
-	if a.version().Allow(feature) == nil {
-		return nil
-	}
-	if !a.hasAwaitedVersion {
-		a.hasAwaitedVersion = true
-		a.versionErr = a.client.session.AwaitCatalog()
-	}
-	if a.versionErr != nil {
-		return errUnavailable
-	}
-	err := a.version().Allow(feature)
-	if err != nil {
-		a.client.socket.warn(netio.LogUpgradeRequired, "%v", err) // most responses have no field for the text
-	}
-	return err
-}
-
-// endRequest lets the next request wait for the cluster version again.
-func (a *versionAPI) endRequest() { a.hasAwaitedVersion, a.versionErr = false, nil }
 
 func (a *api) versions() kmsg.ApiVersionsResponseApiKey {
 	return kmsg.ApiVersionsResponseApiKey{ApiKey: int16(a.key), MinVersion: a.minVersion, MaxVersion: a.maxVersion}

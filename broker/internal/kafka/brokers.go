@@ -9,13 +9,11 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
-	"felix/core/compat"
 )
 
 // A topology presents the nodes to Kafka clients, with their IDs as the broker IDs. It is safe for concurrent use.
 type topology struct {
 	node    *cluster.LocalNode
-	version func() compat.State
 }
 
 // leaderOf returns the ID of the broker that leads a shard, or 0, and the partition's current leader epoch. It does not
@@ -24,9 +22,7 @@ func (t *topology) leaderOf(sh *shard.Shard) (id, epoch int32) {
 	sh = sh.Current()
 	epoch = groups.HistoryEpoch(sh.Stream())
 	leader, _ := sh.Route()
-	if t.version().Active >= compat.LeaderHints.Since {
-		epoch = int32(min(uint64(epoch)+sh.EpochsSinceCreation(leader.Term), math.MaxInt32))
-	}
+	epoch = int32(min(uint64(epoch)+sh.EpochsSinceCreation(leader.Term), math.MaxInt32))
 	return int32(leader.Node), epoch
 }
 

@@ -134,7 +134,6 @@ func (c *conn) serveRequest() error {
 	}
 	err := r.api.handle(c, c.socket.ctx, r)
 	c.resources.release()
-	c.apis.versions.endRequest()
 	c.socket.handlerStart.Store(0)
 	if err != nil {
 		return err

@@ -138,7 +138,7 @@
 // # Leader changes
 //
 // NOT_LEADER_OR_FOLLOWER names the new leader (KIP-951). Clients follow such a hint only if the leader epoch has
-// increased. Since compat.LeaderHints, the current epoch of a partition is therefore the epoch of its history plus
+// increased. The current epoch of a partition is therefore the epoch of its history plus
 // Shard.EpochsSinceCreation. Records and offsets keep the epoch of the history. Clients mix up the two, so every
 // request accepts any epoch from that of the history to the current one. The catalog starts a recreated, restored or
 // recovered topic above the current epochs of its predecessor, so these ranges do not overlap.

@@ -25,7 +25,6 @@ type apiFamilies struct {
 func (f *apiFamilies) init(c *conn) {
 	s, config := c.server, &c.server.config
 	socket, client, resources := &c.socket, &c.client, &c.resources
-	f.versions = versionAPI{client: client, version: config.Version}
 	f.auth = authenticator{
 		socket: socket, client: client, request: &c.request, service: s.service, config: config,
 		authFailures: &s.authFailures,
@@ -42,7 +41,7 @@ func (f *apiFamilies) init(c *conn) {
 		lastExpansion: initialExpansion,
 	}
 	f.transactions = transactionAPI{
-		socket: socket, client: client, resources: resources, versions: &f.versions,
+		socket: socket, client: client, resources: resources,
 		coordinator: config.Transactions, now: config.Now,
 	}
 	f.fetch = fetchAPI{socket: socket, client: client, topology: &s.topology}
@@ -65,7 +64,7 @@ func (f *apiFamilies) init(c *conn) {
 		regexMatches: s.regexMatches,
 	}
 	f.shareGroups = shareGroupAPI{
-		socket: socket, client: client, resources: resources, versions: &f.versions, service: s.service,
+		socket: socket, client: client, resources: resources, service: s.service,
 		coordinator: config.Groups, now: config.Now,
 	}
 	f.shareFetch = shareFetchAPI{

@@ -13,7 +13,6 @@ import (
 	"felix/broker/internal/kafka/groups/consumer"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
-	"felix/core/compat"
 	"felix/wal/record"
 )
 
@@ -174,9 +173,6 @@ func groupErrorCode(err error) int16 {
 	}
 	if rejection, ok := errors.AsType[*adminError](err); ok {
 		return rejection.code
-	}
-	if _, isGated := errors.AsType[*compat.FeatureError](err); isGated {
-		return codeUnsupportedVersion
 	}
 	for _, known := range groupErrorCodes {
 		if errors.Is(err, known.err) {

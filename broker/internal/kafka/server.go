@@ -20,7 +20,6 @@ import (
 	"felix/broker/internal/shard/route"
 	"felix/broker/internal/transaction/coordinator"
 	"felix/core"
-	"felix/core/compat"
 	"felix/netio"
 	"felix/netio/flow"
 )
@@ -41,8 +40,6 @@ type Config struct {
 	Catalog *catalog.Catalog
 	// Disk returns the free space and the size of the file system that holds the data directory. It may block.
 	Disk func() (freeBytes, totalBytes int64, err error)
-	// Version returns the cluster version without blocking.
-	Version func() compat.State
 	// Now returns the time of day.
 	Now func() time.Time
 	// Listener accepts and limits the connections. It must not have been started. Starting and closing it
@@ -90,7 +87,7 @@ type Server struct {
 // Listen binds the port. The caller must then call Config.Node.SetKafkaAddr, start Config.Listener and call Run.
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
-	s.topology = topology{node: config.Node, version: config.Version}
+	s.topology = topology{node: config.Node}
 	s.conversionOverdraft = fair.NewSemaphore(fair.Limits{Slots: 1})
 	s.expensiveRequests = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests})
 	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})

@@ -14,7 +14,6 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
-	"felix/core/compat"
 	"felix/netio"
 	"felix/wal/record"
 )
@@ -29,7 +28,6 @@ type shareGroupAPI struct {
 	socket      *socket
 	client      *client
 	resources   *requestResources
-	versions    *versionAPI
 	service     *service.Service
 	coordinator *groups.Coordinator
 	now         func() time.Time
@@ -44,7 +42,7 @@ func (a *shareGroupAPI) shareGroupCaller(name string, actions rbac.Action) (grou
 	if err := record.CheckName("group", name); err != nil {
 		return caller, adminErrorf(codeInvalidGroupID, "a share group is a work queue of felix: %v", err)
 	}
-	return caller, a.versions.checkFeatureActive(compat.ShareGroups, groups.ErrUnavailable)
+	return caller, nil
 }
 
 // checkShareTopic returns an error unless share groups can consume the stream.

@@ -26,7 +26,7 @@ import (
 // Tools compare the values that they read with those that they wrote. Where validation or a field changes the text, as
 // with retention.ms=500, TopicConfig also gets the line "written.retention.ms=1000;500". It holds the resulting value and
 // the escaped text, and applies only while the setting still has that value. Native changes therefore need not remove
-// the line, and it needs no cluster version: an older broker ignores it, and can at worst drop it.
+// the line.
 
 // The topic settings that felix acts on.
 const (

@@ -17,7 +17,6 @@ import (
 	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
-	"felix/core/compat"
 )
 
 // This file has the permissions and error codes of transactions, and a producer's requests to its coordinator.
@@ -42,7 +41,6 @@ type transactionAPI struct {
 	socket      *socket
 	client      *client
 	resources   *requestResources
-	versions    *versionAPI
 	coordinator *coordinator.Coordinator
 	now         func() time.Time
 }
@@ -55,15 +53,12 @@ func transactionRequirement(actions, acl rbac.Action) rbac.Requirement {
 	return rbac.Requirement{Actions: actions, ObjectKind: "transaction", AnyActionSuffices: true, KafkaAction: acl}
 }
 
-// transactionKey returns the key of a transactional ID for which the client has any of actions. It checks the cluster
-// version first, because the permission cannot be granted earlier. transactionCode converts its errors.
+// transactionKey returns the key of a transactional ID for which the client has any of actions.
+// transactionCode converts its errors.
 func (a *transactionAPI) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
 	key := a.keyOf(id)
 	if id == "" || len(id) > txn.MaxNameBytes || !utf8.ValidString(id) {
 		return key, coordinator.ErrInvalidName
-	}
-	if err := a.versions.checkFeatureActive(compat.Transactions, txn.ErrUnavailable); err != nil {
-		return key, err
 	}
 	acl := rbac.KafkaTransactionWrite
 	if actions == rbac.ViewTransactionActions {
@@ -111,8 +106,6 @@ func transactionCode(err error, req kmsg.Request) int16 {
 		return codeInvalidTransactionTimeout
 	case errors.Is(err, txn.ErrQuotaReached), errors.Is(err, txn.ErrInMemory):
 		return codePolicyViolation
-	case errors.As(err, new(*compat.FeatureError)):
-		return codeUnsupportedVersion
 	case errorCode(err) == codeTopicAuthorizationFailed:
 		return codeTransactionalIDAuthorizationFailed
 	case isTransient(err):

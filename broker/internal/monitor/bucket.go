@@ -51,7 +51,7 @@ func (s BucketStatus) healthReport() health.Bucket {
 		}
 	default:
 		b.NotOwned = s.Reason
-		b.IsPlanned = s.State == bucket.StateRestored || s.State == bucket.StateNotFinalized
+		b.IsPlanned = s.State == bucket.StateRestored
 	}
 	if b.BackupCorruption == "" && s.Backup.RepairedCorruption != "" {
 		b.BackupCorruption = s.Backup.RepairedCorruption + "; a new base has replaced it, so only earlier points are affected"

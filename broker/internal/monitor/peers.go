@@ -15,7 +15,6 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/service"
-	"felix/core/compat"
 	"felix/netio/sockets"
 	"felix/replicate/placement"
 )
@@ -160,9 +159,6 @@ func (m *Monitor) Trend(ctx context.Context, q health.TrendQuery) ([]health.Tren
 	points, n := m.trends.Query(q), m.config.Node
 	if len(n.Layout().Nodes) == 1 {
 		return points, nil
-	}
-	if err := m.config.Catalog.Version().Allow(compat.RemoteTrends); err != nil {
-		return nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
 	defer cancel()

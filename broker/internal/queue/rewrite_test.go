@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/shard/changelog"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
+	"felix/fanout"
 	"felix/wal"
 	"felix/wal/faultfs"
 	"felix/wal/record"
@@ -267,6 +268,11 @@ func TestOverwrittenValuesFreeFullDisk(t *testing.T) {
 	shardtest.Check(t, "value", string(f.get(s, "kept").Result), "kept")
 }
 
+// An idleWatcher reads no events.
+type idleWatcher struct{ cache.EventEncoder }
+
+func (idleWatcher) OnWatching(*core.Loop, error) {}
+
 func TestForcedRewrite(t *testing.T) {
 	f := newPurgeFixture(t, 64<<20)
 	s := f.cache("c")
@@ -275,9 +281,14 @@ func TestForcedRewrite(t *testing.T) {
 	shardtest.Check(t, "error", s.Host().RewriteChangelogsOffCore(t.Context()), nil)
 	shardtest.Check(t, "the old value is present", f.changelogHolds(s, "SECRET"), false)
 
-	// A shutdown ends a rewrite that waits for a backup.
+	// A shutdown ends a rewrite that waits for a watch, which has not read its initial value from the log.
 	f.put(s, "k", "newer", 0)
-	s.Lane().Log().PauseRewritesOffCore()
+	f.restart(true)
+	s = f.cache("c")
+	watch := &cache.Watch{
+		Queue: new(fanout.Subscription), Key: "k", SendCurrentValues: true, Encoder: idleWatcher{}, Done: idleWatcher{},
+	}
+	f.On(s, func(l *core.Loop) { cache.StartWatch(l, s, watch) })
 	result := make(chan error)
 	go func() { result <- s.Host().RewriteChangelogsOffCore(t.Context()) }()
 	f.Eventually(s, "the rewrite starts", func(*core.Loop) bool { return s.Changelog().Stats().IsRewriting })

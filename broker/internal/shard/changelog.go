@@ -70,8 +70,7 @@ func (s changelogOwner) IsSteppingDown() bool { return s.Lane().Role() == lane.S
 
 // RewriteChangelogsOffCore rewrites every changelog of this host that the broker leads and that
 // holds deleted or overwritten data, or much other garbage. It returns when the trims are durable,
-// after which wal.Lane.DefragmentOffCore can remove the data from the disk. It waits while a backup
-// pauses rewrites.
+// after which wal.Lane.DefragmentOffCore can remove the data from the disk.
 //
 // If a changelog cannot be rewritten, for example after a loss of leadership or on a full disk, the
 // others are still rewritten and the first error is returned. If ctx ends first, it returns

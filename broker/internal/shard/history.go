@@ -16,7 +16,7 @@ import (
 // This file lets package compaction replace the start of the live log with a history; see package history.
 
 // ErrHistoryPaused is returned by a HistoryWriter while the shard's logs must keep their data.
-var ErrHistoryPaused = errors.New("a backup or a move is copying the shard")
+var ErrHistoryPaused = errors.New("a move is copying the shard")
 
 // ErrHistoryTrimmed is returned for a directory whose offsets a trim has deleted.
 var ErrHistoryTrimmed = errors.New("the records were trimmed during their compaction or upload")
@@ -89,16 +89,11 @@ func (w *HistoryWriter) write(ctx context.Context, step func(*core.Loop, *lane.W
 		switch {
 		case log.isTiered:
 			return ErrMixedHistory
-		case log.isBeingCopied():
+		case w.Shard.Move.isRunning():
 			return ErrHistoryPaused
 		}
 		return step(l, write)
 	})
-}
-
-// isBeingCopied reports whether a backup, a repair or a move is reading the shard's logs.
-func (log *DurableLog) isBeingCopied() bool {
-	return log.lane.Log().RewritesPaused() || log.shard.Move.isRunning()
 }
 
 // checkPeriod returns an error unless the shard is still served in the given ServingPeriod.

@@ -87,6 +87,8 @@ type Host struct {
 	// IsRetentionPaused stops the retention and the compaction by key of durable shards, and the expiry of Kafka offsets.
 	// The catalog sets it.
 	IsRetentionPaused atomic.Bool
+	// KeepsObsoleteCopies postpones the deletion of the copies that moves leave behind. Only tests set it.
+	KeepsObsoleteCopies atomic.Bool
 	// WasRestored is set if the data comes from a backup, and so may have times from other machines. The catalog
 	// sets it.
 	WasRestored atomic.Bool

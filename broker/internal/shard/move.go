@@ -235,9 +235,9 @@ func (ln *Lane) discardCopy(l *core.Loop, c obsoleteCopy) {
 	}
 }
 
-// deleteObsoleteCopies writes the scheduled deletions, unless a backup or a repair is reading the lane.
+// deleteObsoleteCopies writes the scheduled deletions.
 func (ln *Lane) deleteObsoleteCopies(l *core.Loop) {
-	if ln.Log().RewritesPaused() || l.Now() < ln.retryDeletionsAt {
+	if l.Now() < ln.retryDeletionsAt || ln.host.KeepsObsoleteCopies.Load() {
 		ln.host.ScheduleRetry(l)
 		return
 	}

@@ -75,7 +75,7 @@ func (w TierWriter) check() error {
 		return err
 	case w.Shard.log.hasCleanedLog || w.Shard.HistoryEnd() > 0:
 		return ErrMixedHistory
-	case !w.IsUrgent && w.Shard.log.isBeingCopied():
+	case !w.IsUrgent && w.Shard.Move.isRunning():
 		return ErrHistoryPaused
 	}
 	return nil

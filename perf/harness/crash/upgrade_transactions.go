@@ -41,7 +41,7 @@ func (g *transactionGate) isOpen(i int) bool {
 	}
 	_, err := k.Nodes[i].REST.Do(k.ctx, http.MethodGet, "/v1/cluster/upgrade", nil, &status)
 	k.must(err)
-	return status.Active >= compat.Transactions.Since
+	return status.Active >= 15
 }
 
 // check tries transactions through broker i. Each transaction writes one value to all shards.

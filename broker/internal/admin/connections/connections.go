@@ -7,7 +7,7 @@
 //
 // # Formats
 //
-// Method is part of the peer protocol since compat.RemoteConnections.
+// Method is part of the peer protocol.
 //
 // # Limits
 //
@@ -26,7 +26,6 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
 	"felix/broker/rbac"
-	"felix/core/compat"
 )
 
 // MaxPageSize is the largest Query.Limit.
@@ -120,11 +119,7 @@ func (d *Directory) queryAll(ctx context.Context, q Query) (all Result, missing 
 			continue
 		}
 		calls.Go(func() {
-			var result Result
-			err := d.Catalog.Version().Allow(compat.RemoteConnections)
-			if err == nil {
-				result, err = Method.Call(ctx, d.Node, node.ID, q)
-			}
+			result, err := Method.Call(ctx, d.Node, node.ID, q)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {

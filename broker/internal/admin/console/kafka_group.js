@@ -27,8 +27,8 @@ import {
   visibleRows,
 } from './ui.js'
 
-// fetchOneTopic describes the group on the stream in the URL only, without owners. This route also works before
-// cluster version 17, and for a group with a very long ID.
+// fetchOneTopic describes the group on the stream in the URL only, without owners. This route also works
+// for a group with a very long ID.
 async function fetchOneTopic(page, reason) {
   const {kafka_state: state, members = 0, lag, lost, shards = []} = await fetchJSON(groupPath(page))
   const topic = parseName(page.params.stream).stream

@@ -30,11 +30,10 @@ func TestPeerFormat(t *testing.T) {
 	}
 	golden.JSON(t, "testdata/query.json", map[string]Request{Method.Name: {
 		ID: 13, Poll: true, Prepare: &stepRequest{id, testTimeline, chain, chain.Lost}, Pin: &id, Upload: &id, Release: &id,
-		Histories: &historyRequest{Lane: 1, Streams: []uint64{14}, PauseRewrites: true},
-		Point:     &pointRequest{Verify: true, Base: true}, Report: &r, IsDraining: true,
+		Point: &pointRequest{Verify: true, Base: true}, Report: &r, IsDraining: true,
 	}})
 	golden.JSON(t, "testdata/response.json", Response{
-		IsRunning: true, Error: "e", IsTemporary: true, Corruption: "c", Revisions: 15, Report: r, IsDraining: true,
+		IsRunning: true, Error: "e", IsTemporary: true, Corruption: "c", Report: r, IsDraining: true,
 		Step: stepResult{Chain: chain, IsComplete: true, Index: 16, LiveBytes: 17},
 	})
 }

@@ -23,7 +23,6 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
-	"felix/core/compat"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -99,7 +98,6 @@ func (f *fixture) openBroker() {
 		}
 		group.Close()
 	})
-	f.must(f.names.FinalizeStandalone(f.ctx, compat.Supported().Max))
 	f.must(f.names.Lanes.Set(f.ctx, lanes))
 	config := model.StreamConfig{Tenant: "t", Namespace: "n", Name: "orders", Durable: true, Shards: 2}
 	f.must(f.names.CreateStreamWithParents(f.ctx, config))

@@ -9,7 +9,6 @@ import (
 
 	"felix/broker/internal/backup"
 	"felix/broker/internal/backup/cut"
-	"felix/core/compat"
 )
 
 // This file lets a round continue without some of its lanes; see "Incomplete points" in the package documentation.
@@ -21,7 +20,7 @@ const omitLanesAfter = 3 * time.Second
 // points. The rounds between them only try for a complete point, which costs no request while a lane has no leader.
 func (c *controller) mayOmitLanes() bool {
 	now := c.config.Elapsed()
-	if now-c.failingSince < omitLanesAfter || c.config.Catalog.Version().Allow(compat.IncompletePoints) != nil {
+	if now-c.failingSince < omitLanesAfter {
 		return false
 	}
 	c.mu.Lock()

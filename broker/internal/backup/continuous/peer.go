@@ -30,11 +30,10 @@ type Request struct {
 	// Poll waits for the result of the earlier request with the same ID.
 	Poll bool `json:"poll,omitzero"`
 
-	Prepare   *stepRequest    `json:"prepare,omitempty"`
-	Pin       *stepID         `json:"pin,omitempty"`
-	Upload    *stepID         `json:"upload,omitempty"`
-	Release   *stepID         `json:"release,omitempty"`
-	Histories *historyRequest `json:"histories,omitempty"`
+	Prepare *stepRequest `json:"prepare,omitempty"`
+	Pin     *stepID      `json:"pin,omitempty"`
+	Upload  *stepID      `json:"upload,omitempty"`
+	Release *stepID      `json:"release,omitempty"`
 
 	Point      *pointRequest `json:"point,omitempty"`
 	Report     *report       `json:"report,omitempty"`
@@ -50,7 +49,6 @@ type Response struct {
 	// Corruption is set by Prepare if the last object of the chain is missing or corrupt. The step then starts a new chain.
 	Corruption string     `json:"corruption,omitzero"`
 	Step       stepResult `json:"step,omitzero"`
-	Revisions  uint64     `json:"revisions,omitzero"`
 	Report     report     `json:"report,omitzero"`
 	IsDraining bool       `json:"is_draining,omitzero"`
 }
@@ -76,20 +74,12 @@ type stepRequest struct {
 
 type stepResult struct {
 	// Chain extends or replaces the chain of the request. It is empty if the lane has lost entries of that chain. The
-	// controller then ends the timeline, or starts a base if it is of an earlier release.
+	// controller then ends the timeline.
 	Chain backup.Chain `json:"chain"`
 	// IsComplete is set if Chain has all data of the pinned snapshot, which ends at the log entry Index.
 	IsComplete bool   `json:"complete,omitzero"`
 	Index      uint64 `json:"index"`
 	LiveBytes  int64  `json:"live_bytes"` // the size of the lane's retained data
-}
-
-// A historyRequest asks for the sum of the revisions of the streams' histories in a lane. Each change raises that sum.
-// Only the controllers of earlier builds send it, in place of a cut before compat.ConsistentCuts.
-type historyRequest struct {
-	Lane          uint64   `json:"lane"`
-	Streams       []uint64 `json:"streams"` // in ascending order
-	PauseRewrites bool     `json:"pause_compaction,omitzero"`
 }
 
 type pointRequest struct {
@@ -175,8 +165,6 @@ func (a *Archiver) execute(ctx context.Context, r Request) (response Response, e
 		response.Step, err = a.uploader.upload(ctx, *r.Upload)
 	case r.Release != nil:
 		a.uploader.release(*r.Release)
-	case r.Histories != nil:
-		response.Revisions, err = a.uploader.sumRevisions(ctx, *r.Histories)
 	case r.Point != nil:
 		response.Report, err = a.servePoint(ctx, *r.Point)
 	case r.Report != nil:

@@ -5,13 +5,10 @@ import (
 	"fmt"
 	"maps"
 	"runtime"
-	"slices"
 	"sync"
 	"time"
 
 	"felix/broker/internal/backup"
-	"felix/broker/internal/base/model"
-	"felix/broker/internal/shard/history"
 	"felix/core/silence"
 	"felix/wal"
 )
@@ -231,23 +228,6 @@ func (u *uploader) release(id stepID) {
 	if s, err := u.take(id); err == nil {
 		s.discard()
 	}
-}
-
-func (u *uploader) sumRevisions(ctx context.Context, r historyRequest) (sum uint64, err error) {
-	log, err := u.leaderLog(ctx, r.Lane)
-	if err != nil {
-		return 0, err
-	}
-	if r.PauseRewrites {
-		log.PauseRewritesOffCore()
-	}
-	for _, s := range log.SnapshotOffCore().Shards {
-		stream, _, _ := model.ParseStorageID(s.ID)
-		if _, found := slices.BinarySearch(r.Streams, stream); found {
-			sum += history.BoundsOf(s).Revision
-		}
-	}
-	return sum, nil
 }
 
 // expire releases the steps of a failed controller, and the tips of the lanes that other brokers now lead.

@@ -34,12 +34,6 @@
 //
 // After a hold, a broker rests for four times its duration, so repeated and concurrent cuts leave it most of its time.
 //
-// # Upgrades
-//
-// A cut stores nothing and needs nothing new from followers, so it works at every cluster version. Before
-// compat.ConsistentCuts, however, a leader may run a release that does not know these requests. Each response therefore
-// confirms that its request was executed, and a cut fails with the name of a broker whose response does not.
-//
 // # Limits
 //
 // A broker keeps at most maxParts holds and pins, each for Lease after its last use.

@@ -4,14 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"felix/broker/internal/cluster"
-	"felix/core/compat"
-	"felix/replicate"
 	"felix/wal"
 )
 
@@ -49,15 +45,10 @@ type Response struct {
 	Rest         time.Duration `json:"rest_nanos,omitzero"` // prepare: the time until the broker accepts a hold
 	Revision     uint64        `json:"revision,omitzero"`   // release, direct: of the catalog, if its lane is a part
 	cluster.Bulk               // snapshot, fetch
-
-	// IsExecuted is set in every response. An earlier release does not reject the unknown method, but responds with its
-	// health report, which would otherwise count as a success.
-	IsExecuted bool `json:"executed,omitzero"`
 }
 
 // Handle is the handler of Method. It blocks at most until ctx ends.
 func (s *Service) Handle(ctx context.Context, r Request) (response Response, err error) {
-	response.IsExecuted = true
 	switch r.Op {
 	case opPrepare:
 		response.Rest, err = s.prepare(r.Parts)
@@ -81,52 +72,7 @@ func (s *Service) Handle(ctx context.Context, r Request) (response Response, err
 
 // call executes a request on a node.
 func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (Response, error) {
-	response, err := Method.Call(ctx, s.config.Node, node, r)
-	if err == nil && !response.IsExecuted && s.mayHaveOldBrokers() {
-		return Response{}, &oldReleaseError{[]string{s.config.Node.Layout().NodeName(node)}}
-	}
-	return response, err
-}
-
-// mayHaveOldBrokers reports whether the cluster admits brokers that cannot take part in a cut.
-func (s *Service) mayHaveOldBrokers() bool {
-	return s.config.Catalog.Version().Allow(compat.ConsistentCuts) != nil
-}
-
-// An oldReleaseError names the leaders that cannot take part in a cut.
-type oldReleaseError struct{ names []string }
-
-func (e *oldReleaseError) Error() string {
-	return fmt.Sprintf("brokers of an earlier release lead lanes and cannot take part in a cut: %s; "+
-		"take the backup on one of these brokers, or upgrade them first", strings.Join(e.names, ", "))
-}
-
-// CheckLeaders returns an error if brokers that cannot take part in a cut lead some of the lanes or the catalog. It
-// ignores the leaders that do not respond within a second, because Take checks each response too.
-func (s *Service) CheckLeaders(ctx context.Context, lanes []uint64) error {
-	if !s.mayHaveOldBrokers() {
-		return nil
-	}
-	var parts []Part
-	for _, lane := range append(slices.Clone(lanes), replicate.CatalogLane) {
-		if part, err := s.NewPart(lane); err == nil {
-			parts = append(parts, part)
-		}
-	}
-	var names []string
-	for _, b := range s.brokersOf(parts) {
-		limited, cancel := context.WithTimeout(ctx, noticeTimeout)
-		_, err := s.call(limited, b.node, Request{Op: opPrepare}) // Without parts, the request has no effect.
-		cancel()
-		if old, ok := errors.AsType[*oldReleaseError](err); ok {
-			names = append(names, old.names...)
-		}
-	}
-	if len(names) == 0 {
-		return nil
-	}
-	slices.Sort(names)
-	return &oldReleaseError{names}
+	return Method.Call(ctx, s.config.Node, node, r)
 }
 
 // Snapshot returns a copy of the snapshot that Take has pinned for a part.

@@ -25,10 +25,4 @@
 // The step holds the roots of the directories, one list of each level, and about 8 MiB of blocks. It needs no pins,
 // because the sweeper keeps an object for backup_retention after its last use. An unreadable object fails the backup.
 // backup.Options.WithoutTiered skips the step, and the backup then refers to the objects without protecting them.
-//
-// # Upgrades
-//
-// The algorithm is the same at every cluster version. Release 0.1.0-rc.1 restores its output, because a backfill
-// ignores unlisted data too. A broker of that release cannot take part in a cut, so Send fails while such a broker
-// leads a lane. That broker can take the backup itself, for which the other brokers still serve its requests.
 package full

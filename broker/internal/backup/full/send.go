@@ -41,7 +41,6 @@ type Source struct {
 
 // Cuts has the methods of cut.Service that a backup needs.
 type Cuts interface {
-	CheckLeaders(ctx context.Context, lanes []uint64) error
 	NewPart(lane uint64) (cut.Part, error)
 	Take(ctx context.Context, parts []cut.Part, knownRevision uint64) (cut.Catalog, error)
 	Snapshot(context.Context, cut.Part) (*wal.Snapshot, error)
@@ -58,9 +57,6 @@ func (src *Source) Send(ctx context.Context, w io.Writer, o backup.Options) (err
 		}
 	}()
 	// These checks spare a copy that could not be completed.
-	if err := src.Cuts.CheckLeaders(ctx, src.LaneIDs()); err != nil {
-		return err
-	}
 	if err := src.checkPasswords(o); err != nil {
 		return err
 	}

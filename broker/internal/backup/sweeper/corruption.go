@@ -36,7 +36,7 @@ type loss struct {
 func logID(storageID uint64) uint64 { return shardID(storageID) | storageID&model.LogIDBits }
 
 // collectSuspects remembers the objects that readers have failed to read, because their reports end before the next
-// sweep. A reader's broker also stores a mark, unless it has an earlier release or the bucket is full.
+// sweep. A reader's broker also stores a mark, unless the bucket is full.
 func (s *Sweeper) collectSuspects() {
 	keys := s.config.UnreadableObjects()
 	s.mu.Lock()

@@ -11,7 +11,7 @@ import (
 )
 
 // MaxShards is the maximum number of shards of a stream. A request for all partitions of such a topic stays within
-// the limits of the Kafka listener. A stream with more than MaxNarrowShards requires compat.WideStreams.
+// the limits of the Kafka listener.
 const MaxShards = 10_000
 
 // Kind distinguishes streams of records from caches of keys and values. KindQueue is only a label

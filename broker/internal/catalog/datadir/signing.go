@@ -45,7 +45,7 @@ type secretSet struct {
 	Secrets map[uint32][]byte `json:"secrets"`
 	// RetireAt holds the retirement time of each superseded secret, in Unix seconds.
 	RetireAt map[uint32]int64 `json:"retire_at,omitempty"`
-	// DecoySecret keeps the result of Keyring.DecoySecret from the first rotation on. An older build may lose it.
+	// DecoySecret keeps the result of Keyring.DecoySecret from the first rotation on.
 	DecoySecret []byte `json:"decoy_secret,omitempty"`
 }
 

@@ -22,7 +22,7 @@ func ClusterStatus(v *placement.View, releases map[string]string) api.UpgradeSta
 			recorded := max(status.RequiredVersion, v.ActiveVersion)
 			b = reachableBroker(node.Name, releases[node.Name], status.Versions(), recorded)
 			version.Required = max(version.Required, recorded) // the local catalog may lag
-			if status.ActiveVersion != 0 && status.ActiveVersion < v.ActiveVersion {
+			if status.ActiveVersion < v.ActiveVersion {
 				version.Active = min(version.Active, status.ActiveVersion)
 				lagging = append(lagging, node.Name)
 			}

@@ -16,7 +16,6 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/internal/transaction/participant"
-	"felix/core/compat"
 	"felix/core/silence"
 	"felix/wal/record"
 )
@@ -41,7 +40,6 @@ type Result struct {
 // replication prolongs them. A request without parts only makes the outcome of its sequence number final.
 //
 // After an error with service.KindTimeout, the attempt may have committed. After any other error, it never commits.
-// The error is a *compat.FeatureError if the cluster version has no transactions.
 func (r *Request) Execute(ctx context.Context) (Result, error) {
 	ctx, cancel := silence.WithTimeout(ctx, writeTimeout, r.linkSilence())
 	defer cancel()
@@ -174,8 +172,6 @@ func notCommittedError(err error) error {
 	}
 	kind := service.KindNoLeader
 	switch {
-	case errors.As(err, new(*compat.FeatureError)):
-		return err
 	case errors.Is(err, txn.ErrQuotaReached):
 		kind = service.KindQuotaExceeded
 	case errors.Is(err, txnindex.ErrUnreadable):

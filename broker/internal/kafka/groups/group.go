@@ -18,7 +18,7 @@ type Protocol uint8
 const (
 	Classic  Protocol = 0 // a member computes the assignments
 	Consumer Protocol = 1 // the coordinator computes the assignments (KIP-848)
-	Share    Protocol = 2 // all members share all partitions (KIP-932); since compat.ShareGroups
+	Share    Protocol = 2 // all members share all partitions (KIP-932)
 )
 
 // protocols describes each Protocol.

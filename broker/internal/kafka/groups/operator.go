@@ -12,15 +12,9 @@ import (
 	"felix/broker/internal/kafka/groups/classic"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/route"
-	"felix/core/compat"
 )
 
 // This file lets any broker describe a group and reset its offsets, for the REST API.
-
-// OperatorCalls covers the peer messages of Inspect and Reset.
-var OperatorCalls = compat.Feature{
-	Name: "describing and resetting Kafka groups over REST", Since: compat.WithKafkaMigration,
-}
 
 // ErrMoved rejects a reset whose expected offsets are outdated.
 var ErrMoved = errcode.ErrGroupMoved
@@ -128,9 +122,6 @@ func (q *operatorRequest) caller() Caller {
 func (c *Coordinator) callCoordinator(
 	ctx context.Context, m *operatorMethod, key Key, q operatorRequest,
 ) (Overview, error) {
-	if err := c.config.Catalog.Version().Allow(OperatorCalls); err != nil {
-		return Overview{}, err
-	}
 	if !c.HasStorage() || len(key.Name) > MaxNameBytes {
 		return Overview{}, ErrNotFound
 	}
@@ -147,15 +138,14 @@ func (c *Coordinator) callCoordinator(
 }
 
 // Inspect describes a group that any broker coordinates. It blocks until a quorum has confirmed the coordinator. The
-// caller must authorize each topic of the result. Rejections are a *compat.FeatureError, and ErrNotFound, which
-// also applies to a share group.
+// caller must authorize each topic of the result. It returns ErrNotFound for a share group.
 func (c *Coordinator) Inspect(ctx context.Context, key Key) (Overview, error) {
 	return c.callCoordinator(ctx, &inspectCall, key, operatorRequest{})
 }
 
 // Reset replaces offsets of a group that any broker coordinates, and waits until they are committed. The caller must be
 // authorized for the stream, and name each partition at most once. Reset changes nothing if it returns
-// ErrNotEmpty, ErrMoved, ErrQuotaReached, ErrWriteRate or a *compat.FeatureError. The same holds for ErrNotFound, which
+// ErrNotEmpty, ErrMoved, ErrQuotaReached or ErrWriteRate. The same holds for ErrNotFound, which
 // it also returns if the group has no offset for the stream.
 func (c *Coordinator) Reset(ctx context.Context, key Key, stream *shard.Stream, resets []OffsetReset) error {
 	q := operatorRequest{Topic: stream.Config.Name, StreamID: stream.ID, Resets: resets}

@@ -16,7 +16,7 @@ import (
 	"felix/broker/internal/shard/route"
 )
 
-// This file connects package share to the coordinator. Callers must check compat.ShareGroups first.
+// This file connects package share to the coordinator.
 
 // A subgroup is either a share group or a group of the other protocols.
 var (

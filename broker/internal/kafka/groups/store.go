@@ -29,7 +29,7 @@ const (
 	entryHeader     = 0
 	entryMembership = 1
 	entryOffset     = 2
-	entryPending    = 3 // since compat.Transactions
+	entryPending    = 3
 )
 
 func (k Key) appendPrefix(dst []byte) []byte {

@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"felix/broker/internal/objstore"
-	"felix/core/compat"
 	"felix/core/pace"
 )
 
@@ -28,7 +27,6 @@ const (
 
 // Catalog is the part of catalog.Catalog that a Bucket uses.
 type Catalog interface {
-	Version() compat.State
 	RequireQuorum(ctx context.Context) error
 }
 
@@ -122,7 +120,7 @@ func (b *Bucket) ownershipLocked() Status {
 	}
 	r := b.Record()
 	s := Status{Location: b.location, Timeline: r.Timeline, RestoredFrom: r.RestoredFrom}
-	s.State, s.Reason = evaluate(b.catalog.Version(), r, b.location, b.seen, b.cfg.Elapsed())
+	s.State, s.Reason = evaluate(r, b.location, b.seen, b.cfg.Elapsed())
 	return s
 }
 
@@ -160,9 +158,6 @@ func (b *Bucket) Run(ctx context.Context) {
 // Confirm is like Writable, but lists the claims first, and fails if the store does not respond. It also claims a free
 // prefix if that is due.
 func (b *Bucket) Confirm(ctx context.Context) (Timeline, error) {
-	if err := b.catalog.Version().Allow(compat.ObjectStorage); err != nil {
-		return Timeline{}, fmt.Errorf("%w: %w", ErrNotOwner, err)
-	}
 	if err := b.refresh(ctx); err != nil {
 		return Timeline{}, fmt.Errorf("%w: %w", ErrUnconfirmed, err)
 	}
@@ -261,21 +256,11 @@ func (b *Bucket) observe(l *listing, err error) {
 }
 
 // Check tests all four operations. It fails without writing if the cluster neither owns the prefix nor can claim it.
-// It also works before the finalization of an upgrade.
 func (b *Bucket) Check(ctx context.Context) error {
-	if b.catalog.Version().Allow(compat.ObjectStorage) == nil {
-		if err := b.refresh(ctx); err != nil {
-			return err
-		}
+	if err := b.refresh(ctx); err != nil {
+		return err
 	}
 	s, _ := b.ownership()
-	if s.State == StateNotFinalized {
-		l, err := b.list(ctx)
-		if err != nil {
-			return err
-		}
-		s.State, s.Reason = l.evaluate(b.location)
-	}
 	if s.State != StateOwner && s.State != StateUnclaimed && s.State != StateConfirming {
 		return s.err()
 	}
@@ -332,9 +317,6 @@ func (b *Bucket) Release(ctx context.Context) error {
 // prepareCommand brings the catalog and the state up to date.
 func (b *Bucket) prepareCommand(ctx context.Context) error {
 	if err := b.catalog.RequireQuorum(ctx); err != nil {
-		return err
-	}
-	if err := b.catalog.Version().Allow(compat.ObjectStorage); err != nil {
 		return err
 	}
 	return b.refresh(ctx)

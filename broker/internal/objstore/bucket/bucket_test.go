@@ -12,7 +12,6 @@ import (
 
 	"felix/broker/internal/objstore/dirstore"
 	"felix/broker/internal/objstore/storetest"
-	"felix/core/compat"
 )
 
 // A fakeCatalog is the catalog of a standalone broker.
@@ -23,7 +22,6 @@ type fakeCatalog struct {
 	failingSwap int // counted from 1
 }
 
-func (c *fakeCatalog) Version() compat.State               { return compat.Finalized(compat.ObjectStorage.Since) }
 func (c *fakeCatalog) Changed() <-chan struct{}            { return nil }
 func (c *fakeCatalog) MayClaim() bool                      { return true }
 func (c *fakeCatalog) RequireQuorum(context.Context) error { return nil }

@@ -1,5 +1,5 @@
 // Package bucket defines how a cluster uses an object store: the keys of its objects, and the ownership of its prefix.
-// This comment also gives the design that the following packages share. All of it requires compat.ObjectStorage.
+// This comment also gives the design that the following packages share.
 //
 //	objstore            put, get, list and delete on S3, Azure Blob Storage or a directory
 //	objstore/tier       the objects and the directory of a tiered shard
@@ -21,7 +21,7 @@
 //	data/TIMELINE/lanes/LANE/RUN/NUMBER         backup frames
 //	data/TIMELINE/tier/STREAM/SHARD/RANDOM      records of a tiered shard, or a page of its directory
 //	data/TIMELINE/garbage/RANDOM                tiered objects that only older restore points can refer to
-//	data/TIMELINE/corrupt/STREAM/SHARD/RANDOM   reports a tiered object as corrupt; older builds ignore the mark
+//	data/TIMELINE/corrupt/STREAM/SHARD/RANDOM   reports a tiered object as corrupt
 //	data/TIMELINE/corrupt/lanes/LANE/RUN-NUMBER the same for backup frames
 //	data/TIMELINE/corrupt/catalogs/RANDOM       the same for a snapshot of the catalog
 //	data/TIMELINE/scrub/STREAM-SHARD-FROM-TO    the position of the scrubber of tiered objects

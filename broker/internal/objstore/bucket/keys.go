@@ -87,7 +87,7 @@ func (t Timeline) PointKey(sequence uint64, at time.Time, random uint64) string 
 	return fmt.Sprintf("%s%020d-%s-%016x", t.PointsPrefix(), sequence, at.UTC().Format(timeLayout), random)
 }
 
-// IncompletePointKey is like PointKey for an incomplete point. Builds without compat.IncompletePoints ignore such keys.
+// IncompletePointKey is like PointKey for an incomplete point.
 func (t Timeline) IncompletePointKey(sequence uint64, at time.Time, random uint64) string {
 	return t.PointKey(sequence, at, random) + incompleteSuffix
 }

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"felix/broker/internal/objstore"
-	"felix/core/compat"
 )
 
 // ErrNotOwner is wrapped by the errors that keep a broker from writing to the store.
@@ -23,7 +22,6 @@ type State string
 const (
 	StateDisabled      State = "disabled"       // the broker has no store, and needs none
 	StateUnconfigured  State = "unconfigured"   // the cluster has a store, but this broker has no URL
-	StateNotFinalized  State = "not_finalized"  // the cluster version is too old
 	StateUnclaimed     State = "unclaimed"      // the prefix is free, and the cluster has not claimed it yet
 	StateConfirming    State = "confirming"     // the store has not responded yet
 	StateOwner         State = "owner"          // the store has recently confirmed the cluster's claim
@@ -103,10 +101,7 @@ func (l *listing) isValidFor(r Record) bool {
 }
 
 // evaluate returns the state of a broker, and Status.Reason.
-func evaluate(version compat.State, r Record, location string, o observation, now time.Duration) (State, string) {
-	if err := version.Allow(compat.ObjectStorage); err != nil {
-		return StateNotFinalized, err.Error()
-	}
+func evaluate(r Record, location string, o observation, now time.Duration) (State, string) {
 	if r.isElsewhere(location) {
 		return StateWrongLocation, fmt.Sprintf("object_store is %s on this broker, but the cluster uses %s; correct the setting, "+
 			"or copy all objects and run `felix bucket take-over --force` to move the cluster", location, r.Location)

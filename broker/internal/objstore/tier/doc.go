@@ -25,8 +25,7 @@
 //
 // Writer.Replace puts a new object in the place of a missing or corrupt object or page. If only some of the node's
 // records are available, the others keep a clipped entry, which covers fewer offsets than its node. They become
-// readable again if an operator recovers the node. A release without compat.PartialTierRepairs takes the node of such
-// an entry for corrupt.
+// readable again if an operator recovers the node.
 //
 // # Threading
 //

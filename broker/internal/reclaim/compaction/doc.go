@@ -59,7 +59,6 @@
 //
 // A failure concerns only its shard, which is tried again after a pause; Cleaner.Status reports the error. Corruption
 // is never compacted away, so readers keep reporting it as a loss. Nothing is compacted while the wall clock is
-// suspect, or while a move, or the backup of an earlier release, is copying the shard. A replica that backfills needs
-// no pause, because it receives the new chunks as ordinary entries. A corrupt directory is rebuilt from the chunks
-// (repair.go).
+// suspect, or while a move is copying the shard. A replica that backfills needs no pause, because it receives the new
+// chunks as ordinary entries. A corrupt directory is rebuilt from the chunks (repair.go).
 package compaction

@@ -167,7 +167,7 @@ func TestLossAndReturnOfLeadershipIsNoFailure(t *testing.T) {
 func TestOnlyALongPauseStalls(t *testing.T) {
 	b := newPacedBroker(t)
 	s := b.newShard("a", "table", 10)
-	s.Log().WAL().PauseRewritesOffCore()
+	s.Move.Progress.Store(&model.MoveProgress{Generation: 1})
 	for _, want := range []bool{false, false, true} {
 		if err := b.Compact(t.Context(), s); !errors.Is(err, shard.ErrHistoryPaused) {
 			t.Fatal(err)

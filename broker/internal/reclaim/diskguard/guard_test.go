@@ -243,9 +243,6 @@ func TestNoPartyLetsAStreamFillTheDisk(t *testing.T) {
 			start:      func(f *fixture) { f.s.Stream().SetGrowths([]model.Growth{{FromShards: 1, ToShards: 2}}) },
 			rejectsFor: shard.HeldByCompaction,
 		},
-		"slow backup, compaction": {
-			config: compacted, repeat: func(f *fixture) { f.s.Log().WAL().PauseRewritesOffCore() },
-		},
 		"renewed pin": {
 			config: bySize,
 			start: func(f *fixture) {

@@ -169,7 +169,7 @@ func (l *Local) waitForDeletions(ctx context.Context, logs map[uint64]*wal.Lane)
 			})
 			if err != nil && isObsolete {
 				return fmt.Errorf("lane %d keeps an old copy of a shard after the shard has moved; purge again "+
-					"when all replicas are in sync and no backup is running: %w", id, err)
+					"when all replicas are in sync: %w", id, err)
 			}
 			if err != nil {
 				return fmt.Errorf("lane %d: wait for the deletion of a stream: %w", id, err)

@@ -50,7 +50,7 @@
 // which keeps the restore points that have them. The broker therefore stores a mark in the bucket (marks.go) for each
 // node that a reader has failed to read, and for each corrupt node that is only partly local.
 //
-// A repair (repair.go) starts at once, also during a backup or a move and after tiering was switched off. It downloads
+// A repair (repair.go) starts at once, also during a move and after tiering was switched off. It downloads
 // the suspect, and replaces the first corrupt node under a new key. Records that are corrupt or absent in the live log
 // come from the intact blocks of the old object. Records that neither has keep their reference to the old node; see
 // "Repairs" in package tier. The new object is read back before its commit. The local copies of a corrupt node stay
@@ -67,8 +67,8 @@
 // After an outage has filled the disk, a drop needs a commit first, but consumer groups may have used up the lane's last
 // segment. The lanes of leaders and followers therefore need wal.Options.KeepsHeadroom.
 //
-// Uploads and drops pause while a move, or the backup of an earlier release, is copying the shard, unless there is
-// pressure. The records within the deduplication window of a shard with message IDs always stay on the disks.
+// Uploads and drops pause while a move is copying the shard, unless there is pressure. The records within the
+// deduplication window of a shard with message IDs always stay on the disks.
 //
 // # Invariants
 //

@@ -23,7 +23,6 @@ import (
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
 	"felix/core/await"
-	"felix/core/compat"
 	"felix/netio/kafkabatch"
 	"felix/wal"
 	"felix/wal/faultfs"
@@ -63,7 +62,6 @@ type fixture struct {
 	disk           shardtest.Durable
 	store          *storetest.Store
 	settings       bucket.Settings
-	version        compat.Version
 	owner          owner
 	pressure       atomic.Int32
 	hasGoodReplica atomic.Bool // of corrupt records
@@ -75,7 +73,7 @@ type fixture struct {
 
 func newFixture(t *testing.T, settings model.Tiering, options ...func(*fixture)) *fixture {
 	t.Parallel()
-	f := &fixture{t: t, disk: shardtest.OnSimulatedDisk(), store: storetest.Dir(t), version: compat.Supported().Max}
+	f := &fixture{t: t, disk: shardtest.OnSimulatedDisk(), store: storetest.Dir(t)}
 	f.disk.WAL.SegmentBytes = 256 << 10
 	f.settings = bucket.Settings{TierObjectBytes: objectBytes, TierUploadAfter: 1000 * time.Hour}
 	for _, apply := range options {
@@ -95,7 +93,6 @@ func (f *fixture) open(settings model.Tiering) {
 	f.shard = f.Stream(model.StreamConfig{Name: "events", Durable: true, Tiering: settings}).Shards()[0]
 	o := tiering.New(tiering.Config{
 		Hosts: b.Hosts, Bucket: &f.owner, Store: f.store, Settings: f.settings, Random: rand.Uint64,
-		Version:         func() compat.State { return compat.Finalized(f.version) },
 		IsUnrecoverable: func(uint64, wal.MissingRange) bool { return !f.hasGoodReplica.Load() },
 		Pressure:        func(uint64) int { return int(f.pressure.Load()) },
 		Elapsed:         func() time.Duration { return time.Duration(b.Clock.Load()) },

@@ -25,7 +25,7 @@ type flushStep struct {
 }
 
 // Flush uploads the stable records of a durable shard of a tiered stream, whatever their size and age, and applies the
-// local limits. It blocks until that has taken effect, which includes the wait for a backup or a move, or until ctx
+// local limits. It blocks until that has taken effect, which includes the wait for a move, or until ctx
 // ends. It returns model.ErrNotLeader unless this broker serves the shard, and otherwise the first failure of a task.
 func (o *Offloader) Flush(ctx context.Context, s *shard.Shard) error {
 	step := flushStep{end: s.Log().StableEnd(), isFirst: true}

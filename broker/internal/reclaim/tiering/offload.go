@@ -18,7 +18,6 @@ import (
 	"felix/broker/internal/reclaim/worker"
 	"felix/broker/internal/shard"
 	"felix/core"
-	"felix/core/compat"
 	"felix/core/pace"
 	"felix/netio/flow"
 	"felix/wal"
@@ -68,7 +67,6 @@ type Config struct {
 	Bucket   Bucket
 	Store    objstore.Store
 	Settings bucket.Settings
-	Version  func() compat.State
 	// MemoryBytes limits the objects that are being uploaded, but two objects are always allowed.
 	MemoryBytes int64
 	// Pressure returns the highest Disk.Pressure among the replicas of a lane. It may be nil.

@@ -281,10 +281,10 @@ func TestMoveCopiesOnlyTheLocalRecords(t *testing.T) {
 	}
 }
 
-func TestOnlyPressureInterruptsABackup(t *testing.T) {
+func TestOnlyPressureInterruptsAMove(t *testing.T) {
 	f := newFixture(t, keepAll)
 	f.put(objectBytes / 2)
-	f.shard.Log().WAL().PauseRewritesOffCore()
+	f.shard.Move.Progress.Store(&model.MoveProgress{Generation: 1})
 	f.On(f.shard, func(l *core.Loop) {
 		_, err := f.shard.Durable().TierWriter(l).DropLocal(l, 1)
 		shardtest.Check(t, "the error of a drop", err, shard.ErrHistoryPaused)

@@ -7,7 +7,6 @@ import (
 	"math"
 
 	"felix/broker/internal/objstore/tier"
-	"felix/core/compat"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -54,13 +53,6 @@ func (o *Offloader) putReplacement(ctx context.Context, t *task, p *plan, w tier
 	got, err := o.gather(ctx, p, &b, corrupt, needed, maxBytes)
 	if err != nil {
 		return nil, 0, err
-	}
-	// An earlier release cannot read an entry that covers a part of its node. The rest of a page is harmless, because
-	// the page is unreadable anyway and its records stay on the disks.
-	if got.from > needed.from || got.to < needed.to && corrupt.Level == tier.LevelObject {
-		if err := o.config.Version().Allow(compat.PartialTierRepairs); err != nil {
-			return nil, 0, err
-		}
 	}
 	bytes := b.Len()
 	d, err := w.Replace(ctx, p.directory, &b, corrupt, start)

@@ -132,7 +132,7 @@ func init() { shard.Handle(&auditCall, serveAudit) }
 
 // Audit makes the leader of a durable shard look for the objects of its local copies in a listing, and replace those
 // that are missing. With readsContent, the leader also downloads them, and replaces those that are corrupt. Audit
-// blocks until the leader has accepted the request. A leader of an earlier release returns an error and does nothing.
+// blocks until the leader has accepted the request.
 func Audit(ctx context.Context, s *shard.Shard, readsContent bool) error {
 	_, err := auditCall.Call(ctx, s.Target(), auditRequest{ReadsContent: readsContent})
 	return err

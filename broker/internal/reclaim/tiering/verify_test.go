@@ -17,7 +17,6 @@ import (
 	"felix/broker/internal/shard/disktest"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
-	"felix/core/compat"
 	"felix/wal/record"
 )
 
@@ -225,8 +224,8 @@ func TestKnownCorruptionIsRepairedBeforeAnyDropIsDue(t *testing.T) {
 			f.change(func(s *model.Settings) { s.Tiering = model.Tiering{WasEnabled: true} })
 			f.audit(false)
 		},
-		"sweep during a backup": func(f *fixture) {
-			f.shard.Log().WAL().PauseRewritesOffCore()
+		"sweep during a move": func(f *fixture) {
+			f.shard.Move.Progress.Store(&model.MoveProgress{Generation: 1})
 			f.audit(false)
 		},
 	}
@@ -296,10 +295,10 @@ func TestStoreThatCorruptsUploadsCostsNoCopy(t *testing.T) {
 
 // newBlockFixture returns a shard with one object, whose three blocks have two records each. The records below
 // liveStart have left the disk.
-func newBlockFixture(t *testing.T, liveStart int64, options ...func(*fixture)) *fixture {
+func newBlockFixture(t *testing.T, liveStart int64) *fixture {
 	const recordBytes = 400 << 10
 	largeSegments := func(f *fixture) { f.disk.WAL.SegmentBytes = 4 << 20 }
-	f := newFixture(t, keepAll, append(options, withObjectBytes(8<<20), largeSegments)...)
+	f := newFixture(t, keepAll, withObjectBytes(8<<20), largeSegments)
 	for range 6 {
 		f.put(recordBytes)
 	}
@@ -315,11 +314,9 @@ func (f *fixture) readError(offset record.Offset) error {
 	return err
 }
 
-func beforeFinalization(f *fixture) { f.version = compat.PartialTierRepairs.Since - 1 }
-
 func TestPartlyLocalObjectIsRepaired(t *testing.T) {
 	t.Run("from its intact blocks", func(t *testing.T) {
-		f := newBlockFixture(t, 3, beforeFinalization)
+		f := newBlockFixture(t, 3)
 		f.edit(f.nodeAt(0, tier.LevelObject), flipRecord(5))
 		f.pressure.Store(100)
 		f.awaitOffsets("0 6 6")
@@ -333,7 +330,7 @@ func TestPartlyLocalObjectIsRepaired(t *testing.T) {
 		f.await("the mark exists", func() bool { return len(f.store.Keys(marks)) == 1 })
 	})
 	t.Run("without its trimmed records", func(t *testing.T) {
-		f := newBlockFixture(t, 3, beforeFinalization)
+		f := newBlockFixture(t, 3)
 		f.edit(f.nodeAt(0, tier.LevelObject), remove)
 		f.trim(3)
 		f.audit(false)
@@ -349,13 +346,6 @@ func TestPartlyLocalObjectIsRepaired(t *testing.T) {
 		undo()
 		f.crash()
 		f.verify()
-	})
-	t.Run("only after the finalization", func(t *testing.T) {
-		f := newBlockFixture(t, 3, beforeFinalization)
-		f.edit(f.nodeAt(0, tier.LevelObject), remove)
-		f.pressure.Store(100)
-		f.awaitError(compat.PartialTierRepairs.Name)
-		f.wantOffsets("0 3 6")
 	})
 	t.Run("below a missing page", func(t *testing.T) {
 		f := newPagedFixture(t)
@@ -374,7 +364,7 @@ func TestPartlyLocalObjectIsRepaired(t *testing.T) {
 
 func TestCorruptLocalCopyAndCorruptObject(t *testing.T) {
 	t.Run("complete each other", func(t *testing.T) {
-		f := newBlockFixture(t, 0, beforeFinalization)
+		f := newBlockFixture(t, 0)
 		disktest.CorruptText(t, f.files(), "<record 1>")
 		f.edit(f.nodeAt(0, tier.LevelObject), flipRecord(4))
 		f.audit(true)

@@ -90,7 +90,7 @@ type RefreshChain struct {
 	PreviousTokenValidUntil time.Time `json:"retry_until"` // zero once the previous token has been retried
 
 	// WriteID identifies the request that stored this state, so that the request can recognize its own write.
-	// It is empty in a new chain, and in a chain that a broker of 0.1.0-rc.1 has stored.
+	// It is empty in a new chain.
 	WriteID string `json:"write_id,omitempty"`
 }
 

@@ -71,7 +71,7 @@ func (c *checkpoint) allocatePartitions() {
 // checkpointIfDue writes the next checkpoint partition if the lane has grown enough.
 func (cl *Log) checkpointIfDue() {
 	c := &cl.checkpoint
-	if cl.lane.AppendedBytes < c.nextWriteAtLaneBytes || cl.lane.Log().RewritesPaused() {
+	if cl.lane.AppendedBytes < c.nextWriteAtLaneBytes {
 		return
 	}
 	if err := cl.writeNextPartition(); err != nil {
@@ -127,7 +127,7 @@ func (cl *Log) writeNextPartition() error {
 // trim advances the start of the log to the oldest change that recovery or a state machine still
 // needs. It is called after a checkpoint round and after a rewrite.
 func (cl *Log) trim() {
-	if cl.lane == nil || cl.failed || cl.closed || !cl.owner.ServedLocally() || cl.lane.Log().RewritesPaused() {
+	if cl.lane == nil || cl.failed || cl.closed || !cl.owner.ServedLocally() {
 		return
 	}
 	start := min(cl.checkpoint.completeUpTo, cl.committedOffset)

@@ -93,7 +93,7 @@ func (cl *Log) saveClockIfDue(l *core.Loop) error {
 	c, sc := &cl.clock, cl.scheduler
 	uptime := l.Now().Microseconds()
 	isRecent := uptime-c.anchor.UptimeMicros < clockSaveInterval.Microseconds()
-	if c.isSaved && (isRecent || cl.lane.Log().RewritesPaused()) {
+	if c.isSaved && isRecent {
 		return nil
 	}
 	if !slices.ContainsFunc(cl.stateMachines[:], func(m StateMachine) bool { return m != nil && m.HasDeadlines() }) {

@@ -367,7 +367,7 @@ func (f *fullRewrite) advance(l *core.Loop) (done bool, err error) {
 		return false, err
 	case f.trimmed || cl.rewrite.copying || cl.committedOffset < f.upTo:
 		return false, nil // a completion wakes the loop
-	case cl.lane.Log().RewritesPaused() || f.isStillBlocked(l):
+	case f.isStillBlocked(l):
 		return false, errRewriteBlocked
 	case cl.checkpoint.completeUpTo < f.upTo:
 		return false, f.writePartitions(l)

@@ -12,7 +12,6 @@ import (
 )
 
 // A contentsRequest can also ask for the shards of a durable stream that follow its target, up to the index Below.
-// Release 0.1.0-rc.1 ignores that.
 type contentsRequest struct {
 	Below int `json:"below,omitzero"`
 }

@@ -29,8 +29,8 @@ type TieringProgress struct {
 	WasCompacted bool `json:"was_compacted,omitempty"`
 }
 
-// Tiering returns the progress of a shard, as seen by its leader. It may block on the disk and on other nodes, which
-// must support compat.ObjectStorage. It does not access the store.
+// Tiering returns the progress of a shard, as seen by its leader. It may block on the disk and on other nodes.
+// It does not access the store.
 func Tiering(ctx context.Context, s *shard.Shard) (TieringProgress, error) {
 	return tieringCall.Call(ctx, s.Target(), struct{}{})
 }

@@ -11,8 +11,6 @@ import (
 
 	"github.com/go-jose/go-jose/v4"
 	"github.com/go-jose/go-jose/v4/jwt"
-
-	"felix/core/compat"
 )
 
 // statusOf returns the HTTP status of a GET request.
@@ -135,7 +133,7 @@ func checkTokens(s *tenant) {
 	s.exchange("provider", "new login")
 	s.wantAccess("new login", true)
 	next, err := s.refresh(s.Secrets["login refresh"])
-	if s.archive == backup && s.notes.Version >= compat.WithClientControl {
+	if s.archive == backup && s.notes.Version >= firstWithSealedPasswords {
 		// The restore had a key, which cannot authenticate refresh tokens.
 		s.equal("acceptance of a restored refresh token", err == nil, false)
 		_, err = s.refresh(s.Secrets["new login refresh"])

@@ -9,14 +9,13 @@ import (
 	"felix/broker"
 	"felix/broker/internal/objstore/storetest"
 	"felix/client"
-	"felix/core/compat"
 	"felix/netio/memnet"
 )
 
 // bucketDir is the directory of an archive that holds the objects of the store.
 const bucketDir = "bucket"
 
-func (f *fixture) hasBucket() bool { return f.notes.Version >= compat.ObjectStorage.Since }
+func (f *fixture) hasBucket() bool { return f.notes.Version >= firstWithBucket }
 
 // objectStoreConfig selects rare restore points, and an object for nearly every tiered record.
 func (f *fixture) objectStoreConfig() broker.ObjectStoreConfig {

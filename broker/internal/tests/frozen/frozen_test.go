@@ -65,6 +65,9 @@ var features = []feature{
 	{14, writeListings, nil},
 }
 
+// The first versions whose archives have an object store, and encrypted passwords in the backup.
+const firstWithBucket, firstWithSealedPasswords compat.Version = 16, 20
+
 const (
 	// betweenRounds is a TTL, delay or lease that ends after the first round and before the second.
 	betweenRounds = time.Hour
@@ -90,7 +93,7 @@ func TestFrozenData(t *testing.T) {
 			for _, archive := range archiveNames {
 				runFixture(t, archive, func(f *fixture) { f.checkArchive(v, (*fixture).restoreFromDirectory) })
 			}
-			if v >= compat.ObjectStorage.Since && !testing.Short() {
+			if v >= firstWithBucket && !testing.Short() {
 				t.Run("continuous", func(t *testing.T) {
 					runFixture(t, backup, func(f *fixture) { f.checkArchive(v, (*fixture).restoreFromBucket) })
 				})

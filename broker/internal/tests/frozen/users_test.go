@@ -8,7 +8,6 @@ import (
 
 	"felix/broker"
 	"felix/client"
-	"felix/core/compat"
 	"felix/netio/memnet"
 )
 
@@ -42,11 +41,11 @@ func writeIdentityQuotas(s *tenant) {
 	s.noteResponse(path)
 }
 
-// backupKey encrypts the passwords in backups since compat.WithClientControl.
+// backupKey encrypts the passwords in backups.
 const backupKey = "the key of the frozen backups, which is not secret"
 
 func (f *fixture) backupKeyOption() broker.RestoreOption {
-	if f.notes.Version < compat.WithClientControl {
+	if f.notes.Version < firstWithSealedPasswords {
 		return broker.WithBackupKeyFile("")
 	}
 	return broker.WithBackupKeyFile(f.secretFile(backupKey))

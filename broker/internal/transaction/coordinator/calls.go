@@ -23,8 +23,6 @@ var (
 	describeMethod = newMethod("coordinator_describe", (*Coordinator).serveDescribe)
 	listMethod     = newMethod("coordinator_list", (*Coordinator).serveList)
 	abortMethod    = newMethod("coordinator_abort", (*Coordinator).serveAbort)
-	holdMethod     = newMethod("coordinator_hold", (*Coordinator).serveHold)
-	releaseMethod  = newMethod("coordinator_release", (*Coordinator).serveRelease)
 )
 
 // A response holds either the result or the error of a method. An error without a code counts as txn.ErrUnavailable.

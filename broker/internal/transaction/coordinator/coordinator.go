@@ -18,10 +18,9 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/catalog/tableset"
 	"felix/broker/internal/shard"
-	"felix/core/compat"
 )
 
-// The errors of requests, in addition to those of package txn and *compat.FeatureError. They may be wrapped.
+// The errors of requests, in addition to those of package txn. They may be wrapped.
 var (
 	ErrNotCoordinator = fmt.Errorf("%w: this broker does not coordinate the transactional ID", txn.ErrUnavailable)
 	ErrLoading        = fmt.Errorf("%w: it is loading its transactions", txn.ErrUnavailable)
@@ -42,7 +41,7 @@ const (
 
 	// shardCount is part of the stored format, because it determines the shard of each key.
 	shardCount = 8
-	// conflictWait is how long a request waits for markers, for a hold on commits and for its tenant's write rate.
+	// conflictWait is how long a request waits for markers and for its tenant's write rate.
 	conflictWait = 2 * time.Second
 	// writeWait is how long a request waits for the log.
 	writeWait = 5 * time.Second
@@ -140,12 +139,12 @@ func (c *Coordinator) Stats() Stats {
 // shardIndex is part of the stored format.
 func shardIndex(key txn.Key) uint32 { return crc32.ChecksumIEEE(key.AppendTo(nil)) % shardCount }
 
-// checkKey validates a key and the cluster version.
+// checkKey validates a key.
 func (c *Coordinator) checkKey(key txn.Key) error {
 	if key.Name == "" || len(key.Name) > txn.MaxNameBytes || !utf8.ValidString(key.Name) {
 		return ErrInvalidName
 	}
-	return c.config.Catalog.Version().Allow(compat.Transactions)
+	return nil
 }
 
 // Locate returns the shard whose leader coordinates key. If the cache does not exist yet, Locate creates it and blocks

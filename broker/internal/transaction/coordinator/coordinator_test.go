@@ -205,43 +205,6 @@ func TestOperatorListsAndAborts(t *testing.T) {
 	})
 }
 
-func TestHoldForTheBackupOfAnEarlierBuild(t *testing.T) {
-	withFixture(t, func(f *fixture) {
-		c := f.newClient(testKey)
-		holdDuring := func(event func()) error {
-			token, err := holdMethod.callFor(f.ctx, f.Coordinator, testKey, holdRequest{})
-			f.must(err)
-			event()
-			return errorOf(releaseMethod.callFor(f.ctx, f.Coordinator, testKey, releaseRequest{Token: token}))
-		}
-		f.must(holdDuring(func() {}))
-		f.wantErr(holdDuring(f.failOver), txn.ErrUnavailable)
-		f.wantErr(holdDuring(func() {
-			c.add(1)
-			memnet.Advance(holdLease)
-			f.must(c.end(txn.Commit, false))
-		}), txn.ErrUnavailable)
-
-		f.resource.isStuck.Store(true)
-		id := c.add(0)
-		f.must(c.end(txn.Commit, false))
-		_, err := holdMethod.callFor(f.ctx, f.Coordinator, testKey, holdRequest{IsTrial: true})
-		f.wantErr(err, txn.ErrStillEnding)
-		time.AfterFunc(time.Second, func() { f.resource.isStuck.Store(false) })
-		committed := make(chan error, 1)
-		f.must(holdDuring(func() {
-			f.wantMarkers(id, txn.Commit, 0)
-			c.add(1)
-			f.must(c.end(txn.Abort, false))
-			c.add(1)
-			go func() { committed <- c.end(txn.Commit, false) }()
-			f.must(holdDuring(func() {})) // does not end the first hold
-			f.wantState(testKey, Ongoing)
-		}))
-		f.must(<-committed)
-	})
-}
-
 func TestQuotasRejectOnlyGrowth(t *testing.T) {
 	withFixture(t, func(f *fixture) {
 		f.tenant.SetLimit(quota.TransactionalIDs, 2)

@@ -2,8 +2,8 @@
 //
 // # Storage
 //
-// The transactional IDs of all tenants are stored in one internal cache with 8 shards, which is created on first use
-// once cluster version 15 is active. A hash of the txn.Key selects the shard, and the broker that serves the shard
+// The transactional IDs of all tenants are stored in one internal cache with 8 shards, which is created on first use.
+// A hash of the txn.Key selects the shard, and the broker that serves the shard
 // coordinates the ID. It loads the shard into a table; see package tableset. store.go has the format.
 //
 // # States

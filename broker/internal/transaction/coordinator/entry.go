@@ -274,7 +274,7 @@ func (e *entry) mayCommit() error {
 			return fmt.Errorf("%w: a stream in the transaction of %q was rolled back", txn.ErrFenced, e.key)
 		}
 	}
-	return e.table.requireNoHold()
+	return nil
 }
 
 // decide stores the decision for the open transaction, and starts to send the markers.

@@ -19,7 +19,6 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/shardtest"
 	"felix/core"
-	"felix/core/compat"
 	"felix/netio/memnet"
 	"felix/wal/faultfs"
 )
@@ -101,7 +100,6 @@ func withFixture(t *testing.T, test func(*fixture)) {
 		}, durable)
 		synctest.Wait() // The catalog examines the hosts, whose loops must be idle.
 		names := catalog.New(catalog.Config{Hosts: f.broker.Hosts, Tenants: tenants})
-		f.must(names.FinalizeStandalone(f.ctx, compat.Transactions.Since))
 		start := time.Now()
 		f.start(Config{
 			Settings: DefaultSettings(), Catalog: names, Hosts: f.broker.Hosts, Tenants: tenants,

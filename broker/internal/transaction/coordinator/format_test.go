@@ -65,8 +65,6 @@ func TestCallFormats(t *testing.T) {
 	routetest.CheckCall(t, &describeMethod.Method)
 	routetest.CheckCall(t, &listMethod.Method)
 	routetest.CheckCall(t, &abortMethod.Method)
-	routetest.CheckCall(t, &holdMethod.Method)
-	routetest.CheckCall(t, &releaseMethod.Method)
 	var codes strings.Builder
 	for _, err := range []error{
 		txn.ErrUnavailable, txn.ErrFenced, txn.ErrUnknownProducer, txn.ErrNotOpen, txn.ErrStillEnding,

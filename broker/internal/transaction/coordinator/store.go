@@ -30,7 +30,7 @@ const (
 	typeChunk  = 1
 )
 
-// These numbers precede the optional fields of a header, in ascending order. An older build ignores and drops them.
+// These numbers precede the optional fields of a header, in ascending order.
 const (
 	fieldStartRevision = 1
 	fieldOwner         = 2 // accessRevision and authenticatedBy
@@ -237,7 +237,7 @@ func (c *Coordinator) load(ctx context.Context, s *shard.Shard) (*table, error) 
 	}
 	t := &table{
 		coordinator: c, config: &c.config, store: store,
-		entries: map[txn.Key]*entry{}, active: map[*entry]struct{}{}, holds: map[uint64]*hold{},
+		entries: map[txn.Key]*entry{}, active: map[*entry]struct{}{},
 	}
 	t.ctx, t.cancel = context.WithCancel(ctx)
 	t.mu.Lock()

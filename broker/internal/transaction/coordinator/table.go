@@ -36,7 +36,6 @@ type table struct {
 	entries     map[txn.Key]*entry  // nil after Close
 	peakEntries int                 // the largest size of entries since it was allocated
 	active      map[*entry]struct{} // entries with a transaction whose completion is not stored yet
-	holds       map[uint64]*hold    // by token
 	lastWrite   *cache.ExclusiveWrite
 	nextSweep   time.Duration
 
@@ -71,7 +70,6 @@ func (t *table) Maintain() bool {
 	}
 	defer t.mu.Unlock()
 	now := t.config.Elapsed()
-	t.expireHolds()
 	for e := range t.active {
 		e.abortIfDue()
 		if e.state.isIdle() || e.state == Ongoing && now-e.savedAt >= e.ageInterval() {

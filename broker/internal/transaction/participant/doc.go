@@ -6,5 +6,5 @@
 // A NativeJoin replaces Join for the transactions of the Go client, and needs fewer round trips.
 //
 // All functions are safe for concurrent use. Those that take a context block, and must not be called on an event loop.
-// The caller has authorized the client and has checked compat.Transactions.
+// The caller has authorized the client.
 package participant

@@ -122,7 +122,7 @@ func Join(ctx context.Context, c txn.Coordinator, e txn.Enlistment, shards []*sh
 	return id, errs
 }
 
-// confirm completes a join of s, and remembers the standing guard in the response. An older leader sends none.
+// confirm completes a join of s, and remembers the standing guard in the response.
 func confirm(ctx context.Context, s *shard.Shard, t txn.Transaction, token uint64) error {
 	standing, err := call(ctx, &confirmCall, s, confirmRequest{t, token})
 	if t.Key.IsNative {

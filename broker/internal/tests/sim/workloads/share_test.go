@@ -41,7 +41,6 @@ func TestSimulationOfShareConsumers(t *testing.T) {
 // shareConsumersUnderFaults runs share consumers beside one native worker, while their coordinator moves.
 func shareConsumersUnderFaults(w *sim.World, b *sim.History) {
 	first := w.Machines[0].Process
-	w.Must(first.Catalog.FinalizeStandalone(first.Ctx, compat.ShareGroups.Since))
 	h := startJobsWith(b, 1)
 	var accepted, heartbeats atomic.Int64
 	for i := range shareConsumers {

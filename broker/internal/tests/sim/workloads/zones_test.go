@@ -369,7 +369,6 @@ func TestZoneReadersFollowLeadersMovesAndDeletions(t *testing.T) {
 func TestFollowerHidesOpenAndAbortedTransactions(t *testing.T) {
 	sim.Run(t, *sim.FirstSeed, func(w *sim.World, _ *sim.History) {
 		first := w.Machines[0].Process
-		w.Must(first.Catalog.FinalizeStandalone(first.Ctx, compat.Transactions.Since))
 		w.Bootstrap(first.Machine)
 		w.Join(w.NewMachine("b"))
 		w.Join(w.NewMachine("c"))
