@@ -73,7 +73,7 @@ func (m *membership) ownVersions() senderVersions {
 
 // check returns an error for the sender's operator unless the sender can be a member of the cluster.
 func (s senderVersions) check(layout *placement.Layout) error {
-	return compat.Range{Min: cmp.Or(s.Min, min(s.Max, compat.First)), Max: s.Max}.Check(layout.Version())
+	return compat.Range(s).Check(layout.Version())
 }
 
 // A joinResponse is the response to a joinRequest. Identity and Catalog are set if the node was
@@ -388,13 +388,14 @@ func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wai
 		var response joinResponse
 		token := peer.JoinToken{Addr: addr, Secret: m.joinSecret}
 		key, err := m.mesh.Join(ctx, token, joinRequest{}, &response)
-		version := cmp.Or(response.MaxVersion, ownVersion)
-		hasPriority := cmp.Or(cmp.Compare(version, ownVersion), cmp.Compare(key, ownKey)) < 0
+		hasPriority := cmp.Or(cmp.Compare(response.MaxVersion, ownVersion), cmp.Compare(key, ownKey)) < 0
 		switch {
 		case errors.Is(err, peer.ErrJoinRejected):
 			return nil, "", fmt.Errorf("contact peer %s: %w", addr, err)
 		case err != nil:
 			waitReason = fmt.Sprintf("peer %s does not respond (%v), and a new cluster needs all peers", addr, err)
+		case compat.CheckPeer(response.MaxVersion) != nil:
+			return nil, "", fmt.Errorf("peer %s %w", addr, compat.CheckPeer(response.MaxVersion))
 		case response.IsMember:
 			return &token, "", nil
 		case key == ownKey:
@@ -451,6 +452,8 @@ func (m *membership) requestJoin(
 	case err != nil:
 		return nil, fmt.Sprintf("the broker at %s does not respond (%v); check its peer_advertise and the firewall",
 			token.Addr, err), nil
+	case compat.CheckPeer(response.MaxVersion) != nil:
+		return nil, "", fmt.Errorf("join the cluster: the broker at %s %w", token.Addr, compat.CheckPeer(response.MaxVersion))
 	case response.RejectionReason != "":
 		return nil, "", fmt.Errorf("join the cluster at %s: rejected: %s", token.Addr, response.RejectionReason)
 	case response.Identity == nil:

@@ -144,7 +144,7 @@ func openBackupStore(url string) (*objstore.Client, error) {
 
 // Restore verifies a backup and restores it into dataDir, which must be empty or not exist. source is a directory that
 // [SaveBackup] has written, or the URL of an object store, whose newest complete point is the default. If dataDir is
-// "", Restore only verifies the backup. It leaves no files if this build does not support the backup's cluster version.
+// "", Restore only verifies the backup. It leaves no files if the backup's cluster version is too new for this build.
 // Only a verification downloads the objects of tiered streams; a restore checks their names and sizes. Both report
 // missing data only in [RestoreResult.MissingRecords] and [RestoreResult.MissingObjects], so a backup is intact only
 // if both are zero. A verification also stores a small mark in the
@@ -156,7 +156,8 @@ func openBackupStore(url string) (*objstore.Client, error) {
 // store now has newer points. A call that selects another backup fails, unless the first backup has proved
 // corrupt.
 //
-// The result is the data directory of a standalone broker with that cluster version. When other brokers join it,
+// The result is the data directory of a standalone broker with that cluster version, or with the oldest of
+// [ClusterVersions] if that is higher. When other brokers join it,
 // the new cluster gets the replication factor and the paused placement of the old cluster. It gets the old
 // certificate authority only with [WithRestoreCA], and writes to the object store only with [WithTakeOver].
 // Retention and compaction by key are paused until an operator runs `felix storage resume-retention`.

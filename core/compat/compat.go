@@ -8,19 +8,23 @@ import (
 // A Version is a cluster version. The numbers are stored, and are never reused.
 type Version int
 
-// First is the version of felix 0.1.0-rc.1. No release has used a lower number. Data that names no version has this one.
+// First is the version of the oldest stored data. Data that names no version has this one.
 const First Version = 14
 
-// newest is the version that this build writes.
-const newest Version = 20
+// Baseline is the oldest version at which this build runs. Data of an earlier version is raised to it when it is opened
+// or restored.
+const Baseline Version = 21
 
 // Supported returns the versions of this build.
-func Supported() Range { return Range{Min: First, Max: newest} }
+func Supported() Range { return Range{Min: Baseline, Max: Baseline} }
+
+// Raised returns the version that stored data of version v has once it is opened.
+func (v Version) Raised() Version { return max(v, Baseline) }
 
 // A Range holds the versions that a build supports. It includes both limits.
 type Range struct{ Min, Max Version }
 
-// String returns text such as "14" or "14 to 15".
+// String returns text such as "21" or "21 to 22".
 func (r Range) String() string {
 	if r.Min == r.Max {
 		return strconv.Itoa(int(r.Max))
@@ -87,4 +91,14 @@ func (e *IncompatibleError) Error() string {
 		remedy = "upgrade one release at a time, and run `felix cluster upgrade --finalize` after each"
 	}
 	return fmt.Sprintf("the cluster version is %d, but this build supports only %v; %s", e.Version, e.Supported, remedy)
+}
+
+// CheckPeer returns an error if another broker, whose newest version is given, cannot share a cluster with this build
+// at any version. The text continues a sentence that starts with the name of that broker.
+func CheckPeer(newest Version) error {
+	if newest >= Baseline {
+		return nil
+	}
+	return fmt.Errorf("runs a release from before cluster version %d, which cannot share a cluster with this release; "+
+		"stop all brokers, install this release on each of them, and start them again", Baseline)
 }

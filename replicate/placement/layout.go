@@ -199,7 +199,7 @@ func (l *Layout) Apply(s *Step) *Layout {
 	next.CARotation = cmp.Or(s.CARotation, next.CARotation)
 	next.Paused = cmp.Or(s.Paused, next.Paused)
 	next.Factor = cmp.Or(s.Factor, next.Factor)
-	next.ActiveVersion = max(s.ActiveVersion, next.ActiveVersion)
+	next.ActiveVersion = max(s.ActiveVersion, next.ActiveVersion).Raised()
 	next.RequiredVersion = max(s.RequiredVersion, next.RequiredVersion)
 	next.AuditedRevision = max(s.AuditedRevision, next.AuditedRevision)
 	if s.TokenSecrets != nil {

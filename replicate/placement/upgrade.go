@@ -16,7 +16,7 @@ func (l *Layout) Version() compat.State {
 
 // Versions returns the cluster versions that the node's build supports.
 func (s *NodeStatus) Versions() compat.Range {
-	return compat.Range{Min: max(s.MinVersion, compat.First), Max: s.MaxVersion}
+	return compat.Range{Min: s.MinVersion, Max: s.MaxVersion}
 }
 
 // FinalizeUpgrade begins the finalization of a version, which NextStep completes. It is rejected unless every node is

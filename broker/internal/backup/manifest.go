@@ -24,8 +24,8 @@ type Manifest struct {
 	Format    int       `json:"format"`
 	CreatedAt time.Time `json:"created_at"`
 	Files     []File    `json:"files"`
-	// ClusterVersion is the cluster version that was active at the end of the backup. Only a build that
-	// supports it can restore the backup.
+	// ClusterVersion is the cluster version that was active at the end of the backup. A build that
+	// supports only earlier versions cannot restore the backup.
 	ClusterVersion int `json:"cluster_version,omitempty"`
 	// HasCA is set if the backup contains the private key of the certificate authority.
 	HasCA bool `json:"has_ca,omitempty"`

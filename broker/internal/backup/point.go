@@ -24,8 +24,8 @@ type Point struct {
 	// Time precedes the snapshots, so the point has every durable write that was acknowledged before it, except
 	// in the lanes that are marked as older.
 	Time time.Time `json:"time"`
-	// EndTime follows the snapshots on the same clock, so the point has no write that began after it. Older builds
-	// neither write nor read it.
+	// EndTime follows the snapshots on the same clock, so the point has no write that began after it. Old points
+	// lack it.
 	EndTime        time.Time      `json:"end_time,omitzero"`
 	ClusterVersion compat.Version `json:"cluster_version"`
 	Catalog        string         `json:"catalog"` // the key of the snapshot

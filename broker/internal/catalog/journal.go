@@ -137,7 +137,7 @@ type entry struct {
 
 	Bucket bucket.Record `json:"bucket,omitzero"` // set_bucket
 
-	// Version is the active cluster version in set_version and set_lanes. It is omitted for compat.First.
+	// Version is the active cluster version in set_version and set_lanes. Data of compat.First lacks it.
 	Version compat.Version `json:"version,omitempty"`
 	// Optional holds additions that an older build may ignore; see optionalFields. The journal keeps unknown keys until its
 	// next snapshot.
@@ -365,7 +365,7 @@ func (st *State) SnapshotEntries() iter.Seq[[]byte] {
 func (st *State) snapshot() *entry {
 	all := []entry{{
 		Op: opSetLanes, LaneSet: st.lanes, RemovedLanes: st.removedLanes,
-		ClusterSettings: st.clusterSettings, Version: st.storedVersion(), Optional: st.storedOptional(),
+		ClusterSettings: st.clusterSettings, Version: st.version.Active, Optional: st.storedOptional(),
 	}}
 	if st.layout != nil {
 		all = append(all, entry{Op: opChangeLayout, LayoutStep: &placement.Step{Layout: *st.layout}})

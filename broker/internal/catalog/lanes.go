@@ -29,7 +29,7 @@ func (st *State) MaxOffsetGeneration() int {
 // lanes.
 func (ls *Lanes) Set(ctx context.Context, lanes []Lane) error {
 	_, err := ls.catalog.execute(ctx, func() (*entry, error) {
-		return &entry{Op: opSetLanes, LaneSet: lanes, Version: ls.catalog.state.storedVersion()}, nil
+		return &entry{Op: opSetLanes, LaneSet: lanes, Version: ls.catalog.state.version.Active}, nil
 	}, nil)
 	return err
 }

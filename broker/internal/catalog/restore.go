@@ -101,8 +101,8 @@ func RestoreStandalone(
 }
 
 // RestoreNotes returns a sentence for each of the operator's decisions in st that RestoreStandalone postpones or drops,
-// and one if the backup may not be a consistent cut.
-func (st *State) RestoreNotes() (notes []string) {
+// and one if the backup may not be a consistent cut. stored is the result of SnapshotVersion.
+func (st *State) RestoreNotes(stored compat.Version) (notes []string) {
 	add := func(format string, args ...any) { notes = append(notes, fmt.Sprintf(format, args...)) }
 	settings := st.clusterSettings
 	if st.layout != nil {
@@ -119,7 +119,7 @@ func (st *State) RestoreNotes() (notes []string) {
 		add("The finalization of cluster version %d was incomplete and is not kept; "+
 			"repeat `felix cluster upgrade --finalize`.", v.Required)
 	}
-	if st.version.Active < firstVersionWithCuts {
+	if stored < firstVersionWithCuts {
 		add("The backup has a cluster version below %d. If a release without that version has taken it, it is not a "+
 			"consistent cut, and can have a write to one lane without an earlier write to another.",
 			firstVersionWithCuts)

@@ -167,7 +167,7 @@ func (s *stream) currentConfig() model.StreamConfig {
 func newState() *State {
 	return &State{streams: make(map[uint64]*stream), deletedStreams: make(map[uint64]*shard.Stream),
 		internalStreams: make(map[string]*stream), shardCountByLane: make(map[uint64]int),
-		audit: newAuditBuffer(), version: compat.Finalized(compat.First)}
+		audit: newAuditBuffer(), version: compat.Finalized(compat.Baseline)}
 }
 
 // Lanes returns the lanes that a standalone broker must open at startup, in the order of their

@@ -111,11 +111,3 @@ func (c *Catalog) prepareVersion(e *entry) error {
 
 // StartAt sets the cluster version of a new or rebuilt catalog. The first Lanes.Set or snapshot stores it.
 func (st *State) StartAt(v compat.Version) { st.version = compat.Finalized(v) }
-
-// storedVersion returns the value for entry.Version, which omits compat.First.
-func (st *State) storedVersion() compat.Version {
-	if st.version.Active == compat.First {
-		return 0
-	}
-	return st.version.Active
-}

@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/route"
+	"felix/core/compat"
 	"felix/core/pace"
 	"felix/replicate"
 	"felix/replicate/peer"
@@ -329,6 +330,9 @@ func (n *Node) Admit(h peer.Hello, key string) error {
 		return fmt.Errorf("node at %s is %w", h.Addr, peer.ErrUnknownPeer)
 	case isRemoved(known) || known.KeyFingerprint != key:
 		return fmt.Errorf("node %s at %s %w", known.Name, h.Addr, peer.ErrRemoved)
+	}
+	if err := compat.CheckPeer(h.MaxVersion); err != nil {
+		return fmt.Errorf("node %s at %s %w. It %w", known.Name, h.Addr, peer.ErrOutdated, err)
 	}
 	// The peer has compared its oldest version with its own catalog, which may be ahead of this one.
 	if required := layout.Version().Required; h.MaxVersion < required {

@@ -12,7 +12,7 @@ import (
 func TestForgedCatalogIsCorrupt(t *testing.T) {
 	for _, op := range []string{"create_stream", "access"} {
 		b := Backup{
-			supported: compat.Range{Min: compat.First, Max: compat.First},
+			supported: compat.Supported(),
 			catalog:   fmt.Appendf(nil, `{"revision":2,"op":"snapshot","entries":[{"revision":1,"op":%q}]}`, op),
 		}
 		if err := b.loadCatalog(); !errors.Is(err, backup.ErrCorrupt) {

@@ -56,7 +56,7 @@ func (b *Backup) addNote(format string, args ...any) {
 }
 
 func (b *Backup) checkVersion(v compat.Version) error {
-	if err := b.supported.Check(compat.Finalized(v)); err != nil {
+	if err := b.supported.Check(compat.Finalized(v.Raised())); err != nil {
 		return fmt.Errorf("backup %s: %w", b.name, err)
 	}
 	return nil
@@ -84,7 +84,7 @@ func (b *Backup) loadCatalog() (err error) {
 	}
 	b.original = original
 	b.Manifest.ClusterVersion = int(version)
-	b.Notes = append(b.Notes, original.RestoreNotes()...)
+	b.Notes = append(b.Notes, original.RestoreNotes(version)...)
 
 	lanes := map[string]*Lane{} // without the lanes that the catalog has removed
 	b.State, err = catalog.RestoreStandalone(b.catalog, catalog.Entropy{}, func(id uint64, used bool) (uint64, error) {

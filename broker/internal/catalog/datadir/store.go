@@ -142,7 +142,8 @@ func (s *Store) Open() (state *catalog.State, err error) {
 		return nil, err
 	}
 	s.journal.log = s.log
-	if err := s.dir.RequireVersion(state.Version().Required); err != nil { // replaces a lost marker
+	// This marks data that was raised to compat.Baseline, and replaces a lost marker.
+	if err := s.dir.RequireVersion(state.Version().Required); err != nil {
 		return nil, err
 	}
 	root := s.dir.LanesPath()

@@ -16,7 +16,7 @@ import (
 const FormatVersion = 12
 
 // A versionMarker is the content of meta/version. The file repeats the catalog's required version, so that a build can
-// reject the directory without locking it or decoding its catalog. It is absent while that version is compat.First.
+// reject the directory without locking it or decoding its catalog. Data of compat.First lacks it.
 type versionMarker struct {
 	Required compat.Version `json:"required_version"`
 }
@@ -26,7 +26,7 @@ type versionMarker struct {
 func CheckVersion(path string, supported compat.Range) error {
 	d := &Dir{path: path, supported: supported}
 	if required := d.markedVersion(); required != 0 {
-		if err := d.checkSupported(compat.Finalized(required)); err != nil {
+		if err := d.checkSupported(compat.Finalized(required.Raised())); err != nil {
 			return err
 		}
 	}
@@ -51,7 +51,7 @@ func (d *Dir) markedVersion() compat.Version {
 
 // RequireVersion durably excludes the builds that do not support v from the directory. It never lowers the version.
 func (d *Dir) RequireVersion(v compat.Version) error {
-	if v <= max(d.markedVersion(), compat.First) {
+	if v <= d.markedVersion() {
 		return nil
 	}
 	return d.writeMarker(v)

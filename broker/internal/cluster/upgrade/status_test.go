@@ -12,9 +12,9 @@ import (
 
 func TestClusterStatus(t *testing.T) {
 	type nodes = [3]*placement.NodeStatus // nil for an unreachable node
-	older := &placement.NodeStatus{MaxVersion: 14}
-	newer := &placement.NodeStatus{MinVersion: 14, MaxVersion: 15}
-	recorded := &placement.NodeStatus{MinVersion: 14, MaxVersion: 16, RequiredVersion: 15}
+	older := &placement.NodeStatus{MinVersion: 14, MaxVersion: 14, ActiveVersion: 14}
+	newer := &placement.NodeStatus{MinVersion: 14, MaxVersion: 15, ActiveVersion: 14}
+	recorded := &placement.NodeStatus{MinVersion: 14, MaxVersion: 16, RequiredVersion: 15, ActiveVersion: 14}
 	for name, test := range map[string]struct {
 		required compat.Version
 		nodes    nodes

@@ -145,7 +145,7 @@ func (p *Process) listen(tenants *quota.Table) {
 	l.kafka, err = kafka.Listen(kafka.Config{
 		Group: p.Group, Service: l.service, Groups: p.Coordinator, Listener: l.ports, Listen: p.Machine.ClientAddr(KafkaPort),
 		ClusterID: "sim", DefaultTenant: "t", DefaultNamespace: "n", IsAuthDisabled: isAuthDisabled,
-		Transactions: l.transactions, Version: p.Catalog.Version, Now: p.Now, Catalog: p.Catalog, Node: p.local,
+		Transactions: l.transactions, Now: p.Now, Catalog: p.Catalog, Node: p.local,
 	})
 	w.Must(err)
 	p.local.SetKafkaAddr(l.kafka.Addr().String())

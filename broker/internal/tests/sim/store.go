@@ -94,7 +94,7 @@ func (p *Process) newStoreUsers() []func(context.Context) {
 	p.Bucket.Attach(p.Catalog, &p.Catalog.Bucket)
 	store, settings, elapsed, log := p.Bucket.Store(), p.Bucket.Settings(), p.Group.NowOffCore, p.logger()
 	offloader := tiering.New(tiering.Config{
-		Hosts: p.Hosts, Bucket: p.Bucket, Store: store, Settings: settings, Version: p.Catalog.Version,
+		Hosts: p.Hosts, Bucket: p.Bucket, Store: store, Settings: settings,
 		IsUnrecoverable: p.local.IsUnrecoverable,
 		Pressure:        func(uint64) int { return int(p.World.Store.DiskPressure.Load()) },
 		Random:          p.newRandom("offload"), Elapsed: elapsed, Log: log,

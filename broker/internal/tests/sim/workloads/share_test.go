@@ -19,7 +19,6 @@ import (
 	"felix/broker/internal/kafka/sharequeue"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/tests/sim"
-	"felix/core/compat"
 	"felix/wal/record"
 )
 
@@ -40,7 +39,6 @@ func TestSimulationOfShareConsumers(t *testing.T) {
 
 // shareConsumersUnderFaults runs share consumers beside one native worker, while their coordinator moves.
 func shareConsumersUnderFaults(w *sim.World, b *sim.History) {
-	first := w.Machines[0].Process
 	h := startJobsWith(b, 1)
 	var accepted, heartbeats atomic.Int64
 	for i := range shareConsumers {

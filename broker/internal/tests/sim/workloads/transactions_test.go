@@ -39,7 +39,6 @@ func TestTransactionsUnderRandomFaults(t *testing.T) {
 // transactionsUnderFaults runs the workload of package txncheck while shards move, streams grow and faults occur.
 func transactionsUnderFaults(w *sim.World, b *sim.History) {
 	first := w.Machines[0].Process
-	w.Must(first.Catalog.FinalizeStandalone(first.Ctx, compat.Transactions.Since))
 	w.Bootstrap(first.Machine)
 	for _, name := range []string{"b", "c", "d"}[:2+w.Rand.IntN(2)] {
 		w.Join(w.NewMachine(name))

@@ -22,7 +22,6 @@ import (
 	"felix/broker/internal/shard/logread"
 	"felix/broker/internal/tests/sim"
 	"felix/client"
-	"felix/core/compat"
 	"felix/fanout"
 	"felix/wal/record"
 )
