@@ -96,9 +96,7 @@ func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) 
 		// The value is unreadable: delete unconditionally.
 		if errors.Is(err, ErrStorage) || errors.Is(err, ErrForbidden) {
 			m := &wire.CacheDelete{CacheKey: k.wireKey(key), HasRequestID: true}
-			_, err = sendCacheRequest[*wire.CacheValue](k, ctx, key, request{
-				message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCacheDelete,
-			})
+			_, err = sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m, requestID: &m.RequestID})
 			return nil, err
 		}
 		if err != nil || version == Absent {
@@ -125,7 +123,6 @@ func (k *Cache) DeleteIf(ctx context.Context, key string, version Offset) (curre
 // writeIf sends a conditional write and returns the key's resulting version and whether the write
 // was applied.
 func (k *Cache) writeIf(ctx context.Context, key string, q request) (current Offset, ok bool, err error) {
-	q.requiredFeatures = wire.FeatureCacheConditional
 	v, err := sendCacheRequest[*wire.CacheConditionResult](k, ctx, key, q)
 	if err != nil {
 		return Absent, false, err
@@ -150,10 +147,7 @@ func (k *Cache) Add(ctx context.Context, key string, delta int64, ttl time.Durat
 		return 0, err
 	}
 	m := &wire.CounterAdd{CacheKey: k.wireKey(key), Delta: delta, TTLMillis: millis, HasTTL: ttl > 0}
-	q := request{message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounters}
-	if m.HasTTL {
-		q.requiredFeatures |= wire.FeatureCounterLifecycle
-	}
+	q := request{message: m, requestID: &m.RequestID}
 	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, q)
 	if err != nil {
 		return 0, err
@@ -169,7 +163,7 @@ func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, er
 	}
 	m := &wire.CounterGet{CacheKey: k.wireKey(key)}
 	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
-		message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounters, retryMode: retryIdempotent,
+		message: m, requestID: &m.RequestID, retryMode: retryIdempotent,
 	})
 	if err != nil {
 		return 0, false, err
@@ -184,9 +178,7 @@ func (k *Cache) DeleteCounter(ctx context.Context, key string) (sum int64, ok bo
 		return 0, false, err
 	}
 	m := &wire.CounterDelete{CacheKey: k.wireKey(key)}
-	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
-		message: m, requestID: &m.RequestID, requiredFeatures: wire.FeatureCounterLifecycle,
-	})
+	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{message: m, requestID: &m.RequestID})
 	if err != nil {
 		return 0, false, err
 	}
@@ -234,7 +226,7 @@ func (k *Cache) listCounters(ctx context.Context, prefix string, yield func(Coun
 	for m.Shard < route.shardCount {
 		page, err := sendRequest[*wire.CounterPage](k.client, ctx, &request{
 			message: m, requestID: &m.RequestID, target: target, shard: m.Shard,
-			requiredFeatures: wire.FeatureCounterLifecycle, retryMode: retryIdempotent,
+			retryMode: retryIdempotent,
 		})
 		if err != nil {
 			return err

@@ -54,12 +54,8 @@ func (c *Client) sendEvent(ctx context.Context, stream string, e Event, m *wire.
 	m.Event = e.Data
 	m.Changes = e.Changes
 	m.Scope = c.wireScopeWithIncarnation(stream, m.Incarnation)
-	required := wire.FeatureAtomicCommit
-	if m.HasExpectedOffset {
-		required |= wire.FeaturePublishConditional
-	}
 	return c.writeToShard(ctx, m.Scope, &request{
-		message: m, requestID: &m.RequestID, key: string(m.EntityKey), hasKey: true, requiredFeatures: required,
+		message: m, requestID: &m.RequestID, key: string(m.EntityKey), hasKey: true,
 	})
 }
 
@@ -101,7 +97,6 @@ func (c *Client) PublishIf(
 	m.Records = o.appendRecords(nil, m.HasAttributes)
 	ack, ok, err := c.writeToShard(ctx, m.Scope, &request{
 		message: m, requestID: &m.RequestID, shard: o.shard, key: o.key, hasKey: o.hasKey && !o.hasShard,
-		requiredFeatures: wire.FeaturePublishConditional,
 	})
 	return ack.Offset, ok, err
 }
@@ -113,9 +108,6 @@ func (c *Client) writeToShard(ctx context.Context, s wire.Scope, q *request) (re
 		return response, false, invalidf("publish", s.Stream, "%v", err)
 	}
 	q.target = c.getStreamStateForWrite(s.Namespace, s.Stream)
-	if s.Incarnation != 0 {
-		q.requiredFeatures |= wire.FeatureIncarnations
-	}
 	m, err := sendRequest[wire.Message](c, ctx, q)
 	response = Ack{Shard: q.shard, HasOffset: true}
 	switch m := m.(type) {
@@ -159,7 +151,7 @@ func (c *Client) StateGet(ctx context.Context, stream, entity, key string) (Stat
 	m := &wire.StateGet{Scope: c.wireScope(stream), EntityKey: []byte(entity), Key: key}
 	v, err := sendRequest[*wire.StateValue](c, ctx, &request{
 		message: m, requestID: &m.RequestID, target: c.getStreamState(m.Namespace, stream), key: entity, hasKey: true,
-		requiredFeatures: wire.FeatureAtomicCommit, retryMode: retryIdempotent,
+		retryMode: retryIdempotent,
 	})
 	if err != nil {
 		return State{}, err

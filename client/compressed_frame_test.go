@@ -21,7 +21,7 @@ func TestFramesAreCompressedOnlyIfUseful(t *testing.T) {
 		"at the minimum":    {make([]byte, minCompressedBytes-4), wire.FeatureCompression, true},
 		"below the minimum": {make([]byte, minCompressedBytes-5), wire.FeatureCompression, false},
 		"random":            {noise, wire.FeatureCompression, false},
-		"old broker":        {make([]byte, 2000), 0, false},
+		"not negotiated":    {make([]byte, 2000), 0, false},
 	} {
 		m := &publishInput{records: Records(test.data)}
 		check(t, applyPublishOptions(&m.publishOptions, "s", []PublishOption{Compression(LZ4)}))

@@ -37,13 +37,14 @@ import (
 type fakeBroker struct {
 	eventFlags wire.Flags // added to every event frame; guarded by mu
 
-	t         testing.TB
-	transport Transport // transport of the clients that dial returns
-	cert      tls.Certificate
-	pool      *x509.CertPool
-	flags     wire.Flags
-	features  wire.Features
-	window    uint32
+	t             testing.TB
+	transport     Transport // transport of the clients that dial returns
+	cert          tls.Certificate
+	pool          *x509.CertPool
+	flags         wire.Flags
+	features      wire.Features
+	namedFeatures wire.NamedFeatures
+	window        uint32
 
 	mu                 sync.Mutex
 	listeners          []*fakeListener
@@ -180,6 +181,7 @@ const fakeFeatures = wire.FeatureTopology | wire.FeatureStreamShards | wire.Feat
 func newFakeBroker(t testing.TB) *fakeBroker {
 	t.Helper()
 	b := &fakeBroker{t: t, flags: 0x177F, features: fakeFeatures, window: 256, streams: make(map[string]*fakeStream)}
+	b.namedFeatures = requiredNamedFeatures
 	b.cert, b.pool = fakeCertificate(t)
 	b.listen()
 	t.Cleanup(b.close)
@@ -464,6 +466,7 @@ func (l *fakeListener) serveStream(peer *fakePeer, st transportStream) {
 	b.mu.Lock()
 	onAuth := b.onAuth
 	response := &wire.AuthOK{ServerFlags: b.flags & auth.ClientFlags, ServerFeatures: b.features.AdvertisedTo(auth.ClientFeatures), HasServerFeatures: true}
+	response.NamedFeatures = b.namedFeatures
 	if b.features.Has(wire.FeaturePublishPipeline) {
 		response.PublishWindow, response.HasPublishWindow = b.window, true
 	}

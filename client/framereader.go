@@ -16,10 +16,9 @@ import (
 type frameStream struct {
 	transportStream
 	*frameReader
-	namedFeatures wire.NamedFeatures // as negotiated on this stream
-	meter         sendMeter          // nil if the transport has none
-	conn          *conn              // nil only in tests
-	idleSince     time.Duration      // on the client clock; valid for an idle control stream
+	meter     sendMeter     // nil if the transport has none
+	conn      *conn         // nil only in tests
+	idleSince time.Duration // on the client clock; valid for an idle control stream
 
 	monitoredProgress flow.SendProgress // owned by remoteBroker.isUploading
 }

@@ -342,11 +342,8 @@ func (g *Group) wireScope(shard uint32) wire.GroupScope {
 	return wire.GroupScope{Scope: g.client.wireScope(g.stream), Shard: shard, Group: g.name}
 }
 
-func (g *Group) newRequest(m wire.Message, id *uint64, shard uint32, required wire.Features, mode retryMode) *request {
-	return &request{
-		message: m, requestID: id, target: g.getStreamState(), shard: shard,
-		requiredFeatures: wire.FeatureConsumerGroup | required, retryMode: mode,
-	}
+func (g *Group) newRequest(m wire.Message, id *uint64, shard uint32, mode retryMode) *request {
+	return &request{message: m, requestID: id, target: g.getStreamState(), shard: shard, retryMode: mode}
 }
 
 // Ack acknowledges records so that they are not delivered again. It blocks until the
@@ -373,7 +370,7 @@ func (g *Group) Nack(ctx context.Context, m Claim, delay time.Duration) error {
 		return err
 	}
 	describe := &wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: g.wireScope(m.Shard)}
-	q := g.newRequest(describe, &describe.RequestID, m.Shard, wire.FeatureGroupAdmin, retryIdempotent)
+	q := g.newRequest(describe, &describe.RequestID, m.Shard, retryIdempotent)
 	if info, failed := sendRequest[*wire.GroupInfo](g.client, ctx, q); failed == nil && !info.Details.Settings.OrderByKey {
 		return nil
 	}

@@ -104,8 +104,7 @@ func (g *Group) Configure(ctx context.Context, settings GroupSettings, from ...S
 // Settings returns the settings of the group, as stored in its first shard. A field is zero if the group
 // uses the broker's setting. The error is ErrNotFound if there is no such group.
 func (g *Group) Settings(ctx context.Context) (GroupSettings, error) {
-	responses, err := requestAllShards[*wire.GroupInfo](
-		g, ctx, wire.TypeGroupDescribe, wire.FeatureGroupSettings, retryIdempotent)
+	responses, err := requestAllShards[*wire.GroupInfo](g, ctx, wire.TypeGroupDescribe, retryIdempotent)
 	if err != nil {
 		return GroupSettings{}, err
 	}
@@ -135,7 +134,7 @@ func (g *Group) startLeaseLoop(op string) error {
 	}
 	if !g.hasOwnVisibility {
 		m := &wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: g.wireScope(0)}
-		q := g.newRequest(m, &m.RequestID, 0, wire.FeatureGroupAdmin, retryIdempotent)
+		q := g.newRequest(m, &m.RequestID, 0, retryIdempotent)
 		q.op = op
 		response, err := q.sendOnce(g.ctx)
 		info, err := expectResponse[*wire.GroupInfo](op, g.stream, response, err)

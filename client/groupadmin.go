@@ -31,7 +31,7 @@ type GroupInfo struct {
 
 // Describe returns the group's progress in each shard, indexed by shard number.
 func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
-	responses, err := requestAllShards[*wire.GroupInfo](g, ctx, wire.TypeGroupDescribe, wire.FeatureGroupAdmin, retryIdempotent)
+	responses, err := requestAllShards[*wire.GroupInfo](g, ctx, wire.TypeGroupDescribe, retryIdempotent)
 	all := make([]GroupInfo, len(responses))
 	for i, v := range responses {
 		all[i] = GroupInfo{
@@ -47,8 +47,7 @@ func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
 // DeadLetters lists the group's dead letters, ordered by shard and offset. The error is ErrNotFound if the group
 // does not exist.
 func (g *Group) DeadLetters(ctx context.Context) ([]DeadLetter, error) {
-	responses, err := requestAllShards[*wire.GroupDeadLetterList](
-		g, ctx, wire.TypeGroupDeadLetters, wire.FeatureGroupDeadLetters, retryIdempotent)
+	responses, err := requestAllShards[*wire.GroupDeadLetterList](g, ctx, wire.TypeGroupDeadLetters, retryIdempotent)
 	var all []DeadLetter
 	for shard, v := range responses {
 		for _, offset := range v.Offsets {
@@ -95,7 +94,6 @@ func (g *Group) discard(ctx context.Context, d DeadLetter) error {
 	m := &wire.GroupSettle{Type: wire.TypeGroupDiscard, MustExist: true}
 	q := g.deadLetterRequest(m, d, retryAtLeastOnce)
 	q.op = "group discard"
-	q.requiredFeatures |= wire.FeatureExactResults
 	try := func(ctx context.Context) (wire.Message, error) {
 		response, err := q.sendOnce(ctx)
 		if errors.Is(err, ErrOutcomeUnknown) {
@@ -113,19 +111,14 @@ func (g *Group) deadLetterRequest(m *wire.GroupSettle, d DeadLetter, mode retryM
 	m.GroupScope = g.wireScope(d.Shard)
 	m.Incarnation = d.Incarnation
 	m.Offset = d.Offset
-	required := wire.FeatureGroupDeadLetters
-	if d.Incarnation != 0 {
-		required |= wire.FeatureIncarnations
-	}
-	return g.newRequest(m, &m.RequestID, d.Shard, required, mode)
+	return g.newRequest(m, &m.RequestID, d.Shard, mode)
 }
 
 // Delete deletes the group with its position and its dead letters. Its current consumers end with
 // ErrGroupDeleted; a new Group creates it again. The error is ErrNotFound when there is no such
 // group.
 func (g *Group) Delete(ctx context.Context) error {
-	responses, err := requestAllShards[*wire.GroupDeleted](
-		g, ctx, wire.TypeGroupDelete, wire.FeatureGroupAdmin, retryIfNotApplied)
+	responses, err := requestAllShards[*wire.GroupDeleted](g, ctx, wire.TypeGroupDelete, retryIfNotApplied)
 	if err != nil || slices.ContainsFunc(responses, func(v *wire.GroupDeleted) bool { return v.Existed }) {
 		return err
 	}
@@ -141,9 +134,7 @@ func (g *Group) notFoundError(op string) error {
 
 // requestAllShards sends a group request of the given message type to every shard and returns the
 // responses by shard. If any shard fails, it returns only an error.
-func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string, required wire.Features, mode retryMode) (
-	[]T, error,
-) {
+func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string, mode retryMode) ([]T, error) {
 	r, err := g.client.freshRoute(ctx, g.getStreamState(), "group")
 	if err != nil {
 		return nil, err
@@ -154,7 +145,7 @@ func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string
 	}
 	sendToShard := func(shard uint32) (err error) {
 		m := &wire.GroupRequest{Type: kind, GroupScope: g.wireScope(shard)}
-		responses[shard], err = sendRequest[T](g.client, ctx, g.newRequest(m, &m.RequestID, shard, required, mode))
+		responses[shard], err = sendRequest[T](g.client, ctx, g.newRequest(m, &m.RequestID, shard, mode))
 		return err
 	}
 	if mode == retryIdempotent {
@@ -197,7 +188,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SeekOption) erro
 	return applyToEach("shards", seeks, func(m *wire.GroupSeek) error {
 		m.OnlyIfNewGroup = ifNew
 		position, err := sendRequest[*wire.GroupPosition](g.client, ctx,
-			g.newRequest(m, &m.RequestID, m.Shard, wire.FeatureGroupAdmin, retryIfNotApplied))
+			g.newRequest(m, &m.RequestID, m.Shard, retryIfNotApplied))
 		if err == nil {
 			// The broker's notice travels over another stream and may arrive after Seek has returned.
 			g.mu.Lock()
@@ -213,7 +204,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SeekOption) erro
 func (g *Group) checkExists(ctx context.Context, op string, first wire.GroupScope) error {
 	m := &wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: first}
 	info, err := sendRequest[*wire.GroupInfo](g.client, ctx,
-		g.newRequest(m, &m.RequestID, m.Shard, wire.FeatureGroupAdmin, retryIdempotent))
+		g.newRequest(m, &m.RequestID, m.Shard, retryIdempotent))
 	if err != nil || info.HasCommitted {
 		return err
 	}

@@ -27,14 +27,18 @@ const (
 		wire.FeatureHeartbeat | wire.FeatureBrokerIdentity | wire.FeatureIncarnations | wire.FeaturePatterns |
 		wire.FeatureNamedSubscriptions |
 		wire.FeatureExactResults | wire.FeatureCounterLifecycle | wire.FeatureBinaryCacheRequests | wire.FeatureSecondWord
-	// requiredFeatures are the features that a broker must support for the client to connect. Every
-	// release has them. Never add a later feature, because the client must keep working with older brokers.
+	// requiredFeatures are the features that a broker must support for the client to connect. They cover all
+	// its requests, so no request needs a check of its own. Only encodings and heartbeats are optional.
 	requiredFeatures = wire.FeatureBinaryPublishShard | wire.FeatureRequestReply |
 		wire.FeatureMultiplexedRequests | wire.FeatureCacheShards |
 		wire.FeatureCacheWatch | wire.FeatureCacheWatchRetained | wire.FeaturePushConsumers |
 		wire.FeatureRecordAttributes | wire.FeatureInlineEvents | wire.FeatureCallHeaders | wire.FeaturePatterns |
 		wire.FeatureNamedSubscriptions | wire.FeatureDirectConsumers | wire.FeatureIncarnations |
-		wire.FeatureGroupSettings | wire.FeatureTokenRenewal
+		wire.FeatureGroupSettings | wire.FeatureTokenRenewal | wire.FeatureIdempotentWrites |
+		wire.FeatureCacheDelete | wire.FeatureCacheConditional | wire.FeatureCounters | wire.FeatureCounterLifecycle |
+		wire.FeatureAtomicCommit | wire.FeaturePublishConditional | wire.FeatureExactResults |
+		wire.FeatureConsumerGroup | wire.FeatureGroupAdmin | wire.FeatureGroupDeadLetters
+	requiredNamedFeatures = wire.NamedTransactions | wire.NamedTiering
 )
 
 // open authenticates the connection and fetches the cluster topology in the same round trip.
@@ -126,9 +130,6 @@ func (c *conn) authenticateNewStream(
 		if err == nil {
 			err = c.applyAuthOK(hello)
 		}
-		if err == nil {
-			err = c.checkFeaturesKept(hello)
-		}
 		if err == nil && needed && hello.ServerFeatures.Has(wire.FeatureHeartbeat) {
 			heartbeats.sendHeartbeats()
 			if !expecting {
@@ -138,7 +139,6 @@ func (c *conn) authenticateNewStream(
 		if err == nil {
 			st.transportStream = c.trackStream(raw, token)
 			st.source = st.transportStream
-			st.namedFeatures = hello.NamedFeatures
 			return st, nil
 		}
 		st.abort()
@@ -155,7 +155,7 @@ func (c *conn) newAuth(token string, flags wire.Flags, features wire.Features) *
 	auth := &wire.Auth{
 		TenantID: config.tenant, Token: token, ClientName: config.clientName,
 		ClientFlags: flags, HasClientFlags: true, ClientFeatures: features, HasClientFeatures: true,
-		NamedFeatures: wire.NamedTransactions | wire.NamedTiering,
+		NamedFeatures: requiredNamedFeatures,
 	}
 	if c.transport == TCP {
 		auth.HeartbeatMillis = uint32(config.heartbeatInterval().Milliseconds())
@@ -191,6 +191,9 @@ func (c *conn) checkBrokerIdentity(hello *wire.AuthOK, err error) error {
 // applyAuthOK stores the session secret and, for the first stream only, the broker's features,
 // identity and limits. It fails if the broker lacks a required feature.
 func (c *conn) applyAuthOK(hello *wire.AuthOK) error {
+	if !hello.ServerFeatures.Has(requiredFeatures) || !hello.NamedFeatures.Has(requiredNamedFeatures) {
+		return unsupportedError("connect", "", "this client version")
+	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.sessionSecret = hello.SessionSecret // changes when the session has too many connections
@@ -203,23 +206,5 @@ func (c *conn) applyAuthOK(hello *wire.AuthOK) error {
 	if hello.HasPublishWindow && hello.PublishWindow > 0 {
 		c.publishWindow = int(min(hello.PublishWindow, 1<<16))
 	}
-	if !c.features.Has(requiredFeatures) {
-		return unsupportedError("connect", "", "this client version")
-	}
 	return nil
-}
-
-// errFeaturesLost reports that a broker supports less than it did when the connection was established.
-var errFeaturesLost = errors.New("the broker was replaced with an older version")
-
-// checkFeaturesKept retires the connection and returns a retryable error if hello lacks a feature of the connection's
-// first stream. Each TCP stream is dialed separately, so it can reach a broker that has been rolled back since then.
-// That broker would ignore the fields that it does not know. The next connection negotiates again.
-func (c *conn) checkFeaturesKept(hello *wire.AuthOK) error {
-	// Control streams do not offer FeatureGracefulPublishClose.
-	if hello.ServerFeatures.Has(c.features &^ wire.FeatureGracefulPublishClose) {
-		return nil
-	}
-	c.retire()
-	return unavailableError("connect", "", errFeaturesLost)
 }

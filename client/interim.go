@@ -119,16 +119,14 @@ func (s *publishStreamHolder) convertControlStream() (*publishStream, error) {
 }
 
 // getRequestStreamOrInterim is like getRequestStream, but returns an interim stream instead of waiting if it can.
-func (b *remoteBroker) getRequestStreamOrInterim(
-	ctx context.Context, features wire.Features, named wire.NamedFeatures,
-) (*requestStream, error) {
+func (b *remoteBroker) getRequestStreamOrInterim(ctx context.Context) (*requestStream, error) {
 	c := b.client
 	if b.requests.current.Load().isUsable() || b.requests.opening.hasJustFailed(c) || !c.usesInterimStreams() {
 		return b.getRequestStream(ctx)
 	}
 	for _, forwarder := range c.forwardersFor(b) {
 		s := forwarder.requests.current.Load()
-		if s.isUsable() && s.conn.features.Has(features) && s.transport.namedFeatures&named == named {
+		if s.isUsable() {
 			b.requests.opening.startOrJoin(c, b.ensureRequestStream)
 			return s, nil
 		}

@@ -76,7 +76,7 @@ func (t *namedTarget) send(
 	m.Incarnation = t.incarnation
 	return sendRequest[*wire.NamedPosition](t.target.client, ctx, &request{
 		message: m, requestID: &m.RequestID, target: t.target, shard: m.Shard,
-		requiredFeatures: wire.FeatureNamedSubscriptions, retryMode: mode, op: op,
+		retryMode: mode, op: op,
 	})
 }
 

@@ -48,7 +48,7 @@ func (c *conn) queryOnce(ctx context.Context, op, name string, request wire.Mess
 		// An idle stream may have ended. A read finds that out, so that the outcome of the change is not needlessly unknown.
 		st, m, err := c.sendControlRequest(interruptible, &wire.Topology{})
 		if _, isSent = m.(*wire.TopologyView); isSent {
-			m, err = c.roundTripIfSupported(ctx, st, request, nil)
+			m, err = c.roundTrip(ctx, st, wire.AppendMessage(nil, request))
 		}
 		if err == nil {
 			c.putIdleStream(st)
@@ -125,16 +125,15 @@ func (c *conn) exchange(ctx context.Context, op, name string, request wire.Messa
 func (c *conn) sendControlRequest(
 	ctx context.Context, request wire.Message, pipelined ...wire.Message,
 ) (*frameStream, wire.Message, error) {
+	frames := wire.AppendMessage(nil, request)
+	for _, m := range pipelined {
+		frames = wire.AppendMessage(frames, m)
+	}
 	st := c.takeIdleStream()
 	var m wire.Message
 	err := errNoResponse
 	if st != nil {
-		m, err = c.roundTripIfSupported(ctx, st, request, pipelined)
-	}
-	// The idle stream may be left over from a broker that has been upgraded since.
-	if _, ok := m.(*wire.Unsupported); ok && usesTiering(request) {
-		st.abort()
-		err = errNoResponse
+		m, err = c.roundTrip(ctx, st, frames)
 	}
 	// If the token of the idle stream was revoked, retry on a new stream with the current token.
 	if e, ok := m.(*wire.Error); ok && e.Code == wire.CodeRevoked {
@@ -144,31 +143,10 @@ func (c *conn) sendControlRequest(
 	if err != nil { // there was no idle stream, or it had ended
 		st, err = c.openControlStream(ctx, 0)
 		if err == nil {
-			m, err = c.roundTripIfSupported(ctx, st, request, pipelined)
+			m, err = c.roundTrip(ctx, st, frames)
 		}
 	}
 	return st, m, err
-}
-
-// roundTripIfSupported sends a request and returns its response. If the broker at the other end of st would ignore a
-// field of the request, it sends nothing and returns *wire.Unsupported.
-func (c *conn) roundTripIfSupported(
-	ctx context.Context, st *frameStream, request wire.Message, pipelined []wire.Message,
-) (wire.Message, error) {
-	if usesTiering(request) && !st.namedFeatures.Has(wire.NamedTiering) {
-		return &wire.Unsupported{RequestType: "tiered streams"}, nil
-	}
-	frames := wire.AppendMessage(nil, request)
-	for _, m := range pipelined {
-		frames = wire.AppendMessage(frames, m)
-	}
-	return c.roundTrip(ctx, st, frames)
-}
-
-// usesTiering reports whether a request has a field that requires wire.NamedTiering.
-func usesTiering(request wire.Message) bool {
-	m, ok := request.(*wire.StreamCreate)
-	return ok && (m.Tiered || m.LocalMaxAgeNanos != 0 || m.LocalMaxBytes != 0)
 }
 
 // takeIdleStream removes and returns the most recently used control stream, or nil if no stream is idle.

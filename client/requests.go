@@ -21,14 +21,13 @@ import (
 
 // A request is a message for the owner of a shard, with its routing and retry state.
 type request struct {
-	message          wire.Message
-	requestID        *uint64        // points to the request ID field of message
-	target           *streamOrCache // target stream or cache
-	shard            uint32
-	key              string // selects the shard if keyed is set
-	hasKey           bool
-	requiredFeatures wire.Features // features that the broker must support
-	retryMode        retryMode
+	message   wire.Message
+	requestID *uint64        // points to the request ID field of message
+	target    *streamOrCache // target stream or cache
+	shard     uint32
+	key       string // selects the shard if keyed is set
+	hasKey    bool
+	retryMode retryMode
 
 	op string // operation name for errors; sendRequest derives it from the message if it is empty
 
@@ -45,7 +44,6 @@ func sendRequest[T wire.Message](c *Client, ctx context.Context, q *request) (T,
 	}
 	if m, ok := q.message.(idempotentMessage); ok {
 		q.idempotencyKey = m.Idempotency()
-		q.requiredFeatures |= wire.FeatureIdempotentWrites
 		m, err := q.sendIdempotent(c, ctx)
 		return expectResponse[T](q.op, q.target.scope.Stream, m, err)
 	}
@@ -76,9 +74,6 @@ func (q *request) sendOnce(ctx context.Context) (wire.Message, error) {
 	if err != nil {
 		return nil, err
 	}
-	if !s.conn.features.Has(q.requiredFeatures) {
-		return nil, unsupportedError(q.op, t.scope.Stream, q.op)
-	}
 	if err := q.assignProducer(); err != nil {
 		return nil, err
 	}
@@ -107,7 +102,7 @@ func (q *request) resendScope() resendScope {
 func (q *request) selectStream(ctx context.Context, r *route) (*requestStream, error) {
 	c := q.target.client
 	if q.resendScope() == resendAnywhere {
-		return r.holderOrForwarder(c, q.shard).broker.getRequestStreamOrInterim(ctx, q.requiredFeatures, 0)
+		return r.holderOrForwarder(c, q.shard).broker.getRequestStreamOrInterim(ctx)
 	}
 	return r.holderForShard(c, q.shard).broker.getRequestStream(ctx)
 }

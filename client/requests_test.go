@@ -19,10 +19,7 @@ func serveRequests(b *fakeBroker) (count func(kind string) int, lose func(kind s
 	losing := ""
 	b.set(func() {
 		// The fake broker reads only JSON requests, and it has no heartbeats.
-		b.features |= clientFeatures&^(wire.FeatureBinaryCacheRequests|wire.FeatureHeartbeat) |
-			wire.FeatureCacheShards | wire.FeatureCacheDelete | wire.FeatureCounters |
-			wire.FeatureConsumerGroup | wire.FeatureGroupClaimControl |
-			wire.FeatureGroupDeadLetters | wire.FeatureAtomicCommit
+		b.features |= clientFeatures&^(wire.FeatureBinaryCacheRequests|wire.FeatureHeartbeat) | wire.FeatureGroupClaimControl
 		b.onRequest = func(m wire.Message) wire.Message {
 			mu.Lock()
 			counts[m.MessageType()]++
@@ -159,25 +156,5 @@ func testSharedStream(t *testing.T, b *fakeBroker) {
 	cancel()
 	if _, err := k.Add(ended, "k", 1, 0); !errors.Is(err, context.Canceled) || errors.Is(err, ErrOutcomeUnknown) {
 		t.Errorf("an add after the end of its context: %v", err)
-	}
-}
-
-// The client sends no request for a feature that the broker did not announce.
-func TestUnsupportedRequestsAreNotSent(t *testing.T) {
-	b := newFakeBroker(t)
-	count, _ := serveRequests(b)
-	b.set(func() { b.features &^= wire.FeatureAtomicCommit | wire.FeatureCounters })
-	c, ctx := b.dial(), within(t)
-	if _, err := c.PublishEvent(ctx, "orders", Event{Entity: "k"}); !errors.Is(err, ErrUnsupported) ||
-		count(wire.TypeCommit) > 0 {
-		t.Errorf("a commit: %v", err)
-	}
-	if _, err := c.Cache("values").Add(ctx, "k", 1, 0); !errors.Is(err, ErrUnsupported) ||
-		count(wire.TypeCounterAdd) > 0 {
-		t.Errorf("an add: %v", err)
-	}
-	b.set(func() { b.features &^= wire.FeatureBinaryPublishShard })
-	if _, err := Dial(ctx, b.addr(), WithRootCAs(b.pool)); !errors.Is(err, ErrUnsupported) {
-		t.Errorf("an older broker: %v", err)
 	}
 }

@@ -228,12 +228,9 @@ func (x *txCommit) send(ctx context.Context, b *remoteBroker, m *wire.Transact) 
 	if ctx.Err() != nil || x.client.callCtx.Err() != nil {
 		return nil, x.client.canceledError(ctx, transactOp, "")
 	}
-	s, err := b.getRequestStreamOrInterim(ctx, 0, wire.NamedTransactions)
+	s, err := b.getRequestStreamOrInterim(ctx)
 	if err != nil {
 		return nil, err
-	}
-	if !s.transport.namedFeatures.Has(wire.NamedTransactions) {
-		return nil, unsupportedError(transactOp, "", "transactions")
 	}
 	if x.producer.node == nil {
 		x.producer.node = new(s.conn.node)

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"regexp"
@@ -14,16 +15,14 @@ import (
 var objectStart = regexp.MustCompile(`\{("\w+":)`)
 
 // withUnknownFields encodes m as a newer broker might: every object has a field that this client does not know, and the
-// handshake has named features. The fake broker encodes all its responses in this way.
+// handshake has such a feature. The fake broker encodes all its responses in this way.
 func withUnknownFields(m wire.Message) []byte {
 	frame := wire.AppendMessage(nil, m)
 	if _, hasEnumObject := m.(*wire.PublishRefused); hasEnumObject {
 		return frame
 	}
-	unknown := `{"later":{"a":[1.5,null,"}"]},`
-	if m.MessageType() == wire.TypeAuthOK {
-		unknown += `"felix_features":["later"],`
-	}
+	const unknown = `{"later":{"a":[1.5,null,"}"]},`
+	frame = bytes.Replace(frame, []byte(`"felix_features":[`), []byte(`"felix_features":["later",`), 1)
 	body := objectStart.ReplaceAll(frame[wire.HeaderBytes:], []byte(unknown+"$1"))
 	binary.BigEndian.PutUint32(frame[wire.HeaderBytes-4:], uint32(len(body)))
 	return append(frame[:wire.HeaderBytes], body...)
@@ -67,17 +66,6 @@ func TestOlderBrokerRejectsUnknownRequest(t *testing.T) {
 	}
 }
 
-func TestFeaturesAreNegotiatedAgainAfterRollback(t *testing.T) {
-	b := newFakeBroker(t)
-	count, _ := serveRequests(b)
-	c := b.dial(WithTransport(TCP))
-	b.set(func() { b.features &^= wire.FeatureCounters })
-	_, err := c.Cache("values").Add(within(t), "k", 1, 0)
-	if sent := count(wire.TypeCounterAdd); !errors.Is(err, ErrUnsupported) || sent > 0 {
-		t.Errorf("got %v after %d requests, want ErrUnsupported and no request", err, sent)
-	}
-}
-
 // respondTo makes b send response to every request of the given type.
 func respondTo(b *fakeBroker, requestType string, response wire.Message) {
 	b.set(func() {
@@ -90,22 +78,16 @@ func respondTo(b *fakeBroker, requestType string, response wire.Message) {
 	})
 }
 
-func TestTransactionNeedsItsNamedFeature(t *testing.T) {
-	b := newFakeBroker(t)
-	b.stream("results", 1)
-	err := b.dial().Transact(within(t), withResult("x"))
-	if !errors.Is(err, ErrUnsupported) || !strings.Contains(err.Error(), "upgrade the broker to use transactions") {
-		t.Errorf("got %v, want ErrUnsupported with the remedy", err)
+func TestDialRejectsABrokerWithoutARequiredFeature(t *testing.T) {
+	for name, remove := range map[string]func(*fakeBroker){
+		"bit":   func(b *fakeBroker) { b.features &^= wire.FeatureCounters },
+		"named": func(b *fakeBroker) { b.namedFeatures &^= wire.NamedTiering },
+	} {
+		b := newFakeBroker(t)
+		b.set(func() { remove(b) })
+		_, err := Dial(within(t), b.addr(), WithRootCAs(b.pool))
+		if !errors.Is(err, ErrUnsupported) || !strings.Contains(err.Error(), "upgrade the broker") {
+			t.Errorf("%s: got %v, want ErrUnsupported with the remedy", name, err)
+		}
 	}
-}
-
-func TestTieredStreamNeedsItsNamedFeature(t *testing.T) {
-	b := newFakeBroker(t)
-	respondTo(b, wire.TypeStreamCreate, &wire.OK{})
-	c := b.dial()
-	err := c.CreateStream(within(t), "events", StreamOptions{Tiered: true})
-	if !errors.Is(err, ErrUnsupported) || !strings.Contains(err.Error(), "upgrade the broker to use tiered streams") {
-		t.Errorf("got %v, want ErrUnsupported with the remedy", err)
-	}
-	check(t, c.CreateStream(within(t), "events", StreamOptions{}))
 }

@@ -16,7 +16,7 @@ var zonePattern = regexp.MustCompile(`^[A-Za-z0-9.-]{1,253}$`)
 
 // WithZone names the zone in which the client runs, as the brokers' setting zone does. Subscriptions to durable streams
 // then read from an in-sync replica in that zone, which avoids the cost of traffic between zones. They receive the same
-// records, slightly later. They use the leader while the zone has no healthy replica, and with older brokers.
+// records, slightly later. They use the leader while the zone has no healthy replica.
 //
 // All other requests, including those of consumer groups and caches, still go to the leader.
 func WithZone(zone string) Option {

@@ -84,8 +84,7 @@ const (
 
 	// SettleSetPrefetchLimit limits prefetching: the broker starts a delivery only while the event
 	// frames of this stream have carried fewer than From bytes of records (Events.Records). Before
-	// the first window there is no limit. A RecordCount other than 0 replaces GroupConsume.MaxRecords,
-	// except on an older broker, which ignores it.
+	// the first window there is no limit. A RecordCount other than 0 replaces GroupConsume.MaxRecords.
 	SettleSetPrefetchLimit SettleOp = 7
 	// SettleLeave returns the unstarted records that are still leased to member From, an earlier
 	// stream of this consumer. The consumer sends it after it has extended every lease that it
@@ -342,6 +341,5 @@ func (h *ConsumerHeader) Parse(body []byte) error {
 	return r.err()
 }
 
-// MaxLeavesPerStream is the number of SettleLeave operations that take effect on one stream. A broker of version
-// 0.1.0-rc.1 applies only one.
+// MaxLeavesPerStream is the number of SettleLeave operations that take effect on one stream.
 const MaxLeavesPerStream = 8

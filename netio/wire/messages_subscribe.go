@@ -24,7 +24,7 @@ type Subscribe struct {
 	QueueCapacity    uint64
 	HasQueueCapacity bool
 	// Zone lets the leader end the subscription with a ShardMoved that names a follower in that zone, but not within
-	// StayMillis. Older brokers ignore both fields.
+	// StayMillis.
 	Zone       string
 	StayMillis uint32
 	// AllowsFollower is set in the request to that follower. It requires Zone and a start offset, or AnyZone.

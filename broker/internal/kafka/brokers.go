@@ -13,7 +13,7 @@ import (
 
 // A topology presents the nodes to Kafka clients, with their IDs as the broker IDs. It is safe for concurrent use.
 type topology struct {
-	node    *cluster.LocalNode
+	node *cluster.LocalNode
 }
 
 // leaderOf returns the ID of the broker that leads a shard, or 0, and the partition's current leader epoch. It does not

@@ -2,7 +2,6 @@ package cut
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"sync"
 	"time"

@@ -11,7 +11,6 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/tests/sim"
 	"felix/client"
-	"felix/core/compat"
 	"felix/perf/txncheck"
 )
 
