@@ -370,7 +370,7 @@ func (m *replicaManager) emptySnapshot(lane *placement.Lane) []byte {
 
 // HoldReplicaClosed closes the local replica of a lane, as syncReplicas does before it opens a log. The
 // node reports the replica as opening until reopen is called. Only the simulator uses it.
-func (n *Node) HoldReplicaClosed(id uint64) (reopen func(), err error) {
+func HoldReplicaClosed(n *Node, id uint64) (reopen func(), err error) {
 	lane := n.View().Lane(id)
 	replica := *lane.ReplicaOn(n.Self)
 	reopen = func() { n.replicas.recordOpenResult(lane, replica.ID, n.replicas.openReplica(n.View(), lane, replica)) }

@@ -28,7 +28,7 @@ func (p *Process) newBalancer(disk *faultfs.Disk) *balancer.Balancer {
 }
 
 // awaitBalancerAtRest waits until the active balancer finds nothing to move, and then turns the balancers off.
-func (w *World) awaitBalancerAtRest() {
+func awaitBalancerAtRest(w *World) {
 	w.T.Helper()
 	if !w.IsBalancing.Load() {
 		return
@@ -39,7 +39,7 @@ func (w *World) awaitBalancerAtRest() {
 	w.Eventually("the balancer is at rest", func() bool {
 		for _, p := range w.Running() {
 			if status := p.balancer.Status(); status.AtRest {
-				w.Logf("the balancer of %s is at rest after %d moves: %+v", p.Machine.Name, w.balancerMoves(), *status)
+				w.Logf("the balancer of %s is at rest after %d moves: %+v", p.Machine.Name, balancerMoves(w), *status)
 				return true
 			}
 		}
@@ -48,13 +48,13 @@ func (w *World) awaitBalancerAtRest() {
 	w.IsBalancing.Store(false)
 	// The balancer leaves the shards of a lane with a pinned leader where they are.
 	isPinned := func(l placement.Lane) bool { return l.LeaderPinned }
-	if w.balancerMoves() == 0 && !slices.ContainsFunc(w.Running()[0].Catalog.Layout().DataLanes(), isPinned) {
+	if balancerMoves(w) == 0 && !slices.ContainsFunc(w.Running()[0].Catalog.Layout().DataLanes(), isPinned) {
 		w.T.Error("no balancer has moved a shard, although the stream \"wide\" was created on one broker")
 	}
 }
 
 // balancerMoves returns the number of moves that the balancers of all past and present processes have started.
-func (w *World) balancerMoves() (moves int) {
+func balancerMoves(w *World) (moves int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, b := range w.balancers {

@@ -374,7 +374,7 @@ func (b *History) VerifyShard(stream string, shard int) {
 		for _, p := range b.World.Running() {
 			if s := p.Shard(stream, shard); p.Catalog.Layout().Lane(s.LaneID()).ReplicaOn(p.Machine.ID) != nil {
 				from, have, ok := p.Contents(s)
-				ok = ok && b.World.verifyLargestTimestamp(s)
+				ok = ok && verifyLargestTimestamp(b.World, s)
 				if replicas++; !ok || replicas > 1 && (from != start || !slices.Equal(have, payloads)) {
 					return false
 				}
@@ -430,7 +430,7 @@ func DoCache(ctx context.Context, s *shard.Shard, r *cache.Request) error {
 
 // verifyLargestTimestamp compares a search in the local replica of s with a scan of its records. It returns false if
 // the replica is not readable yet, or was trimmed meanwhile.
-func (w *World) verifyLargestTimestamp(s *shard.Shard) bool {
+func verifyLargestTimestamp(w *World, s *shard.Shard) bool {
 	log := s.Log()
 	stored := log.Contents()
 	search := logread.TimestampSearch{Log: log, Start: stored.Start, End: stored.End}

@@ -209,7 +209,7 @@ func (m *Machine) storesText(text []byte) bool {
 
 // AwaitIntact waits until three machines store text, and no machine stores the result of FlipText. It looks
 // only at the disks, because a read through a broker would start the repair.
-func (w *World) AwaitIntact(text []byte) {
+func AwaitIntact(w *World, text []byte) {
 	w.T.Helper()
 	flipped := slices.Clone(text)
 	flipped[len(flipped)-1] ^= 1 << 7
@@ -240,7 +240,7 @@ func (w *World) CorruptOldRecord(b *History, m *Machine) {
 	if !slices.ContainsFunc(w.Machines, func(m *Machine) bool { return m.storesText(text) }) {
 		return // the record is compressed; VerifyShard would notice its loss
 	}
-	w.AwaitIntact(text)
+	AwaitIntact(w, text)
 	lane := m.Process.Shard(at.Stream, at.Shard).LaneID()
 	victims := 0
 	for _, i := range w.Rand.Perm(len(w.Machines)) {
@@ -249,5 +249,5 @@ func (w *World) CorruptOldRecord(b *History, m *Machine) {
 			victims++
 		}
 	}
-	w.AwaitIntact(text)
+	AwaitIntact(w, text)
 }

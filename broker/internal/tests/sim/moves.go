@@ -109,7 +109,7 @@ func (p *Process) LaneLog(id uint64) *wal.Lane {
 }
 
 // RestartOthers restarts all machines but m in turn. The leaders then have only a snapshot to offer to m.
-func (w *World) RestartOthers(m *Machine) {
+func RestartOthers(w *World, m *Machine) {
 	for _, other := range w.Machines {
 		if other != m {
 			w.Kill(other)()
@@ -118,7 +118,7 @@ func (w *World) RestartOthers(m *Machine) {
 	}
 }
 
-func (w *World) RecoverStreamAlone(survivor *Machine, stream string) record.Offset {
+func RecoverStreamAlone(w *World, survivor *Machine, stream string) record.Offset {
 	var lost []string
 	for _, m := range w.Machines {
 		w.PowerCut(m)

@@ -96,7 +96,7 @@ func (b *History) StopClients() {
 
 func (b *History) StopClientsAndVerify() {
 	b.StopClients()
-	b.World.awaitBalancerAtRest()
+	awaitBalancerAtRest(b.World)
 	b.World.AwaitMovesAtRest()
 	for shard := range b.World.Running()[0].Stream("long").Shards() {
 		b.VerifyShard("long", shard)

@@ -57,7 +57,7 @@ func (w *World) Create(name string, shards uint32) {
 	Sleep(time.Second)
 }
 
-func (w *World) Recreate(name string) {
+func Recreate(w *World, name string) {
 	p := w.Running()[0]
 	w.Must(p.Catalog.Streams.Delete(p.Ctx, "t", "n", name))
 	w.Create(name, 1)
@@ -70,7 +70,7 @@ func (w *World) MoveTo(stream string, m *Machine) {
 
 func (w *World) Layout() *placement.Layout { return w.Running()[0].Catalog.Layout() }
 
-func (w *World) HasReplicas(m *Machine) bool {
+func HasReplicas(w *World, m *Machine) bool {
 	return slices.ContainsFunc(w.Layout().Lanes, func(l placement.Lane) bool { return l.ReplicaOn(m.ID) != nil })
 }
 
@@ -84,7 +84,7 @@ func (w *World) PinLane(lane uint64, m *Machine) {
 }
 
 // MoveAll moves the shards to a lane, unless they are already in it. The first machine starts the moves.
-func (w *World) MoveAll(shards []*shard.Shard, lane uint64) {
+func MoveAll(w *World, shards []*shard.Shard, lane uint64) {
 	p := w.Machines[0].Process
 	for _, s := range shards {
 		if s.Current().LaneID() != lane {
@@ -102,13 +102,13 @@ func (w *World) randomSkew(m *Machine) int64 {
 	return -int64(w.Jitter("clock of "+m.Name, 4*time.Second))
 }
 
-func (w *World) SetFactor(factor int) {
+func SetFactor(w *World, factor int) {
 	w.Logf("the replication factor becomes %d", factor)
 	w.Command(func(v *placement.View) (*placement.Step, error) { return v.SetReplicationFactor(factor) })
 }
 
 // AwaitVoters waits until the Raft group of every lane has the given number of voters and no learner.
-func (w *World) AwaitVoters(voters int) {
+func AwaitVoters(w *World, voters int) {
 	w.Eventually("every lane has its voters", func() bool {
 		v := w.Running()[0].Node.View()
 		return !slices.ContainsFunc(v.Lanes, func(lane placement.Lane) bool {
@@ -129,7 +129,7 @@ const JobStream = "jobs"
 
 // SeparateFromCatalog returns the leader and a follower of a stream, without which the catalog's lane has a quorum. The
 // machine other is one of that quorum.
-func (w *World) SeparateFromCatalog(stream string) (pair []*Machine, other *Machine) {
+func SeparateFromCatalog(w *World, stream string) (pair []*Machine, other *Machine) {
 	hasCatalog := func(m *Machine) bool { return w.Layout().Lane(cluster.CatalogLane).ReplicaOn(m.ID) != nil }
 	leader := w.Machines[slices.IndexFunc(w.Machines, func(m *Machine) bool { return !hasCatalog(m) })]
 	w.PinLane(leader.Process.Shard(stream, 0).LaneID(), leader)
@@ -151,7 +151,7 @@ func (w *World) AwaitLeader(stream string) (leader *Machine, followers []*Machin
 var ThisVersion, NextVersion = catalog.ThisBuild().Versions.Max, catalog.NextBuild().Versions.Max
 
 // PinnedRoles creates the stream "zoned" and keeps its leader in place.
-func (w *World) PinnedRoles() (leader, follower *Machine, lane uint64) {
+func PinnedRoles(w *World) (leader, follower *Machine, lane uint64) {
 	w.Create("zoned", 1)
 	leader, followers, _ := w.Roles("zoned")
 	lane = leader.Process.Shard("zoned", 0).LaneID()

@@ -151,7 +151,7 @@ func (p storedLanes) Snapshot(ctx context.Context, lane uint64) (*wal.Snapshot, 
 }
 
 // CreateTiered creates a tiered stream and returns its ID.
-func (w *World) CreateTiered(name string, retention model.Retention) uint64 {
+func CreateTiered(w *World, name string, retention model.Retention) uint64 {
 	p := w.Running()[0]
 	w.Eventually("the prefix is claimed", func() bool {
 		_, err := p.Bucket.Writable()
@@ -166,7 +166,7 @@ func (w *World) CreateTiered(name string, retention model.Retention) uint64 {
 }
 
 // NeededKeys returns the keys to which the directory of a tiered stream's leader refers.
-func (w *World) NeededKeys(stream string) (keys []string) {
+func NeededKeys(w *World, stream string) (keys []string) {
 	leader, _ := w.AwaitLeader(stream)
 	bounds, d, err := leader.Process.Shard(stream, 0).Log().TierDirectory()
 	w.Must(err)

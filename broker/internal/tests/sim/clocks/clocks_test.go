@@ -212,7 +212,7 @@ func TestNoPeriodEndsEarlyUnderNewLeader(t *testing.T) {
 				destination = lanes[1].ID
 			}
 			w.PinLane(destination, w.Machines[1])
-			w.MoveAll(shards, destination)
+			sim.MoveAll(w, shards, destination)
 		}},
 		{"restart", timedPeriod, func(w *sim.World, shards []*shard.Shard) {
 			w.ChangeAllAddrs(nil)()
@@ -307,7 +307,7 @@ func measurePeriods(
 		w.Must(first.Catalog.CreateStreamWithParents(first.Ctx, config))
 	}
 	lane := locateAll()[0].LaneID()
-	w.MoveAll(locateAll(), lane)
+	sim.MoveAll(w, locateAll(), lane)
 	w.PinLane(lane, first.Machine)
 	sim.Sleep(time.Second)
 	starts := make([]time.Time, len(features))

@@ -187,7 +187,7 @@ func TestNoDeletionDiscardsTheLastCopy(t *testing.T) {
 			for _, m := range survivors {
 				w.Kill(m)
 				w.Command(func(v *placement.View) (*placement.Step, error) { return v.DrainNode(m.Name) })
-				w.Eventually(m.Name+" has no replica", func() bool { return !w.HasReplicas(m) })
+				w.Eventually(m.Name+" has no replica", func() bool { return !sim.HasReplicas(w, m) })
 			}
 			var lost []string
 			for _, m := range survivors {
@@ -307,14 +307,14 @@ func TestRecoveryKeepsObjectsThatTheClusterHasForgotten(t *testing.T) {
 			}
 			w.AwaitStable()
 			missCatalog(w, survivor)
-			w.CreateTiered("tiered", model.Retention{})
+			sim.CreateTiered(w, "tiered", model.Retention{})
 			publishTiered(w, w.Machines[0].Process)
 			recoverAlone(w, survivor)
 			return survivor
 		}},
 		"upload that the backup lacks": {5, false, func(w *sim.World, b *sim.History) *sim.Machine {
-			w.CreateTiered("tiered", model.Retention{})
-			lost, survivor := w.SeparateFromCatalog("tiered")
+			sim.CreateTiered(w, "tiered", model.Retention{})
+			lost, survivor := sim.SeparateFromCatalog(w, "tiered")
 			_, followers, _ := w.Roles("tiered")
 			outdated := followers[1]
 			for _, p := range w.Running() {
@@ -399,10 +399,10 @@ func TestRedundantCopiesAreDeleted(t *testing.T) {
 				start()
 			}},
 			{"lower replication factor", func() {
-				w.SetFactor(5)
-				w.AwaitVoters(5)
-				w.SetFactor(3)
-				w.AwaitVoters(3)
+				sim.SetFactor(w, 5)
+				sim.AwaitVoters(w, 5)
+				sim.SetFactor(w, 3)
+				sim.AwaitVoters(w, 3)
 			}},
 			{"drain", func() {
 				w.Command(func(v *placement.View) (*placement.Step, error) { return v.DrainNode(r.survivor.Name) })

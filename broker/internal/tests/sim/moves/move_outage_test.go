@@ -22,7 +22,7 @@ import (
 // recoverAlone loses all other machines, and recovers the cluster on survivor. It returns the offset below
 // which the preview calls the first shard of the stream "long" intact.
 func recoverAlone(w *sim.World, survivor *sim.Machine) record.Offset {
-	return w.RecoverStreamAlone(survivor, "long")
+	return sim.RecoverStreamAlone(w, survivor, "long")
 }
 
 func TestSurvivorThatMissedMoveKeepsOldRecords(t *testing.T) {
@@ -30,7 +30,7 @@ func TestSurvivorThatMissedMoveKeepsOldRecords(t *testing.T) {
 		"stopped, then fetching": func(w *sim.World, m *sim.Machine, lane uint64, move func(uint64)) {
 			start := w.Kill(m)
 			move(lane)
-			w.RestartOthers(m)
+			sim.RestartOthers(w, m)
 			m.RepairBytesPerSec.Store(1)
 			start()
 		},
@@ -39,7 +39,7 @@ func TestSurvivorThatMissedMoveKeepsOldRecords(t *testing.T) {
 			start := w.Kill(m)
 			move(lane)
 			move(former)
-			w.RestartOthers(m)
+			sim.RestartOthers(w, m)
 			m.RepairBytesPerSec.Store(1)
 			start()
 		},
@@ -94,7 +94,7 @@ func TestRecoveryPreviewStopsAtFirstMissingRecord(t *testing.T) {
 		start := w.Kill(survivor)
 		sim.Sleep(5 * time.Second)
 		b.Fill(sim.BacklogRecords)
-		w.RestartOthers(survivor)
+		sim.RestartOthers(w, survivor)
 		survivor.RepairBytesPerSec.Store(1)
 		start()
 		sim.Sleep(5 * time.Second)
@@ -115,7 +115,7 @@ func TestSourceCopyIsKeptUntilNoReplicaNeedsIt(t *testing.T) {
 	for name, end := range map[string]func(*sim.World, *sim.Machine){
 		"the broker returns":     func(w *sim.World, m *sim.Machine) { w.Boot(m) },
 		"the broker is replaced": func(w *sim.World, m *sim.Machine) { w.EmptyDisk(nil, m) },
-		"the stream is deleted":  func(w *sim.World, _ *sim.Machine) { w.Recreate("long") },
+		"the stream is deleted":  func(w *sim.World, _ *sim.Machine) { sim.Recreate(w, "long") },
 	} {
 		t.Run(name, func(t *testing.T) {
 			sim.RunOnCluster(t, 3, func(w *sim.World, b *sim.History) {
@@ -127,7 +127,7 @@ func TestSourceCopyIsKeptUntilNoReplicaNeedsIt(t *testing.T) {
 				sim.Sleep(5 * time.Second)
 				w.StartMove(via, "long", lane)
 				w.ExpectMoveEnd(via, "")
-				w.RestartOthers(down)
+				sim.RestartOthers(w, down)
 				if via.Process.LaneLog(old.LaneID()).ContentsOffCore(old.ID()).RecordCount != 3 {
 					w.T.Error("the source copy was deleted during the outage")
 				}

@@ -286,7 +286,7 @@ func TestDeletionDuringShardMoveLeavesNoCopy(t *testing.T) {
 			w.ExpectPublish(source, "short", sim.SingleRecord("record"), model.Appended)
 			lane, _ := w.OtherLane("short")
 			proceed := startMoveUntil(w, step, source, "short", lane)
-			w.Recreate("short")
+			sim.Recreate(w, "short")
 			proceed()
 			w.ExpectMoveEnd(source, "deleted")
 			w.AwaitMovesAtRest()

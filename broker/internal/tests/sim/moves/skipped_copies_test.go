@@ -23,7 +23,7 @@ const tieredMoveRecords = 240
 func planTieredMove(w *sim.World) tieredMove {
 	w.Store.LocalMaxAge = 24 * time.Hour
 	m := tieredMove{w: w, name: "trimmed"}
-	id := w.CreateTiered(m.name, model.Retention{})
+	id := sim.CreateTiered(w, m.name, model.Retention{})
 	source, followers := w.AwaitLeader(m.name)
 	for i := range tieredMoveRecords {
 		w.ExpectPublish(source, m.name, sim.SingleRecord(fmt.Sprintf("%-16000s", fmt.Sprintf("<%d>", i))), model.Appended)
@@ -81,12 +81,12 @@ func TestRecoveryDuringMoveSkipsOnlyLocalCopiesWithIntactObjects(t *testing.T) {
 			t.Run(cutName+"/"+faultName, func(t *testing.T) {
 				sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
 					m := planTieredMove(w)
-					first := w.NeededKeys(m.name)[0]
+					first := sim.NeededKeys(w, m.name)[0]
 					cut(m)
 					if fault != nil {
 						fault(w, m, first)
 					}
-					w.RecoverStreamAlone(m.survivor, m.name)
+					sim.RecoverStreamAlone(w, m.survivor, m.name)
 					if start := m.survivor.Process.Shard(m.name, 0).Log().HistoryBounds().LiveStart; start == 0 {
 						w.T.Fatal("the recovery has skipped no local copy")
 					}

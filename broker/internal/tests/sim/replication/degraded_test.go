@@ -143,7 +143,7 @@ func TestOnlyLastingSevereDelaysEraseInMemoryShards(t *testing.T) {
 // The watchdog needs this result during an upgrade too, when no probe samples the disk.
 func TestLaneReportsAStalledDiskWhileItLasts(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
-		leader, _, laneID := w.PinnedRoles()
+		leader, _, laneID := sim.PinnedRoles(w)
 		s := leader.Process.Shard("zoned", 0)
 		lane := leader.Process.Hosts[s.Owner()].FindLaneOffCore(laneID)
 		leader.SyncDelay.Store(int64(2 * time.Second))

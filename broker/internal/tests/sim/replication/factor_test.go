@@ -13,8 +13,8 @@ import (
 func TestFactorFiveToleratesTwoFailuresUnderLoad(t *testing.T) {
 	sim.RunOnCluster(t, 5, func(w *sim.World, b *sim.History) {
 		b.StartClients()
-		w.SetFactor(5)
-		w.AwaitVoters(5)
+		sim.SetFactor(w, 5)
+		sim.AwaitVoters(w, 5)
 		w.AwaitStable()
 		leader, followers, _ := w.Roles("long")
 		w.PowerCut(leader)
@@ -30,8 +30,8 @@ func TestFactorFiveToleratesTwoFailuresUnderLoad(t *testing.T) {
 		w.Boot(leader)
 		w.Boot(followers[0])
 		w.AwaitStable()
-		w.SetFactor(3)
-		w.AwaitVoters(3)
+		sim.SetFactor(w, 3)
+		sim.AwaitVoters(w, 3)
 		b.StopClientsAndVerify()
 	})
 }
@@ -50,7 +50,7 @@ func TestFactorChangesDuringFaults(t *testing.T) {
 			w.AwaitStable()
 			b.StartClients()
 			for _, factor := range []int{5, 3, 5, 3} {
-				w.SetFactor(factor)
+				sim.SetFactor(w, factor)
 				var undos []func()
 				for range 2 {
 					w.WaitUpTo(100 * time.Millisecond)
@@ -61,7 +61,7 @@ func TestFactorChangesDuringFaults(t *testing.T) {
 				for _, undo := range undos {
 					undo()
 				}
-				w.AwaitVoters(factor)
+				sim.AwaitVoters(w, factor)
 			}
 			b.StopClientsAndVerify()
 		})

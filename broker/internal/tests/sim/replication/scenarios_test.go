@@ -151,7 +151,7 @@ func TestMovedStreamCanBeDeletedAndRecreated(t *testing.T) {
 			if w.ExpectPublish(p.Machine, "short", a, model.Appended); a.BaseOffset != old.Stream().FirstOffset() || a.Forwarded {
 				w.T.Errorf("offset %d, forwarded %v", a.BaseOffset, a.Forwarded)
 			}
-			w.Recreate("short")
+			sim.Recreate(w, "short")
 			if o := p.Publish(old, sim.SingleRecord("late"))[0]; o != model.StreamDeleted {
 				w.T.Errorf("the deleted stream says %v", o)
 			}
@@ -166,7 +166,7 @@ func TestFollowerThatMissedRecreationDiscardsOldStream(t *testing.T) {
 		leader, followers, _ := w.Roles("short")
 		w.ExpectPublish(leader, "short", sim.SingleRecord("old"), model.Appended)
 		start := w.Kill(followers[0])
-		w.Recreate("short")
+		sim.Recreate(w, "short")
 		start()
 		w.AwaitStable()
 		start = w.PlannedStop(followers[1])
@@ -237,15 +237,15 @@ func TestReplicasSpanThreeZonesAndAreReplaced(t *testing.T) {
 		b.StartClients()
 		gone := w.Machines[0]
 		start := w.PowerCut(gone)
-		if sim.Sleep(placement.ReplaceUnreachableAfter - 10*time.Second); !w.HasReplicas(gone) {
+		if sim.Sleep(placement.ReplaceUnreachableAfter - 10*time.Second); !sim.HasReplicas(w, gone) {
 			w.T.Error("replicas are replaced early")
 		}
 		startOther := w.PowerCut(w.Machines[3]) // in the same zone
-		if sim.Sleep(time.Minute); !w.HasReplicas(gone) {
+		if sim.Sleep(time.Minute); !sim.HasReplicas(w, gone) {
 			w.T.Error("replicas are replaced while a zone is down")
 		}
 		startOther()
-		w.Eventually("its replicas are elsewhere", func() bool { return !w.HasReplicas(gone) })
+		w.Eventually("its replicas are elsewhere", func() bool { return !sim.HasReplicas(w, gone) })
 		start()
 		b.StopClientsAndVerify()
 	})
@@ -488,7 +488,7 @@ func TestRecoverWaitsForReplicaThatIsOpening(t *testing.T) {
 		p, lost := leader.Process, []string{followers[0].Name, followers[1].Name}
 		w.PowerCut(followers[0])
 		w.PowerCut(followers[1])
-		reopen, err := p.Node.HoldReplicaClosed(p.Shard("short", 0).LaneID())
+		reopen, err := cluster.HoldReplicaClosed(p.Node, p.Shard("short", 0).LaneID())
 		w.Must(err)
 		sim.Sleep(5 * time.Second)
 		if _, _, err := p.Node.Recover(p.Ctx, lost, true); !errors.Is(err, placement.ErrReplicaOpening) {

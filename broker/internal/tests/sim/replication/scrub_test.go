@@ -57,7 +57,7 @@ func TestScrubberRepairsReplicasWithoutReads(t *testing.T) {
 				if first.FlipText(lane, text) == 0 || second.FlipText(lane, text) == 0 {
 					w.T.Fatal("a replica does not store the text")
 				}
-				w.AwaitIntact(text)
+				sim.AwaitIntact(w, text)
 				w.AwaitStable()
 				if len(first.Process.Node.Faults()) == 0 {
 					w.T.Error("the repair is not reported")
@@ -80,7 +80,7 @@ func TestLaneWithUnrecoverableRecordReplacesReplica(t *testing.T) {
 			runScrubbedScenario(t, func(w *sim.World, b *sim.History) {
 				w.ExpectPublish(w.Machines[0], "long", sim.SingleRecord("unrecoverable"), model.Appended)
 				b.Fill(sim.BacklogRecords)
-				w.RestartOthers(nil)
+				sim.RestartOthers(w, nil)
 				w.AwaitStable()
 				lane := w.Machines[0].Process.Shard("long", 0).LaneID()
 				for _, m := range w.Machines {

@@ -84,7 +84,7 @@ func missedChanges() map[string]missedChange {
 			w.Kill(survivor)
 			sim.Sleep(5 * time.Second)
 			change(w.Machines[0].Process)
-			w.RecoverStreamAlone(survivor, "limited")
+			sim.RecoverStreamAlone(w, survivor, "limited")
 			p := survivor.Process
 			return p, func() {
 				change(p)
@@ -92,7 +92,7 @@ func missedChanges() map[string]missedChange {
 			}
 		}},
 		"partition": {5, func(w *sim.World, change func(*sim.Process)) (*sim.Process, func()) {
-			minority, other := w.SeparateFromCatalog("limited")
+			minority, other := sim.SeparateFromCatalog(w, "limited")
 			reconnect := w.Partition(func(from, to *sim.Machine) bool {
 				return slices.Contains(minority, from) != slices.Contains(minority, to)
 			})

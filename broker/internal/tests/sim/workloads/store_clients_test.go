@@ -45,7 +45,7 @@ type tieredLog struct {
 }
 
 func newTieredLog(b *sim.History, name string, retention model.Retention) *tieredLog {
-	return &tieredLog{History: b, name: name, id: b.World.CreateTiered(name, retention), retention: retention}
+	return &tieredLog{History: b, name: name, id: sim.CreateTiered(b.World, name, retention), retention: retention}
 }
 
 func (tl *tieredLog) payload(offset record.Offset) string {
@@ -207,7 +207,7 @@ func verifyBucket(w *sim.World, logs ...*tieredLog) {
 	w.Eventually("the bucket has exactly the needed tiered objects", func() bool {
 		var needed []string
 		for _, tl := range logs {
-			needed = append(needed, w.NeededKeys(tl.name)...)
+			needed = append(needed, sim.NeededKeys(w, tl.name)...)
 		}
 		slices.Sort(needed)
 		return slices.Equal(needed, tieredKeys(w))

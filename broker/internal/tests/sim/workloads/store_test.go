@@ -74,7 +74,7 @@ func (tl *tieredLog) expectOrphan(resume func()) {
 	sim.Sleep(time.Microsecond)
 	added := slices.DeleteFunc(tieredKeys(w), func(key string) bool { return slices.Contains(before, key) })
 	sim.Sleep(time.Second)
-	if len(added) != 1 || slices.Contains(w.NeededKeys(tl.name), added[0]) {
+	if len(added) != 1 || slices.Contains(sim.NeededKeys(w, tl.name), added[0]) {
 		w.T.Fatalf("the late upload has added %v, want one orphan", added)
 	}
 }
@@ -140,7 +140,7 @@ func TestOvertakenUploadsLeaveNoGapAndNoObject(t *testing.T) {
 
 		w.Logf("the stream is deleted during an upload")
 		resume = limited.hangUpload(leader)
-		w.Recreate(limited.name)
+		sim.Recreate(w, limited.name)
 		limited.expectOrphan(resume)
 
 		checkPoints(w, []*tieredLog{tl})

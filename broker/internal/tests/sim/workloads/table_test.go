@@ -229,7 +229,7 @@ func TestSupersededValuesLeaveEveryDiskWithoutWrites(t *testing.T) {
 		tb := newTable(b, tableMaxLag)
 		tb.fill(40, 300)
 		sim.Sleep(sim.PurgeAfter)
-		w.AwaitIntact([]byte(tb.updates[3].value))
+		sim.AwaitIntact(w, []byte(tb.updates[3].value))
 		tb.add(3, 0)
 		tb.add(30, 1)
 		tb.add(30, 1)
@@ -254,7 +254,7 @@ func TestReplicaThatMissedTombstoneLeadsWithoutItsKey(t *testing.T) {
 				tb.flush()
 				tb.awaitCompacted()
 				if needsSnapshot {
-					w.RestartOthers(absent)
+					sim.RestartOthers(w, absent)
 					absent.RepairBytesPerSec.Store(2 << 10)
 				}
 				p := w.Boot(absent)
@@ -358,13 +358,13 @@ func TestSurvivorThatMissedMoveKeepsTable(t *testing.T) {
 				}
 				w.ExpectMoveEnd(source, "")
 				if survivor.Process == nil {
-					w.RestartOthers(survivor)
+					sim.RestartOthers(w, survivor)
 					survivor.RepairBytesPerSec.Store(1)
 					w.Boot(survivor)
 				}
 				sim.Sleep(5 * time.Second)
 
-				if intact := w.RecoverStreamAlone(survivor, tableStream); int(intact) != len(tb.updates) {
+				if intact := sim.RecoverStreamAlone(w, survivor, tableStream); int(intact) != len(tb.updates) {
 					w.T.Errorf("the preview promises %d offsets, want %d", intact, len(tb.updates))
 				}
 				w.Must(survivor.Process.Catalog.ResumeRetention(survivor.Process.Ctx))
@@ -383,12 +383,12 @@ func TestRecoveryPreviewReportsMissingChunks(t *testing.T) {
 		w.Kill(survivor)
 		tb.fill(24, 64<<10)
 		sim.Sleep(40 * time.Second)
-		w.RestartOthers(survivor)
+		sim.RestartOthers(w, survivor)
 		survivor.RepairBytesPerSec.Store(1)
 		p := w.Boot(survivor)
 		w.Eventually("the snapshot is installed", func() bool { return p.Shard(tableStream, 0).Log().HistoryBounds().Exists })
 		sim.Sleep(time.Second)
-		if intact := w.RecoverStreamAlone(survivor, tableStream); intact != 0 {
+		if intact := sim.RecoverStreamAlone(w, survivor, tableStream); intact != 0 {
 			w.T.Errorf("the preview promises %d offsets", intact)
 		}
 		if _, err := readReplica(survivor.Process.Shard(tableStream, 0), 24); !errors.As(err,

@@ -212,7 +212,7 @@ func TestReadersReceiveTheirBytesFromTheirZone(t *testing.T) {
 
 func TestReadersLeaveAnUnhealthyReplicaAndReturn(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
-		leader, home, lane := w.PinnedRoles()
+		leader, home, lane := sim.PinnedRoles(w)
 		r := startZoneReaders(w, "zoned", home)
 		defer r.close()
 		var want []string
@@ -246,7 +246,7 @@ func TestReadersLeaveAnUnhealthyReplicaAndReturn(t *testing.T) {
 			{"lag that ends with a snapshot", func() func() {
 				undo := w.DropRaft(lane, home)
 				return func() {
-					w.RestartOthers(home) // They forget the entries in their memory.
+					sim.RestartOthers(w, home) // They forget the entries in their memory.
 					undo()
 				}
 			}},
@@ -285,7 +285,7 @@ func TestReadersLeaveAnUnhealthyReplicaAndReturn(t *testing.T) {
 
 func TestReadersStayOnAFollowerThatLoadsANewShard(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
-		leader, home, _ := w.PinnedRoles()
+		leader, home, _ := sim.PinnedRoles(w)
 		r := startZoneReaders(w, "zoned", home)
 		defer r.close()
 		sim.Sleep(2 * time.Second)
@@ -302,7 +302,7 @@ func TestReadersStayOnAFollowerThatLoadsANewShard(t *testing.T) {
 // The slow disk delays the follower by much less than the lag that would end its reads.
 func TestReadersLeaveADegradedReplica(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
-		leader, home, _ := w.PinnedRoles()
+		leader, home, _ := sim.PinnedRoles(w)
 		r := startZoneReaders(w, "zoned", home)
 		defer r.close()
 		var want []string
@@ -334,7 +334,7 @@ func TestReadersLeaveADegradedReplica(t *testing.T) {
 
 func TestZoneReadersFollowLeadersMovesAndDeletions(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
-		leader, home, lane := w.PinnedRoles()
+		leader, home, lane := sim.PinnedRoles(w)
 		r := startZoneReaders(w, "zoned", home)
 		defer r.close()
 		other, _ := w.OtherLane("zoned")
@@ -343,7 +343,7 @@ func TestZoneReadersFollowLeadersMovesAndDeletions(t *testing.T) {
 		for _, change := range []func(){
 			func() { w.PinLane(lane, home) },
 			func() { w.PinLane(lane, leader) },
-			func() { w.MoveAll(w.Machines[0].Process.Stream("zoned").Shards(), other) },
+			func() { sim.MoveAll(w, w.Machines[0].Process.Stream("zoned").Shards(), other) },
 		} {
 			change()
 			for range 2 {
@@ -356,7 +356,7 @@ func TestZoneReadersFollowLeadersMovesAndDeletions(t *testing.T) {
 			r.expect(want, time.Second)
 			r.expectShares("after a change", 0.95, 1)
 		}
-		w.Recreate("zoned")
+		sim.Recreate(w, "zoned")
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if !errors.Is(r.goErr, client.ErrStreamDeleted) {
@@ -372,7 +372,7 @@ func TestFollowerHidesOpenAndAbortedTransactions(t *testing.T) {
 		w.Join(w.NewMachine("b"))
 		w.Join(w.NewMachine("c"))
 		w.AwaitStable()
-		leader, home, _ := w.PinnedRoles()
+		leader, home, _ := sim.PinnedRoles(w)
 		r := startZoneReaders(w, "zoned", home)
 		defer r.close()
 		producer := dialKafka(w, kgo.TransactionalID("p"), kgo.DefaultProduceTopic("zoned"))
@@ -436,7 +436,7 @@ func TestFollowerServesTieredAndCompactedRecords(t *testing.T) {
 
 func TestOnlyTheLeaderRejectsAnOffset(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
-		leader, home, _ := w.PinnedRoles()
+		leader, home, _ := sim.PinnedRoles(w)
 		versions := kversion.Stable()
 		versions.SetMaxKeyVersion(kmsg.Fetch.Int16(), 12) // with topic names
 		c, ctx := dialKafka(w, kgo.MaxVersions(versions)), leader.Process.Ctx
@@ -489,7 +489,7 @@ func TestOnlyTheLeaderRejectsAnOffset(t *testing.T) {
 // The two followers are a quorum, so they could commit a record that the leader cannot serve yet.
 func TestFollowerDeliversNothingBeforeTheLeader(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
-		leader, home, _ := w.PinnedRoles()
+		leader, home, _ := sim.PinnedRoles(w)
 		r := startZoneReaders(w, "zoned", home)
 		defer r.close()
 		sim.Sleep(2 * time.Second)
@@ -504,7 +504,7 @@ func TestFollowerDeliversNothingBeforeTheLeader(t *testing.T) {
 
 func TestFollowerDeliversMixedSizesInOrder(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
-		leader, home, _ := w.PinnedRoles()
+		leader, home, _ := sim.PinnedRoles(w)
 		c := w.Dial(leader)
 		defer c.Close()
 		var want []string
