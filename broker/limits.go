@@ -7,7 +7,7 @@ import (
 	"strings"
 	"time"
 
-	"felix/broker/internal/flx"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/objstore/bucket"
 	"felix/broker/internal/queue"
@@ -165,7 +165,7 @@ var allLimits = []configLimit{
 	{Field: "Limits.QUICIdleTimeout", Key: "quic_idle_timeout_ms", Reloadable: true,
 		Unit: "ms", Min: 500, Max: 60_000,
 		Default: fmt.Sprintf("%d ms in a cluster, otherwise %d ms",
-			flx.ClusterQUICIdleTimeout.Milliseconds(), netio.DefaultQUICIdleTimeout.Milliseconds()),
+			cluster.ClientIdleTimeout.Milliseconds(), netio.DefaultQUICIdleTimeout.Milliseconds()),
 		Description: "time without any packet on a QUIC connection, unless the client's timeout is shorter; the " +
 			"broker sends keep-alives; a change applies to new connections",
 		AtLimit: "the connection is closed, and the client of a crashed broker moves to another broker"},

@@ -36,6 +36,7 @@ func (l *listeners) openClients(b *Broker) (err error) {
 	l.flx = flx.New(flx.Config{
 		Group:       l.cores.group,
 		Service:     b.service,
+		Node:        b.node,
 		Network:     l.network,
 		Advertise:   c.Advertise,
 		NodeID:      l.identity.Name,

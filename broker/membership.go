@@ -378,7 +378,6 @@ func (m *membership) startNode(n *cluster.Node) error {
 	if err := n.Start(); err != nil {
 		return errors.Join(err, n.Close())
 	}
-	m.broker.listeners.flx.SetCluster(n)
 	m.node.Store(n)
 	if m.broker.listeners.kafka != nil {
 		n.SetKafkaAddr(m.broker.listeners.advertisedKafkaAddr(stripPort(m.advertisedPeerAddr)))

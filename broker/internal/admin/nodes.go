@@ -9,10 +9,10 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/replicate/placement"
+	"felix/wal"
 )
 
 // This file contains the cluster routes that the published tools use. The handlers for
@@ -100,6 +100,7 @@ func (s *Server) nodeCommandHandler(plan func(*placement.View, string) (*placeme
 // newAssignmentLookup takes a snapshot of the cluster and returns a function that looks up a shard's
 // leader and replicas in it.
 func (s *Server) newAssignmentLookup() func(*shard.Shard) api.Assignment {
+	leaderGeneration := shard.LeaderGeneration
 	report, lanes := s.clusterReport(), map[uint64]api.LaneReport{}
 	for _, lane := range report.Lanes {
 		lanes[lane.ID] = lane
@@ -120,7 +121,7 @@ func (s *Server) newAssignmentLookup() func(*shard.Shard) api.Assignment {
 		lane := lanes[shard.LaneID()]
 		a.Lane = new(shard.LaneID())
 		a.Leader = lane.Leader
-		a.Generation = service.LeaderGeneration(shard, lane.Term)
+		a.Generation = leaderGeneration(shard, wal.Term(lane.Term))
 		a.Replicas = []string{}
 		for _, replica := range lane.Replicas {
 			if c.Durable || replica.Node == lane.Leader {

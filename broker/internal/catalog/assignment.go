@@ -44,6 +44,19 @@ func (ls *Lanes) Standalone() (lanes []Lane, cores []int) {
 	return slices.Clone(c.state.lanes), cores
 }
 
+// AnyWasRecoveredAfter reports whether WasRecoveredAfter is true for any lane.
+func (ls *Lanes) AnyWasRecoveredAfter(revision uint64) bool {
+	layout := ls.catalog.Layout()
+	return layout != nil && layout.WasRecoveredAfter(revision)
+}
+
+// WasRecoveredAfter reports whether a recovery has rolled a lane back or emptied it after the given revision. It does
+// not block.
+func (ls *Lanes) WasRecoveredAfter(id, revision uint64) bool {
+	layout := ls.catalog.Layout()
+	return layout != nil && layout.Lane(id) != nil && layout.Lane(id).WasRecoveredAfter(revision)
+}
+
 // assign chooses the lanes for cfg.Shards new shards of a stream, from index first. For an in-memory stream and
 // in a cluster, it also returns the current term of each lane. The caller holds Catalog.mu.
 func (ls *Lanes) assign(cfg *model.StreamConfig, streamID uint64, first uint32) (ids []uint64, terms []wal.Term) {

@@ -56,6 +56,16 @@ func (l *LocalNode) KafkaEndpoints() (all []KafkaEndpoint) {
 	return all
 }
 
+// KafkaLeaderOf returns the node that leads a shard, or 0, and shard.Shard.EpochsSinceCreation for that leader. A
+// standalone broker counts no epochs. KafkaLeaderOf does not block.
+func (l *LocalNode) KafkaLeaderOf(s *shard.Shard) (node NodeID, epochs uint64) {
+	leader, isReplicated := s.Route()
+	if isReplicated {
+		epochs = s.EpochsSinceCreation(leader.Term)
+	}
+	return leader.Node, epochs
+}
+
 // ReplicaChangesOf returns the nodes that are receiving a replica of a data lane, and the nodes whose replicas are being
 // replaced or removed.
 func (l *LocalNode) ReplicaChangesOf(laneID uint64) (adding, removing []NodeID) {

@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"crypto/rand"
 	"maps"
 	"slices"
 	"sync/atomic"
@@ -28,11 +29,16 @@ type LocalNode struct {
 	handlers  []Handler
 	attached  atomic.Pointer[Node]
 	kafkaAddr atomic.Pointer[string] // see SetKafkaAddr
+
+	instanceID    string     // see InstanceID
+	coreEndpoints []Endpoint // see SetCoreEndpoints
 }
 
 // NewLocalNode returns a LocalNode, which needs no goroutine. If the catalog has a layout, Attach must be called before
 // any feature starts.
-func NewLocalNode(config LocalConfig) *LocalNode { return &LocalNode{config: config} }
+func NewLocalNode(config LocalConfig) *LocalNode {
+	return &LocalNode{config: config, instanceID: rand.Text()}
+}
 
 // SetHandlers sets the handlers for the calls of this node to itself. It must precede the first call.
 func (l *LocalNode) SetHandlers(handlers ...Handler) { l.handlers = handlers }

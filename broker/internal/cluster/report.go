@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/shard/route"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal/record"
@@ -250,15 +249,6 @@ const advertiseTimeout = 1200 * time.Millisecond
 type Endpoint struct {
 	NodeID string // node name, a dot, and the index of the port
 	Addr   string // host:port
-}
-
-// EndpointFor returns the client endpoint of the core that serves a route. It returns the zero Endpoint
-// if that node is unresponsive.
-func (n *Node) EndpointFor(r route.Leader) Endpoint {
-	if all := n.endpointsOf(r.Node, true); len(all) > 0 {
-		return all[int(r.Core)%len(all)]
-	}
-	return Endpoint{}
 }
 
 // ClientEndpoints returns the endpoints that clients should dial, starting with those of the local node. It omits a

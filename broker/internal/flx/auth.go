@@ -122,11 +122,9 @@ func (a *authenticator) authenticate(h wire.Header, body []byte) error {
 
 // identity returns the identity that the broker reports to clients.
 func (s *Server) identity() wire.BrokerIdentity {
-	id := wire.BrokerIdentity{ClusterID: s.config.ClusterID, NodeID: cmp.Or(s.config.NodeID, "felix")}
-	if s.cluster.Load() == nil {
-		id.InstanceID = s.instanceID
+	return wire.BrokerIdentity{
+		ClusterID: s.config.ClusterID, NodeID: cmp.Or(s.config.NodeID, "felix"), InstanceID: s.config.Node.InstanceID(),
 	}
-	return id
 }
 
 // checkIdentity rejects a client that expects another broker. It runs before the token is verified,
@@ -263,7 +261,7 @@ func (a *authenticator) newAuthOK(auth *wire.Auth) *wire.AuthOK {
 	server := a.stream.conn.server
 	m := &wire.AuthOK{ServerFlags: serverFlags & auth.ClientFlags}
 	m.NamedFeatures = (wire.NamedTransactions | wire.NamedTiering) & auth.NamedFeatures
-	if server.advertisesCorePorts() {
+	if server.advertisesCorePorts {
 		m.ListenerPorts = server.listener.DedicatedPorts()
 	}
 	if !auth.HasClientFeatures {

@@ -4,10 +4,10 @@ import (
 	"cmp"
 	"net"
 	"strconv"
+	"time"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cluster"
-	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/route"
 	"felix/fanout"
@@ -17,17 +17,16 @@ import (
 // This file provides the addresses that clients need when another broker leads a shard. Publishes
 // and cache requests are forwarded to the leader, so their responses name it only as a hint.
 
-// A Cluster provides the client-facing addresses of the cluster's brokers. Its methods must not
-// block, because event loops call them.
-type Cluster interface {
-	// ClientEndpoints returns the brokers that clients should dial, this one first.
+// A Node is the part of cluster.LocalNode that a Server uses. Event loops call its methods.
+type Node interface {
+	InstanceID() string
+	ClientIdleTimeout() time.Duration
+	SetCoreEndpoints([]cluster.Endpoint)
 	ClientEndpoints() []cluster.Endpoint
-	// EndpointFor returns the broker that serves a route, or the zero value if there is none or it is unresponsive.
 	EndpointFor(route.Leader) cluster.Endpoint
+	RedirectFor(*shard.Shard) (leader cluster.Endpoint, generation uint64)
+	OwnerOf(*shard.Shard) (owner cluster.Endpoint, generation uint64, isAvailable bool)
 }
-
-// SetCluster switches the server from standalone to cluster mode.
-func (s *Server) SetCluster(c Cluster) { s.cluster.Store(&c) }
 
 // Addrs returns the addresses at which clients reach this broker: first the shared port, then the
 // dedicated port of each listening core. host is used only if neither Config.Advertise nor the bind
@@ -47,31 +46,10 @@ func (s *Server) Addrs(host string) []string {
 	return addrs
 }
 
-// topology returns the brokers for a topology response. A standalone broker lists its listening
-// cores.
-func (s *Server) topology() []wire.Broker {
-	if c := s.cluster.Load(); c != nil {
-		var brokers []wire.Broker
-		for _, endpoint := range (*c).ClientEndpoints() {
-			brokers = append(brokers, wire.Broker(endpoint))
-		}
-		return brokers
-	}
-	return s.coreEndpoints
-}
-
-// leaderOf returns the broker that leads a shard. owner.NodeID is empty while the shard has no
-// reachable leader. ok is false on a standalone broker.
-func (s *Server) leaderOf(shard *shard.Shard) (owner wire.ShardOwnerHint, ok bool) {
-	shard = shard.Current()
-	route, ok := shard.Route()
-	c := s.cluster.Load()
-	if !ok || c == nil {
-		return owner, false
-	}
-	b := (*c).EndpointFor(route)
-	generation := service.LeaderGeneration(shard, uint64(route.Term))
-	return wire.ShardOwnerHint{NodeID: b.NodeID, Addr: b.Addr, Generation: generation}, true
+// leaderOf returns the broker to which the clients of a shard should go. Its NodeID is empty if there is none.
+func (s *Server) leaderOf(shard *shard.Shard) wire.ShardOwnerHint {
+	leader, generation := s.config.Node.RedirectFor(shard)
+	return wire.ShardOwnerHint{NodeID: leader.NodeID, Addr: leader.Addr, Generation: generation}
 }
 
 // cachedLeaderOf is Server.leaderOf with a per-core cache, for the acks of forwarded publishes.
@@ -80,13 +58,13 @@ func (cs *coreState) cachedLeaderOf(sh *shard.Shard) wire.ShardOwnerHint {
 	address, _ := sh.Route()
 	owner := cs.leaderCache[address]
 	if owner.NodeID == "" {
-		owner, _ = cs.server.leaderOf(sh)
+		owner = cs.server.leaderOf(sh)
 		if len(cs.leaderCache) > maxCachedLeaders || cs.leaderCache == nil {
 			cs.leaderCache = make(map[route.Leader]wire.ShardOwnerHint)
 		}
 		cs.leaderCache[address] = owner
 	}
-	owner.Generation = service.LeaderGeneration(sh, uint64(address.Term))
+	owner.Generation = shard.LeaderGeneration(sh, address.Term)
 	return owner
 }
 
@@ -108,7 +86,7 @@ func (sub *subscription) finishAfterLeaderMoved() {
 		sub.close(cause)
 		return
 	}
-	owner, _ := sub.conn.server.leaderOf(sub.shard)
+	owner := sub.conn.server.leaderOf(sub.shard)
 	sub.close(&wire.ShardMoved{
 		SubscriptionID: sub.ID, NodeID: owner.NodeID, Addr: owner.Addr, Generation: owner.Generation,
 		ResumeFrom: sub.resumeOffset(), HasResumeFrom: sub.watch == nil && sub.Policy == fanout.CatchUp,

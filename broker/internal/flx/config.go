@@ -16,6 +16,8 @@ type Config struct {
 	Group *core.Group
 	// Service admits the requests and dispatches them to their shards.
 	Service *service.Service
+	// Node provides the addresses of the brokers.
+	Node Node
 
 	Network   sockets.Network // nil selects sockets.OS
 	Advertise string

@@ -147,7 +147,7 @@ func catalogRejection(err error) *rejection {
 func (st *clientStream) rejectionMessage(r *rejection, id uint64) wire.Message {
 	shared := st.features.Has(wire.FeatureMultiplexedRequests)
 	if r.movedShard != nil {
-		if owner, _ := st.conn.server.leaderOf(r.movedShard); owner.NodeID != "" {
+		if owner := st.conn.server.leaderOf(r.movedShard); owner.NodeID != "" {
 			if st.features.Has(wire.FeatureRedirect) && !shared {
 				return (*wire.NotLeader)(&owner)
 			}

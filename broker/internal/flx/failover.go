@@ -12,28 +12,21 @@ import (
 
 // This file shortens the time that a QUIC client needs to leave a broker that has crashed.
 
-// ClusterQUICIdleTimeout is the default of Limits.QUICIdleTimeout in a cluster. With a keep-alive
-// every second, a connection survives a pause of either side of almost 2 s, which is also the time after
-// which the other brokers consider a silent broker unreachable. The clients of a standalone broker have
-// no other broker to use, so they keep netio.DefaultQUICIdleTimeout, which needs half as many keep-alives.
-const ClusterQUICIdleTimeout = 3 * time.Second
-
 // QUICIdleTimeout returns the idle timeout for a new QUIC connection.
 func (s *Server) QUICIdleTimeout() time.Duration {
-	fallback := netio.DefaultQUICIdleTimeout
-	if s.cluster.Load() != nil {
-		fallback = ClusterQUICIdleTimeout
-	}
-	return cmp.Or(s.service.Limits().QUICIdleTimeout, fallback)
+	return cmp.Or(s.service.Limits().QUICIdleTimeout, s.config.Node.ClientIdleTimeout(), netio.DefaultQUICIdleTimeout)
 }
 
 // topologyFor returns the topology for a client with the given features. A client with
 // FeatureBrokerIdentity relies on the first entry to name this broker, and orders the addresses itself.
-func (s *Server) topologyFor(features wire.Features) []wire.Broker {
-	if s.cluster.Load() == nil || features.Has(wire.FeatureBrokerIdentity) {
-		return s.topology()
+func (s *Server) topologyFor(features wire.Features) (brokers []wire.Broker) {
+	for _, endpoint := range s.config.Node.ClientEndpoints() {
+		brokers = append(brokers, wire.Broker(endpoint))
 	}
-	return inReconnectOrder(s.topology())
+	if features.Has(wire.FeatureBrokerIdentity) {
+		return brokers
+	}
+	return inReconnectOrder(brokers)
 }
 
 // inReconnectOrder reorders a topology that starts with this broker's ports. After a failure, the

@@ -10,8 +10,8 @@ import (
 	"felix/netio/wire"
 )
 
-// threeBrokers is a Cluster whose local broker is a.
-type threeBrokers struct{ Cluster }
+// threeBrokers is a Node whose local broker is a.
+type threeBrokers struct{ Node }
 
 func (threeBrokers) ClientEndpoints() (all []cluster.Endpoint) {
 	for id := range strings.FieldsSeq("a.0 a.1 b.0 b.1 b.2 c.0") {
@@ -20,9 +20,10 @@ func (threeBrokers) ClientEndpoints() (all []cluster.Endpoint) {
 	return all
 }
 
+func (threeBrokers) ClientIdleTimeout() time.Duration { return cluster.ClientIdleTimeout }
+
 func TestPublishedClientsFindOtherBrokersFirst(t *testing.T) {
-	s := new(Server)
-	s.SetCluster(threeBrokers{})
+	s := &Server{config: Config{Node: threeBrokers{}}}
 	for features, want := range map[wire.Features]string{
 		0:                          "b.0 c.0 b.1 b.2 a.0 a.1",
 		wire.FeatureBrokerIdentity: "a.0 a.1 b.0 b.1 b.2 c.0",
@@ -38,9 +39,10 @@ func TestPublishedClientsFindOtherBrokersFirst(t *testing.T) {
 }
 
 func TestQUICIdleTimeoutIsShorterInACluster(t *testing.T) {
-	s := &Server{service: startServer(t, fixtureOptions{}).service}
+	server := startServer(t, fixtureOptions{}).server
+	s := &Server{service: server.service, config: server.config}
 	standalone := s.QUICIdleTimeout()
-	s.SetCluster(threeBrokers{})
+	s.config.Node = threeBrokers{}
 	inCluster := s.QUICIdleTimeout()
 	s.service.SetLimits(service.Limits{QUICIdleTimeout: time.Second})
 	if set := s.QUICIdleTimeout(); standalone != 6*time.Second || inCluster != 3*time.Second || set != time.Second {

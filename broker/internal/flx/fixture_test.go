@@ -29,6 +29,7 @@ import (
 	"felix/broker/internal/base/quota"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/service/auth"
@@ -162,6 +163,7 @@ func startServer(t *testing.T, o fixtureOptions) *fixture {
 		t.Fatal(err)
 	}
 	config.Service = f.service
+	config.Node = cluster.NewLocalNode(cluster.LocalConfig{Catalog: f.catalog})
 	f.server = New(config.Config)
 	config.Listener.Handler = f.server
 	config.Listener.QUICIdleTimeout = f.server.QUICIdleTimeout

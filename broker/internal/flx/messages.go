@@ -231,18 +231,12 @@ func singleRecordBatch(m *wire.PublishMessage) *wire.PublishBatch {
 	}
 }
 
-// ownerOf returns a shard's entry for a shard_owners response. On a standalone broker that
-// advertises no core ports, the entry has only the shard's index.
+// ownerOf returns a shard's entry for a shard_owners response.
 func (s *Server) ownerOf(shard *shard.Shard) wire.ShardOwner {
-	owner := wire.ShardOwner{Shard: shard.Index()}
-	if leader, ok := s.leaderOf(shard); ok {
-		owner.NodeID, owner.Addr, owner.Generation = leader.NodeID, leader.Addr, leader.Generation
-		if leader.NodeID == "" {
-			owner.Unavailable = wire.ReasonOwnerUnavailable
-		}
-	} else if s.advertisesCorePorts() {
-		b := s.coreEndpoints[int(shard.Owner())%len(s.coreEndpoints)]
-		owner.NodeID, owner.Addr, owner.Generation = b.NodeID, b.Addr, 1
+	endpoint, generation, isAvailable := s.config.Node.OwnerOf(shard)
+	owner := wire.ShardOwner{Shard: shard.Index(), NodeID: endpoint.NodeID, Addr: endpoint.Addr, Generation: generation}
+	if !isAvailable {
+		owner.Unavailable = wire.ReasonOwnerUnavailable
 	}
 	return owner
 }

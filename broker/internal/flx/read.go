@@ -213,10 +213,8 @@ func (h *readHandler) routeRead(s wire.Scope, shardID uint32, needsLog bool) (*s
 		return nil, rejected
 	}
 	// Confirm the leadership first, because only the current leader knows where the log ends.
-	if _, clustered := found.Route(); clustered && found.ServedLocally() {
-		if _, err := inspect.End(st.conn.transport.Context(), found); err != nil {
-			return nil, shardRejection(model.NoLeader, found)
-		}
+	if found.ServedLocally() && inspect.ConfirmLeader(st.conn.transport.Context(), found) != nil {
+		return nil, shardRejection(model.NoLeader, found)
 	}
 	return st.router.requireLeader(found)
 }

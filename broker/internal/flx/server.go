@@ -16,12 +16,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/service"
 	"felix/core"
 	"felix/netio"
 	"felix/netio/flow"
 	"felix/netio/sockets"
-	"felix/netio/wire"
 )
 
 // ALPN names FLX1 in the TLS handshake.
@@ -52,11 +52,7 @@ type Server struct {
 	subscribers               subscriptionRegistry // all open subscriptions
 	subscriptionListSemaphore chan struct{}        // allows one call of Subscriptions to select its page at a time
 
-	coreEndpoints []wire.Broker // advertised address of each listening core; may be empty
-
-	cluster atomic.Pointer[Cluster] // nil on a standalone broker
-
-	instanceID string // see wire.BrokerIdentity
+	advertisesCorePorts bool
 
 	ctx      context.Context // canceled by Stop
 	cancel   context.CancelFunc
@@ -79,8 +75,6 @@ func New(config Config) *Server {
 		rand:      config.Rand,
 		log:       config.Logger,
 		conns:     make(map[*conn]struct{}),
-
-		instanceID: rand.Text(),
 	}
 	s.config.Network = sockets.OrOS(config.Network)
 	if s.log == nil {
@@ -129,15 +123,16 @@ func (s *Server) SetListener(listener *netio.Server) {
 		host = s.listener.Addr().Addr().String()
 	}
 	node := cmp.Or(s.config.NodeID, "felix")
+	var cores []cluster.Endpoint
 	for i, port := range s.listener.DedicatedPorts() {
-		s.coreEndpoints = append(s.coreEndpoints, wire.Broker{
+		cores = append(cores, cluster.Endpoint{
 			NodeID: node + "." + strconv.Itoa(i),
 			Addr:   net.JoinHostPort(host, strconv.Itoa(int(port))),
 		})
 	}
+	s.config.Node.SetCoreEndpoints(cores)
+	s.advertisesCorePorts = true
 }
-
-func (s *Server) advertisesCorePorts() bool { return len(s.coreEndpoints) > 0 }
 
 // Start starts the background tasks. Group.Start must have been called.
 func (s *Server) Start() { s.goroutines.Go(s.reauthorizeLoop) }

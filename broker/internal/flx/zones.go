@@ -41,11 +41,10 @@ func (sub *subscription) zoneReader() shard.ZoneReader {
 // findFollower returns nil if the subscription should stay on this broker.
 func (sub *subscription) findFollower() *followerRedirect {
 	follower, ok := sub.zoneReader().NearerReplica()
-	c := sub.conn.server.cluster.Load()
-	if !ok || c == nil {
+	if !ok {
 		return nil
 	}
-	endpoint := (*c).EndpointFor(follower)
+	endpoint := sub.conn.server.config.Node.EndpointFor(follower)
 	if endpoint.Addr == "" {
 		return nil
 	}
@@ -112,7 +111,7 @@ func (sub *subscription) subscribeOnFollower(l *core.Loop, start record.Start) (
 // movedToLeader returns the last message of an event stream on a follower. It does not wait for a leader, because this
 // broker may be cut off from the cluster.
 func (sub *subscription) movedToLeader() wire.ShardMoved {
-	owner, _ := sub.conn.server.leaderOf(sub.shard)
+	owner := sub.conn.server.leaderOf(sub.shard)
 	return wire.ShardMoved{SubscriptionID: sub.ID, NodeID: owner.NodeID, Addr: owner.Addr, Generation: owner.Generation}
 }
 

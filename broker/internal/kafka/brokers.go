@@ -20,10 +20,8 @@ type topology struct {
 // block.
 func (t *topology) leaderOf(sh *shard.Shard) (id, epoch int32) {
 	sh = sh.Current()
-	epoch = groups.HistoryEpoch(sh.Stream())
-	leader, _ := sh.Route()
-	epoch = int32(min(uint64(epoch)+sh.EpochsSinceCreation(leader.Term), math.MaxInt32))
-	return int32(leader.Node), epoch
+	leader, epochs := t.node.KafkaLeaderOf(sh)
+	return int32(leader), int32(min(uint64(groups.HistoryEpoch(sh.Stream()))+epochs, math.MaxInt32))
 }
 
 const (

@@ -255,6 +255,7 @@ func (s *trafficSampler) describeStream(
 		result.LocalRetention = health.SecondsOf(tiering.LocalMaxAge)
 		result.LocalRetentionBytes = tiering.LocalMaxBytes
 	}
+	layout := s.config.Node.Layout()
 	for i, sample := range samples {
 		shard, entry := stream.Shards()[i], &result.Shards[i]
 		entry.InRecordsPerSec = float64(sample.Records) / intervalSeconds
@@ -279,8 +280,8 @@ func (s *trafficSampler) describeStream(
 				s.addCompaction(&result, shard)
 			}
 		}
-		if _, clustered := shard.Route(); clustered {
-			entry.Lane = shard.LaneID()
+		if lane := shard.Lane(); lane != nil && layout.Lane(lane.ID()) != nil {
+			entry.Lane = lane.ID()
 		}
 		for _, k := range sample.HotKeys {
 			entry.HotKeys = append(entry.HotKeys, health.HotKey{Key: health.Sanitize(k.Key), RecordFraction: k.Share})

@@ -129,7 +129,7 @@ func (d *dispatcher) deliver(l *core.Loop, g *queuestate.Group, r *Poll) {
 	at := d.store.appendWithoutSync(l, g, g.AppendLease(d.store.changeBuffer(), r.Claims, lease))
 	d.store.scheduleExpiry(l, due)
 	s.UpdateUsage() // the next poll may be for another shard
-	if _, isReplicated := s.Route(); r.IsOrdered || isReplicated {
+	if r.IsOrdered || s.Lane().MayLoseLeadership() {
 		// Ordering requires a committed delivery. After a crash, the group could otherwise
 		// deliver a record while the consumer is still processing the previous delivery.
 		// In a cluster, a deposed leader could deliver a record that its successor has already settled.

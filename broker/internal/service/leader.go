@@ -7,7 +7,6 @@ import (
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/route"
-	"felix/wal"
 )
 
 // switchWaitTimeout limits the wait for the catalog before a client of a moving shard is redirected. It is the time that
@@ -35,11 +34,4 @@ func (s *Service) RequireLeader(ctx context.Context, sh *shard.Shard) error {
 		return ShardError(model.NotLeader, sh)
 	}
 	return nil
-}
-
-// LeaderGeneration returns a number that increases with each new leader of s, so that clients can
-// ignore outdated leader announcements. The stream's ID forms the high bits and the leader's epoch the
-// low bits, so it also increases when a stream is deleted and recreated.
-func LeaderGeneration(s *shard.Shard, term uint64) uint64 {
-	return s.Stream().ID<<24 + uint64(s.LeaderEpoch(wal.Term(term)))
 }

@@ -10,6 +10,7 @@ import (
 	"felix/core"
 	"felix/core/silence"
 	"felix/replicate"
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -73,6 +74,17 @@ func (h *Host) LaneOffCore(id, seed uint64) *Lane {
 
 // Host returns the host that drives the lane.
 func (ln *Lane) Host() *Host { return ln.host }
+
+// MayLoseLeadership reports whether another broker can take the lane over. It runs on the lane's loop.
+func (ln *Lane) MayLoseLeadership() bool { return ln.Role() != lane.Standalone }
+
+// IrreparableFindingsOffCore returns the corruption that the scrubber has found and that no replica will repair.
+func (ln *Lane) IrreparableFindingsOffCore() []wal.ScrubFinding {
+	if log := ln.Log(); log.IsStandaloneOffCore() {
+		return log.ScrubFindingsOffCore()
+	}
+	return nil
+}
 
 // Link returns the lane's link to its leader. Any goroutine may call it.
 func (ln *Lane) Link() *route.Link { return ln.link }

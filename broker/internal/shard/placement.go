@@ -37,12 +37,16 @@ func (s *Shard) LeaderEpoch(term wal.Term) wal.Term {
 	return wal.Term(max(int64(term)+s.Placement().TermBase, 0))
 }
 
+// LeaderGeneration returns a number that increases with each new leader of s, so that clients can
+// ignore outdated leader announcements. The stream's ID forms the high bits and the leader's epoch the
+// low bits, so it also increases when a stream is deleted and recreated.
+func LeaderGeneration(s *Shard, term wal.Term) uint64 {
+	return s.Stream().ID<<24 + uint64(s.LeaderEpoch(term))
+}
+
 // EpochsSinceCreation returns the amount by which LeaderEpoch has increased between the shard's creation and a Raft
-// term of its lane. It is 0 on a standalone broker. Any goroutine may call it.
+// term of its lane. Any goroutine may call it.
 func (s *Shard) EpochsSinceCreation(term wal.Term) uint64 {
-	if s.raftLane.Load() == nil {
-		return 0
-	}
 	epoch := s.LeaderEpoch(term)
 	return uint64(epoch - min(s.creationTerm, epoch))
 }

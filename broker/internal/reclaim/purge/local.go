@@ -123,9 +123,7 @@ func (l *Local) RewriteChangelogs(ctx context.Context, catalogRevision uint64) (
 	}
 	committed := LaneIndexes{}
 	for id, log := range logs {
-		if !log.IsStandaloneOffCore() {
-			committed[id] = log.CommitIndexOffCore()
-		}
+		committed[id] = log.CommitIndexOffCore()
 	}
 	return committed, err
 }

@@ -71,8 +71,7 @@ type Config struct {
 	MemoryBytes int64
 	// Pressure returns the highest Disk.Pressure among the replicas of a lane. It may be nil.
 	Pressure func(lane uint64) int
-	// IsUnrecoverable reports whether no replica of a lane has the first record of a range that is corrupt on this
-	// broker. It must be true on a standalone broker.
+	// IsUnrecoverable is cluster.LocalNode.IsUnrecoverable.
 	IsUnrecoverable func(lane uint64, r wal.MissingRange) bool
 	Elapsed         func() time.Duration // a monotonic clock
 	Random          func() uint64        // makes keys unique
@@ -317,9 +316,7 @@ func (o *Offloader) survey(plans []plan, isOffer bool) laneSurvey {
 	if lane.pressure >= highPressure {
 		lane.earlyBytes = earlyUploadBytes(plans, log.StatsOffCore().LiveBytes, o.config.Settings.TierObjectBytes)
 	}
-	if log.IsStandaloneOffCore() {
-		lane.corruptions = log.ScrubFindingsOffCore()
-	}
+	lane.corruptions = plans[0].Shard.Lane().IrreparableFindingsOffCore()
 	for _, read := range plans[0].log.Scheduler.Corruptions() {
 		missing := wal.MissingRange{Shard: read.Shard, From: read.From, To: read.To}
 		lane.corruptions = append(lane.corruptions, wal.ScrubFinding{MissingRange: missing})

@@ -203,6 +203,14 @@ func End(ctx context.Context, s *shard.Shard) (record.Offset, error) {
 	return endOffsetCall.Call(ctx, s.Target(), struct{}{})
 }
 
+// ConfirmLeader is like End without the result. It costs nothing if the shard is not replicated.
+func ConfirmLeader(ctx context.Context, s *shard.Shard) (err error) {
+	if _, isReplicated := s.Route(); isReplicated {
+		_, err = End(ctx, s)
+	}
+	return err
+}
+
 // StableEnd lowers a positive high watermark of a durable shard to the last stable offset. Unlike End, it needs no
 // quorum if the last offset has a readable record.
 func StableEnd(ctx context.Context, s *shard.Shard, highWatermark record.Offset) (record.Offset, error) {

@@ -131,6 +131,7 @@ func (p *Process) listen(tenants *quota.Table) {
 	l.service.Transactions = l.transactions
 	l.FLX = flx.New(flx.Config{
 		Group: p.Group, Service: l.service, Network: w.ClientNetwork, NodeID: p.Machine.Name, ClusterID: "sim", Now: p.Now,
+		Node: p.local,
 	})
 	w.Eventually("the previous process has released its ports", func() bool {
 		return netio.CheckTCPPort(w.ClientNetwork, p.Machine.ClientAddr(KafkaPort)) == nil
@@ -156,9 +157,8 @@ func (p *Process) listen(tenants *quota.Table) {
 	p.Movers.Go(p.serveClients)
 }
 
-// announce connects the listeners to the node, and publishes their addresses.
+// announce publishes the addresses of the listeners.
 func (l *listeners) announce(node *cluster.Node) {
-	l.FLX.SetCluster(node)
 	node.SetKafkaAddr(l.kafka.Addr().String())
 	node.SetClientAddrs(l.FLX.Addrs(l.ports.Addr().Addr().String()))
 }

@@ -81,7 +81,7 @@ type header struct {
 	startMillis int64         // Unix time of the transaction's start
 	savedMillis int64         // Unix time at which the header was written
 
-	startRevision     uint64 // of the catalog at the transaction's start; 0 if unknown or on a standalone broker
+	startRevision     uint64 // catalog.Catalog.Revision at the transaction's start; 0 if unknown
 	namespaceRevision uint64
 	incarnation       record.Incarnation // of the cache; 0 if corruption may have destroyed a later header
 
@@ -260,7 +260,7 @@ func (e *entry) begin(participants participantSet) {
 	e.isResumed = false
 	e.startedAt = e.table.config.Elapsed()
 	e.startMillis = e.table.config.Now().UnixMilli()
-	e.startRevision = e.table.coordinator.catalogRevision()
+	e.startRevision = e.table.coordinator.config.Catalog.Revision()
 	e.activate()
 	e.include(participants)
 	e.write(false, append(changes{e.putHeader(), e.putChunk(participants)}, deletions...))

@@ -124,7 +124,7 @@ func (c *Coordinator) serveResolve(ctx context.Context, s *shard.Shard, r resolv
 // runResolver ends the transactions that local participants keep open although they are decided or forgotten.
 func (c *Coordinator) runResolver(ctx context.Context) {
 	// A recovery can lose the creation of the cache, although participants have open transactions.
-	for ctx.Err() == nil && !c.IsInUse() && !c.wasRecoveredAfter(0) {
+	for ctx.Err() == nil && !c.IsInUse() && !c.config.Catalog.Lanes.AnyWasRecoveredAfter(0) {
 		waitCtx, cancel := context.WithTimeout(ctx, resolveInterval)
 		c.tables.AwaitStore(waitCtx)
 		cancel()

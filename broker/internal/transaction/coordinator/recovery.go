@@ -45,33 +45,18 @@ func (c *Coordinator) shardOf(key txn.Key, p txn.Participant) *shard.Shard {
 	return nil
 }
 
-// catalogRevision returns the revision of this broker's catalog, or 0 on a standalone broker.
-func (c *Coordinator) catalogRevision() uint64 {
-	if c.config.Catalog.Layout() == nil {
-		return 0
-	}
-	return c.config.Catalog.Revision()
-}
-
-// wasRecoveredAfter reports whether any lane was recovered after the given revision of the catalog.
-func (c *Coordinator) wasRecoveredAfter(revision uint64) bool {
-	layout := c.config.Catalog.Layout()
-	return layout != nil && layout.WasRecoveredAfter(revision)
-}
-
 // hasRecoveredParticipant reports whether a recovery may have destroyed writes of the open transaction.
 func (e *entry) hasRecoveredParticipant() bool {
 	c := e.table.coordinator
-	if e.startRevision == 0 || !c.wasRecoveredAfter(e.startRevision) {
+	if e.startRevision == 0 || !c.config.Catalog.Lanes.AnyWasRecoveredAfter(e.startRevision) {
 		return false
 	}
-	layout := c.config.Catalog.Layout()
 	for p := range e.participants {
 		laneID := uint64(replicate.CatalogLane) // whose recovery may have lost the shard
 		if s := c.shardOf(e.key, p); s != nil {
 			laneID = s.LaneID()
 		}
-		if lane := layout.Lane(laneID); lane != nil && lane.WasRecoveredAfter(e.startRevision) {
+		if c.config.Catalog.Lanes.WasRecoveredAfter(laneID, e.startRevision) {
 			return true
 		}
 	}
