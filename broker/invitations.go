@@ -14,7 +14,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/admin"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/cluster"
+	"felix/broker/internal/shard/route"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
 )
@@ -173,7 +173,7 @@ func (v *invitation) claim(joiner *placement.Node, remoteAddr string) (waitReaso
 	return waitReason, rejection
 }
 
-var invitationsMethod = cluster.Method[invitationQuery, []api.Invitation]{Name: "invitations"}
+var invitationsMethod = route.Method[invitationQuery, []api.Invitation]{Name: "invitations"}
 
 // An invitationQuery asks a broker for its invitations.
 type invitationQuery struct {
@@ -226,7 +226,7 @@ func (m *membership) queryInvitations(ctx context.Context, q invitationQuery) ap
 			continue
 		}
 		queries.Go(func() {
-			found, err := invitationsMethod.Call(ctx, n, node.ID, q)
+			found, err := invitationsMethod.CallNode(ctx, n.RPC(), node.ID, q)
 			mu.Lock()
 			defer mu.Unlock()
 			list.Items = append(list.Items, found...)

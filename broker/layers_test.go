@@ -128,7 +128,7 @@ broker/api:            broker/rbac broker/health
                                  ~shard/route ~shard/history ~shard ~catalog ~cluster/mover core replicate/probe
                                  core/silence ~shard/lane replicate/balance
 ~cluster/balancer:               core/pace wal/record replicate/balance broker/health ~shard
-                                 ~shard/inspect ~catalog ~cluster
+                                 ~shard/inspect ~catalog ~cluster ~shard/route
 ~cluster/upgrade:                core/compat replicate/placement broker/api
 ~transaction/participant:        core wal/record fanout ~base/model ~base/txn ~base/txnindex ~base/errcode
                                  ~base/parallel ~shard/lane ~shard/route ~shard ~catalog
@@ -157,7 +157,7 @@ broker/api:            broker/rbac broker/health
 ~reclaim/compaction/compactiontest: wal/record ~base/txn ~shard ~shard/shardtest ~transaction/participant
                                  ~reclaim/compaction
 ~reclaim/purge:                  affinity/platform core/pace wal broker/api ~base/model ~shard ~catalog ~catalog/datadir
-                                 ~cluster ~reclaim/compaction
+                                 ~cluster ~reclaim/compaction ~shard/route
 ~service/auth:                   core/intrusive core/pace netio/flow broker/rbac broker/api ~base/fair ~base/quota
 ~service/auth/jwks:              broker/rbac ~base/fair
 ~service:                        core/poison core/intrusive core/pace core wal/record wal netio/kafkabatch netio/flow
@@ -184,7 +184,7 @@ broker/api:            broker/rbac broker/health
                                  ~queue/queuestate ~queue ~catalog ~cluster ~transaction/participant
                                  ~transaction/coordinator ~service/auth ~service ~kafka/groups/classic netio/loopread
                                  ~kafka/groups/consumer ~kafka/groups/share ~kafka/groups ~kafka/sharequeue
-~admin/connections:              core/compat broker/rbac broker/api ~catalog ~cluster
+~admin/connections:              core/compat broker/rbac broker/api ~catalog ~cluster ~shard/route
 ~admin/impact:                   core wal/record wal broker/health broker/api ~base/model ~shard/route ~shard
                                  ~shard/inspect ~cache ~queue ~catalog
 ~admin:                          affinity/platform affinity/machine core/pace core/compat core wal/record wal netio/wire
@@ -202,7 +202,7 @@ broker/api:            broker/rbac broker/health
                                  ~objstore ~objstore/bucket ~objstore/tiercache ~shard ~shard/inspect ~cache ~queue
                                  ~catalog ~catalog/datadir ~cluster/mover ~cluster ~cluster/balancer ~cluster/upgrade
                                  ~transaction/participant ~transaction/coordinator ~backup/sweeper ~backup/continuous
-                                 ~reclaim/compaction ~reclaim/tiering ~service ~flx ~kafka/groups ~kafka
+                                 ~reclaim/compaction ~reclaim/tiering ~service ~flx ~kafka/groups ~kafka ~shard/route
 ~tests/requestfuzz:
 ~tests/frozen:
 ~tests/sim:                      ~backup/continuous ~backup/cut ~backup/sweeper ~base/clocks ~base/model ~base/quota

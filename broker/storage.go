@@ -4,9 +4,9 @@ import (
 	"felix/broker/internal/admin/connections"
 	"felix/broker/internal/backup/continuous"
 	"felix/broker/internal/backup/cut"
-	"felix/broker/internal/cluster"
 	"felix/broker/internal/cluster/balancer"
 	"felix/broker/internal/reclaim/purge"
+	"felix/broker/internal/shard/route"
 )
 
 // newStorageManager returns the manager behind `felix storage`. The store, catalog and cleaner must exist.
@@ -26,13 +26,14 @@ func (b *Broker) newStorageManager() *purge.Manager {
 }
 
 // peerHandlers returns the handlers of all methods that other brokers call. Their components must exist.
-func (b *Broker) peerHandlers() []cluster.Handler {
+func (b *Broker) peerHandlers() []route.Handler {
 	return append(b.monitor.Handlers(),
 		invitationsMethod.Handler(b.membership.serveInvitations),
 		balancer.Method.Handler(b.balancer.Handle),
 		continuous.Method.Handler(b.objects.handleArchiverQuery),
 		connections.Method.Handler(b.connectionDirectory().Handle),
 		cut.Method.Handler(b.cuts.Handle),
+		cut.ReadMethod.Handler(b.cuts.Handle),
 		purge.Method.Handler(b.storage.Handle),
 	)
 }

@@ -7,6 +7,7 @@ import (
 	"sync/atomic"
 
 	"felix/broker/health"
+	"felix/broker/internal/shard/route"
 	"felix/core/compat"
 	"felix/replicate"
 	"felix/replicate/placement"
@@ -50,8 +51,8 @@ func isCutOffFromCatalog(v *placement.View) bool {
 // A catalogFollower keeps the local catalog up to date, and passes its entries on to other nodes.
 type catalogFollower struct {
 	environment
-	rpc     *rpcEndpoint
-	wakeAll func()
+	endpoint *route.Endpoint
+	wakeAll  func()
 
 	applyLock     ioLock                        // serializes applying catalog entries
 	recoveryEntry atomic.Pointer[recoveryEntry] // the latest, for peers that lack it
@@ -66,7 +67,7 @@ func (f *catalogFollower) followCatalog() {
 		for _, id := range slices.Sorted(maps.Keys(v.NodeStatuses)) {
 			if len(entries) == 0 && id != f.Self && v.NodeStatuses[id].CatalogRevision > revision {
 				// After a failure, the next heartbeat or connection triggers a retry.
-				entries, _ = f.rpc.call(f.ctx, id, rpcRequest{CatalogAfterRevision: &revision}, nil)
+				entries, _ = catalogMethod.CallNode(f.ctx, f.endpoint, id, revision)
 			}
 		}
 		if len(entries) == 0 {

@@ -11,7 +11,7 @@
 // A Node itself tracks its peers, leaders and faults. Node.createParts connects the parts that do the other work:
 //
 //	part             file                 responsibility
-//	rpcEndpoint      rpc.go               requests to and from other nodes
+//	route.Endpoint   rpc.go               calls to and from other nodes
 //	transferTracker  transfers.go         shares the progress of slow links, which prolongs deadlines
 //	shardDirectory   node.go              finds the targets of forwarded requests
 //	catalogFollower  catalog.go           keeps the local catalog up to date
@@ -59,8 +59,7 @@
 //
 // # Calls between nodes
 //
-// Another package calls a node by declaring a Method, whose Handler the broker lists in Config.Handlers (method.go).
-// A handler that may need more than route.CallTimeout uses LongCalls.
+// Every call is a route.Method. rpc.go has those of this package, and Config.Handlers has the handlers of the others.
 //
 // # Formats
 //
@@ -69,8 +68,6 @@
 //
 //	3 heartbeat     a clocks.Reading; bytes: NodeStatus as JSON, empty if unchanged;
 //	                bytes: gossip; rest: changed peer addresses as JSON, or nothing
-//	4 RPC request   ID; rest: rpcRequest as JSON
-//	5 RPC response  ID; rest: the output of route.EncodeResult
 //	6 probe         the sender's monotonic time in nanoseconds; flags(the sender needs the full rate)
 //	7 its response  the time from the probe; a probe.Report
 //
@@ -87,8 +84,7 @@
 //
 // # Limits
 //
-// A node handles at most maxConcurrentRPCs inbound RPCs at a time, each within route.CallTimeout. A node counts
-// as down after unreachableAfter without a heartbeat.
+// A node counts as down after unreachableAfter without a heartbeat. Package route has the limits of calls.
 //
 // # Decisions
 //

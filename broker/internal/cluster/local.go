@@ -1,6 +1,7 @@
 package cluster
 
 import (
+	"context"
 	"crypto/rand"
 	"maps"
 	"slices"
@@ -9,6 +10,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/replicate/placement"
 )
 
@@ -20,15 +22,15 @@ type LocalConfig struct {
 }
 
 // A LocalNode is this broker as its features see it: who it is, which nodes and lanes exist, who leads them, and
-// through Method.Call how to reach a node. Every broker has one for its whole life. It is safe for concurrent use.
+// through RPC how to reach a node. Every broker has one for its whole life. It is safe for concurrent use.
 //
 // A standalone broker is the node shard.FirstNode, has no peers, and leads the catalog and all lanes. It keeps that ID
 // when it bootstraps a cluster, so results that a caller has obtained before remain valid.
 type LocalNode struct {
-	config    LocalConfig
-	handlers  []Handler
-	attached  atomic.Pointer[Node]
-	kafkaAddr atomic.Pointer[string] // see SetKafkaAddr
+	config     LocalConfig
+	standalone *route.Endpoint // see SetHandlers
+	attached   atomic.Pointer[Node]
+	kafkaAddr  atomic.Pointer[string] // see SetKafkaAddr
 
 	instanceID    string     // see InstanceID
 	coreEndpoints []Endpoint // see SetCoreEndpoints
@@ -40,8 +42,21 @@ func NewLocalNode(config LocalConfig) *LocalNode {
 	return &LocalNode{config: config, instanceID: rand.Text()}
 }
 
-// SetHandlers sets the handlers for the calls of this node to itself. It must precede the first call.
-func (l *LocalNode) SetHandlers(handlers ...Handler) { l.handlers = handlers }
+// SetHandlers sets the handlers for the calls of a standalone broker to itself. It must precede the first call.
+func (l *LocalNode) SetHandlers(handlers ...route.Handler) {
+	l.standalone = route.NewEndpoint(context.Background(), route.EndpointConfig{
+		Self: shard.FirstNode, Handlers: handlers, NodeName: func(id NodeID) string { return l.Layout().NodeName(id) },
+		Send: func(NodeID, int, []byte, ...[]byte) bool { return false },
+	})
+}
+
+// RPC returns the argument for route.Method.CallNode. It does not block.
+func (l *LocalNode) RPC() *route.Endpoint {
+	if n := l.member(); n != nil {
+		return n.RPC
+	}
+	return l.standalone
+}
 
 // Attach makes l answer for the cluster of n, from the moment at which the catalog has a layout. A broker that
 // bootstraps a cluster calls it before it changes the catalog, so that l never contradicts the catalog.

@@ -74,8 +74,8 @@ type Config struct {
 	// AuthorizeForwarded checks the permissions of a forwarded request; see shard.Directory.
 	AuthorizeForwarded func(caller []byte, stream *shard.Stream, access model.Access) bool
 
-	// Handlers has one element for each Method that this node serves.
-	Handlers []Handler
+	// Handlers has one element for each method of another package that this node serves.
+	Handlers []route.Handler
 
 	Now     func() time.Time     // the wall clock
 	Elapsed func() time.Duration // the monotonic clock
@@ -95,7 +95,7 @@ type Node struct {
 	wakeReconcile, wakeReplicas, wakeRepair, wakeCatalog, wakePlacement, wakeCopies wakeup
 
 	// The package documentation describes these parts.
-	rpc       *rpcEndpoint
+	RPC       *route.Endpoint
 	transfers *transferTracker
 	directory *shardDirectory
 	table     *replicaTable
@@ -199,16 +199,15 @@ func New(c Config) *Node {
 func (n *Node) createParts() {
 	env := environment{Config: &n.Config, ctx: n.ctx, view: n.View, setFault: n.SetFault}
 	n.transfers = newTransferTracker(n.Elapsed)
-	n.rpc = &rpcEndpoint{
-		transfers:   n.transfers,
-		environment: env, tasks: &n.tasks, handle: n.handleRPC, pending: map[uint64]pendingRPC{},
-		// A random first ID keeps responses to a previous process from matching new RPCs.
-		lastID: n.ProcessID >> 1,
-	}
+	n.directory = &shardDirectory{environment: env}
+	n.RPC = route.NewEndpoint(n.ctx, route.EndpointConfig{
+		Self: n.Self, Handlers: append(n.handlers(), n.Handlers...), ProcessID: n.ProcessID, Send: n.send,
+		FindTarget: n.directory.findTarget, Transfers: n.Transfers(), Elapsed: n.Elapsed,
+		NodeName: func(id NodeID) string { return n.Catalog.Layout().NodeName(id) },
+	})
 	n.prober = &prober{environment: env, wake: make(wakeup, 1), wakeReconcile: n.wakeReconcile}
-	n.directory = &shardDirectory{environment: env, rpc: n.rpc}
 	n.table = &replicaTable{mu: &n.mu, byLane: map[uint64]localReplica{}}
-	n.copies = &copyFinder{environment: env, rpc: n.rpc, table: n.table}
+	n.copies = &copyFinder{environment: env, endpoint: n.RPC, table: n.table}
 	files := &laneFiles{environment: env, stopNode: n.cancel}
 	guard := &deletionGuard{
 		environment: env, files: files, copies: n.copies, fetchSnapshot: n.FetchSnapshot, wakeReplicas: n.wakeReplicas,
@@ -219,15 +218,15 @@ func (n *Node) createParts() {
 		filesLock: make(ioLock, 1), deletedLanes: map[uint64]bool{},
 	}
 	n.repairer = &repairer{
-		environment: env, rpc: n.rpc, table: n.table, copies: n.copies, wakeReconcile: n.wakeReconcile,
+		environment: env, endpoint: n.RPC, table: n.table, copies: n.copies, wakeReconcile: n.wakeReconcile,
 	}
 	n.settler = &copySettler{
-		environment: env, rpc: n.rpc, table: n.table, copies: n.copies, guard: guard,
+		environment: env, endpoint: n.RPC, table: n.table, copies: n.copies, guard: guard,
 		checkedForMoves: map[uint64][2]uint64{},
 	}
-	n.follower = &catalogFollower{environment: env, rpc: n.rpc, wakeAll: n.wakeAll, applyLock: make(ioLock, 1)}
+	n.follower = &catalogFollower{environment: env, endpoint: n.RPC, wakeAll: n.wakeAll, applyLock: make(ioLock, 1)}
 	n.recoverer = &recoverer{
-		environment: env, rpc: n.rpc, replicas: n.replicas, follower: n.follower,
+		environment: env, endpoint: n.RPC, replicas: n.replicas, follower: n.follower,
 		executeCommand: n.ExecuteCommand, isNodeOutdated: n.IsOutdated,
 	}
 }
@@ -295,6 +294,7 @@ func (n *Node) SetClientAddrs(clients []string) {
 func (n *Node) Close() error {
 	n.cancel()
 	n.tasks.Wait()
+	n.RPC.Wait()
 	var errs []error
 	for _, lane := range n.Catalog.Layout().Lanes {
 		errs = append(errs, n.replicas.closeReplica(&lane))
@@ -432,7 +432,7 @@ func (n *Node) OnDisconnect(id NodeID, dead bool) {
 	for _, h := range n.Hosts {
 		h.PeerLostOffCore(id, dead)
 	}
-	n.rpc.failAll(id)
+	n.RPC.Abandon(id)
 	n.wakeReconcile.notify()
 }
 
@@ -475,14 +475,12 @@ func (k shardPeersAdapter) Stream(id uint64) *shard.Stream { return k.n.Catalog.
 
 func (k shardPeersAdapter) CatalogRevision() uint64 { return k.n.Catalog.Revision() }
 
-func (k shardPeersAdapter) NodeName(id NodeID) string { return k.n.Catalog.Layout().NodeName(id) }
-
-func (k shardPeersAdapter) Done() <-chan struct{} { return k.n.ctx.Done() }
+func (k shardPeersAdapter) Endpoint() *route.Endpoint { return k.n.RPC }
 
 // Send uses the core's own connections, except that all cores share the connection of the bulk channel.
 func (k shardPeersAdapter) Send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
 	if channel == replicate.ChannelBulk {
-		return k.n.rpc.send(to, channel, head, parts...)
+		return k.n.send(to, channel, head, parts...)
 	}
 	return k.Sender.Send(to, channel, head, parts...)
 }
@@ -490,7 +488,6 @@ func (k shardPeersAdapter) Send(to NodeID, channel int, head []byte, parts ...[]
 // A shardDirectory resolves the requests that other nodes forward. shard.Directory documents the methods.
 type shardDirectory struct {
 	environment
-	rpc                  *rpcEndpoint
 	skipCatalogWaitUntil atomic.Int64 // see awaitCatalog
 }
 
@@ -539,8 +536,13 @@ func (d *shardDirectory) Authorize(caller []byte, of *shard.Stream, access model
 	})
 }
 
-func (d *shardDirectory) Serve(to NodeID, head []byte, handle func(context.Context) (any, []byte, error)) {
-	d.rpc.serve(to, replicate.ChannelBulk, head, handle)
+// findTarget implements route.EndpointConfig.FindTarget.
+func (d *shardDirectory) findTarget(id uint64) route.Target {
+	stream, index, _ := model.ParseStorageID(id)
+	if s, _ := d.Shard(stream, index); s != nil {
+		return s.Target()
+	}
+	return nil
 }
 
 // catalogWaitTimeout is how long a forwarded request waits for a catalog entry that its sender has

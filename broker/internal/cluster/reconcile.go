@@ -107,7 +107,7 @@ func (n *Node) reconcile() {
 	}
 	n.mu.Unlock()
 	for id := range v.UnreachableFor {
-		n.rpc.failAll(id)
+		n.RPC.Abandon(id)
 	}
 
 	n.readLags.forgetRemoved(replicas)
@@ -137,6 +137,7 @@ func (n *Node) reconcile() {
 			}
 		}
 	}
+	n.RPC.AbandonFormerLeaders(silent)
 	n.prober.observeActivity(local)
 	n.observeCatalogLeader(local)
 	n.sendHeartbeat(v, local)

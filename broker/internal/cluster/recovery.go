@@ -59,7 +59,7 @@ func (n *Node) Recover(ctx context.Context, lost []string, dryRun bool) (*placem
 // A recoverer carries out a forced recovery, as its initiator or as another survivor.
 type recoverer struct {
 	environment
-	rpc            *rpcEndpoint
+	endpoint       *route.Endpoint
 	replicas       *replicaManager
 	follower       *catalogFollower
 	executeCommand func(ctx context.Context, dryRun bool, command Command) (*placement.Step, error)
@@ -82,7 +82,7 @@ func (r *recoverer) attempt(ctx context.Context, lost []string, dryRun bool) (*p
 		return step, v, err
 	}
 	if initiator != r.Self {
-		_, err = r.rpc.call(ctx, initiator, rpcRequest{RecoverLostNodes: new(append([]string{}, lost...))}, nil)
+		_, err = recoverMethod.CallNode(ctx, r.endpoint, initiator, lost)
 		if err != nil {
 			err = fmt.Errorf("%w: %w", placement.ErrRejected, err)
 		}
@@ -122,8 +122,7 @@ func (r *recoverer) syncSurvivorCatalogs(ctx context.Context, v *placement.View)
 	lane := v.Lane(replicate.CatalogLane)
 	revision := v.NodeStatuses[nodeWithNewestCatalog(v, r.Self)].CatalogRevision
 	if best := v.LongestLog(lane, false); best.ID != 0 {
-		var salvaged uint64
-		_, err := r.rpc.call(ctx, replicate.NodeOf(best.ID), rpcRequest{SalvageCatalog: true}, &salvaged)
+		salvaged, err := salvageMethod.CallNode(ctx, r.endpoint, replicate.NodeOf(best.ID), struct{}{})
 		if err != nil {
 			return err
 		}

@@ -37,7 +37,7 @@ const (
 // A repairer fetches the records that the local replicas are missing, and gives up on those that no node has.
 type repairer struct {
 	environment
-	rpc           *rpcEndpoint
+	endpoint      *route.Endpoint
 	table         *replicaTable
 	copies        *copyFinder
 	wakeReconcile wakeup
@@ -95,21 +95,21 @@ func (r *repairer) repairLane(v *placement.View, lane *placement.Lane, local pla
 			continue
 		}
 		for ranges := range slices.Chunk(missing, MaxRangesPerFetch) {
-			var settled [2]uint64
-			request := rpcRequest{FetchRecords: &fetchRequest{Lane: lane.ID, Ranges: ranges}}
-			chunk, err := r.rpc.call(r.ctx, replicate.NodeOf(id), request, &settled)
+			request := fetchRequest{Lane: lane.ID, Ranges: ranges}
+			fetched, err := fetchMethod.CallNode(r.ctx, r.endpoint, replicate.NodeOf(id), request)
+			chunk := fetched.Payload
 			if len(chunk) == 0 {
 				c, _ := r.table.lookup(lane.ID)
 				unavailable = unavailable && err == nil
 				if !survivor {
 					// A lagging peer may still receive the records.
-					unavailable = unavailable && settled[0] >= c.missingSinceIndex
-					asOf = max(asOf, settled[1])
+					unavailable = unavailable && fetched.AppliedBefore >= c.missingSinceIndex
+					asOf = max(asOf, fetched.AppliedAfter)
 				}
 				continue
 			}
 			extraChunks := len(missing) / rangesPerExtraChunk
-			err = r.backfill(log, replicate.NodeOf(id), *request.FetchRecords, chunk, extraChunks, start)
+			err = r.backfill(log, replicate.NodeOf(id), request, chunk, extraChunks, start)
 			if errors.Is(err, wal.ErrBusy) {
 				return pace.Sleep(r.ctx, 10*time.Millisecond)
 			}
@@ -184,7 +184,8 @@ func (r *repairer) backfill(
 			break
 		}
 		// A failure ends the turn. The next turn asks again, and also tries the other peers.
-		chunk, _ = r.rpc.call(r.ctx, peer, rpcRequest{FetchRecords: &request}, nil)
+		fetched, _ := fetchMethod.CallNode(r.ctx, r.endpoint, peer, request)
+		chunk = fetched.Payload
 	}
 	return nil
 }
@@ -331,7 +332,7 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64, confirmLeader bool)
 	if from == 0 {
 		return nil, nil, fmt.Errorf("lane %d: %w", id, route.ErrNoLeader)
 	}
-	encoded, err := n.rpc.call(ctx, from, rpcRequest{SnapshotOfLane: &id, ConfirmLeader: confirmLeader}, nil)
+	encoded, err := snapshotMethod.CallNode(ctx, n.RPC, from, snapshotRequest{id, confirmLeader})
 	if err != nil {
 		return nil, nil, fmt.Errorf("lane %d (%w): %w", id, err, route.ErrNoLeader)
 	}
@@ -340,19 +341,18 @@ func (n *Node) FetchSnapshot(ctx context.Context, id uint64, confirmLeader bool)
 		err = fmt.Errorf("lane %d: %w", id, route.ErrNoLeader)
 	}
 	return s, func(missing []wal.MissingRange) ([]byte, error) {
-		request := &fetchRequest{Lane: id, Ranges: missing}
-		chunk, err := n.rpc.call(ctx, from, rpcRequest{FetchRecords: request}, nil)
+		fetched, err := fetchMethod.CallNode(ctx, n.RPC, from, fetchRequest{Lane: id, Ranges: missing})
 		if err != nil {
 			err = fmt.Errorf("lane %d (%w): %w", id, err, route.ErrNoLeader)
 		}
-		return chunk, err
+		return fetched.Payload, err
 	}, err
 }
 
 // encodeSnapshot is the leader's side of FetchSnapshot.
-func (n *Node) encodeSnapshot(ctx context.Context, id uint64, confirmLeader bool) ([]byte, error) {
-	log := laneLog(n.Catalog, id)
-	if lane := localLane(n.Catalog, id); lane != nil && confirmLeader {
+func (n *Node) encodeSnapshot(ctx context.Context, q snapshotRequest) ([]byte, error) {
+	log := laneLog(n.Catalog, q.Lane)
+	if lane := localLane(n.Catalog, q.Lane); lane != nil && q.ConfirmLeader {
 		if err := lane.ConfirmLeaderOffCore(ctx); err != nil {
 			return nil, err
 		}

@@ -3,12 +3,7 @@ package cluster
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
-	"maps"
-	"slices"
-	"sync"
-	"sync/atomic"
 	"time"
 
 	"felix/broker/internal/catalog"
@@ -16,8 +11,6 @@ import (
 	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/core/pace"
-	"felix/core/silence"
-	"felix/replicate"
 	"felix/replicate/peer"
 	"felix/wal"
 	"felix/wal/record"
@@ -26,51 +19,44 @@ import (
 // The frame kinds of this package, which differ from those of package route. The numbers are part of the
 // peer protocol. The package documentation describes the formats.
 const (
-	frameHeartbeat   = 3
-	frameRPCRequest  = 4
-	frameRPCResponse = 5
-
+	frameHeartbeat     = 3
 	frameProbe         = 6
 	frameProbeResponse = 7
 )
 
-// maxConcurrentRPCs limits the inbound RPCs and calls to leaders that run at a time. Further requests are
-// rejected. The limit is high because each client of another node may be reading from this node.
-const maxConcurrentRPCs = 1 << 16
+// The methods with which the nodes keep their replicas and catalogs complete.
+var (
+	fetchMethod    = route.Method[fetchRequest, fetchResult]{Name: "fetch"}
+	snapshotMethod = route.Method[snapshotRequest, []byte]{Name: "snapshot"}
+	confirmMethod  = route.Method[confirmRequest, []uint64]{Name: "confirm_copies"}
+	listMethod     = route.Method[listRequest, []storedCopy]{Name: "list_copies"}
+	// catalogMethod returns the catalog entries after a revision.
+	catalogMethod = route.Method[uint64, []byte]{Name: "catalog_after"}
+	// recoverMethod runs Node.Recover with the names of the lost nodes.
+	recoverMethod = route.Method[[]string, struct{}]{Name: "recover"}
+	salvageMethod = route.Method[struct{}, uint64]{Name: "salvage_catalog"}
+)
 
-// An rpcRequest is a request to another node. Exactly one field besides IsUrgent is set, and selects the method.
-type rpcRequest struct {
-	// FetchRecords requests records. The response payload holds the records, and the JSON result is an
-	// array of the lane's applied index before and after the read.
-	FetchRecords *fetchRequest `json:"fetch,omitempty"`
-	// SnapshotOfLane requests the wal.Snapshot of the lane with this ID, as the payload.
-	SnapshotOfLane *uint64 `json:"snapshot_of_lane,omitempty"`
-	// ConfirmLeader makes SnapshotOfLane fail unless a quorum confirms that the node leads the lane.
-	ConfirmLeader bool `json:"confirm_leader,omitzero"`
-	// ConfirmCopies runs copySettler.confirmCopies. The result is an array of storage IDs.
-	ConfirmCopies *confirmRequest `json:"confirm_copies,omitempty"`
-	// ListCopies runs copyFinder.listCopies. The result is an array of storedCopy.
-	ListCopies *listRequest `json:"list_copies,omitempty"`
-	// CatalogAfterRevision requests the catalog entries after this revision, as the payload.
-	CatalogAfterRevision *uint64 `json:"catalog_after,omitempty"`
-	// RecoverLostNodes runs Node.Recover with these nodes declared lost.
-	RecoverLostNodes *[]string `json:"recover,omitempty"`
-	// SalvageCatalog runs recoverer.salvageCatalog. The result is the node's catalog revision.
-	SalvageCatalog bool `json:"salvage_catalog,omitempty"`
-	// Query is the call of a Method: an object that maps its name to its argument, or is empty for the empty name.
-	Query json.RawMessage `json:"query,omitempty"`
-
-	// IsUrgent lets a small request and its small response bypass bulk data. An older build responds on the bulk
-	// channel.
-	IsUrgent bool `json:"urgent,omitzero"`
-}
-
-// channel returns the channel of the request and of its response.
-func (r *rpcRequest) channel() int {
-	if r.IsUrgent {
-		return replicate.ChannelConsensus
+// handlers returns the handlers of this package's methods. The parts of n need not exist yet.
+func (n *Node) handlers() []route.Handler {
+	return []route.Handler{
+		fetchMethod.Handler(n.serveFetch),
+		snapshotMethod.Handler(n.encodeSnapshot),
+		confirmMethod.Handler(func(_ context.Context, q confirmRequest) ([]uint64, error) {
+			return n.settler.confirmCopies(&q), nil
+		}),
+		listMethod.Handler(func(ctx context.Context, q listRequest) ([]storedCopy, error) {
+			return n.copies.listCopies(ctx, &q)
+		}),
+		catalogMethod.Handler(func(_ context.Context, revision uint64) ([]byte, error) {
+			return n.follower.entriesAfter(revision), nil
+		}),
+		recoverMethod.Handler(func(ctx context.Context, lost []string) (none struct{}, err error) {
+			_, _, err = n.Recover(ctx, lost, false)
+			return none, err
+		}),
+		salvageMethod.Handler(func(context.Context, struct{}) (uint64, error) { return n.recoverer.salvageCatalog() }),
 	}
-	return replicate.ChannelBulk
 }
 
 // A fetchRequest asks a peer for records that the caller is missing.
@@ -79,89 +65,32 @@ type fetchRequest struct {
 	Ranges []wal.MissingRange `json:"ranges"`
 }
 
-// An rpcEndpoint sends and serves the RPCs of a node, and tracks those in flight.
-type rpcEndpoint struct {
-	environment
-	transfers *transferTracker
-	tasks     *sync.WaitGroup // the node's goroutines
-	handle    func(context.Context, *rpcRequest) (result any, payload []byte, err error)
-
-	mu           sync.Mutex
-	lastID       uint64
-	pending      map[uint64]pendingRPC // outbound RPCs, by ID
-	inboundCount atomic.Int32          // number of inbound RPCs that are being handled
+// A fetchResult holds the records, and the lane's applied index before and after they were read.
+type fetchResult struct {
+	route.Bulk
+	AppliedBefore uint64 `json:"applied_before"`
+	AppliedAfter  uint64 `json:"applied_after"`
 }
 
-// A pendingRPC is an outbound RPC that awaits its response.
-type pendingRPC struct {
-	to       NodeID
-	response chan []byte // capacity 1; receives nil if the RPC fails
+func (n *Node) serveFetch(_ context.Context, q fetchRequest) (r fetchResult, err error) {
+	log := laneLog(n.Catalog, q.Lane)
+	r.AppliedBefore = log.AppliedIndexOffCore()
+	r.Payload, err = log.FetchOffCore(q.Ranges)
+	r.AppliedAfter = log.AppliedIndexOffCore()
+	return r, err
 }
 
-// complete delivers the response to a pending RPC, or fails the RPC if response is nil. It does
-// nothing if the RPC was sent to a node other than the given sender.
-func (e *rpcEndpoint) complete(id uint64, sender NodeID, response []byte) {
-	e.mu.Lock()
-	defer e.mu.Unlock()
-	if rpc, ok := e.pending[id]; ok && rpc.to == sender {
-		delete(e.pending, id)
-		rpc.response <- response
-	}
-}
-
-// failAll fails all pending RPCs to a node.
-func (e *rpcEndpoint) failAll(to NodeID) {
-	e.mu.Lock()
-	ids := slices.Sorted(maps.Keys(e.pending))
-	e.mu.Unlock()
-	for _, id := range ids {
-		e.complete(id, to, nil)
-	}
-}
-
-// call sends an RPC to a node, which may be the local node, and waits up to route.CallTimeout for the
-// response. It decodes the JSON result into result, which may be nil, and returns the binary
-// payload.
-func (e *rpcEndpoint) call(ctx context.Context, to NodeID, r rpcRequest, result any) ([]byte, error) {
-	ctx, cancel := silence.WithTimeout(ctx, route.CallTimeout, e.callSilence(to))
-	defer cancel()
-	defer context.AfterFunc(e.ctx, cancel)()
-	response := make(chan []byte, 1)
-	e.mu.Lock()
-	e.lastID++
-	id := e.lastID
-	e.pending[id] = pendingRPC{to, response}
-	e.mu.Unlock()
-	defer context.AfterFunc(ctx, func() { e.complete(id, to, nil) })()
-
-	err := errors.New("no response")
-	if to == e.Self {
-		e.complete(id, to, slices.Concat(route.EncodeResult(e.handle(ctx, &r))...))
-	} else {
-		head := record.AppendUvarints(nil, frameRPCRequest, id)
-		if !e.send(to, r.channel(), head, mustEncodeJSON(r)) {
-			err = errors.New("not connected")
-			e.complete(id, to, nil)
-		}
-	}
-	if frame := <-response; frame != nil {
-		var payload []byte
-		payload, err = route.ParseResult(frame, result)
-		if err == nil {
-			return payload, nil
-		}
-	}
-	return nil, fmt.Errorf("node %s: %w", e.Catalog.Layout().NodeName(to), err)
-}
-
-func (e *rpcEndpoint) callSilence(node NodeID) silence.Source {
-	return func() time.Duration { return e.transfers.CallSilence(node) }
+// A snapshotRequest asks for the wal.Snapshot of a lane.
+type snapshotRequest struct {
+	Lane uint64 `json:"lane"`
+	// ConfirmLeader makes the request fail unless a quorum confirms that the node leads the lane.
+	ConfirmLeader bool `json:"confirm_leader,omitzero"`
 }
 
 // send sends one frame and flushes it. It returns false if the frame was dropped.
-func (e *rpcEndpoint) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
-	defer e.Network.Flush()
-	return e.Network.Send(to, channel, head, parts...)
+func (c *Config) send(to NodeID, channel int, head []byte, parts ...[]byte) bool {
+	defer c.Network.Flush()
+	return c.Network.Send(to, channel, head, parts...)
 }
 
 func mustEncodeJSON(v any) []byte {
@@ -170,43 +99,6 @@ func mustEncodeJSON(v any) []byte {
 		panic(fmt.Sprintf("BUG: cluster: encode %+v as JSON: %v", v, err))
 	}
 	return b
-}
-
-// onRequest starts a goroutine that handles an inbound RPC and sends the response.
-func (e *rpcEndpoint) onRequest(from NodeID, id uint64, text []byte) error {
-	var r rpcRequest
-	if err := json.Unmarshal(text, &r); err != nil {
-		return err
-	}
-	head := record.AppendUvarints(nil, frameRPCResponse, id)
-	e.serve(from, r.channel(), head, func(ctx context.Context) (any, []byte, error) { return e.handle(ctx, &r) })
-	return nil
-}
-
-// serve is like shard.Directory.Serve, and responds on the given channel.
-func (e *rpcEndpoint) serve(to NodeID, channel int, head []byte, handle func(context.Context) (any, []byte, error)) {
-	serving := e.inboundCount.Add(1)
-	if serving > maxConcurrentRPCs {
-		e.inboundCount.Add(-1)
-		rejection := route.EncodeResult(nil, nil, errors.New("too many concurrent peer requests; retry"))
-		e.send(to, channel, head, rejection...)
-		return
-	}
-	e.tasks.Go(func() {
-		defer e.inboundCount.Add(-1)
-		start := e.Elapsed()
-		commitSilence := func() time.Duration { return e.transfers.CommitSilence(e.Self) }
-		ctx, cancel := silence.WithTimeout(e.ctx, route.CallTimeout, commitSilence)
-		defer cancel()
-		response := route.EncodeResult(handle(ctx))
-		// Retry, because the outbound connection may be full, or may come up a moment after the inbound connection.
-		for !e.send(to, channel, head, response...) {
-			hasExpired := silence.HasExpired(route.CallTimeout, e.Elapsed()-start, e.callSilence(to))
-			if hasExpired || !pace.Sleep(e.ctx, 10*time.Millisecond) {
-				return
-			}
-		}
-	})
 }
 
 // Receive handles a frame from an admitted peer and takes ownership of it. more reports whether
@@ -218,19 +110,16 @@ func (n *Node) Receive(from NodeID, frame []byte, more bool) error {
 	}
 	f := record.NewDecoder(frame)
 	switch kind := f.Uvarint(); kind {
-	case route.FrameConsensus, route.FrameRequests, route.FrameResponses, route.FrameCall, route.FrameResult:
+	case route.FrameConsensus, route.FrameRequests, route.FrameResponses:
 		return shard.ReceiveOffCore(n.directory, from, frame, more)
+	case route.FrameCall, route.FrameResult:
+		return n.RPC.Receive(from, frame)
 	case frameHeartbeat:
 		return n.onHeartbeat(from, &f)
 	case frameProbe:
 		return n.prober.onProbe(from, &f)
 	case frameProbeResponse:
 		return n.prober.onResponse(from, &f)
-	case frameRPCRequest:
-		return n.rpc.onRequest(from, f.Uvarint(), f.Rest())
-	case frameRPCResponse:
-		n.rpc.complete(f.Uvarint(), from, f.Rest())
-		return nil
 	default:
 		return fmt.Errorf("receive from peer: unknown frame kind %d", kind)
 	}
@@ -245,34 +134,6 @@ func (d *shardDirectory) LoopFor(frame []byte) *core.Loop { return shard.LoopFor
 // ReceiveOnLoop implements peer.LoopHost.
 func (d *shardDirectory) ReceiveOnLoop(l *core.Loop, from NodeID, frame []byte) bool {
 	return !isRemoved(d.Catalog.Layout().Node(from)) && shard.TryReceiveRaftFrame(l, d, from, frame)
-}
-
-// handleRPC executes a request.
-func (n *Node) handleRPC(ctx context.Context, r *rpcRequest) (result any, payload []byte, err error) {
-	switch {
-	case r.FetchRecords != nil:
-		log := laneLog(n.Catalog, r.FetchRecords.Lane)
-		from := log.AppliedIndexOffCore()
-		payload, err = log.FetchOffCore(r.FetchRecords.Ranges)
-		result = [2]uint64{from, log.AppliedIndexOffCore()}
-	case r.SnapshotOfLane != nil:
-		payload, err = n.encodeSnapshot(ctx, *r.SnapshotOfLane, r.ConfirmLeader)
-	case r.ConfirmCopies != nil:
-		result = n.settler.confirmCopies(r.ConfirmCopies)
-	case r.ListCopies != nil:
-		result, err = n.copies.listCopies(ctx, r.ListCopies)
-	case r.CatalogAfterRevision != nil:
-		payload = n.follower.entriesAfter(*r.CatalogAfterRevision)
-	case r.RecoverLostNodes != nil:
-		_, _, err = n.Recover(ctx, *r.RecoverLostNodes, false)
-	case r.Query != nil:
-		return serveMethod(ctx, n.Handlers, r.Query)
-	case r.SalvageCatalog:
-		result, err = n.recoverer.salvageCatalog()
-	default:
-		err = fmt.Errorf("%w; upgrade that node", route.ErrUnknownMethod)
-	}
-	return result, payload, err
 }
 
 // localLane returns the lane with the given ID, or nil if the layout does not have it.

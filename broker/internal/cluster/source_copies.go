@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/replicate"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -32,10 +33,10 @@ type confirmRequest struct {
 // A copySettler releases, completes and cancels the copies of shards that moves have left on this node.
 type copySettler struct {
 	environment
-	rpc    *rpcEndpoint
-	table  *replicaTable
-	copies *copyFinder
-	guard  *deletionGuard
+	endpoint *route.Endpoint
+	table    *replicaTable
+	copies   *copyFinder
+	guard    *deletionGuard
 
 	checkedForMoves map[uint64][2]uint64 // by lane ID; see cancelForgottenMoves
 }
@@ -106,9 +107,8 @@ func (cs *copySettler) confirmOnAllReplicas(v *placement.View, lane *placement.L
 		return nil
 	}
 	for _, c := range staying {
-		var confirmed []uint64
-		request := &confirmRequest{Lane: lane.ID, Replica: c.ID, Shards: ids}
-		_, err := cs.rpc.call(cs.ctx, c.Node(), rpcRequest{ConfirmCopies: request}, &confirmed)
+		request := confirmRequest{Lane: lane.ID, Replica: c.ID, Shards: ids}
+		confirmed, err := confirmMethod.CallNode(cs.ctx, cs.endpoint, c.Node(), request)
 		if err != nil || len(confirmed) == 0 {
 			return nil
 		}

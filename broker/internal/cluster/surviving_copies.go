@@ -11,6 +11,7 @@ import (
 	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/history"
+	"felix/broker/internal/shard/route"
 	"felix/core/pace"
 	"felix/replicate/placement"
 	"felix/wal"
@@ -50,8 +51,8 @@ func originalID(id uint64) uint64 {
 // A copyFinder lists and reads the copies of shards on all reachable nodes.
 type copyFinder struct {
 	environment
-	rpc   *rpcEndpoint
-	table *replicaTable
+	endpoint *route.Endpoint
+	table    *replicaTable
 }
 
 // listCopies responds to a listRequest.
@@ -109,13 +110,13 @@ func (f *copyFinder) findCopies(ctx context.Context, ids []uint64, revision uint
 	nodes := slices.Sorted(maps.Keys(f.view().NodeStatuses))
 	found := map[uint64][]storedCopy{}
 	for chunk := range slices.Chunk(ids, maxShardsPerRPC) {
-		request := &listRequest{Revision: revision}
+		request := listRequest{Revision: revision}
 		for _, id := range chunk {
 			request.Shards = append(request.Shards, originalID(id))
 		}
 		for _, node := range nodes {
-			var copies []storedCopy
-			if _, err := f.rpc.call(ctx, node, rpcRequest{ListCopies: request}, &copies); err != nil {
+			copies, err := listMethod.CallNode(ctx, f.endpoint, node, request)
+			if err != nil {
 				return nil, fmt.Errorf("list the copies of shards: %w", err)
 			}
 			for _, c := range copies {
@@ -216,7 +217,8 @@ func (f *copyFinder) fetchFromCopy(c storedCopy, id uint64, ranges []wal.Missing
 	for i := range ranges {
 		ranges[i].Shard = c.ID | ranges[i].Shard&model.LogIDBits
 	}
-	chunk, err := f.rpc.call(f.ctx, c.node, rpcRequest{FetchRecords: &fetchRequest{Lane: c.Lane, Ranges: ranges}}, nil)
+	fetched, err := fetchMethod.CallNode(f.ctx, f.endpoint, c.node, fetchRequest{Lane: c.Lane, Ranges: ranges})
+	chunk := fetched.Payload
 	if len(chunk) == 0 {
 		return nil, err
 	}

@@ -18,7 +18,7 @@ func (n *Node) FinalizeUpgrade(ctx context.Context, target compat.Version) error
 		return err
 	}
 	for _, node := range v.CurrentNodes() {
-		if _, err := n.rpc.call(ctx, node.ID, rpcRequest{CatalogAfterRevision: &v.NextRevision}, nil); err != nil {
+		if _, err := catalogMethod.CallNode(ctx, n.RPC, node.ID, v.NextRevision); err != nil {
 			return fmt.Errorf("%w: cluster version %d needs every broker, but %s cannot be reached (%v); "+
 				"nothing was changed; run `felix cluster status`", placement.ErrRejected, target, node.Name, err)
 		}

@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/flx"
 	"felix/broker/internal/service"
+	"felix/broker/internal/shard/route"
 	"felix/netio/sockets"
 	"felix/replicate/placement"
 )
@@ -26,13 +27,13 @@ const peerReportTTL = 3 * health.EvaluationInterval
 
 // The methods with which monitors query each other.
 var (
-	summaryMethod = cluster.Method[struct{}, peerReport]{Name: ""}
+	summaryMethod = route.Method[struct{}, peerReport]{Name: "summary"}
 	// fullReportMethod requests all streams and subscribers instead of a summary. Its argument is always true.
-	fullReportMethod    = cluster.Method[bool, peerReport]{Name: "full"}
-	subscriptionsMethod = cluster.Method[service.SubscriptionQuery, subscriptionPage]{Name: "subscriptions"}
-	membersMethod       = cluster.Method[health.StreamName, []health.GroupMembers]{Name: "members_of"}
-	kafkaGroupsMethod   = cluster.Method[kafkaGroupQuery, kafkaGroupList]{Name: "kafka_groups"}
-	trendMethod         = cluster.Method[health.TrendQuery, []health.TrendPoint]{Name: "trend"}
+	fullReportMethod    = route.Method[bool, peerReport]{Name: "full"}
+	subscriptionsMethod = route.Method[service.SubscriptionQuery, subscriptionPage]{Name: "subscriptions"}
+	membersMethod       = route.Method[health.StreamName, []health.GroupMembers]{Name: "members_of"}
+	kafkaGroupsMethod   = route.Method[kafkaGroupQuery, kafkaGroupList]{Name: "kafka_groups"}
+	trendMethod         = route.Method[health.TrendQuery, []health.TrendPoint]{Name: "trend"}
 )
 
 // A peerReport is a broker's response to a query for its measurements.
@@ -93,12 +94,12 @@ type subscriptionPage struct {
 }
 
 // Handlers returns the handlers for the queries of other brokers' monitors.
-func (m *Monitor) Handlers() []cluster.Handler {
-	return []cluster.Handler{
+func (m *Monitor) Handlers() []route.Handler {
+	return []route.Handler{
 		summaryMethod.Handler(func(ctx context.Context, _ struct{}) (peerReport, error) {
 			return m.serveReport(ctx, false)
 		}),
-		cluster.Method[bool, sparseReport]{Name: fullReportMethod.Name}.Handler(m.serveSparseReport),
+		(&route.Method[bool, sparseReport]{Name: fullReportMethod.Name}).Handler(m.serveSparseReport),
 		subscriptionsMethod.Handler(func(ctx context.Context, q service.SubscriptionQuery) (subscriptionPage, error) {
 			page, more, err := m.config.FLX.Subscriptions(ctx, q)
 			return subscriptionPage{page, more}, err
@@ -134,14 +135,14 @@ func (m *Monitor) serveReport(_ context.Context, isFull bool) (peerReport, error
 // queryPeers calls a method on all reachable peers in parallel, and calls handle with each response.
 // The calls of handle do not overlap. It returns the errors of the peers that did not respond.
 func queryPeers[Q, R any](
-	ctx context.Context, n *cluster.LocalNode, method cluster.Method[Q, R], q Q,
+	ctx context.Context, n *cluster.LocalNode, method route.Method[Q, R], q Q,
 	handle func(nodeName string, response R),
 ) (err error) {
 	var mu sync.Mutex
 	var wg sync.WaitGroup
 	for _, id := range n.Peers() {
 		wg.Go(func() {
-			response, queryErr := method.Call(ctx, n, id, q)
+			response, queryErr := method.CallNode(ctx, n.RPC(), id, q)
 			mu.Lock()
 			defer mu.Unlock()
 			err = errors.Join(err, queryErr)

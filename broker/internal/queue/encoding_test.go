@@ -1,7 +1,6 @@
 package queue
 
 import (
-	"encoding/json"
 	"errors"
 	"reflect"
 	"slices"
@@ -176,21 +175,21 @@ func TestInvalidRemoteCallsAreRejected(t *testing.T) {
 	inMemory := b.Stream(model.StreamConfig{Name: "m"}).Shards()[0]
 	for i, test := range []struct {
 		shard    *shard.Shard
-		method   string
-		argument any
+		argument Admin
 	}{
-		{stored, "group", nil},
-		{stored, "group", Admin{Header: Header{Group: strings.Repeat("g", 300)}, Op: Seek}},
-		{stored, "group", Admin{Header: Header{Group: "g"}, Op: numAdminOps}},
-		{stored, "group", Admin{Header: Header{Group: "g"}, Op: Configure, Config: queuestate.Config{Ordering: 200}}},
-		{inMemory, "group", Admin{Header: Header{Group: "g"}}},
-		{inMemory, "dead_letter", queuestate.DeadLetter{ChangelogCopyOffset: 1}},
+		{stored, Admin{}},
+		{stored, Admin{Header: Header{Group: strings.Repeat("g", 300)}, Op: Seek}},
+		{stored, Admin{Header: Header{Group: "g"}, Op: numAdminOps}},
+		{stored, Admin{Header: Header{Group: "g"}, Op: Configure, Config: queuestate.Config{Ordering: 200}}},
+		{inMemory, Admin{Header: Header{Group: "g"}}},
 	} {
-		argument, err := json.Marshal(test.argument)
-		shardtest.Check(t, "error of the encoding", err, nil)
-		if _, _, err := route.ServeCall(t.Context(), test.shard.Target(), test.method, argument); err == nil {
+		if _, err := adminCall.Call(t.Context(), test.shard.Target(), test.argument); err == nil {
 			t.Errorf("call %d is accepted", i)
 		}
+	}
+	letter := queuestate.DeadLetter{ChangelogCopyOffset: 1}
+	if _, err := deadLetterCall.Call(t.Context(), inMemory.Target(), letter); err == nil {
+		t.Error("an in-memory shard accepts a call for a dead letter")
 	}
 }
 

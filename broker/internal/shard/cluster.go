@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"context"
 	"time"
 
 	"felix/broker/internal/base/model"
@@ -199,21 +198,15 @@ type Directory interface {
 	AwaitCatalog(isReady func() bool) bool
 	// Authorize repeats the permission check for a forwarded request.
 	Authorize(caller []byte, stream *Stream, access model.Access) bool
-	// Serve runs handle on another goroutine, and sends head and route.EncodeResult of its results to a node
-	// on the bulk channel. If too many calls are running, it sends an error instead.
-	Serve(to NodeID, head []byte, handle func(context.Context) (value any, payload []byte, err error))
 }
 
-// ReceiveOffCore handles a frame of package route from another node.
+// ReceiveOffCore handles a frame about a lane from another node.
 // It takes ownership of frame. more reports whether further frames are ready; if it is false, the
 // calling goroutine may briefly run the lane's loop itself. After an error the caller must close
 // the connection.
 func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err error) {
 	f := record.NewDecoder(frame)
 	kind, laneID := f.Uvarint(), f.Uvarint()
-	if kind == route.FrameCall {
-		return receiveCall(d, from, laneID, &f)
-	}
 	ln := d.Lane(laneID)
 	if ln == nil {
 		return nil // the local catalog does not know the lane yet
@@ -227,9 +220,6 @@ func ReceiveOffCore(d Directory, from NodeID, frame []byte, more bool) (err erro
 	case route.FrameResponses:
 		responses := f.Rest()
 		task = core.Func(func(l *core.Loop) { ln.link.OnResponses(l, from, responses) })
-	case route.FrameResult:
-		ln.link.OnResultOffCore(from, f.Rest())
-		return nil
 	default:
 		err = route.ErrBadFrame
 	}
@@ -285,21 +275,4 @@ func TryReceiveRaftFrame(l *core.Loop, d Directory, from NodeID, frame []byte) b
 	}
 	task.Run(l)
 	return true
-}
-
-// receiveCall starts the handler of a call frame. It needs no loop, and this node need not know the lane.
-func receiveCall(d Directory, from NodeID, laneID uint64, f *record.Decoder) error {
-	id, targetID, method, argument := f.Uvarint(), f.Uvarint(), f.Bytes(), f.Rest()
-	if f.Failed() {
-		return route.ErrBadFrame
-	}
-	head := record.AppendUvarints(nil, route.FrameResult, laneID, id)
-	d.Serve(from, head, func(ctx context.Context) (any, []byte, error) {
-		s, _ := findTarget(d, targetID)
-		if s == nil {
-			return nil, nil, model.ErrNotLeader
-		}
-		return route.ServeCall(ctx, s.Target(), string(method), argument)
-	})
-	return nil
 }

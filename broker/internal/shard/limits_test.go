@@ -1,7 +1,6 @@
 package shard
 
 import (
-	"context"
 	"strings"
 	"testing"
 
@@ -17,8 +16,6 @@ type oneShard struct{ shard *Shard }
 func (oneShard) Lane(uint64) *Lane                              { return nil }
 func (d oneShard) Shard(uint64, uint32) (*Shard, model.Outcome) { return d.shard, model.Pending }
 func (oneShard) AwaitCatalog(isReady func() bool) bool          { return isReady() }
-
-func (oneShard) Serve(NodeID, []byte, func(context.Context) (any, []byte, error)) {}
 
 func (oneShard) Authorize(caller []byte, _ *Stream, _ model.Access) bool {
 	return string(caller) != "mallory"

@@ -25,6 +25,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/shard/route"
 	"felix/broker/rbac"
 )
 
@@ -34,7 +35,7 @@ const MaxPageSize = 1000
 const peerTimeout = 2 * time.Second
 
 // Method runs a Query on another broker.
-var Method = cluster.Method[Query, Result]{Name: "connections"}
+var Method = route.Method[Query, Result]{Name: "connections"}
 
 // A Query selects connections. An empty text matches all of them.
 type Query struct {
@@ -119,7 +120,7 @@ func (d *Directory) queryAll(ctx context.Context, q Query) (all Result, missing 
 			continue
 		}
 		calls.Go(func() {
-			result, err := Method.Call(ctx, d.Node, node.ID, q)
+			result, err := Method.CallNode(ctx, d.Node.RPC(), node.ID, q)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {

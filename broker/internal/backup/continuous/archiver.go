@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/bucket"
+	"felix/broker/internal/shard/route"
 	"felix/core/pace"
 )
 
@@ -54,8 +55,8 @@ type Config struct {
 type Archiver struct {
 	config     Config
 	uploader   *uploader
-	controller atomic.Pointer[controller]          // nil unless this broker leads the catalog
-	calls      cluster.LongCalls[uint64, Response] // the requests of other brokers, by Request.ID
+	controller atomic.Pointer[controller]        // nil unless this broker leads the catalog
+	calls      route.LongCalls[uint64, Response] // the requests of other brokers, by Request.ID
 	status     statusTracker
 	wake       chan struct{}
 	isDraining atomic.Bool // true from BeginDrain until the final round has ended

@@ -22,7 +22,7 @@ const (
 )
 
 // Method sends a Request to the Archiver of another broker.
-var Method = cluster.Method[Request, Response]{Name: "archiver"}
+var Method = route.Method[Request, Response]{Name: "archiver"}
 
 // A Request has an ID and one other field, which selects the operation.
 type Request struct {
@@ -101,7 +101,7 @@ func (a *Archiver) call(ctx context.Context, node cluster.NodeID, r Request) (Re
 	}
 	r.ID = a.config.Random()
 	for ; ; r = (Request{ID: r.ID, Poll: true}) {
-		response, err := Method.Call(ctx, a.config.Node, node, r)
+		response, err := Method.CallNode(ctx, a.config.Node.RPC(), node, r)
 		if err != nil {
 			return Response{}, temporaryError{err}
 		}
@@ -125,7 +125,7 @@ func (a *Archiver) notify(ctx context.Context, node cluster.NodeID, r Request) {
 	_, _ = a.call(ctx, node, r)
 }
 
-// Handle is the handler of Method. It blocks for at most cluster.PollWait.
+// Handle is the handler of Method. It blocks for at most route.PollWait.
 func (a *Archiver) Handle(ctx context.Context, r Request) (Response, error) {
 	call, err := a.findOrStart(r)
 	if err != nil {
@@ -139,7 +139,7 @@ func (a *Archiver) Handle(ctx context.Context, r Request) (Response, error) {
 	return response, nil
 }
 
-func (a *Archiver) findOrStart(r Request) (*cluster.LongCall[Response], error) {
+func (a *Archiver) findOrStart(r Request) (*route.LongCall[Response], error) {
 	if call := a.calls.Find(r.ID); call != nil {
 		return call, nil
 	}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/shard/route"
 	"felix/wal"
 )
 
@@ -26,10 +27,11 @@ const (
 )
 
 // Method sends a Request to another broker.
-var Method = cluster.Method[Request, Response]{
-	Name:     "cut",
-	IsUrgent: func(r Request) bool { return r.Op != opSnapshot && r.Op != opFetch },
-}
+var (
+	Method = route.Method[Request, Response]{Name: "cut", IsUrgent: true}
+	// ReadMethod is like Method for the operations that return bulk data.
+	ReadMethod = route.Method[Request, Response]{Name: "cut_read"}
+)
 
 // A Request applies an operation to parts that its receiver leads.
 type Request struct {
@@ -41,9 +43,9 @@ type Request struct {
 
 // A Response is the result of a Request.
 type Response struct {
-	Rest         time.Duration `json:"rest_nanos,omitzero"` // prepare: the time until the broker accepts a hold
-	Revision     uint64        `json:"revision,omitzero"`   // release, direct: of the catalog, if its lane is a part
-	cluster.Bulk               // snapshot, fetch
+	Rest       time.Duration `json:"rest_nanos,omitzero"` // prepare: the time until the broker accepts a hold
+	Revision   uint64        `json:"revision,omitzero"`   // release, direct: of the catalog, if its lane is a part
+	route.Bulk               // snapshot, fetch
 }
 
 // Handle is the handler of Method. It blocks at most until ctx ends.
@@ -71,7 +73,11 @@ func (s *Service) Handle(ctx context.Context, r Request) (response Response, err
 
 // call executes a request on a node.
 func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (Response, error) {
-	return Method.Call(ctx, s.config.Node, node, r)
+	method := &Method
+	if r.Op == opSnapshot || r.Op == opFetch {
+		method = &ReadMethod
+	}
+	return method.CallNode(ctx, s.config.Node.RPC(), node, r)
 }
 
 // Snapshot returns a copy of the snapshot that Take has pinned for a part.

@@ -3,7 +3,6 @@ package errcode
 import (
 	"errors"
 	"fmt"
-	"slices"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/txn"
@@ -31,88 +30,84 @@ var (
 	ErrNotShareGroup  = errors.New("the group is not a share group; use another group ID, or delete that group")
 )
 
-// Each type of code belongs to one field of the peer protocol.
-type (
-	Result      uint64 // the first number of every result; package route uses 0 to 2 itself
-	Transaction uint   // the methods of the transaction coordinator
-	Join        string // the methods with which a shard joins a transaction
-	Group       string // the methods that inspect and reset a Kafka group
-	Settings    string // the method for the settings of a share group
-)
+// A Code identifies a registered error. Package route uses the numbers 0 to 2 itself.
+type Code uint64
 
-// A Code identifies a registered error. The zero value stands for all errors without a code of that type.
-type Code interface {
-	Result | Transaction | Join | Group | Settings
+// registry lists the errors by code. If an error wraps several of them, the lowest code applies.
+var registry = [...]error{
+	3: model.ErrNotLeader,
+	4: ErrNoLeader,
+	5: fanout.ErrDeleted,
+	6: model.ErrTierUnavailable,
+	7: model.ErrTierLost,
+	8: ErrUnknownMethod,
+
+	9:  ErrTxnDiskFull,
+	10: ErrTxnCommitted,
+	11: ErrTxnNotFound,
+	12: ErrTxnTimeout,
+	13: ErrTxnState,
+	14: txn.ErrQuotaReached,
+	15: txn.ErrStillEnding,
+	16: txn.ErrNotOpen,
+	17: txn.ErrUnknownProducer,
+	18: txn.ErrFenced,
+	19: txn.ErrUnavailable,
+	20: txnindex.ErrUnreadable,
+	21: txnindex.ErrGuardLost,
+
+	22: ErrGroupNotFound,
+	23: ErrGroupNotEmpty,
+	24: ErrGroupMoved,
+	25: ErrGroupQuota,
+	26: ErrGroupWriteRate,
+	27: ErrNotShareGroup,
 }
 
-// registry lists each error with its codes. If an error wraps several of them, the first applies.
-var registry = []struct {
-	err   error
-	codes []any
-}{
-	{model.ErrNotLeader, []any{Result(3)}},
-	{ErrNoLeader, []any{Result(4)}},
-	{fanout.ErrDeleted, []any{Result(5)}},
-	{model.ErrTierUnavailable, []any{Result(6)}},
-	{model.ErrTierLost, []any{Result(7)}},
-	{ErrUnknownMethod, []any{Result(8)}},
-
-	{ErrTxnDiskFull, []any{Transaction(10)}},
-	{ErrTxnCommitted, []any{Transaction(9)}},
-	{ErrTxnNotFound, []any{Transaction(8)}},
-	{ErrTxnTimeout, []any{Transaction(7)}},
-	{ErrTxnState, []any{Transaction(6)}},
-	{txn.ErrQuotaReached, []any{Transaction(5), Join("quota")}},
-	{txn.ErrStillEnding, []any{Transaction(4), Join("still_ending")}},
-	{txn.ErrNotOpen, []any{Transaction(3), Join("not_open")}},
-	{txn.ErrUnknownProducer, []any{Transaction(2)}},
-	{txn.ErrFenced, []any{Transaction(1)}},
-	{txn.ErrUnavailable, []any{Transaction(0)}},
-	{txnindex.ErrUnreadable, []any{Join("unreadable")}},
-	{txnindex.ErrGuardLost, []any{Join("guard_lost")}},
-
-	{ErrGroupNotFound, []any{Group("not_found")}},
-	{ErrGroupNotEmpty, []any{Group("not_empty")}},
-	{ErrGroupMoved, []any{Group("moved")}},
-	{ErrGroupQuota, []any{Group("quota"), Settings("quota_reached")}},
-	{ErrGroupWriteRate, []any{Group("write_rate"), Settings("write_rate")}},
-	{ErrNotShareGroup, []any{Settings("not_share_group")}},
-}
-
-// Of returns the code of the registered error that err wraps, or the zero code if it has none of type C.
-func Of[C Code](err error) (none C) {
-	for _, entry := range registry {
-		for _, code := range entry.codes {
-			if code, ok := code.(C); ok && errors.Is(err, entry.err) {
-				return code
-			}
+// Of returns the code of the registered error that err wraps, or 0.
+func Of(err error) Code {
+	for code, registered := range registry {
+		if registered != nil && errors.Is(err, registered) {
+			return Code(code)
 		}
 	}
-	return none
+	return 0
 }
 
-// Lookup returns the error that has a code, or nil. It treats a code of a later build as the zero code.
-func Lookup[C Code](code C) error {
-	for _, entry := range registry {
-		if slices.Contains(entry.codes, any(code)) {
-			return entry.err
-		}
-	}
-	var zero C
-	if code == zero {
+// An Error wraps only the error that has its code, or nothing if the code is unknown. Its message is only for people.
+type Error struct {
+	Code    Code
+	Message string
+}
+
+func (e *Error) Error() string { return e.Message }
+
+func (e *Error) Unwrap() error {
+	if e.Code >= Code(len(registry)) {
 		return nil
 	}
-	return Lookup(zero)
+	return registry[e.Code]
 }
 
-// An Error is an error of another broker. It wraps the error that has its code. Its message is only for people.
-type Error[C Code] struct {
-	Code    C      `json:"code"`
-	Message string `json:"message"`
+// Match returns the first of the candidates that err wraps, or nil.
+func Match(err error, candidates ...error) error {
+	for _, candidate := range candidates {
+		if errors.Is(err, candidate) {
+			return candidate
+		}
+	}
+	return nil
 }
 
-// Encode returns the form in which err, which must not be nil, is sent to another broker.
-func Encode[C Code](err error) *Error[C] { return &Error[C]{Of[C](err), err.Error()} }
-
-func (e *Error[C]) Error() string { return e.Message }
-func (e *Error[C]) Unwrap() error { return Lookup(e.Code) }
+// Narrow is like Match for registered candidates, but keeps the message that the handler has given to err. The result
+// is the same on the handler's broker and on any other broker.
+func Narrow(err error, candidates ...error) error {
+	match := Match(err, candidates...)
+	if match == nil {
+		return nil
+	}
+	if received, ok := errors.AsType[*Error](err); ok {
+		err = received
+	}
+	return &Error{Of(match), err.Error()}
+}

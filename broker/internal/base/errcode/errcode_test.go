@@ -12,32 +12,43 @@ import (
 
 func TestCodesAreUniqueAndNeverChange(t *testing.T) {
 	var text strings.Builder
-	seen := map[any]bool{}
-	for _, entry := range registry {
-		for _, code := range entry.codes {
-			if seen[code] {
-				t.Errorf("%T %v is used twice", code, code)
-			}
-			seen[code] = true
-			fmt.Fprintf(&text, "%T %v: %v\n", code, code, entry.err)
+	for code, err := range registry {
+		if err == nil {
+			continue
 		}
+		if got := Of(err); got != Code(code) {
+			t.Errorf("%q has the code %d, but is sent as %d", err, code, got)
+		}
+		fmt.Fprintf(&text, "%d: %v\n", code, err)
 	}
 	golden.Check(t, "testdata/codes.txt", text.String())
 }
 
 func TestOnlyErrorsWithACodeKeepTheirIdentity(t *testing.T) {
 	wrapped := fmt.Errorf("join: %w", txn.ErrNotOpen)
+	transmit := func(err error) error { return &Error{Of(err), err.Error()} }
 	for name, test := range map[string]struct{ received, want error }{
-		"wrapped":                        {Encode[Join](wrapped), txn.ErrNotOpen},
-		"second type of code":            {Encode[Transaction](wrapped), txn.ErrNotOpen},
-		"no code of this type":           {Encode[Result](wrapped), nil},
-		"wraps another registered error": {Encode[Transaction](ErrTxnDiskFull), ErrTxnDiskFull},
-		"other error of a coordinator":   {Encode[Transaction](errors.New("other")), txn.ErrUnavailable},
-		"later code of a coordinator":    {&Error[Transaction]{Code: 100}, txn.ErrUnavailable},
-		"later code of a result":         {&Error[Result]{Code: 100}, nil},
+		"wrapped":                        {transmit(wrapped), txn.ErrNotOpen},
+		"no code":                        {transmit(errors.New("other")), nil},
+		"wraps another registered error": {transmit(ErrTxnDiskFull), ErrTxnDiskFull},
+		"later code":                     {&Error{Code: 100}, nil},
+		"narrowed":                       {Narrow(errors.Join(ErrNoLeader, wrapped), txn.ErrNotOpen), txn.ErrNotOpen},
 	} {
 		if got := errors.Unwrap(test.received); got != test.want {
 			t.Errorf("%s: got %v, want %v", name, got, test.want)
+		}
+	}
+}
+
+func TestNarrowKeepsTheMessageOfTheHandler(t *testing.T) {
+	local := fmt.Errorf("join: %w", txn.ErrNotOpen)
+	remote := fmt.Errorf("node b: %w", &Error{Of(local), local.Error()})
+	for _, err := range []error{local, remote} {
+		if got := Narrow(err, txn.ErrFenced, txn.ErrNotOpen); fmt.Sprint(got) != local.Error() {
+			t.Errorf("%q becomes %q", err, got)
+		}
+		if got := Narrow(err, txn.ErrFenced); got != nil {
+			t.Errorf("%q matches another error: %q", err, got)
 		}
 	}
 }

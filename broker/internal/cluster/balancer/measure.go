@@ -9,9 +9,9 @@ import (
 	"sync"
 	"time"
 
-	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
+	"felix/broker/internal/shard/route"
 	"felix/replicate/balance"
 	"felix/wal/record"
 )
@@ -24,7 +24,7 @@ const (
 )
 
 // Method requests a Measurement from a broker. Its argument is always true.
-var Method = cluster.Method[bool, Measurement]{Name: "measure_shards"}
+var Method = route.Method[bool, Measurement]{Name: "measure_shards"}
 
 // A Measurement describes a broker's disk and the shards that the broker serves.
 type Measurement struct {
@@ -134,7 +134,7 @@ func (b *Balancer) fetchMeasurements(ctx context.Context) ([]Measurement, error)
 	measurements, errs := make([]Measurement, len(nodes)), make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, id := range nodes {
-		wg.Go(func() { measurements[i], errs[i] = Method.Call(ctx, b.config.Node, id, true) })
+		wg.Go(func() { measurements[i], errs[i] = Method.CallNode(ctx, b.config.Node.RPC(), id, true) })
 	}
 	wg.Wait()
 	return measurements, errors.Join(errs...)

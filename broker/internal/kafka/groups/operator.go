@@ -1,6 +1,7 @@
 package groups
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -65,30 +66,7 @@ type operatorRequest struct {
 	Resets    []OffsetReset `json:"resets,omitzero"`
 }
 
-// An operatorResponse has either a rejection, or the result of Inspect.
-type operatorResponse struct {
-	Rejection errcode.Group `json:"rejection,omitzero"`
-	Overview  Overview      `json:"overview,omitzero"`
-}
-
-// encodeRejection returns the code of err, or err itself if it has none. An error with a code has changed nothing.
-func encodeRejection[C errcode.Group | errcode.Settings](err error) (C, error) {
-	if code := errcode.Of[C](err); code != "" {
-		return code, nil
-	}
-	return "", err
-}
-
-// decodeRejection returns the error with the given code, or nil for an empty code.
-func decodeRejection[C errcode.Group | errcode.Settings](code C) error {
-	err := errcode.Lookup(code)
-	if err == nil && code != "" {
-		return fmt.Errorf("%w: the coordinator rejected the request with %q", ErrUnavailable, code)
-	}
-	return err
-}
-
-type operatorMethod = route.Method[operatorRequest, operatorResponse]
+type operatorMethod = route.Method[operatorRequest, Overview]
 
 var (
 	inspectCall = operatorMethod{Name: "inspect_kafka_group"}
@@ -103,12 +81,11 @@ func init() {
 func handleOperatorCall(
 	m *operatorMethod, serve func(*Coordinator, context.Context, *operatorRequest) (Overview, error),
 ) {
-	shard.Handle(m, func(ctx context.Context, s *shard.Shard, q operatorRequest) (r operatorResponse, _ error) {
-		err := serveCall(s, func(c *Coordinator) (err error) {
-			r.Overview, err = serve(c, ctx, &q)
+	shard.Handle(m, func(ctx context.Context, s *shard.Shard, q operatorRequest) (r Overview, err error) {
+		err = serveCall(s, func(c *Coordinator) (err error) {
+			r, err = serve(c, ctx, &q)
 			return err
 		})
-		r.Rejection, err = encodeRejection[errcode.Group](err)
 		return r, err
 	})
 }
@@ -130,11 +107,9 @@ func (c *Coordinator) callCoordinator(
 		return Overview{}, err
 	}
 	q.Tenant, q.Namespace, q.Group = key.Tenant, key.Namespace, []byte(key.Name)
-	response, err := m.Call(ctx, s.Target(), q)
-	if err != nil {
-		return Overview{}, err
-	}
-	return response.Overview, decodeRejection(response.Rejection)
+	overview, err := m.Call(ctx, s.Target(), q)
+	rejection := errcode.Match(err, ErrNotFound, ErrNotEmpty, ErrMoved, ErrQuotaReached, ErrWriteRate)
+	return overview, cmp.Or(rejection, err)
 }
 
 // Inspect describes a group that any broker coordinates. It blocks until a quorum has confirmed the coordinator. The

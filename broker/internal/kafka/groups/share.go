@@ -1,6 +1,7 @@
 package groups
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -214,21 +215,15 @@ type settingsRequest struct {
 	Changes   map[string]string `json:"changes,omitempty"`
 }
 
-type settingsResponse struct {
-	ShareSettings
-	Rejection errcode.Settings `json:"rejection,omitempty"`
-}
-
 // Kafka clients send the requests for settings to any broker.
-var settingsCall = route.Method[settingsRequest, settingsResponse]{Name: "share_group_settings"}
+var settingsCall = route.Method[settingsRequest, ShareSettings]{Name: "share_group_settings"}
 
 func init() {
-	shard.Handle(&settingsCall, func(ctx context.Context, s *shard.Shard, q settingsRequest) (r settingsResponse, _ error) {
-		err := serveCall(s, func(c *Coordinator) (err error) {
-			r.ShareSettings, err = c.serveSettings(ctx, q)
+	shard.Handle(&settingsCall, func(ctx context.Context, s *shard.Shard, q settingsRequest) (r ShareSettings, err error) {
+		err = serveCall(s, func(c *Coordinator) (err error) {
+			r, err = c.serveSettings(ctx, q)
 			return err
 		})
-		r.Rejection, err = encodeRejection[errcode.Settings](err)
 		return r, err
 	})
 }
@@ -261,11 +256,12 @@ func (c *Coordinator) callSettings(
 		return ShareSettings{}, err
 	}
 	request := settingsRequest{caller.Tenant, caller.Namespace, caller.Name, caller.Principal, changes}
-	response, err := settingsCall.Call(ctx, s.Target(), request)
+	settings, err := settingsCall.Call(ctx, s.Target(), request)
 	if err != nil {
-		return ShareSettings{}, fmt.Errorf("%w: %v", ErrUnavailable, err)
+		rejection := errcode.Match(err, ErrQuotaReached, ErrWriteRate, ErrNotShareGroup)
+		return ShareSettings{}, cmp.Or(rejection, fmt.Errorf("%w: %v", ErrUnavailable, err))
 	}
-	return response.ShareSettings, decodeRejection(response.Rejection)
+	return settings, nil
 }
 
 // ShareSettings returns the settings of a share group, which are empty if it does not exist. Unlike the other methods,

@@ -57,7 +57,7 @@ func (l *Local) Send(ctx context.Context, member string, request Request) (respo
 	if err != nil {
 		return response, err
 	}
-	return Method.Call(ctx, l.Node, node.ID, request)
+	return Method.CallNode(ctx, l.Node.RPC(), node.ID, request)
 }
 
 // CatalogRevision implements [Broker].

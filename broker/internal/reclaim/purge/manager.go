@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/cluster"
+	"felix/broker/internal/shard/route"
 )
 
 // usageTimeout limits how long Report waits for another broker. After it, the report has an error
@@ -62,7 +62,7 @@ type Manager struct {
 	ctx        context.Context // canceled by Close
 	cancel     context.CancelFunc
 	goroutines sync.WaitGroup
-	steps      cluster.LongCalls[stepID, StepResult]
+	steps      route.LongCalls[stepID, StepResult]
 
 	mu           sync.Mutex
 	latest       *api.Purge         // nil before the first call of Purge

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/cluster"
+	"felix/broker/internal/shard/route"
 )
 
 // A fakeBroker is a member of a cluster whose requests are function calls.
@@ -118,7 +118,7 @@ func TestLanesAreDefragmentedAfterTheChangelogsOfAllBrokers(t *testing.T) {
 		b.committed = LaneIndexes{0: 5, 1: 7}
 		b.gate = make(chan struct{})
 		a.purge(t)
-		<-time.After(10 * cluster.PollWait)
+		<-time.After(10 * route.PollWait)
 		a.wantState(t, api.PurgeChangelogs)
 		close(b.gate)
 		a.wantState(t, api.PurgeDone)

@@ -6,14 +6,14 @@ import (
 	"fmt"
 
 	"felix/broker/api"
-	"felix/broker/internal/cluster"
+	"felix/broker/internal/shard/route"
 )
 
 // errUnsupported means that a response lacks the requested part.
 var errUnsupported = errors.New("broker does not support storage requests; upgrade it")
 
 // Method sends a Request to the Manager of another broker.
-var Method = cluster.Method[Request, Response]{Name: "storage"}
+var Method = route.Method[Request, Response]{Name: "storage"}
 
 // A Request asks a broker to run a step or, if Step is nil, for its disk use. It is part of the peer
 // protocol.
@@ -54,7 +54,7 @@ type stepID struct {
 }
 
 // Handle is the handler of Method. It starts the requested step unless it has already done so, and
-// waits up to cluster.PollWait for it. The step continues after ctx ends.
+// waits up to route.PollWait for it. The step continues after ctx ends.
 func (m *Manager) Handle(ctx context.Context, request Request) (Response, error) {
 	if request.Step == nil {
 		usage, err := m.config.Broker.Usage()
@@ -69,7 +69,7 @@ func (m *Manager) Handle(ctx context.Context, request Request) (Response, error)
 }
 
 // startStep returns the running instance of step. A new step cancels its initiator's previous step.
-func (m *Manager) startStep(step Step) (*cluster.LongCall[StepResult], error) {
+func (m *Manager) startStep(step Step) (*route.LongCall[StepResult], error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if m.ctx.Err() != nil {

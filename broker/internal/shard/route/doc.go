@@ -1,25 +1,26 @@
-// Package route takes requests to the leader of their lane, and brings the responses back.
+// Package route takes requests to the leader of their lane or to a given node, and brings the responses back.
 //
 // Each lane has one Link on every broker. It knows the leader, assigns request IDs, tracks the requests in
 // flight, and handles time-outs and lost peers. The Router of a core collects the frames of its links. The
 // package does not know what a request does: a request supplies its own encoding, and is addressed to an
-// opaque Target in the lane.
+// opaque Target in the lane. Everything outside the data path is a Method, and passes through the node's Endpoint.
 //
-//	policy     entry point  used by                    order  after a lost response
-//	ordered    Enqueue      appends, cache requests    kept   repeated if its Traits allow it
-//	unordered  StartRelay   consumers                  none   repeated after Relayed.MarkResent
-//	           Method.Call  reads and administration   none   repeated unless AtMostOnce
+//	policy     entry point      used by                   order  after a lost response
+//	ordered    Enqueue          appends, cache requests   kept   repeated if its Traits allow it
+//	unordered  StartRelay       consumers                 none   repeated after Relayed.MarkResent
+//	call       Method.Call      reads and administration  none   repeated unless AtMostOnce
+//	           Method.CallNode  repair, backups, reports  none   not repeated
 //
-// To add an operation that may block, declare a Method and register it with shard.Handle. To add an operation
-// of the data path, implement Ordered or Relayed for the sender and Inbound for the leader, and register its
-// decoder with shard.HandleForwarded.
+// To add an operation that may block, declare a Method. Register it with shard.Handle if a shard's leader executes it,
+// and otherwise list its Handler in EndpointConfig.Handlers. A node that lacks a method returns ErrUnknownMethod.
+// To add an operation of the data path, implement Ordered or Relayed for the sender and Inbound for the leader, and
+// register its decoder with shard.HandleForwarded.
 //
 // # Threading
 //
 // A Link and its Router belong to the loop of the lane's core. Requests from other nodes are decoded and
-// authorized on the goroutine of their connection. The argument and the result of a Method are encoded, decoded
-// and handled off the loops, and travel on the bulk channel. The sender's loop only passes their buffers on,
-// so a large read delays neither consensus nor appends.
+// authorized on the goroutine of their connection. A call never passes through a loop, and travels on the bulk
+// channel unless it is urgent, so a large read delays neither consensus nor appends.
 //
 // # Order across leader changes
 //
@@ -52,8 +53,8 @@
 //	cancellation     request ID, 0
 //	response frame   FrameResponses, lane, responses
 //	response         request ID, outcome, the fields of the kind as one byte string
-//	call frame       FrameCall, lane, request ID, target ID, method name, argument as JSON
-//	result frame     FrameResult, lane, request ID, result
+//	call frame       FrameCall, call ID, flags(is urgent), target ID or 0, method name, argument as JSON
+//	result frame     FrameResult, call ID, result
 //	result           0, value as JSON, payload; or error code, message, details as JSON
 //
 // The term and the last move are 0 for unordered requests. A request without a caller has the caller of the
@@ -64,5 +65,5 @@
 // The limits on client requests also limit the outbound requests. A request waits LeaderWaitTimeout for a leader,
 // and forwardTimeout or CallTimeout for its response. These times start again while data moves over a slow link of
 // the leader; see lane.Transfers. inbound.go has the limits of the leader. A response waits up to forwardTimeout
-// for a connection to the request's sender.
+// for a connection to the request's sender. A node executes at most maxInboundCalls calls of other nodes at a time.
 package route

@@ -227,7 +227,6 @@ func (k *Link) OnResponses(l *core.Loop, from replicate.NodeID, responses []byte
 type flight struct {
 	id      uint64 // 0 unless the request is in flight
 	to      replicate.NodeID
-	isCall  bool // it uses the bulk channel
 	timeout core.Timer
 	waiter  responseWaiter
 }
@@ -239,23 +238,20 @@ type responseWaiter interface {
 }
 
 // startFlight assigns a request ID to f, whose node and waiter must be set.
-func (k *Link) startFlight(l *core.Loop, f *flight, timeout time.Duration) {
+func (k *Link) startFlight(l *core.Loop, f *flight) {
 	if k.flights == nil {
 		k.flights = make(map[uint64]*flight)
 	}
 	f.id = k.nextID() | unorderedBit
 	k.flights[f.id] = f
-	k.checkFlight(l, f, timeout, l.Now())
+	k.checkFlight(l, f, l.Now())
 }
 
 // checkFlight fails f if it has expired, and otherwise schedules the next check.
-func (k *Link) checkFlight(l *core.Loop, f *flight, timeout, startedAt time.Duration) {
-	remaining := silence.Remaining(timeout, l.Now()-startedAt, func() time.Duration {
+func (k *Link) checkFlight(l *core.Loop, f *flight, startedAt time.Duration) {
+	remaining := silence.Remaining(forwardTimeout, l.Now()-startedAt, func() time.Duration {
 		if f.to != k.Leader().Node {
 			return silence.Forever
-		}
-		if f.isCall {
-			return k.transfers().CallSilence(f.to)
 		}
 		return k.transfers().CommitSilence(f.to)
 	})
@@ -263,7 +259,7 @@ func (k *Link) checkFlight(l *core.Loop, f *flight, timeout, startedAt time.Dura
 		k.endFlight(l, f.id, f.to, model.LeaderLost, nil)
 		return
 	}
-	l.Arm(&f.timeout, remaining, func(l *core.Loop) { k.checkFlight(l, f, timeout, startedAt) })
+	l.Arm(&f.timeout, remaining, func(l *core.Loop) { k.checkFlight(l, f, startedAt) })
 }
 
 // endFlight completes the request with the given ID, if it is in flight to the given node.

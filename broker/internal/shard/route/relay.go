@@ -99,7 +99,7 @@ func (a *Attempt) Run(l *core.Loop) {
 		a.request.Finish(l, t, model.NotLeader)
 	case a.request.Admit(t):
 		a.flight = flight{to: leader, waiter: a}
-		k.startFlight(l, &a.flight, forwardTimeout)
+		k.startFlight(l, &a.flight)
 		f := k.frameFor(l, FrameRequests, leader)
 		f.ids = append(f.ids, a.flight.id)
 		f.addRequest(a.flight.id, t, 0, a.request)

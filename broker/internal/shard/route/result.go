@@ -7,7 +7,6 @@ import (
 	"fmt"
 
 	"felix/broker/internal/base/errcode"
-	"felix/broker/internal/base/model"
 	"felix/fanout"
 	"felix/wal/record"
 )
@@ -15,13 +14,8 @@ import (
 var (
 	// ErrNoLeader reports that a request timed out while its target had no leader.
 	ErrNoLeader = errcode.ErrNoLeader
-	// ErrUnknownMethod reports that a call has failed because the other node has an earlier build.
+	// ErrUnknownMethod reports that the receiver of a call has no handler for it, as with a method of a later release.
 	ErrUnknownMethod = errcode.ErrUnknownMethod
-
-	// errNotConnected means that the request was not sent, so the caller may look for the leader again.
-	errNotConnected error = &remoteError{Code: errcode.Of[errcode.Result](model.ErrNotLeader), Message: "not connected"}
-	// errNoResponse means that the request may or may not have been executed.
-	errNoResponse = errors.New("no response")
 )
 
 // The codes of a result, apart from those in package errcode. The numbers are part of the peer protocol.
@@ -31,15 +25,33 @@ const (
 	codeCursor    = 2 // the details are a fanout.CursorError
 )
 
-type remoteError = errcode.Error[errcode.Result]
+// Bulk can be embedded in the result of a Method, to send data without an encoding.
+type Bulk struct {
+	Payload []byte `json:"-"`
+}
 
-// EncodeResult returns the parts of a frame that hold err, or else a JSON value and a binary payload.
-// It does not copy the payload.
-func EncodeResult(value any, payload []byte, err error) [][]byte {
-	if err == nil {
-		return [][]byte{record.AppendBytes([]byte{codeSucceeded}, mustEncodeJSON(value)), payload}
+func (b *Bulk) payload() *[]byte { return &b.Payload }
+
+// splitResult returns pointers to the JSON value and to the payload of the result that r points to.
+func splitResult(r any) (value any, payload *[]byte) {
+	switch r := r.(type) {
+	case *[]byte:
+		return new(struct{}), r
+	case interface{ payload() *[]byte }:
+		return r, r.payload()
 	}
-	code := errcode.Of[errcode.Result](err)
+	return r, new([]byte)
+}
+
+// encodeResult returns the parts of a frame that hold the result that r points to. It does not copy the payload.
+func encodeResult(r any) [][]byte {
+	value, payload := splitResult(r)
+	return [][]byte{record.AppendBytes([]byte{codeSucceeded}, mustEncodeJSON(value)), *payload}
+}
+
+// encodeError returns the parts of a frame that hold err.
+func encodeError(err error) [][]byte {
+	code := errcode.Of(err)
 	if cursor, ok := errors.AsType[*fanout.CursorError](err); ok && code == 0 {
 		return [][]byte{record.AppendBytes([]byte{codeCursor}, err.Error()), mustEncodeJSON(cursor)}
 	}
@@ -47,22 +59,24 @@ func EncodeResult(value any, payload []byte, err error) [][]byte {
 	return [][]byte{record.AppendBytes(head, err.Error())}
 }
 
-// ParseResult reverses EncodeResult. It decodes the JSON into value, which may be nil. The payload points into b.
-func ParseResult(b []byte, value any) (payload []byte, err error) {
+// parseResult reverses encodeResult and encodeError. The payload points into b.
+func parseResult(b []byte, r any) error {
 	f := record.NewDecoder(b)
 	switch code, text := f.Uvarint(), f.Bytes(); {
 	case f.Failed():
-		return nil, ErrBadFrame
+		return ErrBadFrame
 	case code == codeSucceeded:
-		return f.Rest(), json.Unmarshal(text, &value)
+		value, payload := splitResult(r)
+		*payload = f.Rest()
+		return json.Unmarshal(text, value)
 	case code == codeCursor:
 		cursor := new(fanout.CursorError)
 		if err := json.Unmarshal(f.Rest(), cursor); err != nil {
-			return nil, err
+			return err
 		}
-		return nil, cursor
+		return cursor
 	default:
-		return nil, &remoteError{Code: errcode.Result(code), Message: string(text)}
+		return &errcode.Error{Code: errcode.Code(code), Message: string(text)}
 	}
 }
 

@@ -33,7 +33,6 @@ type follower struct {
 	link     *Link
 	order    Order
 	sent     [][]byte
-	channel  int // of the last frame
 	finished []string
 	downNode replicate.NodeID
 }
@@ -60,12 +59,11 @@ func (n *follower) ServedLocally() bool { return false }
 func (n *follower) Closed() bool        { return false }
 func (n *follower) Flush()              {}
 
-func (n *follower) Send(to replicate.NodeID, channel int, head []byte, parts ...[]byte) bool {
+func (n *follower) Send(to replicate.NodeID, _ int, head []byte, parts ...[]byte) bool {
 	if to == n.downNode {
 		return false
 	}
 	n.sent = append(n.sent, slices.Concat(head, slices.Concat(parts...)))
-	n.channel = channel
 	return true
 }
 
@@ -198,39 +196,6 @@ func TestLargeRequestsAndLongQueuesAreSplitIntoFrames(t *testing.T) {
 	}
 }
 
-func (n *follower) startCall() *call {
-	c := &call{target: n, method: "name", argument: []byte("{}"), done: make(chan model.Outcome, 1)}
-	c.flight = flight{to: 1, waiter: c}
-	c.send(n.loop)
-	return c
-}
-
-func TestCallUsesTheBulkChannelAndEndsWithItsPeer(t *testing.T) {
-	n := newFollower(t)
-	c := n.startCall()
-	golden.Hex(t, "testdata/call_frame.hex", n.sent[0])
-	if n.channel != replicate.ChannelBulk {
-		t.Errorf("the call uses channel %d", n.channel)
-	}
-	n.link.Abandon(n.loop, 1)
-	if len(c.done) == 0 || <-c.done != model.LeaderLost {
-		t.Error("the call has not failed with its peer")
-	}
-}
-
-func TestCallEndsWithItsLane(t *testing.T) {
-	n := newFollower(t)
-	c := n.startCall()
-	n.link.Close(n.loop)
-	if len(c.done) == 0 || <-c.done != model.LeaderLost {
-		t.Error("the call in flight has not failed")
-	}
-	c = n.startCall()
-	if len(c.done) == 0 || <-c.done != model.NotLeader || len(n.sent) != 1 {
-		t.Error("a later call was not rejected")
-	}
-}
-
 type deletedTarget struct{ *follower }
 
 func (deletedTarget) Deleted() bool     { return true }
@@ -257,7 +222,7 @@ func TestFlushSendsWhatAFailedRequestAdds(t *testing.T) {
 	}
 	respond()
 	failing := flight{to: n.downNode, waiter: waiterFunc(respond)}
-	n.link.startFlight(n.loop, &failing, forwardTimeout)
+	n.link.startFlight(n.loop, &failing)
 	n.link.frameFor(n.loop, FrameRequests, n.downNode).ids = []uint64{failing.id}
 	n.link.router.Flush(n.loop)
 	if len(n.sent) != 2 {
@@ -306,27 +271,12 @@ type wrappedError struct{ cause error }
 func (e wrappedError) Error() string { return "message" }
 func (e wrappedError) Unwrap() error { return e.cause }
 
-func TestUnknownMethodIsRecognizedWithAndWithoutItsCode(t *testing.T) {
-	const text = `unknown method "later"; upgrade this broker`
-	current := slices.Concat(EncodeResult(ServeCall(t.Context(), nil, "later", nil))...)
-	if _, err := ParseResult(current, nil); !errors.Is(err, ErrUnknownMethod) || err.Error() != text {
-		t.Errorf("this build responds with %#v", err)
-	}
-	for method, want := range map[string]bool{"later": true, "other": false} {
-		c := call{method: method, result: record.AppendBytes([]byte{codeFailed}, text)}
-		if _, err := c.parseResult(nil); errors.Is(err, ErrUnknownMethod) != want {
-			t.Errorf("%s: the response of an earlier build gives %#v", method, err)
-		}
-	}
-}
-
 func TestErrorsKeepTheirCodes(t *testing.T) {
 	var all []byte
 	transmit := func(cause error) error {
-		result := slices.Concat(EncodeResult(nil, nil, wrappedError{cause})...)
+		result := slices.Concat(encodeError(wrappedError{cause})...)
 		all = append(all, result...)
-		_, err := ParseResult(result, nil)
-		return err
+		return parseResult(result, new(any))
 	}
 	for _, cause := range []error{model.ErrNotLeader, ErrNoLeader, fanout.ErrDeleted} {
 		if err := transmit(cause); !errors.Is(err, cause) || err.Error() != "message" {
@@ -347,9 +297,9 @@ func TestErrorsKeepTheirCodes(t *testing.T) {
 
 func FuzzResponses(f *testing.F) {
 	f.Add([]byte{2, byte(model.Succeeded), 1, 'a'})
-	f.Add(slices.Concat(EncodeResult(nil, nil, new(fanout.CursorError))...))
+	f.Add(slices.Concat(encodeError(new(fanout.CursorError))...))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		_, _ = ParseResult(b, nil)
+		_ = parseResult(b, new(any))
 		n := newFollower(t)
 		n.enqueue("a", Traits{})
 		n.link.Dispatch(n.loop)
@@ -371,14 +321,11 @@ func TestLaterOutcomeDoesNotHideOtherResponses(t *testing.T) {
 
 func TestLaterCallFormats(t *testing.T) {
 	var value struct{ Known int }
-	_, err := ParseResult(record.AppendBytes([]byte{codeSucceeded}, `{"later":1,"known":2}`), &value)
+	err := parseResult(record.AppendBytes([]byte{codeSucceeded}, `{"later":1,"known":2}`), &value)
 	if err != nil || value.Known != 2 {
 		t.Errorf("an optional key gives %+v, %v", value, err)
 	}
-	if _, err := ParseResult(record.AppendBytes([]byte{100}, "message"), nil); fmt.Sprint(err) != "message" {
+	if err := parseResult(record.AppendBytes([]byte{100}, "message"), &value); fmt.Sprint(err) != "message" {
 		t.Errorf("an unknown code gives %v", err)
-	}
-	if _, _, err := ServeCall(t.Context(), nil, "later", nil); !strings.Contains(fmt.Sprint(err), "upgrade") {
-		t.Errorf("an unknown method gives %v", err)
 	}
 }

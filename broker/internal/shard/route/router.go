@@ -14,8 +14,8 @@ import (
 	"felix/wal/record"
 )
 
-// The kinds of frames that nodes exchange about a lane. Such a frame starts with its kind and the
-// lane ID. The numbers are part of the peer protocol. Kinds 3 to 15 belong to package cluster.
+// The kinds of frames; see the package documentation.
+// The numbers are part of the peer protocol. Kinds 3 to 15 belong to package cluster.
 const (
 	FrameConsensus = 0
 	FrameRequests  = 1
@@ -42,15 +42,13 @@ var ErrBadFrame = errors.New("malformed frame from peer, or a frame of a later c
 type Peers interface {
 	// Self returns the ID of this node.
 	Self() replicate.NodeID
-	// NodeName returns the name of a node, for error messages.
-	NodeName(replicate.NodeID) string
+	// Endpoint returns this node's endpoint.
+	Endpoint() *Endpoint
 	// Send queues a frame until Flush. It returns false if the node is unreachable. head is copied,
 	// but parts may be retained.
 	Send(to replicate.NodeID, channel int, head []byte, parts ...[]byte) bool
 	// Flush transmits the queued frames.
 	Flush()
-	// Done returns a channel that is closed when this node stops.
-	Done() <-chan struct{}
 }
 
 // A Router sends the frames of the links of one core. It is owned by the core's loop. The zero value

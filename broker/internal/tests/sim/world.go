@@ -30,6 +30,7 @@ import (
 	"felix/broker/internal/queue"
 	"felix/broker/internal/reclaim/compaction"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/core"
 	"felix/fanout"
 	"felix/replicate"
@@ -103,7 +104,7 @@ type Machine struct {
 	Drift        atomic.Int64  // drift of the wall clock, in parts per thousand
 	SyncDelay    atomic.Int64  // added to each sync, in nanoseconds
 	RequestDelay atomic.Int64  // added to each frame outside the consensus channel, in nanoseconds
-	CutDelay     atomic.Int64  // added to the handling of each request of a cut, in nanoseconds
+	CutDelay     atomic.Int64  // added to each request of a cut from another node, in nanoseconds
 	Distance     atomic.Int64  // added to each frame from or to the machine, in nanoseconds
 	cpuQuota     atomic.Int64  // nanoseconds per cpuPeriod in which the process runs; 0 means no limit
 	lossPercent  atomic.Int64  // of the incoming packets
@@ -280,8 +281,7 @@ func (w *World) Boot(m *Machine) *Process {
 	p.balancer = p.newBalancer(m.Disk)
 	w.Locked(func() { w.balancers = append(w.balancers, p.balancer) })
 	storeTasks := p.newStoreUsers()
-	// Machine.CutDelay applies only to the requests of other nodes.
-	p.local.SetHandlers(cut.Method.Handler(p.Cuts.Handle), balancer.Method.Handler(p.balancer.Handle))
+	p.local.SetHandlers(p.handlers()...)
 	p.Group.Start()
 	if lanes != nil {
 		w.Must(p.Catalog.Lanes.Set(p.Ctx, lanes))
@@ -380,17 +380,14 @@ func (p *Process) logger() *slog.Logger {
 }
 
 // handlers looks up each component only when it is called, because the node may be created first.
-func (p *Process) handlers() []cluster.Handler {
-	return []cluster.Handler{
+func (p *Process) handlers() []route.Handler {
+	handleCut := func(ctx context.Context, r cut.Request) (cut.Response, error) { return p.Cuts.Handle(ctx, r) }
+	return []route.Handler{
 		continuous.Method.Handler(func(ctx context.Context, r continuous.Request) (continuous.Response, error) {
 			return p.Archiver.Handle(ctx, r)
 		}),
-		cut.Method.Handler(func(ctx context.Context, r cut.Request) (cut.Response, error) {
-			if delay := time.Duration(p.Machine.CutDelay.Load()); delay > 0 {
-				Sleep(delay)
-			}
-			return p.Cuts.Handle(ctx, r)
-		}),
+		cut.Method.Handler(handleCut),
+		cut.ReadMethod.Handler(handleCut),
 		balancer.Method.Handler(func(ctx context.Context, q bool) (balancer.Measurement, error) {
 			return p.balancer.Handle(ctx, q)
 		}),
@@ -621,11 +618,25 @@ func (p *Process) deliver(peer *Process, frame []byte) (ok bool) {
 		return false
 	}
 	defer peer.readers.Done()
+	if delay := time.Duration(peer.Machine.CutDelay.Load()); delay > 0 && callsCut(frame) {
+		peer.readers.Go(func() {
+			Sleep(delay)
+			peer.Node.Receive(p.Node.Self, frame, false)
+		})
+		return true
+	}
 	err := peer.Node.Receive(p.Node.Self, frame, false)
 	if err != nil {
 		p.World.Logf("%s rejects a frame of %s: %v", peer.Machine.Name, p.Machine.Name, err)
 	}
 	return err == nil
+}
+
+// callsCut reports whether a frame is a call of package cut.
+func callsCut(frame []byte) bool {
+	f := record.NewDecoder(frame)
+	kind, _, _, _ := f.Uvarint(), f.Uvarint(), f.Uvarint(), f.Uvarint() // also the ID, the flags and the target
+	return kind == route.FrameCall && strings.HasPrefix(string(f.Bytes()), cut.Method.Name)
 }
 
 func (w *World) Must(err error) {

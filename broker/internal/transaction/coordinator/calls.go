@@ -25,47 +25,49 @@ var (
 	abortMethod    = newMethod("coordinator_abort", (*Coordinator).serveAbort)
 )
 
-// A response holds either the result or the error of a method. An error without a code counts as txn.ErrUnavailable.
-type response[R any] struct {
-	Result R                                   `json:"result,omitzero"`
-	Error  *errcode.Error[errcode.Transaction] `json:"error,omitzero"`
+// rejections lists the errors that a method returns. Any other error counts as txn.ErrUnavailable.
+var rejections = []error{
+	ErrDiskFull, ErrCommitted, ErrNotFound, ErrInvalidTimeout, ErrInvalidState,
+	txn.ErrQuotaReached, txn.ErrStillEnding, txn.ErrNotOpen, txn.ErrUnknownProducer, txn.ErrFenced, txn.ErrUnavailable,
+}
+
+// asRejection returns an error that wraps only one of the rejections, or nil if err is nil.
+func asRejection(err error) error {
+	if rejection := errcode.Narrow(err, rejections...); rejection != nil || err == nil {
+		return rejection
+	}
+	return fmt.Errorf("%w: %v", txn.ErrUnavailable, err)
 }
 
 // A method is an operation of the broker that serves a shard of the cache. It may be executed more than once.
-type method[Q, R any] struct{ route.Method[Q, response[R]] }
+type method[Q, R any] struct{ route.Method[Q, R] }
 
 func newMethod[Q, R any](
 	name string, serve func(*Coordinator, context.Context, *shard.Shard, Q) (R, error),
 ) *method[Q, R] {
 	m := new(method[Q, R])
 	m.Name = name
-	shard.Handle(&m.Method, func(ctx context.Context, s *shard.Shard, q Q) (none response[R], _ error) {
+	shard.Handle(&m.Method, func(ctx context.Context, s *shard.Shard, q Q) (none R, _ error) {
 		c, _ := s.Host().ServiceState(shard.TransactionService).(*Coordinator)
 		if c == nil || s.Stream() != c.tables.Store() {
 			return none, fmt.Errorf("%s does not store transactions", s.Target().Name())
 		}
 		result, err := serve(c, ctx, s, q)
-		switch {
-		case errors.Is(err, ErrNotCoordinator) && ctx.Err() == nil:
+		if errors.Is(err, ErrNotCoordinator) && ctx.Err() == nil {
 			return none, model.ErrNotLeader
-		case err != nil:
-			return response[R]{Error: errcode.Encode[errcode.Transaction](err)}, nil
 		}
-		return response[R]{Result: result}, nil
+		if err != nil {
+			return none, asRejection(err)
+		}
+		return result, nil
 	})
 	return m
 }
 
 // call executes m on the broker that serves s.
-func (m *method[Q, R]) call(ctx context.Context, s *shard.Shard, q Q) (none R, _ error) {
-	r, err := m.Call(ctx, s.Target(), q)
-	switch {
-	case err != nil:
-		return none, fmt.Errorf("%w: %v", txn.ErrUnavailable, err)
-	case r.Error != nil:
-		return none, r.Error
-	}
-	return r.Result, nil
+func (m *method[Q, R]) call(ctx context.Context, s *shard.Shard, q Q) (R, error) {
+	result, err := m.Call(ctx, s.Target(), q)
+	return result, asRejection(err)
 }
 
 // callFor executes m on the coordinator of key.

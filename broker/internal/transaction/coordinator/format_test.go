@@ -1,14 +1,13 @@
 package coordinator
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"maps"
-	"strings"
 	"testing"
 	"time"
 
-	"felix/broker/internal/base/errcode"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/shard/route/routetest"
 	"felix/core/golden"
@@ -65,12 +64,15 @@ func TestCallFormats(t *testing.T) {
 	routetest.CheckCall(t, &describeMethod.Method)
 	routetest.CheckCall(t, &listMethod.Method)
 	routetest.CheckCall(t, &abortMethod.Method)
-	var codes strings.Builder
-	for _, err := range []error{
-		txn.ErrUnavailable, txn.ErrFenced, txn.ErrUnknownProducer, txn.ErrNotOpen, txn.ErrStillEnding,
-		txn.ErrQuotaReached, ErrInvalidState, ErrInvalidTimeout, ErrNotFound, ErrCommitted, ErrDiskFull,
-	} {
-		fmt.Fprintln(&codes, errcode.Of[errcode.Transaction](err), err)
+}
+
+func TestRejectionsHaveCodes(t *testing.T) {
+	for _, err := range rejections {
+		if got := errors.Unwrap(asRejection(err)); got != err {
+			t.Errorf("%q arrives as %q", err, got)
+		}
 	}
-	golden.Check(t, "testdata/errors.txt", codes.String())
+	if got := asRejection(context.Canceled); errors.Unwrap(got) != txn.ErrUnavailable {
+		t.Errorf("an error without a code arrives as %q", got)
+	}
 }

@@ -26,8 +26,8 @@ const (
 )
 
 var (
-	guardCall   = route.Method[txn.Producer, joinResponse]{Name: "txn_guard"}
-	confirmCall = route.Method[confirmRequest, joinResponse]{Name: "txn_confirm"}
+	guardCall   = route.Method[txn.Producer, uint64]{Name: "txn_guard"}
+	confirmCall = route.Method[confirmRequest, uint64]{Name: "txn_confirm"}
 )
 
 func init() {
@@ -40,36 +40,22 @@ type confirmRequest struct {
 	Token       uint64          `json:"token"`
 }
 
-type joinResponse struct {
-	Token     uint64                       `json:"token,omitzero"`
-	Rejection *errcode.Error[errcode.Join] `json:"rejection,omitzero"`
-}
-
-// respond returns the results of a handler.
-func respond(token uint64, err error) (joinResponse, error) {
-	if errcode.Of[errcode.Join](err) != "" {
-		return joinResponse{Rejection: errcode.Encode[errcode.Join](err)}, nil
-	}
-	return joinResponse{Token: token}, err
-}
-
 // call executes a step of a join on the leader of s, and returns the errors of Join.
-func call[Q any](ctx context.Context, m *route.Method[Q, joinResponse], s *shard.Shard, q Q) (token uint64, err error) {
+func call[Q any](ctx context.Context, m *route.Method[Q, uint64], s *shard.Shard, q Q) (uint64, error) {
 	if !s.Stream().Config.Durable {
 		return 0, fmt.Errorf("%s: %w", s.Target().Name(), txn.ErrInMemory)
 	}
-	r, err := m.Call(ctx, s.Target(), q)
+	token, err := m.Call(ctx, s.Target(), q)
+	rejection := errcode.Narrow(err, txn.ErrQuotaReached, txn.ErrStillEnding, txn.ErrNotOpen, txnindex.ErrUnreadable)
 	switch {
 	case s.Stream().Deleted() || errors.Is(err, fanout.ErrDeleted):
 		return 0, fanout.ErrDeleted
+	case rejection != nil:
+		return 0, rejection
 	case err != nil:
 		return 0, fmt.Errorf("%w: %w", model.ErrNotLeader, err)
-	case r.Rejection == nil:
-		return r.Token, nil
-	case errors.Is(r.Rejection, txnindex.ErrGuardLost):
-		return 0, fmt.Errorf("%w: %w", model.ErrNotLeader, r.Rejection)
 	}
-	return 0, r.Rejection
+	return token, nil
 }
 
 // Participant returns the name of the records of s.
@@ -139,7 +125,7 @@ func checkJoinMemory(s *shard.Shard, p txn.Producer) error {
 	return nil
 }
 
-func serveGuard(_ context.Context, s *shard.Shard, p txn.Producer) (joinResponse, error) {
+func serveGuard(_ context.Context, s *shard.Shard, p txn.Producer) (uint64, error) {
 	var token uint64
 	err := changeIndex(s, func(l *core.Loop) (err error) {
 		if err := checkJoinMemory(s, p); err != nil {
@@ -149,13 +135,13 @@ func serveGuard(_ context.Context, s *shard.Shard, p txn.Producer) (joinResponse
 		token, err = s.TransactionState().EnsureIndex().Guard(p.ID, rand.Uint64(), l.Now())
 		return err
 	})
-	return respond(token, err)
+	return token, err
 }
 
-func serveConfirm(_ context.Context, s *shard.Shard, q confirmRequest) (joinResponse, error) {
+func serveConfirm(_ context.Context, s *shard.Shard, q confirmRequest) (uint64, error) {
 	key := q.Transaction.Key
 	if q.Transaction.ID.Producer.ID == 0 || max(len(key.Tenant), len(key.Namespace), len(key.Name)) > txn.MaxNameBytes {
-		return joinResponse{}, fmt.Errorf("a transaction needs a producer, and names of at most %d bytes", txn.MaxNameBytes)
+		return 0, fmt.Errorf("a transaction needs a producer, and names of at most %d bytes", txn.MaxNameBytes)
 	}
 	var standing uint64
 	err := changeIndex(s, func(l *core.Loop) error {
@@ -173,7 +159,7 @@ func serveConfirm(_ context.Context, s *shard.Shard, q confirmRequest) (joinResp
 		}
 		return x.Confirm(q.Transaction, q.Token, l.Now())
 	})
-	return respond(standing, err)
+	return standing, err
 }
 
 // changeIndex runs a step of a join on the loop of s.

@@ -93,10 +93,8 @@ func TestReadsFromRemoteLeaderEndWithTheirContext(t *testing.T) {
 		if got := inspect.FirstAppendTime(p.Ctx, s, 0, 1).UnixMicro(); got != page[0].AppendMicros {
 			w.T.Errorf("the append time is %d, want %d", got, page[0].AppendMicros)
 		}
-		target := leader.Process.Shard("other", 0).Target()
-		result := route.EncodeResult(route.ServeCall(p.Ctx, target, "read", []byte(`{"times_only": true}`)))
-		var response struct{ Page []model.Record }
-		_, err = route.ParseResult(slices.Concat(result...), &response)
+		read := route.Method[map[string]bool, struct{ Page []model.Record }]{Name: "read"}
+		response, err := read.Call(p.Ctx, s.Target(), map[string]bool{"times_only": true})
 		w.Must(err)
 		if len(response.Page[0].Payload) > 0 {
 			w.T.Error("the leader has sent a payload with the append time")

@@ -14,7 +14,6 @@ import (
 
 	"felix/broker/internal/backup/cut"
 	"felix/broker/internal/base/model"
-	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/internal/shard/route"
@@ -266,7 +265,7 @@ func TestLeaderThatCannotSendEntriesIsReplaced(t *testing.T) {
 func TestLeaseOfLongCallMeasuresSilence(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		lastProgress := time.Now().Add(time.Minute)
-		calls := cluster.LongCalls[int, bool]{
+		calls := route.LongCalls[int, bool]{
 			Lease: 20 * time.Second, Silence: func() time.Duration { return max(time.Since(lastProgress), 0) },
 		}
 		calls.Open(t.Context())

@@ -1,4 +1,4 @@
-package cluster
+package route
 
 import (
 	"context"
@@ -7,18 +7,17 @@ import (
 	"sync"
 	"time"
 
-	"felix/broker/internal/shard/route"
 	"felix/core/silence"
 )
 
 const (
 	// PollWait is how long a handler waits for a long call before it responds that the call is still running.
-	PollWait = route.CallTimeout / 4
+	PollWait = CallTimeout / 4
 	// maxLongCalls limits the calls in one LongCalls. Further calls are rejected.
 	maxLongCalls = 4096
 )
 
-// LongCalls runs operations that may take longer than route.CallTimeout. The handler of a Method starts such a call in
+// LongCalls runs operations that may take longer than CallTimeout. The handler of a Method starts such a call in
 // the background, and its sender polls until the result R is ready. The key K identifies the call across those polls.
 // LongCalls is safe for concurrent use.
 type LongCalls[K comparable, R any] struct {
