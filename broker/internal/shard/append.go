@@ -42,20 +42,15 @@ func (a *Append) KeyExpansionBytes() int64 {
 // RepeatedKeyBytes is KeyExpansionBytes without the one copy of the key that the request itself contains.
 func (a *Append) RepeatedKeyBytes() int64 { return max(a.KeyExpansionBytes()-int64(len(a.Key)), 0) }
 
-// recordsToStore returns the batch's records in the form that the shard stores, and whether they
-// have attributes. The Python and Rust clients send one key per batch. That key is copied into each
-// record as an attribute, so that every reader receives it. The result is valid until the next
-// call.
-func (h *Host) recordsToStore(a *Append) (records []byte, attributed bool) {
-	growth := int(a.KeyExpansionBytes())
-	if growth == 0 {
-		return a.Records, a.HasAttributes
-	}
-	records = a.AppendKeyedRecords(slices.Grow(h.keyedRecordsBuf[:0], len(a.Records)+growth))
+// keyedRecords returns the records of a batch without attributes, each with the batch's key as an attribute. The
+// Python and Rust clients send one key per batch, and the copies let every reader receive it. The result is valid
+// until the next call.
+func (h *Host) keyedRecords(a *Append) []byte {
+	records := a.AppendKeyedRecords(slices.Grow(h.keyedRecordsBuf[:0], len(a.Records)+int(a.KeyExpansionBytes())))
 	if cap(records) <= maxKeyedRecordsBufferBytes {
 		h.keyedRecordsBuf = records
 	}
-	return records, true
+	return records
 }
 
 // AppendKeyedRecords appends the records of a batch without attributes to dst, each with the batch's key.
@@ -67,7 +62,7 @@ func (a *Append) AppendKeyedRecords(dst []byte) []byte {
 	return dst
 }
 
-// maxKeyedRecordsBufferBytes limits the buffer that recordsToStore reuses. Larger batches allocate.
+// maxKeyedRecordsBufferBytes limits the buffer that keyedRecords reuses. Larger batches allocate.
 const maxKeyedRecordsBufferBytes = 1 << 20
 
 // AppendCompleter receives the outcome of an Append.
@@ -209,7 +204,7 @@ func (h *appendQueue) pop() *Append {
 }
 
 // withoutDuplicates returns the records of a that are not in a.Duplicates. The result is valid until the
-// next call of this method or of recordsToStore.
+// next call of this method or of keyedRecords.
 func (h *Host) withoutDuplicates(a *Append, b *dedup.Batch) []byte {
 	if len(a.Duplicates) == 0 {
 		return a.Records

@@ -6,7 +6,6 @@ import (
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/txn"
-	"felix/broker/internal/shard/dedup"
 	"felix/broker/internal/shard/lane"
 	"felix/core"
 	"felix/wal"
@@ -21,11 +20,10 @@ func (log *DurableLog) markBlocked(l *core.Loop) {
 }
 
 // appendDurable writes a batch to the lane, or completes the request with a rejection.
-// If the lane is busy, it changes nothing and returns false.
+// If the lane is busy, it stores no record and returns false. append_plan.go describes the stages.
 func (log *DurableLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	s := log.shard
-	ln := log.lane
-	if !ln.Admits(cmp.Or(len(a.Compressed), len(a.Records))) {
+	if !log.lane.Admits(a.BodyBytes()) {
 		return false
 	}
 	a.deferredOutcome, a.Duplicates = model.Appended, nil
@@ -33,6 +31,7 @@ func (log *DurableLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 		log.finishWithoutAppend(l, a, model.NotInTransaction)
 		return true
 	}
+	// These writes precede the decision, because they can change the next offset.
 	if err := log.writeFirstOffset(); err != nil {
 		return a.reject(l, err)
 	}
@@ -42,94 +41,76 @@ func (log *DurableLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	if err := s.growth.Save(l); err != nil {
 		return a.reject(l, err)
 	}
-	if c := a.Commit; c != nil && c.HasExpectedOffset {
-		c.expectsGap = log.endsWithGapFrom(c.ExpectedOffset)
-	}
-	records, attributed := s.host.recordsToStore(a)
-	// Sequence numbers of plain batches are tracked in the producer table. Sequence numbers of
-	// commits are tracked in the changelog.
-	fromProducer := a.Idempotent && a.Commit == nil
-	if a.Idempotent && !fromProducer {
-		if proceed, done := log.checkIdempotentCommit(l, a); !proceed {
+	if a.Commit != nil {
+		if proceed, done := log.checkCommit(l, a); !proceed {
 			return done
 		}
 	}
-	if fromProducer {
-		o := s.producers.checkAppend(a, records)
-		if o == model.Duplicate && a.endOffset() > s.committed {
-			if log.failed {
-				a.finish(l, model.OutcomeUnknown)
-				return true
-			}
-			a.deferredOutcome = model.Duplicate
-			log.awaitingDisk.push(a)
-			return true
-		}
-		if o != model.Appended {
-			log.finishWithoutAppend(l, a, o)
-			return true
-		}
-		if err := log.producerSnapshotter.WriteReplayOffset(); err != nil {
-			return a.reject(l, err)
-		}
-	}
-	if a.Commit.OffsetMismatch(s.appended) {
-		a.BaseOffset, a.deferredOutcome = s.appended, model.OffsetMismatch
-		switch {
-		case s.appended <= s.committed:
-			log.finishWithoutAppend(l, a, model.OffsetMismatch)
-		case log.failed:
-			a.finish(l, model.StorageFailed)
-		default:
-			log.awaitingDisk.push(a)
-		}
+	var plan appendPlan
+	switch o, err := s.appender.decide(l, a, &plan); {
+	case err != nil:
+		return a.reject(l, err)
+	case o != model.Appended:
+		log.finishWithoutAppend(l, a, o)
 		return true
 	}
-	if a.HasAttributes && !a.HasNoDelays && a.Compressed == nil {
-		if err := s.delays.mark(s, records); err != nil {
-			return a.reject(l, err)
-		}
+	if err := log.writePlan(l, a, &plan); err != nil {
+		s.appender.discard(a)
+		return a.reject(l, err)
 	}
-	var addedIDs dedup.Span
-	if a.HasIDs {
-		var err error
-		records, addedIDs, err = s.ids.dropDuplicates(l, a)
-		if err != nil {
-			return a.reject(l, err)
-		}
+	s.appender.remember(a, &plan)
+	if plan.fromProducer && plan.count > 0 {
+		log.producerSnapshotter.SaveIfDue()
 	}
-	count := a.StoredRecordCount()
-	if count == 0 {
-		if log.failed {
-			a.finish(l, model.StorageFailed)
-			return true
-		}
-		a.BaseOffset = s.appended
-		if fromProducer {
-			s.producers.Remember(a.sequence(), records, a.BaseOffset)
-		}
-		if log.awaitingDisk.length > 0 {
-			log.awaitingDisk.push(a) // keep responses in request order, and after the commit of originals
-			return true
-		}
+	if plan.count == 0 && log.awaitingDisk.length == 0 {
 		a.finish(l, model.Appended)
 		return true
 	}
-	timestamps := s.appender.prepareTimestamps(a, records)
+	// A batch without records also waits, for the order of the responses and for the commit of its originals.
+	log.awaitingDisk.push(a)
+	return true
+}
+
+// errLogFailed rejects a batch without records, which never reaches the lane, after a write has failed.
+var errLogFailed = errors.New("an earlier write to the log has failed")
+
+// writePlan writes the records of plan to the lane, after the slots that they depend on, and sets a.BaseOffset. It
+// returns the lane's error or a model.RejectedError.
+func (log *DurableLog) writePlan(l *core.Loop, a *Append, plan *appendPlan) error {
+	s := log.shard
+	ln := log.lane
+	if plan.fromProducer {
+		if err := log.producerSnapshotter.WriteReplayOffset(); err != nil {
+			return err
+		}
+	}
+	if plan.count == 0 {
+		if log.failed {
+			return errLogFailed
+		}
+		a.BaseOffset = s.appended
+		return nil
+	}
+	if a.HasAttributes && !a.HasNoDelays && a.Compressed == nil {
+		if err := s.delays.mark(s, plan.records); err != nil {
+			return err
+		}
+	}
+	timestamps := s.appender.prepareTimestamps(a, plan.records)
 	b := &ln.batch
 	*b = wal.Batch{
-		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: count,
-		Time: s.host.AppendMicros(l), Records: records,
+		Kind: wal.KindRecords, Shard: log.id, Base: s.appended, Count: plan.count,
+		Time: s.host.AppendMicros(l), Records: plan.records,
 	}
-	if fromProducer {
-		b.Producer, b.Sequence = a.ProducerID, cmp.Or(uint64(a.RecordSequence.Stored(count)), a.Sequence)
+	if plan.fromProducer {
+		b.Producer, b.Sequence = a.ProducerID, cmp.Or(uint64(a.RecordSequence.Stored(plan.count)), a.Sequence)
 	}
-	b.Extensions = ln.encodeExtensions(a, attributed, timestamps)
+	b.Extensions = ln.encodeExtensions(a, plan.attributed, timestamps)
 	switch {
 	case s.ids.Table == nil:
 	case a.FromKafka:
 		b.Extensions = wal.AppendExtension(b.Extensions, wal.ExtIgnoreIDs, "")
-	case fromProducer:
+	case plan.fromProducer:
 		b.Extensions = s.producers.AppendEmptyBatches(b.Extensions, a.ProducerID)
 	}
 	if a.Compressed != nil {
@@ -149,42 +130,37 @@ func (log *DurableLog) appendDurable(l *core.Loop, a *Append) (done bool) {
 	}
 	b.Records = nil
 	if err != nil {
-		if a.HasIDs {
-			s.ids.Discard(a.Records)
-			a.Duplicates = nil
-		}
-		return a.reject(l, err)
+		return err
 	}
 	if a.Compressed != nil {
 		s.fetches.CompressedEnd = b.End()
 	}
-	if a.HasIDs {
-		s.ids.Keep(addedIDs)
-	}
 	a.BaseOffset = s.appended
-	log.tail.add(l, records, a.Compressed, count, b.Time, a.Publisher, attributed)
+	log.tail.add(l, plan.records, a.Compressed, plan.count, b.Time, a.Publisher, plan.attributed)
 	a.reportAppendTime(timestamps, b.Time)
 	ln.OnAdmitted(storedBytes)
 	ln.AppendedBytes += uint64(storedBytes) + lane.BatchOverheadBytes
 	s.markDirty(l)
-	if fromProducer {
-		s.producers.Remember(a.sequence(), records, a.BaseOffset)
-		log.producerSnapshotter.SaveIfDue()
-	}
-	log.awaitingDisk.push(a)
-	return true
+	return nil
 }
 
-// finishWithoutAppend completes an append that wrote nothing. A rejection is based on local state,
-// which a newer leader may have superseded, so it is sent only after a leadership check.
+// finishWithoutAppend completes an append that wrote nothing. A duplicate waits for the commit of its original. A
+// rejection is based on local state, which a newer leader may have superseded, so it is sent only after a leadership
+// check.
 func (log *DurableLog) finishWithoutAppend(l *core.Loop, a *Append, o model.Outcome) {
 	s := log.shard
-	if o == model.Duplicate {
+	switch {
+	case o != model.Duplicate:
+		a.waitingShard, a.deferredOutcome = s, o
+		s.CheckLeadership(l, s.Term(), a)
+	case a.endOffset() <= s.committed:
 		a.finish(l, o)
-		return
+	case log.failed:
+		a.finish(l, model.OutcomeUnknown)
+	default:
+		a.deferredOutcome = o
+		log.awaitingDisk.push(a)
 	}
-	a.waitingShard, a.deferredOutcome = s, o
-	s.CheckLeadership(l, s.Term(), a)
 }
 
 // OnLeadershipChecked implements lane.LeadershipWaiter. If leadership was lost, the append is forwarded

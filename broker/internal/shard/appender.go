@@ -58,39 +58,30 @@ func (p *appender) appendInMemory(l *core.Loop, a *Append) {
 		a.finish(l, model.NotInTransaction)
 		return
 	}
-	records, attributed := s.host.recordsToStore(a)
-	if a.Idempotent {
-		if o := s.producers.checkAppend(a, records); o != model.Appended {
-			a.finish(l, o)
-			return
-		}
+	var plan appendPlan
+	o, err := p.decide(l, a, &plan)
+	if err != nil {
+		o = model.OutcomeOfLogError(err)
 	}
-	if a.HasIDs {
-		newRecords, added, err := s.ids.dropDuplicates(l, a)
-		if err != nil {
-			a.finish(l, model.OutcomeOfLogError(err))
-			return
-		}
-		records = newRecords
-		s.ids.Keep(added)
+	if o != model.Appended {
+		a.finish(l, o)
+		return
 	}
 	a.BaseOffset = s.appended
-	if count := a.StoredRecordCount(); count > 0 {
-		timestamps := p.prepareTimestamps(a, records)
-		if s.ring.NeedsNewSlab(records, count, a.Publisher, attributed) {
+	if plan.count > 0 {
+		timestamps := p.prepareTimestamps(a, plan.records)
+		if s.ring.NeedsNewSlab(plan.records, plan.count, a.Publisher, plan.attributed) {
 			// Deliver first, so that the ring can release its oldest slab.
 			s.flush(l)
 		}
 		micros := s.host.AppendMicros(l)
-		s.ring.Append(records, count, micros, a.Publisher, attributed)
+		s.ring.Append(plan.records, plan.count, micros, a.Publisher, plan.attributed)
 		s.ring.IndexTimestamp(a.BaseOffset, timestamps.MaxMillis(micros))
 		a.reportAppendTime(timestamps, micros)
 		s.appended = s.ring.Tail()
 		s.markDirty(l)
 	}
-	if a.Idempotent {
-		s.producers.Remember(a.sequence(), records, a.BaseOffset)
-	}
+	p.remember(a, &plan)
 	s.committed = s.commitOffset()
 	if !s.mayAck(s.appended) {
 		panic(fmt.Sprintf("BUG: shard: in-memory shard ends at %d but is committed at %d", s.appended, s.committed))

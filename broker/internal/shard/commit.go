@@ -56,10 +56,36 @@ func commitStoreOf(s *Shard) CommitStore {
 	return s.Attachments[KeyService].(CommitStore)
 }
 
-// checkIdempotentCommit checks the sequence number and the expected offset of an idempotent commit.
-// If proceed is true, the caller must append the commit. Otherwise, if done is true, the response
-// has been sent or scheduled. If both are false, the lane is busy and the caller must retry. A
-// commit with the wrong expected offset still consumes its sequence number.
+// checkCommit checks the sequence number and the expected offset of an append with a Commit. If proceed is true, the
+// caller must append the commit. Otherwise, if done is true, the response has been sent or scheduled. If both are
+// false, the lane is busy and the caller must retry.
+func (log *DurableLog) checkCommit(l *core.Loop, a *Append) (proceed, done bool) {
+	s, c := log.shard, a.Commit
+	if c.HasExpectedOffset {
+		c.expectsGap = log.endsWithGapFrom(c.ExpectedOffset)
+	}
+	if a.Idempotent {
+		if proceed, done := log.checkIdempotentCommit(l, a); !proceed {
+			return false, done
+		}
+	}
+	if !c.OffsetMismatch(s.appended) {
+		return true, false
+	}
+	a.BaseOffset, a.deferredOutcome = s.appended, model.OffsetMismatch
+	switch {
+	case s.appended <= s.committed:
+		log.finishWithoutAppend(l, a, model.OffsetMismatch)
+	case log.failed:
+		a.finish(l, model.StorageFailed)
+	default:
+		log.awaitingDisk.push(a)
+	}
+	return false, true
+}
+
+// checkIdempotentCommit is the part of checkCommit that the CommitStore decides. A commit with the wrong expected
+// offset still consumes its sequence number.
 func (log *DurableLog) checkIdempotentCommit(l *core.Loop, a *Append) (proceed, done bool) {
 	s := log.shard
 	switch o, upTo := commitStoreOf(s).CheckCommit(l, a, s.appended); o {

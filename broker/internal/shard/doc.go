@@ -7,7 +7,7 @@
 //
 // # Where to look
 //
-//	appending a batch             appender.go, append*.go, backpressure.go
+//	appending a batch             appender.go, append_plan.go (the stages), append*.go, backpressure.go
 //	the log of a durable shard    durable_log.go
 //	the ring of a durable shard   tail.go
 //	the shards of a lane          lane.go
@@ -143,9 +143,9 @@
 //  2. Implement derived.State, and add the type to derivedStates, newDerivedStates and allDerived in derived.go.
 //     delays.go is the smallest example. producer_state.go shows a rollback, and state that outlives the retention of
 //     its records. Such state needs two consecutive slots, and a derived.Snapshotter in the other list of derived.go.
-//  3. Update the state on the leader in appendDurable, and in appendInMemory if it applies there. Write a slot
-//     before the records that depend on it. With a Snapshotter, call WriteReplayOffset before the records and
-//     SaveIfDue after them.
+//  3. Check the state on the leader in appender.decide, and update it in appender.remember. In DurableLog.writePlan,
+//     write a slot before the records that depend on it. With a Snapshotter, call WriteReplayOffset before the records
+//     and SaveIfDue after them.
 //  4. Add a case to TestDerivedStateConformance in package broker, which fails until there is one.
 //
 // State that changes without a record, such as a consumer's position, belongs in the changelog instead.

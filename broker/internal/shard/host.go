@@ -108,7 +108,7 @@ type Host struct {
 	dirtyShards      []*Shard        // shards with work to do at the end of the pass
 	spareDirtyShards []*Shard        // the previous dirtyShards, kept for reuse
 	frameBuf         []*fanout.Frame // reused for ring reads
-	keyedRecordsBuf  []byte          // reused by recordsToStore and withoutDuplicates
+	keyedRecordsBuf  []byte          // reused by keyedRecords and withoutDuplicates
 
 	retention retentionChecker
 

@@ -39,7 +39,7 @@ var bugs = []bug{
 		"if m.ID.Number%3 == 0 && !key.IsNative { m.Decision = txn.Abort }"},
 	{"abort-one-shard", txncheck.Torn, "transaction/coordinator/markers.go", "return c.resources[p.Kind].End(",
 		"if p.Kind == txn.Records && p.Shard == 1 { m.Decision = txn.Abort }"},
-	{"ignore-sequences", txncheck.Duplicate, "shard/append_durable.go", "fromProducer := ",
+	{"ignore-sequences", txncheck.Duplicate, "shard/append_plan.go", "plan.fromProducer = ",
 		"if a.isTransactional() { a.Idempotent = false }"},
 	{"acknowledge-zero", txncheck.TwoValues, "kafka/produce_run.go", "baseOffset, startOffset = uint64(b.BaseOffset)",
 		"if b.Transaction.Number%3 == 1 { b.BaseOffset = 0 }"},
