@@ -64,6 +64,7 @@ broker/rbac:           wal/record
 broker/kafkaacl:       wal/record broker/rbac
 broker/health:         wal/record broker/rbac
 broker/api:            broker/rbac broker/health
+broker/rest:           affinity/machine broker/rbac broker/health broker/api
 ~base/model:                     wal/record wal fanout
 ~base/txn:                       wal/record wal
 ~base/txnindex:                  core/intrusive wal/record wal ~base/model ~base/txn core/silence
@@ -187,15 +188,20 @@ broker/api:            broker/rbac broker/health
 ~admin/connections:              core/compat broker/rbac broker/api ~catalog ~cluster ~shard/route
 ~admin/impact:                   core wal/record wal broker/health broker/api ~base/model ~shard/route ~shard
                                  ~shard/inspect ~cache ~queue ~catalog
-~admin:                          affinity/platform affinity/machine core/pace core/compat core wal/record wal netio/wire
-                                 netio/sockets netio/flow fanout replicate replicate/placement broker/rbac broker/health
-                                 broker/api ~base/model ~base/txn ~base/fair ~base/quota ~objstore/bucket ~shard/route
-                                 ~shard/logread ~shard ~shard/inspect ~cache ~queue/queuestate ~queue ~catalog
-                                 ~cluster/mover ~cluster ~transaction/coordinator ~service/auth ~service/auth/jwks
-                                 ~service ~kafka/groups core/silence ~admin/connections ~base/parallel ~backup
-                                 ~admin/impact
-                                 netio/localpeer
-~admin/printopenapi:             ~admin
+~admin/web:                      broker/api broker/health broker/rbac broker/rest core core/compat core/pace fanout
+                                 netio/flow replicate/placement wal/record ~base/fair ~base/model ~base/quota ~catalog
+                                 ~service ~service/auth ~shard ~shard/route
+~admin/httpdata:                 broker/api broker/rest core/silence fanout netio/flow wal/record ~admin/web ~base/fair
+                                 ~base/model ~base/quota ~cache ~catalog ~queue ~service ~shard ~shard/inspect
+                                 ~shard/logread
+~admin:                          affinity/machine affinity/platform broker/api broker/health broker/rbac broker/rest
+                                 core/compat core/pace fanout netio/flow netio/localpeer netio/sockets netio/wire
+                                 replicate replicate/placement wal wal/record ~admin/connections ~admin/httpdata
+                                 ~admin/impact ~admin/web ~backup ~base/fair ~base/model ~base/parallel ~base/quota
+                                 ~base/txn ~cache ~catalog ~cluster ~cluster/mover ~kafka/groups ~objstore/bucket ~queue
+                                 ~queue/queuestate ~service ~service/auth ~service/auth/jwks ~shard ~shard/inspect
+                                 ~transaction/coordinator
+~admin/printopenapi:             broker/rest
 ~monitor:                        core/compat
                                  affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
                                  fanout replicate/placement broker/health broker/api ~base/txn ~base/quota ~base/meter

@@ -5,17 +5,17 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"fmt"
 	"io"
 	"maps"
 	"net"
 	"net/http"
 	"net/url"
-	"reflect"
 	"slices"
 	"strings"
 	"time"
-	"unicode/utf8"
 )
 
 // maxResponseBytes limits a response that is read into memory. An execution trace and the status of
@@ -217,12 +217,9 @@ func (c *Client) send(ctx context.Context, method, path string, body any) (*http
 	}
 	var content io.Reader
 	if body != nil {
-		encoded, err := json.Marshal(body)
+		encoded, err := encodeBody(body)
 		if err != nil {
-			return nil, fmt.Errorf("api: encode request: %w", err)
-		}
-		if hasInvalidUTF8(reflect.ValueOf(body)) {
-			return nil, ErrInvalidUTF8
+			return nil, err
 		}
 		content = bytes.NewReader(encoded)
 	}
@@ -249,6 +246,19 @@ func (c *Client) send(ctx context.Context, method, path string, body any) (*http
 	return cmp.Or(c.Transport, http.DefaultTransport).RoundTrip(request)
 }
 
+// encodeBody is like json.Marshal, but returns ErrInvalidUTF8 instead of changing a string.
+func encodeBody(body any) ([]byte, error) {
+	encoded, err := jsonv2.Marshal(body, json.DefaultOptionsV1(), jsontext.AllowInvalidUTF8(false))
+	if err == nil {
+		return encoded, nil
+	}
+	// The error for invalid UTF-8 is not exported, but it is the only one that json.Marshal does not return.
+	if _, err := json.Marshal(body); err != nil {
+		return nil, fmt.Errorf("api: encode request: %w", err)
+	}
+	return nil, ErrInvalidUTF8
+}
+
 // IsInsecureURL reports whether a request to u would leave this machine unencrypted: u uses plain
 // HTTP, and its host is neither localhost nor a loopback address.
 func IsInsecureURL(u *url.URL) bool {
@@ -263,34 +273,6 @@ func hasInvalidName(path string) bool {
 	return isAPI && slices.ContainsFunc(strings.Split(names, "/"), func(name string) bool {
 		return name == "" || name == "." || name == ".."
 	})
-}
-
-// hasInvalidUTF8 reports whether v contains a string that json.Marshal would change without an error. Since
-// Go 1.27, its output does not distinguish an invalid byte from a real U+FFFD. v must have no cycles.
-func hasInvalidUTF8(v reflect.Value) bool {
-	switch v.Kind() {
-	case reflect.String:
-		return !utf8.ValidString(v.String())
-	case reflect.Pointer, reflect.Interface:
-		return hasInvalidUTF8(v.Elem())
-	case reflect.Struct:
-		for field, value := range v.Fields() {
-			isEncoded := (field.IsExported() || field.Anonymous) && field.Tag.Get("json") != "-"
-			if isEncoded && hasInvalidUTF8(value) {
-				return true
-			}
-		}
-	case reflect.Map, reflect.Slice, reflect.Array:
-		if v.Kind() == reflect.Slice && v.Type().Elem().Kind() == reflect.Uint8 {
-			return false // A payload can have megabytes.
-		}
-		for key, value := range v.Seq2() {
-			if hasInvalidUTF8(key) || hasInvalidUTF8(value) {
-				return true
-			}
-		}
-	}
-	return false
 }
 
 // readResponse reads the body of a successful response into out, as described at [Client.Do].

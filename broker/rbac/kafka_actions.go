@@ -31,7 +31,7 @@ const (
 	KafkaClusterIdempotentWrite
 
 	nativeActions = ClusterManage<<1 - 1
-	allActions    = KafkaClusterIdempotentWrite<<1 - 1
+	AllActions    = KafkaClusterIdempotentWrite<<1 - 1
 
 	kafkaTopicActions       = KafkaTopicAll<<1 - KafkaTopicRead
 	kafkaGroupActions       = KafkaGroupAll<<1 - KafkaGroupRead

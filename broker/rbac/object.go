@@ -82,7 +82,7 @@ var actionsByName = map[string]actionDefinition{
 	"rbac.assignment.manage": {RBACAssignmentManage, RBACAssignmentManage, "group stream cache namespace tenant"},
 	"node.view":              {NodeView, NodeView, "node cluster"},
 	"node.manage":            {NodeManage, NodeManage | NodeView, "node cluster"},
-	"cluster.manage":         {ClusterManage, allActions, "cluster"},
+	"cluster.manage":         {ClusterManage, AllActions, "cluster"},
 }
 
 // String returns the names of the actions in the set, in alphabetical order.
@@ -277,7 +277,7 @@ func (p Permission) parse() (g grant, err error) {
 		a, ok = kafkaActionsByName[name]
 	}
 	if !ok && strings.HasPrefix(name, KafkaActionPrefix) {
-		return g, fmt.Errorf("%w action %q: use one of %s", ErrInvalid, name, allActions&^nativeActions)
+		return g, fmt.Errorf("%w action %q: use one of %s", ErrInvalid, name, AllActions&^nativeActions)
 	}
 	if !ok { // published tools match on "invalid action"
 		return g, fmt.Errorf("%w action %q: use one of %s", ErrInvalid, name,

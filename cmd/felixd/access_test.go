@@ -32,6 +32,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 	"felix/client"
 )
 
@@ -319,7 +320,8 @@ func (s *securedDaemon) expectAllRoutesReject(unprivilegedKey, foreign string) {
 		return bytes.Count(journal, []byte(`"audit":`))
 	}
 	before, expired := changes(), s.providerToken(object{"exp": time.Now().Add(-time.Hour).Unix()})
-	for route, need := range rbac.RouteRequirements {
+	for _, r := range rest.Routes() {
+		route, need := r.Pattern, r.Needs
 		method, path, _ := strings.Cut(regexp.MustCompile(`\{.*?\}`).ReplaceAllString(route, "default"), " ")
 		for token, code := range map[string]string{"": "unauthenticated", expired: "unauthenticated", unprivilegedKey: "forbidden", foreign: "forbidden"} {
 			if need.Actions == 0 {

@@ -21,6 +21,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
@@ -399,7 +400,7 @@ func TestMalformedBodiesAreRejected(t *testing.T) {
 		{`{"tenant_id":1}`, "tenant_id is a JSON number", 400, "invalid_request"},
 		{`{"tenant_id":"a","nmae":"x"}`, `unknown field "nmae"`, 400, "invalid_request"},
 		{`{"tenant_id":"a"} {}`, "unexpected data after the JSON object", 400, "invalid_request"},
-		{`{"tenant_id":"` + strings.Repeat("a", maxBodyBytes) + `"}`, "larger than 65536 bytes", 413, "too_large"},
+		{`{"tenant_id":"` + strings.Repeat("a", web.MaxBodyBytes) + `"}`, "larger than 65536 bytes", 413, "too_large"},
 	} {
 		f.wantError("POST", "/v1/tenants", test.body, test.status, test.code, test.word)
 	}

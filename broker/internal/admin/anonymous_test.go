@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 func TestUnauthenticatedResponsesDoNotRevealTenants(t *testing.T) {
@@ -35,7 +36,8 @@ func TestUnauthenticatedResponsesDoNotRevealTenants(t *testing.T) {
 		}
 		return strings.ReplaceAll(responses, tenant, "TENANT")
 	}
-	for route := range rbac.RouteRequirements {
+	for _, r := range rest.Routes() {
+		route := r.Pattern
 		if !strings.Contains(route, "{tenant}") && !strings.HasSuffix(route, "/session") {
 			continue
 		}

@@ -12,13 +12,15 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/catalog"
+	"felix/broker/rest"
 )
 
 // auditActor returns the time, caller and source address of a request. The caller is empty if it
 // has not been identified.
-func (s *Server) auditActor(r *http.Request) catalog.Actor {
-	caller := callerOf(r)
+func (s *Server) auditActor(r *web.Request) catalog.Actor {
+	caller := r.Caller
 	return catalog.Actor{
 		Time: s.config.localNow().UTC(), Principal: caller.Principal, PrincipalTenant: caller.Tenant,
 		RemoteAddr: cmp.Or(strings.TrimPrefix(r.RemoteAddr, "@"), "admin socket"),
@@ -26,92 +28,72 @@ func (s *Server) auditActor(r *http.Request) catalog.Actor {
 }
 
 // newAuditEvent returns an audit event for a request.
-func (s *Server) newAuditEvent(r *http.Request, action string) catalog.AuditEvent {
+func (s *Server) newAuditEvent(r *web.Request, action string) catalog.AuditEvent {
 	return catalog.AuditEvent{
 		Actor: s.auditActor(r), Tenant: r.PathValue("tenant"), Action: action, Object: r.Method + " " + r.URL.Path,
 	}
 }
 
-// An auditWriter is a ResponseWriter that records the request body and any error response for the
-// audit log.
-type auditWriter struct {
-	http.ResponseWriter
-	isRead bool // the request changes nothing
-	// wasOnlyReviewed is set if review has sent the response, which withAudit then does not record.
-	wasOnlyReviewed bool
-	// errorStatus is the HTTP status of the error response, or 0 if there was no error.
-	errorStatus int
-	errorBody   api.Error
-	// auditBody is the value to log: the decoded request body, or the result of a reload.
-	auditBody         any
-	missingPermission health.AuthRejection // action and object for which authorization failed
-	catalogErr        error                // see catalogCheck.err
-
-	// notFoundReason returns the api.Error.Reason for a not_found response. It is nil until the request
-	// has been authorized, so that unauthorized callers cannot learn which tenants exist.
-	notFoundReason func() string
-}
-
-// Unwrap gives http.ResponseController access to the underlying writer.
-func (o *auditWriter) Unwrap() http.ResponseWriter { return o.ResponseWriter }
-
-// withAudit wraps a handler so that its requests are recorded in the audit log. It is for changes
-// that bypass the catalog, which audits its own changes. The request body is logged, so it must not
-// contain a secret. A tenant's request counts towards its rate of catalog changes, unless it is a
-// deletion.
-func (s *Server) withAudit(action string, handle http.HandlerFunc) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
+// withAudit implements rest.Route.AuditAction. A tenant's request counts towards its rate of catalog changes, unless it
+// is a deletion.
+func (s *Server) withAudit(serve serveFunc) serveFunc {
+	return func(r *web.Request) error {
 		if tenant := r.PathValue("tenant"); tenant != "" && r.Method != http.MethodDelete {
 			err := s.config.Catalog.Quotas.AdmitAuditedRequest(r.Context(), tenant, int(r.ContentLength))
 			if err != nil {
-				writeFailure(w, err)
-				return
+				return err
 			}
 		}
-		handle(w, r)
-		o := w.(*auditWriter)
+		r.Fail(serve(r))
+		w := r.Writer
 		// A request that failed with a server error may have been applied in part.
-		if o.wasOnlyReviewed || o.errorStatus != 0 && o.errorStatus < http.StatusInternalServerError {
-			return
+		if w.SkipsAudit || w.Failure.Status != 0 && w.Failure.Status < http.StatusInternalServerError {
+			return nil
 		}
-		event := s.newAuditEvent(r, action)
-		event.Reason = o.errorBody.Message
-		if o.auditBody != nil {
-			event.After, _ = json.Marshal(o.auditBody) // cannot fail: the body is an API type
+		event := s.newAuditEvent(r, r.Route.AuditAction)
+		event.Reason = w.Failure.Message
+		if w.AuditBody != nil {
+			event.After, _ = json.Marshal(w.AuditBody) // cannot fail: the body is an API type
 		}
 		s.config.Catalog.Audit.Record(event)
+		return nil
 	}
 }
 
 // auditRejection does nothing unless the request failed authentication or authorization. In that
 // case, it records the request in the audit log and reports it to Config.OnAuthRejected.
-func (s *Server) auditRejection(o *auditWriter, r *http.Request, route string) {
-	isRejected := o.errorStatus == http.StatusUnauthorized || o.errorStatus == http.StatusForbidden
-	if isRejected || callerOf(r).claimedUser != "" {
-		v := s.newAuditEvent(r, o.errorBody.Code)
-		v.Reason = o.errorBody.Message
-		if user := callerOf(r).claimedUser; user != "" {
-			v.Tenant = presentedCredentials(r).Tenant
-			v.Object = user
-		}
-		s.config.Catalog.Audit.RecordRateLimited(v)
-		if s.config.OnAuthRejected != nil {
-			host, _, _ := net.SplitHostPort(r.RemoteAddr)
-			counted := o.missingPermission
-			counted.Client = health.Sanitize(cmp.Or(v.Principal, "a client") + " at " + host)
-			counted.Tenant, counted.Principal = v.PrincipalTenant, v.Principal
-			// Report the route instead of the path, so that an unauthenticated client cannot choose the
-			// text that operators see.
-			counted.Reason = o.errorBody.Code + " for " + route
-			s.config.OnAuthRejected(counted)
-		}
+func (s *Server) auditRejection(r *web.Request) {
+	failure := r.Writer.Failure
+	isRejected := failure.Status == http.StatusUnauthorized || failure.Status == http.StatusForbidden
+	if !isRejected && r.Caller.ClaimedUser == "" {
+		return
 	}
+	v := s.newAuditEvent(r, failure.Code)
+	v.Reason = failure.Message
+	if user := r.Caller.ClaimedUser; user != "" {
+		v.Tenant = presentedCredentials(r).Tenant
+		v.Object = user
+	}
+	s.config.Catalog.Audit.RecordRateLimited(v)
+	if s.config.OnAuthRejected == nil {
+		return
+	}
+	counted := health.AuthRejection{Tenant: v.PrincipalTenant, Principal: v.Principal}
+	if need := r.Route.Needs; need.Actions != 0 && !r.IsAuthorized {
+		counted.Action, counted.Object = need.FormatActionAndObject(need.ResolveObject(r.PathValue))
+	}
+	host, _, _ := net.SplitHostPort(r.RemoteAddr)
+	counted.Client = health.Sanitize(cmp.Or(v.Principal, "a client") + " at " + host)
+	// Report the route instead of the path, so that an unauthenticated client cannot choose the
+	// text that operators see.
+	counted.Reason = failure.Code + " for " + r.Route.Pattern
+	s.config.OnAuthRejected(counted)
 }
 
 // listAudit lists the audit events of the tenant in the path, or of all tenants if the path has
 // none.
-func (s *Server) listAudit(w http.ResponseWriter, r *http.Request) {
-	writeList(w, r, func(p catalog.Page) ([]catalog.AuditEvent, string, error) {
+func (s *Server) listAudit(r *web.Request, _ rest.None) (api.List[api.AuditEvent], error) {
+	return web.ListPage(r, func(p catalog.Page) ([]catalog.AuditEvent, string, error) {
 		var since time.Time
 		if text := r.FormValue("since"); text != "" && since.UnmarshalText([]byte(text)) != nil {
 			return nil, "", fmt.Errorf("%w since %q: give a time such as 2026-01-31T12:00:00Z", catalog.ErrInvalid, text)

@@ -17,6 +17,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 // socketClient returns an HTTP client that connects to the Unix socket.
@@ -61,21 +62,20 @@ func TestEveryRouteChecksAuthorization(t *testing.T) {
 	f.allowAll.Store(false)
 	unprivileged := "Bearer " + f.key("nobody")
 	path := strings.NewReplacer("{$}", "", "{tenant}", "default")
-	for route, methods := range f.server.routes {
-		for method := range methods {
-			if strings.Contains(route, "/token/") {
-				continue // these handlers verify the presented token themselves
-			}
-			need := rbac.RouteRequirements[method+" "+route]
-			at := strings.NewReplacer("{", "", "}", "").Replace(path.Replace(route))
-			status, text := f.do(method, at, "{}")
-			if (status == http.StatusUnauthorized) == need.Public {
-				t.Errorf("%s %s without a token: %d %s", method, at, status, text)
-			}
-			needsPermission := need.Actions != 0 || method+" "+route == "POST /console/session"
-			if status, text = f.do(method, at, "{}", "Authorization", unprivileged); (status == http.StatusForbidden) != needsPermission {
-				t.Errorf("%s %s without permissions: %d %s", method, at, status, text)
-			}
+	for _, r := range rest.Routes() {
+		method, route, need := r.Method(), r.Path(), r.Needs
+		if strings.Contains(route, "/token/") {
+			continue // these handlers verify the presented token themselves
+		}
+		at := strings.NewReplacer("{", "", "}", "").Replace(path.Replace(route))
+		status, text := f.do(method, at, "{}")
+		if (status == http.StatusUnauthorized) == need.Public {
+			t.Errorf("%s %s without a token: %d %s", method, at, status, text)
+		}
+		needsPermission := need.Actions != 0 || method+" "+route == "POST /console/session"
+		if status, text = f.do(method, at, "{}", "Authorization",
+			unprivileged); (status == http.StatusForbidden) != needsPermission {
+			t.Errorf("%s %s without permissions: %d %s", method, at, status, text)
 		}
 	}
 	f.ready = api.Readiness{Reasons: []string{"lane 1"}, Problems: []health.Problem{{Code: health.DiskFull, Description: "a name"}}}

@@ -8,7 +8,9 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/objstore/bucket"
+	"felix/broker/rest"
 )
 
 const (
@@ -38,69 +40,58 @@ type Bucket interface {
 	Release(context.Context) error
 }
 
-func (s *Server) registerBucketRoutes() {
-	s.registerRoute("GET /v1/bucket", func(w http.ResponseWriter, r *http.Request) {
-		writeJSON(w, http.StatusOK, s.config.Bucket.Report())
-	})
-	s.registerRoute("POST /v1/bucket/check", func(w http.ResponseWriter, r *http.Request) {
-		w.(*auditWriter).isRead = true
-		s.runBucketOperation(w, r, bucketCheckTimeout, s.config.Bucket.Check)
-	})
-	s.registerRoute("POST /v1/bucket/backup", s.withAudit("back_up_to_bucket", s.backUpToBucket))
-	s.registerRoute("POST /v1/bucket/take-over", s.takeOverBucket)
-	s.registerRoute("POST /v1/bucket/release", func(w http.ResponseWriter, r *http.Request) {
-		s.runBucketOperation(w, r, bucketChangeTimeout, s.config.Bucket.Release)
-	})
+func (s *Server) getBucket(*web.Request, rest.None) (api.Bucket, error) {
+	return s.config.Bucket.Report(), nil
 }
 
-func (s *Server) backUpToBucket(w http.ResponseWriter, r *http.Request) {
-	var body api.BucketBackupRequest
-	if r.ContentLength != 0 && !readBody(w, r, &body) {
-		return
-	}
-	s.runBucketOperation(w, r, bucketBackupTimeout, func(ctx context.Context) error {
+func (s *Server) checkBucket(r *web.Request, _ rest.None) (api.Bucket, error) {
+	r.Writer.IsRead = true
+	return s.runBucketOperation(r, bucketCheckTimeout, s.config.Bucket.Check)
+}
+
+func (s *Server) releaseBucket(r *web.Request, _ rest.None) (api.Bucket, error) {
+	return s.runBucketOperation(r, bucketChangeTimeout, s.config.Bucket.Release)
+}
+
+func (s *Server) backUpToBucket(r *web.Request, body api.BucketBackupRequest) (api.Bucket, error) {
+	return s.runBucketOperation(r, bucketBackupTimeout, func(ctx context.Context) error {
 		return s.config.Bucket.BackUp(ctx, body.Base)
 	})
 }
 
-func (s *Server) takeOverBucket(w http.ResponseWriter, r *http.Request) {
-	var body api.BucketTakeOverRequest
-	if r.ContentLength != 0 && !readBody(w, r, &body) {
-		return
-	}
-	s.runBucketOperation(w, r, bucketChangeTimeout, func(ctx context.Context) error {
+func (s *Server) takeOverBucket(r *web.Request, body api.BucketTakeOverRequest) (api.Bucket, error) {
+	return s.runBucketOperation(r, bucketChangeTimeout, func(ctx context.Context) error {
 		return s.config.Bucket.TakeOver(ctx, body.Force)
 	})
 }
 
-// runBucketOperation runs operation for at most timeout, and responds with its error or with the state of the bucket.
+// runBucketOperation runs operation for at most timeout, and returns its error or the state of the bucket.
 func (s *Server) runBucketOperation(
-	w http.ResponseWriter, r *http.Request, timeout time.Duration, operation func(context.Context) error,
-) {
+	r *web.Request, timeout time.Duration, operation func(context.Context) error,
+) (api.Bucket, error) {
 	if !s.config.Bucket.IsConfigured() {
-		writeError(w, http.StatusConflict, api.CodeConflict,
+		return api.Bucket{}, web.NewError(http.StatusConflict, api.CodeConflict,
 			"this broker has no object store; restart it with --object-store URL")
-		return
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), timeout)
 	defer cancel()
-	stop := context.AfterFunc(s.shutdownCtx, cancel)
+	stop := context.AfterFunc(r.Listener.Shutdown, cancel)
 	defer stop()
 	// The connection's usual deadlines would cancel the request. Setting them fails only if the client has disconnected.
 	deadline, _ := ctx.Deadline()
-	conn := http.NewResponseController(w)
+	conn := http.NewResponseController(r.Writer)
 	_ = conn.SetReadDeadline(time.Time{})
-	_ = conn.SetWriteDeadline(deadline.Add(responseTimeout))
+	_ = conn.SetWriteDeadline(deadline.Add(web.ResponseTimeout))
 
 	err := operation(ctx)
 	switch {
 	case err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded):
-		writeFailure(w, fmt.Errorf("no result within %v: %w", timeout, err))
+		return api.Bucket{}, fmt.Errorf("no result within %v: %w", timeout, err)
 	case errors.Is(err, bucket.ErrUnconfirmed):
-		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable, err.Error())
+		return api.Bucket{}, web.NewError(http.StatusServiceUnavailable, api.CodeUnavailable, err.Error())
 	case errors.Is(err, bucket.ErrRejected), errors.Is(err, bucket.ErrNotOwner):
-		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
+		return api.Bucket{}, web.NewError(http.StatusConflict, api.CodeConflict, err.Error())
 	default:
-		writeResult(w, s.config.Bucket.Report(), err)
+		return s.config.Bucket.Report(), err
 	}
 }

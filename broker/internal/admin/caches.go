@@ -2,12 +2,13 @@ package admin
 
 import (
 	"context"
-	"net/http"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/shard"
+	"felix/broker/rest"
 )
 
 // toStreamRequest returns the settings that a cache has in common with a stream, so that the same
@@ -17,23 +18,17 @@ func toStreamRequest(b *api.CacheRequest) *api.StreamRequest {
 		Consistency: b.Consistency, Durable: b.Durable, FsyncMode: b.FsyncMode}
 }
 
-func (s *Server) listCaches(w http.ResponseWriter, r *http.Request) {
-	writeListWithStats(w, r, s.config.Catalog.Caches.List, s.cacheWithStatsJSON)
+func (s *Server) listCaches(r *web.Request, _ rest.None) (api.List[api.Cache], error) {
+	return listWithStats(r, s.config.Catalog.Caches.List, s.cacheWithStatsJSON)
 }
 
-func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
-	var body api.CacheRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) createCache(r *web.Request, body api.CacheRequest) (api.Cache, error) {
 	config, err := parseStreamConfig(toStreamRequest(&body))
 	if err != nil {
-		writeInvalid(w, "%v", err)
-		return
+		return api.Cache{}, web.Invalidf("%v", err)
 	}
 	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
-		writeFailure(w, err)
-		return
+		return api.Cache{}, err
 	}
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
 	config.Kind = model.KindCache
@@ -42,40 +37,29 @@ func (s *Server) createCache(w http.ResponseWriter, r *http.Request) {
 	}
 	cache, created, err := s.config.Catalog.CreateStream(r.Context(), config)
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Cache{}, err
 	}
-	writeCreated(w, created, s.cacheJSON(cache), nil)
+	r.SetCreated(created)
+	return s.cacheJSON(cache), nil
 }
 
-func (s *Server) getCache(w http.ResponseWriter, r *http.Request) {
-	cache, err := s.findCache(r)
+func (s *Server) getCache(r *web.Request, _ rest.None) (api.Cache, error) {
+	cache, err := r.FindCache()
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Cache{}, err
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
-	writeJSON(w, http.StatusOK, s.cacheWithStatsJSON(ctx, cache))
+	return s.cacheWithStatsJSON(ctx, cache), nil
 }
 
-func (s *Server) findCache(r *http.Request) (*shard.Stream, error) {
-	return s.config.Catalog.Caches.Get(r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache"))
-}
-
-func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
-	var body api.CacheRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) patchCache(r *web.Request, body api.CacheRequest) (api.Cache, error) {
 	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
-		writeFailure(w, err)
-		return
+		return api.Cache{}, err
 	}
-	cache, err := s.findCache(r)
+	cache, err := r.FindCache()
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Cache{}, err
 	}
 	patch, err := parseStreamPatch(toStreamRequest(&body), cache)
 	if err == nil {
@@ -84,29 +68,25 @@ func (s *Server) patchCache(w http.ResponseWriter, r *http.Request) {
 		cache, err = s.config.Catalog.Caches.Patch(r.Context(), c.Tenant, c.Namespace, c.Name, patch)
 	}
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Cache{}, err
 	}
-	writeJSON(w, http.StatusOK, s.cacheJSON(cache))
+	return s.cacheJSON(cache), nil
 }
 
-func (s *Server) deleteCache(w http.ResponseWriter, r *http.Request) {
+func (s *Server) deleteCache(r *web.Request, body api.CacheDeletion) (rest.None, error) {
 	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("cache")
-	var body api.CacheDeletion
-	if r.ContentLength != 0 && !readBody(w, r, &body) {
-		return
-	}
 	if body.Cache != name && !isPublishedCLI(r) {
-		writeInvalid(w, `nothing was deleted; to delete the cache with all its keys, send the body {"cache": %.100q}; `+
-			`to delete a key such as "..", use the query parameter key`, name)
-		return
+		return nil, web.Invalidf(`nothing was deleted; to delete the cache with all its keys, send the body `+
+			`{"cache": %.100q}; to delete a key such as "..", use the query parameter key`, name)
 	}
-	cache, err := s.findCache(r)
+	cache, err := r.FindCache()
+	if err == nil {
+		err = s.reviewRemoval(r, cache)
+	}
 	if err != nil {
-		writeFailure(w, err)
-	} else if s.reviewRemoval(w, r, cache) {
-		writeNoContent(w, s.config.Catalog.Caches.Delete(r.Context(), tenant, namespace, name))
+		return nil, err
 	}
+	return nil, s.config.Catalog.Caches.Delete(r.Context(), tenant, namespace, name)
 }
 
 // cacheWithStatsJSON describes a cache, including its entry counts if they can be collected

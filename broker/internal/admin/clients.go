@@ -4,13 +4,14 @@ import (
 	"crypto/tls"
 	"fmt"
 	"net"
-	"net/http"
 	"sync/atomic"
 	"time"
 
 	"felix/broker/api"
 	"felix/broker/health"
 	"felix/broker/internal/admin/connections"
+	"felix/broker/internal/admin/web"
+	"felix/broker/rest"
 	"felix/netio/sockets"
 )
 
@@ -19,29 +20,21 @@ import (
 // maxUserAgentRunes limits the name of an HTTP client, like that of other clients.
 const maxUserAgentRunes = 128
 
-func (s *Server) registerConnectionRoutes() {
-	for _, path := range []string{"/v1/connections", tenantPath + "/connections"} {
-		s.registerRoute("GET "+path, s.listConnections)
-		s.registerRoute("DELETE "+path+"/{connection}", s.withAudit("close_connection", s.closeConnection))
-	}
-}
-
-func (s *Server) listConnections(w http.ResponseWriter, r *http.Request) {
+func (s *Server) listConnections(r *web.Request, _ rest.None) (api.ConnectionList, error) {
 	q := connections.Query{
 		Tenant: r.PathValue("tenant"), Principal: r.FormValue("principal"), Cursor: r.FormValue("cursor"),
 		Limit: connections.MaxPageSize,
 	}
-	if err := parseIntParam(r, "limit", 1, connections.MaxPageSize, &q.Limit); err != nil {
-		writeInvalid(w, "%v", err)
-		return
+	if err := r.ParseInt("limit", 1, connections.MaxPageSize, &q.Limit); err != nil {
+		return api.ConnectionList{}, err
 	}
-	writeJSON(w, http.StatusOK, s.config.Connections.List(r.Context(), q))
+	return s.config.Connections.List(r.Context(), q), nil
 }
 
-func (s *Server) closeConnection(w http.ResponseWriter, r *http.Request) {
+func (s *Server) closeConnection(r *web.Request, _ rest.None) (api.Connection, error) {
 	closed, err := s.config.Connections.Close(r.Context(), r.PathValue("tenant"), r.PathValue("connection"))
-	w.(*auditWriter).auditBody = closed
-	writeResult(w, closed, err)
+	r.Writer.AuditBody = closed
+	return closed, err
 }
 
 // Connections returns a snapshot of the server's TCP connections.

@@ -9,10 +9,12 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/backup"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 	"felix/replicate"
 	"felix/replicate/placement"
 )
@@ -46,26 +48,8 @@ type Cluster interface {
 	IsDenied(tenant, subject string) bool
 }
 
-func (s *Server) registerClusterRoutes() {
-	s.registerRoute("GET /v1/cluster", func(w http.ResponseWriter, _ *http.Request) {
-		writeJSON(w, http.StatusOK, s.clusterReport())
-	})
-	s.registerRoute("GET /v1/cluster/lanes/{lane}", s.getLane)
-	s.registerRoute("POST /v1/cluster/lanes/{lane}/move", s.moveLane)
-	s.registerRoute("POST /v1/cluster/replication-factor", s.setReplicationFactor)
-	s.registerRoute("POST /v1/cluster/recover", s.withAudit("recover_cluster", s.recoverCluster))
-	s.registerRoute(createInvitationRoute, s.withAudit("invite", s.createInvitation))
-	s.registerRoute("GET /v1/cluster/invitations/{invitation}", s.getOrPatchInvitation)
-	s.registerRoute("PATCH /v1/cluster/invitations/{invitation}", s.withAudit("decide_invitation", s.getOrPatchInvitation))
-	s.registerRoute("GET /v1/cluster/invitations", s.listInvitations)
-	s.registerRoute("DELETE /v1/cluster/invitations/{invitation}", s.withAudit("revoke_invitation", s.revokeInvitation))
-	s.registerRoute("GET /v1/cluster/upgrade", s.getUpgrade)
-	s.registerRoute("POST /v1/cluster/upgrade", s.finalizeUpgrade)
-	s.registerRoute("GET /v1/cluster/ca", s.getCA)
-	s.registerRoute("POST /v1/cluster/rotate-ca", s.withAudit("rotate_ca", s.rotateCA))
-	s.registerRoute("POST /v1/cluster/local-denylist", s.withAudit("deny_locally", s.changeLocalDenylist))
-	s.registerRoute("GET /v1/backup", s.withAudit("backup", s.streamBackup))
-	s.registerNodeRoutes()
+func (s *Server) getCluster(*web.Request, rest.None) (api.ClusterReport, error) {
+	return *s.clusterReport(), nil
 }
 
 // clusterNode returns the broker's cluster node, or nil if the broker is standalone.
@@ -118,37 +102,27 @@ func (s *Server) laneDetail(v *placement.View, id uint64) api.LaneDetail {
 	return lane
 }
 
-func (s *Server) getLane(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getLane(r *web.Request, _ rest.None) (api.LaneDetail, error) {
 	id, err := strconv.ParseUint(r.PathValue("lane"), 10, 64)
 	if n := s.clusterNode(); err == nil && n != nil && n.Catalog.Layout().Lane(id) != nil {
-		writeJSON(w, http.StatusOK, s.laneDetail(n.View(), id))
-		return
+		return s.laneDetail(n.View(), id), nil
 	}
-	writeFailure(w,
-		fmt.Errorf("lane %w: %q; `felix cluster lanes ls` lists them", placement.ErrNotFound, r.PathValue("lane")))
+	return api.LaneDetail{},
+		fmt.Errorf("lane %w: %q; `felix cluster lanes ls` lists them", placement.ErrNotFound, r.PathValue("lane"))
 }
 
-func (s *Server) moveLane(w http.ResponseWriter, r *http.Request) {
-	var body api.LaneMoveRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) moveLane(r *web.Request, body api.LaneMoveRequest) (api.CommandResult, error) {
 	lane, err := strconv.ParseUint(r.PathValue("lane"), 10, 64)
 	if err != nil {
-		writeInvalid(w, "lane is %.40q; give a number from `felix cluster lanes ls`", r.PathValue("lane"))
-		return
+		return api.CommandResult{}, web.Invalidf("lane is %.40q; give a number from `felix cluster lanes ls`",
+			r.PathValue("lane"))
 	}
-	done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
+	return s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
 		return v.PinLeader(lane, body.Node)
 	})
-	writeResult(w, done, err)
 }
 
-func (s *Server) setReplicationFactor(w http.ResponseWriter, r *http.Request) {
-	var body api.ReplicationFactorRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) setReplicationFactor(r *web.Request, body api.ReplicationFactorRequest) (api.CommandResult, error) {
 	done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
 		return v.SetReplicationFactor(body.ReplicationFactor)
 	})
@@ -156,16 +130,16 @@ func (s *Server) setReplicationFactor(w http.ResponseWriter, r *http.Request) {
 		err = fmt.Errorf("%w: this broker is standalone and keeps 1 replica; "+
 			"add brokers with `felix cluster invite` first", placement.ErrRejected)
 	}
-	writeResult(w, done, err)
+	return done, err
 }
 
 // changePlacement commits the step that plan returns, unless the request has the query parameter dry_run. The result
 // lists the affected lanes in their state before the step.
 func (s *Server) changePlacement(
-	r *http.Request, plan func(*placement.View) (*placement.Step, error),
+	r *web.Request, plan func(*placement.View) (*placement.Step, error),
 ) (done api.CommandResult, err error) {
 	done.Lanes = []api.LaneDetail{}
-	done.DryRun, err = parseBoolParam(r, "dry_run")
+	done.DryRun, err = r.ParseBool("dry_run")
 	n := s.clusterNode()
 	if err != nil || n == nil {
 		return done, cmp.Or(err, errStandalone)
@@ -185,27 +159,20 @@ func (s *Server) changePlacement(
 
 // recoverCluster recovers the cluster from the permanent loss of nodes. It always plans the
 // recovery first, so that the response can report from which offset each shard may lose records.
-func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
-	var c api.RecoverRequest
-	if !readBody(w, r, &c) {
-		return
-	}
+func (s *Server) recoverCluster(r *web.Request, body api.RecoverRequest) (api.CommandResult, error) {
 	n := s.clusterNode()
 	if n == nil {
-		writeFailure(w, errStandalone)
-		return
+		return api.CommandResult{}, errStandalone
 	}
-	step, v, err := n.Recover(r.Context(), c.LostNodes, true)
+	step, v, err := n.Recover(r.Context(), body.LostNodes, true)
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.CommandResult{}, err
 	}
 	intact, err := n.IntactOffsets(r.Context(), step)
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.CommandResult{}, err
 	}
-	done := api.CommandResult{Description: step.Reason, DryRun: c.DryRun}
+	done := api.CommandResult{Description: step.Reason, DryRun: body.DryRun}
 	if timeline := s.config.Catalog.Bucket.Record().Timeline; !timeline.IsZero() {
 		done.EndedTimeline = timeline.String()
 	}
@@ -228,30 +195,24 @@ func (s *Server) recoverCluster(w http.ResponseWriter, r *http.Request) {
 		done.Lanes = append(done.Lanes, lane)
 	}
 	s.findTornTransactions(r.Context(), n, step, &done)
-	if !c.DryRun {
-		_, _, err = n.Recover(context.WithoutCancel(r.Context()), c.LostNodes, false)
+	if !body.DryRun {
+		_, _, err = n.Recover(context.WithoutCancel(r.Context()), body.LostNodes, false)
 	}
-	if !c.DryRun && err == nil {
+	if !body.DryRun && err == nil {
 		s.awaitNewStatus(r.Context())
 	}
-	writeResult(w, done, err)
+	return done, err
 }
 
-func (s *Server) getCA(w http.ResponseWriter, _ *http.Request) {
-	status, err := s.config.Cluster.CAStatus()
-	writeResult(w, status, err)
+func (s *Server) getCA(*web.Request, rest.None) (api.CAStatus, error) {
+	return s.config.Cluster.CAStatus()
 }
 
-func (s *Server) rotateCA(w http.ResponseWriter, r *http.Request) {
-	status, err := s.config.Cluster.RotateCA(r.Context())
-	writeResult(w, status, err)
+func (s *Server) rotateCA(r *web.Request, _ rest.None) (api.CAStatus, error) {
+	return s.config.Cluster.RotateCA(r.Context())
 }
 
-func (s *Server) changeLocalDenylist(w http.ResponseWriter, r *http.Request) {
-	var body api.LocalDenyRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) changeLocalDenylist(r *web.Request, body api.LocalDenyRequest) (api.LocalDenyResult, error) {
 	result := api.LocalDenyResult{LocalDenyRequest: body}
 	var err error
 	// A removal is not validated, so that it still works after the tenant or its keys have changed.
@@ -261,7 +222,7 @@ func (s *Server) changeLocalDenylist(w http.ResponseWriter, r *http.Request) {
 	if err == nil {
 		err = s.config.Cluster.SetDenied(body.Tenant, body.Subject, body.Denied)
 	}
-	writeResult(w, result, err)
+	return result, err
 }
 
 // validateLocalDeny validates a new entry for the local denylist. An unknown key is reported but is
@@ -284,33 +245,33 @@ func (s *Server) validateLocalDeny(tenant, subject string) (unknownKey bool, err
 	return t.IsUnknownKey(subject), err
 }
 
-func (s *Server) streamBackup(w http.ResponseWriter, r *http.Request) {
+func (s *Server) streamBackup(r *web.Request, _ rest.None) (rest.Binary, error) {
 	var o backup.Options
 	for name, option := range map[string]*bool{
 		"include_ca": &o.WithCA, "without_tiered": &o.WithoutTiered, "without_passwords": &o.WithoutPasswords,
 	} {
-		value, err := parseBoolParam(r, name)
+		value, err := r.ParseBool(name)
 		if err != nil {
-			writeFailure(w, err)
-			return
+			return nil, err
 		}
 		*option = value
 	}
 	if o.WithCA { // recorded before the key leaves the broker
 		s.config.Catalog.Audit.Record(s.newAuditEvent(r, "request_ca_key"))
 	}
-	w.Header().Set("Content-Type", "application/octet-stream")
+	r.Writer.Header().Set("Content-Type", "application/octet-stream")
 	// Clear the read deadline, because its expiry would cancel the request and truncate the backup.
-	_ = http.NewResponseController(w).SetReadDeadline(time.Time{})
+	_ = http.NewResponseController(r.Writer).SetReadDeadline(time.Time{})
 	// WriteBackup reports any error in the response stream.
-	_ = s.config.WriteBackup(r.Context(), perWriteTimeoutWriter{w}, o)
+	_ = s.config.WriteBackup(r.Context(), perWriteTimeoutWriter{r.Writer}, o)
+	return nil, nil
 }
 
-// A perWriteTimeoutWriter applies responseTimeout to each write instead of the whole response.
+// A perWriteTimeoutWriter applies web.ResponseTimeout to each write instead of the whole response.
 type perWriteTimeoutWriter struct{ w http.ResponseWriter }
 
 func (p perWriteTimeoutWriter) Write(b []byte) (int, error) {
-	if err := restartResponseTimeout(p.w); err != nil {
+	if err := web.RestartResponseTimeout(p.w); err != nil {
 		return 0, err
 	}
 	return p.w.Write(b)

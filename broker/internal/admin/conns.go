@@ -3,7 +3,6 @@ package admin
 import (
 	"cmp"
 	"context"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -17,6 +16,7 @@ import (
 	"syscall"
 
 	"felix/affinity/platform"
+	"felix/broker/internal/admin/web"
 	"felix/netio/flow"
 	"felix/netio/localpeer"
 )
@@ -57,22 +57,16 @@ type connInfo struct {
 
 	silent *flow.PendingConn // nil once the connection has sent a request
 	state  http.ConnState
-	owner  string // see callerInfo.owner; anonymousOwner until the connection authenticates
+	owner  string // see web.Caller.Owner; web.AnonymousOwner until the connection authenticates
 
 	tenant, principal, userAgent string // of the latest authenticated request
 }
 
 // abort closes the connection and ends its request.
 func (c *connInfo) abort() {
-	abortConn(c.conn)
+	web.AbortConn(c.conn)
 	c.cancel()
 }
-
-// The owners of connections and responses that are not tenants. Neither is a valid tenant name.
-const (
-	anonymousOwner = ""  // no credential, or a credential without permissions
-	operatorOwner  = "*" // root, and callers who may view the cluster, such as a metrics scraper
-)
 
 // reservedAnonymousConns is the number of unauthenticated connections that do not make way for other
 // connections. Every connection begins unauthenticated, and health probes stay so.
@@ -99,10 +93,10 @@ func (p *connTable) add(ctx context.Context, c net.Conn) context.Context {
 		if !added.viaUnixSocket {
 			c.Close()
 		}
-		added.owner = operatorOwner
+		added.owner = web.OperatorOwner
 	}
 	added.silent, _ = p.silent.Add(added.source, 0, 0, maxSilentConns, maxSilentConns)
-	added.silent.SetCloser(func() { abortConn(c) })
+	added.silent.SetCloser(func() { web.AbortConn(c) })
 	p.byConn[c] = added
 	return context.WithValue(ctx, connInfoContextKey{}, added)
 }
@@ -136,7 +130,7 @@ func (p *connTable) admit(c *connInfo) {
 	}
 	victim.abort()
 	p.removeLocked(victim)
-	if victim.owner == anonymousOwner {
+	if victim.owner == web.AnonymousOwner {
 		p.silent.OnEvict(victim.source)
 	}
 }
@@ -158,12 +152,12 @@ func (p *connTable) chooseVictim() *connInfo {
 	var anonymous, authenticated []*connInfo
 	bySource, byOwner := make(map[netip.Addr]int), make(map[string]int)
 	for _, c := range p.byConn {
-		if c.owner == anonymousOwner {
+		if c.owner == web.AnonymousOwner {
 			bySource[c.source]++
 		}
 		switch {
 		case c.silent != nil:
-		case c.owner == anonymousOwner:
+		case c.owner == web.AnonymousOwner:
 			anonymous = append(anonymous, c)
 		case !c.viaUnixSocket || c.state == http.StateIdle:
 			authenticated = append(authenticated, c)
@@ -221,12 +215,12 @@ func (p *connTable) setOwner(info *connInfo, owner string) {
 }
 
 // setCaller is like setOwner, and also records the caller for Server.Connections.
-func (p *connTable) setCaller(info *connInfo, caller *callerInfo, userAgent string) {
-	owner := caller.owner()
+func (p *connTable) setCaller(info *connInfo, caller *web.Caller, userAgent string) {
+	owner := caller.Owner()
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	info.owner = owner
-	if owner != anonymousOwner {
+	if owner != web.AnonymousOwner {
 		info.tenant, info.principal, info.userAgent = caller.Tenant, caller.Principal, userAgent
 	}
 }
@@ -238,18 +232,9 @@ func (p *connTable) closeUnused() {
 	defer p.mu.Unlock()
 	for c, info := range p.byConn {
 		if info.state == http.StateNew {
-			abortConn(c)
+			web.AbortConn(c)
 		}
 	}
-}
-
-// abortConn closes a connection immediately. It skips the TLS close notification, because sending
-// that could block.
-func abortConn(c net.Conn) {
-	if secure, ok := c.(*tls.Conn); ok {
-		c = secure.NetConn()
-	}
-	c.Close()
 }
 
 // isOwnerOrRoot reports whether the peer of a Unix socket connection runs as root or as the same

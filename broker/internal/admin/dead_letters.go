@@ -14,12 +14,15 @@ import (
 	"unicode/utf8"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/httpdata"
 	"felix/broker/internal/admin/impact"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/queue/queuestate"
 	"felix/broker/internal/service"
+	"felix/broker/rest"
 	"felix/wal/record"
 )
 
@@ -43,18 +46,16 @@ type storedDeadLetter struct {
 
 // clearDeadLettersHandler returns a handler that redrives or discards, depending on op, one dead letter or all dead
 // letters.
-func clearDeadLettersHandler(op queue.AdminOp) func(c *groupHandler) error {
-	return func(c *groupHandler) error {
-		var body api.DeadLetterRequest
-		if !readBody(c.w, c.r, &body) {
-			return nil
-		}
+func clearDeadLettersHandler(
+	op queue.AdminOp,
+) func(*groupHandler, api.DeadLetterRequest) (api.DeadLetterResult, error) {
+	return func(c *groupHandler, body api.DeadLetterRequest) (api.DeadLetterResult, error) {
 		letters, err := c.requestedDeadLetters(&body)
 		if err == nil && (len(letters) == 0 || !body.All) {
 			err = c.checkExists()
 		}
 		if err != nil {
-			return err
+			return api.DeadLetterResult{}, err
 		}
 		count := func(_ context.Context, t *impact.Tally) error {
 			for _, letter := range letters {
@@ -63,19 +64,18 @@ func clearDeadLettersHandler(op queue.AdminOp) func(c *groupHandler) error {
 			t.RedrivesDeadLetters = op == queue.Redrive
 			return nil
 		}
-		if !c.review(count) {
-			return nil
+		if err := c.review(count); err != nil {
+			return api.DeadLetterResult{}, err
 		}
 		found, err := c.admin().ClearDeadLetters(c.r.Context(), op, letters)
 		switch {
 		case err != nil:
-			return err
+			return api.DeadLetterResult{}, err
 		case found == 0 && !body.All:
-			return invalidf("shard %d has no dead letter at offset %d; list them first",
+			return api.DeadLetterResult{}, web.Invalidf("shard %d has no dead letter at offset %d; list them first",
 				letters[0].Shard, *body.Offset)
 		}
-		writeJSON(c.w, http.StatusOK, api.DeadLetterResult{AffectedCount: len(letters)})
-		return nil
+		return api.DeadLetterResult{AffectedCount: len(letters)}, nil
 	}
 }
 
@@ -84,7 +84,7 @@ func (c *groupHandler) requestedDeadLetters(body *api.DeadLetterRequest) ([]serv
 	shards, err := c.selectShards(body.Shard)
 	switch {
 	case body.All == (body.Offset != nil):
-		return nil, invalidf("specify either the offset and shard of one dead letter, or all: true")
+		return nil, web.Invalidf("specify either the offset and shard of one dead letter, or all: true")
 	case err != nil:
 		return nil, err
 	case body.All:
@@ -94,24 +94,25 @@ func (c *groupHandler) requestedDeadLetters(body *api.DeadLetterRequest) ([]serv
 	return []service.DeadLetter{{DeadLetter: letter, Shard: shards[0].Index()}}, nil
 }
 
-// listDeadLetters lists the dead letters of a group, sorted by shard and offset.
-func (c *groupHandler) listDeadLetters() error {
+// listDeadLetters lists the dead letters of a group, sorted by shard and offset. It writes the
+// response itself.
+func (c *groupHandler) listDeadLetters(_ rest.None) (unused api.List[api.DeadLetter], _ error) {
 	if err := c.service.AdmitRead(c.stream.Config.Tenant, c.principal); err != nil {
-		return err
+		return unused, err
 	}
 	all, err := c.admin().DeadLetters(c.r.Context(), c.stream.Shards()...)
 	if err != nil {
-		return err
+		return unused, err
 	}
 	letters, more, err := selectDeadLetters(all, c.r.FormValue("cursor"))
 	if err == nil && len(letters) == 0 {
 		err = c.checkExists()
 	}
 	if err != nil {
-		return err
+		return unused, err
 	}
 	var count, pageBytes int
-	err = c.readLimiter.run(c.r, func(ctx context.Context) error {
+	err = c.readLimiter.Run(c.r, func(ctx context.Context) error {
 		count, pageBytes = c.readDeadLetters(ctx, letters)
 		if count == 0 {
 			return ctx.Err()
@@ -119,16 +120,16 @@ func (c *groupHandler) listDeadLetters() error {
 		return nil
 	})
 	if err != nil {
-		return err
+		return unused, err
 	}
 	nextCursor := ""
 	if more || count < len(letters) {
 		nextCursor = fmt.Sprintf("%d/%d", letters[count-1].Shard, letters[count-1].Offset)
 	}
-	release := guardOf(c.w).holdUnread(pageBytes)
+	release := c.r.Writer.HoldUnread(pageBytes)
 	defer release()
-	writeDeadLetters(c.w, letters[:count], nextCursor)
-	return nil
+	writeDeadLetters(c.r.Writer, letters[:count], nextCursor)
+	return unused, nil
 }
 
 // selectDeadLetters returns up to catalog.DefaultPageSize dead letters that follow the cursor, without
@@ -138,7 +139,7 @@ func selectDeadLetters(all []service.DeadLetter, cursor string) (page []storedDe
 	first, err1 := strconv.Atoi(afterShard)
 	after, err2 := strconv.ParseUint(afterOffset, 10, 64)
 	if cursor != "" && (err1 != nil || err2 != nil) {
-		return nil, false, invalidf("cursor is %q; use the next_cursor of the previous page", cursor)
+		return nil, false, web.Invalidf("cursor is %q; use the next_cursor of the previous page", cursor)
 	}
 	for _, letter := range all {
 		if i := int(letter.Shard); cursor != "" && (i < first || i == first && uint64(letter.Offset) <= after) {
@@ -177,7 +178,7 @@ func (c *groupHandler) readDeadLetters(ctx context.Context, letters []storedDead
 	return len(letters), pageBytes
 }
 
-// writeDeadLetters sends an api.List of api.DeadLetter. Like writeJSON, it ignores write errors.
+// writeDeadLetters sends an api.List of api.DeadLetter. Like web.WriteJSON, it ignores write errors.
 func writeDeadLetters(w http.ResponseWriter, letters []storedDeadLetter, nextCursor string) {
 	w.Header().Set("Content-Type", "application/json")
 	out := partEncoder{Writer: bufio.NewWriterSize(w, 4*payloadPartBytes)}
@@ -227,8 +228,8 @@ func (e *partEncoder) writeDeadLetter(letter *storedDeadLetter) {
 		item.Time = time.UnixMicro(d.DeadLetteredMicros).UTC()
 	}
 	stored := &model.Record{Payload: d.Payload, HasAttributes: d.HasAttributes, Key: d.Key}
-	key, headers, payload := splitRecord(stored)
-	item.RecordContent = newRecordContent(stored.Meta(), key, headers, nil)
+	key, headers, payload := httpdata.SplitRecord(stored)
+	item.RecordContent = httpdata.NewRecordContent(stored.Meta(), key, headers, nil)
 	item.Payload = nil
 	e.Write(bytes.TrimSuffix(e.encode(item), []byte("}")))
 	if api.IsText(payload) {

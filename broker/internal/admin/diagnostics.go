@@ -12,6 +12,8 @@ import (
 	"felix/affinity/machine"
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/web"
+	"felix/broker/rest"
 )
 
 // Diagnostics provides the diagnostics that `felix doctor` collects in addition to the status.
@@ -26,41 +28,37 @@ type Diagnostics struct {
 	StallDumpDir string
 }
 
-func (s *Server) registerDiagnosticsRoutes() {
-	s.registerRoute("GET /v1/machine", func(w http.ResponseWriter, _ *http.Request) {
-		writeJSON(w, http.StatusOK, s.config.Diagnostics.CheckMachine())
-	})
-	s.registerRoute("GET /debug/log", s.getRecentLog)
-	s.registerRoute("GET /debug/stall", s.getStallDump)
+func (s *Server) checkMachine(*web.Request, rest.None) (*machine.Report, error) {
+	return s.config.Diagnostics.CheckMachine(), nil
 }
 
-func (s *Server) getRecentLog(w http.ResponseWriter, _ *http.Request) {
+func (s *Server) getRecentLog(r *web.Request, _ rest.None) (rest.Binary, error) {
 	if s.config.Diagnostics.RecentLog == nil {
-		writeError(w, http.StatusNotFound, api.CodeNotFound,
+		return nil, web.NewError(http.StatusNotFound, api.CodeNotFound,
 			"this broker is embedded in another program and keeps no log; see that program's log")
-		return
 	}
-	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	w.Write(s.config.Diagnostics.RecentLog())
+	r.Writer.Header().Set("Content-Type", "text/plain; charset=utf-8")
+	r.Writer.Write(s.config.Diagnostics.RecentLog())
+	return nil, nil
 }
 
 // getStallDump returns a diagnostic file from the most recent stall, or status 204 if no stall has
 // occurred.
-func (s *Server) getStallDump(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getStallDump(r *web.Request, _ rest.None) (rest.Binary, error) {
 	name := r.FormValue("file")
 	if !slices.Contains(health.StallDumpFiles(), name) {
-		writeInvalid(w, "file is %.40q; give one of %s", name, strings.Join(health.StallDumpFiles(), ", "))
-		return
+		return nil, web.Invalidf("file is %.40q; give one of %s", name, strings.Join(health.StallDumpFiles(), ", "))
 	}
 	file, err := os.Open(filepath.Join(s.config.Diagnostics.StallDumpDir, name))
 	switch {
 	case errors.Is(err, os.ErrNotExist):
-		w.WriteHeader(http.StatusNoContent)
+		r.Writer.WriteHeader(http.StatusNoContent)
 	case err != nil:
-		writeError(w, http.StatusInternalServerError, api.CodeInternal, err.Error())
+		return nil, web.NewError(http.StatusInternalServerError, api.CodeInternal, err.Error())
 	default:
 		defer file.Close()
-		w.Header().Set("Content-Type", "application/octet-stream")
-		io.Copy(w, file)
+		r.Writer.Header().Set("Content-Type", "application/octet-stream")
+		io.Copy(r.Writer, file)
 	}
+	return nil, nil
 }

@@ -3,8 +3,8 @@ package admin
 import (
 	"context"
 	"fmt"
-	"net/http"
 
+	"felix/broker/internal/admin/web"
 	"felix/broker/rbac"
 )
 
@@ -18,14 +18,14 @@ var firstIdentityRoles = []string{"role:admin", "role:operator"}
 const firstAdministratorCommand = "felix key create NAME --role admin,operator"
 
 // endsAnonymousAccess reports whether c would turn authentication on for a caller that has no credential.
-func (s *Server) endsAnonymousAccess(r *http.Request, c *rbac.Change) bool {
-	credential := callerOf(r).credential
+func (s *Server) endsAnonymousAccess(r *web.Request, c *rbac.Change) bool {
+	credential := r.Caller.Credential
 	return s.config.FirstIdentityEnablesAuth && credential != nil && credential.IsAnonymous() && !c.IsQuota() &&
 		!c.Remove
 }
 
 // createFirstIdentity is like applyRBACChange, but accepts only a key or a user, and grants it firstIdentityRoles.
-func (s *Server) createFirstIdentity(r *http.Request, c rbac.Change) (revision uint64, err error) {
+func (s *Server) createFirstIdentity(r *web.Request, c rbac.Change) (revision uint64, err error) {
 	var principal string
 	switch {
 	case c.Key != nil:
@@ -39,9 +39,9 @@ func (s *Server) createFirstIdentity(r *http.Request, c rbac.Change) (revision u
 	}
 	access, tenant := &s.config.Catalog.Access, r.PathValue("tenant")
 	// A user must get its roles even if the caller disconnects.
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), responseTimeout)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.Context()), web.ResponseTimeout)
 	defer cancel()
-	revision, err = access.Change(ctx, callerOf(r).Identity, tenant, c)
+	revision, err = access.Change(ctx, r.Caller.Identity, tenant, c)
 	if err != nil {
 		return 0, err
 	}

@@ -11,7 +11,9 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/httpdata"
 	"felix/broker/internal/admin/impact"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/queue"
@@ -20,6 +22,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 	"felix/wal/record"
 )
 
@@ -27,29 +30,27 @@ import (
 // "2h".
 var zeroUnitTrimmer = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 
-// A groupHandler serves one request about the consumer groups of a stream. Its methods write only successful
-// responses, and return the other results as errors.
+// A groupHandler serves one request about the consumer groups of a stream.
 type groupHandler struct {
 	catalog     *catalog.Catalog
 	service     *service.Service
 	health      Health
 	kafkaGroups *groups.Coordinator
-	readLimiter *readLimiter
-	w           http.ResponseWriter
-	r           *http.Request // its context expires after shardRequestTimeout
+	readLimiter *httpdata.ReadLimiter
+	r           *web.Request // its context expires after shardRequestTimeout
 	stream      *shard.Stream
 	group       string // name of the group; empty if the request names none
 	principal   string // of the caller
 }
 
-// withGroupHandler returns a handler that looks up the stream in the path and calls serve. It rejects
+// withNativeGroup returns a handler that looks up the stream in the path and calls serve. It rejects
 // Kafka groups, and in-memory streams, which cannot have native consumer groups.
-func (s *Server) withGroupHandler(serve func(c *groupHandler) error) http.HandlerFunc {
-	return s.withAnyGroupHandler(func(c *groupHandler) error {
+func (s *Server) withNativeGroup[B, R any](serve func(*groupHandler, B) (R, error)) web.Handler[B, R] {
+	return s.withAnyGroup(func(c *groupHandler, body B) (response R, _ error) {
 		if err := c.checkNativeGroup(); err != nil {
-			return err
+			return response, err
 		}
-		return serve(c)
+		return serve(c, body)
 	})
 }
 
@@ -63,7 +64,7 @@ func (c *groupHandler) checkNativeGroup() error {
 		return c.newInMemoryError()
 	}
 	if err := record.CheckName("group", c.group); err != nil && c.group != "" {
-		return invalidf("%v", err)
+		return web.Invalidf("%v", err)
 	}
 	return nil
 }
@@ -73,51 +74,48 @@ func (c *groupHandler) newInMemoryError() error {
 		catalog.ErrInvalid, c.stream.Config.Name)
 }
 
-// withAnyGroupHandler is like withGroupHandler, but accepts every stream and group name.
-func (s *Server) withAnyGroupHandler(serve func(c *groupHandler) error) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		stream, err := s.findStream(r)
+// withAnyGroup is like withNativeGroup, but accepts every stream and group name.
+func (s *Server) withAnyGroup[B, R any](serve func(*groupHandler, B) (R, error)) web.Handler[B, R] {
+	return func(r *web.Request, body B) (response R, _ error) {
+		stream, err := r.FindStream()
 		if err != nil {
-			writeFailure(w, err)
-			return
+			return response, err
 		}
 		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 		defer cancel()
 		c := &groupHandler{
 			catalog: s.config.Catalog, kafkaGroups: s.config.KafkaGroups,
-			service: s.config.Service, health: s.config.Health, readLimiter: s.scanLimiter, w: w, r: r.WithContext(ctx),
-			stream: stream, group: r.PathValue("group"), principal: callerOf(r).Principal,
+			service: s.config.Service, health: s.config.Health, readLimiter: s.data.Reads, r: r.WithContext(ctx),
+			stream: stream, group: r.PathValue("group"), principal: r.Caller.Principal,
 		}
-		if err := serve(c); err != nil {
-			c.fail(err)
-		}
+		response, err = serve(c, body)
+		return response, c.convertError(err)
 	}
 }
 
-// fail sends the error response for err.
-func (c *groupHandler) fail(err error) {
+// convertError converts the errors that have another meaning for a group than in general.
+func (c *groupHandler) convertError(err error) error {
 	rejection, isRejection := errors.AsType[*service.Error](err)
 	switch {
 	case errors.Is(err, groups.ErrNotFound):
-		writeFailure(c.w, c.newNotFoundError())
+		return c.newNotFoundError()
 	case errors.Is(err, groups.ErrNotEmpty):
-		writeFailure(c.w,
-			fmt.Errorf("%w: group %q has active members, which would overwrite the new offsets; stop all "+
-				"its consumers, wait until its state is Empty, and try again", rbac.ErrConflict, c.group))
+		return fmt.Errorf("%w: group %q has active members, which would overwrite the new offsets; stop all "+
+			"its consumers, wait until its state is Empty, and try again", rbac.ErrConflict, c.group)
 	case errors.Is(err, groups.ErrMoved):
-		writeFailure(c.w, fmt.Errorf("%w: group %q has moved since the preview; stop its consumers and preview the "+
-			"reset again", rbac.ErrConflict, c.group))
+		return fmt.Errorf("%w: group %q has moved since the preview; stop its consumers and preview the "+
+			"reset again", rbac.ErrConflict, c.group)
 	case errors.Is(err, groups.ErrQuotaReached), isRejection && rejection.Kind == service.KindLimitExceeded:
-		writeError(c.w, http.StatusConflict, api.CodeLimitExceeded, err.Error())
+		return web.NewError(http.StatusConflict, api.CodeLimitExceeded, err.Error())
 	case errors.Is(err, groups.ErrWriteRate):
-		writeError(c.w, http.StatusTooManyRequests, api.CodeQuotaReached, err.Error())
+		return web.NewError(http.StatusTooManyRequests, api.CodeQuotaReached, err.Error())
 	case !isRejection, rejection.Kind == service.KindInvalid, rejection.Kind == service.KindQuotaExceeded:
-		writeFailure(c.w, err)
+		return err
 	case rejection.Kind == service.KindNotFound, rejection.Kind == service.KindGroupDeleted:
-		writeError(c.w, http.StatusNotFound, api.CodeNotFound, rejection.Message)
-	default: // No shard has changed, so the request may be repeated.
-		writeError(c.w, http.StatusServiceUnavailable, api.CodeBusy, rejection.Message)
+		return web.NewError(http.StatusNotFound, api.CodeNotFound, rejection.Message)
 	}
+	// No shard has changed, so the request may be repeated.
+	return web.NewError(http.StatusServiceUnavailable, api.CodeBusy, rejection.Message)
 }
 
 func (c *groupHandler) newNotFoundError() error {
@@ -207,8 +205,8 @@ func (c *groupHandler) countMembers(items []api.Group) {
 	}
 }
 
-func (c *groupHandler) list() error {
-	writeList(c.w, c.r, func(p catalog.Page) ([]api.Group, string, error) {
+func (c *groupHandler) list(_ rest.None) (api.List[api.Group], error) {
+	return web.ListPage(c.r, func(p catalog.Page) ([]api.Group, string, error) {
 		selection := queue.Selection{After: p.After, Limit: cmp.Or(p.Limit, catalog.DefaultPageSize)}
 		if !c.stream.Config.Durable {
 			items, next, err := c.addKafkaGroups(nil, "", selection)
@@ -227,48 +225,44 @@ func (c *groupHandler) list() error {
 		g.Shards = nil
 		return g
 	})
-	return nil
 }
 
-// writeGroup responds with the current state of the native group.
-func (c *groupHandler) writeGroup(status int) error {
+// readGroup returns the current state of the native group.
+func (c *groupHandler) readGroup() (api.Group, error) {
 	items, _, err := c.readPage(queue.Selection{Name: c.group, Limit: 1})
 	if err != nil || len(items) == 0 {
-		return cmp.Or(err, c.newNotFoundError())
+		return api.Group{}, cmp.Or(err, c.newNotFoundError())
 	}
 	c.countMembers(items)
-	writeJSON(c.w, status, items[0])
-	return nil
+	return items[0], nil
 }
 
-func (c *groupHandler) describe() error {
+func (c *groupHandler) describe(_ rest.None) (api.Group, error) {
 	if isKafkaGroup(c.group) {
 		return c.describeKafkaGroup()
 	}
 	if err := c.checkNativeGroup(); err != nil {
-		return err
+		return api.Group{}, err
 	}
-	return c.writeGroup(http.StatusOK)
+	return c.readGroup()
 }
 
 // create creates a group. If the group already exists, create changes the settings that the request has, but not the
 // group's position.
-func (c *groupHandler) create() error {
-	body := api.GroupRequest{Start: "earliest"}
-	if !readBody(c.w, c.r, &body) {
-		return nil
-	}
+func (c *groupHandler) create(body api.GroupRequest) (api.Group, error) {
+	body.Start = cmp.Or(body.Start, "earliest")
+	c.r.Writer.AuditBody = body
 	if isKafkaGroup(body.Group) {
-		return kafkaGroupError(c.r, body.Group)
+		return api.Group{}, kafkaGroupError(c.r, body.Group)
 	}
 	err := cmp.Or(record.CheckName("group", body.Group), patchGroupConfig(new(queuestate.Config), &body))
 	if err != nil {
-		return invalidf("%v", err)
+		return api.Group{}, web.Invalidf("%v", err)
 	}
 	c.group = body.Group
 	starts, err := c.resolveStarts(&body)
 	if err != nil {
-		return err
+		return api.Group{}, err
 	}
 	var created bool
 	if hasGroupSettings(&body) {
@@ -277,13 +271,11 @@ func (c *groupHandler) create() error {
 	} else {
 		created, err = c.admin().Seek(c.r.Context(), starts, true)
 	}
-	switch {
-	case err != nil:
-		return err
-	case created:
-		return c.writeGroup(http.StatusCreated)
+	if err != nil {
+		return api.Group{}, err
 	}
-	return c.writeGroup(http.StatusOK)
+	c.r.SetCreated(created)
+	return c.readGroup()
 }
 
 // seek moves the native group or the subscription to the position in the request.
@@ -302,7 +294,7 @@ func (c *groupHandler) selectShards(index *uint32) ([]*shard.Shard, error) {
 	case index == nil:
 		return shards, nil
 	case int64(*index) >= int64(len(shards)):
-		return nil, invalidf("shard is %d; give a number from 0 to %d", *index, len(shards)-1)
+		return nil, web.Invalidf("shard is %d; give a number from 0 to %d", *index, len(shards)-1)
 	}
 	return shards[*index : *index+1], nil
 }
@@ -315,32 +307,32 @@ func (c *groupHandler) resolveStarts(body *api.GroupRequest) (service.Starts, er
 	case err != nil:
 		return nil, err
 	case body.Offset != nil && len(shards) > 1:
-		return nil, invalidf("offset is %d, but offsets are per shard and the stream has %d shards; specify the shard",
-			*body.Offset, len(shards))
+		return nil, web.Invalidf("offset is %d, but offsets are per shard and the stream has %d shards; "+
+			"specify the shard", *body.Offset, len(shards))
 	case body.Offset != nil:
 		position.Start = record.Start{Kind: record.StartOffset, Offset: record.Offset(*body.Offset)}
 	case body.Start == "earliest":
 		position.Start.Kind = record.StartEarliest
 	case body.Time.IsZero() && body.Start != "latest":
-		return nil, invalidf("start is %q; give earliest or latest, or an offset or a time instead", body.Start)
+		return nil, web.Invalidf("start is %q; give earliest or latest, or an offset or a time instead", body.Start)
 	}
 	return position.Resolve(c.r.Context(), shards)
 }
 
 // remove deletes the native group or the subscription.
-func (c *groupHandler) remove() error {
+func (c *groupHandler) remove(_ rest.None) (rest.None, error) {
 	if isReviewed(c.r) {
 		if err := c.checkExists(); err != nil {
-			return err
+			return nil, err
 		}
-		if !c.review(func(ctx context.Context, t *impact.Tally) error { return t.AddGroup(ctx, c.stream, c.group) }) {
-			return nil
+		count := func(ctx context.Context, t *impact.Tally) error { return t.AddGroup(ctx, c.stream, c.group) }
+		if err := c.review(count); err != nil {
+			return nil, err
 		}
 	}
 	existed, err := c.admin().Delete(c.r.Context())
 	if err != nil || !existed {
-		return cmp.Or(err, c.newNotFoundError())
+		return nil, cmp.Or(err, c.newNotFoundError())
 	}
-	c.w.WriteHeader(http.StatusNoContent)
-	return nil
+	return nil, nil
 }

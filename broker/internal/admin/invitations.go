@@ -3,16 +3,15 @@ package admin
 import (
 	"bytes"
 	"fmt"
-	"net/http"
 	"strings"
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
-
-const createInvitationRoute = "POST /v1/cluster/invitations"
 
 // An InvitationCreator is the caller that has requested an invitation.
 type InvitationCreator struct {
@@ -26,13 +25,13 @@ type InvitationCreator struct {
 }
 
 // invitationCreator describes the sender of a request that creates an invitation.
-func (s *Server) invitationCreator(r *http.Request) InvitationCreator {
-	caller := callerOf(r)
+func (s *Server) invitationCreator(r *web.Request) InvitationCreator {
+	caller := r.Caller
 	creator := InvitationCreator{Tenant: caller.Tenant, Principal: caller.Principal}
-	if caller.credential == nil {
+	if caller.Credential == nil {
 		return creator
 	}
-	credential := *caller.credential
+	credential := *caller.Credential
 	t := s.config.Catalog.Access.Tenant(credential.Tenant)
 	keyAtCreation := apiKeyOf(t, &credential)
 	creator.Expires = credential.ExpiresAt(t)
@@ -70,39 +69,35 @@ func checkMayInvite(t *rbac.Tenant, credential *auth.Credential, keyHash []byte,
 	if key.ExpiresUnix != 0 && now.Unix() >= key.ExpiresUnix {
 		return fmt.Errorf("%s has expired", credential.AuthenticatedBy)
 	}
-	if t.Grants(credential.Identity).Authorize(rbac.RouteRequirements[createInvitationRoute], rbac.ClusterObject) != nil {
+	if t.Grants(credential.Identity).Authorize(rest.CreateInvitation.Needs, rbac.ClusterObject) != nil {
 		return fmt.Errorf("%s no longer has the permission cluster.manage", credential.Principal)
 	}
 	return nil
 }
 
-func (s *Server) createInvitation(w http.ResponseWriter, r *http.Request) {
-	var body api.InvitationRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) createInvitation(r *web.Request, body api.InvitationRequest) (api.Invitation, error) {
 	invitation, err := s.config.Cluster.Invite(body.AutoApprove, s.invitationCreator(r))
-	w.(*auditWriter).auditBody = map[string]any{"id": invitation.ID, "auto": body.AutoApprove}
-	writeResult(w, invitation, err)
+	r.Writer.AuditBody = map[string]any{"id": invitation.ID, "auto": body.AutoApprove}
+	return invitation, err
 }
 
-func (s *Server) listInvitations(w http.ResponseWriter, r *http.Request) {
-	writeJSON(w, http.StatusOK, s.config.Cluster.Invitations(r.Context()))
+func (s *Server) listInvitations(r *web.Request, _ rest.None) (api.InvitationList, error) {
+	return s.config.Cluster.Invitations(r.Context()), nil
 }
 
-func (s *Server) getOrPatchInvitation(w http.ResponseWriter, r *http.Request) {
-	var body api.InvitationRequest
-	if r.Method != http.MethodPatch || readBody(w, r, &body) {
-		found, err := s.config.Cluster.GetOrDecideInvitation(r.Context(), r.PathValue("invitation"), body.State)
-		writeResult(w, found, err)
-	}
+func (s *Server) getInvitation(r *web.Request, _ rest.None) (api.Invitation, error) {
+	return s.config.Cluster.GetOrDecideInvitation(r.Context(), r.PathValue("invitation"), "")
 }
 
-func (s *Server) revokeInvitation(w http.ResponseWriter, r *http.Request) {
+func (s *Server) decideInvitation(r *web.Request, body api.InvitationRequest) (api.Invitation, error) {
+	return s.config.Cluster.GetOrDecideInvitation(r.Context(), r.PathValue("invitation"), body.State)
+}
+
+func (s *Server) revokeInvitation(r *web.Request, _ rest.None) (api.Invitation, error) {
 	v, err := s.config.Cluster.GetOrDecideInvitation(r.Context(), r.PathValue("invitation"), api.InvitationRevoked)
 	if err == nil && v.State == api.InvitationJoined {
 		err = fmt.Errorf("%w: %s has already joined with invitation %s; remove it with `felix cluster nodes rm %[2]s`",
 			rbac.ErrConflict, v.JoinerName, v.ID)
 	}
-	writeResult(w, v, err)
+	return v, err
 }

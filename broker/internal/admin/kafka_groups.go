@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
@@ -26,7 +27,7 @@ const maxKafkaGroupShards = 1 << 15
 func isKafkaGroup(name string) bool { return strings.HasPrefix(name, rbac.KafkaGroupPrefix) }
 
 // kafkaGroupError returns an error that says how the request's operation is done for a Kafka group.
-func kafkaGroupError(r *http.Request, name string) error {
+func kafkaGroupError(r *web.Request, name string) error {
 	var remedy string
 	switch {
 	case r.Method == http.MethodDelete:
@@ -36,7 +37,7 @@ func kafkaGroupError(r *http.Request, name string) error {
 	default:
 		remedy = "a Kafka client creates and configures it, for example `kafka-console-consumer.sh --group`"
 	}
-	return invalidf("%.300q is a Kafka consumer group; %s", name, remedy)
+	return web.Invalidf("%.300q is a Kafka consumer group; %s", name, remedy)
 }
 
 // readKafkaPage is like readPage for Kafka groups. It does not set OldestUnprocessedTime.
@@ -45,7 +46,7 @@ func (c *groupHandler) readKafkaPage(selection queue.Selection) (items []api.Gro
 	selection.Limit = limit + 1 // An extra group shows whether another page follows.
 	found, err := c.health.KafkaGroups(c.r.Context(), c.stream, selection)
 	if err != nil {
-		return nil, "", fmt.Errorf("list Kafka groups: %v: %w", err, errBusy)
+		return nil, "", fmt.Errorf("list Kafka groups: %v: %w", err, web.ErrBusy)
 	}
 	if len(found) == 0 {
 		return nil, "", nil
@@ -195,11 +196,11 @@ func (c *groupHandler) estimateOldestTimes(items []api.Group) {
 	}
 }
 
-// describeKafkaGroup responds with the committed offset and the lag of a Kafka group in each shard.
-func (c *groupHandler) describeKafkaGroup() error {
+// describeKafkaGroup returns the committed offset and the lag of a Kafka group in each shard.
+func (c *groupHandler) describeKafkaGroup() (api.Group, error) {
 	items, _, err := c.readKafkaPage(queue.Selection{Name: c.group, Limit: 1})
 	if err != nil || len(items) == 0 {
-		return cmp.Or(err, c.newNotFoundError())
+		return api.Group{}, cmp.Or(err, c.newNotFoundError())
 	}
 	g := &items[0]
 	for i := range g.Shards {
@@ -212,6 +213,5 @@ func (c *groupHandler) describeKafkaGroup() error {
 		s.OldestUnprocessedTime = inspect.FirstAppendTime(c.r.Context(), c.stream.Shards()[s.Shard], from, end)
 		g.OldestUnprocessedTime = earlierTime(g.OldestUnprocessedTime, s.OldestUnprocessedTime)
 	}
-	writeJSON(c.w, http.StatusOK, g)
-	return nil
+	return *g, nil
 }

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"net/url"
 	"regexp"
 	"slices"
@@ -13,11 +12,13 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 	"felix/wal/record"
 )
 
@@ -27,7 +28,7 @@ import (
 var shortenedKafkaName = regexp.MustCompile(`^.{242}\.\.\.[0-9a-f]{16}$`)
 
 // kafkaGroupKey returns the key of the Kafka group in the request's path. The error wraps catalog.ErrInvalid.
-func kafkaGroupKey(r *http.Request) (groups.Key, error) {
+func kafkaGroupKey(r *web.Request) (groups.Key, error) {
 	name := r.PathValue("group")
 	id, err := url.PathUnescape(strings.TrimPrefix(name, rbac.KafkaGroupPrefix))
 	switch {
@@ -42,25 +43,23 @@ func kafkaGroupKey(r *http.Request) (groups.Key, error) {
 	return groups.Key{Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Name: id}, nil
 }
 
-func (s *Server) getKafkaGroup(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getKafkaGroup(r *web.Request, _ rest.None) (api.KafkaGroup, error) {
 	skip, limit, order := 0, defaultStatusRows, cmp.Or(r.FormValue("sort"), "name")
 	err := errors.Join(
-		parseIntParam(r, "offset", 0, 1<<30, &skip),
-		parseIntParam(r, "limit", 0, catalog.MaxPageSize, &limit),
+		r.ParseInt("offset", 0, 1<<30, &skip),
+		r.ParseInt("limit", 0, catalog.MaxPageSize, &limit),
 	)
 	if err == nil && order != "name" && order != "lag" {
-		err = fmt.Errorf("sort is %.40q; give name or lag", order)
+		err = web.Invalidf("sort is %.40q; give name or lag", order)
 	}
 	if err != nil {
-		writeInvalid(w, "%v", err)
-		return
+		return api.KafkaGroup{}, err
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 	defer cancel()
 	group, streams, err := s.readKafkaGroup(r.WithContext(ctx))
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.KafkaGroup{}, err
 	}
 	if order == "lag" {
 		slices.SortStableFunc(group.Partitions, func(a, b api.KafkaGroupPartition) int { return cmp.Compare(b.Lag, a.Lag) })
@@ -75,12 +74,12 @@ func (s *Server) getKafkaGroup(w http.ResponseWriter, r *http.Request) {
 		}
 		return nil
 	})
-	writeJSON(w, http.StatusOK, group)
+	return *group, nil
 }
 
 // readKafkaGroup returns the group in the request's path with all partitions that the caller may see, and
 // their streams.
-func (s *Server) readKafkaGroup(r *http.Request) (*api.KafkaGroup, map[string]*shard.Stream, error) {
+func (s *Server) readKafkaGroup(r *web.Request) (*api.KafkaGroup, map[string]*shard.Stream, error) {
 	key, err := kafkaGroupKey(r)
 	if err != nil {
 		return nil, nil, err
@@ -95,7 +94,7 @@ func (s *Server) readKafkaGroup(r *http.Request) (*api.KafkaGroup, map[string]*s
 	}
 	streams := map[string]*shard.Stream{}
 	for _, topic := range overview.Topics {
-		allowed := callerOf(r).grants.AllowedActions(rbac.GroupObject(key.Tenant, key.Namespace, topic.Name, group.Group))
+		allowed := r.Caller.Grants.AllowedActions(rbac.GroupObject(key.Tenant, key.Namespace, topic.Name, group.Group))
 		if allowed&(rbac.GroupConsume|rbac.GroupManage) == 0 {
 			continue
 		}

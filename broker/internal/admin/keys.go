@@ -4,19 +4,19 @@ import (
 	"cmp"
 	"crypto/rand"
 	"crypto/sha256"
-	"errors"
 	"fmt"
 	"maps"
 	"math"
-	"net/http"
 	"slices"
 	"time"
 
 	"github.com/go-jose/go-jose/v4"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 // The default and the maximum lifetime of an API key.
@@ -26,22 +26,17 @@ const (
 )
 
 // createKey creates an API key, or rotates the secret of an existing key.
-func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
-	var body api.KeyRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) createKey(r *web.Request, body api.KeyRequest) (api.Key, error) {
 	ttlSeconds := *cmp.Or(body.ExpiresInSeconds, new(int64(defaultKeyTTLSeconds)))
 	oldTTLSeconds := *cmp.Or(body.OldSecretExpiresInSeconds, new(int64))
 	if min(ttlSeconds, oldTTLSeconds) < 0 || max(ttlSeconds, oldTTLSeconds) > maxKeyTTLSeconds {
-		writeInvalid(w, "expires_in_seconds is %d and old_expires_in_seconds is %d; both must be from 0 to %d",
+		return api.Key{}, web.Invalidf(
+			"expires_in_seconds is %d and old_expires_in_seconds is %d; both must be from 0 to %d",
 			ttlSeconds, oldTTLSeconds, maxKeyTTLSeconds)
-		return
 	}
 	current := s.config.Catalog.Access.Tenant(r.PathValue("tenant")).APIKeys[body.Name]
 	if current.Name == "" && body.OldSecretExpiresInSeconds != nil {
-		writeFailure(w, fmt.Errorf("key %w: %q; only an existing key can be rotated", rbac.ErrNotFound, body.Name))
-		return
+		return api.Key{}, fmt.Errorf("key %w: %q; only an existing key can be rotated", rbac.ErrNotFound, body.Name)
 	}
 	var secret [32]byte
 	rand.Read(secret[:])
@@ -58,22 +53,21 @@ func (s *Server) createKey(w http.ResponseWriter, r *http.Request) {
 	_, err := s.applyRBACChange(r, rbac.Change{Key: &k, CreateOnly: body.OldSecretExpiresInSeconds == nil})
 	response := keyJSON(k)
 	response.Key = text
-	writeCreated(w, true, response, err)
+	r.SetCreated(true)
+	return response, err
 }
 
-func (s *Server) deleteKey(w http.ResponseWriter, r *http.Request) {
+func (s *Server) deleteKey(r *web.Request, _ rest.None) (rest.None, error) {
 	revision := 0
-	err := parseIntParam(r, "revision", 1, math.MaxInt, &revision)
+	err := r.ParseInt("revision", 1, math.MaxInt, &revision)
 	if err == nil && revision == 0 && r.Form.Has("revision") {
-		err = errors.New("revision is empty; give the key's revision, or omit the parameter")
+		err = web.Invalidf("revision is empty; give the key's revision, or omit the parameter")
 	}
 	if err != nil {
-		writeInvalid(w, "%v", err)
-		return
+		return nil, err
 	}
 	key := &rbac.APIKey{Name: r.PathValue("key")}
-	_, err = s.applyRBACChange(r, rbac.Change{Key: key, Remove: true, IfKeyRevision: uint64(revision)})
-	writeNoContent(w, err)
+	return nil, s.removeAccess(r, rbac.Change{Key: key, IfKeyRevision: uint64(revision)})
 }
 
 func keyJSON(k rbac.APIKey) api.Key {
@@ -108,20 +102,14 @@ func denylistOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.DenylistEntry) {
 	return list
 }
 
-// changeDenylist adds an entry to a tenant's denylist (POST) or removes an entry (DELETE). The POST
-// route is named refresh-tokens/revoke because the published tools use that path.
-func (s *Server) changeDenylist(w http.ResponseWriter, r *http.Request) {
-	var body api.DenylistEntry
-	if !readBody(w, r, &body) {
-		return
-	}
-	remove := r.Method == http.MethodDelete
-	revision, err := s.applyRBACChange(r, rbac.Change{DenySubject: body.PrincipalID, Remove: remove})
-	if remove {
-		writeNoContent(w, err)
-	} else {
-		writeResult(w, api.RevokeResult{Revoked: min(revision, 1)}, err)
-	}
+// addToDenylist has the path refresh-tokens/revoke, because the published tools use that path.
+func (s *Server) addToDenylist(r *web.Request, body api.DenylistEntry) (api.RevokeResult, error) {
+	revision, err := s.applyRBACChange(r, rbac.Change{DenySubject: body.PrincipalID})
+	return api.RevokeResult{Revoked: min(revision, 1)}, err
+}
+
+func (s *Server) removeFromDenylist(r *web.Request, body api.DenylistEntry) (rest.None, error) {
+	return nil, s.removeAccess(r, rbac.Change{DenySubject: body.PrincipalID})
 }
 
 func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.SigningKey) {
@@ -135,31 +123,34 @@ func (s *Server) signingKeysOf(t *rbac.Tenant, _ *rbac.Grants) (list []api.Signi
 
 // createSigningKey creates an inactive signing key, so that verifiers can fetch its public key
 // before it signs any token. A tenant's first signing key is active immediately.
-func (s *Server) createSigningKey(w http.ResponseWriter, r *http.Request) {
+func (s *Server) createSigningKey(r *web.Request, _ rest.None) (api.SigningKey, error) {
 	generation, err := s.applyRBACChange(r, rbac.Change{SigningKeyGeneration: new(uint64)})
 	response := api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation)}
 	response.Active = s.config.Catalog.Access.Tenant(r.PathValue("tenant")).ActiveSigningKeyGeneration == generation
-	writeCreated(w, true, response, err)
+	r.SetCreated(true)
+	return response, err
 }
 
-// activateOrDeleteSigningKey activates (POST) or deletes (DELETE) the signing key in the path.
-func (s *Server) activateOrDeleteSigningKey(w http.ResponseWriter, r *http.Request) {
+// activateSigningKey makes the key in the path sign new tokens.
+func (s *Server) activateSigningKey(r *web.Request, _ rest.None) (api.SigningKey, error) {
 	generation, err := auth.ParseKeyGeneration(r.PathValue("kid"))
 	if err == nil {
-		_, err = s.applyRBACChange(r, rbac.Change{SigningKeyGeneration: &generation, Remove: r.Method == http.MethodDelete})
+		_, err = s.applyRBACChange(r, rbac.Change{SigningKeyGeneration: &generation})
 	}
-	if r.Method == http.MethodDelete {
-		writeNoContent(w, err)
-	} else {
-		writeResult(w, api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation), Active: true}, err)
+	return api.SigningKey{KID: s.config.Sessions.Config().KeyID(generation), Active: true}, err
+}
+
+func (s *Server) deleteSigningKey(r *web.Request, _ rest.None) (rest.None, error) {
+	generation, err := auth.ParseKeyGeneration(r.PathValue("kid"))
+	if err != nil {
+		return nil, err
 	}
+	return nil, s.removeAccess(r, rbac.Change{SigningKeyGeneration: &generation})
 }
 
 // getJWKS returns the public keys that verify a tenant's tokens. The route is not public, because
 // the keys would reveal that the tenant exists and has identities.
-func (s *Server) getJWKS(w http.ResponseWriter, r *http.Request) {
-	set := jose.JSONWebKeySet{Keys: []jose.JSONWebKey{}}
+func (s *Server) getJWKS(r *web.Request, _ rest.None) (rest.Object, error) {
 	t := s.config.Catalog.Access.Tenant(r.PathValue("tenant"))
-	set.Keys = append(set.Keys, s.config.Sessions.Config().SigningKeys(t).Keys...)
-	writeJSON(w, http.StatusOK, set)
+	return rest.Object{"keys": append([]jose.JSONWebKey{}, s.config.Sessions.Config().SigningKeys(t).Keys...)}, nil
 }

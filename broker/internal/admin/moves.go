@@ -5,15 +5,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"slices"
 	"sync"
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/shard"
+	"felix/broker/rest"
 	"felix/core/pace"
 )
 
@@ -55,7 +56,7 @@ func moveJSON(move catalog.Move, state string, leaderOf laneLeaders) api.ShardMo
 }
 
 // listMoves lists the running moves, and then the finished moves from the newest to the oldest.
-func (s *Server) listMoves(w http.ResponseWriter, r *http.Request) {
+func (s *Server) listMoves(r *web.Request, _ rest.None) (api.List[api.ShardMove], error) {
 	name, leaderOf := r.FormValue("stream"), s.laneLeaders()
 	isExcluded := func(m catalog.Move) bool { return name != "" && m.Stream.Config.Name != name }
 	// A move that ends between the two calls is in both lists, so no move is missed.
@@ -91,20 +92,18 @@ func (s *Server) listMoves(w http.ResponseWriter, r *http.Request) {
 		}
 		items = append(items, moveJSON(move, state, leaderOf))
 	}
-	writeJSON(w, http.StatusOK, api.List[api.ShardMove]{Items: items})
+	return api.List[api.ShardMove]{Items: items}, nil
 }
 
-func (s *Server) moveShard(w http.ResponseWriter, r *http.Request) {
-	var m api.MoveRequest
-	if !readBody(w, r, &m) {
-		return
+func (s *Server) moveShard(r *web.Request, body api.MoveRequest) (api.MoveResult, error) {
+	source, err := s.findShard(&body)
+	if err != nil {
+		return api.MoveResult{}, err
 	}
-	if source := s.findShard(w, &m); source != nil {
-		result, err := s.startMoveWithRetries(r.Context(), source, &m)
-		result.Assignment = s.newAssignmentLookup()(source.Current())
-		result.DryRun = m.DryRun
-		writeResult(w, result, err)
-	}
+	result, err := s.startMoveWithRetries(r.Context(), source, &body)
+	result.Assignment = s.newAssignmentLookup()(source.Current())
+	result.DryRun = body.DryRun
+	return result, err
 }
 
 // startMoveWithRetries repeats startMove if a change of leaders or the end of an earlier move has interrupted it.
@@ -263,30 +262,31 @@ func (s *Server) zonesOfMove(move catalog.Move, node string) (before, after []st
 	return v.ZonesAfterMove(from, 0, 0), v.ZonesAfterMove(to, 0, 0)
 }
 
-func (s *Server) cancelMove(w http.ResponseWriter, r *http.Request, source *shard.Shard) {
+func (s *Server) cancelMove(r *web.Request, _ rest.None) (api.MoveResult, error) {
+	source, err := s.findShardInPath(r)
+	if err != nil {
+		return api.MoveResult{}, err
+	}
 	// Another broker may just have started the move.
 	if err := s.config.Catalog.RequireQuorum(r.Context()); err != nil {
-		writeFailure(w, err)
-		return
+		return api.MoveResult{}, err
 	}
 	move, isCancelled := s.runningMove(source)
 	move.Error = "an operator cancelled it"
 	if isCancelled {
-		var err error
 		isCancelled, err = s.config.Catalog.Moves.Cancel(r.Context(), move.Stream, move.Shard, move.Generation,
 			move.Error)
 		if err != nil {
-			writeFailure(w, err)
-			return
+			return api.MoveResult{}, err
 		}
 	}
 	if !isCancelled {
-		writeShardConflict(w, source, api.CodeNotMoving, "is not moving, so there is nothing to cancel")
-		return
+		return api.MoveResult{}, shardConflict(source, api.CodeNotMoving,
+			"is not moving, so there is nothing to cancel")
 	}
-	writeJSON(w, http.StatusOK, api.MoveResult{
+	return api.MoveResult{
 		Assignment:  s.newAssignmentLookup()(source.Current()),
 		Description: "cancelled the move of " + move.String(),
 		Move:        new(moveJSON(move, api.MoveRolledBack, s.laneLeaders())),
-	})
+	}, nil
 }

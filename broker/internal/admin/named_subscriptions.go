@@ -4,14 +4,15 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"net/http"
 
 	"felix/broker/api"
 	"felix/broker/internal/admin/impact"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard/inspect"
+	"felix/broker/rest"
 	"felix/wal/record"
 )
 
@@ -22,16 +23,16 @@ type namedHandler struct {
 	name string // empty if the request names no subscription
 }
 
-// withNamedHandler returns a handler that looks up the stream in the path, checks the subscription's
+// withSubscription returns a handler that looks up the stream in the path, checks the subscription's
 // name, and calls serve.
-func (s *Server) withNamedHandler(serve func(c *namedHandler) error) http.HandlerFunc {
-	return s.withAnyGroupHandler(func(c *groupHandler) error {
+func (s *Server) withSubscription[B, R any](serve func(*namedHandler, B) (R, error)) web.Handler[B, R] {
+	return s.withAnyGroup(func(c *groupHandler, body B) (response R, _ error) {
 		name := c.r.PathValue("name")
 		if err := service.CheckNamedSubscription(c.stream, name); err != nil && name != "" {
-			return err
+			return response, err
 		}
 		c.group = record.SubscriptionPrefix + name
-		return serve(&namedHandler{c, name})
+		return serve(&namedHandler{c, name}, body)
 	})
 }
 
@@ -60,41 +61,35 @@ func (c *namedHandler) readSubscriptions(selection queue.Selection) ([]api.Named
 	return all, next, nil
 }
 
-func (c *namedHandler) listSubscriptions() error {
-	writeList(c.w, c.r, func(p catalog.Page) ([]api.NamedSubscription, string, error) {
+func (c *namedHandler) listSubscriptions(_ rest.None) (api.List[api.NamedSubscription], error) {
+	return web.ListPage(c.r, func(p catalog.Page) ([]api.NamedSubscription, string, error) {
 		limit := cmp.Or(p.Limit, catalog.DefaultPageSize)
 		return c.readSubscriptions(queue.Selection{After: p.After, Limit: limit})
 	}, func(s api.NamedSubscription) api.NamedSubscription {
 		s.Shards = nil
 		return s
 	})
-	return nil
 }
 
-func (c *namedHandler) describeSubscription() error {
+func (c *namedHandler) describeSubscription(_ rest.None) (api.NamedSubscription, error) {
 	found, _, err := c.readSubscriptions(queue.Selection{Name: c.name, Limit: 1})
 	if err != nil || len(found) == 0 {
-		return cmp.Or(err, c.newNotFoundError())
+		return api.NamedSubscription{}, cmp.Or(err, c.newNotFoundError())
 	}
-	writeJSON(c.w, http.StatusOK, found[0])
-	return nil
+	return found[0], nil
 }
 
-func (c *namedHandler) resetSubscription() error {
-	var body api.ResetRequest
-	if !readBody(c.w, c.r, &body) {
-		return nil
-	}
+func (c *namedHandler) resetSubscription(body api.ResetRequest) (api.NamedSubscription, error) {
 	position := api.GroupRequest{Start: body.Start, Offset: body.Offset, Time: body.Time, Shard: body.Shard}
-	isDone, err := c.resetToTarget(&position)
+	err := c.resetToTarget(&position)
 	if body.Create && errors.Is(err, catalog.ErrNotFound) {
-		if !c.review(func(context.Context, *impact.Tally) error { return nil }) { // a new subscription skips nothing
-			return nil
+		err = c.review(func(context.Context, *impact.Tally) error { return nil }) // a new subscription skips nothing
+		if err == nil {
+			err = c.seek(&position)
 		}
-		isDone, err = true, c.seek(&position)
 	}
-	if err != nil || !isDone {
-		return err
+	if err != nil {
+		return api.NamedSubscription{}, err
 	}
-	return c.describeSubscription()
+	return c.describeSubscription(nil)
 }

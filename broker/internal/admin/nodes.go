@@ -7,32 +7,18 @@ import (
 	"strconv"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 	"felix/replicate/placement"
 	"felix/wal"
 )
 
 // This file contains the cluster routes that the published tools use. The handlers for
 // shard moves are in moves.go.
-
-func (s *Server) registerNodeRoutes() {
-	s.registerRoute("GET /v1/nodes", s.listNodes)
-	s.registerRoute("GET /v1/nodes/{node}", s.getNode)
-	s.registerRoute("POST /v1/nodes/{node}/drain", s.nodeCommandHandler((*placement.View).DrainNode))
-	s.registerRoute("POST /v1/nodes/{node}/undrain", s.nodeCommandHandler((*placement.View).UndrainNode))
-	s.registerRoute("POST /v1/nodes/{node}/deregister", s.nodeCommandHandler((*placement.View).RemoveNode))
-	s.registerRoute("GET /v1/shard-assignments", s.listShards)
-	s.registerRoute("GET /v1/shard-moves", s.listMoves)
-	s.registerRoute("POST /v1/shard-moves", s.moveShard)
-	const shard = "/{tenant}/{namespace}/{stream}/{shard}"
-	s.registerRoute("DELETE /v1/shard-moves"+shard, s.withShard(s.cancelMove))
-	s.registerRoute("POST /v1/placement/abandon"+shard, s.withShard(s.abandonShard))
-	s.registerRoute("POST /v1/placement/pause", s.placementCommandHandler(true))
-	s.registerRoute("POST /v1/placement/resume", s.placementCommandHandler(false))
-}
 
 func (s *Server) nodeViews() (all []api.NodeView) {
 	for _, n := range s.clusterReport().Nodes {
@@ -51,12 +37,12 @@ func (s *Server) nodeViews() (all []api.NodeView) {
 	return all
 }
 
-func (s *Server) listNodes(w http.ResponseWriter, r *http.Request) {
-	writeJSON(w, http.StatusOK, api.List[api.NodeView]{Items: s.nodeViews()})
+func (s *Server) listNodes(*web.Request, rest.None) (api.List[api.NodeView], error) {
+	return api.List[api.NodeView]{Items: s.nodeViews()}, nil
 }
 
 // findNode returns the node named in the request path.
-func (s *Server) findNode(r *http.Request) (api.NodeView, error) {
+func (s *Server) findNode(r *web.Request) (api.NodeView, error) {
 	var names []string
 	for _, v := range slices.Backward(s.nodeViews()) {
 		if v.Node.NodeID == r.PathValue("node") {
@@ -68,15 +54,16 @@ func (s *Server) findNode(r *http.Request) (api.NodeView, error) {
 		placement.ErrNotFound, r.PathValue("node"), names)
 }
 
-func (s *Server) getNode(w http.ResponseWriter, r *http.Request) {
-	v, err := s.findNode(r)
-	writeResult(w, v, err)
+func (s *Server) getNode(r *web.Request, _ rest.None) (api.NodeView, error) {
+	return s.findNode(r)
 }
 
 // nodeCommandHandler returns a handler that runs a cluster command on the node in the path and responds
 // with the node's new state.
-func (s *Server) nodeCommandHandler(plan func(*placement.View, string) (*placement.Step, error)) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
+func (s *Server) nodeCommandHandler(
+	plan func(*placement.View, string) (*placement.Step, error),
+) web.Handler[rest.None, api.NodeResult] {
+	return func(r *web.Request, _ rest.None) (api.NodeResult, error) {
 		var done api.CommandResult
 		v, err := s.findNode(r)
 		if err == nil {
@@ -85,7 +72,7 @@ func (s *Server) nodeCommandHandler(plan func(*placement.View, string) (*placeme
 			})
 		}
 		// A permission on one node does not reveal the other nodes or the streams of the tenants.
-		if callerOf(r).grants.AllowedActions(rbac.ClusterObject)&rbac.NodeManage == 0 {
+		if r.Caller.Grants.AllowedActions(rbac.ClusterObject)&rbac.NodeManage == 0 {
 			done.Lanes = []api.LaneDetail{}
 		}
 		if updated, findErr := s.findNode(r); findErr == nil {
@@ -93,7 +80,7 @@ func (s *Server) nodeCommandHandler(plan func(*placement.View, string) (*placeme
 		} else {
 			v.Node.Status.Lifecycle = string(placement.Removed)
 		}
-		writeResult(w, api.NodeResult{Node: v.Node, CommandResult: done}, err)
+		return api.NodeResult{Node: v.Node, CommandResult: done}, err
 	}
 }
 
@@ -135,9 +122,9 @@ func (s *Server) newAssignmentLookup() func(*shard.Shard) api.Assignment {
 	}
 }
 
-func (s *Server) listShards(w http.ResponseWriter, r *http.Request) {
+func (s *Server) listShards(r *web.Request, _ rest.None) (api.List[api.Assignment], error) {
 	assignmentOf, leader := s.newAssignmentLookup(), r.FormValue("leader")
-	writeList(w, r, func(p catalog.Page) (page []*shard.Shard, next string, err error) {
+	return web.ListPage(r, func(p catalog.Page) (page []*shard.Shard, next string, err error) {
 		page, next = catalog.Paginate(slices.DeleteFunc(s.config.Catalog.Shards(), func(shard *shard.Shard) bool {
 			return leader != "" && assignmentOf(shard).Leader != leader
 		}), p, shardCursor)
@@ -155,40 +142,37 @@ func shardCursor(shard *shard.Shard) string {
 
 // abandonShard always responds with a conflict. A single shard cannot be abandoned, because
 // recovery applies to whole lanes.
-func (s *Server) abandonShard(w http.ResponseWriter, _ *http.Request, shard *shard.Shard) {
-	if leader := s.newAssignmentLookup()(shard).Leader; leader != "" {
-		writeShardConflict(w, shard, api.CodeNotStranded, "is served by "+leader+", so its records are not abandoned")
-		return
+func (s *Server) abandonShard(r *web.Request, _ rest.None) (rest.None, error) {
+	shard, err := s.findShardInPath(r)
+	if err != nil {
+		return nil, err
 	}
-	writeShardConflict(w, shard, api.CodeConflict, "is in a lane without a quorum; restart the missing brokers, "+
+	if leader := s.newAssignmentLookup()(shard).Leader; leader != "" {
+		return nil, shardConflict(shard, api.CodeNotStranded,
+			"is served by "+leader+", so its records are not abandoned")
+	}
+	return nil, shardConflict(shard, api.CodeConflict, "is in a lane without a quorum; restart the missing brokers, "+
 		"or recover from the remaining replicas with `felix cluster recover --lost NODES`")
 }
 
-func writeShardConflict(w http.ResponseWriter, shard *shard.Shard, code, why string) {
-	writeError(w, http.StatusConflict, code, shardName(shard)+" "+why)
+func shardConflict(shard *shard.Shard, code, why string) error {
+	return web.NewError(http.StatusConflict, code, shardName(shard)+" "+why)
 }
 
-// withShard returns a handler that looks up the shard in the request path and passes it to handle.
-func (s *Server) withShard(handle func(http.ResponseWriter, *http.Request, *shard.Shard)) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		m := api.MoveRequest{
-			TenantID: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Stream: r.PathValue("stream"),
-			Kind: r.FormValue("kind"),
-		}
-		index, err := strconv.ParseUint(r.PathValue("shard"), 10, 32)
-		if err != nil {
-			writeInvalid(w, "shard is %q; give a number", r.PathValue("shard"))
-			return
-		}
-		m.Shard = uint32(index)
-		if shard := s.findShard(w, &m); shard != nil {
-			handle(w, r, shard)
-		}
+// findShardInPath returns the shard in the request's path.
+func (s *Server) findShardInPath(r *web.Request) (*shard.Shard, error) {
+	index, err := strconv.ParseUint(r.PathValue("shard"), 10, 32)
+	if err != nil {
+		return nil, web.Invalidf("shard is %q; give a number", r.PathValue("shard"))
 	}
+	return s.findShard(&api.MoveRequest{
+		TenantID: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Stream: r.PathValue("stream"),
+		Kind: r.FormValue("kind"), Shard: uint32(index),
+	})
 }
 
-// findShard returns the shard that a request names. If there is none, it writes the error response.
-func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Shard {
+// findShard returns the shard that a request names.
+func (s *Server) findShard(m *api.MoveRequest) (*shard.Shard, error) {
 	directory := &s.config.Catalog.Streams
 	if m.Kind == model.KindCache.Noun() {
 		directory = &s.config.Catalog.Caches
@@ -196,26 +180,24 @@ func (s *Server) findShard(w http.ResponseWriter, m *api.MoveRequest) *shard.Sha
 	stream, err := directory.Get(m.TenantID, m.Namespace, m.Stream)
 	switch {
 	case err != nil:
-		writeFailure(w, err)
+		return nil, err
 	case m.Shard >= stream.ShardCount():
-		writeError(w, http.StatusNotFound, api.CodeNotFound,
+		return nil, web.NewError(http.StatusNotFound, api.CodeNotFound,
 			fmt.Sprintf("shard %d not found: the stream has %d shards, numbered from 0", m.Shard, stream.ShardCount()))
-	default:
-		return stream.Shards()[m.Shard]
 	}
-	return nil
+	return stream.Shards()[m.Shard], nil
 }
 
 // placementCommandHandler returns a handler that pauses or resumes placement. On a standalone broker it
 // succeeds without any effect.
-func (s *Server) placementCommandHandler(paused bool) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
+func (s *Server) placementCommandHandler(paused bool) web.Handler[rest.None, api.PlacementState] {
+	return func(r *web.Request, _ rest.None) (api.PlacementState, error) {
 		done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
 			return v.SetPaused(paused)
 		})
 		if err == errStandalone {
 			err = nil
 		}
-		writeResult(w, api.PlacementState{Paused: paused, CommandResult: done}, err)
+		return api.PlacementState{Paused: paused, CommandResult: done}, err
 	}
 }

@@ -6,6 +6,8 @@ import (
 	"path"
 	"strings"
 	"unicode/utf8"
+
+	"felix/broker/internal/admin/web"
 )
 
 // This file keeps a request from reaching another object than its sender has meant; see "Paths" in the package comment.
@@ -22,7 +24,7 @@ func withKeyFromQuery(route http.Handler) http.HandlerFunc {
 		query, err := url.ParseQuery(r.URL.RawQuery)
 		keys := query["key"]
 		if err != nil || len(keys) != 1 || !utf8.ValidString(keys[0]) {
-			writeInvalid(w, "give exactly one query parameter key, as percent-encoded UTF-8")
+			web.WriteError(w, web.Invalidf("give exactly one query parameter key, as percent-encoded UTF-8"))
 			return
 		}
 		query.Del("key")
@@ -35,6 +37,6 @@ func withKeyFromQuery(route http.Handler) http.HandlerFunc {
 
 // isPublishedCLI reports whether a request has the headers of felixctl, which cannot confirm the deletion of a cache.
 // Its HTTP library sends no User-Agent, and keeps the slash before a dot segment that it removes.
-func isPublishedCLI(r *http.Request) bool {
+func isPublishedCLI(r *web.Request) bool {
 	return r.Header["User-Agent"] == nil && r.Header.Get("Accept") == "*/*"
 }

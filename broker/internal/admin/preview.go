@@ -8,6 +8,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/admin/impact"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
@@ -17,87 +18,74 @@ import (
 // This file serves the query parameters dry_run and confirm of the requests that delete or skip data. Package impact
 // has the design.
 
-// impactParameters documents those parameters. An operation that has them can respond with an api.Impact.
-var impactParameters = []parameter{
-	{"dry_run", "boolean", "If true, changes nothing and responds with status 202 and the losses."},
-	{"confirm", "string", "A token from the dry run. The request fails with ~conflict~ if it would lose more."},
-}
+// errDryRun ends a request to which review has responded.
+var errDryRun = errors.New("the request is a dry run")
 
-// streamImpactParameters are the parameters of a destructive request for one stream.
-var streamImpactParameters = append([]parameter{incarnationParameter}, impactParameters...)
-
-func (o *operation) hasImpact() bool { return slices.Contains(o.query, impactParameters[1]) }
-
-// review calls count if the request is a dry run or has a confirmation. It reports whether the request may be executed.
-// Otherwise it has written the response.
-func review(w http.ResponseWriter, r *http.Request, h Health, count func(context.Context, *impact.Tally) error) bool {
-	isDryRun, err := parseBoolParam(r, "dry_run")
-	if err != nil {
-		writeFailure(w, err)
-		return false
-	}
+// review calls count if the request is a dry run or has a confirmation. It returns nil if the request may be executed.
+// It responds to a dry run itself, and then returns errDryRun.
+func review(r *web.Request, h Health, count func(context.Context, *impact.Tally) error) error {
+	isDryRun, err := r.ParseBool("dry_run")
 	query := r.URL.Query()
-	if !isDryRun && !query.Has("confirm") {
-		return true
+	if err != nil || !isDryRun && !query.Has("confirm") {
+		return err
 	}
-	audit := w.(*auditWriter)
-	audit.isRead, audit.wasOnlyReviewed = true, true
+	w := r.Writer
+	w.IsRead, w.SkipsAudit = true, true
 	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 	defer cancel()
 	tally := impact.NewTally(h.KafkaGroups)
 	tally.Identify(r.Method, r.URL.Path)
 	if name := r.PathValue("stream"); name != "" {
 		stream := rbac.ObjectAt(r.PathValue("tenant"), r.PathValue("namespace"), name)
-		tally.NamesConsumers = callerOf(r).grants.AllowedActions(stream)&(rbac.GroupConsume|rbac.GroupManage) != 0
+		tally.NamesConsumers = r.Caller.Grants.AllowedActions(stream)&(rbac.GroupConsume|rbac.GroupManage) != 0
 	}
 	if err := count(ctx, tally); err != nil {
-		writeFailure(w, err)
-		return false
+		return err
 	}
 	if isDryRun {
-		writeJSON(w, http.StatusAccepted, tally.Impact())
-		return false
+		web.WriteJSON(w, http.StatusAccepted, tally.Impact())
+		return errDryRun
 	}
-	switch err := tally.Check(query.Get("confirm")); {
+	err = tally.Check(query.Get("confirm"))
+	switch {
 	case err == nil:
-		audit.isRead, audit.wasOnlyReviewed = false, false
-		return true
+		w.IsRead, w.SkipsAudit = false, false
+		return nil
 	case errors.Is(err, impact.ErrMalformed):
-		writeInvalid(w, "%v", err)
-	case errors.Is(err, impact.ErrGrown):
-		writeErrorBody(w, http.StatusConflict,
-			api.Error{Code: api.CodeConflict, Reason: api.ReasonImpactGrown, Message: err.Error()})
-	default:
-		writeError(w, http.StatusConflict, api.CodeConflict, err.Error())
+		return web.Invalidf("%v", err)
 	}
-	return false
+	conflict := web.NewError(http.StatusConflict, api.CodeConflict, err.Error())
+	if errors.Is(err, impact.ErrGrown) {
+		conflict.Reason = api.ReasonImpactGrown
+	}
+	return conflict
 }
 
 // isReviewed reports whether review may call its function count.
-func isReviewed(r *http.Request) bool {
+func isReviewed(r *web.Request) bool {
 	query := r.URL.Query()
 	return query.Has("dry_run") || query.Has("confirm")
 }
 
 // review is the function review for a request about a group or a named subscription.
-func (c *groupHandler) review(count func(context.Context, *impact.Tally) error) bool {
-	return review(c.w, c.r, c.health, func(ctx context.Context, t *impact.Tally) error {
+func (c *groupHandler) review(count func(context.Context, *impact.Tally) error) error {
+	return review(c.r, c.health, func(ctx context.Context, t *impact.Tally) error {
 		t.Identify(c.stream.ID, c.stream.Incarnation())
 		return count(ctx, t)
 	})
 }
 
 // reviewRemoval reviews the deletion of a stream or a cache.
-func (s *Server) reviewRemoval(w http.ResponseWriter, r *http.Request, stream *shard.Stream) bool {
-	return review(w, r, s.config.Health, func(ctx context.Context, t *impact.Tally) error {
+func (s *Server) reviewRemoval(r *web.Request, stream *shard.Stream) error {
+	return review(r, s.config.Health, func(ctx context.Context, t *impact.Tally) error {
 		t.Identify(stream.ID, stream.Incarnation())
 		return t.AddRemoval(ctx, stream)
 	})
 }
 
 // reviewContainerRemoval reviews the deletion of the namespace in the path, or of the tenant if the path has none.
-func (s *Server) reviewContainerRemoval(w http.ResponseWriter, r *http.Request) bool {
-	return review(w, r, s.config.Health, func(ctx context.Context, t *impact.Tally) error {
+func (s *Server) reviewContainerRemoval(r *web.Request) error {
+	return review(r, s.config.Health, func(ctx context.Context, t *impact.Tally) error {
 		c, namespace := s.config.Catalog, r.PathValue("namespace")
 		tenant, err := c.Tenant(r.PathValue("tenant"))
 		var found catalog.Namespace
@@ -116,8 +104,8 @@ func (s *Server) reviewContainerRemoval(w http.ResponseWriter, r *http.Request) 
 }
 
 // reviewPatch reviews a change of a stream's settings.
-func (s *Server) reviewPatch(w http.ResponseWriter, r *http.Request, patch catalog.Patch) bool {
-	return review(w, r, s.config.Health, func(ctx context.Context, t *impact.Tally) error {
+func (s *Server) reviewPatch(r *web.Request, patch catalog.Patch) error {
+	return review(r, s.config.Health, func(ctx context.Context, t *impact.Tally) error {
 		c, stream := s.config.Catalog, patch.Target
 		var next model.Settings
 		check := patch

@@ -2,22 +2,22 @@ package admin
 
 import (
 	"maps"
-	"net/http"
 	"slices"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
-func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getQuota(r *web.Request, _ rest.None) (api.Quota, error) {
 	t, err := s.config.Catalog.Tenant(r.PathValue("tenant"))
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Quota{}, err
 	}
 	report := s.config.Quota(t.Name)
 	used := &report.Used
-	writeJSON(w, http.StatusOK, api.Quota{
+	return api.Quota{
 		TenantID: t.Name, QuotaLimits: report.Effective, Sources: report.Sources, Set: report.Stored,
 		Used: api.Usage{
 			PublishBytesPerSec:   used.PublishBytesPerSec,
@@ -35,31 +35,25 @@ func (s *Server) getQuota(w http.ResponseWriter, r *http.Request) {
 			RecordsInFlight:      used.RecordsInFlight,
 			TransactionalIDs:     used.TransactionalIDs,
 		},
-	})
+	}, nil
 }
 
-// putQuota replaces a tenant's quota (PUT) or resets it to the broker's configuration (DELETE).
-func (s *Server) putQuota(w http.ResponseWriter, r *http.Request) {
-	var body rbac.Quota
-	if r.Method != http.MethodDelete && !readBody(w, r, &body) {
-		return
+// setQuota replaces the whole quota of a tenant.
+func (s *Server) setQuota(r *web.Request, body rbac.Quota) (api.Quota, error) {
+	if _, err := s.applyRBACChange(r, rbac.Change{Quota: &body}); err != nil {
+		return api.Quota{}, err
 	}
-	_, err := s.applyRBACChange(r, rbac.Change{Quota: &body})
-	switch {
-	case err != nil || r.Method == http.MethodDelete:
-		writeNoContent(w, err)
-	default:
-		s.getQuota(w, r)
-	}
+	return s.getQuota(r, nil)
 }
 
-func (s *Server) setIdentityQuota(w http.ResponseWriter, r *http.Request) {
-	var body api.IdentityQuota
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) resetQuota(r *web.Request, _ rest.None) (rest.None, error) {
+	_, err := s.applyRBACChange(r, rbac.Change{Quota: new(rbac.Quota)})
+	return nil, err
+}
+
+func (s *Server) setIdentityQuota(r *web.Request, body api.IdentityQuota) (api.IdentityQuota, error) {
 	_, err := s.applyRBACChange(r, rbac.Change{IdentityQuota: new(rbac.IdentityQuotaChange(body))})
-	writeResult(w, identityQuotaJSON(s.config.Catalog.Access.Tenant(r.PathValue("tenant")), body.Principal), err)
+	return identityQuotaJSON(s.config.Catalog.Access.Tenant(r.PathValue("tenant")), body.Principal), err
 }
 
 func identityQuotaJSON(t *rbac.Tenant, principal string) api.IdentityQuota {

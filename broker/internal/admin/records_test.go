@@ -23,6 +23,7 @@ import (
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 	"felix/broker/unstable"
 	"felix/client"
 	"felix/client/clienttest"
@@ -482,8 +483,8 @@ func TestEveryRouteSurvivesMalformedInput(t *testing.T) {
 	s := newTestBroker(t, secured(t))
 	s.create("default", 2, true)
 	names := regexp.MustCompile(`\{\w+\}`)
-	for route := range rbac.RouteRequirements {
-		method, pattern, _ := strings.Cut(strings.TrimSuffix(route, "{$}"), " ")
+	for _, route := range rest.Routes() {
+		method, pattern, _ := strings.Cut(strings.TrimSuffix(route.Pattern, "{$}"), " ")
 		path := names.ReplaceAllString(pattern, "default")
 		s.want(405, "BREW "+path, "")
 		s.want(403, "OPTIONS "+path, "", "Origin", "https://evil.example", "Access-Control-Request-Method", method)

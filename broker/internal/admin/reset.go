@@ -6,17 +6,18 @@ import (
 	"errors"
 	"maps"
 	"math"
-	"net/http"
 	"slices"
 
 	"golang.org/x/sync/errgroup"
 
 	"felix/broker/api"
 	"felix/broker/internal/admin/impact"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
+	"felix/broker/rest"
 	"felix/wal"
 	"felix/wal/record"
 )
@@ -118,14 +119,14 @@ func (c *groupHandler) addKafkaPositions(positions []groupPosition) (members int
 }
 
 // parseResetTarget converts the query parameters of a preview to a position.
-func parseResetTarget(r *http.Request) (*api.GroupRequest, error) {
+func parseResetTarget(r *web.Request) (*api.GroupRequest, error) {
 	target, index := &api.GroupRequest{Start: r.FormValue("start")}, -1
-	err := errors.Join(parseTimeParam(r, "time", &target.Time), parseIntParam(r, "shard", 0, math.MaxInt32, &index))
+	err := errors.Join(r.ParseTime("time", &target.Time), r.ParseInt("shard", 0, math.MaxInt32, &index))
 	if index >= 0 {
 		target.Shard = new(uint32(index))
 	}
 	if text := r.FormValue("offset"); text != "" {
-		offset, offsetErr := parseOffset(text)
+		offset, offsetErr := web.ParseOffset(text)
 		target.Offset, err = new(uint64(offset)), cmp.Or(err, offsetErr)
 	}
 	if err == nil && countPositions(target) != 1 {
@@ -134,7 +135,7 @@ func parseResetTarget(r *http.Request) (*api.GroupRequest, error) {
 	return target, err
 }
 
-var errAmbiguousPosition = errors.New("specify exactly one of start, offset and time")
+var errAmbiguousPosition = web.Invalidf("specify exactly one of start, offset and time")
 
 // countPositions returns how many of the fields Start, Offset and Time are set.
 func countPositions(target *api.GroupRequest) (count int) {
@@ -176,7 +177,7 @@ func (c *groupHandler) planReset(target *api.GroupRequest) (
 }
 
 func (p *groupPosition) offsetError(shard uint32, offset record.Offset) error {
-	return invalidf("offset %d is outside shard %d; give an offset from %d to %d", offset, shard, p.start, p.end)
+	return web.Invalidf("offset %d is outside shard %d; give an offset from %d to %d", offset, shard, p.start, p.end)
 }
 
 // countRecords returns the number of retained records in [from, to).
@@ -214,17 +215,17 @@ func (c *groupHandler) countReset(plan []api.ShardReset, positions []groupPositi
 	})
 }
 
-func (c *groupHandler) previewReset() error {
+func (c *groupHandler) previewReset(_ rest.None) (api.ResetPreview, error) {
 	target, err := parseResetTarget(c.r)
 	if err != nil {
-		return invalidf("%v", err)
+		return api.ResetPreview{}, err
 	}
 	if err := c.checkAnyGroup(); err != nil {
-		return err
+		return api.ResetPreview{}, err
 	}
 	plan, positions, members, err := c.planReset(target)
 	if err != nil {
-		return err
+		return api.ResetPreview{}, err
 	}
 	preview := api.ResetPreview{Incarnation: uint64(c.stream.Incarnation()), Members: members}
 	preview.Shards, err = c.countReset(plan, positions)
@@ -233,80 +234,74 @@ func (c *groupHandler) previewReset() error {
 		c.countMembers(counted)
 		preview.Members = counted[0].Members
 	}
-	writeResult(c.w, preview, err)
-	return nil
+	return preview, err
 }
 
 // reset moves the group to one position or to the offsets of a preview, and responds with the group's new state.
-func (c *groupHandler) reset() error {
-	var body api.GroupResetRequest
-	if !readBody(c.w, c.r, &body) {
-		return nil
-	}
+func (c *groupHandler) reset(body api.GroupResetRequest) (api.Group, error) {
 	target := api.GroupRequest{Start: body.Start, Offset: body.Offset, Time: body.Time, Shard: body.Shard}
 	switch {
 	case countPositions(&target) > 1:
-		return invalidf("%v", errAmbiguousPosition)
+		return api.Group{}, errAmbiguousPosition
 	case len(body.Shards) > 0 && target != api.GroupRequest{}:
-		return invalidf("shards cannot be combined with start, offset, time or shard; give only one kind of position")
+		return api.Group{}, web.Invalidf(
+			"shards cannot be combined with start, offset, time or shard; give only one kind of position")
 	}
-	var isDone bool
 	err := c.checkAnyGroup()
 	switch {
 	case err != nil:
 	case len(body.Shards) == 0:
-		isDone, err = c.resetToTarget(&target)
+		err = c.resetToTarget(&target)
 	default:
-		isDone, err = c.applyPreview(&body)
+		err = c.applyPreview(&body)
 	}
-	if err != nil || !isDone {
-		return err
+	if err != nil {
+		return api.Group{}, err
 	}
-	return c.describe()
+	return c.describe(nil)
 }
 
-// resetToTarget moves an existing group or subscription regardless of its current position. If it returns false
-// without an error, review has responded.
-func (c *groupHandler) resetToTarget(target *api.GroupRequest) (isDone bool, _ error) {
+// resetToTarget moves an existing group or subscription regardless of its current position.
+func (c *groupHandler) resetToTarget(target *api.GroupRequest) error {
 	if !isKafkaGroup(c.group) && !isReviewed(c.r) {
 		if err := c.checkExists(); err != nil {
-			return false, err
+			return err
 		}
-		return true, c.seek(target)
+		return c.seek(target)
 	}
 	plan, positions, _, err := c.planReset(target)
 	if err != nil {
-		return false, err
+		return err
 	}
 	return c.applyPlan(&api.GroupResetRequest{Shards: plan, IgnoreCurrentOffsets: true}, positions)
 }
 
-// applyPreview moves the group to the offsets in body.Shards. Its results are those of resetToTarget.
-func (c *groupHandler) applyPreview(body *api.GroupResetRequest) (isDone bool, _ error) {
+// applyPreview moves the group to the offsets in body.Shards.
+func (c *groupHandler) applyPreview(body *api.GroupResetRequest) error {
 	positions, _, err := c.readPositions()
 	if err == nil {
 		err = checkResets(body.Shards, positions)
 	}
 	if err != nil {
-		return false, err
+		return err
 	}
 	return c.applyPlan(body, positions)
 }
 
 // applyPlan is the part of applyPreview that follows the validation.
-func (c *groupHandler) applyPlan(body *api.GroupResetRequest, positions []groupPosition) (isDone bool, _ error) {
+func (c *groupHandler) applyPlan(body *api.GroupResetRequest, positions []groupPosition) error {
 	count := func(_ context.Context, t *impact.Tally) error {
 		shards, err := c.countReset(body.Shards, positions)
 		t.AddReset(shards)
 		return err
 	}
-	switch {
-	case !c.review(count):
-		return false, nil
-	case isKafkaGroup(c.group):
-		return true, c.resetKafkaGroup(body, positions)
+	if err := c.review(count); err != nil {
+		return err
 	}
-	return true, c.resetNativeGroup(body, positions)
+	if isKafkaGroup(c.group) {
+		return c.resetKafkaGroup(body, positions)
+	}
+	return c.resetNativeGroup(body, positions)
 }
 
 func checkResets(resets []api.ShardReset, positions []groupPosition) error {
@@ -314,11 +309,12 @@ func checkResets(resets []api.ShardReset, positions []groupPosition) error {
 	for _, r := range resets {
 		switch {
 		case int64(r.Shard) >= int64(len(positions)) || seen[r.Shard]:
-			return invalidf("shard is %d; give each number from 0 to %d at most once", r.Shard, len(positions)-1)
+			return web.Invalidf("shard is %d; give each number from 0 to %d at most once", r.Shard, len(positions)-1)
 		case record.Offset(r.NewOffset) > positions[r.Shard].end:
 			return positions[r.Shard].offsetError(r.Shard, record.Offset(r.NewOffset))
 		case r.CurrentOffset != nil && *r.CurrentOffset > math.MaxInt64:
-			return invalidf("current_offset of shard %d is %d; give the value of a preview", r.Shard, *r.CurrentOffset)
+			return web.Invalidf("current_offset of shard %d is %d; give the value of a preview", r.Shard,
+				*r.CurrentOffset)
 		}
 		seen[r.Shard] = true
 	}

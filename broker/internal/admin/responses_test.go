@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/base/quota"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/queue/queuestate"
 	"felix/broker/rbac"
 	"felix/wal/record"
@@ -52,30 +52,12 @@ func (c *closeRecorder) Close() error {
 	return nil
 }
 
-func TestLargestHolderOfUnreadResponsesIsDisconnected(t *testing.T) {
-	const budgetBytes = 12 << 20
-	unread := unreadResponses{tenants: quota.NewTable(budgetBytes)}
-	var conns [4]closeRecorder
-	for i, owner := range []string{"quiet", "greedy", "greedy", "other"} {
-		unread.add(&unreadWrite{conn: &conns[i], owner: owner, bytes: budgetBytes / unreadBudgetDivisor / 3})
-	}
-	quiet := unread.writes[0]
-	if charged := quiet.tenant.Memory.TotalBytes(); charged != int64(quiet.bytes) {
-		t.Errorf("%d bytes are charged for a write of %d bytes", charged, quiet.bytes)
-	}
-	for i, c := range conns {
-		if c.closed != (i == 1) {
-			t.Errorf("connection %d: closed is %v", i, c.closed)
-		}
-	}
-}
-
 func TestTenantWithTheMostConnectionsIsEvicted(t *testing.T) {
 	table := connTable{byConn: map[net.Conn]*connInfo{}}
 	for i := range maxConnections {
 		c := &connInfo{conn: new(closeRecorder), acceptOrder: uint64(i), state: http.StateActive, owner: fmt.Sprint("greedy", i%2)}
 		if i < 3 { // the oldest connections, which are also idle
-			c.owner = []string{anonymousOwner, operatorOwner, "quiet"}[i]
+			c.owner = []string{web.AnonymousOwner, web.OperatorOwner, "quiet"}[i]
 			c.state = http.StateIdle
 		}
 		table.byConn[c.conn] = c
@@ -94,7 +76,7 @@ func TestAuthenticatedConnectionsDoNotCountAgainstTheirHost(t *testing.T) {
 			c.source = testHost(0)
 		}
 		if i < 8 {
-			c.owner = operatorOwner
+			c.owner = web.OperatorOwner
 		}
 		table.byConn[c.conn] = c
 	}
@@ -162,17 +144,7 @@ func TestDeadLettersAreEncodedInParts(t *testing.T) {
 	if err := json.Unmarshal(w.Body.Bytes(), &got); err != nil || !reflect.DeepEqual(got, want) {
 		t.Errorf("the page differs (%v): %.400s", err, w.Body)
 	}
-	if w.largestWriteBytes >= minTrackedWriteBytes {
+	if w.largestWriteBytes >= web.MinTrackedWriteBytes {
 		t.Errorf("a write has %d bytes", w.largestWriteBytes)
-	}
-}
-
-func TestOneTenantCannotTakeAllEventStreams(t *testing.T) {
-	var limiter eventStreamLimiter
-	for host := range maxEventStreams {
-		limiter.tryAcquire(eventStreamClient{"greedy", testHost(host / maxEventStreamsPerHost)})
-	}
-	if !limiter.tryAcquire(eventStreamClient{"quiet", testHost(0)}) || !limiter.tryAcquire(eventStreamClient{operatorOwner, testHost(0)}) {
-		t.Errorf("others were rejected while these streams are open: %v", limiter.open)
 	}
 }

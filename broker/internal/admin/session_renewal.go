@@ -4,9 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"time"
 
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/service/auth"
 	"felix/broker/internal/service/auth/jwks"
 )
@@ -15,7 +15,7 @@ import (
 
 // acceptedToken returns the provider's token that the tenant in the request's path accepts. Depending on the provider,
 // either the access token or the ID token is a JWT meant for the broker.
-func (s *Server) acceptedToken(r *http.Request, tokens jwks.Tokens) (auth.Request, error) {
+func (s *Server) acceptedToken(r *web.Request, tokens jwks.Tokens) (auth.Request, error) {
 	accepted := auth.Request{Tenant: r.PathValue("tenant"), Token: tokens.Access, Audience: auth.AudienceControlPlane}
 	_, err := s.verifyToken(r, accepted.Token)
 	if err != nil && tokens.ID != "" {
@@ -28,7 +28,7 @@ func (s *Server) acceptedToken(r *http.Request, tokens jwks.Tokens) (auth.Reques
 // currentSession returns the credential of a console session. If that has expired, it first asks the provider for a new
 // one, while other requests of the session wait. The error is errSignedOut if the session has ended. After any other
 // error, a later request may succeed.
-func (s *Server) currentSession(r *http.Request, c *consoleSession, now time.Time) (*auth.Session, error) {
+func (s *Server) currentSession(r *web.Request, c *consoleSession, now time.Time) (*auth.Session, error) {
 	select {
 	case c.turn <- struct{}{}:
 		defer func() { <-c.turn }()
@@ -43,7 +43,8 @@ func (s *Server) currentSession(r *http.Request, c *consoleSession, now time.Tim
 		return nil, errSignedOut
 	}
 	// The refresh token may be valid only once, so its successor must be stored even if the browser leaves.
-	r = r.Clone(context.WithoutCancel(r.Context()))
+	r = r.WithContext(context.WithoutCancel(r.Context()))
+	r.Request = r.Clone(r.Context()) // The path values belong to the original.
 	r.SetPathValue("tenant", c.Tenant)
 	release, err := s.acquireProviderSlot(r)
 	if err != nil {
@@ -62,7 +63,7 @@ func (s *Server) currentSession(r *http.Request, c *consoleSession, now time.Tim
 		renewed, err = s.openCredentials(r, credentials)
 	}
 	switch {
-	case errors.Is(err, jwks.ErrUnavailable), errors.Is(err, errBusy), errors.Is(err, auth.ErrBusy):
+	case errors.Is(err, jwks.ErrUnavailable), errors.Is(err, web.ErrBusy), errors.Is(err, auth.ErrBusy):
 		return nil, fmt.Errorf("renew the session: %v; %w", err, auth.ErrBusy)
 	case err != nil || !s.consoleSessions.replace(sessionIDOf(r), renewed):
 		return nil, errSignedOut

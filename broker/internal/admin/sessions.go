@@ -14,10 +14,12 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/service/auth"
 	"felix/broker/internal/service/auth/jwks"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 // This file implements sign-in for the web console. A session consists of two random secrets, and a
@@ -137,7 +139,7 @@ func (l *sessionTable) removeLocked(id sessionID) {
 // sessionCookie returns the session cookie without a value. Its name includes the port, because
 // browsers share cookies among all brokers on one host, including brokers reached through local
 // tunnels.
-func sessionCookie(r *http.Request) *http.Cookie {
+func sessionCookie(r *web.Request) *http.Cookie {
 	_, port, _ := net.SplitHostPort(r.Host)
 	return &http.Cookie{
 		Name: "felix" + port, Path: "/", HttpOnly: true, SameSite: http.SameSiteStrictMode,
@@ -147,7 +149,7 @@ func sessionCookie(r *http.Request) *http.Cookie {
 
 // sessionIDOf returns the ID of the session that a request presents, or the zero ID if it has no
 // cookie.
-func sessionIDOf(r *http.Request) sessionID {
+func sessionIDOf(r *web.Request) sessionID {
 	cookie, err := r.Cookie(sessionCookie(r).Name)
 	if err != nil {
 		return sessionID{}
@@ -156,7 +158,7 @@ func sessionIDOf(r *http.Request) sessionID {
 }
 
 // authenticateSession identifies the caller by the request's console session.
-func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error {
+func (s *Server) authenticateSession(r *web.Request) error {
 	id, now := sessionIDOf(r), s.config.Now()
 	found := s.consoleSessions.getAndTouch(id, now)
 	if found == nil {
@@ -164,7 +166,7 @@ func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error 
 	}
 	session, err := s.currentSession(r, found, now)
 	if err == nil {
-		err = s.setCaller(r, caller, session)
+		err = s.setCaller(r, session)
 	}
 	if errors.Is(err, auth.ErrBusy) {
 		return err // the session is valid again once the broker has recovered
@@ -177,20 +179,15 @@ func (s *Server) authenticateSession(r *http.Request, caller *callerInfo) error 
 
 // routeByConsoleFeature maps each optional console feature to the route that it needs. The console shows
 // a feature only to users who are authorized for its route.
-var routeByConsoleFeature = map[string]string{
-	"read": "GET" + recordsPath, "publish": "POST" + recordsPath,
-	"settings": "GET /v1/settings", "reload": "POST /v1/reload",
-	"redrive": "POST " + groupPath + "/dead-letters/redrive", "discard": "POST " + groupPath + "/dead-letters/discard",
-
-	"describe": "GET " + streamPath, "change": "PATCH " + streamPath, "delete": "DELETE " + streamPath,
-	"reset":     "POST " + groupPath + "/reset",
-	"list_keys": "GET " + tenantPath + "/keys", "create_key": "POST " + tenantPath + "/keys",
-	"revoke_key": "DELETE " + tenantPath + "/keys/{key}",
-
-	"grant": "POST " + tenantPath + "/rbac/groupings", "revoke_rule": "DELETE " + tenantPath + "/rbac/policies",
-	"list_connections": "GET " + tenantPath + "/connections", "list_all_connections": "GET /v1/connections",
-	"close_connection":     "DELETE " + tenantPath + "/connections/{connection}",
-	"close_any_connection": "DELETE /v1/connections/{connection}",
+var routeByConsoleFeature = map[string]*rest.Route{
+	"read": rest.ListRecords.Route, "publish": rest.PublishRecord.Route,
+	"settings": rest.ListSettings.Route, "reload": rest.Reload.Route,
+	"redrive": rest.RedriveDeadLetters.Route, "discard": rest.DiscardDeadLetters.Route, "reset": rest.ResetGroup.Route,
+	"describe": rest.GetStream.Route, "change": rest.PatchStream.Route, "delete": rest.DeleteStream.Route,
+	"list_keys": rest.ListKeys.Route, "create_key": rest.CreateKey.Route, "revoke_key": rest.DeleteKey.Route,
+	"grant": rest.AddRoleBinding.Route, "revoke_rule": rest.RemoveRule.Route,
+	"list_connections": rest.ListConnections.Route, "list_all_connections": rest.ListAllConnections.Route,
+	"close_connection": rest.CloseConnection.Route, "close_any_connection": rest.CloseAnyConnection.Route,
 }
 
 // A sessionInfo describes the console's current user. It is the response of GET /console/session.
@@ -211,13 +208,12 @@ type sessionInfo struct {
 
 // getSession describes the current user and the features that the user may use on the tenant,
 // namespace, stream and group in the query. Without a stream, it uses the user's own tenant.
-func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
-	caller, response := callerOf(r), sessionInfo{AllowedFeatures: map[string]bool{}}
+func (s *Server) getSession(r *web.Request, _ rest.None) (any, error) {
+	caller, response := r.Caller, sessionInfo{AllowedFeatures: map[string]bool{}}
 	name := func(param string) string { return cmp.Or(r.FormValue(param), "default") }
-	err := s.authenticate(r, caller)
+	err := s.authenticate(r)
 	if errors.Is(err, auth.ErrBusy) {
-		writeFailure(w, err) // the console retries, and keeps its session
-		return
+		return nil, err // the console retries, and keeps its session
 	}
 	if err != nil {
 		response.Error = err.Error()
@@ -232,22 +228,22 @@ func (s *Server) getSession(w http.ResponseWriter, r *http.Request) {
 		response.Tenant = name("tenant")
 		if r.FormValue("stream") == "" {
 			response.Tenant = cmp.Or(caller.Tenant, response.Tenant)
-			response.CreatableNamespaces = s.creatableNamespaces(caller.grants, response.Tenant)
+			response.CreatableNamespaces = s.creatableNamespaces(caller.Grants, response.Tenant)
 		}
 		r.Form.Set("tenant", response.Tenant)
 		for feature, route := range routeByConsoleFeature {
-			need := rbac.RouteRequirements[route]
-			response.AllowedFeatures[feature] = caller.grants.Authorize(need, need.ResolveObject(name)) == nil
+			need := route.Needs
+			response.AllowedFeatures[feature] = caller.Grants.Authorize(need, need.ResolveObject(name)) == nil
 		}
 	}
-	w.Header().Set(assetsVersionHeader, assetsVersion())
-	writeJSON(w, http.StatusOK, response)
+	r.Writer.Header().Set(web.ConsoleVersionHeader, assetsVersion())
+	return response, nil
 }
 
 // creatableNamespaces returns those of a tenant's first catalog.MaxPageSize namespaces in which grants allows the
 // creation of a stream.
 func (s *Server) creatableNamespaces(grants *rbac.Grants, tenant string) (names []string) {
-	need := rbac.RouteRequirements["POST "+namespacePath+"/streams"]
+	need := rest.CreateStream.Needs
 	// The only error is that the tenant does not exist, and it then has no namespaces.
 	all, _, _ := s.config.Catalog.Namespaces(tenant, catalog.Page{Limit: catalog.MaxPageSize})
 	for _, n := range all {
@@ -258,23 +254,20 @@ func (s *Server) creatableNamespaces(grants *rbac.Grants, tenant string) (names 
 	return names
 }
 
-func (s *Server) signInWithAPIKey(w http.ResponseWriter, r *http.Request) {
-	response, err := s.signIn(w, r, presentedCredentials(r), "")
-	writeResult(w, response, err)
+func (s *Server) signInWithAPIKey(r *web.Request, _ rest.None) (rest.Object, error) {
+	return s.signIn(r, presentedCredentials(r), "")
 }
 
 // signIn starts a new console session and ends the request's previous session, if any. It sets the
 // cookie and returns a response body that contains the session's header secret.
-func (s *Server) signIn(
-	w http.ResponseWriter, r *http.Request, credentials auth.Request, providerRefreshToken string,
-) (any, error) {
+func (s *Server) signIn(r *web.Request, credentials auth.Request, providerRefreshToken string) (rest.Object, error) {
 	session, err := s.openCredentials(r, credentials)
 	if err != nil {
 		return nil, err
 	}
-	caller := callerOf(r)
-	err = s.setCaller(r, caller, session)
-	if err == nil && caller.grants.IsEmpty() {
+	caller := r.Caller
+	err = s.setCaller(r, session)
+	if err == nil && caller.Grants.IsEmpty() {
 		err = noPermissionsError(&session.Credential, false)
 	}
 	if err != nil {
@@ -285,42 +278,29 @@ func (s *Server) signIn(
 	cookie.Value = rand.Text()
 	s.consoleSessions.remove(sessionIDOf(r))
 	s.consoleSessions.add(newSessionID(cookie.Value, proof), session, providerRefreshToken, s.config.Now())
-	http.SetCookie(w, cookie)
+	http.SetCookie(r.Writer, cookie)
 	event := s.newAuditEvent(r, "sign_in")
 	event.Tenant = session.Tenant
 	s.config.Catalog.Audit.RecordRateLimited(event)
-	return jsonObject{"proof": proof}, nil
+	return rest.Object{"proof": proof}, nil
 }
 
-func (s *Server) signOut(w http.ResponseWriter, r *http.Request) {
+func (s *Server) signOut(r *web.Request, _ rest.None) (rest.None, error) {
 	s.consoleSessions.remove(sessionIDOf(r))
 	cookie := sessionCookie(r)
 	cookie.MaxAge = -1
-	http.SetCookie(w, cookie)
-	w.WriteHeader(http.StatusNoContent)
+	http.SetCookie(r.Writer, cookie)
+	return nil, nil
 }
 
-// A codeFlowRequest is the request body of both steps of the OAuth authorization code flow. The
-// page stores the state and the verifier between the steps, so that unauthenticated users consume
-// no memory on the broker.
-type codeFlowRequest struct {
-	Issuer       string `json:"issuer"`
-	Code         string `json:"code"`
-	PKCEVerifier string `json:"verifier"`
-}
-
-// codeFlowHandler returns a handler for one step of the OAuth authorization code flow. Each tenant
+// withCodeFlow returns a handler for one step of the OAuth authorization code flow. Each tenant
 // has its own redirect URI to prevent mix-up attacks (RFC 9700, section 4.4). With a shared URI,
 // one tenant's provider could forward a browser to another tenant's provider and then receive the
 // code.
-func (s *Server) codeFlowHandler(
-	step func(http.ResponseWriter, *http.Request, *jwks.AuthCodeFlow) (any, error),
-) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		var body codeFlowRequest
-		if !readBody(w, r, &body) {
-			return
-		}
+func (s *Server) withCodeFlow(
+	step func(*web.Request, *jwks.AuthCodeFlow) (rest.Object, error),
+) web.Handler[rest.CodeFlowRequest, rest.Object] {
+	return func(r *web.Request, body rest.CodeFlowRequest) (rest.Object, error) {
 		tenant := r.PathValue("tenant")
 		flow := jwks.AuthCodeFlow{
 			RedirectURI:  r.Header.Get("Origin") + oauthRedirectPathPrefix + tenant,
@@ -329,46 +309,43 @@ func (s *Server) codeFlowHandler(
 		}
 		flow.Issuer = s.config.Catalog.Access.Tenant(tenant).Issuers[body.Issuer]
 		if flow.Issuer.ConsoleOAuthClient.ClientID == "" {
-			writeFailure(w, fmt.Errorf("issuer %w: %.200q; an administrator can add it: felix issuer add --console-client-id",
-				rbac.ErrNotFound, body.Issuer))
-			return
+			return nil, fmt.Errorf("issuer %w: %.200q; an administrator can add it: "+
+				"felix issuer add --console-client-id", rbac.ErrNotFound, body.Issuer)
 		}
 		release, err := s.acquireProviderSlot(r)
 		if err != nil {
-			writeFailure(w, err)
-			return
+			return nil, err
 		}
 		defer release()
-		response, err := step(w, r, &flow)
-		writeResult(w, response, err)
+		return step(r, &flow)
 	}
 }
 
 // acquireProviderSlot waits until the tenant in the request's path may call an identity provider. It
-// returns the function that releases the slot, or an error that wraps errBusy.
-func (s *Server) acquireProviderSlot(r *http.Request) (release func(), err error) {
-	release, err = acquireSlot(r.Context(), s.identityProviderSlots, r.PathValue("tenant"), headerTimeout)
+// returns the function that releases the slot, or an error that wraps web.ErrBusy.
+func (s *Server) acquireProviderSlot(r *web.Request) (release func(), err error) {
+	release, err = web.AcquireSlot(r.Context(), s.identityProviderSlots, r.PathValue("tenant"), headerTimeout)
 	if err != nil {
-		return nil, fmt.Errorf("other sign-ins or calls to identity providers are in progress: %w", errBusy)
+		return nil, fmt.Errorf("other sign-ins or calls to identity providers are in progress: %w", web.ErrBusy)
 	}
 	return release, nil
 }
 
 // beginCodeFlow returns the provider's authorization URL, and the state and PKCE verifier that the
 // page must store.
-func (s *Server) beginCodeFlow(_ http.ResponseWriter, r *http.Request, flow *jwks.AuthCodeFlow) (any, error) {
+func (s *Server) beginCodeFlow(r *web.Request, flow *jwks.AuthCodeFlow) (rest.Object, error) {
 	state := rand.Text()
 	flow.PKCEVerifier = rand.Text() + rand.Text() // RFC 7636 requires at least 43 characters
 	url, err := s.config.ProviderKeys.AuthorizeURL(r.Context(), flow, state)
 	if err != nil {
-		return nil, fmt.Errorf("%w; %w", err, errBusy)
+		return nil, fmt.Errorf("%w; %w", err, web.ErrBusy)
 	}
-	return jsonObject{"url": url, "state": state, "verifier": flow.PKCEVerifier}, nil
+	return rest.Object{"url": url, "state": state, "verifier": flow.PKCEVerifier}, nil
 }
 
 // signInWithAuthCode redeems an authorization code at the provider and starts a session with the
 // resulting token.
-func (s *Server) signInWithAuthCode(w http.ResponseWriter, r *http.Request, flow *jwks.AuthCodeFlow) (any, error) {
+func (s *Server) signInWithAuthCode(r *web.Request, flow *jwks.AuthCodeFlow) (rest.Object, error) {
 	tokens, err := s.config.ProviderKeys.RedeemCode(r.Context(), flow)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", auth.ErrUnauthenticated, err)
@@ -377,5 +354,5 @@ func (s *Server) signInWithAuthCode(w http.ResponseWriter, r *http.Request, flow
 	if err != nil {
 		return nil, err
 	}
-	return s.signIn(w, r, credentials, tokens.Refresh)
+	return s.signIn(r, credentials, tokens.Refresh)
 }

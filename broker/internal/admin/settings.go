@@ -4,6 +4,8 @@ import (
 	"net/http"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
+	"felix/broker/rest"
 )
 
 // Configuration gives access to the broker's settings. The methods are those of broker.Broker.
@@ -16,24 +18,21 @@ type Configuration interface {
 	CheckReload() (api.ReloadResult, error)
 }
 
-func (s *Server) registerSettingsRoutes() {
-	s.registerRoute("GET /v1/settings", func(w http.ResponseWriter, _ *http.Request) {
-		writeJSON(w, http.StatusOK, api.List[api.Setting]{Items: s.config.Configuration.Settings()})
-	})
-	s.registerRoute("GET /v1/reload", s.reloadHandler(Configuration.CheckReload))
-	s.registerRoute("POST /v1/reload", s.withAudit("reload", s.reloadHandler(Configuration.Reload)))
-}
-
 // reloadHandler returns a handler that calls reloadFunc, which is Reload or CheckReload, and
 // responds with the result.
-func (s *Server) reloadHandler(reloadFunc func(Configuration) (api.ReloadResult, error)) http.HandlerFunc {
-	return func(w http.ResponseWriter, _ *http.Request) {
+func (s *Server) reloadHandler(
+	reloadFunc func(Configuration) (api.ReloadResult, error),
+) web.Handler[rest.None, api.ReloadResult] {
+	return func(r *web.Request, _ rest.None) (api.ReloadResult, error) {
 		done, err := reloadFunc(s.config.Configuration)
 		if err != nil {
-			writeError(w, http.StatusConflict, api.CodeConfigRejected, err.Error())
-			return
+			return done, web.NewError(http.StatusConflict, api.CodeConfigRejected, err.Error())
 		}
-		w.(*auditWriter).auditBody = done // log the changes in the audit event
-		writeJSON(w, http.StatusOK, done)
+		r.Writer.AuditBody = done // log the changes in the audit event
+		return done, nil
 	}
+}
+
+func (s *Server) listSettings(*web.Request, rest.None) (api.List[api.Setting], error) {
+	return api.List[api.Setting]{Items: s.config.Configuration.Settings()}, nil
 }

@@ -5,6 +5,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/web"
 )
 
 // serveStartup serves every request that arrives before Activate. Credentials cannot be verified
@@ -22,12 +23,13 @@ func (s *Server) serveStartup(w http.ResponseWriter, r *http.Request) {
 	switch {
 	case isRead && r.URL.Path == "/live":
 		// A restart would only repeat the recovery, or wait for the same peers.
-		writeJSON(w, http.StatusOK, map[string]bool{"live": true})
+		web.WriteJSON(w, http.StatusOK, map[string]bool{"live": true})
 	case isRead && r.URL.Path == "/ready":
 		readiness := api.Readiness{Reasons: reasons, Problems: []health.Problem{}, Startup: &progress}
-		writeJSON(w, http.StatusServiceUnavailable, readiness)
+		web.WriteJSON(w, http.StatusServiceUnavailable, readiness)
 	default:
 		w.Header().Set("Retry-After", "1")
-		writeError(w, http.StatusServiceUnavailable, api.CodeStarting, "the broker is "+progress.String())
+		web.WriteError(w, web.NewError(http.StatusServiceUnavailable, api.CodeStarting,
+			"the broker is "+progress.String()))
 	}
 }

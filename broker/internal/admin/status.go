@@ -5,18 +5,18 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"net/http"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
+	"felix/broker/rest"
 )
 
 // This file contains the status and history routes that `felix top`, `felix doctor` and the console
@@ -48,54 +48,39 @@ const (
 	defaultHistorySpan = 15 * time.Minute
 )
 
-func (s *Server) registerStatusRoutes() {
-	s.registerRoute("GET /v1/status", s.serveEvents(health.EvaluationInterval,
-		func(r *http.Request, _ string) (any, string, error) {
-			status, err := s.queryStatus(r)
-			return status, "", err
-		}))
-	s.registerRoute("GET /v1/history", func(w http.ResponseWriter, r *http.Request) {
-		span, err := s.queryHistory(r)
-		writeResult(w, span, err)
-	})
-	s.registerRoute("POST /v1/udp-probes", s.postUDPProbe)
-	s.registerRoute("GET /console/trend", s.getTrend)
-}
-
 // maxTrendStreams limits the streams of a trend, so that their names fit into the URL.
 const maxTrendStreams = 50
 
 // getTrend serves the console's charts of the streams in the query, or of a group on them.
-func (s *Server) getTrend(w http.ResponseWriter, r *http.Request) {
+func (s *Server) getTrend(r *web.Request, _ rest.None) (rest.Object, error) {
 	q := health.TrendQuery{Group: r.FormValue("group")}
 	for _, stream := range r.Form["stream"] {
 		name := health.StreamName{Tenant: r.FormValue("tenant_id"), Namespace: r.FormValue("namespace"), Stream: stream}
 		q.Streams = append(q.Streams, name)
 	}
 	if len(q.Streams) > maxTrendStreams {
-		writeInvalid(w, "the request names %d streams; give at most %d", len(q.Streams), maxTrendStreams)
-		return
+		return nil, web.Invalidf("the request names %d streams; give at most %d", len(q.Streams), maxTrendStreams)
 	}
-	points, err := s.config.Health.Trend(r.Context(), q.VisibleTo(callerOf(r).grants))
-	writeResult(w, jsonObject{"step_seconds": health.HistoryStep.Seconds(), "points": points}, err)
+	points, err := s.config.Health.Trend(r.Context(), q.VisibleTo(r.Caller.Grants))
+	return rest.Object{"step_seconds": health.HistoryStep.Seconds(), "points": points}, err
 }
 
 // queryStatus returns the part of the cluster status that the caller may see. The result is
 // filtered by the query parameters "at", "tenant_id", "namespace", "stream", "find", "sort",
-// "groups", "offset" and "limit".
-func (s *Server) queryStatus(r *http.Request) (*health.Status, error) {
+// "groups", "offset" and "limit". Its events have no ID.
+func (s *Server) queryStatus(r *web.Request, _ string) (*health.Status, string, error) {
 	q := health.Query{NameSubstring: r.FormValue("find"), SortBy: r.FormValue("sort"), Limit: defaultStatusRows}
 	q.Tenant, q.Namespace, q.Stream = r.FormValue("tenant_id"), r.FormValue("namespace"), r.FormValue("stream")
 	q.OnlyGroups = r.FormValue("groups") == "true"
 	var at time.Time
 	err := errors.Join(
-		parseTimeParam(r, "at", &at),
-		parseIntParam(r, "offset", 0, 1<<30, &q.Offset),
-		parseIntParam(r, "limit", 0, catalog.MaxPageSize, &q.Limit),
+		r.ParseTime("at", &at),
+		r.ParseInt("offset", 0, 1<<30, &q.Offset),
+		r.ParseInt("limit", 0, catalog.MaxPageSize, &q.Limit),
 		q.Validate(),
 	)
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
+		return nil, "", fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
 	}
 	status := s.config.Health.Status(r.Context())
 	if !at.IsZero() && at.Before(status.Time) {
@@ -103,12 +88,12 @@ func (s *Server) queryStatus(r *http.Request) (*health.Status, error) {
 		past.Cluster, past.ReportingBroker, past.BaselineMetrics = status.Cluster, status.ReportingBroker, status.BaselineMetrics
 		status = past
 	}
-	grants := callerOf(r).grants
+	grants := r.Caller.Grants
 	if health.CanViewCluster(grants) && !status.Historical {
 		// The caller sees every row, so the page can be selected first and shared with other such callers.
-		return s.statusPages.get(status, q).VisibleTo(grants), nil
+		return s.statusPages.get(status, q).VisibleTo(grants), "", nil
 	}
-	return status.VisibleTo(grants).SelectPage(q), nil
+	return status.VisibleTo(grants).SelectPage(q), "", nil
 }
 
 // A statusPageCache caches pages of the latest status, so that consoles with the same query share
@@ -135,16 +120,16 @@ func (c *statusPageCache) get(status *health.Status, q health.Query) *health.Sta
 
 // queryHistory returns the part of the health history that the caller may see. The result is
 // filtered by the query parameters "from", "to", "points" and "series".
-func (s *Server) queryHistory(r *http.Request) (*health.HistoryRange, error) {
+func (s *Server) queryHistory(r *web.Request, _ rest.None) (*health.HistoryRange, error) {
 	to := s.config.localNow()
 	points := int(defaultHistorySpan/health.HistoryStep) + 1
-	err := parseTimeParam(r, "to", &to)
+	err := r.ParseTime("to", &to)
 	from := to.Add(-defaultHistorySpan)
-	err = errors.Join(err, parseTimeParam(r, "from", &from), parseIntParam(r, "points", 1, health.MaxPointsPerSeries, &points))
+	err = errors.Join(err, r.ParseTime("from", &from), r.ParseInt("points", 1, health.MaxPointsPerSeries, &points))
 	if err != nil {
-		return nil, fmt.Errorf("%w: %w", catalog.ErrInvalid, err)
+		return nil, err
 	}
-	span, grants := s.config.Health.History().QueryRange(from, to, points), callerOf(r).grants
+	span, grants := s.config.Health.History().QueryRange(from, to, points), r.Caller.Grants
 	names := strings.Fields(strings.ReplaceAll(r.FormValue("series"), ",", " "))
 	span.Series = slices.DeleteFunc(span.Series, func(line health.SeriesValues) bool {
 		return !health.CanViewCluster(grants) || len(names) > 0 && !slices.Contains(names, line.Name)
@@ -153,36 +138,11 @@ func (s *Server) queryHistory(r *http.Request) (*health.HistoryRange, error) {
 	return span, nil
 }
 
-func (s *Server) postUDPProbe(w http.ResponseWriter, r *http.Request) {
-	var body api.UDPProbe
-	if readBody(w, r, &body) {
-		from, _, err := net.SplitHostPort(r.RemoteAddr)
-		if err != nil {
-			from = "127.0.0.1" // the request came through the Unix socket
-		}
-		s.config.Health.RecordUDPProbe(from, body.Reachable)
-		w.WriteHeader(http.StatusNoContent)
+func (s *Server) postUDPProbe(r *web.Request, body api.UDPProbe) (rest.None, error) {
+	from, _, err := net.SplitHostPort(r.RemoteAddr)
+	if err != nil {
+		from = "127.0.0.1" // the request came through the Unix socket
 	}
-}
-
-// parseIntParam parses an integer query parameter in the range [low, high] into n. It leaves n
-// unchanged if the parameter is absent.
-func parseIntParam(r *http.Request, name string, low, high int, n *int) error {
-	text := r.FormValue(name)
-	if given, err := strconv.Atoi(text); err == nil && given >= low && given <= high {
-		*n = given
-	} else if text != "" {
-		return fmt.Errorf("%s is %.40q; give a number from %d to %d", name, text, low, high)
-	}
-	return nil
-}
-
-// parseTimeParam parses an RFC 3339 query parameter into t. It leaves t unchanged if the parameter is
-// absent.
-func parseTimeParam(r *http.Request, name string, t *time.Time) error {
-	text := r.FormValue(name)
-	if text != "" && (t.UnmarshalText([]byte(text)) != nil || t.Unix() < 0 || t.UTC().Year() > 9999) {
-		return fmt.Errorf("%s is %.40q; give a time such as 2026-01-31T12:00:00Z", name, text)
-	}
-	return nil
+	s.config.Health.RecordUDPProbe(from, body.Reachable)
+	return nil, nil
 }

@@ -7,7 +7,9 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/admin/impact"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/model"
+	"felix/broker/rest"
 )
 
 // Storage reports and purges the storage of all brokers. The methods are those of purge.Manager.
@@ -18,30 +20,25 @@ type Storage interface {
 	Purge(streamID uint64) error
 }
 
-func (s *Server) registerStorageRoutes() {
-	s.registerRoute("GET /v1/storage", func(w http.ResponseWriter, r *http.Request) {
-		writeJSON(w, http.StatusOK, s.storageReport(r.Context()))
-	})
-	s.registerRoute("POST /v1/storage/purge", s.withAudit("compact_storage", s.purgeStorage))
-	s.registerRoute("POST /v1/storage/resume-retention", s.resumeRetention)
+func (s *Server) getStorage(r *web.Request, _ rest.None) (api.StorageReport, error) {
+	return s.storageReport(r.Context()), nil
 }
 
-func (s *Server) resumeRetention(w http.ResponseWriter, r *http.Request) {
+func (s *Server) resumeRetention(r *web.Request, _ rest.None) (api.StorageReport, error) {
 	c := s.config.Catalog
 	configured := c.ConfiguredRetention()
 	count := func(ctx context.Context, t *impact.Tally) error { return t.AddPendingRetention(ctx, c, configured) }
-	if !review(w, r, s.config.Health, count) {
-		return
+	if err := review(r, s.config.Health, count); err != nil {
+		return api.StorageReport{}, err
 	}
 	err := c.UpdateAcceptedRetention(r.Context(), func(model.Retention) model.Retention { return configured })
 	if err == nil {
 		err = c.ResumeRetention(r.Context())
 	}
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.StorageReport{}, err
 	}
-	writeJSON(w, http.StatusOK, s.storageReport(r.Context()))
+	return s.storageReport(r.Context()), nil
 }
 
 func (s *Server) storageReport(ctx context.Context) api.StorageReport {
@@ -50,36 +47,35 @@ func (s *Server) storageReport(ctx context.Context) api.StorageReport {
 	return report
 }
 
-func (s *Server) purgeStorage(w http.ResponseWriter, r *http.Request) {
+func (s *Server) purgeStorage(r *web.Request, _ rest.None) (api.StorageReport, error) {
 	var streamID uint64
 	if query := r.URL.Query(); query.Has("tenant_id") || query.Has("namespace") || query.Has("stream") {
 		tenant, namespace := cmp.Or(query.Get("tenant_id"), "default"), cmp.Or(query.Get("namespace"), "default")
 		name := query.Get("stream")
 		if name == "" {
-			writeInvalid(w, "the parameter stream is missing or empty; name a stream, or omit all parameters")
-			return
+			return api.StorageReport{}, web.Invalidf(
+				"the parameter stream is missing or empty; name a stream, or omit all parameters")
 		}
 		stream, err := s.config.Catalog.Streams.Get(tenant, namespace, name)
 		if err != nil {
-			writeFailure(w, err)
-			return
+			return api.StorageReport{}, err
 		}
 		if !stream.Compaction().IsEnabled() {
-			writeInvalid(w, "stream %q is not compacted by key; change its policy, or purge without a stream", name)
-			return
+			return api.StorageReport{}, web.Invalidf(
+				"stream %q is not compacted by key; change its policy, or purge without a stream", name)
 		}
 		if s.config.Catalog.IsRetentionPaused() {
-			writeError(w, http.StatusConflict, api.CodeConflict,
+			return api.StorageReport{}, web.NewError(http.StatusConflict, api.CodeConflict,
 				"compaction by key is paused after a restore or a recovery; "+
 					"run `felix storage resume-retention` first, or purge without a stream")
-			return
 		}
 		streamID = stream.ID
-		w.(*auditWriter).auditBody = map[string]string{"tenant_id": tenant, "namespace": namespace, "stream": name}
+		r.Writer.AuditBody = map[string]string{"tenant_id": tenant, "namespace": namespace, "stream": name}
 	}
 	if err := s.config.Storage.Purge(streamID); err != nil {
-		writeError(w, http.StatusServiceUnavailable, api.CodeUnavailable, "start purge: "+err.Error())
-		return
+		return api.StorageReport{}, web.NewError(http.StatusServiceUnavailable, api.CodeUnavailable,
+			"start purge: "+err.Error())
 	}
-	writeJSON(w, http.StatusAccepted, s.storageReport(r.Context()))
+	r.Writer.Status = http.StatusAccepted
+	return s.storageReport(r.Context()), nil
 }

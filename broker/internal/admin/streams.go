@@ -6,42 +6,43 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"net/http"
 	"slices"
 	"strings"
 	"time"
 
 	"felix/broker/api"
 	"felix/broker/internal/admin/impact"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/parallel"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
+	"felix/broker/rest"
 	"felix/core/pace"
 	"felix/fanout"
 	"felix/wal"
 	"felix/wal/record"
 )
 
-func (s *Server) listStreams(w http.ResponseWriter, r *http.Request) {
-	writeListWithStats(w, r, s.config.Catalog.Streams.List, func(ctx context.Context, stream *shard.Stream) api.Stream {
+func (s *Server) listStreams(r *web.Request, _ rest.None) (api.List[api.Stream], error) {
+	return listWithStats(r, s.config.Catalog.Streams.List, func(ctx context.Context, stream *shard.Stream) api.Stream {
 		response := s.streamWithStatsJSON(ctx, stream)
 		response.ShardContents = nil
 		return response
 	})
 }
 
-// writeListWithStats is writeList for streams or caches, whose descriptions need requests to their leaders.
-func writeListWithStats[J any](
-	w http.ResponseWriter, r *http.Request,
+// listWithStats is web.ListPage for streams or caches, whose descriptions need requests to their leaders.
+func listWithStats[J any](
+	r *web.Request,
 	list func(tenant, namespace string, p catalog.Page) ([]*shard.Stream, string, error),
 	describe func(context.Context, *shard.Stream) J,
-) {
+) (api.List[J], error) {
 	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
-	writeList(w, r, func(p catalog.Page) ([]J, string, error) {
+	return web.ListPage(r, func(p catalog.Page) ([]J, string, error) {
 		streams, next, err := list(r.PathValue("tenant"), r.PathValue("namespace"), p)
 		items := make([]J, len(streams))
 		parallel.ForEach(len(streams), maxConcurrentDescriptions, func(i int) { items[i] = describe(ctx, streams[i]) })
@@ -49,94 +50,76 @@ func writeListWithStats[J any](
 	}, func(item J) J { return item })
 }
 
-func (s *Server) createStream(w http.ResponseWriter, r *http.Request) {
-	var body api.StreamRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) createStream(r *web.Request, body api.StreamRequest) (api.Stream, error) {
 	config, err := parseStreamConfig(&body)
 	if err != nil {
-		writeInvalid(w, "%v", err)
-		return
+		return api.Stream{}, web.Invalidf("%v", err)
 	}
 	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
-		writeFailure(w, err)
-		return
+		return api.Stream{}, err
 	}
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
 	stream, created, err := s.config.Catalog.CreateStream(r.Context(), config)
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Stream{}, err
 	}
-	writeCreated(w, created, s.streamJSON(stream), nil)
+	r.SetCreated(created)
+	return s.streamJSON(stream), nil
 }
 
-func (s *Server) getStream(w http.ResponseWriter, r *http.Request) {
-	stream, err := s.findStream(r)
+func (s *Server) getStream(r *web.Request, _ rest.None) (api.Stream, error) {
+	stream, err := r.FindStream()
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Stream{}, err
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), storageStatsTimeout)
 	defer cancel()
-	w.Header().Set(incarnationHeader, formatIncarnation(stream))
-	writeJSON(w, http.StatusOK, s.streamWithStatsJSON(ctx, stream))
+	r.Writer.Header().Set(incarnationHeader, web.FormatIncarnation(stream))
+	return s.streamWithStatsJSON(ctx, stream), nil
 }
 
-func (s *Server) patchStream(w http.ResponseWriter, r *http.Request) {
+func (s *Server) patchStream(r *web.Request, body api.StreamRequest) (api.Stream, error) {
 	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
-	var body api.StreamRequest
-	if !readBody(w, r, &body) {
-		return
-	}
 	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
-		writeFailure(w, err)
-		return
+		return api.Stream{}, err
 	}
-	current, err := s.findStream(r)
+	current, err := r.FindStream()
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Stream{}, err
 	}
 	patch, err := parseStreamPatch(&body, current)
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Stream{}, err
 	}
 	patch.Target = current
-	if !s.reviewPatch(w, r, patch) {
-		return
+	if err := s.reviewPatch(r, patch); err != nil {
+		return api.Stream{}, err
 	}
 	stream, err := s.config.Catalog.Streams.Patch(r.Context(), tenant, namespace, name, patch)
 	if err == nil && patch.Shards != nil {
 		err = s.config.Service.ExtendGroups(r.Context(), stream, "")
 	}
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Stream{}, err
 	}
-	writeJSON(w, http.StatusOK, s.streamJSON(stream))
+	return s.streamJSON(stream), nil
 }
 
-func (s *Server) deleteStream(w http.ResponseWriter, r *http.Request) {
-	stream, err := s.findStream(r)
-	if err != nil {
-		writeFailure(w, err)
-	} else if s.reviewRemoval(w, r, stream) {
-		writeNoContent(w, s.config.Catalog.DeleteTopic(r.Context(), stream))
+func (s *Server) deleteStream(r *web.Request, _ rest.None) (rest.None, error) {
+	stream, err := r.FindStream()
+	if err == nil {
+		err = s.reviewRemoval(r, stream)
 	}
+	if err != nil {
+		return nil, err
+	}
+	return nil, s.config.Catalog.DeleteTopic(r.Context(), stream)
 }
 
-func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
-	var body api.TrimRequest
-	if !readBody(w, r, &body) {
-		return
-	}
-	stream, err := s.findStream(r)
+func (s *Server) trimStream(r *web.Request, body api.TrimRequest) (api.Stream, error) {
+	stream, err := r.FindStream()
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Stream{}, err
 	}
 	below := record.Offset(math.MaxUint64)
 	micros := int64(shard.AnyTime)
@@ -147,13 +130,11 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 	case body.BeforeTime != nil && body.BeforeOffset == nil && !body.All:
 		micros = body.BeforeTime.UnixMicro()
 	case !body.All || body.BeforeOffset != nil || body.BeforeTime != nil:
-		writeInvalid(w, "specify exactly one of before_offset, before_time and all")
-		return
+		return api.Stream{}, web.Invalidf("specify exactly one of before_offset, before_time and all")
 	}
 	if body.Shard != nil {
 		if int(*body.Shard) >= len(shards) {
-			writeInvalid(w, "shard is %d; give a number from 0 to %d", *body.Shard, len(shards)-1)
-			return
+			return api.Stream{}, web.Invalidf("shard is %d; give a number from 0 to %d", *body.Shard, len(shards)-1)
 		}
 		shards = shards[*body.Shard : *body.Shard+1]
 	}
@@ -163,20 +144,17 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 		// An in-memory shard has no quorum of its own, so use the catalog's quorum to check that
 		// this broker is not partitioned from the cluster.
 		if err := s.config.Catalog.RequireQuorum(ctx); err != nil {
-			writeFailure(w, err)
-			return
+			return api.Stream{}, err
 		}
 	}
 	if stream.Config.Durable && s.hasTransactions() {
 		if err := awaitTransactionsBeforeTrim(ctx, shards, below, micros); err != nil {
-			writeFailure(w, err)
-			return
+			return api.Stream{}, err
 		}
 	}
 	if body.BeforeOffset != nil {
 		if err := checkTrimOffset(ctx, shards, below); err != nil {
-			writeFailure(w, err)
-			return
+			return api.Stream{}, err
 		}
 	}
 	ends := slices.Repeat([]record.Offset{below}, len(shards))
@@ -185,19 +163,18 @@ func (s *Server) trimStream(w http.ResponseWriter, r *http.Request) {
 		ends, err = t.AddTrim(ctx, shards, below, micros)
 		return err
 	}
-	if !review(w, r, s.config.Health, count) {
-		return
+	if err := review(r, s.config.Health, count); err != nil {
+		return api.Stream{}, err
 	}
 	for i, shard := range shards {
 		if err := trimShard(ctx, shard, ends[i], micros); err != nil {
 			// A trim that timed out or lost its leader may still take effect.
 			progress := fmt.Sprintf("%d of %d shards were trimmed, and shard %d may have been",
 				i, len(shards), shard.Index())
-			writeFailure(w, &service.PartialError{Progress: progress, Cause: err})
-			return
+			return api.Stream{}, &service.PartialError{Progress: progress, Cause: err}
 		}
 	}
-	writeJSON(w, http.StatusOK, s.streamWithStatsJSON(ctx, stream))
+	return s.streamWithStatsJSON(ctx, stream), nil
 }
 
 // A trim checks for the end of open transactions at trimRetryInterval, at most maxTrimRetries times.
@@ -708,3 +685,6 @@ func addCompactionProgress(ctx context.Context, stream *shard.Stream, response *
 	}
 	return nil
 }
+
+// incarnationHeader is the response header that has the value for the query parameter "incarnation".
+const incarnationHeader = "Felix-Incarnation"

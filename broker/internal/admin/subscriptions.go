@@ -2,20 +2,21 @@ package admin
 
 import (
 	"fmt"
-	"net/http"
 	"strconv"
 	"strings"
 	"time"
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/service"
+	"felix/broker/rest"
 	"felix/netio/wire"
 )
 
 // listSubscriptions lists the subscriptions of a namespace or a stream, sorted by stream, shard and
 // subscriber ID.
-func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
+func (s *Server) listSubscriptions(r *web.Request, _ rest.None) (api.List[api.Subscription], error) {
 	q := service.SubscriptionQuery{Limit: wire.MaxSubscriptionsPageSize}
 	q.TenantID, q.Namespace, q.Stream = r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
 	var err error
@@ -25,28 +26,25 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 		_, err = s.config.Catalog.Namespace(q.TenantID, q.Namespace)
 	}
 	if err == nil {
-		q.Dropping, err = parseBoolParam(r, "dropping")
+		q.Dropping, err = r.ParseBool("dropping")
 	}
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.List[api.Subscription]{}, err
 	}
-	if err := parseIntParam(r, "limit", 1, wire.MaxSubscriptionsPageSize, &q.Limit); err != nil {
-		writeInvalid(w, "%v", err)
-		return
+	if err := r.ParseInt("limit", 1, wire.MaxSubscriptionsPageSize, &q.Limit); err != nil {
+		return api.List[api.Subscription]{}, err
 	}
 	if text := r.FormValue("cursor"); text != "" {
 		q.HasAfter = parseSubscriptionCursor(text, &q.After)
 		if !q.HasAfter {
-			writeInvalid(w, "cursor is %q; give the next_cursor of the previous page", text)
-			return
+			return api.List[api.Subscription]{}, web.Invalidf(
+				"cursor is %q; give the next_cursor of the previous page", text)
 		}
 		q.After.TenantID, q.After.Namespace = q.TenantID, q.Namespace
 	}
 	page, more, err := s.config.ListSubscriptions(r.Context(), q)
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.List[api.Subscription]{}, err
 	}
 	response := api.List[api.Subscription]{Items: make([]api.Subscription, len(page))}
 	for i := range page {
@@ -55,7 +53,7 @@ func (s *Server) listSubscriptions(w http.ResponseWriter, r *http.Request) {
 	if more {
 		response.NextCursor = formatSubscriptionCursor(page[len(page)-1].SubscriptionCursor)
 	}
-	writeJSON(w, http.StatusOK, response)
+	return response, nil
 }
 
 func subscriptionJSON(i *service.SubscriptionInfo) api.Subscription {

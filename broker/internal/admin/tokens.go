@@ -8,10 +8,10 @@ import (
 	"errors"
 	"fmt"
 	mathrand "math/rand/v2"
-	"net/http"
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
@@ -33,36 +33,30 @@ var refreshTokenCache = model.StreamConfig{Name: catalog.RefreshTokenCache, Kind
 // maxGroupsInError limits the groups that an error message lists.
 const maxGroupsInError = 32
 
-// errBusy is wrapped by temporary errors after which nothing has changed. It maps to api.CodeBusy.
-var errBusy = errors.New("the request had no effect and can be retried")
-
 // tokenHandler returns a handler that calls the issue function, responds with the new tokens and
-// records an audit event. The request body is optional.
-func tokenHandler[T any](s *Server, issue func(*http.Request, *T) (*api.Tokens, error)) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		body := new(T)
-		if r.ContentLength != 0 && !readBody(w, r, body) {
-			return
-		}
-		ctx, cancel := context.WithTimeout(r.Context(), bodyTimeout)
+// records an audit event.
+func (s *Server) tokenHandler[B any](issue func(*web.Request, *B) (*api.Tokens, error)) web.Handler[B, api.Tokens] {
+	return func(r *web.Request, body B) (api.Tokens, error) {
+		ctx, cancel := context.WithTimeout(r.Context(), web.BodyTimeout)
 		defer cancel()
-		tokens, err := issue(r.WithContext(ctx), body)
-		if err == nil {
-			s.config.Catalog.Audit.RecordRateLimited(s.newAuditEvent(r, "issue_token"))
+		tokens, err := issue(r.WithContext(ctx), &body)
+		if err != nil {
+			return api.Tokens{}, err
 		}
-		writeResult(w, tokens, err)
+		s.config.Catalog.Audit.RecordRateLimited(s.newAuditEvent(r, "issue_token"))
+		return *tokens, nil
 	}
 }
 
 // exchangeToken issues a felix token in exchange for the request's API key, password or identity provider
 // token. A provider token also starts a refresh token chain.
-func (s *Server) exchangeToken(r *http.Request, body *api.ExchangeRequest) (*api.Tokens, error) {
+func (s *Server) exchangeToken(r *web.Request, body *api.ExchangeRequest) (*api.Tokens, error) {
 	credentials, err := s.verifyToken(r, bearerToken(r))
 	if err != nil {
 		return nil, err
 	}
 	id, now := credentials.Identity, s.config.Now()
-	callerOf(r).Identity = id
+	r.Caller.Identity = id
 	if credentials.Kind == 0 {
 		return nil, fmt.Errorf("%w: only an identity provider's token, an API key or a password can be exchanged; "+
 			"send it in the header Authorization", auth.ErrUnauthenticated)
@@ -145,7 +139,7 @@ func noPermissionsError(caller *auth.Credential, restricted bool) error {
 
 // verifyToken verifies a token for the tenant in the path. Unlike authenticate, it waits for the
 // identity provider's keys to be fetched if the token's key is not cached.
-func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, error) {
+func (s *Server) verifyToken(r *web.Request, token string) (*auth.Credential, error) {
 	credentials := auth.Request{Tenant: r.PathValue("tenant"), Token: token, Audience: auth.AudienceControlPlane}
 	credentials.RemoteAddr = r.RemoteAddr
 	session, err := s.openCredentials(r, credentials)
@@ -153,7 +147,7 @@ func (s *Server) verifyToken(r *http.Request, token string) (*auth.Credential, e
 		// only administrators may see the cause
 		if s.config.ProviderKeys.AwaitFetch(r.Context(), &unknown.Issuer) != nil {
 			return nil, fmt.Errorf("cannot fetch the keys of issuer %q (felix issuer test shows the cause): %w",
-				unknown.Issuer.URL, errBusy)
+				unknown.Issuer.URL, web.ErrBusy)
 		}
 		session, err = s.openCredentials(r, credentials)
 	}
@@ -188,7 +182,7 @@ func (s *Server) issueToken(
 
 // refreshToken exchanges a refresh token for new tokens. If the token has been used before, it
 // revokes the whole chain.
-func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.Tokens, error) {
+func (s *Server) refreshToken(r *web.Request, body *api.RefreshRequest) (*api.Tokens, error) {
 	token, err := auth.ParseRefreshToken(body.RefreshToken)
 	if err != nil || !s.config.Catalog.Access.IsConfigured() {
 		return nil, auth.ErrInvalidRefreshToken
@@ -220,7 +214,7 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 		if err != nil && err != auth.ErrRefreshTokenReplayed {
 			return nil, err
 		}
-		callerOf(r).Identity = chain.Identity
+		r.Caller.Identity = chain.Identity
 		if err != nil { // the token was replayed
 			return nil, cmp.Or(s.revokeRefreshChain(r, chain, token), auth.ErrInvalidRefreshToken)
 		}
@@ -233,7 +227,7 @@ func (s *Server) refreshToken(r *http.Request, body *api.RefreshRequest) (*api.T
 
 // readRefreshChain returns the chain stored under the token's storage key, and its version for a
 // compare-and-swap.
-func (s *Server) readRefreshChain(r *http.Request, token auth.RefreshToken) (*auth.RefreshChain, record.Offset, error) {
+func (s *Server) readRefreshChain(r *web.Request, token auth.RefreshToken) (*auth.RefreshChain, record.Offset, error) {
 	chain, get := new(auth.RefreshChain), &cache.Request{Op: cache.GetValue, Key: token.StorageKey}
 	if err := s.doRefreshCacheRequest(r.Context(), get); err != nil {
 		return nil, 0, err
@@ -248,7 +242,7 @@ func (s *Server) readRefreshChain(r *http.Request, token auth.RefreshToken) (*au
 // argument, and adds the refresh token to the response. The caller must check put.Applied to learn
 // whether the condition held.
 func (s *Server) storeRefreshChain(
-	r *http.Request, put *cache.Request, c *auth.RefreshChain, token auth.RefreshToken,
+	r *web.Request, put *cache.Request, c *auth.RefreshChain, token auth.RefreshToken,
 	response *api.Tokens, now time.Time,
 ) (err error) {
 	put.Op = cache.PutValue
@@ -266,9 +260,9 @@ func (s *Server) storeRefreshChain(
 // revokeRefreshChain deletes a chain whose refresh token was replayed, and revokes the tokens issued from
 // it. It ignores cancellation of the request, so that an attacker cannot stop it by disconnecting.
 // If the tenant's list of revoked chains is full, it denylists the principal instead.
-func (s *Server) revokeRefreshChain(r *http.Request, c *auth.RefreshChain, token auth.RefreshToken) error {
+func (s *Server) revokeRefreshChain(r *web.Request, c *auth.RefreshChain, token auth.RefreshToken) error {
 	ctx := catalog.WithActor(context.WithoutCancel(r.Context()), s.auditActor(r))
-	deleteCtx, cancel := context.WithTimeout(ctx, bodyTimeout)
+	deleteCtx, cancel := context.WithTimeout(ctx, web.BodyTimeout)
 	defer cancel()
 	now := s.config.Now()
 	replay := &rbac.RefreshTokenReplay{ChainID: c.RefreshChainID, DetectedUnix: now.Unix(),
@@ -306,5 +300,5 @@ func (s *Server) doRefreshCacheRequest(ctx context.Context, q *cache.Request) er
 	case q.Outcome == model.OutcomeUnknown, q.Outcome == model.LeaderLost:
 		return errors.New("store refresh token: outcome unknown after disk failure or leader change")
 	}
-	return fmt.Errorf("refresh token storage is unavailable (%v): %w", q.Outcome, errBusy)
+	return fmt.Errorf("refresh token storage is unavailable (%v): %w", q.Outcome, web.ErrBusy)
 }

@@ -12,22 +12,24 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 var participantKinds = map[txn.Kind]string{txn.Records: "records", txn.Offsets: "offsets", txn.Claims: "claims"}
 
 // mayAccessTransaction reports whether the caller has one of the actions for key. The broker chooses the names of
 // native keys, so no rule for a name or a prefix covers them.
-func mayAccessTransaction(r *http.Request, key txn.Key, actions rbac.Action) bool {
+func mayAccessTransaction(r *web.Request, key txn.Key, actions rbac.Action) bool {
 	object := rbac.TransactionObject(key.Tenant, key.Namespace, key.Name)
 	if key.IsNative {
 		object = rbac.ObjectAt(key.Tenant, key.Namespace)
 	}
-	return callerOf(r).grants.AllowedActions(object)&actions != 0
+	return r.Caller.Grants.AllowedActions(object)&actions != 0
 }
 
 // transactionCursor returns the position of d in a list. Kafka's IDs come first.
@@ -38,17 +40,16 @@ func transactionCursor(d coordinator.Description) string {
 	return "kafka:" + d.Key.Name
 }
 
-func (s *Server) listTransactions(w http.ResponseWriter, r *http.Request) {
-	all, err := parseBoolParam(r, "all")
+func (s *Server) listTransactions(r *web.Request, _ rest.None) (api.List[api.Transaction], error) {
+	all, err := r.ParseBool("all")
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.List[api.Transaction]{}, err
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 	defer cancel()
 	filter := coordinator.Filter{Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"),
 		OnlyUnfinished: !all}
-	writeList(w, r, func(p catalog.Page) (page []coordinator.Description, next string, err error) {
+	return web.ListPage(r, func(p catalog.Page) (page []coordinator.Description, next string, err error) {
 		if _, err := s.config.Catalog.Namespace(filter.Tenant, filter.Namespace); err != nil {
 			return nil, "", err
 		}
@@ -82,14 +83,14 @@ func transactionJSON(d coordinator.Description) api.Transaction {
 }
 
 // findTransaction describes the ID in the path, for a caller that has one of the actions.
-func (s *Server) findTransaction(r *http.Request, isNative bool, actions rbac.Action) (coordinator.Description, error) {
+func (s *Server) findTransaction(r *web.Request, isNative bool, actions rbac.Action) (coordinator.Description, error) {
 	key := txn.Key{
 		Tenant: r.PathValue("tenant"), Namespace: r.PathValue("namespace"), Name: r.PathValue("transaction"),
 		IsNative: isNative,
 	}
 	if !mayAccessTransaction(r, key, actions) {
 		return coordinator.Description{}, fmt.Errorf("%w: %s lacks %s on the whole namespace; "+
-			"an administrator can grant it (felix access grant)", rbac.ErrForbidden, callerOf(r).Principal, actions)
+			"an administrator can grant it (felix access grant)", rbac.ErrForbidden, r.Caller.Principal, actions)
 	}
 	if _, err := s.config.Catalog.Namespace(key.Tenant, key.Namespace); err != nil {
 		return coordinator.Description{}, err
@@ -99,27 +100,25 @@ func (s *Server) findTransaction(r *http.Request, isNative bool, actions rbac.Ac
 	return s.config.Service.Transactions.Describe(ctx, key)
 }
 
-func (s *Server) getTransaction(w http.ResponseWriter, r *http.Request) {
-	isNative, err := parseBoolParam(r, "native")
+func (s *Server) getTransaction(r *web.Request, _ rest.None) (api.Transaction, error) {
+	isNative, err := r.ParseBool("native")
 	if err != nil {
-		writeFailure(w, err)
-		return
+		return api.Transaction{}, err
 	}
 	d, err := s.findTransaction(r, isNative, rbac.ViewTransactionActions)
 	if err != nil {
-		writeTransactionFailure(w, err)
-		return
+		return api.Transaction{}, convertTransactionError(err)
 	}
 	t := transactionJSON(d)
 	for _, p := range d.Participants {
-		if item, isVisible := s.participantJSON(callerOf(r).grants, d.Key, p); isVisible {
+		if item, isVisible := s.participantJSON(r.Caller.Grants, d.Key, p); isVisible {
 			t.Participants = append(t.Participants, item)
 		}
 	}
 	slices.SortStableFunc(t.Participants, func(a, b api.TransactionParticipant) int {
 		return strings.Compare(a.Stream, b.Stream)
 	})
-	writeJSON(w, http.StatusOK, t)
+	return t, nil
 }
 
 // participantJSON returns false for a deleted stream, and for a stream or a group that the grants do not reveal.
@@ -139,15 +138,10 @@ func (s *Server) participantJSON(g *rbac.Grants, key txn.Key, p txn.Participant)
 	return item, g.AllowedActionsWithin(object)&(rbac.AllStreamActions|rbac.NamespaceView) != 0
 }
 
-func (s *Server) abortTransaction(w http.ResponseWriter, r *http.Request) {
-	var body api.AbortRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) abortTransaction(r *web.Request, body api.AbortRequest) (rest.None, error) {
 	d, err := s.findTransaction(r, body.Native, rbac.TransactionWrite)
 	if err != nil {
-		writeTransactionFailure(w, err)
-		return
+		return nil, convertTransactionError(err)
 	}
 	var id txn.ID
 	if body.Number != 0 {
@@ -155,22 +149,19 @@ func (s *Server) abortTransaction(w http.ResponseWriter, r *http.Request) {
 	}
 	ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 	defer cancel()
-	if err := s.config.Service.Transactions.Abort(ctx, d.Key, id); err != nil {
-		writeTransactionFailure(w, err)
-		return
-	}
-	w.WriteHeader(http.StatusNoContent)
+	return nil, convertTransactionError(s.config.Service.Transactions.Abort(ctx, d.Key, id))
 }
 
-func writeTransactionFailure(w http.ResponseWriter, err error) {
+// convertTransactionError converts the errors of the coordinator that have a status of their own.
+func convertTransactionError(err error) error {
 	switch {
 	case errors.Is(err, coordinator.ErrNotFound):
-		writeError(w, http.StatusNotFound, api.CodeNotFound, err.Error())
+		return web.NewError(http.StatusNotFound, api.CodeNotFound, err.Error())
 	case errors.Is(err, coordinator.ErrInvalidName):
-		writeInvalid(w, "%v", err)
+		return web.Invalidf("%v", err)
 	case errors.Is(err, coordinator.ErrCommitted), errors.Is(err, txn.ErrNotOpen):
-		writeError(w, http.StatusConflict, api.CodeConflict, strings.TrimPrefix(err.Error(), txn.ErrNotOpen.Error()+": "))
-	default:
-		writeFailure(w, err)
+		message := strings.TrimPrefix(err.Error(), txn.ErrNotOpen.Error()+": ")
+		return web.NewError(http.StatusConflict, api.CodeConflict, message)
 	}
+	return err
 }

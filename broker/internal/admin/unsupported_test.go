@@ -2,10 +2,6 @@ package admin
 
 import (
 	"encoding/json"
-	"fmt"
-	"os"
-	"slices"
-	"strings"
 	"testing"
 
 	"felix/broker/api"
@@ -31,30 +27,6 @@ func TestRequestsOfNewerClientsChangeNothing(t *testing.T) {
 		var got api.Error
 		if err := json.Unmarshal([]byte(body), &got); err != nil || status != tt.status || got.Reason != tt.reason {
 			t.Errorf("%s %s: got %d %s, want %d and the reason %q", tt.method, tt.path, status, body, tt.status, tt.reason)
-		}
-	}
-}
-
-// An older broker rejects a request with a field that it does not know, even if the value is zero.
-func TestNewRequestFieldsAreOmittedWhenUnset(t *testing.T) {
-	const file = "testdata/always_sent.txt"
-	listed, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, group := range operationGroups {
-		for _, o := range group.operations {
-			var fields map[string]any
-			encoded, err := json.Marshal(o.request)
-			if err != nil || json.Unmarshal(encoded, &fields) != nil {
-				t.Fatalf("%s: got %s, %v, want a JSON object", o.route, encoded, err)
-			}
-			for key := range fields {
-				name := fmt.Sprintf("%T.%s", o.request, key)
-				if !slices.Contains(strings.Fields(string(listed)), name) {
-					t.Errorf("%s needs the option omitzero; only if its route is new, list it in %s", name, file)
-				}
-			}
 		}
 	}
 }

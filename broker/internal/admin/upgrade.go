@@ -1,24 +1,19 @@
 package admin
 
 import (
-	"net/http"
-
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
+	"felix/broker/rest"
 )
 
-func (s *Server) getUpgrade(w http.ResponseWriter, r *http.Request) {
-	writeJSON(w, http.StatusOK, s.config.UpgradeStatus(r.Context()))
+func (s *Server) getUpgrade(r *web.Request, _ rest.None) (api.UpgradeStatus, error) {
+	return s.config.UpgradeStatus(r.Context()), nil
 }
 
 // finalizeUpgrade begins a finalization. The catalog audits the change.
-func (s *Server) finalizeUpgrade(w http.ResponseWriter, r *http.Request) {
-	var body api.FinalizeRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) finalizeUpgrade(r *web.Request, body api.FinalizeRequest) (api.UpgradeStatus, error) {
 	if err := s.config.BeginFinalization(r.Context(), body.Version); err != nil {
-		writeFailure(w, err)
-		return
+		return api.UpgradeStatus{}, err
 	}
-	s.getUpgrade(w, r)
+	return s.getUpgrade(r, nil)
 }

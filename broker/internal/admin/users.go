@@ -2,29 +2,24 @@ package admin
 
 import (
 	"maps"
-	"net/http"
 	"slices"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 // setUser creates a user, or replaces its credentials.
-func (s *Server) setUser(w http.ResponseWriter, r *http.Request) {
-	var body api.UserRequest
-	if !readBody(w, r, &body) {
-		return
-	}
+func (s *Server) setUser(r *web.Request, body api.UserRequest) (api.User, error) {
 	if (body.Password == "") == (len(body.Credentials) == 0) {
-		writeInvalid(w, "give either password or credentials for user %.80q", body.Name)
-		return
+		return api.User{}, web.Invalidf("give either password or credentials for user %.80q", body.Name)
 	}
 	user := rbac.User{Name: body.Name, Credentials: make(map[string]rbac.SCRAMCredential)}
 	for _, c := range body.Credentials {
 		if _, isRepeated := user.Credentials[c.Mechanism]; isRepeated {
-			writeInvalid(w, "credentials has the mechanism %.40q twice; give it once", c.Mechanism)
-			return
+			return api.User{}, web.Invalidf("credentials has the mechanism %.40q twice; give it once", c.Mechanism)
 		}
 		user.Credentials[c.Mechanism] = rbac.SCRAMCredential{
 			Iterations: c.Iterations, Salt: c.Salt, StoredKey: c.StoredKey, ServerKey: c.ServerKey,
@@ -38,12 +33,11 @@ func (s *Server) setUser(w http.ResponseWriter, r *http.Request) {
 		_, err = s.applyRBACChange(r, rbac.Change{User: &user})
 	}
 	response := userJSON(s.config.Catalog.Access.Tenant(r.PathValue("tenant")), body.Name)
-	writeResult(w, response, err)
+	return response, err
 }
 
-func (s *Server) deleteUser(w http.ResponseWriter, r *http.Request) {
-	_, err := s.applyRBACChange(r, rbac.Change{User: &rbac.User{Name: r.PathValue("user")}, Remove: true})
-	writeNoContent(w, err)
+func (s *Server) deleteUser(r *web.Request, _ rest.None) (rest.None, error) {
+	return nil, s.removeAccess(r, rbac.Change{User: &rbac.User{Name: r.PathValue("user")}})
 }
 
 func userJSON(t *rbac.Tenant, name string) api.User {

@@ -6,11 +6,11 @@ import (
 	"log"
 	"os"
 
-	"felix/broker/internal/admin"
+	"felix/broker/rest"
 )
 
 func main() {
-	if err := json.NewEncoder(os.Stdout).Encode(admin.OpenAPI()); err != nil {
+	if err := json.NewEncoder(os.Stdout).Encode(rest.OpenAPI()); err != nil {
 		log.Fatal(err)
 	}
 }

@@ -12,7 +12,7 @@
 //
 //	JSON messages   wire.EmptyMessages; the fields are found by reflection
 //	binary frames   every wire.FrameKind; the fields are found by reflection
-//	REST routes     rbac.RouteRequirements; parameters and bodies come from /v1/openapi.json
+//	REST routes     rest.Routes; parameters and bodies come from /v1/openapi.json
 //
 // # Inputs
 //

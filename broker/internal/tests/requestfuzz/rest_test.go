@@ -10,7 +10,7 @@ import (
 	"strconv"
 	"strings"
 
-	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 // The sizes that long values may take in a REST request. They are just below the broker's limits.
@@ -55,8 +55,9 @@ func restTargets(openAPI []byte) ([]target, error) {
 		return nil, fmt.Errorf("decode the OpenAPI document: %w", err)
 	}
 	var targets []target
-	for _, route := range slices.Sorted(maps.Keys(rbac.RouteRequirements)) {
-		method, path, _ := strings.Cut(route, " ")
+	byPattern := func(a, b *rest.Route) int { return strings.Compare(a.Pattern, b.Pattern) }
+	for _, r := range slices.SortedFunc(slices.Values(rest.Routes()), byPattern) {
+		route, method, path := r.Pattern, r.Method(), r.Path()
 		description, documented := document.Paths[path][strings.ToLower(method)]
 		if !documented && strings.HasPrefix(path, "/v1/") {
 			return nil, fmt.Errorf("the OpenAPI document does not describe %s", route)

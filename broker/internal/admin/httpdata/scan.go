@@ -1,4 +1,4 @@
-package admin
+package httpdata
 
 import (
 	"bytes"
@@ -7,13 +7,13 @@ import (
 	"errors"
 	"fmt"
 	"math"
-	"net/http"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/admin/web"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
@@ -77,12 +77,13 @@ type shardScan struct {
 // either "offset" or "time". Given an offset, a time or a forward cursor, the scan runs forward from that position.
 // Otherwise it runs backward from the end of the stream, and stops at the offsets encoded in
 // lastEventID, if any. A key does not select a shard, because publishers may choose any shard for it.
-func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*recordScan, error) {
-	c := &recordScan{keyFilter: r.FormValue("key"), searchText: []byte(r.FormValue("find")), maxRecords: defaultPageRecords}
+func newScan(stream *shard.Stream, r *web.Request, lastEventID string) (*recordScan, error) {
+	c := &recordScan{keyFilter: r.FormValue("key"), searchText: []byte(r.FormValue("find")),
+		maxRecords: defaultPageRecords}
 	c.incarnation = strconv.FormatUint(uint64(stream.Incarnation()), 36)
 	onlyShard := -1
-	err := errors.Join(parseIntParam(r, "shard", 0, len(stream.Shards())-1, &onlyShard), parseTimeParam(r, "time", &c.startTime),
-		parseIntParam(r, "limit", 1, maxPageRecords, &c.maxRecords))
+	err := errors.Join(r.ParseInt("shard", 0, len(stream.Shards())-1, &onlyShard), r.ParseTime("time", &c.startTime),
+		r.ParseInt("limit", 1, maxPageRecords, &c.maxRecords))
 	if err != nil {
 		return nil, err
 	}
@@ -101,7 +102,7 @@ func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*record
 	c.forward = isForwardCursor || offset != "" || !c.startTime.IsZero()
 	setStart := func(p *shardScan, o record.Offset) { p.unreadStart, p.clientChoseStart = o, true }
 	switch {
-	case (c.forward || cursor != "") && (lastEventID != "" || acceptsMediaType(r, "text/event-stream")):
+	case (c.forward || cursor != "") && (lastEventID != "" || web.Accepts(r.Request, "text/event-stream")):
 		err = errors.New("a live tail begins at the end; leave out offset, time and cursor")
 	case offset != "" && !c.startTime.IsZero():
 		err = errors.New("give an offset or a time, not both")
@@ -116,18 +117,10 @@ func newScan(stream *shard.Stream, r *http.Request, lastEventID string) (*record
 	case cursor != "":
 		err = c.parseOffsets(cursor, func(p *shardScan, o record.Offset) { p.unreadEnd = o })
 	case offset != "":
-		c.shards[0].unreadStart, err = parseOffset(offset)
+		c.shards[0].unreadStart, err = web.ParseOffset(offset)
 		c.shards[0].clientChoseStart = true
 	}
 	return c, err
-}
-
-func parseOffset(text string) (record.Offset, error) {
-	n, err := strconv.ParseUint(text, 10, 64)
-	if err != nil {
-		return 0, fmt.Errorf("offset is %.40q; give a non-negative integer", text)
-	}
-	return record.Offset(n), nil
 }
 
 // formatOffsets encodes one offset per shard and the incarnation as a cursor or event ID. It uses base 36,
@@ -173,14 +166,15 @@ func (c *recordScan) run(ctx context.Context) error {
 	maxPayloadBytes := pagePayloadBudgetBytes / c.maxRecords
 	c.page.Items = []api.Record{}
 	for len(c.page.Items) < c.maxRecords && c.pageBytes < maxPageBytes {
-		mayRead := c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && !c.quotaExhausted && scanCtx.Err() == nil
+		mayRead := c.readRecords < maxScanRecords && c.readBytes < maxScanBytes && !c.quotaExhausted &&
+			scanCtx.Err() == nil
 		p := c.nextShard(mayRead)
 		if p == nil {
 			break
 		}
 		if len(p.pendingMatches) > 0 {
 			c.page.Items = append(c.page.Items, recordJSON(p.Index(), &p.pendingMatches[0], maxPayloadBytes))
-			key, headers, payload := splitRecord(&p.pendingMatches[0])
+			key, headers, payload := SplitRecord(&p.pendingMatches[0])
 			c.pageBytes += len(key) + len(headers) + min(len(payload), maxPayloadBytes)
 			p.pendingMatches = p.pendingMatches[1:]
 		} else if err := c.readShard(ctx, p); errors.Is(err, model.ErrTierUnavailable) && len(c.page.Items) > 0 {
@@ -310,7 +304,7 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 	} else if err != nil {
 		return err
 	} else if next == from {
-		return fmt.Errorf("%s: offset %d is not readable yet: %w", p.Stream().ShardName(p.Index()), from, errBusy)
+		return fmt.Errorf("%s: offset %d is not readable yet: %w", p.Stream().ShardName(p.Index()), from, web.ErrBusy)
 	}
 	if len(page) == 0 {
 		c.passGap(p, from, next)
@@ -342,7 +336,7 @@ func (c *recordScan) readShard(ctx context.Context, p *shardScan) error {
 	}
 	p.lastSortKey = c.sortKey(&page[len(page)-1])
 	p.pendingMatches = slices.DeleteFunc(page, func(r model.Record) bool {
-		key, headers, payload := splitRecord(&r)
+		key, headers, payload := SplitRecord(&r)
 		if c.keyFilter != "" && string(key) != c.keyFilter {
 			return true
 		}

@@ -1,4 +1,4 @@
-package admin
+package httpdata
 
 import (
 	"strings"
@@ -16,7 +16,7 @@ func TestResponsesTruncateLargeAttributes(t *testing.T) {
 		headers     record.Headers
 		isTruncated bool
 	}{{half + half, one, false}, {half + half + "k", one, true}, {half + half, two, true}} {
-		c := newRecordContent(record.Meta{}, []byte(test.key), test.headers, nil)
+		c := NewRecordContent(record.Meta{}, []byte(test.key), test.headers, nil)
 		if c.AttributesTruncated != test.isTruncated || *c.Key != half+half || len(c.Headers) != 1 ||
 			c.Headers["a"] != half {
 			t.Errorf("case %d: %d bytes of key, %d headers, truncated: %v", i, len(*c.Key), len(c.Headers),

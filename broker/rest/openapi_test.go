@@ -1,4 +1,4 @@
-package admin
+package rest
 
 import (
 	"cmp"
@@ -22,42 +22,17 @@ import (
 	"felix/core/golden"
 )
 
-func TestOpenAPIDescribesEveryRoute(t *testing.T) {
-	f := newFixture(t)
-	var document struct {
-		Paths map[string]map[string]json.RawMessage
-	}
-	f.as("", "GET", "/v1/openapi.json", "", 200, &document)
-	for path, methods := range f.server.routes {
-		if !strings.HasPrefix(path, "/v1/") {
-			continue
-		}
-		for method := range methods {
-			if document.Paths[path][strings.ToLower(method)] == nil {
-				t.Errorf("%s %s has no entry in operations.go", method, path)
+func TestOperationsAreDescribed(t *testing.T) {
+	for _, group := range sections {
+		for _, o := range group.routes {
+			if o.Summary == "" || o.Description == "" || o.Method() != "GET" && o.Idempotence == "" {
+				t.Errorf("%s needs a summary, a description and, unless it is a GET, its idempotence", o.Pattern)
 			}
-		}
-	}
-	for _, group := range operationGroups {
-		for _, o := range group.operations {
-			method, path, _ := strings.Cut(o.route, " ")
-			if f.server.routes[path][method] == nil {
-				t.Errorf("%s is described, but is not a route", o.route)
-			}
-			if o.summary == "" || o.description == "" || method != "GET" && o.idempotence == "" {
-				t.Errorf("%s needs a summary, a description and, unless it is a GET, its idempotence", o.route)
-			}
-			for _, p := range describePathParameters(path) {
+			for _, p := range describePathParameters(o.Path()) {
 				if p["description"] == "" {
-					t.Errorf("%s: %s has no entry in pathParameters", o.route, p["name"])
+					t.Errorf("%s: %s has no entry in pathParameters", o.Pattern, p["name"])
 				}
 			}
-		}
-	}
-	text := string(document.Paths[namespacePath+"/streams"]["post"])
-	for _, want := range []string{`"max_age_seconds":{`, "needs stream.manage on the namespace", "shard count"} {
-		if !strings.Contains(text, want) {
-			t.Errorf("the creation of a stream lacks %s: %s", want, text)
 		}
 	}
 }
@@ -78,8 +53,8 @@ func TestHTTPAPIDocumentIsCurrent(t *testing.T) {
 		t.Fatal(err)
 	}
 	for file, want := range map[string]string{
-		"../../../docs/reference/http-api.md": page.String(),
-		"field_descriptions.json":             string(descriptions) + "\n",
+		"../../docs/reference/http-api.md": page.String(),
+		"field_descriptions.json":          string(descriptions) + "\n",
 	} {
 		golden.Check(t, file, want)
 	}
@@ -98,7 +73,7 @@ func (p *apiPage) readComments(t *testing.T, pkg string) {
 	if p.comments == nil {
 		p.comments = map[string]string{}
 	}
-	files, err := filepath.Glob("../../" + pkg + "/*.go")
+	files, err := filepath.Glob("../" + pkg + "/*.go")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -145,20 +120,20 @@ func (p *apiPage) writeOperations() {
 	for _, name := range slices.Sorted(maps.Keys(pathParameters)) {
 		fmt.Fprintf(p, "| `{%s}` | %s |\n", name, pathParameters[name])
 	}
-	for _, group := range operationGroups {
+	for _, group := range sections {
 		fmt.Fprintf(p, "\n## %s\n", group.title)
 		p.paragraph(markdown(group.introduction))
-		for _, o := range group.operations {
-			fmt.Fprintf(p, "\n### %s\n\n`%s`\n", o.summary, o.route)
+		for _, o := range group.routes {
+			fmt.Fprintf(p, "\n### %s\n\n`%s`\n", o.Summary, o.Pattern)
 			p.paragraph(o.fullDescription())
 			p.WriteString("\n")
-			for _, q := range o.query {
-				fmt.Fprintf(p, "- Query parameter `%s`: %s\n", q.name, markdown(q.description))
+			for _, q := range o.Query {
+				fmt.Fprintf(p, "- Query parameter `%s`: %s\n", q.Name, markdown(q.Description))
 			}
 			if o.request != nil {
-				fmt.Fprintf(p, "- Request body: %s\n", p.typeText(reflect.TypeOf(o.request)))
+				fmt.Fprintf(p, "- Request body: %s\n", p.typeText(o.request))
 			}
-			fmt.Fprintf(p, "- Response: %s\n", p.responseText(&o))
+			fmt.Fprintf(p, "- Response: %s\n", p.responseText(o))
 			if o.hasImpact() {
 				fmt.Fprintf(p, "- Response to a dry run: 202, %s\n", p.typeText(reflect.TypeFor[api.Impact]()))
 			}
@@ -166,7 +141,7 @@ func (p *apiPage) writeOperations() {
 	}
 }
 
-func (p *apiPage) responseText(o *operation) string {
+func (p *apiPage) responseText(o *Route) string {
 	var statuses []string
 	for _, status := range o.successStatuses() {
 		statuses = append(statuses, strconv.Itoa(status))
@@ -177,19 +152,19 @@ func (p *apiPage) responseText(o *operation) string {
 	case o.response == nil:
 		return statuses[0] + ", no body"
 	}
-	return strings.Join(statuses, " or ") + ", " + p.typeText(reflect.TypeOf(o.response))
+	return strings.Join(statuses, " or ") + ", " + p.typeText(o.response)
 }
 
 // typeText names the JSON type of t. It links to a struct type and adds that type to p.types.
 func (p *apiPage) typeText(t reflect.Type) string {
 	switch t {
-	case reflect.TypeFor[binaryBody]():
+	case reflect.TypeFor[Binary]():
 		return "`application/octet-stream`"
 	case reflect.TypeFor[time.Time]():
 		return "time"
 	case reflect.TypeFor[[]byte]():
 		return "base64 string"
-	case reflect.TypeFor[json.RawMessage](), reflect.TypeFor[jsonObject]():
+	case reflect.TypeFor[json.RawMessage](), reflect.TypeFor[Object]():
 		return "JSON"
 	}
 	switch t.Kind() {
