@@ -34,13 +34,6 @@ func (b *Broker) archiverConfig() continuous.Config {
 	}
 }
 
-func (o *objectStorage) handleArchiverQuery(ctx context.Context, r continuous.Request) (continuous.Response, error) {
-	if o.archiver == nil {
-		return continuous.Response{Error: "it has no object store; start every broker with the same object_store"}, nil
-	}
-	return o.archiver.Handle(ctx, r)
-}
-
 // drainAndBackUp calls drain with a part of limit, and ends with a round of the continuous backup. Without an object
 // store, drain gets the whole limit.
 func (o *objectStorage) drainAndBackUp(

@@ -143,7 +143,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
 ~backup/cut:                     core/pace core/compat wal replicate ~base/model ~shard/lane ~shard/route ~shard
                                  ~catalog ~cluster core/silence
 ~backup/continuous:              core/pace core/compat wal replicate ~base/model ~objstore ~objstore/bucket ~shard/route
-                                 ~shard/history ~catalog ~cluster ~backup ~backup/cut core/silence
+                                 ~shard/history ~catalog ~cluster ~backup ~backup/cut core/silence ~base/errcode
 ~backup/full:                    core/pace core/compat wal ~base/model ~shard/route ~catalog ~catalog/datadir ~cluster
                                  ~backup ~backup/cut wal/record ~base/parallel ~objstore ~objstore/tier ~shard/history
 ~backup/restore:                 core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket

@@ -1,9 +1,9 @@
 package broker
 
 import (
+	"slices"
+
 	"felix/broker/internal/admin/connections"
-	"felix/broker/internal/backup/continuous"
-	"felix/broker/internal/backup/cut"
 	"felix/broker/internal/cluster/balancer"
 	"felix/broker/internal/reclaim/purge"
 	"felix/broker/internal/shard/route"
@@ -27,13 +27,15 @@ func (b *Broker) newStorageManager() *purge.Manager {
 
 // peerHandlers returns the handlers of all methods that other brokers call. Their components must exist.
 func (b *Broker) peerHandlers() []route.Handler {
-	return append(b.monitor.Handlers(),
-		invitationsMethod.Handler(b.membership.serveInvitations),
-		balancer.Method.Handler(b.balancer.Handle),
-		continuous.Method.Handler(b.objects.handleArchiverQuery),
-		connections.Method.Handler(b.connectionDirectory().Handle),
-		cut.Method.Handler(b.cuts.Handle),
-		cut.ReadMethod.Handler(b.cuts.Handle),
-		purge.Method.Handler(b.storage.Handle),
+	return slices.Concat(
+		b.monitor.Handlers(),
+		b.storage.Handlers(),
+		b.cuts.Handlers(),
+		b.objects.archiver.Handlers(),
+		[]route.Handler{
+			invitationsMethod.Handler(b.membership.serveInvitations),
+			balancer.Method.Handler(b.balancer.Handle),
+			connections.Method.Handler(b.connectionDirectory().Handle),
+		},
 	)
 }

@@ -11,7 +11,7 @@ import (
 
 func TestMethodNamesNeverChange(t *testing.T) {
 	got := []string{summaryMethod.Name, subscriptionsMethod.Name, membersMethod.Name, kafkaGroupsMethod.Name}
-	if want := []string{"", "subscriptions", "members_of", "kafka_groups"}; !slices.Equal(got, want) {
+	if want := []string{"summary", "subscriptions", "members_of", "kafka_groups"}; !slices.Equal(got, want) {
 		t.Errorf("got %q, want %q", got, want)
 	}
 }

@@ -3,6 +3,7 @@ package monitor
 import (
 	"context"
 	"crypto/tls"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
@@ -28,8 +29,8 @@ const peerReportTTL = 3 * health.EvaluationInterval
 // The methods with which monitors query each other.
 var (
 	summaryMethod = route.Method[struct{}, peerReport]{Name: "summary"}
-	// fullReportMethod requests all streams and subscribers instead of a summary. Its argument is always true.
-	fullReportMethod    = route.Method[bool, peerReport]{Name: "full"}
+	// fullReportMethod requests all streams and subscribers instead of a summary.
+	fullReportMethod    = route.Method[struct{}, fullReport]{Name: "full"}
 	subscriptionsMethod = route.Method[service.SubscriptionQuery, subscriptionPage]{Name: "subscriptions"}
 	membersMethod       = route.Method[health.StreamName, []health.GroupMembers]{Name: "members_of"}
 	kafkaGroupsMethod   = route.Method[kafkaGroupQuery, kafkaGroupList]{Name: "kafka_groups"}
@@ -79,12 +80,11 @@ func newSparseReport(r peerReport) sparseReport {
 	return sparse
 }
 
-func (m *Monitor) serveSparseReport(ctx context.Context, isFull bool) (sparseReport, error) {
-	r, err := m.serveReport(ctx, isFull)
-	if err != nil {
-		return sparseReport{}, err
-	}
-	return newSparseReport(r), nil
+// A fullReport is a peerReport that is encoded as a sparseReport.
+type fullReport peerReport
+
+func (r fullReport) MarshalJSON() ([]byte, error) {
+	return json.Marshal(newSparseReport(peerReport(r)))
 }
 
 // A subscriptionPage is a broker's response to a query for its subscriptions.
@@ -99,7 +99,10 @@ func (m *Monitor) Handlers() []route.Handler {
 		summaryMethod.Handler(func(ctx context.Context, _ struct{}) (peerReport, error) {
 			return m.serveReport(ctx, false)
 		}),
-		(&route.Method[bool, sparseReport]{Name: fullReportMethod.Name}).Handler(m.serveSparseReport),
+		fullReportMethod.Handler(func(ctx context.Context, _ struct{}) (fullReport, error) {
+			r, err := m.serveReport(ctx, true)
+			return fullReport(r), err
+		}),
 		subscriptionsMethod.Handler(func(ctx context.Context, q service.SubscriptionQuery) (subscriptionPage, error) {
 			page, more, err := m.config.FLX.Subscriptions(ctx, q)
 			return subscriptionPage{page, more}, err
@@ -288,7 +291,7 @@ func (m *Monitor) Status(ctx context.Context) *health.Status {
 		defer cancel()
 		reports := []*health.Report{m.LocalReport()}
 		// If a peer does not respond, health.Shard.Broker stays empty for the shards that it leads.
-		_ = queryPeers(ctx, n, fullReportMethod, true, func(_ string, r peerReport) {
+		_ = queryPeers(ctx, n, fullReportMethod, struct{}{}, func(_ string, r fullReport) {
 			reports = append(reports, r.Report)
 		})
 		merged := health.Merge(reports...)

@@ -18,7 +18,7 @@ func TestSparseReportDecodesAsAFullReport(t *testing.T) {
 		Report:            &health.Report{Broker: health.Broker{Name: "a"}, Streams: []health.Stream{stream}},
 		NodesWithDataLoss: []string{"b"},
 	}
-	text, err := json.Marshal(newSparseReport(want))
+	text, err := json.Marshal(fullReport(want))
 	if err != nil || !strings.Contains(string(text), "},null,null,{") {
 		t.Fatalf("got %s and %v, want null for two shards", text, err)
 	}

@@ -55,8 +55,8 @@ type Config struct {
 type Archiver struct {
 	config     Config
 	uploader   *uploader
-	controller atomic.Pointer[controller]        // nil unless this broker leads the catalog
-	calls      route.LongCalls[uint64, Response] // the requests of other brokers, by Request.ID
+	controller atomic.Pointer[controller]          // nil unless this broker leads the catalog
+	calls      route.LongCalls[uint64, callResult] // the calls of other brokers, by poll.ID
 	status     statusTracker
 	wake       chan struct{}
 	isDraining atomic.Bool // true from BeginDrain until the final round has ended
@@ -151,13 +151,13 @@ func (a *Archiver) requestPoint(ctx context.Context, r pointRequest) error {
 	a.status.setTimeline(timeline)
 	var pause time.Duration
 	for attempt := 1; ; attempt++ {
-		var response Response
+		var latest report
 		var err error = errNotController
 		if node := a.config.Node.LeaderOf(cluster.CatalogLane); node != 0 {
-			response, err = a.call(ctx, node, Request{Point: &r})
+			latest, err = pointMethod.call(ctx, a, node, r)
 		}
 		if err == nil {
-			a.status.accept(response.Report)
+			a.status.accept(latest)
 		}
 		if !isTemporary(err) || attempt == maxAttempts {
 			return err

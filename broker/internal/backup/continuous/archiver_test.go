@@ -2,7 +2,6 @@ package continuous
 
 import (
 	"context"
-	"encoding/json"
 	"slices"
 	"testing"
 	"testing/synctest"
@@ -10,6 +9,8 @@ import (
 
 	"felix/broker/internal/backup"
 	"felix/broker/internal/objstore/bucket"
+	"felix/broker/internal/shard/route"
+	"felix/broker/internal/shard/route/routetest"
 	"felix/core/golden"
 	"felix/wal"
 	"felix/wal/record"
@@ -20,31 +21,48 @@ var (
 	testTime     = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 )
 
-func TestPeerFormat(t *testing.T) {
+func TestCallFormats(t *testing.T) {
+	routetest.CheckCall(t, &pinMethod.Method)
+	routetest.CheckCall(t, &releaseMethod.Method)
+	routetest.CheckCall(t, &isDrainingMethod.Method)
+
+	// The other methods have times, which routetest cannot fill.
 	id := stepID{track: track{Lane: 1, IsBase: true}, Token: 2}
 	chain := backup.Chain{StartedAt: testTime, BaseBytes: 3, Runs: []backup.Run{{ID: 4, Objects: 5, Bytes: 6}}}
 	chain.Lost = []wal.MissingRange{{Shard: 18, From: 19, To: 20}}
-	r := report{
+	golden.JSON(t, "testdata/call_"+prepareMethod.Name+".json", stepRequest{id, testTimeline, chain, chain.Lost})
+	golden.JSON(t, "testdata/call_"+uploadMethod.Name+".json", stepResult{chain, true, 16, 17})
+	golden.JSON(t, "testdata/call_"+pointMethod.Name+".json", pointRequest{Verify: true, Base: true})
+	golden.JSON(t, "testdata/call_"+reportMethod.Name+".json", report{
 		Timeline: testTimeline, Term: 7, Number: 8, Age: time.Second, Bases: 9, Error: "e", Corruption: "c", Repaired: "r",
 		Point: pointSummary{Key: "k", Time: testTime, ChainBytes: 10, CatalogRevision: 11, Indexes: map[uint64]uint64{1: 12}},
-	}
-	golden.JSON(t, "testdata/query.json", map[string]Request{Method.Name: {
-		ID: 13, Poll: true, Prepare: &stepRequest{id, testTimeline, chain, chain.Lost}, Pin: &id, Upload: &id, Release: &id,
-		Point: &pointRequest{Verify: true, Base: true}, Report: &r, IsDraining: true,
-	}})
-	golden.JSON(t, "testdata/response.json", Response{
-		IsRunning: true, Error: "e", IsTemporary: true, Corruption: "c", Report: r, IsDraining: true,
-		Step: stepResult{Chain: chain, IsComplete: true, Index: 16, LiveBytes: 17},
 	})
 }
 
-func TestUnknownRequestIsRejected(t *testing.T) {
-	var r Request
-	if err := json.Unmarshal([]byte(`{"id":1,"later":{}}`), &r); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := New(Config{}).execute(t.Context(), r); !isLasting(err) {
-		t.Errorf("got %v", err)
+func TestOnlyFailuresOfTheOperationItselfAreLasting(t *testing.T) {
+	running := new(Archiver)
+	running.calls.Open(t.Context())
+	defer running.calls.Close()
+	m := newMethod("fail", func(_ *Archiver, _ context.Context, err error) (none, error) { return none{}, err })
+	serve := func(a *Archiver) []route.Handler { return []route.Handler{m.handler(a)} }
+	start := func(err error) poll[error] { return poll[error]{Argument: &err} }
+	for name, test := range map[string]struct {
+		handlers    []route.Handler
+		poll        poll[error]
+		wantLasting bool
+	}{
+		"unknown method":    {nil, start(nil), true},
+		"no object store":   {serve(nil), start(nil), true},
+		"starting broker":   {serve(new(Archiver)), start(nil), false},
+		"failure":           {serve(running), start(errNoQuorum), true},
+		"temporary failure": {serve(running), start(errNotController), false},
+		"lost call":         {serve(running), poll[error]{}, false},
+	} {
+		endpoint := route.NewEndpoint(t.Context(), route.EndpointConfig{Handlers: test.handlers})
+		_, err := m.CallNode(t.Context(), endpoint, 0, test.poll)
+		if err == nil || isLasting(classifyCallError(err)) != test.wantLasting {
+			t.Errorf("%s: got %v", name, err)
+		}
 	}
 }
 
@@ -119,10 +137,10 @@ func TestAgeSurvivesChangesOfTheController(t *testing.T) {
 func TestDrainWaitsForASilentPeerWhileItIsReachable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		queries := 0
-		silent := func(ctx context.Context) (Response, error) {
+		silent := func(ctx context.Context) (bool, error) {
 			queries++
 			<-ctx.Done()
-			return Response{}, ctx.Err()
+			return false, ctx.Err()
 		}
 		awaitDrain(t.Context(), silent, func() bool { return queries < 3 })
 		if queries != 3 {

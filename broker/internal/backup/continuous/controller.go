@@ -181,7 +181,7 @@ func (c *controller) endRound(ctx context.Context, result *outcome, err error) {
 
 	r := status.report()
 	_ = forEach(c.config.Node.Peers(), func(node cluster.NodeID) error {
-		c.archiver.notify(ctx, node, Request{Report: &r})
+		reportMethod.notify(ctx, c.archiver, node, r)
 		return nil
 	})
 }

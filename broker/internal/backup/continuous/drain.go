@@ -21,7 +21,7 @@ func (a *Archiver) FinishDrain(ctx context.Context) error {
 	err := a.requestPoint(ctx, pointRequest{})
 	a.isDraining.Store(false)
 	for _, node := range a.config.Node.Peers() {
-		query := func(ctx context.Context) (Response, error) { return a.call(ctx, node, Request{IsDraining: true}) }
+		query := func(ctx context.Context) (bool, error) { return isDrainingMethod.call(ctx, a, node, none{}) }
 		awaitDrain(ctx, query, func() bool { return slices.Contains(a.config.Node.Peers(), node) })
 	}
 	point := a.status.report().Point
@@ -37,13 +37,13 @@ func (a *Archiver) FinishDrain(ctx context.Context) error {
 
 // awaitDrain blocks until a peer has run its final round or has stopped, or until ctx ends. A peer that responds too
 // late may only be busy, so it counts as draining for as long as its heartbeats arrive.
-func awaitDrain(ctx context.Context, query func(context.Context) (Response, error), isReachable func() bool) {
+func awaitDrain(ctx context.Context, query func(context.Context) (bool, error), isReachable func() bool) {
 	for ctx.Err() == nil {
 		attempt, cancel := context.WithTimeout(ctx, noticeTimeout)
-		response, err := query(attempt)
+		isDraining, err := query(attempt)
 		isBusy := err != nil && attempt.Err() != nil && isReachable()
 		cancel()
-		if !response.IsDraining && !isBusy {
+		if !isDraining && !isBusy {
 			return
 		}
 		pace.Sleep(ctx, drainPollInterval)

@@ -114,7 +114,7 @@ func (f *fixture) start() {
 	cuts := cut.New(cut.Config{
 		Catalog: f.names, Hosts: f.hosts, Node: node, Random: rand.Uint64, Elapsed: elapsed,
 	})
-	node.SetHandlers(cut.Method.Handler(cuts.Handle), cut.ReadMethod.Handler(cuts.Handle))
+	node.SetHandlers(cuts.Handlers()...)
 	a := New(Config{
 		Settings: bucket.Settings{BackupInterval: testInterval, BackupRetention: time.Hour}.WithDefaults(),
 		Store:    f.store, Ownership: f, Catalog: f.names, Node: node, Cuts: cuts,

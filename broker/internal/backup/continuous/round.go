@@ -84,7 +84,7 @@ func (c *controller) prepareAndCut(ctx context.Context, r *round) (pinnedState, 
 	state, err := c.takeCut(ctx, r)
 	if err != nil {
 		_ = forEach(r.activeSteps(), func(s *laneStep) error {
-			c.archiver.notify(ctx, s.node, Request{Release: &s.stepID})
+			releaseMethod.notify(ctx, c.archiver, s.node, s.stepID)
 			return nil
 		})
 	}
@@ -140,11 +140,11 @@ func (c *controller) newStep(k track, node cluster.NodeID, chain backup.Chain) *
 }
 
 func (c *controller) prepare(ctx context.Context, s *laneStep) error {
-	response, err := c.archiver.call(ctx, s.node, Request{Prepare: &s.stepRequest})
-	if response.Corruption != "" {
+	corruption, err := prepareMethod.call(ctx, c.archiver, s.node, s.stepRequest)
+	if corruption != "" {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.addFindingLocked(s.Timeline.RunPrefix(s.Lane, lastRun(s.Chain).ID), response.Corruption)
+		c.addFindingLocked(s.Timeline.RunPrefix(s.Lane, lastRun(s.Chain).ID), corruption)
 	}
 	return err
 }
@@ -152,13 +152,12 @@ func (c *controller) prepare(ctx context.Context, s *laneStep) error {
 func (c *controller) pin(ctx context.Context, s *laneStep) error {
 	ctx, cancel := context.WithTimeout(ctx, pinTimeout)
 	defer cancel()
-	_, err := c.archiver.call(ctx, s.node, Request{Pin: &s.stepID})
+	_, err := pinMethod.call(ctx, c.archiver, s.node, s.stepID)
 	return err
 }
 
-func (c *controller) upload(ctx context.Context, s *laneStep) error {
-	response, err := c.archiver.call(ctx, s.node, Request{Upload: &s.stepID})
-	s.result = response.Step
+func (c *controller) upload(ctx context.Context, s *laneStep) (err error) {
+	s.result, err = uploadMethod.call(ctx, c.archiver, s.node, s.stepID)
 	return err
 }
 

@@ -16,39 +16,45 @@ const noticeTimeout = time.Second
 
 // The values of Request.Op, which are part of the peer protocol.
 const (
-	opPrepare  = "prepare"
-	opHold     = "hold"
-	opRelease  = "release"
-	opDirect   = "direct" // runs the first three operations for the parts of all brokers
-	opDrop     = "drop"
-	opRenew    = "renew"
-	opSnapshot = "snapshot"
-	opFetch    = "fetch"
+	opPrepare = "prepare"
+	opHold    = "hold"
+	opRelease = "release"
+	opDirect  = "direct" // runs the first three operations for the parts of all brokers
+	opDrop    = "drop"
+	opRenew   = "renew"
 )
 
-// Method sends a Request to another broker.
 var (
-	Method = route.Method[Request, Response]{Name: "cut", IsUrgent: true}
-	// ReadMethod is like Method for the operations that return bulk data.
-	ReadMethod = route.Method[Request, Response]{Name: "cut_read"}
+	stepMethod = route.Method[Request, Response]{Name: "cut", IsUrgent: true}
+	// readMethod returns the pinned snapshot of a part, or some of its data.
+	readMethod = route.Method[readRequest, []byte]{Name: "cut_read"}
 )
+
+// Handlers returns the handlers for the calls of all brokers, including this one.
+func (s *Service) Handlers() []route.Handler {
+	return []route.Handler{stepMethod.Handler(s.Handle), readMethod.Handler(s.read)}
+}
+
+type readRequest struct {
+	Part       Part               `json:"part"`
+	IsSnapshot bool               `json:"snapshot,omitzero"`
+	Ranges     []wal.MissingRange `json:"ranges,omitempty"`
+}
 
 // A Request applies an operation to parts that its receiver leads.
 type Request struct {
-	Op     string             `json:"op"`
-	Parts  []Part             `json:"parts"`
-	Limit  time.Duration      `json:"limit_nanos,omitzero"` // hold
-	Ranges []wal.MissingRange `json:"ranges,omitempty"`     // fetch
+	Op    string        `json:"op"`
+	Parts []Part        `json:"parts"`
+	Limit time.Duration `json:"limit_nanos,omitzero"` // hold
 }
 
 // A Response is the result of a Request.
 type Response struct {
-	Rest       time.Duration `json:"rest_nanos,omitzero"` // prepare: the time until the broker accepts a hold
-	Revision   uint64        `json:"revision,omitzero"`   // release, direct: of the catalog, if its lane is a part
-	route.Bulk               // snapshot, fetch
+	Rest     time.Duration `json:"rest_nanos,omitzero"` // prepare: the time until the broker accepts a hold
+	Revision uint64        `json:"revision,omitzero"`   // release, direct: of the catalog, if its lane is a part
 }
 
-// Handle is the handler of Method. It blocks at most until ctx ends.
+// Handle executes a request on this broker. It blocks at most until ctx ends.
 func (s *Service) Handle(ctx context.Context, r Request) (response Response, err error) {
 	switch r.Op {
 	case opPrepare:
@@ -63,8 +69,6 @@ func (s *Service) Handle(ctx context.Context, r Request) (response Response, err
 		s.drop(r.Parts)
 	case opRenew:
 		err = s.renew(r.Parts)
-	case opSnapshot, opFetch:
-		response.Payload, err = s.read(r)
 	default:
 		err = fmt.Errorf("unknown operation %q of a backup; upgrade that node", r.Op)
 	}
@@ -73,26 +77,21 @@ func (s *Service) Handle(ctx context.Context, r Request) (response Response, err
 
 // call executes a request on a node.
 func (s *Service) call(ctx context.Context, node cluster.NodeID, r Request) (Response, error) {
-	method := &Method
-	if r.Op == opSnapshot || r.Op == opFetch {
-		method = &ReadMethod
-	}
-	return method.CallNode(ctx, s.config.Node.RPC(), node, r)
+	return stepMethod.CallNode(ctx, s.config.Node.RPC(), node, r)
 }
 
 // Snapshot returns a copy of the snapshot that Take has pinned for a part.
 func (s *Service) Snapshot(ctx context.Context, part Part) (*wal.Snapshot, error) {
-	response, err := s.call(ctx, part.Node, Request{Op: opSnapshot, Parts: []Part{part}})
+	encoded, err := readMethod.CallNode(ctx, s.config.Node.RPC(), part.Node, readRequest{Part: part, IsSnapshot: true})
 	if err != nil {
 		return nil, err
 	}
-	return wal.ParseSnapshot(response.Payload)
+	return wal.ParseSnapshot(encoded)
 }
 
 // Fetch reads pinned data as wal.Pin.Fetch does. Its errors are meant for the operator, and have no type.
 func (s *Service) Fetch(ctx context.Context, part Part, ranges []wal.MissingRange) ([]byte, error) {
-	response, err := s.call(ctx, part.Node, Request{Op: opFetch, Parts: []Part{part}, Ranges: ranges})
-	return response.Payload, err
+	return readMethod.CallNode(ctx, s.config.Node.RPC(), part.Node, readRequest{Part: part, Ranges: ranges})
 }
 
 // Renew restarts the leases of pins. It ignores errors, because the next use of a lost pin reports the loss.

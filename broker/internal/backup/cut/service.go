@@ -299,16 +299,15 @@ func (s *Service) renew(parts []Part) error {
 }
 
 // read serves the operations snapshot and fetch.
-func (s *Service) read(r Request) ([]byte, error) {
-	if len(r.Parts) != 1 || len(r.Ranges) > cluster.MaxRangesPerFetch {
-		return nil, fmt.Errorf("a read has %d lanes and %d ranges; the limits are 1 and %d",
-			len(r.Parts), len(r.Ranges), cluster.MaxRangesPerFetch)
+func (s *Service) read(_ context.Context, r readRequest) ([]byte, error) {
+	if len(r.Ranges) > cluster.MaxRangesPerFetch {
+		return nil, fmt.Errorf("a read has %d ranges; the limit is %d", len(r.Ranges), cluster.MaxRangesPerFetch)
 	}
-	pin, err := s.findPin(r.Parts[0])
+	pin, err := s.findPin(r.Part)
 	if err != nil {
 		return nil, err
 	}
-	if r.Op == opSnapshot {
+	if r.IsSnapshot {
 		return pin.Snapshot().Append(nil), nil
 	}
 	data, err := pin.Fetch(r.Ranges)

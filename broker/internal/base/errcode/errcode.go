@@ -28,6 +28,8 @@ var (
 	ErrGroupQuota     = errors.New("the tenant has reached its quota of groups or storage, or its share of memory")
 	ErrGroupWriteRate = errors.New("the groups of the tenant exceed their rate of disk writes; retry")
 	ErrNotShareGroup  = errors.New("the group is not a share group; use another group ID, or delete that group")
+
+	ErrBackupFailed = errors.New("a step of the continuous backup has failed, and a prompt retry is unlikely to help")
 )
 
 // A Code identifies a registered error. Package route uses the numbers 0 to 2 itself.
@@ -62,6 +64,8 @@ var registry = [...]error{
 	25: ErrGroupQuota,
 	26: ErrGroupWriteRate,
 	27: ErrNotShareGroup,
+
+	28: ErrBackupFailed,
 }
 
 // Of returns the code of the registered error that err wraps, or 0.

@@ -23,8 +23,8 @@ const (
 	writeOverheadBytes = 128
 )
 
-// Method requests a Measurement from a broker. Its argument is always true.
-var Method = route.Method[bool, Measurement]{Name: "measure_shards"}
+// Method requests a Measurement from a broker.
+var Method = route.Method[struct{}, Measurement]{Name: "measure_shards"}
 
 // A Measurement describes a broker's disk and the shards that the broker serves.
 type Measurement struct {
@@ -34,7 +34,7 @@ type Measurement struct {
 }
 
 // Handle is the handler of Method, and measures this broker. It waits for the event loops, but reads no records.
-func (b *Balancer) Handle(context.Context, bool) (m Measurement, err error) {
+func (b *Balancer) Handle(context.Context, struct{}) (m Measurement, err error) {
 	m.FreeBytes, m.TotalBytes, err = b.config.Disk()
 	if err != nil {
 		return m, fmt.Errorf("measure the free disk space: %w", err)
@@ -134,7 +134,7 @@ func (b *Balancer) fetchMeasurements(ctx context.Context) ([]Measurement, error)
 	measurements, errs := make([]Measurement, len(nodes)), make([]error, len(nodes))
 	var wg sync.WaitGroup
 	for i, id := range nodes {
-		wg.Go(func() { measurements[i], errs[i] = Method.CallNode(ctx, b.config.Node.RPC(), id, true) })
+		wg.Go(func() { measurements[i], errs[i] = Method.CallNode(ctx, b.config.Node.RPC(), id, struct{}{}) })
 	}
 	wg.Wait()
 	return measurements, errors.Join(errs...)

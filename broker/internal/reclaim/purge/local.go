@@ -19,6 +19,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/reclaim/compaction"
 	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
 	"felix/core/pace"
 	"felix/wal"
 )
@@ -51,13 +52,26 @@ func (l *Local) Members() []string {
 	return slices.Compact(names)
 }
 
-// Send implements [Broker].
-func (l *Local) Send(ctx context.Context, member string, request Request) (response Response, err error) {
-	node, err := l.Node.Layout().NodeByName(member)
-	if err != nil {
-		return response, err
+// UsageOf implements [Broker].
+func (l *Local) UsageOf(ctx context.Context, member string) (api.BrokerStorage, error) {
+	return l.call(ctx, &usageMethod, member, struct{}{})
+}
+
+// PollStep implements [Broker].
+func (l *Local) PollStep(ctx context.Context, member string, step Step) (StepResult, error) {
+	return l.call(ctx, &stepMethod, member, step)
+}
+
+func (l *Local) call[Q, R any](ctx context.Context, m *route.Method[Q, R], member string, q Q) (none R, _ error) {
+	id := l.Node.ID() // also after its removal from the layout
+	if member != l.Name {
+		node, err := l.Node.Layout().NodeByName(member)
+		if err != nil {
+			return none, err
+		}
+		id = node.ID
 	}
-	return Method.CallNode(ctx, l.Node.RPC(), node.ID, request)
+	return m.CallNode(ctx, l.Node.RPC(), id, q)
 }
 
 // CatalogRevision implements [Broker].

@@ -31,8 +31,10 @@ type Config struct {
 type Broker interface {
 	// Members returns the names of all brokers in ascending order, including unreachable brokers.
 	Members() []string
-	// Send passes a request to the Manager.Handle of another member.
-	Send(ctx context.Context, member string, request Request) (Response, error)
+	// UsageOf returns the result of Usage on a member, which may be this broker.
+	UsageOf(ctx context.Context, member string) (api.BrokerStorage, error)
+	// PollStep passes a step to the Manager of a member, which may be this broker, and returns its state.
+	PollStep(ctx context.Context, member string, step Step) (StepResult, error)
 	// CatalogRevision is catalog.Catalog.Revision.
 	CatalogRevision() uint64
 	// Usage returns the local disk use. It leaves Name empty.
@@ -111,15 +113,12 @@ func (m *Manager) Report(ctx context.Context) api.StorageReport {
 }
 
 func (m *Manager) usageOf(ctx context.Context, member string) api.BrokerStorage {
-	response, err := m.send(ctx, member, Request{})
-	if err == nil && response.Usage == nil {
-		err = errUnsupported
-	}
+	usage, err := m.config.Broker.UsageOf(ctx, member)
 	if err != nil {
 		return api.BrokerStorage{Name: member, Error: err.Error(), Lanes: []api.LaneStorage{}}
 	}
-	response.Usage.Name = member
-	return *response.Usage
+	usage.Name = member
+	return usage
 }
 
 func (m *Manager) latestPurge() *api.Purge {
@@ -244,24 +243,14 @@ func (m *Manager) runEverywhere(ctx context.Context, c *api.Purge, step Step) St
 // runOn runs a step on one broker and waits for it.
 func (m *Manager) runOn(ctx context.Context, member string, step Step) (StepResult, error) {
 	for ctx.Err() == nil {
-		response, err := m.send(ctx, member, Request{Step: &step})
-		switch result := response.Step; {
+		switch result, err := m.config.Broker.PollStep(ctx, member, step); {
 		case err != nil:
 			return StepResult{}, err
-		case result == nil:
-			return StepResult{}, errUnsupported
 		case result.Error != "":
-			return *result, errors.New(result.Error)
+			return result, errors.New(result.Error)
 		case result.Ended:
-			return *result, nil
+			return result, nil
 		}
 	}
 	return StepResult{}, ctx.Err()
-}
-
-func (m *Manager) send(ctx context.Context, member string, request Request) (Response, error) {
-	if member == m.config.Name {
-		return m.Handle(ctx, request)
-	}
-	return m.config.Broker.Send(ctx, member, request)
 }

@@ -2,7 +2,6 @@ package purge
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"log/slog"
 	"maps"
@@ -15,6 +14,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/shard/route"
+	"felix/broker/internal/shard/route/routetest"
 )
 
 // A fakeBroker is a member of a cluster whose requests are function calls.
@@ -50,11 +50,18 @@ func newCluster(t *testing.T) (a, b, c *fakeBroker) {
 func (f *fakeBroker) Members() []string       { return slices.Sorted(maps.Keys(f.cluster)) }
 func (f *fakeBroker) CatalogRevision() uint64 { return 1 }
 
-func (f *fakeBroker) Send(ctx context.Context, member string, request Request) (Response, error) {
+func (f *fakeBroker) UsageOf(_ context.Context, member string) (api.BrokerStorage, error) {
 	if f.cluster[member].unreachable {
-		return Response{}, errors.New("not connected")
+		return api.BrokerStorage{}, errors.New("not connected")
 	}
-	return f.cluster[member].Handle(ctx, request)
+	return f.cluster[member].Usage()
+}
+
+func (f *fakeBroker) PollStep(ctx context.Context, member string, step Step) (StepResult, error) {
+	if f.cluster[member].unreachable {
+		return StepResult{}, errors.New("not connected")
+	}
+	return f.cluster[member].serveStep(ctx, step)
 }
 
 func (f *fakeBroker) Usage() (api.BrokerStorage, error) {
@@ -184,15 +191,7 @@ func TestStoppingBrokerFailsItsStep(t *testing.T) {
 	})
 }
 
-func TestPeerMessageFormat(t *testing.T) {
-	step := Step{Initiator: "a", PurgeID: 1, Name: "lanes", CatalogRevision: 2, Committed: LaneIndexes{3: 4}}
-	step.StreamID = 7
-	result := StepResult{Ended: true, Error: "e", Committed: LaneIndexes{5: 6}, Coverage: LaneCoverage{8: true}}
-	const want = `[{"storage":{"step":{"coordinator":"a","compaction_id":1,"name":"lanes",` +
-		`"catalog_revision":2,"stream_id":7,"committed":{"3":4}}}},` +
-		`{"step":{"ended":true,"error":"e","committed":{"5":6},"coverage":{"8":true}}}]`
-	got, err := json.Marshal([]any{map[string]Request{Method.Name: {&step}}, Response{Step: &result}})
-	if err != nil || string(got) != want {
-		t.Errorf("encoded %s (%v), want %s", got, err, want)
-	}
+func TestCallFormats(t *testing.T) {
+	routetest.CheckCall(t, &usageMethod)
+	routetest.CheckCall(t, &stepMethod)
 }

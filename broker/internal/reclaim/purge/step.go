@@ -2,23 +2,21 @@ package purge
 
 import (
 	"context"
-	"errors"
 	"fmt"
 
 	"felix/broker/api"
 	"felix/broker/internal/shard/route"
 )
 
-// errUnsupported means that a response lacks the requested part.
-var errUnsupported = errors.New("broker does not support storage requests; upgrade it")
+var (
+	usageMethod = route.Method[struct{}, api.BrokerStorage]{Name: "storage_usage"}
+	stepMethod  = route.Method[Step, StepResult]{Name: "purge_step"}
+)
 
-// Method sends a Request to the Manager of another broker.
-var Method = route.Method[Request, Response]{Name: "storage"}
-
-// A Request asks a broker to run a step or, if Step is nil, for its disk use. It is part of the peer
-// protocol.
-type Request struct {
-	Step *Step `json:"step,omitempty"`
+// Handlers returns the handlers for the calls of [Local].
+func (m *Manager) Handlers() []route.Handler {
+	usage := func(context.Context, struct{}) (api.BrokerStorage, error) { return m.config.Broker.Usage() }
+	return []route.Handler{usageMethod.Handler(usage), stepMethod.Handler(m.serveStep)}
 }
 
 // A Step is one of the three steps of a purge. Its first four fields identify it.
@@ -30,12 +28,6 @@ type Step struct {
 	CatalogRevision uint64      `json:"catalog_revision,omitempty"` // the input of steps 1 and 2
 	StreamID        uint64      `json:"stream_id,omitempty"`        // restricts step 1, unless it is AllStreams
 	Committed       LaneIndexes `json:"committed,omitempty"`        // the input of step 3
-}
-
-// A Response has the one field that the Request asked for.
-type Response struct {
-	Usage *api.BrokerStorage `json:"usage,omitempty"`
-	Step  *StepResult        `json:"step,omitempty"`
 }
 
 // A StepResult is the state of a step on one broker.
@@ -53,19 +45,15 @@ type stepID struct {
 	name      string
 }
 
-// Handle is the handler of Method. It starts the requested step unless it has already done so, and
-// waits up to route.PollWait for it. The step continues after ctx ends.
-func (m *Manager) Handle(ctx context.Context, request Request) (Response, error) {
-	if request.Step == nil {
-		usage, err := m.config.Broker.Usage()
-		return Response{Usage: &usage}, err
-	}
-	running, err := m.startStep(*request.Step)
+// serveStep starts a step unless it has already done so, and waits up to route.PollWait for it. The step continues
+// after ctx ends.
+func (m *Manager) serveStep(ctx context.Context, step Step) (StepResult, error) {
+	running, err := m.startStep(step)
 	if err != nil {
-		return Response{}, err
+		return StepResult{}, err
 	}
 	result, _ := running.Poll(ctx) // The zero result says that the step has not ended.
-	return Response{Step: &result}, ctx.Err()
+	return result, ctx.Err()
 }
 
 // startStep returns the running instance of step. A new step cancels its initiator's previous step.

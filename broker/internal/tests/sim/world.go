@@ -16,8 +16,6 @@ import (
 	"testing"
 	"time"
 
-	"felix/broker/internal/backup/continuous"
-	"felix/broker/internal/backup/cut"
 	"felix/broker/internal/base/clocks"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/quota"
@@ -379,19 +377,9 @@ func (p *Process) logger() *slog.Logger {
 	return slog.New(slog.NewTextHandler(p.World, &slog.HandlerOptions{ReplaceAttr: withoutTime}))
 }
 
-// handlers looks up each component only when it is called, because the node may be created first.
 func (p *Process) handlers() []route.Handler {
-	handleCut := func(ctx context.Context, r cut.Request) (cut.Response, error) { return p.Cuts.Handle(ctx, r) }
-	return []route.Handler{
-		continuous.Method.Handler(func(ctx context.Context, r continuous.Request) (continuous.Response, error) {
-			return p.Archiver.Handle(ctx, r)
-		}),
-		cut.Method.Handler(handleCut),
-		cut.ReadMethod.Handler(handleCut),
-		balancer.Method.Handler(func(ctx context.Context, q bool) (balancer.Measurement, error) {
-			return p.balancer.Handle(ctx, q)
-		}),
-	}
+	measure := balancer.Method.Handler(p.balancer.Handle)
+	return append(slices.Concat(p.Archiver.Handlers(), p.Cuts.Handlers()), measure)
 }
 
 // Bootstrap turns a standalone machine into a cluster of one node.
@@ -636,7 +624,7 @@ func (p *Process) deliver(peer *Process, frame []byte) (ok bool) {
 func callsCut(frame []byte) bool {
 	f := record.NewDecoder(frame)
 	kind, _, _, _ := f.Uvarint(), f.Uvarint(), f.Uvarint(), f.Uvarint() // also the ID, the flags and the target
-	return kind == route.FrameCall && strings.HasPrefix(string(f.Bytes()), cut.Method.Name)
+	return kind == route.FrameCall && strings.HasPrefix(string(f.Bytes()), "cut")
 }
 
 func (w *World) Must(err error) {
