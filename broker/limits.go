@@ -70,7 +70,7 @@ var allLimits = []configLimit{
 		Field: "MemoryBudget", Key: "memory_budget", Unit: unitBytes, Min: minMemoryBudget, Max: 1 << 46,
 		Default: strconv.Itoa(defaultMemoryPercent) + " % of memory",
 		Description: "memory for connections, requests, responses, subscriber queues, replay rings, caches and " +
-			"the state of shards; resident memory is higher, as docs/operations/tuning/memory.md explains",
+			"the state of shards; resident memory is higher, as docs/operations/routine/size.md explains",
 		AtLimit: "the tenant with the largest replay rings loses its oldest records; a tenant beyond its share " +
 			"loses its long subscriber queues, and its new client streams and subscriptions fail with overloaded; " +
 			"then its largest connections are closed as overloaded"},

@@ -121,7 +121,7 @@ func TestRestoreConsidersEveryLayoutField(t *testing.T) {
 	for _, field := range reflect.VisibleFields(reflect.TypeFor[placement.Layout]()) {
 		if !slices.Contains(kept, field.Name) && !slices.Contains(dropped, field.Name) {
 			t.Errorf("decide whether catalog.RestoreStandalone keeps Layout.%s, and update "+
-				"docs/operations/backup/contents.md", field.Name)
+				"docs/operations/backup/take.md", field.Name)
 		}
 	}
 }

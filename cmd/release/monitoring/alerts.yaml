@@ -604,5 +604,5 @@ groups:
             severity: critical
           annotations:
             description: No other alert of this cluster can fire. If `felix doctor` gets no response either, start the brokers. Otherwise check the address, certificate and key on Prometheus' targets page.
-            runbook_url: docs/operations/routine/diagnose.md
+            runbook_url: docs/operations/routine/monitor.md
             summary: Prometheus cannot scrape any broker

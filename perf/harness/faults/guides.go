@@ -40,7 +40,6 @@ type guideCommand struct {
 func runClusterGuide(sc *scenario.Run) {
 	newTestbed(sc).runGuide(
 		"docs/operations/cluster/create.md",
-		"docs/operations/cluster/other-ways.md",
 		"docs/design/replication.md",
 		"docs/operations/cluster/brokers.md",
 		"docs/operations/cluster/recover.md",
@@ -60,10 +59,8 @@ func runOperationsGuide(sc *scenario.Run) {
 	t.installCluster()
 	verify := t.startPublisher("")
 	t.runGuide(
-		"docs/operations/routine/diagnose.md",
 		"docs/operations/routine/monitor.md",
 		"docs/operations/routine/size.md",
-		"docs/operations/routine/settings.md",
 		"docs/operations/routine/restart.md",
 		"docs/operations/routine/replace.md",
 	)
@@ -76,7 +73,7 @@ func runBackupGuide(sc *scenario.Run) {
 	first := t.machines["fx-1"]
 	first.mustRun("felix cluster pause && felix cluster replication-factor 5")
 	first.mustRun("seq 1000 | felix pub orders --key-file ann.key")
-	t.runGuide("docs/operations/backup/restore-cluster.md", "docs/operations/backup/move-cluster.md")
+	t.runGuide("docs/operations/backup/restore.md", "docs/operations/backup/move-cluster.md")
 	t.runCommands("the state after both restores", "```console"+`
 fx-2$ felix cluster status -o yaml | sort
 paused: true
