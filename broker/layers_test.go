@@ -264,7 +264,7 @@ cmd/felix/migrate:     wal/record broker/rbac broker/kafkaacl broker/unstable
 cmd/felix:             affinity/platform affinity affinity/machine core/pace wal/record wal netio/wire netio/udp client
                        broker/rbac broker/health broker/api broker perf/load cmd/internal/settings cmd/felix/top
                        netio/kafkabatch broker/unstable cmd/internal/contexts cmd/internal/version cmd/felix/migrate
-                       core/compat
+                       core/compat broker/rest
 docs:
 `
 

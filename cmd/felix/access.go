@@ -15,6 +15,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 // standardRoleList lists the built-in roles for help texts and error messages.
@@ -22,13 +23,13 @@ const standardRoleList = "admin, developer, publisher, subscriber, viewer, opera
 
 func (a *app) accessCommand() *cobra.Command {
 	cmd := parentCommand("access", "Manage permissions",
-		a.grantOrRevokeCommand("grant", "Grant a role or an action to a subject", http.MethodPost, "%s has %s\n"),
+		a.grantOrRevokeCommand("grant", "Grant a role or an action to a subject", addGrant, "%s has %s\n"),
 		a.grantOrRevokeCommand("revoke", "Revoke a role or an action; takes effect within a second",
-			http.MethodDelete, "%s no longer has %s\n"),
+			removeGrant, "%s no longer has %s\n"),
 		listCommand("List the tenant's permissions", a.listPermissions), a.accessWhyCommand(),
 		a.denylistCommand("deny", "Deny a principal or group all access; * instead revokes all tokens that felix issued",
-			http.MethodPost, "/refresh-tokens/revoke"),
-		a.denylistCommand("undeny", "Remove a principal or group from the denylist", http.MethodDelete, "/denylist"))
+			rest.AddToDenylist),
+		a.denylistCommand("undeny", "Remove a principal or group from the denylist", rest.RemoveFromDenylist))
 	cmd.Long = "Manage the permissions of a tenant.\n\n" +
 		"SUBJECT is the name of an API key or user, a principal as shown by felix whoami, group:ISSUER#NAME,\n" +
 		"user:NAME, cert:SAN or role:NAME.\n\n" +
@@ -49,8 +50,8 @@ func (a *app) resolveSubject(cmd *cobra.Command, arg string) (subject string, is
 		return arg, false, nil
 	}
 	key, user := "key:"+arg, rbac.UserSubjectPrefix+arg
-	keys, keysErr := fetchTenantList[api.Key](a, cmd, "/keys")
-	users, usersErr := fetchTenantList[api.User](a, cmd, "/users")
+	keys, keysErr := a.listAdmin(cmd, rest.ListKeys.At(a.tenant))
+	users, usersErr := a.listAdmin(cmd, rest.ListUsers.At(a.tenant))
 	for _, err := range []error{keysErr, usersErr} {
 		rejection, ok := errors.AsType[*api.Error](err)
 		if err != nil && (!ok || rejection.Status != http.StatusForbidden && rejection.Status != http.StatusNotFound) {
@@ -92,11 +93,10 @@ func (a *app) rbacObjectName(kind, name string) string {
 	return kind + ":" + a.tenant + "/" + a.namespace + "/" + name
 }
 
-// A grant is an RBAC rule or role assignment to add or remove. It holds the REST path below the
-// tenant, a description for the user, and the request body.
+// A grant is an RBAC rule or role assignment to add or remove.
 type grant struct {
-	restPath, description string
-	requestBody           any
+	description string // for the user
+	requestBody any    // an rbac.Rule or an rbac.RoleBinding
 }
 
 // resolveGrants returns the RBAC rules or the role assignment that give a permission to subject.
@@ -126,7 +126,7 @@ func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *p
 		return nil, usageError(cmd, fmt.Sprintf("%q is neither an action nor a standard role (%s); "+
 			"a custom role is written role:NAME and cannot be restricted to an object", permission, standardRoleList))
 	case object == "":
-		return []grant{{"/rbac/groupings", "role:" + name, rbac.RoleBinding{User: subject, Role: "role:" + name}}}, nil
+		return []grant{{"role:" + name, rbac.RoleBinding{User: subject, Role: "role:" + name}}}, nil
 	case name == "admin" || name == "operator":
 		return nil, usageError(cmd, "role "+name+" cannot be restricted to an object; "+
 			"grant actions such as ns.manage or stream.manage instead")
@@ -136,7 +136,7 @@ func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *p
 		_, _, err = rbac.ParsePermission(rbac.Permission(action + ":" + object))
 		if err == nil {
 			rule := rbac.Rule{Subject: subject, Object: object, Action: action}
-			list = append(list, grant{"/rbac/policies", action + " on " + object, rule})
+			list = append(list, grant{action + " on " + object, rule})
 		}
 	}
 	if len(list) == 0 {
@@ -145,19 +145,31 @@ func (a *app) resolveGrants(cmd *cobra.Command, subject, permission string, o *p
 	return list, nil
 }
 
-// applyGrants adds (POST) or removes (DELETE) each grant. It stops at the first error.
-func (a *app) applyGrants(cmd *cobra.Command, method string, list []grant) error {
-	for _, r := range list {
-		if err := a.callAdmin(cmd, method, a.tenantPath(r.restPath), r.requestBody, nil); err != nil {
+// applyGrants adds or removes each grant. It stops at the first error.
+func (a *app) applyGrants(cmd *cobra.Command, change grantChange, list []grant) error {
+	for _, g := range list {
+		target := rest.Target{Route: change.ofBinding, Names: []string{a.tenant}}
+		if _, isRule := g.requestBody.(rbac.Rule); isRule {
+			target.Route = change.ofRule
+		}
+		if _, err := a.newAdminClient(cmd, writeAccess).send(cmd.Context(), target, g.requestBody, nil); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
+// A grantChange has the routes that add or remove the two kinds of grants.
+type grantChange struct{ ofRule, ofBinding *rest.Route }
+
+var (
+	addGrant    = grantChange{rest.AddRule.Route, rest.AddRoleBinding.Route}
+	removeGrant = grantChange{rest.RemoveRule.Route, rest.RemoveRoleBinding.Route}
+)
+
 // grantOrRevokeCommand returns `felix access grant` or `felix access revoke`. successFormat formats
 // the success message from the subject and the permissions.
-func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *cobra.Command {
+func (a *app) grantOrRevokeCommand(name, short string, change grantChange, successFormat string) *cobra.Command {
 	var on permissionScopeFlags
 	cmd := simpleCommand(name+" SUBJECT PERMISSION", short, 2, func(cmd *cobra.Command, args []string) error {
 		who, isUnknown, err := a.resolveSubject(cmd, args[0])
@@ -171,7 +183,7 @@ func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *c
 		if err != nil {
 			return err
 		}
-		if isUnknown && method == http.MethodPost {
+		if isUnknown && change == addGrant {
 			return a.unknownSubjectError("nothing was granted", args[0])
 		}
 		var texts []string
@@ -180,7 +192,7 @@ func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *c
 			texts = append(texts, r.description)
 			bodies = append(bodies, r.requestBody)
 		}
-		err = a.applyGrants(cmd, method, list)
+		err = a.applyGrants(cmd, change, list)
 		return a.printUnlessError(err, bodies, successFormat, who, strings.Join(texts, " and "))
 	})
 	cmd.Example = strings.ReplaceAll("  felix access % shop publisher --stream orders\n"+
@@ -192,28 +204,31 @@ func (a *app) grantOrRevokeCommand(name, short, method, successFormat string) *c
 }
 
 // denylistCommand returns the deny or the undeny command.
-func (a *app) denylistCommand(name, short, method, path string) *cobra.Command {
+func (a *app) denylistCommand[R any](
+	name, short string, operation rest.Operation[api.DenylistEntry, R],
+) *cobra.Command {
 	return simpleCommand(name+" SUBJECT", short, 1, func(cmd *cobra.Command, args []string) error {
 		who, _, err := a.resolveSubject(cmd, args[0])
 		if err != nil {
 			return err
 		}
 		body := api.DenylistEntry{PrincipalID: who}
-		return a.printUnlessError(a.callAdmin(cmd, method, a.tenantPath(path), body, nil), body,
+		_, err = a.callAdmin(cmd, operation.At(a.tenant), body)
+		return a.printUnlessError(err, body,
 			"%sied %s in tenant %s\n", strings.TrimSuffix(name, "y"), body.PrincipalID, a.tenant)
 	})
 }
 
 func (a *app) listPermissions(cmd *cobra.Command, _ []string) error {
-	rules, err := fetchTenantList[rbac.Rule](a, cmd, "/rbac/policies")
+	rules, err := a.listAdmin(cmd, rest.ListRules.At(a.tenant))
 	if err != nil {
 		return err
 	}
-	groupings, err := fetchTenantList[rbac.RoleBinding](a, cmd, "/rbac/groupings")
+	groupings, err := a.listAdmin(cmd, rest.ListRoleBindings.At(a.tenant))
 	if err != nil {
 		return err
 	}
-	denied, err := fetchTenantList[api.DenylistEntry](a, cmd, "/denylist")
+	denied, err := a.listAdmin(cmd, rest.ListDenylist.At(a.tenant))
 	// A caller with restricted permissions may not read the denylist, but still sees the rules.
 	if r, ok := err.(*api.Error); err != nil && (!ok || r.Status != http.StatusForbidden) {
 		return err
@@ -262,9 +277,8 @@ func (a *app) accessWhyCommand() *cobra.Command {
 			default:
 				object = a.rbacObjectName("stream", object)
 			}
-			var v api.AccessCheck
 			query := url.Values{"subject": append([]string{who}, groups...), "action": {action}, "object": {object}}
-			err = a.callAdmin(cmd, http.MethodGet, a.tenantPath("/rbac/why?"+query.Encode()), nil, &v)
+			v, err := a.callAdmin(cmd, rest.ExplainAccess.At(a.tenant).With(query), nil)
 			text := fmt.Sprintf("no: no rule grants %s %s on %s\nto grant it: `felix access grant %s %[2]s --object %[5]s`",
 				who, action, object, shellQuote(who), shellQuote(object))
 			switch {

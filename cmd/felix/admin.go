@@ -168,15 +168,6 @@ func rejectionError(r *api.Error, summary string) *userError {
 	return p
 }
 
-// do is like api.Client.Do, but returns failures other than an *api.Error as a *userError.
-func (c *adminClient) do(ctx context.Context, method, path string, body, out any) (status int, err error) {
-	if c.resolveErr != nil {
-		return 0, c.resolveErr
-	}
-	status, err = c.client.Do(ctx, method, path, body, out)
-	return status, c.explainRequestError(ctx, err)
-}
-
 // explainRequestError converts an error from the api.Client to a *userError. If err is nil or an
 // *api.Error, it is returned unchanged.
 func (c *adminClient) explainRequestError(ctx context.Context, err error) error {
@@ -261,26 +252,4 @@ func explainRejection(err error, summary, kind, name string) error {
 		p.hint = "`felix " + kind + " ls`"
 	}
 	return p
-}
-
-// streamsPath returns the REST path of the current namespace's streams, or of the named stream.
-func (a *app) streamsPath(name ...string) string { return a.resourcePath("stream", name...) }
-
-// resourcePath returns the REST path of the current namespace's streams or caches, or of the named
-// stream or cache. kind is "stream" or "cache".
-func (a *app) resourcePath(kind string, name ...string) string {
-	path := api.NamespacePath(a.tenant, a.namespace) + "/" + kind + "s"
-	for _, n := range name {
-		path += "/" + url.PathEscape(n)
-	}
-	return path
-}
-
-// fetchAllPages fetches every page of the paginated admin API list at path and returns all items.
-func fetchAllPages[T any](ctx context.Context, c *adminClient, path string, query url.Values) ([]T, error) {
-	if c.resolveErr != nil {
-		return nil, c.resolveErr
-	}
-	all, err := api.ListAll[T](ctx, &c.client, path, query)
-	return all, c.explainRequestError(ctx, err)
 }

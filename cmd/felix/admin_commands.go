@@ -3,8 +3,6 @@ package main
 import (
 	"cmp"
 	"errors"
-	"net/http"
-	"net/url"
 	"strings"
 	"time"
 
@@ -59,21 +57,6 @@ func (a *app) printUnlessError(err error, value any, format string, args ...any)
 		return err
 	}
 	return a.printDataOrText(value, format, args...)
-}
-
-// tenantPath returns the REST path for path below the current tenant.
-func (a *app) tenantPath(path string) string { return api.TenantPath(a.tenant) + path }
-
-// callAdmin sends a request to the admin listener and decodes the response into out, unless out is
-// nil.
-func (a *app) callAdmin(cmd *cobra.Command, method, path string, body, out any) error {
-	_, err := a.newAdminClient(cmd, method != http.MethodGet).do(cmd.Context(), method, path, body, out)
-	return err
-}
-
-// fetchTenantList fetches all pages of the list at path below the current tenant.
-func fetchTenantList[T any](a *app, cmd *cobra.Command, path string) ([]T, error) {
-	return fetchAllPages[T](cmd.Context(), a.newAdminClient(cmd, readAccess), a.tenantPath(path), url.Values{})
 }
 
 // explainAdminError converts an *api.Error that the command has not handled to a userError. It

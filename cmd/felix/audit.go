@@ -9,18 +9,19 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 )
 
 func (a *app) auditCommand() *cobra.Command {
 	var since time.Duration
 	var all bool
 	cmd := listCommand("Show the audit log of changes and rejected requests", func(cmd *cobra.Command, _ []string) error {
-		path := a.tenantPath("/audit")
+		call := rest.ListAudit.At(a.tenant)
 		if all {
-			path = "/v1/audit"
+			call = rest.ListAllAudit.At()
 		}
 		query := url.Values{"since": {time.Now().Add(-since).Format(time.RFC3339)}}
-		events, err := fetchAllPages[api.AuditEvent](cmd.Context(), a.newAdminClient(cmd, readAccess), path, query)
+		events, err := a.listAdmin(cmd, call.With(query))
 		if err != nil {
 			return err
 		}

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker"
+	"felix/broker/rest"
 )
 
 func (a *app) backupCommand() *cobra.Command {
@@ -19,8 +20,8 @@ func (a *app) backupCommand() *cobra.Command {
 			if c.resolveErr != nil {
 				return c.resolveErr
 			}
-			path := fmt.Sprintf("/v1/backup?include_ca=%t&without_tiered=%t&without_passwords=%t",
-				includeCA, withoutTiered, withoutPasswords)
+			path := fmt.Sprintf("%s?include_ca=%t&without_tiered=%t&without_passwords=%t",
+				rest.GetBackup.Path(), includeCA, withoutTiered, withoutPasswords)
 			warning := ""
 			if includeCA {
 				warning = "It includes the private key of the CA, so keep it as secret as a data directory.\n"

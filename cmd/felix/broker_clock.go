@@ -4,6 +4,8 @@ import (
 	"context"
 	"net/http"
 	"time"
+
+	"felix/broker/rest"
 )
 
 // brokerNow returns the current time on the broker's machine. An age that selects records must count from that time,
@@ -12,7 +14,7 @@ func (c *adminClient) brokerNow(ctx context.Context) (time.Time, error) {
 	transport := &dateRecorder{RoundTripper: &c.transport}
 	probe := adminClient{client: c.client, endpoint: c.endpoint, resolveErr: c.resolveErr}
 	probe.client.Transport = transport
-	_, err := probe.do(ctx, http.MethodGet, "/live", nil, nil)
+	_, err := probe.send(ctx, rest.GetLive.At().Target, nil, nil)
 	now := time.Now()
 	switch ahead := now.Sub(transport.date); {
 	case transport.date.IsZero():

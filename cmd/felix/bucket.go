@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"net/http"
 	"strings"
 	"time"
 
@@ -11,6 +10,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/rest"
 )
 
 // These limits exceed those of the broker, so that the user sees the broker's error.
@@ -25,11 +25,13 @@ func (a *app) bucketCommand() *cobra.Command {
 		a.bucketTakeOverCommand(), a.bucketReleaseCommand())
 }
 
-// postToBucket runs the operation that has the name of cmd, and returns the resulting state of the bucket.
-func (a *app) postToBucket(cmd *cobra.Command, timeout time.Duration, body any) (report api.Bucket, err error) {
+// postToBucket runs an operation, and returns the resulting state of the bucket.
+func (a *app) postToBucket[B any](
+	cmd *cobra.Command, operation rest.Operation[B, api.Bucket], timeout time.Duration, body B,
+) (api.Bucket, error) {
 	c := a.newAdminClient(cmd, writeAccess)
 	c.client.Timeout = timeout
-	_, err = c.do(cmd.Context(), http.MethodPost, "/v1/bucket/"+cmd.Name(), body, &report)
+	report, err := c.call(cmd.Context(), operation.At(), body)
 	if r, ok := errors.AsType[*api.Error](err); ok && r.Code == api.CodeUnavailable {
 		return report, &userError{exitUnavailable, "bucket " + cmd.Name() + " failed", r.Message, "`felix bucket status`"}
 	}
@@ -39,8 +41,8 @@ func (a *app) postToBucket(cmd *cobra.Command, timeout time.Duration, body any) 
 func (a *app) bucketStatusCommand() *cobra.Command {
 	cmd := simpleCommand("status", "Show the owner of the bucket, the last backup and pending uploads", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			var report api.Bucket
-			if err := a.callAdmin(cmd, http.MethodGet, "/v1/bucket", nil, &report); err != nil {
+			report, err := a.callAdmin(cmd, rest.GetBucket.At(), nil)
+			if err != nil {
 				return err
 			}
 			return a.printDataOrText(report, "%s", formatBucket(&report))
@@ -112,7 +114,7 @@ func bucketFacts(r *api.Bucket) (rows [][]string) {
 
 func (a *app) bucketCheckCommand() *cobra.Command {
 	cmd := simpleCommand("check", "Test a broker's access to the bucket", 0, func(cmd *cobra.Command, _ []string) error {
-		report, err := a.postToBucket(cmd, adminRequestTimeout, nil)
+		report, err := a.postToBucket(cmd, rest.CheckBucket, adminRequestTimeout, nil)
 		if err != nil {
 			return err
 		}
@@ -129,7 +131,7 @@ without writing if another cluster owns the prefix. Select each broker with --ad
 func (a *app) bucketBackupCommand() *cobra.Command {
 	var request api.BucketBackupRequest
 	cmd := simpleCommand("backup", "Store a restore point now, and wait for it", 0, func(cmd *cobra.Command, _ []string) error {
-		report, err := a.postToBucket(cmd, bucketBackupTimeout, request)
+		report, err := a.postToBucket(cmd, rest.BackUpToBucket, bucketBackupTimeout, request)
 		if err != nil {
 			return err
 		}
@@ -150,7 +152,7 @@ func (a *app) bucketTakeOverCommand() *cobra.Command {
 	var request api.BucketTakeOverRequest
 	cmd := simpleCommand("take-over", "Make this cluster the owner of the bucket's prefix", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			report, err := a.postToBucket(cmd, bucketChangeTimeout, request)
+			report, err := a.postToBucket(cmd, rest.TakeOverBucket, bucketChangeTimeout, request)
 			if err != nil {
 				return err
 			}
@@ -175,7 +177,7 @@ func (a *app) bucketReleaseCommand() *cobra.Command {
 					return err
 				}
 			}
-			report, err := a.postToBucket(cmd, bucketChangeTimeout, nil)
+			report, err := a.postToBucket(cmd, rest.ReleaseBucket, bucketChangeTimeout, nil)
 			if err != nil {
 				return err
 			}
@@ -190,8 +192,8 @@ cannot restore to a time before this timeline. Tiered records that this cluster 
 
 // confirmRelease asks the user to type the location of the bucket.
 func (a *app) confirmRelease(cmd *cobra.Command) error {
-	var report api.Bucket
-	if _, err := a.newAdminClient(cmd, writeAccess).do(cmd.Context(), http.MethodGet, "/v1/bucket", nil, &report); err != nil {
+	report, err := a.newAdminClient(cmd, writeAccess).call(cmd.Context(), rest.GetBucket.At(), nil)
+	if err != nil {
 		return err
 	}
 	location := health.Sanitize(report.Location)

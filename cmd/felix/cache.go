@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/url"
 	"strconv"
 	"sync/atomic"
 	"time"
@@ -17,6 +16,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 	"felix/client"
 	"felix/netio/wire"
 )
@@ -85,7 +85,7 @@ func (a *app) cacheCreateCommand() *cobra.Command {
 func (a *app) cacheListCommand() *cobra.Command {
 	cmd := listCommand("List the caches in the namespace", func(cmd *cobra.Command, _ []string) error {
 		c := a.newAdminClient(cmd, readAccess)
-		all, err := fetchAllPages[api.Cache](cmd.Context(), c, a.resourcePath("cache"), url.Values{})
+		all, err := c.list(cmd.Context(), rest.ListCaches.At(a.tenant, a.namespace))
 		if err != nil {
 			return explainRejection(err, "cannot list caches", "cache", "")
 		}

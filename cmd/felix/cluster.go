@@ -7,8 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"net/http"
-	"net/url"
 	"os"
 	"path/filepath"
 	"slices"
@@ -18,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 	"felix/core/pace"
 )
 
@@ -26,23 +25,20 @@ const clusterPollInterval = 100 * time.Millisecond
 
 func (a *app) clusterCommand() *cobra.Command {
 	nodes := collectionCommand("nodes", "List or remove brokers", a.clusterNodesListCommand(),
-		a.nodeCommand("rm", "Remove a broker permanently, after moving its replicas to other brokers"))
+		a.nodeCommand(rest.RemoveNode, "rm", "Remove a broker permanently, after moving its replicas to other brokers"))
 	lanes := collectionCommand("lanes", "List the lanes, or show one lane",
 		a.clusterLanesListCommand(), a.clusterLanesShowCommand())
 	return parentCommand("cluster", "Manage the cluster",
 		a.clusterStatusCommand(), nodes, lanes, a.clusterInviteCommand(),
-		a.nodeCommand("drain", "Move leadership off a broker, and its replicas too if other brokers can take them"),
-		a.nodeCommand("undrain", "Return a drained broker to service"),
+		a.nodeCommand(rest.DrainNode, "drain",
+			"Move leadership off a broker, and its replicas too if other brokers can take them"),
+		a.nodeCommand(rest.UndrainNode, "undrain", "Return a drained broker to service"),
 		a.moveLaneCommand(),
-		a.pauseCommand("pause", "Pause automatic replica and leader moves; moves in progress still complete"),
-		a.pauseCommand("resume", "Resume automatic replica and leader moves after a pause"),
+		a.pauseCommand(rest.PausePlacement, "pause",
+			"Pause automatic replica and leader moves; moves in progress still complete"),
+		a.pauseCommand(rest.ResumePlacement, "resume", "Resume automatic replica and leader moves after a pause"),
 		a.replicationFactorCommand(), a.clusterRecoverCommand(), a.clusterDenyCommand(), a.rotateSecretCommand(),
 		a.clusterInvitationsCommand(), a.clusterCACommand(), a.rotateCACommand(), a.clusterUpgradeCommand())
-}
-
-func (a *app) fetchClusterReport(cmd *cobra.Command) (r api.ClusterReport, err error) {
-	err = a.callAdmin(cmd, http.MethodGet, "/v1/cluster", nil, &r)
-	return r, err
 }
 
 // pollAgain sleeps for clusterPollInterval, and then is like retryDuringOutage.
@@ -65,7 +61,7 @@ func (a *app) clusterStatusCommand() *cobra.Command {
 		}
 		var r api.ClusterReport
 		fetch := func() (err error) {
-			r, err = a.fetchClusterReport(cmd)
+			r, err = a.callAdmin(cmd, rest.GetCluster.At(), nil)
 			return err
 		}
 		err := a.retryDuringOutage(cmd.Context(), retryUntil, fetch)
@@ -134,7 +130,7 @@ func formatClusterStatus(r *api.ClusterReport) string {
 
 func (a *app) clusterNodesListCommand() *cobra.Command {
 	return listCommand("List the brokers", func(cmd *cobra.Command, _ []string) error {
-		r, err := a.fetchClusterReport(cmd)
+		r, err := a.callAdmin(cmd, rest.GetCluster.At(), nil)
 		if err != nil {
 			return err
 		}
@@ -154,7 +150,7 @@ func (a *app) clusterNodesListCommand() *cobra.Command {
 
 func (a *app) clusterLanesListCommand() *cobra.Command {
 	return listCommand("List the lanes and their replicas", func(cmd *cobra.Command, _ []string) error {
-		r, err := a.fetchClusterReport(cmd)
+		r, err := a.callAdmin(cmd, rest.GetCluster.At(), nil)
 		if err != nil {
 			return err
 		}
@@ -171,8 +167,7 @@ func (a *app) clusterLanesListCommand() *cobra.Command {
 
 func (a *app) clusterLanesShowCommand() *cobra.Command {
 	run := func(cmd *cobra.Command, args []string) error {
-		var lane api.LaneDetail
-		err := a.callAdmin(cmd, http.MethodGet, "/v1/cluster/lanes/"+url.PathEscape(args[0]), nil, &lane)
+		lane, err := a.callAdmin(cmd, rest.GetLane.At(args[0]), nil)
 		return a.printUnlessError(err, lane, "lane %s: %s, led by %s, on %s\n%s",
 			lane.Name, formatLaneHealth(lane.LaneReport), cmp.Or(lane.Leader, "no broker"),
 			formatReplicas(lane.Replicas), formatLaneShards(lane.HostedShards))
@@ -243,11 +238,10 @@ func (a *app) clusterRecoverCommand() *cobra.Command {
 	cmd := simpleCommand("recover", "Recover from a permanent loss of quorum; acknowledged records may be lost", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var done api.CommandResult
-			send := func(c api.RecoverRequest) error {
+			send := func(c api.RecoverRequest) (err error) {
 				admin := a.newAdminClient(cmd, writeAccess)
 				admin.client.Timeout = recoveryTimeout
-				done = api.CommandResult{}
-				_, err := admin.do(cmd.Context(), http.MethodPost, "/v1/cluster/recover", c, &done)
+				done, err = admin.call(cmd.Context(), rest.RecoverCluster.At(), c)
 				return err
 			}
 			if !c.DryRun && !yes {
@@ -354,9 +348,9 @@ func (a *app) clusterInviteCommand() *cobra.Command {
 			}
 			defer os.Remove(draft.Name())
 			defer draft.Close()
-			var invitation api.Invitation
 			request := api.InvitationRequest{AutoApprove: auto}
-			if err := a.callAdmin(cmd, http.MethodPost, invitationsPath, request, &invitation); err != nil {
+			invitation, err := a.callAdmin(cmd, rest.CreateInvitation.At(), request)
+			if err != nil {
 				return err
 			}
 			_, err = fmt.Fprintln(draft, invitation.Token)
@@ -385,8 +379,6 @@ func (a *app) clusterInviteCommand() *cobra.Command {
 	return cmd
 }
 
-const invitationsPath = "/v1/cluster/invitations"
-
 // loopbackInvitationWarning is formatted with the broker's peer address and its client port. It is
 // not an error, because a cluster on one machine uses loopback addresses.
 const loopbackInvitationWarning = `warning: the invitation names the loopback address %s, which other machines cannot reach.
@@ -407,7 +399,7 @@ func isLoopbackAddr(addr string) bool {
 
 // fetchClientPort returns the broker's client port, or the placeholder PORT if it is unknown.
 func (a *app) fetchClientPort(cmd *cobra.Command) string {
-	r, _ := a.fetchClusterReport(cmd) // after an error, the report has no nodes
+	r, _ := a.callAdmin(cmd, rest.GetCluster.At(), nil) // after an error, the report has no nodes
 	for _, n := range r.Nodes {
 		_, port, err := net.SplitHostPort(n.ClientAddr)
 		if n.Name == r.Self && err == nil {
@@ -432,9 +424,9 @@ func formatJoinInstructions(file, peerAddr string) string {
 // awaitBrokerJoin polls the invitation until a broker has joined or the invitation is declined or
 // expires. It prompts the user to approve a pending join request.
 func (a *app) awaitBrokerJoin(cmd *cobra.Command, v *api.Invitation) error {
-	path, lastError := invitationsPath+"/"+v.ID, ""
+	lastError := ""
 	for v.State != api.InvitationJoined {
-		method, body := http.MethodGet, any(nil)
+		target, body := rest.GetInvitation.At(v.ID).Target, any(nil)
 		switch {
 		case v.State == api.InvitationDeclined:
 			return &userError{
@@ -450,7 +442,7 @@ func (a *app) awaitBrokerJoin(cmd *cobra.Command, v *api.Invitation) error {
 				exitFailure, "no broker has joined", "the token has expired", "get a new token with `felix cluster invite`",
 			}
 		case v.State == api.InvitationPending:
-			method, body = http.MethodPatch, api.InvitationRequest{State: api.InvitationDeclined}
+			target, body = rest.DecideInvitation.At(v.ID).Target, api.InvitationRequest{State: api.InvitationDeclined}
 			if a.confirmYesNo(cmd.Context(), fmt.Sprintf("%s at %s wants to join with the key\n%s\n"+
 				"Check that the new broker prints the same key. It will receive every record and secret. Admit it?",
 				v.JoinerName, v.JoinerAddr, v.JoinerKeyFingerprint)) {
@@ -461,7 +453,9 @@ func (a *app) awaitBrokerJoin(cmd *cobra.Command, v *api.Invitation) error {
 			fmt.Fprintf(a.stderr, "%s cannot join yet: %s\n", v.JoinerName, replaceControlChars(lastError))
 		}
 		err := a.pollAgain(cmd.Context(), time.Now().Add(maxOutage), func() error {
-			return a.callAdmin(cmd, method, path, body, v) // A decision is idempotent.
+			c := a.newAdminClient(cmd, body != nil)
+			_, err := c.send(cmd.Context(), target, body, v) // A decision is idempotent.
+			return err
 		})
 		if err != nil {
 			return err
@@ -480,8 +474,7 @@ func (a *app) clusterDenyCommand() *cobra.Command {
 			if remove {
 				text = "no longer denied on this broker"
 			}
-			var result api.LocalDenyResult
-			err := a.callAdmin(cmd, http.MethodPost, "/v1/cluster/local-denylist", body, &result)
+			result, err := a.callAdmin(cmd, rest.ChangeLocalDenylist.At(), body)
 			if result.UnknownKey {
 				text += fmt.Sprintf("\nwarning: this broker knows no %s in tenant %s; check the name",
 					args[0], a.tenant)

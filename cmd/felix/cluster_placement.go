@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"fmt"
-	"net/http"
 	"net/url"
 	"strconv"
 	"strings"
@@ -11,12 +10,13 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 )
 
 // A placementRequest asks the cluster to change its membership, or the placement of replicas and leaders.
 type placementRequest struct {
-	path string
-	body any
+	target rest.Target
+	body   any
 }
 
 // placementCommand returns a command that sends the request that parse makes of its arguments. use is the command's
@@ -29,7 +29,8 @@ func (a *app) placementCommand(use, short string, parse func(args []string) (pla
 			return usageError(cmd, err.Error())
 		}
 		var done api.CommandResult
-		err = a.callAdmin(cmd, http.MethodPost, request.path+"?dry_run="+strconv.FormatBool(dryRun), request.body, &done)
+		target := request.target.With(url.Values{"dry_run": {strconv.FormatBool(dryRun)}})
+		_, err = a.newAdminClient(cmd, writeAccess).send(cmd.Context(), target, request.body, &done)
 		text := cmp.Or(done.Description, "no change is needed") + "\n"
 		switch {
 		case len(done.Lanes) == 0:
@@ -50,21 +51,16 @@ func (a *app) placementCommand(use, short string, parse func(args []string) (pla
 }
 
 // nodeCommand returns the command drain, undrain or rm.
-func (a *app) nodeCommand(name, short string) *cobra.Command {
-	action := name
-	if name == "rm" {
-		action = "deregister"
-	}
+func (a *app) nodeCommand(operation rest.Operation[rest.None, api.NodeResult], name, short string) *cobra.Command {
 	return a.placementCommand(name+" NODE", short, func(args []string) (placementRequest, error) {
-		path := "/v1/nodes/" + url.PathEscape(args[0]) + "/" + action
-		return placementRequest{path: path}, nil
+		return placementRequest{target: operation.At(args[0]).Target}, nil
 	})
 }
 
 // pauseCommand returns the command pause or resume.
-func (a *app) pauseCommand(name, short string) *cobra.Command {
+func (a *app) pauseCommand(operation rest.Operation[rest.None, api.PlacementState], name, short string) *cobra.Command {
 	return a.placementCommand(name, short, func([]string) (placementRequest, error) {
-		return placementRequest{path: "/v1/placement/" + name}, nil
+		return placementRequest{target: operation.At().Target}, nil
 	})
 }
 
@@ -76,9 +72,7 @@ func (a *app) moveLaneCommand() *cobra.Command {
 			return placementRequest{}, fmt.Errorf("invalid lane %q; use a lane number from `felix cluster lanes ls`",
 				args[0])
 		}
-		return placementRequest{
-			path: fmt.Sprintf("/v1/cluster/lanes/%d/move", lane), body: api.LaneMoveRequest{Node: args[1]},
-		}, nil
+		return placementRequest{rest.MoveLane.At(fmt.Sprint(lane)).Target, api.LaneMoveRequest{Node: args[1]}}, nil
 	})
 }
 
@@ -90,7 +84,8 @@ func (a *app) replicationFactorCommand() *cobra.Command {
 			return placementRequest{}, fmt.Errorf("invalid replication factor %q; use 3 or 5", args[0])
 		}
 		return placementRequest{
-			path: "/v1/cluster/replication-factor", body: api.ReplicationFactorRequest{ReplicationFactor: factor},
+			target: rest.SetReplicationFactor.At().Target,
+			body:   api.ReplicationFactorRequest{ReplicationFactor: factor},
 		}, nil
 	})
 }

@@ -2,22 +2,21 @@ package main
 
 import (
 	"fmt"
-	"net/http"
-	"net/url"
 	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 )
 
 // This file contains the commands that list and remove invitations, and that rotate the cluster's CA.
 
 func (a *app) clusterInvitationsCommand() *cobra.Command {
 	list := listCommand("List the invitations of all brokers", func(cmd *cobra.Command, _ []string) error {
-		var list api.InvitationList
-		if err := a.callAdmin(cmd, http.MethodGet, invitationsPath, nil, &list); err != nil {
+		list, err := a.callAdmin(cmd, rest.ListInvitations.At(), nil)
+		if err != nil {
 			return err
 		}
 		for _, name := range list.Unreachable {
@@ -33,20 +32,16 @@ func (a *app) clusterInvitationsCommand() *cobra.Command {
 	})
 	remove := simpleCommand("rm ID", "Remove an invitation, so that no broker can join with its token", 1,
 		func(cmd *cobra.Command, args []string) error {
-			var v api.Invitation
-			err := a.callAdmin(cmd, http.MethodDelete, invitationsPath+"/"+url.PathEscape(args[0]), nil, &v)
+			v, err := a.callAdmin(cmd, rest.RevokeInvitation.At(args[0]), nil)
 			return a.printUnlessError(err, v, "invitation %s is %s\n", v.ID, v.State)
 		})
 	return collectionCommand("invitations", "List or remove invitations", list, remove)
 }
 
-const caStatusPath = "/v1/cluster/ca"
-
 func (a *app) clusterCACommand() *cobra.Command {
 	return simpleCommand("ca", "Show the cluster's certificate authority and the progress of its rotation", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			var status api.CAStatus
-			err := a.callAdmin(cmd, http.MethodGet, caStatusPath, nil, &status)
+			status, err := a.callAdmin(cmd, rest.GetCA.At(), nil)
 			return a.printUnlessError(err, status, "%s", formatCAStatus(&status))
 		})
 }
@@ -82,17 +77,16 @@ func (a *app) rotateCACommand() *cobra.Command {
 	var wait time.Duration
 	cmd := simpleCommand("rotate-ca", "Replace the cluster's certificate authority without downtime", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			var status api.CAStatus
-			err := a.callAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-ca", nil, &status)
+			status, err := a.callAdmin(cmd, rest.RotateCA.At(), nil)
 			var lastProgress string
 			for end := time.Now().Add(wait); err == nil && status.Phase != api.CAPhaseDone && time.Now().Before(end); {
 				if progress := formatCARotationPhase(&status); progress != lastProgress {
 					fmt.Fprint(a.stderr, progress)
 					lastProgress = progress
 				}
-				status = api.CAStatus{}
-				err = a.pollAgain(cmd.Context(), end, func() error {
-					return a.callAdmin(cmd, http.MethodGet, caStatusPath, nil, &status)
+				err = a.pollAgain(cmd.Context(), end, func() (err error) {
+					status, err = a.callAdmin(cmd, rest.GetCA.At(), nil)
+					return err
 				})
 			}
 			if status.Phase == api.CAPhaseDone {

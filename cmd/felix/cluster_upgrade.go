@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"fmt"
-	"net/http"
 	"strings"
 	"time"
 
@@ -11,13 +10,11 @@ import (
 
 	"felix/broker"
 	"felix/broker/api"
+	"felix/broker/rest"
 	"felix/cmd/internal/version"
 )
 
-const (
-	upgradePath     = "/v1/cluster/upgrade"
-	hintShowUpgrade = "`felix cluster upgrade`"
-)
+const hintShowUpgrade = "`felix cluster upgrade`"
 
 func (a *app) clusterUpgradeCommand() *cobra.Command {
 	var finalize, yes bool
@@ -31,7 +28,7 @@ func (a *app) clusterUpgradeCommand() *cobra.Command {
 			if wait < 0 {
 				return usageError(cmd, fmt.Sprintf("invalid --wait %v; use 0 or more", wait))
 			}
-			status, err := a.fetchUpgradeStatus(cmd)
+			status, err := a.callAdmin(cmd, rest.GetUpgrade.At(), nil)
 			if err != nil {
 				return err
 			}
@@ -52,11 +49,6 @@ func (a *app) clusterUpgradeCommand() *cobra.Command {
 	cmd.Flags().DurationVar(&wait, "wait", time.Minute,
 		"with --finalize: how long to wait for the end of the finalization; 0 only starts it")
 	return cmd
-}
-
-func (a *app) fetchUpgradeStatus(cmd *cobra.Command) (status api.UpgradeStatus, err error) {
-	err = a.callAdmin(cmd, http.MethodGet, upgradePath, nil, &status)
-	return status, err
 }
 
 // confirmFinalization returns an error if the finalization cannot begin, or if the user does not confirm it.
@@ -89,8 +81,9 @@ func (a *app) confirmFinalization(cmd *cobra.Command, s *api.UpgradeStatus, yes 
 func (a *app) finalizeUpgrade(cmd *cobra.Command, target int, wait time.Duration) error {
 	end := time.Now().Add(wait)
 	var status api.UpgradeStatus
-	err := a.retryDuringOutage(cmd.Context(), end, func() error {
-		return a.callAdmin(cmd, http.MethodPost, upgradePath, api.FinalizeRequest{Version: target}, &status)
+	err := a.retryDuringOutage(cmd.Context(), end, func() (err error) {
+		status, err = a.callAdmin(cmd, rest.FinalizeUpgrade.At(), api.FinalizeRequest{Version: target})
+		return err
 	})
 	var lastAwaited string
 	for err == nil && status.ActiveVersion < target && time.Now().Before(end) {
@@ -99,7 +92,7 @@ func (a *app) finalizeUpgrade(cmd *cobra.Command, target int, wait time.Duration
 			lastAwaited = awaited
 		}
 		err = a.pollAgain(cmd.Context(), end, func() (err error) {
-			status, err = a.fetchUpgradeStatus(cmd)
+			status, err = a.callAdmin(cmd, rest.GetUpgrade.At(), nil)
 			return err
 		})
 	}

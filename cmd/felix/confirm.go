@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 )
 
 // This file asks for the confirmation of commands that delete or skip data.
@@ -27,10 +28,10 @@ func skipsConfirmation(cmd *cobra.Command) bool {
 
 // A deletion is a request to the admin listener that may delete or skip data.
 type deletion struct {
-	method, path string
-	body         any
-	name         string // the text that the user types to confirm
-	subject      string // the object that loses data, such as "stream orders"
+	target  rest.Target
+	body    any
+	name    string // the text that the user types to confirm
+	subject string // the object that loses data, such as "stream orders"
 	// isRemoval is set if the object itself is deleted, which needs a confirmation even if it has no data.
 	isRemoval bool
 }
@@ -45,7 +46,7 @@ func (d *deletion) describe(c *adminClient, impact *api.Impact) string {
 }
 
 func (d *deletion) preview(cmd *cobra.Command, c *adminClient) (impact api.Impact, err error) {
-	_, err = c.do(cmd.Context(), d.method, d.path+"?dry_run=true", d.body, &impact)
+	_, err = c.send(cmd.Context(), d.target.With(url.Values{"dry_run": {"true"}}), d.body, &impact)
 	if r, ok := errors.AsType[*api.Error](err); ok && r.Status >= 500 {
 		r.Message += "; to proceed without counting the losses, pass --yes"
 	}
@@ -58,10 +59,10 @@ const maxPreviews = 3
 
 // sendConfirmed sends d and decodes the response into out. Without --yes, it first shows what d would delete, asks for
 // a confirmation, and has the broker delete no more than that. If more has arrived by then, it asks once more, for any
-// amount, because the contents of a busy stream never stand still. Its errors are those of adminClient.do.
+// amount, because the contents of a busy stream never stand still. Its errors are those of adminClient.send.
 func (a *app) sendConfirmed(cmd *cobra.Command, c *adminClient, d deletion, out any) error {
 	if skipsConfirmation(cmd) {
-		_, err := c.do(cmd.Context(), d.method, d.path, d.body, out)
+		_, err := c.send(cmd.Context(), d.target, d.body, out)
 		return err
 	}
 	hasAsked := false
@@ -83,7 +84,7 @@ func (a *app) sendConfirmed(cmd *cobra.Command, c *adminClient, d deletion, out 
 			}
 			hasAsked = true
 		}
-		_, err = c.do(cmd.Context(), d.method, d.path+"?confirm="+url.QueryEscape(token), d.body, out)
+		_, err = c.send(cmd.Context(), d.target.With(url.Values{"confirm": {token}}), d.body, out)
 		if r, ok := errors.AsType[*api.Error](err); !ok || r.Reason != api.ReasonImpactGrown || attempt == maxPreviews {
 			return err
 		}

@@ -197,7 +197,7 @@ func TestMoveOfInMemoryShardNeedsConfirmation(t *testing.T) {
 	f := newFixture(t, broker.Config{})
 	f.mustRun("", "stream", "create", "ticks", "--memory")
 	f.interceptAdmin(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
-		if r.URL.Path != shardMovesPath {
+		if r.URL.Path != "/v1/shard-moves" {
 			next.ServeHTTP(w, r)
 			return
 		}

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"fmt"
-	"net/http"
 	"net/url"
 	"slices"
 	"time"
@@ -11,24 +10,22 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 )
 
 func (a *app) connectionCommand() *cobra.Command {
 	var allTenants bool
 	var identity string
-	path := func() string {
-		if allTenants {
-			return "/v1/connections"
-		}
-		return a.tenantPath("/connections")
-	}
 	list := listCommand("List the tenant's connections on all brokers, with the most traffic first",
-		func(cmd *cobra.Command, _ []string) error { return a.listConnections(cmd, path(), identity) })
+		func(cmd *cobra.Command, _ []string) error { return a.listConnections(cmd, allTenants, identity) })
 	list.Flags().StringVar(&identity, "identity", "", "list only the connections of this user, key or principal")
 	closeOne := simpleCommand("close ID", "Close a connection; to keep its client out, use felix access deny", 1,
 		func(cmd *cobra.Command, args []string) error {
-			var c api.Connection
-			err := a.callAdmin(cmd, http.MethodDelete, path()+"/"+url.PathEscape(args[0]), nil, &c)
+			call := rest.CloseConnection.At(a.tenant, args[0])
+			if allTenants {
+				call = rest.CloseAnyConnection.At(args[0])
+			}
+			c, err := a.callAdmin(cmd, call, nil)
 			return a.printUnlessError(err, c, "closed the connection from %s to broker %s\n", c.Address, c.Broker)
 		})
 	for _, cmd := range []*cobra.Command{list, closeOne} {
@@ -38,7 +35,11 @@ func (a *app) connectionCommand() *cobra.Command {
 	return parentCommand("connection", "List and close the connections of clients", list, closeOne)
 }
 
-func (a *app) listConnections(cmd *cobra.Command, path, identity string) error {
+func (a *app) listConnections(cmd *cobra.Command, allTenants bool, identity string) error {
+	call := rest.ListConnections.At(a.tenant)
+	if allTenants {
+		call = rest.ListAllConnections.At()
+	}
 	query := url.Values{}
 	if identity != "" {
 		principal, _, err := a.resolveSubject(cmd, identity)
@@ -49,8 +50,8 @@ func (a *app) listConnections(cmd *cobra.Command, path, identity string) error {
 	}
 	all := api.ConnectionList{Items: []api.Connection{}}
 	for hasMore := true; hasMore; {
-		var page api.ConnectionList
-		if err := a.callAdmin(cmd, http.MethodGet, path+"?"+query.Encode(), nil, &page); err != nil {
+		page, err := a.callAdmin(cmd, call.With(query), nil)
+		if err != nil {
 			return err
 		}
 		all.Items = append(all.Items, page.Items...)

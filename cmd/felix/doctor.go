@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -17,6 +16,7 @@ import (
 	"felix/affinity/machine"
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/rest"
 	"felix/broker/unstable"
 	"felix/cmd/felix/top"
 	"felix/cmd/internal/settings"
@@ -182,7 +182,8 @@ func (d *doctor) runChecks(ctx context.Context) {
 	case d.statusErr == nil:
 		d.Storage = diskUsages(d.status)
 		d.recordUnreachableBrokers()
-		_, err := d.brokerAdmin.do(ctx, http.MethodGet, "/v1/machine", nil, &d.BrokerMachine)
+		report, err := d.brokerAdmin.call(ctx, rest.CheckMachine.At(), nil)
+		d.BrokerMachine = report
 		d.recordSkippedCheck("the broker's machine", err)
 		d.checkBucket(ctx)
 	case d.Problems == nil:
@@ -216,7 +217,7 @@ func (d *doctor) checkBucket(ctx context.Context) {
 	}
 	bucket := &d.status.Brokers[i].Bucket
 	check := machine.Check{Name: "access", Observed: bucket.Location, Recommended: "write, read, list, delete"}
-	_, err := d.brokerAdmin.do(ctx, http.MethodPost, "/v1/bucket/check", nil, nil)
+	_, err := d.brokerAdmin.call(ctx, rest.CheckBucket.At(), nil)
 	switch r, isRejection := errors.AsType[*api.Error](err); {
 	case err == nil:
 		d.BucketChecks = []machine.Check{check.Evaluate(true, "")}
@@ -405,8 +406,8 @@ const sysctlFile = "/etc/sysctl.d/99-felix-doctor.conf"
 // names and values only from the local checks and never from a broker.
 func (d *doctor) fixSysctls(ctx context.Context) error {
 	local := d.inspectLocalMachine("")
-	var remote machine.Report
-	if _, err := d.brokerAdmin.do(ctx, http.MethodGet, "/v1/machine", nil, &remote); err == nil && remote.BootID != local.BootID {
+	remote, err := d.brokerAdmin.call(ctx, rest.CheckMachine.At(), nil)
+	if err == nil && remote != nil && remote.BootID != local.BootID {
 		return &userError{
 			exitFailure, "nothing was changed", "the broker runs on another machine, " + remote.Host,
 			"run the command as root on that machine, or add `--context local` to change this machine",
@@ -431,7 +432,7 @@ func (d *doctor) fixSysctls(ctx context.Context) error {
 			return &userError{exitFailure, fix + " was not written", err.Error(), "run the command as root on the host"}
 		}
 	}
-	_, err := fmt.Fprintf(d.stdout, "applied on this machine (%s) and saved in %s\n", local.Host, sysctlFile)
+	_, err = fmt.Fprintf(d.stdout, "applied on this machine (%s) and saved in %s\n", local.Host, sysctlFile)
 	return err
 }
 

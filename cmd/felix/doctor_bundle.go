@@ -17,6 +17,7 @@ import (
 
 	"felix/broker"
 	"felix/broker/health"
+	"felix/broker/rest"
 	"felix/cmd/felix/top"
 )
 
@@ -101,23 +102,23 @@ func (b *supportBundle) collectFromBroker(ctx context.Context, c *adminClient) {
 	b.addJSONFile("status.json", status, err)
 
 	history := func(days int) string {
-		return "/v1/history?from=" + b.createdAt.AddDate(0, 0, -days).Format(time.RFC3339)
+		return rest.GetHistory.Path() + "?from=" + b.createdAt.AddDate(0, 0, -days).Format(time.RFC3339)
 	}
 	parts := [][2]string{
 		{"series.json", fmt.Sprint(history(1), "&points=", health.MaxPointsPerSeries)},
 		{"problems.json", history(30) + "&points=1&series=problems"},
-		{"settings.json", "/v1/settings"},
-		{"log", "/debug/log"},
-		{"metrics.txt", "/metrics"},
+		{"settings.json", rest.ListSettings.Path()},
+		{"log", rest.GetLog.Path()},
+		{"metrics.txt", rest.GetMetrics.Path()},
 		{"goroutines.txt", "/debug/pprof/goroutine?debug=1"},
 		{"heap.pprof", "/debug/pprof/heap"},
 		{"cpu.pprof", "/debug/pprof/profile?seconds=2"},
 	}
 	if status.Cluster != "" {
-		parts = append(parts, [2]string{"cluster.json", "/v1/cluster"})
+		parts = append(parts, [2]string{"cluster.json", rest.GetCluster.Path()})
 	}
 	for _, name := range health.StallDumpFiles() {
-		parts = append(parts, [2]string{"stall/" + name, "/debug/stall?file=" + name})
+		parts = append(parts, [2]string{"stall/" + name, rest.GetStallDump.Path() + "?file=" + name})
 	}
 	for _, part := range parts {
 		var content []byte

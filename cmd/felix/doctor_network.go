@@ -22,6 +22,7 @@ import (
 	"felix/affinity/machine"
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/rest"
 	"felix/cmd/felix/top"
 	"felix/netio/udp"
 )
@@ -138,9 +139,8 @@ func (d *doctor) probeNetwork(ctx context.Context) {
 // fetchAdvertisedAddr returns the client address that the broker advertises, or "" if it is
 // unavailable.
 func (d *doctor) fetchAdvertisedAddr(ctx context.Context) string {
-	var view api.NodeView
-	path := "/v1/nodes/" + url.PathEscape(d.status.ReportingBroker)
-	if _, err := d.brokerAdmin.do(ctx, http.MethodGet, path, nil, &view); err != nil {
+	view, err := d.brokerAdmin.call(ctx, rest.GetNode.At(d.status.ReportingBroker), nil)
+	if err != nil {
 		return ""
 	}
 	host, port, _ := net.SplitHostPort(view.Node.Spec.ClientAddr)
@@ -188,7 +188,7 @@ func certificateCheck(chain []*x509.Certificate, host, ca string) machine.Check 
 // reportUDPProbeResult sends the probe result to the broker and waits up to three health intervals
 // for the status to reflect it. The status may never do so if UDP is blocked for another client.
 func (d *doctor) reportUDPProbeResult(ctx context.Context, blocked bool) error {
-	code, err := d.brokerAdmin.do(ctx, http.MethodPost, "/v1/udp-probes", api.UDPProbe{Reachable: !blocked}, nil)
+	code, err := d.brokerAdmin.send(ctx, rest.ReportUDPProbe.At().Target, api.UDPProbe{Reachable: !blocked}, nil)
 	if code == http.StatusForbidden && !blocked {
 		return nil
 	}

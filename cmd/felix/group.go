@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"net/url"
 	"strconv"
 	"strings"
 	"time"
@@ -14,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 )
 
 // A deadLetter is a dead-lettered record as listed by the admin API.
@@ -33,17 +33,15 @@ func (a *app) groupCommand() *cobra.Command {
 		a.groupResetCommand(), a.groupRemoveCommand(), a.deadLettersCommand())
 }
 
-// groupSubcommand returns a command that takes a stream and a group as arguments. It passes the
-// group's REST path to run.
+// groupSubcommand returns a command that takes a stream and a group as arguments.
 func (a *app) groupSubcommand(use, short string, mode accessMode,
-	run func(cmd *cobra.Command, c *adminClient, path, stream, group string) error,
+	run func(cmd *cobra.Command, c *adminClient, stream, group string) error,
 ) *cobra.Command {
 	return &cobra.Command{
 		Use: use + " STREAM GROUP", Short: short, Args: requireArgCount(2, 2, "a stream and a group"),
 		Annotations: map[string]string{outputFormatsAnnotation: "table json yaml"}, ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			path := a.streamsPath(args[0]) + "/groups/" + url.PathEscape(args[1])
-			return run(cmd, a.newAdminClient(cmd, mode), path, args[0], args[1])
+			return run(cmd, a.newAdminClient(cmd, mode), args[0], args[1])
 		},
 	}
 }
@@ -54,7 +52,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 	var attempts uint16
 	var lease time.Duration
 	var delays []string
-	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, stream, name string) error {
 		body := map[string]any{"group": name}
 		if err := addPositionToRequest(cmd, c, "from", from, body); err != nil {
 			return err
@@ -70,7 +68,7 @@ func (a *app) groupCreateCommand() *cobra.Command {
 			}
 		}
 		var created api.Group
-		status, err := c.do(cmd.Context(), http.MethodPost, a.streamsPath(stream)+"/groups", body, &created)
+		status, err := c.send(cmd.Context(), rest.CreateGroup.At(a.tenant, a.namespace, stream).Target, body, &created)
 		if err != nil {
 			summary := fmt.Sprintf("group %q was not created", name)
 			if hasSettings {
@@ -207,7 +205,7 @@ records after its committed offsets. Use kafka-consumer-groups.sh to delete it.`
 		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
 			c := a.newAdminClient(cmd, readAccess)
-			all, err := fetchAllPages[api.Group](cmd.Context(), c, a.streamsPath(args[0])+"/groups", url.Values{})
+			all, err := c.list(cmd.Context(), rest.ListGroups.At(a.tenant, a.namespace, args[0]))
 			if err != nil {
 				return explainRejection(err, "cannot list groups", "stream", args[0])
 			}
@@ -228,9 +226,9 @@ records after its committed offsets. Use kafka-consumer-groups.sh to delete it.`
 }
 
 func (a *app) groupShowCommand() *cobra.Command {
-	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		var g api.Group
-		if _, err := c.do(cmd.Context(), http.MethodGet, path, nil, &g); err != nil {
+	run := func(cmd *cobra.Command, c *adminClient, stream, name string) error {
+		g, err := c.call(cmd.Context(), rest.GetGroup.At(a.tenant, a.namespace, stream, name), nil)
+		if err != nil {
 			return explainGroupRejection(err, "was not found", stream, name)
 		}
 		if a.isStructuredOutput() {
@@ -278,7 +276,7 @@ func explainGroupRejection(err error, outcome, stream, group string) error {
 func (a *app) groupResetCommand() *cobra.Command {
 	var to string
 	var shard uint32
-	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, stream, name string) error {
 		body := map[string]any{}
 		if err := addPositionToRequest(cmd, c, "to", to, body); err != nil {
 			return err
@@ -288,7 +286,8 @@ func (a *app) groupResetCommand() *cobra.Command {
 		}
 		var g api.Group
 		d := deletion{
-			method: http.MethodPost, path: path + "/reset", body: body, name: name, subject: formatGroup(stream, name),
+			target: rest.ResetGroup.At(a.tenant, a.namespace, stream, name).Target, body: body,
+			name: name, subject: formatGroup(stream, name),
 		}
 		if err := a.sendConfirmed(cmd, c, d, &g); err != nil {
 			return explainGroupRejection(err, "was not moved", stream, name)
@@ -309,9 +308,10 @@ func (a *app) groupResetCommand() *cobra.Command {
 func formatGroup(stream, name string) string { return "group " + name + " of stream " + stream }
 
 func (a *app) groupRemoveCommand() *cobra.Command {
-	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, stream, name string) error {
 		d := deletion{
-			method: http.MethodDelete, path: path, name: name, subject: formatGroup(stream, name), isRemoval: true,
+			target: rest.DeleteGroup.At(a.tenant, a.namespace, stream, name).Target,
+			name:   name, subject: formatGroup(stream, name), isRemoval: true,
 		}
 		if err := a.sendConfirmed(cmd, c, d, nil); err != nil {
 			return explainGroupRejection(err, "was not removed", stream, name)
@@ -324,8 +324,9 @@ func (a *app) groupRemoveCommand() *cobra.Command {
 }
 
 func (a *app) deadLettersCommand() *cobra.Command {
-	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		all, err := fetchAllPages[deadLetter](cmd.Context(), c, path+"/dead-letters", url.Values{})
+	run := func(cmd *cobra.Command, c *adminClient, stream, name string) error {
+		all, err := c.listAs[deadLetter](cmd.Context(),
+			rest.ListDeadLetters.At(a.tenant, a.namespace, stream, name).Target)
 		if err != nil {
 			return explainGroupRejection(err, "could not be read", stream, name)
 		}
@@ -370,33 +371,37 @@ func (a *app) redriveOrDiscardCommand(verb, short, pastTense string) *cobra.Comm
 	var all bool
 	var shard uint32
 	var offset uint64
-	cmd := a.groupSubcommand(verb, short, writeAccess, func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		body := map[string]any{"all": true}
-		if one := cmd.Flags().Changed("offset"); one == all {
-			return usageError(cmd, "specify either --all, or --offset and --shard for a single dead letter")
-		} else if one {
-			body = map[string]any{"shard": shard, "offset": offset}
-		} else if cmd.Flags().Changed("shard") {
-			body["shard"] = shard
-		}
-		var changed struct {
-			Changed int `json:"changed"`
-		}
-		d := deletion{
-			method: http.MethodPost, path: path + "/dead-letters/" + verb, body: body,
-			name: name, subject: formatGroup(stream, name),
-		}
-		var err error
-		if all && verb == "discard" {
-			err = a.sendConfirmed(cmd, c, d, &changed)
-		} else {
-			_, err = c.do(cmd.Context(), d.method, d.path, body, &changed)
-		}
-		if err != nil {
-			return explainGroupRejection(err, "was not changed", stream, name)
-		}
-		return a.printDataOrText(changed, "%s %s of group %s\n", pastTense, pluralize(changed.Changed, "dead letter"), name)
-	})
+	cmd := a.groupSubcommand(verb, short, writeAccess,
+		func(cmd *cobra.Command, c *adminClient, stream, name string) error {
+			body := map[string]any{"all": true}
+			if one := cmd.Flags().Changed("offset"); one == all {
+				return usageError(cmd, "specify either --all, or --offset and --shard for a single dead letter")
+			} else if one {
+				body = map[string]any{"shard": shard, "offset": offset}
+			} else if cmd.Flags().Changed("shard") {
+				body["shard"] = shard
+			}
+			operation := rest.RedriveDeadLetters
+			if verb == "discard" {
+				operation = rest.DiscardDeadLetters
+			}
+			var changed api.DeadLetterResult
+			d := deletion{
+				target: operation.At(a.tenant, a.namespace, stream, name).Target, body: body,
+				name: name, subject: formatGroup(stream, name),
+			}
+			var err error
+			if all && verb == "discard" {
+				err = a.sendConfirmed(cmd, c, d, &changed)
+			} else {
+				_, err = c.send(cmd.Context(), d.target, body, &changed)
+			}
+			if err != nil {
+				return explainGroupRejection(err, "was not changed", stream, name)
+			}
+			return a.printDataOrText(changed, "%s %s of group %s\n", pastTense,
+				pluralize(changed.AffectedCount, "dead letter"), name)
+		})
 	flags := cmd.Flags()
 	flags.BoolVar(&all, "all", false, "select all dead letters")
 	flags.Uint64Var(&offset, "offset", 0, "select the dead letter at this offset")

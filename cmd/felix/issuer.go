@@ -4,8 +4,6 @@ import (
 	"cmp"
 	"encoding/json"
 	"fmt"
-	"net/http"
-	"net/url"
 	"os"
 	"strings"
 
@@ -13,6 +11,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 func (a *app) issuerCommand() *cobra.Command {
@@ -22,10 +21,6 @@ func (a *app) issuerCommand() *cobra.Command {
 		listCommand("List the issuers of the tenant", a.listIssuers),
 		simpleCommand("rm URL", "Remove a provider and its permissions; its users lose access immediately", 1,
 			a.removeIssuer))
-}
-
-func (a *app) issuerPath(issuer string) string {
-	return a.tenantPath("/idp-issuers/" + url.PathEscape(issuer))
 }
 
 func (a *app) issuerAddCommand() *cobra.Command {
@@ -46,7 +41,8 @@ func (a *app) issuerAddCommand() *cobra.Command {
 		if err := a.checkCallerNotLockedOut(cmd); err != nil {
 			return err
 		}
-		return a.printUnlessError(a.callAdmin(cmd, http.MethodPost, a.tenantPath("/idp-issuers"), i, nil), i, "%s\n",
+		_, err = a.callAdmin(cmd, rest.AddIssuer.At(a.tenant), i)
+		return a.printUnlessError(err, i, "%s\n",
 			a.addGlobalFlagsToHint(cmd, fmt.Sprintf("tenant %s trusts %s; try it: `felix issuer test %s`",
 				a.tenant, i.URL, shellQuote(i.URL))))
 	})
@@ -73,9 +69,8 @@ func (a *app) testIssuer(cmd *cobra.Command, args []string) (err error) {
 			return err
 		}
 	}
-	var result api.IssuerTestResult
-	err = a.callAdmin(cmd, http.MethodPost, a.issuerPath(args[0])+"/test",
-		map[string]string{"token": strings.TrimSpace(string(token))}, &result)
+	result, err := a.callAdmin(cmd, rest.TestIssuer.At(a.tenant, args[0]),
+		api.IssuerTestRequest{Token: strings.TrimSpace(string(token))})
 	text := replaceControlChars(fmt.Sprintf("%s publishes %s: %s",
 		args[0], pluralize(len(result.KeyIDs), "key"), strings.Join(result.KeyIDs, ", "))) + "\n"
 	if result.Caller != nil {
@@ -85,7 +80,7 @@ func (a *app) testIssuer(cmd *cobra.Command, args []string) (err error) {
 }
 
 func (a *app) listIssuers(cmd *cobra.Command, _ []string) error {
-	all, err := fetchTenantList[rbac.Issuer](a, cmd, "/idp-issuers")
+	all, err := a.listAdmin(cmd, rest.ListIssuers.At(a.tenant))
 	if err != nil {
 		return err
 	}
@@ -96,6 +91,6 @@ func (a *app) listIssuers(cmd *cobra.Command, _ []string) error {
 }
 
 func (a *app) removeIssuer(cmd *cobra.Command, args []string) error {
-	err := a.callAdmin(cmd, http.MethodDelete, a.issuerPath(args[0]), nil, nil)
+	_, err := a.callAdmin(cmd, rest.RemoveIssuer.At(a.tenant, args[0]), nil)
 	return a.printUnlessError(err, map[string]string{"removed": args[0]}, "tenant %s no longer trusts %s\n", a.tenant, args[0])
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"net/http"
 	"net/url"
 	"os"
 	"strings"
@@ -13,6 +12,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 func (a *app) keyCommand() *cobra.Command {
@@ -36,11 +36,12 @@ func (o *apiKeyOptions) addFlags(cmd *cobra.Command) {
 // issueAPIKey requests a new key secret from the broker, and prints it or writes it to a file. The
 // secret cannot be retrieved later. afterIssue is called before the secret is output; if it fails,
 // the secret is discarded.
-func (a *app) issueAPIKey(cmd *cobra.Command, o *apiKeyOptions, body map[string]any, afterIssue func() error) error {
+func (a *app) issueAPIKey(cmd *cobra.Command, o *apiKeyOptions, body api.KeyRequest, afterIssue func() error) error {
 	var key api.Key
-	body["expires_in_seconds"] = int64(o.validDays) * 24 * 3600
-	issue := func() ([]byte, error) {
-		if err := a.callAdmin(cmd, http.MethodPost, a.tenantPath("/keys"), body, &key); err != nil {
+	body.ExpiresInSeconds = new(int64(o.validDays) * 24 * 3600)
+	issue := func() (secret []byte, err error) {
+		key, err = a.callAdmin(cmd, rest.CreateKey.At(a.tenant), body)
+		if err != nil {
 			return nil, err
 		}
 		if !key.OldSecretExpiresAt.IsZero() {
@@ -56,7 +57,7 @@ func (a *app) issueAPIKey(cmd *cobra.Command, o *apiKeyOptions, body map[string]
 		return usageError(cmd, fmt.Sprintf("--out %q is not a regular file", o.outputFile))
 	}
 	if old, _ := os.ReadFile(o.outputFile); len(old) > 0 {
-		if tenant, name, _, _ := rbac.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body["name"] {
+		if tenant, name, _, _ := rbac.ParseKey(strings.TrimSpace(string(old))); tenant != a.tenant || name != body.Name {
 			return usageError(cmd,
 				fmt.Sprintf("--out %q exists and does not contain this key; choose another file", o.outputFile))
 		}
@@ -87,9 +88,10 @@ func (a *app) keyCreateCommand() *cobra.Command {
 			if err := a.checkCallerNotLockedOut(cmd); err != nil {
 				return err
 			}
-			return a.issueAPIKey(cmd, &o, map[string]any{"name": args[0]}, func() error {
-				if err := a.applyGrants(cmd, http.MethodPost, all); err != nil {
-					return errors.Join(err, a.callAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil))
+			return a.issueAPIKey(cmd, &o, api.KeyRequest{Name: args[0]}, func() error {
+				if err := a.applyGrants(cmd, addGrant, all); err != nil {
+					_, removeErr := a.callAdmin(cmd, rest.DeleteKey.At(a.tenant, args[0]), nil)
+					return errors.Join(err, removeErr)
 				}
 				return nil
 			})
@@ -105,9 +107,8 @@ func (a *app) keyCreateCommand() *cobra.Command {
 // checkCallerNotLockedOut returns an error if the caller is anonymous. Creating the first identity
 // turns on authentication, which would lock such a caller out of the next request.
 func (a *app) checkCallerNotLockedOut(cmd *cobra.Command) error {
-	var who api.Caller
 	admin := a.newAdminClient(cmd, writeAccess) // The change must go to the same broker.
-	_, err := admin.do(cmd.Context(), http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
+	who, err := admin.call(cmd.Context(), rest.WhoAmI.At().With(url.Values{"tenant": {a.tenant}}), nil)
 	if err != nil || who.Principal != "" {
 		return err
 	}
@@ -123,7 +124,7 @@ func (a *app) keyRotateCommand() *cobra.Command {
 	var overlap time.Duration
 	cmd := simpleCommand("rotate NAME", "Replace a key's secret and keep its permissions", 1,
 		func(cmd *cobra.Command, args []string) error {
-			body := map[string]any{"name": args[0], "old_expires_in_seconds": int64(overlap.Seconds())}
+			body := api.KeyRequest{Name: args[0], OldSecretExpiresInSeconds: new(int64(overlap.Seconds()))}
 			return a.issueAPIKey(cmd, &o, body, func() error { return nil })
 		})
 	cmd.Flags().DurationVar(&overlap, "overlap", time.Hour,
@@ -132,15 +133,13 @@ func (a *app) keyRotateCommand() *cobra.Command {
 	return cmd
 }
 
-func (a *app) keyPath(name string) string { return a.tenantPath("/keys/" + url.PathEscape(name)) }
-
 func (a *app) removeKey(cmd *cobra.Command, args []string) error {
-	err := a.callAdmin(cmd, http.MethodDelete, a.keyPath(args[0]), nil, nil)
+	_, err := a.callAdmin(cmd, rest.DeleteKey.At(a.tenant, args[0]), nil)
 	return a.printUnlessError(err, map[string]string{"removed": args[0]}, "removed key %s of tenant %s\n", args[0], a.tenant)
 }
 
 func (a *app) listKeys(cmd *cobra.Command, _ []string) error {
-	keys, err := fetchTenantList[api.Key](a, cmd, "/keys")
+	keys, err := a.listAdmin(cmd, rest.ListKeys.At(a.tenant))
 	if err != nil {
 		return err
 	}

@@ -20,6 +20,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 // maxOIDCDiscoveryBytes limits the discovery document that is read from an identity provider.
@@ -123,8 +124,8 @@ func (a *app) renewLogin(ctx context.Context, tenant string, l *savedLogin, audi
 			return err
 		}
 	}
-	tokens, err := a.requestTokens(ctx, tenant, "refresh", "",
-		map[string]string{"refresh_token": l.RefreshToken, "audience": audience})
+	tokens, err := a.requestTokens(ctx, rest.RefreshToken.At(tenant), "",
+		api.RefreshRequest{RefreshToken: l.RefreshToken, Audience: audience})
 	if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusForbidden {
 		return failure
 	}
@@ -134,12 +135,14 @@ func (a *app) renewLogin(ctx context.Context, tenant string, l *savedLogin, audi
 	return err
 }
 
-// requestTokens calls the tenant's token endpoint. operation is "exchange" or "refresh".
-func (a *app) requestTokens(ctx context.Context, tenant, operation, bearer string, body any) (*api.Tokens, error) {
-	c, tokens := a.newAdminClient(a.rootCmd, writeAccess), new(api.Tokens)
+// requestTokens calls a token endpoint with the given bearer token.
+func (a *app) requestTokens[B any](
+	ctx context.Context, call rest.Call[B, api.Tokens], bearer string, body B,
+) (*api.Tokens, error) {
+	c := a.newAdminClient(a.rootCmd, writeAccess)
 	c.client.Token = api.StaticToken(bearer)
-	_, err := c.do(ctx, http.MethodPost, api.TenantPath(tenant)+"/token/"+operation, body, tokens)
-	return tokens, err
+	tokens, err := c.call(ctx, call, body)
+	return &tokens, err
 }
 
 func (a *app) loginCommand() *cobra.Command {
@@ -222,10 +225,10 @@ func (a *app) exchangeProviderToken(ctx context.Context, tenant string, l *saved
 	l.ProviderRefreshToken = given.RefreshToken
 	// Depending on the provider, the broker accepts either the access token or the ID token, so try
 	// both.
-	tokens, err := a.requestTokens(ctx, tenant, "exchange", given.AccessToken, nil)
+	tokens, err := a.requestTokens(ctx, rest.ExchangeToken.At(tenant), given.AccessToken, api.ExchangeRequest{})
 	if r, ok := errors.AsType[*api.Error](err); ok && r.Status == http.StatusUnauthorized {
 		if id, _ := given.Extra("id_token").(string); id != "" {
-			tokens, err = a.requestTokens(ctx, tenant, "exchange", id, nil)
+			tokens, err = a.requestTokens(ctx, rest.ExchangeToken.At(tenant), id, api.ExchangeRequest{})
 		}
 	}
 	if r, ok := errors.AsType[*api.Error](err); ok {
@@ -316,8 +319,7 @@ func (a *app) authorizeDevice(ctx context.Context, flow *oauth2.Config) (*oauth2
 func (a *app) whoamiCommand() *cobra.Command {
 	return simpleCommand("whoami", "Show your identity and permissions", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			var who api.Caller
-			err := a.callAdmin(cmd, http.MethodGet, "/v1/whoami?tenant="+url.QueryEscape(a.tenant), nil, &who)
+			who, err := a.callAdmin(cmd, rest.WhoAmI.At().With(url.Values{"tenant": {a.tenant}}), nil)
 			return a.printUnlessError(err, who, "%s", formatCaller(&who))
 		})
 }

@@ -2,12 +2,12 @@ package main
 
 import (
 	"fmt"
-	"net/http"
 
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 	"felix/cmd/internal/settings"
 )
 
@@ -54,13 +54,13 @@ func (a *app) storeIdentityQuota(cmd *cobra.Command, name string, q api.Identity
 		return a.unknownSubjectError("no quota was changed", name)
 	}
 	q.Principal = principal
-	err = a.callAdmin(cmd, http.MethodPost, a.tenantPath("/identity-quotas"), q, &q)
+	q, err = a.callAdmin(cmd, rest.SetIdentityQuota.At(a.tenant), q)
 	return a.printUnlessError(err, q, "the quota of %s is %s for publishes and %s for deliveries\n",
 		principal, formatQuotaRate(q.PublishBytesPerSec), formatQuotaRate(q.DeliverBytesPerSec))
 }
 
 func (a *app) listIdentityQuotas(cmd *cobra.Command, _ []string) error {
-	quotas, err := fetchTenantList[api.IdentityQuota](a, cmd, "/identity-quotas")
+	quotas, err := a.listAdmin(cmd, rest.ListIdentityQuotas.At(a.tenant))
 	if err != nil {
 		return err
 	}

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"fmt"
-	"net/http"
 	"net/url"
 	"slices"
 	"strconv"
@@ -13,9 +12,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 )
-
-const shardMovesPath = "/v1/shard-moves"
 
 func (a *app) shardCommand() *cobra.Command {
 	moves := collectionCommand("moves", "List the moves of shards", a.shardMovesListCommand())
@@ -28,8 +26,7 @@ func (a *app) shardCommand() *cobra.Command {
 func (a *app) shardListCommand() *cobra.Command {
 	cmd := simpleCommand("ls [NAME]", "List the shards of the namespace, or of one stream or cache, with their lanes", 0,
 		func(cmd *cobra.Command, args []string) error {
-			all, err := fetchAllPages[api.Assignment](cmd.Context(), a.newAdminClient(cmd, readAccess),
-				"/v1/shard-assignments", url.Values{})
+			all, err := a.listAdmin(cmd, rest.ListAssignments.At())
 			if err != nil {
 				return err
 			}
@@ -98,8 +95,8 @@ func (a *app) shardMoveCommand() *cobra.Command {
 					return err
 				}
 			}
-			var result api.MoveResult
-			if err := a.callAdmin(cmd, http.MethodPost, shardMovesPath, request, &result); err != nil {
+			result, err := a.callAdmin(cmd, rest.MoveShard.At(), request)
+			if err != nil {
 				return err
 			}
 			switch {
@@ -135,9 +132,8 @@ An in-memory shard of a cluster loses its contents when it moves, so that needs 
 
 // confirmMove asks for a confirmation if the move discards the contents of an in-memory shard.
 func (a *app) confirmMove(cmd *cobra.Command, request api.MoveRequest) error {
-	var plan api.MoveResult
 	request.DryRun = true
-	err := a.callAdmin(cmd, http.MethodPost, shardMovesPath, request, &plan)
+	plan, err := a.callAdmin(cmd, rest.MoveShard.At(), request)
 	if err != nil || plan.Move == nil || !plan.Move.LosesRecords {
 		return err
 	}
@@ -196,7 +192,7 @@ func (a *app) awaitMove(cmd *cobra.Command, move api.ShardMove) (api.ShardMove, 
 		}
 		var moves []api.ShardMove
 		err := a.pollAgain(cmd.Context(), time.Now().Add(maxOutage), func() (err error) {
-			moves, err = fetchAllPages[api.ShardMove](cmd.Context(), c, shardMovesPath, url.Values{"stream": {move.Stream}})
+			moves, err = c.list(cmd.Context(), rest.ListMoves.At().With(url.Values{"stream": {move.Stream}}))
 			return err
 		})
 		if err != nil {
@@ -218,8 +214,7 @@ func (a *app) awaitMove(cmd *cobra.Command, move api.ShardMove) (api.ShardMove, 
 func (a *app) shardMovesListCommand() *cobra.Command {
 	cmd := simpleCommand("ls", "List the running moves of all tenants, and the latest finished moves", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			moves, err := fetchAllPages[api.ShardMove](cmd.Context(), a.newAdminClient(cmd, readAccess),
-				shardMovesPath, url.Values{})
+			moves, err := a.listAdmin(cmd, rest.ListMoves.At())
 			if err != nil {
 				return err
 			}
@@ -244,10 +239,8 @@ func (a *app) shardCancelCommand() *cobra.Command {
 			if err != nil {
 				return err
 			}
-			path := fmt.Sprintf("%s/%s/%s/%s/%d?kind=%s", shardMovesPath,
-				url.PathEscape(m.TenantID), url.PathEscape(m.Namespace), url.PathEscape(m.Stream), m.Shard, m.Kind)
-			var result api.MoveResult
-			err = a.callAdmin(cmd, http.MethodDelete, path, nil, &result)
+			call := rest.CancelMove.At(m.TenantID, m.Namespace, m.Stream, fmt.Sprint(m.Shard))
+			result, err := a.callAdmin(cmd, call.With(url.Values{"kind": {m.Kind}}), nil)
 			return a.printUnlessError(err, result, "%s\n", result.Description)
 		})
 	cmd.Flags().BoolVar(&isCache, "cache", false, "NAME is a cache")

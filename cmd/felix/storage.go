@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"fmt"
-	"net/http"
 	"net/url"
 	"strconv"
 	"strings"
@@ -12,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 	"felix/core/pace"
 )
 
@@ -38,10 +38,8 @@ func (a *app) storageResumeRetentionCommand() *cobra.Command {
 		"Resume retention after a restore, or confirm a lower default retention", 0,
 		func(cmd *cobra.Command, _ []string) error {
 			var report api.StorageReport
-			d := deletion{
-				method: http.MethodPost, path: "/v1/storage/resume-retention", name: "resume",
-				subject: "the retention of all streams",
-			}
+			d := deletion{target: rest.ResumeRetention.At().Target, name: "resume",
+				subject: "the retention of all streams"}
 			if err := a.sendConfirmed(cmd, a.newAdminClient(cmd, writeAccess), d, &report); err != nil {
 				return err
 			}
@@ -59,8 +57,8 @@ be undone, so the command counts those records and asks for a confirmation.`
 func (a *app) storageStatusCommand() *cobra.Command {
 	cmd := simpleCommand("status", "Show the live, reclaimable and reserved bytes of every lane", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			var report api.StorageReport
-			if err := a.callAdmin(cmd, http.MethodGet, "/v1/storage", nil, &report); err != nil {
+			report, err := a.callAdmin(cmd, rest.GetStorage.At(), nil)
+			if err != nil {
 				return err
 			}
 			return a.printDataOrText(report, "%s", formatStorageReport(&report))
@@ -155,12 +153,12 @@ func (a *app) storagePurgeCommand() *cobra.Command {
 	var noWait bool
 	cmd := simpleCommand("purge [STREAM]", "Remove all deleted data from the disks of all brokers now", 0,
 		func(cmd *cobra.Command, args []string) error {
-			path := "/v1/storage/purge"
+			call := rest.PurgeStorage.At()
 			if len(args) > 0 {
-				path += "?" + url.Values{"tenant_id": {a.tenant}, "namespace": {a.namespace}, "stream": args}.Encode()
+				call = call.With(url.Values{"tenant_id": {a.tenant}, "namespace": {a.namespace}, "stream": args})
 			}
-			var report api.StorageReport
-			if err := a.callAdmin(cmd, http.MethodPost, path, nil, &report); err != nil {
+			report, err := a.callAdmin(cmd, call, nil)
+			if err != nil {
 				return err
 			}
 			if noWait {
@@ -216,8 +214,9 @@ func (a *app) awaitPurge(cmd *cobra.Command, first *api.StorageReport) (*api.Sto
 		}
 		pace.Sleep(cmd.Context(), delay)
 		err := a.retryDuringOutage(cmd.Context(), time.Now().Add(maxOutage), func() error {
-			report = new(api.StorageReport)
-			return a.callAdmin(cmd, http.MethodGet, "/v1/storage", nil, report)
+			current, err := a.callAdmin(cmd, rest.GetStorage.At(), nil)
+			report = &current
+			return err
 		})
 		if cmd.Context().Err() != nil {
 			fmt.Fprintln(a.stderr, "felix: the purge continues; `felix storage status` shows its state")

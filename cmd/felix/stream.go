@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"net/http"
-	"net/url"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,6 +20,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/rest"
 	"felix/cmd/internal/settings"
 )
 
@@ -247,25 +247,35 @@ replay_ring_max_bytes limits their memory.`,
 	return cmd
 }
 
+// resourceRoutes has the routes that streams and caches have in common, by kind.
+var resourceRoutes = map[string]struct{ list, create, get, remove *rest.Route }{
+	"stream": {rest.ListStreams.Route, rest.CreateStream.Route, rest.GetStream.Route, rest.DeleteStream.Route},
+	"cache":  {rest.ListCaches.Route, rest.CreateCache.Route, rest.GetCache.Route, rest.DeleteCache.Route},
+}
+
+// inNamespace returns the target of a route for the current namespace, or for the named object in it.
+func (a *app) inNamespace(route *rest.Route, name ...string) rest.Target {
+	return rest.Target{Route: route, Names: append([]string{a.tenant, a.namespace}, name...)}
+}
+
 // createResource creates a stream or a cache and decodes the response into created. It also creates
 // the tenant and namespace if they are missing. The returned text describes the result for the
 // user.
 func (a *app) createResource(
 	ctx context.Context, c *adminClient, kind, name string, body map[string]any, created any,
 ) (text string, err error) {
-	status, err := c.do(ctx, http.MethodPost, a.resourcePath(kind), body, created)
+	status, err := c.send(ctx, a.inNamespace(resourceRoutes[kind].create), body, created)
 	if status == http.StatusNotFound {
-		status, err = c.do(ctx, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": a.tenant}, nil)
+		status, err = c.send(ctx, rest.CreateTenant.At().Target, api.Tenant{TenantID: a.tenant}, nil)
 		// A user who may not create tenants already belongs to this tenant.
 		if err != nil && status != http.StatusForbidden {
 			return "", explainRejection(err, fmt.Sprintf("tenant %q was not created", a.tenant), kind, name)
 		}
-		namespace := map[string]string{"namespace": a.namespace}
-		if _, err := c.do(ctx, http.MethodPost, a.tenantPath("/namespaces"), namespace, nil); err != nil {
+		if _, err := c.call(ctx, rest.CreateNamespace.At(a.tenant), api.Namespace{Namespace: a.namespace}); err != nil {
 			return "", explainRejection(err, fmt.Sprintf("namespace %q was not created", a.namespace), kind, name)
 		}
 		fmt.Fprintf(a.stderr, "felix: created namespace %s of tenant %s\n", a.namespace, a.tenant)
-		status, err = c.do(ctx, http.MethodPost, a.resourcePath(kind), body, created)
+		status, err = c.send(ctx, a.inNamespace(resourceRoutes[kind].create), body, created)
 	}
 	if err != nil {
 		err = explainRejection(err, fmt.Sprintf("%s %q was not created", kind, name), kind, name)
@@ -283,7 +293,7 @@ func (a *app) createResource(
 func (a *app) streamListCommand() *cobra.Command {
 	cmd := listCommand("List the streams in the namespace", func(cmd *cobra.Command, _ []string) error {
 		c := a.newAdminClient(cmd, readAccess)
-		all, err := fetchAllPages[api.Stream](cmd.Context(), c, a.streamsPath(), url.Values{})
+		all, err := c.list(cmd.Context(), rest.ListStreams.At(a.tenant, a.namespace))
 		if err != nil {
 			return explainRejection(err, "cannot list streams", "stream", "")
 		}
@@ -425,7 +435,7 @@ func (a *app) getStream(ctx context.Context, c *adminClient, name string) (s api
 
 // getResource fetches the named stream or cache and decodes it into out.
 func (a *app) getResource(ctx context.Context, c *adminClient, kind, name string, out any) error {
-	_, err := c.do(ctx, http.MethodGet, a.resourcePath(kind, name), nil, out)
+	_, err := c.send(ctx, a.inNamespace(resourceRoutes[kind].get, name), nil, out)
 	return explainRejection(err, fmt.Sprintf("%s %q was not found", kind, name), kind, name)
 }
 
@@ -453,12 +463,12 @@ func (a *app) streamSetCommand() *cobra.Command {
 		}
 		var changed api.Stream
 		d := deletion{
-			method: http.MethodPatch, path: a.streamsPath(name), body: body, name: name, subject: "stream " + name,
+			target: a.inNamespace(rest.PatchStream.Route, name), body: body, name: name, subject: "stream " + name,
 		}
 		if body["retention"] != nil || body["compaction"] != nil {
 			err = a.sendConfirmed(cmd, c, d, &changed)
 		} else {
-			_, err = c.do(cmd.Context(), d.method, d.path, body, &changed)
+			_, err = c.send(cmd.Context(), d.target, body, &changed)
 		}
 		if err != nil {
 			return explainRejection(err, fmt.Sprintf("stream %q was not changed", name), "stream", name)
@@ -496,7 +506,7 @@ func (a *app) removeResourceCommand(kind, contents string) *cobra.Command {
 	cmd := a.resourceSubcommand(kind, "rm NAME", short, func(cmd *cobra.Command, name string) error {
 		c := a.newAdminClient(cmd, writeAccess)
 		d := deletion{
-			method: http.MethodDelete, path: a.resourcePath(kind, name), name: name, subject: kind + " " + name,
+			target: a.inNamespace(resourceRoutes[kind].remove, name), name: name, subject: kind + " " + name,
 			isRemoval: true,
 		}
 		if kind == "cache" {
@@ -564,7 +574,7 @@ func (a *app) streamClearCommand() *cobra.Command {
 func (a *app) trimStream(cmd *cobra.Command, c *adminClient, name string, body map[string]any) error {
 	var s api.Stream
 	d := deletion{
-		method: http.MethodPost, path: a.streamsPath(name) + "/trim", body: body, name: name, subject: "stream " + name,
+		target: a.inNamespace(rest.TrimStream.Route, name), body: body, name: name, subject: "stream " + name,
 	}
 	if err := a.sendConfirmed(cmd, c, d, &s); err != nil {
 		return explainRejection(err, fmt.Sprintf("stream %q was not trimmed", name), "stream", name)
@@ -589,7 +599,8 @@ func (a *app) checkAutoCreate(cmd *cobra.Command, kind, name string) (reportCrea
 	ctx, cancel := context.WithTimeout(cmd.Context(), time.Second)
 	defer cancel()
 	c := a.newAdminClient(cmd, writeAccess)
-	if status, _ := c.do(ctx, http.MethodGet, a.resourcePath(kind, name), nil, nil); status != http.StatusNotFound {
+	if status, _ := c.send(ctx, a.inNamespace(resourceRoutes[kind].get, name), nil,
+		nil); status != http.StatusNotFound {
 		return func() {}, nil
 	}
 	if a.interactive {
@@ -644,7 +655,7 @@ func (a *app) resourceNameCompleter(kind string) func(*cobra.Command, []string, 
 
 // listResourceNames returns the names of all streams or caches in the namespace, or nil on error.
 func (a *app) listResourceNames(ctx context.Context, c *adminClient, kind string) (names []string) {
-	all, _ := fetchAllPages[map[string]any](ctx, c, a.resourcePath(kind), url.Values{})
+	all, _ := c.listAs[map[string]any](ctx, a.inNamespace(resourceRoutes[kind].list))
 	for _, one := range all {
 		// The JSON key of the name is "stream" or "cache".
 		names = append(names, fmt.Sprint(one[kind]))

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 )
 
 func (a *app) subscriptionCommand() *cobra.Command {
@@ -94,14 +95,13 @@ number of records that retention deleted before they were committed.`,
 // listSubscriptions returns the subscriptions of the named stream, or of the whole namespace if
 // name is empty.
 func (a *app) listSubscriptions(ctx context.Context, c *adminClient, name string, onlyDropping bool) ([]api.Subscription, error) {
-	path := api.NamespacePath(a.tenant, a.namespace) + "/subscriptions"
+	call := rest.ListNamespaceSubscriptions.At(a.tenant, a.namespace)
 	if name != "" {
-		path = a.streamsPath(name) + "/subscriptions"
+		call = rest.ListStreamSubscriptions.At(a.tenant, a.namespace, name)
 	}
-	query := url.Values{}
 	if onlyDropping {
-		query.Set("dropping", "true")
+		call = call.With(url.Values{"dropping": {"true"}})
 	}
-	all, err := fetchAllPages[api.Subscription](ctx, c, path, query)
+	all, err := c.list(ctx, call)
 	return all, explainRejection(err, "cannot list subscriptions", "stream", name)
 }

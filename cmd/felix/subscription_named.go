@@ -3,8 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"net/http"
-	"net/url"
 	"strconv"
 	"strings"
 
@@ -12,20 +10,19 @@ import (
 	"github.com/spf13/cobra"
 
 	"felix/broker/api"
+	"felix/broker/rest"
 )
 
 // namedSubcommand returns a command that takes a stream and the name of a subscription as arguments.
-// It passes the subscription's REST path to run.
 func (a *app) namedSubcommand(use, short string, mode accessMode,
-	run func(cmd *cobra.Command, c *adminClient, path, stream, name string) error,
+	run func(cmd *cobra.Command, c *adminClient, stream, name string) error,
 ) *cobra.Command {
 	return &cobra.Command{
 		Use: use + " STREAM NAME", Short: short, Args: requireArgCount(2, 2, "a stream and the name of a subscription"),
 		Annotations:       map[string]string{outputFormatsAnnotation: "table json yaml"},
 		ValidArgsFunction: a.completeStreamName,
 		RunE: func(cmd *cobra.Command, args []string) error {
-			path := a.streamsPath(args[0]) + "/named-subscriptions/" + url.PathEscape(args[1])
-			return run(cmd, a.newAdminClient(cmd, mode), path, args[0], args[1])
+			return run(cmd, a.newAdminClient(cmd, mode), args[0], args[1])
 		},
 	}
 }
@@ -41,8 +38,7 @@ func explainNamedRejection(err error, outcome, stream, name string) error {
 
 // listNamedSubscriptions prints the named subscriptions of a stream.
 func (a *app) listNamedSubscriptions(cmd *cobra.Command, c *adminClient, stream string) error {
-	path := a.streamsPath(stream) + "/named-subscriptions"
-	all, err := fetchAllPages[api.NamedSubscription](cmd.Context(), c, path, url.Values{})
+	all, err := c.list(cmd.Context(), rest.ListNamedSubscriptions.At(a.tenant, a.namespace, stream))
 	if err != nil {
 		return explainRejection(err, "cannot list named subscriptions", "stream", stream)
 	}
@@ -56,9 +52,9 @@ func (a *app) listNamedSubscriptions(cmd *cobra.Command, c *adminClient, stream 
 }
 
 func (a *app) subscriptionShowCommand() *cobra.Command {
-	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
-		var s api.NamedSubscription
-		if _, err := c.do(cmd.Context(), http.MethodGet, path, nil, &s); err != nil {
+	run := func(cmd *cobra.Command, c *adminClient, stream, name string) error {
+		s, err := c.call(cmd.Context(), rest.GetNamedSubscription.At(a.tenant, a.namespace, stream, name), nil)
+		if err != nil {
 			return explainNamedRejection(err, "was not found", stream, name)
 		}
 		if a.isStructuredOutput() {
@@ -81,7 +77,7 @@ func (a *app) subscriptionResetCommand() *cobra.Command {
 	var to string
 	var shard uint32
 	var create bool
-	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, stream, name string) error {
 		body := map[string]any{"create": create}
 		if err := addPositionToRequest(cmd, c, "to", to, body); err != nil {
 			return err
@@ -91,8 +87,8 @@ func (a *app) subscriptionResetCommand() *cobra.Command {
 		}
 		var s api.NamedSubscription
 		d := deletion{
-			method: http.MethodPost, path: path + "/reset", body: body, name: name,
-			subject: formatSubscription(stream, name),
+			target: rest.ResetNamedSubscription.At(a.tenant, a.namespace, stream, name).Target, body: body,
+			name: name, subject: formatSubscription(stream, name),
 		}
 		if err := a.sendConfirmed(cmd, c, d, &s); err != nil {
 			return explainNamedRejection(err, "was not reset", stream, name)
@@ -117,10 +113,10 @@ func formatSubscription(stream, name string) string {
 }
 
 func (a *app) subscriptionRemoveCommand() *cobra.Command {
-	run := func(cmd *cobra.Command, c *adminClient, path, stream, name string) error {
+	run := func(cmd *cobra.Command, c *adminClient, stream, name string) error {
 		d := deletion{
-			method: http.MethodDelete, path: path, name: name, subject: formatSubscription(stream, name),
-			isRemoval: true,
+			target: rest.DeleteNamedSubscription.At(a.tenant, a.namespace, stream, name).Target,
+			name:   name, subject: formatSubscription(stream, name), isRemoval: true,
 		}
 		if err := a.sendConfirmed(cmd, c, d, nil); err != nil {
 			return explainNamedRejection(err, "was not removed", stream, name)

@@ -3,8 +3,6 @@ package main
 import (
 	"encoding/json"
 	"fmt"
-	"net/http"
-	"net/url"
 	"strings"
 
 	"github.com/dustin/go-humanize"
@@ -12,6 +10,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 	"felix/cmd/internal/settings"
 )
 
@@ -30,14 +29,13 @@ func (a *app) tenantCommand() *cobra.Command {
 }
 
 func (a *app) createTenant(cmd *cobra.Command, args []string) error {
-	var t api.Tenant
-	err := a.callAdmin(cmd, http.MethodPost, "/v1/tenants", map[string]string{"tenant_id": args[0]}, &t)
+	t, err := a.callAdmin(cmd, rest.CreateTenant.At(), api.Tenant{TenantID: args[0]})
 	return a.printUnlessError(err, t, "tenant %s is ready; a cluster administrator can create its first key with %s\n", args[0],
 		a.addGlobalFlagsToHint(cmd, "`felix key create admin --role admin --tenant "+args[0]+"`"))
 }
 
 func (a *app) listTenants(cmd *cobra.Command, _ []string) error {
-	all, err := fetchAllPages[api.Tenant](cmd.Context(), a.newAdminClient(cmd, readAccess), "/v1/tenants", url.Values{})
+	all, err := a.listAdmin(cmd, rest.ListTenants.At())
 	if err != nil {
 		return err
 	}
@@ -51,7 +49,7 @@ func (a *app) tenantRemoveCommand() *cobra.Command {
 		func(cmd *cobra.Command, args []string) error {
 			c, name := a.newAdminClient(cmd, writeAccess), args[0]
 			err := a.sendConfirmed(cmd, c, deletion{
-				method: http.MethodDelete, path: api.TenantPath(name), name: name, isRemoval: true,
+				target: rest.DeleteTenant.At(name).Target, name: name, isRemoval: true,
 				subject: fmt.Sprintf("tenant %s with all its %s", name, contents),
 			}, nil)
 			return a.printUnlessError(err, removalResult{name, c.brokerAddr}, "removed tenant %s at %s\n", name,
@@ -104,7 +102,8 @@ func (a *app) changeQuota(cmd *cobra.Command, changes map[string]int64, result *
 	var current struct {
 		Set map[string]json.RawMessage `json:"set"`
 	}
-	if err := a.callAdmin(cmd, http.MethodGet, a.tenantPath("/quota"), nil, &current); err != nil {
+	c := a.newAdminClient(cmd, writeAccess)
+	if _, err := c.send(cmd.Context(), rest.GetQuota.At(a.tenant).Target, nil, &current); err != nil {
 		return err
 	}
 	request := map[string]any{}
@@ -114,15 +113,16 @@ func (a *app) changeQuota(cmd *cobra.Command, changes map[string]int64, result *
 	for name, limit := range changes {
 		request[name] = limit
 	}
-	return a.callAdmin(cmd, http.MethodPut, a.tenantPath("/quota"), request, result)
+	_, err := c.send(cmd.Context(), rest.SetQuota.At(a.tenant).Target, request, result)
+	return err
 }
 
 func (a *app) updateAndShowQuota(cmd *cobra.Command, args []string) error {
 	if len(args) > 0 {
 		a.tenant = args[0]
 	}
-	var q api.Quota
-	if err := a.callAdmin(cmd, http.MethodGet, a.tenantPath("/quota"), nil, &q); err != nil {
+	q, err := a.callAdmin(cmd, rest.GetQuota.At(a.tenant), nil)
+	if err != nil {
 		return err
 	}
 	changes := map[string]int64{}
@@ -168,11 +168,12 @@ func (a *app) rotateSecretCommand() *cobra.Command {
 	var leaked bool
 	rotate := simpleCommand("rotate-secret", "Sign tokens with a new secret; API keys are not affected", 0,
 		func(cmd *cobra.Command, _ []string) error {
-			body, old := map[string]bool{"leaked": leaked}, "valid until they expire"
+			body, old := api.RotateSecretRequest{Leaked: leaked}, "valid until they expire"
 			if leaked {
 				old = "revoked"
 			}
-			return a.printUnlessError(a.callAdmin(cmd, http.MethodPost, "/v1/cluster/rotate-secret", body, nil), body,
+			_, err := a.callAdmin(cmd, rest.RotateSecret.At(), body)
+			return a.printUnlessError(err, body,
 				"tokens are now signed with a new secret; existing tokens are %s\n", old)
 		})
 	rotate.Flags().BoolVar(&leaked, "leaked", false, "revoke all existing tokens immediately and close their client streams")

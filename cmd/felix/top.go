@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"fmt"
-	"net/http"
 	"net/url"
 	"strconv"
 	"strings"
@@ -15,6 +14,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/rest"
 	"felix/cmd/felix/top"
 )
 
@@ -114,7 +114,7 @@ func (c *adminClient) fetchStatus(ctx context.Context, r top.StatusRequest) (*he
 		query.Set("at", r.HistoricalTime.Format(time.RFC3339))
 	}
 	status := new(health.Status)
-	_, err := c.do(ctx, http.MethodGet, "/v1/status?"+query.Encode(), nil, status)
+	_, err := c.send(ctx, rest.GetStatus.At().With(query).Target, nil, status)
 	return status, err
 }
 
@@ -140,6 +140,7 @@ func (c *adminClient) fetchStatusWithHistory(
 		return nil, nil, err
 	}
 	span := new(health.HistoryRange)
-	_, err = c.do(ctx, http.MethodGet, "/v1/history?to="+status.Time.UTC().Format(time.RFC3339), nil, span)
+	query := url.Values{"to": {status.Time.UTC().Format(time.RFC3339)}}
+	_, err = c.send(ctx, rest.GetHistory.At().With(query).Target, nil, span)
 	return status, span, err
 }

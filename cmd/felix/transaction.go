@@ -2,7 +2,6 @@ package main
 
 import (
 	"fmt"
-	"net/http"
 	"net/url"
 	"strconv"
 	"strings"
@@ -12,6 +11,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/health"
+	"felix/broker/rest"
 )
 
 var transactionColumns = []string{
@@ -58,7 +58,7 @@ STATE is one of:
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			c := a.newAdminClient(cmd, readAccess)
 			query := url.Values{"all": {strconv.FormatBool(all)}}
-			list, err := fetchAllPages[api.Transaction](cmd.Context(), c, a.resourcePath("transaction"), query)
+			list, err := c.list(cmd.Context(), rest.ListTransactions.At(a.tenant, a.namespace).With(query))
 			if err != nil {
 				return explainRejection(err, "cannot list transactions", "transaction", "")
 			}
@@ -76,9 +76,9 @@ STATE is one of:
 	return cmd
 }
 
-// transactionSubcommand returns a command that takes a transactional ID. It passes the ID's REST path to run.
+// transactionSubcommand returns a command that takes a transactional ID.
 func (a *app) transactionSubcommand(
-	use, short string, native *bool, run func(cmd *cobra.Command, path, id string) error,
+	use, short string, native *bool, run func(cmd *cobra.Command, id string) error,
 ) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: use + " ID", Short: short, Args: requireArgCount(1, 1, "a transactional ID"),
@@ -87,9 +87,7 @@ func (a *app) transactionSubcommand(
 			if args[0] == "" {
 				return usageError(cmd, "the transactional ID is empty")
 			}
-			// An ID may be any text, including "..".
-			segment := strings.ReplaceAll(url.PathEscape(args[0]), ".", "%2E")
-			return run(cmd, a.resourcePath("transaction")+"/"+segment, args[0])
+			return run(cmd, args[0])
 		},
 	}
 	cmd.Flags().BoolVar(native, "native", false, "the ID belongs to the Go client instead of a Kafka client")
@@ -106,16 +104,16 @@ func explainTransactionRejection(err error, id, outcome string) error {
 
 func (a *app) transactionShowCommand() *cobra.Command {
 	var native bool
-	run := func(cmd *cobra.Command, path, id string) error {
-		var t api.Transaction
-		path += "?native=" + strconv.FormatBool(native)
-		if _, err := a.newAdminClient(cmd, readAccess).do(cmd.Context(), http.MethodGet, path, nil, &t); err != nil {
+	run := func(cmd *cobra.Command, id string) error {
+		query := url.Values{"native": {strconv.FormatBool(native)}}
+		t, err := a.callAdmin(cmd, rest.GetTransaction.At(a.tenant, a.namespace, id).With(query), nil)
+		if err != nil {
 			return explainTransactionRejection(err, id, "cannot be shown")
 		}
 		if a.isStructuredOutput() {
 			return a.printStructured(t)
 		}
-		err := printTable(a.stdout, transactionColumns, [][]string{transactionCells(t)})
+		err = printTable(a.stdout, transactionColumns, [][]string{transactionCells(t)})
 		if err != nil || len(t.Participants) == 0 {
 			return err
 		}
@@ -135,9 +133,9 @@ func (a *app) transactionShowCommand() *cobra.Command {
 
 func (a *app) transactionAbortCommand() *cobra.Command {
 	var body api.AbortRequest
-	run := func(cmd *cobra.Command, path, id string) error {
+	run := func(cmd *cobra.Command, id string) error {
 		c := a.newAdminClient(cmd, writeAccess)
-		if _, err := c.do(cmd.Context(), http.MethodPost, path+"/abort", body, nil); err != nil {
+		if _, err := c.call(cmd.Context(), rest.AbortTransaction.At(a.tenant, a.namespace, id), body); err != nil {
 			return explainTransactionRejection(err, id, "cannot be aborted")
 		}
 		return a.printDataOrText(map[string]string{"aborted": id}, "aborted transaction %q at %s\n", id, c.brokerAddr)

@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"io"
 	"maps"
-	"net/http"
-	"net/url"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -21,6 +19,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/rbac"
+	"felix/broker/rest"
 )
 
 // maxUserInputBytes limits the password or the credentials on standard input.
@@ -62,10 +61,9 @@ func (a *app) userWriteCommand(use, short string, read func(*cobra.Command, *api
 		if err := read(cmd, &request); err != nil {
 			return usageError(cmd, err.Error())
 		}
-		var user api.User
-		err := a.callAdmin(cmd, http.MethodPost, a.tenantPath("/users"), request, &user)
+		user, err := a.callAdmin(cmd, rest.SetUser.At(a.tenant), request)
 		if err == nil {
-			err = a.applyGrants(cmd, http.MethodPost, grants)
+			err = a.applyGrants(cmd, addGrant, grants)
 		}
 		return a.printUnlessError(err, user, "%s of tenant %s has credentials for %s\n",
 			user.Principal, a.tenant, strings.Join(user.Mechanisms, " and "))
@@ -191,13 +189,13 @@ func parseSaltedCredential(user, line string) (c api.SCRAMCredential, err error)
 }
 
 func (a *app) removeUser(cmd *cobra.Command, args []string) error {
-	err := a.callAdmin(cmd, http.MethodDelete, a.tenantPath("/users/"+url.PathEscape(args[0])), nil, nil)
+	_, err := a.callAdmin(cmd, rest.DeleteUser.At(a.tenant, args[0]), nil)
 	return a.printUnlessError(err, map[string]string{"removed": args[0]},
 		"removed user %s of tenant %s\n", args[0], a.tenant)
 }
 
 func (a *app) listUsers(cmd *cobra.Command, _ []string) error {
-	users, err := fetchTenantList[api.User](a, cmd, "/users")
+	users, err := a.listAdmin(cmd, rest.ListUsers.At(a.tenant))
 	if err != nil {
 		return err
 	}
