@@ -22,17 +22,6 @@ const aclBytes = 256
 var errSecurityDisabled = adminErrorf(codeSecurityDisabled,
 	"authentication is off; create an administrator first (felix user set NAME --role admin,operator)")
 
-// The permissions for which the ACL APIs are available. Each ACL is then authorized by itself.
-var (
-	describeACLsRequirement = rbac.Requirement{
-		Actions: rbac.RBACView, ObjectKind: "namespace", AnyActionSuffices: true,
-		KafkaAction: rbac.KafkaClusterDescribe,
-	}
-	changeACLsRequirement = rbac.Requirement{
-		Actions: rbac.RBACPolicyManage, ObjectKind: "namespace", AnyActionSuffices: true,
-	}
-)
-
 // accessErrorCode is like adminErrorCode for the requests that concern ACLs and users.
 func accessErrorCode(err error) int16 {
 	code := adminErrorCode(err)

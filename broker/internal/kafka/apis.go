@@ -3,9 +3,7 @@ package kafka
 import (
 	"cmp"
 	"context"
-	"math"
 	"slices"
-	"sync"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 )
@@ -23,20 +21,11 @@ import (
 //     request.readFull and request.readChunk, and never with request.decode.
 type handler func(c *conn, ctx context.Context, r *request) error
 
-// An api is a type of request that the broker offers.
-type api struct {
-	key                    kmsg.Key
-	minVersion, maxVersion int16
-	handle                 handler
-
-	beforeAuth           bool            // the request needs no session
-	isExpensive          bool            // the response can be much larger than the request; see maxExpensiveRequests
-	firstFlexibleVersion int16           // derived from kmsg
-	layouts              []func() layout // by version; derived from kmsg on first use
-}
-
 // apisByKey holds the APIs that ApiVersions offers. All other requests close the connection.
 var apisByKey = map[kmsg.Key]*api{}
+
+// handlers holds the handler of each element of apisByKey.
+var handlers [kmsg.MaxKey + 1]handler
 
 // The table is filled in at run time, because the handler of ApiVersions refers to it.
 func init() {
@@ -61,7 +50,7 @@ func init() {
 
 	// Transactions. Only brokers send later versions of AddPartitionsToTxn.
 	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary(transactionsOf, (*transactionAPI).addPartitionsToTxn))
-	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary(transactionsOf, (*transactionAPI).addOffsetsToTxn))
+	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary(groupsOf, (*groupAPI).addOffsetsToTxn))
 	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary(groupsOf, (*groupAPI).txnOffsetCommit))
 	offer(kmsg.EndTxn, 0, 5, ordinary(transactionsOf, (*transactionAPI).endTxn))
 	offerExpensive(kmsg.ListTransactions, 0, 1, ordinary(transactionsOf, (*transactionAPI).listTransactions))
@@ -120,19 +109,8 @@ func init() {
 
 // offer adds an API to apisByKey and returns its entry.
 func offer(key kmsg.Key, minVersion, maxVersion int16, handle handler) *api {
-	entry := &api{key: key, minVersion: minVersion, maxVersion: maxVersion, handle: handle}
-	entry.firstFlexibleVersion = math.MaxInt16
-	entry.layouts = make([]func() layout, maxVersion+1)
-	message := key.Request()
-	for version := maxVersion; version >= minVersion; version-- {
-		entry.layouts[version] = sync.OnceValue(func() layout { return layoutOf(key, version) })
-		message.SetVersion(version)
-		if message.IsFlexible() {
-			entry.firstFlexibleVersion = version
-		}
-	}
-	apisByKey[key] = entry
-	return entry
+	apisByKey[key], handlers[key] = newAPI(key, minVersion, maxVersion), handle
+	return apisByKey[key]
 }
 
 // offerExpensive is like offer for an API whose response can be much larger than its request.
@@ -174,15 +152,15 @@ type versionAPI struct{}
 
 func (*versionAPI) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg.ApiVersionsResponse, error) {
 	response := kmsg.NewPtrApiVersionsResponse()
-	response.ApiKeys = offeredAPIs()
+	response.ApiKeys = OfferedAPIs()
 	announceFeature(response, "group.version", 1)       // enables the consumer protocol
 	announceFeature(response, "transaction.version", 2) // enables KIP-890
 	announceFeature(response, "share.version", 1)
 	return response, nil
 }
 
-// offeredAPIs returns the versions of all APIs, sorted by key.
-func offeredAPIs() (list []kmsg.ApiVersionsResponseApiKey) {
+// OfferedAPIs returns the versions of all APIs, sorted by key.
+func OfferedAPIs() (list []kmsg.ApiVersionsResponseApiKey) {
 	for _, entry := range apisByKey {
 		list = append(list, entry.versions())
 	}
@@ -198,8 +176,4 @@ func announceFeature(response *kmsg.ApiVersionsResponse, name string, level int1
 		kmsg.ApiVersionsResponseSupportedFeature{Name: name, MinVersion: level, MaxVersion: level})
 	response.FinalizedFeatures = append(response.FinalizedFeatures,
 		kmsg.ApiVersionsResponseFinalizedFeature{Name: name, MinVersionLevel: level, MaxVersionLevel: level})
-}
-
-func (a *api) versions() kmsg.ApiVersionsResponseApiKey {
-	return kmsg.ApiVersionsResponseApiKey{ApiKey: int16(a.key), MinVersion: a.minVersion, MaxVersion: a.maxVersion}
 }

@@ -103,3 +103,17 @@ func brokerIDs(nodes []shard.NodeID) (ids []int32) {
 	}
 	return ids
 }
+
+// noLeaderEpoch stands for an unknown leader epoch.
+const noLeaderEpoch = -1
+
+// isForeignEpoch reports whether a client's leader epoch is neither that of the partition's records nor that of any of
+// its leaders, as far as this broker knows them. It does not block.
+func (t *topology) isForeignEpoch(sh *shard.Shard, clientEpoch int32) bool {
+	history := groups.HistoryEpoch(sh.Stream())
+	if !groups.IsOtherHistory(clientEpoch, history) {
+		return false
+	}
+	_, current := t.leaderOf(sh)
+	return clientEpoch < history || clientEpoch > current
+}

@@ -3,14 +3,14 @@ package kafka
 import (
 	"context"
 	"encoding/binary"
+	"fmt"
 	"sync/atomic"
-	"time"
 
 	"felix/broker/internal/base/quota"
+	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
-	"felix/core/pace"
 	"felix/netio"
 	"felix/netio/flow"
 	"felix/wal/record"
@@ -102,22 +102,6 @@ func (c *client) exceedsMemory() bool {
 func (c *client) chargeConnection(bytes int64) {
 	c.memory.Add(flow.MemoryConnections, bytes)
 	c.service.Tenants().MemoryLimit.Check(c.session.Account.Usage.Memory)
-}
-
-// awaitDeliveryQuota waits for up to limit while the tenant's delivery quota is exhausted. It returns the
-// remaining delay, which is 0 if the client may read.
-func (c *client) awaitDeliveryQuota(ctx context.Context, limit time.Duration) (time.Duration, error) {
-	for {
-		delay := c.session.ChargeDelivery(0)
-		if delay == 0 || limit <= 0 {
-			return delay, nil
-		}
-		pause := max(min(delay, limit), time.Millisecond)
-		if !pace.Sleep(ctx, pause) {
-			return 0, ctx.Err()
-		}
-		limit -= pause
-	}
 }
 
 // namespaceObject returns the connection's namespace, which plays the part of Kafka's cluster resource.
@@ -217,4 +201,15 @@ func (c *client) listTopics() (topics []*shard.Stream, err error) {
 		}
 	}
 	return topics, err
+}
+
+// topicID returns the ID of a topic. A stream that replaces a deleted stream has another ID.
+func topicID(stream *shard.Stream) [16]byte { return groups.TopicUUID(stream) }
+
+// checkTopicName returns an error that wraps errInvalidTopic unless name is a valid name for a stream.
+func checkTopicName(name string) error {
+	if err := record.CheckName("stream", name); err != nil {
+		return fmt.Errorf("%w: %w", errInvalidTopic, err)
+	}
+	return nil
 }

@@ -3,6 +3,7 @@ package kafka
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 
 	"felix/broker/internal/catalog"
@@ -167,3 +168,34 @@ func errorMessage(err error) *string {
 	text := err.Error()
 	return new(strings.ToValidUTF8(text[:min(len(text), maxErrorMessageBytes)], ""))
 }
+
+// An adminError is a rejection that has a Kafka error code of its own.
+type adminError struct {
+	code    int16
+	message string
+}
+
+func (e *adminError) Error() string { return e.message }
+
+func adminErrorf(code int16, format string, args ...any) error {
+	return &adminError{code, fmt.Sprintf(format, args...)}
+}
+
+// adminErrorCode is like errorCode, but also converts the errors of administrative requests.
+func adminErrorCode(err error) int16 {
+	if rejected, ok := errors.AsType[*adminError](err); ok {
+		return rejected.code
+	}
+	switch {
+	case errors.Is(err, errInvalidConfig):
+		return codeInvalidConfig
+	case errors.Is(err, catalog.ErrExists):
+		return codeTopicAlreadyExists
+	case errors.Is(err, service.ErrTrimBeyondEnd):
+		return codeOffsetOutOfRange
+	}
+	return errorCode(err)
+}
+
+// errInvalidConfig is wrapped by the errors that report an unknown setting or a rejected value.
+var errInvalidConfig = errors.New("invalid topic setting")

@@ -28,11 +28,17 @@ const configBytesPerResource = 12 << 10
 // A describedConfig is a setting as DescribeConfigs reports it.
 type describedConfig = kmsg.DescribeConfigsResponseResourceConfig
 
+// groupSettings has the settings of share groups. Its methods authorize the request.
+type groupSettings interface {
+	describeGroupSettings(admin *adminRequest, group string) ([]describedConfig, error)
+	alterGroupSettings(admin *adminRequest, group string, changes []settingChange, replaceAll, validateOnly bool) error
+}
+
 // A configAPI serves the requests for the settings of topics, brokers and groups.
 type configAPI struct {
 	client       *client
 	resources    *requestResources
-	shareGroups  *shareGroupAPI
+	shareGroups  groupSettings
 	transactions *coordinator.Coordinator
 	service      *service.Service
 	topology     *topology

@@ -3,7 +3,6 @@ package kafka
 import (
 	"context"
 	"errors"
-	"fmt"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
@@ -18,31 +17,20 @@ const connBytes = 12 << 10
 
 // A conn is one client connection. It reads requests, dispatches them to their APIs, and writes the responses.
 //
-// Its goroutine, the reader, owns all fields of the conn and of its parts that are not atomic and whose comments name
-// no other owner. Only loopReader refers to the conn; see "Parts of a connection" in doc.go.
+// Its goroutine, the reader, owns all fields of the conn and of its families that are not atomic and whose comments
+// name no other owner. Only loopReader refers to the conn; see "Parts of a connection" in doc.go.
 type conn struct {
+	parts
 	server *Server
 	done   chan struct{} // closed when the connection's last response has been written or dropped
 
-	socket     socket
-	client     client
-	request    request // the request that is being executed
-	resources  requestResources
-	responses  responseQueue
 	apis       apiFamilies
 	loopReader loopReader
 }
 
 func newConn(server *Server, transport *netio.Conn, recv netio.ReceiveStream, send netio.SendStream) *conn {
 	c := &conn{server: server, done: make(chan struct{})}
-	c.socket.init(&server.config, transport, recv, send)
-	c.client = client{socket: &c.socket, service: server.service}
-	c.resources = requestResources{client: &c.client, expensiveRequests: server.expensiveRequests}
-	c.responses = responseQueue{socket: &c.socket, shares: &c.client.shares, shrunk: make(chan struct{}, 1)}
-	c.request = request{
-		socket: &c.socket, client: &c.client, resources: &c.resources, responses: &c.responses,
-		chunkPool: &server.chunkPool,
-	}
+	c.init(&server.port, transport, recv, send)
 	c.apis.init(c)
 	c.loopReader.conn, c.loopReader.onFetched = c, c.loopReader.finishFetch
 	c.loopReader.stream, _ = recv.(netio.LoopReadable)
@@ -90,19 +78,6 @@ func (c *conn) serve() {
 	close(c.done)
 }
 
-// A protocolError is an invalid request, which closes its connection and is logged.
-type protocolError struct {
-	cause   netio.LogCause
-	message string
-}
-
-func (e *protocolError) Error() string { return e.message }
-
-// malformedf returns the error for a request that cannot be parsed or is not allowed at present.
-func malformedf(format string, args ...any) error {
-	return &protocolError{netio.LogMalformedFrame, fmt.Sprintf(format, args...)}
-}
-
 // closeDelay is the time between the response to a failed authentication and the closing of the connection.
 // kafka-python discards a response if the connection closes at the same moment, and then cannot log the cause.
 const closeDelay = 100 * time.Millisecond
@@ -132,7 +107,7 @@ func (c *conn) serveRequest() error {
 	if r.api.key != kmsg.Produce { // with acks=0, a client may leave before the broker has read its batches
 		c.socket.handlerStart.Store(int64(c.socket.now()))
 	}
-	err := r.api.handle(c, c.socket.ctx, r)
+	err := handlers[r.api.key](c, c.socket.ctx, r)
 	c.resources.release()
 	c.socket.handlerStart.Store(0)
 	if err != nil {

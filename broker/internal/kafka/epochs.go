@@ -9,45 +9,11 @@ import (
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
-	"felix/netio"
+	"felix/broker/rbac"
 )
 
-// noLeaderEpoch stands for an unknown leader epoch.
-const noLeaderEpoch = -1
-
-// isForeignEpoch reports whether a client's leader epoch is neither that of the partition's records nor that of any of
-// its leaders, as far as this broker knows them. It does not block.
-func (t *topology) isForeignEpoch(sh *shard.Shard, clientEpoch int32) bool {
-	history := groups.HistoryEpoch(sh.Stream())
-	if !groups.IsOtherHistory(clientEpoch, history) {
-		return false
-	}
-	_, current := t.leaderOf(sh)
-	return clientEpoch < history || clientEpoch > current
-}
-
-// checkLeaderEpoch returns the epoch of a shard's history, and an error code if the client's current leader epoch
-// cannot belong to that history.
-func (r *topicResolver) checkLeaderEpoch(t *topology, sh *shard.Shard, clientEpoch int32) (history int32, code int16) {
-	stream := sh.Stream()
-	history = groups.HistoryEpoch(stream)
-	switch {
-	case !t.isForeignEpoch(sh, clientEpoch):
-		return history, codeNone
-	case clientEpoch < history:
-		return history, codeFencedLeaderEpoch
-	case !sh.ServedLocally():
-		return history, codeNotLeaderOrFollower // This broker may have missed an election.
-	}
-	// Clients retry this error without reporting it, which succeeds only if this broker's catalog was outdated.
-	isCatalogCurrent := r.awaitCatalog()
-	if _, current := t.leaderOf(sh); isCatalogCurrent && !stream.Deleted() && clientEpoch > current {
-		r.client.socket.warn(netio.LogLostHistory,
-			"restart the client, because it has leader epoch %d instead of %d for topic %q",
-			clientEpoch, current, stream.Config.Name)
-	}
-	return history, codeUnknownLeaderEpoch
-}
+// offsetsRequirement is the permission for ListOffsets and OffsetForLeaderEpoch.
+var offsetsRequirement = topicRequirement(rbac.StreamSubscribe, rbac.KafkaTopicDescribe)
 
 // An epochQuery is a partition of an OffsetForLeaderEpoch request that this broker must look up.
 type epochQuery struct {

@@ -9,20 +9,11 @@ const (
 	MaxStringBytes    = maxStringBytes
 )
 
-// OfferedAPIs returns the table of APIs, sorted by key.
-var OfferedAPIs = offeredAPIs
-
-// TopicSettingNames returns the names of all topic settings, sorted.
-func TopicSettingNames() (names []string) {
-	for _, setting := range topicSettings {
-		names = append(names, setting.name)
-	}
-	return names
-}
-
 // CountEntries returns the result of request.countEntries for a body.
 func CountEntries(key, version int16, body []byte) (int, error) {
 	r := request{api: apisByKey[kmsg.Key(key)], version: version}
-	r.flexible = version >= r.api.firstFlexibleVersion
+	message := kmsg.RequestForKey(key)
+	message.SetVersion(version)
+	r.flexible = message.IsFlexible()
 	return r.countEntries(body, maxRequestEntries)
 }

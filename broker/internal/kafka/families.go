@@ -36,7 +36,7 @@ func (f *apiFamilies) init(c *conn) {
 	f.users = userAPI{client: client, resources: resources, isAuthDisabled: config.IsAuthDisabled}
 	f.produce = produceAPI{
 		socket: socket, client: client, responses: &c.responses, transactions: &f.transactions,
-		service: s.service, topology: &s.topology, chunkPool: &s.chunkPool, now: config.Now,
+		service: s.service, topology: &s.topology, chunkPool: &s.port.chunkPool, now: config.Now,
 		conversionOverdraft: s.conversionOverdraft, runFinished: make(chan struct{}, 1),
 		lastExpansion: initialExpansion,
 	}
@@ -74,7 +74,7 @@ func (f *apiFamilies) init(c *conn) {
 
 // close releases the state that the families keep between requests. The client must have authenticated.
 func (f *apiFamilies) close() {
-	f.consumerGroups.rememberRegexMatch(regexMatch{})
+	f.consumerGroups.close()
 	f.fetch.closeFetchSession()
 	f.fetch.forgetRedirects()
 	f.shareFetch.closeShareSession(false)

@@ -2,10 +2,7 @@ package kafka
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
-	"fmt"
-	"math"
 	"math/rand/v2"
 	"slices"
 	"time"
@@ -20,32 +17,17 @@ import (
 	"felix/broker/rbac"
 	"felix/core/pace"
 	"felix/fanout"
-	"felix/netio"
 )
 
 const (
-	// maxFetchWait limits the max_wait_ms of a Fetch request.
-	maxFetchWait = 30 * time.Second
-	// maxReadPartitions limits the topics and partitions that one request for records or offsets names, together.
-	// A larger request closes the connection.
-	maxReadPartitions = 1 << 14
 	// maxFetchBytes limits a Fetch response, apart from its first record. The limit is halved, down to
 	// minFetchBytes, while it exceeds the connection's share of the response budget or the tenant's delivery
 	// quota for one second.
 	maxFetchBytes, minFetchBytes = 8 << 20, 64 << 10
-	// fetchRetryPause delays a request that cannot wait for records, so that its client does not retry in a busy
-	// loop.
-	fetchRetryPause = 100 * time.Millisecond
 	// slowFetchInterval is the time between two requests from which on the cache may drop the tiered records that the
 	// first one has asked for. The second one then waits for them for up to maxTierFetchWait, which is the default of
 	// Kafka's remote.fetch.max.wait.ms.
 	slowFetchInterval, maxTierFetchWait = 3 * time.Second, 500 * time.Millisecond
-)
-
-// The permissions for Fetch, and for ListOffsets and OffsetForLeaderEpoch.
-var (
-	consumeRequirement = rbac.KafkaFetch
-	offsetsRequirement = topicRequirement(rbac.StreamSubscribe, rbac.KafkaTopicDescribe)
 )
 
 // A fetchAPI serves the Fetch requests of a connection.
@@ -205,81 +187,6 @@ func fetchWait(message *kmsg.FetchRequest) time.Duration {
 	return min(time.Duration(message.MaxWaitMillis)*time.Millisecond, maxFetchWait)
 }
 
-// checkReadPartitions returns an error if a request names too many topics and partitions.
-func checkReadPartitions(key kmsg.Key, count int) error {
-	if count <= maxReadPartitions {
-		return nil
-	}
-	message := fmt.Sprintf("a %s request names %d topics and partitions; the limit is %d, so use more clients",
-		key.Name(), count, maxReadPartitions)
-	return &protocolError{netio.LogOversizedFrame, message}
-}
-
-// streamToRead authorizes a request to read a topic or its offsets, and returns its stream or an error code.
-func (r *topicResolver) streamToRead(required *rbac.Requirement, name string) (*shard.Stream, int16) {
-	stream, err := r.client.lookupTopic(required, name)
-	if errorCode(err) == codeUnknownTopicOrPartition {
-		if !r.awaitCatalog() {
-			return nil, codeNotLeaderOrFollower
-		}
-		stream, err = r.client.lookupTopic(required, name)
-	}
-	if errors.Is(err, errInvalidTopic) {
-		return nil, codeUnknownTopicOrPartition // Kafka does not validate the name here
-	}
-	return stream, errorCode(err)
-}
-
-// streamToReadByID is like streamToRead for a Fetch by topic ID. The ID of a topic that the client may not see is
-// unknown.
-func (r *topicResolver) streamToReadByID(id [16]byte) (*shard.Stream, int16) {
-	stream, code := r.lookupTopicToRead(id)
-	if code != codeUnknownTopicID {
-		return stream, code
-	}
-	if !r.awaitCatalog() {
-		return nil, codeNotLeaderOrFollower
-	}
-	return r.lookupTopicToRead(id)
-}
-
-// lookupTopicToRead is like streamToReadByID, but does not wait for the catalog.
-func (r *topicResolver) lookupTopicToRead(id [16]byte) (*shard.Stream, int16) {
-	stream := r.client.session.StreamByID(r.client.namespace, binary.BigEndian.Uint64(id[8:]))
-	if stream == nil || topicID(stream) != id {
-		return nil, codeUnknownTopicID
-	}
-	_, err := r.client.lookupTopic(&consumeRequirement, stream.Config.Name)
-	switch code := errorCode(err); {
-	case code == codeNone:
-		return stream, codeNone
-	case code == codeTopicAuthorizationFailed && !r.client.mayDescribe(stream):
-		return nil, codeUnknownTopicID
-	default:
-		return nil, code
-	}
-}
-
-// shardToRead returns the shard and the history epoch of a partition, or an error code. clientEpoch is the leader epoch
-// that the client takes to be current.
-func (r *topicResolver) shardToRead(
-	t *topology, stream *shard.Stream, partition, clientEpoch int32,
-) (found *shard.Shard, epoch int32, code int16) {
-	if partition >= int32(stream.ShardCount()) && !r.awaitCatalog() {
-		return nil, noLeaderEpoch, codeNotLeaderOrFollower
-	}
-	shards := stream.Shards()
-	if partition < 0 || int(partition) >= len(shards) {
-		return nil, noLeaderEpoch, codeUnknownTopicOrPartition
-	}
-	found = shards[partition].Current()
-	epoch, code = r.checkLeaderEpoch(t, found, clientEpoch)
-	if code != codeNone {
-		return nil, noLeaderEpoch, code
-	}
-	return found, epoch, codeNone
-}
-
 // prepare chooses the limit of the response and the priority of the partitions, and selects their shards.
 func (f *fetchCall) prepare() {
 	a := f.api
@@ -385,7 +292,7 @@ func (f *fetchCall) reauthorize() {
 			continue
 		}
 		if _, isChecked := codes[p.topic]; !isChecked {
-			_, err := f.api.client.lookupTopic(&consumeRequirement, p.shard.Stream().Config.Name)
+			_, err := f.api.client.lookupTopic(&rbac.KafkaFetch, p.shard.Stream().Config.Name)
 			codes[p.topic] = errorCode(err)
 		}
 		p.code = codes[p.topic]
@@ -471,10 +378,6 @@ func (f *fetchCall) finishResponse(encoder *fetchEncoder, topics []responseTopic
 	return encoder.finish(deliveryThrottleMillis(delay))
 }
 
-// overQuotaPause delays a response whose records exceed the delivery quota, because they have been read without a
-// charge, and the client may repeat its request at once.
-const overQuotaPause = time.Second
-
 // respondOverQuota pauses, and sends a response without records.
 func (f *fetchCall) respondOverQuota(ctx context.Context) error {
 	f.api.client.session.Rates.RecordHit(quota.DeliveryRate)
@@ -510,9 +413,4 @@ func readErrorCode(s *shard.Shard, err error) int16 {
 		return codeOffsetOutOfRange
 	}
 	return errorCode(service.FetchError(s, err))
-}
-
-// deliveryThrottleMillis converts a delay of the delivery quota to throttle_time_ms, rounding up.
-func deliveryThrottleMillis(delay time.Duration) int32 {
-	return int32(min((delay + time.Millisecond - 1).Milliseconds(), math.MaxInt32))
 }

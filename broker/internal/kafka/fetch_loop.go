@@ -9,6 +9,7 @@ import (
 
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
+	"felix/broker/rbac"
 	"felix/core"
 	"felix/netio"
 )
@@ -129,7 +130,7 @@ func (s *fetchSession) tryResolve(c *client, t *topology) bool {
 		}
 		stream := p.shard.Stream()
 		c.topicScratch = append(c.topicScratch[:0], stream.Config.Name...)
-		if c.tryLookupTopic(&consumeRequirement, c.topicScratch) != stream ||
+		if c.tryLookupTopic(&rbac.KafkaFetch, c.topicScratch) != stream ||
 			p.leaderEpoch != groups.HistoryEpoch(stream) || t.isForeignEpoch(p.shard, p.clientEpoch) {
 			return false
 		}

@@ -12,6 +12,7 @@ import (
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
+	"felix/broker/rbac"
 	"felix/netio/flow"
 )
 
@@ -281,7 +282,7 @@ func (s *fetchSession) resolve(c *client, t *topology) (hasErrors bool) {
 		case s.usesTopicIDs:
 			topic.stream, topic.code = resolver.streamToReadByID(topic.key.id)
 		default:
-			topic.stream, topic.code = resolver.streamToRead(&consumeRequirement, topic.key.name)
+			topic.stream, topic.code = resolver.streamToRead(&rbac.KafkaFetch, topic.key.name)
 		}
 		topic.isResolved = true
 		var found *shard.Shard

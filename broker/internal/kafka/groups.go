@@ -265,19 +265,6 @@ func (a *groupAPI) coordinatorOf(
 	return kmsg.FindCoordinatorResponseCoordinator{Key: key, NodeID: leader.id, Host: leader.host, Port: leader.port}
 }
 
-// distinct returns the first occurrence of each element. A request that repeats an element must not multiply the
-// size of its response.
-func distinct[T comparable](all []T) (first []T) {
-	seen := make(map[T]bool)
-	for _, element := range all {
-		if !seen[element] {
-			seen[element] = true
-			first = append(first, element)
-		}
-	}
-	return first
-}
-
 // emptyIfNull returns the string to which s points, or "" for nil.
 func emptyIfNull(s *string) string {
 	if s == nil {

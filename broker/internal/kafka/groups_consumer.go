@@ -21,6 +21,8 @@ import (
 
 // Approximate sizes in responses, without the strings.
 const (
+	// maxRegexMatches limits the regular expressions that a tenant evaluates at a time.
+	maxRegexMatches        = 1
 	assignedPartitionBytes = 24 // includes a topic ID, for a topic with one partition
 	describedMemberBytes   = 32
 )
@@ -124,6 +126,9 @@ func (a *consumerGroupAPI) rememberRegexMatch(match regexMatch) {
 	a.lastRegexMatch = match
 }
 
+// close releases the memory of the remembered match.
+func (a *consumerGroupAPI) close() { a.rememberRegexMatch(regexMatch{}) }
+
 // matchTopics returns the sorted topics that match a regular expression and that the client may read.
 // The caller must not modify the result.
 func (a *consumerGroupAPI) matchTopics(ctx context.Context, regex string) ([]string, error) {
@@ -148,7 +153,7 @@ func (a *consumerGroupAPI) matchTopics(ctx context.Context, regex string) ([]str
 	}
 	var readable []string
 	for _, stream := range streams {
-		if a.client.session.Allows(consumeRequirement, service.PermissionObject(stream)) {
+		if a.client.session.Allows(rbac.KafkaFetch, service.PermissionObject(stream)) {
 			readable = append(readable, stream.Config.Name)
 		}
 	}

@@ -253,15 +253,21 @@ func allOffsets(offsets []groups.PartitionOffset) (topics []kmsg.OffsetFetchResp
 	return topics
 }
 
+// A partitionName names a partition, which need not exist.
+type partitionName struct {
+	topic string
+	index int32
+}
+
 // selectOffsets returns a result for each requested partition, and omits repetitions.
 func selectOffsets(
 	caller *groupCaller, requested []kmsg.OffsetFetchRequestGroupTopic, offsets []groups.PartitionOffset,
 ) (topics []kmsg.OffsetFetchResponseGroupTopic) {
-	positions := make(map[topicPartition]groups.Position, len(offsets))
+	positions := make(map[partitionName]groups.Position, len(offsets))
 	for _, o := range offsets {
-		positions[topicPartition{o.Stream.Config.Name, o.Index}] = o.Position
+		positions[partitionName{o.Stream.Config.Name, o.Index}] = o.Position
 	}
-	seen := make(map[topicPartition]bool)
+	seen := make(map[partitionName]bool)
 	for _, topic := range requested {
 		code := codeNone
 		if !caller.MayUse(topic.Topic) {
@@ -270,7 +276,7 @@ func selectOffsets(
 		}
 		result := kmsg.OffsetFetchResponseGroupTopic{Topic: topic.Topic}
 		for _, index := range topic.Partitions {
-			key := topicPartition{topic.Topic, index}
+			key := partitionName{topic.Topic, index}
 			if seen[key] {
 				continue
 			}
@@ -290,13 +296,13 @@ func selectOffsets(
 
 // withholdUnstable replaces the results for partitions with pending offsets by an error, after which clients retry.
 func withholdUnstable(topics []kmsg.OffsetFetchResponseGroupTopic, unstable []groups.Partition) {
-	isUnstable := make(map[topicPartition]bool, len(unstable))
+	isUnstable := make(map[partitionName]bool, len(unstable))
 	for _, p := range unstable {
-		isUnstable[topicPartition{p.Stream.Config.Name, p.Index}] = true
+		isUnstable[partitionName{p.Stream.Config.Name, p.Index}] = true
 	}
 	for _, topic := range topics {
 		for i, p := range topic.Partitions {
-			if p.ErrorCode == codeNone && isUnstable[topicPartition{topic.Topic, p.Partition}] {
+			if p.ErrorCode == codeNone && isUnstable[partitionName{topic.Topic, p.Partition}] {
 				topic.Partitions[i] = fetchedOffset(p.Partition, noPosition)
 				topic.Partitions[i].ErrorCode = codeUnstableOffsetCommit
 			}

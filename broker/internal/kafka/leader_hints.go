@@ -78,11 +78,3 @@ func (h *leaderHints) appendEndpoints(dst []byte, flexible bool) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(field)))
 	return append(dst, field...)
 }
-
-func appendNullableString(dst []byte, s *string, flexible bool) []byte {
-	if s == nil {
-		return appendLength(dst, -1, 2, flexible)
-	}
-	dst = appendLength(dst, len(*s), 2, flexible)
-	return append(dst, *s...)
-}

@@ -123,7 +123,7 @@ func (lr *loopReader) readFrame(l *core.Loop) error {
 			key == kmsg.Produce && !c.apis.produce.hasTurn() {
 			return errNeedsGoroutine
 		}
-		lr.chunk = c.server.chunkPool.TryBorrow(c.client.shares.Requests, int(size))
+		lr.chunk = c.server.port.chunkPool.TryBorrow(c.client.shares.Requests, int(size))
 		if lr.chunk == nil {
 			return errNeedsGoroutine
 		}

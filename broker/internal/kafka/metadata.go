@@ -2,56 +2,15 @@ package kafka
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"slices"
 	"unsafe"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
-	"felix/core/compat"
-	"felix/netio"
-	"felix/wal/record"
 )
-
-// The permissions to learn that a topic exists and to see its partitions, its settings and its producers.
-var (
-	describeRequirement          = anyActionRequirement(rbac.KafkaTopicDescribe)
-	describeConfigsRequirement   = anyActionRequirement(rbac.KafkaTopicDescribeConfigs)
-	describeProducersRequirement = anyActionRequirement(rbac.KafkaTopicRead)
-)
-
-// topicRequirement returns the requirement of a native action or the action of an ACL on a topic.
-func topicRequirement(native, acl rbac.Action) rbac.Requirement {
-	return rbac.Requirement{Actions: native, ObjectKind: "stream", KafkaAction: acl}
-}
-
-// anyActionRequirement returns the requirement of any native action on a topic, or the action of an ACL.
-func anyActionRequirement(acl rbac.Action) rbac.Requirement {
-	required := topicRequirement(rbac.AllStreamActions|rbac.NamespaceView, acl)
-	required.AnyActionSuffices = true
-	return required
-}
-
-// viewRequirement returns the requirement to see the disks, the quorum or the quotas: ns.view or an ACL with an action.
-func viewRequirement(acl rbac.Action) rbac.Requirement {
-	return rbac.Requirement{Actions: rbac.NamespaceView, KafkaAction: acl, ObjectKind: "namespace"}
-}
-
-// topicID returns the ID of a topic. A stream that replaces a deleted stream has another ID.
-func topicID(stream *shard.Stream) [16]byte { return groups.TopicUUID(stream) }
-
-// checkTopicName returns an error that wraps errInvalidTopic unless name is a valid name for a stream.
-func checkTopicName(name string) error {
-	if err := record.CheckName("stream", name); err != nil {
-		return fmt.Errorf("%w: %w", errInvalidTopic, err)
-	}
-	return nil
-}
 
 // A metadataAPI serves Metadata, DescribeTopicPartitions and DescribeCluster.
 type metadataAPI struct {
@@ -146,85 +105,6 @@ func (a *metadataAPI) selectTopics(req *kmsg.MetadataRequest) (topics []selected
 	return topics, nil
 }
 
-// maxAutoCreations limits the topics that one Metadata request tries to create.
-const maxAutoCreations = 16
-
-// A topicResolver finds the topics of one Metadata request. Before it reports a topic as unknown, it confirms with a
-// quorum that this broker's catalog is current, because clients fail their requests for an unknown topic.
-type topicResolver struct {
-	client    *client
-	mayCreate bool
-	creations int
-
-	hasAwaitedCatalog bool
-	catalogErr        error
-}
-
-// awaitCatalog reports whether the catalog is current. Only its first call blocks.
-func (r *topicResolver) awaitCatalog() bool {
-	if !r.hasAwaitedCatalog {
-		r.hasAwaitedCatalog = true
-		r.catalogErr = r.client.session.AwaitCatalog()
-	}
-	return r.catalogErr == nil
-}
-
-func (r *topicResolver) byID(id [16]byte) selectedTopic {
-	stream := r.client.findTopicByID(id)
-	if stream == nil {
-		if !r.awaitCatalog() {
-			return selectedTopic{id: id, code: codeLeaderNotAvailable}
-		}
-		stream = r.client.findTopicByID(id)
-	}
-	if stream == nil {
-		return selectedTopic{id: id, code: codeUnknownTopicID}
-	}
-	return selectStream(stream)
-}
-
-func (r *topicResolver) byName(name string) selectedTopic {
-	stream, err := r.client.lookupTopic(&describeRequirement, name)
-	if errorCode(err) == codeUnknownTopicOrPartition {
-		if !r.awaitCatalog() {
-			return selectedTopic{name: &name, code: codeLeaderNotAvailable}
-		}
-		if r.mayCreate && r.creations < maxAutoCreations {
-			r.creations++
-			stream, err = r.autoCreateTopic(name)
-		} else {
-			stream, err = r.client.lookupTopic(&describeRequirement, name)
-		}
-	}
-	if _, isGated := errors.AsType[*compat.FeatureError](err); isGated {
-		// The response has no field for the text.
-		r.client.socket.warn(netio.LogUpgradeRequired, "create topic %s: %v", name, err)
-	}
-	switch code := errorCode(err); code {
-	case codeNone:
-		return selectStream(stream)
-	case codeRequestTimedOut, codeThrottlingQuotaExceeded, codeKafkaStorageError, codeNotLeaderOrFollower:
-		return selectedTopic{name: &name, code: codeLeaderNotAvailable} // the code that clients retry here
-	default:
-		return selectedTopic{name: &name, code: code}
-	}
-}
-
-// autoCreateTopic is like lookupTopic, but creates a missing topic if the broker's settings allow that. As in the
-// native protocol, a client that may only read creates a topic only with auto_create: on_read, and never recreates a
-// deleted topic.
-func (r *topicResolver) autoCreateTopic(name string) (*shard.Stream, error) {
-	c := r.client
-	writes := rbac.Requirement{
-		Actions: rbac.StreamPublish | rbac.StreamManage, AnyActionSuffices: true, KafkaAction: rbac.KafkaTopicCreate,
-	}
-	if c.session.Allows(writes, rbac.ObjectAt(c.session.Tenant, c.namespace, name)) {
-		return c.session.EnsureTopic(&writes, c.namespace, name)
-	}
-	stream, _, err := c.session.ResolveExisting(&describeRequirement, nil, c.tenantBytes, c.namespaceBytes, []byte(name))
-	return stream, err
-}
-
 // describePartitions returns the partitions of a topic. A replica counts as in sync while its broker is
 // responsive.
 func describePartitions(stream *shard.Stream, brokers *brokerList) []kmsg.MetadataResponseTopicPartition {
@@ -263,8 +143,8 @@ func (a *metadataAPI) authorizedOperations(stream *shard.Stream) int32 {
 			operations |= 1 << operation
 		}
 	}
-	addIfAllowed(&consumeRequirement, kmsg.ACLOperationRead)
-	addIfAllowed(&produceRequirement, kmsg.ACLOperationWrite)
+	addIfAllowed(&rbac.KafkaFetch, kmsg.ACLOperationRead)
+	addIfAllowed(&rbac.KafkaProduce, kmsg.ACLOperationWrite)
 	addIfAllowed(&createRequirement, kmsg.ACLOperationCreate)
 	addIfAllowed(&deleteRequirement, kmsg.ACLOperationDelete)
 	addIfAllowed(&growRequirement, kmsg.ACLOperationAlter)

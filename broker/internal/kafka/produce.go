@@ -53,8 +53,6 @@ const (
 	produceVersionImplicitAdd   = 12 // a batch adds its partition to the transaction (KIP-890)
 )
 
-var produceRequirement = rbac.KafkaProduce
-
 // A produceError is the reason why a batch was not appended, together with its Kafka error code.
 type produceError struct {
 	code int16
@@ -265,7 +263,7 @@ func (p *produceReader) lookupTopic(name string) produceTopic {
 	if p.loop != nil {
 		stream, p.streams = p.streams[0], p.streams[1:]
 	} else {
-		stream, err = p.api.client.lookupTopic(&produceRequirement, name)
+		stream, err = p.api.client.lookupTopic(&rbac.KafkaProduce, name)
 	}
 	switch {
 	case errors.Is(err, errInvalidTopic):

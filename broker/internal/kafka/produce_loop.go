@@ -66,7 +66,7 @@ func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, converted
 		return nil, 0
 	}
 	for range topicCount {
-		stream := a.client.tryLookupTopic(&produceRequirement, take(length(2)))
+		stream := a.client.tryLookupTopic(&rbac.KafkaProduce, take(length(2)))
 		partitionCount := length(4)
 		if stream == nil || stream.Compression().IsCodec() ||
 			partitionCount < 0 || partitionCount >= maxRunBatches-batchCount {

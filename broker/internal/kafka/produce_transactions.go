@@ -3,18 +3,15 @@ package kafka
 import (
 	"context"
 	"encoding/binary"
-	"errors"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
-	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/base/txnindex"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
-	"felix/fanout"
 	"felix/netio/kafkabatch"
 )
 
@@ -82,19 +79,6 @@ func (p *produceReader) transactionError(err error) *produceError {
 		return &produceError{code, err}
 	}
 	return &produceError{transactionCode(err, &kmsg.ProduceRequest{Version: p.format.version}), err}
-}
-
-// participantCode returns the code for an error of package participant, or false if the error is not about the shard.
-func participantCode(err error) (code int16, ok bool) {
-	switch {
-	case errors.Is(err, model.ErrNotLeader):
-		return codeNotLeaderOrFollower, true
-	case errors.Is(err, fanout.ErrDeleted):
-		return codeUnknownTopicOrPartition, true
-	case errors.Is(err, txnindex.ErrUnreadable):
-		return codeKafkaStorageError, true
-	}
-	return codeNone, false
 }
 
 // assignTransaction sets b.Transaction for a transactional batch, or returns the reason to reject the batch. It blocks
@@ -211,10 +195,10 @@ func (p *produceReader) findShardsToJoin() (found []*shard.Shard) {
 
 // publishableShards returns the shards of a topic, or nil if the client cannot publish to it. It audits nothing.
 func (a *produceAPI) publishableShards(topic string) []*shard.Shard {
-	if !a.client.session.Allows(produceRequirement, rbac.ObjectAt(a.client.session.Tenant, a.client.namespace, topic)) {
+	if !a.client.session.Allows(rbac.KafkaProduce, rbac.ObjectAt(a.client.session.Tenant, a.client.namespace, topic)) {
 		return nil
 	}
-	stream, err := a.client.lookupTopic(&produceRequirement, topic)
+	stream, err := a.client.lookupTopic(&rbac.KafkaProduce, topic)
 	if err != nil {
 		return nil
 	}

@@ -71,7 +71,7 @@ func (r *request) parseHeader() error {
 	key := kmsg.Key(binary.BigEndian.Uint16(fixed))
 	r.version = int16(binary.BigEndian.Uint16(fixed[2:]))
 	r.responseHeader = responseHeader{correlationID: int32(binary.BigEndian.Uint32(fixed[4:]))}
-	r.api = apisByKey[key]
+	r.api = r.socket.port.apis[key]
 	switch {
 	case r.api != nil && r.api.minVersion <= r.version && r.version <= r.api.maxVersion:
 	case key == kmsg.ApiVersions:
@@ -101,7 +101,7 @@ func (r *request) readSize() (int, error) {
 	switch {
 	case size <= maxRequestBytes:
 		return int(size), nil
-	case prefix[0] == tlsHandshakeRecord && !r.socket.config.UseTLS:
+	case prefix[0] == tlsHandshakeRecord && !r.socket.port.useTLS:
 		return 0, malformedf("the client uses TLS, but kafka_tls is false; set its security.protocol to PLAINTEXT")
 	}
 	message := fmt.Sprintf("a request has %d bytes; the limit is %d", size, maxRequestBytes)
@@ -366,4 +366,17 @@ func (r *request) readLength(fixedBytes int) (int, error) {
 		return int(int16(binary.BigEndian.Uint16(r.scratch[:]))), err
 	}
 	return int(int32(binary.BigEndian.Uint32(r.scratch[:]))), err
+}
+
+// A protocolError is an invalid request, which closes its connection and is logged.
+type protocolError struct {
+	cause   netio.LogCause
+	message string
+}
+
+func (e *protocolError) Error() string { return e.message }
+
+// malformedf returns the error for a request that cannot be parsed or is not allowed at present.
+func malformedf(format string, args ...any) error {
+	return &protocolError{netio.LogMalformedFrame, fmt.Sprintf(format, args...)}
 }

@@ -16,8 +16,6 @@ const (
 	// A request is expensive if it has more than maxCheapEntries entries, or if its response copies the state of
 	// groups. A tenant executes up to maxExpensiveRequests of them at a time. The others wait without being decoded.
 	maxCheapEntries, maxExpensiveRequests = 1024, 4
-	// maxRegexMatches limits the regular expressions that a tenant evaluates at a time.
-	maxRegexMatches = 1
 )
 
 // requestResources acquires the resources of a connection's current request, and holds them until release.
@@ -31,7 +29,7 @@ type heldResources struct {
 	chargedBytes  int64  // charged to client.memory
 	reservedBytes int64  // reserved from the response budget
 	frameBytes    int    // the expected size of the response, or 0
-	releaseSlot   func() // nil unless the request holds a slot of Server.expensiveRequests
+	releaseSlot   func() // nil unless the request holds a slot of port.expensiveRequests
 }
 
 // chargeMemory charges memory that the current request holds; see client.chargeConnection.
@@ -84,4 +82,17 @@ func (r *requestResources) release() {
 	if held.releaseSlot != nil {
 		held.releaseSlot()
 	}
+}
+
+// distinct returns the first occurrence of each element. A request that repeats an element must not multiply the
+// size of its response.
+func distinct[T comparable](all []T) (first []T) {
+	seen := make(map[T]bool)
+	for _, element := range all {
+		if !seen[element] {
+			seen[element] = true
+			first = append(first, element)
+		}
+	}
+	return first
 }

@@ -189,3 +189,11 @@ func appendEmptyTags(dst []byte, flexible bool) []byte {
 	}
 	return dst
 }
+
+func appendNullableString(dst []byte, s *string, flexible bool) []byte {
+	if s == nil {
+		return appendLength(dst, -1, 2, flexible)
+	}
+	dst = appendLength(dst, len(*s), 2, flexible)
+	return append(dst, *s...)
+}

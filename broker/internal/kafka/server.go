@@ -62,14 +62,13 @@ type Config struct {
 
 // A Server serves Kafka clients. Its methods are safe for concurrent use.
 type Server struct {
-	config    Config
-	service   *service.Service
-	addr      netip.AddrPort
-	chunkPool flow.ChunkPool
+	config  Config
+	service *service.Service
+	addr    netip.AddrPort
+	port    port
 	// conversionOverdraft has one slot; see produce_memory.go.
 	conversionOverdraft *fair.Semaphore
-	// These semaphores limit the work of each tenant; see resources.go.
-	expensiveRequests, regexMatches *fair.Semaphore
+	regexMatches        *fair.Semaphore // see maxRegexMatches
 
 	topology topology
 
@@ -89,7 +88,10 @@ func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
 	s.topology = topology{node: config.Node}
 	s.conversionOverdraft = fair.NewSemaphore(fair.Limits{Slots: 1})
-	s.expensiveRequests = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests})
+	s.port = port{
+		group: config.Group, service: config.Service, listener: config.Listener, useTLS: config.UseTLS, apis: apisByKey,
+		expensiveRequests: fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests}),
+	}
 	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})
 	security := netio.PortSecurity{UseTLS: config.UseTLS, AllowTLS12: config.AllowTLS12}
 	if !config.AllowTLS12 {
@@ -169,9 +171,6 @@ func (s *Server) Drain(ctx context.Context) {
 	}
 }
 
-// checkInterval is the time between two checks of all connections.
-const checkInterval = 500 * time.Millisecond
-
 // Run periodically closes the connections that have missed a deadline, have lost their client or have lost
 // their session. It returns when ctx ends.
 func (s *Server) Run(ctx context.Context) {
@@ -209,6 +208,14 @@ func (s *Server) Run(ctx context.Context) {
 func (s *Server) endStalledTransfers(requests, responses *flow.Contention) {
 	for _, c := range s.connections() {
 		c.client.closeIfStalled(requests, responses)
+	}
+}
+
+// EachShareConsumer calls yield for each stream that a connected share consumer fetches from. A consumer has the same
+// member ID on all brokers.
+func (s *Server) EachShareConsumer(yield func(streamID uint64, group string, memberID uint32)) {
+	for _, c := range s.connections() {
+		c.apis.shareFetch.eachStream(yield)
 	}
 }
 

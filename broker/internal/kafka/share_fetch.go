@@ -65,6 +65,15 @@ type shareSession struct {
 	chargedBytes int64
 }
 
+// eachStream calls yield for each stream of the connection's share session. It is safe for concurrent use.
+func (a *shareFetchAPI) eachStream(yield func(streamID uint64, group string, memberID uint32)) {
+	if session := a.shareSession.Load(); session != nil {
+		for _, id := range session.StreamIDs() {
+			yield(id, session.group, session.nativeMemberID)
+		}
+	}
+}
+
 // A shareCall is the state of one ShareFetch or ShareAcknowledge request.
 type shareCall struct {
 	topicResolver

@@ -221,15 +221,3 @@ func describeShareMembers(group *kmsg.ShareGroupDescribeResponseGroup, d *share.
 	}
 	return bytes
 }
-
-// EachShareConsumer calls yield for each stream that a connected share consumer fetches from. A consumer has the same
-// member ID on all brokers.
-func (s *Server) EachShareConsumer(yield func(streamID uint64, group string, memberID uint32)) {
-	for _, c := range s.connections() {
-		if session := c.apis.shareFetch.shareSession.Load(); session != nil {
-			for _, id := range session.StreamIDs() {
-				yield(id, session.group, session.nativeMemberID)
-			}
-		}
-	}
-}

@@ -21,7 +21,7 @@ const readBufferBytes = 4 << 10
 
 // A socket transfers the bytes of a connection, within its deadlines and its request rate, and closes the connection.
 type socket struct {
-	config    *Config
+	port      *port
 	number    uint64 // higher than that of all earlier connections of the server
 	transport *netio.Conn
 	loop      *core.Loop // the event loop of the connection's core
@@ -40,11 +40,10 @@ type socket struct {
 	handlerStart atomic.Int64
 }
 
-// init prepares the socket. The caller must call s.cancel when the connection has ended.
-func (s *socket) init(config *Config, transport *netio.Conn, recv netio.ReceiveStream, send netio.SendStream) {
-	s.config = config
+func (s *socket) init(p *port, transport *netio.Conn, recv netio.ReceiveStream, send netio.SendStream) {
+	s.port = p
 	s.transport = transport
-	s.loop = config.Group.Loop(transport.Core())
+	s.loop = p.group.Loop(transport.Core())
 	s.input.ReceiveStream = recv
 	s.input.transport = transport
 	s.reader = bufio.NewReaderSize(&s.input, readBufferBytes)
@@ -53,13 +52,13 @@ func (s *socket) init(config *Config, transport *netio.Conn, recv netio.ReceiveS
 }
 
 // now returns the monotonic time of the event loops.
-func (s *socket) now() time.Duration { return s.config.Group.NowOffCore() }
+func (s *socket) now() time.Duration { return s.port.group.NowOffCore() }
 
 // readFull fills b from the connection. If it has to wait for the client, it does so as a timed transfer
 // that holds heldBytes of memory.
 func (s *socket) readFull(b []byte, heldBytes int) error {
 	if s.reader.Buffered() < len(b) {
-		s.reading.begin(s.now(), s.config.Service.Limits().FrameTimeout, heldBytes)
+		s.reading.begin(s.now(), s.port.service.Limits().FrameTimeout, heldBytes)
 		defer s.reading.end()
 	}
 	_, err := io.ReadFull(s.reader, b)
@@ -68,7 +67,7 @@ func (s *socket) readFull(b []byte, heldBytes int) error {
 
 // discard skips the next n bytes from the connection.
 func (s *socket) discard(n int) error {
-	s.reading.begin(s.now(), s.config.Service.Limits().FrameTimeout, n)
+	s.reading.begin(s.now(), s.port.service.Limits().FrameTimeout, n)
 	defer s.reading.end()
 	s.reading.End() // the read has a deadline, but it holds no memory
 	_, err := io.CopyN(io.Discard, s.reader, int64(n))
@@ -94,7 +93,7 @@ func (s *socket) awaitInput(timeout time.Duration) error {
 // writeResponse writes a complete frame, and blocks until the kernel has accepted it. The caller has reserved
 // its memory from client.shares.Responses. The connection must have no responses pending.
 func (s *socket) writeResponse(frame []byte) error {
-	s.writing.begin(s.now(), s.config.Service.Limits().ResponseTimeout, len(frame))
+	s.writing.begin(s.now(), s.port.service.Limits().ResponseTimeout, len(frame))
 	defer s.writing.end()
 	_, err := s.send.Write(frame)
 	return err
@@ -102,7 +101,7 @@ func (s *socket) writeResponse(frame []byte) error {
 
 // awaitRequestRate blocks until the connection's request rate allows another request, or ctx ends.
 func (s *socket) awaitRequestRate(ctx context.Context) error {
-	limit := s.config.Service.Limits().RequestsPerSecond
+	limit := s.port.service.Limits().RequestsPerSecond
 	for limit > 0 {
 		wait := s.requestRate.Take(s.now(), limit)
 		if wait == 0 {
@@ -141,13 +140,13 @@ func (s *socket) closeIfDenialIsRetriable(denial error) {
 
 // warn writes a rate-limited log line about the connection's client. It is safe for concurrent use.
 func (s *socket) warn(cause netio.LogCause, format string, args ...any) {
-	s.config.Listener.PeerLog().Warn(cause, s.transport.RemoteAddr(), "Kafka listener: "+format, args...)
+	s.port.listener.PeerLog().Warn(cause, s.transport.RemoteAddr(), "Kafka listener: "+format, args...)
 }
 
 // checkProgress closes the connection if it has missed a deadline, or if its client has left while the
 // reader waits in a handler and cannot notice that. Server.Run calls it.
 func (s *socket) checkProgress(now time.Duration) {
-	limits := s.config.Service.Limits()
+	limits := s.port.service.Limits()
 	s.reading.extendOnProgress(now+limits.FrameTimeout, s.input.bytesRead.Load)
 	s.writing.extendOnProgress(now+limits.ResponseTimeout, s.deliveredBytes)
 	start := time.Duration(s.handlerStart.Load())
@@ -262,3 +261,6 @@ func (t *timedTransfer) isOverdue(now time.Duration) bool {
 	deadline := t.deadline.Load()
 	return deadline != 0 && int64(now) > deadline
 }
+
+// checkInterval is the time between two checks of all connections.
+const checkInterval = 500 * time.Millisecond

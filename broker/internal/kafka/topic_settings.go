@@ -2,7 +2,6 @@ package kafka
 
 import (
 	"cmp"
-	"errors"
 	"fmt"
 	"maps"
 	"math"
@@ -48,9 +47,6 @@ const (
 
 // logAppendTime is the value of settingTimestampType that sets model.Settings.LogAppendTime.
 const logAppendTime = "LogAppendTime"
-
-// errInvalidConfig is wrapped by the errors that report an unknown setting or a rejected value.
-var errInvalidConfig = errors.New("invalid topic setting")
 
 // A topicSetting describes one of Kafka's topic settings.
 type topicSetting struct {

@@ -12,7 +12,6 @@ import (
 	felixbroker "felix/broker"
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
-	"felix/broker/internal/kafka"
 	"felix/broker/internal/objstore/storetest"
 	"felix/broker/unstable"
 	"felix/netio/memnet"
@@ -66,14 +65,17 @@ var settingTexts = map[string][]string{
 
 func TestSettingsReadBackAsWritten(t *testing.T) {
 	t.Parallel()
-	names := slices.Sorted(maps.Keys(settingTexts))
-	if !slices.Equal(names, kafka.TopicSettingNames()) {
-		t.Fatalf("settingTexts has %v, want %v", names, kafka.TopicSettingNames())
-	}
 	store := storetest.Dir(t)
 	b := startBroker(t, func(c *felixbroker.Config) { c.ObjectStore.URL = store.URL() })
 	a := topicAdmin{rawConn: b.dialRaw()}
 	const set, remove = kmsg.IncrementalAlterConfigOpSet, kmsg.IncrementalAlterConfigOpDelete
+	var names []string
+	for _, config := range a.create("defaults", 1).Configs {
+		names = append(names, config.Name)
+	}
+	if tested := slices.Sorted(maps.Keys(settingTexts)); !slices.Equal(tested, names) {
+		t.Fatalf("settingTexts has %v, want %v", tested, names)
+	}
 
 	// Each topic has one text of each setting. Settings that exclude each other are in different groups.
 	compaction := []string{"cleanup.policy", "min.compaction.lag.ms"}

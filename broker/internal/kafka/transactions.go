@@ -10,13 +10,15 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/txn"
-	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/base/txnindex"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
+	"felix/fanout"
 )
 
 // This file has the permissions and error codes of transactions, and a producer's requests to its coordinator.
@@ -209,7 +211,7 @@ func (a *transactionAPI) addPartitionsToTxn(
 		result := kmsg.AddPartitionsToTxnResponseTopic{Topic: topic.Topic}
 		shards := topicShards{code: code}
 		if err == nil {
-			shards = resolver.shardsOf(&produceRequirement, topic.Topic)
+			shards = resolver.shardsOf(&rbac.KafkaProduce, topic.Topic)
 		}
 		for _, index := range topic.Partitions {
 			s, partitionCode := shards.at(index)
@@ -240,64 +242,6 @@ func (a *transactionAPI) addPartitionsToTxn(
 	return response, closingError(err)
 }
 
-// topicShards holds the shards of a topic, or the code of the error that its lookup has returned.
-type topicShards struct {
-	shards []*shard.Shard
-	code   int16
-}
-
-// shardsOf authorizes and looks up a topic. It waits for the catalog before it reports that the topic is unknown.
-func (r *topicResolver) shardsOf(required *rbac.Requirement, name string) topicShards {
-	stream, err := r.client.lookupTopic(required, name)
-	if errorCode(err) == codeUnknownTopicOrPartition && !r.hasAwaitedCatalog && r.awaitCatalog() {
-		stream, err = r.client.lookupTopic(required, name)
-	}
-	switch {
-	case err == nil:
-		return topicShards{shards: stream.Shards()}
-	case errorCode(err) == codeTopicAuthorizationFailed:
-		return topicShards{code: codeTopicAuthorizationFailed}
-	}
-	return topicShards{code: codeUnknownTopicOrPartition}
-}
-
-// at returns the shard of a partition, or nil and the code of an error.
-func (t topicShards) at(index int32) (*shard.Shard, int16) {
-	switch {
-	case t.code != codeNone:
-		return nil, t.code
-	case index < 0 || int(index) >= len(t.shards):
-		return nil, codeUnknownTopicOrPartition
-	}
-	return t.shards[index], codeNone
-}
-
-func (a *transactionAPI) addOffsetsToTxn(
-	ctx context.Context, req *kmsg.AddOffsetsToTxnRequest,
-) (*kmsg.AddOffsetsToTxnResponse, error) {
-	response := kmsg.NewPtrAddOffsetsToTxnResponse()
-	key, err := a.transactionKey(req.TransactionalID, rbac.TransactionWrite)
-	if err != nil {
-		response.ErrorCode = transactionCode(err, req)
-		return response, nil
-	}
-	// TxnOffsetCommit authorizes the topics.
-	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
-	switch {
-	case err != nil:
-		response.ErrorCode = caller.code(err)
-	case len(req.Group) > groups.MaxNameBytes, !utf8.ValidString(req.Group):
-		response.ErrorCode = codeInvalidGroupID
-	case !caller.MayUseAnyTopic():
-		response.ErrorCode = caller.code(&groups.ForbiddenError{})
-	default:
-		offsets := txn.Participant{Kind: txn.Offsets, Group: req.Group}
-		err = a.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), offsets)
-		response.ErrorCode = transactionCode(err, req)
-	}
-	return response, closingError(err)
-}
-
 func (a *transactionAPI) endTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*kmsg.EndTxnResponse, error) {
 	response := kmsg.NewPtrEndTxnResponse()
 	key, err := a.transactionKey(req.TransactionalID, rbac.TransactionWrite)
@@ -321,4 +265,17 @@ func (a *transactionAPI) endTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*
 		response.ProducerID, response.ProducerEpoch = int64(next.ID), next.Epoch
 	}
 	return response, closingError(err)
+}
+
+// participantCode returns the code for an error of package participant, or false if the error is not about the shard.
+func participantCode(err error) (code int16, ok bool) {
+	switch {
+	case errors.Is(err, model.ErrNotLeader):
+		return codeNotLeaderOrFollower, true
+	case errors.Is(err, fanout.ErrDeleted):
+		return codeUnknownTopicOrPartition, true
+	case errors.Is(err, txnindex.ErrUnreadable):
+		return codeKafkaStorageError, true
+	}
+	return codeNone, false
 }

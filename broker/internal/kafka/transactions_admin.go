@@ -176,7 +176,7 @@ func (a *transactionAPI) addActiveProducers(
 ) {
 	producers, err := participant.DescribeProducers(ctx, s)
 	to.ErrorCode, to.ErrorMessage = describeProducersCode(err), errorMessage(err)
-	seesAll := a.client.session.Allows(manageRequirement, service.PermissionObject(s.Stream()))
+	seesAll := a.client.session.Allows(rbac.KafkaManageTopic, service.PermissionObject(s.Stream()))
 	for _, p := range producers {
 		if !p.IsTransactional && !seesAll {
 			continue

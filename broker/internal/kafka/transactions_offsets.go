@@ -3,9 +3,11 @@ package kafka
 import (
 	"context"
 	"errors"
+	"unicode/utf8"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/base/txn"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/kafka/groups/consumer"
 	"felix/broker/rbac"
@@ -76,4 +78,30 @@ func (g *groupCaller) transactionalCommitCode(err error, req kmsg.Request) int16
 	default:
 		return code
 	}
+}
+
+func (a *groupAPI) addOffsetsToTxn(
+	ctx context.Context, req *kmsg.AddOffsetsToTxnRequest,
+) (*kmsg.AddOffsetsToTxnResponse, error) {
+	response := kmsg.NewPtrAddOffsetsToTxnResponse()
+	key, err := a.transactions.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	if err != nil {
+		response.ErrorCode = transactionCode(err, req)
+		return response, nil
+	}
+	// TxnOffsetCommit authorizes the topics.
+	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
+	switch {
+	case err != nil:
+		response.ErrorCode = caller.code(err)
+	case len(req.Group) > groups.MaxNameBytes, !utf8.ValidString(req.Group):
+		response.ErrorCode = codeInvalidGroupID
+	case !caller.MayUseAnyTopic():
+		response.ErrorCode = caller.code(&groups.ForbiddenError{})
+	default:
+		offsets := txn.Participant{Kind: txn.Offsets, Group: req.Group}
+		err = a.transactions.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), offsets)
+		response.ErrorCode = transactionCode(err, req)
+	}
+	return response, closingError(err)
 }

@@ -1,0 +1,109 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"time"
+
+	"felix/broker/internal/shard"
+	"felix/broker/internal/shard/route"
+	"felix/broker/rbac"
+)
+
+const (
+	// maxAdminItems limits the topics, partitions or resources that one administrative request processes. It is
+	// the limit of Kafka's controller for the records of one operation.
+	maxAdminItems = 10_000
+	// adminRequestTimeout is the time after which an administrative request starts no further item. It is below
+	// the 30 s that clients wait for a response by default.
+	adminRequestTimeout = 20 * time.Second
+)
+
+// An adminRequest limits the work of one administrative request, whose items are processed one after another.
+type adminRequest struct {
+	topicResolver
+	ctx       context.Context
+	deadline  time.Duration // in the time of the event loops
+	itemCount int
+}
+
+func newAdminRequest(ctx context.Context, c *client) *adminRequest {
+	deadline := c.socket.now() + adminRequestTimeout
+	return &adminRequest{topicResolver: topicResolver{client: c}, ctx: ctx, deadline: deadline}
+}
+
+// The errors of the items that a request does not start. They are short, because there can be many such items.
+var (
+	errTooManyItems = adminErrorf(codePolicyViolation, "over %d items in a request", maxAdminItems)
+	errOutOfTime    = adminErrorf(codeRequestTimedOut, "not started in time; retry")
+	errDuplicate    = adminErrorf(codeInvalidRequest, "named twice in the request")
+)
+
+// beginItem returns an error if the request must not start another item.
+func (a *adminRequest) beginItem() error {
+	a.itemCount++
+	switch {
+	case a.itemCount > maxAdminItems:
+		return errTooManyItems
+	case a.ctx.Err() != nil || a.client.socket.now() > a.deadline:
+		return errOutOfTime
+	}
+	return nil
+}
+
+// findTopic is like client.lookupTopic, but sees every change that any broker acknowledged before the request.
+func (a *adminRequest) findTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
+	_, err := a.client.lookupTopic(required, name)
+	if err != nil && errorCode(err) != codeUnknownTopicOrPartition {
+		return nil, err
+	}
+	if !a.awaitCatalog() {
+		return nil, a.catalogErr
+	}
+	return a.client.lookupTopic(required, name)
+}
+
+// findTopicToChange finds a topic that is to be grown, trimmed or deleted. Kafka reports an invalid name in these
+// requests as an unknown topic.
+func (a *adminRequest) findTopicToChange(required *rbac.Requirement, name string) (*shard.Stream, error) {
+	stream, err := a.findTopic(required, name)
+	if errors.Is(err, errInvalidTopic) {
+		return nil, adminErrorf(codeUnknownTopicOrPartition, "%v", err)
+	}
+	return stream, err
+}
+
+// awaitLeaders blocks until Metadata shows a leader for each partition of a stream, for at most the rest of the
+// request's time. A missing leader is not an error, because the change has been made and clients wait for leaders.
+func (a *adminRequest) awaitLeaders(stream *shard.Stream) {
+	ctx, cancel := a.shardContext()
+	defer cancel()
+	for _, sh := range stream.Shards() {
+		if _, err := route.AwaitLeader(ctx, sh.Target()); err != nil {
+			return
+		}
+	}
+}
+
+// shardContext returns a context for calls to shards, which ends with the request's time.
+func (a *adminRequest) shardContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(a.ctx, a.deadline-a.client.socket.now())
+}
+
+// distinctItems yields the first item with each key. If a key occurs again, its item comes with errDuplicate.
+func distinctItems[Item any, Key comparable](items []Item, keyOf func(Item) Key) iter.Seq2[Item, error] {
+	return func(yield func(Item, error) bool) {
+		counts := make(map[Key]int)
+		for _, item := range items {
+			counts[keyOf(item)]++
+		}
+		for _, item := range items {
+			count := counts[keyOf(item)]
+			delete(counts, keyOf(item))
+			if count == 1 && !yield(item, nil) || count > 1 && !yield(item, errDuplicate) {
+				return
+			}
+		}
+	}
+}

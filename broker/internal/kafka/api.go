@@ -1,0 +1,39 @@
+package kafka
+
+import (
+	"math"
+	"sync"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+)
+
+// An api is a type of request that the broker offers.
+type api struct {
+	key                    kmsg.Key
+	minVersion, maxVersion int16
+
+	beforeAuth           bool            // the request needs no session
+	isExpensive          bool            // the response can be much larger than the request; see maxExpensiveRequests
+	firstFlexibleVersion int16           // derived from kmsg
+	layouts              []func() layout // by version; derived from kmsg on first use
+}
+
+// newAPI describes the given versions of an API.
+func newAPI(key kmsg.Key, minVersion, maxVersion int16) *api {
+	entry := &api{key: key, minVersion: minVersion, maxVersion: maxVersion}
+	entry.firstFlexibleVersion = math.MaxInt16
+	entry.layouts = make([]func() layout, maxVersion+1)
+	message := key.Request()
+	for version := maxVersion; version >= minVersion; version-- {
+		entry.layouts[version] = sync.OnceValue(func() layout { return layoutOf(key, version) })
+		message.SetVersion(version)
+		if message.IsFlexible() {
+			entry.firstFlexibleVersion = version
+		}
+	}
+	return entry
+}
+
+func (a *api) versions() kmsg.ApiVersionsResponseApiKey {
+	return kmsg.ApiVersionsResponseApiKey{ApiKey: int16(a.key), MinVersion: a.minVersion, MaxVersion: a.maxVersion}
+}

@@ -1,0 +1,60 @@
+package kafka
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/core/pace"
+	"felix/netio"
+)
+
+// This file has the limits that Fetch and ShareFetch share.
+
+const (
+	// maxFetchWait limits the max_wait_ms of a Fetch request.
+	maxFetchWait = 30 * time.Second
+	// maxReadPartitions limits the topics and partitions that one request for records or offsets names, together.
+	// A larger request closes the connection.
+	maxReadPartitions = 1 << 14
+	// fetchRetryPause delays a request that cannot wait for records, so that its client does not retry in a busy
+	// loop.
+	fetchRetryPause = 100 * time.Millisecond
+	// overQuotaPause delays a response whose records exceed the delivery quota, because they have been read without a
+	// charge, and the client may repeat its request at once.
+	overQuotaPause = time.Second
+)
+
+// checkReadPartitions returns an error if a request names too many topics and partitions.
+func checkReadPartitions(key kmsg.Key, count int) error {
+	if count <= maxReadPartitions {
+		return nil
+	}
+	message := fmt.Sprintf("a %s request names %d topics and partitions; the limit is %d, so use more clients",
+		key.Name(), count, maxReadPartitions)
+	return &protocolError{netio.LogOversizedFrame, message}
+}
+
+// deliveryThrottleMillis converts a delay of the delivery quota to throttle_time_ms, rounding up.
+func deliveryThrottleMillis(delay time.Duration) int32 {
+	return int32(min((delay + time.Millisecond - 1).Milliseconds(), math.MaxInt32))
+}
+
+// awaitDeliveryQuota waits for up to limit while the tenant's delivery quota is exhausted. It returns the
+// remaining delay, which is 0 if the client may read.
+func (c *client) awaitDeliveryQuota(ctx context.Context, limit time.Duration) (time.Duration, error) {
+	for {
+		delay := c.session.ChargeDelivery(0)
+		if delay == 0 || limit <= 0 {
+			return delay, nil
+		}
+		pause := max(min(delay, limit), time.Millisecond)
+		if !pace.Sleep(ctx, pause) {
+			return 0, ctx.Err()
+		}
+		limit -= pause
+	}
+}
