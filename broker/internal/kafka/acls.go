@@ -36,20 +36,20 @@ func accessErrorCode(err error) int16 {
 
 // An aclAPI serves the requests that list, create and delete ACLs.
 type aclAPI struct {
-	client         *client
-	resources      *requestResources
-	isAuthDisabled func() bool
+	Client         *client
+	Resources      *requestResources
+	IsAuthDisabled func() bool
 }
 
 // beginACLRequest authorizes a request for ACLs, and waits until the catalog is current.
 func (a *aclAPI) beginACLRequest(required *rbac.Requirement) error {
-	if a.isAuthDisabled() {
+	if a.IsAuthDisabled() {
 		return errSecurityDisabled
 	}
-	if err := a.client.session.Authorize(required, a.client.namespaceObject()); err != nil {
+	if err := a.Client.Session.Authorize(required, a.Client.NamespaceObject()); err != nil {
 		return err
 	}
-	return a.client.session.AwaitCatalog()
+	return a.Client.Session.AwaitCatalog()
 }
 
 // A storedACL is a rule and its form as an ACL. Several rules can have the same ACL.
@@ -63,14 +63,14 @@ func (a *storedACL) responseBytes() int { return aclBytes + len(a.ResourceName) 
 // listACLs returns the sorted ACLs of the namespace on whose objects the client has any of actions. Their memory is
 // charged to the request.
 func (a *aclAPI) listACLs(actions rbac.Action) (acls []storedACL, err error) {
-	grants, _, err := a.client.session.Grants()
+	grants, _, err := a.Client.Session.Grants()
 	if err != nil {
 		return nil, err
 	}
-	for subject, permissions := range a.client.session.Access().Rules {
+	for subject, permissions := range a.Client.Session.Access().Rules {
 		for _, permission := range permissions {
 			rule := permission.RuleFor(subject)
-			acl, isACL := kafkaacl.FromRule(rule, a.client.session.Tenant, a.client.namespace)
+			acl, isACL := kafkaacl.FromRule(rule, a.Client.Session.Tenant, a.Client.Namespace)
 			if !isACL {
 				continue
 			}
@@ -80,7 +80,7 @@ func (a *aclAPI) listACLs(actions rbac.Action) (acls []storedACL, err error) {
 			}
 		}
 	}
-	a.resources.chargeMemory(len(acls) * aclBytes)
+	a.Resources.ChargeMemory(len(acls) * aclBytes)
 	slices.SortFunc(acls, func(a, b storedACL) int { return kafkaacl.Compare(a.ACL, b.ACL) })
 	return acls, nil
 }
@@ -93,7 +93,7 @@ func checkFilter(filter *kafkaacl.Filter) error {
 	return nil
 }
 
-func (a *aclAPI) describeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest) (*kmsg.DescribeACLsResponse, error) {
+func (a *aclAPI) DescribeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest) (*kmsg.DescribeACLsResponse, error) {
 	filter := kafkaacl.Filter{
 		ResourceType: req.ResourceType, ResourceName: req.ResourceName, PatternType: req.ResourcePatternType,
 		Principal: req.Principal, Host: req.Host, Operation: req.Operation, Permission: req.PermissionType,
@@ -127,11 +127,11 @@ func (a *aclAPI) describeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest
 		responseBytes += acl.responseBytes()
 		previous = acl.ACL
 	}
-	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
-func (a *aclAPI) createACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*kmsg.CreateACLsResponse, error) {
-	admin := newAdminRequest(ctx, a.client)
+func (a *aclAPI) CreateACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*kmsg.CreateACLsResponse, error) {
+	admin := newAdminRequest(ctx, a.Client)
 	requestErr := a.beginACLRequest(&changeACLsRequirement)
 	response := kmsg.NewPtrCreateACLsResponse()
 	response.Results = make([]kmsg.CreateACLsResponseResult, len(req.Creations))
@@ -150,18 +150,18 @@ func (a *aclAPI) createACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*
 }
 
 func (a *aclAPI) createACL(admin *adminRequest, acl kafkaacl.ACL) error {
-	if err := admin.beginItem(); err != nil {
+	if err := admin.BeginItem(); err != nil {
 		return err
 	}
-	rule, err := acl.Rule(a.client.session.Tenant, a.client.namespace)
+	rule, err := acl.Rule(a.Client.Session.Tenant, a.Client.Namespace)
 	if err != nil {
 		return adminErrorf(codeInvalidRequest, "%v", err)
 	}
-	return a.client.session.ChangeAccess(rbac.Change{Rule: &rule, MayPrecedeIdentity: true})
+	return a.Client.Session.ChangeAccess(rbac.Change{Rule: &rule, MayPrecedeIdentity: true})
 }
 
-func (a *aclAPI) deleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*kmsg.DeleteACLsResponse, error) {
-	admin := newAdminRequest(ctx, a.client)
+func (a *aclAPI) DeleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*kmsg.DeleteACLsResponse, error) {
+	admin := newAdminRequest(ctx, a.Client)
 	var remaining []storedACL
 	requestErr := a.beginACLRequest(&changeACLsRequirement)
 	if requestErr == nil {
@@ -177,7 +177,7 @@ func (a *aclAPI) deleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*
 		}
 		err := requestErr
 		if err == nil {
-			err = admin.beginItem()
+			err = admin.BeginItem()
 		}
 		if err == nil {
 			err = checkFilter(&filter)
@@ -199,7 +199,7 @@ func (a *aclAPI) deleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*
 		})
 		result.MatchingACLs = a.deleteRules(admin, matching)
 	}
-	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
 // deleteRules deletes the rules of sorted ACLs, and returns one result for each distinct ACL.
@@ -213,9 +213,9 @@ func (a *aclAPI) deleteRules(
 				Principal: acl.Principal, Host: acl.Host, Operation: acl.Operation, PermissionType: acl.Permission,
 			})
 		}
-		err := admin.beginItem()
+		err := admin.BeginItem()
 		if err == nil {
-			err = a.client.session.ChangeAccess(rbac.Change{Rule: &acl.rule, Remove: true})
+			err = a.Client.Session.ChangeAccess(rbac.Change{Rule: &acl.rule, Remove: true})
 		}
 		if err != nil && !errors.Is(err, rbac.ErrNotFound) { // another request may have deleted it
 			result := &results[len(results)-1]

@@ -23,14 +23,14 @@ const (
 // An adminRequest limits the work of one administrative request, whose items are processed one after another.
 type adminRequest struct {
 	topicResolver
-	ctx       context.Context
+	Ctx       context.Context
 	deadline  time.Duration // in the time of the event loops
 	itemCount int
 }
 
 func newAdminRequest(ctx context.Context, c *client) *adminRequest {
-	deadline := c.socket.now() + adminRequestTimeout
-	return &adminRequest{topicResolver: topicResolver{client: c}, ctx: ctx, deadline: deadline}
+	deadline := c.Socket.Now() + adminRequestTimeout
+	return &adminRequest{topicResolver: topicResolver{Client: c}, Ctx: ctx, deadline: deadline}
 }
 
 // The errors of the items that a request does not start. They are short, because there can be many such items.
@@ -40,13 +40,13 @@ var (
 	errDuplicate    = adminErrorf(codeInvalidRequest, "named twice in the request")
 )
 
-// beginItem returns an error if the request must not start another item.
-func (a *adminRequest) beginItem() error {
+// BeginItem returns an error if the request must not start another item.
+func (a *adminRequest) BeginItem() error {
 	a.itemCount++
 	switch {
 	case a.itemCount > maxAdminItems:
 		return errTooManyItems
-	case a.ctx.Err() != nil || a.client.socket.now() > a.deadline:
+	case a.Ctx.Err() != nil || a.Client.Socket.Now() > a.deadline:
 		return errOutOfTime
 	}
 	return nil
@@ -54,14 +54,14 @@ func (a *adminRequest) beginItem() error {
 
 // findTopic is like client.lookupTopic, but sees every change that any broker acknowledged before the request.
 func (a *adminRequest) findTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
-	_, err := a.client.lookupTopic(required, name)
+	_, err := a.Client.LookupTopic(required, name)
 	if err != nil && errorCode(err) != codeUnknownTopicOrPartition {
 		return nil, err
 	}
-	if !a.awaitCatalog() {
-		return nil, a.catalogErr
+	if !a.AwaitCatalog() {
+		return nil, a.CatalogErr
 	}
-	return a.client.lookupTopic(required, name)
+	return a.Client.LookupTopic(required, name)
 }
 
 // findTopicToChange finds a topic that is to be grown, trimmed or deleted. Kafka reports an invalid name in these
@@ -77,7 +77,7 @@ func (a *adminRequest) findTopicToChange(required *rbac.Requirement, name string
 // awaitLeaders blocks until Metadata shows a leader for each partition of a stream, for at most the rest of the
 // request's time. A missing leader is not an error, because the change has been made and clients wait for leaders.
 func (a *adminRequest) awaitLeaders(stream *shard.Stream) {
-	ctx, cancel := a.shardContext()
+	ctx, cancel := a.ShardContext()
 	defer cancel()
 	for _, sh := range stream.Shards() {
 		if _, err := route.AwaitLeader(ctx, sh.Target()); err != nil {
@@ -86,9 +86,9 @@ func (a *adminRequest) awaitLeaders(stream *shard.Stream) {
 	}
 }
 
-// shardContext returns a context for calls to shards, which ends with the request's time.
-func (a *adminRequest) shardContext() (context.Context, context.CancelFunc) {
-	return context.WithTimeout(a.ctx, a.deadline-a.client.socket.now())
+// ShardContext returns a context for calls to shards, which ends with the request's time.
+func (a *adminRequest) ShardContext() (context.Context, context.CancelFunc) {
+	return context.WithTimeout(a.Ctx, a.deadline-a.Client.Socket.Now())
 }
 
 // distinctItems yields the first item with each key. If a key occurs again, its item comes with errDuplicate.

@@ -9,18 +9,18 @@ import (
 
 // An api is a type of request that the broker offers.
 type api struct {
-	key                    kmsg.Key
+	Key                    kmsg.Key
 	minVersion, maxVersion int16
 
-	beforeAuth           bool            // the request needs no session
-	isExpensive          bool            // the response can be much larger than the request; see maxExpensiveRequests
+	BeforeAuth           bool            // the request needs no session
+	IsExpensive          bool            // the response can be much larger than the request; see maxExpensiveRequests
 	firstFlexibleVersion int16           // derived from kmsg
 	layouts              []func() layout // by version; derived from kmsg on first use
 }
 
 // newAPI describes the given versions of an API.
 func newAPI(key kmsg.Key, minVersion, maxVersion int16) *api {
-	entry := &api{key: key, minVersion: minVersion, maxVersion: maxVersion}
+	entry := &api{Key: key, minVersion: minVersion, maxVersion: maxVersion}
 	entry.firstFlexibleVersion = math.MaxInt16
 	entry.layouts = make([]func() layout, maxVersion+1)
 	message := key.Request()
@@ -34,6 +34,6 @@ func newAPI(key kmsg.Key, minVersion, maxVersion int16) *api {
 	return entry
 }
 
-func (a *api) versions() kmsg.ApiVersionsResponseApiKey {
-	return kmsg.ApiVersionsResponseApiKey{ApiKey: int16(a.key), MinVersion: a.minVersion, MaxVersion: a.maxVersion}
+func (a *api) Versions() kmsg.ApiVersionsResponseApiKey {
+	return kmsg.ApiVersionsResponseApiKey{ApiKey: int16(a.Key), MinVersion: a.minVersion, MaxVersion: a.maxVersion}
 }

@@ -14,11 +14,11 @@ import (
 // The function ordinary builds the handlers of most APIs. The function direct builds those that transfer records,
 // which must follow these rules:
 //
-//   - A handler that writes with socket.writeResponse or request.respond, or that calls request.decode, must
-//     first call responseQueue.awaitIdle.
-//   - A handler that responds after it has returned uses responseQueue.reserve and complete.
+//   - A handler that writes with socket.WriteResponse or request.respond, or that calls request.Decode, must
+//     first call responseQueue.AwaitIdle.
+//   - A handler that responds after it has returned uses responseQueue.Reserve and complete.
 //   - A Produce request can have 100 MiB, so it must be read field by field and batch by batch, with
-//     request.readFull and request.readChunk, and never with request.decode.
+//     request.readFull and request.ReadChunk, and never with request.Decode.
 type handler func(c *conn, ctx context.Context, r *request) error
 
 // apisByKey holds the APIs that ApiVersions offers. All other requests close the connection.
@@ -30,33 +30,33 @@ var handlers [kmsg.MaxKey + 1]handler
 // The table is filled in at run time, because the handler of ApiVersions refers to it.
 func init() {
 	// Connections
-	offer(kmsg.ApiVersions, 0, 4, ordinary(versionsOf, (*versionAPI).apiVersions)).beforeAuth = true
-	offer(kmsg.SASLHandshake, 0, 1, ordinary(authOf, (*authenticator).saslHandshake)).beforeAuth = true
-	offer(kmsg.SASLAuthenticate, 0, 2, ordinary(authOf, (*authenticator).saslAuthenticate)).beforeAuth = true
-	offer(kmsg.Metadata, 0, 12, ordinary(metadataOf, (*metadataAPI).metadata))
-	offer(kmsg.DescribeTopicPartitions, 0, 0, ordinary(metadataOf, (*metadataAPI).describeTopicPartitions))
-	offer(kmsg.DescribeCluster, 0, 2, ordinary(metadataOf, (*metadataAPI).describeCluster))
+	offer(kmsg.ApiVersions, 0, 4, ordinary(versionsOf, (*versionAPI).apiVersions)).BeforeAuth = true
+	offer(kmsg.SASLHandshake, 0, 1, ordinary(authOf, (*authenticator).saslHandshake)).BeforeAuth = true
+	offer(kmsg.SASLAuthenticate, 0, 2, ordinary(authOf, (*authenticator).saslAuthenticate)).BeforeAuth = true
+	offer(kmsg.Metadata, 0, 12, ordinary(metadataOf, (*metadataAPI).Metadata))
+	offer(kmsg.DescribeTopicPartitions, 0, 0, ordinary(metadataOf, (*metadataAPI).DescribeTopicPartitions))
+	offer(kmsg.DescribeCluster, 0, 2, ordinary(metadataOf, (*metadataAPI).DescribeCluster))
 
 	// ACLs and users
-	offerExpensive(kmsg.DescribeACLs, 1, 3, ordinary(aclsOf, (*aclAPI).describeACLs))
-	offer(kmsg.CreateACLs, 1, 3, ordinary(aclsOf, (*aclAPI).createACLs))
-	offerExpensive(kmsg.DeleteACLs, 1, 3, ordinary(aclsOf, (*aclAPI).deleteACLs))
-	offerExpensive(kmsg.DescribeUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*userAPI).describeUserSCRAMCredentials))
-	offer(kmsg.AlterUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*userAPI).alterUserSCRAMCredentials))
+	offerExpensive(kmsg.DescribeACLs, 1, 3, ordinary(aclsOf, (*aclAPI).DescribeACLs))
+	offer(kmsg.CreateACLs, 1, 3, ordinary(aclsOf, (*aclAPI).CreateACLs))
+	offerExpensive(kmsg.DeleteACLs, 1, 3, ordinary(aclsOf, (*aclAPI).DeleteACLs))
+	offerExpensive(kmsg.DescribeUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*userAPI).DescribeUserSCRAMCredentials))
+	offer(kmsg.AlterUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*userAPI).AlterUserSCRAMCredentials))
 
 	// Producers. librdkafka compresses only if version 0 of Produce is offered.
 	offer(kmsg.Produce, 0, 12, direct(produceOf, (*produceAPI).produce))
 	offer(kmsg.InitProducerID, 0, 5, ordinary(produceOf, (*produceAPI).initProducerID))
 
 	// Transactions. Only brokers send later versions of AddPartitionsToTxn.
-	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary(transactionsOf, (*transactionAPI).addPartitionsToTxn))
-	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary(groupsOf, (*groupAPI).addOffsetsToTxn))
-	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary(groupsOf, (*groupAPI).txnOffsetCommit))
-	offer(kmsg.EndTxn, 0, 5, ordinary(transactionsOf, (*transactionAPI).endTxn))
-	offerExpensive(kmsg.ListTransactions, 0, 1, ordinary(transactionsOf, (*transactionAPI).listTransactions))
-	offerExpensive(kmsg.DescribeTransactions, 0, 0, ordinary(transactionsOf, (*transactionAPI).describeTransactions))
-	offerExpensive(kmsg.DescribeProducers, 0, 0, ordinary(transactionsOf, (*transactionAPI).describeProducers))
-	offerExpensive(kmsg.WriteTxnMarkers, 1, 1, ordinary(transactionsOf, (*transactionAPI).writeTxnMarkers))
+	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary(transactionsOf, (*transactionAPI).AddPartitionsToTxn))
+	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary(groupsOf, (*groupAPI).AddOffsetsToTxn))
+	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary(groupsOf, (*groupAPI).TxnOffsetCommit))
+	offer(kmsg.EndTxn, 0, 5, ordinary(transactionsOf, (*transactionAPI).EndTxn))
+	offerExpensive(kmsg.ListTransactions, 0, 1, ordinary(transactionsOf, (*transactionAPI).ListTransactions))
+	offerExpensive(kmsg.DescribeTransactions, 0, 0, ordinary(transactionsOf, (*transactionAPI).DescribeTransactions))
+	offerExpensive(kmsg.DescribeProducers, 0, 0, ordinary(transactionsOf, (*transactionAPI).DescribeProducers))
+	offerExpensive(kmsg.WriteTxnMarkers, 1, 1, ordinary(transactionsOf, (*transactionAPI).WriteTxnMarkers))
 
 	// Consumers
 	offer(kmsg.Fetch, 4, 16, direct(fetchOf, (*fetchAPI).fetch))
@@ -64,47 +64,47 @@ func init() {
 	offer(kmsg.OffsetForLeaderEpoch, 2, 4, ordinary(offsetsOf, (*offsetAPI).offsetForLeaderEpoch))
 
 	// Topics
-	offer(kmsg.CreateTopics, 2, 7, ordinary(topicsOf, (*topicAPI).createTopics))
-	offer(kmsg.DeleteTopics, 1, 6, ordinary(topicsOf, (*topicAPI).deleteTopics))
-	offer(kmsg.CreatePartitions, 0, 3, ordinary(topicsOf, (*topicAPI).createPartitions))
-	offer(kmsg.DeleteRecords, 0, 2, ordinary(topicsOf, (*topicAPI).deleteRecords))
-	offer(kmsg.DescribeConfigs, 1, 4, ordinary(configsOf, (*configAPI).describeConfigs))
-	offer(kmsg.AlterConfigs, 0, 2, ordinary(configsOf, (*configAPI).alterConfigs))
-	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary(configsOf, (*configAPI).incrementalAlterConfigs))
+	offer(kmsg.CreateTopics, 2, 7, ordinary(topicsOf, (*topicAPI).CreateTopics))
+	offer(kmsg.DeleteTopics, 1, 6, ordinary(topicsOf, (*topicAPI).DeleteTopics))
+	offer(kmsg.CreatePartitions, 0, 3, ordinary(topicsOf, (*topicAPI).CreatePartitions))
+	offer(kmsg.DeleteRecords, 0, 2, ordinary(topicsOf, (*topicAPI).DeleteRecords))
+	offer(kmsg.DescribeConfigs, 1, 4, ordinary(configsOf, (*configAPI).DescribeConfigs))
+	offer(kmsg.AlterConfigs, 0, 2, ordinary(configsOf, (*configAPI).AlterConfigs))
+	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary(configsOf, (*configAPI).IncrementalAlterConfigs))
 
 	// Operator tools. With version 5 of DescribeLogDirs, kafka-python would assume all features of Kafka 4.3.
-	offerExpensive(kmsg.DescribeLogDirs, 1, 4, ordinary(operatorOf, (*operatorAPI).describeLogDirs))
-	offerExpensive(kmsg.ListPartitionReassignments, 0, 0, ordinary(operatorOf, (*operatorAPI).listReassignments))
-	offerExpensive(kmsg.ListConfigResources, 0, 1, ordinary(configsOf, (*configAPI).listConfigResources))
-	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary(operatorOf, (*operatorAPI).describeClientQuotas))
-	offer(kmsg.AlterClientQuotas, 0, 1, ordinary(operatorOf, (*operatorAPI).alterClientQuotas))
-	offerExpensive(kmsg.DescribeQuorum, 0, 2, ordinary(operatorOf, (*operatorAPI).describeQuorum))
+	offerExpensive(kmsg.DescribeLogDirs, 1, 4, ordinary(operatorOf, (*operatorAPI).DescribeLogDirs))
+	offerExpensive(kmsg.ListPartitionReassignments, 0, 0, ordinary(operatorOf, (*operatorAPI).ListReassignments))
+	offerExpensive(kmsg.ListConfigResources, 0, 1, ordinary(configsOf, (*configAPI).ListConfigResources))
+	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary(operatorOf, (*operatorAPI).DescribeClientQuotas))
+	offer(kmsg.AlterClientQuotas, 0, 1, ordinary(operatorOf, (*operatorAPI).AlterClientQuotas))
+	offerExpensive(kmsg.DescribeQuorum, 0, 2, ordinary(operatorOf, (*operatorAPI).DescribeQuorum))
 
 	// Classic groups and offsets
-	offer(kmsg.FindCoordinator, 0, 6, ordinary(groupsOf, (*groupAPI).findCoordinator))
-	offer(kmsg.JoinGroup, 0, 9, ordinary(groupsOf, (*groupAPI).joinGroup))
-	offer(kmsg.SyncGroup, 0, 5, ordinary(groupsOf, (*groupAPI).syncGroup))
-	offer(kmsg.Heartbeat, 0, 4, ordinary(groupsOf, (*groupAPI).heartbeat))
-	offer(kmsg.LeaveGroup, 0, 5, ordinary(groupsOf, (*groupAPI).leaveGroup))
-	offer(kmsg.OffsetCommit, 2, 9, ordinary(groupsOf, (*groupAPI).offsetCommit))
-	offerExpensive(kmsg.OffsetFetch, 1, 9, ordinary(groupsOf, (*groupAPI).offsetFetch))
-	offer(kmsg.OffsetDelete, 0, 0, ordinary(groupsOf, (*groupAPI).offsetDelete))
-	offerExpensive(kmsg.ListGroups, 0, 5, ordinary(groupsOf, (*groupAPI).listGroups))
-	offerExpensive(kmsg.DescribeGroups, 0, 6, ordinary(groupsOf, (*groupAPI).describeGroups))
-	offer(kmsg.DeleteGroups, 0, 2, ordinary(groupsOf, (*groupAPI).deleteGroups))
+	offer(kmsg.FindCoordinator, 0, 6, ordinary(groupsOf, (*groupAPI).FindCoordinator))
+	offer(kmsg.JoinGroup, 0, 9, ordinary(groupsOf, (*groupAPI).JoinGroup))
+	offer(kmsg.SyncGroup, 0, 5, ordinary(groupsOf, (*groupAPI).SyncGroup))
+	offer(kmsg.Heartbeat, 0, 4, ordinary(groupsOf, (*groupAPI).Heartbeat))
+	offer(kmsg.LeaveGroup, 0, 5, ordinary(groupsOf, (*groupAPI).LeaveGroup))
+	offer(kmsg.OffsetCommit, 2, 9, ordinary(groupsOf, (*groupAPI).OffsetCommit))
+	offerExpensive(kmsg.OffsetFetch, 1, 9, ordinary(groupsOf, (*groupAPI).OffsetFetch))
+	offer(kmsg.OffsetDelete, 0, 0, ordinary(groupsOf, (*groupAPI).OffsetDelete))
+	offerExpensive(kmsg.ListGroups, 0, 5, ordinary(groupsOf, (*groupAPI).ListGroups))
+	offerExpensive(kmsg.DescribeGroups, 0, 6, ordinary(groupsOf, (*groupAPI).DescribeGroups))
+	offer(kmsg.DeleteGroups, 0, 2, ordinary(groupsOf, (*groupAPI).DeleteGroups))
 
 	// Groups of the consumer protocol
-	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).heartbeat))
-	offerExpensive(kmsg.ConsumerGroupDescribe, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).describe))
+	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).Heartbeat))
+	offerExpensive(kmsg.ConsumerGroupDescribe, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).Describe))
 
 	// Share groups
-	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).heartbeat))
-	offerExpensive(kmsg.ShareGroupDescribe, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).describe))
-	offer(kmsg.ShareFetch, 1, 2, direct(shareFetchOf, (*shareFetchAPI).shareFetch))
-	offer(kmsg.ShareAcknowledge, 1, 2, direct(shareFetchOf, (*shareFetchAPI).shareAcknowledge))
-	offerExpensive(kmsg.DescribeShareGroupOffsets, 0, 1, ordinary(shareGroupsOf, (*shareGroupAPI).describeOffsets))
-	offerExpensive(kmsg.AlterShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*shareGroupAPI).alterOffsets))
-	offerExpensive(kmsg.DeleteShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*shareGroupAPI).deleteOffsets))
+	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).Heartbeat))
+	offerExpensive(kmsg.ShareGroupDescribe, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).Describe))
+	offer(kmsg.ShareFetch, 1, 2, direct(shareFetchOf, (*shareFetchAPI).ShareFetch))
+	offer(kmsg.ShareAcknowledge, 1, 2, direct(shareFetchOf, (*shareFetchAPI).ShareAcknowledge))
+	offerExpensive(kmsg.DescribeShareGroupOffsets, 0, 1, ordinary(shareGroupsOf, (*shareGroupAPI).DescribeOffsets))
+	offerExpensive(kmsg.AlterShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*shareGroupAPI).AlterOffsets))
+	offerExpensive(kmsg.DeleteShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*shareGroupAPI).DeleteOffsets))
 }
 
 // offer adds an API to apisByKey and returns its entry.
@@ -115,7 +115,7 @@ func offer(key kmsg.Key, minVersion, maxVersion int16, handle handler) *api {
 
 // offerExpensive is like offer for an API whose response can be much larger than its request.
 func offerExpensive(key kmsg.Key, minVersion, maxVersion int16, handle handler) {
-	offer(key, minVersion, maxVersion, handle).isExpensive = true
+	offer(key, minVersion, maxVersion, handle).IsExpensive = true
 }
 
 // ordinary returns a handler that waits for the earlier responses and for the connection's request rate,
@@ -124,21 +124,21 @@ func ordinary[Family any, Request kmsg.Request, Response kmsg.Response](
 	familyOf func(*conn) *Family, execute func(*Family, context.Context, Request) (Response, error),
 ) handler {
 	return func(c *conn, ctx context.Context, r *request) error {
-		if err := c.responses.awaitIdle(ctx); err != nil {
+		if err := c.Responses.AwaitIdle(ctx); err != nil {
 			return err
 		}
-		if err := c.socket.awaitRequestRate(ctx); err != nil {
+		if err := c.Socket.AwaitRequestRate(ctx); err != nil {
 			return err
 		}
-		message := r.api.key.Request().(Request)
-		if err := r.decode(ctx, message); err != nil {
+		message := r.API.Key.Request().(Request)
+		if err := r.Decode(ctx, message); err != nil {
 			return err
 		}
 		response, err := execute(familyOf(c), ctx, message)
 		if err != nil {
 			return err
 		}
-		return r.respond(response)
+		return r.Respond(response)
 	}
 }
 
@@ -162,7 +162,7 @@ func (*versionAPI) apiVersions(context.Context, *kmsg.ApiVersionsRequest) (*kmsg
 // OfferedAPIs returns the versions of all APIs, sorted by key.
 func OfferedAPIs() (list []kmsg.ApiVersionsResponseApiKey) {
 	for _, entry := range apisByKey {
-		list = append(list, entry.versions())
+		list = append(list, entry.Versions())
 	}
 	slices.SortFunc(list, func(a, b kmsg.ApiVersionsResponseApiKey) int { return cmp.Compare(a.ApiKey, b.ApiKey) })
 	return list

@@ -13,14 +13,14 @@ import (
 
 // A topology presents the nodes to Kafka clients, with their IDs as the broker IDs. It is safe for concurrent use.
 type topology struct {
-	node *cluster.LocalNode
+	Node *cluster.LocalNode
 }
 
 // leaderOf returns the ID of the broker that leads a shard, or 0, and the partition's current leader epoch. It does not
 // block.
 func (t *topology) leaderOf(sh *shard.Shard) (id, epoch int32) {
 	sh = sh.Current()
-	leader, epochs := t.node.KafkaLeaderOf(sh)
+	leader, epochs := t.Node.KafkaLeaderOf(sh)
 	return int32(leader), int32(min(uint64(groups.HistoryEpoch(sh.Stream()))+epochs, math.MaxInt32))
 }
 
@@ -33,10 +33,10 @@ const (
 
 // A broker is a node as Kafka clients see it.
 type broker struct {
-	id         int32
-	host       string
-	port       int32
-	rack       *string // the node's zone, or nil
+	ID         int32
+	Host       string
+	Port       int32
+	Rack       *string // the node's zone, or nil
 	responsive bool
 }
 
@@ -44,57 +44,57 @@ func newBroker(endpoint cluster.KafkaEndpoint) broker {
 	// Every node has built its address with net.JoinHostPort.
 	host, portText, _ := net.SplitHostPort(endpoint.Addr)
 	port, _ := strconv.ParseUint(portText, 10, 16)
-	b := broker{id: int32(endpoint.Node), host: host, port: int32(port), responsive: endpoint.Responsive}
+	b := broker{ID: int32(endpoint.Node), Host: host, Port: int32(port), responsive: endpoint.Responsive}
 	if endpoint.Zone != "" {
-		b.rack = &endpoint.Zone
+		b.Rack = &endpoint.Zone
 	}
 	return b
 }
 
 // A brokerList is an immutable snapshot of the brokers.
 type brokerList struct {
-	topology *topology
-	selfID   int32
-	brokers  []broker
+	Topology *topology
+	SelfID   int32
+	Brokers  []broker
 }
 
-// brokers returns the current brokers. It does not block.
-func (t *topology) brokers() *brokerList {
-	list := &brokerList{topology: t, selfID: int32(t.node.ID())}
-	for _, endpoint := range t.node.KafkaEndpoints() {
-		list.brokers = append(list.brokers, newBroker(endpoint))
+// Brokers returns the current brokers. It does not block.
+func (t *topology) Brokers() *brokerList {
+	list := &brokerList{Topology: t, SelfID: int32(t.Node.ID())}
+	for _, endpoint := range t.Node.KafkaEndpoints() {
+		list.Brokers = append(list.Brokers, newBroker(endpoint))
 	}
 	return list
 }
 
-// findResponsive returns the broker with the given ID, or false if it is unknown or unresponsive.
-func (l *brokerList) findResponsive(id int32) (broker, bool) {
-	i := slices.IndexFunc(l.brokers, func(b broker) bool { return b.id == id && b.responsive })
+// FindResponsive returns the broker with the given ID, or false if it is unknown or unresponsive.
+func (l *brokerList) FindResponsive(id int32) (broker, bool) {
+	i := slices.IndexFunc(l.Brokers, func(b broker) bool { return b.ID == id && b.responsive })
 	if i < 0 {
 		return broker{}, false
 	}
-	return l.brokers[i], true
+	return l.Brokers[i], true
 }
 
-// leaderOf returns the broker that leads a shard, or false if the shard has no responsive leader.
-func (l *brokerList) leaderOf(sh *shard.Shard) (broker, bool) {
+// LeaderOf returns the broker that leads a shard, or false if the shard has no responsive leader.
+func (l *brokerList) LeaderOf(sh *shard.Shard) (broker, bool) {
 	leader, _, ok := l.leaderAndEpochOf(sh)
 	return leader, ok
 }
 
 // leaderAndEpochOf is like leaderOf, but also returns the epoch of that leader.
 func (l *brokerList) leaderAndEpochOf(sh *shard.Shard) (leader broker, epoch int32, ok bool) {
-	id, epoch := l.topology.leaderOf(sh)
-	leader, ok = l.findResponsive(id)
+	id, epoch := l.Topology.leaderOf(sh)
+	leader, ok = l.FindResponsive(id)
 	return leader, epoch, ok
 }
 
-// replicasOf returns the IDs of the brokers that store a shard.
-func (l *brokerList) replicasOf(sh *shard.Shard) []int32 {
+// ReplicasOf returns the IDs of the brokers that store a shard.
+func (l *brokerList) ReplicasOf(sh *shard.Shard) []int32 {
 	if lane := sh.Current().Lane(); lane != nil {
-		return brokerIDs(l.topology.node.VotersOf(lane.ID()))
+		return brokerIDs(l.Topology.Node.VotersOf(lane.ID()))
 	}
-	return []int32{l.selfID}
+	return []int32{l.SelfID}
 }
 
 func brokerIDs(nodes []shard.NodeID) (ids []int32) {
@@ -107,9 +107,9 @@ func brokerIDs(nodes []shard.NodeID) (ids []int32) {
 // noLeaderEpoch stands for an unknown leader epoch.
 const noLeaderEpoch = -1
 
-// isForeignEpoch reports whether a client's leader epoch is neither that of the partition's records nor that of any of
+// IsForeignEpoch reports whether a client's leader epoch is neither that of the partition's records nor that of any of
 // its leaders, as far as this broker knows them. It does not block.
-func (t *topology) isForeignEpoch(sh *shard.Shard, clientEpoch int32) bool {
+func (t *topology) IsForeignEpoch(sh *shard.Shard, clientEpoch int32) bool {
 	history := groups.HistoryEpoch(sh.Stream())
 	if !groups.IsOtherHistory(clientEpoch, history) {
 		return false

@@ -19,183 +19,183 @@ import (
 // A client is the identity behind a connection. It holds the session and the budgets that all APIs use, checks
 // permissions on the namespace, and looks up its topics.
 type client struct {
-	socket  *socket
-	service *service.Service
-	id      string // from the header of the latest request
+	Socket  *socket
+	Service *service.Service
+	ID      string // from the header of the latest request
 
 	// These fields are set once, before the field authenticated is set. Any goroutine may read them afterwards.
-	session       *service.Session
-	namespace     string
-	memory        *flow.Meter // the connection's meter in the tenant's meter
-	shares        service.Shares
+	Session       *service.Session
+	Namespace     string
+	Memory        *flow.Meter // the connection's meter in the tenant's meter
+	Shares        service.Shares
 	authenticated atomic.Bool
 
-	tenantBytes    []byte // session.Tenant, for lookups
-	namespaceBytes []byte // namespace, for lookups
-	topicScratch   []byte // the name of the topic that was looked up last
+	TenantBytes    []byte // session.Tenant, for lookups
+	NamespaceBytes []byte // namespace, for lookups
+	TopicScratch   []byte // the name of the topic that was looked up last
 
 	// checkedEpoch is the permission epoch for which Server.Run has verified the session.
 	checkedEpoch    atomic.Uint64
 	checkingSession atomic.Bool
 }
 
-// setSession makes the client authenticated, and gives it its shares of the budgets. It may be called only once.
-func (c *client) setSession(session *service.Session, namespace string) {
+// SetSession makes the client authenticated, and gives it its shares of the budgets. It may be called only once.
+func (c *client) SetSession(session *service.Session, namespace string) {
 	tenant := session.Account.Usage.Memory
-	session.Core = c.socket.transport.FlowCore()
-	c.session, c.namespace = session, namespace
-	c.tenantBytes, c.namespaceBytes = []byte(session.Tenant), []byte(namespace)
-	c.memory = c.socket.transport.Meter(tenant)
-	c.shares = *c.service.Budgets().NewShares(session.Core, tenant, c.memory)
+	session.Core = c.Socket.Transport.FlowCore()
+	c.Session, c.Namespace = session, namespace
+	c.TenantBytes, c.NamespaceBytes = []byte(session.Tenant), []byte(namespace)
+	c.Memory = c.Socket.Transport.Meter(tenant)
+	c.Shares = *c.Service.Budgets().NewShares(session.Core, tenant, c.Memory)
 	c.authenticated.Store(true)
 }
 
-// needsSessionCheck reports whether the session's permissions may have changed since their last check. If
-// it returns true, the caller must call checkSession.
-func (c *client) needsSessionCheck() bool {
-	return c.authenticated.Load() && c.session.PermissionEpoch() != c.checkedEpoch.Load() &&
+// NeedsSessionCheck reports whether the session's permissions may have changed since their last check. If
+// it returns true, the caller must call CheckSession.
+func (c *client) NeedsSessionCheck() bool {
+	return c.authenticated.Load() && c.Session.PermissionEpoch() != c.checkedEpoch.Load() &&
 		!c.checkingSession.Swap(true)
 }
 
-// checkSession closes the connection if its session was revoked or has expired. It may block as
+// CheckSession closes the connection if its session was revoked or has expired. It may block as
 // service.Session.Grants does.
-func (c *client) checkSession() {
+func (c *client) CheckSession() {
 	defer c.checkingSession.Store(false)
-	_, epoch, err := c.session.Grants()
+	_, epoch, err := c.Session.Grants()
 	if err != nil {
-		c.socket.abort(netio.LogAuthFailed, "the session of %s has ended: %v", c.session.Principal, err)
+		c.Socket.abort(netio.LogAuthFailed, "the session of %s has ended: %v", c.Session.Principal, err)
 	}
 	c.checkedEpoch.Store(epoch)
 }
 
-// closeIfStalled closes the connection if it holds contended memory and transfers too slowly; see
+// CloseIfStalled closes the connection if it holds contended memory and transfers too slowly; see
 // Server.endStalledTransfers. It is safe for concurrent use.
-func (c *client) closeIfStalled(requests, responses *flow.Contention) {
+func (c *client) CloseIfStalled(requests, responses *flow.Contention) {
 	if !c.authenticated.Load() {
 		return
 	}
-	s := c.socket
+	s := c.Socket
 	switch {
-	case requests != nil && requests.MustEnd(c.shares.Requests, &s.reading.Transfer, s.input.bytesRead.Load()):
-		s.abort(netio.LogSlowFrame, "tenant %q held memory for which other clients waited", c.session.Tenant)
+	case requests != nil && requests.MustEnd(c.Shares.Requests, &s.Reading.Transfer, s.Input.BytesRead.Load()):
+		s.abort(netio.LogSlowFrame, "tenant %q held memory for which other clients waited", c.Session.Tenant)
 	case responses != nil && s.writing.SizeBytes() > 0 &&
-		responses.MustEnd(c.shares.Responses, &s.writing.Transfer, s.deliveredBytes()):
-		s.abort(netio.LogUnreadResponses, "tenant %q held memory for which other clients waited", c.session.Tenant)
+		responses.MustEnd(c.Shares.Responses, &s.writing.Transfer, s.deliveredBytes()):
+		s.abort(netio.LogUnreadResponses, "tenant %q held memory for which other clients waited", c.Session.Tenant)
 	default:
 		return
 	}
-	c.session.Account.Usage.RecordHit(quota.Memory)
+	c.Session.Account.Usage.RecordHit(quota.Memory)
 }
 
-// awaitMemory blocks while the tenant exceeds its share of the broker's memory, or until ctx ends.
-func (c *client) awaitMemory(ctx context.Context) error {
-	return c.service.Tenants().MemoryLimit.Await(ctx, c.session.Account.Usage.Memory)
+// AwaitMemory blocks while the tenant exceeds its share of the broker's memory, or until ctx ends.
+func (c *client) AwaitMemory(ctx context.Context) error {
+	return c.Service.Tenants().MemoryLimit.Await(ctx, c.Session.Account.Usage.Memory)
 }
 
-// exceedsMemory reports whether awaitMemory would block.
-func (c *client) exceedsMemory() bool {
-	return c.service.Tenants().MemoryLimit.IsExceeded(c.session.Account.Usage.Memory)
+// ExceedsMemory reports whether AwaitMemory would block.
+func (c *client) ExceedsMemory() bool {
+	return c.Service.Tenants().MemoryLimit.IsExceeded(c.Session.Account.Usage.Memory)
 }
 
-// chargeConnection charges memory to the connection. If the tenant then exceeds its share, the broker closes the
+// ChargeConnection charges memory to the connection. If the tenant then exceeds its share, the broker closes the
 // tenant's largest connections.
-func (c *client) chargeConnection(bytes int64) {
-	c.memory.Add(flow.MemoryConnections, bytes)
-	c.service.Tenants().MemoryLimit.Check(c.session.Account.Usage.Memory)
+func (c *client) ChargeConnection(bytes int64) {
+	c.Memory.Add(flow.MemoryConnections, bytes)
+	c.Service.Tenants().MemoryLimit.Check(c.Session.Account.Usage.Memory)
 }
 
-// namespaceObject returns the connection's namespace, which plays the part of Kafka's cluster resource.
-func (c *client) namespaceObject() rbac.Object { return rbac.ObjectAt(c.session.Tenant, c.namespace) }
+// NamespaceObject returns the connection's namespace, which plays the part of Kafka's cluster resource.
+func (c *client) NamespaceObject() rbac.Object { return rbac.ObjectAt(c.Session.Tenant, c.Namespace) }
 
-// groupObject returns the permission object for a group's use of a topic, or of all topics if topic is empty. No
+// GroupObject returns the permission object for a group's use of a topic, or of all topics if topic is empty. No
 // rule can name a group whose name felix would reject, so such a group needs the permission for the whole topic.
-func (c *client) groupObject(group, topic string) rbac.Object {
+func (c *client) GroupObject(group, topic string) rbac.Object {
 	switch {
 	case topic == "" || checkTopicName(topic) != nil:
-		return rbac.ObjectAt(c.session.Tenant, c.namespace)
+		return rbac.ObjectAt(c.Session.Tenant, c.Namespace)
 	case record.CheckName("group", group) != nil:
-		return rbac.ObjectAt(c.session.Tenant, c.namespace, topic)
+		return rbac.ObjectAt(c.Session.Tenant, c.Namespace, topic)
 	}
-	return rbac.ObjectAt(c.session.Tenant, c.namespace, topic, group)
+	return rbac.ObjectAt(c.Session.Tenant, c.Namespace, topic, group)
 }
 
-// authorizeView returns an error with the code CLUSTER_AUTHORIZATION_FAILED unless the client meets viewRequirement.
-func (c *client) authorizeView(acl rbac.Action) error {
-	err := c.session.Authorize(new(viewRequirement(acl)), c.namespaceObject())
+// AuthorizeView returns an error with the code CLUSTER_AUTHORIZATION_FAILED unless the client meets viewRequirement.
+func (c *client) AuthorizeView(acl rbac.Action) error {
+	err := c.Session.Authorize(new(viewRequirement(acl)), c.NamespaceObject())
 	if err == nil {
 		return nil
 	}
-	c.socket.closeIfDenialIsRetriable(err)
+	c.Socket.CloseIfDenialIsRetriable(err)
 	return adminErrorf(codeClusterAuthorizationFailed,
-		"the request requires ns.view on namespace:%s/%s; ask an administrator for it", c.session.Tenant, c.namespace)
+		"the request requires ns.view on namespace:%s/%s; ask an administrator for it", c.Session.Tenant, c.Namespace)
 }
 
-// allowsClusterAction reports whether the client may make a request that Kafka authorizes on its cluster resource, and
+// AllowsClusterAction reports whether the client may make a request that Kafka authorizes on its cluster resource, and
 // that felix allows to every client with a native permission. Any of actions suffices, anywhere in the namespace.
-func (c *client) allowsClusterAction(actions rbac.Action) bool {
-	grants, _, err := c.session.Grants()
-	return err == nil && (grants.HasNativeActions() || grants.AllowedActionsWithin(c.namespaceObject())&actions != 0)
+func (c *client) AllowsClusterAction(actions rbac.Action) bool {
+	grants, _, err := c.Session.Grants()
+	return err == nil && (grants.HasNativeActions() || grants.AllowedActionsWithin(c.NamespaceObject())&actions != 0)
 }
 
-// authorizeClusterAction is like allowsClusterAction, but audits a rejection and returns its error.
-func (c *client) authorizeClusterAction(actions rbac.Action) error {
-	if c.allowsClusterAction(actions) {
+// AuthorizeClusterAction is like AllowsClusterAction, but audits a rejection and returns its error.
+func (c *client) AuthorizeClusterAction(actions rbac.Action) error {
+	if c.AllowsClusterAction(actions) {
 		return nil
 	}
 	required := rbac.Requirement{Actions: actions, ObjectKind: "namespace", AnyActionSuffices: true}
-	if err := c.session.Authorize(&required, c.namespaceObject()); err != nil {
-		c.socket.closeIfDenialIsRetriable(err)
+	if err := c.Session.Authorize(&required, c.NamespaceObject()); err != nil {
+		c.Socket.CloseIfDenialIsRetriable(err)
 		return adminErrorf(codeClusterAuthorizationFailed, "%v", err)
 	}
 	return nil
 }
 
-// lookupTopic authorizes a request and returns the stream with the given name. It never creates a stream and
+// LookupTopic authorizes a request and returns the stream with the given name. It never creates a stream and
 // never waits for the catalog, so it can miss a stream that another broker has just created. errorCode
 // converts the error.
-func (c *client) lookupTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
+func (c *client) LookupTopic(required *rbac.Requirement, name string) (*shard.Stream, error) {
 	if err := checkTopicName(name); err != nil {
 		return nil, err
 	}
-	c.topicScratch = append(c.topicScratch[:0], name...)
-	stream, err := c.session.Lookup(required, nil, c.tenantBytes, c.namespaceBytes, c.topicScratch)
+	c.TopicScratch = append(c.TopicScratch[:0], name...)
+	stream, err := c.Session.Lookup(required, nil, c.TenantBytes, c.NamespaceBytes, c.TopicScratch)
 	if stream == nil && err == nil {
-		err = service.NotFound("stream", c.session.Tenant, c.namespace, name)
+		err = service.NotFound("stream", c.Session.Tenant, c.Namespace, name)
 	}
 	return stream, err
 }
 
-// tryLookupTopic is like lookupTopic, but returns nil instead of blocking or failing.
-func (c *client) tryLookupTopic(required *rbac.Requirement, name []byte) *shard.Stream {
-	stream := c.session.TryLookupStream(required, c.tenantBytes, c.namespaceBytes, name)
+// TryLookupTopic is like LookupTopic, but returns nil instead of blocking or failing.
+func (c *client) TryLookupTopic(required *rbac.Requirement, name []byte) *shard.Stream {
+	stream := c.Session.TryLookupStream(required, c.TenantBytes, c.NamespaceBytes, name)
 	if stream == nil || checkTopicName(stream.Config.Name) != nil {
 		return nil
 	}
 	return stream
 }
 
-// findTopicByID returns the stream with the given topic ID, or nil if there is no such stream or the client
+// FindTopicByID returns the stream with the given topic ID, or nil if there is no such stream or the client
 // may not see it.
-func (c *client) findTopicByID(id [16]byte) *shard.Stream {
-	stream := c.session.StreamByID(c.namespace, binary.BigEndian.Uint64(id[8:]))
-	if stream == nil || topicID(stream) != id || !c.mayDescribe(stream) {
+func (c *client) FindTopicByID(id [16]byte) *shard.Stream {
+	stream := c.Session.StreamByID(c.Namespace, binary.BigEndian.Uint64(id[8:]))
+	if stream == nil || topicID(stream) != id || !c.MayDescribe(stream) {
 		return nil
 	}
 	return stream
 }
 
-func (c *client) mayDescribe(stream *shard.Stream) bool {
-	return c.session.Allows(describeRequirement, service.PermissionObject(stream))
+func (c *client) MayDescribe(stream *shard.Stream) bool {
+	return c.Session.Allows(describeRequirement, service.PermissionObject(stream))
 }
 
-// listTopics returns the streams of the connection's namespace that the client may see, sorted by name.
-func (c *client) listTopics() (topics []*shard.Stream, err error) {
-	scan, err := c.session.ScanStreams(&rbac.Requirement{}, c.session.Tenant, c.namespace, "*", "")
+// ListTopics returns the streams of the connection's namespace that the client may see, sorted by name.
+func (c *client) ListTopics() (topics []*shard.Stream, err error) {
+	scan, err := c.Session.ScanStreams(&rbac.Requirement{}, c.Session.Tenant, c.Namespace, "*", "")
 	for more := true; more && err == nil; {
 		var streams []*shard.Stream
 		streams, more, err = scan.Next()
 		for _, stream := range streams {
-			if c.mayDescribe(stream) {
+			if c.MayDescribe(stream) {
 				topics = append(topics, stream)
 			}
 		}

@@ -171,7 +171,7 @@ func errorMessage(err error) *string {
 
 // An adminError is a rejection that has a Kafka error code of its own.
 type adminError struct {
-	code    int16
+	Code    int16
 	message string
 }
 
@@ -184,7 +184,7 @@ func adminErrorf(code int16, format string, args ...any) error {
 // adminErrorCode is like errorCode, but also converts the errors of administrative requests.
 func adminErrorCode(err error) int16 {
 	if rejected, ok := errors.AsType[*adminError](err); ok {
-		return rejected.code
+		return rejected.Code
 	}
 	switch {
 	case errors.Is(err, errInvalidConfig):

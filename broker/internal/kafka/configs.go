@@ -30,23 +30,23 @@ type describedConfig = kmsg.DescribeConfigsResponseResourceConfig
 
 // groupSettings has the settings of share groups. Its methods authorize the request.
 type groupSettings interface {
-	describeGroupSettings(admin *adminRequest, group string) ([]describedConfig, error)
-	alterGroupSettings(admin *adminRequest, group string, changes []settingChange, replaceAll, validateOnly bool) error
+	DescribeGroupSettings(admin *adminRequest, group string) ([]describedConfig, error)
+	AlterGroupSettings(admin *adminRequest, group string, changes []settingChange, replaceAll, validateOnly bool) error
 }
 
 // A configAPI serves the requests for the settings of topics, brokers and groups.
 type configAPI struct {
-	client       *client
-	resources    *requestResources
-	shareGroups  groupSettings
-	transactions *coordinator.Coordinator
-	service      *service.Service
-	topology     *topology
+	Client       *client
+	Resources    *requestResources
+	ShareGroups  groupSettings
+	Transactions *coordinator.Coordinator
+	Service      *service.Service
+	Topology     *topology
 }
 
 // topicDefaults returns the defaults that depend on the broker's settings.
 func (a *configAPI) topicDefaults(durable bool) topicValues {
-	defaults := a.client.session.StreamDefaults()
+	defaults := a.Client.Session.StreamDefaults()
 	if !durable {
 		defaults.Retention, defaults.Replicas = model.Retention{}, 1
 	}
@@ -54,7 +54,7 @@ func (a *configAPI) topicDefaults(durable bool) topicValues {
 	return topicValues{
 		settingRetentionMillis:   millis,
 		settingRetentionBytes:    size,
-		settingMaxMessageBytes:   strconv.Itoa(a.service.Limits().FrameBytes),
+		settingMaxMessageBytes:   strconv.Itoa(a.Service.Limits().FrameBytes),
 		settingMinInSyncReplicas: strconv.Itoa(defaults.Replicas/2 + 1),
 	}
 }
@@ -95,10 +95,10 @@ func (a *configAPI) describeBrokerSettings() (configs []describedConfig) {
 			},
 		})
 	}
-	brokers := a.topology.brokers()
-	streams, topics, id := a.client.session.StreamDefaults(), a.topicDefaults(true), brokers.selfID
-	if self, ok := brokers.findResponsive(id); ok {
-		add("advertised.listeners", kmsg.ConfigTypeList, listenerName+"://"+net.JoinHostPort(self.host, fmt.Sprint(self.port)))
+	brokers := a.Topology.Brokers()
+	streams, topics, id := a.Client.Session.StreamDefaults(), a.topicDefaults(true), brokers.SelfID
+	if self, ok := brokers.FindResponsive(id); ok {
+		add("advertised.listeners", kmsg.ConfigTypeList, listenerName+"://"+net.JoinHostPort(self.Host, fmt.Sprint(self.Port)))
 	}
 	add("auto.create.topics.enable", kmsg.ConfigTypeBoolean, streams.AutoCreate)
 	add("broker.id", kmsg.ConfigTypeInt, id)
@@ -113,7 +113,7 @@ func (a *configAPI) describeBrokerSettings() (configs []describedConfig) {
 	add("min.insync.replicas", kmsg.ConfigTypeInt, topics[settingMinInSyncReplicas])
 	add("node.id", kmsg.ConfigTypeInt, id)
 	add("num.partitions", kmsg.ConfigTypeInt, streams.Shards)
-	transactions := a.transactions.Settings()
+	transactions := a.Transactions.Settings()
 	millis := func(d time.Duration) int64 { return min(d.Milliseconds(), math.MaxInt32) }
 	add("transaction.max.timeout.ms", kmsg.ConfigTypeInt, millis(transactions.MaxTimeout))
 	add("transaction.partition.verification.enable", kmsg.ConfigTypeBoolean, true)
@@ -122,10 +122,10 @@ func (a *configAPI) describeBrokerSettings() (configs []describedConfig) {
 	return configs
 }
 
-func (a *configAPI) describeConfigs(
+func (a *configAPI) DescribeConfigs(
 	ctx context.Context, req *kmsg.DescribeConfigsRequest,
 ) (*kmsg.DescribeConfigsResponse, error) {
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrDescribeConfigsResponse()
 	var found []foundResource
 	resourceOf := func(r kmsg.DescribeConfigsRequestResource) configResource {
@@ -135,8 +135,8 @@ func (a *configAPI) describeConfigs(
 		var groupConfigs []describedConfig
 		stream, err := a.findResource(admin, resourceOf(resource))
 		if err == nil && resource.ResourceType == kmsg.ConfigResourceTypeGroupConfig {
-			groupConfigs, err = a.shareGroups.describeGroupSettings(admin, resource.ResourceName)
-			a.resources.chargeMemory(len(groupConfigs) * entryBytes)
+			groupConfigs, err = a.ShareGroups.DescribeGroupSettings(admin, resource.ResourceName)
+			a.Resources.ChargeMemory(len(groupConfigs) * entryBytes)
 		}
 		if err == nil && resource.ResourceName != "" { // felix has no dynamic defaults for all brokers
 			found = append(found, foundResource{len(response.Resources), stream, groupConfigs, resource.ConfigNames})
@@ -147,7 +147,7 @@ func (a *configAPI) describeConfigs(
 		})
 	}
 	reservedBytes := int64(len(found)) * configBytesPerResource
-	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.Resources.ReserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 	for _, resource := range found {
@@ -166,17 +166,17 @@ type foundResource struct {
 
 // findResource returns the stream of a topic, or nil for a group or a broker.
 func (a *configAPI) findResource(admin *adminRequest, resource configResource) (*shard.Stream, error) {
-	if err := admin.beginItem(); err != nil {
+	if err := admin.BeginItem(); err != nil {
 		return nil, err
 	}
 	switch resource.kind {
 	case kmsg.ConfigResourceTypeTopic:
 		return admin.findTopic(&describeConfigsRequirement, resource.name)
 	case kmsg.ConfigResourceTypeBroker:
-		if err := a.client.authorizeClusterAction(rbac.KafkaClusterDescribeConfigs); err != nil {
+		if err := a.Client.AuthorizeClusterAction(rbac.KafkaClusterDescribeConfigs); err != nil {
 			return nil, err
 		}
-		if id := a.topology.brokers().selfID; resource.name != "" && resource.name != strconv.Itoa(int(id)) {
+		if id := a.Topology.Brokers().SelfID; resource.name != "" && resource.name != strconv.Itoa(int(id)) {
 			return nil, adminErrorf(codeInvalidRequest, "this is broker %d, not %.20q; ask that broker", id, resource.name)
 		}
 		return nil, nil
@@ -210,9 +210,9 @@ func (a *configAPI) describeResource(resource foundResource, includeSynonyms boo
 // configResourceBytes is the memory of one resource in a ListConfigResources response, without its encoded name.
 const configResourceBytes = 64
 
-// listConfigResources lists the topics and brokers. Version 0 asks only for subscriptions to client metrics, of which
+// ListConfigResources lists the topics and brokers. Version 0 asks only for subscriptions to client metrics, of which
 // felix has none.
-func (a *configAPI) listConfigResources(
+func (a *configAPI) ListConfigResources(
 	ctx context.Context, req *kmsg.ListConfigResourcesRequest,
 ) (*kmsg.ListConfigResourcesResponse, error) {
 	response := kmsg.NewPtrListConfigResourcesResponse()
@@ -236,14 +236,14 @@ func (a *configAPI) listConfigResources(
 			kmsg.ListConfigResourcesResponseConfigResource{Name: name, Type: int8(kind)})
 	}
 	if wantsBrokers {
-		for _, b := range a.topology.brokers().brokers {
-			add(kmsg.ConfigResourceTypeBroker, strconv.Itoa(int(b.id)))
+		for _, b := range a.Topology.Brokers().Brokers {
+			add(kmsg.ConfigResourceTypeBroker, strconv.Itoa(int(b.ID)))
 		}
 	}
 	if !wantsTopics {
 		return response, nil
 	}
-	topics, err := a.client.listTopics()
+	topics, err := a.Client.ListTopics()
 	if err != nil {
 		return nil, err
 	}
@@ -251,7 +251,7 @@ func (a *configAPI) listConfigResources(
 	for _, stream := range topics {
 		reservedBytes += configResourceBytes + int64(len(stream.Config.Name))
 	}
-	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.Resources.ReserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 	for _, stream := range topics {
@@ -266,13 +266,13 @@ type configResource struct {
 	name string
 }
 
-func (a *configAPI) alterConfigs(
+func (a *configAPI) AlterConfigs(
 	ctx context.Context, req *kmsg.AlterConfigsRequest,
 ) (*kmsg.AlterConfigsResponse, error) {
 	resourceOf := func(r kmsg.AlterConfigsRequestResource) configResource {
 		return configResource{r.ResourceType, r.ResourceName}
 	}
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrAlterConfigsResponse()
 	for resource, err := range distinctItems(req.Resources, resourceOf) {
 		var changes []settingChange
@@ -290,13 +290,13 @@ func (a *configAPI) alterConfigs(
 	return response, nil
 }
 
-func (a *configAPI) incrementalAlterConfigs(
+func (a *configAPI) IncrementalAlterConfigs(
 	ctx context.Context, req *kmsg.IncrementalAlterConfigsRequest,
 ) (*kmsg.IncrementalAlterConfigsResponse, error) {
 	resourceOf := func(r kmsg.IncrementalAlterConfigsRequestResource) configResource {
 		return configResource{r.ResourceType, r.ResourceName}
 	}
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrIncrementalAlterConfigsResponse()
 	for resource, err := range distinctItems(req.Resources, resourceOf) {
 		var changes []settingChange
@@ -319,11 +319,11 @@ func (a *configAPI) incrementalAlterConfigs(
 func (a *configAPI) alterResource(
 	admin *adminRequest, resource configResource, changes []settingChange, replaceAll, validateOnly bool,
 ) error {
-	if err := admin.beginItem(); err != nil {
+	if err := admin.BeginItem(); err != nil {
 		return err
 	}
 	if resource.kind == kmsg.ConfigResourceTypeGroupConfig {
-		return a.shareGroups.alterGroupSettings(admin, resource.name, changes, replaceAll, validateOnly)
+		return a.ShareGroups.AlterGroupSettings(admin, resource.name, changes, replaceAll, validateOnly)
 	}
 	if resource.kind != kmsg.ConfigResourceTypeTopic {
 		return adminErrorf(codeInvalidRequest, "Kafka clients can change only the settings of topics and share groups, "+
@@ -334,8 +334,8 @@ func (a *configAPI) alterResource(
 		return err
 	}
 	for _, change := range changes {
-		if change.value == nil && change.op != kmsg.IncrementalAlterConfigOpDelete {
-			return adminErrorf(codeInvalidRequest, "the value of %.100s is null; give a value", change.name)
+		if change.Value == nil && change.Op != kmsg.IncrementalAlterConfigOpDelete {
+			return adminErrorf(codeInvalidRequest, "the value of %.100s is null; give a value", change.Name)
 		}
 	}
 	if err := a.checkSettingChanges(changes); err != nil {
@@ -356,7 +356,7 @@ func (a *configAPI) alterResource(
 		return nil
 	}
 	patch := catalog.Patch{Update: update, ValidateOnly: validateOnly}
-	err = a.client.session.PatchTopic(&alterConfigsRequirement, a.client.namespace, resource.name, patch)
+	err = a.Client.Session.PatchTopic(&alterConfigsRequirement, a.Client.Namespace, resource.name, patch)
 	return asConfigError(err)
 }
 
@@ -375,19 +375,19 @@ func (a *configAPI) checkSettingChanges(changes []settingChange) error {
 	values, seen := topicValues{}, make(map[string]bool)
 	for _, change := range changes {
 		switch {
-		case seen[change.name]:
-			return adminErrorf(codeInvalidRequest, "the request names the setting %.100s twice", change.name)
-		case change.op < kmsg.IncrementalAlterConfigOpSet || change.op > kmsg.IncrementalAlterConfigOpSubtract:
-			return adminErrorf(codeInvalidRequest, "the operation %d on a setting is unknown", change.op)
+		case seen[change.Name]:
+			return adminErrorf(codeInvalidRequest, "the request names the setting %.100s twice", change.Name)
+		case change.Op < kmsg.IncrementalAlterConfigOpSet || change.Op > kmsg.IncrementalAlterConfigOpSubtract:
+			return adminErrorf(codeInvalidRequest, "the operation %d on a setting is unknown", change.Op)
 		}
-		seen[change.name] = true
+		seen[change.Name] = true
 		if err := values.apply(change); err != nil {
 			return err
 		}
 	}
 	// The usual value of 2 is always accepted, like the usual replication factor of 3, so that a production
 	// configuration also works on a single broker.
-	limit := int64(max(a.client.session.StreamDefaults().Replicas/2+1, 2))
+	limit := int64(max(a.Client.Session.StreamDefaults().Replicas/2+1, 2))
 	if replicas, _ := values.integer(settingMinInSyncReplicas); replicas > limit {
 		return fmt.Errorf("%w %s=%d: felix acknowledges a write when a quorum of the replicas has it; use at most %d",
 			errInvalidConfig, settingMinInSyncReplicas, replicas, limit)

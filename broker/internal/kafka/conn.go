@@ -30,7 +30,7 @@ type conn struct {
 
 func newConn(server *Server, transport *netio.Conn, recv netio.ReceiveStream, send netio.SendStream) *conn {
 	c := &conn{server: server, done: make(chan struct{})}
-	c.init(&server.port, transport, recv, send)
+	c.Init(&server.port, transport, recv, send)
 	c.apis.init(c)
 	c.loopReader.conn, c.loopReader.onFetched = c, c.loopReader.finishFetch
 	c.loopReader.stream, _ = recv.(netio.LoopReadable)
@@ -47,7 +47,7 @@ func (connHandler) CloseMessage(netio.CloseCode, string) []byte { return nil }
 func (h connHandler) ServeConn(transport *netio.Conn) {
 	transport.AcceptStreams(func(recv netio.ReceiveStream, send netio.SendStream) bool {
 		c := newConn(h.server, transport, recv, send)
-		defer c.socket.cancel()
+		defer c.Socket.Cancel()
 		if h.server.addConn(c) {
 			c.serve()
 		}
@@ -57,23 +57,23 @@ func (h connHandler) ServeConn(transport *netio.Conn) {
 
 // serve executes requests until an error occurs, and then releases the connection's resources.
 func (c *conn) serve() {
-	c.socket.transport.AddFixedBytes(connBytes)
+	c.Socket.Transport.AddFixedBytes(connBytes)
 	var err error
 	for err == nil {
 		c.loopReader.lend()
 		err = c.serveRequest()
 	}
-	c.socket.input.dropUnread()
+	c.Socket.Input.DropUnread()
 	if invalid, ok := errors.AsType[*protocolError](err); ok {
 		c.server.protocolErrors.Add(1)
-		c.socket.warn(invalid.cause, "%v", invalid)
+		c.Socket.Warn(invalid.Cause, "%v", invalid)
 	}
-	c.responses.awaitIdle(c.socket.transport.Context())
+	c.Responses.AwaitIdle(c.Socket.Transport.Context())
 	c.apis.produce.awaitRunCount(context.Background(), 0) // the runs use the session
 	c.server.removeConn(c)
-	if c.client.session != nil {
+	if c.Client.Session != nil {
 		c.apis.close()
-		c.client.session.Release()
+		c.Client.Session.Release()
 	}
 	close(c.done)
 }
@@ -88,77 +88,77 @@ func (c *conn) serveRequest() error {
 	if auth.expectsRawToken() {
 		return auth.authenticateWithRawToken()
 	}
-	if c.client.session == nil && !auth.isExchanging() {
+	if c.Client.Session == nil && !auth.isExchanging() {
 		if err := auth.authenticateIfIdle(); err != nil {
 			return err
 		}
 	}
-	r := &c.request
-	if err := r.readHeader(); err != nil {
+	r := &c.Request
+	if err := r.ReadHeader(); err != nil {
 		return err
 	}
-	if r.api == nil {
+	if r.API == nil {
 		return c.rejectAPIVersionsRequest(r)
 	}
 	if err := c.admit(r); err != nil {
 		return err
 	}
-	c.server.requestCounts[r.api.key].Add(1)
-	if r.api.key != kmsg.Produce { // with acks=0, a client may leave before the broker has read its batches
-		c.socket.handlerStart.Store(int64(c.socket.now()))
+	c.server.requestCounts[r.API.Key].Add(1)
+	if r.API.Key != kmsg.Produce { // with acks=0, a client may leave before the broker has read its batches
+		c.Socket.HandlerStart.Store(int64(c.Socket.Now()))
 	}
-	err := handlers[r.api.key](c, c.socket.ctx, r)
-	c.resources.release()
-	c.socket.handlerStart.Store(0)
+	err := handlers[r.API.Key](c, c.Socket.Ctx, r)
+	c.Resources.Release()
+	c.Socket.HandlerStart.Store(0)
 	if err != nil {
 		return err
 	}
 	if auth.closeReason != nil {
-		pace.Sleep(c.socket.ctx, closeDelay)
+		pace.Sleep(c.Socket.Ctx, closeDelay)
 		return auth.closeReason
 	}
-	if err := r.discard(r.remaining); err != nil {
+	if err := r.Discard(r.Remaining); err != nil {
 		return err
 	}
-	return c.socket.ctx.Err()
+	return c.Socket.Ctx.Err()
 }
 
 // admit returns an error unless the client may send the request in the connection's current state.
 func (c *conn) admit(r *request) error {
 	switch {
-	case c.apis.auth.isExchanging() && !r.api.beforeAuth:
-		return malformedf("the client sent %s instead of completing its SASL authentication", r.api.key.Name())
-	case r.api.beforeAuth:
-		if limit := service.MaxPreauthBytes; r.remaining > limit {
-			return r.oversizedError(limit)
+	case c.apis.auth.isExchanging() && !r.API.BeforeAuth:
+		return malformedf("the client sent %s instead of completing its SASL authentication", r.API.Key.Name())
+	case r.API.BeforeAuth:
+		if limit := service.MaxPreauthBytes; r.Remaining > limit {
+			return r.OversizedError(limit)
 		}
 		return nil
-	case c.client.session == nil:
+	case c.Client.Session == nil:
 		return c.apis.auth.authenticateWithoutSASL()
 	}
-	if err := c.client.session.AwaitReturn(); err != nil {
-		c.socket.warn(netio.LogRejected, "%v", err)
+	if err := c.Client.Session.AwaitReturn(); err != nil {
+		c.Socket.Warn(netio.LogRejected, "%v", err)
 		return err // Clients retry after a closed connection.
 	}
-	_, _, err := c.client.session.Grants()
+	_, _, err := c.Client.Session.Grants()
 	return err
 }
 
 // rejectAPIVersionsRequest responds to an ApiVersions request of an unknown version. The response has the
 // layout of version 0 and names the versions that the client can try instead (KIP-511).
 func (c *conn) rejectAPIVersionsRequest(r *request) error {
-	if err := r.discard(r.remaining); err != nil {
+	if err := r.Discard(r.Remaining); err != nil {
 		return err
 	}
-	if err := c.responses.awaitIdle(c.socket.ctx); err != nil {
+	if err := c.Responses.AwaitIdle(c.Socket.Ctx); err != nil {
 		return err
 	}
-	if err := c.socket.awaitRequestRate(c.socket.ctx); err != nil {
+	if err := c.Socket.AwaitRequestRate(c.Socket.Ctx); err != nil {
 		return err
 	}
 	response := kmsg.NewPtrApiVersionsResponse()
 	response.ErrorCode = codeUnsupportedVersion
-	response.ApiKeys = append(response.ApiKeys, apisByKey[kmsg.ApiVersions].versions())
-	r.version = 0
-	return r.respond(response)
+	response.ApiKeys = append(response.ApiKeys, apisByKey[kmsg.ApiVersions].Versions())
+	r.Version = 0
+	return r.Respond(response)
 }

@@ -43,11 +43,11 @@ func deliveryThrottleMillis(delay time.Duration) int32 {
 	return int32(min((delay + time.Millisecond - 1).Milliseconds(), math.MaxInt32))
 }
 
-// awaitDeliveryQuota waits for up to limit while the tenant's delivery quota is exhausted. It returns the
+// AwaitDeliveryQuota waits for up to limit while the tenant's delivery quota is exhausted. It returns the
 // remaining delay, which is 0 if the client may read.
-func (c *client) awaitDeliveryQuota(ctx context.Context, limit time.Duration) (time.Duration, error) {
+func (c *client) AwaitDeliveryQuota(ctx context.Context, limit time.Duration) (time.Duration, error) {
 	for {
-		delay := c.session.ChargeDelivery(0)
+		delay := c.Session.ChargeDelivery(0)
 		if delay == 0 || limit <= 0 {
 			return delay, nil
 		}

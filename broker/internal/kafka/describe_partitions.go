@@ -12,9 +12,9 @@ import (
 // Kafka's max.request.partition.size.limit.
 const maxPartitionsPerPage = 2000
 
-// describeTopicPartitions returns the topics of a Metadata response in pages, in the order of their names
+// DescribeTopicPartitions returns the topics of a Metadata response in pages, in the order of their names
 // (KIP-966). It never creates a topic.
-func (a *metadataAPI) describeTopicPartitions(
+func (a *metadataAPI) DescribeTopicPartitions(
 	ctx context.Context, req *kmsg.DescribeTopicPartitionsRequest,
 ) (*kmsg.DescribeTopicPartitionsResponse, error) {
 	var cursor kmsg.DescribeTopicPartitionsRequestCursor
@@ -28,11 +28,11 @@ func (a *metadataAPI) describeTopicPartitions(
 	a.chargeTopics(topics)
 	remaining := min(max(int(req.ResponsePartitionLimit), 1), maxPartitionsPerPage)
 	reservedBytes := int64(remaining) * metadataBytesPerPartition
-	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.Resources.ReserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 
-	brokers := a.topology.brokers()
+	brokers := a.Topology.Brokers()
 	response := kmsg.NewPtrDescribeTopicPartitionsResponse()
 	for _, topic := range topics {
 		if remaining == 0 {
@@ -46,9 +46,9 @@ func (a *metadataAPI) describeTopicPartitions(
 			first = int(cursor.Partition)
 		}
 		var partitions []kmsg.MetadataResponseTopicPartition
-		if topic.stream != nil {
-			described.AuthorizedOperations = a.authorizedOperations(topic.stream)
-			partitions = describePartitions(topic.stream, brokers)
+		if topic.Stream != nil {
+			described.AuthorizedOperations = a.authorizedOperations(topic.Stream)
+			partitions = describePartitions(topic.Stream, brokers)
 			if first < 0 {
 				described.ErrorCode = codeInvalidRequest
 				partitions = nil

@@ -170,7 +170,7 @@
 // # Operator tools
 //
 // The read-only APIs read no records, and ask another broker only to confirm that a topic is unknown. They show the
-// topics that Metadata shows. Facts about the whole cluster or tenant require client.authorizeView.
+// topics that Metadata shows. Facts about the whole cluster or tenant require client.AuthorizeView.
 //
 // # Errors
 //

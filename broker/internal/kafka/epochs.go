@@ -35,11 +35,11 @@ func (a *offsetAPI) offsetForLeaderEpoch(
 		return nil, err
 	}
 	response := kmsg.NewPtrOffsetForLeaderEpochResponse()
-	resolver := topicResolver{client: a.client}
+	resolver := topicResolver{Client: a.client}
 	var queries []epochQuery
 	var shards []logread.FetchSource // for each element of queries
 	for _, topic := range req.Topics {
-		stream, topicCode := resolver.streamToRead(&offsetsRequirement, topic.Topic)
+		stream, topicCode := resolver.StreamToRead(&offsetsRequirement, topic.Topic)
 		results := make([]kmsg.OffsetForLeaderEpochResponseTopicPartition, len(topic.Partitions))
 		response.Topics = append(response.Topics,
 			kmsg.OffsetForLeaderEpochResponseTopic{Topic: topic.Topic, Partitions: results})
@@ -50,7 +50,7 @@ func (a *offsetAPI) offsetForLeaderEpoch(
 			if stream == nil {
 				continue
 			}
-			found, epoch, code := resolver.shardToRead(a.topology, stream, wanted.Partition, wanted.CurrentLeaderEpoch)
+			found, epoch, code := resolver.ShardToRead(a.topology, stream, wanted.Partition, wanted.CurrentLeaderEpoch)
 			results[i].ErrorCode = code
 			if found != nil {
 				queries = append(queries, epochQuery{found, wanted.LeaderEpoch, epoch, &results[i]})
@@ -76,7 +76,7 @@ func (q epochQuery) setResult(t *topology, bounds *logread.FetchPart) {
 		return
 	case q.requestedEpoch < 0:
 		return
-	case t.isForeignEpoch(q.shard, q.requestedEpoch):
+	case t.IsForeignEpoch(q.shard, q.requestedEpoch):
 		q.result.EndOffset = int64(bounds.Start)
 		if bounds.Start == groups.ResolveOffset(q.shard.Stream(), 0) {
 			q.result.EndOffset = 0 // Clients ignore an end above their position, and would use their reset policy.

@@ -9,11 +9,11 @@ const (
 	MaxStringBytes    = maxStringBytes
 )
 
-// CountEntries returns the result of request.countEntries for a body.
+// CountEntries returns the result of request.CountEntries for a body.
 func CountEntries(key, version int16, body []byte) (int, error) {
-	r := request{api: apisByKey[kmsg.Key(key)], version: version}
+	r := request{API: apisByKey[kmsg.Key(key)], Version: version}
 	message := kmsg.RequestForKey(key)
 	message.SetVersion(version)
-	r.flexible = message.IsFlexible()
-	return r.countEntries(body, maxRequestEntries)
+	r.Flexible = message.IsFlexible()
+	return r.CountEntries(body, maxRequestEntries)
 }

@@ -24,60 +24,60 @@ type apiFamilies struct {
 // init gives each family the parts of the connection and of the server that it needs.
 func (f *apiFamilies) init(c *conn) {
 	s, config := c.server, &c.server.config
-	socket, client, resources := &c.socket, &c.client, &c.resources
+	socket, client, resources := &c.Socket, &c.Client, &c.Resources
 	f.auth = authenticator{
-		socket: socket, client: client, request: &c.request, service: s.service, config: config,
+		socket: socket, client: client, request: &c.Request, service: s.service, config: config,
 		authFailures: &s.authFailures,
 	}
 	f.metadata = metadataAPI{
-		client: client, resources: resources, topology: &s.topology, clusterID: config.ClusterID,
+		Client: client, Resources: resources, Topology: &s.topology, ClusterID: config.ClusterID,
 	}
-	f.acls = aclAPI{client: client, resources: resources, isAuthDisabled: config.IsAuthDisabled}
-	f.users = userAPI{client: client, resources: resources, isAuthDisabled: config.IsAuthDisabled}
+	f.acls = aclAPI{Client: client, Resources: resources, IsAuthDisabled: config.IsAuthDisabled}
+	f.users = userAPI{Client: client, Resources: resources, IsAuthDisabled: config.IsAuthDisabled}
 	f.produce = produceAPI{
-		socket: socket, client: client, responses: &c.responses, transactions: &f.transactions,
-		service: s.service, topology: &s.topology, chunkPool: &s.port.chunkPool, now: config.Now,
+		socket: socket, client: client, responses: &c.Responses, transactions: &f.transactions,
+		service: s.service, topology: &s.topology, chunkPool: &s.port.ChunkPool, now: config.Now,
 		conversionOverdraft: s.conversionOverdraft, runFinished: make(chan struct{}, 1),
 		lastExpansion: initialExpansion,
 	}
 	f.transactions = transactionAPI{
-		socket: socket, client: client, resources: resources,
-		coordinator: config.Transactions, now: config.Now,
+		Socket: socket, Client: client, Resources: resources,
+		Coordinator: config.Transactions, Now: config.Now,
 	}
 	f.fetch = fetchAPI{socket: socket, client: client, topology: &s.topology}
 	f.offsets = offsetAPI{client: client, topology: &s.topology}
-	f.topics = topicAPI{client: client, resources: resources, configs: &f.configs}
+	f.topics = topicAPI{Client: client, Resources: resources, Configs: &f.configs}
 	f.configs = configAPI{
-		client: client, resources: resources, shareGroups: &f.shareGroups, transactions: config.Transactions,
-		service: s.service, topology: &s.topology,
+		Client: client, Resources: resources, ShareGroups: &f.shareGroups, Transactions: config.Transactions,
+		Service: s.service, Topology: &s.topology,
 	}
 	f.operator = operatorAPI{
-		client: client, resources: resources, service: s.service, topology: &s.topology, catalog: config.Catalog,
-		now: config.Now, disk: config.Disk,
+		Client: client, Resources: resources, Service: s.service, Topology: &s.topology, Catalog: config.Catalog,
+		Now: config.Now, Disk: config.Disk,
 	}
 	f.groups = groupAPI{
-		client: client, resources: resources, shareGroups: &f.shareGroups, transactions: &f.transactions,
-		topology: &s.topology, coordinator: config.Groups,
+		Client: client, Resources: resources, ShareGroups: &f.shareGroups, Transactions: &f.transactions,
+		Topology: &s.topology, Coordinator: config.Groups,
 	}
 	f.consumerGroups = consumerGroupAPI{
-		socket: socket, client: client, resources: resources, coordinator: config.Groups,
-		regexMatches: s.regexMatches,
+		Socket: socket, Client: client, Resources: resources, Coordinator: config.Groups,
+		RegexMatches: s.regexMatches,
 	}
 	f.shareGroups = shareGroupAPI{
-		socket: socket, client: client, resources: resources, service: s.service,
-		coordinator: config.Groups, now: config.Now,
+		Socket: socket, Client: client, Resources: resources, Service: s.service,
+		Coordinator: config.Groups, Now: config.Now,
 	}
 	f.shareFetch = shareFetchAPI{
-		socket: socket, client: client, shareGroups: &f.shareGroups, service: s.service, topology: &s.topology,
+		Socket: socket, Client: client, ShareGroups: &f.shareGroups, Service: s.service, Topology: &s.topology,
 	}
 }
 
 // close releases the state that the families keep between requests. The client must have authenticated.
 func (f *apiFamilies) close() {
-	f.consumerGroups.close()
+	f.consumerGroups.Close()
 	f.fetch.closeFetchSession()
 	f.fetch.forgetRedirects()
-	f.shareFetch.closeShareSession(false)
+	f.shareFetch.CloseShareSession(false)
 }
 
 // The following functions select a family for the table of APIs.

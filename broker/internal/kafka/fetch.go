@@ -128,7 +128,7 @@ var unknownBounds = partitionBounds{-1, -1, -1}
 // fetch handles a Fetch request. It ignores replica IDs.
 func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	message := kmsg.NewPtrFetchRequest()
-	if err := r.decodeAfterResponses(ctx, message); err != nil {
+	if err := r.DecodeAfterResponses(ctx, message); err != nil {
 		return err
 	}
 	count := len(message.Topics)
@@ -142,7 +142,7 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	if isIncrementalFetch(message) {
 		session, code := a.continueFetchSession(message)
 		if code != codeNone {
-			return r.respond(&kmsg.FetchResponse{ErrorCode: code})
+			return r.Respond(&kmsg.FetchResponse{ErrorCode: code})
 		}
 		f.session = session
 	} else {
@@ -151,8 +151,8 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 
 	maxWait := max(fetchWait(message)-a.waitedOnLoop, 0)
 	a.waitedOnLoop = 0
-	if a.client.session.ChargeDelivery(0) > 0 {
-		delay, err := a.client.awaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
+	if a.client.Session.ChargeDelivery(0) > 0 {
+		delay, err := a.client.AwaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
 		if err != nil {
 			return err
 		}
@@ -170,7 +170,7 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	}
 	f.prepare()
 	defer f.session.endRequest()
-	isSlow := a.tierMissTime != 0 && a.socket.now()-a.tierMissTime >= slowFetchInterval
+	isSlow := a.tierMissTime != 0 && a.socket.Now()-a.tierMissTime >= slowFetchInterval
 	if err := f.awaitRecords(ctx, maxWait); err != nil {
 		return err
 	}
@@ -191,15 +191,15 @@ func fetchWait(message *kmsg.FetchRequest) time.Duration {
 func (f *fetchCall) prepare() {
 	a := f.api
 	f.framingBytes = f.session.framingBytes()
-	brokerLimit, quotaBytes := int64(maxFetchBytes), a.client.session.DeliveryBytesPerSec()
+	brokerLimit, quotaBytes := int64(maxFetchBytes), a.client.Session.DeliveryBytesPerSec()
 	isTooLarge := func(bytes int64) bool {
-		return !a.client.shares.Responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes
+		return !a.client.Shares.Responses.Fits(bytes) || quotaBytes > 0 && bytes > quotaBytes
 	}
 	for brokerLimit > minFetchBytes && isTooLarge(brokerLimit) {
 		brokerLimit /= 2
 	}
 	brokerLimit = max(brokerLimit-int64(f.framingBytes), brokerLimit/2)
-	brokerLimit = min(brokerLimit, a.client.session.DeliveryAllowanceBytes()/2) // leaves space for the batch headers
+	brokerLimit = min(brokerLimit, a.client.Session.DeliveryAllowanceBytes()/2) // leaves space for the batch headers
 	clientLimit, byPriority := int64(f.message.MaxBytes), f.session.active
 	if !isIncrementalFetch(f.message) {
 		var partitionLimits int64
@@ -245,13 +245,13 @@ func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) err
 	if f.session.reservedWaits > 0 {
 		return f.shards.CollectOffCore(ctx, minBytes, f.limitBytes, maxWait)
 	}
-	waits := f.api.client.shares.ShardWaits
+	waits := f.api.client.Shares.ShardWaits
 	if waits.TryReserve(partitionCount) {
 		defer waits.Release(partitionCount)
 		return f.shards.CollectOffCore(ctx, minBytes, f.limitBytes, maxWait)
 	}
 	// Kafka has no error for an overloaded consumer, so the request polls instead.
-	f.api.client.session.Account.Usage.RecordHit(quota.Memory)
+	f.api.client.Session.Account.Usage.RecordHit(quota.Memory)
 	if err := f.collect(ctx); err != nil || f.shards.FoundRecords() {
 		return err
 	}
@@ -271,7 +271,7 @@ func (f *fetchCall) awaitTier(ctx context.Context, maxWait time.Duration, isSlow
 	}
 	f.api.tierMissTime = 0
 	if f.shards.LacksTieredRecords() {
-		f.api.tierMissTime = max(f.api.socket.now(), 1)
+		f.api.tierMissTime = max(f.api.socket.Now(), 1)
 	}
 	return err
 }
@@ -283,7 +283,7 @@ func (f *fetchCall) collect(ctx context.Context) error {
 
 // reauthorize rejects the partitions for which the client has lost its permission since the request began.
 func (f *fetchCall) reauthorize() {
-	if f.api.client.session.PermissionEpoch() == f.session.permissionEpoch {
+	if f.api.client.Session.PermissionEpoch() == f.session.permissionEpoch {
 		return
 	}
 	codes := make(map[*fetchTopic]int16)
@@ -292,7 +292,7 @@ func (f *fetchCall) reauthorize() {
 			continue
 		}
 		if _, isChecked := codes[p.topic]; !isChecked {
-			_, err := f.api.client.lookupTopic(&rbac.KafkaFetch, p.shard.Stream().Config.Name)
+			_, err := f.api.client.LookupTopic(&rbac.KafkaFetch, p.shard.Stream().Config.Name)
 			codes[p.topic] = errorCode(err)
 		}
 		p.code = codes[p.topic]
@@ -332,7 +332,7 @@ func (f *fetchCall) responseTopics() (topics []responseTopic) {
 
 // respond reserves memory for the collected records, and encodes and writes the response.
 func (f *fetchCall) respond(ctx context.Context) error {
-	buffer := fetchBuffer{share: f.api.client.shares.Responses}
+	buffer := fetchBuffer{share: f.api.client.Shares.Responses}
 	defer buffer.release()
 	for minCapacityBytes := 0; ; {
 		size := f.framingBytes + max(min(f.wantedBytes(), f.limitBytes), minCapacityBytes)
@@ -352,7 +352,7 @@ func (f *fetchCall) respond(ctx context.Context) error {
 		if err := encoder.encode(ctx, topics); err != nil {
 			return err
 		}
-		if int64(max(encoder.sentBytes, encoder.oversizedBytes)) > f.api.client.session.DeliveryAllowanceBytes() {
+		if int64(max(encoder.sentBytes, encoder.oversizedBytes)) > f.api.client.Session.DeliveryAllowanceBytes() {
 			f.shards.ReleaseFrames()
 			buffer.release()
 			return f.respondOverQuota(ctx)
@@ -365,7 +365,7 @@ func (f *fetchCall) respond(ctx context.Context) error {
 		if minCapacityBytes > 0 {
 			continue
 		}
-		return f.api.socket.writeResponse(f.finishResponse(encoder, topics))
+		return f.api.socket.WriteResponse(f.finishResponse(encoder, topics))
 	}
 }
 
@@ -374,13 +374,13 @@ func (f *fetchCall) finishResponse(encoder *fetchEncoder, topics []responseTopic
 	f.shards.ReleaseFrames()
 	f.recordRedirects(topics)
 	f.session.recordResponse(topics)
-	delay := f.api.client.session.ChargeDelivery(encoder.sentBytes)
+	delay := f.api.client.Session.ChargeDelivery(encoder.sentBytes)
 	return encoder.finish(deliveryThrottleMillis(delay))
 }
 
 // respondOverQuota pauses, and sends a response without records.
 func (f *fetchCall) respondOverQuota(ctx context.Context) error {
-	f.api.client.session.Rates.RecordHit(quota.DeliveryRate)
+	f.api.client.Session.Rates.RecordHit(quota.DeliveryRate)
 	if !pace.Sleep(ctx, overQuotaPause) {
 		return ctx.Err()
 	}
@@ -396,7 +396,7 @@ func (f *fetchCall) respondThrottled(delay time.Duration) error {
 	} else if f.session == f.api.fetchSession {
 		f.api.closeFetchSession()
 	}
-	return f.request.respond(response)
+	return f.request.Respond(response)
 }
 
 // wantedBytes returns the size that the batches can have without the limit of the whole response.

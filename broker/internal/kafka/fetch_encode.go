@@ -160,10 +160,10 @@ func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
 // of ctx.
 func (e *fetchEncoder) encode(ctx context.Context, topics []responseTopic) error {
 	r := e.call.request
-	e.frame = r.beginFrame(e.frame)
+	e.frame = r.BeginFrame(e.frame)
 	e.throttleAt = len(e.frame)
 	e.appendInt32(0)
-	if r.version >= fetchVersionSessions {
+	if r.Version >= fetchVersionSessions {
 		e.appendInt16(codeNone)
 		e.appendInt32(e.call.session.id)
 	}
@@ -180,18 +180,18 @@ func (e *fetchEncoder) encode(ctx context.Context, topics []responseTopic) error
 		}
 		e.appendEmptyTags()
 	}
-	e.frame = e.hints.appendEndpoints(e.frame, r.flexible)
+	e.frame = e.hints.AppendEndpoints(e.frame, r.Flexible)
 	return nil
 }
 
 // appendTopicKey appends the ID or the name of a topic, depending on the version.
 func (e *fetchEncoder) appendTopicKey(key topicKey) {
 	r := e.call.request
-	if r.version >= fetchVersionTopicIDs {
+	if r.Version >= fetchVersionTopicIDs {
 		e.frame = append(e.frame, key.id[:]...)
 		return
 	}
-	e.frame = appendLength(e.frame, len(key.name), 2, r.flexible)
+	e.frame = appendLength(e.frame, len(key.name), 2, r.Flexible)
 	e.frame = append(e.frame, key.name...)
 }
 
@@ -227,12 +227,12 @@ func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) e
 }
 
 func (e *fetchEncoder) appendPartitionTags(p *fetchPartition) {
-	if p.encodedCode == codeNone || e.call.request.version < fetchVersionLeaderHints {
+	if p.encodedCode == codeNone || e.call.request.Version < fetchVersionLeaderHints {
 		e.appendEmptyTags()
 		return
 	}
-	hint := e.hints.add(e.call.api.topology, p.namedShard(), p.encodedCode, p.clientEpoch)
-	e.frame = hint.appendTags(e.frame, fetchTagCurrentLeader)
+	hint := e.hints.Add(e.call.api.topology, p.namedShard(), p.encodedCode, p.clientEpoch)
+	e.frame = hint.AppendTags(e.frame, fetchTagCurrentLeader)
 }
 
 // remainingBytes returns the size that further record batches may have. It can be negative.
@@ -254,7 +254,7 @@ func (e *fetchEncoder) shouldRead(p *fetchPartition) bool {
 
 // appendPartitionHeader appends the fields of a partition that precede its records.
 func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
-	version := e.call.request.version
+	version := e.call.request.Version
 	if code == codeKafkaStorageError && version < fetchVersionStorageError {
 		code = codeNotLeaderOrFollower
 	}
@@ -301,13 +301,13 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	batch := e.frame[batchAt:]
 	e.batchBytes += len(batch)
 	if e.historyCodec != kafkabatch.CodecNone {
-		batch = e.call.api.client.session.CompressFetched(p.shard.Stream(), batch, e.historyCodec, e.allowsZstd())
+		batch = e.call.api.client.Session.CompressFetched(p.shard.Stream(), batch, e.historyCodec, e.allowsZstd())
 		e.frame = e.frame[:batchAt+len(batch)]
 	}
 	e.sentBytes += len(batch)
 
 	var scratch [binary.MaxVarintLen32]byte
-	length := appendLength(scratch[:0], len(batch), 4, e.call.request.flexible)
+	length := appendLength(scratch[:0], len(batch), 4, e.call.request.Flexible)
 	if lengthAt+len(length) != batchAt {
 		e.frame = append(e.frame[:lengthAt+len(length)], batch...)
 	}
@@ -354,7 +354,7 @@ func (e *fetchEncoder) addRecords(b logread.Batch, t kafkabatch.Transaction) (ad
 }
 
 // allowsZstd reports whether the client can decompress zstd.
-func (e *fetchEncoder) allowsZstd() bool { return e.call.request.version >= fetchVersionZstd }
+func (e *fetchEncoder) allowsZstd() bool { return e.call.request.Version >= fetchVersionZstd }
 
 // acceptsCompressed reports whether the client receives a stored body as it is. Otherwise it receives the records
 // uncompressed: an old client does not know zstd (KIP-110), and a body may exceed the limit of the whole response.
@@ -422,9 +422,9 @@ func (e *fetchEncoder) appendInt64(v int64) {
 
 // appendLength appends the length of an array or a byte string. -1 means null.
 func (e *fetchEncoder) appendLength(n int) {
-	e.frame = appendLength(e.frame, n, 4, e.call.request.flexible)
+	e.frame = appendLength(e.frame, n, 4, e.call.request.Flexible)
 }
 
 func (e *fetchEncoder) appendEmptyTags() {
-	e.frame = appendEmptyTags(e.frame, e.call.request.flexible)
+	e.frame = appendEmptyTags(e.frame, e.call.request.Flexible)
 }

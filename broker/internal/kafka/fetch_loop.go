@@ -27,14 +27,14 @@ const (
 // tryPrepare decodes and authorizes a buffered request, and selects its shards. It returns nil if that could block, or
 // if the request opens or closes a session, or changes its partitions.
 func (a *fetchAPI) tryPrepare(r *request) *fetchCall {
-	if a.tierMissTime != 0 || r.responses.length() > 0 || a.client.session.ChargeDelivery(0) > 0 {
+	if a.tierMissTime != 0 || r.Responses.Length() > 0 || a.client.Session.ChargeDelivery(0) > 0 {
 		return nil
 	}
-	frameBytes := len(r.body) // The caller keeps a copy during the wait.
-	body := bytes.Clone(r.body[len(r.body)-r.remaining:])
+	frameBytes := len(r.Body) // The caller keeps a copy during the wait.
+	body := bytes.Clone(r.Body[len(r.Body)-r.Remaining:])
 	message := kmsg.NewPtrFetchRequest()
-	message.SetVersion(r.version)
-	entryCount, err := r.countEntries(body, maxLoopFetchEntries)
+	message.SetVersion(r.Version)
+	entryCount, err := r.CountEntries(body, maxLoopFetchEntries)
 	if err != nil || message.ReadFrom(body) != nil || message.MinBytes > maxLoopBytes {
 		return nil
 	}
@@ -47,7 +47,7 @@ func (a *fetchAPI) tryPrepare(r *request) *fetchCall {
 	if s == nil {
 		return nil
 	}
-	r.resources.chargeMemory(frameBytes + len(body) + entryCount*entryBytes)
+	r.Resources.ChargeMemory(frameBytes + len(body) + entryCount*entryBytes)
 	f := &fetchCall{api: a, request: r, message: message, session: s}
 	f.prepare()
 	return f
@@ -72,7 +72,7 @@ func (a *fetchAPI) tryOpenWithoutSession(message *kmsg.FetchRequest) *fetchSessi
 		return nil
 	}
 	s, c := a.openFetchSession(message), a.client
-	s.permissionEpoch = c.session.PermissionEpoch()
+	s.permissionEpoch = c.Session.PermissionEpoch()
 	for key, topic := range s.topics {
 		topic.stream = a.recentStreams[key].Value()
 		if topic.stream == nil || s.usesTopicIDs && topicID(topic.stream) != key.id {
@@ -88,7 +88,7 @@ func (a *fetchAPI) tryOpenWithoutSession(message *kmsg.FetchRequest) *fetchSessi
 		p.leaderEpoch = groups.HistoryEpoch(p.topic.stream)
 	}
 	s.reservedWaits = int64(len(s.active))
-	if len(s.active) == 0 || !s.tryResolve(c, a.topology) || !c.shares.ShardWaits.TryReserve(s.reservedWaits) {
+	if len(s.active) == 0 || !s.tryResolve(c, a.topology) || !c.Shares.ShardWaits.TryReserve(s.reservedWaits) {
 		return nil
 	}
 	return s
@@ -101,7 +101,7 @@ func (s *fetchSession) tryContinue(a *fetchAPI, message *kmsg.FetchRequest) bool
 	}
 	s.update(message.Topics)
 	s.shards.TakeChanged(s.activatePart)
-	return s.areLookupsValid(a.client.session.PermissionEpoch()) && len(s.active) <= maxLoopFetchEntries &&
+	return s.areLookupsValid(a.client.Session.PermissionEpoch()) && len(s.active) <= maxLoopFetchEntries &&
 		s.tryResolve(a.client, a.topology)
 }
 
@@ -129,9 +129,9 @@ func (s *fetchSession) tryResolve(c *client, t *topology) bool {
 			return false
 		}
 		stream := p.shard.Stream()
-		c.topicScratch = append(c.topicScratch[:0], stream.Config.Name...)
-		if c.tryLookupTopic(&rbac.KafkaFetch, c.topicScratch) != stream ||
-			p.leaderEpoch != groups.HistoryEpoch(stream) || t.isForeignEpoch(p.shard, p.clientEpoch) {
+		c.TopicScratch = append(c.TopicScratch[:0], stream.Config.Name...)
+		if c.TryLookupTopic(&rbac.KafkaFetch, c.TopicScratch) != stream ||
+			p.leaderEpoch != groups.HistoryEpoch(stream) || t.IsForeignEpoch(p.shard, p.clientEpoch) {
 			return false
 		}
 		if _, isNearer := (shard.ZoneReader{Shard: p.shard, Zone: s.rack}).NearerReplica(); isNearer {
@@ -150,18 +150,18 @@ func (f *fetchCall) endOnLoop(l *core.Loop) {
 		return
 	}
 	f.shards.Close(l)
-	f.api.client.shares.ShardWaits.Release(f.session.reservedWaits)
+	f.api.client.Shares.ShardWaits.Release(f.session.reservedWaits)
 }
 
 // tryRespond is like respond after logread.Fetch.Collect. It returns false instead of blocking.
 func (f *fetchCall) tryRespond() bool {
 	a := f.api
 	f.activateSelected()
-	if !f.shards.IsInMemory() || a.client.session.PermissionEpoch() != f.session.permissionEpoch ||
-		a.socket.ctx.Err() != nil {
+	if !f.shards.IsInMemory() || a.client.Session.PermissionEpoch() != f.session.permissionEpoch ||
+		a.socket.Ctx.Err() != nil {
 		return false
 	}
-	buffer := fetchBuffer{share: a.client.shares.Responses}
+	buffer := fetchBuffer{share: a.client.Shares.Responses}
 	defer buffer.release()
 	size := f.framingBytes + min(f.wantedBytes(), f.limitBytes)
 	if size > maxLoopBytes || !buffer.tryAcquire(size) {
@@ -169,16 +169,16 @@ func (f *fetchCall) tryRespond() bool {
 	}
 	topics := f.responseTopics()
 	encoder := newFetchEncoder(f, buffer.bytes())
-	err := encoder.encode(a.socket.ctx, topics)
+	err := encoder.encode(a.socket.Ctx, topics)
 	if err != nil || encoder.oversizedBytes > 0 ||
-		int64(encoder.sentBytes) > a.client.session.DeliveryAllowanceBytes() {
+		int64(encoder.sentBytes) > a.client.Session.DeliveryAllowanceBytes() {
 		return false
 	}
 	f.session.advanceEpoch()
 	frame := f.finishResponse(encoder, topics)
 	// Any other error has closed the connection.
-	if errors.Is(a.socket.send.TryWriteAll(frame), netio.ErrWouldBlock) {
-		f.request.responses.complete(f.request.responses.takeTicket(), bytes.Clone(frame))
+	if errors.Is(a.socket.Send.TryWriteAll(frame), netio.ErrWouldBlock) {
+		f.request.Responses.Complete(f.request.Responses.TakeTicket(), bytes.Clone(frame))
 	}
 	return true
 }

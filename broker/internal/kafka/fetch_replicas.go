@@ -47,21 +47,21 @@ func (a *fetchAPI) redirectsOf(p *fetchPartition) *partitionRedirects {
 	t.byHash[key] = new(partitionRedirects)
 	if len(t.byHash) > t.chargedCount {
 		t.chargedCount++
-		a.client.chargeConnection(redirectBytes)
+		a.client.ChargeConnection(redirectBytes)
 	}
 	return t.byHash[key]
 }
 
 // forgetRedirects releases the memory of the histories.
 func (a *fetchAPI) forgetRedirects() {
-	a.client.memory.Add(flow.MemoryConnections, -int64(a.redirects.chargedCount)*redirectBytes)
+	a.client.Memory.Add(flow.MemoryConnections, -int64(a.redirects.chargedCount)*redirectBytes)
 	a.redirects = redirectTable{}
 }
 
 // brokerList returns the same snapshot throughout the request.
 func (f *fetchCall) brokerList() *brokerList {
 	if f.brokers == nil {
-		f.brokers = f.api.topology.brokers()
+		f.brokers = f.api.topology.Brokers()
 	}
 	return f.brokers
 }
@@ -83,11 +83,11 @@ func (f *fetchCall) chooseReplicas(ctx context.Context) (hasRedirects bool) {
 			maxWait = reader.AwaitOffset(ctx, p.From, maxWait)
 		}
 		follower, ok := reader.NearerReplica()
-		if !ok || f.api.redirectsOf(p).toFollower.Delay(f.api.socket.now(), uint64(p.From)) > 0 {
+		if !ok || f.api.redirectsOf(p).toFollower.Delay(f.api.socket.Now(), uint64(p.From)) > 0 {
 			continue
 		}
-		if b, ok := f.brokerList().findResponsive(int32(follower.Node)); ok {
-			p.followerID = b.id
+		if b, ok := f.brokerList().FindResponsive(int32(follower.Node)); ok {
+			p.followerID = b.ID
 			hasRedirects = true
 		}
 	}
@@ -114,28 +114,28 @@ func (f *fetchCall) preferredReplica(p *fetchPartition) int32 {
 // leader, it names another broker.
 func (f *fetchCall) replicaAfterError(p *fetchPartition) int32 {
 	brokers := f.brokerList()
-	self, _ := brokers.findResponsive(brokers.selfID)
-	if !slices.ContainsFunc(brokers.brokers, func(b broker) bool { return b.rack != nil }) {
+	self, _ := brokers.FindResponsive(brokers.SelfID)
+	if !slices.ContainsFunc(brokers.Brokers, func(b broker) bool { return b.Rack != nil }) {
 		return noBrokerID
 	}
 	// A broker without a zone may have had one before its restart.
-	isInRack := self.rack == nil || *self.rack == f.session.rack
+	isInRack := self.Rack == nil || *self.Rack == f.session.rack
 	history := f.api.redirectsOf(p)
 	if isFirst := history.rejectedOffset != p.clientOffset || history.rejections%2 == 0; isFirst != isInRack {
 		return noBrokerID
 	}
 	if sh := p.namedShard(); sh != nil {
-		if leader, ok := brokers.leaderOf(sh); ok && leader.id == self.id {
+		if leader, ok := brokers.LeaderOf(sh); ok && leader.ID == self.ID {
 			return noBrokerID
 		} else if ok {
-			return leader.id
+			return leader.ID
 		}
 	}
-	others := slices.DeleteFunc(slices.Clone(brokers.brokers), func(b broker) bool { return b.id == self.id })
+	others := slices.DeleteFunc(slices.Clone(brokers.Brokers), func(b broker) bool { return b.ID == self.ID })
 	if !isInRack || len(others) == 0 {
 		return noBrokerID
 	}
-	return others[rand.IntN(len(others))].id
+	return others[rand.IntN(len(others))].ID
 }
 
 // recordRedirects updates the histories for a response that is being sent.
@@ -147,7 +147,7 @@ func (f *fetchCall) recordRedirects(topics []responseTopic) {
 		for _, p := range topic.partitions {
 			switch {
 			case p.encodedCode == codeNone && p.followerID != 0:
-				f.api.redirectsOf(p).toFollower.Record(f.api.socket.now(), uint64(p.From))
+				f.api.redirectsOf(p).toFollower.Record(f.api.socket.Now(), uint64(p.From))
 			case isWrongBroker(p.encodedCode):
 				history := f.api.redirectsOf(p)
 				if history.rejectedOffset != p.clientOffset {

@@ -42,7 +42,7 @@ type fetchSession struct {
 	streamsChanged  <-chan struct{}
 
 	reservedWaits int64 // from service.Budgets.ShardWaits
-	chargedBytes  int64 // to client.memory
+	chargedBytes  int64 // to client.Memory
 }
 
 type fetchPartitionKey struct {
@@ -121,18 +121,18 @@ func (a *fetchAPI) reserveFetchSession(s *fetchSession) bool {
 		return false
 	}
 	addedWaits := int64(len(s.partitions)) - s.reservedWaits
-	if addedWaits > 0 && !a.client.shares.ShardWaits.TryReserve(addedWaits) {
-		a.client.session.Account.Usage.RecordHit(quota.Memory)
+	if addedWaits > 0 && !a.client.Shares.ShardWaits.TryReserve(addedWaits) {
+		a.client.Session.Account.Usage.RecordHit(quota.Memory)
 		return false
 	}
 	if addedWaits < 0 {
-		a.client.shares.ShardWaits.Release(-addedWaits)
+		a.client.Shares.ShardWaits.Release(-addedWaits)
 	}
 	s.reservedWaits += addedWaits
 	// Maps do not shrink, so the largest size stays charged.
 	if addedBytes := int64(entries*entryBytes+s.nameBytes) - s.chargedBytes; addedBytes > 0 {
 		s.chargedBytes += addedBytes
-		a.client.chargeConnection(addedBytes)
+		a.client.ChargeConnection(addedBytes)
 	}
 	return true
 }
@@ -150,9 +150,9 @@ func (a *fetchAPI) closeFetchSession() {
 	}
 	s.removeDetached()
 	if s.reservedWaits > 0 {
-		a.client.shares.ShardWaits.Release(s.reservedWaits)
+		a.client.Shares.ShardWaits.Release(s.reservedWaits)
 	}
-	a.client.memory.Add(flow.MemoryConnections, -s.chargedBytes)
+	a.client.Memory.Add(flow.MemoryConnections, -s.chargedBytes)
 }
 
 // update adds or changes partitions. As in Kafka, a repeated partition keeps its first position and its last offset
@@ -254,7 +254,7 @@ func (s *fetchSession) areLookupsValid(permissionEpoch uint64) bool {
 // activateChanged activates the partitions whose shards, permissions or topics may have changed.
 func (s *fetchSession) activateChanged(c *client) {
 	s.shards.TakeChanged(s.activatePart)
-	epoch := c.session.PermissionEpoch()
+	epoch := c.Session.PermissionEpoch()
 	if s.areLookupsValid(epoch) {
 		return
 	}
@@ -262,7 +262,7 @@ func (s *fetchSession) activateChanged(c *client) {
 	if s.id == 0 {
 		return
 	}
-	s.streamsChanged = c.session.StreamsChanged()
+	s.streamsChanged = c.Session.StreamsChanged()
 	for _, p := range s.partitions {
 		s.activate(p)
 	}
@@ -271,7 +271,7 @@ func (s *fetchSession) activateChanged(c *client) {
 // resolve authorizes and finds the active partitions, and reports whether it has rejected any of them.
 func (s *fetchSession) resolve(c *client, t *topology) (hasErrors bool) {
 	s.activateChanged(c)
-	resolver := topicResolver{client: c}
+	resolver := topicResolver{Client: c}
 	for _, p := range s.active {
 		p.topic.isResolved = false
 	}
@@ -280,15 +280,15 @@ func (s *fetchSession) resolve(c *client, t *topology) (hasErrors bool) {
 		switch {
 		case topic.isResolved:
 		case s.usesTopicIDs:
-			topic.stream, topic.code = resolver.streamToReadByID(topic.key.id)
+			topic.stream, topic.code = resolver.StreamToReadByID(topic.key.id)
 		default:
-			topic.stream, topic.code = resolver.streamToRead(&rbac.KafkaFetch, topic.key.name)
+			topic.stream, topic.code = resolver.StreamToRead(&rbac.KafkaFetch, topic.key.name)
 		}
 		topic.isResolved = true
 		var found *shard.Shard
 		p.code = topic.code
 		if topic.stream != nil {
-			found, p.leaderEpoch, p.code = resolver.shardToRead(t, topic.stream, p.index, p.clientEpoch)
+			found, p.leaderEpoch, p.code = resolver.ShardToRead(t, topic.stream, p.index, p.clientEpoch)
 		}
 		if found != p.shard {
 			s.detach(p)

@@ -54,7 +54,7 @@ func (e *fetchEncoder) addTransactional(b logread.Batch) (added int, wantsMore b
 	list.listed[first] = true
 	list.entries = binary.BigEndian.AppendUint64(list.entries, info.ID.Producer.ID)
 	list.entries = binary.BigEndian.AppendUint64(list.entries, uint64(first))
-	list.entries = appendEmptyTags(list.entries, e.call.request.flexible)
+	list.entries = appendEmptyTags(list.entries, e.call.request.Flexible)
 	return added, wantsMore
 }
 
@@ -81,7 +81,7 @@ func (e *fetchEncoder) insertAborted() {
 	if list.count == 0 {
 		return
 	}
-	flexible := e.call.request.flexible
+	flexible := e.call.request.Flexible
 	emptyBytes := len(appendLength(nil, 0, 4, flexible))
 	encoded := append(appendLength(nil, list.count, 4, flexible), list.entries...)
 	e.frame = slices.Replace(e.frame, list.position, list.position+emptyBytes, encoded...)

@@ -62,13 +62,13 @@ type groupCaller struct {
 // Even after an error, the caller can use the code method of the result to convert errors.
 func newGroupCaller(c *client, name string, actions rbac.Action) (groupCaller, error) {
 	g := groupCaller{client: c, actions: actions}
-	g.Key = groups.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name}
-	grants, _, err := c.session.Grants()
+	g.Key = groups.Key{Tenant: c.Session.Tenant, Namespace: c.Namespace, Name: name}
+	grants, _, err := c.Session.Grants()
 	if err != nil {
 		return g, groups.ErrNotCoordinator // the connection is about to close, and the client will retry
 	}
 	caller := callerWith(c, grants, name, actions)
-	if !caller.MayUseGroup && grants.AllowedActionsWithin(c.groupObject(name, ""))&actions == 0 {
+	if !caller.MayUseGroup && grants.AllowedActionsWithin(c.GroupObject(name, ""))&actions == 0 {
 		return g, &groups.ForbiddenError{}
 	}
 	g.Caller = caller
@@ -87,19 +87,19 @@ var groupACLs = map[rbac.Action]struct{ onGroup, onTopic rbac.Action }{
 // corresponding groupACLs.
 func callerWith(c *client, grants *rbac.Grants, name string, actions rbac.Action) groups.Caller {
 	acl := groupACLs[actions]
-	hasACL := grants.AllowedActions(rbac.KafkaGroupObject(c.session.Tenant, c.namespace, name))&acl.onGroup != 0
+	hasACL := grants.AllowedActions(rbac.KafkaGroupObject(c.Session.Tenant, c.Namespace, name))&acl.onGroup != 0
 	onTopic := actions
 	if hasACL {
 		onTopic |= acl.onTopic
 	}
 	return groups.Caller{
-		Key:       groups.Key{Tenant: c.session.Tenant, Namespace: c.namespace, Name: name},
-		Principal: c.session.Principal,
+		Key:       groups.Key{Tenant: c.Session.Tenant, Namespace: c.Namespace, Name: name},
+		Principal: c.Session.Principal,
 		MayUse: func(topic string) bool {
-			return grants.AllowedActions(c.groupObject(name, topic))&onTopic != 0
+			return grants.AllowedActions(c.GroupObject(name, topic))&onTopic != 0
 		},
 		MayUseAnyTopic: func() bool {
-			return hasACL || grants.AllowsGroupOnAnyStream(actions, c.groupObject(name, ""), name)
+			return hasACL || grants.AllowsGroupOnAnyStream(actions, c.GroupObject(name, ""), name)
 		},
 		MayUseGroup: hasACL,
 	}
@@ -108,17 +108,17 @@ func callerWith(c *client, grants *rbac.Grants, name string, actions rbac.Action
 // ignoreACLs makes the caller need its native actions, for a request that no ACL on a group allows. It returns a
 // *groups.ForbiddenError if the client has none of them anywhere in the namespace.
 func (g *groupCaller) ignoreACLs() error {
-	grants, _, err := g.client.session.Grants()
+	grants, _, err := g.client.Session.Grants()
 	if err != nil {
 		return groups.ErrNotCoordinator // the connection is about to close, and the client will retry
 	}
-	namespace := g.client.groupObject(g.Name, "")
+	namespace := g.client.GroupObject(g.Name, "")
 	if grants.AllowedActionsWithin(namespace)&g.actions == 0 {
 		return &groups.ForbiddenError{}
 	}
 	g.MayUseGroup = false
 	g.MayUse = func(topic string) bool {
-		return grants.AllowedActions(g.client.groupObject(g.Name, topic))&g.actions != 0
+		return grants.AllowedActions(g.client.GroupObject(g.Name, topic))&g.actions != 0
 	}
 	g.MayUseAnyTopic = func() bool { return grants.AllowsGroupOnAnyStream(g.actions, namespace, g.Name) }
 	return nil
@@ -134,7 +134,7 @@ func (g *groupCaller) audit(topic string) {
 		}
 	}
 	// The request has already failed.
-	g.client.socket.closeIfDenialIsRetriable(g.client.session.Authorize(&required, g.client.groupObject(g.Name, topic)))
+	g.client.Socket.CloseIfDenialIsRetriable(g.client.Session.Authorize(&required, g.client.GroupObject(g.Name, topic)))
 }
 
 // auditObject returns the name of the group in the audit trail.
@@ -151,7 +151,7 @@ func (g *groupCaller) auditDeletion(action string, err error) {
 	case err != nil:
 		return
 	}
-	g.client.session.Audit(event)
+	g.client.Session.Audit(event)
 }
 
 // code returns the code for an error of the coordinator, or codeNone for nil. It audits a missing permission.
@@ -172,7 +172,7 @@ func groupErrorCode(err error) int16 {
 		return int16(rejection.Code)
 	}
 	if rejection, ok := errors.AsType[*adminError](err); ok {
-		return rejection.code
+		return rejection.Code
 	}
 	for _, known := range groupErrorCodes {
 		if errors.Is(err, known.err) {
@@ -186,7 +186,7 @@ func groupErrorCode(err error) int16 {
 // operations. It includes an operation if the client has its permission anywhere in the namespace.
 func (g *groupCaller) authorizedOperations() int32 {
 	operations := int32(1 << kmsg.ACLOperationDescribe)
-	if grants, _, err := g.client.session.Grants(); err == nil && grants.HasNativeActions() {
+	if grants, _, err := g.client.Session.Grants(); err == nil && grants.HasNativeActions() {
 		operations |= 1 << kmsg.ACLOperationDescribeConfigs
 	}
 	if _, err := newGroupCaller(g.client, g.Name, rbac.GroupConsume); err == nil {
@@ -207,19 +207,19 @@ const (
 // A groupAPI serves FindCoordinator, the classic rebalance protocol, committed offsets, and the administration of
 // groups.
 type groupAPI struct {
-	client       *client
-	resources    *requestResources
-	shareGroups  *shareGroupAPI
-	transactions *transactionAPI
-	topology     *topology
-	coordinator  *groups.Coordinator
+	Client       *client
+	Resources    *requestResources
+	ShareGroups  *shareGroupAPI
+	Transactions *transactionAPI
+	Topology     *topology
+	Coordinator  *groups.Coordinator
 }
 
-func (a *groupAPI) findCoordinator(
+func (a *groupAPI) FindCoordinator(
 	ctx context.Context, req *kmsg.FindCoordinatorRequest,
 ) (*kmsg.FindCoordinatorResponse, error) {
 	response := kmsg.NewPtrFindCoordinatorResponse()
-	brokers := a.topology.brokers()
+	brokers := a.Topology.Brokers()
 	if req.Version < 4 {
 		found := a.coordinatorOf(ctx, brokers, req.CoordinatorType, req.CoordinatorKey)
 		response.ErrorCode, response.ErrorMessage = found.ErrorCode, found.ErrorMessage
@@ -242,27 +242,27 @@ func (a *groupAPI) coordinatorOf(
 	var store *shard.Shard
 	switch keyType {
 	case keyTypeGroup:
-		caller, err := newGroupCaller(a.client, key, observeGroupActions)
+		caller, err := newGroupCaller(a.Client, key, observeGroupActions)
 		if err == nil {
-			store, err = a.coordinator.Locate(ctx, caller.Key)
+			store, err = a.Coordinator.Locate(ctx, caller.Key)
 		}
 		if err != nil {
 			return failure(caller.code(err), err)
 		}
 	case keyTypeTransaction:
 		var err error
-		store, err = a.transactions.locateTransaction(ctx, key)
+		store, err = a.Transactions.LocateTransaction(ctx, key)
 		if err != nil {
 			return failure(transactionCode(err, &kmsg.FindCoordinatorRequest{}), err)
 		}
 	default:
 		return failure(codeInvalidRequest, errors.New("felix has coordinators only for groups and transactions"))
 	}
-	leader, ok := brokers.leaderOf(store)
+	leader, ok := brokers.LeaderOf(store)
 	if !ok {
 		return failure(codeCoordinatorNotAvailable, errors.New("the coordinator is unavailable; retry"))
 	}
-	return kmsg.FindCoordinatorResponseCoordinator{Key: key, NodeID: leader.id, Host: leader.host, Port: leader.port}
+	return kmsg.FindCoordinatorResponseCoordinator{Key: key, NodeID: leader.ID, Host: leader.Host, Port: leader.Port}
 }
 
 // emptyIfNull returns the string to which s points, or "" for nil.

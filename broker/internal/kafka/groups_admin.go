@@ -12,24 +12,24 @@ import (
 	"felix/broker/rbac"
 )
 
-// listGroups returns the groups that this broker coordinates. Clients ask every broker.
-func (a *groupAPI) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*kmsg.ListGroupsResponse, error) {
-	grants, _, err := a.client.session.Grants()
+// ListGroups returns the groups that this broker coordinates. Clients ask every broker.
+func (a *groupAPI) ListGroups(ctx context.Context, req *kmsg.ListGroupsRequest) (*kmsg.ListGroupsResponse, error) {
+	grants, _, err := a.Client.Session.Grants()
 	if err != nil {
 		return nil, err
 	}
 	response := kmsg.NewPtrListGroupsResponse()
 	const listActions = observeGroupActions | rbac.KafkaGroupDescribe | rbac.KafkaClusterDescribe
-	if grants.AllowedActionsWithin(a.client.groupObject("", ""))&listActions == 0 {
+	if grants.AllowedActionsWithin(a.Client.GroupObject("", ""))&listActions == 0 {
 		return response, nil
 	}
-	seesAll := grants.AllowedActions(a.client.namespaceObject())&rbac.KafkaClusterDescribe != 0
+	seesAll := grants.AllowedActions(a.Client.NamespaceObject())&rbac.KafkaClusterDescribe != 0
 	callerFor := func(group string) groups.Caller {
-		caller := callerWith(a.client, grants, group, observeGroupActions)
+		caller := callerWith(a.Client, grants, group, observeGroupActions)
 		caller.MayUseGroup = caller.MayUseGroup || seesAll
 		return caller
 	}
-	groups, err := a.coordinator.List(ctx, a.client.session.Tenant, a.client.namespace, callerFor)
+	groups, err := a.Coordinator.List(ctx, a.Client.Session.Tenant, a.Client.Namespace, callerFor)
 	response.ErrorCode = groupErrorCode(err)
 	matchesState, matchesType := newNameFilter(req.StatesFilter), newNameFilter(req.TypesFilter)
 	responseBytes := 0
@@ -41,7 +41,7 @@ func (a *groupAPI) listGroups(ctx context.Context, req *kmsg.ListGroupsRequest) 
 			})
 		}
 	}
-	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
 // newNameFilter returns a function that reports whether a name is in names, ignoring case. An empty list matches
@@ -57,16 +57,16 @@ func newNameFilter(names []string) func(name string) bool {
 	}
 }
 
-func (a *groupAPI) describeGroups(
+func (a *groupAPI) DescribeGroups(
 	ctx context.Context, req *kmsg.DescribeGroupsRequest,
 ) (*kmsg.DescribeGroupsResponse, error) {
 	response := kmsg.NewPtrDescribeGroupsResponse()
 	responseBytes := 0
 	for _, name := range distinct(req.Groups) {
 		var d classic.Description
-		caller, err := newGroupCaller(a.client, name, observeGroupActions)
+		caller, err := newGroupCaller(a.Client, name, observeGroupActions)
 		if err == nil {
-			d, err = a.coordinator.DescribeClassic(ctx, caller.Caller)
+			d, err = a.Coordinator.DescribeClassic(ctx, caller.Caller)
 		}
 		group := kmsg.NewDescribeGroupsResponseGroup()
 		group.Group = name
@@ -88,7 +88,7 @@ func (a *groupAPI) describeGroups(
 		}
 		response.Groups = append(response.Groups, group)
 	}
-	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
 func describeClassicMembers(members []classic.MemberDescription) (described []kmsg.DescribeGroupsResponseGroupMember) {
@@ -101,18 +101,18 @@ func describeClassicMembers(members []classic.MemberDescription) (described []km
 	return described
 }
 
-func (a *groupAPI) deleteGroups(
+func (a *groupAPI) DeleteGroups(
 	ctx context.Context, req *kmsg.DeleteGroupsRequest,
 ) (*kmsg.DeleteGroupsResponse, error) {
 	response := kmsg.NewPtrDeleteGroupsResponse()
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	for _, name := range distinct(req.Groups) {
-		caller, err := newGroupCaller(a.client, name, rbac.GroupManage)
+		caller, err := newGroupCaller(a.Client, name, rbac.GroupManage)
 		if err == nil {
-			err = a.shareGroups.deleteShareTopics(admin, caller)
+			err = a.ShareGroups.deleteShareTopics(admin, caller)
 		}
 		if err == nil {
-			err = a.coordinator.Delete(ctx, caller.Caller)
+			err = a.Coordinator.Delete(ctx, caller.Caller)
 			caller.auditDeletion("delete_group", err)
 		}
 		response.Groups = append(response.Groups,

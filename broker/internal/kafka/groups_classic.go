@@ -16,11 +16,11 @@ func classicIdentity(memberID string, instanceID *string) classic.Identity {
 	return classic.Identity{MemberID: memberID, InstanceID: emptyIfNull(instanceID)}
 }
 
-func (a *groupAPI) joinGroup(ctx context.Context, req *kmsg.JoinGroupRequest) (*kmsg.JoinGroupResponse, error) {
+func (a *groupAPI) JoinGroup(ctx context.Context, req *kmsg.JoinGroupRequest) (*kmsg.JoinGroupResponse, error) {
 	join := &classic.JoinRequest{
 		Identity:          classicIdentity(req.MemberID, req.InstanceID),
-		ClientID:          a.client.id,
-		ClientHost:        a.client.socket.clientHost(),
+		ClientID:          a.Client.ID,
+		ClientHost:        a.Client.Socket.ClientHost(),
 		SessionTimeout:    time.Duration(req.SessionTimeoutMillis) * time.Millisecond,
 		RebalanceTimeout:  time.Duration(req.RebalanceTimeoutMillis) * time.Millisecond,
 		ProtocolType:      req.ProtocolType,
@@ -33,10 +33,10 @@ func (a *groupAPI) joinGroup(ctx context.Context, req *kmsg.JoinGroupRequest) (*
 	for _, p := range req.Protocols {
 		join.Protocols = append(join.Protocols, classic.Protocol{Name: p.Name, Metadata: p.Metadata})
 	}
-	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.Client, req.Group, rbac.GroupConsume)
 	result := classic.JoinResult{Err: err, MemberID: req.MemberID}
 	if err == nil {
-		result = a.coordinator.Join(ctx, caller.Caller, join)
+		result = a.Coordinator.Join(ctx, caller.Caller, join)
 	}
 
 	response := kmsg.NewPtrJoinGroupResponse()
@@ -52,7 +52,7 @@ func (a *groupAPI) joinGroup(ctx context.Context, req *kmsg.JoinGroupRequest) (*
 			MemberID: m.MemberID, InstanceID: nullIfEmpty(m.InstanceID), ProtocolMetadata: m.Metadata,
 		})
 	}
-	return response, a.resources.awaitResponseBudget(ctx, membersBytes(result.Members))
+	return response, a.Resources.AwaitResponseBudget(ctx, membersBytes(result.Members))
 }
 
 // membersBytes returns the approximate size of the members in a response.
@@ -63,9 +63,9 @@ func membersBytes(members []classic.MemberDescription) (bytes int) {
 	return bytes
 }
 
-func (a *groupAPI) syncGroup(ctx context.Context, req *kmsg.SyncGroupRequest) (*kmsg.SyncGroupResponse, error) {
+func (a *groupAPI) SyncGroup(ctx context.Context, req *kmsg.SyncGroupRequest) (*kmsg.SyncGroupResponse, error) {
 	response := kmsg.NewPtrSyncGroupResponse()
-	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.Client, req.Group, rbac.GroupConsume)
 	if err == nil && req.Version >= 5 && (req.ProtocolType == nil || req.Protocol == nil) {
 		err = classic.ErrInconsistentProtocol
 	}
@@ -83,24 +83,24 @@ func (a *groupAPI) syncGroup(ctx context.Context, req *kmsg.SyncGroupRequest) (*
 	for _, a := range req.GroupAssignment {
 		sync.Assignments[a.MemberID] = a.MemberAssignment
 	}
-	result := a.coordinator.Sync(ctx, caller.Caller, sync)
+	result := a.Coordinator.Sync(ctx, caller.Caller, sync)
 	response.ErrorCode, response.MemberAssignment = caller.code(result.Err), result.Assignment
 	if result.Err == nil {
 		response.ProtocolType, response.Protocol = &result.ProtocolType, &result.Protocol
 	}
-	return response, a.resources.awaitResponseBudget(ctx, len(result.Assignment))
+	return response, a.Resources.AwaitResponseBudget(ctx, len(result.Assignment))
 }
 
-func (a *groupAPI) heartbeat(ctx context.Context, req *kmsg.HeartbeatRequest) (*kmsg.HeartbeatResponse, error) {
-	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
+func (a *groupAPI) Heartbeat(ctx context.Context, req *kmsg.HeartbeatRequest) (*kmsg.HeartbeatResponse, error) {
+	caller, err := newGroupCaller(a.Client, req.Group, rbac.GroupConsume)
 	if err == nil {
 		who := classicIdentity(req.MemberID, req.InstanceID)
-		err = a.coordinator.Heartbeat(ctx, caller.Caller, who, req.Generation)
+		err = a.Coordinator.Heartbeat(ctx, caller.Caller, who, req.Generation)
 	}
 	return &kmsg.HeartbeatResponse{ErrorCode: caller.code(err)}, nil
 }
 
-func (a *groupAPI) leaveGroup(ctx context.Context, req *kmsg.LeaveGroupRequest) (*kmsg.LeaveGroupResponse, error) {
+func (a *groupAPI) LeaveGroup(ctx context.Context, req *kmsg.LeaveGroupRequest) (*kmsg.LeaveGroupResponse, error) {
 	if req.Version < 3 {
 		req.Members = []kmsg.LeaveGroupRequestMember{{MemberID: req.MemberID}}
 	}
@@ -109,9 +109,9 @@ func (a *groupAPI) leaveGroup(ctx context.Context, req *kmsg.LeaveGroupRequest) 
 		leaving[i] = classicIdentity(m.MemberID, m.InstanceID)
 	}
 	var errs []error
-	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.Client, req.Group, rbac.GroupConsume)
 	if err == nil {
-		errs, err = a.coordinator.Leave(ctx, caller.Caller, leaving)
+		errs, err = a.Coordinator.Leave(ctx, caller.Caller, leaving)
 	}
 	if err == nil && req.Version < 3 {
 		err = errs[0]

@@ -29,20 +29,20 @@ const (
 
 // A consumerGroupAPI serves the requests of the consumer rebalance protocol.
 type consumerGroupAPI struct {
-	socket       *socket
-	client       *client
-	resources    *requestResources
-	coordinator  *groups.Coordinator
-	regexMatches *fair.Semaphore
+	Socket       *socket
+	Client       *client
+	Resources    *requestResources
+	Coordinator  *groups.Coordinator
+	RegexMatches *fair.Semaphore
 
 	lastRegexMatch regexMatch
 }
 
-func (a *consumerGroupAPI) heartbeat(
+func (a *consumerGroupAPI) Heartbeat(
 	ctx context.Context, req *kmsg.ConsumerGroupHeartbeatRequest,
 ) (*kmsg.ConsumerGroupHeartbeatResponse, error) {
 	response := kmsg.NewPtrConsumerGroupHeartbeatResponse()
-	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.Client, req.Group, rbac.GroupConsume)
 	var result consumer.Response
 	if err == nil {
 		result, err = a.sendHeartbeat(ctx, &caller, req)
@@ -61,7 +61,7 @@ func (a *consumerGroupAPI) heartbeat(
 		response.Assignment.Topics = append(response.Assignment.Topics,
 			kmsg.ConsumerGroupHeartbeatResponseAssignmentTopic{TopicID: topic.TopicID, Partitions: topic.Partitions})
 	}
-	return response, a.resources.awaitResponseBudget(ctx, len(result.Assignment)*assignedPartitionBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, len(result.Assignment)*assignedPartitionBytes)
 }
 
 // sendHeartbeat passes a request to the coordinator. It sets the request's member ID if the broker must choose it.
@@ -75,7 +75,7 @@ func (a *consumerGroupAPI) sendHeartbeat(
 		req.MemberID = rand.Text()
 	}
 	h := &consumer.Heartbeat{
-		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: a.client.id, ClientHost: a.socket.clientHost(),
+		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: a.Client.ID, ClientHost: a.Socket.ClientHost(),
 		InstanceID: req.InstanceID, RackID: req.RackID, Assignor: req.ServerAssignor,
 		RebalanceTimeout: time.Duration(req.RebalanceTimeoutMillis) * time.Millisecond,
 		Names:            req.SubscribedTopicNames, Regex: req.SubscribedTopicRegex,
@@ -92,7 +92,7 @@ func (a *consumerGroupAPI) sendHeartbeat(
 		return consumer.Response{}, err
 	}
 	matchTopics := func(regex string) ([]string, error) { return a.matchTopics(ctx, regex) }
-	return a.coordinator.ConsumerHeartbeat(ctx, caller.Caller, h, matchTopics)
+	return a.Coordinator.ConsumerHeartbeat(ctx, caller.Caller, h, matchTopics)
 }
 
 // groupByTopic converts a sorted list of partitions. It leaves the names of the topics empty.
@@ -122,18 +122,18 @@ func (m *regexMatch) memoryBytes() int64 {
 
 // rememberRegexMatch replaces a.lastRegexMatch, which is charged to the connection.
 func (a *consumerGroupAPI) rememberRegexMatch(match regexMatch) {
-	a.client.memory.Add(flow.MemoryConnections, match.memoryBytes()-a.lastRegexMatch.memoryBytes())
+	a.Client.Memory.Add(flow.MemoryConnections, match.memoryBytes()-a.lastRegexMatch.memoryBytes())
 	a.lastRegexMatch = match
 }
 
-// close releases the memory of the remembered match.
-func (a *consumerGroupAPI) close() { a.rememberRegexMatch(regexMatch{}) }
+// Close releases the memory of the remembered match.
+func (a *consumerGroupAPI) Close() { a.rememberRegexMatch(regexMatch{}) }
 
 // matchTopics returns the sorted topics that match a regular expression and that the client may read.
 // The caller must not modify the result.
 func (a *consumerGroupAPI) matchTopics(ctx context.Context, regex string) ([]string, error) {
 	// The epoch and the channel are obtained before the scan, so a change during the scan causes another scan.
-	match := regexMatch{regex, a.client.session.PermissionEpoch(), a.client.session.StreamsChanged(), nil}
+	match := regexMatch{regex, a.Client.Session.PermissionEpoch(), a.Client.Session.StreamsChanged(), nil}
 	last := &a.lastRegexMatch
 	if last.regex == regex && last.permissionEpoch == match.permissionEpoch {
 		select {
@@ -142,18 +142,18 @@ func (a *consumerGroupAPI) matchTopics(ctx context.Context, regex string) ([]str
 			return last.topics, nil
 		}
 	}
-	release, err := a.regexMatches.Acquire(ctx, fair.Owner{Name: a.client.session.Tenant})
+	release, err := a.RegexMatches.Acquire(ctx, fair.Owner{Name: a.Client.Session.Tenant})
 	if err != nil {
 		return nil, groups.ErrNotCoordinator // the connection is about to close
 	}
 	defer release()
-	streams, err := a.client.listTopics()
+	streams, err := a.Client.ListTopics()
 	if err != nil {
 		return nil, groups.ErrNotCoordinator // the session has ended, and the client will retry
 	}
 	var readable []string
 	for _, stream := range streams {
-		if a.client.session.Allows(rbac.KafkaFetch, service.PermissionObject(stream)) {
+		if a.Client.Session.Allows(rbac.KafkaFetch, service.PermissionObject(stream)) {
 			readable = append(readable, stream.Config.Name)
 		}
 	}
@@ -183,16 +183,16 @@ var errHiddenTopic = errors.New("the group has a topic that the client may not d
 // memberTypeConsumer marks a member of the consumer protocol in a ConsumerGroupDescribe response.
 const memberTypeConsumer = 1
 
-func (a *consumerGroupAPI) describe(
+func (a *consumerGroupAPI) Describe(
 	ctx context.Context, req *kmsg.ConsumerGroupDescribeRequest,
 ) (*kmsg.ConsumerGroupDescribeResponse, error) {
 	response := kmsg.NewPtrConsumerGroupDescribeResponse()
 	responseBytes := 0
 	for _, name := range distinct(req.Groups) {
 		var d consumer.Description
-		caller, err := newGroupCaller(a.client, name, observeGroupActions)
+		caller, err := newGroupCaller(a.Client, name, observeGroupActions)
 		if err == nil {
-			d, err = a.coordinator.DescribeConsumer(ctx, caller.Caller)
+			d, err = a.Coordinator.DescribeConsumer(ctx, caller.Caller)
 		}
 		group := kmsg.NewConsumerGroupDescribeResponseGroup()
 		group.Group, group.ErrorCode, group.ErrorMessage = name, caller.code(err), errorMessage(err)
@@ -221,7 +221,7 @@ func (a *consumerGroupAPI) describe(
 		}
 		response.Groups = append(response.Groups, group)
 	}
-	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
 // describeAssignment converts a sorted list of partitions, and omits the topics that have no entry in names.

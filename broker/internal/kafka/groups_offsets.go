@@ -27,7 +27,7 @@ func (r *partitionResolver) selectTopic(name string) {
 	r.topic, r.stream = name, nil
 	r.isAllowed = r.caller.MayUse(name)
 	if r.isAllowed {
-		r.stream, _ = r.caller.client.lookupTopic(&rbac.Requirement{}, name) // any error means that it is unknown
+		r.stream, _ = r.caller.client.LookupTopic(&rbac.Requirement{}, name) // any error means that it is unknown
 	} else {
 		r.caller.audit(name)
 	}
@@ -51,7 +51,7 @@ func (r *partitionResolver) resolve(index int32) (groups.Partition, int16) {
 // awaitCatalog blocks until the catalog is current, and looks the selected topic up again.
 func (r *partitionResolver) awaitCatalog() {
 	r.hasAwaitedCatalog = true
-	if r.caller.client.session.AwaitCatalog() == nil {
+	if r.caller.client.Session.AwaitCatalog() == nil {
 		r.selectTopic(r.topic)
 	}
 }
@@ -81,7 +81,7 @@ func (r *partitionResolver) resolveCommit(
 	sh := shards[p.Partition].Current()
 	isValid := false
 	switch {
-	case !t.isForeignEpoch(sh, p.LeaderEpoch):
+	case !t.IsForeignEpoch(sh, p.LeaderEpoch):
 		isValid = true
 	case p.LeaderEpoch < history:
 		isValid = groups.ResolveOffset(stream, p.Offset) == stream.FirstOffset()
@@ -98,20 +98,20 @@ func (r *partitionResolver) resolveCommit(
 	return commit, codeNone
 }
 
-func (a *groupAPI) offsetCommit(
+func (a *groupAPI) OffsetCommit(
 	ctx context.Context, req *kmsg.OffsetCommitRequest,
 ) (*kmsg.OffsetCommitResponse, error) {
-	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.Client, req.Group, rbac.GroupConsume)
 	sender := groups.Sender{
 		MemberID: req.MemberID, InstanceID: emptyIfNull(req.InstanceID), Generation: req.Generation,
 		PredatesEpochs: req.Version < 9,
 	}
 	store := func(commits []groups.Commit) error {
-		return a.coordinator.Commit(ctx, caller.Caller, sender, commits)
+		return a.Coordinator.Commit(ctx, caller.Caller, sender, commits)
 	}
 	codeOf := func(err error) int16 { return caller.commitCode(err, req.Version) }
 	response := kmsg.NewPtrOffsetCommitResponse()
-	response.Topics = caller.commitOffsets(a.topology, req.Topics, caller.code(err), store, codeOf)
+	response.Topics = caller.commitOffsets(a.Topology, req.Topics, caller.code(err), store, codeOf)
 	return response, nil
 }
 
@@ -168,12 +168,12 @@ func (g *groupCaller) commitCode(err error, version int16) int16 {
 	return g.code(err)
 }
 
-func (a *groupAPI) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*kmsg.OffsetFetchResponse, error) {
+func (a *groupAPI) OffsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest) (*kmsg.OffsetFetchResponse, error) {
 	if req.Version < 8 {
 		req.Groups = []kmsg.OffsetFetchRequestGroup{upgradeOffsetFetch(req)}
 	}
 	// With an outdated catalog, the response could report a deleted topic's offsets for a new topic of that name.
-	isCurrent := a.client.session.AwaitCatalog() == nil
+	isCurrent := a.Client.Session.AwaitCatalog() == nil
 	response := kmsg.NewPtrOffsetFetchResponse()
 	responseBytes := 0
 	seen := make(map[string]bool)
@@ -186,14 +186,14 @@ func (a *groupAPI) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest
 		group := kmsg.OffsetFetchResponseGroup{Group: requested.Group}
 		var offsets []groups.PartitionOffset
 		var unstable []groups.Partition
-		caller, err := newGroupCaller(a.client, requested.Group, observeGroupActions)
+		caller, err := newGroupCaller(a.Client, requested.Group, observeGroupActions)
 		if err == nil && !isCurrent {
 			err = groups.ErrLoading
 		}
 		if err == nil {
 			sender := groups.Sender{MemberID: emptyIfNull(requested.MemberID), Generation: requested.MemberEpoch}
 			topics := requestedTopics(requested)
-			offsets, unstable, err = a.coordinator.FetchStable(ctx, caller.Caller, sender, topics)
+			offsets, unstable, err = a.Coordinator.FetchStable(ctx, caller.Caller, sender, topics)
 		}
 		group.ErrorCode = caller.code(err)
 		if err == nil && requested.Topics == nil {
@@ -214,7 +214,7 @@ func (a *groupAPI) offsetFetch(ctx context.Context, req *kmsg.OffsetFetchRequest
 	if req.Version < 8 {
 		downgradeOffsetFetch(req, response)
 	}
-	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
 // fetchedOffsetBytes is the size of an offset without its metadata in an OffsetFetch response.
@@ -347,10 +347,10 @@ func downgradeOffsetFetch(req *kmsg.OffsetFetchRequest, response *kmsg.OffsetFet
 	}
 }
 
-func (a *groupAPI) offsetDelete(
+func (a *groupAPI) OffsetDelete(
 	ctx context.Context, req *kmsg.OffsetDeleteRequest,
 ) (*kmsg.OffsetDeleteResponse, error) {
-	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupManage)
+	caller, err := newGroupCaller(a.Client, req.Group, rbac.GroupManage)
 	if err == nil && req.Group == "" {
 		err = groups.ErrInvalidName
 	}
@@ -375,7 +375,7 @@ func (a *groupAPI) offsetDelete(
 		response.Topics = append(response.Topics,
 			kmsg.OffsetDeleteResponseTopic{Topic: topic.Topic, Partitions: results})
 	}
-	errs, err := a.coordinator.DeleteOffsets(ctx, caller.Caller, partitions)
+	errs, err := a.Coordinator.DeleteOffsets(ctx, caller.Caller, partitions)
 	if err != nil || slices.Contains(errs, nil) {
 		caller.auditDeletion("delete_group_offsets", err)
 	}

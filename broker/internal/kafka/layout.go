@@ -133,12 +133,12 @@ func describeField(message kmsg.Request, value reflect.Value) field {
 	}
 }
 
-// countEntries returns the number of array elements and tagged fields in body, which is the whole body of r. It
+// CountEntries returns the number of array elements and tagged fields in body, which is the whole body of r. It
 // returns an error if body is truncated, has a string of more than maxStringBytes, or has more than limit entries.
-func (r *request) countEntries(body []byte, limit int) (int, error) {
-	r.body, r.remaining, r.entryCount = body, len(body), 0
-	defer func() { r.body, r.remaining = nil, 0 }()
-	if err := r.skipFields(r.api.layouts[r.version](), true, limit); err != nil {
+func (r *request) CountEntries(body []byte, limit int) (int, error) {
+	r.Body, r.Remaining, r.entryCount = body, len(body), 0
+	defer func() { r.Body, r.Remaining = nil, 0 }()
+	if err := r.skipFields(r.API.layouts[r.Version](), true, limit); err != nil {
 		return 0, r.decodeError(err)
 	}
 	return r.entryCount, nil
@@ -154,7 +154,7 @@ func (r *request) skipFields(fields layout, hasTags bool, limit int) error {
 	if !hasTags {
 		return nil
 	}
-	if err := r.skipTags(); err != nil {
+	if err := r.SkipTags(); err != nil {
 		return err
 	}
 	return r.checkEntryCount(limit)
@@ -173,7 +173,7 @@ func (r *request) skipField(f *field, limit int) error {
 	case stringField:
 		lengthBytes = 2
 	}
-	length, err := r.readLength(lengthBytes)
+	length, err := r.ReadLength(lengthBytes)
 	length = max(length, 0)
 	switch {
 	case err != nil:

@@ -71,7 +71,7 @@ func (a *offsetAPI) listOffsets(ctx context.Context, req *kmsg.ListOffsetsReques
 	}
 	var delay time.Duration
 	if scans > 0 {
-		delay, err = a.client.awaitDeliveryQuota(ctx, maxScanQuotaWait)
+		delay, err = a.client.AwaitDeliveryQuota(ctx, maxScanQuotaWait)
 		if err != nil {
 			return nil, err
 		}
@@ -111,7 +111,7 @@ func (a *offsetAPI) listOffsets(ctx context.Context, req *kmsg.ListOffsetsReques
 		}
 	}
 	if scans > 0 {
-		response.ThrottleMillis = deliveryThrottleMillis(a.client.session.ChargeDelivery(0))
+		response.ThrottleMillis = deliveryThrottleMillis(a.client.Session.ChargeDelivery(0))
 	}
 	return response, ctx.Err()
 }
@@ -144,9 +144,9 @@ func (a *offsetAPI) resolveOffsetQueries(
 			occurrences[topicPartition{topic.Topic, wanted.Partition}]++
 		}
 	}
-	resolver := topicResolver{client: a.client}
+	resolver := topicResolver{Client: a.client}
 	for _, topic := range req.Topics {
-		stream, topicCode := resolver.streamToRead(&offsetsRequirement, topic.Topic)
+		stream, topicCode := resolver.StreamToRead(&offsetsRequirement, topic.Topic)
 		results := make([]kmsg.ListOffsetsResponseTopicPartition, len(topic.Partitions))
 		response.Topics = append(response.Topics,
 			kmsg.ListOffsetsResponseTopic{Topic: topic.Topic, Partitions: results})
@@ -166,7 +166,7 @@ func (a *offsetAPI) resolveOffsetQueries(
 			case stream == nil:
 				result.ErrorCode = topicCode
 			default:
-				found, epoch, result.ErrorCode = resolver.shardToRead(a.topology, stream,
+				found, epoch, result.ErrorCode = resolver.ShardToRead(a.topology, stream,
 					wanted.Partition, wanted.CurrentLeaderEpoch)
 			}
 			if found != nil {
@@ -221,7 +221,7 @@ func (s *timeSearcher) find(ctx context.Context, q offsetQuery) (*logread.Timest
 	if s.isExhausted() {
 		return nil, errScanLimit
 	}
-	reads := s.client.shares.PageReads
+	reads := s.client.Shares.PageReads
 	if err := reads.Reserve(ctx, 1); err != nil {
 		return nil, err
 	}
@@ -237,7 +237,7 @@ func (s *timeSearcher) find(ctx context.Context, q offsetQuery) (*logread.Timest
 // charge counts bytes against the request's limit and the tenant's delivery quota. ChargeRead limits the debt, so
 // that one request cannot stop all of the tenant's consumers for long.
 func (s *timeSearcher) charge(bytes int) error {
-	s.client.service.ChargeRead(s.client.session.Tenant, s.client.session.Principal, bytes)
+	s.client.Service.ChargeRead(s.client.Session.Tenant, s.client.Session.Principal, bytes)
 	s.scannedBytes += bytes
 	if s.isExhausted() {
 		return errScanLimit

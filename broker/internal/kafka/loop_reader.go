@@ -51,20 +51,20 @@ type loopReader struct {
 func (lr *loopReader) lend() {
 	c := lr.conn
 	lr.skippedRequests++
-	if lr.stream == nil || c.request.api == nil || !suitsLoop(c.request.api.key) ||
-		lr.skippedRequests <= lr.lendInterval || len(c.socket.input.unread) > 0 {
+	if lr.stream == nil || c.Request.API == nil || !suitsLoop(c.Request.API.Key) ||
+		lr.skippedRequests <= lr.lendInterval || len(c.Socket.Input.Unread) > 0 {
 		return
 	}
 	lr.hasServed, lr.mustReturn, lr.skippedRequests = false, false, 0
-	c.socket.input.loopStream = lr.stream
+	c.Socket.Input.LoopStream = lr.stream
 	if lr.stream.ReadOnLoop(lr) {
 		// The connection may have been interrupted during a fetch. The loop outlives its connections.
-		_ = c.socket.loop.PostOffCore(core.Func(lr.endFetchWait))
+		_ = c.Socket.Loop.PostOffCore(core.Func(lr.endFetchWait))
 		lr.fetching.Wait()
 	}
-	c.socket.input.loopStream = nil
+	c.Socket.Input.LoopStream = nil
 	if lr.chunk != nil {
-		c.socket.unread(lr.frame[:lr.filled])
+		c.Socket.Unread(lr.frame[:lr.filled])
 		lr.releaseChunk()
 	}
 	lr.lendInterval = min(2*lr.lendInterval+1, maxLendInterval)
@@ -76,7 +76,7 @@ func (lr *loopReader) lend() {
 func suitsLoop(key kmsg.Key) bool { return key == kmsg.Produce || key == kmsg.Fetch }
 
 func (lr *loopReader) releaseChunk() {
-	lr.conn.socket.reading.end()
+	lr.conn.Socket.Reading.Stop()
 	lr.chunk.Release()
 	lr.chunk, lr.frame, lr.filled = nil, nil, 0
 }
@@ -85,12 +85,12 @@ var errNeedsGoroutine = errors.New("kafka: the event loop cannot serve this requ
 
 // ReadOnce implements loopread.Reader.
 func (lr *loopReader) ReadOnce(l *core.Loop) loopread.Result {
-	lr.conn.socket.input.hasShortRead = false
+	lr.conn.Socket.Input.HasShortRead = false
 	for requests, bytes := 0, 0; requests < maxLoopRequests && bytes < maxLoopBytes; requests++ {
 		switch {
 		case lr.fetch != nil:
 			return loopread.AwaitResume
-		case lr.mustReturn || lr.conn.socket.ctx.Err() != nil:
+		case lr.mustReturn || lr.conn.Socket.Ctx.Err() != nil:
 			return loopread.ReturnToGoroutine
 		}
 		err := lr.readFrame(l)
@@ -108,30 +108,30 @@ func (lr *loopReader) ReadOnce(l *core.Loop) loopread.Result {
 
 // readFrame returns nil once lr.frame is complete.
 func (lr *loopReader) readFrame(l *core.Loop) error {
-	c, s := lr.conn, &lr.conn.socket
+	c, s := lr.conn, &lr.conn.Socket
 	if lr.chunk == nil {
-		if _, err := s.reader.Peek(1); err != nil {
+		if _, err := s.Reader.Peek(1); err != nil {
 			return err
 		}
-		start, err := s.reader.Peek(sizePrefixBytes + fixedHeaderBytes)
+		start, err := s.Reader.Peek(sizePrefixBytes + fixedHeaderBytes)
 		if err != nil {
 			return errNeedsGoroutine // It enforces the deadline for an incomplete header.
 		}
 		size := sizePrefixBytes + int64(binary.BigEndian.Uint32(start))
 		key := kmsg.Key(binary.BigEndian.Uint16(start[sizePrefixBytes:]))
-		if size > maxLoopBytes || !suitsLoop(key) || c.client.exceedsMemory() ||
+		if size > maxLoopBytes || !suitsLoop(key) || c.Client.ExceedsMemory() ||
 			key == kmsg.Produce && !c.apis.produce.hasTurn() {
 			return errNeedsGoroutine
 		}
-		lr.chunk = c.server.port.chunkPool.TryBorrow(c.client.shares.Requests, int(size))
+		lr.chunk = c.server.port.ChunkPool.TryBorrow(c.Client.Shares.Requests, int(size))
 		if lr.chunk == nil {
 			return errNeedsGoroutine
 		}
 		lr.frame = lr.chunk.Buf[:size]
-		s.reading.begin(l.Now(), c.server.service.Limits().FrameTimeout, len(lr.chunk.Buf))
+		s.Reading.Start(l.Now(), c.server.service.Limits().FrameTimeout, len(lr.chunk.Buf))
 	}
 	for lr.filled < len(lr.frame) {
-		n, err := s.reader.Read(lr.frame[lr.filled:])
+		n, err := s.Reader.Read(lr.frame[lr.filled:])
 		lr.filled += n
 		if err != nil {
 			return err
@@ -142,13 +142,13 @@ func (lr *loopReader) readFrame(l *core.Loop) error {
 
 // tryServe starts the request in lr.frame. If it returns false, the request can be executed again.
 func (lr *loopReader) tryServe(l *core.Loop) bool {
-	c, r := lr.conn, &lr.conn.request
-	r.body, r.remaining = lr.frame, len(lr.frame)-sizePrefixBytes
-	defer func() { r.body, r.remaining = nil, 0 }()
-	if r.parseHeader() != nil || c.client.session.TryGrants() == nil {
+	c, r := lr.conn, &lr.conn.Request
+	r.Body, r.Remaining = lr.frame, len(lr.frame)-sizePrefixBytes
+	defer func() { r.Body, r.Remaining = nil, 0 }()
+	if r.ParseHeader() != nil || c.Client.Session.TryGrants() == nil {
 		return false
 	}
-	if r.api.key == kmsg.Produce {
+	if r.API.Key == kmsg.Produce {
 		isServed := c.apis.produce.tryProduce(l, r, lr.chunk)
 		lr.countRequest(isServed)
 		return isServed
@@ -159,7 +159,7 @@ func (lr *loopReader) tryServe(l *core.Loop) bool {
 	}
 	lr.fetchFrame = bytes.Clone(lr.frame) // A waiting request must not hold a part of the request budget.
 	lr.fetching.Add(1)
-	c.socket.handlerStart.Store(int64(l.Now()))
+	c.Socket.HandlerStart.Store(int64(l.Now()))
 	lr.fetch.shards.Collect(l, lr.fetch.minBytes(), lr.fetch.limitBytes, fetchWait(lr.fetch.message), lr.onFetched)
 	return true
 }
@@ -167,7 +167,7 @@ func (lr *loopReader) tryServe(l *core.Loop) bool {
 func (lr *loopReader) countRequest(isServed bool) {
 	if isServed {
 		lr.hasServed = true
-		lr.conn.server.requestCounts[lr.conn.request.api.key].Add(1)
+		lr.conn.server.requestCounts[lr.conn.Request.API.Key].Add(1)
 		lr.conn.server.loopRequests.Add(1)
 	}
 }
@@ -185,12 +185,12 @@ func (lr *loopReader) finishFetch(l *core.Loop) {
 	lr.fetch.endOnLoop(l)
 	lr.countRequest(isServed)
 	if !isServed {
-		c.socket.unread(lr.fetchFrame)
-		c.apis.fetch.waitedOnLoop = l.Now() - time.Duration(c.socket.handlerStart.Load())
+		c.Socket.Unread(lr.fetchFrame)
+		c.apis.fetch.waitedOnLoop = l.Now() - time.Duration(c.Socket.HandlerStart.Load())
 		lr.mustReturn = true
 	}
-	c.resources.release()
-	c.socket.handlerStart.Store(0)
+	c.Resources.Release()
+	c.Socket.HandlerStart.Store(0)
 	lr.fetch, lr.fetchFrame = nil, nil
 	lr.stream.ResumeReading()
 	lr.fetching.Done()

@@ -14,16 +14,16 @@ import (
 
 // A metadataAPI serves Metadata, DescribeTopicPartitions and DescribeCluster.
 type metadataAPI struct {
-	client    *client
-	resources *requestResources
-	topology  *topology
-	clusterID string
+	Client    *client
+	Resources *requestResources
+	Topology  *topology
+	ClusterID string
 }
 
 // metadataBytesPerPartition is the memory of one partition in a Metadata response and in its encoding.
 const metadataBytesPerPartition = 256
 
-func (a *metadataAPI) metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.MetadataResponse, error) {
+func (a *metadataAPI) Metadata(ctx context.Context, req *kmsg.MetadataRequest) (*kmsg.MetadataResponse, error) {
 	topics, err := a.selectTopics(req)
 	if err != nil {
 		return nil, err
@@ -31,32 +31,32 @@ func (a *metadataAPI) metadata(ctx context.Context, req *kmsg.MetadataRequest) (
 	a.chargeTopics(topics)
 	var reservedBytes int64
 	for _, topic := range topics {
-		if topic.stream != nil {
-			reservedBytes += int64(topic.stream.ShardCount()) * metadataBytesPerPartition
+		if topic.Stream != nil {
+			reservedBytes += int64(topic.Stream.ShardCount()) * metadataBytesPerPartition
 		}
 	}
-	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.Resources.ReserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 
-	brokers := a.topology.brokers()
+	brokers := a.Topology.Brokers()
 	response := kmsg.NewPtrMetadataResponse()
-	response.ClusterID = &a.clusterID
-	response.ControllerID = brokers.selfID // every broker can change topics
+	response.ClusterID = &a.ClusterID
+	response.ControllerID = brokers.SelfID // every broker can change topics
 	if req.IncludeClusterAuthorizedOperations {
 		response.AuthorizedOperations = a.clusterOperations()
 	}
-	for _, b := range brokers.brokers {
+	for _, b := range brokers.Brokers {
 		response.Brokers = append(response.Brokers,
-			kmsg.MetadataResponseBroker{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
+			kmsg.MetadataResponseBroker{NodeID: b.ID, Host: b.Host, Port: b.Port, Rack: b.Rack})
 	}
 	for _, topic := range topics {
 		described := kmsg.NewMetadataResponseTopic()
 		described.Topic, described.TopicID, described.ErrorCode = topic.name, topic.id, topic.code
-		if topic.stream != nil {
-			described.Partitions = describePartitions(topic.stream, brokers)
+		if topic.Stream != nil {
+			described.Partitions = describePartitions(topic.Stream, brokers)
 			if req.IncludeTopicAuthorizedOperations {
-				described.AuthorizedOperations = a.authorizedOperations(topic.stream)
+				described.AuthorizedOperations = a.authorizedOperations(topic.Stream)
 			}
 		}
 		response.Topics = append(response.Topics, described)
@@ -68,38 +68,38 @@ func (a *metadataAPI) metadata(ctx context.Context, req *kmsg.MetadataRequest) (
 type selectedTopic struct {
 	name   *string
 	id     [16]byte
-	stream *shard.Stream
+	Stream *shard.Stream
 	code   int16
 }
 
 // chargeTopics charges a list that the request holds while it waits for the response budget.
 func (a *metadataAPI) chargeTopics(topics []selectedTopic) {
-	a.resources.chargeMemory(cap(topics) * int(unsafe.Sizeof(selectedTopic{})))
+	a.Resources.ChargeMemory(cap(topics) * int(unsafe.Sizeof(selectedTopic{})))
 }
 
 func selectStream(stream *shard.Stream) selectedTopic {
-	return selectedTopic{name: &stream.Config.Name, id: topicID(stream), stream: stream}
+	return selectedTopic{name: &stream.Config.Name, id: topicID(stream), Stream: stream}
 }
 
 // selectTopics returns the topics that a Metadata request asks for, without duplicates.
 func (a *metadataAPI) selectTopics(req *kmsg.MetadataRequest) (topics []selectedTopic, err error) {
 	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
-		streams, err := a.client.listTopics()
+		streams, err := a.Client.ListTopics()
 		for _, stream := range streams {
 			topics = append(topics, selectStream(stream))
 		}
 		return topics, err
 	}
-	resolver := topicResolver{client: a.client, mayCreate: req.Version < 4 || req.AllowAutoTopicCreation}
+	resolver := topicResolver{Client: a.Client, mayCreate: req.Version < 4 || req.AllowAutoTopicCreation}
 	seenNames, seenIDs := make(map[string]bool), make(map[[16]byte]bool)
 	for _, requested := range req.Topics {
 		switch hasID := requested.TopicID != [16]byte{}; {
 		case hasID && !seenIDs[requested.TopicID]:
 			seenIDs[requested.TopicID] = true
-			topics = append(topics, resolver.byID(requested.TopicID))
+			topics = append(topics, resolver.ByID(requested.TopicID))
 		case !hasID && requested.Topic != nil && !seenNames[*requested.Topic]:
 			seenNames[*requested.Topic] = true
-			topics = append(topics, resolver.byName(*requested.Topic))
+			topics = append(topics, resolver.ByName(*requested.Topic))
 		}
 	}
 	return topics, nil
@@ -113,18 +113,18 @@ func describePartitions(stream *shard.Stream, brokers *brokerList) []kmsg.Metada
 	for i, sh := range shards {
 		p := &partitions[i]
 		p.Default()
-		p.Partition, p.Replicas = int32(i), brokers.replicasOf(sh)
+		p.Partition, p.Replicas = int32(i), brokers.ReplicasOf(sh)
 		p.ErrorCode, p.Leader = codeLeaderNotAvailable, noBrokerID
 		if leader, epoch, ok := brokers.leaderAndEpochOf(sh); ok {
-			p.ErrorCode, p.Leader = codeNone, leader.id
+			p.ErrorCode, p.Leader = codeNone, leader.ID
 			// librdkafka does not validate its position if it learns a new epoch while there is no leader.
 			p.LeaderEpoch = epoch
 			// Tools take the first replica for the preferred leader, and felix balances the leaders by itself.
-			followers := slices.DeleteFunc(p.Replicas, func(id int32) bool { return id == leader.id })
-			p.Replicas = slices.Insert(followers, 0, leader.id)
+			followers := slices.DeleteFunc(p.Replicas, func(id int32) bool { return id == leader.ID })
+			p.Replicas = slices.Insert(followers, 0, leader.ID)
 		}
 		for _, id := range p.Replicas {
-			if _, ok := brokers.findResponsive(id); ok {
+			if _, ok := brokers.FindResponsive(id); ok {
 				p.ISR = append(p.ISR, id)
 			} else {
 				p.OfflineReplicas = append(p.OfflineReplicas, id)
@@ -139,7 +139,7 @@ func (a *metadataAPI) authorizedOperations(stream *shard.Stream) int32 {
 	operations := int32(1 << kmsg.ACLOperationDescribe)
 	object := service.PermissionObject(stream)
 	addIfAllowed := func(required *rbac.Requirement, operation kmsg.ACLOperation) {
-		if a.client.session.Allows(*required, object) {
+		if a.Client.Session.Allows(*required, object) {
 			operations |= 1 << operation
 		}
 	}
@@ -159,7 +159,7 @@ const (
 	endpointTypeControllers = 2
 )
 
-func (a *metadataAPI) describeCluster(
+func (a *metadataAPI) DescribeCluster(
 	_ context.Context, req *kmsg.DescribeClusterRequest,
 ) (*kmsg.DescribeClusterResponse, error) {
 	response := kmsg.NewPtrDescribeClusterResponse()
@@ -171,11 +171,11 @@ func (a *metadataAPI) describeCluster(
 		response.ErrorMessage = new("felix has only broker endpoints; use --bootstrap-server")
 		return response, nil
 	}
-	brokers := a.topology.brokers()
-	response.ClusterID, response.ControllerID = a.clusterID, brokers.selfID
-	for _, b := range brokers.brokers {
+	brokers := a.Topology.Brokers()
+	response.ClusterID, response.ControllerID = a.ClusterID, brokers.SelfID
+	for _, b := range brokers.Brokers {
 		response.Brokers = append(response.Brokers,
-			kmsg.DescribeClusterResponseBroker{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
+			kmsg.DescribeClusterResponseBroker{NodeID: b.ID, Host: b.Host, Port: b.Port, Rack: b.Rack})
 	}
 	if req.IncludeClusterAuthorizedOperations {
 		response.ClusterAuthorizedOperations = a.clusterOperations()
@@ -190,11 +190,11 @@ func (a *metadataAPI) clusterOperations() (operations int32) {
 			operations |= 1 << operation
 		}
 	}
-	namespace := a.client.namespaceObject()
-	addIf(a.client.session.Allows(createRequirement, namespace), kmsg.ACLOperationCreate)
-	addIf(a.client.session.Allows(changeACLsRequirement, namespace), kmsg.ACLOperationAlter)
-	addIf(a.client.session.Allows(describeACLsRequirement, namespace), kmsg.ACLOperationDescribe)
-	addIf(a.client.allowsClusterAction(rbac.KafkaClusterDescribeConfigs), kmsg.ACLOperationDescribeConfigs)
-	addIf(a.client.allowsClusterAction(rbac.KafkaClusterIdempotentWrite), kmsg.ACLOperationIdempotentWrite)
+	namespace := a.Client.NamespaceObject()
+	addIf(a.Client.Session.Allows(createRequirement, namespace), kmsg.ACLOperationCreate)
+	addIf(a.Client.Session.Allows(changeACLsRequirement, namespace), kmsg.ACLOperationAlter)
+	addIf(a.Client.Session.Allows(describeACLsRequirement, namespace), kmsg.ACLOperationDescribe)
+	addIf(a.Client.AllowsClusterAction(rbac.KafkaClusterDescribeConfigs), kmsg.ACLOperationDescribeConfigs)
+	addIf(a.Client.AllowsClusterAction(rbac.KafkaClusterIdempotentWrite), kmsg.ACLOperationIdempotentWrite)
 	return operations
 }

@@ -12,35 +12,35 @@ import (
 
 // A port holds the state that all connections of a listener share.
 type port struct {
-	group    *core.Group
-	service  *service.Service
-	listener *netio.Server
-	useTLS   bool
-	apis     map[kmsg.Key]*api // the offered APIs
+	Group    *core.Group
+	Service  *service.Service
+	Listener *netio.Server
+	UseTLS   bool
+	APIs     map[kmsg.Key]*api // the offered APIs
 
-	chunkPool         flow.ChunkPool
-	expensiveRequests *fair.Semaphore // see maxExpensiveRequests
+	ChunkPool         flow.ChunkPool
+	ExpensiveRequests *fair.Semaphore // see maxExpensiveRequests
 }
 
 // parts holds the parts of a connection in one allocation. The connection's reader owns all fields of the parts that
 // are not atomic and whose comments name no other owner.
 type parts struct {
-	socket    socket
-	client    client
-	request   request // the request that is being executed
-	resources requestResources
-	responses responseQueue
+	Socket    socket
+	Client    client
+	Request   request // the request that is being executed
+	Resources requestResources
+	Responses responseQueue
 }
 
-// init connects the parts to each other and to a stream. The caller must call c.socket.cancel when the connection has
+// Init connects the parts to each other and to a stream. The caller must call c.Socket.Cancel when the connection has
 // ended.
-func (c *parts) init(p *port, transport *netio.Conn, recv netio.ReceiveStream, send netio.SendStream) {
-	c.socket.init(p, transport, recv, send)
-	c.client = client{socket: &c.socket, service: p.service}
-	c.resources = requestResources{client: &c.client, expensiveRequests: p.expensiveRequests}
-	c.responses = responseQueue{socket: &c.socket, shares: &c.client.shares, shrunk: make(chan struct{}, 1)}
-	c.request = request{
-		socket: &c.socket, client: &c.client, resources: &c.resources, responses: &c.responses,
-		chunkPool: &p.chunkPool,
+func (c *parts) Init(p *port, transport *netio.Conn, recv netio.ReceiveStream, send netio.SendStream) {
+	c.Socket.init(p, transport, recv, send)
+	c.Client = client{Socket: &c.Socket, Service: p.Service}
+	c.Resources = requestResources{client: &c.Client, expensiveRequests: p.ExpensiveRequests}
+	c.Responses = responseQueue{socket: &c.Socket, shares: &c.Client.Shares, shrunk: make(chan struct{}, 1)}
+	c.Request = request{
+		socket: &c.Socket, client: &c.Client, Resources: &c.Resources, Responses: &c.Responses,
+		ChunkPool: &p.ChunkPool,
 	}
 }

@@ -89,7 +89,7 @@ type produceAPI struct {
 	// The loop owns the remaining fields.
 	oldestRun, newestRun *produceRun // the runs whose part of a response has not been encoded; linked by next
 	frame                []byte      // the response that is being encoded
-	chargedFrameBytes    int64       // the part of frame that is charged to client.memory
+	chargedFrameBytes    int64       // the part of frame that is charged to client.Memory
 	hints                leaderHints // of frame
 	failures             failedBatches
 }
@@ -121,7 +121,7 @@ func (a *produceAPI) produce(ctx context.Context, r *request) error {
 	if err := a.awaitProduceTurn(ctx); err != nil {
 		return err
 	}
-	ticket, err := a.responses.reserve(ctx)
+	ticket, err := a.responses.Reserve(ctx)
 	if err != nil {
 		return err
 	}
@@ -132,11 +132,11 @@ func (a *produceAPI) produce(ctx context.Context, r *request) error {
 // execute reads the request and submits its batches.
 func (p *produceReader) execute(ctx context.Context, ticket responseTicket) error {
 	a, r := p.api, p.request
-	p.format = produceFormat{ticket: ticket, version: r.version, flexible: r.flexible}
-	p.run.template = r.beginFrame(p.run.template)
+	p.format = produceFormat{ticket: ticket, version: r.Version, flexible: r.Flexible}
+	p.run.template = r.BeginFrame(p.run.template)
 	err := p.readRequest(ctx)
-	throttle := a.client.session.ChargeAccepted(flow.Volume{})
-	if r.version >= produceVersionThrottle {
+	throttle := a.client.Session.ChargeAccepted(flow.Volume{})
+	if r.Version >= produceVersionThrottle {
 		p.run.template = binary.BigEndian.AppendUint32(p.run.template, uint32(throttle.Milliseconds()))
 	}
 	p.format.wantsResponse = p.format.wantsResponse && err == nil
@@ -148,17 +148,17 @@ func (p *produceReader) execute(ctx context.Context, ticket responseTicket) erro
 // awaitProduceTurn blocks until the connection may read a Produce request, or until ctx ends. The wait for the quota
 // precedes the request, so that a client cannot avoid it by opening another connection.
 func (a *produceAPI) awaitProduceTurn(ctx context.Context) error {
-	if a.client.shares.Responses.Held() >= maxUnreadProduceBytes {
-		if err := a.responses.awaitIdle(ctx); err != nil {
+	if a.client.Shares.Responses.Held() >= maxUnreadProduceBytes {
+		if err := a.responses.AwaitIdle(ctx); err != nil {
 			return err
 		}
 	}
-	if a.client.session.ChargeAccepted(flow.Volume{}) > 0 {
-		a.socket.handlerStart.Store(int64(a.socket.now() + departedProducerGrace))
-		a.client.session.AwaitPublishQuota(ctx)
-		a.socket.handlerStart.Store(0)
+	if a.client.Session.ChargeAccepted(flow.Volume{}) > 0 {
+		a.socket.HandlerStart.Store(int64(a.socket.Now() + departedProducerGrace))
+		a.client.Session.AwaitPublishQuota(ctx)
+		a.socket.HandlerStart.Store(0)
 	}
-	return a.client.awaitMemory(ctx)
+	return a.client.AwaitMemory(ctx)
 }
 
 // submitRun passes the collected batches to the loop and starts another run.
@@ -169,26 +169,26 @@ func (p *produceReader) submitRun() {
 
 func (p *produceReader) readRequest(ctx context.Context) error {
 	r := p.request
-	if r.body == nil && r.remaining <= maxBufferedProduceBytes {
-		chunk, err := r.bufferBody(ctx)
+	if r.Body == nil && r.Remaining <= maxBufferedProduceBytes {
+		chunk, err := r.BufferBody(ctx)
 		if err != nil {
 			return err
 		}
-		defer r.releaseBody(chunk)
+		defer r.ReleaseBody(chunk)
 		p.input = chunk
 	}
-	if r.version >= produceVersionRecordBatches {
+	if r.Version >= produceVersionRecordBatches {
 		if err := p.readTransactionalID(); err != nil {
 			return err
 		}
 	}
 	// The timeout after acks is ignored, because the broker's own deadlines apply.
-	if err := r.readFull(r.scratch[:2+4]); err != nil {
+	if err := r.ReadFull(r.Scratch[:2+4]); err != nil {
 		return err
 	}
-	p.format.acks = int16(binary.BigEndian.Uint16(r.scratch[:]))
+	p.format.acks = int16(binary.BigEndian.Uint16(r.Scratch[:]))
 	p.format.wantsResponse = p.format.acks != 0
-	p.transaction.topicsRemaining = r.remaining
+	p.transaction.topicsRemaining = r.Remaining
 	topicCount, err := p.readEntryCount()
 	if err != nil {
 		return err
@@ -198,12 +198,12 @@ func (p *produceReader) readRequest(ctx context.Context) error {
 			return err
 		}
 	}
-	return r.skipTags()
+	return r.SkipTags()
 }
 
 // readEntryCount reads the length of an array of topics or partitions, and repeats it in the response.
 func (p *produceReader) readEntryCount() (int, error) {
-	count, err := p.request.readLength(4)
+	count, err := p.request.ReadLength(4)
 	if err != nil {
 		return 0, err
 	}
@@ -226,17 +226,17 @@ type produceTopic struct {
 
 func (p *produceReader) readTopic(ctx context.Context) error {
 	r := p.request
-	length, err := r.readLength(2)
+	length, err := r.ReadLength(2)
 	if err != nil {
 		return err
 	}
-	if length < 0 || length > len(r.scratch) {
+	if length < 0 || length > len(r.Scratch) {
 		return malformedf("a Produce request has a topic name of %d bytes", length)
 	}
-	if err := r.readFull(r.scratch[:length]); err != nil {
+	if err := r.ReadFull(r.Scratch[:length]); err != nil {
 		return err
 	}
-	topic := p.lookupTopic(string(r.scratch[:length]))
+	topic := p.lookupTopic(string(r.Scratch[:length]))
 	p.run.template = append(appendLength(p.run.template, length, 2, p.format.flexible), topic.name...)
 	partitionCount, err := p.readEntryCount()
 	if err != nil {
@@ -251,7 +251,7 @@ func (p *produceReader) readTopic(ctx context.Context) error {
 	if p.run.isFull() {
 		p.submitRun()
 	}
-	return r.skipTags()
+	return r.SkipTags()
 }
 
 func (p *produceReader) lookupTopic(name string) produceTopic {
@@ -263,7 +263,7 @@ func (p *produceReader) lookupTopic(name string) produceTopic {
 	if p.loop != nil {
 		stream, p.streams = p.streams[0], p.streams[1:]
 	} else {
-		stream, err = p.api.client.lookupTopic(&rbac.KafkaProduce, name)
+		stream, err = p.api.client.LookupTopic(&rbac.KafkaProduce, name)
 	}
 	switch {
 	case errors.Is(err, errInvalidTopic):
@@ -278,11 +278,11 @@ func (p *produceReader) lookupTopic(name string) produceTopic {
 
 func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) error {
 	r := p.request
-	if err := r.readFull(r.scratch[:4]); err != nil {
+	if err := r.ReadFull(r.Scratch[:4]); err != nil {
 		return err
 	}
-	b := produceBatch{partition: topicPartition{topic.name, int32(binary.BigEndian.Uint32(r.scratch[:]))}}
-	size, err := r.readLength(4)
+	b := produceBatch{partition: topicPartition{topic.name, int32(binary.BigEndian.Uint32(r.Scratch[:]))}}
+	size, err := r.ReadLength(4)
 	if err != nil {
 		return err
 	}
@@ -290,16 +290,16 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 	b.rejection = p.checkTarget(&b, topic, size)
 	switch {
 	case b.rejection != nil:
-		err = r.discard(size)
-	case r.body != nil:
+		err = r.Discard(size)
+	case r.Body != nil:
 		var batch []byte
-		batch, err = r.takeBuffered(size)
+		batch, err = r.TakeBuffered(size)
 		if err == nil {
 			err = p.prepare(ctx, &b, batch)
 		}
 	default:
 		var chunk *flow.Chunk
-		chunk, err = r.readChunk(ctx, size)
+		chunk, err = r.ReadChunk(ctx, size)
 		if err == nil {
 			p.input = chunk
 			err = p.prepare(ctx, &b, chunk.Buf[:size])
@@ -313,14 +313,14 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 	p.run.batches = append(p.run.batches, b)
 	if b.rejection == nil && p.loop == nil {
 		added := &p.run.batches[len(p.run.batches)-1]
-		p.run.compressedBytes += p.api.client.session.Compress(p.api.client.shares.Requests, &added.Publish)
+		p.run.compressedBytes += p.api.client.Session.Compress(p.api.client.Shares.Requests, &added.Publish)
 	}
 	// A run must not hold memory while the reader waits for the client.
-	if r.body == nil || p.run.isFull() {
+	if r.Body == nil || p.run.isFull() {
 		// Batches without records need no chunk, so the memory budget alone would not stop them from flooding the
 		// loop.
 		runLimit := maxProduceRuns
-		if (p.run.isFull() || b.rejection != nil) && p.api.client.shares.Requests.Exhausted() {
+		if (p.run.isFull() || b.rejection != nil) && p.api.client.Shares.Requests.Exhausted() {
 			runLimit = 0
 		}
 		p.submitRun()
@@ -328,7 +328,7 @@ func (p *produceReader) readPartition(ctx context.Context, topic *produceTopic) 
 			return err
 		}
 	}
-	return r.skipTags()
+	return r.SkipTags()
 }
 
 // checkTarget sets the shard of a batch of size bytes, or returns the reason to reject the batch without reading it.
@@ -370,7 +370,7 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 	if header.ProducerID >= 0 {
 		b.Idempotent, b.ProducerID = true, uint64(header.ProducerID)
 		b.RecordSequence = dedup.NewRecordSequence(header.ProducerEpoch, header.BaseSequence, b.RecordCount)
-		b.DelaysRedirect = b.Shard.Stream().Config.Durable && p.api.topology.node.MayForwardKafkaBatches()
+		b.DelaysRedirect = b.Shard.Stream().Config.Durable && p.api.topology.Node.MayForwardKafkaBatches()
 	}
 	if header.IsTransactional {
 		b.rejection = p.assignTransaction(ctx, b, header)
@@ -388,7 +388,7 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 	if b.rejection != nil {
 		return nil
 	}
-	if err := p.api.client.session.AdmitUncharged(&b.Publish); err != nil {
+	if err := p.api.client.Session.AdmitUncharged(&b.Publish); err != nil {
 		b.rejection = &produceError{errorCode(err), err}
 		if rejected, ok := errors.AsType[*service.Error](err); ok && rejected.Kind == service.KindInvalid {
 			b.rejection.code = codeInvalidRecord
@@ -399,7 +399,7 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 		return nil
 	}
 	p.run.holdCompressed(b.Compressed, batch, p.input)
-	p.api.client.session.ChargeAccepted(flow.Volume{Records: int64(b.RecordCount)})
+	p.api.client.Session.ChargeAccepted(flow.Volume{Records: int64(b.RecordCount)})
 	return nil
 }
 
@@ -460,12 +460,12 @@ func (a *produceAPI) initProducerID(
 	case (req.ProducerID == -1) != (req.ProducerEpoch == -1):
 		response.ErrorCode = codeInvalidRequest
 	case req.TransactionalID != nil:
-		producer, err := a.transactions.initTransactions(ctx, req)
+		producer, err := a.transactions.InitTransactions(ctx, req)
 		response.ErrorCode = transactionCode(err, req)
 		if err == nil {
 			response.ProducerID, response.ProducerEpoch = int64(producer.ID), producer.Epoch
 		}
-	case a.client.authorizeClusterAction(rbac.KafkaClusterIdempotentWrite|rbac.KafkaTopicWrite) != nil:
+	case a.client.AuthorizeClusterAction(rbac.KafkaClusterIdempotentWrite|rbac.KafkaTopicWrite) != nil:
 		response.ErrorCode = codeClusterAuthorizationFailed
 	default:
 		var random [8]byte

@@ -18,28 +18,28 @@ const maxLoopTopics = 32
 
 // hasTurn reports whether a Produce request could start without a wait for the client or for the rate quota.
 func (a *produceAPI) hasTurn() bool {
-	return a.client.shares.Responses.Held() < maxUnreadProduceBytes && a.responses.length() < maxPendingResponses &&
-		a.client.session.ChargeAccepted(flow.Volume{}) == 0
+	return a.client.Shares.Responses.Held() < maxUnreadProduceBytes && a.responses.Length() < maxPendingResponses &&
+		a.client.Session.ChargeAccepted(flow.Volume{}) == 0
 }
 
 // tryProduce is like produce on the loop, for a request that is buffered in input. It first acquires everything for
 // which produce could wait. It returns false, and has had no effect, if that is not possible. The caller has checked
 // hasTurn.
 func (a *produceAPI) tryProduce(l *core.Loop, r *request, input *flow.Chunk) bool {
-	bodyBytes := r.remaining
+	bodyBytes := r.Remaining
 	streams, convertedBytes := a.scanRequest(r)
-	r.remaining = bodyBytes
+	r.Remaining = bodyBytes
 	if convertedBytes == 0 {
 		return false
 	}
-	chunk := a.chunkPool.TryBorrow(a.client.shares.Requests, convertedBytes)
+	chunk := a.chunkPool.TryBorrow(a.client.Shares.Requests, convertedBytes)
 	if chunk == nil {
 		return false
 	}
 	p := produceReader{api: a, request: r, input: input, loop: l, streams: streams, run: newProduceRun(a)}
 	p.run.chunk, p.run.free = chunk, chunk.Buf
-	if p.execute(a.socket.ctx, a.responses.takeTicket()) != nil {
-		a.socket.close()
+	if p.execute(a.socket.Ctx, a.responses.TakeTicket()) != nil {
+		a.socket.Close()
 	}
 	return true
 }
@@ -48,25 +48,25 @@ func (a *produceAPI) tryProduce(l *core.Loop, r *request, input *flow.Chunk) boo
 // converted records. The bound is 0 if the request is invalid, involves compression, exceeds one run, or needs a
 // transaction coordinator.
 func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, convertedBytes int) {
-	isValid := r.version >= produceVersionRecordBatches
+	isValid := r.Version >= produceVersionRecordBatches
 	length := func(fixedBytes int) int {
-		n, err := r.readLength(fixedBytes)
+		n, err := r.ReadLength(fixedBytes)
 		isValid = isValid && err == nil
 		return n
 	}
 	take := func(n int) []byte {
-		field, err := r.takeBuffered(n)
+		field, err := r.TakeBuffered(n)
 		isValid = isValid && err == nil
 		return field
 	}
-	transaction := a.transactions.keyOf(string(take(max(length(2), 0))))
+	transaction := a.transactions.KeyOf(string(take(max(length(2), 0))))
 	take(2 + 4) // acks and timeout
 	topicCount, batchCount := length(4), 0
 	if transaction.Name != "" && !a.isKnownWriter(transaction) || topicCount > maxLoopTopics {
 		return nil, 0
 	}
 	for range topicCount {
-		stream := a.client.tryLookupTopic(&rbac.KafkaProduce, take(length(2)))
+		stream := a.client.TryLookupTopic(&rbac.KafkaProduce, take(length(2)))
 		partitionCount := length(4)
 		if stream == nil || stream.Compression().IsCodec() ||
 			partitionCount < 0 || partitionCount >= maxRunBatches-batchCount {
@@ -78,15 +78,15 @@ func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, converted
 			index := take(4)
 			batch := take(length(4))
 			bound, isUncompressed := kafkabatch.DecodedBytesBound(batch)
-			isValid = isValid && isUncompressed && r.skipTags() == nil
+			isValid = isValid && isUncompressed && r.SkipTags() == nil
 			if isValid && transaction.Name != "" {
 				isValid = hasJoined(stream, binary.BigEndian.Uint32(index), transaction, batch)
 			}
 			convertedBytes += bound
 		}
-		isValid = isValid && r.skipTags() == nil
+		isValid = isValid && r.SkipTags() == nil
 	}
-	if !isValid || r.skipTags() != nil || convertedBytes > flow.MaxPooledBytes {
+	if !isValid || r.SkipTags() != nil || convertedBytes > flow.MaxPooledBytes {
 		return nil, 0
 	}
 	return streams, convertedBytes
@@ -95,7 +95,7 @@ func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, converted
 // isKnownWriter reports, without blocking, whether the client is known to be allowed to use a transactional ID.
 func (a *produceAPI) isKnownWriter(key txn.Key) bool {
 	required := rbac.KafkaTransact
-	grants := a.client.session.TryGrants()
+	grants := a.client.Session.TryGrants()
 	return grants != nil && len(key.Name) <= txn.MaxNameBytes &&
 		grants.Authorize(required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name)) == nil
 }

@@ -91,8 +91,8 @@ func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []by
 // given bytes. Otherwise it sets b.rejection.
 func (p *produceReader) checkAllowance(b *produceBatch, bytes int) bool {
 	volume := flow.Volume{Bytes: int64(bytes), Records: int64(b.RecordCount)}
-	if !p.isOverQuota && volume.Exceeds(p.api.client.session.PublishAllowance()) {
-		p.api.client.session.RejectForAllowance(volume)
+	if !p.isOverQuota && volume.Exceeds(p.api.client.Session.PublishAllowance()) {
+		p.api.client.Session.RejectForAllowance(volume)
 		p.isOverQuota = true
 	}
 	if p.isOverQuota {
@@ -104,7 +104,7 @@ func (p *produceReader) checkAllowance(b *produceBatch, bytes int) bool {
 // chargeUnpacked charges the output of a conversion to the request and to the tenant's rate quota.
 func (p *produceReader) chargeUnpacked(bytes int) {
 	p.unpackedBytes += int64(bytes)
-	p.api.client.session.ChargeAccepted(flow.Volume{Bytes: int64(bytes)})
+	p.api.client.Session.ChargeAccepted(flow.Volume{Bytes: int64(bytes)})
 }
 
 // decodeBatch converts a batch for b into the capacity of the empty slice dst. body is nil unless the batch is to be
@@ -113,8 +113,8 @@ func (a *produceAPI) decodeBatch(dst, batch []byte, b *produceBatch) (records, b
 	if kafkabatch.CodecOf(batch) != kafkabatch.CodecNone {
 		// The decompressor uses a buffer of a similar size, but only during the call.
 		scratchBytes := int64(kafkabatch.ScratchBytes(batch, cap(dst)))
-		a.client.memory.Add(flow.MemoryRequests, scratchBytes)
-		defer a.client.memory.Add(flow.MemoryRequests, -scratchBytes)
+		a.client.Memory.Add(flow.MemoryRequests, scratchBytes)
+		defer a.client.Memory.Add(flow.MemoryRequests, -scratchBytes)
 		// Like Kafka, Decode ignores the attribute bits with which felix marks its own bodies.
 		if b.MayStoreCompressed() && kafkabatch.HasTimestamps(batch) {
 			return kafkabatch.Validate(dst, batch, cap(dst))
@@ -159,14 +159,14 @@ func (p *produceReader) ensureSpace(ctx context.Context, size, batchBytes int) e
 	if p.run.chunk != nil {
 		p.submitRun()
 	}
-	if r := p.request; r.body != nil {
+	if r := p.request; r.Body != nil {
 		// The rest of the request probably expands as much as this batch, and can share the chunk.
-		size = max(size, min(size*(batchBytes+r.remaining)/batchBytes, flow.MaxPooledBytes))
+		size = max(size, min(size*(batchBytes+r.Remaining)/batchBytes, flow.MaxPooledBytes))
 	}
 	a, run := p.api, p.run
 	for {
 		earlierRuns := int(a.runCount.Load())
-		run.chunk = a.chunkPool.TryBorrow(a.client.shares.Requests, size)
+		run.chunk = a.chunkPool.TryBorrow(a.client.Shares.Requests, size)
 		if run.chunk != nil || earlierRuns == 0 {
 			break
 		}
@@ -175,13 +175,13 @@ func (p *produceReader) ensureSpace(ctx context.Context, size, batchBytes int) e
 		}
 	}
 	if run.chunk == nil {
-		release, err := a.conversionOverdraft.Acquire(ctx, fair.Owner{Name: a.client.session.Tenant})
+		release, err := a.conversionOverdraft.Acquire(ctx, fair.Owner{Name: a.client.Session.Tenant})
 		if err != nil {
 			return err
 		}
 		run.endOverdraft = release
 		run.chunk = a.chunkPool.TryBorrow(nil, size)
-		a.client.memory.Add(flow.MemoryRequests, int64(len(run.chunk.Buf)))
+		a.client.Memory.Add(flow.MemoryRequests, int64(len(run.chunk.Buf)))
 	}
 	run.free = run.chunk.Buf
 	return nil

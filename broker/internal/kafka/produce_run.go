@@ -106,18 +106,18 @@ func (r *produceRun) submit(l *core.Loop, format produceFormat) {
 	a := r.api
 	r.format = format
 	r.reservedBytes += int64(len(r.batches)*int(unsafe.Sizeof(produceBatch{})) + len(r.template))
-	a.client.shares.Requests.ForceReserve(r.reservedBytes)
+	a.client.Shares.Requests.ForceReserve(r.reservedBytes)
 	inFlight := a.runCount.Add(1)
 	if l != nil {
 		r.Run(l)
 		return
 	}
-	post := a.socket.loop.PostOffCore
+	post := a.socket.Loop.PostOffCore
 	if inFlight == 1 && r.endsRequest {
-		post = a.socket.loop.RunOffCore // saves a wake-up for a client that waits for each response
+		post = a.socket.Loop.RunOffCore // saves a wake-up for a client that waits for each response
 	}
 	if err := post(r); err != nil { // the broker has stopped
-		a.socket.close()
+		a.socket.Close()
 		r.release()
 	}
 }
@@ -134,7 +134,7 @@ func (r *produceRun) Run(l *core.Loop) {
 	a.failures.submittedRuns++
 	r.refs = 1
 	r.pendingBatches = 1 // keeps the run from being encoded during this call
-	r.publishes.Begin(l, a.service.Dispatcher(l.ID()), a.client.session)
+	r.publishes.Begin(l, a.service.Dispatcher(l.ID()), a.client.Session)
 	for i := range r.batches {
 		b := &r.batches[i]
 		a.failures.onSubmit(b)
@@ -191,7 +191,7 @@ func (r *produceRun) release() {
 	r.guard.CheckInUse()
 	a := r.api
 	if r.endOverdraft != nil {
-		a.client.memory.Add(flow.MemoryRequests, -int64(len(r.chunk.Buf)))
+		a.client.Memory.Add(flow.MemoryRequests, -int64(len(r.chunk.Buf)))
 	}
 	if r.chunk != nil {
 		r.chunk.Release()
@@ -199,7 +199,7 @@ func (r *produceRun) release() {
 	if r.input != nil {
 		r.input.Release()
 	}
-	a.client.shares.Requests.Release(r.reservedBytes + r.compressedBytes)
+	a.client.Shares.Requests.Release(r.reservedBytes + r.compressedBytes)
 	if r.endOverdraft != nil {
 		r.endOverdraft()
 	}
@@ -221,31 +221,31 @@ func (r *produceRun) encode() {
 		b := &r.batches[i]
 		failure := a.failures.onResult(b, b.result())
 		if failure != nil && failure != errStoredEarlier && r.format.acks == 0 {
-			a.socket.close() // the only way to make this client refresh its metadata
+			a.socket.Close() // the only way to make this client refresh its metadata
 		}
 		frame = append(frame, r.template[copied:b.templateOffset]...)
 		copied = b.templateOffset
 		frame = r.format.appendPartition(frame, b, failure)
 		// After a timeout, the shard still owns b.Shard.
 		if failure != nil && !b.TimedOut() && r.format.version >= produceVersionLeaderHints {
-			hint := a.hints.add(a.topology, b.Shard, failure.code, noLeaderEpoch)
-			frame = hint.appendTags(frame, produceTagCurrentLeader)
+			hint := a.hints.Add(a.topology, b.Shard, failure.code, noLeaderEpoch)
+			frame = hint.AppendTags(frame, produceTagCurrentLeader)
 		} else {
 			frame = appendEmptyTags(frame, r.format.flexible)
 		}
 	}
 	a.frame = append(frame, r.template[copied:]...)
 	if r.endsRequest {
-		frame = endFrame(a.hints.appendEndpoints(a.frame, r.format.flexible))
+		frame = endFrame(a.hints.AppendEndpoints(a.frame, r.format.flexible))
 		a.frame, a.hints = nil, leaderHints{}
 		if !r.format.wantsResponse {
 			frame = nil
 		}
-		a.responses.complete(r.format.ticket, frame)
+		a.responses.Complete(r.format.ticket, frame)
 	}
 	if delta := int64(cap(a.frame)) - a.chargedFrameBytes; delta != 0 {
 		a.chargedFrameBytes += delta
-		a.client.memory.Add(flow.MemoryConnections, delta)
+		a.client.Memory.Add(flow.MemoryConnections, delta)
 	}
 }
 

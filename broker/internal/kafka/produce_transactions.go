@@ -32,7 +32,7 @@ var (
 type produceTransaction struct {
 	key      txn.Key      // zero if the request has no transactional ID
 	producer txn.Producer // zero before the first transactional batch
-	// topicsRemaining is the value of request.remaining before the array of topics.
+	// topicsRemaining is the value of request.Remaining before the array of topics.
 	topicsRemaining int
 	// joins holds the results of the request's joins. It is nil before the first join.
 	joins map[*shard.Shard]joinResult
@@ -49,31 +49,31 @@ type joinResult struct {
 // readTransactionalID reads and authorizes the request's transactional ID, or sets p.rejection.
 func (p *produceReader) readTransactionalID() error {
 	r := p.request
-	length, err := r.readLength(2)
+	length, err := r.ReadLength(2)
 	if err != nil || length <= 0 {
 		return err
 	}
 	if length > txn.MaxNameBytes {
 		p.rejection = p.transactionError(coordinator.ErrInvalidName)
-		return r.discard(length)
+		return r.Discard(length)
 	}
 	id := make([]byte, length)
-	if err := r.readFull(id); err != nil {
+	if err := r.ReadFull(id); err != nil {
 		return err
 	}
 	if p.loop != nil {
-		p.transaction.key = p.api.transactions.keyOf(string(id)) // scanRequest has authorized it.
+		p.transaction.key = p.api.transactions.KeyOf(string(id)) // scanRequest has authorized it.
 		p.transaction.transientFailure = errJoinLost             // A shard can leave the transaction after scanRequest.
 		return nil
 	}
-	p.transaction.key, err = p.api.transactions.transactionKey(string(id), rbac.TransactionWrite)
+	p.transaction.key, err = p.api.transactions.AuthorizedKey(string(id), rbac.TransactionWrite)
 	if err != nil {
 		p.rejection = p.transactionError(err)
 	}
 	return nil
 }
 
-// transactionError returns the rejection for an error of transactionAPI.transactionKey or participant.Join.
+// transactionError returns the rejection for an error of transactionAPI.AuthorizedKey or participant.Join.
 func (p *produceReader) transactionError(err error) *produceError {
 	if code, ok := participantCode(err); ok {
 		return &produceError{code, err}
@@ -123,7 +123,7 @@ func (t *produceTransaction) resultFor(s *shard.Shard) (joinResult, bool) {
 func (p *produceReader) join(ctx context.Context, s *shard.Shard) {
 	t := &p.transaction
 	shards := []*shard.Shard{s}
-	if t.joins == nil && p.request.body != nil {
+	if t.joins == nil && p.request.Body != nil {
 		shards = distinct(append(shards, p.findShardsToJoin()...))
 	}
 	if t.joins == nil {
@@ -132,9 +132,9 @@ func (p *produceReader) join(ctx context.Context, s *shard.Shard) {
 	if p.run.chunk != nil { // converted batches must not wait for the coordinator
 		p.submitRun()
 	}
-	_ = p.api.socket.awaitRequestRate(ctx) // Join reports the end of ctx
+	_ = p.api.socket.AwaitRequestRate(ctx) // Join reports the end of ctx
 	enlistment := txn.Enlistment{Key: t.key, Producer: t.producer, MayAdd: p.format.version >= produceVersionImplicitAdd}
-	id, errs := participant.Join(ctx, p.api.transactions.coordinator, enlistment, shards)
+	id, errs := participant.Join(ctx, p.api.transactions.Coordinator, enlistment, shards)
 	for i, s := range shards {
 		result := joinResult{id: id}
 		if errs != nil && errs[i] != nil {
@@ -151,18 +151,18 @@ func (p *produceReader) join(ctx context.Context, s *shard.Shard) {
 // its transaction. It keeps the position in the request. It stops at a malformed field, which the caller reaches later.
 func (p *produceReader) findShardsToJoin() (found []*shard.Shard) {
 	r := p.request
-	defer func(remaining int) { r.remaining = remaining }(r.remaining)
-	r.remaining = p.transaction.topicsRemaining
+	defer func(remaining int) { r.Remaining = remaining }(r.Remaining)
+	r.Remaining = p.transaction.topicsRemaining
 	var err error
 	readLength := func(fixedBytes int) (length int) {
 		if err == nil {
-			length, err = r.readLength(fixedBytes)
+			length, err = r.ReadLength(fixedBytes)
 		}
 		return max(length, 0)
 	}
 	take := func(n int) (field []byte) {
 		if err == nil {
-			field, err = r.takeBuffered(n)
+			field, err = r.TakeBuffered(n)
 		}
 		return field
 	}
@@ -177,7 +177,7 @@ func (p *produceReader) findShardsToJoin() (found []*shard.Shard) {
 		for range partitionCount {
 			index := take(4)
 			take(readLength(4))
-			if err != nil || r.skipTags() != nil {
+			if err != nil || r.SkipTags() != nil {
 				return found
 			}
 			if i := binary.BigEndian.Uint32(index); i < uint32(len(shards)) {
@@ -186,7 +186,7 @@ func (p *produceReader) findShardsToJoin() (found []*shard.Shard) {
 				}
 			}
 		}
-		if err != nil || r.skipTags() != nil {
+		if err != nil || r.SkipTags() != nil {
 			return found
 		}
 	}
@@ -195,10 +195,10 @@ func (p *produceReader) findShardsToJoin() (found []*shard.Shard) {
 
 // publishableShards returns the shards of a topic, or nil if the client cannot publish to it. It audits nothing.
 func (a *produceAPI) publishableShards(topic string) []*shard.Shard {
-	if !a.client.session.Allows(rbac.KafkaProduce, rbac.ObjectAt(a.client.session.Tenant, a.client.namespace, topic)) {
+	if !a.client.Session.Allows(rbac.KafkaProduce, rbac.ObjectAt(a.client.Session.Tenant, a.client.Namespace, topic)) {
 		return nil
 	}
-	stream, err := a.client.lookupTopic(&rbac.KafkaProduce, topic)
+	stream, err := a.client.LookupTopic(&rbac.KafkaProduce, topic)
 	if err != nil {
 		return nil
 	}

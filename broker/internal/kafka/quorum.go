@@ -12,12 +12,12 @@ import (
 // metadataTopic is the name under which clients ask for the metadata quorum. It has only partition 0.
 const metadataTopic = "__cluster_metadata"
 
-// describeQuorum reports the catalog's Raft group. An offset is the number of entries in its log.
-func (a *operatorAPI) describeQuorum(
+// DescribeQuorum reports the catalog's Raft group. An offset is the number of entries in its log.
+func (a *operatorAPI) DescribeQuorum(
 	_ context.Context, req *kmsg.DescribeQuorumRequest,
 ) (*kmsg.DescribeQuorumResponse, error) {
 	response := kmsg.NewPtrDescribeQuorumResponse()
-	if err := a.client.authorizeView(rbac.KafkaClusterDescribe); err != nil {
+	if err := a.Client.AuthorizeView(rbac.KafkaClusterDescribe); err != nil {
 		response.ErrorCode, response.ErrorMessage = adminErrorCode(err), errorMessage(err)
 		return response, nil
 	}
@@ -36,10 +36,10 @@ func (a *operatorAPI) describeQuorum(
 		return response, nil
 	}
 	response.Topics[0].Partitions[0] = a.describeCatalogQuorum()
-	for _, b := range a.topology.brokers().brokers {
-		listener := kmsg.DescribeQuorumResponseNodeListener{Name: listenerName, Host: b.host, Port: uint16(b.port)}
+	for _, b := range a.Topology.Brokers().Brokers {
+		listener := kmsg.DescribeQuorumResponseNodeListener{Name: listenerName, Host: b.Host, Port: uint16(b.Port)}
 		response.Nodes = append(response.Nodes, kmsg.DescribeQuorumResponseNode{
-			NodeID: b.id, Listeners: []kmsg.DescribeQuorumResponseNodeListener{listener},
+			NodeID: b.ID, Listeners: []kmsg.DescribeQuorumResponseNodeListener{listener},
 		})
 	}
 	return response, nil
@@ -47,7 +47,7 @@ func (a *operatorAPI) describeQuorum(
 
 func (a *operatorAPI) describeCatalogQuorum() (p kmsg.DescribeQuorumResponseTopicPartition) {
 	const unknown = -1
-	quorum, now := a.topology.node.CatalogQuorum(), a.now()
+	quorum, now := a.Topology.Node.CatalogQuorum(), a.Now()
 	if quorum.Leader == 0 {
 		p.ErrorCode, p.LeaderID = codeNotLeaderOrFollower, noBrokerID
 		p.ErrorMessage = new("this broker knows no leader of the catalog; retry, or run `felix cluster`")

@@ -30,26 +30,26 @@ const (
 
 var alterQuotasRequirement = rbac.Requirement{Actions: rbac.TenantManage, ObjectKind: "tenant", AllowOperator: true}
 
-// describeClientQuotas reports the quotas of identities as those of users. Where rbac.DefaultIdentity has no rate, the
+// DescribeClientQuotas reports the quotas of identities as those of users. Where rbac.DefaultIdentity has no rate, the
 // default user has the tenant's rate, because that applies to every client of the tenant.
-func (a *operatorAPI) describeClientQuotas(
+func (a *operatorAPI) DescribeClientQuotas(
 	ctx context.Context, req *kmsg.DescribeClientQuotasRequest,
 ) (*kmsg.DescribeClientQuotasResponse, error) {
 	response := kmsg.NewPtrDescribeClientQuotasResponse()
-	err := a.client.authorizeView(rbac.KafkaClusterDescribeConfigs)
+	err := a.Client.AuthorizeView(rbac.KafkaClusterDescribeConfigs)
 	if err == nil {
 		err = checkQuotaFilter(req.Components)
 	}
 	if err == nil {
-		err = a.client.session.AwaitCatalog()
+		err = a.Client.Session.AwaitCatalog()
 	}
 	if err != nil {
 		response.ErrorCode, response.ErrorMessage = adminErrorCode(err), errorMessage(err)
 		return response, nil
 	}
 	quotas := map[string]rbac.IdentityQuota{}
-	maps.Copy(quotas, a.client.session.Access().IdentityQuotas)
-	publishBytesPerSec, deliverBytesPerSec := a.service.ByteRates(a.client.session.Tenant)
+	maps.Copy(quotas, a.Client.Session.Access().IdentityQuotas)
+	publishBytesPerSec, deliverBytesPerSec := a.Service.ByteRates(a.Client.Session.Tenant)
 	quotas[rbac.DefaultIdentity] = rbac.IdentityQuota{
 		PublishBytesPerSec: cmp.Or(quotas[rbac.DefaultIdentity].PublishBytesPerSec, publishBytesPerSec),
 		DeliverBytesPerSec: cmp.Or(quotas[rbac.DefaultIdentity].DeliverBytesPerSec, deliverBytesPerSec),
@@ -63,7 +63,7 @@ func (a *operatorAPI) describeClientQuotas(
 			sizeBytes += describedUserBytes + len(principal)
 		}
 	}
-	return response, a.resources.awaitResponseBudget(ctx, sizeBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, sizeBytes)
 }
 
 func newQuotaEntry(principal string, quota rbac.IdentityQuota) kmsg.DescribeClientQuotasResponseEntry {
@@ -86,15 +86,15 @@ func newQuotaEntry(principal string, quota rbac.IdentityQuota) kmsg.DescribeClie
 	return entry
 }
 
-func (a *operatorAPI) alterClientQuotas(
+func (a *operatorAPI) AlterClientQuotas(
 	ctx context.Context, req *kmsg.AlterClientQuotasRequest,
 ) (*kmsg.AlterClientQuotasResponse, error) {
-	session, admin := a.client.session, newAdminRequest(ctx, a.client)
+	session, admin := a.Client.Session, newAdminRequest(ctx, a.Client)
 	requestErr := session.Authorize(&alterQuotasRequirement, rbac.ObjectAt(session.Tenant))
 	response := kmsg.NewPtrAlterClientQuotasResponse()
 	for _, entry := range req.Entries {
 		var change *rbac.IdentityQuotaChange
-		err := cmp.Or(requestErr, admin.beginItem())
+		err := cmp.Or(requestErr, admin.BeginItem())
 		if err == nil {
 			change, err = parseQuotaChange(entry)
 		}

@@ -26,13 +26,13 @@ const (
 
 // An operatorAPI serves the requests for replicas, the quorum and quotas; see "Operator tools" in doc.go.
 type operatorAPI struct {
-	client    *client
-	resources *requestResources
-	service   *service.Service
-	topology  *topology
-	catalog   *catalog.Catalog
-	now       func() time.Time
-	disk      func() (freeBytes, totalBytes int64, err error)
+	Client    *client
+	Resources *requestResources
+	Service   *service.Service
+	Topology  *topology
+	Catalog   *catalog.Catalog
+	Now       func() time.Time
+	Disk      func() (freeBytes, totalBytes int64, err error)
 }
 
 // A partitionSelection holds the partitions that a request names, by topic. nil selects all partitions of all topics.
@@ -57,7 +57,7 @@ func (a *operatorAPI) selectShards(
 	ctx context.Context, selection partitionSelection,
 ) (topics [][]*shard.Shard, err error) {
 	if selection == nil {
-		streams, err := a.client.listTopics()
+		streams, err := a.Client.ListTopics()
 		if err != nil {
 			return nil, err
 		}
@@ -65,9 +65,9 @@ func (a *operatorAPI) selectShards(
 			topics = append(topics, stream.Shards())
 		}
 	}
-	resolver := topicResolver{client: a.client}
+	resolver := topicResolver{Client: a.Client}
 	for _, name := range slices.Sorted(maps.Keys(selection)) {
-		stream := resolver.byName(name).stream
+		stream := resolver.ByName(name).Stream
 		if stream == nil {
 			continue
 		}
@@ -85,11 +85,11 @@ func (a *operatorAPI) selectShards(
 	for _, shards := range topics {
 		count += len(shards)
 	}
-	return topics, a.resources.reserveResponse(ctx, int64(count)*replicaReportBytes)
+	return topics, a.Resources.ReserveResponse(ctx, int64(count)*replicaReportBytes)
 }
 
-// describeLogDirs reports the replicas that this broker stores, as a leader or as a follower.
-func (a *operatorAPI) describeLogDirs(
+// DescribeLogDirs reports the replicas that this broker stores, as a leader or as a follower.
+func (a *operatorAPI) DescribeLogDirs(
 	ctx context.Context, req *kmsg.DescribeLogDirsRequest,
 ) (*kmsg.DescribeLogDirsResponse, error) {
 	fieldsOf := func(t kmsg.DescribeLogDirsRequestTopic) (string, []int32) { return t.Topic, t.Partitions }
@@ -99,14 +99,14 @@ func (a *operatorAPI) describeLogDirs(
 	}
 	const unknownBytes = -1
 	dir := kmsg.DescribeLogDirsResponseDir{Dir: logDirName, TotalBytes: unknownBytes, UsableBytes: unknownBytes}
-	if a.client.session.Allows(viewRequirement(rbac.KafkaClusterDescribe), a.client.namespaceObject()) {
-		if free, total, err := a.disk(); err != nil {
+	if a.Client.Session.Allows(viewRequirement(rbac.KafkaClusterDescribe), a.Client.NamespaceObject()) {
+		if free, total, err := a.Disk(); err != nil {
 			dir.ErrorCode = codeKafkaStorageError
 		} else {
 			dir.UsableBytes, dir.TotalBytes = free, total
 		}
 	}
-	brokers := a.topology.brokers()
+	brokers := a.Topology.Brokers()
 	isLocal := make(map[*shard.Lane]bool)
 	for _, shards := range topics {
 		var topic kmsg.DescribeLogDirsResponseDirTopic
@@ -114,7 +114,7 @@ func (a *operatorAPI) describeLogDirs(
 			sh = sh.Current()
 			lane := sh.Lane()
 			if _, isKnown := isLocal[lane]; !isKnown {
-				isLocal[lane] = slices.Contains(brokers.replicasOf(sh), brokers.selfID)
+				isLocal[lane] = slices.Contains(brokers.ReplicasOf(sh), brokers.SelfID)
 			}
 			if isLocal[lane] {
 				topic.Topic = sh.Stream().Config.Name
@@ -133,9 +133,9 @@ func (a *operatorAPI) describeLogDirs(
 // A reassignment is the change of a partition's brokers. Its Replicas include those that are being added and removed.
 type reassignment = kmsg.ListPartitionReassignmentsResponseTopicPartition
 
-// listReassignments reports the partitions that are moving to another lane, and those whose lane is gaining or
+// ListReassignments reports the partitions that are moving to another lane, and those whose lane is gaining or
 // losing a replica.
-func (a *operatorAPI) listReassignments(
+func (a *operatorAPI) ListReassignments(
 	ctx context.Context, req *kmsg.ListPartitionReassignmentsRequest,
 ) (*kmsg.ListPartitionReassignmentsResponse, error) {
 	fieldsOf := func(t kmsg.ListPartitionReassignmentsRequestTopic) (string, []int32) { return t.Topic, t.Partitions }
@@ -143,7 +143,7 @@ func (a *operatorAPI) listReassignments(
 	if err != nil {
 		return nil, err
 	}
-	running := newReassignments(a.topology.brokers(), a.catalog.Moves.Running())
+	running := newReassignments(a.Topology.Brokers(), a.Catalog.Moves.Running())
 	response := kmsg.NewPtrListPartitionReassignmentsResponse()
 	for _, shards := range topics {
 		var topic kmsg.ListPartitionReassignmentsResponseTopic
@@ -175,7 +175,7 @@ type movingShard struct {
 
 func newReassignments(brokers *brokerList, moves []catalog.Move) *reassignments {
 	r := &reassignments{brokers: brokers, byShard: map[movingShard]reassignment{}, byLane: map[uint64]reassignment{}}
-	node := brokers.topology.node
+	node := brokers.Topology.Node
 	for _, move := range moves {
 		from, to := brokerIDs(node.VotersOf(move.FromLane)), brokerIDs(node.VotersOf(move.ToLane))
 		change := newReassignment(from, withoutBrokers(to, from), withoutBrokers(from, to))
@@ -194,8 +194,8 @@ func (r *reassignments) find(sh *shard.Shard) reassignment {
 	lane := sh.LaneID()
 	change, isKnown := r.byLane[lane]
 	if !isKnown {
-		if adding, removing := r.brokers.topology.node.ReplicaChangesOf(lane); len(adding)+len(removing) > 0 {
-			change = newReassignment(r.brokers.replicasOf(sh), brokerIDs(adding), brokerIDs(removing))
+		if adding, removing := r.brokers.Topology.Node.ReplicaChangesOf(lane); len(adding)+len(removing) > 0 {
+			change = newReassignment(r.brokers.ReplicasOf(sh), brokerIDs(adding), brokerIDs(removing))
 		}
 		r.byLane[lane] = change
 	}

@@ -36,64 +36,64 @@ const (
 type request struct {
 	socket    *socket
 	client    *client
-	resources *requestResources
-	responses *responseQueue
-	chunkPool *flow.ChunkPool
+	Resources *requestResources
+	Responses *responseQueue
+	ChunkPool *flow.ChunkPool
 
 	responseHeader
-	api       *api // nil for ApiVersions of an unsupported version
-	version   int16
-	flexible  bool // the version uses compact lengths and tagged fields
-	remaining int  // bytes that have not been read
-	// body is not nil after bufferBody. Its last bytes are then the bytes that have not been read.
-	body []byte
-	// entryCount is the running total of countEntries.
+	API       *api // nil for ApiVersions of an unsupported version
+	Version   int16
+	Flexible  bool // the version uses compact lengths and tagged fields
+	Remaining int  // bytes that have not been read
+	// Body is not nil after BufferBody. Its last bytes are then the bytes that have not been read.
+	Body []byte
+	// entryCount is the running total of CountEntries.
 	entryCount int
 
-	scratch [maxClientIDBytes]byte
+	Scratch [maxClientIDBytes]byte
 }
 
-// readHeader waits for the next request and reads its header.
-func (r *request) readHeader() (err error) {
-	r.remaining, err = r.readSize()
+// ReadHeader waits for the next request and reads its header.
+func (r *request) ReadHeader() (err error) {
+	r.Remaining, err = r.ReadSize()
 	if err != nil {
 		return err
 	}
-	return r.parseHeader()
+	return r.ParseHeader()
 }
 
-// parseHeader reads the header that follows the size of a request.
-func (r *request) parseHeader() error {
-	fixed := r.scratch[:fixedHeaderBytes]
-	if err := r.readFull(fixed); err != nil {
+// ParseHeader reads the header that follows the size of a request.
+func (r *request) ParseHeader() error {
+	fixed := r.Scratch[:fixedHeaderBytes]
+	if err := r.ReadFull(fixed); err != nil {
 		return err
 	}
 	key := kmsg.Key(binary.BigEndian.Uint16(fixed))
-	r.version = int16(binary.BigEndian.Uint16(fixed[2:]))
+	r.Version = int16(binary.BigEndian.Uint16(fixed[2:]))
 	r.responseHeader = responseHeader{correlationID: int32(binary.BigEndian.Uint32(fixed[4:]))}
-	r.api = r.socket.port.apis[key]
+	r.API = r.socket.port.APIs[key]
 	switch {
-	case r.api != nil && r.api.minVersion <= r.version && r.version <= r.api.maxVersion:
+	case r.API != nil && r.API.minVersion <= r.Version && r.Version <= r.API.maxVersion:
 	case key == kmsg.ApiVersions:
-		r.api = nil
+		r.API = nil
 		return nil
 	default:
-		return malformedf("version %d of the API %s (key %d) is not supported", r.version, key.Name(), key)
+		return malformedf("version %d of the API %s (key %d) is not supported", r.Version, key.Name(), key)
 	}
-	r.flexible = r.version >= r.api.firstFlexibleVersion
-	r.hasTags = r.flexible && key != kmsg.ApiVersions
+	r.Flexible = r.Version >= r.API.firstFlexibleVersion
+	r.hasTags = r.Flexible && key != kmsg.ApiVersions
 	if err := r.readClientID(); err != nil {
 		return err
 	}
-	return r.skipTags()
+	return r.SkipTags()
 }
 
-// readSize waits for the next request and returns its size in bytes.
-func (r *request) readSize() (int, error) {
-	if _, err := r.socket.reader.Peek(1); err != nil {
+// ReadSize waits for the next request and returns its size in bytes.
+func (r *request) ReadSize() (int, error) {
+	if _, err := r.socket.Reader.Peek(1); err != nil {
 		return 0, err
 	}
-	prefix := r.scratch[:4]
+	prefix := r.Scratch[:4]
 	if err := r.socket.readFull(prefix, 0); err != nil {
 		return 0, err
 	}
@@ -101,7 +101,7 @@ func (r *request) readSize() (int, error) {
 	switch {
 	case size <= maxRequestBytes:
 		return int(size), nil
-	case prefix[0] == tlsHandshakeRecord && !r.socket.port.useTLS:
+	case prefix[0] == tlsHandshakeRecord && !r.socket.port.UseTLS:
 		return 0, malformedf("the client uses TLS, but kafka_tls is false; set its security.protocol to PLAINTEXT")
 	}
 	message := fmt.Sprintf("a request has %d bytes; the limit is %d", size, maxRequestBytes)
@@ -113,34 +113,34 @@ const tlsHandshakeRecord = 22
 
 // readClientID reads the client ID into client.id. It allocates only if the ID has changed.
 func (r *request) readClientID() error {
-	if err := r.readFull(r.scratch[:2]); err != nil {
+	if err := r.ReadFull(r.Scratch[:2]); err != nil {
 		return err
 	}
-	length := max(int(int16(binary.BigEndian.Uint16(r.scratch[:]))), 0) // -1 means null
-	id := r.scratch[:min(length, maxClientIDBytes)]
-	if err := r.readFull(id); err != nil {
+	length := max(int(int16(binary.BigEndian.Uint16(r.Scratch[:]))), 0) // -1 means null
+	id := r.Scratch[:min(length, maxClientIDBytes)]
+	if err := r.ReadFull(id); err != nil {
 		return err
 	}
-	if string(id) != r.client.id {
-		r.client.id = string(id)
+	if string(id) != r.client.ID {
+		r.client.ID = string(id)
 	}
-	return r.discard(length - len(id))
+	return r.Discard(length - len(id))
 }
 
 // consume subtracts n bytes from the rest of the request, or returns an error if it has fewer.
 func (r *request) consume(n int) error {
-	if n < 0 || n > r.remaining {
-		return malformedf("a request declares a field of %d bytes, but only %d bytes remain", n, r.remaining)
+	if n < 0 || n > r.Remaining {
+		return malformedf("a request declares a field of %d bytes, but only %d bytes remain", n, r.Remaining)
 	}
-	r.remaining -= n
+	r.Remaining -= n
 	return nil
 }
 
-// readFull fills b with the next bytes of the request. It is meant for small fields. The caller must not hold a chunk
+// ReadFull fills b with the next bytes of the request. It is meant for small fields. The caller must not hold a chunk
 // that it can release only after further input, because a client that stalls here is not detected as holding memory.
-func (r *request) readFull(b []byte) error {
-	if r.body != nil {
-		field, err := r.takeBuffered(len(b))
+func (r *request) ReadFull(b []byte) error {
+	if r.Body != nil {
+		field, err := r.TakeBuffered(len(b))
 		copy(b, field)
 		return err
 	}
@@ -152,8 +152,8 @@ func (r *request) readFull(b []byte) error {
 
 // ReadByte implements io.ByteReader.
 func (r *request) ReadByte() (byte, error) {
-	err := r.readFull(r.scratch[:1])
-	return r.scratch[0], err
+	err := r.ReadFull(r.Scratch[:1])
+	return r.Scratch[0], err
 }
 
 // readUvarint reads an unsigned variable-length integer of at most 31 bits.
@@ -172,16 +172,16 @@ func (r *request) readUvarint() (int, error) {
 	return 0, malformedf("a request has a variable-length integer that exceeds 31 bits")
 }
 
-// maxTags limits the tagged fields that skipTags accepts in one place. No API defines more than a few.
+// maxTags limits the tagged fields that SkipTags accepts in one place. No API defines more than a few.
 const maxTags = 64
 
 // minNestedEntryBytes is the size of the content of a tagged field that counts as one entry. The content may be a
 // structure with further tagged fields.
 const minNestedEntryBytes = 4
 
-// skipTags discards the tagged fields that come next, if the request's version has them.
-func (r *request) skipTags() error {
-	if !r.flexible {
+// SkipTags discards the tagged fields that come next, if the request's version has them.
+func (r *request) SkipTags() error {
+	if !r.Flexible {
 		return nil
 	}
 	count, err := r.readUvarint()
@@ -199,7 +199,7 @@ func (r *request) skipTags() error {
 		if err != nil {
 			return err
 		}
-		if err := r.discard(size); err != nil {
+		if err := r.Discard(size); err != nil {
 			return err
 		}
 		r.entryCount += 1 + size/minNestedEntryBytes
@@ -207,22 +207,22 @@ func (r *request) skipTags() error {
 	return nil
 }
 
-// discard skips the next n bytes of the request.
-func (r *request) discard(n int) error {
-	if err := r.consume(n); err != nil || n == 0 || r.body != nil {
+// Discard skips the next n bytes of the request.
+func (r *request) Discard(n int) error {
+	if err := r.consume(n); err != nil || n == 0 || r.Body != nil {
 		return err
 	}
 	return r.socket.discard(n)
 }
 
-// readChunk reads the next n bytes of the request into the start of a chunk, which the caller must release.
+// ReadChunk reads the next n bytes of the request into the start of a chunk, which the caller must release.
 // It blocks until the connection's share of the request budget allows the chunk. The connection must have
 // authenticated.
-func (r *request) readChunk(ctx context.Context, n int) (*flow.Chunk, error) {
+func (r *request) ReadChunk(ctx context.Context, n int) (*flow.Chunk, error) {
 	if err := r.consume(n); err != nil {
 		return nil, err
 	}
-	chunk, err := r.chunkPool.Borrow(ctx, r.client.shares.Requests, n)
+	chunk, err := r.ChunkPool.Borrow(ctx, r.client.Shares.Requests, n)
 	if err != nil {
 		return nil, err
 	}
@@ -233,88 +233,88 @@ func (r *request) readChunk(ctx context.Context, n int) (*flow.Chunk, error) {
 	return chunk, nil
 }
 
-// oversizedError returns the error for a request whose body exceeds limit bytes.
-func (r *request) oversizedError(limit int) error {
-	message := fmt.Sprintf("a %s request has %d bytes; the limit is %d", r.api.key.Name(), r.remaining, limit)
+// OversizedError returns the error for a request whose body exceeds limit bytes.
+func (r *request) OversizedError(limit int) error {
+	message := fmt.Sprintf("a %s request has %d bytes; the limit is %d", r.API.Key.Name(), r.Remaining, limit)
 	return &protocolError{netio.LogOversizedFrame, message}
 }
 
-// decode reads the whole body and decodes it into message, which does not refer to a pooled buffer
+// Decode reads the whole body and decodes it into message, which does not refer to a pooled buffer
 // afterwards. It blocks until the tenant has the resources for the request, which the connection then holds
 // until requestResources.release. The connection must have no responses pending.
-func (r *request) decode(ctx context.Context, message kmsg.Request) error {
-	size := r.remaining
+func (r *request) Decode(ctx context.Context, message kmsg.Request) error {
+	size := r.Remaining
 	if size > maxDecodedRequestBytes {
-		return r.oversizedError(maxDecodedRequestBytes)
+		return r.OversizedError(maxDecodedRequestBytes)
 	}
-	message.SetVersion(r.version)
-	if r.api.beforeAuth {
+	message.SetVersion(r.Version)
+	if r.API.BeforeAuth {
 		return r.decodeBeforeAuth(message)
 	}
-	if err := r.client.awaitMemory(ctx); err != nil {
+	if err := r.client.AwaitMemory(ctx); err != nil {
 		return err
 	}
-	chunk, err := r.readChunk(ctx, size)
+	chunk, err := r.ReadChunk(ctx, size)
 	if err != nil {
 		return err
 	}
 	// The body is copied out of the chunk, so that no request waits for one budget while it holds another.
-	r.resources.chargeMemory(size)
+	r.Resources.ChargeMemory(size)
 	body := append([]byte{}, chunk.Buf[:size]...)
 	chunk.Release()
-	entryCount, err := r.countEntries(body, maxRequestEntries)
+	entryCount, err := r.CountEntries(body, maxRequestEntries)
 	if err != nil {
 		return err
 	}
 	// A large fetch is exempt, because it would block other expensive requests while it waits for records.
-	isFetch := r.api.key == kmsg.Fetch || r.api.key == kmsg.ShareFetch
-	if r.api.isExpensive || entryCount > maxCheapEntries && !isFetch {
-		if err := r.resources.beginExpensiveRequest(ctx); err != nil {
+	isFetch := r.API.Key == kmsg.Fetch || r.API.Key == kmsg.ShareFetch
+	if r.API.IsExpensive || entryCount > maxCheapEntries && !isFetch {
+		if err := r.Resources.beginExpensiveRequest(ctx); err != nil {
 			return err
 		}
 	}
 	// The reservation delays the requests of a tenant whose responses are unread. It cannot be kept, because the
 	// handler may wait for a long time.
 	decodedBytes := size + entryCount*entryBytes // the strings are copied
-	if err := r.client.shares.Responses.Reserve(ctx, int64(decodedBytes)); err != nil {
+	if err := r.client.Shares.Responses.Reserve(ctx, int64(decodedBytes)); err != nil {
 		return err
 	}
-	r.client.shares.Responses.Release(int64(decodedBytes))
-	r.resources.chargeMemory(decodedBytes)
-	if err := r.client.awaitMemory(ctx); err != nil {
+	r.client.Shares.Responses.Release(int64(decodedBytes))
+	r.Resources.ChargeMemory(decodedBytes)
+	if err := r.client.AwaitMemory(ctx); err != nil {
 		return err
 	}
 	return r.decodeBody(message, body)
 }
 
-// decodeAfterResponses waits until the connection has no responses pending, and decodes r.
-func (r *request) decodeAfterResponses(ctx context.Context, message kmsg.Request) error {
-	if err := r.responses.awaitIdle(ctx); err != nil {
+// DecodeAfterResponses waits until the connection has no responses pending, and decodes r.
+func (r *request) DecodeAfterResponses(ctx context.Context, message kmsg.Request) error {
+	if err := r.Responses.AwaitIdle(ctx); err != nil {
 		return err
 	}
-	return r.decode(ctx, message)
+	return r.Decode(ctx, message)
 }
 
 // decodeBeforeAuth decodes a request that needs no session.
 func (r *request) decodeBeforeAuth(message kmsg.Request) error {
-	body, err := r.readWithoutBudget()
+	body, err := r.ReadWithoutBudget()
 	if err != nil {
 		return err
 	}
-	if _, err := r.countEntries(body, maxPreauthEntries); err != nil {
+	if _, err := r.CountEntries(body, maxPreauthEntries); err != nil {
 		return err
 	}
 	return r.decodeBody(message, body)
 }
 
-// readWithoutBudget reads the rest of a request that is within service.MaxPreauthBytes. While it
+// ReadWithoutBudget reads the rest of a request that is within service.MaxPreauthBytes. While it
 // waits, its buffer is charged to the connection itself.
-func (r *request) readWithoutBudget() ([]byte, error) {
-	size := int64(r.remaining)
-	r.socket.transport.AddFixedBytes(size)
-	defer r.socket.transport.AddFixedBytes(-size)
+func (r *request) ReadWithoutBudget() ([]byte, error) {
+	size := int64(r.Remaining)
+	r.socket.Transport.AddFixedBytes(size)
+	defer r.socket.Transport.AddFixedBytes(-size)
 	body := make([]byte, size)
-	return body, r.readFull(body)
+	return body, r.ReadFull(body)
 }
 
 func (r *request) decodeBody(message kmsg.Request, body []byte) error {
@@ -325,52 +325,52 @@ func (r *request) decodeBody(message kmsg.Request, body []byte) error {
 }
 
 func (r *request) decodeError(cause error) error {
-	return malformedf("cannot decode version %d of a %s request: %v", r.version, r.api.key.Name(), cause)
+	return malformedf("cannot decode version %d of a %s request: %v", r.Version, r.API.Key.Name(), cause)
 }
 
-// bufferBody reads the rest of the request into a chunk, so that readFull, discard and takeBuffered no longer
-// wait for the client. It blocks as readChunk does. The caller must pass the chunk to releaseBody.
-func (r *request) bufferBody(ctx context.Context) (*flow.Chunk, error) {
-	size := r.remaining
-	chunk, err := r.readChunk(ctx, size)
+// BufferBody reads the rest of the request into a chunk, so that ReadFull, discard and TakeBuffered no longer
+// wait for the client. It blocks as ReadChunk does. The caller must pass the chunk to ReleaseBody.
+func (r *request) BufferBody(ctx context.Context) (*flow.Chunk, error) {
+	size := r.Remaining
+	chunk, err := r.ReadChunk(ctx, size)
 	if err == nil {
-		r.body, r.remaining = chunk.Buf[:size], size
+		r.Body, r.Remaining = chunk.Buf[:size], size
 	}
 	return chunk, err
 }
 
-// releaseBody drops the unread part of a buffered request.
-func (r *request) releaseBody(chunk *flow.Chunk) {
-	r.body, r.remaining = nil, 0
+// ReleaseBody drops the unread part of a buffered request.
+func (r *request) ReleaseBody(chunk *flow.Chunk) {
+	r.Body, r.Remaining = nil, 0
 	chunk.Release()
 }
 
-// takeBuffered returns the next n bytes of a buffered request without copying them.
-func (r *request) takeBuffered(n int) ([]byte, error) {
-	start := len(r.body) - r.remaining
+// TakeBuffered returns the next n bytes of a buffered request without copying them.
+func (r *request) TakeBuffered(n int) ([]byte, error) {
+	start := len(r.Body) - r.Remaining
 	if err := r.consume(n); err != nil {
 		return nil, err
 	}
-	return r.body[start : start+n], nil
+	return r.Body[start : start+n], nil
 }
 
-// readLength reads the length of a string, a byte string or an array. The result is negative for null.
+// ReadLength reads the length of a string, a byte string or an array. The result is negative for null.
 // fixedBytes, which is 2 or 4, is the size of the field in versions that are not flexible.
-func (r *request) readLength(fixedBytes int) (int, error) {
-	if r.flexible {
+func (r *request) ReadLength(fixedBytes int) (int, error) {
+	if r.Flexible {
 		length, err := r.readUvarint()
 		return length - 1, err
 	}
-	err := r.readFull(r.scratch[:fixedBytes])
+	err := r.ReadFull(r.Scratch[:fixedBytes])
 	if fixedBytes == 2 {
-		return int(int16(binary.BigEndian.Uint16(r.scratch[:]))), err
+		return int(int16(binary.BigEndian.Uint16(r.Scratch[:]))), err
 	}
-	return int(int32(binary.BigEndian.Uint32(r.scratch[:]))), err
+	return int(int32(binary.BigEndian.Uint32(r.Scratch[:]))), err
 }
 
 // A protocolError is an invalid request, which closes its connection and is logged.
 type protocolError struct {
-	cause   netio.LogCause
+	Cause   netio.LogCause
 	message string
 }
 

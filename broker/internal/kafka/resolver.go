@@ -17,30 +17,30 @@ const maxAutoCreations = 16
 // A topicResolver finds the topics of one request. Before it reports a topic as unknown, it confirms with a quorum
 // that this broker's catalog is current, because clients fail their requests for an unknown topic.
 type topicResolver struct {
-	client    *client
+	Client    *client
 	mayCreate bool
 	creations int
 
 	hasAwaitedCatalog bool
-	catalogErr        error
+	CatalogErr        error
 }
 
-// awaitCatalog reports whether the catalog is current. Only its first call blocks.
-func (r *topicResolver) awaitCatalog() bool {
+// AwaitCatalog reports whether the catalog is current. Only its first call blocks.
+func (r *topicResolver) AwaitCatalog() bool {
 	if !r.hasAwaitedCatalog {
 		r.hasAwaitedCatalog = true
-		r.catalogErr = r.client.session.AwaitCatalog()
+		r.CatalogErr = r.Client.Session.AwaitCatalog()
 	}
-	return r.catalogErr == nil
+	return r.CatalogErr == nil
 }
 
-func (r *topicResolver) byID(id [16]byte) selectedTopic {
-	stream := r.client.findTopicByID(id)
+func (r *topicResolver) ByID(id [16]byte) selectedTopic {
+	stream := r.Client.FindTopicByID(id)
 	if stream == nil {
-		if !r.awaitCatalog() {
+		if !r.AwaitCatalog() {
 			return selectedTopic{id: id, code: codeLeaderNotAvailable}
 		}
-		stream = r.client.findTopicByID(id)
+		stream = r.Client.FindTopicByID(id)
 	}
 	if stream == nil {
 		return selectedTopic{id: id, code: codeUnknownTopicID}
@@ -48,22 +48,22 @@ func (r *topicResolver) byID(id [16]byte) selectedTopic {
 	return selectStream(stream)
 }
 
-func (r *topicResolver) byName(name string) selectedTopic {
-	stream, err := r.client.lookupTopic(&describeRequirement, name)
+func (r *topicResolver) ByName(name string) selectedTopic {
+	stream, err := r.Client.LookupTopic(&describeRequirement, name)
 	if errorCode(err) == codeUnknownTopicOrPartition {
-		if !r.awaitCatalog() {
+		if !r.AwaitCatalog() {
 			return selectedTopic{name: &name, code: codeLeaderNotAvailable}
 		}
 		if r.mayCreate && r.creations < maxAutoCreations {
 			r.creations++
 			stream, err = r.autoCreateTopic(name)
 		} else {
-			stream, err = r.client.lookupTopic(&describeRequirement, name)
+			stream, err = r.Client.LookupTopic(&describeRequirement, name)
 		}
 	}
 	if _, isGated := errors.AsType[*compat.FeatureError](err); isGated {
 		// The response has no field for the text.
-		r.client.socket.warn(netio.LogUpgradeRequired, "create topic %s: %v", name, err)
+		r.Client.Socket.Warn(netio.LogUpgradeRequired, "create topic %s: %v", name, err)
 	}
 	switch code := errorCode(err); code {
 	case codeNone:
@@ -79,25 +79,25 @@ func (r *topicResolver) byName(name string) selectedTopic {
 // native protocol, a client that may only read creates a topic only with auto_create: on_read, and never recreates a
 // deleted topic.
 func (r *topicResolver) autoCreateTopic(name string) (*shard.Stream, error) {
-	c := r.client
+	c := r.Client
 	writes := rbac.Requirement{
 		Actions: rbac.StreamPublish | rbac.StreamManage, AnyActionSuffices: true, KafkaAction: rbac.KafkaTopicCreate,
 	}
-	if c.session.Allows(writes, rbac.ObjectAt(c.session.Tenant, c.namespace, name)) {
-		return c.session.EnsureTopic(&writes, c.namespace, name)
+	if c.Session.Allows(writes, rbac.ObjectAt(c.Session.Tenant, c.Namespace, name)) {
+		return c.Session.EnsureTopic(&writes, c.Namespace, name)
 	}
-	stream, _, err := c.session.ResolveExisting(&describeRequirement, nil, c.tenantBytes, c.namespaceBytes, []byte(name))
+	stream, _, err := c.Session.ResolveExisting(&describeRequirement, nil, c.TenantBytes, c.NamespaceBytes, []byte(name))
 	return stream, err
 }
 
-// streamToRead authorizes a request to read a topic or its offsets, and returns its stream or an error code.
-func (r *topicResolver) streamToRead(required *rbac.Requirement, name string) (*shard.Stream, int16) {
-	stream, err := r.client.lookupTopic(required, name)
+// StreamToRead authorizes a request to read a topic or its offsets, and returns its stream or an error code.
+func (r *topicResolver) StreamToRead(required *rbac.Requirement, name string) (*shard.Stream, int16) {
+	stream, err := r.Client.LookupTopic(required, name)
 	if errorCode(err) == codeUnknownTopicOrPartition {
-		if !r.awaitCatalog() {
+		if !r.AwaitCatalog() {
 			return nil, codeNotLeaderOrFollower
 		}
-		stream, err = r.client.lookupTopic(required, name)
+		stream, err = r.Client.LookupTopic(required, name)
 	}
 	if errors.Is(err, errInvalidTopic) {
 		return nil, codeUnknownTopicOrPartition // Kafka does not validate the name here
@@ -105,42 +105,42 @@ func (r *topicResolver) streamToRead(required *rbac.Requirement, name string) (*
 	return stream, errorCode(err)
 }
 
-// streamToReadByID is like streamToRead for a Fetch by topic ID. The ID of a topic that the client may not see is
+// StreamToReadByID is like StreamToRead for a Fetch by topic ID. The ID of a topic that the client may not see is
 // unknown.
-func (r *topicResolver) streamToReadByID(id [16]byte) (*shard.Stream, int16) {
+func (r *topicResolver) StreamToReadByID(id [16]byte) (*shard.Stream, int16) {
 	stream, code := r.lookupTopicToRead(id)
 	if code != codeUnknownTopicID {
 		return stream, code
 	}
-	if !r.awaitCatalog() {
+	if !r.AwaitCatalog() {
 		return nil, codeNotLeaderOrFollower
 	}
 	return r.lookupTopicToRead(id)
 }
 
-// lookupTopicToRead is like streamToReadByID, but does not wait for the catalog.
+// lookupTopicToRead is like StreamToReadByID, but does not wait for the catalog.
 func (r *topicResolver) lookupTopicToRead(id [16]byte) (*shard.Stream, int16) {
-	stream := r.client.session.StreamByID(r.client.namespace, binary.BigEndian.Uint64(id[8:]))
+	stream := r.Client.Session.StreamByID(r.Client.Namespace, binary.BigEndian.Uint64(id[8:]))
 	if stream == nil || topicID(stream) != id {
 		return nil, codeUnknownTopicID
 	}
-	_, err := r.client.lookupTopic(&rbac.KafkaFetch, stream.Config.Name)
+	_, err := r.Client.LookupTopic(&rbac.KafkaFetch, stream.Config.Name)
 	switch code := errorCode(err); {
 	case code == codeNone:
 		return stream, codeNone
-	case code == codeTopicAuthorizationFailed && !r.client.mayDescribe(stream):
+	case code == codeTopicAuthorizationFailed && !r.Client.MayDescribe(stream):
 		return nil, codeUnknownTopicID
 	default:
 		return nil, code
 	}
 }
 
-// shardToRead returns the shard and the history epoch of a partition, or an error code. clientEpoch is the leader epoch
+// ShardToRead returns the shard and the history epoch of a partition, or an error code. clientEpoch is the leader epoch
 // that the client takes to be current.
-func (r *topicResolver) shardToRead(
+func (r *topicResolver) ShardToRead(
 	t *topology, stream *shard.Stream, partition, clientEpoch int32,
 ) (found *shard.Shard, epoch int32, code int16) {
-	if partition >= int32(stream.ShardCount()) && !r.awaitCatalog() {
+	if partition >= int32(stream.ShardCount()) && !r.AwaitCatalog() {
 		return nil, noLeaderEpoch, codeNotLeaderOrFollower
 	}
 	shards := stream.Shards()
@@ -161,7 +161,7 @@ func (r *topicResolver) checkLeaderEpoch(t *topology, sh *shard.Shard, clientEpo
 	stream := sh.Stream()
 	history = groups.HistoryEpoch(stream)
 	switch {
-	case !t.isForeignEpoch(sh, clientEpoch):
+	case !t.IsForeignEpoch(sh, clientEpoch):
 		return history, codeNone
 	case clientEpoch < history:
 		return history, codeFencedLeaderEpoch
@@ -169,9 +169,9 @@ func (r *topicResolver) checkLeaderEpoch(t *topology, sh *shard.Shard, clientEpo
 		return history, codeNotLeaderOrFollower // This broker may have missed an election.
 	}
 	// Clients retry this error without reporting it, which succeeds only if this broker's catalog was outdated.
-	isCatalogCurrent := r.awaitCatalog()
+	isCatalogCurrent := r.AwaitCatalog()
 	if _, current := t.leaderOf(sh); isCatalogCurrent && !stream.Deleted() && clientEpoch > current {
-		r.client.socket.warn(netio.LogLostHistory,
+		r.Client.Socket.Warn(netio.LogLostHistory,
 			"restart the client, because it has leader epoch %d instead of %d for topic %q",
 			clientEpoch, current, stream.Config.Name)
 	}
@@ -181,29 +181,29 @@ func (r *topicResolver) checkLeaderEpoch(t *topology, sh *shard.Shard, clientEpo
 // topicShards holds the shards of a topic, or the code of the error that its lookup has returned.
 type topicShards struct {
 	shards []*shard.Shard
-	code   int16
+	Code   int16
 }
 
-// shardsOf authorizes and looks up a topic. It waits for the catalog before it reports that the topic is unknown.
-func (r *topicResolver) shardsOf(required *rbac.Requirement, name string) topicShards {
-	stream, err := r.client.lookupTopic(required, name)
-	if errorCode(err) == codeUnknownTopicOrPartition && !r.hasAwaitedCatalog && r.awaitCatalog() {
-		stream, err = r.client.lookupTopic(required, name)
+// ShardsOf authorizes and looks up a topic. It waits for the catalog before it reports that the topic is unknown.
+func (r *topicResolver) ShardsOf(required *rbac.Requirement, name string) topicShards {
+	stream, err := r.Client.LookupTopic(required, name)
+	if errorCode(err) == codeUnknownTopicOrPartition && !r.hasAwaitedCatalog && r.AwaitCatalog() {
+		stream, err = r.Client.LookupTopic(required, name)
 	}
 	switch {
 	case err == nil:
 		return topicShards{shards: stream.Shards()}
 	case errorCode(err) == codeTopicAuthorizationFailed:
-		return topicShards{code: codeTopicAuthorizationFailed}
+		return topicShards{Code: codeTopicAuthorizationFailed}
 	}
-	return topicShards{code: codeUnknownTopicOrPartition}
+	return topicShards{Code: codeUnknownTopicOrPartition}
 }
 
-// at returns the shard of a partition, or nil and the code of an error.
-func (t topicShards) at(index int32) (*shard.Shard, int16) {
+// At returns the shard of a partition, or nil and the code of an error.
+func (t topicShards) At(index int32) (*shard.Shard, int16) {
 	switch {
-	case t.code != codeNone:
-		return nil, t.code
+	case t.Code != codeNone:
+		return nil, t.Code
 	case index < 0 || int(index) >= len(t.shards):
 		return nil, codeUnknownTopicOrPartition
 	}

@@ -26,58 +26,58 @@ type requestResources struct {
 }
 
 type heldResources struct {
-	chargedBytes  int64  // charged to client.memory
+	chargedBytes  int64  // charged to client.Memory
 	reservedBytes int64  // reserved from the response budget
 	frameBytes    int    // the expected size of the response, or 0
 	releaseSlot   func() // nil unless the request holds a slot of port.expensiveRequests
 }
 
-// chargeMemory charges memory that the current request holds; see client.chargeConnection.
-func (r *requestResources) chargeMemory(bytes int) {
+// ChargeMemory charges memory that the current request holds; see client.ChargeConnection.
+func (r *requestResources) ChargeMemory(bytes int) {
 	r.held.chargedBytes += int64(bytes)
-	r.client.chargeConnection(int64(bytes))
+	r.client.ChargeConnection(int64(bytes))
 }
 
-// chargeDescription charges the memory of a part of a response whose size the request does not show. It returns an
+// ChargeDescription charges the memory of a part of a response whose size the request does not show. It returns an
 // error once the connection has been closed, which happens if the tenant exceeds its share.
-func (r *requestResources) chargeDescription(ctx context.Context, bytes int) error {
-	r.chargeMemory(bytes)
-	return r.client.awaitMemory(ctx)
+func (r *requestResources) ChargeDescription(ctx context.Context, bytes int) error {
+	r.ChargeMemory(bytes)
+	return r.client.AwaitMemory(ctx)
 }
 
 // beginExpensiveRequest blocks until the tenant may execute another expensive request, or until ctx ends.
 func (r *requestResources) beginExpensiveRequest(ctx context.Context) error {
-	release, err := r.expensiveRequests.Acquire(ctx, fair.Owner{Name: r.client.session.Tenant})
+	release, err := r.expensiveRequests.Acquire(ctx, fair.Owner{Name: r.client.Session.Tenant})
 	r.held.releaseSlot = release
 	return err
 }
 
-// reserveResponse reserves memory from the response budget until the response has been encoded. It blocks while
+// ReserveResponse reserves memory from the response budget until the response has been encoded. It blocks while
 // other responses are unread, or until ctx ends. A request may call it only once.
-func (r *requestResources) reserveResponse(ctx context.Context, bytes int64) error {
-	if err := r.client.shares.Responses.Reserve(ctx, bytes); err != nil {
+func (r *requestResources) ReserveResponse(ctx context.Context, bytes int64) error {
+	if err := r.client.Shares.Responses.Reserve(ctx, bytes); err != nil {
 		return err
 	}
 	r.held.reservedBytes += bytes
 	return nil
 }
 
-// awaitResponseBudget is like reserveResponse for a response that only has to be encoded, and that has about the
+// AwaitResponseBudget is like ReserveResponse for a response that only has to be encoded, and that has about the
 // given size.
-func (r *requestResources) awaitResponseBudget(ctx context.Context, sizeBytes int) error {
+func (r *requestResources) AwaitResponseBudget(ctx context.Context, sizeBytes int) error {
 	r.held.frameBytes = sizeBytes + sizeBytes/16 // the margin is for the fields that the estimate omits
-	return r.reserveResponse(ctx, int64(r.held.frameBytes))
+	return r.ReserveResponse(ctx, int64(r.held.frameBytes))
 }
 
-// release releases the resources of the current request. It may be called repeatedly.
-func (r *requestResources) release() {
+// Release releases the resources of the current request. It may be called repeatedly.
+func (r *requestResources) Release() {
 	held := r.held
 	r.held = heldResources{}
 	if held.chargedBytes > 0 {
-		r.client.memory.Add(flow.MemoryConnections, -held.chargedBytes)
+		r.client.Memory.Add(flow.MemoryConnections, -held.chargedBytes)
 	}
 	if held.reservedBytes > 0 {
-		r.client.shares.Responses.Release(held.reservedBytes)
+		r.client.Shares.Responses.Release(held.reservedBytes)
 	}
 	if held.releaseSlot != nil {
 		held.releaseSlot()

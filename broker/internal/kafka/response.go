@@ -24,9 +24,9 @@ type responseHeader struct {
 	hasTags       bool
 }
 
-// beginFrame appends the size and the header of a response to an empty buffer. After appending the body,
+// BeginFrame appends the size and the header of a response to an empty buffer. After appending the body,
 // the caller passes the result to endFrame.
-func (h responseHeader) beginFrame(empty []byte) []byte {
+func (h responseHeader) BeginFrame(empty []byte) []byte {
 	frame := append(empty, 0, 0, 0, 0)
 	frame = binary.BigEndian.AppendUint32(frame, uint32(h.correlationID))
 	return appendEmptyTags(frame, h.hasTags)
@@ -38,35 +38,35 @@ func endFrame(frame []byte) []byte {
 	return frame
 }
 
-// encodeFrame returns the complete encoding of a response whose version is set. expectedBytes, which may be 0,
+// EncodeFrame returns the complete encoding of a response whose version is set. expectedBytes, which may be 0,
 // saves the copies of a growing buffer.
-func (h responseHeader) encodeFrame(response kmsg.Response, expectedBytes int) ([]byte, error) {
-	frame := response.AppendTo(h.beginFrame(make([]byte, 0, 128+expectedBytes)))
+func (h responseHeader) EncodeFrame(response kmsg.Response, expectedBytes int) ([]byte, error) {
+	frame := response.AppendTo(h.BeginFrame(make([]byte, 0, 128+expectedBytes)))
 	if frame == nil {
 		return nil, fmt.Errorf("a field of a %s response is too long", kmsg.NameForKey(response.Key()))
 	}
 	return endFrame(frame), nil
 }
 
-// respond encodes and writes the response to r. The connection must have no responses pending.
-func (r *request) respond(response kmsg.Response) error {
-	response.SetVersion(r.version)
-	frame, err := r.encodeFrame(response, r.resources.held.frameBytes)
+// Respond encodes and writes the response to r. The connection must have no responses pending.
+func (r *request) Respond(response kmsg.Response) error {
+	response.SetVersion(r.Version)
+	frame, err := r.EncodeFrame(response, r.Resources.held.frameBytes)
 	if err != nil {
 		return err
 	}
-	return r.writeUnreserved(frame)
+	return r.WriteUnreserved(frame)
 }
 
-// writeUnreserved is like socket.writeResponse, and charges the frame to the response budget while it blocks. That
+// WriteUnreserved is like socket.WriteResponse, and charges the frame to the response budget while it blocks. That
 // charge replaces the resources of the request.
-func (r *request) writeUnreserved(frame []byte) error {
+func (r *request) WriteUnreserved(frame []byte) error {
 	if r.client.authenticated.Load() {
-		r.client.shares.Responses.ForceReserve(int64(cap(frame)))
-		defer r.client.shares.Responses.Release(int64(cap(frame)))
-		r.resources.release()
+		r.client.Shares.Responses.ForceReserve(int64(cap(frame)))
+		defer r.client.Shares.Responses.Release(int64(cap(frame)))
+		r.Resources.Release()
 	}
-	return r.socket.writeResponse(frame)
+	return r.socket.WriteResponse(frame)
 }
 
 // A responseQueue writes the responses to pipelined requests in request order, whichever completes first.
@@ -87,35 +87,35 @@ type responseQueue struct {
 // A responseTicket is a position in a responseQueue.
 type responseTicket uint64
 
-// reserve returns the position of the next response. It blocks while the queue is full, or until ctx ends.
+// Reserve returns the position of the next response. It blocks while the queue is full, or until ctx ends.
 // Only the reader may call it, and it must pass every ticket to complete.
-func (q *responseQueue) reserve(ctx context.Context) (responseTicket, error) {
+func (q *responseQueue) Reserve(ctx context.Context) (responseTicket, error) {
 	if err := q.await(ctx, maxPendingResponses-1); err != nil {
 		return 0, err
 	}
-	return q.takeTicket(), nil
+	return q.TakeTicket(), nil
 }
 
-// takeTicket is like reserve for a queue that is not full.
-func (q *responseQueue) takeTicket() responseTicket {
+// TakeTicket is like reserve for a queue that is not full.
+func (q *responseQueue) TakeTicket() responseTicket {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	q.next++
 	return q.next - 1
 }
 
-func (q *responseQueue) length() int {
+func (q *responseQueue) Length() int {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	return int(q.next - q.first)
 }
 
-// awaitIdle blocks until all responses have been written, or until ctx ends. Only the reader may call it.
-func (q *responseQueue) awaitIdle(ctx context.Context) error { return q.await(ctx, 0) }
+// AwaitIdle blocks until all responses have been written, or until ctx ends. Only the reader may call it.
+func (q *responseQueue) AwaitIdle(ctx context.Context) error { return q.await(ctx, 0) }
 
 func (q *responseQueue) await(ctx context.Context, maxLength int) error {
 	for {
-		if q.length() <= maxLength {
+		if q.Length() <= maxLength {
 			return nil
 		}
 		select {
@@ -126,11 +126,11 @@ func (q *responseQueue) await(ctx context.Context, maxLength int) error {
 	}
 }
 
-// complete provides the frame for a ticket, and writes all responses that no longer wait for an earlier response. The
+// Complete provides the frame for a ticket, and writes all responses that no longer wait for an earlier response. The
 // queue owns frame afterwards, and charges it to the response budget. A nil frame means that the request has no
 // response.
 // complete is safe for concurrent use and never blocks, so an event loop may call it.
-func (q *responseQueue) complete(ticket responseTicket, frame []byte) {
+func (q *responseQueue) Complete(ticket responseTicket, frame []byte) {
 	q.shares.Responses.ForceReserve(int64(cap(frame)))
 	q.mu.Lock()
 	q.frames[ticket%maxPendingResponses] = frame
@@ -141,8 +141,8 @@ func (q *responseQueue) complete(ticket responseTicket, frame []byte) {
 	if wasWriting {
 		return
 	}
-	if !q.writeCompleted(q.socket.send.TryWriteAll) {
-		go q.writeCompleted(q.socket.writeResponse)
+	if !q.writeCompleted(q.socket.Send.TryWriteAll) {
+		go q.writeCompleted(q.socket.WriteResponse)
 	}
 }
 
@@ -171,7 +171,7 @@ func (q *responseQueue) writeCompleted(write func([]byte) error) bool {
 	}
 }
 
-// appendLength is the inverse of request.readLength.
+// appendLength is the inverse of request.ReadLength.
 func appendLength(dst []byte, length, fixedBytes int, flexible bool) []byte {
 	switch {
 	case flexible:

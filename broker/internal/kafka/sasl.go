@@ -120,7 +120,7 @@ func (a *authenticator) saslAuthenticate(
 	if a.isExchanging() {
 		return response, nil // the exchange continues
 	}
-	if lifetime, expires := a.client.session.Lifetime(); expires {
+	if lifetime, expires := a.client.Session.Lifetime(); expires {
 		// A Node.js timer fires at once if its delay exceeds 31 bits, and the client then authenticates in a loop.
 		response.SessionLifetimeMillis = min(max(lifetime.Milliseconds(), 1), math.MaxInt32)
 	}
@@ -131,14 +131,14 @@ func (a *authenticator) saslAuthenticate(
 // report a failure only by closing the connection.
 func (a *authenticator) authenticateWithRawToken() (err error) {
 	r := a.request
-	r.remaining, err = r.readSize()
+	r.Remaining, err = r.ReadSize()
 	if err != nil {
 		return err
 	}
-	if limit := service.MaxPreauthBytes; r.remaining > limit {
-		return malformedf("the SASL credentials have %d bytes; the limit is %d", r.remaining, limit)
+	if limit := service.MaxPreauthBytes; r.Remaining > limit {
+		return malformedf("the SASL credentials have %d bytes; the limit is %d", r.Remaining, limit)
 	}
-	message, err := r.readWithoutBudget()
+	message, err := r.ReadWithoutBudget()
 	if err != nil {
 		return err
 	}
@@ -146,7 +146,7 @@ func (a *authenticator) authenticateWithRawToken() (err error) {
 	if err != nil {
 		return a.rejectLogin(err)
 	}
-	return r.writeUnreserved(append(binary.BigEndian.AppendUint32(nil, uint32(len(challenge))), challenge...))
+	return r.WriteUnreserved(append(binary.BigEndian.AppendUint32(nil, uint32(len(challenge))), challenge...))
 }
 
 // authenticateWithSASL processes a message of the client and returns the response. It clears a.sasl unless the
@@ -176,7 +176,7 @@ func (a *authenticator) authenticateWithSASL(message []byte) (response string, e
 // beginSCRAM returns the challenge for the client's first message.
 func (a *authenticator) beginSCRAM(state *saslState, message string) (challenge string, err error) {
 	// The first user may have been created during this broker's absence.
-	if err := a.config.Catalog.Freshness.AwaitReturn(a.socket.ctx); err != nil {
+	if err := a.config.Catalog.Freshness.AwaitReturn(a.socket.Ctx); err != nil {
 		return "", fmt.Errorf("%w; %w", err, errTemporary)
 	}
 	if a.config.IsAuthDisabled() {
@@ -188,7 +188,7 @@ func (a *authenticator) beginSCRAM(state *saslState, message string) (challenge 
 		state.scramLogin = a.userLogin(name)
 		return state.scramLogin.tenant, state.scramLogin.user.Name
 	}
-	state.scram, err = a.service.BeginSCRAM(a.socket.ctx, state.mechanism, message, resolve)
+	state.scram, err = a.service.BeginSCRAM(a.socket.Ctx, state.mechanism, message, resolve)
 	if err != nil {
 		return "", markTemporary(err)
 	}
@@ -275,11 +275,11 @@ func (a *authenticator) authenticateWithoutSASL() error {
 // they have only negotiated versions, and the timeout for authentication would otherwise close these connections.
 func (a *authenticator) authenticateIfIdle() error {
 	wait := a.service.Limits().AuthTimeout / 2
-	needsSASL := len(a.socket.transport.Certificates()) == 0 && !a.config.IsAuthDisabled()
-	if wait <= 0 || needsSASL || a.socket.input.bytesRead.Load() == 0 {
+	needsSASL := len(a.socket.Transport.Certificates()) == 0 && !a.config.IsAuthDisabled()
+	if wait <= 0 || needsSASL || a.socket.Input.BytesRead.Load() == 0 {
 		return nil
 	}
-	err := a.socket.awaitInput(wait)
+	err := a.socket.AwaitInput(wait)
 	if errors.Is(err, os.ErrDeadlineExceeded) {
 		return a.authenticateWithoutSASL()
 	}
@@ -304,16 +304,16 @@ func (a *authenticator) authenticate(presented login) error {
 	}
 	// The clones keep the session from retaining the whole message.
 	credentials := service.Credentials{
-		Tenant: strings.Clone(presented.tenant), Token: presented.token, User: presented.user, ClientName: a.client.id,
+		Tenant: strings.Clone(presented.tenant), Token: presented.token, User: presented.user, ClientName: a.client.ID,
 		IsRepeated: presented.endsSCRAM,
 	}
 	switch {
-	case a.client.session == nil:
+	case a.client.Session == nil:
 		err = a.openSession(credentials, strings.Clone(presented.namespace))
-	case presented.namespace != a.client.namespace:
+	case presented.namespace != a.client.Namespace:
 		err = errors.New("the connection belongs to another namespace; open a new connection")
 	default:
-		err = a.client.session.Renew(credentials)
+		err = a.client.Session.Renew(credentials)
 	}
 	return markTemporary(err)
 }
@@ -328,7 +328,7 @@ func markTemporary(err error) error {
 
 // openSession verifies the credentials, and charges the connection to their tenant.
 func (a *authenticator) openSession(credentials service.Credentials, namespace string) error {
-	session, err := a.service.Authenticate(sessionConn{a.socket.transport, a.socket}, credentials)
+	session, err := a.service.Authenticate(sessionConn{a.socket.Transport, a.socket}, credentials)
 	if err != nil {
 		return err
 	}
@@ -343,13 +343,13 @@ func (a *authenticator) openSession(credentials service.Credentials, namespace s
 			Tenant: session.Tenant, Principal: session.Principal, ClientName: session.ClientName,
 			Quota: session.Account,
 		}
-		_, err = a.socket.transport.Authenticate(identity, rand.Text)
+		_, err = a.socket.Transport.Authenticate(identity, rand.Text)
 	}
 	if err != nil {
 		session.Release()
 		return fmt.Errorf("%w; %w", err, errTemporary)
 	}
-	a.client.setSession(session, namespace)
+	a.client.SetSession(session, namespace)
 	return nil
 }
 
@@ -357,11 +357,11 @@ func (a *authenticator) openSession(credentials service.Credentials, namespace s
 // authentication unless a limit of the broker has caused the rejection.
 func (a *authenticator) rejectLogin(cause error) error {
 	if errors.Is(cause, errTemporary) {
-		a.socket.warn(netio.LogRejected, "%v", cause)
+		a.socket.Warn(netio.LogRejected, "%v", cause)
 		return cause
 	}
 	a.authFailures.Add(1)
-	a.socket.warn(netio.LogAuthFailed, "%v", cause)
+	a.socket.Warn(netio.LogAuthFailed, "%v", cause)
 	return errAuthenticationFailed
 }
 
@@ -372,7 +372,7 @@ type sessionConn struct {
 }
 
 // OnSessionExpired ends the connection, so that the client reconnects with new credentials.
-func (c sessionConn) OnSessionExpired() { c.socket.drain() }
+func (c sessionConn) OnSessionExpired() { c.socket.Drain() }
 
 // PeerHasClosed implements netio.CloseDetector.
-func (c sessionConn) PeerHasClosed() bool { return c.socket.clientHasClosed() }
+func (c sessionConn) PeerHasClosed() bool { return c.socket.ClientHasClosed() }

@@ -86,11 +86,11 @@ type Server struct {
 // Listen binds the port. The caller must then call Config.Node.SetKafkaAddr, start Config.Listener and call Run.
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
-	s.topology = topology{node: config.Node}
+	s.topology = topology{Node: config.Node}
 	s.conversionOverdraft = fair.NewSemaphore(fair.Limits{Slots: 1})
 	s.port = port{
-		group: config.Group, service: config.Service, listener: config.Listener, useTLS: config.UseTLS, apis: apisByKey,
-		expensiveRequests: fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests}),
+		Group: config.Group, Service: config.Service, Listener: config.Listener, UseTLS: config.UseTLS, APIs: apisByKey,
+		ExpensiveRequests: fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests}),
 	}
 	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})
 	security := netio.PortSecurity{UseTLS: config.UseTLS, AllowTLS12: config.AllowTLS12}
@@ -118,7 +118,7 @@ func (s *Server) addConn(c *conn) bool {
 		return false
 	}
 	s.lastConnNumber++
-	c.socket.number = s.lastConnNumber
+	c.Socket.Number = s.lastConnNumber
 	s.conns[c] = struct{}{}
 	return true
 }
@@ -144,7 +144,7 @@ const ForwardingPeriod = route.RedirectDelay + 500*time.Millisecond
 func (s *Server) DisconnectProducers() (hasProducers bool) {
 	for _, c := range s.connections() {
 		if c.apis.produce.needsForwarding.Load() {
-			c.socket.drain()
+			c.Socket.Drain()
 			hasProducers = true
 		}
 	}
@@ -160,7 +160,7 @@ func (s *Server) Drain(ctx context.Context) {
 	s.mu.Unlock()
 	conns := s.connections()
 	for _, c := range conns {
-		c.socket.drain()
+		c.Socket.Drain()
 	}
 	for _, c := range conns {
 		select {
@@ -187,16 +187,16 @@ func (s *Server) Run(ctx context.Context) {
 		now := s.config.Group.NowOffCore()
 		changedByTenant := make(map[string][]*conn)
 		for _, c := range s.connections() {
-			c.socket.checkProgress(now)
-			if c.client.needsSessionCheck() {
-				changedByTenant[c.client.session.Tenant] = append(changedByTenant[c.client.session.Tenant], c)
+			c.Socket.CheckProgress(now)
+			if c.Client.NeedsSessionCheck() {
+				changedByTenant[c.Client.Session.Tenant] = append(changedByTenant[c.Client.Session.Tenant], c)
 			}
 		}
 		// Each tenant has its own goroutine, so that its rules cannot delay the revocations of others.
 		for _, conns := range changedByTenant {
 			sessionChecks.Go(func() {
 				for _, c := range conns {
-					c.client.checkSession()
+					c.Client.CheckSession()
 				}
 			})
 		}
@@ -207,7 +207,7 @@ func (s *Server) Run(ctx context.Context) {
 // their requests or read their responses too slowly. It is a service.StallHandler.
 func (s *Server) endStalledTransfers(requests, responses *flow.Contention) {
 	for _, c := range s.connections() {
-		c.client.closeIfStalled(requests, responses)
+		c.Client.CloseIfStalled(requests, responses)
 	}
 }
 
@@ -215,7 +215,7 @@ func (s *Server) endStalledTransfers(requests, responses *flow.Contention) {
 // member ID on all brokers.
 func (s *Server) EachShareConsumer(yield func(streamID uint64, group string, memberID uint32)) {
 	for _, c := range s.connections() {
-		c.apis.shareFetch.eachStream(yield)
+		c.apis.shareFetch.EachStream(yield)
 	}
 }
 

@@ -44,11 +44,11 @@ func shareRequirement(actions rbac.Action) *rbac.Requirement {
 
 // A shareFetchAPI serves the ShareFetch and ShareAcknowledge requests of a connection.
 type shareFetchAPI struct {
-	socket      *socket
-	client      *client
-	shareGroups *shareGroupAPI
-	service     *service.Service
-	topology    *topology
+	Socket      *socket
+	Client      *client
+	ShareGroups *shareGroupAPI
+	Service     *service.Service
+	Topology    *topology
 
 	// shareSession is nil unless the client has opened one. Other goroutines may only call its method StreamIDs, and
 	// read the fields that identify its member.
@@ -65,8 +65,8 @@ type shareSession struct {
 	chargedBytes int64
 }
 
-// eachStream calls yield for each stream of the connection's share session. It is safe for concurrent use.
-func (a *shareFetchAPI) eachStream(yield func(streamID uint64, group string, memberID uint32)) {
+// EachStream calls yield for each stream of the connection's share session. It is safe for concurrent use.
+func (a *shareFetchAPI) EachStream(yield func(streamID uint64, group string, memberID uint32)) {
 	if session := a.shareSession.Load(); session != nil {
 		for _, id := range session.StreamIDs() {
 			yield(id, session.group, session.nativeMemberID)
@@ -129,7 +129,7 @@ func addPartition[A fetchAcknowledgement | standaloneAcknowledgement](
 // whole response.
 func (call *shareCall) begin(group, memberID *string, epoch int32, mayOpen bool) (int16, error) {
 	a := call.api
-	caller, err := a.shareGroups.shareGroupCaller(emptyIfNull(group), rbac.GroupConsume)
+	caller, err := a.ShareGroups.shareGroupCaller(emptyIfNull(group), rbac.GroupConsume)
 	if err == nil {
 		err = call.check(emptyIfNull(memberID), epoch, mayOpen)
 	}
@@ -176,24 +176,24 @@ func (call *shareCall) check(memberID string, epoch int32, mayOpen bool) error {
 
 // openShareSession replaces the connection's share session.
 func (a *shareFetchAPI) openShareSession(group, memberID string) {
-	a.closeShareSession(false)
+	a.CloseShareSession(false)
 	session := &shareSession{group: group, memberID: memberID}
-	session.nativeMemberID = queue.MemberID(a.client.session.Principal, memberID)
+	session.nativeMemberID = queue.MemberID(a.Client.Session.Principal, memberID)
 	session.Session = sharequeue.NewSession(sharequeue.Config{
 		Group: group, MemberID: session.nativeMemberID,
-		Context: a.socket.transport.Context(), Client: a.client.session, Shares: &a.client.shares,
-		Loop: a.socket.loop, Dispatcher: a.service.Dispatcher(a.socket.loop.ID()),
-		Timeout: func() time.Duration { return a.service.Limits().AckWait },
-		Now:     a.socket.now,
+		Context: a.Socket.Transport.Context(), Client: a.Client.Session, Shares: &a.Client.Shares,
+		Loop: a.Socket.Loop, Dispatcher: a.Service.Dispatcher(a.Socket.Loop.ID()),
+		Timeout: func() time.Duration { return a.Service.Limits().AckWait },
+		Now:     a.Socket.Now,
 	})
 	a.shareSession.Store(session)
 }
 
-// closeShareSession closes the connection's share session, if it has one; see sharequeue.Session.Close.
-func (a *shareFetchAPI) closeShareSession(consumerHasStopped bool) {
+// CloseShareSession closes the connection's share session, if it has one; see sharequeue.Session.Close.
+func (a *shareFetchAPI) CloseShareSession(consumerHasStopped bool) {
 	if session := a.shareSession.Swap(nil); session != nil {
 		session.Close(consumerHasStopped)
-		a.client.memory.Add(flow.MemoryConnections, -session.chargedBytes)
+		a.Client.Memory.Add(flow.MemoryConnections, -session.chargedBytes)
 	}
 }
 
@@ -201,14 +201,14 @@ func (a *shareFetchAPI) closeShareSession(consumerHasStopped bool) {
 func (call *shareCall) chargeSession() {
 	session := call.session
 	bytes := session.MemoryBytes()
-	call.client.chargeConnection(bytes - session.chargedBytes)
+	call.Client.ChargeConnection(bytes - session.chargedBytes)
 	session.chargedBytes = bytes
 }
 
 // end must follow a successful begin.
 func (call *shareCall) end(epoch int32) {
 	if epoch == closeShareEpoch {
-		call.api.closeShareSession(true)
+		call.api.CloseShareSession(true)
 	} else {
 		call.chargeSession()
 	}
@@ -220,19 +220,19 @@ var errUnknownTopicID = adminErrorf(codeUnknownTopicID, "no topic has this ID; r
 func (call *shareCall) resolve(key sharequeue.Key) (*shard.Shard, error) {
 	a := call.api
 	id := binary.BigEndian.Uint64(key.TopicID[8:])
-	stream := a.client.session.StreamByID(a.client.namespace, id)
+	stream := a.Client.Session.StreamByID(a.Client.Namespace, id)
 	if stream == nil || key.Index >= int32(stream.ShardCount()) {
-		if !call.awaitCatalog() {
-			return nil, adminErrorf(codeNotLeaderOrFollower, "%v", call.catalogErr)
+		if !call.AwaitCatalog() {
+			return nil, adminErrorf(codeNotLeaderOrFollower, "%v", call.CatalogErr)
 		}
-		stream = a.client.session.StreamByID(a.client.namespace, id)
+		stream = a.Client.Session.StreamByID(a.Client.Namespace, id)
 	}
 	if stream == nil || topicID(stream) != key.TopicID {
 		return nil, errUnknownTopicID
 	}
 	group := call.session.group
 	required := shareRequirement(rbac.GroupConsume)
-	if err := a.client.session.Authorize(required, service.PermissionObject(stream, group)); err != nil {
+	if err := a.Client.Session.Authorize(required, service.PermissionObject(stream, group)); err != nil {
 		if errorCode(err) == codeTopicAuthorizationFailed && !a.mayDescribeForGroup(stream, group) {
 			return nil, errUnknownTopicID
 		}
@@ -247,7 +247,7 @@ var errDegradedFollower = adminErrorf(codeNotLeaderOrFollower, "this broker is d
 // fetch instead, because a consumer that changes its broker cannot acknowledge the records that it holds.
 func (call *shareCall) resolveForFetch(key sharequeue.Key) (*shard.Shard, error) {
 	sh, err := call.resolve(key)
-	if err == nil && !sh.ServedLocally() && call.api.topology.node.IsDegraded() {
+	if err == nil && !sh.ServedLocally() && call.api.Topology.Node.IsDegraded() {
 		return nil, errDegradedFollower
 	}
 	return sh, err
@@ -255,8 +255,8 @@ func (call *shareCall) resolveForFetch(key sharequeue.Key) (*shard.Shard, error)
 
 // mayDescribeForGroup reports whether the client may learn that a topic exists.
 func (a *shareFetchAPI) mayDescribeForGroup(stream *shard.Stream, group string) bool {
-	return a.client.mayDescribe(stream) ||
-		a.client.session.Allows(*shareRequirement(observeGroupActions), service.PermissionObject(stream, group))
+	return a.Client.MayDescribe(stream) ||
+		a.Client.Session.Allows(*shareRequirement(observeGroupActions), service.PermissionObject(stream, group))
 }
 
 // shareShard returns the shard of a partition that share groups can consume.
@@ -297,13 +297,13 @@ func (call *shareCall) leaseMillis() int32 {
 	return int32(min(lease.Milliseconds(), math.MaxInt32))
 }
 
-// shareAcknowledge handles a ShareAcknowledge request. Like a fetch, it is exempt from the connection's request rate.
-func (a *shareFetchAPI) shareAcknowledge(ctx context.Context, r *request) error {
+// ShareAcknowledge handles a ShareAcknowledge request. Like a fetch, it is exempt from the connection's request rate.
+func (a *shareFetchAPI) ShareAcknowledge(ctx context.Context, r *request) error {
 	req := kmsg.NewPtrShareAcknowledgeRequest()
-	if err := r.decodeAfterResponses(ctx, req); err != nil {
+	if err := r.DecodeAfterResponses(ctx, req); err != nil {
 		return err
 	}
-	call := &shareCall{topicResolver: topicResolver{client: a.client}, api: a}
+	call := &shareCall{topicResolver: topicResolver{Client: a.Client}, api: a}
 	for _, topic := range req.Topics {
 		for _, p := range topic.Partitions {
 			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches)
@@ -312,7 +312,7 @@ func (a *shareFetchAPI) shareAcknowledge(ctx context.Context, r *request) error 
 	response := kmsg.NewPtrShareAcknowledgeResponse()
 	if code, err := call.begin(req.GroupID, req.MemberID, req.ShareSessionEpoch, false); err != nil {
 		response.ErrorCode, response.ErrorMessage = code, errorMessage(err)
-		return r.respond(response)
+		return r.Respond(response)
 	}
 	call.session.Acknowledge(call.resolve, call.partitions, req.IsRenewAck)
 	response.AcquisitionLockTimeoutMillis = call.leaseMillis()
@@ -324,16 +324,16 @@ func (a *shareFetchAPI) shareAcknowledge(ctx context.Context, r *request) error 
 			Partition: p.Index, ErrorCode: acknowledgementCode(p.Err), ErrorMessage: errorMessage(p.Err),
 		}
 		hint := call.leaderHint(p.Key, result.ErrorCode)
-		result.CurrentLeader.LeaderID, result.CurrentLeader.LeaderEpoch = hint.id, hint.epoch
+		result.CurrentLeader.LeaderID, result.CurrentLeader.LeaderEpoch = hint.ID, hint.Epoch
 		topic := &response.Topics[len(response.Topics)-1]
 		topic.Partitions = append(topic.Partitions, result)
 	}
-	for _, b := range call.hints.leaders {
+	for _, b := range call.hints.Leaders {
 		response.NodeEndpoints = append(response.NodeEndpoints,
-			kmsg.ShareAcknowledgeResponseNodeEndpoint{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
+			kmsg.ShareAcknowledgeResponseNodeEndpoint{NodeID: b.ID, Host: b.Host, Port: b.Port, Rack: b.Rack})
 	}
 	call.end(req.ShareSessionEpoch)
-	return r.respond(response)
+	return r.Respond(response)
 }
 
 // leaderHint returns the hint for a partition whose result is code.
@@ -342,16 +342,16 @@ func (call *shareCall) leaderHint(key sharequeue.Key, code int16) leaderHint {
 		return noLeaderHint
 	}
 	sh, _ := call.resolve(key) // A partition without a shard gets no hint.
-	return call.hints.add(call.api.topology, sh, code, noLeaderEpoch)
+	return call.hints.Add(call.api.Topology, sh, code, noLeaderEpoch)
 }
 
-// shareFetch handles a ShareFetch request: it changes the session's partitions, acknowledges, and then fetches.
-func (a *shareFetchAPI) shareFetch(ctx context.Context, r *request) error {
+// ShareFetch handles a ShareFetch request: it changes the session's partitions, acknowledges, and then fetches.
+func (a *shareFetchAPI) ShareFetch(ctx context.Context, r *request) error {
 	req := kmsg.NewPtrShareFetchRequest()
-	if err := r.decodeAfterResponses(ctx, req); err != nil {
+	if err := r.DecodeAfterResponses(ctx, req); err != nil {
 		return err
 	}
-	call := &shareCall{topicResolver: topicResolver{client: a.client}, api: a}
+	call := &shareCall{topicResolver: topicResolver{Client: a.Client}, api: a}
 	for _, topic := range req.Topics {
 		for _, p := range topic.Partitions {
 			addPartition(call, sharequeue.Key{TopicID: topic.TopicID, Index: p.Partition}, p.AcknowledgementBatches)
@@ -362,9 +362,9 @@ func (a *shareFetchAPI) shareFetch(ctx context.Context, r *request) error {
 		code, err = call.changePartitions(req)
 	}
 	if err != nil {
-		return r.respond(&kmsg.ShareFetchResponse{ErrorCode: code, ErrorMessage: errorMessage(err)})
+		return r.Respond(&kmsg.ShareFetchResponse{ErrorCode: code, ErrorMessage: errorMessage(err)})
 	}
-	call.chunkPool = r.chunkPool
+	call.chunkPool = r.ChunkPool
 	defer call.releaseBuffers()
 	response := newShareFetchResponse()
 	call.acknowledge(response, req.IsRenewAck)
@@ -376,8 +376,8 @@ func (a *shareFetchAPI) shareFetch(ctx context.Context, r *request) error {
 		}
 	}
 	response.AcquisitionLockTimeoutMillis = call.leaseMillis()
-	response.SetVersion(r.version)
-	frame, err := r.encodeFrame(response.ShareFetchResponse, response.sizeBytes)
+	response.SetVersion(r.Version)
+	frame, err := r.EncodeFrame(response.ShareFetchResponse, response.sizeBytes)
 	call.releaseBuffers()
 	if fetched != nil {
 		fetched.Release()
@@ -386,7 +386,7 @@ func (a *shareFetchAPI) shareFetch(ctx context.Context, r *request) error {
 	if err != nil {
 		return err
 	}
-	return r.writeUnreserved(frame)
+	return r.WriteUnreserved(frame)
 }
 
 // changePartitions adds the partitions of a request to the session, and removes its forgotten partitions. After an
@@ -403,8 +403,8 @@ func (call *shareCall) changePartitions(req *kmsg.ShareFetchRequest) (int16, err
 	}
 	call.session.Unsubscribe(forgotten)
 	if err := checkReadPartitions(kmsg.ShareFetch, call.session.PartitionCount()); err != nil {
-		call.api.closeShareSession(false)
-		call.api.socket.warn(netio.LogShareGroup, "share group %s: %v", call.session.group, err)
+		call.api.CloseShareSession(false)
+		call.api.Socket.Warn(netio.LogShareGroup, "share group %s: %v", call.session.group, err)
 		return codeShareSessionLimitReached, err
 	}
 	call.chargeSession()
@@ -434,16 +434,16 @@ func (call *shareCall) fetch(
 ) (*sharequeue.Batch, error) {
 	a := call.api
 	maxWait := min(time.Duration(req.MaxWaitMillis)*time.Millisecond, maxFetchWait)
-	if a.client.session.ChargeDelivery(0) > 0 {
-		delay, err := a.client.awaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
+	if a.Client.Session.ChargeDelivery(0) > 0 {
+		delay, err := a.Client.AwaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
 		if err != nil || delay > 0 {
 			response.ThrottleMillis = deliveryThrottleMillis(delay)
 			return nil, nil
 		}
 		maxWait = 0
 	}
-	maxBytes := max(min(int64(req.MaxBytes), a.client.session.DeliveryAllowanceBytes()/2), 1)
-	if quotaBytes := a.client.session.DeliveryBytesPerSec(); quotaBytes > 0 {
+	maxBytes := max(min(int64(req.MaxBytes), a.Client.Session.DeliveryAllowanceBytes()/2), 1)
+	if quotaBytes := a.Client.Session.DeliveryBytesPerSec(); quotaBytes > 0 {
 		maxBytes = min(maxBytes, quotaBytes)
 	}
 	limits := sharequeue.Limits{MaxRecords: int(req.MaxRecords), MaxBytes: int(maxBytes), MaxWait: maxWait}
@@ -451,7 +451,7 @@ func (call *shareCall) fetch(
 	if err != nil {
 		return nil, err
 	}
-	if len(batch.Deliveries) > 0 && a.socket.clientHasClosed() { // The records must not use an attempt.
+	if len(batch.Deliveries) > 0 && a.Socket.ClientHasClosed() { // The records must not use an attempt.
 		batch.Return()
 		batch.Release()
 		return nil, nil
@@ -461,30 +461,30 @@ func (call *shareCall) fetch(
 		encoded[i] = call.encodeDelivery(&batch.Deliveries[i])
 		recordBytes += len(encoded[i])
 	}
-	if int64(recordBytes) > a.client.session.DeliveryAllowanceBytes() {
+	if int64(recordBytes) > a.Client.Session.DeliveryAllowanceBytes() {
 		batch.Return()
 		batch.Release()
-		a.client.session.Rates.RecordHit(quota.DeliveryRate)
+		a.Client.Session.Rates.RecordHit(quota.DeliveryRate)
 		pace.Sleep(ctx, overQuotaPause)
 		response.ThrottleMillis = deliveryThrottleMillis(overQuotaPause)
 		return nil, nil
 	}
 	batch.Hold()
-	response.ThrottleMillis = deliveryThrottleMillis(a.client.session.ChargeDelivery(recordBytes))
+	response.ThrottleMillis = deliveryThrottleMillis(a.Client.Session.ChargeDelivery(recordBytes))
 	response.sizeBytes += recordBytes
 	call.createMissingGroups(ctx, batch.Deliveries)
 	for i, d := range batch.Deliveries {
 		result := response.partition(d.Key)
 		result.ErrorCode, result.ErrorMessage = shareFetchCode(d.Err), errorMessage(d.Err)
 		hint := call.leaderHint(d.Key, result.ErrorCode)
-		result.CurrentLeader.LeaderID, result.CurrentLeader.LeaderEpoch = hint.id, hint.epoch
+		result.CurrentLeader.LeaderID, result.CurrentLeader.LeaderEpoch = hint.ID, hint.Epoch
 		result.Records = encoded[i]
 		result.AcquiredRecords = acquiredRanges(d.Records)
 		response.sizeBytes += len(result.AcquiredRecords) * acquiredRangeBytes
 	}
-	for _, b := range call.hints.leaders {
+	for _, b := range call.hints.Leaders {
 		response.NodeEndpoints = append(response.NodeEndpoints,
-			kmsg.ShareFetchResponseNodeEndpoint{NodeID: b.id, Host: b.host, Port: b.port, Rack: b.rack})
+			kmsg.ShareFetchResponseNodeEndpoint{NodeID: b.ID, Host: b.Host, Port: b.Port, Rack: b.Rack})
 	}
 	return batch, nil
 }
@@ -505,12 +505,12 @@ func (call *shareCall) createMissingGroups(ctx context.Context, deliveries []sha
 	ctx, cancel := context.WithTimeout(ctx, shareSetupTimeout)
 	defer cancel()
 	a, group := call.api, call.session.group
-	settings, settingsErr := a.shareGroups.coordinator.ShareSettings(ctx, call.caller.Caller)
+	settings, settingsErr := a.ShareGroups.Coordinator.ShareSettings(ctx, call.caller.Caller)
 	create := func(stream *shard.Stream) error {
 		err := settingsErr
 		switch {
 		case err == nil && slices.Contains(settings.Topics, stream.Config.Name):
-			err = a.shareGroups.createNativeGroup(ctx, stream, group, settings.Values)
+			err = a.ShareGroups.createNativeGroup(ctx, stream, group, settings.Values)
 		case err == nil, err == groups.ErrNotShareGroup:
 			return adminErrorf(codeUnknownTopicOrPartition, "share group %s does not have topic %s; join the group first",
 				group, stream.Config.Name)

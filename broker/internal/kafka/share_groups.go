@@ -25,17 +25,17 @@ const shareSetupTimeout = 8 * time.Second
 
 // A shareGroupAPI serves the requests for the members, the offsets and the settings of share groups.
 type shareGroupAPI struct {
-	socket      *socket
-	client      *client
-	resources   *requestResources
-	service     *service.Service
-	coordinator *groups.Coordinator
-	now         func() time.Time
+	Socket      *socket
+	Client      *client
+	Resources   *requestResources
+	Service     *service.Service
+	Coordinator *groups.Coordinator
+	Now         func() time.Time
 }
 
 // shareGroupCaller is like newGroupCaller for a share group, whose name must also be valid for a native group.
 func (a *shareGroupAPI) shareGroupCaller(name string, actions rbac.Action) (groupCaller, error) {
-	caller, err := newGroupCaller(a.client, name, actions)
+	caller, err := newGroupCaller(a.Client, name, actions)
 	if err != nil {
 		return caller, err
 	}
@@ -56,14 +56,14 @@ func checkShareTopic(stream *shard.Stream) error {
 
 // streamOf returns the stream of a share group's topic, or nil if it has been deleted.
 func (a *shareGroupAPI) streamOf(topic share.Topic) *shard.Stream {
-	return a.client.session.StreamByID(a.client.namespace, topic.StreamID)
+	return a.Client.Session.StreamByID(a.Client.Namespace, topic.StreamID)
 }
 
-func (a *shareGroupAPI) heartbeat(
+func (a *shareGroupAPI) Heartbeat(
 	ctx context.Context, req *kmsg.ShareGroupHeartbeatRequest,
 ) (*kmsg.ShareGroupHeartbeatResponse, error) {
 	h := &share.Heartbeat{
-		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: a.client.id, ClientHost: a.socket.clientHost(),
+		MemberID: req.MemberID, MemberEpoch: req.MemberEpoch, ClientID: a.Client.ID, ClientHost: a.Socket.ClientHost(),
 		RackID: req.RackID, Names: req.SubscribedTopicNames,
 	}
 	caller, err := a.shareGroupCaller(req.GroupID, rbac.GroupConsume)
@@ -75,7 +75,7 @@ func (a *shareGroupAPI) heartbeat(
 		prepare := func(pending []share.PendingTopic, settings map[string]string) ([]share.Topic, error) {
 			return a.prepareShareTopics(ctx, req.GroupID, pending, settings)
 		}
-		result, err = a.coordinator.ShareHeartbeat(ctx, caller.Caller, h, prepare)
+		result, err = a.Coordinator.ShareHeartbeat(ctx, caller.Caller, h, prepare)
 	}
 	response := kmsg.NewPtrShareGroupHeartbeatResponse()
 	if err != nil {
@@ -96,7 +96,7 @@ func (a *shareGroupAPI) heartbeat(
 			})
 		responseBytes += assignedTopicBytes(topic)
 	}
-	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
 // prepareShareTopics implements groups.PrepareFunc. Only permanent errors reject the heartbeat.
@@ -115,7 +115,7 @@ func (a *shareGroupAPI) prepareShareTopics(
 		}
 		exists, err := false, error(nil)
 		if topic.WasAdded {
-			exists, err = a.service.Group(stream, group).IsCreated(ctx)
+			exists, err = a.Service.Group(stream, group).IsCreated(ctx)
 		}
 		if err == nil && !exists {
 			err = a.createNativeGroup(ctx, stream, group, settings)
@@ -126,7 +126,7 @@ func (a *shareGroupAPI) prepareShareTopics(
 		case isRejected && rejection.Kind == service.KindLimitExceeded:
 			return nil, adminErrorf(codeGroupMaxSizeReached, "%v", err)
 		default:
-			a.socket.warn(netio.LogShareGroup, "share group %s cannot use topic %s yet: %v", group, topic.Name, err)
+			a.Socket.Warn(netio.LogShareGroup, "share group %s cannot use topic %s yet: %v", group, topic.Name, err)
 		}
 	}
 	return prepared, nil
@@ -150,7 +150,7 @@ func assignedTopicBytes(topic share.Topic) int {
 // shareAssignor is the name of Kafka's only assignor for share groups. Tools display it.
 const shareAssignor = "simple"
 
-func (a *shareGroupAPI) describe(
+func (a *shareGroupAPI) Describe(
 	ctx context.Context, req *kmsg.ShareGroupDescribeRequest,
 ) (*kmsg.ShareGroupDescribeResponse, error) {
 	response := kmsg.NewPtrShareGroupDescribeResponse()
@@ -159,7 +159,7 @@ func (a *shareGroupAPI) describe(
 		var d share.Description
 		caller, err := a.shareGroupCaller(name, observeGroupActions)
 		if err == nil {
-			d, err = a.coordinator.DescribeShare(ctx, caller.Caller)
+			d, err = a.Coordinator.DescribeShare(ctx, caller.Caller)
 		}
 		if err == nil {
 			err = checkTopicsAreVisible(&caller, &d)
@@ -176,7 +176,7 @@ func (a *shareGroupAPI) describe(
 		}
 		response.Groups = append(response.Groups, group)
 	}
-	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
 // checkTopicsAreVisible returns an error if the members subscribe to a topic that the client may not describe. An ACL

@@ -38,7 +38,7 @@ func (a *shareGroupAPI) beginShareAdmin(
 	if err != nil {
 		return s, err
 	}
-	s.group, err = a.coordinator.DescribeShare(admin.ctx, s.caller.Caller)
+	s.group, err = a.Coordinator.DescribeShare(admin.Ctx, s.caller.Caller)
 	s.exists = err == nil
 	if err == groups.ErrNotFound {
 		return s, nil
@@ -57,38 +57,38 @@ func (a *shareGroupAPI) beginShareChange(admin *adminRequest, name string) (*sha
 
 // findShareTopic authorizes the group's use of a topic, and returns its stream.
 func (s *shareAdmin) findShareTopic(name string) (*shard.Stream, error) {
-	c := s.client
-	if err := s.beginItem(); err != nil {
+	c := s.Client
+	if err := s.BeginItem(); err != nil {
 		return nil, err
 	}
 	if err := checkTopicName(name); err != nil {
 		return nil, adminErrorf(codeUnknownTopicOrPartition, "%v", err)
 	}
-	if !s.awaitCatalog() {
-		return nil, s.catalogErr
+	if !s.AwaitCatalog() {
+		return nil, s.CatalogErr
 	}
 	required, part := shareRequirement(s.caller.actions), service.GroupSubresource(s.caller.Name)
 	if s.caller.MayUseGroup {
 		required.KafkaAction = groupACLs[s.caller.actions].onTopic
 	}
-	stream, err := c.session.Lookup(required, part, c.tenantBytes, c.namespaceBytes, []byte(name))
+	stream, err := c.Session.Lookup(required, part, c.TenantBytes, c.NamespaceBytes, []byte(name))
 	switch {
 	case err != nil:
 		return nil, err
 	case stream == nil:
-		return nil, service.NotFound("stream", c.session.Tenant, c.namespace, name)
+		return nil, service.NotFound("stream", c.Session.Tenant, c.Namespace, name)
 	}
 	return stream, checkShareTopic(stream)
 }
 
 func (s *shareAdmin) nativeGroup(stream *shard.Stream) service.GroupAdmin {
-	return s.api.service.Group(stream, s.caller.Name)
+	return s.api.Service.Group(stream, s.caller.Name)
 }
 
 // audit records a change of the group in one stream before it is attempted, as the native protocol does.
 func (s *shareAdmin) audit(action string, stream *shard.Stream) {
 	object := service.PermissionObject(stream, s.caller.Name).String()
-	s.client.session.Audit(catalog.AuditEvent{Tenant: s.caller.Tenant, Action: action, Object: object})
+	s.Client.Session.Audit(catalog.AuditEvent{Tenant: s.caller.Tenant, Action: action, Object: object})
 }
 
 // shardCallCode returns the code for an error that may come from a call to a shard's leader.
@@ -108,10 +108,10 @@ type (
 	shareOffsetsTopic = kmsg.DescribeShareGroupOffsetsResponseGroupTopic
 )
 
-func (a *shareGroupAPI) describeOffsets(
+func (a *shareGroupAPI) DescribeOffsets(
 	ctx context.Context, req *kmsg.DescribeShareGroupOffsetsRequest,
 ) (*kmsg.DescribeShareGroupOffsetsResponse, error) {
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrDescribeShareGroupOffsetsResponse()
 	nameOf := func(g kmsg.DescribeShareGroupOffsetsRequestGroup) string { return g.GroupID }
 	for query := range distinctItems(req.Groups, nameOf) {
@@ -129,8 +129,8 @@ func (a *shareGroupAPI) describeOffsets(
 			}
 		}
 		for i := 0; i < len(topics) && err == nil; i++ {
-			a.resources.chargeMemory(len(topics[i].Partitions) * shareOffsetBytes)
-			if err := a.client.awaitMemory(ctx); err != nil {
+			a.Resources.ChargeMemory(len(topics[i].Partitions) * shareOffsetBytes)
+			if err := a.Client.AwaitMemory(ctx); err != nil {
 				return nil, err
 			}
 			result.Topics = append(result.Topics, s.describeTopic(topics[i]))
@@ -146,7 +146,7 @@ func (s *shareAdmin) describeTopic(query shareOffsetsQuery) shareOffsetsTopic {
 	var infos []queue.Info
 	stream, err := s.findShareTopic(query.Topic)
 	if err == nil {
-		ctx, cancel := s.shardContext()
+		ctx, cancel := s.ShardContext()
 		defer cancel()
 		result.TopicID = topicID(stream)
 		infos, _, err = s.nativeGroup(stream).Describe(ctx)
@@ -171,17 +171,17 @@ func (s *shareAdmin) describeTopic(query shareOffsetsQuery) shareOffsetsTopic {
 	return result
 }
 
-func (a *shareGroupAPI) alterOffsets(
+func (a *shareGroupAPI) AlterOffsets(
 	ctx context.Context, req *kmsg.AlterShareGroupOffsetsRequest,
 ) (*kmsg.AlterShareGroupOffsetsResponse, error) {
 	response := kmsg.NewPtrAlterShareGroupOffsetsResponse()
-	s, err := a.beginShareChange(newAdminRequest(ctx, a.client), req.GroupID)
+	s, err := a.beginShareChange(newAdminRequest(ctx, a.Client), req.GroupID)
 	var settings groups.ShareSettings
 	if err == nil {
 		err = s.caller.ignoreACLs() // A seek also moves the native workers, so it needs group.manage.
 	}
 	if err == nil {
-		settings, err = a.coordinator.ShareSettings(ctx, s.caller.Caller)
+		settings, err = a.Coordinator.ShareSettings(ctx, s.caller.Caller)
 	}
 	if err != nil {
 		response.ErrorCode, response.ErrorMessage = s.caller.code(err), errorMessage(err)
@@ -218,13 +218,13 @@ func (s *shareAdmin) addTopic(name string, settings map[string]string) (*shard.S
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := s.shardContext()
+	ctx, cancel := s.ShardContext()
 	defer cancel()
 	topic := groups.ShareTopicOf(stream)
 	if err := s.api.createNativeGroup(ctx, stream, s.caller.Name, settings); err != nil {
 		return nil, err
 	}
-	if err := s.api.coordinator.AddShareTopics(ctx, s.caller.Caller, []share.Topic{topic}); err != nil {
+	if err := s.api.Coordinator.AddShareTopics(ctx, s.caller.Caller, []share.Topic{topic}); err != nil {
 		return nil, adminErrorf(s.caller.code(err), "%v", err)
 	}
 	return stream, nil
@@ -249,7 +249,7 @@ func (s *shareAdmin) seek(stream *shard.Stream, partitions []kmsg.AlterShareGrou
 		}
 		isNamed[p.Partition] = true
 	}
-	ctx, cancel := s.shardContext()
+	ctx, cancel := s.ShardContext()
 	defer cancel()
 	s.audit("request_group_seek", stream)
 	shardErrs := s.nativeGroup(stream).SeekEach(ctx, starts)
@@ -259,11 +259,11 @@ func (s *shareAdmin) seek(stream *shard.Stream, partitions []kmsg.AlterShareGrou
 	return errs
 }
 
-func (a *shareGroupAPI) deleteOffsets(
+func (a *shareGroupAPI) DeleteOffsets(
 	ctx context.Context, req *kmsg.DeleteShareGroupOffsetsRequest,
 ) (*kmsg.DeleteShareGroupOffsetsResponse, error) {
 	response := kmsg.NewPtrDeleteShareGroupOffsetsResponse()
-	s, err := a.beginShareChange(newAdminRequest(ctx, a.client), req.GroupID)
+	s, err := a.beginShareChange(newAdminRequest(ctx, a.Client), req.GroupID)
 	if err == nil && !s.exists {
 		err = groups.ErrNotFound
 	}
@@ -296,13 +296,13 @@ func (a *shareGroupAPI) deleteOffsets(
 // removeTopic deletes the native group of a topic, and then removes the topic from the share group. In this order, an
 // interrupted request can be repeated.
 func (s *shareAdmin) removeTopic(stream *shard.Stream) error {
-	ctx, cancel := s.shardContext()
+	ctx, cancel := s.ShardContext()
 	defer cancel()
 	s.audit("request_group_delete", stream)
 	if _, err := s.nativeGroup(stream).Delete(ctx); err != nil {
 		return err
 	}
-	if err := s.api.coordinator.RemoveShareTopic(ctx, s.caller.Caller, stream.Config.Name); err != nil {
+	if err := s.api.Coordinator.RemoveShareTopic(ctx, s.caller.Caller, stream.Config.Name); err != nil {
 		return adminErrorf(s.caller.code(err), "%v", err)
 	}
 	return nil
@@ -311,7 +311,7 @@ func (s *shareAdmin) removeTopic(stream *shard.Stream) error {
 // deleteShareTopics removes all topics of a share group that is about to be deleted. It does nothing for other groups.
 func (a *shareGroupAPI) deleteShareTopics(admin *adminRequest, caller groupCaller) error {
 	s := &shareAdmin{adminRequest: admin, api: a, caller: caller}
-	topics, err := a.coordinator.PrepareDeletion(admin.ctx, caller.Caller)
+	topics, err := a.Coordinator.PrepareDeletion(admin.Ctx, caller.Caller)
 	if err != nil {
 		return err
 	}

@@ -107,9 +107,9 @@ func (a *shareGroupAPI) createNativeGroup(
 	start, maxAge, _ := parseOffsetReset(settings[settingOffsetReset])
 	position := service.GroupPosition{Start: start, FallsBackToStart: true}
 	if maxAge >= 0 {
-		position.Time = time.UnixMicro(max(a.now().Add(-maxAge).UnixMicro(), 1))
+		position.Time = time.UnixMicro(max(a.Now().Add(-maxAge).UnixMicro(), 1))
 	}
-	return a.service.Group(stream, group).Create(ctx, config, position)
+	return a.Service.Group(stream, group).Create(ctx, config, position)
 }
 
 // shareSettings holds the settings of one group during a request.
@@ -132,13 +132,13 @@ func (a *shareGroupAPI) loadShareSettings(
 	if err != nil {
 		return s, s.convert(err)
 	}
-	store, err := a.coordinator.Locate(admin.ctx, s.caller.Key)
+	store, err := a.Coordinator.Locate(admin.Ctx, s.caller.Key)
 	if err != nil {
 		return s, s.convert(err)
 	}
 	s.limits = queue.LimitsOf(store)
-	s.defaults = describeShareDefaults(s.limits, a.coordinator.Settings())
-	s.ShareSettings, err = a.coordinator.ShareSettings(admin.ctx, s.caller.Caller)
+	s.defaults = describeShareDefaults(s.limits, a.Coordinator.Settings())
+	s.ShareSettings, err = a.Coordinator.ShareSettings(admin.Ctx, s.caller.Caller)
 	if allowsOtherProtocols && err == groups.ErrNotShareGroup {
 		return s, nil
 	}
@@ -159,8 +159,8 @@ func (s *shareSettings) convert(err error) error {
 	}
 }
 
-// describeGroupSettings returns all settings of a group. Each has its own value and its default as synonyms.
-func (a *shareGroupAPI) describeGroupSettings(admin *adminRequest, group string) ([]describedConfig, error) {
+// DescribeGroupSettings returns all settings of a group. Each has its own value and its default as synonyms.
+func (a *shareGroupAPI) DescribeGroupSettings(admin *adminRequest, group string) ([]describedConfig, error) {
 	s, err := a.loadShareSettings(admin, group, observeGroupActions, true)
 	if err != nil {
 		return nil, err
@@ -178,9 +178,9 @@ func (a *shareGroupAPI) describeGroupSettings(admin *adminRequest, group string)
 	return s.defaults, nil
 }
 
-// alterGroupSettings changes the settings of a share group and of its native groups; see alterResource. If it fails
+// AlterGroupSettings changes the settings of a share group and of its native groups; see alterResource. If it fails
 // partway, repeating it changes the remaining topics.
-func (a *shareGroupAPI) alterGroupSettings(
+func (a *shareGroupAPI) AlterGroupSettings(
 	admin *adminRequest, group string, changes []settingChange, replaceAll, validateOnly bool,
 ) error {
 	s, err := a.loadShareSettings(admin, group, rbac.GroupManage, false)
@@ -195,15 +195,15 @@ func (a *shareGroupAPI) alterGroupSettings(
 	}
 	values := make(map[string]string)
 	for _, change := range changes {
-		if _, isRepeated := values[change.name]; isRepeated {
-			return adminErrorf(codeInvalidRequest, "the request names the setting %.100s twice", change.name)
+		if _, isRepeated := values[change.Name]; isRepeated {
+			return adminErrorf(codeInvalidRequest, "the request names the setting %.100s twice", change.Name)
 		}
 		if err := s.check(change); err != nil {
 			return err
 		}
-		values[change.name] = ""
-		if change.op == kmsg.IncrementalAlterConfigOpSet {
-			values[change.name] = *change.value
+		values[change.Name] = ""
+		if change.Op == kmsg.IncrementalAlterConfigOpSet {
+			values[change.Name] = *change.Value
 		}
 	}
 	for name := range s.Values {
@@ -216,28 +216,28 @@ func (a *shareGroupAPI) alterGroupSettings(
 	}
 	event := catalog.AuditEvent{Tenant: s.caller.Tenant, Action: "request_group_configure", Object: s.caller.auditObject()}
 	event.After, _ = json.Marshal(values) // A map of strings always has an encoding.
-	a.client.session.Audit(event)
+	a.Client.Session.Audit(event)
 	for _, topic := range s.Topics {
 		if err := a.configureNativeGroup(admin, group, topic, values); err != nil {
 			return adminErrorf(shardCallCode(err), "change group %s of topic %s: %v", group, topic, err)
 		}
 	}
-	return s.convert(a.coordinator.ChangeShareSettings(admin.ctx, s.caller.Caller, values))
+	return s.convert(a.Coordinator.ChangeShareSettings(admin.Ctx, s.caller.Caller, values))
 }
 
 // configureNativeGroup applies changed settings to the native group of a topic, if that exists.
 func (a *shareGroupAPI) configureNativeGroup(admin *adminRequest, group, topic string, values map[string]string) error {
 	required, part := shareRequirement(rbac.GroupManage), service.GroupSubresource(group)
-	stream, err := a.client.session.Lookup(required, part, a.client.tenantBytes, a.client.namespaceBytes, []byte(topic))
+	stream, err := a.Client.Session.Lookup(required, part, a.Client.TenantBytes, a.Client.NamespaceBytes, []byte(topic))
 	if checkTopicName(topic) != nil || err == nil && (stream == nil || !stream.Config.Durable) {
 		return nil // A member may subscribe to any name.
 	}
 	if err != nil {
 		return err
 	}
-	ctx, cancel := admin.shardContext()
+	ctx, cancel := admin.ShardContext()
 	defer cancel()
-	native := a.service.Group(stream, group)
+	native := a.Service.Group(stream, group)
 	if exists, err := native.IsCreated(ctx); !exists {
 		return err
 	}
@@ -247,22 +247,22 @@ func (a *shareGroupAPI) configureNativeGroup(admin *adminRequest, group, topic s
 
 // check returns an error unless the change is valid.
 func (s *shareSettings) check(change settingChange) error {
-	i := slices.IndexFunc(s.defaults, func(config describedConfig) bool { return config.Name == change.name })
+	i := slices.IndexFunc(s.defaults, func(config describedConfig) bool { return config.Name == change.Name })
 	switch {
 	case i < 0:
 		return adminErrorf(codeInvalidConfig, "felix has no group setting %.100s; describe the group to list its settings",
-			change.name)
-	case change.op == kmsg.IncrementalAlterConfigOpDelete:
+			change.Name)
+	case change.Op == kmsg.IncrementalAlterConfigOpDelete:
 		return nil
-	case change.op != kmsg.IncrementalAlterConfigOpSet:
-		return adminErrorf(codeInvalidConfig, "the group setting %s is not a list; set or delete it", change.name)
-	case change.value == nil:
-		return adminErrorf(codeInvalidRequest, "the value of %s is null; give a value", change.name)
+	case change.Op != kmsg.IncrementalAlterConfigOpSet:
+		return adminErrorf(codeInvalidConfig, "the group setting %s is not a list; set or delete it", change.Name)
+	case change.Value == nil:
+		return adminErrorf(codeInvalidRequest, "the value of %s is null; give a value", change.Name)
 	}
-	value := *change.value
+	value := *change.Value
 	invalid := func(format string, args ...any) error {
 		return adminErrorf(codeInvalidConfig, "invalid group setting %s=%.100s: %s",
-			change.name, value, fmt.Sprintf(format, args...))
+			change.Name, value, fmt.Sprintf(format, args...))
 	}
 	maxima := map[string]int64{
 		settingLockDuration:  min(s.limits.MaxVisibility.Milliseconds(), math.MaxInt32),
@@ -276,10 +276,10 @@ func (s *shareSettings) check(change settingChange) error {
 		return invalid("use 1 to %d bytes", maxShareSettingBytes)
 	case s.defaults[i].ReadOnly && value != *s.defaults[i].Value:
 		return invalid("all share groups of felix have the value %s", *s.defaults[i].Value)
-	case change.name == settingOffsetReset && !isOffsetReset:
+	case change.Name == settingOffsetReset && !isOffsetReset:
 		return invalid("use earliest, latest, or by_duration: with a duration such as PT1H")
-	case maxima[change.name] > 0 && (err != nil || number < 1 || number > maxima[change.name]):
-		return invalid("use a number from 1 to %d", maxima[change.name])
+	case maxima[change.Name] > 0 && (err != nil || number < 1 || number > maxima[change.Name]):
+		return invalid("use a number from 1 to %d", maxima[change.Name])
 	}
 	return nil
 }

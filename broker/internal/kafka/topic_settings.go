@@ -193,29 +193,29 @@ type topicValues map[string]string
 
 // A settingChange is one operation of a request that creates a topic or changes its settings.
 type settingChange struct {
-	name  string
-	op    kmsg.IncrementalAlterConfigOp
-	value *string
+	Name  string
+	Op    kmsg.IncrementalAlterConfigOp
+	Value *string
 }
 
 // apply validates and applies a change. After an error, v is unchanged.
 func (v topicValues) apply(change settingChange) error {
-	if change.op == kmsg.IncrementalAlterConfigOpDelete { // as in Kafka, the name may be unknown
-		delete(v, change.name)
+	if change.Op == kmsg.IncrementalAlterConfigOpDelete { // as in Kafka, the name may be unknown
+		delete(v, change.Name)
 		return nil
 	}
-	setting, err := findTopicSetting(change.name)
+	setting, err := findTopicSetting(change.Name)
 	if err != nil {
 		return err
 	}
-	if change.value == nil {
+	if change.Value == nil {
 		return fmt.Errorf("%w %s: the value is null; give a value, or omit the setting", errInvalidConfig, setting.name)
 	}
-	value, err := setting.normalize(*change.value)
+	value, err := setting.normalize(*change.Value)
 	if err != nil {
 		return err
 	}
-	if change.op != kmsg.IncrementalAlterConfigOpSet {
+	if change.Op != kmsg.IncrementalAlterConfigOpSet {
 		if setting.kind != kmsg.ConfigTypeList {
 			return fmt.Errorf("%w %s: it is not a list; set its whole value", errInvalidConfig, setting.name)
 		}
@@ -224,7 +224,7 @@ func (v topicValues) apply(change settingChange) error {
 			current = setting.defaultValue
 		}
 		elements, operands := splitList(current), splitList(value)
-		switch change.op {
+		switch change.Op {
 		case kmsg.IncrementalAlterConfigOpAppend:
 			elements = distinct(append(elements, operands...))
 		case kmsg.IncrementalAlterConfigOpSubtract:
@@ -243,9 +243,9 @@ func (v topicValues) applyAll(changes []settingChange, settings *model.Settings)
 		if err := v.apply(change); err != nil {
 			return err
 		}
-		written[change.name] = v[change.name]
-		if change.op == kmsg.IncrementalAlterConfigOpSet {
-			written[change.name] = *change.value
+		written[change.Name] = v[change.Name]
+		if change.Op == kmsg.IncrementalAlterConfigOpSet {
+			written[change.Name] = *change.Value
 		}
 	}
 	if err := v.storeIn(settings); err != nil {

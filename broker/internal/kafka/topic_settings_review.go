@@ -30,7 +30,7 @@ var effectiveSettings = []string{
 func ReviewTopicSettings(values map[string]string) (map[string]SettingReview, error) {
 	reviews, accepted := map[string]SettingReview{}, topicValues{}
 	for name, value := range values {
-		if err := accepted.apply(settingChange{name: name, value: &value}); err != nil {
+		if err := accepted.apply(settingChange{Name: name, Value: &value}); err != nil {
 			reviews[name] = SettingReview{Err: err}
 			continue
 		}

@@ -25,15 +25,15 @@ var errReplicaAssignment = adminErrorf(codeInvalidReplicaAssignment,
 
 // A topicAPI serves the requests that create, grow, trim and delete topics.
 type topicAPI struct {
-	client    *client
-	resources *requestResources
-	configs   *configAPI
+	Client    *client
+	Resources *requestResources
+	Configs   *configAPI
 }
 
-func (a *topicAPI) createTopics(
+func (a *topicAPI) CreateTopics(
 	ctx context.Context, req *kmsg.CreateTopicsRequest,
 ) (*kmsg.CreateTopicsResponse, error) {
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrCreateTopicsResponse()
 	created := make(map[int]model.Settings) // by index in the response
 	for topic, err := range distinctItems(req.Topics, func(t kmsg.CreateTopicsRequestTopic) string { return t.Topic }) {
@@ -42,23 +42,23 @@ func (a *topicAPI) createTopics(
 		if err == nil {
 			config, result.TopicID, err = a.createTopic(admin, &topic, req.ValidateOnly)
 		}
-		object := rbac.ObjectAt(a.client.session.Tenant, a.client.namespace, topic.Topic)
-		if err == nil && !a.client.session.Allows(describeConfigsRequirement, object) {
+		object := rbac.ObjectAt(a.Client.Session.Tenant, a.Client.Namespace, topic.Topic)
+		if err == nil && !a.Client.Session.Allows(describeConfigsRequirement, object) {
 			result.ConfigErrorCode = codeTopicAuthorizationFailed
 		} else if err == nil {
 			created[len(response.Topics)] = config.Settings()
 			result.NumPartitions = int32(config.Shards)
-			result.ReplicationFactor = int16(a.client.session.StreamDefaults().Replicas)
+			result.ReplicationFactor = int16(a.Client.Session.StreamDefaults().Replicas)
 		}
 		result.Topic, result.ErrorCode, result.ErrorMessage = topic.Topic, adminErrorCode(err), errorMessage(err)
 		response.Topics = append(response.Topics, result)
 	}
 	reservedBytes := int64(len(created)) * configBytesPerResource
-	if err := a.resources.reserveResponse(ctx, reservedBytes); err != nil {
+	if err := a.Resources.ReserveResponse(ctx, reservedBytes); err != nil {
 		return nil, err
 	}
 	for i, settings := range created {
-		for _, described := range a.configs.describeTopicSettings(settings, true) {
+		for _, described := range a.Configs.describeTopicSettings(settings, true) {
 			response.Topics[i].Configs = append(response.Topics[i].Configs, kmsg.CreateTopicsResponseTopicConfig{
 				Name: described.Name, Value: described.Value, Source: int8(described.Source),
 			})
@@ -71,7 +71,7 @@ func (a *topicAPI) createTopics(
 func (a *topicAPI) createTopic(
 	admin *adminRequest, topic *kmsg.CreateTopicsRequestTopic, validateOnly bool,
 ) (config model.StreamConfig, id [16]byte, err error) {
-	if err := admin.beginItem(); err != nil {
+	if err := admin.BeginItem(); err != nil {
 		return config, id, err
 	}
 	// As in Kafka, an existing topic takes precedence over invalid parameters.
@@ -86,7 +86,7 @@ func (a *topicAPI) createTopic(
 	if err != nil {
 		return config, id, err
 	}
-	stream, err := a.client.session.CreateTopic(&createRequirement, config, validateOnly)
+	stream, err := a.Client.Session.CreateTopic(&createRequirement, config, validateOnly)
 	if errors.Is(err, catalog.ErrExists) {
 		err = topicExistsError(topic.Topic)
 	}
@@ -107,7 +107,7 @@ func (a *topicAPI) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config 
 	const useDefault = -1
 	partitions := topic.NumPartitions
 	if partitions == useDefault {
-		partitions = int32(a.client.session.StreamDefaults().Shards)
+		partitions = int32(a.Client.Session.StreamDefaults().Shards)
 	}
 	switch {
 	case len(topic.ReplicaAssignment) > 0:
@@ -123,7 +123,7 @@ func (a *topicAPI) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config 
 	for _, setting := range topic.Configs {
 		changes = append(changes, settingChange{setting.Name, kmsg.IncrementalAlterConfigOpSet, setting.Value})
 	}
-	if err := a.configs.checkSettingChanges(changes); err != nil {
+	if err := a.Configs.checkSettingChanges(changes); err != nil {
 		return config, err
 	}
 	var settings model.Settings
@@ -132,14 +132,14 @@ func (a *topicAPI) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config 
 		return config, err
 	}
 	return model.StreamConfig{
-		Namespace: a.client.namespace, Name: topic.Topic, Shards: uint32(partitions), Durable: true,
+		Namespace: a.Client.Namespace, Name: topic.Topic, Shards: uint32(partitions), Durable: true,
 		Retention: settings.Retention, MaxMessageBytes: settings.MaxMessageBytes, TopicConfig: settings.TopicConfig,
 		FsyncMode: settings.FsyncMode, HasFsyncMode: values.requestsFsync(), LogAppendTime: settings.LogAppendTime,
 		Compression: settings.Compression, Compaction: settings.Compaction, Tiering: settings.Tiering,
 	}, nil
 }
 
-func (a *topicAPI) deleteTopics(
+func (a *topicAPI) DeleteTopics(
 	ctx context.Context, req *kmsg.DeleteTopicsRequest,
 ) (*kmsg.DeleteTopicsResponse, error) {
 	type topicKey struct {
@@ -156,7 +156,7 @@ func (a *topicAPI) deleteTopics(
 	for i := range req.TopicNames {
 		topics = append(topics, kmsg.DeleteTopicsRequestTopic{Topic: &req.TopicNames[i]})
 	}
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrDeleteTopicsResponse()
 	for topic, err := range distinctItems(topics, keyOf) {
 		result := kmsg.DeleteTopicsResponseTopic{Topic: topic.Topic, TopicID: topic.TopicID}
@@ -171,7 +171,7 @@ func (a *topicAPI) deleteTopics(
 
 // deleteTopic deletes the topic whose name or ID is in result, and fills in the other of the two.
 func (a *topicAPI) deleteTopic(admin *adminRequest, result *kmsg.DeleteTopicsResponseTopic) (err error) {
-	if err := admin.beginItem(); err != nil {
+	if err := admin.BeginItem(); err != nil {
 		return err
 	}
 	var stream *shard.Stream
@@ -179,9 +179,9 @@ func (a *topicAPI) deleteTopic(admin *adminRequest, result *kmsg.DeleteTopicsRes
 	case hasID == (result.Topic != nil):
 		return adminErrorf(codeInvalidRequest, "give either the name or the ID of the topic")
 	case hasID:
-		stream = admin.byID(result.TopicID).stream
+		stream = admin.ByID(result.TopicID).Stream
 		if stream == nil {
-			return cmp.Or(admin.catalogErr, adminErrorf(codeUnknownTopicID, "no topic has this ID"))
+			return cmp.Or(admin.CatalogErr, adminErrorf(codeUnknownTopicID, "no topic has this ID"))
 		}
 		result.Topic = &stream.Config.Name
 	default:
@@ -191,13 +191,13 @@ func (a *topicAPI) deleteTopic(admin *adminRequest, result *kmsg.DeleteTopicsRes
 		}
 		result.TopicID = topicID(stream)
 	}
-	return a.client.session.DeleteTopic(&deleteRequirement, stream)
+	return a.Client.Session.DeleteTopic(&deleteRequirement, stream)
 }
 
-func (a *topicAPI) createPartitions(
+func (a *topicAPI) CreatePartitions(
 	ctx context.Context, req *kmsg.CreatePartitionsRequest,
 ) (*kmsg.CreatePartitionsResponse, error) {
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrCreatePartitionsResponse()
 	nameOf := func(topic kmsg.CreatePartitionsRequestTopic) string { return topic.Topic }
 	for topic, err := range distinctItems(req.Topics, nameOf) {
@@ -212,7 +212,7 @@ func (a *topicAPI) createPartitions(
 }
 
 func (a *topicAPI) growTopic(admin *adminRequest, topic *kmsg.CreatePartitionsRequestTopic, validateOnly bool) error {
-	if err := admin.beginItem(); err != nil {
+	if err := admin.BeginItem(); err != nil {
 		return err
 	}
 	stream, err := admin.findTopicToChange(&growRequirement, topic.Topic)
@@ -227,17 +227,17 @@ func (a *topicAPI) growTopic(admin *adminRequest, topic *kmsg.CreatePartitionsRe
 		return errReplicaAssignment
 	}
 	patch := catalog.Patch{Shards: new(uint32(topic.Count)), ValidateOnly: validateOnly}
-	if err := a.client.session.PatchTopic(&growRequirement, a.client.namespace, topic.Topic, patch); err != nil {
+	if err := a.Client.Session.PatchTopic(&growRequirement, a.Client.Namespace, topic.Topic, patch); err != nil {
 		return err
 	}
 	admin.awaitLeaders(stream)
 	return nil
 }
 
-func (a *topicAPI) deleteRecords(
+func (a *topicAPI) DeleteRecords(
 	ctx context.Context, req *kmsg.DeleteRecordsRequest,
 ) (*kmsg.DeleteRecordsResponse, error) {
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrDeleteRecordsResponse()
 	for _, topic := range req.Topics {
 		result := kmsg.DeleteRecordsResponseTopic{Topic: topic.Topic}
@@ -261,7 +261,7 @@ func (a *topicAPI) trimPartition(
 	admin *adminRequest, topic string, partition int32, offset int64,
 ) (record.Offset, error) {
 	const highWatermark = -1
-	if err := admin.beginItem(); err != nil {
+	if err := admin.BeginItem(); err != nil {
 		return 0, err
 	}
 	stream, err := admin.findTopicToChange(&deleteRequirement, topic)
@@ -281,7 +281,7 @@ func (a *topicAPI) trimPartition(
 	if offset != highWatermark {
 		below = new(record.Offset(offset))
 	}
-	ctx, cancel := context.WithTimeout(admin.ctx, trimTimeout)
+	ctx, cancel := context.WithTimeout(admin.Ctx, trimTimeout)
 	defer cancel()
-	return a.client.session.TrimShard(ctx, &deleteRequirement, shards[partition], below)
+	return a.Client.Session.TrimShard(ctx, &deleteRequirement, shards[partition], below)
 }

@@ -40,25 +40,25 @@ var (
 
 // A transactionAPI authorizes transactional IDs, and serves the requests of producers and tools for transactions.
 type transactionAPI struct {
-	socket      *socket
-	client      *client
-	resources   *requestResources
-	coordinator *coordinator.Coordinator
-	now         func() time.Time
+	Socket      *socket
+	Client      *client
+	Resources   *requestResources
+	Coordinator *coordinator.Coordinator
+	Now         func() time.Time
 }
 
-func (a *transactionAPI) keyOf(id string) txn.Key {
-	return txn.Key{Tenant: a.client.session.Tenant, Namespace: a.client.namespace, Name: id}
+func (a *transactionAPI) KeyOf(id string) txn.Key {
+	return txn.Key{Tenant: a.Client.Session.Tenant, Namespace: a.Client.Namespace, Name: id}
 }
 
 func transactionRequirement(actions, acl rbac.Action) rbac.Requirement {
 	return rbac.Requirement{Actions: actions, ObjectKind: "transaction", AnyActionSuffices: true, KafkaAction: acl}
 }
 
-// transactionKey returns the key of a transactional ID for which the client has any of actions.
+// AuthorizedKey returns the key of a transactional ID for which the client has any of actions.
 // transactionCode converts its errors.
-func (a *transactionAPI) transactionKey(id string, actions rbac.Action) (txn.Key, error) {
-	key := a.keyOf(id)
+func (a *transactionAPI) AuthorizedKey(id string, actions rbac.Action) (txn.Key, error) {
+	key := a.KeyOf(id)
 	if id == "" || len(id) > txn.MaxNameBytes || !utf8.ValidString(id) {
 		return key, coordinator.ErrInvalidName
 	}
@@ -73,13 +73,13 @@ func (a *transactionAPI) transactionKey(id string, actions rbac.Action) (txn.Key
 func (a *transactionAPI) authorizeTransaction(key txn.Key, actions, acl rbac.Action) error {
 	if key.IsNative { // no rule can name it
 		required := rbac.Requirement{Actions: actions, ObjectKind: "namespace"}
-		return a.client.session.Authorize(&required, rbac.ObjectAt(key.Tenant, key.Namespace))
+		return a.Client.Session.Authorize(&required, rbac.ObjectAt(key.Tenant, key.Namespace))
 	}
 	required := transactionRequirement(actions, acl)
-	return a.client.session.Authorize(&required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name))
+	return a.Client.Session.Authorize(&required, rbac.TransactionObject(key.Tenant, key.Namespace, key.Name))
 }
 
-// transactionCode returns the code for an error of transactionKey or of the transaction coordinator in the API and
+// transactionCode returns the code for an error of AuthorizedKey or of the transaction coordinator in the API and
 // version of req. It returns codeNone for nil.
 func transactionCode(err error, req kmsg.Request) int16 {
 	key := kmsg.Key(req.Key())
@@ -162,59 +162,59 @@ func producerOf(id int64, epoch int16) txn.Producer {
 	return txn.Producer{ID: uint64(id), Epoch: epoch}
 }
 
-// locateTransaction returns the shard whose leader coordinates a transactional ID.
-func (a *transactionAPI) locateTransaction(ctx context.Context, id string) (*shard.Shard, error) {
-	key, err := a.transactionKey(id, rbac.ViewTransactionActions)
+// LocateTransaction returns the shard whose leader coordinates a transactional ID.
+func (a *transactionAPI) LocateTransaction(ctx context.Context, id string) (*shard.Shard, error) {
+	key, err := a.AuthorizedKey(id, rbac.ViewTransactionActions)
 	if err != nil {
 		return nil, err
 	}
-	return a.coordinator.Locate(ctx, key)
+	return a.Coordinator.Locate(ctx, key)
 }
 
-// initTransactions executes an InitProducerId request that has a transactional ID.
-func (a *transactionAPI) initTransactions(ctx context.Context, req *kmsg.InitProducerIDRequest) (txn.Producer, error) {
-	key, err := a.transactionKey(*req.TransactionalID, rbac.TransactionWrite)
+// InitTransactions executes an InitProducerId request that has a transactional ID.
+func (a *transactionAPI) InitTransactions(ctx context.Context, req *kmsg.InitProducerIDRequest) (txn.Producer, error) {
+	key, err := a.AuthorizedKey(*req.TransactionalID, rbac.TransactionWrite)
 	if err != nil {
 		return txn.Producer{}, err
 	}
 	request := coordinator.InitRequest{
 		Key:       key,
-		Principal: a.client.session.Principal,
+		Principal: a.Client.Session.Principal,
 		Timeout:   time.Duration(req.TransactionTimeoutMillis) * time.Millisecond,
 	}
-	request.AuthenticatedBy, request.AccessRevision = service.OriginOf(a.client.session)
+	request.AuthenticatedBy, request.AccessRevision = service.OriginOf(a.Client.Session)
 	if req.Version >= initVersionCurrentProducer && req.ProducerID != -1 {
 		request.Current = producerOf(req.ProducerID, req.ProducerEpoch)
 	}
-	return a.coordinator.Init(ctx, request)
+	return a.Coordinator.Init(ctx, request)
 }
 
-// addParticipants adds participants to a producer's transaction, and begins the transaction if necessary.
-func (a *transactionAPI) addParticipants(
+// AddParticipants adds participants to a producer's transaction, and begins the transaction if necessary.
+func (a *transactionAPI) AddParticipants(
 	ctx context.Context, key txn.Key, p txn.Producer, added ...txn.Participant,
 ) error {
 	enlistment := txn.Enlistment{Key: key, Producer: p, Participants: distinct(added), MayAdd: true}
-	_, err := a.coordinator.Add(ctx, enlistment, a.socket.number)
+	_, err := a.Coordinator.Add(ctx, enlistment, a.Socket.Number)
 	return err
 }
 
-// addPartitionsToTxn adds all partitions of the request, or none.
-func (a *transactionAPI) addPartitionsToTxn(
+// AddPartitionsToTxn adds all partitions of the request, or none.
+func (a *transactionAPI) AddPartitionsToTxn(
 	ctx context.Context, req *kmsg.AddPartitionsToTxnRequest,
 ) (*kmsg.AddPartitionsToTxnResponse, error) {
 	response := kmsg.NewPtrAddPartitionsToTxnResponse()
-	key, err := a.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	key, err := a.AuthorizedKey(req.TransactionalID, rbac.TransactionWrite)
 	code := transactionCode(err, req) // of the partitions without an error of their own
-	resolver := topicResolver{client: a.client}
+	resolver := topicResolver{Client: a.Client}
 	var participants []txn.Participant
 	for _, topic := range req.Topics {
 		result := kmsg.AddPartitionsToTxnResponseTopic{Topic: topic.Topic}
-		shards := topicShards{code: code}
+		shards := topicShards{Code: code}
 		if err == nil {
-			shards = resolver.shardsOf(&rbac.KafkaProduce, topic.Topic)
+			shards = resolver.ShardsOf(&rbac.KafkaProduce, topic.Topic)
 		}
 		for _, index := range topic.Partitions {
-			s, partitionCode := shards.at(index)
+			s, partitionCode := shards.At(index)
 			if s != nil && !s.Stream().Config.Durable {
 				partitionCode = transactionCode(txn.ErrInMemory, req)
 			}
@@ -229,7 +229,7 @@ func (a *transactionAPI) addPartitionsToTxn(
 		response.Topics = append(response.Topics, result)
 	}
 	if code == codeNone && len(participants) > 0 {
-		err = a.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), participants...)
+		err = a.AddParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), participants...)
 		code = transactionCode(err, req)
 	}
 	for _, topic := range response.Topics {
@@ -242,9 +242,9 @@ func (a *transactionAPI) addPartitionsToTxn(
 	return response, closingError(err)
 }
 
-func (a *transactionAPI) endTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*kmsg.EndTxnResponse, error) {
+func (a *transactionAPI) EndTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*kmsg.EndTxnResponse, error) {
 	response := kmsg.NewPtrEndTxnResponse()
-	key, err := a.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	key, err := a.AuthorizedKey(req.TransactionalID, rbac.TransactionWrite)
 	if err != nil {
 		response.ErrorCode = transactionCode(err, req)
 		return response, nil
@@ -254,12 +254,12 @@ func (a *transactionAPI) endTxn(ctx context.Context, req *kmsg.EndTxnRequest) (*
 		Producer:   producerOf(req.ProducerID, req.ProducerEpoch),
 		Decision:   txn.Abort,
 		BumpsEpoch: req.Version >= endVersionBumpsEpoch,
-		Connection: a.socket.number,
+		Connection: a.Socket.Number,
 	}
 	if req.Commit {
 		request.Decision = txn.Commit
 	}
-	next, err := a.coordinator.End(ctx, request)
+	next, err := a.Coordinator.End(ctx, request)
 	response.ErrorCode = transactionCode(err, req)
 	if err == nil {
 		response.ProducerID, response.ProducerEpoch = int64(next.ID), next.Epoch

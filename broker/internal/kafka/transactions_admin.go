@@ -32,11 +32,11 @@ var transactionStates = []string{
 	"Empty", "Ongoing", "PrepareCommit", "PrepareAbort", "CompleteCommit", "CompleteAbort", "Dead", "PrepareEpochFence",
 }
 
-// listTransactions lists the transactional IDs that this broker coordinates. Clients ask every broker.
-func (a *transactionAPI) listTransactions(
+// ListTransactions lists the transactional IDs that this broker coordinates. Clients ask every broker.
+func (a *transactionAPI) ListTransactions(
 	ctx context.Context, req *kmsg.ListTransactionsRequest,
 ) (*kmsg.ListTransactionsResponse, error) {
-	grants, _, err := a.client.session.Grants()
+	grants, _, err := a.Client.Session.Grants()
 	if err != nil {
 		return nil, err
 	}
@@ -46,12 +46,12 @@ func (a *transactionAPI) listTransactions(
 			response.UnknownStateFilters = append(response.UnknownStateFilters, state)
 		}
 	}
-	tenant := a.client.session.Tenant
+	tenant := a.Client.Session.Tenant
 	const viewActions = rbac.ViewTransactionActions | rbac.KafkaTransactionDescribe
-	if grants.AllowedActionsWithin(rbac.ObjectAt(tenant, a.client.namespace))&viewActions == 0 {
+	if grants.AllowedActionsWithin(rbac.ObjectAt(tenant, a.Client.Namespace))&viewActions == 0 {
 		return response, nil
 	}
-	all, err := a.coordinator.ListLocal(ctx, coordinator.Filter{Tenant: tenant, Namespace: a.client.namespace})
+	all, err := a.Coordinator.ListLocal(ctx, coordinator.Filter{Tenant: tenant, Namespace: a.Client.Namespace})
 	response.ErrorCode = transactionCode(err, req)
 	matchesState, matchesProducer := newSetFilter(req.StateFilters), newSetFilter(req.ProducerIDFilters)
 	responseBytes := 0
@@ -59,14 +59,14 @@ func (a *transactionAPI) listTransactions(
 		switch {
 		case d.Key.IsNative, !matchesState(d.State.String()), !matchesProducer(int64(d.Producer.ID)):
 		case req.DurationFilterMillis >= 0 && d.Age.Milliseconds() <= req.DurationFilterMillis:
-		case grants.AllowedActions(rbac.TransactionObject(tenant, a.client.namespace, d.Key.Name))&viewActions != 0:
+		case grants.AllowedActions(rbac.TransactionObject(tenant, a.Client.Namespace, d.Key.Name))&viewActions != 0:
 			responseBytes += listedTransactionBytes + len(d.Key.Name)
 			response.TransactionStates = append(response.TransactionStates, kmsg.ListTransactionsResponseTransactionState{
 				TransactionalID: d.Key.Name, ProducerID: int64(d.Producer.ID), TransactionState: d.State.String(),
 			})
 		}
 	}
-	return response, a.resources.awaitResponseBudget(ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
 // newSetFilter returns a function that reports whether a value is in values. An empty list matches all values.
@@ -78,7 +78,7 @@ func newSetFilter[T comparable](values []T) func(T) bool {
 	return func(value T) bool { return len(set) == 0 || set[value] }
 }
 
-func (a *transactionAPI) describeTransactions(
+func (a *transactionAPI) DescribeTransactions(
 	ctx context.Context, req *kmsg.DescribeTransactionsRequest,
 ) (*kmsg.DescribeTransactionsResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, adminRequestTimeout)
@@ -94,23 +94,23 @@ func (a *transactionAPI) describeTransactions(
 		for _, topic := range state.Topics {
 			bytes += len(topic.Topic) + len(topic.Partitions)*participantBytes
 		}
-		if err := a.resources.chargeDescription(a.socket.ctx, bytes); err != nil {
+		if err := a.Resources.ChargeDescription(a.Socket.Ctx, bytes); err != nil {
 			return nil, err
 		}
 		responseBytes += bytes
 	}
-	return response, a.resources.awaitResponseBudget(a.socket.ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(a.Socket.Ctx, responseBytes)
 }
 
 // describeTransaction omits the topics that have been deleted or that the client may not see.
 func (a *transactionAPI) describeTransaction(
 	ctx context.Context, id string,
 ) (state kmsg.DescribeTransactionsResponseTransactionState, err error) {
-	key, err := a.transactionKey(id, rbac.ViewTransactionActions)
+	key, err := a.AuthorizedKey(id, rbac.ViewTransactionActions)
 	if err != nil {
 		return state, err
 	}
-	d, err := a.coordinator.Describe(ctx, key)
+	d, err := a.Coordinator.Describe(ctx, key)
 	if err != nil {
 		return state, err
 	}
@@ -125,8 +125,8 @@ func (a *transactionAPI) describeTransaction(
 		}
 	}
 	for _, streamID := range slices.Sorted(maps.Keys(partitions)) {
-		stream := a.client.session.StreamByID(a.client.namespace, streamID)
-		if stream != nil && a.client.mayDescribe(stream) {
+		stream := a.Client.Session.StreamByID(a.Client.Namespace, streamID)
+		if stream != nil && a.Client.MayDescribe(stream) {
 			state.Topics = append(state.Topics, kmsg.DescribeTransactionsResponseTransactionStateTopic{
 				Topic: stream.Config.Name, Partitions: partitions[streamID],
 			})
@@ -135,20 +135,20 @@ func (a *transactionAPI) describeTransaction(
 	return state, nil
 }
 
-func (a *transactionAPI) describeProducers(
+func (a *transactionAPI) DescribeProducers(
 	ctx context.Context, req *kmsg.DescribeProducersRequest,
 ) (*kmsg.DescribeProducersResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, adminRequestTimeout)
 	defer cancel()
 	response := kmsg.NewPtrDescribeProducersResponse()
-	resolver := topicResolver{client: a.client}
+	resolver := topicResolver{Client: a.Client}
 	seen := make(map[*shard.Shard]bool)
 	responseBytes := 0
 	for _, topic := range req.Topics {
 		result := kmsg.DescribeProducersResponseTopic{Topic: topic.Topic}
-		shards := resolver.shardsOf(&describeProducersRequirement, topic.Topic)
+		shards := resolver.ShardsOf(&describeProducersRequirement, topic.Topic)
 		for _, index := range topic.Partitions {
-			s, code := shards.at(index)
+			s, code := shards.At(index)
 			if seen[s] {
 				continue
 			}
@@ -159,14 +159,14 @@ func (a *transactionAPI) describeProducers(
 			}
 			result.Partitions = append(result.Partitions, partition)
 			bytes := len(partition.ActiveProducers) * describedProducerBytes
-			if err := a.resources.chargeDescription(a.socket.ctx, bytes); err != nil {
+			if err := a.Resources.ChargeDescription(a.Socket.Ctx, bytes); err != nil {
 				return nil, err
 			}
 			responseBytes += bytes
 		}
 		response.Topics = append(response.Topics, result)
 	}
-	return response, a.resources.awaitResponseBudget(a.socket.ctx, responseBytes)
+	return response, a.Resources.AwaitResponseBudget(a.Socket.Ctx, responseBytes)
 }
 
 // addActiveProducers adds the producers of s, or an error, to the response for its partition. Only its secret ID protects
@@ -176,7 +176,7 @@ func (a *transactionAPI) addActiveProducers(
 ) {
 	producers, err := participant.DescribeProducers(ctx, s)
 	to.ErrorCode, to.ErrorMessage = describeProducersCode(err), errorMessage(err)
-	seesAll := a.client.session.Allows(rbac.KafkaManageTopic, service.PermissionObject(s.Stream()))
+	seesAll := a.Client.Session.Allows(rbac.KafkaManageTopic, service.PermissionObject(s.Stream()))
 	for _, p := range producers {
 		if !p.IsTransactional && !seesAll {
 			continue
@@ -188,7 +188,7 @@ func (a *transactionAPI) addActiveProducers(
 		if p.Open != nil {
 			active.CurrentTxnStartOffset = int64(p.Open.FirstOffset)
 			// Tools search for hanging transactions by this time.
-			active.LastTimestamp = a.now().Add(-p.Open.Age).UnixMilli()
+			active.LastTimestamp = a.Now().Add(-p.Open.Age).UnixMilli()
 		}
 		to.ActiveProducers = append(to.ActiveProducers, active)
 	}
@@ -202,21 +202,21 @@ func describeProducersCode(err error) int16 {
 	return errorCode(err)
 }
 
-// writeTxnMarkers lets a tool abort the transaction that a producer has open in a partition. Kafka writes the marker to
+// WriteTxnMarkers lets a tool abort the transaction that a producer has open in a partition. Kafka writes the marker to
 // that partition alone. Here the coordinator aborts the whole transaction, unless it has decided to commit it.
-func (a *transactionAPI) writeTxnMarkers(
+func (a *transactionAPI) WriteTxnMarkers(
 	ctx context.Context, req *kmsg.WriteTxnMarkersRequest,
 ) (*kmsg.WriteTxnMarkersResponse, error) {
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrWriteTxnMarkersResponse()
 	for _, marker := range req.Markers {
 		result := kmsg.WriteTxnMarkersResponseMarker{ProducerID: marker.ProducerID}
 		isAborted := false
 		for _, topic := range marker.Topics {
 			topicResult := kmsg.WriteTxnMarkersResponseMarkerTopic{Topic: topic.Topic}
-			shards := admin.shardsOf(&describeRequirement, topic.Topic)
+			shards := admin.ShardsOf(&describeRequirement, topic.Topic)
 			for _, index := range topic.Partitions {
-				s, code := shards.at(index)
+				s, code := shards.At(index)
 				if marker.Committed {
 					code = codeInvalidRequest
 				} else if s != nil && !isAborted {
@@ -235,10 +235,10 @@ func (a *transactionAPI) writeTxnMarkers(
 
 // abortOpenTransaction aborts the transaction that a producer has open in s, and returns the code for the response.
 func (a *transactionAPI) abortOpenTransaction(admin *adminRequest, s *shard.Shard, producer txn.Producer) int16 {
-	if err := admin.beginItem(); err != nil {
+	if err := admin.BeginItem(); err != nil {
 		return adminErrorCode(err)
 	}
-	producers, err := participant.DescribeProducers(admin.ctx, s)
+	producers, err := participant.DescribeProducers(admin.Ctx, s)
 	if err != nil {
 		return describeProducersCode(err)
 	}
@@ -248,7 +248,7 @@ func (a *transactionAPI) abortOpenTransaction(admin *adminRequest, s *shard.Shar
 	if i < 0 {
 		return codeInvalidTxnState
 	}
-	err = a.abortTransaction(admin.ctx, producers[i].Open.Transaction, producer)
+	err = a.abortTransaction(admin.Ctx, producers[i].Open.Transaction, producer)
 	return transactionCode(err, &kmsg.WriteTxnMarkersRequest{})
 }
 
@@ -261,7 +261,7 @@ func (a *transactionAPI) abortTransaction(ctx context.Context, t txn.Transaction
 	if t.ID.Producer != producer {
 		return txn.ErrFenced
 	}
-	err := a.coordinator.Abort(ctx, t.Key, t.ID)
+	err := a.Coordinator.Abort(ctx, t.Key, t.ID)
 	event := catalog.AuditEvent{Tenant: t.Key.Tenant, Action: "abort_transaction", Object: t.Key.String()}
 	switch {
 	case errors.Is(err, txn.ErrUnavailable):
@@ -269,6 +269,6 @@ func (a *transactionAPI) abortTransaction(ctx context.Context, t txn.Transaction
 	case err != nil:
 		return err
 	}
-	a.client.session.Audit(event)
+	a.Client.Session.Audit(event)
 	return err
 }

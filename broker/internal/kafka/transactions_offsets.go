@@ -16,11 +16,11 @@ import (
 // txnOffsetCommitVersionAddsGroup is the first version of TxnOffsetCommit that needs no AddOffsetsToTxn (KIP-890).
 const txnOffsetCommitVersionAddsGroup = 5
 
-func (a *groupAPI) txnOffsetCommit(
+func (a *groupAPI) TxnOffsetCommit(
 	ctx context.Context, req *kmsg.TxnOffsetCommitRequest,
 ) (*kmsg.TxnOffsetCommitResponse, error) {
-	key, keyErr := a.transactions.transactionKey(req.TransactionalID, rbac.TransactionWrite)
-	caller, groupErr := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
+	key, keyErr := a.Transactions.AuthorizedKey(req.TransactionalID, rbac.TransactionWrite)
+	caller, groupErr := newGroupCaller(a.Client, req.Group, rbac.GroupConsume)
 	groupCode := transactionCode(keyErr, req)
 	if groupCode == codeNone {
 		groupCode = caller.code(groupErr)
@@ -34,11 +34,11 @@ func (a *groupAPI) txnOffsetCommit(
 		MayAdd: req.Version >= txnOffsetCommitVersionAddsGroup,
 	}
 	store := func(commits []groups.Commit) error {
-		return a.coordinator.CommitInTransaction(ctx, caller.Caller, sender, producer, commits)
+		return a.Coordinator.CommitInTransaction(ctx, caller.Caller, sender, producer, commits)
 	}
 	codeOf := func(err error) int16 { return caller.transactionalCommitCode(err, req) }
 	response := kmsg.NewPtrTxnOffsetCommitResponse()
-	for _, topic := range caller.commitOffsets(a.topology, toCommitTopics(req.Topics), groupCode, store, codeOf) {
+	for _, topic := range caller.commitOffsets(a.Topology, toCommitTopics(req.Topics), groupCode, store, codeOf) {
 		results := make([]kmsg.TxnOffsetCommitResponseTopicPartition, len(topic.Partitions))
 		for i, p := range topic.Partitions {
 			results[i] = kmsg.TxnOffsetCommitResponseTopicPartition(p)
@@ -80,17 +80,17 @@ func (g *groupCaller) transactionalCommitCode(err error, req kmsg.Request) int16
 	}
 }
 
-func (a *groupAPI) addOffsetsToTxn(
+func (a *groupAPI) AddOffsetsToTxn(
 	ctx context.Context, req *kmsg.AddOffsetsToTxnRequest,
 ) (*kmsg.AddOffsetsToTxnResponse, error) {
 	response := kmsg.NewPtrAddOffsetsToTxnResponse()
-	key, err := a.transactions.transactionKey(req.TransactionalID, rbac.TransactionWrite)
+	key, err := a.Transactions.AuthorizedKey(req.TransactionalID, rbac.TransactionWrite)
 	if err != nil {
 		response.ErrorCode = transactionCode(err, req)
 		return response, nil
 	}
 	// TxnOffsetCommit authorizes the topics.
-	caller, err := newGroupCaller(a.client, req.Group, rbac.GroupConsume)
+	caller, err := newGroupCaller(a.Client, req.Group, rbac.GroupConsume)
 	switch {
 	case err != nil:
 		response.ErrorCode = caller.code(err)
@@ -100,7 +100,7 @@ func (a *groupAPI) addOffsetsToTxn(
 		response.ErrorCode = caller.code(&groups.ForbiddenError{})
 	default:
 		offsets := txn.Participant{Kind: txn.Offsets, Group: req.Group}
-		err = a.transactions.addParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), offsets)
+		err = a.Transactions.AddParticipants(ctx, key, producerOf(req.ProducerID, req.ProducerEpoch), offsets)
 		response.ErrorCode = transactionCode(err, req)
 	}
 	return response, closingError(err)

@@ -34,27 +34,27 @@ var (
 
 // A userAPI serves the requests that describe and change the SCRAM credentials of users.
 type userAPI struct {
-	client         *client
-	resources      *requestResources
-	isAuthDisabled func() bool
+	Client         *client
+	Resources      *requestResources
+	IsAuthDisabled func() bool
 }
 
-func (a *userAPI) describeUserSCRAMCredentials(
+func (a *userAPI) DescribeUserSCRAMCredentials(
 	ctx context.Context, req *kmsg.DescribeUserSCRAMCredentialsRequest,
 ) (*kmsg.DescribeUserSCRAMCredentialsResponse, error) {
 	var err error
-	if !a.client.session.Allows(rbac.Requirement{Actions: rbac.KafkaClusterDescribe}, a.client.namespaceObject()) {
-		err = a.client.session.Authorize(&describeUsersRequirement, rbac.ObjectAt(a.client.session.Tenant))
+	if !a.Client.Session.Allows(rbac.Requirement{Actions: rbac.KafkaClusterDescribe}, a.Client.NamespaceObject()) {
+		err = a.Client.Session.Authorize(&describeUsersRequirement, rbac.ObjectAt(a.Client.Session.Tenant))
 	}
 	if err == nil {
-		err = a.client.session.AwaitCatalog()
+		err = a.Client.Session.AwaitCatalog()
 	}
 	response := kmsg.NewPtrDescribeUserSCRAMCredentialsResponse()
 	if err != nil {
 		response.ErrorCode, response.ErrorMessage = accessErrorCode(err), errorMessage(err)
 		return response, nil
 	}
-	users := a.client.session.Access().Users
+	users := a.Client.Session.Access().Users
 	var names []string
 	for _, user := range req.Users {
 		names = append(names, user.Name)
@@ -83,7 +83,7 @@ func (a *userAPI) describeUserSCRAMCredentials(
 		result.ErrorCode, result.ErrorMessage = accessErrorCode(err), errorMessage(err)
 		response.Results = append(response.Results, result)
 	}
-	return response, a.resources.awaitResponseBudget(ctx, len(response.Results)*describedUserBytes)
+	return response, a.Resources.AwaitResponseBudget(ctx, len(response.Results)*describedUserBytes)
 }
 
 // A userAlteration is a deletion, which has only a name and a mechanism, or an upsertion.
@@ -92,15 +92,15 @@ type userAlteration struct {
 	isDeletion bool
 }
 
-func (a *userAPI) alterUserSCRAMCredentials(
+func (a *userAPI) AlterUserSCRAMCredentials(
 	ctx context.Context, req *kmsg.AlterUserSCRAMCredentialsRequest,
 ) (*kmsg.AlterUserSCRAMCredentialsResponse, error) {
 	requestErr := errSecurityDisabled
-	if !a.isAuthDisabled() {
-		requestErr = a.client.session.Authorize(&changeUsersRequirement, rbac.ObjectAt(a.client.session.Tenant))
+	if !a.IsAuthDisabled() {
+		requestErr = a.Client.Session.Authorize(&changeUsersRequirement, rbac.ObjectAt(a.Client.Session.Tenant))
 	}
 	if requestErr == nil {
-		requestErr = a.client.session.AwaitCatalog()
+		requestErr = a.Client.Session.AwaitCatalog()
 	}
 	alterations := make([]userAlteration, 0, len(req.Deletions)+len(req.Upsertions))
 	for _, d := range req.Deletions {
@@ -112,7 +112,7 @@ func (a *userAPI) alterUserSCRAMCredentials(
 	}
 	// The response has one result for each user, so all alterations of a user are one change.
 	slices.SortStableFunc(alterations, func(a, b userAlteration) int { return cmp.Compare(a.Name, b.Name) })
-	admin := newAdminRequest(ctx, a.client)
+	admin := newAdminRequest(ctx, a.Client)
 	response := kmsg.NewPtrAlterUserSCRAMCredentialsResponse()
 	for len(alterations) > 0 {
 		count := 1
@@ -133,7 +133,7 @@ func (a *userAPI) alterUserSCRAMCredentials(
 
 // alterUser applies all alterations of one user, or none.
 func (a *userAPI) alterUser(admin *adminRequest, alterations []userAlteration) error {
-	if err := admin.beginItem(); err != nil {
+	if err := admin.BeginItem(); err != nil {
 		return err
 	}
 	user := rbac.User{Name: alterations[0].Name, Credentials: make(map[string]rbac.SCRAMCredential)}
@@ -157,10 +157,10 @@ func (a *userAPI) alterUser(admin *adminRequest, alterations []userAlteration) e
 		user.Credentials[mechanism] = credential
 	}
 	// This saves a quorum read and a copy of the tenant's state. Kafka reports an empty name as unacceptable.
-	if _, exists := a.client.session.Access().Users[user.Name]; change.Remove && !exists && user.Name != "" {
+	if _, exists := a.Client.Session.Access().Users[user.Name]; change.Remove && !exists && user.Name != "" {
 		return errNoCredential
 	}
-	err := a.client.session.ChangeAccess(change)
+	err := a.Client.Session.ChangeAccess(change)
 	switch {
 	case errors.Is(err, rbac.ErrInvalid):
 		return adminErrorf(codeUnacceptableCredential, "%v", err)
