@@ -179,12 +179,28 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
                                  ~base/quota ~shard/route ~shard ~shard/inspect ~cache/cachestate ~cache ~catalog
                                  ~catalog/tableset ~kafka/groups/classic ~kafka/groups/consumer ~kafka/groups/share
 ~kafka/sharequeue:               core/pace core wal/record ~base/model ~base/quota ~shard ~queue ~service core/silence
-~kafka:                          core/poison core/pace core/compat core wal/record wal netio/kafkabatch netio/flow netio
-                                 fanout broker/rbac broker/kafkaacl broker/health ~base/model ~base/txn ~base/txnindex
-                                 ~base/fair ~base/quota ~shard/dedup ~shard/route ~shard/logread ~shard ~shard/inspect
-                                 ~queue/queuestate ~queue ~catalog ~cluster ~transaction/participant
-                                 ~transaction/coordinator ~service/auth ~service ~kafka/groups/classic netio/loopread
-                                 ~kafka/groups/consumer ~kafka/groups/share ~kafka/groups ~kafka/sharequeue
+~kafka/codes:                    core/compat ~catalog ~service
+~kafka/connection:               core/pace core wal/record netio/flow netio broker/rbac ~base/fair ~base/quota ~shard
+                                 ~service ~kafka/groups ~kafka/codes
+~kafka/metadata:                 core/compat netio broker/rbac ~shard ~cluster ~service ~kafka/groups ~kafka/codes
+                                 ~kafka/connection
+~kafka/adminapi:                 wal/record wal broker/rbac broker/kafkaacl ~base/model ~shard/route ~shard
+                                 ~shard/inspect ~catalog ~transaction/coordinator ~service/auth ~service ~kafka/codes
+                                 ~kafka/connection ~kafka/metadata
+~kafka/txnapi:                   fanout broker/rbac ~base/model ~base/txn ~base/txnindex ~shard ~catalog
+                                 ~transaction/participant ~transaction/coordinator ~service ~kafka/codes
+                                 ~kafka/connection ~kafka/metadata ~kafka/adminapi
+~kafka/groupapi:                 core/pace wal/record netio/kafkabatch netio/flow netio broker/rbac broker/health
+                                 ~base/txn ~base/fair ~base/quota ~shard ~queue/queuestate ~queue ~catalog ~service
+                                 ~kafka/groups/classic ~kafka/groups/consumer ~kafka/groups/share ~kafka/groups
+                                 ~kafka/sharequeue ~kafka/codes ~kafka/connection ~kafka/metadata ~kafka/adminapi
+                                 ~kafka/txnapi
+~kafka:                          core/poison core/pace core wal/record netio/kafkabatch netio/loopread netio/flow netio
+                                 fanout broker/rbac ~base/model ~base/txn ~base/txnindex ~base/fair ~base/quota
+                                 ~shard/dedup ~shard/route ~shard/logread ~shard ~catalog ~cluster
+                                 ~transaction/participant ~transaction/coordinator ~service/auth ~service ~kafka/groups
+                                 ~kafka/codes ~kafka/connection ~kafka/metadata ~kafka/adminapi ~kafka/txnapi
+                                 ~kafka/groupapi
 ~admin/connections:              core/compat broker/rbac broker/api ~catalog ~cluster ~shard/route
 ~admin/impact:                   core wal/record wal broker/health broker/api ~base/model ~shard/route ~shard
                                  ~shard/inspect ~cache ~queue ~catalog
@@ -224,6 +240,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
 ~tests/sim/workloads:
 ~tests/age:
 broker/unstable:                 affinity/platform netio ~base/model ~catalog ~catalog/datadir ~service ~kafka
+                                 ~kafka/adminapi
 broker:                          affinity/platform affinity affinity/machine core/pace core/compat core wal/record wal
                                  netio/udp netio/sockets netio/flow netio fanout replicate/placement replicate/peer
                                  broker/rbac broker/health broker/api ~base/model ~base/txn ~base/quota ~base/clocks

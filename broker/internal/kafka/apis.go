@@ -6,6 +6,12 @@ import (
 	"slices"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"felix/broker/internal/kafka/adminapi"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/groupapi"
+	"felix/broker/internal/kafka/metadata"
+	"felix/broker/internal/kafka/txnapi"
 )
 
 // A handler executes a request whose header has been read. It runs on the connection's reader, and may block
@@ -14,15 +20,15 @@ import (
 // The function ordinary builds the handlers of most APIs. The function direct builds those that transfer records,
 // which must follow these rules:
 //
-//   - A handler that writes with socket.WriteResponse or request.respond, or that calls request.Decode, must
-//     first call responseQueue.AwaitIdle.
-//   - A handler that responds after it has returned uses responseQueue.Reserve and complete.
+//   - A handler that writes with Socket.WriteResponse or Request.Respond, or that calls Request.Decode, must
+//     first call ResponseQueue.AwaitIdle.
+//   - A handler that responds after it has returned uses ResponseQueue.Reserve and Complete.
 //   - A Produce request can have 100 MiB, so it must be read field by field and batch by batch, with
-//     request.readFull and request.ReadChunk, and never with request.Decode.
-type handler func(c *conn, ctx context.Context, r *request) error
+//     Request.ReadFull and Request.ReadChunk, and never with Request.Decode.
+type handler func(c *conn, ctx context.Context, r *connection.Request) error
 
 // apisByKey holds the APIs that ApiVersions offers. All other requests close the connection.
-var apisByKey = map[kmsg.Key]*api{}
+var apisByKey = map[kmsg.Key]*connection.API{}
 
 // handlers holds the handler of each element of apisByKey.
 var handlers [kmsg.MaxKey + 1]handler
@@ -33,30 +39,32 @@ func init() {
 	offer(kmsg.ApiVersions, 0, 4, ordinary(versionsOf, (*versionAPI).apiVersions)).BeforeAuth = true
 	offer(kmsg.SASLHandshake, 0, 1, ordinary(authOf, (*authenticator).saslHandshake)).BeforeAuth = true
 	offer(kmsg.SASLAuthenticate, 0, 2, ordinary(authOf, (*authenticator).saslAuthenticate)).BeforeAuth = true
-	offer(kmsg.Metadata, 0, 12, ordinary(metadataOf, (*metadataAPI).Metadata))
-	offer(kmsg.DescribeTopicPartitions, 0, 0, ordinary(metadataOf, (*metadataAPI).DescribeTopicPartitions))
-	offer(kmsg.DescribeCluster, 0, 2, ordinary(metadataOf, (*metadataAPI).DescribeCluster))
+	offer(kmsg.Metadata, 0, 12, ordinary(metadataOf, (*metadata.API).Metadata))
+	offer(kmsg.DescribeTopicPartitions, 0, 0, ordinary(metadataOf, (*metadata.API).DescribeTopicPartitions))
+	offer(kmsg.DescribeCluster, 0, 2, ordinary(metadataOf, (*metadata.API).DescribeCluster))
 
 	// ACLs and users
-	offerExpensive(kmsg.DescribeACLs, 1, 3, ordinary(aclsOf, (*aclAPI).DescribeACLs))
-	offer(kmsg.CreateACLs, 1, 3, ordinary(aclsOf, (*aclAPI).CreateACLs))
-	offerExpensive(kmsg.DeleteACLs, 1, 3, ordinary(aclsOf, (*aclAPI).DeleteACLs))
-	offerExpensive(kmsg.DescribeUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*userAPI).DescribeUserSCRAMCredentials))
-	offer(kmsg.AlterUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*userAPI).AlterUserSCRAMCredentials))
+	offerExpensive(kmsg.DescribeACLs, 1, 3, ordinary(aclsOf, (*adminapi.ACLs).DescribeACLs))
+	offer(kmsg.CreateACLs, 1, 3, ordinary(aclsOf, (*adminapi.ACLs).CreateACLs))
+	offerExpensive(kmsg.DeleteACLs, 1, 3, ordinary(aclsOf, (*adminapi.ACLs).DeleteACLs))
+	offerExpensive(kmsg.DescribeUserSCRAMCredentials, 0, 0,
+		ordinary(usersOf, (*adminapi.Users).DescribeUserSCRAMCredentials))
+	offer(kmsg.AlterUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*adminapi.Users).AlterUserSCRAMCredentials))
 
 	// Producers. librdkafka compresses only if version 0 of Produce is offered.
 	offer(kmsg.Produce, 0, 12, direct(produceOf, (*produceAPI).produce))
 	offer(kmsg.InitProducerID, 0, 5, ordinary(produceOf, (*produceAPI).initProducerID))
 
 	// Transactions. Only brokers send later versions of AddPartitionsToTxn.
-	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary(transactionsOf, (*transactionAPI).AddPartitionsToTxn))
-	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary(groupsOf, (*groupAPI).AddOffsetsToTxn))
-	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary(groupsOf, (*groupAPI).TxnOffsetCommit))
-	offer(kmsg.EndTxn, 0, 5, ordinary(transactionsOf, (*transactionAPI).EndTxn))
-	offerExpensive(kmsg.ListTransactions, 0, 1, ordinary(transactionsOf, (*transactionAPI).ListTransactions))
-	offerExpensive(kmsg.DescribeTransactions, 0, 0, ordinary(transactionsOf, (*transactionAPI).DescribeTransactions))
-	offerExpensive(kmsg.DescribeProducers, 0, 0, ordinary(transactionsOf, (*transactionAPI).DescribeProducers))
-	offerExpensive(kmsg.WriteTxnMarkers, 1, 1, ordinary(transactionsOf, (*transactionAPI).WriteTxnMarkers))
+	offer(kmsg.AddPartitionsToTxn, 0, 3, ordinary(transactionsOf, (*txnapi.Transactions).AddPartitionsToTxn))
+	offer(kmsg.AddOffsetsToTxn, 0, 4, ordinary(groupsOf, (*groupapi.Groups).AddOffsetsToTxn))
+	offer(kmsg.TxnOffsetCommit, 0, 5, ordinary(groupsOf, (*groupapi.Groups).TxnOffsetCommit))
+	offer(kmsg.EndTxn, 0, 5, ordinary(transactionsOf, (*txnapi.Transactions).EndTxn))
+	offerExpensive(kmsg.ListTransactions, 0, 1, ordinary(transactionsOf, (*txnapi.Transactions).ListTransactions))
+	offerExpensive(kmsg.DescribeTransactions, 0, 0,
+		ordinary(transactionsOf, (*txnapi.Transactions).DescribeTransactions))
+	offerExpensive(kmsg.DescribeProducers, 0, 0, ordinary(transactionsOf, (*txnapi.Transactions).DescribeProducers))
+	offerExpensive(kmsg.WriteTxnMarkers, 1, 1, ordinary(transactionsOf, (*txnapi.Transactions).WriteTxnMarkers))
 
 	// Consumers
 	offer(kmsg.Fetch, 4, 16, direct(fetchOf, (*fetchAPI).fetch))
@@ -64,52 +72,53 @@ func init() {
 	offer(kmsg.OffsetForLeaderEpoch, 2, 4, ordinary(offsetsOf, (*offsetAPI).offsetForLeaderEpoch))
 
 	// Topics
-	offer(kmsg.CreateTopics, 2, 7, ordinary(topicsOf, (*topicAPI).CreateTopics))
-	offer(kmsg.DeleteTopics, 1, 6, ordinary(topicsOf, (*topicAPI).DeleteTopics))
-	offer(kmsg.CreatePartitions, 0, 3, ordinary(topicsOf, (*topicAPI).CreatePartitions))
-	offer(kmsg.DeleteRecords, 0, 2, ordinary(topicsOf, (*topicAPI).DeleteRecords))
-	offer(kmsg.DescribeConfigs, 1, 4, ordinary(configsOf, (*configAPI).DescribeConfigs))
-	offer(kmsg.AlterConfigs, 0, 2, ordinary(configsOf, (*configAPI).AlterConfigs))
-	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary(configsOf, (*configAPI).IncrementalAlterConfigs))
+	offer(kmsg.CreateTopics, 2, 7, ordinary(topicsOf, (*adminapi.Topics).CreateTopics))
+	offer(kmsg.DeleteTopics, 1, 6, ordinary(topicsOf, (*adminapi.Topics).DeleteTopics))
+	offer(kmsg.CreatePartitions, 0, 3, ordinary(topicsOf, (*adminapi.Topics).CreatePartitions))
+	offer(kmsg.DeleteRecords, 0, 2, ordinary(topicsOf, (*adminapi.Topics).DeleteRecords))
+	offer(kmsg.DescribeConfigs, 1, 4, ordinary(configsOf, (*adminapi.Configs).DescribeConfigs))
+	offer(kmsg.AlterConfigs, 0, 2, ordinary(configsOf, (*adminapi.Configs).AlterConfigs))
+	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary(configsOf, (*adminapi.Configs).IncrementalAlterConfigs))
 
 	// Operator tools. With version 5 of DescribeLogDirs, kafka-python would assume all features of Kafka 4.3.
-	offerExpensive(kmsg.DescribeLogDirs, 1, 4, ordinary(operatorOf, (*operatorAPI).DescribeLogDirs))
-	offerExpensive(kmsg.ListPartitionReassignments, 0, 0, ordinary(operatorOf, (*operatorAPI).ListReassignments))
-	offerExpensive(kmsg.ListConfigResources, 0, 1, ordinary(configsOf, (*configAPI).ListConfigResources))
-	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary(operatorOf, (*operatorAPI).DescribeClientQuotas))
-	offer(kmsg.AlterClientQuotas, 0, 1, ordinary(operatorOf, (*operatorAPI).AlterClientQuotas))
-	offerExpensive(kmsg.DescribeQuorum, 0, 2, ordinary(operatorOf, (*operatorAPI).DescribeQuorum))
+	offerExpensive(kmsg.DescribeLogDirs, 1, 4, ordinary(operatorOf, (*adminapi.Operator).DescribeLogDirs))
+	offerExpensive(kmsg.ListPartitionReassignments, 0, 0, ordinary(operatorOf, (*adminapi.Operator).ListReassignments))
+	offerExpensive(kmsg.ListConfigResources, 0, 1, ordinary(configsOf, (*adminapi.Configs).ListConfigResources))
+	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary(operatorOf, (*adminapi.Operator).DescribeClientQuotas))
+	offer(kmsg.AlterClientQuotas, 0, 1, ordinary(operatorOf, (*adminapi.Operator).AlterClientQuotas))
+	offerExpensive(kmsg.DescribeQuorum, 0, 2, ordinary(operatorOf, (*adminapi.Operator).DescribeQuorum))
 
 	// Classic groups and offsets
-	offer(kmsg.FindCoordinator, 0, 6, ordinary(groupsOf, (*groupAPI).FindCoordinator))
-	offer(kmsg.JoinGroup, 0, 9, ordinary(groupsOf, (*groupAPI).JoinGroup))
-	offer(kmsg.SyncGroup, 0, 5, ordinary(groupsOf, (*groupAPI).SyncGroup))
-	offer(kmsg.Heartbeat, 0, 4, ordinary(groupsOf, (*groupAPI).Heartbeat))
-	offer(kmsg.LeaveGroup, 0, 5, ordinary(groupsOf, (*groupAPI).LeaveGroup))
-	offer(kmsg.OffsetCommit, 2, 9, ordinary(groupsOf, (*groupAPI).OffsetCommit))
-	offerExpensive(kmsg.OffsetFetch, 1, 9, ordinary(groupsOf, (*groupAPI).OffsetFetch))
-	offer(kmsg.OffsetDelete, 0, 0, ordinary(groupsOf, (*groupAPI).OffsetDelete))
-	offerExpensive(kmsg.ListGroups, 0, 5, ordinary(groupsOf, (*groupAPI).ListGroups))
-	offerExpensive(kmsg.DescribeGroups, 0, 6, ordinary(groupsOf, (*groupAPI).DescribeGroups))
-	offer(kmsg.DeleteGroups, 0, 2, ordinary(groupsOf, (*groupAPI).DeleteGroups))
+	offer(kmsg.FindCoordinator, 0, 6, ordinary(groupsOf, (*groupapi.Groups).FindCoordinator))
+	offer(kmsg.JoinGroup, 0, 9, ordinary(groupsOf, (*groupapi.Groups).JoinGroup))
+	offer(kmsg.SyncGroup, 0, 5, ordinary(groupsOf, (*groupapi.Groups).SyncGroup))
+	offer(kmsg.Heartbeat, 0, 4, ordinary(groupsOf, (*groupapi.Groups).Heartbeat))
+	offer(kmsg.LeaveGroup, 0, 5, ordinary(groupsOf, (*groupapi.Groups).LeaveGroup))
+	offer(kmsg.OffsetCommit, 2, 9, ordinary(groupsOf, (*groupapi.Groups).OffsetCommit))
+	offerExpensive(kmsg.OffsetFetch, 1, 9, ordinary(groupsOf, (*groupapi.Groups).OffsetFetch))
+	offer(kmsg.OffsetDelete, 0, 0, ordinary(groupsOf, (*groupapi.Groups).OffsetDelete))
+	offerExpensive(kmsg.ListGroups, 0, 5, ordinary(groupsOf, (*groupapi.Groups).ListGroups))
+	offerExpensive(kmsg.DescribeGroups, 0, 6, ordinary(groupsOf, (*groupapi.Groups).DescribeGroups))
+	offer(kmsg.DeleteGroups, 0, 2, ordinary(groupsOf, (*groupapi.Groups).DeleteGroups))
 
 	// Groups of the consumer protocol
-	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).Heartbeat))
-	offerExpensive(kmsg.ConsumerGroupDescribe, 0, 1, ordinary(consumerGroupsOf, (*consumerGroupAPI).Describe))
+	offer(kmsg.ConsumerGroupHeartbeat, 0, 1, ordinary(consumerGroupsOf, (*groupapi.ConsumerGroups).Heartbeat))
+	offerExpensive(kmsg.ConsumerGroupDescribe, 0, 1, ordinary(consumerGroupsOf, (*groupapi.ConsumerGroups).Describe))
 
 	// Share groups
-	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).Heartbeat))
-	offerExpensive(kmsg.ShareGroupDescribe, 1, 1, ordinary(shareGroupsOf, (*shareGroupAPI).Describe))
-	offer(kmsg.ShareFetch, 1, 2, direct(shareFetchOf, (*shareFetchAPI).ShareFetch))
-	offer(kmsg.ShareAcknowledge, 1, 2, direct(shareFetchOf, (*shareFetchAPI).ShareAcknowledge))
-	offerExpensive(kmsg.DescribeShareGroupOffsets, 0, 1, ordinary(shareGroupsOf, (*shareGroupAPI).DescribeOffsets))
-	offerExpensive(kmsg.AlterShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*shareGroupAPI).AlterOffsets))
-	offerExpensive(kmsg.DeleteShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*shareGroupAPI).DeleteOffsets))
+	offer(kmsg.ShareGroupHeartbeat, 1, 1, ordinary(shareGroupsOf, (*groupapi.ShareGroups).Heartbeat))
+	offerExpensive(kmsg.ShareGroupDescribe, 1, 1, ordinary(shareGroupsOf, (*groupapi.ShareGroups).Describe))
+	offer(kmsg.ShareFetch, 1, 2, direct(shareFetchOf, (*groupapi.ShareFetcher).ShareFetch))
+	offer(kmsg.ShareAcknowledge, 1, 2, direct(shareFetchOf, (*groupapi.ShareFetcher).ShareAcknowledge))
+	offerExpensive(kmsg.DescribeShareGroupOffsets, 0, 1,
+		ordinary(shareGroupsOf, (*groupapi.ShareGroups).DescribeOffsets))
+	offerExpensive(kmsg.AlterShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*groupapi.ShareGroups).AlterOffsets))
+	offerExpensive(kmsg.DeleteShareGroupOffsets, 0, 0, ordinary(shareGroupsOf, (*groupapi.ShareGroups).DeleteOffsets))
 }
 
 // offer adds an API to apisByKey and returns its entry.
-func offer(key kmsg.Key, minVersion, maxVersion int16, handle handler) *api {
-	apisByKey[key], handlers[key] = newAPI(key, minVersion, maxVersion), handle
+func offer(key kmsg.Key, minVersion, maxVersion int16, handle handler) *connection.API {
+	apisByKey[key], handlers[key] = connection.NewAPI(key, minVersion, maxVersion), handle
 	return apisByKey[key]
 }
 
@@ -123,7 +132,7 @@ func offerExpensive(key kmsg.Key, minVersion, maxVersion int16, handle handler) 
 func ordinary[Family any, Request kmsg.Request, Response kmsg.Response](
 	familyOf func(*conn) *Family, execute func(*Family, context.Context, Request) (Response, error),
 ) handler {
-	return func(c *conn, ctx context.Context, r *request) error {
+	return func(c *conn, ctx context.Context, r *connection.Request) error {
 		if err := c.Responses.AwaitIdle(ctx); err != nil {
 			return err
 		}
@@ -143,8 +152,10 @@ func ordinary[Family any, Request kmsg.Request, Response kmsg.Response](
 }
 
 // direct returns a handler for an API that reads its request and writes its response itself.
-func direct[Family any](familyOf func(*conn) *Family, execute func(*Family, context.Context, *request) error) handler {
-	return func(c *conn, ctx context.Context, r *request) error { return execute(familyOf(c), ctx, r) }
+func direct[Family any](
+	familyOf func(*conn) *Family, execute func(*Family, context.Context, *connection.Request) error,
+) handler {
+	return func(c *conn, ctx context.Context, r *connection.Request) error { return execute(familyOf(c), ctx, r) }
 }
 
 // A versionAPI serves ApiVersions.

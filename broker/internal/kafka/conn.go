@@ -7,6 +7,8 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
 	"felix/broker/internal/service"
 	"felix/core/pace"
 	"felix/netio"
@@ -20,7 +22,7 @@ const connBytes = 12 << 10
 // Its goroutine, the reader, owns all fields of the conn and of its families that are not atomic and whose comments
 // name no other owner. Only loopReader refers to the conn; see "Parts of a connection" in doc.go.
 type conn struct {
-	parts
+	connection.Parts
 	server *Server
 	done   chan struct{} // closed when the connection's last response has been written or dropped
 
@@ -64,7 +66,7 @@ func (c *conn) serve() {
 		err = c.serveRequest()
 	}
 	c.Socket.Input.DropUnread()
-	if invalid, ok := errors.AsType[*protocolError](err); ok {
+	if invalid, ok := errors.AsType[*connection.ProtocolError](err); ok {
 		c.server.protocolErrors.Add(1)
 		c.Socket.Warn(invalid.Cause, "%v", invalid)
 	}
@@ -124,10 +126,11 @@ func (c *conn) serveRequest() error {
 }
 
 // admit returns an error unless the client may send the request in the connection's current state.
-func (c *conn) admit(r *request) error {
+func (c *conn) admit(r *connection.Request) error {
 	switch {
 	case c.apis.auth.isExchanging() && !r.API.BeforeAuth:
-		return malformedf("the client sent %s instead of completing its SASL authentication", r.API.Key.Name())
+		return connection.Malformedf("the client sent %s instead of completing its SASL authentication",
+			r.API.Key.Name())
 	case r.API.BeforeAuth:
 		if limit := service.MaxPreauthBytes; r.Remaining > limit {
 			return r.OversizedError(limit)
@@ -146,7 +149,7 @@ func (c *conn) admit(r *request) error {
 
 // rejectAPIVersionsRequest responds to an ApiVersions request of an unknown version. The response has the
 // layout of version 0 and names the versions that the client can try instead (KIP-511).
-func (c *conn) rejectAPIVersionsRequest(r *request) error {
+func (c *conn) rejectAPIVersionsRequest(r *connection.Request) error {
 	if err := r.Discard(r.Remaining); err != nil {
 		return err
 	}
@@ -157,7 +160,7 @@ func (c *conn) rejectAPIVersionsRequest(r *request) error {
 		return err
 	}
 	response := kmsg.NewPtrApiVersionsResponse()
-	response.ErrorCode = codeUnsupportedVersion
+	response.ErrorCode = codes.UnsupportedVersion
 	response.ApiKeys = append(response.ApiKeys, apisByKey[kmsg.ApiVersions].Versions())
 	r.Version = 0
 	return r.Respond(response)

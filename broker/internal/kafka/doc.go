@@ -8,54 +8,37 @@
 //
 // # Structure
 //
-//	server.go     the port, draining, and the periodic checks of all connections
-//	conn.go       the loop that reads and dispatches the requests of a connection
-//	loop_reader.go  serving requests on the event loop, with produce_loop.go and fetch_loop.go
-//	socket.go     transferring bytes within deadlines, and closing the connection
-//	client.go     the session and the budgets of a connection, its permissions, and the lookup of topics
-//	request.go    request headers, and reading a request within the memory budget
-//	layout.go     counting the entries of a request before it is decoded
-//	resources.go  the memory of a request, and the limits on a tenant's expensive requests
-//	response.go   the order of responses, and writing them
-//	apis.go       the table of APIs and versions
-//	families.go   the families of APIs, and what each of them depends on
-//	sasl.go       authentication
-//	users.go      managing the SCRAM credentials of users
-//	acls.go       the ACL APIs
-//	brokers.go    the brokers and leaders that are advertised to clients
-//	metadata.go   Metadata and DescribeCluster
-//	topics.go     creating, growing, trimming and deleting topics
-//	configs.go    describing and changing settings; topic_settings.go maps them to those of a stream
-//	replicas.go   DescribeLogDirs and ListPartitionReassignments
-//	quorum.go     DescribeQuorum, which shows the catalog's Raft group
-//	quotas.go     DescribeClientQuotas, which shows the tenant's rates
-//	codes.go      the Kafka error code for each error of the broker
-//	produce*.go   Produce and InitProducerId
-//	fetch*.go     Fetch
-//	epochs.go     checking leader epochs, and OffsetForLeaderEpoch
-//	groups*.go    the APIs of consumer groups, whose state is in package groups
-//	share*.go     the APIs of share groups, which package sharequeue serves from work queues
-//	transactions*.go  the APIs of transactions, whose state is in package transaction/coordinator
+// This package has the server, the loop that dispatches requests, authentication, Produce and Fetch:
 //
-// list_offsets.go and describe_partitions.go implement ListOffsets and DescribeTopicPartitions.
+//	server.go        the port, draining, and the periodic checks of all connections
+//	conn.go          the loop that reads and dispatches the requests of a connection
+//	loop_reader.go   serving requests on the event loop, with produce_loop.go and fetch_loop.go
+//	apis.go          the table of APIs and versions
+//	families.go      the families of APIs, and what each of them depends on
+//	sasl.go          authentication
+//	produce*.go      Produce and InitProducerId
+//	fetch*.go        Fetch
+//	list_offsets.go  ListOffsets
+//	epochs.go        OffsetForLeaderEpoch
+//
+// The other parts are packages. Each imports only those above it:
+//
+//	codes       the Kafka error code for each error of the broker
+//	connection  the socket, the client's session and budgets, and reading requests and writing responses
+//	metadata    the brokers, leaders and topics as clients see them
+//	adminapi    the APIs for topics, settings, ACLs, users and quotas, and those of operator tools
+//	txnapi      the APIs of transactions, whose state is in package transaction/coordinator
+//	groupapi    the APIs of consumer groups and share groups, whose state is in packages groups and sharequeue
 //
 // # Parts of a connection
 //
-// A conn only reads requests, dispatches them and writes responses. It consists of the following parts, which share one
-// allocation. A part refers only to parts above it, and none refers to the conn. Only loopReader,
-// which stands in for the conn on the event loop, uses all of them.
-//
-//	socket            the transport, its deadlines and the request rate
-//	client            the session, the namespace and the shares of the budgets
-//	requestResources  the memory and the slot that the current request holds
-//	responseQueue     the responses to pipelined requests
-//	request           the header and the unread body of the current request
-//	apiFamilies       one value for each family of APIs, such as authenticator, produceAPI, fetchAPI and groupAPI
+// A conn only reads requests, dispatches them and writes responses. It consists of connection.Parts and of one value
+// for each family of APIs, such as authenticator, produceAPI and groupapi.Groups. All of them share one allocation,
+// and none refers to the conn. Only loopReader, which stands in for the conn on the event loop, uses all of them.
 //
 // A family has the handlers of its APIs, and owns the state that they keep between requests, such as a fetch session.
-// Its other fields are its dependencies, which apiFamilies.init sets. Families use each other without cycles. For
-// example, produceAPI has transactionAPI authorize a transactional ID. State that lasts for one request is in a type
-// such as fetchCall or adminRequest.
+// Its other fields are its dependencies, which apiFamilies.init sets. For example, produceAPI has txnapi.Transactions
+// authorize a transactional ID. State that lasts for one request is in a type such as fetchCall or adminapi.Request.
 //
 // # Threading
 //
@@ -78,11 +61,6 @@
 //  4. Memory is reserved before a request is read or decoded, from budgets that all protocols share.
 //  5. The connection of a revoked or expired session is closed within a second.
 //  6. Expensive work is limited per tenant, so that further connections give a tenant no larger share of it.
-//
-// # Authorization
-//
-// A request needs either native actions or the action of the ACL that Kafka requires for it. A handler states both in
-// its rbac.Requirement. The connection's namespace plays the part of Kafka's cluster resource.
 //
 // # Fetch sessions
 //
@@ -126,22 +104,9 @@
 // arrival ends a long poll. An outage of the store causes no error, because an error would end the long poll of the
 // client's other partitions. A missing or corrupt object causes KAFKA_STORAGE_ERROR, like local corruption.
 //
-// # Histories
-//
-// A topic that is recreated, restored or recovered from one replica starts a new history. A recreated topic may reuse
-// offsets, whereas the others skip the offsets of their lost records, which a fetch passes as one commit marker.
-// Each gets a new topic ID and a higher leader epoch, and all its records carry that epoch. Both are needed, because
-// franz-go relies on the ID, whereas librdkafka adopts a new ID and keeps its position. Requests with the ID or the
-// epoch of another history are rejected. OffsetForLeaderEpoch reports that such an epoch ended at the start of the
-// partition. After a rollback, that repeats the surviving records.
-//
 // # Leader changes
 //
-// NOT_LEADER_OR_FOLLOWER names the new leader (KIP-951). Clients follow such a hint only if the leader epoch has
-// increased. The current epoch of a partition is therefore the epoch of its history plus
-// Shard.EpochsSinceCreation. Records and offsets keep the epoch of the history. Clients mix up the two, so every
-// request accepts any epoch from that of the history to the current one. The catalog starts a recreated, restored or
-// recovered topic above the current epochs of its predecessor, so these ranges do not overlap.
+// NOT_LEADER_OR_FOLLOWER carries a hint that names the new leader; see package metadata.
 //
 // Without a hint, and after a failed dial, franz-go holds a partition's batches until its next Metadata request,
 // which by default comes no sooner than 5 s after the previous request. A rolling restart changes leaders more often
@@ -166,11 +131,6 @@
 // Every request that names a transactional ID is authorized for it, and the coordinator verifies that the producer ID
 // belongs to it. Consumers can read that producer ID, so the sequence numbers of transactional batches are kept under
 // an ID with txnindex.SequenceIDBit, which no other Kafka batch can have.
-//
-// # Operator tools
-//
-// The read-only APIs read no records, and ask another broker only to confirm that a topic is unknown. They show the
-// topics that Metadata shows. Facts about the whole cluster or tenant require client.AuthorizeView.
 //
 // # Errors
 //

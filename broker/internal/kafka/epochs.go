@@ -6,14 +6,16 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/kafka/connection"
 	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/metadata"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
 	"felix/broker/rbac"
 )
 
 // offsetsRequirement is the permission for ListOffsets and OffsetForLeaderEpoch.
-var offsetsRequirement = topicRequirement(rbac.StreamSubscribe, rbac.KafkaTopicDescribe)
+var offsetsRequirement = connection.TopicRequirement(rbac.StreamSubscribe, rbac.KafkaTopicDescribe)
 
 // An epochQuery is a partition of an OffsetForLeaderEpoch request that this broker must look up.
 type epochQuery struct {
@@ -31,11 +33,11 @@ func (a *offsetAPI) offsetForLeaderEpoch(
 	for i := range req.Topics {
 		count += len(req.Topics[i].Partitions)
 	}
-	if err := checkReadPartitions(kmsg.OffsetForLeaderEpoch, count); err != nil {
+	if err := connection.CheckReadPartitions(kmsg.OffsetForLeaderEpoch, count); err != nil {
 		return nil, err
 	}
 	response := kmsg.NewPtrOffsetForLeaderEpochResponse()
-	resolver := topicResolver{Client: a.client}
+	resolver := metadata.Resolver{Client: a.client}
 	var queries []epochQuery
 	var shards []logread.FetchSource // for each element of queries
 	for _, topic := range req.Topics {
@@ -45,7 +47,7 @@ func (a *offsetAPI) offsetForLeaderEpoch(
 			kmsg.OffsetForLeaderEpochResponseTopic{Topic: topic.Topic, Partitions: results})
 		for i, wanted := range topic.Partitions {
 			results[i] = kmsg.OffsetForLeaderEpochResponseTopicPartition{
-				Partition: wanted.Partition, ErrorCode: topicCode, LeaderEpoch: noLeaderEpoch, EndOffset: -1,
+				Partition: wanted.Partition, ErrorCode: topicCode, LeaderEpoch: metadata.NoLeaderEpoch, EndOffset: -1,
 			}
 			if stream == nil {
 				continue
@@ -69,7 +71,7 @@ func (a *offsetAPI) offsetForLeaderEpoch(
 }
 
 // setResult sets q.result from the confirmed bounds of the partition.
-func (q epochQuery) setResult(t *topology, bounds *logread.FetchPart) {
+func (q epochQuery) setResult(t *metadata.Topology, bounds *logread.FetchPart) {
 	switch {
 	case bounds.Err != nil:
 		q.result.ErrorCode = readErrorCode(q.shard, bounds.Err)

@@ -11,6 +11,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/base/quota"
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/metadata"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
@@ -32,13 +35,13 @@ const (
 
 // A fetchAPI serves the Fetch requests of a connection.
 type fetchAPI struct {
-	socket   *socket
-	client   *client
-	topology *topology
+	socket   *connection.Socket
+	client   *connection.Client
+	topology *metadata.Topology
 
 	redirects    redirectTable
 	fetchSession *fetchSession // nil unless the client has opened one
-	// tierMissTime is the time of the last Fetch if that lacked tiered records, and otherwise 0; see socket.now.
+	// tierMissTime is the time of the last Fetch if that lacked tiered records, and otherwise 0; see Socket.Now.
 	tierMissTime time.Duration
 	// waitedOnLoop is how long the next request has already waited, if the loop has left it to the reader.
 	waitedOnLoop time.Duration
@@ -50,7 +53,7 @@ type fetchAPI struct {
 // A fetchCall is the state of one Fetch request.
 type fetchCall struct {
 	api     *fetchAPI
-	request *request
+	request *connection.Request
 	message *kmsg.FetchRequest
 
 	session *fetchSession
@@ -60,7 +63,7 @@ type fetchCall struct {
 	shuffled  []*fetchPartition
 	hasErrors bool // a partition was rejected before its shard was read
 
-	brokers      *brokerList // see brokerList
+	brokers      *metadata.BrokerList // see brokerList
 	shards       *logread.Fetch
 	framingBytes int // upper bound of the response without its record batches
 	limitBytes   int // limit of all record batches together
@@ -126,7 +129,7 @@ func (p *fetchPartition) bounds() partitionBounds {
 var unknownBounds = partitionBounds{-1, -1, -1}
 
 // fetch handles a Fetch request. It ignores replica IDs.
-func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
+func (a *fetchAPI) fetch(ctx context.Context, r *connection.Request) error {
 	message := kmsg.NewPtrFetchRequest()
 	if err := r.DecodeAfterResponses(ctx, message); err != nil {
 		return err
@@ -135,13 +138,13 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	for i := range message.Topics {
 		count += len(message.Topics[i].Partitions)
 	}
-	if err := checkReadPartitions(kmsg.Fetch, count); err != nil {
+	if err := connection.CheckReadPartitions(kmsg.Fetch, count); err != nil {
 		return err
 	}
 	f := &fetchCall{api: a, request: r, message: message}
 	if isIncrementalFetch(message) {
 		session, code := a.continueFetchSession(message)
-		if code != codeNone {
+		if code != codes.None {
 			return r.Respond(&kmsg.FetchResponse{ErrorCode: code})
 		}
 		f.session = session
@@ -152,7 +155,7 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 	maxWait := max(fetchWait(message)-a.waitedOnLoop, 0)
 	a.waitedOnLoop = 0
 	if a.client.Session.ChargeDelivery(0) > 0 {
-		delay, err := a.client.AwaitDeliveryQuota(ctx, max(maxWait, fetchRetryPause))
+		delay, err := a.client.AwaitDeliveryQuota(ctx, max(maxWait, connection.FetchRetryPause))
 		if err != nil {
 			return err
 		}
@@ -184,7 +187,7 @@ func (a *fetchAPI) fetch(ctx context.Context, r *request) error {
 }
 
 func fetchWait(message *kmsg.FetchRequest) time.Duration {
-	return min(time.Duration(message.MaxWaitMillis)*time.Millisecond, maxFetchWait)
+	return min(time.Duration(message.MaxWaitMillis)*time.Millisecond, connection.MaxFetchWait)
 }
 
 // prepare chooses the limit of the response and the priority of the partitions, and selects their shards.
@@ -255,7 +258,7 @@ func (f *fetchCall) awaitRecords(ctx context.Context, maxWait time.Duration) err
 	if err := f.collect(ctx); err != nil || f.shards.FoundRecords() {
 		return err
 	}
-	if !pace.Sleep(ctx, min(maxWait, fetchRetryPause)) {
+	if !pace.Sleep(ctx, min(maxWait, connection.FetchRetryPause)) {
 		return ctx.Err()
 	}
 	return f.collect(ctx)
@@ -286,16 +289,16 @@ func (f *fetchCall) reauthorize() {
 	if f.api.client.Session.PermissionEpoch() == f.session.permissionEpoch {
 		return
 	}
-	codes := make(map[*fetchTopic]int16)
+	topicCodes := make(map[*fetchTopic]int16)
 	for _, p := range f.session.active {
-		if p.code != codeNone {
+		if p.code != codes.None {
 			continue
 		}
-		if _, isChecked := codes[p.topic]; !isChecked {
+		if _, isChecked := topicCodes[p.topic]; !isChecked {
 			_, err := f.api.client.LookupTopic(&rbac.KafkaFetch, p.shard.Stream().Config.Name)
-			codes[p.topic] = errorCode(err)
+			topicCodes[p.topic] = codes.Of(err)
 		}
-		p.code = codes[p.topic]
+		p.code = topicCodes[p.topic]
 	}
 }
 
@@ -316,7 +319,7 @@ func (f *fetchCall) responseTopics() (topics []responseTopic) {
 	positions := make(map[*fetchTopic]int)
 	for _, p := range byPriority {
 		p.isServed = false
-		if p.code == codeNone && p.Err == nil && !p.HasRecords() && p.bounds() == p.reported && p.followerID == 0 {
+		if p.code == codes.None && p.Err == nil && !p.HasRecords() && p.bounds() == p.reported && p.followerID == 0 {
 			continue
 		}
 		i, isListed := positions[p.topic]
@@ -375,22 +378,22 @@ func (f *fetchCall) finishResponse(encoder *fetchEncoder, topics []responseTopic
 	f.recordRedirects(topics)
 	f.session.recordResponse(topics)
 	delay := f.api.client.Session.ChargeDelivery(encoder.sentBytes)
-	return encoder.finish(deliveryThrottleMillis(delay))
+	return encoder.finish(connection.DeliveryThrottleMillis(delay))
 }
 
 // respondOverQuota pauses, and sends a response without records.
 func (f *fetchCall) respondOverQuota(ctx context.Context) error {
 	f.api.client.Session.Rates.RecordHit(quota.DeliveryRate)
-	if !pace.Sleep(ctx, overQuotaPause) {
+	if !pace.Sleep(ctx, connection.OverQuotaPause) {
 		return ctx.Err()
 	}
-	return f.respondThrottled(overQuotaPause)
+	return f.respondThrottled(connection.OverQuotaPause)
 }
 
 // respondThrottled sends a response without partitions. It cannot open a session, because clients expect all
 // partitions in a session's first response.
 func (f *fetchCall) respondThrottled(delay time.Duration) error {
-	response := &kmsg.FetchResponse{ThrottleMillis: deliveryThrottleMillis(delay)}
+	response := &kmsg.FetchResponse{ThrottleMillis: connection.DeliveryThrottleMillis(delay)}
 	if isIncrementalFetch(f.message) {
 		response.SessionID = f.session.id
 	} else if f.session == f.api.fetchSession {
@@ -410,7 +413,7 @@ func (f *fetchCall) wantedBytes() (bytes int) {
 // readErrorCode returns the code for an error from reading s.
 func readErrorCode(s *shard.Shard, err error) int16 {
 	if _, ok := errors.AsType[*fanout.CursorError](err); ok {
-		return codeOffsetOutOfRange
+		return codes.OffsetOutOfRange
 	}
-	return errorCode(service.FetchError(s, err))
+	return codes.Of(service.FetchError(s, err))
 }

@@ -6,6 +6,9 @@ import (
 	"math/bits"
 	"sync"
 
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/metadata"
 	"felix/broker/internal/shard/logread"
 	"felix/core/poison"
 	"felix/netio/flow"
@@ -113,7 +116,7 @@ func (b *fetchBuffer) release() {
 
 // wantedBytes returns the size that the partition's batch can have within the partition's own limit.
 func (p *fetchPartition) wantedBytes() int {
-	if p.code != codeNone || p.followerID != 0 || !p.HasRecords() {
+	if p.code != codes.None || p.followerID != 0 || !p.HasRecords() {
 		return 0
 	}
 	bytes, records := p.SizeBound()
@@ -149,7 +152,7 @@ type fetchEncoder struct {
 	// historyCodec is the codec of the current partition's last compressed record that has survived compaction by key.
 	historyCodec kafkabatch.Codec
 	aborted      abortedList // of the current partition
-	hints        leaderHints
+	hints        metadata.LeaderHints
 }
 
 func newFetchEncoder(f *fetchCall, buffer []byte) *fetchEncoder {
@@ -164,7 +167,7 @@ func (e *fetchEncoder) encode(ctx context.Context, topics []responseTopic) error
 	e.throttleAt = len(e.frame)
 	e.appendInt32(0)
 	if r.Version >= fetchVersionSessions {
-		e.appendInt16(codeNone)
+		e.appendInt16(codes.None)
 		e.appendInt32(e.call.session.id)
 	}
 	e.appendLength(len(topics))
@@ -191,25 +194,25 @@ func (e *fetchEncoder) appendTopicKey(key topicKey) {
 		e.frame = append(e.frame, key.id[:]...)
 		return
 	}
-	e.frame = appendLength(e.frame, len(key.name), 2, r.Flexible)
+	e.frame = connection.AppendLength(e.frame, len(key.name), 2, r.Flexible)
 	e.frame = append(e.frame, key.name...)
 }
 
 // finish returns the complete frame.
 func (e *fetchEncoder) finish(throttleMillis int32) []byte {
 	binary.BigEndian.PutUint32(e.frame[e.throttleAt:], uint32(throttleMillis))
-	return endFrame(e.frame)
+	return connection.EndFrame(e.frame)
 }
 
 // appendPartition appends a partition with its records or its error.
 func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) error {
 	code := p.code
-	if code == codeNone && p.Err != nil {
+	if code == codes.None && p.Err != nil {
 		code = readErrorCode(p.shard, p.Err)
 	}
 	start := len(e.frame)
 	e.appendPartitionHeader(p, code)
-	if code != codeNone || p.followerID != 0 || !e.shouldRead(p) {
+	if code != codes.None || p.followerID != 0 || !e.shouldRead(p) {
 		e.appendLength(0)
 		e.appendPartitionTags(p)
 		return nil
@@ -227,12 +230,12 @@ func (e *fetchEncoder) appendPartition(ctx context.Context, p *fetchPartition) e
 }
 
 func (e *fetchEncoder) appendPartitionTags(p *fetchPartition) {
-	if p.encodedCode == codeNone || e.call.request.Version < fetchVersionLeaderHints {
+	if p.encodedCode == codes.None || e.call.request.Version < fetchVersionLeaderHints {
 		e.appendEmptyTags()
 		return
 	}
 	hint := e.hints.Add(e.call.api.topology, p.namedShard(), p.encodedCode, p.clientEpoch)
-	e.frame = hint.AppendTags(e.frame, fetchTagCurrentLeader)
+	e.frame = hint.AppendTags(e.frame, metadata.FetchTagCurrentLeader)
 }
 
 // remainingBytes returns the size that further record batches may have. It can be negative.
@@ -255,12 +258,12 @@ func (e *fetchEncoder) shouldRead(p *fetchPartition) bool {
 // appendPartitionHeader appends the fields of a partition that precede its records.
 func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 	version := e.call.request.Version
-	if code == codeKafkaStorageError && version < fetchVersionStorageError {
-		code = codeNotLeaderOrFollower
+	if code == codes.KafkaStorageError && version < fetchVersionStorageError {
+		code = codes.NotLeaderOrFollower
 	}
 	p.encodedCode = code
 	p.encoded = p.bounds()
-	if code != codeNone {
+	if code != codes.None {
 		p.encoded = unknownBounds
 	}
 	e.appendInt32(p.index)
@@ -272,7 +275,7 @@ func (e *fetchEncoder) appendPartitionHeader(p *fetchPartition, code int16) {
 	}
 	e.aborted = abortedList{position: len(e.frame)}
 	// The list of aborted transactions is null for read_uncommitted, and if Kafka could not read the partition.
-	if p.code != codeNone || code == codeNone && e.call.message.IsolationLevel == readCommitted {
+	if p.code != codes.None || code == codes.None && e.call.message.IsolationLevel == readCommitted {
 		e.appendLength(0)
 	} else {
 		e.appendLength(-1)
@@ -307,7 +310,7 @@ func (e *fetchEncoder) appendBatch(p *fetchPartition) error {
 	e.sentBytes += len(batch)
 
 	var scratch [binary.MaxVarintLen32]byte
-	length := appendLength(scratch[:0], len(batch), 4, e.call.request.Flexible)
+	length := connection.AppendLength(scratch[:0], len(batch), 4, e.call.request.Flexible)
 	if lengthAt+len(length) != batchAt {
 		e.frame = append(e.frame[:lengthAt+len(length)], batch...)
 	}
@@ -422,9 +425,9 @@ func (e *fetchEncoder) appendInt64(v int64) {
 
 // appendLength appends the length of an array or a byte string. -1 means null.
 func (e *fetchEncoder) appendLength(n int) {
-	e.frame = appendLength(e.frame, n, 4, e.call.request.Flexible)
+	e.frame = connection.AppendLength(e.frame, n, 4, e.call.request.Flexible)
 }
 
 func (e *fetchEncoder) appendEmptyTags() {
-	e.frame = appendEmptyTags(e.frame, e.call.request.Flexible)
+	e.frame = connection.AppendEmptyTags(e.frame, e.call.request.Flexible)
 }

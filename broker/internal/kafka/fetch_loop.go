@@ -7,7 +7,10 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
 	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/metadata"
 	"felix/broker/internal/shard"
 	"felix/broker/rbac"
 	"felix/core"
@@ -26,7 +29,7 @@ const (
 
 // tryPrepare decodes and authorizes a buffered request, and selects its shards. It returns nil if that could block, or
 // if the request opens or closes a session, or changes its partitions.
-func (a *fetchAPI) tryPrepare(r *request) *fetchCall {
+func (a *fetchAPI) tryPrepare(r *connection.Request) *fetchCall {
 	if a.tierMissTime != 0 || r.Responses.Length() > 0 || a.client.Session.ChargeDelivery(0) > 0 {
 		return nil
 	}
@@ -47,7 +50,7 @@ func (a *fetchAPI) tryPrepare(r *request) *fetchCall {
 	if s == nil {
 		return nil
 	}
-	r.Resources.ChargeMemory(frameBytes + len(body) + entryCount*entryBytes)
+	r.Resources.ChargeMemory(frameBytes + len(body) + entryCount*connection.EntryBytes)
 	f := &fetchCall{api: a, request: r, message: message, session: s}
 	f.prepare()
 	return f
@@ -75,7 +78,7 @@ func (a *fetchAPI) tryOpenWithoutSession(message *kmsg.FetchRequest) *fetchSessi
 	s.permissionEpoch = c.Session.PermissionEpoch()
 	for key, topic := range s.topics {
 		topic.stream = a.recentStreams[key].Value()
-		if topic.stream == nil || s.usesTopicIDs && topicID(topic.stream) != key.id {
+		if topic.stream == nil || s.usesTopicIDs && connection.TopicID(topic.stream) != key.id {
 			return nil
 		}
 	}
@@ -107,7 +110,7 @@ func (s *fetchSession) tryContinue(a *fetchAPI, message *kmsg.FetchRequest) bool
 
 // keepsPartitions reports whether message is the session's next request, and neither adds nor removes a partition.
 func (s *fetchSession) keepsPartitions(message *kmsg.FetchRequest) bool {
-	if s.checkContinuation(message) != codeNone || len(message.ForgottenTopics) > 0 || len(s.partitions) == 0 {
+	if s.checkContinuation(message) != codes.None || len(message.ForgottenTopics) > 0 || len(s.partitions) == 0 {
 		return false
 	}
 	for _, requested := range message.Topics {
@@ -123,9 +126,9 @@ func (s *fetchSession) keepsPartitions(message *kmsg.FetchRequest) bool {
 
 // tryResolve is like resolve, but only authorizes and confirms the shards that the active partitions already have. It
 // returns false if one of them may have changed, or if its consumer may have to go to a follower.
-func (s *fetchSession) tryResolve(c *client, t *topology) bool {
+func (s *fetchSession) tryResolve(c *connection.Client, t *metadata.Topology) bool {
 	for _, p := range s.active {
-		if p.code != codeNone || p.shard == nil || p.shard != p.shard.Current() {
+		if p.code != codes.None || p.shard == nil || p.shard != p.shard.Current() {
 			return false
 		}
 		stream := p.shard.Stream()

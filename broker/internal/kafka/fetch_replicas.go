@@ -6,6 +6,9 @@ import (
 	"math/rand/v2"
 	"slices"
 
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/metadata"
 	"felix/broker/internal/shard"
 	"felix/core/pace"
 	"felix/netio/flow"
@@ -26,7 +29,7 @@ type partitionRedirects struct {
 }
 
 // A redirectTable outlives fetch sessions, from which clients remove a redirected partition. It is cleared when it
-// reaches maxReadPartitions.
+// reaches connection.MaxReadPartitions.
 type redirectTable struct {
 	byHash       map[uint64]*partitionRedirects // A collision only changes the time of a redirect.
 	chargedCount int
@@ -41,7 +44,7 @@ func (a *fetchAPI) redirectsOf(p *fetchPartition) *partitionRedirects {
 	if known := t.byHash[key]; known != nil {
 		return known
 	}
-	if t.byHash == nil || len(t.byHash) == maxReadPartitions {
+	if t.byHash == nil || len(t.byHash) == connection.MaxReadPartitions {
 		t.byHash = make(map[uint64]*partitionRedirects)
 	}
 	t.byHash[key] = new(partitionRedirects)
@@ -59,7 +62,7 @@ func (a *fetchAPI) forgetRedirects() {
 }
 
 // brokerList returns the same snapshot throughout the request.
-func (f *fetchCall) brokerList() *brokerList {
+func (f *fetchCall) brokerList() *metadata.BrokerList {
 	if f.brokers == nil {
 		f.brokers = f.api.topology.Brokers()
 	}
@@ -95,18 +98,18 @@ func (f *fetchCall) chooseReplicas(ctx context.Context) (hasRedirects bool) {
 }
 
 func isWrongBroker(code int16) bool {
-	return code == codeNotLeaderOrFollower || code == codeLeaderNotAvailable
+	return code == codes.NotLeaderOrFollower || code == codes.LeaderNotAvailable
 }
 
 // preferredReplica returns the preferred_read_replica of a partition whose error is p.encodedCode.
 func (f *fetchCall) preferredReplica(p *fetchPartition) int32 {
 	switch {
-	case p.encodedCode == codeNone && p.followerID != 0:
+	case p.encodedCode == codes.None && p.followerID != 0:
 		return p.followerID
 	case isWrongBroker(p.encodedCode) && f.session.rack != "":
 		return f.replicaAfterError(p)
 	}
-	return noBrokerID
+	return metadata.NoBrokerID
 }
 
 // replicaAfterError names the leader in every second rejection of a position. A broker in the client's rack starts
@@ -115,25 +118,25 @@ func (f *fetchCall) preferredReplica(p *fetchPartition) int32 {
 func (f *fetchCall) replicaAfterError(p *fetchPartition) int32 {
 	brokers := f.brokerList()
 	self, _ := brokers.FindResponsive(brokers.SelfID)
-	if !slices.ContainsFunc(brokers.Brokers, func(b broker) bool { return b.Rack != nil }) {
-		return noBrokerID
+	if !slices.ContainsFunc(brokers.Brokers, func(b metadata.Broker) bool { return b.Rack != nil }) {
+		return metadata.NoBrokerID
 	}
 	// A broker without a zone may have had one before its restart.
 	isInRack := self.Rack == nil || *self.Rack == f.session.rack
 	history := f.api.redirectsOf(p)
 	if isFirst := history.rejectedOffset != p.clientOffset || history.rejections%2 == 0; isFirst != isInRack {
-		return noBrokerID
+		return metadata.NoBrokerID
 	}
 	if sh := p.namedShard(); sh != nil {
 		if leader, ok := brokers.LeaderOf(sh); ok && leader.ID == self.ID {
-			return noBrokerID
+			return metadata.NoBrokerID
 		} else if ok {
 			return leader.ID
 		}
 	}
-	others := slices.DeleteFunc(slices.Clone(brokers.Brokers), func(b broker) bool { return b.ID == self.ID })
+	others := slices.DeleteFunc(slices.Clone(brokers.Brokers), func(b metadata.Broker) bool { return b.ID == self.ID })
 	if !isInRack || len(others) == 0 {
-		return noBrokerID
+		return metadata.NoBrokerID
 	}
 	return others[rand.IntN(len(others))].ID
 }
@@ -146,7 +149,7 @@ func (f *fetchCall) recordRedirects(topics []responseTopic) {
 	for _, topic := range topics {
 		for _, p := range topic.partitions {
 			switch {
-			case p.encodedCode == codeNone && p.followerID != 0:
+			case p.encodedCode == codes.None && p.followerID != 0:
 				f.api.redirectsOf(p).toFollower.Record(f.api.socket.Now(), uint64(p.From))
 			case isWrongBroker(p.encodedCode):
 				history := f.api.redirectsOf(p)

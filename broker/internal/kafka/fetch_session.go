@@ -9,7 +9,10 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/base/quota"
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
 	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/metadata"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
 	"felix/broker/rbac"
@@ -42,7 +45,7 @@ type fetchSession struct {
 	streamsChanged  <-chan struct{}
 
 	reservedWaits int64 // from service.Budgets.ShardWaits
-	chargedBytes  int64 // to client.Memory
+	chargedBytes  int64 // to Client.Memory
 }
 
 type fetchPartitionKey struct {
@@ -85,7 +88,7 @@ func (a *fetchAPI) openFetchSession(message *kmsg.FetchRequest) *fetchSession {
 // error code. Clients react to each of these codes with a full request.
 func (a *fetchAPI) continueFetchSession(message *kmsg.FetchRequest) (*fetchSession, int16) {
 	s := a.fetchSession
-	if code := s.checkContinuation(message); code != codeNone {
+	if code := s.checkContinuation(message); code != codes.None {
 		return nil, code
 	}
 	s.advanceEpoch()
@@ -93,22 +96,22 @@ func (a *fetchAPI) continueFetchSession(message *kmsg.FetchRequest) (*fetchSessi
 	s.forget(message.ForgottenTopics)
 	if !a.reserveFetchSession(s) {
 		a.closeFetchSession()
-		return nil, codeFetchSessionIDNotFound
+		return nil, codes.FetchSessionIDNotFound
 	}
-	return s, codeNone
+	return s, codes.None
 }
 
 // checkContinuation returns an error code unless message is the next request of s, which may be nil.
 func (s *fetchSession) checkContinuation(message *kmsg.FetchRequest) int16 {
 	switch {
 	case s == nil || s.id != message.SessionID:
-		return codeFetchSessionIDNotFound
+		return codes.FetchSessionIDNotFound
 	case s.nextEpoch != message.SessionEpoch:
-		return codeInvalidFetchSessionEpoch
+		return codes.InvalidFetchSessionEpoch
 	case s.usesTopicIDs != (message.Version >= fetchVersionTopicIDs):
-		return codeFetchSessionTopicIDError
+		return codes.FetchSessionTopicIDError
 	}
-	return codeNone
+	return codes.None
 }
 
 func (s *fetchSession) advanceEpoch() { s.nextEpoch = s.nextEpoch%math.MaxInt32 + 1 }
@@ -117,7 +120,7 @@ func (s *fetchSession) advanceEpoch() { s.nextEpoch = s.nextEpoch%math.MaxInt32 
 // request, or if the budget of waits is exhausted.
 func (a *fetchAPI) reserveFetchSession(s *fetchSession) bool {
 	entries := len(s.topics) + len(s.partitions)
-	if entries > maxReadPartitions || s.nameBytes > maxDecodedRequestBytes {
+	if entries > connection.MaxReadPartitions || s.nameBytes > connection.MaxDecodedRequestBytes {
 		return false
 	}
 	addedWaits := int64(len(s.partitions)) - s.reservedWaits
@@ -130,7 +133,7 @@ func (a *fetchAPI) reserveFetchSession(s *fetchSession) bool {
 	}
 	s.reservedWaits += addedWaits
 	// Maps do not shrink, so the largest size stays charged.
-	if addedBytes := int64(entries*entryBytes+s.nameBytes) - s.chargedBytes; addedBytes > 0 {
+	if addedBytes := int64(entries*connection.EntryBytes+s.nameBytes) - s.chargedBytes; addedBytes > 0 {
 		s.chargedBytes += addedBytes
 		a.client.ChargeConnection(addedBytes)
 	}
@@ -252,7 +255,7 @@ func (s *fetchSession) areLookupsValid(permissionEpoch uint64) bool {
 }
 
 // activateChanged activates the partitions whose shards, permissions or topics may have changed.
-func (s *fetchSession) activateChanged(c *client) {
+func (s *fetchSession) activateChanged(c *connection.Client) {
 	s.shards.TakeChanged(s.activatePart)
 	epoch := c.Session.PermissionEpoch()
 	if s.areLookupsValid(epoch) {
@@ -269,9 +272,9 @@ func (s *fetchSession) activateChanged(c *client) {
 }
 
 // resolve authorizes and finds the active partitions, and reports whether it has rejected any of them.
-func (s *fetchSession) resolve(c *client, t *topology) (hasErrors bool) {
+func (s *fetchSession) resolve(c *connection.Client, t *metadata.Topology) (hasErrors bool) {
 	s.activateChanged(c)
-	resolver := topicResolver{Client: c}
+	resolver := metadata.Resolver{Client: c}
 	for _, p := range s.active {
 		p.topic.isResolved = false
 	}

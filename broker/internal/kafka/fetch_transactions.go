@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"felix/broker/internal/base/txn"
+	"felix/broker/internal/kafka/connection"
 	"felix/broker/internal/shard/logread"
 	"felix/netio/kafkabatch"
 	"felix/wal/record"
@@ -54,7 +55,7 @@ func (e *fetchEncoder) addTransactional(b logread.Batch) (added int, wantsMore b
 	list.listed[first] = true
 	list.entries = binary.BigEndian.AppendUint64(list.entries, info.ID.Producer.ID)
 	list.entries = binary.BigEndian.AppendUint64(list.entries, uint64(first))
-	list.entries = appendEmptyTags(list.entries, e.call.request.Flexible)
+	list.entries = connection.AppendEmptyTags(list.entries, e.call.request.Flexible)
 	return added, wantsMore
 }
 
@@ -82,8 +83,8 @@ func (e *fetchEncoder) insertAborted() {
 		return
 	}
 	flexible := e.call.request.Flexible
-	emptyBytes := len(appendLength(nil, 0, 4, flexible))
-	encoded := append(appendLength(nil, list.count, 4, flexible), list.entries...)
+	emptyBytes := len(connection.AppendLength(nil, 0, 4, flexible))
+	encoded := append(connection.AppendLength(nil, list.count, 4, flexible), list.entries...)
 	e.frame = slices.Replace(e.frame, list.position, list.position+emptyBytes, encoded...)
 	e.batchBytes += list.sizeBound()
 }

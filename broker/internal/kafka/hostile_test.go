@@ -11,6 +11,7 @@ import (
 	"reflect"
 	"runtime"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -19,6 +20,7 @@ import (
 	felixbroker "felix/broker"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/kafka"
+	"felix/broker/internal/kafka/connection"
 	"felix/broker/unstable"
 )
 
@@ -140,7 +142,7 @@ func forEachHostileRequest(key, version int16, count int, use func(name string, 
 			}
 			value.Set(original)
 		}
-		long := strings.Repeat("!", kafka.MaxStringBytes)
+		long := strings.Repeat("!", connection.MaxStringBytes)
 		switch value.Interface().(type) {
 		case string:
 			try("long", reflect.ValueOf(long))
@@ -173,18 +175,35 @@ func allocatedBytes(f func()) int {
 	return int(after.TotalAlloc - before.TotalAlloc)
 }
 
+// offeredAPIs describes the offered APIs by key.
+var offeredAPIs = sync.OnceValue(func() map[int16]*connection.API {
+	apis := map[int16]*connection.API{}
+	for _, api := range kafka.OfferedAPIs() {
+		apis[api.ApiKey] = connection.NewAPI(kmsg.Key(api.ApiKey), api.MinVersion, api.MaxVersion)
+	}
+	return apis
+})
+
+// countEntries counts the entries of a request's body as the broker does.
+func countEntries(key, version int16, body []byte) (int, error) {
+	message := kmsg.RequestForKey(key)
+	message.SetVersion(version)
+	r := connection.Request{API: offeredAPIs()[key], Version: version, Flexible: message.IsFlexible()}
+	return r.CountEntries(body, connection.MaxRequestEntries)
+}
+
 func TestEntriesAreCountedAsKmsgReadsThem(t *testing.T) {
 	for key, version := range offeredVersions(true) {
 		check := func(name string, request kmsg.Request) {
 			body := request.AppendTo(nil)
-			entries, err := kafka.CountEntries(key, version, body)
+			entries, err := countEntries(key, version, body)
 			if err != nil {
 				t.Fatalf("%s: %v", name, err)
 			}
 			if len(body) == 0 {
 				return
 			}
-			if _, err := kafka.CountEntries(key, version, body[:len(body)-1]); err == nil {
+			if _, err := countEntries(key, version, body[:len(body)-1]); err == nil {
 				t.Errorf("%s: the count ends before the last byte", name)
 			}
 			decoded := kmsg.RequestForKey(key)
@@ -211,19 +230,19 @@ func TestRequestsBeyondTheirLimitsCloseTheConnection(t *testing.T) {
 	tagged := &kmsg.ApiVersionsRequest{Version: 3}
 	tagged.UnknownTags.Set(100, make([]byte, 1000))
 	for _, request := range []kmsg.Request{
-		&kmsg.FindCoordinatorRequest{Version: 4, CoordinatorKeys: make([]string, kafka.MaxRequestEntries+1)},
+		&kmsg.FindCoordinatorRequest{Version: 4, CoordinatorKeys: make([]string, connection.MaxRequestEntries+1)},
 		tagged,
 	} {
 		c := b.dialRaw()
 		c.send(request)
 		c.awaitClose()
 	}
-	longName := append(binary.AppendUvarint([]byte{2}, kafka.MaxStringBytes+2), make([]byte, kafka.MaxStringBytes+2)...)
-	if _, err := kafka.CountEntries(int16(kmsg.DeleteGroups), 2, longName); err == nil {
+	longName := append(binary.AppendUvarint([]byte{2}, connection.MaxStringBytes+2), make([]byte, connection.MaxStringBytes+2)...)
+	if _, err := countEntries(int16(kmsg.DeleteGroups), 2, longName); err == nil {
 		t.Error("a string may exceed its limit")
 	}
 	claimed := []byte{0x7f, 0xff, 0xff, 0xff, 0, 0}
-	if _, err := kafka.CountEntries(int16(kmsg.Metadata), 1, claimed); err == nil {
+	if _, err := countEntries(int16(kmsg.Metadata), 1, claimed); err == nil {
 		t.Error("an array may claim 2^31-1 elements")
 	}
 }
@@ -275,11 +294,11 @@ func TestHostileRequestsCostNoMoreThanTheyAreCharged(t *testing.T) {
 		}
 		forEachHostileRequest(key, version, count, func(name string, request kmsg.Request) {
 			body, frame := request.AppendTo(nil), frameOf(request)
-			entries, err := kafka.CountEntries(key, version, body)
+			entries, err := countEntries(key, version, body)
 			if err != nil {
 				return
 			}
-			charged := 2*len(body) + entries*kafka.EntryBytes
+			charged := 2*len(body) + entries*connection.EntryBytes
 			for attempt := 1; ; attempt++ {
 				b.restoreSampleTopic()
 				c := dial()

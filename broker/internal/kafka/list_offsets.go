@@ -9,6 +9,9 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/metadata"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/logread"
 	"felix/wal/record"
@@ -39,8 +42,8 @@ const (
 
 // An offsetAPI serves ListOffsets and OffsetForLeaderEpoch.
 type offsetAPI struct {
-	client   *client
-	topology *topology
+	client   *connection.Client
+	topology *metadata.Topology
 }
 
 // An offsetQuery is a partition of a ListOffsets request that this broker must look up.
@@ -98,7 +101,7 @@ func (a *offsetAPI) listOffsets(ctx context.Context, req *kmsg.ListOffsetsReques
 		case q.timestamp == latestTieredTimestamp:
 			q.result.Offset = lastTieredOffset(q.shard)
 		case delay > 0:
-			q.result.ErrorCode = codeRequestTimedOut
+			q.result.ErrorCode = codes.RequestTimedOut
 		default:
 			q.start, q.end = bounds[i].Start, end
 			searcher.pending = append(searcher.pending, q)
@@ -111,7 +114,7 @@ func (a *offsetAPI) listOffsets(ctx context.Context, req *kmsg.ListOffsetsReques
 		}
 	}
 	if scans > 0 {
-		response.ThrottleMillis = deliveryThrottleMillis(a.client.Session.ChargeDelivery(0))
+		response.ThrottleMillis = connection.DeliveryThrottleMillis(a.client.Session.ChargeDelivery(0))
 	}
 	return response, ctx.Err()
 }
@@ -135,7 +138,7 @@ func (a *offsetAPI) resolveOffsetQueries(
 	for i := range req.Topics {
 		count += len(req.Topics[i].Partitions)
 	}
-	if err := checkReadPartitions(kmsg.ListOffsets, count); err != nil {
+	if err := connection.CheckReadPartitions(kmsg.ListOffsets, count); err != nil {
 		return nil, err
 	}
 	occurrences := make(map[topicPartition]int)
@@ -144,7 +147,7 @@ func (a *offsetAPI) resolveOffsetQueries(
 			occurrences[topicPartition{topic.Topic, wanted.Partition}]++
 		}
 	}
-	resolver := topicResolver{Client: a.client}
+	resolver := metadata.Resolver{Client: a.client}
 	for _, topic := range req.Topics {
 		stream, topicCode := resolver.StreamToRead(&offsetsRequirement, topic.Topic)
 		results := make([]kmsg.ListOffsetsResponseTopicPartition, len(topic.Partitions))
@@ -157,12 +160,12 @@ func (a *offsetAPI) resolveOffsetQueries(
 			var found *shard.Shard
 			var epoch int32
 			switch {
-			case topicCode == codeTopicAuthorizationFailed:
+			case topicCode == codes.TopicAuthorizationFailed:
 				result.ErrorCode = topicCode
 			case occurrences[topicPartition{topic.Topic, wanted.Partition}] > 1:
-				result.ErrorCode = codeInvalidRequest
+				result.ErrorCode = codes.InvalidRequest
 			case wanted.Timestamp < 0 && (!isSpecial || req.Version < firstVersion):
-				result.ErrorCode = codeUnsupportedVersion
+				result.ErrorCode = codes.UnsupportedVersion
 			case stream == nil:
 				result.ErrorCode = topicCode
 			default:
@@ -181,7 +184,7 @@ var errScanLimit = errors.New("the request has reached the limit for searches by
 
 // A timeSearcher runs the searches by timestamp of one request.
 type timeSearcher struct {
-	client       *client
+	client       *connection.Client
 	pending      []offsetQuery
 	scannedBytes int
 }
@@ -206,10 +209,10 @@ func (s *timeSearcher) searchPending(ctx context.Context) (firstMiss error) {
 
 // setMatch stores the result of a search.
 func (q *offsetQuery) setMatch(match *logread.TimestampMatch, err error) {
-	q.result.ErrorCode = codeNone
+	q.result.ErrorCode = codes.None
 	switch {
 	case errors.Is(err, errScanLimit), errors.Is(err, model.ErrTierUnavailable):
-		q.result.ErrorCode = codeRequestTimedOut
+		q.result.ErrorCode = codes.RequestTimedOut
 	case err != nil:
 		q.result.ErrorCode = readErrorCode(q.shard, err)
 	case match != nil:

@@ -9,6 +9,7 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"felix/broker/internal/kafka/connection"
 	"felix/core"
 	"felix/netio"
 	"felix/netio/flow"
@@ -94,7 +95,7 @@ func (lr *loopReader) ReadOnce(l *core.Loop) loopread.Result {
 			return loopread.ReturnToGoroutine
 		}
 		err := lr.readFrame(l)
-		if err == errNoInput {
+		if err == connection.ErrNoInput {
 			return loopread.AwaitData
 		}
 		if err != nil || !lr.tryServe(l) {
@@ -113,7 +114,7 @@ func (lr *loopReader) readFrame(l *core.Loop) error {
 		if _, err := s.Reader.Peek(1); err != nil {
 			return err
 		}
-		start, err := s.Reader.Peek(sizePrefixBytes + fixedHeaderBytes)
+		start, err := s.Reader.Peek(sizePrefixBytes + connection.FixedHeaderBytes)
 		if err != nil {
 			return errNeedsGoroutine // It enforces the deadline for an incomplete header.
 		}

@@ -15,6 +15,10 @@ import (
 
 	"felix/broker/internal/base/fair"
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/metadata"
+	"felix/broker/internal/kafka/txnapi"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/dedup"
@@ -65,12 +69,12 @@ func produceErrorf(code int16, format string, args ...any) *produceError {
 
 // A produceAPI serves the Produce and InitProducerId requests of a connection.
 type produceAPI struct {
-	socket              *socket
-	client              *client
-	responses           *responseQueue
-	transactions        *transactionAPI
+	socket              *connection.Socket
+	client              *connection.Client
+	responses           *connection.ResponseQueue
+	transactions        *txnapi.Transactions
 	service             *service.Service
-	topology            *topology
+	topology            *metadata.Topology
 	chunkPool           *flow.ChunkPool
 	conversionOverdraft *fair.Semaphore
 	now                 func() time.Time
@@ -87,17 +91,17 @@ type produceAPI struct {
 	lastExpansion      float64 // the growth factor of the latest compressed batch
 
 	// The loop owns the remaining fields.
-	oldestRun, newestRun *produceRun // the runs whose part of a response has not been encoded; linked by next
-	frame                []byte      // the response that is being encoded
-	chargedFrameBytes    int64       // the part of frame that is charged to client.Memory
-	hints                leaderHints // of frame
+	oldestRun, newestRun *produceRun          // the runs whose part of a response has not been encoded; linked by next
+	frame                []byte               // the response that is being encoded
+	chargedFrameBytes    int64                // the part of frame that is charged to Client.Memory
+	hints                metadata.LeaderHints // of frame
 	failures             failedBatches
 }
 
 // A produceReader holds the state of the Produce request that a connection is reading.
 type produceReader struct {
 	api     *produceAPI
-	request *request
+	request *connection.Request
 	run     *produceRun // collects the batches that have not been submitted
 	format  produceFormat
 	input   *flow.Chunk // holds the batch that is being prepared
@@ -117,7 +121,7 @@ type produceReader struct {
 
 // produce handles a Produce request. It returns once all batches have been submitted to the connection's loop, which
 // writes the response.
-func (a *produceAPI) produce(ctx context.Context, r *request) error {
+func (a *produceAPI) produce(ctx context.Context, r *connection.Request) error {
 	if err := a.awaitProduceTurn(ctx); err != nil {
 		return err
 	}
@@ -130,7 +134,7 @@ func (a *produceAPI) produce(ctx context.Context, r *request) error {
 }
 
 // execute reads the request and submits its batches.
-func (p *produceReader) execute(ctx context.Context, ticket responseTicket) error {
+func (p *produceReader) execute(ctx context.Context, ticket connection.ResponseTicket) error {
 	a, r := p.api, p.request
 	p.format = produceFormat{ticket: ticket, version: r.Version, flexible: r.Flexible}
 	p.run.template = r.BeginFrame(p.run.template)
@@ -208,11 +212,11 @@ func (p *produceReader) readEntryCount() (int, error) {
 		return 0, err
 	}
 	if count < 0 || count > maxProduceEntries-p.entryCount {
-		return 0, malformedf("a Produce request has a null array, or more than %d topics and partitions",
+		return 0, connection.Malformedf("a Produce request has a null array, or more than %d topics and partitions",
 			maxProduceEntries)
 	}
 	p.entryCount += count
-	p.run.template = appendLength(p.run.template, count, 4, p.format.flexible)
+	p.run.template = connection.AppendLength(p.run.template, count, 4, p.format.flexible)
 	return count, nil
 }
 
@@ -231,13 +235,13 @@ func (p *produceReader) readTopic(ctx context.Context) error {
 		return err
 	}
 	if length < 0 || length > len(r.Scratch) {
-		return malformedf("a Produce request has a topic name of %d bytes", length)
+		return connection.Malformedf("a Produce request has a topic name of %d bytes", length)
 	}
 	if err := r.ReadFull(r.Scratch[:length]); err != nil {
 		return err
 	}
 	topic := p.lookupTopic(string(r.Scratch[:length]))
-	p.run.template = append(appendLength(p.run.template, length, 2, p.format.flexible), topic.name...)
+	p.run.template = append(connection.AppendLength(p.run.template, length, 2, p.format.flexible), topic.name...)
 	partitionCount, err := p.readEntryCount()
 	if err != nil {
 		return err
@@ -247,7 +251,7 @@ func (p *produceReader) readTopic(ctx context.Context) error {
 			return err
 		}
 	}
-	p.run.template = appendEmptyTags(p.run.template, p.format.flexible)
+	p.run.template = connection.AppendEmptyTags(p.run.template, p.format.flexible)
 	if p.run.isFull() {
 		p.submitRun()
 	}
@@ -266,10 +270,10 @@ func (p *produceReader) lookupTopic(name string) produceTopic {
 		stream, err = p.api.client.LookupTopic(&rbac.KafkaProduce, name)
 	}
 	switch {
-	case errors.Is(err, errInvalidTopic):
-		return produceTopic{name: name, rejection: &produceError{codeUnknownTopicOrPartition, err}}
+	case errors.Is(err, codes.ErrInvalidTopic):
+		return produceTopic{name: name, rejection: &produceError{codes.UnknownTopicOrPartition, err}}
 	case err != nil:
-		return produceTopic{name: name, rejection: &produceError{errorCode(err), err}}
+		return produceTopic{name: name, rejection: &produceError{codes.Of(err), err}}
 	}
 	limit := p.api.service.Limits().FrameBytes
 	limit = min(cmp.Or(stream.Settings().MaxMessageBytes, limit), limit)
@@ -339,13 +343,13 @@ func (p *produceReader) checkTarget(b *produceBatch, topic *produceTopic, size i
 	shards, index := topic.stream.Shards(), b.partition.index
 	switch {
 	case index < 0 || int(index) >= len(shards):
-		return produceErrorf(codeUnknownTopicOrPartition, "topic %s has no partition %d", topic.name, index)
+		return produceErrorf(codes.UnknownTopicOrPartition, "topic %s has no partition %d", topic.name, index)
 	case p.format.version < produceVersionRecordBatches:
-		return produceErrorf(codeUnsupportedForMessageFormat, "use a client for Kafka 0.11 or later")
+		return produceErrorf(codes.UnsupportedForMessageFormat, "use a client for Kafka 0.11 or later")
 	case p.format.acks < -1 || p.format.acks > 1:
-		return produceErrorf(codeInvalidRequiredAcks, "acks is %d; use 0, 1 or -1 (all)", p.format.acks)
+		return produceErrorf(codes.InvalidRequiredAcks, "acks is %d; use 0, 1 or -1 (all)", p.format.acks)
 	case size > topic.maxBatchBytes:
-		return produceErrorf(codeMessageTooLarge, "the batch has %d bytes, and the limit of topic %s is %d; send "+
+		return produceErrorf(codes.MessageTooLarge, "the batch has %d bytes, and the limit of topic %s is %d; send "+
 			"smaller batches, or raise max.message.bytes and max_frame_bytes", size, topic.name, topic.maxBatchBytes)
 	}
 	b.Shard = shards[index]
@@ -389,11 +393,11 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 		return nil
 	}
 	if err := p.api.client.Session.AdmitUncharged(&b.Publish); err != nil {
-		b.rejection = &produceError{errorCode(err), err}
+		b.rejection = &produceError{codes.Of(err), err}
 		if rejected, ok := errors.AsType[*service.Error](err); ok && rejected.Kind == service.KindInvalid {
-			b.rejection.code = codeInvalidRecord
+			b.rejection.code = codes.InvalidRecord
 			if rejected.IsTooLarge {
-				b.rejection.code = codeMessageTooLarge
+				b.rejection.code = codes.MessageTooLarge
 			}
 		}
 		return nil
@@ -406,12 +410,13 @@ func (p *produceReader) prepare(ctx context.Context, b *produceBatch, batch []by
 func (p *produceReader) checkHeader(header kafkabatch.Header) *produceError {
 	switch {
 	case header.IsControl:
-		return produceErrorf(codeInvalidRecord, "a producer must not send a control batch")
+		return produceErrorf(codes.InvalidRecord, "a producer must not send a control batch")
 	case header.ProducerID >= 0 && header.ProducerEpoch < 0:
-		return produceErrorf(codeInvalidRecord, "producer %d sent the negative epoch %d",
+		return produceErrorf(codes.InvalidRecord, "producer %d sent the negative epoch %d",
 			header.ProducerID, header.ProducerEpoch)
 	case header.Codec == kafkabatch.CodecZstd && p.format.version < produceVersionZstd:
-		return produceErrorf(codeUnsupportedCompressionType, "zstd requires version %d of Produce", produceVersionZstd)
+		return produceErrorf(codes.UnsupportedCompressionType, "zstd requires version %d of Produce",
+			produceVersionZstd)
 	}
 	return nil
 }
@@ -429,22 +434,22 @@ func (p *produceReader) checkTimestamps(b *produceBatch) *produceError {
 	if latest <= now.UnixMilli() || latest-now.UnixMilli() <= limit {
 		return nil
 	}
-	return produceErrorf(codeInvalidTimestamp, "the timestamp %d is more than %d ms ahead of the broker's clock; "+
+	return produceErrorf(codes.InvalidTimestamp, "the timestamp %d is more than %d ms ahead of the broker's clock; "+
 		"correct the producer's clock, or raise %s", latest, limit, model.SettingMaxAheadMillis)
 }
 
 // conversionError returns the rejection for an error of package kafkabatch.
 func conversionError(err error) *produceError {
-	code := codeInvalidRecord
+	code := codes.InvalidRecord
 	switch {
 	case errors.Is(err, kafkabatch.ErrCorrupt):
-		code = codeCorruptMessage
+		code = codes.CorruptMessage
 	case errors.Is(err, kafkabatch.ErrOldFormat):
-		code = codeUnsupportedForMessageFormat
+		code = codes.UnsupportedForMessageFormat
 	case errors.Is(err, kafkabatch.ErrUnsupportedCodec):
-		code = codeUnsupportedCompressionType
+		code = codes.UnsupportedCompressionType
 	case errors.Is(err, kafkabatch.ErrTooLarge):
-		code = codeMessageTooLarge
+		code = codes.MessageTooLarge
 	}
 	return &produceError{code, err}
 }
@@ -458,15 +463,15 @@ func (a *produceAPI) initProducerID(
 	response.ProducerID, response.ProducerEpoch = -1, -1
 	switch {
 	case (req.ProducerID == -1) != (req.ProducerEpoch == -1):
-		response.ErrorCode = codeInvalidRequest
+		response.ErrorCode = codes.InvalidRequest
 	case req.TransactionalID != nil:
 		producer, err := a.transactions.InitTransactions(ctx, req)
-		response.ErrorCode = transactionCode(err, req)
+		response.ErrorCode = txnapi.Code(err, req)
 		if err == nil {
 			response.ProducerID, response.ProducerEpoch = int64(producer.ID), producer.Epoch
 		}
 	case a.client.AuthorizeClusterAction(rbac.KafkaClusterIdempotentWrite|rbac.KafkaTopicWrite) != nil:
-		response.ErrorCode = codeClusterAuthorizationFailed
+		response.ErrorCode = codes.ClusterAuthorizationFailed
 	default:
 		var random [8]byte
 		rand.Read(random[:])

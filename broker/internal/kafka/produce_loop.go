@@ -4,6 +4,8 @@ import (
 	"encoding/binary"
 
 	"felix/broker/internal/base/txn"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/txnapi"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/transaction/participant"
 	"felix/broker/rbac"
@@ -18,14 +20,15 @@ const maxLoopTopics = 32
 
 // hasTurn reports whether a Produce request could start without a wait for the client or for the rate quota.
 func (a *produceAPI) hasTurn() bool {
-	return a.client.Shares.Responses.Held() < maxUnreadProduceBytes && a.responses.Length() < maxPendingResponses &&
+	return a.client.Shares.Responses.Held() < maxUnreadProduceBytes &&
+		a.responses.Length() < connection.MaxPendingResponses &&
 		a.client.Session.ChargeAccepted(flow.Volume{}) == 0
 }
 
 // tryProduce is like produce on the loop, for a request that is buffered in input. It first acquires everything for
 // which produce could wait. It returns false, and has had no effect, if that is not possible. The caller has checked
 // hasTurn.
-func (a *produceAPI) tryProduce(l *core.Loop, r *request, input *flow.Chunk) bool {
+func (a *produceAPI) tryProduce(l *core.Loop, r *connection.Request, input *flow.Chunk) bool {
 	bodyBytes := r.Remaining
 	streams, convertedBytes := a.scanRequest(r)
 	r.Remaining = bodyBytes
@@ -47,7 +50,7 @@ func (a *produceAPI) tryProduce(l *core.Loop, r *request, input *flow.Chunk) boo
 // scanRequest consumes a buffered request, and returns the authorized stream of each topic and a bound for the
 // converted records. The bound is 0 if the request is invalid, involves compression, exceeds one run, or needs a
 // transaction coordinator.
-func (a *produceAPI) scanRequest(r *request) (streams []*shard.Stream, convertedBytes int) {
+func (a *produceAPI) scanRequest(r *connection.Request) (streams []*shard.Stream, convertedBytes int) {
 	isValid := r.Version >= produceVersionRecordBatches
 	length := func(fixedBytes int) int {
 		n, err := r.ReadLength(fixedBytes)
@@ -107,6 +110,6 @@ func hasJoined(stream *shard.Stream, index uint32, key txn.Key, batch []byte) bo
 	if err != nil || index >= uint32(len(shards)) {
 		return false
 	}
-	_, ok := participant.Joined(shards[index], key, producerOf(header.ProducerID, header.ProducerEpoch))
+	_, ok := participant.Joined(shards[index], key, txnapi.ProducerOf(header.ProducerID, header.ProducerEpoch))
 	return ok
 }

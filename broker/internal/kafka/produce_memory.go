@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"felix/broker/internal/base/fair"
+	"felix/broker/internal/kafka/codes"
 	"felix/netio/flow"
 	"felix/netio/kafkabatch"
 )
@@ -34,14 +35,14 @@ const (
 	retryGrowthFactor = 4
 )
 
-var errQuotaExhausted = produceErrorf(codeNotEnoughReplicas,
+var errQuotaExhausted = produceErrorf(codes.NotEnoughReplicas,
 	"earlier batches have exhausted the tenant's rate quota; nothing was stored, send the batch again")
 
 // convert sets b.Records to the converted records of batch, which are in the chunk of the current run, or it sets
 // b.rejection. It returns an error if ctx ends while it waits for memory.
 func (p *produceReader) convert(ctx context.Context, b *produceBatch, batch []byte) error {
 	if p.unpackedBytes >= maxUnpackedProduceBytes {
-		b.rejection = produceErrorf(codeNotEnoughReplicas, "the earlier batches of the request expand to more than "+
+		b.rejection = produceErrorf(codes.NotEnoughReplicas, "the earlier batches of the request expand to more than "+
 			"%d bytes; nothing was stored, send the batch again", maxUnpackedProduceBytes)
 		return nil
 	}

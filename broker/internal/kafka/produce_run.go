@@ -9,6 +9,9 @@ import (
 	"unsafe"
 
 	"felix/broker/internal/base/model"
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/metadata"
 	"felix/broker/internal/service"
 	"felix/core"
 	"felix/core/pace"
@@ -45,7 +48,7 @@ func (a *produceAPI) awaitRunCount(ctx context.Context, limit int) error {
 
 // A produceFormat holds the fields of a Produce request that determine its response.
 type produceFormat struct {
-	ticket        responseTicket
+	ticket        connection.ResponseTicket
 	version, acks int16
 	flexible      bool
 	wantsResponse bool // false for acks=0, and for a request that could not be read
@@ -162,7 +165,7 @@ func (b *produceBatch) OnComplete(*core.Loop) {
 
 // OnTimeout implements service.Handler. The shard keeps the batch, so the run outlives its response.
 func (b *produceBatch) OnTimeout(_ *core.Loop, err error) {
-	b.rejection = &produceError{errorCode(err), err}
+	b.rejection = &produceError{codes.Of(err), err}
 	b.run.onBatchDone()
 }
 
@@ -228,16 +231,16 @@ func (r *produceRun) encode() {
 		frame = r.format.appendPartition(frame, b, failure)
 		// After a timeout, the shard still owns b.Shard.
 		if failure != nil && !b.TimedOut() && r.format.version >= produceVersionLeaderHints {
-			hint := a.hints.Add(a.topology, b.Shard, failure.code, noLeaderEpoch)
-			frame = hint.AppendTags(frame, produceTagCurrentLeader)
+			hint := a.hints.Add(a.topology, b.Shard, failure.code, metadata.NoLeaderEpoch)
+			frame = hint.AppendTags(frame, metadata.ProduceTagCurrentLeader)
 		} else {
-			frame = appendEmptyTags(frame, r.format.flexible)
+			frame = connection.AppendEmptyTags(frame, r.format.flexible)
 		}
 	}
 	a.frame = append(frame, r.template[copied:]...)
 	if r.endsRequest {
-		frame = endFrame(a.hints.AppendEndpoints(a.frame, r.format.flexible))
-		a.frame, a.hints = nil, leaderHints{}
+		frame = connection.EndFrame(a.hints.AppendEndpoints(a.frame, r.format.flexible))
+		a.frame, a.hints = nil, metadata.LeaderHints{}
 		if !r.format.wantsResponse {
 			frame = nil
 		}
@@ -255,7 +258,7 @@ func (b *produceBatch) result() *produceError {
 		return b.rejection // after a timeout, the shard still owns the other fields
 	}
 	if b.Err != nil {
-		return &produceError{errorCode(b.Err), b.Err}
+		return &produceError{codes.Of(b.Err), b.Err}
 	}
 	switch b.Outcome {
 	case model.Appended, model.Duplicate:
@@ -271,18 +274,18 @@ func (b *produceBatch) result() *produceError {
 	case model.NotInTransaction:
 		return errJoinLost
 	case model.DiskFull:
-		return &produceError{codeKafkaStorageError, service.AppendError(&b.Append)}
+		return &produceError{codes.KafkaStorageError, service.AppendError(&b.Append)}
 	case model.TooLarge:
-		return &produceError{codeMessageTooLarge, service.AppendError(&b.Append)}
+		return &produceError{codes.MessageTooLarge, service.AppendError(&b.Append)}
 	}
 	err := service.AppendError(&b.Append)
-	return &produceError{errorCode(err), err}
+	return &produceError{codes.Of(err), err}
 }
 
 // appendPartition appends the response for b, whose error is failure, without its tagged fields.
 func (f produceFormat) appendPartition(dst []byte, b *produceBatch, failure *produceError) []byte {
 	const none = math.MaxUint64 // -1
-	code, baseOffset, startOffset := codeNone, uint64(none), uint64(none)
+	code, baseOffset, startOffset := codes.None, uint64(none), uint64(none)
 	appendMillis := uint64(none)
 	var message *string
 	if failure == nil {
@@ -293,7 +296,7 @@ func (f produceFormat) appendPartition(dst []byte, b *produceBatch, failure *pro
 	} else {
 		code = failure.code
 		if len(dst) < maxBytesWithMessages {
-			message = errorMessage(failure.err)
+			message = codes.Message(failure.err)
 		}
 	}
 	be := binary.BigEndian
@@ -307,8 +310,8 @@ func (f produceFormat) appendPartition(dst []byte, b *produceBatch, failure *pro
 		dst = be.AppendUint64(dst, startOffset)
 	}
 	if f.version >= produceVersionErrorMessage {
-		dst = appendLength(dst, 0, 4, f.flexible) // errors of single records
-		dst = appendNullableString(dst, message, f.flexible)
+		dst = connection.AppendLength(dst, 0, 4, f.flexible) // errors of single records
+		dst = connection.AppendNullableString(dst, message, f.flexible)
 	}
 	return dst
 }

@@ -1,6 +1,9 @@
 package kafka
 
-import "felix/broker/internal/shard/dedup"
+import (
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/shard/dedup"
+)
 
 // This file decides when a producer that a shard does not know may continue at a sequence number other than 0.
 //
@@ -19,15 +22,15 @@ import "felix/broker/internal/shard/dedup"
 const maxFailedBatches = 512
 
 var (
-	errUnknownProducer = produceErrorf(codeNotEnoughReplicas,
+	errUnknownProducer = produceErrorf(codes.NotEnoughReplicas,
 		"the partition does not know the producer, and nothing was stored; send its oldest batch again")
-	errEarlierBatchFailed = produceErrorf(codeNotEnoughReplicas,
+	errEarlierBatchFailed = produceErrorf(codes.NotEnoughReplicas,
 		"an earlier batch of the producer has failed, and nothing was stored; send both again in order")
-	errSequenceGap = produceErrorf(codeOutOfOrderSequenceNumber,
+	errSequenceGap = produceErrorf(codes.OutOfOrderSequenceNumber,
 		"the batch does not have the producer's next sequence number, and nothing was stored")
-	errStaleEpoch = produceErrorf(codeInvalidProducerEpoch,
+	errStaleEpoch = produceErrorf(codes.InvalidProducerEpoch,
 		"the partition has a batch from a later epoch of the producer, and nothing was stored")
-	errStoredEarlier = produceErrorf(codeDuplicateSequenceNumber,
+	errStoredEarlier = produceErrorf(codes.DuplicateSequenceNumber,
 		"the batch is already stored, at an offset that the partition no longer remembers")
 )
 
@@ -117,8 +120,8 @@ func (t *failedBatches) evictIfFull() {
 // isRetriableProduceCode reports whether clients send a batch again after the given error.
 func isRetriableProduceCode(code int16) bool {
 	switch code {
-	case codeNotEnoughReplicas, codeNotLeaderOrFollower, codeRequestTimedOut, codeKafkaStorageError,
-		codeUnknownTopicOrPartition:
+	case codes.NotEnoughReplicas, codes.NotLeaderOrFollower, codes.RequestTimedOut, codes.KafkaStorageError,
+		codes.UnknownTopicOrPartition:
 		return true
 	}
 	return false

@@ -8,6 +8,9 @@ import (
 
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/base/txnindex"
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/txnapi"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/internal/transaction/participant"
@@ -18,13 +21,13 @@ import (
 // This file lets the shards of a Produce request join its transaction; see "Transactions" in doc.go.
 
 var (
-	errNoTransactionalID = produceErrorf(codeTransactionalIDAuthorizationFailed,
+	errNoTransactionalID = produceErrorf(codes.TransactionalIDAuthorizationFailed,
 		"the batch is transactional, but its request has no transactional ID")
-	errSeveralProducers = produceErrorf(codeInvalidProducerIDMapping,
+	errSeveralProducers = produceErrorf(codes.InvalidProducerIDMapping,
 		"the transactional batches of a request must have the same producer ID and epoch")
-	errUnacknowledgedTransaction = produceErrorf(codeInvalidRequiredAcks,
+	errUnacknowledgedTransaction = produceErrorf(codes.InvalidRequiredAcks,
 		"a transactional batch has acks=0; use acks=all")
-	errJoinLost = produceErrorf(codeNotEnoughReplicas,
+	errJoinLost = produceErrorf(codes.NotEnoughReplicas,
 		"the partition has left the transaction or changed its leader, and nothing was stored; send the batch again")
 )
 
@@ -32,7 +35,7 @@ var (
 type produceTransaction struct {
 	key      txn.Key      // zero if the request has no transactional ID
 	producer txn.Producer // zero before the first transactional batch
-	// topicsRemaining is the value of request.Remaining before the array of topics.
+	// topicsRemaining is the value of Request.Remaining before the array of topics.
 	topicsRemaining int
 	// joins holds the results of the request's joins. It is nil before the first join.
 	joins map[*shard.Shard]joinResult
@@ -73,19 +76,19 @@ func (p *produceReader) readTransactionalID() error {
 	return nil
 }
 
-// transactionError returns the rejection for an error of transactionAPI.AuthorizedKey or participant.Join.
+// transactionError returns the rejection for an error of Transactions.AuthorizedKey or participant.Join.
 func (p *produceReader) transactionError(err error) *produceError {
-	if code, ok := participantCode(err); ok {
+	if code, ok := txnapi.ParticipantCode(err); ok {
 		return &produceError{code, err}
 	}
-	return &produceError{transactionCode(err, &kmsg.ProduceRequest{Version: p.format.version}), err}
+	return &produceError{txnapi.Code(err, &kmsg.ProduceRequest{Version: p.format.version}), err}
 }
 
 // assignTransaction sets b.Transaction for a transactional batch, or returns the reason to reject the batch. It blocks
 // on the coordinator if the shard has not joined the transaction.
 func (p *produceReader) assignTransaction(ctx context.Context, b *produceBatch, h kafkabatch.Header) *produceError {
 	t := &p.transaction
-	producer := producerOf(h.ProducerID, h.ProducerEpoch)
+	producer := txnapi.ProducerOf(h.ProducerID, h.ProducerEpoch)
 	b.ProducerID = producer.ID | txnindex.SequenceIDBit
 	switch {
 	case t.key.Name == "":
@@ -124,7 +127,7 @@ func (p *produceReader) join(ctx context.Context, s *shard.Shard) {
 	t := &p.transaction
 	shards := []*shard.Shard{s}
 	if t.joins == nil && p.request.Body != nil {
-		shards = distinct(append(shards, p.findShardsToJoin()...))
+		shards = connection.Distinct(append(shards, p.findShardsToJoin()...))
 	}
 	if t.joins == nil {
 		t.joins = make(map[*shard.Shard]joinResult, len(shards))
@@ -139,7 +142,7 @@ func (p *produceReader) join(ctx context.Context, s *shard.Shard) {
 		result := joinResult{id: id}
 		if errs != nil && errs[i] != nil {
 			result.rejection = p.transactionError(errs[i])
-			if isTransient(errs[i]) {
+			if txnapi.IsTransient(errs[i]) {
 				t.transientFailure = result.rejection
 			}
 		}

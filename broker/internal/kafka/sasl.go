@@ -16,6 +16,8 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/base/quota"
+	"felix/broker/internal/kafka/codes"
+	"felix/broker/internal/kafka/connection"
 	"felix/broker/internal/service"
 	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
@@ -33,9 +35,9 @@ var SASLMechanisms = []string{mechanismOAuthBearer, mechanismPlain, rbac.SCRAMSH
 
 // An authenticator serves the SASL APIs, and opens and renews the session of a client.
 type authenticator struct {
-	socket       *socket
-	client       *client
-	request      *request
+	socket       *connection.Socket
+	client       *connection.Client
+	request      *connection.Request
 	service      *service.Service
 	config       *Config
 	authFailures *atomic.Uint64
@@ -82,10 +84,10 @@ func (a *authenticator) saslHandshake(
 	response.SupportedMechanisms = mechanisms
 	switch {
 	case a.isExchanging():
-		response.ErrorCode = codeIllegalSASLState
-		a.closeReason = malformedf("the client sent a second SaslHandshake instead of its credentials")
+		response.ErrorCode = codes.IllegalSASLState
+		a.closeReason = connection.Malformedf("the client sent a second SaslHandshake instead of its credentials")
 	case !slices.Contains(mechanisms, req.Mechanism):
-		response.ErrorCode = codeUnsupportedSASLMechanism
+		response.ErrorCode = codes.UnsupportedSASLMechanism
 		a.closeReason = a.rejectLogin(fmt.Errorf("the SASL mechanism %.32q is not enabled; use one of %s",
 			req.Mechanism, strings.Join(mechanisms, ", ")))
 	default:
@@ -100,9 +102,9 @@ func (a *authenticator) saslAuthenticate(
 ) (*kmsg.SASLAuthenticateResponse, error) {
 	response := kmsg.NewPtrSASLAuthenticateResponse()
 	if !a.isExchanging() {
-		response.ErrorCode = codeIllegalSASLState
+		response.ErrorCode = codes.IllegalSASLState
 		response.ErrorMessage = new("SaslAuthenticate must follow SaslHandshake")
-		a.closeReason = malformedf("%s", *response.ErrorMessage)
+		a.closeReason = connection.Malformedf("%s", *response.ErrorMessage)
 		return response, nil
 	}
 	challenge, err := a.authenticateWithSASL(req.SASLAuthBytes)
@@ -111,8 +113,8 @@ func (a *authenticator) saslAuthenticate(
 		return nil, a.rejectLogin(err)
 	}
 	if err != nil {
-		response.ErrorCode = codeSASLAuthenticationFailed
-		response.ErrorMessage = errorMessage(err)
+		response.ErrorCode = codes.SASLAuthenticationFailed
+		response.ErrorMessage = codes.Message(err)
 		a.closeReason = a.rejectLogin(err)
 		return response, nil
 	}
@@ -136,7 +138,7 @@ func (a *authenticator) authenticateWithRawToken() (err error) {
 		return err
 	}
 	if limit := service.MaxPreauthBytes; r.Remaining > limit {
-		return malformedf("the SASL credentials have %d bytes; the limit is %d", r.Remaining, limit)
+		return connection.Malformedf("the SASL credentials have %d bytes; the limit is %d", r.Remaining, limit)
 	}
 	message, err := r.ReadWithoutBudget()
 	if err != nil {
@@ -368,7 +370,7 @@ func (a *authenticator) rejectLogin(cause error) error {
 // sessionConn implements service.Conn for a connection.
 type sessionConn struct {
 	netio.Transport
-	socket *socket
+	socket *connection.Socket
 }
 
 // OnSessionExpired ends the connection, so that the client reconnects with new credentials.

@@ -15,7 +15,10 @@ import (
 	"felix/broker/internal/base/fair"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/kafka/connection"
+	"felix/broker/internal/kafka/groupapi"
 	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/kafka/metadata"
 	"felix/broker/internal/service"
 	"felix/broker/internal/shard/route"
 	"felix/broker/internal/transaction/coordinator"
@@ -65,12 +68,12 @@ type Server struct {
 	config  Config
 	service *service.Service
 	addr    netip.AddrPort
-	port    port
+	port    connection.Port
 	// conversionOverdraft has one slot; see produce_memory.go.
 	conversionOverdraft *fair.Semaphore
-	regexMatches        *fair.Semaphore // see maxRegexMatches
+	regexMatches        *fair.Semaphore // see groupapi.MaxRegexMatches
 
-	topology topology
+	topology metadata.Topology
 
 	mu             sync.Mutex
 	conns          map[*conn]struct{} // guarded by mu
@@ -86,13 +89,13 @@ type Server struct {
 // Listen binds the port. The caller must then call Config.Node.SetKafkaAddr, start Config.Listener and call Run.
 func Listen(config Config) (*Server, error) {
 	s := &Server{config: config, service: config.Service, conns: make(map[*conn]struct{})}
-	s.topology = topology{Node: config.Node}
+	s.topology = metadata.Topology{Node: config.Node}
 	s.conversionOverdraft = fair.NewSemaphore(fair.Limits{Slots: 1})
-	s.port = port{
+	s.port = connection.Port{
 		Group: config.Group, Service: config.Service, Listener: config.Listener, UseTLS: config.UseTLS, APIs: apisByKey,
-		ExpensiveRequests: fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxExpensiveRequests}),
+		ExpensiveRequests: fair.NewSemaphore(fair.Limits{SlotsPerOwner: connection.MaxExpensiveRequests}),
 	}
-	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: maxRegexMatches})
+	s.regexMatches = fair.NewSemaphore(fair.Limits{SlotsPerOwner: groupapi.MaxRegexMatches})
 	security := netio.PortSecurity{UseTLS: config.UseTLS, AllowTLS12: config.AllowTLS12}
 	if !config.AllowTLS12 {
 		security.OldTLSHint = "the Kafka listener requires TLS 1.3; enable it in the client, " +
@@ -174,7 +177,7 @@ func (s *Server) Drain(ctx context.Context) {
 // Run periodically closes the connections that have missed a deadline, have lost their client or have lost
 // their session. It returns when ctx ends.
 func (s *Server) Run(ctx context.Context) {
-	ticker := time.NewTicker(checkInterval)
+	ticker := time.NewTicker(connection.CheckInterval)
 	defer ticker.Stop()
 	var sessionChecks sync.WaitGroup
 	defer sessionChecks.Wait()
