@@ -29,7 +29,7 @@ require (
 	github.com/twmb/franz-go v1.22.6
 	github.com/twmb/franz-go/pkg/kmsg v1.15.3
 	github.com/xdg-go/scram v1.4.1
-	go.etcd.io/raft/v3 v3.6.0
+	go.etcd.io/raft/v3 v3.6.0 // 3.7 copies the payload of every proposal; see replicate/doc.go
 	go.uber.org/goleak v1.3.0
 	go.yaml.in/yaml/v3 v3.0.6
 	golang.org/x/net v0.65.0

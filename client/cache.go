@@ -50,7 +50,7 @@ func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offs
 		return nil, Absent, err
 	}
 	m := &wire.CacheGet{CacheKey: k.wireKey(key), HasRequestID: true}
-	v, err := sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m,
+	v, err := k.sendCacheRequest[*wire.CacheValue](ctx, key, request{message: m,
 		requestID: &m.RequestID, retryMode: retryIdempotent})
 	if err != nil || !v.HasValue {
 		return nil, Absent, err
@@ -66,7 +66,7 @@ func (k *Cache) Put(ctx context.Context, key string, value []byte, ttl time.Dura
 		return err
 	}
 	m := &wire.CachePut{CacheKey: k.wireKey(key), Value: value, HasRequestID: true, TTLMillis: millis, HasTTL: ttl > 0}
-	_, err = sendCacheRequest[*wire.CacheOK](k, ctx, key, request{message: m, requestID: &m.RequestID})
+	_, err = k.sendCacheRequest[*wire.CacheOK](ctx, key, request{message: m, requestID: &m.RequestID})
 	return err
 }
 
@@ -96,7 +96,7 @@ func (k *Cache) Delete(ctx context.Context, key string) (old []byte, err error) 
 		// The value is unreadable: delete unconditionally.
 		if errors.Is(err, ErrStorage) || errors.Is(err, ErrForbidden) {
 			m := &wire.CacheDelete{CacheKey: k.wireKey(key), HasRequestID: true}
-			_, err = sendCacheRequest[*wire.CacheValue](k, ctx, key, request{message: m, requestID: &m.RequestID})
+			_, err = k.sendCacheRequest[*wire.CacheValue](ctx, key, request{message: m, requestID: &m.RequestID})
 			return nil, err
 		}
 		if err != nil || version == Absent {
@@ -123,7 +123,7 @@ func (k *Cache) DeleteIf(ctx context.Context, key string, version Offset) (curre
 // writeIf sends a conditional write and returns the key's resulting version and whether the write
 // was applied.
 func (k *Cache) writeIf(ctx context.Context, key string, q request) (current Offset, ok bool, err error) {
-	v, err := sendCacheRequest[*wire.CacheConditionResult](k, ctx, key, q)
+	v, err := k.sendCacheRequest[*wire.CacheConditionResult](ctx, key, q)
 	if err != nil {
 		return Absent, false, err
 	}
@@ -148,7 +148,7 @@ func (k *Cache) Add(ctx context.Context, key string, delta int64, ttl time.Durat
 	}
 	m := &wire.CounterAdd{CacheKey: k.wireKey(key), Delta: delta, TTLMillis: millis, HasTTL: ttl > 0}
 	q := request{message: m, requestID: &m.RequestID}
-	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, q)
+	v, err := k.sendCacheRequest[*wire.CounterValue](ctx, key, q)
 	if err != nil {
 		return 0, err
 	}
@@ -162,7 +162,7 @@ func (k *Cache) Counter(ctx context.Context, key string) (sum int64, ok bool, er
 		return 0, false, err
 	}
 	m := &wire.CounterGet{CacheKey: k.wireKey(key)}
-	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{
+	v, err := k.sendCacheRequest[*wire.CounterValue](ctx, key, request{
 		message: m, requestID: &m.RequestID, retryMode: retryIdempotent,
 	})
 	if err != nil {
@@ -178,7 +178,7 @@ func (k *Cache) DeleteCounter(ctx context.Context, key string) (sum int64, ok bo
 		return 0, false, err
 	}
 	m := &wire.CounterDelete{CacheKey: k.wireKey(key)}
-	v, err := sendCacheRequest[*wire.CounterValue](k, ctx, key, request{message: m, requestID: &m.RequestID})
+	v, err := k.sendCacheRequest[*wire.CounterValue](ctx, key, request{message: m, requestID: &m.RequestID})
 	if err != nil {
 		return 0, false, err
 	}
@@ -224,7 +224,7 @@ func (k *Cache) listCounters(ctx context.Context, prefix string, yield func(Coun
 	}
 	m := &wire.CounterList{CacheScope: k.wireScope(), Prefix: prefix}
 	for m.Shard < route.shardCount {
-		page, err := sendRequest[*wire.CounterPage](k.client, ctx, &request{
+		page, err := k.client.sendRequest[*wire.CounterPage](ctx, &request{
 			message: m, requestID: &m.RequestID, target: target, shard: m.Shard,
 			retryMode: retryIdempotent,
 		})
@@ -344,11 +344,11 @@ func (k *Cache) getCacheState() (*streamOrCache, error) {
 
 // sendCacheRequest sends q to the owner of key's shard, with retries, and returns a response of
 // type T.
-func sendCacheRequest[T wire.Message](k *Cache, ctx context.Context, key string, q request) (response T, err error) {
+func (k *Cache) sendCacheRequest[T wire.Message](ctx context.Context, key string, q request) (response T, err error) {
 	q.target, err = k.getCacheState()
 	if err != nil {
 		return response, err
 	}
 	q.key, q.hasKey = key, true
-	return sendRequest[T](k.client, ctx, &q)
+	return k.client.sendRequest[T](ctx, &q)
 }

@@ -108,7 +108,7 @@ func (c *Client) writeToShard(ctx context.Context, s wire.Scope, q *request) (re
 		return response, false, invalidf("publish", s.Stream, "%v", err)
 	}
 	q.target = c.getStreamStateForWrite(s.Namespace, s.Stream)
-	m, err := sendRequest[wire.Message](c, ctx, q)
+	m, err := c.sendRequest[wire.Message](ctx, q)
 	response = Ack{Shard: q.shard, HasOffset: true}
 	switch m := m.(type) {
 	case *wire.CommitOK:
@@ -149,7 +149,7 @@ func (c *Client) StateGet(ctx context.Context, stream, entity, key string) (Stat
 		return State{}, invalidf("state get", stream, "%v", err)
 	}
 	m := &wire.StateGet{Scope: c.wireScope(stream), EntityKey: []byte(entity), Key: key}
-	v, err := sendRequest[*wire.StateValue](c, ctx, &request{
+	v, err := c.sendRequest[*wire.StateValue](ctx, &request{
 		message: m, requestID: &m.RequestID, target: c.getStreamState(m.Namespace, stream), key: entity, hasKey: true,
 		retryMode: retryIdempotent,
 	})

@@ -598,7 +598,7 @@ func TestCallerLeavesALargePublishToTheWriter(t *testing.T) {
 		defer cancel()
 		enqueue := func(bytes int) *pendingPublish {
 			m, pending := &publishInput{records: Records(make([]byte, bytes))}, c.newPendingPublish()
-			target, err := resolvePublishTarget[PublishOption](c, "orders", &m.publishOptions, nil)
+			target, err := c.resolvePublishTarget[PublishOption]("orders", &m.publishOptions, nil)
 			check(t, err)
 			_, err = target.enqueuePublish(ctx, m, pending)
 			check(t, err)

@@ -371,7 +371,7 @@ func (g *Group) Nack(ctx context.Context, m Claim, delay time.Duration) error {
 	}
 	describe := &wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: g.wireScope(m.Shard)}
 	q := g.newRequest(describe, &describe.RequestID, m.Shard, retryIdempotent)
-	if info, failed := sendRequest[*wire.GroupInfo](g.client, ctx, q); failed == nil && !info.Details.Settings.OrderByKey {
+	if info, failed := g.client.sendRequest[*wire.GroupInfo](ctx, q); failed == nil && !info.Details.Settings.OrderByKey {
 		return nil
 	}
 	return err

@@ -104,7 +104,7 @@ func (g *Group) Configure(ctx context.Context, settings GroupSettings, from ...S
 // Settings returns the settings of the group, as stored in its first shard. A field is zero if the group
 // uses the broker's setting. The error is ErrNotFound if there is no such group.
 func (g *Group) Settings(ctx context.Context) (GroupSettings, error) {
-	responses, err := requestAllShards[*wire.GroupInfo](g, ctx, wire.TypeGroupDescribe, retryIdempotent)
+	responses, err := g.requestAllShards[*wire.GroupInfo](ctx, wire.TypeGroupDescribe, retryIdempotent)
 	if err != nil {
 		return GroupSettings{}, err
 	}

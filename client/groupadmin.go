@@ -31,7 +31,7 @@ type GroupInfo struct {
 
 // Describe returns the group's progress in each shard, indexed by shard number.
 func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
-	responses, err := requestAllShards[*wire.GroupInfo](g, ctx, wire.TypeGroupDescribe, retryIdempotent)
+	responses, err := g.requestAllShards[*wire.GroupInfo](ctx, wire.TypeGroupDescribe, retryIdempotent)
 	all := make([]GroupInfo, len(responses))
 	for i, v := range responses {
 		all[i] = GroupInfo{
@@ -47,7 +47,7 @@ func (g *Group) Describe(ctx context.Context) ([]GroupInfo, error) {
 // DeadLetters lists the group's dead letters, ordered by shard and offset. The error is ErrNotFound if the group
 // does not exist.
 func (g *Group) DeadLetters(ctx context.Context) ([]DeadLetter, error) {
-	responses, err := requestAllShards[*wire.GroupDeadLetterList](g, ctx, wire.TypeGroupDeadLetters, retryIdempotent)
+	responses, err := g.requestAllShards[*wire.GroupDeadLetterList](ctx, wire.TypeGroupDeadLetters, retryIdempotent)
 	var all []DeadLetter
 	for shard, v := range responses {
 		for _, offset := range v.Offsets {
@@ -78,7 +78,7 @@ func (g *Group) Redrive(ctx context.Context, letters ...DeadLetter) error {
 	}
 	return applyWithParallelism("dead letters", letters, parallelism, func(d DeadLetter) error {
 		m := &wire.GroupSettle{Type: wire.TypeGroupRedrive}
-		_, err := sendRequest[*wire.CacheOK](g.client, ctx, g.deadLetterRequest(m, d, retryIfNotApplied))
+		_, err := g.client.sendRequest[*wire.CacheOK](ctx, g.deadLetterRequest(m, d, retryIfNotApplied))
 		return err
 	})
 }
@@ -118,7 +118,7 @@ func (g *Group) deadLetterRequest(m *wire.GroupSettle, d DeadLetter, mode retryM
 // ErrGroupDeleted; a new Group creates it again. The error is ErrNotFound when there is no such
 // group.
 func (g *Group) Delete(ctx context.Context) error {
-	responses, err := requestAllShards[*wire.GroupDeleted](g, ctx, wire.TypeGroupDelete, retryIfNotApplied)
+	responses, err := g.requestAllShards[*wire.GroupDeleted](ctx, wire.TypeGroupDelete, retryIfNotApplied)
 	if err != nil || slices.ContainsFunc(responses, func(v *wire.GroupDeleted) bool { return v.Existed }) {
 		return err
 	}
@@ -134,7 +134,7 @@ func (g *Group) notFoundError(op string) error {
 
 // requestAllShards sends a group request of the given message type to every shard and returns the
 // responses by shard. If any shard fails, it returns only an error.
-func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string, mode retryMode) ([]T, error) {
+func (g *Group) requestAllShards[T wire.Message](ctx context.Context, kind string, mode retryMode) ([]T, error) {
 	r, err := g.client.freshRoute(ctx, g.getStreamState(), "group")
 	if err != nil {
 		return nil, err
@@ -145,7 +145,7 @@ func requestAllShards[T wire.Message](g *Group, ctx context.Context, kind string
 	}
 	sendToShard := func(shard uint32) (err error) {
 		m := &wire.GroupRequest{Type: kind, GroupScope: g.wireScope(shard)}
-		responses[shard], err = sendRequest[T](g.client, ctx, g.newRequest(m, &m.RequestID, shard, mode))
+		responses[shard], err = g.client.sendRequest[T](ctx, g.newRequest(m, &m.RequestID, shard, mode))
 		return err
 	}
 	if mode == retryIdempotent {
@@ -187,7 +187,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SeekOption) erro
 	}
 	return applyToEach("shards", seeks, func(m *wire.GroupSeek) error {
 		m.OnlyIfNewGroup = ifNew
-		position, err := sendRequest[*wire.GroupPosition](g.client, ctx,
+		position, err := g.client.sendRequest[*wire.GroupPosition](ctx,
 			g.newRequest(m, &m.RequestID, m.Shard, retryIfNotApplied))
 		if err == nil {
 			// The broker's notice travels over another stream and may arrive after Seek has returned.
@@ -203,7 +203,7 @@ func (g *Group) seek(ctx context.Context, ifNew bool, options []SeekOption) erro
 // exist in only some shards. The other shards need to be available only if the shard in first does not have the group.
 func (g *Group) checkExists(ctx context.Context, op string, first wire.GroupScope) error {
 	m := &wire.GroupRequest{Type: wire.TypeGroupDescribe, GroupScope: first}
-	info, err := sendRequest[*wire.GroupInfo](g.client, ctx,
+	info, err := g.client.sendRequest[*wire.GroupInfo](ctx,
 		g.newRequest(m, &m.RequestID, m.Shard, retryIdempotent))
 	if err != nil || info.HasCommitted {
 		return err

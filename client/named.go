@@ -74,7 +74,7 @@ func (t *namedTarget) send(
 ) (*wire.NamedPosition, error) {
 	m.Scope, m.Name = t.target.scope, t.name
 	m.Incarnation = t.incarnation
-	return sendRequest[*wire.NamedPosition](t.target.client, ctx, &request{
+	return t.target.client.sendRequest[*wire.NamedPosition](ctx, &request{
 		message: m, requestID: &m.RequestID, target: t.target, shard: m.Shard,
 		retryMode: mode, op: op,
 	})

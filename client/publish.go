@@ -368,7 +368,7 @@ func (c *Client) PublishBatch(
 	ctx context.Context, stream string, batch []BatchRecord, opts ...PublishOption,
 ) (Ack, error) {
 	var o publishOptions
-	t, err := resolvePublishTarget(c, stream, &o, opts)
+	t, err := c.resolvePublishTarget(stream, &o, opts)
 	if err != nil {
 		return Ack{}, err
 	}
@@ -376,7 +376,7 @@ func (c *Client) PublishBatch(
 }
 
 // resolvePublishTarget applies opts to o, validates the stream name and returns the stream's state.
-func resolvePublishTarget[O any](c *Client, stream string, o *publishOptions, opts []O) (*streamOrCache, error) {
+func (c *Client) resolvePublishTarget[O any](stream string, o *publishOptions, opts []O) (*streamOrCache, error) {
 	o.namespace = c.config.namespace
 	if err := applyPublishOptions(o, stream, opts); err != nil {
 		return nil, err
@@ -589,7 +589,7 @@ type Publisher struct {
 // publisher or the client after use.
 func (c *Client) Publisher(stream string, opts ...PublisherOption) (*Publisher, error) {
 	o := publishOptions{isPublisherDefault: true}
-	t, err := resolvePublishTarget(c, stream, &o, opts)
+	t, err := c.resolvePublishTarget(stream, &o, opts)
 	if err != nil {
 		return nil, err
 	}

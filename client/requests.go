@@ -38,7 +38,7 @@ type request struct {
 }
 
 // sendRequest sends q, retrying according to the retry policy, and returns a response of type T.
-func sendRequest[T wire.Message](c *Client, ctx context.Context, q *request) (T, error) {
+func (c *Client) sendRequest[T wire.Message](ctx context.Context, q *request) (T, error) {
 	if q.op == "" {
 		q.op = strings.ReplaceAll(q.message.MessageType(), "_", " ")
 	}

@@ -110,7 +110,7 @@ func (tx *Tx) update(change func() error) error {
 func (tx *Tx) Publish(stream string, data []byte, opts ...TxPublishOption) error {
 	return tx.update(func() error {
 		m := publishInput{records: []BatchRecord{{Data: data}}}
-		target, err := resolvePublishTarget(tx.client, stream, &m.publishOptions, opts)
+		target, err := tx.client.resolvePublishTarget(stream, &m.publishOptions, opts)
 		if err != nil {
 			return err
 		}

@@ -60,13 +60,13 @@ func (m *GroupConsume) MessageType() string { return TypeGroupConsume }
 func (m *GroupConsume) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.stringField("group", &m.Group)
-	uintField(f, "max_records", &m.MaxRecords)
-	uintField(f, "held", &m.HeldRecords)
-	uintField(f, "visibility_ms", &m.VisibilityMillis)
-	uintField(f, "member", &m.MemberID)
+	f.uintField("max_records", &m.MaxRecords)
+	f.uintField("held", &m.HeldRecords)
+	f.uintField("visibility_ms", &m.VisibilityMillis)
+	f.uintField("member", &m.MemberID)
 	f.optionalBoolField("existing", &m.MustExist)
 	f.optionalStringField("shards", &m.Shards)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // SettleOp is the operation that a Settle performs, such as acknowledging records.

@@ -137,10 +137,10 @@
 // # Decisions
 //
 //   - The package has its own JSON codec, in which each message lists its fields once for both
-//     encoding and decoding. encoding/json is unsuitable. It turns a 16 MiB "payloads" array of
-//     empty strings into 5.6 million slice headers, about 20 times the input. It needs a struct per
-//     message to control field order, and escapes "<" and "&". It also accepts duplicate fields,
-//     which the published clients reject.
+//     encoding and decoding. Unmarshalling would turn a 16 MiB "payloads" array of empty strings into
+//     5.6 million slice headers, about 20 times the input.
+//   - The package also has its own scanner. With a pooled jsontext.Decoder in its place, ParseMessage took
+//     1.35 times as long for an Auth and 1.25 times for a batch of 64 records (Go 1.27).
 //   - The payloads of a JSON batch are decoded into the record layout of a binary publish, so that
 //     the broker handles both in the same way.
 //   - An optional value is a value and a Has field instead of a pointer. This avoids allocations,

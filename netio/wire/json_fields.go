@@ -136,7 +136,7 @@ func (f *fieldCodec) optionalStringField(name string, v *string) {
 
 // uintField encodes or decodes a required unsigned integer field. A value that overflows T is an
 // error.
-func uintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T) {
+func (f *fieldCodec) uintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](name string, v *T) {
 	if f.input == nil {
 		f.writeKey(name)
 		f.output = strconv.AppendUint(f.output, uint64(*v), 10)
@@ -149,16 +149,16 @@ func uintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name strin
 
 // optionalUintField encodes or decodes an optional unsigned integer field, whose presence is held
 // in *has.
-func optionalUintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T, has *bool) {
+func (f *fieldCodec) optionalUintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](name string, v *T, has *bool) {
 	if f.isPresent(name, has) {
-		uintField(f, name, v)
+		f.uintField(name, v)
 	}
 }
 
 // omitZeroUintField encodes or decodes an unsigned integer field that is omitted when zero.
-func omitZeroUintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](f *fieldCodec, name string, v *T) {
+func (f *fieldCodec) omitZeroUintField[T ~uint8 | ~uint16 | ~uint32 | ~uint64](name string, v *T) {
 	has := *v != 0
-	optionalUintField(f, name, v, &has)
+	f.optionalUintField(name, v, &has)
 }
 
 // int64Field encodes or decodes a required signed 64-bit integer field.
@@ -204,7 +204,7 @@ func parseUint(value []byte, maxValue uint64) (v uint64, ok bool) {
 // absent instead of failing. It is used for messages that will be rejected anyway.
 func (f *fieldCodec) lenientRequestIDField(v *uint64, has *bool) {
 	if f.input == nil {
-		optionalUintField(f, "request_id", v, has)
+		f.optionalUintField("request_id", v, has)
 		return
 	}
 	if f.errorText != "" {
@@ -219,7 +219,7 @@ func (f *fieldCodec) lenientRequestIDField(v *uint64, has *bool) {
 // used only if the first has FeatureSecondWord set.
 func (f *fieldCodec) featuresField(lowName, hiName string, v *Features, has *bool) {
 	low, hi := v.LowWord(), v.HighWord()
-	optionalUintField(f, lowName, &low, has)
+	f.optionalUintField(lowName, &low, has)
 	hasHi := *has && hi != 0
 	if f.input != nil {
 		if !*has || !Features(low).Has(FeatureSecondWord) {
@@ -228,7 +228,7 @@ func (f *fieldCodec) featuresField(lowName, hiName string, v *Features, has *boo
 		}
 		hi = 0
 	}
-	optionalUintField(f, hiName, &hi, &hasHi)
+	f.optionalUintField(hiName, &hi, &hasHi)
 	*v = JoinFeatureWords(low, hi)
 }
 
@@ -352,7 +352,7 @@ func (f *fieldCodec) recordArrayField(name string, count *uint32, v *[]byte) {
 // objectArrayField encodes or decodes a required array of objects, calling elem for each element.
 // minElemBytes is the size of the shortest valid element in JSON; it limits the memory allocated
 // for an array of invalid elements.
-func objectArrayField[T any](f *fieldCodec, name string, v *[]T, minElemBytes int, elem func(*T, *fieldCodec)) {
+func (f *fieldCodec) objectArrayField[T any](name string, v *[]T, minElemBytes int, elem func(*T, *fieldCodec)) {
 	if f.input == nil {
 		f.writeKey(name)
 		f.output = append(f.output, '[')
@@ -419,7 +419,7 @@ func (f *fieldCodec) readObject(name string, value []byte, members func(f *field
 }
 
 // uintArrayField encodes or decodes a required array of unsigned integers.
-func uintArrayField[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
+func (f *fieldCodec) uintArrayField[T ~uint16 | ~uint64](name string, v *[]T) {
 	if f.input == nil {
 		f.writeKey(name)
 		f.output = append(f.output, '[')
@@ -449,10 +449,10 @@ func uintArrayField[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
 }
 
 // optionalUintArrayField encodes or decodes an array of unsigned integers that is omitted when empty.
-func optionalUintArrayField[T ~uint16 | ~uint64](f *fieldCodec, name string, v *[]T) {
+func (f *fieldCodec) optionalUintArrayField[T ~uint16 | ~uint64](name string, v *[]T) {
 	has := len(*v) > 0
 	if f.isPresent(name, &has) {
-		uintArrayField(f, name, v)
+		f.uintArrayField(name, v)
 	}
 }
 

@@ -3,7 +3,7 @@ package wire
 import (
 	"bytes"
 	"encoding/base64"
-	"unicode/utf8"
+	"encoding/json/jsontext"
 )
 
 const invalidBase64Message = "is not base64 with padding"
@@ -32,37 +32,6 @@ func appendBase64(dst, v []byte) []byte {
 // appendJSONString appends s to dst as a JSON string. Like the published clients, it escapes only
 // quotes, backslashes and control characters. Invalid UTF-8 is replaced with U+FFFD.
 func appendJSONString(dst []byte, s string) []byte {
-	const hex = "0123456789abcdef"
-	dst = append(dst, '"')
-	for i := 0; i < len(s); {
-		c := s[i]
-		if c >= utf8.RuneSelf {
-			r, size := utf8.DecodeRuneInString(s[i:])
-			dst = utf8.AppendRune(dst, r)
-			i += size
-			continue
-		}
-		i++
-		switch c {
-		case '"', '\\':
-			dst = append(dst, '\\', c)
-		case '\b':
-			dst = append(dst, '\\', 'b')
-		case '\f':
-			dst = append(dst, '\\', 'f')
-		case '\n':
-			dst = append(dst, '\\', 'n')
-		case '\r':
-			dst = append(dst, '\\', 'r')
-		case '\t':
-			dst = append(dst, '\\', 't')
-		default:
-			if c < ' ' {
-				dst = append(dst, '\\', 'u', '0', '0', hex[c>>4], hex[c&15])
-			} else {
-				dst = append(dst, c)
-			}
-		}
-	}
-	return append(dst, '"')
+	dst, _ = jsontext.AppendQuote(dst, s) // The only error reports such a replacement.
+	return dst
 }

@@ -52,7 +52,7 @@ func (f *fieldCodec) encodeOrDecodeErrorFields(p errorFieldRefs) {
 // encodeOrDecodeDetail encodes or decodes the fields of the nested "detail" object.
 func (p errorFieldRefs) encodeOrDecodeDetail(f *fieldCodec) {
 	f.optionalStringField("reason", p.reason)
-	omitZeroUintField(f, "retry_after_ms", p.retryAfterMillis)
+	f.omitZeroUintField("retry_after_ms", p.retryAfterMillis)
 }
 
 func (f *fieldCodec) writeErrorFields(p errorFieldRefs) {
@@ -109,7 +109,7 @@ func (f *fieldCodec) routingField(name string, v *record.Routing) {
 
 // twoValueEnumField encodes or decodes, by name, a required enum field whose only values are first
 // and second.
-func twoValueEnumField[T fmt.Stringer](f *fieldCodec, name string, v *T, first, second T) {
+func (f *fieldCodec) twoValueEnumField[T fmt.Stringer](name string, v *T, first, second T) {
 	if f.input == nil {
 		text := (*v).String()
 		f.stringField(name, &text)
@@ -141,7 +141,7 @@ func (f *fieldCodec) startPositionField(name string, v *record.Start) {
 			f.stringField(name, &text)
 		case record.StartOffset:
 			f.writeKey(name)
-			f.writeObject(func(f *fieldCodec) { uintField(f, "offset", &v.Offset) })
+			f.writeObject(func(f *fieldCodec) { f.uintField("offset", &v.Offset) })
 		}
 		return
 	}
@@ -150,7 +150,7 @@ func (f *fieldCodec) startPositionField(name string, v *record.Start) {
 	case value == nil:
 	case value[0] == '{':
 		v.Kind = record.StartOffset
-		f.readObject(name, value, func(f *fieldCodec) { uintField(f, "offset", &v.Offset) })
+		f.readObject(name, value, func(f *fieldCodec) { f.uintField("offset", &v.Offset) })
 	case string(value) == `"latest"`:
 		v.Kind = record.StartLatest
 	case string(value) == `"earliest"`:
@@ -170,13 +170,13 @@ func (f *fieldCodec) cacheConditionField(name string, absent *bool, version *rec
 			return
 		}
 		f.writeKey(name)
-		f.writeObject(func(f *fieldCodec) { uintField(f, "version", version) })
+		f.writeObject(func(f *fieldCodec) { f.uintField("version", version) })
 		return
 	}
 	switch value := f.rawValue(name, true); {
 	case value == nil:
 	case value[0] == '{':
-		f.readObject(name, value, func(f *fieldCodec) { uintField(f, "version", version) })
+		f.readObject(name, value, func(f *fieldCodec) { f.uintField("version", version) })
 	case string(value) == `"absent"`:
 		*absent = true
 	default:
@@ -240,9 +240,9 @@ func (f *fieldCodec) refusalReasonField(name string, v *RefusalReason) {
 func (v *RefusalReason) dataCodec() func(*fieldCodec) {
 	switch v.Kind {
 	case RefusalSequenceGap:
-		return func(f *fieldCodec) { uintField(f, "expected", &v.ExpectedSequence) }
+		return func(f *fieldCodec) { f.uintField("expected", &v.ExpectedSequence) }
 	case RefusalOffsetMismatch:
-		return func(f *fieldCodec) { uintField(f, "tail", &v.Tail) }
+		return func(f *fieldCodec) { f.uintField("tail", &v.Tail) }
 	case RefusalNotLeader:
 		return func(f *fieldCodec) {
 			f.stringField("node_id", &v.NodeID)

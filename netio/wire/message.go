@@ -146,7 +146,7 @@ func (s *Scope) encodeOrDecode(f *fieldCodec) {
 	f.stringField("tenant_id", &s.TenantID)
 	f.stringField("namespace", &s.Namespace)
 	f.stringField("stream", &s.Stream)
-	omitZeroUintField(f, "incarnation", &s.Incarnation)
+	f.omitZeroUintField("incarnation", &s.Incarnation)
 }
 
 // Unknown is a message whose type this package does not recognize. It keeps the fields needed for

@@ -36,9 +36,9 @@ type IdempotencyKey struct {
 }
 
 func (n *IdempotencyKey) encodeOrDecode(f *fieldCodec) {
-	optionalUintField(f, "producer_id", &n.ProducerID, &n.HasSequence)
+	f.optionalUintField("producer_id", &n.ProducerID, &n.HasSequence)
 	if n.HasSequence {
-		uintField(f, "sequence", &n.Sequence)
+		f.uintField("sequence", &n.Sequence)
 	}
 }
 
@@ -63,8 +63,8 @@ func (m *CachePut) MessageType() string { return TypeCachePut }
 func (m *CachePut) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
 	f.base64Field("value", &m.Value)
-	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
-	optionalUintField(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
+	f.optionalUintField("request_id", &m.RequestID, &m.HasRequestID)
+	f.optionalUintField("ttl_ms", &m.TTLMillis, &m.HasTTL)
 	f.writeNullIfAbsent("ttl_ms", m.HasTTL)
 	m.IdempotencyKey.encodeOrDecode(f)
 }
@@ -75,7 +75,7 @@ type CacheOK struct {
 }
 
 func (m *CacheOK) MessageType() string          { return TypeCacheOK }
-func (m *CacheOK) encodeOrDecode(f *fieldCodec) { uintField(f, "request_id", &m.RequestID) }
+func (m *CacheOK) encodeOrDecode(f *fieldCodec) { f.uintField("request_id", &m.RequestID) }
 
 // CacheGet requests the value of a key. The response is CacheValue.
 type CacheGet struct {
@@ -88,7 +88,7 @@ func (m *CacheGet) MessageType() string { return TypeCacheGet }
 
 func (m *CacheGet) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
-	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	f.optionalUintField("request_id", &m.RequestID, &m.HasRequestID)
 }
 
 // CacheDelete removes a key. The CacheValue response contains the removed value, unless the request
@@ -104,7 +104,7 @@ func (m *CacheDelete) MessageType() string { return TypeCacheDelete }
 
 func (m *CacheDelete) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
-	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	f.optionalUintField("request_id", &m.RequestID, &m.HasRequestID)
 	m.IdempotencyKey.encodeOrDecode(f)
 }
 
@@ -127,8 +127,8 @@ func (m *CacheValue) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
 	f.optionalBase64Field("value", &m.Value, &m.HasValue)
 	f.writeNullIfAbsent("value", m.HasValue)
-	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
-	optionalUintField(f, "version", &m.Version, &m.HasVersion)
+	f.optionalUintField("request_id", &m.RequestID, &m.HasRequestID)
+	f.optionalUintField("version", &m.Version, &m.HasVersion)
 }
 
 // CachePutIf stores a value only if the key's current version equals Version or, with IfAbsent,
@@ -149,9 +149,9 @@ func (m *CachePutIf) MessageType() string { return TypeCachePutIf }
 func (m *CachePutIf) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
 	f.base64Field("value", &m.Value)
-	optionalUintField(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
+	f.optionalUintField("ttl_ms", &m.TTLMillis, &m.HasTTL)
 	f.cacheConditionField("condition", &m.IfAbsent, &m.Version)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 	m.IdempotencyKey.encodeOrDecode(f)
 }
 
@@ -167,8 +167,8 @@ func (m *CacheDeleteIf) MessageType() string { return TypeCacheDeleteIf }
 
 func (m *CacheDeleteIf) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
-	uintField(f, "version", &m.Version)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("version", &m.Version)
+	f.uintField("request_id", &m.RequestID)
 	m.IdempotencyKey.encodeOrDecode(f)
 }
 
@@ -184,8 +184,8 @@ func (m *CacheConditionResult) MessageType() string { return TypeCacheConditionR
 
 func (m *CacheConditionResult) encodeOrDecode(f *fieldCodec) {
 	f.boolField("applied", &m.Applied)
-	optionalUintField(f, "version", &m.Version, &m.HasVersion)
-	uintField(f, "request_id", &m.RequestID)
+	f.optionalUintField("version", &m.Version, &m.HasVersion)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // CounterAdd adds Delta, which may be negative, to a counter.
@@ -205,8 +205,8 @@ func (m *CounterAdd) MessageType() string { return TypeCounterAdd }
 func (m *CounterAdd) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
 	f.int64Field("delta", &m.Delta)
-	uintField(f, "request_id", &m.RequestID)
-	optionalUintField(f, "ttl_ms", &m.TTLMillis, &m.HasTTL)
+	f.uintField("request_id", &m.RequestID)
+	f.optionalUintField("ttl_ms", &m.TTLMillis, &m.HasTTL)
 	m.IdempotencyKey.encodeOrDecode(f)
 }
 
@@ -220,7 +220,7 @@ func (m *CounterGet) MessageType() string { return TypeCounterGet }
 
 func (m *CounterGet) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // CounterDelete removes a counter. It needs FeatureCounterLifecycle. The CounterValue response has the
@@ -235,7 +235,7 @@ func (m *CounterDelete) MessageType() string { return TypeCounterDelete }
 
 func (m *CounterDelete) encodeOrDecode(f *fieldCodec) {
 	m.CacheKey.encodeOrDecode(f)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 	m.IdempotencyKey.encodeOrDecode(f)
 }
 
@@ -254,9 +254,9 @@ func (m *CounterList) MessageType() string { return TypeCounterList }
 func (m *CounterList) encodeOrDecode(f *fieldCodec) {
 	m.CacheScope.encodeOrDecode(f)
 	f.optionalStringField("prefix", &m.Prefix)
-	uintField(f, "shard", &m.Shard)
-	omitZeroUintField(f, "cursor", &m.Cursor)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("shard", &m.Shard)
+	f.omitZeroUintField("cursor", &m.Cursor)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // CounterPage is the response to CounterList. A page may be empty although more pages follow.
@@ -277,15 +277,15 @@ type ListedCounter struct {
 func (m *CounterPage) MessageType() string { return TypeCounterPage }
 
 func (m *CounterPage) encodeOrDecode(f *fieldCodec) {
-	objectArrayField(f, "counters", &m.Counters, len(`{"key":"","value":0}`), (*ListedCounter).encodeOrDecode)
-	omitZeroUintField(f, "next_cursor", &m.NextCursor)
-	uintField(f, "request_id", &m.RequestID)
+	f.objectArrayField("counters", &m.Counters, len(`{"key":"","value":0}`), (*ListedCounter).encodeOrDecode)
+	f.omitZeroUintField("next_cursor", &m.NextCursor)
+	f.uintField("request_id", &m.RequestID)
 }
 
 func (c *ListedCounter) encodeOrDecode(f *fieldCodec) {
 	f.stringField("key", &c.Key)
 	f.int64Field("value", &c.Value)
-	omitZeroUintField(f, "expires_at_ms", &c.ExpiresMillis)
+	f.omitZeroUintField("expires_at_ms", &c.ExpiresMillis)
 	f.optionalBoolField("possibly_stale", &c.PossiblyStale)
 }
 
@@ -302,7 +302,7 @@ func (m *CounterValue) encodeOrDecode(f *fieldCodec) {
 	if f.isPresent("value", &m.HasValue) {
 		f.int64Field("value", &m.Value)
 	}
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // CacheShards requests the shard count of a cache.
@@ -316,7 +316,7 @@ func (m *CacheShards) MessageType() string { return TypeCacheShards }
 
 func (m *CacheShards) encodeOrDecode(f *fieldCodec) {
 	m.CacheScope.encodeOrDecode(f)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 	f.optionalBoolField("no_create", &m.NoCreate)
 }
 
@@ -333,8 +333,8 @@ type CacheShardsView struct {
 func (m *CacheShardsView) MessageType() string { return TypeCacheShardsView }
 
 func (m *CacheShardsView) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "shards", &m.Shards)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("shards", &m.Shards)
+	f.uintField("request_id", &m.RequestID)
 	f.optionalBoolField("creatable", &m.Creatable)
 	f.optionalStringField("message", &m.Rejection.Message)
 	m.Rejection.encodeOrDecodeErrorFields(f)

@@ -26,9 +26,9 @@ func (m *PublishIf) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.recordArrayField("payloads", &m.Count, &m.Records)
 	f.optionalBase64Field("key", &m.Key, &m.HasKey)
-	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
-	uintField(f, "expected_offset", &m.ExpectedOffset)
-	uintField(f, "request_id", &m.RequestID)
+	f.optionalUintField("shard", &m.Shard, &m.HasShard)
+	f.uintField("expected_offset", &m.ExpectedOffset)
+	f.uintField("request_id", &m.RequestID)
 	f.optionalBoolField("attributed", &m.HasAttributes)
 	m.IdempotencyKey.encodeOrDecode(f)
 }
@@ -60,10 +60,10 @@ func (m *Commit) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.base64Field("entity_key", &m.EntityKey)
 	f.base64Field("event", &m.Event)
-	objectArrayField(f, "changes", &m.Changes, len(`{"op":"delete","key":""}`), (*StateChange).encodeOrDecode)
-	uintField(f, "request_id", &m.RequestID)
-	optionalUintField(f, "expected_offset", &m.ExpectedOffset, &m.HasExpectedOffset)
-	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	f.objectArrayField("changes", &m.Changes, len(`{"op":"delete","key":""}`), (*StateChange).encodeOrDecode)
+	f.uintField("request_id", &m.RequestID)
+	f.optionalUintField("expected_offset", &m.ExpectedOffset, &m.HasExpectedOffset)
+	f.optionalUintField("shard", &m.Shard, &m.HasShard)
 	m.IdempotencyKey.encodeOrDecode(f)
 }
 
@@ -94,9 +94,9 @@ type CommitOK struct {
 func (m *CommitOK) MessageType() string { return TypeCommitOK }
 
 func (m *CommitOK) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "request_id", &m.RequestID)
-	uintField(f, "offset", &m.Offset)
-	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	f.uintField("request_id", &m.RequestID)
+	f.uintField("offset", &m.Offset)
+	f.optionalUintField("shard", &m.Shard, &m.HasShard)
 }
 
 // StateGet requests the value of a state key written by Commit.
@@ -115,8 +115,8 @@ func (m *StateGet) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.base64Field("entity_key", &m.EntityKey)
 	f.stringField("key", &m.Key)
-	uintField(f, "request_id", &m.RequestID)
-	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
+	f.uintField("request_id", &m.RequestID)
+	f.optionalUintField("shard", &m.Shard, &m.HasShard)
 }
 
 // StateValue is the response to StateGet.
@@ -135,7 +135,7 @@ func (m *StateValue) MessageType() string { return TypeStateValue }
 func (m *StateValue) encodeOrDecode(f *fieldCodec) {
 	f.optionalBase64Field("value", &m.Value, &m.HasValue)
 	f.writeNullIfAbsent("value", m.HasValue)
-	optionalUintField(f, "version", &m.Version, &m.HasVersion)
-	optionalUintField(f, "as_of", &m.AsOf, &m.HasAsOf)
-	uintField(f, "request_id", &m.RequestID)
+	f.optionalUintField("version", &m.Version, &m.HasVersion)
+	f.optionalUintField("as_of", &m.AsOf, &m.HasAsOf)
+	f.uintField("request_id", &m.RequestID)
 }

@@ -17,7 +17,7 @@ type GroupScope struct {
 
 func (g *GroupScope) encodeOrDecode(f *fieldCodec) {
 	g.Scope.encodeOrDecode(f)
-	uintField(f, "shard", &g.Shard)
+	f.uintField("shard", &g.Shard)
 	f.stringField("group", &g.Group)
 }
 
@@ -37,14 +37,14 @@ func (m *GroupPoll) MessageType() string { return TypeGroupPoll }
 
 func (m *GroupPoll) encodeOrDecode(f *fieldCodec) {
 	m.GroupScope.encodeOrDecode(f)
-	uintField(f, "max_records", &m.MaxRecords)
-	uintField(f, "wait_ms", &m.WaitMillis)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("max_records", &m.MaxRecords)
+	f.uintField("wait_ms", &m.WaitMillis)
+	f.uintField("request_id", &m.RequestID)
 	if f.isPresent("consumer", &m.HasConsumer) {
 		f.stringField("consumer", &m.Consumer)
 	}
 	f.optionalBoolField("reclaim", &m.Reclaim)
-	omitZeroUintField(f, "visibility_ms", &m.VisibilityMillis)
+	f.omitZeroUintField("visibility_ms", &m.VisibilityMillis)
 }
 
 // GroupRecords is the response to GroupPoll.
@@ -72,8 +72,8 @@ type GroupRecord struct {
 func (m *GroupRecords) MessageType() string { return TypeGroupRecords }
 
 func (m *GroupRecords) encodeOrDecode(f *fieldCodec) {
-	objectArrayField(f, "records", &m.Records, len(`{"offset":0,"payload":"","attempts":0}`), (*GroupRecord).encodeOrDecode)
-	uintField(f, "request_id", &m.RequestID)
+	f.objectArrayField("records", &m.Records, len(`{"offset":0,"payload":"","attempts":0}`), (*GroupRecord).encodeOrDecode)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // groupRecordsChunkBytes is the number of payload bytes that WriteGroupRecords encodes at a time,
@@ -126,12 +126,12 @@ func WriteGroupRecords(w io.Writer, m *GroupRecords) error {
 }
 
 func (r *GroupRecord) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "offset", &r.Offset)
+	f.uintField("offset", &r.Offset)
 	f.base64Field("payload", &r.Payload)
-	uintField(f, "attempts", &r.Attempts)
-	omitZeroUintField(f, "skipped_before", &r.SkippedBefore)
+	f.uintField("attempts", &r.Attempts)
+	f.omitZeroUintField("skipped_before", &r.SkippedBefore)
 	f.optionalStringField("publisher", &r.Publisher)
-	omitZeroUintField(f, "timestamp_micros", &r.TimestampMicros)
+	f.omitZeroUintField("timestamp_micros", &r.TimestampMicros)
 }
 
 // GroupSettle is a consumer group request for a single record. Type selects the operation:
@@ -161,12 +161,12 @@ func (m *GroupSettle) MessageType() string { return m.Type }
 
 func (m *GroupSettle) encodeOrDecode(f *fieldCodec) {
 	m.GroupScope.encodeOrDecode(f)
-	uintField(f, "offset", &m.Offset)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("offset", &m.Offset)
+	f.uintField("request_id", &m.RequestID)
 	if m.Type == TypeGroupNack {
-		omitZeroUintField(f, "delay_ms", &m.DelayMillis)
+		f.omitZeroUintField("delay_ms", &m.DelayMillis)
 	}
-	omitZeroUintField(f, "attempts", &m.Attempts)
+	f.omitZeroUintField("attempts", &m.Attempts)
 	if m.Type == TypeGroupDiscard {
 		f.optionalBoolField("must_exist", &m.MustExist)
 	}
@@ -185,10 +185,10 @@ func (m *GroupExtend) MessageType() string { return TypeGroupExtend }
 
 func (m *GroupExtend) encodeOrDecode(f *fieldCodec) {
 	m.GroupScope.encodeOrDecode(f)
-	uintField(f, "offset", &m.Offset)
-	uintField(f, "attempts", &m.Attempts)
-	uintField(f, "extend_ms", &m.ExtendMillis)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("offset", &m.Offset)
+	f.uintField("attempts", &m.Attempts)
+	f.uintField("extend_ms", &m.ExtendMillis)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // GroupExtended is the response to GroupExtend.
@@ -200,8 +200,8 @@ type GroupExtended struct {
 func (m *GroupExtended) MessageType() string { return TypeGroupExtended }
 
 func (m *GroupExtended) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "visible_ms", &m.VisibleMillis)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("visible_ms", &m.VisibleMillis)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // GroupRequest is a request that applies to a whole consumer group. Type selects the operation:
@@ -221,7 +221,7 @@ func (m *GroupRequest) MessageType() string { return m.Type }
 
 func (m *GroupRequest) encodeOrDecode(f *fieldCodec) {
 	m.GroupScope.encodeOrDecode(f)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // GroupDeadLetterList is the response to a group_dead_letters request.
@@ -234,9 +234,9 @@ type GroupDeadLetterList struct {
 func (m *GroupDeadLetterList) MessageType() string { return TypeGroupDeadLetterList }
 
 func (m *GroupDeadLetterList) encodeOrDecode(f *fieldCodec) {
-	uintArrayField(f, "offsets", &m.Offsets)
-	uintField(f, "request_id", &m.RequestID)
-	omitZeroUintField(f, "incarnation", &m.Incarnation)
+	f.uintArrayField("offsets", &m.Offsets)
+	f.uintField("request_id", &m.RequestID)
+	f.omitZeroUintField("incarnation", &m.Incarnation)
 }
 
 // GroupInfo is the response to a group_describe request.
@@ -256,12 +256,12 @@ type GroupInfo struct {
 func (m *GroupInfo) MessageType() string { return TypeGroupInfo }
 
 func (m *GroupInfo) encodeOrDecode(f *fieldCodec) {
-	optionalUintField(f, "committed", &m.Committed, &m.HasCommitted)
-	uintField(f, "tail", &m.Tail)
-	uintField(f, "in_flight", &m.InFlight)
-	uintField(f, "owed", &m.AwaitingRedelivery)
-	uintField(f, "dead_letters", &m.DeadLetters)
-	uintField(f, "request_id", &m.RequestID)
+	f.optionalUintField("committed", &m.Committed, &m.HasCommitted)
+	f.uintField("tail", &m.Tail)
+	f.uintField("in_flight", &m.InFlight)
+	f.uintField("owed", &m.AwaitingRedelivery)
+	f.uintField("dead_letters", &m.DeadLetters)
+	f.uintField("request_id", &m.RequestID)
 	f.optionalObjectField("details", &m.HasDetails, m.Details.encodeOrDecode)
 }
 
@@ -275,7 +275,7 @@ func (m *GroupDeleted) MessageType() string { return TypeGroupDeleted }
 
 func (m *GroupDeleted) encodeOrDecode(f *fieldCodec) {
 	f.boolField("existed", &m.Existed)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // GroupSeek moves a consumer group to a new position. It revokes all claims and keeps the dead
@@ -296,7 +296,7 @@ func (m *GroupSeek) encodeOrDecode(f *fieldCodec) {
 		f.fail("start", "is missing")
 	}
 	f.optionalBoolField("if_new", &m.OnlyIfNewGroup)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // GroupPosition is the response to GroupSeek.
@@ -312,8 +312,8 @@ type GroupPosition struct {
 func (m *GroupPosition) MessageType() string { return TypeGroupPosition }
 
 func (m *GroupPosition) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "offset", &m.Offset)
+	f.uintField("offset", &m.Offset)
 	f.boolField("moved", &m.Moved)
-	omitZeroUintField(f, "revoked_below", &m.RevokedBelowSequence)
-	uintField(f, "request_id", &m.RequestID)
+	f.omitZeroUintField("revoked_below", &m.RevokedBelowSequence)
+	f.uintField("request_id", &m.RequestID)
 }

@@ -17,10 +17,10 @@ type GroupSettings struct {
 func (s *GroupSettings) encodeOrDecode(f *fieldCodec) {
 	f.optionalBoolField("order_by_key", &s.OrderByKey)
 	f.optionalBoolField("block_on_dead_letter", &s.BlockOnDeadLetter)
-	omitZeroUintField(f, "max_attempts", &s.MaxAttempts)
-	optionalUintArrayField(f, "retry_delays_ms", &s.RetryDelaysMillis)
-	omitZeroUintField(f, "lease_ms", &s.LeaseMillis)
-	omitZeroUintField(f, "max_in_flight", &s.MaxInFlight)
+	f.omitZeroUintField("max_attempts", &s.MaxAttempts)
+	f.optionalUintArrayField("retry_delays_ms", &s.RetryDelaysMillis)
+	f.omitZeroUintField("lease_ms", &s.LeaseMillis)
+	f.omitZeroUintField("max_in_flight", &s.MaxInFlight)
 }
 
 // GroupConfigure replaces the settings of a consumer group in all shards of a stream, and creates the
@@ -45,11 +45,11 @@ func (m *GroupConfigure) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.stringField("group", &m.Group)
 	f.objectField("settings", m.Settings.encodeOrDecode)
-	objectArrayField(f, "starts", &m.Starts, len(`{"shard":0,"start":"latest"}`), (*GroupStart).encodeOrDecode)
+	f.objectArrayField("starts", &m.Starts, len(`{"shard":0,"start":"latest"}`), (*GroupStart).encodeOrDecode)
 }
 
 func (s *GroupStart) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "shard", &s.Shard)
+	f.uintField("shard", &s.Shard)
 	f.startPositionField("start", &s.Start)
 	if s.Start.Kind == record.StartDefault {
 		f.fail("start", "is missing")
@@ -68,11 +68,11 @@ type GroupDetails struct {
 }
 
 func (d *GroupDetails) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "lag", &d.Lag)
-	uintField(f, "delayed", &d.Delayed)
-	uintField(f, "key_blocked", &d.KeyBlocked)
-	omitZeroUintField(f, "lost", &d.LostRecords)
-	uintField(f, "effective_lease_ms", &d.EffectiveLeaseMillis)
+	f.uintField("lag", &d.Lag)
+	f.uintField("delayed", &d.Delayed)
+	f.uintField("key_blocked", &d.KeyBlocked)
+	f.omitZeroUintField("lost", &d.LostRecords)
+	f.uintField("effective_lease_ms", &d.EffectiveLeaseMillis)
 	f.objectField("settings", d.Settings.encodeOrDecode)
 }
 
@@ -88,8 +88,8 @@ func (m *GroupDeadRead) MessageType() string { return TypeGroupDeadRead }
 
 func (m *GroupDeadRead) encodeOrDecode(f *fieldCodec) {
 	m.GroupScope.encodeOrDecode(f)
-	uintField(f, "from", &m.From)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("from", &m.From)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // GroupDeadRecords is the response to GroupDeadRead.
@@ -112,17 +112,17 @@ type GroupDeadRecord struct {
 func (m *GroupDeadRecords) MessageType() string { return TypeGroupDeadRecords }
 
 func (m *GroupDeadRecords) encodeOrDecode(f *fieldCodec) {
-	objectArrayField(f, "records", &m.Records,
+	f.objectArrayField("records", &m.Records,
 		len(`{"offset":0,"payload":"","timestamp_micros":0}`), (*GroupDeadRecord).encodeOrDecode)
 	f.optionalBoolField("more", &m.More)
-	omitZeroUintField(f, "incarnation", &m.Incarnation)
-	uintField(f, "request_id", &m.RequestID)
+	f.omitZeroUintField("incarnation", &m.Incarnation)
+	f.uintField("request_id", &m.RequestID)
 }
 
 func (r *GroupDeadRecord) encodeOrDecode(f *fieldCodec) {
 	r.StreamRecord.encodeOrDecode(f)
-	omitZeroUintField(f, "attempts", &r.Attempts)
+	f.omitZeroUintField("attempts", &r.Attempts)
 	f.optionalStringField("reason", &r.Reason)
-	omitZeroUintField(f, "dead_lettered_micros", &r.DeadLetteredMicros)
+	f.omitZeroUintField("dead_lettered_micros", &r.DeadLetteredMicros)
 	f.optionalBoolField("lost", &r.Lost)
 }

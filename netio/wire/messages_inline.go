@@ -24,7 +24,7 @@ type Goodbye struct {
 func (m *Goodbye) MessageType() string { return TypeGoodbye }
 
 func (m *Goodbye) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "close_code", &m.CloseCode)
+	f.uintField("close_code", &m.CloseCode)
 	f.messageField(&m.Message)
 }
 
@@ -47,7 +47,7 @@ type SubscriptionEnded struct {
 
 func (m *SubscriptionEnded) MessageType() string { return TypeSubscriptionEnded }
 func (m *SubscriptionEnded) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "subscription_id", &m.SubscriptionID)
+	f.uintField("subscription_id", &m.SubscriptionID)
 	f.optionalStringField("message", &m.Cause.Message)
 	m.Cause.encodeOrDecodeErrorFields(f)
 }

@@ -16,9 +16,9 @@ func (m *ShardInspect) encodeOrDecode(f *fieldCodec) {
 	f.stringField("tenant_id", &m.TenantID)
 	f.stringField("namespace", &m.Namespace)
 	f.stringField("name", &m.Name)
-	twoValueEnumField(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
-	uintField(f, "shard", &m.Shard)
-	uintField(f, "request_id", &m.RequestID)
+	f.twoValueEnumField("kind", &m.Kind, ShardKindStream, ShardKindCache)
+	f.uintField("shard", &m.Shard)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // ShardInspectInfo is the response to ShardInspect.
@@ -57,24 +57,24 @@ func (m *ShardInspectInfo) MessageType() string { return TypeShardInspectInfo }
 
 func (m *ShardInspectInfo) encodeOrDecode(f *fieldCodec) {
 	f.objectField("view", m.View.encodeOrDecode)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 func (v *ShardView) encodeOrDecode(f *fieldCodec) {
 	f.stringField("node_id", &v.NodeID)
-	uintField(f, "shards", &v.Shards)
+	f.uintField("shards", &v.Shards)
 	f.stringField("role", &v.Role)
 	f.stringField("phase", &v.Phase)
 	f.boolField("serving", &v.Serving)
 	f.optionalStringField("reason", &v.NotServingReason)
 	f.optionalStringField("detail", &v.NotServingDetail)
-	optionalUintField(f, "generation", &v.Generation, &v.HasGeneration)
+	f.optionalUintField("generation", &v.Generation, &v.HasGeneration)
 	f.optionalRawJSONField("assignment", &v.AssignmentJSON)
 	f.optionalRawJSONField("fence", &v.FenceJSON)
 	f.optionalRawJSONField("lease", &v.LeaseJSON)
-	optionalUintField(f, "tail", &v.Tail, &v.HasTail)
-	optionalUintField(f, "committed", &v.Committed, &v.HasCommitted)
-	optionalUintField(f, "accepted_generation", &v.AcceptedGeneration, &v.HasAcceptedGeneration)
+	f.optionalUintField("tail", &v.Tail, &v.HasTail)
+	f.optionalUintField("committed", &v.Committed, &v.HasCommitted)
+	f.optionalUintField("accepted_generation", &v.AcceptedGeneration, &v.HasAcceptedGeneration)
 	f.optionalRawJSONField("replicas", &v.ReplicasJSON)
 }
 
@@ -115,24 +115,24 @@ func (m *SubscriptionsList) MessageType() string { return TypeSubscriptionsList 
 
 func (m *SubscriptionsList) encodeOrDecode(f *fieldCodec) {
 	f.objectField("filter", m.Filter.encodeOrDecode)
-	optionalUintField(f, "limit", &m.Limit, &m.HasLimit)
+	f.optionalUintField("limit", &m.Limit, &m.HasLimit)
 	f.optionalObjectField("cursor", &m.HasCursor, m.Cursor.encodeOrDecode)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 func (v *SubscriptionFilter) encodeOrDecode(f *fieldCodec) {
 	f.optionalStringField("tenant_id", &v.TenantID)
 	f.optionalStringField("namespace", &v.Namespace)
 	f.optionalStringField("stream", &v.Stream)
-	optionalUintField(f, "shard", &v.Shard, &v.HasShard)
+	f.optionalUintField("shard", &v.Shard, &v.HasShard)
 	f.optionalStringField("principal", &v.Principal)
 	f.optionalBoolField("dropping", &v.Dropping)
 }
 
 func (c *SubscriptionCursor) encodeOrDecode(f *fieldCodec) {
 	c.Scope.encodeOrDecode(f)
-	uintField(f, "shard", &c.Shard)
-	uintField(f, "subscriber_id", &c.SubscriberID)
+	f.uintField("shard", &c.Shard)
+	f.uintField("subscriber_id", &c.SubscriberID)
 }
 
 // SubscriptionsListInfo is the response to SubscriptionsList.
@@ -170,24 +170,24 @@ func (m *SubscriptionsListInfo) encodeOrDecode(f *fieldCodec) {
 	f.stringField("node_id", &m.NodeID)
 	const shortestEntry = `{"tenant_id":"","namespace":"","stream":"","shard":0,"subscriber_id":0,` +
 		`"policy":"","depth":0,"capacity":0,"dropped":0,"tail":0,"age_ms":0}`
-	objectArrayField(f, "subscriptions", &m.Subscriptions, len(shortestEntry), (*SubscriptionEntry).encodeOrDecode)
+	f.objectArrayField("subscriptions", &m.Subscriptions, len(shortestEntry), (*SubscriptionEntry).encodeOrDecode)
 	f.optionalObjectField("next_cursor", &m.HasNextCursor, m.NextCursor.encodeOrDecode)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 func (e *SubscriptionEntry) encodeOrDecode(f *fieldCodec) {
 	e.Scope.encodeOrDecode(f)
-	uintField(f, "shard", &e.Shard)
-	uintField(f, "subscriber_id", &e.SubscriberID)
-	optionalUintField(f, "subscription_id", &e.SubscriptionID, &e.HasSubscriptionID)
-	omitZeroUintField(f, "connection", &e.ConnectionID)
+	f.uintField("shard", &e.Shard)
+	f.uintField("subscriber_id", &e.SubscriberID)
+	f.optionalUintField("subscription_id", &e.SubscriptionID, &e.HasSubscriptionID)
+	f.omitZeroUintField("connection", &e.ConnectionID)
 	f.optionalStringField("peer", &e.ClientAddr)
 	f.optionalStringField("principal", &e.Principal)
 	f.stringField("policy", &e.OverflowPolicy)
-	uintField(f, "depth", &e.QueueDepth)
-	uintField(f, "capacity", &e.QueueCapacity)
-	uintField(f, "dropped", &e.DroppedRecords)
-	optionalUintField(f, "position", &e.Position, &e.HasPosition)
-	uintField(f, "tail", &e.Tail)
-	uintField(f, "age_ms", &e.AgeMillis)
+	f.uintField("depth", &e.QueueDepth)
+	f.uintField("capacity", &e.QueueCapacity)
+	f.uintField("dropped", &e.DroppedRecords)
+	f.optionalUintField("position", &e.Position, &e.HasPosition)
+	f.uintField("tail", &e.Tail)
+	f.uintField("age_ms", &e.AgeMillis)
 }

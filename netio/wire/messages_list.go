@@ -39,7 +39,7 @@ func (m *StreamList) MessageType() string { return TypeStreamList }
 func (m *StreamList) encodeOrDecode(f *fieldCodec) {
 	m.StreamPattern.encodeOrDecode(f)
 	f.optionalStringField("after", &m.After)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // StreamPage is the response to StreamList.
@@ -52,10 +52,10 @@ type StreamPage struct {
 func (m *StreamPage) MessageType() string { return TypeStreamPage }
 
 func (m *StreamPage) encodeOrDecode(f *fieldCodec) {
-	objectArrayField(f, "streams", &m.Streams,
+	f.objectArrayField("streams", &m.Streams,
 		len(`{"name":"","shards":0,"incarnation":0}`), (*ListedStream).encodeOrDecode)
 	f.optionalBoolField("more", &m.More)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // A ListedStream describes a stream in a StreamPage.
@@ -68,8 +68,8 @@ type ListedStream struct {
 
 func (s *ListedStream) encodeOrDecode(f *fieldCodec) {
 	f.stringField("name", &s.Name)
-	uintField(f, "shards", &s.Shards)
-	uintField(f, "incarnation", &s.Incarnation)
+	f.uintField("shards", &s.Shards)
+	f.uintField("incarnation", &s.Incarnation)
 	f.optionalBoolField("in_memory", &s.InMemory)
 }
 
@@ -98,5 +98,5 @@ func (m *StreamListWait) MessageType() string { return TypeStreamListWait }
 
 func (m *StreamListWait) encodeOrDecode(f *fieldCodec) {
 	m.StreamPattern.encodeOrDecode(f)
-	uintField(f, "digest", &m.Digest)
+	f.uintField("digest", &m.Digest)
 }

@@ -34,10 +34,10 @@ func (m *NamedRequest) MessageType() string { return m.Type }
 
 func (m *NamedRequest) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
-	uintField(f, "shard", &m.Shard)
+	f.uintField("shard", &m.Shard)
 	f.stringField("name", &m.Name)
 	if m.Type == TypeNamedOpen || m.Type == TypeNamedCommit {
-		uintField(f, "subscriber", &m.Subscriber)
+		f.uintField("subscriber", &m.Subscriber)
 	}
 	switch m.Type {
 	case TypeNamedOpen, TypeNamedReset:
@@ -46,10 +46,10 @@ func (m *NamedRequest) encodeOrDecode(f *fieldCodec) {
 			f.fail("start", "is missing")
 		}
 	case TypeNamedCommit:
-		uintField(f, "offset", &m.Offset)
+		f.uintField("offset", &m.Offset)
 		f.optionalBoolField("create", &m.Create)
 	}
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // NamedPosition is the response to NamedRequest.
@@ -63,10 +63,10 @@ type NamedPosition struct {
 func (m *NamedPosition) MessageType() string { return TypeNamedPosition }
 
 func (m *NamedPosition) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "offset", &m.Offset)
+	f.uintField("offset", &m.Offset)
 	f.boolField("changed", &m.Changed)
-	uintField(f, "incarnation", &m.Incarnation)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("incarnation", &m.Incarnation)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // NamedList requests a page of a stream's named subscriptions. The response is NamedPage.
@@ -99,14 +99,14 @@ type NamedSubscription struct {
 func (m *NamedPage) MessageType() string { return TypeNamedPage }
 
 func (m *NamedPage) encodeOrDecode(f *fieldCodec) {
-	objectArrayField(f, "subscriptions", &m.Subscriptions, len(`{"name":"","lag":0,"lost":0,"positions":[]}`),
+	f.objectArrayField("subscriptions", &m.Subscriptions, len(`{"name":"","lag":0,"lost":0,"positions":[]}`),
 		(*NamedSubscription).encodeOrDecode)
 	f.optionalStringField("next_cursor", &m.NextCursor)
 }
 
 func (s *NamedSubscription) encodeOrDecode(f *fieldCodec) {
 	f.stringField("name", &s.Name)
-	uintField(f, "lag", &s.Lag)
-	uintField(f, "lost", &s.LostRecords)
-	uintArrayField(f, "positions", &s.Positions)
+	f.uintField("lag", &s.Lag)
+	f.uintField("lost", &s.LostRecords)
+	f.uintArrayField("positions", &s.Positions)
 }

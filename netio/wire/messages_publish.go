@@ -22,8 +22,8 @@ func (m *PublishMessage) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.base64Field("payload", &m.Payload)
 	f.optionalBase64Field("key", &m.Key, &m.HasKey)
-	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
-	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	f.optionalUintField("shard", &m.Shard, &m.HasShard)
+	f.optionalUintField("request_id", &m.RequestID, &m.HasRequestID)
 	f.ackModeField("ack", &m.Ack)
 }
 
@@ -47,8 +47,8 @@ func (m *PublishBatch) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.recordArrayField("payloads", &m.Count, &m.Records)
 	f.optionalBase64Field("key", &m.Key, &m.HasKey)
-	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
-	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	f.optionalUintField("shard", &m.Shard, &m.HasShard)
+	f.optionalUintField("request_id", &m.RequestID, &m.HasRequestID)
 	f.ackModeField("ack", &m.Ack)
 }
 
@@ -73,10 +73,10 @@ func (m *PublishIdempotent) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.recordArrayField("payloads", &m.Count, &m.Records)
 	f.optionalBase64Field("key", &m.Key, &m.HasKey)
-	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
-	uintField(f, "request_id", &m.RequestID)
-	uintField(f, "producer_id", &m.ProducerID)
-	uintField(f, "sequence", &m.Sequence)
+	f.optionalUintField("shard", &m.Shard, &m.HasShard)
+	f.uintField("request_id", &m.RequestID)
+	f.uintField("producer_id", &m.ProducerID)
+	f.uintField("sequence", &m.Sequence)
 }
 
 // PublishWidth declares the shard count ("width" in the protocol) and the routing algorithm that
@@ -92,7 +92,7 @@ func (m *PublishWidth) MessageType() string { return TypePublishWidth }
 
 func (m *PublishWidth) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
-	uintField(f, "shards", &m.Shards)
+	f.uintField("shards", &m.Shards)
 	f.routingField("routing", &m.Routing)
 }
 
@@ -102,7 +102,7 @@ type ProducerInit struct {
 }
 
 func (m *ProducerInit) MessageType() string          { return TypeProducerInit }
-func (m *ProducerInit) encodeOrDecode(f *fieldCodec) { uintField(f, "request_id", &m.RequestID) }
+func (m *ProducerInit) encodeOrDecode(f *fieldCodec) { f.uintField("request_id", &m.RequestID) }
 
 // ProducerInitOK is the response to ProducerInit.
 type ProducerInitOK struct {
@@ -113,8 +113,8 @@ type ProducerInitOK struct {
 func (m *ProducerInitOK) MessageType() string { return TypeProducerInitOK }
 
 func (m *ProducerInitOK) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "request_id", &m.RequestID)
-	uintField(f, "producer_id", &m.ProducerID)
+	f.uintField("request_id", &m.RequestID)
+	f.uintField("producer_id", &m.ProducerID)
 }
 
 // PublishOK is the success response to a JSON publish. Without FeatureBinaryPublishShard, it is
@@ -130,8 +130,8 @@ type PublishOK struct {
 func (m *PublishOK) MessageType() string { return TypePublishOK }
 
 func (m *PublishOK) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "request_id", &m.RequestID)
-	optionalUintField(f, "offset", &m.Offset, &m.HasOffset)
+	f.uintField("request_id", &m.RequestID)
+	f.optionalUintField("offset", &m.Offset, &m.HasOffset)
 }
 
 // PublishError is the error response to a JSON publish. Without FeatureBinaryPublishShard, it is
@@ -144,7 +144,7 @@ type PublishError struct {
 func (m *PublishError) MessageType() string { return TypePublishError }
 
 func (m *PublishError) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 	f.messageField(&m.Message)
 	m.encodeOrDecodeErrorFields(f)
 }
@@ -199,7 +199,7 @@ type RefusalReason struct {
 func (m *PublishRefused) MessageType() string { return TypePublishRefused }
 
 func (m *PublishRefused) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 	f.refusalReasonField("reason", &m.Reason)
 	f.messageField(&m.Message)
 }

@@ -21,12 +21,12 @@ func (m *StreamRead) MessageType() string { return TypeStreamRead }
 
 func (m *StreamRead) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
-	uintField(f, "shard", &m.Shard)
-	uintField(f, "from", &m.From)
-	optionalUintField(f, "end", &m.End, &m.HasEnd)
-	omitZeroUintField(f, "max_records", &m.MaxRecords)
-	omitZeroUintField(f, "max_bytes", &m.MaxBytes)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("shard", &m.Shard)
+	f.uintField("from", &m.From)
+	f.optionalUintField("end", &m.End, &m.HasEnd)
+	f.omitZeroUintField("max_records", &m.MaxRecords)
+	f.omitZeroUintField("max_bytes", &m.MaxBytes)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // StreamRecords is the response to StreamRead.
@@ -57,18 +57,18 @@ type StreamRecord struct {
 func (m *StreamRecords) MessageType() string { return TypeStreamRecords }
 
 func (m *StreamRecords) encodeOrDecode(f *fieldCodec) {
-	objectArrayField(f, "records", &m.Records,
+	f.objectArrayField("records", &m.Records,
 		len(`{"offset":0,"payload":"","timestamp_micros":0}`), (*StreamRecord).encodeOrDecode)
-	uintField(f, "next_offset", &m.NextOffset)
-	uintField(f, "request_id", &m.RequestID)
-	omitZeroUintField(f, "incarnation", &m.Incarnation)
+	f.uintField("next_offset", &m.NextOffset)
+	f.uintField("request_id", &m.RequestID)
+	f.omitZeroUintField("incarnation", &m.Incarnation)
 }
 
 func (r *StreamRecord) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "offset", &r.Offset)
+	f.uintField("offset", &r.Offset)
 	f.base64Field("payload", &r.Payload)
 	f.optionalStringField("publisher", &r.Publisher)
-	uintField(f, "timestamp_micros", &r.TimestampMicros)
+	f.uintField("timestamp_micros", &r.TimestampMicros)
 	f.optionalBase64Field("key", &r.Key, &r.HasKey)
 	f.headersField(&r.Headers)
 	if f.isPresent("producer_timestamp_ms", &r.Meta.HasTimestamp) {
@@ -90,9 +90,9 @@ func (m *OffsetForTime) MessageType() string { return TypeOffsetForTime }
 
 func (m *OffsetForTime) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
-	uintField(f, "shard", &m.Shard)
-	uintField(f, "at_micros", &m.AtMicros)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("shard", &m.Shard)
+	f.uintField("at_micros", &m.AtMicros)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // OffsetValue is the response to OffsetForTime.
@@ -105,6 +105,6 @@ type OffsetValue struct {
 func (m *OffsetValue) MessageType() string { return TypeOffsetValue }
 
 func (m *OffsetValue) encodeOrDecode(f *fieldCodec) {
-	optionalUintField(f, "offset", &m.Offset, &m.HasOffset)
-	uintField(f, "request_id", &m.RequestID)
+	f.optionalUintField("offset", &m.Offset, &m.HasOffset)
+	f.uintField("request_id", &m.RequestID)
 }

@@ -32,11 +32,11 @@ func (m *Auth) MessageType() string { return TypeAuth }
 func (m *Auth) encodeOrDecode(f *fieldCodec) {
 	f.stringField("tenant_id", &m.TenantID)
 	f.stringField("token", &m.Token)
-	optionalUintField(f, "client_flags", &m.ClientFlags, &m.HasClientFlags)
+	f.optionalUintField("client_flags", &m.ClientFlags, &m.HasClientFlags)
 	f.featuresField("client_features", "client_features_hi", &m.ClientFeatures, &m.HasClientFeatures)
 	f.optionalStringField("client_name", &m.ClientName)
 	f.optionalStringField("session", &m.SessionSecret)
-	optionalUintField(f, "heartbeat_ms", &m.HeartbeatMillis, &m.HasHeartbeatMillis)
+	f.optionalUintField("heartbeat_ms", &m.HeartbeatMillis, &m.HasHeartbeatMillis)
 	f.optionalStringField("cluster_id", &m.ClusterID)
 	f.optionalStringField("instance_id", &m.InstanceID)
 	f.namedFeaturesField("felix_features", &m.NamedFeatures)
@@ -93,11 +93,11 @@ func (id BrokerIdentity) Matches(clusterID, instanceID string) bool {
 func (m *AuthOK) MessageType() string { return TypeAuthOK }
 
 func (m *AuthOK) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "server_flags", &m.ServerFlags)
+	f.uintField("server_flags", &m.ServerFlags)
 	f.featuresField("server_features", "server_features_hi", &m.ServerFeatures, &m.HasServerFeatures)
-	optionalUintArrayField(f, "listener_ports", &m.ListenerPorts)
-	optionalUintField(f, "publish_window", &m.PublishWindow, &m.HasPublishWindow)
-	omitZeroUintField(f, "max_frame_bytes", &m.MaxFrameBytes)
+	f.optionalUintArrayField("listener_ports", &m.ListenerPorts)
+	f.optionalUintField("publish_window", &m.PublishWindow, &m.HasPublishWindow)
+	f.omitZeroUintField("max_frame_bytes", &m.MaxFrameBytes)
 	f.optionalStringField("session", &m.SessionSecret)
 	f.optionalStringField("cluster_id", &m.Identity.ClusterID)
 	f.optionalStringField("node_id", &m.Identity.NodeID)
@@ -137,7 +137,7 @@ func (m *Error) MessageType() string { return TypeError }
 func (m *Error) encodeOrDecode(f *fieldCodec) {
 	f.messageField(&m.Message)
 	m.encodeOrDecodeErrorFields(f)
-	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	f.optionalUintField("request_id", &m.RequestID, &m.HasRequestID)
 }
 
 // encodeOrDecodeErrorFields encodes or decodes the code, retry class and detail of m.
@@ -167,7 +167,7 @@ func (m *Unsupported) MessageType() string { return TypeUnsupported }
 func (m *Unsupported) encodeOrDecode(f *fieldCodec) {
 	f.stringField("request_type", &m.RequestType)
 	f.optionalStringField("extension", &m.Extension)
-	optionalUintField(f, "request_id", &m.RequestID, &m.HasRequestID)
+	f.optionalUintField("request_id", &m.RequestID, &m.HasRequestID)
 }
 
 // Extension is a generic request that the protocol reserves for named extensions. A broker that
@@ -218,7 +218,7 @@ type Broker struct {
 func (m *TopologyView) MessageType() string { return TypeTopologyView }
 
 func (m *TopologyView) encodeOrDecode(f *fieldCodec) {
-	objectArrayField(f, "brokers", &m.Brokers, len(`{"node_id":"","addr":""}`), (*Broker).encodeOrDecode)
+	f.objectArrayField("brokers", &m.Brokers, len(`{"node_id":"","addr":""}`), (*Broker).encodeOrDecode)
 }
 
 func (b *Broker) encodeOrDecode(f *fieldCodec) {
@@ -239,5 +239,5 @@ func (m *NotLeader) MessageType() string { return TypeNotLeader }
 func (m *NotLeader) encodeOrDecode(f *fieldCodec) {
 	f.stringField("node_id", &m.NodeID)
 	f.optionalStringField("addr", &m.Addr)
-	uintField(f, "generation", &m.Generation)
+	f.uintField("generation", &m.Generation)
 }

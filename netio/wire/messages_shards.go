@@ -30,20 +30,20 @@ func (m *StreamCreate) MessageType() string { return TypeStreamCreate }
 
 func (m *StreamCreate) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
-	omitZeroUintField(f, "shards", &m.Shards)
+	f.omitZeroUintField("shards", &m.Shards)
 	f.optionalBoolField("in_memory", &m.InMemory)
-	omitZeroUintField(f, "max_age_nanos", &m.MaxAgeNanos)
-	omitZeroUintField(f, "max_bytes", &m.MaxBytes)
-	omitZeroUintField(f, "dedup_window_nanos", &m.DedupWindowNanos)
+	f.omitZeroUintField("max_age_nanos", &m.MaxAgeNanos)
+	f.omitZeroUintField("max_bytes", &m.MaxBytes)
+	f.omitZeroUintField("dedup_window_nanos", &m.DedupWindowNanos)
 	f.optionalBoolField("log_append_time", &m.LogAppendTime)
 	f.optionalStringField("compression", &m.Compression)
 	f.optionalBoolField("compact", &m.Compact)
-	omitZeroUintField(f, "min_compaction_lag_nanos", &m.MinCompactionLagNanos)
-	omitZeroUintField(f, "max_compaction_lag_nanos", &m.MaxCompactionLagNanos)
-	omitZeroUintField(f, "delete_retention_nanos", &m.DeleteRetentionNanos)
+	f.omitZeroUintField("min_compaction_lag_nanos", &m.MinCompactionLagNanos)
+	f.omitZeroUintField("max_compaction_lag_nanos", &m.MaxCompactionLagNanos)
+	f.omitZeroUintField("delete_retention_nanos", &m.DeleteRetentionNanos)
 	f.optionalBoolField("tiered", &m.Tiered)
-	omitZeroUintField(f, "local_max_age_nanos", &m.LocalMaxAgeNanos)
-	omitZeroUintField(f, "local_max_bytes", &m.LocalMaxBytes)
+	f.omitZeroUintField("local_max_age_nanos", &m.LocalMaxAgeNanos)
+	f.omitZeroUintField("local_max_bytes", &m.LocalMaxBytes)
 }
 
 // StreamGrow raises the shard count of a stream. It is a felix extension.
@@ -56,7 +56,7 @@ func (m *StreamGrow) MessageType() string { return TypeStreamGrow }
 
 func (m *StreamGrow) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
-	uintField(f, "shards", &m.Shards)
+	f.uintField("shards", &m.Shards)
 }
 
 // StreamDelete deletes a stream and all its records. It is a felix extension.
@@ -83,9 +83,9 @@ func (m *StreamShards) MessageType() string { return TypeStreamShards }
 
 func (m *StreamShards) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 	f.optionalBoolField("create", &m.Create)
-	omitZeroUintField(f, "known_shards", &m.KnownShards)
+	f.omitZeroUintField("known_shards", &m.KnownShards)
 }
 
 // StreamShardsView is the response to StreamShards.
@@ -109,11 +109,11 @@ type StreamShardsView struct {
 func (m *StreamShardsView) MessageType() string { return TypeStreamShardsView }
 
 func (m *StreamShardsView) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "shards", &m.Shards)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("shards", &m.Shards)
+	f.uintField("request_id", &m.RequestID)
 	f.routingField("routing", &m.Routing)
-	omitZeroUintField(f, "id_shards", &m.IDShards)
-	omitZeroUintField(f, "max_record_bytes", &m.MaxRecordBytes)
+	f.omitZeroUintField("id_shards", &m.IDShards)
+	f.omitZeroUintField("max_record_bytes", &m.MaxRecordBytes)
 	f.optionalBoolField("requires_keys", &m.RequiresKeys)
 	f.optionalStringField("message", &m.Rejection.Message)
 	m.Rejection.encodeOrDecodeErrorFields(f)
@@ -149,8 +149,8 @@ func (m *ShardOwners) encodeOrDecode(f *fieldCodec) {
 	f.stringField("tenant_id", &m.TenantID)
 	f.stringField("namespace", &m.Namespace)
 	f.stringField("name", &m.Name)
-	twoValueEnumField(f, "kind", &m.Kind, ShardKindStream, ShardKindCache)
-	uintField(f, "request_id", &m.RequestID)
+	f.twoValueEnumField("kind", &m.Kind, ShardKindStream, ShardKindCache)
+	f.uintField("request_id", &m.RequestID)
 }
 
 // ShardOwnersView is the response to ShardOwners.
@@ -174,14 +174,14 @@ type ShardOwner struct {
 func (m *ShardOwnersView) MessageType() string { return TypeShardOwnersView }
 
 func (m *ShardOwnersView) encodeOrDecode(f *fieldCodec) {
-	objectArrayField(f, "owners", &m.Owners, len(`{"shard":0,"generation":0}`), (*ShardOwner).encodeOrDecode)
-	uintField(f, "request_id", &m.RequestID)
+	f.objectArrayField("owners", &m.Owners, len(`{"shard":0,"generation":0}`), (*ShardOwner).encodeOrDecode)
+	f.uintField("request_id", &m.RequestID)
 }
 
 func (o *ShardOwner) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "shard", &o.Shard)
+	f.uintField("shard", &o.Shard)
 	f.optionalStringField("node_id", &o.NodeID)
 	f.optionalStringField("addr", &o.Addr)
-	uintField(f, "generation", &o.Generation)
+	f.uintField("generation", &o.Generation)
 	f.optionalStringField("unavailable", &o.Unavailable)
 }

@@ -40,14 +40,14 @@ func (m *Subscribe) MessageType() string { return TypeSubscribe }
 
 func (m *Subscribe) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
-	optionalUintField(f, "subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
+	f.optionalUintField("subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
 	f.startPositionField("start", &m.Start)
-	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
-	optionalUintField(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
+	f.optionalUintField("shard", &m.Shard, &m.HasShard)
+	f.optionalUintField("queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
 	f.optionalStringField("zone", &m.Zone)
-	omitZeroUintField(f, "stay_ms", &m.StayMillis)
+	f.omitZeroUintField("stay_ms", &m.StayMillis)
 	f.optionalBoolField("follower", &m.AllowsFollower)
-	omitZeroUintField(f, "compacted_before", &m.CompactedBefore)
+	f.omitZeroUintField("compacted_before", &m.CompactedBefore)
 }
 
 // Subscribed is the success response to Subscribe. It includes offsets only if the client
@@ -76,13 +76,13 @@ type Subscribed struct {
 func (m *Subscribed) MessageType() string { return TypeSubscribed }
 
 func (m *Subscribed) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "subscription_id", &m.SubscriptionID)
-	optionalUintField(f, "start_offset", &m.StartOffset, &m.HasStartOffset)
-	optionalUintField(f, "live_offset", &m.LiveOffset, &m.HasLiveOffset)
-	optionalUintField(f, "queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
-	omitZeroUintField(f, "incarnation", &m.Incarnation)
-	omitZeroUintField(f, "shards", &m.Shards)
-	omitZeroUintField(f, "compacted_before", &m.CompactedBefore)
+	f.uintField("subscription_id", &m.SubscriptionID)
+	f.optionalUintField("start_offset", &m.StartOffset, &m.HasStartOffset)
+	f.optionalUintField("live_offset", &m.LiveOffset, &m.HasLiveOffset)
+	f.optionalUintField("queue_capacity", &m.QueueCapacity, &m.HasQueueCapacity)
+	f.omitZeroUintField("incarnation", &m.Incarnation)
+	f.omitZeroUintField("shards", &m.Shards)
+	f.omitZeroUintField("compacted_before", &m.CompactedBefore)
 }
 
 // SubscribeCursorError rejects a start offset that is no longer retained or is beyond the tail.
@@ -96,9 +96,9 @@ type SubscribeCursorError struct {
 func (m *SubscribeCursorError) MessageType() string { return TypeSubscribeCursorError }
 
 func (m *SubscribeCursorError) encodeOrDecode(f *fieldCodec) {
-	twoValueEnumField(f, "reason", &m.Reason, record.CursorTooOld, record.CursorInFuture)
-	uintField(f, "requested", &m.RequestedOffset)
-	uintField(f, "available", &m.AvailableOffset)
+	f.twoValueEnumField("reason", &m.Reason, record.CursorTooOld, record.CursorInFuture)
+	f.uintField("requested", &m.RequestedOffset)
+	f.uintField("available", &m.AvailableOffset)
 }
 
 // EventStreamHello is the first frame of every event stream. It identifies the subscription to
@@ -109,7 +109,7 @@ type EventStreamHello struct {
 
 func (m *EventStreamHello) MessageType() string { return TypeEventStreamHello }
 func (m *EventStreamHello) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "subscription_id", &m.SubscriptionID)
+	f.uintField("subscription_id", &m.SubscriptionID)
 }
 
 // Event delivers a single record to a subscriber in JSON.
@@ -125,7 +125,7 @@ func (m *Event) MessageType() string { return TypeEvent }
 func (m *Event) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.base64Field("payload", &m.Payload)
-	optionalUintField(f, "offset", &m.Offset, &m.HasOffset)
+	f.optionalUintField("offset", &m.Offset, &m.HasOffset)
 }
 
 // EventBatch delivers a batch of records to a subscriber in JSON.
@@ -142,7 +142,7 @@ func (m *EventBatch) MessageType() string { return TypeEventBatch }
 func (m *EventBatch) encodeOrDecode(f *fieldCodec) {
 	m.Scope.encodeOrDecode(f)
 	f.recordArrayField("payloads", &m.Count, &m.Records)
-	optionalUintField(f, "base_offset", &m.BaseOffset, &m.HasBaseOffset)
+	f.optionalUintField("base_offset", &m.BaseOffset, &m.HasBaseOffset)
 }
 
 // SubscriptionLagged ends an event stream because the subscriber read too slowly. It is sent only
@@ -155,8 +155,8 @@ type SubscriptionLagged struct {
 func (m *SubscriptionLagged) MessageType() string { return TypeSubscriptionLagged }
 
 func (m *SubscriptionLagged) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "subscription_id", &m.SubscriptionID)
-	uintField(f, "resume_from", &m.ResumeFrom)
+	f.uintField("subscription_id", &m.SubscriptionID)
+	f.uintField("resume_from", &m.ResumeFrom)
 }
 
 // ShardMoved ends an event stream because the shard has a new owner. It is sent only to clients
@@ -174,11 +174,11 @@ type ShardMoved struct {
 func (m *ShardMoved) MessageType() string { return TypeShardMoved }
 
 func (m *ShardMoved) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "subscription_id", &m.SubscriptionID)
-	optionalUintField(f, "resume_from", &m.ResumeFrom, &m.HasResumeFrom)
+	f.uintField("subscription_id", &m.SubscriptionID)
+	f.optionalUintField("resume_from", &m.ResumeFrom, &m.HasResumeFrom)
 	f.optionalStringField("node_id", &m.NodeID)
 	f.optionalStringField("addr", &m.Addr)
-	uintField(f, "generation", &m.Generation)
+	f.uintField("generation", &m.Generation)
 	f.optionalBoolField("follower", &m.IsFollower)
 }
 
@@ -190,5 +190,5 @@ type StreamDeleted struct {
 
 func (m *StreamDeleted) MessageType() string { return TypeStreamDeleted }
 func (m *StreamDeleted) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "subscription_id", &m.SubscriptionID)
+	f.uintField("subscription_id", &m.SubscriptionID)
 }

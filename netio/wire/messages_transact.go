@@ -53,29 +53,29 @@ func (m *Transact) MessageType() string { return TypeTransact }
 func (m *Transact) encodeOrDecode(f *fieldCodec) {
 	const minPartBytes = len(`{"tenant_id":"","namespace":"","stream":"","shard":0,"group":"","ranges":[]}`)
 	f.optionalStringField("producer", &m.Producer)
-	uintField(f, "sequence", &m.Sequence)
-	objectArrayField(f, "batches", &m.Batches, minPartBytes, (*TransactBatch).encodeOrDecode)
-	objectArrayField(f, "acks", &m.Acks, minPartBytes, (*TransactAck).encodeOrDecode)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("sequence", &m.Sequence)
+	f.objectArrayField("batches", &m.Batches, minPartBytes, (*TransactBatch).encodeOrDecode)
+	f.objectArrayField("acks", &m.Acks, minPartBytes, (*TransactAck).encodeOrDecode)
+	f.uintField("request_id", &m.RequestID)
 }
 
 func (b *TransactBatch) encodeOrDecode(f *fieldCodec) {
 	b.Scope.encodeOrDecode(f)
-	uintField(f, "shard", &b.Shard)
-	uintField(f, "shards", &b.Shards)
+	f.uintField("shard", &b.Shard)
+	f.uintField("shards", &b.Shards)
 	f.routingField("routing", &b.Routing)
 	f.recordArrayField("payloads", &b.Count, &b.Records)
 }
 
 func (a *TransactAck) encodeOrDecode(f *fieldCodec) {
 	a.GroupScope.encodeOrDecode(f)
-	objectArrayField(f, "ranges", &a.Ranges, len(`{"delivery_id":0,"from":0,"count":0}`), (*ClaimRange).encodeOrDecode)
+	f.objectArrayField("ranges", &a.Ranges, len(`{"delivery_id":0,"from":0,"count":0}`), (*ClaimRange).encodeOrDecode)
 }
 
 func (r *ClaimRange) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "delivery_id", &r.DeliveryID)
-	uintField(f, "from", &r.From)
-	uintField(f, "count", &r.RecordCount)
+	f.uintField("delivery_id", &r.DeliveryID)
+	f.uintField("from", &r.From)
+	f.uintField("count", &r.RecordCount)
 }
 
 // TransactResult is the response to Transact.
@@ -91,5 +91,5 @@ func (m *TransactResult) MessageType() string { return TypeTransactResult }
 func (m *TransactResult) encodeOrDecode(f *fieldCodec) {
 	f.boolField("committed", &m.IsCommitted)
 	f.optionalStringField("new_producer", &m.NewProducer)
-	uintField(f, "request_id", &m.RequestID)
+	f.uintField("request_id", &m.RequestID)
 }

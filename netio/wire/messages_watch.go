@@ -34,10 +34,10 @@ func (m *CacheWatch) encodeOrDecode(f *fieldCodec) {
 	if f.isPresent("prefix", &m.HasPrefix) {
 		f.stringField("prefix", &m.Prefix)
 	}
-	optionalUintField(f, "shard", &m.Shard, &m.HasShard)
-	optionalUintField(f, "from_offset", &m.FromOffset, &m.HasFromOffset)
+	f.optionalUintField("shard", &m.Shard, &m.HasShard)
+	f.optionalUintField("from_offset", &m.FromOffset, &m.HasFromOffset)
 	f.optionalBoolField("retained", &m.Retained)
-	optionalUintField(f, "subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
+	f.optionalUintField("subscription_id", &m.SubscriptionID, &m.HasSubscriptionID)
 }
 
 // CacheWatchStarted is the success response to CacheWatch.
@@ -55,11 +55,11 @@ type CacheWatchStarted struct {
 func (m *CacheWatchStarted) MessageType() string { return TypeCacheWatchStarted }
 
 func (m *CacheWatchStarted) encodeOrDecode(f *fieldCodec) {
-	uintField(f, "subscription_id", &m.SubscriptionID)
-	uintField(f, "resume_offset", &m.ResumeOffset)
+	f.uintField("subscription_id", &m.SubscriptionID)
+	f.uintField("resume_offset", &m.ResumeOffset)
 	f.boolField("resnapshot", &m.Resnapshot)
-	optionalUintField(f, "retained_count", &m.RetainedCount, &m.HasRetainedCount)
-	omitZeroUintField(f, "shards", &m.Shards)
+	f.optionalUintField("retained_count", &m.RetainedCount, &m.HasRetainedCount)
+	f.omitZeroUintField("shards", &m.Shards)
 }
 
 // CacheEvent delivers a change to a watched key, or the key's current value at the start of a
@@ -77,8 +77,8 @@ func (m *CacheEvent) MessageType() string { return TypeCacheEvent }
 func (m *CacheEvent) encodeOrDecode(f *fieldCodec) {
 	f.stringField("key", &m.Key)
 	f.optionalBase64Field("value", &m.Value, &m.HasValue)
-	uintField(f, "offset", &m.Offset)
-	uintField(f, "expires_at_millis", &m.ExpiresAtMillis)
+	f.uintField("offset", &m.Offset)
+	f.uintField("expires_at_millis", &m.ExpiresAtMillis)
 }
 
 // Bits of the flags byte of a binary cache event.
@@ -141,4 +141,4 @@ type CacheWatchLagged struct {
 }
 
 func (m *CacheWatchLagged) MessageType() string          { return TypeCacheWatchLagged }
-func (m *CacheWatchLagged) encodeOrDecode(f *fieldCodec) { uintField(f, "resume_from", &m.ResumeFrom) }
+func (m *CacheWatchLagged) encodeOrDecode(f *fieldCodec) { f.uintField("resume_from", &m.ResumeFrom) }
