@@ -64,7 +64,7 @@ func (b *Broker) HTTPAddr() netip.AddrPort {
 
 func (b *Broker) connectionDirectory() *connections.Directory {
 	return &connections.Directory{
-		Name: b.identity.Name, Catalog: b.catalog, Node: b.node,
+		Name: b.identity.Name, Node: b.node,
 		Local: func() []connections.Entry {
 			if b.lifecycle.state() < stateServing { // A peer may ask before the listeners exist.
 				return nil

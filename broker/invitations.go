@@ -14,6 +14,7 @@ import (
 	"felix/broker/api"
 	"felix/broker/internal/admin"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard/route"
 	"felix/replicate/peer"
 	"felix/replicate/placement"
@@ -218,24 +219,14 @@ func (m *membership) queryInvitations(ctx context.Context, q invitationQuery) ap
 	if q.ID != "" && len(list.Items) > 0 {
 		return list
 	}
-	var mu sync.Mutex // guards list
-	var queries sync.WaitGroup
-	n, layout := m.broker.node, m.broker.node.Layout()
-	for _, node := range layout.CurrentNodes() {
-		if node.ID == n.ID() || !layout.IsMember(node.ID) {
-			continue
+	n := m.broker.node
+	members := slices.DeleteFunc(n.Others(), func(id cluster.NodeID) bool { return !n.Layout().IsMember(id) })
+	for r := range n.CallAll(ctx, members, invitationsMethod, q) {
+		list.Items = append(list.Items, r.Result...)
+		if r.Err != nil {
+			list.Unreachable = append(list.Unreachable, r.NodeName)
 		}
-		queries.Go(func() {
-			found, err := invitationsMethod.CallNode(ctx, n.RPC(), node.ID, q)
-			mu.Lock()
-			defer mu.Unlock()
-			list.Items = append(list.Items, found...)
-			if err != nil {
-				list.Unreachable = append(list.Unreachable, node.Name)
-			}
-		})
 	}
-	queries.Wait()
 	slices.Sort(list.Unreachable)
 	return list
 }

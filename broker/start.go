@@ -191,7 +191,9 @@ func catalogEntropy(now func() time.Time) catalog.Entropy {
 // createServices creates the components that execute requests, independently of their protocol.
 func (b *Broker) createServices() (err error) {
 	c := &b.config
-	b.node = cluster.NewLocalNode(cluster.LocalConfig{Name: b.identity.Name, Catalog: b.catalog, Hosts: b.cores.hosts})
+	b.node = cluster.NewLocalNode(cluster.LocalConfig{
+		Name: b.identity.Name, Catalog: b.catalog, Hosts: b.cores.hosts, Describe: b.reporter.describeNode,
+	})
 	b.disk = &diskMeter{environment: b.environment, store: b.store, catalog: b.catalog, node: b.node}
 	b.audit = &auditWriter{catalog: b.catalog, now: c.Now}
 	b.service, err = service.New(service.Config{
@@ -342,7 +344,7 @@ func (b *Broker) adminConfig() admin.Config {
 		Connections:         b.connectionDirectory(),
 		Bucket:              b.objects,
 		WriteBackup:         b.writeBackup,
-		StandaloneNode:      b.reporter.describeNode,
+		Node:                b.node,
 		Diagnostics:         b.reporter.newDoctorConfig(),
 		Logger:              c.Logger,
 	}

@@ -253,20 +253,17 @@ func (r *reporter) readiness() api.Readiness {
 	return ready
 }
 
-// describeNode describes this broker for the admin API's cluster routes.
-func (r *reporter) describeNode() (n api.Node) {
+// describeNode implements cluster.LocalConfig.Describe.
+func (r *reporter) describeNode() (state, clientAddr string) {
 	b := r.broker
 	addr := r.config.Advertise
 	if _, _, err := net.SplitHostPort(addr); err != nil {
 		addr = net.JoinHostPort(cmp.Or(addr, b.Addr().Addr().String()), strconv.Itoa(int(b.Addr().Port())))
 	}
-	n.NodeID = r.identity.Name
-	n.Spec.ClientAddr = addr
-	n.Status.Lifecycle = "active"
 	if b.lifecycle.state() >= stateDraining {
-		n.Status.Lifecycle = "draining"
+		return "draining", addr
 	}
-	return n
+	return "active", addr
 }
 
 // newDoctorConfig returns the data sources of `felix doctor` for the admin API.

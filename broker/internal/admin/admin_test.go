@@ -25,6 +25,7 @@ import (
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/cache"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
 	"felix/broker/internal/service/auth"
@@ -127,10 +128,9 @@ func startFixture(t *testing.T, durable bool) *fixture {
 			report.Stored, report.Effective = t.Quota, t.Quota
 			return report
 		},
-		StandaloneNode: func() (n api.Node) {
-			n.NodeID, n.Spec.ClientAddr, n.Status.Lifecycle = "b1", "127.0.0.1:5000", "active"
-			return n
-		},
+		Node: cluster.NewLocalNode(cluster.LocalConfig{
+			Name: "b1", Catalog: f.catalog, Describe: func() (string, string) { return "active", "127.0.0.1:5000" },
+		}),
 		SocketPath: filepath.Join(t.TempDir(), "admin.sock"),
 		Now:        time.Now,
 		ListSubscriptions: func(_ context.Context, q service.SubscriptionQuery) ([]service.SubscriptionInfo, bool, error) {

@@ -27,7 +27,7 @@ func (s *Server) createCache(r *web.Request, body api.CacheRequest) (api.Cache, 
 	if err != nil {
 		return api.Cache{}, web.Invalidf("%v", err)
 	}
-	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
+	if err := s.config.Node.CheckReplicationFactor(body.ReplicationFactor); err != nil {
 		return api.Cache{}, err
 	}
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
@@ -54,7 +54,7 @@ func (s *Server) getCache(r *web.Request, _ rest.None) (api.Cache, error) {
 }
 
 func (s *Server) patchCache(r *web.Request, body api.CacheRequest) (api.Cache, error) {
-	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
+	if err := s.config.Node.CheckReplicationFactor(body.ReplicationFactor); err != nil {
 		return api.Cache{}, err
 	}
 	cache, err := r.FindCache()

@@ -25,8 +25,6 @@ import (
 // A Cluster manages this broker's cluster membership and local denylist. A standalone broker also
 // has a Cluster, so that it can invite other brokers.
 type Cluster interface {
-	// Node returns the broker's cluster node, or nil if the broker is standalone.
-	Node() *cluster.Node
 	// Invite creates a join token for one broker. If auto is true, the broker may join without an
 	// operator's approval.
 	Invite(auto bool, creator InvitationCreator) (api.Invitation, error)
@@ -49,30 +47,7 @@ type Cluster interface {
 }
 
 func (s *Server) getCluster(*web.Request, rest.None) (api.ClusterReport, error) {
-	return *s.clusterReport(), nil
-}
-
-// clusterNode returns the broker's cluster node, or nil if the broker is standalone.
-func (s *Server) clusterNode() *cluster.Node {
-	if s.config.Cluster == nil {
-		return nil
-	}
-	return s.config.Cluster.Node()
-}
-
-// clusterReport returns the state of the cluster. A standalone broker reports itself as the only
-// node.
-func (s *Server) clusterReport() *api.ClusterReport {
-	if n := s.clusterNode(); n != nil {
-		return n.Report()
-	}
-	own := s.config.StandaloneNode()
-	return &api.ClusterReport{
-		Self: own.NodeID, ReplicationFactor: 1, Stable: true, Lanes: []api.LaneReport{}, Faults: []string{},
-		Version: int(s.config.Catalog.Version().Active),
-		Nodes: []api.NodeReport{{Name: own.NodeID, State: own.Status.Lifecycle,
-			ClientAddr: own.Spec.ClientAddr, Version: int(s.config.Catalog.SupportedVersions().Max)}},
-	}
+	return *s.config.Node.Report(), nil
 }
 
 // outOfSyncReason describes the first replica on the reporting broker that is not in sync with a
@@ -91,9 +66,6 @@ func outOfSyncReason(report *api.ClusterReport) string {
 	return ""
 }
 
-var errStandalone = fmt.Errorf("%w: this is the only broker, so its lanes cannot be moved; add brokers with "+
-	"`felix cluster invite`, or stop this broker gracefully with SIGTERM", placement.ErrRejected)
-
 func (s *Server) laneDetail(v *placement.View, id uint64) api.LaneDetail {
 	lane := api.LaneDetail{LaneReport: cluster.ReportLane(v, v.Lane(id)), HostedShards: []api.LaneShard{}}
 	for _, shard := range s.config.Catalog.Lanes.ShardsIn(id) {
@@ -104,8 +76,8 @@ func (s *Server) laneDetail(v *placement.View, id uint64) api.LaneDetail {
 
 func (s *Server) getLane(r *web.Request, _ rest.None) (api.LaneDetail, error) {
 	id, err := strconv.ParseUint(r.PathValue("lane"), 10, 64)
-	if n := s.clusterNode(); err == nil && n != nil && n.Catalog.Layout().Lane(id) != nil {
-		return s.laneDetail(n.View(), id), nil
+	if v := s.config.Node.View(); err == nil && v.Lane(id) != nil {
+		return s.laneDetail(v, id), nil
 	}
 	return api.LaneDetail{},
 		fmt.Errorf("lane %w: %q; `felix cluster lanes ls` lists them", placement.ErrNotFound, r.PathValue("lane"))
@@ -117,35 +89,25 @@ func (s *Server) moveLane(r *web.Request, body api.LaneMoveRequest) (api.Command
 		return api.CommandResult{}, web.Invalidf("lane is %.40q; give a number from `felix cluster lanes ls`",
 			r.PathValue("lane"))
 	}
-	return s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
+	return s.changePlacement(r, s.config.Node.Change(func(v *placement.View) (*placement.Step, error) {
 		return v.PinLeader(lane, body.Node)
-	})
+	}))
 }
 
 func (s *Server) setReplicationFactor(r *web.Request, body api.ReplicationFactorRequest) (api.CommandResult, error) {
-	done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
-		return v.SetReplicationFactor(body.ReplicationFactor)
-	})
-	if err == errStandalone {
-		err = fmt.Errorf("%w: this broker is standalone and keeps 1 replica; "+
-			"add brokers with `felix cluster invite` first", placement.ErrRejected)
-	}
-	return done, err
+	return s.changePlacement(r, s.config.Node.ChangeReplicationFactor(body.ReplicationFactor))
 }
 
-// changePlacement commits the step that plan returns, unless the request has the query parameter dry_run. The result
+// changePlacement commits the step of a change, unless the request has the query parameter dry_run. The result
 // lists the affected lanes in their state before the step.
-func (s *Server) changePlacement(
-	r *web.Request, plan func(*placement.View) (*placement.Step, error),
-) (done api.CommandResult, err error) {
+func (s *Server) changePlacement(r *web.Request, change cluster.Change) (done api.CommandResult, err error) {
 	done.Lanes = []api.LaneDetail{}
 	done.DryRun, err = r.ParseBool("dry_run")
-	n := s.clusterNode()
-	if err != nil || n == nil {
-		return done, cmp.Or(err, errStandalone)
+	if err != nil {
+		return done, err
 	}
-	before := n.View()
-	step, err := n.ExecuteCommand(r.Context(), done.DryRun, plan)
+	before := s.config.Node.View()
+	step, err := change(r.Context(), done.DryRun)
 	step = cmp.Or(step, new(placement.Step))
 	done.Description = step.Reason
 	for _, lane := range before.DataLanes() {
@@ -160,9 +122,9 @@ func (s *Server) changePlacement(
 // recoverCluster recovers the cluster from the permanent loss of nodes. It always plans the
 // recovery first, so that the response can report from which offset each shard may lose records.
 func (s *Server) recoverCluster(r *web.Request, body api.RecoverRequest) (api.CommandResult, error) {
-	n := s.clusterNode()
-	if n == nil {
-		return api.CommandResult{}, errStandalone
+	n, err := s.config.Node.Recoverer()
+	if err != nil {
+		return api.CommandResult{}, err
 	}
 	step, v, err := n.Recover(r.Context(), body.LostNodes, true)
 	if err != nil {

@@ -33,18 +33,6 @@ var errSizeUnknown = errors.New("its size is unknown")
 // laneLeaders maps a lane's ID to the name of its leader, or to "" if it has none.
 type laneLeaders func(lane uint64) string
 
-func (s *Server) laneLeaders() laneLeaders {
-	report := s.clusterReport()
-	if report.Cluster == "" {
-		return func(uint64) string { return report.Self }
-	}
-	leaders := make(map[uint64]string)
-	for _, lane := range report.Lanes {
-		leaders[lane.ID] = lane.Leader
-	}
-	return func(lane uint64) string { return leaders[lane] }
-}
-
 func moveJSON(move catalog.Move, state string, leaderOf laneLeaders) api.ShardMove {
 	c := &move.Stream.Config
 	return api.ShardMove{
@@ -57,7 +45,7 @@ func moveJSON(move catalog.Move, state string, leaderOf laneLeaders) api.ShardMo
 
 // listMoves lists the running moves, and then the finished moves from the newest to the oldest.
 func (s *Server) listMoves(r *web.Request, _ rest.None) (api.List[api.ShardMove], error) {
-	name, leaderOf := r.FormValue("stream"), s.laneLeaders()
+	name, leaderOf := r.FormValue("stream"), s.config.Node.SurveyLanes().Leader
 	isExcluded := func(m catalog.Move) bool { return name != "" && m.Stream.Config.Name != name }
 	// A move that ends between the two calls is in both lists, so no move is missed.
 	running := slices.DeleteFunc(s.config.Catalog.Moves.Running(), isExcluded)
@@ -101,7 +89,7 @@ func (s *Server) moveShard(r *web.Request, body api.MoveRequest) (api.MoveResult
 		return api.MoveResult{}, err
 	}
 	result, err := s.startMoveWithRetries(r.Context(), source, &body)
-	result.Assignment = s.newAssignmentLookup()(source.Current())
+	result.Assignment = s.config.Node.SurveyLanes().Assignment(source.Current())
 	result.DryRun = body.DryRun
 	return result, err
 }
@@ -122,7 +110,7 @@ func (s *Server) startMoveWithRetries(ctx context.Context, source *shard.Shard, 
 }
 
 func (s *Server) startMove(ctx context.Context, source *shard.Shard, m *api.MoveRequest) (result api.MoveResult, err error) {
-	leaderOf := s.laneLeaders()
+	leaderOf := s.config.Node.SurveyLanes().Leader
 	lane, err := s.chooseDestination(source, m, leaderOf)
 	if err != nil {
 		return result, err
@@ -171,12 +159,6 @@ func (s *Server) startMove(ctx context.Context, source *shard.Shard, m *api.Move
 
 func shardName(s *shard.Shard) string { return s.Stream().ShardName(s.Index()) }
 
-// hasLane reports whether a shard belongs to a lane. In-memory shards of a standalone broker do not.
-func hasLane(s *shard.Shard) bool {
-	_, isClustered := s.Route()
-	return isClustered || s.Stream().Config.Durable
-}
-
 func (s *Server) runningMove(source *shard.Shard) (catalog.Move, bool) {
 	for _, move := range s.config.Catalog.Moves.Running() {
 		if move.Stream == source.Stream() && move.Shard == source.Index() {
@@ -197,12 +179,13 @@ func (s *Server) chooseDestination(source *shard.Shard, m *api.MoveRequest, lead
 	switch {
 	case hasNode && hasCore || hasLaneID == (hasNode || hasCore):
 		return 0, fmt.Errorf("%w: specify exactly one of destination, lane and core", catalog.ErrInvalid)
-	case !hasLane(source):
+	case source.Lane() == nil:
 		return reject("it is in memory and has no lane; a restart spreads such shards over all cores")
 	case hasLaneID:
 		return *m.Lane, nil
-	case hasCore && s.clusterNode() != nil:
-		return reject("a core can be the destination only on a standalone broker; name a broker or a lane")
+	}
+	if err := s.config.Node.CheckCoreAsDestination(); hasCore && err != nil {
+		return reject("%v", err)
 	}
 	targets := slices.DeleteFunc(s.config.Catalog.Moves.Targets(), func(t catalog.MoveTarget) bool {
 		return hasCore && uint32(t.Core) != *m.Core || hasNode && leaderOf(t.Lane) != m.Destination
@@ -250,11 +233,7 @@ func (s *Server) checkFreeSpace(ctx context.Context, source *shard.Shard, lane u
 
 // zonesOfMove returns the zones of the source and the destination lane, if the given node has a zone.
 func (s *Server) zonesOfMove(move catalog.Move, node string) (before, after []string) {
-	n := s.clusterNode()
-	if n == nil {
-		return nil, nil
-	}
-	v := n.View()
+	v := s.config.Node.View()
 	from, to := v.Lane(move.FromLane), v.Lane(move.ToLane)
 	if leader, err := v.NodeByName(node); err != nil || leader.Zone == "" || from == nil || to == nil {
 		return nil, nil
@@ -285,8 +264,8 @@ func (s *Server) cancelMove(r *web.Request, _ rest.None) (api.MoveResult, error)
 			"is not moving, so there is nothing to cancel")
 	}
 	return api.MoveResult{
-		Assignment:  s.newAssignmentLookup()(source.Current()),
+		Assignment:  s.config.Node.SurveyLanes().Assignment(source.Current()),
 		Description: "cancelled the move of " + move.String(),
-		Move:        new(moveJSON(move, api.MoveRolledBack, s.laneLeaders())),
+		Move:        new(moveJSON(move, api.MoveRolledBack, s.config.Node.SurveyLanes().Leader)),
 	}, nil
 }

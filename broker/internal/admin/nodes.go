@@ -14,14 +14,13 @@ import (
 	"felix/broker/rbac"
 	"felix/broker/rest"
 	"felix/replicate/placement"
-	"felix/wal"
 )
 
 // This file contains the cluster routes that the published tools use. The handlers for
 // shard moves are in moves.go.
 
 func (s *Server) nodeViews() (all []api.NodeView) {
-	for _, n := range s.clusterReport().Nodes {
+	for _, n := range s.config.Node.Report().Nodes {
 		var v api.NodeView
 		v.Node.NodeID = n.Name
 		v.Node.Spec.ClientAddr = n.ClientAddr
@@ -67,9 +66,9 @@ func (s *Server) nodeCommandHandler(
 		var done api.CommandResult
 		v, err := s.findNode(r)
 		if err == nil {
-			done, err = s.changePlacement(r, func(view *placement.View) (*placement.Step, error) {
+			done, err = s.changePlacement(r, s.config.Node.Change(func(view *placement.View) (*placement.Step, error) {
 				return plan(view, v.Node.NodeID)
-			})
+			}))
 		}
 		// A permission on one node does not reveal the other nodes or the streams of the tenants.
 		if r.Caller.Grants.AllowedActions(rbac.ClusterObject)&rbac.NodeManage == 0 {
@@ -84,46 +83,8 @@ func (s *Server) nodeCommandHandler(
 	}
 }
 
-// newAssignmentLookup takes a snapshot of the cluster and returns a function that looks up a shard's
-// leader and replicas in it.
-func (s *Server) newAssignmentLookup() func(*shard.Shard) api.Assignment {
-	leaderGeneration := shard.LeaderGeneration
-	report, lanes := s.clusterReport(), map[uint64]api.LaneReport{}
-	for _, lane := range report.Lanes {
-		lanes[lane.ID] = lane
-	}
-	return func(shard *shard.Shard) api.Assignment {
-		c := &shard.Stream().Config
-		a := api.Assignment{
-			TenantID: c.Tenant, Namespace: c.Namespace, Stream: c.Name, Kind: c.Kind.Noun(), Shard: shard.Index(),
-			Leader: report.Self, Replicas: []string{report.Self}, Generation: 1, State: "active",
-		}
-		if report.Cluster == "" {
-			a.Core = new(uint32(shard.Owner()))
-			if hasLane(shard) {
-				a.Lane = new(shard.LaneID())
-			}
-			return a
-		}
-		lane := lanes[shard.LaneID()]
-		a.Lane = new(shard.LaneID())
-		a.Leader = lane.Leader
-		a.Generation = leaderGeneration(shard, wal.Term(lane.Term))
-		a.Replicas = []string{}
-		for _, replica := range lane.Replicas {
-			if c.Durable || replica.Node == lane.Leader {
-				a.Replicas = append(a.Replicas, replica.Node)
-			}
-		}
-		if lane.Health != api.LaneHealthy {
-			a.State = lane.Health
-		}
-		return a
-	}
-}
-
 func (s *Server) listShards(r *web.Request, _ rest.None) (api.List[api.Assignment], error) {
-	assignmentOf, leader := s.newAssignmentLookup(), r.FormValue("leader")
+	assignmentOf, leader := s.config.Node.SurveyLanes().Assignment, r.FormValue("leader")
 	return web.ListPage(r, func(p catalog.Page) (page []*shard.Shard, next string, err error) {
 		page, next = catalog.Paginate(slices.DeleteFunc(s.config.Catalog.Shards(), func(shard *shard.Shard) bool {
 			return leader != "" && assignmentOf(shard).Leader != leader
@@ -147,7 +108,7 @@ func (s *Server) abandonShard(r *web.Request, _ rest.None) (rest.None, error) {
 	if err != nil {
 		return nil, err
 	}
-	if leader := s.newAssignmentLookup()(shard).Leader; leader != "" {
+	if leader := s.config.Node.SurveyLanes().Assignment(shard).Leader; leader != "" {
 		return nil, shardConflict(shard, api.CodeNotStranded,
 			"is served by "+leader+", so its records are not abandoned")
 	}
@@ -188,16 +149,10 @@ func (s *Server) findShard(m *api.MoveRequest) (*shard.Shard, error) {
 	return stream.Shards()[m.Shard], nil
 }
 
-// placementCommandHandler returns a handler that pauses or resumes placement. On a standalone broker it
-// succeeds without any effect.
+// placementCommandHandler returns a handler that pauses or resumes placement.
 func (s *Server) placementCommandHandler(paused bool) web.Handler[rest.None, api.PlacementState] {
 	return func(r *web.Request, _ rest.None) (api.PlacementState, error) {
-		done, err := s.changePlacement(r, func(v *placement.View) (*placement.Step, error) {
-			return v.SetPaused(paused)
-		})
-		if err == errStandalone {
-			err = nil
-		}
+		done, err := s.changePlacement(r, s.config.Node.ChangePause(paused))
 		return api.PlacementState{Paused: paused, CommandResult: done}, err
 	}
 }

@@ -22,7 +22,7 @@ func (s *Server) getReady(r *web.Request, _ rest.None) (api.Readiness, error) {
 	switch inSync := r.URL.Query().Get("in_sync"); inSync {
 	case "", "false":
 	case "true":
-		if reason := outOfSyncReason(s.clusterReport()); reason != "" {
+		if reason := outOfSyncReason(s.config.Node.Report()); reason != "" {
 			response.Ready = false
 			response.Reasons = append(response.Reasons, reason)
 		}

@@ -19,14 +19,14 @@ func changesCatalog(route *rest.Route) bool {
 }
 
 // withCurrentCatalog wraps a handler so that it does not respond from a stale catalog on a
-// partitioned broker. In a cluster, the wrapper first brings the local catalog up to date with a
+// partitioned broker. The wrapper first brings the local catalog up to date with a
 // quorum. It does so only if the request modifies the catalog, explains an access decision, or
 // names an object that the local catalog lacks.
 func (s *Server) withCurrentCatalog(route *rest.Route, serve serveFunc) serveFunc {
 	// Operators use the explanation to confirm that a revocation has taken effect.
 	needsQuorum := changesCatalog(route) || route == rest.ExplainAccess.Route
 	return func(r *web.Request) error {
-		if s.clusterNode() == nil || !needsQuorum && !s.pathObjectIsMissing(r) {
+		if !needsQuorum && !s.pathObjectIsMissing(r) {
 			return serve(r)
 		}
 		err := s.config.Catalog.RequireQuorum(r.Context())

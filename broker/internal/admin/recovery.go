@@ -27,10 +27,10 @@ const (
 // findTornTransactions adds the transactions that a planned recovery may tear to its result. A failure only adds a
 // notice, because it must not prevent the recovery.
 func (s *Server) findTornTransactions(
-	ctx context.Context, n *cluster.Node, step *placement.Step, result *api.CommandResult,
+	ctx context.Context, n cluster.Recoverer, step *placement.Step, result *api.CommandResult,
 ) {
 	var shards []*shard.Shard
-	for _, lane := range s.config.Catalog.Layout().DataLanes() {
+	for _, lane := range s.config.Node.Layout().DataLanes() {
 		shards = append(shards, s.config.Catalog.Lanes.ShardsIn(lane.ID)...)
 	}
 	shards = slices.DeleteFunc(shards, func(sh *shard.Shard) bool { return !sh.Stream().Config.Durable })

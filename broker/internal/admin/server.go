@@ -23,6 +23,7 @@ import (
 	"felix/broker/internal/backup"
 	"felix/broker/internal/base/fair"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/cluster"
 	"felix/broker/internal/kafka/groups"
 	"felix/broker/internal/service"
 	"felix/broker/internal/service/auth"
@@ -100,15 +101,14 @@ type Config struct {
 	// BeginFinalization raises the required cluster version. A cluster activates it in the background.
 	BeginFinalization func(ctx context.Context, version int) error
 	// Quota returns a tenant's limits, the source of those limits, and the tenant's current usage.
-	Quota func(tenant string) service.QuotaReport
-	// StandaloneNode describes this broker. It is used only while the broker is standalone.
-	StandaloneNode func() api.Node
-	Cluster        Cluster
-	Diagnostics    Diagnostics
-	Configuration  Configuration
-	Storage        Storage
-	Connections    *connections.Directory
-	Bucket         Bucket
+	Quota         func(tenant string) service.QuotaReport
+	Node          *cluster.LocalNode
+	Cluster       Cluster
+	Diagnostics   Diagnostics
+	Configuration Configuration
+	Storage       Storage
+	Connections   *connections.Directory
+	Bucket        Bucket
 	// WriteBackup writes a backup to the writer. If the backup fails, it also writes the error
 	// there.
 	WriteBackup func(ctx context.Context, w io.Writer, o backup.Options) error

@@ -55,7 +55,7 @@ func (s *Server) createStream(r *web.Request, body api.StreamRequest) (api.Strea
 	if err != nil {
 		return api.Stream{}, web.Invalidf("%v", err)
 	}
-	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
+	if err := s.config.Node.CheckReplicationFactor(body.ReplicationFactor); err != nil {
 		return api.Stream{}, err
 	}
 	config.Tenant, config.Namespace = r.PathValue("tenant"), r.PathValue("namespace")
@@ -80,7 +80,7 @@ func (s *Server) getStream(r *web.Request, _ rest.None) (api.Stream, error) {
 
 func (s *Server) patchStream(r *web.Request, body api.StreamRequest) (api.Stream, error) {
 	tenant, namespace, name := r.PathValue("tenant"), r.PathValue("namespace"), r.PathValue("stream")
-	if err := s.checkReplicationFactor(body.ReplicationFactor); err != nil {
+	if err := s.config.Node.CheckReplicationFactor(body.ReplicationFactor); err != nil {
 		return api.Stream{}, err
 	}
 	current, err := r.FindStream()
@@ -243,10 +243,8 @@ func checkTrimOffset(ctx context.Context, shards []*shard.Shard, offset record.O
 // leader with a quorum. Otherwise a partitioned leader could find nothing to delete and report
 // success while its successor has records.
 func trimShard(ctx context.Context, shard *shard.Shard, beforeOffset record.Offset, beforeMicros int64) error {
-	if _, clustered := shard.Route(); clustered {
-		if _, err := inspect.End(ctx, shard); err != nil {
-			return err
-		}
+	if err := inspect.ConfirmLeader(ctx, shard); err != nil {
+		return err
 	}
 	return shard.TrimOffCore(ctx, beforeOffset, beforeMicros)
 }
@@ -504,7 +502,7 @@ func (s *Server) streamJSON(stream *shard.Stream) api.Stream {
 		Stream:            c.Name,
 		Kind:              c.Kind.String(),
 		Shards:            stream.ShardCount(),
-		ReplicationFactor: s.replicationFactor(stream),
+		ReplicationFactor: s.config.Node.ReplicationFactorOf(stream),
 		Consistency:       cmp.Or(settings.Consistency, c.Consistency.String()),
 		Delivery:          cmp.Or(settings.Delivery, c.Delivery.String()),
 		Durable:           c.Durable,

@@ -1,10 +1,25 @@
-// Package cluster runs one broker as a node of a cluster. It exchanges heartbeats with the other
-// nodes, runs the replicas that the layout assigns to this node, and repairs their missing records.
+// Package cluster gives every broker a LocalNode, through which its features see the nodes and lanes. In a cluster,
+// the broker also runs a Node, which exchanges heartbeats with the other nodes, runs the replicas that the layout
+// assigns to it, and repairs their missing records.
 //
 // Consensus is in package replicate, placement decisions are in replicate/placement, and serving is in
 // broker/internal/shard. The caller supplies the network, the clocks and the file system, so the
 // simulator in broker/internal/tests/sim runs the production code. Start reading at Node.reconcile.
 // stepdown.go decides when a leader transfers leadership.
+//
+// # The local node
+//
+// A standalone broker can bootstrap a cluster while it runs, so no feature asks whether the broker is standalone, and
+// none holds a Node. Each method of a LocalNode has an answer for both cases instead. A standalone broker is a cluster
+// of one node that leads everything, but it has no Node, no Raft group and no goroutine of this package. Its LocalNode
+// switches to the Node at the moment at which the catalog publishes a layout, and keeps its ID.
+//
+//	local.go          the nodes, and calls to several of them
+//	local_lanes.go    the lanes, their leaders and their logs
+//	local_clients.go  the addresses for native clients; kafka.go has those for Kafka clients
+//	local_admin.go    the operator's reports and commands
+//	local_status.go   faults and metrics
+//	topology.go       the input of the balancer
 //
 // # Parts
 //

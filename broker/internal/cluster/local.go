@@ -3,6 +3,7 @@ package cluster
 import (
 	"context"
 	"crypto/rand"
+	"iter"
 	"maps"
 	"slices"
 	"sync/atomic"
@@ -19,6 +20,8 @@ type LocalConfig struct {
 	Name    string
 	Catalog *catalog.Catalog
 	Hosts   []*shard.Host // one per core
+	// Describe returns the state and the client address of a standalone broker for Report.
+	Describe func() (state, clientAddr string)
 }
 
 // A LocalNode is this broker as its features see it: who it is, which nodes and lanes exist, who leads them, and
@@ -108,6 +111,45 @@ func (l *LocalNode) View() *placement.View {
 func (l *LocalNode) Peers() []NodeID {
 	nodes := slices.Sorted(maps.Keys(l.View().NodeStatuses))
 	return slices.DeleteFunc(nodes, func(id NodeID) bool { return id == l.ID() })
+}
+
+// Others returns the other nodes, including those that are unreachable, in ascending order.
+func (l *LocalNode) Others() (nodes []NodeID) {
+	for _, node := range l.Layout().CurrentNodes() {
+		if node.ID != l.ID() {
+			nodes = append(nodes, node.ID)
+		}
+	}
+	return nodes
+}
+
+// A Response is the outcome of a call to one node.
+type Response[R any] struct {
+	Node     NodeID
+	NodeName string
+	Result   R
+	Err      error
+}
+
+// CallAll calls a method on several nodes in parallel, and yields each response as soon as it arrives. The iteration
+// ends only after all calls have ended.
+func (l *LocalNode) CallAll[Q, R any](
+	ctx context.Context, nodes []NodeID, method route.Method[Q, R], q Q,
+) iter.Seq[Response[R]] {
+	return func(yield func(Response[R]) bool) {
+		responses := make(chan Response[R])
+		for _, id := range nodes {
+			go func() {
+				result, err := method.CallNode(ctx, l.RPC(), id, q)
+				responses <- Response[R]{id, l.Layout().NodeName(id), result, err}
+			}()
+		}
+		wantsMore := true
+		for range nodes {
+			r := <-responses
+			wantsMore = wantsMore && yield(r)
+		}
+	}
 }
 
 // ReachesQuorum reports whether enough nodes are reachable for the catalog to have a leader.

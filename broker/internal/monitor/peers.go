@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"sync"
 	"syscall"
 	"time"
 
@@ -136,37 +135,26 @@ func (m *Monitor) serveReport(_ context.Context, isFull bool) (peerReport, error
 }
 
 // queryPeers calls a method on all reachable peers in parallel, and calls handle with each response.
-// The calls of handle do not overlap. It returns the errors of the peers that did not respond.
+// It returns the errors of the peers that did not respond.
 func queryPeers[Q, R any](
 	ctx context.Context, n *cluster.LocalNode, method route.Method[Q, R], q Q,
 	handle func(nodeName string, response R),
 ) (err error) {
-	var mu sync.Mutex
-	var wg sync.WaitGroup
-	for _, id := range n.Peers() {
-		wg.Go(func() {
-			response, queryErr := method.CallNode(ctx, n.RPC(), id, q)
-			mu.Lock()
-			defer mu.Unlock()
-			err = errors.Join(err, queryErr)
-			if queryErr == nil {
-				handle(n.Layout().NodeName(id), response)
-			}
-		})
+	for r := range n.CallAll(ctx, n.Peers(), method, q) {
+		err = errors.Join(err, r.Err)
+		if r.Err == nil {
+			handle(r.NodeName, r.Result)
+		}
 	}
-	wg.Wait()
 	return err
 }
 
 // Trend implements admin.Health. It aligns the points of the brokers by their age, so their clocks do not matter.
 func (m *Monitor) Trend(ctx context.Context, q health.TrendQuery) ([]health.TrendPoint, error) {
-	points, n := m.trends.Query(q), m.config.Node
-	if len(n.Layout().Nodes) == 1 {
-		return points, nil
-	}
+	points := m.trends.Query(q)
 	ctx, cancel := context.WithTimeout(ctx, peerQueryTimeout)
 	defer cancel()
-	err := queryPeers(ctx, n, trendMethod, q, func(_ string, remote []health.TrendPoint) {
+	err := queryPeers(ctx, m.config.Node, trendMethod, q, func(_ string, remote []health.TrendPoint) {
 		points = points[:min(len(points), len(remote))] // A restarted broker has lost its part of the older points.
 		for i := range points {
 			points[i].Add(remote[i])
@@ -282,7 +270,7 @@ func (m *Monitor) mergeReports(local *health.Report) *health.Status {
 func (m *Monitor) Status(ctx context.Context) *health.Status {
 	n := m.config.Node
 	if len(n.Layout().Nodes) == 1 {
-		return m.LatestStatus()
+		return m.LatestStatus() // It has no summaries of peers.
 	}
 	m.fullStatusMu.Lock()
 	defer m.fullStatusMu.Unlock()

@@ -19,7 +19,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"felix/broker/api"
@@ -66,10 +65,9 @@ func FormatID(id uint64) string { return fmt.Sprintf("%016x", id) }
 
 // A Directory finds the connections of a cluster. All fields are required.
 type Directory struct {
-	Name    string // of this broker
-	Catalog *catalog.Catalog
-	Node    *cluster.LocalNode
-	Local   func() []Entry
+	Name  string // of this broker
+	Node  *cluster.LocalNode
+	Local func() []Entry
 }
 
 func cursorOf(c api.Connection) string { return c.ID + " " + c.TenantID + " " + c.Principal }
@@ -113,24 +111,13 @@ func (d *Directory) queryAll(ctx context.Context, q Query) (all Result, missing 
 	}
 	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
-	var mu sync.Mutex
-	var calls sync.WaitGroup
-	for _, node := range d.Node.Layout().CurrentNodes() {
-		if node.ID == d.Node.ID() {
-			continue
+	for r := range d.Node.CallAll(ctx, d.Node.Others(), Method, q) {
+		if r.Err != nil {
+			missing = append(missing, fmt.Sprintf("%s: %v", r.NodeName, r.Err))
 		}
-		calls.Go(func() {
-			result, err := Method.CallNode(ctx, d.Node.RPC(), node.ID, q)
-			mu.Lock()
-			defer mu.Unlock()
-			if err != nil {
-				missing = append(missing, fmt.Sprintf("%s: %v", node.Name, err))
-			}
-			all.Items = append(all.Items, result.Items...)
-			all.IsShared = all.IsShared || result.IsShared
-		})
+		all.Items = append(all.Items, r.Result.Items...)
+		all.IsShared = all.IsShared || r.Result.IsShared
 	}
-	calls.Wait()
 	sortByCursor(all.Items)
 	slices.Sort(missing)
 	return all, missing

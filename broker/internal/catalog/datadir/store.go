@@ -488,16 +488,6 @@ func (s *Store) StandaloneLaneIDs() (ids []uint64) {
 	return ids
 }
 
-// StandaloneLane returns the log of a lane. For a lane that was removed, it returns an empty placeholder.
-func (s *Store) StandaloneLane(id uint64) *wal.Lane {
-	for _, lane := range s.standaloneLanes() {
-		if lane.startupStats.ID == id {
-			return lane.Lane
-		}
-	}
-	return wal.NewPlaceholder()
-}
-
 // localLanes returns the data lanes that currently have a log on this broker.
 func (s *Store) localLanes() (lanes []openLane) {
 	layout := s.catalog.Layout()

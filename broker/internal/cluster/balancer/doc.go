@@ -1,7 +1,7 @@
 // Package balancer measures the shards and starts the moves that package replicate/balance plans.
 //
-// Every broker runs a Balancer. It is active on a standalone broker and on the leader of the catalog's
-// lane; on other brokers it only responds to requests for measurements. Start reading at Balancer.round.
+// Every broker runs a Balancer. It is active on the leader of the catalog, and balances its cluster.Topology.
+// On other brokers it only responds to requests for measurements. Start reading at Balancer.round.
 // Package mover carries out the moves.
 //
 // # Threading

@@ -2,11 +2,10 @@ package balancer
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"math"
-	"sync"
+	"slices"
 	"time"
 
 	"felix/broker/internal/shard"
@@ -99,9 +98,12 @@ func (s *shardHistory) update(load inspect.Load, now time.Duration) {
 
 // measureAll fetches the measurements of all brokers and updates the disks and the histories.
 func (b *Balancer) measureAll(ctx context.Context) error {
-	measurements, err := b.fetchMeasurements(ctx)
-	if err != nil {
-		return err
+	measurements := make([]Measurement, len(b.topology.Nodes)) // by disk
+	for r := range b.config.Node.CallAll(ctx, b.topology.Nodes, Method, struct{}{}) {
+		if r.Err != nil {
+			return r.Err
+		}
+		measurements[slices.Index(b.topology.Nodes, r.Node)] = r.Result
 	}
 	maps.DeleteFunc(b.streams, func(_ uint64, h *streamHistory) bool { return h.stream.Deleted() })
 	streams, _ := b.config.Catalog.Lanes.Assignment()
@@ -126,16 +128,4 @@ func (b *Balancer) measureAll(ctx context.Context) error {
 	}
 	b.nextMeasureAt = now.Truncate(roundInterval) + max(minMeasureInterval, time.Duration(shardCount)*measureIntervalPerShard)
 	return nil
-}
-
-// fetchMeasurements returns one measurement for each disk of the topology.
-func (b *Balancer) fetchMeasurements(ctx context.Context) ([]Measurement, error) {
-	nodes := b.topology.Nodes
-	measurements, errs := make([]Measurement, len(nodes)), make([]error, len(nodes))
-	var wg sync.WaitGroup
-	for i, id := range nodes {
-		wg.Go(func() { measurements[i], errs[i] = Method.CallNode(ctx, b.config.Node.RPC(), id, struct{}{}) })
-	}
-	wg.Wait()
-	return measurements, errors.Join(errs...)
 }
