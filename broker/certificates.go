@@ -10,6 +10,7 @@ import (
 	"os"
 	"path/filepath"
 
+	"felix/broker/internal/base/netaddr"
 	"felix/broker/internal/catalog/datadir"
 	"felix/replicate/peer"
 )
@@ -27,7 +28,7 @@ func (k *credentials) loadDevCertificate() error {
 	if err != nil {
 		k.log.Warn("cannot determine the host name; the development certificate will not include it", "error", err)
 	}
-	names := certNamesFor(hostName, stripPort(c.Advertise), stripPort(c.Kafka.Advertise))
+	names := certNamesFor(hostName, netaddr.StripPort(c.Advertise), netaddr.StripPort(c.Kafka.Advertise))
 	names.addListenIP(c.listenAddr.Addr())
 	names.addListenIP(c.kafka.listenAddr.Addr())
 	cert, err := loadOrCreateDevCertificate(filepath.Join(k.dir.Path(), "tls"), names, k.startTime)
@@ -47,7 +48,7 @@ func (k *credentials) startupCertificate() (*certificate, error) {
 		return configured, nil
 	}
 	// Later steps of the startup report files that cannot be read.
-	peerHost := stripPort(cmp.Or(k.config.Cluster.Advertise, k.config.Cluster.Listen))
+	peerHost := netaddr.StripPort(cmp.Or(k.config.Cluster.Advertise, k.config.Cluster.Listen))
 	if identity, err := k.dir.ReadClusterIdentity(); err == nil {
 		if cert, err := k.newClusterCertificate(identity, peerHost); err == nil {
 			return cert, nil
@@ -126,8 +127,8 @@ func (k *credentials) newClusterCertificate(identity datadir.ClusterIdentity, pe
 func (k *credentials) issueServerCertificate(ca peer.Authority, peerHost string) (*tls.Certificate, error) {
 	c := &k.config
 	hostName, _ := os.Hostname()
-	names := certNamesFor(hostName, stripPort(c.Advertise), peerHost, c.listenAddr.Addr().String(),
-		stripPort(c.Kafka.Advertise), c.kafka.listenAddr.Addr().String())
+	names := certNamesFor(hostName, netaddr.StripPort(c.Advertise), peerHost, c.listenAddr.Addr().String(),
+		netaddr.StripPort(c.Kafka.Advertise), c.kafka.listenAddr.Addr().String())
 	leaf := &x509.Certificate{
 		Subject: pkix.Name{CommonName: "felix"}, DNSNames: names.dns,
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
@@ -143,7 +144,7 @@ func (k *credentials) issueServerCertificate(ca peer.Authority, peerHost string)
 }
 
 func (k *credentials) newRestoredCertificate(ca *datadir.PortableCA) (*certificate, error) {
-	peerHost := stripPort(cmp.Or(k.config.Cluster.Advertise, k.config.Cluster.Listen))
+	peerHost := netaddr.StripPort(cmp.Or(k.config.Cluster.Advertise, k.config.Cluster.Listen))
 	cert, err := k.newClusterCertificate(ca.Identity(), peerHost)
 	if err != nil {
 		return nil, fmt.Errorf("issue a certificate from the restored CA: %w; delete tls/ in the data directory, "+

@@ -13,6 +13,7 @@ import (
 	"github.com/go-jose/go-jose/v4"
 
 	"felix/broker/internal/admin"
+	"felix/broker/internal/base/netaddr"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/queue"
 	"felix/broker/internal/service"
@@ -408,7 +409,7 @@ func (c Config) check() (checkedConfig, error) {
 		addProblem("listener_ports names %d ports for %d listeners; give one port for each",
 			len(c.ListenerPorts), c.Listeners)
 	}
-	if c.Advertise != "" && !isValidAdvertiseAddr(c.Advertise) {
+	if c.Advertise != "" && !netaddr.IsAdvertisable(c.Advertise) {
 		addProblem("advertise is %q; give the host or host:port that clients should connect to", c.Advertise)
 	}
 	if c.Cores > 0 && c.CoreShards > 0 {
@@ -536,26 +537,4 @@ func parseAddr(text string) (netip.AddrPort, error) {
 		return netip.AddrPort{}, fmt.Errorf("whose host %q is not an IP address", host)
 	}
 	return netip.AddrPortFrom(addr.Unmap(), uint16(number)), nil
-}
-
-// isValidAdvertiseAddr reports whether text is a host or host:port.
-func isValidAdvertiseAddr(text string) bool {
-	host := stripPort(text)
-	if host != text && host != "" {
-		if _, port, err := net.SplitHostPort(text); err == nil {
-			if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 {
-				return false
-			}
-		}
-	}
-	_, err := netip.ParseAddr(host)
-	return err == nil || validDNSName(host)
-}
-
-// stripPort returns text without its port.
-func stripPort(text string) string {
-	if host, _, err := net.SplitHostPort(text); err == nil {
-		return host
-	}
-	return text
 }

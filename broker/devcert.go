@@ -20,6 +20,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/base/netaddr"
 	"felix/broker/internal/catalog/datadir"
 )
 
@@ -63,7 +64,7 @@ func (c *certificate) firstExpiry() time.Time {
 // Otherwise it is this broker's own certificate.
 func (c *certificate) selectForHandshake(hello *tls.ClientHelloInfo) *tls.Certificate {
 	if c.preClusterCert != nil &&
-		c.preClusterCert.Leaf.VerifyHostname(cmp.Or(hello.ServerName, stripPort(hello.Conn.LocalAddr().String()))) == nil {
+		c.preClusterCert.Leaf.VerifyHostname(cmp.Or(hello.ServerName, netaddr.StripPort(hello.Conn.LocalAddr().String()))) == nil {
 		return c.preClusterCert
 	}
 	return &c.keyPair
@@ -96,7 +97,7 @@ func certNamesFor(hosts ...string) devCertNames {
 	for _, name := range hosts {
 		if ip, err := netip.ParseAddr(name); err == nil {
 			names.ips = append(names.ips, ip.Unmap().WithZone(""))
-		} else if validDNSName(name) {
+		} else if netaddr.IsDNSName(name) {
 			names.dns = append(names.dns, strings.ToLower(name))
 		}
 	}
@@ -105,25 +106,6 @@ func certNamesFor(hosts ...string) devCertNames {
 	slices.SortFunc(names.ips, netip.Addr.Compare)
 	names.ips = slices.Compact(names.ips)
 	return names
-}
-
-// validDNSName reports whether name is valid as a DNS name in a certificate. Some host names are
-// not; for example, verifiers reject underscores.
-func validDNSName(name string) bool {
-	if name == "" || len(name) > 253 {
-		return false
-	}
-	for label := range strings.SplitSeq(name, ".") {
-		if label == "" || len(label) > 63 || label[0] == '-' || label[len(label)-1] == '-' {
-			return false
-		}
-		for _, c := range []byte(label) {
-			if c != '-' && (c < '0' || c > '9') && (c < 'a' || c > 'z') && (c < 'A' || c > 'Z') {
-				return false
-			}
-		}
-	}
-	return true
 }
 
 // loadOrCreateDevCertificate returns the development certificate in dir. It generates a new

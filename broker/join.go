@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"felix/broker/api"
+	"felix/broker/internal/base/netaddr"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
@@ -166,10 +167,10 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr st
 	switch {
 	case n == nil:
 		response.RetryReason = "still starting"
-	case !validDNSName(request.Node.Name) || !isValidAdvertiseAddr(request.Node.Addr) ||
+	case !netaddr.IsDNSName(request.Node.Name) || !netaddr.IsAdvertisable(request.Node.Addr) ||
 		request.Node.Cores < 1 || request.Node.Cores > core.MaxCores:
 		response.RejectionReason = "the new broker's name, address or core count is not valid"
-	case request.Node.Zone != "" && !validDNSName(request.Node.Zone) || len(request.Node.Addr) > maxPeerAddrBytes:
+	case request.Node.Zone != "" && !netaddr.IsDNSName(request.Node.Zone) || len(request.Node.Addr) > maxPeerAddrBytes:
 		response.RejectionReason = "the zone or the address of the new broker is too long or not valid"
 	case isLoopback(request.Node.Addr) && !isLoopback(remoteAddr):
 		response.RejectionReason = fmt.Sprintf(
@@ -217,7 +218,7 @@ func (h *joinHandler) auditRejectedJoin(ticket, remoteAddr, reason string) {
 	})
 }
 
-func isLoopback(addr string) bool { return net.ParseIP(stripPort(addr)).IsLoopback() }
+func isLoopback(addr string) bool { return net.ParseIP(netaddr.StripPort(addr)).IsLoopback() }
 
 // OnAuthFailure is called for a join request that was rejected. It detects a member that has
 // restarted with an empty disk and presents its old join token, and reports that member's data as
@@ -235,8 +236,8 @@ func (h *joinHandler) OnAuthFailure(remoteAddr string, body []byte) {
 	for id := range v.UnreachableFor {
 		if old := v.Node(id); old.Name == request.Node.Name || old.Addr == request.Node.Addr {
 			// If the lookup fails, the member is only reported as unreachable.
-			ips, _ := h.broker.network.LookupHost(ctx, stripPort(old.Addr))
-			if slices.ContainsFunc(ips, func(ip netip.Addr) bool { return ip.Unmap().String() == stripPort(remoteAddr) }) {
+			ips, _ := h.broker.network.LookupHost(ctx, netaddr.StripPort(old.Addr))
+			if slices.ContainsFunc(ips, func(ip netip.Addr) bool { return ip.Unmap().String() == netaddr.StripPort(remoteAddr) }) {
 				h.broker.monitor.MarkDataLost(old.Name)
 			}
 		}

@@ -13,6 +13,7 @@ import (
 	"strings"
 	"time"
 
+	"felix/broker/internal/base/netaddr"
 	"felix/broker/internal/base/txn"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/kafka"
@@ -83,7 +84,7 @@ func (c KafkaConfig) check() (checked checkedKafkaConfig, err error) {
 				"would cross the network unencrypted; use TLS or listen on 127.0.0.1", c.Listen)
 		}
 	}
-	if c.Advertise != "" && !isValidAdvertiseAddr(c.Advertise) {
+	if c.Advertise != "" && !netaddr.IsAdvertisable(c.Advertise) {
 		addProblem("kafka_advertise is %q; give the host or host:port that Kafka clients should connect to",
 			c.Advertise)
 	}
@@ -156,11 +157,11 @@ func (l *listeners) advertisedKafkaAddr(fallbackHost string) string {
 		return c.Kafka.Advertise
 	}
 	bound := l.kafka.Addr()
-	host := cmp.Or(stripPort(c.Advertise), fallbackHost)
+	host := cmp.Or(netaddr.StripPort(c.Advertise), fallbackHost)
 	if !bound.Addr().IsUnspecified() {
 		host = bound.Addr().String()
 	}
-	return net.JoinHostPort(cmp.Or(stripPort(c.Kafka.Advertise), host), strconv.Itoa(int(bound.Port())))
+	return net.JoinHostPort(cmp.Or(netaddr.StripPort(c.Kafka.Advertise), host), strconv.Itoa(int(bound.Port())))
 }
 
 // forwardKafkaBatches keeps a draining broker up until its Kafka producers can find the new leaders without a pause,

@@ -71,6 +71,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
 ~base/errcode:                   fanout ~base/model ~base/txn ~base/txnindex
 ~base/fair:
 ~base/parallel:
+~base/netaddr:
 ~base/quota:                     core/pace netio/flow ~base/fair
 ~base/meter:                     wal/record
 ~base/clocks:                    wal/record
@@ -252,7 +253,7 @@ broker:                          affinity/platform affinity affinity/machine cor
                                  ~reclaim/purge ~service/auth ~service/auth/jwks ~service ~flx ~kafka/groups ~kafka
                                  ~admin ~monitor broker/unstable netio/traffic netio/proxied ~admin/connections
                                  ~admin/impact
-                                 netio/localpeer
+                                 netio/localpeer ~base/netaddr
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

@@ -19,6 +19,7 @@ import (
 
 	"felix/affinity/platform"
 	"felix/broker/api"
+	"felix/broker/internal/base/netaddr"
 	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/service/auth"
@@ -93,20 +94,20 @@ func (c *ClusterConfig) peerAddrs() []string {
 func (c *ClusterConfig) check() error {
 	var problems []error
 	addProblem := func(format string, args ...any) { problems = append(problems, fmt.Errorf(format, args...)) }
-	if c.Name != "" && !validDNSName(c.Name) {
+	if c.Name != "" && !netaddr.IsDNSName(c.Name) {
 		addProblem("node_name is %q; give letters, digits, - and dots, as in a host name", c.Name)
 	}
-	if c.Zone != "" && !validDNSName(c.Zone) {
+	if c.Zone != "" && !netaddr.IsDNSName(c.Zone) {
 		addProblem("zone is %q; give letters, digits, - and dots, as in a host name", c.Zone)
 	}
 	if _, err := parseAddr(c.Listen); c.Listen != "" && err != nil {
 		addProblem("peer_listen is %q, %w; give IP:port, for example 10.0.0.1:5100", c.Listen, err)
 	}
-	if c.Advertise != "" && !isValidAdvertiseAddr(c.Advertise) {
+	if c.Advertise != "" && !netaddr.IsAdvertisable(c.Advertise) {
 		addProblem("peer_advertise is %q; give the host or host:port that other brokers should connect to", c.Advertise)
 	}
 	for _, addr := range c.peerAddrs() {
-		if !isValidAdvertiseAddr(addr) || stripPort(addr) == addr {
+		if !netaddr.IsAdvertisable(addr) || netaddr.StripPort(addr) == addr {
 			addProblem("cluster_peers is %q; give host:port of each broker's peer port, with commas between them", c.Peers)
 			break
 		}
@@ -201,10 +202,10 @@ func (m *membership) openPeerPort(previousAddr string) error {
 	host := addr.Addr().String()
 	if addr.Addr().IsUnspecified() {
 		hostName, _ := os.Hostname()
-		host = cmp.Or(stripPort(c.Advertise), hostName)
+		host = cmp.Or(netaddr.StripPort(c.Advertise), hostName)
 	}
 	m.advertisedPeerAddr = cmp.Or(c.Cluster.Advertise, host)
-	if stripPort(m.advertisedPeerAddr) == m.advertisedPeerAddr {
+	if netaddr.StripPort(m.advertisedPeerAddr) == m.advertisedPeerAddr {
 		m.advertisedPeerAddr = net.JoinHostPort(m.advertisedPeerAddr, strconv.Itoa(int(m.mesh.Port())))
 	}
 	return nil
@@ -380,9 +381,9 @@ func (m *membership) startNode(n *cluster.Node) error {
 	}
 	m.node.Store(n)
 	if m.broker.listeners.kafka != nil {
-		n.SetKafkaAddr(m.broker.listeners.advertisedKafkaAddr(stripPort(m.advertisedPeerAddr)))
+		n.SetKafkaAddr(m.broker.listeners.advertisedKafkaAddr(netaddr.StripPort(m.advertisedPeerAddr)))
 	}
-	n.SetClientAddrs(m.broker.listeners.flx.Addrs(stripPort(m.advertisedPeerAddr)))
+	n.SetClientAddrs(m.broker.listeners.flx.Addrs(netaddr.StripPort(m.advertisedPeerAddr)))
 	if err := m.configureMesh(n); err != nil {
 		return err
 	}
@@ -400,7 +401,7 @@ func (m *membership) issueCertificate() error {
 	if c.TLSCert != "" {
 		return nil
 	}
-	cert, err := b.credentials.newClusterCertificate(m.identity, stripPort(m.advertisedPeerAddr))
+	cert, err := b.credentials.newClusterCertificate(m.identity, netaddr.StripPort(m.advertisedPeerAddr))
 	if err != nil {
 		return m.metaFileError(datadir.ClusterIdentityFile, err)
 	}
