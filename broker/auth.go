@@ -10,6 +10,7 @@ import (
 
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/catalog/datadir"
+	"felix/broker/internal/membership"
 	"felix/broker/internal/service/auth"
 	"felix/broker/internal/service/auth/jwks"
 	"felix/broker/rbac"
@@ -20,7 +21,7 @@ import (
 const (
 	// maintenanceInterval is the period of maintenanceLoop and of the auditWriter. An expired
 	// session can stay open for this long.
-	maintenanceInterval = time.Second
+	maintenanceInterval = membership.MaintenanceInterval
 	// authWarningInterval is how often the warnings of authenticator.warnings are logged again.
 	authWarningInterval = 10 * time.Minute
 	// sessionBudgetDivisor gives the memory for verified credentials as a fraction of the budget.
@@ -77,7 +78,7 @@ func (a *authenticator) open(state *catalog.State) error {
 	a.sessions = auth.NewSessions(auth.Config{
 		IsAuthDisabled:         a.isDisabled.Load,
 		CheckAnonymous:         a.checkAnonymous,
-		CheckCredentialLocally: a.broker.membership.checkCredential,
+		CheckCredentialLocally: a.broker.membership.CheckCredential,
 		SigningSecrets:         a.keyring.Secrets,
 		DecoySecret:            a.keyring.DecoySecret,
 		AdminKeyHash:           func() []byte { return *cmp.Or(a.broker.credentials.adminKeyHash.Load(), new([]byte)) },
@@ -107,7 +108,7 @@ func (a *authenticator) close() {
 // again.
 func (a *authenticator) onAccessChanged(tenant string) {
 	if layout := a.broker.catalog.Layout(); layout != nil && tenant == "" {
-		clusterSecret := a.broker.membership.identity.Secret
+		clusterSecret := a.broker.membership.ClusterSecret()
 		if err := a.keyring.ImportEncryptedSecrets(clusterSecret, layout.TokenSecrets); err != nil {
 			a.log.Error("cannot store the new signing secret", "error", err)
 		}
@@ -169,7 +170,7 @@ func (a *authenticator) rotateSigningSecret(ctx context.Context, leaked bool) er
 	}
 	if n := a.broker.membership.Node(); n != nil {
 		_, err := n.ExecuteCommand(ctx, false, func(*placement.View) (*placement.Step, error) {
-			sealed := a.keyring.EncryptRotatedSecrets(a.broker.membership.identity.Secret, a.clusterNow(), leaked)
+			sealed := a.keyring.EncryptRotatedSecrets(a.broker.membership.ClusterSecret(), a.clusterNow(), leaked)
 			layout := placement.Layout{TokenSecrets: sealed}
 			return &placement.Step{Layout: layout, Reason: "rotate the token signing secret"}, nil
 		})

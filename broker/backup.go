@@ -55,7 +55,7 @@ func (b *Broker) backupSource() *full.Source {
 		Cuts:           b.cuts,
 		LaneIDs:        b.node.LaneIDs,
 		Snapshot:       b.node.FetchSnapshot,
-		ExportCA:       b.membership.exportCA,
+		ExportCA:       b.membership.ExportCA,
 		CheckPasswords: b.checkPasswordsAreKept,
 	}
 	if b.objects.bucket != nil {
@@ -73,3 +73,10 @@ func SaveBackup(dir string, r io.Reader) (*BackupManifest, error) {
 	}
 	return full.Save(dir, r, time.Now())
 }
+
+// WithCA makes [Broker.Backup] include the cluster's certificate authority, or the generated certificate of a standalone
+// broker, for [WithRestoreCA]. The backup then contains the private key, with which any reader can impersonate the
+// brokers to their clients.
+//
+// Backup fails during a rotation of the CA, and on a standalone broker that has only [Config.TLSCert].
+func WithCA() BackupOption { return func(o *backupOptions) { o.contents.WithCA = true } }

@@ -17,6 +17,7 @@ import (
 	"felix/broker/internal/cluster/balancer"
 	"felix/broker/internal/cluster/mover"
 	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/membership"
 	"felix/broker/internal/monitor"
 	"felix/broker/internal/reclaim/compaction"
 	"felix/broker/internal/reclaim/purge"
@@ -46,13 +47,13 @@ type Broker struct {
 	cores       *coreSet
 	credentials *credentials
 	auth        *authenticator
-	membership  membership
 	listeners   *listeners
 	objects     *objectStorage
 	reloader    *reloader
 	reporter    *reporter
 
 	// The phases of start create these components. After a failed start, the later ones are nil.
+	membership   *membership.Membership
 	store        *datadir.Store
 	catalog      *catalog.Catalog
 	node         *cluster.LocalNode
@@ -115,9 +116,6 @@ func newBroker(env *environment) *Broker {
 	b.reloader = newReloader(b)
 	b.reporter = &reporter{environment: env, broker: b}
 	b.unstableHandle = b.reporter.newUnstableHandle()
-	b.membership.broker = b
-	b.membership.invitations = map[string]*invitation{}
-	b.membership.removedCtx, b.membership.markRemoved = context.WithCancel(context.Background())
 	return b
 }
 
@@ -151,7 +149,7 @@ func (b *Broker) drainWithin(ctx context.Context, limit time.Duration) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
 	start := b.uptime()
-	b.membership.transferLeadership(ctx)
+	b.membership.TransferLeadership(ctx)
 	b.listeners.forwardKafkaBatches(ctx, b.membership.Node(), limit/2-(b.uptime()-start))
 	err := b.listeners.drainClients(ctx)
 	if errors.Is(err, context.DeadlineExceeded) {
@@ -181,7 +179,9 @@ func (b *Broker) stop() error {
 		b.storage.Close()
 	}
 	b.tasks.stop()
-	err = errors.Join(err, b.membership.close())
+	if b.membership != nil {
+		err = errors.Join(err, b.membership.Close())
+	}
 	b.auth.close()
 	err = errors.Join(err, b.cores.close(b.store))
 	b.objects.close()

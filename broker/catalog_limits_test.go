@@ -28,6 +28,18 @@ func TestSigningSecretsAreLimited(t *testing.T) {
 	f.must(b.auth.rotateSigningSecret(f.ctx, true)) // leaked secrets can always be replaced
 }
 
+// rejectionOfJoin passes an authenticated join request to a broker, and returns the reason of a permanent rejection.
+func (f *testCluster) rejectionOfJoin(name string, node placement.Node, remoteAddr string) string {
+	versions := thisBuild.Versions
+	body, err := json.Marshal(map[string]any{"node": node, "min_version": versions.Min, "version": versions.Max})
+	f.must(err)
+	body, err = json.Marshal(f.brokers[name].membership.JoinHandler().HandleJoin(f.ctx, "", node.Name, remoteAddr, body))
+	f.must(err)
+	var response struct{ Rejection string }
+	f.must(json.Unmarshal(body, &response))
+	return response.Rejection
+}
+
 func TestJoinRejectsOversizedNodeFields(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a")
@@ -37,10 +49,7 @@ func TestJoinRejectsOversizedNodeFields(t *testing.T) {
 		"zone":    {Name: "b", Cores: 1, Addr: "127.0.0.1:1", Zone: long},
 		"address": {Name: "c", Cores: 1, Addr: "[fe80::1%" + long + "]:1"},
 	} {
-		body, err := json.Marshal(joinRequest{Node: &node, senderVersions: senderVersions(thisBuild.Versions)})
-		f.must(err)
-		response := (*joinHandler)(&f.brokers["a"].membership).HandleJoin(f.ctx, "", name, "127.0.0.1:2", body)
-		if response.(*joinResponse).RejectionReason == "" {
+		if f.rejectionOfJoin("a", node, "127.0.0.1:2") == "" {
 			t.Errorf("a node with an oversized %s was not rejected", name)
 		}
 	}

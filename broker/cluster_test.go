@@ -19,8 +19,8 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/admin"
 	"felix/broker/internal/backup"
+	"felix/broker/internal/membership"
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/core/await"
@@ -373,16 +373,12 @@ func (f *testCluster) useEverything(c *client.Client, round int) {
 func TestInvalidJoinsAreRejected(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a")
-	token := f.invite()
+	creator := membership.InvitationCreator{Expires: time.Now().Add(-time.Second)}
+	expired, err := f.brokers["a"].membership.Invite(true, creator)
+	f.must(err)
 	f.wantError(f.runCommand((*placement.View).RemoveNode, "a"), "a holds the last replica", "add a node first")
-	m := &f.brokers["a"].membership
-	m.mu.Lock()
-	for _, v := range m.invitations {
-		v.expires = v.expires.Add(-time.Hour)
-	}
-	m.mu.Unlock()
-	f.wantError(f.join("b", token), "has expired", "felix cluster invite")
-	token = f.invite()
+	f.wantError(f.join("b", f.writeTempFile(expired.Token)), "has expired", "felix cluster invite")
+	token := f.invite()
 	f.must(f.join("b", token))
 	f.awaitStable()
 	f.wantError(f.join("x", token), "used already, by b", "felix cluster invite")
@@ -390,9 +386,8 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 	f.wantError(f.runCommand((*placement.View).DrainNode, "b"), "b is one of the last 2", "add or undrain another node")
 	f.wantError(f.runCommand((*placement.View).DrainNode, "z"), `"z"`, "the nodes are a, b")
 
-	hidden := (*joinHandler)(m).HandleJoin(f.ctx, "", "key", "192.0.2.7:40000",
-		fmt.Appendf(nil, `{"version":%d,"Node":{"name":"far","addr":"127.0.0.1:5100","cores":1}}`, thisBuild.Versions.Max))
-	f.wantError(errors.New(hidden.(*joinResponse).RejectionReason), "127.0.0.1:5100", "--listen")
+	hidden := f.rejectionOfJoin("a", placement.Node{Name: "far", Addr: "127.0.0.1:5100", Cores: 1}, "192.0.2.7:40000")
+	f.wantError(errors.New(hidden), "127.0.0.1:5100", "--listen")
 	f.config("twin").Cluster.Name = "b"
 	f.wantError(f.join("twin", f.invite()), "node b is already running at", "--node-name")
 	f.config("late").Now = func() time.Time { return time.Now().AddDate(11, 0, 0) }
@@ -403,15 +398,15 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 	f.wantError(f.join("used", f.invite()), "already contains streams or identities", "empty data directory")
 
 	other := newTestCluster(t)
-	other.config("a").Cluster.Advertise = f.brokers["a"].membership.advertisedPeerAddr
+	other.config("a").Cluster.Advertise = f.brokers["a"].membership.PeerAddr()
 	other.addNodes("a")
 	f.wantError(f.join("x", other.invite()), "does not belong to the cluster that issued the token")
 	other.stop("a")
 	f.configs["foreign"] = other.config("a")
 	f.wantError(f.join("foreign", f.invite()), "belongs to node a of cluster", "empty data directory")
 
-	_, err := client.Dial(f.ctx, f.brokers["b"].membership.advertisedPeerAddr, client.WithTransport(client.TCP))
-	f.wantError(err, f.brokers["b"].membership.advertisedPeerAddr)
+	_, err = client.Dial(f.ctx, f.brokers["b"].membership.PeerAddr(), client.WithTransport(client.TCP))
+	f.wantError(err, f.brokers["b"].membership.PeerAddr())
 	f.awaitLog("this port is only for brokers")
 	f.awaitStable() // only a and b are members
 }
@@ -419,9 +414,9 @@ func TestInvalidJoinsAreRejected(t *testing.T) {
 func TestJoinWaitsForOperatorApproval(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a")
-	m := &f.brokers["a"].membership
+	m := f.brokers["a"].membership
 	for _, decision := range []api.InvitationState{api.InvitationDeclined, api.InvitationAccepted} {
-		v, err := m.Invite(false, admin.InvitationCreator{})
+		v, err := m.Invite(false, membership.InvitationCreator{})
 		f.must(err)
 		joined, token, dir := make(chan error), f.writeTempFile(v.Token), f.config("b").DataDir
 		go func() { joined <- f.join("b", token) }()
@@ -529,7 +524,14 @@ func TestBrokersRemovedByRecoveryStop(t *testing.T) {
 	f.recover("a", "b", "c")
 	f.restart("b", "c")
 	for _, name := range []string{"b", "c"} {
-		f.await(name+" knows", func() bool { return f.brokers[name].membership.removedCtx.Err() != nil })
+		f.await(name+" knows", func() bool {
+			select {
+			case <-f.brokers[name].Removed():
+				return true
+			default:
+				return false
+			}
+		})
 		if status, r := readReady(t, f.brokers[name]); status == 200 {
 			t.Errorf("%s is ready: %+v", name, r)
 		}

@@ -17,11 +17,8 @@ import (
 	"time"
 
 	"felix/broker/internal/backup"
-	"felix/broker/internal/catalog/datadir"
 	"felix/broker/unstable"
 	"felix/core/golden"
-	"felix/replicate/peer"
-	"felix/replicate/placement"
 )
 
 // describeTree returns the mode, modification time and content of every entry under root.
@@ -77,15 +74,7 @@ func TestDataDirectoryInAnotherFormatIsRejectedAndLeftUntouched(t *testing.T) {
 }
 
 func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
-	snapshot := json.RawMessage(`"snapshot"`)
 	for name, value := range map[string]any{
-		"join_request.json": &joinRequest{senderVersions: senderVersions{Max: 4}, Node: &placement.Node{Name: "b", Addr: "b:5100", Cores: 2}},
-		"join_response.json": &joinResponse{
-			IsMember: true, HasData: true, RetryReason: "retry", RejectionReason: "rejection", Catalog: snapshot,
-			Identity: &datadir.ClusterIdentity{ClusterID: "id", NodeID: 2, Secret: []byte("secret")},
-		},
-		"catalog_request.json":  &catalogRequest{NodeID: 2, senderVersions: senderVersions{Max: 4}, MinRevision: 7},
-		"catalog_response.json": &catalogResponse{Catalog: snapshot, Error: "error", ErrorIsPermanent: true},
 		"backup_manifest.json": &BackupManifest{
 			Format: backup.FormatVersion, CreatedAt: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC),
 			Files: []BackupFile{{Name: "lane-0", Bytes: 10, SHA256: "00ff", CommitIndex: 3, Records: 4}},
@@ -104,14 +93,6 @@ func TestJSONFormatsMatchGoldenFiles(t *testing.T) {
 		if err := json.Unmarshal(stored, decoded); err != nil || !reflect.DeepEqual(decoded, value) {
 			t.Errorf("%s: decoded %+v (%v), want %+v", name, decoded, err, value)
 		}
-	}
-}
-
-func TestJoinTokenMatchesGoldenFile(t *testing.T) {
-	want := peer.JoinToken{Addr: "a:5100", InvitationID: "TICKET", Secret: []byte("secret"), AuthorityFingerprint: "ca"}
-	golden.Check(t, "testdata/join_token.txt", []byte(encodeJoinToken(want)+"\n"))
-	if got, err := readJoinToken("testdata/join_token.txt"); err != nil || !reflect.DeepEqual(*got, want) {
-		t.Errorf("decoded %+v (%v), want %+v", got, err, want)
 	}
 }
 

@@ -18,6 +18,7 @@ import (
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/kafka"
 	"felix/broker/internal/kafka/groups"
+	"felix/broker/internal/membership"
 	"felix/core/pace"
 	"felix/wal/record"
 )
@@ -132,7 +133,7 @@ func (l *listeners) openKafka(b *Broker) error {
 		UseTLS:           !c.Kafka.Plaintext,
 		AllowTLS12:       c.Kafka.AllowTLS12,
 		SASLMechanisms:   c.kafka.mechanisms,
-		ClusterID:        cmp.Or(b.membership.identity.ClusterID, l.identity.ClusterID),
+		ClusterID:        b.membership.ClusterID(),
 		DefaultTenant:    c.kafka.tenant,
 		DefaultNamespace: c.kafka.namespace,
 		IsAuthDisabled:   l.auth.isDisabled.Load,
@@ -171,7 +172,7 @@ func (l *listeners) forwardKafkaBatches(ctx context.Context, node *cluster.Node,
 	if l.kafka == nil || node == nil || !l.kafka.DisconnectProducers() {
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, min(limit, kafka.ForwardingPeriod-drainForwardingPeriod))
+	ctx, cancel := context.WithTimeout(ctx, min(limit, kafka.ForwardingPeriod-membership.DrainForwardingPeriod))
 	defer cancel()
 	for ctx.Err() == nil && len(node.ClientEndpoints()) > 0 {
 		pace.Sleep(ctx, pollInterval)

@@ -202,6 +202,9 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
                                  ~transaction/participant ~transaction/coordinator ~service/auth ~service ~kafka/groups
                                  ~kafka/codes ~kafka/connection ~kafka/metadata ~kafka/adminapi ~kafka/txnapi
                                  ~kafka/groupapi
+~membership:                     core/pace core/compat core netio/sockets replicate/placement replicate/peer broker/rbac
+                                 broker/health broker/api ~base/netaddr ~shard/route ~catalog ~catalog/datadir ~cluster
+                                 ~service/auth
 ~admin/connections:              core/compat broker/rbac broker/api ~catalog ~cluster ~shard/route
 ~admin/impact:                   core wal/record wal broker/health broker/api ~base/model ~shard/route ~shard
                                  ~shard/inspect ~cache ~queue ~catalog
@@ -217,7 +220,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
                                  ~admin/impact ~admin/web ~backup ~base/fair ~base/model ~base/parallel ~base/quota
                                  ~base/txn ~cache ~catalog ~cluster ~cluster/mover ~kafka/groups ~objstore/bucket ~queue
                                  ~queue/queuestate ~service ~service/auth ~service/auth/jwks ~shard ~shard/inspect
-                                 ~transaction/coordinator
+                                 ~transaction/coordinator ~membership
 ~admin/printopenapi:             broker/rest
 ~monitor:                        core/compat
                                  affinity/platform affinity/machine core wal/record wal netio/udp netio/sockets netio
@@ -234,7 +237,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
                                  ~queue ~queue/queuestate ~queue/queuetest ~reclaim/compaction ~reclaim/tiering ~service
                                  ~service/auth ~shard ~shard/logread ~transaction/coordinator ~transaction/participant
                                  client core core/pace fanout netio netio/kafkabatch netio/memnet netio/sockets
-                                 replicate replicate/peer replicate/placement wal wal/faultfs wal/record
+                                 replicate replicate/peer replicate/placement wal wal/faultfs wal/record ~shard/route
 ~tests/sim/clocks:
 ~tests/sim/moves:
 ~tests/sim/replication:
@@ -253,7 +256,7 @@ broker:                          affinity/platform affinity affinity/machine cor
                                  ~reclaim/purge ~service/auth ~service/auth/jwks ~service ~flx ~kafka/groups ~kafka
                                  ~admin ~monitor broker/unstable netio/traffic netio/proxied ~admin/connections
                                  ~admin/impact
-                                 netio/localpeer ~base/netaddr
+                                 netio/localpeer ~base/netaddr ~membership
 broker/brokertest:     netio/sockets broker
 client/clienttest:     affinity/platform netio/memnet client broker broker/brokertest
 client/examples:

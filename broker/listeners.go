@@ -40,7 +40,7 @@ func (l *listeners) openClients(b *Broker) (err error) {
 		Network:     l.network,
 		Advertise:   c.Advertise,
 		NodeID:      l.identity.Name,
-		ClusterID:   cmp.Or(b.membership.identity.ClusterID, l.identity.ClusterID),
+		ClusterID:   b.membership.ClusterID(),
 		Now:         c.Now,
 		DrainLinger: c.DrainLinger,
 		Rand:        rand.Reader,

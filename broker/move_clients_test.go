@@ -114,7 +114,7 @@ func testMoveRequestsOutlastChangesOfLanesAndLeaders(t *testing.T) {
 	link := memnet.NewLink(t, memnet.Shape{})
 	names := []string{"a", "b", "c"}
 	f := newTestCluster(t, names...)
-	slowLink := memnet.NewLink(t, memnet.Shape{}, f.brokers["c"].membership.advertisedPeerAddr)
+	slowLink := memnet.NewLink(t, memnet.Shape{}, f.brokers["c"].membership.PeerAddr())
 	f.must(f.dial("a").CreateStream(f.ctx, "orders", client.StreamOptions{}))
 	link.Set(memnet.Shape{Delay: time.Millisecond})
 	// Broker c learns of each change after the others, but is not slow enough to count as degraded.

@@ -99,7 +99,7 @@ func TestMemberDoesNotRefetchAnOlderCatalog(t *testing.T) {
 func TestRemovedMemberCannotRefetchTheCatalog(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c", "d")
-	id := f.brokers["d"].membership.identity.NodeID
+	id := f.brokers["d"].membership.Identity().NodeID
 	f.stop("d")
 	f.must(f.runCommand((*placement.View).RemoveNode, "d"))
 	f.await("every broker knows that d is removed", func() bool {

@@ -12,6 +12,7 @@ import (
 	"felix/affinity/platform"
 	"felix/broker/internal/backup/restore"
 	"felix/broker/internal/catalog"
+	"felix/broker/internal/membership"
 	"felix/broker/internal/objstore"
 	"felix/broker/internal/objstore/backends"
 	"felix/broker/internal/objstore/bucket"
@@ -186,7 +187,7 @@ func restoreBackup(
 	}
 	opened, err := restore.OpenDirectory(ctx, source, supported)
 	if err == nil && o.withCA {
-		target.CA, err = importCA(opened.EncodedCA, time.Now())
+		target.CA, err = membership.ImportCA(opened.EncodedCA, time.Now())
 	}
 	if err != nil {
 		return nil, err
@@ -313,3 +314,7 @@ func verifyOrRestore(
 		RetentionPaused: target.Path != "",
 	}, nil
 }
+
+// WithRestoreCA makes [Restore] keep the certificate authority of a backup that was taken with [WithCA], so that
+// clients need no new CA file. Restore fails if the backup has no CA, or if the CA has expired.
+func WithRestoreCA() RestoreOption { return func(o *restoreOptions) { o.withCA = true } }

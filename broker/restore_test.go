@@ -20,6 +20,7 @@ import (
 	"felix/broker/internal/backup"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/catalog/datadir"
+	"felix/broker/internal/membership"
 	"felix/client"
 	"felix/core/compat"
 	"felix/core/golden"
@@ -187,9 +188,9 @@ func testRestoredCADoesNotAdmitOldMembers(t *testing.T) {
 	f := newTestCluster(t, "a", "b")
 	caFile := f.writeTempFile(string(f.brokers["a"].CertificatePEM()))
 	saved, token := f.saveBackupOf("b", WithCA()), f.invite()
-	old := f.brokers["a"].membership.currentIdentity()
+	old := f.brokers["a"].membership.Identity()
 	g := newTestCluster(t) // the standalone certificate does not cover its host
-	g.config("a").Cluster.Listen = f.brokers["a"].membership.advertisedPeerAddr
+	g.config("a").Cluster.Listen = f.brokers["a"].membership.PeerAddr()
 	f.stop("a")
 	g.must(errorOf(Restore(g.ctx, saved, g.config("a").DataDir, WithRestoreCA())))
 	g.addNodes("a")
@@ -200,13 +201,13 @@ func testRestoredCADoesNotAdmitOldMembers(t *testing.T) {
 	f.awaitLog("has the data of cluster " + old.ClusterID) // the old b has dialled the new a
 	g.wantError(g.join("c", token), "token has expired")
 	g.awaitStable()
-	if bytes.Equal(g.brokers["a"].membership.currentIdentity().Secret, old.Secret) {
+	if bytes.Equal(g.brokers["a"].membership.Identity().Secret, old.Secret) {
 		t.Error("the new cluster has the old secret")
 	}
 
-	encoded, err := g.brokers["a"].membership.exportCA()
+	encoded, err := g.brokers["a"].membership.ExportCA()
 	g.must(err)
-	g.wantError(errorOf(importCA(encoded, g.brokers["a"].config.Now().AddDate(6, 0, 0))), "expired")
+	g.wantError(errorOf(membership.ImportCA(encoded, g.brokers["a"].config.Now().AddDate(6, 0, 0))), "expired")
 }
 
 func TestRestoreKeepsClusterVersion(t *testing.T) { memnet.Test(t, testRestoreKeepsClusterVersion) }

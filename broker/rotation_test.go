@@ -15,6 +15,7 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/catalog/datadir"
+	"felix/broker/internal/membership"
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/netio/memnet"
@@ -47,7 +48,7 @@ func (f *testCluster) awaitRotation(what string, condition func(api.CAStatus) bo
 func TestCARotation(t *testing.T) {
 	t.Parallel()
 	f := newTestCluster(t, "a", "b", "c")
-	old := f.brokers["c"].membership.currentIdentity()
+	old := f.brokers["c"].membership.Identity()
 	oldTrust := f.writeTempFile(string(f.brokers["a"].CertificatePEM()))
 	unusedToken := f.invite()
 	c := f.dial("a")
@@ -233,21 +234,17 @@ func TestCertificateFileAcceptsBrokersInAdjacentPhases(t *testing.T) {
 	f := newTestCluster(t, "a")
 	f.invite()
 	b := f.brokers["a"]
-	m := &b.membership
-	old := m.currentIdentity()
+	old := b.membership.Identity()
 	next, err := peer.NewAuthority(old.ClusterID, time.Now())
 	f.must(err)
 	crossCert, err := peer.Authority{Cert: old.CACert, Key: old.CAKey}.CrossSign(next, time.Now())
 	f.must(err)
-	rotation := &placement.CARotation{
-		Cert: next.Cert, CrossCert: crossCert,
-		SealedKeys: map[placement.NodeID][]byte{old.NodeID: m.mesh.Seal(m.mesh.Fingerprint(), next.Key)},
-	}
-	before := b.credentials.cert.Load()
+	rotation := &placement.CARotation{Cert: next.Cert, CrossCert: crossCert}
+	before, identity := b.credentials.cert.Load(), old
 	for _, phase := range []placement.CAPhase{placement.CATrust, placement.CAReissue, placement.CARetire} {
 		rotation.Phase = phase
-		f.must(errorOf(m.storeRotationPhase(rotation, new(bool))))
-		after, err := b.credentials.newClusterCertificate(m.currentIdentity(), "")
+		identity = membership.IdentityInPhase(identity, rotation, next.Key)
+		after, err := b.credentials.newClusterCertificate(identity, "")
 		f.must(err)
 		if err := verifyPresentedChain(before, after.trustPEM); err != nil {
 			t.Errorf("the file of phase %s rejects a broker in the previous phase: %v", phase, err)

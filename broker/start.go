@@ -21,8 +21,8 @@ func (b *Broker) start(ctx context.Context) error {
 	if err := b.acquireResources(ctx); err != nil {
 		return err
 	}
-	outcome, err := b.membership.joinIfNeeded(ctx)
-	if err != nil {
+	b.membership = b.newMembership()
+	if err := b.membership.JoinIfNeeded(ctx); err != nil {
 		return err
 	}
 	state, err := b.openStore()
@@ -45,7 +45,7 @@ func (b *Broker) start(ctx context.Context) error {
 		return err
 	}
 	b.createWorkers()
-	if err := b.startCores(ctx, state, outcome); err != nil {
+	if err := b.startCores(ctx, state); err != nil {
 		return err
 	}
 	b.startServing()
@@ -123,9 +123,10 @@ func (b *Broker) restoreAccessControl(state *catalog.State) error {
 	if err := b.auth.openKeyring(); err != nil {
 		return err
 	}
-	if err := b.membership.resumeAfterRestart(state.Layout()); err != nil {
+	if err := b.membership.Resume(state.Layout(), b.auth.keyring); err != nil {
 		return err
 	}
+	b.identity.Name = b.membership.Name()
 	if err := b.credentials.loadDevCertificate(); err != nil {
 		return err
 	}
@@ -194,6 +195,7 @@ func (b *Broker) createServices() (err error) {
 	b.node = cluster.NewLocalNode(cluster.LocalConfig{
 		Name: b.identity.Name, Catalog: b.catalog, Hosts: b.cores.hosts, Describe: b.reporter.describeNode,
 	})
+	b.membership.Attach(b.catalog, b.node)
 	b.disk = &diskMeter{environment: b.environment, store: b.store, catalog: b.catalog, node: b.node}
 	b.audit = &auditWriter{catalog: b.catalog, now: c.Now}
 	b.service, err = service.New(service.Config{
@@ -239,10 +241,10 @@ func (b *Broker) createWorkers() {
 }
 
 // startCores starts the event loops, and then the broker's part in its cluster.
-func (b *Broker) startCores(ctx context.Context, state *catalog.State, outcome joinOutcome) error {
+func (b *Broker) startCores(ctx context.Context, state *catalog.State) error {
 	var node *cluster.Node
 	if state.Layout() != nil {
-		node = b.membership.newNode()
+		node = b.membership.NewNode()
 	}
 	b.cores.start(b.service, b.listeners.flx)
 	if err := b.createDefaultNamespace(ctx); err != nil {
@@ -251,7 +253,7 @@ func (b *Broker) startCores(ctx context.Context, state *catalog.State, outcome j
 	if err := b.reloader.defaultRetention.acceptAtFirstStart(ctx); err != nil {
 		return err
 	}
-	return b.membership.start(ctx, node, outcome)
+	return b.membership.Start(ctx, node)
 }
 
 // createDefaultNamespace creates the tenant and namespace that clients use by default.
@@ -301,7 +303,10 @@ func (b *Broker) maintenanceLoop(ctx context.Context) {
 		b.auth.sessions.SweepExpired(b.clusterNow())
 		b.cores.endLeasesOfRemoved(b.auth.sessions.HasEnded)
 		b.service.MeasureUsage()
-		b.membership.runMaintenance()
+		b.membership.RunMaintenance(b.reloader.currentConfig().Cluster.MaxStaleness)
+		if n := b.membership.Node(); n != nil {
+			b.service.ExchangeUsageWithPeers(n.ExchangeGossip)
+		}
 		b.auth.oidcKeys.Refresh(b.catalog.Access.Issuers())
 		if b.uptime()-lastRefresh >= credentialRefreshInterval {
 			lastRefresh = b.uptime()
@@ -338,7 +343,7 @@ func (b *Broker) adminConfig() admin.Config {
 		BeginFinalization:   b.beginFinalization,
 		RotateSigningSecret: b.auth.rotateSigningSecret,
 		Quota:               b.service.Quota,
-		Cluster:             &b.membership,
+		Cluster:             b.membership,
 		Configuration:       b,
 		Storage:             b.storage,
 		Connections:         b.connectionDirectory(),

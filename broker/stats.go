@@ -242,7 +242,7 @@ func (r *reporter) readiness() api.Readiness {
 		ready.Reasons = append(ready.Reasons, "closed")
 	}
 	ready.Reasons = slices.Concat(ready.Reasons,
-		b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.membership.unreadyReasons())
+		b.monitor.UnreadyReasons(), b.store.LaneErrors(), b.membership.UnreadyReasons())
 	if b.listeners.clients.Memory().IsExhausted() {
 		ready.Reasons = append(ready.Reasons, "memory_budget is used up, and closing connections cannot free it")
 	}

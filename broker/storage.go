@@ -33,7 +33,7 @@ func (b *Broker) peerHandlers() []route.Handler {
 		b.cuts.Handlers(),
 		b.objects.archiver.Handlers(),
 		[]route.Handler{
-			invitationsMethod.Handler(b.membership.serveInvitations),
+			b.membership.Handler(),
 			balancer.Method.Handler(b.balancer.Handle),
 			connections.Method.Handler(b.connectionDirectory().Handle),
 		},

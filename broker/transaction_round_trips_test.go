@@ -27,7 +27,7 @@ func testRoundTripsOfTransactions(t *testing.T) {
 	c := f.dial("a")
 	f.must(c.CreateStream(f.ctx, "payments", client.StreamOptions{Shards: 3}))
 	for _, b := range f.brokers {
-		memnet.NewLink(t, memnet.Shape{Delay: roundTrip / 2}, b.membership.advertisedPeerAddr)
+		memnet.NewLink(t, memnet.Shape{Delay: roundTrip / 2}, b.membership.PeerAddr())
 	}
 	producer, err := kgo.NewClient(kgo.SeedBrokers(f.brokers["a"].KafkaAddr().String()), kgo.TransactionalID("app"),
 		kgo.Dialer(memnet.For(t).DialContext), kgo.RecordPartitioner(kgo.ManualPartitioner()))

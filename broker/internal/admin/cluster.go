@@ -13,6 +13,7 @@ import (
 	"felix/broker/internal/backup"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
+	"felix/broker/internal/membership"
 	"felix/broker/rbac"
 	"felix/broker/rest"
 	"felix/replicate"
@@ -27,7 +28,7 @@ import (
 type Cluster interface {
 	// Invite creates a join token for one broker. If auto is true, the broker may join without an
 	// operator's approval.
-	Invite(auto bool, creator InvitationCreator) (api.Invitation, error)
+	Invite(auto bool, creator membership.InvitationCreator) (api.Invitation, error)
 	// Invitations returns the invitations of all reachable brokers.
 	Invitations(ctx context.Context) api.InvitationList
 	// GetOrDecideInvitation returns the invitation with the given ID, from any broker. If decision is

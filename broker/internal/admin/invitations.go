@@ -8,26 +8,16 @@ import (
 
 	"felix/broker/api"
 	"felix/broker/internal/admin/web"
+	"felix/broker/internal/membership"
 	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 	"felix/broker/rest"
 )
 
-// An InvitationCreator is the caller that has requested an invitation.
-type InvitationCreator struct {
-	Tenant, Principal string
-	// Expires is the expiry of the caller's credential, which the invitation must not outlive. Zero
-	// means never.
-	Expires time.Time
-	// Recheck returns an error if the caller could no longer create the invitation. It does not wait
-	// for I/O. It is nil for a caller whose access cannot be revoked.
-	Recheck func() error
-}
-
 // invitationCreator describes the sender of a request that creates an invitation.
-func (s *Server) invitationCreator(r *web.Request) InvitationCreator {
+func (s *Server) invitationCreator(r *web.Request) membership.InvitationCreator {
 	caller := r.Caller
-	creator := InvitationCreator{Tenant: caller.Tenant, Principal: caller.Principal}
+	creator := membership.InvitationCreator{Tenant: caller.Tenant, Principal: caller.Principal}
 	if caller.Credential == nil {
 		return creator
 	}

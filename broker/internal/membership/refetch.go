@@ -1,4 +1,4 @@
-package broker
+package membership
 
 import (
 	"context"
@@ -56,12 +56,12 @@ type catalogResponse struct {
 // serveCatalog handles a catalogRequest. key is the fingerprint of the sender's node key, which
 // must belong to a current member. The cluster's secret is not sufficient, because the disk of a
 // removed member has it too.
-func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) catalogResponse {
+func (m *Membership) serveCatalog(ctx context.Context, key string, body []byte) catalogResponse {
 	var request catalogRequest
 	if err := json.Unmarshal(body, &request); err != nil {
 		return catalogResponse{Error: "parse catalog request: " + err.Error(), ErrorIsPermanent: true}
 	}
-	c := m.broker.catalog
+	c := m.catalog
 	if request.MinRevision == 0 {
 		if c.CatchUp(ctx) != nil {
 			return catalogResponse{Error: "no quorum confirms that its catalog is current"}
@@ -87,21 +87,21 @@ func (m *membership) serveCatalog(ctx context.Context, key string, body []byte) 
 
 // savePeers writes the members' addresses to meta/peers if they have changed. A failure is logged
 // once, and the next call tries again.
-func (m *membership) savePeers() {
+func (m *Membership) savePeers() {
 	m.peersMu.Lock()
 	defer m.peersMu.Unlock()
 	addrs := map[cluster.NodeID]string{}
-	for _, node := range m.broker.catalog.Layout().CurrentNodes() {
+	for _, node := range m.catalog.Layout().CurrentNodes() {
 		addrs[node.ID] = node.Addr
 	}
 	if maps.Equal(addrs, m.savedPeerAddrs) {
 		return
 	}
-	err := m.broker.dir.WritePeers(addrs)
+	err := m.config.Dir.WritePeers(addrs)
 	if err == nil {
 		m.savedPeerAddrs = addrs
 	} else if !m.savingPeersFailed {
-		m.broker.log.Warn("cluster: the peer addresses were not saved", "file", m.broker.dir.MetaPath(datadir.PeersFile),
+		m.config.Log.Warn("cluster: the peer addresses were not saved", "file", m.config.Dir.MetaPath(datadir.PeersFile),
 			"error", err)
 	}
 	m.savingPeersFailed = err != nil
@@ -109,14 +109,14 @@ func (m *membership) savePeers() {
 
 // knownPeerAddrs returns this member's last peer address, if it is known, and all addresses at which
 // other members may be listening.
-func (m *membership) knownPeerAddrs() (own string, others []string) {
-	saved, err := m.broker.dir.ReadPeers()
+func (m *Membership) knownPeerAddrs() (own string, others []string) {
+	saved, err := m.config.Dir.ReadPeers()
 	if err != nil {
-		m.broker.log.Warn("cluster: the saved peer addresses cannot be read", "error", err)
+		m.config.Log.Warn("cluster: the saved peer addresses cannot be read", "error", err)
 	}
 	own = saved[m.identity.NodeID]
-	others = slices.AppendSeq(m.broker.config.Cluster.peerAddrs(), maps.Values(saved))
-	if token, err := readJoinToken(m.broker.config.Cluster.Join); err == nil {
+	others = slices.AppendSeq(m.config.Peers, maps.Values(saved))
+	if token, err := readJoinToken(m.config.JoinFile); err == nil {
 		others = append(others, token.Addr)
 	}
 	slices.Sort(others)
@@ -126,8 +126,8 @@ func (m *membership) knownPeerAddrs() (own string, others []string) {
 // recoverCatalog checks the catalog of a cluster member and, if it is corrupt, fetches a new copy
 // from a peer, which blocks for up to catalogRefetchTimeout. It reports whether the data directory
 // belongs to a cluster member.
-func (m *membership) recoverCatalog(ctx context.Context) (isMember bool, err error) {
-	dir := m.broker.dir
+func (m *Membership) recoverCatalog(ctx context.Context) (isMember bool, err error) {
+	dir := m.config.Dir
 	if _, err := os.Stat(dir.MetaPath(datadir.ClusterIdentityFile)); errors.Is(err, fs.ErrNotExist) {
 		return false, nil
 	}
@@ -142,13 +142,13 @@ func (m *membership) recoverCatalog(ctx context.Context) (isMember bool, err err
 }
 
 // refetchCatalog replaces the corrupt journal with a peer's snapshot, and keeps the corrupt file.
-func (m *membership) refetchCatalog(ctx context.Context, corruption error) error {
-	dir := m.broker.dir
+func (m *Membership) refetchCatalog(ctx context.Context, corruption error) error {
+	dir := m.config.Dir
 	if err := m.loadIdentity(); err != nil {
-		return m.metaFileError(datadir.ClusterIdentityFile, err)
+		return m.MetaFileError(datadir.ClusterIdentityFile, err)
 	}
 	if _, err := os.Stat(dir.MetaPath(datadir.NodeKeyFile)); err != nil {
-		return m.metaFileError(datadir.NodeKeyFile, err) // openPeerPort must not generate another key
+		return m.MetaFileError(datadir.NodeKeyFile, err) // openPeerPort must not generate another key
 	}
 	own, addrs := m.knownPeerAddrs()
 	if len(addrs) == 0 {
@@ -159,10 +159,10 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 		return err
 	}
 	if err := m.configureMesh(nil); err != nil { // the peers require a certificate from the CA
-		return m.metaFileError(datadir.ClusterIdentityFile, err)
+		return m.MetaFileError(datadir.ClusterIdentityFile, err)
 	}
 	minRevision := dir.LastCatalogRevision() // 0 if catalog.end is lost too
-	m.broker.log.Warn("cluster: the catalog is corrupt; fetching it from a peer", "cause", corruption)
+	m.config.Log.Warn("cluster: the catalog is corrupt; fetching it from a peer", "cause", corruption)
 
 	ctx, cancel := context.WithTimeout(ctx, catalogRefetchTimeout)
 	defer cancel()
@@ -184,14 +184,14 @@ func (m *membership) refetchCatalog(ctx context.Context, corruption error) error
 	if err != nil {
 		return err
 	}
-	m.broker.log.Warn("cluster: the catalog was fetched from a peer",
+	m.config.Log.Warn("cluster: the catalog was fetched from a peer",
 		"revision", state.Revision(), "corrupt_journal", kept)
 	return nil
 }
 
 // fetchCatalogFromAnyPeer tries each address once. It returns a catalog, a reason to retry, or a
 // permanent error.
-func (m *membership) fetchCatalogFromAnyPeer(
+func (m *Membership) fetchCatalogFromAnyPeer(
 	ctx context.Context, addrs []string, minRevision uint64,
 ) (state *catalog.State, waitReason string, err error) {
 	request := catalogRequest{NodeID: m.identity.NodeID, senderVersions: m.ownVersions(), MinRevision: minRevision}

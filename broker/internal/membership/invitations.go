@@ -1,4 +1,4 @@
-package broker
+package membership
 
 import (
 	"cmp"
@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"felix/broker/api"
-	"felix/broker/internal/admin"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/shard/route"
@@ -28,13 +27,24 @@ const (
 	maxInvitations     = 1024
 )
 
+// An InvitationCreator is the caller that has requested an invitation.
+type InvitationCreator struct {
+	Tenant, Principal string
+	// Expires is the expiry of the caller's credential, which the invitation must not outlive. Zero
+	// means never.
+	Expires time.Time
+	// Recheck returns an error if the caller could no longer create the invitation. It does not wait
+	// for I/O. It is nil for a caller whose access cannot be revoked.
+	Recheck func() error
+}
+
 // An invitation is the state of a join token that this broker has issued. It is kept only in
 // memory.
 type invitation struct {
 	secret         []byte
 	expires        time.Time
 	autoAccept     bool
-	recheckCreator func() error // see admin.InvitationCreator; may be nil
+	recheckCreator func() error // see InvitationCreator; may be nil
 
 	// mu guards Invitation. It is held while a node is being admitted, so that a revocation either
 	// prevents the join or reports it.
@@ -42,22 +52,14 @@ type invitation struct {
 	api.Invitation
 }
 
-// Invite returns a join token that admits a single broker within an hour, without further approval.
-// If this broker is standalone, it becomes the first node of a new cluster. The token is invalid
-// after this broker restarts.
-func (b *Broker) Invite() (token string, err error) {
-	created, err := b.membership.Invite(true, admin.InvitationCreator{Principal: "root"})
-	return created.Token, err
-}
-
 // Invite creates an invitation, and bootstraps a cluster if the broker is standalone. Unless
 // autoAccept is true, an operator has to approve the joining node. It implements admin.Cluster.
-func (m *membership) Invite(autoAccept bool, creator admin.InvitationCreator) (created api.Invitation, err error) {
+func (m *Membership) Invite(autoAccept bool, creator InvitationCreator) (created api.Invitation, err error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	now := m.broker.clusterNow()
-	if m.broker.lifecycle.state() > stateServing {
-		return created, ErrClosed
+	now := m.config.ClusterNow()
+	if err := m.config.Host.CheckRunning(); err != nil {
+		return created, err
 	}
 	m.forgetOldInvitations(now)
 	if len(m.invitations) >= maxInvitations {
@@ -80,7 +82,7 @@ func (m *membership) Invite(autoAccept bool, creator admin.InvitationCreator) (c
 		Expires:       expires.UTC(),
 		Addr:          m.advertisedPeerAddr,
 		CAFingerprint: peer.Fingerprint(m.identity.CACert),
-		Broker:        m.broker.identity.Name,
+		Broker:        m.config.Identity.Name,
 		Creator:       creator.Principal,
 		CreatorTenant: creator.Tenant,
 	}
@@ -97,12 +99,12 @@ func (m *membership) Invite(autoAccept bool, creator admin.InvitationCreator) (c
 
 // forgetOldInvitations deletes the invitations that expired more than invitationLifetime ago. The
 // caller holds m.mu.
-func (m *membership) forgetOldInvitations(now time.Time) {
+func (m *Membership) forgetOldInvitations(now time.Time) {
 	maps.DeleteFunc(m.invitations, func(_ string, v *invitation) bool { return now.Sub(v.expires) > invitationLifetime })
 }
 
 // findInvitation returns this broker's invitation with the given ID, or nil.
-func (m *membership) findInvitation(id string) *invitation {
+func (m *Membership) findInvitation(id string) *invitation {
 	if m.Node() == nil {
 		return nil // without waiting for m.mu, which a starting node holds while it recovers its logs
 	}
@@ -135,12 +137,12 @@ func (v *invitation) checkCreator() error {
 
 // revalidateInvitation ends an invitation that has expired, that names a former CA, or whose creator
 // has lost access. The caller holds v.mu.
-func (m *membership) revalidateInvitation(v *invitation) {
+func (m *Membership) revalidateInvitation(v *invitation) {
 	switch {
 	case !v.isUsable():
-	case !m.broker.clusterNow().Before(v.expires):
+	case !m.config.ClusterNow().Before(v.expires):
 		v.State, v.Error = api.InvitationExpired, "the token has expired"
-	case v.CAFingerprint != peer.Fingerprint(m.currentIdentity().CACert):
+	case v.CAFingerprint != peer.Fingerprint(m.Identity().CACert):
 		v.State, v.Error = api.InvitationRevoked, "the cluster's CA was rotated after the invitation was created"
 	default:
 		_ = v.checkCreator() // the result is in v.State
@@ -182,15 +184,17 @@ type invitationQuery struct {
 	Decision api.InvitationState `json:"decision,omitempty"` // is applied first, if the state allows it
 }
 
-// serveInvitations is the handler of invitationsMethod.
-func (m *membership) serveInvitations(_ context.Context, q invitationQuery) ([]api.Invitation, error) {
-	return m.handleInvitationQuery(q), nil
+// Handler returns the handler with which other brokers list and decide this broker's invitations.
+func (m *Membership) Handler() route.Handler {
+	return invitationsMethod.Handler(func(_ context.Context, q invitationQuery) ([]api.Invitation, error) {
+		return m.handleInvitationQuery(q), nil
+	})
 }
 
 // handleInvitationQuery executes a query on this broker's invitations.
-func (m *membership) handleInvitationQuery(q invitationQuery) (found []api.Invitation) {
+func (m *Membership) handleInvitationQuery(q invitationQuery) (found []api.Invitation) {
 	m.mu.Lock()
-	m.forgetOldInvitations(m.broker.clusterNow())
+	m.forgetOldInvitations(m.config.ClusterNow())
 	all := maps.Clone(m.invitations)
 	m.mu.Unlock()
 	for id, v := range all {
@@ -214,12 +218,12 @@ func (m *membership) handleInvitationQuery(q invitationQuery) (found []api.Invit
 
 // queryInvitations executes a query on all members, or only on this broker if it has the requested
 // invitation. It blocks until all members have responded or timed out.
-func (m *membership) queryInvitations(ctx context.Context, q invitationQuery) api.InvitationList {
+func (m *Membership) queryInvitations(ctx context.Context, q invitationQuery) api.InvitationList {
 	list := api.InvitationList{Items: append([]api.Invitation{}, m.handleInvitationQuery(q)...)}
 	if q.ID != "" && len(list.Items) > 0 {
 		return list
 	}
-	n := m.broker.node
+	n := m.local
 	members := slices.DeleteFunc(n.Others(), func(id cluster.NodeID) bool { return !n.Layout().IsMember(id) })
 	for r := range n.CallAll(ctx, members, invitationsMethod, q) {
 		list.Items = append(list.Items, r.Result...)
@@ -232,7 +236,7 @@ func (m *membership) queryInvitations(ctx context.Context, q invitationQuery) ap
 }
 
 // Invitations returns the invitations of all reachable brokers. It implements admin.Cluster.
-func (m *membership) Invitations(ctx context.Context) api.InvitationList {
+func (m *Membership) Invitations(ctx context.Context) api.InvitationList {
 	list := m.queryInvitations(ctx, invitationQuery{})
 	slices.SortFunc(list.Items, func(a, b api.Invitation) int {
 		return cmp.Or(a.Expires.Compare(b.Expires), cmp.Compare(a.ID, b.ID))
@@ -242,7 +246,7 @@ func (m *membership) Invitations(ctx context.Context) api.InvitationList {
 
 // GetOrDecideInvitation applies an operator's decision to an invitation of any broker, if the
 // invitation's state allows that, and returns the invitation. It implements admin.Cluster.
-func (m *membership) GetOrDecideInvitation(
+func (m *Membership) GetOrDecideInvitation(
 	ctx context.Context, id string, decision api.InvitationState,
 ) (api.Invitation, error) {
 	list := m.queryInvitations(ctx, invitationQuery{ID: id, Decision: decision})

@@ -1,4 +1,4 @@
-package broker
+package membership
 
 import (
 	"bytes"
@@ -34,20 +34,20 @@ const maxCrossCerts = 4
 var errNoClusterCA = fmt.Errorf("%w: a standalone broker has no CA; to replace its certificate, delete tls/ "+
 	"in the data directory and restart it", placement.ErrRejected)
 
-// currentIdentity returns a copy of the cluster identity.
-func (m *membership) currentIdentity() datadir.ClusterIdentity {
+// Identity returns a copy of the cluster identity.
+func (m *Membership) Identity() datadir.ClusterIdentity {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.identity
 }
 
 // CAStatus describes the newest CA and the progress of its rotation. It implements admin.Cluster.
-func (m *membership) CAStatus() (api.CAStatus, error) {
+func (m *Membership) CAStatus() (api.CAStatus, error) {
 	n := m.Node()
 	if n == nil {
 		return api.CAStatus{}, errNoClusterCA
 	}
-	der := m.currentIdentity().CACert
+	der := m.Identity().CACert
 	v := n.View()
 	status := api.CAStatus{Phase: api.CAPhaseDone}
 	if r := v.CARotation; r != nil {
@@ -75,12 +75,12 @@ func (m *membership) CAStatus() (api.CAStatus, error) {
 
 // RotateCA starts a rotation unless one is in progress, and returns without waiting for its end. It
 // implements admin.Cluster.
-func (m *membership) RotateCA(ctx context.Context) (api.CAStatus, error) {
+func (m *Membership) RotateCA(ctx context.Context) (api.CAStatus, error) {
 	n := m.Node()
 	if n == nil {
 		return api.CAStatus{}, errNoClusterCA
 	}
-	identity, now := m.currentIdentity(), m.broker.config.Now()
+	identity, now := m.Identity(), m.config.Now()
 	next, err := peer.NewAuthority(identity.ClusterID, now)
 	if err != nil {
 		return api.CAStatus{}, err
@@ -101,14 +101,14 @@ func (m *membership) RotateCA(ctx context.Context) (api.CAStatus, error) {
 	return m.CAStatus()
 }
 
-func (m *membership) keySealer(caKey []byte) placement.KeySealer {
+func (m *Membership) keySealer(caKey []byte) placement.KeySealer {
 	return func(node placement.Node) []byte { return m.mesh.Seal(node.KeyFingerprint, caKey) }
 }
 
 // maintainTrust closes the connections of removed nodes and does this broker's part of CA rotations.
-// It runs after each change of the catalog and every maintenanceInterval, until ctx ends.
-func (m *membership) maintainTrust(ctx context.Context, n *cluster.Node) {
-	c := m.broker.catalog
+// It runs after each change of the catalog and every MaintenanceInterval, until ctx ends.
+func (m *Membership) maintainTrust(ctx context.Context, n *cluster.Node) {
+	c := m.catalog
 	// inUse is false from a change of the identity until the peer and client ports have adopted it.
 	inUse := true
 	for ctx.Err() == nil {
@@ -124,7 +124,7 @@ func (m *membership) maintainTrust(ctx context.Context, n *cluster.Node) {
 		if err == nil && caKey != nil {
 			m.advanceRotation(ctx, n, layout, caKey)
 		}
-		wait, cancel := context.WithTimeout(ctx, maintenanceInterval)
+		wait, cancel := context.WithTimeout(ctx, MaintenanceInterval)
 		_ = c.WaitForRevision(wait, revision+1) // a timeout also starts the next round
 		cancel()
 	}
@@ -133,17 +133,16 @@ func (m *membership) maintainTrust(ctx context.Context, n *cluster.Node) {
 // storeRotationPhase makes the cluster identity match the phase of r, on disk and in memory, and
 // clears *inUse if that changes the identity. It returns the new CA's key, or nil if no rotation is
 // in progress or this node has not received the key yet.
-func (m *membership) storeRotationPhase(r *placement.CARotation, inUse *bool) (caKey []byte, err error) {
+func (m *Membership) storeRotationPhase(r *placement.CARotation, inUse *bool) (caKey []byte, err error) {
 	if !r.InProgress() {
 		return nil, nil
 	}
-	before := m.currentIdentity()
-	next := before
+	before := m.Identity()
 	switch sealed := r.SealedKeys[before.NodeID]; {
 	case bytes.Equal(before.CACert, r.Cert):
 		caKey = before.CAKey
 	case r.Phase == placement.CARetire:
-		return nil, m.metaFileError(datadir.ClusterIdentityFile, errors.New("it is older than the catalog"))
+		return nil, m.MetaFileError(datadir.ClusterIdentityFile, errors.New("it is older than the catalog"))
 	case sealed == nil:
 		return nil, nil
 	default:
@@ -151,22 +150,12 @@ func (m *membership) storeRotationPhase(r *placement.CARotation, inUse *bool) (c
 		if err != nil {
 			return nil, fmt.Errorf("decrypt the new CA key: %w; replace this broker", err)
 		}
-		next.OtherCACert = r.Cert
-		if r.Phase == placement.CAReissue {
-			next.CACert, next.CAKey, next.OtherCACert = r.Cert, caKey, before.CACert
-			next.CrossCerts = append([][]byte{r.CrossCert}, before.CrossCerts...)
-			next.CrossCerts = next.CrossCerts[:min(len(next.CrossCerts), maxCrossCerts)]
-			next.FormerCAFingerprints = append(slices.Clone(before.FormerCAFingerprints), peer.Fingerprint(before.CACert))
-		}
 	}
-	if r.Phase == placement.CARetire {
-		// Every former member has the key of the pre-cluster certificate too.
-		next.OtherCACert, next.PreClusterCertPEM = nil, nil
-	}
+	next := IdentityInPhase(before, r, caKey)
 	if bytes.Equal(next.OtherCACert, before.OtherCACert) {
 		return caKey, nil // each phase changes that field, so this phase was stored earlier
 	}
-	if err := m.broker.dir.WriteClusterIdentity(next); err != nil {
+	if err := m.config.Dir.WriteClusterIdentity(next); err != nil {
 		return nil, err
 	}
 	*inUse = false
@@ -182,8 +171,28 @@ func (m *membership) storeRotationPhase(r *placement.CARotation, inUse *bool) (c
 	return caKey, nil
 }
 
+// IdentityInPhase returns the identity of a node in the phase of r, given its identity in that or the previous phase
+// and the new CA's key.
+func IdentityInPhase(before datadir.ClusterIdentity, r *placement.CARotation, caKey []byte) datadir.ClusterIdentity {
+	next := before
+	if !bytes.Equal(before.CACert, r.Cert) {
+		next.OtherCACert = r.Cert
+		if r.Phase == placement.CAReissue {
+			next.CACert, next.CAKey, next.OtherCACert = r.Cert, caKey, before.CACert
+			next.CrossCerts = append([][]byte{r.CrossCert}, before.CrossCerts...)
+			next.CrossCerts = next.CrossCerts[:min(len(next.CrossCerts), maxCrossCerts)]
+			next.FormerCAFingerprints = append(slices.Clone(before.FormerCAFingerprints), peer.Fingerprint(before.CACert))
+		}
+	}
+	if r.Phase == placement.CARetire {
+		// Every former member has the key of the pre-cluster certificate too.
+		next.OtherCACert, next.PreClusterCertPEM = nil, nil
+	}
+	return next
+}
+
 // useIdentity issues new certificates for the peer port and the client port.
-func (m *membership) useIdentity(n *cluster.Node) error {
+func (m *Membership) useIdentity(n *cluster.Node) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return errors.Join(m.configureMesh(n), m.issueCertificate())
@@ -191,12 +200,12 @@ func (m *membership) useIdentity(n *cluster.Node) error {
 
 // advanceRotation commits this node's next step of the rotation, if there is one. The node acts on
 // the phase in the layout applied.
-func (m *membership) advanceRotation(ctx context.Context, n *cluster.Node, applied *placement.Layout, caKey []byte) {
+func (m *Membership) advanceRotation(ctx context.Context, n *cluster.Node, applied *placement.Layout, caKey []byte) {
 	r, seal := applied.CARotation, m.keySealer(caKey)
 	if applied.AdvanceCARotation(n.Self, r.Phase, seal) == nil {
 		return
 	}
-	ctx = catalog.WithActor(ctx, catalog.Actor{Time: m.broker.config.Now().UTC()})
+	ctx = catalog.WithActor(ctx, catalog.Actor{Time: m.config.Now().UTC()})
 	// After a failure, the next round of maintainTrust tries again.
 	_, _ = n.ExecuteCommand(ctx, false, func(v *placement.View) (*placement.Step, error) {
 		if !bytes.Equal(v.CARotation.Cert, r.Cert) {

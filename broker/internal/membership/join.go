@@ -1,4 +1,4 @@
-package broker
+package membership
 
 import (
 	"bytes"
@@ -68,8 +68,8 @@ type senderVersions struct {
 	Max compat.Version `json:"version"`
 }
 
-func (m *membership) ownVersions() senderVersions {
-	return senderVersions(m.broker.config.effectiveBuild().Versions)
+func (m *Membership) ownVersions() senderVersions {
+	return senderVersions(m.config.Versions)
 }
 
 // check returns an error for the sender's operator unless the sender can be a member of the cluster.
@@ -95,8 +95,11 @@ func encodeJoinToken(token peer.JoinToken) string {
 	return joinTokenPrefix + base64.RawURLEncoding.EncodeToString(text)
 }
 
-// joinHandler adapts a membership to peer.JoinHandler, which serves join requests.
-type joinHandler membership
+// joinHandler adapts a Membership to peer.JoinHandler, which serves join requests.
+type joinHandler Membership
+
+// JoinHandler returns the handler for the join requests that arrive at the peer port.
+func (m *Membership) JoinHandler() peer.JoinHandler { return (*joinHandler)(m) }
 
 // Secret returns the secret that a joining node must prove it knows. ticket is an invitation ID,
 // catalogRefetchTicket, or "" for the secret in cluster_secret_file. It implements peer.JoinHandler.
@@ -113,7 +116,7 @@ func (h *joinHandler) Secret(ticket string, certified bool) ([]byte, error) {
 	case "":
 		return h.sharedSecret()
 	}
-	if v := (*membership)(h).findInvitation(ticket); v != nil && h.broker.clusterNow().Before(v.expires) {
+	if v := (*Membership)(h).findInvitation(ticket); v != nil && h.config.ClusterNow().Before(v.expires) {
 		return v.secret, nil
 	}
 	return nil, errors.New("the token has expired (tokens last an hour, or until their broker restarts); " +
@@ -123,12 +126,11 @@ func (h *joinHandler) Secret(ticket string, certified bool) ([]byte, error) {
 // sharedSecret returns the content of cluster_secret_file. It reads the file for each request, so
 // that replacing or deleting the file revokes the old secret at once.
 func (h *joinHandler) sharedSecret() ([]byte, error) {
-	file := h.broker.config.Cluster.SecretFile
-	if file == "" {
+	if h.config.ReadSecret == nil {
 		return nil, errors.New("this peer has no cluster_secret_file; give all brokers the same file, " +
 			"or use `felix cluster invite`")
 	}
-	secret, err := readSecretFile("cluster_secret_file", file)
+	secret, err := h.config.ReadSecret()
 	if err != nil {
 		// The requester is not authenticated, so it must not learn the details.
 		return nil, errors.New("this peer cannot use its cluster_secret_file; check that file's content and " +
@@ -141,11 +143,11 @@ func (h *joinHandler) sharedSecret() ([]byte, error) {
 // sender's node key, and remoteAddr is the sender's address. It implements peer.JoinHandler.
 func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr string, body []byte) any {
 	if ticket == catalogRefetchTicket {
-		return (*membership)(h).serveCatalog(ctx, key, body)
+		return (*Membership)(h).serveCatalog(ctx, key, body)
 	}
 	n := h.node.Load()
 	response := &joinResponse{IsMember: n != nil || h.isMember.Load(), HasData: h.hasStandaloneData}
-	response.MaxVersion = (*membership)(h).ownVersions().Max
+	response.MaxVersion = (*Membership)(h).ownVersions().Max
 	var request joinRequest
 	if json.Unmarshal(body, &request) != nil || request.Node == nil {
 		return response
@@ -159,7 +161,7 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr st
 		}
 	}
 	request.Node.KeyFingerprint = key
-	v := (*membership)(h).findInvitation(ticket)
+	v := (*Membership)(h).findInvitation(ticket)
 	if v != nil {
 		v.mu.Lock()
 		defer v.mu.Unlock()
@@ -176,7 +178,7 @@ func (h *joinHandler) HandleJoin(ctx context.Context, ticket, key, remoteAddr st
 		response.RejectionReason = fmt.Sprintf(
 			"no other machine can reach the new broker at %s; start it with --listen 0.0.0.0:PORT", request.Node.Addr)
 	case v != nil:
-		(*membership)(h).revalidateInvitation(v)
+		(*Membership)(h).revalidateInvitation(v)
 		response.RetryReason, response.RejectionReason = v.claim(request.Node, remoteAddr)
 	case ticket != "":
 		response.RejectionReason = "the token has expired; get a new token with `felix cluster invite`"
@@ -212,8 +214,8 @@ func (h *joinHandler) auditRejectedJoin(ticket, remoteAddr, reason string) {
 	if h.node.Load() == nil {
 		return
 	}
-	h.broker.catalog.Audit.RecordRateLimited(catalog.AuditEvent{
-		Actor:  catalog.Actor{Time: h.broker.config.Now().UTC(), RemoteAddr: remoteAddr},
+	h.catalog.Audit.RecordRateLimited(catalog.AuditEvent{
+		Actor:  catalog.Actor{Time: h.config.Now().UTC(), RemoteAddr: remoteAddr},
 		Action: "reject_join", Object: cmp.Or(ticket, "cluster_secret_file"), Reason: reason,
 	})
 }
@@ -236,9 +238,9 @@ func (h *joinHandler) OnAuthFailure(remoteAddr string, body []byte) {
 	for id := range v.UnreachableFor {
 		if old := v.Node(id); old.Name == request.Node.Name || old.Addr == request.Node.Addr {
 			// If the lookup fails, the member is only reported as unreachable.
-			ips, _ := h.broker.network.LookupHost(ctx, netaddr.StripPort(old.Addr))
+			ips, _ := h.config.Network.LookupHost(ctx, netaddr.StripPort(old.Addr))
 			if slices.ContainsFunc(ips, func(ip netip.Addr) bool { return ip.Unmap().String() == netaddr.StripPort(remoteAddr) }) {
-				h.broker.monitor.MarkDataLost(old.Name)
+				h.config.Host.MarkDataLost(old.Name)
 			}
 		}
 	}
@@ -251,7 +253,7 @@ func (h *joinHandler) admitNode(
 	ctx context.Context, n *cluster.Node, invited *invitation, request *joinRequest, remoteAddr string,
 	response *joinResponse,
 ) error {
-	actor := catalog.Actor{Time: h.broker.config.Now().UTC(), RemoteAddr: remoteAddr}
+	actor := catalog.Actor{Time: h.config.Now().UTC(), RemoteAddr: remoteAddr}
 	if invited != nil {
 		actor.Principal, actor.PrincipalTenant = invited.Creator, invited.CreatorTenant
 	}
@@ -275,10 +277,10 @@ func (h *joinHandler) admitNode(
 	}); err != nil {
 		return err
 	}
-	(*membership)(h).savePeers()
-	response.Identity = new((*membership)(h).currentIdentity())
-	response.Catalog = h.broker.catalog.Snapshot()
-	nodes := h.broker.catalog.Layout().Nodes
+	(*Membership)(h).savePeers()
+	response.Identity = new((*Membership)(h).Identity())
+	response.Catalog = h.catalog.Snapshot()
+	nodes := h.catalog.Layout().Nodes
 	i := slices.IndexFunc(nodes, func(node placement.Node) bool {
 		return node.KeyFingerprint == request.Node.KeyFingerprint
 	})
@@ -286,7 +288,7 @@ func (h *joinHandler) admitNode(
 	return nil
 }
 
-// A joinOutcome is the result of joinIfNeeded.
+// A joinOutcome is the result of JoinIfNeeded.
 type joinOutcome int
 
 const (
@@ -295,22 +297,27 @@ const (
 	mustBootstrap                   // this broker has to bootstrap the cluster for its peers
 )
 
-// joinIfNeeded joins a cluster if Join or Peers is set and the data directory does not belong to a
+// JoinIfNeeded joins a cluster if JoinFile or Peers is set and the data directory does not belong to a
 // cluster yet. It waits for the other brokers until ctx ends. An existing member with a corrupt
 // catalog refetches the catalog instead (see refetch.go).
-func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err error) {
-	c := &m.broker.config.Cluster
-	if c.SecretFile != "" {
-		m.joinSecret, err = readSecretFile("cluster_secret_file", c.SecretFile)
+func (m *Membership) JoinIfNeeded(ctx context.Context) (err error) {
+	m.outcome, err = m.join(ctx)
+	return err
+}
+
+func (m *Membership) join(ctx context.Context) (outcome joinOutcome, err error) {
+	c := &m.config
+	if c.ReadSecret != nil {
+		m.joinSecret, err = c.ReadSecret()
 		if err != nil {
 			return membershipUnchanged, err
 		}
 	}
 	member, err := m.recoverCatalog(ctx)
-	if err != nil || member || c.Join == "" && c.Peers == "" {
+	if err != nil || member || c.JoinFile == "" && len(c.Peers) == 0 {
 		return membershipUnchanged, err
 	}
-	j, state, err := m.broker.dir.LoadJournal()
+	j, state, err := m.config.Dir.LoadJournal()
 	if err != nil {
 		return membershipUnchanged, err
 	}
@@ -318,7 +325,7 @@ func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err
 	if state.Layout() != nil {
 		return membershipUnchanged, nil
 	}
-	m.hasStandaloneData = state.HasUserData() || state.Revision() == 0 && m.broker.dir.MayHaveRecords()
+	m.hasStandaloneData = state.HasUserData() || state.Revision() == 0 && m.config.Dir.MayHaveRecords()
 	if err := m.openPeerPort(""); err != nil {
 		return membershipUnchanged, err
 	}
@@ -338,30 +345,30 @@ func (m *membership) joinIfNeeded(ctx context.Context) (outcome joinOutcome, err
 	if err != nil {
 		return membershipUnchanged, fmt.Errorf("read the catalog of the cluster: %w", err)
 	}
-	if err := m.broker.dir.ResetVersion(state.Version().Required); err != nil {
+	if err := m.config.Dir.ResetVersion(state.Version().Required); err != nil {
 		return membershipUnchanged, err
 	}
 	m.identity = *response.Identity
-	if err := m.broker.dir.WriteClusterIdentity(m.identity); err != nil {
+	if err := m.config.Dir.WriteClusterIdentity(m.identity); err != nil {
 		return membershipUnchanged, err
 	}
-	m.broker.log.Info("cluster: this broker has joined", "cluster", m.identity.ClusterID)
+	m.config.Log.Info("cluster: this broker has joined", "cluster", m.identity.ClusterID)
 	return joinedCluster, j.Reset(state)
 }
 
 // retryWhileWaiting calls try repeatedly for as long as try returns a reason to wait. It stops
 // early if try fails or ctx ends. It logs the reason after a short delay, and then every
 // joinWaitLogInterval.
-func (m *membership) retryWhileWaiting(ctx context.Context, try func() (waitReason string, err error)) error {
-	for lastLogged := m.broker.uptime() - joinWaitLogInterval + 2*joinRetryInterval; ; {
+func (m *Membership) retryWhileWaiting(ctx context.Context, try func() (waitReason string, err error)) error {
+	for lastLogged := m.config.Elapsed() - joinWaitLogInterval + 2*joinRetryInterval; ; {
 		waitReason, err := try()
 		if waitReason == "" || err != nil {
 			return err
 		}
-		m.broker.startup.reportWaiting(waitReason)
-		if m.broker.uptime()-lastLogged >= joinWaitLogInterval {
-			lastLogged = m.broker.uptime()
-			m.broker.log.Warn("cluster: waiting: " + waitReason)
+		m.config.Host.ReportWaiting(waitReason)
+		if m.config.Elapsed()-lastLogged >= joinWaitLogInterval {
+			lastLogged = m.config.Elapsed()
+			m.config.Log.Warn("cluster: waiting: " + waitReason)
 		}
 		if !pace.Sleep(ctx, joinRetryInterval) {
 			return fmt.Errorf("the broker has not joined (%w): %s", context.Cause(ctx), waitReason)
@@ -373,10 +380,10 @@ func (m *membership) retryWhileWaiting(ctx context.Context, try func() (waitReas
 // reason to wait. If it returns neither, this broker must bootstrap the cluster. That happens when
 // all peers have responded, none is in a cluster, and this broker either has data or has the oldest
 // build, whose cluster version the others support. A tie goes to the lowest key fingerprint.
-func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, waitReason string, err error) {
-	c := &m.broker.config.Cluster
-	if c.Join != "" {
-		token, err := readJoinToken(c.Join)
+func (m *Membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, waitReason string, err error) {
+	c := &m.config
+	if c.JoinFile != "" {
+		token, err := readJoinToken(c.JoinFile)
 		return token, "", err
 	}
 	if m.joinSecret == nil {
@@ -385,7 +392,7 @@ func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wai
 	}
 	ownKey, ownVersion := m.mesh.Fingerprint(), m.ownVersions().Max
 	listed := false // this broker is among the peers
-	for _, addr := range c.peerAddrs() {
+	for _, addr := range c.Peers {
 		var response joinResponse
 		token := peer.JoinToken{Addr: addr, Secret: m.joinSecret}
 		key, err := m.mesh.Join(ctx, token, joinRequest{}, &response)
@@ -403,7 +410,7 @@ func (m *membership) findJoinTarget(ctx context.Context) (_ *peer.JoinToken, wai
 			listed = true
 		case response.HasData && m.hasStandaloneData:
 			return nil, "", fmt.Errorf("peer %s and this broker (%s) both have data; a cluster can grow from "+
-				"only one broker, so start the others with empty data directories", addr, m.broker.dir.Path())
+				"only one broker, so start the others with empty data directories", addr, m.config.Dir.Path())
 		case response.HasData || !m.hasStandaloneData && hasPriority:
 			waitReason = cmp.Or(waitReason, "peer "+addr+" has to bootstrap the cluster")
 		}
@@ -437,13 +444,13 @@ func readJoinToken(file string) (token *peer.JoinToken, err error) {
 
 // requestJoin sends a join request. It returns the response if this broker was admitted, or else a
 // reason to retry or a permanent error.
-func (m *membership) requestJoin(
+func (m *Membership) requestJoin(
 	ctx context.Context, token peer.JoinToken,
 ) (response *joinResponse, waitReason string, err error) {
 	if m.hasStandaloneData {
 		return nil, "", fmt.Errorf("join the cluster at %s: data directory %s already contains streams or identities, "+
 			"which joining would discard; use an empty data directory, or run `felix cluster invite` on this broker "+
-			"to start a cluster with its data", token.Addr, m.broker.dir.Path())
+			"to start a cluster with its data", token.Addr, m.config.Dir.Path())
 	}
 	response = new(joinResponse)
 	_, err = m.mesh.Join(ctx, token, joinRequest{new(m.nodeRecord()), m.ownVersions()}, response)
@@ -463,27 +470,27 @@ func (m *membership) requestJoin(
 	return response, "", nil
 }
 
-// start starts the cluster node n. If n is nil and outcome is mustBootstrap, it bootstraps a
-// cluster instead.
+// Start starts the result n of NewNode. n is nil if the catalog has no layout; Start then bootstraps
+// a cluster if JoinIfNeeded has chosen this broker for that.
 //
-// When several brokers form a new cluster, start waits until the lanes are replicated, so that no
+// When several brokers form a new cluster, Start waits until the lanes are replicated, so that no
 // record is acknowledged while it is on only one disk. It does not wait if shards already exist,
 // because their records were acknowledged that way by the standalone broker.
-func (m *membership) start(ctx context.Context, n *cluster.Node, outcome joinOutcome) (err error) {
+func (m *Membership) Start(ctx context.Context, n *cluster.Node) (err error) {
 	m.mu.Lock()
 	if n != nil {
 		err = m.startNode(n)
-	} else if outcome == mustBootstrap {
+	} else if m.outcome == mustBootstrap {
 		err = m.bootstrap()
 	}
 	m.mu.Unlock()
-	peers := len(m.broker.config.Cluster.peerAddrs())
-	if err != nil || outcome == membershipUnchanged || peers == 0 || m.broker.catalog.Counts().Shards > 0 {
+	peers := len(m.config.Peers)
+	if err != nil || m.outcome == membershipUnchanged || peers == 0 || m.catalog.Counts().Shards > 0 {
 		return err
 	}
-	start := m.broker.uptime()
+	start := m.config.Elapsed()
 	return m.retryWhileWaiting(ctx, func() (waitReason string, _ error) {
-		if r := m.Node().Report(); (!r.Stable || len(r.Nodes) < peers) && m.broker.uptime()-start < initialReplicationTimeout {
+		if r := m.Node().Report(); (!r.Stable || len(r.Nodes) < peers) && m.config.Elapsed()-start < initialReplicationTimeout {
 			waitReason = "the lanes of the new cluster are being replicated"
 		}
 		return waitReason, nil

@@ -1,9 +1,8 @@
-package broker
+package membership
 
 import (
 	"crypto/x509"
 	"encoding/json"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"time"
@@ -12,25 +11,15 @@ import (
 	"felix/replicate/peer"
 )
 
-// This file carries the certificate authority (CA) through a backup. Restore writes it to tls/restored-ca. The standalone
-// broker issues its certificate from that file as a member would, and moves the CA to meta/cluster when it bootstraps a cluster.
+// This file carries the certificate authority (CA) through a backup. A restore writes it to tls/restored-ca.
+// The standalone broker issues its certificate from that file as a member would, and moves the CA to meta/cluster when
+// it bootstraps a cluster.
 
-// WithCA makes [Broker.Backup] include the cluster's certificate authority, or the generated certificate of a standalone
-// broker, for [WithRestoreCA]. The backup then contains the private key, with which any reader can impersonate the
-// brokers to their clients.
-//
-// Backup fails during a rotation of the CA, and on a standalone broker that has only [Config.TLSCert].
-func WithCA() BackupOption { return func(o *backupOptions) { o.contents.WithCA = true } }
-
-// WithRestoreCA makes [Restore] keep the certificate authority of a backup that was taken with [WithCA], so that
-// clients need no new CA file. Restore fails if the backup has no CA, or if the CA has expired.
-func WithRestoreCA() RestoreOption { return func(o *restoreOptions) { o.withCA = true } }
-
-// exportCA returns the body of a backup.FrameCA.
-func (m *membership) exportCA() ([]byte, error) {
+// ExportCA returns the body of a backup.FrameCA.
+func (m *Membership) ExportCA() ([]byte, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if layout := m.broker.catalog.Layout(); layout != nil {
+	if layout := m.catalog.Layout(); layout != nil {
 		if layout.CARotation.InProgress() { // a restore could revive the CA that the operator is replacing
 			return nil, errors.New("the CA is being rotated; " +
 				"wait until `felix cluster ca` shows that the rotation is done, or omit --include-ca")
@@ -49,17 +38,12 @@ func (m *membership) exportCA() ([]byte, error) {
 }
 
 // standaloneCA returns the restored CA of a standalone broker, or else its development certificate if it has one.
-func (m *membership) standaloneCA() (datadir.PortableCA, error) {
+func (m *Membership) standaloneCA() (datadir.PortableCA, error) {
 	if m.restoredCA != nil {
 		return *m.restoredCA, nil
 	}
-	if m.broker.config.TLSCert != "" {
-		return datadir.PortableCA{}, nil
-	}
-	pair := m.broker.credentials.cert.Load().keyPair
-	key, err := x509.MarshalPKCS8PrivateKey(pair.PrivateKey)
-	keyPEM := pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})
-	return datadir.PortableCA{PreClusterCertPEM: append(chainPEM(pair), keyPEM...)}, err
+	certificate, err := m.config.Host.DevCertificatePEM()
+	return datadir.PortableCA{PreClusterCertPEM: certificate}, err
 }
 
 // ensureAuthority adds a new authority with the given name to ca, unless ca has one.
@@ -72,9 +56,9 @@ func ensureAuthority(ca *datadir.PortableCA, name string, now time.Time) error {
 	return err
 }
 
-// importCA decodes and checks a result of exportCA. A development certificate gets a new authority for the host names
+// ImportCA decodes and checks a result of ExportCA. A development certificate gets a new authority for the host names
 // that it does not cover.
-func importCA(encoded []byte, now time.Time) (*datadir.PortableCA, error) {
+func ImportCA(encoded []byte, now time.Time) (*datadir.PortableCA, error) {
 	if encoded == nil {
 		return nil, errors.New("the backup has no CA; take it with `felix backup --include-ca`, or omit --keep-ca")
 	}
@@ -97,15 +81,10 @@ func importCA(encoded []byte, now time.Time) (*datadir.PortableCA, error) {
 }
 
 // loadRestoredCA issues the certificate of a standalone broker from the CA that a restore has kept, if there is one.
-func (m *membership) loadRestoredCA() (err error) {
-	b := m.broker
-	m.restoredCA, err = b.dir.ReadRestoredCA()
-	if m.restoredCA == nil || b.config.TLSCert != "" {
+func (m *Membership) loadRestoredCA() (err error) {
+	m.restoredCA, err = m.config.Dir.ReadRestoredCA()
+	if m.restoredCA == nil {
 		return err
 	}
-	cert, err := b.credentials.newRestoredCertificate(m.restoredCA)
-	if err != nil {
-		return err
-	}
-	return b.credentials.useIssuedCertificate(cert)
+	return m.config.Host.IssueRestoredCertificate(m.restoredCA)
 }
