@@ -74,9 +74,9 @@ func SaveBackup(dir string, r io.Reader) (*BackupManifest, error) {
 	return full.Save(dir, r, time.Now())
 }
 
-// WithCA makes [Broker.Backup] include the cluster's certificate authority, or the generated certificate of a standalone
-// broker, for [WithRestoreCA]. The backup then contains the private key, with which any reader can impersonate the
-// brokers to their clients.
+// WithCA makes [Broker.Backup] include the cluster's certificate authority, or the generated certificate of a
+// standalone broker, for [WithRestoreCA]. The backup then contains the private key, with which any reader can
+// impersonate the brokers to their clients.
 //
 // Backup fails during a rotation of the CA, and on a standalone broker that has only [Config.TLSCert].
 func WithCA() BackupOption { return func(o *backupOptions) { o.contents.WithCA = true } }

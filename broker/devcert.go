@@ -64,7 +64,8 @@ func (c *certificate) firstExpiry() time.Time {
 // Otherwise it is this broker's own certificate.
 func (c *certificate) selectForHandshake(hello *tls.ClientHelloInfo) *tls.Certificate {
 	if c.preClusterCert != nil &&
-		c.preClusterCert.Leaf.VerifyHostname(cmp.Or(hello.ServerName, netaddr.StripPort(hello.Conn.LocalAddr().String()))) == nil {
+		c.preClusterCert.Leaf.VerifyHostname(
+			cmp.Or(hello.ServerName, netaddr.StripPort(hello.Conn.LocalAddr().String()))) == nil {
 		return c.preClusterCert
 	}
 	return &c.keyPair

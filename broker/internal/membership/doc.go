@@ -4,11 +4,14 @@
 //
 //	file            responsibility
 //	membership.go   the identity, the peer port and the life of the node
+//	bootstrap.go    starts the node after a restart, or as the first node of a new cluster
 //	join.go         both sides of a join
 //	invitations.go  the join tokens that this broker has issued
 //	refetch.go      replaces a corrupt catalog with the copy of a peer
 //	rotation.go     the rotation of the CA
 //	backup_ca.go    carries the CA through a backup
+//	readiness.go    the age of the catalog, and the reasons why clients should use another broker
+//	denylist.go     the subjects that this broker rejects without asking a quorum
 //
 // # Threading
 //

@@ -239,7 +239,8 @@ func (h *joinHandler) OnAuthFailure(remoteAddr string, body []byte) {
 		if old := v.Node(id); old.Name == request.Node.Name || old.Addr == request.Node.Addr {
 			// If the lookup fails, the member is only reported as unreachable.
 			ips, _ := h.config.Network.LookupHost(ctx, netaddr.StripPort(old.Addr))
-			if slices.ContainsFunc(ips, func(ip netip.Addr) bool { return ip.Unmap().String() == netaddr.StripPort(remoteAddr) }) {
+			isRemote := func(ip netip.Addr) bool { return ip.Unmap().String() == netaddr.StripPort(remoteAddr) }
+			if slices.ContainsFunc(ips, isRemote) {
 				h.config.Host.MarkDataLost(old.Name)
 			}
 		}
@@ -468,31 +469,4 @@ func (m *Membership) requestJoin(
 		return nil, fmt.Sprintf("the broker at %s is not ready to admit this node: %s", token.Addr, response.RetryReason), nil
 	}
 	return response, "", nil
-}
-
-// Start starts the result n of NewNode. n is nil if the catalog has no layout; Start then bootstraps
-// a cluster if JoinIfNeeded has chosen this broker for that.
-//
-// When several brokers form a new cluster, Start waits until the lanes are replicated, so that no
-// record is acknowledged while it is on only one disk. It does not wait if shards already exist,
-// because their records were acknowledged that way by the standalone broker.
-func (m *Membership) Start(ctx context.Context, n *cluster.Node) (err error) {
-	m.mu.Lock()
-	if n != nil {
-		err = m.startNode(n)
-	} else if m.outcome == mustBootstrap {
-		err = m.bootstrap()
-	}
-	m.mu.Unlock()
-	peers := len(m.config.Peers)
-	if err != nil || m.outcome == membershipUnchanged || peers == 0 || m.catalog.Counts().Shards > 0 {
-		return err
-	}
-	start := m.config.Elapsed()
-	return m.retryWhileWaiting(ctx, func() (waitReason string, _ error) {
-		if r := m.Node().Report(); (!r.Stable || len(r.Nodes) < peers) && m.config.Elapsed()-start < initialReplicationTimeout {
-			waitReason = "the lanes of the new cluster are being replicated"
-		}
-		return waitReason, nil
-	})
 }
