@@ -78,7 +78,7 @@ func grownTableProblem(s *Stream) Problem {
 		Description: fmt.Sprintf("compaction of %s cannot remove the old values of moved keys", s.StreamName),
 		Impact:      "A reader of the table can end with stale values and deleted keys. Tombstones do not expire.",
 		Evidence:    []string{"the stream has gained shards, so a key can have records in several of them"},
-		Advice: "Copy the table into a new compacted stream, as docs/guides/compaction/add-shards.md describes, " +
+		Advice: "Copy the table into a new compacted stream, as docs/guides/streams/add-shards.md describes, " +
 			"and delete this stream.",
 		SuggestedCommand: s.formatCLICommand("stream show", "", s.Stream),
 	}

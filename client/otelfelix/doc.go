@@ -16,6 +16,30 @@
 //	process                 process  consumer
 //	ack, nack, dead_letter  settle   client
 //
+// An asynchronous publish ends its span when the acknowledgement arrives, and [Tx.Publish] when its
+// transaction ends. A request span lasts until the reply, and is the parent of the server's span.
+// [Group.Run] settles records in the background, without a span. Cache operations, commits, Tx.Ack and
+// reads of pages or batches are not traced.
+//
+// Every span has the attributes messaging.system ("felix"), messaging.operation.name,
+// messaging.operation.type and messaging.destination.name (the stream). These are added where they apply:
+//
+//	messaging.destination.partition.id  the shard
+//	messaging.felix.offset              the offset of the record, or of a batch's first record
+//	messaging.batch.message_count       the number of records in a batch or an Ack
+//	messaging.message.id                the message ID of a consumed record
+//	messaging.consumer.group.name       the group
+//	messaging.felix.delivery.attempt    the attempt, starting at 1
+//	error.type                          timeout, canceled, no_server, closed, outcome_unknown, unavailable,
+//	                                    panic, an error code, or the Go type of the innermost error
+//
+// # Limits
+//
+// The header traceparent adds 69 bytes to each record, whether or not the trace is sampled, and counts
+// against quotas and size limits. If the trace headers do not fit, a publish fails with ErrInvalid. A
+// request or reply is sent without them, and the error goes to OpenTelemetry's error handler. A
+// traceparent that the caller passes to a publish replaces the context of the publish span.
+//
 // # Decisions
 //
 // The conventions call the span context that travels with a message its creation context. The records of

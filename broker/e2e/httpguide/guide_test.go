@@ -99,7 +99,7 @@ func TestWorkersFinishTheirJobs(t *testing.T) {
 func TestCacheCommands(t *testing.T) {
 	f := newFixture(t)
 	f.request("POST", "/caches", map[string]any{"cache": "sessions"}, nil)
-	output, err := f.command("caches.md", "bash", "bash -e cache.sh").Output()
+	output, err := f.command("README.md", "bash", "bash -e cache.sh").Output()
 	if err != nil || string(output) != "second{\"value\":5}\n" {
 		t.Errorf("the output is %q, with the error %v", output, err)
 	}

@@ -1,8 +1,8 @@
 package kafka
 
 // expectedDifferences lists every way in which felix responds differently from Apache Kafka on purpose. A step has
-// the form "scenario/step". The test fails if a row no longer matches any difference. docs/guides/kafka must
-// mention each difference that a user could notice.
+// the form "scenario/step". The test fails if a row no longer matches any difference. docs/guides/kafka or
+// docs/reference/kafka-differences.md must mention each difference that a user could notice.
 var expectedDifferences = []expectedDifference{
 	// Features that felix does not have.
 	{"cluster/invalid software name", "ApiVersions.*", "INVALID_REQUEST|absent|-1", "*", "felix does not use the name"},

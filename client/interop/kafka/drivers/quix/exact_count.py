@@ -22,7 +22,8 @@ app = Application(
     producer_extra_config={
         # Each process has a random transactional ID, so only the timeout ends the transaction of a killed process.
         "transaction.timeout.ms": 30000,
-        # librdkafka looks for a new group coordinator only when a connection changes its state; see docs/kafka.md.
+        # librdkafka looks for a new group coordinator only when a connection changes its state.
+        # See docs/guides/transactions/README.md.
         "connections.max.idle.ms": 5000,
     },
 )
