@@ -73,7 +73,7 @@ package client
 // serves the affected shards. If responses are overdue, the client probes that node and compares it
 // with other nodes (monitor.go). It then avoids a node that the others no longer advertise, or to which
 // its own path is broken (avoid.go). While a stream to an owner opens, requests use any open stream
-// (interim.go). docs/design/client-routing.md describes the resulting behaviour.
+// (interim.go). docs/design/failover.md describes the resulting behaviour.
 //
 // # Consumer groups and caches
 //

@@ -3,7 +3,7 @@
 //
 // A wait ends once it has lasted for its limit and its Source has been silent for that limit too. Progress never
 // shortens a wait. Because a Source may report the progress of other work, a wait lasts at most MaxFactor times its
-// limit. The package reads no clock. docs/design/deadlines-cluster.md lists the uses.
+// limit. The package reads no clock. docs/design/deadlines.md has the rule for its use.
 package silence
 
 import (
