@@ -244,8 +244,6 @@ func clusterScenarios() []scenario.Scenario {
 			}},
 		{Name: "cluster/upgrade", Summary: "measure the pauses of an upgrade to the next version and a rollback",
 			OnlyIfNamed: true, Run: upgradeToNextVersion},
-		{Name: "cluster/upgrade-from-old", Summary: "the same for an upgrade from -old to the working tree",
-			OnlyIfNamed: true, Run: upgradeFromOldRelease},
 	}
 }
 

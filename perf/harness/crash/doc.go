@@ -46,10 +46,12 @@
 // The scenario cluster/transactions runs only the workload of package txncheck, and cluster/mixed adds it to the others.
 // The scenarios in transaction_bugs.go add deliberate bugs to the broker, and fail unless that package finds each one.
 //
-// The scenarios in upgrade.go inject no fault. They replace the build of one broker at a time, without a rest between
+// The scenario cluster/upgrade injects no fault. It replaces the build of one broker at a time, without a rest between
 // two brokers. A Go client and a franz-go client with default options publish records of mixed sizes meanwhile.
-// No publish may fail or take more than a second, and all records must read back once and in order. After each
-// step, both clients also try a transaction, which must be rejected until its cluster version is active.
+// No publish may fail or take more than a second, and all records must read back once and in order.
+//
+// The scenario old-data fills one and three brokers of an earlier commit, and stops them. The working tree must serve
+// all their data from their directories, a backup and their bucket. The two builds must reject each other as peers.
 //
 // # Decisions
 //

@@ -38,6 +38,8 @@ func main() {
 		Scenarios: append([]scenario.Scenario{
 			{Name: "kill", Summary: "kill a standalone broker under load and verify its data", Run: killAndRecover},
 			{Name: "jobs", Summary: "kill the consumers and the broker of a work queue", Run: killConsumers},
+			{Name: "old-data", Summary: "open the directories, a backup and a bucket that the brokers of -old have written",
+				OnlyIfNamed: true, Run: openOldData},
 			{Name: "bugs/simulator", Summary: "check that the simulator finds deliberate bugs in transactions",
 				OnlyIfNamed: true, Run: findBugsInSimulator},
 			{Name: "bugs/cluster", Summary: "the same with three real brokers", OnlyIfNamed: true, Run: findBugsInCluster},

@@ -37,26 +37,12 @@ const (
 	kafkaProbe  = "franz-go"
 )
 
+// upgradeToNextVersion upgrades a cluster, rolls it back, upgrades it again and finalizes the upgrade.
 func upgradeToNextVersion(sc *scenario.Run) {
-	measureUpgrade(sc, sc.Executable("felixd"), releases.Next(sc, "cmd/felixd"))
-}
-
-func upgradeFromOldRelease(sc *scenario.Run) {
-	measureUpgrade(sc, releases.Old(sc, "cmd/felixd"), sc.Executable("felixd"))
-}
-
-// measureUpgrade upgrades a cluster, rolls it back, upgrades it again and finalizes the upgrade.
-func measureUpgrade(sc *scenario.Run, oldFelixd, newFelixd string) {
-	felix := sc.Executable("felix")
-	useOldBuild := func(k *cluster) {
-		for i := range k.Nodes {
-			k.Nodes[i].Config.Command = []string{oldFelixd}
-		}
-	}
-	runOnCluster(sc, useOldBuild, func(k *cluster) {
+	felix, oldFelixd, newFelixd := sc.Executable("felix"), sc.Executable("felixd"), releases.Next(sc, "cmd/felixd")
+	runOnCluster(sc, nil, func(k *cluster) {
 		k.storeBacklog()
 		probes := []*probe{k.startNativeProbe(), k.startKafkaProbe()}
-		transactions := k.newTransactionGate()
 		endStep := func(step string) {
 			for _, p := range probes {
 				p.reportPause(step)
@@ -71,21 +57,25 @@ func measureUpgrade(sc *scenario.Run, oldFelixd, newFelixd string) {
 				k.Nodes[i].Config.Command = []string{round.felixd}
 				k.must(k.Start(k.ctx))
 				endStep(round.name + " of " + load.NodeName(i))
-				transactions.check(i)
 			}
 		}
-		finalize := exec.CommandContext(k.ctx, felix, "cluster", "upgrade", "--finalize", "--yes")
-		finalize.Env = scenario.MinimalEnviron("HOME="+sc.TempDir(), "FELIX_ADMIN="+k.Nodes[0].Admin)
-		output, err := finalize.CombinedOutput()
-		sc.Logf("%s", output)
-		k.must(err)
+		k.runCLI(felix, "cluster", "upgrade", "--finalize", "--yes")
 		sc.Sleep(redirectWait)
 		endStep("finalization")
-		transactions.finish()
 		for _, p := range probes {
 			p.finish()
 		}
 	})
+}
+
+// runCLI runs a command of the program felix, which uses the first broker.
+func (k *cluster) runCLI(felix string, args ...string) {
+	sc := k.scenarioRun
+	command := exec.CommandContext(k.ctx, felix, args...)
+	command.Env = scenario.MinimalEnviron("HOME="+sc.TempDir(), "FELIX_ADMIN="+k.Nodes[0].Admin)
+	output, err := command.CombinedOutput()
+	sc.Logf("%s", output)
+	k.must(err)
 }
 
 // storeBacklog publishes the records that -backlog asks for, so that the brokers restart with many segments.

@@ -121,22 +121,10 @@ fx-2$ felix restore file:///mnt/felix
 The object store keeps ... tiered records, ...`)
 }
 
+// upgradeToNextVersion follows the guide with a cluster, and with a rollback on the way.
 func upgradeToNextVersion(sc *scenario.Run) {
 	current := []string{sc.Executable("felix"), sc.Executable("felixd")}
 	next := []string{releases.Next(sc, "cmd/felix"), releases.Next(sc, "cmd/felixd")}
-	runUpgradeGuide(sc, current, next, "felix stream create next-version-stream", "")
-}
-
-// upgradeFromOldRelease needs a command for a feature that scenario.PinnedRevision does not have.
-func upgradeFromOldRelease(sc *scenario.Run) {
-	old := []string{releases.Old(sc, "cmd/felix"), releases.Old(sc, "cmd/felixd")}
-	current := []string{sc.Executable("felix"), sc.Executable("felixd")}
-	runUpgradeGuide(sc, old, current, "felix transaction show unused", " # fails\n...the transactional ID does not exist...")
-}
-
-// runUpgradeGuide upgrades a cluster from the programs current to next, with a rollback on the way. gatedCommand
-// must be rejected until the finalization. After that it must have the result, in the syntax of a guide.
-func runUpgradeGuide(sc *scenario.Run, current, next []string, gatedCommand, result string) {
 	page, err := os.ReadFile(filepath.Join(sc.RepoRoot(), "docs/operations/upgrades/upgrade.md"))
 	sc.Must(err)
 	t := newTestbed(sc)
@@ -156,7 +144,7 @@ func runUpgradeGuide(sc *scenario.Run, current, next []string, gatedCommand, res
 		section, _, _ = strings.Cut(section, "\n## ")
 		t.runCommands(heading, section)
 	}
-	useFeature := "```console\nfx-1$ " + gatedCommand
+	const useFeature = "```console\nfx-1$ felix stream create next-version-stream"
 	runSection("Before you begin", current)
 	runSection("Upgrade a standalone broker", next) // These commands also work on a member.
 	runSection("Upgrade a cluster", next)
@@ -164,7 +152,7 @@ func runUpgradeGuide(sc *scenario.Run, current, next []string, gatedCommand, res
 	runSection("Roll back", current)
 	runSection("Upgrade a cluster", next)
 	runSection("Finalize", next)
-	t.runCommands("the open gate", useFeature+result)
+	t.runCommands("the open gate", useFeature)
 	verify()
 }
 

@@ -37,7 +37,6 @@ func main() {
 			{Name: "operations/backup", Summary: "follow docs/operations/backup", Run: runBackupGuide},
 			{Name: "operations/bucket", Summary: "erase all disks, and restore them", Run: runBucketRestoreGuide},
 			{Name: "operations/upgrade", Summary: "follow docs/operations/upgrades", Run: upgradeToNextVersion},
-			{Name: "operations/upgrade-from-old", Summary: "the same from -old to the working tree", Run: upgradeFromOldRelease},
 			{Name: "operations/loopback", Summary: "follow the advice of the loopback warning", Run: checkLoopbackRemedy},
 
 			{Name: "no-false-alarms", Summary: "full load, 20 restarts and an upgrade", Run: checkNoFalseAlarms,

@@ -42,12 +42,11 @@ func main() {
 		Description: "Runs random subsets of all features against brokers that are built with the race detector.",
 		Scenarios: []scenario.Scenario{
 			{Name: "seeds", Summary: "one trial for each seed", Run: runSeeds},
-			{Name: "upgrade", Summary: "each trial upgrades from -old, rolls back, and finalizes the next version",
+			{Name: "upgrade", Summary: "each trial upgrades to the next version, rolls back, and finalizes",
 				Run: runUpgrades, OnlyIfNamed: true},
-			{Name: "old-brokers", Summary: "the brokers are those of -old", Run: runOldBrokers, OnlyIfNamed: true},
 			{Name: "old-clients", Summary: "the Go client and the CLI are those of -old",
 				Run: runOldClients, OnlyIfNamed: true},
-			{Name: "long", Summary: "one cluster is upgraded from -old, and serves trials for the time of -for",
+			{Name: "long", Summary: "one cluster serves trials for the time of -for",
 				Run: runLong, OnlyIfNamed: true},
 		},
 		BuildFlags: []string{"-race"},
@@ -64,8 +63,7 @@ func runSeeds(r *scenario.Run) {
 
 func runUpgrades(r *scenario.Run) {
 	env := swarm.NewEnvironment(r, releases.Next(r, "cmd/felixd"), releases.Next(r, "cmd/felix"))
-	// A broker with the race detector cannot keep up with a quorum without it.
-	env.UpgradeFrom(releases.Old(r, "cmd/felixd", "-race"), r.Executable("felixd"))
+	env.UpgradeFrom(r.Executable("felixd"))
 	runTrials(r, env)
 }
 
@@ -77,21 +75,13 @@ func runLong(r *scenario.Run) {
 	}
 	env := swarm.NewEnvironment(r, swarm.BuildWithShortGrace(r), r.Executable("felix"))
 	applyFlags(env)
-	env.RunLong(swarm.LongRunConfig{
-		Choice: choice, Seed: *firstSeed, Length: *timeLimit, OldFelixd: releases.Old(r, "cmd/felixd"), ReportDir: *reportDir,
-	})
+	env.RunLong(swarm.LongRunConfig{Choice: choice, Seed: *firstSeed, Length: *timeLimit, ReportDir: *reportDir})
 }
 
 func applyFlags(env *swarm.Environment) {
 	env.Activity = *activityTime
 	env.Stall = *stallTimeout
 	env.IsVerbose = *verbose
-}
-
-func runOldBrokers(r *scenario.Run) {
-	env := swarm.NewEnvironment(r, releases.Old(r, "cmd/felixd"), r.Executable("felix"))
-	env.ExpectOldBrokers()
-	runTrials(r, env)
 }
 
 // oldCLIScript runs the old CLI, except for the commands that read a broker's files, which need the broker's release.

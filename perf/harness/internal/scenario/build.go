@@ -121,9 +121,6 @@ func (r *Run) BuildRevision(revision, pkg string, flags ...string) string {
 	if out, err := unpack.CombinedOutput(); err != nil {
 		r.Fatalf("check out revision %s: %v: %s\nin a shallow clone, run `git fetch --unshallow`", revision, err, out)
 	}
-	if revision == PinnedRevision && pkg == "perf/harness/swarm" {
-		adaptPinnedSwarm(r, dir)
-	}
 	path := filepath.Join(r.TempDir(), filepath.Base(pkg))
 	r.Must(BuildProgram(r.ctx, filepath.Join(dir, pkg), path, ".", flags...))
 	return path

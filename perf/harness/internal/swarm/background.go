@@ -1,7 +1,6 @@
 package swarm
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -18,7 +17,6 @@ import (
 	"felix/broker/rbac"
 	"felix/client"
 	"felix/core/pace"
-	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -36,8 +34,7 @@ func trimStreams(a *app) {
 		request := api.TrimRequest{Shard: &shard, BeforeOffset: &below}
 		path := s.path() + "/trim"
 		var impact api.Impact
-		if a.IntN(2) == 0 && !a.env.hasOldBrokers &&
-			a.request(http.MethodPost, path+"?dry_run=true", request, &impact) == nil {
+		if a.IntN(2) == 0 && a.request(http.MethodPost, path+"?dry_run=true", request, &impact) == nil {
 			path += "?confirm=" + impact.ConfirmAny
 		}
 		// An acknowledged record can follow an open transaction, and can be trimmed only once that has ended.
@@ -142,7 +139,9 @@ func moveLeaders(a *app) {
 // moveLeader asks the cluster to make n the leader of a lane, and does not wait for the transfer.
 func (a *app) moveLeader(lane uint64, n *load.Node) {
 	// The command is rejected if the broker is restarting or its replica is not in sync.
-	if err := scenario.MoveLane(a.ctx, a.anyNode().REST, lane, n.Name); !hasCode(err, api.CodeConflict) {
+	path := fmt.Sprintf("/v1/cluster/lanes/%d/move", lane)
+	_, err := a.anyNode().REST.Do(a.ctx, http.MethodPost, path, api.LaneMoveRequest{Node: n.Name}, nil)
+	if !hasCode(err, api.CodeConflict) {
 		a.check(a.ctx, "move a leader", err)
 	}
 }
@@ -173,20 +172,14 @@ func purgeStorage(a *app) {
 // forcePurge starts a purge, and waits for its end.
 func (a *app) forcePurge() {
 	n := a.anyNode()
-	status, err := n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/purge", nil, nil)
-	if status == http.StatusNotFound || status == http.StatusMethodNotAllowed { // a broker of release 0.1.0-rc.1
-		_, err = n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/compact", nil, nil)
-	}
+	_, err := n.REST.Do(a.ctx, http.MethodPost, "/v1/storage/purge", nil, nil)
 	ctx, stop := context.WithCancel(a.ctx)
 	defer stop()
 	go a.watchPasses(ctx)
 	for a.check(a.ctx, "purge", err) && pace.Sleep(a.ctx, retryPause) {
-		var report struct {
-			Purge    *api.Purge `json:"purge"`
-			OldPurge *api.Purge `json:"compaction"` // the name in release 0.1.0-rc.1
-		}
+		var report api.StorageReport
 		_, err = n.REST.Do(a.ctx, http.MethodGet, "/v1/storage", nil, &report)
-		if c := cmp.Or(report.Purge, report.OldPurge); err == nil && (c == nil || c.Ended()) {
+		if c := report.Purge; err == nil && (c == nil || c.Ended()) {
 			if !a.isExpectedEnd(c) {
 				a.failf("a purge has ended as %+v", c)
 			}
@@ -318,7 +311,7 @@ func backUp(a *app) {
 	known := a.knownRecords()
 	backup := filepath.Join(a.dir, "backup")
 	// The certificate of a standalone broker does not cover the host of the restored broker.
-	keepsCA := !a.env.hasOldBuild() && a.has("cluster")
+	keepsCA := a.has("cluster")
 	err := a.withStore(func() error {
 		return a.runCLI("backup", backup, fmt.Sprint("--include-ca=", keepsCA), "--token", a.brokers.adminKey)
 	})
@@ -333,7 +326,7 @@ func backUp(a *app) {
 		return
 	}
 	err = a.runCLI("restore", backup, restored.Config.DataDir,
-		fmt.Sprint("--keep-ca=", keepsCA), "--backup-key-file="+a.backupKeyFile())
+		fmt.Sprint("--keep-ca=", keepsCA), "--backup-key-file="+a.adminKeyFile())
 	if a.must("restore", err) {
 		a.auditRestored(restored, keepsCA, known, pipeline)
 	}
@@ -371,9 +364,7 @@ func (a *app) auditRestored(restored *load.Node, keepsCA bool, known knownRecord
 		}
 		for shard := range current.Shards {
 			_, err := c.ReadPage(a.ctx, s.name, uint32(shard), minRestoreGap, client.ReadOptions{MaxRecords: 1})
-			if !a.env.hasOldBrokers {
-				a.must("resume at a lost offset of the restored stream "+s.name, err)
-			}
+			a.must("resume at a lost offset of the restored stream "+s.name, err)
 		}
 		extents := maps.Collect(slices.All(state.replays[s].shards))
 		for shard, end := range shards {
@@ -385,7 +376,7 @@ func (a *app) auditRestored(restored *load.Node, keepsCA bool, known knownRecord
 	}
 	var storage api.StorageReport
 	_, err := restored.REST.Do(a.ctx, http.MethodGet, "/v1/storage", nil, &storage)
-	if a.must("describe the restored storage", err) && !storage.RetentionPaused && !a.env.hasOldBrokers {
+	if a.must("describe the restored storage", err) && !storage.RetentionPaused {
 		a.failf("the restore of broker %s has not paused retention", restored.Name)
 	}
 }
@@ -432,7 +423,7 @@ func churnStreams(a *app) {
 		pace.Sleep(a.activity, a.upTo(500*time.Millisecond))
 		a.deleteResource(namespacePath + "/streams/" + name)
 		users.Wait()
-		if a.has("api-keys") && !a.env.hasOldBuild() {
+		if a.has("api-keys") {
 			a.recreateIdentity(name)
 		}
 	})

@@ -96,14 +96,6 @@ func (d *deployment) adopt(n *load.Node) *load.Node {
 
 func (t *trial) adminKeyFile() string { return filepath.Join(t.dir, "admin.key") }
 
-// backupKeyFile returns "" if a broker may lack the setting. Any secret serves as the key.
-func (t *trial) backupKeyFile() string {
-	if t.env.hasOldBuild() {
-		return ""
-	}
-	return t.adminKeyFile()
-}
-
 // brokerConfig returns the configuration that the plan gives every broker.
 func (t *trial) brokerConfig() load.ProcessConfig {
 	values := settings{
@@ -111,9 +103,7 @@ func (t *trial) brokerConfig() load.ProcessConfig {
 		// These waits are shortened to fit into a trial.
 		"kafka_groups: session_ms": 10_000, "group_handover_window_ms": handoverWindow.Milliseconds(),
 	}
-	if file := t.backupKeyFile(); file != "" {
-		values["backup_key_file"] = file
-	}
+	values["backup_key_file"] = t.adminKeyFile() // Any secret serves as the key.
 	if t.has(storeFeatures...) {
 		maps.Copy(values, t.storeSettings())
 	}
@@ -150,9 +140,9 @@ func (d *deployment) start(a *app) error {
 		return err
 	}
 	if a.hasUpgrade() {
-		// The oldest build must create the data, but the idle state must be that of the final build.
-		a.restartAll(a.env.upgrade.old)
-		defer a.restartAll(a.env.upgrade.old)
+		// The older build must create the data, but the idle state must be that of the final build.
+		a.restartAll(a.env.upgradeFrom)
+		defer a.restartAll(a.env.upgradeFrom)
 	}
 	a.restartAll(a.env.felixd)
 	if a.ctx.Err() != nil {
@@ -223,10 +213,8 @@ func (d *deployment) createClientKey(a *app) {
 	tenant := api.TenantPath("default")
 	var key api.Key
 	a.must("create an API key", a.request(http.MethodPost, tenant+"/keys", api.KeyRequest{Name: "swarm"}, &key))
-	if !a.hasUpgrade() && !a.env.hasOldBrokers {
-		// The key's role is granted last, so a broker that accepts the key also knows the user.
-		d.createUser(a, key.Key)
-	}
+	// The key's role is granted last, so a broker that accepts the key also knows the user.
+	d.createUser(a, key.Key)
 	binding := rbac.RoleBinding{User: key.Principal, Role: "role:admin"}
 	a.must("grant the role admin", a.request(http.MethodPost, tenant+"/rbac/groupings", binding, nil))
 	d.clientKey = key.Key

@@ -47,13 +47,10 @@ func (all *canaries) takeLatencies() (latencies []time.Duration) {
 	return latencies
 }
 
-func (all *canaries) startBeforeUpgrade(a *app) {
+func (all *canaries) startAll(a *app) {
 	a.mustRequest(http.MethodPost, api.TenantPath("default")+"/namespaces", api.Namespace{Namespace: canaryNamespace}, nil)
 	all.start(a, "kept", client.TCP, 200, client.StreamOptions{})
 	all.start(a, "compacted", client.QUIC, 2000, client.StreamOptions{Compact: true, MaxCompactionLag: time.Minute})
-}
-
-func (all *canaries) startTiered(a *app) {
 	options := client.StreamOptions{Tiered: true, LocalMaxAge: 10 * time.Second, MaxAge: 5 * time.Minute}
 	all.start(a, "tiered", client.TCP, 8000, options)
 }

@@ -50,14 +50,11 @@ type pipeline struct {
 	writes []pipelineWrite // in the order of their start; belongs to the worker until stop has returned
 }
 
-// awaitBackupTime starts a pipeline and waits for a random time. The caller must stop the pipeline. It has no writes
-// if a broker may run the old build, whose backups are not cuts.
+// awaitBackupTime starts a pipeline and waits for a random time. The caller must stop the pipeline.
 func (a *app) awaitBackupTime() *pipeline {
 	backupTime := time.Now().Add(a.upTo(a.budgetPeriod()))
 	p := &pipeline{app: a, stop: func() {}, firstJobDone: make(chan struct{})}
-	if !a.env.hasOldBuild() {
-		p.start()
-	}
+	p.start()
 	pace.Sleep(a.activity, time.Until(backupTime))
 	return p
 }

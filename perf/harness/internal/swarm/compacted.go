@@ -110,9 +110,7 @@ func (a *app) replayTable(c *client.Client, s *stream, shards int, required map[
 func (a *app) auditTable(c *client.Client, s *stream) replay {
 	model := s.history.table
 	p := a.replayTable(c, s, s.shardCount(), nil)
-	// A backup of the old build pauses compaction for several times the length of a trial.
-	isPaused := a.has("backups") && a.env.hasOldBuild()
-	for left := model.removable(p); len(left) > 0 && !isPaused && a.ctx.Err() == nil; left = model.removable(p) {
+	for left := model.removable(p); len(left) > 0 && a.ctx.Err() == nil; left = model.removable(p) {
 		a.awaitRemoval(c, s, left)
 		p = a.replayTableAgain(c, s, p)
 	}

@@ -108,9 +108,7 @@ func recreateTopic(s privateStream) {
 		versions.SetMaxKeyVersion(kmsg.Metadata.Int16(), 9)
 	}
 	s.fill(beforeDeletion, oldRecords)
-	if !s.env.hasOldBuild() {
-		s.checkIdleOffset()
-	}
+	s.checkIdleOffset()
 	c := s.newKafkaClient(kgo.ConsumeTopics(s.streamName), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 		kgo.MaxVersions(versions), kgo.FetchMaxWait(100*time.Millisecond))
 	defer c.Close()

@@ -70,26 +70,21 @@
 //
 // # Other builds
 //
-// Three scenarios run the same trials with scenario.PinnedRevision. They run only if named, because of their builds.
+// Two scenarios run the same trials with other builds, and only if they are named:
 //
-//	upgrade       the brokers change their build during the activity, one at a time
-//	old-brokers   the clients of the working tree use the old brokers
-//	old-clients   the old swarm program, with its Go client and CLI, uses the brokers of the working tree
+//	upgrade       the brokers change to the build with the tag nextversion during the activity, one at a time
+//	old-clients   the swarm program of scenario.PinnedRevision, with its Go client and CLI, uses the new brokers
 //
-// An upgrade goes from the old build to the working tree, back, forward again, and on to the build with the tag
-// nextversion. The plan's background operations continue, and the feature kills also kills brokers while their builds
-// differ. Finalization must fail until every broker has the last build, and the gated feature until finalization.
-// Afterwards the previous build must reject the data directory without changing it. Use -without for features that the
-// old brokers do not have. Transactions begin after the first finalization, and old-brokers omits them.
-// None of these scenarios has an object store or share consumers, or checks that a backup is a cut. They also omit
-// queues and caches over HTTP, passwords, quotas of identities and lists of connections.
+// An upgrade includes a rollback. The plan's background operations continue, and the feature kills also kills brokers
+// while their builds differ. Finalization must fail until every broker has the next build, and the gated feature until
+// finalization. Afterwards the previous build must reject the data directory without changing it.
 //
 // # Long runs
 //
 // The scenario long keeps one cluster for hours, with TLS, credentials, an S3 server and short periods for all
 // background work (long.go). Its trials are called rounds. Each round has new clients and a new random subset of the
-// features, is audited as usual, and then deletes its data. The first round upgrades the brokers from the old build, and
-// broker a is never restarted afterwards. Later rounds may also slow or cut the links to a broker, and two of them
+// features, is audited as usual, and then deletes its data. Broker a is never restarted.
+// The rounds may also slow or cut the links to a broker, and two of them
 // replace the CA and the signing secret. After a failed round, the run continues, and fails at its end.
 //
 // Three streams and their clients outlast the rounds (canary.go), so the brokers are never idle. Check 8 is therefore

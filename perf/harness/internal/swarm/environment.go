@@ -20,11 +20,10 @@ type Environment struct {
 	IsVerbose bool          // log the phases and the temporary errors of each trial
 
 	run           *scenario.Run
-	felixd, felix string       // paths of the programs
-	upgrade       *upgradePath // nil unless the trials upgrade their brokers to felixd
-	hasOldBrokers bool         // the brokers run the pinned old build throughout
-	long          *longRun     // nil unless the trials are the rounds of a long run
-	thresholds    []int        // see findThresholds
+	felixd, felix string   // paths of the programs
+	upgradeFrom   string   // the broker with which the trials begin if they upgrade to felixd, or empty
+	long          *longRun // nil unless the trials are the rounds of a long run
+	thresholds    []int    // see findThresholds
 	// python returns the path of an interpreter that has the published client. The first call installs it.
 	python func() (string, error)
 }
@@ -43,27 +42,12 @@ func NewEnvironment(r *scenario.Run, felixd, felix string) *Environment {
 	return env
 }
 
-// UpgradeFrom makes each trial start with the broker old, and reach the environment's own broker by way of current.
-func (env *Environment) UpgradeFrom(old, current string) { env.upgrade = &upgradePath{old, current} }
+// UpgradeFrom makes each trial start with the given broker, and upgrade to the environment's own broker.
+func (env *Environment) UpgradeFrom(felixd string) { env.upgradeFrom = felixd }
 
-// ExpectOldBrokers declares that the environment's broker is the pinned old build.
-func (env *Environment) ExpectOldBrokers() { env.hasOldBrokers = true }
-
-// hasOldBuild reports whether a broker may run the pinned old build. Its backups are not cuts, and have no CA.
-func (env *Environment) hasOldBuild() bool { return env.upgrade != nil || env.hasOldBrokers }
-
-// plan returns the plan for a seed, without the features that the brokers do not support.
+// plan returns the plan for a seed.
 func (env *Environment) plan(c Choice, seed uint64) plan {
-	if env.hasOldBuild() {
-		c.Omitted = slices.Concat(c.Omitted, storeFeatures, []string{
-			shareFeature, "http-worker", "http-cache", "passwords", "identity-quota", "connection-lists",
-			"short-offset-retention",
-		})
-	}
-	if env.hasOldBrokers {
-		c.Omitted = slices.Concat(c.Omitted, transactionFeatures)
-	}
-	if env.upgrade != nil {
+	if env.upgradeFrom != "" {
 		c.Required = append(slices.Clip(c.Required), "restarts")
 	}
 	return c.plan(seed)

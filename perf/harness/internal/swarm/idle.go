@@ -142,10 +142,9 @@ var (
 )
 
 // permanentGoroutines matches the goroutines that start on first use and then stay: the connections between brokers,
-// the goroutine for each shard of a coordinator, and the resolvers of transactions. The last alternative is the
-// coordinator of the pinned old build.
+// the goroutine for each shard of a coordinator, and the resolvers of transactions.
 var permanentGoroutines = regexp.MustCompile(
-	`/replicate/peer\.|/tableset\.\(\*Set\[.*\]\)\.Run\.|\.runResolver\.|/coordinator\.\(\*Coordinator\)\.Run\.func1$`)
+	`/replicate/peer\.|/tableset\.\(\*Set\[.*\]\)\.Run\.|\.runResolver\.`)
 
 // addGoroutines counts the goroutines of a profile by their outermost function. It omits permanentGoroutines and the
 // goroutines that serve the measurement.

@@ -152,7 +152,7 @@ func (a *app) fetchOptions(s *stream) []kgo.Opt {
 	if s.history.hasTransactions {
 		isolation = kgo.ReadCommitted()
 	}
-	options := []kgo.Opt{
+	return []kgo.Opt{
 		kgo.FetchIsolationLevel(isolation),
 		kgo.ConsumeTopics(s.name), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 		kgo.FetchMaxWait(pick(a.random, 20*time.Millisecond, 300*time.Millisecond)),
@@ -160,10 +160,6 @@ func (a *app) fetchOptions(s *stream) []kgo.Opt {
 		kgo.FetchMaxBytes(pick[int32](a.random, 20_000, 1<<20, 50<<20)),
 		kgo.FetchMaxPartitionBytes(pick[int32](a.random, 5000, 1<<20, 20<<20)),
 	}
-	if a.env.hasOldBuild() { // In 0.1.0-rc.1, a fetch can loop forever when it reaches its limit; see CHANGELOG.md.
-		options = append(options, kgo.FetchMaxBytes(50<<20), kgo.FetchMaxPartitionBytes(20<<20))
-	}
-	return options
 }
 
 // poll passes the next records of a consumer to receive, and returns them.

@@ -29,9 +29,6 @@ var longRunSettings = settings{
 	"backup_interval": 8, "backup_retention": 180, "object_store_sweep_interval": 30,
 }
 
-// newFlagPrefixes identifies the flags that the old build rejects.
-var newFlagPrefixes = []string{"--object-store", "--tier-", "--backup-", "--http-listen"}
-
 const (
 	// A slow link adds slowLinkDelay to each read of its proxy, and carries slowLinkBytesPerSec on each connection.
 	slowLinkDelay       = 20 * time.Millisecond
@@ -65,7 +62,6 @@ type LongRunConfig struct {
 	Choice    Choice // constrains the features of the rounds
 	Seed      uint64
 	Length    time.Duration // no round starts after this time
-	OldFelixd string        // path of the build with which the cluster starts
 	ReportDir string        // receives seed-N.csv, seed-N.svg and a heap profile after each round
 }
 
@@ -75,7 +71,6 @@ type longRun struct {
 	base      *trial // owns the brokers and the canaries, and its failure ends the run
 	store     *stores.Store
 	start     time.Time
-	newArgs   map[*load.Node][]string // the arguments after the upgrade
 	rotations int
 	canaries  canaries
 	timeline  results.Timeline
@@ -86,14 +81,12 @@ type longRun struct {
 // RunLong blocks until a long run has ended, and reports its failures to the scenario.
 func (env *Environment) RunLong(c LongRunConfig) {
 	r := env.run
-	l := &longRun{LongRunConfig: c, store: stores.Start(r, stores.SeaweedFS), newArgs: make(map[*load.Node][]string)}
+	l := &longRun{LongRunConfig: c, store: stores.Start(r, stores.SeaweedFS)}
 	env.long = l
-	beforeUpgrade := *env
-	beforeUpgrade.UpgradeFrom(c.OldFelixd, env.felixd)
 	_, err := env.python()
 	r.Must(errors.Join(err, os.MkdirAll(c.ReportDir, 0o755)))
 
-	t := newTrial(r.Context(), &beforeUpgrade, l.chooseDeployment())
+	t := newTrial(r.Context(), env, l.chooseDeployment())
 	defer t.fail(nil)
 	l.base = t
 	t.dir = r.TempDir()
@@ -105,16 +98,11 @@ func (env *Environment) RunLong(c LongRunConfig) {
 	defer endCanaries()
 	close(t.started)
 	l.startProxies()
-	t.runPhase("start", l.startOldBrokers)
-	t.runPhase("start the first canaries", l.canaries.startBeforeUpgrade)
+	t.runPhase("start", l.startBrokers)
+	t.runPhase("start the canaries", l.canaries.startAll)
 
 	l.start = time.Now()
-	l.runRound(&beforeUpgrade, 1)
-	t.runPhase("use the new features", func(a *app) {
-		a.brokers.createUser(a, a.brokers.clientKey)
-		l.canaries.startTiered(a)
-	})
-	for round := 2; time.Since(l.start) < c.Length && t.ctx.Err() == nil; round++ {
+	for round := 1; time.Since(l.start) < c.Length && t.ctx.Err() == nil; round++ {
 		l.runRound(env, round)
 	}
 	endCanaries()
@@ -171,28 +159,12 @@ func (l *longRun) forward(to, from net.Conn, n *load.Node) {
 	}
 }
 
-func (l *longRun) startOldBrokers(a *app) {
+func (l *longRun) startBrokers(a *app) {
 	d := a.brokers
-	for _, n := range d.Nodes {
-		l.newArgs[n] = n.Config.Args
-		n.Config.Args = slices.DeleteFunc(slices.Clone(n.Config.Args), func(arg string) bool {
-			return slices.ContainsFunc(newFlagPrefixes, func(prefix string) bool { return strings.HasPrefix(arg, prefix) })
-		})
-	}
 	a.must("write the admin key", os.WriteFile(a.adminKeyFile(), []byte(d.adminKey), 0o600))
-	a.restartAll(l.OldFelixd)
+	a.restartAll(a.env.felixd)
 	d.caFile = d.Nodes[0].CAFile
 	d.createClientKey(a)
-}
-
-// upgrade gives one broker after another the new build and its settings, and finalizes the upgrade.
-func (l *longRun) upgrade(a *app) {
-	for _, n := range a.brokers.Nodes {
-		n.Config.Args = l.newArgs[n]
-		a.install(a.env.felixd, []*load.Node{n})
-	}
-	a.finalize()
-	a.isFinalized.Store(true)
 }
 
 // runRound runs a trial, deletes its data and measures the brokers.
@@ -200,8 +172,8 @@ func (l *longRun) runRound(env *Environment, number int) {
 	choice := l.Choice
 	rotates := l.rotations < rotationsPerRun &&
 		time.Since(l.start) > l.Length*time.Duration(l.rotations+1)/(rotationsPerRun+1)
-	if rotates || env.hasOldBuild() {
-		// A restored broker would have an outdated CA, or an object store that its backup does not know.
+	if rotates {
+		// A restored broker would have an outdated CA.
 		choice.Omitted = append(slices.Clip(choice.Omitted), "backups")
 	}
 	p := env.plan(choice, l.Seed*1_000_000+uint64(number))

@@ -135,7 +135,7 @@ func restoreFromStore(a *app) {
 	a.madeProgress()
 	restored := a.brokers.newRestored("restored-from-store")
 	err := a.withStore(func() error {
-		return a.runCLI("restore", a.storeURL(), restored.Config.DataDir, "--backup-key-file="+a.backupKeyFile())
+		return a.runCLI("restore", a.storeURL(), restored.Config.DataDir, "--backup-key-file="+a.adminKeyFile())
 	})
 	if a.must("restore", err) {
 		a.auditRestored(restored, false, known, pipeline)

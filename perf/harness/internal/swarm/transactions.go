@@ -25,9 +25,6 @@ var transactionFeatures = []string{"go-transactions", "kafka-transactions", "tra
 // kafkaTransactionTimeout is short, because readers wait for abandoned transactions.
 const kafkaTransactionTimeout = 3 * time.Second
 
-// canTransact reports whether the active cluster version has transactions.
-func (t *trial) canTransact() bool { return !t.hasUpgrade() || t.isFinalized.Load() }
-
 // newTransaction returns up to count random messages between two small records with unique keys. It reports all of
 // them as being sent.
 func (a *app) newTransaction(count int, can abilities) *transaction {
@@ -67,7 +64,7 @@ func (a *app) runProducers(run func(producer int, repeat func(transact func())))
 	var backlog, producers sync.WaitGroup
 	repeat := func(transact func()) {
 		step := func() {
-			if a.canTransact() && a.ctx.Err() == nil {
+			if a.ctx.Err() == nil {
 				transact()
 			}
 			a.madeProgress()
@@ -134,7 +131,7 @@ func (a *app) commit(ctx context.Context, c *client.Client, x *transaction, jobs
 // consumer may receive few jobs during the activity.
 func (q *workQueue) wantsTransaction() bool {
 	const firstJobs = 10
-	if !q.has("transactional-acks") || !q.canTransact() {
+	if !q.has("transactional-acks") {
 		return false
 	}
 	return q.finishedJobs.Add(1) <= firstJobs || q.activity.Err() == nil && q.chance(0.1)

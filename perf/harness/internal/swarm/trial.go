@@ -57,7 +57,6 @@ type trial struct {
 	compactedRecords atomic.Int64
 
 	transactions transactionLog
-	isFinalized  atomic.Bool // an upgrade has activated the cluster version of the working tree
 	// unstableSince is the start of the current wait for a stable cluster, or nil if no application waits.
 	unstableSince atomic.Pointer[time.Time]
 	restored      []snapshot // of the restored brokers; guarded by mu until the writers have finished

@@ -23,11 +23,8 @@ import (
 // gatedStream can be created only in the cluster version that the build tag nextversion adds.
 const gatedStream = "next-version-stream"
 
-// An upgradePath holds the paths of the brokers that precede Environment.felixd in an upgrade.
-type upgradePath struct{ old, current string }
-
 // hasUpgrade reports whether the brokers change their build. That needs the feature restarts, which allows its errors.
-func (t *trial) hasUpgrade() bool { return t.env.upgrade != nil && t.has("restarts") }
+func (t *trial) hasUpgrade() bool { return t.env.upgradeFrom != "" && t.has("restarts") }
 
 // isUpgradeBlocked reports whether an upgrade has waited unusually long for a stable cluster. The activity lasts as long
 // as the upgrade, so a fault that prevents stability would otherwise never end.
@@ -61,22 +58,15 @@ func (t *trial) budgetPeriod() time.Duration {
 	return t.env.Activity
 }
 
-// upgradeBrokers takes the brokers from the old build to the finalized next version.
+// upgradeBrokers takes the brokers from the working tree to the finalized next version.
 func upgradeBrokers(a *app) {
 	defer close(a.upgraded)
-	if l := a.env.long; l != nil {
-		l.upgrade(a)
-		return
-	}
-	old, current, next := a.env.upgrade.old, a.env.upgrade.current, a.env.felixd
+	current, next := a.env.upgradeFrom, a.env.felixd
 	nodes := slices.Clone(a.brokers.Nodes)
 	a.Shuffle(len(nodes), func(i, j int) { nodes[i], nodes[j] = nodes[j], nodes[i] })
 	rolledBack := nodes[:a.between(1, len(nodes))]
+	a.install(next, rolledBack)
 	a.install(current, rolledBack)
-	a.install(old, rolledBack)
-	a.install(current, nodes)
-	a.finalize()
-	a.isFinalized.Store(true)
 
 	a.install(next, nodes[:1])
 	if len(nodes) > 1 {
