@@ -23,9 +23,15 @@ const (
 	standalone = "standalone"
 	cluster    = "cluster"
 	backup     = "backup"
+	restored   = "restored" // from firstWithGaps on
 )
 
-var archiveNames = []string{standalone, cluster, backup}
+func archivesOf(v compat.Version) []string {
+	if v < firstWithGaps {
+		return []string{standalone, cluster, backup}
+	}
+	return []string{standalone, cluster, backup, restored}
+}
 
 const (
 	archiveSuffix = ".tar.zst"
@@ -109,8 +115,8 @@ func unpack(t *testing.T, v compat.Version, archive string, visit func(name stri
 }
 
 // checksums returns the checksums of a version's archives in the format of sha256sum.
-func checksums(files tree) (text []byte) {
-	for _, name := range archiveNames {
+func checksums(v compat.Version, files tree) (text []byte) {
+	for _, name := range archivesOf(v) {
 		text = fmt.Appendf(text, "%x  %s\n", sha256.Sum256(files[name+archiveSuffix]), name+archiveSuffix)
 	}
 	return text

@@ -7,6 +7,7 @@ import (
 	"go/ast"
 	"go/parser"
 	"go/token"
+	"maps"
 	"path"
 	"path/filepath"
 	"regexp"
@@ -32,6 +33,15 @@ var storedConstants = []struct{ class, dir, pattern string }{
 	{"group op", "../../queue/queuestate", ` op$`},
 }
 
+// storedTexts identifies the formats that no constant stands for, by a text in a file.
+var storedTexts = map[string]string{
+	"reset of an identity": `"resets":`,
+	"incarnations":         `"incarnations":`,
+	"minimum offset":       `"min_offset":`,
+	"default retention":    `"default_retention":`,
+	"subgroup":             "default/1\x06shared",
+}
+
 // absentConstants lists the constants that no archive contains, with the reasons.
 var absentConstants = map[string]string{
 	"catalog op opSetVersion":     "a new data directory starts at the newest version",
@@ -44,13 +54,18 @@ var absentConstants = map[string]string{
 func TestArchivesContainEveryStoredConstant(t *testing.T) {
 	found := inventory{}
 	for v := compat.First; v <= compat.Supported().Max; v++ {
-		for _, archive := range []string{standalone, cluster} {
+		for _, archive := range archivesOf(v) {
 			unpack(t, v, archive, found.addFile)
 		}
 	}
 	for _, suffix := range []string{".seg", ".compacted", ".index"} {
 		if !found["file "+suffix] {
 			t.Errorf("no archive has a file that ends in %s", suffix)
+		}
+	}
+	for _, format := range append(slices.Collect(maps.Keys(storedTexts)), "gap", "directory version 2") {
+		if !found["format "+format] {
+			t.Errorf("no archive contains the format %q", format)
 		}
 	}
 	for _, c := range storedConstants {
@@ -75,6 +90,11 @@ var catalogOp = regexp.MustCompile(`"op":("\w+")`)
 
 func (found inventory) addFile(name string, content []byte) {
 	found.add("file", path.Ext(name))
+	for format, text := range storedTexts {
+		if name != notesFile && bytes.Contains(content, []byte(text)) {
+			found.add("format", format)
+		}
+	}
 	switch path.Ext(name) {
 	case ".journal":
 		for _, match := range catalogOp.FindAllSubmatch(content, -1) {
@@ -102,6 +122,12 @@ func batchesOfGroup(group []byte) []byte {
 
 func (found inventory) addBatch(b *wal.Batch) bool {
 	found.add("batch kind", uint8(b.Kind))
+	if b.Gap > 0 {
+		found.add("format", "gap")
+	}
+	if b.Kind == wal.KindSnapshotSlot && b.Slot == model.SlotHistoryDirectory && len(b.Records) > 0 {
+		found.add("format", fmt.Sprint("directory version ", b.Records[0]))
+	}
 	for extension := range 256 {
 		if _, ok := b.Extension(uint8(extension)); ok {
 			found.add("extension", extension)

@@ -86,6 +86,9 @@ func (f *fixture) config(name string) broker.Config {
 		Logger:  f.logger().With("broker", name),
 	}
 	c.ObjectStore = f.objectStoreConfig()
+	if f.notes.Version >= firstWithGaps {
+		c.Log.Retention.MaxAge = 1000 * afterRounds // The catalog stores this default.
+	}
 	c.Kafka.Groups.ConsumerSessionTimeout = kafkaSessionTimeout
 	return c
 }

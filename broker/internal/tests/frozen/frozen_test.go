@@ -35,6 +35,7 @@ var features = []feature{
 	{14, writeStreamSettings, nil},
 	{14, writeRetention, checkRetention},
 	{14, writeCompactedStream, nil},
+	{21, writeExpiredTombstone, nil},
 	{14, writeGrowth, nil},
 	{17, writeWideStream, checkWideStream},
 	{14, writeMove, nil},
@@ -53,6 +54,7 @@ var features = []feature{
 	{17, writeSettingTexts, checkSettingTexts},
 	{14, writeKafkaProducer, checkKafkaProducer},
 	{14, writeKafkaGroups, checkKafkaGroups},
+	{21, writeSubgroups, checkSubgroups},
 	{15, writeTransactionSettings, nil},
 	{15, writeNativeTransaction, checkNativeTransaction},
 	{15, writeKafkaTransactions, checkKafkaTransactions},
@@ -65,8 +67,12 @@ var features = []feature{
 	{14, writeListings, nil},
 }
 
-// The first versions whose archives have an object store, and encrypted passwords in the backup.
-const firstWithBucket, firstWithSealedPasswords compat.Version = 16, 20
+// The first versions whose archives have an object store, encrypted passwords in the backup, and a restored directory.
+const (
+	firstWithBucket          compat.Version = 16
+	firstWithSealedPasswords compat.Version = 20
+	firstWithGaps            compat.Version = 21
+)
 
 const (
 	// betweenRounds is a TTL, delay or lease that ends after the first round and before the second.
@@ -81,7 +87,7 @@ func TestEveryVersionHasUnchangedData(t *testing.T) {
 			t.Fatalf(`cluster version %d has no frozen data: %v; see "Frozen data" in CONTRIBUTING.md`, v, err)
 		}
 		files := readTree(t, versionDir(v))
-		if !bytes.Equal(checksums(files), files[checksumsFile]) {
+		if !bytes.Equal(checksums(v, files), files[checksumsFile]) {
 			t.Errorf("the archives in %s differ from their checksums; restore them with git", versionDir(v))
 		}
 	}
@@ -90,7 +96,7 @@ func TestEveryVersionHasUnchangedData(t *testing.T) {
 func TestFrozenData(t *testing.T) {
 	for v := compat.First; v <= compat.Supported().Max; v++ {
 		t.Run(fmt.Sprint("v", v), func(t *testing.T) {
-			for _, archive := range archiveNames {
+			for _, archive := range archivesOf(v) {
 				runFixture(t, archive, func(f *fixture) { f.checkArchive(v, (*fixture).restoreFromDirectory) })
 			}
 			if v >= firstWithBucket && !testing.Short() {
@@ -132,9 +138,14 @@ func (f *fixture) checkArchive(v compat.Version, restore func(*fixture)) {
 		f.verifyLanes()
 	case backup:
 		restore(f)
+	case restored:
+		f.verifyLanes()
+		f.archive = backup // The checks expect the effects of a restore.
+		f.notes.CA = ""    // A broker without a CA has a development certificate.
 	}
 
 	f.start(names...)
+	f.checkVersion()
 	if isPaused := f.request("GET /v1/storage", "")["retention_paused"] == true; isPaused != (f.archive == backup) {
 		f.t.Errorf("retention is paused: %v", isPaused)
 	}
@@ -161,6 +172,20 @@ func (f *fixture) checkArchive(v compat.Version, restore func(*fixture)) {
 	}
 	f.stopAll()
 	f.verifyLanes()
+}
+
+// checkVersion checks that the data was raised to the baseline, and that its directories exclude earlier builds.
+func (f *fixture) checkVersion() {
+	want := f.notes.Version.Raised()
+	for name, b := range f.brokers {
+		if s := b.UpgradeStatus(f.ctx); s.ActiveVersion != int(want) || s.RequiredVersion != int(want) {
+			f.t.Errorf("broker %s has the status %+v, want version %d", name, s, want)
+		}
+		marker, err := os.ReadFile(filepath.Join(f.root, name, "meta", "version"))
+		if !bytes.Contains(marker, fmt.Appendf(nil, `{"required_version":%d}`, want)) {
+			f.t.Errorf("the directory of broker %s has the marker %q (%v)", name, marker, err)
+		}
+	}
 }
 
 func (f *fixture) checkRound() {

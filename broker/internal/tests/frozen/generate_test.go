@@ -26,7 +26,8 @@ var freeze = flag.Bool("freeze", false, "add the archives of the newest cluster 
 // TestGenerator writes archives with this build. Without -freeze, it discards them, and only shows
 // that the generator still works. It has to be a test, because only a test can create a bubble.
 func TestGenerator(t *testing.T) {
-	dir := versionDir(compat.Supported().Max)
+	newest := compat.Supported().Max
+	dir := versionDir(newest)
 	if *freeze {
 		if _, err := os.Stat(dir); err == nil {
 			t.Fatalf("%s exists, and frozen data never changes; new data needs a new cluster version", dir)
@@ -40,14 +41,15 @@ func TestGenerator(t *testing.T) {
 	archives := map[string]tree{}
 	runFixture(t, standalone, func(f *fixture) { archives[standalone] = f.generateStandalone() })
 	runFixture(t, cluster, func(f *fixture) { archives[cluster], archives[backup] = f.generateCluster() })
-	if !*freeze || t.Failed() || len(archives) < len(archiveNames) {
+	runFixture(t, restored, func(f *fixture) { archives[restored] = f.generateRestored(archives[backup]) })
+	if !*freeze || t.Failed() || len(archives) < len(archivesOf(newest)) {
 		return
 	}
 	files := tree{}
 	for name, archive := range archives {
 		files[name+archiveSuffix] = pack(t, archive)
 	}
-	files[checksumsFile] = checksums(files)
+	files[checksumsFile] = checksums(newest, files)
 	must(t, os.Mkdir(dir, 0o755))
 	for name, content := range files {
 		must(t, os.WriteFile(filepath.Join(dir, name), content, 0o644))
@@ -160,6 +162,25 @@ func (f *fixture) generateCluster() (directories, backupFiles tree) {
 	s.publishKeys("grown", "abcd")
 	s.noteRecords("grown", 13)
 	return f.capture(f.root), backupFiles
+}
+
+// generateRestored restores a backup from its bucket, and runs the broker until the gaps are in the logs and the store.
+func (f *fixture) generateRestored(backupFiles tree) tree {
+	for name, content := range backupFiles {
+		if key, isObject := strings.CutPrefix(name, bucketDir+"/"); isObject {
+			f.must(f.store.Put(f.ctx, key, content))
+		}
+	}
+	f.must(json.Unmarshal(backupFiles[notesFile], &f.notes))
+	memnet.Advance(time.Until(f.notes.Time) + time.Second)
+	f.restoreFromBucket()
+	f.start("a")
+	memnet.Advance(15 * time.Second)
+	contents := f.request("GET /v1/tenants/late/namespaces/default/streams/tiered", "")["contents"].(object)
+	if contents["bytes"] != 0.0 || contents["next_offset"].(float64) < minRestoreGap {
+		f.t.Errorf("the gap of the tiered stream is not in the store: %v", contents)
+	}
+	return f.capture(f.root)
 }
 
 // capture returns the notes, the objects, and the files in dir as a crash of the brokers would leave them.

@@ -168,19 +168,7 @@ func writeKafkaGroups(s *tenant) {
 	})
 	s.commitOffset(c, "classic", 1)
 
-	heartbeat := kmsg.ConsumerGroupHeartbeatRequest{
-		Group: "consumer", MemberID: "member", RackID: new("rack"), RebalanceTimeoutMillis: 60_000,
-		SubscribedTopicNames: []string{"topic"}, Topics: []kmsg.ConsumerGroupHeartbeatRequestTopic{},
-	}
-	eventually(s.t, "the member has a partition", func() bool {
-		response, err := heartbeat.RequestWith(s.ctx, c)
-		s.must(err)
-		s.must(kerr.ErrorForCode(response.ErrorCode))
-		heartbeat.MemberEpoch = response.MemberEpoch
-		return response.Assignment != nil && len(response.Assignment.Topics) == 1
-	})
-	s.Secrets["consumer member"] = heartbeat.MemberID
-	s.Numbers["consumer epoch"] = int64(heartbeat.MemberEpoch)
+	s.joinConsumerGroup(c, "consumer", "member", "topic")
 	s.commitOffset(c, "consumer", 1)
 }
 
@@ -198,6 +186,42 @@ func (s *tenant) syncGroup(c *kgo.Client, assignments ...kmsg.SyncGroupRequestGr
 	s.must(err)
 	s.must(kerr.ErrorForCode(response.ErrorCode))
 	s.equal("assignment of the classic member", response.MemberAssignment, classicAssignment())
+}
+
+// joinConsumerGroup adds a member with the consumer protocol, and notes it as the member of the group.
+func (s *tenant) joinConsumerGroup(c *kgo.Client, group, member, topic string) {
+	heartbeat := kmsg.ConsumerGroupHeartbeatRequest{
+		Group: group, MemberID: member, RackID: new("rack"), RebalanceTimeoutMillis: 60_000,
+		SubscribedTopicNames: []string{topic}, Topics: []kmsg.ConsumerGroupHeartbeatRequestTopic{},
+	}
+	eventually(s.t, "the member has a partition", func() bool {
+		response, err := heartbeat.RequestWith(s.ctx, c)
+		s.must(err)
+		s.must(kerr.ErrorForCode(response.ErrorCode))
+		heartbeat.MemberEpoch = response.MemberEpoch
+		return response.Assignment != nil && len(response.Assignment.Topics) == 1
+	})
+	s.Secrets[group+" member"] = heartbeat.MemberID
+	s.Numbers[group+" epoch"] = int64(heartbeat.MemberEpoch)
+}
+
+// writeSubgroups lets two principals use one group name for different topics. The noted member is in the second subgroup.
+func writeSubgroups(s *tenant) {
+	key := s.request("POST "+s.path+"/keys", `{"name": "neighbour"}`)["key"].(string)
+	s.request("POST "+s.path+"/rbac/groupings", `{"user": "key:neighbour", "role": "role:admin"}`)
+	neighbour := *s
+	neighbour.tenantNotes = &tenantNotes{Secrets: map[string]string{"admin": key}}
+	first, second := neighbour.kafka(), s.kafka()
+	defer first.Close()
+	defer second.Close()
+	s.joinConsumerGroup(first, "shared", "first", "records")
+	s.joinConsumerGroup(second, "shared", "second", "topic")
+}
+
+func checkSubgroups(s *tenant) {
+	c := s.kafka()
+	defer c.Close()
+	s.commitOffset(c, "shared", 1+s.round)
 }
 
 // commitOffset commits as the noted member, which fails unless the group still has that member.

@@ -204,3 +204,18 @@ func writeListings(s *tenant) {
 	s.noteResponse(s.streams, "contents", "shard_contents", "replication_factor")
 	s.noteResponse(s.path+"/namespaces/default/caches", "contents", "replication_factor")
 }
+
+// writeExpiredTombstone leaves a history whose directory records the expiry of a tombstone.
+func writeExpiredTombstone(s *tenant) {
+	const stream = "expired"
+	s.create(stream, client.StreamOptions{Compact: true, MaxCompactionLag: time.Second, DeleteRetention: time.Second})
+	s.publishKeys(stream, "ab")
+	s.publish(stream, "", client.Key("a"), client.NullValue())
+	s.publishKeys(stream, "c")
+	eventually(s.t, "the tombstone has expired", func() bool {
+		_, count := s.readStream(stream)
+		return count == 2
+	})
+	s.request("PATCH "+s.streams+"/"+stream, `{"compaction": {"max_lag_ms": 0}}`)
+	s.noteRecords(stream, 2)
+}
