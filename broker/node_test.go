@@ -20,7 +20,8 @@ func TestNodeKeepsItsIdentityWhenTheBrokerBecomesACluster(t *testing.T) {
 			_, leadsCatalog := n.LeadsCatalog()
 			if n.ID() != id || n.Layout().NodeName(id) != "a" || !slices.Equal(n.Peers(), wantPeers) ||
 				!leadsCatalog || !n.ReachesQuorum() {
-				t.Errorf("%s: node %d has the peers %v; it leads the catalog: %v", when, n.ID(), n.Peers(), leadsCatalog)
+				t.Errorf("%s: node %d has the peers %v; it leads the catalog: %v",
+					when, n.ID(), n.Peers(), leadsCatalog)
 			}
 			lane := lanes[0]
 			if !slices.Contains(n.LaneIDs(), lane) || n.LeaderOf(lane) != id || n.LeaderLog(f.ctx, lane) == nil ||

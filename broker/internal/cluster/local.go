@@ -103,7 +103,9 @@ func (l *LocalNode) View() *placement.View {
 		return n.View()
 	}
 	versions := l.config.Catalog.SupportedVersions()
-	status := &placement.NodeStatus{MinVersion: versions.Min, MaxVersion: versions.Max, ActiveVersion: layout.ActiveVersion}
+	status := &placement.NodeStatus{
+		MinVersion: versions.Min, MaxVersion: versions.Max, ActiveVersion: layout.ActiveVersion,
+	}
 	return &placement.View{Layout: layout, NodeStatuses: map[NodeID]*placement.NodeStatus{shard.FirstNode: status}}
 }
 
