@@ -103,8 +103,8 @@ func OpenHistory(content []byte, file io.WriterAt) *History {
 	}
 	var times []int64
 	for slot := range pointSlotCount {
-		var p metricsPoint
 		if body := readSlot(content, slot*pointSlotBytes, pointSlotBytes); body != nil {
+			var p metricsPoint
 			binary.Decode(body, binary.LittleEndian, &p) // cannot fail: the size is fixed
 			h.pointsBySlot[slot] = p
 			times = append(times, p.UnixSeconds)
