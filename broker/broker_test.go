@@ -80,7 +80,7 @@ func mustDial(t *testing.T, b *Broker, options ...client.Option) *client.Client 
 // get sends a GET request to the admin listener.
 func get(t *testing.T, b *Broker, path string) (status int, body string) {
 	t.Helper()
-	transport := &http.Transport{}
+	transport := &http.Transport{DialContext: memnet.For(t).DialContext}
 	defer transport.CloseIdleConnections()
 	response, err := (&http.Client{Transport: transport, Timeout: testTimeout}).Get("http://" + b.AdminAddr().String() + path)
 	if err != nil {

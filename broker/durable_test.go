@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/netio/memnet"
 )
 
 // Streams, their settings, records and offsets survive restarts with different core counts. Deleted
@@ -294,7 +295,7 @@ func logFiles(t *testing.T, dir string) map[string][]byte {
 // longContext is testContext for tests that wait for the disk many times.
 func longContext(t *testing.T) context.Context {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), 10*testTimeout)
+	ctx, cancel := context.WithTimeout(memnet.Context(t), 10*testTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }

@@ -31,6 +31,10 @@ func awaitProblem(t *testing.T, b *Broker, code health.Code, present bool) (p Pr
 
 func TestLiveFailsForStalledCore(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testLiveFailsForStalledCore)
+}
+
+func testLiveFailsForStalledCore(t *testing.T) {
 	var stalls atomic.Int32
 	f := &testCluster{t: t, ctx: testContext(t)}
 	b := mustStart(t, Config{Cores: 2, Admin: "127.0.0.1:0", OnStall: func() { stalls.Add(1) }})
@@ -56,6 +60,10 @@ func TestLiveFailsForStalledCore(t *testing.T) {
 // across a clock jump and a restart.
 func TestProblemSurvivesClockJumpAndRestart(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testProblemSurvivesClockJumpAndRestart)
+}
+
+func testProblemSurvivesClockJumpAndRestart(t *testing.T) {
 	var years atomic.Int32
 	f, ctx := newTestCluster(t, "a"), t.Context()
 	f.config("b").Now = func() time.Time { return time.Now().AddDate(int(years.Load()), 0, 0) }

@@ -16,6 +16,7 @@ import (
 	"felix/broker/internal/queue"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
+	"felix/netio/memnet"
 )
 
 // withSource returns *c with a ConfigSource that rereads c, as an embedding program might.
@@ -48,6 +49,10 @@ func TestReloadableFieldsExist(t *testing.T) {
 
 func TestReloadQuotas(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testReloadQuotas)
+}
+
+func testReloadQuotas(t *testing.T) {
 	config := &Config{Cores: 1}
 	b, ctx := mustStart(t, withSource(config)), testContext(t)
 	c := mustDial(t, b)
@@ -77,6 +82,10 @@ func TestReloadQuotas(t *testing.T) {
 // restart.
 func TestReloadRetention(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testReloadRetention)
+}
+
+func testReloadRetention(t *testing.T) {
 	config := &Config{Cores: 2, DataDir: t.TempDir(), Log: LogConfig{SegmentBytes: 1 << 20}}
 	b := mustStart(t, *config)
 	roundTrip(t, b, "old", "x")
@@ -105,6 +114,10 @@ func TestReloadRetention(t *testing.T) {
 
 func TestReloadIsAtomic(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testReloadIsAtomic)
+}
+
+func testReloadIsAtomic(t *testing.T) {
 	dir := t.TempDir()
 	config := &Config{Cores: 1, TLSCert: dir + "/cert", TLSKey: dir + "/key", AdminKeyFile: dir + "/admin"}
 	renew := func(keyBytes int) {

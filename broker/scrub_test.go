@@ -14,10 +14,15 @@ import (
 
 	"felix/broker/health"
 	"felix/core/await"
+	"felix/netio/memnet"
 )
 
 func TestScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testScrubberRaisesProblemOnStandaloneBroker)
+}
+
+func testScrubberRaisesProblemOnStandaloneBroker(t *testing.T) {
 	r := newResizedBroker(t)
 	r.next.Admin = "127.0.0.1:0"
 	r.next.Log.ScrubInterval = time.Second
@@ -134,6 +139,10 @@ func corruptUnreadRecord(r *resizedBroker) {
 
 func TestCorruptCacheIsNamedWithoutAdviceToTrim(t *testing.T) {
 	t.Parallel()
+	memnet.Test(t, testCorruptCacheIsNamedWithoutAdviceToTrim)
+}
+
+func testCorruptCacheIsNamedWithoutAdviceToTrim(t *testing.T) {
 	r := newResizedBroker(t)
 	r.next.Log.ScrubInterval = time.Second
 	r.restart(1)
