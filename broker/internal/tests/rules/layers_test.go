@@ -1,4 +1,4 @@
-package broker_test
+package rules
 
 import (
 	"fmt"
@@ -14,8 +14,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-
-	"felix/broker"
 )
 
 // layers lists every package of the root module with the packages that its production code may
@@ -231,6 +229,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
                                  ~reclaim/compaction ~reclaim/tiering ~service ~flx ~kafka/groups ~kafka ~shard/route
 ~tests/requestfuzz:
 ~tests/frozen:
+~tests/rules:
 ~tests/sim:                      ~backup/continuous ~backup/cut ~backup/sweeper ~base/clocks ~base/model ~base/quota
                                  ~base/txn ~cache ~catalog ~cluster ~cluster/balancer ~cluster/mover ~flx ~kafka
                                  ~kafka/groups ~objstore/bucket ~objstore/storetest ~objstore/tier ~objstore/tiercache
@@ -295,10 +294,10 @@ const clockAllowed = "core/await broker/internal/shard/shardtest netio/memnet br
 	"broker/internal/objstore/storetest broker/internal/tests/sim"
 
 // repositoryRoot is the root of the module, relative to this package.
-const repositoryRoot = ".."
+const repositoryRoot = "../../../.."
 
 // module is the path of this module, which .ci/rename can change.
-var module = path.Dir(reflect.TypeFor[broker.Config]().PkgPath())
+var module = path.Join(reflect.TypeFor[layer]().PkgPath(), repositoryRoot)
 
 // A layer is one entry of the layers table.
 type layer struct {
@@ -409,7 +408,7 @@ func layerViolations(files []sourceFile) []string {
 	for _, f := range files {
 		i := slices.IndexFunc(table, func(l layer) bool { return l.pkg == f.pkg() })
 		if i < 0 {
-			report("%s: package %s is not in the layers table; add it to broker/layers_test.go", f.path, f.pkg())
+			report("%s: package %s is not in the layers table; add it to layers_test.go", f.path, f.pkg())
 			continue
 		}
 		if f.isTest() {
