@@ -229,6 +229,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
                                  ~reclaim/compaction ~reclaim/tiering ~service ~flx ~kafka/groups ~kafka ~shard/route
 ~tests/requestfuzz:
 ~tests/frozen:
+~tests/httpapi:
 ~tests/rules:
 ~tests/sim:                      ~backup/continuous ~backup/cut ~backup/sweeper ~base/clocks ~base/model ~base/quota
                                  ~base/txn ~cache ~catalog ~cluster ~cluster/balancer ~cluster/mover ~flx ~kafka

@@ -71,7 +71,7 @@ var largeTypes = map[string]int{
 	"broker/internal/service.Session":        72,
 	"broker/internal/shard/changelog.Log":    82,
 	"client.Group":                           86,
-	"wal.Lane":                               110,
+	"wal.Lane":                               108,
 }
 
 // handlerTypes hold the handlers or the calls of an API and little state, so they grow with that API.
