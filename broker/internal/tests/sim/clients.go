@@ -27,8 +27,10 @@ import (
 // This file holds the simulated clients, and the history of responses against which the replicas
 // are verified.
 
+// Shards is the initial number of shards of the stream "long".
 const Shards = 3
 
+// A History runs the simulated clients and records the responses that they get.
 type History struct {
 	World   *World
 	Done    atomic.Bool
@@ -45,6 +47,7 @@ type History struct {
 	Responses int
 }
 
+// A Position identifies a record.
 type Position struct {
 	Stream string
 	Shard  int

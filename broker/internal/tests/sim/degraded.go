@@ -11,7 +11,7 @@ import (
 	"felix/replicate/peer"
 )
 
-// This file simulates nodes that are slow but alive.
+// This file simulates nodes and links that are slow but alive.
 
 // WithoutProbes makes all machines except the first ignore slow peers, like an earlier build. No node can then be
 // degraded, so a scenario may change the distances between the machines without losing its leaders.
@@ -116,7 +116,8 @@ func (t *transfer) carry(frameBytes int, readyAt time.Time) {
 	for done := 0; done < frameBytes && !t.isBroken.Load(); done += turnBytes {
 		bytes := min(frameBytes-done, turnBytes)
 		w.mu.Lock()
-		if t.from.Ctx.Err() != nil || t.to.Ctx.Err() != nil || w.Partitioned[[2]*Machine{t.from.Machine, t.to.Machine}] {
+		if t.from.Ctx.Err() != nil || t.to.Ctx.Err() != nil ||
+			w.Partitioned[[2]*Machine{t.from.Machine, t.to.Machine}] {
 			w.mu.Unlock()
 			return
 		}

@@ -130,21 +130,24 @@ func (p *Process) listen(tenants *quota.Table) {
 	w.Must(err)
 	l.service.Transactions = l.transactions
 	l.FLX = flx.New(flx.Config{
-		Group: p.Group, Service: l.service, Network: w.ClientNetwork, NodeID: p.Machine.Name, ClusterID: "sim", Now: p.Now,
+		Group: p.Group, Service: l.service, Network: w.ClientNetwork, NodeID: p.Machine.Name, ClusterID: "sim",
+		Now:  p.Now,
 		Node: p.local,
 	})
 	w.Eventually("the previous process has released its ports", func() bool {
 		return netio.CheckTCPPort(w.ClientNetwork, p.Machine.ClientAddr(KafkaPort)) == nil
 	})
 	l.ports, err = netio.Listen(netio.Config{
-		Group: p.Group, Handler: l.FLX, Network: w.ClientNetwork, Listen: p.Machine.ClientAddr(nativePort), ALPN: flx.ALPN,
+		Group: p.Group, Handler: l.FLX, Network: w.ClientNetwork, Listen: p.Machine.ClientAddr(nativePort),
+		ALPN:   flx.ALPN,
 		TLS:    &tls.Config{Certificates: []tls.Certificate{w.ClientNetwork.certificate}},
 		Limits: l.service.ListenerLimits(), Memory: l.service.NewListenerMemory(l.FLX.WeighDeliveries),
 	})
 	w.Must(err)
 	l.FLX.SetListener(l.ports)
 	l.kafka, err = kafka.Listen(kafka.Config{
-		Group: p.Group, Service: l.service, Groups: p.Coordinator, Listener: l.ports, Listen: p.Machine.ClientAddr(KafkaPort),
+		Group: p.Group, Service: l.service, Groups: p.Coordinator, Listener: l.ports,
+		Listen:    p.Machine.ClientAddr(KafkaPort),
 		ClusterID: "sim", DefaultTenant: "t", DefaultNamespace: "n", IsAuthDisabled: isAuthDisabled,
 		Transactions: l.transactions, Now: p.Now, Catalog: p.Catalog, Node: p.local,
 	})

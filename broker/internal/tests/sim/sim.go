@@ -24,6 +24,7 @@ import (
 	"felix/wal/record"
 )
 
+// FirstSeed and Seeds are the flags that select the seeds.
 var (
 	FirstSeed = flag.Uint64("seed", 1, "first seed of the simulation")
 	Seeds     = flag.Uint64("seeds", 3, "how many seeds it runs")
@@ -47,7 +48,9 @@ func Run(t *testing.T, seed uint64, scenario func(*World, *History), options ...
 		for _, apply := range options {
 			apply(w)
 		}
-		b := &History{World: w, Records: map[Position]string{}, rejected: map[string]bool{}, finished: map[record.Offset]bool{}}
+		b := &History{
+			World: w, Records: map[Position]string{}, rejected: map[string]bool{}, finished: map[record.Offset]bool{},
+		}
 		defer func() {
 			w.Locked(func() { trace = w.trace })
 			for _, m := range w.Machines {
@@ -235,7 +238,9 @@ func (w *World) StepClock(m *Machine) func() {
 func (w *World) Move(m *Machine) func() {
 	if p := w.RandomProcess(w.Rand); p != nil {
 		lane := p.Shard([]string{"long", "short", "cache"}[w.Rand.IntN(3)], 0).LaneID()
-		_, err := p.Node.ExecuteCommand(p.Ctx, false, func(v *placement.View) (*placement.Step, error) { return v.PinLeader(lane, m.Name) })
+		_, err := p.Node.ExecuteCommand(p.Ctx, false, func(v *placement.View) (*placement.Step, error) {
+			return v.PinLeader(lane, m.Name)
+		})
 		w.Logf("lane %d is to move to %s: %v", lane, m.Name, err)
 		if w.WaitUpTo(20 * time.Millisecond); w.Rand.IntN(2) == 0 {
 			return w.PowerCut(w.PickMachine())

@@ -47,6 +47,7 @@ const (
 	PurgeAfter = 8 * time.Second
 )
 
+// A World is one run of a simulation: its machines, the network between them, and its log.
 type World struct {
 	T         *testing.T
 	Seed      uint64
@@ -76,7 +77,7 @@ type World struct {
 	Machines    []*Machine
 	balancers   []*balancer.Balancer                      // of all processes, including stopped processes
 	Partitioned map[[2]*Machine]bool                      // drops frames from the first machine to the second
-	flaky       bool                                      // Raft messages are dropped, delayed, duplicated and reordered
+	flaky       bool                                      // drops, delays, repeats and reorders Raft messages
 	DropsRaft   func(from, to *Machine, lane uint64) bool // if not nil, selects Raft messages that are dropped
 	addrs       int
 	Log         strings.Builder
@@ -111,6 +112,7 @@ type Machine struct {
 	JournalFails atomic.Bool   // the catalog cannot apply entries
 }
 
+// A Process is one broker on a Machine, from its boot until it stops.
 type Process struct {
 	World    *World
 	Machine  *Machine
@@ -153,6 +155,7 @@ type packet struct {
 	frame []byte
 }
 
+// Sleep waits for simulated time.
 func Sleep(d time.Duration) { <-time.After(d) }
 
 // Jitter returns a duration below n that depends only on the seed, the time and subject, and not on
@@ -211,13 +214,15 @@ func (p *Process) Append(_ uint64, entry []byte) error {
 // with one lane per core.
 func (w *World) Boot(m *Machine) *Process {
 	p := &Process{
-		World: w, Machine: m, Key: fmt.Sprint("key", m.ID), links: map[cluster.NodeID]*link{}, Started: make(chan struct{}),
+		World: w, Machine: m, Key: fmt.Sprint("key", m.ID), links: map[cluster.NodeID]*link{},
+		Started: make(chan struct{}),
 	}
 	p.Ctx, p.end = context.WithCancel(context.Background())
 	Sleep(1 + w.Jitter(m.Name, time.Millisecond))
 	start := time.Now()
 	var err error
-	p.Group, err = core.NewGroup(core.Config{Cores: m.Cores, Now: func() time.Duration { return time.Since(start) + 1 }})
+	elapsed := func() time.Duration { return time.Since(start) + 1 }
+	p.Group, err = core.NewGroup(core.Config{Cores: m.Cores, Now: elapsed})
 	w.Must(err)
 	m.Disk.InjectFaults(func(op faultfs.Op) error {
 		if op.Kind == faultfs.OpRead {
@@ -297,7 +302,8 @@ func (p *Process) startMover(otherTasks ...func(context.Context)) {
 	start, isStandalone := time.Now(), p.Node == nil
 	m := mover.New(mover.Config{
 		Catalog: p.Catalog, Hosts: p.Hosts, BytesPerSec: func() int64 { return 4 << 20 },
-		Elapsed: func() time.Duration { return time.Since(start) + 1 }, Log: slog.New(moveObserver{slog.DiscardHandler, p}),
+		Elapsed: func() time.Duration { return time.Since(start) + 1 },
+		Log:     slog.New(moveObserver{slog.DiscardHandler, p}),
 	})
 	p.Cleaner = compaction.New(compaction.Config{
 		Hosts: p.Hosts, ChunkBytes: 1 << 10, StepBytes: 2 << 10,
@@ -316,7 +322,8 @@ func (p *Process) startMover(otherTasks ...func(context.Context)) {
 }
 
 func (p *Process) Now() time.Time {
-	return time.Now().Add(time.Duration(p.Machine.Skew.Load() + int64(time.Since(p.World.StartedAt))/1000*p.Machine.Drift.Load()))
+	drift := int64(time.Since(p.World.StartedAt)) / 1000 * p.Machine.Drift.Load()
+	return time.Now().Add(time.Duration(p.Machine.Skew.Load() + drift))
 }
 
 func (p *Process) options(disk *faultfs.Disk) func(uint64, *shard.Host) wal.Options {
@@ -343,7 +350,8 @@ func (p *Process) startNode(first func()) {
 	node := cluster.New(cluster.Config{
 		Self: m.ID, ProcessID: w.Rand.Uint64(), Addr: m.addr,
 		SeedAddrs: seeds, Zone: m.Zone, Hosts: p.Hosts, Clocks: p.clocks,
-		Catalog: p.Catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.Disk), LowOnDisk: func() bool { return false },
+		Catalog: p.Catalog, Network: p, Dir: "lanes", LogOptions: p.options(m.Disk),
+		LowOnDisk:         func() bool { return false },
 		RepairBytesPerSec: func() int64 { return cmp.Or(m.RepairBytesPerSec.Load(), 64<<20) },
 		Rejoin:            m.Rejoin, Now: p.Now, Elapsed: func() time.Duration { return time.Since(start) + 1000 },
 		AuthorizeForwarded: func(caller []byte, _ *shard.Stream, _ model.Access) bool {
@@ -390,7 +398,9 @@ func (w *World) Bootstrap(m *Machine) {
 }
 
 func (m *Machine) layoutNode() placement.Node {
-	return placement.Node{Name: m.Name, KeyFingerprint: fmt.Sprint("key", m.ID), Addr: m.addr, Zone: m.Zone, Cores: m.Cores}
+	return placement.Node{
+		Name: m.Name, KeyFingerprint: fmt.Sprint("key", m.ID), Addr: m.addr, Zone: m.Zone, Cores: m.Cores,
+	}
 }
 
 // Join admits a machine with an empty disk to the cluster and boots it.
@@ -402,7 +412,9 @@ func (w *World) Join(m *Machine) {
 			return false
 		}
 		m.ID = cmp.Or(m.ID, cluster.NodeID(len(p.Catalog.Layout().Nodes)+1))
-		_, err := p.Node.ExecuteCommand(p.Ctx, false, func(v *placement.View) (*placement.Step, error) { return v.AdmitNode(m.layoutNode()) })
+		_, err := p.Node.ExecuteCommand(p.Ctx, false, func(v *placement.View) (*placement.Step, error) {
+			return v.AdmitNode(m.layoutNode())
+		})
 		m.Journal = [][]byte{p.Catalog.Snapshot()}
 		return err == nil
 	})
@@ -501,7 +513,8 @@ func (p *Process) sendOn(to cluster.NodeID, c connection, head []byte, parts [][
 	if k.to == nil {
 		return false
 	}
-	if f := record.NewDecoder(frame); w.DropsRaft != nil && f.Uvarint() == 0 && w.DropsRaft(p.Machine, k.to.Machine, f.Uvarint()) {
+	if f := record.NewDecoder(frame); w.DropsRaft != nil && f.Uvarint() == 0 &&
+		w.DropsRaft(p.Machine, k.to.Machine, f.Uvarint()) {
 		return true
 	}
 	way := p.Machine.Name + k.to.Machine.Name + string(rune('0'+c.sender*replicate.NumChannels+c.channel))
@@ -546,7 +559,8 @@ func (p *Process) dial(to cluster.NodeID, k *link) {
 				reached = peer.Node != nil && p.Ctx.Err() == nil && slices.Contains(addrs, peer.Machine.addr) &&
 					!w.Partitioned[[2]*Machine{p.Machine, peer.Machine}]
 			})
-			if reached && peer.Node.Admit(p.Node.Hello(), p.Key) == nil && p.Node.Admit(peer.Node.Hello(), peer.Key) == nil &&
+			if reached && peer.Node.Admit(p.Node.Hello(), p.Key) == nil &&
+				p.Node.Admit(peer.Node.Hello(), peer.Key) == nil &&
 				peer.Node.Self == to {
 				p.connect(k, peer)
 				wait = time.Millisecond
@@ -598,7 +612,8 @@ func (p *Process) connect(k *link, peer *Process) {
 func (p *Process) deliver(peer *Process, frame []byte) (ok bool) {
 	peer.awaitCPU(p.Machine.Name)
 	p.World.Locked(func() {
-		if ok = p.Ctx.Err() == nil && peer.Ctx.Err() == nil && !p.World.Partitioned[[2]*Machine{p.Machine, peer.Machine}]; ok {
+		if ok = p.Ctx.Err() == nil && peer.Ctx.Err() == nil &&
+			!p.World.Partitioned[[2]*Machine{p.Machine, peer.Machine}]; ok {
 			peer.readers.Add(1)
 		}
 	})
@@ -637,7 +652,7 @@ func (w *World) Must(err error) {
 // Eventually polls condition, and fails the test after three simulated minutes.
 func (w *World) Eventually(description string, condition func() bool) {
 	w.T.Helper()
-	for start := time.Now(); !condition(); Sleep(50*time.Millisecond + time.Since(start)/10 + w.Jitter(description, time.Millisecond)) {
+	for start := time.Now(); !condition(); {
 		if time.Since(start) > 3*time.Minute {
 			for _, p := range w.Running() {
 				w.Logf("%s: %+v", p.Machine.Name, p.Node.Report())
@@ -645,6 +660,7 @@ func (w *World) Eventually(description string, condition func() bool) {
 			}
 			w.T.Fatalf("timed out waiting until %s", description)
 		}
+		Sleep(50*time.Millisecond + time.Since(start)/10 + w.Jitter(description, time.Millisecond))
 	}
 }
 

@@ -221,7 +221,8 @@ func TestNoPeriodEndsEarlyUnderNewLeader(t *testing.T) {
 	}
 	for _, change := range changes {
 		for _, skew := range []time.Duration{timedSkew, -timedSkew} {
-			forFeatureSets(t, fmt.Sprint(change.name, "/", skew), timedFeatures(), func(w *sim.World, set []timedFeature) {
+			name := fmt.Sprint(change.name, "/", skew)
+			forFeatureSets(t, name, timedFeatures(), func(w *sim.World, set []timedFeature) {
 				for i, got := range measurePeriods(w, set, skew, change.apply) {
 					if got < timedPeriod-sim.TTLResolution || got > timedPeriod+set[i].maxLate+change.maxLate {
 						w.T.Errorf("%s: a period of %v has lasted %v", set[i].name, timedPeriod, got)
@@ -380,7 +381,8 @@ func TestEachClockAnchorHasANewOffset(t *testing.T) {
 			log := m.Process.LaneLog(s.LaneID())
 			_, offset, found, err := log.ReadSnapshotSlotOffCore(s.ID(), slotClock)
 			if err != nil || !found || seen[offset] {
-				w.T.Errorf("the anchor of %s has offset %d after %v (found %v, error %v)", m.Name, offset, seen, found, err)
+				w.T.Errorf("the anchor of %s has offset %d after %v (found %v, error %v)",
+					m.Name, offset, seen, found, err)
 			}
 			seen[offset] = true
 		}

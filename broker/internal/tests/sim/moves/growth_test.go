@@ -57,7 +57,9 @@ var growthFaults = map[string]func(growthScenario){
 	"move": func(s growthScenario) {
 		lane, leader := s.OtherLane(sim.JobStream)
 		s.StartMove(leader, sim.JobStream, lane)
-		s.Eventually("the shard has moved", func() bool { return leader.Process.Shard(sim.JobStream, 0).LaneID() == lane })
+		s.Eventually("the shard has moved", func() bool {
+			return leader.Process.Shard(sim.JobStream, 0).LaneID() == lane
+		})
 	},
 }
 
@@ -96,7 +98,9 @@ func doGroup[T any, P interface {
 }
 
 func keyedRecord(key string) *shard.Append {
-	return &shard.Append{Records: record.AppendWithAttributes(nil, key, true, nil, nil), RecordCount: 1, HasAttributes: true}
+	return &shard.Append{
+		Records: record.AppendWithAttributes(nil, key, true, nil, nil), RecordCount: 1, HasAttributes: true,
+	}
 }
 
 func (s growthScenario) store(index int, key string) {
@@ -249,7 +253,9 @@ func TestLeaderLearnsOfGrowthBeforeItStoresForwardedKey(t *testing.T) {
 func TestExtendGroupsWaitsForTheCommitOfAnEarlierCall(t *testing.T) {
 	runGrowthScenario(t, func(s growthScenario) {
 		s.grow(s.Machines[0], 3)
-		i := slices.IndexFunc(s.Running(), func(p *sim.Process) bool { return p.Shard(sim.JobStream, 2).ServedLocally() })
+		i := slices.IndexFunc(s.Running(), func(p *sim.Process) bool {
+			return p.Shard(sim.JobStream, 2).ServedLocally()
+		})
 		leader := s.Running()[i]
 		operations := newService(s.World, leader)
 		extend := func(limit time.Duration) error {

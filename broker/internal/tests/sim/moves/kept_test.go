@@ -120,7 +120,9 @@ func loseSwitch(w *sim.World, b *sim.History, r moveRoles, missedLanes ...uint64
 }
 
 // removeLanesWithOrphan lets a recovery lose a stream from the catalog, and then removes all data lanes but one.
-func removeLanesWithOrphan(w *sim.World, b *sim.History, beforeRemoval func(*sim.Machine)) (survivor *sim.Machine, stream uint64) {
+func removeLanesWithOrphan(
+	w *sim.World, b *sim.History, beforeRemoval func(*sim.Machine),
+) (survivor *sim.Machine, stream uint64) {
 	r := planMove(w, b)
 	missCatalog(w, r.survivor)
 	lanes := len(w.Layout().DataLanes())

@@ -176,7 +176,8 @@ func TestAutomaticMoveLosesNoInMemoryRecord(t *testing.T) {
 		outcomes := map[bool]int{}
 		for i := range 24 {
 			name, p := fmt.Sprint("memory", i), w.Machines[i%2].Process
-			w.Must(p.Catalog.CreateStreamWithParents(p.Ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: name}))
+			w.Must(p.Catalog.CreateStreamWithParents(p.Ctx,
+				model.StreamConfig{Tenant: "t", Namespace: "n", Name: name}))
 			sim.Sleep(time.Second)
 			lane, _ := w.OtherLane(name)
 			result := make(chan error, 1)
@@ -216,7 +217,9 @@ func TestAbandonedFenceOfInMemoryShardIsLifted(t *testing.T) {
 		sim.Sleep(time.Second)
 		first := sim.SingleRecord("expires")
 		w.ExpectPublish(p.Machine, "memory", first, model.Appended)
-		w.Eventually("the shard is fenced", func() bool { return p.Shard("memory", 0).Move.FenceIfEmptyOffCore(p.Ctx, 1) == nil })
+		w.Eventually("the shard is fenced", func() bool {
+			return p.Shard("memory", 0).Move.FenceIfEmptyOffCore(p.Ctx, 1) == nil
+		})
 		w.AwaitMovesAtRest()
 		for i, m := range w.Machines {
 			a := sim.SingleRecord("after")

@@ -46,10 +46,12 @@ func publishSteadily(b *sim.History, maxPause time.Duration) (stop func()) {
 				start, end := time.Now(), record.Offset(0)
 				for i, o := range p.Publish(p.Shard("long", 0), batches...) {
 					if o != model.Appended || batches[i].BaseOffset < end {
-						b.World.T.Errorf("a publish through %s ends with %v at %d, after %d", p.Machine.Name, o, batches[i].BaseOffset, end)
+						b.World.T.Errorf("a publish through %s ends with %v at %d, after %d",
+							p.Machine.Name, o, batches[i].BaseOffset, end)
 					}
 					end = batches[i].BaseOffset + 1
-					b.ExpectRecord(sim.Position{Stream: "long", Shard: 0, Offset: end - 1}, string(batches[i].Records[record.LengthPrefixBytes:]))
+					b.ExpectRecord(sim.Position{Stream: "long", Shard: 0, Offset: end - 1},
+						string(batches[i].Records[record.LengthPrefixBytes:]))
 				}
 				if took := time.Since(start); took > maxPause {
 					b.World.T.Errorf("a publish through %s has waited for %v", p.Machine.Name, took)
@@ -174,7 +176,8 @@ func TestReplicaWithOldCatalogDoesNotServeMovedShard(t *testing.T) {
 		start := w.Kill(source)
 		undo()
 		sim.Sleep(time.Second)
-		if o := stale.Process.Publish(stale.Process.Shard("long", 0), sim.SingleRecord("stale"))[0]; o == model.Appended {
+		o := stale.Process.Publish(stale.Process.Shard("long", 0), sim.SingleRecord("stale"))[0]
+		if o == model.Appended {
 			w.T.Error("the old lane has accepted a publish")
 		}
 		stale.JournalFails.Store(false)

@@ -26,7 +26,8 @@ func planTieredMove(w *sim.World) tieredMove {
 	id := sim.CreateTiered(w, m.name, model.Retention{})
 	source, followers := w.AwaitLeader(m.name)
 	for i := range tieredMoveRecords {
-		w.ExpectPublish(source, m.name, sim.SingleRecord(fmt.Sprintf("%-16000s", fmt.Sprintf("<%d>", i))), model.Appended)
+		w.ExpectPublish(source, m.name, sim.SingleRecord(fmt.Sprintf("%-16000s", fmt.Sprintf("<%d>", i))),
+			model.Appended)
 	}
 	s := source.Process.Shard(m.name, 0)
 	w.Eventually("the records are uploaded", func() bool { return s.Log().HistoryBounds().End == tieredMoveRecords })

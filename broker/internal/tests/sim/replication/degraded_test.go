@@ -134,7 +134,8 @@ func TestOnlyLastingSevereDelaysEraseInMemoryShards(t *testing.T) {
 			longestPublish(w, leader, 3*time.Second)
 			now, _, _ := w.Roles("long")
 			if degradedCauses(leader)[leader.Name] != "disk" || (now == leader) != (delay < 50*time.Millisecond) {
-				w.T.Errorf("with a delay of %v on %s, %s leads: %v", delay, leader.Name, now.Name, degradedCauses(leader))
+				w.T.Errorf("with a delay of %v on %s, %s leads: %v",
+					delay, leader.Name, now.Name, degradedCauses(leader))
 			}
 		}
 	})

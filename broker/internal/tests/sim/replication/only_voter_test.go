@@ -34,7 +34,9 @@ func readLong(m *sim.Machine, at record.Offset) ([]wal.Batch, error) {
 }
 
 func TestOnlyVoterDoesNotReuseOffsetsOfLostTail(t *testing.T) {
-	faults := map[string]sim.TailFault{"zeroed": sim.ZeroLast(1), "body": sim.FlipLastByte, "header": sim.FlipLastHeader}
+	faults := map[string]sim.TailFault{
+		"zeroed": sim.ZeroLast(1), "body": sim.FlipLastByte, "header": sim.FlipLastHeader,
+	}
 	for name, fault := range faults {
 		for _, kept := range []int{0, 3} {
 			t.Run(fmt.Sprintf("%s after %d records", name, kept), func(t *testing.T) {

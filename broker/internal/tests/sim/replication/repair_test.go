@@ -21,7 +21,8 @@ func TestNewReplicaReadsTheLogOnce(t *testing.T) {
 		for range rounds {
 			var outcomes []<-chan model.Outcome
 			for i := range shards {
-				outcome, _ := source.Process.Shard("wide", i).AppendOffCore(sim.SingleRecord(strings.Repeat("x", recordBytes)))
+				a := sim.SingleRecord(strings.Repeat("x", recordBytes))
+				outcome, _ := source.Process.Shard("wide", i).AppendOffCore(a)
 				outcomes = append(outcomes, outcome)
 			}
 			for _, outcome := range outcomes {

@@ -37,7 +37,8 @@ func TestSlowLaneDoesNotBlockOtherForwardedPublishes(t *testing.T) {
 		w.AwaitStable()
 		via := followers[0].Process
 		leader.Disk.InjectFaults(func(op faultfs.Op) error {
-			if op.Kind == faultfs.OpSync && strings.HasPrefix(op.Path, cluster.LaneDir("lanes", via.Shard("long", 0).LaneID())) {
+			if op.Kind == faultfs.OpSync &&
+				strings.HasPrefix(op.Path, cluster.LaneDir("lanes", via.Shard("long", 0).LaneID())) {
 				sim.Sleep(500 * time.Millisecond)
 			}
 			return nil
@@ -128,7 +129,8 @@ func TestMoveToDeadNodeIsCancelledWhilePaused(t *testing.T) {
 		w.Eventually("the move begins", func() bool { return w.Layout().Lane(lane).IsMoving() })
 		w.PowerCut(others[0])
 		w.Eventually("the move is cancelled", func() bool {
-			if took := w.ExpectPublish(leader, "long", sim.SingleRecord("meanwhile"), model.Appended); took > 10*time.Millisecond {
+			took := w.ExpectPublish(leader, "long", sim.SingleRecord("meanwhile"), model.Appended)
+			if took > 10*time.Millisecond {
 				w.T.Errorf("a publish has waited for %v", took)
 			}
 			return w.Layout().Lane(lane).ReplicaOn(others[0].ID) == nil
@@ -146,7 +148,8 @@ func TestMovedStreamCanBeDeletedAndRecreated(t *testing.T) {
 			w.MoveTo("short", p.Machine)
 			w.AwaitStable()
 			old, a := p.Shard("short", 0), sim.SingleRecord("first")
-			if w.ExpectPublish(p.Machine, "short", a, model.Appended); a.BaseOffset != old.Stream().FirstOffset() || a.Forwarded {
+			if w.ExpectPublish(p.Machine, "short", a, model.Appended); a.BaseOffset != old.Stream().FirstOffset() ||
+				a.Forwarded {
 				w.T.Errorf("offset %d, forwarded %v", a.BaseOffset, a.Forwarded)
 			}
 			sim.Recreate(w, "short")
@@ -190,7 +193,8 @@ func TestAckDoesNotWaitForCatalog(t *testing.T) {
 			})
 		}
 		leader, _, _ := w.Roles("long")
-		if took := w.ExpectPublish(leader, "long", sim.SingleRecord("quick"), model.Appended); took > 640*time.Microsecond {
+		took := w.ExpectPublish(leader, "long", sim.SingleRecord("quick"), model.Appended)
+		if took > 640*time.Microsecond {
 			w.T.Errorf("an ack took %v, which is more than one round trip", took)
 		}
 	})
@@ -275,7 +279,10 @@ func TestLeaderWithSlowDiskStepsDown(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, _ *sim.History) {
 		leader, followers, _ := w.Roles("long")
 		leader.SyncDelay.Store(int64(50 * time.Millisecond))
-		for start := time.Now(); w.ExpectPublish(followers[0], "long", sim.SingleRecord("x"), model.Appended) > 10*time.Millisecond; {
+		publish := func() time.Duration {
+			return w.ExpectPublish(followers[0], "long", sim.SingleRecord("x"), model.Appended)
+		}
+		for start := time.Now(); publish() > 10*time.Millisecond; {
 			if time.Since(start) > 20*time.Second {
 				w.T.Fatal("the slow disk still leads")
 			}
@@ -287,7 +294,9 @@ func TestLeaderWithSlowDiskStepsDown(t *testing.T) {
 func TestFullQuorumRejectsPublishesUntilTrim(t *testing.T) {
 	sim.RunOnCluster(t, 3, func(w *sim.World, b *sim.History) {
 		leader, followers, _ := w.Roles("short")
-		p, large := leader.Process, func() *shard.Append { return sim.SingleRecord(fmt.Sprintf("%-16000v", time.Now())) }
+		p, large := leader.Process, func() *shard.Append {
+			return sim.SingleRecord(fmt.Sprintf("%-16000v", time.Now()))
+		}
 		for range 100 {
 			w.ExpectPublish(leader, "short", large(), model.Appended)
 		}
@@ -300,7 +309,9 @@ func TestFullQuorumRejectsPublishesUntilTrim(t *testing.T) {
 		}
 		b.Trimmed = 100
 		w.Must(p.Shard("short", 0).TrimOffCore(p.Ctx, b.Trimmed, shard.AnyTime))
-		w.Eventually("publishes succeed again", func() bool { return p.Publish(p.Shard("short", 0), large())[0] == model.Appended })
+		w.Eventually("publishes succeed again", func() bool {
+			return p.Publish(p.Shard("short", 0), large())[0] == model.Appended
+		})
 		b.VerifyShard("short", 0)
 	})
 }
@@ -428,7 +439,8 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 		p, next := others[0].Process, map[int]record.Offset{}
 		for i, s := range p.Shard("wide", 0).Stream().Shards() {
 			p.Publish(s, sim.SingleRecord("before"))
-			if lane := w.Layout().Lane(s.LaneID()); lane.ReplicaOn(others[0].ID) == nil && lane.ReplicaOn(others[1].ID) == nil {
+			if lane := w.Layout().Lane(s.LaneID()); lane.ReplicaOn(others[0].ID) == nil &&
+				lane.ReplicaOn(others[1].ID) == nil {
 				next[i] = record.OffsetsPerGeneration
 			} else {
 				next[i] = 0
@@ -456,7 +468,8 @@ func TestRecoverAfterLosingThreeOfFiveNodes(t *testing.T) {
 		}
 		for i := range len(next) {
 			next[i] += skipped
-			if a := sim.SingleRecord("after"); p.Publish(p.Shard("wide", i), a)[0] != model.Appended || a.BaseOffset != next[i] {
+			if a := sim.SingleRecord("after"); p.Publish(p.Shard("wide", i), a)[0] != model.Appended ||
+				a.BaseOffset != next[i] {
 				w.T.Errorf("shard %d goes on at %d with %v, want %d", i, a.BaseOffset, a.Outcome, next[i])
 			}
 		}

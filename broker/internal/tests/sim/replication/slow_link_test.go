@@ -151,7 +151,9 @@ func TestDeadlinesOnSlowLinks(t *testing.T) {
 				t.Errorf("%s took %v, and the link needs %v", name, took, ideal)
 			}
 		}
-		step("a forwarded publish", 3, func() { w.ExpectPublish(p.Machine, "wide", sim.SingleRecord(payload), model.Appended) })
+		step("a forwarded publish", 3, func() {
+			w.ExpectPublish(p.Machine, "wide", sim.SingleRecord(payload), model.Appended)
+		})
 		step("a call to the leader", 1, func() {
 			_, _, err := inspect.Read(p.Ctx, s, 0, 1, 2*recordBytes, 2*recordBytes)
 			w.Must(err)

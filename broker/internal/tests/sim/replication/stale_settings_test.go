@@ -15,7 +15,9 @@ import (
 func TestLeaderWithOutdatedCatalogDeletesNothing(t *testing.T) {
 	const period = 2 * time.Second
 	const updates = 3
-	keepsAll := catalog.Patch{Retention: &model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize}}
+	keepsAll := catalog.Patch{
+		Retention: &model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize},
+	}
 	for name, tt := range map[string]struct {
 		config model.StreamConfig
 		patch  catalog.Patch

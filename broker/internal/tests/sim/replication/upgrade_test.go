@@ -143,7 +143,9 @@ func faultsDuringUpgrade(w *sim.World, b *sim.History) {
 		_ = finalizeUpgrade(p) // most attempts are rejected
 		return p.Catalog.Version().Active == sim.NextVersion
 	})
-	faults := []func(*sim.Machine) func(){w.PowerCut, w.Isolate, w.PartitionRandomly, w.MakeNetworkFlaky, w.StallCatalog}
+	faults := []func(*sim.Machine) func(){
+		w.PowerCut, w.Isolate, w.PartitionRandomly, w.MakeNetworkFlaky, w.StallCatalog,
+	}
 	for round := range 7 {
 		undo := faults[w.Rand.IntN(len(faults))](w.PickMachine())
 		m := w.Machines[round%len(w.Machines)]
@@ -182,7 +184,8 @@ func checkActiveVersionIsStored(w *sim.World) {
 		active := p.Catalog.Version().Active
 		for _, m := range w.Machines {
 			if required := storedVersion(w, m).Required; required < active {
-				w.T.Errorf("%s uses version %d, but the disk of %s requires only %d", p.Machine.Name, active, m.Name, required)
+				w.T.Errorf("%s uses version %d, but the disk of %s requires only %d",
+					p.Machine.Name, active, m.Name, required)
 			}
 		}
 	}

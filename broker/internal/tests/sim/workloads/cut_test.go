@@ -172,7 +172,8 @@ func checkCut(stored frontier, writes []causalWrite) error {
 		}
 		for log, end := range write.after {
 			if stored[log] < end {
-				return fmt.Errorf("it has offset %d of log %#x, written after log %#x had reached %d, but that log ends at %d",
+				return fmt.Errorf("it has offset %d of log %#x, written after log %#x had reached %d, "+
+					"but that log ends at %d",
 					write.end-1, write.log, log, end, stored[log])
 			}
 		}

@@ -35,13 +35,16 @@ func TestCoordinatorWithoutQuorumRejectsNoMember(t *testing.T) {
 
 		member := classic.Identity{MemberID: "new"}
 		join := classic.JoinRequest{
-			Identity: member, SessionTimeout: time.Minute, ProtocolType: "consumer", Protocols: []classic.Protocol{{Name: "range"}},
+			Identity: member, SessionTimeout: time.Minute, ProtocolType: "consumer",
+			Protocols: []classic.Protocol{{Name: "range"}},
 		}
 		requests := map[string]func() error{
 			"heartbeat": func() error { return p.Coordinator.Heartbeat(p.Ctx, caller, member, 1) },
 			"commit":    func() error { return commit(groups.Sender{MemberID: member.MemberID, Generation: 1}) },
 			"join":      func() error { return p.Coordinator.Join(p.Ctx, caller, &join).Err },
-			"sync":      func() error { return p.Coordinator.Sync(p.Ctx, caller, &classic.SyncRequest{Identity: member}).Err },
+			"sync": func() error {
+				return p.Coordinator.Sync(p.Ctx, caller, &classic.SyncRequest{Identity: member}).Err
+			},
 			"leave": func() error {
 				errs, err := p.Coordinator.Leave(p.Ctx, caller, []classic.Identity{member})
 				return errors.Join(append(errs, err)...)

@@ -185,7 +185,8 @@ func (h *jobHistory) publish(p *sim.Process, rng *rand.Rand) (mayEnd bool) {
 	}
 	for i, o := range p.Publish(p.Shard(sim.JobStream, 0), batches...) {
 		if a := batches[i]; o == model.Appended {
-			h.ExpectRecord(sim.Position{Stream: sim.JobStream, Shard: 0, Offset: a.BaseOffset}, string(a.Records[record.LengthPrefixBytes:]))
+			h.ExpectRecord(sim.Position{Stream: sim.JobStream, Shard: 0, Offset: a.BaseOffset},
+				string(a.Records[record.LengthPrefixBytes:]))
 			h.update(a.BaseOffset, func(*job) { h.publishedEnd = max(h.publishedEnd, a.BaseOffset+1) })
 		}
 	}

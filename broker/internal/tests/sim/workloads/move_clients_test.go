@@ -18,7 +18,8 @@ const grownShards = sim.Shards + 2
 // added shards and of an in-memory stream.
 func startShardChanges(b *sim.History) {
 	p := b.World.Running()[0]
-	b.World.Must(p.Catalog.CreateStreamWithParents(p.Ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "memory"}))
+	b.World.Must(p.Catalog.CreateStreamWithParents(p.Ctx,
+		model.StreamConfig{Tenant: "t", Namespace: "n", Name: "memory"}))
 	b.Publisher("memory", 0)
 	for index := sim.Shards; index < grownShards; index++ {
 		b.Producer(index)
@@ -40,7 +41,8 @@ func shardMover(b *sim.History) {
 // moveRandomShard starts the move of a random shard to a random lane, and sometimes cancels it. Either may fail.
 func moveRandomShard(p *sim.Process, rng *rand.Rand) {
 	names := []string{
-		"long", "long", "long", "short", "cache", "doomed", "memory", sim.JobStream, sim.JobStream, tableStream, tableStream,
+		"long", "long", "long", "short", "cache", "doomed", "memory", sim.JobStream, sim.JobStream, tableStream,
+		tableStream,
 	}
 	if p.World.Store != nil {
 		names = []string{trimmedStream, trimmedStream, limitedStream, tableStream, "cache", "doomed"}

@@ -21,7 +21,9 @@ import (
 
 func TestSimulation(t *testing.T) {
 	for seed := *sim.FirstSeed; seed < *sim.FirstSeed+*sim.Seeds; seed++ {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) { sim.Run(t, seed, randomFaults, sim.WithScrubber, sim.WithCommitDelayBySeed) })
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			sim.Run(t, seed, randomFaults, sim.WithScrubber, sim.WithCommitDelayBySeed)
+		})
 	}
 }
 
@@ -155,12 +157,14 @@ const childVariable = "FELIX_TEST_SIMULATION_CHILD"
 // which the runtime's monitor thread wakes too rarely to see the same goroutine twice. Some preemptions
 // remain, so the test requires only that two of several runs are identical.
 func TestSimulationIsDeterministic(t *testing.T) {
-	if info, _ := debug.ReadBuildInfo(); slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
+	info, _ := debug.ReadBuildInfo()
+	if slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"}) {
 		t.Skip("the race detector shuffles goroutines")
 	}
 	if runtime.GOOS == "linux" {
 		if os.Getenv(childVariable) == "" {
-			child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$", fmt.Sprint("-seed=", *sim.FirstSeed))
+			child := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$",
+				fmt.Sprint("-seed=", *sim.FirstSeed))
 			child.Env = append(os.Environ(), childVariable+"=1", "GOMAXPROCS=1")
 			if output, err := child.CombinedOutput(); err != nil {
 				t.Errorf("%v\n%s", err, output)

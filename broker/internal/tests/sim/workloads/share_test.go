@@ -22,7 +22,8 @@ import (
 	"felix/wal/record"
 )
 
-// This file adds Kafka's share consumers to the key-ordered group, so that the checks of key_order_test.go apply to them.
+// This file adds Kafka's share consumers to the key-ordered group, so that the checks of key_order_test.go apply to
+// them.
 
 const (
 	shareConsumers = 3
@@ -149,7 +150,8 @@ func (c *shareConsumer) step(p *sim.Process, rng *rand.Rand) (mayEnd bool) {
 func (c *shareConsumer) heartbeat(conn *shareConnection) error {
 	sent := time.Now()
 	message, err := conn.request(&kmsg.ShareGroupHeartbeatRequest{
-		Version: 1, GroupID: jobGroup, MemberID: c.id, MemberEpoch: c.memberEpoch, SubscribedTopicNames: []string{sim.JobStream},
+		Version: 1, GroupID: jobGroup, MemberID: c.id, MemberEpoch: c.memberEpoch,
+		SubscribedTopicNames: []string{sim.JobStream},
 	})
 	if err != nil {
 		return err
@@ -179,7 +181,8 @@ func (c *shareConsumer) fetch(conn *shareConnection, rng *rand.Rand) error {
 	message, err := conn.request(&kmsg.ShareFetchRequest{
 		Version: 2, GroupID: new(jobGroup), MemberID: &c.id, ShareSessionEpoch: conn.sessionEpoch,
 		MaxWaitMillis: rng.Int32N(1000), MaxBytes: 1 << 20, MaxRecords: 1 + rng.Int32N(3),
-		Topics: []kmsg.ShareFetchRequestTopic{{TopicID: c.topicID, Partitions: []kmsg.ShareFetchRequestTopicPartition{{}}}},
+		Topics: []kmsg.ShareFetchRequestTopic{{TopicID: c.topicID,
+			Partitions: []kmsg.ShareFetchRequestTopicPartition{{}}}},
 	})
 	if err != nil {
 		return err
@@ -218,7 +221,8 @@ func (c *shareConsumer) acknowledge(conn *shareConnection, d *jobDelivery, rng *
 	c.beginSettlement(d, op)
 	partition := kmsg.ShareAcknowledgeRequestTopicPartition{
 		AcknowledgementBatches: []kmsg.ShareAcknowledgeRequestTopicPartitionAcknowledgementBatch{
-			{FirstOffset: int64(d.offset), LastOffset: int64(d.offset), AcknowledgeTypes: []int8{acknowledgementTypes[op]}},
+			{FirstOffset: int64(d.offset), LastOffset: int64(d.offset),
+				AcknowledgeTypes: []int8{acknowledgementTypes[op]}},
 		},
 	}
 	message, err := conn.request(&kmsg.ShareAcknowledgeRequest{

@@ -134,7 +134,8 @@ func (tl *tieredLog) read(p *sim.Process, from, to record.Offset) error {
 		for batch := range cursor.Batches {
 			for offset, payload := range batch.All {
 				if offset != from || string(payload) != tl.payload(from) {
-					return fmt.Errorf("%w: got %.20q at offset %d, want offset %d", errWrongRecord, payload, offset, from)
+					return fmt.Errorf("%w: got %.20q at offset %d, want offset %d",
+						errWrongRecord, payload, offset, from)
 				}
 				from++
 			}
@@ -203,7 +204,9 @@ func verifyBucket(w *sim.World, logs ...*tieredLog) {
 		tl.awaitOffloaded()
 	}
 	offloadedAt := time.Now()
-	w.Eventually("a new point exists", func() bool { return w.Running()[0].Archiver.Status().PointTime.After(offloadedAt) })
+	w.Eventually("a new point exists", func() bool {
+		return w.Running()[0].Archiver.Status().PointTime.After(offloadedAt)
+	})
 	w.Eventually("the bucket has exactly the needed tiered objects", func() bool {
 		var needed []string
 		for _, tl := range logs {
@@ -290,7 +293,8 @@ func startStoreFaults(b *sim.History) {
 		victims := [][]*sim.Process{{p}, w.Running()}[rng.IntN(2)]
 		duration := time.Duration(rng.Int64N(int64(time.Second) << rng.IntN(5)))
 		w.Store.DiskPressure.Store([]int64{0, 0, 20, 100}[rng.IntN(4)])
-		w.Logf("%d machines including %s have the store fault %+v for %v", len(victims), p.Machine.Name, fault, duration)
+		w.Logf("%d machines including %s have the store fault %+v for %v",
+			len(victims), p.Machine.Name, fault, duration)
 		for _, victim := range victims {
 			defer victim.StoreView.Inject(fault)()
 		}

@@ -69,8 +69,9 @@ func (tl *tieredLog) corruptObject(rng *rand.Rand) {
 		if !s.ServedLocally() || err != nil {
 			continue
 		}
-		unread := 0                                                                             // consecutive objects
-		_ = d.Walk(tier.StoreLoader(ctx, w.Store), bounds.LiveStart, func(e tier.Entry) error { // ends at a corrupt page
+		unread := 0 // consecutive objects
+		// The walk ends at a corrupt page.
+		_ = d.Walk(tier.StoreLoader(ctx, w.Store), bounds.LiveStart, func(e tier.Entry) error {
 			_, wasRead := w.Store.ReadKeys.Load(e.Key())
 			switch {
 			case e.Level != tier.LevelObject && unread >= objectsPerCheck:

@@ -26,8 +26,8 @@ func TestObjectStoreUnderRandomFaults(t *testing.T) {
 	}
 }
 
-// randomStoreFaults combines the faults of randomFaults with those of the store, while shards are uploaded, read, trimmed,
-// moved and deleted.
+// randomStoreFaults combines the faults of randomFaults with those of the store, while shards are uploaded, read,
+// trimmed, moved and deleted.
 func randomStoreFaults(w *sim.World, b *sim.History) {
 	logs := []*tieredLog{
 		newTieredLog(b, trimmedStream, model.Retention{}).start(),
@@ -104,7 +104,9 @@ func TestOvertakenUploadsLeaveNoGapAndNoObject(t *testing.T) {
 		resume := tl.hangUpload(leader)
 		reconnect := w.Partition(func(from, to *sim.Machine) bool { return from == leader || to == leader })
 		w.Eventually("a follower leads", func() bool {
-			return slices.ContainsFunc(followers, func(m *sim.Machine) bool { return m.Process.Shard(tl.name, 0).ServedLocally() })
+			return slices.ContainsFunc(followers, func(m *sim.Machine) bool {
+				return m.Process.Shard(tl.name, 0).ServedLocally()
+			})
 		})
 		tl.fill(followers[0], 2)
 		reconnect()

@@ -386,7 +386,9 @@ func TestRecoveryPreviewReportsMissingChunks(t *testing.T) {
 		sim.RestartOthers(w, survivor)
 		survivor.RepairBytesPerSec.Store(1)
 		p := w.Boot(survivor)
-		w.Eventually("the snapshot is installed", func() bool { return p.Shard(tableStream, 0).Log().HistoryBounds().Exists })
+		w.Eventually("the snapshot is installed", func() bool {
+			return p.Shard(tableStream, 0).Log().HistoryBounds().Exists
+		})
 		sim.Sleep(time.Second)
 		if intact := sim.RecoverStreamAlone(w, survivor, tableStream); intact != 0 {
 			w.T.Errorf("the preview promises %d offsets", intact)

@@ -19,8 +19,8 @@ var logRequests = flag.Bool("requests", false, "add the requests of transactiona
 // coordinatorStores lists the internal streams of the two coordinators.
 var coordinatorStores = []string{"transactions", "kafka-groups"}
 
-// The test runs one seed unless -seeds is set. A seed repeats its faults but not its exact history, because the listeners
-// and the Go client draw their own random numbers.
+// The test runs one seed unless -seeds is set. A seed repeats its faults but not its exact history, because the
+// listeners and the Go client draw their own random numbers.
 func TestTransactionsUnderRandomFaults(t *testing.T) {
 	count := uint64(1)
 	flag.Visit(func(f *flag.Flag) {
@@ -78,7 +78,8 @@ func transactionsUnderFaults(w *sim.World, b *sim.History) {
 	w.T.Logf("%s, %d moves", workload.Summary(), w.Switches.Load())
 }
 
-// crashDuringMarkers stops up to three machines in turn, each shortly after some coordinator has begun to send a marker.
+// crashDuringMarkers stops up to three machines in turn, each shortly after some coordinator has begun to send a
+// marker.
 func crashDuringMarkers(w *sim.World) {
 	for range w.Rand.IntN(4) {
 		select {
@@ -98,7 +99,9 @@ func crashDuringMarkers(w *sim.World) {
 func disturbTransactions(w *sim.World, b *sim.History) {
 	randomMachine := func() *sim.Machine { return w.Machines[w.Rand.IntN(len(w.Machines))] }
 	if w.Rand.IntN(5) == 0 {
-		losses := []func(*sim.History, *sim.Machine){w.RestoreOldImage, w.EmptyDisk, w.SetClockYearAhead, w.FailingDisk, w.Drain}
+		losses := []func(*sim.History, *sim.Machine){
+			w.RestoreOldImage, w.EmptyDisk, w.SetClockYearAhead, w.FailingDisk, w.Drain,
+		}
 		w.AwaitStable()
 		losses[w.Rand.IntN(len(losses))](b, randomMachine())
 		w.AwaitStable()
