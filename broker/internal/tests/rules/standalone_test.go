@@ -1,4 +1,4 @@
-package broker_test
+package rules
 
 import (
 	"go/ast"
