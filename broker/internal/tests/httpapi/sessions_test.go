@@ -44,12 +44,13 @@ func TestSessionNeedsCookieAndProof(t *testing.T) {
 func TestConsoleFiles(t *testing.T) {
 	t.Parallel()
 	s, total := newTestBroker(t, secured(t)), 0
-	files, err := os.ReadDir("console")
+	const source = "../../admin/console/"
+	files, err := os.ReadDir(source)
 	check(t, err)
 	for _, file := range files {
 		// Browsers accept gzip, so the limit applies to the compressed bytes.
 		total += len(s.want(200, "GET /console/"+file.Name(), "", append(as(""), "Accept-Encoding", "gzip")...))
-		content, err := os.ReadFile("console/" + file.Name())
+		content, err := os.ReadFile(source + file.Name())
 		check(t, err)
 		for _, headers := range [][]string{as(""), append(as(""), "Accept-Encoding", "identity")} {
 			if got := s.want(200, "GET /console/"+file.Name(), "", headers...); len(got) != len(content) {
