@@ -52,7 +52,7 @@ func TestInvalidConfigIsRejected(t *testing.T) {
 		{"certificate without key", Config{TLSCert: "c"}, `tls_cert is "c", but tls_key is not set`},
 		{"key without certificate", Config{TLSKey: "k"}, `tls_key is "k", but tls_cert is not set`},
 		{"export of a configured certificate", Config{TLSCert: "c", TLSKey: "k", TLSCertExport: "e"}, `tls_cert_export is "e", but tls_cert is set as well ("c")`},
-		{"packets", Config{MaxPacketBytes: 1199}, "MaxPacketBytes is 1199; give 1200 to 1452"},
+		{"packets", Config{MaxPacketBytes: 1199}, "MaxPacketBytes [max_packet_bytes] is 1199; give 1200 to 1452"},
 		{"linger", Config{DrainLinger: time.Hour}, "DrainLinger is 1h0m0s; give 1 to 60000 ms"},
 		{"drain", Config{DrainTimeout: time.Hour}, "[shutdown_drain_timeout_ms] is 1h0m0s"},
 		{"policy", Config{SubQueuePolicy: CatchUp}, "sub_queue_policy is catch_up, which in-memory streams cannot have"},
@@ -62,7 +62,7 @@ func TestInvalidConfigIsRejected(t *testing.T) {
 		{"event bytes over frame", Config{Delivery: DeliveryLimits{FrameBytes: 1 << 20}, Limits: Limits{FrameBytes: 64 << 10}}, "event_batch_max_bytes (1048576) exceeds max_frame_bytes (65536)"},
 		{"ring records", Config{Delivery: DeliveryLimits{RingRecords: -1}}, "Delivery.RingRecords is -1"},
 		{"ring bytes", Config{Delivery: DeliveryLimits{RingBytes: 1}}, "[replay_ring_max_bytes] is 1"},
-		{"block", Config{Delivery: DeliveryLimits{MaxBlock: time.Hour}}, "Delivery.MaxBlock is 1h0m0s"},
+		{"block", Config{Delivery: DeliveryLimits{MaxBlock: time.Hour}}, "Delivery.MaxBlock [max_block_ms] is 1h0m0s"},
 	}
 	for _, test := range tests {
 		err := test.config.Validate()

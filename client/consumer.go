@@ -487,7 +487,11 @@ func (g *Group) consumeLoop() {
 		}
 		if now := g.client.elapsed(); errors.Is(err, ErrOverloaded) && now >= nextReportAt {
 			nextReportAt = now + overloadReportInterval
-			g.queueOverloadReport(err)
+			// The report may close the consumer, so a goroutine that waits for records makes it.
+			g.mu.Lock()
+			g.unreportedOverload = err
+			g.mu.Unlock()
+			g.wakeReader()
 		}
 		err = g.client.waitForRetry(g.ctx, &retries, mode, op, g.stream, err)
 		if err != nil {
@@ -507,15 +511,6 @@ func (g *Group) consumeLoop() {
 
 // overloadReportInterval is how often a consumer reports that the broker lacks the resources to deliver records.
 const overloadReportInterval = 30 * time.Second
-
-// queueOverloadReport makes a goroutine that waits for records report err. The report may close the consumer, so it
-// must not run on the goroutine of consumeLoop.
-func (g *Group) queueOverloadReport(err error) {
-	g.mu.Lock()
-	g.unreportedOverload = err
-	g.mu.Unlock()
-	g.wakeReader()
-}
 
 // unlockAndReportOverload releases g.mu and passes the queued error to the application.
 func (g *Group) unlockAndReportOverload() {

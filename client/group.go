@@ -81,7 +81,7 @@ type Group struct {
 
 	bypass renewalBypass
 
-	unreportedOverload error             // see queueOverloadReport
+	unreportedOverload error             // see unlockAndReportOverload
 	unreportedLosses   map[uint32]uint64 // by shard: lost records that onLoss has not received; nil if none
 	// transactedLeases holds the leases that a transaction has settled and whose handlers are still running.
 	transactedLeases map[*lease]struct{}
