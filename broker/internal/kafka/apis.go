@@ -44,12 +44,12 @@ func init() {
 	offer(kmsg.DescribeCluster, 0, 2, ordinary(metadataOf, (*metadata.API).DescribeCluster))
 
 	// ACLs and users
-	offerExpensive(kmsg.DescribeACLs, 1, 3, ordinary(aclsOf, (*adminapi.ACLs).DescribeACLs))
-	offer(kmsg.CreateACLs, 1, 3, ordinary(aclsOf, (*adminapi.ACLs).CreateACLs))
-	offerExpensive(kmsg.DeleteACLs, 1, 3, ordinary(aclsOf, (*adminapi.ACLs).DeleteACLs))
+	offerExpensive(kmsg.DescribeACLs, 1, 3, ordinary(adminOf, (*adminapi.API).DescribeACLs))
+	offer(kmsg.CreateACLs, 1, 3, ordinary(adminOf, (*adminapi.API).CreateACLs))
+	offerExpensive(kmsg.DeleteACLs, 1, 3, ordinary(adminOf, (*adminapi.API).DeleteACLs))
 	offerExpensive(kmsg.DescribeUserSCRAMCredentials, 0, 0,
-		ordinary(usersOf, (*adminapi.Users).DescribeUserSCRAMCredentials))
-	offer(kmsg.AlterUserSCRAMCredentials, 0, 0, ordinary(usersOf, (*adminapi.Users).AlterUserSCRAMCredentials))
+		ordinary(adminOf, (*adminapi.API).DescribeUserSCRAMCredentials))
+	offer(kmsg.AlterUserSCRAMCredentials, 0, 0, ordinary(adminOf, (*adminapi.API).AlterUserSCRAMCredentials))
 
 	// Producers. librdkafka compresses only if version 0 of Produce is offered.
 	offer(kmsg.Produce, 0, 12, direct(produceOf, (*produceAPI).produce))
@@ -72,21 +72,21 @@ func init() {
 	offer(kmsg.OffsetForLeaderEpoch, 2, 4, ordinary(offsetsOf, (*offsetAPI).offsetForLeaderEpoch))
 
 	// Topics
-	offer(kmsg.CreateTopics, 2, 7, ordinary(topicsOf, (*adminapi.Topics).CreateTopics))
-	offer(kmsg.DeleteTopics, 1, 6, ordinary(topicsOf, (*adminapi.Topics).DeleteTopics))
-	offer(kmsg.CreatePartitions, 0, 3, ordinary(topicsOf, (*adminapi.Topics).CreatePartitions))
-	offer(kmsg.DeleteRecords, 0, 2, ordinary(topicsOf, (*adminapi.Topics).DeleteRecords))
-	offer(kmsg.DescribeConfigs, 1, 4, ordinary(configsOf, (*adminapi.Configs).DescribeConfigs))
-	offer(kmsg.AlterConfigs, 0, 2, ordinary(configsOf, (*adminapi.Configs).AlterConfigs))
-	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary(configsOf, (*adminapi.Configs).IncrementalAlterConfigs))
+	offer(kmsg.CreateTopics, 2, 7, ordinary(adminOf, (*adminapi.API).CreateTopics))
+	offer(kmsg.DeleteTopics, 1, 6, ordinary(adminOf, (*adminapi.API).DeleteTopics))
+	offer(kmsg.CreatePartitions, 0, 3, ordinary(adminOf, (*adminapi.API).CreatePartitions))
+	offer(kmsg.DeleteRecords, 0, 2, ordinary(adminOf, (*adminapi.API).DeleteRecords))
+	offer(kmsg.DescribeConfigs, 1, 4, ordinary(adminOf, (*adminapi.API).DescribeConfigs))
+	offer(kmsg.AlterConfigs, 0, 2, ordinary(adminOf, (*adminapi.API).AlterConfigs))
+	offer(kmsg.IncrementalAlterConfigs, 0, 1, ordinary(adminOf, (*adminapi.API).IncrementalAlterConfigs))
 
 	// Operator tools. With version 5 of DescribeLogDirs, kafka-python would assume all features of Kafka 4.3.
-	offerExpensive(kmsg.DescribeLogDirs, 1, 4, ordinary(operatorOf, (*adminapi.Operator).DescribeLogDirs))
-	offerExpensive(kmsg.ListPartitionReassignments, 0, 0, ordinary(operatorOf, (*adminapi.Operator).ListReassignments))
-	offerExpensive(kmsg.ListConfigResources, 0, 1, ordinary(configsOf, (*adminapi.Configs).ListConfigResources))
-	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary(operatorOf, (*adminapi.Operator).DescribeClientQuotas))
-	offer(kmsg.AlterClientQuotas, 0, 1, ordinary(operatorOf, (*adminapi.Operator).AlterClientQuotas))
-	offerExpensive(kmsg.DescribeQuorum, 0, 2, ordinary(operatorOf, (*adminapi.Operator).DescribeQuorum))
+	offerExpensive(kmsg.DescribeLogDirs, 1, 4, ordinary(adminOf, (*adminapi.API).DescribeLogDirs))
+	offerExpensive(kmsg.ListPartitionReassignments, 0, 0, ordinary(adminOf, (*adminapi.API).ListReassignments))
+	offerExpensive(kmsg.ListConfigResources, 0, 1, ordinary(adminOf, (*adminapi.API).ListConfigResources))
+	offer(kmsg.DescribeClientQuotas, 0, 1, ordinary(adminOf, (*adminapi.API).DescribeClientQuotas))
+	offer(kmsg.AlterClientQuotas, 0, 1, ordinary(adminOf, (*adminapi.API).AlterClientQuotas))
+	offerExpensive(kmsg.DescribeQuorum, 0, 2, ordinary(adminOf, (*adminapi.API).DescribeQuorum))
 
 	// Classic groups and offsets
 	offer(kmsg.FindCoordinator, 0, 6, ordinary(groupsOf, (*groupapi.Groups).FindCoordinator))

@@ -13,15 +13,11 @@ type apiFamilies struct {
 	versions       versionAPI
 	auth           authenticator
 	metadata       metadata.API
-	acls           adminapi.ACLs
-	users          adminapi.Users
+	admin          adminapi.API
 	produce        produceAPI
 	transactions   txnapi.Transactions
 	fetch          fetchAPI
 	offsets        offsetAPI
-	topics         adminapi.Topics
-	configs        adminapi.Configs
-	operator       adminapi.Operator
 	groups         groupapi.Groups
 	consumerGroups groupapi.ConsumerGroups
 	shareGroups    groupapi.ShareGroups
@@ -36,11 +32,7 @@ func (f *apiFamilies) init(c *conn) {
 		socket: socket, client: client, request: &c.Request, service: s.service, config: config,
 		authFailures: &s.authFailures,
 	}
-	f.metadata = metadata.API{
-		Client: client, Resources: resources, Topology: &s.topology, ClusterID: config.ClusterID,
-	}
-	f.acls = adminapi.ACLs{Client: client, Resources: resources, IsAuthDisabled: config.IsAuthDisabled}
-	f.users = adminapi.Users{Client: client, Resources: resources, IsAuthDisabled: config.IsAuthDisabled}
+	f.metadata = metadata.API{Client: client, Resources: resources, Topology: &s.topology, ClusterID: config.ClusterID}
 	f.produce = produceAPI{
 		socket: socket, client: client, responses: &c.Responses, transactions: &f.transactions,
 		service: s.service, topology: &s.topology, chunkPool: &s.port.ChunkPool, now: config.Now,
@@ -48,18 +40,13 @@ func (f *apiFamilies) init(c *conn) {
 		lastExpansion: initialExpansion,
 	}
 	f.transactions = txnapi.Transactions{
-		Socket: socket, Client: client, Resources: resources,
-		Coordinator: config.Transactions, Now: config.Now,
+		Socket: socket, Client: client, Resources: resources, Coordinator: config.Transactions, Now: config.Now,
 	}
 	f.fetch = fetchAPI{socket: socket, client: client, topology: &s.topology}
 	f.offsets = offsetAPI{client: client, topology: &s.topology}
-	f.topics = adminapi.Topics{Client: client, Resources: resources, Configs: &f.configs}
-	f.configs = adminapi.Configs{
-		Client: client, Resources: resources, ShareGroups: &f.shareGroups, Transactions: config.Transactions,
-		Service: s.service, Topology: &s.topology,
-	}
-	f.operator = adminapi.Operator{
+	f.admin = adminapi.API{
 		Client: client, Resources: resources, Service: s.service, Topology: &s.topology, Catalog: config.Catalog,
+		ShareGroups: &f.shareGroups, Transactions: config.Transactions, IsAuthDisabled: config.IsAuthDisabled,
 		Now: config.Now, Disk: config.Disk,
 	}
 	f.groups = groupapi.Groups{
@@ -67,8 +54,7 @@ func (f *apiFamilies) init(c *conn) {
 		Topology: &s.topology, Coordinator: config.Groups,
 	}
 	f.consumerGroups = groupapi.ConsumerGroups{
-		Socket: socket, Client: client, Resources: resources, Coordinator: config.Groups,
-		RegexMatches: s.regexMatches,
+		Socket: socket, Client: client, Resources: resources, Coordinator: config.Groups, RegexMatches: s.regexMatches,
 	}
 	f.shareGroups = groupapi.ShareGroups{
 		Socket: socket, Client: client, Resources: resources, Service: s.service,
@@ -92,15 +78,11 @@ func (f *apiFamilies) close() {
 func versionsOf(c *conn) *versionAPI                    { return &c.apis.versions }
 func authOf(c *conn) *authenticator                     { return &c.apis.auth }
 func metadataOf(c *conn) *metadata.API                  { return &c.apis.metadata }
-func aclsOf(c *conn) *adminapi.ACLs                     { return &c.apis.acls }
-func usersOf(c *conn) *adminapi.Users                   { return &c.apis.users }
+func adminOf(c *conn) *adminapi.API                     { return &c.apis.admin }
 func produceOf(c *conn) *produceAPI                     { return &c.apis.produce }
 func transactionsOf(c *conn) *txnapi.Transactions       { return &c.apis.transactions }
 func fetchOf(c *conn) *fetchAPI                         { return &c.apis.fetch }
 func offsetsOf(c *conn) *offsetAPI                      { return &c.apis.offsets }
-func topicsOf(c *conn) *adminapi.Topics                 { return &c.apis.topics }
-func configsOf(c *conn) *adminapi.Configs               { return &c.apis.configs }
-func operatorOf(c *conn) *adminapi.Operator             { return &c.apis.operator }
 func groupsOf(c *conn) *groupapi.Groups                 { return &c.apis.groups }
 func consumerGroupsOf(c *conn) *groupapi.ConsumerGroups { return &c.apis.consumerGroups }
 func shareGroupsOf(c *conn) *groupapi.ShareGroups       { return &c.apis.shareGroups }

@@ -36,15 +36,8 @@ func accessErrorCode(err error) int16 {
 	return code
 }
 
-// ACLs serves the requests that list, create and delete ACLs.
-type ACLs struct {
-	Client         *connection.Client
-	Resources      *connection.Resources
-	IsAuthDisabled func() bool
-}
-
 // beginACLRequest authorizes a request for ACLs, and waits until the catalog is current.
-func (a *ACLs) beginACLRequest(required *rbac.Requirement) error {
+func (a *API) beginACLRequest(required *rbac.Requirement) error {
 	if a.IsAuthDisabled() {
 		return errSecurityDisabled
 	}
@@ -64,7 +57,7 @@ func (a *storedACL) responseBytes() int { return aclBytes + len(a.ResourceName) 
 
 // listACLs returns the sorted ACLs of the namespace on whose objects the client has any of actions. Their memory is
 // charged to the request.
-func (a *ACLs) listACLs(actions rbac.Action) (acls []storedACL, err error) {
+func (a *API) listACLs(actions rbac.Action) (acls []storedACL, err error) {
 	grants, _, err := a.Client.Session.Grants()
 	if err != nil {
 		return nil, err
@@ -95,7 +88,7 @@ func checkFilter(filter *kafkaacl.Filter) error {
 	return nil
 }
 
-func (a *ACLs) DescribeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest) (*kmsg.DescribeACLsResponse, error) {
+func (a *API) DescribeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest) (*kmsg.DescribeACLsResponse, error) {
 	filter := kafkaacl.Filter{
 		ResourceType: req.ResourceType, ResourceName: req.ResourceName, PatternType: req.ResourcePatternType,
 		Principal: req.Principal, Host: req.Host, Operation: req.Operation, Permission: req.PermissionType,
@@ -132,7 +125,7 @@ func (a *ACLs) DescribeACLs(ctx context.Context, req *kmsg.DescribeACLsRequest) 
 	return response, a.Resources.AwaitResponseBudget(ctx, responseBytes)
 }
 
-func (a *ACLs) CreateACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*kmsg.CreateACLsResponse, error) {
+func (a *API) CreateACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*kmsg.CreateACLsResponse, error) {
 	admin := NewRequest(ctx, a.Client)
 	requestErr := a.beginACLRequest(&connection.ChangeACLsRequirement)
 	response := kmsg.NewPtrCreateACLsResponse()
@@ -151,7 +144,7 @@ func (a *ACLs) CreateACLs(ctx context.Context, req *kmsg.CreateACLsRequest) (*km
 	return response, nil
 }
 
-func (a *ACLs) createACL(admin *Request, acl kafkaacl.ACL) error {
+func (a *API) createACL(admin *Request, acl kafkaacl.ACL) error {
 	if err := admin.BeginItem(); err != nil {
 		return err
 	}
@@ -162,7 +155,7 @@ func (a *ACLs) createACL(admin *Request, acl kafkaacl.ACL) error {
 	return a.Client.Session.ChangeAccess(rbac.Change{Rule: &rule, MayPrecedeIdentity: true})
 }
 
-func (a *ACLs) DeleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*kmsg.DeleteACLsResponse, error) {
+func (a *API) DeleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*kmsg.DeleteACLsResponse, error) {
 	admin := NewRequest(ctx, a.Client)
 	var remaining []storedACL
 	requestErr := a.beginACLRequest(&connection.ChangeACLsRequirement)
@@ -205,7 +198,7 @@ func (a *ACLs) DeleteACLs(ctx context.Context, req *kmsg.DeleteACLsRequest) (*km
 }
 
 // deleteRules deletes the rules of sorted ACLs, and returns one result for each distinct ACL.
-func (a *ACLs) deleteRules(
+func (a *API) deleteRules(
 	admin *Request, acls []storedACL,
 ) (results []kmsg.DeleteACLsResponseResultMatchingACL) {
 	for i, acl := range acls {

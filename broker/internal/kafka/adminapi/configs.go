@@ -18,9 +18,7 @@ import (
 	"felix/broker/internal/kafka/codes"
 	"felix/broker/internal/kafka/connection"
 	"felix/broker/internal/kafka/metadata"
-	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
-	"felix/broker/internal/transaction/coordinator"
 	"felix/broker/rbac"
 )
 
@@ -37,18 +35,8 @@ type GroupSettings interface {
 	AlterGroupSettings(admin *Request, group string, changes []SettingChange, replaceAll, validateOnly bool) error
 }
 
-// Configs serves the requests for the settings of topics, brokers and groups.
-type Configs struct {
-	Client       *connection.Client
-	Resources    *connection.Resources
-	ShareGroups  GroupSettings
-	Transactions *coordinator.Coordinator
-	Service      *service.Service
-	Topology     *metadata.Topology
-}
-
 // topicDefaults returns the defaults that depend on the broker's settings.
-func (a *Configs) topicDefaults(durable bool) topicValues {
+func (a *API) topicDefaults(durable bool) topicValues {
 	defaults := a.Client.Session.StreamDefaults()
 	if !durable {
 		defaults.Retention, defaults.Replicas = model.Retention{}, 1
@@ -63,7 +51,7 @@ func (a *Configs) topicDefaults(durable bool) topicValues {
 }
 
 // describeTopicSettings returns all settings of a topic. Each has its own value and its default as synonyms.
-func (a *Configs) describeTopicSettings(settings model.Settings, durable bool) []DescribedConfig {
+func (a *API) describeTopicSettings(settings model.Settings, durable bool) []DescribedConfig {
 	values, defaults := writtenValuesOf(settings), a.topicDefaults(durable)
 	configs := make([]DescribedConfig, len(topicSettings))
 	for i := range topicSettings {
@@ -88,7 +76,7 @@ func (a *Configs) describeTopicSettings(settings model.Settings, durable bool) [
 
 // describeBrokerSettings returns the settings of this broker that have a counterpart in Kafka. They reveal no
 // more than Metadata and the defaults of a topic, so every client with a native permission may read them.
-func (a *Configs) describeBrokerSettings() (configs []DescribedConfig) {
+func (a *API) describeBrokerSettings() (configs []DescribedConfig) {
 	add := func(name string, kind kmsg.ConfigType, value any) {
 		text := fmt.Sprint(value)
 		configs = append(configs, DescribedConfig{
@@ -126,7 +114,7 @@ func (a *Configs) describeBrokerSettings() (configs []DescribedConfig) {
 	return configs
 }
 
-func (a *Configs) DescribeConfigs(
+func (a *API) DescribeConfigs(
 	ctx context.Context, req *kmsg.DescribeConfigsRequest,
 ) (*kmsg.DescribeConfigsResponse, error) {
 	admin := NewRequest(ctx, a.Client)
@@ -169,7 +157,7 @@ type foundResource struct {
 }
 
 // findResource returns the stream of a topic, or nil for a group or a broker.
-func (a *Configs) findResource(admin *Request, resource configResource) (*shard.Stream, error) {
+func (a *API) findResource(admin *Request, resource configResource) (*shard.Stream, error) {
 	if err := admin.BeginItem(); err != nil {
 		return nil, err
 	}
@@ -192,7 +180,7 @@ func (a *Configs) findResource(admin *Request, resource configResource) (*shard.
 		resource.kind)
 }
 
-func (a *Configs) describeResource(resource foundResource, includeSynonyms bool) (configs []DescribedConfig) {
+func (a *API) describeResource(resource foundResource, includeSynonyms bool) (configs []DescribedConfig) {
 	switch stream := resource.stream; {
 	case stream != nil:
 		configs = a.describeTopicSettings(stream.Settings(), stream.Config.Durable)
@@ -217,7 +205,7 @@ const configResourceBytes = 64
 
 // ListConfigResources lists the topics and brokers. Version 0 asks only for subscriptions to client metrics, of which
 // felix has none.
-func (a *Configs) ListConfigResources(
+func (a *API) ListConfigResources(
 	ctx context.Context, req *kmsg.ListConfigResourcesRequest,
 ) (*kmsg.ListConfigResourcesResponse, error) {
 	response := kmsg.NewPtrListConfigResourcesResponse()
@@ -271,7 +259,7 @@ type configResource struct {
 	name string
 }
 
-func (a *Configs) AlterConfigs(
+func (a *API) AlterConfigs(
 	ctx context.Context, req *kmsg.AlterConfigsRequest,
 ) (*kmsg.AlterConfigsResponse, error) {
 	resourceOf := func(r kmsg.AlterConfigsRequestResource) configResource {
@@ -295,7 +283,7 @@ func (a *Configs) AlterConfigs(
 	return response, nil
 }
 
-func (a *Configs) IncrementalAlterConfigs(
+func (a *API) IncrementalAlterConfigs(
 	ctx context.Context, req *kmsg.IncrementalAlterConfigsRequest,
 ) (*kmsg.IncrementalAlterConfigsResponse, error) {
 	resourceOf := func(r kmsg.IncrementalAlterConfigsRequestResource) configResource {
@@ -321,7 +309,7 @@ func (a *Configs) IncrementalAlterConfigs(
 
 // alterResource applies all changes to a topic, or none. With replaceAll, the settings that no change names
 // return to their defaults.
-func (a *Configs) alterResource(
+func (a *API) alterResource(
 	admin *Request, resource configResource, changes []SettingChange, replaceAll, validateOnly bool,
 ) error {
 	if err := admin.BeginItem(); err != nil {
@@ -377,7 +365,7 @@ func asConfigError(err error) error {
 
 // checkSettingChanges does the checks that do not depend on a topic's current settings. These checks also limit the
 // work that is done later, while the catalog's mutex is held.
-func (a *Configs) checkSettingChanges(changes []SettingChange) error {
+func (a *API) checkSettingChanges(changes []SettingChange) error {
 	values, seen := topicValues{}, make(map[string]bool)
 	for _, change := range changes {
 		switch {

@@ -15,7 +15,7 @@ import (
 const metadataTopic = "__cluster_metadata"
 
 // DescribeQuorum reports the catalog's Raft group. An offset is the number of entries in its log.
-func (a *Operator) DescribeQuorum(
+func (a *API) DescribeQuorum(
 	_ context.Context, req *kmsg.DescribeQuorumRequest,
 ) (*kmsg.DescribeQuorumResponse, error) {
 	response := kmsg.NewPtrDescribeQuorumResponse()
@@ -49,7 +49,7 @@ func (a *Operator) DescribeQuorum(
 	return response, nil
 }
 
-func (a *Operator) describeCatalogQuorum() (p kmsg.DescribeQuorumResponseTopicPartition) {
+func (a *API) describeCatalogQuorum() (p kmsg.DescribeQuorumResponseTopicPartition) {
 	const unknown = -1
 	quorum, now := a.Topology.Node.CatalogQuorum(), a.Now()
 	if quorum.Leader == 0 {

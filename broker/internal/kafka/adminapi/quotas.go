@@ -33,7 +33,7 @@ var alterQuotasRequirement = rbac.Requirement{Actions: rbac.TenantManage, Object
 
 // DescribeClientQuotas reports the quotas of identities as those of users. Where rbac.DefaultIdentity has no rate, the
 // default user has the tenant's rate, because that applies to every client of the tenant.
-func (a *Operator) DescribeClientQuotas(
+func (a *API) DescribeClientQuotas(
 	ctx context.Context, req *kmsg.DescribeClientQuotasRequest,
 ) (*kmsg.DescribeClientQuotasResponse, error) {
 	response := kmsg.NewPtrDescribeClientQuotasResponse()
@@ -87,7 +87,7 @@ func newQuotaEntry(principal string, quota rbac.IdentityQuota) kmsg.DescribeClie
 	return entry
 }
 
-func (a *Operator) AlterClientQuotas(
+func (a *API) AlterClientQuotas(
 	ctx context.Context, req *kmsg.AlterClientQuotasRequest,
 ) (*kmsg.AlterClientQuotasResponse, error) {
 	session, admin := a.Client.Session, NewRequest(ctx, a.Client)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"maps"
 	"slices"
-	"time"
 
 	"github.com/twmb/franz-go/pkg/kmsg"
 
@@ -12,7 +11,6 @@ import (
 	"felix/broker/internal/kafka/codes"
 	"felix/broker/internal/kafka/connection"
 	"felix/broker/internal/kafka/metadata"
-	"felix/broker/internal/service"
 	"felix/broker/internal/shard"
 	"felix/broker/internal/shard/inspect"
 	"felix/broker/rbac"
@@ -26,17 +24,6 @@ const (
 	// replicaReportBytes is the memory of one topic or partition in a response of this file, with its encoding.
 	replicaReportBytes = 256
 )
-
-// Operator serves the requests for replicas, the quorum and quotas; see "Operator tools" in doc.go.
-type Operator struct {
-	Client    *connection.Client
-	Resources *connection.Resources
-	Service   *service.Service
-	Topology  *metadata.Topology
-	Catalog   *catalog.Catalog
-	Now       func() time.Time
-	Disk      func() (freeBytes, totalBytes int64, err error)
-}
 
 // A partitionSelection holds the partitions that a request names, by topic. nil selects all partitions of all topics.
 type partitionSelection map[string][]int32
@@ -56,7 +43,7 @@ func newPartitionSelection[Topic any](topics []Topic, fieldsOf func(Topic) (stri
 
 // selectShards returns the shards of each selected topic, sorted by name and index, and reserves their part of the
 // response. As Kafka does, it omits unknown topics and partitions. It also omits the topics that the client may not see.
-func (a *Operator) selectShards(
+func (a *API) selectShards(
 	ctx context.Context, selection partitionSelection,
 ) (topics [][]*shard.Shard, err error) {
 	if selection == nil {
@@ -92,7 +79,7 @@ func (a *Operator) selectShards(
 }
 
 // DescribeLogDirs reports the replicas that this broker stores, as a leader or as a follower.
-func (a *Operator) DescribeLogDirs(
+func (a *API) DescribeLogDirs(
 	ctx context.Context, req *kmsg.DescribeLogDirsRequest,
 ) (*kmsg.DescribeLogDirsResponse, error) {
 	fieldsOf := func(t kmsg.DescribeLogDirsRequestTopic) (string, []int32) { return t.Topic, t.Partitions }
@@ -138,7 +125,7 @@ type reassignment = kmsg.ListPartitionReassignmentsResponseTopicPartition
 
 // ListReassignments reports the partitions that are moving to another lane, and those whose lane is gaining or
 // losing a replica.
-func (a *Operator) ListReassignments(
+func (a *API) ListReassignments(
 	ctx context.Context, req *kmsg.ListPartitionReassignmentsRequest,
 ) (*kmsg.ListPartitionReassignmentsResponse, error) {
 	fieldsOf := func(t kmsg.ListPartitionReassignmentsRequestTopic) (string, []int32) { return t.Topic, t.Partitions }

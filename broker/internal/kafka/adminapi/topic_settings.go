@@ -54,7 +54,7 @@ const logAppendTime = "LogAppendTime"
 type topicSetting struct {
 	name string
 	kind kmsg.ConfigType
-	// defaultValue is reported while a topic has no value. See Configs.topicDefaults for the exceptions.
+	// defaultValue is reported while a topic has no value. See API.topicDefaults for the exceptions.
 	defaultValue string
 	min, max     int64          // the range of a number
 	pattern      *regexp.Regexp // matches the valid values of a string, or the elements of a list

@@ -25,14 +25,7 @@ const trimTimeout = 8 * time.Second
 var errReplicaAssignment = codes.Errorf(codes.InvalidReplicaAssignment,
 	"felix places replicas itself; give a number of partitions instead of an assignment")
 
-// Topics serves the requests that create, grow, trim and delete topics.
-type Topics struct {
-	Client    *connection.Client
-	Resources *connection.Resources
-	Configs   *Configs
-}
-
-func (a *Topics) CreateTopics(
+func (a *API) CreateTopics(
 	ctx context.Context, req *kmsg.CreateTopicsRequest,
 ) (*kmsg.CreateTopicsResponse, error) {
 	admin := NewRequest(ctx, a.Client)
@@ -60,7 +53,7 @@ func (a *Topics) CreateTopics(
 		return nil, err
 	}
 	for i, settings := range created {
-		for _, described := range a.Configs.describeTopicSettings(settings, true) {
+		for _, described := range a.describeTopicSettings(settings, true) {
 			response.Topics[i].Configs = append(response.Topics[i].Configs, kmsg.CreateTopicsResponseTopicConfig{
 				Name: described.Name, Value: described.Value, Source: int8(described.Source),
 			})
@@ -70,7 +63,7 @@ func (a *Topics) CreateTopics(
 }
 
 // createTopic creates a topic, and returns its configuration and its ID. With validateOnly, the ID is zero.
-func (a *Topics) createTopic(
+func (a *API) createTopic(
 	admin *Request, topic *kmsg.CreateTopicsRequestTopic, validateOnly bool,
 ) (config model.StreamConfig, id [16]byte, err error) {
 	if err := admin.BeginItem(); err != nil {
@@ -105,7 +98,7 @@ func topicExistsError(name string) error {
 }
 
 // newTopicConfig validates the parameters of a new topic and returns the configuration of its stream.
-func (a *Topics) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config model.StreamConfig, err error) {
+func (a *API) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config model.StreamConfig, err error) {
 	const useDefault = -1
 	partitions := topic.NumPartitions
 	if partitions == useDefault {
@@ -125,7 +118,7 @@ func (a *Topics) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config mo
 	for _, setting := range topic.Configs {
 		changes = append(changes, SettingChange{setting.Name, kmsg.IncrementalAlterConfigOpSet, setting.Value})
 	}
-	if err := a.Configs.checkSettingChanges(changes); err != nil {
+	if err := a.checkSettingChanges(changes); err != nil {
 		return config, err
 	}
 	var settings model.Settings
@@ -141,7 +134,7 @@ func (a *Topics) newTopicConfig(topic *kmsg.CreateTopicsRequestTopic) (config mo
 	}, nil
 }
 
-func (a *Topics) DeleteTopics(
+func (a *API) DeleteTopics(
 	ctx context.Context, req *kmsg.DeleteTopicsRequest,
 ) (*kmsg.DeleteTopicsResponse, error) {
 	type topicKey struct {
@@ -172,7 +165,7 @@ func (a *Topics) DeleteTopics(
 }
 
 // deleteTopic deletes the topic whose name or ID is in result, and fills in the other of the two.
-func (a *Topics) deleteTopic(admin *Request, result *kmsg.DeleteTopicsResponseTopic) (err error) {
+func (a *API) deleteTopic(admin *Request, result *kmsg.DeleteTopicsResponseTopic) (err error) {
 	if err := admin.BeginItem(); err != nil {
 		return err
 	}
@@ -196,7 +189,7 @@ func (a *Topics) deleteTopic(admin *Request, result *kmsg.DeleteTopicsResponseTo
 	return a.Client.Session.DeleteTopic(&connection.DeleteRequirement, stream)
 }
 
-func (a *Topics) CreatePartitions(
+func (a *API) CreatePartitions(
 	ctx context.Context, req *kmsg.CreatePartitionsRequest,
 ) (*kmsg.CreatePartitionsResponse, error) {
 	admin := NewRequest(ctx, a.Client)
@@ -213,7 +206,7 @@ func (a *Topics) CreatePartitions(
 	return response, nil
 }
 
-func (a *Topics) growTopic(admin *Request, topic *kmsg.CreatePartitionsRequestTopic, validateOnly bool) error {
+func (a *API) growTopic(admin *Request, topic *kmsg.CreatePartitionsRequestTopic, validateOnly bool) error {
 	if err := admin.BeginItem(); err != nil {
 		return err
 	}
@@ -237,7 +230,7 @@ func (a *Topics) growTopic(admin *Request, topic *kmsg.CreatePartitionsRequestTo
 	return nil
 }
 
-func (a *Topics) DeleteRecords(
+func (a *API) DeleteRecords(
 	ctx context.Context, req *kmsg.DeleteRecordsRequest,
 ) (*kmsg.DeleteRecordsResponse, error) {
 	admin := NewRequest(ctx, a.Client)
@@ -260,7 +253,7 @@ func (a *Topics) DeleteRecords(
 }
 
 // trimPartition deletes the records below offset, and returns the partition's first offset.
-func (a *Topics) trimPartition(
+func (a *API) trimPartition(
 	admin *Request, topic string, partition int32, offset int64,
 ) (record.Offset, error) {
 	const highWatermark = -1

@@ -10,7 +10,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kmsg"
 
 	"felix/broker/internal/kafka/codes"
-	"felix/broker/internal/kafka/connection"
 	"felix/broker/internal/service/auth"
 	"felix/broker/rbac"
 )
@@ -34,14 +33,7 @@ var (
 	errNoCredential  = codes.Errorf(codes.ResourceNotFound, "the user has no such credential")
 )
 
-// Users serves the requests that describe and change the SCRAM credentials of users.
-type Users struct {
-	Client         *connection.Client
-	Resources      *connection.Resources
-	IsAuthDisabled func() bool
-}
-
-func (a *Users) DescribeUserSCRAMCredentials(
+func (a *API) DescribeUserSCRAMCredentials(
 	ctx context.Context, req *kmsg.DescribeUserSCRAMCredentialsRequest,
 ) (*kmsg.DescribeUserSCRAMCredentialsResponse, error) {
 	var err error
@@ -94,7 +86,7 @@ type userAlteration struct {
 	isDeletion bool
 }
 
-func (a *Users) AlterUserSCRAMCredentials(
+func (a *API) AlterUserSCRAMCredentials(
 	ctx context.Context, req *kmsg.AlterUserSCRAMCredentialsRequest,
 ) (*kmsg.AlterUserSCRAMCredentialsResponse, error) {
 	requestErr := errSecurityDisabled
@@ -134,7 +126,7 @@ func (a *Users) AlterUserSCRAMCredentials(
 }
 
 // alterUser applies all alterations of one user, or none.
-func (a *Users) alterUser(admin *Request, alterations []userAlteration) error {
+func (a *API) alterUser(admin *Request, alterations []userAlteration) error {
 	if err := admin.BeginItem(); err != nil {
 		return err
 	}

@@ -181,7 +181,7 @@ func (a *ShareGroups) DescribeGroupSettings(admin *adminapi.Request, group strin
 	return s.defaults, nil
 }
 
-// AlterGroupSettings changes the settings of a share group and of its native groups; see adminapi.Configs. If it fails
+// AlterGroupSettings changes the settings of a share group and of its native groups; see adminapi.API. If it fails
 // partway, repeating it changes the remaining topics.
 func (a *ShareGroups) AlterGroupSettings(
 	admin *adminapi.Request, group string, changes []adminapi.SettingChange, replaceAll, validateOnly bool,
