@@ -25,4 +25,8 @@
 //     variables of earlier blocks on its page.
 //   - The last two kinds need no imports, may leave variables unused, and can use ctx, c (a client),
 //     data, err and process. See snippetImports and snippetGlobals.
+//
+// No test checks the two screenshots. To renew console.png, install Chromium and the fonts Inter and JetBrains Mono,
+// run "go test -C broker/e2e ./console -run ShowsIncident -pictures DIR" with an existing absolute directory, and copy
+// incident-light.png. Update flamegraph.png together with its explanation in operations/tuning/benchmark.md.
 package docs

@@ -13,7 +13,7 @@ import (
 func TestFelixctl(t *testing.T) {
 	program := os.Getenv("FELIX_FELIXCTL")
 	if program == "" {
-		t.Skip("it takes minutes to build; see BUILD.md")
+		t.Skip("it takes minutes to build; .ci/nightly felixctl runs it")
 	}
 	f := startFixture(t, true)
 	unprivileged, root := f.key("nobody"), f.key("root", clusterAdmin)
