@@ -287,8 +287,7 @@ func (g *Group) sendAndWait(ctx context.Context, op string, s *settleRequest) er
 		}
 		err = g.client.waitForRetry(ctx, &retries, retryAtLeastOnce, op, g.stream, err)
 		if err != nil {
-			var e *Error
-			if s.outcomeUnknown && errors.Is(err, ErrStaleClaim) && errors.As(err, &e) {
+			if e, ok := errors.AsType[*Error](err); ok && s.outcomeUnknown && errors.Is(err, ErrStaleClaim) {
 				e.Retry = RetryOutcomeUnknown
 			}
 			return err

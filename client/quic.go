@@ -133,9 +133,8 @@ func (c *Client) quicConfig(loopback bool) *quic.Config {
 // isFatalQUIC reports whether a QUIC handshake failed for a reason that a retry cannot fix, such as
 // an untrusted certificate or a protocol mismatch.
 func isFatalQUIC(err error) bool {
-	var transport *quic.TransportError
-	var version *quic.VersionNegotiationError
-	return errors.As(err, &transport) && transport.ErrorCode.IsCryptoError() || errors.As(err, &version)
+	transport, ok := errors.AsType[*quic.TransportError](err)
+	return ok && transport.ErrorCode.IsCryptoError() || errors.As(err, new(*quic.VersionNegotiationError))
 }
 
 func (s *quicSession) close() {

@@ -309,7 +309,7 @@ func (t *Topic) onArchiveRead(l *core.Loop, s *Subscription, frames []*Frame, er
 		}
 	}
 	size := t.pushFrames(s, frames)
-	if cursorErr := (*CursorError)(nil); errors.As(err, &cursorErr) {
+	if cursorErr, ok := errors.AsType[*CursorError](err); ok {
 		if cursorErr.Available > s.loadNextOffset() {
 			t.dropUpTo(s, cursorErr.Available)
 		}

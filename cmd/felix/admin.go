@@ -235,8 +235,8 @@ func (c *adminClient) notFelixBrokerError(why string) error {
 // explainRejection converts an *api.Error about the named stream or cache to a *userError. kind is
 // "stream" or "cache". Other errors, and nil, are returned unchanged.
 func explainRejection(err error, summary, kind, name string) error {
-	var r *api.Error
-	if !errors.As(err, &r) {
+	r, ok := errors.AsType[*api.Error](err)
+	if !ok {
 		return err
 	}
 	p := rejectionError(r, summary)

@@ -152,8 +152,8 @@ func explainClientError(err error) *userError {
 			"check the request data; this error comes from the program that serves the stream",
 		}
 	}
-	var clientErr *client.Error
-	if !errors.As(err, &clientErr) {
+	clientErr, ok := errors.AsType[*client.Error](err)
+	if !ok {
 		return nil
 	}
 	p := &userError{exitFailure, clientErrorSummary(clientErr), clientErrorCause(clientErr), ""}

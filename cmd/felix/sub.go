@@ -265,8 +265,8 @@ func (o subOptions) openSubscription(
 	}
 	for {
 		sub, err := c.Subscribe(ctx, o.stream, append(options, client.FromOffsets(starts))...)
-		var cursor *client.CursorError
-		if o.lastRecordsPerShard == 0 || !errors.As(err, &cursor) || cursor.Available <= starts[cursor.Shard] {
+		cursor, isCursorErr := errors.AsType[*client.CursorError](err)
+		if o.lastRecordsPerShard == 0 || !isCursorErr || cursor.Available <= starts[cursor.Shard] {
 			return sub, err
 		}
 		starts[cursor.Shard] = cursor.Available

@@ -220,8 +220,7 @@ func (s *felixStream) publisherClient(ctx context.Context, index int) (*client.C
 
 // outcomeFromError classifies a client error as Rejected or OutcomeUnknown.
 func outcomeFromError(err error) PublishOutcome {
-	var rejection *client.Error
-	if errors.As(err, &rejection) && rejection.Retry != client.RetryOutcomeUnknown {
+	if rejection, ok := errors.AsType[*client.Error](err); ok && rejection.Retry != client.RetryOutcomeUnknown {
 		return PublishOutcome{Rejected, err}
 	}
 	return PublishOutcome{OutcomeUnknown, err}

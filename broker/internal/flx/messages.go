@@ -188,8 +188,8 @@ func (h *messageHandler) rejectMalformed(err error) error {
 	if st.send == nil {
 		return errEndStream
 	}
-	var bad *wire.MessageError
-	if errors.As(err, &bad) {
+	bad, ok := errors.AsType[*wire.MessageError](err)
+	if ok {
 		switch bad.Type {
 		case wire.TypePublishWidth:
 			return nil // no response, because an error would end the client's publish stream

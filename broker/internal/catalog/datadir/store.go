@@ -354,8 +354,8 @@ func (s *Store) WriteOnLoop(id uint64, lane *wal.Lane, host *shard.Host) {
 // withPermissionAdvice adds a remedy to an error that is caused by file permissions or by a
 // read-only file system. It returns other errors unchanged.
 func withPermissionAdvice(err error) error {
-	var pathErr *fs.PathError
-	if errors.As(err, &pathErr) && (errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS)) {
+	pathErr, isPathErr := errors.AsType[*fs.PathError](err)
+	if isPathErr && (errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS)) {
 		return fmt.Errorf("access log file %s: %w; make everything in that directory readable and "+
 			"writable for this user", pathErr.Path, pathErr.Err)
 	}
