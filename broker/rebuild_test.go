@@ -28,7 +28,11 @@ func TestRebuildCatalog(t *testing.T) {
 		}
 	}
 	retention := model.Retention{MaxAge: time.Hour}
-	_, err := b.catalog.Streams.Patch(ctx, "shop", DefaultName, "orders", catalog.Patch{Retention: &retention})
+	patch := catalog.Patch{Update: func(s *model.Settings) error {
+		s.Retention = retention
+		return nil
+	}}
+	_, err := b.catalog.Streams.Patch(ctx, "shop", DefaultName, "orders", patch)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -75,7 +75,10 @@ func testLaggedSubscriptionReportsRetentionGap(t *testing.T, transport client.Op
 	prober := b.Client()
 	retention := unstable.Retention{MaxSizeBytes: 1 << 20}
 	_, err := unstable.Catalog(b).Streams.Patch(ctx, broker.DefaultName, broker.DefaultName, "orders",
-		unstable.StreamPatch{Retention: &retention})
+		unstable.StreamPatch{Update: func(s *unstable.StreamSettings) error {
+			s.Retention = retention
+			return nil
+		}})
 	check(t, err)
 	for tooOld := false; !tooOld; { // retention runs once a second
 		probe, err := prober.Subscribe(ctx, "orders", client.FromOffset(n-lagTail/2))

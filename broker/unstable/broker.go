@@ -28,11 +28,11 @@ func NewHandle(functions Internals) Handle { return Handle{functions} }
 func (h *Handle) internals() Internals { return h.functions }
 
 type (
-	// StreamPatch lists the settings that catalog.Directory.Patch changes.
+	// StreamPatch is the argument of catalog.Directory.Patch.
 	StreamPatch = catalog.Patch
 	// StreamSettings holds the changeable settings of a stream, for StreamPatch.Update.
 	StreamSettings = model.Settings
-	// Retention is the type of StreamPatch.Retention.
+	// Retention is the type of StreamSettings.Retention.
 	Retention = model.Retention
 )
 

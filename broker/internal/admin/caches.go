@@ -62,11 +62,17 @@ func (s *Server) patchCache(r *web.Request, body api.CacheRequest) (api.Cache, e
 		return api.Cache{}, err
 	}
 	patch, err := parseStreamPatch(toStreamRequest(&body), cache)
-	if err == nil {
-		patch.DisplayName = body.DisplayName
-		c := &cache.Config
-		cache, err = s.config.Catalog.Caches.Patch(r.Context(), c.Tenant, c.Namespace, c.Name, patch)
+	if err != nil {
+		return api.Cache{}, err
 	}
+	if update := patch.Update; body.DisplayName != nil {
+		patch.Update = func(settings *model.Settings) error {
+			settings.DisplayName = *body.DisplayName
+			return update(settings)
+		}
+	}
+	c := &cache.Config
+	cache, err = s.config.Catalog.Caches.Patch(r.Context(), c.Tenant, c.Namespace, c.Name, patch)
 	if err != nil {
 		return api.Cache{}, err
 	}

@@ -262,121 +262,88 @@ func parseStreamConfig(b *api.StreamRequest) (model.StreamConfig, error) {
 		}
 	}
 	c.Durable = b.Durable == nil || *b.Durable
-	checkPromises(b, reject, c.Durable)
-	c.HasFsyncMode = b.FsyncMode != nil
-	parseFsyncMode(b, reject, c.Durable, &c.FsyncMode)
-	if b.MaxLagSeconds != nil {
-		c.MaxLag = time.Duration(*b.MaxLagSeconds) * time.Second
-	}
-	if b.DedupWindowSeconds != nil {
-		c.DedupWindow = time.Duration(*b.DedupWindowSeconds) * time.Second
-	}
-	c.LogAppendTime = b.LogAppendTime != nil && *b.LogAppendTime
-	if b.Compression != nil {
-		c.Compression = model.Compression(*b.Compression)
-	}
-	if b.Compaction != nil {
-		checkCompaction(b.Compaction, reject)
-		mergeCompaction(&c.Compaction, b.Compaction)
-	}
-	if b.Tiering != nil {
-		checkTiering(b.Tiering, reject)
-		mergeTiering(&c.Tiering, b.Tiering)
-	}
+	c.HasOnSlow, c.HasFsyncMode = b.OnSlow != nil, b.FsyncMode != nil
+	var settings model.Settings
+	mergeSettings(&settings, b, c.Durable, reject)
+	c.SetSettings(settings)
 	if b.Region != nil {
 		c.Region = *b.Region
 	}
 	parseEnum(reject, "kind", b.Kind, model.ParseKind, &c.Kind, "Stream or Queue")
-	parseEnum(reject, "consistency", b.Consistency, model.ParseConsistency, &c.Consistency, validConsistencies)
-	parseEnum(reject, "delivery", b.Delivery, model.ParseDelivery, &c.Delivery, validDeliveries)
 	parseEnum(reject, "routing", b.Routing, record.ParseRouting, &c.Routing, "modulo or jump_hash")
-	parseSlowSubscriberPolicy(b, reject, c.Durable, &c.OnSlow)
-	c.HasOnSlow = b.OnSlow != nil
-	if b.Retention != nil {
-		c.Retention = parseRetention(b.Retention, reject)
-	}
 	if len(problems) > 0 {
 		return c, errors.New(strings.Join(problems, "; "))
 	}
 	return c, nil
 }
 
-// Lists of valid values, for error messages.
-const (
-	validConsistencies = "Leader or Quorum"
-	validDeliveries    = "AtLeastOnce or AtMostOnce"
-)
-
 // parseStreamPatch converts a PATCH request to a catalog patch. The request may include an
 // immutable field only with its current value.
 func parseStreamPatch(b *api.StreamRequest, current *shard.Stream) (catalog.Patch, error) {
-	var patch catalog.Patch
-	var problems []string
-	reject := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
-	existing := current.Config
+	existing := &current.Config
 	err := cmp.Or(
 		checkUnchanged("stream", optionalStreamName(b), existing.Name),
 		checkUnchanged("kind", b.Kind, existing.Kind.String()),
 		checkUnchanged("durable", b.Durable, existing.Durable),
 		checkUnchanged("region", b.Region, existing.Region),
-		checkUnchanged("routing", b.Routing, current.Config.Routing.String()),
+		checkUnchanged("routing", b.Routing, existing.Routing.String()),
 	)
-	if err != nil {
-		return patch, err
-	}
-	checkPromises(b, reject, existing.Durable)
-	patch.Shards = b.Shards
-	patch.LogAppendTime = b.LogAppendTime
-	if b.MaxLagSeconds != nil {
-		patch.MaxLag = new(time.Duration(*b.MaxLagSeconds) * time.Second)
-	}
-	if b.DedupWindowSeconds != nil {
-		patch.DedupWindow = new(time.Duration(*b.DedupWindowSeconds) * time.Second)
-	}
-	patch.Compression = (*model.Compression)(b.Compression)
-	if b.Compaction != nil {
-		checkCompaction(b.Compaction, reject)
-	}
-	if b.Tiering != nil {
-		checkTiering(b.Tiering, reject)
-	}
-	patch.Update = func(settings *model.Settings) error {
-		if b.Compaction != nil {
-			mergeCompaction(&settings.Compaction, b.Compaction)
-		}
-		if b.Tiering != nil {
-			before := settings.Tiering
-			mergeTiering(&settings.Tiering, b.Tiering)
-			if settings.Tiering != before {
-				settings.TopicConfig = withoutTieringValues(settings.TopicConfig)
-			}
+	update := func(settings *model.Settings) error {
+		var problems []string
+		reject := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
+		mergeSettings(settings, b, existing.Durable, reject)
+		if len(problems) > 0 {
+			return fmt.Errorf("%w: %s", catalog.ErrInvalid, strings.Join(problems, "; "))
 		}
 		return nil
 	}
-	if b.Consistency != nil {
-		patch.Consistency = new(model.Consistency)
-		parseEnum(reject, "consistency", b.Consistency, model.ParseConsistency, patch.Consistency, validConsistencies)
+	// The trial run rejects an invalid request before it reaches the catalog.
+	return catalog.Patch{Shards: b.Shards, Update: update}, cmp.Or(err, update(new(model.Settings)))
+}
+
+// mergeSettings copies the changeable settings that a request includes into s. It calls reject for each invalid value,
+// after which s must not be used.
+func mergeSettings(s *model.Settings, b *api.StreamRequest, durable bool, reject func(string, ...any)) {
+	checkPromises(b, reject, durable)
+	parseFsyncMode(b, reject, durable, &s.FsyncMode)
+	if b.MaxLagSeconds != nil {
+		s.MaxLag = time.Duration(*b.MaxLagSeconds) * time.Second
 	}
-	if b.Delivery != nil {
-		patch.Delivery = new(model.Delivery)
-		parseEnum(reject, "delivery", b.Delivery, model.ParseDelivery, patch.Delivery, validDeliveries)
+	if b.DedupWindowSeconds != nil {
+		s.DedupWindow = time.Duration(*b.DedupWindowSeconds) * time.Second
 	}
-	if b.FsyncMode != nil {
-		patch.FsyncMode = new(wal.Mode)
-		parseFsyncMode(b, reject, current.Config.Durable, patch.FsyncMode)
+	if b.LogAppendTime != nil {
+		s.LogAppendTime = *b.LogAppendTime
 	}
-	if b.OnSlow != nil {
-		patch.OnSlow = new(fanout.Policy)
-		parseSlowSubscriberPolicy(b, reject, current.Config.Durable, patch.OnSlow)
+	if b.Compression != nil {
+		s.Compression = model.Compression(*b.Compression)
 	}
+	if b.Compaction != nil {
+		checkCompaction(b.Compaction, reject)
+		mergeCompaction(&s.Compaction, b.Compaction)
+	}
+	if b.Tiering != nil {
+		checkTiering(b.Tiering, reject)
+		before := s.Tiering
+		mergeTiering(&s.Tiering, b.Tiering)
+		if s.Tiering != before {
+			s.TopicConfig = withoutTieringValues(s.TopicConfig)
+		}
+	}
+	parseEnum(reject, "consistency", b.Consistency, asName(model.ParseConsistency), &s.Consistency, "Leader or Quorum")
+	parseEnum(reject, "delivery", b.Delivery, asName(model.ParseDelivery), &s.Delivery, "AtLeastOnce or AtMostOnce")
+	parseSlowSubscriberPolicy(b, reject, durable, &s.OnSlow)
 	if b.Retention != nil {
-		retention := parseRetention(b.Retention, reject)
-		patch.Retention = &retention
+		s.Retention = parseRetention(b.Retention, reject)
 	}
-	if len(problems) > 0 {
-		return patch, fmt.Errorf("%w: %s", catalog.ErrInvalid, strings.Join(problems, "; "))
+}
+
+// asName adapts the parser of an enum to a field that holds the name of the value.
+func asName[T fmt.Stringer](parse func(string) (T, bool)) func(string) (string, bool) {
+	return func(name string) (string, bool) {
+		value, ok := parse(name)
+		return value.String(), ok
 	}
-	return patch, nil
 }
 
 // optionalStreamName returns the stream name in the request, or nil if the request has none.

@@ -49,7 +49,8 @@ func TestEachChangeIsAuditedOnce(t *testing.T) {
 		restart(snapshotted)
 		f.Audit.Record(AuditEvent{Tenant: "t", Action: "note"})
 		check(t, "trail", f.auditActions("t"), want+" note")
-		_, err := f.Streams.Patch(ctx, "t", "n", "s", Patch{Retention: &model.Retention{MaxSizeBytes: int64(i + 1)}})
+		patch := change(func(s *model.Settings) { s.Retention.MaxSizeBytes = int64(i + 1) })
+		_, err := f.Streams.Patch(ctx, "t", "n", "s", patch)
 		check(t, "patch", err, nil)
 		want += " note patch_stream"
 	}

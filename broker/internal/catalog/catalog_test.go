@@ -15,6 +15,7 @@ import (
 	"felix/broker/internal/shard"
 	"felix/core"
 	"felix/fanout"
+	"felix/wal"
 	"felix/wal/record"
 )
 
@@ -256,7 +257,7 @@ func TestCacheAndStreamMayShareAName(t *testing.T) {
 		t.Fatal(err)
 	}
 	check(t, "kind", used.Config.Kind, model.KindCache)
-	if _, err := f.Caches.Patch(ctx, "t", "n", "x", Patch{DisplayName: new("Y")}); err != nil {
+	if _, err := f.Caches.Patch(ctx, "t", "n", "x", setDisplayName("Y")); err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := f.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Kind: model.KindCache,
@@ -424,16 +425,16 @@ func TestPatchStreamChangesSettings(t *testing.T) {
 	s := b.createStream(model.StreamConfig{Name: "s"})
 	block, catchUp := fanout.Block, fanout.CatchUp
 	revision := b.state.revision
-	got, err := b.Streams.Patch(ctx, "t", "n", "s", Patch{OnSlow: &block})
+	got, err := b.Streams.Patch(ctx, "t", "n", "s", setOnSlow(block))
 	if err != nil || got != s {
 		t.Fatal(err)
 	}
 	check(t, "settings", s.Settings(), model.Settings{OnSlow: fanout.Block})
-	if _, err := b.Streams.Patch(ctx, "t", "n", "s", Patch{OnSlow: &block}); err != nil {
+	if _, err := b.Streams.Patch(ctx, "t", "n", "s", setOnSlow(block)); err != nil {
 		t.Fatal(err)
 	}
 	check(t, "revision after no change", b.state.revision, revision+1)
-	for _, p := range []Patch{{OnSlow: &catchUp}, {Retention: &model.Retention{MaxAge: 1}}} {
+	for _, p := range []Patch{setOnSlow(catchUp), change(func(s *model.Settings) { s.Retention.MaxAge = 1 })} {
 		if _, err := b.Streams.Patch(ctx, "t", "n", "s", p); !errors.Is(err, ErrInvalid) {
 			t.Fatal(err)
 		}
@@ -586,4 +587,22 @@ func BenchmarkResolve(b *testing.B) {
 			}
 		})
 	}
+}
+
+// change returns a patch that calls set.
+func change(set func(*model.Settings)) Patch {
+	return Patch{Update: func(s *model.Settings) error {
+		set(s)
+		return nil
+	}}
+}
+
+func setOnSlow(policy fanout.Policy) Patch {
+	return change(func(s *model.Settings) { s.OnSlow = policy })
+}
+
+func setFsyncMode(mode wal.Mode) Patch { return change(func(s *model.Settings) { s.FsyncMode = mode }) }
+
+func setDisplayName(name string) Patch {
+	return change(func(s *model.Settings) { s.DisplayName = name })
 }

@@ -5,13 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"time"
 
 	"felix/broker/internal/base/model"
 	"felix/broker/internal/base/quota"
 	"felix/broker/internal/shard"
-	"felix/fanout"
-	"felix/wal"
 )
 
 // This file contains the commands. Each command passes a plan function to execute. That function
@@ -234,24 +231,11 @@ func (d *Directory) planAutoCreate(tenant, namespace, name string, mayRecreate b
 	return e, c.Quotas.checkStreamLimits(&cfg)
 }
 
-// A Patch lists changes to the settings of a stream or cache. A nil field leaves its setting
-// unchanged.
+// A Patch describes a change of a stream or cache. A nil field changes nothing.
 type Patch struct {
-	Shards      *uint32 // may only grow, and only for a stream without compaction or keyed state
-	OnSlow      *fanout.Policy
-	FsyncMode   *wal.Mode // only for durable streams
-	Retention   *model.Retention
-	MaxLag      *time.Duration
-	DedupWindow *time.Duration
-	Compression *model.Compression
-	DisplayName *string // only for caches
-	// Consistency and Delivery are stored and reported, but do not affect the broker's behavior.
-	Consistency *model.Consistency
-	Delivery    *model.Delivery
-	// LogAppendTime affects only later appends.
-	LogAppendTime *bool
-	// Update, if not nil, changes the current settings after the other fields, atomically. It runs under the
-	// catalog's mutex, possibly several times. Its error rejects the patch.
+	Shards *uint32 // may only grow, and only for a stream without compaction or keyed state
+	// Update, if not nil, changes the current settings atomically. It runs under the catalog's mutex, possibly
+	// several times. Its error rejects the patch.
 	Update func(*model.Settings) error
 	// Target, if not nil, makes the patch fail with ErrNotFound if another stream has taken the name.
 	Target *shard.Stream
@@ -284,36 +268,6 @@ func (d *Directory) Patch(ctx context.Context, tenant, namespace, name string, p
 			return nil, fmt.Errorf("stream %w: %q was deleted and created again", ErrNotFound, name)
 		}
 		settings := s.Settings()
-		if p.OnSlow != nil {
-			settings.OnSlow = *p.OnSlow
-		}
-		if p.FsyncMode != nil {
-			settings.FsyncMode = *p.FsyncMode
-		}
-		if p.Retention != nil {
-			settings.Retention = *p.Retention
-		}
-		if p.MaxLag != nil {
-			settings.MaxLag = *p.MaxLag
-		}
-		if p.LogAppendTime != nil {
-			settings.LogAppendTime = *p.LogAppendTime
-		}
-		if p.DedupWindow != nil {
-			settings.DedupWindow = *p.DedupWindow
-		}
-		if p.Compression != nil {
-			settings.Compression = *p.Compression
-		}
-		if p.DisplayName != nil {
-			settings.DisplayName = *p.DisplayName
-		}
-		if p.Consistency != nil {
-			settings.Consistency = p.Consistency.String()
-		}
-		if p.Delivery != nil {
-			settings.Delivery = p.Delivery.String()
-		}
 		if p.Update != nil {
 			if err := p.Update(&settings); err != nil {
 				return nil, err

@@ -134,7 +134,10 @@ func TestStoredGrowthOfACompactedStreamIsReplayed(t *testing.T) {
 	}
 	check(t, "grow again", errors.Is(f.grow("s", 3), ErrInvalid), true)
 	setRetention := func(r model.Retention) error {
-		return f.setPolicy("s", model.CleanupCompactDelete, Patch{Retention: &r})
+		_, err := f.Streams.Patch(t.Context(), "t", "n", "s", change(func(s *model.Settings) {
+			s.Compaction.Policy, s.Retention = model.CleanupCompactDelete, r
+		}))
+		return err
 	}
 	check(t, "limit the age", setRetention(model.Retention{MaxAge: time.Hour}), nil)
 	check(t, "limit the size", errors.Is(setRetention(model.Retention{MaxSizeBytes: 1}), ErrInvalid), true)

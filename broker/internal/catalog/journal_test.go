@@ -60,14 +60,24 @@ func TestCatalogSurvivesRestart(t *testing.T) {
 	s = f.createStreamIn(model.StreamConfig{Tenant: "a", Namespace: "x", Name: "two", Durable: true, HasFsyncMode: true, HasOnSlow: true})
 	check(t, "settings", fmt.Sprint(s.Settings().OnSlow, s.Settings().FsyncMode), "drop_new on_commit")
 	memory := f.createStreamIn(model.StreamConfig{Tenant: "a", Namespace: "x", Name: "three", OnSlow: fanout.Block})
-	for _, p := range []Patch{{FsyncMode: new(wal.Mode)}, {OnSlow: new(fanout.CatchUp), FsyncMode: new(wal.None), Retention: &model.Retention{MaxAge: time.Minute}},
-		{Consistency: new(model.ConsistencyQuorum), Delivery: new(model.AtMostOnce)}} {
+	for _, p := range []Patch{
+		setFsyncMode(wal.OnCommit),
+		change(func(s *model.Settings) {
+			s.OnSlow, s.FsyncMode, s.Retention = fanout.CatchUp, wal.None, model.Retention{MaxAge: time.Minute}
+		}),
+		change(func(s *model.Settings) {
+			s.Consistency, s.Delivery = model.ConsistencyQuorum.String(), model.AtMostOnce.String()
+		}),
+	} {
 		_, err = f.Streams.Patch(ctx, "a", "x", "two", p)
 		must(err)
 	}
-	_, err = f.Streams.Patch(ctx, "a", "x", "three", Patch{OnSlow: new(fanout.DropOld)})
+	_, err = f.Streams.Patch(ctx, "a", "x", "three", setOnSlow(fanout.DropOld))
 	must(err)
-	for name, p := range map[string]Patch{"three": {FsyncMode: new(wal.None), OnSlow: new(fanout.CatchUp)}, "two": {FsyncMode: new(wal.Mode(7))}} {
+	for name, p := range map[string]Patch{
+		"three": change(func(s *model.Settings) { s.FsyncMode, s.OnSlow = wal.None, fanout.CatchUp }),
+		"two":   setFsyncMode(7),
+	} {
 		if _, err := f.Streams.Patch(ctx, "a", "x", name, p); !errors.Is(err, ErrInvalid) {
 			t.Fatal(err)
 		}
@@ -226,7 +236,7 @@ func TestFailedJournalChangesNothing(t *testing.T) {
 	_, _, err1 := f.CreateTenant(ctx, "x", "")
 	_, _, err2 := f.CreateNamespace(ctx, "t", "x", "")
 	_, _, err3 := f.CreateStream(ctx, model.StreamConfig{Tenant: "t", Namespace: "n", Name: "x", Durable: true})
-	_, err4 := f.Streams.Patch(ctx, "t", "n", "s", Patch{FsyncMode: new(wal.None)})
+	_, err4 := f.Streams.Patch(ctx, "t", "n", "s", setFsyncMode(wal.None))
 	err5 := f.Streams.Delete(ctx, "t", "n", "s")
 	err6 := f.DeleteNamespace(ctx, "t", "n")
 	err7 := f.DeleteTenant(ctx, "t")

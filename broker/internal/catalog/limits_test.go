@@ -23,7 +23,7 @@ func TestOversizedFieldsAreRejected(t *testing.T) {
 	_, _, errs["tenant"] = f.CreateTenant(ctx, "u", long)
 	_, _, errs["invalid UTF-8"] = f.CreateTenant(ctx, "v", "\x80")
 	_, _, errs["namespace"] = f.CreateNamespace(ctx, "t", "m", long)
-	_, errs["patch"] = f.Caches.Patch(ctx, "t", "n", "c", Patch{DisplayName: &long})
+	_, errs["patch"] = f.Caches.Patch(ctx, "t", "n", "c", setDisplayName(long))
 	errs["cache"] = f.CreateStreamWithParents(ctx, model.StreamConfig{
 		Tenant: "t", Namespace: "n", Name: "d", Kind: model.KindCache, DisplayName: long,
 	})
@@ -70,7 +70,7 @@ func TestTotalTextIsLimited(t *testing.T) {
 	cache := model.StreamConfig{Tenant: "t", Namespace: "n0", Name: "c", Kind: model.KindCache}
 	check(t, "a cache without text", f.CreateStreamWithParents(ctx, cache), nil)
 	patch := func() error {
-		_, err := f.Caches.Patch(ctx, "t", "n0", "c", Patch{DisplayName: &text})
+		_, err := f.Caches.Patch(ctx, "t", "n0", "c", setDisplayName(text))
 		return err
 	}
 	check(t, "patch is rejected", errors.As(patch(), new(*LimitError)), true)

@@ -139,28 +139,11 @@ func (n *namespace) tableFor(kind model.Kind) *sortedMap[*stream] {
 
 // currentConfig returns the stream's configuration with all patches applied.
 func (s *stream) currentConfig() model.StreamConfig {
-	cfg, settings := s.Config, s.Settings()
+	cfg := s.Config
 	if cfg.Shards != s.countedShards() {
 		cfg.Shards, cfg.InitialShards = s.countedShards(), s.InitialShardCount()
 	}
-	cfg.OnSlow = settings.OnSlow
-	cfg.FsyncMode = settings.FsyncMode
-	cfg.Retention = settings.Retention
-	cfg.DisplayName = settings.DisplayName
-	cfg.MaxLag = settings.MaxLag
-	cfg.DedupWindow = settings.DedupWindow
-	cfg.MaxMessageBytes = settings.MaxMessageBytes
-	cfg.Compression = settings.Compression
-	cfg.Compaction = settings.Compaction
-	cfg.Tiering = settings.Tiering
-	cfg.TopicConfig = settings.TopicConfig
-	cfg.LogAppendTime = settings.LogAppendTime
-	if settings.Consistency != "" {
-		cfg.Consistency, _ = model.ParseConsistency(settings.Consistency)
-	}
-	if settings.Delivery != "" {
-		cfg.Delivery, _ = model.ParseDelivery(settings.Delivery)
-	}
+	cfg.SetSettings(s.Settings())
 	return cfg
 }
 

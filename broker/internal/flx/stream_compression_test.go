@@ -18,7 +18,11 @@ func TestStreamCompressesPipelinedRecords(t *testing.T) {
 	var savedBytes int64
 	// Over TCP, the loop reads the stream while the setting is producer.
 	for _, setting := range []model.Compression{"producer", "zstd", "uncompressed", "lz4"} {
-		_, err := f.catalog.Streams.Patch(t.Context(), "t1", "default", "logs", catalog.Patch{Compression: &setting})
+		patch := catalog.Patch{Update: func(s *model.Settings) error {
+			s.Compression = setting
+			return nil
+		}}
+		_, err := f.catalog.Streams.Patch(t.Context(), "t1", "default", "logs", patch)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"felix/broker/internal/base/model"
 	"felix/broker/internal/catalog"
 	"felix/broker/internal/shard"
 	"felix/fanout"
@@ -21,8 +22,11 @@ import (
 // setOnSlow sets a stream's slow-subscriber policy for future subscriptions.
 func (f *fixture) setOnSlow(name string, policy fanout.Policy) {
 	f.t.Helper()
-	if _, err := f.catalog.Streams.Patch(f.t.Context(), "t1", "default", name,
-		catalog.Patch{OnSlow: &policy}); err != nil {
+	patch := catalog.Patch{Update: func(s *model.Settings) error {
+		s.OnSlow = policy
+		return nil
+	}}
+	if _, err := f.catalog.Streams.Patch(f.t.Context(), "t1", "default", name, patch); err != nil {
 		f.t.Fatal(err)
 	}
 }

@@ -138,9 +138,15 @@ func TestNativeChangesReplaceOnlyTheirOwnTexts(t *testing.T) {
 			t.Errorf("native clients see %q, want %q", got, want)
 		}
 
-		patch(catalog.Patch{Retention: &model.Retention{MaxAge: time.Minute, MaxSizeBytes: 1}, FsyncMode: new(wal.None)})
+		patch(catalog.Patch{Update: func(s *model.Settings) error {
+			s.Retention, s.FsyncMode = model.Retention{MaxAge: time.Minute, MaxSizeBytes: 1}, wal.None
+			return nil
+		}})
 		a.wantSettings("t", "flush.ms=500", "retention.bytes=0", "retention.ms=60000")
-		patch(catalog.Patch{Retention: &model.Retention{MaxSizeBytes: 1}})
+		patch(catalog.Patch{Update: func(s *model.Settings) error {
+			s.Retention = model.Retention{MaxSizeBytes: 1}
+			return nil
+		}})
 		a.want("change another setting", a.alter("t", set, "cleanup.policy=delete, delete"), nil)
 		a.wantSettings("t", "cleanup.policy=delete, delete", "flush.ms=500", "retention.bytes=0")
 

@@ -25,7 +25,10 @@ type compressedRun struct {
 func newCompressedRun(t *testing.T, limits Limits) *compressedRun {
 	f := newFixture(t, limits)
 	_, err := f.catalog.Streams.Patch(t.Context(), "t1", "ns", "orders",
-		catalog.Patch{Compression: new(model.CompressionZstd)})
+		catalog.Patch{Update: func(s *model.Settings) error {
+			s.Compression = model.CompressionZstd
+			return nil
+		}})
 	must(t, err)
 	requests := f.service.budgets.NewShares(flow.Core{}, nil, nil).Requests
 	return &compressedRun{fixture: f, requests: requests, events: make(chan string, 100)}

@@ -172,7 +172,7 @@ type Settings struct {
 	DedupWindow time.Duration `json:"dedup_window_ns,omitempty"`
 	Compression Compression   `json:"compression,omitempty"` // a change affects only later publishes
 
-	DisplayName string `json:"display_name,omitempty"`
+	DisplayName string `json:"display_name,omitempty"` // only for caches
 	// Consistency and Delivery hold the names of the values. Empty means the value in StreamConfig.
 	Consistency string `json:"consistency,omitempty"`
 	Delivery    string `json:"delivery,omitempty"`
@@ -199,5 +199,27 @@ func (c *StreamConfig) Settings() Settings {
 		Compression:   c.Compression,
 		Compaction:    c.Compaction,
 		Tiering:       c.Tiering,
+	}
+}
+
+// SetSettings replaces the changeable fields of c with those of s.
+func (c *StreamConfig) SetSettings(s Settings) {
+	c.OnSlow = s.OnSlow
+	c.FsyncMode = s.FsyncMode
+	c.Retention = s.Retention
+	c.DisplayName = s.DisplayName
+	c.MaxLag = s.MaxLag
+	c.DedupWindow = s.DedupWindow
+	c.MaxMessageBytes = s.MaxMessageBytes
+	c.Compression = s.Compression
+	c.Compaction = s.Compaction
+	c.Tiering = s.Tiering
+	c.TopicConfig = s.TopicConfig
+	c.LogAppendTime = s.LogAppendTime
+	if s.Consistency != "" {
+		c.Consistency, _ = ParseConsistency(s.Consistency)
+	}
+	if s.Delivery != "" {
+		c.Delivery, _ = ParseDelivery(s.Delivery)
 	}
 }

@@ -129,10 +129,16 @@ func timedFeatures() []timedFeature {
 			return publish(p, headers)
 		}, poll, timedSkew + exact},
 		{"message ID", inStream, func(p timedClient) bool {
-			return patch(p, catalog.Patch{DedupWindow: new(timedPeriod)}) && publishID(p)
+			return patch(p, catalog.Patch{Update: func(s *model.Settings) error {
+				s.DedupWindow = timedPeriod
+				return nil
+			}}) && publishID(p)
 		}, publishID, restarted},
 		{"retention", inStream, func(p timedClient) bool {
-			return patch(p, catalog.Patch{Retention: &model.Retention{MaxAge: timedPeriod}}) && publish(p, nil)
+			return patch(p, catalog.Patch{Update: func(s *model.Settings) error {
+				s.Retention = model.Retention{MaxAge: timedPeriod}
+				return nil
+			}}) && publish(p, nil)
 		}, func(p timedClient) bool {
 			start, _, _ := p.Contents(inStream(p))
 			return start > 0

@@ -15,9 +15,10 @@ import (
 func TestLeaderWithOutdatedCatalogDeletesNothing(t *testing.T) {
 	const period = 2 * time.Second
 	const updates = 3
-	keepsAll := catalog.Patch{
-		Retention: &model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize},
-	}
+	keepsAll := catalog.Patch{Update: func(s *model.Settings) error {
+		s.Retention = model.Retention{MaxAge: model.UnlimitedAge, MaxSizeBytes: model.UnlimitedSize}
+		return nil
+	}}
 	for name, tt := range map[string]struct {
 		config model.StreamConfig
 		patch  catalog.Patch

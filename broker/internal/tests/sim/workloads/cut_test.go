@@ -117,7 +117,11 @@ func (c *chainChecker) write(p *sim.Process, rng *rand.Rand) {
 		ctx, cancel := context.WithTimeout(p.Ctx, time.Second+1)
 		defer cancel()
 		limit := model.Retention{MaxSizeBytes: 16<<10 + c.patches.Add(1)} // always a change
-		if _, err := p.Catalog.Streams.Patch(ctx, "t", "n", chainStream, catalog.Patch{Retention: &limit}); err == nil {
+		patch := catalog.Patch{Update: func(s *model.Settings) error {
+			s.Retention = limit
+			return nil
+		}}
+		if _, err := p.Catalog.Streams.Patch(ctx, "t", "n", chainStream, patch); err == nil {
 			write.end = record.Offset(p.Catalog.Revision() + 1)
 		}
 	case choice < 6:

@@ -23,7 +23,10 @@ func TestSimulationStoresNoIDTwice(t *testing.T) {
 			sim.Run(t, seed, func(w *sim.World, b *sim.History) {
 				p := w.Running()[0]
 				_, err := p.Catalog.Streams.Patch(p.Ctx, "t", "n", "long",
-					catalog.Patch{DedupWindow: new(12 * time.Hour)})
+					catalog.Patch{Update: func(s *model.Settings) error {
+						s.DedupWindow = 12 * time.Hour
+						return nil
+					}})
 				w.Must(err)
 				next := new(int)
 				idPublisher(b, 0, next)
