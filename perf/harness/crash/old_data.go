@@ -41,7 +41,7 @@ func upgradeStopped(k *cluster, oldFelix string) {
 	oldCommand, newCommand := k.Nodes[0].Config.Command, []string{sc.Executable("felixd")}
 	bucket, backup := "file://"+sc.TempDir(), filepath.Join(sc.TempDir(), "backup")
 	storeEnv := "FELIX_OBJECT_STORE=" + bucket
-	k.setEnv(storeEnv)
+	k.setEnv(storeEnv, "FELIX_TIER_UPLOAD_AFTER=1") // Only the old builds know the second variable.
 	k.must(k.Start(k.ctx))
 	k.writeOldData()
 	k.runCLI(oldFelix, "backup", backup)
@@ -55,7 +55,11 @@ func upgradeStopped(k *cluster, oldFelix string) {
 		n := k.NewStandalone(fmt.Sprint("restored", i))
 		n.Config.Command = newCommand
 		n.Config.Env = append(slices.Clip(n.Config.Env), storeEnv)
-		k.runCLI(sc.Executable("felix"), "restore", source, n.Config.DataDir)
+		// An old full backup only refers to the tiered records. The restore reports that, and the broker reads the store.
+		output, err := k.tryCLI(sc.Executable("felix"), "restore", source, n.Config.DataDir)
+		if source != backup || !strings.Contains(output, "needs the object store for those") {
+			k.must(err)
+		}
 		k.must(n.Start(k.ctx))
 		sc.Cleanup(func() { sc.Must(n.Stop(syscall.SIGKILL)) })
 		k.checkOldData(n)
@@ -162,6 +166,7 @@ func (k *cluster) checkMixedBuildsAreRejected(newCommand []string) {
 		return strings.Contains(last.Process().LogTail(), step) &&
 			strings.Contains(old.Process().LogTail(), "install a newer release")
 	})
+	k.must(last.Stop(syscall.SIGKILL)) // Without a quorum, its final backup would fail.
 }
 
 // await polls a condition for at most a minute.

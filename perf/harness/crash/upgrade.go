@@ -68,13 +68,19 @@ func upgradeToNextVersion(sc *scenario.Run) {
 	})
 }
 
-// runCLI runs a command of the program felix, which uses the first broker.
-func (k *cluster) runCLI(felix string, args ...string) {
+// tryCLI runs a command of the program felix, which uses the first broker. It logs and returns the output.
+func (k *cluster) tryCLI(felix string, args ...string) (string, error) {
 	sc := k.scenarioRun
 	command := exec.CommandContext(k.ctx, felix, args...)
 	command.Env = scenario.MinimalEnviron("HOME="+sc.TempDir(), "FELIX_ADMIN="+k.Nodes[0].Admin)
 	output, err := command.CombinedOutput()
 	sc.Logf("%s", output)
+	return string(output), err
+}
+
+// runCLI is like tryCLI for a command that must succeed.
+func (k *cluster) runCLI(felix string, args ...string) {
+	_, err := k.tryCLI(felix, args...)
 	k.must(err)
 }
 
