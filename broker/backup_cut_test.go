@@ -6,9 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-	"reflect"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
@@ -286,55 +284,6 @@ func TestRestoreCompletesACommitWhoseMarkersAreMissing(t *testing.T) {
 			restored.stop("a")
 		}
 	})
-}
-
-// A restore of release 0.1.0-rc.1 backfills every data frame, also those that the snapshot at the cut does not list.
-func TestBackupNeedsNoFilterInTheRestore(t *testing.T) {
-	t.Parallel()
-	r, ctx := newTableBroker(t), t.Context()
-	r.put("a", "1", "b", "1")
-	r.must(mustDial(t, r.Broker).Cache("c").Put(ctx, "k", []byte("v"), 0))
-	var sent bytes.Buffer
-	afterFirstCopy := sync.OnceFunc(func() {
-		r.must(r.catalog.Caches.Delete(ctx, DefaultName, DefaultName, "c"))
-		r.put("a", "2")
-		r.must(r.compact())
-	})
-	r.must(r.Backup(ctx, writerFunc(func(b []byte) (int, error) {
-		if len(b) == backup.FrameHeaderBytes && b[0] == backup.FrameData {
-			afterFirstCopy()
-		}
-		return sent.Write(b)
-	})))
-
-	var frames [][]byte
-	var snapshot []byte
-	r.must(backup.ForEachFrameIn(sent.Bytes(), func(kind byte, body []byte) error {
-		switch kind {
-		case backup.FrameData:
-			frames = append(frames, body)
-		case backup.FrameSnapshot:
-			snapshot = body
-		}
-		return nil
-	}))
-	want, err := wal.ParseSnapshot(snapshot)
-	r.must(err)
-	dir, options := t.TempDir(), wal.Options{Now: time.Now, ZeroAheadBytes: -1}
-	r.must(wal.StoreOffline(dir, options, &wal.RaftWrite{Term: want.LastEntry().Term, Snapshot: snapshot}))
-	lane, _, err := wal.Open(dir, options)
-	r.must(err)
-	for _, data := range frames {
-		r.must(lane.BackfillOffCore(data))
-	}
-	r.must(lane.Close())
-	lane, _, err = wal.Open(dir, options)
-	r.must(err)
-	defer lane.Close()
-	got, missing := lane.SnapshotOffCore(), lane.MissingRangesOffCore()
-	if len(missing) > 0 || !reflect.DeepEqual(got.Shards, want.Shards) {
-		t.Errorf("the lane has %+v and lacks %v, want %+v", got.Shards, missing, want.Shards)
-	}
 }
 
 func TestOnlyTheLeaderConfirmsASnapshot(t *testing.T) {

@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"errors"
 	"maps"
 	"os"
 	"path/filepath"
@@ -14,6 +15,7 @@ import (
 	"felix/broker/internal/catalog/datadir"
 	"felix/core/compat"
 	"felix/netio/memnet"
+	"felix/replicate/peer"
 	"felix/replicate/placement"
 )
 
@@ -132,6 +134,20 @@ func testIncompatibleBrokerDisplacesNoMember(t *testing.T) {
 	f.must(joinEmpty(next))
 	f.stop("c")
 	f.wantUntouchedBy(old, "c", "install a newer release")
+}
+
+func TestMemberFromBeforeTheBaselineIsRejected(t *testing.T) {
+	memnet.Test(t, func(t *testing.T) {
+		f := newTestCluster(t, "a", "b")
+		layout := f.brokers["a"].catalog.Layout()
+		b := layout.Nodes[1]
+		hello := peer.Hello{ClusterID: layout.ClusterID, Node: b.ID, MaxVersion: compat.Baseline - 1}
+		err := f.brokers["a"].membership.Node().Admit(hello, b.KeyFingerprint)
+		f.wantError(err, "stop all brokers")
+		if !errors.Is(err, peer.ErrOutdated) { // The other build then refuses to start a second cluster.
+			t.Errorf("got %v, want ErrOutdated", err)
+		}
+	})
 }
 
 func TestOutdatedMemberCannotStartASecondCluster(t *testing.T) {

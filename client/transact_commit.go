@@ -83,9 +83,6 @@ func (x *txCommit) run(ctx context.Context) error {
 		return nil
 	}
 	e := *asError(transactOp, "", err)
-	if e.Reason == wire.ReasonUpgradeRequired {
-		e.Err = ErrUnsupported
-	}
 	if !x.maybeCommitted {
 		return &e
 	}

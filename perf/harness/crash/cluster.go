@@ -59,9 +59,9 @@ func (k *cluster) freeze(broker int) (resume func()) {
 // newCluster configures brokers that are killed when the scenario ends.
 func newCluster(sc *scenario.Run, felixd string, size int, env ...string) *cluster {
 	brokers, err := load.NewCluster(load.ClusterConfig{Size: size, OwnHosts: true, Process: load.ProcessConfig{
-		Command: []string{felixd}, Env: append(brokertest.DaemonEnv(), env...),
+		Command: []string{felixd}, Args: []string{"--kafka-tls=false"},
 		// A member that cannot leave its group during an outage keeps its partitions until its session ends.
-		Args: []string{"--kafka-tls=false", "--kafka-groups=session_ms=10000"},
+		Env: slices.Concat(brokertest.DaemonEnv(), []string{"FELIX_KAFKA_GROUPS=session_ms=10000"}, env),
 	}})
 	sc.Must(err)
 	sc.Cleanup(func() { sc.Must(brokers.Close()) })

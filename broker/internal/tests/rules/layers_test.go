@@ -80,7 +80,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
 ~objstore/azurestore:            ~objstore ~objstore/httpstore
 ~objstore/backends:              ~objstore ~objstore/dirstore ~objstore/s3store ~objstore/azurestore
 ~objstore/storetest:             core/pace ~objstore ~objstore/dirstore
-~objstore/bucket:                core/pace core/compat ~objstore
+~objstore/bucket:                core/pace ~objstore
 ~objstore/tier:                  wal/record wal ~base/model ~base/txn ~base/txnindex ~base/parallel ~objstore
                                  ~objstore/bucket
 ~objstore/tiercache:             core/intrusive wal/record ~objstore ~objstore/tier
@@ -132,14 +132,14 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
 ~cluster/upgrade:                core/compat replicate/placement broker/api
 ~transaction/participant:        core wal/record fanout ~base/model ~base/txn ~base/txnindex ~base/errcode
                                  ~base/parallel ~shard/lane ~shard/route ~shard ~catalog
-~transaction/coordinator:        core/pace core/compat wal/record wal netio/flow replicate ~base/model ~base/txn
+~transaction/coordinator:        core/pace wal/record wal netio/flow replicate ~base/model ~base/txn
                                  ~base/errcode ~base/quota ~base/parallel ~shard/route ~shard/changelog ~shard
                                  ~cache/cachestate ~cache ~catalog ~catalog/tableset core/silence
 ~backup:                         core/pace core/compat wal/record wal ~base/model ~objstore ~objstore/bucket
                                  ~shard/history
 ~backup/sweeper:                 core/pace wal/record wal ~base/model ~base/parallel ~objstore ~objstore/bucket
                                  ~objstore/tier ~shard/history ~backup
-~backup/cut:                     core/pace core/compat wal replicate ~base/model ~shard/lane ~shard/route ~shard
+~backup/cut:                     core/pace wal replicate ~base/model ~shard/lane ~shard/route ~shard
                                  ~catalog ~cluster core/silence
 ~backup/continuous:              core/pace core/compat wal replicate ~base/model ~objstore ~objstore/bucket ~shard/route
                                  ~shard/history ~catalog ~cluster ~backup ~backup/cut core/silence ~base/errcode
@@ -150,7 +150,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
 ~reclaim/worker:                 core/pace core ~base/fair ~shard
 ~reclaim/compaction:             core/pace core wal/record wal netio/kafkabatch netio/flow ~base/model ~base/txnindex
                                  ~base/clocks ~shard/route ~shard/history ~shard/logread ~shard ~reclaim/worker
-~reclaim/tiering:                core/pace core/compat core wal/record wal netio/flow ~base/model ~objstore
+~reclaim/tiering:                core/pace core wal/record wal netio/flow ~base/model ~objstore
                                  ~objstore/bucket ~objstore/tier ~shard/route ~shard/history ~shard/logread ~shard
                                  ~backup ~reclaim/worker
 ~reclaim/diskguard:              core/pace core ~base/txn ~shard
@@ -164,7 +164,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
                                  netio fanout broker/rbac broker/health ~base/model ~base/fair ~base/quota
                                  ~base/parallel ~shard/route ~shard/logread ~shard ~shard/inspect ~cache
                                  ~queue/queuestate ~queue ~catalog ~transaction/coordinator ~service/auth core/silence
-~flx/transact:                   core/compat wal/record ~base/txn ~base/txnindex ~base/parallel ~shard ~queue
+~flx/transact:                   wal/record ~base/txn ~base/txnindex ~base/parallel ~shard ~queue
                                  ~transaction/participant ~transaction/coordinator ~service core/silence
 ~flx:                            core/poison core/intrusive core/compat core wal/record wal netio/wire netio/kafkabatch
                                  core/pace
@@ -174,7 +174,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
 ~kafka/groups/classic:           wal/record
 ~kafka/groups/consumer:          wal/record
 ~kafka/groups/share:             wal/record ~kafka/groups/consumer
-~kafka/groups:                   core/pace core/compat wal/record netio/flow ~base/model ~base/txn ~base/errcode
+~kafka/groups:                   core/pace wal/record netio/flow ~base/model ~base/txn ~base/errcode
                                  ~base/quota ~shard/route ~shard ~shard/inspect ~cache/cachestate ~cache ~catalog
                                  ~catalog/tableset ~kafka/groups/classic ~kafka/groups/consumer ~kafka/groups/share
 ~kafka/sharequeue:               core/pace core wal/record ~base/model ~base/quota ~shard ~queue ~service core/silence
@@ -203,7 +203,7 @@ broker/rest:           affinity/machine broker/rbac broker/health broker/api
 ~membership:                     core/pace core/compat core netio/sockets replicate/placement replicate/peer broker/rbac
                                  broker/health broker/api ~base/netaddr ~shard/route ~catalog ~catalog/datadir ~cluster
                                  ~service/auth
-~admin/connections:              core/compat broker/rbac broker/api ~catalog ~cluster ~shard/route
+~admin/connections:              broker/rbac broker/api ~catalog ~cluster ~shard/route
 ~admin/impact:                   core wal/record wal broker/health broker/api ~base/model ~shard/route ~shard
                                  ~shard/inspect ~cache ~queue ~catalog
 ~admin/web:                      broker/api broker/health broker/rbac broker/rest core core/compat core/pace fanout

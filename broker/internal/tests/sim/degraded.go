@@ -13,7 +13,7 @@ import (
 
 // This file simulates nodes and links that are slow but alive.
 
-// WithoutProbes makes all machines except the first ignore slow peers, like an earlier build. No node can then be
+// WithoutProbes makes all machines except the first ignore slow peers. No node can then be
 // degraded, so a scenario may change the distances between the machines without losing its leaders.
 func WithoutProbes(w *World) { w.lacksProbes = true }
 

@@ -41,7 +41,7 @@ type deployment struct {
 	adminKey string // has all permissions
 	// caFile and clientKey are set by start. clientKey is empty unless clients must authenticate.
 	caFile, clientKey string
-	// user has clientKey as its password. It is empty if the brokers start with an older release.
+	// user has clientKey as its password.
 	user string
 	idle map[*load.Node]resources // measured before any application has used the brokers
 }

@@ -12,7 +12,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kgo"
-	"github.com/twmb/franz-go/pkg/sasl/plain"
 	"github.com/twmb/franz-go/pkg/sasl/scram"
 
 	"felix/perf/load"
@@ -44,10 +43,8 @@ func (a *app) newKafkaClient(options ...kgo.Opt) *kgo.Client {
 		roots.AppendCertsFromPEM(certificates)
 		options = append(options, kgo.DialTLSConfig(&tls.Config{RootCAs: roots}))
 	}
-	if key := a.brokers.clientKey; a.brokers.user != "" {
+	if key := a.brokers.clientKey; key != "" {
 		options = append(options, kgo.SASL(scram.Auth{User: a.brokers.user, Pass: key}.AsSha512Mechanism()))
-	} else if key != "" {
-		options = append(options, kgo.SASL(plain.Auth{User: "default/default", Pass: key}.AsMechanism()))
 	}
 	c, err := kgo.NewClient(options...)
 	if err != nil {

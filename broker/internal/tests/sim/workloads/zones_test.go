@@ -250,7 +250,7 @@ func TestReadersLeaveAnUnhealthyReplicaAndReturn(t *testing.T) {
 					undo()
 				}
 			}},
-			{"absence of a zone", func() func() { // The broker then sends the same status as an older build.
+			{"absence of a zone", func() func() {
 				setZone := func(zone string) {
 					restart := w.Kill(home)
 					home.Zone = zone
