@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"felix/affinity/platform"
-	"felix/broker/internal/catalog"
 	"felix/broker/internal/catalog/datadir"
 	"felix/broker/internal/cluster"
 	"felix/broker/internal/reclaim/tiering"
@@ -18,9 +17,8 @@ const diskPressureLifetime = 100 * time.Millisecond
 // A diskMeter measures the disk that holds the data directory. It is safe for concurrent use.
 type diskMeter struct {
 	*environment
-	store   *datadir.Store
-	catalog *catalog.Catalog
-	node    *cluster.LocalNode
+	store *datadir.Store
+	node  *cluster.LocalNode
 
 	forTest atomic.Pointer[tiering.Disk] // replaces the measurement of the disk's pressure
 }

@@ -196,7 +196,7 @@ func (b *Broker) createServices() (err error) {
 		Name: b.identity.Name, Catalog: b.catalog, Hosts: b.cores.hosts, Describe: b.reporter.describeNode,
 	})
 	b.membership.Attach(b.catalog, b.node)
-	b.disk = &diskMeter{environment: b.environment, store: b.store, catalog: b.catalog, node: b.node}
+	b.disk = &diskMeter{environment: b.environment, store: b.store, node: b.node}
 	b.audit = &auditWriter{catalog: b.catalog, now: c.Now}
 	b.service, err = service.New(service.Config{
 		AutoCreateOnRead: b.config.AutoCreateOnRead,

@@ -32,7 +32,6 @@ var zeroUnitTrimmer = strings.NewReplacer("h0m0s", "h", "m0s", "m")
 
 // A groupHandler serves one request about the consumer groups of a stream.
 type groupHandler struct {
-	catalog     *catalog.Catalog
 	service     *service.Service
 	health      Health
 	kafkaGroups *groups.Coordinator
@@ -84,8 +83,8 @@ func (s *Server) withAnyGroup[B, R any](serve func(*groupHandler, B) (R, error))
 		ctx, cancel := context.WithTimeout(r.Context(), shardRequestTimeout)
 		defer cancel()
 		c := &groupHandler{
-			catalog: s.config.Catalog, kafkaGroups: s.config.KafkaGroups,
-			service: s.config.Service, health: s.config.Health, readLimiter: s.data.Reads, r: r.WithContext(ctx),
+			service: s.config.Service, kafkaGroups: s.config.KafkaGroups, health: s.config.Health,
+			readLimiter: s.data.Reads, r: r.WithContext(ctx),
 			stream: stream, group: r.PathValue("group"), principal: r.Caller.Principal,
 		}
 		response, err = serve(c, body)

@@ -103,7 +103,7 @@ func (s *Server) readKafkaGroup(r *web.Request) (*api.KafkaGroup, map[string]*sh
 			continue // the topic has just been deleted or created
 		}
 		streams[topic.Name] = stream
-		c := groupHandler{catalog: s.config.Catalog, r: r, stream: stream}
+		c := groupHandler{r: r, stream: stream}
 		if err := c.addKafkaTopic(group, &topic, overview.Members, allowed&rbac.GroupManage != 0); err != nil {
 			return nil, nil, err
 		}

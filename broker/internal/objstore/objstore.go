@@ -3,7 +3,6 @@ package objstore
 import (
 	"context"
 	"errors"
-	"fmt"
 	"iter"
 	"time"
 )
@@ -41,13 +40,4 @@ type Object struct {
 	Key      string
 	Bytes    int64
 	Modified time.Time // on the store's clock
-}
-
-// ReadAll returns a whole object. It fails if the object has more than maxBytes.
-func ReadAll(ctx context.Context, store Store, key string, maxBytes int64) ([]byte, error) {
-	data, err := store.Get(ctx, key, 0, maxBytes+1)
-	if int64(len(data)) > maxBytes {
-		return nil, fmt.Errorf("get %s: the object exceeds the limit of %d bytes", key, maxBytes)
-	}
-	return data, err
 }

@@ -274,8 +274,8 @@ func TestManyKeys(t *testing.T) {
 	if per := s.KeyMemoryBytes() / (keys / 10); per > 120 {
 		t.Errorf("%d bytes a key are left after most were deleted", per)
 	}
-	if values.pool.Bytes() > 2<<20 {
-		t.Errorf("values take %d bytes, with a budget of 1 MiB", values.pool.Bytes())
+	if values.pool.allocatedBytes > 2<<20 {
+		t.Errorf("values take %d bytes, with a budget of 1 MiB", values.pool.allocatedBytes)
 	}
 }
 

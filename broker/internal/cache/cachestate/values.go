@@ -73,9 +73,6 @@ func NewValuePool(budgetBytes int64) *ValuePool {
 	}
 }
 
-// Bytes returns the memory in use.
-func (p *ValuePool) Bytes() int64 { return p.allocatedBytes }
-
 // CacheFor returns the cache of the tenant that has the given meter, to which the cache charges its
 // blocks. The caller must pass the result to New. The cache frees its blocks when its last store is
 // closed.

@@ -37,8 +37,8 @@ func TestValuesAreEvictedFromTheLargestTenant(t *testing.T) {
 			stores = append(stores, modest)
 		}
 		fill(greedy, 4*budget/valueBytes, valueBytes)
-		if got := process.TotalBytes(); got != pool.Bytes() || got > int64(budget+valueBytes) {
-			t.Errorf("values of %d bytes: %d bytes are charged and %d allocated", valueBytes, got, pool.Bytes())
+		if got := process.TotalBytes(); got != pool.allocatedBytes || got > int64(budget+valueBytes) {
+			t.Errorf("values of %d bytes: %d bytes are charged and %d allocated", valueBytes, got, pool.allocatedBytes)
 		}
 		for _, s := range stores {
 			s.Close()

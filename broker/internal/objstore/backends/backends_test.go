@@ -60,9 +60,6 @@ func checkContract(t *testing.T, store objstore.Store, size int64) {
 			t.Errorf("range %v: got %d bytes, %v; want %d bytes", r, len(got), err, len(want))
 		}
 	}
-	if _, err := objstore.ReadAll(ctx, store, "data", size-1); err == nil {
-		t.Error("ReadAll ignored its limit")
-	}
 	must(t, store.Delete(ctx, "data"))
 	must(t, store.Delete(ctx, "data"))
 	if _, err := store.Get(ctx, "data", 0, 1); !errors.Is(err, objstore.ErrNotFound) {
@@ -83,7 +80,7 @@ func checkContract(t *testing.T, store objstore.Store, size int64) {
 			t.Errorf("prefix %q: got %v, %v; want %s", prefix, got, err, want)
 		}
 	}
-	if got, err := objstore.ReadAll(ctx, store, "ab", 10); len(got) > 0 || err != nil {
+	if got, err := store.Get(ctx, "ab", 0, 11); len(got) > 0 || err != nil {
 		t.Errorf("empty object: got %q, %v", got, err)
 	}
 	for _, key := range keys {

@@ -2,7 +2,6 @@ package queuestate
 
 import (
 	"fmt"
-	"math"
 	"time"
 
 	"felix/wal/record"
@@ -24,12 +23,8 @@ var orderingNames = []string{"none", "key"}
 // String returns "none" or "key".
 func (o Ordering) String() string { return record.EnumName(orderingNames, o) }
 
-const (
-	// MaxRetryDelays is the maximum length of Config.RetryDelays.
-	MaxRetryDelays = 16
-	// MaxAttemptsLimit is the largest value of Config.MaxAttempts.
-	MaxAttemptsLimit = math.MaxUint16
-)
+// MaxRetryDelays is the maximum length of Config.RetryDelays.
+const MaxRetryDelays = 16
 
 // Config holds the settings of one consumer group. The zero value selects the broker's settings.
 type Config struct {
