@@ -42,9 +42,9 @@ func (c *Client) Cache(name string) *Cache { return &Cache{client: c, name: name
 // Get returns the value of a key and its version. If the key has no value, value is nil and version
 // is [Absent]. An empty value is not nil.
 //
-// The version increases with each put. Versions are not reused, even by a cache that was recreated
-// or restored from a backup, so PutIf never accepts a version from an earlier cache of the same
-// name.
+// The version increases with each put. Versions start from the broker's clock, so PutIf rejects a
+// version from before a durable cache was recreated or restored from a backup, unless that clock was
+// set back.
 func (k *Cache) Get(ctx context.Context, key string) (value []byte, version Offset, err error) {
 	if empty, err := k.awaitsCreation(ctx); empty || err != nil {
 		return nil, Absent, err

@@ -92,7 +92,7 @@ type Tuning struct {
 	// HeartbeatTimeout is how long a TCP connection may be silent before the client replaces it and
 	// the broker closes it: 8 s by default, from 1 s to 1 h. Both sides send four heartbeats in that
 	// time, and detect silence at most a quarter of it later. Backpressure and slow readers do not
-	// count as silence. QUIC connections always time out after 6 s.
+	// count as silence. QUIC times out after 6 s, or the broker's quic_idle_timeout_ms if lower.
 	HeartbeatTimeout time.Duration
 
 	// PublishStreams is the number of transport streams for publishes per broker, from 1 to 64
