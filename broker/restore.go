@@ -158,10 +158,10 @@ func openBackupStore(url string) (*objstore.Client, error) {
 // corrupt.
 //
 // The result is the data directory of a standalone broker with that cluster version, or with the oldest of
-// [ClusterVersions] if that is higher. When other brokers join it,
-// the new cluster gets the replication factor and the paused placement of the old cluster. It gets the old
-// certificate authority only with [WithRestoreCA], and writes to the object store only with [WithTakeOver].
-// Retention and compaction by key are paused until an operator runs `felix storage resume-retention`.
+// [ClusterVersions] if that is higher. When other brokers join it, the new cluster gets the replication factor and
+// the paused placement of the old cluster. It gets the old certificate authority only with [WithRestoreCA], and
+// writes to the object store only with [WithTakeOver]. Retention and compaction by key are paused until an operator
+// runs `felix storage resume-retention`.
 func Restore(ctx context.Context, source, dataDir string, options ...RestoreOption) (*RestoreResult, error) {
 	var o restoreOptions
 	for _, option := range options {

@@ -462,7 +462,8 @@ func (m *Membership) requestJoin(
 		return nil, fmt.Sprintf("the broker at %s does not respond (%v); check its peer_advertise and the firewall",
 			token.Addr, err), nil
 	case compat.CheckPeer(response.MaxVersion) != nil:
-		return nil, "", fmt.Errorf("join the cluster: the broker at %s %w", token.Addr, compat.CheckPeer(response.MaxVersion))
+		return nil, "", fmt.Errorf("join the cluster: the broker at %s %w",
+			token.Addr, compat.CheckPeer(response.MaxVersion))
 	case response.RejectionReason != "":
 		return nil, "", fmt.Errorf("join the cluster at %s: rejected: %s", token.Addr, response.RejectionReason)
 	case response.Identity == nil:

@@ -55,7 +55,8 @@ func upgradeStopped(k *cluster, oldFelix string) {
 		n := k.NewStandalone(fmt.Sprint("restored", i))
 		n.Config.Command = newCommand
 		n.Config.Env = append(slices.Clip(n.Config.Env), storeEnv)
-		// An old full backup only refers to the tiered records. The restore reports that, and the broker reads the store.
+		// An old full backup only refers to the tiered records. The restore therefore exits with 1, although a broker
+		// with the object store can read them.
 		output, err := k.tryCLI(sc.Executable("felix"), "restore", source, n.Config.DataDir)
 		if source != backup || !strings.Contains(output, "needs the object store for those") {
 			k.must(err)

@@ -22,10 +22,10 @@
 //
 // # The test
 //
-// TestFrozenData starts brokers on each archive twice. They must report compat.Baseline, or
-// the archive's version if that is higher. Each round compares the brokers' responses with the notes,
-// checks the behaviour of each feature, and writes more. The second round has more
-// cores and starts two hours later, when delays, leases, TTLs and tokens must have ended.
+// TestFrozenData starts brokers on each archive twice. They must report compat.Baseline, or the archive's version if
+// that is higher. Each round compares the brokers' responses with the notes, checks the behaviour of each feature,
+// and writes more. The second round has more cores and starts two hours later, when delays, leases, TTLs and tokens
+// must have ended.
 //
 // # Invariants
 //

@@ -205,7 +205,8 @@ func (s *tenant) joinConsumerGroup(c *kgo.Client, group, member, topic string) {
 	s.Numbers[group+" epoch"] = int64(heartbeat.MemberEpoch)
 }
 
-// writeSubgroups lets two principals use one group name for different topics. The noted member is in the second subgroup.
+// writeSubgroups lets two principals use one group name for different topics.
+// The noted member is in the second subgroup.
 func writeSubgroups(s *tenant) {
 	key := s.request("POST "+s.path+"/keys", `{"name": "neighbour"}`)["key"].(string)
 	s.request("POST "+s.path+"/rbac/groupings", `{"user": "key:neighbour", "role": "role:admin"}`)

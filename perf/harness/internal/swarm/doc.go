@@ -83,9 +83,9 @@
 //
 // The scenario long keeps one cluster for hours, with TLS, credentials, an S3 server and short periods for all
 // background work (long.go). Its trials are called rounds. Each round has new clients and a new random subset of the
-// features, is audited as usual, and then deletes its data. Broker a is never restarted.
-// The rounds may also slow or cut the links to a broker, and two of them
-// replace the CA and the signing secret. After a failed round, the run continues, and fails at its end.
+// features, is audited as usual, and then deletes its data. Broker a is never restarted. The rounds may also slow or
+// cut the links to a broker, and two of them replace the CA and the signing secret. After a failed round, the run
+// continues, and fails at its end.
 //
 // Three streams and their clients outlast the rounds (canary.go), so the brokers are never idle. Check 8 is therefore
 // replaced by charts of the brokers' resources after each round, which a person must judge.
