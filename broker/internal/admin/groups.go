@@ -249,8 +249,6 @@ func (c *groupHandler) describe(_ rest.None) (api.Group, error) {
 // create creates a group. If the group already exists, create changes the settings that the request has, but not the
 // group's position.
 func (c *groupHandler) create(body api.GroupRequest) (api.Group, error) {
-	body.Start = cmp.Or(body.Start, "earliest")
-	c.r.Writer.AuditBody = body
 	if isKafkaGroup(body.Group) {
 		return api.Group{}, kafkaGroupError(c.r, body.Group)
 	}

@@ -48,6 +48,7 @@ func TestGroups(t *testing.T) {
 	const path = streams + "/s/groups"
 	f.wantError("GET", streams+"/m/groups", "", 400, "invalid_request", "in memory")
 	f.wantError("GET", streams+"/x/groups", "", 404, "not_found", "stream not found")
+	f.wantError("POST", path, `{"group":"g","start":""}`, 400, "invalid_request", "give earliest or latest")
 	f.want("GET", path, "", 200, `{"items":[]}`)
 	sh := f.publish("s", "a", "b", "\xff", "d")
 

@@ -87,6 +87,9 @@ func describeBodyError(text []byte, err error) string {
 	}
 	field := strings.Join(slices.Collect(value.JSONPointer.Tokens()), ".")
 	kind := cmp.Or(kindNames[value.JSONKind], value.JSONKind.String())
+	if value.JSONKind == '0' && len(value.JSONValue) > 0 { // The field takes numbers, but not this one.
+		kind += fmt.Sprintf(" %.40s", []byte(value.JSONValue))
+	}
 	switch _, isBase64 := errors.AsType[base64.CorruptInputError](err); {
 	case field == "":
 		return fmt.Sprintf("it is a JSON %s; send an object", kind)

@@ -28,7 +28,7 @@ func TestBodiesAreDecodedOrExplained(t *testing.T) {
 		`{"name":"\ud800 text"}`: "surrogate",
 		`{"name":"\udc00"}`:      "surrogate",
 		`{"name":true}`:          "name is a JSON bool",
-		`{"inner":{"count":-1}}`: "inner.count is a JSON number",
+		`{"inner":{"count":-1}}`: "inner.count is a JSON number -1,",
 		`{"inner":[]}`:           "inner is a JSON array",
 		`{"inner":{"cuont":1}}`:  `unknown field "cuont"`,
 		`{"na_me":"a"}`:          `unknown field "na_me"`,

@@ -110,8 +110,15 @@ type Binding struct {
 
 // Bind returns a binding that decodes the request body, calls handle, and encodes its result.
 func Bind[B, R any](o rest.Operation[B, R], handle Handler[B, R]) Binding {
+	var zero B
+	return BindWithDefaults(o, zero, handle)
+}
+
+// BindWithDefaults is like Bind, but a field that is absent or null keeps its value in defaults. A field that is
+// present but empty does not. All requests start from a shallow copy, so defaults must not refer to other memory.
+func BindWithDefaults[B, R any](o rest.Operation[B, R], defaults B, handle Handler[B, R]) Binding {
 	return Binding{o.Route, func(r *Request) error {
-		var body B
+		body := defaults
 		if isJSON[B]() && (r.ContentLength != 0 || !o.Has(rest.HasOptionalBody)) {
 			r.Writer.AuditBody = &body
 			if err := readBody(r, &body); err != nil {
