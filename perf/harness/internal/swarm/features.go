@@ -211,7 +211,7 @@ var backgroundFeatures = []feature{
 		return settings{"retention_seconds": 7 * 24 * 3600, "retention_bytes": "10GiB"}
 	}},
 	{name: "short-offset-retention", summary: "Kafka offsets are old after 1 s", settings: func(random) settings {
-		return settings{"kafka_group_retention_seconds": 1}
+		return settings{"kafka_groups: retention_seconds": 1}
 	}},
 	{name: "retention-by-size", summary: "shards keep about 1 MiB", chance: 0.15},
 	{name: "retention-by-age", summary: "shards keep 1 or 2 seconds", chance: 0.1},

@@ -3,7 +3,9 @@ package swarm
 import (
 	"context"
 	"maps"
+	"os"
 	"slices"
+	"strings"
 	"testing"
 
 	"felix/client"
@@ -169,6 +171,25 @@ func TestSeedsUseAndOmitEveryFeature(t *testing.T) {
 	for _, f := range features {
 		if uses[f.name] < seeds/20 || uses[f.name] > seeds*4/5 {
 			t.Errorf("%d of %d seeds use %s", uses[f.name], seeds, f.name)
+		}
+	}
+}
+
+func TestFeaturesUseOnlyExistingSettings(t *testing.T) {
+	reference, err := os.ReadFile("../../../../docs/reference/settings.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	used := maps.Clone(longRunSettings)
+	for _, f := range features {
+		if f.settings != nil {
+			maps.Copy(used, f.settings(plan{}.random(f.name)))
+		}
+	}
+	for key := range used {
+		setting, _, _ := strings.Cut(key, ": ")
+		if !strings.Contains(string(reference), "| `"+setting+"`") {
+			t.Errorf("felixd has no setting %s", setting)
 		}
 	}
 }
