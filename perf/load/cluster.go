@@ -18,6 +18,7 @@ import (
 
 	"felix/affinity/platform"
 	"felix/broker"
+	"felix/broker/api"
 )
 
 // statusTimeout limits the wait for a state of a cluster.
@@ -150,6 +151,25 @@ func (k *Cluster) Processes() (running []*Process) {
 		}
 	}
 	return running
+}
+
+// Addrs returns the address of a port on each node. The nodes must have their own hosts.
+func (k *Cluster) Addrs(port int) (addrs []string) {
+	for _, n := range k.Nodes {
+		addrs = append(addrs, n.Addr(port))
+	}
+	return addrs
+}
+
+// SumMetrics is like the function SumMetrics for the running nodes.
+func (k *Cluster) SumMetrics(ctx context.Context) (map[string]int64, error) {
+	var brokers []*api.Client
+	for _, n := range k.Nodes {
+		if n.Process() != nil {
+			brokers = append(brokers, n.REST)
+		}
+	}
+	return SumMetrics(ctx, brokers...)
 }
 
 // AwaitStatus blocks until condition holds for the cluster status of every running node. It returns an error after

@@ -63,7 +63,7 @@ func (f baselineMetric) compare(r run, current, old string) {
 		func() float64 { return f.measure(r, old) })
 	r.Logf("%s: all rounds: %.3g", f.name, sides)
 	got, base := scenario.Median(sides[0]), scenario.Median(sides[1])
-	r.report(f.label, "%s", against(fmt.Sprintf("%.4g", got), fmt.Sprintf("%.4g", base), got/base))
+	r.Report(f.label, "%s", against(fmt.Sprintf("%.4g", got), fmt.Sprintf("%.4g", base), got/base))
 	slowdown := got / base
 	if f.higherIsBetter {
 		slowdown = base / got

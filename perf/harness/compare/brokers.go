@@ -39,9 +39,7 @@ type deployment struct {
 // deploy configures the given number of processes, and calls start to start them.
 func (r run) deploy(config load.ProcessConfig, brokers int, start func(run, *load.Cluster)) deployment {
 	config.DataDir = r.TempDir()
-	cluster := must(load.NewCluster(load.ClusterConfig{Process: config, Size: brokers}))
-	d := deployment{dataDir: config.DataDir, cluster: cluster}
-	r.Cleanup(func() { r.Must(d.cluster.Close()) })
+	d := deployment{dataDir: config.DataDir, cluster: r.NewCluster(load.ClusterConfig{Process: config, Size: brokers})}
 	start(r, d.cluster)
 	for _, broker := range d.cluster.Processes() {
 		d.pids = append(d.pids, broker.PID)

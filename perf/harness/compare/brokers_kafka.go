@@ -147,9 +147,7 @@ func (r run) startKafkaNodes(nodes []kafkaNode, clientNetwork sockets.Network) d
 	}
 	for id, n := range nodes {
 		server := java(n, jvmOptions, "kafka.Kafka", filepath.Join(configDir, fmt.Sprint(id, ".properties")))
-		r.Must(server.Start())
-		r.Cleanup(func() { server.Wait() }) // the end of the scenario's context has killed it
-		d.pids = append(d.pids, server.Process.Pid)
+		d.pids = append(d.pids, r.Spawn(server).Pid)
 	}
 	client := d.kafka.newClient(kgo.SeedBrokers(addrs...), kgo.RequestRetries(0))
 	defer client.Close()

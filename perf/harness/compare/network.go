@@ -8,12 +8,10 @@ import (
 	"io/fs"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"runtime"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 
 	"felix/broker/api"
@@ -200,28 +198,6 @@ func (t *testbed) newStream(c *client.Client, shards uint32) string {
 	name := shortID()
 	t.Must(c.CreateStream(t.Context(), name, client.StreamOptions{Shards: shards}))
 	return name
-}
-
-// inBackground runs f until stop is called or the scope ends. Both cancel f's context and wait for f.
-func (r run) inBackground(f func(context.Context)) (stop func()) {
-	ctx, cancel := context.WithCancel(r.Context())
-	var running sync.WaitGroup
-	running.Go(func() { f(ctx) })
-	stop = func() {
-		cancel()
-		running.Wait()
-	}
-	r.Cleanup(stop)
-	return stop
-}
-
-// runProgram returns the output of a program, which must succeed. Cleanup functions may call it.
-func (r run) runProgram(program string, args ...string) string {
-	output, err := exec.Command(program, args...).CombinedOutput()
-	if err != nil {
-		r.Fatalf("%s %q: %v\n%s", program, args, err, output)
-	}
-	return strings.TrimSpace(string(output))
 }
 
 func randomBytes(size int) []byte {

@@ -240,7 +240,7 @@ func (t *testbed) reportWorkload(name string, w pacedWorkload, a application, al
 		t.ReportTarget(name, measured, fmt.Sprintf("%d×; %v; no error", maxP99Ratio, maxWait),
 			during <= maxP99Ratio*before && longest <= maxWait && failures+lost+duplicated == 0)
 	} else {
-		t.report(name, "%s", measured)
+		t.Report(name, "%s", measured)
 	}
 	var timeline []string
 	for from := period.start; period.end.Sub(from) >= time.Second; from = from.Add(time.Second) {
@@ -290,7 +290,7 @@ type sighting struct {
 // watchProblems polls the list of problems that felix doctor prints, until stop is called.
 func (t *testbed) watchProblems() (stop func() []sighting) {
 	var seen []sighting
-	stopPolling := t.inBackground(func(ctx context.Context) {
+	stopPolling := t.Go(func(ctx context.Context) {
 		for pace.Sleep(ctx, statusInterval) {
 			var status struct {
 				Problems []health.Problem `json:"problems"`

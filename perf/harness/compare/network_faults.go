@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"path/filepath"
+	"strings"
 	"sync"
 	"time"
 
@@ -44,23 +45,24 @@ var controlFaults = []fault{
 func (t *testbed) mountDisks() {
 	for _, dir := range t.disks {
 		image := filepath.Join(t.TempDir(), "image")
-		t.runProgram("mkfs.ext4", "-q", "-E", "lazy_journal_init=1", image, "16G") // The file is sparse.
-		t.runProgram("mount", "-o", "loop,noinit_itable", image, dir)
-		t.Cleanup(func() { t.runProgram("umount", "--lazy", dir) })
+		t.Exec("mkfs.ext4", "-q", "-E", "lazy_journal_init=1", image, "16G") // The file is sparse.
+		t.Exec("mount", "-o", "loop,noinit_itable", image, dir)
+		t.Cleanup(func() { t.Exec("umount", "--lazy", dir) })
 	}
 }
 
 func freezeDisk(t *testbed, broker int) func() {
-	t.runProgram("fsfreeze", "--freeze", t.disks[broker])
+	t.Exec("fsfreeze", "--freeze", t.disks[broker])
 	var once sync.Once
-	thaw := func() { once.Do(func() { t.runProgram("fsfreeze", "--unfreeze", t.disks[broker]) }) }
+	thaw := func() { once.Do(func() { t.Exec("fsfreeze", "--unfreeze", t.disks[broker]) }) }
 	t.Cleanup(thaw)
 	return thaw
 }
 
 func throttleDisk(t *testbed, broker int) func() {
 	const writesPerSec = 20
-	return t.ThrottleWrites(t.pids[broker], t.runProgram("mountpoint", "--fs-devno", t.disks[broker]), writesPerSec)
+	device := strings.TrimSpace(t.Exec("mountpoint", "--fs-devno", t.disks[broker]))
+	return t.ThrottleWrites(t.pids[broker], device, writesPerSec)
 }
 
 func throttleCPU(t *testbed, broker int) func() {
@@ -111,5 +113,5 @@ func onAllBrokers(inject injector) injector {
 func floodOneLane(t *testbed, _ int) func() {
 	c := t.dial()
 	stream := t.newStream(c, 1)
-	return t.inBackground(func(ctx context.Context) { t.flood(ctx, c, stream, func(int) {}) })
+	return t.Go(func(ctx context.Context) { t.flood(ctx, c, stream, func(int) {}) })
 }

@@ -53,7 +53,7 @@ type outcomes []outcome
 func (r run) startPaced(interval time.Duration, do operation) (finish func() outcomes) {
 	var mu sync.Mutex
 	var all outcomes
-	stop := r.inBackground(func(ctx context.Context) {
+	stop := r.Go(func(ctx context.Context) {
 		var inFlight sync.WaitGroup
 		defer inFlight.Wait()
 		began := time.Now()
@@ -231,7 +231,7 @@ func openQueue(t *testbed) application {
 	group := must(t.dial().Group(stream, "workers"))
 	t.Must(group.Create(t.Context(), client.FromEarliest()))
 	settled := new(receipts)
-	t.inBackground(func(ctx context.Context) {
+	t.Go(func(ctx context.Context) {
 		var acks sync.WaitGroup
 		defer acks.Wait()
 		for claim, err := range group.Messages(ctx) {

@@ -46,7 +46,7 @@ func (t *testbed) saturateUplinks(shards int) {
 	var stops []func()
 	for i := range publishers {
 		publish := publishTo(t.dial(), stream, recordBytes)
-		stops = append(stops, t.inBackground(func(ctx context.Context) {
+		stops = append(stops, t.Go(func(ctx context.Context) {
 			for ctx.Err() == nil {
 				if err := publish(ctx, i%shards); err == nil {
 					acked.Add(1)
@@ -66,7 +66,7 @@ func (t *testbed) saturateUplinks(shards int) {
 		"progress; no error", acked.Load() > 0 && failed.Load() == 0)
 	all := finish()
 	_, errorText := all.failures()
-	t.report(t.caseName+": small records", "p50 %s; longest wait %s; %s",
+	t.Report(t.caseName+": small records", "p50 %s; longest wait %s; %s",
 		formatWait(all.percentile(50)), formatWait(all.percentile(100)), errorText)
 	t.reportElectionsSince(terms)
 }

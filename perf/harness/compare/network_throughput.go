@@ -28,7 +28,7 @@ const (
 func (t *testbed) measureRate(transfer func(ctx context.Context, count func(units int))) float64 {
 	var total atomic.Int64
 	running, end := context.WithCancel(t.Context())
-	stop := t.inBackground(func(ctx context.Context) {
+	stop := t.Go(func(ctx context.Context) {
 		defer end()
 		transfer(ctx, func(units int) { total.Add(int64(units)) })
 	})
@@ -61,7 +61,7 @@ func (t *testbed) plainTCPRate() float64 {
 	near, far := t.connectPlainTCP()
 	defer near.Close()
 	defer far.Close()
-	t.inBackground(func(context.Context) {
+	t.Go(func(context.Context) {
 		data := make([]byte, bufferBytes)
 		for {
 			if _, err := near.Write(data); err != nil {
@@ -158,7 +158,7 @@ func measureLinks(r run) {
 		rate := t.plainTCPRate()
 		t.ReportTarget(t.caseName, formatByteRate(rate), "4.5 to 5 MB/s", rate >= 4.5e6 && rate <= 5e6)
 	})
-	r.networkCase("capacity", 1, 1, func(t *testbed) { t.report(t.caseName, "%s", formatByteRate(t.plainTCPRate())) })
+	r.networkCase("capacity", 1, 1, func(t *testbed) { t.Report(t.caseName, "%s", formatByteRate(t.plainTCPRate())) })
 }
 
 // measureLossyLink measures one client at 30 ms with a loss of 0.1 % in each direction.
@@ -178,11 +178,11 @@ func measureLossyLink(r run) {
 				}
 				plain := t.plainTCPRate()
 				expected = max(expected, plain)
-				t.report(side.name+": without a broker", "%s", formatByteRate(plain))
+				t.Report(side.name+": without a broker", "%s", formatByteRate(plain))
 			}
 			t.deployFelix()
-			t.report(side.name+": subscriber", "%s", formatByteRate(t.catchUpRate(side.transport, expected)))
-			t.report(side.name+": publisher", "%s", formatByteRate(t.publishRate(side.transport)))
+			t.Report(side.name+": subscriber", "%s", formatByteRate(t.catchUpRate(side.transport, expected)))
+			t.Report(side.name+": publisher", "%s", formatByteRate(t.publishRate(side.transport)))
 		})
 	}
 }

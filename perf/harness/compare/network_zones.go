@@ -20,7 +20,7 @@ type zoneReader func(t *testbed, zone int, stream string, deliver func(shard int
 func subscribeInZone(t *testbed, zone int, stream string, deliver func(int, uint64, []byte)) {
 	c := must(t.dialFrom(t.clients[zone], client.WithZone(load.NodeName(zone))))
 	subscription := must(c.Subscribe(t.Context(), stream, client.FromEarliest()))
-	t.inBackground(func(ctx context.Context) {
+	t.Go(func(ctx context.Context) {
 		for m, err := range subscription.All(ctx) {
 			if err != nil {
 				t.mustUnlessEnded(ctx, err)
@@ -33,7 +33,7 @@ func subscribeInZone(t *testbed, zone int, stream string, deliver func(int, uint
 
 func consumeInRack(t *testbed, zone int, topic string, deliver func(int, uint64, []byte)) {
 	consumer := t.dialKafkaFrom(t.clients[zone], kgo.ConsumeTopics(topic), kgo.Rack(load.NodeName(zone)))
-	t.inBackground(func(ctx context.Context) {
+	t.Go(func(ctx context.Context) {
 		for ctx.Err() == nil {
 			fetches := consumer.PollFetches(ctx)
 			t.mustUnlessEnded(ctx, fetches.Err())

@@ -44,13 +44,6 @@ func (r run) inSubscope(f func(run)) {
 	r.RunInSubscope(func(inner *scenario.Run) { f(run{inner, r.only, r.runs, r.duration, r.cases}) })
 }
 
-// report adds a figure that has no target to the table.
-func (r run) report(subject, format string, args ...any) {
-	measured := fmt.Sprintf(format, args...)
-	r.Logf("%s: %s", subject, measured)
-	r.AddRow(r.Name(), subject, measured, "", "")
-}
-
 // against formats the two sides of a comparison and their ratio.
 func against(got, base string, ratio float64) string {
 	return fmt.Sprintf("%s against %s: %.2f×", got, base, ratio)

@@ -15,7 +15,6 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"felix/broker/api"
 	"felix/core/pace"
 	"felix/perf/harness/internal/results"
 	"felix/perf/load"
@@ -54,7 +53,7 @@ func (d sustainedSystem) measure(r run, row sustainedRow, profileName string) (r
 	}
 	topic.onPublish = sync.OnceFunc(func() {
 		afterWarmup(func() { m.sampleUntilDone(ctx) })
-		afterWarmup(func() { <-recorder.StartProfiles(r.Run, profileName, d.felix, min(row.duration, 5*time.Second)) })
+		afterWarmup(func() { recorder.SaveProfiles(r.Run, profileName, d.felix, min(row.duration, 5*time.Second)) })
 		if backlog != nil {
 			afterWarmup(func() {
 				defer stop()
@@ -151,11 +150,10 @@ func (m *meter) deviceBytes(field int) float64 {
 }
 
 func (m *meter) felixMetrics() map[string]int64 {
-	var brokers []*api.Client
-	for i := range m.felix {
-		brokers = append(brokers, m.cluster.Nodes[i].REST)
+	if m.felix == nil {
+		return nil
 	}
-	return must(load.SumMetrics(m.run.Context(), brokers...))
+	return must(m.cluster.SumMetrics(m.run.Context()))
 }
 
 // sampleUntilDone takes a sample at once, every second, and when ctx is cancelled.

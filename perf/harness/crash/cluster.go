@@ -34,8 +34,8 @@ const pollInterval = 50 * time.Millisecond
 
 // A cluster is the brokers of a scenario, and the workloads that use them.
 type cluster struct {
+	*scenario.Run
 	*load.Cluster
-	scenarioRun     *scenario.Run
 	ctx             context.Context
 	activePartition atomic.Pointer[networkPartition]
 
@@ -46,26 +46,22 @@ type cluster struct {
 	publishStalls []time.Duration
 }
 
-func (k *cluster) must(err error) { k.scenarioRun.Must(err) }
-
-func (k *cluster) kill(broker int) { k.must(k.Nodes[broker].Stop(syscall.SIGKILL)) }
+func (k *cluster) kill(broker int) { k.Must(k.Nodes[broker].Stop(syscall.SIGKILL)) }
 
 // freeze suspends a broker with SIGSTOP.
 func (k *cluster) freeze(broker int) (resume func()) {
-	k.must(syscall.Kill(k.Nodes[broker].PID, syscall.SIGSTOP))
-	return func() { k.must(syscall.Kill(k.Nodes[broker].PID, syscall.SIGCONT)) }
+	k.Must(syscall.Kill(k.Nodes[broker].PID, syscall.SIGSTOP))
+	return func() { k.Must(syscall.Kill(k.Nodes[broker].PID, syscall.SIGCONT)) }
 }
 
 // newCluster configures brokers that are killed when the scenario ends.
 func newCluster(sc *scenario.Run, felixd string, size int, env ...string) *cluster {
-	brokers, err := load.NewCluster(load.ClusterConfig{Size: size, OwnHosts: true, Process: load.ProcessConfig{
+	brokers := sc.NewCluster(load.ClusterConfig{Size: size, OwnHosts: true, Process: load.ProcessConfig{
 		Command: []string{felixd}, Args: []string{"--kafka-tls=false"},
 		// A member that cannot leave its group during an outage keeps its partitions until its session ends.
 		Env: slices.Concat(brokertest.DaemonEnv(), []string{"FELIX_KAFKA_GROUPS=session_ms=10000"}, env),
 	}})
-	sc.Must(err)
-	sc.Cleanup(func() { sc.Must(brokers.Close()) })
-	return &cluster{Cluster: brokers, scenarioRun: sc, ctx: sc.Context()}
+	return &cluster{Run: sc, Cluster: brokers, ctx: sc.Context()}
 }
 
 // setEnv adds variables to the environment of every broker.
@@ -75,16 +71,9 @@ func (k *cluster) setEnv(entries ...string) {
 	}
 }
 
-func (k *cluster) kafkaAddrs() (addrs []string) {
-	for _, n := range k.Nodes {
-		addrs = append(addrs, n.Addr(load.KafkaPort))
-	}
-	return addrs
-}
-
 // drive creates the swarm's streams, one for each fsync mode. From then on, a failure of its applications ends k.ctx.
 func (k *cluster) drive(seed uint64, fsyncModes ...string) {
-	k.applications = swarm.NewDriver(k.ctx, k.scenarioRun, swarm.DriverConfig{
+	k.applications = swarm.NewDriver(k.ctx, k.Run, swarm.DriverConfig{
 		Brokers: k.Cluster, Seed: seed, Streams: fsyncModes, Transport: *transport, MaxOutage: *outageDuration,
 	})
 	k.ctx = k.applications.Context()
@@ -105,12 +94,12 @@ func runOnIdleCluster(sc *scenario.Run, felixd string, prepare, run func(*cluste
 				sc.Logf("log of broker %s:\n%s", n.Name, p.LogTail())
 			}
 		}
-		k.must(k.Stop(syscall.SIGKILL)) // Their disks and proxies are about to go.
+		k.Must(k.Stop(syscall.SIGKILL)) // Their disks and proxies are about to go.
 	}()
 	if prepare != nil {
 		prepare(k)
 	}
-	k.must(k.Start(k.ctx))
+	k.Must(k.Start(k.ctx))
 	run(k)
 }
 
@@ -127,43 +116,39 @@ func (k *cluster) runUnderLoad(inject func(*cluster)) {
 	k.applications.StartQueuesAndCache()
 	var err error
 	k.verifier, err = load.StartDeliveryVerifier(k.ctx, k.dial(0), "orders", 6)
-	k.must(err)
+	k.Must(err)
 	k.awaitProgress()
 
 	inject(k)
 
-	k.must(k.Start(k.ctx))
+	k.Must(k.Start(k.ctx))
 	k.awaitProgress()
 	if k.transactions != nil {
 		k.finishTransactions()
 	}
 	_, err = k.verifier.Finish(k.ctx)
-	k.must(err)
+	k.Must(err)
 	k.applications.Finish()
 	if stalls := k.publishStalls; len(stalls) > 0 {
-		k.scenarioRun.Logf("longest wait for an ack in %d rounds: median %v, p90 %v, max %v",
+		k.Logf("longest wait for an ack in %d rounds: median %v, p90 %v, max %v",
 			len(stalls), scenario.Median(stalls), scenario.Percentile(stalls, 90), slices.Max(stalls))
 	}
 }
 
 // dial connects a client to broker i. The client retries for longer than any outage lasts.
 func (k *cluster) dial(i int) *client.Client {
-	c, err := client.Dial(k.ctx, k.Nodes[i].Listen,
-		client.WithCAFile(k.Nodes[i].CAFile), client.WithTransport(*transport),
+	return k.Dial(k.ctx, k.Nodes[i].Listen, k.Nodes[i].CAFile, client.WithTransport(*transport),
 		client.WithTuning(client.Tuning{RetryTimeout: *outageDuration + time.Minute, Attempts: 1000}))
-	k.must(err)
-	k.scenarioRun.Cleanup(func() { c.Close() })
-	return c
 }
 
 // awaitProgress blocks until every shard has acknowledged 20 more records and the Kafka groups have
 // committed new records. It returns the native client's longest wait for an acknowledgement.
 func (k *cluster) awaitProgress() time.Duration {
 	gap, err := k.verifier.MeasureMaxAckWait(k.ctx, 20)
-	k.must(err)
+	k.Must(err)
 	k.applications.AwaitProgress()
 	if k.transactions != nil {
-		k.must(k.transactions.AwaitProgress())
+		k.Must(k.transactions.AwaitProgress())
 	}
 	return gap
 }
@@ -179,14 +164,14 @@ func (k *cluster) injectIntoEachBroker(inject func(round, broker int) (repair fu
 		if repair != nil {
 			repair()
 		}
-		k.must(k.Start(k.ctx))
+		k.Must(k.Start(k.ctx))
 	}
 }
 
 // restartEachBroker sends the signal to each broker in turn and restarts it.
 func (k *cluster) restartEachBroker(signal syscall.Signal) {
 	k.injectIntoEachBroker(func(_, i int) func() {
-		k.must(k.Nodes[i].Stop(signal))
+		k.Must(k.Nodes[i].Stop(signal))
 		return nil
 	})
 }
@@ -258,7 +243,7 @@ func killRandomBrokers(k *cluster) {
 			kills++
 		}
 		for _, i := range victims {
-			k.must(k.Nodes[i].Start(k.ctx))
+			k.Must(k.Nodes[i].Start(k.ctx))
 		}
 		if rand.N(3) == 0 {
 			k.awaitProgress()
@@ -270,19 +255,19 @@ func killRandomBrokers(k *cluster) {
 // it also checks that a subscribe-only client, which was dialed to another broker, keeps receiving
 // records.
 func freezeEachBroker(k *cluster) {
-	k.must(k.dial(1).CreateStream(k.ctx, "news", client.StreamOptions{Shards: 3}))
+	k.Must(k.dial(1).CreateStream(k.ctx, "news", client.StreamOptions{Shards: 3}))
 	sub, err := k.dial(1).Subscribe(k.ctx, "news")
-	k.must(err)
+	k.Must(err)
 	checkSubscriber := sync.OnceFunc(func() {
 		defer func(began time.Time) {
-			k.scenarioRun.Logf("the subscriber needed another %v to catch up", time.Since(began))
+			k.Logf("the subscriber needed another %v to catch up", time.Since(began))
 		}(time.Now())
 		c := k.dial(1)
 		for shard := range uint32(3) {
 			_, err := c.Publish(k.ctx, "news", nil, client.ToShard(shard))
-			k.must(err)
+			k.Must(err)
 			_, err = sub.Next(k.ctx)
-			k.must(err)
+			k.Must(err)
 		}
 	})
 	k.injectIntoEachBroker(func(_, i int) func() {
@@ -301,16 +286,16 @@ func loseQuorum(k *cluster, survivor int) {
 	ctx, cancel := context.WithTimeout(k.ctx, *outageDuration)
 	defer cancel()
 	if _, err := k.verifier.MeasureMaxAckWait(ctx, 3); !errors.Is(err, context.DeadlineExceeded) {
-		k.scenarioRun.Errorf("publishing without a quorum: got %v, want a timeout", err)
+		k.Errorf("publishing without a quorum: got %v, want a timeout", err)
 	}
 }
 
 // starveCPUs runs four busy loops during the outage and logs the number of elections.
 func starveCPUs(k *cluster) {
 	terms := func() (sum int) {
-		k.must(k.Start(k.ctx))
+		k.Must(k.Start(k.ctx))
 		r, err := k.Nodes[0].REST.Cluster(k.ctx)
-		k.must(err)
+		k.Must(err)
 		for _, lane := range r.Lanes {
 			sum += int(lane.Term)
 		}
@@ -325,7 +310,7 @@ func starveCPUs(k *cluster) {
 	}
 	burners.Wait()
 	k.publishStalls = append(k.publishStalls, k.awaitProgress())
-	k.scenarioRun.Logf("%d elections in %v", terms()-before, *outageDuration)
+	k.Logf("%d elections in %v", terms()-before, *outageDuration)
 }
 
 // mountSmallDisk puts the data of the third broker on a small tmpfs. It skips the scenario if
@@ -333,72 +318,65 @@ func starveCPUs(k *cluster) {
 func mountSmallDisk(k *cluster) { mountSmallDiskFor(k, 2) }
 
 func mountSmallDiskFor(k *cluster, broker int) {
-	dir := k.scenarioRun.TempDir()
-	k.scenarioRun.MountTmpfs(dir, 600<<20)
+	dir := k.TempDir()
+	k.MountTmpfs(dir, 600<<20)
 	k.Nodes[broker].Config.DataDir = filepath.Join(dir, "data")
 }
 
 // fillDisk fills the third broker's disk, checks that publishing continues, and frees the space.
 func fillDisk(k *cluster) {
 	ballast, err := os.Create(filepath.Join(k.Nodes[2].Config.DataDir, "../ballast"))
-	k.must(err)
+	k.Must(err)
 	defer ballast.Close()
 	megabyte := make([]byte, 1<<20)
 	for err == nil {
 		_, err = ballast.Write(megabyte)
 	}
 	c := k.dial(2)
-	k.must(c.CreateStream(k.ctx, "films", client.StreamOptions{Shards: 3}))
-	k.must(k.AwaitStatus(k.ctx, func(r *broker.ClusterReport) bool {
+	k.Must(c.CreateStream(k.ctx, "films", client.StreamOptions{Shards: 3}))
+	k.Must(k.AwaitStatus(k.ctx, func(r *broker.ClusterReport) bool {
 		for shard := range uint32(3) {
 			_, err := c.Publish(k.ctx, "films", megabyte, client.ToShard(shard))
-			k.must(err)
+			k.Must(err)
 		}
 		return strings.Count(strings.Join(r.Faults, "\n"), "c full") >= 3
 	}))
 	k.publishStalls = append(k.publishStalls, k.awaitProgress())
-	k.must(ballast.Truncate(0))
+	k.Must(ballast.Truncate(0))
 }
 
 // A networkPartition isolates one broker's inbound connections, its outbound connections, or both. It blocks
 // traffic silently, without closing connections.
 type networkPartition struct {
-	brokerIndex, pid            int
+	broker                      *load.Node
+	pid                         int
 	blockInbound, blockOutbound bool
 	ended                       chan struct{}
 }
 
 // isolate starts a partition of one broker from its peers. It needs startProxies.
 func (k *cluster) isolate(broker int, inbound, outbound bool) (reconnect func()) {
-	partition := &networkPartition{broker, k.Nodes[broker].PID, inbound, outbound, make(chan struct{})}
+	partition := &networkPartition{k.Nodes[broker], k.Nodes[broker].PID, inbound, outbound, make(chan struct{})}
 	k.activePartition.Store(partition)
 	return func() { close(partition.ended) }
 }
 
 // startProxies starts a proxy for each peer port, and configures the brokers to reach each other through them.
-func startProxies(k *cluster) {
-	var addrs []string
-	for i, n := range k.Nodes {
-		addrs = append(addrs, k.scenarioRun.StartProxy(n.PeerAddr, func(to, from net.Conn) { k.forward(to, from, i) }))
-	}
-	for i, n := range k.Nodes {
-		n.Config.Args = append(n.Config.Args, "--peer-advertise", addrs[i], "--cluster-peers", strings.Join(addrs, ","))
-	}
-}
+func startProxies(k *cluster) { k.ProxyPeers(k.Cluster, k.forward) }
 
 // forward copies data from an accepted connection to the target broker. It pauses while a partition
 // affects the connection.
-func (k *cluster) forward(back, clientConn net.Conn, targetBroker int) {
+func (k *cluster) forward(back, clientConn net.Conn, target *load.Node) {
 	var err error
 	var checked *networkPartition
 	for b := make([]byte, 64<<10); err == nil; {
 		read, readErr := clientConn.Read(b)
 		if c := k.activePartition.Load(); c != checked && c != nil {
 			checked = c
-			if c.blockInbound && c.brokerIndex == targetBroker || c.blockOutbound && isDialledBy(c.pid, clientConn) {
+			if c.blockInbound && c.broker == target || c.blockOutbound && isDialledBy(c.pid, clientConn) {
 				select {
 				case <-c.ended:
-				case <-k.scenarioRun.Context().Done():
+				case <-k.Context().Done():
 				}
 			}
 		}
@@ -434,10 +412,10 @@ func partitionEachBroker(k *cluster) {
 		reconnect := k.isolate(i, direction != 1, direction != 0)
 		return func() {
 			r, err := k.Nodes[(i+1)%3].REST.Cluster(k.ctx)
-			k.must(err)
+			k.Must(err)
 			for _, lane := range r.Lanes {
 				if lane.Shards > 0 && lane.Leader == load.NodeName(i) {
-					k.scenarioRun.Errorf("isolated broker %s still leads lane %d", lane.Leader, lane.ID)
+					k.Errorf("isolated broker %s still leads lane %d", lane.Leader, lane.ID)
 				}
 			}
 			reconnect()

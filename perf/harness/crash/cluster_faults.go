@@ -35,9 +35,9 @@ type fault struct {
 // inject applies a fault to a random broker, and then restarts the brokers that are down.
 func (k *cluster) inject(f fault) {
 	broker := mathrand.N(len(k.Nodes))
-	k.scenarioRun.Logf("fault: %s, broker %s", f.name, k.Nodes[broker].Name)
+	k.Logf("fault: %s, broker %s", f.name, k.Nodes[broker].Name)
 	f.inject(broker)
-	k.must(k.Start(k.ctx))
+	k.Must(k.Start(k.ctx))
 }
 
 // injectMixedFaults injects randomly chosen faults, one at a time, until duration has passed.
@@ -45,7 +45,7 @@ func injectMixedFaults(k *cluster, duration time.Duration) {
 	k.transactions = k.startTransactions(0)
 	faults := []fault{
 		{"kill", k.kill},
-		{"restart", func(i int) { k.must(k.Nodes[i].Stop(syscall.SIGTERM)) }},
+		{"restart", func(i int) { k.Must(k.Nodes[i].Stop(syscall.SIGTERM)) }},
 		{"random kills", func(int) { killRandomBrokers(k) }},
 		{"connection resets", func(int) { resetConnections(k) }},
 		{"move of a shard of the swarm", func(int) { k.moveShard(sharedStream, mathrand.Uint32N(swarm.DrivenShards)) }},
@@ -57,7 +57,7 @@ func injectMixedFaults(k *cluster, duration time.Duration) {
 		{"zeroed log tail", func(i int) { corruptLogTail(k, i, durableEndPersistWait, zeroLastCommitGroups) }},
 	}
 	end := time.Now().Add(duration)
-	for time.Now().Before(end) && !k.scenarioRun.Failed() {
+	for time.Now().Before(end) && !k.Failed() {
 		k.inject(faults[mathrand.N(len(faults))])
 		k.awaitProgress()
 	}
@@ -71,7 +71,7 @@ func resetConnections(k *cluster) {
 	for range 4 * *faultRounds {
 		<-time.After(mathrand.N(500 * time.Millisecond))
 		files, err := os.ReadDir("/proc/self/fd")
-		k.must(err)
+		k.Must(err)
 		for _, file := range files {
 			fd, _ := strconv.Atoi(file.Name())
 			address, _ := syscall.Getpeername(fd)
@@ -88,9 +88,9 @@ func resetConnections(k *cluster) {
 		}
 		k.publishStalls = append(k.publishStalls, k.awaitProgress())
 	}
-	k.scenarioRun.Logf("%d connections were reset", broken)
+	k.Logf("%d connections were reset", broken)
 	if broken == 0 {
-		k.scenarioRun.Errorf("no connection to a broker was found")
+		k.Errorf("no connection to a broker was found")
 	}
 }
 
@@ -112,9 +112,9 @@ func checkCatalogDuringPartition(k *cluster, isolated int) {
 	expectNoResult := func(method, path, namespace string) {
 		status, err := k.sendAdminRequest(isolated, method, path, namespace)
 		if err != nil {
-			k.scenarioRun.Errorf("%s %s %s: %v", method, path, namespace, err)
+			k.Errorf("%s %s %s: %v", method, path, namespace, err)
 		} else if status < http.StatusInternalServerError {
-			k.scenarioRun.Errorf("%s %s %s: isolated broker %s responded with status %d from its stale catalog",
+			k.Errorf("%s %s %s: isolated broker %s responded with status %d from its stale catalog",
 				method, path, namespace, load.NodeName(isolated), status)
 		}
 	}
@@ -145,12 +145,12 @@ func (k *cluster) sendAdminRequest(broker int, method, path, namespace string) (
 func (k *cluster) retryAdminRequest(broker int, method, path, namespace string, successStatus, repeatStatus int) {
 	for {
 		status, err := k.sendAdminRequest(broker, method, path, namespace)
-		k.must(err)
+		k.Must(err)
 		if status == successStatus || status == repeatStatus {
 			return
 		}
 		if status < http.StatusInternalServerError {
-			k.scenarioRun.Fatalf("%s %s %s: status %d, want %d", method, path, namespace, status, successStatus)
+			k.Fatalf("%s %s %s: status %d, want %d", method, path, namespace, status, successStatus)
 		}
 		<-time.After(pollInterval)
 	}
@@ -170,7 +170,7 @@ func recreateStreamWhileBrokerFrozen(k *cluster, frozen int) {
 		k.createStream(c, stream, shards)
 		for i := range shards * records {
 			_, err := c.Publish(k.ctx, stream, []byte(payload), client.ToShard(uint32(i%shards)))
-			k.must(err)
+			k.Must(err)
 		}
 	}
 
@@ -180,10 +180,10 @@ func recreateStreamWhileBrokerFrozen(k *cluster, frozen int) {
 	var subscriptions []*client.Subscription
 	for shard := range uint32(shards) {
 		sub, err := subscriber.Subscribe(k.ctx, stream, client.Shard(shard), client.FromEarliest())
-		k.must(err)
+		k.Must(err)
 		for range oldRecords {
 			_, err := sub.Next(k.ctx)
-			k.must(err)
+			k.Must(err)
 		}
 		subscriptions = append(subscriptions, sub)
 	}
@@ -197,9 +197,9 @@ func recreateStreamWhileBrokerFrozen(k *cluster, frozen int) {
 
 	for shard, sub := range subscriptions {
 		m, err := sub.Next(k.ctx)
-		k.must(k.ctx.Err())
+		k.Must(k.ctx.Err())
 		if err == nil {
-			k.scenarioRun.Errorf("shard %d: a subscriber of the deleted stream received %q at offset %d", shard, m.Data, m.Offset)
+			k.Errorf("shard %d: a subscriber of the deleted stream received %q at offset %d", shard, m.Data, m.Offset)
 		}
 	}
 	k.retryAdminRequest(connected, http.MethodDelete, path, "", http.StatusNoContent, http.StatusNotFound)
@@ -210,7 +210,7 @@ func (k *cluster) createStream(c *client.Client, stream string, shards uint32) {
 	for {
 		err := c.CreateStream(k.ctx, stream, client.StreamOptions{Shards: shards})
 		if k.ctx.Err() != nil || !errors.Is(err, client.ErrOutcomeUnknown) {
-			k.must(err)
+			k.Must(err)
 			return
 		}
 	}
@@ -239,10 +239,10 @@ func corruptLogTail(k *cluster, victim int, delay time.Duration, corrupt func(se
 	k.kill(victim)
 
 	for _, lane := range k.laneDirs(victim) {
-		k.must(corruptNewestSegment(lane, corrupt))
+		k.Must(corruptNewestSegment(lane, corrupt))
 	}
 
-	k.must(k.ForEach(func(n *load.Node) error {
+	k.Must(k.ForEach(func(n *load.Node) error {
 		if n == k.Nodes[intact] {
 			<-time.After(electionWait)
 		}
@@ -254,9 +254,9 @@ func corruptLogTail(k *cluster, victim int, delay time.Duration, corrupt func(se
 func (k *cluster) laneDirs(broker int) []string {
 	dataDir := k.Nodes[broker].Config.DataDir
 	lanes, err := filepath.Glob(filepath.Join(dataDir, "lanes", "lane-*"))
-	k.must(err)
+	k.Must(err)
 	if len(lanes) == 0 {
-		k.scenarioRun.Fatalf("no lanes in %s", dataDir)
+		k.Fatalf("no lanes in %s", dataDir)
 	}
 	return lanes
 }

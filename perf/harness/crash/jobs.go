@@ -347,7 +347,7 @@ func killConsumers(sc *scenario.Run) {
 		for from := 0; from < n; from += 100 {
 			batch := make([][]byte, min(100, n-from))
 			for i := range batch {
-				batch[i] = binary.BigEndian.AppendUint64(make([]byte, 0, 100), uint64(from+i))[:100]
+				batch[i] = scenario.NumberedRecord(from+i, 100)
 			}
 			if _, err := r.client.PublishBatch(ctx, "jobs", client.Records(batch...)); err != nil && ctx.Err() == nil {
 				sc.Errorf("publish the batch at record %d: %v", from, err)

@@ -59,12 +59,12 @@ func runKillCycles(sc *scenario.Run, seed uint64, cycles int) {
 	k := &killScenario{cluster: newCluster(sc, sc.Executable("felixd"), 1, "FELIX_DURABLE_SEGMENT_BYTES=4MiB")}
 	k.broker = k.Nodes[0]
 	k.rand = rand.New(rand.NewPCG(seed, 0))
-	k.must(k.Start(k.ctx))
+	k.Must(k.Start(k.ctx))
 	k.drive(seed, fsyncModes...)
 	defer func() {
 		if evidenceDir := k.applications.Close(); evidenceDir != "" {
 			err := k.Stop(syscall.SIGKILL)
-			k.must(errors.Join(err, os.Rename(k.broker.Config.DataDir, filepath.Join(evidenceDir, "data"))))
+			k.Must(errors.Join(err, os.Rename(k.broker.Config.DataDir, filepath.Join(evidenceDir, "data"))))
 		}
 	}()
 	k.kill(0) // The new streams must survive in the catalog.
@@ -85,7 +85,7 @@ func runKillCycles(sc *scenario.Run, seed uint64, cycles int) {
 		k.applications.ReadBack()
 	}
 	k.applications.Finish()
-	k.must(k.Stop(syscall.SIGTERM))
+	k.Must(k.Stop(syscall.SIGTERM))
 	k.verifyOffline()
 	sc.Logf("%d kills under load, %d during startup, %d moves, %d torn tails",
 		cycles, k.startupKills, k.moves, k.tornTails)
@@ -95,12 +95,12 @@ func runKillCycles(sc *scenario.Run, seed uint64, cycles int) {
 func (k *killScenario) restart() {
 	if k.rand.IntN(4) == 0 {
 		p, err := load.LaunchProcess(k.broker.Config)
-		k.must(err)
+		k.Must(err)
 		<-time.After(time.Duration(k.rand.Int64N(int64(maxStartupKillDelay))))
 		k.startupKills++
-		k.must(p.StopWithSignal(syscall.SIGKILL))
+		k.Must(p.StopWithSignal(syscall.SIGKILL))
 	}
-	k.must(k.Start(k.ctx))
+	k.Must(k.Start(k.ctx))
 }
 
 // loadAndKill floods the broker and moves its shards, and kills it shortly after a random number of acks.
@@ -121,12 +121,12 @@ func (k *killScenario) loadAndKill() {
 func (k *killScenario) verifyOffline() {
 	for _, lane := range k.laneDirs(0) {
 		v, err := wal.Verify(nil, lane)
-		k.must(err)
+		k.Must(err)
 		if v.DiscardedTail != nil {
 			k.tornTails++
 		}
 		if len(v.Corruption) > 0 {
-			k.scenarioRun.Fatalf("offline verification: %s is corrupt after a kill: %+v", lane, v.Corruption)
+			k.Fatalf("offline verification: %s is corrupt after a kill: %+v", lane, v.Corruption)
 		}
 	}
 }

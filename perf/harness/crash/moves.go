@@ -52,13 +52,13 @@ func prepareForMoves(k *cluster) { k.setEnv("FELIX_LOG_LEVEL=debug", "FELIX_BALA
 // planMove returns the request that moves a shard to a lane with another leader, and its dry run.
 func (k *cluster) planMove(kind, name string, shard uint32) (api.MoveRequest, api.ShardMove) {
 	report, err := k.Nodes[0].REST.Cluster(k.ctx)
-	k.must(err)
+	k.Must(err)
 	for {
 		lane := report.Lanes[mathrand.N(len(report.Lanes)-1)] // the catalog's lane is last
 		request := newMoveRequest(kind, name, shard, lane.ID)
 		request.DryRun = true
 		result, err := k.requestMove(0, request)
-		k.must(err)
+		k.Must(err)
 		if move := result.Move; move != nil && move.FromNode != move.ToNode {
 			request.DryRun = false
 			return request, *move
@@ -77,7 +77,7 @@ func (k *cluster) requestMove(broker int, request api.MoveRequest) (api.MoveResu
 		if !lacksLeader || time.Now().After(deadline) {
 			return result, err
 		}
-		k.scenarioRun.Logf("the request for a move is repeated: %v", err)
+		k.Logf("the request for a move is repeated: %v", err)
 		<-time.After(pollInterval)
 	}
 }
@@ -96,7 +96,7 @@ func (k *cluster) awaitMove(broker int, planned api.ShardMove) api.ShardMove {
 	for {
 		var moves api.List[api.ShardMove]
 		_, err := k.Nodes[broker].REST.Do(k.ctx, http.MethodGet, movesPath, nil, &moves)
-		k.must(err)
+		k.Must(err)
 		if i := slices.IndexFunc(moves.Items, isPlanned); i >= 0 && !slices.ContainsFunc(moves.Items, isRunning) {
 			return moves.Items[i]
 		}
@@ -107,7 +107,7 @@ func (k *cluster) awaitMove(broker int, planned api.ShardMove) api.ShardMove {
 // moveShard moves a shard of a stream to another broker and waits for the end of the move.
 func (k *cluster) moveShard(stream string, shard uint32) {
 	request, planned := k.planMove("stream", stream, shard)
-	k.must(k.startMove(0, request))
+	k.Must(k.startMove(0, request))
 	k.awaitMove(0, planned)
 }
 
@@ -120,7 +120,7 @@ func (k *cluster) awaitStep(planned api.ShardMove, step string) {
 		step, planned.Shard, planned.Kind, planned.Stream, planned.FromLane, planned.ToLane, planned.Attempt)
 	hasLogged := func(n *load.Node) bool { return strings.Contains(n.Process().LogTail(), message) }
 	for !slices.ContainsFunc(k.Nodes, hasLogged) {
-		k.must(k.ctx.Err())
+		k.Must(k.ctx.Err())
 		<-time.After(50 * time.Microsecond)
 	}
 }
@@ -144,7 +144,7 @@ func killAtEachStep(k *cluster) {
 				defer close(started)
 				// An error is not a failure, because the kill may cut the response off.
 				if err := k.startMove(bystander, request); err != nil {
-					k.scenarioRun.Logf("the request for a move has failed: %v", err)
+					k.Logf("the request for a move has failed: %v", err)
 				}
 			}()
 			k.awaitStep(planned, moveSteps[i/2])
@@ -152,10 +152,10 @@ func killAtEachStep(k *cluster) {
 			<-started
 			outcomes[k.awaitMove(bystander, planned).State]++
 			k.publishStalls = append(k.publishStalls, k.awaitProgress())
-			k.must(k.Start(k.ctx))
+			k.Must(k.Start(k.ctx))
 		}
 	}
-	k.scenarioRun.Logf("outcomes of the moves: %v", outcomes)
+	k.Logf("outcomes of the moves: %v", outcomes)
 }
 
 // measureMovePause moves shards of the verified stream and of the shared stream without any fault, and records the
@@ -165,9 +165,9 @@ func measureMovePause(k *cluster) {
 		k.moveShard(sharedStream, uint32(round%swarm.DrivenShards))
 		request, planned := k.planMove("stream", "orders", uint32(round%6))
 		k.awaitProgress()
-		k.must(k.startMove(0, request))
+		k.Must(k.startMove(0, request))
 		if move := k.awaitMove(0, planned); move.State != api.MoveDone {
-			k.scenarioRun.Errorf("a move without faults was rolled back: %s", move.Error)
+			k.Errorf("a move without faults was rolled back: %s", move.Error)
 		}
 		k.publishStalls = append(k.publishStalls, k.awaitProgress())
 	}
@@ -190,10 +190,10 @@ func (k *cluster) startSlowMove() api.ShardMove {
 	_, _ = rand.Read(data) // documented never to fail
 	for range largeShardMiB {
 		_, err := c.Publish(k.ctx, stream, data)
-		k.must(err)
+		k.Must(err)
 	}
 	request, planned := k.planMove("stream", stream, 0)
-	k.must(k.startMove(0, request))
+	k.Must(k.startMove(0, request))
 	k.awaitStep(planned, moveSteps[0])
 	return planned
 }
@@ -201,24 +201,24 @@ func (k *cluster) startSlowMove() api.ShardMove {
 // expectRollback waits for the end of a move, which must be a rollback whose error contains cause.
 func (k *cluster) expectRollback(broker int, planned api.ShardMove, cause string) {
 	move := k.awaitMove(broker, planned)
-	k.scenarioRun.Logf("the move is %s: %s", move.State, move.Error)
+	k.Logf("the move is %s: %s", move.State, move.Error)
 	if move.State != api.MoveRolledBack || !strings.Contains(move.Error, cause) {
-		k.scenarioRun.Errorf("want a rollback that mentions %q", cause)
+		k.Errorf("want a rollback that mentions %q", cause)
 	}
 }
 
 // expectWholeShard checks that the shard of startSlowMove has all its records and accepts another.
 func (k *cluster) expectWholeShard(stream string) {
 	ack, err := k.dial(0).Publish(k.ctx, stream, nil)
-	k.must(err)
+	k.Must(err)
 	sub, err := k.dial(0).Subscribe(k.ctx, stream, client.FromEarliest())
-	k.must(err)
+	k.Must(err)
 	defer sub.Close()
 	for offset := range ack.Offset {
 		m, err := sub.Next(k.ctx)
-		k.must(err)
+		k.Must(err)
 		if m.Offset != offset || ack.Offset != largeShardMiB {
-			k.scenarioRun.Fatalf("read offset %d instead of %d, and the shard ends at %d", m.Offset, offset, ack.Offset)
+			k.Fatalf("read offset %d instead of %d, and the shard ends at %d", m.Offset, offset, ack.Offset)
 		}
 	}
 }
@@ -242,14 +242,14 @@ func partitionDuringMove(k *cluster) {
 		reconnect := k.isolate(isolated, true, true)
 		k.awaitProgress()
 		err := k.startMove(isolated, other)
-		k.scenarioRun.Logf("a move on the isolated broker: %v", err)
+		k.Logf("a move on the isolated broker: %v", err)
 		if _, isRejected := errors.AsType[*api.Error](err); !isRejected {
-			k.scenarioRun.Errorf("the isolated broker has not rejected a move")
+			k.Errorf("the isolated broker has not rejected a move")
 		}
 		move := k.awaitMove((isolated+1)%3, planned)
-		k.scenarioRun.Logf("the interrupted move is %s %s", move.State, move.Error)
+		k.Logf("the interrupted move is %s %s", move.State, move.Error)
 		reconnect()
-		k.must(k.Start(k.ctx))
+		k.Must(k.Start(k.ctx))
 		k.expectWholeShard(planned.Stream)
 	}
 }
@@ -268,14 +268,14 @@ func fillDisksDuringMove(k *cluster) {
 	var ballasts []*os.File
 	for _, n := range k.Nodes {
 		ballast, err := os.Create(filepath.Join(n.Config.DataDir, "../ballast"))
-		k.must(err)
+		k.Must(err)
 		defer ballast.Close()
 		ballasts = append(ballasts, ballast)
-		k.must(takeFreeSpace(ballast))
+		k.Must(takeFreeSpace(ballast))
 	}
 	k.expectRollback(0, planned, "full")
 	for _, ballast := range ballasts {
-		k.must(ballast.Truncate(0))
+		k.Must(ballast.Truncate(0))
 	}
 	k.awaitProgress()
 	k.expectWholeShard(planned.Stream)

@@ -37,19 +37,19 @@ func openOldData(sc *scenario.Run) {
 
 // upgradeStopped fills the old brokers, stops them all, and opens their data with the working tree.
 func upgradeStopped(k *cluster, oldFelix string) {
-	sc := k.scenarioRun
+	sc := k.Run
 	oldCommand, newCommand := k.Nodes[0].Config.Command, []string{sc.Executable("felixd")}
 	bucket, backup := "file://"+sc.TempDir(), filepath.Join(sc.TempDir(), "backup")
 	storeEnv := "FELIX_OBJECT_STORE=" + bucket
 	k.setEnv(storeEnv, "FELIX_TIER_UPLOAD_AFTER=1") // Only the old builds know the second variable.
-	k.must(k.Start(k.ctx))
+	k.Must(k.Start(k.ctx))
 	k.writeOldData()
 	k.runCLI(oldFelix, "backup", backup)
 	k.runCLI(oldFelix, "bucket", "backup")
 	if len(k.Nodes) > 1 {
 		k.checkMixedBuildsAreRejected(newCommand)
 	}
-	k.must(k.Stop(syscall.SIGTERM))
+	k.Must(k.Stop(syscall.SIGTERM))
 
 	for i, source := range []string{backup, bucket} {
 		n := k.NewStandalone(fmt.Sprint("restored", i))
@@ -59,9 +59,9 @@ func upgradeStopped(k *cluster, oldFelix string) {
 		// with the object store can read them.
 		output, err := k.tryCLI(sc.Executable("felix"), "restore", source, n.Config.DataDir)
 		if source != backup || !strings.Contains(output, "needs the object store for those") {
-			k.must(err)
+			k.Must(err)
 		}
-		k.must(n.Start(k.ctx))
+		k.Must(n.Start(k.ctx))
 		sc.Cleanup(func() { sc.Must(n.Stop(syscall.SIGKILL)) })
 		k.checkOldData(n)
 	}
@@ -69,12 +69,12 @@ func upgradeStopped(k *cluster, oldFelix string) {
 	for _, n := range k.Nodes {
 		n.Config.Command = newCommand
 	}
-	k.must(k.Start(k.ctx))
+	k.Must(k.Start(k.ctx))
 	for _, n := range k.Nodes {
 		k.checkOldData(n)
 	}
 	k.runCLI(sc.Executable("felix"), "bucket", "backup") // The cluster still owns its prefix.
-	k.must(k.Stop(syscall.SIGTERM))
+	k.Must(k.Stop(syscall.SIGTERM))
 	for _, n := range k.Nodes {
 		n.Config.Command = oldCommand
 		if err := n.Start(k.ctx); err == nil || !strings.Contains(err.Error(), "install a newer release") {
@@ -88,47 +88,46 @@ func (k *cluster) writeOldData() {
 	c := k.dial(0)
 	defer c.Close()
 	for stream, options := range oldStreams {
-		k.must(c.CreateStream(k.ctx, stream, options))
+		k.Must(c.CreateStream(k.ctx, stream, options))
 		for shard := range probeShards {
 			toShard := client.ToShard(uint32(shard))
 			for number := range uint64(oldRecords - 1) {
 				_, err := c.Publish(k.ctx, stream, probeValue(shard, number), toShard)
-				k.must(err)
+				k.Must(err)
 			}
-			k.must(c.Transact(k.ctx, func(tx *client.Tx) error {
+			k.Must(c.Transact(k.ctx, func(tx *client.Tx) error {
 				return tx.Publish(stream, probeValue(shard, oldRecords-1), toShard)
 			}))
 		}
 	}
-	k.must(c.Cache("values").Put(k.ctx, "key", []byte("value"), 0))
-	k.await("the upload of tiered records", func() bool {
+	k.Must(c.Cache("values").Put(k.ctx, "key", []byte("value"), 0))
+	k.Await("tiered records are uploaded", time.Minute, func() bool {
 		var stream api.Stream
 		path := api.NamespacePath("default", "default") + "/streams/tiered"
 		_, err := k.Nodes[0].REST.Do(k.ctx, http.MethodGet, path, nil, &stream)
-		k.must(err)
+		k.Must(err)
 		return stream.Contents != nil && stream.Contents.TieredBytes > 0
 	})
 }
 
 // checkOldData reads everything that writeOldData has written through a broker, which must have the newest version.
 func (k *cluster) checkOldData(n *load.Node) {
-	sc := k.scenarioRun
+	sc := k.Run
 	var status api.UpgradeStatus
 	_, err := n.REST.Do(k.ctx, http.MethodGet, "/v1/cluster/upgrade", nil, &status)
-	k.must(err)
+	k.Must(err)
 	if _, newest := broker.ClusterVersions(); status.ActiveVersion != newest || status.Phase != api.UpgradeFinalized {
 		sc.Errorf("broker %s has the status %+v, want version %d", n.Name, status, newest)
 	}
-	c, err := client.Dial(k.ctx, n.Listen, client.WithCAFile(n.CAFile))
-	k.must(err)
+	c := k.Dial(k.ctx, n.Listen, n.CAFile)
 	defer c.Close()
 	for stream := range oldStreams {
 		sub, err := c.Subscribe(k.ctx, stream, client.FromEarliest())
-		k.must(err)
+		k.Must(err)
 		var next [probeShards]uint64
 		for range probeShards * oldRecords {
 			m, err := sub.Next(k.ctx)
-			k.must(err)
+			k.Must(err)
 			if !bytes.Equal(m.Data, probeValue(int(m.Shard), next[m.Shard])) {
 				sc.Fatalf("broker %s: record %d of %s/%d is %.20q", n.Name, next[m.Shard], stream, m.Shard, m.Data)
 			}
@@ -148,33 +147,24 @@ func (k *cluster) checkMixedBuildsAreRejected(newCommand []string) {
 	var invitation api.Invitation
 	request := map[string]bool{"auto": true}
 	_, err := k.Nodes[0].REST.Do(k.ctx, http.MethodPost, "/v1/cluster/invitations", request, &invitation)
-	k.must(err)
-	token := filepath.Join(k.scenarioRun.TempDir(), "token")
-	k.must(os.WriteFile(token, []byte(invitation.Token), 0o600))
+	k.Must(err)
+	token := filepath.Join(k.TempDir(), "token")
+	k.Must(os.WriteFile(token, []byte(invitation.Token), 0o600))
 	joiner := k.NewStandalone("joiner")
 	joiner.Config.Command = newCommand
 	joiner.Config.Args = append(slices.Clip(joiner.Config.Args), "--join", token)
 	if err := joiner.Start(k.ctx); err == nil || !strings.Contains(err.Error(), step) {
-		k.must(joiner.Stop(syscall.SIGKILL))
-		k.scenarioRun.Fatalf("the join of the new build returned %v", err)
+		k.Must(joiner.Stop(syscall.SIGKILL))
+		k.Fatalf("the join of the new build returned %v", err)
 	}
 
 	old, last := k.Nodes[0], k.Nodes[len(k.Nodes)-1]
-	k.must(last.Stop(syscall.SIGTERM))
+	k.Must(last.Stop(syscall.SIGTERM))
 	last.Config.Command = newCommand
-	k.must(last.Start(k.ctx))
-	k.await("the rejection by both builds", func() bool {
+	k.Must(last.Start(k.ctx))
+	k.Await("both builds reject each other", time.Minute, func() bool {
 		return strings.Contains(last.Process().LogTail(), step) &&
 			strings.Contains(old.Process().LogTail(), "install a newer release")
 	})
-	k.must(last.Stop(syscall.SIGKILL)) // Without a quorum, its final backup would fail.
-}
-
-// await polls a condition for at most a minute.
-func (k *cluster) await(event string, condition func() bool) {
-	for start := time.Now(); !condition(); k.scenarioRun.Sleep(pollInterval) {
-		if time.Since(start) > time.Minute {
-			k.scenarioRun.Fatalf("%s has not happened within a minute", event)
-		}
-	}
+	k.Must(last.Stop(syscall.SIGKILL)) // Without a quorum, its final backup would fail.
 }

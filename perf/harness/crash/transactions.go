@@ -6,21 +6,22 @@ import (
 	"time"
 
 	"felix/client"
+	"felix/perf/load"
 	"felix/perf/txncheck"
 )
 
 // startTransactions starts the workload of package txncheck. Zero patience selects its default.
 func (k *cluster) startTransactions(patience time.Duration) *txncheck.Workload {
 	config := txncheck.Config{
-		KafkaAddrs: k.kafkaAddrs(), Clients: []*client.Client{k.dial(0), k.dial(1)}, Seed: rand.Uint64(),
+		KafkaAddrs: k.Addrs(load.KafkaPort), Clients: []*client.Client{k.dial(0), k.dial(1)}, Seed: rand.Uint64(),
 		MaxPause: 200 * time.Millisecond, MaxRecordBytes: 300 << 10, Patience: patience,
 	}
 	if *logKafkaClients {
-		config.Logf = k.scenarioRun.Logf
+		config.Logf = k.Logf
 	}
 	workload, err := txncheck.Start(k.ctx, config)
-	k.must(err)
-	k.scenarioRun.Cleanup(workload.Close)
+	k.Must(err)
+	k.Cleanup(workload.Close)
 	return workload
 }
 
@@ -28,8 +29,8 @@ func (k *cluster) startTransactions(patience time.Duration) *txncheck.Workload {
 func (k *cluster) finishTransactions() {
 	defer k.transactions.Close()
 	err := k.transactions.Finish()
-	k.scenarioRun.Logf("%s", k.transactions.Summary())
-	k.must(err)
+	k.Logf("%s", k.transactions.Summary())
+	k.Must(err)
 }
 
 func (k *cluster) moveTransactionalShard() {
@@ -43,28 +44,28 @@ func disturbTransactions(k *cluster) {
 	faults := []fault{
 		{"kill", func(i int) {
 			k.kill(i)
-			k.must(k.transactions.AwaitProgress())
+			k.Must(k.transactions.AwaitProgress())
 		}},
-		{"kill of all brokers", func(int) { k.must(k.Stop(syscall.SIGKILL)) }},
-		{"restart", func(i int) { k.must(k.Nodes[i].Stop(syscall.SIGTERM)) }},
+		{"kill of all brokers", func(int) { k.Must(k.Stop(syscall.SIGKILL)) }},
+		{"restart", func(i int) { k.Must(k.Nodes[i].Stop(syscall.SIGTERM)) }},
 		{"freeze", func(i int) {
 			defer k.freeze(i)()
-			k.must(k.transactions.AwaitProgress())
+			k.Must(k.transactions.AwaitProgress())
 		}},
 		{"partition", func(i int) {
 			defer k.isolate(i, true, true)()
-			k.must(k.transactions.AwaitProgress())
+			k.Must(k.transactions.AwaitProgress())
 		}},
 		{"moves", func(int) {
 			for range 4 {
 				k.moveTransactionalShard()
 			}
 		}},
-		{"growth", func(int) { k.must(k.transactions.Grow()) }},
+		{"growth", func(int) { k.Must(k.transactions.Grow()) }},
 	}
 	for range *faultRounds {
 		for _, i := range rand.Perm(len(faults)) {
-			k.must(k.transactions.AwaitProgress())
+			k.Must(k.transactions.AwaitProgress())
 			k.inject(faults[i])
 		}
 	}

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"os/exec"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -53,9 +52,9 @@ func upgradeToNextVersion(sc *scenario.Run) {
 			{"upgrade", newFelixd}, {"rollback", oldFelixd}, {"second upgrade", newFelixd},
 		} {
 			for i := range k.Nodes {
-				k.must(k.Nodes[i].Stop(syscall.SIGTERM))
+				k.Must(k.Nodes[i].Stop(syscall.SIGTERM))
 				k.Nodes[i].Config.Command = []string{round.felixd}
-				k.must(k.Start(k.ctx))
+				k.Must(k.Start(k.ctx))
 				endStep(round.name + " of " + load.NodeName(i))
 			}
 		}
@@ -70,24 +69,21 @@ func upgradeToNextVersion(sc *scenario.Run) {
 
 // tryCLI runs a command of the program felix, which uses the first broker. It logs and returns the output.
 func (k *cluster) tryCLI(felix string, args ...string) (string, error) {
-	sc := k.scenarioRun
-	command := exec.CommandContext(k.ctx, felix, args...)
-	command.Env = scenario.MinimalEnviron("HOME="+sc.TempDir(), "FELIX_ADMIN="+k.Nodes[0].Admin)
-	output, err := command.CombinedOutput()
-	sc.Logf("%s", output)
+	output, err := k.CLICommand(felix, k.Nodes[0].Admin, nil, args...).CombinedOutput()
+	k.Logf("%s", output)
 	return string(output), err
 }
 
 // runCLI is like tryCLI for a command that must succeed.
 func (k *cluster) runCLI(felix string, args ...string) {
 	_, err := k.tryCLI(felix, args...)
-	k.must(err)
+	k.Must(err)
 }
 
 // storeBacklog publishes the records that -backlog asks for, so that the brokers restart with many segments.
 func (k *cluster) storeBacklog() {
 	c := k.dial(0)
-	k.must(c.CreateStream(k.ctx, "backlog", client.StreamOptions{Shards: probeShards}))
+	k.Must(c.CreateStream(k.ctx, "backlog", client.StreamOptions{Shards: probeShards}))
 	for number, left := uint64(0), *backlogMiB<<20; left > 0; {
 		var batch [][]byte
 		for range 100 {
@@ -97,7 +93,7 @@ func (k *cluster) storeBacklog() {
 			number++
 		}
 		_, err := c.PublishBatch(k.ctx, "backlog", client.Records(batch...), client.ToShard(rand.Uint32N(probeShards)))
-		k.must(err)
+		k.Must(err)
 	}
 }
 
@@ -144,10 +140,7 @@ func (p *probe) OnBrokerE2E(_ kgo.BrokerMetadata, key int16, request kgo.BrokerE
 }
 
 func (k *cluster) startNativeProbe() *probe {
-	c, err := client.Dial(k.ctx, k.Nodes[0].Listen,
-		client.WithCAFile(k.Nodes[0].CAFile), client.WithTransport(*transport))
-	k.must(err)
-	k.scenarioRun.Cleanup(func() { c.Close() })
+	c := k.Dial(k.ctx, k.Nodes[0].Listen, k.Nodes[0].CAFile, client.WithTransport(*transport))
 	p := &probe{cluster: k, name: nativeProbe}
 	p.start(func(key, value []byte) error {
 		_, err := c.Publish(k.ctx, nativeProbe, value, client.Key(key))
@@ -158,13 +151,13 @@ func (k *cluster) startNativeProbe() *probe {
 
 func (k *cluster) startKafkaProbe() *probe {
 	p := &probe{cluster: k, name: kafkaProbe}
-	options := []kgo.Opt{kgo.SeedBrokers(k.kafkaAddrs()...), kgo.WithHooks(p)}
+	options := []kgo.Opt{kgo.SeedBrokers(k.Addrs(load.KafkaPort)...), kgo.WithHooks(p)}
 	if *logKafkaClients {
 		prefix := func() string { return time.Now().Format("15:04:05.000 ") }
 		options = append(options, kgo.WithLogger(kgo.BasicLogger(os.Stderr, kgo.LogLevelInfo, prefix)))
 	}
 	c, err := kgo.NewClient(options...)
-	k.must(err)
+	k.Must(err)
 	context.AfterFunc(k.ctx, c.Close)
 	p.start(func(key, value []byte) error {
 		return c.ProduceSync(k.ctx, &kgo.Record{Topic: kafkaProbe, Key: key, Value: value}).FirstErr()
@@ -174,7 +167,7 @@ func (k *cluster) startKafkaProbe() *probe {
 
 func (p *probe) start(publish func(key, value []byte) error) {
 	k := p.cluster
-	k.must(k.dial(0).CreateStream(k.ctx, p.name, client.StreamOptions{Shards: probeShards}))
+	k.Must(k.dial(0).CreateStream(k.ctx, p.name, client.StreamOptions{Shards: probeShards}))
 	ctx, stop := context.WithCancel(k.ctx)
 	p.stop = stop
 	for key := range probeKeys {
@@ -183,7 +176,7 @@ func (p *probe) start(publish func(key, value []byte) error) {
 				value := probeValue(key, p.acked[key].Load())
 				start := time.Now()
 				if err := publish([]byte(strconv.Itoa(key)), value); err != nil && k.ctx.Err() == nil {
-					k.scenarioRun.Errorf("%s: publish: %v", p.name, err)
+					k.Errorf("%s: publish: %v", p.name, err)
 				}
 				p.mu.Lock()
 				p.longestPause = max(p.longestPause, time.Since(start))
@@ -196,7 +189,7 @@ func (p *probe) start(publish func(key, value []byte) error) {
 
 // reportPause waits for the publishes in flight, and reports the longest publish since its previous call.
 func (p *probe) reportPause(step string) {
-	sc := p.cluster.scenarioRun
+	sc := p.cluster.Run
 	var before [probeKeys]uint64
 	for key := range before {
 		before[key] = p.acked[key].Load()
@@ -228,20 +221,20 @@ func (p *probe) finish() {
 		total += p.acked[key].Load()
 	}
 	sub, err := k.dial(0).Subscribe(k.ctx, p.name, client.FromEarliest())
-	k.must(err)
+	k.Must(err)
 	defer sub.Close()
 	var next [probeKeys]uint64
 	for range total {
 		m, err := sub.Next(k.ctx)
-		k.must(err)
+		k.Must(err)
 		keyText, _, _ := bytes.Cut(m.Data, []byte(" "))
 		key, err := strconv.Atoi(string(keyText))
-		k.must(err)
+		k.Must(err)
 		if !bytes.Equal(m.Data, probeValue(key, next[key])) {
-			k.scenarioRun.Fatalf("%s: offset %d of shard %d has %.20q instead of record %d of key %d",
+			k.Fatalf("%s: offset %d of shard %d has %.20q instead of record %d of key %d",
 				p.name, m.Offset, m.Shard, m.Data, next[key], key)
 		}
 		next[key]++
 	}
-	k.scenarioRun.Logf("%s: %d records acknowledged and read back", p.name, total)
+	k.Logf("%s: %d records acknowledged and read back", p.name, total)
 }

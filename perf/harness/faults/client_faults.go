@@ -79,7 +79,7 @@ func injectHotCore(sc *scenario.Run) {
 	var rate atomic.Int64 // records per second and shard
 	rate.Store(100)
 	record, last, due := make([]byte, 32<<10), time.Now(), 0.0
-	defer a.repeatInBackground(5*time.Millisecond, func(ctx context.Context) {
+	defer a.Repeat(5*time.Millisecond, func(ctx context.Context) {
 		due += min(time.Since(last).Seconds(), 0.05) * float64(rate.Load())
 		last = time.Now()
 		for ; due > 0; due-- {
@@ -90,7 +90,7 @@ func injectHotCore(sc *scenario.Run) {
 	a.throttleDelivery()
 	a.allowedProblems[health.ShardHot] = "clicks"
 	// Raise the rate until it just saturates the core, so that half of the load saturates no core.
-	stopRamp := a.repeatInBackground(2*health.EvaluationInterval, func(context.Context) {
+	stopRamp := a.Repeat(2*health.EvaluationInterval, func(context.Context) {
 		s := a.fetchStatus("/v1/status")
 		if load := s.Brokers[0].CoreLoads[0]; load < 0.92 {
 			rate.Store(int64(float64(rate.Load()) / max(load, 0.5)))
@@ -119,7 +119,7 @@ func injectHotShard(sc *scenario.Run) {
 	p, err := n.dial("web", withAcmeTenant).Publisher("clicks", client.NoAck())
 	n.Must(err)
 	record := make([]byte, 32<<10)
-	defer n.repeatInBackground(0, func(ctx context.Context) {
+	defer n.Repeat(0, func(ctx context.Context) {
 		key := client.Key(fmt.Sprint("guest", sent.Add(1)%keys.Load()))
 		p.PublishAsync(ctx, record, nil, key)
 	})()
@@ -191,7 +191,7 @@ func injectStuckConsumerGroup(sc *scenario.Run) {
 	n.runRemediation("felix pub jobs 4")
 	for claim, err := range g.Messages(sc.Context()) {
 		n.Must(err)
-		stop := n.repeatInBackground(300*time.Millisecond, func(ctx context.Context) { g.Extend(ctx, claim, 2*time.Second) })
+		stop := n.Repeat(300*time.Millisecond, func(ctx context.Context) { g.Extend(ctx, claim, 2*time.Second) })
 		n.runRemediation(n.expectProblem(health.GroupStuck, "mail has held", 20*time.Second).SuggestedCommand)
 		stop()
 		n.Must(g.Ack(sc.Context(), claim))
@@ -222,7 +222,7 @@ func exhaustPublishMemory(sc *scenario.Run) {
 	n.runShell("felix stream create scans --memory")
 	for range 4 {
 		c := n.dialAt(n.settings["advertise"], "scanner", client.WithTransport(client.TCP))
-		n.repeatInBackground(0, func(ctx context.Context) { c.Publish(ctx, "scans", make([]byte, 900<<10)) })
+		n.Repeat(0, func(ctx context.Context) { c.Publish(ctx, "scans", make([]byte, 900<<10)) })
 	}
 	n.startFaultTimer()
 	n.applyAdvisedSetting(n.expectProblem(health.MemoryFull, "scanner", 0))
@@ -237,7 +237,7 @@ func publishWithoutPermission(sc *scenario.Run) {
 	n.runShell("felix stream create invoices && felix key create shop --role publisher --stream orders --out shop.key")
 	shop := n.dial("webshop", client.WithKeyFile(n.homePath("shop.key")))
 	n.startFaultTimer()
-	n.repeatInBackground(200*time.Millisecond, func(ctx context.Context) { shop.Publish(ctx, "invoices", nil) })
+	n.Repeat(200*time.Millisecond, func(ctx context.Context) { shop.Publish(ctx, "invoices", nil) })
 	p := n.expectProblem(health.ClientRejected, "webshop", 2*time.Second)
 	n.runRemediation(lastBackquotedText(n.runRemediation(p.SuggestedCommand)))
 	n.expectResolved(health.ClientRejected, 20*time.Second)
@@ -249,7 +249,7 @@ func exceedPublishQuota(sc *scenario.Run) {
 	defer n.startLoad()()
 	n.runRemediation("felix tenant create acme && felix tenant quota acme --publish-records 5")
 	c := n.dial("acme", client.WithTenant("acme"))
-	n.repeatInBackground(20*time.Millisecond, func(ctx context.Context) { c.Publish(ctx, "events", nil) })
+	n.Repeat(20*time.Millisecond, func(ctx context.Context) { c.Publish(ctx, "events", nil) })
 	p := n.expectProblem(health.QuotaExceeded, "acme", 0)
 	sc.Logf("%v", n.runRemediation(p.SuggestedCommand))
 	n.runRemediation(p.SuggestedCommand + " --publish-records 1000")

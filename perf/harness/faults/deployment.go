@@ -37,8 +37,6 @@ type deployment struct {
 	// allowedProblems maps the code of each expected problem to a string that the problem's log
 	// message must contain.
 	allowedProblems map[health.Code]string
-
-	backgroundTasks sync.WaitGroup
 }
 
 // A node emulates a machine that runs one broker. It has its own home directory and ports.
@@ -106,26 +104,7 @@ func (n *node) dataDir() string             { return n.homePath("data") }
 // await polls done and fails the scenario if it is not true within the expected time plus
 // extraWaitTime.
 func (s *deployment) await(condition string, expected time.Duration, done func() bool) {
-	if _, ok := s.Poll(200*time.Millisecond, expected+extraWaitTime, done); !ok {
-		s.Fatalf("wait until %s: timed out after %v", condition, expected+extraWaitTime)
-	}
-}
-
-// repeatInBackground calls action repeatedly on a new goroutine, with a pause between calls, until
-// stop is called or the scenario ends.
-func (s *deployment) repeatInBackground(pause time.Duration, action func(context.Context)) (stop func()) {
-	ctx, cancel := context.WithCancel(s.Context())
-	done := make(chan struct{})
-	s.backgroundTasks.Go(func() {
-		defer close(done)
-		for ctx.Err() == nil {
-			action(ctx)
-			if pause > 0 {
-				<-time.After(pause)
-			}
-		}
-	})
-	return func() { cancel(); <-done }
+	s.Await(condition, expected+extraWaitTime, done)
 }
 
 func (n *node) environ() []string {
@@ -142,21 +121,10 @@ func (n *node) shellCommand(line string) *exec.Cmd {
 }
 
 // runShell runs a shell line and returns its output. It fails the scenario if the command fails.
-func (n *node) runShell(line string) string {
-	out, err := n.shellCommand(line).CombinedOutput()
-	if err != nil {
-		n.Fatalf("%s$ %s\n%s%v", n.name, line, out, err)
-	}
-	return string(out)
-}
+func (n *node) runShell(line string) string { return n.Output(n.shellCommand(line)) }
 
 // spawn starts a program that runs until the scenario ends.
-func (n *node) spawn(line string) *os.Process {
-	cmd := n.shellCommand("exec " + line)
-	n.Must(cmd.Start())
-	n.Cleanup(func() { cmd.Process.Kill(); cmd.Wait() })
-	return cmd.Process
-}
+func (n *node) spawn(line string) *os.Process { return n.Spawn(n.shellCommand("exec " + line)) }
 
 // writeConfig writes the configuration file.
 func (n *node) writeConfig() {
@@ -216,11 +184,8 @@ func (n *node) dial(name string, opts ...client.Option) *client.Client {
 }
 
 func (n *node) dialAt(addr, name string, opts ...client.Option) *client.Client {
-	usual := []client.Option{client.WithName(name), client.WithCAFile(n.broker.CAFile), client.WithToken(n.operatorAPIKey)}
-	c, err := client.Dial(n.Context(), addr, append(usual, opts...)...)
-	n.Must(err)
-	n.Cleanup(func() { c.Close() })
-	return c
+	usual := []client.Option{client.WithName(name), client.WithToken(n.operatorAPIKey)}
+	return n.Dial(n.Context(), addr, n.broker.CAFile, append(usual, opts...)...)
 }
 
 // startLoad starts a publisher and a healthy subscriber in the background. The returned function
@@ -232,9 +197,9 @@ func (s *deployment) startLoad() (verify func()) {
 	c := n.dial("background")
 	sub, err := c.Subscribe(s.Context(), "orders")
 	s.Must(err)
-	s.repeatInBackground(20*time.Millisecond, func(ctx context.Context) { sub.NextBatch(ctx) })
+	s.Repeat(20*time.Millisecond, func(ctx context.Context) { sub.NextBatch(ctx) })
 	acked := map[[2]uint64]string{}
-	stop := s.repeatInBackground(25*time.Millisecond, func(ctx context.Context) {
+	stop := s.Repeat(25*time.Millisecond, func(ctx context.Context) {
 		text, shard := rand.Text(), mathrand.Uint32N(shards)
 		if ack, err := c.Publish(ctx, "orders", []byte(text), client.ToShard(shard)); err == nil {
 			acked[[2]uint64{uint64(shard), uint64(ack.Offset)}] = text
@@ -265,7 +230,6 @@ func (s *deployment) startLoad() (verify func()) {
 
 // close kills the brokers and fails the scenario if their logs report an unexpected problem.
 func (s *deployment) close() {
-	s.backgroundTasks.Wait()
 	for _, n := range s.nodes {
 		if err := n.broker.Stop(syscall.SIGKILL); err != nil {
 			s.Errorf("%s: %v", n.name, err)

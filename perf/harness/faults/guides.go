@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -131,7 +132,7 @@ func upgradeToNextVersion(sc *scenario.Run) {
 	install := func(programs []string) {
 		for _, program := range programs { // The publisher must never find a partial program.
 			installed := filepath.Join(t.dir, "bin", filepath.Base(program))
-			t.runOnHost("install", program, installed+".new")
+			t.Exec("install", program, installed+".new")
 			t.Must(os.Rename(installed+".new", installed))
 		}
 	}
@@ -308,27 +309,16 @@ func (t *testbed) installCluster(settings ...string) {
 // that no publish failed and that every record is stored. Without flags, it needs the broker of fx-1.
 func (t *testbed) startPublisher(flags string) (verify func()) {
 	m := t.machines["fx-1"]
-	ctx, cancel := context.WithCancel(t.Context())
-	done := make(chan struct{})
 	var acked []string
-	go func() {
-		defer close(done)
-		for i := 0; ctx.Err() == nil; i++ {
-			record := fmt.Sprint("record-", i)
-			output, err := m.run("felix pub orders --key-file ann.key " + record + " --key " + record + " " + flags)
-			if err == nil {
-				acked = append(acked, record)
-			} else if ctx.Err() == nil {
-				t.Errorf("publish %s: %v\n%s", record, err, output)
-			}
-			time.Sleep(100 * time.Millisecond)
+	stop := t.Repeat(100*time.Millisecond, func(ctx context.Context) {
+		record := "record-" + rand.Text()
+		output, err := m.run("felix pub orders --key-file ann.key " + record + " --key " + record + " " + flags)
+		if err == nil {
+			acked = append(acked, record)
+		} else if ctx.Err() == nil {
+			t.Errorf("publish %s: %v\n%s", record, err, output)
 		}
-	}()
-	stop := func() {
-		cancel()
-		<-done
-	}
-	t.Cleanup(stop)
+	})
 	return func() {
 		stop()
 		stored := strings.Fields(m.mustRun("felix sub orders --until-end --key-file ann.key"))

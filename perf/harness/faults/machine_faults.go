@@ -42,7 +42,7 @@ func injectSlowDisk(sc *scenario.Run) {
 func (n *node) publishAtFixedRate(stream string, size int) (stop func()) {
 	c := n.dial("steady")
 	n.startFaultTimer()
-	return n.repeatInBackground(50*time.Millisecond, func(ctx context.Context) { c.Publish(ctx, stream, make([]byte, size)) })
+	return n.Repeat(50*time.Millisecond, func(ctx context.Context) { c.Publish(ctx, stream, make([]byte, size)) })
 }
 
 func fillDiskGradually(sc *scenario.Run) {
@@ -314,7 +314,7 @@ func overflowUDPBuffer(sc *scenario.Run) {
 	defer c.Close()
 	n.startFaultTimer()
 	// send a burst while the broker is frozen
-	defer n.repeatInBackground(500*time.Millisecond, func(context.Context) {
+	defer n.Repeat(500*time.Millisecond, func(context.Context) {
 		n.signal(syscall.SIGSTOP)
 		defer n.signal(syscall.SIGCONT)
 		for range 1000 {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"context"
-	"path/filepath"
 	"reflect"
 	"strings"
 	"sync/atomic"
@@ -25,9 +24,8 @@ func newThreeNodes(sc *scenario.Run) (a, b, c *node) {
 // buildNextVersion builds a felixd that reports a higher version, and returns the command that
 // starts it.
 func (s *deployment) buildNextVersion() []string {
-	program, version := filepath.Join(s.dir, "felixd"), reflect.TypeFor[broker.Config]().PkgPath()+".release=99.0.0"
-	s.Must(scenario.BuildProgram(s.Context(), s.RepoRoot(), program, "./cmd/felixd", "-ldflags", "-X "+version))
-	return []string{program}
+	version := reflect.TypeFor[broker.Config]().PkgPath() + ".release=99.0.0"
+	return []string{s.Build(s.RepoRoot(), "./cmd/felixd", "-ldflags", "-X "+version)}
 }
 
 func (n *node) restart() {
@@ -70,7 +68,7 @@ func checkNoFalseAlarms(sc *scenario.Run) {
 	var sent, read atomic.Int64
 	// limits the subscriber's lag, since it shares the CPUs
 	unread := make(chan struct{}, 100_000)
-	a.repeatInBackground(0, func(ctx context.Context) {
+	a.Repeat(0, func(ctx context.Context) {
 		if _, err := sub.Next(ctx); err == nil {
 			read.Add(1)
 			<-unread
@@ -82,7 +80,7 @@ func checkNoFalseAlarms(sc *scenario.Run) {
 	p, err := c.Publisher("flood")
 	a.Must(err)
 	record := make([]byte, 256)
-	a.repeatInBackground(0, func(ctx context.Context) {
+	a.Repeat(0, func(ctx context.Context) {
 		select {
 		case unread <- struct{}{}:
 			p.PublishAsync(ctx, record, func(client.Ack, error) {}, client.ToShard(uint32(sent.Add(1)%12)))

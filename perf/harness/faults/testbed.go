@@ -97,7 +97,7 @@ func newTestbed(sc *scenario.Run) *testbed {
 
 	bin := filepath.Join(dir, "bin")
 	t.Must(os.Mkdir(bin, 0o755))
-	t.runOnHost("install", sc.Executable("felix"), sc.Executable("felixd"), bin)
+	t.Exec("install", sc.Executable("felix"), sc.Executable("felixd"), bin)
 	t.Must(os.WriteFile(filepath.Join(bin, "scp"), fmt.Appendf(nil, scpScript, dir), 0o755))
 
 	address := func(i int) string { return fmt.Sprint("10.0.0.", i+1) }
@@ -108,36 +108,24 @@ func newTestbed(sc *scenario.Run) *testbed {
 	t.Must(os.WriteFile(filepath.Join(dir, "hosts"), []byte(hosts), 0o644))
 
 	switchPID := t.createNamespaces()
-	t.runOnHost("nsenter", "--target", switchPID, "--net", "ip", "link", "add", "switch", "up", "type", "bridge")
+	t.Exec("nsenter", "--target", switchPID, "--net", "ip", "link", "add", "switch", "up", "type", "bridge")
 	for i, name := range machineNames {
 		m := &machine{testbed: t, name: name, namespacePID: t.createNamespaces(), brokers: map[string]*brokerProcess{}}
 		t.Must(os.MkdirAll(m.homeDir(), 0o755))
-		t.runOnHost("nsenter", "--target", m.namespacePID, "--net", "--uts", "--mount",
+		t.Exec("nsenter", "--target", m.namespacePID, "--net", "--uts", "--mount",
 			"sh", "-c", setUpMachineScript, "sh", dir, name, address(i), switchPID)
 		t.machines[name] = m
 	}
 	return t
 }
 
-func (t *testbed) runOnHost(program string, args ...string) {
-	output, err := exec.Command(program, args...).CombinedOutput()
-	if err != nil {
-		t.Fatalf("%s %q: %v\n%s", program, args, err, output)
-	}
-}
-
 // createNamespaces starts a process in new network, host name and mount namespaces, and returns its
 // ID. The process runs until the scenario ends.
 func (t *testbed) createNamespaces() (pid string) {
 	cmd := exec.Command("unshare", "--net", "--uts", "--mount", "sh", "-c", "echo; exec sleep infinity")
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	stdout, err := cmd.StdoutPipe()
 	t.Must(err)
-	t.Must(cmd.Start())
-	t.Cleanup(func() {
-		cmd.Process.Kill()
-		cmd.Wait()
-	})
+	t.Spawn(cmd)
 	// Before this line is printed, the process may still be in the host's namespaces.
 	_, err = bufio.NewReader(stdout).ReadString('\n')
 	t.Must(err)
@@ -161,13 +149,7 @@ func (m *machine) run(line string) (output string, err error) {
 	return string(text), err
 }
 
-func (m *machine) mustRun(line string) (output string) {
-	output, err := m.run(line)
-	if err != nil {
-		m.Fatalf("%s$ %s\n%s%v", m.name, line, output, err)
-	}
-	return output
-}
+func (m *machine) mustRun(line string) (output string) { return m.Output(m.command(line)) }
 
 // dataFlag identifies a broker among those of one machine.
 var dataFlag = regexp.MustCompile(`--data \S+`)

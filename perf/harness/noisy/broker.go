@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"net/http"
-	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -101,12 +100,7 @@ func (b *testBroker) watchMemory() {
 func (b *testBroker) saveHeapProfile() {
 	name := fmt.Sprintf("noisy-%s-%d.heap", strings.ReplaceAll(b.Name(), "/", "-"), b.process.PID)
 	b.heapProfile = filepath.Join(*profileDir, name)
-	var profile []byte
-	_, err := b.root.Do(b.Context(), http.MethodGet, "/debug/pprof/heap?gc=1", nil, &profile)
-	if err == nil {
-		err = os.WriteFile(b.heapProfile, profile, 0o644)
-	}
-	if err != nil {
+	if err := scenario.SaveProfile(b.Context(), b.root, "heap?gc=1", b.heapProfile); err != nil {
 		b.heapProfile = fmt.Sprintf("not saved: %v", err)
 	}
 }

@@ -20,6 +20,7 @@ import (
 
 	"felix/client"
 	"felix/core/pace"
+	"felix/perf/harness/internal/scenario"
 )
 
 // This file contains the Kafka clients of the well-behaved tenant, and the hostile clients' side of
@@ -62,7 +63,7 @@ func (w *workload) addKafkaActivities() {
 	producer := newClient(kgo.ProducerLinger(0))
 	consumer := newClient(kgo.ConsumerGroup("billing"), kgo.ConsumeTopics(topic), kgo.DisableAutoCommit())
 	w.add("Kafka record and commit", frequently, func(ctx context.Context, iteration int) error {
-		sent := &kgo.Record{Topic: topic, Key: newPayload(iteration, 8), Value: newPayload(iteration, 4*kiB)}
+		sent := &kgo.Record{Topic: topic, Key: scenario.NumberedRecord(iteration, 8), Value: scenario.NumberedRecord(iteration, 4*kiB)}
 		if err := producer.ProduceSync(ctx, sent).FirstErr(); err != nil {
 			return err
 		}

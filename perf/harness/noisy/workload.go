@@ -3,7 +3,6 @@ package main
 import (
 	"bytes"
 	"context"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -17,6 +16,7 @@ import (
 	"felix/broker/api"
 	"felix/client"
 	"felix/core/pace"
+	"felix/perf/harness/internal/scenario"
 )
 
 const (
@@ -193,13 +193,6 @@ func (w *workload) newClient(transport client.Transport) *client.Client {
 	return c
 }
 
-// newPayload returns size bytes that start with the number of an iteration.
-func newPayload(iteration, size int) []byte {
-	payload := make([]byte, size)
-	binary.BigEndian.PutUint64(payload, uint64(iteration))
-	return payload
-}
-
 // createLargeStreams creates the two streams for large records in different lanes. In one lane, their own traffic
 // would make the balancer move one of them, which interrupts its subscription without any attack. A manual move would
 // exempt the stream from the balancer, so the second stream is recreated instead.
@@ -250,7 +243,7 @@ func (w *workload) newRoundTrip(c *client.Client, stream string, size int) func(
 	w.broker.Must(err)
 	var next client.Offset
 	return func(ctx context.Context, iteration int) error {
-		payload := newPayload(iteration, size)
+		payload := scenario.NumberedRecord(iteration, size)
 		ack, err := c.Publish(ctx, stream, payload)
 		if err != nil {
 			return err
@@ -290,7 +283,7 @@ func (w *workload) addQueueActivities(transport client.Transport) {
 
 // processJob publishes a job, and then consumes and acknowledges jobs up to that job.
 func processJob(ctx context.Context, c *client.Client, stream string, group *client.Group, iteration int) error {
-	ack, err := c.Publish(ctx, stream, newPayload(iteration, 100))
+	ack, err := c.Publish(ctx, stream, scenario.NumberedRecord(iteration, 100))
 	if err != nil {
 		return err
 	}
@@ -323,10 +316,10 @@ func (w *workload) addCacheActivities(transport client.Transport) {
 		return err
 	}
 	w.add(prefix+" new cache key", frequently, func(ctx context.Context, iteration int) error {
-		return putAndGet(ctx, fmt.Sprintf("session-%032d", iteration), newPayload(iteration, 100))
+		return putAndGet(ctx, fmt.Sprintf("session-%032d", iteration), scenario.NumberedRecord(iteration, 100))
 	})
 	w.add(prefix+" large cache value", occasionally, func(ctx context.Context, iteration int) error {
-		return putAndGet(ctx, "large", newPayload(iteration, largeValueBytes))
+		return putAndGet(ctx, "large", scenario.NumberedRecord(iteration, largeValueBytes))
 	})
 	w.add(prefix+" counter", frequently, func(ctx context.Context, iteration int) error {
 		const addsPerCounter = 4

@@ -39,10 +39,7 @@ func withBroker(sc *scenario.Run, stream broker.StreamConfig, use func(embeddedB
 
 // dial connects a new client, which the caller must close.
 func (b embeddedBroker) dial() *client.Client {
-	c, err := client.Dial(b.run.Context(), b.Addr().String(),
-		client.WithTransport(*transport), client.WithCAFile(b.CAFile()))
-	b.run.Must(err)
-	return c
+	return b.run.Dial(b.run.Context(), b.Addr().String(), b.CAFile(), client.WithTransport(*transport))
 }
 
 // share calls step n times in total on the given number of workers, until a call fails. It repeats a call whose error
@@ -75,11 +72,6 @@ func await(ctx context.Context, description string, done func() bool) error {
 		}
 	}
 	return nil
-}
-
-// newRecord returns a record of size bytes that starts with the sequence number n.
-func newRecord(n uint64, size int) []byte {
-	return append(binary.BigEndian.AppendUint64(make([]byte, 0, size), n), make([]byte, size-8)...)
 }
 
 // checkRecord checks that m has the expected offset and that its sequence number equals that

@@ -70,7 +70,7 @@ func (b embeddedBroker) produce(stop context.Context, published *atomic.Uint64) 
 		next := published.Load()
 		records := make([]client.BatchRecord, producerBatchRecords)
 		for i := range records {
-			records[i].Data = newRecord(next+uint64(i), 128)
+			records[i].Data = scenario.NumberedRecord(next+uint64(i), 128)
 		}
 		ack, err := c.PublishBatch(b.run.Context(), b.stream, records)
 		if err != nil {

@@ -32,7 +32,7 @@ func main() {
 			"The defaults take seconds; raise them for a real soak test.",
 		ScenarioTimeout:     10 * time.Minute,
 		CheckGoroutineLeaks: true,
-		TableHeader:         []string{"Case", "Measured"},
+		TableHeader:         scenario.TargetColumns,
 		Scenarios: []scenario.Scenario{
 			{Name: "churn",
 				Summary: "clients connect and disappear; no resource may leak",

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"os/exec"
 	"strings"
 	"sync"
 	"syscall"
@@ -11,7 +10,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"felix/broker/api"
 	"felix/client"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
@@ -25,11 +23,9 @@ const (
 
 // startCluster starts three brokers with the given number of cores each, and returns when they are stable.
 func startCluster(r *scenario.Run, cores int) *load.Cluster {
-	k, err := load.NewCluster(load.ClusterConfig{Size: 3, OwnHosts: true, Process: load.ProcessConfig{
+	k := r.NewCluster(load.ClusterConfig{Size: 3, OwnHosts: true, Process: load.ProcessConfig{
 		Command: []string{r.Executable("felixd")}, Env: []string{fmt.Sprint("GOMAXPROCS=", cores)},
 	}})
-	r.Must(err)
-	r.Cleanup(func() { r.Must(k.Close()) })
 	r.Must(k.Start(r.Context()))
 	return k
 }
@@ -47,9 +43,9 @@ func measureFormation(r *scenario.Run) {
 			}
 			report, err := k.Nodes[0].REST.Cluster(r.Context())
 			r.Must(err)
-			r.AddRow(fmt.Sprintf("Three brokers with %d cores each form a cluster", cores),
-				fmt.Sprintf("%.1f s, %.1f CPU s, %d lanes, %d catalog entries",
-					elapsed.Seconds(), cpu.Seconds(), len(report.Lanes), report.Revision))
+			r.Report(fmt.Sprintf("Three brokers with %d cores each form a cluster", cores),
+				"%.1f s, %.1f CPU s, %d lanes, %d catalog entries",
+				elapsed.Seconds(), cpu.Seconds(), len(report.Lanes), report.Revision)
 		})
 	}
 }
@@ -66,10 +62,7 @@ type largeCluster struct {
 func measureLargeCluster(r *scenario.Run) {
 	k := &largeCluster{Run: r, brokers: startCluster(r, 2), streams: max(*sizedStreams, 1)}
 	r.Logf("profiles are at http://%s/debug/pprof/", k.brokers.Nodes[0].Admin)
-	var err error
-	k.client, err = dialPatiently(r.Context(), k.brokers.Nodes[0].Listen, k.brokers.Nodes[0].CAFile)
-	r.Must(err)
-	defer k.client.Close()
+	k.client = r.Dial(r.Context(), k.brokers.Nodes[0].Listen, k.brokers.Nodes[0].CAFile, patientOptions...)
 	k.measure(fmt.Sprintf("Create %d streams with %d shards", k.streams, k.streams*shardsPerStream), func() {
 		k.forEachStream(func(ctx context.Context, stream string) error {
 			return k.client.CreateStream(ctx, stream, client.StreamOptions{Shards: shardsPerStream})
@@ -85,36 +78,21 @@ func measureLargeCluster(r *scenario.Run) {
 	k.Must(k.stopSubscribers())
 	k.measure("Publish another record to each shard", func() { k.publishToEachShard(1) })
 	k.measure("Process those records", func() { k.processEachShard(1) })
+	metrics, err := k.brokers.SumMetrics(k.Context())
+	k.Must(err)
 	for _, name := range []string{"felix_cluster_elections_won_total", "felix_unauthenticated_connections_evicted_total"} {
-		count, err := k.metric(name)
-		k.Must(err)
-		k.report("`"+name+"`", fmt.Sprint(count))
+		k.Report("`"+name+"`", "%d", metrics[name])
 	}
 }
 
 func (k *largeCluster) measureRequests() {
 	k.Sleep(5 * time.Second)
+	felix, admin := k.Executable("felix"), k.brokers.Nodes[0].Admin
 	for _, command := range []string{"stream ls", "connection ls"} {
-		k.measure("`felix "+command+"`", func() { k.runCLI(command) })
+		cmd := k.CLICommand(felix, admin, nil, strings.Fields(command)...)
+		k.measure("`felix "+command+"`", func() { k.Output(cmd) })
 	}
-	k.ReportIdleBroker(k.brokers.Nodes[0], k.report)
-}
-
-func (k *largeCluster) report(subject, measured string) {
-	k.Logf("%s: %s", subject, measured)
-	k.AddRow(subject, measured)
-}
-
-// metric returns the sum of a metric over the running brokers.
-func (k *largeCluster) metric(name string) (sum int64, err error) {
-	var brokers []*api.Client
-	for _, n := range k.brokers.Nodes {
-		if n.Process() != nil {
-			brokers = append(brokers, n.REST)
-		}
-	}
-	metrics, err := load.SumMetrics(k.Context(), brokers...)
-	return metrics[name], err
+	k.ReportIdleBroker(k.brokers.Nodes[0])
 }
 
 // awaitSubscriptions waits until the running brokers have all subscriptions again. After subscribersTimeout, it
@@ -122,7 +100,8 @@ func (k *largeCluster) metric(name string) (sum int64, err error) {
 func (k *largeCluster) awaitSubscriptions() {
 	start := time.Now()
 	for k.subscriptions > 0 {
-		count, err := k.metric("felix_subscriptions")
+		metrics, err := k.brokers.SumMetrics(k.Context())
+		count := metrics["felix_subscriptions"]
 		if count >= int64(k.subscriptions) {
 			return
 		}
@@ -142,7 +121,7 @@ func (k *largeCluster) awaitSubscriptions() {
 func (k *largeCluster) measure(subject string, operation func()) {
 	start := time.Now()
 	operation()
-	k.report(subject, fmt.Sprintf("%.2f s", time.Since(start).Seconds()))
+	k.Report(subject, "%.2f s", time.Since(start).Seconds())
 }
 
 // forEachStream calls f concurrently, and ends the scenario after an error.
@@ -162,7 +141,7 @@ func (k *largeCluster) publishToEachShard(offset uint64) {
 		var publishes errgroup.Group
 		for shard := range uint32(shardsPerStream) {
 			publishes.Go(func() error {
-				ack, err := k.client.Publish(ctx, stream, newRecord(offset, 100), client.ToShard(shard))
+				ack, err := k.client.Publish(ctx, stream, scenario.NumberedRecord(offset, 100), client.ToShard(shard))
 				if err == nil && uint64(ack.Offset) != offset {
 					err = fmt.Errorf("shard %d of %s has stored record %d at offset %d", shard, stream, offset, ack.Offset)
 				}
@@ -204,14 +183,6 @@ func (k *largeCluster) processEachShard(offset client.Offset) {
 	})
 }
 
-func (k *largeCluster) runCLI(command string) {
-	cmd := exec.CommandContext(k.Context(), k.Executable("felix"), strings.Fields(command)...)
-	cmd.Env = scenario.MinimalEnviron("HOME="+k.TempDir(), "FELIX_ADMIN="+k.brokers.Nodes[0].Admin)
-	if output, err := cmd.CombinedOutput(); err != nil {
-		k.Errorf("felix %s: %v: %.1000s", command, err, output)
-	}
-}
-
 // measureCrash kills a broker while a client publishes to every lane, and starts it again.
 func (k *largeCluster) measureCrash(stream string) {
 	ctx, victim := k.Context(), k.brokers.Nodes[2]
@@ -220,7 +191,7 @@ func (k *largeCluster) measureCrash(stream string) {
 	reportPause := func(subject string) {
 		pause, err := verifier.MeasureMaxAckWait(ctx, 20)
 		k.Must(err)
-		k.report(subject, fmt.Sprintf("%.2f s", pause.Seconds()))
+		k.Report(subject, "%.2f s", pause.Seconds())
 	}
 	reportPause("Longest publish without a fault")
 	k.Must(victim.Stop(syscall.SIGKILL))

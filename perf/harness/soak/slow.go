@@ -105,7 +105,7 @@ func stallSubscribers(b embeddedBroker) {
 	}
 	publish := func(records int) {
 		for range records {
-			publisher.PublishAsync(sc.Context(), newRecord(published, slowScenarioRecordBytes), nil)
+			publisher.PublishAsync(sc.Context(), scenario.NumberedRecord(published, slowScenarioRecordBytes), nil)
 			published++
 		}
 		sc.Must(publisher.Flush(sc.Context()))

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"io"
 	"os"
 	"os/exec"
@@ -13,6 +12,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"felix/client"
+	"felix/perf/load"
 )
 
 // The subscribers of size/cluster run in a child process, so that their handshakes do not share a run queue with the
@@ -32,16 +32,16 @@ type subscriberPlan struct {
 	Clients, Streams int
 }
 
-func dialPatiently(ctx context.Context, addr, caFile string) (*client.Client, error) {
-	return client.Dial(ctx, addr, client.WithCAFile(caFile), client.WithTransport(client.TCP),
-		client.WithTuning(client.Tuning{RetryTimeout: 5 * time.Minute, Attempts: 1000}))
+// patientOptions let a client outlast the failover of a large cluster.
+var patientOptions = []client.Option{
+	client.WithTransport(client.TCP), client.WithTuning(client.Tuning{RetryTimeout: 5 * time.Minute, Attempts: 1000}),
 }
 
 // connectSubscribers returns once the brokers have about that many further TCP connections.
 func (k *largeCluster) connectSubscribers(connections int) {
-	plan := subscriberPlan{CAFile: k.brokers.Nodes[0].CAFile, Clients: connections / connectionsPerClient, Streams: k.streams}
-	for _, n := range k.brokers.Nodes {
-		plan.Addrs = append(plan.Addrs, n.Listen)
+	plan := subscriberPlan{
+		Addrs: k.brokers.Addrs(load.ClientPort), CAFile: k.brokers.Nodes[0].CAFile,
+		Clients: connections / connectionsPerClient, Streams: k.streams,
 	}
 	program, err := os.Executable()
 	k.Must(err)
@@ -58,9 +58,9 @@ func (k *largeCluster) connectSubscribers(connections int) {
 	k.Must(json.NewEncoder(input).Encode(plan))
 	k.subscriptions = plan.Clients * subscriptionsPerClient
 	k.awaitSubscriptions()
-	open, err := k.metric("felix_tcp_connections")
+	metrics, err := k.brokers.SumMetrics(k.Context())
 	k.Must(err)
-	k.report("Subscribers", fmt.Sprintf("%d clients with %d connections", plan.Clients, open))
+	k.Report("Subscribers", "%d clients with %d connections", plan.Clients, metrics["felix_tcp_connections"])
 }
 
 // runSubscribers is the child process. Its exit closes the clients.
@@ -74,11 +74,12 @@ func runSubscribers() error {
 		defer cancel()
 		_, _ = io.Copy(io.Discard, os.Stdin) // An error also means that the parent has ended.
 	}()
+	options := append(patientOptions, client.WithCAFile(plan.CAFile))
 	var calls errgroup.Group
 	calls.SetLimit(16)
 	for i := range plan.Clients {
 		calls.Go(func() error {
-			c, err := dialPatiently(ctx, plan.Addrs[i%len(plan.Addrs)], plan.CAFile)
+			c, err := client.Dial(ctx, plan.Addrs[i%len(plan.Addrs)], options...)
 			for shard := uint32(0); shard < subscriptionsPerClient && err == nil; shard++ {
 				_, err = c.Subscribe(ctx, streamName(i%plan.Streams), client.Shard(shard))
 			}

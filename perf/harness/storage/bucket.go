@@ -38,15 +38,12 @@ func (r *run) restoreFrom(store *stores.Store) (*node, broker.RestoreResult) {
 	n := r.newNode(r.TempDir(), scaledSegmentBytes(defaultSegmentBytes))
 	n.use(store)
 	var result broker.RestoreResult
-	r.Must(json.Unmarshal(n.cli("restore", store.URL, n.Config.DataDir, "-o", "json"), &result))
+	r.Must(json.Unmarshal([]byte(n.cli("restore", store.URL, n.Config.DataDir, "-o", "json")), &result))
 	n.start()
 	return n, result
 }
 
-func (n *node) bucketStatus() (status api.Bucket) {
-	n.Must(json.Unmarshal([]byte(n.Get("/v1/bucket")), &status))
-	return status
-}
+func (n *node) bucketStatus() api.Bucket { return n.Get[api.Bucket]("/v1/bucket") }
 
 // createTieredStream keeps localBytes of each shard on the disk, or as much as fits if that is 0.
 func (n *node) createTieredStream(name string, shards, recordBytes int, localBytes int64) *stream {
@@ -89,7 +86,8 @@ func (n *node) awaitTiered(s *stream, minimum float64) (share float64) {
 		return share >= minimum
 	})
 	if !ok {
-		n.Fatalf("only %.1f %% of stream %s is tiered after %v: %s", 100*share, s.name, limit, n.Get("/v1/bucket"))
+		n.Fatalf("only %.1f %% of stream %s is tiered after %v: %s",
+			100*share, s.name, limit, n.Get[[]byte]("/v1/bucket"))
 	}
 	return share
 }

@@ -28,7 +28,7 @@ func runLarge(r *run) {
 	data := n.newPointData()
 	log := n.buildMixedLog(logBytes, data)
 	n.checkMemoryLimit(group, "writing")
-	r.ReportIdleBroker(n.Node.Node, func(subject, measured string) { r.AddRow(r.Name(), subject, measured, "", "") })
+	r.ReportIdleBroker(n.Node.Node)
 	wide := n.measureRestart(10_000)
 	n.measureSparseReplay(log)
 	n.measurePointReads(data)

@@ -1,10 +1,8 @@
 package main
 
 import (
-	"encoding/json"
 	"fmt"
 	"os"
-	"os/exec"
 	"strconv"
 	"strings"
 	"syscall"
@@ -74,25 +72,15 @@ func (n *node) awaitIdle() {
 }
 
 // cli runs the felix command against this broker, and returns its output.
-func (n *node) cli(args ...string) []byte {
-	cmd := exec.CommandContext(n.Context(), n.Executable("felix"), args...)
-	home := n.TempDir()
-	cmd.Env = []string{"HOME=" + home, "XDG_CONFIG_HOME=" + home, "FELIX_ADMIN=" + n.AdminSocket}
-	cmd.Env = append(cmd.Env, n.Config.Env...)
-	output, err := cmd.CombinedOutput()
-	if err != nil {
-		n.Fatalf("felix %s: %v: %s", strings.Join(args, " "), err, output)
-	}
-	return output
+func (n *node) cli(args ...string) string {
+	return n.Output(n.CLICommand(n.Executable("felix"), n.AdminSocket, n.Config.Env, args...))
 }
 
 // storedRecords returns the number of records that a stream retains.
 func (n *node) storedRecords(s *stream) int64 { return int64(n.contents(s).Records) }
 
 func (n *node) contents(s *stream) *api.StreamContents {
-	var info api.Stream
-	path := api.NamespacePath("default", "default") + "/streams/" + s.name
-	n.Must(json.Unmarshal([]byte(n.Get(path)), &info))
+	info := n.Get[api.Stream](api.NamespacePath("default", "default") + "/streams/" + s.name)
 	if info.Contents == nil {
 		n.Fatalf("the broker did not report the contents of stream %s", s.name)
 	}

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"flag"
 	"fmt"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,6 +12,7 @@ import (
 	"sync"
 	"time"
 
+	"felix/broker/api"
 	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
@@ -69,28 +69,18 @@ func (rec *Recorder) ProfilePath(row string) string {
 	return filepath.Join(rec.ProfileDir, strings.NewReplacer("/", "-", " ", "-", ",", "").Replace(row))
 }
 
-// StartProfiles starts a CPU profile of each felix broker, which lasts d but at least one second. The
-// returned channel is closed when all profiles are saved, and at once without -profiles.
-func (rec *Recorder) StartProfiles(r *scenario.Run, row string, brokers []*load.Process,
-	d time.Duration) <-chan struct{} {
-	done := make(chan struct{})
+// SaveProfiles takes a CPU profile of each felix broker, which lasts d but at least one second. Without -profiles, it
+// returns at once.
+func (rec *Recorder) SaveProfiles(r *scenario.Run, row string, brokers []*load.Process, d time.Duration) {
 	if rec.ProfileDir == "" {
-		close(done)
-		return done
+		return
 	}
 	r.Must(os.MkdirAll(rec.ProfileDir, 0o755))
-	path := fmt.Sprint("/debug/pprof/profile?seconds=", max(int(d.Seconds()), 1))
+	profile := fmt.Sprint("profile?seconds=", max(int(d.Seconds()), 1))
 	var running sync.WaitGroup
 	for i, broker := range brokers {
-		running.Go(func() {
-			profile, err := broker.FelixTarget().AdminRequest(r.Context(), http.MethodGet, path, nil)
-			r.Must(err)
-			r.Must(os.WriteFile(rec.ProfilePath(row)+"-"+load.NodeName(i)+".pprof", profile, 0o644))
-		})
+		rest, file := api.NewSocketClient(broker.AdminSocket), rec.ProfilePath(row)+"-"+load.NodeName(i)+".pprof"
+		running.Go(func() { r.Must(scenario.SaveProfile(r.Context(), rest, profile, file)) })
 	}
-	go func() {
-		running.Wait()
-		close(done)
-	}()
-	return done
+	running.Wait()
 }

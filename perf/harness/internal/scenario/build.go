@@ -1,13 +1,11 @@
 package scenario
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 )
@@ -67,7 +65,7 @@ func (r *Run) Executable(name string) string {
 	}
 	path := filepath.Join(b.dir, name)
 	if _, err := os.Stat(path); err != nil {
-		r.Must(BuildProgram(r.ctx, r.RepoRoot(), path, "./cmd/"+name, b.buildFlags...))
+		r.Must(os.Rename(r.Build(r.RepoRoot(), "./cmd/"+name, b.buildFlags...), path))
 	}
 	return path
 }
@@ -79,15 +77,17 @@ func (b *executableBuilder) close() {
 	}
 }
 
-// BuildProgram runs "go build" with flags in dir to compile pkg into an executable at outputPath.
-// An error includes the output of the go command.
-func BuildProgram(ctx context.Context, dir, outputPath, pkg string, flags ...string) error {
-	cmd := exec.CommandContext(ctx, "go", slices.Concat([]string{"build", "-o", outputPath}, flags, []string{pkg})...)
+// Build runs "go build" with flags in dir, and returns the path of the executable, which lasts as long as the scenario.
+func (r *Run) Build(dir, pkg string, flags ...string) string {
+	return r.compile(dir, pkg, append([]string{"build"}, flags...))
+}
+
+func (r *Run) compile(dir, pkg string, command []string) string {
+	executable := filepath.Join(r.TempDir(), filepath.Base(filepath.Join(dir, pkg)))
+	cmd := exec.CommandContext(r.ctx, "go", append(command, "-o", executable, pkg)...)
 	cmd.Dir = dir
-	if text, err := cmd.CombinedOutput(); err != nil {
-		return fmt.Errorf("go build %s in %q: %w\n%s", pkg, dir, err, text)
-	}
-	return nil
+	r.Output(cmd)
+	return executable
 }
 
 // BuildEdited runs a go command that compiles pkg, and returns the path of the executable. sources replaces the contents
@@ -104,13 +104,7 @@ func (r *Run) BuildEdited(pkg string, sources map[string]string, command ...stri
 	r.Must(err)
 	overlayPath := filepath.Join(dir, "overlay.json")
 	r.Must(os.WriteFile(overlayPath, overlay, 0o600))
-	executable := filepath.Join(dir, filepath.Base(pkg))
-	build := exec.CommandContext(r.Context(), "go", append(command, "-overlay", overlayPath, "-o", executable, pkg)...)
-	build.Dir = r.RepoRoot()
-	if output, err := build.CombinedOutput(); err != nil {
-		r.Fatalf("build %s with edits: %v\n%s", pkg, err, output)
-	}
-	return executable
+	return r.compile(r.RepoRoot(), pkg, append(command, "-overlay", overlayPath))
 }
 
 // BuildRevision builds a program of a git revision, and returns the path of the executable. pkg is its directory in the
@@ -121,7 +115,5 @@ func (r *Run) BuildRevision(revision, pkg string, flags ...string) string {
 	if out, err := unpack.CombinedOutput(); err != nil {
 		r.Fatalf("check out revision %s: %v: %s\nin a shallow clone, run `git fetch --unshallow`", revision, err, out)
 	}
-	path := filepath.Join(r.TempDir(), filepath.Base(pkg))
-	r.Must(BuildProgram(r.ctx, filepath.Join(dir, pkg), path, ".", flags...))
-	return path
+	return r.Build(filepath.Join(dir, pkg), ".", flags...)
 }

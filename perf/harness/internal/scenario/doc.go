@@ -26,8 +26,11 @@
 // # Brokers
 //
 // Package load has the launcher for processes, nodes and clusters, because the felix command needs it too. A [Node]
-// ties a load.Node to a scenario. Only the guides of the faults program start felixd by other means, because their
-// commands must run literally.
+// ties a load.Node to a scenario, and [Run.NewCluster] does the same for a load.Cluster. Only the guides of the faults
+// program start felixd by other means, because their commands must run literally.
+//
+// A scenario also owns its clients ([Run.Dial]), goroutines ([Run.Go]) and other processes ([Run.Spawn]). It ends them
+// in the reverse order of their creation, so they end before the brokers that they use.
 //
 // # Comparisons
 //

@@ -35,14 +35,10 @@ func (s Releases) Old(r *Run, pkg string) string {
 
 // Next is like Old for the working tree with the build tag nextversion, which imitates the next release.
 func (s Releases) Next(r *Run, pkg string) string {
-	name := filepath.Base(pkg)
 	if *s.nextDir != "" {
-		return r.prebuilt(*s.nextDir, name)
+		return r.prebuilt(*s.nextDir, filepath.Base(pkg))
 	}
-	path := filepath.Join(r.TempDir(), name)
-	flags := append(slices.Clip(r.executables.buildFlags), "-tags", "nextversion")
-	r.Must(BuildProgram(r.ctx, r.RepoRoot(), path, "./"+pkg, flags...))
-	return path
+	return r.Build(r.RepoRoot(), "./"+pkg, append(slices.Clip(r.executables.buildFlags), "-tags", "nextversion")...)
 }
 
 // prebuilt returns the absolute path of a program in dir.

@@ -102,8 +102,15 @@ func (r *Run) AddRow(cells ...string) {
 
 func formatRow(cells []string) string { return "| " + strings.Join(cells, " | ") + " |" }
 
-// TargetColumns is the [Program.TableHeader] of a program that calls [Run.ReportTarget].
+// TargetColumns is the [Program.TableHeader] of a program that calls [Run.Report] or [Run.ReportTarget].
 var TargetColumns = []string{"Scenario", "Case", "Measured", "Target", "Result"}
+
+// Report logs a figure that has no target, and adds it to the table.
+func (r *Run) Report(subject, format string, args ...any) {
+	measured := fmt.Sprintf(format, args...)
+	r.Logf("%s: %s", subject, measured)
+	r.AddRow(r.Name(), subject, measured, "", "")
+}
 
 // ReportTarget logs a figure and adds it to the table. A miss does not fail the scenario.
 func (r *Run) ReportTarget(subject, measured, target string, met bool) {
@@ -195,6 +202,13 @@ func (r *Run) Poll(interval, limit time.Duration, done func() bool) (time.Durati
 		r.Sleep(interval)
 	}
 	return time.Since(start), true
+}
+
+// Await polls done, and ends the scenario unless it returns true within the limit.
+func (r *Run) Await(condition string, limit time.Duration, done func() bool) {
+	if _, ok := r.Poll(200*time.Millisecond, limit, done); !ok {
+		r.Fatalf("wait until %s: timed out after %v", condition, limit)
+	}
 }
 
 // Logf prints a message with the time and the scenario's name.

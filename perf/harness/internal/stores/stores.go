@@ -16,7 +16,6 @@ import (
 	"path/filepath"
 	"strings"
 	"sync/atomic"
-	"syscall"
 	"time"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob"
@@ -193,10 +192,7 @@ func install(r *scenario.Run, pkg, program string, installer ...string) string {
 	if _, err := os.Stat(program); err == nil {
 		return program
 	}
-	output, err := exec.CommandContext(r.Context(), installer[0], append(installer[1:], dir, pkg)...).CombinedOutput()
-	if err != nil {
-		r.Fatalf("install %s with %s: %v\n%s", pkg, installer[0], err, output)
-	}
+	r.Output(exec.CommandContext(r.Context(), installer[0], append(installer[1:], dir, pkg)...))
 	return program
 }
 
@@ -208,12 +204,7 @@ func startServer(r *scenario.Run, server *exec.Cmd, createBucket func() error) {
 	defer log.Close()
 	server.Stdout, server.Stderr = log, log
 	server.Env = append(server.Env, "PATH="+os.Getenv("PATH"), "TMPDIR="+server.Dir)
-	server.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	r.Must(server.Start())
-	r.Cleanup(func() {
-		server.Process.Kill()
-		server.Wait()
-	})
+	r.Spawn(server)
 	_, isReady := r.Poll(250*time.Millisecond, 2*time.Minute, func() bool {
 		err = createBucket()
 		return err == nil

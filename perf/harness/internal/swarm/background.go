@@ -205,13 +205,9 @@ func (a *app) watchPasses(ctx context.Context) {
 	}
 }
 
-// sumMetric returns the sum of a metric over all brokers.
+// sumMetric returns the sum of a metric over the running brokers.
 func (a *app) sumMetric(name string) (int64, error) {
-	var brokers []*api.Client
-	for _, n := range a.brokers.Nodes {
-		brokers = append(brokers, n.REST)
-	}
-	sums, err := load.SumMetrics(a.ctx, brokers...)
+	sums, err := a.brokers.SumMetrics(a.ctx)
 	if _, exists := sums[name]; err == nil && !exists {
 		err = fmt.Errorf("the brokers do not export the metric %s", name)
 	}

@@ -388,10 +388,8 @@ func (a *app) dialAddresses(addresses []string, caFile string, credential client
 }
 
 // shuffledAddresses returns the brokers' addresses in random order, so that clients start at different brokers.
-func (a *app) shuffledAddresses(port int) (addresses []string) {
-	for _, n := range a.brokers.Nodes {
-		addresses = append(addresses, n.Addr(port))
-	}
+func (a *app) shuffledAddresses(port int) []string {
+	addresses := a.brokers.Addrs(port)
 	a.Shuffle(len(addresses), func(i, j int) { addresses[i], addresses[j] = addresses[j], addresses[i] })
 	return addresses
 }

@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"net"
-	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -97,7 +96,7 @@ func (env *Environment) RunLong(c LongRunConfig) {
 	t.activity, endCanaries = context.WithCancel(t.ctx)
 	defer endCanaries()
 	close(t.started)
-	l.startProxies()
+	r.ProxyPeers(t.brokers.Cluster, l.forward)
 	t.runPhase("start", l.startBrokers)
 	t.runPhase("start the canaries", l.canaries.startAll)
 
@@ -130,17 +129,6 @@ func (l *longRun) chooseDeployment() plan {
 		}
 	}
 	return Choice{IsFixed: true, Required: append(fixed, "restarts", "continuous-backup", "http-worker")}.plan(l.Seed)
-}
-
-// startProxies makes the brokers reach each other through proxies.
-func (l *longRun) startProxies() {
-	var addrs []string
-	for _, n := range l.base.brokers.Nodes {
-		addrs = append(addrs, l.base.env.run.StartProxy(n.PeerAddr, func(to, from net.Conn) { l.forward(to, from, n) }))
-	}
-	for i, n := range l.base.brokers.Nodes {
-		n.Config.Args = append(n.Config.Args, "--peer-advertise", addrs[i], "--cluster-peers", strings.Join(addrs, ","))
-	}
 }
 
 // forward copies the data that a peer sends to n.
@@ -308,14 +296,7 @@ func (l *longRun) measure(a *app) {
 	}
 	path := filepath.Join(l.ReportDir, fmt.Sprint("seed-", l.Seed))
 	a.must("save the timeline", l.timeline.Save(path))
-	a.saveHeapProfile(fmt.Sprintf("%s-%.0fmin.heap", path, elapsed.Round(heapProfileInterval).Minutes()))
-}
-
-// saveHeapProfile saves the profile of the broker that is never restarted.
-func (a *app) saveHeapProfile(path string) {
-	var profile []byte
-	_, err := a.brokers.Nodes[0].REST.Do(a.ctx, http.MethodGet, "/debug/pprof/heap", nil, &profile)
-	if a.must("read the heap profile", err) {
-		a.must("save the heap profile", os.WriteFile(path, profile, 0o644))
-	}
+	// The first broker is never restarted.
+	file := fmt.Sprintf("%s-%.0fmin.heap", path, elapsed.Round(heapProfileInterval).Minutes())
+	a.must("save the heap profile", scenario.SaveProfile(a.ctx, a.brokers.Nodes[0].REST, "heap", file))
 }
