@@ -42,8 +42,6 @@ type Felix struct {
 	Token             string
 	// Transport restricts the client to one transport. With client.Auto, the client chooses.
 	Transport client.Transport
-	// PublishOptions are applied to every publisher.
-	PublishOptions []client.PublisherOption
 	// ListenerCount is the number of addresses that the broker advertises, one per listening core.
 	// A client opens a connection to each of them.
 	ListenerCount int
@@ -168,7 +166,7 @@ func (s *felixStream) NewPublisher(ctx context.Context, index int, keys []string
 	if s.config.Scenario.UsesCache() {
 		return s.newCacheClient(ctx, c, index, keys, reportOutcome)
 	}
-	options := slices.Clone(s.target.PublishOptions)
+	var options []client.PublisherOption
 	if s.config.NoAcks {
 		options = append(options, client.NoAck())
 	}

@@ -2,12 +2,10 @@ package main
 
 import (
 	"flag"
-	"fmt"
 	"slices"
 	"strings"
 	"time"
 
-	"felix/perf/harness/internal/scenario"
 	"felix/perf/load"
 )
 
@@ -23,8 +21,6 @@ func (r run) oldFelixd() string {
 	}
 	return r.BuildRevision(*oldRevision, "cmd/felixd")
 }
-
-func (r run) newFelixd() string { return r.Executable("felixd") }
 
 // A deployment is a set of running brokers of one product. The end of the scope that has started them
 // kills them.
@@ -47,35 +43,21 @@ func (r run) deploy(config load.ProcessConfig, brokers int, start func(run, *loa
 	return d
 }
 
-func startAll(r run, k *load.Cluster) { r.Must(k.Start(r.Context())) }
-
-// startFelix starts a standalone broker or a cluster from the given executable.
-func (r run) startFelix(felixd string, brokers int, args ...string) deployment {
-	d := r.deploy(load.ProcessConfig{Command: []string{felixd}, Args: args}, brokers, startAll)
-	d.felix = d.cluster.Processes()
-	return d
-}
-
-// startFelixForKafka is like startFelix, and adds a Kafka listener with TLS.
-func (r run) startFelixForKafka(felixd string, brokers int, args ...string) deployment {
+// startFelix starts a standalone broker or a cluster, with a Kafka listener that uses TLS.
+func (r run) startFelix(brokers int, args ...string) deployment {
 	file, config := r.writeCertificate()
-	d := r.startFelix(felixd, brokers, append(kafkaListenerArgs(file), args...)...)
+	args = append([]string{"--kafka-listen", "127.0.0.1:0", "--tls-cert", file, "--tls-key", file}, args...)
+	process := load.ProcessConfig{Command: []string{r.Executable("felixd")}, Args: args}
+	d := r.deploy(process, brokers, func(r run, k *load.Cluster) { r.Must(k.Start(r.Context())) })
+	d.felix = d.cluster.Processes()
 	d.kafka = kafkaEndpoint{addr: d.felix[0].Kafka, tls: config}
 	r.Logf("felix has the admin listener %s", d.felix[0].Admin)
 	return d
 }
 
-func kafkaListenerArgs(certificateFile string) []string {
-	return []string{"--kafka-listen", "127.0.0.1:0", "--tls-cert", certificateFile, "--tls-key", certificateFile}
-}
-
 // startNATS starts one NATS server, or a cluster with TLS between its servers.
 func (r run) startNATS(brokers int, syncAlways bool) deployment {
 	return r.deploy(natsConfig(syncAlways), brokers, startNATSServers)
-}
-
-func natsConfig(syncAlways bool) load.ProcessConfig {
-	return childConfig("serve-nats", fmt.Sprint("--sync-always=", syncAlways))
 }
 
 func startNATSServers(r run, k *load.Cluster) {
@@ -95,16 +77,4 @@ func (d deployment) cpuTime(r run) (total time.Duration) {
 		total += r.CPUTime(pid)
 	}
 	return total
-}
-
-// measureOnNewBroker runs config on a new felix process. It repeats a void run, and ends the scenario after the third.
-func (r run) measureOnNewBroker(
-	name, felixd string, newTarget func(*load.Process) load.Felix, config load.Config,
-) load.Metrics {
-	broker := load.ProcessConfig{Command: []string{felixd}}
-	metrics, err := scenario.RetryLonger(r.Context(), name, config, func(c load.Config) (load.Metrics, error) {
-		return scenario.RunIsolated(r.Context(), broker, newTarget, c)
-	})
-	r.Must(err)
-	return metrics
 }

@@ -25,32 +25,29 @@ import (
 	"felix/perf/load"
 )
 
-// children maps the first command-line argument to a server. The program runs itself with one of these
-// arguments to get a server in a separate process.
-var children = map[string]func(ctx context.Context, s serverFlags) error{
-	"serve-nats": serveNATS,
-}
+// serveNATSCommand is the first argument with which the program runs itself as a NATS server.
+const serveNATSCommand = "serve-nats"
 
-// runChildIfRequested runs this process as a server and exits, if the first argument names a server.
+// runChildIfRequested runs this process as a NATS server and exits, if the first argument requests that.
 func runChildIfRequested() {
-	if len(os.Args) < 2 || children[os.Args[1]] == nil {
+	if len(os.Args) < 2 || os.Args[1] != serveNATSCommand {
 		return
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	s, err := parseServerFlags(os.Args[2:])
-	if err == nil {
-		err = children[os.Args[1]](ctx, s)
-	}
+	err := serveNATS(ctx, parseServerFlags(os.Args[2:]))
 	stop()
 	if err != nil {
-		log.Fatalf("compare %s: %v", os.Args[1], err)
+		log.Fatalf("compare %s: %v", serveNATSCommand, err)
 	}
 	os.Exit(0)
 }
 
-// childConfig returns the configuration that runs this executable as the named server.
-func childConfig(name string, args ...string) load.ProcessConfig {
-	return load.ProcessConfig{Command: []string{"/proc/self/exe", name}, Args: args}
+// natsConfig returns the configuration that runs this executable as a NATS server.
+func natsConfig(syncAlways bool) load.ProcessConfig {
+	return load.ProcessConfig{
+		Command: []string{must(os.Executable()), serveNATSCommand},
+		Args:    []string{fmt.Sprint("--sync-always=", syncAlways)},
+	}
 }
 
 // serverFlags holds the flags that load.StartProcess passes to every broker, and the additional
@@ -61,16 +58,16 @@ type serverFlags struct {
 	syncAlways         bool
 }
 
-func parseServerFlags(args []string) (s serverFlags, err error) {
-	flags := flag.NewFlagSet("server", flag.ContinueOnError)
+func parseServerFlags(args []string) (s serverFlags) {
+	flags := flag.NewFlagSet("server", flag.ExitOnError)
 	flags.String("listen", "", "ignored; the server uses a free port")
 	flags.String("admin", "", "ignored, like -listen")
 	flags.StringVar(&s.dataDir, "data", "", "data directory")
 	flags.StringVar(&s.readyFile, "ready-file", "", "file to write when clients can connect")
 	flags.BoolVar(&s.syncAlways, "sync-always", false, "JetStream syncs before each acknowledgement")
 	flags.StringVar(&s.clusterRoutes, "routes", "", "addresses of a cluster, this server's first")
-	err = flags.Parse(args)
-	return s, err
+	flags.Parse(args)
+	return s
 }
 
 func (s serverFlags) caFile() string { return filepath.Join(s.dataDir, "cert.pem") }

@@ -221,8 +221,8 @@ func (s *natsStream) Close(ctx context.Context) (err error) {
 // A publisher implements load.Publisher. Its send function publishes a batch and passes the result
 // to reportOutcome.
 type publisher struct {
-	conn          *nats.Conn // nil for requests to felix
-	subjects      []string   // indexed by key number + 1; index 0 is for records without a key
+	conn          *nats.Conn
+	subjects      []string // indexed by key number + 1; index 0 is for records without a key
 	reportOutcome load.OutcomeFunc
 	send          func(batchID int, subject string, records [][]byte)
 	stop          func() // waits for work that send started; may be nil
@@ -282,9 +282,6 @@ func (p *publisher) Publish(_ context.Context, batchID, key int, records [][]byt
 func (p *publisher) Flush(ctx context.Context) error {
 	if p.stop != nil {
 		p.stop()
-	}
-	if p.conn == nil {
-		return nil
 	}
 	return flush(ctx, p.conn)
 }

@@ -38,9 +38,7 @@ func TestNATSDriverRunsEachMode(t *testing.T) {
 				variant.streams = c.Shards
 			}
 			target := func(p *load.Process) natsTarget { return natsTarget{p, test.mode, variant} }
-			m, err := scenario.RetryLonger(t.Context(), t.Name(), c, func(c load.Config) (load.Metrics, error) {
-				return scenario.RunIsolated(t.Context(), childConfig("serve-nats"), target, c)
-			})
+			m, err := scenario.RetryLonger(t.Context(), t.Name(), natsConfig(false), target, c)
 			if err != nil || m.AckedPerSec <= 0 {
 				t.Errorf("%.0f acks per second: %v", m.AckedPerSec, err)
 			}
@@ -51,7 +49,7 @@ func TestNATSDriverRunsEachMode(t *testing.T) {
 // TestNATSPublishMethodsStoreEveryRecord checks the acknowledgements of each publish method against
 // the server's own record count.
 func TestNATSPublishMethodsStoreEveryRecord(t *testing.T) {
-	p, err := load.StartProcess(t.Context(), childConfig("serve-nats"))
+	p, err := load.StartProcess(t.Context(), natsConfig(false))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io/fs"
 	"net"
-	"os"
 	"path/filepath"
 	"runtime"
 	"slices"
@@ -132,7 +131,7 @@ func (t *testbed) deployFelix() {
 			socket := filepath.Join(k.Dir, n.Name+".sock")
 			n.Host = t.brokers[i].IP.String()
 			n.REST = api.NewSocketClient(socket)
-			n.Config.Command = t.brokers[i].Command(r.newFelixd())
+			n.Config.Command = t.brokers[i].Command(r.Executable("felixd"))
 			n.Config.DataDir = t.dataDirOf(i)
 			n.Config.Args = []string{
 				"--listen", n.Addr(load.ClientPort), "--kafka-listen", n.Addr(load.KafkaPort), "--advertise", n.Host,
@@ -143,7 +142,7 @@ func (t *testbed) deployFelix() {
 					"--cluster-peers", strings.Join(t.brokerAddrs(load.PeerPort), ","))
 			}
 		}
-		startAll(r, k)
+		r.Must(k.Start(r.Context()))
 	})
 	t.felix = t.cluster.Processes()
 	t.kafka = kafkaEndpoint{t.felix[0].Kafka, config, t.clients[0]}
@@ -167,7 +166,6 @@ func (t *testbed) deployKafka() {
 
 func (t *testbed) deployNATS(syncAlways bool) {
 	config := natsConfig(syncAlways)
-	config.Command[0] = must(os.Executable())
 	t.deployment = t.deploy(config, len(t.brokers), func(r run, k *load.Cluster) {
 		for i, n := range k.Nodes {
 			n.PeerAddr = t.brokers[i].Addr(load.PeerPort + i) // A server derives its name from the port.

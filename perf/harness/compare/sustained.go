@@ -155,7 +155,7 @@ func sustainFelix(r run, brokers int) {
 		}
 		for _, row := range r.selectRows(system, brokers) {
 			recordRow(r, row, system, func(r run) sustainedSystem {
-				return r.startFelixForKafka(r.newFelixd(), brokers, args...).overKafka(system == "felix")
+				return r.startFelix(brokers, args...).overKafka(system == "felix")
 			})
 		}
 	}

@@ -63,15 +63,18 @@ func compareWorkloads(r run) {
 	if len(selected) == 0 {
 		return
 	}
-	old, current := r.oldFelixd(), r.newFelixd()
+	old, current := r.oldFelixd(), r.Executable("felixd")
 	dir := cmp.Or(*outDir, filepath.Join(r.RepoRoot(), "perf-out"))
 	texts := map[string]string{"old.txt": load.BenchstatUnitsHeader, "new.txt": load.BenchstatUnitsHeader}
 	for _, w := range selected {
 		r.Logf("measuring %s", w.name)
 		side := func(name, felixd string) func() string {
 			return func() string {
+				broker := load.ProcessConfig{Command: []string{felixd}}
 				config := w.config(r.duration, time.Second)
-				metrics := r.measureOnNewBroker(w.name+", "+name, felixd, (*load.Process).FelixTarget, config)
+				metrics, err := scenario.RetryLonger(r.Context(), w.name+", "+name,
+					broker, (*load.Process).FelixTarget, config)
+				r.Must(err)
 				return metrics.FormatBenchmarkLine(w.name)
 			}
 		}

@@ -66,20 +66,8 @@ func Percentile[T cmp.Ordered](samples []T, p int) T {
 	return samples[(len(samples)*p+99)/100-1]
 }
 
-// RunLoad executes one run of c. It returns an error if the run is invalid or was interrupted.
-func RunLoad(ctx context.Context, target load.Target, c load.Config) (load.RunReport, error) {
-	report, err := load.Run(ctx, target, c)
-	if err != nil {
-		return load.RunReport{}, err
-	}
-	run := report.Runs[0]
-	if run.Invalid || run.Interrupted {
-		err = fmt.Errorf("the run is void or was interrupted: %q", append(run.InvalidReasons, run.Warnings...))
-	}
-	return run, err
-}
-
-// RunIsolated calls RunLoad for a new broker process, and then drains the process.
+// RunIsolated executes one run of c on a new broker process, and then drains the process. It returns an error if the
+// run is invalid or was interrupted.
 func RunIsolated[T load.Target](
 	ctx context.Context, broker load.ProcessConfig, newTarget func(*load.Process) T, c load.Config,
 ) (load.Metrics, error) {
@@ -87,17 +75,24 @@ func RunIsolated[T load.Target](
 	if err != nil {
 		return load.Metrics{}, err
 	}
-	run, err := RunLoad(ctx, newTarget(p), c)
+	report, err := load.Run(ctx, newTarget(p), c)
+	if err != nil {
+		return load.Metrics{}, errors.Join(err, p.Stop())
+	}
+	run := report.Runs[0]
+	if run.Invalid || run.Interrupted {
+		err = fmt.Errorf("the run is void or was interrupted: %q", append(run.InvalidReasons, run.Warnings...))
+	}
 	return run.Metrics, errors.Join(err, p.Stop())
 }
 
-// RetryLonger calls measure until it succeeds, at most three times. After each failure it logs the
+// RetryLonger calls RunIsolated until it succeeds, at most three times. After each failure it logs the
 // error and doubles the duration of c. Errors start with name.
-func RetryLonger(
-	ctx context.Context, name string, c load.Config, measure func(load.Config) (load.Metrics, error),
+func RetryLonger[T load.Target](
+	ctx context.Context, name string, broker load.ProcessConfig, newTarget func(*load.Process) T, c load.Config,
 ) (metrics load.Metrics, err error) {
 	for attempt := 1; attempt <= 3 && ctx.Err() == nil; attempt++ {
-		metrics, err = measure(c)
+		metrics, err = RunIsolated(ctx, broker, newTarget, c)
 		if err == nil {
 			return metrics, nil
 		}

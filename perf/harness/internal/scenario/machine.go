@@ -53,21 +53,14 @@ func (r *Run) EvictPageCache(dir string) {
 	})
 }
 
-// ProcessCPUTime returns the user and system time of all threads of a process.
-func ProcessCPUTime(pid int) (time.Duration, error) {
+// CPUTime returns the user and system time of all threads of a process.
+func (r *Run) CPUTime(pid int) time.Duration {
 	clock := int32(^pid<<3 | 2) // the ID that clock_getcpuclockid(3) returns on Linux
 	var used unix.Timespec
 	if err := unix.ClockGettime(clock, &used); err != nil {
-		return 0, fmt.Errorf("read the CPU time of process %d: %w", pid, err)
+		r.Fatalf("read the CPU time of process %d: %v", pid, err)
 	}
-	return time.Duration(used.Nano()), nil
-}
-
-// CPUTime is like ProcessCPUTime, but an error ends the scenario.
-func (r *Run) CPUTime(pid int) time.Duration {
-	used, err := ProcessCPUTime(pid)
-	r.Must(err)
-	return used
+	return time.Duration(used.Nano())
 }
 
 // FreeAddr returns a free loopback address whose port is below the kernel's ephemeral range.
