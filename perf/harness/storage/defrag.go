@@ -57,18 +57,20 @@ func runDefrag(r *run) {
 	}
 	r.report(subject+": bytes read", measured, "each segment read at most once",
 		totals.used.readBytes <= totals.logBytes && totals.unfinished == 0)
-	if len(totals.before) == 0 || len(totals.during) == 0 {
-		r.Fatalf("%d publishes succeeded before the defragmentation and %d during it",
-			len(totals.before), len(totals.during))
-	}
-	before := scenario.Percentile(totals.before, 99)
-	during := scenario.Percentile(totals.during, 99)
 	r.report(subject+": rejected publishes to another stream", fmt.Sprint(totals.rejected), "none", totals.rejected == 0)
-	r.reportLatency(subject+": latency of another stream",
-		fmt.Sprintf("p99 %v before and %v during (%d publishes, slowest %v)",
-			before.Round(time.Microsecond), during.Round(time.Microsecond),
-			len(totals.during), slices.Max(totals.during).Round(time.Microsecond)),
-		"p99 at most doubled", during <= 2*before)
+	r.reportDisturbance(subject, totals.before, totals.during)
+}
+
+// reportDisturbance compares the latencies of a probe without and during some background work.
+func (r *run) reportDisturbance(work string, without, during []time.Duration) {
+	if len(without) == 0 || len(during) == 0 {
+		r.Fatalf("%s: %d publishes succeeded without it and %d during it; raise -scale", work, len(without), len(during))
+	}
+	usual, disturbed := scenario.Percentile(without, 99), scenario.Percentile(during, 99)
+	r.reportLatency(work+": latency of another stream",
+		fmt.Sprintf("p99 %v without and %v during (%d publishes, slowest %v)", usual.Round(time.Microsecond),
+			disturbed.Round(time.Microsecond), len(during), slices.Max(during).Round(time.Microsecond)),
+		"p99 at most doubled", disturbed <= 2*usual)
 }
 
 // measureDefrag runs one round and adds its results to totals.

@@ -2,13 +2,11 @@ package main
 
 import (
 	"fmt"
-	"slices"
 	"syscall"
 	"time"
 
 	"felix/broker/api"
 	"felix/client"
-	"felix/perf/harness/internal/scenario"
 )
 
 // This file measures compaction by key. No scenario forces a pass.
@@ -33,7 +31,7 @@ func runKeyUpdates(r *run) {
 	n.Sleep(min(time.Duration(scaled(int64(settleDuration))), settleDuration))
 
 	live := s.bytesOf(keys)
-	limit, reserve := live*5/2, 6*n.segmentBytes
+	limit, reserve := live*5/2, reserveSegments*n.segmentBytes
 	var stored, onDisk int64
 	n.Poll(time.Second, reclaimTimeLimit-settleDuration, func() bool {
 		stored = n.contents(s.stream).Bytes
@@ -165,15 +163,8 @@ func runKeyLatency(r *run) {
 		active = append(active, busy...)
 	}
 	n.Must(probe.finish())
-	without, during := probe.latencies(idle...), probe.latencies(active...)
-	if len(without) == 0 || len(during) == 0 {
-		r.Fatalf("%d publishes ran without a pass and %d during one; raise -scale", len(without), len(during))
-	}
-	usual, disturbed := scenario.Percentile(without, 99), scenario.Percentile(during, 99)
-	r.reportLatency(fmt.Sprintf("%d passes over %s: latency of another stream", rounds, formatBytes(s.bytesOf(keys))),
-		fmt.Sprintf("p99 %v without and %v during (%d publishes, slowest %v)", usual.Round(time.Microsecond),
-			disturbed.Round(time.Microsecond), len(during), slices.Max(during).Round(time.Microsecond)),
-		"p99 at most doubled", disturbed <= 2*usual)
+	work := fmt.Sprintf("%d passes over %s", rounds, formatBytes(s.bytesOf(keys)))
+	r.reportDisturbance(work, probe.latencies(idle...), probe.latencies(active...))
 	s.verify()
 	n.verify(probe.stream)
 }
