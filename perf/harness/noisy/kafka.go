@@ -63,7 +63,9 @@ func (w *workload) addKafkaActivities() {
 	producer := newClient(kgo.ProducerLinger(0))
 	consumer := newClient(kgo.ConsumerGroup("billing"), kgo.ConsumeTopics(topic), kgo.DisableAutoCommit())
 	w.add("Kafka record and commit", frequently, func(ctx context.Context, iteration int) error {
-		sent := &kgo.Record{Topic: topic, Key: scenario.NumberedRecord(iteration, 8), Value: scenario.NumberedRecord(iteration, 4*kiB)}
+		sent := &kgo.Record{
+			Topic: topic, Key: scenario.NumberedRecord(iteration, 8), Value: scenario.NumberedRecord(iteration, 4*kiB),
+		}
 		if err := producer.ProduceSync(ctx, sent).FirstErr(); err != nil {
 			return err
 		}
