@@ -115,7 +115,7 @@ func (m *Membership) knownPeerAddrs() (own string, others []string) {
 		m.config.Log.Warn("cluster: the saved peer addresses cannot be read", "error", err)
 	}
 	own = saved[m.identity.NodeID]
-	others = slices.AppendSeq(m.config.Peers, maps.Values(saved))
+	others = slices.AppendSeq(slices.Clone(m.config.Peers), maps.Values(saved))
 	if token, err := readJoinToken(m.config.JoinFile); err == nil {
 		others = append(others, token.Addr)
 	}
