@@ -502,8 +502,6 @@ func (n *Node) onHeartbeat(from NodeID, f *record.Decoder) error {
 	n.transfers.onHeartbeat(from, p.status)
 	p.lastHeartbeatAt = n.Elapsed()
 	n.observeCatalogLeader(p.status)
-	if status != nil {
-	}
 	p.announcedShutdown = p.status.CannotLeadReason == ReasonStopping
 	if len(p.status.ClientAddrs) > 0 {
 		p.clientAddr = p.status.ClientAddrs[0]
