@@ -26,6 +26,10 @@ type appendPlan struct {
 	addedIDs     dedup.Span // the message IDs that decide has inserted
 }
 
+// isPlain reports whether a has no sequence number, no message IDs and no key for the whole batch. Such a batch is
+// stored as it is, so its plan needs no decision.
+func (a *Append) isPlain() bool { return !a.Idempotent && !a.HasIDs && a.Key == nil }
+
 // decide fills in plan for a. If the outcome is Appended and the error is nil, the caller must call remember or
 // discard. Any other outcome is that of a resent or misnumbered batch. The errors are those of derived.IDs.Insert.
 func (p *appender) decide(l *core.Loop, a *Append, plan *appendPlan) (o model.Outcome, err error) {

@@ -59,11 +59,12 @@ func (p *appender) appendInMemory(l *core.Loop, a *Append) {
 		return
 	}
 	var plan appendPlan
-	o, err := p.decide(l, a, &plan)
-	if err != nil {
-		o = model.OutcomeOfLogError(err)
-	}
-	if o != model.Appended {
+	if a.isPlain() {
+		plan.records, plan.count, plan.attributed = a.Records, a.RecordCount, a.HasAttributes
+	} else if o, err := p.decide(l, a, &plan); err != nil {
+		a.finish(l, model.OutcomeOfLogError(err))
+		return
+	} else if o != model.Appended {
 		a.finish(l, o)
 		return
 	}
