@@ -559,7 +559,7 @@ func (s *Server) streamWithStatsJSON(ctx context.Context, stream *shard.Stream) 
 // excludeFinalGap makes the contents of a shard that ends with skipped offsets describe the records before them.
 func excludeFinalGap(ctx context.Context, s *shard.Shard, c *api.StreamContents) error {
 	start, end := record.Offset(c.FirstOffset), record.Offset(c.NextOffset)
-	if start == end || !s.Stream().IsEndOfGap(end) {
+	if start == end || !s.Stream().MayEndWithGap(end) {
 		return nil
 	}
 	last, stop, err := inspect.NewestRange(ctx, s, start, end, 1)
@@ -570,7 +570,9 @@ func excludeFinalGap(ctx context.Context, s *shard.Shard, c *api.StreamContents)
 		c.FirstOffset, c.FirstTime, c.LastTime = c.NextOffset, time.Time{}, time.Time{}
 		return nil
 	}
-	c.LastOffset, c.LastTime = new(uint64(last)), inspect.FirstAppendTime(ctx, s, last, stop)
+	if last != end-1 {
+		c.LastOffset, c.LastTime = new(uint64(last)), inspect.FirstAppendTime(ctx, s, last, stop)
+	}
 	return nil
 }
 

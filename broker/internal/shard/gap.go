@@ -17,11 +17,11 @@ func (s *Stream) OffsetInGeneration(offset record.Offset) record.Offset {
 	return (offset - min(s.FirstOffset(), offset)) % record.OffsetsPerGeneration
 }
 
-// IsEndOfGap reports whether a shard that ends at end has skipped to Origin.MinOffset, and has no record since. Any
-// goroutine may call it.
-func (s *Stream) IsEndOfGap(end record.Offset) bool {
+// MayEndWithGap reports whether a shard that ends at end has no record since Origin.MinOffset. Until it has skipped to
+// that offset, it may end with an earlier gap. Any goroutine may call it.
+func (s *Stream) MayEndWithGap(end record.Offset) bool {
 	minOffset := record.Offset(s.minOffset.Load())
-	return minOffset > 0 && s.OffsetInGeneration(end) == minOffset
+	return minOffset > 0 && s.OffsetInGeneration(end) <= minOffset
 }
 
 // nextOffset returns the offset of the next record of a shard that ends at end. Any goroutine may call it.
@@ -97,5 +97,6 @@ func (log *DurableLog) writeGap(l *core.Loop) error {
 func (log *DurableLog) endsWithGapFrom(from record.Offset) bool {
 	s := log.shard
 	index := s.transactions.Index()
-	return index != nil && s.stream.IsEndOfGap(s.appended) && index.IsEmptyFrom(from, s.appended)
+	hasSkipped := s.stream.MayEndWithGap(s.appended) && s.stream.nextOffset(s.appended) == s.appended
+	return index != nil && hasSkipped && index.IsEmptyFrom(from, s.appended)
 }
