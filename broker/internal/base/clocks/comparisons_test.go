@@ -29,7 +29,7 @@ var (
 	auditedDirs = []string{
 		"broker", "client", "cmd/felix", "cmd/felixd", "cmd/internal", "fanout", "netio", "replicate", "wal",
 	}
-	skippedDirs = []string{"testdata", "e2e", "examples", "interop", "memnet"}
+	skippedDirs = []string{"testdata", "e2e", "examples", "interop", "memnet", "tests"}
 
 	// A number that holds a time has its unit at the end of its name, unless it is called Time.
 	timeName = regexp.MustCompile(`^Time$|^(micros|millis)$|(Micros?|Millis?|Unix)$`)

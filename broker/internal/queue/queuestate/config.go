@@ -2,6 +2,7 @@ package queuestate
 
 import (
 	"fmt"
+	"math"
 	"time"
 
 	"felix/wal/record"
@@ -23,8 +24,12 @@ var orderingNames = []string{"none", "key"}
 // String returns "none" or "key".
 func (o Ordering) String() string { return record.EnumName(orderingNames, o) }
 
-// MaxRetryDelays is the maximum length of Config.RetryDelays.
-const MaxRetryDelays = 16
+const (
+	// MaxRetryDelays is the maximum length of Config.RetryDelays.
+	MaxRetryDelays = 16
+	// MaxAttemptsLimit is the largest value of Config.MaxAttempts.
+	MaxAttemptsLimit = math.MaxUint16
+)
 
 // Config holds the settings of one consumer group. The zero value selects the broker's settings.
 type Config struct {
