@@ -318,6 +318,9 @@ func parseSettingsFile(file string, content []byte) (map[string]fileValue, error
 		}
 		text, ok := yamlScalarText(node)
 		if allSettings[index].isMapping && node.Kind == yaml.MappingNode {
+			if len(node.Content) == 0 {
+				continue // every entry keeps its default
+			}
 			text, ok = yamlMappingText(node)
 			if !ok {
 				reject(node, "%s must map names to single values; write \"name: value\" on each line", key.Value)
@@ -356,7 +359,7 @@ func yamlScalarText(node *yaml.Node) (text string, ok bool) {
 	return "", false
 }
 
-// yamlMappingText returns a non-empty mapping of scalars in the form "name=value, ...".
+// yamlMappingText returns a mapping of scalars in the form "name=value, ...".
 func yamlMappingText(node *yaml.Node) (text string, ok bool) {
 	var entries []string
 	for pair := range slices.Chunk(node.Content, 2) {
@@ -366,7 +369,7 @@ func yamlMappingText(node *yaml.Node) (text string, ok bool) {
 		}
 		entries = append(entries, pair[0].Value+"="+value)
 	}
-	return strings.Join(entries, ", "), len(entries) > 0
+	return strings.Join(entries, ", "), true
 }
 
 // MostSimilarFlag returns the setting flag that is most similar to a misspelled flag name, or "" if

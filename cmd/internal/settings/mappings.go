@@ -42,8 +42,8 @@ func entriesOf(key string) (limits []unstable.NumericSetting) {
 func tenantQuotaSetting() Setting {
 	return Setting{
 		Key: "tenant_quota", Default: "as listed under Limits", AllowedValues: "name=limit, ...", isMapping: true,
-		Help: "default quota of every tenant, with the names and values of the flags of `felix tenant quota`, " +
-			"such as streams=100, stored-bytes=1TiB, keys=unlimited; " +
+		Help: "default quota of every tenant, with the names and values of the flags of `felix tenant quota` " +
+			"except deliver-bytes, such as streams=100, stored-bytes=1TiB, keys=unlimited; " +
 			"a broker with only one tenant applies only the publish rates",
 		parseAndSet: mappingParser(entriesOf("tenant_quota"), setQuotaLimit),
 	}

@@ -464,6 +464,13 @@ func TestSettingsWarnings(t *testing.T) {
 	}
 }
 
+func TestEmptyMappingKeepsTheDefaults(t *testing.T) {
+	values, err := parseSettingsFile("felixd.yaml", []byte("kafka_groups: {}\n"))
+	if err != nil || len(values) != 0 {
+		t.Errorf("got %v, %v", values, err)
+	}
+}
+
 func TestInvalidMappingsAreRejected(t *testing.T) {
 	for content, want := range map[string]string{
 		"tenant_quota:\n  streams: 1\n  streams: 2\n": "at most once",
