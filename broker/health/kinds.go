@@ -199,7 +199,7 @@ slow down the publishers.`,
 	Code:                    BucketNotOwned,
 	Title:                   "A broker cannot write to the bucket",
 	Severity:                SeveritySoon,
-	EscalationConditionText: "the cause is neither a restore nor an upgrade, or a disk is full within 1 h",
+	EscalationConditionText: "the cause is not a restore, or a disk is full within 1 h",
 	RaiseConditionText:      "the cluster does not own its prefix, or a broker's object_store is missing or differs",
 	ClearConditionText:      "every broker has confirmed the ownership",
 	Remediation:             "follow the instructions of `felix bucket status`",
@@ -207,7 +207,6 @@ slow down the publishers.`,
 
 A restored cluster does not own the prefix, so that a drill cannot harm
 production. If it replaces the original cluster, run "felix bucket take-over".
-After an upgrade, run "felix cluster upgrade --finalize".
 
 A broker that starts with an empty disk finds the prefix owned by its former
 cluster. Do not take the prefix over if you need that cluster's data. Stop the

@@ -8,7 +8,7 @@ import (
 
 const (
 	// loadTolerance is the fraction by which the bytes of a disk or the traffic of a leader may differ from
-	// its share before shards move. It leaves a margin to the 15 % that the documentation promises.
+	// its share before shards move.
 	loadTolerance = 0.1
 	// laneTolerance is the tolerance for the traffic of a lane. It is wider, because a lane has fewer shards.
 	laneTolerance = 0.25
