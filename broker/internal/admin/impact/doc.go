@@ -25,6 +25,7 @@
 //   - A lower age limit counts the records that it deletes within a minute. Otherwise a limit of one second would look
 //     harmless for the jobs that were published just before. It also counts the delayed records that would expire
 //     before they are due, which a publish would have rejected under that limit.
+//   - A lower size limit counts the batch that crosses it, which stays only until more records arrive.
 //   - The records that compaction by key would delete are not counted, because that needs all keys of the shard. The
 //     summary gives an upper limit.
 //   - A request without a token is executed. Programs state their intent with the request itself, and the published

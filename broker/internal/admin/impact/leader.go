@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"math"
+	"sort"
 	"strings"
 	"time"
 
@@ -104,7 +105,7 @@ func countAtLeader(ctx context.Context, s *shard.Shard, c cut) (loss shardLoss, 
 	switch {
 	case c.MaxBytes == 0 || contents.Start == contents.End:
 	case isDurable:
-		first, err := s.Log().RetentionStart(wal.Retention{MaxBytes: c.MaxBytes}, now)
+		first, err := firstWithinSize(s, c.MaxBytes, contents.End, now)
 		if err != nil {
 			return loss, err
 		}
@@ -128,6 +129,23 @@ func countAtLeader(ctx context.Context, s *shard.Shard, c cut) (loss shardLoss, 
 		err = loss.countDelayed(ctx, s, contents.End, c.MaxAge, now)
 	}
 	return loss, err
+}
+
+// firstWithinSize returns the offset from which the records of a durable shard that ends at end fit into maxBytes.
+// Retention also keeps the batch that crosses the limit, but the next publish can delete it.
+func firstWithinSize(s *shard.Shard, maxBytes int64, end record.Offset, now time.Time) (record.Offset, error) {
+	log := s.Log()
+	start, err := log.RetentionStart(wal.Retention{MaxBytes: maxBytes}, now)
+	fits := func(skipped int) bool {
+		bytes, failed := log.WAL().MeasureBytesOffCore(log.ID, start+record.Offset(skipped), end)
+		err = cmp.Or(err, failed)
+		return bytes <= maxBytes || err != nil
+	}
+	if start >= end || fits(0) {
+		return start, err
+	}
+	skipped := sort.Search(int(end-start), fits)
+	return start + record.Offset(skipped), err
 }
 
 // settledOffset returns the offset below which all the comma-separated groups have settled the records, or 0 if one
