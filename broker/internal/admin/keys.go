@@ -59,11 +59,7 @@ func (s *Server) createKey(r *web.Request, body api.KeyRequest) (api.Key, error)
 
 func (s *Server) deleteKey(r *web.Request, _ rest.None) (rest.None, error) {
 	revision := 0
-	err := r.ParseInt("revision", 1, math.MaxInt, &revision)
-	if err == nil && revision == 0 && r.Form.Has("revision") {
-		err = web.Invalidf("revision is empty; give the key's revision, or omit the parameter")
-	}
-	if err != nil {
+	if err := r.ParseInt("revision", 1, math.MaxInt, &revision); err != nil {
 		return nil, err
 	}
 	key := &rbac.APIKey{Name: r.PathValue("key")}

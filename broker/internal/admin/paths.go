@@ -2,7 +2,6 @@ package admin
 
 import (
 	"net/http"
-	"net/url"
 	"path"
 	"strings"
 	"unicode/utf8"
@@ -21,9 +20,9 @@ func isCleanPath(escaped string) bool {
 // withKeyFromQuery serves the route of a cache's values or counters for a URL that has the key in its query.
 func withKeyFromQuery(route http.Handler) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		query, err := url.ParseQuery(r.URL.RawQuery)
+		query := r.URL.Query()
 		keys := query["key"]
-		if err != nil || len(keys) != 1 || !utf8.ValidString(keys[0]) {
+		if len(keys) != 1 || !utf8.ValidString(keys[0]) {
 			web.WriteError(w, web.Invalidf("give exactly one query parameter key, as percent-encoded UTF-8"))
 			return
 		}

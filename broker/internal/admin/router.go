@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/url"
 	"runtime/debug"
 	"slices"
 	"strings"
@@ -104,15 +105,18 @@ func (s *Server) admit(r *web.Request) error {
 	return nil
 }
 
-// withKnownParameters rejects the query parameters that the route does not list. A parameter of a newer client may
+// withKnownParameters rejects the query parameters that the route does not list, and repeated parameters. Either may
 // restrict a change, so ignoring it could change more than the caller intended.
 func withKnownParameters(serve serveFunc) serveFunc {
 	return func(r *web.Request) error {
-		for name := range r.URL.Query() {
+		for name, values := range r.URL.Query() {
 			isKnown := slices.ContainsFunc(r.Route.Query, func(p rest.Parameter) bool { return p.Name == name })
 			if !isKnown && name != "tenant" { // It selects the tenant of the credential on every route.
 				return web.NewUnsupportedError(http.StatusBadRequest, api.CodeInvalidRequest,
 					fmt.Sprintf("unknown query parameter %.100q; %s", name, web.UnsupportedRemedy))
+			}
+			if len(values) > 1 {
+				return web.Invalidf("the query has the parameter %s %d times; give it once", name, len(values))
 			}
 		}
 		return serve(r)
@@ -146,8 +150,8 @@ func (s *Server) logPanic(r *http.Request) {
 	panic(http.ErrAbortHandler)
 }
 
-// limitBody limits the body size of every request, including unauthenticated requests. It also
-// makes Request.FormValue read parameters from the URL only. Otherwise FormValue would parse the
+// limitBody limits the body size of every request, including unauthenticated requests. It also parses the query,
+// and makes Request.FormValue read parameters from the URL only. Otherwise FormValue would parse the
 // body, and could buffer 32 MiB of a multipart body and write the rest to temporary files.
 func limitBody(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -157,8 +161,14 @@ func limitBody(next http.Handler) http.Handler {
 				"multipart bodies are not accepted; send JSON, and put parameters in the URL"))
 			return
 		}
+		query, err := url.ParseQuery(r.URL.RawQuery)
+		if err != nil { // URL.Query would drop the malformed parameter, which may be dry_run.
+			web.WriteError(w, web.Invalidf("the query is malformed: %.200v; separate its parameters with &, "+
+				"and percent-encode their values", err))
+			return
+		}
 		limited := *r
-		limited.Form = r.URL.Query()
+		limited.Form = query
 		// The extra byte lets the decoder tell a body that is too large from one that is cut short.
 		limited.Body = http.MaxBytesReader(w, r.Body, web.MaxBodyBytes+1)
 		if r.Method == http.MethodPut && r.ContentLength > web.MaxBodyBytes {

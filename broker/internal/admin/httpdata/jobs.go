@@ -105,6 +105,9 @@ func (s *Server) nackJob(r *web.Request, body api.NackRequest) (rest.None, error
 }
 
 func (s *Server) extendLease(r *web.Request, body api.ExtendRequest) (rest.None, error) {
+	if body.LeaseMillis == 0 {
+		return nil, web.Invalidf("lease_ms is missing or 0; give the new duration of the lease")
+	}
 	return nil, s.settle(r, body.Receipt, queue.Settle{Op: queue.Extend, Delay: fromMillis(body.LeaseMillis)})
 }
 

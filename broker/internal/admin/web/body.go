@@ -31,7 +31,7 @@ const (
 
 // bodyOptions implements "Request bodies" in the package comment.
 var bodyOptions = json.JoinOptions(jsonv1.DefaultOptionsV1(), jsonv1.ReportErrorsWithLegacySemantics(false),
-	json.RejectUnknownMembers(true), jsontext.AllowInvalidUTF8(false))
+	json.RejectUnknownMembers(true), jsontext.AllowInvalidUTF8(false), jsontext.AllowDuplicateNames(false))
 
 // readBody decodes the request's JSON object into body.
 func readBody(r *Request, body any) error {
@@ -77,7 +77,9 @@ func describeBodyError(text []byte, err error) string {
 		return "it is empty; send a JSON object"
 	case errors.Is(err, io.ErrUnexpectedEOF):
 		return "the JSON is truncated"
-	case isSyntax && jsonv1.Valid(text): // Only the rules for Unicode are stricter than those of encoding/json.
+	case isSyntax && syntax.Err == jsontext.ErrDuplicateName:
+		return fmt.Sprintf("it has the field %.100q twice; give it once", syntax.JSONPointer.LastToken())
+	case isSyntax && jsonv1.Valid(text): // The other rules that are stricter than encoding/json concern Unicode.
 		return fmt.Sprintf("it is not valid UTF-8, or has an unpaired surrogate, at byte %d; "+
 			"send binary data in a base64 field", syntax.ByteOffset)
 	case isSyntax:

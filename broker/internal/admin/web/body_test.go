@@ -20,13 +20,15 @@ func TestValuesOfABodyAreLimited(t *testing.T) {
 
 func TestBodiesAreDecodedOrExplained(t *testing.T) {
 	for text, want := range map[string]string{
-		`{"Name":"a","name":"\ud83d\ude00\\ud800","data":"QQ==","time":null} `: "",
+		`{"Name":"\ud83d\ude00\\ud800","data":"QQ==","time":null} `: "",
 
 		" \n":                    "it is empty",
 		`{"name":"a`:             "the JSON is truncated",
 		"{\"name\":\"\xff\"}":    "it is not valid UTF-8",
 		`{"name":"\ud800 text"}`: "surrogate",
 		`{"name":"\udc00"}`:      "surrogate",
+		`{"name":"","name":""}`:  `field "name" twice`,
+		`{"name":"","NAME":""}`:  `field "NAME" twice`,
 		`{"name":true}`:          "name is a JSON bool",
 		`{"inner":{"count":-1}}`: "inner.count is a JSON number -1,",
 		`{"inner":[]}`:           "inner is a JSON array",

@@ -8,9 +8,9 @@
 // # Request bodies
 //
 // A body is one JSON object. It is decoded by the rules of encoding/json, so the case of field names does not
-// matter, with two exceptions:
+// matter, with these exceptions:
 //
-//   - An unknown field is an error. Ignoring a misspelled "retention" could lose records.
+//   - An unknown or repeated field is an error. Ignoring a misspelled "retention" could lose records.
 //   - Invalid UTF-8 and unpaired surrogates are errors. Replacing them would make distinct keys and payloads equal.
 //
 // # Threading

@@ -14,13 +14,19 @@ import (
 
 const timeRemedy = "give a time such as 2026-01-31T12:00:00Z"
 
+// hasParameter reports whether the query has a parameter. An empty value counts as absent only for GET, because a
+// change with "?dry_run" or "?ttl_ms=" must not be executed without that restriction.
+func (r *Request) hasParameter(name string) bool {
+	return r.FormValue(name) != "" || r.Method != http.MethodGet && r.Form.Has(name)
+}
+
 // ParseInt parses an integer query parameter in the range [low, high] into n. It leaves n unchanged if the
 // parameter is absent.
 func (r *Request) ParseInt(name string, low, high int, n *int) error {
 	text := r.FormValue(name)
 	if given, err := strconv.Atoi(text); err == nil && given >= low && given <= high {
 		*n = given
-	} else if text != "" {
+	} else if r.hasParameter(name) {
 		return Invalidf("%s is %.40q; give a number from %d to %d", name, text, low, high)
 	}
 	return nil
@@ -29,7 +35,7 @@ func (r *Request) ParseInt(name string, low, high int, n *int) error {
 // ParseTime parses an RFC 3339 query parameter into t. It leaves t unchanged if the parameter is absent.
 func (r *Request) ParseTime(name string, t *time.Time) error {
 	text := r.FormValue(name)
-	if text != "" && (t.UnmarshalText([]byte(text)) != nil || t.Unix() < 0 || t.UTC().Year() > 9999) {
+	if r.hasParameter(name) && (t.UnmarshalText([]byte(text)) != nil || t.Unix() < 0 || t.UTC().Year() > 9999) {
 		return Invalidf("%s is %.40q; %s", name, text, timeRemedy)
 	}
 	return nil
@@ -37,11 +43,9 @@ func (r *Request) ParseTime(name string, t *time.Time) error {
 
 // ParseBool returns the value of a boolean query parameter, or false if it is absent.
 func (r *Request) ParseBool(name string) (bool, error) {
-	query := r.URL.Query()
-	text := query.Get(name)
+	text := r.FormValue(name)
 	value, err := strconv.ParseBool(text)
-	// A change with "?dry_run" and no value must not be executed.
-	if err != nil && (text != "" || r.Method != http.MethodGet && query.Has(name)) {
+	if err != nil && r.hasParameter(name) {
 		return false, Invalidf("%s is %.40q; give true or false", name, text)
 	}
 	return value, nil
