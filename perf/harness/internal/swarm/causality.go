@@ -180,8 +180,10 @@ func (p *pipeline) audit(restored *load.Node, c *client.Client) {
 	})
 	var tails, settled, offsets [pipelineShards]uint64
 	for _, shard := range shards {
-		stored := stream.ShardContents[shard.Shard]
-		tails[shard.Shard] = stored.FirstOffset + stored.Records // The restored broker skips the later offsets.
+		// The restored broker skips the later offsets, and an empty shard begins after them.
+		if stored := stream.ShardContents[shard.Shard]; stored.Records > 0 {
+			tails[shard.Shard] = stored.FirstOffset + stored.Records
+		}
 		settled[shard.Shard] = min(uint64(shard.Committed), tails[shard.Shard])
 	}
 	for _, partition := range kafka.Partitions {
